@@ -25,7 +25,7 @@ help: ## list these targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 20
 
 run: build ## start a node, store a real tree in it, ask its metrics about that, and go on serving
-	@scripts/demo
+	@test/scripts/demo
 
 build: ## build bin/benchfs and bin/benchfsd
 	$(GO) build -o bin/ ./cmd/...
@@ -56,10 +56,10 @@ fmt: ## format the source
 	$(TOOL) gofumpt -w .
 
 bench: build ## measure files, names, start and metrics on one node and on three
-	@scripts/bench
+	@test/scripts/bench
 
-bench-check: build ## measure again, and fail if shares of the machine's limits are worse than those that docs/performance keeps; KEEP=1 keeps new ones
-	@scripts/bench-check
+bench-check: build ## measure again, and fail if shares of the machine's limits are worse than those that test/results/performance keeps; KEEP=1 keeps new ones
+	@test/scripts/bench-check
 
 bench-disk: ## measure the chunk store with each way to reach the disk, beside the same transfers on a bare file and by fio
 	$(GO) test -tags giouring -ldflags=-checklinkname=0 -run '^$$' -bench Disk -benchtime 300ms -timeout 60m ./chunkstore/extent
@@ -68,7 +68,7 @@ bench-copies: ## measure how fast copies are made anew, what three cost, and rea
 	$(GO) test -run '^$$' -bench Copies -benchtime 1x -count 3 -timeout 30m ./test/e2e
 
 bench-metrics: build ## measure the metrics store beside Debian's prometheus
-	@scripts/bench-metrics
+	@test/scripts/bench-metrics
 
 microbench: ## run Go's benchmarks; BENCH=Sequential PKGS=./rpc for a part
 	$(GO) test -run '^$$' -bench '$(BENCH)' -benchmem -timeout 60m $(PKGS)
@@ -80,41 +80,41 @@ bench-fuse: ## measure the mount beside the client library, the local disk and m
 	$(GO) test -run '^$$' -bench '$(BENCH)' -timeout 60m ./test/programs
 
 fuzz: ## run every fuzz target for FUZZ=30s
-	@scripts/fuzz $(FUZZ)
+	@test/scripts/fuzz $(FUZZ)
 
 proto: ## make the code of the gRPC API anew, with Debian's protobuf-compiler
 	@mkdir -p bin/protoc
 	$(GO) build -modfile=test/tools/go.mod -o bin/protoc/ google.golang.org/protobuf/cmd/protoc-gen-go google.golang.org/grpc/cmd/protoc-gen-go-grpc
-	PATH=$(CURDIR)/bin/protoc:$$PATH protoc --go_out=. --go_opt=paths=source_relative --go-grpc_out=. --go-grpc_opt=paths=source_relative metrics/metricspb/metrics.proto
+	PATH=$(CURDIR)/bin/protoc:$$PATH protoc --go_out=. --go_opt=paths=source_relative --go-grpc_out=. --go-grpc_opt=paths=source_relative rpc/metricspb/metrics.proto
 
 s3: ## test the archive of metrics with a real server for S3: minio if it is in PATH, or one that takes minutes to build
 	command -v minio || GOBIN=$(CURDIR)/bin $(GO) install github.com/versity/versitygw/cmd/versitygw@v1.8.0
-	PATH=$(CURDIR)/bin:$$PATH $(GO) test -count=1 -run Archive -v ./test/e2e ./metrics/store
+	PATH=$(CURDIR)/bin:$$PATH $(GO) test -count=1 -run Archive -v ./test/e2e ./internal/telemetry/store
 
 page: ## bundle the page that nodes show to browsers anew, with npm
-	@scripts/page
+	@test/scripts/page
 
 promql: ## run all of Prometheus' own tests of PromQL against the metrics store, over HTTP
-	BENCHFS_TEST_PROMQL=all $(GO) test -vet=off -count=1 -timeout 30m -run PromQL ./metrics/store
+	BENCHFS_TEST_PROMQL=all $(GO) test -vet=off -count=1 -timeout 30m -run PromQL ./internal/telemetry/store
 
 chaos: ## kill and break daemons under load for MINUTES=10 and note the figures; SEED=1 repeats the faults of a run, ONLY=killed has one kind
 machines: ## the same for five nodes with a network and a disk each, which fail too, as root
 chaos machines:
-	CHAOS_SECONDS=$$(($(MINUTES) * 60)) CHAOS_ONLY='$(ONLY)' CHAOS_SEED=$(SEED) CHAOS_LEDGER=$(CURDIR)/docs/reliability CHAOS_COMMIT=$$(git rev-parse --short HEAD) \
+	CHAOS_SECONDS=$$(($(MINUTES) * 60)) CHAOS_ONLY='$(ONLY)' CHAOS_SEED=$(SEED) CHAOS_LEDGER=$(CURDIR)/test/results/reliability CHAOS_COMMIT=$$(git rev-parse --short HEAD) \
 		$(GO) test -vet=off -count=1 -timeout $$(($(MINUTES) * 3 + 15))m -run '^Test$(if $(filter chaos,$@),Chaos,Machines)$$' -v ./test/chaos
 
 simulate: ## run whole nodes in virtual time for MINUTES=10 while power, disks and network fail; SEED=1 and ONLY=power as above
-	SIMULATE_MINUTES=$(MINUTES) CHAOS_ONLY='$(ONLY)' CHAOS_SEED=$(SEED) CHAOS_LEDGER=$(CURDIR)/docs/reliability CHAOS_COMMIT=$$(git rev-parse --short HEAD) \
+	SIMULATE_MINUTES=$(MINUTES) CHAOS_ONLY='$(ONLY)' CHAOS_SEED=$(SEED) CHAOS_LEDGER=$(CURDIR)/test/results/reliability CHAOS_COMMIT=$$(git rev-parse --short HEAD) \
 		$(GO) test -vet=off -count=1 -timeout $$(($(MINUTES) + 15))m -run '^TestSimulation$$' -v ./test/chaos
 
 ledger: ## add up the figures that these three have noted
-	@$(GO) run ./test/ledger docs/reliability/*.json
+	@$(GO) run ./test/ledger test/results/reliability/*.json
 
 mutants: ## plant bugs in the source, one at a time, and see that the tests find them
 	$(GO) run ./test/mutants
 
 deps: # Debian packages that tests use
-	@scripts/deps
+	@test/scripts/deps
 
 clean: ## remove what was built; data stays
 	rm -rf bin

@@ -8,8 +8,8 @@ import (
 	"fmt"
 	"syscall"
 
-	"github.com/benchfs/benchfs/codec"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/posix"
 )
 
 // ID names a chunk: the index-th piece of a file.

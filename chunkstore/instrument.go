@@ -9,8 +9,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/benchfs/benchfs/metrics"
-	"github.com/benchfs/benchfs/zones"
+	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
 type operation int

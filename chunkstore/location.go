@@ -3,7 +3,7 @@ package chunkstore
 import (
 	"encoding/binary"
 
-	"github.com/benchfs/benchfs/codec"
+	"github.com/benchfs/benchfs/internal/codec"
 )
 
 // Location tells where a range of a chunk lies, for readers on the store's machine that read its files themselves. It holds until the

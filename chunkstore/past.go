@@ -3,7 +3,7 @@ package chunkstore
 import (
 	"slices"
 
-	"github.com/benchfs/benchfs/codec"
+	"github.com/benchfs/benchfs/internal/codec"
 )
 
 // Ticket names a change that a client asks for, so that it acts once however often it is sent. Numbers are the client's clock in

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/benchfs/benchfs/codec"
+	"github.com/benchfs/benchfs/internal/codec"
 )
 
 func one(client, number, done uint64) *Past {

@@ -5,8 +5,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // account is what this client has done to a file since the metadata last heard of it. Most files are written by one client,

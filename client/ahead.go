@@ -6,8 +6,8 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/benchfs/benchfs/arena"
-	"github.com/benchfs/benchfs/zones"
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
 const (
@@ -32,7 +32,7 @@ type ahead struct {
 type fetch struct {
 	h       *Handle
 	off     int64
-	buf     *arena.Buffer
+	buf     *bufpool.Buffer
 	n       int // bytes in buf once done is closed
 	err     error
 	done    chan struct{}
@@ -44,7 +44,7 @@ type fetch struct {
 // newFetch begins to read n bytes at off. The caller releases it.
 func newFetch(ctx context.Context, h *Handle, off int64, n int) *fetch {
 	h.v.aheadBytes.Add(int64(n))
-	f := &fetch{h: h, off: off, buf: arena.Get(n), done: make(chan struct{}), begun: time.Now(), changes: h.f.changes.Load()}
+	f := &fetch{h: h, off: off, buf: bufpool.Get(n), done: make(chan struct{}), begun: time.Now(), changes: h.f.changes.Load()}
 	ctx, f.cancel = context.WithCancel(ctx)
 	f.buf.Retain()
 	go func() {

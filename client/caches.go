@@ -3,8 +3,8 @@ package client
 import (
 	"sync"
 
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/rpc/wire"
-	"github.com/benchfs/benchfs/zones"
 )
 
 // caches are what this process keeps of answers and data. The cluster is told of them with the uses.

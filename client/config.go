@@ -15,12 +15,12 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/discovery"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/auth"
+	"github.com/benchfs/benchfs/internal/cluster/discovery"
+	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/transport"
 	"github.com/benchfs/benchfs/transport/tcp"
 	"github.com/benchfs/benchfs/transport/ucx"
-	"github.com/benchfs/benchfs/trust"
 )
 
 const (
@@ -55,8 +55,8 @@ type Config struct {
 	Tracer     trace.Tracer          // traces calls below the span in their context; nil means none
 	Transport  transport.Transport   // nil means TCP, protected as Trust says
 	// Trust is what this process proves itself with to a cluster that wants proof. The zero value means the files that the environment
-	// names, see [trust.FromEnv].
-	Trust trust.Files
+	// names, see [auth.FromEnv].
+	Trust auth.Files
 }
 
 func (c Config) withDefaults() Config {
@@ -82,9 +82,9 @@ func (c Config) connector() (transport.Transport, error) {
 		return c.Transport, nil
 	}
 	if c.Trust.None() {
-		c.Trust = trust.FromEnv()
+		c.Trust = auth.FromEnv()
 	}
-	t, err := trust.Open(c.Trust)
+	t, err := auth.Open(c.Trust)
 	if err != nil {
 		return nil, fmt.Errorf("what this process proves itself with: %w", err)
 	}

@@ -5,8 +5,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/benchfs/benchfs/arena"
-	"github.com/benchfs/benchfs/placement"
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -132,7 +132,7 @@ func (v *Volume) readCopy(ctx context.Context, view *view, chain []placement.Tar
 			return
 		}
 		v.metrics.hedged.Inc()
-		h.buf = arena.Get(len(p))
+		h.buf = bufpool.Get(len(p))
 		if h.n, h.err = v.readFrom(once, view, chain[(i+1)%len(chain)], req, h.buf.B); h.err == nil {
 			stop() // the first one
 		}
@@ -158,7 +158,7 @@ func (v *Volume) readCopy(ctx context.Context, view *view, chain []placement.Tar
 // hedge is a read's second attempt.
 type hedge struct {
 	done chan struct{}
-	buf  *arena.Buffer // nil when it was not made
+	buf  *bufpool.Buffer // nil when it was not made
 	n    int
 	err  error
 }

@@ -6,7 +6,7 @@ import (
 	"syscall"
 
 	"github.com/benchfs/benchfs/chunkstore"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )

@@ -15,13 +15,13 @@ import (
 	sdktrace "go.opentelemetry.io/otel/sdk/trace"
 	"go.opentelemetry.io/otel/sdk/trace/tracetest"
 
-	"github.com/benchfs/benchfs/arena"
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/vfs"
 	"github.com/benchfs/benchfs/test/ports"
 	"github.com/benchfs/benchfs/transport"
 	"github.com/benchfs/benchfs/transport/tcp"
-	"github.com/benchfs/benchfs/vfs"
 )
 
 // TestOneRoundTrip counts the calls for a path of which the client knows nothing, by their traces.
@@ -108,7 +108,7 @@ func (w *copyWatch) leaves(parts ...[]byte) {
 			holds := func(m []byte) bool {
 				return uintptr(unsafe.Pointer(&sector[0]))-uintptr(unsafe.Pointer(unsafe.SliceData(m))) < uintptr(len(m))
 			}
-			if slices.ContainsFunc(w.arrived, holds) && slices.ContainsFunc(arena.Regions(), holds) {
+			if slices.ContainsFunc(w.arrived, holds) && slices.ContainsFunc(bufpool.Regions(), holds) {
 				w.passed += len(sector)
 			} else if sector[0] != 0 { // zeros prepare a file
 				w.copied += len(sector)

@@ -9,8 +9,8 @@ import (
 	"sync"
 	"syscall"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // File is an open file with the methods of os.File, except those about descriptors. Its calls end with the context of the FS

@@ -16,7 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
 )
 
 // ioFile is what *client.File and *os.File have in common.

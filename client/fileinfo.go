@@ -6,7 +6,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
 )
 
 // fileInfo is an inode's attributes under the name it was asked by. Sys returns them as *posix.Attr.

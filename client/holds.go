@@ -5,7 +5,7 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
 )
 
 // holds counts the handles for reading that a session has on each inode, and collects what the leader does not know of

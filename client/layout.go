@@ -1,8 +1,8 @@
 package client
 
 import (
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/placement"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // Layout returns how a file is cut and copied, or how those will be that are made in a directory. What is zero in a

@@ -10,11 +10,11 @@ import (
 	lru "github.com/hashicorp/golang-lru/v2"
 
 	"github.com/benchfs/benchfs/chunkstore"
-	"github.com/benchfs/benchfs/placement"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/shortcircuit"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
-	"github.com/benchfs/benchfs/shortcut"
-	"github.com/benchfs/benchfs/zones"
 )
 
 const (
@@ -37,7 +37,7 @@ type locals struct {
 
 // local is a node that may be on this machine.
 type local struct {
-	peer  *shortcut.Peer // nil when it is not, or not known to be
+	peer  *shortcircuit.Peer // nil when it is not, or not known to be
 	tried time.Time
 	known chan struct{} // closed when that attempt is over
 }
@@ -57,8 +57,8 @@ type located struct {
 	row   atomic.Int32 // reads that began near the end of the one before
 
 	fetched atomic.Int64 // up to there
-	peer    *shortcut.Peer
-	told    shortcut.Stamp
+	peer    *shortcircuit.Peer
+	told    shortcircuit.Stamp
 	chunkstore.Location
 
 	question atomic.Pointer[question]
@@ -95,7 +95,7 @@ const (
 // once reports whether a read of n bytes is a large one of what nobody has read yet. Most such data is read only once, and to find memory for it
 // takes the kernel longer than a fast disk needs.
 func (l *located) once(n int) bool {
-	return n >= shortcut.DirectBytes && !l.again && l.asked.Add(int64(n)) <= int64(len(l.Sums)/4*sector)
+	return n >= shortcircuit.DirectBytes && !l.again && l.asked.Add(int64(n)) <= int64(len(l.Sums)/4*sector)
 }
 
 // fetch has what follows a read of n bytes fetched when it is one of a row. Processes that take turns with the records of a file are not
@@ -122,7 +122,7 @@ func newLocals() *locals {
 }
 
 // peer returns the node if it is known to be on this machine, or nil. It waits for that until so long after the question was asked.
-func (l *locals) peer(instance uint64, patience time.Duration) *shortcut.Peer {
+func (l *locals) peer(instance uint64, patience time.Duration) *shortcircuit.Peer {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	n := l.nodes[instance]
@@ -135,7 +135,7 @@ func (l *locals) peer(instance uint64, patience time.Duration) *shortcut.Peer {
 		n.tried, n.known = time.Now(), known
 		l.dials.Go(func() {
 			defer close(known)
-			p, err := shortcut.Dial(instance)
+			p, err := shortcircuit.Dial(instance)
 			if err != nil {
 				return // most nodes are elsewhere
 			}
@@ -157,7 +157,7 @@ func (l *locals) peer(instance uint64, patience time.Duration) *shortcut.Peer {
 }
 
 // lost forgets a node's process that has ended. The next one is looked for at once.
-func (l *locals) lost(instance uint64, peer *shortcut.Peer) {
+func (l *locals) lost(instance uint64, peer *shortcircuit.Peer) {
 	l.mu.Lock()
 	if n := l.nodes[instance]; n.peer == peer {
 		n.peer, n.tried = nil, time.Time{}
@@ -217,10 +217,10 @@ func (v *Volume) readLocal(ctx context.Context, view *view, t placement.TargetID
 			v.metrics.local.Add(uint64(n))
 			v.places.Done(status, 1)
 			return n, true
-		case errors.Is(err, shortcut.ErrGone):
+		case errors.Is(err, shortcircuit.ErrGone):
 			v.locals.lost(instance, peer)
 			return 0, false
-		case !errors.Is(err, shortcut.ErrOutdated) || try > 0:
+		case !errors.Is(err, shortcircuit.ErrOutdated) || try > 0:
 			v.locals.pieces.Remove(at)
 			return 0, false
 		}
@@ -229,7 +229,7 @@ func (v *Volume) readLocal(ctx context.Context, view *view, t placement.TargetID
 }
 
 // locate asks a node where a part of a chunk lies, or returns nil.
-func (v *Volume) locate(ctx context.Context, peer *shortcut.Peer, addr string, at place, req *wire.ReadChunkRequest) *located {
+func (v *Volume) locate(ctx context.Context, peer *shortcircuit.Peer, addr string, at place, req *wire.ReadChunkRequest) *located {
 	r, err := rpc.Call(ctx, v.rpc, addr, wire.LocateChunk, &wire.ChunkRange{
 		Place: req.Place, Off: at.part * maxPiece, Len: maxPiece,
 	})
@@ -237,7 +237,7 @@ func (v *Volume) locate(ctx context.Context, peer *shortcut.Peer, addr string, a
 		v.locals.pieces.Remove(at)
 		return nil
 	}
-	l := &located{peer: peer, again: r.Again, told: shortcut.Stamp{Key: r.Key, Epoch: r.MapEpoch, Count: r.Count}, Location: r.Location}
+	l := &located{peer: peer, again: r.Again, told: shortcircuit.Stamp{Key: r.Key, Epoch: r.MapEpoch, Count: r.Count}, Location: r.Location}
 	v.locals.pieces.Add(at, l)
 	return l
 }

@@ -4,7 +4,7 @@ import (
 	"context"
 	"syscall"
 
-	"github.com/benchfs/benchfs/command"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 

@@ -5,7 +5,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/benchfs/benchfs/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/metrics"
 )
 
 // counters are what the client counts beyond package rpc's.

@@ -17,8 +17,8 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/node"
-	"github.com/benchfs/benchfs/posix"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/test/ports"
 )

@@ -6,7 +6,7 @@ import (
 	"math"
 	"sync"
 
-	"github.com/benchfs/benchfs/arena"
+	"github.com/benchfs/benchfs/internal/bufpool"
 )
 
 // stream is data on its way from a reader to a file, in buffers. Each buffer's data is sent as soon as it arrives, by one
@@ -21,7 +21,7 @@ type stream struct {
 
 // part is a buffer of the stream.
 type part struct {
-	buf *arena.Buffer
+	buf *bufpool.Buffer
 	off int // in the stream
 
 	mu      sync.Mutex
@@ -38,7 +38,7 @@ func pour(ctx context.Context, h *Handle, base int64, r io.Reader) (n int64, rea
 	total := 0
 	for readErr == nil && s.fault.before(total) {
 		s.slots <- struct{}{}
-		p := &part{buf: arena.Get(copyBytes - int((base+int64(total))%copyBytes)), off: total}
+		p := &part{buf: bufpool.Get(copyBytes - int((base+int64(total))%copyBytes)), off: total}
 		readErr = s.fill(p, r)
 		total += p.filled
 	}

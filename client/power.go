@@ -3,7 +3,7 @@ package client
 import (
 	"slices"
 
-	"github.com/benchfs/benchfs/placement"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
 )
 
 // losses has for each placement group the epoch at which its data was last in doubt: all that had it had lost their power.

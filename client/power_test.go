@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/benchfs/benchfs/placement"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
 )
 
 // TestLosses gives cluster maps as "target-machine-state ... : serving targets", one after the other.

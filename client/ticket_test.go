@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/transport"
 	"github.com/benchfs/benchfs/transport/tcp"
 )

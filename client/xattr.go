@@ -3,7 +3,7 @@ package client
 import (
 	"syscall"
 
-	"github.com/benchfs/benchfs/command"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 

@@ -10,8 +10,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/benchfs/benchfs/discovery"
-	"github.com/benchfs/benchfs/version"
+	"github.com/benchfs/benchfs/internal/cluster/discovery"
+	"github.com/benchfs/benchfs/internal/version"
 )
 
 // Levels are the values of log_level, the most talkative first.

@@ -9,7 +9,7 @@ import (
 	"reflect"
 	"strings"
 
-	"github.com/benchfs/benchfs/trust"
+	"github.com/benchfs/benchfs/internal/auth"
 )
 
 // DefaultFile is read from the working directory when no file is named.
@@ -83,8 +83,8 @@ type Network struct {
 }
 
 // Trust returns the files by which nodes and clients know each other.
-func (n Network) Trust() trust.Files {
-	return trust.Files{Cert: n.TLSCert, Key: n.TLSKey, CA: n.TLSCA, Secret: n.SecretFile}
+func (n Network) Trust() auth.Files {
+	return auth.Files{Cert: n.TLSCert, Key: n.TLSKey, CA: n.TLSCA, Secret: n.SecretFile}
 }
 
 // Cache bounds what is kept in memory.

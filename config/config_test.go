@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/config"
-	"github.com/benchfs/benchfs/version"
+	"github.com/benchfs/benchfs/internal/version"
 )
 
 func load(t *testing.T, text string, env ...string) (*config.Config, error) {

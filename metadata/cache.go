@@ -8,9 +8,9 @@ import (
 
 	lru "github.com/hashicorp/golang-lru/v2"
 
-	"github.com/benchfs/benchfs/codec"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/rpc/wire"
-	"github.com/benchfs/benchfs/zones"
 )
 
 // staleLimit is how old an answer may grow while the leader is away.

@@ -16,13 +16,13 @@ import (
 	"go.uber.org/zap"
 	"go.uber.org/zap/zaptest"
 
-	"github.com/benchfs/benchfs/command"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/vfs/faultfs"
+	"github.com/benchfs/benchfs/internal/vfs/memfs"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/state"
-	"github.com/benchfs/benchfs/placement"
-	"github.com/benchfs/benchfs/posix"
 	"github.com/benchfs/benchfs/test/ports"
-	"github.com/benchfs/benchfs/vfs/faultfs"
-	"github.com/benchfs/benchfs/vfs/memfs"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

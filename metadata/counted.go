@@ -8,7 +8,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/benchfs/benchfs/zones"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
 // counted is a transport whose entries and heartbeats are counted in the zones of the members that they go to, so that a slow one shows.

@@ -6,7 +6,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/vfs"
+	"github.com/benchfs/benchfs/internal/vfs"
 )
 
 // startOver sets metadata aside that cannot be trusted, and begins with none. The node has forgotten then what it acknowledged and

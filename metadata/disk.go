@@ -4,7 +4,7 @@ import (
 	"io/fs"
 	"sync/atomic"
 
-	"github.com/benchfs/benchfs/vfs"
+	"github.com/benchfs/benchfs/internal/vfs"
 )
 
 // disk is the file system under the log and the register. After the first write or sync that failed nobody knows what the

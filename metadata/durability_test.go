@@ -11,11 +11,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/failpoint"
+	"github.com/benchfs/benchfs/internal/failpoint"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/vfs/faultfs"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/state"
-	"github.com/benchfs/benchfs/posix"
-	"github.com/benchfs/benchfs/vfs/faultfs"
 )
 
 // TestPowerLossOfOneNode takes images of a disk while a client makes files, and looks for every acknowledged one after a

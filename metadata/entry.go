@@ -5,9 +5,9 @@ import (
 	"fmt"
 	"hash/crc32"
 
-	"github.com/benchfs/benchfs/codec"
-	"github.com/benchfs/benchfs/placement"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/posix"
 )
 
 // A log entry holds the commands that waited when it was proposed: a head of fixed size, and the commands one behind the

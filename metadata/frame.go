@@ -6,8 +6,8 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/benchfs/benchfs/codec"
-	"github.com/benchfs/benchfs/journal/frame"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/wal/frame"
 )
 
 // record is an entry of the log, or says that entries were removed from its end.

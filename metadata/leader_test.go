@@ -10,9 +10,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/benchfs/benchfs/command"
+	"github.com/benchfs/benchfs/internal/vfs/faultfs"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
-	"github.com/benchfs/benchfs/vfs/faultfs"
 )
 
 // TestLeaderLoss kills the leader again and again under clients that repeat each change until its outcome is known. No

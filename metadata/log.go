@@ -14,9 +14,9 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/benchfs/benchfs/codec"
-	"github.com/benchfs/benchfs/journal/frame"
-	"github.com/benchfs/benchfs/vfs"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/vfs"
+	"github.com/benchfs/benchfs/internal/wal/frame"
 )
 
 const logSuffix = ".log"

@@ -8,8 +8,8 @@ import (
 	"path/filepath"
 	"syscall"
 
-	"github.com/benchfs/benchfs/failpoint"
-	"github.com/benchfs/benchfs/vfs"
+	"github.com/benchfs/benchfs/internal/failpoint"
+	"github.com/benchfs/benchfs/internal/vfs"
 )
 
 var (

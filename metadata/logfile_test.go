@@ -8,8 +8,8 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/benchfs/benchfs/vfs"
-	"github.com/benchfs/benchfs/vfs/memfs"
+	"github.com/benchfs/benchfs/internal/vfs"
+	"github.com/benchfs/benchfs/internal/vfs/memfs"
 )
 
 // TestDamagedLog flips a bit at many places of the log. Whatever a start makes of it, no acknowledged file may be missing

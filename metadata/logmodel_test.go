@@ -8,7 +8,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/benchfs/benchfs/vfs/memfs"
+	"github.com/benchfs/benchfs/internal/vfs/memfs"
 )
 
 // logModel is what a log of tiny files must hold.

@@ -9,11 +9,11 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/benchfs/benchfs/codec"
-	"github.com/benchfs/benchfs/command"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/state"
-	"github.com/benchfs/benchfs/placement"
-	"github.com/benchfs/benchfs/posix"
 )
 
 // entryCost is what reading an entry at a restart costs beside its length, in bytes.

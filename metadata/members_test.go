@@ -9,7 +9,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/benchfs/benchfs/vfs/memfs"
+	"github.com/benchfs/benchfs/internal/vfs/memfs"
 )
 
 // TestMembership grows a cluster from one node to five and shrinks it again. Small snapshots make the later nodes start

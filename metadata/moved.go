@@ -6,7 +6,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/benchfs/benchfs/placement"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
 )
 
 // moved is a transport to members whose addresses have changed since the cluster last had a leader, who could have noted that. When

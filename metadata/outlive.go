@@ -10,9 +10,9 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/benchfs/benchfs/command"
+	"github.com/benchfs/benchfs/internal/vfs"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
-	"github.com/benchfs/benchfs/vfs"
 )
 
 // A cluster that has lost most of its voters for good goes on with what one member has, when a person says so. From then on it is

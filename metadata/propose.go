@@ -10,11 +10,11 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/benchfs/benchfs/codec"
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
-	"github.com/benchfs/benchfs/zones"
 )
 
 const (

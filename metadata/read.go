@@ -3,8 +3,8 @@ package metadata
 import (
 	"context"
 
+	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/metadata/state"
-	"github.com/benchfs/benchfs/placement"
 )
 
 // Consistency says what a read may see.

@@ -10,8 +10,8 @@ import (
 	"maps"
 	"sync"
 
-	"github.com/benchfs/benchfs/failpoint"
-	"github.com/benchfs/benchfs/vfs"
+	"github.com/benchfs/benchfs/internal/failpoint"
+	"github.com/benchfs/benchfs/internal/vfs"
 )
 
 var (

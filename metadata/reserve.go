@@ -9,8 +9,8 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/vfs"
+	"github.com/benchfs/benchfs/internal/vfs"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // reserveBytes is room for some ten thousand changes.

@@ -18,8 +18,8 @@ import (
 	"github.com/hashicorp/raft"
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/failpoint"
-	"github.com/benchfs/benchfs/vfs"
+	"github.com/benchfs/benchfs/internal/failpoint"
+	"github.com/benchfs/benchfs/internal/vfs"
 )
 
 var (

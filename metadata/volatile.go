@@ -6,7 +6,7 @@ import (
 	"io/fs"
 	"path/filepath"
 
-	"github.com/benchfs/benchfs/vfs"
+	"github.com/benchfs/benchfs/internal/vfs"
 )
 
 // In an ephemeral cluster nothing waits for the disks. While a node runs there, and after it was killed, its files are as good as

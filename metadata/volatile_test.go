@@ -4,7 +4,7 @@ import (
 	"errors"
 	"testing"
 
-	"github.com/benchfs/benchfs/vfs/faultfs"
+	"github.com/benchfs/benchfs/internal/vfs/faultfs"
 )
 
 // TestEphemeral runs nodes that wait for no disk. What they have survives their processes and an orderly end, and after a loss of

@@ -7,10 +7,10 @@ import (
 	"slices"
 	"syscall"
 
-	"github.com/benchfs/benchfs/command"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/metadata"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/state"
-	"github.com/benchfs/benchfs/placement"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 

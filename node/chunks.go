@@ -6,12 +6,12 @@ import (
 	"io"
 	"syscall"
 
-	"github.com/benchfs/benchfs/arena"
 	"github.com/benchfs/benchfs/chunkstore"
-	"github.com/benchfs/benchfs/failpoint"
-	"github.com/benchfs/benchfs/placement"
-	"github.com/benchfs/benchfs/posix"
-	"github.com/benchfs/benchfs/replica"
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/failpoint"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/replication"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/transport"
@@ -67,14 +67,14 @@ func (d *directory) changed(err error) (*wire.ChangeReply, error) {
 	if err == nil && beforeAnswer.Pass() != nil {
 		return nil, wire.Busy("the answer is lost")
 	}
-	var old *replica.ForgottenError
+	var old *replication.ForgottenError
 	if errors.As(err, &old) {
 		return &wire.ChangeReply{Newer: old.Newer}, nil
 	}
 	return &wire.ChangeReply{}, d.changeError(err)
 }
 
-func (n *Node) readChunk(ctx context.Context, r *wire.ReadChunkRequest, _ *arena.Buffer) (*wire.ReadChunkReply, *arena.Buffer, error) {
+func (n *Node) readChunk(ctx context.Context, r *wire.ReadChunkRequest, _ *bufpool.Buffer) (*wire.ReadChunkReply, *bufpool.Buffer, error) {
 	t, err := n.target(r.Target)
 	if err != nil {
 		return nil, nil, err
@@ -95,7 +95,7 @@ func (n *Node) readChunk(ctx context.Context, r *wire.ReadChunkRequest, _ *arena
 	return &wire.ReadChunkReply{}, buf, nil
 }
 
-func (n *Node) writeChunk(ctx context.Context, r *wire.WriteChunkRequest, body *arena.Buffer) (*wire.ChangeReply, *arena.Buffer, error) {
+func (n *Node) writeChunk(ctx context.Context, r *wire.WriteChunkRequest, body *bufpool.Buffer) (*wire.ChangeReply, *bufpool.Buffer, error) {
 	t, err := n.target(r.Target)
 	if err != nil {
 		return nil, nil, err
@@ -107,7 +107,7 @@ func (n *Node) writeChunk(ctx context.Context, r *wire.WriteChunkRequest, body *
 	return reply, nil, err
 }
 
-func (n *Node) replicate(ctx context.Context, r *wire.ReplicateRequest, body *arena.Buffer) (*wire.ReplicateReply, *arena.Buffer, error) {
+func (n *Node) replicate(ctx context.Context, r *wire.ReplicateRequest, body *bufpool.Buffer) (*wire.ReplicateReply, *bufpool.Buffer, error) {
 	t, err := n.target(r.Target)
 	if err != nil {
 		return nil, nil, err

@@ -5,11 +5,11 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/placement"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/version"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
-	"github.com/benchfs/benchfs/version"
 )
 
 // mapWait is how long a request for a newer cluster map is held before it is answered with the same one.

@@ -5,8 +5,8 @@ import (
 	"errors"
 	"net"
 
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/transport"
-	"github.com/benchfs/benchfs/zones"
 )
 
 // dialer is a transport that tells the zones of the connections which it makes.

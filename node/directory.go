@@ -19,23 +19,23 @@ import (
 	"github.com/benchfs/benchfs/chunkstore/cache"
 	"github.com/benchfs/benchfs/chunkstore/extent"
 	"github.com/benchfs/benchfs/config"
-	"github.com/benchfs/benchfs/failpoint"
-	"github.com/benchfs/benchfs/placement"
-	"github.com/benchfs/benchfs/replica"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/failpoint"
+	"github.com/benchfs/benchfs/internal/replication"
+	"github.com/benchfs/benchfs/internal/vfs"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
-	"github.com/benchfs/benchfs/vfs"
 )
 
 // directory is a place where this node keeps chunks: a target of the cluster. When it fails, the others go on.
 type directory struct {
-	*replica.Target // nil until the node is a member, and when the directory cannot be used
-	path            string
-	instance        uint64
-	log             *zap.Logger
-	fault           atomic.Pointer[string] // why it is out of use, until the next start
-	room            atomic.Int64           // bytes that it could take when it was last checked
-	damaged         bool                   // its index cannot be read, though the disk can
+	*replication.Target // nil until the node is a member, and when the directory cannot be used
+	path                string
+	instance            uint64
+	log                 *zap.Logger
+	fault               atomic.Pointer[string] // why it is out of use, until the next start
+	room                atomic.Int64           // bytes that it could take when it was last checked
+	damaged             bool                   // its index cannot be read, though the disk can
 
 	store   chunkstore.Store
 	cache   *cache.Store  // within store
@@ -68,7 +68,7 @@ var errEmptied = errors.New("its chunks are gone: mount its disk, or give them u
 
 // openDirectories opens what holds chunks. A directory that cannot be used is out of use; the daemon and the others are not.
 func (n *Node) openDirectories(_ context.Context, cfg *config.Config) error {
-	n.copying = rate.NewLimiter(copyLimit(cfg), replica.LimitBurst)
+	n.copying = rate.NewLimiter(copyLimit(cfg), replication.LimitBurst)
 	paths := cfg.Storage.Dirs
 	if len(paths) == 0 {
 		paths = []string{"."}

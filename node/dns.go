@@ -6,7 +6,7 @@ import (
 	"net/http"
 
 	"github.com/benchfs/benchfs/config"
-	"github.com/benchfs/benchfs/discovery/nameserver"
+	"github.com/benchfs/benchfs/internal/cluster/discovery/nameserver"
 )
 
 // openDNS takes the ports of the name server, if there is to be one.

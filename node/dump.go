@@ -17,7 +17,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/arena"
+	"github.com/benchfs/benchfs/internal/bufpool"
 	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -147,7 +147,7 @@ func (c *transfer) again(off int64) (bool, error) {
 
 func (c *transfer) moved(n int) { c.off, c.last = c.off+int64(n), int64(n) }
 
-func (n *Node) dumpPart(ctx context.Context, r *wire.DumpRequest, _ *arena.Buffer) (*wire.DumpReply, *arena.Buffer, error) {
+func (n *Node) dumpPart(ctx context.Context, r *wire.DumpRequest, _ *bufpool.Buffer) (*wire.DumpReply, *bufpool.Buffer, error) {
 	if r.Dump == 0 {
 		var s *state.Snapshot
 		err := n.view(ctx, func(now *state.State) syscall.Errno {
@@ -176,7 +176,7 @@ func (n *Node) dumpPart(ctx context.Context, r *wire.DumpRequest, _ *arena.Buffe
 		c.dump.part = append(c.dump.part[:0], part...)
 		c.moved(len(part))
 	}
-	buf := arena.Get(len(c.dump.part))
+	buf := bufpool.Get(len(c.dump.part))
 	copy(buf.B, c.dump.part)
 	return &wire.DumpReply{Dump: r.Dump}, buf, nil
 }
@@ -217,7 +217,7 @@ func (l *load) Read(p []byte) (int, error) {
 	return n, nil
 }
 
-func (n *Node) loadPart(ctx context.Context, r *wire.LoadRequest, body *arena.Buffer) (*wire.LoadReply, *arena.Buffer, error) {
+func (n *Node) loadPart(ctx context.Context, r *wire.LoadRequest, body *bufpool.Buffer) (*wire.LoadReply, *bufpool.Buffer, error) {
 	err := n.mustLead()
 	if err == nil && r.Load == 0 {
 		r.Load, err = n.transfers.begin(newLoad())

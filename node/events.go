@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/benchfs/benchfs/placement"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 

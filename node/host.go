@@ -10,12 +10,12 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/config"
-	"github.com/benchfs/benchfs/failpoint"
+	"github.com/benchfs/benchfs/internal/auth"
+	"github.com/benchfs/benchfs/internal/failpoint"
+	"github.com/benchfs/benchfs/internal/vfs"
 	"github.com/benchfs/benchfs/transport"
 	"github.com/benchfs/benchfs/transport/tcp"
 	"github.com/benchfs/benchfs/transport/ucx"
-	"github.com/benchfs/benchfs/trust"
-	"github.com/benchfs/benchfs/vfs"
 )
 
 // Host is what a node lives on: its disk, its network and its clock. The zero value is this machine. Tests hand in others, which
@@ -34,7 +34,7 @@ type Host struct {
 var clock = failpoint.New("node.clock")
 
 // withDefaults fills in what is missing. Connections of this machine are protected as t says.
-func (h Host) withDefaults(t *trust.Trust, network config.Network) (Host, error) {
+func (h Host) withDefaults(t *auth.Trust, network config.Network) (Host, error) {
 	if h.Log == nil {
 		h.Log = zap.NewNop()
 	}

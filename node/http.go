@@ -12,11 +12,11 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/arena"
 	"github.com/benchfs/benchfs/config"
-	"github.com/benchfs/benchfs/metrics"
-	"github.com/benchfs/benchfs/metrics/access"
-	"github.com/benchfs/benchfs/page"
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/internal/telemetry/access"
+	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/webui"
 )
 
 // openWeb opens the ports for programs that are no members of the cluster, as far as there are to be any.
@@ -86,7 +86,7 @@ func (n *Node) serveHTTP(ctx context.Context) error {
 // handler answers health, metrics and the metrics store's API.
 func (n *Node) handler() http.Handler {
 	mux := http.NewServeMux()
-	mux.Handle("/", page.Handler())
+	mux.Handle("/", webui.Handler())
 	mux.HandleFunc("GET /healthz", n.healthz)
 	mux.HandleFunc("GET /readyz", n.readyz)
 	mux.Handle("GET /metrics", promhttp.HandlerFor(n.registry, promhttp.HandlerOpts{EnableOpenMetrics: true}))
@@ -192,7 +192,7 @@ func (n *Node) healthz(w http.ResponseWriter, _ *http.Request) {
 		Storage: storageHealth{Capacity: u.Capacity, Used: u.Used, Chunks: u.Chunks},
 	}
 	health.Cache.Entries = n.meta.CacheLen()
-	health.Cache.ArenaMapped, health.Cache.ArenaInUse = arena.Stats()
+	health.Cache.ArenaMapped, health.Cache.ArenaInUse = bufpool.Stats()
 	health.Status, health.Trouble = n.condition()
 	reply(w, health)
 }

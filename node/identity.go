@@ -15,8 +15,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/placement"
-	"github.com/benchfs/benchfs/vfs"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/vfs"
 )
 
 // identity is what a data directory remembers of itself, in identity.json.

@@ -6,9 +6,9 @@ import (
 	"slices"
 
 	"github.com/benchfs/benchfs/chunkstore"
-	"github.com/benchfs/benchfs/command"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/state"
-	"github.com/benchfs/benchfs/placement"
 )
 
 // held is a chunk as one target has it.

@@ -5,9 +5,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/benchfs/benchfs/command"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/state"
-	"github.com/benchfs/benchfs/posix"
 )
 
 // TestLeaseGiven asks for leases on a directory that others left alone for different times.

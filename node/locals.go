@@ -10,11 +10,11 @@ import (
 
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/config"
-	"github.com/benchfs/benchfs/placement"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/shortcircuit"
+	"github.com/benchfs/benchfs/internal/vfs"
 	"github.com/benchfs/benchfs/rpc/wire"
-	"github.com/benchfs/benchfs/shortcut"
 	"github.com/benchfs/benchfs/transport"
-	"github.com/benchfs/benchfs/vfs"
 )
 
 // openBoard makes the memory by which clients on this machine know whether what they were told of chunks still holds. Without it they ask
@@ -23,7 +23,7 @@ func (n *Node) openBoard(_ context.Context, cfg *config.Config) error {
 	if n.host.FS != vfs.OS || !cfg.Network.LocalReads {
 		return nil
 	}
-	b, err := shortcut.NewBoard()
+	b, err := shortcircuit.NewBoard()
 	if err != nil {
 		n.log.Warn("clients on this machine cannot read the disks themselves", zap.Error(err))
 		return nil
@@ -50,7 +50,7 @@ func (n *Node) serveLocals(ctx context.Context) error {
 	if n.board == nil {
 		return nil
 	}
-	err := shortcut.Serve(ctx, n.self.Instance, n.board, n.zones, func(id placement.TargetID, file uint32) (*os.File, error) {
+	err := shortcircuit.Serve(ctx, n.self.Instance, n.board, n.zones, func(id placement.TargetID, file uint32) (*os.File, error) {
 		d, err := n.target(id)
 		if err != nil {
 			return nil, err

@@ -4,14 +4,14 @@ import (
 	"context"
 	"syscall"
 
-	"github.com/benchfs/benchfs/arena"
+	"github.com/benchfs/benchfs/internal/bufpool"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // handleMeasuring answers what benchmarks ask for.
 func (n *Node) handleMeasuring(s *rpc.Server) {
-	rpc.HandleBulk(s, wire.Ping, func(context.Context, *wire.PingRequest, *arena.Buffer) (*wire.Empty, *arena.Buffer, error) {
+	rpc.HandleBulk(s, wire.Ping, func(context.Context, *wire.PingRequest, *bufpool.Buffer) (*wire.Empty, *bufpool.Buffer, error) {
 		return &wire.Empty{}, nil, nil
 	})
 	rpc.Handle(s, wire.PingPeer, n.pingPeer)

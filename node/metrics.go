@@ -16,11 +16,11 @@ import (
 	httpconfig "github.com/prometheus/common/config"
 
 	"github.com/benchfs/benchfs/config"
-	"github.com/benchfs/benchfs/metrics"
-	"github.com/benchfs/benchfs/metrics/store"
-	"github.com/benchfs/benchfs/placement"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/store"
+	"github.com/benchfs/benchfs/internal/version"
 	"github.com/benchfs/benchfs/transport/ucx"
-	"github.com/benchfs/benchfs/version"
 )
 
 // openMetrics opens this node's part of the cluster's metrics store, if it is to have one, and the agent that pushes the node's own metrics.

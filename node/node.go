@@ -23,22 +23,22 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/benchfs/benchfs/config"
-	"github.com/benchfs/benchfs/discovery/nameserver"
+	"github.com/benchfs/benchfs/internal/auth"
+	"github.com/benchfs/benchfs/internal/cluster/discovery/nameserver"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/replication"
+	"github.com/benchfs/benchfs/internal/shortcircuit"
+	"github.com/benchfs/benchfs/internal/telemetry/access"
+	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/store"
+	"github.com/benchfs/benchfs/internal/telemetry/tracing"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
+	"github.com/benchfs/benchfs/internal/version"
+	"github.com/benchfs/benchfs/internal/vfs"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
-	"github.com/benchfs/benchfs/metrics"
-	"github.com/benchfs/benchfs/metrics/access"
-	"github.com/benchfs/benchfs/metrics/store"
-	"github.com/benchfs/benchfs/placement"
-	"github.com/benchfs/benchfs/replica"
 	"github.com/benchfs/benchfs/rpc"
-	"github.com/benchfs/benchfs/shortcut"
-	"github.com/benchfs/benchfs/tracing"
 	"github.com/benchfs/benchfs/transport"
-	"github.com/benchfs/benchfs/trust"
-	"github.com/benchfs/benchfs/version"
-	"github.com/benchfs/benchfs/vfs"
-	"github.com/benchfs/benchfs/zones"
 )
 
 // ErrDamaged is wrapped by errors about data that cannot be trusted; a person has to look.
@@ -53,7 +53,7 @@ var ErrRestart = metadata.ErrRestart
 // Node is one daemon. Make it with [Open], then [Node.Run] it once.
 type Node struct {
 	host    Host
-	trust   *trust.Trust
+	trust   *auth.Trust
 	log     *zap.Logger
 	cfg     atomic.Pointer[config.Config]
 	dir     string
@@ -65,7 +65,7 @@ type Node struct {
 	registry  *prometheus.Registry
 	zones     *zones.Set
 	events    events
-	board     *shortcut.Board // nil when clients on this machine get no short cut
+	board     *shortcircuit.Board // nil when clients on this machine get no short cut
 	dirs      []*directory
 	copying   *rate.Limiter // of bytes to targets that catch up
 	meta      *metadata.Service
@@ -109,7 +109,7 @@ type Node struct {
 // Open takes the data directory and the ports and opens what the node keeps on disk. It serves nobody yet. Whatever is wrong with the
 // configuration, the directory or the ports is said here, in one line.
 func Open(ctx context.Context, cfg *config.Config, host Host) (_ *Node, err error) {
-	known, err := trust.Open(cfg.Network.Trust())
+	known, err := auth.Open(cfg.Network.Trust())
 	if err != nil {
 		return nil, fmt.Errorf("network: %w", err)
 	}
@@ -146,7 +146,7 @@ func Open(ctx context.Context, cfg *config.Config, host Host) (_ *Node, err erro
 
 // CheckFiles says what is wrong with the files that a configuration names.
 func CheckFiles(cfg *config.Config) error {
-	_, known := trust.Open(cfg.Network.Trust())
+	_, known := auth.Open(cfg.Network.Trust())
 	_, rules := store.RuleConfig{Files: cfg.Metrics.Rules}.Check()
 	_, forward := forwardClient(cfg.Metrics.ForwardConfig)
 	var web error
@@ -337,7 +337,7 @@ func (n *Node) join(ctx context.Context) error {
 				t, _ := n.meta.Map().Target(id)
 				return t.State.Answers()
 			}
-			d.Target = replica.New(replica.Config{
+			d.Target = replication.New(replication.Config{
 				ID: id, Store: d.store, Disk: d.disk, Cluster: n.meta, Peers: n.rpc, Lease: lease, Unsure: n.moved, Limit: n.copying,
 				Log: d.log.Named("replica"), Registerer: d.metrics,
 			})

@@ -10,7 +10,7 @@ import (
 	"net/url"
 	"slices"
 
-	"github.com/benchfs/benchfs/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/metrics"
 )
 
 // otherStore answers in place of a metrics store that this node does not have: it passes requests on to one that it pushes to.

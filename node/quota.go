@@ -6,10 +6,10 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/benchfs/benchfs/command"
 	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/state"
-	"github.com/benchfs/benchfs/zones"
 )
 
 // quota returns what a user or a directory may hold. The zero value is any amount, which root may.

@@ -7,9 +7,9 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/benchfs/benchfs/command"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/state"
-	"github.com/benchfs/benchfs/posix"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 

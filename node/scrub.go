@@ -12,7 +12,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/benchfs/benchfs/chunkstore"
-	"github.com/benchfs/benchfs/replica"
+	"github.com/benchfs/benchfs/internal/replication"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -141,7 +141,7 @@ func (n *Node) scrub(ctx context.Context, t *directory) error {
 
 func (d *directory) scrubAll(ctx context.Context, limit *rate.Limiter) error {
 	for after := (chunkstore.ID{}); ; {
-		page, err := replica.Page(ctx, d.disk, after, scrubPage)
+		page, err := replication.Page(ctx, d.disk, after, scrubPage)
 		if err != nil || len(page) == 0 {
 			return err
 		}

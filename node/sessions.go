@@ -4,8 +4,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata/state"
-	"github.com/benchfs/benchfs/posix"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 

@@ -12,7 +12,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/benchfs/benchfs/zones"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
 const (

@@ -8,10 +8,10 @@ import (
 	"sync"
 
 	"github.com/benchfs/benchfs/chunkstore"
-	"github.com/benchfs/benchfs/command"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/state"
-	"github.com/benchfs/benchfs/placement"
-	"github.com/benchfs/benchfs/posix"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 

@@ -13,11 +13,11 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
-	"github.com/benchfs/benchfs/posix"
 	"github.com/benchfs/benchfs/rpc/wire"
-	"github.com/benchfs/benchfs/zones"
 )
 
 // clientCaches are those that clients may tell of.

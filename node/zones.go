@@ -11,11 +11,11 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
+	"github.com/benchfs/benchfs/internal/version"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
-	"github.com/benchfs/benchfs/placement"
-	"github.com/benchfs/benchfs/version"
-	"github.com/benchfs/benchfs/zones"
 )
 
 const (

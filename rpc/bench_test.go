@@ -16,13 +16,13 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/arena"
+	"github.com/benchfs/benchfs/internal/auth"
+	"github.com/benchfs/benchfs/internal/bufpool"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/transport"
 	"github.com/benchfs/benchfs/transport/tcp"
 	"github.com/benchfs/benchfs/transport/ucx"
-	"github.com/benchfs/benchfs/trust"
 )
 
 // The figures to compare: what a call costs beside a bare loop over the same sockets. Run them together:
@@ -32,10 +32,10 @@ import (
 const large = 4 << 20
 
 // memory is what reads return: hot in no cache, as in a real server.
-var memory = sync.OnceValue(func() []*arena.Buffer {
-	all := make([]*arena.Buffer, 32)
+var memory = sync.OnceValue(func() []*bufpool.Buffer {
+	all := make([]*bufpool.Buffer, 32)
 	for i := range all {
-		all[i] = arena.Get(large)
+		all[i] = bufpool.Get(large)
 		clear(all[i].B)
 	}
 	return all
@@ -44,12 +44,12 @@ var memory = sync.OnceValue(func() []*arena.Buffer {
 func serveMemory(s *rpc.Server) {
 	memory() // its first touch is slow
 	var next atomic.Uint32
-	read := func(_ context.Context, r *wire.ReadChunkRequest, _ *arena.Buffer) (*wire.ReadChunkReply, *arena.Buffer, error) {
+	read := func(_ context.Context, r *wire.ReadChunkRequest, _ *bufpool.Buffer) (*wire.ReadChunkReply, *bufpool.Buffer, error) {
 		b := memory()[int(next.Add(1))%len(memory())]
 		if r.Len == large {
 			return &wire.ReadChunkReply{}, b.Retain(), nil
 		}
-		part := arena.Get(r.Len)
+		part := bufpool.Get(r.Len)
 		copy(part.B, b.B)
 		return &wire.ReadChunkReply{}, part, nil
 	}
@@ -57,7 +57,7 @@ func serveMemory(s *rpc.Server) {
 	worker := wire.ReadChunk
 	worker.ID, worker.Name = 0x7010, "test.worker"
 	rpc.HandleBulk(s, worker, read)
-	rpc.HandleBulk(s, wire.WriteChunk, func(context.Context, *wire.WriteChunkRequest, *arena.Buffer) (*wire.ChangeReply, *arena.Buffer, error) {
+	rpc.HandleBulk(s, wire.WriteChunk, func(context.Context, *wire.WriteChunkRequest, *bufpool.Buffer) (*wire.ChangeReply, *bufpool.Buffer, error) {
 		return nil, nil, nil
 	})
 }
@@ -135,7 +135,7 @@ func BenchmarkRead4MiB(b *testing.B) {
 	if err := os.WriteFile(secret, []byte("sixteen bytes at least"), 0o600); err != nil {
 		b.Fatal(err)
 	}
-	t, err := trust.Open(trust.Files{Secret: secret})
+	t, err := auth.Open(auth.Files{Secret: secret})
 	if err != nil {
 		b.Fatal(err)
 	}

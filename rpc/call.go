@@ -9,10 +9,10 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/arena"
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/transport"
-	"github.com/benchfs/benchfs/zones"
 )
 
 // maxWait bounds the time that a caller may ask for.
@@ -175,7 +175,7 @@ func (p *peer) done() {
 // answer is what a call came to.
 type answer struct {
 	head    []byte
-	body    *arena.Buffer
+	body    *bufpool.Buffer
 	outcome outcome
 	later   bool // none: the handler has to wait
 }

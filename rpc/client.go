@@ -13,10 +13,10 @@ import (
 	"go.opentelemetry.io/otel/trace"
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/codec"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/transport"
-	"github.com/benchfs/benchfs/zones"
 )
 
 // ClientConfig configures a Client.

@@ -11,7 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/benchfs/benchfs/arena"
+	"github.com/benchfs/benchfs/internal/bufpool"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/transport"
@@ -128,8 +128,8 @@ func TestTooLong(t *testing.T) {
 		rpc.Handle(s, echo, func(_ context.Context, r *text) (*text, error) {
 			return &text{strings.Repeat(r.S, transport.MaxHead/2)}, nil
 		})
-		rpc.HandleBulk(s, store, func(context.Context, *text, *arena.Buffer) (*text, *arena.Buffer, error) {
-			return nil, arena.Get(100), nil
+		rpc.HandleBulk(s, store, func(context.Context, *text, *bufpool.Buffer) (*text, *bufpool.Buffer, error) {
+			return nil, bufpool.Get(100), nil
 		})
 	})
 	var st *wire.Status

@@ -10,7 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/benchfs/benchfs/arena"
+	"github.com/benchfs/benchfs/internal/bufpool"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/transport"
 	"github.com/benchfs/benchfs/transport/loopback"
@@ -143,7 +143,7 @@ func testFaults(t *testing.T, seed uint64, counts map[string]int) {
 	var mu sync.Mutex
 	executed := map[string]int{}
 	h := start(t, n.Node("node"), rpc.ServerConfig{Workers: 4}, func(s *rpc.Server) {
-		rpc.HandleBulk(s, store, func(_ context.Context, r *text, body *arena.Buffer) (*text, *arena.Buffer, error) {
+		rpc.HandleBulk(s, store, func(_ context.Context, r *text, body *bufpool.Buffer) (*text, *bufpool.Buffer, error) {
 			mu.Lock()
 			defer mu.Unlock()
 			executed[r.S]++

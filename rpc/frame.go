@@ -4,10 +4,10 @@ import (
 	"runtime"
 	"sync"
 
-	"github.com/benchfs/benchfs/codec"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/transport"
-	"github.com/benchfs/benchfs/zones"
 )
 
 // kind says what a frame is.

@@ -4,8 +4,8 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/benchfs/benchfs/arena"
-	"github.com/benchfs/benchfs/codec"
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/internal/codec"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -18,7 +18,7 @@ type method struct {
 	eager         bool
 	stats         *methodStats
 	// handle decodes the request's fields, calls the handler and returns the reply. It keeps fields.
-	handle func(ctx context.Context, fields []byte, body *arena.Buffer) (codec.Message, *arena.Buffer, error)
+	handle func(ctx context.Context, fields []byte, body *bufpool.Buffer) (codec.Message, *bufpool.Buffer, error)
 }
 
 // Option changes how a method is served.
@@ -42,7 +42,7 @@ func Waits(m *method) { m.waits = true }
 func Handle[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](s *Server, m wire.Method[Req, Resp],
 	h func(ctx context.Context, req *Req) (*Resp, error), opts ...Option,
 ) {
-	s.add(&method{id: m.ID, name: m.Name, handle: func(ctx context.Context, fields []byte, _ *arena.Buffer) (codec.Message, *arena.Buffer, error) {
+	s.add(&method{id: m.ID, name: m.Name, handle: func(ctx context.Context, fields []byte, _ *bufpool.Buffer) (codec.Message, *bufpool.Buffer, error) {
 		req := new(Req)
 		if err := decode(fields, PQ(req)); err != nil {
 			return nil, nil, malformed(m.Name, err)
@@ -58,9 +58,9 @@ func Handle[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](s *Server, m wir
 // HandleBulk is Handle for methods whose frames carry data. body is nil without any, and borrowed until h returns; Retain it
 // to keep it longer. The buffer that h returns belongs to the server, which releases it when it is sent.
 func HandleBulk[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](s *Server, m wire.Method[Req, Resp],
-	h func(ctx context.Context, req *Req, body *arena.Buffer) (*Resp, *arena.Buffer, error), opts ...Option,
+	h func(ctx context.Context, req *Req, body *bufpool.Buffer) (*Resp, *bufpool.Buffer, error), opts ...Option,
 ) {
-	s.add(&method{id: m.ID, name: m.Name, bulk: true, handle: func(ctx context.Context, fields []byte, body *arena.Buffer) (codec.Message, *arena.Buffer, error) {
+	s.add(&method{id: m.ID, name: m.Name, bulk: true, handle: func(ctx context.Context, fields []byte, body *bufpool.Buffer) (codec.Message, *bufpool.Buffer, error) {
 		req := new(Req)
 		if err := decode(fields, PQ(req)); err != nil {
 			return nil, nil, malformed(m.Name, err)

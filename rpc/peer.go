@@ -7,9 +7,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/benchfs/benchfs/arena"
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/transport"
-	"github.com/benchfs/benchfs/zones"
 )
 
 // lingerTime is how long a client may take to hang up after it was told that the server stops.
@@ -155,7 +155,7 @@ func (p *peer) place(head []byte, n int) ([]byte, error) {
 	if err := p.acquire(&hop.bodies, n); err != nil {
 		return nil, err
 	}
-	p.body = load{Buffer: arena.Get(n), n: n, room: &hop.bodies}
+	p.body = load{Buffer: bufpool.Get(n), n: n, room: &hop.bodies}
 	p.getting.begin(n)
 	return p.body.B, nil
 }
@@ -176,7 +176,7 @@ func (p *peer) acquire(r *room, n int) error {
 
 // load is a request's body and the room that it takes.
 type load struct {
-	*arena.Buffer
+	*bufpool.Buffer
 	n    int
 	room *room
 }

@@ -7,13 +7,13 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/benchfs/benchfs/arena"
+	"github.com/benchfs/benchfs/internal/bufpool"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // Pings sends the pings that r describes to the node at addr, and measures them.
 func Pings(ctx context.Context, c *Client, addr string, r *wire.PingPeerRequest) (*wire.PingPeerReply, error) {
-	buf := arena.Get(r.Bytes)
+	buf := bufpool.Get(r.Bytes)
 	defer buf.Release()
 	clear(buf.B)
 	var data [][]byte

@@ -8,7 +8,7 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
-	"github.com/benchfs/benchfs/arena"
+	"github.com/benchfs/benchfs/internal/bufpool"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -52,10 +52,10 @@ func (r *room) wait(ctx context.Context, n int) error {
 
 // Buffer returns n bytes for the body of the answer to the call that ctx belongs to. They count as taken until the answer has left. A
 // handler asks for them once.
-func Buffer(ctx context.Context, n int) (*arena.Buffer, error) {
+func Buffer(ctx context.Context, n int) (*bufpool.Buffer, error) {
 	c := serving(ctx)
 	if c == nil {
-		return arena.Get(n), nil
+		return bufpool.Get(n), nil
 	}
 	if !c.answers.TryAcquire(c.answers.share(n)) {
 		if err := MayWait(ctx); err != nil {
@@ -68,7 +68,7 @@ func Buffer(ctx context.Context, n int) (*arena.Buffer, error) {
 		}
 	}
 	c.taken += c.answers.share(n)
-	return arena.Get(n), nil
+	return bufpool.Get(n), nil
 }
 
 // left gives back the memory of an answer.

@@ -12,8 +12,8 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/transport"
-	"github.com/benchfs/benchfs/zones"
 )
 
 // routeKey names the connections that a call may take.

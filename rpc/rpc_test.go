@@ -11,8 +11,8 @@ import (
 
 	"go.uber.org/goleak"
 
-	"github.com/benchfs/benchfs/arena"
-	"github.com/benchfs/benchfs/codec"
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/internal/codec"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/transport"
@@ -76,7 +76,7 @@ func serveEcho(s *rpc.Server) {
 	same := func(_ context.Context, r *text) (*text, error) { return r, nil }
 	rpc.Handle(s, echo, same)
 	rpc.Handle(s, quick, same, rpc.Inline)
-	rpc.HandleBulk(s, store, func(_ context.Context, r *text, body *arena.Buffer) (*text, *arena.Buffer, error) {
+	rpc.HandleBulk(s, store, func(_ context.Context, r *text, body *bufpool.Buffer) (*text, *bufpool.Buffer, error) {
 		if body != nil {
 			body.Retain()
 		}
@@ -96,7 +96,7 @@ func TestCall(t *testing.T) {
 
 // TestCallBulk sends data of all sizes there and back, many at a time. Every buffer must be back in the arena afterwards.
 func TestCallBulk(t *testing.T) {
-	_, before := arena.Stats()
+	_, before := bufpool.Stats()
 	h := start(t, tcp.New(tcp.Config{}), rpc.ServerConfig{}, serveEcho)
 	var calls sync.WaitGroup
 	for _, n := range []int{0, 1, 4096, 100_000, 5 << 20} {
@@ -116,7 +116,7 @@ func TestCallBulk(t *testing.T) {
 	if err := h.stop(); err != nil {
 		t.Fatal(err)
 	}
-	if _, after := arena.Stats(); after != before {
+	if _, after := bufpool.Stats(); after != before {
 		t.Errorf("%d bytes of the arena were not released", after-before)
 	}
 }
@@ -170,7 +170,7 @@ func TestMethods(t *testing.T) {
 // TestFullPipes fills both directions of the connections, with a server that neither reads while it writes nor the reverse.
 func TestFullPipes(t *testing.T) {
 	h := start(t, tcp.New(tcp.Config{}), rpc.ServerConfig{}, func(s *rpc.Server) {
-		rpc.HandleBulk(s, store, func(_ context.Context, r *text, body *arena.Buffer) (*text, *arena.Buffer, error) {
+		rpc.HandleBulk(s, store, func(_ context.Context, r *text, body *bufpool.Buffer) (*text, *bufpool.Buffer, error) {
 			return r, body.Retain(), nil
 		}, rpc.Inline)
 	})

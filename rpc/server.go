@@ -16,11 +16,11 @@ import (
 	"go.uber.org/zap"
 	"go.uber.org/zap/zapcore"
 
-	"github.com/benchfs/benchfs/arena"
-	"github.com/benchfs/benchfs/codec"
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/transport"
-	"github.com/benchfs/benchfs/zones"
 )
 
 // ServerConfig configures a Server. The zero value serves.
@@ -104,7 +104,7 @@ func NewServer(cfg ServerConfig) *Server {
 func (s *Server) deny(name string, st *wire.Status) *method {
 	return &method{
 		name: name, inline: true, stats: s.stats.method(name),
-		handle: func(context.Context, []byte, *arena.Buffer) (codec.Message, *arena.Buffer, error) {
+		handle: func(context.Context, []byte, *bufpool.Buffer) (codec.Message, *bufpool.Buffer, error) {
 			return nil, nil, st
 		},
 	}

@@ -8,8 +8,8 @@ import (
 	"go.opentelemetry.io/otel/codes"
 	"go.opentelemetry.io/otel/trace"
 
-	"github.com/benchfs/benchfs/codec"
-	"github.com/benchfs/benchfs/zones"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
 // origin is the span that a call comes from, if the call is traced.

@@ -6,7 +6,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/benchfs/benchfs/zones"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
 // classOf returns the class in which zones count an outcome.

@@ -9,9 +9,9 @@ import (
 	"io"
 	"sync"
 
-	"github.com/benchfs/benchfs/arena"
 	"github.com/benchfs/benchfs/chunkstore"
-	"github.com/benchfs/benchfs/zones"
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
 // Store is a [chunkstore.Store] before another. Changes go through to that one and are never answered earlier.
@@ -230,7 +230,7 @@ func (s *Store) Close() error {
 // held is pages that nobody can take away.
 type held struct {
 	first uint32
-	pages []*arena.Buffer
+	pages []*bufpool.Buffer
 }
 
 // copyTo fills p, which begins at byte off of the chunk, and lets the pages go.

@@ -4,8 +4,8 @@ import (
 	"container/list"
 	"math/bits"
 
-	"github.com/benchfs/benchfs/arena"
 	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/internal/bufpool"
 )
 
 const (
@@ -23,7 +23,7 @@ type page struct {
 	unit  uint32 // the page's number in the chunk
 	valid sectors
 	hot   bool // read since it was last considered for eviction
-	buf   *arena.Buffer
+	buf   *bufpool.Buffer
 	place *list.Element
 }
 
@@ -32,7 +32,7 @@ type piece struct {
 	unit  uint32
 	valid sectors
 	span  sectors // that are to have room: those of the page too
-	buf   *arena.Buffer
+	buf   *bufpool.Buffer
 }
 
 // room returns the bytes of the memory for sectors, which are as many as the arena gives: small files take one sector each.
@@ -123,7 +123,7 @@ func (s *pages) remember(g ghost, valid sectors) {
 
 // fill copies the piece's sectors from p, which begins at byte off of the chunk, to a buffer of its own.
 func (w *piece) fill(p []byte, off int64) {
-	w.buf = arena.Get(int(w.span.room()))
+	w.buf = bufpool.Get(int(w.span.room()))
 	for i := range pageSectors {
 		if w.valid&(1<<i) == 0 {
 			continue

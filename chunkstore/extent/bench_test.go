@@ -15,9 +15,9 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/benchfs/benchfs/arena"
 	"github.com/benchfs/benchfs/chunkstore"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/internal/posix"
 )
 
 // benchBytes is what the disk benchmarks work on, so that neither a cache nor an allocation of the disk flatters them.
@@ -32,7 +32,7 @@ func parallel(b *testing.B, size, depth int, do func(i int, p []byte) error) {
 	b.ResetTimer()
 	for range depth {
 		wg.Go(func() {
-			buf := arena.Get(size)
+			buf := bufpool.Get(size)
 			defer buf.Release()
 			for i := next.Add(1) - 1; i < int64(b.N); i = next.Add(1) - 1 {
 				if err := do(int(i), buf.B); err != nil {
@@ -88,7 +88,7 @@ func BenchmarkDisk(b *testing.B) {
 	defer raw.Close()
 	parallel(b, chunkBytes, 4, func(int, []byte) error { return nil }) // touches the buffers
 	fill := func(write func(p []byte, off int64) error) {
-		p := arena.Get(chunkBytes)
+		p := bufpool.Get(chunkBytes)
 		defer p.Release()
 		for off := int64(0); off < benchBytes; off += chunkBytes {
 			if err := write(p.B, off); err != nil {

@@ -12,9 +12,9 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/chunkstore"
-	"github.com/benchfs/benchfs/codec"
-	"github.com/benchfs/benchfs/failpoint"
-	"github.com/benchfs/benchfs/vfs"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/failpoint"
+	"github.com/benchfs/benchfs/internal/vfs"
 )
 
 const (

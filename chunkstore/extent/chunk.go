@@ -6,7 +6,7 @@ import (
 	"sync"
 
 	"github.com/benchfs/benchfs/chunkstore"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
 )
 
 // run is a piece of a chunk that lies in one piece in one data file.

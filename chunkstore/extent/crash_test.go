@@ -14,13 +14,13 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/benchfs/benchfs/arena"
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/chunkstore/memstore"
-	"github.com/benchfs/benchfs/failpoint"
-	"github.com/benchfs/benchfs/posix"
-	"github.com/benchfs/benchfs/vfs"
-	"github.com/benchfs/benchfs/vfs/memfs"
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/internal/failpoint"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/vfs"
+	"github.com/benchfs/benchfs/internal/vfs/memfs"
 )
 
 // spyFS calls before ahead of every call that changes the file system. When before returns an error, the call has no effect.
@@ -94,7 +94,7 @@ func digest(t testing.TB, s chunkstore.Store, seed maphash.Seed) uint64 {
 	h.SetSeed(seed)
 	err := s.Walk(t.Context(), chunkstore.ID{}, func(i chunkstore.Info) error {
 		fmt.Fprintln(&h, i.ID, i.Version, i.Length, i.Bytes)
-		b := arena.Get(int(i.Length) + 1)
+		b := bufpool.Get(int(i.Length) + 1)
 		defer b.Release()
 		n, err := s.ReadAt(t.Context(), i.ID, b.B, 0)
 		h.Write(b.B[:n])
@@ -123,7 +123,7 @@ func changeOf(rng *rand.Rand, ino posix.Ino, version uint64) change {
 	switch k := rng.IntN(20); {
 	case k < 14:
 		return func(ctx context.Context, s chunkstore.Store) error {
-			b := arena.Get(int(n) + 1)
+			b := bufpool.Get(int(n) + 1)
 			defer b.Release()
 			for i := range b.B {
 				b.B[i] = byte(i>>8) + byte(version)

@@ -11,9 +11,9 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/benchfs/benchfs/arena"
 	"github.com/benchfs/benchfs/chunkstore/uring"
-	"github.com/benchfs/benchfs/vfs"
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/internal/vfs"
 )
 
 // transfer moves whole sectors between memory and a data file.
@@ -124,7 +124,7 @@ func (d *uringDriver) settleIn(files []*dataFile) error {
 			return fmt.Errorf("register files: %w", d.refused)
 		}
 	}
-	for _, m := range arena.Regions()[d.known:] {
+	for _, m := range bufpool.Regions()[d.known:] {
 		if d.refused = d.ring.Register(m); d.refused != nil {
 			return fmt.Errorf("register buffers: %w", d.refused)
 		}

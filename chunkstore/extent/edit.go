@@ -7,8 +7,8 @@ import (
 	"io/fs"
 	"syscall"
 
-	"github.com/benchfs/benchfs/failpoint"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/failpoint"
+	"github.com/benchfs/benchfs/internal/posix"
 )
 
 var (

@@ -5,7 +5,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/vfs"
+	"github.com/benchfs/benchfs/internal/vfs"
 )
 
 // eraOf names the time since which the operating system remembers all that was written to a directory, flushed or not: since

@@ -12,9 +12,9 @@ import (
 	"testing"
 
 	"github.com/benchfs/benchfs/chunkstore"
-	"github.com/benchfs/benchfs/vfs"
-	"github.com/benchfs/benchfs/vfs/faultfs"
-	"github.com/benchfs/benchfs/vfs/memfs"
+	"github.com/benchfs/benchfs/internal/vfs"
+	"github.com/benchfs/benchfs/internal/vfs/faultfs"
+	"github.com/benchfs/benchfs/internal/vfs/memfs"
 )
 
 func must(t testing.TB, errs ...error) {

@@ -5,7 +5,7 @@ import (
 	"reflect"
 	"testing"
 
-	"github.com/benchfs/benchfs/codec"
+	"github.com/benchfs/benchfs/internal/codec"
 )
 
 // FuzzRecord decodes anything; what is accepted must survive being coded again and applied to a chunk.

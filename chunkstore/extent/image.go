@@ -4,7 +4,7 @@ import (
 	"hash/crc32"
 	"unsafe"
 
-	"github.com/benchfs/benchfs/arena"
+	"github.com/benchfs/benchfs/internal/bufpool"
 )
 
 // direct is the least number of bytes worth a transfer of their own to save copying them.
@@ -14,8 +14,8 @@ const direct = 64 << 10
 // if that is aligned, the others in one of ours.
 type image struct {
 	first uint32
-	own   []byte        // the caller's; the first sectors
-	rest  *arena.Buffer // those behind; nil when there are none
+	own   []byte          // the caller's; the first sectors
+	rest  *bufpool.Buffer // those behind; nil when there are none
 }
 
 // newImage returns an image for the sectors that p, at byte off of a chunk, touches. The caller releases it.
@@ -27,7 +27,7 @@ func newImage(p []byte, off int64) image {
 		}
 	}
 	if n := int(sectorsOf(off+int64(len(p)))-int64(m.first))*sectorBytes - len(m.own); n > 0 {
-		m.rest = arena.Get(n)
+		m.rest = bufpool.Get(n)
 	}
 	return m
 }

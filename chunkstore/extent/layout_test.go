@@ -4,9 +4,9 @@ import (
 	"bytes"
 	"testing"
 
-	"github.com/benchfs/benchfs/arena"
 	"github.com/benchfs/benchfs/chunkstore"
-	"github.com/benchfs/benchfs/vfs/memfs"
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/internal/vfs/memfs"
 )
 
 // TestChunksLieInOnePiece writes several chunks side by side, in steps or in odd records.
@@ -18,7 +18,7 @@ func TestChunksLieInOnePiece(t *testing.T) {
 	}{{"1 MiB steps", 1 << 20}, {"64 KiB steps", 64 << 10}, {"odd records", 47008}} {
 		t.Run(tt.name, func(t *testing.T) {
 			s := open(t, Config{Dir: "store", FS: memfs.New(), MaxBytes: 64 << 20})
-			b := arena.Get(tt.step)
+			b := bufpool.Get(tt.step)
 			defer b.Release()
 			for off := 0; off < chunkBytes; off += tt.step {
 				for i := range uint64(4) {
@@ -71,7 +71,7 @@ func TestFilesShrink(t *testing.T) {
 	disk := memfs.New()
 	disk.SetLimit(4 << 30)
 	s := open(t, Config{Dir: "store", FS: disk})
-	b := arena.Get(chunkBytes)
+	b := bufpool.Get(chunkBytes)
 	defer b.Release()
 	for i := range uint64(150) {
 		must(t, s.WriteAt(t.Context(), chunkID(i), chunkstore.At(1), b.B, 0))

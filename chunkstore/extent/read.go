@@ -10,8 +10,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/benchfs/benchfs/arena"
 	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/internal/bufpool"
 )
 
 // partSectors is the least that is worth a goroutine of its own, to overlap transfers with checksums.
@@ -21,8 +21,8 @@ const partSectors = 1 << 20 / sectorBytes
 type sight struct {
 	length int64
 	runs   []run
-	sums   []uint32        // of the sectors of runs, in order
-	pages  []*arena.Buffer // of the staged runs, in order
+	sums   []uint32          // of the sectors of runs, in order
+	pages  []*bufpool.Buffer // of the staged runs, in order
 }
 
 // look returns the sight of a range that is cut to the chunk's length, and false when the chunk does not exist. The caller

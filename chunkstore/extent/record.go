@@ -6,8 +6,8 @@ import (
 	"slices"
 
 	"github.com/benchfs/benchfs/chunkstore"
-	"github.com/benchfs/benchfs/codec"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/posix"
 )
 
 const (

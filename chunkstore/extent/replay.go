@@ -10,10 +10,10 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/arena"
 	"github.com/benchfs/benchfs/chunkstore"
-	"github.com/benchfs/benchfs/codec"
-	"github.com/benchfs/benchfs/vfs"
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/vfs"
 )
 
 // replay applies the log files from a generation on and continues the last one.
@@ -139,7 +139,7 @@ func (s *Store) intactRun(id chunkstore.ID, p run, sums []uint32) error {
 	if !s.space.holds(p) {
 		return errLost
 	}
-	m := image{first: p.first, rest: arena.Get(int(p.count) * sectorBytes)}
+	m := image{first: p.first, rest: bufpool.Get(int(p.count) * sectorBytes)}
 	defer m.release()
 	list, read := m.transfers(s.space, []run{p}, false), s.driver.do
 	if cacheable(list) {

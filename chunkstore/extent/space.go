@@ -12,8 +12,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/arena"
-	"github.com/benchfs/benchfs/vfs"
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/internal/vfs"
 )
 
 const (
@@ -204,7 +204,7 @@ func allocate(f vfs.File, off, end int64) error {
 	if !errors.Is(err, syscall.EOPNOTSUPP) {
 		return err
 	}
-	zeros := arena.Get(1 << 20)
+	zeros := bufpool.Get(1 << 20)
 	defer zeros.Release()
 	clear(zeros.B)
 	for off < end {

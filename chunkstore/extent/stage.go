@@ -6,8 +6,8 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/benchfs/benchfs/arena"
 	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/internal/bufpool"
 )
 
 const (
@@ -32,7 +32,7 @@ type stage struct {
 
 // slot is a sector in memory. It belongs to the chunk that has it, whose lock guards it.
 type slot struct {
-	page   *arena.Buffer // nil when free
+	page   *bufpool.Buffer // nil when free
 	id     chunkstore.ID
 	sector uint32
 }
@@ -77,7 +77,7 @@ func (s *stage) put(id chunkstore.ID, sector uint32, content []byte, must bool) 
 	}
 	i := s.free[0]
 	s.free = s.free[1:]
-	page := arena.Get(sectorBytes)
+	page := bufpool.Get(sectorBytes)
 	clear(page.B[copy(page.B, content):])
 	*slots[i] = slot{page, id, sector}
 	return run{sector, 1, stageBase + uint64(i)}, true

@@ -3,7 +3,7 @@ package extent
 import (
 	"context"
 
-	"github.com/benchfs/benchfs/arena"
+	"github.com/benchfs/benchfs/internal/bufpool"
 )
 
 const unloadSectors = 256 // written to the disk together
@@ -24,7 +24,7 @@ func (s *Store) unload() error {
 }
 
 func (s *Store) unloadSome(list []candidate) error {
-	m := image{rest: arena.Get(len(list) * sectorBytes)}
+	m := image{rest: bufpool.Get(len(list) * sectorBytes)}
 	defer m.release()
 	edits := make([]edit, 0, len(list))
 	defer func() {

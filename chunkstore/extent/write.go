@@ -4,8 +4,8 @@ import (
 	"context"
 	"syscall"
 
-	"github.com/benchfs/benchfs/arena"
 	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/internal/bufpool"
 )
 
 // WriteAt implements [chunkstore.Store].
@@ -165,7 +165,7 @@ func (s *Store) blank(ctx context.Context, e *edit, i, off, end int64) error {
 	if e.chunk.allocated(first, first+1) == 0 {
 		return nil
 	}
-	m := image{first: first, rest: arena.Get(sectorBytes)}
+	m := image{first: first, rest: bufpool.Get(sectorBytes)}
 	defer m.release()
 	if err := s.fetch(e, &m, first); err != nil {
 		return err

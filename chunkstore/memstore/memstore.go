@@ -13,7 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/chunkstore"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
 )
 
 const sectorBytes = chunkstore.SectorBytes

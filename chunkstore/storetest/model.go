@@ -8,8 +8,8 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/benchfs/benchfs/arena"
 	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/internal/bufpool"
 )
 
 // model is a chunk as its promises describe it: all its bytes, and which sectors were written.
@@ -123,7 +123,7 @@ func change(t *testing.T, rng *rand.Rand, s chunkstore.Store, models map[chunkst
 	var err error
 	switch k := rng.IntN(20); {
 	case k < 13:
-		b := arena.Get(n + 1)
+		b := bufpool.Get(n + 1)
 		defer b.Release()
 		p := b.B[rng.IntN(2):][:n]
 		for i := range p {
@@ -166,7 +166,7 @@ func compare(t *testing.T, s chunkstore.Store, id chunkstore.ID, m *model, versi
 	if got, err := s.Extents(t.Context(), id, 0, chunkstore.LengthMax); err != nil || !slices.Equal(got, m.extents()) {
 		t.Errorf("Extents(%s) = %v, %v, want %v", id, got, err, m.extents())
 	}
-	b := arena.Get(len(m.data) + 1)
+	b := bufpool.Get(len(m.data) + 1)
 	defer b.Release()
 	if n, err := s.ReadAt(t.Context(), id, b.B, 0); n != len(m.data) || !errors.Is(err, io.EOF) {
 		t.Errorf("ReadAt(%s) = %d, %v, want %d, EOF", id, n, err, len(m.data))

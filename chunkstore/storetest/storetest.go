@@ -11,7 +11,7 @@ import (
 	"testing"
 
 	"github.com/benchfs/benchfs/chunkstore"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
 )
 
 const sector = chunkstore.SectorBytes

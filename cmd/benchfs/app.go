@@ -17,9 +17,9 @@ import (
 	"go.opentelemetry.io/otel/trace"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/cmd/benchfs/internal/tree"
-	"github.com/benchfs/benchfs/posix"
-	"github.com/benchfs/benchfs/tracing"
+	"github.com/benchfs/benchfs/internal/filesync"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/telemetry/tracing"
 )
 
 // app is what verbs work with: the streams, the flags they share and the cluster.
@@ -34,7 +34,7 @@ type app struct {
 	answers *bufio.Reader // in, once a question was asked
 	tracer  trace.Tracer  // nil unless the environment names a collector
 	cluster *client.FS    // nil until a verb needs it
-	files   tree.FS
+	files   filesync.FS
 
 	mu   sync.Mutex
 	code int  // the worst of what was reported
@@ -109,13 +109,13 @@ func (a *app) onFiles(verb func(ctx context.Context, args []string) error) func(
 }
 
 // remote returns the cluster's files.
-func (a *app) remote(ctx context.Context) (tree.FS, error) {
+func (a *app) remote(ctx context.Context) (filesync.FS, error) {
 	if a.files == nil {
 		c, err := a.led(ctx)
 		if err != nil {
 			return nil, err
 		}
-		a.files = tree.NewRemote(ctx, c)
+		a.files = filesync.NewRemote(ctx, c)
 	}
 	return a.files, nil
 }

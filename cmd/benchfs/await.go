@@ -10,19 +10,19 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/cmd/benchfs/internal/daemons"
-	"github.com/benchfs/benchfs/placement"
+	"github.com/benchfs/benchfs/internal/auth"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/localcluster"
 	"github.com/benchfs/benchfs/rpc/wire"
-	"github.com/benchfs/benchfs/trust"
 )
 
 // await returns when every node serves and is up in the others' eyes. Otherwise it says which node is at
 // fault, and what that node's log says last. Nodes that ran before may have been removed from the cluster since.
-func (v *up) await(ctx context.Context, c *daemons.Cluster, started []*daemons.Node) error {
+func (v *up) await(ctx context.Context, c *localcluster.Cluster, started []*localcluster.Node) error {
 	limit, cancel := context.WithTimeout(ctx, v.timeout)
 	defer cancel()
 	files := c.Nodes[0].Config.Network.Trust() // a node may do what a client may
-	t, err := trust.Open(files)
+	t, err := auth.Open(files)
 	if err != nil {
 		return err
 	}
@@ -59,10 +59,10 @@ var errEnded = errors.New("the daemon has ended")
 
 // watcher looks how far the nodes of a cluster are.
 type watcher struct {
-	cluster *daemons.Cluster
-	started []*daemons.Node // the others ran before
-	trust   *trust.Trust
-	files   trust.Files
+	cluster *localcluster.Cluster
+	started []*localcluster.Node // the others ran before
+	trust   *auth.Trust
+	files   auth.Files
 	http    *http.Client
 	client  *client.FS // nil until it is needed
 }
@@ -75,13 +75,13 @@ func (w *watcher) close() {
 }
 
 // late returns a node that is not ready yet, and why: one that has ended before all others, who may be waiting for it.
-func (w *watcher) late(ctx context.Context) (*daemons.Node, error) {
+func (w *watcher) late(ctx context.Context) (*localcluster.Node, error) {
 	for _, n := range w.cluster.Nodes {
 		if !n.Running() {
 			return n, errEnded
 		}
 	}
-	var members []*daemons.Node
+	var members []*localcluster.Node
 	for _, n := range w.cluster.Nodes {
 		err := w.serves(ctx, n)
 		if err != nil && w.removed(ctx, n) {
@@ -117,12 +117,12 @@ func (w *watcher) late(ctx context.Context) (*daemons.Node, error) {
 }
 
 // serves returns nil when a node is ready. Its metrics store may still read its journal, or wait for room on the disk.
-func (w *watcher) serves(ctx context.Context, n *daemons.Node) error {
+func (w *watcher) serves(ctx context.Context, n *localcluster.Node) error {
 	return w.get(ctx, w.trust.URL(n.Config.Metrics.HTTPAddr)+"/readyz")
 }
 
 // removed reports whether a node that ran before is no member of the cluster any more.
-func (w *watcher) removed(ctx context.Context, n *daemons.Node) bool {
+func (w *watcher) removed(ctx context.Context, n *localcluster.Node) bool {
 	if slices.Contains(w.started, n) {
 		return false
 	}

@@ -11,7 +11,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/benchfs/benchfs/bench"
+	"github.com/benchfs/benchfs/internal/bench"
 )
 
 // benchmark holds the flags that all benchmarks share.

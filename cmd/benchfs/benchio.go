@@ -5,7 +5,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/bench"
+	"github.com/benchfs/benchfs/internal/bench"
 )
 
 type benchIO struct {

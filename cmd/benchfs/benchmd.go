@@ -3,7 +3,7 @@ package main
 import (
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/bench"
+	"github.com/benchfs/benchfs/internal/bench"
 )
 
 type benchMD struct {

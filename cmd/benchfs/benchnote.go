@@ -11,8 +11,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/benchfs/benchfs/bench"
-	"github.com/benchfs/benchfs/metrics"
+	"github.com/benchfs/benchfs/internal/bench"
+	"github.com/benchfs/benchfs/internal/telemetry/metrics"
 )
 
 // annotate writes into the cluster's metrics store what the benchmark is doing, until stop is called, so that one can lay the

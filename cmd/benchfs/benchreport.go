@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/bench"
+	"github.com/benchfs/benchfs/internal/bench"
 )
 
 // resultsDir returns where reports are kept unless the user says otherwise, or "" when he has no home.
@@ -87,7 +87,7 @@ four repetitions on each side to be sure of anything.`,
 		Example: `  benchfs bench io --repeat 5 --results /tmp/old
   benchfs bench io --repeat 5 --results /tmp/new --depth 8
   benchfs bench compare /tmp/old /tmp/new
-  benchfs bench compare --tolerance 15 docs/performance /tmp/new`,
+  benchfs bench compare --tolerance 15 test/results/performance /tmp/new`,
 		Args: cobra.ExactArgs(2),
 		RunE: func(_ *cobra.Command, args []string) error {
 			old, err := bench.Load(args[0])

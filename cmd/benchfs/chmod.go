@@ -6,7 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/cmd/benchfs/internal/tree"
+	"github.com/benchfs/benchfs/internal/filesync"
 )
 
 type chmod struct {
@@ -56,7 +56,7 @@ func (a *app) each(names []string, recursive bool, f func(name string, info fs.F
 	}
 	for _, name := range names {
 		if recursive {
-			if err := tree.Walk(a.files, name, visit); err != nil {
+			if err := filesync.Walk(a.files, name, visit); err != nil {
 				return err
 			}
 			continue

@@ -9,8 +9,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/cmd/benchfs/internal/tree"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/filesync"
+	"github.com/benchfs/benchfs/internal/posix"
 )
 
 // usage is how full the file system is. Sizes are bytes of files, of which each takes its copies.
@@ -135,7 +135,7 @@ func (v *du) run(_ context.Context, args []string) error {
 
 // sum returns the bytes of a file, or of a directory with all below it, and prints what is to be printed.
 func (v *du) sum(name string, info fs.FileInfo, level int) (int64, error) {
-	a := tree.Attr(info)
+	a := filesync.Attr(info)
 	if a.Nlink > 1 && !a.Mode.IsDir() {
 		if v.seen[a.Ino] {
 			return 0, nil
@@ -157,7 +157,7 @@ func (v *du) sum(name string, info fs.FileInfo, level int) (int64, error) {
 				v.report(err)
 				continue
 			}
-			n, err := v.sum(tree.Join(name, e.Name()), info, level+1)
+			n, err := v.sum(filesync.Join(name, e.Name()), info, level+1)
 			if err != nil {
 				return 0, err
 			}

@@ -7,7 +7,7 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/benchfs/benchfs/cmd/benchfs/internal/daemons"
+	"github.com/benchfs/benchfs/internal/localcluster"
 )
 
 // patience is how long a daemon may take to end by itself; it promises to need less.
@@ -34,7 +34,7 @@ func (a *app) down(dir string) error {
 		return err
 	}
 	defer unlock()
-	c, err := daemons.Open(dir)
+	c, err := localcluster.Open(dir)
 	if err != nil {
 		return err
 	}

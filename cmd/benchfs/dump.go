@@ -12,8 +12,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/cmd/benchfs/internal/tree"
-	"github.com/benchfs/benchfs/vfs"
+	"github.com/benchfs/benchfs/internal/filesync"
+	"github.com/benchfs/benchfs/internal/vfs"
 )
 
 func dumpCommand(a *app) *cobra.Command {
@@ -38,7 +38,7 @@ func (a *app) dump(ctx context.Context, name string) error {
 	if name == "-" {
 		return c.Volume().Dump(ctx, a.out)
 	}
-	f, err := tree.Local{}.Create(name, 0o600)
+	f, err := filesync.Local{}.Create(name, 0o600)
 	if err != nil {
 		return err
 	}

@@ -10,8 +10,8 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"github.com/benchfs/benchfs/cmd/benchfs/internal/tree"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/filesync"
+	"github.com/benchfs/benchfs/internal/posix"
 )
 
 // entry is a file as --json shows it.
@@ -49,7 +49,7 @@ var typeNames = map[posix.Mode]string{
 }
 
 func (a *app) entry(name string, info fs.FileInfo) (entry, error) {
-	at := tree.Attr(info)
+	at := filesync.Attr(info)
 	e := entry{
 		Name: info.Name(), Path: name, Type: typeNames[at.Mode.Type()],
 		Size: at.Size, Allocated: at.Blocks * 512,

@@ -9,7 +9,7 @@ import (
 	"syscall"
 	"unicode"
 
-	"github.com/benchfs/benchfs/cmd/benchfs/internal/tree"
+	"github.com/benchfs/benchfs/internal/filesync"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -64,12 +64,12 @@ func explain(err error) string {
 	case hinted:
 		return explain(e.error) + "\n" + e.hint
 	case *fs.PathError:
-		return fmt.Sprintf("cannot %s %s: %s", phrase(e.Op), tree.Quote(e.Path), reason(e.Err))
+		return fmt.Sprintf("cannot %s %s: %s", phrase(e.Op), filesync.Quote(e.Path), reason(e.Err))
 	case *os.LinkError:
 		if e.Op == "symlink" { // its old name is just text
-			return fmt.Sprintf("cannot %s %s: %s", phrase(e.Op), tree.Quote(e.New), reason(e.Err))
+			return fmt.Sprintf("cannot %s %s: %s", phrase(e.Op), filesync.Quote(e.New), reason(e.Err))
 		}
-		return fmt.Sprintf("cannot %s %s to %s: %s", phrase(e.Op), tree.Quote(e.Old), tree.Quote(e.New), reason(e.Err))
+		return fmt.Sprintf("cannot %s %s to %s: %s", phrase(e.Op), filesync.Quote(e.Old), filesync.Quote(e.New), reason(e.Err))
 	}
 	return reason(err)
 }

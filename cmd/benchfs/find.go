@@ -9,7 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/cmd/benchfs/internal/tree"
+	"github.com/benchfs/benchfs/internal/filesync"
 )
 
 type find struct {
@@ -56,7 +56,7 @@ func (v *find) run(_ context.Context, args []string) error {
 		return err
 	}
 	for _, root := range args {
-		err := tree.Walk(v.files, root, func(name string, info fs.FileInfo, err error) error {
+		err := filesync.Walk(v.files, root, func(name string, info fs.FileInfo, err error) error {
 			if err != nil {
 				v.report(err)
 				return nil
@@ -173,7 +173,7 @@ func (v *find) compileType() error {
 		wanted[k[0]] = true
 	}
 	v.test(func(_ string, info fs.FileInfo) (bool, error) {
-		k := modeString(tree.Attr(info).Mode)[0]
+		k := modeString(filesync.Attr(info).Mode)[0]
 		if k == '-' {
 			k = 'f'
 		}

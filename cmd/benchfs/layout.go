@@ -5,7 +5,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/placement"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
 )
 
 // layout is what layout get prints. Zero fields of a directory mean that its files get the cluster's default.

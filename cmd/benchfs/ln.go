@@ -9,7 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/cmd/benchfs/internal/tree"
+	"github.com/benchfs/benchfs/internal/filesync"
 )
 
 type ln struct {
@@ -35,7 +35,7 @@ func lnCommand(a *app) *cobra.Command {
 func (v *ln) run(_ context.Context, args []string) error {
 	target, name := args[0], args[1]
 	if info, err := v.files.Stat(name); err == nil && info.IsDir() {
-		name = tree.Into(name, target)
+		name = filesync.Into(name, target)
 	}
 	link := v.files.Link
 	if v.symbolic {
@@ -69,8 +69,8 @@ func (v *ln) replaceable(target, name string) error {
 		}
 		return err
 	}
-	if tree.Attr(from).Ino == tree.Attr(to).Ino {
-		return fmt.Errorf("%s and %s are the same file", tree.Quote(target), tree.Quote(name))
+	if filesync.Attr(from).Ino == filesync.Attr(to).Ino {
+		return fmt.Errorf("%s and %s are the same file", filesync.Quote(target), filesync.Quote(name))
 	}
 	return nil
 }

@@ -11,7 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/cmd/benchfs/internal/tree"
+	"github.com/benchfs/benchfs/internal/filesync"
 )
 
 type ls struct {
@@ -129,7 +129,7 @@ func (v *ls) dir(name string, title bool) error {
 			v.report(err)
 			continue
 		}
-		files = append(files, named{e.Name(), tree.Join(name, e.Name()), info})
+		files = append(files, named{e.Name(), filesync.Join(name, e.Name()), info})
 	}
 	if title && !v.json {
 		if v.blocks {
@@ -141,7 +141,7 @@ func (v *ls) dir(name string, title bool) error {
 	if v.long && !v.json {
 		space := int64(0)
 		for _, f := range files {
-			space += tree.Attr(f.info).Blocks * 512
+			space += filesync.Attr(f.info).Blocks * 512
 		}
 		fmt.Fprintln(v.out, "total", size(space, v.unit))
 	}
@@ -184,7 +184,7 @@ func (v *ls) print(files []named) error {
 }
 
 func (v *ls) row(f named) []string {
-	a := tree.Attr(f.info)
+	a := filesync.Attr(f.info)
 	name := v.printable(f.name)
 	if a.Mode.IsSymlink() {
 		target, err := v.files.Readlink(f.path)

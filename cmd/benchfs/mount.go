@@ -20,7 +20,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/client/fusefs"
+	"github.com/benchfs/benchfs/internal/fusefs"
 )
 
 type mount struct {

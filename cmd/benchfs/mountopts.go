@@ -13,8 +13,8 @@ import (
 	"github.com/spf13/pflag"
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/client/fusefs"
-	"github.com/benchfs/benchfs/trust"
+	"github.com/benchfs/benchfs/internal/auth"
+	"github.com/benchfs/benchfs/internal/fusefs"
 )
 
 // mountOptions are the choices for a mount.
@@ -24,8 +24,8 @@ type mountOptions struct {
 	timeout time.Duration // for the cluster to answer a request
 	log     string        // file
 	job     string
-	sloppy  bool        // options that do not exist are ignored
-	trust   trust.Files // for a cluster that wants proof; the zero value means those of the environment
+	sloppy  bool       // options that do not exist are ignored
+	trust   auth.Files // for a cluster that wants proof; the zero value means those of the environment
 }
 
 func defaultMountOptions() mountOptions {

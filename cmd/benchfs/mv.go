@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/cmd/benchfs/internal/tree"
+	"github.com/benchfs/benchfs/internal/filesync"
 )
 
 type mv struct {
@@ -53,9 +53,9 @@ func (v *mv) move(ctx context.Context, src, dst string) error {
 	}
 	if to, err := v.files.Lstat(dst); err == nil {
 		switch {
-		case tree.Attr(to).Ino == tree.Attr(from).Ino:
-			return fmt.Errorf("%s and %s are the same file", tree.Quote(src), tree.Quote(dst)) // rename(2) would do nothing
-		case v.mood == "no-clobber", v.mood == "interactive" && !v.confirm(ctx, "replace "+tree.Quote(dst)+"?"):
+		case filesync.Attr(to).Ino == filesync.Attr(from).Ino:
+			return fmt.Errorf("%s and %s are the same file", filesync.Quote(src), filesync.Quote(dst)) // rename(2) would do nothing
+		case v.mood == "no-clobber", v.mood == "interactive" && !v.confirm(ctx, "replace "+filesync.Quote(dst)+"?"):
 			return nil
 		}
 	} else if !errors.Is(err, fs.ErrNotExist) {

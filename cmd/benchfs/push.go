@@ -17,7 +17,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/metrics"
 )
 
 // pushBytes is how much text goes into one request: less than a store takes.

@@ -9,8 +9,8 @@ import (
 	"path/filepath"
 	"testing"
 
-	"github.com/benchfs/benchfs/metrics"
-	tsstore "github.com/benchfs/benchfs/metrics/store"
+	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	tsstore "github.com/benchfs/benchfs/internal/telemetry/store"
 )
 
 // TestPush pushes more than one request can take into a real store, as a file and as text from elsewhere.

@@ -13,7 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/trust"
+	"github.com/benchfs/benchfs/internal/auth"
 )
 
 // maxAnswer bounds an answer of the metrics store in memory.
@@ -184,7 +184,7 @@ func askWith(ctx context.Context, c *http.Client, urls []string) (body []byte, e
 }
 
 // baseURL returns where the HTTP API of a node is, whose address may have a scheme.
-func baseURL(t *trust.Trust, addr string) string {
+func baseURL(t *auth.Trust, addr string) string {
 	if !strings.Contains(addr, "://") {
 		addr = t.URL(addr)
 	}

@@ -12,7 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/cmd/benchfs/internal/tree"
+	"github.com/benchfs/benchfs/internal/filesync"
 )
 
 type rm struct {
@@ -45,7 +45,7 @@ func rmCommand(a *app) *cobra.Command {
 }
 
 func (v *rm) run(ctx context.Context, args []string) error {
-	r := tree.Remover{FS: v.files, Pool: tree.NewPool(16), Report: v.report}
+	r := filesync.Remover{FS: v.files, Pool: filesync.NewPool(16), Report: v.report}
 	defer v.progress(ctx, "rm", &r.Files, nil)()
 	for _, name := range args {
 		info, err := v.removable(name)
@@ -53,7 +53,7 @@ func (v *rm) run(ctx context.Context, args []string) error {
 		case v.mood == "force" && (errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR)):
 		case err != nil:
 			v.report(err)
-		case v.mood == "interactive" && !v.confirm(ctx, "remove "+tree.Quote(name)+"?"):
+		case v.mood == "interactive" && !v.confirm(ctx, "remove "+filesync.Quote(name)+"?"):
 		default:
 			r.Remove(ctx, name, info.IsDir() && v.recursive)
 		}
@@ -73,7 +73,7 @@ func (v *rm) removable(name string) (fs.FileInfo, error) {
 	case err != nil:
 		return nil, err
 	case base == "." || base == "..":
-		return nil, fmt.Errorf("refusing to remove '.' or '..': leaving %s alone", tree.Quote(name))
+		return nil, fmt.Errorf("refusing to remove '.' or '..': leaving %s alone", filesync.Quote(name))
 	case name != bare && !info.IsDir():
 		return nil, &fs.PathError{Op: "remove", Path: name, Err: syscall.ENOTDIR}
 	case info.IsDir() && !v.recursive && !v.dir:

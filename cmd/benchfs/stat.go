@@ -6,7 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/cmd/benchfs/internal/tree"
+	"github.com/benchfs/benchfs/internal/filesync"
 )
 
 type stat struct {
@@ -48,7 +48,7 @@ func (v *stat) run(_ context.Context, args []string) error {
 		if v.json {
 			err = list.add(e)
 		} else {
-			err = v.show(e, modeString(tree.Attr(info).Mode))
+			err = v.show(e, modeString(filesync.Attr(info).Mode))
 		}
 		if err != nil {
 			return err

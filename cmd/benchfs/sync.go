@@ -10,7 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/cmd/benchfs/internal/tree"
+	"github.com/benchfs/benchfs/internal/filesync"
 )
 
 type syncVerb struct {
@@ -72,7 +72,7 @@ func (v *syncVerb) run(ctx context.Context, src, dst string) error {
 	}
 	defer to.close()
 	if !from.remote && !to.remote {
-		return usagef("neither %s nor %s is in a cluster: begin its name with a colon, as in :/data", tree.Quote(src), tree.Quote(dst))
+		return usagef("neither %s nor %s is in a cluster: begin its name with a colon, as in :/data", filesync.Quote(src), filesync.Quote(dst))
 	}
 	var failed atomic.Int64
 	report := func(err error) {
@@ -80,12 +80,12 @@ func (v *syncVerb) run(ctx context.Context, src, dst string) error {
 		v.report(err)
 	}
 	one := from.remote && to.remote && from.cluster == to.cluster
-	s := tree.Syncer{
-		Copier:   tree.Copier{From: from, To: to, SameFS: one, Recursive: true, Pool: tree.NewPool(v.jobs), Report: report},
+	s := filesync.Syncer{
+		Copier:   filesync.Copier{From: from, To: to, SameFS: one, Recursive: true, Pool: filesync.NewPool(v.jobs), Report: report},
 		Checksum: v.checksum, Delete: v.remove, Dry: v.dry, Tell: v.tell,
 	}
 	start := time.Now()
-	stop := v.progress(ctx, "sync", &s.Bytes, func(ctx context.Context) int64 { return tree.Size(ctx, from, []string{from.name}) })
+	stop := v.progress(ctx, "sync", &s.Bytes, func(ctx context.Context) int64 { return filesync.Size(ctx, from, []string{from.name}) })
 	err = s.Sync(ctx, from.name, to.name)
 	if err == nil && !v.dry {
 		err = to.Sync()
@@ -129,7 +129,7 @@ func (v *syncVerb) tellSum(s *synced) error {
 
 // place is a directory of this machine or of a cluster.
 type place struct {
-	tree.FS
+	filesync.FS
 	name    string
 	remote  bool
 	cluster string // its id, "" for this machine
@@ -140,7 +140,7 @@ type place struct {
 func (v *syncVerb) place(ctx context.Context, name string) (*place, error) {
 	servers, rest, found := strings.Cut(name, ":/")
 	if !found || strings.Contains(servers, "/") {
-		return &place{FS: tree.Local{}, name: name, close: func() {}}, nil
+		return &place{FS: filesync.Local{}, name: name, close: func() {}}, nil
 	}
 	p := &place{name: "/" + rest, remote: true, close: func() {}}
 	if servers == "" {
@@ -155,7 +155,7 @@ func (v *syncVerb) place(ctx context.Context, name string) (*place, error) {
 	if err != nil {
 		return nil, err
 	}
-	p.FS = tree.NewRemote(ctx, c)
+	p.FS = filesync.NewRemote(ctx, c)
 	p.close = func() { _ = c.Close() } // all was synced, or has failed already
 	if p.cluster, err = clusterID(ctx, c); err != nil {
 		p.close()

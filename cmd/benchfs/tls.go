@@ -12,16 +12,16 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/trust"
+	"github.com/benchfs/benchfs/internal/auth"
 )
 
 const year = 365 * 24 * time.Hour
 
 // known returns what this process proves itself with to a cluster.
-var known = sync.OnceValues(func() (*trust.Trust, error) { return trust.Open(trust.FromEnv()) })
+var known = sync.OnceValues(func() (*auth.Trust, error) { return auth.Open(auth.FromEnv()) })
 
 // httpClient returns a client for nodes' HTTP that protects its connections as t says.
-func httpClient(t *trust.Trust, timeout time.Duration) *http.Client {
+func httpClient(t *auth.Trust, timeout time.Duration) *http.Client {
 	return &http.Client{Timeout: timeout, Transport: &http.Transport{TLSClientConfig: t.Config(), Proxy: http.ProxyFromEnvironment, IdleConnTimeout: timeout}}
 }
 
@@ -83,13 +83,13 @@ func tlsIssueCommand(a *app) *cobra.Command {
 			if filepath.Base(args[1]) != args[1] || args[1] == "ca" {
 				return usagef("%q cannot be the name of a certificate", args[1])
 			}
-			authority, err := trust.LoadAuthority(args[0])
+			authority, err := auth.LoadAuthority(args[0])
 			if err != nil {
 				return err
 			}
-			role := trust.Client
+			role := auth.Client
 			if node {
-				role = trust.Node
+				role = auth.Node
 			}
 			return authority.Issue(args[0], args[1], role, hosts, valid)
 		},
@@ -105,11 +105,11 @@ func tlsFlags(cmd *cobra.Command, hosts *[]string, valid *time.Duration) {
 }
 
 // tlsFiles are what nodes and clients prove themselves with.
-type tlsFiles struct{ node, client trust.Files }
+type tlsFiles struct{ node, client auth.Files }
 
 func tlsFilesIn(dir string) tlsFiles {
-	files := func(name string) trust.Files {
-		return trust.Files{Cert: filepath.Join(dir, name+".pem"), Key: filepath.Join(dir, name+".key"), CA: filepath.Join(dir, "ca.pem")}
+	files := func(name string) auth.Files {
+		return auth.Files{Cert: filepath.Join(dir, name+".pem"), Key: filepath.Join(dir, name+".key"), CA: filepath.Join(dir, "ca.pem")}
 	}
 	return tlsFiles{files("node"), files("client")}
 }
@@ -128,14 +128,14 @@ func initTLS(dir string, hosts []string, valid time.Duration) (tlsFiles, error) 
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return tlsFiles{}, err
 	}
-	authority, err := trust.NewAuthority(dir)
+	authority, err := auth.NewAuthority(dir)
 	if errors.Is(err, fs.ErrExist) {
 		return tlsFiles{}, hinted{err, "'benchfs tls issue' makes more certificates of an authority that is there."}
 	} else if err != nil {
 		return tlsFiles{}, err
 	}
 	hosts = append(hosts, "localhost", "127.0.0.1", "::1")
-	if err := errors.Join(authority.Issue(dir, "node", trust.Node, hosts, valid), authority.Issue(dir, "client", trust.Client, nil, valid)); err != nil {
+	if err := errors.Join(authority.Issue(dir, "node", auth.Node, hosts, valid), authority.Issue(dir, "client", auth.Client, nil, valid)); err != nil {
 		return tlsFiles{}, err
 	}
 	return tlsFilesIn(dir), nil

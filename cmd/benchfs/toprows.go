@@ -12,7 +12,7 @@ import (
 	"github.com/prometheus/common/expfmt"
 	"github.com/prometheus/common/model"
 
-	"github.com/benchfs/benchfs/zones"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
 // tally is what was counted of something so far.

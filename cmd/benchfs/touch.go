@@ -11,7 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/cmd/benchfs/internal/tree"
+	"github.com/benchfs/benchfs/internal/filesync"
 )
 
 type touch struct {
@@ -76,7 +76,7 @@ func (v *touch) times() error {
 		if err != nil {
 			return err
 		}
-		v.atime, v.mtime = tree.Attr(info).Atime.Time(), info.ModTime()
+		v.atime, v.mtime = filesync.Attr(info).Atime.Time(), info.ModTime()
 		return nil
 	}
 	v.atime, v.mtime = at, at

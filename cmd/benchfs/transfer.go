@@ -13,7 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/cmd/benchfs/internal/tree"
+	"github.com/benchfs/benchfs/internal/filesync"
 )
 
 // transfer is what put, get and cp have in common.
@@ -49,7 +49,7 @@ has copied when it ends survives a loss of power.`,
 			if args[0] == "-" && len(args) == 2 {
 				return v.fromStdin(ctx, args[1])
 			}
-			return v.run(ctx, "put", tree.Local{}, a.files, args)
+			return v.run(ctx, "put", filesync.Local{}, a.files, args)
 		}),
 	})
 }
@@ -72,7 +72,7 @@ A file that exists is replaced when the new one is whole.`,
 			if dst := args[len(args)-1]; dst == "-" || dst == "/dev/stdout" { // which may be a file that others write to too
 				return a.cat(ctx, args[:len(args)-1])
 			}
-			return v.run(ctx, "get", a.files, tree.Local{}, args)
+			return v.run(ctx, "get", a.files, filesync.Local{}, args)
 		}),
 	})
 }
@@ -92,7 +92,7 @@ func cpCommand(a *app) *cobra.Command {
 }
 
 // run copies all but the last of args to the last.
-func (v *transfer) run(ctx context.Context, verb string, from, to tree.FS, args []string) error {
+func (v *transfer) run(ctx context.Context, verb string, from, to filesync.FS, args []string) error {
 	if v.jobs < 1 {
 		return usagef("--jobs: %d is less than 1", v.jobs)
 	}
@@ -101,11 +101,11 @@ func (v *transfer) run(ctx context.Context, verb string, from, to tree.FS, args 
 	if err != nil {
 		return err
 	}
-	c := tree.Copier{
+	c := filesync.Copier{
 		From: from, To: to, SameFS: from == to, Recursive: v.recursive || v.archive, Owners: v.owner || v.archive, Force: v.force, Keep: v.keep,
-		Pool: tree.NewPool(v.jobs), Report: v.report,
+		Pool: filesync.NewPool(v.jobs), Report: v.report,
 	}
-	size := func(ctx context.Context) int64 { return tree.Size(ctx, from, sources) }
+	size := func(ctx context.Context) int64 { return filesync.Size(ctx, from, sources) }
 	defer v.progress(ctx, verb, &c.Bytes, size)()
 	for src, name := range v.names(to, sources, dst, into) {
 		c.Copy(ctx, src, name)
@@ -117,17 +117,17 @@ func (v *transfer) run(ctx context.Context, verb string, from, to tree.FS, args 
 }
 
 // names yields each source with the name that it is to get in fsys. It reports those that would replace an earlier one.
-func (a *app) names(fsys tree.FS, sources []string, dst string, into bool) iter.Seq2[string, string] {
+func (a *app) names(fsys filesync.FS, sources []string, dst string, into bool) iter.Seq2[string, string] {
 	return func(yield func(src, name string) bool) {
 		given := map[string]string{}
 		for _, src := range sources {
 			name := dst
 			if into {
-				name = tree.Into(dst, src)
+				name = filesync.Into(dst, src)
 			}
 			if first, ok := given[name]; ok && first != src {
 				if there, err := fsys.Lstat(name); !errors.Is(err, fs.ErrNotExist) && (err != nil || !there.IsDir()) {
-					a.report(fmt.Errorf("%s and %s would both become %s: the second is left out", tree.Quote(first), tree.Quote(src), tree.Quote(name)))
+					a.report(fmt.Errorf("%s and %s would both become %s: the second is left out", filesync.Quote(first), filesync.Quote(src), filesync.Quote(name)))
 					continue
 				}
 			}
@@ -139,7 +139,7 @@ func (a *app) names(fsys tree.FS, sources []string, dst string, into bool) iter.
 }
 
 // destination reports whether files go into dst, a directory, or get its name.
-func destination(fsys tree.FS, dst string, many bool) (into bool, err error) {
+func destination(fsys filesync.FS, dst string, many bool) (into bool, err error) {
 	info, err := fsys.Stat(dst)
 	switch {
 	case err == nil && info.IsDir():
@@ -147,7 +147,7 @@ func destination(fsys tree.FS, dst string, many bool) (into bool, err error) {
 	case many && err != nil:
 		return false, err
 	case many || err == nil && strings.HasSuffix(dst, "/"):
-		return false, fmt.Errorf("%s is not a directory", tree.Quote(dst))
+		return false, fmt.Errorf("%s is not a directory", filesync.Quote(dst))
 	}
 	return false, nil
 }
@@ -168,7 +168,7 @@ func (v *transfer) fromStdin(ctx context.Context, name string) error {
 	_, err = io.Copy(f, io.TeeReader(v.input(ctx), &done))
 	stop()
 	if err != nil {
-		return tree.Failed(f, name, err)
+		return filesync.Failed(f, name, err)
 	}
 	if err = f.Commit(0, time.Time{}); err != nil {
 		return err

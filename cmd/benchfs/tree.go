@@ -7,7 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/cmd/benchfs/internal/tree"
+	"github.com/benchfs/benchfs/internal/filesync"
 )
 
 type treeVerb struct {
@@ -95,7 +95,7 @@ func (v *treeVerb) draw(dir, indent string, level int) error {
 		}
 		name := v.printable(e.Name())
 		if e.Type()&fs.ModeSymlink != 0 {
-			target, err := v.files.Readlink(tree.Join(dir, e.Name()))
+			target, err := v.files.Readlink(filesync.Join(dir, e.Name()))
 			if err != nil {
 				v.report(err)
 			}
@@ -109,7 +109,7 @@ func (v *treeVerb) draw(dir, indent string, level int) error {
 			continue
 		}
 		v.dirs++
-		if err := v.draw(tree.Join(dir, e.Name()), indent+below, level+1); err != nil {
+		if err := v.draw(filesync.Join(dir, e.Name()), indent+below, level+1); err != nil {
 			return err
 		}
 	}
@@ -134,7 +134,7 @@ func (v *treeVerb) branch(name string, info fs.FileInfo, level int) (*branch, er
 			v.report(err)
 			continue
 		}
-		below, err := v.branch(tree.Join(name, e.Name()), info, level+1)
+		below, err := v.branch(filesync.Join(name, e.Name()), info, level+1)
 		if err != nil {
 			v.report(err)
 		}

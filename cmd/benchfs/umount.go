@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/client/fusefs"
+	"github.com/benchfs/benchfs/internal/fusefs"
 )
 
 func umountCommand(a *app) *cobra.Command {

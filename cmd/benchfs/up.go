@@ -16,10 +16,10 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/cmd/benchfs/internal/daemons"
 	"github.com/benchfs/benchfs/config"
-	"github.com/benchfs/benchfs/placement"
-	"github.com/benchfs/benchfs/trust"
+	"github.com/benchfs/benchfs/internal/auth"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/localcluster"
 )
 
 const defaultPort = 50051
@@ -96,7 +96,7 @@ func (v *up) grow(ctx context.Context) error {
 		return err
 	}
 	defer unlock()
-	c, err := daemons.Open(dir)
+	c, err := localcluster.Open(dir)
 	if err != nil {
 		return err
 	}
@@ -107,7 +107,7 @@ func (v *up) grow(ctx context.Context) error {
 }
 
 // start starts the nodes that do not run, and stops them again when the cluster does not come up.
-func (v *up) start(ctx context.Context, c *daemons.Cluster, program string) error {
+func (v *up) start(ctx context.Context, c *localcluster.Cluster, program string) error {
 	started, err := c.Start(program)
 	if err == nil {
 		err = v.await(ctx, c, started)
@@ -167,7 +167,7 @@ func lockCluster(dir string, create bool) (_ string, unlock func(), err error) {
 	if dir, err = filepath.EvalSymlinks(dir); err != nil {
 		return "", nil, err
 	}
-	lock, err := daemons.Lock(dir)
+	lock, err := localcluster.Lock(dir)
 	if err != nil {
 		return "", nil, err
 	}
@@ -175,8 +175,8 @@ func lockCluster(dir string, create bool) (_ string, unlock func(), err error) {
 }
 
 // open returns the cluster in dir, a new one if there is none.
-func (v *up) open(dir string) (*daemons.Cluster, error) {
-	c, err := daemons.Open(dir)
+func (v *up) open(dir string) (*localcluster.Cluster, error) {
+	c, err := localcluster.Open(dir)
 	if errors.Is(err, fs.ErrNotExist) {
 		like, err := config.Load(os.DevNull, os.Environ()) // the defaults and the environment
 		if err != nil {
@@ -194,7 +194,7 @@ func (v *up) open(dir string) (*daemons.Cluster, error) {
 			}
 			like.Network.TLSCert, like.Network.TLSKey, like.Network.TLSCA = files.node.Cert, files.node.Key, files.node.CA
 		}
-		c, err := daemons.Create(dir, v.nodes, v.port, *like)
+		c, err := localcluster.Create(dir, v.nodes, v.port, *like)
 		if errors.Is(err, syscall.EADDRINUSE) {
 			err = fmt.Errorf("%w; choose other ports with --port", err)
 		}
@@ -219,10 +219,10 @@ func (v *up) open(dir string) (*daemons.Cluster, error) {
 }
 
 // tell prints where the cluster is and what to do with it.
-func (v *up) tell(c *daemons.Cluster, started int) error {
+func (v *up) tell(c *localcluster.Cluster, started int) error {
 	t := table{}
 	known := c.Nodes[0].Config.Network.Trust()
-	web, err := trust.Open(known)
+	web, err := auth.Open(known)
 	if err != nil {
 		return err
 	}

@@ -16,7 +16,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/benchfs/benchfs/cmd/benchfs/internal/tree"
+	"github.com/benchfs/benchfs/internal/filesync"
 )
 
 // benchfs runs a command line with a local directory in the cluster's place: the verbs see one interface for both.
@@ -26,7 +26,7 @@ func benchfs(args ...string) (out, errs string, code int) {
 
 func benchfsIn(in string, args ...string) (string, string, int) {
 	var out, errs bytes.Buffer
-	a := &app{in: strings.NewReader(in), out: &out, errs: &errs, umask: 0o022, files: tree.Local{}}
+	a := &app{in: strings.NewReader(in), out: &out, errs: &errs, umask: 0o022, files: filesync.Local{}}
 	if err := a.execute(context.Background(), args); err != nil {
 		a.report(err)
 	}
@@ -238,7 +238,7 @@ func TestInterruptedGetLeavesNothing(t *testing.T) {
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
 	var errs bytes.Buffer
-	a := &app{out: &errs, errs: &errs, files: tree.Local{}}
+	a := &app{out: &errs, errs: &errs, files: filesync.Local{}}
 	if err := a.execute(ctx, []string{"get", dir + "/a", dir + "/copy"}); err != nil {
 		a.report(err)
 	}

@@ -11,7 +11,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/config"
-	"github.com/benchfs/benchfs/metrics/access"
+	"github.com/benchfs/benchfs/internal/telemetry/access"
 )
 
 // Rights below a directory. None is to start programs: the daemon starts none.

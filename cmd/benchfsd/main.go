@@ -15,9 +15,9 @@ import (
 
 	"github.com/benchfs/benchfs/cmd/internal/heap"
 	"github.com/benchfs/benchfs/config"
-	"github.com/benchfs/benchfs/failpoint"
+	"github.com/benchfs/benchfs/internal/failpoint"
+	"github.com/benchfs/benchfs/internal/version"
 	"github.com/benchfs/benchfs/node"
-	"github.com/benchfs/benchfs/version"
 )
 
 // Exit codes, as docs/operations.md has them.

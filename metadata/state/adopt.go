@@ -3,9 +3,9 @@ package state
 import (
 	"slices"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/placement"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // A dump is older than what it replaces. Chunks may have outlived it that carry numbers given since then, so these are left out.

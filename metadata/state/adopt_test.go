@@ -5,9 +5,9 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/placement"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // TestAdopt loads a dump into a cluster whose nodes have joined in another order.

@@ -7,8 +7,8 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // populate makes n empty files in directories of 1000, as one client does.

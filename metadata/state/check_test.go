@@ -5,8 +5,8 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // TestCheck plants every kind of fault, lets it go through a snapshot, finds it and repairs it.

@@ -3,8 +3,8 @@ package state
 import (
 	"syscall"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // Claim says that only one session may see and change the names in a directory, and the directory's attributes. So it knows what comes of

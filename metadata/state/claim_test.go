@@ -4,8 +4,8 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // TestClaim has one session claim directory d of a/d/{sub,f}, and the other one come near it.

@@ -5,8 +5,8 @@ import (
 	"slices"
 	"syscall"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/placement"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 func (c *change) joinNode(m *command.JoinNode) command.Result {

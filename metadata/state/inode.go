@@ -6,8 +6,8 @@ import (
 
 	"github.com/tidwall/btree"
 
-	"github.com/benchfs/benchfs/placement"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
 )
 
 // inode is what the state keeps of each inode. Without pointers, and in 96 bytes: there are many.

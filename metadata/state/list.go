@@ -4,7 +4,7 @@ import (
 	"iter"
 	"strings"
 
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
 )
 
 // NextIno returns the number that no inode had yet, nor any after it.

@@ -4,8 +4,8 @@ import (
 	"cmp"
 	"syscall"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // locksMax is how many locks there can be, over all files.

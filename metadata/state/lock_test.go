@@ -7,8 +7,8 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // TestLocks runs scripts of "OWNER TYPE START END", where TYPE is r, w or u, or R, W and U for flock(2)'s. Odd owners belong to the

@@ -5,8 +5,8 @@ import (
 	"slices"
 	"syscall"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // mendRounds bounds how often the namespace is checked again: removing a name may leave an inode without one, and that takes

@@ -4,8 +4,8 @@ import (
 	"maps"
 	"math"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // Owned is what belongs to a user.

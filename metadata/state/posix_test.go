@@ -9,10 +9,10 @@ import (
 
 	"pgregory.net/rapid"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/command/commandtest"
-	"github.com/benchfs/benchfs/posix"
-	"github.com/benchfs/benchfs/posix/posixtest"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/metadata/command/commandtest"
+	"github.com/benchfs/benchfs/test/posixtest"
 )
 
 func TestPOSIX(t *testing.T) {

@@ -3,9 +3,9 @@ package state
 import (
 	"fmt"
 
-	"github.com/benchfs/benchfs/codec"
-	"github.com/benchfs/benchfs/placement"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/posix"
 )
 
 // relink makes a state of the tables of a snapshot: it checks that they fit together and derives what follows from them. Names

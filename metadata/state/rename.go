@@ -3,8 +3,8 @@ package state
 import (
 	"syscall"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 func (c *change) rename(m *command.Rename) command.Result {

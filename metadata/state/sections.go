@@ -6,9 +6,9 @@ import (
 
 	"github.com/tidwall/btree"
 
-	"github.com/benchfs/benchfs/codec"
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/placement"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // section is one table's part of a snapshot.

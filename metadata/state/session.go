@@ -4,8 +4,8 @@ import (
 	"math"
 	"syscall"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // maxOutcomes is how many results are kept for a session. Beyond, its changes are refused with EAGAIN until it has

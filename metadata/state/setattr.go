@@ -4,9 +4,9 @@ import (
 	"cmp"
 	"syscall"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/placement"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 const (

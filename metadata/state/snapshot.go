@@ -8,7 +8,7 @@ import (
 	"hash/crc32"
 	"io"
 
-	"github.com/benchfs/benchfs/codec"
+	"github.com/benchfs/benchfs/internal/codec"
 )
 
 // A snapshot is a header and blocks; docs/formats.md describes them.

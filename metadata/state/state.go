@@ -10,9 +10,9 @@ import (
 
 	"github.com/tidwall/btree"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/placement"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // State is the replicated metadata. Apply and Freeze are called by one goroutine; everything else by anyone at any time.

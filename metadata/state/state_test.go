@@ -8,9 +8,9 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/placement"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 var testLayout = placement.Layout{ChunkBytes: 4 << 20, Replicas: 1}

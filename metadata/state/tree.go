@@ -3,8 +3,8 @@ package state
 import (
 	"github.com/tidwall/btree"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 func newTree[T any](less func(a, b T) bool) *btree.BTreeG[T] {

@@ -4,8 +4,8 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // lastName says what kind of name a path ended with.

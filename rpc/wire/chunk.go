@@ -2,9 +2,9 @@ package wire
 
 import (
 	"github.com/benchfs/benchfs/chunkstore"
-	"github.com/benchfs/benchfs/codec"
-	"github.com/benchfs/benchfs/placement"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/posix"
 )
 
 // Methods that a node answers for its own target. Bulk data travels as the frame's body.

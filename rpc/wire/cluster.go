@@ -3,9 +3,9 @@ package wire
 import (
 	"fmt"
 
-	"github.com/benchfs/benchfs/codec"
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/placement"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // Methods about the cluster itself.

@@ -1,6 +1,6 @@
 package wire
 
-import "github.com/benchfs/benchfs/codec"
+import "github.com/benchfs/benchfs/internal/codec"
 
 // Methods that carry all of the metadata to a file and back, in the form of a snapshot. The metadata leader answers them.
 var (

@@ -1,8 +1,8 @@
 package wire
 
 import (
-	"github.com/benchfs/benchfs/codec"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/posix"
 )
 
 // Fsck has the metadata leader compare the namespace with itself and with the chunks.

@@ -3,8 +3,8 @@ package wire
 import (
 	"time"
 
-	"github.com/benchfs/benchfs/codec"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/posix"
 )
 
 // Methods by which the metadata leader has mounts forget what they were told.

@@ -1,8 +1,8 @@
 package wire
 
 import (
-	"github.com/benchfs/benchfs/codec"
-	"github.com/benchfs/benchfs/command"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // Methods that ask the metadata leader about locks.

@@ -1,10 +1,10 @@
 package wire
 
 import (
-	"github.com/benchfs/benchfs/codec"
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/placement"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // Mutate returns the method that sends commands of kind k. All are answered by the metadata leader, and safe to repeat

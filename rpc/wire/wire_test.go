@@ -16,8 +16,8 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/benchfs/benchfs/codec"
-	"github.com/benchfs/benchfs/command"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 

@@ -12,11 +12,11 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/placement"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/vfs/faultfs"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/test/simulate"
-	"github.com/benchfs/benchfs/vfs/faultfs"
 )
 
 // machines is the nemesis of a simulated cluster.

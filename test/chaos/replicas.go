@@ -9,8 +9,8 @@ import (
 
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/placement"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )

@@ -16,9 +16,9 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/bench"
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/placement"
+	"github.com/benchfs/benchfs/internal/bench"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 

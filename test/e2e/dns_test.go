@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/benchfs/benchfs/discovery/nameserver"
+	"github.com/benchfs/benchfs/internal/cluster/discovery/nameserver"
 	"github.com/benchfs/benchfs/test/ports"
 )
 
@@ -38,7 +38,7 @@ func dig(t *testing.T, addr string, args ...string) string {
 // TestDNS asks a cluster's name servers with dig, and finds the cluster by them: a command, and a node that becomes a member.
 func TestDNS(t *testing.T) {
 	if _, err := exec.LookPath("dig"); err != nil {
-		t.Skip("dig is missing; scripts/deps installs it")
+		t.Skip("dig is missing; test/scripts/deps installs it")
 	}
 	t.Parallel()
 	const domain = "fs.example"

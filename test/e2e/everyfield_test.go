@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/benchfs/benchfs/zones"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
 // bounds are the least and the most that a number may be.

@@ -23,9 +23,9 @@ import (
 	"github.com/prometheus/common/model"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/placement"
-	"github.com/benchfs/benchfs/posix"
-	"github.com/benchfs/benchfs/zones"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
 func (c *Cluster) zones(node int) (s zones.Status) {

@@ -11,9 +11,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/benchfs/benchfs/codec"
-	"github.com/benchfs/benchfs/placement"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/transport/tcp"

@@ -16,7 +16,7 @@ import (
 	"google.golang.org/grpc/reflection/grpc_reflection_v1"
 	grpcstatus "google.golang.org/grpc/status"
 
-	pb "github.com/benchfs/benchfs/metrics/metricspb"
+	pb "github.com/benchfs/benchfs/rpc/metricspb"
 	"github.com/benchfs/benchfs/test/ports"
 )
 

@@ -11,8 +11,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/arena"
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/bufpool"
 	"github.com/benchfs/benchfs/test/e2e"
 )
 
@@ -138,7 +138,7 @@ func TestLocalReadsOfNextDaemon(t *testing.T) {
 // TestFirstReadLeavesNoPages sees that a large file takes the kernel's memory only when it is read again, by whomever.
 func TestFirstReadLeavesNoPages(t *testing.T) {
 	t.Parallel()
-	c, want, got := e2e.Up(t, 1), bytes.Repeat([]byte("page"), 8<<20), arena.Get(32<<20)
+	c, want, got := e2e.Up(t, 1), bytes.Repeat([]byte("page"), 8<<20), bufpool.Get(32<<20)
 	defer got.Release()
 	if err := c.Client().WriteFile("/file", want, 0o644); err != nil {
 		t.Fatal(err)

@@ -16,7 +16,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/benchfs/benchfs/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/metrics"
 )
 
 // The cluster's own store answers, in PromQL, with exactly the operations that were done, at every node.

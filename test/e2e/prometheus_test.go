@@ -12,7 +12,7 @@ import (
 	"github.com/benchfs/benchfs/test/ports"
 )
 
-// debians returns one of the programs of Debian's prometheus, which scripts/prometheus unpacks.
+// debians returns one of the programs of Debian's prometheus, which test/scripts/prometheus unpacks.
 func debians(t *testing.T, name string) string {
 	t.Helper()
 	if path, err := exec.LookPath(name); err == nil {
@@ -23,7 +23,7 @@ func debians(t *testing.T, name string) string {
 		_, err = os.Stat(path)
 	}
 	if err != nil {
-		t.Skip("no " + name + "; scripts/prometheus gets it")
+		t.Skip("no " + name + "; test/scripts/prometheus gets it")
 	}
 	return path
 }
@@ -72,7 +72,7 @@ remote_write: [{url: "http://%s/api/v1/write"}]
 
 	for _, args := range [][]string{
 		{"query", "instant", "http://" + c.HTTP[0], all},
-		{"check", "rules", filepath.Join("..", "..", "metrics", "store", "rules.yml")},
+		{"check", "rules", filepath.Join("..", "..", "internal", "telemetry", "store", "rules.yml")},
 	} {
 		if out, err := exec.Command(promtool, args...).CombinedOutput(); err != nil || !strings.Contains(string(out), fmt.Sprintf("=> %v", want)) && !strings.Contains(string(out), "SUCCESS") {
 			t.Errorf("promtool %s: %v\n%s", strings.Join(args, " "), err, out)

@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/trust"
+	"github.com/benchfs/benchfs/internal/auth"
 )
 
 // With certificates, or with a secret, everything works as without, and strangers get nothing.
@@ -24,19 +24,19 @@ func TestOnlyThoseWhoAreKnown(t *testing.T) {
 	if err := os.WriteFile(secret, []byte("sixteen bytes at least\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	pem := func(d, name string) trust.Files {
-		return trust.Files{Cert: filepath.Join(d, name+".pem"), Key: filepath.Join(d, name+".key"), CA: filepath.Join(d, "ca.pem")}
+	pem := func(d, name string) auth.Files {
+		return auth.Files{Cert: filepath.Join(d, name+".pem"), Key: filepath.Join(d, name+".key"), CA: filepath.Join(d, "ca.pem")}
 	}
-	for name, c := range map[string]struct{ node, client trust.Files }{
+	for name, c := range map[string]struct{ node, client auth.Files }{
 		"certificates": {pem(certs, "node"), pem(certs, "client")},
-		"secret":       {trust.Files{Secret: secret}, trust.Files{Secret: secret}},
+		"secret":       {auth.Files{Secret: secret}, auth.Files{Secret: secret}},
 	} {
 		t.Run(name, func(t *testing.T) { onlyThoseWhoAreKnown(t, c.node, c.client, pem(other, "client")) })
 	}
 }
 
-func onlyThoseWhoAreKnown(t *testing.T, node, known, stranger trust.Files) {
-	env := func(prefix string, f trust.Files) []string {
+func onlyThoseWhoAreKnown(t *testing.T, node, known, stranger auth.Files) {
+	env := func(prefix string, f auth.Files) []string {
 		return []string{prefix + "TLS_CERT=" + f.Cert, prefix + "TLS_KEY=" + f.Key, prefix + "TLS_CA=" + f.CA, prefix + "SECRET_FILE=" + f.Secret}
 	}
 	c := Up(t, 3, append(env("BENCHFS_NETWORK_", node), env("BENCHFS_", known)...)...)
@@ -50,10 +50,10 @@ func onlyThoseWhoAreKnown(t *testing.T, node, known, stranger trust.Files) {
 	if out := c.Run("query", "vector(17)"); !strings.Contains(out, "17") {
 		t.Errorf("query:\n%s", out)
 	}
-	for who, f := range map[string]trust.Files{"somebody without a certificate": {Secret: "none"}, "a client of others": stranger} {
+	for who, f := range map[string]auth.Files{"somebody without a certificate": {Secret: "none"}, "a client of others": stranger} {
 		cmd := c.Command("cluster", "status")
 		if f.Secret == "none" {
-			f = trust.Files{}
+			f = auth.Files{}
 		}
 		cmd.Env = append(cmd.Env, env("BENCHFS_", f)...)
 		if out, err := cmd.CombinedOutput(); err == nil || !strings.Contains(string(out), "BENCHFS_TLS_CERT") {

@@ -19,7 +19,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	grpcstatus "google.golang.org/grpc/status"
 
-	pb "github.com/benchfs/benchfs/metrics/metricspb"
+	pb "github.com/benchfs/benchfs/rpc/metricspb"
 	"github.com/benchfs/benchfs/test/ports"
 )
 

@@ -19,9 +19,9 @@ import (
 	"github.com/coder/websocket/wsjson"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/posix"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/test/e2e"
-	"github.com/benchfs/benchfs/zones"
 )
 
 // status returns a node's zones.

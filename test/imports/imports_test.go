@@ -13,31 +13,22 @@ import (
 
 const module = "github.com/benchfs/benchfs/"
 
-// anyones may be imported by all.
-var anyones = []string{"codec", "arena", "vfs", "journal", "failpoint", "version", "trust", "discovery"}
-
-// allowed says what each package, with those below it, may import besides itself and anyones. Tests are free.
-var allowed = map[string][]string{
-	"codec": nil, "arena": nil, "vfs": nil, "journal": nil, "failpoint": nil, "version": nil, "trust": nil,
-	"discovery":  {"zones"},
-	"config":     nil,
-	"posix":      nil,
-	"transport":  nil,
-	"metrics":    nil,
-	"zones":      {"metrics"},
-	"page":       nil,
-	"placement":  {"posix"},
-	"shortcut":   {"placement", "chunkstore", "zones"},
-	"tracing":    nil,
-	"command":    {"posix", "placement"},
-	"chunkstore": {"zones", "posix", "placement", "metrics"},
-	"rpc":        {"posix", "placement", "command", "chunkstore", "transport", "metrics", "zones"},
-	"client":     {"shortcut", "posix", "placement", "command", "chunkstore", "transport", "metrics", "zones", "rpc"},
-	"metadata":   {"zones", "posix", "placement", "command", "metrics", "rpc/wire"},
-	"replica":    {"posix", "placement", "command", "chunkstore", "transport", "metrics", "zones", "rpc"},
-	"node":       {"tracing", "posix", "placement", "command", "chunkstore", "transport", "metrics", "zones", "rpc", "metadata", "replica", "config", "page", "shortcut"},
-	"bench":      {"posix", "client"},
-	"cmd":        {"tracing", "zones", "posix", "placement", "rpc/wire", "metrics", "client", "config", "node", "bench"},
+// layers lists package trees from the bottom up. A package belongs to the longest entry that is a
+// prefix of its path, and may import its own tree and lower layers only. Tests are exempt.
+var layers = [][]string{
+	{"internal/codec", "internal/bufpool", "internal/vfs", "internal/failpoint", "internal/version", "internal/auth", "rpc/metricspb"},
+	{"internal/wal", "internal/posix", "transport"},
+	{"internal/telemetry"},
+	{"internal/cluster/placement", "internal/cluster/discovery"},
+	{"config", "metadata/command", "chunkstore"},
+	{"rpc/wire", "metadata/state", "internal/shortcircuit"},
+	{"rpc", "metadata"},
+	{"internal/replication", "internal/volume"},
+	{"client", "internal/cluster"},
+	{"metadata/server", "chunkstore/server", "internal/fusefs", "internal/bench", "internal/filesync", "internal/localcluster"},
+	{"internal/fsck", "internal/backup"},
+	{"node"},
+	{"cmd"},
 }
 
 const root = "../.."
@@ -84,25 +75,32 @@ func under(pkg string, trees []string) string {
 	return trees[i]
 }
 
-func TestDirections(t *testing.T) {
-	var trees []string
-	for tree := range allowed {
-		trees = append(trees, tree)
+// findLayer returns the entry of layers that pkg belongs to, or "", and the index of its layer.
+func findLayer(pkg string) (tree string, layer int) {
+	for i, trees := range layers {
+		if t := under(pkg, trees); len(t) > len(tree) {
+			tree, layer = t, i
+		}
 	}
+	return tree, layer
+}
+
+func TestLayers(t *testing.T) {
 	for _, line := range golist(t, "-f", `{{.ImportPath}} {{join .Imports " "}}`, "./...") {
 		pkg, imports, _ := strings.Cut(strings.TrimPrefix(line, module), " ")
-		if strings.HasPrefix(pkg, "test/") {
+		if strings.HasPrefix(pkg, "test/") || strings.HasSuffix(pkg, "test") {
 			continue
 		}
-		tree := under(pkg, trees)
+		tree, layer := findLayer(pkg)
 		if tree == "" {
-			t.Errorf("%s has no place among the packages: give it one here and in docs/architecture.md", pkg)
+			t.Errorf("%s is in no layer: add it here and to docs/architecture.md", pkg)
 			continue
 		}
 		for path := range strings.FieldsSeq(imports) {
-			to, ours := strings.CutPrefix(path, module)
-			if ours && under(to, slices.Concat([]string{tree}, anyones, allowed[tree])) == "" {
-				t.Errorf("%s imports %s, which is not below it", pkg, to)
+			dep, ours := strings.CutPrefix(path, module)
+			depTree, depLayer := findLayer(dep)
+			if ours && depTree != tree && (depTree == "" || depLayer >= layer) {
+				t.Errorf("%s imports %s, which is not in a lower layer", pkg, dep)
 			}
 		}
 	}

@@ -17,7 +17,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/benchfs/benchfs/trust"
+	"github.com/benchfs/benchfs/internal/auth"
 )
 
 // server is a program that takes remote write and answers PromQL.
@@ -51,21 +51,21 @@ func servers() []server {
 }
 
 // certificates makes what a node and its client need to know each other, unless an earlier start did, and returns the node's variables.
-func certificates(dir string) (*trust.Trust, []string, error) {
-	files := trust.Files{Cert: filepath.Join(dir, "node.pem"), Key: filepath.Join(dir, "node.key"), CA: filepath.Join(dir, "ca.pem")}
+func certificates(dir string) (*auth.Trust, []string, error) {
+	files := auth.Files{Cert: filepath.Join(dir, "node.pem"), Key: filepath.Join(dir, "node.key"), CA: filepath.Join(dir, "ca.pem")}
 	if _, err := os.Stat(files.Cert); err != nil {
 		if err := os.MkdirAll(dir, 0o700); err != nil {
 			return nil, nil, err
 		}
-		authority, err := trust.NewAuthority(dir)
+		authority, err := auth.NewAuthority(dir)
 		if err != nil {
 			return nil, nil, err
 		}
-		if err := authority.Issue(dir, "node", trust.Node, []string{"127.0.0.1"}, 24*time.Hour); err != nil {
+		if err := authority.Issue(dir, "node", auth.Node, []string{"127.0.0.1"}, 24*time.Hour); err != nil {
 			return nil, nil, err
 		}
 	}
-	t, err := trust.Open(files)
+	t, err := auth.Open(files)
 	return t, []string{"BENCHFS_NETWORK_TLS_CERT=" + files.Cert, "BENCHFS_NETWORK_TLS_KEY=" + files.Key, "BENCHFS_NETWORK_TLS_CA=" + files.CA}, err
 }
 
@@ -90,7 +90,7 @@ func (s server) start(ctx context.Context, dir string) (*process, error) {
 		return nil, err
 	}
 	args, env := s.args(filepath.Join(dir, data), addr)
-	var known *trust.Trust
+	var known *auth.Trust
 	if s.mutual {
 		var files []string
 		if known, files, err = certificates(filepath.Join(dir, "tls")); err != nil {

@@ -14,12 +14,12 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/command"
-	"github.com/benchfs/benchfs/command/commandtest"
-	"github.com/benchfs/benchfs/posix"
-	"github.com/benchfs/benchfs/posix/posixtest"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/metadata/command/commandtest"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/test/e2e"
+	"github.com/benchfs/benchfs/test/posixtest"
 )
 
 func TestLibrary(t *testing.T) {

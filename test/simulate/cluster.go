@@ -16,8 +16,8 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/vfs/memfs"
 	"github.com/benchfs/benchfs/transport/loopback"
-	"github.com/benchfs/benchfs/vfs/memfs"
 )
 
 // Cluster is a set of nodes that have nothing but each other. It lives within a bubble of testing/synctest.

@@ -12,10 +12,10 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/vfs/faultfs"
+	"github.com/benchfs/benchfs/internal/vfs/memfs"
 	"github.com/benchfs/benchfs/node"
 	"github.com/benchfs/benchfs/transport"
-	"github.com/benchfs/benchfs/vfs/faultfs"
-	"github.com/benchfs/benchfs/vfs/memfs"
 )
 
 // Node is a machine: what it has on its disk outlives what it runs.

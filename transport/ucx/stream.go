@@ -16,7 +16,7 @@ import (
 	"time"
 	"unsafe"
 
-	"github.com/benchfs/benchfs/arena"
+	"github.com/benchfs/benchfs/internal/bufpool"
 	"github.com/benchfs/benchfs/transport"
 )
 
@@ -48,7 +48,7 @@ type stream struct {
 	reading sync.Mutex // guards the next four
 	rest    []byte     // of the message that is being read
 	held    message    // where it lies, or:
-	buf     *arena.Buffer
+	buf     *bufpool.Buffer
 	read    uint64 // bytes that the other end has sent at once
 	told    uint64 // of them, it knows that they were read
 
@@ -139,7 +139,7 @@ func (s *stream) hold(m message) error {
 		s.fail(transport.ErrTooLong)
 		return fmt.Errorf("%w: message of %d bytes", transport.ErrTooLong, m.len)
 	}
-	b := arena.Get(m.len)
+	b := bufpool.Get(m.len)
 	if err := s.fetch(m, b.B); err != nil {
 		b.Release()
 		return err

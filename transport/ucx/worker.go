@@ -20,7 +20,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/arena"
+	"github.com/benchfs/benchfs/internal/bufpool"
 )
 
 // status is an error of UCX.
@@ -302,7 +302,7 @@ func memory(b []byte) C.ucp_mem_h {
 	ctx, _ := device()
 	mapped.Lock()
 	defer mapped.Unlock()
-	for i, r := range arena.Regions() {
+	for i, r := range bufpool.Regions() {
 		if i == len(mapped.regions) {
 			var m C.ucp_mem_h
 			if check(C.context_map(ctx, unsafe.Pointer(&r[0]), C.size_t(len(r)), &m)) != nil {

@@ -1,0 +1,172 @@
+package nameserver
+
+import (
+	"cmp"
+	"encoding/json"
+	"maps"
+	"net/http"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/miekg/dns"
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
+)
+
+// zoneName is the server zone of the name server.
+const zoneName = "dns"
+
+const (
+	topNames = 100       // counted at once
+	halfLife = time.Hour // after which a question counts half among them
+)
+
+// types are those that are counted apart.
+var types = []uint16{dns.TypeA, dns.TypeAAAA, dns.TypeSRV, dns.TypeTXT, dns.TypeSOA, dns.TypeNS, dns.TypeANY}
+
+// stats tells what was asked for.
+type stats struct {
+	zones   *zones.Set
+	zone    *zones.Zone // times and bytes
+	queries *prometheus.CounterVec
+	last    uint64        // queries when the last second began
+	rate    atomic.Uint64 // queries in the last second
+	hits    atomic.Uint64 // queries for which there were records in memory
+
+	mu     sync.Mutex
+	counts map[[2]string]uint64 // by type and code
+	names  sketch
+	aged   time.Time
+}
+
+func newStats(cfg Config) *stats {
+	s := &stats{
+		zones: cfg.Zones, zone: cfg.Zones.Zone(zones.Servers, zoneName), counts: map[[2]string]uint64{}, names: sketch{}, aged: time.Now(),
+		queries: prometheus.NewCounterVec(prometheus.CounterOpts{Name: "benchfs_dns_queries_total", Help: "Questions by DNS, by type and the answer's code."}, []string{"type", "code"}),
+	}
+	cfg.Registerer.MustRegister(s.queries, prometheus.NewCounterFunc(prometheus.CounterOpts{
+		Name: "benchfs_dns_cache_hits_total", Help: "Questions by DNS that were answered with records from memory.",
+	}, func() float64 { return float64(s.hits.Load()) }))
+	return s
+}
+
+// classes are the codes as a zone has them; others are the asker's fault.
+var classes = map[int]zones.Class{dns.RcodeSuccess: zones.OK, dns.RcodeRefused: zones.Denied, dns.RcodeServerFailure: zones.Retry}
+
+func (s *stats) count(w dns.ResponseWriter, r *dns.Msg, code int, q zones.Request) {
+	class, ok := classes[code]
+	if !ok {
+		class = zones.Client
+	}
+	q.Class = class
+	s.zones.Served(w.RemoteAddr(), s.zone, q)
+	kind := "other"
+	if t := r.Question[0].Qtype; slices.Contains(types, t) {
+		kind = dns.TypeToString[t]
+	}
+	s.answered(kind, code)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.names.add(dns.CanonicalName(r.Question[0].Name))
+}
+
+func (s *stats) answered(kind string, code int) {
+	s.queries.WithLabelValues(kind, dns.RcodeToString[code]).Inc()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.counts[[2]string{kind, dns.RcodeToString[code]}]++
+}
+
+// tick is called each second.
+func (s *stats) tick() {
+	n := s.zone.Requests()
+	s.rate.Store(n - min(s.last, n))
+	s.last = n
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if time.Since(s.aged) > halfLife {
+		s.names.halve()
+		s.aged = time.Now()
+	}
+}
+
+// sketch counts the names that are asked for most, by the space-saving algorithm: a new name takes the place and the count of the rarest. So
+// whoever asks for ever new names takes up no memory, and a name that is asked for often stays.
+type sketch map[string]Name
+
+// Name is how often a name was asked for: at most Count times, and at least Count-Error times.
+type Name struct {
+	Name  string `json:"name"`
+	Count uint64 `json:"count"`
+	Error uint64 `json:"error"`
+}
+
+func (s sketch) add(name string) {
+	n, known := s[name]
+	if !known {
+		n.Name = name
+		if len(s) >= topNames {
+			rarest := slices.MinFunc(slices.Collect(maps.Values(s)), func(a, b Name) int { return cmp.Compare(a.Count, b.Count) })
+			delete(s, rarest.Name)
+			n.Count, n.Error = rarest.Count, rarest.Count
+		}
+	}
+	n.Count++
+	s[name] = n
+}
+
+func (s sketch) halve() {
+	for name, n := range s {
+		if n.Count, n.Error = n.Count/2, n.Error/2; n.Count == 0 {
+			delete(s, name)
+			continue
+		}
+		s[name] = n
+	}
+}
+
+// Status is what /status/dns shows.
+type Status struct {
+	Domain  string            `json:"domain"`
+	Addr    string            `json:"addr"`
+	PerSec  uint64            `json:"queries_per_sec"`
+	Mean    float64           `json:"response_ms"` // in the last minute
+	Hits    uint64            `json:"cache_hits"`
+	Errors  uint64            `json:"errors"` // all codes but NOERROR and NXDOMAIN
+	Types   map[string]uint64 `json:"types"`
+	Codes   map[string]uint64 `json:"codes"`
+	Names   []Name            `json:"names"`   // asked for most, in the last hours
+	Records []string          `json:"records"` // as a zone file has them
+}
+
+// ServeHTTP answers with the [Status].
+func (s *Server) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
+	st := Status{Domain: s.cfg.Domain, Addr: s.Addr(), PerSec: s.stats.rate.Load(), Types: map[string]uint64{}, Codes: map[string]uint64{}, Names: []Name{}, Records: []string{}}
+	s.stats.mu.Lock()
+	for key, n := range s.stats.counts {
+		st.Types[key[0]] += n
+		st.Codes[key[1]] += n
+		if key[1] != "NOERROR" && key[1] != "NXDOMAIN" {
+			st.Errors += n
+		}
+	}
+	st.Mean, st.Hits = s.stats.zone.Mean().Seconds()*1000, s.stats.hits.Load()
+	st.Names = slices.AppendSeq(st.Names, maps.Values(s.stats.names))
+	s.stats.mu.Unlock()
+	slices.SortFunc(st.Names, func(a, b Name) int { return cmp.Or(cmp.Compare(b.Count, a.Count), cmp.Compare(a.Name, b.Name)) })
+	if known := s.records.Load(); known != nil {
+		for _, types := range known.names {
+			for _, all := range types {
+				for _, rr := range all {
+					st.Records = append(st.Records, rr.String())
+				}
+			}
+		}
+	}
+	slices.Sort(st.Records)
+	w.Header().Set("Content-Type", "application/json")
+	_ = json.NewEncoder(w).Encode(st) // the asker is gone when this fails
+}

@@ -1,0 +1,232 @@
+package placement
+
+import (
+	"cmp"
+	"fmt"
+	"hash/crc32"
+	"slices"
+	"testing"
+
+	"github.com/benchfs/benchfs/internal/posix"
+)
+
+// targetsOn returns n targets with the given number on each node.
+func targetsOn(n, each int) (ts []Target) {
+	for i := range n {
+		ts = append(ts, Target{ID: TargetID(i + 1), Node: NodeID(fmt.Sprintf("n%d", i/each))})
+	}
+	return ts
+}
+
+// check fails unless the chains keep Balance's promises.
+func check(t *testing.T, chains [][]TargetID, ts []Target, replicas int) {
+	t.Helper()
+	index := map[TargetID]Target{}
+	total := 0.0
+	for _, x := range ts {
+		index[x.ID] = x
+		total += float64(max(x.Weight, 1))
+	}
+	heads, all, alike := map[TargetID]int{}, map[TargetID]int{}, 0
+	for g, c := range chains {
+		if len(c) != min(replicas, len(ts)) {
+			t.Fatalf("group %d: chain %v", g, c)
+		}
+		for i, id := range c {
+			if all[id]++; index[id].ID == 0 || slices.Contains(c[:i], id) {
+				t.Errorf("group %d: chain %v", g, c)
+			}
+		}
+		heads[c[0]]++
+		if c[0] == chains[(g+1)%Groups][0] {
+			alike++
+		}
+	}
+	if len(ts) > 2 && alike > Groups/len(ts)+8 { // what chance would give
+		t.Errorf("%d groups have the same head as the next", alike)
+	}
+	for _, x := range ts {
+		share := float64(Groups) * float64(max(x.Weight, 1)) / total
+		if n := float64(heads[x.ID]); n >= share+2 || n <= share-2 {
+			t.Errorf("target %d heads %v groups, its share is %.1f", x.ID, n, share)
+		}
+		share *= float64(len(chains[0]))
+		if n := float64(all[x.ID]); n >= share+2 || n > max(1.1*share, share+1) || n <= share-2 {
+			t.Errorf("target %d is in %v groups, its share is %.1f", x.ID, n, share)
+		}
+	}
+}
+
+func moves(old, now [][]TargetID) (n int) {
+	for g := range now {
+		for _, id := range now[g] {
+			if !slices.Contains(old[g], id) {
+				n++
+			}
+		}
+	}
+	return n
+}
+
+func TestBalance(t *testing.T) {
+	for n := 1; n <= 64; n++ {
+		for replicas := 1; replicas <= MaxReplicas; replicas++ {
+			ts := targetsOn(n, 1)
+			check(t, Balance(nil, ts, replicas), ts, replicas)
+			if t.Failed() {
+				t.Fatalf("%d targets, %d replicas", n, replicas)
+			}
+		}
+	}
+	if got := Balance(nil, nil, 1); got != nil {
+		t.Errorf("chains of no targets: %v", got)
+	}
+}
+
+func TestBalanceByWeight(t *testing.T) {
+	ts := targetsOn(10, 1)
+	for i := range ts {
+		ts[i].Weight = []uint32{100, 250, 400}[i%3]
+	}
+	check(t, Balance(nil, ts, 2), ts, 2)
+	// One that has more than its chains can take gets all of them, and the others share the rest.
+	ts = targetsOn(4, 1)
+	ts[0].Weight = 100
+	all := map[TargetID]int{}
+	for _, c := range Balance(nil, ts, 2) {
+		for _, id := range c {
+			all[id]++
+		}
+	}
+	if all[1] != Groups || max(all[2], all[3], all[4])-min(all[2], all[3], all[4]) > 1 {
+		t.Errorf("groups by target: %v", all)
+	}
+}
+
+// TestBalanceApart puts the members of chains into different domains, else on different nodes, and on one node only when there is no
+// other way.
+func TestBalanceApart(t *testing.T) {
+	for _, tt := range []struct {
+		targets, each, racks, replicas int
+		domains, nodes                 int // that every chain has
+	}{
+		{12, 1, 3, 3, 3, 3}, {12, 2, 3, 3, 3, 3}, {12, 1, 2, 3, 2, 3}, {12, 1, 1, 3, 1, 3}, {6, 3, 2, 3, 2, 2}, {4, 4, 1, 3, 1, 1}, {8, 2, 0, 3, 3, 3},
+	} {
+		ts := targetsOn(tt.targets, tt.each)
+		old := Balance(nil, ts, tt.replicas) // before there were racks
+		for i := range ts {
+			if tt.racks > 0 {
+				ts[i].Domain = fmt.Sprint("rack", i/tt.each%tt.racks)
+			}
+		}
+		for _, chains := range [][][]TargetID{Balance(nil, ts, tt.replicas), Balance(old, ts, tt.replicas)} {
+			check(t, chains, ts, tt.replicas)
+			for g, c := range chains {
+				domains, nodes := map[string]bool{}, map[NodeID]bool{}
+				for _, id := range c {
+					nodes[ts[id-1].Node] = true
+					domains[cmp.Or(ts[id-1].Domain, string(ts[id-1].Node))] = true
+				}
+				if len(domains) != tt.domains || len(nodes) != tt.nodes {
+					t.Fatalf("%+v: group %d has chain %v", tt, g, c)
+				}
+			}
+		}
+	}
+}
+
+// TestBalanceMovesLittle adds and removes one target of 2 to 64: nothing moves that need not, and what a lost one had in common with
+// others it had with most of them.
+func TestBalanceMovesLittle(t *testing.T) {
+	for replicas := 1; replicas <= MaxReplicas; replicas++ {
+		old := Balance(nil, targetsOn(2, 1), replicas)
+		for n := 3; n <= 64; n++ {
+			ts := targetsOn(n, 1)
+			now := Balance(old, ts, replicas)
+			check(t, now, ts, replicas)
+			if got, least := moves(old, now), min(replicas, n)*Groups/n; n > replicas && 10*got > 12*(least+1) {
+				t.Errorf("%d replicas, target %d comes: %d moves, at least %d needed", replicas, n, got, least)
+			}
+			lost := TargetID(1 + n/2)
+			held, peers := 0, map[TargetID]bool{}
+			for _, c := range now {
+				if slices.Contains(c, lost) {
+					held++
+					for _, id := range c {
+						peers[id] = true
+					}
+				}
+			}
+			if most := min(n-1, held*(replicas-1)); 10*(len(peers)-1) < 7*most {
+				t.Errorf("%d replicas, %d targets: %d others share groups with one, %d could", replicas, n, len(peers)-1, most)
+			}
+			rest := slices.Delete(slices.Clone(ts), n/2, n/2+1)
+			without := Balance(now, rest, replicas)
+			check(t, without, rest, replicas)
+			if got := moves(now, without); n > replicas && 10*got > 12*held {
+				t.Errorf("%d replicas, one of %d targets goes: %d moves, %d needed", replicas, n, got, held)
+			}
+			if t.Failed() {
+				t.FailNow()
+			}
+			old = now
+		}
+	}
+}
+
+// TestBalanceGolden pins the function: replicas of different versions must agree.
+func TestBalanceGolden(t *testing.T) {
+	want := map[int][2]uint32{
+		1:  {0xb7509b17, 0x50b744ef},
+		2:  {0x1cba6b91, 0x84dbe2bf},
+		3:  {0x7879ef73, 0x4fae2159},
+		5:  {0xdb1b81c7, 0x18b3e6d7},
+		16: {0x457a39f2, 0x83d8afa8},
+	}
+	for n, sums := range want {
+		old := Balance(nil, targetsOn(n, 1), 3)
+		now := Balance(old, targetsOn(n+1, 1), 3)
+		if got := [2]uint32{crc32.ChecksumIEEE(fmt.Append(nil, old)), crc32.ChecksumIEEE(fmt.Append(nil, now))}; got != sums {
+			t.Errorf("%d targets and one more: %#x, want %#x", n, got, sums)
+		}
+	}
+}
+
+// TestGroupGolden pins where chunks lie: data on disk depends on it.
+func TestGroupGolden(t *testing.T) {
+	for _, tt := range []struct {
+		ino   posix.Ino
+		index uint64
+		want  int
+	}{{1, 0, 158}, {1, 1, 159}, {1, 98, 0}, {2, 0, 60}, {3, 0, 218}, {3, 256, 218}, {1 << 40, 0, 0x4a}, {3, 1<<64 - 1, 217}} {
+		if got := Group(tt.ino, tt.index); got != tt.want {
+			t.Errorf("Group(%d, %d) = %d, want %d", tt.ino, tt.index, got, tt.want)
+		}
+	}
+}
+
+func TestLocate(t *testing.T) {
+	var m Map
+	for _, c := range Balance(nil, targetsOn(3, 1), 2) {
+		m.Pools[1] = append(m.Pools[1], Chain{Serving: c})
+	}
+	if c, ok := m.Locate(Layout{Replicas: 2}, 1, 0); !ok || !slices.Equal(c.Serving, m.Pools[1][158].Serving) {
+		t.Errorf("Locate = %v, %v", c, ok)
+	}
+	for _, r := range []uint8{0, 1, 4} {
+		if _, ok := m.Locate(Layout{Replicas: r}, 1, 0); ok {
+			t.Errorf("a chain for %d replicas", r)
+		}
+	}
+}
+
+func BenchmarkBalance(b *testing.B) {
+	for _, n := range []int{3, 100, 1000} {
+		b.Run(fmt.Sprintf("targets=%d", n), func(b *testing.B) {
+			old := Balance(nil, targetsOn(n, 1), 3)
+			for range b.N {
+				Balance(old, targetsOn(n+1, 1), 3)
+			}
+		})
+	}
+}

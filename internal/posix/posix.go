@@ -1,0 +1,127 @@
+// Package posix holds the vocabulary every part of BenchFS shares (inode numbers, attributes, credentials, directory
+// entries) and POSIX's rules about them as pure functions, so that each rule exists once.
+package posix
+
+import (
+	"math"
+	"syscall"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/codec"
+)
+
+// Ino is an inode number. It is never used again after the inode is gone.
+type Ino uint64
+
+// RootIno is the inode of the file system's root directory.
+const RootIno Ino = 1
+
+// Limits, as in Linux's limits.h and xattr.h.
+const (
+	NameMax      = 255            // bytes in one name
+	PathMax      = 4096           // bytes in a path, its final NUL included
+	SymlinkMax   = 40             // symbolic links followed in one resolution
+	LinkMax      = 1 << 31        // hard links to one inode
+	XattrNameMax = 255            // bytes in an attribute's name
+	XattrSizeMax = 64 << 10       // bytes in an attribute's value
+	XattrListMax = 64 << 10       // bytes in the list of names
+	FileSizeMax  = 1<<63 - 1      // bytes; an offset beyond is EFBIG
+	ModeMask     = syscall.S_IFMT // file type bits of a Mode
+)
+
+// Mode is st_mode: the file type and the twelve permission bits.
+type Mode uint32
+
+// Type returns the file type bits (S_IFREG, S_IFDIR, …).
+func (m Mode) Type() Mode { return m & syscall.S_IFMT }
+
+// Perm returns the permission, setuid, setgid and sticky bits.
+func (m Mode) Perm() Mode { return m & 0o7777 }
+
+// IsDir reports whether m describes a directory.
+func (m Mode) IsDir() bool { return m.Type() == syscall.S_IFDIR }
+
+// IsRegular reports whether m describes a regular file.
+func (m Mode) IsRegular() bool { return m.Type() == syscall.S_IFREG }
+
+// IsSymlink reports whether m describes a symbolic link.
+func (m Mode) IsSymlink() bool { return m.Type() == syscall.S_IFLNK }
+
+// Time is a point in time: nanoseconds since 1970 in UTC.
+type Time int64
+
+// TimeOf converts t. What lies beyond the years 1677 to 2262 becomes their end.
+func TimeOf(t time.Time) Time {
+	const second = int64(time.Second)
+	switch s := t.Unix(); {
+	case s <= math.MinInt64/second:
+		return math.MinInt64
+	case s >= math.MaxInt64/second:
+		return math.MaxInt64
+	}
+	return Time(t.UnixNano())
+}
+
+// Time converts t to the standard library's type, in local time.
+func (t Time) Time() time.Time { return time.Unix(0, int64(t)) }
+
+// Cred says who asks. UID 0 may do everything.
+type Cred struct {
+	UID, GID uint32
+	Groups   []uint32 // supplementary groups
+}
+
+// Code implements [codec.Message].
+func (c *Cred) Code(k *codec.Coder) {
+	codec.Uint(k, &c.UID)
+	codec.Uint(k, &c.GID)
+	codec.Slice(k, &c.Groups, codec.Uint[uint32])
+}
+
+// Attr is what stat tells of an inode.
+type Attr struct {
+	Ino      Ino
+	Mode     Mode
+	Nlink    uint32
+	UID, GID uint32
+	Rdev     uint32 // device number of a device node
+	// Writing says that a client has the file open for writing, so that Size, Blocks and Mtime may lag behind its data.
+	// The metadata leader settles them with the chunks' targets before it answers a client.
+	Writing                    bool
+	Size                       int64 // bytes; a directory's is its number of entries, a symlink's its target's length
+	Blocks                     int64 // allocated, in units of 512 bytes
+	Atime, Mtime, Ctime, Btime Time
+	Version                    uint64 // grows with each change of the inode, its data's last settling included; never 0
+}
+
+// Code implements [codec.Message].
+func (a *Attr) Code(c *codec.Coder) {
+	codec.Uint(c, &a.Ino)
+	codec.Uint(c, &a.Mode)
+	codec.Uint(c, &a.Nlink)
+	codec.Uint(c, &a.UID)
+	codec.Uint(c, &a.GID)
+	codec.Uint(c, &a.Rdev)
+	codec.Int(c, &a.Size)
+	codec.Int(c, &a.Blocks)
+	codec.Int(c, &a.Atime)
+	codec.Int(c, &a.Mtime)
+	codec.Int(c, &a.Ctime)
+	codec.Int(c, &a.Btime)
+	codec.Uint(c, &a.Version)
+	c.Bool(&a.Writing)
+}
+
+// Dirent is one entry of a directory.
+type Dirent struct {
+	Name string
+	Ino  Ino
+	Type Mode // file type bits only
+}
+
+// Code implements [codec.Message].
+func (d *Dirent) Code(c *codec.Coder) {
+	c.String(&d.Name)
+	codec.Uint(c, &d.Ino)
+	codec.Uint(c, &d.Type)
+}

@@ -1,0 +1,301 @@
+package shortcircuit_test
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"net"
+	"os"
+	"path/filepath"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/chunkstore/extent"
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/shortcircuit"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
+)
+
+// node is a store whose files are given to clients on this machine.
+type node struct {
+	*extent.Store
+	board    *shortcircuit.Board
+	instance uint64
+	asked    chan chan struct{} // the node has been asked for a file of target slow, and answers when the channel is closed
+	end      func()
+}
+
+const slow placement.TargetID = 2
+
+func serve(t testing.TB) *node {
+	t.Helper()
+	instance := rand.Uint64()
+	b, err := shortcircuit.NewBoard()
+	if err != nil {
+		t.Fatal(err)
+	}
+	s, err := extent.Open(extent.Config{Dir: t.TempDir(), MaxBytes: 1 << 30, Moved: b.Changed})
+	if err != nil {
+		t.Fatal(err)
+	}
+	ctx, cancel := context.WithCancel(t.Context())
+	done := make(chan error, 1)
+	n := &node{Store: s, board: b, instance: instance, asked: make(chan chan struct{})}
+	go func() {
+		done <- shortcircuit.Serve(ctx, instance, b, zones.New(1), func(t placement.TargetID, file uint32) (*os.File, error) {
+			if t == slow {
+				answer := make(chan struct{})
+				n.asked <- answer
+				<-answer
+			}
+			return s.OpenFile(file)
+		})
+	}()
+	n.end = func() {
+		cancel()
+		if err := errors.Join(<-done, s.Close(), b.Close()); err != nil {
+			t.Error(err)
+		}
+		n.end = func() {}
+	}
+	t.Cleanup(func() { n.end() })
+	b.Extend(time.Now().Add(time.Hour))
+	return n
+}
+
+func dial(t testing.TB, instance uint64) *shortcircuit.Peer {
+	t.Helper()
+	for range 100 {
+		if p, err := shortcircuit.Dial(instance); err == nil {
+			t.Cleanup(p.Close)
+			return p
+		}
+		time.Sleep(10 * time.Millisecond) // until it listens
+	}
+	t.Fatal("no connection to the node")
+	return nil
+}
+
+// read reads by the short cut what the store says now.
+func (n *node) read(t testing.TB, p *shortcircuit.Peer, id chunkstore.ID, b []byte, off int64) int {
+	t.Helper()
+	told := n.board.Stamp(id)
+	l, err := n.Locate(id, 0, chunkstore.LengthMax)
+	if err != nil {
+		t.Fatal(err)
+	}
+	got, err := p.Read(1, id, told, l, b, off, false)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return got
+}
+
+func TestReadsWhatTheStoreHas(t *testing.T) {
+	t.Parallel()
+	n, rnd, ctx := serve(t), rand.New(rand.NewPCG(3, 4)), t.Context()
+	p := dial(t, n.instance)
+	id := chunkstore.ID{Ino: 7, Index: 1}
+	for i := range 400 {
+		off, size := int64(rnd.IntN(900_000)), rnd.IntN(60_000)
+		body := make([]byte, size)
+		for i := range body {
+			body[i] = byte(rnd.Uint32())
+		}
+		stamp := chunkstore.Stamp{Version: uint64(i + 1)}
+		err := n.WriteAt(ctx, id, stamp, body, off)
+		if i%5 == 4 {
+			err = errors.Join(err, n.Punch(ctx, id, stamp, int64(rnd.IntN(900_000)), int64(size)))
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		for range 5 {
+			off, want := int64(rnd.IntN(1_000_000)), make([]byte, rnd.IntN(400_000))
+			got := bytes.Repeat([]byte{0xee}, len(want))
+			m, err := n.ReadAt(ctx, id, want, off)
+			if err != nil && !errors.Is(err, io.EOF) {
+				t.Fatal(err)
+			}
+			if k := n.read(t, p, id, got, off); k != m || !bytes.Equal(got[:k], want[:m]) {
+				t.Fatalf("change %d: %d bytes from %d of %d asked, want %d; equal: %t", i, k, off, len(want), m, bytes.Equal(got[:k], want[:m]))
+			}
+		}
+	}
+}
+
+func TestReadsNothingThatHasChanged(t *testing.T) {
+	t.Parallel()
+	n, ctx := serve(t), t.Context()
+	p := dial(t, n.instance)
+	id, b := chunkstore.ID{Ino: 7}, make([]byte, 8192)
+	write := func() {
+		t.Helper()
+		if err := n.WriteAt(ctx, id, chunkstore.Stamp{Version: 1}, b, 0); err != nil {
+			t.Fatal(err)
+		}
+	}
+	write()
+	for _, x := range []struct {
+		name   string
+		change func()
+		want   error
+	}{
+		{"write", write, shortcircuit.ErrOutdated},
+		{"cluster map", func() { n.board.Follow(9) }, shortcircuit.ErrOutdated},
+		{"lease", func() { n.board.Extend(time.Now()) }, shortcircuit.ErrOutdated},
+		{"end", func() { n.end() }, shortcircuit.ErrGone},
+	} {
+		told := n.board.Stamp(id)
+		l, err := n.Locate(id, 0, 8192)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := p.Read(1, id, told, l, b, 0, false); err != nil && x.name != "end" {
+			t.Errorf("before %s: %v", x.name, err)
+		}
+		x.change()
+		if _, err := p.Read(1, id, told, l, b, 0, false); !errors.Is(err, x.want) {
+			t.Errorf("after %s: %v", x.name, err)
+		}
+	}
+}
+
+// TestNodeThatHangs asks for a file, which comes too late.
+func TestNodeThatHangs(t *testing.T) {
+	t.Parallel()
+	n := serve(t)
+	p := dial(t, n.instance)
+	id, b := chunkstore.ID{Ino: 7}, make([]byte, 8192)
+	if err := n.WriteAt(t.Context(), id, chunkstore.Stamp{Version: 1}, b, 0); err != nil {
+		t.Fatal(err)
+	}
+	told := n.board.Stamp(id)
+	l, err := n.Locate(id, 0, 8192)
+	if err != nil {
+		t.Fatal(err)
+	}
+	read := func(p *shortcircuit.Peer, of placement.TargetID) error {
+		_, err := p.Read(of, id, told, l, make([]byte, 8192), 0, false)
+		return err
+	}
+	if err := read(p, 1); err != nil {
+		t.Fatal(err)
+	}
+	late := make(chan error, 1)
+	go func() { late <- read(p, slow) }()
+	answer := <-n.asked
+	if err := read(p, 1); err != nil {
+		t.Errorf("read of a file that is there: %v", err)
+	}
+	select {
+	case err := <-late:
+		t.Errorf("readers of other files wait for the node too: %v", err)
+		late <- err
+	default:
+	}
+	if err := <-late; !errors.Is(err, shortcircuit.ErrGone) {
+		t.Errorf("the file that does not come: %v", err)
+	}
+	close(answer)
+	if err := read(p, 1); !errors.Is(err, shortcircuit.ErrGone) {
+		t.Errorf("where an answer is out of turn: %v", err)
+	}
+	if err := read(dial(t, n.instance), 1); err != nil {
+		t.Errorf("a new connection: %v", err)
+	}
+}
+
+// TestImpostor takes the place of a node that does not run.
+func TestImpostor(t *testing.T) {
+	t.Parallel()
+	instance := rand.Uint64()
+	fake, err := os.Create(filepath.Join(t.TempDir(), "board"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = fake.Close() }()
+	if err := fake.Truncate(1 << 20); err != nil {
+		t.Fatal(err)
+	}
+	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: fmt.Sprintf("@benchfs-%016x", instance), Net: "unix"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = l.Close() }()
+	rights := syscall.UnixRights(int(fake.Fd()))
+	go func() {
+		c, err := l.AcceptUnix()
+		if err != nil {
+			return
+		}
+		defer func() { _ = c.Close() }()
+		_, _ = io.ReadFull(c, make([]byte, 8))
+		_, _, _ = c.WriteMsgUnix([]byte{0}, rights, nil)
+	}()
+	if p, err := shortcircuit.Dial(instance); err == nil {
+		p.Close()
+		t.Error("memory that can shrink was taken for a node's")
+	}
+	// What the real node tells by its other connections holds for its own memory alone.
+	n := serve(t)
+	id := chunkstore.ID{Ino: 7}
+	if err := n.WriteAt(t.Context(), id, chunkstore.Stamp{Version: 1}, make([]byte, 4096), 0); err != nil {
+		t.Fatal(err)
+	}
+	at, err := n.Locate(id, 0, 4096)
+	if err != nil {
+		t.Fatal(err)
+	}
+	told := n.board.Stamp(id)
+	told.Key++
+	if _, err := dial(t, n.instance).Read(1, id, told, at, make([]byte, 4096), 0, false); !errors.Is(err, shortcircuit.ErrOutdated) {
+		t.Errorf("told by another process: %v", err)
+	}
+}
+
+// What is read once goes past the kernel's memory, at any offset, is checked all the same, and has what only that memory had so far.
+func TestReadsOnce(t *testing.T) {
+	t.Parallel()
+	n, id := serve(t), chunkstore.ID{Ino: 7}
+	p, want, buf := dial(t, n.instance), make([]byte, 4<<20), bufpool.Get(4<<20)
+	defer buf.Release()
+	_, _ = rand.NewChaCha8([32]byte{}).Read(want)
+	for off := 0; off < len(want); off += 256 << 10 {
+		if err := n.WriteAt(t.Context(), id, chunkstore.Stamp{Version: 1}, want[off:][:256<<10], int64(off)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	told := n.board.Stamp(id)
+	l, err := n.Locate(id, 0, chunkstore.LengthMax)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, x := range []struct{ at, off, n int }{{0, 0, 4 << 20}, {5, 5, 3 << 20}, {0, 4096, 3<<20 + 1}, {1, 0, 3 << 20}} {
+		got := buf.B[x.at:][:x.n]
+		clear(got)
+		if k, err := p.Read(1, id, told, l, got, int64(x.off), true); err != nil || !bytes.Equal(got[:k], want[x.off:][:x.n]) {
+			t.Errorf("%+v: %d bytes, %v", x, k, err)
+		}
+	}
+	l.Sums[len(l.Sums)-1]++
+	if _, err := p.Read(1, id, told, l, buf.B, 0, true); err == nil {
+		t.Error("a sector with another checksum was returned")
+	}
+}
+
+func TestAsked(t *testing.T) {
+	b, id := serve(t).board, chunkstore.ID{Ino: 7}
+	for _, change := range []func(){func() {}, func() { b.Changed(id) }, b.Forget} {
+		change()
+		if first, second := b.Asked(id, 0), b.Asked(id, 0); first || !second {
+			t.Errorf("asked before: %t, then %t", first, second)
+		}
+	}
+}

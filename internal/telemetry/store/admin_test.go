@@ -1,0 +1,149 @@
+package store
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"io/fs"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/prompb"
+
+	"github.com/benchfs/benchfs/internal/vfs"
+)
+
+func TestDeleteAndCopy(t *testing.T) {
+	s := open(t, Config{Admin: true})
+	now := time.Now().UnixMilli()
+	s.write1(&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{series("a", now, 1), series("b", now, 2)}})
+	s.write1(&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{series("a", now-5000, 10)}})
+
+	var copied struct{ Data struct{ Name string } }
+	if answer := s.ask(http.MethodPost, "admin/tsdb/snapshot", ""); json.Unmarshal([]byte(answer), &copied) != nil || copied.Data.Name == "" {
+		t.Fatalf("snapshot: %s", answer)
+	}
+	if answer := s.ask(http.MethodPost, "admin/tsdb/delete_series", "match[]=a"); answer != `{"status":"success","data":null}` {
+		t.Errorf("delete: %s", answer)
+	}
+	if answer := s.ask(http.MethodPost, "admin/tsdb/clean_tombstones", ""); answer != `{"status":"success","data":null}` {
+		t.Errorf("clean: %s", answer)
+	}
+	if got := s.value("count({job='test'})"); got != "1" {
+		t.Errorf("%s series left, want 1", got)
+	}
+	old := open(t, Config{Dir: filepath.Join(s.cfg.Dir, "snapshots", copied.Data.Name)})
+	if got := old.value("sum_over_time(a[1h]) + on(job) b"); got != "13" {
+		t.Errorf("in the copy all samples add up to %s, want 13", got)
+	}
+	if answer := old.ask(http.MethodPost, "admin/tsdb/delete_series", "match[]=a"); !strings.Contains(answer, `"errorType":"unavailable"`) {
+		t.Errorf("delete where it is not allowed: %s", answer)
+	}
+}
+
+// unreadable is a disk whose files cannot be opened for reading once it is broken.
+type unreadable struct {
+	vfs.FS
+	broken atomic.Bool
+}
+
+func (u *unreadable) OpenFile(name string, flag int, perm fs.FileMode) (vfs.File, error) {
+	if flag == os.O_RDONLY && u.broken.Load() {
+		return nil, syscall.EIO
+	}
+	return u.FS.OpenFile(name, flag, perm)
+}
+
+// A journal that cannot be read may hold copies for another store, which would bring back what was deleted.
+func TestDeleteNeedsTheJournal(t *testing.T) {
+	disk := &unreadable{FS: vfs.OS}
+	s := open(t, Config{Admin: true, FS: disk, Copies: func() []string { return []string{"http://127.0.0.1:1/api/v1/write"} }})
+	if err := s.Ready(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	s.write1(&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{series("a", time.Now().UnixMilli(), 1)}})
+	disk.broken.Store(true)
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel() // so it looks once, and does not wait
+	r := httptest.NewRequestWithContext(ctx, http.MethodPost, "/?match[]=a", nil)
+	if err := r.ParseForm(); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := s.deleteSeries(r); err == nil || !strings.Contains(err.Error(), "copies") {
+		t.Errorf("delete = %v, want to be told of the copies", err)
+	}
+	disk.broken.Store(false)
+	if got := s.value("a"); got != "1" {
+		t.Errorf("a = %s, want 1", got)
+	}
+}
+
+func TestFederate(t *testing.T) {
+	s := open(t, Config{})
+	now := time.Now().UnixMilli()
+	s.write1(&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{series("a", now-1, 1), series("a", now, 2), series("b", now, 3), series("c", now, 4)}})
+	resp, err := http.Get(s.url + "/federate?match[]=a&match[]=b")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer resp.Body.Close()
+	got, _ := io.ReadAll(resp.Body)
+	if want := fmt.Sprintf("# TYPE a untyped\na{job=\"test\",instance=\"\"} 2 %d\n# TYPE b untyped\nb{job=\"test\",instance=\"\"} 3 %[1]d\n", now); string(got) != want {
+		t.Errorf("got %s, want %s", got, want)
+	}
+}
+
+// TestOldSamples imports a day of a year ago in OpenMetrics' format.
+func TestOldSamples(t *testing.T) {
+	s := open(t, Config{Retention: 1000 * 24 * time.Hour})
+	s.write1(&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{series("a", time.Now().UnixMilli(), 1)}})
+	begin := time.Now().Add(-365 * 24 * time.Hour).Unix()
+	text := "# TYPE old gauge\n"
+	for i := range int64(24 * 60) {
+		text += fmt.Sprintf("old{job=\"x\"} %d %d\n", i, begin+i*60)
+	}
+	if code, body := s.post("/api/v1/import/prometheus?old=true", "application/openmetrics-text", []byte(text+"# EOF\n")); code != 204 {
+		t.Fatalf("%d %s", code, body)
+	}
+	query := fmt.Sprintf("sum_over_time(old[1d] @ %d)", begin+24*3600)
+	if got, want := s.value(query), fmt.Sprint(24*60*(24*60-1)/2); got != want {
+		t.Errorf("%s = %s, want %s", query, got, want)
+	}
+	code, body := s.post("/api/v1/import/prometheus?old=true", "application/openmetrics-text", []byte("old 1 1000000000\n# EOF\n"))
+	if code != 400 || !strings.Contains(body, "2001-09-09") { // it would be removed at once
+		t.Errorf("what is older than the retention: %d %s", code, body)
+	}
+}
+
+// TestSizeRetention imports a day into a store that may not keep all of it: the oldest goes.
+func TestSizeRetention(t *testing.T) {
+	const most = 4000
+	s := open(t, Config{MaxBytes: most})
+	text, begin := "", time.Now().Add(-48*time.Hour).Unix()
+	for i := range int64(24 * 60) {
+		text += fmt.Sprintf("old %d %d\n", i, begin+i*60)
+	}
+	if code, body := s.post("/api/v1/import/prometheus?old=true", "application/openmetrics-text", []byte(text+"# EOF\n")); code != 204 {
+		t.Fatalf("%d %s", code, body)
+	}
+	size := int64(0)
+	for end := time.Now().Add(time.Minute); size == 0 && time.Now().Before(end); time.Sleep(time.Millisecond) {
+		for _, b := range s.db.Blocks() {
+			size += b.Size()
+		}
+	}
+	if size == 0 || size > most {
+		t.Errorf("%d bytes are kept, want some and at most %d", size, most)
+	}
+	if got := s.value(fmt.Sprintf("old @ %d", begin+24*3600)); got != "1439" {
+		t.Errorf("the newest sample is %s, want 1439", got)
+	}
+}

@@ -1,0 +1,63 @@
+package store
+
+import (
+	"context"
+	"errors"
+
+	"github.com/golang/snappy"
+	writev2 "github.com/prometheus/prometheus/prompb/io/prometheus/write/v2"
+
+	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+)
+
+// deliver delivers a message, in parts if it is more than a store takes: text and OTLP may grow on their way into remote write 2.0.
+func (s *Store) deliver(ctx context.Context, send *metrics.Sender, m metrics.Message) error {
+	if n, err := snappy.DecodedLen(m.Body); err != nil || !m.V2 || n <= s.cfg.MaxRequestBytes {
+		return send.Deliver(ctx, m)
+	}
+	plain, err := snappy.Decode(nil, m.Body)
+	if err != nil {
+		return err
+	}
+	var req writev2.Request
+	if err := req.Unmarshal(plain); err != nil {
+		return err
+	}
+	half := len(req.Timeseries) / 2
+	if half == 0 {
+		return send.Deliver(ctx, m)
+	}
+	var errs []error
+	for _, series := range [][]writev2.TimeSeries{req.Timeseries[:half], req.Timeseries[half:]} {
+		if m.Body, err = packSeries(series, req.Symbols); err == nil {
+			err = s.deliver(ctx, send, m)
+		}
+		errs = append(errs, err)
+	}
+	return errors.Join(errs...)
+}
+
+// packSeries returns a packed request with series, which it changes, and with only those symbols that they use.
+func packSeries(series []writev2.TimeSeries, symbols []string) ([]byte, error) {
+	used := writev2.NewSymbolTable()
+	move := func(ref *uint32) {
+		if uint64(*ref) < uint64(len(symbols)) { // or else it stays wrong
+			*ref = used.Symbolize(symbols[*ref])
+		}
+	}
+	for i := range series {
+		s := &series[i]
+		move(&s.Metadata.HelpRef)
+		move(&s.Metadata.UnitRef)
+		for j := range s.LabelsRefs {
+			move(&s.LabelsRefs[j])
+		}
+		for _, e := range s.Exemplars {
+			for j := range e.LabelsRefs {
+				move(&e.LabelsRefs[j])
+			}
+		}
+	}
+	plain, err := (&writev2.Request{Symbols: used.Symbols(), Timeseries: series}).OptimizedMarshal(nil)
+	return snappy.Encode(nil, plain), err
+}

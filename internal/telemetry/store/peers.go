@@ -1,0 +1,283 @@
+package store
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"encoding/binary"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"io"
+	"math"
+	"net/http"
+	"net/url"
+	"strconv"
+	"sync/atomic"
+
+	"github.com/golang/snappy"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/prompb"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/tsdb/chunks"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+)
+
+// isLocal reports whether another store asks, so that questions do not go round in circles.
+func isLocal(r *http.Request) bool { return r.Header.Get(metrics.ScopeHeader) == string(metrics.Local) }
+
+// queryable returns what is asked: this store, and its peers unless the question is local.
+func (s *Store) queryable(local bool) storage.Queryable { return s.tolerating(local, math.MaxInt) }
+
+// complete is queryable for answers that have no place for warnings. It fails when all stores that have some series may be away.
+func (s *Store) complete(local bool) storage.Queryable {
+	return s.tolerating(local, len(s.cfg.Copies()))
+}
+
+// tolerating is queryable, and selects nothing when more than so many peers are away.
+func (s *Store) tolerating(local bool, away int) storage.Queryable {
+	if s.cfg.Peers == nil || local {
+		return s.db
+	}
+	return storage.QueryableFunc(func(from, to int64) (storage.Querier, error) {
+		local, err := s.db.Querier(from, to)
+		if err != nil {
+			return nil, err
+		}
+		all := []storage.Querier{local}
+		spare := new(atomic.Int64)
+		spare.Store(int64(away))
+		for _, addr := range s.cfg.Peers() {
+			all = append(all, &peer{client: s.cfg.Client, addr: addr, from: from, to: to, spare: spare})
+		}
+		return storage.NewMergeQuerier(all, nil, storage.ChainedSeriesMerge), nil
+	})
+}
+
+// peer asks another store, by Prometheus' remote read for samples. What it does not answer becomes a warning beside the others' answers.
+type peer struct {
+	client   *http.Client
+	addr     string
+	from, to int64 // milliseconds
+
+	failed atomic.Bool   // in a Select
+	spare  *atomic.Int64 // how many more peers of the querier may
+}
+
+// maxPeerAnswer is how many bytes a peer may answer to one selector.
+const maxPeerAnswer = 1 << 30
+
+func (p *peer) Close() error { return nil }
+
+// Select implements storage.Querier. It reads the whole answer, because a merge cannot use one that breaks off.
+func (p *peer) Select(ctx context.Context, _ bool, hints *storage.SelectHints, matchers ...*labels.Matcher) storage.SeriesSet {
+	set, err := p.read(ctx, hints, matchers)
+	if err != nil && !p.failed.Swap(true) && p.spare.Add(-1) < 0 {
+		return storage.ErrSeriesSet(&apiError{http.StatusServiceUnavailable, "unavailable", fmt.Errorf("too many stores are away: ask store %s: %w", p.addr, err)})
+	}
+	return storage.NewSeriesSetFromChunkSeriesSet(&chunkSets{all: set, warnings: p.warn(err)})
+}
+
+func (p *peer) warn(err error) annotations.Annotations {
+	if err == nil {
+		return nil
+	}
+	return annotations.New().Add(fmt.Errorf("ask store %s: %w", p.addr, err))
+}
+
+func (p *peer) read(ctx context.Context, hints *storage.SelectHints, matchers []*labels.Matcher) ([]*storage.ChunkSeriesEntry, error) {
+	q := &prompb.Query{StartTimestampMs: p.from, EndTimestampMs: p.to}
+	if hints != nil {
+		q.Hints = &prompb.ReadHints{StartMs: hints.Start, EndMs: hints.End, StepMs: hints.Step, Func: hints.Func, RangeMs: hints.Range}
+		q.StartTimestampMs, q.EndTimestampMs = max(p.from, hints.Start), min(p.to, hints.End)
+	}
+	for _, m := range matchers {
+		q.Matchers = append(q.Matchers, &prompb.LabelMatcher{Type: prompb.LabelMatcher_Type(m.Type), Name: m.Name, Value: m.Value})
+	}
+	plain, err := (&prompb.ReadRequest{
+		Queries: []*prompb.Query{q}, AcceptedResponseTypes: []prompb.ReadRequest_ResponseType{prompb.ReadRequest_STREAMED_XOR_CHUNKS},
+	}).Marshal()
+	if err != nil {
+		return nil, err
+	}
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, p.addr+"/api/v1/read", bytes.NewReader(snappy.Encode(nil, plain)))
+	if err != nil {
+		return nil, err
+	}
+	req.Header.Set("Content-Type", "application/x-protobuf")
+	req.Header.Set("Content-Encoding", "snappy")
+	body, err := p.do(req)
+	if err != nil {
+		return nil, err
+	}
+	defer body.Close() // it was only read
+	return readFrames(bufio.NewReader(io.LimitReader(body, maxPeerAnswer)))
+}
+
+// do sends a request and returns the body of a successful answer.
+func (p *peer) do(req *http.Request) (io.ReadCloser, error) {
+	req.Header.Set(metrics.ScopeHeader, string(metrics.Local))
+	resp, err := p.client.Do(req)
+	if err != nil {
+		return nil, err
+	}
+	if resp.StatusCode != http.StatusOK {
+		defer resp.Body.Close() // it was only read
+		text, _ := io.ReadAll(io.LimitReader(resp.Body, 1024))
+		return nil, fmt.Errorf("%s: %s", resp.Status, bytes.TrimSpace(text))
+	}
+	return resp.Body, nil
+}
+
+var castagnoli = crc32.MakeTable(crc32.Castagnoli)
+
+// readFrames reads series as remote read streams them: frames of length, CRC-32C and message. A series may take several.
+func readFrames(r *bufio.Reader) (all []*storage.ChunkSeriesEntry, err error) {
+	var last labels.Labels
+	var found []chunks.Meta
+	flush := func() {
+		if len(found) > 0 {
+			of := found
+			all = append(all, &storage.ChunkSeriesEntry{Lset: last, ChunkIteratorFn: func(chunks.Iterator) chunks.Iterator {
+				return storage.NewListChunkSeriesIterator(of...)
+			}})
+		}
+		found = nil
+	}
+	b := labels.NewScratchBuilder(0)
+	for {
+		frame, err := readFrame(r)
+		if errors.Is(err, io.EOF) {
+			flush()
+			return all, nil
+		} else if err != nil {
+			return nil, err
+		}
+		var resp prompb.ChunkedReadResponse
+		if err := resp.Unmarshal(frame); err != nil {
+			return nil, err
+		}
+		for _, series := range resp.ChunkedSeries {
+			if ls := series.ToLabels(&b, nil); !labels.Equal(ls, last) {
+				flush()
+				last = ls
+			}
+			for _, c := range series.Chunks {
+				chunk, err := chunkenc.FromData(chunkenc.Encoding(c.Type), c.Data)
+				if err != nil {
+					return nil, err
+				}
+				found = append(found, chunks.Meta{Chunk: chunk, MinTime: c.MinTimeMs, MaxTime: c.MaxTimeMs})
+			}
+		}
+	}
+}
+
+func readFrame(r *bufio.Reader) ([]byte, error) {
+	size, err := binary.ReadUvarint(r)
+	if err != nil {
+		return nil, err // io.EOF at the end
+	}
+	if size > maxFrame {
+		return nil, fmt.Errorf("frame of %d bytes", size)
+	}
+	b := make([]byte, 4+size)
+	if _, err := io.ReadFull(r, b); err != nil {
+		return nil, io.ErrUnexpectedEOF
+	}
+	if crc32.Checksum(b[4:], castagnoli) != binary.BigEndian.Uint32(b) {
+		return nil, errors.New("frame is damaged")
+	}
+	return b[4:], nil
+}
+
+// chunkSets is a list as a storage.ChunkSeriesSet.
+type chunkSets struct {
+	all      []*storage.ChunkSeriesEntry
+	at       int
+	warnings annotations.Annotations
+}
+
+func (c *chunkSets) Next() bool                        { c.at++; return c.at <= len(c.all) }
+func (c *chunkSets) At() storage.ChunkSeries           { return c.all[c.at-1] }
+func (c *chunkSets) Err() error                        { return nil }
+func (c *chunkSets) Warnings() annotations.Annotations { return c.warnings }
+
+// LabelNames implements storage.Querier.
+func (p *peer) LabelNames(ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher) ([]string, annotations.Annotations, error) {
+	return p.strings(ctx, "labels", hints, matchers)
+}
+
+// LabelValues implements storage.Querier.
+func (p *peer) LabelValues(ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher) ([]string, annotations.Annotations, error) {
+	return p.strings(ctx, "label/"+url.PathEscape(name)+"/values", hints, matchers)
+}
+
+func (p *peer) strings(ctx context.Context, path string, hints *storage.LabelHints, matchers []*labels.Matcher) ([]string, annotations.Annotations, error) {
+	form := url.Values{"start": {formatTime(p.from)}, "end": {formatTime(p.to)}}
+	if hints != nil && hints.Limit > 0 {
+		form.Set("limit", strconv.Itoa(hints.Limit))
+	}
+	if len(matchers) > 0 {
+		form.Set("match[]", selector(matchers))
+	}
+	var found []string
+	err := p.ask(ctx, http.MethodGet, "/api/v1/"+path, form, &found)
+	return found, p.warn(err), nil
+}
+
+// ask decodes the data of the peer's answer into what data points to.
+func (p *peer) ask(ctx context.Context, method, path string, form url.Values, data any) error {
+	req, err := http.NewRequestWithContext(ctx, method, p.addr+path+"?"+form.Encode(), nil)
+	if err != nil {
+		return err
+	}
+	body, err := p.do(req)
+	if err != nil {
+		return err
+	}
+	defer body.Close() // it was only read
+	return json.NewDecoder(io.LimitReader(body, maxPeerAnswer)).Decode(&struct{ Data any }{data})
+}
+
+// public returns an address without its password.
+func public(addr string) string {
+	if u, err := url.Parse(addr); err == nil {
+		return u.Redacted()
+	}
+	return addr
+}
+
+// askPeers puts a request to the other stores as well, unless it comes from one, and returns the data of those that answer.
+func askPeers[T any](s *Store, r *http.Request) (all []T, err error) {
+	if s.cfg.Peers == nil || isLocal(r) {
+		return nil, nil
+	}
+	for _, addr := range s.cfg.Peers() {
+		var data T
+		if e := (&peer{client: s.cfg.Client, addr: addr}).ask(r.Context(), http.MethodPost, r.URL.Path, r.Form, &data); e != nil {
+			err = errors.Join(err, fmt.Errorf("ask store %s: %w", addr, e))
+			continue
+		}
+		all = append(all, data)
+	}
+	return all, err
+}
+
+func formatTime(ms int64) string { return string(appendTime(nil, ms)) }
+
+// selector writes matchers as PromQL.
+func selector(matchers []*labels.Matcher) string {
+	b := []byte{'{'}
+	for i, m := range matchers {
+		if i > 0 {
+			b = append(b, ',')
+		}
+		b = append(append(strconv.AppendQuote(b, m.Name), m.Type.String()...), strconv.Quote(m.Value)...)
+	}
+	return string(append(b, '}'))
+}

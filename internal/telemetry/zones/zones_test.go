@@ -1,0 +1,127 @@
+package zones
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/vfs/memfs"
+)
+
+func TestZoneCounts(t *testing.T) {
+	s := New(10)
+	z := s.Zone(Upstreams+"@chains", "a:1")
+	for i := range 100 {
+		z.Done(Request{In: 10, Out: 1, Class: Class(i % 2), Elapsed: time.Duration(i) * time.Millisecond, Response: time.Millisecond})
+	}
+	st := s.Status("host", "v", func(string) Peer { return Peer{Node: "n", Up: true} })
+	if p := st.UpstreamZones["chains"]; len(p) != 1 || p[0].Requests != 100 || p[0].In != 1000 || p[0].Out != 100 || p[0].Responses["ok"] != 50 ||
+		p[0].Responses["4xx"] != 50 || p[0].RequestTotal != 4950 || p[0].ResponseTotal != 100 || p[0].Response != 1 || !p[0].Up {
+		t.Errorf("%+v", p)
+	}
+	// The last 64 took 36 to 99 ms; the newer ones weigh more.
+	if mean := st.UpstreamZones["chains"][0].Request; mean < 70 || mean > 85 {
+		t.Errorf("weighted mean %v ms", mean)
+	}
+	sum := uint64(0)
+	for _, n := range st.UpstreamZones["chains"][0].RequestBuckets.Counters {
+		sum += n
+	}
+	if sum != 100 {
+		t.Errorf("%d times in buckets", sum)
+	}
+}
+
+// TestBucket has times at the edges of buckets.
+func TestBucket(t *testing.T) {
+	for _, tt := range []struct {
+		d    time.Duration
+		want int
+	}{{0, 0}, {time.Microsecond, 0}, {time.Microsecond + 1, 1}, {2 * time.Microsecond, 1}, {4 * time.Microsecond, 2}, {time.Hour, buckets - 1}} {
+		var m timing
+		m.add(tt.d)
+		if m.counts[tt.want].Load() != 1 {
+			t.Errorf("%v is not in bucket %d, up to %v", tt.d, tt.want, bound(tt.want))
+		}
+	}
+}
+
+func TestGroupsAreBounded(t *testing.T) {
+	s := New(3)
+	for i := range 10 {
+		z := s.Zone(Filters+"@user", fmt.Sprint(i))
+		z.Done(Request{})
+		z.used.Store(int64(i)) // as time passes
+		s.Zone(Filters+"@user", "0").used.Store(1 << 40)
+	}
+	st := s.Status("", "", nil)
+	if users := st.FilterZones["user"]; len(users) != 3 || users["0"].Requests != 1 || users["9"].Requests != 1 || st.SharedZones["filter@user"].Dropped != 7 {
+		t.Errorf("%d zones left, %+v", len(users), st.SharedZones)
+	}
+}
+
+func TestKeep(t *testing.T) {
+	disk := memfs.New()
+	s := New(10)
+	s.Zone(Servers, "rpc").Done(Request{In: 5, Elapsed: time.Second})
+	s.Zone(Filters+"@user", "1000").Done(Request{Out: 7})
+	if err := s.Save(disk, "zones"); err != nil {
+		t.Fatal(err)
+	}
+	again := New(10)
+	again.Zone(Servers, "rpc").Done(Request{In: 1})
+	if err := again.Load(disk, "zones"); err != nil {
+		t.Fatal(err)
+	}
+	st := again.Status("", "", nil)
+	if z := st.ServerZones["rpc"]; z.Requests != 2 || z.In != 6 || z.RequestTotal != 1000 || st.FilterZones["user"]["1000"].Out != 7 {
+		t.Errorf("%+v", st)
+	}
+	f, err := disk.OpenFile("zones", 2, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := f.WriteAt([]byte{1}, 20); err != nil {
+		t.Fatal(err)
+	}
+	if err := New(10).Load(disk, "zones"); err == nil {
+		t.Error("a damaged file was read")
+	}
+}
+
+func TestControl(t *testing.T) {
+	s := New(10)
+	for _, group := range []string{Servers, Upstreams + "@chains", Upstreams + "@metadata", Filters + "@user"} {
+		for _, name := range []string{"a", "b"} {
+			s.Zone(group, name).Done(Request{})
+		}
+	}
+	for _, tt := range []struct {
+		cmd, group, zone string
+		idle             time.Duration
+		want             int
+	}{
+		{"reset", "upstream", "a", 0, 2},
+		{"reset", "upstream@chains", "*", 0, 2},
+		{"delete", "filter", "*", time.Hour, 0},
+		{"delete", "filter", "b", 0, 1},
+		{"reset", "*", "*", 0, 7},
+		{"delete", "cache", "*", 0, 0},
+	} {
+		if n := s.Control(tt.cmd, tt.group, tt.zone, tt.idle); n != tt.want {
+			t.Errorf("%s %s %s: %d zones, want %d", tt.cmd, tt.group, tt.zone, n, tt.want)
+		}
+	}
+	if st := s.Status("", "", nil); st.ServerZones["a"].Requests != 0 || len(st.FilterZones["user"]) != 1 {
+		t.Errorf("%+v", st)
+	}
+}
+
+func BenchmarkDone(b *testing.B) {
+	z := New(1).Zone(Servers, "rpc")
+	b.RunParallel(func(pb *testing.PB) {
+		for pb.Next() {
+			z.Done(Request{In: 100, Out: 100, Elapsed: 50 * time.Microsecond})
+		}
+	})
+}

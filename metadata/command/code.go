@@ -1,0 +1,254 @@
+package command
+
+import "github.com/benchfs/benchfs/internal/codec"
+
+// Kind implements [Command].
+func (*Create) Kind() Kind      { return KindCreate }
+func (*Mkdir) Kind() Kind       { return KindMkdir }
+func (*Symlink) Kind() Kind     { return KindSymlink }
+func (*Link) Kind() Kind        { return KindLink }
+func (*Unlink) Kind() Kind      { return KindUnlink }
+func (*Rename) Kind() Kind      { return KindRename }
+func (*SetAttr) Kind() Kind     { return KindSetAttr }
+func (*SetXattr) Kind() Kind    { return KindSetXattr }
+func (*RemoveXattr) Kind() Kind { return KindRemoveXattr }
+func (*OpenWrite) Kind() Kind   { return KindOpenWrite }
+func (*Report) Kind() Kind      { return KindReport }
+func (*Reserve) Kind() Kind     { return KindReserve }
+func (*SessionOpen) Kind() Kind { return KindSessionOpen }
+func (*SessionEnd) Kind() Kind  { return KindSessionEnd }
+func (*Trimmed) Kind() Kind     { return KindTrimmed }
+func (*Collected) Kind() Kind   { return KindCollected }
+func (*JoinNode) Kind() Kind    { return KindJoinNode }
+func (*SetTargets) Kind() Kind  { return KindSetTargets }
+func (*Synced) Kind() Kind      { return KindSynced }
+func (*RemoveNode) Kind() Kind  { return KindRemoveNode }
+func (*Lock) Kind() Kind        { return KindLock }
+func (*Join) Kind() Kind        { return KindJoin }
+func (*DropTargets) Kind() Kind { return KindDropTargets }
+func (*Accessed) Kind() Kind    { return KindAccessed }
+func (*Claim) Kind() Kind       { return KindClaim }
+func (*Disclaim) Kind() Kind    { return KindDisclaim }
+func (*CreateMany) Kind() Kind  { return KindCreateMany }
+func (*Swept) Kind() Kind       { return KindSwept }
+
+// Code implements [codec.Message].
+func (m *Create) Code(c *codec.Coder) {
+	m.At.Code(c)
+	codec.Uint(c, &m.Mode)
+	codec.Uint(c, &m.Umask)
+	codec.Uint(c, &m.Rdev)
+	c.Bool(&m.Exclusive)
+	c.Bool(&m.NoFollow)
+	c.Bool(&m.Truncate)
+	c.Bool(&m.Read)
+	c.Bool(&m.Write)
+	c.Bits(&m.Append, &m.Nameless)
+	m.Layout.Code(c)
+}
+
+// Code implements [codec.Message].
+func (m *Mkdir) Code(c *codec.Coder) {
+	m.At.Code(c)
+	codec.Uint(c, &m.Mode)
+	codec.Uint(c, &m.Umask)
+}
+
+// Code implements [codec.Message].
+func (m *Symlink) Code(c *codec.Coder) {
+	m.At.Code(c)
+	c.String(&m.Target)
+}
+
+// Code implements [codec.Message].
+func (m *Link) Code(c *codec.Coder) {
+	m.Old.Code(c)
+	m.New.Code(c)
+	c.Bool(&m.Follow)
+}
+
+// Code implements [codec.Message].
+func (m *Unlink) Code(c *codec.Coder) {
+	m.At.Code(c)
+	c.Bool(&m.Dir)
+}
+
+// Code implements [codec.Message].
+func (m *Rename) Code(c *codec.Coder) {
+	m.Old.Code(c)
+	m.New.Code(c)
+	codec.Uint(c, &m.Flags)
+}
+
+// Code implements [codec.Message].
+func (m *SetAttr) Code(c *codec.Coder) {
+	m.At.Code(c)
+	c.Bool(&m.NoFollow)
+	codec.Uint(c, &m.Mask)
+	codec.Uint(c, &m.Mode)
+	codec.Uint(c, &m.UID)
+	codec.Uint(c, &m.GID)
+	codec.Int(c, &m.Size)
+	codec.Int(c, &m.Atime)
+	codec.Int(c, &m.Mtime)
+	m.Layout.Code(c)
+	c.Bool(&m.Handle)
+	codec.Int(c, &m.End)
+	if m.Mask&SetBelow != 0 {
+		c.String(&m.Below)
+	}
+}
+
+// Code implements [codec.Message].
+func (m *SetXattr) Code(c *codec.Coder) {
+	m.At.Code(c)
+	c.Bool(&m.NoFollow)
+	c.String(&m.Name)
+	c.Blob(&m.Value)
+	codec.Uint(c, &m.Flags)
+}
+
+// Code implements [codec.Message].
+func (m *RemoveXattr) Code(c *codec.Coder) {
+	m.At.Code(c)
+	c.Bool(&m.NoFollow)
+	c.String(&m.Name)
+}
+
+// Code implements [codec.Message].
+func (m *OpenWrite) Code(c *codec.Coder) {
+	m.At.Code(c)
+	c.Bool(&m.NoFollow)
+	c.Bool(&m.Read)
+	c.Bool(&m.Truncate)
+	c.Bits(&m.Append, &m.Held)
+}
+
+// Code implements [codec.Message].
+func (m *Written) Code(c *codec.Coder) {
+	codec.Uint(c, &m.Ino)
+	codec.Int(c, &m.End)
+	codec.Int(c, &m.Blocks)
+	codec.Int(c, &m.Mtime)
+	c.Bool(&m.Close)
+	codec.Uint(c, &m.Version)
+}
+
+// Code implements [codec.Message].
+func (m *Report) Code(c *codec.Coder) { codec.Messages(c, &m.Files) }
+
+// Code implements [codec.Message].
+func (m *Access) Code(c *codec.Coder) {
+	codec.Uint(c, &m.Ino)
+	codec.Int(c, &m.Time)
+}
+
+// Code implements [codec.Message].
+func (m *Accessed) Code(c *codec.Coder) { codec.Messages(c, &m.Files) }
+
+// Code implements [codec.Message].
+func (m *Reserve) Code(c *codec.Coder) {
+	codec.Uint(c, &m.Ino)
+	codec.Int(c, &m.Bytes)
+	codec.Int(c, &m.End)
+}
+
+// Code implements [codec.Message].
+func (m *SessionOpen) Code(c *codec.Coder) { c.String(&m.Client) }
+
+// Code implements [codec.Message].
+func (m *SessionEnd) Code(c *codec.Coder) { codec.Slice(c, &m.Sessions, codec.Uint[uint64]) }
+
+// Code implements [codec.Message].
+func (m *Trimmed) Code(c *codec.Coder) {
+	codec.Uint(c, &m.Ino)
+	codec.Int(c, &m.Size)
+}
+
+// Code implements [codec.Message].
+func (m *Collected) Code(c *codec.Coder) { codec.Slice(c, &m.Inos, codec.Uint) }
+
+// Code implements [codec.Message].
+func (m *Join) Code(c *codec.Coder) {
+	m.Node.Code(c)
+	codec.Messages(c, &m.Dirs)
+	codec.Slice(c, &m.Gone, codec.Uint)
+}
+
+// Code implements [codec.Message].
+func (m *DropTargets) Code(c *codec.Coder) { codec.Slice(c, &m.Targets, codec.Uint) }
+
+// Code implements [codec.Message].
+func (m *JoinNode) Code(c *codec.Coder) {
+	m.Node.Code(c)
+	codec.Int(c, &m.Bytes)
+	codec.Slice(c, &m.Gone, codec.Uint)
+}
+
+// Code implements [codec.Message].
+func (l *Duty) Code(c *codec.Coder) {
+	codec.Int(c, &l.Pool)
+	codec.Int(c, &l.Group)
+	codec.Uint(c, &l.Epoch)
+}
+
+// Code implements [codec.Message].
+func (m *Synced) Code(c *codec.Coder) {
+	codec.Uint(c, &m.Target)
+	codec.Messages(c, &m.Chains)
+	c.Bool(&m.Again)
+}
+
+// Code implements [codec.Message].
+func (m *SetTargets) Code(c *codec.Coder) {
+	codec.Slice(c, &m.Targets, codec.Uint)
+	codec.Uint(c, &m.State)
+	if m.State > 3 {
+		c.Fail("target state %d", m.State)
+	}
+	c.Bool(&m.Force)
+}
+
+// Code implements [codec.Message].
+func (m *RemoveNode) Code(c *codec.Coder) { c.String((*string)(&m.Node)) }
+
+// Code implements [codec.Message].
+func (m *Lock) Code(c *codec.Coder) {
+	codec.Uint(c, &m.Ino)
+	codec.Uint(c, &m.Type)
+	c.Bool(&m.Flock)
+	codec.Int(c, &m.Start)
+	codec.Int(c, &m.End)
+	codec.Uint(c, &m.Owner)
+	codec.Uint(c, &m.PID)
+}
+
+// Code implements [codec.Message].
+func (m *Claim) Code(c *codec.Coder) { codec.Uint(c, &m.Dir) }
+
+// Code implements [codec.Message].
+func (m *Disclaim) Code(c *codec.Coder) {
+	codec.Uint(c, &m.Dir)
+	codec.Uint(c, &m.Session)
+}
+
+// Code implements [codec.Message].
+func (m *CreateMany) Code(c *codec.Coder) {
+	codec.Uint(c, &m.Dir)
+	m.Layout.Code(c)
+	codec.Messages(c, &m.Files)
+}
+
+// Code implements [codec.Message].
+func (f *NewFile) Code(c *codec.Coder) {
+	c.String(&f.Name)
+	codec.Uint(c, &f.Ino)
+	codec.Uint(c, &f.Mode)
+	codec.Uint(c, &f.Umask)
+	c.Bool(&f.Write)
+	f.Done.Code(c)
+	codec.Int(c, &f.Time)
+}
+
+// Code implements [codec.Message].
+func (m *Swept) Code(c *codec.Coder) { codec.Uint(c, &m.First) }

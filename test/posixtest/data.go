@@ -1,0 +1,130 @@
+package posixtest
+
+import (
+	"fmt"
+	"strings"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/posix"
+)
+
+// File is an open file. Methods are the system calls with an offset.
+type File interface {
+	Read(p []byte, off int64) (int, syscall.Errno)
+	Write(p []byte, off int64) (int, syscall.Errno)
+	Truncate(size int64) syscall.Errno
+	Allocate(mode uint32, off, n int64) syscall.Errno
+	Lseek(off int64, whence int) (int64, syscall.Errno) // SEEK_DATA and SEEK_HOLE
+	CopyTo(to File, off, at, n int64) (int64, syscall.Errno)
+	Sync() syscall.Errno
+	Size() (int64, syscall.Errno)
+	Close()
+}
+
+// Files is an FS whose files have data.
+type Files interface {
+	FS
+	File(c *Caller, path string, flags int, mode posix.Mode) (File, syscall.Errno)
+}
+
+// Statements about data act on one open file, which stays open until the case ends:
+//
+//	use PATH FLAGS [MODE]    opens it, as open does
+//	write OFF TEXT    read OFF LEN [TEXT] (_ = a zero byte)    fsync    ftruncate SIZE    fsize SIZE
+//	fallocate OFF LEN [keep,punch,zero,collapse,insert]    seek data|hole OFF [WANT]
+//	copy PATH OFF AT LEN [COPIED]    into another file, opened for writing, or into itself
+var dataCalls = map[string]call{
+	"use": use, "write": write, "read": read, "fallocate": allocate, "seek": seek, "copy": copyRange, "fsize": size,
+	"fsync":     func(s *script, _ []string) (syscall.Errno, error) { return s.file.Sync(), nil },
+	"ftruncate": func(s *script, w []string) (syscall.Errno, error) { return s.file.Truncate(int64(number(w[0]))), nil },
+}
+
+func (s *script) openFile(path, flags string, perm posix.Mode) (File, syscall.Errno) {
+	f, e := s.fs.(Files).File(&s.caller, path, parseFlags(flags), perm)
+	if e == 0 {
+		s.opened = append(s.opened, f)
+	}
+	return f, e
+}
+
+func (s *script) close() {
+	for _, f := range s.opened {
+		f.Close()
+	}
+}
+
+func use(s *script, w []string) (e syscall.Errno, _ error) {
+	perm := posix.Mode(0)
+	if len(w) > 2 {
+		perm = mode(w[2])
+	}
+	s.file, e = s.openFile(w[0], w[1], perm)
+	return e, nil
+}
+
+func write(s *script, w []string) (syscall.Errno, error) {
+	n, e := s.file.Write([]byte(w[1]), int64(number(w[0])))
+	if e == 0 && n != len(w[1]) {
+		return e, fmt.Errorf("%d bytes written", n)
+	}
+	return e, nil
+}
+
+func read(s *script, w []string) (syscall.Errno, error) {
+	p := make([]byte, number(w[1]))
+	n, e := s.file.Read(p, int64(number(w[0])))
+	if got := strings.ReplaceAll(string(p[:max(n, 0)]), "\x00", "_"); e == 0 && len(w) > 2 && got != w[2] {
+		return e, fmt.Errorf("%q", got)
+	}
+	return e, nil
+}
+
+var allocateModes = map[string]uint32{
+	"keep": unix.FALLOC_FL_KEEP_SIZE, "punch": unix.FALLOC_FL_PUNCH_HOLE, "zero": unix.FALLOC_FL_ZERO_RANGE,
+	"collapse": unix.FALLOC_FL_COLLAPSE_RANGE, "insert": unix.FALLOC_FL_INSERT_RANGE,
+}
+
+func allocate(s *script, w []string) (syscall.Errno, error) {
+	var m uint32
+	if len(w) > 2 {
+		for _, name := range strings.Split(w[2], ",") {
+			m |= allocateModes[name]
+		}
+	}
+	return s.file.Allocate(m, int64(number(w[0])), int64(number(w[1]))), nil
+}
+
+func seek(s *script, w []string) (syscall.Errno, error) {
+	whence := unix.SEEK_DATA
+	if w[0] == "hole" {
+		whence = unix.SEEK_HOLE
+	}
+	off, e := s.file.Lseek(int64(number(w[1])), whence)
+	return e, wantNumber(e, off, w[2:])
+}
+
+func copyRange(s *script, w []string) (syscall.Errno, error) {
+	to := s.file
+	if w[0] != "itself" {
+		var e syscall.Errno
+		if to, e = s.openFile(w[0], "w,creat", 0o644); e != 0 {
+			return e, nil
+		}
+	}
+	n, e := s.file.CopyTo(to, int64(number(w[1])), int64(number(w[2])), int64(number(w[3])))
+	return e, wantNumber(e, n, w[4:])
+}
+
+func size(s *script, w []string) (syscall.Errno, error) {
+	n, e := s.file.Size()
+	return e, wantNumber(e, n, w)
+}
+
+func wantNumber(e syscall.Errno, got int64, want []string) error {
+	if e == 0 && len(want) > 0 && got != int64(number(want[0])) {
+		return fmt.Errorf("%d", got)
+	}
+	return nil
+}
