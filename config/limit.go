@@ -2,10 +2,11 @@ package config
 
 import (
 	"fmt"
-	"math"
 	"slices"
 	"strconv"
 	"strings"
+
+	"github.com/benchfs/benchfs/internal/bytesize"
 )
 
 // Limit is what a user, a job, a client or what lies below a directory of the root may take. 0 means any amount.
@@ -34,8 +35,8 @@ func ParseLimit(text string) (Limit, error) {
 		if field == nil {
 			break
 		}
-		n, ok := parseAmount(value)
-		if !ok {
+		n, err := bytesize.Parse(strings.TrimPrefix(value, "+"))
+		if err != nil || n == 0 {
 			return l, fmt.Errorf("%q: %s=%s is no amount such as 1000000, 500M or 2T", text, key, value)
 		}
 		*field = n
@@ -55,16 +56,6 @@ func ParseLimit(text string) (Limit, error) {
 		return l, fmt.Errorf("%q: files are counted by user and by directory; a %s can have bytes=, bytes/s= and requests/s=", text, filter)
 	}
 	return l, nil
-}
-
-// parseAmount reads a positive number with K, M, G or T behind it for powers of 1024.
-func parseAmount(s string) (int64, bool) {
-	factor := int64(1)
-	if i := strings.IndexByte("KMGT", append([]byte(s), 0)[max(len(s)-1, 0)]); i >= 0 {
-		factor, s = 1024<<(10*i), s[:len(s)-1]
-	}
-	n, err := strconv.ParseInt(s, 10, 64)
-	return n * factor, err == nil && n > 0 && n <= math.MaxInt64/factor
 }
 
 // Limits returns the limits, of which a later one takes the place of an earlier one for the same.

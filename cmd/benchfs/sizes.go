@@ -2,11 +2,11 @@ package main
 
 import (
 	"fmt"
-	"math"
 	"strconv"
-	"strings"
 
 	"github.com/spf13/cobra"
+
+	"github.com/benchfs/benchfs/internal/bytesize"
 )
 
 const units = "KMGTPE"
@@ -58,33 +58,11 @@ func size(n int64, unit string) string {
 	return strconv.FormatInt((n+1<<10-1)>>10, 10)
 }
 
-// parseSize reads a number of bytes: 4096, 64K, 64KiB (both 65536) or 64KB (64000).
+// parseSize parses a size argument and reports invalid input as a usage error.
 func parseSize(s string) (int64, error) {
-	digits := strings.TrimRight(s, "BKMGTPEbkmgtpei")
-	n, err := strconv.ParseUint(digits, 10, 63)
-	factor, ok := unitFactor(strings.ToUpper(s[len(digits):]))
-	if err != nil || !ok || int64(n) > math.MaxInt64/factor {
-		return 0, usagef("%q is not a size, such as 4096, 64K or 2GiB", s)
+	n, err := bytesize.Parse(s)
+	if err != nil {
+		return 0, usageError{err}
 	}
-	return int64(n) * factor, nil
-}
-
-func unitFactor(unit string) (int64, bool) {
-	if unit == "" || unit == "B" {
-		return 1, true
-	}
-	i := strings.IndexByte(units, unit[0])
-	base := int64(1024)
-	switch unit[1:] {
-	case "", "IB":
-	case "B":
-		base = 1000
-	default:
-		return 0, false
-	}
-	factor := int64(1)
-	for range i + 1 {
-		factor *= base
-	}
-	return factor, i >= 0
+	return n, nil
 }

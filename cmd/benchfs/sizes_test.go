@@ -19,18 +19,3 @@ func TestHumanLikeNumfmt(t *testing.T) {
 		}
 	}
 }
-
-func TestParseSize(t *testing.T) {
-	for text, want := range map[string]int64{
-		"0": 0, "4096": 4096, "12B": 12, "64K": 64 << 10, "64k": 64 << 10, "64KiB": 64 << 10, "64KB": 64000, "3M": 3 << 20, "2GB": 2e9,
-		"7E": 7 << 60, "": -1, "K": -1, "-1": -1, "+1": -1, "1Ki": -1, "1KK": -1, "1iB": -1, "1.5K": -1, "8E": -1, "x": -1, "1 K": -1, "10000000000000000000": -1,
-	} {
-		got, err := parseSize(text)
-		if err != nil {
-			got = -1
-		}
-		if got != want {
-			t.Errorf("%q: %d, want %d", text, got, want)
-		}
-	}
-}
