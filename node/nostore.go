@@ -2,13 +2,16 @@ package node
 
 import (
 	"errors"
+	"fmt"
 	"io"
 	"maps"
 	"net"
 	"net/http"
+	"net/http/httptrace"
 	"net/http/httputil"
 	"net/url"
 	"slices"
+	"sync/atomic"
 
 	"github.com/benchfs/benchfs/internal/telemetry/metrics"
 )
@@ -19,13 +22,20 @@ func (n *Node) otherStore(via http.RoundTripper) http.Handler {
 		Rewrite:   func(r *httputil.ProxyRequest) { r.Out.Header.Del("Authorization") }, // it was for this node
 		Transport: &firstStore{n, via},
 		ErrorHandler: func(w http.ResponseWriter, _ *http.Request, err error) {
+			if errors.Is(err, errStoreLost) {
+				http.Error(w, err.Error(), http.StatusBadGateway) // 503 would invite a retry
+				return
+			}
 			w.Header().Set("Retry-After", "1")
 			http.Error(w, "no metrics store answers: "+err.Error(), http.StatusServiceUnavailable)
 		},
 	}
 }
 
-// firstStore sends a request to the first store that can be reached.
+var errStoreLost = errors.New("metrics store failed during the request; not retried on other stores")
+
+// firstStore sends a request to the first reachable store. It never fails over once a store may
+// have received the request, because a query that crashed one store would crash the next.
 type firstStore struct {
 	node *Node
 	via  http.RoundTripper
@@ -40,16 +50,23 @@ func (f *firstStore) RoundTrip(r *http.Request) (*http.Response, error) {
 		if bad != nil {
 			return nil, bad
 		}
-		to := r.Clone(r.Context())
+		// A dial error alone does not prove that nothing was sent: net/http redials when a reused
+		// connection breaks.
+		var connected atomic.Bool
+		trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { connected.Store(true) }}
+		to := r.Clone(httptrace.WithClientTrace(r.Context(), trace))
 		to.URL.Scheme, to.URL.Host, to.Host = base.Scheme, base.Host, base.Host
 		if r.Body != nil {
 			to.Body = io.NopCloser(r.Body) // the next one may need it
 		}
 		var resp *http.Response
-		resp, err = f.via.RoundTrip(to)
+		if resp, err = f.via.RoundTrip(to); err == nil {
+			return resp, nil
+		}
 		dial := (*net.OpError)(nil)
-		if unsent := errors.As(err, &dial) && dial.Op == "dial"; !unsent && (r.Body != nil || !errors.Is(err, metrics.ErrSilent)) {
-			return resp, err
+		onlyProbed := errors.As(err, &dial) && dial.Op == "dial" && errors.Is(err, metrics.ErrSilent)
+		if connected.Load() && !onlyProbed {
+			return nil, fmt.Errorf("%w: %w", errStoreLost, err)
 		}
 	}
 	return nil, err
