@@ -15,8 +15,9 @@ import (
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/bufpool"
 	"github.com/benchfs/benchfs/internal/telemetry/access"
-	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/push"
 	"github.com/benchfs/benchfs/internal/telemetry/webui"
+	"github.com/benchfs/benchfs/internal/telemetry/zoneshttp"
 )
 
 // openWeb opens the ports for programs that are no members of the cluster, as far as there are to be any.
@@ -58,11 +59,11 @@ func closeListener(l net.Listener) error {
 // serveWeb answers programs that are no members of the cluster, as far as they may ask, until ctx ends.
 func (n *Node) serveWeb(ctx context.Context, route string, l net.Listener, h http.Handler) error {
 	outside := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		r.Header.Del(metrics.ScopeHeader) // which is between stores
+		r.Header.Del(push.ScopeHeader) // which is between stores
 		h.ServeHTTP(w, r)
 	})
 	s := &http.Server{Handler: n.access.Guard(outside), TLSConfig: n.access.TLS(), Protocols: new(http.Protocols)}
-	n.zones.Watch(s, route, n.cfg.Load().Network.Connections(route))
+	zoneshttp.InstrumentServer(n.zones, s, route, n.cfg.Load().Network.Connections(route))
 	s.Protocols.SetHTTP1(true)
 	s.Protocols.SetHTTP2(true)
 	s.Protocols.SetUnencryptedHTTP2(true) // gRPC needs HTTP/2 in any case
@@ -79,7 +80,7 @@ func (n *Node) serveHTTP(ctx context.Context) error {
 	mux.HandleFunc("GET /debug/pprof/", pprof.Index)
 	mux.HandleFunc("GET /debug/pprof/profile", pprof.Profile)
 	s := &http.Server{Handler: mux}
-	n.zones.Watch(s, "http", n.cfg.Load().Network.Connections("http"))
+	zoneshttp.InstrumentServer(n.zones, s, "http", n.cfg.Load().Network.Connections("http"))
 	return n.serve(ctx, s, func() error { return s.Serve(n.http) })
 }
 

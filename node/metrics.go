@@ -17,8 +17,9 @@ import (
 
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
-	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/push"
 	"github.com/benchfs/benchfs/internal/telemetry/store"
+	"github.com/benchfs/benchfs/internal/telemetry/zoneshttp"
 	"github.com/benchfs/benchfs/internal/version"
 	"github.com/benchfs/benchfs/transport/ucx"
 )
@@ -40,7 +41,7 @@ func (n *Node) openMetrics(_ context.Context, cfg *config.Config) error {
 	}}
 	n.closers = append(n.closers, func() error { client.CloseIdleConnections(); return nil })
 	n.toHTTP = client.Transport
-	client.Transport = n.zones.Via("stores", &metrics.Watchful{Via: client.Transport})
+	client.Transport = zoneshttp.InstrumentTransport(n.zones, "stores", &push.Watchful{Via: client.Transport})
 	n.storeAPI = n.otherStore(client.Transport)
 	if cfg.Metrics.Store {
 		if err := n.openStore(cfg, client); err != nil {
@@ -58,7 +59,7 @@ func (n *Node) openMetrics(_ context.Context, cfg *config.Config) error {
 	if n.access != nil {
 		n.expiryGauge("web", n.access.Expires)
 	}
-	n.pusher = metrics.NewPusher(metrics.PushConfig{
+	n.pusher = push.NewPusher(push.PushConfig{
 		Registry: n.registry, URLs: n.stores, Interval: time.Duration(cfg.Metrics.PushInterval),
 		Labels: map[string]string{"instance": cfg.Node.NodeID, "job": "benchfs"},
 		FS:     n.host.FS, Now: n.host.Now, Dir: filepath.Join(n.dir, "push"), Log: n.log.Named("push"), Client: client,
@@ -164,19 +165,19 @@ func (n *Node) storeAddrs() (addrs map[string]string, others []string) {
 // stores returns where this node's own series go: always the same few stores, as long as they are members.
 func (n *Node) stores() []string {
 	addrs, _ := n.storeAddrs()
-	return writeURLs(metrics.Choose(string(n.self.ID), slices.Collect(maps.Keys(addrs)), n.cfg.Load().Metrics.Replicas), addrs)
+	return writeURLs(push.Choose(string(n.self.ID), slices.Collect(maps.Keys(addrs)), n.cfg.Load().Metrics.Replicas), addrs)
 }
 
 // copyStores returns the stores that get a copy of what others sent to this node's.
 func (n *Node) copyStores() []string {
 	addrs, others := n.storeAddrs()
-	return writeURLs(metrics.Choose(string(n.self.ID), others, n.cfg.Load().Metrics.Replicas-1), addrs)
+	return writeURLs(push.Choose(string(n.self.ID), others, n.cfg.Load().Metrics.Replicas-1), addrs)
 }
 
 // ruleStores returns the two stores that evaluate the rules, so that there is one when the other is away.
 func (n *Node) ruleStores() []string {
 	addrs, _ := n.storeAddrs()
-	chosen := metrics.Choose("rules", slices.Collect(maps.Keys(addrs)), 2)
+	chosen := push.Choose("rules", slices.Collect(maps.Keys(addrs)), 2)
 	for i, id := range chosen {
 		if chosen[i] = addrs[id]; id == string(n.self.ID) {
 			chosen[i] = ""

@@ -30,6 +30,8 @@ import (
 	"github.com/benchfs/benchfs/internal/shortcircuit"
 	"github.com/benchfs/benchfs/internal/telemetry/access"
 	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/nginx"
+	"github.com/benchfs/benchfs/internal/telemetry/push"
 	"github.com/benchfs/benchfs/internal/telemetry/store"
 	"github.com/benchfs/benchfs/internal/telemetry/tracing"
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
@@ -73,7 +75,7 @@ type Node struct {
 	storeAPI  http.Handler      // its API, or that of another node's
 	toHTTP    http.RoundTripper // to the HTTP addresses of nodes
 	mounts    sync.Map          // by session, the *zones.Zone in which it counts as a connection
-	pusher    *metrics.Pusher
+	pusher    *push.Pusher
 	rpc       *rpc.Client // to other nodes, and to this one by its own address
 	server    *rpc.Server
 	transport transport.StreamTransport
@@ -82,7 +84,7 @@ type Node struct {
 	web, grpc net.Listener       // for other programs; nil if not wanted
 	access    *access.Access     // who may use them
 	dns       *nameserver.Server // nil if not wanted
-	nginx     *zones.Nginx       // nil if not wanted
+	nginx     *nginx.Receiver    // nil if not wanted
 
 	targets   atomic.Pointer[[]*directory] // those in use; nil until the node is a member
 	ready     chan struct{}

@@ -13,7 +13,7 @@ import (
 	"slices"
 	"sync/atomic"
 
-	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
 
 // otherStore answers in place of a metrics store that this node does not have: it passes requests on to one that it pushes to.
@@ -45,7 +45,7 @@ type firstStore struct {
 func (f *firstStore) RoundTrip(r *http.Request) (*http.Response, error) {
 	addrs, _ := f.node.storeAddrs()
 	err := errors.New("the cluster has none")
-	for _, id := range metrics.Choose(string(f.node.self.ID), slices.Collect(maps.Keys(addrs)), len(addrs)) {
+	for _, id := range push.Choose(string(f.node.self.ID), slices.Collect(maps.Keys(addrs)), len(addrs)) {
 		base, bad := url.Parse(addrs[id])
 		if bad != nil {
 			return nil, bad
@@ -64,7 +64,7 @@ func (f *firstStore) RoundTrip(r *http.Request) (*http.Response, error) {
 			return resp, nil
 		}
 		dial := (*net.OpError)(nil)
-		onlyProbed := errors.As(err, &dial) && dial.Op == "dial" && errors.Is(err, metrics.ErrSilent)
+		onlyProbed := errors.As(err, &dial) && dial.Op == "dial" && errors.Is(err, push.ErrSilent)
 		if connected.Load() && !onlyProbed {
 			return nil, fmt.Errorf("%w: %w", errStoreLost, err)
 		}

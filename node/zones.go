@@ -12,7 +12,9 @@ import (
 
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/telemetry/nginx"
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
+	"github.com/benchfs/benchfs/internal/telemetry/zoneshttp"
 	"github.com/benchfs/benchfs/internal/version"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
@@ -136,7 +138,7 @@ func (n *Node) peer(addr string) zones.Peer {
 
 // status answers questions about the zones.
 func (n *Node) status() http.Handler {
-	api := zones.API{Set: n.zones, Host: string(n.self.ID), Version: version.String(), Describe: n.peer}
+	api := zoneshttp.API{Set: n.zones, Host: string(n.self.ID), Version: version.String(), Describe: n.peer}
 	return api.Handler()
 }
 
@@ -145,7 +147,7 @@ func (n *Node) openNginx(ctx context.Context, cfg *config.Config) (err error) {
 	if cfg.Metrics.NginxAddr == "" {
 		return nil
 	}
-	if n.nginx, err = zones.OpenNginx(ctx, cfg.Metrics.NginxAddr, zonesMost); err != nil {
+	if n.nginx, err = nginx.Listen(ctx, cfg.Metrics.NginxAddr, zonesMost); err != nil {
 		return fmt.Errorf("listen on metrics.nginx.syslog_addr: %w", err)
 	}
 	n.closers = append(n.closers, n.nginx.Close)

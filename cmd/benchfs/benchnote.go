@@ -12,7 +12,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/benchfs/benchfs/internal/bench"
-	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
 
 // annotate writes into the cluster's metrics store what the benchmark is doing, until stop is called, so that one can lay the
@@ -41,7 +41,7 @@ func (v *benchmark) annotate(ctx context.Context, name string) (phase func(strin
 	}, []string{"bench", "phase"})
 	reg := prometheus.NewRegistry()
 	reg.MustRegister(operations)
-	p := metrics.NewPusher(metrics.PushConfig{
+	p := push.NewPusher(push.PushConfig{
 		Registry: reg, URLs: func() []string { return stores }, Interval: time.Second, Dir: dir,
 		Labels: map[string]string{"job": "benchfs-bench", "instance": time.Now().UTC().Format("20060102T150405.000Z")}, Client: httpClient(t, 10*time.Second),
 	})

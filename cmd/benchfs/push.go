@@ -17,7 +17,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
 
 // pushBytes is how much text goes into one request: less than a store takes.
@@ -25,7 +25,7 @@ const pushBytes = 4 << 20
 
 const importPath = "/api/v1/import/prometheus?"
 
-type push struct {
+type pushOptions struct {
 	*app
 	login       login
 	http        string
@@ -35,12 +35,12 @@ type push struct {
 	wait        time.Duration
 	spool       string
 
-	sender metrics.Sender
+	sender push.Sender
 	stores []string // their URLs; nil until they are needed
 }
 
 func pushCommand(a *app) *cobra.Command {
-	v := &push{app: a}
+	v := &pushOptions{app: a}
 	cmd := &cobra.Command{
 		Use:   "push [FILE...]",
 		Short: "Store metrics of other programs",
@@ -68,7 +68,7 @@ With --spool the metrics wait in a directory then, and the next push with that d
 	return cmd
 }
 
-func (v *push) run(ctx context.Context, files []string) error {
+func (v *pushOptions) run(ctx context.Context, files []string) error {
 	for _, l := range v.labels {
 		if !strings.Contains(l, "=") {
 			return usagef("--label %s is not name=value", l)
@@ -90,18 +90,18 @@ func (v *push) run(ctx context.Context, files []string) error {
 }
 
 // throughSpool puts everything on disk before it turns to the cluster, and then sends all that waits.
-func (v *push) throughSpool(ctx context.Context, files []string) error {
-	b := metrics.Backlog{Dir: v.spool, Lost: func(err error) { v.report(fmt.Errorf("metrics in %s given up: %w", v.spool, err)) }}
+func (v *pushOptions) throughSpool(ctx context.Context, files []string) error {
+	b := push.Backlog{Dir: v.spool, Lost: func(err error) { v.report(fmt.Errorf("metrics in %s given up: %w", v.spool, err)) }}
 	if err := v.read(files, func(text []byte) error { return b.Add(ctx, v.message(text)) }); err != nil {
 		v.report(err) // if the disk is full, sending makes room
 	}
-	err := b.Drain(ctx, func(m metrics.Message) error {
+	err := b.Drain(ctx, func(m push.Message) error {
 		if !strings.HasPrefix(m.URL, importPath) { // who can write there is not to ask anything else with this user's rights
-			return fmt.Errorf("%w: no push has written it", metrics.ErrRefused)
+			return fmt.Errorf("%w: no push has written it", push.ErrRefused)
 		}
 		return v.send(ctx, m)
 	})
-	if ctx.Err() == nil && (errors.As(err, new(awayError)) || errors.Is(err, metrics.ErrBusy)) {
+	if ctx.Err() == nil && (errors.As(err, new(awayError)) || errors.Is(err, push.ErrBusy)) {
 		fmt.Fprintf(v.errs, "benchfs: warning: the metrics wait in %s: %v\n", v.spool, err)
 		return nil
 	}
@@ -109,7 +109,7 @@ func (v *push) throughSpool(ctx context.Context, files []string) error {
 }
 
 // message returns the request for text that was just read. Its URL lacks the store.
-func (v *push) message(text []byte) metrics.Message {
+func (v *pushOptions) message(text []byte) push.Message {
 	form := url.Values{"extra_label": v.labels}
 	if v.old {
 		form.Set("old", "true")
@@ -117,7 +117,7 @@ func (v *push) message(text []byte) metrics.Message {
 	if v.spool != "" {
 		form.Set("timestamp", strconv.FormatInt(time.Now().UnixMilli(), 10))
 	}
-	m := metrics.Message{URL: importPath + form.Encode(), Text: "text/plain", Body: text}
+	m := push.Message{URL: importPath + form.Encode(), Text: "text/plain", Body: text}
 	if v.openMetrics {
 		m.Text = "application/openmetrics-text"
 	}
@@ -125,7 +125,7 @@ func (v *push) message(text []byte) metrics.Message {
 }
 
 // read sends the parts of the files, or of the standard input.
-func (v *push) read(files []string, send func([]byte) error) error {
+func (v *pushOptions) read(files []string, send func([]byte) error) error {
 	if len(files) == 0 {
 		return v.parts(v.in, send)
 	}
@@ -144,7 +144,7 @@ func (v *push) read(files []string, send func([]byte) error) error {
 }
 
 // parts cuts text between lines and sends the parts. One that is full ends before the next family, if that begins soon.
-func (v *push) parts(in io.Reader, send func([]byte) error) error {
+func (v *pushOptions) parts(in io.Reader, send func([]byte) error) error {
 	r := bufio.NewReaderSize(in, 1<<20)
 	var part []byte
 	flush := func() error {
@@ -186,7 +186,7 @@ type awayError struct{ error }
 func (e awayError) Unwrap() error { return e.error }
 
 // send stores a part at the first store that takes it, and tries again for a while when none does.
-func (v *push) send(ctx context.Context, m metrics.Message) error {
+func (v *pushOptions) send(ctx context.Context, m push.Message) error {
 	if err := v.findStores(ctx); err != nil {
 		if v.spool == "" || exitCode(err) == exitUsage || errors.Is(err, client.ErrUntrusted) {
 			return err
@@ -198,7 +198,7 @@ func (v *push) send(ctx context.Context, m metrics.Message) error {
 		var err error
 		for _, store := range v.stores {
 			m.URL = store + path
-			if _, err = v.sender.Send(ctx, m); err == nil || errors.Is(err, metrics.ErrRefused) || errors.As(err, new(*tls.CertificateVerificationError)) {
+			if _, err = v.sender.Send(ctx, m); err == nil || errors.Is(err, push.ErrRefused) || errors.As(err, new(*tls.CertificateVerificationError)) {
 				return err
 			}
 		}
@@ -214,7 +214,7 @@ func (v *push) send(ctx context.Context, m metrics.Message) error {
 }
 
 // findStores asks the cluster where its stores are, unless that is known.
-func (v *push) findStores(ctx context.Context) error {
+func (v *pushOptions) findStores(ctx context.Context) error {
 	if v.stores != nil {
 		return nil
 	}

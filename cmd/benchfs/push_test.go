@@ -9,7 +9,7 @@ import (
 	"path/filepath"
 	"testing"
 
-	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/push"
 	tsstore "github.com/benchfs/benchfs/internal/telemetry/store"
 )
 
@@ -69,8 +69,8 @@ func TestPush(t *testing.T) {
 func TestPushSendsOnlyImportsOfItsSpool(t *testing.T) {
 	srv := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { t.Errorf("%s was asked for", r.URL) }))
 	t.Cleanup(srv.Close)
-	b := metrics.Backlog{Dir: t.TempDir(), Lost: func(err error) { t.Error(err) }}
-	if err := b.Add(t.Context(), metrics.Message{URL: "/api/v1/admin/tsdb/delete_series?match[]=a"}); err != nil {
+	b := push.Backlog{Dir: t.TempDir(), Lost: func(err error) { t.Error(err) }}
+	if err := b.Add(t.Context(), push.Message{URL: "/api/v1/admin/tsdb/delete_series?match[]=a"}); err != nil {
 		t.Fatal(err)
 	}
 	for _, want := range []int{exitRuntime, 0} { // it is given up once

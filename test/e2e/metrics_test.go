@@ -16,7 +16,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
 
 // The cluster's own store answers, in PromQL, with exactly the operations that were done, at every node.
@@ -171,7 +171,7 @@ func TestNodeWithoutStore(t *testing.T) {
 		t.Fatalf("HTTP %d", code)
 	}
 	await(t, c, 2, `sum(benchfs_metrics_forward_writes_total{code="stored"})`, 1) // both have it
-	c.Kill(slices.Index([]string{"node0", "node1"}, metrics.Choose("node2", []string{"node0", "node1"}, 1)[0]))
+	c.Kill(slices.Index([]string{"node0", "node1"}, push.Choose("node2", []string{"node0", "node1"}, 1)[0]))
 	code := sample("while_away")
 	for i := 0; code == http.StatusServiceUnavailable && i < 10; i++ { // connections to the node that is away break one by one
 		code = sample("while_away")

@@ -106,15 +106,28 @@ func TestLayers(t *testing.T) {
 	}
 }
 
-// A program that imports the client gets no Raft, no time series database and no cgo.
+// Importing the client or the chunk store must not link Raft, Prometheus server code, the metrics
+// pusher, an HTTP or WebSocket server, or cgo.
 func TestClientIsLight(t *testing.T) {
-	for _, line := range golist(t, "-deps", "-f", `{{if not .Standard}}{{.ImportPath}} {{join .CgoFiles " "}}{{end}}`, "./client") {
-		pkg, cgo, _ := strings.Cut(line, " ")
-		if cgo != "" {
-			t.Errorf("client depends on %s, which needs cgo: %s", pkg, cgo)
-		}
-		if under(pkg, []string{"github.com/hashicorp/raft", "github.com/hashicorp/raft-wal", "github.com/prometheus/prometheus/tsdb", "github.com/prometheus/prometheus/promql"}) != "" {
-			t.Errorf("client depends on %s", pkg)
+	forbidden := []string{
+		"github.com/hashicorp/raft", "github.com/hashicorp/raft-wal", "github.com/prometheus/prometheus",
+		"github.com/gogo/protobuf", "github.com/coder/websocket", module + "internal/telemetry/push",
+	}
+	const format = `{{if not .Standard}}{{.ImportPath}};{{join .CgoFiles " "}};{{join .Imports " "}}{{end}}`
+	for _, library := range []string{"client", "chunkstore"} {
+		for _, line := range golist(t, "-deps", "-f", format, "./"+library) {
+			fields := strings.Split(line, ";")
+			pkg, cgo, imports := fields[0], fields[1], strings.Fields(fields[2])
+			if cgo != "" {
+				t.Errorf("%s depends on %s, which needs cgo: %s", library, pkg, cgo)
+			}
+			if under(pkg, forbidden) != "" {
+				t.Errorf("%s depends on %s", library, pkg)
+			}
+			// zap and client_golang import net/http themselves, but start no server.
+			if strings.HasPrefix(pkg, module) && slices.Contains(imports, "net/http") {
+				t.Errorf("%s depends on %s, which imports net/http", library, pkg)
+			}
 		}
 	}
 }

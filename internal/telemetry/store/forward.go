@@ -22,7 +22,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/push"
 	"github.com/benchfs/benchfs/internal/vfs"
 	"github.com/benchfs/benchfs/internal/wal"
 )
@@ -209,7 +209,7 @@ func (s *Store) noteCopied(segment uint64) error {
 // forward sends one destination what it is to have, in order, until ctx ends. A store of the cluster gets copies of what only
 // this one was sent, a larger system everything that no other store sends it.
 func (s *Store) forward(ctx context.Context, url string, isStore bool) {
-	f, send := s.forwarding, metrics.Sender{Client: s.cfg.ForwardClient, Log: s.log.With(zap.String("addr", public(url)))}
+	f, send := s.forwarding, push.Sender{Client: s.cfg.ForwardClient, Log: s.log.With(zap.String("addr", public(url)))}
 	if isStore {
 		send.Client = s.cfg.Client
 	}
@@ -250,14 +250,14 @@ func (s *Store) forward(ctx context.Context, url string, isStore bool) {
 }
 
 // message makes what is to be sent of a record. It has no body if that is nothing.
-func (s *Store) message(record []byte, isStore bool) (m metrics.Message, err error) {
+func (s *Store) message(record []byte, isStore bool) (m push.Message, err error) {
 	h, body, err := readHead(record)
 	scope, copied := copyScopes[h.scope]
-	if err != nil || !copied && (isStore || h.scope != metrics.First) {
+	if err != nil || !copied && (isStore || h.scope != push.First) {
 		return m, err
 	}
 	if isStore {
-		return metrics.Message{Body: slices.Clone(body), V2: h.v2, Scope: scope}, nil
+		return push.Message{Body: slices.Clone(body), V2: h.v2, Scope: scope}, nil
 	}
 	b := writes.Get().(*write)
 	defer writes.Put(b)
@@ -275,7 +275,7 @@ func (s *Store) message(record []byte, isStore bool) (m metrics.Message, err err
 		})
 	}
 	plain, err := c.request.Marshal()
-	return metrics.Message{Body: snappy.Encode(nil, plain)}, err
+	return push.Message{Body: snappy.Encode(nil, plain)}, err
 }
 
 // collector makes a request of remote write 1.0 of what is appended.

@@ -13,7 +13,7 @@ import (
 
 	"github.com/prometheus/prometheus/prompb"
 
-	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/push"
 	"github.com/benchfs/benchfs/internal/vfs/memfs"
 )
 
@@ -40,9 +40,9 @@ func TestForwarding(t *testing.T) {
 	}
 	s := serveOnly(t, st)
 	now := time.Now().UnixMilli()
-	write := func(name string, scope metrics.Scope, all ...prompb.TimeSeries) (code int) {
+	write := func(name string, scope push.Scope, all ...prompb.TimeSeries) (code int) {
 		req, _ := http.NewRequest(http.MethodPost, s.url+"/api/v1/write", bytes.NewReader(pack(t, &prompb.WriteRequest{Timeseries: append(all, series(name, now, 1))})))
-		req.Header.Set(metrics.ScopeHeader, string(scope))
+		req.Header.Set(push.ScopeHeader, string(scope))
 		resp, err := http.DefaultClient.Do(req)
 		if err != nil {
 			t.Fatal(err)
@@ -50,12 +50,12 @@ func TestForwarding(t *testing.T) {
 		resp.Body.Close()
 		return resp.StatusCode
 	}
-	for name, scope := range map[string]metrics.Scope{"alone": metrics.Alone, "first": metrics.First, "copy": metrics.Copy} {
+	for name, scope := range map[string]push.Scope{"alone": push.Alone, "first": push.First, "copy": push.Copy} {
 		if code := write(name, scope); code != 204 {
 			t.Fatalf("%s: %d", name, code)
 		}
 	}
-	if code := write("beside", metrics.Alone, series("early", now+7200e3, 1)); code != 400 {
+	if code := write("beside", push.Alone, series("early", now+7200e3, 1)); code != 400 {
 		t.Errorf("a sample from the future: %d", code)
 	}
 	partner.until(func() bool { return names(partner) == `["alone","beside"]` })

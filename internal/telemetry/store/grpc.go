@@ -19,7 +19,7 @@ import (
 	"google.golang.org/grpc/reflection"
 	"google.golang.org/grpc/status"
 
-	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/push"
 	pb "github.com/benchfs/benchfs/rpc/metricspb"
 )
 
@@ -81,7 +81,7 @@ func (g *grpcAPI) Write(_ context.Context, r *pb.WriteRequest) (*pb.WriteRespons
 	if err != nil {
 		return nil, fault(err)
 	}
-	b.scope = metrics.Alone
+	b.scope = push.Alone
 	count, err := g.s.ingest(b, r.Request, snappy.Encode(nil, r.Request), true)
 	if no := (*refusal)(nil); err != nil && !errors.As(err, &no) {
 		return nil, status.Error(codes.Unavailable, err.Error()) // the store's fault, and to be sent again

@@ -15,7 +15,7 @@ import (
 	"github.com/prometheus/prometheus/model/textparse"
 	writev2 "github.com/prometheus/prometheus/prompb/io/prometheus/write/v2"
 
-	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
 
 // handleImport stores text in Prometheus' or OpenMetrics' format. Samples without a time are of now, or of timestamp=milliseconds. Each parameter
@@ -39,7 +39,7 @@ func (s *Store) handleImport(w http.ResponseWriter, r *http.Request) {
 	defer s.done(b)
 	err = s.read(b, w, r, s.cfg.MaxRequestBytes)
 	if r.URL.Query().Get("old") == "true" {
-		b.scope = metrics.Past
+		b.scope = push.Past
 	}
 	if err == nil {
 		err = s.importText(b, r.Header.Get("Content-Type"), extra, now)

@@ -7,11 +7,11 @@ import (
 	"github.com/golang/snappy"
 	writev2 "github.com/prometheus/prometheus/prompb/io/prometheus/write/v2"
 
-	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
 
 // deliver delivers a message, in parts if it is more than a store takes: text and OTLP may grow on their way into remote write 2.0.
-func (s *Store) deliver(ctx context.Context, send *metrics.Sender, m metrics.Message) error {
+func (s *Store) deliver(ctx context.Context, send *push.Sender, m push.Message) error {
 	if n, err := snappy.DecodedLen(m.Body); err != nil || !m.V2 || n <= s.cfg.MaxRequestBytes {
 		return send.Deliver(ctx, m)
 	}

@@ -24,11 +24,11 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/prometheus/prometheus/util/annotations"
 
-	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
 
 // isLocal reports whether another store asks, so that questions do not go round in circles.
-func isLocal(r *http.Request) bool { return r.Header.Get(metrics.ScopeHeader) == string(metrics.Local) }
+func isLocal(r *http.Request) bool { return r.Header.Get(push.ScopeHeader) == string(push.Local) }
 
 // queryable returns what is asked: this store, and its peers unless the question is local.
 func (s *Store) queryable(local bool) storage.Queryable { return s.tolerating(local, math.MaxInt) }
@@ -120,7 +120,7 @@ func (p *peer) read(ctx context.Context, hints *storage.SelectHints, matchers []
 
 // do sends a request and returns the body of a successful answer.
 func (p *peer) do(req *http.Request) (io.ReadCloser, error) {
-	req.Header.Set(metrics.ScopeHeader, string(metrics.Local))
+	req.Header.Set(push.ScopeHeader, string(push.Local))
 	resp, err := p.client.Do(req)
 	if err != nil {
 		return nil, err

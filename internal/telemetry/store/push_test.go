@@ -12,18 +12,19 @@ import (
 	"go.uber.org/zap/zaptest"
 
 	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
 
 // never is an interval so long that no random part of it ends during a test.
 const never = time.Duration(1<<63 - 1)
 
-// push runs a pusher of reg to the given stores until the test ends.
-func push(t *testing.T, reg prometheus.Gatherer, dir string, urls ...string) *metrics.Pusher {
+// startPusher runs a pusher of reg to the given stores until the test ends.
+func startPusher(t *testing.T, reg prometheus.Gatherer, dir string, urls ...string) *push.Pusher {
 	t.Helper()
 	for i := range urls {
 		urls[i] += "/api/v1/write"
 	}
-	p := metrics.NewPusher(metrics.PushConfig{
+	p := push.NewPusher(push.PushConfig{
 		Registry: reg, URLs: func() []string { return urls }, Interval: never, Dir: dir,
 		Labels: map[string]string{"instance": "node0", "job": "benchfs"}, Log: zaptest.NewLogger(t),
 	})
@@ -39,7 +40,7 @@ func push(t *testing.T, reg prometheus.Gatherer, dir string, urls ...string) *me
 	return p
 }
 
-func flush(t *testing.T, p *metrics.Pusher) {
+func flush(t *testing.T, p *push.Pusher) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
@@ -54,7 +55,7 @@ func TestPushedCountsAreExact(t *testing.T) {
 	ops := metrics.NewCounterVec(prometheus.Opts{Name: "ops_total", Help: "Operations."}, "code")
 	latency := metrics.NewHistogramVec(metrics.HistogramOpts{Name: "op_seconds", Help: "Time."}, "op")
 	reg.MustRegister(ops, latency)
-	p := push(t, reg, t.TempDir(), s.url)
+	p := startPusher(t, reg, t.TempDir(), s.url)
 	for range 12345 {
 		ops.With("ok").Inc()
 		latency.With("read").Observe(int64(time.Millisecond))
@@ -96,7 +97,7 @@ func TestStoreThatWasAwayHasNoGap(t *testing.T) {
 	})
 	n, reg := 0.0, prometheus.NewRegistry()
 	reg.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "n"}, func() float64 { n++; return n }))
-	p := push(t, reg, t.TempDir(), srv.URL)
+	p := startPusher(t, reg, t.TempDir(), srv.URL)
 	flush(t, p)
 	if err := first.Close(); err != nil {
 		t.Fatal(err)

@@ -7,7 +7,7 @@ import (
 
 	"github.com/golang/snappy"
 
-	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
 
 // A record of the journal is a write request as it came, packed with snappy, behind a head. The head is a byte, whose lower half
@@ -16,14 +16,14 @@ import (
 // uvarints.
 type head struct {
 	v2      bool
-	scope   metrics.Scope
+	scope   push.Scope
 	refused []int
 }
 
-var scopes = []metrics.Scope{metrics.Alone, metrics.First, metrics.Copy, metrics.Past, metrics.PastCopy}
+var scopes = []push.Scope{push.Alone, push.First, push.Copy, push.Past, push.PastCopy}
 
 // copyScopes has the scopes of writes that another store gets a copy of, and those of the copies.
-var copyScopes = map[metrics.Scope]metrics.Scope{metrics.Alone: metrics.Copy, metrics.Past: metrics.PastCopy}
+var copyScopes = map[push.Scope]push.Scope{push.Alone: push.Copy, push.Past: push.PastCopy}
 
 var errRecord = errors.New("record of the metrics journal is not as it was written")
 

@@ -20,7 +20,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
 
 // RuleConfig says which rules are evaluated, where, and who is told of alerts.
@@ -140,9 +140,9 @@ func (a *ruleAppender) Commit() error {
 	}
 	b := writes.Get().(*write)
 	defer a.s.done(b)
-	b.scope = metrics.Copy // every store that evaluates the rules has its own
+	b.scope = push.Copy // every store that evaluates the rules has its own
 	if all := a.s.cfg.Rules.Stores(); len(all) > 0 && all[0] == "" {
-		b.scope = metrics.First
+		b.scope = push.First
 	}
 	_, err = a.s.ingest(b, plain, snappy.Encode(nil, plain), false)
 	if no := (*refusal)(nil); errors.As(err, &no) && no.code == http.StatusBadRequest {

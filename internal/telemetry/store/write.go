@@ -16,7 +16,7 @@ import (
 
 	"github.com/golang/snappy"
 
-	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/push"
 	"github.com/benchfs/benchfs/internal/telemetry/remotewrite"
 )
 
@@ -37,7 +37,7 @@ type write struct {
 	body, plain []byte
 	request     remotewrite.Request
 	series      []known
-	scope       metrics.Scope
+	scope       push.Scope
 	taken       int // bytes out of the store's budget
 }
 
@@ -143,7 +143,7 @@ func (s *Store) store(b *write, plain, packed []byte, v2 bool) (written, error) 
 }
 
 // past reports whether the samples may be of any age.
-func (b *write) past() bool { return b.scope == metrics.Past || b.scope == metrics.PastCopy }
+func (b *write) past() bool { return b.scope == push.Past || b.scope == push.PastCopy }
 
 // ingest is store, and does not let the past pile up in memory.
 func (s *Store) ingest(b *write, plain, packed []byte, v2 bool) (written, error) {
@@ -189,8 +189,8 @@ func (s *Store) read(b *write, w http.ResponseWriter, r *http.Request, limit int
 	if r.ContentLength > int64(limit) {
 		return tooLarge(limit)
 	}
-	if b.scope = metrics.Scope(r.Header.Get(metrics.ScopeHeader)); !slices.Contains(scopes, b.scope) {
-		b.scope = metrics.Alone
+	if b.scope = push.Scope(r.Header.Get(push.ScopeHeader)); !slices.Contains(scopes, b.scope) {
+		b.scope = push.Alone
 	}
 	conn := http.NewResponseController(w)
 	defer context.AfterFunc(r.Context(), func() { conn.SetReadDeadline(time.Now()) })() // in a test it may be no connection

@@ -20,7 +20,7 @@ import (
 	"github.com/prometheus/prometheus/prompb"
 	writev2 "github.com/prometheus/prometheus/prompb/io/prometheus/write/v2"
 
-	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
 
 const contentType2 = "application/x-protobuf;proto=io.prometheus.write.v2.Request"
@@ -174,8 +174,8 @@ func TestFullBufferAsksToRetry(t *testing.T) {
 			t.Errorf("%q: status %d, Retry-After %q, want %d, 1", agent, w.Code, w.Header().Get("Retry-After"), want)
 		}
 	}
-	for _, m := range []metrics.Message{{URL: s.url + "/api/v1/write", Body: body}, {URL: s.url + "/api/v1/import/prometheus", Text: "text/plain", Body: []byte("a 1\n")}} {
-		if after, err := new(metrics.Sender).Send(t.Context(), m); after != time.Second || !strings.HasPrefix(err.Error(), "429") {
+	for _, m := range []push.Message{{URL: s.url + "/api/v1/write", Body: body}, {URL: s.url + "/api/v1/import/prometheus", Text: "text/plain", Body: []byte("a 1\n")}} {
+		if after, err := new(push.Sender).Send(t.Context(), m); after != time.Second || !strings.HasPrefix(err.Error(), "429") {
 			t.Errorf("our own sender at %s: again in %v after %v, want in 1s after 429", m.URL, after, err)
 		}
 	}

@@ -195,3 +195,9 @@ func (z *cacheZone) reset() {
 	z.more, z.restored = CacheNumbers{}, CacheNumbers{}
 	z.more.Sub(&own)
 }
+
+// ParseCacheStatus is the inverse of [CacheStatus.String]. It ignores case.
+func ParseCacheStatus(name string) (s CacheStatus, ok bool) {
+	i := slices.Index(statusNames[:], strings.ToLower(name))
+	return CacheStatus(i), i >= 0
+}

@@ -119,8 +119,8 @@ func (c *Connections) tell(e Event) {
 }
 
 // Subscribe returns a channel of all events from now on, until stop is called. It is closed when its reader falls behind.
-func (c *Connections) Subscribe() (events <-chan Event, stop func()) {
-	w := make(chan Event, 256)
+func (s *Set) Subscribe() (events <-chan Event, stop func()) {
+	c, w := &s.conns, make(chan Event, 256)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.watch == nil {
@@ -140,7 +140,7 @@ func (c *Connections) Subscribe() (events <-chan Event, stop func()) {
 // Connect notes a connection that a server has accepted. route names the server; who is the certificate's name.
 func (s *Set) Connect(route, peer, who string) *Connection {
 	c := &Connection{set: s, route: route, peer: peer, since: time.Now(), server: s.Zone(Servers, route)}
-	c.identify(who)
+	c.Identify(who)
 	c.server.Enter()
 	s.conns.mu.Lock()
 	c.id = s.conns.ids.Add(1)
@@ -153,14 +153,14 @@ func (s *Set) Connect(route, peer, who string) *Connection {
 	return c
 }
 
-// identify notes the name in the peer's certificate, before the first request is counted.
-func (c *Connection) identify(who string) {
+// Identify notes the name in the peer's certificate, before the first request is counted.
+func (c *Connection) Identify(who string) {
 	c.who.Store(&who)
 	c.client = c.set.Zone(Filters+"@client", cmp.Or(who, host(c.peer)))
 }
 
-// admit is Connect, or Refuse and nil while the route has as many connections as most.
-func (s *Set) admit(route, peer string, most int) *Connection {
+// Admit is Connect, or Refuse and nil while the route has as many connections as most.
+func (s *Set) Admit(route, peer string, most int) *Connection {
 	if s.Zone(Servers, route).conns.Load() >= int64(most) {
 		s.Refuse(route, peer, "too many connections")
 		return nil

@@ -180,3 +180,6 @@ func (c *connectionCounts) add(z *Zone) {
 	c.Handled = c.Accepted
 	c.Refused += z.refused.Load()
 }
+
+// HTTPClass returns the HTTP status class, such as "2xx", that c is reported as.
+func (c Class) HTTPClass() string { return vtsClass[c] }

@@ -29,7 +29,7 @@ func (l *listener) Accept() (net.Conn, error) {
 			return nil, err
 		}
 		peer := c.RemoteAddr().String()
-		w := &conn{wrapped: wrapped{c}, set: l.set, Connection: l.set.admit(l.route, peer, l.most)}
+		w := &conn{wrapped: wrapped{c}, set: l.set, Connection: l.set.Admit(l.route, peer, l.most)}
 		if w.Connection == nil {
 			_ = c.Close() // it is of no use
 			continue
@@ -77,4 +77,12 @@ func (s *Set) Served(from net.Addr, route *Zone, r Request) {
 	}
 	route.Done(r)
 	s.Zone(Filters+"@client", host(from.String())).Done(r)
+}
+
+// host returns an address without its port.
+func host(addr string) string {
+	if h, _, err := net.SplitHostPort(addr); err == nil {
+		return h
+	}
+	return addr
 }

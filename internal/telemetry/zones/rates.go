@@ -67,3 +67,39 @@ func (s *Set) routes() (map[string]RouteStatus, ConnectionRates) {
 		per(now.sum.Accepted, old.sum.Accepted), per(now.sum.Requests, old.sum.Requests), per(now.sum.In, old.sum.In), per(now.sum.Out, old.sum.Out),
 	}
 }
+
+// openConnection is a connection as JSON.
+type openConnection struct {
+	ID    uint64  `json:"id"`
+	Route string  `json:"route"`
+	Peer  string  `json:"peer"`
+	Who   string  `json:"certificate,omitempty"`
+	Secs  float64 `json:"duration_secs"`
+	In    uint64  `json:"in_bytes"`
+	Out   uint64  `json:"out_bytes"`
+}
+
+// ConnectionReport is the response of /status/connections.
+type ConnectionReport struct {
+	Counts struct {
+		connectionCounts
+		ConnectionRates
+		Routes map[string]RouteStatus `json:"by_route"`
+	} `json:"statistics"`
+	Open   []openConnection `json:"open"`
+	Events []Event          `json:"events"`
+}
+
+// ConnectionReport returns connection statistics, the open connections, and the retained events
+// whose sequence number is greater than after.
+func (s *Set) ConnectionReport(after uint64) ConnectionReport {
+	events, open := s.conns.list(after)
+	routes, rates := s.routes()
+	r := ConnectionReport{Open: []openConnection{}, Events: append([]Event{}, events...)}
+	r.Counts.connectionCounts = s.Status("", "", nil).Connections
+	r.Counts.ConnectionRates, r.Counts.Routes = rates, routes
+	for _, c := range open {
+		r.Open = append(r.Open, openConnection{c.id, c.route, c.peer, *c.who.Load(), time.Since(c.since).Seconds(), c.in.Load(), c.out.Load()})
+	}
+	return r
+}

@@ -2,7 +2,6 @@ package zones
 
 import (
 	"context"
-	"net/http"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -98,18 +97,21 @@ func (s *Set) NoteSlow(method, peer string, r *Request, spent *Spent, before Ret
 	l.next = (l.next + 1) % slowMost
 }
 
-// slow answers with the last slow requests, the newest first.
-func (a *API) slow(w http.ResponseWriter, _ *http.Request) {
-	l := &a.Set.slow
+// SlowReport is the response of /status/slow.
+type SlowReport struct {
+	Total    uint64 `json:"total"`    // slow requests since startup
+	Requests []Slow `json:"requests"` // newest first
+}
+
+// SlowReport returns the most recent slow requests, attributed to node.
+func (s *Set) SlowReport(node string) SlowReport {
+	l := &s.slow
 	l.mu.Lock()
-	answer := struct {
-		Total    uint64 `json:"total"` // since the node's start
-		Requests []Slow `json:"requests"`
-	}{l.total, make([]Slow, 0, len(l.ring))}
+	defer l.mu.Unlock()
+	r := SlowReport{l.total, make([]Slow, 0, len(l.ring))}
 	for i := range l.ring {
-		answer.Requests = append(answer.Requests, l.ring[(l.next+len(l.ring)-1-i)%len(l.ring)])
-		answer.Requests[i].Node = a.Host
+		r.Requests = append(r.Requests, l.ring[(l.next+len(l.ring)-1-i)%len(l.ring)])
+		r.Requests[i].Node = node
 	}
-	l.mu.Unlock()
-	reply(w, answer)
+	return r
 }

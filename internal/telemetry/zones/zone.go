@@ -208,3 +208,7 @@ func (k *kept) Code(c *codec.Coder) {
 	c.String(&k.name)
 	codec.Slice(c, &k.numbers, codec.Uint[uint64])
 }
+
+// SetFailing records whether the last request to an upstream failed. [Set.Status] reports such an
+// upstream as not up, unless it is given a better source of health information.
+func (z *Zone) SetFailing(failing bool) { z.failing.Store(failing) }

@@ -25,10 +25,10 @@ type Set struct {
 	begun  time.Time
 	most   int // zones in a group
 
-	conns  Connections
-	slow   slowList
-	looks  looks
-	byConn sync.Map // *holder by net.Conn
+	conns Connections
+	slow  slowList
+	looks looks
+
 	byPeer sync.Map // *Connection by the address of its peer
 }
 

@@ -1,4 +1,6 @@
-package zones
+// Package nginx derives zone statistics from nginx access logs received over syslog, and exports
+// them under the metric names of nginx-module-vts.
+package nginx
 
 import (
 	"bytes"
@@ -7,18 +9,19 @@ import (
 	"encoding/json"
 	"errors"
 	"net"
-	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
-// Nginx keeps zones for web servers that send their access log by syslog. docs/zones.md has the log's format.
-type Nginx struct {
-	Set     *Set
+// Receiver keeps zones for web servers that send their access log by syslog. docs/zones.md has the log's format.
+type Receiver struct {
+	Set     *zones.Set
 	conn    net.PacketConn
 	strange atomic.Uint64 // messages that are no such log
 }
@@ -40,21 +43,21 @@ type nginxLine struct {
 	CacheDone string `json:"cache_status"`
 }
 
-// OpenNginx takes the address, by UDP. [Nginx.Run] counts.
-func OpenNginx(ctx context.Context, addr string, most int) (*Nginx, error) {
+// Listen takes the address, by UDP. [Receiver.Run] counts.
+func Listen(ctx context.Context, addr string, most int) (*Receiver, error) {
 	c, err := (&net.ListenConfig{}).ListenPacket(ctx, "udp", addr)
 	if err != nil {
 		return nil, err
 	}
 	_ = c.(*net.UDPConn).SetReadBuffer(8 << 20) // for bursts, as far as the system allows
-	return &Nginx{Set: New(most), conn: c}, nil
+	return &Receiver{Set: zones.New(most), conn: c}, nil
 }
 
 // Addr returns where the log is taken.
-func (n *Nginx) Addr() string { return n.conn.LocalAddr().String() }
+func (n *Receiver) Addr() string { return n.conn.LocalAddr().String() }
 
 // Close gives the address back. Run has done so too.
-func (n *Nginx) Close() error {
+func (n *Receiver) Close() error {
 	if err := n.conn.Close(); !errors.Is(err, net.ErrClosed) {
 		return err
 	}
@@ -62,7 +65,7 @@ func (n *Nginx) Close() error {
 }
 
 // Run counts what arrives until ctx ends.
-func (n *Nginx) Run(ctx context.Context) error {
+func (n *Receiver) Run(ctx context.Context) error {
 	defer context.AfterFunc(ctx, func() { _ = n.conn.Close() })()
 	b := make([]byte, 64<<10)
 	for {
@@ -82,18 +85,18 @@ func (n *Nginx) Run(ctx context.Context) error {
 	}
 }
 
-func (n *Nginx) count(l *nginxLine) {
-	n.Set.Zone(Servers, cmp.Or(l.Server, "_")).Done(Request{In: number(l.In), Out: number(l.Out), Class: classOfCode(l.Status), Elapsed: seconds(l.Secs)})
+func (n *Receiver) count(l *nginxLine) {
+	n.Set.Zone(zones.Servers, cmp.Or(l.Server, "_")).Done(zones.Request{In: number(l.In), Out: number(l.Out), Class: classOfCode(l.Status), Elapsed: seconds(l.Secs)})
 	statuses, times, sent, received := attempts(l.Statuses), attempts(l.Times), attempts(l.Sent), attempts(l.Received)
 	for i, addr := range attempts(l.Addrs) {
 		took := max(seconds(nth(times, i)), 1) // nginx rounds to milliseconds, and 0 would be no response
-		z, status := n.Set.Zone(Upstreams+"@"+l.Upstream, addr), nth(statuses, i)
-		z.Done(Request{In: number(nth(received, i)), Out: number(nth(sent, i)), Class: classOfCode(status), Elapsed: took, Response: took})
-		z.failing.Store(status == "502" || status == "504")
+		z, status := n.Set.Zone(zones.Upstreams+"@"+l.Upstream, addr), nth(statuses, i)
+		z.Done(zones.Request{In: number(nth(received, i)), Out: number(nth(sent, i)), Class: classOfCode(status), Elapsed: took, Response: took})
+		z.SetFailing(status == "502" || status == "504")
 	}
-	if i := slices.Index(statusNames[:], strings.ToLower(l.CacheDone)); i >= 0 {
-		numbers := CacheNumbers{In: uint64(sum(received)), Out: uint64(max(number(l.Out), 0))}
-		numbers[i] = 1
+	if status, ok := zones.ParseCacheStatus(l.CacheDone); ok {
+		numbers := zones.CacheNumbers{zones.In: uint64(sum(received)), zones.Out: uint64(max(number(l.Out), 0))}
+		numbers[status] = 1
 		n.Set.TellCache(l.Cache, 0, 0, 0, &numbers) // nginx does not tell how large it is
 	}
 }
@@ -132,16 +135,16 @@ func seconds(s string) time.Duration {
 }
 
 // classOfCode returns the class that [vtsClass] turns back into the hundred of an HTTP status.
-func classOfCode(status string) Class {
+func classOfCode(status string) zones.Class {
 	switch nth(strings.Split(status, ""), 0) {
 	case "1", "2":
-		return OK
+		return zones.OK
 	case "3":
-		return Retry
+		return zones.Retry
 	case "4":
-		return Client
+		return zones.Client
 	}
-	return Broken
+	return zones.Broken
 }
 
 func vtsDesc(name, help string, labels ...string) *prometheus.Desc {
@@ -161,7 +164,7 @@ var (
 )
 
 // Describe implements [prometheus.Collector].
-func (n *Nginx) Describe(ch chan<- *prometheus.Desc) {
+func (n *Receiver) Describe(ch chan<- *prometheus.Desc) {
 	for _, d := range []*prometheus.Desc{
 		vtsServerRequests, vtsServerBytes, vtsServerSeconds, vtsUpstreamRequests, vtsUpstreamBytes, vtsUpstreamSeconds, vtsCacheRequests, vtsCacheBytes, vtsStrange,
 	} {
@@ -170,36 +173,32 @@ func (n *Nginx) Describe(ch chan<- *prometheus.Desc) {
 }
 
 // Collect implements [prometheus.Collector].
-func (n *Nginx) Collect(ch chan<- prometheus.Metric) {
+func (n *Receiver) Collect(ch chan<- prometheus.Metric) {
 	count := func(d *prometheus.Desc, n uint64, labels ...string) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.CounterValue, float64(n), labels...)
 	}
-	traffic := func(z *Zone, requests, bytes, seconds *prometheus.Desc, of func(*part) *timing, labels ...string) {
+	traffic := func(z zones.Totals, requests, bytes *prometheus.Desc, labels ...string) {
 		labels = labels[:len(labels):len(labels)]
-		counts := z.sinceStart()
-		for _, class := range []Class{OK, Retry, Client, Broken} {
-			count(requests, counts.class(class), append(labels, vtsClass[class])...)
+		for _, class := range []zones.Class{zones.OK, zones.Retry, zones.Client, zones.Broken} {
+			count(requests, z.Requests[class], append(labels, class.HTTPClass())...)
 		}
-		in, out := counts.bytes()
-		count(bytes, in, append(labels, "in")...)
-		count(bytes, out, append(labels, "out")...)
-		ch <- z.metric(of, seconds, labels...)
+		count(bytes, z.In, append(labels, "in")...)
+		count(bytes, z.Out, append(labels, "out")...)
 	}
-	for _, g := range n.Set.list("") {
-		for _, z := range g.list() {
-			if g.kind == Servers {
-				traffic(z, vtsServerRequests, vtsServerBytes, vtsServerSeconds, request, z.name)
-			} else {
-				traffic(z, vtsUpstreamRequests, vtsUpstreamBytes, vtsUpstreamSeconds, response, g.name, z.name)
-			}
+	for _, z := range n.Set.Totals() {
+		if z.Kind == zones.Servers {
+			traffic(z, vtsServerRequests, vtsServerBytes, z.Name)
+			ch <- z.RequestHistogram(vtsServerSeconds, z.Name)
+		} else {
+			traffic(z, vtsUpstreamRequests, vtsUpstreamBytes, z.Group, z.Name)
+			ch <- z.ResponseHistogram(vtsUpstreamSeconds, z.Group, z.Name)
 		}
 	}
-	for _, z := range n.Set.cacheList() {
-		numbers := z.sinceStart()
-		count(vtsCacheBytes, numbers[In], z.name, "in")
-		count(vtsCacheBytes, numbers[Out], z.name, "out")
-		for status := range Statuses {
-			count(vtsCacheRequests, numbers[status], z.name, status.String())
+	for name, numbers := range n.Set.CacheTotals() {
+		count(vtsCacheBytes, numbers[zones.In], name, "in")
+		count(vtsCacheBytes, numbers[zones.Out], name, "out")
+		for status := range zones.Statuses {
+			count(vtsCacheRequests, numbers[status], name, status.String())
 		}
 	}
 	count(vtsStrange, n.strange.Load())

@@ -1,4 +1,4 @@
-package zones
+package nginx
 
 import (
 	"context"
@@ -18,6 +18,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/testutil"
+
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
 // TestNginx has a real nginx as a caching proxy under load and compares its zones with what was asked.
@@ -29,7 +31,7 @@ func TestNginx(t *testing.T) {
 	if err != nil {
 		t.Skip("nginx is missing; test/scripts/deps gets it")
 	}
-	n, err := OpenNginx(t.Context(), "127.0.0.1:0", 10)
+	n, err := Listen(t.Context(), "127.0.0.1:0", 10)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -107,9 +109,9 @@ http {
 	}
 	load.Wait()
 	hits := func() int { return int(n.Set.Status("", "", nil).CacheZones["files"].Responses["hit"]) }
-	for end := time.Now().Add(30 * time.Second); n.Set.Zone(Servers, "shop").Requests() < 202 || hits() < 200; time.Sleep(10 * time.Millisecond) {
+	for end := time.Now().Add(30 * time.Second); n.Set.Zone(zones.Servers, "shop").Requests() < 202 || hits() < 200; time.Sleep(10 * time.Millisecond) {
 		if time.Now().After(end) {
-			t.Fatalf("%d requests and %d hits arrived, want 202 and 200; %d strange ones", n.Set.Zone(Servers, "shop").Requests(), hits(), n.strange.Load())
+			t.Fatalf("%d requests and %d hits arrived, want 202 and 200; %d strange ones", n.Set.Zone(zones.Servers, "shop").Requests(), hits(), n.strange.Load())
 		}
 	}
 	want := fmt.Sprintf(`
@@ -144,14 +146,14 @@ nginx_vts_upstream_requests_total{backend=%[1]q,code="5xx",upstream="app"} 0
 	if c := n.Set.Status("", "", nil).CacheZones["files"]; c.Responses["hit"] != 200 {
 		t.Errorf("the cache as JSON: %+v", c)
 	}
-	if in, out := n.Set.Zone(Servers, "shop").bytes(); in < 202*20 || out < 201*1000 {
-		t.Errorf("%d bytes in, %d out", in, out)
+	if z := n.Set.Status("", "", nil).ServerZones["shop"]; z.In < 202*20 || z.Out < 201*1000 {
+		t.Errorf("%d bytes in, %d out", z.In, z.Out)
 	}
 	t.Run("under wrk", func(t *testing.T) { underWrk(t, n, "http://"+addr+"/page") })
 }
 
 // underWrk has nginx answer as fast as it can. Syslog may lose lines then, but each one that arrives is counted once, everywhere.
-func underWrk(t *testing.T, n *Nginx, url string) {
+func underWrk(t *testing.T, n *Receiver, url string) {
 	if _, err := exec.LookPath("wrk"); err != nil {
 		t.Skip("wrk is missing; test/scripts/deps installs it")
 	}

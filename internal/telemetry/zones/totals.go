@@ -1,0 +1,51 @@
+package zones
+
+import (
+	"github.com/prometheus/client_golang/prometheus"
+)
+
+// Totals are the counters of a zone since startup, for export as metrics under other names than
+// those of [Set.Collector].
+type Totals struct {
+	Kind, Group, Name string
+	Requests          [Classes]uint64
+	In, Out           uint64 // bytes
+
+	zone *Zone
+}
+
+// Totals returns the counters of all zones except caches.
+func (s *Set) Totals() []Totals {
+	var all []Totals
+	for _, g := range s.list("") {
+		for _, z := range g.list() {
+			t := Totals{Kind: g.kind, Group: g.name, Name: z.name, zone: z}
+			counts := z.sinceStart()
+			for class := range Classes {
+				t.Requests[class] = counts.class(class)
+			}
+			t.In, t.Out = counts.bytes()
+			all = append(all, t)
+		}
+	}
+	return all
+}
+
+// RequestHistogram returns the distribution of [Request.Elapsed], in seconds.
+func (t Totals) RequestHistogram(d *prometheus.Desc, labels ...string) prometheus.Metric {
+	return t.zone.metric(request, d, labels...)
+}
+
+// ResponseHistogram returns the distribution of [Request.Response], in seconds.
+func (t Totals) ResponseHistogram(d *prometheus.Desc, labels ...string) prometheus.Metric {
+	return t.zone.metric(response, d, labels...)
+}
+
+// CacheTotals returns the counters of each cache since startup, by cache name.
+func (s *Set) CacheTotals() map[string]CacheNumbers {
+	all := map[string]CacheNumbers{}
+	for _, z := range s.cacheList() {
+		all[z.name] = z.sinceStart()
+	}
+	return all
+}
