@@ -76,6 +76,7 @@ func (c *Config) check() []fault {
 	if c.Cluster.OutAfter < 0 {
 		fail("cluster.out_after", "%s is negative", c.Cluster.OutAfter)
 	}
+	c.Cluster.checkRoot(fail)
 	within("cluster.repair_mb_per_sec", int64(c.Cluster.RepairMBPerSec), 0, 1<<20)
 	within("storage.replicas", int64(c.Storage.Replicas), 1, maxReplicas)
 	within("storage.scrub_mb_per_sec", int64(c.Storage.ScrubMBPerSec), 1, 1<<20)

@@ -54,6 +54,10 @@ type Storage struct {
 
 // Cluster says what the cluster promises, and how it deals with nodes and disks that are gone.
 type Cluster struct {
+	// RootOwner and RootMode apply once, when this node bootstraps a cluster; see [Cluster.Root].
+	RootOwner string `toml:"root_owner"`
+	RootMode  string `toml:"root_mode"`
+
 	Durability string `toml:"durability"` // one of Classes; that of a cluster founded by this node
 	// The metadata leader's values of these count.
 	DownAfter Duration `toml:"down_after" reload:"live"` // without a sign of life
@@ -147,7 +151,7 @@ func Default() *Config {
 	return &Config{
 		Node:    Node{NodeID: host, DataDir: cmp.Or(os.Getenv("STATE_DIRECTORY"), "benchfs-data"), LogLevel: "info", Confine: true},
 		Storage: Storage{ChunkSize: 4 << 20, UseIOUring: true, Weight: 100, Replicas: 1, ScrubInterval: 7 * day, ScrubMBPerSec: 50},
-		Cluster: Cluster{Durability: Classes[0], DownAfter: 3 * second, OutAfter: 600 * second},
+		Cluster: Cluster{Durability: Classes[0], DownAfter: 3 * second, OutAfter: 600 * second, RootOwner: defaultRootOwner(), RootMode: "0755"},
 		Network: Network{BindAddr: "127.0.0.1:50051", TimeoutSecs: 30, MaxConnections: 4096, Transport: Transports[0], LocalReads: true},
 		Cache:   Cache{MetadataCacheEntries: 1000, ChunkCacheMB: 100, LeaseSecs: 2},
 		Metrics: Metrics{

@@ -64,7 +64,7 @@ func (s *Service) beginLeadership() {
 
 // name founds the cluster that this node is the first to lead.
 func (s *Service) name(ctx context.Context) error {
-	entry := codec.Append(make([]byte, headBytes), &founding{rand.Text(), s.cfg.Layout, s.cfg.Ephemeral})
+	entry := codec.Append(make([]byte, headBytes), &bootstrapEntry{founding{rand.Text(), s.cfg.Layout, s.cfg.Ephemeral}, s.cfg.Root})
 	seal(entry, 0, 0)
 	return s.await(ctx, s.raft.Apply(entry, 0))
 }

@@ -93,11 +93,11 @@ func (m *machine) apply(l *raft.Log) ([]command.Result, error) {
 	}
 	at := m.at.Load()
 	if count == 0 {
-		next := &moment{now: now}
-		if err := codec.Decode(body, &next.founding); err != nil || at.Cluster != "" {
+		var first bootstrapEntry
+		if err := codec.Decode(body, &first); err != nil || at.Cluster != "" {
 			return nil, err
 		}
-		next.State = state.New(next.Layout)
+		next := &moment{State: state.NewWithRoot(first.cluster.Layout, first.root), founding: first.cluster, now: now}
 		m.at.Store(next)
 		return nil, m.founded(next.Ephemeral)
 	}

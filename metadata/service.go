@@ -32,6 +32,9 @@ type Config struct {
 	// Ephemeral makes a cluster founded here one whose changes are answered before they are on any disk. It does not outlive its machines.
 	Ephemeral bool
 
+	// Root is the owner and mode of the root directory of a cluster that this node bootstraps.
+	Root state.Root
+
 	ClusterID string // that Dir belongs to, when that is known from elsewhere
 	// Others says that the cluster has other members. Metadata that is damaged is then set aside, to be copied from them.
 	Others   bool

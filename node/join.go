@@ -264,5 +264,9 @@ func (n *Node) keepNumbers(ctx context.Context) error {
 		return nil
 	}
 	n.log.Warn("there are chunks whose metadata is gone: load a dump before anything is written", zap.Int64("chunks", chunks))
-	return n.meta.Replace(ctx, state.New(n.layout()), &state.Holders{}, false)
+	root, err := look(ctx, n, (*state.State).Root)
+	if err != nil {
+		return err
+	}
+	return n.meta.Replace(ctx, state.NewWithRoot(n.layout(), root), &state.Holders{}, false)
 }

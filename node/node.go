@@ -155,7 +155,8 @@ func CheckFiles(cfg *config.Config) error {
 	if cfg.Metrics.WebConfig != "" {
 		_, web = access.Open(cfg.Metrics.WebConfig, zap.NewNop())
 	}
-	return errors.Join(known, rules, forward, web)
+	_, _, _, root := cfg.Cluster.Root()
+	return errors.Join(known, rules, forward, web, root)
 }
 
 func (n *Node) openDir(_ context.Context, cfg *config.Config) error {
@@ -246,10 +247,17 @@ func (n *Node) layout() placement.Layout {
 
 func (n *Node) openMetadata(ctx context.Context, cfg *config.Config) error {
 	n.limits.apply(cfg.Cluster.Limits())
+	var root state.Root
+	if n.who.ClusterID == "" { // a member must still start after the account was deleted
+		var err error
+		if root.UID, root.GID, root.Mode, err = cfg.Cluster.Root(); err != nil {
+			return err
+		}
+	}
 	others := len(n.others(ctx)) > 0
 	m, err := metadata.Open(ctx, metadata.Config{
 		FS: n.host.FS, Now: n.host.Now, Dir: filepath.Join(n.dir, "metadata"), Node: n.self, Log: n.log.Named("meta"), Registerer: n.registry,
-		Streams: &streamLayer{Listener: n.listener.Streams(), transport: n.transport, addr: advertisedAddr(n.self.Addr)}, Layout: n.layout(),
+		Streams: &streamLayer{Listener: n.listener.Streams(), transport: n.transport, addr: advertisedAddr(n.self.Addr)}, Layout: n.layout(), Root: root,
 		Touched: n.leases.changed, Follows: n.outdate, MayWait: rpc.MayWait, CacheEntries: cfg.Cache.MetadataCacheEntries, CacheTTL: time.Duration(cfg.Cache.CacheTTLSecs) * time.Second,
 		Ephemeral: cfg.Cluster.Durability == "ephemeral", ClusterID: n.who.ClusterID, Zones: n.zones, Others: others, Outlived: n.outlived(ctx),
 	})

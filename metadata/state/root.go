@@ -1,0 +1,33 @@
+package state
+
+import (
+	"cmp"
+
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+)
+
+// Root is the owner and mode of the root directory.
+type Root struct {
+	UID, GID uint32
+	Mode     posix.Mode // permission bits; 0 means 0755
+}
+
+// NewWithRoot is like [New], but gives the root directory the owner and mode in r.
+func NewWithRoot(def placement.Layout, r Root) *State {
+	s := New(def)
+	root := s.inodes.edit(posix.RootIno)
+	s.own(root, -1)
+	root.UID, root.GID = r.UID, r.GID
+	root.Mode = root.Mode.Type() | cmp.Or(r.Mode, root.Mode).Perm()
+	s.own(root, 1)
+	return s
+}
+
+// Root returns the current owner and mode of the root directory.
+func (s *State) Root() Root {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	root := s.inodes.get(posix.RootIno)
+	return Root{UID: root.UID, GID: root.GID, Mode: root.Mode.Perm()}
+}
