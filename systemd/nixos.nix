@@ -1,9 +1,9 @@
-# A NixOS module for a BenchFS node. One for metrics alone:
+# NixOS module for a BenchFS node. Example for a metrics-only node:
 #
 #   imports = [ ./nixos.nix ];
 #   services.benchfs = {
 #     enable = true;
-#     package = benchfs; # such as pkgs.buildGoModule makes of the source
+#     package = benchfs; # for example, built with pkgs.buildGoModule
 #     settings.metrics = { web_addr = "0.0.0.0:9181"; web_config = "/etc/benchfs/web.yml"; retention = "400d"; };
 #   };
 { config, lib, pkgs, ... }:
@@ -17,17 +17,17 @@ in
     enable = lib.mkEnableOption "a BenchFS node";
     package = lib.mkOption {
       type = lib.types.package;
-      description = "The package that has bin/benchfsd.";
+      description = "Package that provides bin/benchfsd.";
     };
     settings = lib.mkOption {
       type = toml.type;
       default = { };
-      description = "What benchfs.toml says; benchfs.toml.example lists the keys.";
+      description = "Contents of benchfs.toml. See benchfs.toml.example for all keys.";
     };
     environmentFile = lib.mkOption {
       type = lib.types.nullOr lib.types.path;
       default = null;
-      description = "A file with what does not belong in the Nix store, such as AWS_SECRET_ACCESS_KEY.";
+      description = "Environment file for secrets that must stay out of the Nix store, such as AWS_SECRET_ACCESS_KEY.";
     };
   };
 

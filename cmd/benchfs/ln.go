@@ -35,7 +35,7 @@ func lnCommand(a *app) *cobra.Command {
 func (v *ln) run(_ context.Context, args []string) error {
 	target, name := args[0], args[1]
 	if info, err := v.files.Stat(name); err == nil && info.IsDir() {
-		name = filesync.Into(name, target)
+		name = filesync.DestPath(name, target)
 	}
 	link := v.files.Link
 	if v.symbolic {

@@ -16,7 +16,7 @@ import (
 )
 
 func main() {
-	heap.Pace()
+	heap.TuneGC()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop) // a second signal ends the process at once
 	os.Exit(run(ctx, asHelper(os.Args[0], os.Args[1:])))

@@ -82,7 +82,7 @@ func (v *syncVerb) run(ctx context.Context, src, dst string) error {
 	one := from.remote && to.remote && from.cluster == to.cluster
 	s := filesync.Syncer{
 		Copier:   filesync.Copier{From: from, To: to, SameFS: one, Recursive: true, Pool: filesync.NewPool(v.jobs), Report: report},
-		Checksum: v.checksum, Delete: v.remove, Dry: v.dry, Tell: v.tell,
+		Checksum: v.checksum, Delete: v.remove, DryRun: v.dry, OnChange: v.tell,
 	}
 	start := time.Now()
 	stop := v.progress(ctx, "sync", &s.Bytes, func(ctx context.Context) int64 { return filesync.Size(ctx, from, []string{from.name}) })
@@ -96,7 +96,7 @@ func (v *syncVerb) run(ctx context.Context, src, dst string) error {
 	}
 	sum := synced{
 		Files: s.Files.Load(), Copied: s.Copied.Load(), Linked: s.Linked.Load(), Deleted: s.Deleted.Load(),
-		Failed: failed.Load(), Bytes: s.Bytes.Load() - s.Kept.Load(), Seconds: time.Since(start).Seconds(), DryRun: v.dry,
+		Failed: failed.Load(), Bytes: s.Bytes.Load() - s.SkippedBytes.Load(), Seconds: time.Since(start).Seconds(), DryRun: v.dry,
 	}
 	if e := v.tellSum(&sum); err == nil {
 		err = e

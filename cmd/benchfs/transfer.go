@@ -102,7 +102,7 @@ func (v *transfer) run(ctx context.Context, verb string, from, to filesync.FS, a
 		return err
 	}
 	c := filesync.Copier{
-		From: from, To: to, SameFS: from == to, Recursive: v.recursive || v.archive, Owners: v.owner || v.archive, Force: v.force, Keep: v.keep,
+		From: from, To: to, SameFS: from == to, Recursive: v.recursive || v.archive, PreserveOwners: v.owner || v.archive, Force: v.force, NoClobber: v.keep,
 		Pool: filesync.NewPool(v.jobs), Report: v.report,
 	}
 	size := func(ctx context.Context) int64 { return filesync.Size(ctx, from, sources) }
@@ -123,7 +123,7 @@ func (a *app) names(fsys filesync.FS, sources []string, dst string, into bool) i
 		for _, src := range sources {
 			name := dst
 			if into {
-				name = filesync.Into(dst, src)
+				name = filesync.DestPath(dst, src)
 			}
 			if first, ok := given[name]; ok && first != src {
 				if there, err := fsys.Lstat(name); !errors.Is(err, fs.ErrNotExist) && (err != nil || !there.IsDir()) {
@@ -168,7 +168,7 @@ func (v *transfer) fromStdin(ctx context.Context, name string) error {
 	_, err = io.Copy(f, io.TeeReader(v.input(ctx), &done))
 	stop()
 	if err != nil {
-		return filesync.Failed(f, name, err)
+		return filesync.Abort(f, name, err)
 	}
 	if err = f.Commit(0, time.Time{}); err != nil {
 		return err

@@ -14,41 +14,43 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/access"
 )
 
-// Rights below a directory. None is to start programs: the daemon starts none.
+// Landlock access rights. Execute is omitted because the daemon runs no subprocesses.
 const (
-	mayRead  = ll.AccessFSReadFile | ll.AccessFSReadDir
-	mayWrite = mayRead | ll.AccessFSWriteFile | ll.AccessFSTruncate | ll.AccessFSMakeReg | ll.AccessFSMakeDir | ll.AccessFSRemoveFile | ll.AccessFSRemoveDir |
+	readAccess  = ll.AccessFSReadFile | ll.AccessFSReadDir
+	writeAccess = readAccess | ll.AccessFSWriteFile | ll.AccessFSTruncate | ll.AccessFSMakeReg | ll.AccessFSMakeDir | ll.AccessFSRemoveFile | ll.AccessFSRemoveDir |
 		ll.AccessFSRefer
 )
 
-// system has what the libraries read of a machine: its resolver, certificates and time zones, and what the kernel tells.
-var system = []string{"/etc", "/usr", "/nix/store", "/var/lib/ca-certificates", "/proc", "/sys"}
+// systemDirs are read by libraries for resolver settings, CA certificates, time zones and kernel
+// statistics.
+var systemDirs = []string{"/etc", "/usr", "/nix/store", "/var/lib/ca-certificates", "/proc", "/sys"}
 
-// confine takes from this process, for good, whatever it does not need of the file system: whoever gets it to do his will finds no
-// other data on this machine. What is to be written has to exist.
-func confine(path string, cfg *config.Config, log *zap.Logger) {
-	if !cfg.Node.Confine || cfg.Network.Transport == "ucx" { // UCX uses devices and files of its own choice
-		log.Info("not confined to its directories")
+// applySandbox irreversibly restricts file system access with Landlock, so that a compromised
+// daemon cannot reach unrelated data. All writable directories must already exist.
+func applySandbox(path string, cfg *config.Config, log *zap.Logger) {
+	if !cfg.Node.Confine || cfg.Network.Transport == "ucx" { // UCX opens unpredictable devices and files
+		log.Info("file system sandbox disabled: node.confine is off or the transport is ucx")
 		return
 	}
-	if v, err := ll.LandlockGetABIVersion(); err != nil || v < 2 { // the first cannot move files between directories
-		log.Info("not confined to its directories: the kernel has no Landlock, or an old one", zap.Int("version", v))
+	if v, err := ll.LandlockGetABIVersion(); err != nil || v < 2 { // ABI 1 forbids cross-directory renames
+		log.Info("file system sandbox disabled: kernel lacks Landlock ABI 2 or later", zap.Int("version", v))
 		return
 	}
-	writes, reads := written(cfg), read(path, cfg)
+	writes, reads := writableDirs(cfg), readableDirs(path, cfg)
 	err := landlock.V5.BestEffort().RestrictPaths(
-		landlock.PathAccess(mayWrite, writes...),
-		landlock.PathAccess(mayRead, slices.Concat(system, reads)...).IgnoreIfMissing(),
+		landlock.PathAccess(writeAccess, writes...),
+		landlock.PathAccess(readAccess, slices.Concat(systemDirs, reads)...).IgnoreIfMissing(),
 	)
 	if err != nil {
-		log.Warn("not confined to its directories", zap.Error(err))
+		log.Warn("file system sandbox setup failed; running unconfined", zap.Error(err))
 		return
 	}
-	log.Info("confined to its directories", zap.Strings("writes", writes), zap.Strings("reads", reads))
+	log.Info("file system sandbox enabled", zap.Strings("writes", writes), zap.Strings("reads", reads))
 }
 
-// written returns the directories that hold data. Some of what lies there may be a link to another disk.
-func written(cfg *config.Config) []string {
+// writableDirs returns the data directory, the targets, and any directory symlinks directly inside
+// them, which may point to other disks.
+func writableDirs(cfg *config.Config) []string {
 	dirs := []string{cfg.Node.DataDir}
 	for _, d := range cfg.Storage.Dirs {
 		if !filepath.IsAbs(d) {
@@ -57,7 +59,7 @@ func written(cfg *config.Config) []string {
 		dirs = append(dirs, d)
 	}
 	for _, d := range slices.Clone(dirs) {
-		inside, _ := os.ReadDir(d) // the node has opened it
+		inside, _ := os.ReadDir(d) // already opened successfully by the node
 		for _, e := range inside {
 			link := filepath.Join(d, e.Name())
 			if s, err := os.Stat(link); err == nil && s.IsDir() && e.Type()&os.ModeSymlink != 0 {
@@ -68,9 +70,10 @@ func written(cfg *config.Config) []string {
 	return dirs
 }
 
-// read returns the directories of the files that the configuration names. Whoever changes such a file puts a new one in its place, so
-// the directory counts, and the one where it really is.
-func read(path string, cfg *config.Config) (dirs []string) {
+// readableDirs returns the parent directories of all files the configuration refers to, before and
+// after resolving symlinks. Access is granted per directory because such files are usually updated
+// by rename.
+func readableDirs(path string, cfg *config.Config) (dirs []string) {
 	n, m := cfg.Network, cfg.Metrics
 	files := []string{path, n.TLSCert, n.TLSKey, n.TLSCA, n.SecretFile, m.WebConfig, m.ForwardConfig, "/etc/resolv.conf", os.Getenv("SSL_CERT_FILE")}
 	if path == "" {

@@ -11,20 +11,21 @@ import (
 	ll "github.com/landlock-lsm/go-landlock/landlock/syscall"
 )
 
-// A confined daemon reads its configuration again when a new file is in its place, but not when that is a link to somewhere else.
+// A sandboxed daemon can reload a replaced configuration file, but cannot follow a symlink out of
+// the sandbox.
 func TestConfined(t *testing.T) {
 	if v, err := ll.LandlockGetABIVersion(); err != nil || v < 2 {
-		t.Skipf("this kernel has no Landlock to confine anybody with: version %d, %v", v, err)
+		t.Skipf("requires Landlock ABI 2 or later: version %d, %v", v, err)
 	}
 	for confine, want := range map[string]string{
-		"true":  `"msg":"configuration not reloaded","error":"open benchfs.toml: permission denied"`,
+		"true":  `"msg":"configuration reload failed; keeping previous configuration","error":"open benchfs.toml: permission denied"`,
 		"false": `"msg":"configuration reloaded","changed":["node.log_level","network.timeout_secs"]`,
 	} {
 		t.Run(confine, func(t *testing.T) {
 			t.Parallel()
-			text := strings.Replace(anywhere, "[network]", "confine = "+confine+"\n[network]", 1)
-			p := launch(t, nil, "benchfs.toml", text)
-			p.await(t, "READY=1")
+			text := strings.Replace(testConfig, "[network]", "confine = "+confine+"\n[network]", 1)
+			p := startDaemon(t, nil, "benchfs.toml", text)
+			p.waitForState(t, "READY=1")
 			outside, next := filepath.Join(t.TempDir(), "outside.toml"), filepath.Join(p.dir, "next")
 			replace := func(err error) {
 				t.Helper()
@@ -32,15 +33,15 @@ func TestConfined(t *testing.T) {
 					t.Fatal(err)
 				}
 				p.signal(t, syscall.SIGHUP)
-				p.await(t, "RELOADING=1")
-				p.await(t, "READY=1")
+				p.waitForState(t, "RELOADING=1")
+				p.waitForState(t, "READY=1")
 			}
 			replace(os.WriteFile(next, []byte(strings.Replace(text, "[network]", "[network]\ntimeout_secs = 29", 1)), 0o600))
 			replace(errors.Join(os.WriteFile(outside, []byte(strings.Replace(text, "[network]", "log_level = 'debug'\n[network]", 1)), 0o600), os.Symlink(outside, next)))
 			p.signal(t, syscall.SIGTERM)
 			code, out := p.wait(t)
 			if code != exitOK || !strings.Contains(out, `"msg":"configuration reloaded","changed":["network.timeout_secs"]`) || !strings.Contains(out, want) {
-				t.Errorf("exit code %d, and the log lacks a reload or %s\n%s", code, want, out)
+				t.Errorf("exit code %d, want 0 and a log with a successful reload and %s\n%s", code, want, out)
 			}
 		})
 	}

@@ -8,52 +8,53 @@ import (
 	"syscall"
 	"time"
 
+	systemd "github.com/coreos/go-systemd/v22/daemon"
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/node"
 )
 
-// drainTime is how long the node may take to stop in order.
-const drainTime = 9 * time.Second
+// shutdownTimeout bounds a graceful shutdown.
+const shutdownTimeout = 9 * time.Second
 
-// daemon ties a node to the process it runs in: signals, service manager, log level.
+// daemon connects a node to process-level facilities: signals, systemd and the log level.
 type daemon struct {
 	path         string
-	cfg          *config.Config // as it runs
+	cfg          *config.Config // active configuration
 	log          *zap.Logger
 	level        zap.AtomicLevel
-	manager      manager
-	confined     sync.Once
+	sandboxOnce  sync.Once
 	stop, reload chan os.Signal
 }
 
-// run serves until a signal or a fault ends the node.
+// run runs the node until it fails or a stop signal arrives.
 func (d *daemon) run() error {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	opened, ended := make(chan *node.Node, 1), make(chan error, 1)
+	opened, done := make(chan *node.Node, 1), make(chan error, 1)
 	go func() {
-		n, err := d.open(ctx)
+		n, err := d.openNode(ctx)
 		if err == nil {
-			d.confined.Do(func() { confine(d.path, d.cfg, d.log) }) // now all directories are there, and nobody is served yet
+			d.sandboxOnce.Do(func() { applySandbox(d.path, d.cfg, d.log) }) // directories exist; not serving yet
 			opened <- n
 			err = n.Run(ctx)
 		}
-		ended <- err
+		done <- err
 	}()
 	select {
 	case n := <-opened:
-		return d.watch(cancel, n, ended)
-	case err := <-ended:
+		return d.superviseNode(cancel, n, done)
+	case err := <-done:
 		return err
 	case s := <-d.stop:
-		return d.drain(cancel, s, ended)
+		return d.shutdown(cancel, s, done)
 	}
 }
 
-// open opens the node. A daemon that was killed a moment ago keeps ports and directory until the system has closed its files.
-func (d *daemon) open(ctx context.Context) (*node.Node, error) {
+// openNode opens the node. It retries briefly, because a recently killed daemon holds its ports and
+// directory lock until the kernel has closed its files.
+func (d *daemon) openNode(ctx context.Context) (*node.Node, error) {
 	for end := time.Now().Add(2 * time.Second); ; time.Sleep(50 * time.Millisecond) {
 		n, err := node.Open(ctx, d.cfg, node.Host{Log: d.log})
 		if taken := errors.Is(err, syscall.EADDRINUSE) || errors.Is(err, node.ErrInUse); !taken || time.Now().After(end) {
@@ -62,70 +63,69 @@ func (d *daemon) open(ctx context.Context) (*node.Node, error) {
 	}
 }
 
-// watch serves the process's side while the node runs.
-func (d *daemon) watch(cancel func(), n *node.Node, ended <-chan error) error {
+// superviseNode handles signals and systemd notifications until the node stops.
+func (d *daemon) superviseNode(cancel func(), n *node.Node, done <-chan error) error {
 	ready := n.Ready()
-	alive := d.manager.watchdog()
-	defer alive.Stop()
+	watchdog := watchdogTicks()
 	for {
 		select {
 		case <-ready:
 			ready = nil
-			d.manager.notify("READY=1")
-		case <-alive.C:
-			d.manager.notify("WATCHDOG=1")
+			notifySystemd(systemd.SdNotifyReady)
+		case <-watchdog:
+			notifySystemd(systemd.SdNotifyWatchdog)
 		case <-d.reload:
-			d.reconfigure(n, ready == nil)
+			d.reloadConfig(n, ready == nil)
 		case s := <-d.stop:
-			return d.drain(cancel, s, ended)
-		case err := <-ended:
+			return d.shutdown(cancel, s, done)
+		case err := <-done:
 			return err
 		}
 	}
 }
 
-// drain stops the node in order, unless that takes too long or a second signal asks for haste.
-func (d *daemon) drain(cancel func(), s os.Signal, ended <-chan error) error {
+// shutdown stops the node gracefully. It stops waiting after shutdownTimeout or a second signal.
+func (d *daemon) shutdown(cancel func(), s os.Signal, done <-chan error) error {
 	d.log.Info("stopping", zap.Stringer("signal", s))
-	d.manager.notify("STOPPING=1")
+	notifySystemd(systemd.SdNotifyStopping)
 	cancel()
 	select {
-	case err := <-ended:
+	case err := <-done:
 		if errors.Is(err, context.Canceled) {
-			err = nil // it was still opening
+			err = nil // canceled during startup
 		}
 		if err == nil {
 			d.log.Info("stopped")
 		}
 		return err
 	case <-d.stop:
-		return errors.New("stopped at once by a second signal")
-	case <-time.After(drainTime):
-		return errors.New("not stopped in order after " + drainTime.String())
+		return errors.New("graceful shutdown aborted by a second signal")
+	case <-time.After(shutdownTimeout):
+		return errors.New("graceful shutdown timed out after " + shutdownTimeout.String())
 	}
 }
 
-// reconfigure takes over what changed in the configuration and can change while the node runs.
-func (d *daemon) reconfigure(n *node.Node, ready bool) {
+// reloadConfig rereads the configuration and applies the settings that can change at run time.
+func (d *daemon) reloadConfig(n *node.Node, ready bool) {
 	if ready {
-		d.manager.reloading()
-		defer d.manager.notify("READY=1")
+		notifySystemd(systemd.SdNotifyReloading + "\n" + systemd.SdNotifyMonotonicUsec())
+		defer notifySystemd(systemd.SdNotifyReady)
 	}
 	next, err := config.Load(d.path, os.Environ())
 	if err != nil {
-		d.log.Error("configuration not reloaded", zap.Error(err))
+		d.log.Error("configuration reload failed; keeping previous configuration", zap.Error(err))
 		return
 	}
 	live, restart := config.Diff(d.cfg, next)
 	cfg := d.cfg.Reloaded(next)
 	if err := n.Reload(cfg); err != nil {
-		d.log.Error("configuration not reloaded", zap.Error(err))
+		d.log.Error("configuration reload failed; keeping previous configuration", zap.Error(err))
 		return
 	}
 	d.cfg = cfg
-	d.level.SetLevel(levelOf(cfg.Node.LogLevel))
+	d.level.SetLevel(parseLevel(cfg.Node.LogLevel))
 	d.log.Info("configuration reloaded", zap.Strings("changed", live))
 	if len(restart) > 0 {
-		d.log.Warn("configuration needs a restart", zap.Strings("keys", restart))
+		d.log.Warn("some configuration changes require a restart", zap.Strings("keys", restart))
 	}
 }

@@ -9,12 +9,13 @@ import (
 	"golang.org/x/term"
 )
 
-// traceLevel shows every request.
+// traceLevel logs every request.
 const traceLevel = zapcore.DebugLevel - 1
 
-// newLogger writes lines for a person to a terminal and JSON to anything else. Its level can be changed.
+// newLogger returns a logger and its adjustable level. It writes console format to a terminal and
+// JSON otherwise.
 func newLogger(f *os.File, level string) (*zap.Logger, zap.AtomicLevel) {
-	now := zap.NewAtomicLevelAt(levelOf(level))
+	current := zap.NewAtomicLevelAt(parseLevel(level))
 	c := zap.NewProductionEncoderConfig()
 	c.EncodeTime = zapcore.RFC3339NanoTimeEncoder
 	c.EncodeDuration = zapcore.SecondsDurationEncoder
@@ -26,10 +27,11 @@ func newLogger(f *os.File, level string) (*zap.Logger, zap.AtomicLevel) {
 		encoder = zapcore.NewConsoleEncoder(c)
 	}
 	out := zapcore.Lock(f)
-	// A fault that repeats a thousand times a second must not fill the disk; whoever asks for debug wants every line.
-	quiet := zapcore.NewCore(encoder, out, zap.LevelEnablerFunc(func(l zapcore.Level) bool { return l < zap.InfoLevel && now.Enabled(l) }))
-	loud := zapcore.NewCore(encoder, out, zap.LevelEnablerFunc(func(l zapcore.Level) bool { return l >= zap.InfoLevel && now.Enabled(l) }))
-	return zap.New(zapcore.NewTee(quiet, zapcore.NewSamplerWithOptions(loud, time.Second, 100, 100))), now
+	// Sample info and above so that a recurring error cannot fill the disk. Debug and trace output
+	// is never sampled.
+	unsampled := zapcore.NewCore(encoder, out, zap.LevelEnablerFunc(func(l zapcore.Level) bool { return l < zap.InfoLevel && current.Enabled(l) }))
+	sampled := zapcore.NewCore(encoder, out, zap.LevelEnablerFunc(func(l zapcore.Level) bool { return l >= zap.InfoLevel && current.Enabled(l) }))
+	return zap.New(zapcore.NewTee(unsampled, zapcore.NewSamplerWithOptions(sampled, time.Second, 100, 100))), current
 }
 
 func encodeLevel(l zapcore.Level, enc zapcore.PrimitiveArrayEncoder) {
@@ -40,8 +42,8 @@ func encodeLevel(l zapcore.Level, enc zapcore.PrimitiveArrayEncoder) {
 	zapcore.LowercaseLevelEncoder(l, enc)
 }
 
-// levelOf returns the level of a name that the configuration has checked.
-func levelOf(name string) zapcore.Level {
+// parseLevel converts a level name that package config has already validated.
+func parseLevel(name string) zapcore.Level {
 	if name == "trace" {
 		return traceLevel
 	}

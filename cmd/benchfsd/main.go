@@ -20,18 +20,18 @@ import (
 	"github.com/benchfs/benchfs/node"
 )
 
-// Exit codes, as docs/operations.md has them.
+// Exit codes, documented in docs/operations.md.
 const (
 	exitOK = iota
-	exitFault
+	exitFailure
 	exitUsage
-	exitDamaged
+	exitCorrupt
 )
 
 func main() { os.Exit(run()) }
 
 func run() int {
-	err := command().Execute()
+	err := rootCommand().Execute()
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "benchfsd:", strings.ReplaceAll(err.Error(), "\n", "\nbenchfsd: "))
 	}
@@ -46,40 +46,44 @@ func exitCode(err error) int {
 	case !errors.As(err, &fault):
 		return exitUsage
 	case errors.Is(err, node.ErrDamaged):
-		return exitDamaged
+		return exitCorrupt
 	}
-	return exitFault
+	return exitFailure
 }
 
-// nodeError is a fault of the running daemon, as against one of its command line or configuration.
+// nodeError marks a runtime failure, as opposed to a usage or configuration error.
 type nodeError struct{ error }
 
 func (e *nodeError) Unwrap() error { return e.error }
 
-func command() *cobra.Command {
+func rootCommand() *cobra.Command {
 	var check, show bool
 	c := &cobra.Command{
 		Use:   "benchfsd [CONFIG.toml]",
-		Short: "Serve this node's part of a BenchFS file system",
-		Long: `benchfsd serves this node's part of a BenchFS file system.
+		Short: "Run a BenchFS node",
+		Long: `Run a BenchFS node, which serves metadata, file data, metrics and the web UI.
 
-Without an argument it reads benchfs.toml in the working directory, or takes the defaults if there is none.
-SIGHUP reloads the configuration. SIGINT and SIGTERM stop the daemon in order, a second one at once.
+Without an argument, benchfsd reads ./benchfs.toml if it exists and otherwise
+uses the defaults. BENCHFS_<SECTION>_<KEY> variables override the file.
 
-Exit codes: 0 stopped in order, 1 fault while running, 2 bad usage or configuration, 3 damaged data.`,
-		Example: `  benchfsd                                       a node on 127.0.0.1:50051 with its data in ./benchfs-data
-  benchfsd /etc/benchfs/benchfs.toml             a node as that file says
-  BENCHFS_NODE_LOG_LEVEL=debug benchfsd          the environment goes before the file
-  benchfsd --print-config > benchfs.toml         a file to begin with`,
+SIGHUP reloads the configuration. SIGINT or SIGTERM starts a graceful shutdown;
+a second signal exits immediately.
+
+Exit status: 0 clean shutdown, 1 runtime failure, 2 invalid usage or
+configuration, 3 data corruption.`,
+		Example: `  benchfsd                                # listen on 127.0.0.1:50051, store in ./benchfs-data
+  benchfsd /etc/benchfs/benchfs.toml      # use a configuration file
+  BENCHFS_NODE_LOG_LEVEL=debug benchfsd   # override one setting
+  benchfsd --print-config > benchfs.toml  # generate a configuration file`,
 		Args:    cobra.MaximumNArgs(1),
 		Version: fmt.Sprintf("%s %s %s/%s", version.String(), runtime.Version(), runtime.GOOS, runtime.GOARCH),
-		// What is wrong is said once, by run.
+		// run prints the error.
 		SilenceErrors: true, SilenceUsage: true,
 		RunE: func(_ *cobra.Command, args []string) error {
 			path := ""
 			if len(args) > 0 {
 				if path = args[0]; path == "" {
-					return errors.New("the configuration file has an empty name, as from a variable that is not set")
+					return errors.New("configuration file path is empty (unset shell variable?)")
 				}
 			}
 			cfg, err := config.Load(path, os.Environ())
@@ -99,30 +103,30 @@ Exit codes: 0 stopped in order, 1 fault while running, 2 bad usage or configurat
 			if names := failpoint.Unknown(); len(names) > 0 {
 				return fmt.Errorf("BENCHFS_FAILPOINTS: no such point: %s", strings.Join(names, ", "))
 			}
-			return start(path, cfg)
+			return runDaemon(path, cfg)
 		},
 	}
-	c.Flags().BoolVar(&check, "check-config", false, "say whether the configuration is right, and stop")
-	c.Flags().BoolVar(&show, "print-config", false, "print the configuration as it would be used, and stop")
+	c.Flags().BoolVar(&check, "check-config", false, "validate the configuration and exit")
+	c.Flags().BoolVar(&show, "print-config", false, "print the effective configuration and exit")
 	c.SetVersionTemplate("benchfsd {{.Version}}\n")
 	return c
 }
 
-func start(path string, cfg *config.Config) error {
+func runDaemon(path string, cfg *config.Config) error {
 	log, level := newLogger(os.Stderr, cfg.Node.LogLevel)
-	defer log.Sync() // stderr cannot be synced everywhere
+	defer log.Sync() // ignore the error: stderr may not support fsync
 	d := &daemon{
-		path: path, cfg: cfg, log: log, level: level, manager: serviceManager(),
+		path: path, cfg: cfg, log: log, level: level,
 		stop: make(chan os.Signal, 2), reload: make(chan os.Signal, 1),
 	}
-	heap.Pace()
+	heap.TuneGC()
 	signal.Notify(d.stop, syscall.SIGINT, syscall.SIGTERM)
 	signal.Notify(d.reload, syscall.SIGHUP)
 	for {
 		err := d.run()
 		switch {
 		case errors.Is(err, node.ErrRestart):
-			log.Info("starting again", zap.Error(err))
+			log.Info("restarting node", zap.Error(err))
 		case err != nil:
 			return &nodeError{err}
 		default:

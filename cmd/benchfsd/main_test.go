@@ -15,7 +15,7 @@ import (
 	"github.com/benchfs/benchfs/test/ports"
 )
 
-// TestMain lets the test binary be the daemon, so that tests start the real one without building it again.
+// TestMain runs the test binary as the daemon if BENCHFSD_MAIN is set, which avoids a second build.
 func TestMain(m *testing.M) {
 	if os.Getenv("BENCHFSD_MAIN") != "" {
 		os.Exit(run())
@@ -23,19 +23,19 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-const patience = 30 * time.Second
+const testTimeout = 30 * time.Second
 
-// process is a daemon that a test started in a directory of its own.
+// process is a daemon running in a temporary directory.
 type process struct {
 	*exec.Cmd
 	dir    string
-	out    bytes.Buffer // both outputs; read it after wait
+	out    bytes.Buffer // stdout and stderr; read only after wait
 	states *net.UnixConn
 	exited chan struct{}
 }
 
-// launch starts the daemon with files in its working directory, given as name and content in turn.
-func launch(t *testing.T, args []string, files ...string) *process {
+// startDaemon starts a daemon. files holds name, content pairs to create in its working directory.
+func startDaemon(t *testing.T, args []string, files ...string) *process {
 	t.Helper()
 	p := &process{dir: t.TempDir(), exited: make(chan struct{})}
 	for i := 0; i < len(files); i += 2 {
@@ -72,10 +72,10 @@ func (p *process) signal(t *testing.T, s os.Signal) {
 	}
 }
 
-// await returns when the daemon has told the service manager state.
-func (p *process) await(t *testing.T, state string) {
+// waitForState waits for an sd_notify message that starts with state.
+func (p *process) waitForState(t *testing.T, state string) {
 	t.Helper()
-	if err := p.states.SetReadDeadline(time.Now().Add(patience)); err != nil {
+	if err := p.states.SetReadDeadline(time.Now().Add(testTimeout)); err != nil {
 		t.Fatal(err)
 	}
 	b := make([]byte, 4096)
@@ -92,18 +92,18 @@ func (p *process) await(t *testing.T, state string) {
 	}
 }
 
-// wait returns the exit code and what the daemon printed.
+// wait returns the daemon's exit code and output.
 func (p *process) wait(t *testing.T) (int, string) {
 	t.Helper()
 	select {
 	case <-p.exited:
-	case <-time.After(patience):
-		t.Fatal("the daemon does not end")
+	case <-time.After(testTimeout):
+		t.Fatal("timed out waiting for the daemon to exit")
 	}
 	return p.ProcessState.ExitCode(), p.out.String()
 }
 
-const anywhere = "[node]\nnode_id = 'n'\n[network]\nbind_addr = '127.0.0.1:0'\n[metrics]\nhttp_addr = '127.0.0.1:0'\n"
+const testConfig = "[node]\nnode_id = 'n'\n[network]\nbind_addr = '127.0.0.1:0'\n[metrics]\nhttp_addr = '127.0.0.1:0'\n"
 
 func TestBadConfigurationStartsNothing(t *testing.T) {
 	tests := []struct {
@@ -112,8 +112,8 @@ func TestBadConfigurationStartsNothing(t *testing.T) {
 		files []string
 		want  []string
 	}{
-		{"named and missing", []string{"no.toml"}, nil, []string{"open no.toml: no such file or directory"}},
-		{"named by nothing", []string{""}, nil, []string{"the configuration file has an empty name"}},
+		{"missing file", []string{"no.toml"}, nil, []string{"open no.toml: no such file or directory"}},
+		{"empty path", []string{""}, nil, []string{"configuration file path is empty"}},
 		{"a directory", []string{"."}, nil, []string{"read .: is a directory"}},
 		{"malformed", nil, []string{"benchfs.toml", "[node]\nnode_id = \n"}, []string{"benchfs.toml:2: "}},
 		{"binary", []string{"x"}, []string{"x", "\x7fELF\x00\x01"}, []string{"x:1: "}},
@@ -130,7 +130,7 @@ func TestBadConfigurationStartsNothing(t *testing.T) {
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
-			p := launch(t, tt.args, tt.files...)
+			p := startDaemon(t, tt.args, tt.files...)
 			code, out := p.wait(t)
 			if code != exitUsage {
 				t.Errorf("exit code = %d, want %d", code, exitUsage)
@@ -145,62 +145,62 @@ func TestBadConfigurationStartsNothing(t *testing.T) {
 				}
 			}
 			if left, err := os.ReadDir(p.dir); err != nil || len(left) != len(tt.files)/2 {
-				t.Errorf("the directory now holds %v, %v", left, err)
+				t.Errorf("unexpected files created: %v, %v", left, err)
 			}
 		})
 	}
 }
 
 func TestPrintAndCheck(t *testing.T) {
-	p := launch(t, []string{"--print-config"}, "benchfs.toml", anywhere)
+	p := startDaemon(t, []string{"--print-config"}, "benchfs.toml", testConfig)
 	code, out := p.wait(t)
 	if code != exitOK || !strings.Contains(out, `bind_addr = "127.0.0.1:0"`) {
 		t.Fatalf("--print-config = %d\n%s", code, out)
 	}
-	if code, out := launch(t, []string{"--check-config", "c.toml"}, "c.toml", out).wait(t); code != exitOK || out != "configuration ok\n" {
-		t.Errorf("--check-config of it = %d %s", code, out)
+	if code, out := startDaemon(t, []string{"--check-config", "c.toml"}, "c.toml", out).wait(t); code != exitOK || out != "configuration ok\n" {
+		t.Errorf("--check-config of the printed configuration = %d %s", code, out)
 	}
-	if code, out := launch(t, []string{"--version"}).wait(t); code != exitOK || !strings.HasPrefix(out, "benchfsd ") {
+	if code, out := startDaemon(t, []string{"--version"}).wait(t); code != exitOK || !strings.HasPrefix(out, "benchfsd ") {
 		t.Errorf("--version = %d %s", code, out)
 	}
 }
 
-func TestLife(t *testing.T) {
-	p := launch(t, nil, "benchfs.toml", anywhere)
-	p.await(t, "READY=1")
-	p.await(t, "WATCHDOG=1")
+func TestLifecycle(t *testing.T) {
+	p := startDaemon(t, nil, "benchfs.toml", testConfig)
+	p.waitForState(t, "READY=1")
+	p.waitForState(t, "WATCHDOG=1")
 
 	change := func(text string) {
 		if err := os.WriteFile(filepath.Join(p.dir, "benchfs.toml"), []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
 		p.signal(t, syscall.SIGHUP)
-		p.await(t, "RELOADING=1\nMONOTONIC_USEC=")
-		p.await(t, "READY=1")
+		p.waitForState(t, "RELOADING=1\nMONOTONIC_USEC=")
+		p.waitForState(t, "READY=1")
 	}
-	change(strings.Replace(anywhere, "[network]", "log_level = 'debug'\n[storage]\nchunk_size = 1\n[network]", 1))
+	change(strings.Replace(testConfig, "[network]", "log_level = 'debug'\n[storage]\nchunk_size = 1\n[network]", 1))
 	change("[node]\nlog_level = 'loud'\n")
 
 	p.signal(t, syscall.SIGTERM)
-	p.await(t, "STOPPING=1")
+	p.waitForState(t, "STOPPING=1")
 	code, out := p.wait(t)
 	if code != exitOK {
 		t.Errorf("exit code after SIGTERM = %d", code)
 	}
 	for _, want := range []string{
 		`"msg":"configuration reloaded","changed":["node.log_level"]`,
-		`"msg":"configuration needs a restart","keys":["storage.chunk_size"]`,
-		`"msg":"configuration not reloaded","error":"benchfs.toml:2: node.log_level: \"loud\" is not one of`,
+		`"msg":"some configuration changes require a restart","keys":["storage.chunk_size"]`,
+		`"msg":"configuration reload failed; keeping previous configuration","error":"benchfs.toml:2: node.log_level: \"loud\" is not one of`,
 		`"msg":"stopped"`,
 	} {
 		if !strings.Contains(out, want) {
-			t.Errorf("the log lacks %s\n%s", want, out)
+			t.Errorf("log does not contain %s\n%s", want, out)
 		}
 	}
 }
 
-// Whoever copies the example to the service's directory has a node that runs, and writes nowhere but in the service's own directory.
-func TestServiceWithTheExample(t *testing.T) {
+// Under systemd, the example configuration must work unmodified and write only to STATE_DIRECTORY.
+func TestServiceWithExampleConfig(t *testing.T) {
 	example, err := os.ReadFile("../../benchfs.toml.example")
 	if err != nil {
 		t.Fatal(err)
@@ -209,56 +209,56 @@ func TestServiceWithTheExample(t *testing.T) {
 	t.Setenv("STATE_DIRECTORY", state)
 	t.Setenv("BENCHFS_NETWORK_BIND_ADDR", "127.0.0.1:0")
 	t.Setenv("BENCHFS_METRICS_HTTP_ADDR", "127.0.0.1:0")
-	p := launch(t, nil, "benchfs.toml", string(example))
-	p.await(t, "READY=1")
+	p := startDaemon(t, nil, "benchfs.toml", string(example))
+	p.waitForState(t, "READY=1")
 	if _, err := os.Stat(filepath.Join(state, "identity.json")); err != nil {
 		t.Error(err)
 	}
 	if files, err := os.ReadDir(p.dir); err != nil || len(files) != 1 {
-		t.Errorf("beside the configuration there are %v, %v", files, err)
+		t.Errorf("configuration directory contains %v, %v, want only benchfs.toml", files, err)
 	}
 }
 
-// A daemon that was just killed keeps its port for a moment.
-func TestPortIsGivenUpLate(t *testing.T) {
+// A recently killed daemon may still hold the port.
+func TestStartWaitsForPort(t *testing.T) {
 	taken, err := net.Listen("tcp", ports.Addr(t))
 	if err != nil {
 		t.Fatal(err)
 	}
 	time.AfterFunc(500*time.Millisecond, func() { _ = taken.Close() })
-	launch(t, nil, "benchfs.toml", strings.Replace(anywhere, "127.0.0.1:0", taken.Addr().String(), 1)).await(t, "READY=1")
+	startDaemon(t, nil, "benchfs.toml", strings.Replace(testConfig, "127.0.0.1:0", taken.Addr().String(), 1)).waitForState(t, "READY=1")
 }
 
-// What a node refuses to start on is said in one line.
-func TestRefusals(t *testing.T) {
+// Startup failures are reported in a single line.
+func TestStartupErrors(t *testing.T) {
 	taken, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer taken.Close() // a test's
-	const who = "benchfs-data/identity.json"
+	defer taken.Close()
+	const identity = "benchfs-data/identity.json"
 	tests := []struct {
 		name  string
 		files []string
 		code  int
 		want  string
 	}{
-		{"port in use", []string{"benchfs.toml", strings.Replace(anywhere, "127.0.0.1:0", taken.Addr().String(), 1)}, exitFault, "address already in use"},
-		{"directory of another node", []string{"benchfs.toml", anywhere, who, `{"format": 1, "node_id": "other", "instance": 1}`}, exitFault, `belongs to node "other"`},
-		{"directory of something else", []string{"benchfs.toml", anywhere, "benchfs-data/photo.jpg", "x"}, exitFault, `it has "photo.jpg"`},
-		{"file for a directory", []string{"benchfs.toml", anywhere, "benchfs-data", "x"}, exitFault, "not a directory"},
-		{"damaged identity", []string{"benchfs.toml", anywhere, who, "{"}, exitDamaged, "damaged data"},
-		{"failpoint that is none", []string{"benchfs.toml", anywhere}, exitUsage, "no such point: no.such.point"},
+		{"port in use", []string{"benchfs.toml", strings.Replace(testConfig, "127.0.0.1:0", taken.Addr().String(), 1)}, exitFailure, "address already in use"},
+		{"directory of another node", []string{"benchfs.toml", testConfig, identity, `{"format": 1, "node_id": "other", "instance": 1}`}, exitFailure, `belongs to node "other"`},
+		{"directory of something else", []string{"benchfs.toml", testConfig, "benchfs-data/photo.jpg", "x"}, exitFailure, `it has "photo.jpg"`},
+		{"file for a directory", []string{"benchfs.toml", testConfig, "benchfs-data", "x"}, exitFailure, "not a directory"},
+		{"damaged identity", []string{"benchfs.toml", testConfig, identity, "{"}, exitCorrupt, "damaged data"},
+		{"failpoint that is none", []string{"benchfs.toml", testConfig}, exitUsage, "no such point: no.such.point"},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			if tt.code == exitUsage {
 				t.Setenv("BENCHFS_FAILPOINTS", "no.such.point=kill")
 			}
-			p := launch(t, nil, tt.files...)
+			p := startDaemon(t, nil, tt.files...)
 			code, out := p.wait(t)
 			if left, _ := filepath.Glob(p.dir + "/benchfs-data/*"); len(left) > len(tt.files)/2-1 {
-				t.Errorf("it has left %q", left)
+				t.Errorf("unexpected files created: %q", left)
 			}
 			lines := strings.Split(strings.TrimSpace(out), "\n")
 			last := lines[len(lines)-1]
@@ -274,10 +274,10 @@ func TestLogLevels(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer f.Close() // a test's
+	defer f.Close()
 	log, level := newLogger(f, "trace")
 	for _, at := range []string{"trace", "debug", "info", "warn", "error"} {
-		level.SetLevel(levelOf(at))
+		level.SetLevel(parseLevel(at))
 		for range 1000 {
 			log.Log(traceLevel, "request")
 			log.Warn("fault")
@@ -287,23 +287,23 @@ func TestLogLevels(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	// Every line below info is kept, a repeated one above it is sampled.
+	// Only messages at info level and above are sampled.
 	traces, warnings := strings.Count(string(b), `"level":"trace"`), strings.Count(string(b), `"level":"warn"`)
 	if traces != 1000 || warnings < 100 || warnings > 2000 {
 		t.Errorf("%d traces and %d warnings", traces, warnings)
 	}
 }
 
-func TestSecondSignalStopsAtOnce(t *testing.T) {
+func TestSecondSignalAbortsShutdown(t *testing.T) {
 	log, level := newLogger(os.Stderr, "error")
 	d := &daemon{log: log, level: level, stop: make(chan os.Signal, 1)}
 	d.stop <- syscall.SIGINT
 	cancelled := false
-	err := d.drain(func() { cancelled = true }, syscall.SIGINT, make(chan error))
+	err := d.shutdown(func() { cancelled = true }, syscall.SIGINT, make(chan error))
 	if err == nil || !cancelled {
-		t.Errorf("drain = %v, cancelled %v", err, cancelled)
+		t.Errorf("shutdown = %v, cancelled %v", err, cancelled)
 	}
-	if code := exitCode(&nodeError{errors.Join(err)}); code != exitFault {
+	if code := exitCode(&nodeError{errors.Join(err)}); code != exitFailure {
 		t.Errorf("exit code = %d", code)
 	}
 }

@@ -7,7 +7,7 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// Attr returns all that is known of a file, be it here or in a cluster.
+// Attr returns the POSIX attributes of a local or remote file.
 func Attr(info fs.FileInfo) posix.Attr {
 	switch a := info.Sys().(type) {
 	case *posix.Attr:

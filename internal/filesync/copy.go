@@ -21,29 +21,29 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// segment is the most that one read and one write of a copy carry: a chunk of the default size.
-const segment = 4 << 20
+// segmentBytes is the maximum size of a single read or write. It equals the default chunk size.
+const segmentBytes = 4 << 20
 
-// Copier copies files, with the modes and times they have, between two file systems or within one. Failures are reported
-// one by one and the rest is copied nonetheless.
+// Copier copies files within or between file systems, preserving modes and modification times. It
+// reports each failure and continues with the remaining files.
 type Copier struct {
-	From, To  FS
-	SameFS    bool // From and To are one, so a file could be copied onto itself
-	Recursive bool // copies directories, and symbolic links as such
-	Owners    bool // keeps owner and group, when root runs it
-	Force     bool // removes files that cannot be written to
-	Keep      bool // replaces no file
-	Pool      Pool
-	Report    func(error)  // may be called by several goroutines at once
-	Bytes     atomic.Int64 // done, holes included
+	From, To       FS
+	SameFS         bool // From and To are the same file system; enables self-copy checks
+	Recursive      bool // copy directories, and do not follow symlinks
+	PreserveOwners bool // preserve owner and group when running as root
+	Force          bool // remove unwritable destination files
+	NoClobber      bool // never overwrite existing files
+	Pool           Pool
+	Report         func(error)  // must be safe for concurrent use
+	Bytes          atomic.Int64 // bytes processed, including holes
 
-	root    posix.Ino // of the directory that is copied to, which is not copied into itself
+	dstRoot posix.Ino // top-level destination directory, which must not be copied into itself
 	buffers sync.Pool
 }
 
-// Copy copies src to the name dst and returns when that is done.
+// Copy copies src to dst and waits for completion. Errors go to c.Report.
 func (c *Copier) Copy(ctx context.Context, src, dst string) {
-	c.root = 0
+	c.dstRoot = 0
 	stat := c.From.Stat
 	if c.Recursive {
 		stat = c.From.Lstat
@@ -52,24 +52,24 @@ func (c *Copier) Copy(ctx context.Context, src, dst string) {
 	switch {
 	case err != nil || !info.IsDir():
 	case !c.Recursive:
-		err = fmt.Errorf("-r not given: leaving out directory %s", Quote(src))
+		err = fmt.Errorf("-r not specified; omitting directory %s", Quote(src))
 	case c.SameFS && strings.HasPrefix(path.Clean("/"+dst)+"/", path.Clean("/"+src)+"/"):
 		err = fmt.Errorf("cannot copy directory %s into itself, %s", Quote(src), Quote(dst))
 	}
 	if err == nil {
-		err = c.entry(ctx, src, dst, info)
+		err = c.copyEntry(ctx, src, dst, info)
 	}
 	if err != nil {
 		c.Report(err)
 	}
 }
 
-// entry copies one file of any kind, and what is below it.
-func (c *Copier) entry(ctx context.Context, src, dst string, info fs.FileInfo) error {
-	if err := c.sameFile(src, dst, info); err != nil {
+// copyEntry copies a file of any type, recursing into directories.
+func (c *Copier) copyEntry(ctx context.Context, src, dst string, info fs.FileInfo) error {
+	if err := c.checkDistinct(src, dst, info); err != nil {
 		return err
 	}
-	if c.Keep && !info.IsDir() {
+	if c.NoClobber && !info.IsDir() {
 		if _, err := c.To.Lstat(dst); !errors.Is(err, fs.ErrNotExist) {
 			return err
 		}
@@ -77,22 +77,22 @@ func (c *Copier) entry(ctx context.Context, src, dst string, info fs.FileInfo) e
 	var err error
 	switch {
 	case info.IsDir():
-		err = c.directory(ctx, src, dst, info)
+		err = c.copyDir(ctx, src, dst, info)
 	case info.Mode()&fs.ModeSymlink != 0:
-		err = c.link(src, dst)
+		err = c.copySymlink(src, dst)
 	case info.Mode().IsRegular() || !c.Recursive:
-		err = c.file(ctx, src, dst, info)
+		err = c.copyFile(ctx, src, dst, info)
 	default:
-		err = fmt.Errorf("%s is neither file, directory nor link: left out", Quote(src))
+		err = fmt.Errorf("skipping special file %s", Quote(src))
 	}
-	if err != nil || !c.Owners || os.Geteuid() != 0 {
+	if err != nil || !c.PreserveOwners || os.Geteuid() != 0 {
 		return err
 	}
-	return c.own(dst, info)
+	return c.copyOwner(dst, info)
 }
 
-// own gives dst the owner and group of the file it is a copy of, and the bits of its mode that only count with them.
-func (c *Copier) own(dst string, info fs.FileInfo) error {
+// copyOwner sets the owner and group of dst from info, then restores the setuid and setgid bits.
+func (c *Copier) copyOwner(dst string, info fs.FileInfo) error {
 	a := Attr(info)
 	if err := c.To.Lchown(dst, int(a.UID), int(a.GID)); err != nil || a.Mode.IsSymlink() {
 		return err
@@ -100,29 +100,29 @@ func (c *Copier) own(dst string, info fs.FileInfo) error {
 	return c.To.Chmod(dst, info.Mode()&modeBits)
 }
 
-func (c *Copier) sameFile(src, dst string, info fs.FileInfo) error {
+func (c *Copier) checkDistinct(src, dst string, info fs.FileInfo) error {
 	if !c.SameFS {
 		return nil
 	}
 	ino := Attr(info).Ino
-	if c.root != 0 && c.root == ino {
+	if c.dstRoot != 0 && c.dstRoot == ino {
 		return fmt.Errorf("cannot copy directory %s into itself", Quote(src))
 	}
-	if there, err := c.To.Stat(dst); err == nil && Attr(there).Ino == ino {
+	if dstInfo, err := c.To.Stat(dst); err == nil && Attr(dstInfo).Ino == ino {
 		return fmt.Errorf("%s and %s are the same file", Quote(src), Quote(dst))
 	}
 	return nil
 }
 
-func (c *Copier) directory(ctx context.Context, src, dst string, info fs.FileInfo) error {
-	mode := info.Mode().Perm() | 0o700 // until its entries are written
-	made, err := c.makeDir(dst, mode)
+func (c *Copier) copyDir(ctx context.Context, src, dst string, info fs.FileInfo) error {
+	mode := info.Mode().Perm() | 0o700 // keep it writable until its entries are copied
+	created, err := c.makeDir(dst, mode)
 	if err != nil {
 		return err
 	}
 	entries, err := c.From.ReadDir(src)
 	if err != nil {
-		c.Report(err) // and copy those that were read
+		c.Report(err) // continue with the partial listing
 	}
 	var g errgroup.Group
 	for _, e := range entries {
@@ -132,7 +132,7 @@ func (c *Copier) directory(ctx context.Context, src, dst string, info fs.FileInf
 		c.Pool.Go(&g, func() error {
 			info, err := e.Info()
 			if err == nil {
-				err = c.entry(ctx, Join(src, e.Name()), Join(dst, e.Name()), info)
+				err = c.copyEntry(ctx, Join(src, e.Name()), Join(dst, e.Name()), info)
 			}
 			if err != nil {
 				c.Report(err)
@@ -140,44 +140,44 @@ func (c *Copier) directory(ctx context.Context, src, dst string, info fs.FileInf
 			return nil
 		})
 	}
-	_ = g.Wait() // they have reported for themselves
+	_ = g.Wait() // tasks report their own errors
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
-	if kept := keptMode(info); made && kept != mode {
+	if kept := preservedMode(info); created && kept != mode {
 		if err = c.To.Chmod(dst, kept); err != nil {
 			return err
 		}
 	}
-	if err = c.To.Chtimes(dst, time.Time{}, info.ModTime()); made {
+	if err = c.To.Chtimes(dst, time.Time{}, info.ModTime()); created {
 		return err
 	}
-	return nil // the directory may be another user's
+	return nil // ignore the error: an existing directory may belong to another user
 }
 
-// makeDir makes the directory dst unless there is one.
-func (c *Copier) makeDir(dst string, mode fs.FileMode) (made bool, err error) {
+// makeDir creates the directory dst if it does not exist.
+func (c *Copier) makeDir(dst string, mode fs.FileMode) (created bool, err error) {
 	err = c.To.Mkdir(dst, mode)
 	if err != nil && !errors.Is(err, fs.ErrExist) {
 		return false, err
 	}
-	made = err == nil
-	if made && (!c.SameFS || c.root != 0) {
+	created = err == nil
+	if created && (!c.SameFS || c.dstRoot != 0) {
 		return true, nil
 	}
-	there, err := c.To.Stat(dst)
+	dstInfo, err := c.To.Stat(dst)
 	switch {
 	case err != nil:
-		return made, err
-	case !there.IsDir():
+		return created, err
+	case !dstInfo.IsDir():
 		return false, fmt.Errorf("cannot overwrite non-directory %s with a directory", Quote(dst))
-	case c.SameFS && c.root == 0:
-		c.root = Attr(there).Ino // the first call is over before there are others
+	case c.SameFS && c.dstRoot == 0:
+		c.dstRoot = Attr(dstInfo).Ino // no race: the first call returns before any task starts
 	}
-	return made, nil
+	return created, nil
 }
 
-func (c *Copier) link(src, dst string) error {
+func (c *Copier) copySymlink(src, dst string) error {
 	target, err := c.From.Readlink(src)
 	if err != nil {
 		return err
@@ -186,8 +186,8 @@ func (c *Copier) link(src, dst string) error {
 	if !errors.Is(err, fs.ErrExist) {
 		return err
 	}
-	if there, e := c.To.Lstat(dst); e == nil && there.IsDir() {
-		return fmt.Errorf("cannot overwrite directory %s with a link", Quote(dst))
+	if dstInfo, e := c.To.Lstat(dst); e == nil && dstInfo.IsDir() {
+		return fmt.Errorf("cannot overwrite directory %s with a symbolic link", Quote(dst))
 	}
 	if err = c.To.Remove(dst); err != nil {
 		return err
@@ -195,18 +195,18 @@ func (c *Copier) link(src, dst string) error {
 	return c.To.Symlink(target, dst)
 }
 
-func (c *Copier) file(ctx context.Context, src, dst string, info fs.FileInfo) error {
-	return c.fill(ctx, src, dst, info, c.To.Create)
+func (c *Copier) copyFile(ctx context.Context, src, dst string, info fs.FileInfo) error {
+	return c.copyFileWith(ctx, src, dst, info, c.To.Create)
 }
 
-// fill copies a file to the draft that create begins.
-func (c *Copier) fill(ctx context.Context, src, dst string, info fs.FileInfo, create func(string, fs.FileMode) (Draft, error)) error {
+// copyFileWith copies src to dst, using create to open the destination.
+func (c *Copier) copyFileWith(ctx context.Context, src, dst string, info fs.FileInfo, create func(string, fs.FileMode) (PendingFile, error)) error {
 	in, err := c.From.Open(src)
 	if err != nil {
 		return err
 	}
 	defer in.Close()
-	mode := keptMode(info)
+	mode := preservedMode(info)
 	out, err := create(dst, mode)
 	if c.Force && errors.Is(err, fs.ErrPermission) && c.To.Remove(dst) == nil {
 		out, err = create(dst, mode)
@@ -214,14 +214,15 @@ func (c *Copier) fill(ctx context.Context, src, dst string, info fs.FileInfo, cr
 	if err != nil {
 		return err
 	}
-	if err = c.data(ctx, in, out, info); err != nil {
-		return Failed(out, dst, err)
+	if err = c.copyData(ctx, in, out, info); err != nil {
+		return Abort(out, dst, err)
 	}
 	return out.Commit(mode, info.ModTime())
 }
 
-// keptMode returns the permissions a copy gets. It runs as another user only what that user owns.
-func keptMode(info fs.FileInfo) fs.FileMode {
+// preservedMode returns the mode for a copy. It drops setuid and setgid unless the copy will have
+// the same owner or group, respectively, as the source.
+func preservedMode(info fs.FileInfo) fs.FileMode {
 	mode, a := info.Mode(), Attr(info)
 	if int(a.UID) != os.Geteuid() {
 		mode &^= fs.ModeSetuid
@@ -232,66 +233,66 @@ func keptMode(info fs.FileInfo) fs.FileMode {
 	return mode & modeBits
 }
 
-// modeBits are what chmod changes.
+// modeBits is the mask of the bits that chmod can set.
 const modeBits = fs.ModePerm | fs.ModeSetuid | fs.ModeSetgid | fs.ModeSticky
 
-// data copies what in holds. Segments travel beside each other, holes not at all.
-func (c *Copier) data(ctx context.Context, in, out File, info fs.FileInfo) error {
+// copyData copies the contents of in to out. It copies segments in parallel and skips holes.
+func (c *Copier) copyData(ctx context.Context, in, out File, info fs.FileInfo) error {
 	size := info.Size()
 	_, stream := out.(device)
-	// A pipe, or a file of /proc or /sys, ends where it ends.
+	// Pipes and files in /proc or /sys have no reliable size, so read until EOF.
 	if stream || !info.Mode().IsRegular() || size == 0 || size <= int64(os.Getpagesize()) && Attr(info).Blocks == 0 {
 		n, err := io.Copy(out, contextReader{ctx, in})
 		c.Bytes.Add(n)
 		return err
 	}
-	sparse := sparse(info)
-	g, going := errgroup.WithContext(ctx)
-	for off := int64(0); off < size && going.Err() == nil; {
+	sparse := isSparse(info)
+	g, groupCtx := errgroup.WithContext(ctx)
+	for off := int64(0); off < size && groupCtx.Err() == nil; {
 		start, end := off, size
 		if sparse {
 			start, end = nextData(in, off, size)
 			c.Bytes.Add(start - off)
 		}
-		for ; start < end && going.Err() == nil; start += segment {
-			at, n := start, min(segment, end-start)
-			c.Pool.Go(g, func() error { return c.segment(going, in, out, at, n, sparse) })
+		for ; start < end && groupCtx.Err() == nil; start += segmentBytes {
+			at, n := start, min(segmentBytes, end-start)
+			c.Pool.Go(g, func() error { return c.copySegment(groupCtx, in, out, at, n, sparse) })
 		}
 		off = end
 	}
 	if err := g.Wait(); err != nil {
 		return err
 	}
-	if _, old := out.(*part); ctx.Err() != nil || !sparse && !old {
+	if _, resumable := out.(*partFile); ctx.Err() != nil || !sparse && !resumable {
 		return ctx.Err()
 	}
 	return out.Truncate(size)
 }
 
-// sparse reports whether a file has holes.
-func sparse(info fs.FileInfo) bool { return Attr(info).Blocks*512 < info.Size() }
+// isSparse reports whether a file has holes.
+func isSparse(info fs.FileInfo) bool { return Attr(info).Blocks*512 < info.Size() }
 
-// buffer returns room for a segment, to be put back to c.buffers.
-func (c *Copier) buffer() *[segment]byte {
-	if buf, ok := c.buffers.Get().(*[segment]byte); ok {
+// getBuffer returns a segment buffer. The caller must return it to c.buffers.
+func (c *Copier) getBuffer() *[segmentBytes]byte {
+	if buf, ok := c.buffers.Get().(*[segmentBytes]byte); ok {
 		return buf
 	}
-	return new([segment]byte)
+	return new([segmentBytes]byte)
 }
 
-// segment copies n bytes at off, or less when the file has become shorter.
-func (c *Copier) segment(ctx context.Context, in io.ReaderAt, out io.WriterAt, off, n int64, sparse bool) error {
+// copySegment copies n bytes at off, or fewer if the source has been truncated.
+func (c *Copier) copySegment(ctx context.Context, in io.ReaderAt, out io.WriterAt, off, n int64, sparse bool) error {
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
-	buf := c.buffer()
+	buf := c.getBuffer()
 	defer c.buffers.Put(buf)
 	got, err := in.ReadAt(buf[:n], off)
 	if err != nil && err != io.EOF {
 		return err
 	}
 	if sparse {
-		err = writeData(out, buf[:got], off)
+		err = writeSparse(out, buf[:got], off)
 	} else if _, err = out.WriteAt(buf[:got], off); err != nil {
 		return err
 	}
@@ -299,16 +300,17 @@ func (c *Copier) segment(ctx context.Context, in io.ReaderAt, out io.WriterAt, o
 	return err
 }
 
-// block is the smallest hole that a copy keeps where the file system cannot tell holes from data.
-const block = 64 << 10
+// minHoleBytes is the granularity of zero detection, which preserves holes when the source does not
+// support SEEK_HOLE.
+const minHoleBytes = 64 << 10
 
-var zeros [block]byte
+var zeros [minHoleBytes]byte
 
-// writeData writes the blocks of p that are not all zeros.
-func writeData(out io.WriterAt, p []byte, off int64) error {
-	start := 0 // of the data that is not written yet
-	for at := 0; at < len(p); at += block {
-		end := min(at+block, len(p))
+// writeSparse writes p at off, skipping all-zero blocks.
+func writeSparse(out io.WriterAt, p []byte, off int64) error {
+	start := 0 // start of the unwritten data
+	for at := 0; at < len(p); at += minHoleBytes {
+		end := min(at+minHoleBytes, len(p))
 		if !bytes.Equal(p[at:end], zeros[:end-at]) {
 			continue
 		}
@@ -326,7 +328,8 @@ func writeData(out io.WriterAt, p []byte, off int64) error {
 	return err
 }
 
-// nextData returns the first range of f from off on that is no hole. A file system that cannot tell has none.
+// nextData returns the first data extent of f at or after off. Without SEEK_DATA support, the rest
+// of the file counts as data.
 func nextData(f io.Seeker, off, size int64) (start, end int64) {
 	start, err := f.Seek(off, unix.SEEK_DATA)
 	if errors.Is(err, syscall.ENXIO) {
@@ -340,7 +343,7 @@ func nextData(f io.Seeker, off, size int64) (start, end int64) {
 	return min(start, size), min(end, size)
 }
 
-// contextReader ends a stream when its context has ended.
+// contextReader is a reader that fails once its context is done.
 type contextReader struct {
 	ctx context.Context
 	io.Reader

@@ -10,59 +10,60 @@ import (
 	"time"
 )
 
-// cleanupTime bounds the removal of what an interrupted copy left.
-const cleanupTime = 5 * time.Second
+// cleanupTimeout bounds the removal of an incomplete file.
+const cleanupTimeout = 5 * time.Second
 
-// inPlace is a file that is written under its own name.
-type inPlace struct {
+// inPlaceFile is a [PendingFile] written directly at its final path.
+type inPlaceFile struct {
 	File
-	fsys FS
-	name string
-	made bool // by Create, with the right mode
+	fsys    FS
+	name    string
+	created bool // the file is new and already has its final mode
 }
 
-// Commit implements [Draft].
-func (p *inPlace) Commit(mode fs.FileMode, mtime time.Time) error {
+// Commit implements [PendingFile].
+func (p *inPlaceFile) Commit(mode fs.FileMode, mtime time.Time) error {
 	err := p.Close()
 	if err != nil || mtime.IsZero() {
 		return err
 	}
-	if p.made {
+	if p.created {
 		return p.fsys.Chtimes(p.name, time.Time{}, mtime)
 	}
-	err = dress(p.fsys, p.name, mode, mtime)
+	err = setModeAndTime(p.fsys, p.name, mode, mtime)
 	if errors.Is(err, fs.ErrPermission) {
-		return nil // another user's file, who lets us write to it
+		return nil // the file is writable but owned by another user
 	}
 	return err
 }
 
-// Discard implements [Draft].
-func (p *inPlace) Discard() {
+// Discard implements [PendingFile].
+func (p *inPlaceFile) Discard() {
 	_ = p.Close()
-	if p.made {
-		discard(p.fsys, p.name)
+	if p.created {
+		removeIncomplete(p.fsys, p.name)
 	}
 }
 
-// dress gives a file that is written its mode and time.
-func dress(fsys FS, name string, mode fs.FileMode, mtime time.Time) error {
+// setModeAndTime sets the mode and modification time of a file.
+func setModeAndTime(fsys FS, name string, mode fs.FileMode, mtime time.Time) error {
 	if err := fsys.Chmod(name, mode); err != nil {
 		return err
 	}
 	return fsys.Chtimes(name, time.Time{}, mtime)
 }
 
-// discard removes what a copy has left that failed. The user is told of that, and not of what fails here.
-func discard(fsys FS, name string) {
-	ctx, cancel := context.WithTimeout(context.Background(), cleanupTime) // the copy's own context may have ended
+// removeIncomplete cleans up after a failed copy. It ignores errors because the caller reports the
+// original failure.
+func removeIncomplete(fsys FS, name string) {
+	ctx, cancel := context.WithTimeout(context.Background(), cleanupTimeout) // the copy's context may be canceled
 	defer cancel()
 	_ = fsys.WithContext(ctx).Remove(name)
 }
 
-// replaceable reports whether a new file can take the place of the one that info describes without anybody noticing anything but the
-// content: it is the user's own, and has one name and no extended attributes.
-func replaceable(fsys FS, name string, info fs.FileInfo) bool {
+// isReplaceable reports whether renaming a new file over name would change only its contents: it is
+// a regular file owned by the caller, with one hard link and no extended attributes.
+func isReplaceable(fsys FS, name string, info fs.FileInfo) bool {
 	a := Attr(info)
 	if !info.Mode().IsRegular() || a.Nlink > 1 || int(a.UID) != os.Geteuid() || int(a.GID) != os.Getegid() {
 		return false
@@ -71,23 +72,24 @@ func replaceable(fsys FS, name string, info fs.FileInfo) bool {
 	return err == nil && len(attrs) == 0
 }
 
-// mayBeFile refuses names that only a directory can have.
-func mayBeFile(name string) error {
+// checkFileName returns ENOTDIR if name has a trailing slash.
+func checkFileName(name string) error {
 	if strings.HasSuffix(name, "/") {
 		return &fs.PathError{Op: "create", Path: name, Err: syscall.ENOTDIR}
 	}
 	return nil
 }
 
-// Failed ends a draft that could not be written, and returns err with the name that the file was to have.
-func Failed(d Draft, name string, err error) error {
+// Abort discards d after a failed copy. It returns err as an [fs.PathError], with the temporary
+// path replaced by the destination name.
+func Abort(d PendingFile, name string, err error) error {
 	d.Discard()
-	var at *fs.PathError
+	var pathErr *fs.PathError
 	switch {
-	case !errors.As(err, &at):
+	case !errors.As(err, &pathErr):
 		return &fs.PathError{Op: "write", Path: name, Err: err}
-	case at.Path == d.Name():
-		return &fs.PathError{Op: at.Op, Path: name, Err: at.Err}
+	case pathErr.Path == d.Name():
+		return &fs.PathError{Op: pathErr.Op, Path: name, Err: pathErr.Err}
 	}
 	return err
 }

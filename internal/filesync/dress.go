@@ -13,64 +13,65 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// dress gives dst the owner, the extended attributes, the mode and the time that src has. is describes dst; nil means that it
-// was made or filled just now. Each step may undo a later one, so their order matters.
-func (s *Syncer) dress(src, dst string, info, is fs.FileInfo) error {
-	told := is == nil
+// copyAttrs copies the owner, extended attributes, mode and modification time of src to dst.
+// dstInfo is nil if dst was just created or rewritten. Order matters: chown clears setuid bits, and
+// setting an ACL changes the mode.
+func (s *Syncer) copyAttrs(src, dst string, info, dstInfo fs.FileInfo) error {
+	reported := dstInfo == nil
 	switch {
-	case told && s.Dry:
+	case reported && s.DryRun:
 		return nil
-	case told:
+	case reported:
 		var err error
-		if is, err = s.To.Lstat(dst); err != nil {
+		if dstInfo, err = s.To.Lstat(dst); err != nil {
 			return err
 		}
 	}
-	act := func(change func() error) error {
-		if !told {
-			s.Tell("change", dst)
+	apply := func(change func() error) error {
+		if !reported {
+			s.OnChange("change", dst)
 		}
-		if told = true; s.Dry {
+		if reported = true; s.DryRun {
 			return nil
 		}
 		return change()
 	}
-	want, have := Attr(info), Attr(is)
-	moved := os.Geteuid() == 0 && (want.UID != have.UID || want.GID != have.GID)
-	if moved {
-		if err := act(func() error { return s.To.Lchown(dst, int(want.UID), int(want.GID)) }); err != nil {
+	want, have := Attr(info), Attr(dstInfo)
+	ownerChanged := os.Geteuid() == 0 && (want.UID != have.UID || want.GID != have.GID)
+	if ownerChanged {
+		if err := apply(func() error { return s.To.Lchown(dst, int(want.UID), int(want.GID)) }); err != nil {
 			return err
 		}
 	}
 	if !want.Mode.IsSymlink() {
-		if err := s.permit(src, dst, info, is, moved, act); err != nil {
+		if err := s.copyPermissions(src, dst, info, dstInfo, ownerChanged, apply); err != nil {
 			return err
 		}
 	}
-	if info.ModTime().Equal(is.ModTime()) {
+	if info.ModTime().Equal(dstInfo.ModTime()) {
 		return nil
 	}
-	return act(func() error { return s.To.Lchtimes(dst, time.Time{}, info.ModTime()) })
+	return apply(func() error { return s.To.Lchtimes(dst, time.Time{}, info.ModTime()) })
 }
 
-// permit copies extended attributes, ACLs among them, and the mode.
-func (s *Syncer) permit(src, dst string, info, is fs.FileInfo, moved bool, act func(func() error) error) error {
-	changed, err := s.xattrs(src, dst, act)
+// copyPermissions copies the extended attributes, including ACLs, and the mode.
+func (s *Syncer) copyPermissions(src, dst string, info, dstInfo fs.FileInfo, ownerChanged bool, apply func(func() error) error) error {
+	changed, err := s.copyXattrs(src, dst, apply)
 	if err != nil {
 		return err
 	}
 	mode := info.Mode() & modeBits
 	if os.Geteuid() != 0 {
-		mode = keptMode(info)
+		mode = preservedMode(info)
 	}
-	if !moved && !changed && mode == is.Mode()&modeBits {
+	if !ownerChanged && !changed && mode == dstInfo.Mode()&modeBits {
 		return nil
 	}
-	return act(func() error { return s.To.Chmod(dst, mode) })
+	return apply(func() error { return s.To.Chmod(dst, mode) })
 }
 
-// xattrs gives dst the extended attributes that src has, and reports whether there was something to do.
-func (s *Syncer) xattrs(src, dst string, act func(func() error) error) (changed bool, err error) {
+// copyXattrs makes the extended attributes of dst match src and reports whether any differed.
+func (s *Syncer) copyXattrs(src, dst string, apply func(func() error) error) (changed bool, err error) {
 	want, err := xattrNames(s.From, src)
 	if err != nil {
 		return false, err
@@ -85,13 +86,13 @@ func (s *Syncer) xattrs(src, dst string, act func(func() error) error) (changed 
 			return changed, err
 		}
 		if slices.Contains(have, name) {
-			is, err := s.To.Getxattr(dst, name)
-			if err == nil && bytes.Equal(is, value) {
+			current, err := s.To.Getxattr(dst, name)
+			if err == nil && bytes.Equal(current, value) {
 				continue
 			}
 		}
 		changed = true
-		if err := act(func() error { return s.To.Setxattr(dst, name, value, 0) }); err != nil {
+		if err := apply(func() error { return s.To.Setxattr(dst, name, value, 0) }); err != nil {
 			return changed, err
 		}
 	}
@@ -100,7 +101,7 @@ func (s *Syncer) xattrs(src, dst string, act func(func() error) error) (changed 
 			continue
 		}
 		changed = true
-		err := act(func() error { return s.To.Removexattr(dst, name) })
+		err := apply(func() error { return s.To.Removexattr(dst, name) })
 		if err != nil && !errors.Is(err, syscall.ENODATA) {
 			return changed, err
 		}
@@ -108,12 +109,12 @@ func (s *Syncer) xattrs(src, dst string, act func(func() error) error) (changed 
 	return changed, nil
 }
 
-// xattrNames returns the attributes that a copy keeps: those that a cluster can hold and this user may set. What a security
-// module says of a file is the machine's own.
+// xattrNames lists the extended attributes to preserve: those that BenchFS supports and the caller
+// may set. SELinux labels are host-specific and excluded.
 func xattrNames(fsys FS, name string) ([]string, error) {
 	names, err := fsys.Listxattr(name)
 	return slices.DeleteFunc(names, func(attr string) bool {
-		private := strings.HasPrefix(attr, "trusted.") || strings.HasPrefix(attr, "security.")
-		return posix.XattrSpace(attr) != 0 || private && os.Geteuid() != 0 || attr == "security.selinux"
+		privileged := strings.HasPrefix(attr, "trusted.") || strings.HasPrefix(attr, "security.")
+		return posix.XattrSpace(attr) != 0 || privileged && os.Geteuid() != 0 || attr == "security.selinux"
 	}), err
 }

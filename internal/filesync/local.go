@@ -13,41 +13,41 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Local is the file system of this machine.
+// Local implements [FS] for the local file system.
 type Local struct{}
 
-// WithContext implements [FS]; calls to the local disk are not cut short.
+// WithContext implements [FS]. Local operations cannot be canceled.
 func (l Local) WithContext(context.Context) FS { return l }
 
 // Open implements [FS].
-func (Local) Open(name string) (File, error) { return file(os.Open(name)) }
+func (Local) Open(name string) (File, error) { return wrapFile(os.Open(name)) }
 
 // OpenFile implements [FS].
 func (Local) OpenFile(name string, flag int, perm fs.FileMode) (File, error) {
-	return file(os.OpenFile(name, flag, perm))
+	return wrapFile(os.OpenFile(name, flag, perm))
 }
 
-func file(f *os.File, err error) (File, error) {
+func wrapFile(f *os.File, err error) (File, error) {
 	if err != nil {
-		return nil, err // not a nil *os.File inside an interface
+		return nil, err // avoid a typed nil
 	}
 	return f, nil
 }
 
-// Create implements [FS]. The content is written beside the file and takes its place at the end, so that an interrupted
-// copy leaves no half file.
-func (l Local) Create(name string, _ fs.FileMode) (Draft, error) {
-	if err := mayBeFile(name); err != nil {
+// Create implements [FS]. Where possible it writes a temporary file that atomically replaces name
+// on commit, so an interrupted copy leaves no partial file.
+func (l Local) Create(name string, _ fs.FileMode) (PendingFile, error) {
+	if err := checkFileName(name); err != nil {
 		return nil, err
 	}
 	real, err := filepath.EvalSymlinks(name)
 	if errors.Is(err, fs.ErrNotExist) {
 		if _, err := os.Lstat(name); err == nil {
-			return nil, &fs.PathError{Op: "create", Path: name, Err: syscall.ENOENT} // a link to nowhere
+			return nil, &fs.PathError{Op: "create", Path: name, Err: syscall.ENOENT} // dangling symlink
 		}
-		return stage(name)
+		return createStaged(name)
 	}
-	f, err := os.OpenFile(name, os.O_WRONLY, 0) // whoever may not write to it may not replace it either
+	f, err := os.OpenFile(name, os.O_WRONLY, 0) // replacing a file requires write permission on it
 	if err != nil {
 		return nil, err
 	}
@@ -55,8 +55,8 @@ func (l Local) Create(name string, _ fs.FileMode) (Draft, error) {
 	if err == nil && !info.Mode().IsRegular() {
 		return device{f}, nil
 	}
-	if err == nil && replaceable(l, real, info) {
-		if next, err := stage(real); err == nil { // the directory may be another user's
+	if err == nil && isReplaceable(l, real, info) {
+		if next, err := createStaged(real); err == nil { // fails if the directory is not writable
 			return next, f.Close()
 		}
 	}
@@ -67,10 +67,10 @@ func (l Local) Create(name string, _ fs.FileMode) (Draft, error) {
 		_ = f.Close()
 		return nil, err
 	}
-	return &inPlace{File: f, fsys: l, name: name}, nil
+	return &inPlaceFile{File: f, fsys: l, name: name}, nil
 }
 
-// device is something that takes data but holds no file, as /dev/null or a pipe.
+// device is a [PendingFile] for a non-regular destination such as /dev/null or a pipe.
 type device struct{ *os.File }
 
 func (d device) Commit(fs.FileMode, time.Time) error { return d.Close() }
@@ -133,22 +133,22 @@ func (Local) Lchtimes(name string, atime, mtime time.Time) error {
 
 // Getxattr implements [FS].
 func (Local) Getxattr(name, attr string) ([]byte, error) {
-	value, err := grow(func(p []byte) (int, error) { return unix.Getxattr(name, attr, p) })
+	value, err := readGrowing(func(p []byte) (int, error) { return unix.Getxattr(name, attr, p) })
 	return value, pathError("getxattr", name, err)
 }
 
 // Listxattr implements [FS].
 func (Local) Listxattr(name string) ([]string, error) {
-	list, err := grow(func(p []byte) (int, error) { return unix.Listxattr(name, p) })
+	list, err := readGrowing(func(p []byte) (int, error) { return unix.Listxattr(name, p) })
 	if errors.Is(err, syscall.EOPNOTSUPP) {
-		return nil, nil // the file system has none
+		return nil, nil // no xattr support
 	}
 	names := strings.Split(string(list), "\x00")
 	return names[:len(names)-1], pathError("listxattr", name, err)
 }
 
-// grow calls read with larger buffers until one is large enough, and returns what it has read.
-func grow(read func([]byte) (int, error)) ([]byte, error) {
+// readGrowing retries read with a larger buffer while it returns ERANGE.
+func readGrowing(read func([]byte) (int, error)) ([]byte, error) {
 	for p := make([]byte, 256); ; p = make([]byte, 4*len(p)) {
 		n, err := read(p)
 		if err == nil {
@@ -176,5 +176,5 @@ func pathError(op, name string, err error) error {
 	return &fs.PathError{Op: op, Path: name, Err: err}
 }
 
-// Sync implements [FS]. The local disk is left to the system, as other programs do.
+// Sync implements [FS]. Like cp, it leaves writeback to the kernel.
 func (Local) Sync() error { return nil }

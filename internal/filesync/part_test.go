@@ -9,17 +9,17 @@ import (
 	"time"
 )
 
-// TestSyncGoesOnWithinAFile finds a part of a file that an interrupted run has left, with a mistake in it.
-func TestSyncGoesOnWithinAFile(t *testing.T) {
-	defer func(n int64) { partBytes = n }(partBytes)
-	partBytes = 1 << 20
+// Sync reuses the intact segments of a partial file and rewrites the corrupt one.
+func TestSyncResumesPartialFile(t *testing.T) {
+	defer func(n int64) { resumeThreshold = n }(resumeThreshold)
+	resumeThreshold = 1 << 20
 	src, dst := t.TempDir(), t.TempDir()
-	content := make([]byte, 5*segment+1000)
+	content := make([]byte, 5*segmentBytes+1000)
 	for i := range content {
 		content[i] = byte(rand.Uint32())
 	}
-	left := bytes.Clone(content[:3*segment+500])
-	left[segment+7]++
+	left := bytes.Clone(content[:3*segmentBytes+500])
+	left[segmentBytes+7]++
 	for name, data := range map[string][]byte{src + "/file": content, dst + "/" + partName("file"): left, src + "/small": nil, dst + "/" + partName("small"): left} {
 		if err := os.WriteFile(name, data, 0o600); err != nil {
 			t.Fatal(err)
@@ -30,31 +30,31 @@ func TestSyncGoesOnWithinAFile(t *testing.T) {
 		t.Fatal(err)
 	}
 	s := Syncer{
-		Copier: Copier{From: Local{}, To: Local{}, Recursive: true, Pool: NewPool(4), Report: func(err error) { t.Error(err) }},
-		Tell:   func(string, string) {},
+		Copier:   Copier{From: Local{}, To: Local{}, Recursive: true, Pool: NewPool(4), Report: func(err error) { t.Error(err) }},
+		OnChange: func(string, string) {},
 	}
 	if err := s.Sync(context.Background(), src, dst); err != nil {
 		t.Fatal(err)
 	}
 	got, err := os.ReadFile(dst + "/file")
 	if err != nil || !bytes.Equal(got, content) {
-		t.Errorf("%d bytes differ from the %d of the file, %v", len(got), len(content), err)
+		t.Errorf("contents differ: got %d bytes, want %d; error %v", len(got), len(content), err)
 	}
-	if kept := s.Kept.Load(); kept != 2*segment {
-		t.Errorf("%d bytes were not written again, want two segments", kept)
+	if kept := s.SkippedBytes.Load(); kept != 2*segmentBytes {
+		t.Errorf("skipped %d bytes, want two segments", kept)
 	}
 	info, err := os.Stat(dst + "/file")
 	if entries, e := os.ReadDir(dst); err != nil || e != nil || len(entries) != 2 || !info.ModTime().Equal(then) {
-		t.Errorf("there are %v; %v, %v", entries, info, err)
+		t.Errorf("destination has %v, stat = %v, %v; want two files and the source mtime", entries, info, err)
 	}
 	stopped, cancel := context.WithCancel(context.Background())
-	draft, err := s.part(stopped, info)(dst+"/file", 0)
+	draft, err := s.partOpener(stopped, info)(dst+"/file", 0)
 	if err != nil {
 		t.Fatal(err)
 	}
 	cancel()
 	draft.Discard()
 	if _, err := os.Stat(dst + "/" + partName("file")); err != nil {
-		t.Errorf("an interrupted run has left nothing: %v", err)
+		t.Errorf("partial file missing after cancellation: %v", err)
 	}
 }

@@ -2,14 +2,14 @@ package filesync
 
 import "golang.org/x/sync/errgroup"
 
-// Pool runs functions beside each other while it has room, and in their caller when it is full. So work that hands on
-// work never waits for itself, and no more than the pool's jobs are ever under way.
+// Pool limits concurrency. When it is full, a task runs in the submitting goroutine, so tasks can
+// submit further tasks without deadlock.
 type Pool chan struct{}
 
-// NewPool returns a pool for jobs functions at a time, the caller's own among them.
+// NewPool returns a pool that runs at most jobs tasks at a time, counting the calling goroutine.
 func NewPool(jobs int) Pool { return make(Pool, max(jobs, 1)-1) }
 
-// Go runs f, whose error becomes g's.
+// Go runs f and records its error in g.
 func (p Pool) Go(g *errgroup.Group, f func() error) {
 	select {
 	case p <- struct{}{}:

@@ -6,7 +6,7 @@ import (
 	"unicode"
 )
 
-// Quote shows a name so that it is one word on one line, whatever is in it.
+// Quote quotes a file name for a message, escaping non-printable characters.
 func Quote(name string) string {
 	if strings.ContainsFunc(name, func(r rune) bool { return !unicode.IsPrint(r) || r == '\'' }) {
 		return strconv.Quote(name)

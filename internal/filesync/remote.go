@@ -12,13 +12,13 @@ import (
 	"github.com/benchfs/benchfs/client"
 )
 
-// Remote is the file system of a cluster. It is to be dialled with an umask of 0, so that copies keep their modes.
+// Remote implements [FS] for a cluster. The client must have a umask of 0 to preserve modes.
 type Remote struct {
 	*client.FS
 	ctx context.Context
 }
 
-// NewRemote returns the files of c, whose calls end when ctx does.
+// NewRemote returns a Remote whose operations are bound to ctx.
 func NewRemote(ctx context.Context, c *client.FS) Remote { return Remote{c.WithContext(ctx), ctx} }
 
 // WithContext implements [FS].
@@ -36,61 +36,62 @@ func (r Remote) OpenFile(name string, flag int, perm fs.FileMode) (File, error) 
 	return f, nil
 }
 
-// Create implements [FS]. A new file is written in its place, since a second name would cost every small file a round trip. One that
-// exists is kept until the new content is whole, where that can be.
-func (r Remote) Create(name string, perm fs.FileMode) (Draft, error) {
-	if err := mayBeFile(name); err != nil {
+// Create implements [FS]. New files are written in place, because a rename would add a round trip
+// per file. Existing files are replaced atomically where possible.
+func (r Remote) Create(name string, perm fs.FileMode) (PendingFile, error) {
+	if err := checkFileName(name); err != nil {
 		return nil, err
 	}
 	f, err := r.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, perm)
 	if err == nil {
-		return &inPlace{File: f, fsys: r, name: name, made: true}, nil
+		return &inPlaceFile{File: f, fsys: r, name: name, created: true}, nil
 	} else if !errors.Is(err, fs.ErrExist) {
 		return nil, err
 	}
-	old, err := r.OpenFile(name, os.O_WRONLY, 0) // whoever may not write to it may not replace it either
+	old, err := r.OpenFile(name, os.O_WRONLY, 0) // replacing a file requires write permission on it
 	if err != nil {
 		return nil, err
 	}
-	if next := r.beside(name); next != nil {
+	if next := r.createReplacement(name); next != nil {
 		return next, old.Close()
 	}
 	if err := old.Truncate(0); err != nil {
 		_ = old.Close()
 		return nil, err
 	}
-	return &inPlace{File: old, fsys: r, name: name}, nil
+	return &inPlaceFile{File: old, fsys: r, name: name}, nil
 }
 
-// beside begins a file that is to take the place of name, or returns nil when it cannot.
-func (r Remote) beside(name string) Draft {
+// createReplacement creates a temporary file next to name. It returns nil if name cannot be
+// replaced by a rename.
+func (r Remote) createReplacement(name string) PendingFile {
 	info, err := r.Lstat(name)
-	if err != nil || !replaceable(r, name, info) {
+	if err != nil || !isReplaceable(r, name, info) {
 		return nil
 	}
 	dir, _ := path.Split(name)
 	f, err := r.FS.OpenFile(dir+".benchfs-"+rand.Text(), os.O_WRONLY|os.O_CREATE|os.O_EXCL, info.Mode()&modeBits)
 	if err != nil {
-		return nil // the directory may be another user's
+		return nil // the directory may not be writable
 	}
-	return &substitute{f, r, name}
+	return &replacementFile{f, r, name}
 }
 
-// substitute is a file that takes another's place when it is whole.
-type substitute struct {
+// replacementFile is a remote temporary file that is renamed to name on commit.
+type replacementFile struct {
 	*client.File
 	fsys Remote
 	name string
 }
 
-// Commit implements [Draft]. The content would survive a loss of power before the old one is gone.
-func (s *substitute) Commit(mode fs.FileMode, mtime time.Time) error {
+// Commit implements [PendingFile]. It makes the new contents durable before replacing the old.
+func (s *replacementFile) Commit(mode fs.FileMode, mtime time.Time) error {
 	err := s.Sync()
 	if err == nil {
 		err = s.Close()
 	}
 	if err == nil && !mtime.IsZero() {
-		err = dress(s.fsys, s.Name(), mode, mtime)
+		err = setModeAndTime(s.fsys, s.Name(), mode, mtime)
 	}
 	if err == nil {
 		err = s.fsys.Rename(s.Name(), s.name)
@@ -101,8 +102,8 @@ func (s *substitute) Commit(mode fs.FileMode, mtime time.Time) error {
 	return err
 }
 
-// Discard implements [Draft].
-func (s *substitute) Discard() {
+// Discard implements [PendingFile].
+func (s *replacementFile) Discard() {
 	_ = s.Close()
-	discard(s.fsys, s.Name())
+	removeIncomplete(s.fsys, s.Name())
 }

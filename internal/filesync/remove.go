@@ -9,17 +9,17 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// Remover removes files and all below them. Failures are reported one by one; what can be removed is.
+// Remover removes directory trees. It reports each failure and continues with the remaining files.
 type Remover struct {
 	FS     FS
 	Pool   Pool
-	Report func(error)  // may be called by several goroutines at once
-	Files  atomic.Int64 // gone
+	Report func(error)  // must be safe for concurrent use
+	Files  atomic.Int64 // number of entries removed
 }
 
-// Remove removes name, which dir says to be a directory, and reports whether it is gone.
+// Remove removes name, recursively if dir is true, and reports whether it succeeded.
 func (r *Remover) Remove(ctx context.Context, name string, dir bool) bool {
-	if dir && !r.empty(ctx, name) {
+	if dir && !r.removeEntries(ctx, name) {
 		return false
 	}
 	if err := r.FS.Remove(name); err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -30,27 +30,27 @@ func (r *Remover) Remove(ctx context.Context, name string, dir bool) bool {
 	return true
 }
 
-// empty removes what is in a directory and reports whether all of it is gone.
-func (r *Remover) empty(ctx context.Context, dir string) bool {
+// removeEntries removes the contents of dir and reports whether all removals succeeded.
+func (r *Remover) removeEntries(ctx context.Context, dir string) bool {
 	entries, err := r.FS.ReadDir(dir)
 	if err != nil {
 		r.Report(err)
 		return false
 	}
 	var g errgroup.Group
-	var kept atomic.Bool
+	var incomplete atomic.Bool
 	for _, e := range entries {
 		if ctx.Err() != nil {
-			kept.Store(true)
+			incomplete.Store(true)
 			break
 		}
 		r.Pool.Go(&g, func() error {
 			if !r.Remove(ctx, Join(dir, e.Name()), e.IsDir()) {
-				kept.Store(true)
+				incomplete.Store(true)
 			}
 			return nil
 		})
 	}
 	_ = g.Wait()
-	return !kept.Load()
+	return !incomplete.Load()
 }

@@ -13,32 +13,32 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// staged is a file that has yet to get its name. Where the file system allows it, it has none until it is whole: then nothing
-// is left of a process that was killed.
-type staged struct {
+// stagedFile is a local temporary file that is moved to name on commit. It uses O_TMPFILE where
+// supported, so a killed process leaves nothing to clean up.
+type stagedFile struct {
 	*os.File
 	name string
-	temp string // "" while it has no name
+	temp string // temporary path; empty while the file is unlinked
 }
 
-// stage begins a file that is to be called name, in the same directory.
-func stage(name string) (*staged, error) {
+// createStaged creates a temporary file in the parent directory of name.
+func createStaged(name string) (*stagedFile, error) {
 	dir := filepath.Dir(name)
 	if f, err := os.OpenFile(dir, os.O_RDWR|unix.O_TMPFILE, 0o600); err == nil {
-		return &staged{File: f, name: name}, nil
+		return &stagedFile{File: f, name: name}, nil
 	}
 	f, err := os.CreateTemp(dir, ".benchfs-*")
 	if err != nil {
 		return nil, &fs.PathError{Op: "create", Path: name, Err: errors.Unwrap(err)}
 	}
-	return &staged{File: f, name: name, temp: f.Name()}, nil
+	return &stagedFile{File: f, name: name, temp: f.Name()}, nil
 }
 
-// Commit implements [Draft].
-func (s *staged) Commit(mode fs.FileMode, mtime time.Time) error {
+// Commit implements [PendingFile].
+func (s *stagedFile) Commit(mode fs.FileMode, mtime time.Time) error {
 	var err error
 	if !mtime.IsZero() {
-		err = s.dress(mode, mtime)
+		err = s.setModeAndTime(mode, mtime)
 	}
 	if err == nil {
 		err = s.publish()
@@ -49,18 +49,19 @@ func (s *staged) Commit(mode fs.FileMode, mtime time.Time) error {
 	return err
 }
 
-func (s *staged) dress(mode fs.FileMode, mtime time.Time) error {
+func (s *stagedFile) setModeAndTime(mode fs.FileMode, mtime time.Time) error {
 	if err := s.Chmod(mode); err != nil {
 		return err
 	}
-	return os.Chtimes(s.link(), time.Time{}, mtime)
+	return os.Chtimes(s.procPath(), time.Time{}, mtime)
 }
 
-// link returns a name that leads to the file while it is open.
-func (s *staged) link() string { return fmt.Sprintf("/proc/self/fd/%d", s.Fd()) }
+// procPath returns a path to the file that is valid while it is open.
+func (s *stagedFile) procPath() string { return fmt.Sprintf("/proc/self/fd/%d", s.Fd()) }
 
-// publish closes the file and gives it its name. Only what has a name can take the place of another file.
-func (s *staged) publish() error {
+// publish closes the file and moves it to its final path. linkat cannot overwrite, so replacing a
+// file requires a temporary link and a rename.
+func (s *stagedFile) publish() error {
 	if s.temp == "" {
 		err := s.linkAs(s.name)
 		if err == nil {
@@ -80,12 +81,12 @@ func (s *staged) publish() error {
 	return os.Rename(s.temp, s.name)
 }
 
-func (s *staged) linkAs(name string) error {
-	return pathError("create", name, unix.Linkat(unix.AT_FDCWD, s.link(), unix.AT_FDCWD, name, unix.AT_SYMLINK_FOLLOW))
+func (s *stagedFile) linkAs(name string) error {
+	return pathError("create", name, unix.Linkat(unix.AT_FDCWD, s.procPath(), unix.AT_FDCWD, name, unix.AT_SYMLINK_FOLLOW))
 }
 
-// Discard implements [Draft].
-func (s *staged) Discard() {
+// Discard implements [PendingFile].
+func (s *stagedFile) Discard() {
 	_ = s.Close()
 	if s.temp != "" {
 		os.Remove(s.temp)

@@ -21,22 +21,24 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// Syncer makes one tree equal to another and leaves alone what is equal, so that the next run finishes what was cut short.
-// Besides what [Copier] keeps it keeps owners, when root runs it, extended attributes, and that names are of one file.
+// Syncer mirrors a directory tree. It skips up-to-date files, so rerunning it resumes an
+// interrupted sync. Beyond the attributes preserved by [Copier], it preserves hard links, extended
+// attributes and, when running as root, ownership.
 type Syncer struct {
 	Copier
-	Checksum bool                      // compares contents, not sizes and times
-	Delete   bool                      // removes what the other tree does not have
-	Dry      bool                      // changes nothing
-	Tell     func(action, name string) // is called before each change; may be called by several goroutines at once
+	Checksum bool                      // compare contents instead of size and mtime
+	Delete   bool                      // delete entries missing from the source
+	DryRun   bool                      // report changes without making them
+	OnChange func(action, name string) // called before each change, possibly concurrently
 
-	Files, Copied, Linked, Deleted atomic.Int64 // files seen, and what was done
-	Kept                           atomic.Int64 // the part of Bytes that was there already
+	Files, Copied, Linked, Deleted atomic.Int64 // files examined and actions taken
+	SkippedBytes                   atomic.Int64 // portion of Bytes already up to date
 
-	links sync.Map // fileID to *firstName
+	links sync.Map // fileID to *firstLink
 }
 
-// Sync makes the directory dst equal to the directory src. It makes dst, but not the directories above.
+// Sync mirrors the directory src to dst. It creates dst, but not its parents. Errors on individual
+// entries go to s.Report.
 func (s *Syncer) Sync(ctx context.Context, src, dst string) error {
 	info, err := s.From.Stat(src)
 	if err != nil {
@@ -45,22 +47,23 @@ func (s *Syncer) Sync(ctx context.Context, src, dst string) error {
 	if !info.IsDir() {
 		return &fs.PathError{Op: "sync", Path: src, Err: syscall.ENOTDIR}
 	}
-	if s.SameFS && (within(s.To, src, dst) || within(s.To, dst, src) || within(s.To, path.Dir(strings.TrimRight(dst, "/")), src)) {
-		return fmt.Errorf("cannot sync %s and %s: one is in the other", Quote(src), Quote(dst))
+	if s.SameFS && (isWithin(s.To, src, dst) || isWithin(s.To, dst, src) || isWithin(s.To, path.Dir(strings.TrimRight(dst, "/")), src)) {
+		return fmt.Errorf("cannot sync %s and %s: one directory contains the other", Quote(src), Quote(dst))
 	}
-	there, err := s.To.Stat(dst)
+	dstInfo, err := s.To.Stat(dst)
 	if errors.Is(err, fs.ErrNotExist) {
-		return s.directory(ctx, src, dst, info, nil)
+		return s.syncDir(ctx, src, dst, info, nil)
 	} else if err != nil {
 		return err
-	} else if !there.IsDir() {
+	} else if !dstInfo.IsDir() {
 		return &fs.PathError{Op: "sync", Path: dst, Err: syscall.ENOTDIR}
 	}
-	return s.directory(ctx, src, dst, info, there)
+	return s.syncDir(ctx, src, dst, info, dstInfo)
 }
 
-// within reports whether the directory name is dir or lies below it, by whatever links either is named.
-func within(fsys FS, name, dir string) bool {
+// isWithin reports whether the directory name is dir or a descendant of it. It compares inodes, so
+// the result is independent of symlinks.
+func isWithin(fsys FS, name, dir string) bool {
 	top, err := fsys.Stat(dir)
 	for last := posix.Ino(0); err == nil; name = Join(name, "..") {
 		var at fs.FileInfo
@@ -74,116 +77,118 @@ func within(fsys FS, name, dir string) bool {
 	return false
 }
 
-// act makes a change, unless nothing is to be changed.
-func (s *Syncer) act(action, name string, change func() error) error {
-	s.Tell(action, name)
-	if s.Dry {
+// applyChange reports a change and, except in a dry run, performs it.
+func (s *Syncer) applyChange(action, name string, change func() error) error {
+	s.OnChange(action, name)
+	if s.DryRun {
 		return nil
 	}
 	return change()
 }
 
-// entry makes dst, which is as there says or does not exist, equal to src.
-func (s *Syncer) entry(ctx context.Context, src, dst string, info, there fs.FileInfo) error {
-	if there != nil && there.Mode().Type() != info.Mode().Type() {
-		if err := s.remove(ctx, dst, there); err != nil {
+// syncEntry mirrors src to dst. dstInfo is nil if dst does not exist.
+func (s *Syncer) syncEntry(ctx context.Context, src, dst string, info, dstInfo fs.FileInfo) error {
+	if dstInfo != nil && dstInfo.Mode().Type() != info.Mode().Type() {
+		if err := s.removeEntry(ctx, dst, dstInfo); err != nil {
 			return err
 		}
-		there = nil
+		dstInfo = nil
 	}
 	switch {
 	case info.IsDir():
-		return s.directory(ctx, src, dst, info, there)
+		return s.syncDir(ctx, src, dst, info, dstInfo)
 	case info.Mode()&fs.ModeSymlink != 0:
-		return s.link(src, dst, info, there)
+		return s.syncSymlink(src, dst, info, dstInfo)
 	case info.Mode().IsRegular():
-		return s.regular(ctx, src, dst, info, there)
+		return s.syncFile(ctx, src, dst, info, dstInfo)
 	}
-	return fmt.Errorf("%s is neither file, directory nor link: left out", Quote(src))
+	return fmt.Errorf("skipping special file %s", Quote(src))
 }
 
-// remove makes way for something else, or removes what the other tree does not have. Only with Delete are directories emptied.
-func (s *Syncer) remove(ctx context.Context, name string, there fs.FileInfo) error {
+// removeEntry deletes a destination entry that is extraneous or has the wrong type. Non-empty
+// directories are deleted only if s.Delete is set.
+func (s *Syncer) removeEntry(ctx context.Context, name string, dstInfo fs.FileInfo) error {
 	s.Deleted.Add(1)
-	return s.act("delete", name, func() error {
+	return s.applyChange("delete", name, func() error {
 		if !s.Delete {
 			return s.To.Remove(name)
 		}
 		r := Remover{FS: s.To, Pool: s.Pool, Report: s.Report}
-		r.Remove(ctx, name, there.IsDir()) // it reports for itself
+		r.Remove(ctx, name, dstInfo.IsDir()) // reports its own errors
 		return ctx.Err()
 	})
 }
 
-func (s *Syncer) directory(ctx context.Context, src, dst string, info, there fs.FileInfo) error {
-	old, err := s.open(dst, info, there)
+func (s *Syncer) syncDir(ctx context.Context, src, dst string, info, dstInfo fs.FileInfo) error {
+	old, err := s.prepareDir(dst, info, dstInfo)
 	if err != nil {
 		return err
 	}
 	entries, err := s.From.ReadDir(src)
-	whole := err == nil
-	if !whole {
-		s.Report(err) // and go on with those that were read
+	complete := err == nil
+	if !complete {
+		s.Report(err) // continue with the partial listing
 	}
 	var g errgroup.Group
-	var parts []string // of these entries, left by an earlier run
+	var parts []string // partial copies left by an earlier run
 	for _, e := range entries {
-		there := old[e.Name()]
+		dstInfo := old[e.Name()]
 		delete(old, e.Name())
 		if part := partName(e.Name()); old[part] != nil {
 			parts = append(parts, Join(dst, part))
 			delete(old, part)
 		}
-		s.each(ctx, &g, func() error {
+		s.runTask(ctx, &g, func() error {
 			info, err := e.Info()
 			if err != nil {
 				return err
 			}
-			return s.entry(ctx, Join(src, e.Name()), Join(dst, e.Name()), info, there)
+			return s.syncEntry(ctx, Join(src, e.Name()), Join(dst, e.Name()), info, dstInfo)
 		})
 	}
-	for name, there := range old {
-		if s.Delete && whole || abandoned(there) {
-			s.each(ctx, &g, func() error { return s.remove(ctx, Join(dst, name), there) })
+	for name, dstInfo := range old {
+		if s.Delete && complete || isStaleTempFile(dstInfo) {
+			s.runTask(ctx, &g, func() error { return s.removeEntry(ctx, Join(dst, name), dstInfo) })
 		}
 	}
-	_ = g.Wait() // they have reported for themselves
+	_ = g.Wait() // tasks report their own errors
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
-	if !s.Dry {
-		there = nil // what changed within has changed it too
+	if !s.DryRun {
+		dstInfo = nil // stale after changes to the directory's entries
 		for _, part := range parts {
-			discard(s.To, part) // unless it has become what it was meant for
+			removeIncomplete(s.To, part) // no-op if it was committed
 		}
 	}
-	return s.dress(src, dst, info, there)
+	return s.copyAttrs(src, dst, info, dstInfo)
 }
 
-// abandoned reports whether a file is what a copy that was killed has left of a new content.
-func abandoned(info fs.FileInfo) bool {
-	return draftName.MatchString(info.Name()) && time.Since(info.ModTime()) > time.Hour
+// isStaleTempFile reports whether info is a temporary file left by a killed copy.
+func isStaleTempFile(info fs.FileInfo) bool {
+	return tempNamePattern.MatchString(info.Name()) && time.Since(info.ModTime()) > time.Hour
 }
 
-var draftName = regexp.MustCompile(`^\.benchfs-([A-Z2-7]{26}|\d+|part-[0-9a-f]{16})$`)
+var tempNamePattern = regexp.MustCompile(`^\.benchfs-([A-Z2-7]{26}|\d+|part-[0-9a-f]{16})$`)
 
-// flushed is a draft whose content survives a loss of power before it gets the time by which the next run takes it for whole.
-type flushed struct{ Draft }
+// syncOnCommit fsyncs a file before setting its mtime. Otherwise a power loss could leave an
+// incomplete file that the next sync considers up to date.
+type syncOnCommit struct{ PendingFile }
 
-// Commit implements [Draft].
-func (f flushed) Commit(mode fs.FileMode, mtime time.Time) error {
+// Commit implements [PendingFile].
+func (f syncOnCommit) Commit(mode fs.FileMode, mtime time.Time) error {
 	if err := f.Sync(); err != nil {
 		f.Discard()
 		return err
 	}
-	return f.Draft.Commit(mode, mtime)
+	return f.PendingFile.Commit(mode, mtime)
 }
 
-// each runs f beside others and reports its error.
-func (s *Syncer) each(ctx context.Context, g *errgroup.Group, f func() error) {
+// runTask runs f in the pool and reports its error.
+func (s *Syncer) runTask(ctx context.Context, g *errgroup.Group, f func() error) {
 	s.Pool.Go(g, func() error {
 		if ctx.Err() != nil {
-			return nil // the caller tells
+			return nil // the caller reports cancellation
 		}
 		if err := f(); err != nil {
 			s.Report(err)
@@ -192,12 +197,12 @@ func (s *Syncer) each(ctx context.Context, g *errgroup.Group, f func() error) {
 	})
 }
 
-// open makes the directory dst, or makes sure that it can be changed, and returns what is in it.
-func (s *Syncer) open(dst string, info, there fs.FileInfo) (map[string]fs.FileInfo, error) {
-	if there == nil {
-		return map[string]fs.FileInfo{}, s.act("mkdir", dst, func() error { return s.To.Mkdir(dst, info.Mode().Perm()|0o700) })
+// prepareDir creates the directory dst or makes it writable, and returns its entries by name.
+func (s *Syncer) prepareDir(dst string, info, dstInfo fs.FileInfo) (map[string]fs.FileInfo, error) {
+	if dstInfo == nil {
+		return map[string]fs.FileInfo{}, s.applyChange("mkdir", dst, func() error { return s.To.Mkdir(dst, info.Mode().Perm()|0o700) })
 	}
-	if mode := there.Mode().Perm(); mode|0o700 != mode && os.Geteuid() != 0 && !s.Dry {
+	if mode := dstInfo.Mode().Perm(); mode|0o700 != mode && os.Geteuid() != 0 && !s.DryRun {
 		if err := s.To.Chmod(dst, mode|0o700); err != nil {
 			return nil, err
 		}
@@ -218,60 +223,61 @@ func (s *Syncer) open(dst string, info, there fs.FileInfo) (map[string]fs.FileIn
 	return old, nil
 }
 
-func (s *Syncer) link(src, dst string, info, there fs.FileInfo) error {
+func (s *Syncer) syncSymlink(src, dst string, info, dstInfo fs.FileInfo) error {
 	s.Files.Add(1)
-	if there != nil {
+	if dstInfo != nil {
 		want, err := s.From.Readlink(src)
 		if err != nil {
 			return err
 		}
-		if is, err := s.To.Readlink(dst); err != nil {
+		if current, err := s.To.Readlink(dst); err != nil {
 			return err
-		} else if is == want {
-			return s.dress(src, dst, info, there)
+		} else if current == want {
+			return s.copyAttrs(src, dst, info, dstInfo)
 		}
 	}
-	err := s.act("copy", dst, func() error { return s.Copier.link(src, dst) })
+	err := s.applyChange("copy", dst, func() error { return s.Copier.copySymlink(src, dst) })
 	if err != nil {
 		return err
 	}
 	s.Copied.Add(1)
-	return s.dress(src, dst, info, nil)
+	return s.copyAttrs(src, dst, info, nil)
 }
 
-// fileID tells which files of a tree are one.
+// fileID identifies a source inode for hard link detection.
 type fileID struct {
 	dev uint64
 	ino posix.Ino
 }
 
-// firstName is the name under which a file with several names was copied. The others are linked to it.
-type firstName struct {
+// firstLink records the destination of the first copied link to an inode. Later links to the same
+// inode become hard links to it.
+type firstLink struct {
 	name string
-	done chan struct{} // closed when the rest is set
+	done chan struct{} // closed once err is set
 	err  error
 }
 
-func (s *Syncer) regular(ctx context.Context, src, dst string, info, there fs.FileInfo) error {
+func (s *Syncer) syncFile(ctx context.Context, src, dst string, info, dstInfo fs.FileInfo) error {
 	s.Files.Add(1)
 	if Attr(info).Nlink < 2 {
-		return s.content(ctx, src, dst, info, there)
+		return s.syncContent(ctx, src, dst, info, dstInfo)
 	}
 	id := fileID{ino: Attr(info).Ino}
 	if st, ok := info.Sys().(*syscall.Stat_t); ok {
 		id.dev = st.Dev
 	}
-	first := &firstName{name: dst, done: make(chan struct{})}
-	if known, others := s.links.LoadOrStore(id, first); others {
-		return s.another(ctx, known.(*firstName), dst, info, there)
+	first := &firstLink{name: dst, done: make(chan struct{})}
+	if known, loaded := s.links.LoadOrStore(id, first); loaded {
+		return s.syncHardLink(ctx, known.(*firstLink), dst, info, dstInfo)
 	}
 	defer close(first.done)
-	first.err = s.content(ctx, src, dst, info, there)
+	first.err = s.syncContent(ctx, src, dst, info, dstInfo)
 	return first.err
 }
 
-// another makes dst a further name of a file that is there, or on its way.
-func (s *Syncer) another(ctx context.Context, first *firstName, dst string, info, there fs.FileInfo) error {
+// syncHardLink waits for first to be copied and makes dst a hard link to it.
+func (s *Syncer) syncHardLink(ctx context.Context, first *firstLink, dst string, info, dstInfo fs.FileInfo) error {
 	select {
 	case <-first.done:
 	case <-ctx.Done():
@@ -280,15 +286,15 @@ func (s *Syncer) another(ctx context.Context, first *firstName, dst string, info
 	if first.err != nil {
 		return fmt.Errorf("cannot link %s to %s, which was not copied", Quote(dst), Quote(first.name))
 	}
-	s.keep(info)
-	if there != nil {
-		if is, err := s.To.Lstat(first.name); err == nil && Attr(is).Ino == Attr(there).Ino {
+	s.countSkipped(info)
+	if dstInfo != nil {
+		if firstInfo, err := s.To.Lstat(first.name); err == nil && Attr(firstInfo).Ino == Attr(dstInfo).Ino {
 			return nil
 		}
 	}
 	s.Linked.Add(1)
-	return s.act("link", dst, func() error {
-		if there != nil {
+	return s.applyChange("link", dst, func() error {
+		if dstInfo != nil {
 			if err := s.To.Remove(dst); err != nil {
 				return err
 			}
@@ -297,56 +303,56 @@ func (s *Syncer) another(ctx context.Context, first *firstName, dst string, info
 	})
 }
 
-// keep counts a file whose content need not travel.
-func (s *Syncer) keep(info fs.FileInfo) {
+// countSkipped accounts for a file that needs no data transfer.
+func (s *Syncer) countSkipped(info fs.FileInfo) {
 	s.Bytes.Add(info.Size())
-	s.Kept.Add(info.Size())
+	s.SkippedBytes.Add(info.Size())
 }
 
-// content copies a file unless its content is there.
-func (s *Syncer) content(ctx context.Context, src, dst string, info, there fs.FileInfo) error {
-	if there != nil {
-		equal, err := s.equal(ctx, src, dst, info, there)
+// syncContent copies a file's data if it is out of date, then its attributes.
+func (s *Syncer) syncContent(ctx context.Context, src, dst string, info, dstInfo fs.FileInfo) error {
+	if dstInfo != nil {
+		equal, err := s.isUpToDate(ctx, src, dst, info, dstInfo)
 		if err != nil {
 			return err
 		}
 		if equal {
-			s.keep(info)
-			return s.dress(src, dst, info, there)
+			s.countSkipped(info)
+			return s.copyAttrs(src, dst, info, dstInfo)
 		}
 	}
-	if s.Dry {
+	if s.DryRun {
 		s.Bytes.Add(info.Size())
 	}
-	err := s.act("copy", dst, func() error {
-		// What other names have too, or nobody may write to, is replaced and not written to.
-		if there != nil && (Attr(there).Nlink > 1 || there.Mode()&0o200 == 0) {
+	err := s.applyChange("copy", dst, func() error {
+		// Unlink hard-linked and read-only files instead of overwriting them.
+		if dstInfo != nil && (Attr(dstInfo).Nlink > 1 || dstInfo.Mode()&0o200 == 0) {
 			if err := s.To.Remove(dst); err != nil {
 				return err
 			}
 		}
-		if info.Size() >= partBytes {
-			return s.fill(ctx, src, dst, info, s.part(ctx, info))
+		if info.Size() >= resumeThreshold {
+			return s.copyFileWith(ctx, src, dst, info, s.partOpener(ctx, info))
 		}
-		return s.fill(ctx, src, dst, info, func(name string, perm fs.FileMode) (Draft, error) {
+		return s.copyFileWith(ctx, src, dst, info, func(name string, perm fs.FileMode) (PendingFile, error) {
 			d, err := s.To.Create(name, perm)
-			return flushed{d}, err
+			return syncOnCommit{d}, err
 		})
 	})
 	if err != nil {
 		return err
 	}
 	s.Copied.Add(1)
-	return s.dress(src, dst, info, nil)
+	return s.copyAttrs(src, dst, info, nil)
 }
 
 var errDiffers = errors.New("contents differ")
 
-// equal reports whether a file needs no copying.
-func (s *Syncer) equal(ctx context.Context, src, dst string, info, there fs.FileInfo) (bool, error) {
+// isUpToDate reports whether dst matches src, by size and mtime or, with s.Checksum, by contents.
+func (s *Syncer) isUpToDate(ctx context.Context, src, dst string, info, dstInfo fs.FileInfo) (bool, error) {
 	size := info.Size()
-	if size != there.Size() || !s.Checksum {
-		return size == there.Size() && info.ModTime().Equal(there.ModTime()), nil
+	if size != dstInfo.Size() || !s.Checksum {
+		return size == dstInfo.Size() && info.ModTime().Equal(dstInfo.ModTime()), nil
 	}
 	a, err := s.From.Open(src)
 	if err != nil {
@@ -359,8 +365,8 @@ func (s *Syncer) equal(ctx context.Context, src, dst string, info, there fs.File
 	}
 	defer b.Close()
 	g, ctx := errgroup.WithContext(ctx)
-	for off := int64(0); off < size && ctx.Err() == nil; off += segment {
-		s.Pool.Go(g, func() error { return s.compare(a, b, off, min(segment, size-off)) })
+	for off := int64(0); off < size && ctx.Err() == nil; off += segmentBytes {
+		s.Pool.Go(g, func() error { return s.compareRange(a, b, off, min(segmentBytes, size-off)) })
 	}
 	err = g.Wait()
 	if errors.Is(err, errDiffers) {
@@ -369,15 +375,15 @@ func (s *Syncer) equal(ctx context.Context, src, dst string, info, there fs.File
 	return err == nil, err
 }
 
-// compare returns errDiffers unless n bytes at off are the same in a and b.
-func (s *Syncer) compare(a, b io.ReaderAt, off, n int64) error {
-	p, q := s.buffer(), s.buffer()
+// compareRange returns errDiffers unless n bytes at off are the same in a and b.
+func (s *Syncer) compareRange(a, b io.ReaderAt, off, n int64) error {
+	p, q := s.getBuffer(), s.getBuffer()
 	defer s.buffers.Put(p)
 	defer s.buffers.Put(q)
-	if err := fill(a, p[:n], off); err != nil {
+	if err := readFullAt(a, p[:n], off); err != nil {
 		return err
 	}
-	if err := fill(b, q[:n], off); err != nil {
+	if err := readFullAt(b, q[:n], off); err != nil {
 		return err
 	}
 	if !bytes.Equal(p[:n], q[:n]) {
@@ -386,8 +392,8 @@ func (s *Syncer) compare(a, b io.ReaderAt, off, n int64) error {
 	return nil
 }
 
-// fill reads all of p, or returns errDiffers when the file was cut meanwhile.
-func fill(r io.ReaderAt, p []byte, off int64) error {
+// readFullAt fills p from off. It returns errDiffers if the file was truncated concurrently.
+func readFullAt(r io.ReaderAt, p []byte, off int64) error {
 	n, err := r.ReadAt(p, off)
 	if n == len(p) {
 		return nil

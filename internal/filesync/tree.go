@@ -1,4 +1,5 @@
-// Package filesync copies, removes and walks trees of files, on the local disk and in a cluster alike.
+// Package filesync copies, mirrors, removes and walks directory trees on local and BenchFS file
+// systems.
 package filesync
 
 import (
@@ -9,14 +10,15 @@ import (
 	"time"
 )
 
-// FS is what the command line needs of a file system. Names are paths with slashes; errors are those of package os.
+// FS abstracts a local or remote file system. Paths are slash-separated and errors follow package
+// os.
 type FS interface {
-	// WithContext returns the same files with calls that end when ctx does.
+	// WithContext returns a view of the file system whose operations are bound to ctx.
 	WithContext(ctx context.Context) FS
 	Open(name string) (File, error)
 	OpenFile(name string, flag int, perm fs.FileMode) (File, error)
-	// Create starts a new content for the file name.
-	Create(name string, perm fs.FileMode) (Draft, error)
+	// Create starts writing a new file or replacing an existing one.
+	Create(name string, perm fs.FileMode) (PendingFile, error)
 	Stat(name string) (fs.FileInfo, error)
 	Lstat(name string) (fs.FileInfo, error)
 	ReadDir(name string) ([]fs.DirEntry, error)
@@ -31,13 +33,13 @@ type FS interface {
 	Chown(name string, uid, gid int) error
 	Lchown(name string, uid, gid int) error
 	Chtimes(name string, atime, mtime time.Time) error
-	// Lchtimes is Chtimes of a symbolic link itself.
+	// Lchtimes is like Chtimes but does not follow symlinks.
 	Lchtimes(name string, atime, mtime time.Time) error
 	Getxattr(name, attr string) ([]byte, error)
 	Listxattr(name string) ([]string, error)
 	Setxattr(name, attr string, value []byte, flags int) error
 	Removexattr(name, attr string) error
-	// Sync returns when what was copied to a cluster would survive a loss of power.
+	// Sync makes earlier writes to a cluster durable. It is a no-op for local files.
 	Sync() error
 }
 
@@ -55,19 +57,21 @@ type File interface {
 	Sync() error
 }
 
-// Draft is the content of a file in the making. It ends with Commit, Discard or [Failed].
-type Draft interface {
+// PendingFile is a destination file being written. The caller must finish it with Commit, Discard
+// or [Abort].
+type PendingFile interface {
 	File
-	// Commit gives the file its mode and time, or leaves them as Create made them when mtime is zero. The file is whole under
-	// its name when Commit returns nil.
+	// Commit closes the file and publishes it at its final path. It applies mode and mtime unless
+	// mtime is zero.
 	Commit(mode fs.FileMode, mtime time.Time) error
-	// Discard removes what was written. A file that Create found is as it was, unless it could not be replaced: then it may keep a part.
+	// Discard abandons the write. An existing file is unchanged unless it had to be overwritten in
+	// place, in which case it may hold partial data.
 	Discard()
 }
 
-// Walk calls visit for name and, when it is a directory, for all below it, each directory before its entries and these by
-// name. Links are not followed. A directory that cannot be read is visited a second time, with err. Walk ends with the
-// first error of visit; [fs.SkipDir] leaves out a directory's entries.
+// Walk calls visit for each file in the tree rooted at name, in lexical preorder, without following
+// symlinks. An unreadable directory is visited a second time with the error. Walk stops at the
+// first error from visit, except that [fs.SkipDir] skips a directory's entries.
 func Walk(fsys FS, name string, visit func(name string, info fs.FileInfo, err error) error) error {
 	info, err := fsys.Lstat(name)
 	if err != nil {
@@ -91,11 +95,11 @@ func walk(fsys FS, name string, info fs.FileInfo, visit func(string, fs.FileInfo
 		}
 	}
 	for _, e := range entries {
-		below := Join(name, e.Name())
+		child := Join(name, e.Name())
 		if info, err = e.Info(); err != nil {
-			err = visit(below, nil, err)
+			err = visit(child, nil, err)
 		} else {
-			err = walk(fsys, below, info, visit)
+			err = walk(fsys, child, info, visit)
 		}
 		if err != nil {
 			return err
@@ -104,7 +108,8 @@ func walk(fsys FS, name string, info fs.FileInfo, visit func(string, fs.FileInfo
 	return nil
 }
 
-// Size returns the bytes in files of the given names and below them, as far as they can be read before ctx ends.
+// Size returns the total size in bytes of the regular files in the named trees. It skips unreadable
+// entries and returns a partial sum if ctx is canceled.
 func Size(ctx context.Context, fsys FS, names []string) (sum int64) {
 	fsys = fsys.WithContext(ctx)
 	for _, name := range names {
@@ -118,7 +123,7 @@ func Size(ctx context.Context, fsys FS, names []string) (sum int64) {
 	return sum
 }
 
-// Join appends an entry's name to its directory's, which it leaves as the user wrote it.
+// Join joins dir and name. Unlike [path.Join], it does not clean the result.
 func Join(dir, name string) string {
 	if dir == "" || dir[len(dir)-1] == '/' {
 		return dir + name
@@ -126,9 +131,9 @@ func Join(dir, name string) string {
 	return dir + "/" + name
 }
 
-// Into returns the name that src gets inside the directory dir. As for coreutils, "d/." and "d/.." mean the entries of a directory, not
-// the directory.
-func Into(dir, src string) string {
+// DestPath returns the destination path for copying src into dir. As in coreutils, "d/." and "d/.."
+// refer to a directory's contents.
+func DestPath(dir, src string) string {
 	switch base := path.Base(src); base {
 	case ".", "..", "/":
 		return dir

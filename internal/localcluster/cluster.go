@@ -1,5 +1,5 @@
-// Package localcluster runs the nodes of a cluster as background processes of this machine. The cluster's directory is all it
-// remembers: node<i>.toml is a node's configuration, node<i>/ its data, log and pid file.
+// Package localcluster runs a cluster as background processes on the local host. All state is in
+// one directory: node<i>.toml configures node i, and node<i>/ holds its data, log and PID file.
 package localcluster
 
 import (
@@ -16,17 +16,17 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs"
 )
 
-// Cluster is the nodes that live in one directory.
+// Cluster is the set of nodes configured in one directory.
 type Cluster struct {
 	Dir   string // absolute
 	Nodes []*Node
 }
 
-// Open returns the cluster in dir. The error is a [fs.ErrNotExist] when dir is missing or empty.
+// Open loads the cluster in dir. The error wraps [fs.ErrNotExist] if dir is missing or empty.
 func Open(dir string) (*Cluster, error) {
 	first, err := openNode(dir, 0)
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, unused(dir)
+		return nil, noClusterError(dir)
 	} else if err != nil {
 		return nil, err
 	}
@@ -41,45 +41,46 @@ func Open(dir string) (*Cluster, error) {
 	return c, nil
 }
 
-// unused returns a [fs.ErrNotExist] unless there is something in dir that is no cluster.
-func unused(dir string) error {
+// noClusterError returns the error for a directory without a cluster. It wraps [fs.ErrNotExist]
+// only if dir is missing or empty.
+func noClusterError(dir string) error {
 	entries, err := os.ReadDir(dir)
 	if err != nil {
 		return err
 	}
 	if len(entries) > 0 {
-		return fmt.Errorf("%s holds no cluster that 'benchfs up' made, and is not empty (it has %q)", dir, entries[0].Name())
+		return fmt.Errorf("%s is not empty (found %q) and was not created by 'benchfs up'", dir, entries[0].Name())
 	}
 	return fmt.Errorf("%s is empty: %w", dir, fs.ErrNotExist)
 }
 
-// Create lays out a cluster of count nodes in dir. Node i listens on ports port+2i and, for HTTP, port+2i+1, which must be
-// free. What is not the node's own is as in like.
-func Create(dir string, count, port int, like config.Config) (*Cluster, error) {
+// Create writes the configuration for count nodes to dir. Node i uses port+2i for RPC and port+2i+1
+// for HTTP; both must be free. Shared settings come from template.
+func Create(dir string, count, port int, template config.Config) (*Cluster, error) {
 	addr := func(port int) string { return net.JoinHostPort("127.0.0.1", strconv.Itoa(port)) }
-	like.Network.Peers = nil
+	template.Network.Peers = nil
 	if count > 1 {
 		for i := range count {
-			like.Network.Peers = append(like.Network.Peers, addr(port+2*i))
+			template.Network.Peers = append(template.Network.Peers, addr(port+2*i))
 		}
 	}
 	c := &Cluster{Dir: dir}
 	for i := range count {
-		n := newNode(dir, i, like, addr(port+2*i), addr(port+2*i+1))
-		if err := n.portsFree(); err != nil {
+		n := newNode(dir, i, template, addr(port+2*i), addr(port+2*i+1))
+		if err := n.checkPorts(); err != nil {
 			return nil, err
 		}
 		c.Nodes = append(c.Nodes, n)
 	}
-	for _, n := range slices.Backward(c.Nodes) { // node0's file is what Open goes by, so it comes last
-		if err := n.save(); err != nil {
+	for _, n := range slices.Backward(c.Nodes) { // write node0 last: Open derives the membership from it
+		if err := n.saveConfig(); err != nil {
 			return nil, err
 		}
 	}
 	return c, nil
 }
 
-// Grow adds count nodes to the cluster's directory, on the ports behind those in use. Start starts them.
+// Grow configures count additional nodes on the next ports. Call Start to run them.
 func (c *Cluster) Grow(count int) error {
 	first := c.Nodes[0].Config
 	host, text, err := net.SplitHostPort(first.Network.BindAddr)
@@ -91,51 +92,52 @@ func (c *Cluster) Grow(count int) error {
 		return err
 	}
 	addr := func(port int) string { return net.JoinHostPort(host, strconv.Itoa(port)) }
-	peers := []string{addr(port)} // a cluster of one names nobody
+	peers := []string{addr(port)} // rebuilt because a single-node cluster lists no peers
 	for i := 1; i < len(c.Nodes)+count; i++ {
 		peers = append(peers, addr(port+2*i))
 	}
 	for i := len(c.Nodes); i < len(peers); i++ {
 		n := newNode(c.Dir, i, *first, addr(port+2*i), addr(port+2*i+1))
-		if err := n.portsFree(); err != nil {
+		if err := n.checkPorts(); err != nil {
 			return err
 		}
 		c.Nodes = append(c.Nodes, n)
 	}
-	for _, n := range slices.Backward(c.Nodes) { // node0's file is what Open goes by, so it comes last
+	for _, n := range slices.Backward(c.Nodes) { // write node0 last: Open derives the membership from it
 		n.Config.Network.Peers = peers
-		if err := n.save(); err != nil {
+		if err := n.saveConfig(); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// newNode returns node i of the cluster in dir. What is not its own is as in like.
-func newNode(dir string, i int, like config.Config, bind, http string) *Node {
-	like.Node.NodeID = fmt.Sprintf("node%d", i)
-	like.Node.DataDir = filepath.Join(dir, like.Node.NodeID)
-	like.Network.BindAddr, like.Network.AdvertiseAddr = bind, ""
-	like.Metrics.HTTPAddr = http
-	return &Node{Config: &like, file: like.Node.DataDir + ".toml"}
+// newNode returns node i of the cluster in dir, with shared settings from template.
+func newNode(dir string, i int, template config.Config, bind, http string) *Node {
+	template.Node.NodeID = fmt.Sprintf("node%d", i)
+	template.Node.DataDir = filepath.Join(dir, template.Node.NodeID)
+	template.Network.BindAddr, template.Network.AdvertiseAddr = bind, ""
+	template.Metrics.HTTPAddr = http
+	return &Node{Config: &template, configFile: template.Node.DataDir + ".toml"}
 }
 
-func (n *Node) save() error {
-	text := "# Made by 'benchfs up', which reads it at every start.\n\n" + n.Config.TOML()
-	return vfs.WriteFile(vfs.OS, n.file, []byte(text), 0o644)
+func (n *Node) saveConfig() error {
+	text := "# Generated by 'benchfs up'. Edits take effect at the next start.\n\n" + n.Config.TOML()
+	return vfs.WriteFile(vfs.OS, n.configFile, []byte(text), 0o644)
 }
 
-// Start starts the nodes that do not run and returns them. When one cannot be started, none is.
+// Start starts the stopped nodes, after checking that all their ports are free. It returns the
+// nodes it started, even on error, so that the caller can stop them.
 func (c *Cluster) Start(program string) (started []*Node, err error) {
 	var down []*Node
 	for _, n := range c.Nodes {
-		if p := n.process(); p != nil {
-			if err := errors.Join(n.note(p), p.Release()); err != nil {
+		if p := n.findProcess(); p != nil {
+			if err := errors.Join(n.writePIDFile(p), p.Release()); err != nil {
 				return nil, err
 			}
 			continue
 		}
-		if err := n.awaitPorts(); err != nil {
+		if err := n.waitForPorts(); err != nil {
 			return nil, err
 		}
 		down = append(down, n)

@@ -8,7 +8,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Lock keeps others from starting or stopping the cluster in dir until the file returned is closed.
+// Lock takes an exclusive lock on the cluster directory, or fails if it is already held. Closing
+// the returned file releases the lock.
 func Lock(dir string) (*os.File, error) {
 	f, err := os.Open(dir)
 	if err != nil {
@@ -17,7 +18,7 @@ func Lock(dir string) (*os.File, error) {
 	if err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil {
 		_ = f.Close()
 		if errors.Is(err, unix.EWOULDBLOCK) {
-			return nil, fmt.Errorf("another benchfs is starting or stopping the cluster in %s", dir)
+			return nil, fmt.Errorf("another benchfs process is starting or stopping the cluster in %s", dir)
 		}
 		return nil, fmt.Errorf("lock %s: %w", dir, err)
 	}

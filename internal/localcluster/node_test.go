@@ -9,8 +9,9 @@ import (
 	"github.com/benchfs/benchfs/config"
 )
 
-// A benchfsd that is a script, say for numactl, has other command lines before the daemon's, and none between two of them.
-func TestDaemonBehindScript(t *testing.T) {
+// A wrapper script (for numactl, say) must count as running although its command line differs from
+// the daemon's and is empty during exec.
+func TestDaemonWithWrapperScript(t *testing.T) {
 	dir := t.TempDir()
 	script := filepath.Join(dir, "benchfsd")
 	if err := os.WriteFile(script, []byte("#!/bin/sh\nsleep 0.1\nexec sleep 5\n"), 0o755); err != nil {
@@ -20,10 +21,10 @@ func TestDaemonBehindScript(t *testing.T) {
 	if err := n.start(script); err != nil {
 		t.Fatal(err)
 	}
-	if n.ended(300 * time.Millisecond) {
-		t.Error("it counts as ended while it runs")
+	if n.waitForExit(300 * time.Millisecond) {
+		t.Error("running daemon reported as exited")
 	}
 	if killed, err := n.Stop(time.Minute); killed || err != nil || n.Running() {
-		t.Errorf("stop: killed %v, error %v, runs %v", killed, err, n.Running())
+		t.Errorf("Stop = %v, %v and Running = %v, want false, nil and false", killed, err, n.Running())
 	}
 }

@@ -1,4 +1,4 @@
-// Package heap sets the pace of the garbage collector for the programs.
+// Package heap tunes the garbage collector for benchfs and benchfsd.
 package heap
 
 import (
@@ -9,19 +9,20 @@ import (
 )
 
 const (
-	garbageBytes = 24 << 20 // that the heap may grow by between two collections,
-	garbageShare = 30       // or so many percent of what lives
-	leastBytes   = 4 << 20  // Go takes a smaller heap for one of this size
+	minGrowthBytes   = 24 << 20 // minimum heap growth between collections
+	minGrowthPercent = 30       // minimum growth relative to the live heap
+	minHeapBytes     = 4 << 20  // the runtime's minimum heap size
 )
 
-// Pace has the garbage collector run sooner than Go's default of 100 % when the heap is large, and later when it is small, unless GOGC says otherwise.
-// Inodes and series live long and have few pointers: to go through them is cheap, and to leave as much again unused is not.
-func Pace() {
+// TuneGC adjusts the GC percentage after every cycle: below Go's default for large heaps and above
+// it for small ones. It does nothing if GOGC is set. Inodes and time series are long-lived and have
+// few pointers, so scanning them more often is cheaper than doubling memory use.
+func TuneGC() {
 	if os.Getenv("GOGC") != "" {
 		return
 	}
 	live := []metrics.Sample{{Name: "/gc/heap/live:bytes"}}
 	metrics.Read(live)
-	debug.SetGCPercent(int(max(100*garbageBytes/max(live[0].Value.Uint64(), leastBytes), garbageShare)))
-	runtime.AddCleanup(new([64]byte), func(struct{}) { Pace() }, struct{}{}) // after the next collection
+	debug.SetGCPercent(int(max(100*minGrowthBytes/max(live[0].Value.Uint64(), minHeapBytes), minGrowthPercent)))
+	runtime.AddCleanup(new([64]byte), func(struct{}) { TuneGC() }, struct{}{}) // rerun after the next GC
 }
