@@ -1,7 +1,13 @@
-// Package failpoint lets tests stop, delay or fail a process at named places: before and after every step that persists
-// something. A place costs one atomic load while nothing is set. Points are set by the environment variable
-// BENCHFS_FAILPOINTS, for example "chunk.log.before-sync=kill;raft.apply=sleep(50ms);chunk.write=error(EIO)", or by [Set]; an action
-// may begin with a count: "3*off->kill" lets the first three passes through, and "3*error(EIO)" acts on these alone.
+// Package failpoint lets tests kill, delay or fail a process at named points, placed before and
+// after every step that persists data. Points work only in builds with the failpoints tag;
+// elsewhere they compile to nothing and the environment is ignored.
+//
+// Actions are set by [Set] or by an environment variable:
+//
+//	BENCHFS_FAILPOINTS='chunk.flush.before=kill;chunk.data.before-write=sleep(50ms)'
+//
+// An action may start with a count: "3*off->kill" skips the first three hits, and "3*error(EIO)"
+// fires on the first three only.
 package failpoint
 
 import (
@@ -18,15 +24,15 @@ import (
 	"time"
 )
 
-// Point is a named place. Declare it as a package variable with [New].
+// Point is a named fault injection site. Declare it as a package variable with [New].
 type Point struct {
 	name   string
 	action atomic.Pointer[action]
 }
 
 type action struct {
-	skip  atomic.Int64 // passes let through before it acts
-	only  atomic.Int64 // passes on which it acts then
+	skip  atomic.Int64 // hits to skip before firing
+	only  atomic.Int64 // hits to fire on after that
 	kill  bool
 	sleep time.Duration
 	shift time.Duration
@@ -39,7 +45,7 @@ var (
 	env    = parseEnv(os.Getenv("BENCHFS_FAILPOINTS"))
 )
 
-// New declares a place. Names are area.thing.moment, unique in the program.
+// New registers a point. Names are area.thing.moment, unique in the program.
 func New(name string) *Point {
 	mu.Lock()
 	defer mu.Unlock()
@@ -54,27 +60,30 @@ func New(name string) *Point {
 	return p
 }
 
-// Pass is called at the place. It returns nil unless the point is set to fail with an errno.
+// Pass runs the point's action. It returns nil unless the point is set to fail with an errno.
 func (p *Point) Pass() error {
+	if !Enabled {
+		return nil
+	}
 	if a := p.action.Load(); a != nil {
 		return a.run(p.name)
 	}
 	return nil
 }
 
-// Now is [time.Now] for a place that is a clock, which "shift(-24h)" sets wrong.
+// Now is [time.Now] plus the clock skew set by an action such as "shift(-24h)".
 func (p *Point) Now() time.Time {
-	if a := p.action.Load(); a != nil && a.due() {
+	if a := p.action.Load(); Enabled && a != nil && a.shouldFire() {
 		return time.Now().Add(a.shift)
 	}
 	return time.Now()
 }
 
-// due counts a pass, and reports whether it is one to act on.
-func (a *action) due() bool { return a.skip.Add(-1) < 0 && a.only.Add(-1) >= 0 }
+// shouldFire counts a hit and reports whether the action applies to it.
+func (a *action) shouldFire() bool { return a.skip.Add(-1) < 0 && a.only.Add(-1) >= 0 }
 
 func (a *action) run(name string) error {
-	if !a.due() {
+	if !a.shouldFire() {
 		return nil
 	}
 	time.Sleep(a.sleep)
@@ -88,8 +97,11 @@ func (a *action) run(name string) error {
 	return nil
 }
 
-// Set gives point name an action, or clears it with "". It returns an error for an unknown point or action.
+// Set assigns an action to a point, or clears it with "". It fails for an unknown point or action.
 func Set(name, text string) error {
+	if !Enabled {
+		return fmt.Errorf("failpoint %s: built without the failpoints tag", name)
+	}
 	mu.Lock()
 	defer mu.Unlock()
 	p := points[name]
@@ -115,7 +127,7 @@ func Names() []string {
 	return slices.Sorted(maps.Keys(points))
 }
 
-// Unknown returns the names in BENCHFS_FAILPOINTS that no point has, sorted. A program refuses to start with one.
+// Unknown returns the unregistered names in BENCHFS_FAILPOINTS, sorted.
 func Unknown() []string {
 	mu.Lock()
 	defer mu.Unlock()
@@ -165,8 +177,11 @@ func parse(text string) (*action, error) {
 	return a, err
 }
 
-// parseEnv panics on a bad setting: only tests set it, and a test whose fault never comes proves nothing.
+// parseEnv panics on a bad setting: a test whose fault never fires proves nothing.
 func parseEnv(s string) map[string]*action {
+	if !Enabled {
+		return nil
+	}
 	m := map[string]*action{}
 	for part := range strings.SplitSeq(s, ";") {
 		if part == "" {

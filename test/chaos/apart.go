@@ -11,6 +11,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/benchfs/benchfs/test/blockdev"
 	"github.com/benchfs/benchfs/test/e2e"
 	"github.com/benchfs/benchfs/test/tapswitch"
 )
@@ -93,14 +94,14 @@ func onDisk(do func(n *nemesis, node int) bool) func(*nemesis) bool {
 
 // written lets some time pass, and reports whether node i has tried to write meanwhile.
 func (n *nemesis) written(i int) bool {
-	before := n.disks[i].device.writes.Load()
+	before := n.disks[i].device.Status().Writes
 	n.rest(6000)
-	return n.disks[i].device.writes.Load() > before
+	return n.disks[i].device.Status().Writes > before
 }
 
 func (n *nemesis) slowDisk(i int) bool {
-	n.disks[i].device.slow.Store(int64(100 * time.Millisecond))
-	defer n.disks[i].device.slow.Store(0)
+	n.disks[i].device.Inject(blockdev.Faults{WriteDelay: 100 * time.Millisecond})
+	defer n.disks[i].device.Inject(blockdev.Faults{})
 	return n.written(i)
 }
 
@@ -123,7 +124,7 @@ func (n *nemesis) fillDisk(i int) bool {
 
 // failDisk has a device answer every write with EIO while the daemon goes on.
 func (n *nemesis) failDisk(i int) bool {
-	n.disks[i].device.cut()
+	n.disks[i].device.Inject(blockdev.Faults{Offline: true})
 	bit := n.written(i)
 	n.kill(i)
 	n.disks[i].remount()

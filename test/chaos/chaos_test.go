@@ -18,7 +18,8 @@ func TestChaos(t *testing.T) {
 }
 
 // The same holds for five machines whose networks and disks fail, and which come and go. 'make machines' runs it for longer.
-func TestMachines(t *testing.T) {
+func TestKernelChaos(t *testing.T) {
+	e2e.NeedKernelFaults(t)
 	if e2e.ApartInTest(t) {
 		daemons(t, true)
 	}

@@ -2,7 +2,6 @@ package chaos
 
 import (
 	"errors"
-	"math/rand/v2"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -12,6 +11,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/benchfs/benchfs/test/blockdev"
 	"github.com/benchfs/benchfs/test/e2e"
 )
 
@@ -23,15 +23,13 @@ type disk struct {
 	t      testing.TB
 	image  string
 	dir    string
-	device *device // or nil
-	lost   int     // sectors, from its cache
+	device *blockdev.Device // or nil
+	lost   int              // sectors, from its cache
 }
 
 func mountDisk(t testing.TB, cache bool) *disk {
 	t.Helper()
-	if os.Geteuid() != 0 {
-		t.Skip("SKIP: cutting the power of a disk needs root")
-	}
+	e2e.NeedKernelFaults(t)
 	at := t.TempDir()
 	d := &disk{t: t, image: filepath.Join(at, "image"), dir: filepath.Join(at, "disk")}
 	if err := os.WriteFile(d.image, nil, 0o600); err != nil {
@@ -44,9 +42,8 @@ func mountDisk(t testing.TB, cache bool) *disk {
 		t.Skipf("SKIP: mkfs.ext4: %v %s", err, out)
 	}
 	if cache {
-		at := t.TempDir()
-		d.device = serveDevice(t, d.image, at)
-		d.image = filepath.Join(at, "disk")
+		d.device = blockdev.Start(t, d.image)
+		d.image = d.device.Path
 	}
 	if out, err := d.mount(); err != nil {
 		t.Skipf("SKIP: this machine mounts no disk images: %v %s", err, out)
@@ -64,41 +61,67 @@ const (
 	noLogFlush    = 2          // what is in memory is lost, the journal's end too
 )
 
-// cut has the disk lose all that was not flushed, and the nodes on it die. They are stopped first: an answer that left after the
-// cut would prove nothing.
+// cut kills the nodes and discards everything that was not flushed. The nodes die first, so that
+// they acknowledge nothing after the cut.
 func (d *disk) cut(c *e2e.Cluster, nodes ...int) {
 	d.t.Helper()
-	var pids []int // the files that tell them may go with the disk
-	for _, i := range nodes {
-		pids = append(pids, c.PID(i))
-		c.Signal(i, syscall.SIGSTOP)
-	}
-	time.Sleep(20 * time.Millisecond)        // until every thread has stopped
-	canary := filepath.Join(d.dir, "canary") // nobody syncs it
-	if err := os.WriteFile(canary, []byte("is to be lost"), 0o600); err != nil {
-		d.t.Fatal(err)
-	}
-	dir, err := os.Open(d.dir)
-	if err != nil {
-		d.t.Fatal(err)
-	}
-	if d.device != nil {
-		d.device.cut()
-	}
-	err = unix.IoctlSetPointerInt(int(dir.Fd()), fsIocShutdown, noLogFlush)
-	_ = dir.Close()
-	if err != nil {
-		d.t.Skipf("SKIP: the file system cannot be shut down: %v", err)
-	}
-	for _, pid := range pids {
-		if pid != 0 {
+	d.cutAfter(func() {
+		for _, pid := range findPIDs(c, nodes) {
 			_ = syscall.Kill(pid, syscall.SIGKILL)
 		}
+		if d.device != nil {
+			d.device.Inject(blockdev.Faults{Offline: true})
+		}
+	})
+}
+
+// cutDuringWrite calls startWriter, and cuts the power at the instant that marker reaches the
+// device's cache, which therefore always holds unflushed data.
+func (d *disk) cutDuringWrite(marker string, startWriter func(), c *e2e.Cluster, nodes ...int) {
+	d.t.Helper()
+	d.cutAfter(func() {
+		d.device.Inject(blockdev.Faults{CutOn: marker, Kill: findPIDs(c, nodes)})
+		startWriter()
+		for deadline := time.Now().Add(time.Minute); !d.device.Status().Offline; time.Sleep(time.Millisecond) {
+			if time.Now().After(deadline) {
+				d.t.Fatal("the marked write did not reach the device within a minute")
+			}
+		}
+	})
+}
+
+// cutAfter calls powerOff, then drops the page cache without writeback and remounts.
+func (d *disk) cutAfter(powerOff func()) {
+	d.t.Helper()
+	canary, err := os.CreateTemp(d.dir, "canary")
+	if err != nil {
+		d.t.Fatal(err)
+	}
+	defer canary.Close()
+	powerOff()
+	// On an offline device ext4 may have aborted its journal already, which also proves the cut.
+	if _, err := canary.WriteString("never synced"); err != nil && d.device == nil {
+		d.t.Fatal(err)
+	}
+	err = unix.IoctlSetPointerInt(int(canary.Fd()), fsIocShutdown, noLogFlush)
+	_ = canary.Close()
+	if err != nil {
+		d.t.Fatalf("shut down the file system: %v", err)
 	}
 	d.remount()
-	if b, err := os.ReadFile(canary); err == nil && len(b) > 0 {
-		d.t.Fatal("what nobody had synced is still there: the power was not cut")
+	if b, err := os.ReadFile(canary.Name()); err == nil && len(b) > 0 {
+		d.t.Fatal("unsynced data survived: the power cut had no effect")
 	}
+}
+
+// findPIDs returns the PIDs of those nodes that are running.
+func findPIDs(c *e2e.Cluster, nodes []int) (pids []int) {
+	for _, i := range nodes {
+		if pid := c.PID(i); pid != 0 {
+			pids = append(pids, pid)
+		}
+	}
+	return pids
 }
 
 // remount brings back a disk that has failed or lost its power, when nobody uses it any more.
@@ -114,11 +137,7 @@ func (d *disk) remount() {
 		}
 	}
 	if d.device != nil {
-		lost, err := d.device.restore(rand.New(rand.NewPCG(uint64(d.lost), 0)))
-		if err != nil {
-			d.t.Fatal(err)
-		}
-		d.lost += lost
+		d.lost += d.device.PowerCycle(uint64(d.lost))
 	}
 	if out, err := d.mount(); err != nil {
 		d.t.Fatalf("mount after the cut: %v %s", err, out)

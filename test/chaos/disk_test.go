@@ -14,6 +14,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/benchfs/benchfs/test/blockdev"
 	"github.com/benchfs/benchfs/test/e2e"
 )
 
@@ -56,7 +57,7 @@ func TestDiskRefusesWrites(t *testing.T) {
 
 // A small write is acknowledged from the page cache, the disk refuses it later, and the kernel never tries again. The next daemon does, or
 // else has fsync fail and keeps what was there before.
-func TestDiskRefusesLater(t *testing.T) {
+func TestKernelWritebackError(t *testing.T) {
 	disk := mountDisk(t, true)
 	for _, kept := range []bool{true, false} {
 		t.Run(fmt.Sprint("kept=", kept), func(t *testing.T) { // a test of its own has its files where TMPDIR says then
@@ -68,15 +69,16 @@ func TestDiskRefusesLater(t *testing.T) {
 }
 
 func refuseLater(t *testing.T, disk *disk, kept bool) {
+	const rejected = "rejected by disk"
 	c := e2e.Up(t, 1, "BENCHFS_NETWORK_LOCAL_READS=false")
 	data := filepath.Join(c.Dir, "node0", "chunks", "data-00000")
-	f, next := c.Client(), bytes.Repeat([]byte(disliked), 1024)
+	f, next := c.Client(), bytes.Repeat([]byte(rejected), 1024)
 	want, wantErr := bytes.ToUpper(next), error(syscall.EIO)
 	if err := errors.Join(f.WriteFile("/file", want, 0o644), f.Sync()); err != nil {
 		t.Fatal(err)
 	}
 	unpin := pin(t, data)
-	disk.device.picky.Store(true)
+	disk.device.Inject(blockdev.Faults{Reject: rejected})
 	file, err := f.OpenFile("/file", os.O_WRONLY, 0)
 	if err != nil {
 		t.Fatal(err)
@@ -90,7 +92,7 @@ func refuseLater(t *testing.T, disk *disk, kept bool) {
 		}
 	}
 	c.Kill(0)
-	disk.device.picky.Store(false)
+	disk.device.Inject(blockdev.Faults{})
 	if kept {
 		want, wantErr = next, nil
 	} else {

@@ -13,15 +13,13 @@ import (
 )
 
 // All nodes lose their power at once, again and again. What was synced is there, and every directory that was made.
-func TestPowerCut(t *testing.T) {
+func TestKernelPowerCut(t *testing.T) {
 	for _, cache := range []bool{false, true} {
 		disk := mountDisk(t, cache)
 		t.Run(fmt.Sprintf("cache=%v", cache), func(t *testing.T) { // a test of its own has its files where TMPDIR says then
 			t.Setenv("TMPDIR", disk.dir)
 			disk.t = t
-			if powerCuts(t, disk); cache && disk.lost == 0 {
-				t.Error("the disk's cache was empty each time")
-			}
+			powerCuts(t, disk)
 		})
 	}
 }
@@ -50,24 +48,20 @@ func powerCuts(t *testing.T, disk *disk) {
 			writeBlock(t, f, seq, made%3 == 0, &synced)
 		}
 		over, wrote := make(chan struct{}), make(chan error, 1)
-		go func() { // so that there is something in the disk's cache, whoever flushes it
-			for part := bytes.Repeat([]byte{byte(cut + 1)}, 1<<20); ; {
-				if _, err := last.WriteAt(part, 0); err != nil {
-					wrote <- err
-					return
-				}
-				select {
-				case <-over:
-					wrote <- nil
-					return
-				default:
-				}
-			}
-		}()
-		time.Sleep(100 * time.Millisecond)
-		disk.cut(c, 0, 1, 2)
-		if disk.device != nil && disk.lost == 0 && cuts < 20 {
-			cuts++ // it came right after a flush
+		// Acknowledged but unsynced data precedes the write that the cut interrupts.
+		if _, err := last.WriteAt(bytes.Repeat([]byte{byte(cut + 1)}, 1<<20), 0); err != nil {
+			t.Fatal(err)
+		}
+		marker := fmt.Sprintf("power cut %06d", cut)
+		startWriter := func() {
+			go func() { wrote <- overwriteUntil(over, last, bytes.Repeat([]byte(marker), 1<<16)) }()
+		}
+		if lostBefore := disk.lost; disk.device == nil {
+			startWriter()
+			time.Sleep(100 * time.Millisecond) // the assertions hold wherever the cut falls
+			disk.cut(c, 0, 1, 2)
+		} else if disk.cutDuringWrite(marker, startWriter, c, 0, 1, 2); disk.lost == lostBefore {
+			t.Errorf("cut %d: no sector was lost from the disk's cache", cut)
 		}
 		close(over)
 		c.Run("up", "--dir", c.Dir)
@@ -92,6 +86,20 @@ func powerCuts(t *testing.T, disk *disk) {
 		}
 	}
 	t.Logf("%d cuts of %d nodes, %d directories and %d writes, %d sectors lost from the disk's cache", cuts, nodes, made, seq, disk.lost)
+}
+
+// overwriteUntil keeps writing data at offset 0 until stop is closed.
+func overwriteUntil(stop <-chan struct{}, f *client.File, data []byte) error {
+	for {
+		if _, err := f.WriteAt(data, 0); err != nil {
+			return err
+		}
+		select {
+		case <-stop:
+			return nil
+		default:
+		}
+	}
 }
 
 // writeBlock writes the block whose turn it is, and notes in synced that it survives.

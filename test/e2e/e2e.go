@@ -23,6 +23,8 @@ func Build(t testing.TB) string {
 	return dir
 }
 
+var buildTags = "netgo,osusergo,failpoints"
+
 var build = sync.OnceValues(func() (string, error) {
 	gomod, err := exec.Command("go", "env", "GOMOD").Output()
 	if err != nil {
@@ -33,7 +35,7 @@ var build = sync.OnceValues(func() (string, error) {
 		return "", err
 	}
 	dir := filepath.Join(root, "bin", "test"+suffix)
-	args := append([]string{"build", "-o", dir + "/"}, buildFlags...)
+	args := append([]string{"build", "-tags", buildTags, "-o", dir + "/"}, buildFlags...)
 	cmd := exec.Command("go", append(args, "./cmd/benchfs", "./cmd/benchfsd")...)
 	cmd.Dir = root
 	if out, err := cmd.CombinedOutput(); err != nil {

@@ -3,6 +3,7 @@ package e2e
 import (
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 )
 
@@ -17,6 +18,19 @@ func NeedMount(t testing.TB) {
 		t.Skipf("SKIP: no FUSE here: %v", err)
 	}
 	_ = f.Close()
+}
+
+// NeedKernelFaults skips a test that injects faults below the kernel's file system or network
+// stack, unless 'make test-full' asked for it. That target selects tests named TestKernel*.
+func NeedKernelFaults(t testing.TB) {
+	t.Helper()
+	if !strings.HasPrefix(t.Name(), "TestKernel") {
+		t.Fatal("name this test TestKernel*, or 'make test-full' will not run it")
+	}
+	if os.Getenv("BENCHFS_TEST_KERNEL") == "" {
+		t.Skip("kernel-level fault test: run 'make test-full' as root")
+	}
+	NeedMount(t)
 }
 
 // Mount shows the cluster in a new directory, served by a process of its own, until the test ends. args are for benchfs mount.

@@ -4,5 +4,5 @@ package e2e
 
 func init() {
 	suffix += "-ucx"
-	buildFlags = append(buildFlags, "-tags=ucx,netgo,osusergo")
+	buildTags += ",ucx"
 }

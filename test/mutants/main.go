@@ -89,7 +89,7 @@ func (m *mutant) plant(dir string) (overlay string, err error) {
 }
 
 func (m *mutant) run(flags ...string) (ok bool, out []byte) {
-	cmd := exec.Command("go", "test", "-vet=off", "-timeout=2m", "-run=^"+m.test+"$", m.pkg)
+	cmd := exec.Command("go", "test", "-tags=netgo,osusergo,failpoints", "-vet=off", "-timeout=2m", "-run=^"+m.test+"$", m.pkg)
 	if len(flags) > 0 { // by the environment they also reach the programs that a test builds
 		cmd.Env = append(os.Environ(), "GOFLAGS="+os.Getenv("GOFLAGS")+" -count=1 "+strings.Join(flags, " "))
 	}

@@ -1,0 +1,14 @@
+package chaos
+
+import (
+	"testing"
+
+	"github.com/benchfs/benchfs/test/blockdev"
+	"github.com/benchfs/benchfs/test/sandbox"
+)
+
+func TestMain(m *testing.M) {
+	blockdev.Main()
+	sandbox.Enter()
+	m.Run()
+}

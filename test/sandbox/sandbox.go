@@ -1,0 +1,137 @@
+// Package sandbox guarantees that a test binary leaves no processes, mounts or temporary files,
+// even if it panics, times out or is killed, when t.Cleanup does not run.
+//
+// The binary runs as three processes. The launcher, started by go test, only waits. The supervisor
+// has its own session, so signals to the launcher's process group miss it, and is a subreaper, so
+// daemons that detach remain its descendants. It starts the process that runs the tests, and cleans
+// up as soon as either of the other two exits.
+//
+// With CAP_SYS_ADMIN the supervisor also has a private mount namespace. Otherwise a namespace
+// created by another package's test would copy our mounts and keep them alive after we unmount.
+package sandbox
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"os/signal"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+)
+
+const (
+	roleEnv        = "BENCHFS_TEST_SANDBOX"
+	roleSupervisor = "supervisor"
+	roleTests      = "tests"
+)
+
+// Enter runs the test binary again inside the sandbox and exits with its status. It returns only
+// inside the sandbox. Call it from TestMain in every package whose tests start servers or mount.
+// BENCHFS_TEST_SANDBOX=off disables it, for use with a debugger.
+func Enter() {
+	var err error
+	switch os.Getenv(roleEnv) {
+	case "":
+		err = launch()
+	case roleSupervisor:
+		err = supervise()
+	default:
+		return
+	}
+	if err == nil {
+		os.Exit(0)
+	}
+	if exit, ok := errors.AsType[*exec.ExitError](err); ok && exit.Exited() {
+		os.Exit(exit.ExitCode())
+	}
+	fmt.Fprintln(os.Stderr, "sandbox:", err)
+	os.Exit(1)
+}
+
+func newCommand(path, role string) *exec.Cmd {
+	cmd := exec.Command(path, os.Args[1:]...)
+	cmd.Env = append(os.Environ(), roleEnv+"="+role)
+	cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr
+	return cmd
+}
+
+// launch starts the supervisor, whose standard input reaches EOF when this process exits.
+func launch() error {
+	r, w, err := os.Pipe()
+	if err != nil {
+		return err
+	}
+	defer w.Close()
+	for _, unshare := range []uintptr{unix.CLONE_NEWNS, 0} {
+		// Under this name the supervisor survives "pkill package.test".
+		cmd := newCommand("/proc/self/exe", roleSupervisor)
+		cmd.Stdin = r
+		cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Unshareflags: unshare}
+		if err = cmd.Start(); err == nil {
+			forwardQuit(cmd.Process)
+			return cmd.Wait()
+		}
+	}
+	return fmt.Errorf("start supervisor: %w", err)
+}
+
+// forwardQuit passes SIGQUIT on, so that the goroutine dump is that of the tests.
+func forwardQuit(to *os.Process) {
+	quit := make(chan os.Signal, 1)
+	signal.Notify(quit, unix.SIGQUIT)
+	go func() { _ = to.Signal(<-quit) }()
+}
+
+func supervise() (err error) {
+	if err := unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0); err != nil {
+		return fmt.Errorf("become subreaper: %w", err)
+	}
+	stop, childExited := make(chan os.Signal, 1), make(chan os.Signal, 1)
+	signal.Notify(stop, unix.SIGINT, unix.SIGTERM, unix.SIGHUP)
+	signal.Notify(childExited, unix.SIGCHLD)
+	go func() {
+		_, _ = io.Copy(io.Discard, os.Stdin)
+		stop <- unix.SIGHUP
+	}()
+	self, err := os.Executable()
+	if err != nil {
+		return err
+	}
+	dir, err := os.MkdirTemp("", "bfs") // short, since socket paths are limited to 108 bytes
+	if err != nil {
+		return err
+	}
+	defer func() {
+		if leak := cleanUp(dir); leak != nil {
+			err = leak
+		}
+	}()
+	if err := os.Chmod(dir, os.ModeSticky|0o777); err != nil { // tests act as several users
+		return err
+	}
+	cmd := newCommand(self, roleTests)
+	cmd.Env = append(cmd.Env, "TMPDIR="+dir)
+	if err := cmd.Start(); err != nil {
+		return fmt.Errorf("start tests: %w", err)
+	}
+	forwardQuit(cmd.Process)
+	done := make(chan error, 1)
+	go func() { done <- cmd.Wait() }()
+	for {
+		select {
+		case err := <-done:
+			return err
+		case <-stop:
+			return errors.New("interrupted")
+		case <-childExited:
+			for _, pid := range listChildren() {
+				if pid != cmd.Process.Pid {
+					_, _ = unix.Wait4(pid, nil, unix.WNOHANG, nil)
+				}
+			}
+		}
+	}
+}
