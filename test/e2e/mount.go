@@ -21,7 +21,7 @@ func NeedMount(t testing.TB) {
 }
 
 // NeedKernelFaults skips a test that injects faults below the kernel's file system or network
-// stack, unless 'make test-full' asked for it. That target selects tests named TestKernel*.
+// stack, unless 'make test-full' asked for it. It runs TestKernel* in test/chaos.
 func NeedKernelFaults(t testing.TB) {
 	t.Helper()
 	if !strings.HasPrefix(t.Name(), "TestKernel") {

@@ -12,7 +12,7 @@ import (
 	"github.com/benchfs/benchfs/test/ports"
 )
 
-// debians returns one of the programs of Debian's prometheus, which test/scripts/prometheus unpacks.
+// debians returns one of the programs of Debian's prometheus, which make deps unpacks.
 func debians(t *testing.T, name string) string {
 	t.Helper()
 	if path, err := exec.LookPath(name); err == nil {
@@ -23,7 +23,7 @@ func debians(t *testing.T, name string) string {
 		_, err = os.Stat(path)
 	}
 	if err != nil {
-		t.Skip("no " + name + "; test/scripts/prometheus gets it")
+		t.Skip("no " + name + "; make deps gets it")
 	}
 	return path
 }
