@@ -11,7 +11,6 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/config"
-	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/transport"
 	"github.com/benchfs/benchfs/transport/tcp"
 )
@@ -56,7 +55,7 @@ func TestReadsLeaveASlowNode(t *testing.T) {
 	nodes := startCluster(t, 3, func(c *config.Config) { c.Network.LocalReads = false })
 	slow, once, reg := new(atomic.Bool), new(atomic.Bool), prometheus.NewRegistry()
 	fsys, err := client.Dial(t.Context(), client.Config{
-		Servers: []string{nodes[0].cfg.Network.BindAddr}, Cred: &posix.Cred{}, Umask: new(posix.Mode), Log: logger(t), Registerer: reg,
+		Servers: []string{nodes[0].cfg.Network.BindAddr}, Cred: &client.Cred{}, Umask: new(client.Mode), Log: logger(t), Registerer: reg,
 		Transport: sluggish{tcp.New(tcp.Config{}), nodes[2].cfg.Network.BindAddr, slow, once}, // not the one that founded the cluster and leads it
 	})
 	must(t, err)

@@ -17,7 +17,6 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/bufpool"
-	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/vfs"
 	"github.com/benchfs/benchfs/test/ports"
 	"github.com/benchfs/benchfs/transport"
@@ -31,7 +30,7 @@ func TestOneRoundTrip(t *testing.T) {
 	must(t, d.dial(t).WriteFile("a/b/c/old", nil, 0o644))
 	spans := tracetest.NewSpanRecorder()
 	tracer := sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans)).Tracer("test")
-	fsys, err := client.Dial(t.Context(), client.Config{Servers: []string{d.cfg.Network.BindAddr}, Cred: &posix.Cred{}, Tracer: tracer})
+	fsys, err := client.Dial(t.Context(), client.Config{Servers: []string{d.cfg.Network.BindAddr}, Cred: &client.Cred{}, Tracer: tracer})
 	must(t, err)
 	defer fsys.Close()
 	must(t, fsys.Mkdir("first", 0o755)) // which opens the session

@@ -10,6 +10,7 @@ import (
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
@@ -21,17 +22,22 @@ import (
 // file opened with O_DIRECT, of one that had a writer when the client last heard of it, or for the first reads of a
 // sequence.
 type File struct {
+	handleRef
+
 	fs     *FS
-	h      *Handle
+	h      *volume.Handle
 	name   string
 	ctx    context.Context // ends with Close
 	cancel context.CancelFunc
 
 	mu    sync.Mutex // held while the position is in use
 	pos   int64
-	ahead ahead
+	ahead volume.Readahead
 	dir   dirCursor
 }
+
+// handleRef lets packages of this module reach the handle; see [volume.Ref].
+type handleRef = volume.Ref[*volume.Handle]
 
 var errAppend = errors.New("file opened with O_APPEND has no place to write at")
 
@@ -53,24 +59,20 @@ func (f *FS) OpenFile(name string, flag int, perm fs.FileMode) (*File, error) {
 	if err != nil {
 		return nil, pathError("open", name, err)
 	}
-	file := &File{fs: f, h: h, name: name}
-	file.ctx, file.cancel = context.WithCancel(f.within(name))
-	file.ahead.h = h
+	file := &File{handleRef: volume.NewRef(h), fs: f, h: h, name: name, ahead: volume.NewReadahead(h)}
+	file.ctx, file.cancel = context.WithCancel(f.chargeTo(name))
 	return file, nil
 }
 
 // Name returns the name the file was opened by.
 func (f *File) Name() string { return f.name }
 
-// Handle returns the open file without its position.
-func (f *File) Handle() *Handle { return f.h }
-
 // fail turns err into what a method returns. io.EOF stays as it is.
 func (f *File) fail(op string, err error) error {
 	if err == nil || err == io.EOF {
 		return err
 	}
-	if f.h.closed.Load() {
+	if f.h.Closed() {
 		err = ErrClosed
 	}
 	return pathError(op, f.name, err)
@@ -80,10 +82,7 @@ func (f *File) fail(op string, err error) error {
 func (f *File) Read(p []byte) (int, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if err := f.h.data(f.ctx, f.h.readable()); err != nil || len(p) == 0 {
-		return 0, f.fail("read", err)
-	}
-	n, err := f.ahead.read(f.ctx, p, f.pos)
+	n, err := f.ahead.Read(f.ctx, p, f.pos)
 	f.pos += int64(n)
 	if n > 0 && err == io.EOF {
 		err = nil
@@ -102,7 +101,7 @@ func (f *File) Write(p []byte) (n int, err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	off := f.pos
-	if f.h.flag&os.O_APPEND != 0 {
+	if f.h.Flags()&os.O_APPEND != 0 {
 		off, n, err = f.h.Append(f.ctx, p)
 	} else {
 		n, err = f.h.WriteAt(f.ctx, p, off)
@@ -118,7 +117,7 @@ func (f *File) WriteString(s string) (int, error) { return f.Write([]byte(s)) }
 
 // WriteAt writes p at byte off. It cannot be used with O_APPEND.
 func (f *File) WriteAt(p []byte, off int64) (int, error) {
-	if f.h.flag&os.O_APPEND != 0 {
+	if f.h.Flags()&os.O_APPEND != 0 {
 		return 0, f.fail("write", errAppend)
 	}
 	n, err := f.h.WriteAt(f.ctx, p, off)
@@ -143,10 +142,10 @@ func (f *File) Seek(offset int64, whence int) (int64, error) {
 	default:
 		return 0, f.fail("seek", syscall.EINVAL)
 	}
-	if err := f.h.usable(f.ctx, true); err != nil {
+	if err := f.h.Check(f.ctx); err != nil {
 		return 0, f.fail("seek", err)
 	}
-	if base+offset < 0 || f.h.attr.Mode.IsDir() && base+offset != 0 {
+	if base+offset < 0 || f.h.Opened().Mode.IsDir() && base+offset != 0 {
 		return 0, f.fail("seek", syscall.EINVAL)
 	}
 	f.pos = base + offset
@@ -190,7 +189,7 @@ func (f *File) Close() error {
 	f.cancel()
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.ahead.drop()
+	f.ahead.Discard()
 	return nil
 }
 
@@ -208,14 +207,14 @@ const dirPage = 1000 // entries asked for at a time
 func (f *File) ReadDir(n int) ([]fs.DirEntry, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if err := f.h.usable(f.ctx, true); err != nil {
+	if err := f.h.Check(f.ctx); err != nil {
 		return nil, f.fail("readdir", err)
 	}
-	if !f.h.attr.Mode.IsDir() {
+	if !f.h.Opened().Mode.IsDir() {
 		return nil, f.fail("readdir", syscall.ENOTDIR)
 	}
 	if f.dir.after == "" {
-		f.fs.v.HasRead(f.h.attr)
+		f.fs.v.HasRead(f.h.Opened())
 	}
 	list := []fs.DirEntry{}
 	for n <= 0 || len(list) < n {

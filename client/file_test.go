@@ -16,7 +16,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/internal/posix"
 )
 
 // ioFile is what *client.File and *os.File have in common.
@@ -340,7 +339,7 @@ func TestAttributesAfterClose(t *testing.T) {
 	for _, moment := range []string{"at once", "after the report"} {
 		info, err := fsys.Stat("f")
 		must(t, err)
-		a := info.Sys().(*posix.Attr)
+		a := info.Sys().(*client.Attr)
 		if a.Size != 5000 || a.Blocks != 16 || info.ModTime().Before(before) {
 			t.Errorf("%s: size %d, blocks %d, mtime %v", moment, a.Size, a.Blocks, info.ModTime())
 		}

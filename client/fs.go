@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -17,21 +18,26 @@ import (
 // "a/b" are the same file. Errors are *fs.PathError or *os.LinkError over a syscall.Errno. An FS may be used by many
 // goroutines at once.
 type FS struct {
-	v     *Volume
+	volumeRef
+
+	v     *volume.Volume
 	ctx   context.Context
 	cred  *posix.Cred
 	umask posix.Mode
 }
 
+// volumeRef lets package admin share the connection; see [volume.Ref].
+type volumeRef = volume.Ref[*volume.Volume]
+
 // Dial connects to a cluster. It fails at once when every server refuses the connection, and otherwise waits for one to
 // answer until ctx ends or cfg.Timeout is over. The caller closes the FS.
 func Dial(ctx context.Context, cfg Config) (*FS, error) {
-	cfg = cfg.withDefaults()
-	v, err := DialVolume(ctx, cfg)
+	c := volume.Config(cfg).WithDefaults()
+	v, err := volume.Dial(ctx, c)
 	if err != nil {
 		return nil, err
 	}
-	return &FS{v: v, ctx: context.Background(), cred: cfg.Cred, umask: *cfg.Umask}, nil
+	return &FS{volumeRef: volume.NewRef(v), v: v, ctx: context.Background(), cred: c.Cred, umask: *c.Umask}, nil
 }
 
 // Close reports what is left to report, ends the session and with it all open files, and disconnects.
@@ -44,8 +50,10 @@ func (f *FS) WithContext(ctx context.Context) *FS {
 	return &g
 }
 
-// Volume returns the calls by inode that FS is made of.
-func (f *FS) Volume() *Volume { return f.v }
+// chargeTo returns a context that accounts requests to the top-level directory of path.
+func (f *FS) chargeTo(path string) context.Context {
+	return volume.Charge(f.ctx, f.cred.UID, volume.TopDir(path+"/"))
+}
 
 // at names a file for the cluster. Package os knows no empty path and no path with a zero byte.
 func at(name string) (command.At, error) {
@@ -106,8 +114,8 @@ func (f *FS) Remove(name string) error {
 		return func(a command.At) command.Command { return &command.Unlink{At: a, Dir: dir} }
 	}
 	err := f.mutate("remove", name, unlink(false))
-	if isErrno(err, syscall.EISDIR) || isErrno(err, syscall.EPERM) {
-		if e := f.mutate("remove", name, unlink(true)); !isErrno(e, syscall.ENOTDIR) {
+	if volume.IsErrno(err, syscall.EISDIR) || volume.IsErrno(err, syscall.EPERM) {
+		if e := f.mutate("remove", name, unlink(true)); !volume.IsErrno(e, syscall.ENOTDIR) {
 			return e
 		}
 	}
@@ -166,7 +174,7 @@ func (f *FS) Readlink(name string) (string, error) {
 }
 
 // Mknod makes a fifo, a socket, a device node or an empty regular file; rdev is a device node's number.
-func (f *FS) Mknod(name string, mode posix.Mode, rdev uint32) error {
+func (f *FS) Mknod(name string, mode Mode, rdev uint32) error {
 	return f.mutate("mknod", name, func(a command.At) command.Command {
 		return &command.Create{At: a, Mode: mode, Umask: f.umask, Rdev: rdev, Exclusive: true}
 	})
@@ -247,16 +255,16 @@ func (f *FS) Truncate(name string, size int64) error {
 // Sync returns when all that this client has written would survive a loss of power.
 func (f *FS) Sync() error {
 	if err := f.v.Sync(f.ctx); err != nil {
-		return os.NewSyscallError("sync", plain(err))
+		return os.NewSyscallError("sync", volume.ToErrno(err))
 	}
 	return nil
 }
 
 // Statfs tells how full the file system is.
-func (f *FS) Statfs() (*wire.StatFSReply, error) {
+func (f *FS) Statfs() (Usage, error) {
 	r, err := f.v.StatFS(f.ctx)
-	return r, pathError("statfs", "/", err)
+	if err != nil {
+		return Usage{}, pathError("statfs", "/", err)
+	}
+	return Usage{Bytes: r.Bytes, Free: r.Free, Inodes: r.Inodes, Replicas: r.Replicas}, nil
 }
-
-// Status describes the nodes of the cluster.
-func (f *FS) Status(ctx context.Context) (*wire.ClusterStatusReply, error) { return f.v.Status(ctx) }

@@ -19,7 +19,6 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/config"
-	"github.com/benchfs/benchfs/internal/posix"
 )
 
 func TestFS(t *testing.T) {
@@ -114,7 +113,7 @@ func compareTrees(t *testing.T, fsys *client.FS, dir string) {
 		must(t, err)
 		info, err := d.Info()
 		must(t, err)
-		a := info.Sys().(*posix.Attr)
+		a := info.Sys().(*client.Attr)
 		line := fmt.Sprint(name, " ", info.Mode(), " ", a.UID, a.GID)
 		if !d.IsDir() {
 			line += fmt.Sprint(" ", a.Nlink, " ", info.Size())

@@ -13,7 +13,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -47,7 +47,7 @@ func (c lossyConn) Recv(place transport.Place) (head, body []byte, err error) {
 func (d *daemon) dialLossy(t *testing.T) *client.FS {
 	t.Helper()
 	fsys, err := client.Dial(t.Context(), client.Config{
-		Servers: []string{d.cfg.Network.BindAddr}, Cred: &posix.Cred{}, Umask: new(posix.Mode), Log: logger(t),
+		Servers: []string{d.cfg.Network.BindAddr}, Cred: &client.Cred{}, Umask: new(client.Mode), Log: logger(t),
 		Transport: lossy{tcp.New(tcp.Config{})},
 	})
 	must(t, err)
@@ -111,7 +111,7 @@ func TestAbandonedOpensAreGivenBack(t *testing.T) {
 		for _, e := range entries {
 			info, err := e.Info()
 			must(t, err)
-			if info.Sys().(*posix.Attr).Writing {
+			if info.Sys().(*client.Attr).Writing {
 				return false
 			}
 		}
@@ -119,9 +119,9 @@ func TestAbandonedOpensAreGivenBack(t *testing.T) {
 	})
 }
 
-// TestEndedSession ends a client's session as the cluster does when it was silent for too long. What it had open fails from
-// then on, and new calls work.
-func TestEndedSession(t *testing.T) {
+// TestExpiredSession ends a session the way the leader does when its lease expires. Open files must
+// fail with ESTALE, and new calls must succeed in a new session.
+func TestExpiredSession(t *testing.T) {
 	d := startNode(t)
 	fsys := d.dial(t)
 	must(t, fsys.WriteFile("f", []byte("data"), 0o644))
@@ -131,15 +131,15 @@ func TestEndedSession(t *testing.T) {
 	must(t, err)
 	calls := rpc.NewClient(rpc.ClientConfig{Transport: tcp.New(tcp.Config{})})
 	defer calls.Close()
-	end := &command.Entry{Cmd: &command.SessionEnd{Sessions: []uint64{fsys.Session()}}}
+	end := &command.Entry{Cmd: &command.SessionEnd{Sessions: []uint64{volume.Unwrap(fsys).SessionID()}}}
 	_, err = rpc.Call(t.Context(), calls, d.cfg.Network.BindAddr, wire.Mutate(command.KindSessionEnd), end)
 	must(t, err)
-	fsys.Lapse()
+	volume.Unwrap(fsys).ExpireLease()
 	_, writeErr := w.Write([]byte("lost"))
 	_, readErr := r.Read(make([]byte, 4))
 	for name, err := range map[string]error{"Write": writeErr, "Read": readErr, "Sync": w.Sync()} {
 		if errnoOf(err) != syscall.ESTALE {
-			t.Errorf("%s after the session's end = %v, want ESTALE", name, err)
+			t.Errorf("%s after session expiry = %v, want ESTALE", name, err)
 		}
 	}
 	must(t, errors.Join(r.Close(), w.Close()))

@@ -21,7 +21,7 @@ func (f *FS) CreateMany(dir string, names []string, perm fs.FileMode) (made int,
 	if err != nil {
 		return 0, pathError("create in", dir, err)
 	}
-	ctx := f.within(dir)
+	ctx := f.chargeTo(dir)
 	for part := range slices.Chunk(names, madeAtOnce) {
 		c := &command.CreateMany{Dir: r.Attr.Ino, Layout: r.Layout}
 		for _, name := range part {

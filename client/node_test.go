@@ -16,10 +16,9 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/config"
-	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/node"
-	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/test/ports"
 )
 
@@ -143,7 +142,7 @@ func logger(t *testing.T) *zap.Logger {
 func (d *daemon) dial(t *testing.T) *client.FS {
 	t.Helper()
 	fsys, err := client.Dial(t.Context(), client.Config{
-		Servers: []string{d.cfg.Network.BindAddr}, Cred: &posix.Cred{}, Umask: new(posix.Mode), Log: logger(t),
+		Servers: []string{d.cfg.Network.BindAddr}, Cred: &client.Cred{}, Umask: new(client.Mode), Log: logger(t),
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -264,13 +263,13 @@ func TestClusterLosesANode(t *testing.T) {
 // settledLeader returns the metadata leader once every node has a vote, so that the others can elect the next one.
 func settledLeader(t *testing.T, fsys *client.FS, nodes []*daemon) *daemon {
 	t.Helper()
-	var status *wire.ClusterStatusReply
+	var status *admin.Status
 	await(t, func() bool {
 		var err error
-		status, err = fsys.Status(t.Context())
+		status, err = admin.New(fsys).Status(t.Context())
 		must(t, err)
-		return !slices.ContainsFunc(status.Nodes, func(n wire.NodeStatus) bool { return n.Role == "follower" })
+		return !slices.ContainsFunc(status.Nodes, func(n admin.Node) bool { return n.Role == "follower" })
 	})
-	i := slices.IndexFunc(nodes, func(d *daemon) bool { return d.cfg.Node.NodeID == string(status.Leader) })
+	i := slices.IndexFunc(nodes, func(d *daemon) bool { return d.cfg.Node.NodeID == status.Leader })
 	return nodes[i]
 }

@@ -7,7 +7,6 @@ import (
 	"testing"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/transport"
 	"github.com/benchfs/benchfs/transport/tcp"
 )
@@ -67,7 +66,7 @@ func TestRepeatedWriteActsOnce(t *testing.T) {
 		must(t, other.WriteFile("f", []byte("before"), 0o644))
 		c := &cutter{Transport: tcp.New(tcp.Config{})}
 		fsys, err := client.Dial(t.Context(), client.Config{
-			Servers: []string{d.cfg.Network.BindAddr}, Cred: &posix.Cred{}, Umask: new(posix.Mode), Log: logger(t), Transport: c,
+			Servers: []string{d.cfg.Network.BindAddr}, Cred: &client.Cred{}, Umask: new(client.Mode), Log: logger(t), Transport: c,
 		})
 		must(t, err)
 		t.Cleanup(func() { must(t, fsys.Close()) })

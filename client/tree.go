@@ -2,7 +2,6 @@ package client
 
 import (
 	"context"
-	"io"
 	"io/fs"
 	"os"
 	"path"
@@ -12,6 +11,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -25,7 +25,7 @@ func (f *FS) ReadDir(name string) ([]fs.DirEntry, error) {
 	if err != nil {
 		return nil, pathError("open", name, err)
 	}
-	list, ctx := []fs.DirEntry{}, f.within(name)
+	list, ctx := []fs.DirEntry{}, f.chargeTo(name)
 	for d := (dirCursor{}); !d.end; d.page = nil {
 		if err := d.fill(ctx, f, r.Attr.Ino); err != nil {
 			return list, pathError("readdir", name, err)
@@ -42,7 +42,7 @@ func (f *FS) readDir(ctx context.Context, dir posix.Ino, after string, attrs boo
 // MkdirAll makes a directory and those above it that are missing. One that is there already is no error.
 func (f *FS) MkdirAll(name string, perm fs.FileMode) error {
 	err := f.Mkdir(name, perm)
-	if isErrno(err, syscall.ENOENT) {
+	if volume.IsErrno(err, syscall.ENOENT) {
 		trimmed := strings.TrimRight(name, "/")
 		parent := trimmed[:strings.LastIndexByte(trimmed, '/')+1]
 		if strings.Trim(parent, "/") == "" {
@@ -83,20 +83,20 @@ func (f *FS) RemoveAll(name string) error {
 	if err != nil {
 		return pathError("RemoveAll", name, err)
 	}
-	return f.WithContext(f.within(name)).removeAll(a, name)
+	return f.WithContext(f.chargeTo(name)).removeAll(a, name)
 }
 
 func (f *FS) removeAll(a command.At, name string) error {
 	err := f.unlink(a, false)
-	if !isErrno(err, syscall.EISDIR) && !isErrno(err, syscall.EPERM) {
+	if !volume.IsErrno(err, syscall.EISDIR) && !volume.IsErrno(err, syscall.EPERM) {
 		return pathError("unlinkat", name, err)
 	}
 	for round := 0; ; round++ {
 		dirErr := f.unlink(a, true)
 		switch {
-		case isErrno(dirErr, syscall.ENOTDIR):
+		case volume.IsErrno(dirErr, syscall.ENOTDIR):
 			return pathError("unlinkat", name, err) // the first answer was about a file
-		case !isErrno(dirErr, syscall.ENOTEMPTY) || round == removeRounds:
+		case !volume.IsErrno(dirErr, syscall.ENOTEMPTY) || round == removeRounds:
 			return pathError("unlinkat", name, dirErr)
 		}
 		if err := f.empty(a, name); err != nil {
@@ -108,7 +108,7 @@ func (f *FS) removeAll(a command.At, name string) error {
 // unlink removes one name; one that is gone is as good.
 func (f *FS) unlink(a command.At, dir bool) error {
 	_, err := f.v.Mutate(f.ctx, f.cred, &command.Unlink{At: a, Dir: dir})
-	if isErrno(err, syscall.ENOENT) {
+	if volume.IsErrno(err, syscall.ENOENT) {
 		return nil
 	}
 	return err
@@ -117,7 +117,7 @@ func (f *FS) unlink(a command.At, dir bool) error {
 // empty removes everything in a directory. It goes on after an error and returns the first.
 func (f *FS) empty(a command.At, name string) error {
 	r, err := f.v.Lookup(f.ctx, &wire.LookupRequest{At: a, NoFollow: true, Cred: *f.cred})
-	if isErrno(err, syscall.ENOENT) {
+	if volume.IsErrno(err, syscall.ENOENT) {
 		return nil
 	} else if err != nil {
 		return pathError("open", name, err)
@@ -148,21 +148,8 @@ func (f *FS) ReadFile(name string) ([]byte, error) {
 		return nil, err
 	}
 	defer file.Close()
-	if file.h.f == nil {
-		return nil, pathError("read", name, syscall.EISDIR)
-	}
-	data := make([]byte, file.h.attr.Size)
-	file.h.noteRead()
-	b, err := f.v.begin(f.ctx, file.h.pays, len(data))
-	if err != nil {
-		return nil, pathError("read", name, err)
-	}
-	n, err := f.v.ReadAt(f.ctx, file.h.f.ino, file.h.f.layout, data, 0)
-	b.end(n, 0, err)
-	if n < len(data) && err != nil && err != io.EOF {
-		return data[:n], pathError("read", name, err)
-	}
-	return data[:n], nil
+	data, err := file.h.ReadAll(f.ctx)
+	return data, pathError("read", name, err)
 }
 
 // WriteFile makes a file with the given content, or replaces the content of one that is there.

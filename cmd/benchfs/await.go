@@ -10,10 +10,9 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/internal/auth"
-	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/localcluster"
-	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // await returns when every node serves and is up in the others' eyes. Otherwise it says which node is at
@@ -97,15 +96,15 @@ func (w *watcher) late(ctx context.Context) (*localcluster.Node, error) {
 	if err != nil {
 		return first, err
 	}
-	states, votes := map[placement.NodeID]string{}, 0
+	states, votes := map[string]string{}, 0
 	for _, n := range status.Nodes {
-		states[n.Node.ID] = n.State
+		states[n.ID] = n.State
 		if n.Role != "follower" {
 			votes++
 		}
 	}
 	for _, n := range members {
-		if s := states[placement.NodeID(n.ID())]; s != "up" {
+		if s := states[n.ID()]; s != "up" {
 			return n, fmt.Errorf("the cluster has it as %q", s)
 		}
 	}
@@ -127,10 +126,10 @@ func (w *watcher) removed(ctx context.Context, n *localcluster.Node) bool {
 		return false
 	}
 	status, err := w.status(ctx)
-	return err == nil && !slices.ContainsFunc(status.Nodes, func(s wire.NodeStatus) bool { return s.Node.ID == placement.NodeID(n.ID()) })
+	return err == nil && !slices.ContainsFunc(status.Nodes, func(s admin.Node) bool { return s.ID == n.ID() })
 }
 
-func (w *watcher) status(ctx context.Context) (*wire.ClusterStatusReply, error) {
+func (w *watcher) status(ctx context.Context) (*admin.Status, error) {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
 	if w.client == nil {
@@ -139,11 +138,11 @@ func (w *watcher) status(ctx context.Context) (*wire.ClusterStatusReply, error) 
 			addrs = append(addrs, n.Config.Network.BindAddr)
 		}
 		var err error
-		if w.client, err = client.Dial(ctx, client.Config{Servers: addrs, Trust: w.files}); err != nil {
+		if w.client, err = client.Dial(ctx, client.Config{Servers: addrs, Auth: w.files}); err != nil {
 			return nil, err
 		}
 	}
-	return w.client.Status(ctx)
+	return admin.New(w.client).Status(ctx)
 }
 
 func (w *watcher) get(ctx context.Context, url string) error {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/internal/filesync"
 	"github.com/benchfs/benchfs/internal/vfs"
 )
@@ -36,7 +37,7 @@ func (a *app) dump(ctx context.Context, name string) error {
 		return err
 	}
 	if name == "-" {
-		return c.Volume().Dump(ctx, a.out)
+		return admin.New(c).Dump(ctx, a.out)
 	}
 	f, err := filesync.Local{}.Create(name, 0o600)
 	if err != nil {
@@ -44,7 +45,7 @@ func (a *app) dump(ctx context.Context, name string) error {
 	}
 	var done counter
 	stop := a.progress(ctx, "dump", &done.Int64, func(context.Context) int64 { return 0 })
-	err = c.Volume().Dump(ctx, io.MultiWriter(f, &done))
+	err = admin.New(c).Dump(ctx, io.MultiWriter(f, &done))
 	stop()
 	if err == nil {
 		err = flushError(f.Sync()) // before it takes the place of the last one
@@ -102,7 +103,7 @@ func (a *app) load(ctx context.Context, name string, force bool) error {
 	}
 	var done counter
 	defer a.progress(ctx, "load", &done.Int64, func(context.Context) int64 { return size })()
-	err = c.Volume().Load(ctx, io.TeeReader(in, &done), force)
+	err = admin.New(c).Load(ctx, io.TeeReader(in, &done), force)
 	if errors.Is(err, syscall.ENOTEMPTY) {
 		return hinted{err, "Load into a new cluster, or replace all its files with --force."}
 	}

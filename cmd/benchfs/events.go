@@ -15,6 +15,7 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -55,7 +56,7 @@ func (v *events) run(ctx context.Context) error {
 		return err
 	}
 	var past []line
-	var up []wire.NodeReport
+	var up []admin.Node
 	var last time.Time // of the first node that answers, which speaks for the cluster
 	for _, n := range s.Nodes {
 		var reply struct{ Events []zones.Event }
@@ -97,7 +98,7 @@ func (v *events) run(ctx context.Context) error {
 // answerTime is how long a node may take to tell of itself.
 const answerTime = 5 * time.Second
 
-func askJSON(ctx context.Context, n wire.NodeReport, path string, to any) error {
+func askJSON(ctx context.Context, n admin.Node, path string, to any) error {
 	ctx, cancel := context.WithTimeout(ctx, answerTime)
 	defer cancel()
 	body, err := ask(ctx, []string{n.HTTPAddr}, path)
@@ -122,7 +123,7 @@ func eachSecond(ctx context.Context, fn func() error) error {
 }
 
 // watch shows what happens to the cluster after a time, as one node tells it, and the next one when that does not answer.
-func (v *events) watch(ctx context.Context, nodes []wire.NodeReport, last time.Time) error {
+func (v *events) watch(ctx context.Context, nodes []admin.Node, last time.Time) error {
 	at := 0
 	return eachSecond(ctx, func() error {
 		var all []wire.Event
@@ -141,7 +142,7 @@ func (v *events) watch(ctx context.Context, nodes []wire.NodeReport, last time.T
 }
 
 // listen shows a node's events until the node or the user ends it. That a node is gone is no error: watch tells of it.
-func (v *events) listen(ctx context.Context, n wire.NodeReport) error {
+func (v *events) listen(ctx context.Context, n admin.Node) error {
 	t, err := known()
 	if err != nil {
 		return err
@@ -184,7 +185,7 @@ func (v *events) show(l line) (err error) {
 	return err
 }
 
-func (v *events) happened(n wire.NodeReport, e wire.Event) line {
+func (v *events) happened(n admin.Node, e wire.Event) line {
 	return line{e.Time, fmt.Sprintf("%s cluster %s", n.ID, v.printable(e.Text)), struct {
 		Node string `json:"node"`
 		Kind string `json:"type"`
@@ -192,7 +193,7 @@ func (v *events) happened(n wire.NodeReport, e wire.Event) line {
 	}{n.ID, "cluster", e}}
 }
 
-func (v *events) connection(n wire.NodeReport, e zones.Event) line {
+func (v *events) connection(n admin.Node, e zones.Event) line {
 	at, _ := time.Parse(time.RFC3339Nano, e.Time) // the node wrote it
 	text := fmt.Sprintf("%s %-7s %s %s", n.ID, e.Kind, e.Route, cmp.Or(e.Who, e.Peer))
 	if e.Kind == "close" {

@@ -7,7 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/client/admin"
 )
 
 func fsckCommand(a *app) *cobra.Command {
@@ -47,15 +47,15 @@ type fault struct {
 }
 
 // check has the cluster compare everything, and returns what it has found.
-func (a *app) check(ctx context.Context, repair bool) (*wire.FsckReply, error) {
+func (a *app) check(ctx context.Context, repair bool) (*admin.FsckStatus, error) {
 	c, err := a.led(ctx)
 	if err != nil {
 		return nil, err
 	}
-	var r *wire.FsckReply
-	run := &wire.FsckRequest{Run: newRun(), Repair: repair}
+	var r *admin.FsckStatus
+	run := admin.NewRunID()
 	err = a.watch(ctx, func() (string, bool, error) {
-		if r, err = c.Volume().Fsck(ctx, run); err != nil {
+		if r, err = admin.New(c).Fsck(ctx, run, repair); err != nil {
 			return "", false, err
 		}
 		return fmt.Sprintf("%d of %d inodes checked", r.Done, r.Inodes), !r.Running, nil

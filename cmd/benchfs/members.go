@@ -10,73 +10,91 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/internal/cluster/placement"
-	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/client/admin"
+)
+
+// memberAction is a change to cluster membership or data placement.
+type memberAction int
+
+const (
+	actionDrain memberAction = iota
+	actionUndrain
+	actionRemove
+	actionRebalance
 )
 
 // memberCommands returns the verbs that change who belongs to the cluster and where its data lies.
 func memberCommands(a *app) []*cobra.Command {
 	return []*cobra.Command{
-		a.memberCommand("drain NODE[:DIR]", "Move all data away from a node or one of its directories, which goes on serving", wire.Drain),
-		a.memberCommand("undrain NODE[:DIR]", "Use a node or directory again that was being drained", wire.Undrain),
-		a.memberCommand("rebalance", "Spread the data over all nodes anew", wire.Rebalance),
+		a.memberCommand("drain NODE[:DIR]", "Move all data away from a node or one of its directories, which goes on serving", actionDrain),
+		a.memberCommand("undrain NODE[:DIR]", "Use a node or directory again that was being drained", actionUndrain),
+		a.memberCommand("rebalance", "Spread the data over all nodes anew", actionRebalance),
 		addCommand(a), removeCommand(a), replaceCommand(a), recoverCommand(a),
 	}
 }
 
 // memberCommand returns a verb that sends an action and waits until the data lies where it is to be.
-func (a *app) memberCommand(use, short string, action wire.Action) *cobra.Command {
+func (a *app) memberCommand(use, short string, action memberAction) *cobra.Command {
 	wait, force := true, false
 	args := cobra.NoArgs
-	if action != wire.Rebalance {
+	if action != actionRebalance {
 		args = cobra.ExactArgs(1)
 	}
 	cmd := &cobra.Command{
 		Use: use, Short: short, Args: args,
 		Example: "  benchfs cluster " + use,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			r := &wire.AdministerRequest{Action: action, Force: force}
+			var m admin.Member
 			if len(args) > 0 {
-				r.Node, r.Dir = nodeAndDir(args[0])
+				m = nodeAndDir(args[0])
 			}
-			if err := a.administer(cmd.Context(), r); err != nil || !wait {
+			if err := a.administer(cmd.Context(), action, m, force); err != nil || !wait {
 				return err
 			}
 			return a.awaitMoves(cmd.Context())
 		},
 	}
 	cmd.Flags().BoolVar(&wait, "wait", true, "return when the data has moved")
-	if action == wire.Drain {
+	if action == actionDrain {
 		cmd.Flags().BoolVar(&force, "force", false, "also when too few nodes are left for all copies")
 	}
 	return cmd
 }
 
 // nodeAndDir takes apart what names a node, or with a colon behind it one of its storage directories.
-func nodeAndDir(arg string) (placement.NodeID, string) {
+func nodeAndDir(arg string) admin.Member {
 	node, dir, _ := strings.Cut(arg, ":")
-	return placement.NodeID(node), dir
+	return admin.Member{Node: node, Dir: dir}
 }
 
-func (a *app) administer(ctx context.Context, r *wire.AdministerRequest) error {
+func (a *app) administer(ctx context.Context, action memberAction, m admin.Member, force bool) error {
 	c, err := a.led(ctx)
 	if err != nil {
 		return err
 	}
-	return c.Volume().Administer(ctx, r)
+	switch action {
+	case actionDrain:
+		return admin.New(c).Drain(ctx, m, force)
+	case actionUndrain:
+		return admin.New(c).Undrain(ctx, m)
+	case actionRemove:
+		return admin.New(c).Remove(ctx, m, force)
+	default:
+		return admin.New(c).Rebalance(ctx)
+	}
 }
 
 // awaitMoves returns when every chain has the members it is to have, or when those that have not are waiting for nodes that stay away.
 func (a *app) awaitMoves(ctx context.Context) error {
 	most, moved := 0, time.Now()
 	return a.watch(ctx, func() (string, bool, error) {
-		s, err := a.cluster.Status(ctx)
+		s, err := admin.New(a.cluster).Status(ctx)
 		if err != nil {
 			return "", false, fmt.Errorf("ask for the cluster's status: %w", err)
 		}
-		left := s.Chains.Moving
+		left := s.Groups.Moving
 		most = max(most, left)
-		if left == 0 || s.Chains.Stuck < left {
+		if left == 0 || s.Groups.Stuck < left {
 			moved = time.Now()
 		} else if time.Since(moved) > a.wait {
 			return "", false, hinted{
@@ -89,11 +107,11 @@ func (a *app) awaitMoves(ctx context.Context) error {
 }
 
 // absent names the storage directories that do not answer.
-func absent(s *wire.ClusterStatusReply) (names []string) {
+func absent(s *admin.Status) (names []string) {
 	for _, n := range s.Nodes {
 		for _, t := range n.Targets {
-			if !t.State.Answers() {
-				names = append(names, fmt.Sprintf("%s:%s (%v)", n.Node.ID, t.Path, t.State))
+			if !t.Online() {
+				names = append(names, fmt.Sprintf("%s:%s (%v)", n.ID, t.Dir, t.State))
 			}
 		}
 	}
@@ -169,14 +187,14 @@ func (a *app) tellLost(ctx context.Context, gone string) error {
 
 // remove forgets a node or a directory, and waits while others take over its duties.
 func (a *app) remove(ctx context.Context, what string, force bool) error {
-	node, dir := nodeAndDir(what)
+	m := nodeAndDir(what)
 	for deadline := time.Now().Add(time.Minute); ; {
-		err := a.administer(ctx, &wire.AdministerRequest{Action: wire.Remove, Node: node, Dir: dir, Force: force})
+		err := a.administer(ctx, actionRemove, m, force)
 		if !errors.Is(err, syscall.EBUSY) || time.Now().After(deadline) || a.cluster == nil {
 			return err
 		}
-		s, e := a.cluster.Status(ctx)
-		if e != nil || s.Chains.Moving == 0 {
+		s, e := admin.New(a.cluster).Status(ctx)
+		if e != nil || s.Groups.Moving == 0 {
 			return err
 		}
 		if e := a.awaitMoves(ctx); e != nil {
@@ -207,8 +225,8 @@ func replaceCommand(a *app) *cobra.Command {
 			if !there {
 				return fmt.Errorf("node %s is not up: start it with this cluster's nodes as its peers", args[1])
 			}
-			node, dir := nodeAndDir(args[0])
-			err = a.administer(ctx, &wire.AdministerRequest{Action: wire.Drain, Node: node, Dir: dir})
+			m := nodeAndDir(args[0])
+			err = a.administer(ctx, actionDrain, m, false)
 			if err == nil {
 				err = a.awaitMoves(ctx)
 			}

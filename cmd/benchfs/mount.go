@@ -21,6 +21,7 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/fusefs"
+	"github.com/benchfs/benchfs/internal/volume"
 )
 
 type mount struct {
@@ -145,13 +146,13 @@ func (v *mount) serve(ctx context.Context, dir string, report *os.File) error {
 }
 
 // dialVolume connects to the cluster. A mount that waits for ever afterwards does not do so here.
-func (v *mount) dialVolume(ctx context.Context, log *zap.Logger) (*client.Volume, error) {
+func (v *mount) dialVolume(ctx context.Context, log *zap.Logger) (*volume.Volume, error) {
 	dial, cancel := context.WithTimeout(ctx, dialTime)
 	defer cancel()
-	vol, err := client.DialVolume(dial, client.Config{
+	vol, err := volume.Dial(dial, volume.Config{
 		Job:     v.job,
 		Tracer:  v.tracer,
-		Servers: v.servers, Timeout: v.timeout, Trust: v.trust, Log: log,
+		Servers: v.servers, Timeout: v.timeout, Auth: v.trust, Log: log,
 		NoAtime: v.place.Flags&(unix.MS_NOATIME|unix.MS_RDONLY) != 0,
 	})
 	if errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil {

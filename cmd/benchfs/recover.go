@@ -10,7 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/client/admin"
 )
 
 func recoverCommand(a *app) *cobra.Command {
@@ -42,7 +42,7 @@ func (a *app) recover(ctx context.Context, force bool) error {
 	if s.Leader != "" {
 		return fmt.Errorf("node %s leads the cluster, so there is nothing to recover; 'benchfs cluster remove' forgets a node that is lost", s.Leader)
 	}
-	all := a.cluster.Volume().Remains(ctx)
+	all := admin.New(a.cluster).RaftStatus(ctx)
 	best := all[0]
 	if best.Index == 0 {
 		return errors.New("no node answers that has names and attributes: bring back a dump, see 'Back up' in docs/operations.md")
@@ -66,33 +66,33 @@ func (a *app) recover(ctx context.Context, force bool) error {
 	if !force {
 		return errors.New("nothing was changed: --force does it")
 	}
-	if err := a.cluster.Volume().Outlive(ctx, best.Node.Addr); err != nil {
+	if err := admin.New(a.cluster).ForceQuorum(ctx, best.Node.Addr); err != nil {
 		return err
 	}
 	return a.awaitHeir(ctx, all)
 }
 
 // showRemains prints what each node has, the newest first.
-func (a *app) showRemains(all []client.Remains) error {
+func (a *app) showRemains(all []admin.RaftStatus) error {
 	t := table{}
 	t.add("Node", "Address", "Names and attributes")
 	for _, r := range all {
 		has := "none"
 		switch {
-		case r.State != "up":
+		case r.Node.State != "up":
 			has = "it does not answer"
-		case r.Newest > 0:
-			has = fmt.Sprintf("up to change %d, of %s", r.Index, time.Unix(0, r.Newest).Format(time.DateTime))
+		case !r.LastEntry.IsZero():
+			has = fmt.Sprintf("up to change %d, of %s", r.Index, r.LastEntry.Format(time.DateTime))
 		case r.Index > 0:
 			has = fmt.Sprintf("up to change %d", r.Index)
 		}
-		t.add(cmp.Or(string(r.Node.ID), "?"), r.Node.Addr, has)
+		t.add(cmp.Or(r.Node.ID, "?"), r.Node.Addr, has)
 	}
 	return t.print(a.out)
 }
 
 // awaitHeir returns when the cluster has a leader again, and tells what there is to do about the nodes that are not back.
-func (a *app) awaitHeir(ctx context.Context, all []client.Remains) error {
+func (a *app) awaitHeir(ctx context.Context, all []admin.RaftStatus) error {
 	limit, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
 	s, err := a.status(limit)
@@ -103,7 +103,7 @@ func (a *app) awaitHeir(ctx context.Context, all []client.Remains) error {
 	}
 	text := "\nThe cluster has a leader again. 'benchfs fsck' finds what is missing.\n"
 	for _, n := range s.Nodes {
-		if slices.ContainsFunc(all, func(r client.Remains) bool { return r.Index == 0 && r.Node.Addr == n.Addr }) {
+		if slices.ContainsFunc(all, func(r admin.RaftStatus) bool { return r.Index == 0 && r.Node.Addr == n.Addr }) {
 			text += fmt.Sprintf("If the data of %s is lost: benchfs cluster remove --force %s, and start it again.\n", n.ID, n.ID)
 		}
 	}

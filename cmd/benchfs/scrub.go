@@ -3,12 +3,11 @@ package main
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"slices"
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/client/admin"
 )
 
 func scrubCommand(a *app) *cobra.Command {
@@ -41,13 +40,13 @@ func (a *app) scrub(ctx context.Context, wait bool) error {
 	if err != nil {
 		return err
 	}
-	run := &wire.ScrubRequest{Run: newRun()}
-	all, err := c.Volume().Scrub(ctx, run)
+	run := admin.NewRunID()
+	all, err := admin.New(c).Scrub(ctx, run)
 	if err != nil || !wait {
 		return err
 	}
 	err = a.watch(ctx, func() (string, bool, error) {
-		all, err = c.Volume().Scrub(ctx, run)
+		all, err = admin.New(c).Scrub(ctx, run)
 		return fmt.Sprintf("%d chunks checked", add(all).Chunks), !underWay(all), err
 	})
 	if err != nil {
@@ -56,10 +55,7 @@ func (a *app) scrub(ctx context.Context, wait bool) error {
 	return a.tellScrubbed(all)
 }
 
-// newRun draws the number by which a check goes.
-func newRun() uint64 { return rand.Uint64() | 1 }
-
-func (a *app) tellScrubbed(all []*wire.ScrubReply) error {
+func (a *app) tellScrubbed(all []admin.ScrubStatus) error {
 	sum := add(all)
 	for _, r := range all {
 		if r.Error != "" {
@@ -77,15 +73,15 @@ func (a *app) tellScrubbed(all []*wire.ScrubReply) error {
 }
 
 // underWay reports whether a node is still checking, or replacing what it found.
-func underWay(all []*wire.ScrubReply) bool {
-	return slices.ContainsFunc(all, func(r *wire.ScrubReply) bool { return r.Running || r.Healing > 0 })
+func underWay(all []admin.ScrubStatus) bool {
+	return slices.ContainsFunc(all, func(r admin.ScrubStatus) bool { return r.Running || r.Repairing > 0 })
 }
 
-func add(all []*wire.ScrubReply) (sum scrubbed) {
+func add(all []admin.ScrubStatus) (sum scrubbed) {
 	for _, r := range all {
 		sum.Chunks += r.Done
-		sum.Damaged += r.Damaged
-		sum.Hopeless += r.Hopeless
+		sum.Damaged += r.Corrupt
+		sum.Hopeless += r.Unrecoverable
 	}
 	return sum
 }

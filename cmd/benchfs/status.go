@@ -10,7 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/client/admin"
 )
 
 func clusterCommand(a *app) *cobra.Command {
@@ -50,41 +50,41 @@ func statusCommand(a *app) *cobra.Command {
 }
 
 // status asks the cluster how it is.
-func (a *app) status(ctx context.Context) (*wire.Report, error) {
+func (a *app) status(ctx context.Context) (*admin.Status, error) {
 	c, err := a.dial(ctx)
 	if err != nil {
 		return nil, err
 	}
-	r, err := c.Volume().StatusNow(ctx)
+	r, err := admin.New(c).StatusNow(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("ask for the cluster's status: %w", err)
 	}
-	return r.Report(), nil
+	return r, nil
 }
 
 // leaderless returns an error when nobody leads the cluster, with what is known of the reasons.
-func leaderless(s *wire.Report) error {
+func leaderless(s *admin.Status) error {
 	if s.Leader != "" {
 		return nil
 	}
 	const short = "the cluster has no leader"
 	text := short
 	for _, n := range s.Nodes {
-		if n.Trouble != "" && n.Trouble != short {
-			text += fmt.Sprintf("\n  %s: %s", strings.TrimSpace(n.ID+" "+n.Addr), n.Trouble)
+		if n.Problem != "" && n.Problem != short {
+			text += fmt.Sprintf("\n  %s: %s", strings.TrimSpace(n.ID+" "+n.Addr), n.Problem)
 		}
 	}
 	return errors.New(text)
 }
 
-func (a *app) showStatus(s *wire.Report) error {
+func (a *app) showStatus(s *admin.Status) error {
 	web, err := known()
 	if err != nil {
 		return err
 	}
-	about := fmt.Sprintf("Cluster %s, %s, epoch %d, led by %s", s.ID, s.Class, s.Epoch, s.Leader)
+	about := fmt.Sprintf("Cluster %s, %s, epoch %d, led by %s", s.ClusterID, s.Durability, s.Epoch, s.Leader)
 	if s.Leader == "" {
-		about = fmt.Sprintf("Cluster %s, epoch %d, led by nobody", s.ID, s.Epoch)
+		about = fmt.Sprintf("Cluster %s, epoch %d, led by nobody", s.ClusterID, s.Epoch)
 	}
 	if _, err := fmt.Fprintf(a.out, "%s\n\n", about); err != nil {
 		return err
@@ -109,14 +109,14 @@ func (a *app) showStatus(s *wire.Report) error {
 		return err // nobody knows more
 	}
 	_, err = fmt.Fprintln(a.out)
-	if err = errors.Join(err, dirs.print(a.out)); err != nil || s.Chains == (wire.ChainReport{}) {
+	if err = errors.Join(err, dirs.print(a.out)); err != nil || s.Groups == (admin.GroupHealth{}) {
 		return err
 	}
 	_, err = fmt.Fprintf(a.out, "\nPlacement groups: %d moving, %d short of copies, %d not served\n",
-		s.Chains.Moving, s.Chains.Short, s.Chains.Lost)
-	if err == nil && s.Copies.Total > 0 {
-		_, err = fmt.Fprintf(a.out, "Copying: %s of %s done, about %v left\n", human(s.Copies.Done), human(s.Copies.Total),
-			time.Duration(s.Copies.Left)*time.Second)
+		s.Groups.Moving, s.Groups.Degraded, s.Groups.Unavailable)
+	if err == nil && s.Resync.Total > 0 {
+		_, err = fmt.Fprintf(a.out, "Copying: %s of %s done, about %v left\n", human(s.Resync.Done), human(s.Resync.Total),
+			time.Duration(s.Resync.Left)*time.Second)
 	}
 	return err
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/internal/filesync"
 )
 
@@ -164,7 +165,7 @@ func (v *syncVerb) place(ctx context.Context, name string) (*place, error) {
 }
 
 func clusterID(ctx context.Context, c *client.FS) (string, error) {
-	s, err := c.Status(ctx)
+	s, err := admin.New(c).Status(ctx)
 	if err != nil {
 		return "", fmt.Errorf("ask for the cluster's status: %w", err)
 	}

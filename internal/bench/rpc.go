@@ -6,7 +6,7 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/client/admin"
 )
 
 // RPC measures the way between two nodes of a cluster, or from this process to one.
@@ -46,15 +46,15 @@ func (b RPC) Run(ctx context.Context) (*Report, error) {
 func (b RPC) once(s *session) error {
 	for _, c := range []struct {
 		name, unit, limit string
-		pings             client.Pings
+		pings             admin.PingOptions
 	}{
-		{"ping", Persec, "", client.Pings{Count: max(b.Count/10, 1), Depth: 1}},
-		{"pings", Persec, TCP4K, client.Pings{Count: b.Count, Depth: b.Depth}},
-		{"bandwidth", MiBps, TCP, client.Pings{Count: max(b.Count/100, 1), Depth: 4, Bytes: large}},
+		{"ping", Persec, "", admin.PingOptions{Count: max(b.Count/10, 1), Depth: 1}},
+		{"pings", Persec, TCP4K, admin.PingOptions{Count: b.Count, Depth: b.Depth}},
+		{"bandwidth", MiBps, TCP, admin.PingOptions{Count: max(b.Count/100, 1), Depth: 4, Bytes: large}},
 	} {
 		s.Progress(c.name, 0, 0)
 		c.pings.From, c.pings.To = b.From, b.To
-		took, times, err := s.watch.cluster.Ping(s.ctx, c.pings)
+		took, times, err := admin.New(s.watch.cluster).Ping(s.ctx, c.pings)
 		if err != nil {
 			return err
 		}
@@ -63,7 +63,7 @@ func (b RPC) once(s *session) error {
 	return nil
 }
 
-func pinged(p client.Pings, took time.Duration, times []int64) *total {
+func pinged(p admin.PingOptions, took time.Duration, times []int64) *total {
 	t := &total{ops: int64(p.Count), bytes: int64(p.Count) * int64(p.Bytes), seconds: took.Seconds(), latency: newHistogram()}
 	for _, ns := range times {
 		_ = t.latency.RecordValue(min(ns, longest)) // it is within the range

@@ -11,7 +11,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/client/admin"
 )
 
 // Config is what all benchmarks share.
@@ -134,11 +134,11 @@ func (s *session) limits(names []string) (found []Limit, err error) {
 		return found, err
 	}
 	s.Progress("limit "+Pings, 0, 0)
-	p := client.Pings{To: s.watch.leader, Depth: min(s.Clients*s.Depth, 1024)}
+	p := admin.PingOptions{To: s.watch.leader, Depth: min(s.Clients*s.Depth, 1024)}
 	p.Count = min(max(1000*p.Depth, 10_000), 100_000) // some tenths of a second; a shorter try differs from the next by half
 	best := Limit{Name: Pings, Unit: Persec, By: fmt.Sprintf("empty requests to the leader, %d at a time, from one process", p.Depth)}
 	for range tries {
-		took, _, err := s.watch.cluster.Ping(s.ctx, p)
+		took, _, err := admin.New(s.watch.cluster).Ping(s.ctx, p)
 		if err != nil {
 			return nil, err
 		}

@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/internal/version"
 )
 
@@ -36,10 +37,10 @@ type Target struct {
 
 // TargetNode is a node of the cluster that was measured.
 type TargetNode struct {
-	ID            string `json:"id"`
-	State         string `json:"state"` // up, down
-	Role          string `json:"role"`
-	client.Daemon        // unless it is down
+	ID           string `json:"id"`
+	State        string `json:"state"` // up, down
+	Role         string `json:"role"`
+	admin.Daemon        // unless it is down
 }
 
 // watch is the benchmark's own look at what it measures.
@@ -114,7 +115,7 @@ func (w *watch) drop(ctx context.Context, dir string) error {
 		}
 	}
 	for _, n := range w.up() {
-		if err := w.cluster.DropCaches(ctx, n.ID); err != nil {
+		if err := admin.New(w.cluster).DropCaches(ctx, n.ID); err != nil {
 			return err
 		}
 	}
@@ -142,15 +143,15 @@ func (t *Target) each(of func(TargetNode) string) string {
 }
 
 func (w *watch) describeCluster(ctx context.Context) error {
-	s, err := w.cluster.Status(ctx)
+	s, err := admin.New(w.cluster).Status(ctx)
 	if err != nil {
 		return fmt.Errorf("ask for the cluster's status: %w", err)
 	}
-	w.Cluster, w.Class, w.leader = s.ClusterID, s.Durability, string(s.Leader)
+	w.Cluster, w.Class, w.leader = s.ClusterID, s.Durability, s.Leader
 	for _, n := range s.Nodes {
-		node := TargetNode{ID: string(n.Node.ID), State: n.State, Role: n.Role}
+		node := TargetNode{ID: n.ID, State: n.State, Role: n.Role}
 		if n.State == "up" {
-			if node.Daemon, err = w.cluster.Greet(ctx, node.ID); err != nil {
+			if node.Daemon, err = admin.New(w.cluster).Probe(ctx, node.ID); err != nil {
 				return err
 			}
 		}
@@ -158,8 +159,8 @@ func (w *watch) describeCluster(ctx context.Context) error {
 	}
 	w.Transport = w.each(func(n TargetNode) string { return n.Transport })
 	w.Health = fmt.Sprintf("%d of %d nodes up", len(w.up()), len(w.Nodes))
-	if c := s.Chains; c.Moving+c.Short+c.Lost > 0 {
-		w.Health += fmt.Sprintf("; placement groups: %d moving, %d short of copies, %d lost", c.Moving, c.Short, c.Lost)
+	if c := s.Groups; c.Moving+c.Degraded+c.Unavailable > 0 {
+		w.Health += fmt.Sprintf("; placement groups: %d moving, %d short of copies, %d lost", c.Moving, c.Degraded, c.Unavailable)
 	}
 	return nil
 }
@@ -167,7 +168,7 @@ func (w *watch) describeCluster(ctx context.Context) error {
 // steady returns an error when a node fell over since the run began: then no figure is worth anything.
 func (w *watch) steady(ctx context.Context) error {
 	for _, n := range w.up() {
-		now, err := w.cluster.Greet(ctx, n.ID)
+		now, err := admin.New(w.cluster).Probe(ctx, n.ID)
 		if err != nil {
 			return err
 		}

@@ -7,8 +7,8 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
-	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -19,12 +19,12 @@ const dots = 2
 // both, so that a program can go back.
 type dir struct {
 	ino    posix.Ino
-	handle *client.Handle // nil for the root
+	handle *volume.Handle // nil for the root
 
 	mu    sync.Mutex
 	pages []page // by position
 	now   *wire.ReadDirReply
-	lease client.Lease // on now
+	lease volume.Lease // on now
 	first uint64       // position before now's first entry
 }
 
@@ -71,12 +71,12 @@ func (f *FS) FsyncDir(_ <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
 
 // ReadDir implements fuse.RawFileSystem.
 func (f *FS) ReadDir(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
-	return f.list(cancel, in, func(e fuse.DirEntry, _ *posix.Attr, _ client.Lease) bool { return out.AddDirEntry(e) })
+	return f.list(cancel, in, func(e fuse.DirEntry, _ *posix.Attr, _ volume.Lease) bool { return out.AddDirEntry(e) })
 }
 
 // ReadDirPlus implements fuse.RawFileSystem.
 func (f *FS) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
-	return f.list(cancel, in, func(e fuse.DirEntry, a *posix.Attr, l client.Lease) bool {
+	return f.list(cancel, in, func(e fuse.DirEntry, a *posix.Attr, l volume.Lease) bool {
 		entry := out.AddDirLookupEntry(e)
 		if entry != nil && a != nil {
 			f.setEntry(entry, in.NodeId, e.Name, a, l)
@@ -86,7 +86,7 @@ func (f *FS) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirE
 }
 
 // list adds entries from a position on, with the lease on them, until add has no more room.
-func (f *FS) list(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirEntry, *posix.Attr, client.Lease) bool) fuse.Status {
+func (f *FS) list(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirEntry, *posix.Attr, volume.Lease) bool) fuse.Status {
 	ctx, done := f.about(cancel, &in.InHeader, patience)
 	defer done()
 	f.mu.Lock()
@@ -116,7 +116,7 @@ func (f *FS) list(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirEntr
 }
 
 // entry returns the entry behind position pos with the lease on it, or nil at the end. The dots come without attributes.
-func (d *dir) entry(ctx context.Context, v *client.Volume, pos uint64) (*posix.Dirent, *posix.Attr, client.Lease, error) {
+func (d *dir) entry(ctx context.Context, v *volume.Volume, pos uint64) (*posix.Dirent, *posix.Attr, volume.Lease, error) {
 	if pos == 0 || d.now == nil {
 		d.pages, d.now = []page{{first: dots}}, nil // from the start again: the directory as it is now
 	}
@@ -142,7 +142,7 @@ func (d *dir) entry(ctx context.Context, v *client.Volume, pos uint64) (*posix.D
 
 // turn reads the last known page that begins at or before position pos. The right to do so was checked when the directory was
 // opened; attributes are for the kernel, which keeps them from those who may not search the directory.
-func (d *dir) turn(ctx context.Context, v *client.Volume, pos uint64) error {
+func (d *dir) turn(ctx context.Context, v *volume.Volume, pos uint64) error {
 	i := len(d.pages) - 1
 	for d.pages[i].first > pos {
 		i--

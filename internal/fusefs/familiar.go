@@ -6,8 +6,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/volume"
 )
 
 const (
@@ -32,7 +32,7 @@ type directory struct {
 	busy  int           // files being made
 	until time.Time     // end of the lease
 	given time.Duration // its length
-	lease client.Lease
+	lease volume.Lease
 
 	attr    posix.Attr   // as told by the leader, and with what was made since
 	told    uint64       // version as told by the leader; 0 = attr is not known
@@ -262,7 +262,7 @@ func (f *familiar) ask(ino posix.Ino) question {
 }
 
 // hear takes note of the answer, when the directory is a familiar one.
-func (f *familiar) hear(q question, a *posix.Attr, l *client.Lease) {
+func (f *familiar) hear(q question, a *posix.Attr, l *volume.Lease) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	d := f.dirs[a.Ino]
@@ -277,7 +277,7 @@ func (f *familiar) hear(q question, a *posix.Attr, l *client.Lease) {
 
 // renew extends the lease. When the last one had ended, or was another leader's or session's, others may have changed the directory
 // without a recall.
-func (d *directory) renew(l *client.Lease, left time.Duration) bool {
+func (d *directory) renew(l *volume.Lease, left time.Duration) bool {
 	if left == 0 {
 		return false
 	}
@@ -290,7 +290,7 @@ func (d *directory) renew(l *client.Lease, left time.Duration) bool {
 }
 
 // listed takes note of a whole directory, which this mount has had for itself if there was a claim.
-func (f *familiar) listed(ino posix.Ino, names []posix.Dirent, l *client.Lease, claim uint64) {
+func (f *familiar) listed(ino posix.Ino, names []posix.Dirent, l *volume.Lease, claim uint64) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	d := f.dirs[ino]

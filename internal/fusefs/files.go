@@ -11,10 +11,10 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/bufpool"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
+	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
@@ -33,7 +33,7 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 		return f.status("create", in.NodeId, err)
 	}
 	a := h.Opened()
-	f.setEntry(&out.EntryOut, in.NodeId, name, &a, client.Lease{})
+	f.setEntry(&out.EntryOut, in.NodeId, name, &a, volume.Lease{})
 	if made := h.Made(); made.Ino != 0 {
 		over(&made)
 		out.SetAttrTimeout(walkTime) // the kernel looks at the mode before it returns the file
@@ -54,7 +54,7 @@ func (f *FS) Tmpfile(cancel <-chan struct{}, in *fuse.CreateIn, out *fuse.Create
 		return f.status("tmpfile", in.NodeId, err)
 	}
 	a := h.Opened()
-	f.setEntry(&out.EntryOut, in.NodeId, "", &a, client.Lease{})
+	f.setEntry(&out.EntryOut, in.NodeId, "", &a, volume.Lease{})
 	f.keep(h, int(in.Flags), &out.OpenOut)
 	return fuse.OK
 }
@@ -72,7 +72,7 @@ func (f *FS) promise(in *fuse.CreateIn, name string, out *fuse.CreateOut) bool {
 	}
 	f.familiar.recalled(dir, name)
 	a := h.Opened()
-	f.setEntry(&out.EntryOut, in.NodeId, name, &a, client.Lease{})
+	f.setEntry(&out.EntryOut, in.NodeId, name, &a, volume.Lease{})
 	out.SetAttrTimeout(walkTime)
 	f.keep(h, int(in.Flags), &out.OpenOut)
 	return true
@@ -106,7 +106,7 @@ func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fu
 }
 
 // keep gives an open file a number, and says how the kernel is to cache it.
-func (f *FS) keep(h *client.Handle, flags int, out *fuse.OpenOut) {
+func (f *FS) keep(h *volume.Handle, flags int, out *fuse.OpenOut) {
 	a := h.Opened()
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -134,7 +134,7 @@ func (f *FS) keep(h *client.Handle, flags int, out *fuse.OpenOut) {
 	f.nodes[a.Ino] = n
 }
 
-func (f *FS) file(fh uint64) *client.Handle {
+func (f *FS) file(fh uint64) *volume.Handle {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.files[fh]

@@ -13,16 +13,16 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
+	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // Config says how a volume is shown.
 type Config struct {
-	Volume *client.Volume
+	Volume *volume.Volume
 	Cache  Cache
 	// EntryTimeout and AttrTimeout are how long the kernel may answer from what it was told; another client's change may stay unseen
 	// that long.
@@ -72,7 +72,7 @@ type FS struct {
 
 	mu    sync.Mutex
 	next  uint64
-	files map[uint64]*client.Handle // open files by the number the kernel has for them
+	files map[uint64]*volume.Handle // open files by the number the kernel has for them
 	dirs  map[uint64]*dir
 	nodes map[posix.Ino]node
 }
@@ -89,7 +89,7 @@ type node struct {
 func New(cfg Config) *FS {
 	f := &FS{
 		RawFileSystem: fuse.NewDefaultRawFileSystem(), cfg: cfg,
-		files: map[uint64]*client.Handle{}, dirs: map[uint64]*dir{}, names: newNames(), nodes: map[posix.Ino]node{},
+		files: map[uint64]*volume.Handle{}, dirs: map[uint64]*dir{}, names: newNames(), nodes: map[posix.Ino]node{},
 	}
 	f.known = cfg.Volume.AddCache("mount names", f.names.size)
 	f.data = cfg.Volume.AddCache("mount data", func() (most, used int64) { return 0, 0 }) // the kernel does not tell
@@ -114,9 +114,9 @@ func (f *FS) charge(ctx context.Context, h *fuse.InHeader) context.Context {
 	top := f.nodes[posix.Ino(h.NodeId)].top
 	f.mu.Unlock()
 	if f.squashes(h) {
-		return client.Charge(ctx, nobody, top)
+		return volume.Charge(ctx, nobody, top)
 	}
-	return client.Charge(ctx, h.Uid, top)
+	return volume.Charge(ctx, h.Uid, top)
 }
 
 // status turns an error into the kernel's answer, and notes the ones that an operator may have to know.
@@ -159,7 +159,7 @@ func split(t posix.Time) (sec uint64, nsec uint32) {
 
 // setEntry tells the kernel of an inode that has a name. The kernel may answer by itself as long as the leases last, and by the user's
 // wish for longer.
-func (f *FS) setEntry(out *fuse.EntryOut, dir uint64, name string, a *posix.Attr, l client.Lease) {
+func (f *FS) setEntry(out *fuse.EntryOut, dir uint64, name string, a *posix.Attr, l volume.Lease) {
 	f.mu.Lock()
 	n := f.nodes[a.Ino]
 	n.lookups++ // before the lease is looked at: see invalidate

@@ -5,8 +5,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/volume"
 )
 
 const (
@@ -36,7 +36,7 @@ func (n *names) key(dir posix.Ino, name string) uint64 {
 }
 
 // keep returns for how long the kernel may keep a name: as long as its lease lasts, or the user wishes.
-func (n *names) keep(dir posix.Ino, name string, l *client.Lease, wish time.Duration) time.Duration {
+func (n *names) keep(dir posix.Ino, name string, l *volume.Lease, wish time.Duration) time.Duration {
 	left := min(max(l.Name(), wish), keptTurn)
 	if left == 0 {
 		return 0

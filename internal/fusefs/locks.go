@@ -8,7 +8,7 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
-	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
@@ -105,7 +105,7 @@ func (f *FS) lock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) fuse.Status 
 }
 
 // unlock releases all that an owner has locked of a file, as the last close(2) does, or for fcntl(2) any.
-func (f *FS) unlock(h *client.Handle, who locker) error {
+func (f *FS) unlock(h *volume.Handle, who locker) error {
 	if !f.lockers.remove(who) {
 		return nil
 	}

@@ -8,9 +8,9 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
-	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
+	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -44,7 +44,7 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 }
 
 // kept returns what became of a name that was asked for: the kernel keeps those with a lease.
-func kept(l *client.Lease) zones.CacheStatus {
+func kept(l *volume.Lease) zones.CacheStatus {
 	if l.Name() > 0 {
 		return zones.Miss
 	}
@@ -149,7 +149,7 @@ func (f *FS) change(cancel <-chan struct{}, h *fuse.InHeader, name string, c com
 		return f.status(c.Kind().String(), h.NodeId, err)
 	}
 	if over(&res.Attr); out != nil {
-		f.setEntry(out, h.NodeId, name, &res.Attr, client.Lease{})
+		f.setEntry(out, h.NodeId, name, &res.Attr, volume.Lease{})
 	}
 	return fuse.OK
 }

@@ -1,4 +1,4 @@
-package client
+package volume
 
 import (
 	"cmp"
@@ -34,32 +34,24 @@ var ErrUntrusted = transport.ErrUntrusted
 // ErrAddress is in the error that [Dial] returns when the address of a server is none.
 var ErrAddress = errors.New("not HOST, HOST:PORT or dns+srv://NAME")
 
-// Config says which cluster to talk to, and as whom. Its zero value serves a program on a machine that runs a node.
+// Config configures a Volume. It has the same fields as client.Config, which documents them.
 type Config struct {
-	// Servers are addresses of any nodes of the cluster; one that answers is enough, the others are found through it. Nil
-	// means those in BENCHFS_SERVER, separated by commas, or 127.0.0.1:50051. dns+srv://NAME stands for those in the SRV records of that name,
-	// and dns+srv://RESOLVER/NAME for those that this name server knows.
-	Servers []string
-	Cred    *posix.Cred // who asks; nil means the user and groups of this process
-	Umask   *posix.Mode // bits taken from the permissions of what is made; nil means this process's umask
-	// Timeout is how long a call goes on trying while the cluster does not answer, or has no leader. 0 means 30 s. A context
-	// that ends earlier ends the call earlier.
-	Timeout time.Duration
-	// Cached has Stat and its like answered by the first of Servers that can, from its metadata cache: good for many readers of
-	// files that do not change. What is opened, written or listed always comes from the metadata leader.
+	Servers    []string
+	Cred       *posix.Cred
+	Umask      *posix.Mode
+	Timeout    time.Duration
 	Cached     bool
-	Job        string                // who pays in the cluster's statistics; "" means BENCHFS_JOB or SLURM_JOB_ID in the environment
-	NoAtime    bool                  // reading leaves the time of access as it is; otherwise it follows as with Linux' relatime
-	Log        *zap.Logger           // nil means silence
-	Registerer prometheus.Registerer // nil means no metrics
-	Tracer     trace.Tracer          // traces calls below the span in their context; nil means none
-	Transport  transport.Transport   // nil means TCP, protected as Trust says
-	// Trust is what this process proves itself with to a cluster that wants proof. The zero value means the files that the environment
-	// names, see [auth.FromEnv].
-	Trust auth.Files
+	Job        string
+	NoAtime    bool
+	Log        *zap.Logger
+	Registerer prometheus.Registerer
+	Tracer     trace.Tracer
+	Transport  transport.Transport
+	Auth       auth.Files
 }
 
-func (c Config) withDefaults() Config {
+// WithDefaults returns c with defaults in place of unset fields.
+func (c Config) WithDefaults() Config {
 	if c.Servers == nil {
 		c.Servers = strings.Split(cmp.Or(os.Getenv("BENCHFS_SERVER"), defaultServer), ",")
 	}
@@ -81,10 +73,10 @@ func (c Config) connector() (transport.Transport, error) {
 	if c.Transport != nil {
 		return c.Transport, nil
 	}
-	if c.Trust.None() {
-		c.Trust = auth.FromEnv()
+	if c.Auth.None() {
+		c.Auth = auth.FromEnv()
 	}
-	t, err := auth.Open(c.Trust)
+	t, err := auth.Open(c.Auth)
 	if err != nil {
 		return nil, fmt.Errorf("what this process proves itself with: %w", err)
 	}

@@ -1,7 +1,6 @@
-package client
+package volume
 
 import (
-	"io/fs"
 	"slices"
 	"syscall"
 	"testing"
@@ -23,7 +22,7 @@ func TestAddresses(t *testing.T) {
 	for _, tt := range tests {
 		t.Run(tt.env, func(t *testing.T) {
 			t.Setenv("BENCHFS_SERVER", tt.env)
-			got, err := Config{}.withDefaults().addresses()
+			got, err := Config{}.WithDefaults().addresses()
 			if !slices.Equal(got, tt.want) || (err == nil) != (tt.want != nil) {
 				t.Errorf("addresses() = %v, %v, want %v", got, err, tt.want)
 			}
@@ -36,16 +35,5 @@ func TestProcessUmask(t *testing.T) {
 	defer syscall.Umask(old)
 	if got := *processUmask(); got != 0o27 {
 		t.Errorf("processUmask() = %o, want 27", got)
-	}
-}
-
-func TestModes(t *testing.T) {
-	for _, m := range []fs.FileMode{0o644, 0o777 | fs.ModeSetuid, 0o2 | fs.ModeSetgid | fs.ModeSticky} {
-		if got := fileMode(permBits(m) | syscall.S_IFREG); got != m {
-			t.Errorf("%v comes back as %v", m, got)
-		}
-	}
-	if got := fileMode(syscall.S_IFCHR | 0o600); got != fs.ModeDevice|fs.ModeCharDevice|0o600 {
-		t.Errorf("character device = %v", got)
 	}
 }

@@ -1,10 +1,9 @@
-package client
+package volume
 
 import (
 	"context"
 	"errors"
 	"io/fs"
-	"os"
 	"syscall"
 
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -33,7 +32,7 @@ func (e *unavailable) Error() string {
 func (e *unavailable) Unwrap() []error { return []error{ErrUnavailable, syscall.EIO, e.cause} }
 
 // plain strips what a POSIX answer travelled in, so that callers meet the same syscall.Errno as from package os.
-func plain(err error) error {
+func ToErrno(err error) error {
 	var s *wire.Status
 	if errors.As(err, &s) && s.Class == wire.Errno {
 		return s.Errno
@@ -46,22 +45,8 @@ func isAnswer(err error) bool {
 	return !errors.Is(err, ErrUnavailable) && !errors.Is(err, context.Canceled) && !errors.Is(err, context.DeadlineExceeded)
 }
 
-func pathError(op, name string, err error) error {
-	if err == nil {
-		return nil
-	}
-	return &fs.PathError{Op: op, Path: name, Err: plain(err)}
-}
-
-func linkError(op, from, to string, err error) error {
-	if err == nil {
-		return nil
-	}
-	return &os.LinkError{Op: op, Old: from, New: to, Err: plain(err)}
-}
-
-// isErrno reports whether err is the POSIX answer e.
-func isErrno(err error, e syscall.Errno) bool {
+// IsErrno reports whether err is the POSIX answer e.
+func IsErrno(err error, e syscall.Errno) bool {
 	var got syscall.Errno
 	return errors.As(err, &got) && got == e
 }

@@ -1,4 +1,4 @@
-package client
+package volume
 
 import (
 	"context"
@@ -101,7 +101,7 @@ func (h *Handle) openWrite(ctx context.Context, at command.At) error {
 		Read: h.readable(), Truncate: h.flag&os.O_TRUNC != 0, Append: h.flag&os.O_APPEND != 0,
 	}
 	res, err := h.s.change(ctx, h.cred, c)
-	if at.Path == "" && isErrno(err, syscall.ESTALE) {
+	if at.Path == "" && IsErrno(err, syscall.ESTALE) {
 		// Perhaps only readers keep it. This is one more until there is a writer, with the right to be one as if it had made the file.
 		reader := &Handle{v: h.v, s: h.s, cred: h.cred, flag: os.O_CREATE}
 		if reader.openRead(ctx, at) != nil {
@@ -150,7 +150,7 @@ func (h *Handle) openRead(ctx context.Context, at command.At) error {
 	}
 	begun := h.s.holds.begin()
 	r, err := h.v.lookup(ctx, req)
-	if isErrno(err, syscall.ESTALE) && !h.s.alive(ctx) {
+	if IsErrno(err, syscall.ESTALE) && !h.s.alive(ctx) {
 		return errEnded
 	}
 	if err != nil {
@@ -181,6 +181,16 @@ func (h *Handle) openRead(ctx context.Context, at command.At) error {
 // Ino returns the inode's number.
 func (h *Handle) Ino() posix.Ino { return h.attr.Ino }
 
+// Flags returns the flags the file was opened with.
+func (h *Handle) Flags() int { return h.flag }
+
+// Closed reports whether Close has been called.
+func (h *Handle) Closed() bool { return h.closed.Load() }
+
+// Check returns an error if the handle is closed or its session has expired. If the file was
+// created asynchronously, it waits for the create to commit and returns its error.
+func (h *Handle) Check(ctx context.Context) error { return h.usable(ctx, true) }
+
 // Opened returns the attributes that the file had when it was opened.
 func (h *Handle) Opened() posix.Attr { return h.attr }
 
@@ -199,7 +209,7 @@ func (h *Handle) Stat(ctx context.Context) (_ posix.Attr, err error) {
 
 // stat is Stat as a part of something else.
 func (h *Handle) stat(ctx context.Context) (posix.Attr, error) {
-	if err := h.usable(ctx, true); err != nil {
+	if err := h.Check(ctx); err != nil {
 		return posix.Attr{}, err
 	}
 	a, err := h.v.Getattr(ctx, h.attr.Ino)
@@ -262,6 +272,26 @@ func (h *Handle) ReadAt(ctx context.Context, p []byte, off int64) (n int, err er
 		}
 	}
 	return n, nil
+}
+
+// ReadAll reads a regular file up to the size it had when it was opened. On error it also returns
+// the bytes that precede the failure.
+func (h *Handle) ReadAll(ctx context.Context) ([]byte, error) {
+	if h.f == nil {
+		return nil, syscall.EISDIR
+	}
+	data := make([]byte, h.attr.Size)
+	h.noteRead()
+	b, err := h.v.begin(ctx, h.pays, len(data))
+	if err != nil {
+		return nil, err
+	}
+	n, err := h.v.ReadAt(ctx, h.f.ino, h.f.layout, data, 0)
+	b.end(n, 0, err)
+	if n == len(data) || err == io.EOF {
+		err = nil
+	}
+	return data[:n], err
 }
 
 // readKnown reads up to the end that is known, or asks for the end when off lies behind it.
@@ -396,7 +426,7 @@ func (h *Handle) SetAttr(ctx context.Context, c *command.SetAttr) (_ posix.Attr,
 }
 
 func (h *Handle) setAttr(ctx context.Context, c *command.SetAttr) (posix.Attr, error) {
-	if err := h.usable(ctx, true); err != nil {
+	if err := h.Check(ctx); err != nil {
 		return posix.Attr{}, err
 	}
 	c.At = command.At{Dir: h.attr.Ino}
@@ -433,7 +463,7 @@ func (h *Handle) Sync(ctx context.Context) (err error) {
 }
 
 func (h *Handle) sync(ctx context.Context) error {
-	if err := h.usable(ctx, true); err != nil || h.f == nil {
+	if err := h.Check(ctx); err != nil || h.f == nil {
 		return err // the metadata is durable before it is answered
 	}
 	if err := h.v.flush(ctx, &h.f.dirty, &h.told); err != nil {

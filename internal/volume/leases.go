@@ -1,4 +1,4 @@
-package client
+package volume
 
 import (
 	"math"
@@ -64,7 +64,7 @@ func (s *session) takeLeases(forget func(posix.Ino, string)) error {
 				} else {
 					forget(c.Ino, c.Name)
 				}
-				_, err := askLeader(s.ctx, s.v, wire.Recalled, &wire.RecalledRequest{Session: s.id, ID: c.ID})
+				_, err := CallLeader(s.ctx, s.v, wire.Recalled, &wire.RecalledRequest{Session: s.id, ID: c.ID})
 				if err != nil && s.ctx.Err() == nil {
 					s.v.log.Debug("recall not acknowledged", zap.Error(err))
 				}

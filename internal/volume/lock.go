@@ -1,4 +1,4 @@
-package client
+package volume
 
 import (
 	"context"
@@ -13,12 +13,12 @@ import (
 func (h *Handle) Lock(ctx context.Context, l command.Lock, wait bool) error {
 	l.Ino = h.attr.Ino
 	for first := true; ; first = false {
-		if err := h.usable(ctx, true); err != nil {
+		if err := h.Check(ctx); err != nil {
 			return err
 		}
 		// A signal must not leave open whether the lock was taken: only waiting ends with ctx.
 		_, err := h.s.mutate(context.WithoutCancel(ctx), h.cred, &l)
-		if !isErrno(err, syscall.EBUSY) {
+		if !IsErrno(err, syscall.EBUSY) {
 			return err
 		}
 		if drop := l; first && l.Flock && l.Type == command.WriteLock { // as Linux does, or two readers who both want to write would wait for ever
@@ -30,8 +30,8 @@ func (h *Handle) Lock(ctx context.Context, l command.Lock, wait bool) error {
 		if !wait {
 			return syscall.EAGAIN
 		}
-		if _, err = askLeader(ctx, h.v, wire.AwaitLock, &wire.LockRequest{Session: h.s.id, Lock: l}); err != nil {
-			return plain(err)
+		if _, err = CallLeader(ctx, h.v, wire.AwaitLock, &wire.LockRequest{Session: h.s.id, Lock: l}); err != nil {
+			return ToErrno(err)
 		}
 	}
 }
@@ -39,13 +39,13 @@ func (h *Handle) Lock(ctx context.Context, l command.Lock, wait bool) error {
 // FindLock returns a lock that keeps l from being taken, and whether it is this client's. Its Type is command.Unlock when there is
 // none.
 func (h *Handle) FindLock(ctx context.Context, l command.Lock) (_ command.Lock, ours bool, _ error) {
-	if err := h.usable(ctx, true); err != nil {
+	if err := h.Check(ctx); err != nil {
 		return command.Lock{}, false, err
 	}
 	l.Ino = h.attr.Ino
-	r, err := askLeader(ctx, h.v, wire.FindLock, &wire.LockRequest{Session: h.s.id, Lock: l})
+	r, err := CallLeader(ctx, h.v, wire.FindLock, &wire.LockRequest{Session: h.s.id, Lock: l})
 	if err != nil {
-		return command.Lock{}, false, plain(err)
+		return command.Lock{}, false, ToErrno(err)
 	}
 	return r.Lock, r.Session == h.s.id, nil
 }

@@ -1,4 +1,4 @@
-package client
+package volume
 
 import (
 	"context"
@@ -98,7 +98,7 @@ func (v *Volume) readPiece(ctx context.Context, f file, pc piece, p []byte) (int
 			if err == nil {
 				return n, nil
 			}
-			if isErrno(err, syscall.ENOENT) {
+			if IsErrno(err, syscall.ENOENT) {
 				return 0, nil
 			}
 			if isDamage(err) {

@@ -1,4 +1,4 @@
-package client
+package volume
 
 import (
 	"context"
@@ -19,7 +19,7 @@ const (
 )
 
 // ahead fetches what a sequential reader will ask for next. One goroutine uses it at a time.
-type ahead struct {
+type Readahead struct {
 	h     *Handle
 	next  int64 // where a sequential reader goes on
 	run   int64 // bytes read in sequence
@@ -27,6 +27,9 @@ type ahead struct {
 	queue []*fetch
 	asked time.Time // when the file was last found to have a writer
 }
+
+// NewReadahead returns a Readahead for h. The caller must call Discard when done with it.
+func NewReadahead(h *Handle) Readahead { return Readahead{h: h} }
 
 // fetch is a part of the file on its way, or here.
 type fetch struct {
@@ -72,9 +75,12 @@ func (f *fetch) wait(ctx context.Context, off int64) ([]byte, error) {
 }
 
 // read fills p, or a part of it, from byte off.
-func (a *ahead) read(ctx context.Context, p []byte, off int64) (int, error) {
+func (a *Readahead) Read(ctx context.Context, p []byte, off int64) (int, error) {
+	if err := a.h.data(ctx, a.h.readable()); err != nil || len(p) == 0 {
+		return 0, err
+	}
 	if off != a.next {
-		a.drop()
+		a.Discard()
 		a.run, a.reads = 0, 0
 	}
 	n, status, err := a.take(ctx, p, off)
@@ -89,8 +95,8 @@ func (a *ahead) read(ctx context.Context, p []byte, off int64) (int, error) {
 }
 
 // direct reads without what was fetched. It may give less than there is.
-func (a *ahead) direct(ctx context.Context, p []byte, off int64) (int, error) {
-	a.drop()
+func (a *Readahead) direct(ctx context.Context, p []byte, off int64) (int, error) {
+	a.Discard()
 	if size := a.h.f.size.Load(); off < size {
 		p = p[:min(int64(len(p)), size-off)]
 	}
@@ -98,7 +104,7 @@ func (a *ahead) direct(ctx context.Context, p []byte, off int64) (int, error) {
 }
 
 // take serves p from what was fetched ahead, and fetches on. It returns 0 and no error when there is nothing, and why.
-func (a *ahead) take(ctx context.Context, p []byte, off int64) (int, zones.CacheStatus, error) {
+func (a *Readahead) take(ctx context.Context, p []byte, off int64) (int, zones.CacheStatus, error) {
 	switch {
 	case len(p) >= 2*aheadBytes || a.h.flag&syscall.O_DIRECT != 0:
 		return 0, zones.Bypass, nil
@@ -114,7 +120,7 @@ func (a *ahead) take(ctx context.Context, p []byte, off int64) (int, zones.Cache
 	f := a.queue[0]
 	data, err := f.wait(ctx, off)
 	if len(data) == 0 || f.changes != a.h.f.changes.Load() || time.Since(f.begun) > aheadAge {
-		a.drop()
+		a.Discard()
 		return 0, zones.Expired, ctx.Err() // the direct read tells what is the matter
 	}
 	n := copy(p, data)
@@ -127,7 +133,7 @@ func (a *ahead) take(ctx context.Context, p []byte, off int64) (int, zones.Cache
 
 // written reports whether someone has the file open for writing. It asks again from time to time when that was so: a file
 // that was just written remains so for a moment.
-func (a *ahead) written(ctx context.Context) bool {
+func (a *Readahead) written(ctx context.Context) bool {
 	if a.h.f.writing.Load() && time.Since(a.asked) > aheadAge/10 {
 		_, _ = a.h.stat(ctx) // the read itself tells of errors
 		a.asked = time.Now()
@@ -136,7 +142,7 @@ func (a *ahead) written(ctx context.Context) bool {
 }
 
 // fetchOn keeps the window full up to the end that is known.
-func (a *ahead) fetchOn(ctx context.Context, off int64) {
+func (a *Readahead) fetchOn(ctx context.Context, off int64) {
 	if l := len(a.queue); l > 0 {
 		off = a.queue[l-1].off + int64(len(a.queue[l-1].buf.B))
 	}
@@ -148,7 +154,7 @@ func (a *ahead) fetchOn(ctx context.Context, off int64) {
 }
 
 // drop gives up what was fetched.
-func (a *ahead) drop() {
+func (a *Readahead) Discard() {
 	for _, f := range a.queue {
 		f.release()
 	}

@@ -1,10 +1,9 @@
-package client
+package volume
 
 import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"syscall"
 	"testing"
 	"testing/synctest"
@@ -85,14 +84,4 @@ func TestRedirectsDoNotSpin(t *testing.T) {
 			t.Errorf("%d redirects followed in 5 s", hops)
 		}
 	})
-}
-
-func TestErrorsLookLikePackageOS(t *testing.T) {
-	err := pathError("open", "/a", wire.Fail(syscall.ENOENT))
-	if !errors.Is(err, fs.ErrNotExist) {
-		t.Errorf("%v is not fs.ErrNotExist", err)
-	}
-	if got, want := err.Error(), "open /a: no such file or directory"; got != want {
-		t.Errorf("text %q, want %q", got, want)
-	}
 }

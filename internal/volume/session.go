@@ -1,4 +1,4 @@
-package client
+package volume
 
 import (
 	"context"
@@ -61,7 +61,7 @@ func (v *Volume) needSession(ctx context.Context) (*session, error) {
 		return s, nil // opened by the one we waited for
 	}
 	e := &command.Entry{Cmd: &command.SessionOpen{Client: clientName()}}
-	res, err := askLeader(ctx, v, wire.Mutate(command.KindSessionOpen), e)
+	res, err := CallLeader(ctx, v, wire.Mutate(command.KindSessionOpen), e)
 	if err != nil {
 		return nil, err
 	}
@@ -168,19 +168,19 @@ func (s *session) send(ctx context.Context, r *retry, e *command.Entry) (command
 			err = res.Errno
 		}
 		switch {
-		case isErrno(err, syscall.EAGAIN) && isAnswer(err): // too many results are kept for this client
+		case IsErrno(err, syscall.EAGAIN) && isAnswer(err): // too many results are kept for this client
 			if err := r.wait(ctx, err); err != nil {
 				return command.Result{}, err
 			}
 			e.Acked = s.seqs.upTo()
 			continue
-		case isErrno(err, syscall.ESTALE) && !s.alive(ctx):
+		case IsErrno(err, syscall.ESTALE) && !s.alive(ctx):
 			if r.tries == 1 {
 				return command.Result{}, errEnded
 			}
 			return command.Result{}, &unavailable{errEnded} // an earlier attempt may have been carried out
 		}
-		return command.Result{}, plain(err)
+		return command.Result{}, ToErrno(err)
 	}
 }
 
@@ -283,7 +283,7 @@ func (s *session) alive(ctx context.Context) bool {
 	defer s.seqs.finish(seq)
 	nothing := &command.Entry{Header: command.Header{Session: s.id, Seq: seq, Acked: acked}, Cmd: &command.Report{}}
 	res, err := ask(ctx, s.v, &r, wire.Mutate(command.KindReport), nothing)
-	if isErrno(err, syscall.ESTALE) || err == nil && res.Errno == syscall.ESTALE {
+	if IsErrno(err, syscall.ESTALE) || err == nil && res.Errno == syscall.ESTALE {
 		s.finish()
 	}
 	return !s.over.Load()
@@ -317,14 +317,14 @@ func (s *session) renew(ctx context.Context) (ttl time.Duration, err error) {
 		uses, giveBack := s.v.uses.take()
 		caches, giveBackCaches := s.v.caches.take()
 		req := &wire.KeepAliveRequest{Session: s.id, Term: s.term, Opened: opened, Closed: closed, Uses: uses, Caches: caches}
-		r, err := askLeader(ctx, s.v, wire.KeepAlive, req)
+		r, err := CallLeader(ctx, s.v, wire.KeepAlive, req)
 		if err != nil {
 			giveBack()
 			giveBackCaches()
 		}
 		s.holds.told(opened, closed, err == nil)
 		switch late := begun > time.Duration(s.lease.Load()); {
-		case isErrno(err, syscall.ESTALE):
+		case IsErrno(err, syscall.ESTALE):
 			s.finish()
 			return 0, errEnded
 		case err != nil:
@@ -371,7 +371,7 @@ func (v *Volume) endSession(ctx context.Context) error {
 	if err == nil {
 		seq, acked := s.seqs.take()
 		e := &command.Entry{Header: command.Header{Session: s.id, Seq: seq, Acked: acked}, Cmd: &command.SessionEnd{Sessions: []uint64{s.id}}}
-		if _, err = askLeader(ctx, v, wire.Mutate(command.KindSessionEnd), e); isErrno(err, syscall.ESTALE) {
+		if _, err = CallLeader(ctx, v, wire.Mutate(command.KindSessionEnd), e); IsErrno(err, syscall.ESTALE) {
 			err = nil // it was ended by an attempt whose answer was lost
 		}
 	}

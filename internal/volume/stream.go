@@ -1,4 +1,4 @@
-package client
+package volume
 
 import (
 	"context"
@@ -8,6 +8,57 @@ import (
 
 	"github.com/benchfs/benchfs/internal/bufpool"
 )
+
+const (
+	copyBytes  = 4 << 20 // size of one stream buffer
+	copyWindow = 4       // buffers in flight
+)
+
+// ReadInto copies the file from byte offset start to w, prefetching several buffers. It returns the
+// number of bytes written to w, and the error from reading the file or from writing to w.
+func (h *Handle) ReadInto(ctx context.Context, w io.Writer, start int64) (n int64, readErr, writeErr error) {
+	if err := h.data(ctx, h.readable()); err != nil {
+		return 0, err, nil
+	}
+	pos := start
+	var queue []*fetch
+	defer func() {
+		for _, part := range queue {
+			part.release()
+		}
+	}()
+	for off := pos; ; {
+		size := h.f.size.Load()
+		for len(queue) < copyWindow && off < size {
+			n := min(copyBytes-off%copyBytes, size-off)
+			queue = append(queue, newFetch(ctx, h, off, int(n)))
+			off += n
+		}
+		if len(queue) == 0 {
+			// The file may have grown.
+			a, err := h.Stat(ctx)
+			if err != nil || a.Size <= off {
+				return pos - start, err, nil
+			}
+			continue
+		}
+		data, err := queue[0].wait(ctx, pos)
+		n, writeErr := w.Write(data)
+		pos += int64(n)
+		switch {
+		case writeErr != nil:
+			return pos - start, nil, writeErr
+		case n < len(data):
+			return pos - start, nil, io.ErrShortWrite
+		case err == io.EOF:
+			return pos - start, nil, nil // truncated concurrently
+		case err != nil:
+			return pos - start, err, nil
+		}
+		queue[0].release()
+		queue = queue[1:]
+	}
+}
 
 // stream is data on its way from a reader to a file, in buffers. Each buffer's data is sent as soon as it arrives, by one
 // goroutine per buffer: so a slow source's data does not wait for a full buffer, and a fast source's leaves in large writes.
@@ -33,7 +84,10 @@ type part struct {
 
 // pour writes what r has to h, from byte base of the file on. It returns the bytes written before the first failure of
 // writing, r's error unless that is io.EOF, and the failure.
-func pour(ctx context.Context, h *Handle, base int64, r io.Reader) (n int64, readErr, writeErr error) {
+func (h *Handle) WriteFrom(ctx context.Context, r io.Reader, base int64) (n int64, readErr, writeErr error) {
+	if err := h.data(ctx, h.writable()); err != nil {
+		return 0, nil, err
+	}
 	s := &stream{ctx: ctx, h: h, base: base, fault: newFault(math.MaxInt), slots: make(chan struct{}, copyWindow)}
 	total := 0
 	for readErr == nil && s.fault.before(total) {

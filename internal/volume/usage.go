@@ -1,4 +1,4 @@
-package client
+package volume
 
 import (
 	"cmp"
@@ -62,11 +62,8 @@ func Charge(ctx context.Context, uid uint32, directory string) context.Context {
 	return context.WithValue(ctx, chargeKey{}, payerKey{uid, directory})
 }
 
-// within is Charge for what lies in a directory.
-func (f *FS) within(path string) context.Context { return Charge(f.ctx, f.cred.UID, topOf(path+"/")) }
-
-// topOf returns the directory of the root below which a path from there leads, or "" for the root itself.
-func topOf(name string) string {
+// TopDir returns the directory of the root below which a path from there leads, or "" for the root itself.
+func TopDir(name string) string {
 	if strings.Contains(name, "./") {
 		dir, _ := path.Split(name)
 		name = path.Clean("/"+dir) + "/"
@@ -85,7 +82,7 @@ func (v *Volume) payer(ctx context.Context, cred *posix.Cred, at command.At) *pa
 		key.uid = cred.UID
 	}
 	if !known && at.Dir == posix.RootIno {
-		key.top = topOf(at.Path)
+		key.top = TopDir(at.Path)
 	}
 	return v.uses.payer(key)
 }

@@ -1,4 +1,4 @@
-package client
+package volume
 
 import (
 	"context"
@@ -37,8 +37,8 @@ func BenchmarkUse(b *testing.B) {
 
 func TestTopOf(t *testing.T) {
 	for path, want := range map[string]string{"": "", "/": "", "/a": "", "a/b": "a", "/a/b/c": "a", "//a/b": "a", "/a/": "a"} {
-		if got := topOf(path); got != want {
-			t.Errorf("topOf(%q) = %q, want %q", path, got, want)
+		if got := TopDir(path); got != want {
+			t.Errorf("TopDir(%q) = %q, want %q", path, got, want)
 		}
 	}
 }

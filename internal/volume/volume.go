@@ -1,4 +1,4 @@
-package client
+package volume
 
 import (
 	"cmp"
@@ -52,9 +52,9 @@ type Volume struct {
 	loops  sync.WaitGroup // the goroutines
 }
 
-// DialVolume connects to a cluster, as Dial does.
-func DialVolume(ctx context.Context, cfg Config) (*Volume, error) {
-	cfg = cfg.withDefaults()
+// Dial connects to a cluster, as Dial does.
+func Dial(ctx context.Context, cfg Config) (*Volume, error) {
+	cfg = cfg.WithDefaults()
 	servers, err := cfg.addresses()
 	if err != nil {
 		return nil, err
@@ -145,13 +145,13 @@ func (v *Volume) start(fn func()) bool {
 	return true
 }
 
-// askLeader sends one request to the metadata leader, whoever that is, and repeats it through elections and restarts.
-func askLeader[Req, Resp any, PReq wire.Ptr[Req], PResp wire.Ptr[Resp]](ctx context.Context, v *Volume, m wire.Method[Req, Resp], req *Req) (*Resp, error) {
+// CallLeader sends one request to the metadata leader, whoever that is, and repeats it through elections and restarts.
+func CallLeader[Req, Resp any, PReq wire.Ptr[Req], PResp wire.Ptr[Resp]](ctx context.Context, v *Volume, m wire.Method[Req, Resp], req *Req) (*Resp, error) {
 	r := newRetry(v.cfg.Timeout)
 	return ask[Req, Resp, PReq, PResp](ctx, v, &r, m, req)
 }
 
-// ask is askLeader for a caller that paces the attempts.
+// ask is CallLeader for a caller that paces the attempts.
 func ask[Req, Resp any, PReq wire.Ptr[Req], PResp wire.Ptr[Resp]](ctx context.Context, v *Volume, r *retry, m wire.Method[Req, Resp], req *Req) (*Resp, error) {
 	for {
 		addr := v.cluster.ask()
@@ -239,9 +239,9 @@ func (v *Volume) lookup(ctx context.Context, req *wire.LookupRequest) (*wire.Loo
 	req.Session = v.asks(req.Session, req.At)
 	asked := posix.TimeOf(time.Now())
 	changes := v.leases.ask(req.At)
-	r, err := askLeader(ctx, v, wire.Lookup, req)
+	r, err := CallLeader(ctx, v, wire.Lookup, req)
 	if err == nil && !v.lasts(ctx, &r.Attr, asked) {
-		r, err = askLeader(ctx, v, wire.Lookup, req)
+		r, err = CallLeader(ctx, v, wire.Lookup, req)
 	}
 	if s := v.session.current.Load(); s != nil && err == nil {
 		s.reads.show(&r.Attr)
@@ -261,9 +261,9 @@ func (v *Volume) ReadDir(ctx context.Context, req *wire.ReadDirRequest) (r *wire
 	defer func() { b.end(0, 0, err) }()
 	v.asks(req.Session, command.At{Dir: req.Dir})
 	asked := posix.TimeOf(time.Now())
-	r, err = askLeader(ctx, v, wire.ReadDir, req)
+	r, err = CallLeader(ctx, v, wire.ReadDir, req)
 	if err == nil && slices.ContainsFunc(r.Attrs, func(a posix.Attr) bool { return !v.lasts(ctx, &a, asked) }) {
-		r, err = askLeader(ctx, v, wire.ReadDir, req)
+		r, err = CallLeader(ctx, v, wire.ReadDir, req)
 	}
 	if err == nil && req.Attrs && (len(r.Attrs) != len(r.Entries) || len(r.AttrMs) != len(r.Entries)) {
 		return nil, fmt.Errorf("read directory %d: %d attributes for %d entries: %w", req.Dir, len(r.Attrs), len(r.Entries), syscall.EIO)
@@ -297,42 +297,10 @@ func (v *Volume) Xattr(ctx context.Context, req *wire.XattrRequest) (r *wire.Xat
 	}
 	defer func() { b.end(0, 0, err) }()
 	req.Session = v.asks(req.Session, req.At)
-	return askLeader(ctx, v, wire.Xattr, req)
+	return CallLeader(ctx, v, wire.Xattr, req)
 }
 
 // StatFS tells how full the file system is.
 func (v *Volume) StatFS(ctx context.Context) (*wire.StatFSReply, error) {
-	return askLeader(ctx, v, wire.StatFS, &wire.Empty{})
-}
-
-// Status describes the nodes of the cluster as the metadata leader sees them.
-func (v *Volume) Status(ctx context.Context) (*wire.ClusterStatusReply, error) {
-	return askLeader(ctx, v, wire.ClusterStatus, &wire.Empty{})
-}
-
-// Administer has the cluster drain, use, remove or rebalance nodes.
-func (v *Volume) Administer(ctx context.Context, r *wire.AdministerRequest) error {
-	_, err := askLeader(ctx, v, wire.Administer, r)
-	return err
-}
-
-// Fsck has the cluster compare names, files and chunks, or asks how far that is.
-func (v *Volume) Fsck(ctx context.Context, r *wire.FsckRequest) (*wire.FsckReply, error) {
-	return askLeader(ctx, v, wire.Fsck, r)
-}
-
-// Scrub asks every node how far it is with checking its chunks, and has them begin if r says so.
-func (v *Volume) Scrub(ctx context.Context, r *wire.ScrubRequest) ([]*wire.ScrubReply, error) {
-	if err := v.refresh(ctx, 0, ""); err != nil {
-		return nil, err
-	}
-	var all []*wire.ScrubReply
-	for _, n := range v.cluster.view.Load().Nodes {
-		reply, err := rpc.Call(ctx, v.rpc, n.Addr, wire.Scrub, r)
-		if err != nil {
-			return nil, fmt.Errorf("node %s: %w", n.ID, err)
-		}
-		all = append(all, reply)
-	}
-	return all, nil
+	return CallLeader(ctx, v, wire.StatFS, &wire.Empty{})
 }

@@ -8,7 +8,7 @@ import (
 	"hash/crc32"
 	"io"
 
-	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/volume"
 )
 
 const (
@@ -80,7 +80,7 @@ func (b block) decode(p []byte) (seq uint64, err error) {
 }
 
 // do carries out the operation on the block through a handle of its file.
-func (b block) do(ctx context.Context, h *client.Handle, op blockOp) (answer, error) {
+func (b block) do(ctx context.Context, h *volume.Handle, op blockOp) (answer, error) {
 	if op.seq != 0 {
 		_, err := h.WriteAt(ctx, b.encode(op.seq), b.off)
 		if noAnswer(err) {

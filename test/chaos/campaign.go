@@ -17,6 +17,7 @@ import (
 	"github.com/anishathalye/porcupine"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/test/e2e"
 	"github.com/benchfs/benchfs/transport/tcp"
@@ -113,7 +114,7 @@ func readAll(t testing.TB, l *load, f *client.FS) {
 		}
 		defer file.Close()
 		for i, h := range c.hist {
-			final(h, blockOp{}, func() (answer, error) { return blockAt(c.id, i).do(ctx, file.Handle(), blockOp{}) })
+			final(h, blockOp{}, func() (answer, error) { return blockAt(c.id, i).do(ctx, volume.Unwrap(file), blockOp{}) })
 		}
 	})
 }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/volume"
 )
 
 const (
@@ -218,7 +219,7 @@ func (l *load) blockWorker(id int, f *client.FS, r *rand.Rand) func() error {
 			op.seq = l.seq.Add(1)
 		}
 		begun := l.now()
-		out, err := blockAt(c.id, i).do(ctx, open.Handle(), op)
+		out, err := blockAt(c.id, i).do(ctx, volume.Unwrap(open), op)
 		switch {
 		case errors.Is(err, syscall.ESTALE): // the cluster took this client for dead
 			open, out, err = nil, answer{unknown: true}, nil
@@ -242,7 +243,7 @@ func (l *load) blockWorker(id int, f *client.FS, r *rand.Rand) func() error {
 }
 
 func (l *load) sync(ctx context.Context, f *client.File) error {
-	err := f.Handle().Sync(ctx)
+	err := volume.Unwrap(f).Sync(ctx)
 	if told := l.dark.Load() && errors.Is(err, syscall.EIO); err != nil && !told && !noAnswer(err) && !errors.Is(err, syscall.ESTALE) {
 		return fmt.Errorf("sync %s: %w", f.Name(), err)
 	}

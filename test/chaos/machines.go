@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/vfs/faultfs"
 	"github.com/benchfs/benchfs/rpc"
@@ -75,11 +76,11 @@ func (m *machines) rest(most time.Duration) { time.Sleep(time.Duration(m.r.Int64
 func (m *machines) any() *simulate.Node { return m.c.Nodes[m.r.IntN(len(m.c.Nodes))] }
 
 // admin calls fn with the tools of an operator until it succeeds.
-func (m *machines) admin(what string, fn func(context.Context, *client.Volume) error) {
+func (m *machines) admin(what string, fn func(context.Context, *admin.Client) error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
 	defer cancel()
 	for last := error(nil); ; time.Sleep(100 * time.Millisecond) {
-		err := fn(ctx, m.clients[0].Volume())
+		err := fn(ctx, admin.New(m.clients[0]))
 		if err == nil {
 			return
 		}
@@ -92,12 +93,12 @@ func (m *machines) admin(what string, fn func(context.Context, *client.Volume) e
 
 // leader returns the node that leads the metadata.
 func (m *machines) leader() (leader *simulate.Node) {
-	m.admin("find the leader", func(ctx context.Context, v *client.Volume) error {
+	m.admin("find the leader", func(ctx context.Context, v *admin.Client) error {
 		s, err := v.Status(ctx)
 		if err != nil {
 			return err
 		}
-		i := slices.IndexFunc(m.c.Nodes, func(n *simulate.Node) bool { return n.Name == string(s.Leader) })
+		i := slices.IndexFunc(m.c.Nodes, func(n *simulate.Node) bool { return n.Name == s.Leader })
 		if i < 0 {
 			return fmt.Errorf("the leader is %q", s.Leader)
 		}
@@ -159,8 +160,8 @@ func (m *machines) wipe() {
 }
 
 func (m *machines) remove(node string) {
-	m.admin("remove "+node, func(ctx context.Context, v *client.Volume) error {
-		err := v.Administer(ctx, &wire.AdministerRequest{Action: wire.Remove, Node: placement.NodeID(node)})
+	m.admin("remove "+node, func(ctx context.Context, v *admin.Client) error {
+		err := v.Remove(ctx, admin.Member{Node: node}, false)
 		if errors.Is(err, syscall.ENOENT) {
 			return nil // an attempt without an answer has done it
 		}
@@ -190,15 +191,15 @@ func (m *machines) rot() {
 
 // scrub has all nodes check their chunks, and returns the number of damaged ones when all are replaced.
 func (m *machines) scrub() (damaged int64) {
-	r := &wire.ScrubRequest{Run: m.r.Uint64() | 1}
-	m.admin("scrub", func(ctx context.Context, v *client.Volume) error {
+	r := admin.RunID(m.r.Uint64() | 1)
+	m.admin("scrub", func(ctx context.Context, v *admin.Client) error {
 		all, err := v.Scrub(ctx, r)
 		damaged = 0
 		for _, n := range all {
-			if n.Running || n.Healing > 0 || n.Hopeless > 0 || n.Error != "" {
+			if n.Running || n.Repairing > 0 || n.Unrecoverable > 0 || n.Error != "" {
 				return fmt.Errorf("%+v", n)
 			}
-			damaged += n.Damaged
+			damaged += n.Corrupt
 		}
 		return err
 	})
@@ -207,9 +208,9 @@ func (m *machines) scrub() (damaged int64) {
 
 // fsck fails when names, files and chunks do not agree.
 func (m *machines) fsck() {
-	run := &wire.FsckRequest{Run: m.r.Uint64() | 1}
-	m.admin("fsck", func(ctx context.Context, v *client.Volume) error {
-		r, err := v.Fsck(ctx, run)
+	run := admin.RunID(m.r.Uint64() | 1)
+	m.admin("fsck", func(ctx context.Context, v *admin.Client) error {
+		r, err := v.Fsck(ctx, run, false)
 		if err != nil {
 			return err
 		}
@@ -230,13 +231,13 @@ func (m *machines) exchange() {
 		return
 	}
 	n := m.any()
-	m.admin("drain "+n.Name, func(ctx context.Context, v *client.Volume) error {
-		return v.Administer(ctx, &wire.AdministerRequest{Action: wire.Drain, Node: placement.NodeID(n.Name)})
+	m.admin("drain "+n.Name, func(ctx context.Context, v *admin.Client) error {
+		return v.Drain(ctx, admin.Member{Node: n.Name}, false)
 	})
-	m.admin("drain "+n.Name, func(ctx context.Context, v *client.Volume) error {
+	m.admin("drain "+n.Name, func(ctx context.Context, v *admin.Client) error {
 		s, err := v.Status(ctx)
-		if err == nil && s.Chains.Moving > 0 {
-			err = fmt.Errorf("%+v", s.Chains)
+		if err == nil && s.Groups.Moving > 0 {
+			err = fmt.Errorf("%+v", s.Groups)
 		}
 		return err
 	})
@@ -252,7 +253,7 @@ func (m *machines) heal() {
 	for _, n := range m.c.Nodes {
 		n.Mend()
 	}
-	m.admin("wait for all copies", func(ctx context.Context, v *client.Volume) error {
+	m.admin("wait for all copies", func(ctx context.Context, v *admin.Client) error {
 		if err := m.whole(ctx); err != nil {
 			return err
 		}
@@ -295,7 +296,7 @@ func (m *machines) whole(ctx context.Context) error {
 }
 
 // votes returns nil when the metadata survives the loss of a node.
-func (m *machines) votes(ctx context.Context, v *client.Volume) error {
+func (m *machines) votes(ctx context.Context, v *admin.Client) error {
 	s, err := v.Status(ctx)
 	if err != nil {
 		return err

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/test/e2e"
 	"github.com/benchfs/benchfs/test/tapswitch"
 )
@@ -85,11 +85,11 @@ func (n *nemesis) awaitVotes() {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	for {
-		s, err := n.status.Status(ctx)
+		s, err := admin.New(n.status).Status(ctx)
 		if err != nil {
 			n.t.Fatalf("not all nodes have a vote after a minute: %v", err)
 		}
-		if !slices.ContainsFunc(s.Nodes, func(s wire.NodeStatus) bool { return s.Role == "follower" }) {
+		if !slices.ContainsFunc(s.Nodes, func(s admin.Node) bool { return s.Role == "follower" }) {
 			return
 		}
 		time.Sleep(10 * time.Millisecond)
@@ -100,7 +100,7 @@ func (n *nemesis) awaitVotes() {
 func (n *nemesis) leader() int {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
-	s, err := n.status.Status(ctx)
+	s, err := admin.New(n.status).Status(ctx)
 	if err != nil {
 		n.t.Fatalf("no leader a minute after healing: %v", err)
 	}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/test/e2e"
 )
 
@@ -131,7 +132,7 @@ func readBlock(t *testing.T, f *client.FS, i int) uint64 {
 		t.Fatal(err)
 	}
 	defer file.Close()
-	out, err := blockAt(1, i).do(t.Context(), file.Handle(), blockOp{})
+	out, err := blockAt(1, i).do(t.Context(), volume.Unwrap(file), blockOp{})
 	if err != nil || out.unknown {
 		t.Errorf("block %d: %v, %v", i, out, err)
 	}

@@ -9,7 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/test/simulate"
 )
 
@@ -42,15 +42,15 @@ func TestMovedDataSurvivesPowerCut(t *testing.T) {
 		if err := f.Sync(); err != nil {
 			t.Fatal(err)
 		}
-		if err := f.Volume().Administer(t.Context(), &wire.AdministerRequest{Action: wire.Drain, Node: "node0"}); err != nil {
+		if err := admin.New(f).Drain(t.Context(), admin.Member{Node: "node0"}, false); err != nil {
 			t.Fatal(err)
 		}
 		for moving := true; moving; time.Sleep(time.Millisecond) {
-			s, err := f.Volume().Status(t.Context())
+			s, err := admin.New(f).Status(t.Context())
 			if err != nil {
 				t.Fatal(err)
 			}
-			moving = s.Chains.Moving > 0
+			moving = s.Groups.Moving > 0
 		}
 		for _, n := range c.Nodes {
 			n.Cut(0)

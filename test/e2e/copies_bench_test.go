@@ -17,9 +17,9 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/internal/bench"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
-	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // BenchmarkCopies measures what copies cost and what they give, as shares of what was measured in the same run. 'make bench-copies' runs it.
@@ -75,17 +75,17 @@ func both(b *testing.B, fn func(i int) error) {
 	g.Wait()
 }
 
-func clusterStatus(b testing.TB, f *client.FS) *wire.Report {
+func clusterStatus(b testing.TB, f *client.FS) *admin.Status {
 	b.Helper()
-	s, err := f.Status(context.Background())
+	s, err := admin.New(f).Status(context.Background())
 	if err != nil {
 		b.Fatal(err)
 	}
-	return s.Report()
+	return s
 }
 
 // node returns what the cluster knows of node i.
-func node(b testing.TB, f *client.FS, i int) wire.NodeReport {
+func node(b testing.TB, f *client.FS, i int) admin.Node {
 	b.Helper()
 	for _, n := range clusterStatus(b, f).Nodes {
 		if n.ID == fmt.Sprintf("node%d", i) {
@@ -93,7 +93,7 @@ func node(b testing.TB, f *client.FS, i int) wire.NodeReport {
 		}
 	}
 	b.Fatalf("the cluster has no node%d", i)
-	return wire.NodeReport{}
+	return admin.Node{}
 }
 
 // lose kills node i, and returns when the others go on without it.
@@ -133,9 +133,9 @@ func benchRepair(b *testing.B) {
 		c.lose(b, f, gone)
 		begin := time.Now()
 		c.Run("cluster", "remove", fmt.Sprintf("node%d", gone))
-		for clusterStatus(b, f).Chains.Moving > 0 {
+		for clusterStatus(b, f).Groups.Moving > 0 {
 			if time.Sleep(20 * time.Millisecond); time.Since(begin) > 5*time.Minute {
-				b.Fatalf("five minutes after the loss: %+v", clusterStatus(b, f).Chains)
+				b.Fatalf("five minutes after the loss: %+v", clusterStatus(b, f).Groups)
 			}
 		}
 		took := time.Since(begin)

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/client/admin"
 )
 
 // TestMetadataLostAndLoaded takes a dump while files are made, removes the metadata of all nodes and leaves them their chunks. With
@@ -101,7 +102,7 @@ func TestLoadFindsTheNewest(t *testing.T) {
 	c.Run("rm", "/gone")
 	f = c.Client()
 	wait(t, "its chunks to be collected", func() bool {
-		s, err := f.Status(t.Context())
+		s, err := admin.New(f).Status(t.Context())
 		return err == nil && s.Nodes[1].Targets[0].Chunks+s.Nodes[2].Targets[0].Chunks < 500
 	})
 	if err := f.Close(); err != nil {

@@ -104,7 +104,7 @@ func TestOutAndBack(t *testing.T) {
 	c.Signal(away, syscall.SIGCONT)
 	wait(t, "the node to have what the others have", func() bool {
 		n := node(t, f, away)
-		return n.Targets[0].State == "up" && n.Chunks == spreadFiles && clusterStatus(t, f).Chains.Moving == 0
+		return n.Targets[0].State == "up" && n.Chunks == spreadFiles && clusterStatus(t, f).Groups.Moving == 0
 	})
 	c.Run("fsck")
 }

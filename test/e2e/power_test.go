@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/volume"
 )
 
 // All machines lose their power after a write and before its fsync, which says so once. The daemons are only told that their machines were
@@ -81,17 +82,17 @@ func TestNoFlushNoSuccess(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1, "BENCHFS_FAILPOINTS=chunk.flush.before=sleep(1h)")
 	fsys, data := c.Client(), []byte("data")
-	open := func(fsys *client.FS, name string, flag int) *client.Handle {
+	open := func(fsys *client.FS, name string, flag int) *volume.Handle {
 		t.Helper()
 		f, err := fsys.OpenFile(name, os.O_CREATE|os.O_RDWR|flag, 0o644)
 		if err != nil {
 			t.Fatal(err)
 		}
-		return f.Handle()
+		return volume.Unwrap(f)
 	}
 	mine, synced := open(fsys, "/mine", 0), open(fsys, "/synced", os.O_SYNC)
 	open(fsys, "/theirs", 0)
-	for _, h := range []*client.Handle{mine, open(c.Client(), "/theirs", 0)} {
+	for _, h := range []*volume.Handle{mine, open(c.Client(), "/theirs", 0)} {
 		if _, err := h.WriteAt(t.Context(), data, 0); err != nil {
 			t.Fatal(err)
 		}

@@ -66,7 +66,7 @@ func onlyThoseWhoAreKnown(t *testing.T, node, known, stranger auth.Files) {
 			t.Error("metrics are given to anybody")
 		}
 	}
-	if f, err := client.Dial(t.Context(), client.Config{Servers: c.Servers, Trust: known}); err != nil {
+	if f, err := client.Dial(t.Context(), client.Config{Servers: c.Servers, Auth: known}); err != nil {
 		t.Errorf("a program: %v", err)
 	} else if err := f.Close(); err != nil {
 		t.Error(err)

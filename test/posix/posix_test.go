@@ -13,8 +13,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/command/commandtest"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -23,7 +23,7 @@ import (
 )
 
 func TestLibrary(t *testing.T) {
-	v := e2e.Up(t, 1).Client().Volume()
+	v := volume.Unwrap(e2e.Up(t, 1).Client())
 	n := 0
 	posixtest.Run(t, false, func(t *testing.T) posixtest.FS {
 		n++
@@ -59,7 +59,7 @@ func TestMount(t *testing.T) {
 
 // library asks a cluster.
 type library struct {
-	*client.Volume
+	*volume.Volume
 	ctx context.Context
 }
 
@@ -135,7 +135,7 @@ func (f files) Open(c *posixtest.Caller, path string, flags int, mode posix.Mode
 // file is a handle.
 type file struct {
 	ctx context.Context
-	*client.Handle
+	*volume.Handle
 }
 
 // File implements [posixtest.Files].

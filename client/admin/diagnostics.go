@@ -1,4 +1,4 @@
-package client
+package admin
 
 import (
 	"cmp"
@@ -12,8 +12,8 @@ import (
 	"github.com/benchfs/benchfs/transport/ucx"
 )
 
-func (f *FS) node(name string) (placement.Node, error) {
-	n, ok := f.v.cluster.view.Load().Node(placement.NodeID(name))
+func (c *Client) findNode(name string) (placement.Node, error) {
+	n, ok := c.v.Map().Node(placement.NodeID(name))
 	if !ok {
 		return n, fmt.Errorf("the cluster has no node %q", name)
 	}
@@ -21,12 +21,12 @@ func (f *FS) node(name string) (placement.Node, error) {
 }
 
 // DropCaches has a node forget the file data that it holds in memory, so that the next reads come from its disks.
-func (f *FS) DropCaches(ctx context.Context, node string) error {
-	n, err := f.node(node)
+func (c *Client) DropCaches(ctx context.Context, node string) error {
+	n, err := c.findNode(node)
 	if err != nil {
 		return err
 	}
-	if _, err := rpc.Call(ctx, f.v.rpc, n.Addr, wire.DropCaches, &wire.Empty{}); err != nil {
+	if _, err := rpc.Call(ctx, c.v.RPC(), n.Addr, wire.DropCaches, &wire.Empty{}); err != nil {
 		return fmt.Errorf("drop the caches of node %s: %w", n.ID, err)
 	}
 	return nil
@@ -40,17 +40,17 @@ type Daemon struct {
 	Local     bool   `json:"local,omitempty"`     // the client reads from its disks by the short cut
 }
 
-// Greet asks a node itself, once, and so fails as soon as that has ended: sooner than the cluster's status tells.
-func (f *FS) Greet(ctx context.Context, node string) (Daemon, error) {
-	n, err := f.node(node)
+// Probe asks a node itself, once, and so fails as soon as that has ended: sooner than the cluster's status tells.
+func (c *Client) Probe(ctx context.Context, node string) (Daemon, error) {
+	n, err := c.findNode(node)
 	if err != nil {
 		return Daemon{}, err
 	}
-	r, err := rpc.Call(ctx, f.v.rpc, n.Addr, wire.Hello, &wire.Empty{})
+	r, err := rpc.Call(ctx, c.v.RPC(), n.Addr, wire.Hello, &wire.Empty{})
 	if err != nil {
 		return Daemon{}, fmt.Errorf("node %s does not answer: %w", node, err)
 	}
-	d := Daemon{Boot: r.Node.Boot, Version: r.Version, Transport: "tcp", Local: f.v.locals.peer(n.Instance, time.Second) != nil}
+	d := Daemon{Boot: r.Node.Boot, Version: r.Version, Transport: "tcp", Local: c.v.CanShortCircuit(n)}
 	if ucx.Connections() > 0 {
 		d.Transport = "ucx"
 	}
@@ -61,7 +61,7 @@ func (f *FS) Greet(ctx context.Context, node string) (Daemon, error) {
 }
 
 // Pings are sent by one node to another.
-type Pings struct {
+type PingOptions struct {
 	From, To string // names of nodes; From is "" for this client
 	Count    int    // at most 100,000
 	Depth    int    // on their way at the same time
@@ -69,31 +69,23 @@ type Pings struct {
 }
 
 // Ping sends p and returns how long all of them took together, and each of them.
-func (f *FS) Ping(ctx context.Context, p Pings) (elapsed time.Duration, times []int64, err error) {
+func (c *Client) Ping(ctx context.Context, p PingOptions) (elapsed time.Duration, times []int64, err error) {
 	r := &wire.PingPeerRequest{Node: placement.NodeID(p.To), Count: p.Count, Depth: p.Depth, Bytes: p.Bytes}
 	if err := r.Validate(); err != nil {
 		return 0, nil, err
 	}
-	n, err := f.node(cmp.Or(p.From, p.To))
+	n, err := c.findNode(cmp.Or(p.From, p.To))
 	if err != nil {
 		return 0, nil, err
 	}
 	var reply *wire.PingPeerReply
 	if p.From == "" {
-		reply, err = rpc.Pings(ctx, f.v.rpc, n.Addr, r)
+		reply, err = rpc.Pings(ctx, c.v.RPC(), n.Addr, r)
 	} else {
-		reply, err = rpc.Call(ctx, f.v.rpc, n.Addr, wire.PingPeer, r)
+		reply, err = rpc.Call(ctx, c.v.RPC(), n.Addr, wire.PingPeer, r)
 	}
 	if err != nil {
 		return 0, nil, fmt.Errorf("ping node %s: %w", p.To, err)
 	}
 	return time.Duration(reply.Elapsed), reply.Times, nil
-}
-
-// Layout returns how the open file is cut into chunks and copied. A directory has none.
-func (h *Handle) Layout() placement.Layout {
-	if h.f == nil {
-		return placement.Layout{}
-	}
-	return h.f.layout
 }

@@ -1,0 +1,87 @@
+package admin
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+
+	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// RunID identifies one fsck or scrub run. The first request with an ID starts the run, and later
+// requests poll it, so retries are idempotent.
+type RunID uint64
+
+// NewRunID returns a random, nonzero RunID.
+func NewRunID() RunID { return RunID(rand.Uint64() | 1) }
+
+// FsckStatus is the progress or result of an fsck run.
+type FsckStatus struct {
+	Running bool
+	Inodes  int64 // total to check
+	Done    int64 // inodes checked so far
+	Chunks  int64 // chunk replicas seen
+	Faults  []Fault
+	More    int64  // further faults, neither listed nor repaired
+	Error   string // reason the run was aborted, if it was
+}
+
+// Fault is an inconsistency found by fsck.
+type Fault struct {
+	Kind     string // listed in docs/operations.md
+	Ino      client.Ino
+	Path     string // one path of the inode; empty if it has none
+	Text     string // human-readable description
+	Repaired bool
+}
+
+// Fsck starts or polls an online consistency check of metadata and chunks, which does not read file
+// contents. Call it with the same arguments until Running is false. With repair, faults are
+// repaired where possible. The run restarts after leader failover.
+func (c *Client) Fsck(ctx context.Context, run RunID, repair bool) (*FsckStatus, error) {
+	r, err := volume.CallLeader(ctx, c.v, wire.Fsck, &wire.FsckRequest{Run: uint64(run), Repair: repair})
+	if err != nil {
+		return nil, err
+	}
+	s := &FsckStatus{Running: r.Running, Inodes: r.Inodes, Done: r.Done, Chunks: r.Chunks, More: r.More, Error: r.Error}
+	for _, f := range r.Faults {
+		s.Faults = append(s.Faults, Fault{Kind: f.Kind, Ino: f.Ino, Path: f.Path, Text: f.Text, Repaired: f.Repaired})
+	}
+	return s, nil
+}
+
+// ScrubStatus is the progress or result of a scrub on one node. All counts are chunks.
+type ScrubStatus struct {
+	Node          string
+	Running       bool   // in progress or waiting to start
+	Chunks        int64  // total to verify
+	Done          int64  // verified so far
+	Corrupt       int64  // failed checksum verification
+	Repairing     int64  // being restored from other replicas
+	Unrecoverable int64  // corrupt, with no other replica
+	Error         string // reason the scrub was aborted, if it was
+}
+
+// Scrub starts or polls a checksum verification of all chunks, and returns one status per node.
+// Call it with the same run until no node is Running or Repairing. Run 0 reports progress without
+// starting a scrub. It fails if any node is unreachable.
+func (c *Client) Scrub(ctx context.Context, run RunID) ([]ScrubStatus, error) {
+	if err := c.v.EnsureMap(ctx); err != nil {
+		return nil, err
+	}
+	var all []ScrubStatus
+	for _, n := range c.v.Map().Nodes {
+		r, err := rpc.Call(ctx, c.v.RPC(), n.Addr, wire.Scrub, &wire.ScrubRequest{Run: uint64(run)})
+		if err != nil {
+			return nil, fmt.Errorf("node %s: %w", n.ID, err)
+		}
+		all = append(all, ScrubStatus{
+			Node: string(n.ID), Running: r.Running, Chunks: r.Chunks, Done: r.Done,
+			Corrupt: r.Damaged, Repairing: r.Healing, Unrecoverable: r.Hopeless, Error: r.Error,
+		})
+	}
+	return all, nil
+}

@@ -1,0 +1,44 @@
+package admin
+
+import (
+	"context"
+
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// Member selects a node, or one of its targets.
+type Member struct {
+	Node string // node ID
+	Dir  string // directory of one target, as in [Target.Dir]; empty selects the whole node
+}
+
+// Drain starts moving all data off m, which keeps serving in the meantime. Unless force is set, it
+// fails if too few nodes would remain for the replication factor. The move is complete when
+// [GroupHealth.Moving] is zero.
+func (c *Client) Drain(ctx context.Context, m Member, force bool) error {
+	return c.sendAction(ctx, wire.Drain, m, force)
+}
+
+// Undrain returns a draining or drained member to service.
+func (c *Client) Undrain(ctx context.Context, m Member) error {
+	return c.sendAction(ctx, wire.Undrain, m, false)
+}
+
+// Remove removes m from the cluster. It returns ENOENT if there is no such member, and EBUSY while
+// m holds the only replica of any data. With force, that data is lost instead.
+func (c *Client) Remove(ctx context.Context, m Member, force bool) error {
+	return c.sendAction(ctx, wire.Remove, m, force)
+}
+
+// Rebalance starts redistributing data across all targets. It does not wait for the data to move.
+func (c *Client) Rebalance(ctx context.Context) error {
+	return c.sendAction(ctx, wire.Rebalance, Member{}, false)
+}
+
+func (c *Client) sendAction(ctx context.Context, action wire.Action, m Member, force bool) error {
+	req := &wire.AdministerRequest{Action: action, Node: placement.NodeID(m.Node), Dir: m.Dir, Force: force}
+	_, err := volume.CallLeader(ctx, c.v, wire.Administer, req)
+	return err
+}

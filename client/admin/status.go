@@ -1,0 +1,136 @@
+package admin
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+const (
+	electionTimeout = 1200 * time.Millisecond // longer than a typical leader election
+	probeTimeout    = 700 * time.Millisecond
+)
+
+// Status describes a cluster. Its JSON encoding is the output of "benchfs cluster status --json".
+type Status struct {
+	ClusterID  string      `json:"cluster_id"`
+	Durability string      `json:"durability"` // "replicated" or "ephemeral"
+	Leader     string      `json:"leader"`     // node ID; empty if there is no leader
+	Epoch      uint64      `json:"epoch"`      // version of the cluster map
+	Nodes      []Node      `json:"nodes"`
+	Groups     GroupHealth `json:"placement_groups"`
+	Resync     Resync      `json:"copying"`
+}
+
+// GroupHealth counts the placement groups that are not clean, over all replication factors.
+type GroupHealth struct {
+	Moving      int `json:"moving"`  // not yet on their intended targets
+	Degraded    int `json:"short"`   // with fewer live replicas than the replication factor
+	Unavailable int `json:"lost"`    // with no live replica
+	Resyncing   int `json:"copying"` // copying data now
+	Stuck       int `json:"stuck"`   // moving, but blocked by an unreachable target
+}
+
+// Resync is the progress of re-replication and rebalancing.
+type Resync struct {
+	Done  int64 `json:"done_bytes"` // bytes compared, and copied if they differed
+	Total int64 `json:"total_bytes"`
+	Left  int64 `json:"left_secs"` // estimated seconds until all placement groups are clean
+}
+
+// Node describes a cluster member. Capacity, Used and Chunks are sums over its targets.
+type Node struct {
+	ID       string `json:"id"`
+	Addr     string `json:"addr"` // RPC address
+	HTTPAddr string `json:"http_addr"`
+	State    string `json:"state"` // "up" or "down"
+	// Role is "leader", "voter" or "follower" (non-voting), or empty if there is no leader.
+	Role string `json:"role"`
+	// Problem explains why the node is not serving. It is set only if there is no leader.
+	Problem  string   `json:"trouble,omitempty"`
+	Capacity int64    `json:"capacity_bytes"`
+	Used     int64    `json:"used_bytes"`
+	Chunks   int64    `json:"chunks"`
+	Targets  []Target `json:"targets"`
+}
+
+// Target describes one storage directory of a node.
+type Target struct {
+	ID       uint32 `json:"id"`
+	Dir      string `json:"dir"`
+	Domain   string `json:"domain,omitempty"` // failure domain, such as a rack
+	State    string `json:"state"`            // "up", "down", "draining" or "out"
+	Fault    string `json:"fault,omitempty"`  // error that took the target offline
+	Weight   uint32 `json:"weight"`           // relative share of the data
+	Capacity int64  `json:"capacity_bytes"`
+	Used     int64  `json:"used_bytes"`
+	Chunks   int64  `json:"chunks"`
+}
+
+// Online reports whether the target is serving requests.
+func (t Target) Online() bool { return t.State == "up" || t.State == "draining" }
+
+// Status returns the metadata leader's view of the cluster, waiting for an election if necessary.
+func (c *Client) Status(ctx context.Context) (*Status, error) {
+	r, err := volume.CallLeader(ctx, c.v, wire.ClusterStatus, &wire.Empty{})
+	if err != nil {
+		return nil, err
+	}
+	return newStatus(r.Report()), nil
+}
+
+// StatusNow is like [Client.Status] but returns within two seconds. If there is no leader, it
+// probes the nodes directly and returns a Status with an empty Leader.
+func (c *Client) StatusNow(ctx context.Context) (*Status, error) {
+	leaderCtx, cancel := context.WithTimeout(ctx, electionTimeout)
+	defer cancel()
+	s, err := c.Status(leaderCtx)
+	if err == nil || ctx.Err() != nil || !errors.Is(err, context.DeadlineExceeded) {
+		return s, err
+	}
+	return c.probeNodes(ctx), nil
+}
+
+// probeNodes queries every node in the cluster map, or the seed nodes if there is no map yet.
+func (c *Client) probeNodes(ctx context.Context) *Status {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	m := c.v.Map()
+	nodes := m.Nodes
+	if len(nodes) == 0 {
+		for _, addr := range c.v.Seeds() {
+			nodes = append(nodes, placement.Node{Addr: addr})
+		}
+	}
+	r := &wire.ClusterStatusReply{Epoch: m.Epoch, Chains: m.Health()}
+	r.Nodes, r.ClusterID = rpc.Greet(ctx, c.v.RPC(), nodes)
+	return newStatus(r.Report())
+}
+
+func newStatus(r *wire.Report) *Status {
+	g := r.Chains
+	s := &Status{
+		ClusterID: r.ID, Durability: r.Class, Leader: r.Leader, Epoch: r.Epoch, Nodes: []Node{},
+		Groups: GroupHealth{Moving: g.Moving, Degraded: g.Short, Unavailable: g.Lost, Resyncing: g.Copying, Stuck: g.Stuck},
+		Resync: Resync{Done: r.Copies.Done, Total: r.Copies.Total, Left: r.Copies.Left},
+	}
+	for _, n := range r.Nodes {
+		node := Node{
+			ID: n.ID, Addr: n.Addr, HTTPAddr: n.HTTPAddr, State: n.State, Role: n.Role, Problem: n.Trouble,
+			Capacity: n.Capacity, Used: n.Used, Chunks: n.Chunks, Targets: []Target{},
+		}
+		for _, t := range n.Targets {
+			node.Targets = append(node.Targets, Target{
+				ID: t.ID, Dir: t.Dir, Domain: t.Domain, State: t.State, Fault: t.Fault, Weight: t.Weight,
+				Capacity: t.Capacity, Used: t.Used, Chunks: t.Chunks,
+			})
+		}
+		s.Nodes = append(s.Nodes, node)
+	}
+	return s
+}

@@ -1,0 +1,42 @@
+package client
+
+import (
+	"github.com/benchfs/benchfs/internal/auth"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+)
+
+// Attr holds the attributes of an inode, like struct stat. The Sys method of every fs.FileInfo
+// returned by this package returns an *Attr.
+type Attr = posix.Attr
+
+// Ino is an inode number.
+type Ino = posix.Ino
+
+// Mode holds the file type and permission bits in the format of st_mode. Use the S_IF constants of
+// package syscall for the type.
+type Mode = posix.Mode
+
+// Time is a timestamp in nanoseconds since the Unix epoch. Its Time method returns a time.Time.
+type Time = posix.Time
+
+// Cred is a POSIX identity: a UID, a GID and supplementary Groups.
+type Cred = posix.Cred
+
+// Layout is the chunk size (ChunkBytes) and replication factor (Replicas) of a file.
+type Layout = placement.Layout
+
+// MaxReplicas is the highest replication factor of a [Layout].
+const MaxReplicas = placement.MaxReplicas
+
+// AuthFiles holds the paths of credential files: Cert, Key and CA for mutual TLS, or Secret for a
+// shared secret.
+type AuthFiles = auth.Files
+
+// Usage describes the capacity and utilization of the file system.
+type Usage struct {
+	Bytes    int64 // raw capacity of all serving targets, before replication
+	Free     int64 // raw bytes available on those targets
+	Inodes   int64 // inodes in use
+	Replicas int   // default replication factor
+}
