@@ -25,13 +25,13 @@ import (
 	"github.com/benchfs/benchfs/transport/ucx"
 )
 
-// The figures to compare: what a call costs beside a bare loop over the same sockets. Run them together:
+// These benchmarks compare the cost of an RPC with a raw socket loop. Run them together:
 //
 //	go test -run '^$' -bench . ./rpc
 
 const large = 4 << 20
 
-// memory is what reads return: hot in no cache, as in a real server.
+// memory holds the data served by reads. It exceeds the CPU caches, as in a real server.
 var memory = sync.OnceValue(func() []*bufpool.Buffer {
 	all := make([]*bufpool.Buffer, 32)
 	for i := range all {
@@ -42,7 +42,7 @@ var memory = sync.OnceValue(func() []*bufpool.Buffer {
 })
 
 func serveMemory(s *rpc.Server) {
-	memory() // its first touch is slow
+	memory() // fault in the pages before timing
 	var next atomic.Uint32
 	read := func(_ context.Context, r *wire.ReadChunkRequest, _ *bufpool.Buffer) (*wire.ReadChunkReply, *bufpool.Buffer, error) {
 		b := memory()[int(next.Add(1))%len(memory())]
@@ -62,9 +62,9 @@ func serveMemory(s *rpc.Server) {
 	})
 }
 
-// callers runs b.N operations on n goroutines. Beside the mean it reports what a noisy machine blurs least: the fastest
-// operation and the processors' time.
-func callers(b *testing.B, n int, op func(caller int) error) {
+// runCallers runs b.N operations on n goroutines. It also reports minimum latency and CPU time,
+// which are less sensitive to noise than the mean.
+func runCallers(b *testing.B, n int, op func(caller int) error) {
 	var left, best atomic.Int64
 	best.Store(math.MaxInt64)
 	left.Store(int64(b.N))
@@ -91,7 +91,7 @@ func callers(b *testing.B, n int, op func(caller int) error) {
 	b.ReportMetric(float64(best.Load())/1e3, "best-µs")
 }
 
-// cpuTime returns the microseconds that the process has spent on all processors.
+// cpuTime returns the process's user and system CPU time in microseconds.
 func cpuTime() float64 {
 	var u syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
@@ -111,7 +111,7 @@ func benchmarkReadOver(b *testing.B, tr transport.Transport, size, n int, m wire
 	for i := range bufs {
 		bufs[i] = make([]byte, size)
 	}
-	callers(b, n, func(i int) error {
+	runCallers(b, n, func(i int) error {
 		_, _, err := rpc.CallBulk(b.Context(), h.client, h.addr, m, &wire.ReadChunkRequest{Len: size}, nil, bufs[i])
 		return err
 	})
@@ -144,14 +144,14 @@ func BenchmarkRead4MiB(b *testing.B) {
 	})
 }
 
-// twoEnds is a transport whose ends have nothing in common, as those of two processes.
-type twoEnds struct{ transport.Transport }
+// splitTransport gives the listener its own UCX worker, as if it ran in another process.
+type splitTransport struct{ transport.Transport }
 
-func (t twoEnds) Listen(ctx context.Context, addr string) (transport.Listener, error) {
+func (t splitTransport) Listen(ctx context.Context, addr string) (transport.Listener, error) {
 	return tcp.New(tcp.Config{Upgrade: ucx.Upgrade(zap.NewNop())}).Listen(ctx, addr)
 }
 
-// BenchmarkUCX reads over UCX and over TCP. It needs the tag ucx.
+// BenchmarkUCX compares reads over UCX and TCP. It requires the ucx build tag.
 func BenchmarkUCX(b *testing.B) {
 	if err := ucx.Open(); err != nil {
 		b.Skip(err)
@@ -162,7 +162,7 @@ func BenchmarkUCX(b *testing.B) {
 				b.Run(fmt.Sprintf("%s/size=%d/callers=%d", name, size, n), func(b *testing.B) { benchmarkReadOver(b, tr, size, n, wire.ReadChunk) })
 			}
 			over("tcp", tcp.New(tcp.Config{}))
-			over("ucx", twoEnds{tcp.New(tcp.Config{Upgrade: ucx.Upgrade(zap.NewNop())})})
+			over("ucx", splitTransport{tcp.New(tcp.Config{Upgrade: ucx.Upgrade(zap.NewNop())})})
 		}
 	}
 }
@@ -172,7 +172,7 @@ func BenchmarkWrite4MiB(b *testing.B) {
 	for _, n := range []int{1, 4} {
 		b.Run(fmt.Sprint("callers=", n), func(b *testing.B) {
 			b.SetBytes(large)
-			callers(b, n, func(i int) error {
+			runCallers(b, n, func(i int) error {
 				out := memory()[i*7%len(memory())].B
 				_, _, err := rpc.CallBulk(b.Context(), h.client, h.addr, wire.WriteChunk, &wire.WriteChunkRequest{}, [][]byte{out}, nil)
 				return err
@@ -181,8 +181,8 @@ func BenchmarkWrite4MiB(b *testing.B) {
 	}
 }
 
-// benchmarkBare reads by a loop that has nothing but the system calls: a request of 32 bytes, and a header of 16 with the data
-// behind it in one writev.
+// benchmarkBare is the raw socket baseline: a 32-byte request, then a 16-byte header and the data
+// in one writev.
 func benchmarkBare(b *testing.B, size int) {
 	memory()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -214,7 +214,7 @@ func benchmarkBare(b *testing.B, size int) {
 	defer c.Close()
 	request, header, data := make([]byte, 32), make([]byte, 16), make([]byte, size)
 	b.SetBytes(int64(size))
-	callers(b, 1, func(int) error {
+	runCallers(b, 1, func(int) error {
 		if _, err := c.Write(request); err != nil {
 			return err
 		}

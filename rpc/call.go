@@ -15,224 +15,226 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// maxWait bounds the time that a caller may ask for.
-const maxWait = 10 * time.Minute
+// maxTimeout caps the timeout that a client can request.
+const maxTimeout = 10 * time.Minute
 
-// call is a request on its way through the server.
+// call is the server-side state of one request.
 type call struct {
 	callContext
-	p      *peer
-	m      *method
-	number uint16
-	start  time.Time
-	before zones.Retries
-	fields []byte
-	body   load
-	next   *call // in the hop's queue
-	queued bool  // it had to wait there
+	sc      *serverConn
+	m       *method
+	number  uint16
+	start   time.Time
+	retries zones.Retries
+	fields  []byte
+	body    requestBody
+	next    *call // link in the worker pool's queue
+	queued  bool  // the call waited for a worker
 }
 
-// begin starts the call that a frame asks for.
-func (p *peer) begin(h header, fields []byte, body load) error {
-	if p.draining.Load() {
+// dispatchCall runs a request inline or hands it to a worker. It takes ownership of body.
+func (sc *serverConn) dispatchCall(h header, fields []byte, body requestBody) error {
+	if sc.draining.Load() {
 		body.release()
-		return p.refuse(h.Call)
+		return sc.refuseCall(h.Call)
 	}
-	c := p.newCall(h, bytes.Clone(fields), body)
+	c := sc.newCall(h, bytes.Clone(fields), body)
 	if c.m.inline || c.m.eager {
 		c.eager = !c.m.inline
-		if c.runHere() {
+		if c.runInline() {
 			return nil
 		}
-		c = p.newCall(h, c.fields, body)
+		c = sc.newCall(h, c.fields, body)
 	}
-	if err := p.acquire(&p.s.hops[h.Hop].heads, len(c.fields)); err != nil {
+	if err := sc.reserveMemory(&sc.s.hops[h.Hop].heads, len(c.fields)); err != nil {
 		body.release()
 		return err
 	}
-	switch free, begun := p.remember(c); {
+	switch free, started := sc.registerCall(c); {
 	case !free:
 		c.release()
-		return fmt.Errorf("%w: call number %d is in use", transport.ErrGarbage, h.Call)
-	case !begun:
+		return fmt.Errorf("%w: call number %d is in use", transport.ErrProtocol, h.Call)
+	case !started:
 		c.release()
-		return p.refuse(h.Call)
+		return sc.refuseCall(h.Call)
 	}
-	if c.m.waits {
+	if c.m.longPoll {
 		go c.run(func() {})
 		return nil
 	}
-	p.s.hops[h.Hop].run(c)
+	sc.s.hops[h.Hop].submit(c)
 	return nil
 }
 
-func (p *peer) newCall(h header, fields []byte, body load) *call {
-	c := &call{p: p, m: p.s.methods[h.Method], number: h.Call, start: time.Now(), before: h.Before, fields: fields, body: body}
+func (sc *serverConn) newCall(h header, fields []byte, body requestBody) *call {
+	c := &call{sc: sc, m: sc.s.methods[h.Method], number: h.Call, start: time.Now(), retries: h.Retries, fields: fields, body: body}
 	if c.m == nil {
-		c.m = p.s.unknown
+		c.m = sc.s.unknown
 	}
 	if h.Hop >= maxHops {
-		c.m = p.s.nested
+		c.m = sc.s.nested
 	}
-	wait := time.Duration(min(h.Left, uint64(maxWait.Microseconds()))) * time.Microsecond
-	if h.Left == 0 {
-		wait = p.s.cfg.Timeout()
+	wait := time.Duration(min(h.Timeout, uint64(maxTimeout.Microseconds()))) * time.Microsecond
+	if h.Timeout == 0 {
+		wait = sc.s.cfg.Timeout()
 	}
-	c.callContext = callContext{parent: p.ctx, deadline: c.start.Add(wait), hop: h.Hop, conn: p.conn, answers: &p.s.answers}
-	if c.m.waits {
-		c.parent = p.soft
+	c.callContext = callContext{parent: sc.ctx, deadline: c.start.Add(wait), hop: h.Hop, conn: sc.conn, replyBudget: &sc.s.replyBudget}
+	if c.m.longPoll {
+		c.parent = sc.pollCtx
 	}
-	if p.s.cfg.Tracer != nil && !c.m.waits && (h.Hop == 0 || h.Origin != (origin{})) {
-		c.traceIn(&h.Origin)
+	if sc.s.cfg.Tracer != nil && !c.m.longPoll && (h.Hop == 0 || h.Parent != (traceParent{})) {
+		c.startServerSpan(&h.Parent)
 	}
 	return c
 }
 
-// runHere executes and answers the call on the connection's reader. It is false when the handler has to wait.
-func (c *call) runHere() bool {
-	s := scratches.Get().(*scratch)
+// runInline executes the call and replies on the connection's reader goroutine. It returns false,
+// without replying, if an Eager handler would block.
+func (c *call) runInline() bool {
+	s := scratchPool.Get().(*scratch)
 	a := c.execute(s)
 	c.end()
-	if a.later {
-		c.left()
+	if a.wouldBlock {
+		c.releaseReplyBudget()
 		s.release()
 		return false
 	}
 	c.body.release()
-	c.answer(s, a, 0)
+	c.sendResponse(s, a, 0)
 	return true
 }
 
-// refuse tells the client that a call came too late.
-func (p *peer) refuse(number uint16) error {
-	s := scratches.Get().(*scratch)
+// refuseCall notifies the client that a call was not started because the server is draining.
+func (sc *serverConn) refuseCall(number uint16) error {
+	s := scratchPool.Get().(*scratch)
 	defer s.release()
-	return p.tc.Queue(s.encode(header{Kind: kindRefuse, Call: number}))
+	return sc.tc.Queue(s.encode(header{Kind: kindRefuse, Call: number}))
 }
 
-// run executes the call and answers it. done is called in between.
+// run executes the call, invokes done, and then sends the reply.
 func (c *call) run(done func()) {
 	if c.queued {
 		c.spent[zones.Queue].Store(int64(time.Since(c.start)))
 	}
-	s := scratches.Get().(*scratch)
+	s := scratchPool.Get().(*scratch)
 	a := c.execute(s)
 	c.end()
 	c.release()
 	done()
-	calls := c.p.forget(c.number) // before the client knows that the number is free
-	c.answer(s, a, calls)
-	c.p.done()
+	calls := c.sc.unregisterCall(c.number) // The reply lets the client reuse the call number, so free it first.
+	c.sendResponse(s, a, calls)
+	c.sc.finishCall()
 }
 
-// release gives back what the request holds.
+// release frees the request body and returns the request's memory budget.
 func (c *call) release() {
 	c.body.release()
-	heads := &c.p.s.hops[c.hop].heads
-	heads.Release(heads.share(len(c.fields)))
+	heads := &c.sc.s.hops[c.hop].heads
+	heads.Release(heads.weight(len(c.fields)))
 }
 
-// remember notes a call in progress, if its number is free and the server has not begun to stop since the call came: whoever
-// waits for the last answer may have gone on.
-func (p *peer) remember(c *call) (free, begun bool) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	free = p.calls[c.number] == nil
-	begun = free && !p.draining.Load()
-	if begun {
-		p.calls[c.number] = c
-		p.active++
+// registerCall records c as in flight, unless its number is in use or the connection is draining.
+// Draining is rechecked under mu because drain may already have seen no active calls.
+func (sc *serverConn) registerCall(c *call) (free, started bool) {
+	sc.mu.Lock()
+	defer sc.mu.Unlock()
+	free = sc.calls[c.number] == nil
+	started = free && !sc.draining.Load()
+	if started {
+		sc.calls[c.number] = c
+		sc.active++
 	}
-	return free, begun
+	return free, started
 }
 
-// forget makes a call's number free. It returns how many calls are in progress.
-func (p *peer) forget(number uint16) int {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.calls[number] = nil
-	return p.active
+// unregisterCall frees a call number and returns the number of active calls.
+func (sc *serverConn) unregisterCall(number uint16) int {
+	sc.mu.Lock()
+	defer sc.mu.Unlock()
+	sc.calls[number] = nil
+	return sc.active
 }
 
-// cancel ends the context of a call, if it is still in progress.
-func (p *peer) cancel(number uint16) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if c := p.calls[number]; c != nil {
+// cancelCall cancels a call's context if the call is still in flight.
+func (sc *serverConn) cancelCall(number uint16) {
+	sc.mu.Lock()
+	defer sc.mu.Unlock()
+	if c := sc.calls[number]; c != nil {
 		c.end()
 	}
 }
 
-// done notes that a call is answered.
-func (p *peer) done() {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.active--; p.active == 0 && p.quiet != nil {
-		close(p.quiet)
+// finishCall records that a reply has been sent.
+func (sc *serverConn) finishCall() {
+	sc.mu.Lock()
+	defer sc.mu.Unlock()
+	if sc.active--; sc.active == 0 && sc.idle != nil {
+		close(sc.idle)
 	}
 }
 
-// answer is what a call came to.
-type answer struct {
-	head    []byte
-	body    *bufpool.Buffer
-	outcome outcome
-	later   bool // none: the handler has to wait
+// response is the encoded result of a call.
+type response struct {
+	head       []byte
+	body       *bufpool.Buffer
+	outcome    outcome
+	wouldBlock bool // no result; the handler must be rerun on a worker
 }
 
-// execute calls the handler and encodes the answer with s. A handler's panic is its error.
-func (c *call) execute(s *scratch) (a answer) {
+// execute runs the handler and encodes the response into s. A panic becomes an EIO response.
+func (c *call) execute(s *scratch) (a response) {
 	defer func() {
 		if p := recover(); p != nil {
-			c.p.s.cfg.Log.Error("handler panicked", zap.String("method", c.m.name), zap.Any("error", p), zap.ByteString("stack", debug.Stack()))
-			a = c.failure(s, wire.Damaged("%s: internal error", c.m.name))
+			c.sc.s.cfg.Log.Error("RPC handler panicked; returning EIO", zap.String("method", c.m.name), zap.Any("error", p), zap.ByteString("stack", debug.Stack()))
+			a = c.errorResponse(s, wire.Damaged("%s: internal error", c.m.name))
 		}
 	}()
 	if c.queued && c.Err() != nil {
-		return c.failure(s, c.Err())
+		return c.errorResponse(s, c.Err())
 	}
 	resp, body, err := c.m.handle(c, c.fields, c.body.Buffer)
 	if err != nil {
 		body.Release()
-		if c.eager && errors.Is(err, errLater) {
-			return answer{later: true}
+		if c.eager && errors.Is(err, errWouldBlock) {
+			return response{wouldBlock: true}
 		}
-		return c.failure(s, err)
+		return c.errorResponse(s, err)
 	}
 	head := s.encode(header{Kind: kindReply, Call: c.number}, &s.st, resp)
 	if body != nil && len(body.B) > transport.MaxBody || len(head) > transport.MaxHead {
 		body.Release()
-		return c.failure(s, fmt.Errorf("%w: reply of %s", transport.ErrTooLong, c.m.name))
+		return c.errorResponse(s, fmt.Errorf("%w: reply of %s", transport.ErrTooLong, c.m.name))
 	}
-	return answer{head: head, body: body}
+	return response{head: head, body: body}
 }
 
-// failure returns the answer for a handler's error.
-func (c *call) failure(s *scratch, err error) answer {
+// errorResponse encodes a handler error, and logs it if it is unexpected.
+func (c *call) errorResponse(s *scratch, err error) response {
 	st, known := statusOf(err)
 	if !known {
-		c.p.s.cfg.Log.Error("call failed", zap.String("method", c.m.name), zap.String("peer", c.p.tc.RemoteAddr()), zap.Error(err))
+		c.sc.s.cfg.Log.Error("RPC handler failed; returning EIO", zap.String("method", c.m.name), zap.String("peer", c.sc.tc.RemoteAddr()), zap.Error(err))
 	}
-	return answer{head: s.encode(header{Kind: kindReply, Call: c.number}, st), outcome: outcomeOf(st)}
+	return response{head: s.encode(header{Kind: kindReply, Call: c.number}, st), outcome: outcomeOf(st)}
 }
 
-// traceLevel is the log level at which every call has its line.
+// traceLevel is the log level at which every call is logged.
 const traceLevel = zap.DebugLevel - 1
 
-// answer counts the call and transmits a, as one of so many calls in progress. It gives back s and the body.
-func (c *call) answer(s *scratch, a answer, calls int) {
+// sendResponse records the call's statistics and sends a. calls is the number of calls in flight on
+// the connection. It releases s and the response body.
+func (c *call) sendResponse(s *scratch, a response, calls int) {
 	defer s.release()
-	defer c.left()
+	defer c.releaseReplyBudget()
 	elapsed := time.Since(c.start)
-	if c.m.waits {
-		elapsed = 0 // nobody worked
+	if c.m.longPoll {
+		elapsed = 0 // long polls would distort the latency statistics
 	}
-	c.m.stats.done(a.outcome, elapsed)
+	c.m.stats.recordCall(a.outcome, elapsed)
 	if c.span != nil {
-		c.endTrace(a.outcome)
+		c.endServerSpan(a.outcome)
 	}
-	if l := c.p.s.cfg.Log; l.Core().Enabled(traceLevel) {
-		l.Log(traceLevel, "call answered", zap.String("method", c.m.name), zap.String("peer", c.p.tc.RemoteAddr()),
+	if l := c.sc.s.cfg.Log; l.Core().Enabled(traceLevel) {
+		l.Log(traceLevel, "RPC completed", zap.String("method", c.m.name), zap.String("peer", c.sc.tc.RemoteAddr()),
 			zap.Stringer("code", a.outcome), zap.Duration("elapsed", elapsed))
 	}
 	r := zones.Request{In: int64(len(c.fields) + c.body.n), Out: int64(len(a.head)), Class: classOf(a.outcome), Elapsed: elapsed}
@@ -240,29 +242,29 @@ func (c *call) answer(s *scratch, a answer, calls int) {
 	if a.body != nil {
 		r.Out += int64(len(a.body.B))
 		defer a.body.Release()
-		c.p.giving.begin(len(a.body.B))
-		defer c.p.giving.end()
+		c.sc.outbound.begin(len(a.body.B))
+		defer c.sc.outbound.end()
 		s.parts[0] = a.body.B
 		body = s.parts[:]
-		c.p.s.stats.sent.Add(uint64(len(a.body.B)))
+		c.sc.s.stats.sent.Add(uint64(len(a.body.B)))
 	}
-	c.p.s.stats.sent.Add(uint64(len(a.head)))
-	route := c.p.s.routes[0]
+	c.sc.s.stats.sent.Add(uint64(len(a.head)))
+	zone := c.sc.s.serverZones[0]
 	if c.m.bulk {
-		route = c.p.s.routes[1]
-		c.p.conn.CarryBulk()
+		zone = c.sc.s.serverZones[1]
+		c.sc.conn.CarryBulk()
 	}
-	c.p.conn.Done(route, r)
-	if r.Class != zones.Retry && !c.m.waits { // it is the last attempt
-		elapsed += c.before.Elapsed
+	c.sc.conn.Done(zone, r)
+	if r.Class != zones.Retry && !c.m.longPoll { // final attempt: include earlier ones
+		elapsed += c.retries.Elapsed
 	}
-	if slow := c.p.s.cfg.Slow(); slow > 0 && elapsed >= slow {
-		c.p.s.cfg.Zones.NoteSlow(c.m.name, c.p.tc.RemoteAddr(), &r, &c.spent, c.before)
+	if slow := c.sc.s.cfg.Slow(); slow > 0 && elapsed >= slow {
+		c.sc.s.cfg.Zones.NoteSlow(c.m.name, c.sc.tc.RemoteAddr(), &r, &c.spent, c.retries)
 	}
-	// A lost connection shows in its reader, which also flushes what it queues.
+	// The reader goroutine detects connection errors and flushes the replies that it queues.
 	if c.m.inline || c.eager {
-		_ = c.p.tc.Queue(a.head, body...)
+		_ = c.sc.tc.Queue(a.head, body...)
 	} else {
-		_ = transmit(c.p.tc, calls, a.head, body...)
+		_ = sendFrame(c.sc.tc, calls, a.head, body...)
 	}
 }

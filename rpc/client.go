@@ -22,52 +22,53 @@ import (
 // ClientConfig configures a Client.
 type ClientConfig struct {
 	Transport  transport.Transport   // required
-	Timeout    time.Duration         // of a call whose context has no deadline; 0 means 30 s
-	Log        *zap.Logger           // nil means none
-	Registerer prometheus.Registerer // nil means that nothing is exported
-	Zones      *zones.Set            // counts calls by node; nil means that nobody wants to know
-	Tracer     trace.Tracer          // nil means that calls are not traced
+	Timeout    time.Duration         // for calls without a context deadline; 0 means 30 s
+	Log        *zap.Logger           // nil disables logging
+	Registerer prometheus.Registerer // nil disables metrics export
+	Zones      *zones.Set            // per-node call statistics; nil disables them
+	Tracer     trace.Tracer          // nil disables tracing
 }
 
-// Client calls methods at any number of nodes. It keeps connections: for each node one for [Call] and two for [CallBulk],
-// and further ones for calls made within a handler.
+// Client sends RPCs to any number of nodes and is safe for concurrent use. For each node it keeps
+// one connection for [Call] and up to two for [CallBulk]. Calls made from a handler use a separate
+// set of connections for each hop.
 type Client struct {
 	cfg     ClientConfig
-	ctx     context.Context // ends with the client
+	ctx     context.Context // canceled by Close
 	cancel  context.CancelFunc
-	ended   sync.WaitGroup
-	stats   *traffic
+	wg      sync.WaitGroup
+	stats   *trafficStats
 	methods atomic.Pointer[map[uint16]*methodStats]
 
-	mu     sync.RWMutex
-	routes map[routeKey]*route // nil when closed
+	mu    sync.RWMutex
+	pools map[poolKey]*connPool // nil when closed
 }
 
-// NewClient returns a client without connections.
+// NewClient returns a client that connects on demand.
 func NewClient(cfg ClientConfig) *Client {
 	cfg.Timeout = cmp.Or(cfg.Timeout, 30*time.Second)
 	if cfg.Log == nil {
 		cfg.Log = zap.NewNop()
 	}
-	c := &Client{cfg: cfg, routes: map[routeKey]*route{}}
+	c := &Client{cfg: cfg, pools: map[poolKey]*connPool{}}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
-	c.stats = newTraffic(cfg.Registerer, "benchfs_rpc_client_", "Calls made.", "Time from a call to its answer.")
+	c.stats = newTrafficStats(cfg.Registerer, "benchfs_rpc_client_", "RPCs issued.", "RPC latency observed by the client.")
 	c.methods.Store(&map[uint16]*methodStats{})
 	return c
 }
 
-// Close ends all connections. Calls in progress fail.
+// Close closes all connections and fails the calls in flight.
 func (c *Client) Close() error {
 	c.mu.Lock()
-	c.routes = nil
+	c.pools = nil
 	c.mu.Unlock()
 	c.cancel()
-	c.ended.Wait()
+	c.wg.Wait()
 	return nil
 }
 
-// Call executes method m at the node that listens on addr. It ends with the reply, with the *[wire.Status] that the node
-// answered, with [ErrUnavailable] or with [ErrUnknown]. It does not repeat what was sent.
+// Call invokes method m on the node at addr. The error is a *[wire.Status] returned by the node, or
+// wraps [ErrUnavailable] or [ErrUnknown]. A request that has been sent is never retried.
 func Call[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](ctx context.Context, c *Client, addr string, m wire.Method[Req, Resp], req *Req) (*Resp, error) {
 	resp := new(Resp)
 	q := request{id: m.ID, name: m.Name, fields: PQ(req), reply: PS(resp)}
@@ -77,9 +78,9 @@ func Call[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](ctx context.Contex
 	return resp, nil
 }
 
-// CallBulk is [Call] for methods whose frames carry data: out is sent behind the request, and the n bytes that the reply
-// carries are put into in. Both belong to the caller again as soon as CallBulk returns; when ctx ends while data is moving,
-// that may take a second more.
+// CallBulk is [Call] for methods with a frame body. It sends out as the request body and reads the
+// n bytes of the reply body directly into in. Neither buffer is retained. If ctx is canceled during
+// a transfer, CallBulk may take up to one second to release them and return.
 func CallBulk[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](ctx context.Context, c *Client, addr string, m wire.Method[Req, Resp], req *Req,
 	out [][]byte, in []byte,
 ) (resp *Resp, n int, err error) {
@@ -91,7 +92,7 @@ func CallBulk[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](ctx context.Co
 	return resp, n, nil
 }
 
-// request is what a call wants, with its types erased.
+// request is the type-erased, client-side state of one call.
 type request struct {
 	id     uint16
 	name   string
@@ -101,17 +102,17 @@ type request struct {
 	out    [][]byte
 	in     []byte
 
-	hop      uint8
-	origin   origin
-	before   zones.Retries
-	heads    [2]int // bytes of the request and the answer besides their data
-	start    time.Time
-	sent     time.Time // when a connection had been found, if that is counted
-	deadline time.Time
-	timed    bool // the context ends at the deadline by itself
+	hop            uint8
+	parent         traceParent
+	retries        zones.Retries
+	headBytes      [2]int // request and reply sizes, excluding bodies
+	start          time.Time
+	sent           time.Time // when a connection was obtained; set only if zones are enabled
+	deadline       time.Time
+	ctxHasDeadline bool // the caller's context enforces the deadline
 }
 
-// outBytes returns the length of the request's data.
+// outBytes returns the length of the request body.
 func (q *request) outBytes() (n int) {
 	for _, p := range q.out {
 		n += len(p)
@@ -119,62 +120,64 @@ func (q *request) outBytes() (n int) {
 	return n
 }
 
-// heavy reports whether much data moves.
-func (q *request) heavy() bool { return q.outBytes()+len(q.in) >= heavyBytes }
+// isLarge reports whether the call transfers at least largeCallBytes.
+func (q *request) isLarge() bool { return q.outBytes()+len(q.in) >= largeCallBytes }
 
-// do executes q at addr. It returns the bytes put into q.in.
+// do executes q at addr and returns the number of bytes read into q.in.
 func (c *Client) do(ctx context.Context, addr string, q *request) (n int, err error) {
-	caller := serving(ctx)
+	caller := callFromContext(ctx)
 	if caller != nil {
 		if caller.eager {
-			return 0, errLater
+			return 0, errWouldBlock
 		}
 		q.hop = caller.hop + 1
 	} else {
-		q.before, _ = ctx.Value(againKey{}).(zones.Retries)
+		q.retries, _ = ctx.Value(retriesKey{}).(zones.Retries)
 	}
 	q.start = time.Now()
-	if q.deadline, q.timed = ctx.Deadline(); !q.timed {
+	if q.deadline, q.ctxHasDeadline = ctx.Deadline(); !q.ctxHasDeadline {
 		q.deadline = q.start.Add(c.cfg.Timeout)
 	}
 	var span trace.Span
 	if c.cfg.Tracer != nil {
-		span = c.traceOut(ctx, caller, addr, q)
+		span = c.startClientSpan(ctx, caller, addr, q)
 	}
-	peer := c.upstream(addr, q)
-	n, err = c.try(ctx, addr, q, peer != nil)
+	peer := c.upstreamZone(addr, q)
+	n, err = c.roundTrip(ctx, addr, q, peer != nil)
 	elapsed := time.Since(q.start)
-	q.count(peer, n, elapsed, err)
+	q.recordUpstream(peer, n, elapsed, err)
 	if caller != nil {
 		caller.spent[zones.Network].Add(int64(elapsed))
 	}
-	c.method(q).done(outcomeOfError(err), elapsed)
+	c.statsFor(q).recordCall(outcomeOfError(err), elapsed)
 	if span != nil {
 		endSpan(span, outcomeOfError(err))
 	}
 	return n, err
 }
 
-// try calls, and once more when the connection at hand proves to be closed before the call was sent.
-func (c *Client) try(ctx context.Context, addr string, q *request, timed bool) (n int, err error) {
+// roundTrip sends q and waits for the reply. It reconnects if a pooled connection turns out to be
+// closed before anything was sent.
+func (c *Client) roundTrip(ctx context.Context, addr string, q *request, timed bool) (n int, err error) {
 	for {
-		l, fresh, err := c.line(ctx, addr, q)
+		cc, fresh, err := c.getConn(ctx, addr, q)
 		if err != nil {
 			return 0, &callError{kind: ErrUnavailable, method: q.name, addr: addr, cause: err}
 		}
 		if timed {
 			q.sent = time.Now()
 		}
-		n, err = l.call(ctx, q)
+		n, err = cc.call(ctx, q)
 		if errors.Is(err, transport.ErrUnsent) && !fresh {
 			continue
 		}
-		return n, q.explain(addr, err)
+		return n, q.classifyError(addr, err)
 	}
 }
 
-// explain turns what a connection says of a failed call into what callers of the package are told.
-func (q *request) explain(addr string, err error) error {
+// classifyError wraps a connection error in ErrUnavailable or ErrUnknown. A status is returned
+// unchanged.
+func (q *request) classifyError(addr string, err error) error {
 	if err == nil {
 		return nil
 	}
@@ -182,13 +185,13 @@ func (q *request) explain(addr string, err error) error {
 		return err
 	}
 	kind := ErrUnknown
-	if errors.Is(err, errNotBegun) || errors.Is(err, transport.ErrUnsent) {
+	if errors.Is(err, errNotStarted) || errors.Is(err, transport.ErrUnsent) {
 		kind = ErrUnavailable
 	}
 	return &callError{kind: kind, method: q.name, addr: addr, cause: err}
 }
 
-// outcomeOfError is what the label code says of a finished call.
+// outcomeOfError maps a call's error to the value of the "code" label.
 func outcomeOfError(err error) outcome {
 	if err == nil {
 		return outcomeOK
@@ -203,8 +206,8 @@ func outcomeOfError(err error) outcome {
 	return outcomeUnknown
 }
 
-// method returns the counters of q's method.
-func (c *Client) method(q *request) *methodStats {
+// statsFor returns the counters for q's method, creating them on first use.
+func (c *Client) statsFor(q *request) *methodStats {
 	if s := (*c.methods.Load())[q.id]; s != nil {
 		return s
 	}

@@ -15,24 +15,24 @@ type connStats struct {
 	refused *prometheus.CounterVec
 }
 
-// reasons are the values of the label reason, by the error that a peer was refused for. The last is for all others.
+// reasons maps rejection errors to values of the "reason" label. The last entry is the default.
 var reasons = []struct {
 	err  error
 	name string
 }{
 	{errBusy, "busy"},
 	{transport.ErrTooLong, "too_long"},
-	{transport.ErrSilent, "silent"},
-	{transport.ErrGarbage, "garbage"},
+	{transport.ErrTimeout, "silent"},
+	{transport.ErrProtocol, "garbage"},
 	{transport.ErrUntrusted, "untrusted"},
 	{nil, "other"},
 }
 
 func newConnStats(reg prometheus.Registerer) *connStats {
 	c := &connStats{
-		open:    prometheus.NewGauge(prometheus.GaugeOpts{Name: "benchfs_rpc_connections", Help: "Connections being served."}),
-		total:   prometheus.NewCounter(prometheus.CounterOpts{Name: "benchfs_rpc_connections_total", Help: "Connections served."}),
-		refused: prometheus.NewCounterVec(prometheus.CounterOpts{Name: "benchfs_rpc_connections_refused_total", Help: "Peers turned away or cut off."}, []string{"reason"}),
+		open:    prometheus.NewGauge(prometheus.GaugeOpts{Name: "benchfs_rpc_connections", Help: "Open RPC connections."}),
+		total:   prometheus.NewCounter(prometheus.CounterOpts{Name: "benchfs_rpc_connections_total", Help: "RPC connections accepted."}),
+		refused: prometheus.NewCounterVec(prometheus.CounterOpts{Name: "benchfs_rpc_connections_refused_total", Help: "RPC connections rejected or dropped by the server."}, []string{"reason"}),
 	}
 	for _, r := range reasons {
 		c.refused.WithLabelValues(r.name)
@@ -41,8 +41,8 @@ func newConnStats(reg prometheus.Registerer) *connStats {
 	return c
 }
 
-// refuse counts a refused peer and returns the reason's name.
-func (c *connStats) refuse(err error) string {
+// recordRejection counts a rejected peer and returns the reason label.
+func (c *connStats) recordRejection(err error) string {
 	for _, r := range reasons {
 		if r.err == nil || errors.Is(err, r.err) {
 			c.refused.WithLabelValues(r.name).Inc()
@@ -52,7 +52,7 @@ func (c *connStats) refuse(err error) string {
 	return ""
 }
 
-// isFault reports whether a connection ended because of what its peer did, rather than because it was lost.
-func isFault(err error) bool {
-	return errors.Is(err, transport.ErrTooLong) || errors.Is(err, transport.ErrSilent) || errors.Is(err, transport.ErrGarbage)
+// isPeerFault reports whether err indicates a misbehaving peer rather than a lost connection.
+func isPeerFault(err error) bool {
+	return errors.Is(err, transport.ErrTooLong) || errors.Is(err, transport.ErrTimeout) || errors.Is(err, transport.ErrProtocol)
 }

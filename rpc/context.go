@@ -11,53 +11,55 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
-// callContext is the context of one call at the server. Most handlers never wait for it, so the timer behind it is only
-// made for one that does.
+// callContext is the context passed to a handler. Most handlers never wait on it, so the underlying
+// context and its timer are created lazily.
 type callContext struct {
-	parent   context.Context // ends with the connection
-	deadline time.Time
-	hop      uint8
-	eager    bool // on the connection's reader, where nothing may wait
-	conn     *zones.Connection
-	spent    zones.Spent
-	span     trace.Span // nil when the call is not traced
-	answers  *room
-	taken    int64 // of answers
+	parent      context.Context // canceled when the connection closes
+	deadline    time.Time
+	hop         uint8
+	eager       bool // running on the connection's reader, which must not block
+	conn        *zones.Connection
+	spent       zones.Spent
+	span        trace.Span // nil when the call is not traced
+	replyBudget *memoryBudget
+	reserved    int64 // bytes reserved from replyBudget
 
 	mu     sync.Mutex
-	ctx    context.Context // nil until somebody waits
+	ctx    context.Context // created lazily
 	cancel context.CancelFunc
 	ended  bool
 }
 
 type callKey struct{}
 
-// serving returns the call that is served with ctx, or nil.
-func serving(ctx context.Context) *callContext {
+// callFromContext returns the server call that ctx belongs to, or nil.
+func callFromContext(ctx context.Context) *callContext {
 	c, _ := ctx.Value(callKey{}).(*callContext)
 	return c
 }
 
-type againKey struct{}
+type retriesKey struct{}
 
-// Again returns a context for a call that was attempted before. The node that answers it counts those attempts among the reasons why it was slow.
-func Again(ctx context.Context, before zones.Retries) context.Context {
-	return context.WithValue(ctx, againKey{}, before)
+// WithRetries returns a context that marks calls as retries. The server includes the earlier
+// attempts in its slow request log.
+func Again(ctx context.Context, retries zones.Retries) context.Context {
+	return context.WithValue(ctx, retriesKey{}, retries)
 }
 
-var errLater = errors.New("this handler has to wait")
+var errWouldBlock = errors.New("handler would block")
 
-// MayWait is called by the handler of an [Eager] method before it waits for anything. It returns nil when it may. Otherwise the
-// handler returns the error, and is called again where it may. Calls of other nodes with ctx ask by themselves.
+// MayWait must be called by an [Eager] handler before it blocks. It returns nil if blocking is
+// allowed. Otherwise the handler must return the error, and is then rerun on a worker. [Call] and
+// [CallBulk] perform this check themselves.
 func MayWait(ctx context.Context) error {
-	if c := serving(ctx); c != nil && c.eager {
-		return errLater
+	if c := callFromContext(ctx); c != nil && c.eager {
+		return errWouldBlock
 	}
 	return nil
 }
 
-// full returns a context of the standard library with the same fate.
-func (c *callContext) full() context.Context {
+// stdContext returns the equivalent standard context, creating it on first use.
+func (c *callContext) stdContext() context.Context {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.ctx == nil {
@@ -83,7 +85,7 @@ func (c *callContext) end() {
 func (c *callContext) Deadline() (time.Time, bool) { return c.deadline, true }
 
 // Done implements [context.Context].
-func (c *callContext) Done() <-chan struct{} { return c.full().Done() }
+func (c *callContext) Done() <-chan struct{} { return c.stdContext().Done() }
 
 // Err implements [context.Context].
 func (c *callContext) Err() error {
@@ -111,5 +113,5 @@ func (c *callContext) Value(key any) any {
 	if key == (zones.ConnectionKey{}) {
 		return c.conn
 	}
-	return c.full().Value(key)
+	return c.stdContext().Value(key)
 }

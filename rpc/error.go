@@ -8,13 +8,14 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// What a call ends with when no answer came. Both wrap the cause; an answer that is not OK is a *[wire.Status].
+// Errors for calls that received no reply. The returned error also wraps the cause. An error reply
+// is a *[wire.Status] instead.
 var (
-	ErrUnavailable = errors.New("node unavailable") // the call was certainly not executed
-	ErrUnknown     = errors.New("outcome unknown")  // it was sent, and may or may not have been executed
+	ErrUnavailable = errors.New("node unavailable") // definitely not executed
+	ErrUnknown     = errors.New("outcome unknown")  // sent, and possibly executed
 )
 
-// callError is ErrUnavailable or ErrUnknown with its circumstances.
+// callError adds the method, address and cause to ErrUnavailable or ErrUnknown.
 type callError struct {
 	kind   error
 	method string
@@ -30,8 +31,8 @@ func (e *callError) Error() string {
 // Unwrap returns the kind and the cause.
 func (e *callError) Unwrap() []error { return []error{e.kind, e.cause} }
 
-// statusOf returns what a caller is told of a handler's error. known is false for an error that no caller can make sense
-// of, which belongs into the log.
+// statusOf converts a handler error to a wire status. known is false for an unexpected error, which
+// the server should log.
 func statusOf(err error) (st *wire.Status, known bool) {
 	var errno syscall.Errno
 	switch {

@@ -19,14 +19,14 @@ import (
 	"github.com/benchfs/benchfs/transport/tcp"
 )
 
-// TestHandlerErrors checks what a caller gets to see of a handler's error.
+// TestHandlerErrors checks how handler errors are reported to the caller.
 func TestHandlerErrors(t *testing.T) {
 	moved := &wire.Status{Class: wire.Redirect, Errno: syscall.EAGAIN, Addr: "there:1", Epoch: 7, Text: "moved"}
 	tests := []struct {
 		name   string
 		err    error
 		class  wire.Class
-		target error // that the caller's error is
+		target error // matched with errors.Is
 	}{
 		{"status", moved, wire.Redirect, syscall.EAGAIN},
 		{"wrapped status", fmt.Errorf("read: %w", wire.Fail(syscall.EROFS)), wire.Errno, syscall.EROFS},
@@ -65,7 +65,7 @@ func TestHandlerErrors(t *testing.T) {
 	}
 }
 
-func TestNobodyThere(t *testing.T) {
+func TestConnectionRefused(t *testing.T) {
 	client := rpc.NewClient(rpc.ClientConfig{Transport: loopback.New(loopback.Config{}).Node("client")})
 	_, err := rpc.Call(t.Context(), client, "nowhere:1", echo, &text{})
 	if !errors.Is(err, rpc.ErrUnavailable) || !errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, rpc.ErrUnknown) {
@@ -77,8 +77,8 @@ func TestNobodyThere(t *testing.T) {
 	}
 }
 
-// TestNodeDies checks that a call whose node dies under it has an unknown outcome, and that the next one finds the node's
-// successor.
+// TestNodeDies checks that a call interrupted by a node crash has an unknown outcome, and that the
+// client reconnects after the restart.
 func TestNodeDies(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := loopback.New(loopback.Config{})
@@ -140,9 +140,9 @@ func TestTooLong(t *testing.T) {
 		t.Errorf("long reply: %v, want class broken", err)
 	}
 	if _, _, err := rpc.CallBulk(t.Context(), h.client, h.addr, store, &text{}, nil, make([]byte, 99)); !errors.As(err, &st) || st.Class != wire.Broken {
-		t.Errorf("more data than asked for: %v, want class broken", err)
+		t.Errorf("reply larger than the buffer: %v, want class broken", err)
 	}
 	if r, err := rpc.Call(t.Context(), h.client, h.addr, echo, &text{"x"}); err != nil || len(r.S) != transport.MaxHead/2 {
-		t.Errorf("the connection did not survive: %v", err)
+		t.Errorf("call after oversized frames: %v", err)
 	}
 }

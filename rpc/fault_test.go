@@ -16,8 +16,8 @@ import (
 	"github.com/benchfs/benchfs/transport/loopback"
 )
 
-// slow is a transport whose large bodies stand still, half arrived or half sent, until go is closed.
-type slow struct {
+// slowTransport stalls frames in the middle of a body transfer until resume is closed.
+type slowTransport struct {
 	transport.Transport
 	in, out bool
 	began   chan struct{}
@@ -26,14 +26,14 @@ type slow struct {
 
 type slowConn struct {
 	transport.Conn
-	*slow
+	*slowTransport
 	closed chan struct{}
 	once   sync.Once
 }
 
-func (s *slow) Dial(ctx context.Context, addr string) (transport.Conn, error) {
+func (s *slowTransport) Dial(ctx context.Context, addr string) (transport.Conn, error) {
 	c, err := s.Transport.Dial(ctx, addr)
-	return &slowConn{Conn: c, slow: s, closed: make(chan struct{})}, err
+	return &slowConn{Conn: c, slowTransport: s, closed: make(chan struct{})}, err
 }
 
 func (c *slowConn) Close() error {
@@ -41,7 +41,7 @@ func (c *slowConn) Close() error {
 	return c.Conn.Close()
 }
 
-// stall returns when the transport may go on. It is false when the connection was closed instead.
+// stall blocks until the transfer is resumed. It returns false if the connection is closed first.
 func (c *slowConn) stall() bool {
 	close(c.began)
 	select {
@@ -72,25 +72,25 @@ func (c *slowConn) Recv(place transport.Place) ([]byte, []byte, error) {
 	return head, body, err
 }
 
-// TestLetGo cancels calls whose data is on its way. They return when their memory is no longer in use: soon when the data
-// goes on to move, and with the connection when it does not.
-func TestLetGo(t *testing.T) {
+// TestCancelDuringTransfer checks that a canceled call returns only once its buffers are unused:
+// promptly if the transfer resumes, and after closing the connection if it stays stalled.
+func TestCancelDuringTransfer(t *testing.T) {
 	for _, tt := range []struct {
 		name    string
 		in, out bool
 		resumes bool
-		err     error // besides nil, which means that the answer came in the end
+		err     error // nil is also accepted if the transfer resumes
 	}{
-		{"reply moves", true, false, true, nil},
+		{"reply resumes", true, false, true, nil},
 		{"reply stalls", true, false, false, rpc.ErrUnknown},
-		{"request moves", false, true, true, rpc.ErrUnknown},
+		{"request resumes", false, true, true, rpc.ErrUnknown},
 		{"request stalls", false, true, false, rpc.ErrUnknown},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := loopback.New(loopback.Config{})
 				h := start(t, n.Node("node"), rpc.ServerConfig{}, serveEcho)
-				tr := &slow{Transport: n.Node("client"), in: tt.in, out: tt.out, began: make(chan struct{}), resume: make(chan struct{})}
+				tr := &slowTransport{Transport: n.Node("client"), in: tt.in, out: tt.out, began: make(chan struct{}), resume: make(chan struct{})}
 				client := rpc.NewClient(rpc.ClientConfig{Transport: tr})
 				defer client.Close()
 				ctx, cancel := context.WithCancel(t.Context())
@@ -105,7 +105,7 @@ func TestLetGo(t *testing.T) {
 				synctest.Wait()
 				select {
 				case err := <-returned:
-					t.Fatalf("returned %v while its memory was in use", err)
+					t.Fatalf("call returned %v while its buffers were in use", err)
 				default:
 				}
 				begin := time.Now()
@@ -117,15 +117,15 @@ func TestLetGo(t *testing.T) {
 					t.Errorf("err = %v after %v, want %v", err, time.Since(begin), tt.err)
 				}
 				if err == nil && !bytes.Equal(in, out) {
-					t.Error("the data did not arrive")
+					t.Error("reply body differs from request body")
 				}
 			})
 		})
 	}
 }
 
-// TestFaults calls over a network that delays, breaks and cuts connections, and holds the client to its word: an answer is the
-// right one, what was unavailable was not executed, and nothing is executed twice.
+// TestFaults injects delays, connection resets and partitions. Replies must match their requests,
+// ErrUnavailable must imply no execution, and no call may execute twice.
 func TestFaults(t *testing.T) {
 	counts := map[string]int{}
 	for seed := range uint64(4) {
@@ -134,7 +134,7 @@ func TestFaults(t *testing.T) {
 		})
 	}
 	if counts["ok"] == 0 || counts["unavailable"] == 0 || counts["unknown"] == 0 {
-		t.Errorf("the faults showed nothing: %v", counts)
+		t.Errorf("fault injection did not produce every outcome: %v", counts)
 	}
 }
 
@@ -163,7 +163,7 @@ func testFaults(t *testing.T, seed uint64, counts map[string]int) {
 				r, got, err := rpc.CallBulk(ctx, client, h.addr, store, &text{id}, [][]byte{[]byte(id)}, in)
 				cancel()
 				if err == nil && (r.S != id || string(in[:got]) != id) {
-					t.Errorf("call %s got the answer of %s with %q", id, r.S, in[:got])
+					t.Errorf("call %s got the reply to %s with body %q", id, r.S, in[:got])
 				}
 				mu.Lock()
 				outcomes[id] = err
@@ -183,7 +183,7 @@ func testFaults(t *testing.T, seed uint64, counts map[string]int) {
 		}
 	}()
 	callers.Wait()
-	time.Sleep(time.Second) // what was held back arrives
+	time.Sleep(time.Second) // let delayed frames arrive
 	mu.Lock()
 	defer mu.Unlock()
 	for id, err := range outcomes {

@@ -10,38 +10,39 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// kind says what a frame is.
+// kind is the frame type.
 type kind uint8
 
 const (
-	kindWelcome kind = iota + 1 // server's first frame: the connection takes calls
-	kindBusy                    // or: it does not, there are too many
-	kindCall                    // a request; its fields follow
-	kindReply                   // a wire.Status follows, and after an OK the reply's fields
-	kindRefuse                  // the call was not begun and will not be
-	kindCancel                  // the caller has stopped waiting; the call is answered all the same
-	kindDrain                   // the server is about to stop: send nothing new
+	kindWelcome kind = iota + 1 // first server frame: connection accepted
+	kindBusy                    // first server frame: connection limit reached
+	kindCall                    // followed by the request fields
+	kindReply                   // followed by a wire.Status and, if OK, the reply fields
+	kindRefuse                  // the call was not and will not be started
+	kindCancel                  // the caller stopped waiting; the server still replies
+	kindDrain                   // the server is shutting down; send no new calls
 )
 
-// maxCalls is the number of calls that can be in progress on one connection. Their numbers are below it, and one is free
-// again when its answer has arrived. So a server never has to stop reading for want of room, and sees every cancellation.
+// maxCalls limits the calls in flight on one connection. Call numbers are less than maxCalls and
+// are reused only after the reply arrives. The server therefore never stops reading to limit the
+// number of calls, and sees every cancellation.
 const maxCalls = 256
 
-// header begins the head of every frame.
+// header is the common prefix of every frame head.
 type header struct {
-	Kind   kind
-	Call   uint16 // number of the call; unique among those in progress on the connection
-	Method uint16
-	Hop    uint8  // how many calls led to this one
-	Left   uint64 // µs the caller will wait; 0 = as long as the server wants
-	Origin origin // zero unless the call is traced
-	Before zones.Retries
+	Kind    kind
+	Call    uint16 // call number; unique among the connection's calls in flight
+	Method  uint16
+	Hop     uint8       // nesting depth; 0 for a client's call
+	Timeout uint64      // microseconds; 0 selects the server's default
+	Parent  traceParent // zero unless the call is traced
+	Retries zones.Retries
 }
 
-// These are added to the hop of a call.
+// Flags encoded in the high bits of the hop field.
 const (
-	traced   = 0x80 // its origin follows
-	repeated = 0x40 // and then the attempts before it
+	flagTraced  = 0x80 // the parent span follows the timeout
+	flagRetried = 0x40 // the count and duration of earlier attempts come last
 )
 
 // Code implements [codec.Message].
@@ -52,32 +53,32 @@ func (h *header) Code(c *codec.Coder) {
 	}
 	codec.Uint(c, &h.Call)
 	if h.Call >= maxCalls {
-		c.Fail("call number %d", h.Call)
+		c.Fail("invalid call number %d", h.Call)
 	}
 	if h.Kind != kindCall {
 		return
 	}
 	codec.Uint(c, &h.Method)
 	hop := h.Hop
-	if h.Origin != (origin{}) {
-		hop |= traced
+	if h.Parent != (traceParent{}) {
+		hop |= flagTraced
 	}
-	if h.Before.Count > 0 {
-		hop |= repeated
+	if h.Retries.Count > 0 {
+		hop |= flagRetried
 	}
 	codec.Uint(c, &hop)
-	h.Hop = hop &^ (traced | repeated)
-	codec.Uint(c, &h.Left)
-	if hop&traced != 0 {
-		h.Origin.Code(c)
+	h.Hop = hop &^ (flagTraced | flagRetried)
+	codec.Uint(c, &h.Timeout)
+	if hop&flagTraced != 0 {
+		h.Parent.Code(c)
 	}
-	if hop&repeated != 0 {
-		codec.Int(c, &h.Before.Count)
-		codec.Int(c, &h.Before.Elapsed)
+	if hop&flagRetried != 0 {
+		codec.Int(c, &h.Retries.Count)
+		codec.Int(c, &h.Retries.Elapsed)
 	}
 }
 
-// scratch is memory to encode and decode with, used again and again.
+// scratch is pooled state for encoding and decoding without allocation.
 type scratch struct {
 	codec.Coder
 	buf   []byte
@@ -86,9 +87,9 @@ type scratch struct {
 	st    wire.Status
 }
 
-var scratches = sync.Pool{New: func() any { return &scratch{buf: make([]byte, 0, 512)} }}
+var scratchPool = sync.Pool{New: func() any { return &scratch{buf: make([]byte, 0, 512)} }}
 
-// encode returns the head made of h and the messages behind it, valid until release.
+// encode returns a frame head consisting of h followed by ms. It is valid until release.
 func (s *scratch) encode(h header, ms ...codec.Message) []byte {
 	s.Coder = *codec.NewEncoder(s.buf[:0])
 	s.h = h
@@ -100,40 +101,40 @@ func (s *scratch) encode(h header, ms ...codec.Message) []byte {
 	return s.buf
 }
 
-// release gives s back, unless it has grown out of proportion.
+// release returns s to the pool unless its buffer has grown too large.
 func (s *scratch) release() {
 	s.Coder = codec.Coder{}
 	s.parts[0] = nil
 	s.st = wire.Status{}
 	if cap(s.buf) <= 64<<10 {
-		scratches.Put(s)
+		scratchPool.Put(s)
 	}
 }
 
 // decode fills m from b, which must hold exactly one encoding of it.
 func decode(b []byte, m codec.Message) error {
-	s := scratches.Get().(*scratch)
+	s := scratchPool.Get().(*scratch)
 	defer s.release()
 	s.Coder = *codec.NewDecoder(b)
 	m.Code(&s.Coder)
 	return s.Finish()
 }
 
-// open splits a frame's head into its header and what follows.
-func (s *scratch) open(head []byte) (header, []byte, error) {
+// parseHeader decodes the header of a frame head and returns the remaining bytes.
+func (s *scratch) parseHeader(head []byte) (header, []byte, error) {
 	s.Coder = *codec.NewDecoder(head)
 	s.h = header{}
 	s.h.Code(&s.Coder)
 	return s.h, s.Coder.Bytes(), s.Err()
 }
 
-// crowd is the number of calls in progress on a connection from which it pays to wait for others.
-const crowd = 8
+// batchThreshold is the number of calls in flight at which sends start to be batched.
+const batchThreshold = 8
 
-// transmit sends a frame. With many calls in progress it lets other goroutines run first, so that what they are about to send
-// leaves in the same system call.
-func transmit(tc transport.Conn, calls int, head []byte, body ...[]byte) error {
-	if calls < crowd {
+// sendFrame sends a frame. With many calls in flight it yields before flushing, so that frames from
+// other goroutines share the system call.
+func sendFrame(tc transport.Conn, calls int, head []byte, body ...[]byte) error {
+	if calls < batchThreshold {
 		return tc.Send(head, body...)
 	}
 	if err := tc.Queue(head, body...); err != nil {

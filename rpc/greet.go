@@ -8,32 +8,33 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// Greet asks nodes how they are, for a cluster that nobody leads. Those that do not answer before ctx ends are down. cluster is the one they
-// belong to, if one of them knows.
-func Greet(ctx context.Context, c *Client, nodes []placement.Node) (found []wire.NodeStatus, cluster string) {
-	var asked sync.WaitGroup
-	found = make([]wire.NodeStatus, len(nodes))
+// ProbeNodes queries each node's status directly, for use when the cluster has no leader. Nodes
+// that do not respond before ctx is done are reported as down. cluster is the cluster ID, if any
+// node reports one.
+func Greet(ctx context.Context, c *Client, nodes []placement.Node) (statuses []wire.NodeStatus, cluster string) {
+	var wg sync.WaitGroup
+	statuses = make([]wire.NodeStatus, len(nodes))
 	clusters := make([]string, len(nodes))
 	for i, n := range nodes {
-		asked.Go(func() { found[i], clusters[i] = greet(ctx, c, n) })
+		wg.Go(func() { statuses[i], clusters[i] = probeNode(ctx, c, n) })
 	}
-	asked.Wait()
+	wg.Wait()
 	for _, id := range clusters {
 		if id != "" {
 			cluster = id
 		}
 	}
-	return found, cluster
+	return statuses, cluster
 }
 
-func greet(ctx context.Context, c *Client, n placement.Node) (found wire.NodeStatus, cluster string) {
+func probeNode(ctx context.Context, c *Client, n placement.Node) (status wire.NodeStatus, cluster string) {
 	hello, err := Call(ctx, c, n.Addr, wire.Hello, &wire.Empty{})
 	if err != nil {
-		return wire.NodeStatus{Node: n, State: "down", Trouble: "it does not answer"}, ""
+		return wire.NodeStatus{Node: n, State: "down", Trouble: "not responding"}, ""
 	}
-	found = wire.NodeStatus{Node: hello.Node, State: "up", Trouble: hello.Trouble}
+	status = wire.NodeStatus{Node: hello.Node, State: "up", Trouble: hello.Trouble}
 	if n.Instance != 0 && n.Instance != hello.Node.Instance {
-		found.Trouble = "its data directory is not the one it had as a member"
+		status.Trouble = "data directory was replaced after the node joined"
 	}
-	return found, hello.ClusterID
+	return status, hello.ClusterID
 }

@@ -11,41 +11,46 @@ import (
 
 // method is a handler with its types erased.
 type method struct {
-	id            uint16
-	name          string
-	bulk          bool
-	inline, waits bool
-	eager         bool
-	stats         *methodStats
-	// handle decodes the request's fields, calls the handler and returns the reply. It keeps fields.
+	id               uint16
+	name             string
+	bulk             bool
+	inline, longPoll bool
+	eager            bool
+	stats            *methodStats
+	// handle decodes the request, calls the handler and returns the reply. It takes ownership of
+	// fields.
 	handle func(ctx context.Context, fields []byte, body *bufpool.Buffer) (codec.Message, *bufpool.Buffer, error)
 }
 
 // Option changes how a method is served.
 type Option func(*method)
 
-// Inline serves the method on the goroutine that reads the connection, which is fastest. The handler must never wait: not
-// for a disk, a peer or a lock that is held for long. Its context does not end early.
+// Inline runs the handler on the connection's reader goroutine, for the lowest latency. The handler
+// must never block on disk, network or a long-held lock. The client cannot cancel it.
 func Inline(m *method) { m.inline = true }
 
-// Eager serves the method like Inline as long as the handler need not wait, and on a worker when it must. The handler asks
-// [MayWait], and has changed nothing when the answer is no.
+// Eager runs the handler like [Inline], and reruns it on a worker if it would block. The handler
+// must call [MayWait] before blocking, and must have had no side effects if that fails.
 func Eager(m *method) { m.eager = true }
 
-// Waits is for a handler that mostly waits for something to happen. It takes no worker from others, and its context ends
-// as soon as the server is asked to stop.
-func Waits(m *method) { m.waits = true }
+// LongPoll marks a handler that mostly waits for an event. It does not occupy a worker, and its
+// context is canceled as soon as shutdown begins.
+func Waits(m *method) { m.longPoll = true }
 
-// Handle makes s answer calls of m with h. The request is h's to keep, and a nil reply is an empty one. An error of h reaches the caller as follows:
-// a *[wire.Status] as it is, an errno as class Errno, the end of a context as class Transient, and anything else as class
-// Broken, with a line in the log. Handle panics when m's ID is taken, and must not be called once s serves.
+// Handle registers h as the handler for m. h may retain the request. A nil reply is sent as an
+// empty message.
+//
+// A *[wire.Status] error reaches the caller unchanged. An errno becomes class Errno, and a context
+// error class Transient. Any other error is logged and becomes class Broken.
+//
+// Handle panics if m's ID is already registered. It must be called before [Server.Serve].
 func Handle[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](s *Server, m wire.Method[Req, Resp],
 	h func(ctx context.Context, req *Req) (*Resp, error), opts ...Option,
 ) {
-	s.add(&method{id: m.ID, name: m.Name, handle: func(ctx context.Context, fields []byte, _ *bufpool.Buffer) (codec.Message, *bufpool.Buffer, error) {
+	s.addMethod(&method{id: m.ID, name: m.Name, handle: func(ctx context.Context, fields []byte, _ *bufpool.Buffer) (codec.Message, *bufpool.Buffer, error) {
 		req := new(Req)
 		if err := decode(fields, PQ(req)); err != nil {
-			return nil, nil, malformed(m.Name, err)
+			return nil, nil, malformedRequest(m.Name, err)
 		}
 		resp, err := h(ctx, req)
 		if resp == nil && err == nil {
@@ -55,15 +60,16 @@ func Handle[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](s *Server, m wir
 	}}, opts)
 }
 
-// HandleBulk is Handle for methods whose frames carry data. body is nil without any, and borrowed until h returns; Retain it
-// to keep it longer. The buffer that h returns belongs to the server, which releases it when it is sent.
+// HandleBulk is [Handle] for methods with a frame body. body is nil if the request has none, and is
+// valid until h returns unless h calls Retain. The server takes ownership of the buffer that h
+// returns and releases it after sending.
 func HandleBulk[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](s *Server, m wire.Method[Req, Resp],
 	h func(ctx context.Context, req *Req, body *bufpool.Buffer) (*Resp, *bufpool.Buffer, error), opts ...Option,
 ) {
-	s.add(&method{id: m.ID, name: m.Name, bulk: true, handle: func(ctx context.Context, fields []byte, body *bufpool.Buffer) (codec.Message, *bufpool.Buffer, error) {
+	s.addMethod(&method{id: m.ID, name: m.Name, bulk: true, handle: func(ctx context.Context, fields []byte, body *bufpool.Buffer) (codec.Message, *bufpool.Buffer, error) {
 		req := new(Req)
 		if err := decode(fields, PQ(req)); err != nil {
-			return nil, nil, malformed(m.Name, err)
+			return nil, nil, malformedRequest(m.Name, err)
 		}
 		resp, out, err := h(ctx, req, body)
 		if resp == nil && err == nil {
@@ -73,7 +79,7 @@ func HandleBulk[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](s *Server, m
 	}}, opts)
 }
 
-func (s *Server) add(m *method, opts []Option) {
+func (s *Server) addMethod(m *method, opts []Option) {
 	if old := s.methods[m.id]; old != nil {
 		panic(fmt.Sprintf("rpc: %s and %s share the method id %#x", old.name, m.name, m.id))
 	}
@@ -84,7 +90,7 @@ func (s *Server) add(m *method, opts []Option) {
 	s.methods[m.id] = m
 }
 
-// malformed is the answer to a request that cannot be read.
-func malformed(method string, err error) error {
-	return wire.Damaged("%s: request: %v", method, err)
+// malformedRequest returns the status for a request that cannot be decoded.
+func malformedRequest(method string, err error) error {
+	return wire.Damaged("%s: decode request: %v", method, err)
 }

@@ -5,82 +5,86 @@ import (
 	"sync"
 )
 
-// maxHops is how deep calls may lead to further calls. A client's call has hop 0; those its handler makes have hop 1.
+// maxHops limits the nesting depth of calls. A client's call has hop 0, calls made by its handler
+// have hop 1, and so on.
 const maxHops = 4
 
-// headBytes is what the fields of requests in progress may take, for each hop.
-const headBytes = 64 << 20
+// maxHeadBytes is the per-hop memory budget for the heads of requests in flight.
+const maxHeadBytes = 64 << 20
 
-// hop is what calls of one depth share. Calls wait only for calls of greater depth, each depth has workers and memory of
-// its own, and clients use separate connections for each: so nodes that call each other can never wait in a circle.
-type hop struct {
-	heads, bodies room // for requests
+// workerPool holds the workers and memory budgets for one hop. A call only waits for calls of a
+// higher hop, and each hop has its own pool and connections, so nodes that call each other cannot
+// deadlock on these resources.
+type workerPool struct {
+	heads, bodies memoryBudget // request memory
 
 	mu    sync.Mutex
-	idle  int   // workers that may still start
-	first *call // waits for a worker
+	idle  int   // unused worker slots
+	first *call // FIFO queue of calls waiting for a worker
 	last  *call
 }
 
-func newHop(cfg ServerConfig, scarce func()) *hop {
-	return &hop{heads: newRoom(headBytes, scarce), bodies: newRoom(cfg.BodyBytes, scarce), idle: cfg.Workers}
+func newWorkerPool(cfg ServerConfig, onPressure func()) *workerPool {
+	return &workerPool{heads: newMemoryBudget(maxHeadBytes, onPressure), bodies: newMemoryBudget(cfg.BodyBytes, onPressure), idle: cfg.Workers}
 }
 
-// run executes c on one of the workers, as soon as one is free.
-func (h *hop) run(c *call) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if h.idle > 0 {
-		h.idle--
-		go h.work(c)
+// submit starts a worker for c, or queues c if all workers are busy.
+func (p *workerPool) submit(c *call) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.idle > 0 {
+		p.idle--
+		go p.runWorker(c)
 		return
 	}
-	if h.last == nil {
-		h.first = c
+	if p.last == nil {
+		p.first = c
 	} else {
-		h.last.next = c
+		p.last.next = c
 	}
-	h.last = c
+	p.last = c
 	c.queued = true
 }
 
-// work executes c and then those that wait.
-func (h *hop) work(c *call) {
+// runWorker executes c and then drains the queue.
+func (p *workerPool) runWorker(c *call) {
 	growStack(false)
 	for c != nil && !c.m.bulk {
 		c.run(func() {})
-		c = h.next()
+		c = p.dequeue()
 	}
 	if c != nil {
-		c.run(func() { // whoever is slow to take much data keeps no worker
-			if next := h.next(); next != nil {
-				go h.work(next)
+		c.run(func() { // Hand off the worker slot before sending, so that a slow receiver cannot hold it.
+			if next := p.dequeue(); next != nil {
+				go p.runWorker(next)
 			}
 		})
 	}
 }
 
-// growStack gives a new goroutine the stack that handlers need while that is cheap: later it would be copied several times, frame by frame.
+// growStack grows a new goroutine's stack in one step while it is still cheap to copy. Otherwise
+// the runtime would copy it several times as the handler runs.
 //
 //go:noinline
 func growStack(never bool) {
 	if never {
-		var room [10 << 10]byte
-		runtime.KeepAlive(&room)
+		var frame [10 << 10]byte
+		runtime.KeepAlive(&frame)
 	}
 }
 
-// next takes the call that has waited longest; if there is none, the worker ends.
-func (h *hop) next() *call {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	c := h.first
+// dequeue returns the oldest queued call. If there is none, it frees the worker slot and returns
+// nil.
+func (p *workerPool) dequeue() *call {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	c := p.first
 	if c == nil {
-		h.idle++
+		p.idle++
 		return nil
 	}
-	if h.first = c.next; h.first == nil {
-		h.last = nil
+	if p.first = c.next; p.first == nil {
+		p.last = nil
 	}
 	c.next = nil
 	return c

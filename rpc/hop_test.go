@@ -13,11 +13,11 @@ import (
 	"github.com/benchfs/benchfs/transport/loopback"
 )
 
-// TestCircle has two nodes with one worker each call each other. Their workers wait for each other, but never in a circle.
-func TestCircle(t *testing.T) {
+// TestMutualCalls checks that two nodes with one worker each can call each other without deadlock.
+func TestMutualCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := loopback.New(loopback.Config{})
-		var both sync.WaitGroup // the first calls arrive before any goes on
+		var both sync.WaitGroup // both workers are occupied before either makes its call
 		both.Add(2)
 		for i, name := range []string{"a", "b"} {
 			peers := rpc.NewClient(rpc.ClientConfig{Transport: n.Node(name)})
@@ -48,8 +48,8 @@ func TestCircle(t *testing.T) {
 	})
 }
 
-// TestEndlessCircle has a node call itself until it is told to stop.
-func TestEndlessCircle(t *testing.T) {
+// TestHopLimit checks that unbounded recursion fails with ELOOP.
+func TestHopLimit(t *testing.T) {
 	n := loopback.New(loopback.Config{})
 	peers := rpc.NewClient(rpc.ClientConfig{Transport: n.Node("a")})
 	defer peers.Close()
@@ -58,7 +58,7 @@ func TestEndlessCircle(t *testing.T) {
 			return rpc.Call(ctx, peers, "a:1", echo, r)
 		})
 	})
-	if _, err := rpc.Call(t.Context(), peers, "a:1", echo, &text{}); !errors.Is(err, syscall.ELOOP) || !strings.Contains(err.Error(), "circle") {
+	if _, err := rpc.Call(t.Context(), peers, "a:1", echo, &text{}); !errors.Is(err, syscall.ELOOP) || !strings.Contains(err.Error(), "hop limit") {
 		t.Errorf("err = %v, want %v", err, syscall.ELOOP)
 	}
 }

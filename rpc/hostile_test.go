@@ -19,7 +19,7 @@ import (
 	"github.com/benchfs/benchfs/transport/loopback"
 )
 
-// The frames' kinds, as docs/protocol.md has them.
+// Frame kinds, as specified in docs/protocol.md.
 const (
 	welcome = 1 + iota
 	busy
@@ -30,7 +30,7 @@ const (
 	drain
 )
 
-// head encodes the numbers that begin a frame's head and m behind them.
+// head encodes a frame head: the given header fields followed by m.
 func head(m codec.Message, numbers ...uint64) []byte {
 	c := codec.NewEncoder(nil)
 	for _, n := range numbers {
@@ -58,35 +58,35 @@ func dialRaw(t testing.TB, tr transport.Transport, addr string) transport.Conn {
 	return c
 }
 
-// TestHostileFrames checks what a server does with frames that no client of ours sends.
+// TestHostileFrames checks how the server handles malformed and unexpected frames.
 func TestHostileFrames(t *testing.T) {
 	hello := &text{"hello"}
 	for _, tt := range []struct {
 		name   string
 		frames [][]byte
 		body   []byte
-		class  int // of the status answered; -1 = the connection ends
+		class  int // expected status class; -1 means the connection is closed
 	}{
-		{"nothing", [][]byte{{}}, nil, -1},
+		{"empty head", [][]byte{{}}, nil, -1},
 		{"unknown kind", [][]byte{{99}}, nil, -1},
-		{"a server's frame", [][]byte{head(hello, reply, 1)}, nil, -1},
+		{"reply sent to the server", [][]byte{head(hello, reply, 1)}, nil, -1},
 		{"call number beyond the limit", [][]byte{head(hello, call, 256, 0x7001, 0, 0)}, nil, -1},
 		{"call number in use", [][]byte{head(hello, call, 1, 0x7003, 0, 0), head(hello, call, 1, 0x7003, 0, 0)}, nil, -1},
-		{"cut short", [][]byte{{call, 1}}, nil, -1},
-		{"cancel of nothing", [][]byte{head(nil, cancel, 200), head(hello, call, 1, 0x7001, 0, 0)}, nil, int(wire.OK)},
+		{"truncated header", [][]byte{{call, 1}}, nil, -1},
+		{"cancel of unknown call", [][]byte{head(nil, cancel, 200), head(hello, call, 1, 0x7001, 0, 0)}, nil, int(wire.OK)},
 		{"unknown method", [][]byte{head(hello, call, 1, 0x7fff, 0, 0)}, nil, int(wire.Errno)},
 		{"unknown method with a body", [][]byte{head(hello, call, 1, 0x7fff, 0, 0)}, make([]byte, 100), int(wire.Errno)},
-		{"body that is not wanted", [][]byte{head(hello, call, 1, 0x7001, 0, 0)}, make([]byte, 1<<20), int(wire.OK)},
-		{"fields that make no sense", [][]byte{head(nil, call, 1, 0x7001, 0, 0, 100)}, nil, int(wire.Broken)},
+		{"unexpected body", [][]byte{head(hello, call, 1, 0x7001, 0, 0)}, make([]byte, 1<<20), int(wire.OK)},
+		{"malformed fields", [][]byte{head(nil, call, 1, 0x7001, 0, 0, 100)}, nil, int(wire.Broken)},
 		{"hop beyond the limit", [][]byte{head(hello, call, 1, 0x7001, 255, 0)}, make([]byte, 10), int(wire.Broken)},
-		{"endless time", [][]byte{head(hello, call, 1, 0x7001, 0, 1<<63)}, nil, int(wire.OK)},
+		{"huge timeout", [][]byte{head(hello, call, 1, 0x7001, 0, 1<<63)}, nil, int(wire.OK)},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := loopback.New(loopback.Config{})
 				reg := prometheus.NewPedanticRegistry()
 				h, _ := startBlockedAt(t, n, rpc.ServerConfig{Registerer: reg})
-				c := dialRaw(t, n.Node("stranger"), h.addr)
+				c := dialRaw(t, n.Node("attacker"), h.addr)
 				for _, f := range tt.frames {
 					if err := c.Send(f, tt.body); err != nil {
 						t.Fatal(err)
@@ -94,7 +94,7 @@ func TestHostileFrames(t *testing.T) {
 				}
 				got, _, err := c.Recv(discard)
 				if tt.class < 0 && err == nil || tt.class >= 0 && !bytes.HasPrefix(got, head(nil, reply, 1, uint64(tt.class))) {
-					t.Errorf("answer % x, %v, want class %d", got, err, tt.class)
+					t.Errorf("reply % x, %v, want class %d", got, err, tt.class)
 				}
 				synctest.Wait()
 				refused := 0
@@ -103,14 +103,14 @@ func TestHostileFrames(t *testing.T) {
 				}
 				expectMetric(t, reg, `benchfs_rpc_connections_refused_total{reason="garbage"}`, refused)
 				if _, err := rpc.Call(t.Context(), h.client, h.addr, echo, hello); err != nil {
-					t.Errorf("others are not served: %v", err)
+					t.Errorf("call from another client: %v", err)
 				}
 			})
 		})
 	}
 }
 
-// expectMetric compares one sample, written as in PromQL.
+// expectMetric checks the value of one series, given in PromQL notation.
 func expectMetric(t *testing.T, reg *prometheus.Registry, sample string, want int) {
 	t.Helper()
 	name, _, _ := strings.Cut(sample, "{")
@@ -156,13 +156,13 @@ func TestBusy(t *testing.T) {
 		c.Close()
 		time.Sleep(time.Second)
 		if _, err := rpc.Call(t.Context(), h.client, h.addr, echo, &text{}); err != nil {
-			t.Errorf("there is room again: %v", err)
+			t.Errorf("call after a connection slot was freed: %v", err)
 		}
 		expectMetric(t, reg, `benchfs_rpc_connections_total`, 2)
 	})
 }
 
-// TestMetrics counts calls at both sides.
+// TestMetrics checks the client and server call counters.
 func TestMetrics(t *testing.T) {
 	n := loopback.New(loopback.Config{})
 	served, made := prometheus.NewPedanticRegistry(), prometheus.NewPedanticRegistry()
@@ -192,7 +192,7 @@ func TestMetrics(t *testing.T) {
 	expectMetric(t, served, `benchfs_rpc_connections`, 1)
 }
 
-// FuzzFrames sends a server any two frames. It must go on to serve others.
+// FuzzFrames checks that the server keeps serving other clients after two arbitrary frames.
 func FuzzFrames(f *testing.F) {
 	f.Add(head(&text{"hello"}, call, 1, 0x7001, 0, 0), head(&text{"hello"}, call, 1, 0x7002, 0, 0), uint16(0))
 	f.Add(head(&text{"hello"}, call, 1, 0x7004, 0, 0), head(nil, cancel, 1), uint16(100))
@@ -200,15 +200,15 @@ func FuzzFrames(f *testing.F) {
 	f.Add(head(&text{"hello"}, call, 1, 0x7004, 3, 1<<63), head(&text{}, reply, 1, 0), uint16(50_000))
 	n := loopback.New(loopback.Config{})
 	h := start(f, n.Node("node"), rpc.ServerConfig{}, serveEcho)
-	stranger := n.Node("stranger")
+	attacker := n.Node("attacker")
 	f.Fuzz(func(t *testing.T, first, second []byte, body uint16) {
-		c := dialRaw(t, stranger, h.addr)
+		c := dialRaw(t, attacker, h.addr)
 		for _, frame := range [][]byte{first, second} {
-			_ = c.Send(frame, make([]byte, body)) // the server may have hung up
+			_ = c.Send(frame, make([]byte, body)) // the server may have disconnected
 		}
 		c.Close()
 		if r, err := rpc.Call(t.Context(), h.client, h.addr, echo, &text{"friend"}); err != nil || r.S != "friend" {
-			t.Errorf("others get %v, %v", r, err)
+			t.Errorf("call from another client = %v, %v", r, err)
 		}
 	})
 }

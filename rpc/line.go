@@ -14,191 +14,192 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// letGoTime is how long a call may keep its buffers after its context has ended, while data moves from or to them. Then the
-// connection is closed: whatever waits on it is stuck in the same place.
-const letGoTime = time.Second
+// cancelGracePeriod is how long a canceled call waits for a transfer that is using its buffers.
+// After that the connection is closed; its other calls are blocked by the same transfer anyway.
+const cancelGracePeriod = time.Second
 
 const (
-	stuckBytes = 32 << 10  // from this size on a call's data may be stuck for long,
-	heavyBytes = 256 << 10 // and from this it takes longer than anything else about the call
+	blockingSendBytes = 32 << 10  // sending a body of this size may block for a long time
+	largeCallBytes    = 256 << 10 // from this size, data transfer dominates the cost of a call
 )
 
-var errNotBegun = errors.New("not begun")
+var errNotStarted = errors.New("call not started")
 
-// line is a client's connection to a server.
-type line struct {
-	tc      transport.Conn
-	stats   *traffic
-	leaving atomic.Bool // takes no new calls
-	free    chan uint16 // numbers for calls
-	slots   [maxCalls]slot
+// clientConn is the client side of a connection. It multiplexes up to maxCalls calls.
+type clientConn struct {
+	tc       transport.Conn
+	stats    *trafficStats
+	draining atomic.Bool // no new calls are accepted
+	free     chan uint16 // unused call numbers
+	slots    [maxCalls]slot
 
-	find    transport.Place // place, made once
-	turn    chan struct{}   // holds a value while nobody reads; whoever takes it does
-	need    chan struct{}   // gets a value when calls wait and nobody reads
-	pending atomic.Int32    // calls whose answers have not come
-	dozing  atomic.Bool     // run waits for need alone
-	heavy   atomic.Bool     // the last call moves much data
+	alloc     transport.Place // allocBody, bound once to avoid an allocation per frame
+	readToken chan struct{}   // the goroutine that takes the token reads the connection
+	wakeup    chan struct{}   // wakes readLoop
+	pending   atomic.Int32    // calls awaiting a reply
+	parked    atomic.Bool     // readLoop's timer is off, so it needs a wakeup
+	large     atomic.Bool     // the latest call was a large transfer
 
-	ending sync.Once
-	lost   chan struct{} // closed when the connection is
-	err    error         // why; to be read when lost is closed
+	terminateOnce sync.Once
+	done          chan struct{} // closed when the connection has terminated
+	err           error         // cause of termination; valid once done is closed
 }
 
-func newLine(tc transport.Conn, stats *traffic) *line {
-	l := &line{
+func newClientConn(tc transport.Conn, stats *trafficStats) *clientConn {
+	cc := &clientConn{
 		tc: tc, stats: stats, free: make(chan uint16, maxCalls),
-		turn: make(chan struct{}, 1), need: make(chan struct{}, 1), lost: make(chan struct{}),
+		readToken: make(chan struct{}, 1), wakeup: make(chan struct{}, 1), done: make(chan struct{}),
 	}
-	l.find = l.place
-	l.turn <- struct{}{}
-	for i := range l.slots {
-		l.free <- uint16(i)
+	cc.alloc = cc.allocBody
+	cc.readToken <- struct{}{}
+	for i := range cc.slots {
+		cc.free <- uint16(i)
 	}
-	return l
+	return cc
 }
 
-func (l *line) inUse() int { return maxCalls - len(l.free) }
+func (cc *clientConn) inUse() int { return maxCalls - len(cc.free) }
 
-// call sends q and waits for the answer. An error that is neither a status, nor errNotBegun, nor transport.ErrUnsent leaves the
-// outcome open.
-func (l *line) call(ctx context.Context, q *request) (int, error) {
-	number, err := l.number(ctx, q)
+// call sends q and waits for the reply. The outcome is unknown after any error other than a status,
+// errNotStarted or transport.ErrUnsent.
+func (cc *clientConn) call(ctx context.Context, q *request) (int, error) {
+	number, err := cc.acquireSlot(ctx, q)
 	if err != nil {
 		return 0, err
 	}
-	s := &l.slots[number]
+	s := &cc.slots[number]
 	s.begin(q.in)
-	l.pending.Add(1)
-	if heavy := q.heavy(); heavy != l.heavy.Load() {
-		l.heavy.Store(heavy)
-		l.ask() // to read for it
+	cc.pending.Add(1)
+	if large := q.isLarge(); large != cc.large.Load() {
+		cc.large.Store(large)
+		cc.wakeReadLoop() // readLoop receives the replies to large calls
 	}
-	if err := l.send(ctx, number, q); errors.Is(err, transport.ErrTooLong) {
-		l.pending.Add(-1)
+	if err := cc.send(ctx, number, q); errors.Is(err, transport.ErrTooLong) {
+		cc.pending.Add(-1)
 		s.abandon()
-		l.release(number)
+		cc.releaseSlot(number)
 		return 0, &wire.Status{Class: wire.Broken, Errno: syscall.EMSGSIZE, Text: q.name + ": " + err.Error()}
 	} else if err != nil {
-		l.close() // and the number with it
+		cc.close() // the call number is discarded with the connection
 		if !s.abandon() {
-			<-s.done // nothing writes into the caller's memory any more
+			<-s.done // wait until the reader is done with the caller's buffer
 		}
 		return 0, err
 	}
-	if err := l.wait(ctx, s, q); err != nil {
+	if err := cc.awaitReply(ctx, s, q); err != nil {
 		if s.abandon() {
-			_ = l.tell(kindCancel, number) // a lost connection shows in its reader
+			_ = cc.sendControl(kindCancel, number) // the reader detects connection errors
 			return 0, err
 		}
-		l.hurry(s)
+		cc.awaitTransfer(s)
 	}
-	n, reply, err := s.end()
-	l.release(number)
+	n, reply, err := s.takeResult()
+	cc.releaseSlot(number)
 	if ctx.Err() != nil && errors.Is(err, transport.ErrClosed) {
-		err = fmt.Errorf("%w: %w", ctx.Err(), err) // the first may be why
+		err = fmt.Errorf("%w: %w", ctx.Err(), err) // the cancellation may have caused the close
 	}
 	if err != nil {
 		return 0, err
 	}
-	q.heads[1] = len(reply)
-	return n, q.answer(reply)
+	q.headBytes[1] = len(reply)
+	return n, q.decodeReply(reply)
 }
 
-// number returns a free number, waiting for one when too many calls are in progress.
-func (l *line) number(ctx context.Context, q *request) (uint16, error) {
+// acquireSlot returns a free call number. It blocks while maxCalls calls are in flight.
+func (cc *clientConn) acquireSlot(ctx context.Context, q *request) (uint16, error) {
 	select {
-	case number := <-l.free:
+	case number := <-cc.free:
 		return number, nil
 	default:
 	}
 	timeout := time.NewTimer(time.Until(q.deadline))
 	defer timeout.Stop()
 	select {
-	case number := <-l.free:
+	case number := <-cc.free:
 		return number, nil
-	case <-l.lost:
+	case <-cc.done:
 		return 0, transport.ErrUnsent
 	case <-ctx.Done():
-		return 0, fmt.Errorf("%w: %w", errNotBegun, ctx.Err())
+		return 0, fmt.Errorf("%w: %w", errNotStarted, ctx.Err())
 	case <-timeout.C:
-		return 0, fmt.Errorf("%w: %w", errNotBegun, context.DeadlineExceeded)
+		return 0, fmt.Errorf("%w: %w", errNotStarted, context.DeadlineExceeded)
 	}
 }
 
-// release makes a number free. The last one on a connection that takes no new calls closes it.
-func (l *line) release(number uint16) {
-	l.free <- number
-	l.leave()
+// releaseSlot frees a call number. A draining connection closes when its last slot is released.
+func (cc *clientConn) releaseSlot(number uint16) {
+	cc.free <- number
+	cc.closeIfDrained()
 }
 
-func (l *line) leave() {
-	if l.leaving.Load() && l.inUse() == 0 {
-		l.close()
+func (cc *clientConn) closeIfDrained() {
+	if cc.draining.Load() && cc.inUse() == 0 {
+		cc.close()
 	}
 }
 
-// close ends the connection. New calls make another.
-func (l *line) close() {
-	l.leaving.Store(true)
-	l.tc.Close()
-	l.ask() // somebody has to find out
+// close closes the connection. Later calls dial a new one.
+func (cc *clientConn) close() {
+	cc.draining.Store(true)
+	cc.tc.Close()
+	cc.wakeReadLoop() // a reader must observe the close and fail the pending calls
 }
 
-// send transmits q as call number.
-func (l *line) send(ctx context.Context, number uint16, q *request) error {
-	s := scratches.Get().(*scratch)
+// send transmits q with the given call number.
+func (cc *clientConn) send(ctx context.Context, number uint16, q *request) error {
+	s := scratchPool.Get().(*scratch)
 	defer s.release()
-	left := max(q.deadline.Sub(q.start).Microseconds(), 1)
-	head := s.encode(header{Kind: kindCall, Call: number, Method: q.id, Hop: q.hop, Left: uint64(left), Origin: q.origin, Before: q.before}, q.fields)
+	timeout := max(q.deadline.Sub(q.start).Microseconds(), 1)
+	head := s.encode(header{Kind: kindCall, Call: number, Method: q.id, Hop: q.hop, Timeout: uint64(timeout), Parent: q.parent, Retries: q.retries}, q.fields)
 	size := q.outBytes()
-	q.heads[0] = len(head)
-	l.stats.sent.Add(uint64(len(head) + size))
-	if size < stuckBytes {
-		return transmit(l.tc, l.inUse(), head, q.out...)
+	q.headBytes[0] = len(head)
+	cc.stats.sent.Add(uint64(len(head) + size))
+	if size < blockingSendBytes {
+		return sendFrame(cc.tc, cc.inUse(), head, q.out...)
 	}
-	// A peer that takes nothing must not hold the caller's memory for longer than the caller wants to wait.
+	// A peer that stops reading must not pin the caller's buffers past the deadline.
 	ctx, cancel := context.WithDeadline(ctx, q.deadline)
 	defer cancel()
 	sent := make(chan struct{})
 	defer close(sent)
-	defer context.AfterFunc(ctx, func() { l.closeUnless(sent) })()
-	return l.tc.Send(head, q.out...)
+	defer context.AfterFunc(ctx, func() { cc.closeUnless(sent) })()
+	return cc.tc.Send(head, q.out...)
 }
 
-// closeUnless closes the connection, unless done is closed within letGoTime.
-func (l *line) closeUnless(done <-chan struct{}) {
-	timeout := time.NewTimer(letGoTime)
+// closeUnless closes the connection unless done is closed within cancelGracePeriod.
+func (cc *clientConn) closeUnless(done <-chan struct{}) {
+	timeout := time.NewTimer(cancelGracePeriod)
 	defer timeout.Stop()
 	select {
 	case <-done:
 	case <-timeout.C:
-		l.close()
+		cc.close()
 	}
 }
 
-// tell transmits a frame about a call that is nothing but a header.
-func (l *line) tell(k kind, number uint16) error {
-	s := scratches.Get().(*scratch)
+// sendControl sends a header-only frame for a call.
+func (cc *clientConn) sendControl(k kind, number uint16) error {
+	s := scratchPool.Get().(*scratch)
 	defer s.release()
-	return l.tc.Send(s.encode(header{Kind: k, Call: number}))
+	return cc.tc.Send(s.encode(header{Kind: k, Call: number}))
 }
 
-// hurry waits for an answer whose body is arriving, but not for a peer that stalls.
-func (l *line) hurry(s *slot) {
-	timeout := time.NewTimer(letGoTime)
+// awaitTransfer waits for a reply body that is being received. It closes the connection if that
+// takes longer than cancelGracePeriod.
+func (cc *clientConn) awaitTransfer(s *slot) {
+	timeout := time.NewTimer(cancelGracePeriod)
 	defer timeout.Stop()
 	select {
 	case <-s.done:
 	case <-timeout.C:
-		l.close()
+		cc.close()
 		<-s.done
 	}
 }
 
-// answer reads a reply into q. It returns the status unless that is OK.
-func (q *request) answer(reply []byte) error {
-	s := scratches.Get().(*scratch)
+// decodeReply decodes a reply into q.reply. A status other than OK is returned as the error.
+func (q *request) decodeReply(reply []byte) error {
+	s := scratchPool.Get().(*scratch)
 	defer s.release()
 	s.Coder = *codec.NewDecoder(reply)
 	st := &s.st
@@ -206,7 +207,7 @@ func (q *request) answer(reply []byte) error {
 		q.reply.Code(&s.Coder)
 	}
 	if err := s.Finish(); err != nil {
-		return wire.Damaged("%s: reply: %v", q.name, err)
+		return wire.Damaged("%s: decode reply: %v", q.name, err)
 	}
 	if st.Class == wire.OK {
 		return nil

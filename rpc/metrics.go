@@ -13,21 +13,21 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// traffic counts what one side of the wire does.
-type traffic struct {
+// trafficStats holds the request and byte metrics of a client or server.
+type trafficStats struct {
 	requests       *metrics.CounterVec
 	seconds        *metrics.HistogramVec
 	received, sent *metrics.Counter
 }
 
-// newTraffic registers the counters under prefix; reg may be nil.
-func newTraffic(reg prometheus.Registerer, prefix, requests, seconds string) *traffic {
+// newTrafficStats registers the counters under prefix; reg may be nil.
+func newTrafficStats(reg prometheus.Registerer, prefix, requests, seconds string) *trafficStats {
 	bytes := func(name, help string) *metrics.CounterVec {
 		return metrics.NewCounterVec(prometheus.Opts{Name: prefix + name, Help: help})
 	}
-	received := bytes("received_bytes_total", "Bytes of heads and bodies received.")
-	sent := bytes("sent_bytes_total", "Bytes of heads and bodies sent.")
-	t := &traffic{
+	received := bytes("received_bytes_total", "RPC bytes received, including frame heads and bodies.")
+	sent := bytes("sent_bytes_total", "RPC bytes sent, including frame heads and bodies.")
+	t := &trafficStats{
 		requests: metrics.NewCounterVec(prometheus.Opts{Name: prefix + "requests_total", Help: requests}, "method", "code"),
 		seconds:  metrics.NewHistogramVec(metrics.HistogramOpts{Name: prefix + "request_seconds", Help: seconds}, "method"),
 		received: received.With(),
@@ -43,7 +43,7 @@ func register(reg prometheus.Registerer, cs ...prometheus.Collector) {
 	}
 }
 
-// outcome is how a call ended, as the label code tells it: an errno, or one of the following.
+// outcome is a call's result for the "code" label: a positive errno or one of the constants below.
 type outcome int
 
 const (
@@ -73,7 +73,7 @@ func outcomeOf(st *wire.Status) outcome {
 	return outcomeBroken
 }
 
-// String returns the value of the label code.
+// String returns the value of the "code" label.
 func (o outcome) String() string {
 	if o <= 0 {
 		return outcomeNames[-o]
@@ -84,22 +84,22 @@ func (o outcome) String() string {
 	return "errno"
 }
 
-// methodStats counts the calls of one method. Its counters are looked up once.
+// methodStats caches the metrics of one method to avoid label lookups on the data path.
 type methodStats struct {
-	t       *traffic
+	t       *trafficStats
 	name    string
 	seconds *metrics.Histogram
 	codes   [outcomes + maxErrno + 1]atomic.Pointer[metrics.Counter]
 }
 
-func (t *traffic) method(name string) *methodStats {
+func (t *trafficStats) method(name string) *methodStats {
 	s := &methodStats{t: t, name: name, seconds: t.seconds.With(name)}
 	s.count(outcomeOK, 0)
 	return s
 }
 
-// done counts a call that ended as o after d. 0 stands for one that mostly waited.
-func (s *methodStats) done(o outcome, d time.Duration) {
+// recordCall counts a call with outcome o and latency d. Long polls pass 0 to skip the histogram.
+func (s *methodStats) recordCall(o outcome, d time.Duration) {
 	s.count(o, 1)
 	if d > 0 {
 		s.seconds.Observe(int64(d))

@@ -12,178 +12,181 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// lingerTime is how long a client may take to hang up after it was told that the server stops.
-const lingerTime = time.Second
+// lingerTimeout is how long a draining server waits for an idle client to disconnect.
+const lingerTimeout = time.Second
 
-// peer is a client's connection.
-type peer struct {
-	s    *Server
-	tc   transport.Conn
-	conn *zones.Connection
-	ctx  context.Context // of its calls
-	soft context.Context // of those that only wait; ends when the server is asked to stop
+// serverConn is the server side of a connection.
+type serverConn struct {
+	s       *Server
+	tc      transport.Conn
+	conn    *zones.Connection
+	ctx     context.Context // parent context of calls
+	pollCtx context.Context // parent context of long polls; canceled when shutdown begins
 
-	find transport.Place // place, made once
-	body load            // of the frame that is being received
+	alloc transport.Place // allocBody, bound once to avoid an allocation per frame
+	body  requestBody     // body of the frame being received
 
-	getting, giving transit
+	inbound, outbound transferTracker
 
 	mu       sync.Mutex
-	calls    [maxCalls]*call // that can be cancelled
-	active   int             // calls not yet answered, Inline ones aside
-	quiet    chan struct{}   // closed when active is 0; nil while nobody waits for that
-	draining atomic.Bool     // no call is begun; set with mu held
+	calls    [maxCalls]*call // cancelable calls, by call number
+	active   int             // calls in flight, excluding inline calls
+	idle     chan struct{}   // closed when active reaches 0; created by the first waiter
+	draining atomic.Bool     // new calls are refused; set with mu held
 }
 
-// serve answers the calls on tc until the client hangs up, or until soft ends and they are all answered. hard ends them.
-func (s *Server) serve(soft, hard context.Context, tc transport.Conn) {
+// serveConn serves tc until the client disconnects. Canceling drainCtx starts a graceful shutdown,
+// and canceling abortCtx cancels the calls in flight.
+func (s *Server) serveConn(drainCtx, abortCtx context.Context, tc transport.Conn) {
 	defer s.open.Add(-1)
 	s.conns.total.Inc()
 	s.conns.open.Inc()
 	defer s.conns.open.Dec()
-	ctx, cancel := context.WithCancel(hard)
+	ctx, cancel := context.WithCancel(abortCtx)
 	defer cancel()
-	waits, stopWaiting := context.WithCancel(ctx)
-	defer stopWaiting()
-	who := ""
+	pollCtx, cancelPolls := context.WithCancel(ctx)
+	defer cancelPolls()
+	peerName := ""
 	if c, ok := tc.(interface{ PeerName() string }); ok {
-		who = c.PeerName()
+		peerName = c.PeerName()
 	}
-	p := &peer{s: s, tc: tc, ctx: ctx, soft: waits, conn: s.cfg.Zones.Connect(routeName, tc.RemoteAddr(), who)}
-	p.find = p.place
-	s.peers.Store(p, nil)
-	defer s.peers.Delete(p)
+	sc := &serverConn{s: s, tc: tc, ctx: ctx, pollCtx: pollCtx, conn: s.cfg.Zones.Connect(controlZone, tc.RemoteAddr(), peerName)}
+	sc.alloc = sc.allocBody
+	s.peers.Store(sc, nil)
+	defer s.peers.Delete(sc)
 	drained := make(chan struct{})
-	stop := context.AfterFunc(soft, func() {
-		stopWaiting()
-		p.drain()
+	stop := context.AfterFunc(drainCtx, func() {
+		cancelPolls()
+		sc.drain()
 		close(drained)
 	})
 	err := tc.Send([]byte{byte(kindWelcome)})
 	for err == nil {
-		err = p.receive()
+		err = sc.receiveFrame()
 	}
 	tc.Close()
 	cancel()
-	<-p.answered()
+	<-sc.idleChan()
 	if !stop() {
 		<-drained
 	}
-	if isFault(err) {
-		s.refuse(tc.RemoteAddr(), err)
+	if isPeerFault(err) {
+		s.recordRejection(tc.RemoteAddr(), err)
 	}
-	p.conn.Close(err.Error())
+	sc.conn.Close(err.Error())
 }
 
-// drain makes the client leave, and hangs up when it does not.
-func (p *peer) drain() {
-	p.mu.Lock()
-	p.draining.Store(true)
-	p.mu.Unlock()
-	defer p.tc.Close()
-	if p.tc.Send([]byte{byte(kindDrain)}) != nil {
+// drain notifies the client of the shutdown, waits for the calls in flight and closes the
+// connection.
+func (sc *serverConn) drain() {
+	sc.mu.Lock()
+	sc.draining.Store(true)
+	sc.mu.Unlock()
+	defer sc.tc.Close()
+	if sc.tc.Send([]byte{byte(kindDrain)}) != nil {
 		return
 	}
 	select {
-	case <-p.answered():
-	case <-p.ctx.Done():
+	case <-sc.idleChan():
+	case <-sc.ctx.Done():
 		return
 	}
 	select {
-	case <-p.ctx.Done():
-	case <-time.After(lingerTime):
+	case <-sc.ctx.Done():
+	case <-time.After(lingerTimeout):
 	}
 }
 
-// answered returns a channel that is closed when no call is in progress.
-func (p *peer) answered() <-chan struct{} {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.quiet == nil {
-		p.quiet = make(chan struct{})
-		if p.active == 0 {
-			close(p.quiet)
+// idleChan returns a channel that is closed when no calls are in flight.
+func (sc *serverConn) idleChan() <-chan struct{} {
+	sc.mu.Lock()
+	defer sc.mu.Unlock()
+	if sc.idle == nil {
+		sc.idle = make(chan struct{})
+		if sc.active == 0 {
+			close(sc.idle)
 		}
 	}
-	return p.quiet
+	return sc.idle
 }
 
-// receive handles the next frame.
-func (p *peer) receive() error {
-	if !p.tc.Ready() {
-		if err := p.tc.Flush(); err != nil {
+// receiveFrame handles the next frame.
+func (sc *serverConn) receiveFrame() error {
+	if !sc.tc.Ready() {
+		if err := sc.tc.Flush(); err != nil {
 			return err
 		}
 	}
-	head, _, err := p.tc.Recv(p.find)
-	body := p.body
-	p.body = load{}
+	head, _, err := sc.tc.Recv(sc.alloc)
+	body := sc.body
+	sc.body = requestBody{}
 	if body.Buffer != nil {
-		p.getting.end()
+		sc.inbound.end()
 	}
 	if err != nil {
 		body.release()
 		return err
 	}
-	s := scratches.Get().(*scratch)
-	h, fields, err := s.open(head)
+	s := scratchPool.Get().(*scratch)
+	h, fields, err := s.parseHeader(head)
 	s.release()
 	if err == nil && h.Kind == kindCall {
-		p.s.stats.received.Add(uint64(len(head) + body.n))
-		return p.begin(h, fields, body)
+		sc.s.stats.received.Add(uint64(len(head) + body.n))
+		return sc.dispatchCall(h, fields, body)
 	}
 	body.release()
 	if err == nil && h.Kind == kindCancel {
-		p.cancel(h.Call)
+		sc.cancelCall(h.Call)
 		return nil
 	}
-	return fmt.Errorf("%w: frame of kind %d: %v", transport.ErrGarbage, h.Kind, err)
+	return fmt.Errorf("%w: frame of kind %d: %v", transport.ErrProtocol, h.Kind, err)
 }
 
-// place finds memory for the body of a request, and makes the client wait while there is none.
-func (p *peer) place(head []byte, n int) ([]byte, error) {
-	s := scratches.Get().(*scratch)
-	h, _, err := s.open(head)
+// allocBody allocates the buffer for a request body. It blocks while the memory budget is
+// exhausted, which applies backpressure to the client.
+func (sc *serverConn) allocBody(head []byte, n int) ([]byte, error) {
+	s := scratchPool.Get().(*scratch)
+	h, _, err := s.parseHeader(head)
 	s.release()
 	if err != nil {
-		return nil, fmt.Errorf("%w: %w", transport.ErrGarbage, err)
+		return nil, fmt.Errorf("%w: %w", transport.ErrProtocol, err)
 	}
-	if m := p.s.methods[h.Method]; m == nil || !m.bulk || h.Kind != kindCall || h.Hop >= maxHops {
+	if m := sc.s.methods[h.Method]; m == nil || !m.bulk || h.Kind != kindCall || h.Hop >= maxHops {
 		return nil, nil
 	}
-	hop := p.s.hops[h.Hop]
-	if err := p.acquire(&hop.bodies, n); err != nil {
+	hop := sc.s.hops[h.Hop]
+	if err := sc.reserveMemory(&hop.bodies, n); err != nil {
 		return nil, err
 	}
-	p.body = load{Buffer: bufpool.Get(n), n: n, room: &hop.bodies}
-	p.getting.begin(n)
-	return p.body.B, nil
+	sc.body = requestBody{Buffer: bufpool.Get(n), n: n, budget: &hop.bodies}
+	sc.inbound.begin(n)
+	return sc.body.B, nil
 }
 
-// acquire takes room for n bytes. Replies that were queued do not wait with it.
-func (p *peer) acquire(r *room, n int) error {
-	if r.TryAcquire(r.share(n)) {
+// reserveMemory reserves n bytes of r. It flushes queued replies before blocking.
+func (sc *serverConn) reserveMemory(r *memoryBudget, n int) error {
+	if r.TryAcquire(r.weight(n)) {
 		return nil
 	}
-	if err := p.tc.Flush(); err != nil {
+	if err := sc.tc.Flush(); err != nil {
 		return err
 	}
-	if r.wait(p.ctx, n) != nil {
+	if r.reserve(sc.ctx, n) != nil {
 		return transport.ErrClosed
 	}
 	return nil
 }
 
-// load is a request's body and the room that it takes.
-type load struct {
+// requestBody is a request's body buffer and its memory reservation.
+type requestBody struct {
 	*bufpool.Buffer
-	n    int
-	room *room
+	n      int
+	budget *memoryBudget
 }
 
-func (l load) release() {
-	if l.Buffer != nil {
-		l.room.Release(l.room.share(l.n))
-		l.Buffer.Release()
+func (b requestBody) release() {
+	if b.Buffer != nil {
+		b.budget.Release(b.budget.weight(b.n))
+		b.Buffer.Release()
 	}
 }

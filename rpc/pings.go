@@ -11,7 +11,7 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// Pings sends the pings that r describes to the node at addr, and measures them.
+// SendPings pings the node at addr as specified by r and returns the round-trip times.
 func Pings(ctx context.Context, c *Client, addr string, r *wire.PingPeerRequest) (*wire.PingPeerReply, error) {
 	buf := bufpool.Get(r.Bytes)
 	defer buf.Release()

@@ -13,108 +13,118 @@ import (
 )
 
 const (
-	// scarceTime is how long somebody waits for memory until those are cut off who hold some and do not use it.
-	scarceTime = 500 * time.Millisecond
-	// answerTime is how long a handler waits. Then its caller comes again, so that not all workers wait.
-	answerTime = time.Second
-	// slowest is how much data has to move in a second while others wait for its memory.
-	slowest = 4 << 20
+	// pressureInterval is how often a call waiting for memory checks for stalled connections.
+	pressureInterval = 500 * time.Millisecond
+	// replyAllocTimeout limits how long a handler waits for reply memory. The client then retries,
+	// which keeps such waits from occupying every worker.
+	replyAllocTimeout = time.Second
+	// minTransferRate is the rate, in bytes per second, that a peer must sustain under memory
+	// pressure.
+	minTransferRate = 4 << 20
 )
 
-// room is memory that calls share. What is larger than all of it takes all.
-type room struct {
+// memoryBudget limits the memory held by concurrent calls. A reservation larger than the budget
+// takes the whole budget.
+type memoryBudget struct {
 	*semaphore.Weighted
-	size   int64
-	scarce func() // called while somebody waits
+	size       int64
+	onPressure func() // called periodically while a reservation is blocked
 }
 
-func newRoom(size int64, scarce func()) room { return room{semaphore.NewWeighted(size), size, scarce} }
+func newMemoryBudget(size int64, onPressure func()) memoryBudget {
+	return memoryBudget{semaphore.NewWeighted(size), size, onPressure}
+}
 
-// share returns what n bytes take of the room.
-func (r *room) share(n int) int64 { return min(int64(n), r.size) }
+// weight returns the semaphore weight of an n-byte reservation.
+func (b *memoryBudget) weight(n int) int64 { return min(int64(n), b.size) }
 
-// wait takes room for n bytes when it is there, or returns why ctx has ended.
-func (r *room) wait(ctx context.Context, n int) error {
-	over := make(chan struct{})
-	defer close(over)
+// reserve blocks until it has reserved n bytes, or returns ctx.Err().
+func (b *memoryBudget) reserve(ctx context.Context, n int) error {
+	done := make(chan struct{})
+	defer close(done)
 	go func() {
 		for {
 			select {
-			case <-over:
+			case <-done:
 				return
-			case <-time.After(scarceTime):
-				r.scarce()
+			case <-time.After(pressureInterval):
+				b.onPressure()
 			}
 		}
 	}()
-	return r.Acquire(ctx, r.share(n))
+	return b.Acquire(ctx, b.weight(n))
 }
 
-// Buffer returns n bytes for the body of the answer to the call that ctx belongs to. They count as taken until the answer has left. A
-// handler asks for them once.
+// AllocReply returns an n-byte buffer for the reply body of the call that ctx belongs to. The
+// buffer counts against the server's memory budget until the reply is sent. A handler should call
+// it at most once.
+//
+// It returns a Transient status if no memory becomes available within one second, or the error of
+// [MayWait].
 func Buffer(ctx context.Context, n int) (*bufpool.Buffer, error) {
-	c := serving(ctx)
+	c := callFromContext(ctx)
 	if c == nil {
 		return bufpool.Get(n), nil
 	}
-	if !c.answers.TryAcquire(c.answers.share(n)) {
+	if !c.replyBudget.TryAcquire(c.replyBudget.weight(n)) {
 		if err := MayWait(ctx); err != nil {
 			return nil, err
 		}
-		wait, cancel := context.WithTimeout(ctx, answerTime)
+		wait, cancel := context.WithTimeout(ctx, replyAllocTimeout)
 		defer cancel()
-		if c.answers.wait(wait, n) != nil {
-			return nil, wire.Busy("there is no memory for the answer")
+		if c.replyBudget.reserve(wait, n) != nil {
+			return nil, wire.Busy("reply memory budget exhausted")
 		}
 	}
-	c.taken += c.answers.share(n)
+	c.reserved += c.replyBudget.weight(n)
 	return bufpool.Get(n), nil
 }
 
-// left gives back the memory of an answer.
-func (c *callContext) left() {
-	if c.taken > 0 {
-		c.answers.Release(c.taken)
-		c.taken = 0
+// releaseReplyBudget releases the reservation made by AllocReply.
+func (c *callContext) releaseReplyBudget() {
+	if c.reserved > 0 {
+		c.replyBudget.Release(c.reserved)
+		c.reserved = 0
 	}
 }
 
-// transit is data that moves from or to a peer, one piece after the other.
-type transit struct {
-	pieces atomic.Int32
-	bytes  atomic.Int64 // of the last one that was begun
-	since  atomic.Int64 // in Unix nanoseconds: when the one that moves could begin to
+// transferTracker tracks the body transfers in one direction of a connection. They proceed one at a
+// time.
+type transferTracker struct {
+	pending atomic.Int32
+	bytes   atomic.Int64 // size of the most recently added body
+	since   atomic.Int64 // start of the current transfer, in Unix nanoseconds
 }
 
-func (t *transit) begin(n int) {
+func (t *transferTracker) begin(n int) {
 	t.bytes.Store(int64(n))
-	if t.pieces.Add(1) == 1 {
+	if t.pending.Add(1) == 1 {
 		t.since.Store(time.Now().UnixNano())
 	}
 }
 
-func (t *transit) end() {
+func (t *transferTracker) end() {
 	t.since.Store(time.Now().UnixNano())
-	t.pieces.Add(-1)
+	t.pending.Add(-1)
 }
 
-// stuck reports whether the data moves too slowly for others to wait.
-func (t *transit) stuck() bool {
+// stalled reports whether the current transfer is below minTransferRate, with one second of slack.
+func (t *transferTracker) stalled() bool {
 	began := time.Unix(0, t.since.Load())
-	return t.pieces.Load() > 0 && time.Since(began) > time.Second+time.Duration(t.bytes.Load())*time.Second/slowest
+	return t.pending.Load() > 0 && time.Since(began) > time.Second+time.Duration(t.bytes.Load())*time.Second/minTransferRate
 }
 
-var errSlow = errors.New("it held memory that others waited for, and moved no data")
+var errStalled = errors.New("transfer stalled while holding memory needed by other requests")
 
-// cutStuck hangs up on peers that hold memory for data that does not move.
-func (s *Server) cutStuck() {
-	if !s.cutting.TryLock() {
+// closeStalledConns disconnects peers whose stalled transfers are holding memory.
+func (s *Server) closeStalledConns() {
+	if !s.stallScanMu.TryLock() {
 		return
 	}
-	defer s.cutting.Unlock()
+	defer s.stallScanMu.Unlock()
 	s.peers.Range(func(key, _ any) bool {
-		if p := key.(*peer); p.getting.stuck() || p.giving.stuck() {
-			s.refuse(p.tc.RemoteAddr(), errSlow)
+		if p := key.(*serverConn); p.inbound.stalled() || p.outbound.stalled() {
+			s.recordRejection(p.tc.RemoteAddr(), errStalled)
 			p.tc.Close()
 		}
 		return true

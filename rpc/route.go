@@ -16,126 +16,127 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// routeKey names the connections that a call may take.
-type routeKey struct {
+// poolKey identifies a connection pool.
+type poolKey struct {
 	addr string
 	hop  uint8
 }
 
-// route is the connections to one node for calls of one hop.
-type route struct {
-	control link
-	bulk    [2]link
+// connPool holds the connections to one node for one hop.
+type connPool struct {
+	control lazyConn
+	bulk    [2]lazyConn
 	zones   [len(upstreams)]atomic.Pointer[zones.Zone]
 }
 
-// line returns a connection for q. fresh says that it was just made.
-func (c *Client) line(ctx context.Context, addr string, q *request) (l *line, fresh bool, err error) {
-	r, err := c.route(routeKey{addr, q.hop})
+// getConn returns a connection for q. fresh reports whether it was just dialed.
+func (c *Client) getConn(ctx context.Context, addr string, q *request) (cc *clientConn, fresh bool, err error) {
+	pool, err := c.getPool(poolKey{addr, q.hop})
 	if err != nil {
 		return nil, false, err
 	}
-	k := &r.control
+	k := &pool.control
 	if q.bulk {
-		if k = &r.bulk[0]; k.busier(&r.bulk[1]) {
-			k = &r.bulk[1]
+		if k = &pool.bulk[0]; k.busier(&pool.bulk[1]) {
+			k = &pool.bulk[1]
 		}
 	}
-	if l := k.open(); l != nil {
-		return l, false, nil
+	if cc := k.current(); cc != nil {
+		return cc, false, nil
 	}
-	l, fresh, err = k.dial(ctx, c, addr, q.deadline)
-	if err != nil && k == &r.bulk[1] {
-		if l := r.bulk[0].open(); l != nil {
-			return l, false, nil // busy, but there
+	cc, fresh, err = k.dial(ctx, c, addr, q.deadline)
+	if err != nil && k == &pool.bulk[1] {
+		if cc := pool.bulk[0].current(); cc != nil {
+			return cc, false, nil // fall back to the busy connection
 		}
 	}
-	return l, fresh, err
+	return cc, fresh, err
 }
 
-func (c *Client) route(key routeKey) (*route, error) {
+func (c *Client) getPool(key poolKey) (*connPool, error) {
 	c.mu.RLock()
-	r, closed := c.routes[key], c.routes == nil
+	pool, closed := c.pools[key], c.pools == nil
 	c.mu.RUnlock()
-	if r != nil {
-		return r, nil
+	if pool != nil {
+		return pool, nil
 	}
 	if closed {
 		return nil, errClosed
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.routes == nil {
+	if c.pools == nil {
 		return nil, errClosed
 	}
-	if r = c.routes[key]; r == nil {
-		r = &route{}
-		c.routes[key] = r
+	if pool = c.pools[key]; pool == nil {
+		pool = &connPool{}
+		c.pools[key] = pool
 	}
-	return r, nil
+	return pool, nil
 }
 
 var errClosed = errors.New("client closed")
 
-// link is a place for a connection, which is made when it is needed and made anew when it is lost.
-type link struct {
-	line atomic.Pointer[line]
+// lazyConn is a connection that is dialed on first use and redialed after a failure.
+type lazyConn struct {
+	conn atomic.Pointer[clientConn]
 
 	mu      sync.Mutex
-	dialing *dialing
-	pause   time.Duration // between attempts; grows while they fail
-	until   time.Time     // no attempt before
-	err     error         // of the last one
+	dialing *dialAttempt
+	backoff time.Duration // grows exponentially while dials fail
+	retryAt time.Time     // earliest time of the next dial
+	err     error         // error of the last dial
 }
 
-// dialing is an attempt to connect, which any number of calls wait for.
-type dialing struct {
+// dialAttempt is a dial in progress, shared by all calls that need the connection.
+type dialAttempt struct {
 	done chan struct{}
-	line *line
+	conn *clientConn
 	err  error
 }
 
-// How long a link that cannot connect waits before the next attempt.
+// Reconnect backoff bounds and dial timeout.
 const (
-	firstPause = 10 * time.Millisecond
-	lastPause  = 500 * time.Millisecond
-	dialTime   = 5 * time.Second
+	minDialBackoff = 10 * time.Millisecond
+	maxDialBackoff = 500 * time.Millisecond
+	dialTimeout    = 5 * time.Second
 )
 
-// open returns the link's connection if it takes calls.
-func (k *link) open() *line {
-	if l := k.line.Load(); l != nil && !l.leaving.Load() {
-		return l
+// current returns the connection if it accepts new calls, and nil otherwise.
+func (k *lazyConn) current() *clientConn {
+	if cc := k.conn.Load(); cc != nil && !cc.draining.Load() {
+		return cc
 	}
 	return nil
 }
 
-// busier reports whether a call is better off on other.
-func (k *link) busier(other *link) bool {
-	l := k.open()
-	if l == nil || l.inUse() == 0 {
+// busier reports whether k has more calls in flight than other.
+func (k *lazyConn) busier(other *lazyConn) bool {
+	cc := k.current()
+	if cc == nil || cc.inUse() == 0 {
 		return false
 	}
-	o := other.open()
-	return o == nil || o.inUse() < l.inUse()
+	o := other.current()
+	return o == nil || o.inUse() < cc.inUse()
 }
 
-// dial returns a new connection, or the last attempt's error while it is too early for another.
-func (k *link) dial(ctx context.Context, c *Client, addr string, deadline time.Time) (*line, bool, error) {
+// dial starts or joins a dial and returns the connection. During backoff it fails immediately with
+// the previous error.
+func (k *lazyConn) dial(ctx context.Context, c *Client, addr string, deadline time.Time) (*clientConn, bool, error) {
 	k.mu.Lock()
-	if l := k.open(); l != nil {
+	if cc := k.current(); cc != nil {
 		k.mu.Unlock()
-		return l, false, nil
+		return cc, false, nil
 	}
 	d := k.dialing
 	if d == nil {
-		if time.Now().Before(k.until) {
+		if time.Now().Before(k.retryAt) {
 			defer k.mu.Unlock()
 			return nil, false, k.err
 		}
-		d = &dialing{done: make(chan struct{})}
+		d = &dialAttempt{done: make(chan struct{})}
 		k.dialing = d
-		if !c.start(func() { k.connect(c, addr, d) }) {
+		if !c.spawn(func() { k.connect(c, addr, d) }) {
 			k.dialing = nil
 			k.mu.Unlock()
 			return nil, false, errClosed
@@ -146,7 +147,7 @@ func (k *link) dial(ctx context.Context, c *Client, addr string, deadline time.T
 	defer timeout.Stop()
 	select {
 	case <-d.done:
-		return d.line, true, d.err
+		return d.conn, true, d.err
 	case <-ctx.Done():
 		return nil, false, ctx.Err()
 	case <-timeout.C:
@@ -154,45 +155,45 @@ func (k *link) dial(ctx context.Context, c *Client, addr string, deadline time.T
 	}
 }
 
-// start runs f on a goroutine that Close waits for. It is false when the client is closed.
-func (c *Client) start(f func()) bool {
+// spawn runs f in a goroutine that Close waits for. It returns false if the client is closed.
+func (c *Client) spawn(f func()) bool {
 	c.mu.RLock()
 	defer c.mu.RUnlock()
-	if c.routes == nil {
+	if c.pools == nil {
 		return false
 	}
-	c.ended.Go(f)
+	c.wg.Go(f)
 	return true
 }
 
-// connect makes d succeed or fail, and then reads the new connection until it ends.
-func (k *link) connect(c *Client, addr string, d *dialing) {
-	d.line, d.err = c.open(addr)
+// connect completes d and then runs the new connection's read loop until it closes.
+func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
+	d.conn, d.err = c.dial(addr)
 	k.mu.Lock()
 	k.dialing = nil
 	if d.err != nil {
-		k.pause = min(max(2*k.pause, firstPause), lastPause)
-		k.until = time.Now().Add(k.pause/2 + rand.N(k.pause/2))
+		k.backoff = min(max(2*k.backoff, minDialBackoff), maxDialBackoff)
+		k.retryAt = time.Now().Add(k.backoff/2 + rand.N(k.backoff/2))
 		k.err = d.err
 	} else {
-		k.pause = 0
-		k.line.Store(d.line)
+		k.backoff = 0
+		k.conn.Store(d.conn)
 	}
 	k.mu.Unlock()
 	close(d.done)
 	if d.err != nil {
 		return
 	}
-	err := d.line.run(c.ctx)
-	k.line.CompareAndSwap(d.line, nil)
+	err := d.conn.readLoop(c.ctx)
+	k.conn.CompareAndSwap(d.conn, nil)
 	if !errors.Is(err, transport.ErrClosed) {
-		c.cfg.Log.Warn("connection lost", zap.String("peer", addr), zap.Error(err))
+		c.cfg.Log.Warn("RPC connection lost; reconnecting on the next request", zap.String("peer", addr), zap.Error(err))
 	}
 }
 
-// open connects and waits for the server's welcome.
-func (c *Client) open(addr string) (*line, error) {
-	ctx, cancel := context.WithTimeout(c.ctx, dialTime)
+// dial connects to addr and waits for the server's welcome frame.
+func (c *Client) dial(addr string) (*clientConn, error) {
+	ctx, cancel := context.WithTimeout(c.ctx, dialTimeout)
 	defer cancel()
 	tc, err := c.cfg.Transport.Dial(ctx, addr)
 	if err != nil {
@@ -201,7 +202,7 @@ func (c *Client) open(addr string) (*line, error) {
 	defer context.AfterFunc(ctx, func() { tc.Close() })()
 	head, _, err := tc.Recv(func([]byte, int) ([]byte, error) { return nil, nil })
 	if err == nil && (len(head) != 1 || head[0] != byte(kindWelcome)) {
-		err = fmt.Errorf("%w: first frame % x", transport.ErrGarbage, head[:min(len(head), 16)])
+		err = fmt.Errorf("%w: first frame % x", transport.ErrProtocol, head[:min(len(head), 16)])
 		if len(head) == 1 && head[0] == byte(kindBusy) {
 			err = errBusy
 		}
@@ -210,5 +211,5 @@ func (c *Client) open(addr string) (*line, error) {
 		tc.Close()
 		return nil, cmp.Or(ctx.Err(), err)
 	}
-	return newLine(tc, c.stats), nil
+	return newClientConn(tc, c.stats), nil
 }

@@ -21,7 +21,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// text is a request or reply of a few words.
+// text is a test message holding one string.
 type text struct{ S string }
 
 func (t *text) Code(c *codec.Coder) { c.String(&t.S) }
@@ -33,15 +33,15 @@ var (
 	store = wire.Method[text, text]{ID: 0x7004, Name: "test.store"}
 )
 
-// harness is a server with a client of it.
+// harness is a running server and a client.
 type harness struct {
 	*rpc.Server
 	client *rpc.Client
 	addr   string
-	stop   func() error // ends Serve and returns its error
+	stop   func() error // stops the server and returns the error of Serve
 }
 
-// start serves the methods that add adds until the test ends.
+// start runs a server until the test ends. add registers its handlers.
 func start(t testing.TB, tr transport.Transport, cfg rpc.ServerConfig, add func(*rpc.Server)) *harness {
 	return serveAt(t, tr, "127.0.0.1:0", cfg, add)
 }
@@ -94,7 +94,7 @@ func TestCall(t *testing.T) {
 	}
 }
 
-// TestCallBulk sends data of all sizes there and back, many at a time. Every buffer must be back in the arena afterwards.
+// TestCallBulk echoes bodies of various sizes concurrently and checks for buffer leaks.
 func TestCallBulk(t *testing.T) {
 	_, before := bufpool.Stats()
 	h := start(t, tcp.New(tcp.Config{}), rpc.ServerConfig{}, serveEcho)
@@ -106,7 +106,7 @@ func TestCallBulk(t *testing.T) {
 				in := make([]byte, n+3)
 				_, got, err := rpc.CallBulk(t.Context(), h.client, h.addr, store, &text{}, [][]byte{out[:n/3], out[n/3:]}, in)
 				if err != nil || got != n || !bytes.Equal(in[:got], out) {
-					t.Errorf("%d bytes came back as %d, %v", n, got, err)
+					t.Errorf("sent %d bytes, received %d, %v", n, got, err)
 				}
 			})
 		}
@@ -117,11 +117,11 @@ func TestCallBulk(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, after := bufpool.Stats(); after != before {
-		t.Errorf("%d bytes of the arena were not released", after-before)
+		t.Errorf("leaked %d bytes of pooled buffers", after-before)
 	}
 }
 
-// TestEager has a handler that must wait for some requests, for itself and for another node.
+// TestEager checks that an Eager handler is rerun when it would block or makes a nested call.
 func TestEager(t *testing.T) {
 	var tries atomic.Int32
 	other := start(t, tcp.New(tcp.Config{}), rpc.ServerConfig{}, serveEcho)
@@ -161,13 +161,14 @@ func TestMethods(t *testing.T) {
 	}
 	defer func() {
 		if recover() == nil {
-			t.Error("two methods share an id")
+			t.Error("registering a duplicate method ID did not panic")
 		}
 	}()
 	serveEcho(s)
 }
 
-// TestFullPipes fills both directions of the connections, with a server that neither reads while it writes nor the reverse.
+// TestFullPipes checks for deadlock when the socket buffers fill in both directions. The handler is
+// inline, so the server cannot read while it writes.
 func TestFullPipes(t *testing.T) {
 	h := start(t, tcp.New(tcp.Config{}), rpc.ServerConfig{}, func(s *rpc.Server) {
 		rpc.HandleBulk(s, store, func(_ context.Context, r *text, body *bufpool.Buffer) (*text, *bufpool.Buffer, error) {

@@ -23,18 +23,20 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// ServerConfig configures a Server. The zero value serves.
+// ServerConfig configures a Server. The zero value is valid.
 type ServerConfig struct {
-	Log        *zap.Logger           // nil means none
-	Registerer prometheus.Registerer // nil means that nothing is exported
-	Zones      *zones.Set            // counts connections and calls; nil means one that nobody sees
-	MaxConns   int                   // connections at a time, others are told that the server is busy; 0 means 4096
-	Workers    int                   // handlers that run at a time, for each hop, Inline and Waits aside; 0 means 128
-	BodyBytes  int64                 // of request bodies held at a time, for each hop, and of all answers; a larger one goes alone; 0 means 256 MiB
-	Tracer     trace.Tracer          // nil means that calls are not traced
-	// Slow is from when on a call is remembered with what it spent its time on; nil or 0 means never.
+	Log        *zap.Logger           // nil disables logging
+	Registerer prometheus.Registerer // nil disables metrics export
+	Zones      *zones.Set            // connection and call statistics; nil means a private set
+	MaxConns   int                   // further connections are rejected as busy; 0 means 4096
+	Workers    int                   // Workers limits concurrent handlers per hop, excluding Inline and LongPoll. 0 means 128.
+	// BodyBytes is the memory budget for the request bodies of each hop, and separately for all
+	// reply bodies. A larger body takes the whole budget. 0 means 256 MiB.
+	BodyBytes int64
+	Tracer    trace.Tracer // nil disables tracing
+	// Slow returns the latency threshold of the slow request log. nil or 0 disables the log.
 	Slow func() time.Duration
-	// Timeout is how long a call may take whose caller names no time; nil means 30 s.
+	// Timeout returns the timeout for calls that specify none. nil means 30 s.
 	Timeout func() time.Duration
 }
 
@@ -42,7 +44,7 @@ func (c ServerConfig) withDefaults() ServerConfig {
 	if c.Log == nil {
 		c.Log = zap.NewNop()
 	}
-	// A peer can cause a line with every frame.
+	// Sample the log, because a peer can trigger a message with every frame.
 	c.Log = c.Log.WithOptions(zap.WrapCore(func(core zapcore.Core) zapcore.Core {
 		return zapcore.NewSamplerWithOptions(core, time.Second, 10, 100)
 	}))
@@ -61,47 +63,48 @@ func (c ServerConfig) withDefaults() ServerConfig {
 	return c
 }
 
-// How a server stops: its calls have drainTime to end by themselves and abortTime more once their contexts have ended.
+// On shutdown, calls get drainTimeout to complete. They are then canceled and get abortTimeout to
+// return.
 const (
-	drainTime = 5 * time.Second
-	abortTime = 2 * time.Second
+	drainTimeout = 5 * time.Second
+	abortTimeout = 2 * time.Second
 )
 
-// Server answers calls with the handlers given to [Handle] and [HandleBulk].
+// Server dispatches calls to the handlers registered with [Handle] and [HandleBulk].
 type Server struct {
-	cfg     ServerConfig
-	methods map[uint16]*method
-	hops    [maxHops]*hop
-	answers room
-	stats   *traffic
-	conns   *connStats
-	routes  [2]*zones.Zone // calls without and with file data
-	open    atomic.Int64
-	peers   sync.Map   // *peer: those that are connected
-	cutting sync.Mutex // held while somebody looks for stuck ones
+	cfg         ServerConfig
+	methods     map[uint16]*method
+	hops        [maxHops]*workerPool
+	replyBudget memoryBudget
+	stats       *trafficStats
+	conns       *connStats
+	serverZones [2]*zones.Zone // server zones for control and bulk calls
+	open        atomic.Int64
+	peers       sync.Map   // set of open *serverConn
+	stallScanMu sync.Mutex // held while scanning for stalled connections
 
-	unknown, nested *method // answer calls that no method can
+	unknown, nested *method // reject unknown methods and calls over the hop limit
 }
 
-// routeName is the server zone of connections and of calls without file data.
-const routeName = "rpc"
+// controlZone is the server zone for connections and for calls without file data.
+const controlZone = "rpc"
 
-// NewServer returns a server without methods.
+// NewServer returns a server with no handlers registered.
 func NewServer(cfg ServerConfig) *Server {
 	s := &Server{cfg: cfg.withDefaults(), methods: map[uint16]*method{}, conns: newConnStats(cfg.Registerer)}
-	s.answers = newRoom(s.cfg.BodyBytes, s.cutStuck)
-	s.stats = newTraffic(cfg.Registerer, "benchfs_rpc_", "Calls answered.", "Time from a call's arrival to its answer.")
-	s.routes = [...]*zones.Zone{s.cfg.Zones.Zone(zones.Servers, routeName), s.cfg.Zones.Zone(zones.Servers, zones.Bulk)}
+	s.replyBudget = newMemoryBudget(s.cfg.BodyBytes, s.closeStalledConns)
+	s.stats = newTrafficStats(cfg.Registerer, "benchfs_rpc_", "RPCs served.", "RPC latency from request arrival to reply.")
+	s.serverZones = [...]*zones.Zone{s.cfg.Zones.Zone(zones.Servers, controlZone), s.cfg.Zones.Zone(zones.Servers, zones.Bulk)}
 	for i := range s.hops {
-		s.hops[i] = newHop(s.cfg, s.cutStuck)
+		s.hops[i] = newWorkerPool(s.cfg, s.closeStalledConns)
 	}
-	s.unknown = s.deny("unknown", &wire.Status{Class: wire.Errno, Errno: syscall.ENOSYS, Text: "unknown method"})
-	s.nested = s.deny("nested", &wire.Status{Class: wire.Broken, Errno: syscall.ELOOP, Text: "nodes call each other in a circle"})
+	s.unknown = s.failingMethod("unknown", &wire.Status{Class: wire.Errno, Errno: syscall.ENOSYS, Text: "unknown method"})
+	s.nested = s.failingMethod("nested", &wire.Status{Class: wire.Broken, Errno: syscall.ELOOP, Text: "hop limit exceeded: forwarding loop between nodes"})
 	return s
 }
 
-// deny returns a method that answers everything with st.
-func (s *Server) deny(name string, st *wire.Status) *method {
+// failingMethod returns a method that always fails with st.
+func (s *Server) failingMethod(name string, st *wire.Status) *method {
 	return &method{
 		name: name, inline: true, stats: s.stats.method(name),
 		handle: func(context.Context, []byte, *bufpool.Buffer) (codec.Message, *bufpool.Buffer, error) {
@@ -110,14 +113,14 @@ func (s *Server) deny(name string, st *wire.Status) *method {
 	}
 }
 
-// MethodInfo describes a method that a server answers.
+// MethodInfo describes a registered method.
 type MethodInfo struct {
 	ID   uint16
 	Name string
 	Bulk bool // frames carry bodies
 }
 
-// Methods returns the server's methods by ID.
+// Methods returns the registered methods, sorted by ID.
 func (s *Server) Methods() []MethodInfo {
 	var all []MethodInfo
 	for _, m := range s.methods {
@@ -127,70 +130,71 @@ func (s *Server) Methods() []MethodInfo {
 	return all
 }
 
-// Serve answers the connections that l yields until ctx ends. It then tells clients to go elsewhere, lets the calls in
-// progress end, and returns nil when all are answered. Their contexts end after 5 s; it is an error if handlers are still at
-// work 2 s later. l stays open, and is the caller's to close.
+// Serve accepts connections from l until ctx is done. It then notifies clients, drains the calls in
+// flight and returns nil. Calls are canceled after 5 s, and Serve returns an error if handlers are
+// still running 2 s later. The caller must close l.
 func (s *Server) Serve(ctx context.Context, l transport.Listener) error {
-	hard, abort := context.WithCancel(context.WithoutCancel(ctx))
+	abortCtx, abort := context.WithCancel(context.WithoutCancel(ctx))
 	defer abort()
 	var conns sync.WaitGroup
-	soft, drain := context.WithCancel(ctx)
+	drainCtx, drain := context.WithCancel(ctx)
 	defer drain()
-	err := s.accept(soft, hard, l, &conns)
+	err := s.acceptLoop(drainCtx, abortCtx, l, &conns)
 	drain()
 	ended := make(chan struct{})
 	go func() { conns.Wait(); close(ended) }()
 	select {
 	case <-ended:
 		return err
-	case <-time.After(drainTime):
+	case <-time.After(drainTimeout):
 	}
 	abort()
 	select {
 	case <-ended:
 		return err
-	case <-time.After(abortTime):
-		return errors.Join(err, fmt.Errorf("stop serving %s: calls still run after %v", l.Addr(), drainTime+abortTime))
+	case <-time.After(abortTimeout):
+		return errors.Join(err, fmt.Errorf("stop serving %s: handlers still running after %v", l.Addr(), drainTimeout+abortTimeout))
 	}
 }
 
-// accept serves each connection in conns. It returns nil when soft has ended.
-func (s *Server) accept(soft, hard context.Context, l transport.Listener, conns *sync.WaitGroup) error {
+// acceptLoop serves each connection in a goroutine tracked by conns. It returns nil once drainCtx
+// is done.
+func (s *Server) acceptLoop(drainCtx, abortCtx context.Context, l transport.Listener, conns *sync.WaitGroup) error {
 	for {
-		tc, err := l.Accept(soft)
+		tc, err := l.Accept(drainCtx)
 		var refused *transport.Refusal
 		switch {
 		case errors.As(err, &refused):
-			s.refuse(refused.Peer, refused.Err)
+			s.recordRejection(refused.Peer, refused.Err)
 			continue
-		case err != nil && soft.Err() != nil:
+		case err != nil && drainCtx.Err() != nil:
 			return nil
 		case err != nil:
 			return fmt.Errorf("accept on %s: %w", l.Addr(), err)
 		}
 		if s.open.Add(1) > int64(s.cfg.MaxConns) {
-			s.refuse(tc.RemoteAddr(), errBusy)
-			conns.Go(func() { s.turnAway(tc) })
+			s.recordRejection(tc.RemoteAddr(), errBusy)
+			conns.Go(func() { s.rejectBusy(tc) })
 			continue
 		}
-		conns.Go(func() { s.serve(soft, hard, tc) })
+		conns.Go(func() { s.serveConn(drainCtx, abortCtx, tc) })
 	}
 }
 
 var errBusy = errors.New("too many connections")
 
-// turnAway tells a client that there is no room for it.
-func (s *Server) turnAway(tc transport.Conn) {
+// rejectBusy notifies a client that the connection limit is reached and disconnects it.
+func (s *Server) rejectBusy(tc transport.Conn) {
 	defer s.open.Add(-1)
 	defer tc.Close()
 	if err := tc.Send([]byte{byte(kindBusy)}); err != nil {
-		s.cfg.Log.Debug("busy client not told", zap.String("peer", tc.RemoteAddr()), zap.Error(err))
+		s.cfg.Log.Debug("busy notification not delivered; closing connection", zap.String("peer", tc.RemoteAddr()), zap.Error(err))
 	}
 }
 
-// refuse counts a peer that was turned away, or that was cut off for what it sent.
-func (s *Server) refuse(peer string, err error) {
-	reason := s.conns.refuse(err)
-	s.cfg.Zones.Refuse(routeName, peer, reason)
-	s.cfg.Log.Warn("peer refused", zap.String("peer", peer), zap.String("reason", reason), zap.Error(err))
+// recordRejection counts and logs a peer that was rejected or disconnected for misbehaving.
+func (s *Server) recordRejection(peer string, err error) {
+	reason := s.conns.recordRejection(err)
+	s.cfg.Zones.Refuse(controlZone, peer, reason)
+	s.cfg.Log.Warn("peer refused; closing connection", zap.String("peer", peer), zap.String("reason", reason), zap.Error(err))
 }

@@ -8,41 +8,41 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// slot is where a call with a certain number waits for its answer.
+// slot passes the reply for one call number from the reader to the caller.
 type slot struct {
 	mu    sync.Mutex
-	state state
-	in    []byte        // for the reply's body
-	n     int           // length of that body
+	state slotState
+	in    []byte        // caller's buffer for the reply body
+	n     int           // length of the reply body
 	reply []byte        // status and fields
-	err   error         // instead of a reply
-	done  chan struct{} // gets one value when the answer is there
-	timer *time.Timer   // of calls whose context has no deadline
+	err   error         // set if the call failed without a reply
+	done  chan struct{} // signaled once when the call completes
+	timer *time.Timer   // reused by calls without a context deadline
 }
 
-type state uint8
+type slotState uint8
 
 const (
-	idle      state = iota
-	waiting         // for the reply
-	filling         // the reply's body is on its way into the caller's memory
-	abandoned       // nobody waits, but the number is in use until the reply comes
+	slotIdle      slotState = iota
+	slotWaiting             // the caller is waiting for the reply
+	slotReceiving           // the reply body is being read into the caller's buffer
+	slotAbandoned           // the caller has returned; the number is reserved until the reply arrives
 )
 
-// begin prepares the slot for a call. Nobody else uses it.
+// begin prepares the slot for a call. The caller must own the call number.
 func (s *slot) begin(in []byte) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.done == nil {
 		s.done = make(chan struct{}, 1)
 	}
-	s.state, s.in, s.n = waiting, in, 0
+	s.state, s.in, s.n = slotWaiting, in, 0
 }
 
-// wait returns nil when the answer is there, or why the caller waits no longer.
+// wait blocks until the call completes. It returns an error on cancellation or timeout.
 func (s *slot) wait(ctx context.Context, q *request) error {
 	var timeout <-chan time.Time
-	if !q.timed {
+	if !q.ctxHasDeadline {
 		if s.timer == nil {
 			s.timer = time.NewTimer(time.Until(q.deadline))
 		} else {
@@ -61,39 +61,40 @@ func (s *slot) wait(ctx context.Context, q *request) error {
 	}
 }
 
-// abandon gives the answer up. It is false when the answer is there or on its way into the caller's memory.
+// abandon detaches the caller from the slot. It returns false if the reply has arrived or is being
+// read into the caller's buffer.
 func (s *slot) abandon() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.state != waiting {
+	if s.state != slotWaiting {
 		return false
 	}
-	s.state, s.in = abandoned, nil
+	s.state, s.in = slotAbandoned, nil
 	return true
 }
 
-var errTooSmall = wire.Damaged("the reply carries more data than was asked for")
+var errTooSmall = wire.Damaged("reply body is larger than requested")
 
-// fill returns the memory for n bytes of data, or nil when nobody wants them.
-func (s *slot) fill(n int) []byte {
+// bodyBuffer returns the buffer for an n-byte reply body, or nil to discard the body.
+func (s *slot) bodyBuffer(n int) []byte {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.state != waiting {
+	if s.state != slotWaiting {
 		return nil
 	}
 	if s.n = n; n > len(s.in) {
 		return nil
 	}
-	s.state = filling
+	s.state = slotReceiving
 	return s.in[:n]
 }
 
-// finish hands the answer to whoever waits. It returns the state before.
-func (s *slot) finish(reply []byte, err error) state {
+// finish delivers the result to the waiting caller, if any, and returns the previous state.
+func (s *slot) finish(reply []byte, err error) slotState {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	before := s.state
-	if s.state = idle; before == waiting || before == filling {
+	if s.state = slotIdle; before == slotWaiting || before == slotReceiving {
 		if s.n > len(s.in) {
 			err = errTooSmall
 		}
@@ -103,11 +104,11 @@ func (s *slot) finish(reply []byte, err error) state {
 	return before
 }
 
-// fail ends the call in progress, if there is one, with the connection's error.
+// fail completes the call in flight, if any, with a connection error.
 func (s *slot) fail(err error) { s.finish(nil, err) }
 
-// end returns the answer.
-func (s *slot) end() (n int, reply []byte, err error) {
+// takeResult returns the result of a completed call.
+func (s *slot) takeResult() (n int, reply []byte, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	reply, s.reply = s.reply, nil

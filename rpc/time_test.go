@@ -14,20 +14,20 @@ import (
 	"github.com/benchfs/benchfs/transport/loopback"
 )
 
-// blocker is a handler that holds its calls until their contexts end or release is closed.
+// blocker is a handler that blocks until its context is done or release is closed.
 type blocker struct {
-	running, most, ended atomic.Int64
-	release              chan struct{}
+	running, peak, canceled atomic.Int64
+	release                 chan struct{}
 }
 
 func (b *blocker) handle(ctx context.Context, r *text) (*text, error) {
 	n := b.running.Add(1)
 	defer b.running.Add(-1)
-	for m := b.most.Load(); n > m && !b.most.CompareAndSwap(m, n); m = b.most.Load() {
+	for m := b.peak.Load(); n > m && !b.peak.CompareAndSwap(m, n); m = b.peak.Load() {
 	}
 	select {
 	case <-ctx.Done():
-		b.ended.Add(1)
+		b.canceled.Add(1)
 		return nil, ctx.Err()
 	case <-b.release:
 		return r, nil
@@ -47,12 +47,13 @@ func startBlockedAt(t *testing.T, n *loopback.Network, cfg rpc.ServerConfig, opt
 	}), b
 }
 
-// TestDeadline checks that the caller's time reaches the handler, whether it comes from the context or the client.
+// TestDeadline checks that both context deadlines and the client's default timeout propagate to the
+// handler.
 func TestDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h, b := startBlocked(t, rpc.ServerConfig{})
 		for _, wait := range []time.Duration{3 * time.Second, 0} {
-			ctx, want := t.Context(), 20*time.Second // the client's
+			ctx, want := t.Context(), 20*time.Second // the client's default timeout
 			if wait > 0 {
 				var cancel context.CancelFunc
 				ctx, cancel = context.WithTimeout(ctx, wait)
@@ -61,13 +62,13 @@ func TestDeadline(t *testing.T) {
 			}
 			begin := time.Now()
 			_, err := rpc.Call(ctx, h.client, h.addr, block, &text{})
-			// Both sides notice at the same moment: the answer may be the server's.
+			// Both sides time out simultaneously, so the error may come from the server.
 			if !errors.Is(err, rpc.ErrUnknown) && !errors.Is(err, syscall.EAGAIN) || time.Since(begin) != want {
 				t.Errorf("err = %v after %v, want %v after %v", err, time.Since(begin), rpc.ErrUnknown, want)
 			}
 			synctest.Wait()
 			if b.running.Load() != 0 {
-				t.Error("the handler goes on")
+				t.Error("handler still running after the deadline")
 			}
 		}
 	})
@@ -89,8 +90,8 @@ func TestCancel(t *testing.T) {
 		cancel()
 		calls.Wait()
 		synctest.Wait()
-		if b.ended.Load() == 0 || b.running.Load() != 0 {
-			t.Errorf("%d calls were ended, %d run on; want none to run", b.ended.Load(), b.running.Load())
+		if b.canceled.Load() == 0 || b.running.Load() != 0 {
+			t.Errorf("%d handlers canceled, %d still running; want none running", b.canceled.Load(), b.running.Load())
 		}
 		if _, err := rpc.Call(t.Context(), h.client, h.addr, echo, &text{}); err != nil {
 			t.Errorf("next call: %v", err)
@@ -98,13 +99,13 @@ func TestCancel(t *testing.T) {
 	})
 }
 
-// TestManyCalls starts more calls than a connection can hold. The rest waits at the client, and the server reads on.
+// TestManyCalls exceeds the per-connection call limit. The excess calls must wait at the client.
 func TestManyCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const most = 256
+		const limit = 256
 		h, b := startBlocked(t, rpc.ServerConfig{Workers: 1000})
 		var calls sync.WaitGroup
-		for range most + 50 {
+		for range limit + 50 {
 			calls.Go(func() {
 				if _, err := rpc.Call(t.Context(), h.client, h.addr, block, &text{}); err != nil {
 					t.Error(err)
@@ -112,13 +113,13 @@ func TestManyCalls(t *testing.T) {
 			})
 		}
 		synctest.Wait()
-		if n := b.running.Load(); n != most {
-			t.Errorf("%d calls run at a time, want %d", n, most)
+		if n := b.running.Load(); n != limit {
+			t.Errorf("%d concurrent calls, want %d", n, limit)
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		if _, err := rpc.Call(ctx, h.client, h.addr, echo, &text{}); !errors.Is(err, rpc.ErrUnavailable) {
-			t.Errorf("call without room = %v, want %v", err, rpc.ErrUnavailable)
+			t.Errorf("call without a free slot = %v, want %v", err, rpc.ErrUnavailable)
 		}
 		close(b.release)
 		calls.Wait()
@@ -144,8 +145,8 @@ func TestWorkers(t *testing.T) {
 			synctest.Wait()
 			close(b.release)
 			calls.Wait()
-			if n := b.most.Load(); n != tt.want {
-				t.Errorf("%s: %d handlers ran at a time, want %d", tt.name, n, tt.want)
+			if n := b.peak.Load(); n != tt.want {
+				t.Errorf("%s: %d concurrent handlers, want %d", tt.name, n, tt.want)
 			}
 		}
 	})
@@ -155,21 +156,21 @@ func TestWorkers(t *testing.T) {
 func TestDrain(t *testing.T) {
 	for _, tt := range []struct {
 		name    string
-		release bool // the handler ends by itself after a second
+		release bool // the handler completes after one second
 		opts    []rpc.Option
 		takes   time.Duration
 	}{
-		{"call ends", true, nil, time.Second},
-		{"call is ended", false, nil, 5 * time.Second},
-		{"waiting call is ended at once", false, []rpc.Option{rpc.Waits}, 0},
+		{"call completes", true, nil, time.Second},
+		{"call is canceled", false, nil, 5 * time.Second},
+		{"long poll is canceled immediately", false, []rpc.Option{rpc.Waits}, 0},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				h, b := startBlocked(t, rpc.ServerConfig{}, tt.opts...)
-				answered := make(chan error, 1)
+				result := make(chan error, 1)
 				go func() {
 					_, err := rpc.Call(t.Context(), h.client, h.addr, block, &text{})
-					answered <- err
+					result <- err
 				}()
 				synctest.Wait()
 				if tt.release {
@@ -177,15 +178,15 @@ func TestDrain(t *testing.T) {
 				}
 				begin := time.Now()
 				err := h.stop()
-				// A client that has just called listens again after 20 ms.
+				// The client's read loop resumes up to 20 ms after a call.
 				if late := time.Since(begin) - tt.takes; err != nil || late < 0 || late > 20*time.Millisecond {
 					t.Errorf("Serve = %v after %v, want nil after %v", err, time.Since(begin), tt.takes)
 				}
-				if err := <-answered; (err == nil) != tt.release || errors.Is(err, rpc.ErrUnavailable) {
-					t.Errorf("the call in progress = %v", err)
+				if err := <-result; (err == nil) != tt.release || errors.Is(err, rpc.ErrUnavailable) {
+					t.Errorf("in-flight call = %v", err)
 				}
 				if _, err := rpc.Call(t.Context(), h.client, h.addr, echo, &text{}); !errors.Is(err, rpc.ErrUnavailable) {
-					t.Errorf("a call afterwards = %v, want %v", err, rpc.ErrUnavailable)
+					t.Errorf("call after shutdown = %v, want %v", err, rpc.ErrUnavailable)
 				}
 			})
 		})
@@ -206,18 +207,18 @@ func TestDrainWhileCallBegins(t *testing.T) {
 				return r, err
 			}, rpc.Eager)
 		})
-		answered := make(chan error, 1)
+		result := make(chan error, 1)
 		go func() {
 			_, err := rpc.Call(t.Context(), h.client, h.addr, block, &text{})
-			answered <- err
+			result <- err
 		}()
 		<-arrived
 		stopped := make(chan error, 1)
 		go func() { stopped <- h.stop() }()
-		synctest.Wait() // it saw no call in progress
+		synctest.Wait() // drain has seen no active calls
 		close(drained)
-		if err := <-answered; !errors.Is(err, rpc.ErrUnavailable) {
-			t.Errorf("the call = %v, want %v: it may be sent elsewhere", err, rpc.ErrUnavailable)
+		if err := <-result; !errors.Is(err, rpc.ErrUnavailable) {
+			t.Errorf("call = %v, want %v so that it can be retried on another node", err, rpc.ErrUnavailable)
 		}
 		if err := <-stopped; err != nil {
 			t.Errorf("Serve = %v", err)
@@ -225,7 +226,7 @@ func TestDrainWhileCallBegins(t *testing.T) {
 	})
 }
 
-// TestDrainStuck checks that a handler that ignores its context does not hold the server for ever.
+// TestDrainStuck checks that a handler that ignores its context cannot block shutdown forever.
 func TestDrainStuck(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		stuck := make(chan struct{})

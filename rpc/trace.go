@@ -12,22 +12,22 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
-// origin is the span that a call comes from, if the call is traced.
-type origin struct{ High, Low, Span uint64 }
+// traceParent holds the trace ID and the parent span ID of a traced call.
+type traceParent struct{ High, Low, Span uint64 }
 
 // Code implements [codec.Message].
-func (o *origin) Code(c *codec.Coder) {
+func (o *traceParent) Code(c *codec.Coder) {
 	codec.Uint(c, &o.High)
 	codec.Uint(c, &o.Low)
 	codec.Uint(c, &o.Span)
 }
 
-func originOf(s trace.SpanContext) origin {
+func traceParentOf(s trace.SpanContext) traceParent {
 	t, id := s.TraceID(), s.SpanID()
-	return origin{binary.BigEndian.Uint64(t[:8]), binary.BigEndian.Uint64(t[8:]), binary.BigEndian.Uint64(id[:])}
+	return traceParent{binary.BigEndian.Uint64(t[:8]), binary.BigEndian.Uint64(t[8:]), binary.BigEndian.Uint64(id[:])}
 }
 
-func (o *origin) context() trace.SpanContext {
+func (o *traceParent) context() trace.SpanContext {
 	var t trace.TraceID
 	var id trace.SpanID
 	binary.BigEndian.PutUint64(t[:8], o.High)
@@ -36,9 +36,9 @@ func (o *origin) context() trace.SpanContext {
 	return trace.NewSpanContext(trace.SpanContextConfig{TraceID: t, SpanID: id, TraceFlags: trace.FlagsSampled, Remote: true})
 }
 
-// traceOut begins the span of a call to another node: below the one of the call that caller serves, or of the program's own. It returns nil
-// when the call is not traced.
-func (c *Client) traceOut(ctx context.Context, caller *callContext, addr string, q *request) trace.Span {
+// startClientSpan starts the span of an outgoing call. Its parent is caller's span or, outside a
+// handler, the span in ctx. It returns nil if the call is not sampled.
+func (c *Client) startClientSpan(ctx context.Context, caller *callContext, addr string, q *request) trace.Span {
 	var parent trace.SpanContext
 	switch {
 	case caller == nil:
@@ -53,7 +53,7 @@ func (c *Client) traceOut(ctx context.Context, caller *callContext, addr string,
 		return nil
 	}
 	span.SetAttributes(attribute.String("server.address", addr), attribute.Int("benchfs.bytes", q.outBytes()+len(q.in)))
-	q.origin = originOf(span.SpanContext())
+	q.parent = traceParentOf(span.SpanContext())
 	return span
 }
 
@@ -64,13 +64,14 @@ func endSpan(s trace.Span, o outcome) {
 	s.End()
 }
 
-// traceIn begins the span of a call from elsewhere, if its caller traces it, or if it is the first of a request and chance has it so.
-func (c *call) traceIn(o *origin) {
+// startServerSpan starts the span of an incoming call if the caller is tracing it, or if it is a
+// top-level call that the sampler selects.
+func (c *call) startServerSpan(o *traceParent) {
 	ctx := context.Background()
-	if *o != (origin{}) {
+	if *o != (traceParent{}) {
 		ctx = trace.ContextWithRemoteSpanContext(ctx, o.context())
 	}
-	_, span := c.p.s.cfg.Tracer.Start(ctx, c.m.name, trace.WithSpanKind(trace.SpanKindServer), trace.WithTimestamp(c.start))
+	_, span := c.sc.s.cfg.Tracer.Start(ctx, c.m.name, trace.WithSpanKind(trace.SpanKindServer), trace.WithTimestamp(c.start))
 	if span.IsRecording() {
 		c.span = span
 	}
@@ -78,8 +79,8 @@ func (c *call) traceIn(o *origin) {
 
 var partNames = [...]string{zones.Queue: "benchfs.queue_ms", zones.Disk: "benchfs.disk_ms", zones.Network: "benchfs.network_ms", zones.Metadata: "benchfs.metadata_ms"}
 
-// endTrace ends the span with what the call has waited for.
-func (c *call) endTrace(o outcome) {
+// endServerSpan records the call's latency breakdown and ends the span.
+func (c *call) endServerSpan(o outcome) {
 	for part, name := range partNames {
 		if ns := c.spent[part].Load(); ns > 0 {
 			c.span.SetAttributes(attribute.Float64(name, float64(ns)/1e6))

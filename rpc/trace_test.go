@@ -11,7 +11,8 @@ import (
 	"github.com/benchfs/benchfs/transport/tcp"
 )
 
-// TestUntraced has a node that traces no request ask one that traces all: half a request must not look like one of its own.
+// TestUntraced checks that a nested call of an unsampled request does not start a new trace, even
+// on a node that samples everything.
 func TestUntraced(t *testing.T) {
 	var spans tracetest.SpanRecorder
 	all := trace.NewTracerProvider(trace.WithSpanProcessor(&spans)).Tracer("")

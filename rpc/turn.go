@@ -10,39 +10,40 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// A connection is read by whoever needs it: a lone call reads its own answer, which saves the way through another goroutine.
-// With many calls in progress, or none, the connection's own goroutine reads; and for calls that move much data, so that two
-// processors share the copying.
+// The goroutine that holds a connection's read token reads from it. A single caller reads its own
+// reply, which saves a goroutine switch. readLoop takes over when there are several calls in flight
+// or none, and for large transfers, so that the copying is spread over two CPUs.
 
-// restTime is how long a connection may rest until its own goroutine watches it.
-const restTime = 20 * time.Millisecond
+// idleReadDelay is how long a connection may go unread before readLoop takes over.
+const idleReadDelay = 20 * time.Millisecond
 
-// wait returns nil when the answer to q is there, or why the caller waits no longer.
-func (l *line) wait(ctx context.Context, s *slot, q *request) error {
-	if q.heavy() {
+// awaitReply blocks until q completes. It returns an error on cancellation or timeout.
+func (cc *clientConn) awaitReply(ctx context.Context, s *slot, q *request) error {
+	if q.isLarge() {
 		return s.wait(ctx, q)
 	}
 	select {
-	case <-l.turn:
-		return l.readFor(ctx, s, q)
+	case <-cc.readToken:
+		return cc.readUntilReply(ctx, s, q)
 	default:
 		return s.wait(ctx, q)
 	}
 }
 
-// readFor reads until the answer to q has come or the caller waits no longer. It is called with the turn, and gives it back.
-func (l *line) readFor(ctx context.Context, s *slot, q *request) error {
-	defer l.pass()
-	over := make(chan struct{})
-	defer close(over)
+// readUntilReply reads frames until q completes, is canceled or times out. The caller must hold the
+// read token, which is released on return.
+func (cc *clientConn) readUntilReply(ctx context.Context, s *slot, q *request) error {
+	defer cc.releaseReadToken()
+	done := make(chan struct{})
+	defer close(done)
 	stop := func() {
-		l.tc.Wake()
-		l.closeUnless(over)
+		cc.tc.Wake()
+		cc.closeUnless(done)
 	}
 	if ctx.Done() != nil {
 		defer context.AfterFunc(ctx, stop)()
 	}
-	if !q.timed {
+	if !q.ctxHasDeadline {
 		defer time.AfterFunc(time.Until(q.deadline), stop).Stop()
 	}
 	var err error
@@ -59,138 +60,141 @@ func (l *line) readFor(ctx context.Context, s *slot, q *request) error {
 		case woken && !time.Now().Before(q.deadline):
 			return context.DeadlineExceeded
 		case err != nil && !woken:
-			return err // the connection had ended before the call began
+			return err // the connection failed before the call started
 		}
-		err = l.receive()
+		err = cc.receiveFrame()
 	}
 }
 
-// pass gives the turn to whoever wants it, which is the connection's own goroutine if calls wait.
-func (l *line) pass() {
-	l.turn <- struct{}{}
-	if l.pending.Load() > 0 || l.dozing.Load() {
-		l.ask()
+// releaseReadToken returns the token, and wakes readLoop if calls are pending or it is parked.
+func (cc *clientConn) releaseReadToken() {
+	cc.readToken <- struct{}{}
+	if cc.pending.Load() > 0 || cc.parked.Load() {
+		cc.wakeReadLoop()
 	}
 }
 
-// ask wakes the connection's own goroutine.
-func (l *line) ask() {
+// wakeReadLoop signals readLoop without blocking.
+func (cc *clientConn) wakeReadLoop() {
 	select {
-	case l.need <- struct{}{}:
+	case cc.wakeup <- struct{}{}:
 	default:
 	}
 }
 
-// run reads whenever no call does it, until the connection ends, and returns why it did. It ends with ctx.
-func (l *line) run(ctx context.Context) error {
-	defer context.AfterFunc(ctx, l.close)()
-	rest := time.NewTimer(restTime)
-	defer rest.Stop()
+// readLoop reads the connection whenever no caller does, and returns the error that terminated it.
+// Canceling ctx closes the connection.
+func (cc *clientConn) readLoop(ctx context.Context) error {
+	defer context.AfterFunc(ctx, cc.close)()
+	idleTimer := time.NewTimer(idleReadDelay)
+	defer idleTimer.Stop()
 	for {
-		rested := false
+		idle := false
 		select {
-		case <-l.need:
-		case <-rest.C:
-			rested = true
-		case <-l.lost:
-			return l.err
+		case <-cc.wakeup:
+		case <-idleTimer.C:
+			idle = true
+		case <-cc.done:
+			return cc.err
 		}
-		l.dozing.Store(false)
-		if rested || l.pending.Load() > 0 || l.leaving.Load() {
-			if !l.readAll() {
-				continue // until the call that reads has done so
+		cc.parked.Store(false)
+		if idle || cc.pending.Load() > 0 || cc.draining.Load() {
+			if !cc.readAll() {
+				continue // parked until the caller releases the read token
 			}
 		}
-		rest.Reset(restTime)
+		idleTimer.Reset(idleReadDelay)
 	}
 }
 
-// readAll reads until at most one caller is left, who can help himself. It is false when a call reads already.
-func (l *line) readAll() bool {
+// readAll reads until at most one caller remains, which can read for itself. It returns false if a
+// caller holds the read token.
+func (cc *clientConn) readAll() bool {
 	select {
-	case <-l.turn:
+	case <-cc.readToken:
 	default:
-		l.dozing.Store(true)
+		cc.parked.Store(true)
 		select {
-		case <-l.turn: // it had just passed, and does not know
+		case <-cc.readToken: // released before the holder could see parked
 		default:
 			return false
 		}
 	}
-	defer l.pass()
+	defer cc.releaseReadToken()
 	for {
-		err := l.receive()
-		if err != nil && !errors.Is(err, transport.ErrWoken) || l.pending.Load() == 0 && l.inUse() <= 1 && !l.heavy.Load() {
+		err := cc.receiveFrame()
+		if err != nil && !errors.Is(err, transport.ErrWoken) || cc.pending.Load() == 0 && cc.inUse() <= 1 && !cc.large.Load() {
 			return true
 		}
 	}
 }
 
-// receive handles the next frame. An error other than transport.ErrWoken has ended the connection and all its calls.
-func (l *line) receive() error {
-	head, body, err := l.tc.Recv(l.find)
+// receiveFrame reads and handles one frame. Any error other than transport.ErrWoken terminates the
+// connection and fails its calls.
+func (cc *clientConn) receiveFrame() error {
+	head, body, err := cc.tc.Recv(cc.alloc)
 	if err == nil {
-		l.stats.received.Add(uint64(len(head) + len(body)))
-		err = l.handle(head)
+		cc.stats.received.Add(uint64(len(head) + len(body)))
+		err = cc.handleFrame(head)
 	}
 	if err != nil && !errors.Is(err, transport.ErrWoken) {
-		l.end(err)
+		cc.terminate(err)
 	}
 	return err
 }
 
-// handle does what a frame says.
-func (l *line) handle(head []byte) error {
-	s := scratches.Get().(*scratch)
-	h, rest, err := s.open(head)
+// handleFrame dispatches a frame by kind.
+func (cc *clientConn) handleFrame(head []byte) error {
+	s := scratchPool.Get().(*scratch)
+	h, rest, err := s.parseHeader(head)
 	s.release()
 	switch {
 	case err != nil:
-		return fmt.Errorf("%w: %w", transport.ErrGarbage, err)
+		return fmt.Errorf("%w: %w", transport.ErrProtocol, err)
 	case h.Kind == kindReply:
-		return l.finish(h.Call, bytes.Clone(rest), nil)
+		return cc.completeCall(h.Call, bytes.Clone(rest), nil)
 	case h.Kind == kindRefuse:
-		return l.finish(h.Call, nil, errNotBegun)
+		return cc.completeCall(h.Call, nil, errNotStarted)
 	case h.Kind == kindDrain:
-		l.leaving.Store(true)
-		l.leave()
+		cc.draining.Store(true)
+		cc.closeIfDrained()
 		return nil
 	}
-	return fmt.Errorf("%w: frame of kind %d", transport.ErrGarbage, h.Kind)
+	return fmt.Errorf("%w: frame of kind %d", transport.ErrProtocol, h.Kind)
 }
 
-// finish gives call number its answer.
-func (l *line) finish(number uint16, reply []byte, err error) error {
-	before := l.slots[number].finish(reply, err)
-	if before == idle {
-		return fmt.Errorf("%w: answer to nothing", transport.ErrGarbage)
+// completeCall delivers the result of the call with the given number.
+func (cc *clientConn) completeCall(number uint16, reply []byte, err error) error {
+	before := cc.slots[number].finish(reply, err)
+	if before == slotIdle {
+		return fmt.Errorf("%w: reply without a pending call", transport.ErrProtocol)
 	}
-	l.pending.Add(-1)
-	if before == abandoned {
-		l.release(number)
+	cc.pending.Add(-1)
+	if before == slotAbandoned {
+		cc.releaseSlot(number)
 	}
 	return nil
 }
 
-// place returns the memory that the caller wants the reply's body in.
-func (l *line) place(head []byte, n int) ([]byte, error) {
-	s := scratches.Get().(*scratch)
-	h, _, err := s.open(head)
+// allocBody returns the caller's buffer for a reply body, or nil to discard the body.
+func (cc *clientConn) allocBody(head []byte, n int) ([]byte, error) {
+	s := scratchPool.Get().(*scratch)
+	h, _, err := s.parseHeader(head)
 	s.release()
 	if err != nil || h.Kind != kindReply {
-		return nil, fmt.Errorf("%w: body of %d bytes behind a frame of kind %d", transport.ErrGarbage, n, h.Kind)
+		return nil, fmt.Errorf("%w: unexpected %d-byte body in frame of kind %d", transport.ErrProtocol, n, h.Kind)
 	}
-	return l.slots[h.Call].fill(n), nil
+	return cc.slots[h.Call].bodyBuffer(n), nil
 }
 
-// end closes the connection and fails its calls.
-func (l *line) end(err error) {
-	l.ending.Do(func() {
-		l.err = err
-		l.close()
-		for i := range l.slots {
-			l.slots[i].fail(err)
+// terminate closes the connection and fails its calls.
+func (cc *clientConn) terminate(err error) {
+	cc.terminateOnce.Do(func() {
+		cc.err = err
+		cc.close()
+		for i := range cc.slots {
+			cc.slots[i].fail(err)
 		}
-		close(l.lost)
+		close(cc.done)
 	})
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
-// classOf returns the class in which zones count an outcome.
+// classOf maps an outcome to its zone response class.
 func classOf(o outcome) zones.Class {
 	switch o {
 	case outcomeRedirect, outcomeTransient:
@@ -22,15 +22,15 @@ func classOf(o outcome) zones.Class {
 	return zones.ClassOf(syscall.Errno(o))
 }
 
-// Upstreams that a client's peers are counted in.
+// upstreams are the upstream zone groups for metadata and chunk calls.
 var upstreams = [2]string{zones.Upstreams + "@metadata", zones.Upstreams + "@chains"}
 
-// upstream returns the zone of the node that q is for, or nil when nobody wants to know, or no node could be named.
-func (c *Client) upstream(addr string, q *request) *zones.Zone {
+// upstreamZone returns the zone for q's destination, or nil if zones are disabled or addr is empty.
+func (c *Client) upstreamZone(addr string, q *request) *zones.Zone {
 	if c.cfg.Zones == nil || addr == "" {
 		return nil
 	}
-	r, err := c.route(routeKey{addr, q.hop})
+	r, err := c.getPool(poolKey{addr, q.hop})
 	if err != nil {
 		return nil
 	}
@@ -46,14 +46,14 @@ func (c *Client) upstream(addr string, q *request) *zones.Zone {
 	return z
 }
 
-// count tells a peer's zone of a call that has ended. in is the data received.
-func (q *request) count(z *zones.Zone, in int, elapsed time.Duration, err error) {
+// recordUpstream records a completed call in z, which may be nil. in is the reply body size.
+func (q *request) recordUpstream(z *zones.Zone, in int, elapsed time.Duration, err error) {
 	if z == nil {
 		return
 	}
 	r := zones.Request{Class: classOf(outcomeOfError(err)), Elapsed: elapsed}
-	if r.Class < zones.Retry { // this peer is the one that has served
-		r.In, r.Out = int64(q.heads[1]+in), int64(q.heads[0]+q.outBytes())
+	if r.Class < zones.Retry { // count bytes only for the peer that served the request
+		r.In, r.Out = int64(q.headBytes[1]+in), int64(q.headBytes[0]+q.outBytes())
 	}
 	if !q.sent.IsZero() && !errors.Is(err, ErrUnavailable) {
 		r.Response = elapsed - q.sent.Sub(q.start)

@@ -5,16 +5,17 @@ import (
 	"net"
 )
 
-// StreamTransport also makes connections for bytes of any meaning, as Raft wants them. They use the same addresses.
+// StreamTransport also provides unframed byte streams, which Raft uses. Streams and framed
+// connections share the same address.
 type StreamTransport interface {
 	Transport
 	DialStream(ctx context.Context, addr string) (net.Conn, error)
 }
 
-// StreamListener is what a StreamTransport listens with.
+// StreamListener is the [Listener] of a [StreamTransport].
 type StreamListener interface {
 	Listener
-	// Streams returns a listener for streams. Before its first call, and after the result is closed, they are refused. Frames
-	// are served all the same.
+	// Streams returns a listener for byte streams. Streams are refused before the first call and
+	// after that listener is closed. Framed connections are unaffected.
 	Streams() net.Listener
 }

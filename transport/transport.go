@@ -1,5 +1,6 @@
-// Package transport moves frames between two processes. A frame is a small head and an optional body of bulk data; what
-// they mean is package rpc's business. See transport/transporttest for what every implementation promises.
+// Package transport defines reliable, ordered delivery of frames between two processes. A frame has
+// a small head and an optional bulk data body, both interpreted by package rpc. Every
+// implementation must pass the conformance suite in transport/transporttest.
 package transport
 
 import (
@@ -8,24 +9,33 @@ import (
 	"fmt"
 )
 
-// Limits every transport shares. A peer that announces more is refused before anything is allocated.
+// Frame size limits in bytes. A larger frame is rejected before any memory is allocated for it.
 const (
-	MaxHead = 1 << 20          // bytes; a page of directory entries fits, file data never travels in the head
-	MaxBody = 128<<20 + 64<<10 // bytes; the largest chunk and some room
+	MaxHead = 1 << 20          // fits a page of directory entries; never holds file data
+	MaxBody = 128<<20 + 64<<10 // the largest chunk plus headroom
 )
 
-// Errors of every transport. A peer's fault ends the connection and comes back from Recv, or from Accept in a [Refusal].
+// Errors common to all transports. An error caused by the peer closes the connection. It is
+// returned by Recv, or by Accept wrapped in a [Refusal].
 var (
-	ErrClosed    = errors.New("connection closed")
-	ErrUnsent    = fmt.Errorf("%w before anything was sent", ErrClosed) // from Send: the peer has seen nothing of the frame
-	ErrTooLong   = errors.New("frame too long")                         // from Send: so too, and the connection goes on
-	ErrGarbage   = errors.New("not our protocol or damaged on the way")
-	ErrWoken     = errors.New("woken") // from Recv after Wake; the connection goes on
-	ErrSilent    = errors.New("peer went silent")
-	ErrUntrusted = errors.New("peer without a certificate that we trust")
+	// ErrClosed means that either side has closed the connection.
+	ErrClosed = errors.New("connection closed")
+	// ErrUnsent from Send guarantees that the peer received no part of the frame.
+	ErrUnsent = fmt.Errorf("%w before anything was sent", ErrClosed)
+	// ErrTooLong means that a frame exceeds MaxHead or MaxBody. If Send returns it, nothing was
+	// sent and the connection remains usable.
+	ErrTooLong = errors.New("frame too long")
+	// ErrProtocol means that the peer sent malformed or corrupt data.
+	ErrProtocol = errors.New("protocol error")
+	// ErrWoken is returned by Recv after Wake. The connection remains usable.
+	ErrWoken = errors.New("receive interrupted")
+	// ErrTimeout means that the peer stalled during the handshake or a transfer.
+	ErrTimeout = errors.New("peer timed out")
+	// ErrUntrusted means that TLS authentication failed on either side.
+	ErrUntrusted = errors.New("no trusted certificate")
 )
 
-// Refusal is what Accept returns for a peer that was turned away before it became a connection. The listener goes on.
+// Refusal is returned by Accept when a peer fails the handshake. The listener remains usable.
 type Refusal struct {
 	Peer string
 	Err  error
@@ -34,43 +44,48 @@ type Refusal struct {
 // Error implements error.
 func (r *Refusal) Error() string { return "refused " + r.Peer + ": " + r.Err.Error() }
 
-// Unwrap returns what was wrong with the peer.
+// Unwrap returns the handshake error.
 func (r *Refusal) Unwrap() error { return r.Err }
 
-// Transport makes connections.
+// Transport dials and listens for framed connections.
 type Transport interface {
 	Dial(ctx context.Context, addr string) (Conn, error)
 	Listen(ctx context.Context, addr string) (Listener, error)
 }
 
-// Listener yields connections whose handshake is done.
+// Listener accepts connections that have completed the handshake.
 type Listener interface {
-	// Accept blocks until a peer has connected, ctx ends or the listener is closed. A *[Refusal] concerns one peer only.
+	// Accept blocks until a peer connects, ctx is done or the listener is closed. A *[Refusal]
+	// affects only one peer, and the caller should keep accepting.
 	Accept(ctx context.Context) (Conn, error)
 	Addr() string
 	Close() error
 }
 
-// Place chooses where a body goes once its head is known. It returns memory of exactly n bytes, owned by whoever will
-// receive the frame, or nil to have the body thrown away; an error closes the connection. It may block: the peer then waits.
+// BodyAllocator selects the destination of a frame's body based on its head. It returns a buffer of
+// exactly n bytes, owned by the receiver, or nil to discard the body. An error closes the
+// connection. It may block, which applies backpressure to the peer.
 type Place func(head []byte, n int) ([]byte, error)
 
-// Conn carries frames reliably and in order. Send may be called from many goroutines, Recv from one at a time.
+// Conn delivers frames reliably and in order. Send may be called concurrently; Recv may not.
 type Conn interface {
-	// Send transmits one frame. head and body are borrowed until it returns. Small frames sent at the same time leave
-	// together. Any error but ErrTooLong ends the connection.
+	// Send transmits one frame and does not retain head or body. Small frames sent concurrently are
+	// batched. Any error other than ErrTooLong closes the connection.
 	Send(head []byte, body ...[]byte) error
-	// Queue is Send for a frame that can wait for company. It leaves with the next one sent, or when Flush is called.
+	// Queue is like Send, but may buffer the frame until the next Send or Flush.
 	Queue(head []byte, body ...[]byte) error
-	// Flush transmits what was queued.
+	// Flush transmits all queued frames.
 	Flush() error
-	// Ready reports whether a whole frame is at hand, so that Recv will not wait. Only the goroutine that calls Recv may ask.
+	// Ready reports whether a complete frame is buffered, so that Recv will not block. Only the
+	// receiving goroutine may call it.
 	Ready() bool
-	// Recv returns the next frame. head is valid until the next call; body is what place returned, nil without a body.
-	Recv(place Place) (head, body []byte, err error)
-	// Wake makes a Recv that waits for a frame to begin, or else the next one, return ErrWoken. No frame is lost.
+	// Recv returns the next frame. head is valid until the next call. body is the buffer returned
+	// by alloc, or nil if the frame has no body.
+	Recv(alloc Place) (head, body []byte, err error)
+	// Wake makes the current or next Recv that waits between frames return ErrWoken. No frame is
+	// lost.
 	Wake()
-	// Close ends both directions at once; blocked calls return ErrClosed.
+	// Close closes both directions. Blocked calls return ErrClosed.
 	Close() error
 	RemoteAddr() string
 }

@@ -7,7 +7,7 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// Methods that a node answers for its own target. Bulk data travels as the frame's body.
+// Chunk methods, served by the node that hosts the target. File data is carried in the frame body.
 var (
 	ReadChunk   = Method[ReadChunkRequest, ReadChunkReply]{ID: 0x0301, Name: "chunk.read", Idempotent: true}
 	WriteChunk  = Method[WriteChunkRequest, ChangeReply]{ID: 0x0302, Name: "chunk.write", Idempotent: true}
@@ -26,10 +26,10 @@ var (
 	AgreeChunk  = Method[AgreeRequest, Empty]{ID: 0x030e, Name: "chunk.agree", Idempotent: true}
 )
 
-// Place addresses a chunk on a target under a version of the cluster map.
+// ChunkAddr identifies one replica of a chunk at a given cluster map epoch.
 type Place struct {
 	Target placement.TargetID
-	Epoch  placement.Epoch // the sender's; a node that knows a newer chain refuses with Redirect
+	Epoch  placement.Epoch // sender's epoch; a node with a newer chain returns Redirect
 	Chunk  chunkstore.ID
 	Layout placement.Layout
 }
@@ -42,8 +42,8 @@ func (m *Place) Code(c *codec.Coder) {
 	m.Layout.Code(c)
 }
 
-// ReadChunkRequest asks for Len bytes from Off. The reply's body has what the chunk holds there, holes as zeros; it is
-// shorter when the chunk ends before.
+// ReadChunkRequest reads Len bytes at offset Off. The data is returned in the reply body, with
+// holes filled with zeros. A read past the end of the chunk is short.
 type ReadChunkRequest struct {
 	Place
 	Off int64
@@ -57,14 +57,14 @@ func (m *ReadChunkRequest) Code(c *codec.Coder) {
 	codec.Int(c, &m.Len)
 }
 
-// ReadChunkReply precedes the data.
+// ReadChunkReply holds the version of the chunk that was read.
 type ReadChunkReply struct{ Version uint64 }
 
 // Code implements [codec.Message].
 func (m *ReadChunkReply) Code(c *codec.Coder) { codec.Uint(c, &m.Version) }
 
-// ChunkRange is a part of a chunk, of which a client asks where it lies on the disk, or which ranges were written (SEEK_DATA, SEEK_HOLE,
-// FIEMAP).
+// ChunkRange is a byte range of a chunk. [LocateChunk] returns its location on disk, and [ChunkMap]
+// its written extents (for SEEK_DATA, SEEK_HOLE and FIEMAP).
 type ChunkRange struct {
 	Place
 	Off, Len int64
@@ -77,11 +77,12 @@ func (m *ChunkRange) Code(c *codec.Coder) {
 	codec.Int(c, &m.Len)
 }
 
-// LocateChunkReply is true for as long as the node's board shows the same key, epoch and count.
+// LocateChunkReply holds the on-disk location for a short-circuit read. It is valid while the key,
+// epoch and change count that the node publishes in shared memory match the values here.
 type LocateChunkReply struct {
 	Key, MapEpoch, Count uint64
 	Location             chunkstore.Location
-	Again                bool // somebody has asked for the same not long ago, so that it is worth keeping in memory
+	Again                bool // the range was requested recently and is worth caching
 }
 
 // Code implements [codec.Message].
@@ -93,17 +94,18 @@ func (m *LocateChunkReply) Code(c *codec.Coder) {
 	c.Bool(&m.Again)
 }
 
-// ChangeReply answers a client's change of a chunk.
+// MutationReply is the reply to a chunk write, punch or copy.
 type ChangeReply struct {
-	// Newer is 0 when the change was carried out, now or earlier. Otherwise it was not carried out now, and nobody knows whether
-	// it was earlier: only numbers greater than Newer are certain to be new.
+	// SeqFloor is 0 if the mutation was applied, by this attempt or an earlier one. Otherwise the
+	// request ID is too old to deduplicate: this attempt was not applied, and an earlier one may
+	// have been. Only sequence numbers above SeqFloor are known to be unused.
 	Newer uint64
 }
 
 // Code implements [codec.Message].
 func (m *ChangeReply) Code(c *codec.Coder) { codec.Uint(c, &m.Newer) }
 
-// WriteChunkRequest stores the frame's body at Off.
+// WriteChunkRequest writes the frame body at byte offset Off.
 type WriteChunkRequest struct {
 	Place
 	By  chunkstore.Ticket
@@ -117,7 +119,7 @@ func (m *WriteChunkRequest) Code(c *codec.Coder) {
 	codec.Int(c, &m.Off)
 }
 
-// PunchChunkRequest makes Len bytes from Off read as zeros.
+// PunchChunkRequest punches a hole of Len bytes at offset Off.
 type PunchChunkRequest struct {
 	Place
 	By       chunkstore.Ticket
@@ -132,14 +134,15 @@ func (m *PunchChunkRequest) Code(c *codec.Coder) {
 	codec.Int(c, &m.Len)
 }
 
-// CopyChunkRequest makes the node copy Len bytes from Off of its chunk to ToOff of another, whose chain's head is To's target.
+// CopyChunkRequest is a server-side copy of Len bytes from offset Off of a local chunk to offset
+// ToOff of chunk To. To.Target is the head of the destination chain.
 type CopyChunkRequest struct {
 	Place
 	Off   int64
 	Len   int
 	To    Place
 	ToOff int64
-	By    chunkstore.Ticket // the number after its own is the request's too
+	By    chunkstore.Ticket // the copy also uses the next sequence number
 }
 
 // Code implements [codec.Message].
@@ -152,29 +155,30 @@ func (m *CopyChunkRequest) Code(c *codec.Coder) {
 	m.By.Code(c)
 }
 
-// SyncChunksRequest makes everything the target has acknowledged survive a loss of power.
+// SyncChunksRequest makes all writes that the target has acknowledged durable.
 type SyncChunksRequest struct{ Target placement.TargetID }
 
 // Code implements [codec.Message].
 func (m *SyncChunksRequest) Code(c *codec.Coder) { codec.Uint(c, &m.Target) }
 
-// SyncChunksReply tells the newest epoch that the node knows: under that map it can be seen who has been started anew.
+// SyncChunksReply holds the node's latest epoch. The client uses that map to detect targets that
+// have restarted.
 type SyncChunksReply struct{ Epoch placement.Epoch }
 
 // Code implements [codec.Message].
 func (m *SyncChunksReply) Code(c *codec.Coder) { codec.Uint(c, &m.Epoch) }
 
-// ChunkMapReply has the ranges in order.
+// ChunkMapReply lists the written extents in offset order.
 type ChunkMapReply struct{ Extents []chunkstore.Extent }
 
 // Code implements [codec.Message].
 func (m *ChunkMapReply) Code(c *codec.Coder) { codec.Messages(c, &m.Extents) }
 
-// FileExtentRequest asks what a target holds of a file.
+// FileExtentRequest requests a summary of a file's chunks on one target.
 type FileExtentRequest struct {
 	Target placement.TargetID
 	Ino    posix.Ino
-	Ignore placement.GroupSet // whose chunks there may be old ones
+	Ignore placement.GroupSet // placement groups whose replicas on this target may be stale
 }
 
 // Code implements [codec.Message].
@@ -186,11 +190,11 @@ func (m *FileExtentRequest) Code(c *codec.Coder) {
 	}
 }
 
-// FileExtentReply describes the file's chunks on the target; all zero when it has none.
+// FileExtentReply summarizes a file's chunks on a target. It is zero if there are none.
 type FileExtentReply struct {
 	Last   chunkstore.Info // the chunk with the highest index
-	Bytes  int64           // allocated by all chunks
-	Mtime  posix.Time      // of the newest change
+	Bytes  int64           // total allocated bytes
+	Mtime  posix.Time      // latest modification time
 	Chunks int64
 }
 
@@ -202,10 +206,10 @@ func (m *FileExtentReply) Code(c *codec.Coder) {
 	codec.Int(c, &m.Chunks)
 }
 
-// TrimFileRequest removes a file's data beyond Size. Only the metadata leader sends it.
+// TruncateFileRequest discards a file's data past Size bytes. Only the metadata leader sends it.
 type TrimFileRequest struct {
 	Target placement.TargetID
-	Epoch  placement.Epoch // of the map that says which targets head chains
+	Epoch  placement.Epoch // epoch of the map that determines the chain heads
 	Ino    posix.Ino
 	Size   int64
 	Layout placement.Layout
@@ -232,26 +236,26 @@ func (m *RemoveFilesRequest) Code(c *codec.Coder) {
 	codec.Slice(c, &m.Inos, codec.Uint[posix.Ino])
 }
 
-// Change is what a chain does to a chunk.
+// Change is the type of a replicated chunk mutation.
 type Change uint8
 
-// The changes.
+// Chunk mutation types.
 const (
-	ChangeWrite    Change = iota // the body at Off
-	ChangePunch                  // Len bytes from Off read as zeros
-	ChangeTruncate               // to Len bytes
+	ChangeWrite    Change = iota // write the body at Off
+	ChangePunch                  // punch a hole of Len bytes at Off
+	ChangeTruncate               // truncate to Len bytes
 	ChangeRemove
 )
 
-// ReplicateRequest goes from each member of a chain to the next. The receiver applies the change when it holds version
-// Prev, and passes it on in any case.
+// ReplicateRequest forwards a mutation to the next replica in a chain. The receiver applies it only
+// if its chunk is at version Prev, and forwards it either way.
 type ReplicateRequest struct {
-	Place            // Epoch = the chain's
-	chunkstore.Stamp // of the change
+	Place            // Epoch is the chain's epoch
+	chunkstore.Stamp // identifies the mutation
 	Change           Change
 	Prev             uint64
 	Off, Len         int64
-	Alone            bool // do not pass it on: the head repairs one member
+	Alone            bool // set when the head repairs a single replica
 }
 
 // Code implements [codec.Message].
@@ -264,22 +268,23 @@ func (m *ReplicateRequest) Code(c *codec.Coder) {
 	codec.Int(c, &m.Len)
 	c.Bool(&m.Alone)
 	if m.Change > ChangeRemove {
-		c.Fail("change %d", m.Change)
+		c.Fail("invalid change type %d", m.Change)
 	}
 }
 
-// ReplicateReply names the members that hold another version than Prev and so did not apply the change. The head gives them the
-// whole chunk.
+// ReplicateReply lists the replicas that skipped the mutation because they were not at version
+// Prev. The head repairs them by sending the whole chunk.
 type ReplicateReply struct{ Behind []placement.TargetID }
 
 // Code implements [codec.Message].
 func (m *ReplicateReply) Code(c *codec.Coder) { codec.Slice(c, &m.Behind, codec.Uint) }
 
-// CommittedRequest tells a member that all others hold these versions too, so that it may show them to readers.
+// CommittedRequest notifies a replica that the listed versions have reached the whole chain and may
+// be served to readers.
 type CommittedRequest struct {
 	Target placement.TargetID
 	Chunks []chunkstore.ID
-	Upto   []uint64 // versions, as many as Chunks
+	Upto   []uint64 // committed version of each element of Chunks
 }
 
 // Code implements [codec.Message].
@@ -292,15 +297,17 @@ func (m *CommittedRequest) Code(c *codec.Coder) {
 	}
 }
 
-// AgreeRequest asks the head of a chunk's chain to make all members hold its copy. A member sends it that was not told whether they do.
+// ReconcileChunkRequest makes the chain head bring all replicas of a chunk to its own version. It
+// is sent by a replica that has missed the commit notification.
 type AgreeRequest struct{ Place }
 
-// ListChunksRequest asks for a target's chunks behind After, in order.
+// ListChunksRequest lists a target's chunks with IDs greater than After, in ID order.
 type ListChunksRequest struct {
 	Target placement.TargetID
 	After  chunkstore.ID
 	Limit  int // the node may return fewer
-	// Epoch is that of a cluster map which the node must have first, if not 0. With an older one it may yet remove what it lists.
+	// Epoch, if nonzero, is the minimum cluster map epoch the node must have. With an older map,
+	// the node might later delete chunks that it has listed.
 	Epoch placement.Epoch
 }
 
@@ -312,27 +319,28 @@ func (m *ListChunksRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Epoch)
 }
 
-// ListChunksReply is a page of a target's chunks; an empty one is the end.
+// ListChunksReply is one page of a chunk listing. An empty page ends the listing.
 type ListChunksReply struct{ Chunks []chunkstore.Info }
 
 // Code implements [codec.Message].
 func (m *ListChunksReply) Code(c *codec.Coder) { codec.Messages(c, &m.Chunks) }
 
-// ScrubRequest asks a node how far it is with checking its chunks. Run, if it is not 0, is a number that the caller has drawn:
-// the answer is about a whole pass that began after the node first heard of it, and such a pass begins if need be.
+// ScrubRequest polls a node's scrub progress. A nonzero Run is a random ID chosen by the caller.
+// The reply then describes a full pass that started after the node first saw that ID, and the node
+// starts one if necessary.
 type ScrubRequest struct{ Run uint64 }
 
 // Code implements [codec.Message].
 func (m *ScrubRequest) Code(c *codec.Coder) { codec.Uint(c, &m.Run) }
 
-// ScrubReply describes a pass.
+// ScrubReply reports the progress of a scrub pass.
 type ScrubReply struct {
-	Running      bool // or yet to begin
+	Running      bool // in progress or scheduled
 	Chunks, Done int64
-	Damaged      int64  // chunks that failed their checksums
-	Healing      int64  // chunks that are being replaced now from others' copies
-	Hopeless     int64  // damaged chunks of which nobody else has a copy
-	Error        string // why the pass did not come to its end
+	Damaged      int64  // chunks that failed checksum verification
+	Healing      int64  // chunks being restored from other replicas
+	Hopeless     int64  // corrupt chunks with no other replica
+	Error        string // reason the pass was aborted, if any
 }
 
 // Code implements [codec.Message].

@@ -8,7 +8,7 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// Methods about the cluster itself.
+// Cluster membership and administration methods.
 var (
 	ClusterMap    = Method[ClusterMapRequest, ClusterMapReply]{ID: 0x0401, Name: "cluster.map", Idempotent: true}
 	Hello         = Method[Empty, HelloReply]{ID: 0x0402, Name: "cluster.hello", Idempotent: true}
@@ -18,23 +18,24 @@ var (
 	Synced        = Method[command.Synced, Empty]{ID: 0x0407, Name: "cluster.synced", Idempotent: true}
 	Administer    = Method[AdministerRequest, Empty]{ID: 0x0408, Name: "cluster.administer", Idempotent: true}
 	Ping          = Method[PingRequest, Empty]{ID: 0x0406, Name: "cluster.ping", Idempotent: true}
-	DropCaches    = Method[Empty, Empty]{ID: 0x0409, Name: "cluster.drop_caches", Idempotent: true} // of file data, for measuring
+	DropCaches    = Method[Empty, Empty]{ID: 0x0409, Name: "cluster.drop_caches", Idempotent: true} // file data only
 	Remains       = Method[RemainsRequest, RemainsReply]{ID: 0x040e, Name: "cluster.remains", Idempotent: true}
 	PingPeer      = Method[PingPeerRequest, PingPeerReply]{ID: 0x040a, Name: "cluster.ping_peer", Idempotent: true}
 )
 
-// ClusterMapRequest asks any member for its cluster map, and waits a moment for one newer than After.
+// ClusterMapRequest fetches the cluster map from any member. The member waits briefly for an epoch
+// greater than After.
 type ClusterMapRequest struct{ After placement.Epoch }
 
 // Code implements [codec.Message].
 func (m *ClusterMapRequest) Code(c *codec.Coder) { codec.Uint(c, &m.After) }
 
-// ClusterMapReply is the newest map the member knows.
+// ClusterMapReply holds the member's latest cluster map.
 type ClusterMapReply struct {
 	ClusterID string
 	Map       placement.Map
-	Default   placement.Layout // of files for which nobody chose one
-	Leader    string           // address of the metadata leader, "" while there is none
+	Default   placement.Layout // layout of files without an explicit one
+	Leader    string           // address of the metadata leader; empty if there is none
 }
 
 // Code implements [codec.Message].
@@ -45,15 +46,15 @@ func (m *ClusterMapReply) Code(c *codec.Coder) {
 	c.String(&m.Leader)
 }
 
-// HelloReply says who answers at an address; ClusterID is empty while the node belongs to no cluster yet.
+// HelloReply identifies a node. ClusterID is empty until the node has joined a cluster.
 type HelloReply struct {
 	Node      placement.Node
 	ClusterID string
 	Leader    string           // address of the metadata leader, when known
-	Peers     []placement.Node // whom its configuration names, and itself; none until all of them have answered it
-	Trouble   string           // why it does not serve, or not as it should
-	Version   string           // of its program
-	TLS       bool             // its connections are encrypted
+	Peers     []placement.Node // the node and its configured peers; empty until all have responded
+	Trouble   string           // reason the node is unavailable or degraded
+	Version   string           // software version
+	TLS       bool             // connections are encrypted
 }
 
 // Code implements [codec.Message].
@@ -67,11 +68,11 @@ func (m *HelloReply) Code(c *codec.Coder) {
 	c.Bool(&m.TLS)
 }
 
-// JoinRequest asks the metadata leader to make a node a member.
+// JoinRequest adds a node to the cluster. It is sent to the metadata leader.
 type JoinRequest struct {
 	Node   placement.Node
 	Dirs   []placement.Directory
-	Forgot bool // it was a member, and its metadata is gone
+	Forgot bool // the node was a member but has lost its metadata
 }
 
 // Code implements [codec.Message].
@@ -81,11 +82,11 @@ func (m *JoinRequest) Code(c *codec.Coder) {
 	c.Bool(&m.Forgot)
 }
 
-// JoinReply tells the node which cluster it belongs to now.
+// JoinReply identifies the cluster that the node has joined.
 type JoinReply struct {
 	ClusterID string
-	Epoch     placement.Epoch // of a map that has the node and its targets
-	Term      uint64          // in which the node was made a member, or a later one
+	Epoch     placement.Epoch // epoch of a map that includes the node and its targets
+	Term      uint64          // Raft term in which the node was added, or a later one
 }
 
 // Code implements [codec.Message].
@@ -95,15 +96,15 @@ func (m *JoinReply) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Term)
 }
 
-// TargetUsage is one target's state as its node sees it.
+// TargetUsage is a target's usage and health as reported by its node.
 type TargetUsage struct {
 	Target      placement.TargetID
 	Bytes, Used int64
 	Chunks      int64
-	Fault       string // why the directory is out of use; "" when it is not
+	Fault       string // reason the target has failed; empty if healthy
 
-	SyncDone, SyncTotal int64 // bytes compared or copied for targets that are catching up
-	SyncLeft            int64 // seconds until that is done
+	SyncDone, SyncTotal int64 // resync progress, in bytes compared or copied
+	SyncLeft            int64 // estimated remaining resync time in seconds
 }
 
 // Code implements [codec.Message].
@@ -118,7 +119,7 @@ func (m *TargetUsage) Code(c *codec.Coder) {
 	codec.Int(c, &m.SyncLeft)
 }
 
-// HeartbeatRequest tells the metadata leader that a node lives.
+// HeartbeatRequest reports a node's liveness and target usage to the metadata leader.
 type HeartbeatRequest struct {
 	Node    placement.NodeID
 	Targets []TargetUsage
@@ -130,13 +131,13 @@ func (m *HeartbeatRequest) Code(c *codec.Coder) {
 	codec.Messages(c, &m.Targets)
 }
 
-// HeartbeatReply tells the node the newest epoch.
+// HeartbeatReply holds the latest cluster map epoch.
 type HeartbeatReply struct{ Epoch placement.Epoch }
 
 // Code implements [codec.Message].
 func (m *HeartbeatReply) Code(c *codec.Coder) { codec.Uint(c, &m.Epoch) }
 
-// TargetStatus is a target as the leader sees it.
+// TargetStatus is the leader's view of a target.
 type TargetStatus struct {
 	TargetUsage
 	State placement.TargetState
@@ -149,16 +150,16 @@ func (m *TargetStatus) Code(c *codec.Coder) {
 	codec.Uint(c, &m.State)
 	m.Directory.Code(c)
 	if m.State > placement.Out {
-		c.Fail("target state %d", m.State)
+		c.Fail("invalid target state %d", m.State)
 	}
 }
 
-// NodeStatus is one member as the leader sees it.
+// NodeStatus is the leader's view of a member.
 type NodeStatus struct {
 	Node    placement.Node
 	State   string // up, down
-	Role    string // leader, voter, follower; "" when nobody leads
-	Trouble string // why it does not serve, or not as it should, when nobody leads
+	Role    string // leader, voter, follower; empty if there is no leader
+	Trouble string // reason the node is unavailable or degraded; set if there is no leader
 	Targets []TargetStatus
 }
 
@@ -195,21 +196,21 @@ func (m *ClusterStatusReply) Code(c *codec.Coder) {
 	codec.Int(c, &m.Chains.Stuck)
 }
 
-// PingRequest measures the way to a node; its body is thrown away.
+// PingRequest measures the round trip to a node. The server discards the body.
 type PingRequest struct{}
 
 // Code implements [codec.Message].
 func (*PingRequest) Code(*codec.Coder) {}
 
-// PingPeerRequest has a node send pings to another one.
+// PingPeerRequest makes the receiver ping another node.
 type PingPeerRequest struct {
 	Node  placement.NodeID
-	Count int // of pings; at most MaxPings
-	Depth int // pings on their way at the same time
-	Bytes int // of data with each
+	Count int // number of pings; at most MaxPings
+	Depth int // number of pings in flight
+	Bytes int // payload size; at most MaxPingBytes
 }
 
-// MaxPings bounds a PingPeerRequest, and MaxPingBytes the data of one of its pings.
+// Upper bounds for the Count and Bytes of a [PingPeerRequest].
 const (
 	MaxPings     = 100_000
 	MaxPingBytes = 4 << 20
@@ -226,18 +227,18 @@ func (m *PingPeerRequest) Code(c *codec.Coder) {
 	}
 }
 
-// Validate returns an error when m asks for too little or too much.
+// Validate returns an error if Count, Depth or Bytes is out of range.
 func (m *PingPeerRequest) Validate() error {
 	if m.Count < 1 || m.Count > MaxPings || m.Depth < 1 || m.Depth > 1024 || m.Bytes < 0 || m.Bytes > MaxPingBytes {
-		return fmt.Errorf("%d pings of %d bytes, %d at a time: there may be 1 to %d of up to %d bytes, 1 to 1024 at a time", m.Count, m.Bytes, m.Depth, MaxPings, MaxPingBytes)
+		return fmt.Errorf("invalid ping count %d, size %d or depth %d: want count 1 to %d, size 0 to %d bytes, depth 1 to 1024", m.Count, m.Bytes, m.Depth, MaxPings, MaxPingBytes)
 	}
 	return nil
 }
 
-// PingPeerReply tells how long the pings took, in nanoseconds.
+// PingPeerReply holds ping timings in nanoseconds.
 type PingPeerReply struct {
-	Elapsed int64   // for all of them
-	Times   []int64 // for each
+	Elapsed int64   // total duration
+	Times   []int64 // round-trip time of each ping
 }
 
 // Code implements [codec.Message].
@@ -246,22 +247,22 @@ func (m *PingPeerReply) Code(c *codec.Coder) {
 	codec.Slice(c, &m.Times, codec.Int[int64])
 }
 
-// Action is what an operator does with a node.
+// Action is an administrative operation on a node or target.
 type Action uint8
 
-// The actions.
+// Administrative actions.
 const (
-	Drain     Action = iota // move everything away from it
-	Undrain                 // use it again
-	Remove                  // forget it; refused while it holds the last copy of anything, unless Force is set
-	Rebalance               // spread the data over all nodes anew; needs no Node
+	Drain     Action = iota // migrate all data off the node
+	Undrain                 // return a drained node to service
+	Remove                  // remove the node; requires Force if it holds a last replica
+	Rebalance               // redistribute data across all nodes; Node is ignored
 )
 
-// AdministerRequest asks the metadata leader for an Action.
+// AdministerRequest submits an [Action] to the metadata leader.
 type AdministerRequest struct {
 	Action Action
 	Node   placement.NodeID
-	Dir    string // only this directory of it, unless ""
+	Dir    string // if set, restricts the action to the target with this path
 	Force  bool
 }
 
@@ -272,23 +273,23 @@ func (m *AdministerRequest) Code(c *codec.Coder) {
 	c.String(&m.Dir)
 	c.Bool(&m.Force)
 	if m.Action > Rebalance {
-		c.Fail("action %d", m.Action)
+		c.Fail("invalid action %d", m.Action)
 	}
 }
 
-// RemainsRequest asks a node what it has of the metadata, when nobody leads the cluster any more.
+// RaftStatusRequest queries a node's local Raft state. It is used to recover from a loss of quorum.
 type RemainsRequest struct {
-	Outlive bool // the cluster is to go on with that, without the other members
+	Outlive bool // form a new quorum from this node's log, without the other members
 }
 
 // Code implements [codec.Message].
 func (m *RemainsRequest) Code(c *codec.Coder) { c.Bool(&m.Outlive) }
 
-// RemainsReply tells up to where a node has the log. Without metadata all is zero.
+// RaftStatusReply describes the end of a node's Raft log. It is zero if the node has no metadata.
 type RemainsReply struct {
 	Term, Index uint64
-	Newest      int64              // when the last entry was made, in nanoseconds since 1970; 0 when that is not known
-	Voters      []placement.NodeID // as the node knows them
+	Newest      int64              // Unix nanoseconds; 0 if unknown
+	Voters      []placement.NodeID // voters in the node's Raft configuration
 }
 
 // Code implements [codec.Message].

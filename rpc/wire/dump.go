@@ -2,16 +2,17 @@ package wire
 
 import "github.com/benchfs/benchfs/internal/codec"
 
-// Methods that carry all of the metadata to a file and back, in the form of a snapshot. The metadata leader answers them.
+// Metadata backup and restore methods, served by the metadata leader. A dump is in snapshot format.
 var (
 	Dump = Method[DumpRequest, DumpReply]{ID: 0x040b, Name: "cluster.dump", Idempotent: true}
 	Load = Method[LoadRequest, LoadReply]{ID: 0x040c, Name: "cluster.load", Idempotent: true}
 )
 
-// DumpPart is the most data that a part of a dump has, in bytes.
+// MaxDumpPart is the maximum number of dump bytes transferred in one call.
 const DumpPart = 1 << 20
 
-// DumpRequest asks for the part of a dump that begins at byte Off. The first one, with Dump 0, freezes the metadata.
+// DumpRequest reads the part of a dump at byte offset Off. The first request has Dump 0 and takes
+// the snapshot.
 type DumpRequest struct {
 	Dump uint64
 	Off  int64
@@ -23,19 +24,19 @@ func (m *DumpRequest) Code(c *codec.Coder) {
 	codec.Int(c, &m.Off)
 }
 
-// DumpReply comes with the part, which is empty behind the end.
+// DumpReply holds the dump ID. The body holds the part, and is empty at the end of the dump.
 type DumpReply struct{ Dump uint64 }
 
 // Code implements [codec.Message].
 func (m *DumpReply) Code(c *codec.Coder) { codec.Uint(c, &m.Dump) }
 
-// LoadRequest brings the part of a dump that begins at byte Off. With the first one Load is 0. The last one has no data, and
-// makes the dump the cluster's metadata.
+// LoadRequest uploads the part of a dump at byte offset Off. The first request has Load 0. The last
+// has End set and no body, and replaces the cluster's metadata with the dump.
 type LoadRequest struct {
 	Load  uint64
 	Off   int64
 	End   bool
-	Force bool // also when the cluster has files
+	Force bool // restore even if the file system is not empty
 }
 
 // Code implements [codec.Message].
@@ -46,7 +47,7 @@ func (m *LoadRequest) Code(c *codec.Coder) {
 	c.Bool(&m.Force)
 }
 
-// LoadReply names the load that was begun.
+// LoadReply holds the ID to use in subsequent requests.
 type LoadReply struct{ Load uint64 }
 
 // Code implements [codec.Message].

@@ -5,11 +5,11 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// Fsck has the metadata leader compare the namespace with itself and with the chunks.
+// Fsck checks metadata and chunks for inconsistencies. It runs on the metadata leader.
 var Fsck = Method[FsckRequest, FsckReply]{ID: 0x040d, Name: "cluster.fsck", Idempotent: true}
 
-// FsckRequest asks how far the check is that goes by the number Run, which the caller has drawn. It begins with the first such
-// request, and anew when another node leads.
+// FsckRequest polls the check identified by Run, a random ID chosen by the caller. The first
+// request starts the check. It restarts after a leader failover.
 type FsckRequest struct {
 	Run    uint64
 	Repair bool
@@ -21,14 +21,14 @@ func (m *FsckRequest) Code(c *codec.Coder) {
 	c.Bool(&m.Repair)
 }
 
-// FsckReply describes a check.
+// FsckReply reports the progress and findings of a check.
 type FsckReply struct {
 	Running      bool
 	Inodes, Done int64
-	Chunks       int64 // seen, each copy by itself
+	Chunks       int64 // chunk replicas examined
 	Faults       []FsckFault
-	More         int64  // faults beyond those in the list, which were left alone
-	Error        string // why the check did not come to its end
+	More         int64  // additional faults that were neither listed nor repaired
+	Error        string // reason the check was aborted, if any
 }
 
 // Code implements [codec.Message].
@@ -42,11 +42,11 @@ func (m *FsckReply) Code(c *codec.Coder) {
 	c.String(&m.Error)
 }
 
-// FsckFault is something that does not agree with the rest.
+// FsckFault is an inconsistency found by fsck.
 type FsckFault struct {
-	Kind     string // docs/operations.md lists them
+	Kind     string // see docs/operations.md
 	Ino      posix.Ino
-	Path     string // one of the inode's names, "" when it has none
+	Path     string // one path to the inode; empty if it has no links
 	Text     string
 	Repaired bool
 }

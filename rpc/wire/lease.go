@@ -7,24 +7,27 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// Methods by which the metadata leader has mounts forget what they were told.
+// Methods for recalling leases and directory delegations from mounts.
 var (
-	// Recalls returns what a session has to forget, as soon as there is something, or nothing after some seconds.
+	// Recalls long-polls for a session's pending recalls. It returns an empty list if none arrives
+	// within a few seconds.
 	Recalls = Method[RecallsRequest, RecallsReply]{ID: 0x0108, Name: "meta.recalls", Idempotent: true}
-	// Recalled tells that the session has forgotten it.
+	// Recalled acknowledges that the session has invalidated the recalled state.
 	Recalled = Method[RecalledRequest, Empty]{ID: 0x0109, Name: "meta.recalled", Idempotent: true}
 )
 
-// Recall names something that has changed: the attributes of an inode, or a directory's together with a name in it.
+// Recall invalidates an inode's cached attributes and, if Name is set, that dentry of the
+// directory.
 type Recall struct {
 	ID   uint64
 	Ino  posix.Ino
-	Name string // "" = attributes alone
-	// Claim says that someone else wants to use the directory, which the session has for itself.
+	Name string // empty to recall only the attributes
+	// Delegation recalls the session's directory delegation because another client needs access.
 	Claim bool
 }
 
-// ClaimTime is for how long after it has asked for recalls, and got an answer, a session may rely on its claims.
+// DelegationTTL is how long a session's delegations stay valid, measured from the time it sent its
+// last successful [Recalls] request.
 const ClaimTime = 3 * time.Second
 
 // Code implements [codec.Message].
@@ -35,7 +38,7 @@ func (m *Recall) Code(c *codec.Coder) {
 	c.Bool(&m.Claim)
 }
 
-// RecallsRequest asks for the recalls that have a greater ID than After.
+// RecallsRequest polls for recalls with IDs greater than After.
 type RecallsRequest struct{ Session, After uint64 }
 
 // Code implements [codec.Message].
@@ -44,7 +47,7 @@ func (m *RecallsRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.After)
 }
 
-// RecallsReply has recalls in ascending order of their IDs.
+// RecallsReply lists recalls in ascending ID order.
 type RecallsReply struct{ Recalls []Recall }
 
 // Code implements [codec.Message].

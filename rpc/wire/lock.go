@@ -5,15 +5,16 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// Methods that ask the metadata leader about locks.
+// File lock queries, served by the metadata leader.
 var (
-	// FindLock tells who keeps a lock from being taken.
+	// FindLock returns a lock that conflicts with the requested one, like F_GETLK.
 	FindLock = Method[LockRequest, LockReply]{ID: 0x0106, Name: "meta.findlock", Idempotent: true}
-	// AwaitLock returns when it makes sense to try to take a lock, or after some seconds.
+	// AwaitLock blocks until the lock may be available, for at most a few seconds. It does not
+	// acquire the lock.
 	AwaitLock = Method[LockRequest, Empty]{ID: 0x0107, Name: "meta.awaitlock", Idempotent: true}
 )
 
-// LockRequest describes a lock that a session wants.
+// LockRequest describes a lock requested by a session.
 type LockRequest struct {
 	Session uint64
 	Lock    command.Lock
@@ -25,7 +26,8 @@ func (m *LockRequest) Code(c *codec.Coder) {
 	m.Lock.Code(c)
 }
 
-// LockReply has a lock that is in the way; its Type is command.Unlock when there is none.
+// LockReply holds a conflicting lock and its session. Lock.Type is command.Unlock if there is no
+// conflict.
 type LockReply struct {
 	Session uint64
 	Lock    command.Lock

@@ -7,13 +7,13 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// Mutate returns the method that sends commands of kind k. All are answered by the metadata leader, and safe to repeat
-// within a session.
+// Mutate returns the method for commands of kind k. Mutations are served by the metadata leader and
+// are idempotent within a session.
 func Mutate(k command.Kind) Method[command.Entry, command.Result] {
 	return Method[command.Entry, command.Result]{ID: 0x0200 + uint16(k), Name: "meta." + k.String(), Idempotent: true}
 }
 
-// Methods that ask the metadata leader and change nothing in the log.
+// Metadata methods that do not append to the Raft log.
 var (
 	Lookup    = Method[LookupRequest, LookupReply]{ID: 0x0101, Name: "meta.lookup", Idempotent: true}
 	ReadDir   = Method[ReadDirRequest, ReadDirReply]{ID: 0x0102, Name: "meta.readdir", Idempotent: true}
@@ -28,16 +28,19 @@ type Empty struct{}
 // Code implements [codec.Message].
 func (*Empty) Code(*codec.Coder) {}
 
-// LookupRequest asks for an inode's attributes, and opens it for reading when Open is set.
+// LookupRequest resolves a path and returns the inode's attributes. If Open is set, it also opens
+// the inode for reading.
 type LookupRequest struct {
 	At       command.At
-	NoFollow bool // do not follow a symbolic link at the path's end
+	NoFollow bool // do not follow a symlink in the last path component
 	Cred     posix.Cred
-	Access   posix.Mode // R, W, X bits (4, 2, 1) that the caller must have, as access(2); 0 = none
-	Open     bool       // keeps the inode alive for Session until it says otherwise, even when its last name goes
-	Session  uint64     // who asks; 0 = nobody who has anything open or leased
-	Cached   bool       // any node may answer, with what its metadata cache holds
-	Lease    bool       // Session, which asks for Recalls, would like to keep the answer; At is an inode, or one name in a directory
+	Access   posix.Mode // required permission bits as in access(2); 0 skips the check
+	Open     bool       // pin the inode, even if unlinked, until Session closes it
+	Session  uint64     // caller's session; 0 if it has no open files or leases
+	Cached   bool       // allow any node to respond from its metadata cache
+	// Lease requests a lease on the result. Session must be polling Recalls, and At must be an
+	// inode or a single name in a directory.
+	Lease bool
 }
 
 // Code implements [codec.Message].
@@ -52,20 +55,20 @@ func (m *LookupRequest) Code(c *codec.Coder) {
 	c.Bool(&m.Lease)
 }
 
-// LookupReply describes the inode found. With a lease on a name that does not exist, Attr.Ino is 0.
+// LookupReply describes the resolved inode. Attr.Ino is 0 for a leased negative dentry.
 type LookupReply struct {
 	Attr   posix.Attr
-	Layout placement.Layout // of a regular file; of a directory what its new files get, zero for the default
-	Link   string           // a symbolic link's target
+	Layout placement.Layout // for a directory, inherited by new files; zero means default
+	Link   string           // symlink target
 	Lease
 }
 
-// Lease says for how many milliseconds, from when the answer was asked for, a session may go by it: it will be told of any change
-// before that is answered.
+// Lease allows a session to cache a reply. Durations are in milliseconds from the time the request
+// was sent. The leader recalls the lease before it acknowledges a conflicting mutation.
 type Lease struct {
-	NameMs uint32 // that a name leads to an inode, or to none
-	AttrMs uint32 // the attributes
-	Term   uint64 // of the leader that gave the lease; it does not go on under another one
+	NameMs uint32 // validity of the dentry, positive or negative
+	AttrMs uint32 // validity of the attributes
+	Term   uint64 // term of the granting leader; leases do not survive failover
 }
 
 // Code implements [codec.Message].
@@ -83,14 +86,14 @@ func (m *LookupReply) Code(c *codec.Coder) {
 	m.Lease.Code(c)
 }
 
-// ReadDirRequest asks for the entries of a directory whose names sort behind After.
+// ReadDirRequest lists the directory entries whose names sort after After.
 type ReadDirRequest struct {
 	Dir     posix.Ino
 	Cred    posix.Cred
 	After   string
-	Limit   int    // entries; the node may return fewer
-	Attrs   bool   // attributes too
-	Session uint64 // who asks, and would like to keep the answer; 0 = nobody
+	Limit   int    // maximum number of entries; the node may return fewer
+	Attrs   bool   // also return attributes (readdirplus)
+	Session uint64 // session requesting leases on the result; 0 for none
 }
 
 // Code implements [codec.Message].
@@ -103,11 +106,11 @@ func (m *ReadDirRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Session)
 }
 
-// ReadDirReply is a page of a directory, by name in byte order, without "." and "..".
+// ReadDirReply is one page of a directory, sorted bytewise by name, without "." and "..".
 type ReadDirReply struct {
 	Entries []posix.Dirent
-	Attrs   []posix.Attr // as many as Entries when asked for
-	Parent  posix.Ino    // what ".." names
+	Attrs   []posix.Attr // parallel to Entries, if requested
+	Parent  posix.Ino    // inode of ".."
 	End     bool         // no entries follow
 	NameMs  uint32       // as in Lease, for all names
 	AttrMs  []uint32     // as in Lease, for each of Attrs
@@ -125,13 +128,13 @@ func (m *ReadDirReply) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Term)
 }
 
-// XattrRequest asks for an extended attribute's value, or for all names when Name is empty.
+// XattrRequest reads an extended attribute, or lists all attribute names if Name is empty.
 type XattrRequest struct {
 	At       command.At
 	NoFollow bool
 	Cred     posix.Cred
 	Name     string
-	Session  uint64 // who asks
+	Session  uint64 // caller's session
 }
 
 // Code implements [codec.Message].
@@ -155,11 +158,11 @@ func (m *XattrReply) Code(c *codec.Coder) {
 	codec.Slice(c, &m.Names, (*codec.Coder).String)
 }
 
-// StatFSReply tells how full the file system is.
+// StatFSReply reports file system capacity and usage.
 type StatFSReply struct {
-	Bytes, Free int64 // over all targets that serve
+	Bytes, Free int64 // summed over all serving targets
 	Inodes      int64 // in use
-	Replicas    int   // the cluster's default
+	Replicas    int   // default replication factor
 }
 
 // Code implements [codec.Message].
@@ -170,22 +173,22 @@ func (m *StatFSReply) Code(c *codec.Coder) {
 	codec.Int(c, &m.Replicas)
 }
 
-// KeepAliveRequest renews a session's lease and tells which inodes it holds open for reading beyond those the leader
-// knows: all of them when Term is not the leader's, otherwise the changes since the last call.
+// KeepAliveRequest renews a session and reports the inodes it has open for reading. After a change
+// of term the client sends the full set; otherwise it sends the changes since the last call.
 type KeepAliveRequest struct {
 	Session uint64
-	Term    uint64 // of the last reply
+	Term    uint64 // term from the previous reply
 	Opened  []posix.Ino
 	Closed  []posix.Ino
 	Uses    []Use // since the last call
 	Caches  []CacheUse
 }
 
-// CacheUse is what a cache of a client's has done.
+// CacheUsage holds the statistics of one client cache.
 type CacheUse struct {
 	Name      string
 	Max, Used int64
-	Numbers   []uint64 // as zones.CacheNumbers has them
+	Numbers   []uint64 // cache zone counters, flattened by package zones
 }
 
 // Code implements [codec.Message].
@@ -196,10 +199,10 @@ func (m *CacheUse) Code(c *codec.Coder) {
 	codec.Slice(c, &m.Numbers, codec.Uint[uint64])
 }
 
-// Use is what a client did for a user, a job, or below a directory.
+// Usage holds a client's I/O accounting for one user, job or directory tree.
 type Use struct {
 	Filter, Name string
-	Numbers      []uint64 // as zones.Counts gives them
+	Numbers      []uint64 // zone counters, flattened by package zones
 }
 
 // Code implements [codec.Message].
@@ -209,12 +212,13 @@ func (m *Use) Code(c *codec.Coder) {
 	codec.Slice(c, &m.Numbers, codec.Uint[uint64])
 }
 
-// Limit is what a client may do for a user, a job, below a directory, or for all of them, when the filter is client and has no name.
+// Limit holds the rate limits and quota state that a client enforces for a user, job or directory
+// tree. With Filter "client" and an empty Name, it applies to the whole client.
 type Limit struct {
 	Filter, Name    string
-	Bytes, Requests uint64 // per second; 0 = any number
-	Quota           bool   // what the user holds has a limit
-	Full            bool   // a quota is reached: no file may grow, and a job or a client may write nothing
+	Bytes, Requests uint64 // per second; 0 means unlimited
+	Quota           bool   // the user has a storage quota
+	Full            bool   // quota reached: files cannot grow; a job or client cannot write
 }
 
 // Code implements [codec.Message].
@@ -237,13 +241,13 @@ func (m *KeepAliveRequest) Code(c *codec.Coder) {
 	codec.Messages(c, &m.Caches)
 }
 
-// KeepAliveReply renews the lease for TTL. Term is the leader's: when it is new, the client calls again at once with all
-// it has open.
+// KeepAliveReply confirms a session renewal. If the leader's Term has changed, the client
+// immediately sends another request with its full set of open inodes.
 type KeepAliveReply struct {
 	Term  uint64
-	TTLMs uint32          // milliseconds the session lives without another call
-	Epoch placement.Epoch // of the newest cluster map
-	// Limits are those of the client, and of what it has told uses of.
+	TTLMs uint32          // milliseconds until the session expires unless renewed
+	Epoch placement.Epoch // latest cluster map epoch
+	// Limits covers the client and each user, job and directory it has reported usage for.
 	Limits []Limit
 }
 

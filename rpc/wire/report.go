@@ -2,41 +2,41 @@ package wire
 
 import "time"
 
-// Report is a [ClusterStatusReply] as JSON, for people and programs.
+// Report is the JSON representation of a [ClusterStatusReply].
 type Report struct {
 	ID     string       `json:"cluster_id"`
 	Class  string       `json:"durability"` // replicated, ephemeral
-	Leader string       `json:"leader"`     // "" when nobody leads
+	Leader string       `json:"leader"`     // empty if there is no leader
 	Epoch  uint64       `json:"epoch"`
 	Nodes  []NodeReport `json:"nodes"`
 	Chains ChainReport  `json:"placement_groups"`
 	Copies CopyReport   `json:"copying"`
 }
 
-// ChainReport counts placement groups that are not as they are to be, over the pools for one, two and three copies.
+// ChainReport counts placement groups that are not clean, across all replication factors.
 type ChainReport struct {
-	Moving int `json:"moving"` // to other nodes
-	Short  int `json:"short"`  // of copies
-	Lost   int `json:"lost"`   // nobody serves them now
+	Moving int `json:"moving"` // being migrated to other nodes
+	Short  int `json:"short"`  // under-replicated
+	Lost   int `json:"lost"`   // no replica is serving
 
-	Copying int `json:"copying"` // at the moment
-	Stuck   int `json:"stuck"`   // of the moving ones: they wait for a directory that does not answer
+	Copying int `json:"copying"` // currently transferring data
+	Stuck   int `json:"stuck"`   // moving, but blocked on an unreachable target
 }
 
-// CopyReport is how far the cluster is with making copies anew and with moving them.
+// ResyncReport is the progress of re-replication and rebalancing.
 type CopyReport struct {
-	Done  int64 `json:"done_bytes"` // compared, and copied where they differ
+	Done  int64 `json:"done_bytes"` // compared, and copied if different
 	Total int64 `json:"total_bytes"`
-	Left  int64 `json:"left_secs"` // until all placement groups are as they are to be, about
+	Left  int64 `json:"left_secs"` // estimated time until all placement groups are clean
 }
 
-// NodeReport is one member.
+// NodeReport is the status of one member.
 type NodeReport struct {
 	ID       string `json:"id"`
 	Addr     string `json:"addr"`
 	HTTPAddr string `json:"http_addr"`
 	State    string `json:"state"` // up, down
-	Role     string `json:"role"`  // leader, voter, follower; "" when nobody leads
+	Role     string `json:"role"`  // leader, voter, follower; empty if there is no leader
 	Trouble  string `json:"trouble,omitempty"`
 	Capacity int64  `json:"capacity_bytes"`
 	Used     int64  `json:"used_bytes"`
@@ -45,30 +45,34 @@ type NodeReport struct {
 	Targets []TargetReport `json:"targets"`
 }
 
-// TargetReport is one storage directory of a node.
+// TargetReport is the status of one target.
 type TargetReport struct {
 	ID       uint32 `json:"id"`
 	Dir      string `json:"dir"`
 	Domain   string `json:"domain,omitempty"`
 	State    string `json:"state"`           // up, down, draining, out
-	Fault    string `json:"fault,omitempty"` // why its node cannot use it
+	Fault    string `json:"fault,omitempty"` // reason the target has failed
 	Weight   uint32 `json:"weight"`
 	Capacity int64  `json:"capacity_bytes"`
 	Used     int64  `json:"used_bytes"`
 	Chunks   int64  `json:"chunks"`
 }
 
-// Event is something that happened to the cluster, as one node saw it.
+// Event is a cluster event observed by one node.
 type Event struct {
-	Seq   uint64    `json:"seq"` // counted since the node started
+	Seq   uint64    `json:"seq"` // resets when the node restarts
 	Time  time.Time `json:"time"`
 	Level string    `json:"level"` // info, warn, error
 	Text  string    `json:"text"`
 }
 
-// Report returns the status with its sums.
+// Report converts the status to its JSON representation and computes the totals.
 func (m *ClusterStatusReply) Report() *Report {
-	r := &Report{ID: m.ClusterID, Class: m.Durability, Leader: string(m.Leader), Epoch: uint64(m.Epoch), Nodes: []NodeReport{}, Chains: ChainReport(m.Chains)}
+	r := &Report{ID: m.ClusterID, Class: m.Durability, Leader: string(m.Leader), Epoch: uint64(m.Epoch), Nodes: []NodeReport{}}
+	r.Chains = ChainReport{
+		Moving: m.Chains.Moving, Short: m.Chains.Short, Lost: m.Chains.Lost,
+		Copying: m.Chains.Copying, Stuck: m.Chains.Stuck,
+	}
 	for i := range m.Nodes {
 		r.Nodes = append(r.Nodes, m.Nodes[i].report())
 		for _, t := range m.Nodes[i].Targets {
@@ -78,7 +82,8 @@ func (m *ClusterStatusReply) Report() *Report {
 		}
 	}
 	if c := r.Chains; c.Copying > 0 {
-		r.Copies.Left = r.Copies.Left * int64(c.Moving) / int64(c.Copying) // the others' turn takes as long
+		// Extrapolate to the placement groups that are still queued.
+		r.Copies.Left = r.Copies.Left * int64(c.Moving) / int64(c.Copying)
 	}
 	return r
 }

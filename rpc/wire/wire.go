@@ -1,5 +1,5 @@
-// Package wire holds what travels between processes: the methods, their requests and replies, and the status that a call
-// ends with. docs/protocol.md describes the bytes.
+// Package wire defines the RPC methods, their request and reply messages, and status codes. The
+// encoding is specified in docs/protocol.md.
 package wire
 
 import (
@@ -16,23 +16,24 @@ type Ptr[M any] interface {
 	codec.Message
 }
 
-// Method is a remote procedure. IDs are part of the protocol: never change one, never use one again.
+// Method describes a remote procedure. IDs are part of the protocol and must never be changed or
+// reused.
 type Method[Req, Resp any] struct {
 	ID         uint16
-	Name       string // as metrics and logs show it: area.verb
-	Idempotent bool   // may be sent again when its outcome is not known
+	Name       string // area.verb; used in metrics and logs
+	Idempotent bool   // safe to retry when the outcome is unknown
 }
 
-// Class says what the caller of a failed call can do.
+// Class determines how the caller handles a failed call.
 type Class uint8
 
-// The classes of a Status.
+// Status classes.
 const (
 	OK        Class = iota
-	Errno           // the POSIX answer, final
-	Redirect        // ask elsewhere (Addr) or with a newer cluster map (Epoch), then repeat
-	Transient       // busy or not ready: repeat after a moment
-	Broken          // damaged data or a broken invariant: EIO, no repeat
+	Errno           // POSIX error; final
+	Redirect        // retry at another node (Addr) or with a newer cluster map (Epoch)
+	Transient       // busy or not ready; retry with backoff
+	Broken          // corruption or internal error; report EIO and do not retry
 )
 
 var classes = [...]string{"ok", "errno", "redirect", "transient", "broken"}
@@ -45,14 +46,14 @@ func (c Class) String() string {
 	return "unknown"
 }
 
-// Status is how a call ended, and the error that callers get when it did not end well. It unwraps to its Errno, so that
-// errors.Is(err, fs.ErrNotExist) holds at the far end.
+// Status is the result of a call. Callers receive any class other than OK as an error. It unwraps
+// to its Errno, so errors.Is(err, fs.ErrNotExist) works across the wire.
 type Status struct {
 	Class Class
-	Errno syscall.Errno   // what a program is to be told if the caller gives up
+	Errno syscall.Errno   // returned to the application if the caller stops retrying
 	Addr  string          // Redirect: the metadata leader, when known
-	Epoch placement.Epoch // Redirect: the cluster map needed at least
-	Text  string          // for a person
+	Epoch placement.Epoch // Redirect: the minimum cluster map epoch
+	Text  string          // human-readable message
 }
 
 // Code implements [codec.Message].
@@ -86,20 +87,20 @@ func (s *Status) Unwrap() error {
 	return s.Errno
 }
 
-// Fail returns the status of an operation that POSIX answers with e.
+// Fail returns a final status with POSIX error e.
 func Fail(e syscall.Errno) *Status { return &Status{Class: Errno, Errno: e} }
 
-// Busy returns a status that asks the caller to try again soon.
+// Busy returns a Transient status with errno EAGAIN.
 func Busy(format string, args ...any) *Status {
 	return &Status{Class: Transient, Errno: syscall.EAGAIN, Text: fmt.Sprintf(format, args...)}
 }
 
-// NotLeader returns a status that sends the caller to the metadata leader at addr, which may be "" while there is none.
+// NotLeader returns a redirect to the metadata leader at addr. addr is empty if there is no leader.
 func NotLeader(addr string) *Status {
 	return &Status{Class: Redirect, Errno: syscall.EAGAIN, Addr: addr, Text: "not the metadata leader"}
 }
 
-// Damaged returns a status for data that cannot be trusted.
+// IOError returns a Broken status with errno EIO, for corruption and internal errors.
 func Damaged(format string, args ...any) *Status {
 	return &Status{Class: Broken, Errno: syscall.EIO, Text: fmt.Sprintf(format, args...)}
 }

@@ -23,17 +23,17 @@ import (
 
 // method is a wire.Method with its types erased.
 type method struct {
-	id            uint16
-	name          string
-	idempotent    bool
-	request, told reflect.Type // of the messages
+	id             uint16
+	name           string
+	idempotent     bool
+	request, reply reflect.Type
 }
 
 func of[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](m wire.Method[Req, Resp]) method {
 	return method{m.ID, m.Name, m.Idempotent, reflect.TypeFor[Req](), reflect.TypeFor[Resp]()}
 }
 
-// methods returns all methods by ID.
+// methods returns all methods, sorted by ID.
 func methods() []method {
 	all := []method{
 		of(wire.Lookup), of(wire.ReadDir), of(wire.Xattr), of(wire.StatFS), of(wire.KeepAlive),
@@ -59,20 +59,20 @@ func TestMethods(t *testing.T) {
 	names, listed := map[string]bool{}, 0
 	for i, m := range methods() {
 		if i > 0 && methods()[i-1].id == m.id || names[m.name] {
-			t.Errorf("%#04x %s is there twice", m.id, m.name)
+			t.Errorf("%#04x %s: duplicate ID or name", m.id, m.name)
 		}
 		names[m.name] = true
 		if !strings.HasPrefix(fmt.Sprintf("%04x", m.id), "02") {
 			listed++
 		}
 	}
-	if n := declared(t); n != listed {
-		t.Errorf("the package declares %d methods, func methods in this file lists %d: add the new ones, and run it with -update", n, listed)
+	if n := countDeclaredMethods(t); n != listed {
+		t.Errorf("package declares %d methods, methods() lists %d: add the missing ones and run with -update", n, listed)
 	}
 }
 
-// declared counts the package's variables of type Method.
-func declared(t *testing.T) (n int) {
+// countDeclaredMethods counts the package's variables of type Method.
+func countDeclaredMethods(t *testing.T) (n int) {
 	files, err := os.ReadDir(".")
 	if err != nil {
 		t.Fatal(err)
@@ -101,7 +101,7 @@ func declared(t *testing.T) (n int) {
 	return n
 }
 
-var update = flag.Bool("update", false, "write the table of methods in docs/protocol.md anew")
+var update = flag.Bool("update", false, "regenerate the method table in docs/protocol.md")
 
 // TestProtocolDocument compares the table in docs/protocol.md with the methods.
 func TestProtocolDocument(t *testing.T) {
@@ -115,20 +115,20 @@ func TestProtocolDocument(t *testing.T) {
 	if !found || !ended {
 		t.Fatalf("%s has no table of methods", name)
 	}
-	want := "| id | method | request | reply | may be repeated |\n|---|---|---|---|---|\n"
+	want := "| id | method | request | reply | idempotent |\n|---|---|---|---|---|\n"
 	for _, m := range methods() {
-		again := "yes"
+		idempotent := "yes"
 		if !m.idempotent {
-			again = "no"
+			idempotent = "no"
 		}
-		want += fmt.Sprintf("| 0x%04x | %s | %s | %s | %s |\n", m.id, m.name, m.request, m.told, again)
+		want += fmt.Sprintf("| 0x%04x | %s | %s | %s | %s |\n", m.id, m.name, m.request, m.reply, idempotent)
 	}
 	want = strings.ReplaceAll(want, "wire.", "")
 	if got == want {
 		return
 	}
 	if !*update {
-		t.Fatalf("the table of methods in %s is old; run: go test ./rpc/wire -update", name)
+		t.Fatalf("method table in %s is out of date; run: go test ./rpc/wire -update", name)
 	}
 	if err := os.WriteFile(name, []byte(before+begin+want+end+after), 0o644); err != nil {
 		t.Fatal(err)
@@ -139,7 +139,7 @@ func TestProtocolDocument(t *testing.T) {
 func messages() []reflect.Type {
 	all := []reflect.Type{reflect.TypeFor[wire.Status]()}
 	for _, m := range methods() {
-		for _, typ := range []reflect.Type{m.request, m.told} {
+		for _, typ := range []reflect.Type{m.request, m.reply} {
 			if !slices.Contains(all, typ) {
 				all = append(all, typ)
 			}
@@ -148,7 +148,8 @@ func messages() []reflect.Type {
 	return all
 }
 
-// FuzzMessages decodes any bytes as each message. What can be decoded must survive the way there and back.
+// FuzzMessages decodes arbitrary bytes as each message type. Any message that decodes must
+// round-trip.
 func FuzzMessages(f *testing.F) {
 	types := messages()
 	for i := range types {
@@ -169,10 +170,10 @@ func FuzzMessages(f *testing.F) {
 		encoded := codec.Append(nil, first)
 		second := reflect.New(typ).Interface().(codec.Message)
 		if err := codec.Decode(encoded, second); err != nil {
-			t.Fatalf("%s from % x: cannot be read again: %v", typ, data, err)
+			t.Fatalf("%s from % x: decode after re-encoding: %v", typ, data, err)
 		}
-		if again := codec.Append(nil, second); !bytes.Equal(again, encoded) {
-			t.Errorf("%s from % x: % x became % x", typ, data, encoded, again)
+		if reencoded := codec.Append(nil, second); !bytes.Equal(reencoded, encoded) {
+			t.Errorf("%s from % x: % x round-tripped to % x", typ, data, encoded, reencoded)
 		}
 	})
 }
@@ -181,7 +182,7 @@ func TestStatus(t *testing.T) {
 	for _, s := range []*wire.Status{{}, wire.Fail(syscall.ENOENT), wire.Busy("full"), wire.NotLeader("a:1"), wire.Damaged("sector %d", 3)} {
 		var got wire.Status
 		if err := codec.Decode(codec.Append(nil, s), &got); err != nil || got != *s {
-			t.Errorf("%+v became %+v, %v", s, got, err)
+			t.Errorf("%+v round-tripped to %+v, %v", s, got, err)
 		}
 	}
 	if err := error(wire.Fail(syscall.ENOENT)); !strings.Contains(err.Error(), "no such file") || !errors.Is(err, fs.ErrNotExist) {

@@ -152,7 +152,7 @@ func TestStatusWithoutLeader(t *testing.T) {
 	c := Up(t, 2)
 	c.Kill(0)
 	out, errs, code := c.Try("cluster", "status")
-	if code != 1 || !strings.Contains(out, "led by nobody") || !strings.Contains(errs, "node0 "+c.Servers[0]+": it does not answer") {
+	if code != 1 || !strings.Contains(out, "led by nobody") || !strings.Contains(errs, "node0 "+c.Servers[0]+": not responding") {
 		t.Errorf("one of two is gone: exit %d\n%s%s", code, out, errs)
 	}
 	var s struct {
@@ -166,7 +166,7 @@ func TestStatusWithoutLeader(t *testing.T) {
 	for _, args := range [][]string{{"ls"}, {"put", os.Args[0], "/"}, {"cluster", "drain", "node0"}} {
 		start := time.Now()
 		_, errs, code = c.Try(append([]string{"--timeout", "1s"}, args...)...)
-		if d := time.Since(start); code != 1 || !strings.Contains(errs, "no leader") || !strings.Contains(errs, "does not answer") || d > 20*time.Second {
+		if d := time.Since(start); code != 1 || !strings.Contains(errs, "no leader") || !strings.Contains(errs, "not responding") || d > 20*time.Second {
 			t.Errorf("%s without a leader: exit %d after %v, %s", args[0], code, d, errs)
 		}
 	}

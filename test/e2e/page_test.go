@@ -236,7 +236,7 @@ func TestStatusOfEveryNode(t *testing.T) {
 	c.Kill(1)
 	for deadline := time.Now().Add(time.Minute); ; time.Sleep(50 * time.Millisecond) {
 		body, _ := c.Get(0, "/status/cluster")
-		if strings.Contains(body, `"leader":""`) && strings.Contains(body, `"trouble":"it does not answer"`) {
+		if strings.Contains(body, `"leader":""`) && strings.Contains(body, `"trouble":"not responding"`) {
 			return
 		}
 		if time.Now().After(deadline) {

@@ -44,7 +44,7 @@ func TestUCX(t *testing.T) {
 		}
 	}
 	for _, i := range []int{0, 2} {
-		if log := c.Log(i); strings.Contains(log, "instead of UCX") {
+		if log := c.Log(i); strings.Contains(log, "falling back to TCP") {
 			t.Errorf("node%d was reached by TCP:\n%s", i, log)
 		}
 	}

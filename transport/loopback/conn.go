@@ -8,24 +8,24 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// end is one side of a connection. It implements [transport.Conn].
-type end struct {
+// conn is one side of a connection. It implements [transport.Conn].
+type conn struct {
 	net     *Network
 	in, out *pipe
-	addr    string // of the other side
+	addr    string // remote address
 }
 
-// join returns the two sides of a new connection.
-func (n *Network) join(dialer, listener, addr string) (here, there *end) {
+// newConnPair returns both sides of a new connection. n.mu must be held.
+func (n *Network) newConnPair(dialer, listener, addr string) (local, remote *conn) {
 	to, from := newPipe(n, direction{dialer, listener}), newPipe(n, direction{listener, dialer})
-	here = &end{net: n, in: from, out: to, addr: addr}
-	there = &end{net: n, in: to, out: from, addr: dialer}
-	n.ends[here], n.ends[there] = true, true
-	return here, there
+	local = &conn{net: n, in: from, out: to, addr: addr}
+	remote = &conn{net: n, in: to, out: from, addr: dialer}
+	n.conns[local], n.conns[remote] = true, true
+	return local, remote
 }
 
 // Send implements [transport.Conn].
-func (e *end) Send(head []byte, body ...[]byte) error {
+func (e *conn) Send(head []byte, body ...[]byte) error {
 	n := 0
 	for _, p := range body {
 		n += len(p)
@@ -36,33 +36,33 @@ func (e *end) Send(head []byte, body ...[]byte) error {
 	return e.send(packet{head: slices.Clone(head), body: slices.Concat(body...)})
 }
 
-// send gives k to the network.
-func (e *end) send(k packet) error {
-	delay, lost := e.net.fate()
-	if lost && e.out.open() {
+// send applies fault injection to k and enqueues it.
+func (e *conn) send(k packet) error {
+	delay, lost := e.net.pickFault()
+	if lost && e.out.isOpen() {
 		e.Close()
-		return nil // the sender cannot know
+		return nil // the sender does not observe the loss
 	}
 	k.due = time.Now().Add(delay)
 	return e.out.put(k)
 }
 
 // Queue implements [transport.Conn].
-func (e *end) Queue(head []byte, body ...[]byte) error { return e.Send(head, body...) }
+func (e *conn) Queue(head []byte, body ...[]byte) error { return e.Send(head, body...) }
 
 // Flush implements [transport.Conn]. Nothing is ever queued.
-func (e *end) Flush() error { return nil }
+func (e *conn) Flush() error { return nil }
 
-// Ready implements [transport.Conn]. Nothing is gained by waiting for more.
-func (e *end) Ready() bool { return false }
+// Ready implements [transport.Conn]. It is always false, because batching has no benefit here.
+func (e *conn) Ready() bool { return false }
 
 // Recv implements [transport.Conn].
-func (e *end) Recv(place transport.Place) (head, body []byte, err error) {
+func (e *conn) Recv(alloc transport.Place) (head, body []byte, err error) {
 	k, err := e.in.get()
 	if err != nil || len(k.body) == 0 {
 		return k.head, nil, err
 	}
-	if body, err = place(k.head, len(k.body)); err != nil {
+	if body, err = alloc(k.head, len(k.body)); err != nil {
 		e.Close()
 		return nil, nil, err
 	}
@@ -71,17 +71,17 @@ func (e *end) Recv(place transport.Place) (head, body []byte, err error) {
 }
 
 // Wake implements [transport.Conn].
-func (e *end) Wake() { e.in.change(func() { e.in.woken = true }) }
+func (e *conn) Wake() { e.in.update(func() { e.in.woken = true }) }
 
 // Close implements [transport.Conn].
-func (e *end) Close() error {
-	e.out.change(func() { e.out.ended = true })
-	e.in.change(func() { e.in.deaf = true })
+func (e *conn) Close() error {
+	e.out.update(func() { e.out.sendClosed = true })
+	e.in.update(func() { e.in.recvClosed = true })
 	e.net.mu.Lock()
 	defer e.net.mu.Unlock()
-	delete(e.net.ends, e)
+	delete(e.net.conns, e)
 	return nil
 }
 
 // RemoteAddr implements [transport.Conn].
-func (e *end) RemoteAddr() string { return e.addr }
+func (e *conn) RemoteAddr() string { return e.addr }

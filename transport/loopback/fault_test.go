@@ -31,8 +31,8 @@ func connect(t *testing.T, n *loopback.Network) (a, b transport.Conn) {
 	return a, b
 }
 
-// heads receives until the connection ends or rests for a minute.
-func heads(c transport.Conn) (all []string) {
+// recvHeads receives frame heads until the connection closes, for at most one minute.
+func recvHeads(c transport.Conn) (all []string) {
 	defer time.AfterFunc(time.Minute, func() { c.Close() }).Stop()
 	for {
 		head, _, err := c.Recv(discard)
@@ -43,7 +43,8 @@ func heads(c transport.Conn) (all []string) {
 	}
 }
 
-// TestCut cuts one way. The other still works, and what was held back arrives in order.
+// TestCut checks a one-way partition: the reverse direction keeps working, and blocked frames
+// arrive in order after Heal.
 func TestCut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := loopback.New(loopback.Config{})
@@ -53,12 +54,12 @@ func TestCut(t *testing.T) {
 			t.Fatal(err)
 		}
 		if head, _, err := a.Recv(discard); err != nil || string(head) != "back" {
-			t.Errorf("the way back: %q, %v", head, err)
+			t.Errorf("reverse direction: %q, %v", head, err)
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		if _, err := n.Node("a").Dial(ctx, "b:1"); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("Dial over a cut = %v, want %v", err, context.DeadlineExceeded)
+			t.Errorf("Dial across a partition = %v, want %v", err, context.DeadlineExceeded)
 		}
 		begin := time.Now()
 		time.AfterFunc(time.Hour, n.Heal)
@@ -69,13 +70,13 @@ func TestCut(t *testing.T) {
 		}
 		n.Isolate("b")
 		n.Kill("a")
-		if got := heads(b); got != nil {
-			t.Errorf("got %v from the dead", got)
+		if got := recvHeads(b); got != nil {
+			t.Errorf("received %v from a killed node", got)
 		}
 	})
 }
 
-// TestSeed checks that a seed brings the same delays and losses back, and that order is kept.
+// TestSeed checks that delays and drops are reproducible from the seed and preserve frame order.
 func TestSeed(t *testing.T) {
 	run := func(seed uint64) (got string) {
 		synctest.Test(t, func(t *testing.T) {
@@ -86,7 +87,7 @@ func TestSeed(t *testing.T) {
 				}
 			}
 			begin := time.Now()
-			all := heads(b)
+			all := recvHeads(b)
 			for i, head := range all {
 				if head != fmt.Sprint(i) {
 					t.Errorf("frame %d is %s; seed %d", i, head, seed)

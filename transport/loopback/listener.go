@@ -10,7 +10,7 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// Transport is the network as one node sees it. It implements [transport.StreamTransport].
+// Transport is one node's attachment to a [Network]. It implements [transport.StreamTransport].
 type Transport struct {
 	net  *Network
 	name string
@@ -31,24 +31,25 @@ func (t *Transport) DialStream(ctx context.Context, addr string) (net.Conn, erro
 	if err != nil {
 		return nil, err
 	}
-	return &stream{end: e}, nil
+	return &stream{conn: e}, nil
 }
 
-// dial connects to one of the two services at addr. It waits while the way there or back is cut.
-func (t *Transport) dial(ctx context.Context, addr string, service func(*Listener) *backlog) (*end, error) {
+// dial connects to the frame or stream service at addr. It blocks while either direction is
+// partitioned.
+func (t *Transport) dial(ctx context.Context, addr string, service func(*Listener) *backlog) (*conn, error) {
 	n := t.net
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for {
 		l := n.listeners[addr]
-		if l == nil || !n.isCut(direction{t.name, l.node}) && !n.isCut(direction{l.node, t.name}) {
+		if l == nil || !n.partitionedLocked(direction{t.name, l.node}) && !n.partitionedLocked(direction{l.node, t.name}) {
 			if l == nil || !service(l).open {
 				return nil, fmt.Errorf("dial %s: %w", addr, syscall.ECONNREFUSED)
 			}
-			here, there := n.join(t.name, l.node, addr)
-			service(l).ends = append(service(l).ends, there)
-			n.change()
-			return here, nil
+			local, remote := n.newConnPair(t.name, l.node, addr)
+			service(l).conns = append(service(l).conns, remote)
+			n.notifyWaiters()
+			return local, nil
 		}
 		if err := n.wait(ctx); err != nil {
 			return nil, fmt.Errorf("dial %s: %w", addr, err)
@@ -56,7 +57,7 @@ func (t *Transport) dial(ctx context.Context, addr string, service func(*Listene
 	}
 }
 
-// wait gives mu back until the network changes or ctx ends.
+// wait releases n.mu until the network changes or ctx is done.
 func (n *Network) wait(ctx context.Context) error {
 	changed := n.changed
 	n.mu.Unlock()
@@ -69,17 +70,17 @@ func (n *Network) wait(ctx context.Context) error {
 	}
 }
 
-// Listener accepts what is dialled to its address. It implements [transport.StreamListener].
+// Listener accepts connections to one address. It implements [transport.StreamListener].
 type Listener struct {
 	net             *Network
 	node, addr      string
 	frames, streams backlog
 }
 
-// backlog holds connections that nobody has accepted yet. The network's mutex guards it.
+// backlog holds connections waiting to be accepted. It is guarded by Network.mu.
 type backlog struct {
-	open bool
-	ends []*end
+	open  bool
+	conns []*conn
 }
 
 // Listen implements [transport.Transport].
@@ -108,16 +109,16 @@ func (l *Listener) Accept(ctx context.Context) (transport.Conn, error) {
 	return e, nil
 }
 
-func (l *Listener) accept(ctx context.Context, b *backlog) (*end, error) {
+func (l *Listener) accept(ctx context.Context, b *backlog) (*conn, error) {
 	l.net.mu.Lock()
 	defer l.net.mu.Unlock()
 	for {
 		switch {
 		case !b.open:
 			return nil, transport.ErrClosed
-		case len(b.ends) > 0:
-			e := b.ends[0]
-			b.ends = b.ends[1:]
+		case len(b.conns) > 0:
+			e := b.conns[0]
+			b.conns = b.conns[1:]
 			return e, nil
 		}
 		if err := l.net.wait(ctx); err != nil {
@@ -136,19 +137,19 @@ func (l *Listener) Close() error {
 		delete(l.net.listeners, l.addr)
 	}
 	l.net.mu.Unlock()
-	l.shut(&l.frames)
-	l.shut(&l.streams)
+	l.closeBacklog(&l.frames)
+	l.closeBacklog(&l.streams)
 	return nil
 }
 
-// shut makes a service refuse connections, and closes those that nobody has accepted.
-func (l *Listener) shut(b *backlog) {
+// closeBacklog closes a service's pending connections and refuses new ones.
+func (l *Listener) closeBacklog(b *backlog) {
 	l.net.mu.Lock()
-	ends := b.ends
-	b.ends, b.open = nil, false
-	l.net.change()
+	conns := b.conns
+	b.conns, b.open = nil, false
+	l.net.notifyWaiters()
 	l.net.mu.Unlock()
-	for _, e := range ends {
+	for _, e := range conns {
 		e.Close()
 	}
 }
@@ -157,7 +158,7 @@ func (l *Listener) shut(b *backlog) {
 func (l *Listener) Streams() net.Listener {
 	l.net.mu.Lock()
 	defer l.net.mu.Unlock()
-	l.streams.open = l.frames.open // not once the listener is closed
+	l.streams.open = l.frames.open // stays closed if the listener is closed
 	return streamListener{l}
 }
 
@@ -170,12 +171,12 @@ func (s streamListener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, net.ErrClosed
 	}
-	return &stream{end: e}, nil
+	return &stream{conn: e}, nil
 }
 
 // Close implements [net.Listener].
 func (s streamListener) Close() error {
-	s.l.shut(&s.l.streams)
+	s.l.closeBacklog(&s.l.streams)
 	return nil
 }
 

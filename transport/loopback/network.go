@@ -1,5 +1,5 @@
-// Package loopback is a network within one process, for tests: every connection of it can be delayed, cut and broken, and
-// a seed brings the same faults back.
+// Package loopback is an in-process transport for tests. It injects delays, partitions and
+// connection resets, reproducibly from a seed.
 package loopback
 
 import (
@@ -8,79 +8,80 @@ import (
 	"time"
 )
 
-// Config says how a Network behaves. The zero value is a perfect one.
+// Config controls fault injection. The zero value injects no faults.
 type Config struct {
 	Seed               uint64
-	MinDelay, MaxDelay time.Duration // of each frame; evenly spread between both, order is kept
-	Drop               float64       // probability that a frame is lost, and its connection with it
+	MinDelay, MaxDelay time.Duration // uniform per-frame delay; order is preserved
+	Drop               float64       // probability of dropping a frame and closing its connection
 }
 
-// Network joins the transports of any number of nodes.
+// Network connects any number of in-process nodes.
 type Network struct {
 	mu        sync.Mutex
 	cfg       Config
 	rng       *rand.Rand
 	cuts      map[direction]bool
 	listeners map[string]*Listener
-	ends      map[*end]bool // open
+	conns     map[*conn]bool // open connections
 	ports     int
-	changed   chan struct{} // closed at every change of the above but ends
+	changed   chan struct{} // closed and replaced when partitions or backlogs change
 }
 
-// direction is the way from one node to another.
+// direction is a one-way link between two nodes.
 type direction struct{ from, to string }
 
-// New returns a network without nodes.
+// New returns an empty network.
 func New(cfg Config) *Network {
 	return &Network{
 		cfg: cfg, rng: rand.New(rand.NewPCG(cfg.Seed, 0)), cuts: map[direction]bool{},
-		listeners: map[string]*Listener{}, ends: map[*end]bool{}, changed: make(chan struct{}),
+		listeners: map[string]*Listener{}, conns: map[*conn]bool{}, changed: make(chan struct{}),
 	}
 }
 
-// Node returns the transport of the node with the given name. It listens on any address that is free in the network;
-// port 0 is replaced.
+// Node returns the transport of the named node. It can listen on any unused address. Port 0 selects
+// a free port.
 func (n *Network) Node(name string) *Transport { return &Transport{net: n, name: name} }
 
-// Configure changes the network's behaviour from now on. The seed stays.
+// Configure changes the faults applied to subsequent frames. cfg.Seed is ignored.
 func (n *Network) Configure(cfg Config) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.cfg = cfg
 }
 
-// Cut holds back all that one node sends to another, until Heal. It can cut one way only, which neither side is told.
+// Cut creates a one-way partition: traffic from one node to the other is delayed until Heal.
+// Neither side is notified.
 func (n *Network) Cut(from, to string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.cuts[direction{from, to}] = true
-	n.change()
+	n.notifyWaiters()
 }
 
-// Isolate cuts a node off from all others, both ways.
+// Isolate partitions a node from all others in both directions.
 func (n *Network) Isolate(name string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.cuts[direction{from: name}] = true
 	n.cuts[direction{to: name}] = true
-	n.change()
+	n.notifyWaiters()
 }
 
-// Heal ends all cuts. What was held back arrives.
+// Heal removes all partitions and delivers the delayed traffic.
 func (n *Network) Heal() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	clear(n.cuts)
-	n.change()
+	n.notifyWaiters()
 }
 
-// Kill closes all that a node has open, as the end of its process would.
+// Kill simulates a process crash by closing all of a node's listeners and connections.
 func (n *Network) Kill(name string) {
 	n.mu.Lock()
-	var ends []*end
-	for e := range n.ends {
-		if e.out.way.from == name {
-			ends = append(ends, e)
+	var conns []*conn
+	for e := range n.conns {
+		if e.out.dir.from == name {
+			conns = append(conns, e)
 		}
 	}
 	var listeners []*Listener
@@ -93,31 +94,31 @@ func (n *Network) Kill(name string) {
 	for _, l := range listeners {
 		l.Close()
 	}
-	for _, e := range ends {
+	for _, e := range conns {
 		e.Close()
 	}
 }
 
-// change wakes all that wait for the network. mu is held.
-func (n *Network) change() {
+// notifyWaiters wakes the goroutines waiting for a network change. n.mu must be held.
+func (n *Network) notifyWaiters() {
 	close(n.changed)
 	n.changed = make(chan struct{})
 }
 
-// cut reports whether d is cut, and returns a channel that is closed when that may have changed.
-func (n *Network) cut(d direction) (bool, <-chan struct{}) {
+// partitioned reports whether d is blocked. The channel is closed when that may have changed.
+func (n *Network) partitioned(d direction) (bool, <-chan struct{}) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.isCut(d), n.changed
+	return n.partitionedLocked(d), n.changed
 }
 
-// isCut is cut for callers that hold mu.
-func (n *Network) isCut(d direction) bool {
+// partitionedLocked reports whether d is blocked. n.mu must be held.
+func (n *Network) partitionedLocked(d direction) bool {
 	return d.from != d.to && (n.cuts[d] || n.cuts[direction{from: d.from}] || n.cuts[direction{to: d.to}])
 }
 
-// fate decides what becomes of a frame.
-func (n *Network) fate() (delay time.Duration, lost bool) {
+// pickFault randomly chooses a frame's delay and whether to drop it.
+func (n *Network) pickFault() (delay time.Duration, lost bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.cfg.Drop > 0 && n.rng.Float64() < n.cfg.Drop {

@@ -8,10 +8,11 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// pipeBytes may be on their way before the sender waits, as with a socket's buffers. One frame may always be.
+// pipeBytes limits the bytes in flight, like a socket buffer. An empty pipe accepts a frame of any
+// size.
 const pipeBytes = 1 << 20
 
-// packet is a frame, or a part of a stream, on its way.
+// packet is an in-flight frame or stream segment.
 type packet struct {
 	due        time.Time
 	head, body []byte
@@ -20,36 +21,36 @@ type packet struct {
 // pipe is one direction of a connection. It has no goroutine: the receiver waits until a packet is due.
 type pipe struct {
 	net *Network
-	way direction
+	dir direction
 
-	mu        sync.Mutex
-	changed   chan struct{} // closed at every change of the following
-	queue     []packet
-	bytes     int
-	ended     bool      // the sender has closed
-	deaf      bool      // the receiver has closed
-	woken     bool      // the receiver is not to wait
-	sendUntil time.Time // deadlines; zero = none
-	recvUntil time.Time
+	mu           sync.Mutex
+	changed      chan struct{} // closed and replaced when a field below changes
+	queue        []packet
+	bytes        int
+	sendClosed   bool
+	recvClosed   bool
+	woken        bool      // the next get returns ErrWoken
+	sendDeadline time.Time // zero means none
+	recvDeadline time.Time
 }
 
-func newPipe(n *Network, way direction) *pipe {
-	return &pipe{net: n, way: way, changed: make(chan struct{})}
+func newPipe(n *Network, dir direction) *pipe {
+	return &pipe{net: n, dir: dir, changed: make(chan struct{})}
 }
 
-// change applies f and wakes all that wait.
-func (p *pipe) change(f func()) {
+// update runs f under p.mu and wakes all waiters.
+func (p *pipe) update(f func()) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	f()
 	p.wake()
 }
 
-// open reports whether the sender has not closed.
-func (p *pipe) open() bool {
+// isOpen reports whether the sender has not closed.
+func (p *pipe) isOpen() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return !p.ended
+	return !p.sendClosed
 }
 
 func (p *pipe) wake() {
@@ -57,7 +58,8 @@ func (p *pipe) wake() {
 	p.changed = make(chan struct{})
 }
 
-// wait gives mu back until something changes or the earlier of the times that are not zero has come.
+// wait releases p.mu until the pipe or network changes, or until the earlier of a and b. A zero
+// time is ignored.
 func (p *pipe) wait(net <-chan struct{}, a, b time.Time) {
 	changed := p.changed
 	p.mu.Unlock()
@@ -78,19 +80,19 @@ func (p *pipe) wait(net <-chan struct{}, a, b time.Time) {
 	}
 }
 
-func passed(t time.Time) bool { return !t.IsZero() && !time.Now().Before(t) }
+func expired(t time.Time) bool { return !t.IsZero() && !time.Now().Before(t) }
 
-// put sends a packet, which the pipe keeps. It waits while too much is on its way.
+// put enqueues k and takes ownership of it. It blocks while the pipe is full.
 func (p *pipe) put(k packet) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for {
-		// That the far end has closed is news that travels back.
-		cut, healed := p.net.cut(direction{p.way.to, p.way.from})
+		// The sender sees the receiver's close only if the reverse link is up.
+		cut, healed := p.net.partitioned(direction{p.dir.to, p.dir.from})
 		switch {
-		case p.ended, p.deaf && !cut:
+		case p.sendClosed, p.recvClosed && !cut:
 			return transport.ErrUnsent
-		case passed(p.sendUntil):
+		case expired(p.sendDeadline):
 			return os.ErrDeadlineExceeded
 		case p.bytes == 0 || p.bytes+len(k.head)+len(k.body) <= pipeBytes:
 			if n := len(p.queue); n > 0 && k.due.Before(p.queue[n-1].due) {
@@ -101,7 +103,7 @@ func (p *pipe) put(k packet) error {
 			p.wake()
 			return nil
 		}
-		p.wait(healed, p.sendUntil, time.Time{})
+		p.wait(healed, p.sendDeadline, time.Time{})
 	}
 }
 
@@ -110,22 +112,22 @@ func (p *pipe) get() (packet, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for {
-		cut, healed := p.net.cut(p.way)
+		cut, healed := p.net.partitioned(p.dir)
 		var due time.Time
 		switch {
-		case p.deaf, p.ended && len(p.queue) == 0 && !cut:
+		case p.recvClosed, p.sendClosed && len(p.queue) == 0 && !cut:
 			return packet{}, transport.ErrClosed
 		case p.woken:
 			p.woken = false
 			return packet{}, transport.ErrWoken
-		case passed(p.recvUntil):
+		case expired(p.recvDeadline):
 			return packet{}, os.ErrDeadlineExceeded
 		case len(p.queue) > 0 && !cut:
 			if due = p.queue[0].due; !due.After(time.Now()) {
 				return p.pop(), nil
 			}
 		}
-		p.wait(healed, p.recvUntil, due)
+		p.wait(healed, p.recvDeadline, due)
 	}
 }
 

@@ -11,17 +11,17 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// stream is one side of a connection without frames.
+// stream is one side of an unframed byte stream.
 type stream struct {
-	*end
-	reading sync.Mutex
-	rest    []byte // of the last packet
+	*conn
+	readMu sync.Mutex
+	rest   []byte // unread part of the last packet
 }
 
 // Read implements [net.Conn].
 func (s *stream) Read(p []byte) (int, error) {
-	s.reading.Lock()
-	defer s.reading.Unlock()
+	s.readMu.Lock()
+	defer s.readMu.Unlock()
 	for len(s.rest) == 0 && len(p) > 0 {
 		k, err := s.in.get()
 		if errors.Is(err, transport.ErrClosed) {
@@ -57,10 +57,10 @@ func (addr) Network() string { return "loopback" }
 func (a addr) String() string { return string(a) }
 
 // LocalAddr implements [net.Conn].
-func (s *stream) LocalAddr() net.Addr { return addr(s.out.way.from) }
+func (s *stream) LocalAddr() net.Addr { return addr(s.out.dir.from) }
 
 // RemoteAddr implements [net.Conn].
-func (s *stream) RemoteAddr() net.Addr { return addr(s.end.addr) }
+func (s *stream) RemoteAddr() net.Addr { return addr(s.conn.addr) }
 
 // SetDeadline implements [net.Conn].
 func (s *stream) SetDeadline(t time.Time) error {
@@ -69,12 +69,12 @@ func (s *stream) SetDeadline(t time.Time) error {
 
 // SetReadDeadline implements [net.Conn].
 func (s *stream) SetReadDeadline(t time.Time) error {
-	s.in.change(func() { s.in.recvUntil = t })
+	s.in.update(func() { s.in.recvDeadline = t })
 	return nil
 }
 
 // SetWriteDeadline implements [net.Conn].
 func (s *stream) SetWriteDeadline(t time.Time) error {
-	s.out.change(func() { s.out.sendUntil = t })
+	s.out.update(func() { s.out.sendDeadline = t })
 	return nil
 }

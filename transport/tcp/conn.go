@@ -13,35 +13,39 @@ import (
 
 // conn implements [transport.Conn].
 type conn struct {
-	nc *counted
+	nc *trackedConn
 	r  reader
 	w  writer
 }
 
-func newConn(nc *counted, stall time.Duration) *conn {
+func newConn(nc *trackedConn, stall time.Duration) *conn {
 	c := &conn{nc: nc}
-	c.r = reader{nc: nc.Conn, stall: stall, sums: nc.sums, batch: newBatch(nc.Conn), buf: make([]byte, readBytes)}
-	c.w.nc, c.w.sums = nc.Conn, nc.sums
-	c.w.more = c.Flush
-	c.w.free.L = &c.w.mu
+	c.r = reader{nc: nc.Conn, stall: stall, checksums: nc.checksums, lowWater: newLowWaterMark(nc.Conn), buf: make([]byte, readBufferBytes)}
+	c.w.nc, c.w.checksums = nc.Conn, nc.checksums
+	c.w.handoff = c.Flush
+	c.w.cond.L = &c.w.mu
 	return c
 }
 
 // Send implements [transport.Conn].
-func (c *conn) Send(head []byte, body ...[]byte) error { return c.sent(c.w.send(head, body, false)) }
+func (c *conn) Send(head []byte, body ...[]byte) error {
+	return c.checkSendError(c.w.send(head, body, false))
+}
 
 // Queue implements [transport.Conn].
-func (c *conn) Queue(head []byte, body ...[]byte) error { return c.sent(c.w.send(head, body, true)) }
+func (c *conn) Queue(head []byte, body ...[]byte) error {
+	return c.checkSendError(c.w.send(head, body, true))
+}
 
 // Flush implements [transport.Conn].
-func (c *conn) Flush() error { return c.sent(c.w.flush()) }
+func (c *conn) Flush() error { return c.checkSendError(c.w.flush()) }
 
 // Ready implements [transport.Conn].
 func (c *conn) Ready() bool { return c.r.ready() }
 
 // Recv implements [transport.Conn].
-func (c *conn) Recv(place transport.Place) (head, body []byte, err error) {
-	head, body, err = c.r.next(place)
+func (c *conn) Recv(alloc transport.Place) (head, body []byte, err error) {
+	head, body, err = c.r.readFrame(alloc)
 	if err != nil && err != transport.ErrWoken {
 		err = c.fail(err)
 	}
@@ -51,21 +55,21 @@ func (c *conn) Recv(place transport.Place) (head, body []byte, err error) {
 // Wake implements [transport.Conn].
 func (c *conn) Wake() { c.r.wake() }
 
-func (c *conn) sent(err error) error {
+func (c *conn) checkSendError(err error) error {
 	if err == nil || errors.Is(err, transport.ErrTooLong) {
 		return err
 	}
 	return c.fail(err)
 }
 
-// fail closes the connection and gives the error the name that callers know it by.
+// fail closes the connection and maps err to the corresponding transport error.
 func (c *conn) fail(err error) error {
 	c.Close()
 	switch {
 	case errors.Is(err, net.ErrClosed), errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF):
 		return transport.ErrClosed
 	case errors.Is(err, os.ErrDeadlineExceeded), errors.Is(err, syscall.ETIMEDOUT):
-		return transport.ErrSilent
+		return transport.ErrTimeout
 	}
 	return err
 }

@@ -8,9 +8,10 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// A frame is its prefix, the head, the body if there is one, and the body's CRC-32C if the connection wants it: behind the
-// body, where the sender knows it without having read the body twice. The prefix is the head's length, the body's length and
-// the CRC-32C of both lengths and the head. Integers are little-endian, 32 bits.
+// A frame consists of a prefix, the head, an optional body and, if negotiated, the body's CRC-32C.
+// The checksum is a trailer so that the sender needs only one pass over the body. The prefix holds
+// the head length, the body length, and the CRC-32C of both lengths and the head. Integers are
+// 32-bit little-endian.
 const (
 	prefixBytes  = 12
 	trailerBytes = 4
@@ -30,12 +31,12 @@ func appendHead(b, head []byte, n int) []byte {
 	at := len(b)
 	b = binary.LittleEndian.AppendUint32(b, uint32(len(head)))
 	b = binary.LittleEndian.AppendUint32(b, uint32(n))
-	b = binary.LittleEndian.AppendUint32(b, headSum(b[at:at+8], head))
+	b = binary.LittleEndian.AppendUint32(b, headChecksum(b[at:at+8], head))
 	return append(b, head...)
 }
 
 // appendFrame appends a whole frame.
-func appendFrame(b, head []byte, body [][]byte, n int, sums bool) []byte {
+func appendFrame(b, head []byte, body [][]byte, n int, checksums bool) []byte {
 	b = appendHead(b, head, n)
 	if n == 0 {
 		return b
@@ -44,17 +45,17 @@ func appendFrame(b, head []byte, body [][]byte, n int, sums bool) []byte {
 	for _, p := range body {
 		b = append(b, p...)
 	}
-	if !sums {
+	if !checksums {
 		return b
 	}
 	return binary.LittleEndian.AppendUint32(b, crc32.Checksum(b[at:], castagnoli))
 }
 
-func headSum(lengths, head []byte) uint32 {
+func headChecksum(lengths, head []byte) uint32 {
 	return crc32.Update(crc32.Checksum(lengths, castagnoli), castagnoli, head)
 }
 
-// parsePrefix returns the lengths of a frame's head and body, which lie within the limits.
+// parsePrefix returns a frame's head and body lengths, or ErrTooLong if either exceeds its limit.
 func parsePrefix(b []byte) (head, body int, err error) {
 	h, n := binary.LittleEndian.Uint32(b), binary.LittleEndian.Uint32(b[4:])
 	if h > transport.MaxHead || n > transport.MaxBody {
@@ -65,16 +66,16 @@ func parsePrefix(b []byte) (head, body int, err error) {
 
 // checkHead verifies a frame's prefix and head.
 func checkHead(prefix, head []byte) error {
-	if headSum(prefix[:8], head) != binary.LittleEndian.Uint32(prefix[8:]) {
-		return fmt.Errorf("%w: checksum of a head of %d bytes", transport.ErrGarbage, len(head))
+	if headChecksum(prefix[:8], head) != binary.LittleEndian.Uint32(prefix[8:]) {
+		return fmt.Errorf("%w: checksum mismatch in %d-byte frame head", transport.ErrProtocol, len(head))
 	}
 	return nil
 }
 
-// checkBody compares a body's checksum with the one that follows it.
+// checkBody verifies a body's checksum against the trailer.
 func checkBody(sum uint32, trailer []byte) error {
 	if sum != binary.LittleEndian.Uint32(trailer) {
-		return fmt.Errorf("%w: checksum of a body", transport.ErrGarbage)
+		return fmt.Errorf("%w: checksum mismatch in frame body", transport.ErrProtocol)
 	}
 	return nil
 }

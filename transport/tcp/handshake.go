@@ -8,110 +8,110 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// The versions of the protocol that this program speaks.
+// Range of supported protocol versions.
 const (
-	oldest = 2
-	newest = 2
+	minVersion = 2
+	maxVersion = 2
 )
 
-// What a connection can be for.
+// Services that a client can request.
 const (
 	serviceFrames = 'r'
 	serviceStream = 's'
 )
 
-// What a listener answers.
+// Handshake results.
 const (
-	granted   = 0
-	noVersion = 1 // none of the versions offered
-	noService = 2 // nobody here serves that
-	noPlain   = 3 // only over TLS; this is said without it
+	resultOK          = 0
+	resultBadVersion  = 1 // no common protocol version
+	resultBadService  = 2 // the service is not offered
+	resultTLSRequired = 3 // sent in plaintext
 )
 
 const magic = "BNFS"
 
-// What a side wants, or both do.
+// Feature flags, requested by the client and confirmed by the server.
 const (
-	wantSums    = 1 << iota // behind bodies
-	wantUpgrade             // to something faster than TCP
+	flagChecksums = 1 << iota // body checksums
+	flagUpgrade               // switch to a faster transport (UCX)
 )
 
-// greeting is the first thing each side says: magic, then four bytes of which the caller uses (oldest version, newest
-// version, service, wants) and the listener (version, verdict, 0, wants).
-type greeting [8]byte
+// helloMessage is the first message in each direction: the magic followed by four bytes. The client
+// sends (min version, max version, service, flags), and the server (version, result, 0, flags).
+type helloMessage [8]byte
 
-func newGreeting(a, b, c byte, from *counted) greeting {
-	g := greeting{magic[0], magic[1], magic[2], magic[3], a, b, c}
-	if from.sums {
-		g[7] |= wantSums
+func newHello(a, b, c byte, from *trackedConn) helloMessage {
+	g := helloMessage{magic[0], magic[1], magic[2], magic[3], a, b, c}
+	if from.checksums {
+		g[7] |= flagChecksums
 	}
 	if from.upgrade {
-		g[7] |= wantUpgrade
+		g[7] |= flagUpgrade
 	}
 	return g
 }
 
-// wantsSums reports whether bodies on c need a checksum of ours. They do not when they never leave the machine, where a copy is
-// all that happens to them, nor under TLS, which has its own.
-func wantsSums(c net.Conn) bool {
+// needsChecksums reports whether bodies on c need a CRC. Local connections only copy memory, and
+// TLS has its own integrity check.
+func needsChecksums(c net.Conn) bool {
 	local, ok1 := c.LocalAddr().(*net.TCPAddr)
 	remote, ok2 := c.RemoteAddr().(*net.TCPAddr)
-	_, secure := c.(*secured)
+	_, secure := c.(*tlsConn)
 	return !secure && !(ok1 && ok2 && (remote.IP.IsLoopback() || remote.IP.Equal(local.IP)))
 }
 
-func readGreeting(r io.Reader) (g greeting, err error) {
+func readHello(r io.Reader) (g helloMessage, err error) {
 	if _, err := io.ReadFull(r, g[:]); err != nil {
 		return g, err
 	}
 	if string(g[:4]) != magic {
-		return g, fmt.Errorf("%w: greeting % x", transport.ErrGarbage, g)
+		return g, fmt.Errorf("%w: invalid handshake % x", transport.ErrProtocol, g)
 	}
 	return g, nil
 }
 
-// greet asks the listener at the far end for a service.
-func greet(c *counted, service byte) error {
-	c.sums = c.sums || wantsSums(c.Conn)
-	g := newGreeting(oldest, newest, service, c)
+// clientHandshake requests a service and negotiates the version and features.
+func clientHandshake(c *trackedConn, service byte) error {
+	c.checksums = c.checksums || needsChecksums(c.Conn)
+	g := newHello(minVersion, maxVersion, service, c)
 	if _, err := c.Write(g[:]); err != nil {
 		return err
 	}
-	g, err := readGreeting(c)
+	g, err := readHello(c)
 	switch {
 	case err != nil:
 		return err
-	case g[5] == noVersion:
-		return fmt.Errorf("it speaks protocol version %d, this program %d to %d", g[4], oldest, newest)
-	case g[5] == noPlain:
-		return fmt.Errorf("%w: it talks to nobody without one", transport.ErrUntrusted)
-	case g[5] == noService:
-		return fmt.Errorf("it does not serve %q connections", service)
-	case g[5] != granted || g[4] < oldest || g[4] > newest:
-		return fmt.Errorf("%w: greeting % x", transport.ErrGarbage, g)
+	case g[5] == resultBadVersion:
+		return fmt.Errorf("server uses protocol version %d, this build supports %d to %d", g[4], minVersion, maxVersion)
+	case g[5] == resultTLSRequired:
+		return fmt.Errorf("%w: server requires TLS", transport.ErrUntrusted)
+	case g[5] == resultBadService:
+		return fmt.Errorf("server does not offer service %q", service)
+	case g[5] != resultOK || g[4] < minVersion || g[4] > maxVersion:
+		return fmt.Errorf("%w: invalid handshake % x", transport.ErrProtocol, g)
 	}
-	c.sums, c.upgrade = g[7]&wantSums != 0, c.upgrade && g[7]&wantUpgrade != 0
+	c.checksums, c.upgrade = g[7]&flagChecksums != 0, c.upgrade && g[7]&flagUpgrade != 0
 	return nil
 }
 
-// receive reads what a new peer wants and answers it.
-func receive(c *counted, serves func(service byte) bool) (service byte, err error) {
-	g, err := readGreeting(c)
+// serverHandshake reads the client's hello, responds to it and returns the requested service.
+func serverHandshake(c *trackedConn, serves func(service byte) bool) (service byte, err error) {
+	g, err := readHello(c)
 	if err != nil {
 		return 0, err
 	}
-	verdict := byte(granted)
-	if g[4] > newest || g[5] < oldest {
-		verdict = noVersion
-		err = fmt.Errorf("%w: protocol versions %d to %d", transport.ErrGarbage, g[4], g[5])
+	result := byte(resultOK)
+	if g[4] > maxVersion || g[5] < minVersion {
+		result = resultBadVersion
+		err = fmt.Errorf("%w: unsupported versions %d to %d", transport.ErrProtocol, g[4], g[5])
 	} else if !serves(g[6]) {
-		verdict = noService
-		err = fmt.Errorf("%w: service %q", transport.ErrGarbage, g[6])
+		result = resultBadService
+		err = fmt.Errorf("%w: unsupported service %q", transport.ErrProtocol, g[6])
 	}
-	c.sums = c.sums || g[7]&wantSums != 0 || wantsSums(c.Conn)
-	c.upgrade = c.upgrade && g[7]&wantUpgrade != 0
-	answer := newGreeting(min(newest, max(g[5], oldest)), verdict, 0, c)
-	if _, werr := c.Write(answer[:]); err == nil {
+	c.checksums = c.checksums || g[7]&flagChecksums != 0 || needsChecksums(c.Conn)
+	c.upgrade = c.upgrade && g[7]&flagUpgrade != 0
+	reply := newHello(min(maxVersion, max(g[5], minVersion)), result, 0, c)
+	if _, werr := c.Write(reply[:]); err == nil {
 		err = werr
 	}
 	return g[6], err

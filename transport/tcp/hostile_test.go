@@ -12,8 +12,8 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// listenBriefly returns a listener that loses patience soon.
-func listenBriefly(t *testing.T, cfg Config) *Listener {
+// newTestListener returns a listener that is closed when the test ends.
+func newTestListener(t *testing.T, cfg Config) *Listener {
 	t.Helper()
 	l, err := New(cfg).Listen(t.Context(), "127.0.0.1:0")
 	if err != nil {
@@ -36,45 +36,46 @@ func dialRaw(t *testing.T, l *Listener, first []byte) net.Conn {
 	return c
 }
 
-func TestGreeting(t *testing.T) {
+func TestBadHandshake(t *testing.T) {
 	for _, tt := range []struct {
 		name  string
 		first string
 		want  error
-		reply string // what the stranger hears before the end
+		reply string // bytes the client receives before the close
 	}{
-		{"silent", "", transport.ErrSilent, ""},
-		{"slow", "BNF", transport.ErrSilent, ""},
-		{"other protocol", "GET / HTTP/1.1\r\n\r\n", transport.ErrGarbage, ""},
-		{"from the future", "BNFS\x07\x09r\x00", transport.ErrGarbage, "BNFS\x02\x01\x00\x00"},
-		{"from the past", "BNFS\x01\x01r\x00", transport.ErrGarbage, "BNFS\x02\x01\x00\x00"},
-		{"unknown service", "BNFS\x02\x02x\x00", transport.ErrGarbage, "BNFS\x02\x02\x00\x00"},
-		{"streams nobody serves", "BNFS\x02\x02s\x00", transport.ErrGarbage, "BNFS\x02\x02\x00\x00"},
+		{"silent", "", transport.ErrTimeout, ""},
+		{"slow", "BNF", transport.ErrTimeout, ""},
+		{"other protocol", "GET / HTTP/1.1\r\n\r\n", transport.ErrProtocol, ""},
+		{"version too new", "BNFS\x07\x09r\x00", transport.ErrProtocol, "BNFS\x02\x01\x00\x00"},
+		{"version too old", "BNFS\x01\x01r\x00", transport.ErrProtocol, "BNFS\x02\x01\x00\x00"},
+		{"unknown service", "BNFS\x02\x02x\x00", transport.ErrProtocol, "BNFS\x02\x02\x00\x00"},
+		{"streams not enabled", "BNFS\x02\x02s\x00", transport.ErrProtocol, "BNFS\x02\x02\x00\x00"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
-			l := listenBriefly(t, Config{Handshake: 3 * time.Second})
+			l := newTestListener(t, Config{HandshakeTimeout: 3 * time.Second})
 			c := dialRaw(t, l, []byte(tt.first))
 			var refused *transport.Refusal
 			if _, err := l.Accept(t.Context()); !errors.As(err, &refused) || !errors.Is(err, tt.want) || refused.Peer != c.LocalAddr().String() {
 				t.Errorf("Accept = %v, want a refusal for %v", err, tt.want)
 			}
 			if got, _ := io.ReadAll(c); string(got) != tt.reply {
-				t.Errorf("the stranger heard %q, want %q", got, tt.reply)
+				t.Errorf("client received %q, want %q", got, tt.reply)
 			}
 		})
 	}
 }
 
-// TestCrowd opens more connections than may be in their handshake. The oldest go; a friend gets through.
-func TestCrowd(t *testing.T) {
-	l := listenBriefly(t, Config{Handshake: time.Minute})
+// TestHandshakeLimit exceeds maxHandshakes. The oldest pending connection must be evicted, and a
+// valid client must still be able to connect.
+func TestHandshakeLimit(t *testing.T) {
+	l := newTestListener(t, Config{HandshakeTimeout: time.Minute})
 	first := dialRaw(t, l, nil)
-	for range maxGreeting {
+	for range maxHandshakes {
 		dialRaw(t, l, nil)
 	}
 	if _, err := first.Read(make([]byte, 1)); err == nil {
-		t.Error("the oldest silent connection stayed")
+		t.Error("oldest idle connection was not evicted")
 	}
 	accepted := make(chan error)
 	go func() {
@@ -89,11 +90,11 @@ func TestCrowd(t *testing.T) {
 			}
 		}
 	}()
-	friend, err := New(Config{}).Dial(t.Context(), l.Addr())
+	client, err := New(Config{}).Dial(t.Context(), l.Addr())
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer friend.Close()
+	defer client.Close()
 	if err := <-accepted; err != nil {
 		t.Error(err)
 	}
@@ -101,7 +102,7 @@ func TestCrowd(t *testing.T) {
 
 var hello = []byte("BNFS\x02\x02r\x01")
 
-// TestBadFrames sends damaged and endless frames behind a good greeting.
+// TestBadFrames sends corrupt, oversized and truncated frames after a valid handshake.
 func TestBadFrames(t *testing.T) {
 	good := appendFrame(nil, []byte("head"), [][]byte{[]byte("body")}, 4, true)
 	flipped := func(at int) []byte {
@@ -114,22 +115,22 @@ func TestBadFrames(t *testing.T) {
 		bytes []byte
 		want  error
 	}{
-		{"head's length", flipped(0), transport.ErrSilent}, // waits for more
-		{"body's length", flipped(4), transport.ErrSilent},
-		{"head's checksum", flipped(8), transport.ErrGarbage},
-		{"head", flipped(13), transport.ErrGarbage},
-		{"body", flipped(17), transport.ErrGarbage},
-		{"body's checksum", flipped(21), transport.ErrGarbage},
+		{"head's length", flipped(0), transport.ErrTimeout}, // the reader waits for more data
+		{"body's length", flipped(4), transport.ErrTimeout},
+		{"head's checksum", flipped(8), transport.ErrProtocol},
+		{"head", flipped(13), transport.ErrProtocol},
+		{"body", flipped(17), transport.ErrProtocol},
+		{"body's checksum", flipped(21), transport.ErrProtocol},
 		{"long head", []byte("\xff\xff\xff\x7f\x00\x00\x00\x00\x00\x00\x00\x00"), transport.ErrTooLong},
 		{"long body", []byte("\x00\x00\x00\x00\xff\xff\xff\xff\x00\x00\x00\x00"), transport.ErrTooLong},
-		{"half a prefix", good[:7], transport.ErrSilent},
-		{"half a small frame", good[:20], transport.ErrSilent},
-		{"half a large body", appendHead(nil, nil, 1<<20), transport.ErrSilent},
-		{"half a large head", appendHead(nil, make([]byte, transport.MaxHead), 0)[:100_000], transport.ErrSilent},
+		{"half a prefix", good[:7], transport.ErrTimeout},
+		{"half a small frame", good[:20], transport.ErrTimeout},
+		{"half a large body", appendHead(nil, nil, 1<<20), transport.ErrTimeout},
+		{"half a large head", appendHead(nil, make([]byte, transport.MaxHead), 0)[:100_000], transport.ErrTimeout},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
-			l := listenBriefly(t, Config{Stall: 300 * time.Millisecond})
+			l := newTestListener(t, Config{StallTimeout: 300 * time.Millisecond})
 			dialRaw(t, l, append(bytes.Clone(hello), tt.bytes...))
 			c, err := l.Accept(t.Context())
 			if err != nil {
@@ -144,9 +145,9 @@ func TestBadFrames(t *testing.T) {
 	}
 }
 
-// TestStalledReader sends to a peer that takes nothing, and yet lives.
+// TestStalledReader sends to a peer that stays connected but never reads.
 func TestStalledReader(t *testing.T) {
-	l := listenBriefly(t, Config{Stall: time.Second})
+	l := newTestListener(t, Config{StallTimeout: time.Second})
 	dialRaw(t, l, hello)
 	c, err := l.Accept(t.Context())
 	if err != nil {
@@ -155,11 +156,11 @@ func TestStalledReader(t *testing.T) {
 	defer c.Close()
 	for begin := time.Now(); err == nil; {
 		if err = c.Send(nil, make([]byte, 1<<20)); time.Since(begin) > 20*time.Second {
-			t.Fatal("it still sends")
+			t.Fatal("Send did not time out")
 		}
 	}
-	if !errors.Is(err, transport.ErrSilent) {
-		t.Errorf("Send = %v, want %v", err, transport.ErrSilent)
+	if !errors.Is(err, transport.ErrTimeout) {
+		t.Errorf("Send = %v, want %v", err, transport.ErrTimeout)
 	}
 }
 
@@ -172,7 +173,7 @@ func TestConnections(t *testing.T) {
 		open += delta
 		total += max(delta, 0)
 	}}
-	l := listenBriefly(t, cfg)
+	l := newTestListener(t, cfg)
 	streams := l.Streams()
 	for range 3 {
 		go func() {
@@ -196,33 +197,33 @@ func TestConnections(t *testing.T) {
 	}
 }
 
-// FuzzReader feeds the reader any bytes. It must not panic, nor allocate for what has not come, and what it takes for a frame
-// must be one.
+// FuzzReader feeds arbitrary bytes to the reader. It must not panic or allocate for data that has
+// not arrived, and every frame it returns must re-encode to its input.
 func FuzzReader(f *testing.F) {
 	f.Add(appendFrame(nil, []byte("head"), [][]byte{[]byte("body")}, 4, true))
 	f.Add(append(appendFrame(nil, nil, nil, 0, true), appendHead(nil, []byte("x"), 70_000)...))
 	f.Add(appendHead(nil, make([]byte, 70_000), 1))
 	f.Add([]byte("\xff\xff\x0f\x00\xff\xff\x0f\x00\x00\x00\x00\x00"))
 	f.Fuzz(func(t *testing.T, stream []byte) {
-		r := reader{sums: true, nc: bytesConn{Reader: bytes.NewReader(stream)}, buf: make([]byte, readBytes)}
-		var again []byte
+		r := reader{checksums: true, nc: bytesConn{Reader: bytes.NewReader(stream)}, buf: make([]byte, readBufferBytes)}
+		var reencoded []byte
 		for {
-			head, body, err := r.next(func(_ []byte, n int) ([]byte, error) { return make([]byte, min(n, len(stream))), nil })
+			head, body, err := r.readFrame(func(_ []byte, n int) ([]byte, error) { return make([]byte, min(n, len(stream))), nil })
 			if err != nil {
 				break
 			}
-			again = appendFrame(again, head, [][]byte{body}, len(body), true)
+			reencoded = appendFrame(reencoded, head, [][]byte{body}, len(body), true)
 		}
-		if !bytes.HasPrefix(stream, again) {
-			t.Errorf("frames read from % x are % x", stream, again)
+		if !bytes.HasPrefix(stream, reencoded) {
+			t.Errorf("frames read from % x are % x", stream, reencoded)
 		}
-		if cap(r.long) > 2*len(stream)+readBytes {
-			t.Errorf("%d bytes were allocated for a head in %d", cap(r.long), len(stream))
+		if cap(r.largeHead) > 2*len(stream)+readBufferBytes {
+			t.Errorf("allocated %d bytes for a head in %d bytes of input", cap(r.largeHead), len(stream))
 		}
 	})
 }
 
-// bytesConn is a connection on which everything has arrived.
+// bytesConn is a net.Conn that reads from a byte slice.
 type bytesConn struct {
 	net.Conn
 	*bytes.Reader

@@ -13,29 +13,29 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// maxGreeting is the number of peers that may be between their connection and its acceptance. When one more comes, the one
-// that has taken longest goes, which is hardly a friend: a greeting takes milliseconds.
-const maxGreeting = 1024
+// maxHandshakes limits the connections that have not been accepted yet. At the limit the oldest is
+// evicted. It is unlikely to be a legitimate client, because a handshake takes milliseconds.
+const maxHandshakes = 1024
 
-// Listener accepts connections of both kinds on one port.
+// Listener accepts framed connections and byte streams on one port.
 type Listener struct {
 	cfg     Config
 	ln      net.Listener
-	frames  chan arrival
+	frames  chan acceptResult
 	streams streamListener
 	closed  chan struct{}
-	ended   sync.WaitGroup
+	wg      sync.WaitGroup
 
-	closing  sync.Once
-	closeErr error
+	closeOnce sync.Once
+	closeErr  error
 
-	mu       sync.Mutex
-	greeting []net.Conn // not yet accepted, oldest first
+	mu      sync.Mutex
+	pending []net.Conn // not yet accepted, oldest first
 }
 
-// arrival is a connection, or the word that one was refused.
-type arrival struct {
-	conn *counted
+// acceptResult is the outcome of a handshake: a connection or a refusal.
+type acceptResult struct {
+	conn *trackedConn
 	err  *transport.Refusal
 }
 
@@ -45,26 +45,26 @@ func (t *Transport) Listen(ctx context.Context, addr string) (transport.Listener
 	if err != nil {
 		return nil, err
 	}
-	l := &Listener{cfg: t.cfg, ln: ln, frames: make(chan arrival), closed: make(chan struct{})}
+	l := &Listener{cfg: t.cfg, ln: ln, frames: make(chan acceptResult), closed: make(chan struct{})}
 	l.streams = streamListener{l: l, conns: make(chan net.Conn), closed: make(chan struct{})}
-	l.ended.Go(l.run)
+	l.wg.Go(l.acceptLoop)
 	return l, nil
 }
 
-// Addr returns the address in use, with its true port.
+// Addr returns the bound address, including the assigned port.
 func (l *Listener) Addr() string { return l.ln.Addr().String() }
 
-// Close stops listening and ends handshakes under way. Connections that were accepted live on.
+// Close stops listening and aborts pending handshakes. Accepted connections stay open.
 func (l *Listener) Close() error {
-	l.closing.Do(func() {
+	l.closeOnce.Do(func() {
 		l.mu.Lock()
 		close(l.closed)
-		for _, c := range l.greeting {
+		for _, c := range l.pending {
 			c.Close()
 		}
 		l.mu.Unlock()
 		l.closeErr = l.ln.Close()
-		l.ended.Wait()
+		l.wg.Wait()
 	})
 	return l.closeErr
 }
@@ -76,7 +76,7 @@ func (l *Listener) Accept(ctx context.Context) (transport.Conn, error) {
 		if a.err != nil {
 			return nil, a.err
 		}
-		return newConn(a.conn, l.cfg.Stall), nil
+		return newConn(a.conn, l.cfg.StallTimeout), nil
 	case <-l.closed:
 		return nil, transport.ErrClosed
 	case <-ctx.Done():
@@ -84,8 +84,9 @@ func (l *Listener) Accept(ctx context.Context) (transport.Conn, error) {
 	}
 }
 
-// run takes connections from the kernel until the listener is closed. Lack of descriptors or memory is waited out.
-func (l *Listener) run() {
+// acceptLoop accepts TCP connections until the listener is closed. It retries after errors such as
+// file descriptor or memory exhaustion.
+func (l *Listener) acceptLoop() {
 	for {
 		nc, err := l.ln.Accept()
 		if errors.Is(err, net.ErrClosed) {
@@ -99,14 +100,14 @@ func (l *Listener) run() {
 				continue
 			}
 		}
-		if l.enter(nc) {
-			l.ended.Go(func() { l.welcome(nc.(*net.TCPConn)) })
+		if l.addPending(nc) {
+			l.wg.Go(func() { l.handleConn(nc.(*net.TCPConn)) })
 		}
 	}
 }
 
-// enter notes a new peer.
-func (l *Listener) enter(nc net.Conn) bool {
+// addPending tracks a new connection. If the listener is closed, it closes nc and returns false.
+func (l *Listener) addPending(nc net.Conn) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	select {
@@ -115,45 +116,45 @@ func (l *Listener) enter(nc net.Conn) bool {
 		return false
 	default:
 	}
-	if len(l.greeting) == maxGreeting {
-		l.greeting[0].Close()
-		l.greeting = l.greeting[1:]
+	if len(l.pending) == maxHandshakes {
+		l.pending[0].Close()
+		l.pending = l.pending[1:]
 	}
-	l.greeting = append(l.greeting, nc)
+	l.pending = append(l.pending, nc)
 	return true
 }
 
-func (l *Listener) leave(nc net.Conn) {
+func (l *Listener) removePending(nc net.Conn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for i, c := range l.greeting {
+	for i, c := range l.pending {
 		if c == nc {
-			l.greeting = append(l.greeting[:i], l.greeting[i+1:]...)
+			l.pending = append(l.pending[:i], l.pending[i+1:]...)
 			return
 		}
 	}
 }
 
-// welcome does the handshake with a new peer and hands it to whoever accepts its kind.
-func (l *Listener) welcome(nc *net.TCPConn) {
+// handleConn performs the handshake and passes the connection to the frame or stream listener.
+func (l *Listener) handleConn(nc *net.TCPConn) {
 	l.cfg.Connections(+1)
-	c := &counted{Conn: nc, sums: l.cfg.Checksums, upgrade: l.cfg.Upgrade != nil, done: l.cfg.Connections}
-	defer l.leave(nc)
+	c := &trackedConn{Conn: nc, checksums: l.cfg.Checksums, upgrade: l.cfg.Upgrade != nil, onClose: l.cfg.Connections}
+	defer l.removePending(nc)
 	service, err := l.handshake(c, nc)
 	switch {
 	case err != nil:
 		c.Close()
-		l.refuse(nc.RemoteAddr().String(), err)
+		l.reportRefusal(nc.RemoteAddr().String(), err)
 	case service == serviceStream:
 		l.streams.deliver(c)
-	case !l.deliver(arrival{conn: c}):
+	case !l.deliver(acceptResult{conn: c}):
 		c.Close()
 	}
 }
 
-// deliver hands a to Accept, if somebody accepts within the time of a handshake.
-func (l *Listener) deliver(a arrival) bool {
-	timeout := time.NewTimer(l.cfg.Handshake)
+// deliver passes a to Accept. It returns false on close or after the handshake timeout.
+func (l *Listener) deliver(a acceptResult) bool {
+	timeout := time.NewTimer(l.cfg.HandshakeTimeout)
 	defer timeout.Stop()
 	select {
 	case l.frames <- a:
@@ -164,39 +165,39 @@ func (l *Listener) deliver(a arrival) bool {
 	return false
 }
 
-func (l *Listener) handshake(c *counted, nc *net.TCPConn) (service byte, err error) {
-	if err := watch(nc, l.cfg.Stall); err != nil {
+func (l *Listener) handshake(c *trackedConn, nc *net.TCPConn) (service byte, err error) {
+	if err := setPeerTimeout(nc, l.cfg.StallTimeout); err != nil {
 		return 0, err
 	}
-	if err := nc.SetDeadline(time.Now().Add(l.cfg.Handshake)); err != nil {
+	if err := nc.SetDeadline(time.Now().Add(l.cfg.HandshakeTimeout)); err != nil {
 		return 0, err
 	}
 	if l.cfg.TLS != nil {
-		if err := c.secure(context.Background(), tls.Server, l.cfg.TLS); err != nil {
+		if err := c.startTLS(context.Background(), tls.Server, l.cfg.TLS); err != nil {
 			if plain := new(tls.RecordHeaderError); errors.As(err, plain) && string(plain.RecordHeader[:len(magic)]) == magic {
-				answer := newGreeting(newest, noPlain, 0, &counted{})
-				_, _ = nc.Write(answer[:]) // it is told, if it listens
+				reply := newHello(maxVersion, resultTLSRequired, 0, &trackedConn{})
+				_, _ = nc.Write(reply[:]) // best effort
 			}
 			return 0, err
 		}
 	}
-	if service, err = receive(c, l.serves); err != nil {
+	if service, err = serverHandshake(c, l.serves); err != nil {
 		return 0, err
 	}
-	if err := c.improve(l.cfg); err != nil {
+	if err := c.upgradeConn(l.cfg); err != nil {
 		return 0, err
 	}
 	return service, nc.SetDeadline(time.Time{})
 }
 
 func (l *Listener) serves(service byte) bool {
-	return service == serviceFrames || service == serviceStream && l.streams.open()
+	return service == serviceFrames || service == serviceStream && l.streams.accepting()
 }
 
-// refuse tells Accept, if anyone is there, that a peer was turned away.
-func (l *Listener) refuse(peer string, err error) {
+// reportRefusal reports a failed handshake to Accept.
+func (l *Listener) reportRefusal(peer string, err error) {
 	if errors.Is(err, os.ErrDeadlineExceeded) || errors.Is(err, io.EOF) || errors.Is(err, net.ErrClosed) {
-		err = transport.ErrSilent
+		err = transport.ErrTimeout
 	}
-	l.deliver(arrival{err: &transport.Refusal{Peer: peer, Err: err}})
+	l.deliver(acceptResult{err: &transport.Refusal{Peer: peer, Err: err}})
 }

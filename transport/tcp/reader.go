@@ -12,49 +12,49 @@ import (
 )
 
 const (
-	readBytes  = 64 << 10  // buffered per connection; frames up to this size arrive many at a time
-	batchBytes = 512 << 10 // of a large body, before the reader is woken
-	pieceBytes = 256 << 10 // of a large body, moved and summed while the processor's cache holds it
+	readBufferBytes = 64 << 10  // read buffer size; one read can return many smaller frames
+	lowWaterBytes   = 512 << 10 // receive low-water mark while reading a large body
+	pieceBytes      = 256 << 10 // checksum and copy unit for large bodies; fits in the CPU cache
 )
 
-// reader takes frames off a connection.
+// reader decodes frames from a connection.
 type reader struct {
-	nc    net.Conn
-	stall time.Duration
-	sums  bool   // bodies carry checksums
-	inner bool   // in the midst of a large frame
-	batch *batch // wakes the reader; nil = for every byte
-	woken atomic.Bool
-	until time.Time // deadline of nc; zero = none
-	grace int       // bytes that may still come before the deadline is set anew; 0 = nc has none
-	buf   []byte    // buf[off:end] has arrived and is not yet used
-	off   int
-	end   int
-	long  []byte // head of a frame that does not fit into buf
+	nc           net.Conn
+	stall        time.Duration
+	checksums    bool          // bodies carry checksums
+	inLargeFrame bool          // a large frame is partially read
+	lowWater     *lowWaterMark // nil if nc is not a plain TCP socket
+	woken        atomic.Bool
+	deadline     time.Time // read deadline of nc; zero means none
+	grace        int       // bytes until the deadline is extended; 0 if unset, -1 to force a reset
+	buf          []byte    // buf[off:end] is received but not yet consumed
+	off          int
+	end          int
+	largeHead    []byte // head of a frame that does not fit into buf
 }
 
-// size returns the length of a frame.
-func (r *reader) size(head, body int) int {
-	if body > 0 && r.sums {
+// frameSize returns the encoded size of a frame.
+func (r *reader) frameSize(head, body int) int {
+	if body > 0 && r.checksums {
 		body += trailerBytes
 	}
 	return prefixBytes + head + body
 }
 
-// ready reports whether next will not have to wait.
+// ready reports whether readFrame can return without blocking.
 func (r *reader) ready() bool {
 	if r.end-r.off < prefixBytes {
 		return false
 	}
 	h, n, err := parsePrefix(r.buf[r.off:])
-	return err != nil || r.end-r.off >= r.size(h, n)
+	return err != nil || r.end-r.off >= r.frameSize(h, n)
 }
 
-// next returns the next frame, as [transport.Conn] describes.
-func (r *reader) next(place transport.Place) (head, body []byte, err error) {
-	r.inner = false
+// readFrame implements Recv of [transport.Conn].
+func (r *reader) readFrame(alloc transport.Place) (head, body []byte, err error) {
+	r.inLargeFrame = false
 	if r.grace > 0 {
-		r.grace = -1 // each frame has its own
+		r.grace = -1 // each frame gets a new deadline
 	}
 	if err := r.fill(prefixBytes); err != nil {
 		return nil, nil, err
@@ -63,9 +63,9 @@ func (r *reader) next(place transport.Place) (head, body []byte, err error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	size := r.size(h, n)
+	size := r.frameSize(h, n)
 	if size > len(r.buf) {
-		return r.nextLarge(place, h, n)
+		return r.readLargeFrame(alloc, h, n)
 	}
 	if err := r.fill(size); err != nil {
 		return nil, nil, err
@@ -76,45 +76,46 @@ func (r *reader) next(place transport.Place) (head, body []byte, err error) {
 	if err := checkHead(frame, head); err != nil || n == 0 {
 		return head, nil, err
 	}
-	if r.sums {
+	if r.checksums {
 		if err := checkBody(crc32.Checksum(body[:n], castagnoli), body[n:]); err != nil {
 			return nil, nil, err
 		}
 	}
-	dst, err := place(head, n)
+	dst, err := alloc(head, n)
 	copy(dst, body[:n])
 	return head, dst, err
 }
 
-// nextLarge returns a frame that is larger than the buffer. Nothing is allocated for bytes that have not arrived.
-func (r *reader) nextLarge(place transport.Place, h, n int) (head, body []byte, err error) {
-	r.inner = true
+// readLargeFrame reads a frame that does not fit in buf. The head buffer grows only as data
+// arrives.
+func (r *reader) readLargeFrame(alloc transport.Place, h, n int) (head, body []byte, err error) {
+	r.inLargeFrame = true
 	var prefix [prefixBytes]byte
 	r.off += copy(prefix[:], r.buf[r.off:])
-	if cap(r.long) > readBytes {
-		r.long = nil
+	if cap(r.largeHead) > readBufferBytes {
+		r.largeHead = nil
 	}
-	r.long = r.long[:0]
-	for h > len(r.long) {
+	r.largeHead = r.largeHead[:0]
+	for h > len(r.largeHead) {
 		if err := r.fill(1); err != nil {
 			return nil, nil, err
 		}
-		part := r.buf[r.off:min(r.end, r.off+h-len(r.long))]
-		r.long = append(r.long, part...)
+		part := r.buf[r.off:min(r.end, r.off+h-len(r.largeHead))]
+		r.largeHead = append(r.largeHead, part...)
 		r.off += len(part)
 	}
-	if err := checkHead(prefix[:], r.long); err != nil || n == 0 {
-		return r.long, nil, err
+	if err := checkHead(prefix[:], r.largeHead); err != nil || n == 0 {
+		return r.largeHead, nil, err
 	}
-	if body, err = place(r.long, n); err != nil {
+	if body, err = alloc(r.largeHead, n); err != nil {
 		return nil, nil, err
 	}
-	return r.long, body, r.body(body, n)
+	return r.largeHead, body, r.readBody(body, n)
 }
 
-// body reads the n bytes of a large body into dst, or away if dst is nil, and verifies them.
-func (r *reader) body(dst []byte, n int) error {
-	defer r.batch.set(1)
+// readBody reads an n-byte body into dst and verifies its checksum. A nil dst discards the data.
+func (r *reader) readBody(dst []byte, n int) error {
+	defer r.lowWater.set(1)
 	sum := uint32(0)
 	for n > 0 {
 		var p []byte
@@ -126,17 +127,17 @@ func (r *reader) body(dst []byte, n int) error {
 			if p = dst; dst == nil {
 				p = r.buf
 			}
-			if r.sums {
+			if r.checksums {
 				p = p[:min(len(p), pieceBytes)]
 			}
-			r.batch.set(min(n, batchBytes))
+			r.lowWater.set(min(n, lowWaterBytes))
 			got, err := r.read(p[:min(len(p), n)])
 			if err != nil {
 				return err
 			}
 			p = p[:got]
 		}
-		if r.sums {
+		if r.checksums {
 			sum = crc32.Update(sum, castagnoli, p)
 		}
 		n -= len(p)
@@ -144,10 +145,10 @@ func (r *reader) body(dst []byte, n int) error {
 			dst = dst[len(p):]
 		}
 	}
-	if !r.sums {
+	if !r.checksums {
 		return nil
 	}
-	r.batch.set(1)
+	r.lowWater.set(1)
 	if err := r.fill(trailerBytes); err != nil {
 		return err
 	}
@@ -155,7 +156,7 @@ func (r *reader) body(dst []byte, n int) error {
 	return checkBody(sum, r.buf[r.off-trailerBytes:])
 }
 
-// fill waits until buf[off:] holds at least n bytes, n being at most len(buf).
+// fill reads until at least n bytes are buffered. n must not exceed len(buf).
 func (r *reader) fill(n int) error {
 	if r.end-r.off >= n {
 		return nil
@@ -174,23 +175,23 @@ func (r *reader) fill(n int) error {
 	return nil
 }
 
-// graceBytes is how much of a frame has to arrive within the time that a peer may stall.
-const graceBytes = 1 << 20
+// minProgressBytes is how much of a frame must arrive within each stall timeout.
+const minProgressBytes = 1 << 20
 
-// wake makes read return, now or when it is called next, if it waits between two frames.
+// wake interrupts the current or next read that waits between frames.
 func (r *reader) wake() {
 	r.woken.Store(true)
-	_ = r.nc.SetReadDeadline(time.Unix(1, 0)) // fails on a closed connection only
+	_ = r.nc.SetReadDeadline(time.Unix(1, 0)) // fails only if the connection is closed
 }
 
-// read waits for bytes from the peer: without end between two frames, but not within one.
+// read reads from the peer. The stall timeout applies within a frame, but not between frames.
 func (r *reader) read(p []byte) (int, error) {
 	for {
-		within := r.inner || r.off < r.end
-		if err := r.arm(within); err != nil {
+		midFrame := r.inLargeFrame || r.off < r.end
+		if err := r.updateDeadline(midFrame); err != nil {
 			return 0, err
 		}
-		if !within && r.woken.Swap(false) {
+		if !midFrame && r.woken.Swap(false) {
 			return 0, transport.ErrWoken
 		}
 		n, err := r.nc.Read(p)
@@ -200,23 +201,23 @@ func (r *reader) read(p []byte) (int, error) {
 			}
 			return n, err
 		}
-		// Either the peer's time is over, or it was wake that moved the deadline.
-		if within && !time.Now().Before(r.until) {
+		// Distinguish a real timeout from a deadline set by wake.
+		if midFrame && !time.Now().Before(r.deadline) {
 			return 0, err
 		}
 		r.grace = -1
 	}
 }
 
-// arm sets the deadline for the next read, unless it is already right.
-func (r *reader) arm(within bool) error {
+// updateDeadline sets or clears the read deadline if it needs to change.
+func (r *reader) updateDeadline(midFrame bool) error {
 	switch {
-	case within && r.grace <= 0:
-		r.grace, r.until = graceBytes, time.Now().Add(r.stall)
-	case !within && r.grace != 0:
-		r.grace, r.until = 0, time.Time{}
+	case midFrame && r.grace <= 0:
+		r.grace, r.deadline = minProgressBytes, time.Now().Add(r.stall)
+	case !midFrame && r.grace != 0:
+		r.grace, r.deadline = 0, time.Time{}
 	default:
 		return nil
 	}
-	return r.nc.SetReadDeadline(r.until)
+	return r.nc.SetReadDeadline(r.deadline)
 }

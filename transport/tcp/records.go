@@ -7,47 +7,48 @@ import (
 	"sync"
 )
 
-// secured is a connection under TLS. What one Write takes leaves in few system calls.
-type secured struct {
+// tlsConn is a TLS connection that batches the records of each Write into few system calls.
+type tlsConn struct {
 	*tls.Conn
-	records *records
+	records *recordBuffer
 }
 
-func (s *secured) Write(p []byte) (int, error) {
-	s.records.gather()
+func (s *tlsConn) Write(p []byte) (int, error) {
+	s.records.cork()
 	n, err := s.Conn.Write(p)
-	if sent := s.records.flush(); err == nil {
-		err = sent
+	if flushErr := s.records.flush(); err == nil {
+		err = flushErr
 	}
 	return n, err
 }
 
-// recordsBytes is what the socket is given and asked for at once.
-const recordsBytes = 128 << 10
+// recordBufferBytes is the size of socket reads and writes under TLS.
+const recordBufferBytes = 128 << 10
 
-// records is the socket under TLS, which writes and reads each of its records of 16 KiB by itself.
-type records struct {
+// recordBuffer buffers the socket beneath crypto/tls, which would otherwise make a system call for
+// each 16 KiB record.
+type recordBuffer struct {
 	net.Conn
 	in *bufio.Reader
 
-	mu      sync.Mutex
-	gathers bool
-	out     []byte
+	mu     sync.Mutex
+	corked bool
+	out    []byte
 }
 
-func newRecords(nc net.Conn) *records {
-	return &records{Conn: nc, in: bufio.NewReaderSize(nc, recordsBytes)}
+func newRecordBuffer(nc net.Conn) *recordBuffer {
+	return &recordBuffer{Conn: nc, in: bufio.NewReaderSize(nc, recordBufferBytes)}
 }
 
-func (r *records) Read(p []byte) (int, error) { return r.in.Read(p) }
+func (r *recordBuffer) Read(p []byte) (int, error) { return r.in.Read(p) }
 
-func (r *records) Write(p []byte) (int, error) {
+func (r *recordBuffer) Write(p []byte) (int, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if !r.gathers {
+	if !r.corked {
 		return r.Conn.Write(p)
 	}
-	if len(r.out)+len(p) > recordsBytes {
+	if len(r.out)+len(p) > recordBufferBytes {
 		if err := r.send(); err != nil {
 			return 0, err
 		}
@@ -56,21 +57,21 @@ func (r *records) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// gather keeps back what is written, until flush or until it is much.
-func (r *records) gather() {
+// cork buffers writes until flush is called or the buffer is full.
+func (r *recordBuffer) cork() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.gathers = true
+	r.corked = true
 }
 
-func (r *records) flush() error {
+func (r *recordBuffer) flush() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.gathers = false
+	r.corked = false
 	return r.send()
 }
 
-func (r *records) send() error {
+func (r *recordBuffer) send() error {
 	if len(r.out) == 0 {
 		return nil
 	}

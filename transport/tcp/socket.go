@@ -8,9 +8,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// watch makes the kernel find a peer that is gone without a word: one that answers no probe while the connection rests,
-// and one that acknowledges nothing, or opens no window, for as long as stall while data waits for it.
-func watch(c *net.TCPConn, stall time.Duration) error {
+// setPeerTimeout enables dead peer detection in the kernel. Keepalive probes cover idle
+// connections. TCP_USER_TIMEOUT covers data that stays unacknowledged, or blocked by a zero window,
+// for the stall duration.
+func setPeerTimeout(c *net.TCPConn, stall time.Duration) error {
 	probe := max(stall/4, time.Second)
 	err := c.SetKeepAliveConfig(net.KeepAliveConfig{Enable: true, Idle: probe, Interval: probe, Count: 3})
 	if err != nil {
@@ -20,26 +21,26 @@ func watch(c *net.TCPConn, stall time.Duration) error {
 	if err != nil {
 		return err
 	}
-	var set error
+	var sockErr error
 	err = raw.Control(func(fd uintptr) {
-		set = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, int(stall.Milliseconds()))
+		sockErr = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, int(stall.Milliseconds()))
 	})
 	if err != nil {
 		return err
 	}
-	return set
+	return sockErr
 }
 
-// batch says how much must have arrived on a socket before whoever reads it is woken. Large bodies come in few large parts
-// then, and the sender is not disturbed all the time.
-type batch struct {
+// lowWaterMark controls a socket's SO_RCVLOWAT. Raising it lets a large body be received with fewer
+// wakeups, which also reduces the sender's overhead.
+type lowWaterMark struct {
 	raw  syscall.RawConn
 	n    int
 	call func(fd uintptr)
 }
 
-// newBatch returns nil for a connection that is no plain socket.
-func newBatch(c net.Conn) *batch {
+// newLowWaterMark returns nil if c is not a plain TCP socket.
+func newLowWaterMark(c net.Conn) *lowWaterMark {
 	t, ok := c.(*net.TCPConn)
 	if !ok {
 		return nil
@@ -48,15 +49,16 @@ func newBatch(c net.Conn) *batch {
 	if err != nil {
 		return nil
 	}
-	b := &batch{raw: raw, n: 1}
-	b.call = func(fd uintptr) { _ = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_RCVLOWAT, b.n) } // a hint
+	b := &lowWaterMark{raw: raw, n: 1}
+	// Only an optimization, so errors are ignored.
+	b.call = func(fd uintptr) { _ = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_RCVLOWAT, b.n) }
 	return b
 }
 
-// set asks for n bytes. There must be as many to come.
-func (b *batch) set(n int) {
+// set sets the mark to n bytes. At least n more bytes must be expected, or reads will stall.
+func (b *lowWaterMark) set(n int) {
 	if b != nil && b.n != n {
 		b.n = n
-		_ = b.raw.Control(b.call) // fails on a closed socket only
+		_ = b.raw.Control(b.call) // fails only if the socket is closed
 	}
 }

@@ -8,10 +8,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// TestVanishedPeer has a peer disappear without a word, as with its machine's power. The connection rests, so only the kernel's
-// probes can find out.
+// TestVanishedPeer simulates a peer losing power. The connection is idle, so only keepalive probes
+// can detect it.
 func TestVanishedPeer(t *testing.T) {
-	l := listenBriefly(t, Config{Stall: 4 * time.Second})
+	l := newTestListener(t, Config{StallTimeout: 4 * time.Second})
 	peer := dialRaw(t, l, hello).(*net.TCPConn)
 	c, err := l.Accept(t.Context())
 	if err != nil {
@@ -22,14 +22,14 @@ func TestVanishedPeer(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	var set error
-	if err := raw.Control(func(fd uintptr) { set = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_REPAIR, 1) }); err != nil {
+	var sockErr error
+	if err := raw.Control(func(fd uintptr) { sockErr = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_REPAIR, 1) }); err != nil {
 		t.Fatal(err)
 	}
-	if set != nil {
-		t.Skipf("SKIP needs CAP_NET_ADMIN: %v", set)
+	if sockErr != nil {
+		t.Skipf("SKIP needs CAP_NET_ADMIN: %v", sockErr)
 	}
-	peer.Close() // says nothing in this mode
+	peer.Close() // sends no FIN or RST in repair mode
 	ended := make(chan error, 1)
 	go func() {
 		_, _, err := c.Recv(nil)
@@ -39,6 +39,6 @@ func TestVanishedPeer(t *testing.T) {
 	case err := <-ended:
 		t.Log(err)
 	case <-time.After(20 * time.Second):
-		t.Error("the connection is still believed to be alive")
+		t.Error("dead peer was not detected")
 	}
 }

@@ -7,40 +7,40 @@ import (
 	"time"
 )
 
-// streamListener yields the raw streams of a Listener.
+// streamListener accepts the byte streams of a Listener.
 type streamListener struct {
-	l      *Listener
-	conns  chan net.Conn
-	once   sync.Once
-	closed chan struct{}
-	wanted atomic.Bool
+	l       *Listener
+	conns   chan net.Conn
+	once    sync.Once
+	closed  chan struct{}
+	enabled atomic.Bool
 }
 
-// Streams returns a listener for the connections that [Transport.DialStream] makes. Before the first call of Streams, and
-// after the result is closed, such connections are refused. Frames are served all the same.
+// Streams returns a listener for connections from [Transport.DialStream]. They are refused before
+// the first call and after that listener is closed. Framed connections are unaffected.
 func (l *Listener) Streams() net.Listener {
-	l.streams.wanted.Store(true)
+	l.streams.enabled.Store(true)
 	return &l.streams
 }
 
-// open reports whether anyone wants streams.
-func (s *streamListener) open() bool {
+// accepting reports whether the stream service is enabled.
+func (s *streamListener) accepting() bool {
 	select {
 	case <-s.closed:
 		return false
 	default:
-		return s.wanted.Load()
+		return s.enabled.Load()
 	}
 }
 
-// deliver gives c to the next Accept; a stream that nobody takes for the time of a handshake is closed.
+// deliver passes c to Accept, or closes it if it is not accepted within the handshake timeout.
 func (s *streamListener) deliver(c net.Conn) {
 	select {
 	case s.conns <- c:
 		return
 	case <-s.closed:
 	case <-s.l.closed:
-	case <-time.After(s.l.cfg.Handshake):
+	case <-time.After(s.l.cfg.HandshakeTimeout):
 	}
 	c.Close()
 }

@@ -1,5 +1,5 @@
-// Package tcp is the transport over TCP, and over TLS 1.3 on top of it. One listening port serves connections that carry
-// frames and raw streams side by side. docs/protocol.md describes the bytes.
+// Package tcp implements the transport over TCP, optionally with TLS 1.3. A single port serves both
+// framed connections and byte streams. The wire format is specified in docs/protocol.md.
 package tcp
 
 import (
@@ -15,28 +15,31 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// Config of a Transport. The zero value serves.
+// Config configures a Transport. The zero value is valid.
 type Config struct {
-	// TLS is used in both directions: its certificates prove who we are to those who dial and to those who are dialled.
-	// nil means plain TCP. Versions below 1.3 are never spoken.
+	// TLS is used for both inbound and outbound connections, with the minimum version raised to
+	// 1.3. nil means plain TCP.
 	TLS *tls.Config
-	// Handshake is how long a new peer may take to say what it wants; 0 means 5 s.
-	Handshake time.Duration
-	// Stall is how long a peer may leave a frame half sent, or take nothing of what it is sent, before its connection is
-	// closed; 0 means 15 s.
-	Stall time.Duration
-	// Checksums protects bodies with a CRC-32C even on connections that need none: under TLS, and within one machine.
+	// HandshakeTimeout limits connection setup. 0 means 5 s.
+	HandshakeTimeout time.Duration
+	// StallTimeout is how long a peer may pause within a frame, or stop reading, before it is
+	// disconnected. 0 means 15 s.
+	StallTimeout time.Duration
+	// Checksums forces body checksums (CRC-32C) on TLS and local connections, which omit them by
+	// default.
 	Checksums bool
-	// Upgrade, if set, replaces connections for frames by something faster, when the other end can do that too. It is called at both ends
-	// and may return nc itself, at both. Stall is as above. Checksums concerns TCP alone.
+	// Upgrade, if set on both sides, moves framed connections to a faster transport. Both sides
+	// call it with the stall timeout, and both return nc to stay on TCP. Upgraded connections carry
+	// no body checksums.
 	Upgrade func(nc net.Conn, stall time.Duration) (net.Conn, error)
-	// Connections, if set, is told of every connection and raw stream that is made (+1) and closed (-1).
+	// Connections, if set, is called with +1 when a connection or stream opens and -1 when it
+	// closes.
 	Connections func(delta int)
 }
 
 func (c Config) withDefaults() Config {
-	c.Handshake = cmp.Or(c.Handshake, 5*time.Second)
-	c.Stall = cmp.Or(c.Stall, 15*time.Second)
+	c.HandshakeTimeout = cmp.Or(c.HandshakeTimeout, 5*time.Second)
+	c.StallTimeout = cmp.Or(c.StallTimeout, 15*time.Second)
 	if c.Connections == nil {
 		c.Connections = func(int) {}
 	}
@@ -50,7 +53,7 @@ func (c Config) withDefaults() Config {
 // Transport implements [transport.Transport] over TCP.
 type Transport struct{ cfg Config }
 
-// New returns a transport. It opens nothing.
+// New returns a transport. It does not open any sockets.
 func New(cfg Config) *Transport { return &Transport{cfg: cfg.withDefaults()} }
 
 // Dial connects to the frame service at addr ("host:port").
@@ -59,10 +62,10 @@ func (t *Transport) Dial(ctx context.Context, addr string) (transport.Conn, erro
 	if err != nil {
 		return nil, err
 	}
-	return newConn(nc, t.cfg.Stall), nil
+	return newConn(nc, t.cfg.StallTimeout), nil
 }
 
-// DialStream connects to what [Listener.Streams] yields at addr, a connection for bytes of any meaning.
+// DialStream opens a byte stream, which is accepted through [Listener.Streams] at addr.
 func (t *Transport) DialStream(ctx context.Context, addr string) (net.Conn, error) {
 	nc, err := t.dial(ctx, addr, serviceStream)
 	if err != nil {
@@ -71,41 +74,42 @@ func (t *Transport) DialStream(ctx context.Context, addr string) (net.Conn, erro
 	return nc, nil
 }
 
-// dial returns a connection on which the service was granted.
-func (t *Transport) dial(ctx context.Context, addr string, service byte) (_ *counted, err error) {
-	ctx, cancel := context.WithTimeout(ctx, t.cfg.Handshake)
+// dial connects to addr and completes the handshake for service.
+func (t *Transport) dial(ctx context.Context, addr string, service byte) (_ *trackedConn, err error) {
+	ctx, cancel := context.WithTimeout(ctx, t.cfg.HandshakeTimeout)
 	defer cancel()
 	nc, err := (&net.Dialer{KeepAliveConfig: net.KeepAliveConfig{Enable: false}}).DialContext(ctx, "tcp", addr)
 	if err != nil {
-		return nil, err // names the operation and the address
+		return nil, err // already includes the operation and address
 	}
 	t.cfg.Connections(+1)
-	c := &counted{Conn: nc, sums: t.cfg.Checksums, upgrade: t.cfg.Upgrade != nil && service == serviceFrames, done: t.cfg.Connections}
+	c := &trackedConn{Conn: nc, checksums: t.cfg.Checksums, upgrade: t.cfg.Upgrade != nil && service == serviceFrames, onClose: t.cfg.Connections}
 	defer func() {
 		if err != nil {
 			c.Close()
 			err = fmt.Errorf("connect to %s: %w", addr, cmp.Or(ctx.Err(), err))
 		}
 	}()
-	if err := watch(nc.(*net.TCPConn), t.cfg.Stall); err != nil {
+	if err := setPeerTimeout(nc.(*net.TCPConn), t.cfg.StallTimeout); err != nil {
 		return nil, err
 	}
 	defer context.AfterFunc(ctx, func() { nc.SetDeadline(time.Unix(1, 0)) })()
 	if t.cfg.TLS != nil {
-		if err := c.secure(ctx, tls.Client, clientTLS(t.cfg.TLS, addr)); err != nil {
+		if err := c.startTLS(ctx, tls.Client, clientTLS(t.cfg.TLS, addr)); err != nil {
 			return nil, err
 		}
 	}
-	if err = greet(c, service); err == nil {
-		err = c.improve(t.cfg)
+	if err = clientHandshake(c, service); err == nil {
+		err = c.upgradeConn(t.cfg)
 	}
-	if op := new(net.OpError); errors.As(err, &op) && op.Op == "remote error" { // TLS says so after the handshake
-		err = fmt.Errorf("%w: it refuses ours: %w", transport.ErrUntrusted, err)
+	// In TLS 1.3, a rejected client certificate is reported only after the handshake.
+	if op := new(net.OpError); errors.As(err, &op) && op.Op == "remote error" {
+		err = fmt.Errorf("%w: server rejected the client certificate: %w", transport.ErrUntrusted, err)
 	}
 	return c, err
 }
 
-// clientTLS returns cfg with the name that the certificate at addr must bear, unless cfg says one.
+// clientTLS returns cfg with ServerName defaulting to the host part of addr.
 func clientTLS(cfg *tls.Config, addr string) *tls.Config {
 	if cfg.ServerName != "" {
 		return cfg
@@ -115,31 +119,31 @@ func clientTLS(cfg *tls.Config, addr string) *tls.Config {
 	return cfg
 }
 
-// counted is a connection that reports its end once.
-type counted struct {
+// trackedConn holds a connection's negotiated features and reports its close exactly once.
+type trackedConn struct {
 	net.Conn
-	sums    bool // bodies carry checksums
-	upgrade bool // both ends can do better than TCP
-	closed  atomic.Bool
-	done    func(delta int)
+	checksums bool // bodies carry checksums
+	upgrade   bool // both sides support Config.Upgrade
+	closed    atomic.Bool
+	onClose   func(delta int)
 }
 
-// improve replaces TCP by what both ends prefer.
-func (c *counted) improve(cfg Config) error {
+// upgradeConn applies cfg.Upgrade if it was negotiated.
+func (c *trackedConn) upgradeConn(cfg Config) error {
 	if !c.upgrade {
 		return nil
 	}
-	better, err := cfg.Upgrade(c.Conn, cfg.Stall)
-	if err == nil && better != c.Conn {
-		c.Conn, c.sums = better, false
+	upgraded, err := cfg.Upgrade(c.Conn, cfg.StallTimeout)
+	if err == nil && upgraded != c.Conn {
+		c.Conn, c.checksums = upgraded, false
 	}
 	return err
 }
 
-// secure puts TLS on top of the connection.
-func (c *counted) secure(ctx context.Context, end func(net.Conn, *tls.Config) *tls.Conn, cfg *tls.Config) error {
-	r := newRecords(c.Conn)
-	s := &secured{end(r, cfg), r}
+// startTLS wraps the connection in TLS and performs the TLS handshake.
+func (c *trackedConn) startTLS(ctx context.Context, wrap func(net.Conn, *tls.Config) *tls.Conn, cfg *tls.Config) error {
+	r := newRecordBuffer(c.Conn)
+	s := &tlsConn{wrap(r, cfg), r}
 	if err := s.HandshakeContext(ctx); err != nil {
 		return fmt.Errorf("%w: %w", transport.ErrUntrusted, err)
 	}
@@ -148,9 +152,9 @@ func (c *counted) secure(ctx context.Context, end func(net.Conn, *tls.Config) *t
 }
 
 // Close implements [net.Conn].
-func (c *counted) Close() error {
+func (c *trackedConn) Close() error {
 	if !c.closed.Swap(true) {
-		c.done(-1)
+		c.onClose(-1)
 	}
 	return c.Conn.Close()
 }

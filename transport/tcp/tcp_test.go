@@ -20,7 +20,7 @@ func TestTransport(t *testing.T) {
 				New: func(*testing.T) (server, client transport.Transport) {
 					return tcp.New(tcp.Config{}), tcp.New(cfg)
 				},
-				Forge: func(addr string) (net.Conn, error) { return net.Dial("tcp", addr) },
+				DialRaw: func(addr string) (net.Conn, error) { return net.Dial("tcp", addr) },
 			})
 		})
 	}

@@ -18,7 +18,7 @@ import (
 	"github.com/benchfs/benchfs/transport/transporttest"
 )
 
-// authority signs certificates.
+// authority is a test certificate authority.
 type authority struct {
 	cert *x509.Certificate
 	key  *ecdsa.PrivateKey
@@ -49,8 +49,8 @@ func (a *authority) issue(t *testing.T) (*authority, tls.Certificate) {
 	return self, tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}
 }
 
-// mutual returns a configuration with which both sides prove that a knows them.
-func (a *authority) mutual(t *testing.T) *tls.Config {
+// mutualTLS returns a mutual TLS configuration with a as the CA.
+func (a *authority) mutualTLS(t *testing.T) *tls.Config {
 	_, cert := a.issue(t)
 	pool := x509.NewCertPool()
 	pool.AddCert(a.cert)
@@ -61,25 +61,25 @@ func TestTLS(t *testing.T) {
 	ca, _ := (*authority)(nil).issue(t)
 	transporttest.Run(t, transporttest.Fixture{
 		New: func(t *testing.T) (server, client transport.Transport) {
-			return tcp.New(tcp.Config{TLS: ca.mutual(t)}), tcp.New(tcp.Config{TLS: ca.mutual(t)})
+			return tcp.New(tcp.Config{TLS: ca.mutualTLS(t)}), tcp.New(tcp.Config{TLS: ca.mutualTLS(t)})
 		},
-		Forge:   func(addr string) (net.Conn, error) { return net.Dial("tcp", addr) },
-		Brittle: true,
+		DialRaw:           func(addr string) (net.Conn, error) { return net.Dial("tcp", addr) },
+		WriteTimeoutFatal: true,
 	})
 }
 
-// TestUntrusted has clients without the right certificate, or without any, call a node that wants one.
+// TestUntrusted checks that clients with a missing or untrusted certificate are rejected.
 func TestUntrusted(t *testing.T) {
 	ca, _ := (*authority)(nil).issue(t)
-	stranger, _ := (*authority)(nil).issue(t)
-	l, err := tcp.New(tcp.Config{TLS: ca.mutual(t)}).Listen(t.Context(), "127.0.0.1:0")
+	otherCA, _ := (*authority)(nil).issue(t)
+	l, err := tcp.New(tcp.Config{TLS: ca.mutualTLS(t)}).Listen(t.Context(), "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer l.Close()
-	noProof := ca.mutual(t)
-	noProof.Certificates = nil
-	for name, cfg := range map[string]*tls.Config{"plain": nil, "no certificate": noProof, "other authority": stranger.mutual(t)} {
+	noCert := ca.mutualTLS(t)
+	noCert.Certificates = nil
+	for name, cfg := range map[string]*tls.Config{"plain": nil, "no certificate": noCert, "other authority": otherCA.mutualTLS(t)} {
 		t.Run(name, func(t *testing.T) {
 			dialled := make(chan error, 1)
 			go func() {

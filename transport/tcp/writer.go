@@ -11,44 +11,44 @@ import (
 )
 
 const (
-	copyBytes    = 32 << 10 // bodies up to this size are copied, to leave with other frames in one system call
-	backlogBytes = 1 << 20  // that may wait for the connection before senders wait too
-	maxRounds    = 8        // that one sender writes for others before it goes its way
+	maxCopyBytes    = 32 << 10 // bodies up to this size are copied and batched with other frames
+	maxBacklogBytes = 1 << 20  // senders block while the backlog exceeds this size
+	maxRounds       = 8        // batches that one sender writes before handing off
 )
 
-// writer puts frames on a connection. There is no goroutine for it: whoever finds the connection idle writes, and takes
-// along what others have left meanwhile.
+// writer encodes frames onto a connection. It has no goroutine of its own. As in group commit, a
+// sender that finds the connection idle also writes the frames queued by other senders.
 type writer struct {
-	nc   net.Conn
-	sums bool         // bodies carry checksums
-	more func() error // flushes on behalf of a sender that has done its share
+	nc        net.Conn
+	checksums bool         // bodies carry checksums
+	handoff   func() error // continues the flush after a sender reaches maxRounds
 
-	mu      sync.Mutex
-	free    sync.Cond // busy has ended, or backlog has shrunk
-	backlog []byte    // whole frames that wait
-	spare   []byte    // the backlog's other half, while one is being written
-	busy    bool      // somebody writes
-	large   int       // senders of large bodies that wait until nobody does
-	err     error     // the connection takes nothing more
+	mu           sync.Mutex
+	cond         sync.Cond // signaled when busy is cleared or the backlog shrinks
+	backlog      []byte    // encoded frames waiting to be written
+	spare        []byte    // second buffer, swapped with backlog
+	busy         bool      // a sender is writing
+	largeWaiters int       // senders of large bodies waiting for the connection
+	err          error     // sticky; fails all further sends
 
-	bufs [][]byte // of the sender that is busy
+	bufs [][]byte // scratch vector, owned by the sender that set busy
 }
 
-func (w *writer) send(head []byte, body [][]byte, later bool) error {
+func (w *writer) send(head []byte, body [][]byte, queueOnly bool) error {
 	n := bodyLen(body)
 	if len(head) > transport.MaxHead || n > transport.MaxBody {
 		return fmt.Errorf("%w: head of %d bytes, body of %d", transport.ErrTooLong, len(head), n)
 	}
 	w.mu.Lock()
-	if n > copyBytes {
+	if n > maxCopyBytes {
 		return w.sendLarge(head, body, n)
 	}
-	for len(w.backlog) > backlogBytes && w.err == nil {
+	for len(w.backlog) > maxBacklogBytes && w.err == nil {
 		if w.busy {
-			w.free.Wait()
+			w.cond.Wait()
 			continue
 		}
-		if err := w.write(); err != nil { // what was queued
+		if err := w.writeBacklog(); err != nil { // flush queued frames
 			return err
 		}
 		w.mu.Lock()
@@ -57,108 +57,108 @@ func (w *writer) send(head []byte, body [][]byte, later bool) error {
 		w.mu.Unlock()
 		return w.err
 	}
-	w.backlog = appendFrame(w.backlog, head, body, n, w.sums)
-	if w.busy || later {
+	w.backlog = appendFrame(w.backlog, head, body, n, w.checksums)
+	if w.busy || queueOnly {
 		w.mu.Unlock()
 		return nil
 	}
-	return w.write()
+	return w.writeBacklog()
 }
 
-// flush transmits what waits, unless somebody is about to.
+// flush writes the backlog unless another sender is already writing.
 func (w *writer) flush() error {
 	w.mu.Lock()
 	if w.busy || len(w.backlog) == 0 || w.err != nil {
 		w.mu.Unlock()
 		return nil
 	}
-	return w.write()
+	return w.writeBacklog()
 }
 
-// write transmits the backlog until there is none or somebody else is eager to go on. It is called with mu held and busy
-// false, and gives mu back.
-func (w *writer) write() error {
+// writeBacklog writes until the backlog is empty or the sender of a large body is waiting. It must
+// be called with w.mu held and busy false, and releases w.mu.
+func (w *writer) writeBacklog() error {
 	w.busy = true
 	var err error
-	for round := 0; err == nil && len(w.backlog) > 0 && w.large == 0; round++ {
+	for round := 0; err == nil && len(w.backlog) > 0 && w.largeWaiters == 0; round++ {
 		if round == maxRounds {
-			go w.more()
+			go w.handoff()
 			break
 		}
-		out := w.take()
+		out := w.takeBacklog()
 		w.mu.Unlock()
 		_, err = w.nc.Write(out)
 		w.mu.Lock()
 		w.spare = out[:0]
-		w.free.Broadcast()
+		w.cond.Broadcast()
 	}
-	return w.done(err)
+	return w.finishWrite(err)
 }
 
-// take returns the backlog and begins a new one. mu is held.
-func (w *writer) take() []byte {
+// takeBacklog returns the backlog and swaps in the spare buffer. w.mu must be held.
+func (w *writer) takeBacklog() []byte {
 	out := w.backlog
 	w.backlog = w.spare[:0]
 	w.spare = nil
 	return out
 }
 
-// done ends a time of writing. It is called with mu held and gives it back.
-func (w *writer) done(err error) error {
+// finishWrite clears busy and wakes waiting senders. It releases w.mu, which must be held.
+func (w *writer) finishWrite(err error) error {
 	if err != nil && w.err == nil {
 		w.err = transport.ErrUnsent
 	}
 	w.busy = false
-	w.free.Broadcast()
+	w.cond.Broadcast()
 	w.mu.Unlock()
 	return err
 }
 
-// stop makes senders return.
+// stop fails blocked and future sends.
 func (w *writer) stop() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.err == nil {
 		w.err = transport.ErrUnsent
 	}
-	w.free.Broadcast()
+	w.cond.Broadcast()
 }
 
-// sendLarge transmits a frame from the memory it lies in, behind the frames that wait. It is called with mu held and
-// gives it back.
+// sendLarge writes the backlog and then the frame, without copying its body. It releases w.mu,
+// which must be held.
 func (w *writer) sendLarge(head []byte, body [][]byte, n int) error {
-	w.large++
+	w.largeWaiters++
 	for w.busy && w.err == nil {
-		w.free.Wait()
+		w.cond.Wait()
 	}
-	w.large--
+	w.largeWaiters--
 	if w.err != nil {
 		w.mu.Unlock()
 		return w.err
 	}
 	w.busy = true
-	out := appendHead(w.take(), head, n)
+	out := appendHead(w.takeBacklog(), head, n)
 	w.mu.Unlock()
 	err := w.writeBody(out, body)
 	w.mu.Lock()
 	w.spare = out[:0]
 	if err != nil || len(w.backlog) == 0 {
-		return w.done(err)
+		return w.finishWrite(err)
 	}
-	return w.write()
+	return w.writeBacklog()
 }
 
-// writeBody transmits out and the body behind it.
+// writeBody writes out followed by body.
 func (w *writer) writeBody(out []byte, body [][]byte) error {
 	w.bufs = append(w.bufs[:0], out)
-	if !w.sums {
+	if !w.checksums {
 		w.bufs = append(w.bufs, body...)
 		return w.writeBufs()
 	}
 	sum, size := uint32(0), 0
 	for _, part := range body {
 		for len(part) > 0 {
-			// Each piece is summed, and then copied by the kernel while it is still in the processor's cache.
+			// Checksum each piece just before the kernel copies it, while it is in the CPU cache.
 			piece := part[:min(len(part), pieceBytes-size)]
 			part = part[len(piece):]
 			sum = crc32.Update(sum, castagnoli, piece)

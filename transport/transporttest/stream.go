@@ -11,7 +11,7 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// testStreams holds a transport's streams to what net.Conn promises.
+// testStreams checks that streams satisfy the net.Conn contract.
 func testStreams(t *testing.T, f Fixture) {
 	server, client := f.New(t)
 	tr, ok := client.(transport.StreamTransport)
@@ -24,11 +24,11 @@ func testStreams(t *testing.T, f Fixture) {
 	}
 	defer l.Close()
 	if _, err := tr.DialStream(t.Context(), l.Addr()); err == nil {
-		t.Error("DialStream succeeded before anyone served streams")
+		t.Error("DialStream succeeded before Streams was called")
 	}
 	streams := l.(transport.StreamListener).Streams()
 	defer streams.Close()
-	connect := func() (here, there net.Conn, stop func(), err error) {
+	connect := func() (local, remote net.Conn, stop func(), err error) {
 		accepted := make(chan net.Conn, 1)
 		go func() {
 			c, err := streams.Accept()
@@ -37,26 +37,26 @@ func testStreams(t *testing.T, f Fixture) {
 			}
 			accepted <- c
 		}()
-		if here, err = tr.DialStream(t.Context(), l.Addr()); err != nil {
+		if local, err = tr.DialStream(t.Context(), l.Addr()); err != nil {
 			return nil, nil, nil, err
 		}
-		there = <-accepted
-		return here, there, func() { here.Close(); there.Close() }, nil
+		remote = <-accepted
+		return local, remote, func() { local.Close(); remote.Close() }, nil
 	}
-	if !f.Brittle {
+	if !f.WriteTimeoutFatal {
 		nettest.TestConn(t, connect)
 		return
 	}
-	here, there, stop, err := connect()
+	local, remote, stop, err := connect()
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer stop()
 	go func() {
-		_, _ = here.Write(noise)
-		here.Close()
+		_, _ = local.Write(randomData)
+		local.Close()
 	}()
-	if got, err := io.ReadAll(there); err != nil || !bytes.Equal(got, noise) {
-		t.Errorf("%d of %d bytes arrived, %v", len(got), len(noise), err)
+	if got, err := io.ReadAll(remote); err != nil || !bytes.Equal(got, randomData) {
+		t.Errorf("%d of %d bytes arrived, %v", len(got), len(randomData), err)
 	}
 }

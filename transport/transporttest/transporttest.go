@@ -1,4 +1,4 @@
-// Package transporttest is what every transport must pass.
+// Package transporttest is the conformance suite for transport implementations.
 package transporttest
 
 import (
@@ -21,15 +21,16 @@ import (
 
 // Fixture is the transport under test.
 type Fixture struct {
-	// New returns the transports of two nodes that reach each other.
+	// New returns the transports of two mutually reachable nodes.
 	New func(t *testing.T) (server, client transport.Transport)
-	// Forge connects to a listener's port as a stranger would, with bytes of any kind; nil if a transport has no such port.
-	Forge func(addr string) (net.Conn, error)
-	// Brittle says that a stream does not outlive a deadline that passed while it wrote, as is the case with TLS.
-	Brittle bool
+	// DialRaw connects to a listener without a handshake, for sending arbitrary bytes. It is nil if
+	// the transport does not support that.
+	DialRaw func(addr string) (net.Conn, error)
+	// WriteTimeoutFatal means that a stream is unusable after a write times out, as with TLS.
+	WriteTimeoutFatal bool
 }
 
-// Run runs the suite.
+// Run runs the conformance suite against f.
 func Run(t *testing.T, f Fixture) {
 	for _, tt := range []struct {
 		name string
@@ -37,7 +38,7 @@ func Run(t *testing.T, f Fixture) {
 	}{
 		{"Sizes", testSizes},
 		{"Discard", testDiscard},
-		{"PlaceFails", testPlaceFails},
+		{"AllocFails", testAllocFails},
 		{"Senders", testSenders},
 		{"Queue", testQueue},
 		{"Wake", testWake},
@@ -53,8 +54,8 @@ func Run(t *testing.T, f Fixture) {
 	}
 }
 
-// patience is how long anything may take on a busy machine.
-const patience = 20 * time.Second
+// testTimeout bounds each wait, with a margin for loaded machines.
+const testTimeout = 20 * time.Second
 
 func listen(t *testing.T, f Fixture) (transport.Listener, transport.Transport) {
 	t.Helper()
@@ -71,7 +72,7 @@ func listen(t *testing.T, f Fixture) (transport.Listener, transport.Transport) {
 func connect(t *testing.T, f Fixture) (server, client transport.Conn) {
 	t.Helper()
 	l, tr := listen(t, f)
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
 	var g errgroup.Group
 	g.Go(func() (err error) { server, err = l.Accept(ctx); return err })
@@ -83,11 +84,11 @@ func connect(t *testing.T, f Fixture) (server, client transport.Conn) {
 	return server, client
 }
 
-// fresh is a Place that allocates.
-func fresh(_ []byte, n int) ([]byte, error) { return make([]byte, n), nil }
+// allocBody allocates a new buffer for every body.
+func allocBody(_ []byte, n int) ([]byte, error) { return make([]byte, n), nil }
 
-// noise is random, and the same in every run.
-var noise = func() []byte {
+// randomData is pseudorandom and identical in every run.
+var randomData = func() []byte {
 	b := make([]byte, 6<<20)
 	r := rand.NewPCG(1, 0)
 	for i := 0; i < len(b); i += 8 {
@@ -96,8 +97,8 @@ var noise = func() []byte {
 	return b
 }()
 
-// random returns n bytes that depend on seed, which is below 4096. Do not change them.
-func random(seed, n int) []byte { return noise[seed : seed+n] }
+// random returns n read-only bytes selected by seed, which must be less than 4096.
+func random(seed, n int) []byte { return randomData[seed : seed+n] }
 
 func testSizes(t *testing.T, f Fixture) {
 	server, client := connect(t, f)
@@ -125,12 +126,12 @@ func testSizes(t *testing.T, f Fixture) {
 		return nil
 	})
 	for i, s := range sizes {
-		head, body, err := server.Recv(fresh)
+		head, body, err := server.Recv(allocBody)
 		if err != nil || !bytes.Equal(head, random(i, s.head)) || !bytes.Equal(body, random(i, s.body)) {
 			t.Fatalf("frame %d with %d+%d bytes arrived as %d+%d, %v", i, s.head, s.body, len(head), len(body), err)
 		}
 		if s.body == 0 && body != nil {
-			t.Errorf("frame %d without a body has one", i)
+			t.Errorf("frame %d: got a body, want nil", i)
 		}
 	}
 	if err := g.Wait(); err != nil {
@@ -160,21 +161,21 @@ func testDiscard(t *testing.T, f Fixture) {
 	}
 }
 
-func testPlaceFails(t *testing.T, f Fixture) {
+func testAllocFails(t *testing.T, f Fixture) {
 	server, client := connect(t, f)
 	if err := client.Send([]byte("head"), []byte("body")); err != nil {
 		t.Fatal(err)
 	}
-	refusal := errors.New("no room")
+	refusal := errors.New("out of memory")
 	if _, _, err := server.Recv(func([]byte, int) ([]byte, error) { return nil, refusal }); !errors.Is(err, refusal) {
 		t.Errorf("Recv = %v, want %v", err, refusal)
 	}
-	if _, _, err := client.Recv(fresh); err == nil {
-		t.Error("the connection lives on")
+	if _, _, err := client.Recv(allocBody); err == nil {
+		t.Error("connection still open after the allocator failed")
 	}
 }
 
-// testSenders has many goroutines send frames of all sizes, which must arrive whole and in each sender's order.
+// testSenders checks that frames from concurrent senders arrive intact and in per-sender order.
 func testSenders(t *testing.T, f Fixture) {
 	const senders, frames = 8, 100
 	server, client := connect(t, f)
@@ -193,13 +194,13 @@ func testSenders(t *testing.T, f Fixture) {
 	}
 	var next [senders]int
 	for range senders * frames {
-		head, body, err := server.Recv(fresh)
+		head, body, err := server.Recv(allocBody)
 		if err != nil {
 			t.Fatal(err)
 		}
 		s, i := int(head[0]), int(head[1])
 		if i != next[s] || !bytes.Equal(body, random(s*frames+i, []int{0, 10, 3000, 40_000}[(s+i)%4])) {
-			t.Fatalf("frame %d of sender %d arrived in place of %d, or damaged", i, s, next[s])
+			t.Fatalf("frame %d of sender %d is corrupt or out of order, want frame %d", i, s, next[s])
 		}
 		next[s]++
 	}
@@ -208,7 +209,8 @@ func testSenders(t *testing.T, f Fixture) {
 	}
 }
 
-// testQueue checks that queued frames leave with Flush and with Send, and that Ready does not promise too much.
+// testQueue checks that both Flush and Send transmit queued frames, and that Ready is false when no
+// frame is buffered.
 func testQueue(t *testing.T, f Fixture) {
 	server, client := connect(t, f)
 	err := errors.Join(client.Queue([]byte("1")), client.Flush(), client.Flush(), client.Queue([]byte("2")), client.Send([]byte("3")))
@@ -216,7 +218,7 @@ func testQueue(t *testing.T, f Fixture) {
 		t.Fatal(err)
 	}
 	for _, want := range []string{"1", "2", "3"} {
-		if head, _, err := server.Recv(fresh); err != nil || string(head) != want {
+		if head, _, err := server.Recv(allocBody); err != nil || string(head) != want {
 			t.Fatalf("Recv = %q, %v, want %q", head, err, want)
 		}
 	}
@@ -225,11 +227,11 @@ func testQueue(t *testing.T, f Fixture) {
 	}
 }
 
-// testWake wakes a receiver, before and while it waits, and then finds the connection whole.
+// testWake calls Wake before and during Recv and checks that no frame is lost.
 func testWake(t *testing.T, f Fixture) {
 	server, client := connect(t, f)
 	client.Wake()
-	if _, _, err := client.Recv(fresh); !errors.Is(err, transport.ErrWoken) {
+	if _, _, err := client.Recv(allocBody); !errors.Is(err, transport.ErrWoken) {
 		t.Errorf("Recv after Wake = %v, want %v", err, transport.ErrWoken)
 	}
 	const frames = 300
@@ -245,13 +247,13 @@ func testWake(t *testing.T, f Fixture) {
 	})
 	woken := 0
 	for i := 0; i < frames; {
-		head, body, err := client.Recv(fresh)
+		head, body, err := client.Recv(allocBody)
 		if errors.Is(err, transport.ErrWoken) {
 			woken++
 			continue
 		}
 		if err != nil || !bytes.Equal(head, random(i, 2)) || !bytes.Equal(body, random(i, i*500)) {
-			t.Fatalf("frame %d after %d wakings: %d+%d bytes, %v", i, woken, len(head), len(body), err)
+			t.Fatalf("frame %d after %d wakeups: %d+%d bytes, %v", i, woken, len(head), len(body), err)
 		}
 		i++
 	}
@@ -275,12 +277,12 @@ func testTooLong(t *testing.T, f Fixture) {
 	if err := client.Send([]byte("short")); err != nil {
 		t.Fatal(err)
 	}
-	if head, _, err := server.Recv(fresh); err != nil || string(head) != "short" {
-		t.Errorf("Recv = %q, %v, want what was sent last", head, err)
+	if head, _, err := server.Recv(allocBody); err != nil || string(head) != "short" {
+		t.Errorf("Recv = %q, %v, want the short frame", head, err)
 	}
 }
 
-// testBackpressure checks that a sender waits for a receiver that takes nothing.
+// testBackpressure checks that Send blocks when the receiver does not read.
 func testBackpressure(t *testing.T, f Fixture) {
 	const frames, size = 200, 256 << 10
 	server, client := connect(t, f)
@@ -300,7 +302,7 @@ func testBackpressure(t *testing.T, f Fixture) {
 		last = sent.Load()
 	}
 	if n := sent.Load(); n == frames {
-		t.Errorf("%d frames of %d bytes were sent to nobody", n, size)
+		t.Errorf("sent %d frames of %d bytes without blocking", n, size)
 	}
 	for i := range frames {
 		if head, _, err := server.Recv(func([]byte, int) ([]byte, error) { return in, nil }); err != nil || head[0] != byte(i) {
@@ -318,20 +320,20 @@ func testCloseUnblocks(t *testing.T, f Fixture) {
 	started := make(chan struct{}, 2)
 	go func() {
 		started <- struct{}{}
-		_, _, err := client.Recv(fresh)
+		_, _, err := client.Recv(allocBody)
 		ended <- err
 	}()
 	go func() {
 		started <- struct{}{}
 		var err error
 		for err == nil {
-			err = client.Send(nil, make([]byte, 1<<20)) // until nobody takes more
+			err = client.Send(nil, make([]byte, 1<<20)) // blocks once the buffers are full
 		}
 		ended <- err
 	}()
 	<-started
 	<-started
-	time.Sleep(20 * time.Millisecond) // lets both block most of the time; the test holds either way
+	time.Sleep(20 * time.Millisecond) // usually lets both block; not needed for correctness
 	client.Close()
 	for range 2 {
 		select {
@@ -339,8 +341,8 @@ func testCloseUnblocks(t *testing.T, f Fixture) {
 			if !errors.Is(err, transport.ErrClosed) {
 				t.Errorf("err = %v, want %v", err, transport.ErrClosed)
 			}
-		case <-time.After(patience):
-			t.Fatal("still blocked")
+		case <-time.After(testTimeout):
+			t.Fatal("Send or Recv still blocked after Close")
 		}
 	}
 	if err := client.Send([]byte("late")); !errors.Is(err, transport.ErrUnsent) {
@@ -351,13 +353,13 @@ func testCloseUnblocks(t *testing.T, f Fixture) {
 func testPeerGone(t *testing.T, f Fixture) {
 	server, client := connect(t, f)
 	server.Close()
-	if _, _, err := client.Recv(fresh); err == nil {
-		t.Error("Recv from nobody succeeded")
+	if _, _, err := client.Recv(allocBody); err == nil {
+		t.Error("Recv succeeded after the peer closed")
 	}
-	deadline := time.Now().Add(patience)
+	deadline := time.Now().Add(testTimeout)
 	for client.Send([]byte("anyone?")) == nil {
 		if time.Now().After(deadline) {
-			t.Fatal("Send to nobody goes on")
+			t.Fatal("Send keeps succeeding after the peer closed")
 		}
 	}
 }
@@ -367,7 +369,7 @@ func testListener(t *testing.T, f Fixture) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if _, err := l.Accept(ctx); !errors.Is(err, context.Canceled) {
-		t.Errorf("Accept with an ended context = %v, want %v", err, context.Canceled)
+		t.Errorf("Accept with a canceled context = %v, want %v", err, context.Canceled)
 	}
 	go l.Close()
 	if _, err := l.Accept(t.Context()); !errors.Is(err, transport.ErrClosed) {
@@ -379,14 +381,14 @@ func testListener(t *testing.T, f Fixture) {
 	}
 }
 
-// testGarbage checks that a stranger's bytes are refused, and that friends are served meanwhile.
+// testGarbage checks that invalid handshakes are refused and valid clients can still connect.
 func testGarbage(t *testing.T, f Fixture) {
-	if f.Forge == nil {
-		t.Skip("this transport has no port for strangers")
+	if f.DialRaw == nil {
+		t.Skip("transport does not support raw connections")
 	}
 	l, client := listen(t, f)
 	for _, garbage := range []string{"GET / HTTP/1.1\r\n\r\n", "\x00\x00\x00\x00\x00\x00\x00\x00", "\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff"} {
-		c, err := f.Forge(l.Addr())
+		c, err := f.DialRaw(l.Addr())
 		if err != nil {
 			t.Fatal(err)
 		}

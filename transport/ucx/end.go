@@ -14,49 +14,49 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// introduction tells one end of a stream how to reach the other.
-type introduction struct {
+// streamAddr identifies one side of a stream.
+type streamAddr struct {
 	stream, worker uint64
-	address        []byte // of the worker; none if there is no UCX after all
+	address        []byte // UCX worker address; empty if UCX failed to initialize
 }
 
-// maxAddress is far more than the addresses of a machine with many devices take.
+// maxAddress bounds the size of a worker address, with a wide margin for hosts with many devices.
 const maxAddress = 64 << 10
 
-// introduce exchanges introductions over the connection that the stream is to replace.
-func introduce(nc net.Conn, own introduction) (other introduction, err error) {
-	b := binary.LittleEndian.AppendUint64(nil, own.stream)
-	b = binary.LittleEndian.AppendUint64(b, own.worker)
-	b = binary.LittleEndian.AppendUint32(b, uint32(len(own.address)))
-	if _, err := nc.Write(append(b, own.address...)); err != nil {
-		return other, err
+// exchangeAddrs exchanges stream addresses over the TCP connection.
+func exchangeAddrs(nc net.Conn, local streamAddr) (remote streamAddr, err error) {
+	b := binary.LittleEndian.AppendUint64(nil, local.stream)
+	b = binary.LittleEndian.AppendUint64(b, local.worker)
+	b = binary.LittleEndian.AppendUint32(b, uint32(len(local.address)))
+	if _, err := nc.Write(append(b, local.address...)); err != nil {
+		return remote, err
 	}
 	b = b[:20]
 	if _, err := io.ReadFull(nc, b); err != nil {
-		return other, err
+		return remote, err
 	}
 	n := binary.LittleEndian.Uint32(b[16:])
 	if n > maxAddress {
-		return other, fmt.Errorf("%w: address of %d bytes", transport.ErrGarbage, n)
+		return remote, fmt.Errorf("%w: UCX address too long: %d bytes", transport.ErrProtocol, n)
 	}
-	other = introduction{binary.LittleEndian.Uint64(b), binary.LittleEndian.Uint64(b[8:]), make([]byte, n)}
-	_, err = io.ReadFull(nc, other.address)
-	return other, err
+	remote = streamAddr{binary.LittleEndian.Uint64(b), binary.LittleEndian.Uint64(b[8:]), make([]byte, n)}
+	_, err = io.ReadFull(nc, remote.address)
+	return remote, err
 }
 
-// helloTime is how long UCX may take to carry the first message of a stream.
-const helloTime = 2 * time.Second
+// handshakeTimeout limits the first message exchange over UCX.
+const handshakeTimeout = 2 * time.Second
 
-// meet connects with the other end and exchanges a first message.
-func (s *stream) meet(other introduction) error {
-	if len(other.address) == 0 {
-		return errors.New("the other end could not start UCX")
+// connect attaches the stream to the remote worker and verifies the path with a one-byte exchange.
+func (s *stream) connect(remote streamAddr) error {
+	if len(remote.address) == 0 {
+		return errors.New("peer could not initialize UCX")
 	}
-	s.far = other.stream
-	if err := s.w.connect(s, other.worker, other.address); err != nil {
+	s.remoteID = remote.stream
+	if err := s.w.connect(s, remote.worker, remote.address); err != nil {
 		return err
 	}
-	_ = s.SetDeadline(time.Now().Add(helloTime))
+	_ = s.SetDeadline(time.Now().Add(handshakeTimeout))
 	if _, err := s.Write([]byte{1}); err != nil {
 		return err
 	}
@@ -66,12 +66,12 @@ func (s *stream) meet(other introduction) error {
 	return s.SetDeadline(time.Time{})
 }
 
-// watch waits for the other end to say that it closes, or to vanish.
-func (s *stream) watch() {
-	defer close(s.left)
+// watchRemoteClose waits on the TCP connection for the peer's close notification or a disconnect.
+func (s *stream) watchRemoteClose() {
+	defer close(s.remoteDone)
 	var b [8]byte
 	if _, err := io.ReadFull(s.nc, b[:]); err != nil {
-		s.fail(errBroken)
+		s.fail(errPeerLost)
 		return
 	}
 	s.w.mu.Lock()
@@ -79,43 +79,44 @@ func (s *stream) watch() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.last = binary.LittleEndian.Uint64(b[:])
-	s.arrived = slices.DeleteFunc(s.arrived, func(m message) bool {
+	s.inbox = slices.DeleteFunc(s.inbox, func(m message) bool {
 		if m.seq < s.last {
 			return false
 		}
-		s.w.free(m) // it has given up sending that
+		s.w.freeMessage(m) // the peer aborted this send
 		return true
 	})
 	s.changed.Broadcast()
 }
 
-// deliver takes a message that has come for the stream, unless nobody wants it. The worker's lock is held.
+// deliver queues an incoming message. If it returns false, the caller must free the message. s.w.mu
+// must be held.
 func (s *stream) deliver(m message) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.err != nil || m.seq >= s.last || m.seq < s.next {
 		return false
 	}
-	at := len(s.arrived)
-	for at > 0 && s.arrived[at-1].seq > m.seq {
+	at := len(s.inbox)
+	for at > 0 && s.inbox[at-1].seq > m.seq {
 		at--
 	}
-	s.arrived = slices.Insert(s.arrived, at, m)
+	s.inbox = slices.Insert(s.inbox, at, m)
 	if m.seq == s.next {
 		s.changed.Broadcast()
 	}
 	return true
 }
 
-// consumed notes how much the other end has read.
-func (s *stream) consumed(bytes uint64) {
+// handleAck records the total eager bytes that the peer has consumed, which opens the send window.
+func (s *stream) handleAck(bytes uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.taken = bytes
+	s.acked = bytes
 	s.changed.Broadcast()
 }
 
-// fail ends the stream at this end.
+// fail terminates the stream locally. It returns false if the stream had already terminated.
 func (s *stream) fail(err error) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -123,59 +124,61 @@ func (s *stream) fail(err error) bool {
 		return false
 	}
 	s.err = err
-	close(s.gone)
+	close(s.done)
 	s.changed.Broadcast()
 	return true
 }
 
-// shut ends the stream at both ends: the other one reads what was sent whole.
-func (s *stream) shut(err error) {
+// shutdown terminates the stream and notifies the peer, which can still read every message that was
+// sent completely.
+func (s *stream) shutdown(err error) {
 	if !s.fail(err) {
 		return
 	}
 	s.mu.Lock()
 	last := s.seq
 	s.mu.Unlock()
-	_ = s.nc.SetWriteDeadline(time.Now().Add(letGoTime))
-	_, _ = s.nc.Write(binary.LittleEndian.AppendUint64(nil, last)) // otherwise it finds out by itself
+	_ = s.nc.SetWriteDeadline(time.Now().Add(closeTimeout))
+	// Best effort: otherwise the peer detects the TCP disconnect.
+	_, _ = s.nc.Write(binary.LittleEndian.AppendUint64(nil, last))
 }
 
 // Close implements [net.Conn].
 func (s *stream) Close() error {
-	s.shut(net.ErrClosed)
-	s.closing.Do(func() {
+	s.shutdown(net.ErrClosed)
+	s.closeOnce.Do(func() {
 		streams.Add(-1)
 		go s.linger()
 	})
 	return nil
 }
 
-// linger keeps the worker until the other end has closed too, or has had time for it. A worker that ends breaks its endpoints, and with
-// them what the other end has not received yet.
+// linger keeps the worker alive until the peer has closed too, or closeTimeout expires. Stopping
+// the worker destroys its endpoints and would drop undelivered messages.
 func (s *stream) linger() {
-	s.abandon()
+	s.detach()
 	select {
-	case <-s.left:
-	case <-time.After(letGoTime):
+	case <-s.remoteDone:
+	case <-time.After(closeTimeout):
 	}
-	_ = s.nc.Close() // all was said
+	_ = s.nc.Close() // nothing is left to send
 	s.release()
 }
 
-// abandon gives back what the stream has of the worker, when it is in use no more.
-func (s *stream) abandon() {
+// detach waits for reads and writes to return, unregisters the stream and frees its messages.
+func (s *stream) detach() {
 	s.fail(net.ErrClosed)
-	s.reading.Lock()
-	defer s.reading.Unlock()
-	s.writing.Lock()
-	defer s.writing.Unlock()
+	s.readMu.Lock()
+	defer s.readMu.Unlock()
+	s.writeMu.Lock()
+	defer s.writeMu.Unlock()
 	s.w.mu.Lock()
 	s.mu.Lock()
 	delete(s.w.streams, s.id)
-	for _, m := range append(s.arrived, s.held) {
-		s.w.free(m)
+	for _, m := range append(s.inbox, s.held) {
+		s.w.freeMessage(m)
 	}
-	s.arrived = nil
+	s.inbox = nil
 	s.mu.Unlock()
 	s.w.mu.Unlock()
 	s.buf.Release()
@@ -188,19 +191,19 @@ func (s *stream) LocalAddr() net.Addr { return s.nc.LocalAddr() }
 func (s *stream) RemoteAddr() net.Addr { return s.nc.RemoteAddr() }
 
 // SetDeadline implements [net.Conn].
-func (s *stream) SetDeadline(t time.Time) error { return s.limit(t, reads, writes) }
+func (s *stream) SetDeadline(t time.Time) error { return s.setDeadlines(t, opRead, opWrite) }
 
 // SetReadDeadline implements [net.Conn].
-func (s *stream) SetReadDeadline(t time.Time) error { return s.limit(t, reads) }
+func (s *stream) SetReadDeadline(t time.Time) error { return s.setDeadlines(t, opRead) }
 
 // SetWriteDeadline implements [net.Conn].
-func (s *stream) SetWriteDeadline(t time.Time) error { return s.limit(t, writes) }
+func (s *stream) SetWriteDeadline(t time.Time) error { return s.setDeadlines(t, opWrite) }
 
-func (s *stream) limit(t time.Time, kinds ...int) error {
+func (s *stream) setDeadlines(t time.Time, kinds ...int) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, k := range kinds {
-		s.until[k] = t
+		s.deadlines[k] = t
 	}
 	s.changed.Broadcast()
 	return s.err

@@ -7,8 +7,8 @@ import (
 	"net"
 )
 
-// Decline is the part of a peer that has not found a way by UCX.
+// Decline negotiates as a peer that cannot connect over UCX.
 func Decline(nc net.Conn) error {
-	_, err := agree(nc, introduction{}, func(introduction) error { return errors.New("no device") })
+	_, err := negotiate(nc, streamAddr{}, func(streamAddr) error { return errors.New("no device") })
 	return err
 }

@@ -32,7 +32,7 @@ func TestMain(m *testing.M) {
 
 const large = 4 << 20
 
-// peerMain is another process: it calls addr, and sends and receives large frames until it is killed.
+// peerMain runs in a child process. It dials addr and exchanges large frames until it is killed.
 func peerMain(addr string) int {
 	c, err := tcp.New(tcp.Config{Upgrade: Upgrade(zap.NewNop())}).Dial(context.Background(), addr)
 	if err != nil {
@@ -43,16 +43,16 @@ func peerMain(addr string) int {
 		}
 	}()
 	for err == nil {
-		_, _, err = c.Recv(fresh)
+		_, _, err = c.Recv(allocBody)
 	}
 	return 0
 }
 
-func fresh(_ []byte, n int) ([]byte, error) { return make([]byte, n), nil }
+func allocBody(_ []byte, n int) ([]byte, error) { return make([]byte, n), nil }
 
 func listen(t *testing.T, stall time.Duration) transport.Listener {
 	t.Helper()
-	l, err := tcp.New(tcp.Config{Stall: stall, Upgrade: Upgrade(zaptest.NewLogger(t))}).Listen(t.Context(), "127.0.0.1:0")
+	l, err := tcp.New(tcp.Config{StallTimeout: stall, Upgrade: Upgrade(zaptest.NewLogger(t))}).Listen(t.Context(), "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -72,8 +72,8 @@ func accept(t *testing.T, l transport.Listener) transport.Conn {
 	return c
 }
 
-// TestPeerDies has another process die, or freeze, while large frames go both ways. Whoever sends or receives must get his memory back soon,
-// and the worker go on with others.
+// TestPeerDies kills or freezes a peer during large transfers in both directions. Send and Recv
+// must release their buffers and return, and other peers must be unaffected.
 func TestPeerDies(t *testing.T) {
 	for _, tt := range []struct {
 		name   string
@@ -94,7 +94,7 @@ func TestPeerDies(t *testing.T) {
 				return cmd, accept(t, l)
 			}
 			cmd, c := spawn()
-			_, friend := spawn()
+			_, healthy := spawn()
 			sent, received := make(chan error, 1), make(chan error, 1)
 			moved := make(chan struct{}, 1000)
 			go func() {
@@ -107,7 +107,7 @@ func TestPeerDies(t *testing.T) {
 			go func() {
 				var err error
 				for err == nil {
-					_, _, err = c.Recv(fresh)
+					_, _, err = c.Recv(allocBody)
 					moved <- struct{}{}
 				}
 				received <- err
@@ -120,15 +120,15 @@ func TestPeerDies(t *testing.T) {
 			}
 			t.Logf("send: %v, receive: %v, after %v", <-sent, <-received, time.Since(begin))
 			for range 3 {
-				if _, _, err := friend.Recv(fresh); err != nil {
-					t.Fatalf("the other peer: %v", err)
+				if _, _, err := healthy.Recv(allocBody); err != nil {
+					t.Fatalf("Recv from the healthy peer: %v", err)
 				}
 			}
 		})
 	}
 }
 
-// dialRaw returns the stream beneath a connection to l, on which a stranger can say anything.
+// dialRaw returns an unframed UCX stream to l, for sending arbitrary bytes.
 func dialRaw(t *testing.T, l transport.Listener) net.Conn {
 	t.Helper()
 	nc, err := net.Dial("tcp", l.Addr())
@@ -139,11 +139,11 @@ func dialRaw(t *testing.T, l transport.Listener) net.Conn {
 	if _, err := nc.Write([]byte("BNFS\x02\x02r\x02")); err != nil {
 		t.Fatal(err)
 	}
-	answer := make([]byte, 8)
-	if _, err := io.ReadFull(nc, answer); err != nil || answer[7]&2 == 0 {
-		t.Fatalf("greeting: %q, %v", answer, err)
+	reply := make([]byte, 8)
+	if _, err := io.ReadFull(nc, reply); err != nil || reply[7]&2 == 0 {
+		t.Fatalf("handshake: %q, %v", reply, err)
 	}
-	s, err := (&link{log: zaptest.NewLogger(t)}).upgrade(nc, 15*time.Second)
+	s, err := (&upgrader{log: zaptest.NewLogger(t)}).upgrade(nc, 15*time.Second)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -151,7 +151,7 @@ func dialRaw(t *testing.T, l transport.Listener) net.Conn {
 	return s
 }
 
-// TestBadFrames sends frames that are too long, damaged or never end.
+// TestBadFrames sends oversized, corrupt and truncated frames.
 func TestBadFrames(t *testing.T) {
 	for _, tt := range []struct {
 		name  string
@@ -160,22 +160,22 @@ func TestBadFrames(t *testing.T) {
 	}{
 		{"long head", "\xff\xff\xff\x7f\x00\x00\x00\x00\x00\x00\x00\x00", transport.ErrTooLong},
 		{"long body", "\x00\x00\x00\x00\xff\xff\xff\xff\x00\x00\x00\x00", transport.ErrTooLong},
-		{"checksum", "\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00", transport.ErrGarbage},
-		{"half a prefix", "\x00\x00\x00\x00\x00", transport.ErrSilent},
-		{"long message", string(make([]byte, 1<<20)), transport.ErrGarbage},
+		{"checksum", "\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00", transport.ErrProtocol},
+		{"half a prefix", "\x00\x00\x00\x00\x00", transport.ErrTimeout},
+		{"long message", string(make([]byte, 1<<20)), transport.ErrProtocol},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			l := listen(t, 300*time.Millisecond)
-			stranger := dialRaw(t, l)
-			go func() { _, _ = stranger.Write([]byte(tt.bytes)) }() // a long message waits for its reader
-			if _, _, err := accept(t, l).Recv(fresh); !errors.Is(err, tt.want) {
+			raw := dialRaw(t, l)
+			go func() { _, _ = raw.Write([]byte(tt.bytes)) }() // A rendezvous write blocks until it is read.
+			if _, _, err := accept(t, l).Recv(allocBody); !errors.Is(err, tt.want) {
 				t.Errorf("Recv = %v, want %v", err, tt.want)
 			}
 		})
 	}
 }
 
-// TestSlowPeer sends frames to a peer that takes nothing, and yet lives.
+// TestSlowPeer sends to a peer that stays connected but never reads.
 func TestSlowPeer(t *testing.T) {
 	for _, size := range []int{100, 1 << 20} {
 		t.Run(strconv.Itoa(size), func(t *testing.T) {
@@ -185,11 +185,11 @@ func TestSlowPeer(t *testing.T) {
 			var err error
 			for begin := time.Now(); err == nil; {
 				if err = c.Send(nil, bytes.Repeat([]byte{1}, size)); time.Since(begin) > 20*time.Second {
-					t.Fatal("it still sends")
+					t.Fatal("Send did not time out")
 				}
 			}
-			if !errors.Is(err, transport.ErrSilent) {
-				t.Errorf("Send = %v, want %v", err, transport.ErrSilent)
+			if !errors.Is(err, transport.ErrTimeout) {
+				t.Errorf("Send = %v, want %v", err, transport.ErrTimeout)
 			}
 		})
 	}

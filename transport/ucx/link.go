@@ -14,107 +14,112 @@ import (
 	"go.uber.org/zap"
 )
 
-// Open prepares UCX, which otherwise the first connection does, and returns why it cannot be used.
+// Open initializes UCX and returns an error if it is unavailable. Calling it is optional: the first
+// connection also initializes UCX.
 func Open() error {
-	if _, err := device(); err != nil {
+	if _, err := ucpContext(); err != nil {
 		return fmt.Errorf("start UCX: %w", err)
 	}
 	return nil
 }
 
-// Upgrade returns what [tcp.Config] wants to replace connections by streams through UCX. log is told of those that have to stay.
+// Upgrade returns a function for [tcp.Config] that moves connections to UCX. Fallbacks to TCP are
+// logged to log.
 func Upgrade(log *zap.Logger) func(nc net.Conn, stall time.Duration) (net.Conn, error) {
-	return (&link{log: log}).upgrade
+	return (&upgrader{log: log}).upgrade
 }
 
 var streams atomic.Int64
 
-// Connections returns how many of the process's connections go over UCX.
+// Connections returns the number of open UCX connections in this process.
 func Connections() float64 { return float64(streams.Load()) }
 
-// link is what a transport has of UCX. Two workers keep two processors busy, since only one thread at a time can be within each.
-type link struct {
+// upgrader holds the UCX state of one transport. A worker is single-threaded, so streams are spread
+// over two workers to use two CPUs.
+type upgrader struct {
 	log     *zap.Logger
-	made    atomic.Uint32 // streams
-	workers [2]shared
+	next    atomic.Uint32 // round-robin counter
+	workers [2]sharedWorker
 }
 
-// shared is a worker that exists while there are streams.
-type shared struct {
+// sharedWorker is a reference-counted worker that runs while it has streams.
+type sharedWorker struct {
 	mu     sync.Mutex
 	worker *worker
-	users  int
+	refs   int
 }
 
-func (s *shared) acquire() (*worker, error) {
+func (s *sharedWorker) acquire() (*worker, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.users == 0 {
+	if s.refs == 0 {
 		w, err := newWorker()
 		if err != nil {
 			return nil, err
 		}
 		s.worker = w
 	}
-	s.users++
+	s.refs++
 	return s.worker, nil
 }
 
-func (s *shared) release() {
+func (s *sharedWorker) release() {
 	s.mu.Lock()
-	s.users--
-	w, last := s.worker, s.users == 0
+	s.refs--
+	w, last := s.worker, s.refs == 0
 	s.mu.Unlock()
 	if last {
 		w.stop()
 	}
 }
 
-// upgrade replaces nc, on which both sides have said that they have UCX, by a stream through it, if that works.
-func (l *link) upgrade(nc net.Conn, stall time.Duration) (net.Conn, error) {
+// upgrade replaces nc with a UCX stream, or falls back to nc. Both sides must have advertised UCX
+// in the handshake.
+func (l *upgrader) upgrade(nc net.Conn, stall time.Duration) (net.Conn, error) {
 	var s *stream
-	var own introduction
-	mine := &l.workers[l.made.Add(1)%uint32(len(l.workers))]
-	w, cause := mine.acquire()
-	meet := func(introduction) error { return cause }
+	var local streamAddr
+	shared := &l.workers[l.next.Add(1)%uint32(len(l.workers))]
+	w, cause := shared.acquire()
+	connect := func(streamAddr) error { return cause }
 	if cause == nil {
-		s = newStream(w, nc, stall, mine.release)
-		own, meet = introduction{s.id, w.instance, w.address}, s.meet
+		s = newStream(w, nc, stall, shared.release)
+		local, connect = streamAddr{s.id, w.instance, w.address}, s.connect
 	}
-	cause, err := agree(nc, own, meet)
+	cause, err := negotiate(nc, local, connect)
 	if err == nil && cause == nil {
 		streams.Add(1)
-		go s.watch() // until nc closes
+		go s.watchRemoteClose() // until nc closes
 		return s, nil
 	}
 	if s != nil {
-		s.abandon()
+		s.detach()
 		s.release()
 	}
 	if err == nil {
-		l.log.Warn("peer reached by TCP instead of UCX", zap.Stringer("peer", nc.RemoteAddr()), zap.Error(cause))
+		l.log.Warn("UCX connection failed; falling back to TCP", zap.Stringer("peer", nc.RemoteAddr()), zap.Error(cause))
 	}
 	return nc, err
 }
 
-// agree exchanges introductions, has both ends try to meet by UCX, and returns why one of them could not. Then they go on with nc.
-func agree(nc net.Conn, own introduction, meet func(other introduction) error) (cause, err error) {
-	other, err := introduce(nc, own)
+// negotiate exchanges addresses, attempts the UCX connection and exchanges the results. If cause is
+// not nil, UCX failed on one side and both continue over nc. err is an error on nc itself.
+func negotiate(nc net.Conn, local streamAddr, connect func(remote streamAddr) error) (cause, err error) {
+	remote, err := exchangeAddrs(nc, local)
 	if err != nil {
 		return nil, err
 	}
-	works := []byte{0}
-	if cause = meet(other); cause == nil {
-		works[0] = 1
+	result := []byte{0}
+	if cause = connect(remote); cause == nil {
+		result[0] = 1
 	}
-	if _, err := nc.Write(works); err != nil {
+	if _, err := nc.Write(result); err != nil {
 		return nil, err
 	}
-	if _, err := io.ReadFull(nc, works); err != nil {
+	if _, err := io.ReadFull(nc, result); err != nil {
 		return nil, err
 	}
-	if cause == nil && works[0] == 0 {
-		cause = errors.New("the other end did not find the way")
+	if cause == nil && result[0] == 0 {
+		cause = errors.New("peer could not connect over UCX")
 	}
 	return cause, nil
 }

@@ -10,10 +10,10 @@ import (
 	"go.uber.org/zap"
 )
 
-// Open fails: this program was built without UCX.
+// Open returns an error, because this build has no UCX support.
 func Open() error { return errors.New("this program was built without UCX") }
 
-// Upgrade returns nothing, so connections stay with TCP.
+// Upgrade returns nil, so all connections use TCP.
 func Upgrade(*zap.Logger) func(nc net.Conn, stall time.Duration) (net.Conn, error) { return nil }
 
 // Connections returns 0.

@@ -21,61 +21,63 @@ import (
 )
 
 const (
-	eagerBytes  = 32 << 10 // messages up to this size are sent at once; longer ones are offered
-	windowBytes = 1 << 20  // sent at once and not yet read
-	slotBytes   = 256      // that a message takes in this account besides its data
-	letGoTime   = 2 * time.Second
+	maxEagerBytes   = 32 << 10 // largest eager message; larger ones use rendezvous
+	windowBytes     = 1 << 20  // flow control window for unread eager data
+	messageOverhead = 256      // bytes charged to the window for each message, besides its data
+	closeTimeout    = 2 * time.Second
 )
 
-// message is what one Write has sent. Its data lies in UCX' memory, or still at the sender if it is an offer.
+// message is the data of one Write. Eager data is in UCX-owned memory; rendezvous data is still at
+// the sender.
 type message struct {
-	seq   uint64
-	data  unsafe.Pointer
-	len   int
-	offer bool
+	seq        uint64
+	data       unsafe.Pointer
+	len        int
+	rendezvous bool
 }
 
-// stream implements [net.Conn] through a worker. Each Write is a message; a large one goes straight from its memory into that of the Read
-// which takes it. The connection that the stream has replaced tells when the other end closes or dies.
+// stream implements [net.Conn] over a UCX worker. Each Write sends one message, and a large message
+// is transferred directly into the buffer of the matching Read. The TCP connection stays open to
+// signal close and peer failure.
 type stream struct {
-	w       *worker
-	peer    *peer
-	nc      net.Conn
-	stall   time.Duration
-	release func() // the worker
-	id, far uint64 // of the stream, at this end and at the other
+	w            *worker
+	peer         *peer
+	nc           net.Conn
+	stall        time.Duration
+	release      func() // drops the reference to w
+	id, remoteID uint64 // local and remote stream IDs
 
-	reading sync.Mutex // guards the next four
-	rest    []byte     // of the message that is being read
-	held    message    // where it lies, or:
-	buf     *bufpool.Buffer
-	read    uint64 // bytes that the other end has sent at once
-	told    uint64 // of them, it knows that they were read
+	readMu   sync.Mutex      // serializes Read and guards the fields in this group
+	rest     []byte          // unread part of the current message
+	held     message         // backs rest for an eager message
+	buf      *bufpool.Buffer // backs rest for a rendezvous message
+	read     uint64          // eager bytes consumed
+	reported uint64          // value of read last reported to the peer
 
-	writing sync.Mutex
+	writeMu sync.Mutex
 
-	mu      sync.Mutex
-	changed sync.Cond
-	arrived []message // in their order
-	next    uint64    // message to be read
-	last    uint64    // messages before the end, once the other end has closed
-	seq     uint64    // messages sent
-	sent    uint64    // bytes sent at once
-	taken   uint64    // of them, read by the other end
-	until   [2]time.Time
-	err     error         // why the stream is over at this end
-	gone    chan struct{} // closed then
-	left    chan struct{} // closed when the other end has closed or vanished
-	closing sync.Once
+	mu         sync.Mutex
+	changed    sync.Cond
+	inbox      []message // sorted by sequence number
+	next       uint64    // sequence number of the next message to read
+	last       uint64    // peer's final message count; MaxUint64 until it closes
+	seq        uint64    // messages sent
+	sent       uint64    // eager bytes sent
+	acked      uint64    // eager bytes consumed by the peer
+	deadlines  [2]time.Time
+	err        error         // reason the stream terminated locally
+	done       chan struct{} // closed when err is set
+	remoteDone chan struct{} // closed when the peer closes or disconnects
+	closeOnce  sync.Once
 }
 
 const (
-	reads = iota
-	writes
+	opRead = iota
+	opWrite
 )
 
 func newStream(w *worker, nc net.Conn, stall time.Duration, release func()) *stream {
-	s := &stream{w: w, nc: nc, stall: stall, release: release, id: rand.Uint64(), last: math.MaxUint64, gone: make(chan struct{}), left: make(chan struct{})}
+	s := &stream{w: w, nc: nc, stall: stall, release: release, id: rand.Uint64(), last: math.MaxUint64, done: make(chan struct{}), remoteDone: make(chan struct{})}
 	s.changed.L = &s.mu
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -85,16 +87,16 @@ func newStream(w *worker, nc net.Conn, stall time.Duration, release func()) *str
 
 // Read implements [net.Conn].
 func (s *stream) Read(p []byte) (int, error) {
-	s.reading.Lock()
-	defer s.reading.Unlock()
+	s.readMu.Lock()
+	defer s.readMu.Unlock()
 	var m message
-	err := s.wait(reads, func() (bool, error) {
+	err := s.wait(opRead, func() (bool, error) {
 		switch {
 		case len(s.rest) > 0 || len(p) == 0:
 			return true, nil
-		case len(s.arrived) > 0 && s.arrived[0].seq == s.next:
-			m = s.arrived[0]
-			s.arrived = slices.Delete(s.arrived, 0, 1)
+		case len(s.inbox) > 0 && s.inbox[0].seq == s.next:
+			m = s.inbox[0]
+			s.inbox = slices.Delete(s.inbox, 0, 1)
 			s.next++
 			return true, nil
 		case s.next == s.last:
@@ -105,37 +107,37 @@ func (s *stream) Read(p []byte) (int, error) {
 	if err != nil || len(p) == 0 {
 		return 0, err
 	}
-	if m.offer && m.len <= len(p) {
+	if m.rendezvous && m.len <= len(p) {
 		return m.len, s.fetch(m, p[:m.len])
 	}
 	if len(s.rest) == 0 {
-		if err := s.hold(m); err != nil {
+		if err := s.bufferMessage(m); err != nil {
 			return 0, err
 		}
 	}
 	n := copy(p, s.rest)
 	if s.rest = s.rest[n:]; len(s.rest) == 0 {
-		s.drop()
+		s.releaseMessage()
 	}
 	return n, nil
 }
 
-// fetch moves what is offered into p.
+// fetch receives a rendezvous message into p.
 func (s *stream) fetch(m message, p []byte) error {
 	var pinned runtime.Pinner
 	defer pinned.Unpin()
 	pinned.Pin(&p[0])
-	return s.finish(len(p), func() (chan error, error) { return s.w.fetch(m, p) })
+	return s.runOp(len(p), func() (chan error, error) { return s.w.fetch(m, p) })
 }
 
-// hold makes the data of m readable in parts.
-func (s *stream) hold(m message) error {
-	if !m.offer {
+// bufferMessage makes the data of m available in s.rest for partial reads.
+func (s *stream) bufferMessage(m message) error {
+	if !m.rendezvous {
 		s.held, s.rest = m, unsafe.Slice((*byte)(m.data), m.len)
 		return nil
 	}
 	if m.len > transport.MaxBody {
-		s.held = m // to be declined when the stream ends, which it does now
+		s.held = m // detach frees it, which declines the transfer
 		s.fail(transport.ErrTooLong)
 		return fmt.Errorf("%w: message of %d bytes", transport.ErrTooLong, m.len)
 	}
@@ -148,34 +150,34 @@ func (s *stream) hold(m message) error {
 	return nil
 }
 
-// drop gives back the memory of the message held, and lets the other end send more.
-func (s *stream) drop() {
+// releaseMessage frees the current message and returns flow control credit to the peer.
+func (s *stream) releaseMessage() {
 	m := s.held
 	s.buf.Release()
 	s.rest, s.held, s.buf = nil, message{}, nil
 	if m.data == nil {
 		return
 	}
-	s.read += uint64(m.len) + slotBytes
+	s.read += uint64(m.len) + messageOverhead
 	s.w.mu.Lock()
 	defer s.w.mu.Unlock()
-	s.w.free(m)
-	if s.read-s.told >= windowBytes/2 {
-		s.told = s.read
-		s.peer.took(s.far, s.read)
+	s.w.freeMessage(m)
+	if s.read-s.reported >= windowBytes/2 {
+		s.reported = s.read
+		s.peer.sendAck(s.remoteID, s.read)
 	}
 }
 
 // Write implements [net.Conn].
 func (s *stream) Write(p []byte) (int, error) {
-	s.writing.Lock()
-	defer s.writing.Unlock()
-	offer := len(p) > eagerBytes
-	err := s.wait(writes, func() (bool, error) {
+	s.writeMu.Lock()
+	defer s.writeMu.Unlock()
+	rendezvous := len(p) > maxEagerBytes
+	err := s.wait(opWrite, func() (bool, error) {
 		if s.last != math.MaxUint64 {
 			return false, syscall.EPIPE
 		}
-		return offer || s.sent-s.taken <= windowBytes, nil
+		return rendezvous || s.sent-s.acked <= windowBytes, nil
 	})
 	if err != nil || len(p) == 0 {
 		return 0, err
@@ -183,40 +185,41 @@ func (s *stream) Write(p []byte) (int, error) {
 	var pinned runtime.Pinner
 	defer pinned.Unpin()
 	pinned.Pin(&p[0])
-	if err := s.finish(len(p), func() (chan error, error) { return s.peer.send(s.far, s.seq, p, offer) }); err != nil {
+	if err := s.runOp(len(p), func() (chan error, error) { return s.peer.send(s.remoteID, s.seq, p, rendezvous) }); err != nil {
 		return 0, err
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.seq++
-	if !offer {
-		s.sent += uint64(len(p)) + slotBytes
+	if !rendezvous {
+		s.sent += uint64(len(p)) + messageOverhead
 	}
 	return len(p), nil
 }
 
-// finish starts an operation on n bytes and returns when UCX has no use for their memory any more.
-func (s *stream) finish(n int, start func() (chan error, error)) error {
+// runOp starts an n-byte transfer and returns only when UCX no longer references its buffer.
+func (s *stream) runOp(n int, start func() (chan error, error)) error {
 	done, err := start()
 	if done == nil {
 		return err
 	}
-	silent := time.NewTimer(s.stall * time.Duration(1+n>>20))
-	defer silent.Stop()
+	timer := time.NewTimer(s.stall * time.Duration(1+n>>20))
+	defer timer.Stop()
 	select {
 	case err := <-done:
 		return err
-	case <-s.gone:
-	case <-silent.C:
-		s.shut(os.ErrDeadlineExceeded)
+	case <-s.done:
+	case <-timer.C:
+		s.shutdown(os.ErrDeadlineExceeded)
 	}
-	// The other end lets go when it learns that the stream is over. If it does not, it is frozen, or gone with its machine.
-	silent.Reset(letGoTime)
+	// A live peer completes the operation once it sees the shutdown. If the peer is frozen or its
+	// host is down, closing the endpoint forces completion.
+	timer.Reset(closeTimeout)
 	select {
 	case <-done:
-	case <-silent.C:
+	case <-timer.C:
 		s.w.mu.Lock()
-		s.w.lose(s.peer)
+		s.w.disconnectPeer(s.peer)
 		s.w.mu.Unlock()
 		<-done
 	}
@@ -225,20 +228,21 @@ func (s *stream) finish(n int, start func() (chan error, error)) error {
 	return s.err
 }
 
-// wait returns when ready says so, and otherwise why there is nothing to wait for. mu is held while ready runs.
+// wait blocks until ready returns true or an error, a deadline passes or the stream fails. ready is
+// called with s.mu held.
 func (s *stream) wait(kind int, ready func() (bool, error)) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	var silent time.Time // when a writer gives up
+	var stallDeadline time.Time // set only for writes
 	for {
-		until := s.until[kind]
-		if until.IsZero() || !silent.IsZero() && silent.Before(until) {
-			until = silent
+		deadline := s.deadlines[kind]
+		if deadline.IsZero() || !stallDeadline.IsZero() && stallDeadline.Before(deadline) {
+			deadline = stallDeadline
 		}
-		if !until.IsZero() && !time.Now().Before(until) {
+		if !deadline.IsZero() && !time.Now().Before(deadline) {
 			return os.ErrDeadlineExceeded
 		}
-		if s.err == nil || s.err == errBroken { // what had come before the peer was lost can be read
+		if s.err == nil || s.err == errPeerLost { // data that already arrived stays readable
 			if ok, err := ready(); ok || err != nil {
 				return err
 			}
@@ -246,18 +250,18 @@ func (s *stream) wait(kind int, ready func() (bool, error)) error {
 		if s.err != nil {
 			return s.err
 		}
-		if kind == writes && silent.IsZero() {
-			silent = time.Now().Add(s.stall)
+		if kind == opWrite && stallDeadline.IsZero() {
+			stallDeadline = time.Now().Add(s.stall)
 			continue
 		}
-		s.sleep(until)
+		s.waitChange(deadline)
 	}
 }
 
-// sleep waits for a change, or until a time that is not zero. mu is held.
-func (s *stream) sleep(until time.Time) {
-	if !until.IsZero() {
-		defer time.AfterFunc(time.Until(until), func() {
+// waitChange waits for a state change or, if it is nonzero, the deadline. s.mu must be held.
+func (s *stream) waitChange(deadline time.Time) {
+	if !deadline.IsZero() {
+		defer time.AfterFunc(time.Until(deadline), func() {
 			s.mu.Lock()
 			defer s.mu.Unlock()
 			s.changed.Broadcast()

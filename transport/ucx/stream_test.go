@@ -26,7 +26,7 @@ func pair(t testing.TB, stall time.Duration) (a, b net.Conn) {
 		if err != nil {
 			return nil, err
 		}
-		return (&link{log: zaptest.NewLogger(t)}).upgrade(nc, stall)
+		return (&upgrader{log: zaptest.NewLogger(t)}).upgrade(nc, stall)
 	}
 	g.Go(func() (err error) { a, err = up(l.Accept()); return err })
 	g.Go(func() (err error) { b, err = up(net.Dial("tcp", l.Addr().String())); return err })
@@ -35,7 +35,7 @@ func pair(t testing.TB, stall time.Duration) (a, b net.Conn) {
 	}
 	for _, c := range []net.Conn{a, b} {
 		if _, ok := c.(*stream); !ok {
-			t.Fatal("the connection has stayed with TCP")
+			t.Fatal("connection fell back to TCP")
 		}
 		t.Cleanup(func() { c.Close() })
 	}
@@ -49,30 +49,32 @@ func TestStream(t *testing.T) {
 	})
 }
 
-// TestMemoryAmongPointers sends from an array and receives into one that lie beside pointers to other memory of Go.
+// TestMemoryAmongPointers checks that buffers inside structs containing Go pointers pass the cgo
+// pointer checks.
 func TestMemoryAmongPointers(t *testing.T) {
 	a, b := pair(t, 15*time.Second)
 	type both struct {
-		bytes [1 << 20]byte
-		other *int
+		bytes  [1 << 20]byte
+		remote *int
 	}
 	for _, n := range []int{1, 100, 1 << 20} {
-		from, to := &both{other: new(int)}, &both{other: new(int)}
+		from, to := &both{remote: new(int)}, &both{remote: new(int)}
 		from.bytes[n-1] = 7
 		go func() { _, _ = a.Write(from.bytes[:n]) }()
 		if _, err := io.ReadFull(b, to.bytes[:n]); err != nil || to.bytes[n-1] != 7 {
-			t.Errorf("%d bytes arrive as others, or not: %v", n, err)
+			t.Errorf("%d-byte message is missing or corrupt: %v", n, err)
 		}
 	}
 }
 
-// TestLastWords closes right after writing, with the last stream of a worker. The other end reads everything and then the end, not an error.
-func TestLastWords(t *testing.T) {
+// TestCloseAfterWrite closes a worker's last stream right after a write. The peer must read all the
+// data, followed by EOF.
+func TestCloseAfterWrite(t *testing.T) {
 	for i := range 50 {
 		a, b := pair(t, 15*time.Second)
 		want := 1 << (10 + i%12)
 		go func() {
-			_, _ = a.Write(make([]byte, want)) // the reader tells
+			_, _ = a.Write(make([]byte, want)) // the reader detects failures
 			a.Close()
 		}()
 		if got, err := io.Copy(io.Discard, b); err != nil || got != int64(want) {

@@ -1,5 +1,7 @@
-// Package ucx moves frames over UCX, which uses RDMA where there is any. It is TCP with another engine: connections begin as TCP
-// connections, which also prove who is at the other end, and stay such when the other end has no UCX or cannot be reached by it.
+// Package ucx carries frames over UCX, which uses RDMA where available. It is an upgrade for
+// package tcp: every connection is established and authenticated over TCP, and stays on TCP if the
+// peer has no UCX support or is unreachable over UCX.
 //
-// It needs cgo and the build tag ucx; Open says so otherwise. docs/decisions/0008 has the reasons for how it works.
+// It requires cgo and the ucx build tag; otherwise [Open] returns an error. See docs/decisions/0008
+// for the design.
 package ucx

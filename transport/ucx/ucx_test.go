@@ -21,25 +21,26 @@ func start(t testing.TB) *tcp.Transport {
 }
 
 func TestTransport(t *testing.T) {
-	forge := func(addr string) (net.Conn, error) { return net.Dial("tcp", addr) }
-	t.Run("others", func(t *testing.T) {
+	dialRaw := func(addr string) (net.Conn, error) { return net.Dial("tcp", addr) }
+	t.Run("separate workers", func(t *testing.T) {
 		transporttest.Run(t, transporttest.Fixture{
-			New: func(t *testing.T) (server, client transport.Transport) { return start(t), start(t) }, Forge: forge,
+			New: func(t *testing.T) (server, client transport.Transport) { return start(t), start(t) }, DialRaw: dialRaw,
 		})
 	})
-	t.Run("oneself", func(t *testing.T) {
+	t.Run("shared workers", func(t *testing.T) {
 		transporttest.Run(t, transporttest.Fixture{
-			New: func(t *testing.T) (server, client transport.Transport) { s := start(t); return s, s }, Forge: forge,
+			New: func(t *testing.T) (server, client transport.Transport) { s := start(t); return s, s }, DialRaw: dialRaw,
 		})
 	})
 }
 
-// TestOthers connects with a peer that has no UCX, one way and the other, and with one whose UCX cannot be reached.
-func TestOthers(t *testing.T) {
+// TestTCPFallback checks that connections work when either side lacks UCX or cannot connect over
+// it.
+func TestTCPFallback(t *testing.T) {
 	plain := tcp.New(tcp.Config{})
-	lost := tcp.New(tcp.Config{Upgrade: func(nc net.Conn, _ time.Duration) (net.Conn, error) { return nc, ucx.Decline(nc) }})
+	unreachable := tcp.New(tcp.Config{Upgrade: func(nc net.Conn, _ time.Duration) (net.Conn, error) { return nc, ucx.Decline(nc) }})
 	for name, tt := range map[string]struct{ server, client *tcp.Transport }{
-		"server without": {plain, start(t)}, "client without": {start(t), plain}, "server unreachable": {lost, start(t)}, "client unreachable": {start(t), lost},
+		"server without": {plain, start(t)}, "client without": {start(t), plain}, "server unreachable": {unreachable, start(t)}, "client unreachable": {start(t), unreachable},
 	} {
 		t.Run(name, func(t *testing.T) {
 			l, err := tt.server.Listen(t.Context(), "127.0.0.1:0")

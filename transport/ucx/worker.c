@@ -8,8 +8,8 @@
 #include <ucs/config/global_opts.h>
 #include <ucs/debug/log_def.h>
 
-// Kinds of active messages.
-enum { AM_DATA, AM_TAKEN };
+// Active message IDs.
+enum { AM_DATA, AM_ACK };
 
 typedef struct {
 	uint64_t stream, seq;
@@ -18,22 +18,22 @@ typedef struct {
 typedef struct {
 	worker *w;
 	uint64_t id;
-	header head; // has to stay where it is until the message is sent
+	header head; // must stay valid until the send completes
 } operation;
 
-enum { ROUND = 512 }; // events, before others get the worker
+enum { MAX_BATCH = 512 }; // bounds worker_progress, which runs under the worker lock
 
-static void note(worker *w, event e) {
-	if (w->n == w->room) {
-		w->room = w->room ? 2 * w->room : ROUND;
-		w->events = realloc(w->events, w->room * sizeof(event));
+static void push_event(worker *w, event e) {
+	if (w->n == w->cap) {
+		w->cap = w->cap ? 2 * w->cap : MAX_BATCH;
+		w->events = realloc(w->events, w->cap * sizeof(event));
 		if (!w->events)
 			abort();
 	}
 	w->events[w->n++] = e;
 }
 
-// UCX would print to the standard output, which belongs to the program.
+// Log to stderr. UCX defaults to stdout, which would mix with the program's output.
 static ucs_log_func_rc_t print_log(const char *file, unsigned line, const char *function, ucs_log_level_t level,
                                    const ucs_log_component_config_t *component, const char *format, va_list args) {
 	char text[1024];
@@ -42,14 +42,16 @@ static ucs_log_func_rc_t print_log(const char *file, unsigned line, const char *
 	return UCS_LOG_FUNC_RC_STOP;
 }
 
-// Settings that the environment does not have. They are made before there are threads, which might read it.
+// Set defaults that the environment can override. setenv is not thread-safe, so this runs before
+// any thread starts.
 __attribute__((constructor)) static void set_defaults(void) {
-	setenv("UCX_TLS", "^sm", 0); // shared memory cannot tell that a peer has died, and takes long to start
-	// Go maps and unmaps memory behind the back of UCX, which must not remember what it has registered. The arena is registered for good.
+	setenv("UCX_TLS", "^sm", 0); // shared memory cannot detect peer failure and is slow to start
+	// Disable the registration cache, because Go maps and unmaps memory without UCX noticing. The
+	// buffer pool is registered permanently instead.
 	setenv("UCX_RCACHE_ENABLE", "n", 0);
 	setenv("UCX_IB_REG_METHODS", "direct", 0);
-	ucs_global_opts_set_value("WARN_UNUSED_ENV_VARS", "n"); // machines without such a device do not know that
-	// Fewer system calls over TCP. All nodes need the same.
+	ucs_global_opts_set_value("WARN_UNUSED_ENV_VARS", "n"); // UCX_IB_* is unused without InfiniBand
+	// Larger segments reduce system calls over TCP. The sizes must match on all nodes.
 	setenv("UCX_TCP_TX_SEG_SIZE", "512K", 0);
 	setenv("UCX_TCP_RX_SEG_SIZE", "512K", 0);
 }
@@ -82,27 +84,27 @@ ucs_status_t context_map(ucp_context_h ctx, void *p, size_t n, ucp_mem_h *mem) {
 static ucs_status_t on_data(void *arg, const void *head, size_t head_len, void *data, size_t len, const ucp_am_recv_param_t *param) {
 	header h;
 	if (head_len != sizeof h)
-		return UCS_OK; // none of ours
+		return UCS_OK; // ignore malformed messages
 	memcpy(&h, head, sizeof h);
 	if (param->recv_attr & UCP_AM_RECV_ATTR_FLAG_RNDV) {
-		note(arg, (event){.kind = EVENT_OFFER, .id = h.stream, .seq = h.seq, .data = data, .len = len});
+		push_event(arg, (event){.kind = EVENT_RENDEZVOUS, .id = h.stream, .seq = h.seq, .data = data, .len = len});
 		return UCS_INPROGRESS;
 	}
 	int keep = len > 0 && (param->recv_attr & UCP_AM_RECV_ATTR_FLAG_DATA);
-	note(arg, (event){.kind = EVENT_EAGER, .id = h.stream, .seq = h.seq, .data = keep ? data : NULL, .len = keep ? len : 0});
+	push_event(arg, (event){.kind = EVENT_EAGER, .id = h.stream, .seq = h.seq, .data = keep ? data : NULL, .len = keep ? len : 0});
 	return keep ? UCS_INPROGRESS : UCS_OK;
 }
 
-static ucs_status_t on_taken(void *arg, const void *head, size_t head_len, void *data, size_t len, const ucp_am_recv_param_t *param) {
+static ucs_status_t on_ack(void *arg, const void *head, size_t head_len, void *data, size_t len, const ucp_am_recv_param_t *param) {
 	header h;
 	if (head_len == sizeof h) {
 		memcpy(&h, head, sizeof h);
-		note(arg, (event){.kind = EVENT_TAKEN, .id = h.stream, .seq = h.seq});
+		push_event(arg, (event){.kind = EVENT_ACK, .id = h.stream, .seq = h.seq});
 	}
 	return UCS_OK;
 }
 
-static ucs_status_t handle(worker *w, unsigned id, ucp_am_recv_callback_t cb) {
+static ucs_status_t set_am_handler(worker *w, unsigned id, ucp_am_recv_callback_t cb) {
 	ucp_am_handler_param_t params = {
 		.field_mask = UCP_AM_HANDLER_PARAM_FIELD_ID | UCP_AM_HANDLER_PARAM_FIELD_FLAGS | UCP_AM_HANDLER_PARAM_FIELD_CB | UCP_AM_HANDLER_PARAM_FIELD_ARG,
 		.id = id,
@@ -117,14 +119,14 @@ ucs_status_t worker_open(ucp_context_h ctx, worker **out, int *fd) {
 	worker *w = calloc(1, sizeof *w);
 	if (!w)
 		return UCS_ERR_NO_MEMORY;
-	// Go calls from any thread, one at a time.
+	// Go calls from arbitrary threads, serialized by a mutex.
 	ucp_worker_params_t params = {.field_mask = UCP_WORKER_PARAM_FIELD_THREAD_MODE, .thread_mode = UCS_THREAD_MODE_SERIALIZED};
 	ucs_status_t st = ucp_worker_create(ctx, &params, &w->ucp);
 	if (st != UCS_OK) {
 		free(w);
 		return st;
 	}
-	if ((st = handle(w, AM_DATA, on_data)) != UCS_OK || (st = handle(w, AM_TAKEN, on_taken)) != UCS_OK ||
+	if ((st = set_am_handler(w, AM_DATA, on_data)) != UCS_OK || (st = set_am_handler(w, AM_ACK, on_ack)) != UCS_OK ||
 	    (st = ucp_worker_get_efd(w->ucp, fd)) != UCS_OK) {
 		worker_close(w);
 		return st;
@@ -141,7 +143,7 @@ void worker_close(worker *w) {
 
 static void on_error(void *arg, ucp_ep_h ep, ucs_status_t status) {
 	endpoint *e = arg;
-	note(e->w, (event){.kind = EVENT_BROKEN, .id = e->peer, .status = status});
+	push_event(e->w, (event){.kind = EVENT_ERROR, .id = e->peer, .status = status});
 }
 
 ucs_status_t worker_connect(worker *w, const void *address, uint64_t peer, endpoint **out) {
@@ -165,13 +167,13 @@ ucs_status_t worker_connect(worker *w, const void *address, uint64_t peer, endpo
 	return UCS_OK;
 }
 
-static void closed(endpoint *e) {
+static void free_endpoint(endpoint *e) {
 	e->w->open--;
 	free(e);
 }
 
 static void on_closed(void *request, ucs_status_t status, void *arg) {
-	closed(arg);
+	free_endpoint(arg);
 	ucp_request_free(request);
 }
 
@@ -183,27 +185,27 @@ void worker_disconnect(endpoint *e) {
 		.user_data = e,
 	};
 	if (!UCS_PTR_IS_PTR(ucp_ep_close_nbx(e->ep, &params)))
-		closed(e);
+		free_endpoint(e);
 }
 
 int worker_progress(worker *w) {
 	int round = 0;
-	while (w->n < ROUND && round < ROUND && ucp_worker_progress(w->ucp))
+	while (w->n < MAX_BATCH && round < MAX_BATCH && ucp_worker_progress(w->ucp))
 		round++;
 	return round;
 }
 
 static void on_sent(void *request, ucs_status_t status, void *arg) {
 	operation *o = arg;
-	note(o->w, (event){.kind = EVENT_DONE, .id = o->id, .status = status});
+	push_event(o->w, (event){.kind = EVENT_DONE, .id = o->id, .status = status});
 	free(o);
 	ucp_request_free(request);
 }
 
 static void on_fetched(void *request, ucs_status_t status, size_t len, void *arg) { on_sent(request, status, arg); }
 
-// An operation that is over at once has no event.
-static ucs_status_t begun(ucs_status_ptr_t request, operation *o) {
+// An operation that completes immediately generates no event.
+static ucs_status_t request_status(ucs_status_ptr_t request, operation *o) {
 	if (UCS_PTR_IS_PTR(request))
 		return UCS_INPROGRESS;
 	free(o);
@@ -223,29 +225,29 @@ static operation *new_operation(worker *w, uint64_t id, ucp_mem_h mem, ucp_reque
 	return o;
 }
 
-ucs_status_t worker_send(endpoint *e, uint64_t stream, uint64_t seq, const void *p, size_t n, int offer, ucp_mem_h mem, uint64_t op) {
+ucs_status_t worker_send(endpoint *e, uint64_t stream, uint64_t seq, const void *p, size_t n, int rendezvous, ucp_mem_h mem, uint64_t op) {
 	ucp_request_param_t params;
 	operation *o = new_operation(e->w, op, mem, &params);
 	o->head = (header){stream, seq};
 	params.op_attr_mask |= UCP_OP_ATTR_FIELD_FLAGS;
-	params.flags = offer ? UCP_AM_SEND_FLAG_RNDV : UCP_AM_SEND_FLAG_EAGER;
+	params.flags = rendezvous ? UCP_AM_SEND_FLAG_RNDV : UCP_AM_SEND_FLAG_EAGER;
 	params.cb.send = on_sent;
-	return begun(ucp_am_send_nbx(e->ep, AM_DATA, &o->head, sizeof o->head, p, n, &params), o);
+	return request_status(ucp_am_send_nbx(e->ep, AM_DATA, &o->head, sizeof o->head, p, n, &params), o);
 }
 
 ucs_status_t worker_flush(endpoint *e, uint64_t op) {
 	ucp_request_param_t params;
 	operation *o = new_operation(e->w, op, NULL, &params);
 	params.cb.send = on_sent;
-	return begun(ucp_ep_flush_nbx(e->ep, &params), o);
+	return request_status(ucp_ep_flush_nbx(e->ep, &params), o);
 }
 
-ucs_status_t worker_taken(endpoint *e, uint64_t stream, uint64_t bytes) {
+ucs_status_t worker_ack(endpoint *e, uint64_t stream, uint64_t bytes) {
 	ucp_request_param_t params;
 	operation *o = new_operation(e->w, 0, NULL, &params);
 	o->head = (header){stream, bytes};
 	params.cb.send = on_sent;
-	ucs_status_t st = begun(ucp_am_send_nbx(e->ep, AM_TAKEN, &o->head, sizeof o->head, NULL, 0, &params), o);
+	ucs_status_t st = request_status(ucp_am_send_nbx(e->ep, AM_ACK, &o->head, sizeof o->head, NULL, 0, &params), o);
 	return st == UCS_INPROGRESS ? UCS_OK : st;
 }
 
@@ -253,7 +255,7 @@ ucs_status_t worker_fetch(worker *w, void *data, void *p, size_t n, ucp_mem_h me
 	ucp_request_param_t params;
 	operation *o = new_operation(w, op, mem, &params);
 	params.cb.recv_am = on_fetched;
-	return begun(ucp_am_recv_data_nbx(w->ucp, data, p, n, &params), o);
+	return request_status(ucp_am_recv_data_nbx(w->ucp, data, p, n, &params), o);
 }
 
 void worker_release(worker *w, void *data) { ucp_am_data_release(w->ucp, data); }

@@ -1,21 +1,22 @@
-// What Go sees of UCX. Nothing here calls back into Go: what happens is noted as events, which Go takes after each round.
+// C shim between Go and UCX. It never calls back into Go: UCX callbacks queue events, which Go
+// drains after each call to worker_progress.
 #include <stddef.h>
 #include <stdint.h>
 #include <ucp/api/ucp.h>
 
 enum event_kind {
-	EVENT_EAGER,  // data that has arrived; to be given to worker_release
-	EVENT_OFFER,  // data that waits at the sender, for worker_fetch or worker_release
-	EVENT_TAKEN,  // the peer has consumed so many bytes of a stream
-	EVENT_DONE,   // an operation is over, and its memory free
-	EVENT_BROKEN, // an endpoint has failed
+	EVENT_EAGER,      // data has arrived; free it with worker_release
+	EVENT_RENDEZVOUS, // data is waiting at the sender; call worker_fetch or worker_release
+	EVENT_ACK,        // flow control: the peer has consumed seq bytes of a stream
+	EVENT_DONE,       // an operation has completed and released its buffer
+	EVENT_ERROR,      // an endpoint has failed
 };
 
 typedef struct {
 	int32_t kind;
 	int32_t status;
-	uint64_t id; // of the stream, the operation or the peer
-	uint64_t seq; // of the message in its stream; bytes for EVENT_TAKEN
+	uint64_t id; // stream, operation or peer ID, depending on kind
+	uint64_t seq; // message sequence number; byte count for EVENT_ACK
 	void *data;
 	size_t len;
 } event;
@@ -23,8 +24,8 @@ typedef struct {
 typedef struct {
 	ucp_worker_h ucp;
 	event *events;
-	size_t n, room;
-	int open; // endpoints
+	size_t n, cap;
+	int open; // number of open endpoints
 } worker;
 
 typedef struct {
@@ -38,13 +39,13 @@ ucs_status_t context_map(ucp_context_h ctx, void *p, size_t n, ucp_mem_h *mem);
 
 ucs_status_t worker_open(ucp_context_h ctx, worker **w, int *fd);
 void worker_close(worker *w);
-int worker_progress(worker *w); // returns 0 when there was nothing to do
+int worker_progress(worker *w); // returns 0 if no progress was made
 
 ucs_status_t worker_connect(worker *w, const void *address, uint64_t peer, endpoint **e);
-void worker_disconnect(endpoint *e); // its operations end
+void worker_disconnect(endpoint *e); // aborts outstanding operations
 ucs_status_t worker_flush(endpoint *e, uint64_t op);
 
-ucs_status_t worker_send(endpoint *e, uint64_t stream, uint64_t seq, const void *p, size_t n, int offer, ucp_mem_h mem, uint64_t op);
-ucs_status_t worker_taken(endpoint *e, uint64_t stream, uint64_t bytes);
+ucs_status_t worker_send(endpoint *e, uint64_t stream, uint64_t seq, const void *p, size_t n, int rendezvous, ucp_mem_h mem, uint64_t op);
+ucs_status_t worker_ack(endpoint *e, uint64_t stream, uint64_t bytes);
 ucs_status_t worker_fetch(worker *w, void *data, void *p, size_t n, ucp_mem_h mem, uint64_t op);
 void worker_release(worker *w, void *data);
