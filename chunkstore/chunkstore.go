@@ -1,5 +1,19 @@
-// Package chunkstore keeps chunks on one target: a storage directory of one node. It knows nothing of files, replicas or
-// the network; see chunkstore/storetest for what every implementation promises.
+// Package chunkstore defines the interface for storing chunks on one target, a storage directory of
+// one node. It is unaware of files, replication and the network.
+//
+// On a node, a write passes through these packages:
+//
+//	chunkstore/server     receives the RPC and selects the target
+//	internal/replication  assigns a version and forwards the write along the chain
+//	chunkstore/cache      invalidates cached pages and writes through
+//	chunkstore/extent     allocates sectors, writes the data and journals the index update
+//	chunkstore/uring      submits the disk I/O, if the io_uring driver is selected
+//
+// Package memstore is an in-memory [Store], and storetest is the conformance suite that every
+// implementation must pass.
+//
+// In this package, history.go deduplicates retried requests, location.go describes on-disk
+// locations for short-circuit reads, and instrument.go adds metrics to a Store.
 package chunkstore
 
 import (
@@ -12,7 +26,7 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// ID names a chunk: the index-th piece of a file.
+// ID identifies a chunk by its file's inode and its index within that file.
 type ID struct {
 	Ino   posix.Ino
 	Index uint64
@@ -27,7 +41,7 @@ func (id *ID) Code(c *codec.Coder) {
 // String returns "ino.index".
 func (id ID) String() string { return fmt.Sprintf("%d.%d", id.Ino, id.Index) }
 
-// Compare orders ids by inode, then by index.
+// Compare orders IDs by inode, then by index.
 func (id ID) Compare(o ID) int {
 	switch {
 	case id == o:
@@ -38,20 +52,20 @@ func (id ID) Compare(o ID) int {
 	return 1
 }
 
-// SectorBytes is the unit of checksums, of allocation and of atomic change.
+// SectorBytes is the unit of checksumming, allocation and atomic update.
 const SectorBytes = 4096
 
-// LengthMax is the greatest length of a chunk. What would reach beyond it is EFBIG.
-const LengthMax = 1 << 32
+// MaxLength is the maximum length of a chunk in bytes. Ranges beyond it fail with EFBIG.
+const MaxLength = 1 << 32
 
 // Info describes one chunk.
 type Info struct {
 	ID      ID
-	Version uint64     // as given with the last change
-	Length  int64      // bytes from the chunk's start to the end of its last written byte
-	Bytes   int64      // allocated on the target
-	Mtime   posix.Time // of the last change, by this node's clock
-	Past    *Past      // of clients' changes; it does not travel with the rest
+	Version uint64     // from the Stamp of the last mutation
+	Length  int64      // logical length in bytes, including holes
+	Bytes   int64      // space allocated on the target
+	Mtime   posix.Time // time of the last mutation, by this node's clock
+	History *History   // recently applied requests; not encoded by Code
 }
 
 // Code implements [codec.Message].
@@ -63,60 +77,65 @@ func (i *Info) Code(c *codec.Coder) {
 	codec.Int(c, &i.Mtime)
 }
 
-// Usage tells how full a store is.
+// Usage is the capacity and space consumption of a store.
 type Usage struct {
-	Capacity int64 // bytes, the configured limit or the file system's size, whichever is less
+	Capacity int64 // bytes; the smaller of the configured limit and the file system's size
 	Used     int64 // bytes allocated by chunks
 	Chunks   int64
 }
 
-// Errors of a Store, besides the operating system's errnos (ENOSPC among them) and the context's.
+// Errors returned by a Store, in addition to errnos such as ENOSPC and context errors.
 var (
 	ErrNotFound = errors.New("no such chunk")
-	ErrCorrupt  = errors.New("checksum mismatch") // wrapped in a [DamageError]
-	ErrFailed   = errors.New("storage failed")    // after the first failed flush nothing more is acknowledged
+	ErrCorrupt  = errors.New("checksum mismatch") // wrapped in a [CorruptionError]
+	ErrFailed   = errors.New("storage failed")    // a flush failed; all later mutations are rejected
 )
 
-// DamageError says which bytes of a chunk do not match their checksums, or cannot be read: whole sectors. It wraps [ErrCorrupt].
-type DamageError struct {
+// CorruptionError reports a sector-aligned range of a chunk that is unreadable or fails checksum
+// verification. It wraps [ErrCorrupt].
+type CorruptionError struct {
 	ID    ID
 	Range Extent
 }
 
-func (e *DamageError) Error() string {
+func (e *CorruptionError) Error() string {
 	return fmt.Sprintf("chunk %s, bytes %d to %d: %v", e.ID, e.Range.Off, e.Range.Off+e.Range.Len, ErrCorrupt)
 }
 
 // Unwrap returns ErrCorrupt.
-func (e *DamageError) Unwrap() error { return ErrCorrupt }
+func (e *CorruptionError) Unwrap() error { return ErrCorrupt }
 
-// Store keeps chunks. All methods may be called concurrently; changes of one chunk are atomic to readers and to crashes: a
-// chunk has the bytes from before a change or from after it, never a mixture within one 4 KiB sector. A change that was
-// answered survives the death of the process; it survives the loss of power once a later Sync has returned.
+// Store stores chunks. All methods are safe for concurrent use.
 //
-// A method that needs a chunk which does not exist returns ErrNotFound. Negative offsets and sizes are EINVAL.
+// Mutations are atomic with respect to readers and crashes: a 4 KiB sector holds either its old or
+// its new contents, never a mixture. An acknowledged mutation survives a process crash. It survives
+// power loss once a subsequent Sync has returned.
+//
+// Methods that require an existing chunk return [ErrNotFound] if it is missing. Negative offsets
+// and sizes fail with EINVAL.
 type Store interface {
-	// ReadAt fills p from byte off of chunk id and returns the bytes read. Holes read as zeros. At the chunk's end it
-	// returns what there was and io.EOF. A damaged sector within the range gives ErrCorrupt and no data after it.
+	// ReadAt fills p from byte offset off of the chunk and returns the number of bytes read. Holes
+	// read as zeros. A read past the end returns the available bytes and io.EOF. If a sector is
+	// corrupt, ReadAt returns ErrCorrupt and at most the data preceding that sector.
 	ReadAt(ctx context.Context, id ID, p []byte, off int64) (int, error)
-	// WriteAt stores p at byte off and makes the chunk when there was none. p is not retained. Memory from package arena,
-	// at offsets of whole sectors, goes to the disk without a copy.
+	// WriteAt writes p at byte offset off, creating the chunk if necessary. p is not retained.
+	// Sector-aligned writes from bufpool memory are zero-copy.
 	WriteAt(ctx context.Context, id ID, s Stamp, p []byte, off int64) error
-	// Truncate cuts the chunk, or extends it by a hole, to size bytes.
+	// Truncate sets the chunk's length to size bytes. Extending it creates a hole.
 	Truncate(ctx context.Context, id ID, s Stamp, size int64) error
-	// Punch makes n bytes from off read as zeros and frees their whole sectors. The length stays.
+	// Punch zeroes n bytes at off and frees the fully covered sectors. The length is unchanged.
 	Punch(ctx context.Context, id ID, s Stamp, off, n int64) error
-	// Remove deletes the chunk. To delete what does not exist is no error.
+	// Remove deletes the chunk. It is idempotent.
 	Remove(ctx context.Context, id ID) error
-	// Stat describes the chunk, or returns ErrNotFound.
+	// Stat returns the chunk's attributes, or ErrNotFound.
 	Stat(ctx context.Context, id ID) (Info, error)
-	// Walk calls fn for each chunk with an id greater than after, in order, until fn returns an error, which it returns.
-	// Chunks may come and go meanwhile.
+	// Walk calls fn in ID order for each chunk whose ID is greater than after. It stops at the
+	// first error from fn and returns it. Chunks may be created and removed during the walk.
 	Walk(ctx context.Context, after ID, fn func(Info) error) error
-	// Extents returns the written ranges of the chunk, in order, merged, in whole sectors, cut to what lies between off and
-	// off+n and before the chunk's end.
+	// Extents returns the allocated ranges of the chunk at sector granularity, sorted and
+	// coalesced, and clipped to [off, off+n) and to the chunk's length.
 	Extents(ctx context.Context, id ID, off, n int64) ([]Extent, error)
-	// Sync returns when every change answered before it was called would survive a loss of power.
+	// Sync makes all mutations acknowledged before the call durable against power loss.
 	Sync(ctx context.Context) error
 	Usage() Usage
 	Close() error
@@ -131,12 +150,13 @@ func (e *Extent) Code(c *codec.Coder) {
 	codec.Int(c, &e.Len)
 }
 
-// CheckRange returns EINVAL for a range that begins or ends before byte 0 and EFBIG for one that reaches beyond [LengthMax].
+// CheckRange returns EINVAL if off or n is negative, and EFBIG if the range extends beyond
+// [MaxLength].
 func CheckRange(off, n int64) error {
 	switch {
 	case off < 0 || n < 0:
 		return syscall.EINVAL
-	case off > LengthMax || n > LengthMax-off:
+	case off > MaxLength || n > MaxLength-off:
 		return syscall.EFBIG
 	}
 	return nil

@@ -25,10 +25,10 @@ const (
 	opWalk
 	opMap
 	opSync
-	operations
+	numOperations
 )
 
-var operationNames = [operations]string{"read", "write", "truncate", "punch", "remove", "stat", "walk", "map", "sync"}
+var operationNames = [numOperations]string{"read", "write", "truncate", "punch", "remove", "stat", "walk", "map", "sync"}
 
 type outcome int
 
@@ -41,10 +41,10 @@ const (
 	outcomeCancelled
 	outcomeInvalid
 	outcomeError
-	outcomes
+	numOutcomes
 )
 
-var outcomeNames = [outcomes]string{"ok", "not_found", "corrupt", "no_space", "failed", "cancelled", "invalid", "error"}
+var outcomeNames = [numOutcomes]string{"ok", "not_found", "corrupt", "no_space", "failed", "cancelled", "invalid", "error"}
 
 func outcomeOf(err error) outcome {
 	switch {
@@ -66,16 +66,16 @@ func outcomeOf(err error) outcome {
 	return outcomeError
 }
 
-// instrumented counts what passes through a store.
+// instrumented is a Store decorator that records metrics.
 type instrumented struct {
 	Store
 	readBytes, writeBytes, corrupt *metrics.Counter
 
-	counts  [operations][outcomes]*metrics.Counter
-	seconds [operations]*metrics.Histogram
+	counts  [numOperations][numOutcomes]*metrics.Counter
+	seconds [numOperations]*metrics.Histogram
 }
 
-// Instrument returns store with its operations, their times and the bytes of its callers' data counted in reg.
+// Instrument wraps store to record operation counts, latencies, payload bytes and usage in reg.
 func Instrument(store Store, reg prometheus.Registerer) Store {
 	counters := func(name, help string, labels ...string) *metrics.CounterVec {
 		c := metrics.NewCounterVec(prometheus.Opts{Name: "benchfs_chunkstore_" + name, Help: help}, labels...)
@@ -84,13 +84,13 @@ func Instrument(store Store, reg prometheus.Registerer) Store {
 	}
 	s := &instrumented{
 		Store:      store,
-		readBytes:  counters("read_bytes_total", "Bytes of data given to readers.").With(),
-		writeBytes: counters("write_bytes_total", "Bytes of data taken from writers.").With(),
-		corrupt:    counters("corrupt_sectors_total", "Sectors read that did not match their checksums.").With(),
+		readBytes:  counters("read_bytes_total", "Payload bytes read from chunks.").With(),
+		writeBytes: counters("write_bytes_total", "Payload bytes written to chunks.").With(),
+		corrupt:    counters("corrupt_sectors_total", "Sectors that failed checksum verification on read.").With(),
 	}
-	counts := counters("operations_total", "Operations on chunks by outcome.", "op", "code")
+	counts := counters("operations_total", "Chunk operations by outcome.", "op", "code")
 	seconds := metrics.NewHistogramVec(metrics.HistogramOpts{
-		Name: "benchfs_chunkstore_operation_seconds", Help: "Time that operations on chunks took.",
+		Name: "benchfs_chunkstore_operation_seconds", Help: "Latency of chunk operations.",
 	}, "op")
 	for op, name := range operationNames {
 		s.seconds[op] = seconds.With(name)
@@ -99,7 +99,7 @@ func Instrument(store Store, reg prometheus.Registerer) Store {
 		}
 	}
 	reg.MustRegister(seconds, usageGauge(store, "used_bytes", "Bytes allocated by chunks.", func(u Usage) int64 { return u.Used }),
-		usageGauge(store, "capacity_bytes", "Bytes that chunks may take.", func(u Usage) int64 { return u.Capacity }),
+		usageGauge(store, "capacity_bytes", "Total capacity for chunks in bytes.", func(u Usage) int64 { return u.Capacity }),
 		usageGauge(store, "chunks", "Chunks stored.", func(u Usage) int64 { return u.Chunks }))
 	return s
 }
@@ -109,16 +109,16 @@ func usageGauge(store Store, name, help string, value func(Usage) int64) prometh
 		func() float64 { return float64(value(store.Usage())) })
 }
 
-// done counts an operation that began at start.
-func (s *instrumented) done(ctx context.Context, op operation, start time.Time, err error) error {
+// observe records an operation that began at start, and returns err.
+func (s *instrumented) observe(ctx context.Context, op operation, start time.Time, err error) error {
 	elapsed := time.Since(start)
 	s.seconds[op].Observe(int64(elapsed))
 	zones.Spend(ctx, zones.Disk, elapsed)
 	s.counts[op][outcomeOf(err)].Inc()
 	if err != nil {
-		var damage *DamageError // on the heap
-		if errors.As(err, &damage) {
-			s.corrupt.Add(uint64(damage.Range.Len / SectorBytes))
+		var corruption *CorruptionError // escapes to the heap, so only declared on error
+		if errors.As(err, &corruption) {
+			s.corrupt.Add(uint64(corruption.Range.Len / SectorBytes))
 		}
 	}
 	return err
@@ -128,7 +128,7 @@ func (s *instrumented) ReadAt(ctx context.Context, id ID, p []byte, off int64) (
 	start := time.Now()
 	n, err := s.Store.ReadAt(ctx, id, p, off)
 	s.readBytes.Add(uint64(n))
-	return n, s.done(ctx, opRead, start, err)
+	return n, s.observe(ctx, opRead, start, err)
 }
 
 func (s *instrumented) WriteAt(ctx context.Context, id ID, stamp Stamp, p []byte, off int64) error {
@@ -137,33 +137,33 @@ func (s *instrumented) WriteAt(ctx context.Context, id ID, stamp Stamp, p []byte
 	if err == nil {
 		s.writeBytes.Add(uint64(len(p)))
 	}
-	return s.done(ctx, opWrite, start, err)
+	return s.observe(ctx, opWrite, start, err)
 }
 
 func (s *instrumented) Truncate(ctx context.Context, id ID, stamp Stamp, size int64) error {
 	start := time.Now()
-	return s.done(ctx, opTruncate, start, s.Store.Truncate(ctx, id, stamp, size))
+	return s.observe(ctx, opTruncate, start, s.Store.Truncate(ctx, id, stamp, size))
 }
 
 func (s *instrumented) Punch(ctx context.Context, id ID, stamp Stamp, off, n int64) error {
 	start := time.Now()
-	return s.done(ctx, opPunch, start, s.Store.Punch(ctx, id, stamp, off, n))
+	return s.observe(ctx, opPunch, start, s.Store.Punch(ctx, id, stamp, off, n))
 }
 
 func (s *instrumented) Remove(ctx context.Context, id ID) error {
 	start := time.Now()
-	return s.done(ctx, opRemove, start, s.Store.Remove(ctx, id))
+	return s.observe(ctx, opRemove, start, s.Store.Remove(ctx, id))
 }
 
 func (s *instrumented) Stat(ctx context.Context, id ID) (Info, error) {
 	start := time.Now()
 	info, err := s.Store.Stat(ctx, id)
-	return info, s.done(ctx, opStat, start, err)
+	return info, s.observe(ctx, opStat, start, err)
 }
 
 func (s *instrumented) Walk(ctx context.Context, after ID, fn func(Info) error) error {
 	start := time.Now()
-	var stop error // of a caller who has seen enough, which is no fault of the store
+	var stop error // an error from fn ends the walk but is not a store failure
 	err := s.Store.Walk(ctx, after, func(i Info) error {
 		stop = fn(i)
 		return stop
@@ -172,17 +172,17 @@ func (s *instrumented) Walk(ctx context.Context, after ID, fn func(Info) error) 
 	if stop != nil {
 		outcome = nil
 	}
-	_ = s.done(ctx, opWalk, start, outcome)
+	_ = s.observe(ctx, opWalk, start, outcome)
 	return err
 }
 
 func (s *instrumented) Extents(ctx context.Context, id ID, off, n int64) ([]Extent, error) {
 	start := time.Now()
 	list, err := s.Store.Extents(ctx, id, off, n)
-	return list, s.done(ctx, opMap, start, err)
+	return list, s.observe(ctx, opMap, start, err)
 }
 
 func (s *instrumented) Sync(ctx context.Context) error {
 	start := time.Now()
-	return s.done(ctx, opSync, start, s.Store.Sync(ctx))
+	return s.observe(ctx, opSync, start, s.Store.Sync(ctx))
 }

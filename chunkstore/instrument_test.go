@@ -19,8 +19,8 @@ func TestInstrumentedStore(t *testing.T) {
 	}})
 }
 
-// values returns what reg has gathered, without zeros and histograms, as name and label values.
-func values(t *testing.T, reg *prometheus.Registry) map[string]float64 {
+// gatherValues returns the non-zero counters and gauges in reg, keyed by name and label values.
+func gatherValues(t *testing.T, reg *prometheus.Registry) map[string]float64 {
 	t.Helper()
 	families, err := reg.Gather()
 	if err != nil {
@@ -45,22 +45,22 @@ func TestInstrumentCountsPayload(t *testing.T) {
 	reg := prometheus.NewRegistry()
 	s, id, ctx := chunkstore.Instrument(memstore.New(8192), reg), chunkstore.ID{Ino: 1}, t.Context()
 	p := make([]byte, 100)
-	_ = s.WriteAt(ctx, id, chunkstore.At(1), p, 7)
-	_ = s.WriteAt(ctx, id, chunkstore.At(1), p[:50], 0)
-	_ = s.WriteAt(ctx, id, chunkstore.At(1), make([]byte, 9000), 0) // does not fit
-	_, _ = s.ReadAt(ctx, id, p, 100)                                // seven bytes are left there
+	_ = s.WriteAt(ctx, id, chunkstore.AtVersion(1), p, 7)
+	_ = s.WriteAt(ctx, id, chunkstore.AtVersion(1), p[:50], 0)
+	_ = s.WriteAt(ctx, id, chunkstore.AtVersion(1), make([]byte, 9000), 0) // does not fit
+	_, _ = s.ReadAt(ctx, id, p, 100)                                       // short read of seven bytes
 	_, _ = s.ReadAt(ctx, chunkstore.ID{Ino: 2}, p, 0)
 	_ = s.Sync(ctx)
-	enough := errors.New("seen enough")
-	if err := s.Walk(ctx, chunkstore.ID{}, func(chunkstore.Info) error { return enough }); !errors.Is(err, enough) {
-		t.Errorf("Walk = %v, want %v", err, enough)
+	errStop := errors.New("stop walk")
+	if err := s.Walk(ctx, chunkstore.ID{}, func(chunkstore.Info) error { return errStop }); !errors.Is(err, errStop) {
+		t.Errorf("Walk = %v, want %v", err, errStop)
 	}
 	want := map[string]float64{
 		"write_bytes_total": 150, "read_bytes_total": 7, "used_bytes": 4096, "capacity_bytes": 8192, "chunks": 1,
 		"operations_total ok write": 2, "operations_total no_space write": 1, "operations_total ok read": 1,
 		"operations_total not_found read": 1, "operations_total ok sync": 1, "operations_total ok walk": 1,
 	}
-	if got := values(t, reg); !maps.Equal(got, want) {
+	if got := gatherValues(t, reg); !maps.Equal(got, want) {
 		t.Errorf("got %v\nwant %v", got, want)
 	}
 }

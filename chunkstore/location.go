@@ -6,27 +6,27 @@ import (
 	"github.com/benchfs/benchfs/internal/codec"
 )
 
-// Location tells where a range of a chunk lies, for readers on the store's machine that read its files themselves. It holds until the
-// chunk changes, or the store moves it.
+// Location maps a range of a chunk to the store's data files, for short-circuit reads by local
+// clients. It is valid until the chunk is mutated or the store relocates its sectors.
 type Location struct {
-	Length int64 // of the chunk
-	Runs   []Run // in order; between them are holes
+	Length int64 // chunk length in bytes
+	Runs   []Run // sorted; gaps between runs are holes
 	Sums   []byte
 }
 
-// Run is some sectors in a row, in one file of the store.
+// Run is a range of a chunk's sectors that is contiguous in one data file.
 type Run struct {
-	First  uint32 // sector of the chunk
+	First  uint32 // first sector within the chunk
 	Count  uint32
-	File   uint32 // of the store, or NoFile
-	Sector uint32 // of the file
-	Page   []byte // with NoFile, the only sector's content up to its last byte that is not 0
+	File   uint32 // data file number, or NoFile
+	Sector uint32 // first sector within the data file
+	Page   []byte // for NoFile, the contents of the single sector without trailing zeros
 }
 
-// NoFile stands for a sector that lies in no file of its own yet.
+// NoFile marks a staged sector, which has not been written to a data file yet.
 const NoFile = ^uint32(0)
 
-// End returns the sector of the chunk that follows.
+// End returns the first chunk sector after the run.
 func (r *Run) End() uint32 { return r.First + r.Count }
 
 // Code implements [codec.Message].
@@ -51,8 +51,8 @@ func (r *Run) Code(c *codec.Coder) {
 	codec.Uint(c, &r.File)
 	codec.Uint(c, &r.Sector)
 	c.Blob(&r.Page)
-	if c.Decoding() && (r.Count == 0 || r.Count > LengthMax/SectorBytes || r.First > LengthMax/SectorBytes || len(r.Page) > SectorBytes || r.File == NoFile && r.Count > 1) {
-		c.Fail("run of %d sectors from %d", r.Count, r.First)
+	if c.Decoding() && (r.Count == 0 || r.Count > MaxLength/SectorBytes || r.First > MaxLength/SectorBytes || len(r.Page) > SectorBytes || r.File == NoFile && r.Count > 1) {
+		c.Fail("invalid run of %d sectors at sector %d", r.Count, r.First)
 	}
 }
 

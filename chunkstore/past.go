@@ -6,178 +6,182 @@ import (
 	"github.com/benchfs/benchfs/internal/codec"
 )
 
-// Ticket names a change that a client asks for, so that it acts once however often it is sent. Numbers are the client's clock in
-// nanoseconds and never fall, so those of several clients are in order, more or less; nothing but speed depends on how well.
+// RequestID identifies a client's mutation, which makes retries idempotent. Number is taken from
+// the client's clock in nanoseconds and never decreases, so the numbers of different clients are
+// roughly ordered. Clock skew affects performance but not correctness.
 type Ticket struct {
-	Client uint64 // 0 for changes that no client asks for
+	Client uint64 // 0 for internal mutations, which are not deduplicated
 	Number uint64
-	Done   uint64 // the client waits for none of its changes with smaller numbers any more
+	Done   uint64 // the client will not retry requests with lower numbers
 }
 
 // Code implements [codec.Message].
-func (t *Ticket) Code(c *codec.Coder) {
-	codec.Uint(c, &t.Client)
-	codec.Uint(c, &t.Number)
-	open := t.Number - t.Done // is small
-	codec.Uint(c, &open)
-	if c.Decoding() { // several may encode one at a time
-		t.Done = t.Number - open
+func (id *Ticket) Code(c *codec.Coder) {
+	codec.Uint(c, &id.Client)
+	codec.Uint(c, &id.Number)
+	delta := id.Number - id.Done // encodes as a short varint
+	codec.Uint(c, &delta)
+	if c.Decoding() { // encoding must not write: it may run concurrently
+		id.Done = id.Number - delta
 	}
 }
 
-// Stamp is what a change leaves with its chunk besides data.
+// Stamp is the metadata that a mutation stores atomically with its data.
 type Stamp struct {
 	Version uint64
-	Past    *Past // is added to what the chunk remembers, unless it is [Past.Whole]; nil for nothing
+	History *History // merged into the chunk's history (see [History.Merge]); may be nil
 }
 
 // Code implements [codec.Message].
 func (s *Stamp) Code(c *codec.Coder) {
 	codec.Uint(c, &s.Version)
-	past := s.Past != nil
-	if c.Bool(&past); !past {
+	hasHistory := s.History != nil
+	if c.Bool(&hasHistory); !hasHistory {
 		return
 	}
 	if c.Decoding() {
-		s.Past = &Past{}
+		s.History = &History{}
 	}
-	s.Past.Code(c)
+	s.History.Code(c)
 }
 
-// At returns the stamp of a change that is not a client's.
-func At(version uint64) Stamp { return Stamp{Version: version} }
+// AtVersion returns a Stamp that sets the version and records no client request.
+func AtVersion(version uint64) Stamp { return Stamp{Version: version} }
 
-// pastTickets is how many changes a chunk remembers. Of a client it has to remember only those whose answers the client may
-// still wait for, and the last one.
-const pastTickets = 256
+// maxHistory limits the request IDs stored per chunk. For each client, only the latest request and
+// those that may still be retried are needed.
+const maxHistory = 256
 
-// Past is what a chunk remembers of the changes that clients have asked for. It is never changed itself. A nil one remembers
-// nothing, because there was nothing.
-type Past struct {
-	Tickets []Ticket // in the order in which they were carried out
-	Floor   uint64   // changes with numbers up to this one may have been forgotten
-	whole   bool     // it replaces what a chunk remembers
+// History records the client requests recently applied to a chunk, to detect duplicates. It is
+// immutable. A nil History is valid and means that no request has been applied.
+type History struct {
+	Requests []Ticket // in the order applied
+	Floor    uint64   // requests numbered up to Floor may have been evicted
+	replace  bool     // Merge replaces the existing history instead of adding to it
 }
 
-// Code implements [codec.Message]. One that is whole begins with a ticket of nobody.
-func (p *Past) Code(c *codec.Coder) {
-	codec.Uint(c, &p.Floor)
-	if !c.Decoding() && p.whole {
-		marked := slices.Concat([]Ticket{{}}, p.Tickets)
+// Code implements [codec.Message]. A replacement is marked by a leading zero RequestID.
+func (h *History) Code(c *codec.Coder) {
+	codec.Uint(c, &h.Floor)
+	if !c.Decoding() && h.replace {
+		marked := slices.Concat([]Ticket{{}}, h.Requests)
 		codec.Messages(c, &marked)
 		return
 	}
-	codec.Messages(c, &p.Tickets)
+	codec.Messages(c, &h.Requests)
 	if c.Decoding() {
-		if p.whole = len(p.Tickets) > 0 && p.Tickets[0] == (Ticket{}); p.whole {
-			p.Tickets = p.Tickets[1:]
+		if h.replace = len(h.Requests) > 0 && h.Requests[0] == (Ticket{}); h.replace {
+			h.Requests = h.Requests[1:]
 		}
 	}
-	if len(p.Tickets) > pastTickets {
-		c.Fail("%d changes remembered", len(p.Tickets))
+	if len(h.Requests) > maxHistory {
+		c.Fail("request history too long: %d entries", len(h.Requests))
 	}
 }
 
-// Memory is what a chunk knows of a change.
-type Memory uint8
+// RequestState is the result of looking up a request in a [History].
+type RequestState uint8
 
-// The kinds of Memory.
+// Request states.
 const (
-	Fresh     Memory = iota // it was never carried out
-	Applied                 // it was
-	Forgotten               // it is so old that nobody knows
+	NotApplied RequestState = iota // never applied
+	Applied                        // already applied
+	Expired                        // too old for the history; may or may not have been applied
 )
 
-// Find tells what is known of a change.
-func (p *Past) Find(t Ticket) Memory {
-	if p == nil || t.Client == 0 {
-		return Fresh
+// Lookup returns the state of a request.
+func (h *History) Lookup(id Ticket) RequestState {
+	if h == nil || id.Client == 0 {
+		return NotApplied
 	}
-	m := Fresh
-	if t.Number <= p.Floor {
-		m = Forgotten
+	state := NotApplied
+	if id.Number <= h.Floor {
+		state = Expired
 	}
-	for _, old := range p.Tickets {
+	for _, old := range h.Requests {
 		switch {
-		case old.Client != t.Client:
-		case old.Number == t.Number:
+		case old.Client != id.Client:
+		case old.Number == id.Number:
 			return Applied
-		case t.Number < old.Done:
-			m = Forgotten
+		case id.Number < old.Done:
+			state = Expired
 		}
 	}
-	return m
+	return state
 }
 
-// Whole returns p for a [Stamp] after which a chunk remembers that and nothing else.
-func (p *Past) Whole() *Past {
-	if p == nil {
-		return &Past{whole: true}
+// AsReplacement returns a copy of h that, in a [Stamp], replaces the chunk's history instead of
+// being added to it.
+func (h *History) AsReplacement() *History {
+	if h == nil {
+		return &History{replace: true}
 	}
-	return &Past{Tickets: p.Tickets, Floor: p.Floor, whole: true}
+	return &History{Requests: h.Requests, Floor: h.Floor, replace: true}
 }
 
-// Becoming returns p for a copy that is being overwritten by one which remembers other: of the changes that only one of them has, nobody
-// knows whether they are there.
-func (p *Past) Becoming(other *Past) *Past {
-	p, other = p.Whole(), other.Whole()
-	both := &Past{Floor: max(p.Floor, other.Floor), whole: true}
-	for _, t := range p.Tickets {
-		if other.settles(t) {
-			both.Tickets = append(both.Tickets, t)
+// Intersect returns the history for a replica with history h while it is being overwritten by a
+// replica with history other. A request applied to only one of the two may or may not be reflected
+// in the data, so it becomes [Expired].
+func (h *History) Intersect(other *History) *History {
+	h, other = h.AsReplacement(), other.AsReplacement()
+	both := &History{Floor: max(h.Floor, other.Floor), replace: true}
+	for _, id := range h.Requests {
+		if other.covers(id) {
+			both.Requests = append(both.Requests, id)
 		} else {
-			both.Floor = max(both.Floor, t.Number)
+			both.Floor = max(both.Floor, id.Number)
 		}
 	}
-	for _, t := range other.Tickets {
-		if !p.settles(t) {
-			both.Floor = max(both.Floor, t.Number)
+	for _, id := range other.Requests {
+		if !h.covers(id) {
+			both.Floor = max(both.Floor, id.Number)
 		}
 	}
 	return both
 }
 
-// With returns p after the changes of next.
-func (p *Past) With(next *Past) *Past {
+// Merge returns h extended by the requests in next, or only those if next is a replacement. The
+// oldest entries are evicted when the history is full.
+func (h *History) Merge(next *History) *History {
 	switch {
-	case next != nil && next.whole:
-		return &Past{Tickets: next.Tickets, Floor: next.Floor}
-	case p == nil:
+	case next != nil && next.replace:
+		return &History{Requests: next.Requests, Floor: next.Floor}
+	case h == nil:
 		return next
 	case next == nil:
-		return p
+		return h
 	}
-	all := &Past{Floor: max(p.Floor, next.Floor), Tickets: make([]Ticket, 0, len(p.Tickets)+len(next.Tickets))}
-	for _, t := range p.Tickets {
-		if !next.settles(t) {
-			all.Tickets = append(all.Tickets, t)
+	all := &History{Floor: max(h.Floor, next.Floor), Requests: make([]Ticket, 0, len(h.Requests)+len(next.Requests))}
+	for _, id := range h.Requests {
+		if !next.covers(id) {
+			all.Requests = append(all.Requests, id)
 		}
 	}
-	all.Tickets = append(all.Tickets, next.Tickets...)
-	for len(all.Tickets) > pastTickets {
-		all.Floor = max(all.Floor, all.Tickets[0].Number)
-		all.Tickets = all.Tickets[1:]
+	all.Requests = append(all.Requests, next.Requests...)
+	for len(all.Requests) > maxHistory {
+		all.Floor = max(all.Floor, all.Requests[0].Number)
+		all.Requests = all.Requests[1:]
 	}
 	return all
 }
 
-// settles reports whether p has t, or says that nobody waits for it any more.
-func (p *Past) settles(t Ticket) bool {
-	return slices.ContainsFunc(p.Tickets, func(n Ticket) bool { return n.Client == t.Client && (t.Number < n.Done || t.Number == n.Number) })
+// covers reports whether h contains the request or shows that it will not be retried.
+func (h *History) covers(id Ticket) bool {
+	return slices.ContainsFunc(h.Requests, func(n Ticket) bool { return n.Client == id.Client && (id.Number < n.Done || id.Number == n.Number) })
 }
 
-// Since returns p without the changes whose numbers are less than start, so that chunks at rest take little memory.
-func (p *Past) Since(start uint64) *Past {
-	if p == nil || !slices.ContainsFunc(p.Tickets, func(t Ticket) bool { return t.Number < start }) {
-		return p
+// PruneBefore returns h without the requests numbered below start, to save memory on idle chunks.
+func (h *History) PruneBefore(start uint64) *History {
+	if h == nil || !slices.ContainsFunc(h.Requests, func(id Ticket) bool { return id.Number < start }) {
+		return h
 	}
-	young := &Past{Floor: p.Floor}
-	for _, t := range p.Tickets {
-		if t.Number < start {
-			young.Floor = max(young.Floor, t.Number)
+	recent := &History{Floor: h.Floor}
+	for _, id := range h.Requests {
+		if id.Number < start {
+			recent.Floor = max(recent.Floor, id.Number)
 		} else {
-			young.Tickets = append(young.Tickets, t)
+			recent.Requests = append(recent.Requests, id)
 		}
 	}
-	return young
+	return recent
 }

@@ -8,63 +8,64 @@ import (
 	"github.com/benchfs/benchfs/internal/codec"
 )
 
-func one(client, number, done uint64) *Past {
-	return &Past{Tickets: []Ticket{{client, number, done}}}
+func historyOf(client, number, done uint64) *History {
+	return &History{Requests: []Ticket{{client, number, done}}}
 }
 
-func TestPast(t *testing.T) {
-	var p *Past
-	for _, next := range []*Past{one(1, 20, 10), one(2, 5, 5), one(1, 15, 10), nil, one(1, 40, 20)} {
-		p = p.With(next)
+func TestHistory(t *testing.T) {
+	var p *History
+	for _, next := range []*History{historyOf(1, 20, 10), historyOf(2, 5, 5), historyOf(1, 15, 10), nil, historyOf(1, 40, 20)} {
+		p = p.Merge(next)
 	}
 	for _, tt := range []struct {
 		name           string
 		client, number uint64
-		want           Memory
+		want           RequestState
 	}{
-		{"the last change", 1, 40, Applied},
-		{"one whose answer may be missing", 1, 20, Applied},
-		{"one that came late", 1, 30, Fresh},
-		{"one that the client has an answer to", 1, 15, Forgotten},
-		{"another client's", 2, 5, Applied},
-		{"another client's next", 2, 6, Fresh},
-		{"a new client's", 3, 1, Fresh},
-		{"no client's", 0, 1, Fresh},
+		{"latest request", 1, 40, Applied},
+		{"request that may still be retried", 1, 20, Applied},
+		{"delayed request", 1, 30, NotApplied},
+		{"completed request", 1, 15, Expired},
+		{"other client's request", 2, 5, Applied},
+		{"other client's next request", 2, 6, NotApplied},
+		{"new client", 3, 1, NotApplied},
+		{"internal mutation", 0, 1, NotApplied},
 	} {
-		if got := p.Find(Ticket{Client: tt.client, Number: tt.number, Done: tt.number}); got != tt.want {
+		if got := p.Lookup(Ticket{Client: tt.client, Number: tt.number, Done: tt.number}); got != tt.want {
 			t.Errorf("%s: %d, want %d", tt.name, got, tt.want)
 		}
 	}
-	if q := p.Since(20); q.Find(Ticket{Client: 2, Number: 5}) != Forgotten || q.Find(Ticket{Client: 1, Number: 20}) != Applied {
-		t.Errorf("without the oldest: %+v", q)
+	if q := p.PruneBefore(20); q.Lookup(Ticket{Client: 2, Number: 5}) != Expired || q.Lookup(Ticket{Client: 1, Number: 20}) != Applied {
+		t.Errorf("after PruneBefore: %+v", q)
 	}
-	var q Past
-	if err := codec.Decode(codec.Append(nil, p), &q); err != nil || !slices.Equal(q.Tickets, p.Tickets) || q.Floor != p.Floor {
+	var q History
+	if err := codec.Decode(codec.Append(nil, p), &q); err != nil || !slices.Equal(q.Requests, p.Requests) || q.Floor != p.Floor {
 		t.Errorf("decoded %+v, %v, want %+v", q, err, p)
 	}
 }
 
-// TestPastIsBounded lets more clients change a chunk than it can remember: whatever it does not know, it must not take for new.
-func TestPastIsBounded(t *testing.T) {
+// TestHistoryIsBounded overflows the history. Evicted requests must never be reported as
+// NotApplied.
+func TestHistoryIsBounded(t *testing.T) {
 	seed := rand.Uint64()
 	r := rand.New(rand.NewPCG(seed, 0))
-	var p *Past
+	var p *History
 	var all []Ticket
-	for i := range uint64(3 * pastTickets) {
+	for i := range uint64(3 * maxHistory) {
 		n := 1000 + i + r.Uint64N(50)
 		all = append(all, Ticket{Client: 1 + i, Number: n, Done: n})
-		p = p.With(&Past{Tickets: all[i:]})
+		p = p.Merge(&History{Requests: all[i:]})
 	}
 	known := 0
 	for _, x := range all {
-		switch p.Find(x) {
-		case Fresh:
-			t.Fatalf("%+v counts as new; seed %d", x, seed)
+		switch p.Lookup(x) {
+		case NotApplied:
+			t.Fatalf("evicted request %+v reported as not applied; seed %d", x, seed)
 		case Applied:
 			known++
 		}
 	}
-	if known != pastTickets {
-		t.Errorf("%d changes are known, want %d", known, pastTickets)
+	if known != maxHistory {
+		t.Errorf("history has %d requests, want %d", known, maxHistory)
 	}
 }

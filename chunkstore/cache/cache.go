@@ -1,6 +1,9 @@
-// Package cache keeps what was read of a chunk store in memory, so that reading it again needs no disk. While there is room it
-// keeps everything; once it is full, only what was read before within living memory takes the place of something else, so a
-// scan over all chunks drives nothing out.
+// Package cache is a write-through, in-memory read cache in front of a [chunkstore.Store].
+//
+// It admits every read until it is full. After that it admits only pages that were also read
+// recently, as tracked by ghost entries, which makes it scan-resistant. Eviction uses the
+// second-chance (CLOCK) policy. cache.go keeps the cache coherent with mutations; pages.go
+// implements admission and eviction.
 package cache
 
 import (
@@ -14,31 +17,35 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
-// Store is a [chunkstore.Store] before another. Changes go through to that one and are never answered earlier.
+// Store is a caching [chunkstore.Store]. Mutations are acknowledged only after the backing store
+// has completed them.
 type Store struct {
 	chunkstore.Store
 	counts zones.CacheCounts
 
 	mu     sync.Mutex
-	pages  pages
+	pages  pageSet
 	chunks map[chunkstore.ID]*chunk
 }
 
-// chunk is what the cache knows of a chunk. It exists while there are pages of it or somebody reads or changes it.
+// chunk is the per-chunk cache state. It exists while the chunk has cached pages or operations in
+// flight.
 type chunk struct {
-	pages   map[uint32]*page
-	length  int64 // -1 = unknown
-	users   int
-	changes int    // under way
-	epoch   uint64 // counts the changes
+	pages      map[uint32]*page
+	length     int64 // -1 if unknown
+	refs       int
+	mutations  int    // number in flight
+	generation uint64 // incremented when a mutation starts and when it ends
 }
 
-// New returns a cache of maxBytes before store, which it closes when it is closed itself; 0 turns it off.
+// New returns a cache of at most maxBytes in front of store; 0 disables caching. Closing the cache
+// closes store.
 func New(store chunkstore.Store, maxBytes int64) *Store {
-	return &Store{Store: store, chunks: map[chunkstore.ID]*chunk{}, pages: newPages(maxBytes)}
+	return &Store{Store: store, chunks: map[chunkstore.ID]*chunk{}, pages: newPageSet(maxBytes)}
 }
 
-// Numbers returns what became of reads, and how many bytes were read past the cache or from it.
+// Stats returns read counts by cache status, and the bytes read from the cache and from the backing
+// store.
 func (s *Store) Numbers() zones.CacheNumbers { return s.counts.Numbers() }
 
 // Bytes returns the memory in use.
@@ -48,7 +55,7 @@ func (s *Store) Bytes() int64 {
 	return s.pages.used
 }
 
-// Resize changes how much memory the cache may use.
+// Resize sets the memory limit in bytes, evicting pages as needed.
 func (s *Store) Resize(maxBytes int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -56,24 +63,25 @@ func (s *Store) Resize(maxBytes int64) {
 	s.evict()
 }
 
-// enter returns the entry of a chunk for somebody who calls leave later. s.mu is held for both.
-func (s *Store) enter(id chunkstore.ID) *chunk {
+// acquireChunk returns the entry for id, creating it if necessary. The caller must call
+// releaseChunk. Both require s.mu.
+func (s *Store) acquireChunk(id chunkstore.ID) *chunk {
 	c := s.chunks[id]
 	if c == nil {
 		c = &chunk{pages: map[uint32]*page{}, length: -1}
 		s.chunks[id] = c
 	}
-	c.users++
+	c.refs++
 	return c
 }
 
-func (s *Store) leave(id chunkstore.ID, c *chunk) {
-	c.users--
-	s.forget(id, c)
+func (s *Store) releaseChunk(id chunkstore.ID, c *chunk) {
+	c.refs--
+	s.dropIfUnused(id, c)
 }
 
-func (s *Store) forget(id chunkstore.ID, c *chunk) {
-	if c.users == 0 && len(c.pages) == 0 {
+func (s *Store) dropIfUnused(id chunkstore.ID, c *chunk) {
+	if c.refs == 0 && len(c.pages) == 0 {
 		delete(s.chunks, id)
 	}
 }
@@ -86,139 +94,140 @@ func (s *Store) ReadAt(ctx context.Context, id chunkstore.ID, p []byte, off int6
 		s.counts.Done(zones.Bypass, 0)
 		return s.Store.ReadAt(ctx, id, p, off)
 	}
-	c := s.enter(id)
-	if held, n, ok := c.hold(off, len(p)); ok {
-		s.leave(id, c)
+	c := s.acquireChunk(id)
+	if pinned, n, ok := c.pinRange(off, len(p)); ok {
+		s.releaseChunk(id, c)
 		s.mu.Unlock()
 		s.counts.Done(zones.Hit, int64(n))
-		held.copyTo(p[:n], off)
+		pinned.copyTo(p[:n], off)
 		if n < len(p) {
 			return n, io.EOF
 		}
 		return n, nil
 	}
-	epoch, changing := c.epoch, c.changes > 0
+	generation, mutating := c.generation, c.mutations > 0
 	s.mu.Unlock()
 	n, err := s.Store.ReadAt(ctx, id, p, off)
 	outcome := zones.Updating
-	if !changing && (err == nil || errors.Is(err, io.EOF)) {
-		outcome = s.admit(ctx, id, c, epoch, p[:n], off)
+	if !mutating && (err == nil || errors.Is(err, io.EOF)) {
+		outcome = s.admit(ctx, id, c, generation, p[:n], off)
 	}
 	s.counts.Done(outcome, int64(n))
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.leave(id, c)
+	s.releaseChunk(id, c)
 	return n, err
 }
 
-// admit keeps what was read, unless the chunk was changed since.
-func (s *Store) admit(ctx context.Context, id chunkstore.ID, c *chunk, epoch uint64, p []byte, off int64) zones.CacheStatus {
+// admit offers p to the cache, unless the chunk has been mutated since the given generation.
+func (s *Store) admit(ctx context.Context, id chunkstore.ID, c *chunk, generation uint64, p []byte, off int64) zones.CacheStatus {
 	info, err := s.Store.Stat(ctx, id)
 	if err != nil {
 		return zones.Updating
 	}
 	s.mu.Lock()
-	if c.epoch != epoch {
+	if c.generation != generation {
 		s.mu.Unlock()
 		return zones.Updating
 	}
 	c.length = info.Length
-	wanted := s.pages.wanted(id, c, piecesOf(p, off, info.Length))
+	admitted := s.pages.selectAdmitted(id, c, splitFragments(p, off, info.Length))
 	s.mu.Unlock()
-	if len(wanted) == 0 {
+	if len(admitted) == 0 {
 		return zones.Scarce
 	}
-	for i := range wanted {
-		wanted[i].fill(p, off)
+	for i := range admitted {
+		admitted[i].fill(p, off)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if c.epoch != epoch {
-		for _, w := range wanted {
-			w.buf.Release()
+	if c.generation != generation {
+		for _, frag := range admitted {
+			frag.buf.Release()
 		}
 		return zones.Updating
 	}
-	for _, w := range wanted {
-		s.pages.link(id, c, w)
+	for _, frag := range admitted {
+		s.pages.insert(id, c, frag)
 	}
 	s.evict()
 	return zones.Miss
 }
 
-// evict makes the cache as small as it must be. s.mu is held.
+// evict drops pages until the cache is within its limit. s.mu must be held.
 func (s *Store) evict() {
-	for p := s.pages.victim(); p != nil; p = s.pages.victim() {
+	for p := s.pages.nextVictim(); p != nil; p = s.pages.nextVictim() {
 		c := s.chunks[p.id]
-		s.pages.unlink(c, p)
-		s.forget(p.id, c)
+		s.pages.remove(c, p)
+		s.dropIfUnused(p.id, c)
 	}
 }
 
-// smallBytes is the size of chunks that are kept when they are written: many small files are read soon after, and each would cost a
-// transfer of its own.
+// smallBytes is the largest write at offset 0 that is cached on write. Small files are often read
+// soon after being written, and each would cost a separate disk read.
 const smallBytes = 64 << 10
 
-// change lets do change a chunk. Nothing of the bytes from off to end is answered from memory until it has returned. A chunk that is now
-// as whole has it may be kept.
-func (s *Store) change(id chunkstore.ID, off, end int64, whole []byte, do func() error) error {
+// mutate invalidates the bytes [off, end) and calls do. Reads bypass the cache until do returns. If
+// data is not empty, it holds the bytes written and may be cached.
+func (s *Store) mutate(id chunkstore.ID, off, end int64, data []byte, do func() error) error {
 	s.mu.Lock()
-	c := s.enter(id)
-	c.changes++
-	c.epoch++
-	alone, begun := c.changes == 1, c.epoch // of two at a time, the one that returns last may not have been the last
+	c := s.acquireChunk(id)
+	c.mutations++
+	c.generation++
+	// Concurrent mutations may return in a different order than they were applied in.
+	exclusive, startGen := c.mutations == 1, c.generation
 	c.length = -1
-	for unit, p := range c.pages {
-		if at := int64(unit) * pageBytes; at < end && off < at+pageBytes {
-			s.pages.unlink(c, p)
+	for index, p := range c.pages {
+		if at := int64(index) * pageBytes; at < end && off < at+pageBytes {
+			s.pages.remove(c, p)
 		}
 	}
 	s.mu.Unlock()
 	err := do()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	c.changes--
-	c.epoch++
-	switch epoch := c.epoch; {
-	case c.changes > 0:
-	case len(whole) > 0 && err == nil && s.pages.limit > 0 && alone && epoch == begun+1:
+	c.mutations--
+	c.generation++
+	switch generation := c.generation; {
+	case c.mutations > 0:
+	case len(data) > 0 && err == nil && s.pages.limit > 0 && exclusive && generation == startGen+1:
 		s.mu.Unlock()
-		s.admit(context.Background(), id, c, epoch, whole, off)
+		s.admit(context.Background(), id, c, generation, data, off)
 		s.mu.Lock()
 	case len(c.pages) > 0:
 		s.mu.Unlock()
 		info, err := s.Store.Stat(context.Background(), id)
 		s.mu.Lock()
-		if err == nil && c.epoch == epoch {
-			c.length = info.Length // so that what is left of the pages can be used again
+		if err == nil && c.generation == generation {
+			c.length = info.Length // makes the remaining pages usable again
 		}
 	}
-	s.leave(id, c)
+	s.releaseChunk(id, c)
 	return err
 }
 
 // WriteAt implements [chunkstore.Store].
 func (s *Store) WriteAt(ctx context.Context, id chunkstore.ID, stamp chunkstore.Stamp, p []byte, off int64) error {
-	var whole []byte
+	var data []byte
 	if off == 0 && len(p) <= smallBytes {
-		whole = p
+		data = p
 	}
-	return s.change(id, off, off+int64(len(p)), whole, func() error { return s.Store.WriteAt(ctx, id, stamp, p, off) })
+	return s.mutate(id, off, off+int64(len(p)), data, func() error { return s.Store.WriteAt(ctx, id, stamp, p, off) })
 }
 
 // Truncate implements [chunkstore.Store].
 func (s *Store) Truncate(ctx context.Context, id chunkstore.ID, stamp chunkstore.Stamp, size int64) error {
-	return s.change(id, size, chunkstore.LengthMax, nil, func() error { return s.Store.Truncate(ctx, id, stamp, size) })
+	return s.mutate(id, size, chunkstore.MaxLength, nil, func() error { return s.Store.Truncate(ctx, id, stamp, size) })
 }
 
 // Punch implements [chunkstore.Store].
 func (s *Store) Punch(ctx context.Context, id chunkstore.ID, stamp chunkstore.Stamp, off, n int64) error {
-	return s.change(id, off, off+n, nil, func() error { return s.Store.Punch(ctx, id, stamp, off, n) })
+	return s.mutate(id, off, off+n, nil, func() error { return s.Store.Punch(ctx, id, stamp, off, n) })
 }
 
 // Remove implements [chunkstore.Store].
 func (s *Store) Remove(ctx context.Context, id chunkstore.ID) error {
-	return s.change(id, 0, chunkstore.LengthMax, nil, func() error { return s.Store.Remove(ctx, id) })
+	return s.mutate(id, 0, chunkstore.MaxLength, nil, func() error { return s.Store.Remove(ctx, id) })
 }
 
 // Close implements [chunkstore.Store].
@@ -227,14 +236,14 @@ func (s *Store) Close() error {
 	return s.Store.Close()
 }
 
-// held is pages that nobody can take away.
-type held struct {
+// pinnedPages holds references to consecutive pages, keeping their buffers valid across eviction.
+type pinnedPages struct {
 	first uint32
 	pages []*bufpool.Buffer
 }
 
-// copyTo fills p, which begins at byte off of the chunk, and lets the pages go.
-func (h held) copyTo(p []byte, off int64) {
+// copyTo fills p, which starts at byte off of the chunk, and unpins the pages.
+func (h pinnedPages) copyTo(p []byte, off int64) {
 	at := off - int64(h.first)*pageBytes
 	for _, b := range h.pages {
 		p = p[copy(p, b.B[at:]):]

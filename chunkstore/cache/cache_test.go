@@ -13,7 +13,7 @@ import (
 )
 
 func TestStore(t *testing.T) {
-	for name, size := range map[string]int64{"roomy": 64 << 20, "crowded": 48 << 10, "off": 0} {
+	for name, size := range map[string]int64{"large": 64 << 20, "small": 48 << 10, "off": 0} {
 		t.Run(name, func(t *testing.T) {
 			storetest.Run(t, storetest.Harness{Open: func(_ testing.TB, maxBytes int64) chunkstore.Store {
 				return cache.New(memstore.New(maxBytes), size)
@@ -22,63 +22,63 @@ func TestStore(t *testing.T) {
 	}
 }
 
-// counting counts the reads that reach it.
-type counting struct {
+// countingStore counts the reads that reach the backing store.
+type countingStore struct {
 	chunkstore.Store
 	reads atomic.Int64
 }
 
-func (s *counting) ReadAt(ctx context.Context, id chunkstore.ID, p []byte, off int64) (int, error) {
+func (s *countingStore) ReadAt(ctx context.Context, id chunkstore.ID, p []byte, off int64) (int, error) {
 	s.reads.Add(1)
 	return s.Store.ReadAt(ctx, id, p, off)
 }
 
 const chunkBytes = 1 << 20
 
-// fixture is a cache for four chunks before a store of twenty.
+// fixture is a cache with capacity for four chunks in front of a store holding twenty.
 type fixture struct {
 	*testing.T
 	*cache.Store
-	below *counting
+	backing *countingStore
 }
 
 func newFixture(t *testing.T) fixture {
 	t.Helper()
-	below := &counting{Store: memstore.New(0)}
-	f := fixture{t, cache.New(below, 4*chunkBytes), below}
+	backing := &countingStore{Store: memstore.New(0)}
+	f := fixture{t, cache.New(backing, 4*chunkBytes), backing}
 	t.Cleanup(func() {
 		if err := f.Close(); err != nil || f.Bytes() != 0 {
-			t.Errorf("close: %v; %d bytes held", err, f.Bytes())
+			t.Errorf("close: %v; %d bytes still cached", err, f.Bytes())
 		}
 	})
 	for i := range 20 {
-		if err := f.WriteAt(t.Context(), chunkstore.ID{Index: uint64(i)}, chunkstore.At(1), bytes.Repeat([]byte{byte(i)}, chunkBytes), 0); err != nil {
+		if err := f.WriteAt(t.Context(), chunkstore.ID{Index: uint64(i)}, chunkstore.AtVersion(1), bytes.Repeat([]byte{byte(i)}, chunkBytes), 0); err != nil {
 			t.Fatal(err)
 		}
 	}
 	return f
 }
 
-// read reads chunk i in pieces of 64 KiB and returns how many of them came from the store below.
+// read reads chunk i in 64 KiB blocks and returns the number of cache misses.
 func (f fixture) read(i int) int64 {
 	f.Helper()
-	before, p := f.below.reads.Load(), make([]byte, 64<<10)
+	before, p := f.backing.reads.Load(), make([]byte, 64<<10)
 	for off := int64(0); off < chunkBytes; off += int64(len(p)) {
 		if n, err := f.ReadAt(f.Context(), chunkstore.ID{Index: uint64(i)}, p, off); n != len(p) || err != nil || p[0] != byte(i) {
 			f.Fatalf("ReadAt(%d, %d) = %d, %v, first byte %d", i, off, n, err, p[0])
 		}
 	}
-	return f.below.reads.Load() - before
+	return f.backing.reads.Load() - before
 }
 
-func TestScanDrivesNothingOut(t *testing.T) {
+func TestScanResistance(t *testing.T) {
 	f := newFixture(t)
 	for i := range 4 {
 		f.read(i)
 	}
 	for i := range 4 {
 		if n := f.read(i); n != 0 {
-			t.Errorf("%d reads of chunk %d went to the store though there was room for it", n, i)
+			t.Errorf("%d cache misses on chunk %d, which fits in the cache", n, i)
 		}
 	}
 	for i := 4; i < 20; i++ {
@@ -86,12 +86,12 @@ func TestScanDrivesNothingOut(t *testing.T) {
 	}
 	for i := range 4 {
 		if n := f.read(i); n != 0 {
-			t.Errorf("a scan has driven out %d pieces of chunk %d", n, i)
+			t.Errorf("scan evicted %d blocks of chunk %d", n, i)
 		}
 	}
 }
 
-func TestCacheFollowsWhatIsReadNow(t *testing.T) {
+func TestAdmitsNewWorkingSet(t *testing.T) {
 	f := newFixture(t)
 	for i := range 4 {
 		f.read(i)
@@ -100,37 +100,37 @@ func TestCacheFollowsWhatIsReadNow(t *testing.T) {
 		f.read(10)
 	}
 	if n := f.read(10); n != 0 {
-		t.Errorf("%d reads of a chunk that is read again and again went to the store", n)
+		t.Errorf("%d cache misses on a repeatedly read chunk", n)
 	}
 	if f.Bytes() > 4*chunkBytes {
-		t.Errorf("%d bytes held, %d allowed", f.Bytes(), 4*chunkBytes)
+		t.Errorf("%d bytes cached, limit %d", f.Bytes(), 4*chunkBytes)
 	}
 	f.Resize(chunkBytes)
 	if f.Bytes() > chunkBytes {
-		t.Errorf("%d bytes held after shrinking to %d", f.Bytes(), chunkBytes)
+		t.Errorf("%d bytes cached after shrinking to %d", f.Bytes(), chunkBytes)
 	}
 }
 
-// TestWriteKeepsTheRest overwrites a little of a cached chunk: only that is read again.
-func TestWriteKeepsTheRest(t *testing.T) {
+// TestWriteInvalidatesOnlyItsPages overwrites one byte of a cached chunk and expects a single miss.
+func TestWriteInvalidatesOnlyItsPages(t *testing.T) {
 	f := newFixture(t)
 	f.read(1)
-	if err := f.WriteAt(t.Context(), chunkstore.ID{Index: 1}, chunkstore.At(2), []byte{1}, chunkBytes/2); err != nil {
+	if err := f.WriteAt(t.Context(), chunkstore.ID{Index: 1}, chunkstore.AtVersion(2), []byte{1}, chunkBytes/2); err != nil {
 		t.Fatal(err)
 	}
 	if n := f.read(1); n != 1 {
-		t.Errorf("%d reads went to the store after one page was overwritten, want 1", n)
+		t.Errorf("%d cache misses after overwriting one page, want 1", n)
 	}
 }
 
-func TestSmallChunkIsReadWithoutTheStore(t *testing.T) {
-	below := &counting{Store: memstore.New(0)}
-	s := cache.New(below, chunkBytes)
+func TestSmallChunkIsCachedOnWrite(t *testing.T) {
+	backing := &countingStore{Store: memstore.New(0)}
+	s := cache.New(backing, chunkBytes)
 	defer s.Close()
 	small, id := bytes.Repeat([]byte{7}, 3901), chunkstore.ID{Ino: 1}
 	for version := range uint64(2) {
 		small[0] = byte(version)
-		if err := s.WriteAt(t.Context(), id, chunkstore.At(version+1), small, 0); err != nil {
+		if err := s.WriteAt(t.Context(), id, chunkstore.AtVersion(version+1), small, 0); err != nil {
 			t.Fatal(err)
 		}
 		got := make([]byte, len(small))
@@ -138,35 +138,35 @@ func TestSmallChunkIsReadWithoutTheStore(t *testing.T) {
 			t.Fatalf("ReadAt = %d, %v, first byte %d", n, err, got[0])
 		}
 	}
-	if n := below.reads.Load(); n > 0 {
-		t.Errorf("%d reads of what was just written", n)
+	if n := backing.reads.Load(); n > 0 {
+		t.Errorf("%d cache misses on a freshly written small chunk", n)
 	}
 }
 
-// overtaken has something happen after its first write and before that returns.
-type overtaken struct {
+// racingStore calls a hook after its first write is applied but before that write returns.
+type racingStore struct {
 	chunkstore.Store
-	meanwhile func()
+	hook func()
 }
 
-func (s *overtaken) WriteAt(ctx context.Context, id chunkstore.ID, stamp chunkstore.Stamp, p []byte, off int64) error {
-	if fn := s.meanwhile; fn != nil {
-		s.meanwhile = nil
+func (s *racingStore) WriteAt(ctx context.Context, id chunkstore.ID, stamp chunkstore.Stamp, p []byte, off int64) error {
+	if fn := s.hook; fn != nil {
+		s.hook = nil
 		defer fn()
 	}
 	return s.Store.WriteAt(ctx, id, stamp, p, off)
 }
 
-func TestOvertakenWriteIsNotKept(t *testing.T) {
-	below, id := &overtaken{Store: memstore.New(0)}, chunkstore.ID{Ino: 1}
-	s := cache.New(below, chunkBytes)
+func TestSupersededWriteIsNotCached(t *testing.T) {
+	backing, id := &racingStore{Store: memstore.New(0)}, chunkstore.ID{Ino: 1}
+	s := cache.New(backing, chunkBytes)
 	defer s.Close()
 	write := func(text string) {
-		if err := s.WriteAt(t.Context(), id, chunkstore.At(1), []byte(text), 0); err != nil {
+		if err := s.WriteAt(t.Context(), id, chunkstore.AtVersion(1), []byte(text), 0); err != nil {
 			t.Fatal(err)
 		}
 	}
-	below.meanwhile = func() { write("new") }
+	backing.hook = func() { write("new") }
 	write("old")
 	got := make([]byte, 3)
 	if _, err := s.ReadAt(t.Context(), id, got, 0); err != nil || string(got) != "new" {

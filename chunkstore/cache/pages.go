@@ -14,87 +14,90 @@ const (
 	pageBytes   = pageSectors * sectorBytes
 )
 
-// sectors is a set of the sectors of a page.
-type sectors uint8
+// sectorMask is a set of sectors within a page.
+type sectorMask uint8
 
-// page holds some sectors of a chunk.
+// page caches up to pageSectors sectors of a chunk.
 type page struct {
-	id    chunkstore.ID
-	unit  uint32 // the page's number in the chunk
-	valid sectors
-	hot   bool // read since it was last considered for eviction
-	buf   *bufpool.Buffer
-	place *list.Element
+	id         chunkstore.ID
+	index      uint32 // page number within the chunk
+	valid      sectorMask
+	referenced bool // read since it was last considered for eviction
+	buf        *bufpool.Buffer
+	elem       *list.Element
 }
 
-// piece is what a read has of a page.
-type piece struct {
-	unit  uint32
-	valid sectors
-	span  sectors // that are to have room: those of the page too
+// fragment is the part of a read that falls into one page.
+type fragment struct {
+	index uint32
+	valid sectorMask
+	span  sectorMask // sectors the buffer must fit: valid plus those already cached
 	buf   *bufpool.Buffer
 }
 
-// room returns the bytes of the memory for sectors, which are as many as the arena gives: small files take one sector each.
-func (v sectors) room() int64 {
+// bufferBytes returns the buffer size for the sectors in v, rounded up to a bufpool size class. A
+// small file thus occupies one sector rather than a full page.
+func (v sectorMask) bufferBytes() int64 {
 	return sectorBytes << bits.Len(uint(bits.Len8(uint8(v))-1))
 }
 
+// ghost identifies a page that was read but not admitted.
 type ghost struct {
-	id   chunkstore.ID
-	unit uint32
+	id    chunkstore.ID
+	index uint32
 }
 
-// pages is the memory of the cache, and what it remembers of pages it did not keep.
-type pages struct {
+// pageSet holds the cached pages and the ghost entries.
+type pageSet struct {
 	limit, used int64
-	order       list.List // of *page; those that came first, or were given another turn first, in front
+	order       list.List // eviction queue of *page; the next candidate is at the front
 
-	ghosts map[ghost]sectors // read once, and when
-	recent []ghost           // a ring
+	ghosts map[ghost]sectorMask // sectors that were read but not admitted
+	recent []ghost              // ring buffer of the keys of ghosts, for FIFO expiry
 	next   int
 }
 
-func newPages(limit int64) pages { return pages{limit: limit, ghosts: map[ghost]sectors{}} }
+func newPageSet(limit int64) pageSet { return pageSet{limit: limit, ghosts: map[ghost]sectorMask{}} }
 
-// piecesOf returns the whole sectors in p, which was read from byte off of a chunk of some length.
-func piecesOf(p []byte, off, length int64) []piece {
+// splitFragments groups the complete sectors of p by page. p starts at byte off of a chunk of the
+// given length.
+func splitFragments(p []byte, off, length int64) []fragment {
 	first := (off + sectorBytes - 1) / sectorBytes
 	end := (off + int64(len(p))) / sectorBytes
 	if off+int64(len(p)) == length {
 		end = (length + sectorBytes - 1) / sectorBytes
 	}
-	var list []piece
+	var list []fragment
 	for i := first; i < end; i++ {
-		unit, bit := uint32(i/pageSectors), sectors(1)<<(i%pageSectors)
-		if n := len(list); n > 0 && list[n-1].unit == unit {
+		index, bit := uint32(i/pageSectors), sectorMask(1)<<(i%pageSectors)
+		if n := len(list); n > 0 && list[n-1].index == index {
 			list[n-1].valid |= bit
 		} else {
-			list = append(list, piece{unit: unit, valid: bit})
+			list = append(list, fragment{index: index, valid: bit})
 		}
 	}
 	return list
 }
 
-// wanted returns those pieces that the cache should keep, and remembers the others.
-func (s *pages) wanted(id chunkstore.ID, c *chunk, all []piece) []piece {
+// selectAdmitted returns the fragments to cache and records ghost entries for the rejected ones.
+func (s *pageSet) selectAdmitted(id chunkstore.ID, c *chunk, all []fragment) []fragment {
 	keep := all[:0]
-	room := s.limit - s.used
+	free := s.limit - s.used
 	for _, p := range all {
-		g, old := ghost{id, p.unit}, c.pages[p.unit]
+		g, old := ghost{id, p.index}, c.pages[p.index]
 		p.span = p.valid
 		switch {
 		case old != nil && p.valid&^old.valid == 0:
-			old.hot = true
+			old.referenced = true
 			continue
 		case old != nil:
 			p.span |= old.valid
-		case room >= p.span.room():
-			room -= p.span.room()
+		case free >= p.span.bufferBytes():
+			free -= p.span.bufferBytes()
 		case s.ghosts[g]&p.valid != 0:
 			delete(s.ghosts, g)
 		default:
-			s.remember(g, p.valid)
+			s.addGhost(g, p.valid)
 			continue
 		}
 		keep = append(keep, p)
@@ -102,8 +105,9 @@ func (s *pages) wanted(id chunkstore.ID, c *chunk, all []piece) []piece {
 	return keep
 }
 
-// remember notes that sectors were read. The oldest note is dropped when there are as many as the cache has pages.
-func (s *pages) remember(g ghost, valid sectors) {
+// addGhost records a read that was not admitted. The number of ghosts is limited to the cache's
+// capacity in pages; the oldest is dropped first.
+func (s *pageSet) addGhost(g ghost, valid sectorMask) {
 	if old, ok := s.ghosts[g]; ok {
 		s.ghosts[g] = old | valid
 		return
@@ -121,62 +125,64 @@ func (s *pages) remember(g ghost, valid sectors) {
 	s.next++
 }
 
-// fill copies the piece's sectors from p, which begins at byte off of the chunk, to a buffer of its own.
-func (w *piece) fill(p []byte, off int64) {
-	w.buf = bufpool.Get(int(w.span.room()))
+// fill copies the fragment's sectors into a new buffer. p starts at byte off of the chunk.
+func (frag *fragment) fill(p []byte, off int64) {
+	frag.buf = bufpool.Get(int(frag.span.bufferBytes()))
 	for i := range pageSectors {
-		if w.valid&(1<<i) == 0 {
+		if frag.valid&(1<<i) == 0 {
 			continue
 		}
-		sector := w.buf.B[i*sectorBytes : (i+1)*sectorBytes]
-		from := int64(w.unit)*pageBytes + int64(i)*sectorBytes - off
+		sector := frag.buf.B[i*sectorBytes : (i+1)*sectorBytes]
+		from := int64(frag.index)*pageBytes + int64(i)*sectorBytes - off
 		clear(sector[copy(sector, p[from:]):])
 	}
 }
 
-// link gives the chunk a page, or adds to the one it has.
-func (s *pages) link(id chunkstore.ID, c *chunk, w piece) {
-	s.used += int64(len(w.buf.B))
-	if old := c.pages[w.unit]; old != nil {
-		old.valid &= 1<<(len(w.buf.B)/sectorBytes) - 1 // others may have come since there was room for all
+// insert adds a fragment to the chunk, merging it with an existing page.
+func (s *pageSet) insert(id chunkstore.ID, c *chunk, frag fragment) {
+	s.used += int64(len(frag.buf.B))
+	if old := c.pages[frag.index]; old != nil {
+		old.valid &= 1<<(len(frag.buf.B)/sectorBytes) - 1 // The page may have gained sectors since the buffer was sized.
 		for i := range pageSectors {
-			if old.valid&^w.valid&(1<<i) != 0 {
-				copy(w.buf.B[i*sectorBytes:(i+1)*sectorBytes], old.buf.B[i*sectorBytes:])
+			if old.valid&^frag.valid&(1<<i) != 0 {
+				copy(frag.buf.B[i*sectorBytes:(i+1)*sectorBytes], old.buf.B[i*sectorBytes:])
 			}
 		}
 		s.used -= int64(len(old.buf.B))
 		old.buf.Release()
-		old.buf, old.valid = w.buf, old.valid|w.valid
+		old.buf, old.valid = frag.buf, old.valid|frag.valid
 		return
 	}
-	p := &page{id: id, unit: w.unit, valid: w.valid, buf: w.buf}
-	p.place = s.order.PushBack(p)
-	c.pages[w.unit] = p
+	p := &page{id: id, index: frag.index, valid: frag.valid, buf: frag.buf}
+	p.elem = s.order.PushBack(p)
+	c.pages[frag.index] = p
 }
 
-func (s *pages) unlink(c *chunk, p *page) {
-	delete(c.pages, p.unit)
-	s.order.Remove(p.place)
+func (s *pageSet) remove(c *chunk, p *page) {
+	delete(c.pages, p.index)
+	s.order.Remove(p.elem)
 	s.used -= int64(len(p.buf.B))
 	p.buf.Release()
 }
 
-// victim returns the page to go next while there are too many, or nil. A page that was read gets another turn.
-func (s *pages) victim() *page {
+// nextVictim returns the next page to evict, or nil if the cache is within its limit. Referenced
+// pages get a second chance.
+func (s *pageSet) nextVictim() *page {
 	for s.used > max(s.limit, 0) {
 		p := s.order.Front().Value.(*page)
-		if !p.hot {
+		if !p.referenced {
 			return p
 		}
-		p.hot = false
-		s.order.MoveToBack(p.place)
+		p.referenced = false
+		s.order.MoveToBack(p.elem)
 	}
 	return nil
 }
 
-// hold returns the pages with n bytes from off, cut to the chunk's length, if all of that is there.
-func (c *chunk) hold(off int64, n int) (h held, got int, ok bool) {
-	if c.length < 0 || c.changes > 0 {
+// pinRange pins the pages for n bytes at off, clipped to the chunk's length. ok is false unless the
+// entire range is cached.
+func (c *chunk) pinRange(off int64, n int) (h pinnedPages, got int, ok bool) {
+	if c.length < 0 || c.mutations > 0 {
 		return h, 0, false
 	}
 	end := min(off+int64(n), c.length)
@@ -185,24 +191,24 @@ func (c *chunk) hold(off int64, n int) (h held, got int, ok bool) {
 	}
 	h.first = uint32(off / pageBytes)
 	last := uint32((end - 1) / pageBytes)
-	for unit := h.first; unit <= last; unit++ {
-		p := c.pages[unit]
-		if p == nil || needed(unit, off, end)&^p.valid != 0 {
-			return held{}, 0, false
+	for index := h.first; index <= last; index++ {
+		p := c.pages[index]
+		if p == nil || maskForRange(index, off, end)&^p.valid != 0 {
+			return pinnedPages{}, 0, false
 		}
 	}
-	for unit := h.first; unit <= last; unit++ {
-		p := c.pages[unit]
-		p.hot = true
+	for index := h.first; index <= last; index++ {
+		p := c.pages[index]
+		p.referenced = true
 		h.pages = append(h.pages, p.buf.Retain())
 	}
 	return h, int(end - off), true
 }
 
-// needed returns the sectors of a page that have bytes between off and end.
-func needed(unit uint32, off, end int64) sectors {
-	start := int64(unit) * pageBytes
+// maskForRange returns the sectors of a page that overlap the bytes [off, end).
+func maskForRange(index uint32, off, end int64) sectorMask {
+	start := int64(index) * pageBytes
 	from := max(0, off-start) / sectorBytes
 	to := min(pageBytes, end-start+sectorBytes-1) / sectorBytes
-	return sectors(1<<to - 1<<from)
+	return sectorMask(1<<to - 1<<from)
 }

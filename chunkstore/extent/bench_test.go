@@ -20,11 +20,12 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// benchBytes is what the disk benchmarks work on, so that neither a cache nor an allocation of the disk flatters them.
+// benchBytes is the working set, large enough that device caching and allocation do not inflate the
+// results.
 const benchBytes = 512 << 20
 
-// parallel runs do b.N times in all, from depth goroutines with a page-aligned buffer each.
-func parallel(b *testing.B, size, depth int, do func(i int, p []byte) error) {
+// runParallel calls do b.N times in total from depth goroutines, each with a page-aligned buffer.
+func runParallel(b *testing.B, size, depth int, do func(i int, p []byte) error) {
 	b.Helper()
 	b.SetBytes(int64(size))
 	var next atomic.Int64
@@ -46,8 +47,8 @@ func parallel(b *testing.B, size, depth int, do func(i int, p []byte) error) {
 	b.StopTimer()
 }
 
-// fio has fio carry out the same transfers for a second.
-func fio(b *testing.B, file, op string, size, depth int) {
+// runFio runs the equivalent fio workload for one second.
+func runFio(b *testing.B, file, op string, size, depth int) {
 	b.Helper()
 	if size < 4<<20 {
 		op = "rand" + op
@@ -73,7 +74,7 @@ func fio(b *testing.B, file, op string, size, depth int) {
 	b.ReportMetric((r.Jobs[0].Read.Bytes+r.Jobs[0].Write.Bytes)/1e6, "MB/s")
 }
 
-// BenchmarkDisk compares the store with each driver to the same transfers on a bare file, by this program and by fio.
+// BenchmarkDisk compares each driver with the same I/O on a raw file, issued from Go and by fio.
 func BenchmarkDisk(b *testing.B) {
 	const chunkBytes = 4 << 20
 	dir := os.Getenv("BENCHFS_BENCH_DIR")
@@ -82,11 +83,11 @@ func BenchmarkDisk(b *testing.B) {
 	}
 	raw, err := os.OpenFile(filepath.Join(dir, "raw"), os.O_CREATE|os.O_RDWR|syscall.O_DIRECT, 0o600)
 	if err != nil {
-		b.Skipf("no direct I/O here: %v", err)
+		b.Skipf("direct I/O unavailable: %v", err)
 	}
 	defer os.Remove(raw.Name())
 	defer raw.Close()
-	parallel(b, chunkBytes, 4, func(int, []byte) error { return nil }) // touches the buffers
+	runParallel(b, chunkBytes, 4, func(int, []byte) error { return nil }) // pre-fault the buffers
 	fill := func(write func(p []byte, off int64) error) {
 		p := bufpool.Get(chunkBytes)
 		defer p.Release()
@@ -104,7 +105,7 @@ func BenchmarkDisk(b *testing.B) {
 		defer s.Close()
 		stores[driver] = s
 		fill(func(p []byte, off int64) error {
-			return s.WriteAt(b.Context(), benchID(off, chunkBytes), chunkstore.At(1), p, 0)
+			return s.WriteAt(b.Context(), benchID(off, chunkBytes), chunkstore.AtVersion(1), p, 0)
 		})
 	}
 	for _, op := range []string{"read", "write"} {
@@ -113,11 +114,11 @@ func BenchmarkDisk(b *testing.B) {
 				for _, engine := range append([]string{"fio", "raw"}, driverNames()...) {
 					b.Run(fmt.Sprintf("%s/%dK/depth%d/%s", op, size>>10, depth, engine), func(b *testing.B) {
 						if engine == "fio" {
-							fio(b, raw.Name(), op, size, depth)
+							runFio(b, raw.Name(), op, size, depth)
 							return
 						}
 						s := stores[engine]
-						parallel(b, size, depth, func(i int, p []byte) error {
+						runParallel(b, size, depth, func(i int, p []byte) error {
 							off := int64(i) * int64(size) % benchBytes
 							if size < chunkBytes {
 								off = rand.Int64N(benchBytes/int64(size)) * int64(size)
@@ -131,7 +132,7 @@ func BenchmarkDisk(b *testing.B) {
 							case op == "read":
 								_, err = s.ReadAt(b.Context(), id, p, off%chunkBytes)
 							default:
-								err = s.WriteAt(b.Context(), id, chunkstore.At(1), p, off%chunkBytes)
+								err = s.WriteAt(b.Context(), id, chunkstore.AtVersion(1), p, off%chunkBytes)
 							}
 							if errors.Is(err, io.EOF) {
 								err = nil
@@ -149,22 +150,22 @@ func benchID(off, chunkBytes int64) chunkstore.ID {
 	return chunkstore.ID{Ino: 1, Index: uint64(off / chunkBytes)}
 }
 
-// populate gives the store chunks of one sector each, without their data.
+// populate creates single-sector chunks without writing their data.
 func populate(b *testing.B, s *Store, chunks int) {
 	b.Helper()
 	for i := range uint64(chunks) {
 		id := chunkstore.ID{Ino: posix.Ino(i / 4), Index: i % 4}
-		e := edit{gate: s.gates.enter(s.index, id, 0, 1), record: record{Kind: kindChange, ID: id, End: 1, Sums: []uint32{uint32(i)}}, charged: 1}
-		spans, err := s.claim(b.Context(), want{count: 1, near: nowhere})
+		e := mutation{rangeLock: s.locks.lock(s.index, id, 0, 1), record: record{Kind: kindUpdate, ID: id, End: 1, Sums: []uint32{uint32(i)}}, reserved: 1}
+		spans, err := s.allocateSectors(b.Context(), allocRequest{count: 1, near: noSector})
 		must(b, err)
 		s.used.Add(1)
 		e.Runs = runsOf(0, spans)
 		must(b, s.commit(&e, func(int64) int64 { return sectorBytes }))
-		s.gates.leave(e.gate, 0, 1)
+		s.locks.unlock(e.rangeLock, 0, 1)
 	}
 }
 
-// BenchmarkOpen opens a store of a million chunks, and prints what the index takes of memory.
+// BenchmarkOpen opens a store with a million chunks and reports the index memory per chunk.
 func BenchmarkOpen(b *testing.B) {
 	const chunks = 1 << 20
 	cfg := Config{Dir: b.TempDir()}

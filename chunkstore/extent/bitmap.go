@@ -2,15 +2,16 @@ package extent
 
 import "math/bits"
 
-// bitmap has a bit for each sector of a data file, set while the sector is taken or not yet part of the file.
+// bitmap has one bit per sector of a data file. A bit is set if the sector is allocated or beyond
+// the end of the file.
 type bitmap [fileSectors / 64]uint64
 
-// set marks the sectors from..to.
-func (b *bitmap) set(from, to int, taken bool) {
+// set marks the sectors [from, to) as used or free.
+func (b *bitmap) set(from, to int, used bool) {
 	for from < to {
 		n := min(64-from%64, to-from)
 		mask := (^uint64(0) >> (64 - n)) << (from % 64)
-		if taken {
+		if used {
 			b[from/64] |= mask
 		} else {
 			b[from/64] &^= mask
@@ -19,10 +20,10 @@ func (b *bitmap) set(from, to int, taken bool) {
 	}
 }
 
-// next returns the first sector from i on, below limit, that is taken or free as asked; limit when there is none.
-func (b *bitmap) next(i, limit int, taken bool) int {
+// next returns the first sector in [i, limit) in the given state, or limit if there is none.
+func (b *bitmap) next(i, limit int, used bool) int {
 	flip := ^uint64(0)
-	if taken {
+	if used {
 		flip = 0
 	}
 	for i < limit {
@@ -34,8 +35,8 @@ func (b *bitmap) next(i, limit int, taken bool) int {
 	return limit
 }
 
-// before returns the start of the free run that ends at i.
-func (b *bitmap) before(i int) int {
+// freeRunStart returns the start of the free run that ends at i.
+func (b *bitmap) freeRunStart(i int) int {
 	for i > 0 {
 		w := b[(i-1)/64] << (63 - (i-1)%64)
 		free := min(bits.LeadingZeros64(w), (i-1)%64+1)

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-// TestBitmap compares every answer with the same sectors kept one by one.
+// TestBitmap checks the bitmap against an array of booleans.
 func TestBitmap(t *testing.T) {
 	const limit = 1000
 	var b bitmap
@@ -14,27 +14,27 @@ func TestBitmap(t *testing.T) {
 	for range 2000 {
 		from := rng.IntN(limit)
 		to := min(limit, from+rng.IntN(200))
-		taken := rng.IntN(2) == 0
-		b.set(from, to, taken)
+		used := rng.IntN(2) == 0
+		b.set(from, to, used)
 		for i := from; i < to; i++ {
-			plain[i] = taken
+			plain[i] = used
 		}
 		i := rng.IntN(limit)
-		for _, taken := range []bool{true, false} {
+		for _, used := range []bool{true, false} {
 			want := i
-			for want < limit && plain[want] != taken {
+			for want < limit && plain[want] != used {
 				want++
 			}
-			if got := b.next(i, limit, taken); got != want {
-				t.Fatalf("next(%d, %v) = %d, want %d", i, taken, got, want)
+			if got := b.next(i, limit, used); got != want {
+				t.Fatalf("next(%d, %v) = %d, want %d", i, used, got, want)
 			}
 		}
 		want := i
 		for want > 0 && !plain[want-1] {
 			want--
 		}
-		if got := b.before(i); got != want {
-			t.Fatalf("before(%d) = %d, want %d", i, got, want)
+		if got := b.freeRunStart(i); got != want {
+			t.Fatalf("freeRunStart(%d) = %d, want %d", i, got, want)
 		}
 	}
 }

@@ -18,11 +18,12 @@ import (
 )
 
 const (
-	partBytes  = 1 << 20  // of records in one frame of a checkpoint, about
-	frameBytes = 64 << 20 // no frame is longer
+	targetFrameBytes = 1 << 20  // approximate size of a checkpoint frame
+	maxFrameBytes    = 64 << 20 // larger frames are treated as corrupt
 
-	// rememberFor is how long a chunk that nobody writes to remembers each change. Clients give up much earlier.
-	rememberFor = 10 * time.Minute
+	// historyRetention is how long an idle chunk keeps request IDs. Clients stop retrying much
+	// sooner.
+	historyRetention = 10 * time.Minute
 )
 
 var (
@@ -34,17 +35,17 @@ var (
 
 func checkpointName(generation uint64) string { return fmt.Sprintf("checkpoint-%08d", generation) }
 
-// part is a frame of a checkpoint: some chunks, or the end with the number of all.
-type part struct {
+// checkpointFrame is one frame of a checkpoint file, holding a batch of chunks.
+type checkpointFrame struct {
 	Chunks []record
-	Total  int64 // at the end; -1 before
+	Total  int64 // total chunk count in the final frame; -1 in the others
 
-	each func(*record) error // is given the chunks when they are decoded, instead of Chunks
-	err  error               // what it returned
+	each func(*record) error // receives each decoded chunk; decoding does not fill Chunks
+	err  error               // first error from each
 }
 
 // Code implements [codec.Message].
-func (p *part) Code(c *codec.Coder) {
+func (p *checkpointFrame) Code(c *codec.Coder) {
 	codec.Int(c, &p.Total)
 	if !c.Decoding() {
 		codec.Messages(c, &p.Chunks)
@@ -60,19 +61,22 @@ func (p *part) Code(c *codec.Coder) {
 	}
 }
 
-// checkpoint writes the index to a file, so that a start needs only the log from here on. Changes go on meanwhile: they are in
-// the new log file too, and to apply a record twice changes nothing as long as those behind it follow.
+// checkpoint writes the index to a file so that recovery can skip older journal files.
+//
+// The checkpoint is fuzzy: concurrent mutations may appear in it as well as in the new journal
+// file. This is safe because replaying a record is idempotent, provided that all later records are
+// replayed too.
 func (s *Store) checkpoint() error {
-	s.upkeep.Lock()
-	defer s.upkeep.Unlock()
-	generation, err := s.rotate()
+	s.maintenanceMu.Lock()
+	defer s.maintenanceMu.Unlock()
+	generation, err := s.rotateJournal()
 	if err != nil {
-		return fmt.Errorf("begin log file %d: %w", generation, err)
+		return fmt.Errorf("rotate journal to generation %d: %w", generation, err)
 	}
 	name := filepath.Join(s.dir, checkpointName(generation))
 	size, err := s.writeIndex(name + ".tmp")
 	if err == nil {
-		err = s.settle() // nothing the file tells may be in doubt later
+		err = s.flushWithMark() // recovery must never roll back anything in the checkpoint
 	}
 	if err == nil {
 		err = beforeInstall.Pass()
@@ -90,41 +94,41 @@ func (s *Store) checkpoint() error {
 		return err
 	}
 	s.checkpoints, s.checkpointBytes = append(s.checkpoints, generation), size
-	return s.forget()
+	return s.pruneCheckpoints()
 }
 
-// rotate directs the log to a new file once all before is durable.
-func (s *Store) rotate() (generation uint64, err error) {
-	if err := s.Sync(context.Background()); err != nil { // most of it, while changes go on
+// rotateJournal makes all existing records durable and switches to a new journal file.
+func (s *Store) rotateJournal() (generation uint64, err error) {
+	if err := s.Sync(context.Background()); err != nil { // flush the bulk without blocking writers
 		return 0, err
 	}
 	s.flusher.running.Lock()
 	defer s.flusher.running.Unlock()
-	generation = s.log.generation + 1
-	f, err := s.log.create(generation)
+	generation = s.journal.generation + 1
+	f, err := s.journal.createFile(generation)
 	if err != nil {
 		return generation, err
 	}
-	s.log.mu.Lock()
-	defer s.log.mu.Unlock()
-	if s.log.failed != nil {
-		return generation, errors.Join(s.log.failed, f.Close())
+	s.journal.mu.Lock()
+	defer s.journal.mu.Unlock()
+	if s.journal.failed != nil {
+		return generation, errors.Join(s.journal.failed, f.Close())
 	}
-	old := s.log.file
+	old := s.journal.file
 	err = beforeRotate.Pass()
 	if err == nil {
 		err = s.flushFiles()
 	}
 	if err == nil {
-		err = s.log.begin(f, generation)
+		err = s.journal.switchFile(f, generation)
 	}
 	if err == nil {
 		err = afterRotate.Pass()
 	}
 	if err != nil {
-		return generation, s.log.fail(err)
+		return generation, s.journal.failLocked(err)
 	}
-	s.flushed = s.log.end
+	s.flushed = s.journal.end
 	return generation, old.Close()
 }
 
@@ -135,20 +139,20 @@ func (s *Store) writeIndex(name string) (size int64, err error) {
 		return 0, err
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
-	w := checkpointWriter{file: f, part: part{Total: -1}}
-	memorable := uint64(time.Now().Add(-rememberFor).UnixNano())
+	w := checkpointWriter{file: f, frame: checkpointFrame{Total: -1}}
+	cutoff := uint64(time.Now().Add(-historyRetention).UnixNano())
 	total := int64(0)
 	for from := (chunkstore.ID{}); ; {
-		page := s.index.page(from, pageChunks)
+		page := s.index.listPage(from, pageChunks)
 		for _, e := range page {
 			_ = e.chunk.visit(e.id, func(id chunkstore.ID, c *chunk) error {
-				c.past = c.past.Since(memorable)
-				w.add(c.state(id, s.stage))
+				c.history = c.history.PruneBefore(cutoff)
+				w.add(c.snapshot(id, s.staging))
 				total++
 				return nil
 			})
-			if w.bytes >= partBytes {
-				err = errors.Join(err, w.write())
+			if w.bytes >= targetFrameBytes {
+				err = errors.Join(err, w.writeFrame())
 			}
 		}
 		if len(page) < pageChunks || err != nil {
@@ -156,8 +160,8 @@ func (s *Store) writeIndex(name string) (size int64, err error) {
 		}
 		from = successor(page[len(page)-1].id)
 	}
-	w.part.Total = total
-	if err = errors.Join(err, w.write()); err != nil {
+	w.frame.Total = total
+	if err = errors.Join(err, w.writeFrame()); err != nil {
 		return 0, err
 	}
 	return w.off, f.Sync()
@@ -166,32 +170,33 @@ func (s *Store) writeIndex(name string) (size int64, err error) {
 type checkpointWriter struct {
 	file  vfs.File
 	off   int64
-	part  part
-	bytes int // in part, about
+	frame checkpointFrame
+	bytes int // estimated encoded size of frame
 	buf   []byte
 }
 
 func (w *checkpointWriter) add(r record) {
-	w.part.Chunks = append(w.part.Chunks, r)
+	w.frame.Chunks = append(w.frame.Chunks, r)
 	w.bytes += 64 + 16*len(r.Runs) + 4*len(r.Sums) + sectorBytes*len(r.Pages)
 }
 
-func (w *checkpointWriter) write() error {
-	w.buf = appendFrame(w.buf[:0], uint64(w.off), &w.part)
-	w.part.Chunks, w.bytes = w.part.Chunks[:0], 0
+func (w *checkpointWriter) writeFrame() error {
+	w.buf = appendFrame(w.buf[:0], uint64(w.off), &w.frame)
+	w.frame.Chunks, w.bytes = w.frame.Chunks[:0], 0
 	n, err := w.file.WriteAt(w.buf, w.off)
 	w.off += int64(n)
 	return err
 }
 
-// forget removes what only older checkpoints than the last two need.
-func (s *Store) forget() error {
+// pruneCheckpoints removes all but the last two checkpoints, and the journal files that precede
+// them.
+func (s *Store) pruneCheckpoints() error {
 	if len(s.checkpoints) <= 2 {
 		return nil
 	}
 	keep := s.checkpoints[len(s.checkpoints)-2]
 	for g := s.checkpoints[0]; g < keep; g++ {
-		for _, name := range []string{checkpointName(g), logName(g)} {
+		for _, name := range []string{checkpointName(g), journalName(g)} {
 			if err := s.fsys.Remove(filepath.Join(s.dir, name)); err != nil && !errors.Is(err, os.ErrNotExist) {
 				return err
 			}
@@ -213,31 +218,31 @@ func readCheckpoint(r io.Reader, fn func(*record) error) error {
 	for {
 		head, err := in.Peek(frameHeader)
 		if err != nil {
-			return fmt.Errorf("ends at byte %d", pos)
+			return fmt.Errorf("truncated at byte %d", pos)
 		}
 		size := frameHeader + int(binary.LittleEndian.Uint32(head[4:])+7)&^7
-		if size > frameBytes {
-			return fmt.Errorf("damaged at byte %d", pos)
+		if size > maxFrameBytes {
+			return fmt.Errorf("corrupt at byte %d", pos)
 		}
 		if cap(buf) < size {
 			buf = make([]byte, size)
 		}
 		buf = buf[:size]
 		if _, err := io.ReadFull(in, buf); err != nil {
-			return fmt.Errorf("ends at byte %d", pos)
+			return fmt.Errorf("truncated at byte %d", pos)
 		}
 		payload, _, ok := readFrame(buf, pos)
 		if !ok {
-			return fmt.Errorf("damaged at byte %d", pos)
+			return fmt.Errorf("corrupt at byte %d", pos)
 		}
-		p := part{each: count}
+		p := checkpointFrame{each: count}
 		if err := errors.Join(codec.Decode(payload, &p), p.err); err != nil {
 			return fmt.Errorf("frame at byte %d: %w", pos, err)
 		}
 		pos += uint64(size)
 		if p.Total >= 0 {
 			if p.Total != total {
-				return fmt.Errorf("has %d chunks of %d", total, p.Total)
+				return fmt.Errorf("contains %d chunks, expected %d", total, p.Total)
 			}
 			return nil
 		}

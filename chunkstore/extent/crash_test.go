@@ -23,18 +23,19 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs/memfs"
 )
 
-// spyFS calls before ahead of every call that changes the file system. When before returns an error, the call has no effect.
-type spyFS struct {
+// hookFS calls before ahead of every mutating file system call. If before returns an error, the
+// call fails without effect.
+type hookFS struct {
 	vfs.FS
 	before func() error
 }
 
-type spyFile struct {
+type hookFile struct {
 	vfs.File
 	before func() error
 }
 
-func (f spyFS) OpenFile(name string, flag int, perm fs.FileMode) (vfs.File, error) {
+func (f hookFS) OpenFile(name string, flag int, perm fs.FileMode) (vfs.File, error) {
 	if err := f.before(); err != nil {
 		return nil, err
 	}
@@ -42,52 +43,52 @@ func (f spyFS) OpenFile(name string, flag int, perm fs.FileMode) (vfs.File, erro
 	if err != nil {
 		return nil, err
 	}
-	return spyFile{file, f.before}, nil
+	return hookFile{file, f.before}, nil
 }
 
-func (f spyFS) Rename(from, to string) error {
+func (f hookFS) Rename(from, to string) error {
 	if err := f.before(); err != nil {
 		return err
 	}
 	return f.FS.Rename(from, to)
 }
 
-func (f spyFS) Remove(name string) error {
+func (f hookFS) Remove(name string) error {
 	if err := f.before(); err != nil {
 		return err
 	}
 	return f.FS.Remove(name)
 }
 
-func (f spyFS) SyncDir(name string) error {
+func (f hookFS) SyncDir(name string) error {
 	if err := f.before(); err != nil {
 		return err
 	}
 	return f.FS.SyncDir(name)
 }
 
-func (f spyFile) WriteAt(p []byte, off int64) (int, error) {
+func (f hookFile) WriteAt(p []byte, off int64) (int, error) {
 	if err := f.before(); err != nil {
 		return 0, err
 	}
 	return f.File.WriteAt(p, off)
 }
 
-func (f spyFile) Truncate(size int64) error {
+func (f hookFile) Truncate(size int64) error {
 	if err := f.before(); err != nil {
 		return err
 	}
 	return f.File.Truncate(size)
 }
 
-func (f spyFile) Sync() error {
+func (f hookFile) Sync() error {
 	if err := f.before(); err != nil {
 		return err
 	}
 	return f.File.Sync()
 }
 
-// digest returns a number for all that a store holds, versions included.
+// digest hashes the contents and versions of all chunks in a store.
 func digest(t testing.TB, s chunkstore.Store, seed maphash.Seed) uint64 {
 	t.Helper()
 	var h maphash.Hash
@@ -109,12 +110,12 @@ func digest(t testing.TB, s chunkstore.Store, seed maphash.Seed) uint64 {
 	return h.Sum64()
 }
 
-// change is one random change, to be done to a store and to its model.
-type change func(ctx context.Context, s chunkstore.Store) error
+// testOp is a random mutation that is applied to both a store and its model.
+type testOp func(ctx context.Context, s chunkstore.Store) error
 
-func randomChange(rng *rand.Rand, version uint64) change { return changeOf(rng, 1, version) }
+func randomOp(rng *rand.Rand, version uint64) testOp { return randomOpOn(rng, 1, version) }
 
-func changeOf(rng *rand.Rand, ino posix.Ino, version uint64) change {
+func randomOpOn(rng *rand.Rand, ino posix.Ino, version uint64) testOp {
 	id := chunkstore.ID{Ino: ino, Index: rng.Uint64N(4)}
 	off, n := rng.Int64N(20*sectorBytes), rng.Int64N(8*sectorBytes)
 	if rng.IntN(2) == 0 {
@@ -128,59 +129,59 @@ func changeOf(rng *rand.Rand, ino posix.Ino, version uint64) change {
 			for i := range b.B {
 				b.B[i] = byte(i>>8) + byte(version)
 			}
-			return s.WriteAt(ctx, id, chunkstore.At(version), b.B[:n], off)
+			return s.WriteAt(ctx, id, chunkstore.AtVersion(version), b.B[:n], off)
 		}
 	case k == 14:
 		return func(ctx context.Context, s chunkstore.Store) error { return s.Remove(ctx, id) }
 	case k < 17:
 		return func(ctx context.Context, s chunkstore.Store) error {
-			return found(s.Punch(ctx, id, chunkstore.At(version), off, n))
+			return ignoreNotFound(s.Punch(ctx, id, chunkstore.AtVersion(version), off, n))
 		}
 	}
 	return func(ctx context.Context, s chunkstore.Store) error {
-		return found(s.Truncate(ctx, id, chunkstore.At(version), off))
+		return ignoreNotFound(s.Truncate(ctx, id, chunkstore.AtVersion(version), off))
 	}
 }
 
-func found(err error) error {
+func ignoreNotFound(err error) error {
 	if errors.Is(err, chunkstore.ErrNotFound) {
 		return nil
 	}
 	return err
 }
 
-// trial is a store on a disk that forgets, and what it has held since it was empty.
-type trial struct {
+// powerLossTest holds a store on a simulated disk and the digest of every state it has been in.
+type powerLossTest struct {
 	*testing.T
-	hash    maphash.Seed
-	disk    *memfs.FS
-	store   *Store
-	model   *memstore.Store
-	changes []change
-	cuts    atomic.Int64
-	lives   atomic.Int64 // processes that were killed
+	hash       maphash.Seed
+	disk       *memfs.FS
+	store      *Store
+	model      *memstore.Store
+	ops        []testOp
+	recoveries atomic.Int64
+	restarts   atomic.Int64 // number of simulated process restarts
 
 	mu      sync.Mutex
-	digests []uint64 // before the first change and after each
-	synced  int      // changes before the last Sync that has returned
+	digests []uint64 // initial state, then the state after each mutation
+	synced  int      // number of mutations covered by the last Sync
 }
 
-// rewind undoes all but the first changes, which are durable.
-func (t *trial) rewind(changes int) {
+// rewind rolls the model back to the given number of mutations and marks those durable.
+func (t *powerLossTest) rewind(changes int) {
 	t.mu.Lock()
-	t.changes, t.digests, t.synced = t.changes[:changes], t.digests[:changes+1], changes
+	t.ops, t.digests, t.synced = t.ops[:changes], t.digests[:changes+1], changes
 	t.mu.Unlock()
 	t.model = memstore.New(1 << 20)
-	for _, c := range t.changes {
+	for _, c := range t.ops {
 		if err := c(t.Context(), t.model); err != nil {
 			t.Fatal(err)
 		}
 	}
 }
 
-// expect does a change to the model.
-func (t *trial) expect(c change) {
-	t.changes = append(t.changes, c)
+// applyToModel applies a mutation to the model and records the resulting digest.
+func (t *powerLossTest) applyToModel(c testOp) {
+	t.ops = append(t.ops, c)
 	if err := c(t.Context(), t.model); err != nil {
 		t.Fatal(err)
 	}
@@ -190,23 +191,24 @@ func (t *trial) expect(c change) {
 	t.digests = append(t.digests, d)
 }
 
-func (t *trial) sync() error {
+func (t *powerLossTest) sync() error {
 	err := t.store.Sync(t.Context())
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.synced = len(t.changes)
+	t.synced = len(t.ops)
 	return err
 }
 
-// floor returns how many changes no crash may undo.
-func (t *trial) floor() int {
+// durableCount returns the number of mutations that must survive any crash.
+func (t *powerLossTest) durableCount() int {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.synced
 }
 
-// recover opens what a crash has left. It returns the store and after how many changes it had held the same.
-func (t *trial) recover(fsys vfs.FS, floor int) (s *Store, changes int) {
+// recover opens a crashed store and returns it with the number of mutations that its state
+// reflects.
+func (t *powerLossTest) recover(fsys vfs.FS, floor int) (s *Store, changes int) {
 	s, err := Open(Config{Dir: "store", MaxBytes: 1 << 20, stageSectors: 4, FS: fsys})
 	if err != nil {
 		t.Errorf("open: %v", err)
@@ -217,17 +219,17 @@ func (t *trial) recover(fsys vfs.FS, floor int) (s *Store, changes int) {
 	defer t.mu.Unlock()
 	changes = floor + slices.Index(t.digests[floor:], d)
 	if changes < floor {
-		t.Errorf("the store holds what it never held since change %d", floor)
+		t.Errorf("recovered state matches no state since mutation %d", floor)
 	}
-	t.cuts.Add(1)
+	t.recoveries.Add(1)
 	return s, changes
 }
 
-// restart kills the store and goes on with what recovers from a disk.
-func (t *trial) restart(disk *memfs.FS, floor int) {
-	t.lives.Add(1)
-	_ = t.store.Close() // a dead process does not report
-	s, changes := t.recover(t.spy(disk, uint64(t.lives.Load()), 0, t.floor), floor)
+// restart kills the store and replaces it with the one recovered from disk.
+func (t *powerLossTest) restart(disk *memfs.FS, floor int) {
+	t.restarts.Add(1)
+	_ = t.store.Close() // errors are expected: the process is considered dead
+	s, changes := t.recover(t.injectPowerLoss(disk, uint64(t.restarts.Load()), 0, t.durableCount), floor)
 	if s == nil || t.Failed() {
 		t.FailNow()
 	}
@@ -235,24 +237,25 @@ func (t *trial) restart(disk *memfs.FS, floor int) {
 	t.rewind(changes)
 }
 
-// spy returns disk with a function that now and then looks at what a cut of the power would leave at that moment, and at what a
-// second cut would leave while the store recovers from the first. floor returns how many changes must be found at least.
-func (t *trial) spy(disk *memfs.FS, seed uint64, depth int, floor func() int) vfs.FS {
+// injectPowerLoss wraps disk so that random calls verify recovery from a power loss at that point,
+// and from a second one during that recovery. floor returns the number of mutations that must
+// survive.
+func (t *powerLossTest) injectPowerLoss(disk *memfs.FS, seed uint64, depth int, floor func() int) vfs.FS {
 	var mu sync.Mutex
-	rng, life := rand.New(rand.NewPCG(seed, 0)), t.lives.Load()
-	return spyFS{disk, func() error {
-		if depth == 0 && t.lives.Load() != life {
-			return syscall.EIO // of a process that was killed
+	rng, incarnation := rand.New(rand.NewPCG(seed, 0)), t.restarts.Load()
+	return hookFS{disk, func() error {
+		if depth == 0 && t.restarts.Load() != incarnation {
+			return syscall.EIO // the calling process has been killed
 		}
 		mu.Lock()
-		hit, luck := rng.IntN(8) == 0, rng.Uint64N(4)*rng.Uint64()
+		hit, crashSeed := rng.IntN(8) == 0, rng.Uint64N(4)*rng.Uint64()
 		mu.Unlock()
 		if !hit || depth == 2 || t.Failed() {
 			return nil
 		}
 		changes := floor()
-		left := disk.Crash(luck)
-		if s, _ := t.recover(t.spy(left, luck, depth+1, func() int { return changes }), changes); s != nil {
+		crashed := disk.Crash(crashSeed)
+		if s, _ := t.recover(t.injectPowerLoss(crashed, crashSeed, depth+1, func() int { return changes }), changes); s != nil {
 			if err := s.Close(); err != nil {
 				t.Errorf("close: %v", err)
 			}
@@ -261,18 +264,19 @@ func (t *trial) spy(disk *memfs.FS, seed uint64, depth int, floor func() int) vf
 	}}
 }
 
-// TestPowerLoss cuts the power at random calls of the file system, while the store works and while it recovers. What is found
-// afterwards must be all that the store held at one moment since the last Sync. Now and then the store goes on from there.
+// TestPowerLoss simulates power loss at random file system calls, during both operation and
+// recovery. The recovered state must equal some state since the last Sync. Occasionally the test
+// continues from the recovered state.
 func TestPowerLoss(t *testing.T) {
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
 	rng := rand.New(rand.NewPCG(seed, 0))
-	w := trial{T: t, hash: maphash.MakeSeed(), disk: memfs.New(), model: memstore.New(1 << 20)}
+	w := powerLossTest{T: t, hash: maphash.MakeSeed(), disk: memfs.New(), model: memstore.New(1 << 20)}
 	w.digests = []uint64{digest(t, w.model, w.hash)}
-	w.store = open(t, Config{Dir: "store", MaxBytes: 1 << 20, stageSectors: 4, FS: w.spy(w.disk, seed, 0, w.floor)})
+	w.store = open(t, Config{Dir: "store", MaxBytes: 1 << 20, stageSectors: 4, FS: w.injectPowerLoss(w.disk, seed, 0, w.durableCount)})
 	for version := range uint64(250) {
-		c := randomChange(rng, version)
-		w.expect(c)
+		c := randomOp(rng, version)
+		w.applyToModel(c)
 		err := c(t.Context(), w.store)
 		switch rng.IntN(20) {
 		case 0, 1, 2:
@@ -280,36 +284,37 @@ func TestPowerLoss(t *testing.T) {
 		case 3:
 			err = errors.Join(err, w.store.checkpoint())
 		case 6, 7:
-			err = errors.Join(err, w.store.unload())
+			err = errors.Join(err, w.store.destage())
 		case 4:
 			w.restart(w.disk.Crash(rng.Uint64()), w.synced)
 		case 5:
-			w.restart(w.disk, len(w.changes)) // killed: what was answered is there, though not yet durable
+			w.restart(w.disk, len(w.ops)) // process crash: all acknowledged mutations survive
 		}
 		if err != nil || t.Failed() {
-			t.Fatalf("change %d: %v", version, err)
+			t.Fatalf("mutation %d: %v", version, err)
 		}
 	}
 	if err := w.store.Close(); err != nil {
 		t.Error(err)
 	}
-	t.Logf("%d cuts", w.cuts.Load())
+	t.Logf("%d recoveries verified", w.recoveries.Load())
 }
 
-// A start after a loss of power may go by a log that lacks the last flush. What it says is in a sector must be there still.
-func TestReplacedSectorsRest(t *testing.T) {
-	var r rest
+// Recovery may see a journal that lacks the last flush, so the sectors it references must not have
+// been reused yet.
+func TestReplacedSectorsFreedAfterTwoFlushes(t *testing.T) {
+	var r deferredFree
 	r.add(run{disk: 7, count: 1})
 	for flush := 1; flush <= 3; flush++ {
-		r.seal()
-		if free := r.ripe(); (len(free) > 0) != (flush == 2) {
-			t.Errorf("flush %d lets %v be used again, want that of the second", flush, free)
+		r.sealBatch()
+		if free := r.reclaim(); (len(free) > 0) != (flush == 2) {
+			t.Errorf("flush %d reclaimed %v, want sectors reclaimed by flush 2 only", flush, free)
 		}
 	}
 }
 
-// lives is a store that goes from one process to the next.
-type lives struct {
+// crashTest carries a store's disk and its model across simulated process crashes.
+type crashTest struct {
 	*testing.T
 	rng     *rand.Rand
 	hash    maphash.Seed
@@ -318,28 +323,29 @@ type lives struct {
 	version uint64
 }
 
-func newLives(t *testing.T) *lives {
+func newCrashTest(t *testing.T) *crashTest {
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
-	return &lives{T: t, rng: rand.New(rand.NewPCG(seed, 0)), hash: maphash.MakeSeed(), disk: memfs.New(), model: memstore.New(1 << 20)}
+	return &crashTest{T: t, rng: rand.New(rand.NewPCG(seed, 0)), hash: maphash.MakeSeed(), disk: memfs.New(), model: memstore.New(1 << 20)}
 }
 
-// live changes the store until something fails, and looks whether the next process finds every change that was answered.
-func (l *lives) live(fsys vfs.FS) {
+// runUntilCrash mutates the store until an operation fails, then reopens it and checks that every
+// acknowledged mutation survived.
+func (l *crashTest) runUntilCrash(fsys vfs.FS) {
 	l.Helper()
 	s, err := Open(Config{Dir: "store", MaxBytes: 1 << 20, stageSectors: 4, FS: fsys})
-	var last change
+	var last testOp
 	for ; err == nil && l.version < 1e6; l.version++ {
-		last = randomChange(l.rng, l.version)
+		last = randomOp(l.rng, l.version)
 		if err = last(l.Context(), s); err == nil {
 			err = last(l.Context(), l.model)
 		}
 		if err == nil && l.rng.IntN(10) == 0 {
-			last, err = nil, errors.Join(s.checkpoint(), s.unload())
+			last, err = nil, errors.Join(s.checkpoint(), s.destage())
 		}
 	}
 	if s != nil {
-		_ = s.Close() // a dead process does not report
+		_ = s.Close() // errors are expected: the process is considered dead
 	}
 	for _, name := range failpoint.Names() {
 		must(l, failpoint.Set(name, ""))
@@ -347,21 +353,21 @@ func (l *lives) live(fsys vfs.FS) {
 	s = open(l, Config{Dir: "store", MaxBytes: 1 << 20, stageSectors: 4, FS: l.disk})
 	got := digest(l, s, l.hash)
 	if got != digest(l, l.model, l.hash) && last != nil {
-		must(l, last(l.Context(), l.model)) // it may have been done without an answer
+		must(l, last(l.Context(), l.model)) // it may have been applied but not acknowledged
 	}
 	if got != digest(l, l.model, l.hash) {
-		l.Fatal("an answered change is lost")
+		l.Fatal("acknowledged mutation lost")
 	}
 	must(l, s.Close())
 }
 
-// TestKill ends the store at random calls of the file system.
+// TestKill crashes the store at random file system calls.
 func TestKill(t *testing.T) {
-	l := newLives(t)
+	l := newCrashTest(t)
 	for range 60 {
 		var calls atomic.Int64
 		calls.Store(l.rng.Int64N(60))
-		l.live(spyFS{l.disk, func() error {
+		l.runUntilCrash(hookFS{l.disk, func() error {
 			if calls.Add(-1) < 0 {
 				return syscall.EIO
 			}
@@ -370,37 +376,38 @@ func TestKill(t *testing.T) {
 	}
 }
 
-// TestFailpoints has every step fail that the store names.
+// TestFailpoints injects an error at each of the store's failpoints.
 func TestFailpoints(t *testing.T) {
-	l := newLives(t)
+	l := newCrashTest(t)
 	for _, name := range failpoint.Names() {
 		for range 3 {
 			must(t, failpoint.Set(name, fmt.Sprintf("%d*off->error(EIO)", l.rng.IntN(5))))
-			l.live(l.disk)
+			l.runUntilCrash(l.disk)
 		}
 	}
 }
 
-// TestEverythingAtOnce has several change chunks of their own, on the same few disk sectors, while the store rearranges itself.
-func TestEverythingAtOnce(t *testing.T) {
+// TestConcurrentMaintenance runs writers on separate chunks of a small store, so that sectors are
+// reused, concurrently with destaging, checkpoints and flushes.
+func TestConcurrentMaintenance(t *testing.T) {
 	hash, disk, model := maphash.MakeSeed(), memfs.New(), memstore.New(4<<20)
 	cfg := Config{Dir: "store", MaxBytes: 4 << 20, stageSectors: 16, FS: disk}
 	s := open(t, cfg)
-	var working, tidying sync.WaitGroup
+	var workers, background sync.WaitGroup
 	for w := range 6 {
-		working.Go(func() {
+		workers.Go(func() {
 			rng := rand.New(rand.NewPCG(rand.Uint64(), 0))
 			for version := range uint64(150) {
-				do := changeOf(rng, posix.Ino(w), version)
+				do := randomOpOn(rng, posix.Ino(w), version)
 				if err := errors.Join(do(t.Context(), s), do(t.Context(), model)); err != nil {
-					t.Errorf("change %d: %v", version, err)
+					t.Errorf("mutation %d: %v", version, err)
 				}
 			}
 		})
 	}
 	done := make(chan struct{})
-	for _, job := range []func() error{s.unload, s.checkpoint, func() error { return s.Sync(t.Context()) }} {
-		tidying.Go(func() {
+	for _, job := range []func() error{s.destage, s.checkpoint, func() error { return s.Sync(t.Context()) }} {
+		background.Go(func() {
 			for {
 				select {
 				case <-done:
@@ -414,16 +421,16 @@ func TestEverythingAtOnce(t *testing.T) {
 			}
 		})
 	}
-	working.Wait()
+	workers.Wait()
 	close(done)
-	tidying.Wait()
+	background.Wait()
 	want := digest(t, model, hash)
 	if digest(t, s, hash) != want {
-		t.Error("the store does not hold what was written")
+		t.Error("store differs from the model")
 	}
 	must(t, s.Close())
 	if s = open(t, cfg); digest(t, s, hash) != want {
-		t.Error("the store does not hold what was written after a restart")
+		t.Error("store differs from the model after a restart")
 	}
 	must(t, s.Close())
 }

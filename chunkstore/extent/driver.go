@@ -16,7 +16,7 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs"
 )
 
-// transfer moves whole sectors between memory and a data file.
+// transfer is a sector-aligned read or write of a data file.
 type transfer struct {
 	file  *dataFile
 	buf   []byte
@@ -24,20 +24,20 @@ type transfer struct {
 	write bool
 }
 
-// driver carries out transfers.
+// driver is an I/O engine that executes transfers.
 type driver interface {
-	do(list []transfer) error   // returns when all have ended, with the first error
-	settleIn([]*dataFile) error // is called now and then by one goroutine
+	do(list []transfer) error            // waits for all transfers and returns the first error
+	registerResources([]*dataFile) error // called periodically by maintenanceLoop
 	close() error
 }
 
-// rings are the drivers that work through io_uring. Build tag giouring adds one.
+// rings lists the io_uring drivers by name. The giouring build tag adds one.
 var rings = map[string]func() (*uring.Ring, error){"uring": uring.New}
 
-// driverNames returns every value for [Config.Driver].
+// driverNames returns the valid values of [Config.Driver].
 func driverNames() []string { return append(slices.Sorted(maps.Keys(rings)), "sync") }
 
-// newDriver returns the driver of that name, or the sync driver where the kernel refuses it.
+// newDriver returns the named driver. It falls back to syncDriver if io_uring is unavailable.
 func newDriver(name string, log *zap.Logger) driver {
 	setup := rings[name]
 	if setup == nil {
@@ -45,13 +45,13 @@ func newDriver(name string, log *zap.Logger) driver {
 	}
 	ring, err := setup()
 	if err != nil {
-		log.Info("no io_uring here; using pread and pwrite", zap.Error(err))
+		log.Info("io_uring unavailable; falling back to pread and pwrite", zap.Error(err))
 		return syncDriver{}
 	}
 	return &uringDriver{ring: ring}
 }
 
-// syncDriver uses one system call for each transfer, and several threads for several.
+// syncDriver issues one pread or pwrite per transfer, running those of a batch in parallel.
 type syncDriver struct{}
 
 const syncThreads = 16
@@ -68,13 +68,13 @@ func (syncDriver) do(list []transfer) error {
 	return g.Wait()
 }
 
-func (syncDriver) settleIn([]*dataFile) error { return nil }
+func (syncDriver) registerResources([]*dataFile) error { return nil }
 
 func (syncDriver) close() error { return nil }
 
-func (t *transfer) run() error { return t.on(t.file) }
+func (t *transfer) run() error { return t.runOn(t.file) }
 
-func (t *transfer) on(f vfs.File) error {
+func (t *transfer) runOn(f vfs.File) error {
 	var err error
 	if t.write {
 		_, err = f.WriteAt(t.buf, t.off)
@@ -84,18 +84,18 @@ func (t *transfer) on(f vfs.File) error {
 	return err
 }
 
-// uringDriver hands all transfers of a caller to the kernel at once.
+// uringDriver submits a caller's transfers to io_uring as one batch.
 type uringDriver struct {
-	ring  *uring.Ring
-	moved atomic.Int64 // bytes
+	ring       *uring.Ring
+	totalBytes atomic.Int64
 
-	known   int // regions of the arena
-	refused error
+	registered  int // number of bufpool regions registered so far
+	registerErr error
 }
 
 func (d *uringDriver) do(list []transfer) error {
-	var few [4]uring.Transfer
-	batch, bytes := few[:0], 0
+	var scratch [4]uring.Transfer
+	batch, bytes := scratch[:0], 0
 	for i := range list {
 		t := &list[i]
 		if t.file.fd < 0 {
@@ -104,31 +104,32 @@ func (d *uringDriver) do(list []transfer) error {
 		batch = append(batch, uring.Transfer{FD: t.file.fd, Buf: t.buf, Off: t.off, Write: t.write})
 		bytes += len(t.buf)
 	}
-	d.moved.Add(int64(bytes))
+	d.totalBytes.Add(int64(bytes))
 	return d.ring.Do(batch)
 }
 
 func (d *uringDriver) close() error { return d.ring.Close() }
 
-// busyBytes is what a store has moved when locking its buffers in memory pays.
-const busyBytes = 1 << 30
+// registerAfterBytes is the I/O volume after which pinning the buffer pool is worthwhile.
+const registerAfterBytes = 1 << 30
 
-// settleIn tells the kernel of the arena and the files once the store is busy: large transfers then take less than half of the processor's time.
-// It returns an error once when the kernel refuses.
-func (d *uringDriver) settleIn(files []*dataFile) error {
-	if d.moved.Load() < busyBytes || d.refused != nil {
+// registerResources registers the data files and the buffer pool with the ring once the store has
+// seen enough I/O. This halves the CPU cost of large transfers. A failure is returned once and not
+// retried.
+func (d *uringDriver) registerResources(files []*dataFile) error {
+	if d.totalBytes.Load() < registerAfterBytes || d.registerErr != nil {
 		return nil
 	}
 	for _, f := range files {
-		if d.refused = d.ring.RegisterFile(f.fd); d.refused != nil {
-			return fmt.Errorf("register files: %w", d.refused)
+		if d.registerErr = d.ring.RegisterFile(f.fd); d.registerErr != nil {
+			return fmt.Errorf("register files: %w", d.registerErr)
 		}
 	}
-	for _, m := range bufpool.Regions()[d.known:] {
-		if d.refused = d.ring.Register(m); d.refused != nil {
-			return fmt.Errorf("register buffers: %w", d.refused)
+	for _, m := range bufpool.Regions()[d.registered:] {
+		if d.registerErr = d.ring.Register(m); d.registerErr != nil {
+			return fmt.Errorf("register buffers: %w", d.registerErr)
 		}
-		d.known++
+		d.registered++
 	}
 	return nil
 }

@@ -16,93 +16,95 @@ var (
 	afterData  = failpoint.New("chunk.data.after-write")
 )
 
-// edit is a change of a chunk on its way: the gate that it holds, and the record that will say it.
-type edit struct {
-	*gate
+// mutation is an in-progress update of a chunk: its range lock and the journal record being built.
+type mutation struct {
+	*rangeLock
 	record
-	charged int64 // sectors that the chunk gains, counted as used already
+	reserved int64 // sectors the chunk will gain, already counted in Store.used
 }
 
-// store gives the sectors from first to end of an image a place. The last one stays in memory if it is not complete and there
-// is room. Whoever does not commit the edit discards it.
-func (s *Store) store(ctx context.Context, e *edit, m *image, first, end uint32, complete bool) error {
+// storeSectors writes the sectors [first, end) of buf and adds them to the mutation. An incomplete
+// last sector is staged instead, unless the staging area is full. The caller must commit or abort
+// the mutation.
+func (s *Store) storeSectors(ctx context.Context, mut *mutation, buf *ioBuffer, first, end uint32, complete bool) error {
 	var last run
 	staged := false
 	if !complete {
-		last, staged = s.stage.put(e.ID, end-1, m.sector(end-1), false)
+		last, staged = s.staging.put(mut.ID, end-1, buf.sector(end-1), false)
 	}
 	written := end
 	if staged {
 		written--
 	}
-	err := s.send(ctx, e, m, first, written)
+	err := s.checksumAndWrite(ctx, mut, buf, first, written)
 	if err != nil && staged {
-		s.stage.drop(last)
+		s.staging.drop(last)
 	}
 	if err != nil {
 		return err
 	}
-	e.Sums = append(e.Sums, m.sums(written, end)...)
+	mut.Sums = append(mut.Sums, buf.checksums(written, end)...)
 	if staged {
-		e.Runs = append(e.Runs, last)
-		e.Pages = append(e.Pages, s.stage.slot(last).content())
+		mut.Runs = append(mut.Runs, last)
+		mut.Pages = append(mut.Pages, s.staging.slot(last).content())
 	}
 	return nil
 }
 
-// send writes the sectors from first to end of an image and adds up their checksums, at the same time when there are many.
-func (s *Store) send(ctx context.Context, e *edit, m *image, first, end uint32) error {
+// checksumAndWrite checksums and writes the sectors [first, end) of buf. For large writes the two
+// run concurrently.
+func (s *Store) checksumAndWrite(ctx context.Context, mut *mutation, buf *ioBuffer, first, end uint32) error {
 	if first == end {
 		return nil
 	}
 	if end-first < partSectors {
-		e.Sums = append(e.Sums, m.sums(first, end)...)
-		return s.write(ctx, e, m, first, end)
+		mut.Sums = append(mut.Sums, buf.checksums(first, end)...)
+		return s.allocateAndWrite(ctx, mut, buf, first, end)
 	}
 	done := make(chan error)
-	go func() { done <- s.write(ctx, e, m, first, end) }()
-	e.Sums = append(e.Sums, m.sums(first, end)...)
+	go func() { done <- s.allocateAndWrite(ctx, mut, buf, first, end) }()
+	mut.Sums = append(mut.Sums, buf.checksums(first, end)...)
 	return <-done
 }
 
-// write writes the sectors from first to end of an image to free places on the disk.
-func (s *Store) write(ctx context.Context, e *edit, m *image, first, end uint32) error {
-	w := s.gates.want(e.gate, first, end)
-	if e.charged > 0 {
-		w.leave = s.space.limit - s.capacity
+// allocateAndWrite writes the sectors [first, end) of buf to newly allocated disk space.
+func (s *Store) allocateAndWrite(ctx context.Context, mut *mutation, buf *ioBuffer, first, end uint32) error {
+	req := s.locks.planAllocation(mut.rangeLock, first, end)
+	if mut.reserved > 0 {
+		req.keepFree = s.alloc.limit - s.capacity
 	}
-	spans, err := s.claim(ctx, w)
+	spans, err := s.allocateSectors(ctx, req)
 	if err != nil {
 		return err
 	}
 	last := spans[len(spans)-1]
-	s.gates.settle(e.gate, last.disk+uint64(last.count)-uint64(end))
+	s.locks.setOrigin(mut.rangeLock, last.disk+uint64(last.count)-uint64(end))
 	runs := runsOf(first, spans)
-	if err := s.transfer(m, runs); err != nil {
+	if err := s.writeRuns(buf, runs); err != nil {
 		return err
 	}
-	e.Runs = append(e.Runs, runs...)
+	mut.Runs = append(mut.Runs, runs...)
 	return nil
 }
 
-// runsOf lays the sectors of a chunk from first on into spans.
+// runsOf maps consecutive chunk sectors, starting at first, onto spans.
 func runsOf(first uint32, spans []span) []run {
 	runs := make([]run, 0, len(spans)+1)
 	for _, p := range spans {
-		runs = join(runs, run{first, uint32(p.count), p.disk})
+		runs = appendRun(runs, run{first, uint32(p.count), p.disk})
 		first += uint32(p.count)
 	}
 	return runs
 }
 
-// transfer writes the runs of an image to the disk. After an error their sectors stay taken until the next start, because the
-// disk may refuse them again.
-func (s *Store) transfer(m *image, runs []run) error {
+// writeRuns writes runs from buf to the data files. On error their sectors stay allocated until the
+// store is reopened, because they may be bad.
+func (s *Store) writeRuns(buf *ioBuffer, runs []run) error {
 	if err := beforeData.Pass(); err != nil {
 		return err
 	}
-	list := m.transfers(s.space, runs, true)
-	err := s.lanes.write(s.driver, list)
+	list := buf.transfers(s.alloc, runs, true)
+	err := s.router.write(s.driver, list)
 	written := int64(0)
 	for _, t := range list {
 		t.file.dirty.Store(true)
@@ -110,7 +112,7 @@ func (s *Store) transfer(m *image, runs []run) error {
 	}
 	if s.written.Add(written) > flushBytes {
 		select {
-		case s.heavy <- struct{}{}:
+		case s.flushNow <- struct{}{}:
 		default:
 		}
 	}
@@ -120,86 +122,90 @@ func (s *Store) transfer(m *image, runs []run) error {
 	return afterData.Pass()
 }
 
-// claim takes free sectors. When there are none, it lengthens the files, or has flushes make some free.
-func (s *Store) claim(ctx context.Context, w want) ([]span, error) {
+// allocateSectors allocates disk space. If none is suitable, it grows the data files, then accepts
+// fragmented space, and finally flushes to reclaim deferred frees.
+func (s *Store) allocateSectors(ctx context.Context, req allocRequest) ([]span, error) {
 	for {
-		size := s.space.total()
-		spans := s.space.take(w, false)
+		size := s.alloc.totalSectors()
+		spans := s.alloc.allocate(req, false)
 		if spans != nil {
 			return spans, nil
 		}
-		err := s.space.grow(size)
+		err := s.alloc.grow(size)
 		if err == nil {
 			continue
-		} else if errors.Is(err, fs.ErrNotExist) { // the directory has vanished; to who writes a file that is no missing file
+		} else if errors.Is(err, fs.ErrNotExist) { // directory removed; ENOENT would mislead the writer
 			return nil, fmt.Errorf("%w: %w", syscall.EIO, err)
 		} else if !errors.Is(err, syscall.ENOSPC) {
 			return nil, err
 		}
-		if spans = s.space.take(w, true); spans != nil {
+		if spans = s.alloc.allocate(req, true); spans != nil {
 			return spans, nil
 		}
-		if s.rest.empty() {
+		if s.deferred.empty() {
 			return nil, syscall.ENOSPC
 		}
-		if err := s.flusher.share(ctx, s.flush); err != nil {
+		if err := s.flusher.do(ctx, s.flush); err != nil {
 			return nil, err
 		}
 	}
 }
 
-// commit writes the record and then makes the chunk what it says. length gives the chunk's new length from the old one.
-func (s *Store) commit(e *edit, length func(int64) int64) error {
-	c := e.chunk
+// commit journals the mutation and applies it to the index. length maps the chunk's old length to
+// its new one.
+func (s *Store) commit(mut *mutation, length func(int64) int64) error {
+	c := mut.chunk
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	e.Length, e.Mtime = length(c.length), posix.TimeOf(s.now())
-	return s.enact(e)
+	mut.Length, mut.Mtime = length(c.length), posix.TimeOf(s.now())
+	return s.commitLocked(mut)
 }
 
-// enact writes the record and applies it. The chunk's lock is held.
-func (s *Store) enact(e *edit) error {
-	c := e.chunk
-	fresh := !c.exists
-	if fresh {
-		s.index.put(e.ID, c) // before the record: a checkpoint that begins behind the record must find the chunk
+// commitLocked journals the mutation and applies it to the index, or aborts it on error. The
+// chunk's mutex must be held.
+func (s *Store) commitLocked(mut *mutation) error {
+	c := mut.chunk
+	isNew := !c.exists
+	if isNew {
+		s.index.put(mut.ID, c) // Insert before journaling: a checkpoint that starts after the record must see the chunk.
 	}
-	if err := s.log.append(&e.record, e.charged == 0); err != nil {
-		if fresh {
-			s.index.remove(e.ID)
+	if err := s.journal.append(&mut.record, mut.reserved == 0); err != nil {
+		if isNew {
+			s.index.remove(mut.ID)
 		}
-		s.discard(e)
+		s.abort(mut)
 		return err
 	}
-	s.moved(e.ID)
+	s.onRelocate(mut.ID)
 	before := int64(c.sectors)
-	s.retire(c.apply(&e.record))
-	s.used.Add(int64(c.sectors) - before - e.charged)
-	if fresh {
+	s.retireRuns(c.apply(&mut.record))
+	s.used.Add(int64(c.sectors) - before - mut.reserved)
+	if isNew {
 		s.chunks.Add(1)
 	}
 	return nil
 }
 
-// retire takes back runs that a chunk had. The log says so already.
-func (s *Store) retire(runs []run) {
+// retireRuns frees runs whose replacement has been journaled. Disk sectors are freed with a delay;
+// see deferredFree.
+func (s *Store) retireRuns(runs []run) {
 	for _, r := range runs {
 		if r.staged() {
-			s.stage.drop(r)
+			s.staging.drop(r)
 		} else {
-			s.rest.add(r)
+			s.deferred.add(r)
 		}
 	}
 }
 
-// discard takes back what an edit was given. No record names it.
-func (s *Store) discard(e *edit) {
-	for _, r := range e.Runs {
+// abort releases the space held by a mutation that was never journaled.
+func (s *Store) abort(mut *mutation) {
+	for _, r := range mut.Runs {
 		if r.staged() {
-			s.stage.drop(r)
+			s.staging.drop(r)
 		} else {
-			s.space.release([]span{{r.disk, int(r.count)}})
+			s.alloc.release([]span{{r.disk, int(r.count)}})
 		}
 	}
-	s.used.Add(-e.charged)
+	s.used.Add(-mut.reserved)
 }

@@ -8,9 +8,10 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs"
 )
 
-// eraOf names the time since which the operating system remembers all that was written to a directory, flushed or not: since
-// the machine was started and the file system mounted. It is empty where that cannot be told.
-func eraOf(fsys vfs.FS, dir string) string {
+// mountIDOf identifies the current boot and the mount that contains dir. As long as it is
+// unchanged, the page cache has retained all writes, flushed or not. It returns "" if the ID is
+// unavailable.
+func mountIDOf(fsys vfs.FS, dir string) string {
 	if fsys != vfs.OS {
 		return ""
 	}

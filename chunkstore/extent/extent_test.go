@@ -36,17 +36,17 @@ func TestStore(t *testing.T) {
 					old := s.(*Store)
 					return open(t, Config{Dir: old.dir, MaxBytes: old.capacity * sectorBytes, Driver: driver})
 				},
-				Damage: damage,
+				Corrupt: corruptChunk,
 			})
 		})
 	}
 }
 
-// damage flips a bit in the data file under byte off of a chunk.
-func damage(t testing.TB, store chunkstore.Store, id chunkstore.ID, off int64) {
+// corruptChunk flips a bit in the on-disk copy of byte off of a chunk.
+func corruptChunk(t testing.TB, store chunkstore.Store, id chunkstore.ID, off int64) {
 	t.Helper()
 	s := store.(*Store)
-	r := s.index.get(id).between(nil, uint32(off/sectorBytes), uint32(off/sectorBytes)+1)[0]
+	r := s.index.get(id).appendRunsIn(nil, uint32(off/sectorBytes), uint32(off/sectorBytes)+1)[0]
 	f, err := os.OpenFile(filepath.Join(s.dir, dataName(int(r.disk/fileSectors))), os.O_RDWR, 0)
 	if err != nil {
 		t.Fatal(err)

@@ -16,35 +16,36 @@ var (
 	afterFlush  = failpoint.New("chunk.flush.after")
 )
 
-// flusher lets all who wait for a flush share the next one.
-type flusher struct {
+// groupCommit lets concurrent callers share one flush.
+type groupCommit struct {
 	running sync.Mutex // held during a flush
 	mu      sync.Mutex
-	next    *round // not begun
+	next    *flushRound // the round that new callers join; not started yet
 }
 
-type round struct {
+type flushRound struct {
 	done chan struct{}
 	err  error
 }
 
-// share runs flush, or waits for a run of it that begins after share was called.
-func (f *flusher) share(ctx context.Context, flush func() error) error {
-	f.mu.Lock()
-	r := f.next
-	mine := r == nil
-	if mine {
-		r = &round{done: make(chan struct{})}
-		f.next = r
+// do returns the result of a flush that starts after the call. The first caller of a round runs it,
+// and the others wait.
+func (g *groupCommit) do(ctx context.Context, flush func() error) error {
+	g.mu.Lock()
+	r := g.next
+	leader := r == nil
+	if leader {
+		r = &flushRound{done: make(chan struct{})}
+		g.next = r
 	}
-	f.mu.Unlock()
-	if mine {
-		f.running.Lock()
-		f.mu.Lock()
-		f.next = nil
-		f.mu.Unlock()
+	g.mu.Unlock()
+	if leader {
+		g.running.Lock()
+		g.mu.Lock()
+		g.next = nil
+		g.mu.Unlock()
 		r.err = flush()
-		f.running.Unlock()
+		g.running.Unlock()
 		close(r.done)
 	}
 	select {
@@ -55,44 +56,46 @@ func (f *flusher) share(ctx context.Context, flush func() error) error {
 	}
 }
 
-// flush makes durable what was answered before it began. The data and the log are flushed at the same time: a record may become
-// durable before its data, so a start after a loss of power checks the data of all records behind the last mark. A mark is
-// written after the flush and is durable after the next one; only then are the replaced sectors used again, so what has to be
-// checked is still there. s.flusher.running is held.
+// flush makes all previously acknowledged mutations durable. s.flusher.running must be held.
+//
+// Data and journal are synced in parallel, so a record may become durable before its data. After
+// power loss, recovery therefore verifies the data of every record past the last flush mark. The
+// mark is appended after this flush and becomes durable with the next one. Replaced sectors are
+// reused only then, so the data that recovery verifies is never overwritten.
 func (s *Store) flush() error {
-	resting := s.rest.seal()
-	end, last, err := s.log.state()
-	if err != nil || last <= s.flushed && !resting {
+	pendingFrees := s.deferred.sealBatch()
+	end, last, err := s.journal.state()
+	if err != nil || last <= s.flushed && !pendingFrees {
 		return err
 	}
 	start := time.Now()
 	s.written.Store(0)
 	if err := s.flushFiles(); err != nil {
-		return s.log.stop(err)
+		return s.journal.fail(err)
 	}
 	s.metrics.flushes.Observe(time.Since(start).Seconds())
 	if last > s.flushed {
-		if err := s.log.append(&record{Kind: kindMark, Flushed: end}, true); err != nil {
+		if err := s.journal.append(&record{Kind: kindFlushMark, Flushed: end}, true); err != nil {
 			return err
 		}
 		s.flushed = end
-		s.witness.Note(end)
+		s.durableMarker.Note(end)
 	}
-	s.space.release(s.rest.ripe())
+	s.alloc.release(s.deferred.reclaim())
 	return nil
 }
 
-// settle makes everything durable, the last mark included, so that a start has nothing to check.
-func (s *Store) settle() error {
+// flushWithMark flushes and then syncs the flush mark too, leaving nothing for recovery to verify.
+func (s *Store) flushWithMark() error {
 	s.flusher.running.Lock()
 	defer s.flusher.running.Unlock()
 	if err := s.flush(); err != nil {
 		return err
 	}
-	if err := s.log.file.Sync(); err != nil {
-		return s.log.stop(err)
+	if err := s.journal.file.Sync(); err != nil {
+		return s.journal.fail(err)
 	}
-	s.witness.Keep()
+	s.durableMarker.Keep()
 	return nil
 }
 
@@ -101,12 +104,12 @@ func (s *Store) flushFiles() error {
 		return err
 	}
 	var g errgroup.Group
-	for _, d := range *s.space.files.Load() {
+	for _, d := range *s.alloc.files.Load() {
 		if d.dirty.Swap(false) {
 			g.Go(d.Sync)
 		}
 	}
-	if err := errors.Join(s.log.file.Sync(), g.Wait()); err != nil {
+	if err := errors.Join(s.journal.file.Sync(), g.Wait()); err != nil {
 		return err
 	}
 	return afterFlush.Pass()

@@ -8,14 +8,14 @@ import (
 	"github.com/benchfs/benchfs/internal/codec"
 )
 
-// FuzzRecord decodes anything; what is accepted must survive being coded again and applied to a chunk.
+// FuzzRecord checks that any record that decodes also round-trips and can be applied to a chunk.
 func FuzzRecord(f *testing.F) {
 	for _, r := range []record{
-		{Kind: kindMark, Flushed: 7},
-		{Kind: kindEra, Era: "x"},
+		{Kind: kindFlushMark, Flushed: 7},
+		{Kind: kindOpen, MountID: "x"},
 		{Kind: kindRemove, ID: chunkID(3)},
 		{
-			Kind: kindChange, ID: chunkID(3), Length: 9000, First: 1, End: 5, Runs: []run{{1, 2, 77}, {4, 1, stageBase + 3}},
+			Kind: kindUpdate, ID: chunkID(3), Length: 9000, First: 1, End: 5, Runs: []run{{1, 2, 77}, {4, 1, stageBase + 3}},
 			Sums: []uint32{1, 2, 3}, Pages: [][]byte{[]byte("page")},
 		},
 	} {
@@ -27,27 +27,27 @@ func FuzzRecord(f *testing.F) {
 			return
 		}
 		if err := codec.Decode(codec.Append(nil, &r), &again); err != nil || !reflect.DeepEqual(r, again) {
-			t.Fatalf("%+v comes back as %+v, %v", r, again, err)
+			t.Fatalf("%+v round-trips to %+v, %v", r, again, err)
 		}
 		if r.End < 1<<16 {
 			c := chunk{}
 			c.apply(&r)
 			if int(c.sectors) != len(r.Sums) {
-				t.Fatalf("%+v gives a chunk of %d sectors", r, c.sectors)
+				t.Fatalf("%+v produces a chunk of %d sectors", r, c.sectors)
 			}
 		}
 	})
 }
 
-// FuzzCheckpoint reads anything as a checkpoint, after its checksums have been made right.
+// FuzzCheckpoint reads checkpoints made of arbitrary payloads in valid frames.
 func FuzzCheckpoint(f *testing.F) {
-	w := checkpointWriter{part: part{Total: -1}}
-	w.add(record{Kind: kindChange, ID: chunkID(1), Length: 5, End: 1, Runs: []run{{0, 1, 9}}, Sums: []uint32{4}})
-	f.Add(codec.Append(nil, &w.part), codec.Append(nil, &part{Total: 1}))
+	w := checkpointWriter{frame: checkpointFrame{Total: -1}}
+	w.add(record{Kind: kindUpdate, ID: chunkID(1), Length: 5, End: 1, Runs: []run{{0, 1, 9}}, Sums: []uint32{4}})
+	f.Add(codec.Append(nil, &w.frame), codec.Append(nil, &checkpointFrame{Total: 1}))
 	f.Fuzz(func(_ *testing.T, first, last []byte) {
-		b := seal(append(make([]byte, frameHeader), first...), 0, 0)
+		b := finishFrame(append(make([]byte, frameHeader), first...), 0, 0)
 		next := len(b)
-		b = seal(append(append(b, make([]byte, frameHeader)...), last...), next, uint64(next))
+		b = finishFrame(append(append(b, make([]byte, frameHeader)...), last...), next, uint64(next))
 		_ = readCheckpoint(bytes.NewReader(b), func(*record) error { return nil })
 	})
 }

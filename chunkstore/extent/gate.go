@@ -7,82 +7,85 @@ import (
 	"github.com/benchfs/benchfs/chunkstore"
 )
 
-// gates let changes of a chunk pass one after the other where they overlap, and side by side where they do not.
-type gates struct {
-	mu   sync.Mutex
-	open map[chunkstore.ID]*gate
+// rangeLocks serializes mutations of overlapping sectors of a chunk. Disjoint mutations run
+// concurrently.
+type rangeLocks struct {
+	mu      sync.Mutex
+	byChunk map[chunkstore.ID]*rangeLock
 }
 
-// gate exists while somebody changes a chunk or waits to.
-type gate struct {
-	id      chunkstore.ID
-	chunk   *chunk // known to the index or about to be
-	users   int
-	changes [][2]uint32 // the sectors being changed
-	passed  sync.Cond
-	home    uint64 // where sector 0 would lie if the chunk were in one piece with what was written last, or nowhere
+// rangeLock is the lock state of one chunk. It exists while it has holders or waiters.
+type rangeLock struct {
+	id       chunkstore.ID
+	chunk    *chunk // in the index, or about to be inserted
+	refs     int
+	held     [][2]uint32 // locked sector ranges
+	released sync.Cond
+	origin   uint64 // allocation hint (see setOrigin), or noSector
 }
 
-// enter waits until nobody else changes the sectors from first to end of a chunk. The caller calls leave with the same values.
-func (g *gates) enter(x *index, id chunkstore.ID, first, end uint32) *gate {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	t := g.open[id]
-	if t == nil {
-		t = &gate{id: id, chunk: x.get(id), home: nowhere}
-		t.passed.L = &g.mu
-		if t.chunk == nil {
-			t.chunk = &chunk{}
+// lock locks the sectors [first, end) of a chunk. The caller must call unlock with the same range.
+func (ls *rangeLocks) lock(x *index, id chunkstore.ID, first, end uint32) *rangeLock {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+	l := ls.byChunk[id]
+	if l == nil {
+		l = &rangeLock{id: id, chunk: x.get(id), origin: noSector}
+		l.released.L = &ls.mu
+		if l.chunk == nil {
+			l.chunk = &chunk{}
 		}
-		g.open[id] = t
+		ls.byChunk[id] = l
 	}
-	t.users++
-	for slices.ContainsFunc(t.changes, func(c [2]uint32) bool { return c[0] < end && first < c[1] }) {
-		t.passed.Wait()
+	l.refs++
+	for slices.ContainsFunc(l.held, func(c [2]uint32) bool { return c[0] < end && first < c[1] }) {
+		l.released.Wait()
 	}
-	t.changes = append(t.changes, [2]uint32{first, end})
-	return t
+	l.held = append(l.held, [2]uint32{first, end})
+	return l
 }
 
-func (g *gates) leave(t *gate, first, end uint32) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	i := slices.Index(t.changes, [2]uint32{first, end})
-	t.changes = slices.Delete(t.changes, i, i+1)
-	if t.users--; t.users == 0 {
-		delete(g.open, t.id)
+func (ls *rangeLocks) unlock(l *rangeLock, first, end uint32) {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+	i := slices.Index(l.held, [2]uint32{first, end})
+	l.held = slices.Delete(l.held, i, i+1)
+	if l.refs--; l.refs == 0 {
+		delete(ls.byChunk, l.id)
 		return
 	}
-	t.passed.Broadcast()
+	l.released.Broadcast()
 }
 
-// want returns what suits the sectors from first to end of the gate's chunk.
-func (g *gates) want(t *gate, first, end uint32) want {
-	w := want{count: int(end - first), near: nowhere}
-	g.mu.Lock()
-	home := t.home
-	g.mu.Unlock()
-	c := t.chunk
+// planAllocation returns an allocation request for the sectors [first, end) that keeps the chunk
+// contiguous on disk where possible.
+func (ls *rangeLocks) planAllocation(l *rangeLock, first, end uint32) allocRequest {
+	req := allocRequest{count: int(end - first), near: noSector}
+	ls.mu.Lock()
+	origin := l.origin
+	ls.mu.Unlock()
+	c := l.chunk
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	follows := false
-	if i, j := c.overlap(first, end); i > 0 && c.runs[i-1].end() == first && !c.runs[i-1].staged() {
-		w.near, follows = c.runs[i-1].disk+uint64(c.runs[i-1].count), j == len(c.runs)
-	} else if w.count >= smallSectors {
-		w.lead = int(first % windowSectors)
+	appending := false
+	if i, j := c.findOverlap(first, end); i > 0 && c.runs[i-1].end() == first && !c.runs[i-1].staged() {
+		req.near, appending = c.runs[i-1].disk+uint64(c.runs[i-1].count), j == len(c.runs)
+	} else if req.count >= smallSectors {
+		req.lead = int(first % windowSectors)
 	}
-	if home != nowhere {
-		w.near = home + uint64(first)
+	if origin != noSector {
+		req.near = origin + uint64(first)
 	}
-	if follows || w.count >= smallSectors {
-		w.room = min(4*(int(first%windowSectors)+w.count), windowSectors)
+	if appending || req.count >= smallSectors {
+		req.window = min(4*(int(first%windowSectors)+req.count), windowSectors)
 	}
-	return w
+	return req
 }
 
-// settle notes where sector 0 would lie if the chunk were in one piece with what was placed now.
-func (g *gates) settle(t *gate, home uint64) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	t.home = home
+// setOrigin records the address that sector 0 would have if the chunk were contiguous with its
+// latest allocation. Concurrent writes use it to land next to each other.
+func (ls *rangeLocks) setOrigin(l *rangeLock, origin uint64) {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+	l.origin = origin
 }

@@ -7,74 +7,77 @@ import (
 	"github.com/benchfs/benchfs/internal/bufpool"
 )
 
-// direct is the least number of bytes worth a transfer of their own to save copying them.
-const direct = 64 << 10
+// minZeroCopyBytes is the smallest size at which avoiding a copy justifies a separate transfer.
+const minZeroCopyBytes = 64 << 10
 
-// image is the memory of consecutive sectors of a chunk on their way to or from the disk: whole sectors in the caller's buffer
-// if that is aligned, the others in one of ours.
-type image struct {
-	first uint32
-	own   []byte          // the caller's; the first sectors
-	rest  *bufpool.Buffer // those behind; nil when there are none
+// ioBuffer is aligned memory for reading or writing consecutive sectors of a chunk. If the caller's
+// buffer is aligned, its full sectors are used in place (zero-copy). All other sectors go through a
+// bounce buffer.
+type ioBuffer struct {
+	first   uint32
+	inPlace []byte          // leading sectors, in the caller's buffer
+	bounce  *bufpool.Buffer // remaining sectors, or nil
 }
 
-// newImage returns an image for the sectors that p, at byte off of a chunk, touches. The caller releases it.
-func newImage(p []byte, off int64) image {
-	m := image{first: uint32(off / sectorBytes)}
+// newIOBuffer returns a buffer for the sectors that p covers at byte off of a chunk. The caller
+// must release it.
+func newIOBuffer(p []byte, off int64) ioBuffer {
+	b := ioBuffer{first: uint32(off / sectorBytes)}
 	if off%sectorBytes == 0 && len(p) > 0 && uintptr(unsafe.Pointer(&p[0]))%sectorBytes == 0 {
-		if whole := len(p) / sectorBytes * sectorBytes; whole == len(p) || whole >= direct {
-			m.own = p[:whole]
+		if whole := len(p) / sectorBytes * sectorBytes; whole == len(p) || whole >= minZeroCopyBytes {
+			b.inPlace = p[:whole]
 		}
 	}
-	if n := int(sectorsOf(off+int64(len(p)))-int64(m.first))*sectorBytes - len(m.own); n > 0 {
-		m.rest = bufpool.Get(n)
+	if n := int(sectorsOf(off+int64(len(p)))-int64(b.first))*sectorBytes - len(b.inPlace); n > 0 {
+		b.bounce = bufpool.Get(n)
 	}
-	return m
+	return b
 }
 
 func sectorsOf(bytes int64) int64 { return (bytes + sectorBytes - 1) / sectorBytes }
 
-func (m *image) release() { m.rest.Release() }
+func (b *ioBuffer) release() { b.bounce.Release() }
 
 // sector returns the memory of sector i of the chunk.
-func (m *image) sector(i uint32) []byte {
-	at := int(i-m.first) * sectorBytes
-	if at < len(m.own) {
-		return m.own[at : at+sectorBytes]
+func (b *ioBuffer) sector(i uint32) []byte {
+	at := int(i-b.first) * sectorBytes
+	if at < len(b.inPlace) {
+		return b.inPlace[at : at+sectorBytes]
 	}
-	at -= len(m.own)
-	return m.rest.B[at : at+sectorBytes]
+	at -= len(b.inPlace)
+	return b.bounce.B[at : at+sectorBytes]
 }
 
-// behind returns what of p is not in place, and its memory in the image. off is p's offset in the chunk.
-func (m *image) behind(p []byte, off int64) (outside, inside []byte) {
-	if m.rest == nil {
+// bouncedRange returns the part of p that is not used in place, and the corresponding part of the
+// bounce buffer. off is p's offset in the chunk.
+func (b *ioBuffer) bouncedRange(p []byte, off int64) (user, bounce []byte) {
+	if b.bounce == nil {
 		return nil, nil
 	}
-	at := max(0, off-int64(m.first)*sectorBytes) // 0 when the first sectors are in place
-	outside = p[len(m.own):]
-	return outside, m.rest.B[at : int(at)+len(outside)]
+	at := max(0, off-int64(b.first)*sectorBytes) // 0 when the first sectors are in place
+	user = p[len(b.inPlace):]
+	return user, b.bounce.B[at : int(at)+len(user)]
 }
 
-// transfers returns what moves the sectors of runs between the image and the disk, apart from staged ones.
-func (m *image) transfers(s *space, runs []run, write bool) []transfer {
+// transfers returns the disk I/O needed to read or write runs. Staged runs are skipped.
+func (b *ioBuffer) transfers(alloc *allocator, runs []run, write bool) []transfer {
 	list := make([]transfer, 0, len(runs)+1)
-	border := m.first + uint32(len(m.own)/sectorBytes)
+	border := b.first + uint32(len(b.inPlace)/sectorBytes)
 	for _, r := range runs {
 		if r.staged() {
 			continue
 		}
-		for _, part := range [2]run{r.cut(0, max(border, r.first)), r.cut(min(border, r.end()), maxSector)} {
+		for _, part := range [2]run{r.clip(0, max(border, r.first)), r.clip(min(border, r.end()), maxSector)} {
 			if part.count == 0 {
 				continue
 			}
-			at := int(part.first-m.first) * sectorBytes
-			buf := m.own
+			at := int(part.first-b.first) * sectorBytes
+			buf := b.inPlace
 			if part.first >= border {
-				at, buf = at-len(m.own), m.rest.B
+				at, buf = at-len(b.inPlace), b.bounce.B
 			}
 			list = append(list, transfer{
-				file: s.file(part.disk), buf: buf[at : at+int(part.count)*sectorBytes],
+				file: alloc.file(part.disk), buf: buf[at : at+int(part.count)*sectorBytes],
 				off: int64(part.disk%fileSectors) * sectorBytes, write: write,
 			})
 		}
@@ -82,11 +85,11 @@ func (m *image) transfers(s *space, runs []run, write bool) []transfer {
 	return list
 }
 
-// sums returns the checksums of the sectors from first to end.
-func (m *image) sums(first, end uint32) []uint32 {
+// checksums returns the CRC-32C of each sector in [first, end).
+func (b *ioBuffer) checksums(first, end uint32) []uint32 {
 	sums := make([]uint32, 0, end-first)
 	for i := first; i < end; i++ {
-		sums = append(sums, crc32.Checksum(m.sector(i), castagnoli))
+		sums = append(sums, crc32.Checksum(b.sector(i), castagnoli))
 	}
 	return sums
 }

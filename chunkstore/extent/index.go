@@ -8,19 +8,19 @@ import (
 	"github.com/benchfs/benchfs/chunkstore"
 )
 
-type entry struct {
+type indexEntry struct {
 	id    chunkstore.ID
 	chunk *chunk
 }
 
-// index finds chunks by id and lists them in order.
+// index is the in-memory B-tree of all chunks, ordered by ID.
 type index struct {
 	mu     sync.RWMutex
-	chunks *btree.BTreeG[entry]
+	chunks *btree.BTreeG[indexEntry]
 }
 
 func newIndex() *index {
-	less := func(a, b entry) bool { return a.id.Compare(b.id) < 0 }
+	less := func(a, b indexEntry) bool { return a.id.Compare(b.id) < 0 }
 	return &index{chunks: btree.NewBTreeGOptions(less, btree.Options{NoLocks: true})}
 }
 
@@ -28,30 +28,30 @@ func newIndex() *index {
 func (x *index) get(id chunkstore.ID) *chunk {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
-	e, _ := x.chunks.Get(entry{id: id})
+	e, _ := x.chunks.Get(indexEntry{id: id})
 	return e.chunk
 }
 
 func (x *index) put(id chunkstore.ID, c *chunk) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.chunks.Load(entry{id, c}) // as Set, and faster for ids in order
+	x.chunks.Load(indexEntry{id, c}) // like Set, but faster for ascending IDs
 }
 
 func (x *index) remove(id chunkstore.ID) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.chunks.Delete(entry{id: id})
+	x.chunks.Delete(indexEntry{id: id})
 }
 
 const pageChunks = 256
 
-// page returns the next n chunks from an id on, some of which may be gone by now.
-func (x *index) page(from chunkstore.ID, n int) []entry {
+// listPage returns up to n chunks with IDs of at least from. They may be removed concurrently.
+func (x *index) listPage(from chunkstore.ID, n int) []indexEntry {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
-	page := make([]entry, 0, n)
-	x.chunks.Ascend(entry{id: from}, func(e entry) bool {
+	page := make([]indexEntry, 0, n)
+	x.chunks.Ascend(indexEntry{id: from}, func(e indexEntry) bool {
 		page = append(page, e)
 		return len(page) < n
 	})
@@ -68,7 +68,7 @@ func (c *chunk) visit(id chunkstore.ID, fn func(chunkstore.ID, *chunk) error) er
 	return fn(id, c)
 }
 
-// successor returns the least id greater than id. Nothing follows the greatest; it is its own successor.
+// successor returns the smallest ID greater than id. It saturates at the maximum ID.
 func successor(id chunkstore.ID) chunkstore.ID {
 	if id.Index++; id.Index == 0 {
 		if id.Ino++; id.Ino == 0 {

@@ -15,10 +15,10 @@ import (
 )
 
 const (
-	logHeaderBytes = 128
-	logStep        = 256 << 10 // bytes by which the log's file grows
-	logReserve     = 256 << 10 // kept for those who free space when the file cannot grow
-	logAhead       = 1 << 20   // bytes that [journal.prepare] has ready
+	journalHeaderBytes = 128
+	journalStep        = 256 << 10 // bytes by which a journal file grows
+	journalReserve     = 256 << 10 // bytes reserved for records that free space on a full disk
+	journalPrealloc    = 1 << 20   // bytes that [journal.preallocate] keeps ahead of the end
 )
 
 var (
@@ -26,47 +26,50 @@ var (
 	afterAppend  = failpoint.New("chunk.log.after-append")
 )
 
-// logHeader begins each file of the log.
-type logHeader struct {
+// journalHeader is the first frame of each journal file.
+type journalHeader struct {
 	Generation uint64
-	Base       uint64 // position of the first record; all before it was durable when the file was made
-	Era        string
+	Base       uint64 // position of the first record; all earlier records were already durable
+	MountID    string
 }
 
 // Code implements [codec.Message].
-func (h *logHeader) Code(c *codec.Coder) {
+func (h *journalHeader) Code(c *codec.Coder) {
 	codec.Uint(c, &h.Generation)
 	codec.Uint(c, &h.Base)
-	c.String(&h.Era)
+	c.String(&h.MountID)
 }
 
-func logName(generation uint64) string { return fmt.Sprintf("log-%08d", generation) }
+func journalName(generation uint64) string { return fmt.Sprintf("log-%08d", generation) }
 
-// journal is the index log. Positions count the bytes of all records since the store was made.
+// journal is the append-only log of index updates, stored in the log-* files. A position is a byte
+// offset in the sequence of all records since the store was created.
 type journal struct {
-	fsys vfs.FS
-	dir  string
-	era  string // of this process; see eraOf
+	fsys    vfs.FS
+	dir     string
+	mountID string // see mountIDOf
 
 	mu         sync.Mutex
 	file       vfs.File
 	generation uint64
 	base       uint64
-	end        uint64 // behind the last record
-	last       uint64 // behind the last record that is no mark
-	room       uint64 // how far the file is allocated
+	end        uint64 // position after the last record
+	last       uint64 // position after the last update or removal
+	allocated  uint64 // position up to which the file is allocated
 	buf        []byte
 	failed     error
 
-	short chan struct{} // receives when half of what was prepared is used
+	lowSpace chan struct{} // signalled when half of the preallocated space is used
 }
 
-// offset returns where in its file a position lies.
-func (j *journal) offset(pos uint64) int64 { return int64(pos-j.base) + logHeaderBytes }
+// offset converts a position to an offset in the current file.
+func (j *journal) offset(pos uint64) int64 { return int64(pos-j.base) + journalHeaderBytes }
 
-// append writes a record, which then outlives the process. It returns ENOSPC with the log unchanged when there is no room;
-// those who free space may use the reserve. After any other error, and once the store has failed, it returns ErrFailed.
-func (j *journal) append(r *record, frees bool) error {
+// append writes a record to the page cache, where it survives a process crash. If the disk is full,
+// it returns ENOSPC and leaves the journal unchanged; useReserve grants access to the reserve, for
+// records that consume no data space. Any other error fails the store, and this and all later calls
+// return ErrFailed.
+func (j *journal) append(r *record, useReserve bool) error {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	if j.failed != nil {
@@ -74,14 +77,14 @@ func (j *journal) append(r *record, frees bool) error {
 	}
 	j.buf = appendFrame(j.buf[:0], j.end, r)
 	end := j.end + uint64(len(j.buf))
-	if end+logAhead/2 > j.room {
+	if end+journalPrealloc/2 > j.allocated {
 		select {
-		case j.short <- struct{}{}:
+		case j.lowSpace <- struct{}{}:
 		default:
 		}
 	}
-	if end+logReserve > j.room {
-		if err := j.extend(end + logReserve); err != nil && (!frees || end > j.room) {
+	if end+journalReserve > j.allocated {
+		if err := j.extend(end + journalReserve); err != nil && (!useReserve || end > j.allocated) {
 			return err
 		}
 	}
@@ -93,95 +96,97 @@ func (j *journal) append(r *record, frees bool) error {
 		err = afterAppend.Pass()
 	}
 	if err != nil {
-		return j.fail(err)
+		return j.failLocked(err)
 	}
 	j.end = end
-	if r.Kind != kindMark && r.Kind != kindEra {
+	if r.Kind != kindFlushMark && r.Kind != kindOpen {
 		j.last = end
 	}
 	return nil
 }
 
-// extend lengthens the file up to position end at least. j.mu is held.
+// extend grows the file to at least position end. j.mu must be held.
 func (j *journal) extend(end uint64) error {
-	for j.room < end {
-		if err := lengthen(j.file, j.offset(j.room), logStep); errors.Is(err, syscall.ENOSPC) {
+	for j.allocated < end {
+		if err := zeroFill(j.file, j.offset(j.allocated), journalStep); errors.Is(err, syscall.ENOSPC) {
 			return err
 		} else if err != nil {
-			return j.fail(err)
+			return j.failLocked(err)
 		}
-		j.room += logStep
+		j.allocated += journalStep
 	}
 	return nil
 }
 
-var logZeros [logStep]byte
+var journalZeros [journalStep]byte
 
-// lengthen gives a file n bytes more. They are written, not only allocated: a flush of what overwrites them takes half the time.
-func lengthen(f vfs.File, off, n int64) error {
-	err := allocate(f, off, off+n)
-	for end := off + n; off < end && err == nil; off += int64(len(logZeros)) {
-		_, err = f.WriteAt(logZeros[:min(int64(len(logZeros)), end-off)], off)
+// zeroFill extends a file by n bytes at off. It writes zeros rather than only allocating, because
+// syncing an overwrite takes half as long as syncing a first write.
+func zeroFill(f vfs.File, off, n int64) error {
+	err := fallocate(f, off, off+n)
+	for end := off + n; off < end && err == nil; off += int64(len(journalZeros)) {
+		_, err = f.WriteAt(journalZeros[:min(int64(len(journalZeros)), end-off)], off)
 	}
 	return err
 }
 
-// prepare lengthens the file before appends need it, and has it on the disk before a flush waits for it.
-func (j *journal) prepare() error {
+// preallocate grows and syncs the file ahead of time, keeping that cost out of appends and flushes.
+func (j *journal) preallocate() error {
 	for {
 		j.mu.Lock()
-		f, done := j.file, j.end+logAhead <= j.room
+		f, done := j.file, j.end+journalPrealloc <= j.allocated
 		err := j.failed
 		if err == nil && !done {
-			err = j.extend(j.room + logStep)
+			err = j.extend(j.allocated + journalStep)
 		}
 		j.mu.Unlock()
 		if err != nil || done {
 			return err
 		}
 		if err := f.Sync(); err != nil {
-			return j.stop(err)
+			return j.fail(err)
 		}
 	}
 }
 
-// stop puts the store out of use; see fail.
-func (j *journal) stop(err error) error {
+// fail is like failLocked but acquires j.mu.
+func (j *journal) fail(err error) error {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	return j.fail(err)
+	return j.failLocked(err)
 }
 
-// fail puts the store out of use for ever, since nobody knows what is on the disk now. j.mu is held.
-func (j *journal) fail(err error) error {
+// failLocked permanently marks the store as failed, because its on-disk state is now unknown. j.mu
+// must be held.
+func (j *journal) failLocked(err error) error {
 	if j.failed == nil {
 		j.failed = fmt.Errorf("%w: %w", chunkstore.ErrFailed, err)
 	}
 	return j.failed
 }
 
-// state returns the positions behind the last record and behind the last that is no mark, or the failure that put the store
-// out of use.
+// state returns the positions after the last record and after the last mutation, and the store's
+// failure, if any.
 func (j *journal) state() (end, last uint64, failed error) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	return j.end, j.last, j.failed
 }
 
-// length returns the bytes of records in the current file.
+// length returns the total size of the records in the current file.
 func (j *journal) length() int64 {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	return int64(j.end - j.base)
 }
 
-// create makes the file for a generation of the log and leaves it without a header.
-func (j *journal) create(generation uint64) (vfs.File, error) {
-	f, err := j.fsys.OpenFile(filepath.Join(j.dir, logName(generation)), os.O_CREATE|os.O_TRUNC|os.O_RDWR, 0o600)
+// createFile creates and preallocates a journal file. The header is written by switchFile.
+func (j *journal) createFile(generation uint64) (vfs.File, error) {
+	f, err := j.fsys.OpenFile(filepath.Join(j.dir, journalName(generation)), os.O_CREATE|os.O_TRUNC|os.O_RDWR, 0o600)
 	if err != nil {
 		return nil, err
 	}
-	err = lengthen(f, 0, logHeaderBytes+logAhead)
+	err = zeroFill(f, 0, journalHeaderBytes+journalPrealloc)
 	if err == nil {
 		err = f.Sync()
 	}
@@ -194,12 +199,13 @@ func (j *journal) create(generation uint64) (vfs.File, error) {
 	return f, nil
 }
 
-// begin directs the log to a new file. Everything before must be durable. j.mu is held.
-func (j *journal) begin(f vfs.File, generation uint64) error {
-	header := appendFrame(nil, generation, &logHeader{Generation: generation, Base: j.end, Era: j.era})
+// switchFile writes f's header and makes it the current file. All earlier records must be durable.
+// j.mu must be held.
+func (j *journal) switchFile(f vfs.File, generation uint64) error {
+	header := appendFrame(nil, generation, &journalHeader{Generation: generation, Base: j.end, MountID: j.mountID})
 	if _, err := f.WriteAt(header, 0); err != nil {
 		return err
 	}
-	j.file, j.generation, j.base, j.room = f, generation, j.end, j.end+logAhead
+	j.file, j.generation, j.base, j.allocated = f, generation, j.end, j.end+journalPrealloc
 	return nil
 }

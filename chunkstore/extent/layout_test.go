@@ -9,25 +9,25 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs/memfs"
 )
 
-// TestChunksLieInOnePiece writes several chunks side by side, in steps or in odd records.
-func TestChunksLieInOnePiece(t *testing.T) {
+// TestChunksStayContiguous interleaves writes to several chunks and checks their fragmentation.
+func TestChunksStayContiguous(t *testing.T) {
 	const chunkBytes = 4 << 20
 	for _, tt := range []struct {
 		name string
 		step int
-	}{{"1 MiB steps", 1 << 20}, {"64 KiB steps", 64 << 10}, {"odd records", 47008}} {
+	}{{"1 MiB steps", 1 << 20}, {"64 KiB steps", 64 << 10}, {"unaligned records", 47008}} {
 		t.Run(tt.name, func(t *testing.T) {
 			s := open(t, Config{Dir: "store", FS: memfs.New(), MaxBytes: 64 << 20})
 			b := bufpool.Get(tt.step)
 			defer b.Release()
 			for off := 0; off < chunkBytes; off += tt.step {
 				for i := range uint64(4) {
-					must(t, s.WriteAt(t.Context(), chunkID(i), chunkstore.At(1), b.B[:min(tt.step, chunkBytes-off)], int64(off)))
+					must(t, s.WriteAt(t.Context(), chunkID(i), chunkstore.AtVersion(1), b.B[:min(tt.step, chunkBytes-off)], int64(off)))
 				}
 			}
 			for i := range uint64(4) {
 				if runs := s.index.get(chunkID(i)).runs; len(runs) > 5 {
-					t.Errorf("chunk %d lies in %d pieces: %v", i, len(runs), runs)
+					t.Errorf("chunk %d is fragmented into %d runs: %v", i, len(runs), runs)
 				}
 			}
 			must(t, s.Close())
@@ -35,17 +35,18 @@ func TestChunksLieInOnePiece(t *testing.T) {
 	}
 }
 
-// TestUnload stages more small chunks than fit and finds them all, before and after a restart.
-func TestUnload(t *testing.T) {
+// TestDestage overflows the staging area with small chunks and reads them all back, before and
+// after a restart.
+func TestDestage(t *testing.T) {
 	const chunks = 500
 	cfg := Config{Dir: "store", FS: memfs.New(), MaxBytes: 64 << 20, stageSectors: 64}
 	s := open(t, cfg)
 	text := func(i uint64) []byte { return bytes.Repeat([]byte{byte(i + 1)}, int(i)+1) }
 	for i := range uint64(chunks) {
-		must(t, s.WriteAt(t.Context(), chunkID(i), chunkstore.At(1), text(i), 0))
+		must(t, s.WriteAt(t.Context(), chunkID(i), chunkstore.AtVersion(1), text(i), 0))
 	}
 	for range 2 {
-		must(t, s.unload())
+		must(t, s.destage())
 		staged := 0
 		for i := range uint64(chunks) {
 			got := make([]byte, i+1)
@@ -65,7 +66,7 @@ func TestUnload(t *testing.T) {
 	must(t, s.Close())
 }
 
-// TestFilesShrink deletes most of what a store holds: the disk is there for others again.
+// TestFilesShrink checks that removing most chunks returns space to the file system.
 func TestFilesShrink(t *testing.T) {
 	const chunkBytes = 4 << 20
 	disk := memfs.New()
@@ -74,22 +75,22 @@ func TestFilesShrink(t *testing.T) {
 	b := bufpool.Get(chunkBytes)
 	defer b.Release()
 	for i := range uint64(150) {
-		must(t, s.WriteAt(t.Context(), chunkID(i), chunkstore.At(1), b.B, 0))
+		must(t, s.WriteAt(t.Context(), chunkID(i), chunkstore.AtVersion(1), b.B, 0))
 	}
 	for i := uint64(1); i < 150; i++ {
 		must(t, s.Remove(t.Context(), chunkID(i)))
 	}
-	for !s.rest.empty() {
+	for !s.deferred.empty() {
 		must(t, s.Sync(t.Context()))
 	}
 	for range 3 {
-		must(t, s.space.shrink())
+		must(t, s.alloc.shrink())
 	}
 	if free, total, _ := disk.Free(""); total-free > 200<<20 {
-		t.Errorf("%d MiB of the disk are taken for a chunk of 4 MiB", (total-free)>>20)
+		t.Errorf("%d MiB of disk space used for a single 4 MiB chunk", (total-free)>>20)
 	}
 	for i := uint64(1); i < 50; i++ {
-		must(t, s.WriteAt(t.Context(), chunkID(i), chunkstore.At(1), b.B, 0))
+		must(t, s.WriteAt(t.Context(), chunkID(i), chunkstore.AtVersion(1), b.B, 0))
 	}
 	must(t, s.Close())
 }

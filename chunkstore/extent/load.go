@@ -19,18 +19,18 @@ const (
 	format     = "benchfs chunk store 1\n"
 )
 
-// ErrDamaged is in the error of [Open] when the store's own files are not as they were written, or some are missing.
-var ErrDamaged = errors.New("damaged")
+// ErrCorruptStore is wrapped by the error from [Open] if the store's files are corrupt or missing.
+var ErrDamaged = errors.New("corrupt")
 
-// listing is what a store's directory holds.
-type listing struct {
-	checkpoints, logs []uint64 // generations, oldest first
-	data              int      // files
-	temporary         []string
-	format            bool
+// dirListing classifies the files in a store's directory.
+type dirListing struct {
+	checkpoints, journals []uint64 // generations, oldest first
+	data                  int      // number of data files
+	temporary             []string
+	format                bool
 }
 
-func (s *Store) list() (l listing, err error) {
+func (s *Store) listDir() (l dirListing, err error) {
 	entries, err := s.fsys.ReadDir(s.dir)
 	if err != nil {
 		return l, err
@@ -43,27 +43,27 @@ func (s *Store) list() (l listing, err error) {
 			l.temporary = append(l.temporary, name)
 		case name == formatName:
 			l.format = true
-		case kind == "checkpoint" && scan(number, &n):
+		case kind == "checkpoint" && parseNumber(number, &n):
 			l.checkpoints = append(l.checkpoints, n)
-		case kind == "log" && scan(number, &n):
-			l.logs = append(l.logs, n)
-		case kind == "data" && scan(number, &n):
+		case kind == "log" && parseNumber(number, &n):
+			l.journals = append(l.journals, n)
+		case kind == "data" && parseNumber(number, &n):
 			l.data = max(l.data, int(n)+1)
 		}
 	}
 	slices.Sort(l.checkpoints)
-	slices.Sort(l.logs)
+	slices.Sort(l.journals)
 	return l, nil
 }
 
-func scan(s string, n *uint64) bool {
+func parseNumber(s string, n *uint64) bool {
 	got, err := fmt.Sscanf(s, "%d", n)
 	return got == 1 && err == nil
 }
 
-// load brings the store to the state its directory holds, or makes a new store in an empty one.
+// load recovers the store from its checkpoint and journal, or initializes an empty directory.
 func (s *Store) load() error {
-	l, err := s.list()
+	l, err := s.listDir()
 	if err != nil {
 		return err
 	}
@@ -72,7 +72,7 @@ func (s *Store) load() error {
 			return err
 		}
 	}
-	if s.witness, s.flushed, err = vfs.OpenWitness(s.fsys, filepath.Join(s.dir, "witness")); err != nil {
+	if s.durableMarker, s.flushed, err = vfs.OpenWitness(s.fsys, filepath.Join(s.dir, "witness")); err != nil {
 		return err
 	}
 	if !l.format {
@@ -89,7 +89,7 @@ func (s *Store) load() error {
 		return fmt.Errorf("format is %q, this version reads only %q", strings.TrimSpace(string(text)), strings.TrimSpace(format))
 	}
 	for range l.data {
-		if err := s.space.add(0); err != nil {
+		if err := s.alloc.openNextFile(0); err != nil {
 			return err
 		}
 	}
@@ -97,30 +97,33 @@ func (s *Store) load() error {
 	if err != nil {
 		return err
 	}
-	if err := s.replay(generation, l.logs); err != nil {
+	if err := s.replay(generation, l.journals); err != nil {
 		return err
 	}
-	if err := s.count(); err != nil {
+	if err := s.rebuildAllocator(); err != nil {
 		return err
 	}
-	if err := s.log.append(&record{Kind: kindEra, Era: s.log.era}, true); err != nil {
+	if err := s.journal.append(&record{Kind: kindOpen, MountID: s.journal.mountID}, true); err != nil {
 		return err
 	}
-	return s.settle() // what the last records replaced is free from now on, so they may not be in doubt any more
+	// Sectors replaced by the last records are now reusable, so a later recovery must not need to
+	// verify them.
+	return s.flushWithMark()
 }
 
-// create makes a new store. The format file comes last, so that a store half made is made again.
+// create initializes a new store. The format file is written last, so an interrupted initialization
+// starts over.
 func (s *Store) create() error {
 	name := filepath.Join(s.dir, checkpointName(1))
 	if _, err := s.writeIndex(name); err != nil {
 		return err
 	}
-	f, err := s.log.create(1)
+	f, err := s.journal.createFile(1)
 	if err != nil {
 		return err
 	}
-	s.log.file = f
-	if err := errors.Join(s.log.begin(f, 1), f.Sync()); err != nil {
+	s.journal.file = f
+	if err := errors.Join(s.journal.switchFile(f, 1), f.Sync()); err != nil {
 		return err
 	}
 	s.checkpoints = []uint64{1}
@@ -130,9 +133,9 @@ func (s *Store) create() error {
 	return s.fsys.SyncDir(filepath.Dir(filepath.Clean(s.dir)))
 }
 
-// loadCheckpoint reads the newest checkpoint that is not damaged and returns its generation.
+// loadCheckpoint loads the newest intact checkpoint and returns its generation.
 func (s *Store) loadCheckpoint(generations []uint64) (uint64, error) {
-	damage := fmt.Errorf("%w: no checkpoint can be read", ErrDamaged)
+	corruption := fmt.Errorf("%w: no checkpoint can be read", ErrDamaged)
 	for _, g := range slices.Backward(generations) {
 		name := checkpointName(g)
 		size, err := s.readIndex(filepath.Join(s.dir, name))
@@ -140,12 +143,12 @@ func (s *Store) loadCheckpoint(generations []uint64) (uint64, error) {
 			s.checkpoints, s.checkpointBytes = generations[:slices.Index(generations, g)+1], size
 			return g, nil
 		}
-		s.logger.Error("checkpoint not readable; using the one before", zap.String("file", name), zap.Error(err))
-		damage = errors.Join(damage, fmt.Errorf("%s: %w", name, err))
-		s.stage.close()
-		s.index, s.stage = newIndex(), newStage(s.stage.limit)
+		s.logger.Error("checkpoint unreadable; falling back to the previous checkpoint", zap.String("file", name), zap.Error(err))
+		corruption = errors.Join(corruption, fmt.Errorf("%s: %w", name, err))
+		s.staging.close()
+		s.index, s.staging = newIndex(), newStagingArea(s.staging.limit)
 	}
-	return 0, damage
+	return 0, corruption
 }
 
 func (s *Store) readIndex(name string) (size int64, err error) {
@@ -160,46 +163,47 @@ func (s *Store) readIndex(name string) (size int64, err error) {
 	return size, readCheckpoint(io.NewSectionReader(f, 0, size), func(r *record) error {
 		c := &chunk{}
 		s.index.put(r.ID, c)
-		s.restage(r)
-		c.adopt(r)
+		s.restagePages(r)
+		c.initFromRecord(r)
 		return nil
 	})
 }
 
-// redo applies a record to the index alone.
+// redo applies a journal record to the index without updating the allocator.
 func (s *Store) redo(r *record) error {
 	c := s.index.get(r.ID)
 	switch {
 	case r.Kind == kindRemove && c != nil:
-		s.forsake(c.runs)
+		s.dropStaged(c.runs)
 		s.index.remove(r.ID)
-	case r.Kind == kindChange:
+	case r.Kind == kindUpdate:
 		if c == nil {
 			c = &chunk{}
 			s.index.put(r.ID, c)
 		}
-		s.restage(r)
-		s.forsake(c.apply(r))
+		s.restagePages(r)
+		s.dropStaged(c.apply(r))
 	}
 	return nil
 }
 
-// restage puts the pages of a record back into the stage.
-func (s *Store) restage(r *record) {
+// restagePages copies a record's inline sectors back into the staging area.
+func (s *Store) restagePages(r *record) {
 	pages := r.Pages
 	for i := range r.Runs {
 		if run := &r.Runs[i]; run.staged() {
-			*run, _ = s.stage.put(r.ID, run.first, pages[0], true)
+			*run, _ = s.staging.put(r.ID, run.first, pages[0], true)
 			pages = pages[1:]
 		}
 	}
 }
 
-// forsake frees the slots of runs that a chunk had. Which places on the disk are free is found out at the end.
-func (s *Store) forsake(runs []run) {
+// dropStaged frees the staging slots among runs. Free disk space is computed after replay, by
+// rebuildAllocator.
+func (s *Store) dropStaged(runs []run) {
 	for _, r := range runs {
 		if r.staged() {
-			s.stage.drop(r)
+			s.staging.drop(r)
 		}
 	}
 }

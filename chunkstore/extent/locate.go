@@ -12,26 +12,28 @@ import (
 	"github.com/benchfs/benchfs/chunkstore"
 )
 
-// Locate tells where a range of a chunk lies until [Config].Moved is called for it. Its files are those of [Store.OpenFile].
+// Locate returns the on-disk location of n bytes at off of a chunk, or [chunkstore.ErrNotFound]. It
+// is valid until [Config].OnRelocate is called for the chunk. Its file numbers are arguments for
+// [Store.OpenFile].
 func (s *Store) Locate(id chunkstore.ID, off, n int64) (*chunkstore.Location, error) {
 	if err := chunkstore.CheckRange(off, n); err != nil {
-		return nil, fail("locate", id, err)
+		return nil, wrapError("locate", id, err)
 	}
 	c := s.index.get(id)
 	if c == nil {
-		return nil, fail("locate", id, chunkstore.ErrNotFound)
+		return nil, wrapError("locate", id, chunkstore.ErrNotFound)
 	}
-	sight, ok := s.look(c, off, n)
-	defer sight.release()
+	plan, ok := s.planRead(c, off, n)
+	defer plan.release()
 	if !ok {
-		return nil, fail("locate", id, chunkstore.ErrNotFound)
+		return nil, wrapError("locate", id, chunkstore.ErrNotFound)
 	}
-	l := &chunkstore.Location{Length: sight.length}
-	for _, sum := range sight.sums {
+	l := &chunkstore.Location{Length: plan.length}
+	for _, sum := range plan.sums {
 		l.Sums = binary.LittleEndian.AppendUint32(l.Sums, sum)
 	}
-	pages := sight.pages
-	for _, r := range sight.runs {
+	pages := plan.pages
+	for _, r := range plan.runs {
 		out := chunkstore.Run{First: r.first, Count: r.count}
 		if r.staged() {
 			out.File, out.Page = chunkstore.NoFile, bytes.Clone(trimZeros(pages[0].B))
@@ -44,19 +46,19 @@ func (s *Store) Locate(id chunkstore.ID, off, n int64) (*chunkstore.Location, er
 	return l, nil
 }
 
-// OpenFile opens a data file for reading through the kernel's cache.
+// OpenFile opens data file i for buffered reading. The caller must close it.
 func (s *Store) OpenFile(i uint32) (*os.File, error) {
 	return os.Open(filepath.Join(s.dir, dataName(int(i))))
 }
 
-// DropPages has the kernel forget what was read or written through its cache.
+// DropPageCache flushes the data files and evicts them from the kernel's page cache.
 func (s *Store) DropPages() {
 	if s.Sync(context.Background()) != nil {
-		return // only that has some of it
+		return // the page cache may hold the only copy
 	}
-	for _, f := range *s.space.files.Load() {
+	for _, f := range *s.alloc.files.Load() {
 		if f.fd >= 0 {
-			_ = unix.Fadvise(f.fd, 0, 0, unix.FADV_DONTNEED) // advice
+			_ = unix.Fadvise(f.fd, 0, 0, unix.FADV_DONTNEED) // best effort
 		}
 	}
 }

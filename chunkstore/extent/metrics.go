@@ -10,7 +10,7 @@ func newMetrics() *metrics {
 	return &metrics{
 		flushes: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name:    "benchfs_chunkstore_flush_seconds",
-			Help:    "Time to make data and index durable.",
+			Help:    "Latency of flushing data files and journal to disk.",
 			Buckets: prometheus.ExponentialBuckets(50e-6, 2, 16),
 		}),
 	}

@@ -11,46 +11,49 @@ import (
 )
 
 const (
-	// cachedBytes is the most that is written into the page cache and not past it. Small writes lie side by side in the data files, so
-	// the kernel makes few large transfers of them, and a copy takes less time than the disk's answer.
-	cachedBytes = 256 << 10
-	folioBytes  = 2 << 20 // the page cache's largest unit where pages are as large as sectors
+	// maxBufferedBytes is the largest write that uses the page cache instead of direct I/O. Small
+	// writes are adjacent in the data files, so writeback merges them, and copying is faster than
+	// waiting for the disk.
+	maxBufferedBytes = 256 << 10
+	folioBytes       = 2 << 20 // largest page cache folio with 4 KiB pages
 )
 
-// openCached opens a data file once more, for transfers through the page cache. It returns nil where these would touch other sectors.
-func openCached(fsys vfs.FS, name string) (vfs.File, error) {
+// openBuffered opens a second handle on a data file, for buffered I/O. It returns nil if the page
+// size differs from the sector size, because buffered I/O would then touch neighbouring sectors.
+func openBuffered(fsys vfs.FS, name string) (vfs.File, error) {
 	if os.Getpagesize() != sectorBytes {
 		return nil, nil
 	}
 	f, err := fsys.OpenFile(name, os.O_RDWR, 0)
 	if k, ok := f.(vfs.Descriptor); ok {
-		_ = unix.Fadvise(int(k.Fd()), 0, 0, unix.FADV_RANDOM) // advice: what follows a sector is free, or somebody else's
+		// Disable readahead (best effort): the following sectors are free or unrelated.
+		_ = unix.Fadvise(int(k.Fd()), 0, 0, unix.FADV_RANDOM)
 	}
 	return f, err
 }
 
-// throughCache carries out transfers by the page cache.
-func throughCache(list []transfer) error {
+// doBuffered executes transfers through the page cache.
+func doBuffered(list []transfer) error {
 	for i := range list {
-		if err := list[i].on(list[i].file.cached); err != nil {
+		if err := list[i].runOn(list[i].file.buffered); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// cacheable reports whether transfers are better off in the page cache.
-func cacheable(list []transfer) bool {
+// shouldBuffer reports whether the transfers should use the page cache.
+func shouldBuffer(list []transfer) bool {
 	bytes := 0
 	for _, t := range list {
-		if bytes += len(t.buf); t.file.cached == nil || bytes > cachedBytes {
+		if bytes += len(t.buf); t.file.buffered == nil || bytes > maxBufferedBytes {
 			return false
 		}
 	}
 	return true
 }
 
-// folio is a part of a data file that the page cache may have as one.
+// folio is an aligned region of a data file that the page cache may manage as one unit.
 type folio struct {
 	file  *dataFile
 	index int64
@@ -68,10 +71,10 @@ func foliosOf(list []transfer) iter.Seq[folio] {
 	}
 }
 
-// writers counts the writes under way in each folio.
-type writers map[folio]int
+// folioWrites counts the in-flight writes per folio.
+type folioWrites map[folio]int
 
-func (w writers) add(list []transfer, n int) {
+func (w folioWrites) add(list []transfer, n int) {
 	for f := range foliosOf(list) {
 		if w[f] += n; w[f] == 0 {
 			delete(w, f)
@@ -79,7 +82,7 @@ func (w writers) add(list []transfer, n int) {
 	}
 }
 
-func (w writers) meet(list []transfer) bool {
+func (w folioWrites) overlaps(list []transfer) bool {
 	for f := range foliosOf(list) {
 		if w[f] > 0 {
 			return true
@@ -88,37 +91,39 @@ func (w writers) meet(list []transfer) bool {
 	return false
 }
 
-// lanes keeps writes into the page cache and past it out of the same folio. The kernel drops a folio behind a direct write; if that has
-// become dirty meanwhile, it keeps old data and fails the next flush.
-type lanes struct {
-	mu             sync.Mutex
-	left           sync.Cond
-	cached, direct writers
+// writeRouter chooses between buffered and direct writes, and keeps the two kinds from running
+// concurrently on one folio. The kernel invalidates a folio after a direct write. If the folio was
+// dirtied in the meantime, it keeps stale data and the next fsync fails.
+type writeRouter struct {
+	mu               sync.Mutex
+	completed        sync.Cond
+	buffered, direct folioWrites
 }
 
-func newLanes() *lanes {
-	l := &lanes{cached: writers{}, direct: writers{}}
-	l.left.L = &l.mu
-	return l
+func newWriteRouter() *writeRouter {
+	r := &writeRouter{buffered: folioWrites{}, direct: folioWrites{}}
+	r.completed.L = &r.mu
+	return r
 }
 
-// write carries out writes. Small ones beside a direct one are direct too, so that nobody waits for another's disk.
-func (l *lanes) write(d driver, list []transfer) error {
-	l.mu.Lock()
-	cached := cacheable(list) && !l.direct.meet(list)
-	lane, do := l.direct, d.do
-	if cached {
-		lane, do = l.cached, throughCache
+// write executes the writes in list. A small write that shares a folio with a direct write goes
+// direct as well, rather than waiting for that write's disk I/O.
+func (r *writeRouter) write(d driver, list []transfer) error {
+	r.mu.Lock()
+	buffered := shouldBuffer(list) && !r.direct.overlaps(list)
+	inFlight, do := r.direct, d.do
+	if buffered {
+		inFlight, do = r.buffered, doBuffered
 	}
-	lane.add(list, 1)
-	for !cached && l.cached.meet(list) {
-		l.left.Wait()
+	inFlight.add(list, 1)
+	for !buffered && r.buffered.overlaps(list) {
+		r.completed.Wait()
 	}
-	l.mu.Unlock()
+	r.mu.Unlock()
 	err := do(list)
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	lane.add(list, -1)
-	l.left.Broadcast()
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	inFlight.add(list, -1)
+	r.completed.Broadcast()
 	return err
 }

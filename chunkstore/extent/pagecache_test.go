@@ -8,25 +8,25 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs"
 )
 
-// heldFile tells of each write as it begins, and lets it end when it is told to.
-type heldFile struct {
+// blockingFile reports the start of each write and blocks it until end is closed.
+type blockingFile struct {
 	vfs.File
-	name  string
-	begun chan<- string
-	end   chan struct{}
+	name    string
+	started chan<- string
+	end     chan struct{}
 }
 
-func (f heldFile) WriteAt(p []byte, _ int64) (int, error) {
-	f.begun <- f.name
+func (f blockingFile) WriteAt(p []byte, _ int64) (int, error) {
+	f.started <- f.name
 	<-f.end
 	return len(p), nil
 }
 
-func TestLanes(t *testing.T) {
+func TestWriteRouter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		begun := make(chan string, 4)
-		direct, cached := heldFile{nil, "direct", begun, make(chan struct{})}, heldFile{nil, "cached", begun, make(chan struct{})}
-		l, file := newLanes(), &dataFile{File: direct, cached: cached}
+		started := make(chan string, 4)
+		direct, buffered := blockingFile{nil, "direct", started, make(chan struct{})}, blockingFile{nil, "cached", started, make(chan struct{})}
+		l, file := newWriteRouter(), &dataFile{File: direct, buffered: buffered}
 		write := func(off int64, n int) {
 			go l.write(syncDriver{}, []transfer{{file, make([]byte, n), off, true}})
 		}
@@ -34,26 +34,26 @@ func TestLanes(t *testing.T) {
 			t.Helper()
 			synctest.Wait()
 			var got []string
-			for len(begun) > 0 {
-				got = append(got, <-begun)
+			for len(started) > 0 {
+				got = append(got, <-started)
 			}
 			if !slices.Equal(got, want) {
-				t.Errorf("%s: %v have begun, want %v", what, got, want)
+				t.Errorf("%s: started %v, want %v", what, got, want)
 			}
 		}
 		write(2*folioBytes-sectorBytes, sectorBytes)
-		expect("a small write", "cached")
+		expect("small write", "cached")
 		write(sectorBytes, folioBytes)
-		expect("a large one that reaches into its folio")
+		expect("large write overlapping its folio")
 		write(0, sectorBytes)
-		expect("a small one beside that", "direct")
+		expect("small write next to the large one", "direct")
 		write(2*folioBytes, sectorBytes)
-		expect("a small one elsewhere", "cached")
-		close(cached.end)
-		expect("when the first has ended", "direct")
+		expect("small write in another folio", "cached")
+		close(buffered.end)
+		expect("after the first write completes", "direct")
 		close(direct.end)
-		if synctest.Wait(); len(l.cached)+len(l.direct) > 0 {
-			t.Errorf("left over: %v, %v", l.cached, l.direct)
+		if synctest.Wait(); len(l.buffered)+len(l.direct) > 0 {
+			t.Errorf("leaked in-flight counts: %v, %v", l.buffered, l.direct)
 		}
 	})
 }

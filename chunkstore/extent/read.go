@@ -14,60 +14,60 @@ import (
 	"github.com/benchfs/benchfs/internal/bufpool"
 )
 
-// partSectors is the least that is worth a goroutine of its own, to overlap transfers with checksums.
+// partSectors is the smallest I/O worth a separate goroutine to overlap it with checksumming.
 const partSectors = 1 << 20 / sectorBytes
 
-// sight is what a reader needs to know of a chunk: where the sectors it wants lie and what they must be.
-type sight struct {
+// readPlan is a snapshot of the locations and checksums of the sectors to read.
+type readPlan struct {
 	length int64
 	runs   []run
-	sums   []uint32          // of the sectors of runs, in order
-	pages  []*bufpool.Buffer // of the staged runs, in order
+	sums   []uint32          // one per sector of runs, in order
+	pages  []*bufpool.Buffer // one per staged run, in order
 }
 
-// look returns the sight of a range that is cut to the chunk's length, and false when the chunk does not exist. The caller
-// releases it.
-func (s *Store) look(c *chunk, off, n int64) (v sight, ok bool) {
+// planRead returns the plan for n bytes at off, clipped to the chunk's length. ok is false if the
+// chunk does not exist. The caller must release the plan.
+func (s *Store) planRead(c *chunk, off, n int64) (plan readPlan, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	v.length = c.length
+	plan.length = c.length
 	if end := min(off+n, c.length); off < end {
-		v.runs = c.between(nil, uint32(off/sectorBytes), uint32(sectorsOf(end)))
+		plan.runs = c.appendRunsIn(nil, uint32(off/sectorBytes), uint32(sectorsOf(end)))
 	}
-	for _, r := range v.runs {
-		v.sums = append(v.sums, c.sums[r.first-c.base:r.end()-c.base]...)
+	for _, r := range plan.runs {
+		plan.sums = append(plan.sums, c.sums[r.first-c.base:r.end()-c.base]...)
 		if r.staged() {
-			v.pages = append(v.pages, s.stage.slot(r).page.Retain())
+			plan.pages = append(plan.pages, s.staging.slot(r).page.Retain())
 		}
 	}
-	return v, c.exists
+	return plan, c.exists
 }
 
-func (v *sight) release() {
-	for _, p := range v.pages {
+func (plan *readPlan) release() {
+	for _, p := range plan.pages {
 		p.Release()
 	}
 }
 
 // ReadAt implements [chunkstore.Store].
 func (s *Store) ReadAt(ctx context.Context, id chunkstore.ID, p []byte, off int64) (int, error) {
-	if err := check(ctx, "read", id, off, int64(len(p))); err != nil {
+	if err := checkArgs(ctx, "read", id, off, int64(len(p))); err != nil {
 		return 0, err
 	}
-	defer s.rest.leave(s.rest.enter())
+	defer s.deferred.endRead(s.deferred.beginRead())
 	c := s.index.get(id)
 	if c == nil {
-		return 0, fail("read", id, chunkstore.ErrNotFound)
+		return 0, wrapError("read", id, chunkstore.ErrNotFound)
 	}
-	sight, ok := s.look(c, off, int64(len(p)))
-	defer sight.release()
+	plan, ok := s.planRead(c, off, int64(len(p)))
+	defer plan.release()
 	if !ok {
-		return 0, fail("read", id, chunkstore.ErrNotFound)
+		return 0, wrapError("read", id, chunkstore.ErrNotFound)
 	}
-	n := int(min(int64(len(p)), max(0, sight.length-off)))
-	if good, err := s.read(id, p[:n], off, &sight); err != nil {
+	n := int(min(int64(len(p)), max(0, plan.length-off)))
+	if good, err := s.executeRead(id, p[:n], off, &plan); err != nil {
 		clear(p[good:])
-		return good, fail("read", id, err)
+		return good, wrapError("read", id, err)
 	}
 	if n < len(p) {
 		return n, io.EOF
@@ -75,45 +75,45 @@ func (s *Store) ReadAt(ctx context.Context, id chunkstore.ID, p []byte, off int6
 	return n, nil
 }
 
-// read fills p and returns how many bytes of it are good.
-func (s *Store) read(id chunkstore.ID, p []byte, off int64, v *sight) (int, error) {
-	if len(v.runs) == 0 {
+// executeRead fills p according to the plan and returns the length of the verified prefix.
+func (s *Store) executeRead(id chunkstore.ID, p []byte, off int64, plan *readPlan) (int, error) {
+	if len(plan.runs) == 0 {
 		clear(p)
 		return len(p), nil
 	}
-	m := newImage(p, off)
-	defer m.release()
-	m.clearHoles(v.runs, uint32(sectorsOf(off+int64(len(p)))))
-	m.copyPages(v)
-	damage, err := s.receive(id, &m, v)
+	buf := newIOBuffer(p, off)
+	defer buf.release()
+	buf.clearHoles(plan.runs, uint32(sectorsOf(off+int64(len(p)))))
+	buf.copyStaged(plan)
+	corruption, err := s.readAndVerify(id, &buf, plan)
 	if err != nil {
 		return 0, err
 	}
-	outside, inside := m.behind(p, off)
-	copy(outside, inside)
-	if damage != nil {
-		return int(max(0, damage.Range.Off-off)), damage
+	user, bounce := buf.bouncedRange(p, off)
+	copy(user, bounce)
+	if corruption != nil {
+		return int(max(0, corruption.Range.Off-off)), corruption
 	}
 	return len(p), nil
 }
 
-// receive reads an image from the disk and returns the first damaged range, or nil. It checks the parts of a large one while
-// others are still on their way.
-func (s *Store) receive(id chunkstore.ID, m *image, v *sight) (*chunkstore.DamageError, error) {
-	parts := v.split()
+// readAndVerify reads the planned sectors from disk and returns the first corrupt range, or nil.
+// Large reads are split so that verification overlaps with I/O.
+func (s *Store) readAndVerify(id chunkstore.ID, buf *ioBuffer, plan *readPlan) (*chunkstore.CorruptionError, error) {
+	parts := plan.split()
 	if len(parts) == 1 {
-		return s.receivePart(id, m, v)
+		return s.readAndVerifyPart(id, buf, plan)
 	}
-	damage := make([]*chunkstore.DamageError, len(parts))
+	corruption := make([]*chunkstore.CorruptionError, len(parts))
 	var g errgroup.Group
 	for i := range parts {
 		g.Go(func() (err error) {
-			damage[i], err = s.receivePart(id, m, &parts[i])
+			corruption[i], err = s.readAndVerifyPart(id, buf, &parts[i])
 			return err
 		})
 	}
 	err := g.Wait()
-	for _, d := range damage {
+	for _, d := range corruption {
 		if d != nil {
 			return d, err
 		}
@@ -121,92 +121,93 @@ func (s *Store) receive(id chunkstore.ID, m *image, v *sight) (*chunkstore.Damag
 	return nil, err
 }
 
-func (s *Store) receivePart(id chunkstore.ID, m *image, v *sight) (*chunkstore.DamageError, error) {
-	if list := m.transfers(s.space, v.runs, false); len(list) > 0 {
+func (s *Store) readAndVerifyPart(id chunkstore.ID, buf *ioBuffer, plan *readPlan) (*chunkstore.CorruptionError, error) {
+	if list := buf.transfers(s.alloc, plan.runs, false); len(list) > 0 {
 		err := s.driver.do(list)
-		if errors.Is(err, syscall.EIO) { // some of it cannot be read: as good as damaged
-			from, to := int64(v.runs[0].first)*sectorBytes, int64(v.runs[len(v.runs)-1].end())*sectorBytes
-			return &chunkstore.DamageError{ID: id, Range: chunkstore.Extent{Off: from, Len: to - from}}, nil
+		if errors.Is(err, syscall.EIO) { // treat unreadable sectors as corrupt
+			from, to := int64(plan.runs[0].first)*sectorBytes, int64(plan.runs[len(plan.runs)-1].end())*sectorBytes
+			return &chunkstore.CorruptionError{ID: id, Range: chunkstore.Extent{Off: from, Len: to - from}}, nil
 		}
 		if err != nil {
 			return nil, err
 		}
 	}
-	return m.verify(id, v), nil
+	return buf.verify(id, plan), nil
 }
 
-// split cuts what is to be read into parts of partSectors or a little more.
-func (v *sight) split() []sight {
-	if len(v.sums) < 2*partSectors {
-		return []sight{*v}
+// split divides the plan into parts of at least partSectors.
+func (plan *readPlan) split() []readPlan {
+	if len(plan.sums) < 2*partSectors {
+		return []readPlan{*plan}
 	}
-	var parts []sight
-	begin, at := 0, 0 // in v.sums, of the part at hand
-	for _, r := range v.runs {
+	var parts []readPlan
+	begin, at := 0, 0 // bounds of the current part in sums
+	for _, r := range plan.runs {
 		for r.count > 0 {
 			if begin == at {
-				parts = append(parts, sight{})
+				parts = append(parts, readPlan{})
 			}
-			part, piece := &parts[len(parts)-1], r.cut(r.first, r.first+partSectors)
+			part, piece := &parts[len(parts)-1], r.clip(r.first, r.first+partSectors)
 			at += int(piece.count)
-			part.runs, part.sums = append(part.runs, piece), v.sums[begin:at]
-			if at-begin >= partSectors && len(v.sums)-at >= partSectors {
+			part.runs, part.sums = append(part.runs, piece), plan.sums[begin:at]
+			if at-begin >= partSectors && len(plan.sums)-at >= partSectors {
 				begin = at
 			}
-			r = r.cut(piece.end(), r.end())
+			r = r.clip(piece.end(), r.end())
 		}
 	}
 	return parts
 }
 
-// copyPages fills the sectors that are staged.
-func (m *image) copyPages(v *sight) {
-	pages := v.pages
-	for _, r := range v.runs {
+// copyStaged copies the plan's staged sectors into the buffer.
+func (b *ioBuffer) copyStaged(plan *readPlan) {
+	pages := plan.pages
+	for _, r := range plan.runs {
 		if r.staged() {
-			copy(m.sector(r.first), pages[0].B)
+			copy(b.sector(r.first), pages[0].B)
 			pages = pages[1:]
 		}
 	}
 }
 
 // clearHoles zeroes the sectors up to end that no run covers.
-func (m *image) clearHoles(runs []run, end uint32) {
-	at := m.first
+func (b *ioBuffer) clearHoles(runs []run, end uint32) {
+	at := b.first
 	for _, r := range append(runs[:len(runs):len(runs)], run{first: end}) {
 		for ; at < r.first; at++ {
-			clear(m.sector(at))
+			clear(b.sector(at))
 		}
 		at = r.end()
 	}
 }
 
-// verify compares what was read with its checksums and returns the first damaged range, or nil.
-func (m *image) verify(id chunkstore.ID, v *sight) *chunkstore.DamageError {
-	var damage *chunkstore.DamageError
-	sums := v.sums
-	for _, r := range v.runs {
+// verify checks the buffer against the plan's checksums and returns the first corrupt range, or
+// nil.
+func (b *ioBuffer) verify(id chunkstore.ID, plan *readPlan) *chunkstore.CorruptionError {
+	var corruption *chunkstore.CorruptionError
+	sums := plan.sums
+	for _, r := range plan.runs {
 		for i := r.first; i < r.end(); i++ {
 			at := int64(i) * sectorBytes
-			good := crc32.Checksum(m.sector(i), castagnoli) == sums[i-r.first]
-			if damage != nil && (good || damage.Range.Off+damage.Range.Len != at) {
-				return damage
+			good := crc32.Checksum(b.sector(i), castagnoli) == sums[i-r.first]
+			if corruption != nil && (good || corruption.Range.Off+corruption.Range.Len != at) {
+				return corruption
 			}
-			if !good && damage == nil {
-				damage = &chunkstore.DamageError{ID: id, Range: chunkstore.Extent{Off: at}}
+			if !good && corruption == nil {
+				corruption = &chunkstore.CorruptionError{ID: id, Range: chunkstore.Extent{Off: at}}
 			}
 			if !good {
-				damage.Range.Len += sectorBytes
+				corruption.Range.Len += sectorBytes
 			}
 		}
 		sums = sums[r.count:]
 	}
-	return damage
+	return corruption
 }
 
 // Stat implements [chunkstore.Store].
 func (s *Store) Stat(ctx context.Context, id chunkstore.ID) (info chunkstore.Info, err error) {
-	if err := check(ctx, "stat", id, 0, 0); err != nil {
+	if err := checkArgs(ctx, "stat", id, 0, 0); err != nil {
 		return info, err
 	}
 	err = s.visit(id, func(id chunkstore.ID, c *chunk) error {
@@ -226,16 +227,16 @@ func (s *Store) visit(id chunkstore.ID, fn func(chunkstore.ID, *chunk) error) er
 		})
 	}
 	if !found {
-		return fail("look up", id, chunkstore.ErrNotFound)
+		return wrapError("look up", id, chunkstore.ErrNotFound)
 	}
 	return nil
 }
 
 // Walk implements [chunkstore.Store]. fn may use the store.
 func (s *Store) Walk(ctx context.Context, after chunkstore.ID, fn func(chunkstore.Info) error) error {
-	// Most walks are over one small file.
+	// Start with a small page: most walks cover one small file.
 	for from, n := successor(after), 2; from != after; from, n = successor(after), min(8*n, pageChunks) {
-		page := s.index.page(from, n)
+		page := s.index.listPage(from, n)
 		for _, e := range page {
 			if err := ctx.Err(); err != nil {
 				return err
@@ -263,7 +264,7 @@ func (s *Store) Walk(ctx context.Context, after chunkstore.ID, fn func(chunkstor
 
 // Extents implements [chunkstore.Store].
 func (s *Store) Extents(ctx context.Context, id chunkstore.ID, off, n int64) (list []chunkstore.Extent, err error) {
-	if err := check(ctx, "map", id, off, n); err != nil {
+	if err := checkArgs(ctx, "map", id, off, n); err != nil {
 		return nil, err
 	}
 	err = s.visit(id, func(_ chunkstore.ID, c *chunk) error {
@@ -271,7 +272,7 @@ func (s *Store) Extents(ctx context.Context, id chunkstore.ID, off, n int64) (li
 		if off >= end {
 			return nil
 		}
-		for _, r := range c.between(nil, uint32(off/sectorBytes), uint32(sectorsOf(end))) {
+		for _, r := range c.appendRunsIn(nil, uint32(off/sectorBytes), uint32(sectorsOf(end))) {
 			from, to := max(off, int64(r.first)*sectorBytes), min(end, int64(r.end())*sectorBytes)
 			if l := len(list); l > 0 && list[l-1].Off+list[l-1].Len == from {
 				list[l-1].Len += to - from
@@ -284,17 +285,17 @@ func (s *Store) Extents(ctx context.Context, id chunkstore.ID, off, n int64) (li
 	return list, err
 }
 
-// check refuses an operation whose context has ended or whose range no chunk can have.
-func check(ctx context.Context, op string, id chunkstore.ID, off, n int64) error {
+// checkArgs returns an error if ctx is done or the range is invalid.
+func checkArgs(ctx context.Context, op string, id chunkstore.ID, off, n int64) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
 	if err := chunkstore.CheckRange(off, n); err != nil {
-		return fail(op, id, err)
+		return wrapError(op, id, err)
 	}
 	return nil
 }
 
-func fail(op string, id chunkstore.ID, err error) error {
+func wrapError(op string, id chunkstore.ID, err error) error {
 	return fmt.Errorf("%s chunk %s: %w", op, id, err)
 }

@@ -12,57 +12,58 @@ import (
 
 const (
 	sectorBytes = chunkstore.SectorBytes
-	maxSector   = chunkstore.LengthMax / sectorBytes // a chunk has fewer sectors
+	maxSector   = chunkstore.MaxLength / sectorBytes // exclusive upper bound of sector numbers
 )
 
-type kind uint8
+type recordKind uint8
 
 const (
-	kindChange kind = iota + 1 // the sectors from First to End were replaced
-	kindRemove                 // the chunk was deleted
-	kindMark                   // everything before position Flushed is durable
-	kindEra                    // the store was opened
-	kindAsked                  // kindChange with a Past; only on the disk
+	kindUpdate            recordKind = iota + 1 // the sectors [First, End) were replaced
+	kindRemove                                  // the chunk was deleted
+	kindFlushMark                               // everything before position Flushed is durable
+	kindOpen                                    // the store was opened
+	kindUpdateWithHistory                       // on-disk encoding of a kindUpdate that has a History
 )
 
-// record is an entry of the index log. In a checkpoint, a change that replaces all sectors describes a whole chunk.
+// record is a journal entry. Checkpoints use the same type, with one kindUpdate record describing
+// each chunk in full.
 type record struct {
-	Kind    kind
+	Kind    recordKind
 	ID      chunkstore.ID
 	Version uint64
-	Past    *chunkstore.Past // what the chunk remembers besides
+	History *chunkstore.History // merged into the chunk's history
 	Mtime   posix.Time
 	Length  int64
-	First   uint32 // the sectors from First to End are replaced; where no run covers them, they are holes now
+	First   uint32 // sectors [First, End) are replaced; those not in Runs become holes
 	End     uint32
 	Runs    []run
 	Sums    []uint32 // CRC-32C of each sector of Runs
-	Pages   [][]byte // what is in staged runs, in order, without the zeros at the end of each
+	Pages   [][]byte // contents of the staged runs, in order, without trailing zeros
 	Flushed uint64
-	Era     string
+	MountID string
 }
 
 // Code implements [codec.Message].
 func (r *record) Code(c *codec.Coder) {
-	if r.Past != nil {
-		r.Kind = kindAsked
+	if r.History != nil {
+		r.Kind = kindUpdateWithHistory
 	}
 	codec.Uint(c, &r.Kind)
 	switch r.Kind {
-	case kindMark:
+	case kindFlushMark:
 		codec.Uint(c, &r.Flushed)
-	case kindEra:
-		c.String(&r.Era)
+	case kindOpen:
+		c.String(&r.MountID)
 	case kindRemove:
 		r.ID.Code(c)
-	case kindAsked:
+	case kindUpdateWithHistory:
 		if c.Decoding() {
-			r.Past = &chunkstore.Past{}
+			r.History = &chunkstore.History{}
 		}
-		r.Past.Code(c)
-		r.Kind = kindChange
+		r.History.Code(c)
+		r.Kind = kindUpdate
 		fallthrough
-	case kindChange:
+	case kindUpdate:
 		r.ID.Code(c)
 		codec.Uint(c, &r.Version)
 		codec.Int(c, &r.Mtime)
@@ -73,7 +74,7 @@ func (r *record) Code(c *codec.Coder) {
 		codeSums(c, &r.Sums)
 		codec.Slice(c, &r.Pages, (*codec.Coder).Blob)
 		if c.Decoding() {
-			r.check(c)
+			r.validate(c)
 		}
 	default:
 		c.Fail("record of unknown kind %d", r.Kind)
@@ -86,7 +87,7 @@ func codeRun(c *codec.Coder, r *run) {
 	codec.Uint(c, &r.disk)
 }
 
-// codeSums codes checksums as four bytes each, because they have no small values.
+// codeSums encodes checksums at a fixed four bytes each; varints would be longer.
 func codeSums(c *codec.Coder, sums *[]uint32) {
 	var b []byte
 	if !c.Decoding() {
@@ -104,15 +105,15 @@ func codeSums(c *codec.Coder, sums *[]uint32) {
 	}
 }
 
-// check refuses what no store writes, so that whoever applies the record need not look again.
-func (r *record) check(c *codec.Coder) {
+// validate rejects malformed records, so that applying a record needs no further checks.
+func (r *record) validate(c *codec.Coder) {
 	at, sectors, staged := r.First, 0, 0
 	for _, run := range r.Runs {
 		if run.staged() {
 			staged++
 		}
 		if run.count == 0 || run.first < at || run.count > maxSector || run.end() > r.End || !run.valid() {
-			c.Fail("run %+v between the sectors %d and %d", run, at, r.End)
+			c.Fail("invalid run %+v for sectors %d to %d", run, at, r.End)
 			return
 		}
 		at = run.end()
@@ -121,26 +122,32 @@ func (r *record) check(c *codec.Coder) {
 	if staged != len(r.Pages) || slices.ContainsFunc(r.Pages, func(p []byte) bool { return len(p) > sectorBytes }) {
 		c.Fail("%d pages for %d staged runs", len(r.Pages), staged)
 	}
-	if r.First > r.End || r.End > maxSector || r.Length < 0 || r.Length > chunkstore.LengthMax || len(r.Sums) != sectors {
-		c.Fail("change of the sectors %d to %d, length %d, %d checksums for %d sectors", r.First, r.End, r.Length, len(r.Sums), sectors)
+	if r.First > r.End || r.End > maxSector || r.Length < 0 || r.Length > chunkstore.MaxLength || len(r.Sums) != sectors {
+		c.Fail("invalid update of sectors %d to %d: length %d, %d checksums for %d sectors", r.First, r.End, r.Length, len(r.Sums), sectors)
 	}
 }
 
-// A frame is a message with its place and a checksum: CRC-32C of all that follows it (4 bytes), payload length (4), position
-// (8), payload, zeros up to a multiple of 8. The position makes a frame valid at its own place only, so that what a file held
-// there before, or what was written to the wrong place, never passes for it.
+// frameHeader is the size of a frame's header. A frame consists of:
+//
+//	4 bytes  CRC-32C of length, position and payload
+//	4 bytes  payload length
+//	8 bytes  position
+//	payload, zero-padded to a multiple of 8 bytes
+//
+// A frame is valid only at its own position, which detects stale file contents and misdirected
+// writes.
 const frameHeader = 16
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// appendFrame appends m as it stands at pos.
+// appendFrame appends m to b as a frame for position pos.
 func appendFrame(b []byte, pos uint64, m codec.Message) []byte {
 	start := len(b)
-	return seal(codec.Append(append(b, make([]byte, frameHeader)...), m), start, pos)
+	return finishFrame(codec.Append(append(b, make([]byte, frameHeader)...), m), start, pos)
 }
 
-// seal completes the frame that begins at start with room for its header.
-func seal(b []byte, start int, pos uint64) []byte {
+// finishFrame fills in the header reserved at b[start:] and pads the frame.
+func finishFrame(b []byte, start int, pos uint64) []byte {
 	f := b[start:]
 	binary.LittleEndian.PutUint32(f[4:], uint32(len(f)-frameHeader))
 	binary.LittleEndian.PutUint64(f[8:], pos)
@@ -148,8 +155,8 @@ func seal(b []byte, start int, pos uint64) []byte {
 	return append(b, make([]byte, -len(f)&7)...)
 }
 
-// readFrame returns the payload of the frame at the start of b, and the bytes the frame takes, or false when there is no valid
-// frame for pos.
+// readFrame returns the payload and total size of the frame at the start of b. ok is false if there
+// is no valid frame for pos.
 func readFrame(b []byte, pos uint64) (payload []byte, size int, ok bool) {
 	if len(b) < frameHeader || binary.LittleEndian.Uint64(b[8:]) != pos {
 		return nil, 0, false

@@ -16,20 +16,20 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs"
 )
 
-// replay applies the log files from a generation on and continues the last one.
+// replay applies the journal files starting at generation and reopens the last one for appending.
 func (s *Store) replay(generation uint64, generations []uint64) error {
 	generations = slices.DeleteFunc(generations, func(g uint64) bool { return g < generation })
-	var last *logFile
+	var last *journalFile
 	for i, g := range generations {
 		if g != generation+uint64(i) {
-			return fmt.Errorf("%s: %w: the file is missing", logName(generation+uint64(i)), ErrDamaged)
+			return fmt.Errorf("%s: %w: the file is missing", journalName(generation+uint64(i)), ErrDamaged)
 		}
-		l, err := s.openLog(g)
+		l, err := s.openJournalFile(g)
 		if err != nil {
-			return fmt.Errorf("%s: %w", logName(g), err)
+			return fmt.Errorf("%s: %w", journalName(g), err)
 		}
-		if zero(l.content[:min(len(l.content), logHeaderBytes)]) && last != nil && i == len(generations)-1 {
-			// The store stopped before it began this file.
+		if allZero(l.content[:min(len(l.content), journalHeaderBytes)]) && last != nil && i == len(generations)-1 {
+			// The store crashed during rotation, before writing this file's header.
 			if err := errors.Join(l.file.Close(), s.fsys.Remove(filepath.Join(s.dir, l.name))); err != nil {
 				return err
 			}
@@ -37,95 +37,100 @@ func (s *Store) replay(generation uint64, generations []uint64) error {
 		}
 		err = l.readHeader(g)
 		if err == nil {
-			err = s.finish(last, l)
+			err = s.replaySealed(last, l)
 		}
 		if err != nil {
 			return errors.Join(err, l.file.Close())
 		}
-		last, s.log.file = l, l.file
+		last, s.journal.file = l, l.file
 	}
 	if last == nil {
-		return fmt.Errorf("%s: %w: the file is missing", logName(generation), ErrDamaged)
+		return fmt.Errorf("%s: %w: the file is missing", journalName(generation), ErrDamaged)
 	}
-	return s.resume(last)
+	return s.replayActive(last)
 }
 
-// finish applies a log file that next continues. All of it was durable before next was begun.
-func (s *Store) finish(l, next *logFile) error {
+// replaySealed applies a journal file that has a successor. It was fully durable before next was
+// started, so any missing record is corruption.
+func (s *Store) replaySealed(l, next *journalFile) error {
 	if l == nil {
 		return nil
 	}
 	end, err := l.scan(l.header.Base, s.redo)
 	if err == nil && end != next.header.Base {
-		err = l.damage(end)
+		err = l.corruptionAt(end)
 	}
-	s.log.file = nil
+	s.journal.file = nil
 	return errors.Join(err, l.file.Close())
 }
 
-// resume applies the last log file and goes on writing behind its last good record. What lies behind the last mark was not
-// flushed for certain: after a loss of power, records may be missing there, and data that records speak of. The log is cut at
-// the first such place, so the store is as it was at some moment after the last flush. When only the process had ended, nothing
-// is missing but the record it was about to write, and what the disk has refused of the page cache.
-func (s *Store) resume(l *logFile) error {
-	proven, era := max(l.header.Base, s.flushed), l.header.Era
+// replayActive applies the last journal file and resumes appending after its last good record.
+//
+// Records past the last flush mark may not be durable: after power loss, they or their data may be
+// missing. The journal is truncated at the first such record, which restores a state at or after
+// the last flush. After a process crash, only a partially written record and data that failed
+// writeback can be missing.
+func (s *Store) replayActive(l *journalFile) error {
+	durable, mountID := max(l.header.Base, s.flushed), l.header.MountID
 	end, err := l.scan(l.header.Base, func(r *record) error {
-		proven = max(proven, r.Flushed)
-		if r.Kind == kindEra {
-			era = r.Era
+		durable = max(durable, r.Flushed)
+		if r.Kind == kindOpen {
+			mountID = r.MountID
 		}
 		return nil
 	})
 	if err != nil {
 		return err
 	}
-	remembered := era != "" && era == s.log.era
-	if end < proven || l.refutes(end, remembered) {
-		return l.damage(end)
+	sameMount := mountID != "" && mountID == s.journal.mountID
+	if end < durable || l.provesCorruption(end, sameMount) {
+		return l.corruptionAt(end)
 	}
 	good, changed := end, false
-	if _, err := l.scan(proven, func(r *record) error {
-		changed = changed || r.Kind == kindChange || r.Kind == kindRemove
+	if _, err := l.scan(durable, func(r *record) error {
+		changed = changed || r.Kind == kindUpdate || r.Kind == kindRemove
 		return nil
 	}); err != nil {
 		return err
 	}
-	if good, err = l.scan(proven, func(r *record) error { return s.intact(r, remembered) }); errors.Is(err, errLost) {
-		err = s.losing()
+	if good, err = l.scan(durable, func(r *record) error { return s.verifyRecordData(r, sameMount) }); errors.Is(err, errLost) {
+		err = s.onDataLoss()
 	}
 	if err != nil {
 		return err
 	}
-	stale := !zero(l.at(good))
+	stale := !allZero(l.bytesFrom(good))
 	if stale {
-		s.logger.Warn("changes that were never flushed are lost", zap.String("file", l.name), zap.Uint64("offset", l.offset(good)))
+		s.logger.Warn("discarding incomplete unflushed writes after unclean shutdown", zap.String("file", l.name), zap.Uint64("offset", l.offset(good)))
 		l.content = l.content[:l.offset(good)]
 	}
 	if _, err := l.scan(l.header.Base, s.redo); err != nil {
 		return err
 	}
-	// If the last flush had failed, only the page cache would have these records, and no later flush would say so.
-	if _, err := l.file.WriteAt(l.at(proven)[:good-proven], int64(l.offset(proven))); err != nil {
+	// Rewrite the unflushed records. If the last fsync failed, they exist only as clean pages in
+	// the page cache, and no later fsync would write them or report an error.
+	if _, err := l.file.WriteAt(l.bytesFrom(durable)[:good-durable], int64(l.offset(durable))); err != nil {
 		return err
 	}
 	s.flushed = good
 	if changed {
-		s.flushed = proven
+		s.flushed = durable
 	}
-	return s.log.resume(l, good, stale)
+	return s.journal.resume(l, good, stale)
 }
 
 var (
 	errLost       = errors.New("data lost")
-	errUnreadable = errors.New("check what was not flushed") // after a mere end of the process, that is for its readers to find
+	errUnreadable = errors.New("verify unflushed data") // after a process crash, left for reads to report
 )
 
-// intact returns errLost when the data that a record speaks of is not there. With remembered, what went past the page cache is taken to be.
-func (s *Store) intact(r *record, remembered bool) error {
+// verifyRecordData returns errLost if the data that r references is missing. If sameMount is set,
+// there was no power loss, and direct writes are assumed to be intact.
+func (s *Store) verifyRecordData(r *record, sameMount bool) error {
 	sums := r.Sums
 	for _, p := range r.Runs {
-		if !p.staged() && (!remembered || p.count <= cachedBytes/sectorBytes) { // the bytes of a staged one are in the record
-			if err := s.intactRun(r.ID, p, sums); err != nil && !(remembered && errors.Is(err, errUnreadable)) {
+		if !p.staged() && (!sameMount || p.count <= maxBufferedBytes/sectorBytes) { // Staged data is in the record itself.
+			if err := s.verifyRun(r.ID, p, sums); err != nil && !(sameMount && errors.Is(err, errUnreadable)) {
 				return err
 			}
 		}
@@ -134,74 +139,75 @@ func (s *Store) intact(r *record, remembered bool) error {
 	return nil
 }
 
-// intactRun writes again what may have gone through the page cache: if the last flush had failed, only that has it, and no later one would say so.
-func (s *Store) intactRun(id chunkstore.ID, p run, sums []uint32) error {
-	if !s.space.holds(p) {
+// verifyRun verifies a run's checksums and rewrites it if it may have been a buffered write. After
+// a failed fsync such data exists only in the page cache, and no later fsync would report that.
+func (s *Store) verifyRun(id chunkstore.ID, p run, sums []uint32) error {
+	if !s.alloc.contains(p) {
 		return errLost
 	}
-	m := image{first: p.first, rest: bufpool.Get(int(p.count) * sectorBytes)}
-	defer m.release()
-	list, read := m.transfers(s.space, []run{p}, false), s.driver.do
-	if cacheable(list) {
-		read = throughCache
+	buf := ioBuffer{first: p.first, bounce: bufpool.Get(int(p.count) * sectorBytes)}
+	defer buf.release()
+	list, read := buf.transfers(s.alloc, []run{p}, false), s.driver.do
+	if shouldBuffer(list) {
+		read = doBuffered
 	}
 	switch err := read(list); {
 	case err != nil:
 		return fmt.Errorf("%w: %w", errUnreadable, err)
-	case m.verify(id, &sight{runs: []run{p}, sums: sums}) != nil:
+	case buf.verify(id, &readPlan{runs: []run{p}, sums: sums}) != nil:
 		return errLost
-	case cacheable(list):
-		return throughCache(m.transfers(s.space, []run{p}, true))
+	case shouldBuffer(list):
+		return doBuffered(buf.transfers(s.alloc, []run{p}, true))
 	}
 	return nil
 }
 
-// openLog reads a log file.
-func (s *Store) openLog(generation uint64) (*logFile, error) {
-	l := &logFile{name: logName(generation)}
+// openJournalFile reads a journal file into memory and opens it for writing.
+func (s *Store) openJournalFile(generation uint64) (*journalFile, error) {
+	l := &journalFile{name: journalName(generation)}
 	name := filepath.Join(s.dir, l.name)
 	var err error
 	if l.content, err = vfs.ReadFile(s.fsys, name); err != nil {
 		return nil, err
 	}
-	// Most of the end was allocated and never written. What is left of it is longer than the zeros that a record may end with.
+	// Drop most of the preallocated tail, keeping more zeros than any record can end with.
 	const block = 64 << 10
-	for n := len(l.content); n > 2*block && zero(l.content[n-2*block:]); n = len(l.content) {
+	for n := len(l.content); n > 2*block && allZero(l.content[n-2*block:]); n = len(l.content) {
 		l.content = l.content[:n-block]
 	}
 	l.file, err = s.fsys.OpenFile(name, os.O_RDWR, 0)
 	return l, err
 }
 
-// logFile is a file of the log while the store is being loaded.
-type logFile struct {
+// journalFile is a journal file loaded for recovery.
+type journalFile struct {
 	file    vfs.File
 	name    string
 	content []byte
-	header  logHeader
+	header  journalHeader
 }
 
-func (l *logFile) readHeader(generation uint64) error {
-	payload, size, ok := readFrame(l.content[:min(len(l.content), logHeaderBytes)], generation)
-	if !ok || size > logHeaderBytes {
+func (l *journalFile) readHeader(generation uint64) error {
+	payload, size, ok := readFrame(l.content[:min(len(l.content), journalHeaderBytes)], generation)
+	if !ok || size > journalHeaderBytes {
 		return fmt.Errorf("%s: %w at byte 0", l.name, ErrDamaged)
 	}
 	return codec.Decode(payload, &l.header)
 }
 
-// offset returns where in the file a position lies.
-func (l *logFile) offset(pos uint64) uint64 { return pos - l.header.Base + logHeaderBytes }
+// offset converts a position to an offset in the file.
+func (l *journalFile) offset(pos uint64) uint64 { return pos - l.header.Base + journalHeaderBytes }
 
-// at returns the content from a position on.
-func (l *logFile) at(pos uint64) []byte {
+// bytesFrom returns the file's contents starting at position pos.
+func (l *journalFile) bytesFrom(pos uint64) []byte {
 	return l.content[min(uint64(len(l.content)), l.offset(pos)):]
 }
 
-// scan calls fn for each record from a position on. It returns the position behind which no valid one follows, or that of the
-// record for which fn returned an error.
-func (l *logFile) scan(pos uint64, fn func(*record) error) (end uint64, err error) {
+// scan calls fn for each record starting at pos. It returns the position of the first invalid
+// frame, or of the record for which fn failed.
+func (l *journalFile) scan(pos uint64, fn func(*record) error) (end uint64, err error) {
 	for {
-		payload, size, ok := readFrame(l.at(pos), pos)
+		payload, size, ok := readFrame(l.bytesFrom(pos), pos)
 		if !ok {
 			return pos, nil
 		}
@@ -216,13 +222,14 @@ func (l *logFile) scan(pos uint64, fn func(*record) error) (end uint64, err erro
 	}
 }
 
-// refutes reports whether something further on shows that the loss of the record at pos is no crash's work: a mark that says it
-// was durable, or any record at all if the operating system has forgotten nothing.
-func (l *logFile) refutes(pos uint64, remembered bool) bool {
-	for at := pos + 8; len(l.at(at)) > frameHeader; at += 8 {
-		if payload, _, ok := readFrame(l.at(at), at); ok {
+// provesCorruption reports whether later records show that the invalid frame at pos is corruption
+// rather than a torn write. The evidence is a flush mark that covers pos or, if there was no power
+// loss, any valid record.
+func (l *journalFile) provesCorruption(pos uint64, sameMount bool) bool {
+	for at := pos + 8; len(l.bytesFrom(at)) > frameHeader; at += 8 {
+		if payload, _, ok := readFrame(l.bytesFrom(at), at); ok {
 			var r record
-			if codec.Decode(payload, &r) == nil && (remembered || r.Flushed > pos) {
+			if codec.Decode(payload, &r) == nil && (sameMount || r.Flushed > pos) {
 				return true
 			}
 		}
@@ -230,14 +237,15 @@ func (l *logFile) refutes(pos uint64, remembered bool) bool {
 	return false
 }
 
-func (l *logFile) damage(pos uint64) error {
+func (l *journalFile) corruptionAt(pos uint64) error {
 	return fmt.Errorf("%s: %w at byte %d", l.name, ErrDamaged, l.offset(pos))
 }
 
-func zero(b []byte) bool { return len(b) == 0 || b[0] == 0 && bytes.Equal(b[1:], b[:len(b)-1]) }
+func allZero(b []byte) bool { return len(b) == 0 || b[0] == 0 && bytes.Equal(b[1:], b[:len(b)-1]) }
 
-// resume continues a log file behind its last good record. stale says that something else follows there.
-func (j *journal) resume(l *logFile, end uint64, stale bool) error {
+// resume prepares to append to l at position end. If stale is set, leftover bytes after end are
+// truncated first.
+func (j *journal) resume(l *journalFile, end uint64, stale bool) error {
 	j.generation, j.base, j.end, j.last = l.header.Generation, l.header.Base, end, end
 	size, err := l.file.Size()
 	if err != nil {
@@ -249,21 +257,21 @@ func (j *journal) resume(l *logFile, end uint64, stale bool) error {
 			return err
 		}
 	}
-	j.room = j.base + uint64(size-logHeaderBytes)
+	j.allocated = j.base + uint64(size-journalHeaderBytes)
 	return nil
 }
 
-// count finds out which sectors the chunks have.
-func (s *Store) count() error {
+// rebuildAllocator derives the allocation bitmaps and usage counters from the index.
+func (s *Store) rebuildAllocator() error {
 	var used int64
 	var err error
-	s.index.chunks.Scan(func(e entry) bool {
+	s.index.chunks.Scan(func(e indexEntry) bool {
 		for _, r := range e.chunk.runs {
 			if r.staged() {
 				continue
 			}
-			if err = s.space.reserve(r); err != nil {
-				err = fail("load", e.id, err)
+			if err = s.alloc.reserve(r); err != nil {
+				err = wrapError("load", e.id, err)
 				return false
 			}
 		}

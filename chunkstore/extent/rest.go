@@ -5,81 +5,85 @@ import (
 	"sync/atomic"
 )
 
-// rest keeps sectors that were replaced until neither a reader nor a start after a crash can want them.
-type rest struct {
+// deferredFree delays the reuse of replaced sectors until neither an in-flight read nor crash
+// recovery can need them. Readers are tracked by epoch-based reclamation; these epochs are
+// unrelated to the cluster map's.
+type deferredFree struct {
 	epoch   atomic.Uint32
-	readers [2]atomic.Int64 // by the parity of the epoch in which they came
+	readers [2]atomic.Int64 // active readers, indexed by the parity of their starting epoch
 
-	mu      sync.Mutex
-	fresh   []span
-	batches []batch // oldest first
+	mu       sync.Mutex
+	unsealed []span
+	batches  []freeBatch // oldest first
 }
 
-// batch is what was replaced between two flushes.
-type batch struct {
+// freeBatch holds the sectors replaced between two flushes.
+type freeBatch struct {
 	spans   []span
-	epoch   uint32 // its readers came in this epoch or before
-	flushes int    // since it was sealed
+	epoch   uint32 // only readers from this epoch or earlier can reference them
+	flushes int    // flushes since the batch was sealed
 }
 
-// enter must be called before a reader looks up where sectors lie, and leave with its result when they have been read.
-func (r *rest) enter() (epoch uint32) {
+// beginRead registers a reader. Call it before looking up sector locations, and pass the result to
+// endRead when the I/O is done.
+func (d *deferredFree) beginRead() (epoch uint32) {
 	for {
-		e := r.epoch.Load()
-		r.readers[e&1].Add(1)
-		if r.epoch.Load() == e {
+		e := d.epoch.Load()
+		d.readers[e&1].Add(1)
+		if d.epoch.Load() == e {
 			return e
 		}
-		r.readers[e&1].Add(-1)
+		d.readers[e&1].Add(-1)
 	}
 }
 
-func (r *rest) leave(epoch uint32) { r.readers[epoch&1].Add(-1) }
+func (d *deferredFree) endRead(epoch uint32) { d.readers[epoch&1].Add(-1) }
 
-// advance begins a new epoch if nobody is left from the one before this. r.mu is held.
-func (r *rest) advance() {
-	if e := r.epoch.Load(); r.readers[(e+1)&1].Load() == 0 {
-		r.epoch.Store(e + 1)
+// advanceEpoch starts a new epoch if no reader of the previous one remains. The mutex must be held.
+func (d *deferredFree) advanceEpoch() {
+	if e := d.epoch.Load(); d.readers[(e+1)&1].Load() == 0 {
+		d.epoch.Store(e + 1)
 	}
 }
 
-// add puts replaced sectors to rest. Their chunk no longer has them, and the record that says so is in the log.
-func (r *rest) add(old run) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.fresh = append(r.fresh, span{old.disk, int(old.count)})
+// add queues a run for freeing. It must already be out of the index, and its replacement journaled.
+func (d *deferredFree) add(old run) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.unsealed = append(d.unsealed, span{old.disk, int(old.count)})
 }
 
-// seal is called before a flush; what is added later waits for another one. It reports whether anything rests.
-func (r *rest) seal() bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if len(r.fresh) > 0 {
-		r.batches = append(r.batches, batch{spans: r.fresh, epoch: r.epoch.Load()})
-		r.fresh = nil
+// sealBatch closes the current batch before a flush; later additions wait for the next flush. It
+// reports whether any batch is pending.
+func (d *deferredFree) sealBatch() bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if len(d.unsealed) > 0 {
+		d.batches = append(d.batches, freeBatch{spans: d.unsealed, epoch: d.epoch.Load()})
+		d.unsealed = nil
 	}
-	r.advance()
-	return len(r.batches) > 0
+	d.advanceEpoch()
+	return len(d.batches) > 0
 }
 
-// ripe is called after a flush and its mark. It returns the sectors that may be used again: their record and a mark behind it
-// are durable, and their readers have gone.
-func (r *rest) ripe() (spans []span) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.advance()
-	for i := range r.batches {
-		r.batches[i].flushes++
+// reclaim is called after a flush has appended its mark. It returns the sectors that can be reused:
+// the record replacing them and a mark covering it are durable, and their readers have finished.
+func (d *deferredFree) reclaim() (spans []span) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.advanceEpoch()
+	for i := range d.batches {
+		d.batches[i].flushes++
 	}
-	for len(r.batches) > 0 && r.batches[0].flushes >= 2 && r.epoch.Load()-r.batches[0].epoch >= 2 {
-		spans = append(spans, r.batches[0].spans...)
-		r.batches = r.batches[1:]
+	for len(d.batches) > 0 && d.batches[0].flushes >= 2 && d.epoch.Load()-d.batches[0].epoch >= 2 {
+		spans = append(spans, d.batches[0].spans...)
+		d.batches = d.batches[1:]
 	}
 	return spans
 }
 
-func (r *rest) empty() bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return len(r.fresh) == 0 && len(r.batches) == 0
+func (d *deferredFree) empty() bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return len(d.unsealed) == 0 && len(d.batches) == 0
 }

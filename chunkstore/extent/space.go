@@ -17,64 +17,64 @@ import (
 )
 
 const (
-	fileSectors   = 1 << 18               // in a data file of full size, 1 GiB
-	windowSectors = 4 << 20 / sectorBytes // most free room that is sought for a chunk to grow
-	smallSectors  = 16                    // chunks that begin with fewer are packed together
+	fileSectors   = 1 << 18               // sectors in a full-size data file (1 GiB)
+	windowSectors = 4 << 20 / sectorBytes // largest free window sought for a growing chunk
+	smallSectors  = 16                    // chunks that start smaller are packed together
 	growSectors   = 64 << 20 / sectorBytes
-	nowhere       = ^uint64(0)
+	noSector      = ^uint64(0)
 )
 
-// span is a run of sectors on the disk.
+// span is a contiguous range of disk sectors.
 type span struct {
 	disk  uint64
 	count int
 }
 
-// dataFile is one file of sectors.
+// dataFile is an open data-* file and its allocation state.
 type dataFile struct {
 	vfs.File
-	cached vfs.File    // the same through the page cache, or nil
-	fd     int         // -1 when the kernel does not know the file
-	dirty  atomic.Bool // written to since its last flush
-	taken  bitmap
-	size   int // sectors
-	most   int // no free run is longer
+	buffered   vfs.File    // second handle without O_DIRECT, or nil
+	fd         int         // -1 if not backed by an OS file
+	dirty      atomic.Bool // written to since its last flush
+	used       bitmap
+	size       int // sectors
+	maxFreeRun int // upper bound on the longest free run
 }
 
-// space knows which sectors of the data files are free.
-type space struct {
+// allocator tracks the free sectors of the data files, and grows and shrinks those files.
+type allocator struct {
 	fsys  vfs.FS
 	dir   string
-	limit int64 // sectors of all files together
+	limit int64 // maximum total size of the data files, in sectors
 
-	growing sync.Mutex // taken before mu
+	growing sync.Mutex // serializes resizing; acquired before mu
 	files   atomic.Pointer[[]*dataFile]
 
-	mu     sync.Mutex
-	size   int64  // sectors in all files
-	free   int64  // sectors that can be taken
-	cursor uint64 // where the search for a window begins
-	small  uint64 // where the next small write goes if that is free
+	mu          sync.Mutex
+	size        int64  // sectors in all files
+	free        int64  // unallocated sectors
+	cursor      uint64 // start of the next search for a window
+	smallCursor uint64 // preferred address for the next small write
 }
 
-func newSpace(fsys vfs.FS, dir string, limit int64) *space {
-	s := &space{fsys: fsys, dir: dir, limit: limit, small: nowhere}
-	s.files.Store(&[]*dataFile{})
-	return s
+func newAllocator(fsys vfs.FS, dir string, limit int64) *allocator {
+	a := &allocator{fsys: fsys, dir: dir, limit: limit, smallCursor: noSector}
+	a.files.Store(&[]*dataFile{})
+	return a
 }
 
 func dataName(i int) string { return fmt.Sprintf("data-%05d", i) }
 
 // file returns the data file that holds a sector.
-func (s *space) file(disk uint64) *dataFile { return (*s.files.Load())[disk/fileSectors] }
+func (a *allocator) file(disk uint64) *dataFile { return (*a.files.Load())[disk/fileSectors] }
 
-// add opens the next data file; all its sectors are free.
-func (s *space) add(flag int) error {
-	files := *s.files.Load()
-	name := filepath.Join(s.dir, dataName(len(files)))
-	f, err := s.fsys.OpenFile(name, os.O_RDWR|flag|unix.O_DIRECT, 0o600)
+// openNextFile opens the next data file and marks all its sectors free.
+func (a *allocator) openNextFile(flag int) error {
+	files := *a.files.Load()
+	name := filepath.Join(a.dir, dataName(len(files)))
+	f, err := a.fsys.OpenFile(name, os.O_RDWR|flag|unix.O_DIRECT, 0o600)
 	if errors.Is(err, syscall.EINVAL) { // the file system has no direct I/O
-		f, err = s.fsys.OpenFile(name, os.O_RDWR|flag, 0o600)
+		f, err = a.fsys.OpenFile(name, os.O_RDWR|flag, 0o600)
 	}
 	if err != nil {
 		return err
@@ -87,119 +87,124 @@ func (s *space) add(flag int) error {
 	if k, ok := f.(vfs.Descriptor); ok {
 		d.fd = int(k.Fd())
 	}
-	if d.cached, err = openCached(s.fsys, name); err != nil {
+	if d.buffered, err = openBuffered(a.fsys, name); err != nil {
 		return errors.Join(err, f.Close())
 	}
-	d.taken.set(0, fileSectors, true)
-	d.dirty.Store(true) // by whoever had it open before
+	d.used.set(0, fileSectors, true)
+	d.dirty.Store(true) // a previous process may have left unflushed writes
 	files = append(files[:len(files):len(files)], d)
-	s.files.Store(&files)
-	s.extend(d, int(min(size/sectorBytes, fileSectors)))
+	a.files.Store(&files)
+	a.extend(d, int(min(size/sectorBytes, fileSectors)))
 	return nil
 }
 
-// extend frees the sectors by which d has grown.
-func (s *space) extend(d *dataFile, size int) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	d.taken.set(d.size, size, false)
-	s.free += int64(size - d.size)
-	s.size += int64(size - d.size)
-	d.size, d.most = size, fileSectors
+// extend records that d has grown to size sectors and marks the new ones free.
+func (a *allocator) extend(d *dataFile, size int) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	d.used.set(d.size, size, false)
+	a.free += int64(size - d.size)
+	a.size += int64(size - d.size)
+	d.size, d.maxFreeRun = size, fileSectors
 }
 
-func (s *space) total() int64 {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.size
+func (a *allocator) totalSectors() int64 {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.size
 }
 
-// grow lengthens the last data file or adds one, unless the files have grown since their size was seen. It returns ENOSPC at
-// the limit, and when the file system would be left without room for the index.
-func (s *space) grow(seen int64) error {
-	s.growing.Lock()
-	defer s.growing.Unlock()
-	size := s.total()
+// grow extends a data file or creates one. It does nothing if the total size no longer equals seen,
+// which means that another caller has resized the files. It returns ENOSPC at the size limit, or if
+// the file system would have no space left for the journal and checkpoints.
+func (a *allocator) grow(seen int64) error {
+	a.growing.Lock()
+	defer a.growing.Unlock()
+	size := a.totalSectors()
 	if size != seen {
 		return nil
 	}
-	spare, err := s.spare()
+	spare, err := a.spareSectors()
 	if err != nil {
 		return err
 	}
-	step := min(max(size/2, growSectors), s.limit-size, spare)
+	step := min(max(size/2, growSectors), a.limit-size, spare)
 	if step <= 0 {
 		return syscall.ENOSPC
 	}
-	d, err := s.notFull()
+	d, err := a.growableFile()
 	if err != nil {
 		return err
 	}
 	end := int(min(int64(d.size)+step, fileSectors))
-	if err := allocate(d, int64(d.size)*sectorBytes, int64(end)*sectorBytes); err != nil {
+	if err := fallocate(d, int64(d.size)*sectorBytes, int64(end)*sectorBytes); err != nil {
 		return err
 	}
 	d.dirty.Store(true)
-	s.extend(d, end)
+	a.extend(d, end)
 	return nil
 }
 
-// spare returns how many sectors of the file system the data files may grow by.
-func (s *space) spare() (int64, error) {
-	free, total, err := s.fsys.Free(s.dir)
+// spareSectors returns the file system's free space in sectors, less a reserve for the index.
+func (a *allocator) spareSectors() (int64, error) {
+	free, total, err := a.fsys.Free(a.dir)
 	return (free - min(total/16, 256<<20)) / sectorBytes, err
 }
 
-// notFull returns the first data file that can grow, a new one if need be. s.growing is held.
-func (s *space) notFull() (*dataFile, error) {
-	for _, d := range *s.files.Load() {
+// growableFile returns the first data file below full size, creating one if necessary. growing must
+// be held.
+func (a *allocator) growableFile() (*dataFile, error) {
+	for _, d := range *a.files.Load() {
 		if d.size < fileSectors {
 			return d, nil
 		}
 	}
-	if err := errors.Join(s.add(os.O_CREATE), s.fsys.SyncDir(s.dir)); err != nil {
+	if err := errors.Join(a.openNextFile(os.O_CREATE), a.fsys.SyncDir(a.dir)); err != nil {
 		return nil, err
 	}
-	files := *s.files.Load()
+	files := *a.files.Load()
 	return files[len(files)-1], nil
 }
 
-// shrink gives the end of the last data file back to the file system when most sectors are free.
-func (s *space) shrink() error {
-	s.growing.Lock()
-	defer s.growing.Unlock()
-	d, size := s.cutLast()
+// shrink truncates the last data file to return space to the file system when most sectors are
+// free.
+func (a *allocator) shrink() error {
+	a.growing.Lock()
+	defer a.growing.Unlock()
+	d, size := a.detachFreeTail()
 	if d == nil {
 		return nil
 	}
 	return d.Truncate(int64(size) * sectorBytes)
 }
 
-// cutLast takes the free end of the last data file out of use, and returns the file and its new size, or nil.
-func (s *space) cutLast() (*dataFile, int) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	files := *s.files.Load()
+// detachFreeTail withdraws the free tail of the last data file from allocation. It returns the file
+// and its new size in sectors, or nil if there is too little to release.
+func (a *allocator) detachFreeTail() (*dataFile, int) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	files := *a.files.Load()
 	for i, d := range slices.Backward(files) {
 		if d.size == 0 {
 			continue
 		}
-		keep := 2*(s.size-s.free) + 2*growSectors - int64(i)*fileSectors
-		size := max(d.taken.before(d.size), int(min(max(keep, 0), fileSectors)))
+		keep := 2*(a.size-a.free) + 2*growSectors - int64(i)*fileSectors
+		size := max(d.used.freeRunStart(d.size), int(min(max(keep, 0), fileSectors)))
 		if d.size-size < growSectors {
 			return nil, 0
 		}
-		d.taken.set(size, d.size, true)
-		s.free -= int64(d.size - size)
-		s.size -= int64(d.size - size)
+		d.used.set(size, d.size, true)
+		a.free -= int64(d.size - size)
+		a.size -= int64(d.size - size)
 		d.size = size
 		return d, size
 	}
 	return nil, 0
 }
 
-// allocate gives a file room from off to end, by writing it where the file system has no other way.
-func allocate(f vfs.File, off, end int64) error {
+// fallocate allocates the bytes [off, end) of f. It writes zeros if the file system does not
+// support preallocation.
+func fallocate(f vfs.File, off, end int64) error {
 	err := f.Allocate(off, end-off)
 	if !errors.Is(err, syscall.EOPNOTSUPP) {
 		return err
@@ -217,83 +222,88 @@ func allocate(f vfs.File, off, end int64) error {
 	return nil
 }
 
-// want describes the sectors a write needs.
-type want struct {
-	count int
-	near  uint64 // where they would continue their chunk on the disk, or nowhere
-	lead  int    // how many sectors of the chunk may yet come before them
-	room  int    // free sectors to begin a new place with, so that the chunk can grow there; 0 = pack it with other small ones
-	leave int64  // free sectors that must be left over as long as the files are shorter than they may be
+// allocRequest describes the sectors that a write needs.
+type allocRequest struct {
+	count    int
+	near     uint64 // address that would keep the chunk contiguous, or noSector
+	lead     int    // sectors to leave free in front, for earlier parts of the chunk
+	window   int    // size of the free window to seek for growth; 0 packs it with small chunks
+	keepFree int64  // sectors that must stay free while the files are below their size limit
 }
 
-// take takes free sectors, or returns nil. With scattered false it takes them in one piece apart from what continues the chunk,
-// and rather has the files grow than fill gaps, unless half of their sectors are free.
-func (s *space) take(w want, scattered bool) (got []span) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	leave := w.leave
-	if s.size >= s.limit {
-		leave = 0 // chunks may have fewer sectors than the files
+// allocate allocates sectors, or returns nil. Unless scattered is set, sectors that do not fit at a
+// preferred address must be contiguous, and small gaps are used only if half of all sectors are
+// free. Failing instead makes the caller grow the files.
+func (a *allocator) allocate(req allocRequest, scattered bool) (got []span) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	keepFree := req.keepFree
+	if a.size >= a.limit {
+		keepFree = 0 // the capacity limit already guarantees the reserve
 	}
-	if s.free-int64(w.count) < leave {
+	if a.free-int64(req.count) < keepFree {
 		return nil
 	}
-	n, room := w.count, w.room
-	goals := [2]uint64{w.near, nowhere}
-	if room == 0 {
-		goals[1], room = s.small, windowSectors
+	n, window := req.count, req.window
+	goals := [2]uint64{req.near, noSector}
+	if window == 0 {
+		goals[1], window = a.smallCursor, windowSectors
 	}
 	for _, at := range goals {
-		if k := s.freeAt(at, n); k > 0 {
-			got = s.claim(got, at, k)
+		if k := a.freeAt(at, n); k > 0 {
+			got = a.markUsed(got, at, k)
 			n -= k
 		}
 	}
 	if n > 0 {
-		got, n = s.sweep(got, n, max(room, w.lead+n), w.lead)
+		got, n = a.allocateNextFit(got, n, max(window, req.lead+n), req.lead)
 	}
-	if n > 0 && (scattered || s.free > s.size/2) {
-		got, n = s.sweep(got, n, n, 0)
+	if n > 0 && (scattered || a.free > a.size/2) {
+		got, n = a.allocateNextFit(got, n, n, 0)
 	}
-	for piece := n / 4; n > 0 && scattered; piece /= 4 {
-		got, n = s.sweep(got, n, max(piece, 1), 0)
+	for minRun := n / 4; n > 0 && scattered; minRun /= 4 {
+		got, n = a.allocateNextFit(got, n, max(minRun, 1), 0)
 	}
 	if n > 0 {
-		s.unclaim(got)
+		a.markFree(got)
 		return nil
 	}
-	if w.room == 0 {
+	if req.window == 0 {
 		last := got[len(got)-1]
-		s.small = last.disk + uint64(last.count)
+		a.smallCursor = last.disk + uint64(last.count)
 	}
 	return got
 }
 
-// freeAt returns how many of the n sectors from disk on are free. s.mu is held.
-func (s *space) freeAt(disk uint64, n int) int {
-	files := *s.files.Load()
+// freeAt returns the length of the free run at disk, up to n. mu must be held.
+func (a *allocator) freeAt(disk uint64, n int) int {
+	files := *a.files.Load()
 	if disk/fileSectors >= uint64(len(files)) {
 		return 0
 	}
 	i := int(disk % fileSectors)
-	return files[disk/fileSectors].taken.next(i, min(i+n, fileSectors), true) - i
+	return files[disk/fileSectors].used.next(i, min(i+n, fileSectors), true) - i
 }
 
-// claim takes free sectors and adds them to got. s.mu is held.
-func (s *space) claim(got []span, disk uint64, n int) []span {
+// markUsed allocates n free sectors at disk and appends them to got. mu must be held.
+func (a *allocator) markUsed(got []span, disk uint64, n int) []span {
 	i := int(disk % fileSectors)
-	s.file(disk).taken.set(i, i+n, true)
-	s.free -= int64(n)
+	a.file(disk).used.set(i, i+n, true)
+	a.free -= int64(n)
 	return append(got, span{disk, n})
 }
 
-// sweep takes runs of at least piece free sectors until it has n, passing over the first lead of each. The search begins at the
-// cursor and comes round once; the cursor itself turns back where most sectors behind it are free, since those that were written
-// before are faster. It returns how many are still missing. s.mu is held.
-func (s *space) sweep(got []span, n, piece, lead int) ([]span, int) {
-	files := *s.files.Load()
-	start := s.cursor
-	if start > uint64(2*(s.size-s.free)+growSectors) {
+// allocateNextFit allocates n sectors from free runs of at least minRun sectors, skipping the first
+// lead sectors of each. It returns the spans and the number of sectors still needed. mu must be
+// held.
+//
+// The search starts at the cursor and wraps around once. The cursor is reset once it is past about
+// twice the used space, because previously written sectors are faster to write than merely
+// preallocated ones.
+func (a *allocator) allocateNextFit(got []span, n, minRun, lead int) ([]span, int) {
+	files := *a.files.Load()
+	start := a.cursor
+	if start > uint64(2*(a.size-a.free)+growSectors) {
 		start = 0
 	}
 	for k := 0; k <= len(files) && len(files) > 0; k++ {
@@ -303,67 +313,68 @@ func (s *space) sweep(got []span, n, piece, lead int) ([]span, int) {
 			i = int(start % fileSectors)
 		}
 		whole := i == 0
-		for d.most >= piece && i < d.size {
-			i = d.taken.next(i, d.size, false)
-			end := d.taken.next(i, d.size, true)
+		for d.maxFreeRun >= minRun && i < d.size {
+			i = d.used.next(i, d.size, false)
+			end := d.used.next(i, d.size, true)
 			longest = max(longest, end-i)
-			if end-i >= piece {
+			if end-i >= minRun {
 				take := min(end-i-lead, n)
 				disk := uint64(f)*fileSectors + uint64(i)
-				got = s.claim(got, disk+uint64(lead), take)
-				s.cursor = disk + uint64(max(piece, take))
+				got = a.markUsed(got, disk+uint64(lead), take)
+				a.cursor = disk + uint64(max(minRun, take))
 				if n -= take; n == 0 {
 					return got, 0
 				}
 			}
 			i = end
 		}
-		if whole && d.most >= piece {
-			d.most = longest
+		if whole && d.maxFreeRun >= minRun {
+			d.maxFreeRun = longest
 		}
 	}
 	return got, n
 }
 
-// release frees sectors for the next who needs some.
-func (s *space) release(spans []span) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.unclaim(spans)
+// release makes spans available for allocation.
+func (a *allocator) release(spans []span) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.markFree(spans)
 }
 
-func (s *space) unclaim(spans []span) {
+func (a *allocator) markFree(spans []span) {
 	for _, p := range spans {
-		d, i := s.file(p.disk), int(p.disk%fileSectors)
-		d.taken.set(i, i+p.count, false)
-		d.most = max(d.most, d.taken.next(i, d.size, true)-d.taken.before(i))
-		s.free += int64(p.count)
+		d, i := a.file(p.disk), int(p.disk%fileSectors)
+		d.used.set(i, i+p.count, false)
+		d.maxFreeRun = max(d.maxFreeRun, d.used.next(i, d.size, true)-d.used.freeRunStart(i))
+		a.free += int64(p.count)
 	}
 }
 
-// holds reports whether the data files are long enough to have a run.
-func (s *space) holds(r run) bool {
-	files := *s.files.Load()
+// contains reports whether r is within the data files.
+func (a *allocator) contains(r run) bool {
+	files := *a.files.Load()
 	i := r.disk / fileSectors
 	return i < uint64(len(files)) && int(r.disk%fileSectors)+int(r.count) <= files[i].size
 }
 
-// reserve takes the sectors that a chunk already has. It returns an error when they are outside the files or taken.
-func (s *space) reserve(r run) error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.freeAt(r.disk, int(r.count)) != int(r.count) {
+// reserve marks an existing run as allocated during recovery. It fails if the run is outside the
+// data files or already allocated.
+func (a *allocator) reserve(r run) error {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.freeAt(r.disk, int(r.count)) != int(r.count) {
 		return fmt.Errorf("%w: sectors %d to %d of %s are missing or belong to two chunks", ErrDamaged,
 			r.disk%fileSectors, r.disk%fileSectors+uint64(r.count), dataName(int(r.disk/fileSectors)))
 	}
-	s.claim(nil, r.disk, int(r.count))
+	a.markUsed(nil, r.disk, int(r.count))
 	return nil
 }
 
-func (s *space) close() (err error) {
-	for _, d := range *s.files.Load() {
-		if err = errors.Join(err, d.Close()); d.cached != nil {
-			err = errors.Join(err, d.cached.Close())
+func (a *allocator) close() (err error) {
+	for _, d := range *a.files.Load() {
+		if err = errors.Join(err, d.Close()); d.buffered != nil {
+			err = errors.Join(err, d.buffered.Close())
 		}
 	}
 	return err

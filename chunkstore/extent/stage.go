@@ -11,39 +11,40 @@ import (
 )
 
 const (
-	stageBase    = 1 << 56 // places from here on are slots of the stage
-	stageSectors = 4096    // that the stage has room for
+	stageBase    = 1 << 56 // addresses at or above this denote staging slots
+	stageSectors = 4096    // default capacity of the staging area
 )
 
-// stage holds sectors that are not complete yet, such as the last one of a stream of odd records. Their bytes are in the log,
-// so they are as safe as any, and need no transfer of their own: what completes them writes them to the disk, or [Store.unload]
-// does, many together.
-type stage struct {
+// stagingArea keeps partially written sectors in memory, such as the tail of a stream of unaligned
+// appends. Their contents are stored inline in the journal, so they are durable without a separate
+// data write. They move to a data file when a later write completes them, or in batches through
+// [Store.destage].
+type stagingArea struct {
 	slots atomic.Pointer[[]*slot]
-	limit int // when so many are taken, incomplete sectors go to the disk at once
+	limit int // capacity; when full, partial sectors go straight to disk
 
-	crowded chan struct{} // receives when half of the slots are taken
+	highWater chan struct{} // signalled when more than half of the slots are in use
 
 	mu   sync.Mutex
-	free []uint32 // the longest free first
+	free []uint32 // FIFO of free slots
 	used int
-	hand int // slot that is looked at next for one to be written to the disk
+	hand int // next slot to consider for destaging
 }
 
-// slot is a sector in memory. It belongs to the chunk that has it, whose lock guards it.
+// slot is one staged sector. It is guarded by the mutex of the chunk that owns it.
 type slot struct {
 	page   *bufpool.Buffer // nil when free
 	id     chunkstore.ID
 	sector uint32
 }
 
-// content returns the sector without the zeros at its end.
+// content returns the sector without trailing zeros.
 func (s *slot) content() []byte { return trimZeros(s.page.B) }
 
 func trimZeros(sector []byte) []byte { return bytes.TrimRight(sector, "\x00") }
 
-func newStage(limit int) *stage {
-	s := &stage{limit: limit, crowded: make(chan struct{}, 1)}
+func newStagingArea(limit int) *stagingArea {
+	s := &stagingArea{limit: limit, highWater: make(chan struct{}, 1)}
 	s.slots.Store(&[]*slot{})
 	return s
 }
@@ -51,13 +52,13 @@ func newStage(limit int) *stage {
 func (r run) staged() bool { return r.disk >= stageBase }
 
 // slot returns the slot of a staged run.
-func (s *stage) slot(r run) *slot { return (*s.slots.Load())[r.disk-stageBase] }
+func (s *stagingArea) slot(r run) *slot { return (*s.slots.Load())[r.disk-stageBase] }
 
-// put keeps a copy of a sector. It returns false when the stage is full, unless it must take it.
-func (s *stage) put(id chunkstore.ID, sector uint32, content []byte, must bool) (r run, ok bool) {
+// put stages a copy of a sector. It returns false if the staging area is full and force is not set.
+func (s *stagingArea) put(id chunkstore.ID, sector uint32, content []byte, force bool) (r run, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.used >= s.limit && !must {
+	if s.used >= s.limit && !force {
 		return r, false
 	}
 	slots := *s.slots.Load()
@@ -71,7 +72,7 @@ func (s *stage) put(id chunkstore.ID, sector uint32, content []byte, must bool) 
 	}
 	if s.used++; s.used > s.limit/2 {
 		select {
-		case s.crowded <- struct{}{}:
+		case s.highWater <- struct{}{}:
 		default:
 		}
 	}
@@ -83,8 +84,8 @@ func (s *stage) put(id chunkstore.ID, sector uint32, content []byte, must bool) 
 	return run{sector, 1, stageBase + uint64(i)}, true
 }
 
-// drop frees a slot. Who reads its page goes on.
-func (s *stage) drop(r run) {
+// drop frees a slot. Readers that have retained its page are unaffected.
+func (s *stagingArea) drop(r run) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	slot := s.slot(r)
@@ -94,9 +95,9 @@ func (s *stage) drop(r run) {
 	s.free = append(s.free, uint32(r.disk-stageBase))
 }
 
-// oldest returns up to n staged sectors, about those that have been there longest, and nothing once few are left. Their chunks
-// may lose them at any time.
-func (s *stage) oldest(n int) (list []candidate) {
+// oldest returns up to n of approximately the oldest staged sectors, leaving a quarter of the
+// capacity staged. The sectors may be replaced concurrently.
+func (s *stagingArea) oldest(n int) (list []destageCandidate) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	slots := *s.slots.Load()
@@ -105,20 +106,20 @@ func (s *stage) oldest(n int) (list []candidate) {
 			break
 		}
 		if t := slots[s.hand]; t.page != nil {
-			list = append(list, candidate{t.id, run{t.sector, 1, stageBase + uint64(s.hand)}})
+			list = append(list, destageCandidate{t.id, run{t.sector, 1, stageBase + uint64(s.hand)}})
 		}
 		s.hand = (s.hand + 1) % len(slots)
 	}
 	return list
 }
 
-type candidate struct {
+type destageCandidate struct {
 	id  chunkstore.ID
 	run run
 }
 
-// close returns the memory of all pages.
-func (s *stage) close() {
+// close releases all pages.
+func (s *stagingArea) close() {
 	for _, t := range *s.slots.Load() {
 		t.page.Release()
 	}

@@ -1,7 +1,25 @@
-// Package extent keeps chunks on a disk. Their bytes lie in a few large data files in runs of whole sectors, large writes past the
-// page cache; an index log says which run holds what, with a checksum for every sector. Nothing that was committed is ever
-// overwritten: a change goes to free sectors, then its record into the log, and the sectors it replaces are free once that is
-// durable. See docs/formats.md for what is on the disk.
+// Package extent is the on-disk implementation of [chunkstore.Store].
+//
+// Chunk data is stored as runs of 4 KiB sectors in a few large data files. An in-memory index maps
+// each chunk to its runs and per-sector checksums, and is persisted as a checkpoint plus a journal.
+// Updates are copy-on-write, so committed data is never overwritten.
+//
+// [Store.WriteAt], in write.go, takes these steps:
+//
+//	rangelock.go     lock the affected sectors of the chunk
+//	iobuffer.go      align the data, merging partial sectors with their old contents
+//	mutation.go      drive the following steps (storeSectors, then commit)
+//	staging.go       keep a partial last sector in memory; destage.go writes it later
+//	allocator.go     allocate free sectors
+//	pagecache.go     write small data through the page cache, or
+//	driver.go        write large data with direct I/O
+//	journal.go       append a record (record.go); the write now survives a process crash
+//	chunk.go         point the chunk's index entry (index.go) at the new sectors
+//	deferredfree.go  free the old sectors once that is safe
+//
+// [Store.Sync] makes writes durable with a group commit (flush.go). Reads are in read.go, recovery
+// in load.go and replay.go, and background work in maintenance.go and checkpoint.go. See
+// chunkstore/DESIGN.md for the rationale and docs/formats.md for the on-disk format.
 package extent
 
 import (
@@ -22,24 +40,26 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs"
 )
 
-// Config says where a store lies and how it works.
+// Config configures a [Store].
 type Config struct {
-	Dir        string           // required; made when missing
-	MaxBytes   int64            // of chunks; 0 means as much as the file system holds
-	FS         vfs.FS           // nil means the operating system's
-	Now        func() time.Time // for the chunks' time stamps; nil means time.Now
+	Dir        string           // required; created if missing
+	MaxBytes   int64            // capacity for chunk data; 0 means the size of the file system
+	FS         vfs.FS           // nil means vfs.OS
+	Now        func() time.Time // clock for chunk mtimes; nil means time.Now
 	Driver     string           // "sync" (the default) or "uring"
 	Log        *zap.Logger
 	Registerer prometheus.Registerer
-	// Moved is called before what [Store.Locate] told of a chunk ends to be true; nil means that nobody wants to know. It must not wait.
+	// OnRelocate, if set, is called before the results of [Store.Locate] for a chunk become
+	// invalid. It must not block.
 	Moved func(chunkstore.ID)
-	// Losing is called before Open takes back changes that were never flushed, because their data is gone; nil means that nobody wants to know.
+	// OnDataLoss, if set, is called before Open rolls back unflushed mutations whose data is
+	// missing. If it returns an error, Open fails.
 	Losing func() error
 
-	stageSectors int // tests make the stage small
+	stageSectors int // staging area capacity; overridden by tests
 }
 
-// Validate reports every fault of the configuration.
+// Validate returns all configuration errors, joined.
 func (c Config) Validate() error {
 	var errs []error
 	if c.Dir == "" {
@@ -49,7 +69,7 @@ func (c Config) Validate() error {
 		errs = append(errs, fmt.Errorf("max_bytes: %d is negative", c.MaxBytes))
 	}
 	if c.Driver != "" && !slices.Contains(driverNames(), c.Driver) {
-		errs = append(errs, fmt.Errorf("driver: %q is none of %s", c.Driver, strings.Join(driverNames(), ", ")))
+		errs = append(errs, fmt.Errorf("driver: %q is not one of %s", c.Driver, strings.Join(driverNames(), ", ")))
 	}
 	return errors.Join(errs...)
 }
@@ -77,45 +97,47 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// Store is a [chunkstore.Store] on a disk. Make one with [Open].
+// Store is an on-disk [chunkstore.Store]. Create one with [Open].
 type Store struct {
-	dir     string
-	fsys    vfs.FS
-	now     func() time.Time
-	moved   func(chunkstore.ID)
-	losing  func() error
-	log     *journal
-	logger  *zap.Logger
-	driver  driver
-	lanes   *lanes
-	index   *index
-	gates   gates
-	space   *space
-	stage   *stage
-	rest    rest
-	metrics *metrics
+	dir        string
+	fsys       vfs.FS
+	now        func() time.Time
+	onRelocate func(chunkstore.ID)
+	onDataLoss func() error
+	journal    *journal
+	logger     *zap.Logger
+	driver     driver
+	router     *writeRouter
+	index      *index
+	locks      rangeLocks
+	alloc      *allocator
+	staging    *stagingArea
+	deferred   deferredFree
+	metrics    *metrics
 
-	capacity int64        // sectors that chunks may have
-	used     atomic.Int64 // sectors that they have, or are about to
+	capacity int64        // maximum sectors of chunk data
+	used     atomic.Int64 // sectors owned by chunks or reserved by in-flight writes
 	chunks   atomic.Int64
 
-	flusher flusher
-	flushed uint64       // log position known to be durable; flusher.running is held for it
-	witness *vfs.Witness // of that
-	written atomic.Int64 // bytes since the last flush
+	flusher       groupCommit
+	flushed       uint64       // journal position known to be durable; guarded by flusher.running
+	durableMarker *vfs.Witness // persists flushed, to detect a truncated journal
+	written       atomic.Int64 // bytes since the last flush
 
-	upkeep          sync.Mutex // held by what happens in the background
+	maintenanceMu   sync.Mutex // serializes checkpoints, destaging and journal preallocation
 	checkpoints     []uint64   // generations, oldest first
-	checkpointBytes int64      // of the newest
+	checkpointBytes int64      // size of the newest checkpoint
 
-	heavy   chan struct{} // receives when much was written since the last flush
-	stop    chan struct{}
-	stopped sync.WaitGroup
+	flushNow chan struct{} // signalled when written exceeds flushBytes
+	stop     chan struct{}
+	stopped  sync.WaitGroup
 }
 
 var _ chunkstore.Store = (*Store)(nil)
 
-// Open opens the store in a directory, or makes one in an empty directory. Only one may be open at a time.
+// Open opens and recovers the store in cfg.Dir, or creates one if the directory is empty. The
+// caller must ensure exclusive access to the directory. The error wraps [ErrCorruptStore] if the
+// store's files are corrupt or missing.
 func Open(cfg Config) (_ *Store, err error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -133,18 +155,18 @@ func Open(cfg Config) (_ *Store, err error) {
 		capacity = min(capacity, cfg.MaxBytes/sectorBytes)
 	}
 	s := &Store{
-		dir: cfg.Dir, fsys: cfg.FS, now: cfg.Now, moved: cfg.Moved, losing: cfg.Losing, logger: cfg.Log, driver: newDriver(cfg.Driver, cfg.Log), index: newIndex(), capacity: capacity,
-		log:   &journal{fsys: cfg.FS, dir: cfg.Dir, era: eraOf(cfg.FS, cfg.Dir), short: make(chan struct{}, 1)},
-		space: newSpace(cfg.FS, cfg.Dir, capacity+min(max(capacity/64, 4<<20/sectorBytes), 256<<20/sectorBytes)),
-		stage: newStage(cfg.stageSectors), lanes: newLanes(),
-		metrics: newMetrics(), stop: make(chan struct{}), heavy: make(chan struct{}, 1),
+		dir: cfg.Dir, fsys: cfg.FS, now: cfg.Now, onRelocate: cfg.Moved, onDataLoss: cfg.Losing, logger: cfg.Log, driver: newDriver(cfg.Driver, cfg.Log), index: newIndex(), capacity: capacity,
+		journal: &journal{fsys: cfg.FS, dir: cfg.Dir, mountID: mountIDOf(cfg.FS, cfg.Dir), lowSpace: make(chan struct{}, 1)},
+		alloc:   newAllocator(cfg.FS, cfg.Dir, capacity+min(max(capacity/64, 4<<20/sectorBytes), 256<<20/sectorBytes)),
+		staging: newStagingArea(cfg.stageSectors), router: newWriteRouter(),
+		metrics: newMetrics(), stop: make(chan struct{}), flushNow: make(chan struct{}, 1),
 	}
-	s.gates.open = map[chunkstore.ID]*gate{}
+	s.locks.byChunk = map[chunkstore.ID]*rangeLock{}
 	if err := errors.Join(s.load(), cfg.Registerer.Register(s.metrics.flushes)); err != nil {
 		return nil, errors.Join(fmt.Errorf("open chunk store %s: %w", cfg.Dir, err), s.closeFiles())
 	}
-	s.stopped.Go(s.tend)
-	s.stopped.Go(s.tidy)
+	s.stopped.Go(s.flushLoop)
+	s.stopped.Go(s.maintenanceLoop)
 	return s, nil
 }
 
@@ -153,7 +175,7 @@ func (s *Store) Sync(ctx context.Context) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
-	return s.flusher.share(ctx, s.flush)
+	return s.flusher.do(ctx, s.flush)
 }
 
 // Usage implements [chunkstore.Store].
@@ -161,27 +183,28 @@ func (s *Store) Usage() chunkstore.Usage {
 	return chunkstore.Usage{Capacity: s.capacity * sectorBytes, Used: s.used.Load() * sectorBytes, Chunks: s.chunks.Load()}
 }
 
-// Room returns how many bytes more it can take now: less than [Store.Usage] leaves when others have filled its file system.
+// FreeBytes returns the space currently available for chunks. It is less than [Store.Usage] implies
+// if other data is filling the file system.
 func (s *Store) Room() int64 {
-	spare, err := s.space.spare()
+	spare, err := s.alloc.spareSectors()
 	if err != nil {
 		return 0
 	}
-	return max(min(s.capacity, s.space.total()+max(spare, 0))-s.used.Load(), 0) * sectorBytes
+	return max(min(s.capacity, s.alloc.totalSectors()+max(spare, 0))-s.used.Load(), 0) * sectorBytes
 }
 
-// Close makes everything durable and closes the files. Nothing else may use the store any more.
+// Close flushes the store and closes its files. No other call may be in progress or follow.
 func (s *Store) Close() error {
 	close(s.stop)
 	s.stopped.Wait()
-	return errors.Join(s.settle(), s.closeFiles())
+	return errors.Join(s.flushWithMark(), s.closeFiles())
 }
 
 func (s *Store) closeFiles() error {
-	s.stage.close()
-	err := errors.Join(s.driver.close(), s.space.close(), s.witness.Close())
-	if s.log.file != nil {
-		err = errors.Join(err, s.log.file.Close())
+	s.staging.close()
+	err := errors.Join(s.driver.close(), s.alloc.close(), s.durableMarker.Close())
+	if s.journal.file != nil {
+		err = errors.Join(err, s.journal.file.Close())
 	}
 	return err
 }

@@ -6,56 +6,57 @@ import (
 	"github.com/benchfs/benchfs/internal/bufpool"
 )
 
-const unloadSectors = 256 // written to the disk together
+const destageSectors = 256 // sectors per batch
 
-// unload writes staged sectors to the disk, in pieces as large as can be, until the stage has room again.
-func (s *Store) unload() error {
-	s.upkeep.Lock() // it holds many gates, so two of it could wait for each other
-	defer s.upkeep.Unlock()
+// destage moves staged sectors to the data files in large batches, until the staging area is at
+// most a quarter full.
+func (s *Store) destage() error {
+	s.maintenanceMu.Lock() // concurrent destages could deadlock: each holds many range locks
+	defer s.maintenanceMu.Unlock()
 	for {
-		list := s.stage.oldest(unloadSectors)
+		list := s.staging.oldest(destageSectors)
 		if len(list) == 0 {
 			return nil
 		}
-		if err := s.unloadSome(list); err != nil {
+		if err := s.destageBatch(list); err != nil {
 			return err
 		}
 	}
 }
 
-func (s *Store) unloadSome(list []candidate) error {
-	m := image{rest: bufpool.Get(len(list) * sectorBytes)}
-	defer m.release()
-	edits := make([]edit, 0, len(list))
+func (s *Store) destageBatch(list []destageCandidate) error {
+	buf := ioBuffer{bounce: bufpool.Get(len(list) * sectorBytes)}
+	defer buf.release()
+	mutations := make([]mutation, 0, len(list))
 	defer func() {
-		for _, e := range edits {
-			s.gates.leave(e.gate, e.First, e.End)
+		for _, mut := range mutations {
+			s.locks.unlock(mut.rangeLock, mut.First, mut.End)
 		}
 	}()
 	for _, c := range list {
-		e := edit{gate: s.gates.enter(s.index, c.id, c.run.first, c.run.end())}
-		e.record = record{Kind: kindChange, ID: c.id, First: c.run.first, End: c.run.end()}
-		if !s.lift(&e, c.run, m.sector(uint32(len(edits)))) {
-			s.gates.leave(e.gate, e.First, e.End)
+		mut := mutation{rangeLock: s.locks.lock(s.index, c.id, c.run.first, c.run.end())}
+		mut.record = record{Kind: kindUpdate, ID: c.id, First: c.run.first, End: c.run.end()}
+		if !s.snapshotStaged(&mut, c.run, buf.sector(uint32(len(mutations)))) {
+			s.locks.unlock(mut.rangeLock, mut.First, mut.End)
 			continue
 		}
-		edits = append(edits, e)
+		mutations = append(mutations, mut)
 	}
-	if len(edits) == 0 {
+	if len(mutations) == 0 {
 		return nil
 	}
-	spans, err := s.claim(context.Background(), want{count: len(edits), near: nowhere})
+	spans, err := s.allocateSectors(context.Background(), allocRequest{count: len(mutations), near: noSector})
 	if err != nil {
 		return err
 	}
-	if err := s.transfer(&m, runsOf(0, spans)); err != nil {
+	if err := s.writeRuns(&buf, runsOf(0, spans)); err != nil {
 		return err
 	}
-	for i, at := 0, 0; i < len(edits); i++ {
+	for i, at := 0, 0; i < len(mutations); i++ {
 		if at == spans[0].count {
 			spans, at = spans[1:], 0
 		}
-		if err := s.move(&edits[i], spans[0].disk+uint64(at)); err != nil {
+		if err := s.commitDestaged(&mutations[i], spans[0].disk+uint64(at)); err != nil {
 			return err
 		}
 		at++
@@ -63,25 +64,27 @@ func (s *Store) unloadSome(list []candidate) error {
 	return nil
 }
 
-// lift copies a staged sector and its checksum, and returns false when the chunk does not have it there any more.
-func (s *Store) lift(e *edit, r run, page []byte) bool {
-	c := e.chunk
+// snapshotStaged copies a staged sector to page and its checksum to the mutation. It returns false
+// if the sector has been replaced since it was selected.
+func (s *Store) snapshotStaged(mut *mutation, r run, page []byte) bool {
+	c := mut.chunk
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if now := c.between(nil, r.first, r.end()); len(now) != 1 || now[0] != r {
+	if now := c.appendRunsIn(nil, r.first, r.end()); len(now) != 1 || now[0] != r {
 		return false
 	}
-	copy(page, s.stage.slot(r).page.B)
-	e.Sums = []uint32{c.sums[r.first-c.base]}
+	copy(page, s.staging.slot(r).page.B)
+	mut.Sums = []uint32{c.sums[r.first-c.base]}
 	return true
 }
 
-// move gives the chunk a sector at its place on the disk in exchange for the staged one. Nothing else changes.
-func (s *Store) move(e *edit, disk uint64) error {
-	c := e.chunk
+// commitDestaged remaps a staged sector to its disk address, preserving the chunk's version, length
+// and mtime.
+func (s *Store) commitDestaged(mut *mutation, disk uint64) error {
+	c := mut.chunk
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	e.Runs = []run{{e.First, 1, disk}}
-	e.Version, e.Length, e.Mtime = c.version, c.length, c.mtime
-	return s.enact(e)
+	mut.Runs = []run{{mut.First, 1, disk}}
+	mut.Version, mut.Length, mut.Mtime = c.version, c.length, c.mtime
+	return s.commitLocked(mut)
 }

@@ -11,97 +11,99 @@ import (
 )
 
 const (
-	flushEvery  = time.Second // that much is lost at most with the power if nobody calls Sync
-	flushBytes  = 256 << 20   // written at most without a flush, since a start after a crash reads them
-	shrinkAfter = 60          // ticks without a change until free space goes back to the file system
-	logBytes    = 128 << 20   // a log longer than this is replaced by a checkpoint, unless that would be half as long
+	flushInterval   = time.Second // bounds the unsynced writes lost on power failure
+	flushBytes      = 256 << 20   // bounds the unflushed data that recovery must verify
+	shrinkAfter     = 60          // idle ticks before free space is returned to the file system
+	maxJournalBytes = 128 << 20   // journal size that triggers a checkpoint; see needsCheckpoint
 )
 
-// tend flushes what nobody asks to be flushed.
-func (s *Store) tend() {
-	tick := time.NewTicker(flushEvery)
+// flushLoop flushes periodically and after heavy writing, until the store is closed or fails.
+func (s *Store) flushLoop() {
+	tick := time.NewTicker(flushInterval)
 	defer tick.Stop()
 	for {
 		select {
 		case <-s.stop:
 			return
 		case <-tick.C:
-		case <-s.heavy:
+		case <-s.flushNow:
 		}
-		if err := s.flusher.share(context.Background(), s.flush); err != nil {
-			s.logger.Error("chunk store failed", zap.String("dir", s.dir), zap.Error(err))
+		if err := s.flusher.do(context.Background(), s.flush); err != nil {
+			s.logger.Error("chunk store failed; rejecting all further writes", zap.String("dir", s.dir), zap.Error(err))
 			return
 		}
 	}
 }
 
-// keeper keeps room in the stage, in the log and in the file system.
-type keeper struct {
+// maintenance is the state of maintenanceLoop.
+type maintenance struct {
 	*Store
-	crowded  <-chan struct{} // nil for a while after the stage could not be emptied
-	logLimit int64           // a longer log is replaced
-	last     uint64          // position behind the last change
-	calm     int             // ticks since there was one
+	highWater    <-chan struct{} // nil until the next tick after a failed destage, as backoff
+	journalLimit int64           // journal size that triggers the next checkpoint
+	last         uint64          // journal position after the last mutation
+	idleTicks    int             // ticks since the last mutation
 }
 
-// tidy has a keeper work until the store is closed or has failed.
-func (s *Store) tidy() {
-	tick := time.NewTicker(flushEvery)
+// maintenanceLoop destages sectors, preallocates the journal, writes checkpoints and shrinks the
+// data files, until the store is closed or fails.
+func (s *Store) maintenanceLoop() {
+	tick := time.NewTicker(flushInterval)
 	defer tick.Stop()
-	for k := (keeper{Store: s, crowded: s.stage.crowded, logLimit: logBytes}); ; {
+	for m := (maintenance{Store: s, highWater: s.staging.highWater, journalLimit: maxJournalBytes}); ; {
 		var err error
 		select {
 		case <-s.stop:
 			return
-		case <-k.crowded:
-			if err = s.unload(); err != nil {
-				k.crowded = nil
+		case <-m.highWater:
+			if err = s.destage(); err != nil {
+				m.highWater = nil
 			}
-		case <-s.log.short:
-			err = s.prepareLog()
+		case <-s.journal.lowSpace:
+			err = s.preallocateJournal()
 		case <-tick.C:
-			err = k.tick()
+			err = m.tick()
 		}
 		if errors.Is(err, chunkstore.ErrFailed) {
 			return
 		} else if err != nil {
-			s.logger.Warn("upkeep put off", zap.String("dir", s.dir), zap.Error(err))
+			s.logger.Warn("chunk store maintenance task failed; continuing to serve requests", zap.String("dir", s.dir), zap.Error(err))
 		}
 	}
 }
 
-func (k *keeper) tick() error {
-	k.crowded = k.stage.crowded
-	_, last, err := k.log.state()
+func (m *maintenance) tick() error {
+	m.highWater = m.staging.highWater
+	_, last, err := m.journal.state()
 	if err != nil {
 		return err
 	}
-	if k.calm++; last != k.last {
-		k.last, k.calm = last, 0
+	if m.idleTicks++; last != m.last {
+		m.last, m.idleTicks = last, 0
 	}
-	if k.calm == shrinkAfter {
-		err = k.space.shrink()
+	if m.idleTicks == shrinkAfter {
+		err = m.alloc.shrink()
 	}
-	if k.overgrown(k.logLimit) {
-		k.logLimit = logBytes
-		if e := k.checkpoint(); e != nil {
+	if m.needsCheckpoint(m.journalLimit) {
+		m.journalLimit = maxJournalBytes
+		if e := m.checkpoint(); e != nil {
 			err = errors.Join(err, e)
-			k.logLimit += k.log.length() // not at once again
+			m.journalLimit += m.journal.length() // back off before retrying
 		}
 	}
-	return errors.Join(err, k.driver.settleIn(*k.space.files.Load()))
+	return errors.Join(err, m.driver.registerResources(*m.alloc.files.Load()))
 }
 
-// overgrown reports whether the log is longer than limit and than two checkpoints.
-func (s *Store) overgrown(limit int64) bool {
-	s.upkeep.Lock()
-	defer s.upkeep.Unlock()
-	return s.log.length() > max(limit, 2*s.checkpointBytes)
+// needsCheckpoint reports whether the journal exceeds both limit and twice the last checkpoint's
+// size.
+func (s *Store) needsCheckpoint(limit int64) bool {
+	s.maintenanceMu.Lock()
+	defer s.maintenanceMu.Unlock()
+	return s.journal.length() > max(limit, 2*s.checkpointBytes)
 }
 
-// prepareLog lengthens the log ahead of those who write to it.
-func (s *Store) prepareLog() error {
-	s.upkeep.Lock()
-	defer s.upkeep.Unlock()
-	return s.log.prepare()
+// preallocateJournal extends the journal file ahead of its writers.
+func (s *Store) preallocateJournal() error {
+	s.maintenanceMu.Lock()
+	defer s.maintenanceMu.Unlock()
+	return s.journal.preallocate()
 }

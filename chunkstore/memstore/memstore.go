@@ -1,4 +1,4 @@
-// Package memstore keeps chunks in memory: for tests, and for targets that need not outlive their process.
+// Package memstore is an in-memory [chunkstore.Store], for tests and non-persistent targets.
 package memstore
 
 import (
@@ -22,10 +22,10 @@ type sector = [sectorBytes]byte
 
 type chunk struct {
 	info    chunkstore.Info
-	sectors btree.Map[int64, *sector] // by number within the chunk; what is missing is a hole
+	sectors btree.Map[int64, *sector] // keyed by sector number; missing entries are holes
 }
 
-// Store is a [chunkstore.Store] in memory. Make one with [New].
+// Store is an in-memory [chunkstore.Store]. Create one with [New].
 type Store struct {
 	mu       sync.RWMutex
 	chunks   *btree.BTreeG[*chunk]
@@ -35,7 +35,7 @@ type Store struct {
 
 var _ chunkstore.Store = (*Store)(nil)
 
-// New returns an empty store for at most maxBytes, or for as much as the machine has when that is 0.
+// New returns an empty store with a capacity of maxBytes, or of the machine's RAM if maxBytes is 0.
 func New(maxBytes int64) *Store {
 	if maxBytes <= 0 {
 		var si unix.Sysinfo_t
@@ -47,7 +47,7 @@ func New(maxBytes int64) *Store {
 	return &Store{chunks: btree.NewBTreeGOptions(less, btree.Options{NoLocks: true}), capacity: maxBytes}
 }
 
-// find returns chunk id or nil. s.mu is held.
+// find returns the chunk, or nil. s.mu must be held.
 func (s *Store) find(id chunkstore.ID) *chunk {
 	c, _ := s.chunks.Get(&chunk{info: chunkstore.Info{ID: id}})
 	return c
@@ -55,14 +55,14 @@ func (s *Store) find(id chunkstore.ID) *chunk {
 
 // ReadAt implements [chunkstore.Store].
 func (s *Store) ReadAt(ctx context.Context, id chunkstore.ID, p []byte, off int64) (int, error) {
-	if err := check(ctx, "read", id, off, int64(len(p))); err != nil {
+	if err := checkArgs(ctx, "read", id, off, int64(len(p))); err != nil {
 		return 0, err
 	}
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	c := s.find(id)
 	if c == nil {
-		return 0, fail("read", id, chunkstore.ErrNotFound)
+		return 0, wrapError("read", id, chunkstore.ErrNotFound)
 	}
 	n := int(min(int64(len(p)), max(0, c.info.Length-off)))
 	clear(p[:n])
@@ -82,51 +82,51 @@ func (s *Store) ReadAt(ctx context.Context, id chunkstore.ID, p []byte, off int6
 
 // WriteAt implements [chunkstore.Store].
 func (s *Store) WriteAt(ctx context.Context, id chunkstore.ID, stamp chunkstore.Stamp, p []byte, off int64) error {
-	if err := check(ctx, "write", id, off, int64(len(p))); err != nil {
+	if err := checkArgs(ctx, "write", id, off, int64(len(p))); err != nil {
 		return err
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	c := s.find(id)
-	fresh := c == nil
-	if fresh {
+	isNew := c == nil
+	if isNew {
 		c = &chunk{info: chunkstore.Info{ID: id}}
 	}
 	end := off + int64(len(p))
-	if s.used+c.missing(off, end) > s.capacity {
-		return fail("write", id, syscall.ENOSPC)
+	if s.used+c.unallocatedBytes(off, end) > s.capacity {
+		return wrapError("write", id, syscall.ENOSPC)
 	}
-	if fresh {
+	if isNew {
 		s.chunks.Set(c)
 	}
 	for at := off; at < end; {
-		b := c.sector(at / sectorBytes)
+		b := c.ensureSector(at / sectorBytes)
 		at += int64(copy(b[at%sectorBytes:], p[at-off:]))
 	}
 	if len(p) > 0 {
 		c.info.Length = max(c.info.Length, end)
 	}
-	s.changed(c, stamp)
+	s.updateInfo(c, stamp)
 	return nil
 }
 
-// missing returns the bytes that a write from off to end allocates.
-func (c *chunk) missing(off, end int64) int64 {
+// unallocatedBytes returns the bytes that a write to [off, end) would have to allocate.
+func (c *chunk) unallocatedBytes(off, end int64) int64 {
 	if end <= off {
 		return 0
 	}
-	first, behind := off/sectorBytes, (end+sectorBytes-1)/sectorBytes
-	n := behind - first
+	first, endSector := off/sectorBytes, (end+sectorBytes-1)/sectorBytes
+	n := endSector - first
 	c.sectors.Ascend(first, func(i int64, _ *sector) bool {
-		if i < behind {
+		if i < endSector {
 			n--
 		}
-		return i < behind
+		return i < endSector
 	})
 	return n * sectorBytes
 }
 
-func (c *chunk) sector(i int64) *sector {
+func (c *chunk) ensureSector(i int64) *sector {
 	b, ok := c.sectors.Get(i)
 	if !ok {
 		b = new(sector)
@@ -135,72 +135,72 @@ func (c *chunk) sector(i int64) *sector {
 	return b
 }
 
-// changed stamps c and counts its bytes. s.mu is held.
-func (s *Store) changed(c *chunk, stamp chunkstore.Stamp) {
+// updateInfo applies stamp to c and updates space accounting. s.mu must be held.
+func (s *Store) updateInfo(c *chunk, stamp chunkstore.Stamp) {
 	size := int64(c.sectors.Len()) * sectorBytes
 	s.used += size - c.info.Bytes
-	c.info.Bytes, c.info.Version, c.info.Past, c.info.Mtime = size, stamp.Version, c.info.Past.With(stamp.Past), posix.TimeOf(time.Now())
+	c.info.Bytes, c.info.Version, c.info.History, c.info.Mtime = size, stamp.Version, c.info.History.Merge(stamp.History), posix.TimeOf(time.Now())
 }
 
 // Truncate implements [chunkstore.Store].
 func (s *Store) Truncate(ctx context.Context, id chunkstore.ID, stamp chunkstore.Stamp, size int64) error {
-	if err := check(ctx, "truncate", id, size, 0); err != nil {
+	if err := checkArgs(ctx, "truncate", id, size, 0); err != nil {
 		return err
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	c := s.find(id)
 	if c == nil {
-		return fail("truncate", id, chunkstore.ErrNotFound)
+		return wrapError("truncate", id, chunkstore.ErrNotFound)
 	}
-	c.zero(size, c.info.Length)
+	c.zeroRange(size, c.info.Length)
 	c.info.Length = size
-	s.changed(c, stamp)
+	s.updateInfo(c, stamp)
 	return nil
 }
 
 // Punch implements [chunkstore.Store].
 func (s *Store) Punch(ctx context.Context, id chunkstore.ID, stamp chunkstore.Stamp, off, n int64) error {
-	if err := check(ctx, "punch", id, off, n); err != nil {
+	if err := checkArgs(ctx, "punch", id, off, n); err != nil {
 		return err
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	c := s.find(id)
 	if c == nil {
-		return fail("punch", id, chunkstore.ErrNotFound)
+		return wrapError("punch", id, chunkstore.ErrNotFound)
 	}
-	c.zero(off, min(off+n, c.info.Length))
-	s.changed(c, stamp)
+	c.zeroRange(off, min(off+n, c.info.Length))
+	s.updateInfo(c, stamp)
 	return nil
 }
 
-// zero makes the bytes from off to end read as zeros. A sector of which nothing else is left goes.
-func (c *chunk) zero(off, end int64) {
+// zeroRange zeroes the bytes [off, end) and frees sectors that hold no other data.
+func (c *chunk) zeroRange(off, end int64) {
 	if off >= end {
 		return
 	}
-	var gone []int64
+	var freed []int64
 	c.sectors.Ascend(off/sectorBytes, func(i int64, b *sector) bool {
 		at := i * sectorBytes
 		if at >= end {
 			return false
 		}
 		if at >= off && (at+sectorBytes <= end || end == c.info.Length) {
-			gone = append(gone, i)
+			freed = append(freed, i)
 			return true
 		}
 		clear(b[max(0, off-at):min(sectorBytes, end-at)])
 		return true
 	})
-	for _, i := range gone {
+	for _, i := range freed {
 		c.sectors.Delete(i)
 	}
 }
 
 // Remove implements [chunkstore.Store].
 func (s *Store) Remove(ctx context.Context, id chunkstore.ID) error {
-	if err := check(ctx, "remove", id, 0, 0); err != nil {
+	if err := checkArgs(ctx, "remove", id, 0, 0); err != nil {
 		return err
 	}
 	s.mu.Lock()
@@ -213,14 +213,14 @@ func (s *Store) Remove(ctx context.Context, id chunkstore.ID) error {
 
 // Stat implements [chunkstore.Store].
 func (s *Store) Stat(ctx context.Context, id chunkstore.ID) (chunkstore.Info, error) {
-	if err := check(ctx, "stat", id, 0, 0); err != nil {
+	if err := checkArgs(ctx, "stat", id, 0, 0); err != nil {
 		return chunkstore.Info{}, err
 	}
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	c := s.find(id)
 	if c == nil {
-		return chunkstore.Info{}, fail("stat", id, chunkstore.ErrNotFound)
+		return chunkstore.Info{}, wrapError("stat", id, chunkstore.ErrNotFound)
 	}
 	return c.info, nil
 }
@@ -228,7 +228,7 @@ func (s *Store) Stat(ctx context.Context, id chunkstore.ID) (chunkstore.Info, er
 // Walk implements [chunkstore.Store]. fn may use the store.
 func (s *Store) Walk(ctx context.Context, after chunkstore.ID, fn func(chunkstore.Info) error) error {
 	for {
-		page := s.page(after, 256)
+		page := s.listPage(after, 256)
 		if len(page) == 0 {
 			return ctx.Err()
 		}
@@ -244,7 +244,7 @@ func (s *Store) Walk(ctx context.Context, after chunkstore.ID, fn func(chunkstor
 	}
 }
 
-func (s *Store) page(after chunkstore.ID, n int) []chunkstore.Info {
+func (s *Store) listPage(after chunkstore.ID, n int) []chunkstore.Info {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	var page []chunkstore.Info
@@ -259,14 +259,14 @@ func (s *Store) page(after chunkstore.ID, n int) []chunkstore.Info {
 
 // Extents implements [chunkstore.Store].
 func (s *Store) Extents(ctx context.Context, id chunkstore.ID, off, n int64) ([]chunkstore.Extent, error) {
-	if err := check(ctx, "map", id, off, n); err != nil {
+	if err := checkArgs(ctx, "map", id, off, n); err != nil {
 		return nil, err
 	}
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	c := s.find(id)
 	if c == nil {
-		return nil, fail("map", id, chunkstore.ErrNotFound)
+		return nil, wrapError("map", id, chunkstore.ErrNotFound)
 	}
 	var list []chunkstore.Extent
 	end := min(off+n, c.info.Length)
@@ -285,7 +285,7 @@ func (s *Store) Extents(ctx context.Context, id chunkstore.ID, off, n int64) ([]
 	return list, nil
 }
 
-// Sync implements [chunkstore.Store]. Memory has nothing to flush.
+// Sync implements [chunkstore.Store]. It is a no-op.
 func (s *Store) Sync(ctx context.Context) error { return ctx.Err() }
 
 // Usage implements [chunkstore.Store].
@@ -295,7 +295,7 @@ func (s *Store) Usage() chunkstore.Usage {
 	return chunkstore.Usage{Capacity: s.capacity, Used: s.used, Chunks: int64(s.chunks.Len())}
 }
 
-// Close implements [chunkstore.Store] and forgets everything.
+// Close implements [chunkstore.Store]. It discards all chunks.
 func (s *Store) Close() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -304,17 +304,17 @@ func (s *Store) Close() error {
 	return nil
 }
 
-// check refuses an operation whose context has ended or whose range no chunk can have.
-func check(ctx context.Context, op string, id chunkstore.ID, off, n int64) error {
+// checkArgs returns an error if ctx is done or the range is invalid.
+func checkArgs(ctx context.Context, op string, id chunkstore.ID, off, n int64) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
 	if err := chunkstore.CheckRange(off, n); err != nil {
-		return fail(op, id, err)
+		return wrapError(op, id, err)
 	}
 	return nil
 }
 
-func fail(op string, id chunkstore.ID, err error) error {
+func wrapError(op string, id chunkstore.ID, err error) error {
 	return fmt.Errorf("%s chunk %s: %w", op, id, err)
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/benchfs/benchfs/chunkstore"
 )
 
-func list(t testing.TB, s chunkstore.Store, after chunkstore.ID) (infos []chunkstore.Info) {
+func listChunks(t testing.TB, s chunkstore.Store, after chunkstore.ID) (infos []chunkstore.Info) {
 	t.Helper()
 	must(t, s.Walk(t.Context(), after, func(i chunkstore.Info) error {
 		infos = append(infos, i)
@@ -23,18 +23,18 @@ func list(t testing.TB, s chunkstore.Store, after chunkstore.ID) (infos []chunks
 
 func testWalk(t *testing.T, h Harness) {
 	s, ctx := open(t, h, 8<<20), t.Context()
-	for i := range uint64(1000) { // in no order
-		must(t, s.WriteAt(ctx, id(1, i*617%1000), chunkstore.At(i), []byte("x"), 0))
+	for i := range uint64(1000) { // in scrambled order
+		must(t, s.WriteAt(ctx, id(1, i*617%1000), chunkstore.AtVersion(i), []byte("x"), 0))
 	}
-	must(t, s.WriteAt(ctx, id(0, 5), chunkstore.At(5), []byte("x"), 0))
-	all := list(t, s, id(0, 0))
+	must(t, s.WriteAt(ctx, id(0, 5), chunkstore.AtVersion(5), []byte("x"), 0))
+	all := listChunks(t, s, id(0, 0))
 	if len(all) != 1001 || !slices.IsSortedFunc(all, func(a, b chunkstore.Info) int { return a.ID.Compare(b.ID) }) {
-		t.Fatalf("Walk gave %d chunks, or not in order", len(all))
+		t.Fatalf("Walk returned %d chunks, want 1001 in sorted order", len(all))
 	}
-	if got := list(t, s, id(1, 899)); !slices.Equal(got, all[901:]) {
-		t.Errorf("Walk after 1.899 gave %d chunks, want 100", len(got))
+	if got := listChunks(t, s, id(1, 899)); !slices.Equal(got, all[901:]) {
+		t.Errorf("Walk after 1.899 returned %d chunks, want 100", len(got))
 	}
-	stop, calls := errors.New("enough"), 0
+	stop, calls := errors.New("stop walk"), 0
 	err := s.Walk(ctx, id(0, 0), func(chunkstore.Info) error {
 		if calls++; calls == 3 {
 			return stop
@@ -46,11 +46,12 @@ func testWalk(t *testing.T, h Harness) {
 	}
 }
 
-// testWalkChanging walks while every second chunk goes and new ones come: what stays must be seen.
-func testWalkChanging(t *testing.T, h Harness) {
+// testWalkWhileMutating removes and creates chunks during a walk. All remaining chunks must be
+// visited.
+func testWalkWhileMutating(t *testing.T, h Harness) {
 	s, ctx, seen := open(t, h, 16<<20), t.Context(), map[chunkstore.ID]bool{}
 	for i := range uint64(1000) {
-		must(t, s.WriteAt(ctx, id(1, i), chunkstore.At(1), []byte("x"), 0))
+		must(t, s.WriteAt(ctx, id(1, i), chunkstore.AtVersion(1), []byte("x"), 0))
 	}
 	must(t, s.Walk(ctx, id(0, 0), func(i chunkstore.Info) error {
 		seen[i.ID] = true
@@ -58,7 +59,7 @@ func testWalkChanging(t *testing.T, h Harness) {
 			return s.Remove(ctx, i.ID)
 		}
 		if i.ID.Ino == 1 {
-			return s.WriteAt(ctx, id(2, i.ID.Index), chunkstore.At(1), []byte("y"), 0)
+			return s.WriteAt(ctx, id(2, i.ID.Index), chunkstore.AtVersion(1), []byte("y"), 0)
 		}
 		return nil
 	}))
@@ -69,18 +70,19 @@ func testWalkChanging(t *testing.T, h Harness) {
 	}
 }
 
-// testAtomicSectors overwrites the same sectors from several sides while others read: each sector read has one writer's bytes.
+// testAtomicSectors overwrites and reads the same sectors concurrently. Each sector read must
+// contain the bytes of a single write.
 func testAtomicSectors(t *testing.T, h Harness) {
 	const sectors, writers, rounds = 8, 3, 150
 	s, c := open(t, h, 1<<20), id(1, 0)
-	must(t, s.WriteAt(t.Context(), c, chunkstore.At(1), fill(sectors*sector, 1), 0))
+	must(t, s.WriteAt(t.Context(), c, chunkstore.AtVersion(1), fill(sectors*sector, 1), 0))
 	var writing, reading sync.WaitGroup
 	done := make(chan struct{})
 	for w := range writers {
 		writing.Go(func() {
 			for r := range rounds {
 				first := (r + w) % (sectors / 2)
-				if err := s.WriteAt(t.Context(), c, chunkstore.At(1), fill(sectors/2*sector, byte(1+(w*rounds+r)%255)), int64(first)*sector); err != nil {
+				if err := s.WriteAt(t.Context(), c, chunkstore.AtVersion(1), fill(sectors/2*sector, byte(1+(w*rounds+r)%255)), int64(first)*sector); err != nil {
 					t.Errorf("write: %v", err)
 					return
 				}
@@ -114,7 +116,8 @@ func testAtomicSectors(t *testing.T, h Harness) {
 	reading.Wait()
 }
 
-// testDisjointWriters has records of odd length written side by side; neighbours share sectors, and nothing may be lost.
+// testDisjointWriters writes unaligned records concurrently. Adjacent records share sectors, and no
+// update may be lost.
 func testDisjointWriters(t *testing.T, h Harness) {
 	const record, writers, records = 4700, 4, 64
 	s, c := open(t, h, 4<<20), id(1, 0)
@@ -122,7 +125,7 @@ func testDisjointWriters(t *testing.T, h Harness) {
 	for w := range writers {
 		writing.Go(func() {
 			for r := w; r < records; r += writers {
-				if err := s.WriteAt(t.Context(), c, chunkstore.At(uint64(r)), fill(record, byte(r+1)), int64(r*record)); err != nil {
+				if err := s.WriteAt(t.Context(), c, chunkstore.AtVersion(uint64(r)), fill(record, byte(r+1)), int64(r*record)); err != nil {
 					t.Errorf("write: %v", err)
 				}
 			}
@@ -140,25 +143,26 @@ func testDisjointWriters(t *testing.T, h Harness) {
 	}
 }
 
-// testFresh has readers look at a number that a writer counts up: once a write was answered, nobody may see an older one.
-func testFresh(t *testing.T, h Harness) {
+// testNoStaleReads reads a counter while a writer increments it. Once a write is acknowledged, no
+// reader may see an older value.
+func testNoStaleReads(t *testing.T, h Harness) {
 	const writes = 150
 	s, c := open(t, h, 1<<20), id(1, 0)
 	number := func(n uint64) []byte { return binary.LittleEndian.AppendUint64(fill(3*sector, 0), n) }
-	must(t, s.WriteAt(t.Context(), c, chunkstore.At(1), number(0), 100))
-	var answered atomic.Uint64
+	must(t, s.WriteAt(t.Context(), c, chunkstore.AtVersion(1), number(0), 100))
+	var acked atomic.Uint64
 	var reading sync.WaitGroup
 	for range 3 {
 		reading.Go(func() {
 			for p, last := make([]byte, 8), uint64(0); last < writes; {
-				last = max(last, answered.Load())
+				last = max(last, acked.Load())
 				if _, err := s.ReadAt(t.Context(), c, p, 100+3*sector); err != nil {
 					t.Errorf("read: %v", err)
 					return
 				}
 				n := binary.LittleEndian.Uint64(p)
 				if n < last {
-					t.Errorf("read %d after %d was there", n, last)
+					t.Errorf("stale read: got %d, want at least %d", n, last)
 					return
 				}
 				last = n
@@ -166,10 +170,10 @@ func testFresh(t *testing.T, h Harness) {
 		})
 	}
 	for n := uint64(1); n <= writes; n++ {
-		if err := s.WriteAt(t.Context(), c, chunkstore.At(n), number(n), 100); err != nil {
+		if err := s.WriteAt(t.Context(), c, chunkstore.AtVersion(n), number(n), 100); err != nil {
 			t.Errorf("write: %v", err)
 		}
-		answered.Store(n)
+		acked.Store(n)
 	}
 	reading.Wait()
 }

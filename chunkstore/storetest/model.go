@@ -12,7 +12,7 @@ import (
 	"github.com/benchfs/benchfs/internal/bufpool"
 )
 
-// model is a chunk as its promises describe it: all its bytes, and which sectors were written.
+// model is the reference model of a chunk: its contents and its allocated sectors.
 type model struct {
 	data    []byte
 	written []bool
@@ -77,7 +77,8 @@ func (m *model) extents() (list []chunkstore.Extent) {
 	return list
 }
 
-// testModel does random changes to a store and to the model and compares the two, with the store opened again now and then.
+// testModel applies random mutations to a store and to the model and compares them, reopening the
+// store periodically.
 func testModel(t *testing.T, h Harness) {
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
@@ -86,12 +87,12 @@ func testModel(t *testing.T, h Harness) {
 	defer func() { must(t, s.Close()) }()
 	for step := range 1000 {
 		id := id(1, rng.Uint64N(4))
-		change(t, rng, s, models, id, uint64(step))
-		compare(t, s, id, models[id], uint64(step))
+		mutateRandomly(t, rng, s, models, id, uint64(step))
+		compareWithModel(t, s, id, models[id], uint64(step))
 		if h.Reopen != nil && step%250 == 249 {
 			s = h.Reopen(t, s)
 			for id, m := range models {
-				compare(t, s, id, m, 0)
+				compareWithModel(t, s, id, m, 0)
 			}
 		}
 		if t.Failed() {
@@ -107,8 +108,8 @@ func testModel(t *testing.T, h Harness) {
 	}
 }
 
-// offset favours the places where sectors begin and end.
-func offset(rng *rand.Rand, limit int) int {
+// randomOffset returns an offset biased towards sector boundaries.
+func randomOffset(rng *rand.Rand, limit int) int {
 	n := rng.IntN(limit)
 	if rng.IntN(2) == 0 {
 		n = max(0, n/sector*sector+rng.IntN(3)-1)
@@ -116,10 +117,10 @@ func offset(rng *rand.Rand, limit int) int {
 	return n
 }
 
-func change(t *testing.T, rng *rand.Rand, s chunkstore.Store, models map[chunkstore.ID]*model, id chunkstore.ID, version uint64) {
+func mutateRandomly(t *testing.T, rng *rand.Rand, s chunkstore.Store, models map[chunkstore.ID]*model, id chunkstore.ID, version uint64) {
 	const limit = 40 * sector
 	m, ctx := models[id], t.Context()
-	off, n := offset(rng, limit), offset(rng, limit/4)
+	off, n := randomOffset(rng, limit), randomOffset(rng, limit/4)
 	var err error
 	switch k := rng.IntN(20); {
 	case k < 13:
@@ -134,24 +135,24 @@ func change(t *testing.T, rng *rand.Rand, s chunkstore.Store, models map[chunkst
 			models[id] = m
 		}
 		m.write(p, off)
-		err = s.WriteAt(ctx, id, chunkstore.At(version), p, int64(off))
+		err = s.WriteAt(ctx, id, chunkstore.AtVersion(version), p, int64(off))
 	case k == 13:
 		delete(models, id)
 		err = s.Remove(ctx, id)
 	case m == nil:
 	case k < 17:
 		m.punch(off, n)
-		err = s.Punch(ctx, id, chunkstore.At(version), int64(off), int64(n))
+		err = s.Punch(ctx, id, chunkstore.AtVersion(version), int64(off), int64(n))
 	default:
 		m.resize(off)
-		err = s.Truncate(ctx, id, chunkstore.At(version), int64(off))
+		err = s.Truncate(ctx, id, chunkstore.AtVersion(version), int64(off))
 	}
 	if err != nil {
-		t.Errorf("change of %s at %d, %d bytes: %v", id, off, n, err)
+		t.Errorf("mutate %s at %d, %d bytes: %v", id, off, n, err)
 	}
 }
 
-func compare(t *testing.T, s chunkstore.Store, id chunkstore.ID, m *model, version uint64) {
+func compareWithModel(t *testing.T, s chunkstore.Store, id chunkstore.ID, m *model, version uint64) {
 	t.Helper()
 	info, err := s.Stat(t.Context(), id)
 	if m == nil {
@@ -163,25 +164,26 @@ func compare(t *testing.T, s chunkstore.Store, id chunkstore.ID, m *model, versi
 	if err != nil || info.Length != int64(len(m.data)) || info.Bytes != m.bytes() || version != 0 && info.Version > version {
 		t.Errorf("Stat(%s) = %+v, %v, want length %d, %d bytes, version at most %d", id, info, err, len(m.data), m.bytes(), version)
 	}
-	if got, err := s.Extents(t.Context(), id, 0, chunkstore.LengthMax); err != nil || !slices.Equal(got, m.extents()) {
+	if got, err := s.Extents(t.Context(), id, 0, chunkstore.MaxLength); err != nil || !slices.Equal(got, m.extents()) {
 		t.Errorf("Extents(%s) = %v, %v, want %v", id, got, err, m.extents())
 	}
 	b := bufpool.Get(len(m.data) + 1)
 	defer b.Release()
 	if n, err := s.ReadAt(t.Context(), id, b.B, 0); n != len(m.data) || !errors.Is(err, io.EOF) {
 		t.Errorf("ReadAt(%s) = %d, %v, want %d, EOF", id, n, err, len(m.data))
-	} else if i := mismatch(b.B[:n], m.data); i >= 0 {
+	} else if i := firstMismatch(b.B[:n], m.data); i >= 0 {
 		t.Errorf("ReadAt(%s): byte %d of sector %d is %#x, want %#x", id, i%sector, i/sector, b.B[i], m.data[i])
 	}
 }
 
-// testFull fills the store: what does not fit changes nothing, and what is there can be read, overwritten, cut and deleted.
+// testFull fills the store. A write that does not fit must have no effect, and existing chunks must
+// still allow reads, overwrites, truncation and removal.
 func testFull(t *testing.T, h Harness) {
 	const size, limit = 16 * sector, 1 << 20
 	s, ctx := open(t, h, limit), t.Context()
 	last := uint64(0)
 	for ; last <= limit/size; last++ {
-		err := s.WriteAt(ctx, id(1, last), chunkstore.At(1), fill(size, byte(last)), 0)
+		err := s.WriteAt(ctx, id(1, last), chunkstore.AtVersion(1), fill(size, byte(last)), 0)
 		if errors.Is(err, syscall.ENOSPC) {
 			break
 		}
@@ -193,24 +195,24 @@ func testFull(t *testing.T, h Harness) {
 	if _, err := s.Stat(ctx, id(1, last)); !errors.Is(err, chunkstore.ErrNotFound) {
 		t.Errorf("Stat of the chunk that did not fit: %v", err)
 	}
-	if err := s.WriteAt(ctx, id(1, 0), chunkstore.At(2), fill(2*size, 0xff), sector/2); !errors.Is(err, syscall.ENOSPC) {
-		t.Errorf("a write that grows a chunk of a full store: %v, want ENOSPC", err)
+	if err := s.WriteAt(ctx, id(1, 0), chunkstore.AtVersion(2), fill(2*size, 0xff), sector/2); !errors.Is(err, syscall.ENOSPC) {
+		t.Errorf("extending write on a full store: %v, want ENOSPC", err)
 	}
 	for i := range last {
 		wantData(t, s, id(1, i), fill(size, byte(i)))
 	}
 	for range 100 {
-		must(t, s.WriteAt(ctx, id(1, 1), chunkstore.At(2), fill(size, 0x77), 0))
+		must(t, s.WriteAt(ctx, id(1, 1), chunkstore.AtVersion(2), fill(size, 0x77), 0))
 	}
 	wantData(t, s, id(1, 1), fill(size, 0x77))
-	must(t, s.Truncate(ctx, id(1, 2), chunkstore.At(2), 10))
-	must(t, s.Punch(ctx, id(1, 3), chunkstore.At(2), 10, sector))
+	must(t, s.Truncate(ctx, id(1, 2), chunkstore.AtVersion(2), 10))
+	must(t, s.Punch(ctx, id(1, 3), chunkstore.AtVersion(2), 10, sector))
 	for i := range last {
 		must(t, s.Remove(ctx, id(1, i)))
 	}
 	if u := s.Usage(); u.Used != 0 || u.Chunks != 0 {
-		t.Errorf("after deleting all: %+v", u)
+		t.Errorf("usage after removing all chunks: %+v", u)
 	}
-	must(t, s.WriteAt(ctx, id(2, 0), chunkstore.At(1), fill(limit, 3), 0))
+	must(t, s.WriteAt(ctx, id(2, 0), chunkstore.AtVersion(1), fill(limit, 3), 0))
 	wantData(t, s, id(2, 0), fill(limit, 3))
 }

@@ -13,11 +13,11 @@ import (
 )
 
 const (
-	depth    = 256 // transfers in flight
-	maxBatch = 64  // handed to the kernel at once, so that a large batch does not keep others out
+	depth    = 256 // maximum transfers in flight
+	maxBatch = 64  // transfers submitted at once, so that a large batch cannot starve others
 )
 
-// Transfer moves memory to or from a place in a file. For files opened with O_DIRECT both must be aligned.
+// Transfer is a positional read or write. With O_DIRECT, Buf and Off must be aligned.
 type Transfer struct {
 	FD    int
 	Buf   []byte
@@ -25,24 +25,24 @@ type Transfer struct {
 	Write bool
 }
 
-// Ring carries out transfers. Make one with [New].
+// Ring executes transfers on behalf of concurrent callers. Create one with [New].
 type Ring struct {
 	admission *semaphore.Weighted
 
-	mu    sync.Mutex
-	q     kernel
-	led   bool // somebody waits in the kernel for all
-	slots [depth]slot
-	free  []uint8
+	mu        sync.Mutex
+	q         queuePair
+	hasLeader bool // a caller is reaping completions for all callers
+	slots     [depth]slot
+	free      []uint8
 
-	regions [][]byte       // that the kernel knows
-	files   [maxFiles]bool // likewise, by their descriptors
+	regions [][]byte       // registered buffers
+	files   [maxFiles]bool // registered files, indexed by descriptor
 }
 
-// kernel is the two queues shared with the kernel. Only enter may be called by several at a time.
-type kernel interface {
-	push(s submission)    // there is room: no more are in flight than fit
-	enter(wait int) error // hands over what was pushed and waits until so many transfers have ended
+// queuePair is the submission and completion queues. Only enter is safe for concurrent use.
+type queuePair interface {
+	push(s submission)    // cannot overflow: admission limits the transfers in flight
+	enter(wait int) error // submits the pushed entries and blocks for wait completions
 	pop() (c completion, ok bool)
 	close() error
 }
@@ -53,24 +53,24 @@ type slot struct {
 	batch *batch // nil when the slot is free
 }
 
-// batch is what one caller waits for.
+// batch tracks the outstanding transfers of one caller.
 type batch struct {
-	left  int
-	err   error
-	leads bool
-	wake  chan struct{}
+	pending  int
+	err      error
+	promoted bool
+	wake     chan struct{}
 }
 
-// New sets up a ring. It fails where the kernel has no io_uring or does not allow it.
+// New creates a ring. It fails if io_uring is unsupported or disabled.
 func New() (*Ring, error) {
-	q, err := setup(depth)
+	q, err := setupQueues(depth)
 	if err != nil {
 		return nil, err
 	}
 	return newRing(q), nil
 }
 
-func newRing(q kernel) *Ring {
+func newRing(q queuePair) *Ring {
 	r := &Ring{admission: semaphore.NewWeighted(depth), q: q}
 	for i := range depth {
 		r.free = append(r.free, uint8(i))
@@ -78,13 +78,13 @@ func newRing(q kernel) *Ring {
 	return r
 }
 
-// Do carries out transfers and returns when all have ended, with the first error. A transfer that ends early at the end of its
-// file is [io.ErrUnexpectedEOF].
+// Do executes the transfers, waits for them and returns the first error. A read that reaches the
+// end of the file fails with [io.ErrUnexpectedEOF]. The buffers are not retained.
 func (r *Ring) Do(list []Transfer) error {
 	for len(list) > 0 {
 		n := min(len(list), maxBatch)
 		_ = r.admission.Acquire(context.Background(), int64(n))
-		err := r.do(list[:n])
+		err := r.doBatch(list[:n])
 		r.admission.Release(int64(n))
 		if err != nil {
 			return err
@@ -96,10 +96,10 @@ func (r *Ring) Do(list []Transfer) error {
 
 var batches = sync.Pool{New: func() any { return &batch{wake: make(chan struct{}, 1)} }}
 
-func (r *Ring) do(list []Transfer) error {
+func (r *Ring) doBatch(list []Transfer) error {
 	b := batches.Get().(*batch)
 	defer batches.Put(b)
-	b.left, b.err, b.leads = len(list), nil, false
+	b.pending, b.err, b.promoted = len(list), nil, false
 	r.mu.Lock()
 	for _, t := range list {
 		i := r.free[len(r.free)-1]
@@ -107,24 +107,24 @@ func (r *Ring) do(list []Transfer) error {
 		r.slots[i] = slot{t, b}
 		r.submit(i)
 	}
-	if !r.led {
-		r.led = true
+	if !r.hasLeader {
+		r.hasLeader = true
 		r.mu.Unlock()
-		return r.lead(b)
+		return r.reapUntilDone(b)
 	}
 	err := r.q.enter(0)
 	r.mu.Unlock()
 	if err != nil {
-		panic(err) // the ring itself is broken; who waits for it would wait for ever
+		panic(err) // the ring is broken, and its waiters would block forever
 	}
 	<-b.wake
-	if b.leads {
-		return r.lead(b)
+	if b.promoted {
+		return r.reapUntilDone(b)
 	}
 	return b.err
 }
 
-// submit queues what is left of the transfer in slot i. r.mu is held.
+// submit queues the remainder of the transfer in slot i. r.mu must be held.
 func (r *Ring) submit(i uint8) {
 	t := &r.slots[i].Transfer
 	s := submission{opcode: opRead, fd: int32(t.FD), off: uint64(t.Off), len: uint32(len(t.Buf)), userData: uint64(i)}
@@ -134,7 +134,7 @@ func (r *Ring) submit(i uint8) {
 	if len(t.Buf) > 0 {
 		s.addr = uint64(uintptr(unsafe.Pointer(&t.Buf[0]))) // kept alive by the slot, and never on a stack
 	}
-	if i := r.region(s.addr, len(t.Buf)); i >= 0 {
+	if i := r.findRegion(s.addr, len(t.Buf)); i >= 0 {
 		s.opcode, s.bufIndex = s.opcode-opRead+opReadFixed, uint16(i)
 	}
 	if uint(t.FD) < maxFiles && r.files[t.FD] {
@@ -144,14 +144,14 @@ func (r *Ring) submit(i uint8) {
 }
 
 const (
-	maxFiles   = 1024 // the table may be no longer than RLIMIT_NOFILE
-	maxRegions = 64
-	fixedBytes = 64 << 10 // smaller transfers gain nothing from memory that the kernel knows
+	maxFiles      = 1024 // the file table cannot exceed RLIMIT_NOFILE
+	maxRegions    = 64
+	minFixedBytes = 64 << 10 // smaller transfers do not benefit from registered buffers
 )
 
-// region returns the number of the registered memory that holds n bytes from addr, or -1.
-func (r *Ring) region(addr uint64, n int) int {
-	if n < fixedBytes {
+// findRegion returns the index of the registered buffer to use for n bytes at addr, or -1.
+func (r *Ring) findRegion(addr uint64, n int) int {
+	if n < minFixedBytes {
 		return -1
 	}
 	return slices.IndexFunc(r.regions, func(m []byte) bool {
@@ -160,8 +160,9 @@ func (r *Ring) region(addr uint64, n int) int {
 	})
 }
 
-// Register makes transfers to and from memory cheaper. The memory is held in place until the ring is closed, and counts
-// as locked. Only one may register at a time.
+// Register registers memory as a fixed buffer, which reduces the CPU cost of large transfers. The
+// memory stays pinned until the ring is closed and counts against RLIMIT_MEMLOCK. Calls to Register
+// and RegisterFile must be serialized.
 func (r *Ring) Register(memory []byte) error {
 	r.mu.Lock()
 	i := len(r.regions)
@@ -181,8 +182,9 @@ func (r *Ring) Register(memory []byte) error {
 	return nil
 }
 
-// RegisterFile spares the kernel to look fd up for each transfer, if it is below 1,024. From then on the number means this file to the
-// ring, which holds it open. Only one may register at a time.
+// RegisterFile registers fd as a fixed file, which saves a descriptor lookup per transfer.
+// Descriptors of 1,024 and above are ignored. The ring keeps the file open and maps fd to it even
+// if the descriptor is later reused. Calls to Register and RegisterFile must be serialized.
 func (r *Ring) RegisterFile(fd int) error {
 	q, ok := r.q.(*queues)
 	if !ok || uint(fd) >= maxFiles || r.files[fd] {
@@ -196,20 +198,21 @@ func (r *Ring) RegisterFile(fd int) error {
 	return err
 }
 
-// lead waits for the kernel on behalf of all, until b has ended.
-func (r *Ring) lead(b *batch) error {
+// reapUntilDone makes the caller the leader: it reaps completions for all callers until b is
+// complete.
+func (r *Ring) reapUntilDone(b *batch) error {
 	for {
 		if err := r.q.enter(1); err != nil {
 			panic(err)
 		}
 		r.mu.Lock()
 		for c, ok := r.q.pop(); ok; c, ok = r.q.pop() {
-			if ended := r.end(uint8(c.userData), c.res); ended != nil && ended != b {
-				ended.wake <- struct{}{}
+			if completed := r.completeSlot(uint8(c.userData), c.res); completed != nil && completed != b {
+				completed.wake <- struct{}{}
 			}
 		}
-		if b.left == 0 {
-			r.handOver()
+		if b.pending == 0 {
+			r.promoteFollower()
 			r.mu.Unlock()
 			return b.err
 		}
@@ -217,8 +220,9 @@ func (r *Ring) lead(b *batch) error {
 	}
 }
 
-// end takes the kernel's answer for slot i. It returns the batch if that has ended. r.mu is held.
-func (r *Ring) end(i uint8, res int32) *batch {
+// completeSlot handles the completion of slot i, resubmitting short or interrupted transfers. It
+// returns the batch if this was its last transfer. r.mu must be held.
+func (r *Ring) completeSlot(i uint8, res int32) *batch {
 	s := &r.slots[i]
 	b := s.batch
 	switch errno := syscall.Errno(-res); {
@@ -236,28 +240,28 @@ func (r *Ring) end(i uint8, res int32) *batch {
 	}
 	*s = slot{}
 	r.free = append(r.free, i)
-	if b.left--; b.left > 0 {
+	if b.pending--; b.pending > 0 {
 		return nil
 	}
 	return b
 }
 
-// handOver makes somebody who still waits the leader. r.mu is held.
-func (r *Ring) handOver() {
-	r.led = false
+// promoteFollower passes leadership to a caller that is still waiting, if any. r.mu must be held.
+func (r *Ring) promoteFollower() {
+	r.hasLeader = false
 	if len(r.free) == depth {
 		return
 	}
 	for i := range r.slots {
 		if b := r.slots[i].batch; b != nil {
-			r.led, b.leads = true, true
+			r.hasLeader, b.promoted = true, true
 			b.wake <- struct{}{}
 			return
 		}
 	}
 }
 
-// Close ends the ring when no transfer is left. None may begin any more.
+// Close waits for in-flight transfers and releases the ring, which must not be used afterwards.
 func (r *Ring) Close() error {
 	_ = r.admission.Acquire(context.Background(), depth)
 	return r.q.close()

@@ -10,26 +10,27 @@ import (
 	"github.com/pawelgaczynski/giouring"
 )
 
-// NewGiouring is [New] on the queues of package giouring, for comparison. Go links that package only with
-// -ldflags=-checklinkname=0. It can hand over what is queued only by a system call, so a single transfer costs two.
+// NewGiouring is like [New] but uses the giouring library's queues, for benchmark comparisons.
+// Linking it requires -ldflags=-checklinkname=0. The library needs a separate system call to
+// submit, so a single transfer costs two.
 func NewGiouring() (*Ring, error) {
 	ring, err := giouring.CreateRing(depth)
 	if err != nil {
 		return nil, os.NewSyscallError("io_uring_setup", err)
 	}
-	return newRing(foreign{ring}), nil
+	return newRing(giouringQueues{ring}), nil
 }
 
-type foreign struct{ *giouring.Ring }
+type giouringQueues struct{ *giouring.Ring }
 
-func (f foreign) push(s submission) {
+func (f giouringQueues) push(s submission) {
 	e := f.GetSQE()
 	if s.opcode == opWrite {
 		e.PrepareWrite(int(s.fd), uintptr(s.addr), s.len, s.off)
 	} else {
 		e.PrepareRead(int(s.fd), uintptr(s.addr), s.len, s.off)
 	}
-	e.OpcodeFlags = 0 // of whoever had this entry before
+	e.OpcodeFlags = 0 // left over from the entry's previous use
 	e.UserData = s.userData
 	for {
 		if _, err := f.Submit(); !errors.Is(err, syscall.EINTR) && !errors.Is(err, syscall.EAGAIN) && !errors.Is(err, syscall.EBUSY) {
@@ -38,7 +39,7 @@ func (f foreign) push(s submission) {
 	}
 }
 
-func (f foreign) enter(wait int) error {
+func (f giouringQueues) enter(wait int) error {
 	if wait == 0 {
 		return nil
 	}
@@ -48,7 +49,7 @@ func (f foreign) enter(wait int) error {
 	return nil
 }
 
-func (f foreign) pop() (c completion, ok bool) {
+func (f giouringQueues) pop() (c completion, ok bool) {
 	if f.CQReady() == 0 {
 		return c, false
 	}
@@ -61,7 +62,7 @@ func (f foreign) pop() (c completion, ok bool) {
 	return c, true
 }
 
-func (f foreign) close() error {
+func (f giouringQueues) close() error {
 	f.QueueExit()
 	return nil
 }

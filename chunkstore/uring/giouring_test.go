@@ -2,4 +2,4 @@
 
 package uring
 
-func init() { makers["giouring"] = NewGiouring }
+func init() { constructors["giouring"] = NewGiouring }

@@ -1,6 +1,11 @@
-// Package uring reads and writes files through Linux' io_uring. It has no thread of its own: of those who wait for the kernel,
-// one waits in the system call and hands out what has ended, and when it has what it came for, another takes its place. So a
-// single transfer costs one system call, as pread does, and many cost fewer than one each.
+// Package uring performs file I/O through Linux io_uring, for the extent store's "uring" driver.
+//
+// It uses the leader/followers pattern instead of a dedicated thread. One caller blocks in
+// io_uring_enter and dispatches completions to the others; when its own transfers finish, it
+// promotes another caller. A single transfer thus costs one system call, like pread, and concurrent
+// transfers cost less than one each.
+//
+// ring.go implements batching and leadership; queues.go wraps the kernel interface.
 package uring
 
 import (
@@ -30,7 +35,7 @@ const (
 	registerProbe   = 8
 	registerFiles   = 13
 	registerBuffers = 15
-	registerUpdate  = 1 // added to either
+	registerUpdate  = 1 // added to registerFiles or registerBuffers to get the update opcode
 	registerSparse  = 1
 	probeSupported  = 1
 )
@@ -67,20 +72,21 @@ type completion struct {
 	flags    uint32
 }
 
-// queues are the two rings that are shared with the kernel.
+// queues is the submission and completion queues, mapped from the kernel.
 type queues struct {
 	fd     int
 	memory [][]byte
-	tables uint32 // a bit for each that register has made
+	tables uint32 // bit set of the tables that register has created
 
-	sqHead, sqTail, cqHead, cqTail *uint32 // shared: atomic
+	sqHead, sqTail, cqHead, cqTail *uint32 // shared with the kernel; accessed atomically
 	sqMask, cqMask                 uint32
 	submissions                    []submission
 	completions                    []completion
 }
 
-// setup makes queues for a number of submissions, a power of two, and twice as many completions.
-func setup(entries uint32) (q *queues, err error) {
+// setupQueues creates a submission queue of the given size, a power of two, and a completion queue
+// twice as large.
+func setupQueues(entries uint32) (q *queues, err error) {
 	var p params
 	fd, _, errno := unix.Syscall(unix.SYS_IO_URING_SETUP, uintptr(entries), uintptr(unsafe.Pointer(&p)), 0)
 	if errno != 0 {
@@ -107,17 +113,17 @@ func setup(entries uint32) (q *queues, err error) {
 	if err != nil {
 		return nil, err
 	}
-	q.sqHead, q.sqTail, q.sqMask = word(sq, p.sq.head), word(sq, p.sq.tail), *word(sq, p.sq.ringMask)
-	q.cqHead, q.cqTail, q.cqMask = word(cq, p.cq.head), word(cq, p.cq.tail), *word(cq, p.cq.ringMask)
+	q.sqHead, q.sqTail, q.sqMask = uint32At(sq, p.sq.head), uint32At(sq, p.sq.tail), *uint32At(sq, p.sq.ringMask)
+	q.cqHead, q.cqTail, q.cqMask = uint32At(cq, p.cq.head), uint32At(cq, p.cq.tail), *uint32At(cq, p.cq.ringMask)
 	q.submissions = unsafe.Slice((*submission)(unsafe.Pointer(&entriesMemory[0])), p.sqEntries)
 	q.completions = unsafe.Slice((*completion)(unsafe.Pointer(&cq[p.cq.cqes])), p.cqEntries)
 	for i := range p.sqEntries {
-		*word(sq, p.sq.array+4*i) = i
+		*uint32At(sq, p.sq.array+4*i) = i
 	}
 	return q, nil
 }
 
-func word(memory []byte, off uint32) *uint32 { return (*uint32)(unsafe.Pointer(&memory[off])) }
+func uint32At(memory []byte, off uint32) *uint32 { return (*uint32)(unsafe.Pointer(&memory[off])) }
 
 func (q *queues) mmap(off int64, size uint32) ([]byte, error) {
 	m, err := unix.Mmap(q.fd, off, int(size), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED|unix.MAP_POPULATE)
@@ -128,9 +134,9 @@ func (q *queues) mmap(off int64, size uint32) ([]byte, error) {
 	return m, nil
 }
 
-// probe returns an error when the kernel cannot read and write by io_uring.
+// probe returns an error if the kernel lacks the read and write opcodes.
 func (q *queues) probe() error {
-	var answer struct {
+	var result struct {
 		lastOp, opsLen uint8
 		_              [14]byte
 		ops            [opWrite + 1]struct {
@@ -140,16 +146,17 @@ func (q *queues) probe() error {
 		}
 	}
 	if _, _, errno := unix.Syscall6(unix.SYS_IO_URING_REGISTER, uintptr(q.fd), registerProbe,
-		uintptr(unsafe.Pointer(&answer)), uintptr(len(answer.ops)), 0, 0); errno != 0 {
+		uintptr(unsafe.Pointer(&result)), uintptr(len(result.ops)), 0, 0); errno != 0 {
 		return os.NewSyscallError("io_uring_register", errno)
 	}
-	if answer.ops[opRead].flags&answer.ops[opWrite].flags&probeSupported == 0 {
-		return fmt.Errorf("io_uring without read and write: %w", syscall.ENOTSUP)
+	if result.ops[opRead].flags&result.ops[opWrite].flags&probeSupported == 0 {
+		return fmt.Errorf("io_uring lacks the read and write opcodes: %w", syscall.ENOTSUP)
 	}
 	return nil
 }
 
-// register makes entry number i of the kernel's table of files or buffers, which has so many slots, and is made with its first entry.
+// register sets entry i of the kernel's file or buffer table. On first use it creates the table
+// with the given number of slots.
 func (q *queues) register(table uintptr, slots, i int, entry unsafe.Pointer) error {
 	if q.tables&(1<<table) == 0 {
 		sparse := struct {
@@ -176,7 +183,7 @@ func (q *queues) register(table uintptr, slots, i int, entry unsafe.Pointer) err
 }
 
 func (q *queues) push(s submission) {
-	tail := *q.sqTail // written by us alone
+	tail := *q.sqTail // the kernel never writes it
 	q.submissions[tail&q.sqMask] = s
 	atomic.StoreUint32(q.sqTail, tail+1)
 }
@@ -189,14 +196,14 @@ func (q *queues) enter(wait int) error {
 	}
 	_, _, errno := unix.Syscall6(unix.SYS_IO_URING_ENTER, uintptr(q.fd), uintptr(queued), uintptr(wait), flags, 0, 0)
 	switch errno {
-	case 0, unix.EINTR, unix.EAGAIN, unix.EBUSY: // what was not taken stays queued for the next call
+	case 0, unix.EINTR, unix.EAGAIN, unix.EBUSY: // unsubmitted entries stay queued for the next call
 		return nil
 	}
 	return os.NewSyscallError("io_uring_enter", errno)
 }
 
 func (q *queues) pop() (c completion, ok bool) {
-	head := *q.cqHead // written by us alone
+	head := *q.cqHead // the kernel never writes it
 	if head == atomic.LoadUint32(q.cqTail) {
 		return c, false
 	}

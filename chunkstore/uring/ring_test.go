@@ -15,14 +15,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// makers are all ways to make a ring.
-var makers = map[string]func() (*Ring, error){"own": New}
+// constructors lists the ring implementations under test.
+var constructors = map[string]func() (*Ring, error){"native": New}
 
-func open(t testing.TB, maker func() (*Ring, error)) *Ring {
+func open(t testing.TB, construct func() (*Ring, error)) *Ring {
 	t.Helper()
-	r, err := maker()
+	r, err := construct()
 	if err != nil {
-		t.Skipf("no io_uring here: %v", err)
+		t.Skipf("io_uring unavailable: %v", err)
 	}
 	t.Cleanup(func() {
 		if err := r.Close(); err != nil {
@@ -45,10 +45,10 @@ func newFile(t testing.TB, size int64) *os.File {
 	return f
 }
 
-// TestDo has many callers write and read back batches larger and smaller than the ring takes at once.
+// TestDo concurrently writes and reads back batches both smaller and larger than maxBatch.
 func TestDo(t *testing.T) {
-	for name, maker := range makers {
-		t.Run(name, func(t *testing.T) { testDo(t, open(t, maker)) })
+	for name, construct := range constructors {
+		t.Run(name, func(t *testing.T) { testDo(t, open(t, construct)) })
 	}
 }
 
@@ -85,8 +85,8 @@ func testDo(t *testing.T, r *Ring) {
 }
 
 func TestDoFails(t *testing.T) {
-	for name, maker := range makers {
-		t.Run(name, func(t *testing.T) { testDoFails(t, open(t, maker)) })
+	for name, construct := range constructors {
+		t.Run(name, func(t *testing.T) { testDoFails(t, open(t, construct)) })
 	}
 }
 
@@ -113,21 +113,21 @@ func testDoFails(t *testing.T, r *Ring) {
 	}
 }
 
-// TestRegister moves data through memory that the kernel knows, across its border and beside it.
+// TestRegister uses buffers inside, straddling and outside a registered region.
 func TestRegister(t *testing.T) {
 	r, f := open(t, New), newFile(t, 1<<20)
 	memory, err := unix.Mmap(-1, 0, 1<<20, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_ANON|unix.MAP_PRIVATE)
 	if err != nil {
 		t.Fatal(err)
 	}
-	known := memory[:512<<10]
-	if err := r.Register(known); err != nil {
-		t.Skipf("memory cannot be locked here: %v", err)
+	registered := memory[:512<<10]
+	if err := r.Register(registered); err != nil {
+		t.Skipf("cannot lock memory: %v", err)
 	}
 	for _, at := range []int{0, 100 << 10, 460 << 10, 700 << 10} {
 		p := memory[at : at+100<<10]
-		if got, want := r.region(uint64(uintptr(unsafe.Pointer(&p[0]))), len(p)) == 0, at+len(p) <= len(known); got != want {
-			t.Errorf("memory from %d is taken for known: %v", at, got)
+		if got, want := r.findRegion(uint64(uintptr(unsafe.Pointer(&p[0]))), len(p)) == 0, at+len(p) <= len(registered); got != want {
+			t.Errorf("buffer at %d treated as registered: %v", at, got)
 		}
 		want := bytes.Repeat([]byte{byte(at>>10 + 1)}, len(p))
 		copy(p, want)
@@ -136,12 +136,12 @@ func TestRegister(t *testing.T) {
 		}
 		clear(p)
 		if err := r.Do([]Transfer{{int(f.Fd()), p, 4096, false}}); err != nil || !bytes.Equal(p, want) {
-			t.Errorf("memory from %d: %v, equal %v", at, err, bytes.Equal(p, want))
+			t.Errorf("buffer at %d: %v, equal %v", at, err, bytes.Equal(p, want))
 		}
 	}
 }
 
-// TestRegisterFile reads from a file that the ring alone has still open.
+// TestRegisterFile reads from a registered file after its descriptor has been closed.
 func TestRegisterFile(t *testing.T) {
 	r, f := open(t, New), newFile(t, 0)
 	fd := int(f.Fd())
@@ -155,13 +155,13 @@ func TestRegisterFile(t *testing.T) {
 	}
 }
 
-// BenchmarkLarge reads 4 MiB with pread, through the ring, and into memory that the ring knows, and prints what of the time the
-// processor works.
+// BenchmarkLarge reports the CPU time of a 4 MiB read with pread, with the ring, and with the ring
+// and a registered buffer.
 func BenchmarkLarge(b *testing.B) {
 	const size, count = 4 << 20, 16
 	f, err := os.OpenFile(filepath.Join(b.TempDir(), "file"), os.O_CREATE|os.O_RDWR|syscall.O_DIRECT, 0o600)
 	if err != nil {
-		b.Skipf("no direct I/O here: %v", err)
+		b.Skipf("direct I/O unavailable: %v", err)
 	}
 	defer f.Close()
 	p, err := unix.Mmap(-1, 0, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_ANON|unix.MAP_PRIVATE)
@@ -173,22 +173,22 @@ func BenchmarkLarge(b *testing.B) {
 			b.Fatal(err)
 		}
 	}
-	plain, known := open(b, New), open(b, New)
-	if err := known.Register(p); err != nil {
-		b.Skipf("memory cannot be locked here: %v", err)
+	plain, registered := open(b, New), open(b, New)
+	if err := registered.Register(p); err != nil {
+		b.Skipf("cannot lock memory: %v", err)
 	}
 	ring := func(r *Ring) func(off int64) error {
 		return func(off int64) error { return r.Do([]Transfer{{int(f.Fd()), p, off, false}}) }
 	}
-	for _, way := range []struct {
+	for _, method := range []struct {
 		name string
 		read func(off int64) error
-	}{{"pread", func(off int64) error { _, err := f.ReadAt(p, off); return err }}, {"ring", ring(plain)}, {"known", ring(known)}} {
-		b.Run(way.name, func(b *testing.B) {
+	}{{"pread", func(off int64) error { _, err := f.ReadAt(p, off); return err }}, {"ring", ring(plain)}, {"registered", ring(registered)}} {
+		b.Run(method.name, func(b *testing.B) {
 			var before, after syscall.Rusage
 			_ = syscall.Getrusage(syscall.RUSAGE_SELF, &before)
 			for i := range b.N {
-				if err := way.read(int64(i%count) * size); err != nil {
+				if err := method.read(int64(i%count) * size); err != nil {
 					b.Fatal(err)
 				}
 			}

@@ -9,38 +9,40 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// Agree makes all members of the chunk's chain hold the copy of this target, its head.
+// Reconcile makes every member of the chunk's chain match this target's replica. It returns a
+// redirect if this target is not the head.
 func (t *Target) Agree(ctx context.Context, at *wire.Place) error {
-	defer t.changes.begin()()
-	chain, err := t.chain(ctx, at)
+	defer t.barrier.begin()()
+	chain, err := t.lookupChain(ctx, at)
 	if err != nil {
 		return err
 	}
 	if len(chain.Serving) == 0 || chain.Serving[0] != t.cfg.ID {
-		return moved(t.cfg.Cluster.Map().Epoch, "this target is not the head of the chunk's chain")
+		return newRedirect(t.cfg.Cluster.Map().Epoch, "this target is not the head of the chunk's chain")
 	}
-	unlock, err := t.locks.exclusive(ctx, at.Chunk)
+	unlock, err := t.locks.lockExclusive(ctx, at.Chunk)
 	if err != nil {
 		return err
 	}
 	defer unlock()
-	version, err := t.version(ctx, at.Chunk)
+	version, err := t.storedVersion(ctx, at.Chunk)
 	if err != nil {
 		return err
 	}
-	t.setUnsure(at.Chunk, t.newest(at.Chunk, version))
-	return t.resolveLocked(ctx, at, chain)
+	t.markDirty(at.Chunk, t.latestVersion(at.Chunk, version))
+	return t.reconcileIfDirtyLocked(ctx, at, chain)
 }
 
-// Doubt has the heads of chains make their members agree on those chunks here that have been unsure since the last call. Their changes
-// did not reach everybody, and who is the head now may not know; or the notice that they did was lost.
+// RequestReconcile sends a reconcile request to the head for each local chunk that has been dirty
+// since the previous call. Either its mutation did not reach all members, which a new head may not
+// know, or the commit notice was lost. It must be called periodically, from one goroutine.
 func (t *Target) Doubt(ctx context.Context, layouts Layouts) error {
 	t.mu.Lock()
-	before := t.doubts
-	t.doubts = maps.Clone(t.unsure)
+	before := t.prevDirty
+	t.prevDirty = maps.Clone(t.dirty)
 	t.mu.Unlock()
 	m := t.cfg.Cluster.Map()
-	for id, version := range t.doubts {
+	for id, version := range t.prevDirty {
 		if before[id] != version {
 			continue
 		}
@@ -51,7 +53,7 @@ func (t *Target) Doubt(ctx context.Context, layouts Layouts) error {
 		chain, _ := m.Locate(l, id.Ino, id.Index)
 		if !slices.Contains(slices.Concat(chain.Serving, chain.Syncing), t.cfg.ID) {
 			t.mu.Lock()
-			delete(t.unsure, id) // the file is deleted, or others have the chunk
+			delete(t.dirty, id) // the file was deleted, or the chunk has moved
 			t.mu.Unlock()
 			continue
 		}

@@ -14,22 +14,22 @@ import (
 )
 
 const (
-	noticeDelay = 2 * time.Millisecond // gathers notices; a reader at another member is sent to the head until then
-	noticeMax   = 4096                 // chunks in one notice
+	noticeDelay     = 2 * time.Millisecond // batching delay; until then, members redirect reads to the head
+	maxNoticeChunks = 4096                 // chunks per commit notice
 )
 
-// committed notes that all members hold a change, and that the others are to be told.
-func (t *Target) committed(chain placement.Chain, r *wire.ReplicateRequest) {
+// commit marks a chunk clean once all members have a mutation, and queues commit notices for them.
+func (t *Target) commit(chain placement.Chain, r *wire.ReplicateRequest) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	delete(t.unsure, r.Chunk)
+	delete(t.dirty, r.Chunk)
 	for _, id := range slices.Concat(chain.Serving[1:], chain.Syncing) {
-		t.notify(id, r.Chunk, r.Version)
+		t.queueNotice(id, r.Chunk, r.Version)
 	}
 }
 
-// notify puts a version on the next notice for a member. t.mu is held.
-func (t *Target) notify(id placement.TargetID, chunk chunkstore.ID, version uint64) {
+// queueNotice adds a version to a member's next commit notice. t.mu must be held.
+func (t *Target) queueNotice(id placement.TargetID, chunk chunkstore.ID, version uint64) {
 	if t.notices[id] == nil {
 		t.notices[id] = map[chunkstore.ID]uint64{}
 	}
@@ -40,18 +40,19 @@ func (t *Target) notify(id placement.TargetID, chunk chunkstore.ID, version uint
 	}
 }
 
-// Committed lets readers see versions that all members hold.
+// MarkClean handles a commit notice from the head, making the listed versions readable on this
+// target.
 func (t *Target) Committed(r *wire.CommittedRequest) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for i, id := range r.Chunks {
-		if t.unsure[id] == r.Upto[i] {
-			delete(t.unsure, id)
+		if t.dirty[id] == r.Upto[i] {
+			delete(t.dirty, id)
 		}
 	}
 }
 
-// Run tells the other members of the chains which versions they may show. It returns when ctx ends.
+// Run sends batched commit notices to the other chain members until ctx is done.
 func (t *Target) Run(ctx context.Context) error {
 	for {
 		select {
@@ -66,9 +67,10 @@ func (t *Target) Run(ctx context.Context) error {
 		}
 		for _, r := range t.takeNotices() {
 			addr := t.cfg.Cluster.Map().Addr(r.Target)
-			// A lost notice costs readers a detour over the head until the chunk's next change.
+			// If a notice is lost, reads are redirected to the head until the chunk is next mutated
+			// or reconciled.
 			if _, err := rpc.Call(ctx, t.cfg.Peers, addr, wire.Committed, r); err != nil && ctx.Err() == nil {
-				t.cfg.Log.Debug("commit notice not delivered", zap.Uint32("target", uint32(r.Target)), zap.Error(err))
+				t.cfg.Log.Debug("commit notice not delivered; reads will be redirected to the chain head", zap.Uint32("target", uint32(r.Target)), zap.Error(err))
 			}
 		}
 	}
@@ -82,7 +84,7 @@ func (t *Target) takeNotices() []*wire.CommittedRequest {
 		r := &wire.CommittedRequest{Target: id}
 		for c, v := range chunks {
 			r.Chunks, r.Upto = append(r.Chunks, c), append(r.Upto, v)
-			if len(r.Chunks) == noticeMax {
+			if len(r.Chunks) == maxNoticeChunks {
 				out = append(out, r)
 				r = &wire.CommittedRequest{Target: id}
 			}

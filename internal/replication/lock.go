@@ -9,85 +9,87 @@ import (
 	"github.com/benchfs/benchfs/chunkstore"
 )
 
-const everyone = 1 << 30
+const exclusiveWeight = 1 << 30
 
-// locks are read-write locks by chunk. They are exact, not striped: a change holds its lock while it waits for other
-// members, and two chunks that shared one could wait for each other over two nodes.
-type locks struct {
-	mu    sync.Mutex
-	chunk map[chunkstore.ID]*lock
+// chunkLocks is a table of per-chunk read-write locks. They are not striped: a mutation holds its
+// lock while waiting for other members, so two chunks sharing a stripe could deadlock across nodes.
+type chunkLocks struct {
+	mu      sync.Mutex
+	byChunk map[chunkstore.ID]*chunkLock
 }
 
-type lock struct {
+type chunkLock struct {
 	sem  *semaphore.Weighted
-	refs int // holders and waiters; guarded by locks.mu
+	refs int // holders and waiters; guarded by chunkLocks.mu
 }
 
-// shared waits until nobody changes the chunk. The caller calls the function it gets when done.
-func (l *locks) shared(ctx context.Context, id chunkstore.ID) (func(), error) {
+// lockShared locks the chunk for reading and returns the unlock function.
+func (l *chunkLocks) lockShared(ctx context.Context, id chunkstore.ID) (func(), error) {
 	return l.acquire(ctx, id, 1)
 }
 
-// exclusive waits until nobody reads or changes the chunk.
-func (l *locks) exclusive(ctx context.Context, id chunkstore.ID) (func(), error) {
-	return l.acquire(ctx, id, everyone)
+// lockExclusive locks the chunk for writing and returns the unlock function.
+func (l *chunkLocks) lockExclusive(ctx context.Context, id chunkstore.ID) (func(), error) {
+	return l.acquire(ctx, id, exclusiveWeight)
 }
 
-func (l *locks) acquire(ctx context.Context, id chunkstore.ID, n int64) (func(), error) {
+func (l *chunkLocks) acquire(ctx context.Context, id chunkstore.ID, n int64) (func(), error) {
 	l.mu.Lock()
-	if l.chunk == nil {
-		l.chunk = map[chunkstore.ID]*lock{}
+	if l.byChunk == nil {
+		l.byChunk = map[chunkstore.ID]*chunkLock{}
 	}
-	k := l.chunk[id]
+	k := l.byChunk[id]
 	if k == nil {
-		k = &lock{sem: semaphore.NewWeighted(everyone)}
-		l.chunk[id] = k
+		k = &chunkLock{sem: semaphore.NewWeighted(exclusiveWeight)}
+		l.byChunk[id] = k
 	}
 	k.refs++
 	l.mu.Unlock()
 	if err := k.sem.Acquire(ctx, n); err != nil {
-		l.forget(id, k)
+		l.unref(id, k)
 		return nil, err
 	}
 	return func() {
 		k.sem.Release(n)
-		l.forget(id, k)
+		l.unref(id, k)
 	}, nil
 }
 
-func (l *locks) forget(id chunkstore.ID, k *lock) {
+func (l *chunkLocks) unref(id chunkstore.ID, k *chunkLock) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if k.refs--; k.refs == 0 {
-		delete(l.chunk, id)
+		delete(l.byChunk, id)
 	}
 }
 
-// changes are those under way. Each begins before it reads the map, so whoever waits for all that have begun knows that none
-// under an older map is left. New ones are not held up meanwhile, however long a member takes to answer.
-type changes struct {
+// mutationBarrier tracks in-flight mutations. Each registers before reading the cluster map, so
+// after wait returns, none that uses an older map remains. Waiting never blocks new mutations,
+// however slow a member is.
+type mutationBarrier struct {
 	mu     sync.Mutex
-	latest *sync.WaitGroup // those that began since somebody waited
+	latest *sync.WaitGroup // mutations started since the last wait
 }
 
-// begin notes a change and returns what ends it.
-func (c *changes) begin() (end func()) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.latest == nil {
-		c.latest = new(sync.WaitGroup)
+// begin registers a mutation and returns the function that unregisters it.
+func (b *mutationBarrier) begin() (end func()) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.latest == nil {
+		b.latest = new(sync.WaitGroup)
 	}
-	c.latest.Add(1)
-	return c.latest.Done
+	b.latest.Add(1)
+	return b.latest.Done
 }
 
-// await returns when all changes that have begun are over. One goroutine may wait at a time.
-func (c *changes) await() {
-	c.mu.Lock()
-	begun := c.latest
-	c.latest = nil
-	c.mu.Unlock()
-	if begun != nil {
-		begun.Wait()
+// wait blocks until all previously registered mutations have finished. It must not be called
+// concurrently.
+func (b *mutationBarrier) wait() {
+	b.mu.Lock()
+	started := b.latest
+	b.latest = nil
+	b.mu.Unlock()
+	if started != nil {
+		started.Wait()
 	}
 }

@@ -11,8 +11,9 @@ import (
 	"github.com/benchfs/benchfs/metadata/state"
 )
 
-// TestWorldIsLikeTheMetadata holds what [world] does to chains to what the metadata does.
-func TestWorldIsLikeTheMetadata(t *testing.T) {
+// TestSimulationMatchesMetadata checks the chain transitions of [simulation] against the real
+// metadata state machine.
+func TestSimulationMatchesMetadata(t *testing.T) {
 	s, index := state.New(layout), uint64(0)
 	do := func(h command.Header, c command.Command) command.Result {
 		index++
@@ -30,33 +31,35 @@ func TestWorldIsLikeTheMetadata(t *testing.T) {
 	session := do(command.Header{}, &command.SessionOpen{}).Session
 	do(command.Header{Session: session, Seq: 1}, &command.Create{At: command.At{Dir: posix.RootIno, Path: "file"}, Write: true})
 
-	w := &world{cluster: s.Map()}
+	sim := &simulation{cluster: s.Map()}
 	r := rand.New(rand.NewPCG(1, 1))
 	for range 50 {
 		id := placement.TargetID(1 + r.IntN(3))
 		chain := s.Map().Pools[2][group]
 		target, _ := s.Map().Target(id)
-		what := "in sync"
+		label := "in sync"
 		switch {
 		case r.IntN(2) == 0:
 			do(command.Header{}, &command.Synced{Target: id, Chains: []command.Duty{{Pool: 2, Group: group, Epoch: chain.Epoch}}})
-			w.change(func(c *placement.Chain) {
-				synced(c, id, c.Epoch)
-				if head, _ := s.Map().Target(chain.Serving[0]); head.State == placement.Down { // one step more, which the world can take too
-					down(c, head.ID)
+			sim.updateChain(func(c *placement.Chain) {
+				markSynced(c, id, c.Epoch)
+				// The metadata also drops a head that is down; the simulation has a separate step
+				// for that.
+				if head, _ := s.Map().Target(chain.Serving[0]); head.State == placement.Down {
+					markDown(c, head.ID)
 				}
 			})
 		case target.State == placement.Up:
-			what = "down"
+			label = "down"
 			do(command.Header{}, &command.SetTargets{Targets: []placement.TargetID{id}, State: placement.Down})
-			w.change(func(c *placement.Chain) { down(c, id) })
+			sim.updateChain(func(c *placement.Chain) { markDown(c, id) })
 		default:
-			what = "up"
+			label = "up"
 			do(command.Header{}, &command.SetTargets{Targets: []placement.TargetID{id}, State: placement.Up})
-			w.change(func(c *placement.Chain) { up(c, id) })
+			sim.updateChain(func(c *placement.Chain) { markUp(c, id) })
 		}
-		if got, want := w.cluster.Pools[2][group], s.Map().Pools[2][group]; !got.Same(want) {
-			t.Fatalf("%d is %s: the world has %+v, the metadata %+v", id, what, got, want)
+		if got, want := sim.cluster.Pools[2][group], s.Map().Pools[2][group]; !got.Same(want) {
+			t.Fatalf("target %d is %s: simulation has %+v, metadata has %+v", id, label, got, want)
 		}
 	}
 }

@@ -7,42 +7,46 @@ import (
 	"github.com/benchfs/benchfs/chunkstore"
 )
 
-// ForgottenError refuses a client's change that may have been carried out so long ago that the chunk does not remember it.
+// ExpiredRequestError rejects a request that is older than the chunk's request history, so that it
+// is unknown whether it was already applied.
 type ForgottenError struct {
-	Newer uint64 // changes with greater numbers are known to be new
+	Newer uint64 // requests with higher numbers are not expired
 }
 
-func (*ForgottenError) Error() string { return "the change may have been carried out long ago" }
+func (*ForgottenError) Error() string {
+	return "request ID expired: the mutation may already have been applied"
+}
 
-// begin notes that a client's change is under way. It returns false when it is already: of two that arrive together, the second
-// is to find out what became of the first.
-func (t *Target) begin(by chunkstore.Ticket) bool {
+// beginRequest marks a request as in flight. It returns false if it already is; the duplicate must
+// then be retried, by which time the history shows the outcome.
+func (t *Target) beginRequest(reqID chunkstore.Ticket) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if _, ok := t.asked[by]; ok {
+	if _, ok := t.inFlight[reqID]; ok {
 		return false
 	}
-	t.asked[by] = struct{}{}
+	t.inFlight[reqID] = struct{}{}
 	return true
 }
 
-func (t *Target) end(by chunkstore.Ticket) {
+func (t *Target) endRequest(reqID chunkstore.Ticket) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	delete(t.asked, by)
+	delete(t.inFlight, reqID)
 }
 
-// recall returns the chunk's version, and whether it has the change already.
-func (t *Target) recall(ctx context.Context, id chunkstore.ID, by chunkstore.Ticket) (version uint64, done bool, err error) {
+// checkDuplicate reports whether the request has already been applied to the chunk. If not, it
+// returns the chunk's current version.
+func (t *Target) checkDuplicate(ctx context.Context, id chunkstore.ID, reqID chunkstore.Ticket) (version uint64, done bool, err error) {
 	info, err := t.cfg.Store.Stat(ctx, id)
 	if err != nil && !errors.Is(err, chunkstore.ErrNotFound) {
 		return 0, false, err
 	}
-	switch info.Past.Find(by) {
+	switch info.History.Lookup(reqID) {
 	case chunkstore.Applied:
 		return 0, true, nil
-	case chunkstore.Forgotten:
-		return 0, false, &ForgottenError{Newer: max(info.Past.Floor, by.Number)}
+	case chunkstore.Expired:
+		return 0, false, &ForgottenError{Newer: max(info.History.Floor, reqID.Number)}
 	}
 	return info.Version, false, nil
 }

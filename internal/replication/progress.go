@@ -10,14 +10,14 @@ import (
 	"github.com/benchfs/benchfs/chunkstore"
 )
 
-// Progress tells how far a target is with bringing others up to date.
+// Progress is the state of a target's resync of other members. Left estimates the remaining time.
 type Progress struct {
-	Done, Total int64 // bytes compared and, where they differ, copied; both 0 when there is nothing to do
+	Done, Total int64 // bytes compared and, if different, copied; both 0 when idle
 	Left        time.Duration
 }
 
-// progress follows one round of [Target.Sync].
-type progress struct {
+// progressTracker tracks one pass of [Target.Resync].
+type progressTracker struct {
 	copied prometheus.Counter // bytes
 
 	mu          sync.Mutex
@@ -25,31 +25,31 @@ type progress struct {
 	done, total int64
 }
 
-func newProgress(reg prometheus.Registerer) *progress {
-	p := &progress{copied: prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "benchfs_replica_copied_bytes_total", Help: "Bytes of chunks sent to targets that were catching up.",
+func newProgressTracker(reg prometheus.Registerer) *progressTracker {
+	p := &progressTracker{copied: prometheus.NewCounter(prometheus.CounterOpts{
+		Name: "benchfs_replica_copied_bytes_total", Help: "Chunk bytes sent to resyncing targets.",
 	})}
-	left := func() float64 { x := p.now(); return float64(x.Total - x.Done) }
-	seconds := func() float64 { return p.now().Left.Seconds() }
+	left := func() float64 { x := p.snapshot(); return float64(x.Total - x.Done) }
+	seconds := func() float64 { return p.snapshot().Left.Seconds() }
 	reg.MustRegister(p.copied,
-		prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "benchfs_replica_sync_left_bytes", Help: "Bytes still to be compared or copied for targets that are catching up."}, left),
-		prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "benchfs_replica_sync_left_seconds", Help: "Time until that is done, at the rate so far."}, seconds))
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "benchfs_replica_sync_left_bytes", Help: "Bytes left to compare or copy in the current resync."}, left),
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "benchfs_replica_sync_left_seconds", Help: "Estimated time left in the current resync, at its average rate."}, seconds))
 	return p
 }
 
-func (p *progress) begin(total int64) {
+func (p *progressTracker) reset(total int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.start, p.done, p.total = time.Now(), 0, total
 }
 
-func (p *progress) pass(bytes int64) {
+func (p *progressTracker) advance(bytes int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.done = min(p.done+bytes, p.total)
 }
 
-func (p *progress) now() Progress {
+func (p *progressTracker) snapshot() Progress {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	x := Progress{Done: p.done, Total: p.total}
@@ -59,14 +59,14 @@ func (p *progress) now() Progress {
 	return x
 }
 
-// Progress tells how far [Target.Sync] is.
-func (t *Target) Progress() Progress { return t.progress.now() }
+// Progress returns the progress of the running [Target.Resync].
+func (t *Target) Progress() Progress { return t.progress.snapshot() }
 
-// slow waits until the rate limit allows to copy a chunk. Nothing is locked meanwhile.
-func (s *syncer) slow(ctx context.Context, id chunkstore.ID) error {
+// throttle waits until the rate limit permits copying the chunk. No locks are held while waiting.
+func (s *resyncer) throttle(ctx context.Context, id chunkstore.ID) error {
 	info, err := s.cfg.Store.Stat(ctx, id)
 	if err != nil {
-		return nil // there is nothing to copy, only to remove
+		return nil // a removal transfers no data
 	}
 	for n := info.Bytes; n > 0; n -= copyBytes {
 		if err := s.cfg.Limit.WaitN(ctx, int(min(n, copyBytes))); err != nil {
@@ -77,5 +77,5 @@ func (s *syncer) slow(ctx context.Context, id chunkstore.ID) error {
 	return nil
 }
 
-// LimitBurst is the least burst that the limiter in a [Config] has to allow, in bytes.
+// LimitBurst is the minimum burst size of [Config].Limit, in bytes.
 const LimitBurst = copyBytes

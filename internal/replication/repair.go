@@ -13,20 +13,22 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-const copyBytes = 4 << 20 // moved at a time when a member gets a whole chunk
+const copyBytes = 4 << 20 // bytes per request when copying a full chunk
 
-// repair gives member id the whole chunk as it is here, at version r.Version. The caller holds the chunk's lock.
+// repairReplica copies the entire local chunk to member id, at version r.Version. The caller must
+// hold the chunk's lock.
 //
-// All that was acknowledged is in the copy of a member that serves, and is nowhere else when this target dies meanwhile. So the copy is
-// changed in place, and gets the new version and the memory of changes with its last piece. That replaces its own, or it would acknowledge a
-// change that was taken back with this. A member that is catching up may lose its
-// copy if that is damaged.
-func (t *Target) repair(ctx context.Context, id placement.TargetID, r *wire.ReplicateRequest, serves bool) error {
-	t.cfg.Log.Debug("whole chunk sent to a member", zap.Uint32("target", uint32(id)), zap.Stringer("chunk", r.Chunk))
-	one := wire.ReplicateRequest{Place: r.Place, Stamp: chunkstore.At(partial), Alone: true, Prev: anyVersion}
-	one.Target = id
+// If this target crashes during the copy, a serving member may hold the only replica of
+// acknowledged data. Its replica is therefore updated in place, and receives the new version and
+// request history with the last write. That history replaces the member's own; otherwise the member
+// would acknowledge a retry of a mutation that the copy rolled back. Only the corrupt replica of a
+// member that is not serving may be deleted first.
+func (t *Target) repairReplica(ctx context.Context, id placement.TargetID, r *wire.ReplicateRequest, serving bool) error {
+	t.cfg.Log.Debug("copying full chunk to stale replica", zap.Uint32("target", uint32(id)), zap.Stringer("chunk", r.Chunk))
+	step := wire.ReplicateRequest{Place: r.Place, Stamp: chunkstore.AtVersion(versionPartial), Alone: true, Prev: anyVersion}
+	step.Target = id
 	if r.Change == wire.ChangeRemove {
-		return t.order(ctx, one, wire.ChangeRemove, 0, 0, nil)
+		return t.sendRepairStep(ctx, step, wire.ChangeRemove, 0, 0, nil)
 	}
 	info, err := t.cfg.Store.Stat(ctx, r.Chunk)
 	if err != nil {
@@ -36,51 +38,51 @@ func (t *Target) repair(ctx context.Context, id placement.TargetID, r *wire.Repl
 	if err != nil {
 		return err
 	}
-	one.Past = info.Past.Whole()
-	err = t.clear(ctx, one, extents, info.Length)
-	if errors.Is(err, errDamagedThere) && !serves {
-		if err = t.order(ctx, one, wire.ChangeRemove, 0, 0, nil); err == nil {
-			err = t.clear(ctx, one, extents, info.Length)
+	step.History = info.History.AsReplacement()
+	err = t.copyShape(ctx, step, extents, info.Length)
+	if errors.Is(err, errRemoteCorrupt) && !serving {
+		if err = t.sendRepairStep(ctx, step, wire.ChangeRemove, 0, 0, nil); err == nil {
+			err = t.copyShape(ctx, step, extents, info.Length)
 		}
 	}
 	if err != nil {
 		return err
 	}
-	whole := chunkstore.Stamp{Version: r.Version, Past: one.Past}
+	final := chunkstore.Stamp{Version: r.Version, History: step.History}
 	for i, e := range extents {
-		last := one.Stamp
+		last := step.Stamp
 		if i == len(extents)-1 {
-			last = whole
+			last = final
 		}
-		if err := t.copyExtent(ctx, one, e, last); err != nil {
+		if err := t.copyExtent(ctx, step, e, last); err != nil {
 			return err
 		}
 	}
 	if len(extents) == 0 {
-		one.Stamp = whole
-		return t.order(ctx, one, wire.ChangeWrite, 0, 0, nil)
+		step.Stamp = final
+		return t.sendRepairStep(ctx, step, wire.ChangeWrite, 0, 0, nil)
 	}
 	return nil
 }
 
-// clear makes the member's chunk as long as this one, with the same holes.
-func (t *Target) clear(ctx context.Context, r wire.ReplicateRequest, extents []chunkstore.Extent, length int64) error {
-	// To write nothing makes a chunk where there is none.
-	err := t.order(ctx, r, wire.ChangeWrite, 0, 0, nil)
+// copyShape gives the member's replica the same length and holes as the local one.
+func (t *Target) copyShape(ctx context.Context, r wire.ReplicateRequest, extents []chunkstore.Extent, length int64) error {
+	// An empty write creates the chunk if it is missing.
+	err := t.sendRepairStep(ctx, r, wire.ChangeWrite, 0, 0, nil)
 	if err == nil {
-		err = t.order(ctx, r, wire.ChangeTruncate, 0, length, nil)
+		err = t.sendRepairStep(ctx, r, wire.ChangeTruncate, 0, length, nil)
 	}
 	at := int64(0)
 	for _, e := range append(extents[:len(extents):len(extents)], chunkstore.Extent{Off: length}) {
 		if err == nil && at < e.Off {
-			err = t.order(ctx, r, wire.ChangePunch, at, e.Off-at, nil)
+			err = t.sendRepairStep(ctx, r, wire.ChangePunch, at, e.Off-at, nil)
 		}
 		at = e.Off + e.Len
 	}
 	return err
 }
 
-// copyExtent sends an extent to a member; its last piece carries the given stamp.
+// copyExtent sends an extent to a member. Its final write carries the stamp last.
 func (t *Target) copyExtent(ctx context.Context, r wire.ReplicateRequest, e chunkstore.Extent, last chunkstore.Stamp) error {
 	buf := bufpool.Get(int(min(e.Len, copyBytes)))
 	defer buf.Release()
@@ -92,7 +94,7 @@ func (t *Target) copyExtent(ctx context.Context, r wire.ReplicateRequest, e chun
 		if off+int64(len(p)) == end {
 			r.Stamp = last
 		}
-		if err := t.order(ctx, r, wire.ChangeWrite, off, 0, p); err != nil {
+		if err := t.sendRepairStep(ctx, r, wire.ChangeWrite, off, 0, p); err != nil {
 			return err
 		}
 		off += int64(len(p))
@@ -100,14 +102,15 @@ func (t *Target) copyExtent(ctx context.Context, r wire.ReplicateRequest, e chun
 	return nil
 }
 
-var errDamagedThere = wire.Busy("the member's copy is damaged")
+var errRemoteCorrupt = wire.Busy("remote replica is corrupt")
 
-// order has one member carry out a change whatever it has. r says of which chunk and with which stamp.
-func (t *Target) order(ctx context.Context, r wire.ReplicateRequest, kind wire.Change, off, n int64, body []byte) error {
+// sendRepairStep applies one mutation on one member, regardless of its version. r supplies the
+// member, chunk and stamp.
+func (t *Target) sendRepairStep(ctx context.Context, r wire.ReplicateRequest, kind wire.Change, off, n int64, body []byte) error {
 	r.Change, r.Off, r.Len = kind, off, n
-	reply, err := t.send(ctx, &r, body)
+	reply, err := t.sendReplicate(ctx, &r, body)
 	if err == nil && len(reply.Behind) > 0 {
-		return errDamagedThere
+		return errRemoteCorrupt
 	}
 	return err
 }

@@ -1,4 +1,18 @@
-// Package replication makes a target a member of the chains that hold its chunks. DESIGN.md has the protocol and why it is safe.
+// Package replication implements chain replication of chunks (van Renesse and Schneider, 2004). As
+// in CRAQ (Terrace and Freedman, 2009), any serving member handles reads of clean chunks.
+//
+// Package chunkstore/server has one [Target] per storage directory, passes chunk RPCs to it and
+// drives its background work. A Target calls its local [chunkstore.Store] and, over RPC, the other
+// members of each chain. A write takes these steps:
+//
+//	target.go  Mutate checks that this target is the head and locks the chunk (lock.go)
+//	dedup.go   checkDuplicate acknowledges a retry without applying it again
+//	chain.go   applyAndReplicate writes locally and forwards to the members' Replicate
+//	repair.go  repairReplica sends a full copy to any member with the wrong version
+//	commit.go  commit marks the chunk clean and notifies the members
+//
+// Recovery is in reconcile.go (interrupted mutations), resync.go (new and returning members) and
+// scrub.go (corruption). DESIGN.md describes the protocol and its safety argument.
 package replication
 
 import (
@@ -19,8 +33,8 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// mapPatience is how long a request waits for a cluster map that its sender has and this node has not.
-const mapPatience = 2 * time.Second
+// mapWaitTimeout is how long a request waits for this node to receive the sender's cluster map.
+const mapWaitTimeout = 2 * time.Second
 
 // clusterMap is the part of the metadata service that a target needs.
 type clusterMap interface {
@@ -28,130 +42,140 @@ type clusterMap interface {
 	WaitMap(ctx context.Context, after placement.Epoch) (*placement.Map, error)
 }
 
-// Config says what a Target is made of.
+// Config holds the dependencies of a [Target].
 type Config struct {
 	ID      placement.TargetID
 	Store   chunkstore.Store
-	Disk    chunkstore.Store // what is below Store's cache, to check what the disk really has
+	Disk    chunkstore.Store // Store without its cache, for scrub and repair
 	Cluster clusterMap
 	Peers   *rpc.Client
-	// Lease reports whether the cluster still counts on this node: false once others may have been told to take over.
+	// HasLease reports whether the node's lease is valid. It must return false before the cluster
+	// can fail over to other members.
 	Lease func() bool
-	// Unsure is called when readers may no longer rely on what they know of a chunk here; nil means that nobody wants to know. It must not wait.
+	// OnDirty, if set, is called when a chunk becomes dirty, to invalidate the locations cached by
+	// short-circuit readers. It must not block.
 	Unsure func(chunkstore.ID)
-	// Limit bounds how many bytes are copied in a second to members that catch up.
+	// Limit throttles resync traffic, in bytes per second.
 	Limit      *rate.Limiter
 	Log        *zap.Logger
 	Registerer prometheus.Registerer
 }
 
-// Target serves the chunks of one storage directory. Its methods return *wire.Status for whatever the sender can act on.
+// Target serves the chunks of one storage directory. Redirects and retryable failures are returned
+// as *wire.Status.
 type Target struct {
 	cfg      Config
-	progress *progress
-	locks    locks
-	damage   damage
+	progress *progressTracker
+	locks    chunkLocks
+	corrupt  corruptSet
 
-	changes changes
+	barrier mutationBarrier
 
 	mu sync.Mutex
-	// unsure has the chunks whose version here may not have reached all members.
-	unsure map[chunkstore.ID]uint64
-	// doubts is what unsure was at the last [Target.Doubt].
-	doubts map[chunkstore.ID]uint64
-	// notices has, by member, the versions it may show to readers but has not been told of.
+	// dirty maps chunks to a version that may not have reached all members.
+	dirty map[chunkstore.ID]uint64
+	// prevDirty is a copy of dirty as of the last [Target.RequestReconcile].
+	prevDirty map[chunkstore.ID]uint64
+	// notices holds the unsent commit notices, by member.
 	notices map[placement.TargetID]map[chunkstore.ID]uint64
 	wake    chan struct{}
-	// asked has the clients' changes under way.
-	asked map[chunkstore.Ticket]struct{}
+	// inFlight is the set of client requests being processed.
+	inFlight map[chunkstore.Ticket]struct{}
 }
 
-// New returns a target. [Target.Run] must run for replicas other than the head to serve reads of fresh data.
+// New returns a Target. The caller must run [Target.Run], or the other members cannot serve reads
+// of newly written data.
 func New(cfg Config) *Target {
 	if cfg.Unsure == nil {
 		cfg.Unsure = func(chunkstore.ID) {}
 	}
 	return &Target{
 		cfg:      cfg,
-		progress: newProgress(cfg.Registerer),
-		unsure:   map[chunkstore.ID]uint64{},
+		progress: newProgressTracker(cfg.Registerer),
+		dirty:    map[chunkstore.ID]uint64{},
 		notices:  map[placement.TargetID]map[chunkstore.ID]uint64{},
 		wake:     make(chan struct{}, 1),
-		asked:    map[chunkstore.Ticket]struct{}{},
+		inFlight: map[chunkstore.Ticket]struct{}{},
 	}
 }
 
-// ID returns the target's id.
+// ID returns the target's ID.
 func (t *Target) ID() placement.TargetID { return t.cfg.ID }
 
-// Store returns the storage below the protocol.
+// Store returns the local store. Access to it bypasses replication.
 func (t *Target) Store() chunkstore.Store { return t.cfg.Store }
 
-// KnownMap returns this node's cluster map, which is of epoch e or newer.
+// AwaitMap returns this node's cluster map once its epoch is at least e. It returns a retryable
+// error if that takes more than two seconds.
 func (t *Target) KnownMap(ctx context.Context, e placement.Epoch) (*placement.Map, error) {
 	m := t.cfg.Cluster.Map()
 	if e <= m.Epoch {
 		return m, nil
 	}
-	wait, cancel := context.WithTimeout(ctx, mapPatience)
+	wait, cancel := context.WithTimeout(ctx, mapWaitTimeout)
 	defer cancel()
 	m, err := t.cfg.Cluster.WaitMap(wait, e-1)
 	if err != nil {
-		return nil, wire.Busy("cluster map of epoch %d has not arrived here", e)
+		return nil, wire.Busy("cluster map epoch %d not yet received", e)
 	}
 	return m, nil
 }
 
-// chain returns the chunk's chain as this node knows it, or tells the sender that his map is too old.
-func (t *Target) chain(ctx context.Context, p *wire.Place) (placement.Chain, error) {
+// lookupChain returns the chunk's chain. It implements fencing: a request whose epoch predates the
+// chain's last change is redirected.
+func (t *Target) lookupChain(ctx context.Context, p *wire.Place) (placement.Chain, error) {
 	m, err := t.KnownMap(ctx, p.Epoch)
 	if err != nil {
 		return placement.Chain{}, err
 	}
 	chain, ok := m.Locate(p.Layout, p.Chunk.Ino, p.Chunk.Index)
 	if !ok || p.Epoch < chain.Epoch || p.Target != t.cfg.ID {
-		return placement.Chain{}, moved(m.Epoch, "the chunk's chain has changed")
+		return placement.Chain{}, newRedirect(m.Epoch, "the chunk's chain has changed")
 	}
 	return chain, nil
 }
 
-func moved(e placement.Epoch, text string) *wire.Status {
+func newRedirect(e placement.Epoch, text string) *wire.Status {
 	return &wire.Status{Class: wire.Redirect, Errno: syscall.EAGAIN, Epoch: e, Text: text}
 }
 
-// ReadAt fills p from the chunk for a client. io.EOF means that the chunk ends within the range.
+// ReadAt fills p with committed data from byte offset off of the chunk. It returns io.EOF if the
+// chunk ends within the range. A corrupt chunk is queued for repair. See [Target.WithCommitted] for
+// other errors.
 func (t *Target) ReadAt(ctx context.Context, at *wire.Place, p []byte, off int64) (n int, err error) {
 	err = t.Look(ctx, at, func() (err error) {
 		if n, err = t.cfg.Store.ReadAt(ctx, at.Chunk, p, off); errors.Is(err, chunkstore.ErrCorrupt) {
-			t.damage.add(at.Chunk)
+			t.corrupt.add(at.Chunk)
 		}
 		return err
 	})
 	return n, err
 }
 
-// Look calls fn while the chunk here is what readers may see.
+// WithCommitted calls fn while the local replica is safe to expose to readers. It returns a
+// redirect if another member must serve the read, a retryable error if the node's lease has
+// expired, and EIO if the chunk was lost.
 func (t *Target) Look(ctx context.Context, at *wire.Place, fn func() error) error {
-	chain, err := t.chain(ctx, at)
+	chain, err := t.lookupChain(ctx, at)
 	if err != nil {
 		return err
 	}
 	position := slices.Index(chain.Serving, t.cfg.ID)
 	if position < 0 {
-		return moved(t.cfg.Cluster.Map().Epoch, "this target does not serve the chunk")
+		return newRedirect(t.cfg.Cluster.Map().Epoch, "this target does not serve the chunk")
 	}
-	if at.Chunk.Ino <= chain.Lost { // otherwise a chunk that is missing is a hole
-		if v, err := t.version(ctx, at.Chunk); err == nil && (v == 0 || v == partial && position == 0) {
-			return wire.Damaged("chunk %v was lost with the last target that had it", at.Chunk)
+	if at.Chunk.Ino <= chain.Lost { // otherwise a missing chunk is a hole
+		if v, err := t.storedVersion(ctx, at.Chunk); err == nil && (v == 0 || v == versionPartial && position == 0) {
+			return wire.Damaged("chunk %v was lost with its last replica", at.Chunk)
 		}
 	}
 	if len(chain.Serving) == 1 && len(chain.Syncing) == 0 {
 		return fn()
 	}
 	if !t.cfg.Lease() {
-		return wire.Busy("this node has lost touch with the cluster")
+		return wire.Busy("node lease expired: no contact with the metadata leader")
 	}
-	unlock, err := t.settled(ctx, at, chain, position == 0)
+	unlock, err := t.lockClean(ctx, at, chain, position == 0)
 	if err != nil {
 		return err
 	}
@@ -159,25 +183,25 @@ func (t *Target) Look(ctx context.Context, at *wire.Place, fn func() error) erro
 	return fn()
 }
 
-// settled returns with the chunk locked for reading and its version held by all members. Only the head can bring that
-// about; the others send the reader there.
-func (t *Target) settled(ctx context.Context, at *wire.Place, chain placement.Chain, head bool) (func(), error) {
+// lockClean locks the chunk for reading once it is clean, and returns the unlock function. The head
+// reconciles a dirty chunk; other members redirect the reader to the head.
+func (t *Target) lockClean(ctx context.Context, at *wire.Place, chain placement.Chain, head bool) (func(), error) {
 	for {
-		unlock, err := t.locks.shared(ctx, at.Chunk)
+		unlock, err := t.locks.lockShared(ctx, at.Chunk)
 		if err != nil {
 			return nil, err
 		}
-		if !t.isUnsure(at.Chunk) {
+		if !t.isDirty(at.Chunk) {
 			return unlock, nil
 		}
 		unlock()
 		if !head {
-			return nil, moved(chain.Epoch, "the chunk is being written: ask the chain's head")
+			return nil, newRedirect(chain.Epoch, "chunk has an uncommitted write; read from the chain head")
 		}
-		err = t.resolve(ctx, at, chain)
-		// A member that has no room keeps its old copy. The head's is still good to read.
+		err = t.reconcileIfDirty(ctx, at, chain)
+		// A full member keeps its stale replica, but the head's remains readable.
 		if errors.Is(err, syscall.ENOSPC) {
-			return t.locks.shared(ctx, at.Chunk)
+			return t.locks.lockShared(ctx, at.Chunk)
 		}
 		if err != nil {
 			return nil, err
@@ -185,80 +209,86 @@ func (t *Target) settled(ctx context.Context, at *wire.Place, chain placement.Ch
 	}
 }
 
-// resolve makes all members agree on the head's copy after a change that did not reach them all.
-func (t *Target) resolve(ctx context.Context, at *wire.Place, chain placement.Chain) error {
-	defer t.changes.begin()()
-	unlock, err := t.locks.exclusive(ctx, at.Chunk)
+// reconcileIfDirty makes all members match the head's replica after an incomplete mutation.
+func (t *Target) reconcileIfDirty(ctx context.Context, at *wire.Place, chain placement.Chain) error {
+	defer t.barrier.begin()()
+	unlock, err := t.locks.lockExclusive(ctx, at.Chunk)
 	if err != nil {
 		return err
 	}
 	defer unlock()
-	return t.resolveLocked(ctx, at, chain)
+	return t.reconcileIfDirtyLocked(ctx, at, chain)
 }
 
-func (t *Target) resolveLocked(ctx context.Context, at *wire.Place, chain placement.Chain) error {
-	if !t.isUnsure(at.Chunk) {
+func (t *Target) reconcileIfDirtyLocked(ctx context.Context, at *wire.Place, chain placement.Chain) error {
+	if !t.isDirty(at.Chunk) {
 		return nil
 	}
-	// A change that changes nothing but the version: whoever lacks the version before gets the whole chunk.
+	// Replicate a no-op that only bumps the version. Members that are not at the previous version
+	// receive a full copy.
 	info, err := t.cfg.Store.Stat(ctx, at.Chunk)
-	same := change{kind: wire.ChangeTruncate, n: info.Length}
+	noop := mutation{kind: wire.ChangeTruncate, n: info.Length}
 	if errors.Is(err, chunkstore.ErrNotFound) {
-		same.kind = wire.ChangeRemove
+		noop.kind = wire.ChangeRemove
 	} else if err != nil {
 		return err
 	}
-	return t.spread(ctx, at, chain, info.Version, same)
+	return t.applyAndReplicate(ctx, at, chain, info.Version, noop)
 }
 
-// Change applies a change as the head of the chunk's chain, and returns when all members have it. One that by names and that was
-// carried out before is not carried out again. It returns a [ForgottenError] when nobody knows whether it was.
-func (t *Target) Change(ctx context.Context, at *wire.Place, by chunkstore.Ticket, kind wire.Change, off, n int64, body []byte) error {
-	defer t.changes.begin()()
-	chain, err := t.chain(ctx, at)
+// Mutate applies a mutation as the head of the chunk's chain and returns when all members have
+// applied it. A write stores body at off, a punch zeroes n bytes at off, and a truncate sets the
+// length to n. body is not retained.
+//
+// Mutate is idempotent if reqID identifies a client. It returns an [ExpiredRequestError] if reqID
+// is too old to check, and a redirect if this target is not the head.
+func (t *Target) Change(ctx context.Context, at *wire.Place, reqID chunkstore.Ticket, kind wire.Change, off, n int64, body []byte) error {
+	defer t.barrier.begin()()
+	chain, err := t.lookupChain(ctx, at)
 	if err != nil {
 		return err
 	}
 	if len(chain.Serving) == 0 || chain.Serving[0] != t.cfg.ID {
-		return moved(t.cfg.Cluster.Map().Epoch, "this target is not the head of the chunk's chain")
+		return newRedirect(t.cfg.Cluster.Map().Epoch, "this target is not the head of the chunk's chain")
 	}
-	c := change{kind: kind, off: off, n: n, body: body}
-	if by.Client != 0 {
-		if !t.begin(by) {
-			return wire.Busy("the change is under way already")
+	mut := mutation{kind: kind, off: off, n: n, body: body}
+	if reqID.Client != 0 {
+		if !t.beginRequest(reqID) {
+			return wire.Busy("request is already in progress")
 		}
-		defer t.end(by)
-		c.past = &chunkstore.Past{Tickets: []chunkstore.Ticket{by}}
+		defer t.endRequest(reqID)
+		mut.history = &chunkstore.History{Requests: []chunkstore.Ticket{reqID}}
 	}
 	if len(chain.Serving) == 1 && len(chain.Syncing) == 0 {
-		return t.alone(ctx, at.Chunk, chain, by, c)
+		return t.applyUnreplicated(ctx, at.Chunk, chain, reqID, mut)
 	}
-	unlock, err := t.locks.exclusive(ctx, at.Chunk)
+	unlock, err := t.locks.lockExclusive(ctx, at.Chunk)
 	if err != nil {
 		return err
 	}
 	defer unlock()
-	if err := t.resolveLocked(ctx, at, chain); err != nil {
+	if err := t.reconcileIfDirtyLocked(ctx, at, chain); err != nil {
 		return err
 	}
-	prev, done, err := t.recall(ctx, at.Chunk, by)
+	prev, done, err := t.checkDuplicate(ctx, at.Chunk, reqID)
 	if err != nil || done {
 		return err
 	}
-	return t.spread(ctx, at, chain, prev, c)
+	return t.applyAndReplicate(ctx, at, chain, prev, mut)
 }
 
-// alone applies a change where nobody else has a copy. Changes of one chunk go side by side then: the store keeps them
-// apart. The version still grows, so that a copy made earlier shows as old.
-func (t *Target) alone(ctx context.Context, id chunkstore.ID, chain placement.Chain, by chunkstore.Ticket, c change) error {
-	prev, done, err := t.recall(ctx, id, by)
+// applyUnreplicated applies a mutation in a single-member chain. It takes no chunk lock, since the
+// store isolates concurrent mutations. The version still increases, so that older replicas are
+// recognized as stale.
+func (t *Target) applyUnreplicated(ctx context.Context, id chunkstore.ID, chain placement.Chain, reqID chunkstore.Ticket, mut mutation) error {
+	prev, done, err := t.checkDuplicate(ctx, id, reqID)
 	if err != nil || done {
 		return err
 	}
-	return c.apply(ctx, t.cfg.Store, id, chunkstore.Stamp{Version: next(prev, chain.Epoch), Past: c.past})
+	return mut.apply(ctx, t.cfg.Store, id, chunkstore.Stamp{Version: nextVersion(prev, chain.Epoch), History: mut.history})
 }
 
-func (t *Target) version(ctx context.Context, id chunkstore.ID) (uint64, error) {
+func (t *Target) storedVersion(ctx context.Context, id chunkstore.ID) (uint64, error) {
 	info, err := t.cfg.Store.Stat(ctx, id)
 	if err != nil && !errors.Is(err, chunkstore.ErrNotFound) {
 		return 0, err
@@ -266,46 +296,48 @@ func (t *Target) version(ctx context.Context, id chunkstore.ID) (uint64, error) 
 	return info.Version, nil
 }
 
-// next returns the version behind prev. It holds the chain's epoch, so that two heads never give the same one.
-func next(prev uint64, e placement.Epoch) uint64 { return max(prev+1, uint64(e)<<32) }
+// nextVersion returns the version after prev. It embeds the chain's epoch, so two heads never
+// assign the same version.
+func nextVersion(prev uint64, e placement.Epoch) uint64 { return max(prev+1, uint64(e)<<32) }
 
-// newest returns the stored version of a chunk, or that of a later change which has failed here: other members may have it.
-func (t *Target) newest(id chunkstore.ID, stored uint64) uint64 {
+// latestVersion returns the stored version, or that of a later mutation that failed locally but may
+// have reached other members.
+func (t *Target) latestVersion(id chunkstore.ID, stored uint64) uint64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return max(stored, t.unsure[id])
+	return max(stored, t.dirty[id])
 }
 
-func (t *Target) isUnsure(id chunkstore.ID) bool {
+func (t *Target) isDirty(id chunkstore.ID) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	_, ok := t.unsure[id]
+	_, ok := t.dirty[id]
 	return ok
 }
 
-func (t *Target) setUnsure(id chunkstore.ID, version uint64) {
+func (t *Target) markDirty(id chunkstore.ID, version uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.unsure[id] = version
-	t.cfg.Unsure(id) // even if the change fails here: others may have it
+	t.dirty[id] = version
+	t.cfg.Unsure(id) // even if the mutation fails here, other members may apply it
 }
 
-// change is one change of a chunk.
-type change struct {
-	kind   wire.Change
-	off, n int64
-	body   []byte
-	past   *chunkstore.Past // what the chunk is to remember of it
+// mutation is a write, punch, truncate or removal of a chunk.
+type mutation struct {
+	kind    wire.Change
+	off, n  int64
+	body    []byte
+	history *chunkstore.History // the request ID to record with it
 }
 
-func (c *change) apply(ctx context.Context, s chunkstore.Store, id chunkstore.ID, stamp chunkstore.Stamp) error {
-	switch c.kind {
+func (m *mutation) apply(ctx context.Context, s chunkstore.Store, id chunkstore.ID, stamp chunkstore.Stamp) error {
+	switch m.kind {
 	case wire.ChangeWrite:
-		return s.WriteAt(ctx, id, stamp, c.body, c.off)
+		return s.WriteAt(ctx, id, stamp, m.body, m.off)
 	case wire.ChangePunch:
-		return s.Punch(ctx, id, stamp, c.off, c.n)
+		return s.Punch(ctx, id, stamp, m.off, m.n)
 	case wire.ChangeTruncate:
-		return s.Truncate(ctx, id, stamp, c.n)
+		return s.Truncate(ctx, id, stamp, m.n)
 	default:
 		return s.Remove(ctx, id)
 	}

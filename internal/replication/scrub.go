@@ -15,118 +15,119 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-const scrubBytes = 1 << 20 // read at a time
+const scrubBytes = 1 << 20 // bytes per read
 
-// damage is the set of chunks here that failed their checksums.
-type damage struct {
+// corruptSet is the set of local chunks that failed checksum verification.
+type corruptSet struct {
 	mu     sync.Mutex
 	chunks map[chunkstore.ID]bool
 }
 
-func (d *damage) add(id chunkstore.ID) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if d.chunks == nil {
-		d.chunks = map[chunkstore.ID]bool{}
+func (s *corruptSet) add(id chunkstore.ID) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.chunks == nil {
+		s.chunks = map[chunkstore.ID]bool{}
 	}
-	d.chunks[id] = true
+	s.chunks[id] = true
 }
 
-func (d *damage) drop(id chunkstore.ID) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	delete(d.chunks, id)
+func (s *corruptSet) remove(id chunkstore.ID) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.chunks, id)
 }
 
-func (d *damage) all() []chunkstore.ID {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	ids := make([]chunkstore.ID, 0, len(d.chunks))
-	for id := range d.chunks {
+func (s *corruptSet) all() []chunkstore.ID {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	ids := make([]chunkstore.ID, 0, len(s.chunks))
+	for id := range s.chunks {
 		ids = append(ids, id)
 	}
 	return ids
 }
 
-// Damaged counts the chunks here that failed their checksums and were not replaced yet: those of which others have copies, and
-// those of which nobody has.
-func (t *Target) Damaged(layouts Layouts) (healing, hopeless int) {
+// CountCorrupt counts the corrupt local chunks that have not been repaired yet. A chunk is
+// unrecoverable if this target is its only serving member.
+func (t *Target) Damaged(layouts Layouts) (repairing, unrecoverable int) {
 	m := t.cfg.Cluster.Map()
-	for _, id := range t.damage.all() {
+	for _, id := range t.corrupt.all() {
 		l, _ := layouts(id.Ino)
 		if chain, _ := m.Locate(l, id.Ino, id.Index); len(chain.Serving) == 1 && chain.Serving[0] == t.cfg.ID {
-			hopeless++
+			unrecoverable++
 		} else {
-			healing++
+			repairing++
 		}
 	}
-	return healing, hopeless
+	return repairing, unrecoverable
 }
 
-// Heal prepares damaged chunks to be copied from another member: it gives them a version that nobody else has, and returns
-// the chains in which this target has to sync again for that. What no other target serves stays as it is.
-func (t *Target) Heal(ctx context.Context, layouts Layouts) (again []command.Duty, err error) {
+// PrepareRepair marks corrupt chunks with a version that makes resync replace them, and returns the
+// chains in which this target must resync. Chunks with no other serving replica are left unchanged.
+func (t *Target) Heal(ctx context.Context, layouts Layouts) (chains []command.Duty, err error) {
 	m := t.cfg.Cluster.Map()
-	for _, id := range t.damage.all() {
+	for _, id := range t.corrupt.all() {
 		l, known := layouts(id.Ino)
 		chain, _ := m.Locate(l, id.Ino, id.Index)
 		switch {
 		case !known:
 			continue
 		case !slices.Contains(slices.Concat(chain.Serving, chain.Syncing), t.cfg.ID):
-			t.damage.drop(id) // it is collected or swept
+			t.corrupt.remove(id) // garbage collection or RemoveStrays will delete it
 			continue
 		case len(chain.Serving) == 1 && chain.Serving[0] == t.cfg.ID:
 			continue
 		}
-		bad, err := t.disown(ctx, id)
+		corrupt, err := t.markForRepair(ctx, id)
 		if err != nil {
-			return again, err
+			return chains, err
 		}
-		if bad && slices.Contains(chain.Serving, t.cfg.ID) {
-			again = append(again, command.Duty{Pool: int(l.Replicas) - 1, Group: placement.Group(id.Ino, id.Index), Epoch: chain.Epoch})
+		if corrupt && slices.Contains(chain.Serving, t.cfg.ID) {
+			chains = append(chains, command.Duty{Pool: int(l.Replicas) - 1, Group: placement.Group(id.Ino, id.Index), Epoch: chain.Epoch})
 		}
 	}
-	return again, nil
+	return chains, nil
 }
 
-// disown marks a damaged chunk as one that is to be replaced. It returns false when the chunk was replaced meanwhile.
-func (t *Target) disown(ctx context.Context, id chunkstore.ID) (bad bool, err error) {
-	unlock, err := t.locks.exclusive(ctx, id)
+// markForRepair verifies a chunk again and, if it is still corrupt, sets its version to
+// versionCorrupt. It returns false if the chunk has since been repaired or removed.
+func (t *Target) markForRepair(ctx context.Context, id chunkstore.ID) (corrupt bool, err error) {
+	unlock, err := t.locks.lockExclusive(ctx, id)
 	if err != nil {
 		return false, err
 	}
 	defer unlock()
 	info, err := t.cfg.Store.Stat(ctx, id)
-	if err == nil && !stands(info.Version) {
+	if err == nil && !isComplete(info.Version) {
 		return true, nil
 	}
 	if err == nil {
-		err = t.verify(ctx, t.cfg.Disk, id, nil)
+		err = t.verifyChunk(ctx, t.cfg.Disk, id, nil)
 	}
 	switch {
 	case errors.Is(err, chunkstore.ErrCorrupt):
-		return true, t.cfg.Store.Truncate(ctx, id, chunkstore.At(disowned), info.Length)
+		return true, t.cfg.Store.Truncate(ctx, id, chunkstore.AtVersion(versionCorrupt), info.Length)
 	case err == nil, errors.Is(err, chunkstore.ErrNotFound):
-		t.damage.drop(id)
+		t.corrupt.remove(id)
 		return false, nil
 	}
 	return false, err
 }
 
-// Scrub reads a chunk from the disk, not faster than limit allows, and remembers it for [Target.Heal] when it is
-// damaged.
-func (t *Target) Scrub(ctx context.Context, id chunkstore.ID, limit *rate.Limiter) (damaged bool, err error) {
-	err = t.verify(ctx, t.cfg.Disk, id, limit)
+// Scrub verifies a chunk's checksums on disk and queues it for [Target.PrepareRepair] if it is
+// corrupt. limit throttles the reads in bytes per second and may be nil.
+func (t *Target) Scrub(ctx context.Context, id chunkstore.ID, limit *rate.Limiter) (corrupt bool, err error) {
+	err = t.verifyChunk(ctx, t.cfg.Disk, id, limit)
 	if errors.Is(err, chunkstore.ErrCorrupt) {
-		t.damage.add(id)
+		t.corrupt.add(id)
 		return true, nil
 	}
 	return false, err
 }
 
-// verify reads a whole chunk.
-func (t *Target) verify(ctx context.Context, s chunkstore.Store, id chunkstore.ID, limit *rate.Limiter) error {
+// verifyChunk reads an entire chunk from s, which verifies its checksums.
+func (t *Target) verifyChunk(ctx context.Context, s chunkstore.Store, id chunkstore.ID, limit *rate.Limiter) error {
 	buf := bufpool.Get(scrubBytes)
 	defer buf.Release()
 	for off := int64(0); ; off += scrubBytes {

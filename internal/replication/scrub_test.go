@@ -14,7 +14,7 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs/memfs"
 )
 
-// TestScrub turns a bit near the end of a large chunk.
+// TestScrub flips a bit near the end of a large chunk.
 func TestScrub(t *testing.T) {
 	disk := memfs.New()
 	s, err := extent.Open(extent.Config{Dir: "store", FS: disk, Log: zap.NewNop()})
@@ -26,29 +26,29 @@ func TestScrub(t *testing.T) {
 	mark := bytes.Repeat([]byte("here"), 1024)
 	copy(data[len(data)-2*len(mark):], mark)
 	for i := range uint64(3) {
-		if err := s.WriteAt(t.Context(), chunkstore.ID{Ino: 2, Index: i}, chunkstore.At(1), data, 0); err != nil {
+		if err := s.WriteAt(t.Context(), chunkstore.ID{Ino: 2, Index: i}, chunkstore.AtVersion(1), data, 0); err != nil {
 			t.Fatal(err)
 		}
 	}
-	turnBit(t, disk, "store/data-00000", mark)
+	flipBit(t, disk, "store/data-00000", mark)
 	target := New(Config{Store: s, Disk: s, Log: zap.NewNop(), Registerer: prometheus.NewRegistry()})
 	found := 0
 	for i := range uint64(3) {
-		damaged, err := target.Scrub(t.Context(), chunkstore.ID{Ino: 2, Index: i}, nil)
+		corrupt, err := target.Scrub(t.Context(), chunkstore.ID{Ino: 2, Index: i}, nil)
 		if err != nil {
 			t.Error(err)
 		}
-		if damaged {
+		if corrupt {
 			found++
 		}
 	}
 	if found != 1 {
-		t.Errorf("%d chunks are damaged, not one", found)
+		t.Errorf("scrub found %d corrupt chunks, want 1", found)
 	}
 }
 
-// turnBit changes the first place in a file where a sector holds mark.
-func turnBit(t *testing.T, disk *memfs.FS, name string, mark []byte) {
+// flipBit corrupts the first sector of the file that equals mark.
+func flipBit(t *testing.T, disk *memfs.FS, name string, mark []byte) {
 	t.Helper()
 	f, err := disk.OpenFile(filepath.Clean(name), os.O_RDWR, 0)
 	if err != nil {
@@ -68,5 +68,5 @@ func turnBit(t *testing.T, disk *memfs.FS, name string, mark []byte) {
 			return
 		}
 	}
-	t.Fatal("the data is not there")
+	t.Fatal("marker not found in the data file")
 }

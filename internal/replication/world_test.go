@@ -30,27 +30,28 @@ var (
 	group  = placement.Group(chunk.Ino, chunk.Index)
 )
 
-// world is a chain of three targets with clients, in which every message waits until it is let through.
-type world struct {
+// simulation is a chain of three targets and its clients. Each message is held until the test
+// releases it.
+type simulation struct {
 	net     *loopback.Network
 	members []*member
-	cluster *placement.Map // as the metadata has it
-	faults  int            // that may yet come
-	moment  int64          // counts steps
+	cluster *placement.Map // the authoritative map
+	faults  int            // remaining fault budget
+	clock   int64          // logical time, in steps
 
-	ctx     context.Context // of the clients
-	stop    context.CancelFunc
-	clients sync.WaitGroup
-	users   int // clients, so far
+	ctx        context.Context // lifetime of the clients
+	stop       context.CancelFunc
+	clients    sync.WaitGroup
+	numClients int
 
 	mu      sync.Mutex
-	held    map[string]chan struct{} // messages on their way, by what they are
+	held    map[string]chan struct{} // in-flight messages, by description
 	history []porcupine.Operation
 }
 
-func newWorld(faults int) *world {
-	w := &world{net: loopback.New(loopback.Config{}), faults: faults, held: map[string]chan struct{}{}}
-	w.ctx, w.stop = context.WithCancel(context.Background())
+func newSimulation(faults int) *simulation {
+	sim := &simulation{net: loopback.New(loopback.Config{}), faults: faults, held: map[string]chan struct{}{}}
+	sim.ctx, sim.stop = context.WithCancel(context.Background())
 	m := &placement.Map{Epoch: 1}
 	m.Pools[2] = make([]placement.Chain, placement.Groups)
 	m.Pools[2][group].Epoch = m.Epoch
@@ -60,125 +61,127 @@ func newWorld(faults int) *world {
 		m.Nodes = append(m.Nodes, placement.Node{ID: placement.NodeID(name), Addr: name + ":1"})
 		m.Targets = append(m.Targets, placement.Target{ID: id, Node: placement.NodeID(name)})
 		m.Pools[2][group].Serving = append(m.Pools[2][group].Serving, id)
-		w.members = append(w.members, &member{w: w, id: id, name: name, store: &disk{Store: memstore.New(1 << 20)}})
+		sim.members = append(sim.members, &member{sim: sim, id: id, name: name, store: &faultyStore{Store: memstore.New(1 << 20)}})
 	}
-	w.cluster = m
-	for _, m := range w.members {
+	sim.cluster = m
+	for _, m := range sim.members {
 		m.start()
 	}
-	return w
+	return sim
 }
 
-// hold keeps a message until it is let through or ctx ends.
-func (w *world) hold(ctx context.Context, what string) error {
-	w.mu.Lock()
-	for w.held[what] != nil {
-		what += " again"
+// holdMessage blocks until the named message is released or ctx is done.
+func (sim *simulation) holdMessage(ctx context.Context, label string) error {
+	sim.mu.Lock()
+	for sim.held[label] != nil {
+		label += " again"
 	}
-	pass := make(chan struct{})
-	w.held[what] = pass
-	w.mu.Unlock()
+	release := make(chan struct{})
+	sim.held[label] = release
+	sim.mu.Unlock()
 	defer func() {
-		w.mu.Lock()
-		defer w.mu.Unlock()
-		delete(w.held, what)
+		sim.mu.Lock()
+		defer sim.mu.Unlock()
+		delete(sim.held, label)
 	}()
 	select {
-	case <-pass:
+	case <-release:
 		return nil
 	case <-ctx.Done():
 		return ctx.Err()
 	}
 }
 
-// deliver lets all messages through.
-func (w *world) deliver() {
-	for w.ctx.Err() == nil {
-		w.mu.Lock()
-		for _, pass := range w.held {
+// deliverAll keeps releasing messages until the simulation ends.
+func (sim *simulation) deliverAll() {
+	for sim.ctx.Err() == nil {
+		sim.mu.Lock()
+		for _, release := range sim.held {
 			select {
-			case pass <- struct{}{}:
-			default: // it is through already
+			case release <- struct{}{}:
+			default: // already released
 			}
 		}
-		w.mu.Unlock()
+		sim.mu.Unlock()
 		time.Sleep(time.Millisecond)
 	}
 }
 
-// change makes a new cluster map, in which the chain is what fn makes of it.
-func (w *world) change(fn func(*placement.Chain)) {
-	m := *w.cluster
+// updateChain applies fn to the chain and publishes a new cluster map if it changed.
+func (sim *simulation) updateChain(fn func(*placement.Chain)) {
+	m := *sim.cluster
 	m.Epoch++
 	m.Pools[2] = slices.Clone(m.Pools[2])
 	c := &m.Pools[2][group]
 	*c = placement.Chain{Epoch: c.Epoch, Serving: slices.Clone(c.Serving), Syncing: slices.Clone(c.Syncing), Away: slices.Clone(c.Away)}
-	if fn(c); !c.Same(w.cluster.Pools[2][group]) {
+	if fn(c); !c.Same(sim.cluster.Pools[2][group]) {
 		c.Epoch = m.Epoch
-		w.cluster = &m
+		sim.cluster = &m
 	}
 }
 
-func move(id placement.TargetID, from, to *[]placement.TargetID) {
+func moveTarget(id placement.TargetID, from, to *[]placement.TargetID) {
 	*from = slices.DeleteFunc(*from, func(x placement.TargetID) bool { return x == id })
 	*to = append(*to, id)
 }
 
-// down does what the metadata does when a target has fallen silent: the last one that serves stays.
-func down(c *placement.Chain, id placement.TargetID) {
+// markDown mirrors the metadata's handling of an unresponsive target. The last serving member is
+// never removed.
+func markDown(c *placement.Chain, id placement.TargetID) {
 	var newest []placement.TargetID
 	if slices.Contains(c.Serving, id) && len(c.Serving) > 1 {
-		move(id, &c.Serving, &newest)
+		moveTarget(id, &c.Serving, &newest)
 	} else if slices.Contains(c.Syncing, id) {
-		move(id, &c.Syncing, &newest)
+		moveTarget(id, &c.Syncing, &newest)
 	}
 	c.Away = append(newest, c.Away...)
 }
 
-func up(c *placement.Chain, id placement.TargetID) {
+func markUp(c *placement.Chain, id placement.TargetID) {
 	if slices.Contains(c.Away, id) {
-		move(id, &c.Away, &c.Syncing)
+		moveTarget(id, &c.Away, &c.Syncing)
 	}
 }
 
-// synced lets a target serve that has caught up, unless the chain has changed since epoch e. When all serve, the first is the head again.
-func synced(c *placement.Chain, id placement.TargetID, e placement.Epoch) {
+// markSynced promotes a resynced target to serving, unless the chain has changed since epoch e.
+// Once all members serve, the original order is restored.
+func markSynced(c *placement.Chain, id placement.TargetID, e placement.Epoch) {
 	if c.Epoch == e && slices.Contains(c.Syncing, id) {
-		move(id, &c.Syncing, &c.Serving)
+		moveTarget(id, &c.Syncing, &c.Serving)
 	}
 	if len(c.Serving) == 3 {
 		slices.Sort(c.Serving)
 	}
 }
 
-// disk is a store that can refuse the next write.
-type disk struct {
+// faultyStore is a store that can fail its next write.
+type faultyStore struct {
 	*memstore.Store
-	refuses atomic.Bool
+	failNext atomic.Bool
 }
 
-func (d *disk) WriteAt(ctx context.Context, id chunkstore.ID, stamp chunkstore.Stamp, p []byte, off int64) error {
-	if d.refuses.Swap(false) {
+func (d *faultyStore) WriteAt(ctx context.Context, id chunkstore.ID, stamp chunkstore.Stamp, p []byte, off int64) error {
+	if d.failNext.Swap(false) {
 		return syscall.EIO
 	}
 	return d.Store.WriteAt(ctx, id, stamp, p, off)
 }
 
-// member is a target and the daemon around it.
+// member is a simulated daemon with one target.
 type member struct {
-	*Target // nil while the daemon is dead
-	w       *world
-	id      placement.TargetID
-	name    string
-	store   *disk
-	cut     bool // off from the metadata
-	syncing bool
+	*Target     // nil while crashed
+	sim         *simulation
+	id          placement.TargetID
+	name        string
+	store       *faultyStore
+	partitioned bool // from the metadata service
+	syncing     bool
 
 	mu      sync.Mutex
 	known   *placement.Map
 	changed chan struct{} // closed when known changes
 
-	ctx  context.Context // of all that the daemon does
+	ctx  context.Context // lifetime of the daemon
 	kill context.CancelFunc
 	runs sync.WaitGroup
 }
@@ -207,45 +210,45 @@ func (m *member) WaitMap(ctx context.Context, after placement.Epoch) (*placement
 	}
 }
 
-func (m *member) learn() {
+func (m *member) refreshMap() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.changed != nil {
 		close(m.changed)
 	}
-	m.known, m.changed = m.w.cluster, make(chan struct{})
+	m.known, m.changed = m.sim.cluster, make(chan struct{})
 }
 
 func (m *member) start() {
-	m.learn()
-	m.cut, m.syncing = false, false
+	m.refreshMap()
+	m.partitioned, m.syncing = false, false
 	m.ctx, m.kill = context.WithCancel(context.Background())
-	network := m.w.net.Node(m.name)
+	network := m.sim.net.Node(m.name)
 	l, err := network.Listen(m.ctx, m.name+":1")
 	if err != nil {
 		panic(err)
 	}
 	peers := rpc.NewClient(rpc.ClientConfig{Transport: network})
 	m.Target = New(Config{
-		ID: m.id, Store: m.store, Disk: m.store, Cluster: m, Peers: peers, Lease: func() bool { return !m.cut },
+		ID: m.id, Store: m.store, Disk: m.store, Cluster: m, Peers: peers, Lease: func() bool { return !m.partitioned },
 		Limit: rate.NewLimiter(rate.Inf, LimitBurst), Log: zap.NewNop(), Registerer: prometheus.NewRegistry(),
 	})
 	s := rpc.NewServer(rpc.ServerConfig{})
-	m.handle(s, m.Target)
+	m.registerHandlers(s, m.Target)
 	m.runs.Go(func() {
-		_ = s.Serve(m.ctx, l) // its connections are killed
+		_ = s.Serve(m.ctx, l) // fails when the daemon is killed
 		_ = peers.Close()
 	})
 	run := m.Run
 	m.runs.Go(func() { _ = run(m.ctx) })
 }
 
-// handle answers other members, as package node does.
-func (m *member) handle(s *rpc.Server, t *Target) {
+// registerHandlers registers the replication RPCs, as chunkstore/server does.
+func (m *member) registerHandlers(s *rpc.Server, t *Target) {
 	rpc.HandleBulk(s, wire.Replicate, func(ctx context.Context, r *wire.ReplicateRequest, body *bufpool.Buffer) (*wire.ReplicateReply, *bufpool.Buffer, error) {
-		ctx, end := m.until(ctx)
+		ctx, end := m.withLifetime(ctx)
 		defer end()
-		if err := m.w.hold(ctx, fmt.Sprintf("version %x to %d", r.Version, m.id)); err != nil {
+		if err := m.sim.holdMessage(ctx, fmt.Sprintf("version %x to %d", r.Version, m.id)); err != nil {
 			return nil, nil, err
 		}
 		var p []byte
@@ -256,16 +259,16 @@ func (m *member) handle(s *rpc.Server, t *Target) {
 		return reply, nil, err
 	})
 	rpc.Handle(s, wire.Committed, func(ctx context.Context, r *wire.CommittedRequest) (*wire.Empty, error) {
-		ctx, end := m.until(ctx)
+		ctx, end := m.withLifetime(ctx)
 		defer end()
-		if err := m.w.hold(ctx, fmt.Sprintf("notice %x to %d", r.Upto, m.id)); err != nil {
+		if err := m.sim.holdMessage(ctx, fmt.Sprintf("notice %x to %d", r.Upto, m.id)); err != nil {
 			return nil, err
 		}
 		t.Committed(r)
 		return &wire.Empty{}, nil
 	})
 	rpc.Handle(s, wire.AgreeChunk, func(ctx context.Context, r *wire.AgreeRequest) (*wire.Empty, error) {
-		ctx, end := m.until(ctx)
+		ctx, end := m.withLifetime(ctx)
 		defer end()
 		return &wire.Empty{}, t.Agree(ctx, &r.Place)
 	})
@@ -278,35 +281,36 @@ func (m *member) handle(s *rpc.Server, t *Target) {
 	})
 }
 
-// until returns ctx, which also ends with the daemon.
-func (m *member) until(ctx context.Context) (context.Context, func()) {
+// withLifetime derives a context that is also cancelled when the daemon crashes.
+func (m *member) withLifetime(ctx context.Context) (context.Context, func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	stop := context.AfterFunc(m.ctx, cancel)
 	return ctx, func() { stop(); cancel() }
 }
 
-// crash ends the daemon at once. Its store stays.
+// crash kills the daemon but keeps its store.
 func (m *member) crash() {
 	m.kill()
-	m.w.net.Kill(m.name)
+	m.sim.net.Kill(m.name)
 	m.runs.Wait()
 	m.Target = nil
 }
 
-// sync does what package node does from time to time: it brings others up to date and tells the metadata.
-func (m *member) sync() {
+// startResync runs one round of the chunk server's background work: it reconciles, resyncs and
+// reports the result to the metadata.
+func (m *member) startResync() {
 	m.syncing = true
 	t, ctx := m.Target, m.ctx
 	m.runs.Go(func() {
 		defer func() { m.syncing = false }()
 		layouts := func(posix.Ino) (placement.Layout, bool) { return layout, true }
-		_ = t.Doubt(ctx, layouts) // it is asked again
+		_ = t.Doubt(ctx, layouts) // retried in the next round
 		done, _ := t.Sync(ctx, layouts)
 		for _, s := range done {
-			if m.w.hold(ctx, fmt.Sprintf("news that %d is in sync", s.Target)) != nil {
+			if m.sim.holdMessage(ctx, fmt.Sprintf("report that %d is in sync", s.Target)) != nil {
 				return
 			}
-			m.w.change(func(c *placement.Chain) { synced(c, s.Target, s.Chains[0].Epoch) })
+			m.sim.updateChain(func(c *placement.Chain) { markSynced(c, s.Target, s.Chains[0].Epoch) })
 		}
 	})
 }

@@ -1,6 +1,12 @@
-// Package shortcircuit lets clients on a node's own machine read chunks from its files, without a call for each read. A node tells them once
-// where a chunk lies, and shares memory with them in which it counts the changes: as long as the count stands, what was told is true.
-// docs/consistency.md has the rules.
+// Package shortcircuit lets a client on the same host as a node read chunks directly from the
+// node's data files, without an RPC per read. HDFS has a similar feature of the same name.
+//
+// The client (internal/volume) obtains a chunk's [chunkstore.Location] and a [Stamp] over RPC. The
+// node (chunkstore/server) publishes change counters in shared memory, and the location is valid as
+// long as they match the stamp.
+//
+// sharedstate.go defines the shared memory, server.go passes file descriptors over a Unix socket,
+// and client.go reads and verifies the data. See docs/consistency.md for the guarantees.
 package shortcircuit
 
 import (
@@ -20,110 +26,113 @@ import (
 )
 
 const (
-	counts     = 1 << 16 // chunks share them by hash
-	boardBytes = int(unsafe.Sizeof(memory{}))
+	numCounters  = 1 << 16 // chunks are hashed onto the counters
+	segmentBytes = int(unsafe.Sizeof(segment{}))
 )
 
-// memory is what a node writes and clients read.
-type memory struct {
-	key    atomic.Uint64 // of this board; what another process has told does not hold here
-	epoch  atomic.Uint64 // of the cluster map
-	until  atomic.Int64  // the cluster counts on the node until then, by the machine's monotonic clock in nanoseconds
-	_      [40]byte
-	counts [counts]atomic.Uint64
+// segment is the layout of the shared memory. The node writes it and clients read it.
+type segment struct {
+	key         atomic.Uint64 // random ID, so that stamps from another process never match
+	epoch       atomic.Uint64 // cluster map epoch
+	leaseExpiry atomic.Int64  // end of the node's lease, in CLOCK_MONOTONIC nanoseconds
+	_           [40]byte
+	counters    [numCounters]atomic.Uint64
 }
 
-// Stamp says when something was told. It is outdated when its chunk or the cluster map has changed since.
+// Stamp is the validity token for a chunk location. It becomes stale when the chunk or the cluster
+// map changes.
 type Stamp struct{ Key, Epoch, Count uint64 }
 
-// Board is a node's side of the shared memory.
+// SharedState is the node's writable handle on the shared memory.
 type Board struct {
-	*memory
-	file  *os.File
-	bytes []byte
-	asked [1 << 14]atomic.Uint64 // hashes of what clients wanted to read
+	*segment
+	file        *os.File
+	mapping     []byte
+	recentReads [1 << 14]atomic.Uint64 // hashes of recent read requests
 }
 
-// NewBoard returns a board that nobody may rely on yet.
+// NewSharedState creates the shared memory. Reads fail until the first [SharedState.ExtendLease].
 func NewBoard() (*Board, error) {
-	fd, err := unix.MemfdCreate("benchfs-board", unix.MFD_CLOEXEC|unix.MFD_ALLOW_SEALING)
+	fd, err := unix.MemfdCreate("benchfs-shortcircuit", unix.MFD_CLOEXEC|unix.MFD_ALLOW_SEALING)
 	if err != nil {
-		return nil, fmt.Errorf("share memory with clients: %w", err)
+		return nil, fmt.Errorf("create shared memory for short-circuit reads: %w", err)
 	}
-	b := &Board{file: os.NewFile(uintptr(fd), "board")}
-	err = unix.Ftruncate(fd, int64(boardBytes))
+	s := &Board{file: os.NewFile(uintptr(fd), "benchfs-shortcircuit")}
+	err = unix.Ftruncate(fd, int64(segmentBytes))
 	if err == nil {
-		b.bytes, err = unix.Mmap(fd, 0, boardBytes, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+		s.mapping, err = unix.Mmap(fd, 0, segmentBytes, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	}
-	if err == nil { // nobody else can write to it from now on
+	if err == nil { // seal it, so that only this mapping is writable
 		_, err = unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, unix.F_SEAL_SHRINK|unix.F_SEAL_GROW|unix.F_SEAL_FUTURE_WRITE|unix.F_SEAL_SEAL)
 	}
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("share memory with clients: %w", err), b.Close())
+		return nil, errors.Join(fmt.Errorf("create shared memory for short-circuit reads: %w", err), s.Close())
 	}
-	b.memory = (*memory)(unsafe.Pointer(&b.bytes[0]))
+	s.segment = (*segment)(unsafe.Pointer(&s.mapping[0]))
 	var key [8]byte
 	_, _ = rand.Read(key[:]) // never fails
-	b.key.Store(binary.LittleEndian.Uint64(key[:]))
-	return b, nil
+	s.key.Store(binary.LittleEndian.Uint64(key[:]))
+	return s, nil
 }
 
-// Close gives the memory back. Clients keep theirs, which says that nothing holds any more.
-func (b *Board) Close() error {
-	if b.memory != nil {
-		b.until.Store(0)
+// Close releases the memory. Clients keep their mappings, which now show an expired lease.
+func (s *Board) Close() error {
+	if s.segment != nil {
+		s.leaseExpiry.Store(0)
 	}
-	err := b.file.Close()
-	if b.bytes != nil {
-		err = errors.Join(err, unix.Munmap(b.bytes))
+	err := s.file.Close()
+	if s.mapping != nil {
+		err = errors.Join(err, unix.Munmap(s.mapping))
 	}
 	return err
 }
 
-// Changed outdates what was told of a chunk.
-func (b *Board) Changed(id chunkstore.ID) { b.counts[slot(id)].Add(1) }
+// Invalidate makes all existing stamps for a chunk stale.
+func (s *Board) Changed(id chunkstore.ID) { s.counters[counterIndex(id)].Add(1) }
 
 var seed = maphash.MakeSeed()
 
-// Asked notes that a client wants to read a chunk from off on, and reports whether one is remembered to have done so since its last change.
-func (b *Board) Asked(id chunkstore.ID, off int64) (before bool) {
-	h := maphash.Comparable(seed, [4]uint64{uint64(id.Ino), id.Index, uint64(off), b.Stamp(id).Count})
-	return b.asked[h%uint64(len(b.asked))].Swap(h) == h
+// RecordRead records a read of the chunk at off and reports whether the same read was seen since
+// the chunk last changed. Hash collisions can evict earlier reads.
+func (s *Board) Asked(id chunkstore.ID, off int64) (repeated bool) {
+	h := maphash.Comparable(seed, [4]uint64{uint64(id.Ino), id.Index, uint64(off), s.Stamp(id).Count})
+	return s.recentReads[h%uint64(len(s.recentReads))].Swap(h) == h
 }
 
-// Forget outdates all that was told, as if nobody had asked for it.
-func (b *Board) Forget() {
-	for i := range b.counts {
-		b.counts[i].Add(1)
+// InvalidateAll makes all stamps stale and resets the history of [SharedState.RecordRead].
+func (s *Board) Forget() {
+	for i := range s.counters {
+		s.counters[i].Add(1)
 	}
 }
 
-// Follow outdates everything that was told under another cluster map.
-func (b *Board) Follow(epoch uint64) { b.epoch.Store(epoch) }
+// SetEpoch publishes the cluster map epoch. Stamps from other epochs become stale.
+func (s *Board) Follow(epoch uint64) { s.epoch.Store(epoch) }
 
-// Extend says until when the cluster counts on the node.
-func (b *Board) Extend(until time.Time) { b.until.Store(sinceBoot(until)) }
+// ExtendLease publishes the expiry time of the node's lease.
+func (s *Board) Extend(until time.Time) { s.leaseExpiry.Store(monotonicNanos(until)) }
 
-// Stamp returns the stamp for what is about to be told of a chunk.
-func (m *memory) Stamp(id chunkstore.ID) Stamp {
-	return Stamp{m.key.Load(), m.epoch.Load(), m.counts[slot(id)].Load()}
+// Stamp returns the chunk's current stamp. Take it before looking up the location.
+func (s *segment) Stamp(id chunkstore.ID) Stamp {
+	return Stamp{s.key.Load(), s.epoch.Load(), s.counters[counterIndex(id)].Load()}
 }
 
-// slot spreads the chunks over the counts.
-func slot(id chunkstore.ID) uint64 {
+// counterIndex hashes a chunk to its change counter.
+func counterIndex(id chunkstore.ID) uint64 {
 	return (uint64(id.Ino)*0x9e3779b97f4a7c15 + id.Index) * 0xd6e8feb86659fd93 >> 48
 }
 
-// The clock that all processes of the machine share is read once; Go's own runs with it.
+// CLOCK_MONOTONIC, which all processes share, is sampled once. Go's monotonic clock supplies the
+// time elapsed since.
 var (
 	anchor      = time.Now()
 	anchorNanos = func() int64 {
 		var t unix.Timespec
 		if err := unix.ClockGettime(unix.CLOCK_MONOTONIC, &t); err != nil {
-			panic(err) // every Linux has it
+			panic(err) // always available on Linux
 		}
 		return t.Nano()
 	}()
 )
 
-func sinceBoot(t time.Time) int64 { return anchorNanos + int64(t.Sub(anchor)) }
+func monotonicNanos(t time.Time) int64 { return anchorNanos + int64(t.Sub(anchor)) }

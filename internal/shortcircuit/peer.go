@@ -19,219 +19,228 @@ import (
 )
 
 const (
-	sector   = chunkstore.SectorBytes
-	stride   = 256 << 10 // is read and then checked while it is in the processor's cache
-	askTime  = 2 * time.Second
-	fileMost = 1024 // kept open
+	sector         = chunkstore.SectorBytes
+	stride         = 256 << 10 // read size that lets checksumming run from the CPU cache
+	requestTimeout = 2 * time.Second
+	maxOpenFiles   = 1024 // descriptor cache size
 )
 
-// DirectBytes is the least that is worth a transfer from the disk of its own, with nothing fetched ahead.
+// DirectBytes is the smallest read for which direct I/O without readahead is worthwhile.
 const DirectBytes = 512 << 10
 
-// Errors that a read by the short cut ends with. The node has to be asked then.
+// Errors from short-circuit reads. The caller should fall back to RPC.
 var (
-	ErrOutdated = errors.New("what was told of the chunk does not hold any more")
-	ErrGone     = errors.New("the node has ended")
-	errDamaged  = errors.New("checksum mismatch")
-	errForged   = errors.New("what listens in the node's place is no node")
+	ErrOutdated = errors.New("chunk location is stale")
+	ErrGone     = errors.New("local node disconnected")
+	errCorrupt  = errors.New("checksum mismatch")
+	errImpostor = errors.New("socket peer sent invalid shared memory")
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// Peer is a client's side: the board and the files of one node, as long as that runs.
+// Client reads from one local node for the lifetime of that node's process. It is safe for
+// concurrent use.
 type Peer struct {
-	conn   int
-	board  *memory
-	bytes  []byte
-	closed sync.Once
+	conn      int
+	shared    *segment
+	mapping   []byte
+	closeOnce sync.Once
 
-	asking sync.Mutex   // held while the node is asked for a file; goes before mu
-	mu     sync.RWMutex // held for reading while files are read
-	files  map[want]int
-	gone   bool
+	requestMu sync.Mutex   // serializes descriptor requests; acquired before mu
+	mu        sync.RWMutex // read-locked while descriptors are in use
+	files     map[fileKey]int
+	closed    bool
 }
 
-// Dial connects to the node with the given instance if it runs on this machine and lets this process read its files.
+// Dial connects to the node with the given instance ID. It fails if the node is not on this host or
+// does not trust this process.
 func Dial(instance uint64) (*Peer, error) {
 	fd, err := unix.Socket(unix.AF_UNIX, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
 		return nil, err
 	}
-	p := &Peer{conn: fd, files: map[want]int{}}
-	limit := unix.NsecToTimeval(int64(askTime))
+	c := &Peer{conn: fd, files: map[fileKey]int{}}
+	limit := unix.NsecToTimeval(int64(requestTimeout))
 	err = errors.Join(unix.SetsockoptTimeval(fd, unix.SOL_SOCKET, unix.SO_RCVTIMEO, &limit), unix.SetsockoptTimeval(fd, unix.SOL_SOCKET, unix.SO_SNDTIMEO, &limit))
 	if err == nil {
-		err = unix.Connect(fd, &unix.SockaddrUnix{Name: address(instance).Name})
+		err = unix.Connect(fd, &unix.SockaddrUnix{Name: socketAddr(instance).Name})
 	}
 	if err == nil {
-		err = p.openBoard()
+		err = c.mapSharedState()
 	}
 	if err != nil {
-		p.Close()
-		return nil, fmt.Errorf("read files of a node on this machine: %w", err)
+		c.Close()
+		return nil, fmt.Errorf("connect to local node for short-circuit reads: %w", err)
 	}
-	return p, nil
+	return c, nil
 }
 
-func (p *Peer) openBoard() error {
-	fd, err := p.ask(wantBoard)
+func (c *Peer) mapSharedState() error {
+	fd, err := c.requestFD(sharedStateKey)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = unix.Close(fd) }()
-	// Anybody can take the node's name while that does not run, and memory that shrinks would kill this process.
+	// Any process can bind the socket name while the node is down, and could crash this one with
+	// SIGBUS by shrinking the memory.
 	var file unix.Stat_t
 	if seals, err := unix.FcntlInt(uintptr(fd), unix.F_GET_SEALS, 0); err != nil || seals&unix.F_SEAL_SHRINK == 0 {
-		return errForged
+		return errImpostor
 	}
-	if err := unix.Fstat(fd, &file); err != nil || file.Size != int64(boardBytes) {
-		return errForged
+	if err := unix.Fstat(fd, &file); err != nil || file.Size != int64(segmentBytes) {
+		return errImpostor
 	}
-	if p.bytes, err = unix.Mmap(fd, 0, boardBytes, unix.PROT_READ, unix.MAP_SHARED); err != nil {
+	if c.mapping, err = unix.Mmap(fd, 0, segmentBytes, unix.PROT_READ, unix.MAP_SHARED); err != nil {
 		return err
 	}
-	p.board = (*memory)(unsafe.Pointer(&p.bytes[0]))
+	c.shared = (*segment)(unsafe.Pointer(&c.mapping[0]))
 	return nil
 }
 
-// Close lets go of the node's files, when nobody reads them any more.
-func (p *Peer) Close() { p.closed.Do(p.close) }
+// Close waits for reads in progress and releases the descriptors and the shared memory.
+func (c *Peer) Close() { c.closeOnce.Do(c.close) }
 
-func (p *Peer) close() {
-	_ = unix.Shutdown(p.conn, unix.SHUT_RDWR) // nobody waits for an answer any more
-	p.asking.Lock()
-	defer p.asking.Unlock()
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.gone = true
-	for _, fd := range p.files {
+func (c *Peer) close() {
+	_ = unix.Shutdown(c.conn, unix.SHUT_RDWR) // unblock any pending request
+	c.requestMu.Lock()
+	defer c.requestMu.Unlock()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.closed = true
+	for _, fd := range c.files {
 		_ = unix.Close(fd)
 	}
-	if p.bytes != nil {
-		_ = unix.Munmap(p.bytes)
+	if c.mapping != nil {
+		_ = unix.Munmap(c.mapping)
 	}
-	_ = unix.Close(p.conn)
+	_ = unix.Close(c.conn)
 }
 
-// ask returns a descriptor of what is wanted. After an error the connection has ended: a late answer would be taken for the next one.
-func (p *Peer) ask(w want) (fd int, err error) {
+// requestFD requests a file descriptor from the node. Any error shuts down the connection, because
+// a late response would be mistaken for the next one.
+func (c *Peer) requestFD(key fileKey) (fd int, err error) {
 	defer func() {
 		if err != nil {
-			_ = unix.Shutdown(p.conn, unix.SHUT_RDWR)
+			_ = unix.Shutdown(c.conn, unix.SHUT_RDWR)
 			err = fmt.Errorf("%w: %w", ErrGone, err)
 		}
 	}()
-	var req [wantBytes]byte
-	binary.LittleEndian.PutUint32(req[:], w.target)
-	binary.LittleEndian.PutUint32(req[4:], w.file)
-	if err := unix.Sendto(p.conn, req[:], unix.MSG_NOSIGNAL, nil); err != nil {
+	var req [requestBytes]byte
+	binary.LittleEndian.PutUint32(req[:], key.target)
+	binary.LittleEndian.PutUint32(req[4:], key.file)
+	if err := unix.Sendto(c.conn, req[:], unix.MSG_NOSIGNAL, nil); err != nil {
 		return -1, err
 	}
-	answer, rights := make([]byte, 1), make([]byte, unix.CmsgSpace(4))
-	n, got, _, _, err := unix.Recvmsg(p.conn, answer, rights, unix.MSG_CMSG_CLOEXEC)
-	for errors.Is(err, unix.EINTR) { // which SA_RESTART does not prevent where there is a time limit
-		n, got, _, _, err = unix.Recvmsg(p.conn, answer, rights, unix.MSG_CMSG_CLOEXEC)
+	response, rights := make([]byte, 1), make([]byte, unix.CmsgSpace(4))
+	n, got, _, _, err := unix.Recvmsg(c.conn, response, rights, unix.MSG_CMSG_CLOEXEC)
+	for errors.Is(err, unix.EINTR) { // SA_RESTART does not apply to sockets with a timeout
+		n, got, _, _, err = unix.Recvmsg(c.conn, response, rights, unix.MSG_CMSG_CLOEXEC)
 	}
 	if err != nil {
 		return -1, err
 	}
 	list, err := unix.ParseSocketControlMessage(rights[:got])
 	if err != nil || n == 0 || len(list) != 1 {
-		return -1, errors.New("no file in the answer")
+		return -1, errors.New("response contains no file descriptor")
 	}
 	fds, err := unix.ParseUnixRights(&list[0])
 	if err != nil || len(fds) != 1 {
-		return -1, errors.New("no file in the answer")
+		return -1, errors.New("response contains no file descriptor")
 	}
 	return fds[0], nil
 }
 
-// file returns a descriptor of a file. p.mu is held for reading, though not all the time.
-func (p *Peer) file(w want) (int, error) {
+// getFD returns a cached descriptor, fetching it if necessary. c.mu must be read-locked, and is
+// released during a fetch.
+func (c *Peer) getFD(key fileKey) (int, error) {
 	for {
-		if p.gone {
+		if c.closed {
 			return -1, ErrGone
 		}
-		if fd, ok := p.files[w]; ok {
+		if fd, ok := c.files[key]; ok {
 			return fd, nil
 		}
-		p.mu.RUnlock()
-		err := p.fetch(w)
-		p.mu.RLock()
+		c.mu.RUnlock()
+		err := c.fetchFD(key)
+		c.mu.RLock()
 		if err != nil {
 			return -1, err
 		}
 	}
 }
 
-// fetch gets a file from the node, while others read those that are there.
-func (p *Peer) fetch(w want) error {
-	p.asking.Lock()
-	defer p.asking.Unlock()
-	p.mu.RLock()
-	_, ok := p.files[w]
-	ok = ok || p.gone
-	p.mu.RUnlock()
+// fetchFD adds a descriptor to the cache. Reads of other files continue during the request.
+func (c *Peer) fetchFD(key fileKey) error {
+	c.requestMu.Lock()
+	defer c.requestMu.Unlock()
+	c.mu.RLock()
+	_, ok := c.files[key]
+	ok = ok || c.closed
+	c.mu.RUnlock()
 	if ok {
 		return nil
 	}
-	fd, err := p.ask(w)
+	fd, err := c.requestFD(key)
 	if err != nil {
 		return err
 	}
-	if w.direct {
-		_, _ = unix.FcntlInt(uintptr(fd), unix.F_SETFL, unix.O_DIRECT) // where there is no such thing, it is read as the other one
+	if key.direct {
+		_, _ = unix.FcntlInt(uintptr(fd), unix.F_SETFL, unix.O_DIRECT) // if unsupported, reads stay buffered
 	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	for old, fd := range p.files {
-		if len(p.files) < fileMost {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for old, fd := range c.files {
+		if len(c.files) < maxOpenFiles {
 			break
 		}
 		_ = unix.Close(fd)
-		delete(p.files, old)
+		delete(c.files, old)
 	}
-	p.files[w] = fd
+	c.files[key] = fd
 	return nil
 }
 
-// Read fills b from byte off of a chunk, of which the node told at the given time where it lies. It returns the bytes read, fewer than
-// len(b) when the chunk ends before. After an error b holds anything, and the node has to be asked.
+// Read fills b from byte offset off of a chunk, given the location and stamp returned by the node.
+// It returns the number of bytes read, which is less than len(b) only at the end of the chunk.
+// After an error, such as [ErrStale] or [ErrDisconnected], the contents of b are undefined and the
+// caller must fall back to RPC.
 //
-// With once, nobody is expected to read it again: long runs then go past the kernel's memory.
-func (p *Peer) Read(t placement.TargetID, id chunkstore.ID, told Stamp, l *chunkstore.Location, b []byte, off int64, once bool) (int, error) {
-	p.mu.RLock()
-	defer p.mu.RUnlock()
-	if p.gone {
+// If once is set, the data is not expected to be read again, and large runs bypass the page cache.
+func (c *Peer) Read(t placement.TargetID, id chunkstore.ID, stamp Stamp, l *chunkstore.Location, b []byte, off int64, once bool) (int, error) {
+	c.mu.RLock()
+	defer c.mu.RUnlock()
+	if c.closed {
 		return 0, ErrGone
 	}
-	// What is true now is what the reader gets: later changes of the chunk show in the stamp before they touch its sectors.
-	if sinceBoot(time.Now()) >= p.board.until.Load() || p.board.Stamp(id) != told {
-		return 0, cmp.Or(p.alive(), ErrOutdated)
+	// Check the stamp before and after reading, as with a seqlock. The node changes it before it
+	// reuses the chunk's sectors.
+	if monotonicNanos(time.Now()) >= c.shared.leaseExpiry.Load() || c.shared.Stamp(id) != stamp {
+		return 0, cmp.Or(c.checkAlive(), ErrOutdated)
 	}
 	b = b[:max(0, min(int64(len(b)), l.Length-off))]
-	if err := p.read(t, l, b, off, once); err != nil {
+	if err := c.readRuns(t, l, b, off, once); err != nil {
 		return 0, err
 	}
-	if p.gone || p.board.Stamp(id) != told {
+	if c.closed || c.shared.Stamp(id) != stamp {
 		return 0, ErrOutdated
 	}
-	return len(b), p.alive() // or another process may have changed the files meanwhile
+	return len(b), c.checkAlive() // a restarted node may have modified the files
 }
 
-// Fetch has the kernel read a part of a chunk into its memory, as far as it has to come from the disk, and does not wait for that. Data that
-// lies close together there is fetched with what is between, since writers who took turns leave no order but a rough one.
-func (p *Peer) Fetch(t placement.TargetID, l *chunkstore.Location, off, end int64) {
-	p.mu.RLock()
-	defer p.mu.RUnlock()
-	if p.gone {
+// Prefetch starts asynchronous readahead of the chunk's bytes [off, end) into the page cache.
+// Nearby runs are merged, including the gaps, because interleaved writers leave data only roughly
+// in order on disk.
+func (c *Peer) Fetch(t placement.TargetID, l *chunkstore.Location, off, end int64) {
+	c.mu.RLock()
+	defer c.mu.RUnlock()
+	if c.closed {
 		return
 	}
 	var file uint32
-	var from, to int64 // sectors of the file
+	var from, to int64 // sector range within the file
 	advise := func() {
-		if fd, err := p.file(want{target: uint32(t), file: file}); err == nil && from < to {
-			_ = unix.Fadvise(fd, from*sector, (to-from)*sector, unix.FADV_WILLNEED) // advice
+		if fd, err := c.getFD(fileKey{target: uint32(t), file: file}); err == nil && from < to {
+			_ = unix.Fadvise(fd, from*sector, (to-from)*sector, unix.FADV_WILLNEED) // best effort
 		}
 	}
 	for i := range l.Runs {
@@ -241,7 +250,7 @@ func (p *Peer) Fetch(t placement.TargetID, l *chunkstore.Location, off, end int6
 			continue
 		}
 		begin := int64(r.Sector) + first - int64(r.First)
-		if r.File != file || begin < from-closeSectors || begin > to+closeSectors {
+		if r.File != file || begin < from-maxGapSectors || begin > to+maxGapSectors {
 			advise()
 			file, from, to = r.File, begin, begin
 		}
@@ -250,14 +259,14 @@ func (p *Peer) Fetch(t placement.TargetID, l *chunkstore.Location, off, end int6
 	advise()
 }
 
-const closeSectors = 64
+const maxGapSectors = 64
 
-// alive returns an error when the node's process has ended.
-func (p *Peer) alive() error {
-	ended := []unix.PollFd{{Fd: int32(p.conn), Events: unix.POLLRDHUP}}
-	n, err := unix.Poll(ended, 0)
+// checkAlive returns ErrDisconnected if the connection has closed, as it does when the node exits.
+func (c *Peer) checkAlive() error {
+	fds := []unix.PollFd{{Fd: int32(c.conn), Events: unix.POLLRDHUP}}
+	n, err := unix.Poll(fds, 0)
 	for errors.Is(err, unix.EINTR) {
-		n, err = unix.Poll(ended, 0)
+		n, err = unix.Poll(fds, 0)
 	}
 	if n == 0 && err == nil {
 		return nil
@@ -265,7 +274,7 @@ func (p *Peer) alive() error {
 	return ErrGone
 }
 
-func (p *Peer) read(t placement.TargetID, l *chunkstore.Location, b []byte, off int64, once bool) error {
+func (c *Peer) readRuns(t placement.TargetID, l *chunkstore.Location, b []byte, off int64, once bool) error {
 	edges := bufpool.Get(2 * sector)
 	defer edges.Release()
 	end, at, sums := off+int64(len(b)), off, 0
@@ -276,8 +285,8 @@ func (p *Peer) read(t placement.TargetID, l *chunkstore.Location, b []byte, off 
 			if hole := first*sector - at; hole > 0 {
 				clear(b[at-off : at-off+hole])
 			}
-			w := want{uint32(t), r.File, once && (last-first)*sector >= DirectBytes && aligned(b, off)}
-			if err := p.readRun(w, l, r, sums-int(r.First), b, off, first, last, edges.B); err != nil {
+			key := fileKey{uint32(t), r.File, once && (last-first)*sector >= DirectBytes && isAligned(b, off)}
+			if err := c.readRun(key, l, r, sums-int(r.First), b, off, first, last, edges.B); err != nil {
 				return err
 			}
 			at = min(last*sector, end)
@@ -288,26 +297,28 @@ func (p *Peer) read(t placement.TargetID, l *chunkstore.Location, b []byte, off 
 	return nil
 }
 
-// aligned reports whether a disk can put sectors into b, which is to hold the bytes from off on.
-func aligned(b []byte, off int64) bool {
+// isAligned reports whether b, holding the chunk's bytes from off, is suitably aligned for direct
+// I/O.
+func isAligned(b []byte, off int64) bool {
 	return (uintptr(unsafe.Pointer(unsafe.SliceData(b)))-uintptr(off))%sector == 0
 }
 
-// readRun reads the sectors from first to last of a run. The checksum of a sector is that many places behind its number.
-func (p *Peer) readRun(w want, l *chunkstore.Location, r *chunkstore.Run, sums int, b []byte, off, first, last int64, edges []byte) error {
+// readRun reads and verifies the sectors [first, last) of a run. The checksum of chunk sector i is
+// l.Sum(sumBase+i).
+func (c *Peer) readRun(key fileKey, l *chunkstore.Location, r *chunkstore.Run, sumBase int, b []byte, off, first, last int64, edges []byte) error {
 	fd, err := -1, error(nil)
 	if r.File != chunkstore.NoFile {
-		if fd, err = p.file(w); err != nil {
+		if fd, err = c.getFD(key); err != nil {
 			return err
 		}
 	}
 	end := off + int64(len(b))
 	for from := first; from < last; {
 		to := min(from+stride/sector, last)
-		if w.direct {
+		if key.direct {
 			to = last
 		}
-		// The first and the last sector may have more than what is wanted.
+		// Partial first and last sectors are read into edges.
 		var parts [3][]byte
 		list, lo, hi := parts[:0], from*sector, to*sector
 		head, tail := lo < off, false
@@ -326,19 +337,19 @@ func (p *Peer) readRun(w want, l *chunkstore.Location, r *chunkstore.Run, sums i
 		switch at, n := (int64(r.Sector)+from-int64(r.First))*sector, (to-from)*sector; {
 		case fd < 0:
 			clear(list[0][copy(list[0], r.Page):])
-		case w.direct:
-			err = readAll(fd, list, at, n)
+		case key.direct:
+			err = readFull(fd, list, at, n)
 		default:
-			err = readCached(fd, list, at, n, (last-from)*sector)
+			err = readBuffered(fd, list, at, n, (last-from)*sector)
 		}
 		if err != nil {
 			return err
 		}
-		i := int(from) + sums
+		i := int(from) + sumBase
 		for _, part := range list {
 			for ; len(part) > 0; part = part[sector:] {
 				if crc32.Checksum(part[:sector], castagnoli) != l.Sum(i) {
-					return errDamaged // the node knows what to do
+					return errCorrupt // the RPC fallback detects it too and triggers repair
 				}
 				i++
 			}
@@ -354,42 +365,45 @@ func (p *Peer) readRun(w want, l *chunkstore.Location, r *chunkstore.Run, sums i
 	return nil
 }
 
-// readCached fills list with n bytes. When they are not in memory, the kernel is told that all of the range of that length is wanted.
-func readCached(fd int, list [][]byte, off, n, all int64) error {
-	if all >= hugeBytes && lacks(fd, off, n) && fetchHuge(fd, off, all) == nil { // before any read, which would have small pages fetched
-		return readAll(fd, list, off, n)
+// readBuffered reads n bytes into list through the page cache. On a miss it starts readahead for
+// total bytes.
+func readBuffered(fd int, list [][]byte, off, n, total int64) error {
+	// This must precede any read, which would populate the range with small pages.
+	if total >= minHugeBytes && isUncached(fd, off, n) && populateHuge(fd, off, total) == nil {
+		return readFull(fd, list, off, n)
 	}
 	got, err := unix.Preadv2(fd, list, off, unix.RWF_NOWAIT)
 	if int64(got) == n && err == nil {
 		return nil
 	}
-	if all < hugeBytes || errors.Is(err, unix.EOPNOTSUPP) || fetchHuge(fd, off, all) != nil {
-		_ = unix.Fadvise(fd, off, all, unix.FADV_WILLNEED) // advice
+	if total < minHugeBytes || errors.Is(err, unix.EOPNOTSUPP) || populateHuge(fd, off, total) != nil {
+		_ = unix.Fadvise(fd, off, total, unix.FADV_WILLNEED) // best effort
 	}
-	return readAll(fd, list, off, n)
+	return readFull(fd, list, off, n)
 }
 
-func readAll(fd int, list [][]byte, off, n int64) error {
+func readFull(fd int, list [][]byte, off, n int64) error {
 	got, err := unix.Preadv(fd, list, off)
 	if err == nil && int64(got) < n {
-		err = errDamaged
+		err = errCorrupt
 	}
 	return err
 }
 
-// lacks reports whether the kernel says that it does not have all of a range in its memory. Before Linux 6.5 it says nothing.
-func lacks(fd int, off, n int64) bool {
-	var has unix.Cachestat_t
-	err := unix.Cachestat(uint(fd), &unix.CachestatRange{Off: uint64(off), Len: uint64(n)}, &has, 0)
-	return err == nil && int64(has.Cache)*int64(os.Getpagesize()) < n
+// isUncached reports whether part of a range is known to be missing from the page cache. It always
+// returns false before Linux 6.5, which added cachestat.
+func isUncached(fd int, off, n int64) bool {
+	var stat unix.Cachestat_t
+	err := unix.Cachestat(uint(fd), &unix.CachestatRange{Off: uint64(off), Len: uint64(n)}, &stat, 0)
+	return err == nil && int64(stat.Cache)*int64(os.Getpagesize()) < n
 }
 
-// hugeBytes is the least that is worth the 2 MiB around it.
-const hugeBytes = 1 << 20
+// minHugeBytes is the smallest read that justifies loading the surrounding 2 MiB huge page.
+const minHugeBytes = 1 << 20
 
-// fetchHuge brings a range into the kernel's memory, in huge pages where the file system has them: they are faster to copy from than the small ones
-// which advice gets.
-func fetchHuge(fd int, off, n int64) error {
+// populateHuge loads a range into the page cache, using huge pages if the file system supports
+// them. They are faster to copy from than the small pages that fadvise produces.
+func populateHuge(fd int, off, n int64) error {
 	m, err := unix.Mmap(fd, off, int(n), unix.PROT_READ, unix.MAP_SHARED)
 	if err != nil {
 		return err

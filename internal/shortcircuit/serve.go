@@ -17,32 +17,33 @@ import (
 )
 
 const (
-	route     = "unix"
-	wantBytes = 8
-	giveTime  = 5 * time.Second // for one answer
+	route        = "unix"
+	requestBytes = 8
+	writeTimeout = 5 * time.Second // per response
 )
 
-// want is a file of a target.
-type want struct {
+// fileKey identifies a data file of a target.
+type fileKey struct {
 	target, file uint32
-	direct       bool // past the page cache, which the client sees to
+	direct       bool // client side only: set O_DIRECT on the descriptor
 }
 
-// wantBoard asks for the board instead.
-var wantBoard = want{target: ^uint32(0), file: ^uint32(0)}
+// sharedStateKey requests the shared memory instead of a data file.
+var sharedStateKey = fileKey{target: ^uint32(0), file: ^uint32(0)}
 
-// address returns where a node with the given instance listens: a name that only processes of the same machine and network namespace
-// can reach, and that goes with the node.
-func address(instance uint64) *net.UnixAddr {
+// socketAddr returns a node's abstract socket address. It is reachable only within the same network
+// namespace and disappears when the node exits.
+func socketAddr(instance uint64) *net.UnixAddr {
 	return &net.UnixAddr{Name: fmt.Sprintf("@benchfs-%016x", instance), Net: "unix"}
 }
 
-// Serve gives the board and data files to clients that run as the node's user or as root, who could read them anyway. It returns when ctx
-// ends. open returns a file that Serve closes. Connections and the files given are counted in set, as the route unix.
-func Serve(ctx context.Context, instance uint64, b *Board, set *zones.Set, open func(t placement.TargetID, file uint32) (*os.File, error)) error {
-	l, err := net.ListenUnix("unix", address(instance))
+// Serve passes descriptors for the shared memory and the data files to local clients until ctx is
+// done. It accepts only root and the node's own user, who could read the files anyway. Serve closes
+// the files that open returns. Connections and requests are counted in set under the route "unix".
+func Serve(ctx context.Context, instance uint64, shared *Board, set *zones.Set, open func(t placement.TargetID, file uint32) (*os.File, error)) error {
+	l, err := net.ListenUnix("unix", socketAddr(instance))
 	if err != nil {
-		return fmt.Errorf("listen for clients on this machine: %w", err)
+		return fmt.Errorf("listen for short-circuit clients: %w", err)
 	}
 	var clients sync.WaitGroup
 	defer clients.Wait()
@@ -52,7 +53,7 @@ func Serve(ctx context.Context, instance uint64, b *Board, set *zones.Set, open 
 		if ctx.Err() != nil {
 			return nil
 		}
-		if err != nil { // as with too many open files
+		if err != nil { // back off, for example after EMFILE
 			select {
 			case <-ctx.Done():
 			case <-time.After(time.Second):
@@ -62,19 +63,19 @@ func Serve(ctx context.Context, instance uint64, b *Board, set *zones.Set, open 
 		clients.Go(func() {
 			defer context.AfterFunc(ctx, func() { _ = c.Close() })()
 			defer func() { _ = c.Close() }()
-			if !trusted(c) {
+			if !isTrusted(c) {
 				set.Refuse(route, "local", "another user")
 				return
 			}
-			counted := set.Connect(route, "local", "")
-			defer counted.Close("")
-			give(c, b, open, func(r zones.Request) { counted.Done(set.Zone(zones.Servers, route), r) })
+			stats := set.Connect(route, "local", "")
+			defer stats.Close("")
+			serveConn(c, shared, open, func(r zones.Request) { stats.Done(set.Zone(zones.Servers, route), r) })
 		})
 	}
 }
 
-// trusted reports whether the other end may read the node's files.
-func trusted(c *net.UnixConn) bool {
+// isTrusted reports whether the peer runs as root or as the node's user.
+func isTrusted(c *net.UnixConn) bool {
 	raw, err := c.SyscallConn()
 	if err != nil {
 		return false
@@ -86,26 +87,26 @@ func trusted(c *net.UnixConn) bool {
 	return peer.Uid == 0 || int(peer.Uid) == os.Geteuid()
 }
 
-// give answers with one file after the other until the client has gone.
-func give(c *net.UnixConn, b *Board, open func(placement.TargetID, uint32) (*os.File, error), done func(zones.Request)) {
-	var buf [wantBytes]byte
+// serveConn handles descriptor requests until the client disconnects or a request fails.
+func serveConn(c *net.UnixConn, shared *Board, open func(placement.TargetID, uint32) (*os.File, error), done func(zones.Request)) {
+	var buf [requestBytes]byte
 	for {
 		if _, err := io.ReadFull(c, buf[:]); err != nil {
 			return
 		}
-		w := want{target: binary.LittleEndian.Uint32(buf[:]), file: binary.LittleEndian.Uint32(buf[4:])}
-		begun := time.Now()
-		f, err := b.file, error(nil)
-		if w != wantBoard {
-			if f, err = open(placement.TargetID(w.target), w.file); err != nil {
-				done(zones.Request{In: wantBytes, Class: zones.Client, Elapsed: time.Since(begun)})
+		key := fileKey{target: binary.LittleEndian.Uint32(buf[:]), file: binary.LittleEndian.Uint32(buf[4:])}
+		start := time.Now()
+		f, err := shared.file, error(nil)
+		if key != sharedStateKey {
+			if f, err = open(placement.TargetID(key.target), key.file); err != nil {
+				done(zones.Request{In: requestBytes, Class: zones.Client, Elapsed: time.Since(start)})
 				return
 			}
 		}
-		_ = c.SetWriteDeadline(time.Now().Add(giveTime))
+		_ = c.SetWriteDeadline(time.Now().Add(writeTimeout))
 		_, _, err = c.WriteMsgUnix([]byte{0}, unix.UnixRights(int(f.Fd())), nil)
-		done(zones.Request{In: wantBytes, Out: 1, Elapsed: time.Since(begun)})
-		if f != b.file {
+		done(zones.Request{In: requestBytes, Out: 1, Elapsed: time.Since(start)})
+		if f != shared.file {
 			_ = f.Close()
 		}
 		if err != nil {

@@ -22,18 +22,18 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
-// node is a store whose files are given to clients on this machine.
+// node is a store that serves short-circuit reads.
 type node struct {
 	*extent.Store
-	board    *shortcircuit.Board
+	shared   *shortcircuit.Board
 	instance uint64
-	asked    chan chan struct{} // the node has been asked for a file of target slow, and answers when the channel is closed
-	end      func()
+	blocked  chan chan struct{} // receives a channel per request for slowTarget; closing it lets the node respond
+	stop     func()
 }
 
-const slow placement.TargetID = 2
+const slowTarget placement.TargetID = 2
 
-func serve(t testing.TB) *node {
+func startNode(t testing.TB) *node {
 	t.Helper()
 	instance := rand.Uint64()
 	b, err := shortcircuit.NewBoard()
@@ -46,25 +46,25 @@ func serve(t testing.TB) *node {
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
-	n := &node{Store: s, board: b, instance: instance, asked: make(chan chan struct{})}
+	n := &node{Store: s, shared: b, instance: instance, blocked: make(chan chan struct{})}
 	go func() {
 		done <- shortcircuit.Serve(ctx, instance, b, zones.New(1), func(t placement.TargetID, file uint32) (*os.File, error) {
-			if t == slow {
-				answer := make(chan struct{})
-				n.asked <- answer
-				<-answer
+			if t == slowTarget {
+				response := make(chan struct{})
+				n.blocked <- response
+				<-response
 			}
 			return s.OpenFile(file)
 		})
 	}()
-	n.end = func() {
+	n.stop = func() {
 		cancel()
 		if err := errors.Join(<-done, s.Close(), b.Close()); err != nil {
 			t.Error(err)
 		}
-		n.end = func() {}
+		n.stop = func() {}
 	}
-	t.Cleanup(func() { n.end() })
+	t.Cleanup(func() { n.stop() })
 	b.Extend(time.Now().Add(time.Hour))
 	return n
 }
@@ -76,30 +76,30 @@ func dial(t testing.TB, instance uint64) *shortcircuit.Peer {
 			t.Cleanup(p.Close)
 			return p
 		}
-		time.Sleep(10 * time.Millisecond) // until it listens
+		time.Sleep(10 * time.Millisecond) // wait for the listener
 	}
-	t.Fatal("no connection to the node")
+	t.Fatal("cannot connect to the node")
 	return nil
 }
 
-// read reads by the short cut what the store says now.
+// read locates a chunk and does a short-circuit read.
 func (n *node) read(t testing.TB, p *shortcircuit.Peer, id chunkstore.ID, b []byte, off int64) int {
 	t.Helper()
-	told := n.board.Stamp(id)
-	l, err := n.Locate(id, 0, chunkstore.LengthMax)
+	stamp := n.shared.Stamp(id)
+	l, err := n.Locate(id, 0, chunkstore.MaxLength)
 	if err != nil {
 		t.Fatal(err)
 	}
-	got, err := p.Read(1, id, told, l, b, off, false)
+	got, err := p.Read(1, id, stamp, l, b, off, false)
 	if err != nil {
 		t.Fatal(err)
 	}
 	return got
 }
 
-func TestReadsWhatTheStoreHas(t *testing.T) {
+func TestReadMatchesStore(t *testing.T) {
 	t.Parallel()
-	n, rnd, ctx := serve(t), rand.New(rand.NewPCG(3, 4)), t.Context()
+	n, rnd, ctx := startNode(t), rand.New(rand.NewPCG(3, 4)), t.Context()
 	p := dial(t, n.instance)
 	id := chunkstore.ID{Ino: 7, Index: 1}
 	for i := range 400 {
@@ -124,15 +124,15 @@ func TestReadsWhatTheStoreHas(t *testing.T) {
 				t.Fatal(err)
 			}
 			if k := n.read(t, p, id, got, off); k != m || !bytes.Equal(got[:k], want[:m]) {
-				t.Fatalf("change %d: %d bytes from %d of %d asked, want %d; equal: %t", i, k, off, len(want), m, bytes.Equal(got[:k], want[:m]))
+				t.Fatalf("mutation %d: read %d bytes at %d (%d requested), want %d; equal: %t", i, k, off, len(want), m, bytes.Equal(got[:k], want[:m]))
 			}
 		}
 	}
 }
 
-func TestReadsNothingThatHasChanged(t *testing.T) {
+func TestReadRejectsStaleLocation(t *testing.T) {
 	t.Parallel()
-	n, ctx := serve(t), t.Context()
+	n, ctx := startNode(t), t.Context()
 	p := dial(t, n.instance)
 	id, b := chunkstore.ID{Ino: 7}, make([]byte, 8192)
 	write := func() {
@@ -148,71 +148,71 @@ func TestReadsNothingThatHasChanged(t *testing.T) {
 		want   error
 	}{
 		{"write", write, shortcircuit.ErrOutdated},
-		{"cluster map", func() { n.board.Follow(9) }, shortcircuit.ErrOutdated},
-		{"lease", func() { n.board.Extend(time.Now()) }, shortcircuit.ErrOutdated},
-		{"end", func() { n.end() }, shortcircuit.ErrGone},
+		{"cluster map", func() { n.shared.Follow(9) }, shortcircuit.ErrOutdated},
+		{"lease", func() { n.shared.Extend(time.Now()) }, shortcircuit.ErrOutdated},
+		{"end", func() { n.stop() }, shortcircuit.ErrGone},
 	} {
-		told := n.board.Stamp(id)
+		stamp := n.shared.Stamp(id)
 		l, err := n.Locate(id, 0, 8192)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := p.Read(1, id, told, l, b, 0, false); err != nil && x.name != "end" {
+		if _, err := p.Read(1, id, stamp, l, b, 0, false); err != nil && x.name != "end" {
 			t.Errorf("before %s: %v", x.name, err)
 		}
 		x.change()
-		if _, err := p.Read(1, id, told, l, b, 0, false); !errors.Is(err, x.want) {
+		if _, err := p.Read(1, id, stamp, l, b, 0, false); !errors.Is(err, x.want) {
 			t.Errorf("after %s: %v", x.name, err)
 		}
 	}
 }
 
-// TestNodeThatHangs asks for a file, which comes too late.
-func TestNodeThatHangs(t *testing.T) {
+// TestHungNode lets a descriptor request time out.
+func TestHungNode(t *testing.T) {
 	t.Parallel()
-	n := serve(t)
+	n := startNode(t)
 	p := dial(t, n.instance)
 	id, b := chunkstore.ID{Ino: 7}, make([]byte, 8192)
 	if err := n.WriteAt(t.Context(), id, chunkstore.Stamp{Version: 1}, b, 0); err != nil {
 		t.Fatal(err)
 	}
-	told := n.board.Stamp(id)
+	stamp := n.shared.Stamp(id)
 	l, err := n.Locate(id, 0, 8192)
 	if err != nil {
 		t.Fatal(err)
 	}
 	read := func(p *shortcircuit.Peer, of placement.TargetID) error {
-		_, err := p.Read(of, id, told, l, make([]byte, 8192), 0, false)
+		_, err := p.Read(of, id, stamp, l, make([]byte, 8192), 0, false)
 		return err
 	}
 	if err := read(p, 1); err != nil {
 		t.Fatal(err)
 	}
 	late := make(chan error, 1)
-	go func() { late <- read(p, slow) }()
-	answer := <-n.asked
+	go func() { late <- read(p, slowTarget) }()
+	response := <-n.blocked
 	if err := read(p, 1); err != nil {
-		t.Errorf("read of a file that is there: %v", err)
+		t.Errorf("read with a cached descriptor: %v", err)
 	}
 	select {
 	case err := <-late:
-		t.Errorf("readers of other files wait for the node too: %v", err)
+		t.Errorf("pending request blocked reads of other files: %v", err)
 		late <- err
 	default:
 	}
 	if err := <-late; !errors.Is(err, shortcircuit.ErrGone) {
-		t.Errorf("the file that does not come: %v", err)
+		t.Errorf("timed-out read: %v, want a disconnect", err)
 	}
-	close(answer)
+	close(response)
 	if err := read(p, 1); !errors.Is(err, shortcircuit.ErrGone) {
-		t.Errorf("where an answer is out of turn: %v", err)
+		t.Errorf("read after a late response: %v, want a disconnect", err)
 	}
 	if err := read(dial(t, n.instance), 1); err != nil {
-		t.Errorf("a new connection: %v", err)
+		t.Errorf("read on a new connection: %v", err)
 	}
 }
 
-// TestImpostor takes the place of a node that does not run.
+// TestImpostor binds the socket name of a node that is not running.
 func TestImpostor(t *testing.T) {
 	t.Parallel()
 	instance := rand.Uint64()
@@ -241,10 +241,10 @@ func TestImpostor(t *testing.T) {
 	}()
 	if p, err := shortcircuit.Dial(instance); err == nil {
 		p.Close()
-		t.Error("memory that can shrink was taken for a node's")
+		t.Error("Dial accepted unsealed shared memory")
 	}
-	// What the real node tells by its other connections holds for its own memory alone.
-	n := serve(t)
+	// A stamp is valid only against the shared memory of the node that issued it.
+	n := startNode(t)
 	id := chunkstore.ID{Ino: 7}
 	if err := n.WriteAt(t.Context(), id, chunkstore.Stamp{Version: 1}, make([]byte, 4096), 0); err != nil {
 		t.Fatal(err)
@@ -253,17 +253,18 @@ func TestImpostor(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	told := n.board.Stamp(id)
-	told.Key++
-	if _, err := dial(t, n.instance).Read(1, id, told, at, make([]byte, 4096), 0, false); !errors.Is(err, shortcircuit.ErrOutdated) {
-		t.Errorf("told by another process: %v", err)
+	stamp := n.shared.Stamp(id)
+	stamp.Key++
+	if _, err := dial(t, n.instance).Read(1, id, stamp, at, make([]byte, 4096), 0, false); !errors.Is(err, shortcircuit.ErrOutdated) {
+		t.Errorf("read with another process's stamp: %v, want a stale location", err)
 	}
 }
 
-// What is read once goes past the kernel's memory, at any offset, is checked all the same, and has what only that memory had so far.
-func TestReadsOnce(t *testing.T) {
+// Direct reads must work at any offset, verify checksums, and see data that is still dirty in the
+// page cache.
+func TestDirectRead(t *testing.T) {
 	t.Parallel()
-	n, id := serve(t), chunkstore.ID{Ino: 7}
+	n, id := startNode(t), chunkstore.ID{Ino: 7}
 	p, want, buf := dial(t, n.instance), make([]byte, 4<<20), bufpool.Get(4<<20)
 	defer buf.Release()
 	_, _ = rand.NewChaCha8([32]byte{}).Read(want)
@@ -272,30 +273,30 @@ func TestReadsOnce(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	told := n.board.Stamp(id)
-	l, err := n.Locate(id, 0, chunkstore.LengthMax)
+	stamp := n.shared.Stamp(id)
+	l, err := n.Locate(id, 0, chunkstore.MaxLength)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, x := range []struct{ at, off, n int }{{0, 0, 4 << 20}, {5, 5, 3 << 20}, {0, 4096, 3<<20 + 1}, {1, 0, 3 << 20}} {
 		got := buf.B[x.at:][:x.n]
 		clear(got)
-		if k, err := p.Read(1, id, told, l, got, int64(x.off), true); err != nil || !bytes.Equal(got[:k], want[x.off:][:x.n]) {
+		if k, err := p.Read(1, id, stamp, l, got, int64(x.off), true); err != nil || !bytes.Equal(got[:k], want[x.off:][:x.n]) {
 			t.Errorf("%+v: %d bytes, %v", x, k, err)
 		}
 	}
 	l.Sums[len(l.Sums)-1]++
-	if _, err := p.Read(1, id, told, l, buf.B, 0, true); err == nil {
-		t.Error("a sector with another checksum was returned")
+	if _, err := p.Read(1, id, stamp, l, buf.B, 0, true); err == nil {
+		t.Error("Read did not detect a checksum mismatch")
 	}
 }
 
-func TestAsked(t *testing.T) {
-	b, id := serve(t).board, chunkstore.ID{Ino: 7}
+func TestRecordRead(t *testing.T) {
+	b, id := startNode(t).shared, chunkstore.ID{Ino: 7}
 	for _, change := range []func(){func() {}, func() { b.Changed(id) }, b.Forget} {
 		change()
 		if first, second := b.Asked(id, 0), b.Asked(id, 0); first || !second {
-			t.Errorf("asked before: %t, then %t", first, second)
+			t.Errorf("RecordRead = %t, then %t, want false, then true", first, second)
 		}
 	}
 }

@@ -21,36 +21,37 @@ const (
 	rounds     = 16
 )
 
-// A way brings a client's data into memory of the node, which it returns.
-type way func(p []byte) ([]byte, error)
+// writePath copies a client's data into the node's memory and returns that memory.
+type writePath func(p []byte) ([]byte, error)
 
-// BenchmarkWriteWays says what writes through shared memory would gain: it has the least that either way must do, and no calls.
-func BenchmarkWriteWays(b *testing.B) {
-	b.Run("socket", func(b *testing.B) { writeBy(b, bySocket) })
-	b.Run("shared", func(b *testing.B) { writeBy(b, bySharedMemory) })
+// BenchmarkWritePaths estimates the benefit of writing through shared memory instead of a socket.
+// Both paths do the minimum work, without RPC overhead.
+func BenchmarkWritePaths(b *testing.B) {
+	b.Run("socket", func(b *testing.B) { benchmarkWrites(b, newSocketPath) })
+	b.Run("shared", func(b *testing.B) { benchmarkWrites(b, newSharedMemoryPath) })
 }
 
-func writeBy(b *testing.B, open func(*testing.B) way) {
+func benchmarkWrites(b *testing.B, open func(*testing.B) writePath) {
 	f, err := os.OpenFile(filepath.Join(b.TempDir(), "data"), os.O_CREATE|os.O_WRONLY|unix.O_DIRECT, 0o600)
 	if err != nil {
 		b.Skip(err)
 	}
 	defer f.Close()
-	var ways [writers]way
-	for i := range ways {
-		ways[i] = open(b)
+	var paths [writers]writePath
+	for i := range paths {
+		paths[i] = open(b)
 	}
 	table := crc32.MakeTable(crc32.Castagnoli)
 	pass := func() {
 		var all errgroup.Group
-		for i, carry := range ways {
+		for i, send := range paths {
 			all.Go(func() (err error) {
 				data := bufpool.Get(writeBytes)
 				defer data.Release()
 				var p []byte
 				for r := 0; r < rounds && err == nil; r++ {
-					clear(data.B) // as a program fills it
-					if p, err = carry(data.B); err == nil {
+					clear(data.B) // simulate the application filling the buffer
+					if p, err = send(data.B); err == nil {
 						crc32.Checksum(p, table)
 						_, err = f.WriteAt(p, int64(r*writers+i)*writeBytes)
 					}
@@ -62,14 +63,14 @@ func writeBy(b *testing.B, open func(*testing.B) way) {
 			b.Fatal(err)
 		}
 	}
-	pass() // makes the file
+	pass() // allocate the file
 	b.SetBytes(writers * rounds * writeBytes)
 	for b.Loop() {
 		pass()
 	}
 }
 
-func bySocket(b *testing.B) way {
+func newSocketPath(b *testing.B) writePath {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		b.Fatal(err)
@@ -93,13 +94,13 @@ func bySocket(b *testing.B) way {
 	}
 }
 
-func bySharedMemory(b *testing.B) way {
+func newSharedMemoryPath(b *testing.B) writePath {
 	m, err := unix.Mmap(-1, 0, writeBytes, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_ANON|unix.MAP_SHARED)
 	if err != nil {
 		b.Fatal(err)
 	}
 	b.Cleanup(func() { _ = unix.Munmap(m) })
 	clear(m)
-	_ = unix.Madvise(m, unix.MADV_COLLAPSE) // huge pages, as the arena has, where the kernel can
+	_ = unix.Madvise(m, unix.MADV_COLLAPSE) // use huge pages if possible, like bufpool
 	return func(p []byte) ([]byte, error) { return m[:copy(m, p)], nil }
 }

@@ -109,13 +109,13 @@ func TestDamagedIndex(t *testing.T) {
 			if replicas == 1 {
 				wait(t, "reason why the node leaves its directory alone", func() bool { // the leader may be new, and hear of it soon
 					status, _, _ := c.Try("cluster", "status")
-					return strings.Contains(status, "damaged at byte 0") && strings.Contains(status, "only copy")
+					return strings.Contains(status, "corrupt at byte 0") && strings.Contains(status, "only copy")
 				})
 				return
 			}
 			c.Run("cluster", "rebalance") // returns when all copies are there
 			c.Run("fsck")
-			if status := c.Status(); strings.Contains(status, "damaged") {
+			if status := c.Status(); strings.Contains(status, "corrupt") {
 				t.Errorf("the directory is not in use again:\n%s", status)
 			}
 		})
