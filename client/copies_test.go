@@ -15,34 +15,35 @@ import (
 	"github.com/benchfs/benchfs/transport/tcp"
 )
 
-// sluggish is a transport over which data comes late: all that one node sends as long as slow is set, and once from any.
-type sluggish struct {
+// slowTransport delays data frames: all frames from addr while slow is set, and one frame from any
+// node after once is set.
+type slowTransport struct {
 	transport.Transport
 	addr string
 	slow *atomic.Bool
 	once *atomic.Bool
 }
 
-const lateness = 200 * time.Millisecond
+const slowDelay = 200 * time.Millisecond
 
-func (s sluggish) Dial(ctx context.Context, addr string) (transport.Conn, error) {
+func (s slowTransport) Dial(ctx context.Context, addr string) (transport.Conn, error) {
 	c, err := s.Transport.Dial(ctx, addr)
 	if err != nil {
 		return nil, err
 	}
-	return sluggishConn{c, s, addr == s.addr}, nil
+	return slowConn{c, s, addr == s.addr}, nil
 }
 
-type sluggishConn struct {
+type slowConn struct {
 	transport.Conn
-	sluggish
-	here bool
+	slowTransport
+	toSlowNode bool
 }
 
-func (c sluggishConn) Recv(place transport.Place) (head, body []byte, err error) {
+func (c slowConn) Recv(place transport.Place) (head, body []byte, err error) {
 	head, body, err = c.Conn.Recv(place)
-	if len(body) > 0 && c.here && c.slow.Load() {
-		time.Sleep(lateness)
+	if len(body) > 0 && c.toSlowNode && c.slow.Load() {
+		time.Sleep(slowDelay)
 	}
 	if len(body) > 0 && c.once.CompareAndSwap(true, false) {
 		time.Sleep(time.Second)
@@ -50,13 +51,14 @@ func (c sluggishConn) Recv(place transport.Place) (head, body []byte, err error)
 	return head, body, err
 }
 
-// A late answer is asked for at another copy, and a node that has become slow costs its readers a few late answers, not one for each read.
-func TestReadsLeaveASlowNode(t *testing.T) {
+// A slow read is hedged, and a slow node delays only a few reads before the client avoids it.
+func TestReadsAvoidSlowNode(t *testing.T) {
 	nodes := startCluster(t, 3, func(c *config.Config) { c.Network.LocalReads = false })
 	slow, once, reg := new(atomic.Bool), new(atomic.Bool), prometheus.NewRegistry()
 	fsys, err := client.Dial(t.Context(), client.Config{
 		Servers: []string{nodes[0].cfg.Network.BindAddr}, Cred: &client.Cred{}, Umask: new(client.Mode), Log: logger(t), Registerer: reg,
-		Transport: sluggish{tcp.New(tcp.Config{}), nodes[2].cfg.Network.BindAddr, slow, once}, // not the one that founded the cluster and leads it
+		// The slow node is not the bootstrap node, which is the leader.
+		Transport: slowTransport{tcp.New(tcp.Config{}), nodes[2].cfg.Network.BindAddr, slow, once},
 	})
 	must(t, err)
 	t.Cleanup(func() { must(t, fsys.Close()) })
@@ -74,7 +76,7 @@ func TestReadsLeaveASlowNode(t *testing.T) {
 			if _, err := f.ReadAt(p, int64(i)*chunkBytes); err != nil || !bytes.Equal(p, want[i*chunkBytes:][:chunkBytes]) {
 				t.Fatalf("chunk %d: %v", i, err)
 			}
-			if time.Since(start) >= lateness {
+			if time.Since(start) >= slowDelay {
 				late++
 			}
 		}
@@ -83,17 +85,17 @@ func TestReadsLeaveASlowNode(t *testing.T) {
 	read()
 	once.Store(true)
 	read()
-	if hedged(t, reg) == 0 {
-		t.Error("a late read was not sent to another copy")
+	if countHedgedReads(t, reg) == 0 {
+		t.Error("slow read was not hedged")
 	}
 	slow.Store(true)
-	// A third of the chunks begin their chain there.
+	// The slow node is the chain head for a third of the chunks.
 	if late := read(); late > chunks/6 {
-		t.Errorf("%d of %d reads were late with one slow node", late, chunks)
+		t.Errorf("%d of %d reads were delayed by one slow node", late, chunks)
 	}
 }
 
-func hedged(t *testing.T, reg *prometheus.Registry) float64 {
+func countHedgedReads(t *testing.T, reg *prometheus.Registry) float64 {
 	t.Helper()
 	metrics, err := reg.Gather()
 	must(t, err)

@@ -5,7 +5,8 @@ import (
 	"os"
 )
 
-// ReadFrom writes what r has at the file's position, many parts at once. Data is on its way as soon as r has given it.
+// ReadFrom implements io.ReaderFrom. It copies r to the file at the current offset using concurrent
+// writes. Data is sent as soon as r returns it, without waiting for a buffer to fill.
 func (f *File) ReadFrom(r io.Reader) (int64, error) {
 	if f.h.Flags()&os.O_APPEND != 0 {
 		return io.Copy(struct{ io.Writer }{f}, r)
@@ -15,7 +16,7 @@ func (f *File) ReadFrom(r io.Reader) (int64, error) {
 	n, readErr, err := f.h.WriteFrom(f.ctx, r, f.pos)
 	f.pos += n
 	if err != nil {
-		return n, f.fail("write", err)
+		return n, f.wrapError("write", err)
 	}
 	return n, readErr
 }
@@ -25,11 +26,11 @@ func (f *File) ReadFrom(r io.Reader) (int64, error) {
 func (f *File) WriteTo(w io.Writer) (int64, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.ahead.Discard()
+	f.readahead.Discard()
 	n, err, writeErr := f.h.ReadInto(f.ctx, w, f.pos)
 	f.pos += n
 	if err != nil {
-		return n, f.fail("read", err)
+		return n, f.wrapError("read", err)
 	}
 	return n, writeErr
 }

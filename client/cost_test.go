@@ -23,7 +23,7 @@ import (
 	"github.com/benchfs/benchfs/transport/tcp"
 )
 
-// TestOneRoundTrip counts the calls for a path of which the client knows nothing, by their traces.
+// TestOneRoundTrip uses traces to check that an operation on an uncached path takes one RPC.
 func TestOneRoundTrip(t *testing.T) {
 	d := startNode(t)
 	must(t, d.dial(t).MkdirAll("a/b/c", 0o755))
@@ -33,7 +33,7 @@ func TestOneRoundTrip(t *testing.T) {
 	fsys, err := client.Dial(t.Context(), client.Config{Servers: []string{d.cfg.Network.BindAddr}, Cred: &client.Cred{}, Tracer: tracer})
 	must(t, err)
 	defer fsys.Close()
-	must(t, fsys.Mkdir("first", 0o755)) // which opens the session
+	must(t, fsys.Mkdir("first", 0o755)) // opens the session
 	for _, op := range []struct {
 		name string
 		do   func(*client.FS) (any, error)
@@ -53,20 +53,20 @@ func TestOneRoundTrip(t *testing.T) {
 			}
 		}
 		if len(calls) != 1 {
-			t.Errorf("%s has called %q, want one call", op.name, calls)
+			t.Errorf("%s issued RPCs %q, want exactly one", op.name, calls)
 		}
 	}
 }
 
-// TestNodeCopiesNothing looks whether file data leaves a node from the very memory that it has come to.
-func TestNodeCopiesNothing(t *testing.T) {
+// TestNodeZeroCopy checks that a node passes file data between network and disk in the same buffer.
+func TestNodeZeroCopy(t *testing.T) {
 	const size = 4 << 20
-	var w copyWatch
+	var w copyTracker
 	d := newDaemon(t, "node0", ports.Addr(t))
 	d.cfg.Storage.ChunkSize, d.cfg.Network.LocalReads = size, false
 	d.host.FS, d.host.Transport = watchedFS{vfs.OS, &w}, watchedTransport{tcp.New(tcp.Config{}), &w}
 	d.start(t)
-	d.await(t)
+	d.waitReady(t)
 	f, err := d.dial(t).OpenFile("f", os.O_CREATE|os.O_RDWR|os.O_SYNC, 0o644)
 	must(t, err)
 	defer f.Close()
@@ -79,27 +79,27 @@ func TestNodeCopiesNothing(t *testing.T) {
 		must(t, err)
 		w.mu.Lock()
 		if w.passed != size || w.copied != 0 {
-			t.Errorf("%s of %d bytes: %d were passed on as they came, %d copied", op.name, size, w.passed, w.copied)
+			t.Errorf("%s of %d bytes: %d zero-copy, %d copied", op.name, size, w.passed, w.copied)
 		}
 		w.arrived, w.passed, w.copied = nil, 0, 0
 		w.mu.Unlock()
 	}
 }
 
-// copyWatch is told of the memory that a node's data files and connections work on.
-type copyWatch struct {
+// copyTracker observes the buffers used by a node's data files and connections.
+type copyTracker struct {
 	mu             sync.Mutex
 	arrived        [][]byte
 	passed, copied int // bytes
 }
 
-func (w *copyWatch) arrives(p []byte) {
+func (w *copyTracker) recordInput(p []byte) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.arrived = append(w.arrived, p)
 }
 
-func (w *copyWatch) leaves(parts ...[]byte) {
+func (w *copyTracker) recordOutput(parts ...[]byte) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, p := range parts {
@@ -109,7 +109,7 @@ func (w *copyWatch) leaves(parts ...[]byte) {
 			}
 			if slices.ContainsFunc(w.arrived, holds) && slices.ContainsFunc(bufpool.Regions(), holds) {
 				w.passed += len(sector)
-			} else if sector[0] != 0 { // zeros prepare a file
+			} else if sector[0] != 0 { // ignore zeros written to preallocate a file
 				w.copied += len(sector)
 			}
 		}
@@ -119,41 +119,41 @@ func (w *copyWatch) leaves(parts ...[]byte) {
 type (
 	watchedFS struct {
 		vfs.FS
-		*copyWatch
+		*copyTracker
 	}
 	watchedFile struct {
 		vfs.File
-		*copyWatch
+		*copyTracker
 	}
 	watchedTransport struct {
 		transport.StreamTransport
-		*copyWatch
+		*copyTracker
 	}
 	watchedListener struct {
 		transport.StreamListener
-		*copyWatch
+		*copyTracker
 	}
 	watchedConn struct {
 		transport.Conn
-		*copyWatch
+		*copyTracker
 	}
 )
 
 func (w watchedFS) OpenFile(name string, flag int, perm fs.FileMode) (vfs.File, error) {
 	f, err := w.FS.OpenFile(name, flag, perm)
 	if err == nil && strings.HasPrefix(filepath.Base(name), "data-") {
-		f = watchedFile{f, w.copyWatch}
+		f = watchedFile{f, w.copyTracker}
 	}
 	return f, err
 }
 
 func (w watchedFile) ReadAt(p []byte, off int64) (int, error) {
-	w.arrives(p)
+	w.recordInput(p)
 	return w.File.ReadAt(p, off)
 }
 
 func (w watchedFile) WriteAt(p []byte, off int64) (int, error) {
-	w.leaves(p)
+	w.recordOutput(p)
 	return w.File.WriteAt(p, off)
 }
 
@@ -162,21 +162,21 @@ func (w watchedTransport) Listen(ctx context.Context, addr string) (transport.Li
 	if err != nil {
 		return nil, err
 	}
-	return watchedListener{l.(transport.StreamListener), w.copyWatch}, nil
+	return watchedListener{l.(transport.StreamListener), w.copyTracker}, nil
 }
 
 func (w watchedListener) Accept(ctx context.Context) (transport.Conn, error) {
 	c, err := w.StreamListener.Accept(ctx)
-	return watchedConn{c, w.copyWatch}, err
+	return watchedConn{c, w.copyTracker}, err
 }
 
 func (w watchedConn) Recv(place transport.Place) (head, body []byte, err error) {
 	head, body, err = w.Conn.Recv(place)
-	w.arrives(body)
+	w.recordInput(body)
 	return head, body, err
 }
 
 func (w watchedConn) Send(head []byte, body ...[]byte) error {
-	w.leaves(body...)
+	w.recordOutput(body...)
 	return w.Conn.Send(head, body...)
 }

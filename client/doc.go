@@ -1,7 +1,17 @@
-// Package client is BenchFS for programs: [FS] and [File] have the methods of package os, and [FS.FS] is an fs.FS.
+// Package client is the supported Go API for BenchFS. [Dial] returns an [FS], whose methods mirror
+// the functions of package os; [File] mirrors os.File, and [FS.FS] adapts to io/fs. Cluster
+// administration is in package [github.com/benchfs/benchfs/client/admin].
 //
-// Every call works on the cluster itself: there is no cache to flush, and what a call has done is seen by all clients when
-// it returns. It survives the death of nodes and of this process then, and a loss of power after Sync. Calls go on through
-// elections and restarts, and act once however often they must be sent. [Volume] and [Handle] are the same without names
-// and positions.
+// # Consistency and durability
+//
+// There is no write-back cache. When a call returns, its effect is visible to all clients (but see
+// [File] on readahead) and survives a crash of this process or of a daemon. File data survives
+// power loss only after Sync.
+//
+// # Errors and retries
+//
+// Calls are retried across leader failover and node restarts, and a retried mutation is applied at
+// most once. If a call fails with [ErrUnavailable] or a context error, it may or may not have been
+// applied. If the client's session expires, its open files return ESTALE and later calls start a
+// new session.
 package client

@@ -14,44 +14,45 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// File is an open file with the methods of os.File, except those about descriptors. Its calls end with the context of the FS
-// it was opened by.
+// File is an open file. It has the methods of os.File, except those that involve descriptors, and
+// is safe for concurrent use. Its calls use the context of the FS that opened it.
 //
-// A Write that has returned is seen by every other client: nothing is held back. A sequential reader may get data that was
-// fetched up to a second before, so that another client's later write is not in it. Nothing is fetched ahead of ReadAt, of a
-// file opened with O_DIRECT, of one that had a writer when the client last heard of it, or for the first reads of a
-// sequence.
+// Writes are not buffered: they are visible to other clients on return. Sequential Read calls use
+// readahead, so they may miss another client's writes from the last second. There is no readahead
+// for ReadAt, with O_DIRECT, for the first few reads of a sequence, or if the file had a writer
+// when this client last fetched its attributes.
 type File struct {
 	handleRef
 
 	fs     *FS
 	h      *volume.Handle
 	name   string
-	ctx    context.Context // ends with Close
+	ctx    context.Context // canceled by Close
 	cancel context.CancelFunc
 
-	mu    sync.Mutex // held while the position is in use
-	pos   int64
-	ahead volume.Readahead
-	dir   dirCursor
+	mu        sync.Mutex // guards the fields below; held for the duration of I/O that uses them
+	pos       int64
+	readahead volume.Readahead
+	dir       dirCursor
 }
 
 // handleRef lets packages of this module reach the handle; see [volume.Ref].
 type handleRef = volume.Ref[*volume.Handle]
 
-var errAppend = errors.New("file opened with O_APPEND has no place to write at")
+var errAppend = errors.New("invalid use of WriteAt with O_APPEND")
 
 // Open opens a file or directory for reading.
 func (f *FS) Open(name string) (*File, error) { return f.OpenFile(name, os.O_RDONLY, 0) }
 
-// Create opens a file for reading and writing, and makes it or cuts it to no bytes.
+// Create creates or truncates a file and opens it for reading and writing.
 func (f *FS) Create(name string) (*File, error) {
 	return f.OpenFile(name, os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o666)
 }
 
-// OpenFile opens a file as open(2) does; flag has the O_ constants of package os or syscall.
+// OpenFile opens a file like open(2). flag combines the O_ constants of package os or syscall, and
+// perm, less the umask, applies if the file is created. The caller must close the file.
 func (f *FS) OpenFile(name string, flag int, perm fs.FileMode) (*File, error) {
-	a, err := at(name)
+	a, err := parsePath(name)
 	if err != nil {
 		return nil, pathError("open", name, err)
 	}
@@ -59,16 +60,16 @@ func (f *FS) OpenFile(name string, flag int, perm fs.FileMode) (*File, error) {
 	if err != nil {
 		return nil, pathError("open", name, err)
 	}
-	file := &File{handleRef: volume.NewRef(h), fs: f, h: h, name: name, ahead: volume.NewReadahead(h)}
+	file := &File{handleRef: volume.NewRef(h), fs: f, h: h, name: name, readahead: volume.NewReadahead(h)}
 	file.ctx, file.cancel = context.WithCancel(f.chargeTo(name))
 	return file, nil
 }
 
-// Name returns the name the file was opened by.
+// Name returns the name that was passed to Open.
 func (f *File) Name() string { return f.name }
 
-// fail turns err into what a method returns. io.EOF stays as it is.
-func (f *File) fail(op string, err error) error {
+// wrapError wraps err in an *fs.PathError, unless it is nil or io.EOF.
+func (f *File) wrapError(op string, err error) error {
 	if err == nil || err == io.EOF {
 		return err
 	}
@@ -78,25 +79,27 @@ func (f *File) fail(op string, err error) error {
 	return pathError(op, f.name, err)
 }
 
-// Read fills p from the file's position on, with at least one byte unless p is empty or the file has ended.
+// Read reads up to len(p) bytes at the current offset. At end of file it returns 0, io.EOF.
 func (f *File) Read(p []byte) (int, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	n, err := f.ahead.Read(f.ctx, p, f.pos)
+	n, err := f.readahead.Read(f.ctx, p, f.pos)
 	f.pos += int64(n)
 	if n > 0 && err == io.EOF {
 		err = nil
 	}
-	return n, f.fail("read", err)
+	return n, f.wrapError("read", err)
 }
 
-// ReadAt fills p from byte off; it returns an error whenever p is not full.
+// ReadAt reads len(p) bytes at byte offset off. A short read always returns an error: io.EOF at end
+// of file, or EIO at data that is corrupt on all replicas. Holes read as zeros.
 func (f *File) ReadAt(p []byte, off int64) (int, error) {
 	n, err := f.h.ReadAt(f.ctx, p, off)
-	return n, f.fail("read", err)
+	return n, f.wrapError("read", err)
 }
 
-// Write writes p at the file's position, or behind its end with O_APPEND.
+// Write writes p at the current offset, or at end of file with O_APPEND. It returns EDQUOT if a
+// quota is exceeded. p is not retained.
 func (f *File) Write(p []byte) (n int, err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -109,22 +112,22 @@ func (f *File) Write(p []byte) (n int, err error) {
 	if n > 0 {
 		f.pos = off + int64(n)
 	}
-	return n, f.fail("write", err)
+	return n, f.wrapError("write", err)
 }
 
-// WriteString is Write of a string.
+// WriteString is like Write but takes a string.
 func (f *File) WriteString(s string) (int, error) { return f.Write([]byte(s)) }
 
-// WriteAt writes p at byte off. It cannot be used with O_APPEND.
+// WriteAt writes p at byte offset off. It fails if the file was opened with O_APPEND.
 func (f *File) WriteAt(p []byte, off int64) (int, error) {
 	if f.h.Flags()&os.O_APPEND != 0 {
-		return 0, f.fail("write", errAppend)
+		return 0, f.wrapError("write", errAppend)
 	}
 	n, err := f.h.WriteAt(f.ctx, p, off)
-	return n, f.fail("write", err)
+	return n, f.wrapError("write", err)
 }
 
-// Seek sets the position of the next Read or Write. On a directory only the start can be sought, to read it again.
+// Seek sets the offset of the next Read or Write. A directory can only be rewound to offset 0.
 func (f *File) Seek(offset int64, whence int) (int64, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -136,34 +139,35 @@ func (f *File) Seek(offset int64, whence int) (int64, error) {
 	case io.SeekEnd:
 		a, err := f.h.Stat(f.ctx)
 		if err != nil {
-			return 0, f.fail("seek", err)
+			return 0, f.wrapError("seek", err)
 		}
 		base = a.Size
 	default:
-		return 0, f.fail("seek", syscall.EINVAL)
+		return 0, f.wrapError("seek", syscall.EINVAL)
 	}
 	if err := f.h.Check(f.ctx); err != nil {
-		return 0, f.fail("seek", err)
+		return 0, f.wrapError("seek", err)
 	}
 	if base+offset < 0 || f.h.Opened().Mode.IsDir() && base+offset != 0 {
-		return 0, f.fail("seek", syscall.EINVAL)
+		return 0, f.wrapError("seek", syscall.EINVAL)
 	}
 	f.pos = base + offset
 	f.dir = dirCursor{}
 	return f.pos, nil
 }
 
-// Truncate cuts the file, or extends it by a hole, to size bytes. The position stays.
-func (f *File) Truncate(size int64) error { return f.fail("truncate", f.h.Truncate(f.ctx, size)) }
+// Truncate sets the file size in bytes, extending with a hole. It does not change the offset.
+func (f *File) Truncate(size int64) error { return f.wrapError("truncate", f.h.Truncate(f.ctx, size)) }
 
-// Sync returns when all that this client has written to the file would survive a loss of power.
-func (f *File) Sync() error { return f.fail("sync", f.h.Sync(f.ctx)) }
+// Sync makes this client's writes to the file durable across power loss. Like fsync(2), it returns
+// EIO once if unsynced data may have been lost.
+func (f *File) Sync() error { return f.wrapError("sync", f.h.Sync(f.ctx)) }
 
-// Stat describes the file as it is now.
+// Stat returns the file's current attributes.
 func (f *File) Stat() (fs.FileInfo, error) {
 	a, err := f.h.Stat(f.ctx)
 	if err != nil {
-		return nil, f.fail("stat", err)
+		return nil, f.wrapError("stat", err)
 	}
 	return newFileInfo(f.name, a), nil
 }
@@ -173,45 +177,45 @@ func (f *File) Chmod(mode fs.FileMode) error {
 	return f.setAttr("chmod", &command.SetAttr{Mask: command.SetMode, Mode: permBits(mode)})
 }
 
-// Chown changes the file's owner and group; -1 leaves one as it is.
+// Chown changes the file's owner and group. A value of -1 leaves that ID unchanged.
 func (f *File) Chown(uid, gid int) error { return f.setAttr("chown", setOwner(uid, gid)) }
 
 func (f *File) setAttr(op string, c *command.SetAttr) error {
 	_, err := f.h.SetAttr(f.ctx, c)
-	return f.fail(op, err)
+	return f.wrapError(op, err)
 }
 
-// Close ends calls that are under way and gives the file up. It does not wait for data to reach the disks; Sync does.
+// Close closes the file and cancels calls in progress. It does not imply Sync.
 func (f *File) Close() error {
 	if err := f.h.Close(); err != nil {
-		return f.fail("close", err)
+		return f.wrapError("close", err)
 	}
 	f.cancel()
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.ahead.Discard()
+	f.readahead.Discard()
 	return nil
 }
 
-// dirCursor is how far a directory was read.
+// dirCursor is the position of a directory listing.
 type dirCursor struct {
 	after string
-	page  []fs.DirEntry // read and not returned
+	page  []fs.DirEntry // fetched but not yet returned
 	end   bool
 }
 
-const dirPage = 1000 // entries asked for at a time
+const dirPageSize = 1000 // entries per ReadDir RPC
 
-// ReadDir returns the next n entries in byte order of their names, and io.EOF when there are none; with n <= 0 it returns
-// all that are left, and no error at the end.
+// ReadDir returns up to n further entries, sorted bytewise by name, or io.EOF at the end of the
+// directory. If n <= 0, it returns all remaining entries and never io.EOF.
 func (f *File) ReadDir(n int) ([]fs.DirEntry, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if err := f.h.Check(f.ctx); err != nil {
-		return nil, f.fail("readdir", err)
+		return nil, f.wrapError("readdir", err)
 	}
 	if !f.h.Opened().Mode.IsDir() {
-		return nil, f.fail("readdir", syscall.ENOTDIR)
+		return nil, f.wrapError("readdir", syscall.ENOTDIR)
 	}
 	if f.dir.after == "" {
 		f.fs.v.HasRead(f.h.Opened())
@@ -222,8 +226,8 @@ func (f *File) ReadDir(n int) ([]fs.DirEntry, error) {
 			if f.dir.end {
 				break
 			}
-			if err := f.dir.fill(f.ctx, f.fs, f.h.Ino()); err != nil {
-				return list, f.fail("readdir", err)
+			if err := f.dir.fetchPage(f.ctx, f.fs, f.h.Ino()); err != nil {
+				return list, f.wrapError("readdir", err)
 			}
 			continue
 		}
@@ -240,8 +244,8 @@ func (f *File) ReadDir(n int) ([]fs.DirEntry, error) {
 	return list, nil
 }
 
-// fill asks for the next page.
-func (d *dirCursor) fill(ctx context.Context, f *FS, dir posix.Ino) error {
+// fetchPage fetches the next page of entries.
+func (d *dirCursor) fetchPage(ctx context.Context, f *FS, dir posix.Ino) error {
 	r, err := f.readDir(ctx, dir, d.after, true)
 	if err != nil {
 		return err
@@ -254,7 +258,7 @@ func (d *dirCursor) fill(ctx context.Context, f *FS, dir posix.Ino) error {
 	return nil
 }
 
-// Readdirnames is ReadDir for the names alone.
+// Readdirnames is like ReadDir but returns only the names.
 func (f *File) Readdirnames(n int) ([]string, error) {
 	list, err := f.ReadDir(n)
 	names := make([]string, len(list))

@@ -18,7 +18,7 @@ import (
 	"github.com/benchfs/benchfs/client"
 )
 
-// ioFile is what *client.File and *os.File have in common.
+// ioFile is the common subset of *client.File and *os.File.
 type ioFile interface {
 	io.ReadWriteSeeker
 	io.ReaderAt
@@ -29,13 +29,13 @@ type ioFile interface {
 	Sync() error
 }
 
-// TestFileAgainstLocalFile does the same random operations to a file here and to one of the local file system.
+// TestFileAgainstLocalFile applies the same random operations to a BenchFS file and a local file.
 func TestFileAgainstLocalFile(t *testing.T) {
 	fsys := startNode(t).dial(t)
 	seed := rand.Uint64()
 	rnd := rand.New(rand.NewPCG(seed, 0))
 	dir := t.TempDir()
-	const room = 5 * chunkBytes
+	const maxOffset = 5 * chunkBytes
 	for round := range 4 {
 		name := fmt.Sprint("f", round)
 		flag := os.O_RDWR | os.O_CREATE
@@ -47,7 +47,7 @@ func TestFileAgainstLocalFile(t *testing.T) {
 		theirs, err := os.OpenFile(filepath.Join(dir, name), flag, 0o644)
 		must(t, err)
 		for step := range 150 {
-			op, off, n := rnd.IntN(9), rnd.Int64N(room), rnd.IntN(2*chunkBytes)
+			op, off, n := rnd.IntN(9), rnd.Int64N(maxOffset), rnd.IntN(2*chunkBytes)
 			if rnd.IntN(2) == 0 {
 				n = rnd.IntN(100)
 			}
@@ -57,7 +57,7 @@ func TestFileAgainstLocalFile(t *testing.T) {
 			}
 			a, b := doIO(ours, op, off, data), doIO(theirs, op, off, data)
 			if a != b {
-				t.Fatalf("seed %d, file %s, step %d: operation %d at %d with %d bytes = %.200s, the local file says %.200s", seed, name, step, op, off, n, a, b)
+				t.Fatalf("seed %d, file %s, step %d: operation %d at %d with %d bytes = %.200s, local file returned %.200s", seed, name, step, op, off, n, a, b)
 			}
 		}
 		must(t, errors.Join(ours.Close(), theirs.Close()))
@@ -71,7 +71,7 @@ func TestFileAgainstLocalFile(t *testing.T) {
 	}
 }
 
-// doIO describes the outcome of one operation.
+// doIO runs one operation and returns its outcome as a comparable string.
 func doIO(f ioFile, op int, off int64, p []byte) string {
 	var n int64
 	var k int
@@ -113,7 +113,7 @@ func doIO(f ioFile, op int, off int64, p []byte) string {
 	return fmt.Sprintf("%s %d %d size %d %x", end, n, k, info.Size(), buf[:min(k, len(buf))])
 }
 
-func TestCopies(t *testing.T) {
+func TestReadFromWriteTo(t *testing.T) {
 	fsys := startNode(t).dial(t)
 	data := make([]byte, 12<<20+345)
 	for i := range data {
@@ -124,7 +124,7 @@ func TestCopies(t *testing.T) {
 		r    io.Reader
 	}{
 		{"whole", bytes.NewReader(data)},
-		{"in small reads", small{bytes.NewReader(data)}},
+		{"in small reads", shortReader{bytes.NewReader(data)}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			f, err := fsys.Create("big")
@@ -139,25 +139,25 @@ func TestCopies(t *testing.T) {
 			must(t, err)
 			var back bytes.Buffer
 			if n, err := f.WriteTo(&back); n != int64(len(data)) || err != nil || !bytes.Equal(back.Bytes(), data) {
-				t.Fatalf("WriteTo = %d, %v, and the same bytes: %v", n, err, bytes.Equal(back.Bytes(), data))
+				t.Fatalf("WriteTo = %d, %v; data matches: %v", n, err, bytes.Equal(back.Bytes(), data))
 			}
-			// With small reads, what comes next is fetched ahead.
+			// Small sequential reads exercise readahead.
 			_, err = f.Seek(4, io.SeekStart)
 			must(t, err)
-			if got, err := io.ReadAll(small{f}); err != nil || !bytes.Equal(got, data) {
-				t.Fatalf("sequential read gave %d bytes, %v", len(got), err)
+			if got, err := io.ReadAll(shortReader{f}); err != nil || !bytes.Equal(got, data) {
+				t.Fatalf("sequential read = %d bytes, %v", len(got), err)
 			}
 		})
 	}
 }
 
-// small reads little at a time, and hides every other method.
-type small struct{ r io.Reader }
+// shortReader limits the size of each read and hides optional interfaces such as io.WriterTo.
+type shortReader struct{ r io.Reader }
 
-func (s small) Read(p []byte) (int, error) { return s.r.Read(p[:min(len(p), 30_000)]) }
+func (s shortReader) Read(p []byte) (int, error) { return s.r.Read(p[:min(len(p), 30_000)]) }
 
-// TestSlowSourceIsWrittenAtOnce checks that ReadFrom does not keep back what a slow source has given.
-func TestSlowSourceIsWrittenAtOnce(t *testing.T) {
+// TestReadFromDoesNotBuffer checks that data from a slow reader is written immediately.
+func TestReadFromDoesNotBuffer(t *testing.T) {
 	fsys := startNode(t).dial(t)
 	f, err := fsys.Create("log")
 	must(t, err)
@@ -170,7 +170,7 @@ func TestSlowSourceIsWrittenAtOnce(t *testing.T) {
 		_, err := io.WriteString(w, line)
 		must(t, err)
 		total += len(line)
-		await(t, func() bool {
+		waitFor(t, func() bool {
 			info, err := fsys.Stat("log")
 			must(t, err)
 			return info.Size() == int64(total)
@@ -180,19 +180,19 @@ func TestSlowSourceIsWrittenAtOnce(t *testing.T) {
 	must(t, g.Wait())
 }
 
-// await waits until ok is true, for at most 30 s.
-func await(t *testing.T, ok func() bool) {
+// waitFor polls ok until it is true, for at most 30 s.
+func waitFor(t *testing.T, ok func() bool) {
 	t.Helper()
 	for end := time.Now().Add(30 * time.Second); !ok(); time.Sleep(5 * time.Millisecond) {
 		if time.Now().After(end) {
-			t.Fatal("not so after 30 s")
+			t.Fatal("condition not met within 30 s")
 		}
 	}
 }
 
-// TestClientsSeeEachOther checks that a write, a truncation and a size are seen by another client as soon as the call has
-// returned, while both have the file open.
-func TestClientsSeeEachOther(t *testing.T) {
+// TestCrossClientVisibility checks that writes, truncates and size changes are immediately visible
+// to another client that has the file open.
+func TestCrossClientVisibility(t *testing.T) {
 	d := startNode(t)
 	one, two := d.dial(t), d.dial(t)
 	w, err := one.Create("f")
@@ -212,7 +212,7 @@ func TestClientsSeeEachOther(t *testing.T) {
 			t.Fatalf("after write %d the other client reads %d bytes, %v, want %d", i, k, err, len(want))
 		}
 		if info, err := two.Stat("f"); err != nil || info.Size() != int64(len(want)) {
-			t.Fatalf("after write %d the other client's Stat says %v, %v", i, info, err)
+			t.Fatalf("after write %d, Stat on the other client = %v, %v", i, info, err)
 		}
 	}
 	must(t, w.Truncate(5))
@@ -227,10 +227,10 @@ func TestClientsSeeEachOther(t *testing.T) {
 	}
 }
 
-// TestTruncateUnderOwnWriter truncates by name what the same client has written and not yet reported.
-func TestTruncateUnderOwnWriter(t *testing.T) {
+// TestTruncateWithUnreportedWrites truncates by path a file that the same client is still writing.
+func TestTruncateWithUnreportedWrites(t *testing.T) {
 	fsys := startNode(t).dial(t)
-	for name, cut := range map[string]func(string) error{
+	for name, truncate := range map[string]func(string) error{
 		"Truncate": func(name string) error { return fsys.Truncate(name, 0) },
 		"Create": func(name string) error {
 			f, err := fsys.Create(name)
@@ -244,7 +244,7 @@ func TestTruncateUnderOwnWriter(t *testing.T) {
 		must(t, err)
 		_, err = f.Write(make([]byte, 100))
 		must(t, err)
-		must(t, cut(name))
+		must(t, truncate(name))
 		if info, err := fsys.Stat(name); err != nil || info.Size() != 0 {
 			t.Errorf("size after %s = %d, %v, want 0", name, info.Size(), err)
 		}
@@ -326,7 +326,7 @@ func TestUnlinkedFileLivesUntilClose(t *testing.T) {
 	must(t, err)
 	defer f.Close()
 	must(t, other.Remove("f"))
-	time.Sleep(time.Second) // enough for the chunks to be collected, if nobody knew of the reader
+	time.Sleep(time.Second) // long enough for garbage collection if the open were not tracked
 	if got, err := io.ReadAll(f); err != nil || !bytes.Equal(got, data) {
 		t.Errorf("reading the unlinked file = %d bytes, %v", len(got), err)
 	}
@@ -345,7 +345,7 @@ func TestAttributesAfterClose(t *testing.T) {
 		}
 		must(t, fsys.Sync())
 	}
-	// cp -p: times set through the handle outlive the report.
+	// As in cp -p: the write report must not overwrite times that were set before Close.
 	f, err := fsys.Create("g")
 	must(t, err)
 	_, err = f.WriteString("x")
@@ -389,16 +389,16 @@ func TestOpenModes(t *testing.T) {
 	if _, err := w.Read(make([]byte, 1)); errnoOf(err) != syscall.EBADF {
 		t.Errorf("Read of a file opened for writing = %v, want EBADF", err)
 	}
-	made, err := fsys.OpenFile("none", os.O_RDONLY|os.O_CREATE, 0)
+	created, err := fsys.OpenFile("none", os.O_RDONLY|os.O_CREATE, 0)
 	must(t, err)
-	if n, err := made.Read(make([]byte, 1)); n != 0 || err != io.EOF {
+	if n, err := created.Read(make([]byte, 1)); n != 0 || err != io.EOF {
 		t.Errorf("Read of a new file = %d, %v", n, err)
 	}
-	must(t, made.Close())
+	must(t, created.Close())
 }
 
-// TestDamageLosesOnlyItsRange flips a bit on the disk of a stopped node.
-func TestDamageLosesOnlyItsRange(t *testing.T) {
+// TestCorruptionAffectsOnlyItsSector flips a bit on the disk of a stopped node.
+func TestCorruptionAffectsOnlyItsSector(t *testing.T) {
 	d := startNode(t)
 	fsys := d.dial(t)
 	data := make([]byte, chunkBytes)
@@ -408,23 +408,23 @@ func TestDamageLosesOnlyItsRange(t *testing.T) {
 	must(t, fsys.WriteFile("f", data, 0o644))
 	must(t, fsys.Sync())
 	d.halt(t)
-	const bad = 5 * 4096 // the damaged sector
+	const bad = 5 * 4096 // offset of the corrupt sector
 	flipOnDisk(t, d.cfg.Node.DataDir, data[bad:bad+64])
 	d.start(t)
-	d.await(t)
+	d.waitReady(t)
 	f, err := fsys.Open("f")
 	must(t, err)
 	defer f.Close()
 	buf := make([]byte, len(data))
 	if n, err := f.ReadAt(buf, 0); n != bad || errnoOf(err) != syscall.EIO || !bytes.Equal(buf[:n], data[:n]) {
-		t.Errorf("ReadAt = %d, %v, want the %d bytes before the damage and EIO", n, err, bad)
+		t.Errorf("ReadAt = %d, %v, want the %d bytes before the corrupt sector and EIO", n, err, bad)
 	}
 	if n, err := f.ReadAt(buf[bad+4096:], bad+4096); err != nil || !bytes.Equal(buf[bad+4096:], data[bad+4096:]) {
-		t.Errorf("ReadAt behind the damage = %d, %v", n, err)
+		t.Errorf("ReadAt past the corrupt sector = %d, %v", n, err)
 	}
 }
 
-// flipOnDisk changes a bit where a file below dir holds pattern.
+// flipOnDisk flips a bit in the first occurrence of pattern in the files under dir.
 func flipOnDisk(t *testing.T, dir string, pattern []byte) {
 	t.Helper()
 	flipped := false
@@ -450,15 +450,15 @@ func flipOnDisk(t *testing.T, dir string, pattern []byte) {
 		return nil
 	}))
 	if !flipped {
-		t.Fatal("the data is in no file")
+		t.Fatal("pattern not found on disk")
 	}
 }
 
 var _ ioFile = (*client.File)(nil)
 
-// TestMtimeStays asks for a file's mtime while it is open, and then until its writer's report is long in. A program that
-// compares it would take another value for a change of the file.
-func TestMtimeStays(t *testing.T) {
+// TestMtimeStableAcrossClose checks that the write report does not alter an mtime that has already
+// been observed. Applications would interpret that as a modification.
+func TestMtimeStableAcrossClose(t *testing.T) {
 	fsys := startNode(t).dial(t)
 	for i := range 20 {
 		name := fmt.Sprint("f", i)

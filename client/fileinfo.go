@@ -9,7 +9,7 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// fileInfo is an inode's attributes under the name it was asked by. Sys returns them as *posix.Attr.
+// fileInfo implements fs.FileInfo. Sys returns an *Attr.
 type fileInfo struct {
 	name string
 	attr posix.Attr
@@ -26,14 +26,14 @@ func (i *fileInfo) ModTime() time.Time { return i.attr.Mtime.Time() }
 func (i *fileInfo) IsDir() bool        { return i.attr.Mode.IsDir() }
 func (i *fileInfo) Sys() any           { return &i.attr }
 
-// dirEntry is an entry of a directory, with the attributes its inode had when the directory was read.
+// dirEntry implements fs.DirEntry with the attributes at the time of the listing.
 type dirEntry struct{ fileInfo }
 
 func (e *dirEntry) Type() fs.FileMode          { return e.Mode().Type() }
 func (e *dirEntry) Info() (fs.FileInfo, error) { return &e.fileInfo, nil }
 func (e *dirEntry) String() string             { return fs.FormatDirEntry(e) }
 
-// modeBits pairs the bits that fs.FileMode and st_mode spell differently.
+// modeBits maps the special permission bits between fs.FileMode and st_mode.
 var modeBits = [...]struct {
 	file fs.FileMode
 	bit  posix.Mode
@@ -53,7 +53,7 @@ var modeTypes = map[posix.Mode]fs.FileMode{
 	syscall.S_IFCHR:  fs.ModeDevice | fs.ModeCharDevice,
 }
 
-// fileMode converts st_mode.
+// fileMode converts an st_mode to an fs.FileMode.
 func fileMode(m posix.Mode) fs.FileMode {
 	f, ok := modeTypes[m.Type()]
 	if !ok {
@@ -67,7 +67,7 @@ func fileMode(m posix.Mode) fs.FileMode {
 	return f | fs.FileMode(m&0o777)
 }
 
-// permBits converts the permission bits of f, setuid, setgid and sticky included.
+// permBits converts the permission bits of f, including setuid, setgid and sticky, to st_mode.
 func permBits(f fs.FileMode) posix.Mode {
 	m := posix.Mode(f.Perm())
 	for _, b := range modeBits {

@@ -14,9 +14,9 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// FS is a BenchFS cluster's file system with the methods of package os. Names are walked from the root, so "/a/b" and
-// "a/b" are the same file. Errors are *fs.PathError or *os.LinkError over a syscall.Errno. An FS may be used by many
-// goroutines at once.
+// FS is a connection to a BenchFS file system, with methods that mirror package os. All paths are
+// relative to the root, so "/a/b" and "a/b" are the same file. Errors are *fs.PathError or
+// *os.LinkError values that wrap a syscall.Errno. An FS is safe for concurrent use.
 type FS struct {
 	volumeRef
 
@@ -29,8 +29,9 @@ type FS struct {
 // volumeRef lets package admin share the connection; see [volume.Ref].
 type volumeRef = volume.Ref[*volume.Volume]
 
-// Dial connects to a cluster. It fails at once when every server refuses the connection, and otherwise waits for one to
-// answer until ctx ends or cfg.Timeout is over. The caller closes the FS.
+// Dial connects to a cluster. It fails immediately if every server refuses the connection, and
+// otherwise retries until ctx is done or cfg.Timeout expires. ctx applies only to dialing. Errors
+// may wrap [ErrAddress], [ErrUntrusted] or [ErrUnavailable]. The caller must close the FS.
 func Dial(ctx context.Context, cfg Config) (*FS, error) {
 	c := volume.Config(cfg).WithDefaults()
 	v, err := volume.Dial(ctx, c)
@@ -40,10 +41,12 @@ func Dial(ctx context.Context, cfg Config) (*FS, error) {
 	return &FS{volumeRef: volume.NewRef(v), v: v, ctx: context.Background(), cred: c.Cred, umask: *c.Umask}, nil
 }
 
-// Close reports what is left to report, ends the session and with it all open files, and disconnects.
+// Close sends pending attribute updates, ends the session and disconnects, which invalidates all
+// open files. It does not imply Sync.
 func (f *FS) Close() error { return f.v.Close() }
 
-// WithContext returns the same file system with calls that end when ctx does, those on files it opens included.
+// WithContext returns a copy of f that uses ctx for its calls and for the files it opens. The copy
+// shares the connection, so closing either closes both.
 func (f *FS) WithContext(ctx context.Context) *FS {
 	g := *f
 	g.ctx = ctx
@@ -55,8 +58,9 @@ func (f *FS) chargeTo(path string) context.Context {
 	return volume.Charge(f.ctx, f.cred.UID, volume.TopDir(path+"/"))
 }
 
-// at names a file for the cluster. Package os knows no empty path and no path with a zero byte.
-func at(name string) (command.At, error) {
+// parsePath converts name to a path relative to the root inode. Like package os, it rejects empty
+// paths and NUL bytes.
+func parsePath(name string) (command.At, error) {
 	switch {
 	case name == "":
 		return command.At{}, syscall.ENOENT
@@ -66,9 +70,9 @@ func at(name string) (command.At, error) {
 	return command.At{Dir: posix.RootIno, Path: name}, nil
 }
 
-// mutate carries out a change that names one file.
+// mutate runs a metadata command that takes one path.
 func (f *FS) mutate(op, name string, cmd func(command.At) command.Command) error {
-	a, err := at(name)
+	a, err := parsePath(name)
 	if err == nil {
 		_, err = f.v.Mutate(f.ctx, f.cred, cmd(a))
 	}
@@ -76,14 +80,15 @@ func (f *FS) mutate(op, name string, cmd func(command.At) command.Command) error
 }
 
 func (f *FS) lookup(name string, noFollow bool) (*wire.LookupReply, error) {
-	a, err := at(name)
+	a, err := parsePath(name)
 	if err != nil {
 		return nil, err
 	}
 	return f.v.Lookup(f.ctx, &wire.LookupRequest{At: a, NoFollow: noFollow, Cred: *f.cred})
 }
 
-// Stat describes a file, through a symbolic link. Its Sys method returns a *posix.Attr.
+// Stat returns a file's attributes, following symbolic links. The result's Sys method returns an
+// [*Attr].
 func (f *FS) Stat(name string) (fs.FileInfo, error) {
 	r, err := f.lookup(name, false)
 	if err != nil {
@@ -92,7 +97,7 @@ func (f *FS) Stat(name string) (fs.FileInfo, error) {
 	return newFileInfo(name, r.Attr), nil
 }
 
-// Lstat describes a file, or the symbolic link itself.
+// Lstat is like Stat but does not follow a final symbolic link.
 func (f *FS) Lstat(name string) (fs.FileInfo, error) {
 	r, err := f.lookup(name, true)
 	if err != nil {
@@ -101,7 +106,7 @@ func (f *FS) Lstat(name string) (fs.FileInfo, error) {
 	return newFileInfo(name, r.Attr), nil
 }
 
-// Mkdir makes a directory.
+// Mkdir creates a directory with permissions perm, less the umask.
 func (f *FS) Mkdir(name string, perm fs.FileMode) error {
 	return f.mutate("mkdir", name, func(a command.At) command.Command {
 		return &command.Mkdir{At: a, Mode: permBits(perm), Umask: f.umask}
@@ -122,35 +127,35 @@ func (f *FS) Remove(name string) error {
 	return err
 }
 
-// Rename moves a file, over one that is there already.
+// Rename renames oldName to newName, atomically replacing newName if it exists.
 func (f *FS) Rename(oldName, newName string) error {
-	return f.two("rename", oldName, newName, func(from, to command.At) command.Command {
+	return f.mutatePair("rename", oldName, newName, func(from, to command.At) command.Command {
 		return &command.Rename{Old: from, New: to}
 	})
 }
 
-// Link makes newName a further name of oldName.
+// Link creates newName as a hard link to oldName.
 func (f *FS) Link(oldName, newName string) error {
-	return f.two("link", oldName, newName, func(from, to command.At) command.Command {
+	return f.mutatePair("link", oldName, newName, func(from, to command.At) command.Command {
 		return &command.Link{Old: from, New: to}
 	})
 }
 
-func (f *FS) two(op, oldName, newName string, cmd func(from, to command.At) command.Command) error {
-	from, err := at(oldName)
+func (f *FS) mutatePair(op, oldName, newName string, cmd func(from, to command.At) command.Command) error {
+	from, err := parsePath(oldName)
 	if err != nil {
 		return linkError(op, oldName, newName, err)
 	}
-	to, err := at(newName)
+	to, err := parsePath(newName)
 	if err == nil {
 		_, err = f.v.Mutate(f.ctx, f.cred, cmd(from, to))
 	}
 	return linkError(op, oldName, newName, err)
 }
 
-// Symlink makes newName a symbolic link to oldName, which is kept as it is given.
+// Symlink creates newName as a symbolic link to oldName, which is stored verbatim.
 func (f *FS) Symlink(oldName, newName string) error {
-	a, err := at(newName)
+	a, err := parsePath(newName)
 	if err == nil && oldName == "" {
 		err = syscall.ENOENT
 	}
@@ -160,7 +165,7 @@ func (f *FS) Symlink(oldName, newName string) error {
 	return linkError("symlink", oldName, newName, err)
 }
 
-// Readlink returns where a symbolic link points to.
+// Readlink returns the target of a symbolic link, or EINVAL for other file types.
 func (f *FS) Readlink(name string) (string, error) {
 	r, err := f.lookup(name, true)
 	if err == nil && !r.Attr.Mode.IsSymlink() {
@@ -173,29 +178,31 @@ func (f *FS) Readlink(name string) (string, error) {
 	return r.Link, nil
 }
 
-// Mknod makes a fifo, a socket, a device node or an empty regular file; rdev is a device node's number.
+// Mknod creates a FIFO, socket, device node or empty regular file, according to the type bits of
+// mode. rdev is the device number of a device node.
 func (f *FS) Mknod(name string, mode Mode, rdev uint32) error {
 	return f.mutate("mknod", name, func(a command.At) command.Command {
 		return &command.Create{At: a, Mode: mode, Umask: f.umask, Rdev: rdev, Exclusive: true}
 	})
 }
 
-// Mkfifo makes a named pipe.
+// Mkfifo creates a named pipe.
 func (f *FS) Mkfifo(name string, perm fs.FileMode) error {
 	return f.Mknod(name, syscall.S_IFIFO|permBits(perm), 0)
 }
 
-// Chmod changes a file's permissions, through a symbolic link.
+// Chmod changes a file's permissions, following symbolic links.
 func (f *FS) Chmod(name string, mode fs.FileMode) error {
 	return f.mutate("chmod", name, func(a command.At) command.Command {
 		return &command.SetAttr{At: a, Mask: command.SetMode, Mode: permBits(mode)}
 	})
 }
 
-// Chown changes a file's owner and group, through a symbolic link; -1 leaves one as it is.
+// Chown changes a file's owner and group, following symbolic links. A value of -1 leaves that ID
+// unchanged.
 func (f *FS) Chown(name string, uid, gid int) error { return f.chown("chown", name, uid, gid, false) }
 
-// Lchown is Chown of a symbolic link itself.
+// Lchown is like Chown but does not follow a final symbolic link.
 func (f *FS) Lchown(name string, uid, gid int) error { return f.chown("lchown", name, uid, gid, true) }
 
 func (f *FS) chown(op, name string, uid, gid int, noFollow bool) error {
@@ -217,12 +224,12 @@ func setOwner(uid, gid int) *command.SetAttr {
 	return c
 }
 
-// Chtimes changes a file's times of access and modification; a zero time leaves one as it is.
+// Chtimes sets a file's access and modification times. A zero value leaves that time unchanged.
 func (f *FS) Chtimes(name string, atime, mtime time.Time) error {
 	return f.chtimes(name, atime, mtime, false)
 }
 
-// Lchtimes is Chtimes of a symbolic link itself.
+// Lchtimes is like Chtimes but does not follow a final symbolic link.
 func (f *FS) Lchtimes(name string, atime, mtime time.Time) error {
 	return f.chtimes(name, atime, mtime, true)
 }
@@ -242,7 +249,7 @@ func (f *FS) chtimes(name string, atime, mtime time.Time, noFollow bool) error {
 	})
 }
 
-// Truncate cuts a file, or extends it by a hole, to size bytes.
+// Truncate sets a file's size in bytes, extending with a hole.
 func (f *FS) Truncate(name string, size int64) error {
 	if size < 0 {
 		return pathError("truncate", name, syscall.EINVAL)
@@ -252,7 +259,8 @@ func (f *FS) Truncate(name string, size int64) error {
 	})
 }
 
-// Sync returns when all that this client has written would survive a loss of power.
+// Sync makes all of this client's writes durable across power loss. It returns EIO once if unsynced
+// data may have been lost.
 func (f *FS) Sync() error {
 	if err := f.v.Sync(f.ctx); err != nil {
 		return os.NewSyscallError("sync", volume.ToErrno(err))
@@ -260,7 +268,7 @@ func (f *FS) Sync() error {
 	return nil
 }
 
-// Statfs tells how full the file system is.
+// Statfs returns the capacity and utilization of the file system.
 func (f *FS) Statfs() (Usage, error) {
 	r, err := f.v.StatFS(f.ctx)
 	if err != nil {

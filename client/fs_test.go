@@ -37,7 +37,7 @@ func TestFS(t *testing.T) {
 	}
 }
 
-// TestNamespace does the same to the file system and to a local directory, and compares the errors.
+// TestNamespace runs the same operations on BenchFS and a local directory and compares the results.
 func TestNamespace(t *testing.T) {
 	fsys := startNode(t).dial(t)
 	dir := t.TempDir()
@@ -56,7 +56,7 @@ func TestNamespace(t *testing.T) {
 		{"mkdir", func() error { return fsys.Mkdir("d", 0o755) }, func() error { return os.Mkdir(at("d"), 0o755) }},
 		{"mkdir again", func() error { return fsys.Mkdir("/d", 0o755) }, func() error { return os.Mkdir(at("d"), 0o755) }},
 		{"mkdir without parent", func() error { return fsys.Mkdir("x/y", 0o755) }, func() error { return os.Mkdir(at("x/y"), 0o755) }},
-		{"mkdir no name", func() error { return fsys.Mkdir("", 0o755) }, func() error { return os.Mkdir(at(""), 0o755) }},
+		{"mkdir empty name", func() error { return fsys.Mkdir("", 0o755) }, func() error { return os.Mkdir(at(""), 0o755) }},
 		{"mkdir with a zero byte", func() error { return fsys.Mkdir("a\x00b", 0o755) }, func() error { return os.Mkdir(at("a\x00b"), 0o755) }},
 		{"mkdir long", func() error { return fsys.Mkdir(strings.Repeat("x", 256), 0o755) }, func() error { return os.Mkdir(at(strings.Repeat("x", 256)), 0o755) }},
 		{"mkdirall", func() error { return fsys.MkdirAll("p/q/r", 0o755) }, func() error { return os.MkdirAll(at("p/q/r"), 0o755) }},
@@ -74,27 +74,27 @@ func TestNamespace(t *testing.T) {
 		{"loop", func() error { return errors.Join(fsys.Symlink("l", "l"), fsys.Chmod("l", 0)) }, func() error { return errors.Join(os.Symlink("l", at("l")), os.Chmod(at("l"), 0)) }},
 		{"nofollow", func() error { _, err := fsys.OpenFile("s", syscall.O_NOFOLLOW, 0); return err }, func() error { _, err := os.OpenFile(at("s"), syscall.O_NOFOLLOW, 0); return err }},
 		{"exclusive", func() error { _, err := fsys.OpenFile("g", os.O_CREATE|os.O_EXCL|os.O_RDWR, 0); return err }, func() error { _, err := os.OpenFile(at("g"), os.O_CREATE|os.O_EXCL|os.O_RDWR, 0); return err }},
-		{"open what is not there", func() error { _, err := fsys.Open("no"); return err }, func() error { _, err := os.Open(at("no")); return err }},
-		{"rmdir full", func() error { return fsys.Remove("d") }, func() error { return os.Remove(at("d")) }},
-		{"remove what is not there", func() error { return fsys.Remove("no") }, func() error { return os.Remove(at("no")) }},
-		{"rename over a full directory", func() error { return fsys.Rename("p", "d") }, func() error { return syscall.Rename(at("p"), at("d")) }},
-		{"rename below itself", func() error { return fsys.Rename("p", "p/q/x") }, func() error { return os.Rename(at("p"), at("p/q/x")) }},
+		{"open missing", func() error { _, err := fsys.Open("no"); return err }, func() error { _, err := os.Open(at("no")); return err }},
+		{"rmdir non-empty", func() error { return fsys.Remove("d") }, func() error { return os.Remove(at("d")) }},
+		{"remove missing", func() error { return fsys.Remove("no") }, func() error { return os.Remove(at("no")) }},
+		{"rename over a non-empty directory", func() error { return fsys.Rename("p", "d") }, func() error { return syscall.Rename(at("p"), at("d")) }},
+		{"rename into own subtree", func() error { return fsys.Rename("p", "p/q/x") }, func() error { return os.Rename(at("p"), at("p/q/x")) }},
 		{"rename", func() error { return fsys.Rename("g", "h") }, func() error { return os.Rename(at("g"), at("h")) }},
 		{"chmod", func() error { return fsys.Chmod("h", 0o4755|fs.ModeSetuid) }, func() error { return os.Chmod(at("h"), 0o4755|fs.ModeSetuid) }},
 		{"chown", func() error { return fsys.Chown("h", 7, -1) }, func() error { return os.Chown(at("h"), 7, -1) }},
 		{"lchown", func() error { return fsys.Lchown("s", 8, 9) }, func() error { return os.Lchown(at("s"), 8, 9) }},
 		{"truncate", func() error { return fsys.Truncate("h", 100000) }, func() error { return os.Truncate(at("h"), 100000) }},
-		{"truncate below zero", func() error { return fsys.Truncate("h", -1) }, func() error { return os.Truncate(at("h"), -1) }},
+		{"truncate to negative size", func() error { return fsys.Truncate("h", -1) }, func() error { return os.Truncate(at("h"), -1) }},
 		{"chtimes", func() error { return fsys.Chtimes("h", time.Time{}, time.Unix(5, 6)) }, func() error { return os.Chtimes(at("h"), time.Time{}, time.Unix(5, 6)) }},
 		{"mkfifo", func() error { return fsys.Mkfifo("fifo", 0o600) }, func() error { return unix.Mkfifo(at("fifo"), 0o600) }},
 		{"removeall", func() error { return fsys.RemoveAll("p") }, func() error { return os.RemoveAll(at("p")) }},
-		{"removeall of nothing", func() error { return fsys.RemoveAll("p") }, func() error { return os.RemoveAll(at("p")) }},
+		{"removeall missing", func() error { return fsys.RemoveAll("p") }, func() error { return os.RemoveAll(at("p")) }},
 		{"removeall of dot", func() error { return fsys.RemoveAll("d/.") }, func() error { return os.RemoveAll(at("d/.")) }},
 	}
 	for _, s := range steps {
 		ours, theirs := s.ours(), s.theirs()
 		if a, b := errnoOf(ours), errnoOf(theirs); a != b {
-			t.Errorf("%s = %v, the local file system says %v", s.name, ours, theirs)
+			t.Errorf("%s = %v, local file system returned %v", s.name, ours, theirs)
 		}
 	}
 	compareTrees(t, fsys, dir)
@@ -160,7 +160,7 @@ func TestXattrs(t *testing.T) {
 	must(t, fsys.Setxattr("f", "user.a", []byte("1"), 0))
 	must(t, fsys.Setxattr("f", "user.b", nil, unix.XATTR_CREATE))
 	if err := fsys.Setxattr("f", "user.a", nil, unix.XATTR_CREATE); !errors.Is(err, fs.ErrExist) {
-		t.Errorf("XATTR_CREATE of one that is there = %v, want EEXIST", err)
+		t.Errorf("XATTR_CREATE of an existing attribute = %v, want EEXIST", err)
 	}
 	if v, err := fsys.Getxattr("f", "user.a"); err != nil || string(v) != "1" {
 		t.Errorf("Getxattr = %q, %v, want 1", v, err)
@@ -170,7 +170,7 @@ func TestXattrs(t *testing.T) {
 	}
 	must(t, fsys.Removexattr("f", "user.a"))
 	if _, err := fsys.Getxattr("f", "user.a"); errnoOf(err) != syscall.ENODATA {
-		t.Errorf("Getxattr of a removed one = %v, want ENODATA", err)
+		t.Errorf("Getxattr after Removexattr = %v, want ENODATA", err)
 	}
 }
 
@@ -217,21 +217,21 @@ func TestCreateMany(t *testing.T) {
 		names = append(names, fmt.Sprintf("%04d", i))
 	}
 	must(t, fsys.WriteFile("d/1200", []byte("old"), 0o644))
-	if made, err := fsys.CreateMany("d", names, 0o640); made != 1200 || !errors.Is(err, fs.ErrExist) {
-		t.Errorf("%d made, %v, want all before the one that is there", made, err)
+	if created, err := fsys.CreateMany("d", names, 0o640); created != 1200 || !errors.Is(err, fs.ErrExist) {
+		t.Errorf("CreateMany with an existing name = %d, %v, want 1200, EEXIST", created, err)
 	}
-	if made, err := fsys.CreateMany("d", names[1201:], 0o640); made != 99 || err != nil {
-		t.Errorf("%d made, %v", made, err)
+	if created, err := fsys.CreateMany("d", names[1201:], 0o640); created != 99 || err != nil {
+		t.Errorf("CreateMany = %d, %v, want 99", created, err)
 	}
 	if entries, err := fsys.ReadDir("d"); err != nil || len(entries) != len(names) {
 		t.Errorf("%d entries, %v, want %d", len(entries), err, len(names))
 	}
 	must(t, fsys.WriteFile("d/0000", []byte("new"), 0))
 	if i, err := fsys.Stat("d/0000"); err != nil || i.Size() != 3 || i.Mode() != 0o640 {
-		t.Errorf("a file made with others is %v, %v", i, err)
+		t.Errorf("Stat of a file from CreateMany = %v, %v", i, err)
 	}
-	if made, err := fsys.CreateMany("nothing", names, 0o640); made != 0 || !errors.Is(err, fs.ErrNotExist) {
-		t.Errorf("in no directory: %d made, %v", made, err)
+	if created, err := fsys.CreateMany("nothing", names, 0o640); created != 0 || !errors.Is(err, fs.ErrNotExist) {
+		t.Errorf("CreateMany in a missing directory = %d, %v, want 0, ENOENT", created, err)
 	}
 }
 

@@ -2,10 +2,10 @@ package client
 
 import "io/fs"
 
-// FS returns the file system as package io/fs sees one: names are unrooted, clean and use no "..".
+// FS returns an io/fs view of the file system. Its paths must satisfy fs.ValidPath.
 func (f *FS) FS() fs.FS { return ioFS{f} }
 
-// ioFS implements the interfaces of package io/fs that have a cheaper way than Open.
+// ioFS implements fs.FS and the optional interfaces that are cheaper than going through Open.
 type ioFS struct{ fs *FS }
 
 var _ interface {

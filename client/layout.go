@@ -4,8 +4,8 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// Layout returns how a file is cut and copied, or how those will be that are made in a directory. What is zero in a
-// directory's is the cluster's default.
+// Layout returns the chunk size and replication factor of a file, or those that new files in a
+// directory inherit. Zero fields in a directory's layout mean the cluster default.
 func (f *FS) Layout(name string) (Layout, error) {
 	r, err := f.lookup(name, false)
 	if err != nil {
@@ -14,8 +14,8 @@ func (f *FS) Layout(name string) (Layout, error) {
 	return r.Layout, nil
 }
 
-// SetLayout changes the layout of the files that will be made in a directory, and in directories made there. Zero fields give
-// them the cluster's default.
+// SetLayout sets the layout inherited by new files and subdirectories of a directory. Zero fields
+// select the cluster default. Existing files are not affected.
 func (f *FS) SetLayout(name string, l Layout) error {
 	return f.mutate("layout", name, func(at command.At) command.Command {
 		return &command.SetAttr{At: at, Mask: command.SetLayout, Layout: l}

@@ -21,8 +21,8 @@ import (
 	"github.com/benchfs/benchfs/transport/tcp"
 )
 
-// lossy is a transport whose connections break now and then just before an answer arrives, so that the client cannot know
-// what became of its request.
+// lossy is a transport that randomly breaks a connection just before delivering a response, leaving
+// the outcome of the request unknown.
 type lossy struct{ transport.Transport }
 
 type lossyConn struct{ transport.Conn }
@@ -55,8 +55,8 @@ func (d *daemon) dialLossy(t *testing.T) *client.FS {
 	return fsys
 }
 
-// TestLostAnswersActOnce makes changes that show when they are carried out twice, and loses many of their answers.
-func TestLostAnswersActOnce(t *testing.T) {
+// TestLostResponsesApplyOnce runs non-idempotent operations while dropping many responses.
+func TestLostResponsesApplyOnce(t *testing.T) {
 	d := startNode(t)
 	fsys := d.dialLossy(t)
 	const workers, rounds = 8, 12
@@ -82,19 +82,19 @@ func TestLostAnswersActOnce(t *testing.T) {
 		})
 	}
 	must(t, g.Wait())
-	sure := d.dial(t)
-	if entries, err := sure.ReadDir("/"); err != nil || len(entries) != 1 {
+	reliable := d.dial(t)
+	if entries, err := reliable.ReadDir("/"); err != nil || len(entries) != 1 {
 		t.Errorf("%d files are left, %v, want 1", len(entries), err)
 	}
-	if info, err := sure.Stat("log"); err != nil || info.Size() != workers*rounds*5 {
+	if info, err := reliable.Stat("log"); err != nil || info.Size() != workers*rounds*5 {
 		t.Errorf("log has %d bytes, %v, want %d", info.Size(), err, workers*rounds*5)
 	}
 }
 
-// TestAbandonedOpensAreGivenBack ends the context of many calls that open files while they are under way.
-func TestAbandonedOpensAreGivenBack(t *testing.T) {
+// TestCanceledOpensAreReleased checks that opens canceled in flight leave no writer registered.
+func TestCanceledOpensAreReleased(t *testing.T) {
 	fsys := startNode(t).dial(t)
-	must(t, fsys.Mkdir("d", 0o755)) // so that there is a session
+	must(t, fsys.Mkdir("d", 0o755)) // opens the session
 	const files = 200
 	for i := range files {
 		ctx, cancel := context.WithTimeout(t.Context(), rand.N(time.Millisecond))
@@ -105,7 +105,7 @@ func TestAbandonedOpensAreGivenBack(t *testing.T) {
 		}
 		cancel()
 	}
-	await(t, func() bool {
+	waitFor(t, func() bool {
 		entries, err := fsys.ReadDir("d")
 		must(t, err)
 		for _, e := range entries {

@@ -24,18 +24,18 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-const chunkBytes = 64 << 10 // small, so that files have several
+const chunkBytes = 64 << 10 // small, so that files span several chunks
 
 // daemon is a real node in this process.
 type daemon struct {
 	cfg   *config.Config
 	host  node.Host
 	ready <-chan struct{}
-	stop  context.CancelFunc // nil while it does not run
+	stop  context.CancelFunc // nil while stopped
 	done  chan error
 }
 
-// startNode runs a node on free ports of this machine until the test ends. Its configuration can be changed before.
+// startNode runs a node on free local ports until the test ends. change adjusts its configuration.
 func startNode(t *testing.T, change ...func(*config.Config)) *daemon {
 	t.Helper()
 	d := newDaemon(t, "node0", ports.Addr(t))
@@ -43,11 +43,11 @@ func startNode(t *testing.T, change ...func(*config.Config)) *daemon {
 		fn(d.cfg)
 	}
 	d.start(t)
-	d.await(t)
+	d.waitReady(t)
 	return d
 }
 
-// startCluster runs n nodes that keep every chunk twice.
+// startCluster runs n nodes with replication factor 2.
 func startCluster(t *testing.T, n int, adapt ...func(*config.Config)) []*daemon {
 	t.Helper()
 	addrs := make([]string, n)
@@ -65,7 +65,7 @@ func startCluster(t *testing.T, n int, adapt ...func(*config.Config)) []*daemon 
 		nodes[i].start(t)
 	}
 	for _, d := range nodes {
-		d.await(t)
+		d.waitReady(t)
 	}
 	return nodes
 }
@@ -97,19 +97,19 @@ func (d *daemon) start(t *testing.T) {
 	go func() { d.done <- n.Run(ctx) }()
 }
 
-// await returns when the node serves.
-func (d *daemon) await(t *testing.T) {
+// waitReady waits until the node is serving.
+func (d *daemon) waitReady(t *testing.T) {
 	t.Helper()
 	select {
 	case <-d.ready:
 	case err := <-d.done:
-		t.Fatalf("node ended: %v", err)
+		t.Fatalf("node exited: %v", err)
 	case <-time.After(time.Minute):
 		t.Fatal("node not ready after a minute")
 	}
 }
 
-// halt stops the node, if it runs, and waits for its end.
+// halt stops the node, if it is running, and waits for it to exit.
 func (d *daemon) halt(t *testing.T) {
 	t.Helper()
 	if d.stop == nil {
@@ -120,7 +120,7 @@ func (d *daemon) halt(t *testing.T) {
 	select {
 	case err := <-d.done:
 		if err != nil {
-			t.Errorf("node ended with: %v", err)
+			t.Errorf("node exited with error: %v", err)
 		}
 	case <-time.After(time.Minute):
 		t.Fatal("node did not stop within a minute")
@@ -155,7 +155,7 @@ func (d *daemon) dial(t *testing.T) *client.FS {
 	return fsys
 }
 
-// must ends the test when err is not nil.
+// must fails the test if err is not nil.
 func must(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
@@ -163,7 +163,7 @@ func must(t *testing.T, err error) {
 	}
 }
 
-func TestDialFailsAtOnceWhenRefused(t *testing.T) {
+func TestDialFailsFastWhenRefused(t *testing.T) {
 	start := time.Now()
 	_, err := client.Dial(t.Context(), client.Config{Servers: []string{ports.Addr(t), ports.Addr(t)}})
 	if !errors.Is(err, client.ErrUnavailable) || !errors.Is(err, syscall.ECONNREFUSED) {
@@ -174,7 +174,7 @@ func TestDialFailsAtOnceWhenRefused(t *testing.T) {
 	}
 }
 
-func TestContextEndsCalls(t *testing.T) {
+func TestContextCancelsCalls(t *testing.T) {
 	d := startNode(t)
 	fsys := d.dial(t)
 	must(t, fsys.WriteFile("f", []byte("x"), 0o644))
@@ -189,51 +189,51 @@ func TestContextEndsCalls(t *testing.T) {
 	}
 	for name, call := range calls {
 		if err := call(); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("%s with the node gone = %v, want the context's error", name, err)
+			t.Errorf("%s with the node down = %v, want context.DeadlineExceeded", name, err)
 		}
 	}
-	d.start(t) // so that Close has someone to talk to
-	d.await(t)
+	d.start(t) // Close needs a running node
+	d.waitReady(t)
 }
 
-// TestChangesActOnceAcrossRestarts makes changes that show when they are repeated, while the node goes down and comes back.
-func TestChangesActOnceAcrossRestarts(t *testing.T) {
+// TestMutationsApplyOnceAcrossRestarts runs non-idempotent operations while the node restarts.
+func TestMutationsApplyOnceAcrossRestarts(t *testing.T) {
 	d := startNode(t)
 	fsys := d.dial(t)
 	ctx, cancel := context.WithCancel(t.Context())
 	failed := make(chan error, 1)
-	made := 0
+	created := 0
 	go func() {
 		defer close(failed)
 		for ctx.Err() == nil {
-			// Repeated, Mkdir would say EEXIST and Rename ENOENT.
-			name := fmt.Sprintf("d%d", made)
+			// If applied twice, Mkdir would return EEXIST and Rename ENOENT.
+			name := fmt.Sprintf("d%d", created)
 			if err := errors.Join(fsys.Mkdir(name, 0o755), fsys.Rename(name, name+".done")); err != nil {
 				failed <- err
 				return
 			}
-			made++
+			created++
 		}
 	}()
 	for range 3 {
-		time.Sleep(100 * time.Millisecond) // let some changes through
+		time.Sleep(100 * time.Millisecond) // let some operations complete
 		d.halt(t)
 		d.start(t)
-		d.await(t)
+		d.waitReady(t)
 	}
 	cancel()
 	if err := <-failed; err != nil {
-		t.Fatalf("after %d changes: %v", made, err)
+		t.Fatalf("after %d iterations: %v", created, err)
 	}
 	entries, err := fsys.ReadDir("/")
-	if err != nil || len(entries) != made || made == 0 {
-		t.Errorf("%d directories, %v, want %d", len(entries), err, made)
+	if err != nil || len(entries) != created || created == 0 {
+		t.Errorf("%d directories, %v, want %d", len(entries), err, created)
 	}
 }
 
-// TestClusterLosesANode reads, changes names and writes while the metadata leader, which holds data too, is gone and comes
-// back.
-func TestClusterLosesANode(t *testing.T) {
+// TestLeaderFailover runs reads, metadata operations and writes while the metadata leader, which
+// also stores data, stops and restarts.
+func TestLeaderFailover(t *testing.T) {
 	nodes := startCluster(t, 3)
 	fsys := nodes[0].dial(t)
 	data := make([]byte, 20*chunkBytes)
@@ -248,23 +248,24 @@ func TestClusterLosesANode(t *testing.T) {
 	}
 	must(t, fsys.WriteFile("before", data, 0o644))
 	must(t, fsys.Sync())
-	leader := settledLeader(t, fsys, nodes)
+	leader := waitForVoters(t, fsys, nodes)
 	leader.halt(t)
 	check("before")
 	must(t, fsys.Mkdir("d", 0o755))
 	written := make(chan error, 1)
 	go func() { written <- errors.Join(fsys.WriteFile("d/during", data, 0o644), fsys.Sync()) }()
 	leader.start(t)
-	leader.await(t)
+	leader.waitReady(t)
 	must(t, <-written)
 	check("d/during")
 }
 
-// settledLeader returns the metadata leader once every node has a vote, so that the others can elect the next one.
-func settledLeader(t *testing.T, fsys *client.FS, nodes []*daemon) *daemon {
+// waitForVoters waits until every node is a voter, so that failover is possible, and returns the
+// leader.
+func waitForVoters(t *testing.T, fsys *client.FS, nodes []*daemon) *daemon {
 	t.Helper()
 	var status *admin.Status
-	await(t, func() bool {
+	waitFor(t, func() bool {
 		var err error
 		status, err = admin.New(fsys).Status(t.Context())
 		must(t, err)

@@ -11,44 +11,44 @@ import (
 	"github.com/benchfs/benchfs/transport/tcp"
 )
 
-// cutter is a transport that can lose an answer: that to the first frame with data after arm. It breaks the connection in place of
-// it, when resume is closed.
-type cutter struct {
+// dropTransport drops the response to the first data frame sent after arm. It holds the response
+// until resume is closed and then breaks the connection.
+type dropTransport struct {
 	transport.Transport
 	armed  atomic.Bool
-	lost   chan struct{} // closed when the answer was there
+	lost   chan struct{} // closed when the response has been intercepted
 	resume chan struct{}
 }
 
-func (c *cutter) arm() {
+func (c *dropTransport) arm() {
 	c.lost, c.resume = make(chan struct{}), make(chan struct{})
 	c.armed.Store(true)
 }
 
-func (c *cutter) Dial(ctx context.Context, addr string) (transport.Conn, error) {
+func (c *dropTransport) Dial(ctx context.Context, addr string) (transport.Conn, error) {
 	conn, err := c.Transport.Dial(ctx, addr)
 	if err != nil {
 		return nil, err
 	}
-	return &cutConn{Conn: conn, c: c}, nil
+	return &dropConn{Conn: conn, c: c}, nil
 }
 
-type cutConn struct {
+type dropConn struct {
 	transport.Conn
-	c      *cutter
-	doomed atomic.Bool
+	c        *dropTransport
+	dropNext atomic.Bool
 }
 
-func (c *cutConn) Send(head []byte, body ...[]byte) error {
+func (c *dropConn) Send(head []byte, body ...[]byte) error {
 	if len(body) > 0 && c.c.armed.CompareAndSwap(true, false) {
-		c.doomed.Store(true)
+		c.dropNext.Store(true)
 	}
 	return c.Conn.Send(head, body...)
 }
 
-func (c *cutConn) Recv(place transport.Place) (head, body []byte, err error) {
+func (c *dropConn) Recv(place transport.Place) (head, body []byte, err error) {
 	head, body, err = c.Conn.Recv(place)
-	if err == nil && c.doomed.Load() {
+	if err == nil && c.dropNext.Load() {
 		close(c.c.lost)
 		<-c.c.resume
 		c.Close()
@@ -57,14 +57,14 @@ func (c *cutConn) Recv(place transport.Place) (head, body []byte, err error) {
 	return head, body, err
 }
 
-// TestRepeatedWriteActsOnce loses the answer to a write. Before the client sends it again, somebody else writes to the same place,
-// and that is what stays, also when the node was started anew meanwhile.
-func TestRepeatedWriteActsOnce(t *testing.T) {
+// TestRetriedWriteAppliesOnce drops the response to a write and lets another client overwrite the
+// range before the retry. The newer data must survive, even across a node restart.
+func TestRetriedWriteAppliesOnce(t *testing.T) {
 	for _, restart := range []bool{false, true} {
 		d := startNode(t)
 		other := d.dial(t)
 		must(t, other.WriteFile("f", []byte("before"), 0o644))
-		c := &cutter{Transport: tcp.New(tcp.Config{})}
+		c := &dropTransport{Transport: tcp.New(tcp.Config{})}
 		fsys, err := client.Dial(t.Context(), client.Config{
 			Servers: []string{d.cfg.Network.BindAddr}, Cred: &client.Cred{}, Umask: new(client.Mode), Log: logger(t), Transport: c,
 		})
@@ -82,7 +82,7 @@ func TestRepeatedWriteActsOnce(t *testing.T) {
 		}()
 		<-c.lost
 		if got, err := other.ReadFile("f"); err != nil || string(got) != "second" {
-			t.Fatalf("the write whose answer is lost: %q, %v", got, err)
+			t.Fatalf("read after the unacknowledged write = %q, %v", got, err)
 		}
 		w, err := other.OpenFile("f", os.O_WRONLY, 0)
 		must(t, err)
@@ -92,12 +92,12 @@ func TestRepeatedWriteActsOnce(t *testing.T) {
 		if restart {
 			d.halt(t)
 			d.start(t)
-			d.await(t)
+			d.waitReady(t)
 		}
 		close(c.resume)
 		must(t, <-written)
 		if got, err := other.ReadFile("f"); err != nil || string(got) != "newest" {
-			t.Errorf("after the write was sent again (node restarted: %v): %q, %v", restart, got, err)
+			t.Errorf("read after the retry (node restarted: %v) = %q, %v", restart, got, err)
 		}
 		must(t, f.Close())
 	}

@@ -16,7 +16,8 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// ReadDir returns all entries of a directory in byte order of their names. Their Info is from the same moment.
+// ReadDir returns all entries of a directory, sorted bytewise by name. Attributes are fetched with
+// the entries, so their Info method needs no RPC.
 func (f *FS) ReadDir(name string) ([]fs.DirEntry, error) {
 	r, err := f.lookup(name, false)
 	if err == nil && !r.Attr.Mode.IsDir() {
@@ -27,7 +28,7 @@ func (f *FS) ReadDir(name string) ([]fs.DirEntry, error) {
 	}
 	list, ctx := []fs.DirEntry{}, f.chargeTo(name)
 	for d := (dirCursor{}); !d.end; d.page = nil {
-		if err := d.fill(ctx, f, r.Attr.Ino); err != nil {
+		if err := d.fetchPage(ctx, f, r.Attr.Ino); err != nil {
 			return list, pathError("readdir", name, err)
 		}
 		list = append(list, d.page...)
@@ -36,10 +37,10 @@ func (f *FS) ReadDir(name string) ([]fs.DirEntry, error) {
 }
 
 func (f *FS) readDir(ctx context.Context, dir posix.Ino, after string, attrs bool) (*wire.ReadDirReply, error) {
-	return f.v.ReadDir(ctx, &wire.ReadDirRequest{Dir: dir, Cred: *f.cred, After: after, Limit: dirPage, Attrs: attrs})
+	return f.v.ReadDir(ctx, &wire.ReadDirRequest{Dir: dir, Cred: *f.cred, After: after, Limit: dirPageSize, Attrs: attrs})
 }
 
-// MkdirAll makes a directory and those above it that are missing. One that is there already is no error.
+// MkdirAll creates a directory and any missing parents. It succeeds if the directory exists.
 func (f *FS) MkdirAll(name string, perm fs.FileMode) error {
 	err := f.Mkdir(name, perm)
 	if volume.IsErrno(err, syscall.ENOENT) {
@@ -56,7 +57,7 @@ func (f *FS) MkdirAll(name string, perm fs.FileMode) error {
 	if err == nil {
 		return nil
 	}
-	// EEXIST, or EROFS and the like where nothing need be made.
+	// Errors such as EEXIST or EROFS do not matter if the directory already exists.
 	if r, e := f.lookup(name, false); e == nil {
 		if r.Attr.Mode.IsDir() {
 			return nil
@@ -67,11 +68,12 @@ func (f *FS) MkdirAll(name string, perm fs.FileMode) error {
 }
 
 const (
-	removers     = 32 // removals under way at once in one directory
-	removeRounds = 10 // how often a directory that others go on filling is emptied
+	maxConcurrentRemoves = 32 // concurrent removals per directory
+	maxRemoveRounds      = 10 // attempts to empty a directory that other clients keep filling
 )
 
-// RemoveAll removes a file, or a directory with all that is in it, many at a time. A name that does not exist is no error.
+// RemoveAll removes a file or directory tree, deleting entries concurrently. It succeeds if name
+// does not exist.
 func (f *FS) RemoveAll(name string) error {
 	if name == "" {
 		return nil
@@ -79,7 +81,7 @@ func (f *FS) RemoveAll(name string) error {
 	if path.Base(name) == "." {
 		return pathError("RemoveAll", name, syscall.EINVAL)
 	}
-	a, err := at(strings.TrimRight(name, "/"))
+	a, err := parsePath(strings.TrimRight(name, "/"))
 	if err != nil {
 		return pathError("RemoveAll", name, err)
 	}
@@ -95,17 +97,17 @@ func (f *FS) removeAll(a command.At, name string) error {
 		dirErr := f.unlink(a, true)
 		switch {
 		case volume.IsErrno(dirErr, syscall.ENOTDIR):
-			return pathError("unlinkat", name, err) // the first answer was about a file
-		case !volume.IsErrno(dirErr, syscall.ENOTEMPTY) || round == removeRounds:
+			return pathError("unlinkat", name, err) // not a directory, so the first error applies
+		case !volume.IsErrno(dirErr, syscall.ENOTEMPTY) || round == maxRemoveRounds:
 			return pathError("unlinkat", name, dirErr)
 		}
-		if err := f.empty(a, name); err != nil {
+		if err := f.removeChildren(a, name); err != nil {
 			return err
 		}
 	}
 }
 
-// unlink removes one name; one that is gone is as good.
+// unlink removes one directory entry and ignores ENOENT.
 func (f *FS) unlink(a command.At, dir bool) error {
 	_, err := f.v.Mutate(f.ctx, f.cred, &command.Unlink{At: a, Dir: dir})
 	if volume.IsErrno(err, syscall.ENOENT) {
@@ -114,8 +116,9 @@ func (f *FS) unlink(a command.At, dir bool) error {
 	return err
 }
 
-// empty removes everything in a directory. It goes on after an error and returns the first.
-func (f *FS) empty(a command.At, name string) error {
+// removeChildren removes the contents of a directory. It continues after a failed removal and
+// returns the first error.
+func (f *FS) removeChildren(a command.At, name string) error {
 	r, err := f.v.Lookup(f.ctx, &wire.LookupRequest{At: a, NoFollow: true, Cred: *f.cred})
 	if volume.IsErrno(err, syscall.ENOENT) {
 		return nil
@@ -123,7 +126,7 @@ func (f *FS) empty(a command.At, name string) error {
 		return pathError("open", name, err)
 	}
 	var group errgroup.Group
-	group.SetLimit(removers)
+	group.SetLimit(maxConcurrentRemoves)
 	for after, end := "", false; !end; {
 		page, err := f.readDir(f.ctx, r.Attr.Ino, after, false)
 		if err != nil {
@@ -141,7 +144,7 @@ func (f *FS) empty(a command.At, name string) error {
 	return group.Wait()
 }
 
-// ReadFile returns a file's content.
+// ReadFile returns the contents of a file, up to its size when opened.
 func (f *FS) ReadFile(name string) ([]byte, error) {
 	file, err := f.Open(name)
 	if err != nil {
@@ -152,7 +155,7 @@ func (f *FS) ReadFile(name string) ([]byte, error) {
 	return data, pathError("read", name, err)
 }
 
-// WriteFile makes a file with the given content, or replaces the content of one that is there.
+// WriteFile creates or truncates a file and writes data to it. It is not atomic and does not sync.
 func (f *FS) WriteFile(name string, data []byte, perm fs.FileMode) error {
 	file, err := f.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_TRUNC, perm)
 	if err != nil {

@@ -5,11 +5,12 @@ import (
 	"path"
 )
 
-// walkAhead is how many directories are listed before a walk comes to them.
-const walkAhead = 8
+// walkPrefetch is the number of subdirectories per level that are listed ahead of the walk.
+const walkPrefetch = 8
 
-// WalkDir calls fn for root and everything below it, as filepath.WalkDir does: in byte order, without following symbolic
-// links, one call at a time. Directories are listed ahead of fn.
+// WalkDir walks the tree at root like filepath.WalkDir: it calls fn serially in lexical order and
+// does not follow symbolic links. Listings are prefetched, so they may not reflect changes made by
+// fn.
 func (f *FS) WalkDir(root string, fn fs.WalkDirFunc) error {
 	info, err := f.Lstat(root)
 	if err != nil {
@@ -17,7 +18,7 @@ func (f *FS) WalkDir(root string, fn fs.WalkDirFunc) error {
 	} else {
 		w := walker{f, fn}
 		d := &dirEntry{*info.(*fileInfo)}
-		err = w.walk(root, d, f.list(root, d))
+		err = w.walk(root, d, f.startListing(root, d))
 	}
 	if err == fs.SkipDir || err == fs.SkipAll {
 		return nil
@@ -30,14 +31,14 @@ type walker struct {
 	fn fs.WalkDirFunc
 }
 
-// listing is a directory's content on its way.
+// listing delivers the result of a background ReadDir.
 type listing chan struct {
 	entries []fs.DirEntry
 	err     error
 }
 
-// list begins to list a directory, and returns nil for anything else.
-func (f *FS) list(name string, d fs.DirEntry) listing {
+// startListing starts listing a directory. It returns nil for other file types.
+func (f *FS) startListing(name string, d fs.DirEntry) listing {
 	if !d.IsDir() {
 		return nil
 	}
@@ -61,7 +62,7 @@ func (w walker) walk(name string, d fs.DirEntry, l listing) error {
 	}
 	content := <-l
 	if content.err != nil {
-		// The second call tells why the directory is not, or not wholly, listed.
+		// Call fn a second time to report the ReadDir error.
 		if err := w.fn(name, d, content.err); err == fs.SkipDir {
 			return nil
 		} else if err != nil {
@@ -71,8 +72,8 @@ func (w walker) walk(name string, d fs.DirEntry, l listing) error {
 	lists := make([]listing, len(content.entries))
 	ahead, open := 0, 0
 	for i, e := range content.entries {
-		for ; ahead < len(lists) && open < walkAhead; ahead++ {
-			if lists[ahead] = w.fs.list(path.Join(name, content.entries[ahead].Name()), content.entries[ahead]); lists[ahead] != nil {
+		for ; ahead < len(lists) && open < walkPrefetch; ahead++ {
+			if lists[ahead] = w.fs.startListing(path.Join(name, content.entries[ahead].Name()), content.entries[ahead]); lists[ahead] != nil {
 				open++
 			}
 		}

@@ -29,14 +29,15 @@ func (f *FS) Listxattr(name string) ([]string, error) {
 }
 
 func (f *FS) xattr(name, attr string) (*wire.XattrReply, error) {
-	a, err := at(name)
+	a, err := parsePath(name)
 	if err != nil {
 		return nil, err
 	}
 	return f.v.Xattr(f.ctx, &wire.XattrRequest{At: a, Cred: *f.cred, Name: attr})
 }
 
-// Setxattr sets an extended attribute. flags may have unix.XATTR_CREATE (it must be new) or unix.XATTR_REPLACE.
+// Setxattr sets an extended attribute. flags is 0, unix.XATTR_CREATE (fail with EEXIST if it
+// exists) or unix.XATTR_REPLACE (fail with ENODATA if it does not).
 func (f *FS) Setxattr(name, attr string, value []byte, flags int) error {
 	return f.mutate("setxattr", name, func(a command.At) command.Command {
 		return &command.SetXattr{At: a, Name: attr, Value: value, Flags: uint32(flags)}

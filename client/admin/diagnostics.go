@@ -15,32 +15,33 @@ import (
 func (c *Client) findNode(name string) (placement.Node, error) {
 	n, ok := c.v.Map().Node(placement.NodeID(name))
 	if !ok {
-		return n, fmt.Errorf("the cluster has no node %q", name)
+		return n, fmt.Errorf("unknown node %q", name)
 	}
 	return n, nil
 }
 
-// DropCaches has a node forget the file data that it holds in memory, so that the next reads come from its disks.
+// DropCaches evicts a node's cached file data, so that subsequent reads go to disk.
 func (c *Client) DropCaches(ctx context.Context, node string) error {
 	n, err := c.findNode(node)
 	if err != nil {
 		return err
 	}
 	if _, err := rpc.Call(ctx, c.v.RPC(), n.Addr, wire.DropCaches, &wire.Empty{}); err != nil {
-		return fmt.Errorf("drop the caches of node %s: %w", n.ID, err)
+		return fmt.Errorf("drop caches of node %s: %w", n.ID, err)
 	}
 	return nil
 }
 
-// Daemon is the process of a node, as a client reaches it.
+// Daemon describes a node's process and this client's connection to it.
 type Daemon struct {
-	Boot      uint64 `json:"boot"` // another one after a restart
+	Boot      uint64 `json:"boot"` // changes on every restart
 	Version   string `json:"version,omitempty"`
-	Transport string `json:"transport,omitempty"` // tcp or ucx, and whether with TLS
-	Local     bool   `json:"local,omitempty"`     // the client reads from its disks by the short cut
+	Transport string `json:"transport,omitempty"` // "tcp" or "ucx", optionally "with TLS"
+	Local     bool   `json:"local,omitempty"`     // short-circuit reads are available
 }
 
-// Probe asks a node itself, once, and so fails as soon as that has ended: sooner than the cluster's status tells.
+// Probe sends one handshake request directly to a node, without retrying. It detects a dead node
+// sooner than [Client.Status] does.
 func (c *Client) Probe(ctx context.Context, node string) (Daemon, error) {
 	n, err := c.findNode(node)
 	if err != nil {
@@ -48,7 +49,7 @@ func (c *Client) Probe(ctx context.Context, node string) (Daemon, error) {
 	}
 	r, err := rpc.Call(ctx, c.v.RPC(), n.Addr, wire.Hello, &wire.Empty{})
 	if err != nil {
-		return Daemon{}, fmt.Errorf("node %s does not answer: %w", node, err)
+		return Daemon{}, fmt.Errorf("node %s is unreachable: %w", node, err)
 	}
 	d := Daemon{Boot: r.Node.Boot, Version: r.Version, Transport: "tcp", Local: c.v.CanShortCircuit(n)}
 	if ucx.Connections() > 0 {
@@ -60,15 +61,15 @@ func (c *Client) Probe(ctx context.Context, node string) (Daemon, error) {
 	return d, nil
 }
 
-// Pings are sent by one node to another.
+// PingOptions describes a series of pings.
 type PingOptions struct {
-	From, To string // names of nodes; From is "" for this client
-	Count    int    // at most 100,000
-	Depth    int    // on their way at the same time
-	Bytes    int    // of data with each, at most 4 MiB
+	From, To string // node IDs; an empty From means this client
+	Count    int    // number of pings, at most 100,000
+	Depth    int    // pings in flight
+	Bytes    int    // payload per ping, at most 4 MiB
 }
 
-// Ping sends p and returns how long all of them took together, and each of them.
+// Ping sends a series of pings and returns the total time and each round-trip time in nanoseconds.
 func (c *Client) Ping(ctx context.Context, p PingOptions) (elapsed time.Duration, times []int64, err error) {
 	r := &wire.PingPeerRequest{Node: placement.NodeID(p.To), Count: p.Count, Depth: p.Depth, Bytes: p.Bytes}
 	if err := r.Validate(); err != nil {

@@ -21,63 +21,66 @@ import (
 )
 
 const (
-	promisedMost  = 512                   // files in one command
-	promisedAhead = 32                    // commands that wait; then whoever makes files has to wait too
-	promiseDelay  = 10 * time.Millisecond // lets the files of one burst share a command, and be closed before they are made
+	maxBatchFiles    = 512 // files per command
+	maxQueuedBatches = 32  // beyond this, creates become synchronous
+	// createDelay lets a burst of creates share one command and be closed before it is sent.
+	createDelay = 10 * time.Millisecond
 )
 
-// promises are files that a mount's programs have got and the cluster has yet to make. They are in directories that the session has for
-// itself, so that nobody else can tell; what they are needed for waits until they are made.
-type promises struct {
-	heard  atomic.Int64 // when the last call for recalls that was answered began, in nanoseconds after the session's opening
-	count  atomic.Int32 // len(batches), to be asked without mu
-	serial atomic.Uint64
+// pendingCreates holds a session's directory delegations and the creates that have been
+// acknowledged to the application but not yet committed. The delegations hide the delay from other
+// clients. Local operations that depend on a pending create wait for it.
+type pendingCreates struct {
+	lastPoll atomic.Int64 // session age, in nanoseconds, at the start of the last successful recall poll
+	count    atomic.Int32 // len(batches), readable without mu
+	serial   atomic.Uint64
 
-	mu      sync.Mutex
-	dirs    map[posix.Ino]*claimed
-	rest    map[posix.Ino]time.Time // directories that were given up, until when they are not claimed
-	next    posix.Ino               // the next number for a file
-	end     posix.Ino               // behind the last one
-	epoch   placement.Epoch         // of the cluster map when they were given
-	batches []*batch                // not made yet, the oldest first
-	busy    bool                    // someone sends them
+	mu       sync.Mutex
+	dirs     map[posix.Ino]*delegation
+	cooldown map[posix.Ino]time.Time // earliest time to request a delegation again
+	next     posix.Ino               // next preallocated inode number
+	end      posix.Ino               // end of the preallocated range, exclusive
+	epoch    placement.Epoch         // cluster map epoch when the range was granted
+	batches  []*createBatch          // uncommitted batches, oldest first
+	sending  bool                    // sendCreates is running
 }
 
-// batch are files of one directory and maker that the cluster makes at once.
-type batch struct {
+// createBatch is a set of creates with the same directory and credentials, sent as one command.
+type createBatch struct {
 	command.CreateMany
 	cred  *posix.Cred
-	due   *time.Timer   // for it to leave
-	left  bool          // it is on its way
-	attrs []posix.Attr  // of the files
-	done  chan struct{} // closed when the files are made, or cannot be
-	errs  map[int]error // then: of those that could not
+	due   *time.Timer   // fires when the batch should be sent
+	sent  bool          // the batch is in flight and must not change
+	attrs []posix.Attr  // attributes, indexed like Files
+	done  chan struct{} // closed when every create has committed or failed
+	errs  map[int]error // errors by index in Files; valid once done is closed
 }
 
-// promise is a file of a batch.
-type promise struct {
-	*batch
+// pendingCreate refers to one file of a batch. The zero value means no pending create.
+type pendingCreate struct {
+	*createBatch
 	i int
 }
 
-// Promise makes and opens a regular file, as [Volume.Open] does, but does not wait for the cluster: calls that need the file there do.
-// The caller is certain that the directory, under the claim with the given number, has no such name, and that cred may add it. Promise
-// returns nil when the file has to be made in the usual way.
-func (v *Volume) Promise(ctx context.Context, cred *posix.Cred, claim uint64, dir posix.Ino, name string, flag int, mode, umask posix.Mode) *Handle {
+// CreateAsync creates and opens a regular file like [Volume.Open], without waiting for the commit.
+// The caller must have verified, under the delegation with the given ID, that name does not exist
+// in dir and that cred may create it. If CreateAsync returns nil, the caller must fall back to
+// Open.
+func (v *Volume) Promise(ctx context.Context, cred *posix.Cred, delegationID uint64, dir posix.Ino, name string, flag int, mode, umask posix.Mode) *Handle {
 	s := v.leases.holder.Load()
-	if s == nil || !s.claims() || flag&syscall.O_ACCMODE == os.O_RDONLY || flag&(os.O_APPEND|syscall.O_DSYNC) != 0 {
+	if s == nil || !s.delegationsValid() || flag&syscall.O_ACCMODE == os.O_RDONLY || flag&(os.O_APPEND|syscall.O_DSYNC) != 0 {
 		return nil
 	}
-	pays := v.payer(ctx, cred, command.At{Dir: dir})
-	if pays.limits.Load() != nil {
-		return nil // he may have to wait, or be refused
+	acct := v.accountFor(ctx, cred, command.At{Dir: dir})
+	if acct.limits.Load() != nil {
+		return nil // the request may have to be throttled or rejected
 	}
 	view := v.cluster.view.Load()
-	p := &s.promises
+	p := &s.creates
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	d := p.dirs[dir]
-	if d == nil || d.serial != claim || p.next == p.end || p.epoch != view.Epoch || len(p.batches) > promisedAhead {
+	if d == nil || d.id != delegationID || p.next == p.end || p.epoch != view.Epoch || len(p.batches) > maxQueuedBatches {
 		return nil
 	}
 	now := max(posix.TimeOf(time.Now()), d.attr.Ctime+1)
@@ -88,66 +91,66 @@ func (v *Volume) Promise(ctx context.Context, cred *posix.Cred, claim uint64, di
 	d.changes++
 	d.attr.Size++
 	d.attr.Mtime, d.attr.Ctime = now, now
-	h := &Handle{v: v, s: s, cred: cred, flag: flag, pays: pays, writer: true, attr: a, made: a}
-	h.promise = p.add(dir, view.Writable(d.layout), cred, f, a)
-	h.f = v.inodes.get(file{f.Ino, h.promise.Layout}, &a)
-	if !p.busy {
-		p.busy = v.start(s.keepPromises)
+	h := &Handle{v: v, s: s, cred: cred, flag: flag, account: acct, writer: true, attr: a, createAttr: a}
+	h.pending = p.add(dir, view.Writable(d.layout), cred, f, a)
+	h.f = v.inodes.get(file{f.Ino, h.pending.Layout}, &a)
+	if !p.sending {
+		p.sending = v.spawn(s.sendCreates)
 	}
-	pays.Done(zones.Request{Elapsed: time.Duration(posix.TimeOf(time.Now()) - now)})
+	acct.Done(zones.Request{Elapsed: time.Duration(posix.TimeOf(time.Now()) - now)})
 	return h
 }
 
-// add puts a file into its directory's last batch, or a new one.
-func (p *promises) add(dir posix.Ino, l placement.Layout, cred *posix.Cred, f command.NewFile, a posix.Attr) promise {
+// add appends a create to the directory's last batch if possible, or else starts a new batch.
+func (p *pendingCreates) add(dir posix.Ino, l placement.Layout, cred *posix.Cred, f command.NewFile, a posix.Attr) pendingCreate {
 	for _, b := range slices.Backward(p.batches) {
 		if b.Dir != dir {
 			continue
 		}
 		same := b.Files[len(b.Files)-1].Ino < f.Ino && b.Layout == l && b.cred.UID == cred.UID && b.cred.GID == cred.GID && slices.Equal(b.cred.Groups, cred.Groups)
-		if same && !b.left && len(b.Files) < promisedMost {
+		if same && !b.sent && len(b.Files) < maxBatchFiles {
 			b.Files, b.attrs = append(b.Files, f), append(b.attrs, a)
-			return promise{b, len(b.Files) - 1}
+			return pendingCreate{b, len(b.Files) - 1}
 		}
 		break
 	}
-	b := &batch{
+	b := &createBatch{
 		CreateMany: command.CreateMany{Dir: dir, Layout: l, Files: []command.NewFile{f}},
-		cred:       cred, attrs: []posix.Attr{a}, due: time.NewTimer(promiseDelay), done: make(chan struct{}),
+		cred:       cred, attrs: []posix.Attr{a}, due: time.NewTimer(createDelay), done: make(chan struct{}),
 	}
 	p.batches = append(p.batches, b)
 	p.count.Add(1)
-	return promise{b, 0}
+	return pendingCreate{b, 0}
 }
 
-// Promised returns the attributes of a directory that this client has for itself, or of a file in it that the cluster has yet to make. It
-// is false when only the cluster knows them.
+// DelegatedAttr returns the locally known attributes of a delegated directory or a pending create.
+// It returns false if they must be fetched from the leader.
 func (v *Volume) Promised(ino posix.Ino) (posix.Attr, bool) {
 	s := v.leases.holder.Load()
-	if s == nil || !s.claims() {
+	if s == nil || !s.delegationsValid() {
 		return posix.Attr{}, false
 	}
-	p := &s.promises
+	p := &s.creates
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if d := p.dirs[ino]; d != nil {
-		return d.attr, !d.unsure
+		return d.attr, !d.attrStale
 	}
 	for _, b := range p.batches {
 		if i, ok := slices.BinarySearchFunc(b.attrs, ino, func(a posix.Attr, ino posix.Ino) int { return cmp.Compare(a.Ino, ino) }); ok {
-			return b.attrs[i], b.Files[i].Done.End == 0 && !v.inodes.changed(ino)
+			return b.attrs[i], b.Files[i].Done.End == 0 && !v.inodes.modified(ino)
 		}
 	}
 	return posix.Attr{}, false
 }
 
-// keepPromises has the cluster make what was promised, until there is nothing left.
-func (s *session) keepPromises() {
-	p := &s.promises
+// sendCreates commits batches in order until the queue is empty.
+func (s *session) sendCreates() {
+	p := &s.creates
 	for {
 		p.mu.Lock()
 		if len(p.batches) == 0 {
-			p.busy = false
+			p.sending = false
 			p.mu.Unlock()
 			return
 		}
@@ -155,9 +158,9 @@ func (s *session) keepPromises() {
 		p.mu.Unlock()
 		<-b.due.C
 		p.mu.Lock()
-		b.left = true
+		b.sent = true
 		p.mu.Unlock()
-		s.fulfil(b)
+		s.commitBatch(b)
 		p.mu.Lock()
 		p.batches = p.batches[1:]
 		p.count.Add(-1)
@@ -166,50 +169,51 @@ func (s *session) keepPromises() {
 	}
 }
 
-func (s *session) fulfil(b *batch) {
+func (s *session) commitBatch(b *createBatch) {
 	b.errs = map[int]error{}
 	for first := 0; first < len(b.Files); {
 		m := b.CreateMany
 		m.Files = b.Files[first:]
 		res, err := s.mutate(s.ctx, b.cred, &m)
 		for _, f := range m.Files[:res.Offset] {
-			s.v.inodes.learn(f.Ino, res.Attr.Version)
+			s.v.inodes.observeVersion(f.Ino, res.Attr.Version)
 		}
 		first += int(res.Offset)
 		if err == nil {
 			continue
 		}
-		s.v.log.Error("files not made", zap.Uint64("ino", uint64(b.Files[first].Ino)), zap.Uint64("dir", uint64(b.Dir)), zap.Error(err))
-		s.v.unmade.Store(b.Dir, err)
-		for b.errs[first] = err; !isAnswer(err) && first < len(b.Files); first++ {
-			b.errs[first] = err // the cluster is gone, or the session
+		s.v.log.Error("async create failed; file is lost and syncing its directory will return EIO", zap.Uint64("ino", uint64(b.Files[first].Ino)), zap.Uint64("dir", uint64(b.Dir)), zap.Error(err))
+		s.v.createErrors.Store(b.Dir, err)
+		for b.errs[first] = err; !isDefinitive(err) && first < len(b.Files); first++ {
+			b.errs[first] = err // cluster or session unavailable: fail the rest too
 		}
 		first++
 	}
 }
 
-// await returns when everything promised that one may see who looks at these files is there. It reports whether that took a while.
-func (p *promises) await(files ...command.At) bool {
+// flush commits the pending creates that an operation on files could observe. It reports whether it
+// had to wait.
+func (p *pendingCreates) flush(files ...command.At) bool {
 	if p.count.Load() == 0 {
 		return false
 	}
 	p.mu.Lock()
-	var last *batch
+	var last *createBatch
 	for _, b := range p.batches {
-		if slices.ContainsFunc(files, b.concerns) {
+		if slices.ContainsFunc(files, b.affects) {
 			last = b
 		}
 	}
 	p.mu.Unlock()
 	if last != nil {
-		p.press()
+		p.expedite()
 		<-last.done
 	}
 	return last != nil
 }
 
-// press has the batches leave without delay, because someone waits.
-func (p *promises) press() {
+// expedite cancels the batching delay of all queued batches.
+func (p *pendingCreates) expedite() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, b := range p.batches {
@@ -217,40 +221,42 @@ func (p *promises) press() {
 	}
 }
 
-// concerns reports whether a file may be in the batch, or in its directory. A path may lead anywhere.
-func (b *batch) concerns(at command.At) bool {
+// affects reports whether at may refer to the batch's directory or one of its files. A path with
+// several components may resolve to anything.
+func (b *createBatch) affects(at command.At) bool {
 	return at.Dir == b.Dir || strings.Contains(at.Path, "/") || at.Dir >= b.Files[0].Ino && at.Dir <= b.Files[len(b.Files)-1].Ino
 }
 
-// AwaitPromises returns when the files that were promised in a directory are made, or with 0 in all. It tells once of those that could not be.
+// FlushCreates waits for the pending creates in dir, or in all directories if dir is 0. It returns
+// EIO once for creates that have failed.
 func (v *Volume) AwaitPromises(dir posix.Ino) (err error) {
 	if s := v.session.current.Load(); s != nil && dir == 0 {
-		s.promises.awaitAll()
+		s.creates.flushAll()
 	} else if s != nil {
-		s.promises.await(command.At{Dir: dir})
+		s.creates.flush(command.At{Dir: dir})
 	}
-	for in, cause := range v.unmade.Range {
+	for in, cause := range v.createErrors.Range {
 		if dir == 0 || in == dir {
-			v.unmade.Delete(in)
-			err = fmt.Errorf("%w: new files in inode %d were not made: %w", syscall.EIO, in, cause.(error))
+			v.createErrors.Delete(in)
+			err = fmt.Errorf("%w: async create in directory inode %d: %w", syscall.EIO, in, cause.(error))
 		}
 	}
 	return err
 }
 
-// awaitAll is await for all promises so far.
-func (p *promises) awaitAll() { p.await(command.At{Path: "/"}) }
+// flushAll waits for all creates queued so far.
+func (p *pendingCreates) flushAll() { p.flush(command.At{Path: "/"}) }
 
-// wait returns when the session has had the file made, or why it cannot be.
-func (p promise) wait(ctx context.Context, s *session) error {
-	if p.batch == nil {
+// wait waits for the create to complete and returns its error.
+func (p pendingCreate) wait(ctx context.Context, s *session) error {
+	if p.createBatch == nil {
 		return nil
 	}
 	select {
 	case <-p.done:
 		return p.errs[p.i]
 	default:
-		s.promises.press()
+		s.creates.expedite()
 	}
 	select {
 	case <-p.done:
@@ -260,16 +266,17 @@ func (p promise) wait(ctx context.Context, s *session) error {
 	}
 }
 
-// finish has the file made with what was written to it, so that there is nothing more to report, when that is still possible.
-func (p promise) finish(s *session, f *inode) bool {
-	if p.batch == nil {
+// attachClose adds the file's write report and close to its create, which saves a separate command.
+// It returns false if there is no unsent create.
+func (p pendingCreate) attachClose(s *session, f *inode) bool {
+	if p.createBatch == nil {
 		return false
 	}
-	s.promises.mu.Lock()
-	defer s.promises.mu.Unlock()
-	if !p.left {
-		p.Files[p.i].Done = f.account.take(f.ino)
+	s.creates.mu.Lock()
+	defer s.creates.mu.Unlock()
+	if !p.sent {
+		p.Files[p.i].Done = f.writes.take(f.ino)
 		p.Files[p.i].Done.Close = true
 	}
-	return !p.left
+	return !p.sent
 }

@@ -12,33 +12,34 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// reads are the inodes that a session has read, with the last time. The cluster is told about once a second; until it knows, this client's
-// own answers show it.
-type reads struct {
+// pendingAtimes holds a session's unreported access times. They are sent to the leader about once a
+// second, and until then are applied to the attributes this client returns.
+type pendingAtimes struct {
 	mu   sync.Mutex
 	last map[posix.Ino]posix.Time
 }
 
-// HasRead notes that a file, directory or symbolic link was read which had the attributes a a short time ago.
+// TouchAtime records a read of a file, directory or symbolic link, following relatime rules. a
+// holds recent attributes of the inode.
 func (v *Volume) HasRead(a posix.Attr) {
 	now := posix.TimeOf(time.Now())
 	s := v.session.current.Load()
 	if s == nil || v.cfg.NoAtime || !a.Read(now) {
 		return
 	}
-	s.promises.read(a.Ino, now)
-	s.reads.mu.Lock()
-	defer s.reads.mu.Unlock()
-	if s.reads.last == nil {
-		s.reads.last = map[posix.Ino]posix.Time{}
+	s.creates.touchAtime(a.Ino, now)
+	s.atimes.mu.Lock()
+	defer s.atimes.mu.Unlock()
+	if s.atimes.last == nil {
+		s.atimes.last = map[posix.Ino]posix.Time{}
 	}
-	s.reads.last[a.Ino] = now
+	s.atimes.last[a.Ino] = now
 }
 
-// noteRead is HasRead for an open file: once, and again after a change by this client.
-func (h *Handle) noteRead() {
+// touchAtime calls TouchAtime on the first read, and again after each local modification.
+func (h *Handle) touchAtime() {
 	changes := h.f.changes.Load()
-	if h.flag&syscall.O_NOATIME != 0 || h.read.Swap(changes+1) == changes+1 {
+	if h.flag&syscall.O_NOATIME != 0 || h.lastRead.Swap(changes+1) == changes+1 {
 		return
 	}
 	a := h.attr
@@ -48,8 +49,8 @@ func (h *Handle) noteRead() {
 	h.v.HasRead(a)
 }
 
-// show adds what the cluster has not heard yet.
-func (r *reads) show(a *posix.Attr) {
+// applyTo updates a with the inode's unreported access time, if any.
+func (r *pendingAtimes) applyTo(a *posix.Attr) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if t, ok := r.last[a.Ino]; ok {
@@ -57,18 +58,18 @@ func (r *reads) show(a *posix.Attr) {
 	}
 }
 
-func (r *reads) list() (files []command.Access) {
+func (r *pendingAtimes) list() (files []command.Access) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for ino, t := range r.last {
-		if files = append(files, command.Access{Ino: ino, Time: t}); len(files) == reportFiles {
+		if files = append(files, command.Access{Ino: ino, Time: t}); len(files) == maxReportFiles {
 			break
 		}
 	}
 	return files
 }
 
-func (r *reads) told(files []command.Access) {
+func (r *pendingAtimes) markReported(files []command.Access) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, f := range files {
@@ -78,23 +79,23 @@ func (r *reads) told(files []command.Access) {
 	}
 }
 
-// tellReads tells the cluster what was read.
-func (s *session) tellReads(ctx context.Context) error {
+// flushAtimes sends all pending access times to the leader.
+func (s *session) flushAtimes(ctx context.Context) error {
 	for {
-		files := s.reads.list()
+		files := s.atimes.list()
 		if len(files) == 0 {
 			return nil
 		}
 		if _, err := s.mutate(ctx, &posix.Cred{}, &command.Accessed{Files: files}); err != nil {
 			return err
 		}
-		s.reads.told(files)
+		s.atimes.markReported(files)
 	}
 }
 
-// keepTelling does so until the session ends.
-func (s *session) keepTelling() {
-	t := time.NewTicker(tick)
+// atimeLoop flushes access times periodically until the session ends.
+func (s *session) atimeLoop() {
+	t := time.NewTicker(sessionTick)
 	defer t.Stop()
 	for {
 		select {
@@ -102,8 +103,8 @@ func (s *session) keepTelling() {
 		case <-s.ctx.Done():
 			return
 		}
-		if err := s.tellReads(s.ctx); err != nil && s.ctx.Err() == nil {
-			s.v.log.Debug("times of access not reported", zap.Uint64("session", s.id), zap.Error(err))
+		if err := s.flushAtimes(s.ctx); err != nil && s.ctx.Err() == nil {
+			s.v.log.Debug("atime update failed; will retry", zap.Uint64("session", s.id), zap.Error(err))
 		}
 	}
 }

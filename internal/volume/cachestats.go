@@ -7,51 +7,52 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// caches are what this process keeps of answers and data. The cluster is told of them with the uses.
-type caches struct {
+// cacheRegistry lists this client's caches. Their statistics are sent with session renewals.
+type cacheRegistry struct {
 	mu  sync.Mutex
-	all []*cache
+	all []*cacheStats
 }
 
-type cache struct {
+type cacheStats struct {
 	zones.CacheCounts
-	name string
-	size func() (most, used int64)
-	told zones.CacheNumbers
+	name     string
+	size     func() (capacity, used int64)
+	reported zones.CacheNumbers
 }
 
-// AddCache shows a cache among the cluster's statistics. The caller counts what it does, and size is called from time to time.
-func (v *Volume) AddCache(name string, size func() (most, used int64)) *zones.CacheCounts {
-	c := &cache{name: name, size: size}
+// RegisterCache adds a cache to the cluster's statistics. The caller records hits and misses in the
+// returned counters. size is called periodically from another goroutine.
+func (v *Volume) AddCache(name string, size func() (capacity, used int64)) *zones.CacheCounts {
+	c := &cacheStats{name: name, size: size}
 	v.caches.mu.Lock()
 	defer v.caches.mu.Unlock()
 	v.caches.all = append(v.caches.all, c)
 	return &c.CacheCounts
 }
 
-// take returns what the cluster does not know yet. giveBack is for what it did not get to know.
-func (c *caches) take() (list []wire.CacheUse, giveBack func()) {
+// take returns the counter deltas since the last report. Call rollback if sending them fails.
+func (c *cacheRegistry) take() (list []wire.CacheUse, rollback func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	before := map[*cache]zones.CacheNumbers{}
+	before := map[*cacheStats]zones.CacheNumbers{}
 	for _, x := range c.all {
 		now := x.Numbers()
-		if now == x.told {
+		if now == x.reported {
 			continue
 		}
-		before[x] = x.told
-		news := now
-		news.Sub(&x.told)
-		x.told = now
-		u := wire.CacheUse{Name: x.name, Numbers: news[:]}
+		before[x] = x.reported
+		delta := now
+		delta.Sub(&x.reported)
+		x.reported = now
+		u := wire.CacheUse{Name: x.name, Numbers: delta[:]}
 		u.Max, u.Used = x.size()
 		list = append(list, u)
 	}
 	return list, func() {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		for x, told := range before {
-			x.told = told
+		for x, reported := range before {
+			x.reported = reported
 		}
 	}
 }

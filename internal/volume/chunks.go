@@ -14,20 +14,21 @@ import (
 )
 
 const (
-	fewChunks = 8    // are taken one by one, without asking which of them exist
-	listed    = 1024 // chunks found at once
+	maxUnlistedChunks = 8    // ranges of up to this many chunks are visited without listing
+	chunkPageSize     = 1024 // chunks per ListChunks request
 )
 
-// errEnough ends eachChunk early.
-var errEnough = errors.New("enough chunks seen")
+// errStopIteration makes forEachChunk return early.
+var errStopIteration = errors.New("stop iteration")
 
-// eachChunk calls fn for each chunk that has bytes between off and end, in order, with the range within it, until fn returns an
-// error. Chunks that do not exist may be left out, so that a huge hole costs nothing.
-func (v *Volume) eachChunk(ctx context.Context, f file, off, end int64, fn func(index uint64, lo, hi int64) error) error {
+// forEachChunk calls fn in order for each chunk that overlaps the byte range [off, end), passing
+// the range within the chunk, and stops at the first error. It may skip chunks that do not exist,
+// so large holes are cheap.
+func (v *Volume) forEachChunk(ctx context.Context, f file, off, end int64, fn func(index uint64, lo, hi int64) error) error {
 	chunk := int64(f.layout.ChunkBytes)
 	last := uint64((end - 1) / chunk)
 	for from := uint64(off / chunk); from <= last; {
-		indexes, next, err := v.chunksFrom(ctx, f, from, last)
+		indexes, next, err := v.nextChunks(ctx, f, from, last)
 		if err != nil {
 			return err
 		}
@@ -42,9 +43,9 @@ func (v *Volume) eachChunk(ctx context.Context, f file, off, end int64, fn func(
 	return nil
 }
 
-// chunksFrom returns some of the file's chunks between from and last, and where to go on.
-func (v *Volume) chunksFrom(ctx context.Context, f file, from, last uint64) (indexes []uint64, next uint64, err error) {
-	if last-from < fewChunks {
+// nextChunks returns a page of chunk indexes in [from, last] and the start of the next page.
+func (v *Volume) nextChunks(ctx context.Context, f file, from, last uint64) (indexes []uint64, next uint64, err error) {
+	if last-from < maxUnlistedChunks {
 		for i := from; i <= last; i++ {
 			indexes = append(indexes, i)
 		}
@@ -54,16 +55,17 @@ func (v *Volume) chunksFrom(ctx context.Context, f file, from, last uint64) (ind
 		view := v.cluster.view.Load()
 		pages, err := v.listChunks(ctx, view, f, from)
 		if err == nil {
-			indexes, next = merge(pages, f.ino, last)
+			indexes, next = mergePages(pages, f.ino, last)
 			return indexes, next, nil
 		}
-		if err := v.afterChunk(ctx, &r, view.Epoch, "", err); err != nil {
+		if err := v.handleChunkError(ctx, &r, view.Epoch, "", err); err != nil {
 			return nil, 0, err
 		}
 	}
 }
 
-// listChunks asks every target that can have the file's chunks for those from one on.
+// listChunks fetches a page of chunks, starting at index from, from every target that may store the
+// file.
 func (v *Volume) listChunks(ctx context.Context, view *view, f file, from uint64) ([][]chunkstore.Info, error) {
 	after := chunkstore.ID{Ino: f.ino, Index: from - 1}
 	if from == 0 {
@@ -76,7 +78,7 @@ func (v *Volume) listChunks(ctx context.Context, view *view, f file, from uint64
 			continue
 		}
 		group.Go(func() error {
-			r, err := rpc.Call(ctx, v.rpc, view.addrs[t.ID], wire.ListChunks, &wire.ListChunksRequest{Target: t.ID, After: after, Limit: listed})
+			r, err := rpc.Call(ctx, v.rpc, view.addrs[t.ID], wire.ListChunks, &wire.ListChunksRequest{Target: t.ID, After: after, Limit: chunkPageSize})
 			if err == nil {
 				pages[i] = r.Chunks
 			}
@@ -86,11 +88,12 @@ func (v *Volume) listChunks(ctx context.Context, view *view, f file, from uint64
 	return pages, group.Wait()
 }
 
-// merge returns the chunks of ino up to last that the targets' pages have, as far as all pages reach, and where to go on.
-func merge(pages [][]chunkstore.Info, ino posix.Ino, last uint64) (indexes []uint64, next uint64) {
+// mergePages returns the sorted chunk indexes of ino up to last, limited to the range covered by
+// all pages, and the index at which to resume.
+func mergePages(pages [][]chunkstore.Info, ino posix.Ino, last uint64) (indexes []uint64, next uint64) {
 	for _, page := range pages {
 		if n := len(page); n > 0 && page[n-1].ID.Ino == ino {
-			last = min(last, page[n-1].ID.Index) // there may be more behind
+			last = min(last, page[n-1].ID.Index) // this target may have more chunks
 		}
 	}
 	for _, page := range pages {

@@ -18,7 +18,7 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// view is a cluster map with the node of every target at hand.
+// view is an immutable cluster map, with each target's node address and instance indexed.
 type view struct {
 	placement.Map
 	addrs     map[placement.TargetID]string
@@ -39,29 +39,29 @@ func newView(m placement.Map) *view {
 	return v
 }
 
-// cluster is what the client knows of the nodes: the newest map it has seen and who leads the metadata.
+// cluster tracks the newest known cluster map and the metadata leader.
 type cluster struct {
-	servers []string // that the user gave
-	view    atomic.Pointer[view]
+	seeds []string // configured seed addresses
+	view  atomic.Pointer[view]
 
 	mu     sync.Mutex
-	leader string // "" while not known
-	next   int    // whom to ask then, counted over all candidates
-	losses losses
+	leader string // empty if unknown
+	next   int    // round-robin position among the candidates while the leader is unknown
+	losses lossEpochs
 
-	fetch chan struct{} // holds a token while someone fetches the map
+	fetch chan struct{} // semaphore: one map fetch at a time
 }
 
 func newCluster(servers []string) *cluster {
-	c := &cluster{servers: servers, fetch: make(chan struct{}, 1)}
+	c := &cluster{seeds: servers, fetch: make(chan struct{}, 1)}
 	c.view.Store(newView(placement.Map{}))
 	return c
 }
 
-// find looks up the servers that were given as names of services, before any is asked.
-func (c *cluster) find(ctx context.Context, r *retry) error {
+// resolveSeeds replaces DNS SRV names among the seeds with addresses. It runs before the first RPC.
+func (c *cluster) resolveSeeds(ctx context.Context, r *retry) error {
 	var found []string
-	for _, server := range c.servers {
+	for _, server := range c.seeds {
 		addrs, err := []string{server}, error(nil)
 		for discovery.Is(server) {
 			if addrs, err = discovery.Resolve(ctx, server); err == nil {
@@ -69,7 +69,7 @@ func (c *cluster) find(ctx context.Context, r *retry) error {
 			}
 			err = fmt.Errorf("%s: %w", server, err)
 			if name := (*net.DNSError)(nil); errors.As(err, &name) && name.IsNotFound {
-				return &unavailable{err}
+				return &unavailableError{err}
 			}
 			if err := r.wait(ctx, err); err != nil {
 				return err
@@ -77,17 +77,17 @@ func (c *cluster) find(ctx context.Context, r *retry) error {
 		}
 		found = append(found, addrs...)
 	}
-	c.servers = found
+	c.seeds = found
 	return nil
 }
 
-// adopt takes what a node told, unless something newer is known.
-func (c *cluster) adopt(r *wire.ClusterMapReply) {
+// updateMap installs a received cluster map if it is newer than the current one.
+func (c *cluster) updateMap(r *wire.ClusterMapReply) {
 	v := newView(r.Map)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if old := c.view.Load(); old.Epoch < v.Epoch {
-		c.losses.note(old, v)
+		c.losses.update(old, v)
 		c.view.Store(v)
 	}
 	if c.leader == "" {
@@ -95,9 +95,9 @@ func (c *cluster) adopt(r *wire.ClusterMapReply) {
 	}
 }
 
-// candidates returns every address at which a node might answer, those the user gave first.
+// candidates returns all known node addresses, seeds first.
 func (c *cluster) candidates() []string {
-	all := slices.Clone(c.servers)
+	all := slices.Clone(c.seeds)
 	for _, n := range c.view.Load().Nodes {
 		if n.Addr != "" && !slices.Contains(all, n.Addr) {
 			all = append(all, n.Addr)
@@ -106,8 +106,9 @@ func (c *cluster) candidates() []string {
 	return all
 }
 
-// ask returns the metadata leader's address, or while it is not known one node after the other.
-func (c *cluster) ask() string {
+// pickLeader returns the metadata leader's address. While that is unknown, successive calls cycle
+// through the candidates.
+func (c *cluster) pickLeader() string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.leader != "" {
@@ -119,16 +120,16 @@ func (c *cluster) ask() string {
 	return addr
 }
 
-// answered notes that addr leads.
-func (c *cluster) answered(addr string) {
+// setLeader records that addr is the leader.
+func (c *cluster) setLeader(addr string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.leader = addr
 }
 
-// deposed notes that addr does not lead, and who does instead when that is known. It reports whether there is someone else
-// to ask at once.
-func (c *cluster) deposed(addr, hint string) bool {
+// invalidateLeader records that addr is not the leader; hint is the actual leader's address, if
+// known. It reports whether there is another address to try without backoff.
+func (c *cluster) invalidateLeader(addr, hint string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if hint != "" && hint != addr {
@@ -141,7 +142,7 @@ func (c *cluster) deposed(addr, hint string) bool {
 	return c.leader != ""
 }
 
-// locate returns the chain that holds a chunk, and the map that says so.
+// locate returns the current view and the chain that stores a chunk in it.
 func (c *cluster) locate(l placement.Layout, ino posix.Ino, index uint64) (*view, placement.Chain, error) {
 	v := c.view.Load()
 	chain, ok := v.Locate(l, ino, index)
@@ -153,9 +154,10 @@ func (c *cluster) locate(l placement.Layout, ino posix.Ino, index uint64) (*view
 
 var errNoTarget = errors.New("no target serves the file's chunks")
 
-// refresh asks one node, from when it is given, for a cluster map newer than after. Callers that come while another one
-// asks wait for its answer. No error does not mean that there was a newer map.
-func (v *Volume) refresh(ctx context.Context, after placement.Epoch, from string) error {
+// refreshMap requests a cluster map newer than epoch after from the node at from, or from the
+// presumed leader if from is empty. Concurrent callers wait for the fetch in progress. A nil error
+// does not imply that a newer map exists.
+func (v *Volume) refreshMap(ctx context.Context, after placement.Epoch, from string) error {
 	c := v.cluster
 	select {
 	case c.fetch <- struct{}{}:
@@ -167,25 +169,25 @@ func (v *Volume) refresh(ctx context.Context, after placement.Epoch, from string
 		return nil
 	}
 	if from == "" {
-		from = c.ask()
+		from = c.pickLeader()
 	}
 	r, err := rpc.Call(ctx, v.rpc, from, wire.ClusterMap, &wire.ClusterMapRequest{After: after})
 	if err != nil {
 		if ctx.Err() == nil {
-			c.deposed(from, "")
+			c.invalidateLeader(from, "")
 		}
 		return err
 	}
-	c.adopt(r)
+	c.updateMap(r)
 	return nil
 }
 
-// expect notes that there is a cluster map of epoch e, and fetches it.
-func (v *Volume) expect(e placement.Epoch) {
+// observeEpoch fetches the cluster map if epoch e is newer than the cached one.
+func (v *Volume) observeEpoch(e placement.Epoch) {
 	if e <= v.cluster.view.Load().Epoch {
 		return
 	}
-	if err := v.refresh(v.ctx, e-1, ""); err != nil {
-		v.log.Debug("cluster map not fetched", zap.Error(err))
+	if err := v.refreshMap(v.ctx, e-1, ""); err != nil {
+		v.log.Debug("cluster map refresh failed; keeping cached map", zap.Error(err))
 	}
 }

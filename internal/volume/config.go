@@ -28,10 +28,10 @@ const (
 	defaultPort   = "50051"
 )
 
-// ErrUntrusted is in the error that [Dial] returns when a server does not prove what [Config].Trust asks for, or wants proof itself.
+// ErrUntrusted is wrapped by the error from [Dial] if authentication fails in either direction.
 var ErrUntrusted = transport.ErrUntrusted
 
-// ErrAddress is in the error that [Dial] returns when the address of a server is none.
+// ErrAddress is wrapped by the error from [Dial] if a server address is malformed.
 var ErrAddress = errors.New("not HOST, HOST:PORT or dns+srv://NAME")
 
 // Config configures a Volume. It has the same fields as client.Config, which documents them.
@@ -68,8 +68,8 @@ func (c Config) WithDefaults() Config {
 	return c
 }
 
-// connector returns what connects to the servers.
-func (c Config) connector() (transport.Transport, error) {
+// newTransport returns the configured transport, or TCP with the configured credentials.
+func (c Config) newTransport() (transport.Transport, error) {
 	if c.Transport != nil {
 		return c.Transport, nil
 	}
@@ -78,12 +78,12 @@ func (c Config) connector() (transport.Transport, error) {
 	}
 	t, err := auth.Open(c.Auth)
 	if err != nil {
-		return nil, fmt.Errorf("what this process proves itself with: %w", err)
+		return nil, fmt.Errorf("load credentials: %w", err)
 	}
 	return tcp.New(tcp.Config{TLS: t.Config(), Upgrade: ucx.Upgrade(c.Log)}), nil
 }
 
-// addresses returns the servers as host:port, without repetitions, and the names that are yet to be looked up.
+// addresses returns the deduplicated servers as host:port. SRV names are left unresolved.
 func (c Config) addresses() ([]string, error) {
 	var addrs []string
 	seen := map[string]bool{}
@@ -107,12 +107,12 @@ func (c Config) addresses() ([]string, error) {
 		}
 	}
 	if len(addrs) == 0 {
-		return nil, errors.New("no server given")
+		return nil, errors.New("no server address configured")
 	}
 	return addrs, nil
 }
 
-// withPort completes a server's address with the default port.
+// withPort validates a server address and adds the default port if it has none.
 func withPort(s string) (string, error) {
 	host, port, err := net.SplitHostPort(s)
 	if err != nil {
@@ -124,17 +124,17 @@ func withPort(s string) (string, error) {
 	return net.JoinHostPort(host, port), nil
 }
 
-// processCred returns the identity that the kernel would check file accesses of this process against.
+// processCred returns the effective user and groups of this process.
 func processCred() *posix.Cred {
 	cred := &posix.Cred{UID: uint32(os.Geteuid()), GID: uint32(os.Getegid())}
-	groups, _ := os.Getgroups() // without supplementary groups the process has less rights, not more
+	groups, _ := os.Getgroups() // on error, use only the primary group
 	for _, g := range groups {
 		cred.Groups = append(cred.Groups, uint32(g))
 	}
 	return cred
 }
 
-// processUmask reads the umask without changing it for a moment, as umask(2) would.
+// processUmask reads the umask from /proc, because umask(2) cannot read it without changing it.
 func processUmask() *posix.Mode {
 	mask := posix.Mode(0o022)
 	status, err := os.ReadFile("/proc/self/status")
@@ -149,7 +149,7 @@ func processUmask() *posix.Mode {
 	return &mask
 }
 
-// clientName tells the cluster who holds a session.
+// clientName returns host:pid, which identifies the session's owner to the cluster.
 func clientName() string {
 	var u unix.Utsname
 	_ = unix.Uname(&u)

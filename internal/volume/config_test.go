@@ -9,7 +9,7 @@ import (
 func TestAddresses(t *testing.T) {
 	tests := []struct {
 		env  string
-		want []string // nil = refused
+		want []string // nil if an error is expected
 	}{
 		{"", []string{"127.0.0.1:50051"}},
 		{"a", []string{"a:50051"}},

@@ -11,16 +11,17 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// copyMost is what one CopyTo copies at most, in bytes, so that a signal can end a long copy.
-const copyMost = 256 << 20
+// maxCopyBytes limits one CopyTo call, so that a signal can interrupt a long copy.
+const maxCopyBytes = 256 << 20
 
-// CopyTo is copy_file_range(2): it copies up to n bytes from byte off of the file to byte at of another, or of the same, and returns
-// how many. The nodes send them to each other. 0 means that off is at the file's end; ranges of one file that overlap are EINVAL.
+// CopyTo implements copy_file_range(2). It copies up to n bytes from offset off of h to offset at
+// of to, directly between the nodes, and returns the number copied, which is 0 at end of file.
+// Overlapping ranges of the same file return EINVAL.
 func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copied int64, err error) {
-	if err := h.data(ctx, h.readable()); err != nil {
+	if err := h.checkIO(ctx, h.readable()); err != nil {
 		return 0, err
 	}
-	if err := to.data(ctx, to.writable() && to.flag&os.O_APPEND == 0); err != nil {
+	if err := to.checkIO(ctx, to.writable() && to.flag&os.O_APPEND == 0); err != nil {
 		return 0, err
 	}
 	switch {
@@ -29,13 +30,13 @@ func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copi
 	case at > posix.FileSizeMax-n:
 		return 0, syscall.EFBIG
 	}
-	b, err := to.beginWrite(ctx, at, int(min(n, copyMost)))
+	b, err := to.beginWrite(ctx, at, int(min(n, maxCopyBytes)))
 	if err != nil {
 		return 0, err
 	}
 	defer func() { b.end(int(copied), int(copied), err) }()
 	a, err := h.stat(ctx)
-	if n = min(n, a.Size-off, copyMost); err != nil || n <= 0 {
+	if n = min(n, a.Size-off, maxCopyBytes); err != nil || n <= 0 {
 		return 0, err
 	}
 	if h.attr.Ino == to.attr.Ino && off < at+n && at < off+n {
@@ -44,16 +45,16 @@ func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copi
 	if err := to.Disarm(ctx, to.cred); err != nil {
 		return 0, err
 	}
-	version := to.f.account.known()
-	done, err := h.v.each(ctx, h.f.file, off, int(n), func(ctx context.Context, pc piece) (int, error) {
+	version := to.f.writes.currentVersion()
+	done, err := h.v.forEachPiece(ctx, h.f.file, off, int(n), func(ctx context.Context, pc piece) (int, error) {
 		return h.v.copyPiece(ctx, h.f.file, pc, to.f, at+int64(pc.lo))
 	})
 	if done == 0 {
 		return 0, err
 	}
-	to.f.wrote(at, int64(done), version)
-	to.f.account.guess()                   // the data may have holes
-	last := to.extend(ctx, at+int64(done)) // a hole at the end leaves nothing that would tell of the size
+	to.f.recordWrite(at, int64(done), version)
+	to.f.writes.invalidateBlocks()           // the source may be sparse
+	last := to.extendTo(ctx, at+int64(done)) // a trailing hole creates no chunk, so set the size
 	if last == nil && to.flag&syscall.O_DSYNC != 0 {
 		last = to.sync(ctx)
 	}
@@ -63,20 +64,21 @@ func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copi
 	return int64(done), err
 }
 
-// copyPiece copies a piece of one chunk to byte at of a file, where it may meet several. It returns the bytes copied.
+// copyPiece copies a piece of one source chunk to offset at of the destination, where it may span
+// several chunks. It returns the number of bytes copied.
 func (v *Volume) copyPiece(ctx context.Context, from file, pc piece, to *inode, at int64) (int, error) {
-	for part := range cut(to.layout.ChunkBytes, at, pc.hi-pc.lo) {
-		err := v.change(ctx, from, pc.index, func(ctx context.Context, addr string, place wire.Place, by chunkstore.Ticket) (*wire.ChangeReply, error) {
+	for part := range splitRange(to.layout.ChunkBytes, at, pc.hi-pc.lo) {
+		err := v.mutateChunk(ctx, from, pc.index, func(ctx context.Context, addr string, place wire.Place, id chunkstore.Ticket) (*wire.ChangeReply, error) {
 			view, chain, err := v.cluster.locate(to.layout, to.ino, part.index)
 			if err != nil {
 				return nil, err
 			}
 			return rpc.Call(ctx, v.rpc, addr, wire.CopyChunk, &wire.CopyChunkRequest{
 				Place: place, Off: pc.off + int64(part.lo), Len: part.hi - part.lo,
-				To: to.place(view, chain.Serving[0], part.index), ToOff: part.off, By: by,
+				To: to.chunkAddr(view, chain.Serving[0], part.index), ToOff: part.off, By: id,
 			})
 		})
-		if v.soil(to.file, &to.dirty, part.index); err != nil {
+		if v.markDirty(to.file, &to.dirty, part.index); err != nil {
 			return part.lo, err
 		}
 	}

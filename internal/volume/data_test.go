@@ -12,7 +12,7 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-func TestCut(t *testing.T) {
+func TestSplitRange(t *testing.T) {
 	tests := []struct {
 		name  string
 		chunk uint32
@@ -20,44 +20,44 @@ func TestCut(t *testing.T) {
 		n     int
 		want  []piece
 	}{
-		{"nothing", 4096, 7, 0, nil},
+		{"empty", 4096, 7, 0, nil},
 		{"within a chunk", 4096, 5000, 10, []piece{{1, 904, 0, 10}}},
 		{"to a chunk's end", 4096, 4000, 96, []piece{{0, 4000, 0, 96}}},
-		{"over two chunks", 4096, 4000, 100, []piece{{0, 4000, 0, 96}, {1, 0, 96, 100}}},
+		{"across two chunks", 4096, 4000, 100, []piece{{0, 4000, 0, 96}, {1, 0, 96, 100}}},
 		{"chunks of one byte", 1, 3, 2, []piece{{3, 0, 0, 1}, {4, 0, 1, 2}}},
 		{"a large chunk in parts", 8 << 20, 3 << 20, 4 << 20, []piece{{0, 3 << 20, 0, 1 << 20}, {0, 4 << 20, 1 << 20, 4 << 20}}},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			if got := slices.Collect(cut(tt.chunk, tt.off, tt.n)); !slices.Equal(got, tt.want) {
+			if got := slices.Collect(splitRange(tt.chunk, tt.off, tt.n)); !slices.Equal(got, tt.want) {
 				t.Errorf("cut(%d, %d, %d) = %v, want %v", tt.chunk, tt.off, tt.n, got, tt.want)
 			}
 		})
 	}
 }
 
-func TestCutCoversEveryByteOnce(t *testing.T) {
+func TestSplitRangeCoversEveryByteOnce(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		chunk := rapid.Uint32Range(1<<10, 128<<20).Draw(t, "chunk")
 		off := rapid.Int64Range(0, 1<<40).Draw(t, "off")
 		n := rapid.IntRange(0, 64<<20).Draw(t, "n")
 		next := 0
-		for p := range cut(chunk, off, n) {
+		for p := range splitRange(chunk, off, n) {
 			if p.lo != next || p.hi <= p.lo || p.hi-p.lo > maxPiece {
 				t.Fatalf("piece %+v after byte %d", p, next)
 			}
 			if at := int64(p.index)*int64(chunk) + p.off; at != off+int64(p.lo) || p.off+int64(p.hi-p.lo) > int64(chunk) {
-				t.Fatalf("piece %+v lies at %d", p, at)
+				t.Fatalf("piece %+v starts at file offset %d", p, at)
 			}
 			next = p.hi
 		}
 		if next != n {
-			t.Fatalf("%d bytes of %d", next, n)
+			t.Fatalf("pieces cover %d bytes, want %d", next, n)
 		}
 	})
 }
 
-func TestCheck(t *testing.T) {
+func TestCheckRange(t *testing.T) {
 	regular := file{ino: 2, layout: placement.Layout{ChunkBytes: 4096, Replicas: 1}}
 	tests := []struct {
 		name string
@@ -68,36 +68,36 @@ func TestCheck(t *testing.T) {
 	}{
 		{"in range", regular, 10, 0, true},
 		{"last byte", regular, 1, posix.FileSizeMax - 1, true},
-		{"one too far", regular, 2, posix.FileSizeMax - 1, false},
+		{"past the maximum size", regular, 2, posix.FileSizeMax - 1, false},
 		{"negative", regular, 1, -1, false},
-		{"no regular file", file{ino: 2}, 1, 0, false},
+		{"not a regular file", file{ino: 2}, 1, 0, false},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			if err := tt.f.check(tt.n, tt.off); (err == nil) != tt.ok {
+			if err := tt.f.checkRange(tt.n, tt.off); (err == nil) != tt.ok {
 				t.Errorf("check(%d, %d) = %v, want ok %v", tt.n, tt.off, err, tt.ok)
 			}
 		})
 	}
 }
 
-func TestFaultKeepsTheFirst(t *testing.T) {
-	early, late := errors.New("early"), errors.New("late")
-	f := newFault(100)
-	f.at(60, late)
-	f.at(20, early)
-	f.at(40, late)
+func TestProgressKeepsLowestFailure(t *testing.T) {
+	early, expired := errors.New("early"), errors.New("late")
+	f := newProgress(100)
+	f.failAt(60, expired)
+	f.failAt(20, early)
+	f.failAt(40, expired)
 	if n, err := f.result(); n != 20 || err != early {
 		t.Errorf("result() = %d, %v, want 20, early", n, err)
 	}
-	if f.before(20) || !f.before(19) {
-		t.Error("before(20) and not before(19)")
+	if f.precedesFailure(20) || !f.precedesFailure(19) {
+		t.Error("want offset 19, but not 20, to precede the failure")
 	}
 }
 
-func TestDirtyNamesEveryGroupTouched(t *testing.T) {
+func TestDirtySetCoversWrittenGroups(t *testing.T) {
 	f := file{ino: 77, layout: placement.Layout{ChunkBytes: 1000, Replicas: 2}}
-	d := dirty{cluster: newCluster(nil)}
+	d := dirtySet{cluster: newCluster(nil)}
 	d.add(f, 2500, 1501) // chunks 2, 3 and 4
 	set, since := d.take()
 	for i := range uint64(placement.Groups) {
@@ -105,8 +105,8 @@ func TestDirtyNamesEveryGroupTouched(t *testing.T) {
 			t.Errorf("chunk %d dirty = %v, want %v", i, got, want)
 		}
 	}
-	if left, _ := d.take(); left != (pools{}) {
-		t.Error("something is left after take")
+	if left, _ := d.take(); left != (groupSets{}) {
+		t.Error("dirty set is not empty after take")
 	}
 	d.merge(set, since)
 	d.add(f, 0, 1<<60) // far more chunks than groups
@@ -118,9 +118,10 @@ func TestDirtyNamesEveryGroupTouched(t *testing.T) {
 	}
 }
 
-// Files of directories that take turns share a batch for each, unless one of another user comes between.
-func TestPromisesInTurns(t *testing.T) {
-	var p promises
+// Creates that alternate between directories share one batch per directory, until a different user
+// creates a file there.
+func TestInterleavedCreatesShareBatches(t *testing.T) {
+	var p pendingCreates
 	for i, user := range []uint32{0, 0, 0, 0, 1, 0, 0} {
 		p.add(posix.Ino(i%2), placement.Layout{}, &posix.Cred{UID: user}, command.NewFile{Ino: posix.Ino(i)}, posix.Attr{})
 	}

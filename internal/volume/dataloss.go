@@ -6,34 +6,38 @@ import (
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 )
 
-// losses has for each placement group the epoch at which its data was last in doubt: all that had it had lost their power.
-type losses [placement.MaxReplicas][placement.Groups]placement.Epoch
+// lossEpochs records, per placement group, the latest epoch at which unsynced data may have been
+// lost because every replica lost power or was removed.
+type lossEpochs [placement.MaxReplicas][placement.Groups]placement.Epoch
 
-// note compares two cluster maps. What a target had is there if its machine has run all the time, unless the target is down and others went
-// on without it: then they decide.
-func (l *losses) note(old, now *view) {
+// update records the losses between two cluster maps. Unsynced data survives on a target whose
+// machine has not rebooted. However, if that target is down and the chain continued without it,
+// only the remaining members count.
+func (l *lossEpochs) update(old, now *view) {
 	for r, pool := range old.Pools {
 		for g, c := range pool[:min(len(pool), len(now.Pools[r]), placement.Groups)] {
-			if now.Pools[r][g].Lost > c.Lost { // the last who had it was given up
+			if now.Pools[r][g].Lost > c.Lost { // the last replica was removed
 				l[r][g] = now.Epoch
 			}
 		}
 	}
-	ran, down, cut := map[placement.TargetID]bool{}, map[placement.TargetID]bool{}, false
+	sameBoot, down, rebooted := map[placement.TargetID]bool{}, map[placement.TargetID]bool{}, false
 	for _, t := range old.Targets {
-		was, _ := old.Node(t.Node)
-		is, there := now.Node(t.Node)
+		oldNode, _ := old.Node(t.Node)
+		newNode, exists := now.Node(t.Node)
 		after, _ := now.Target(t.ID)
-		ran[t.ID], down[t.ID] = !there || was.Machine() == is.Machine(), after.State == placement.Down
-		cut = cut || !ran[t.ID]
+		sameBoot[t.ID], down[t.ID] = !exists || oldNode.Machine() == newNode.Machine(), after.State == placement.Down
+		rebooted = rebooted || !sameBoot[t.ID]
 	}
-	if !cut { // whoever serves now, and may have come between the two maps, has it from those who had it
+	// No machine rebooted, so all current members, including any added between the two maps, have
+	// the data or resynced it from a member that did.
+	if !rebooted {
 		return
 	}
 	for r, pool := range old.Pools {
 		for g, c := range pool[:min(len(pool), len(now.Pools[r]), placement.Groups)] {
 			kept := func(id placement.TargetID) bool {
-				return ran[id] && (!down[id] || slices.Contains(now.Pools[r][g].Serving, id))
+				return sameBoot[id] && (!down[id] || slices.Contains(now.Pools[r][g].Serving, id))
 			}
 			if len(c.Serving) > 0 && !slices.ContainsFunc(c.Serving, kept) {
 				l[r][g] = now.Epoch
@@ -42,8 +46,8 @@ func (l *losses) note(old, now *view) {
 	}
 }
 
-// lostPower reports whether data of one of the groups has been in doubt since an epoch.
-func (c *cluster) lostPower(set pools, since placement.Epoch) bool {
+// mayHaveLostData reports whether any group in set may have lost unsynced data after epoch since.
+func (c *cluster) mayHaveLostData(set groupSets, since placement.Epoch) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for r := range c.losses {

@@ -7,36 +7,37 @@ import (
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 )
 
-// TestLosses gives cluster maps as "target-machine-state ... : serving targets", one after the other.
-func TestLosses(t *testing.T) {
+// TestLossEpochs replays sequences of cluster maps. In "a1- b2:b", target a is in its first boot
+// and down, target b is in its second boot, and only b is serving.
+func TestLossEpochs(t *testing.T) {
 	for _, tt := range []struct {
 		name string
 		maps []string
-		want bool // data that was written under the first map is in doubt under the last
+		want bool // unsynced data written under the first map may be lost under the last
 	}{
-		{"nothing happens", []string{"a1 b1:ab", "a1 b1:ab"}, false},
+		{"no change", []string{"a1 b1:ab", "a1 b1:ab"}, false},
 		{"one loses power", []string{"a1 b1:ab", "a1- b1:b", "a2 b1:b", "a2 b1:ab"}, false},
-		{"one after the other", []string{"a1 b1:ab", "a2 b1:b", "a2 b1:ab", "a2 b2:a"}, false},
-		{"the second before the first has caught up", []string{"a1 b1:ab", "a2 b1:b", "a2 b2:b"}, true},
-		{"both, one is back", []string{"a1 b1:ab", "a2 b1-:a"}, true},
-		{"both are back", []string{"a1 b1:ab", "a2 b2:ab"}, true},
-		{"the only one is down", []string{"a1:a", "a1-:a"}, false},
-		{"the only one's daemon ends", []string{"a1:a", "a1-:a", "a1:a"}, false},
-		{"the only one loses power", []string{"a1:a", "a1-:a", "a2:a"}, true},
+		{"sequential power losses", []string{"a1 b1:ab", "a2 b1:b", "a2 b1:ab", "a2 b2:a"}, false},
+		{"second power loss before resync", []string{"a1 b1:ab", "a2 b1:b", "a2 b2:b"}, true},
+		{"both lose power, one returns", []string{"a1 b1:ab", "a2 b1-:a"}, true},
+		{"both lose power, both return", []string{"a1 b1:ab", "a2 b2:ab"}, true},
+		{"single replica down", []string{"a1:a", "a1-:a"}, false},
+		{"single replica restarts its daemon", []string{"a1:a", "a1-:a", "a1:a"}, false},
+		{"single replica loses power", []string{"a1:a", "a1-:a", "a2:a"}, true},
 		{"moved away", []string{"a1 b1:a", "a1 b1:b", "a2 b1:b"}, false},
 		{"moved away and removed", []string{"a1 b1:a", "b1:b"}, false},
-		{"another has caught up unseen, and the first ends", []string{"a1 b1:a", "a1- b1:b"}, false},
+		{"resync and failure between two maps", []string{"a1 b1:a", "a1- b1:b"}, false},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			var l losses
+			var l lossEpochs
 			old := newView(placement.Map{})
 			for i, text := range tt.maps {
 				now := parseMap(text, placement.Epoch(i+1))
-				l.note(old, now)
+				l.update(old, now)
 				old = now
 			}
 			if got := l[0][7] > 1; got != tt.want {
-				t.Errorf("in doubt: %v, want %v", got, tt.want)
+				t.Errorf("possible data loss = %v, want %v", got, tt.want)
 			}
 		})
 	}

@@ -14,117 +14,123 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// claimRest is for how long a directory that someone else wanted is left to everyone.
-const claimRest = 10 * time.Second
+// delegationCooldown is how long the client waits before requesting a delegation again after it was
+// recalled or refused.
+const delegationCooldown = 10 * time.Second
 
-// claimed is a directory that the session has for itself.
-type claimed struct {
-	serial  uint64
-	layout  placement.Layout // of new files
-	attr    posix.Attr       // with what is promised
-	changes uint64           // of the directory by this client
-	unsure  bool             // the last of them may have done more to attr than is known
+// delegation is a session's exclusive right to a directory.
+type delegation struct {
+	id        uint64
+	layout    placement.Layout // layout of new files
+	attr      posix.Attr       // directory attributes, including pending creates
+	changes   uint64           // number of local modifications
+	attrStale bool             // attr may not reflect the latest modification
 }
 
-// Claim has the cluster keep others away from a directory, so that [Volume.Promise] can make files there. It may take some seconds, and is
-// refused while others use the directory.
+// AcquireDelegation requests a delegation of dir, which enables [Volume.CreateAsync] in it. It may
+// block for several seconds and fails while other clients use the directory. It returns EBUSY if
+// leases are not enabled or a delegation of dir was recently recalled or refused.
 func (v *Volume) Claim(ctx context.Context, dir posix.Ino) error {
 	s := v.leases.holder.Load()
-	if s == nil || !s.promises.mayClaim(dir) {
+	if s == nil || !s.creates.mayRequestDelegation(dir) {
 		return syscall.EBUSY
 	}
-	epoch, serial := v.cluster.view.Load().Epoch, s.promises.serial.Add(1)
+	epoch, serial := v.cluster.view.Load().Epoch, s.creates.serial.Add(1)
 	res, err := s.mutate(ctx, &posix.Cred{}, &command.Claim{Dir: dir})
 	if err != nil {
-		s.promises.giveUp(dir)
+		s.creates.returnDelegation(dir)
 		return err
 	}
-	return s.promises.gain(serial, epoch, &res)
+	return s.creates.addDelegation(serial, epoch, &res)
 }
 
-func (p *promises) mayClaim(dir posix.Ino) bool {
+func (p *pendingCreates) mayRequestDelegation(dir posix.Ino) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	now := time.Now()
-	maps.DeleteFunc(p.rest, func(_ posix.Ino, until time.Time) bool { return now.After(until) })
-	_, rests := p.rest[dir]
-	return !rests
+	maps.DeleteFunc(p.cooldown, func(_ posix.Ino, until time.Time) bool { return now.After(until) })
+	_, coolingDown := p.cooldown[dir]
+	return !coolingDown
 }
 
-// gain takes note of a claim, unless someone has asked for the directory meanwhile.
-func (p *promises) gain(serial uint64, epoch placement.Epoch, res *command.Result) error {
+// addDelegation records a granted delegation, unless it was recalled while the grant was in flight.
+func (p *pendingCreates) addDelegation(serial uint64, epoch placement.Epoch, res *command.Result) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if _, rests := p.rest[res.Attr.Ino]; rests {
+	if _, coolingDown := p.cooldown[res.Attr.Ino]; coolingDown {
 		return syscall.EBUSY
 	}
 	if p.dirs == nil {
-		p.dirs = map[posix.Ino]*claimed{}
+		p.dirs = map[posix.Ino]*delegation{}
 	}
-	p.dirs[res.Attr.Ino] = &claimed{serial: serial, layout: res.Layout, attr: res.Attr, unsure: true}
+	p.dirs[res.Attr.Ino] = &delegation{id: serial, layout: res.Layout, attr: res.Attr, attrStale: true}
 	p.next = posix.Ino(res.Offset)
 	p.end, p.epoch = p.next+command.ClaimInos, epoch
 	return nil
 }
 
-// giveUp leaves a directory to others and returns when all files promised there are made.
-func (p *promises) giveUp(dir posix.Ino) {
+// returnDelegation drops the delegation of dir and waits for its pending creates to complete.
+func (p *pendingCreates) returnDelegation(dir posix.Ino) {
 	p.mu.Lock()
 	delete(p.dirs, dir)
-	if p.rest == nil {
-		p.rest = map[posix.Ino]time.Time{}
+	if p.cooldown == nil {
+		p.cooldown = map[posix.Ino]time.Time{}
 	}
-	p.rest[dir] = time.Now().Add(claimRest)
+	p.cooldown[dir] = time.Now().Add(delegationCooldown)
 	p.mu.Unlock()
-	p.await(command.At{Dir: dir})
+	p.flush(command.At{Dir: dir})
 }
 
-// polled notes that a call for recalls, begun at the given time, was answered. After a long silence others may have got what was claimed.
-func (p *promises) polled(begun time.Duration) {
-	if begun-time.Duration(p.heard.Load()) > wire.ClaimTime {
+// recordPoll records a successful recall poll that started at the given session age. After a long
+// gap between polls the leader may have revoked the delegations, so all are dropped.
+func (p *pendingCreates) recordPoll(start time.Duration) {
+	if start-time.Duration(p.lastPoll.Load()) > wire.ClaimTime {
 		p.mu.Lock()
 		clear(p.dirs)
 		p.mu.Unlock()
 	}
-	p.heard.Store(int64(begun))
+	p.lastPoll.Store(int64(start))
 }
 
-// Claimed returns a number other than 0 as long as this client has a directory for itself. A new claim has another one.
+// DelegationID returns the ID of this client's delegation of dir, or 0 if it has none. Each grant
+// has a new ID.
 func (v *Volume) Claimed(dir posix.Ino) uint64 {
 	s := v.leases.holder.Load()
-	if s == nil || !s.claims() {
+	if s == nil || !s.delegationsValid() {
 		return 0
 	}
-	s.promises.mu.Lock()
-	defer s.promises.mu.Unlock()
-	if d := s.promises.dirs[dir]; d != nil {
-		return d.serial
+	s.creates.mu.Lock()
+	defer s.creates.mu.Unlock()
+	if d := s.creates.dirs[dir]; d != nil {
+		return d.id
 	}
 	return 0
 }
 
-// claims reports whether the session can rely on its claims.
-func (s *session) claims() bool {
-	return !s.over.Load() && time.Since(s.opened)-time.Duration(s.promises.heard.Load()) < wire.ClaimTime
+// delegationsValid reports whether the session has polled for recalls recently enough to rely on
+// its delegations.
+func (s *session) delegationsValid() bool {
+	return !s.ended.Load() && time.Since(s.opened)-time.Duration(s.creates.lastPoll.Load()) < wire.ClaimTime
 }
 
-// changing notes that a command may change claimed directories in a way that only the cluster knows, or has done so.
-func (p *promises) changing(files []command.At) {
+// invalidateAttrs marks the cached attributes as stale for every delegated directory that a command
+// on files may modify. It is called both before and after the command.
+func (p *pendingCreates) invalidateAttrs(files []command.At) {
 	if p.serial.Load() == 0 {
-		return // there never were claims
+		return // no delegation was ever requested
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for dir, d := range p.dirs {
 		if slices.ContainsFunc(files, func(at command.At) bool { return at.Dir == dir || strings.Contains(at.Path, "/") }) {
 			d.changes++
-			d.unsure = true
+			d.attrStale = true
 		}
 	}
 }
 
-// read notes that a directory was read, which may be a claimed one.
-func (p *promises) read(ino posix.Ino, now posix.Time) {
+// touchAtime updates the cached access time of ino if it is a delegated directory.
+func (p *pendingCreates) touchAtime(ino posix.Ino, now posix.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if d := p.dirs[ino]; d != nil {
@@ -132,24 +138,27 @@ func (p *promises) read(ino posix.Ino, now posix.Time) {
 	}
 }
 
-// ask is called before the cluster is asked for the attributes of a file, which may be a claimed directory, and hear with the answer.
-func (l *leases) ask(at command.At) (changes uint64) {
+// dirChanges returns the modification count of a delegated directory, or 0 for other inodes. Call
+// it before a lookup and pass the result to refreshDirAttr.
+func (l *leases) dirChanges(at command.At) (changes uint64) {
 	if s := l.holder.Load(); s != nil {
-		s.promises.mu.Lock()
-		defer s.promises.mu.Unlock()
-		if d := s.promises.dirs[at.Dir]; d != nil {
+		s.creates.mu.Lock()
+		defer s.creates.mu.Unlock()
+		if d := s.creates.dirs[at.Dir]; d != nil {
 			return d.changes
 		}
 	}
 	return 0
 }
 
-func (l *leases) hear(changes uint64, a *posix.Attr) {
+// refreshDirAttr caches the attributes of a delegated directory, unless the directory was modified
+// locally during the lookup.
+func (l *leases) refreshDirAttr(changes uint64, a *posix.Attr) {
 	if s := l.holder.Load(); s != nil {
-		s.promises.mu.Lock()
-		defer s.promises.mu.Unlock()
-		if d := s.promises.dirs[a.Ino]; d != nil && d.changes == changes {
-			d.attr, d.unsure = *a, false
+		s.creates.mu.Lock()
+		defer s.creates.mu.Unlock()
+		if d := s.creates.dirs[a.Ino]; d != nil && d.changes == changes {
+			d.attr, d.attrStale = *a, false
 		}
 	}
 }

@@ -9,29 +9,31 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// ErrUnavailable is wrapped by the error of a call that no node could answer within [Config.Timeout]. Such an error is an
-// EIO too.
-var ErrUnavailable = errors.New("no answer from the cluster")
+// ErrUnavailable is wrapped by the error of a call that did not complete within [Config.Timeout].
+// Such errors also match EIO.
+var ErrUnavailable = errors.New("cluster unavailable")
 
-// ErrClosed is returned by calls on a file system or file after its Close.
+// ErrClosed is returned by calls on a closed Volume or Handle.
 var ErrClosed = fs.ErrClosed
 
-// errOutcome ends a change that was sent again so late that nobody knows whether it was carried out.
-var errOutcome = &unavailable{errors.New("the change may have been carried out")}
+// errOutcomeUnknown is returned when a retry arrives too late for the target to determine whether
+// an earlier attempt was applied.
+var errOutcomeUnknown = &unavailableError{errors.New("outcome unknown: the write may have been applied")}
 
-// unavailable says why the cluster did not answer.
-type unavailable struct{ cause error }
+// unavailableError is ErrUnavailable together with its cause.
+type unavailableError struct{ cause error }
 
-func (e *unavailable) Error() string {
+func (e *unavailableError) Error() string {
 	if e.cause == nil {
 		return ErrUnavailable.Error()
 	}
 	return ErrUnavailable.Error() + ": " + e.cause.Error()
 }
 
-func (e *unavailable) Unwrap() []error { return []error{ErrUnavailable, syscall.EIO, e.cause} }
+func (e *unavailableError) Unwrap() []error { return []error{ErrUnavailable, syscall.EIO, e.cause} }
 
-// plain strips what a POSIX answer travelled in, so that callers meet the same syscall.Errno as from package os.
+// ToErrno converts an RPC status that carries a POSIX error to a bare syscall.Errno, as package os
+// would return it. Other errors are returned unchanged.
 func ToErrno(err error) error {
 	var s *wire.Status
 	if errors.As(err, &s) && s.Class == wire.Errno {
@@ -40,12 +42,13 @@ func ToErrno(err error) error {
 	return err
 }
 
-// isAnswer reports whether err, nil included, is what the cluster answered, and not that no answer came.
-func isAnswer(err error) bool {
+// isDefinitive reports whether err, which may be nil, is a response from the cluster rather than a
+// timeout or cancellation.
+func isDefinitive(err error) bool {
 	return !errors.Is(err, ErrUnavailable) && !errors.Is(err, context.Canceled) && !errors.Is(err, context.DeadlineExceeded)
 }
 
-// IsErrno reports whether err is the POSIX answer e.
+// IsErrno reports whether the first syscall.Errno in err's tree is e.
 func IsErrno(err error, e syscall.Errno) bool {
 	var got syscall.Errno
 	return errors.As(err, &got) && got == e

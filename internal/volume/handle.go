@@ -15,37 +15,39 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// Handle is an open file without a name or a position. It keeps its inode alive, also when the last name is gone. When the
-// session it was opened in has ended, its calls return ESTALE. It may be used by many goroutines at once.
+// Handle is an open file, without a path or file offset. It keeps the inode alive after its last
+// link is removed. Once the session that opened it has expired, its calls return ESTALE. It is safe
+// for concurrent use.
 type Handle struct {
-	v    *Volume
-	s    *session
-	f    *inode // nil unless the file is regular
-	attr posix.Attr
-	made posix.Attr
-	cred *posix.Cred
-	flag int
-	pays *payer
+	v          *Volume
+	s          *session
+	f          *inode // nil unless the file is regular
+	attr       posix.Attr
+	createAttr posix.Attr
+	cred       *posix.Cred
+	flag       int
+	account    *account
 
-	promise promise       // to make the file, if it was not made when it was opened
-	writer  bool          // the cluster knows it as a writer
-	read    atomic.Uint64 // the inode's changes at the last read, and one
-	told    atomic.Uint64 // losses of the file's data that it has told of, or that were before its time
-	closed  atomic.Bool
+	pending    pendingCreate // set if the file was created asynchronously
+	writer     bool          // registered with the leader as a writer
+	lastRead   atomic.Uint64 // inode.changes at the last read, plus one
+	seenLosses atomic.Uint64 // data loss events already reported or predating the open
+	closed     atomic.Bool
 }
 
-// Open opens a file as open(2) does: flag has the O_ constants of package os or syscall, and mode the permissions of a file
-// that is made. A directory can be opened for reading, to keep it alive; what is neither file nor directory gives ENXIO.
+// Open opens a file like open(2). flag combines the O_ constants of package os or syscall; mode and
+// umask apply if the file is created. A directory can be opened read-only to keep it alive. Special
+// files return ENXIO. The handle retains cred, and the caller must close it.
 func (v *Volume) Open(ctx context.Context, cred *posix.Cred, at command.At, flag int, mode, umask posix.Mode) (h *Handle, err error) {
-	b, err := v.begin(ctx, v.payer(ctx, cred, at), 0)
+	b, err := v.beginOp(ctx, v.accountFor(ctx, cred, at), 0)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { b.end(0, 0, err) }()
-	err = v.inSession(ctx, func(s *session) error {
-		h = &Handle{v: v, s: s, cred: cred, flag: flag, pays: b.payer}
+	err = v.withSession(ctx, func(s *session) error {
+		h = &Handle{v: v, s: s, cred: cred, flag: flag, account: b.account}
 		switch access := flag & syscall.O_ACCMODE; {
-		case flag&os.O_CREATE != 0 || h.nameless():
+		case flag&os.O_CREATE != 0 || h.isTmpfile():
 			return h.create(ctx, at, mode, umask)
 		case (access != os.O_RDONLY || flag&os.O_TRUNC != 0) && flag&syscall.O_DIRECTORY == 0:
 			return h.openWrite(ctx, at)
@@ -56,7 +58,7 @@ func (v *Volume) Open(ctx context.Context, cred *posix.Cred, at command.At, flag
 		return nil, err
 	}
 	if h.f != nil {
-		h.told.Store(h.f.dirty.lost.Load())
+		h.seenLosses.Store(h.f.dirty.lost.Load())
 	}
 	return h, nil
 }
@@ -64,8 +66,8 @@ func (v *Volume) Open(ctx context.Context, cred *posix.Cred, at command.At, flag
 func (h *Handle) readable() bool { return h.flag&syscall.O_ACCMODE != os.O_WRONLY }
 func (h *Handle) writable() bool { return h.flag&syscall.O_ACCMODE != os.O_RDONLY }
 
-// nameless reports whether the file was made without a name; O_TMPFILE has two bits.
-func (h *Handle) nameless() bool { return h.flag&unix.O_TMPFILE == unix.O_TMPFILE }
+// isTmpfile reports whether O_TMPFILE is set. That flag consists of two bits.
+func (h *Handle) isTmpfile() bool { return h.flag&unix.O_TMPFILE == unix.O_TMPFILE }
 
 func (h *Handle) create(ctx context.Context, at command.At, mode, umask posix.Mode) error {
 	c := &command.Create{
@@ -76,23 +78,23 @@ func (h *Handle) create(ctx context.Context, at command.At, mode, umask posix.Mo
 		Read:      h.readable(),
 		Write:     h.writable() || h.flag&os.O_TRUNC != 0,
 		Append:    h.flag&os.O_APPEND != 0,
-		Nameless:  h.nameless(),
+		Nameless:  h.isTmpfile(),
 	}
-	res, err := h.s.change(ctx, h.cred, c)
+	res, err := h.s.mutateWithAttr(ctx, h.cred, c)
 	if err != nil {
 		return err
 	}
 	if res.Created {
-		h.made = res.Attr
+		h.createAttr = res.Attr
 	}
 	if !c.Write {
-		// The command holds a file open for writers only.
-		if err = h.openRead(ctx, command.At{Dir: res.Attr.Ino}); err == errEnded {
-			err = &unavailable{err} // not to be repeated: the file is made
+		// Create registers only writers, so a reader needs a separate open.
+		if err = h.openRead(ctx, command.At{Dir: res.Attr.Ino}); err == errSessionEnded {
+			err = &unavailableError{err} // prevent a retry: the file has been created
 		}
 		return err
 	}
-	return h.opened(&res, c.Truncate)
+	return h.initWriter(&res, c.Truncate)
 }
 
 func (h *Handle) openWrite(ctx context.Context, at command.At) error {
@@ -100,25 +102,26 @@ func (h *Handle) openWrite(ctx context.Context, at command.At) error {
 		At: at, NoFollow: h.flag&syscall.O_NOFOLLOW != 0,
 		Read: h.readable(), Truncate: h.flag&os.O_TRUNC != 0, Append: h.flag&os.O_APPEND != 0,
 	}
-	res, err := h.s.change(ctx, h.cred, c)
+	res, err := h.s.mutateWithAttr(ctx, h.cred, c)
 	if at.Path == "" && IsErrno(err, syscall.ESTALE) {
-		// Perhaps only readers keep it. This is one more until there is a writer, with the right to be one as if it had made the file.
+		// The file may be unlinked and kept alive only by readers. Pin it with a temporary read
+		// handle until the writer is registered; O_CREATE skips the read permission check.
 		reader := &Handle{v: h.v, s: h.s, cred: h.cred, flag: os.O_CREATE}
 		if reader.openRead(ctx, at) != nil {
 			return err
 		}
 		defer reader.Close()
 		c.Held = true
-		res, err = h.s.change(ctx, h.cred, c)
+		res, err = h.s.mutateWithAttr(ctx, h.cred, c)
 	}
 	if err != nil {
 		return err
 	}
-	return h.opened(&res, c.Truncate)
+	return h.initWriter(&res, c.Truncate)
 }
 
-// opened takes the result of a command that made the session a writer, and may have emptied the file.
-func (h *Handle) opened(res *command.Result, truncated bool) error {
+// initWriter initializes h from the result of a command that registered the session as a writer.
+func (h *Handle) initWriter(res *command.Result, truncated bool) error {
 	if !res.Attr.Mode.IsRegular() {
 		return syscall.ENXIO
 	}
@@ -126,16 +129,16 @@ func (h *Handle) opened(res *command.Result, truncated bool) error {
 	h.attr = res.Attr
 	h.f = h.v.inodes.get(file{res.Attr.Ino, res.Layout}, &res.Attr)
 	if res.Offset != 0 {
-		h.f.capable.Store(true)
+		h.f.hasCaps.Store(true)
 	}
 	if truncated {
-		h.f.cut(0, &res.Attr)
+		h.f.recordTruncate(0, &res.Attr)
 	}
 	return nil
 }
 
-// forExec is among the flags with which Linux opens a program to run it: __FMODE_EXEC.
-const forExec = 0x20
+// fmodeExec is Linux's __FMODE_EXEC, the open flag set by execve(2).
+const fmodeExec = 0x20
 
 func (h *Handle) openRead(ctx context.Context, at command.At) error {
 	req := &wire.LookupRequest{
@@ -143,21 +146,21 @@ func (h *Handle) openRead(ctx context.Context, at command.At) error {
 		Cred: *h.cred, Access: 4, Open: true, Session: h.s.id,
 	}
 	if h.flag&os.O_CREATE != 0 {
-		req.Access = 0 // a file that was just made is open to its maker whatever its permissions
+		req.Access = 0 // the creator may open a new file regardless of its mode
 	}
-	if h.flag&forExec != 0 {
+	if h.flag&fmodeExec != 0 {
 		req.Access = posix.X
 	}
-	begun := h.s.holds.begin()
+	start := h.s.readOpens.beginOpen()
 	r, err := h.v.lookup(ctx, req)
-	if IsErrno(err, syscall.ESTALE) && !h.s.alive(ctx) {
-		return errEnded
+	if IsErrno(err, syscall.ESTALE) && !h.s.checkAlive(ctx) {
+		return errSessionEnded
 	}
 	if err != nil {
 		return err
 	}
 	h.attr = r.Attr
-	h.s.holds.add(r.Attr.Ino, begun)
+	h.s.readOpens.add(r.Attr.Ino, start)
 	if r.Attr.Mode.IsRegular() && h.flag&syscall.O_DIRECTORY == 0 {
 		h.f = h.v.inodes.get(file{r.Attr.Ino, r.Layout}, &r.Attr)
 		return nil
@@ -173,12 +176,12 @@ func (h *Handle) openRead(ctx context.Context, at command.At) error {
 		err = syscall.ENXIO
 	}
 	if err != nil {
-		h.s.holds.drop(r.Attr.Ino)
+		h.s.readOpens.remove(r.Attr.Ino)
 	}
 	return err
 }
 
-// Ino returns the inode's number.
+// Ino returns the inode number.
 func (h *Handle) Ino() posix.Ino { return h.attr.Ino }
 
 // Flags returns the flags the file was opened with.
@@ -189,17 +192,17 @@ func (h *Handle) Closed() bool { return h.closed.Load() }
 
 // Check returns an error if the handle is closed or its session has expired. If the file was
 // created asynchronously, it waits for the create to commit and returns its error.
-func (h *Handle) Check(ctx context.Context) error { return h.usable(ctx, true) }
+func (h *Handle) Check(ctx context.Context) error { return h.checkReady(ctx, true) }
 
-// Opened returns the attributes that the file had when it was opened.
+// OpenAttr returns the file's attributes at the time it was opened.
 func (h *Handle) Opened() posix.Attr { return h.attr }
 
-// Made returns the attributes that the file had when Open made it. They have no inode when it existed.
-func (h *Handle) Made() posix.Attr { return h.made }
+// CreateAttr returns the file's initial attributes if this open created it, or else the zero Attr.
+func (h *Handle) Made() posix.Attr { return h.createAttr }
 
-// Stat returns the file's attributes as they are now.
+// Stat returns the file's current attributes.
 func (h *Handle) Stat(ctx context.Context) (_ posix.Attr, err error) {
-	b, err := h.v.begin(ctx, h.pays, 0)
+	b, err := h.v.beginOp(ctx, h.account, 0)
 	if err != nil {
 		return posix.Attr{}, err
 	}
@@ -207,42 +210,43 @@ func (h *Handle) Stat(ctx context.Context) (_ posix.Attr, err error) {
 	return h.stat(ctx)
 }
 
-// stat is Stat as a part of something else.
+// stat is Stat without accounting or rate limiting, for use within other operations.
 func (h *Handle) stat(ctx context.Context) (posix.Attr, error) {
 	if err := h.Check(ctx); err != nil {
 		return posix.Attr{}, err
 	}
 	a, err := h.v.Getattr(ctx, h.attr.Ino)
 	if err == nil && h.f != nil {
-		h.f.heard(&a)
+		h.f.updateAttr(&a)
 	}
 	return a, err
 }
 
-// usable returns why a call on the handle cannot go on; allowed says whether it was opened for it.
-func (h *Handle) usable(ctx context.Context, allowed bool) error {
-	if err := h.open(allowed); err != nil {
+// checkReady runs checkOpen and then waits for the file's pending create, if any.
+func (h *Handle) checkReady(ctx context.Context, allowed bool) error {
+	if err := h.checkOpen(allowed); err != nil {
 		return err
 	}
-	return h.promise.wait(ctx, h.s)
+	return h.pending.wait(ctx, h.s)
 }
 
-// open is usable for what does not need the cluster to have made the file.
-func (h *Handle) open(allowed bool) error {
+// checkOpen returns an error if the handle is closed or its session has ended. allowed states
+// whether the access mode permits the operation.
+func (h *Handle) checkOpen(allowed bool) error {
 	switch {
 	case h.closed.Load():
 		return ErrClosed
-	case h.s.over.Load():
-		return errEnded
+	case h.s.ended.Load():
+		return errSessionEnded
 	case !allowed:
 		return syscall.EBADF
 	}
 	return nil
 }
 
-// data returns why file data cannot be read or written through the handle.
-func (h *Handle) data(ctx context.Context, allowed bool) error {
-	if err := h.usable(ctx, allowed); err != nil {
+// checkIO is checkReady for data operations, which require a regular file.
+func (h *Handle) checkIO(ctx context.Context, allowed bool) error {
+	if err := h.checkReady(ctx, allowed); err != nil {
 		return err
 	}
 	if h.f == nil {
@@ -251,22 +255,23 @@ func (h *Handle) data(ctx context.Context, allowed bool) error {
 	return nil
 }
 
-// ReadAt is [Volume.ReadAt] for the open file. Bytes within the size that the client knows cost no question to the metadata.
+// ReadAt is [Volume.ReadAt] for an open file. Reading data below the cached file size needs no
+// metadata RPC.
 func (h *Handle) ReadAt(ctx context.Context, p []byte, off int64) (n int, err error) {
-	if err := h.data(ctx, h.readable()); err != nil {
+	if err := h.checkIO(ctx, h.readable()); err != nil {
 		return 0, err
 	}
 	if off < 0 {
 		return 0, syscall.EINVAL
 	}
-	h.noteRead()
-	b, err := h.v.begin(ctx, h.pays, len(p))
+	h.touchAtime()
+	b, err := h.v.beginOp(ctx, h.account, len(p))
 	if err != nil {
 		return 0, err
 	}
 	defer func() { b.end(n, 0, err) }()
 	for n < len(p) {
-		got, err := h.readKnown(ctx, p[n:], off+int64(n))
+		got, err := h.readWithinSize(ctx, p[n:], off+int64(n))
 		if n += got; err != nil {
 			return n, err
 		}
@@ -281,8 +286,8 @@ func (h *Handle) ReadAll(ctx context.Context) ([]byte, error) {
 		return nil, syscall.EISDIR
 	}
 	data := make([]byte, h.attr.Size)
-	h.noteRead()
-	b, err := h.v.begin(ctx, h.pays, len(data))
+	h.touchAtime()
+	b, err := h.v.beginOp(ctx, h.account, len(data))
 	if err != nil {
 		return nil, err
 	}
@@ -294,8 +299,8 @@ func (h *Handle) ReadAll(ctx context.Context) ([]byte, error) {
 	return data[:n], err
 }
 
-// readKnown reads up to the end that is known, or asks for the end when off lies behind it.
-func (h *Handle) readKnown(ctx context.Context, p []byte, off int64) (int, error) {
+// readWithinSize reads up to the cached file size, refreshing it first if off is at or past it.
+func (h *Handle) readWithinSize(ctx context.Context, p []byte, off int64) (int, error) {
 	size := h.f.size.Load()
 	if off >= size {
 		a, err := h.stat(ctx)
@@ -308,26 +313,27 @@ func (h *Handle) readKnown(ctx context.Context, p []byte, off int64) (int, error
 	}
 	n, err := h.v.ReadAt(ctx, h.f.ino, h.f.layout, p[:min(int64(len(p)), size-off)], off)
 	if err == io.EOF {
-		h.f.size.Store(off + int64(n)) // someone has cut it
+		h.f.size.Store(off + int64(n)) // truncated concurrently
 	}
 	return n, err
 }
 
-// WriteAt is [Volume.WriteAt] for the open file. The metadata learns of it some moments after Close, or with Sync; until
-// then it asks the targets when someone wants to know the size. With O_APPEND it is Append, whatever off says, as pwrite(2)
-// is on Linux; with O_SYNC or O_DSYNC it returns after a Sync.
+// WriteAt is [Volume.WriteAt] for an open file. The new size and mtime are reported to the metadata
+// leader on Sync or shortly after Close; until then the leader gets them from the targets. With
+// O_APPEND it ignores off and appends, like pwrite(2) on Linux. With O_SYNC or O_DSYNC it syncs
+// before returning.
 func (h *Handle) WriteAt(ctx context.Context, p []byte, off int64) (n int, err error) {
 	return h.WriteAs(ctx, h.flag, p, off)
 }
 
-// WriteAs is WriteAt with the O_APPEND, O_SYNC and O_DSYNC of flag: fcntl(2) changes the first of an open file, and pwritev2(2) asks for
-// the others.
+// WriteWithFlags is like WriteAt but takes O_APPEND, O_SYNC and O_DSYNC from flag, because fcntl(2)
+// and pwritev2(2) can override the flags given at open.
 func (h *Handle) WriteAs(ctx context.Context, flag int, p []byte, off int64) (n int, err error) {
 	if flag&os.O_APPEND != 0 {
 		_, n, err = h.append(ctx, flag, p)
 		return n, err
 	}
-	if err := h.open(h.writable()); err != nil {
+	if err := h.checkOpen(h.writable()); err != nil {
 		return 0, err
 	}
 	if h.f == nil {
@@ -339,65 +345,66 @@ func (h *Handle) WriteAs(ctx context.Context, flag int, p []byte, off int64) (n 
 	}
 	defer func() { b.end(0, n, err) }()
 	if h.flag&os.O_APPEND != 0 && off+int64(len(p)) > h.f.size.Load() {
-		flag |= syscall.O_DSYNC // the metadata expects no growth that it was not asked for
+		flag |= syscall.O_DSYNC // the leader assumes that appenders reserve all growth
 	}
-	return h.write(ctx, flag, p, off) // before the file is made, if it must be
+	return h.write(ctx, flag, p, off) // does not wait for a pending create
 }
 
-// beginWrite waits until n bytes may be written at off. It returns EDQUOT when a quota forbids it.
-func (h *Handle) beginWrite(ctx context.Context, off int64, n int) (bill, error) {
-	if h.pays.full(off+int64(n) > h.f.size.Load()) {
-		h.pays.Done(zones.Request{Class: zones.Denied})
-		return bill{}, syscall.EDQUOT
+// beginWrite applies rate limits to a write of n bytes at off. It returns EDQUOT if a quota is
+// exceeded.
+func (h *Handle) beginWrite(ctx context.Context, off int64, n int) (operation, error) {
+	if h.account.overQuota(off+int64(n) > h.f.size.Load()) {
+		h.account.Done(zones.Request{Class: zones.Denied})
+		return operation{}, syscall.EDQUOT
 	}
-	return h.v.begin(ctx, h.pays, n)
+	return h.v.beginOp(ctx, h.account, n)
 }
 
 func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64) (int, error) {
-	if err := h.s.leased(ctx); err != nil {
+	if err := h.s.ensureLease(ctx); err != nil {
 		return 0, err
 	}
 	if err := h.Disarm(ctx, h.cred); err != nil {
 		return 0, err
 	}
-	version := h.f.account.known()
+	version := h.f.writes.currentVersion()
 	n, err := h.v.write(ctx, h.f.file, &h.f.dirty, p, off)
 	if n > 0 {
-		h.f.wrote(off, int64(n), version)
+		h.f.recordWrite(off, int64(n), version)
 	}
 	if err == nil && flag&(syscall.O_SYNC|syscall.O_DSYNC) != 0 {
 		err = h.sync(ctx)
 	}
-	if err == nil && n > 0 && h.f.dated.Swap(false) {
-		_ = h.report(ctx) // or else when it is closed
+	if err == nil && n > 0 && h.f.mtimeSet.Swap(false) {
+		_ = h.reportWrites(ctx) // on failure, Close reports it
 	}
 	return n, err
 }
 
-// Disarm takes from the file what a write by cred does: its capabilities, and unless that is root, setuid and setgid. Writes do so by
-// themselves for whoever has opened it.
+// KillPrivileges clears the file's capabilities and, unless cred is root, its setuid and setgid
+// bits, as a write by cred requires. Writes call it automatically with the opener's credentials.
 func (h *Handle) Disarm(ctx context.Context, cred *posix.Cred) error {
 	setid := cred.UID != 0 && h.f.setid.Load()
-	if !setid && !h.f.capable.Load() {
+	if !setid && !h.f.hasCaps.Load() {
 		return nil
 	}
 	if _, err := h.s.mutate(ctx, cred, &command.SetAttr{At: command.At{Dir: h.attr.Ino}, Mask: command.SetKill, Handle: true}); err != nil {
 		return err
 	}
-	if h.f.capable.Store(false); setid {
+	if h.f.hasCaps.Store(false); setid {
 		h.f.setid.Store(false)
 	}
 	return nil
 }
 
-// Append writes p behind the last byte of the file, whoever else appends, and returns where. When the data cannot be
-// written its place stays behind as zeros.
+// Append reserves a range at end of file, writes p to it and returns its offset. Concurrent appends
+// never overlap. If the write fails, the reserved range remains and reads as zeros.
 func (h *Handle) Append(ctx context.Context, p []byte) (off int64, n int, err error) {
 	return h.append(ctx, h.flag, p)
 }
 
 func (h *Handle) append(ctx context.Context, flag int, p []byte) (off int64, n int, err error) {
-	if err := h.data(ctx, h.writable()); err != nil || len(p) == 0 {
+	if err := h.checkIO(ctx, h.writable()); err != nil || len(p) == 0 {
 		return 0, 0, err
 	}
 	expected := h.f.size.Load()
@@ -410,14 +417,14 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte) (off int64, n i
 	if err != nil {
 		return 0, 0, err
 	}
-	h.f.account.reserved(res.Attr.Version, res.Offset, expected)
+	h.f.writes.recordReservation(res.Attr.Version, res.Offset, expected)
 	n, err = h.write(ctx, flag, p, res.Offset)
 	return res.Offset, n, err
 }
 
-// SetAttr changes the file's attributes; c's At is filled in. A new size is Truncate's.
+// SetAttr changes the file's attributes. It overwrites c.At. Use Truncate to change the size.
 func (h *Handle) SetAttr(ctx context.Context, c *command.SetAttr) (_ posix.Attr, err error) {
-	b, err := h.v.begin(ctx, h.pays, 0)
+	b, err := h.v.beginOp(ctx, h.account, 0)
 	if err != nil {
 		return posix.Attr{}, err
 	}
@@ -430,31 +437,31 @@ func (h *Handle) setAttr(ctx context.Context, c *command.SetAttr) (posix.Attr, e
 		return posix.Attr{}, err
 	}
 	c.At = command.At{Dir: h.attr.Ino}
-	h.pays.locate(c)
-	res, err := h.s.change(ctx, h.cred, c)
+	h.account.setQuotaDir(c)
+	res, err := h.s.mutateWithAttr(ctx, h.cred, c)
 	return res.Attr, err
 }
 
-// Truncate cuts the file, or extends it by a hole, to size bytes.
+// Truncate sets the file size in bytes, extending with a hole.
 func (h *Handle) Truncate(ctx context.Context, size int64) error {
-	if err := h.data(ctx, true); err != nil {
+	if err := h.checkIO(ctx, true); err != nil {
 		return err
 	}
 	if size < 0 || !h.writable() {
 		return syscall.EINVAL
 	}
-	c := &command.SetAttr{Mask: command.SetSize, Size: size, Handle: true, End: h.f.account.written()}
+	c := &command.SetAttr{Mask: command.SetSize, Size: size, Handle: true, End: h.f.writes.maxWritten()}
 	a, err := h.SetAttr(ctx, c)
 	if err == nil {
-		h.f.cut(size, &a)
+		h.f.recordTruncate(size, &a)
 	}
 	return err
 }
 
-// Sync returns when all that this client has written to the file would survive a loss of power, and everyone can see its
-// size without asking the targets.
+// Sync makes this client's writes to the file durable and reports its size to the metadata leader.
+// It returns EIO once per handle if unsynced data may have been lost.
 func (h *Handle) Sync(ctx context.Context) (err error) {
-	b, err := h.v.begin(ctx, h.pays, 0)
+	b, err := h.v.beginOp(ctx, h.account, 0)
 	if err != nil {
 		return err
 	}
@@ -464,42 +471,42 @@ func (h *Handle) Sync(ctx context.Context) (err error) {
 
 func (h *Handle) sync(ctx context.Context) error {
 	if err := h.Check(ctx); err != nil || h.f == nil {
-		return err // the metadata is durable before it is answered
+		return err // metadata is durable before it is acknowledged
 	}
-	if err := h.v.flush(ctx, &h.f.dirty, &h.told); err != nil {
+	if err := h.v.flushDirty(ctx, &h.f.dirty, &h.seenLosses); err != nil {
 		return err
 	}
-	return h.report(ctx)
+	return h.reportWrites(ctx)
 }
 
-// report tells the cluster what was written.
-func (h *Handle) report(ctx context.Context) error {
-	w := h.f.account.take(h.attr.Ino)
+// reportWrites sends the unreported size, block count and mtime to the leader.
+func (h *Handle) reportWrites(ctx context.Context) error {
+	w := h.f.writes.take(h.attr.Ino)
 	if w.Mtime == 0 {
 		return nil
 	}
 	res, err := h.s.mutate(ctx, &posix.Cred{}, &command.Report{Files: []command.Written{w}})
 	if err != nil {
-		h.f.account.restore(w)
+		h.f.writes.restore(w)
 		return err
 	}
-	h.f.account.learn(res.Attr.Version)
+	h.f.writes.observeVersion(res.Attr.Version)
 	return nil
 }
 
-// Close gives the handle up. It does not wait for anything.
+// Close releases the handle without blocking. The leader is notified in the background.
 func (h *Handle) Close() error {
 	if h.closed.Swap(true) {
 		return ErrClosed
 	}
-	if h.f != nil && h.promise.finish(h.s, h.f) {
+	if h.f != nil && h.pending.attachClose(h.s, h.f) {
 		h.v.inodes.put(h.f)
 		return nil
 	}
 	w := command.Written{Ino: h.attr.Ino, Close: true}
 	if h.f != nil {
 		if h.writer {
-			w = h.f.account.take(h.attr.Ino)
+			w = h.f.writes.take(h.attr.Ino)
 			w.Close = true
 		}
 		h.v.inodes.put(h.f)
@@ -507,7 +514,7 @@ func (h *Handle) Close() error {
 	if h.writer {
 		h.s.reports.add(w)
 	} else {
-		h.s.holds.drop(h.attr.Ino)
+		h.s.readOpens.remove(h.attr.Ino)
 	}
 	return nil
 }

@@ -12,137 +12,142 @@ import (
 )
 
 const (
-	hedgeShare = 20                   // one read in so many may be sent to a second copy
-	leastHedge = 5 * time.Millisecond // no read is late before that
-	settledIn  = 32                   // reads after which the mean says something
+	readsPerHedge   = 20                   // at most one in this many reads is hedged
+	minHedgeDelay   = 5 * time.Millisecond // lower bound on the hedge delay
+	minHedgeSamples = 32                   // reads needed before the latency estimate is used
 )
 
-// copies knows how busy each target is with this client's reads, and how long those take.
-type copies struct {
+// replicaSelector tracks this client's read latency and queue depth per target, to select replicas
+// and time hedged reads.
+type replicaSelector struct {
 	mu            sync.Mutex
-	targets       map[placement.TargetID]*load
-	all           load
+	targets       map[placement.TargetID]*readStats
+	all           readStats
 	reads, hedged int
 }
 
-// load is what reads of one target cost. Times are smoothed as RFC 6298 does it for round trips.
-type load struct {
-	busy         int // reads under way
-	mean, spread time.Duration
-	last         time.Time
+// readStats estimates read latency with the round-trip time smoothing of RFC 6298.
+type readStats struct {
+	inFlight        int // reads in flight
+	mean, deviation time.Duration
+	last            time.Time
 }
 
-func (l *load) took(d time.Duration, now time.Time) {
+func (l *readStats) observeLatency(d time.Duration, now time.Time) {
 	if l.last.IsZero() {
-		l.mean, l.spread = d, d/2
+		l.mean, l.deviation = d, d/2
 	} else {
-		d = min(d, 2*l.late()) // a single outlier says little about the next read
-		l.spread += ((d - l.mean).Abs() - l.spread) / 4
+		d = min(d, 2*l.hedgeDelay()) // limit the effect of a single outlier
+		l.deviation += ((d - l.mean).Abs() - l.deviation) / 4
 		l.mean += (d - l.mean) / 8
 	}
 	l.last = now
 }
 
-// late returns after how long a read is late.
-func (l *load) late() time.Duration { return max(l.mean+4*l.spread, leastHedge) }
+// hedgeDelay returns the latency above which a read is considered slow.
+func (l *readStats) hedgeDelay() time.Duration { return max(l.mean+4*l.deviation, minHedgeDelay) }
 
-// cost estimates how long one more read takes. What was slow is believed a little less each second, so that it is tried again.
-func (l *load) cost(now time.Time) time.Duration {
+// cost estimates the latency of one more read. The estimate halves for each second without a
+// sample, so that a slow target is eventually tried again.
+func (l *readStats) cost(now time.Time) time.Duration {
 	if l == nil {
 		return 0
 	}
-	return time.Duration(l.busy+1) * (l.mean >> min(max(now.Sub(l.last)/time.Second, 0), 62))
+	return time.Duration(l.inFlight+1) * (l.mean >> min(max(now.Sub(l.last)/time.Second, 0), 62))
 }
 
-// choose returns the index of the target to read from: the first, which never has to send a reader on, unless another one costs half.
-func (c *copies) choose(chain []placement.TargetID) (best int) {
+// pickReplica returns the chain index to read from. It prefers the head, which never redirects
+// readers, unless another replica costs at most half as much.
+func (c *replicaSelector) pickReplica(chain []placement.TargetID) (best int) {
 	if len(chain) == 1 {
 		return 0
 	}
 	now := time.Now()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	least := c.targets[chain[0]].cost(now)
+	minCost := c.targets[chain[0]].cost(now)
 	for i, t := range chain[1:] {
-		if cost := c.targets[t].cost(now); 2*cost <= least && least > 0 {
-			best, least = i+1, cost
+		if cost := c.targets[t].cost(now); 2*cost <= minCost && minCost > 0 {
+			best, minCost = i+1, cost
 		}
 	}
 	return best
 }
 
-// begin notes a read. The caller calls the function it gets when the read is over.
-func (c *copies) begin(t placement.TargetID) (end func(ok bool)) {
+// beginRead records the start of a read from t. The caller must call end when it completes.
+func (c *replicaSelector) beginRead(t placement.TargetID) (end func(ok bool)) {
 	start := time.Now()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	l := c.targets[t]
 	if l == nil {
 		if c.targets == nil {
-			c.targets = map[placement.TargetID]*load{}
+			c.targets = map[placement.TargetID]*readStats{}
 		}
-		l = &load{}
+		l = &readStats{}
 		c.targets[t] = l
 	}
-	l.busy++
+	l.inFlight++
 	return func(ok bool) {
 		now := time.Now()
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		l.busy--
-		l.took(now.Sub(start), now) // one that was given up took at least as long
+		l.inFlight--
+		l.observeLatency(now.Sub(start), now) // a lower bound if the read was canceled
 		if ok {
 			c.reads++
-			c.all.took(now.Sub(start), now)
+			c.all.observeLatency(now.Sub(start), now)
 		}
 	}
 }
 
-// late returns after how long a read is late.
-func (c *copies) late() time.Duration {
+// hedgeDelay returns how long to wait for a read before hedging it.
+func (c *replicaSelector) hedgeDelay() time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.all.late()
+	return c.all.hedgeDelay()
 }
 
-// mayHedge allows a read to be sent twice, unless too many are already: when everything is slow, more work does not help.
-func (c *copies) mayHedge() bool {
+// allowHedge takes one read from the hedging budget and reports whether it succeeded. The budget
+// keeps hedging from adding load when every replica is slow.
+func (c *replicaSelector) allowHedge() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.reads < settledIn || c.hedged*hedgeShare > c.reads {
+	if c.reads < minHedgeSamples || c.hedged*readsPerHedge > c.reads {
 		return false
 	}
 	c.hedged++
 	return true
 }
 
-// readCopy reads from target i of a chain. When that takes unusually long it asks the next one too, and whoever answers first counts.
-func (v *Volume) readCopy(ctx context.Context, view *view, chain []placement.TargetID, i int, req wire.ReadChunkRequest, p []byte) (int, error) {
-	once, cancel := attempt(ctx)
+// readHedged reads from chain[i]. If that is unusually slow, it also reads from the next replica
+// and returns the first successful response.
+func (v *Volume) readHedged(ctx context.Context, view *view, chain []placement.TargetID, i int, req wire.ReadChunkRequest, p []byte) (int, error) {
+	attemptCtx, cancel := withAttemptTimeout(ctx)
 	defer cancel()
 	if len(chain) == 1 {
-		return v.readFrom(once, view, chain[i], req, p)
+		return v.readReplica(attemptCtx, view, chain[i], req, p)
 	}
-	once, stop := context.WithCancel(once)
+	attemptCtx, stop := context.WithCancel(attemptCtx)
 	defer stop()
 	h := &hedge{done: make(chan struct{})}
-	timer := time.AfterFunc(v.copies.late(), func() {
+	timer := time.AfterFunc(v.replicas.hedgeDelay(), func() {
 		defer close(h.done)
-		if !v.copies.mayHedge() {
+		if !v.replicas.allowHedge() {
 			return
 		}
 		v.metrics.hedged.Inc()
 		h.buf = bufpool.Get(len(p))
-		if h.n, h.err = v.readFrom(once, view, chain[(i+1)%len(chain)], req, h.buf.B); h.err == nil {
-			stop() // the first one
+		if h.n, h.err = v.readReplica(attemptCtx, view, chain[(i+1)%len(chain)], req, h.buf.B); h.err == nil {
+			stop() // cancel the original read
 		}
 	})
-	n, err := v.readFrom(once, view, chain[i], req, p)
+	n, err := v.readReplica(attemptCtx, view, chain[i], req, p)
 	if timer.Stop() {
 		return n, err
 	}
 	if err == nil {
-		stop() // the second one
+		stop() // cancel the hedged read
 	}
 	<-h.done
 	if h.buf == nil {
@@ -155,19 +160,19 @@ func (v *Volume) readCopy(ctx context.Context, view *view, chain []placement.Tar
 	return n, err
 }
 
-// hedge is a read's second attempt.
+// hedge holds the result of a hedged read.
 type hedge struct {
 	done chan struct{}
-	buf  *bufpool.Buffer // nil when it was not made
+	buf  *bufpool.Buffer // nil if the read was not sent
 	n    int
 	err  error
 }
 
-func (v *Volume) readFrom(ctx context.Context, view *view, t placement.TargetID, req wire.ReadChunkRequest, p []byte) (n int, err error) {
+func (v *Volume) readReplica(ctx context.Context, view *view, t placement.TargetID, req wire.ReadChunkRequest, p []byte) (n int, err error) {
 	req.Target = t
-	end := v.copies.begin(t)
+	end := v.replicas.beginRead(t)
 	defer func() { end(err == nil) }()
-	if n, ok := v.readLocal(ctx, view, t, &req, p); ok {
+	if n, ok := v.readShortCircuit(ctx, view, t, &req, p); ok {
 		return n, nil
 	}
 	_, n, err = rpc.CallBulk(ctx, v.rpc, view.addrs[t], wire.ReadChunk, &req, nil, p)

@@ -9,47 +9,48 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// inodes are the regular files that this client has open.
-type inodes struct {
+// inodeTable holds the regular files that this client has open.
+type inodeTable struct {
 	cluster *cluster
 	mu      sync.Mutex
 	open    map[posix.Ino]*inode
 }
 
-// inode is what the handles of one file share.
+// inode is the state shared by all handles of one file.
 type inode struct {
 	file
-	refs    int           // guarded by inodes.mu
-	size    atomic.Int64  // as last heard or written; others may have changed it since
-	writing atomic.Bool   // as last heard: someone has it open for writing
-	changes atomic.Uint64 // of the data by this client
-	setid   atomic.Bool   // as last heard: it is setuid or setgid,
-	capable atomic.Bool   // or has capabilities
-	dated   atomic.Bool   // this client has set its mtime, which stays until the cluster hears of a write
-	dirty   dirty
-	account account
+	refs     int           // guarded by inodeTable.mu
+	size     atomic.Int64  // cached size; other clients may have changed it
+	writing  atomic.Bool   // cached: some client has the file open for writing
+	changes  atomic.Uint64 // number of data modifications by this client
+	setid    atomic.Bool   // cached: setuid or setgid is set
+	hasCaps  atomic.Bool   // cached: the file has capabilities
+	mtimeSet atomic.Bool   // mtime was set explicitly and stays fixed until a write is reported
+	dirty    dirtySet
+	writes   writeState
 }
 
-// get returns the file's inode for one more handle, whose owner calls put. a is what the cluster told just now.
-func (t *inodes) get(f file, a *posix.Attr) *inode {
+// get returns the inode of f with a new reference, which the caller releases with put. a holds
+// freshly fetched attributes.
+func (t *inodeTable) get(f file, a *posix.Attr) *inode {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	i := t.open[f.ino]
 	if i == nil {
-		i = &inode{file: f, dirty: dirty{cluster: t.cluster}}
-		i.account.begin(f, a)
+		i = &inode{file: f, dirty: dirtySet{cluster: t.cluster}}
+		i.writes.init(f, a)
 		if t.open == nil {
 			t.open = map[posix.Ino]*inode{}
 		}
 		t.open[f.ino] = i
 	}
-	i.dirty.add(f, 0, a.Size) // anyone may have written it without a flush
+	i.dirty.add(f, 0, a.Size) // any client may have left unsynced data
 	i.refs++
-	i.heard(a)
+	i.updateAttr(a)
 	return i
 }
 
-func (t *inodes) put(i *inode) {
+func (t *inodeTable) put(i *inode) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if i.refs--; i.refs == 0 {
@@ -57,52 +58,53 @@ func (t *inodes) put(i *inode) {
 	}
 }
 
-// count returns how many files are open.
-func (t *inodes) count() int64 {
+// count returns the number of open files.
+func (t *inodeTable) count() int64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return int64(len(t.open))
 }
 
-// saw is account's for a file that may be open.
-func (t *inodes) saw(a *posix.Attr, asked posix.Time) {
+// adoptMtime calls writeState.adoptMtime if the file is open.
+func (t *inodeTable) adoptMtime(a *posix.Attr, sentAt posix.Time) {
 	t.mu.Lock()
 	i := t.open[a.Ino]
 	t.mu.Unlock()
 	if i != nil {
-		i.account.saw(a.Mtime, asked)
+		i.writes.adoptMtime(a.Mtime, sentAt)
 	}
 }
 
-// grown returns what the cluster has yet to hear of files that stay open.
-func (t *inodes) grown() (all []command.Written) {
+// takeUnreported returns and resets the unreported writes of all open files.
+func (t *inodeTable) takeUnreported() (all []command.Written) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, i := range t.open {
-		if i.account.known() == 0 {
-			continue // it was promised, and is not made yet
+		if i.writes.currentVersion() == 0 {
+			continue // its async create has not committed yet
 		}
-		if w := i.account.take(i.ino); w.Mtime != 0 {
+		if w := i.writes.take(i.ino); w.Mtime != 0 {
 			all = append(all, w)
 		}
 	}
 	return all
 }
 
-// learn notes a newer version of a file that may be open.
-func (t *inodes) learn(ino posix.Ino, version uint64) {
+// observeVersion records an inode version if the file is open.
+func (t *inodeTable) observeVersion(ino posix.Ino, version uint64) {
 	t.mu.Lock()
 	i := t.open[ino]
 	t.mu.Unlock()
 	if i != nil {
-		i.account.learn(version)
+		i.writes.observeVersion(version)
 	}
 }
 
 const setidBits = syscall.S_ISUID | syscall.S_ISGID
 
-// set notes what a command of this client has done to a file that may be open, as far as the next write has to know. a is its result.
-func (t *inodes) set(cmd command.Command, a *posix.Attr) {
+// applyCommand updates the cached state that later writes depend on, if cmd changed an open file. a
+// holds the resulting attributes.
+func (t *inodeTable) applyCommand(cmd command.Command, a *posix.Attr) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	i := t.open[a.Ino]
@@ -111,67 +113,69 @@ func (t *inodes) set(cmd command.Command, a *posix.Attr) {
 	}
 	switch c := cmd.(type) {
 	case *command.SetAttr:
-		i.account.learn(a.Version)
+		i.writes.observeVersion(a.Version)
 		i.setid.Store(a.Mode&setidBits != 0)
 		if c.Mask&(command.SetMtime|command.SetMtimeNow) != 0 {
-			i.dated.Store(true)
+			i.mtimeSet.Store(true)
 		}
 	case *command.SetXattr:
 		if c.Name == posix.XattrCapability {
-			i.capable.Store(true)
+			i.hasCaps.Store(true)
 		}
 	}
 }
 
-// Privileged reports whether a file is open here and being written, and is known to have privileges that a write may take from it.
+// Privileged reports whether a file is open in this client, has a writer, and is known to have
+// setuid, setgid or capabilities that a write may clear.
 func (v *Volume) Privileged(ino posix.Ino) bool {
 	v.inodes.mu.Lock()
 	defer v.inodes.mu.Unlock()
 	i := v.inodes.open[ino]
-	return i != nil && i.writing.Load() && (i.setid.Load() || i.capable.Load())
+	return i != nil && i.writing.Load() && (i.setid.Load() || i.hasCaps.Load())
 }
 
-// changed reports whether a file is open and its data was changed through it.
-func (t *inodes) changed(ino posix.Ino) bool {
+// modified reports whether a file is open and this client has modified its data.
+func (t *inodeTable) modified(ino posix.Ino) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	i := t.open[ino]
 	return i != nil && i.changes.Load() > 0
 }
 
-// cut notes that this client has set the size of a file that it may have open.
-func (t *inodes) cut(size int64, a *posix.Attr) {
+// recordTruncate calls inode.recordTruncate if the file is open.
+func (t *inodeTable) recordTruncate(size int64, a *posix.Attr) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if i := t.open[a.Ino]; i != nil {
-		i.cut(size, a)
+		i.recordTruncate(size, a)
 	}
 }
 
-// heard notes what the cluster told of the file.
-func (i *inode) heard(a *posix.Attr) {
+// updateAttr refreshes the cached state from attributes returned by the leader.
+func (i *inode) updateAttr(a *posix.Attr) {
 	i.size.Store(a.Size)
 	i.writing.Store(a.Writing)
 	i.setid.Store(a.Mode&setidBits != 0)
-	i.account.learn(a.Version)
+	i.writes.observeVersion(a.Version)
 }
 
-// wrote notes that n bytes at off are with the targets; version is the inode's from before they were sent.
-func (i *inode) wrote(off, n int64, version uint64) {
-	raise(&i.size, off+n)
-	i.account.wrote(off, n, version)
+// recordWrite records an acknowledged write of n bytes at off. version is the inode version from
+// before the write was sent.
+func (i *inode) recordWrite(off, n int64, version uint64) {
+	storeMax(&i.size, off+n)
+	i.writes.recordWrite(off, n, version)
 	i.changes.Add(1)
 }
 
-// cut notes that this client has set the file's size; a is the result.
-func (i *inode) cut(size int64, a *posix.Attr) {
+// recordTruncate records that this client set the file size. a holds the resulting attributes.
+func (i *inode) recordTruncate(size int64, a *posix.Attr) {
 	i.size.Store(size)
-	i.account.cut(size, a.Version)
+	i.writes.recordTruncate(size, a.Version)
 	i.changes.Add(1)
 }
 
-// raise makes a at least v.
-func raise(a *atomic.Int64, v int64) {
+// storeMax atomically sets a to the maximum of a and v.
+func storeMax(a *atomic.Int64, v int64) {
 	for old := a.Load(); old < v; old = a.Load() {
 		if a.CompareAndSwap(old, v) {
 			return

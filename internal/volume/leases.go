@@ -12,98 +12,104 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// leases let a mount keep answers of the metadata leader's, which has them forgotten before it answers a change of another client's.
+// leases holds the state that lets a mount cache dentries and attributes. The leader recalls the
+// affected leases before it acknowledges another client's mutation.
 type leases struct {
-	own     atomic.Uint64           // changes by this client
-	holder  atomic.Pointer[session] // who gets leases; nil = nobody
-	recalls atomic.Uint64           // begun so far
+	mutations atomic.Uint64           // number of mutations by this client
+	holder    atomic.Pointer[session] // session that receives leases, or nil
+	recalls   atomic.Uint64           // number of recalls received
 }
 
-// KeepAnswers has the cluster give leases on what [Volume.Lookup] and [Volume.ReadDir] return. forget is called, by many goroutines at
-// once, when what was told of an inode has changed, or of a directory and a name in it; the other client's change is not answered
-// before it returns, or the lease ends.
-func (v *Volume) KeepAnswers(forget func(ino posix.Ino, name string)) {
-	v.uses.mount.Store(true)
-	v.start(func() {
+// EnableLeases starts accepting leases on the results of [Volume.Lookup] and [Volume.ReadDir].
+// invalidate is called, possibly concurrently, when another client changes a leased inode or the
+// entry name in directory ino. That client's mutation blocks until invalidate returns or the lease
+// expires.
+func (v *Volume) KeepAnswers(invalidate func(ino posix.Ino, name string)) {
+	v.usage.mount.Store(true)
+	v.spawn(func() {
 		for v.ctx.Err() == nil {
-			s, err := v.needSession(v.ctx)
+			s, err := v.ensureSession(v.ctx)
 			if err == nil {
-				err = s.takeLeases(forget)
+				err = s.serveRecalls(invalidate)
 			}
-			v.log.Debug("no leases", zap.Error(err))
+			v.log.Debug("metadata leases unavailable; will retry", zap.Error(err))
 			select {
-			case <-time.After(tick):
+			case <-time.After(sessionTick):
 			case <-v.ctx.Done():
 			}
 		}
 	})
 }
 
-// takeLeases holds leases until the session ends. A new metadata leader knows by the lock that there are some: nobody is hindered by
-// it, because no directory can be locked for writing.
-func (s *session) takeLeases(forget func(posix.Ino, string)) error {
+// serveRecalls long-polls for recalls until the session ends. It first takes a read lock on the
+// root directory, from which a new leader learns that leases may be outstanding. The lock never
+// conflicts, because directories cannot be write-locked.
+func (s *session) serveRecalls(invalidate func(posix.Ino, string)) error {
 	mark := &command.Lock{Ino: posix.RootIno, Type: command.ReadLock, End: math.MaxInt64}
-	if _, err := s.mutateFor(s.ctx, forever, &posix.Cred{}, mark); err != nil {
+	if _, err := s.mutateWithTimeout(s.ctx, forever, &posix.Cred{}, mark); err != nil {
 		return err
 	}
 	s.v.leases.holder.Store(s)
 	defer s.v.leases.holder.Store(nil)
 	for after := uint64(0); ; {
-		patience, begun := newRetry(forever), time.Since(s.opened)
-		r, err := ask(s.ctx, s.v, &patience, wire.Recalls, &wire.RecallsRequest{Session: s.id, After: after})
+		retries, start := newRetry(forever), time.Since(s.opened)
+		r, err := callLeaderWith(s.ctx, s.v, &retries, wire.Recalls, &wire.RecallsRequest{Session: s.id, After: after})
 		if err != nil {
 			return err
 		}
-		s.promises.polled(begun)
+		s.creates.recordPoll(start)
 		for _, c := range r.Recalls {
 			after = c.ID
 			s.v.leases.recalls.Add(1)
-			s.v.start(func() {
+			s.v.spawn(func() {
 				if c.Claim {
-					s.promises.giveUp(c.Ino)
+					s.creates.returnDelegation(c.Ino)
 				} else {
-					forget(c.Ino, c.Name)
+					invalidate(c.Ino, c.Name)
 				}
 				_, err := CallLeader(s.ctx, s.v, wire.Recalled, &wire.RecalledRequest{Session: s.id, ID: c.ID})
 				if err != nil && s.ctx.Err() == nil {
-					s.v.log.Debug("recall not acknowledged", zap.Error(err))
+					s.v.log.Debug("recall acknowledgment failed; leader will wait for lease expiry", zap.Error(err))
 				}
 			})
 		}
 	}
 }
 
-// Lease says how long an answer can be kept. It is made before the question is asked.
+// Lease determines how long a metadata response may be cached.
 type Lease struct {
-	Session      uint64 // for the question; 0 = there are no leases now
-	wire.Lease          // from the answer, for whoever asks to fill in
-	v            *Volume
-	begun        time.Time
-	recalls, own uint64
+	Session            uint64 // to be sent in the request; 0 if leases are unavailable
+	wire.Lease                // set by the caller from the response
+	v                  *Volume
+	start              time.Time
+	recalls, mutations uint64
 }
 
-// Overtaken reports whether this client has changed anything since, for which there are no recalls.
-func (l *Lease) Overtaken() bool { return l.v.leases.own.Load() != l.own }
+// LocallyModified reports whether this client has mutated any metadata since the lease began. A
+// client's own mutations cause no recalls.
+func (l *Lease) Overtaken() bool { return l.v.leases.mutations.Load() != l.mutations }
 
-// Lease begins a lease.
+// BeginLease starts a lease. Call it before sending the request, so that the lease expires no later
+// on the client than on the leader.
 func (v *Volume) Lease() Lease {
-	l := Lease{v: v, recalls: v.leases.recalls.Load(), own: v.leases.own.Load(), begun: time.Now()}
+	l := Lease{v: v, recalls: v.leases.recalls.Load(), mutations: v.leases.mutations.Load(), start: time.Now()}
 	if s := v.leases.holder.Load(); s != nil {
 		l.Session = s.id
 	}
 	return l
 }
 
-// Name returns for how long the name, or all names of a listing, can be kept from now on.
-func (l *Lease) Name() time.Duration { return l.left(l.NameMs) }
+// DentryTTL returns the remaining time for which the dentry or listing may be cached.
+func (l *Lease) Name() time.Duration { return l.remaining(l.NameMs) }
 
-// Attr returns for how long the attributes can be kept from now on.
-func (l *Lease) Attr() time.Duration { return l.left(l.AttrMs) }
+// AttrTTL returns the remaining time for which the attributes may be cached.
+func (l *Lease) Attr() time.Duration { return l.remaining(l.AttrMs) }
 
-// left is 0 after a recall, which may have been about this answer while it was on its way.
-func (l *Lease) left(ms uint32) time.Duration {
+// remaining returns the unexpired part of a lease of ms milliseconds. It returns 0 after any
+// recall, because the recall may have overtaken the response.
+func (l *Lease) remaining(ms uint32) time.Duration {
 	if ms == 0 || l.v.leases.recalls.Load() != l.recalls {
 		return 0
 	}
-	return max(time.Duration(ms)*time.Millisecond-time.Since(l.begun), 0)
+	return max(time.Duration(ms)*time.Millisecond-time.Since(l.start), 0)
 }

@@ -10,52 +10,54 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// limitKey names a zone as the cluster does: user alice, directory /scratch.
+// limitKey identifies a zone, such as user "alice" or directory "/scratch".
 type limitKey struct{ filter, name string }
 
-// limit is what all requests for a user, a job, a directory or this client together may take.
+// limit holds the rate limits and quota state of one user, job, directory or client.
 type limit struct {
-	begun           time.Time
-	bytes, requests rate
-	full            atomic.Bool // the user or the directory holds as much as it may, the job or the client has written as much
-	ofWrites        bool        // the latter: a write within a file counts too
+	start           time.Time
+	bytes, requests rateLimiter
+	overQuota       atomic.Bool // the quota is exhausted
+	countsWrites    bool        // the quota counts bytes written (job, client) rather than bytes stored
 }
 
-// limitSlack is how far a rate may be exceeded for a moment by who has used less before.
-const limitSlack = int64(100 * time.Millisecond)
+// burstWindow is how much idle time, in nanoseconds, a rate limiter credits toward a burst.
+const burstWindow = int64(100 * time.Millisecond)
 
-// rate lets so much pass in a second. Whoever comes too early is told how long to wait, one behind the other.
-type rate struct {
-	perSec atomic.Uint64 // 0 = any number
-	free   atomic.Int64  // when the next one may pass, in nanoseconds after the limit began
+// rateLimiter is a lock-free rate limiter that assigns consecutive time slots to requests.
+type rateLimiter struct {
+	perSec   atomic.Uint64 // 0 means unlimited
+	nextSlot atomic.Int64  // start of the next slot, in nanoseconds since limit.start
 }
 
-// take lets n pass after the time that it returns, or not at all when that would be longer than most.
-func (r *rate) take(n uint64, now, most int64) (wait int64, ok bool) {
+// reserve reserves n units and returns how long the caller must wait. If that exceeds maxWait, it
+// reserves nothing and returns false. Times are in nanoseconds.
+func (r *rateLimiter) reserve(n uint64, now, maxWait int64) (wait int64, ok bool) {
 	perSec := r.perSec.Load()
 	if perSec == 0 || n == 0 {
 		return 0, true
 	}
 	for {
-		free := r.free.Load()
-		at := max(free, now-limitSlack)
-		if wait = at - now; wait > most {
+		free := r.nextSlot.Load()
+		at := max(free, now-burstWindow)
+		if wait = at - now; wait > maxWait {
 			return 0, false
 		}
-		if r.free.CompareAndSwap(free, at+int64(float64(n)/float64(perSec)*1e9)) {
+		if r.nextSlot.CompareAndSwap(free, at+int64(float64(n)/float64(perSec)*1e9)) {
 			return max(wait, 0), true
 		}
 	}
 }
 
-// pace waits until a request that moves so many bytes is within all limits. It returns EAGAIN when that takes too long.
-func pace(ctx context.Context, limits []*limit, bytes int, most time.Duration) error {
+// throttle delays a request of the given size until all limits admit it. It returns EAGAIN if that
+// would take longer than maxWait.
+func throttle(ctx context.Context, limits []*limit, bytes int, maxWait time.Duration) error {
 	wait := int64(0)
 	for _, l := range limits {
-		now := int64(time.Since(l.begun))
-		a, ok := l.requests.take(1, now, int64(most))
-		b, also := l.bytes.take(uint64(bytes), now, int64(most))
-		if !ok || !also {
+		now := int64(time.Since(l.start))
+		a, ok := l.requests.reserve(1, now, int64(maxWait))
+		b, bytesOK := l.bytes.reserve(uint64(bytes), now, int64(maxWait))
+		if !ok || !bytesOK {
 			return syscall.EAGAIN
 		}
 		wait = max(wait, a, b)
@@ -66,47 +68,48 @@ func pace(ctx context.Context, limits []*limit, bytes int, most time.Duration) e
 	return sleep(ctx, time.Duration(wait))
 }
 
-// full reports whether a quota forbids p a write, by which a file grows or not.
-func (p *payer) full(grows bool) bool {
+// overQuota reports whether a quota forbids a write. grows states whether it extends the file.
+func (p *account) overQuota(grows bool) bool {
 	all := p.limits.Load()
-	return all != nil && slices.ContainsFunc(*all, func(l *limit) bool { return l.full.Load() && (grows || l.ofWrites) })
+	return all != nil && slices.ContainsFunc(*all, func(l *limit) bool { return l.overQuota.Load() && (grows || l.countsWrites) })
 }
 
-// hear takes over the limits of what the cluster was told. It reports whether the cluster wants to know what open files have grown by.
-func (u *uses) hear(limits []wire.Limit, told []wire.Use) (quota bool) {
+// updateLimits installs the limits that the leader returned for the reported zones. It reports
+// whether any has a quota, in which case the leader also needs the growth of open files.
+func (u *usageTracker) updateLimits(limits []wire.Limit, reported []wire.Use) (quota bool) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if len(limits) == 0 && len(u.limits) == 0 {
 		return false
 	}
-	gone := map[limitKey]bool{{"client", ""}: true}
-	for _, t := range told {
-		gone[limitKey{t.Filter, t.Name}] = true
+	removed := map[limitKey]bool{{"client", ""}: true}
+	for _, t := range reported {
+		removed[limitKey{t.Filter, t.Name}] = true
 	}
 	for _, m := range limits {
 		key := limitKey{m.Filter, m.Name}
 		l := u.limits[key]
 		if l == nil {
-			l = &limit{begun: time.Now(), ofWrites: m.Filter == "job" || m.Filter == "client"}
+			l = &limit{start: time.Now(), countsWrites: m.Filter == "job" || m.Filter == "client"}
 			u.limits[key] = l
 		}
 		l.bytes.perSec.Store(m.Bytes)
 		l.requests.perSec.Store(m.Requests)
-		l.full.Store(m.Full)
+		l.overQuota.Store(m.Full)
 		quota = quota || m.Quota
-		delete(gone, key)
+		delete(removed, key)
 	}
-	for key := range gone {
+	for key := range removed {
 		delete(u.limits, key)
 	}
-	for _, p := range u.payers {
-		u.limit(p)
+	for _, p := range u.accounts {
+		u.bindLimits(p)
 	}
 	return quota
 }
 
-// limit finds the limits of p. u.mu is held.
-func (u *uses) limit(p *payer) {
+// bindLimits stores in p the limits that apply to it. u.mu must be held.
+func (u *usageTracker) bindLimits(p *account) {
 	var all []*limit
 	for _, key := range append(u.keys(p), limitKey{"client", ""}) {
 		if l := u.limits[key]; l != nil {

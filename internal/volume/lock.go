@@ -8,20 +8,23 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// Lock takes, changes or releases a lock on the file; l's Ino is filled in. When others are in the way it returns EAGAIN, or with
-// wait stands in their queue until ctx ends; EDEADLK says that they wait for this owner. A session's locks end with it.
+// Lock acquires, converts or releases a file lock; l.Ino is ignored. On conflict it returns EAGAIN
+// or, if wait is set, queues until ctx is done. It returns EDEADLK if waiting would deadlock. Locks
+// are released when the session ends.
 func (h *Handle) Lock(ctx context.Context, l command.Lock, wait bool) error {
 	l.Ino = h.attr.Ino
 	for first := true; ; first = false {
 		if err := h.Check(ctx); err != nil {
 			return err
 		}
-		// A signal must not leave open whether the lock was taken: only waiting ends with ctx.
+		// Only the wait is cancelable. A signal must not leave it unknown whether the lock is held.
 		_, err := h.s.mutate(context.WithoutCancel(ctx), h.cred, &l)
 		if !IsErrno(err, syscall.EBUSY) {
 			return err
 		}
-		if drop := l; first && l.Flock && l.Type == command.WriteLock { // as Linux does, or two readers who both want to write would wait for ever
+		// Like Linux, release a flock before upgrading it. Otherwise two readers that both upgrade
+		// would deadlock.
+		if drop := l; first && l.Flock && l.Type == command.WriteLock {
 			drop.Type = command.Unlock
 			if err := h.Lock(ctx, drop, false); err != nil {
 				return err
@@ -36,8 +39,8 @@ func (h *Handle) Lock(ctx context.Context, l command.Lock, wait bool) error {
 	}
 }
 
-// FindLock returns a lock that keeps l from being taken, and whether it is this client's. Its Type is command.Unlock when there is
-// none.
+// FindLock returns a lock that conflicts with l, and whether this client holds it. The lock's Type
+// is command.Unlock if there is no conflict.
 func (h *Handle) FindLock(ctx context.Context, l command.Lock) (_ command.Lock, ours bool, _ error) {
 	if err := h.Check(ctx); err != nil {
 		return command.Lock{}, false, err

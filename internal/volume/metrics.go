@@ -8,7 +8,7 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/metrics"
 )
 
-// counters are what the client counts beyond package rpc's.
+// counters holds the client's metrics, in addition to those of package rpc.
 type counters struct {
 	read, local, written, retries, hedged *metrics.Counter
 }
@@ -17,10 +17,10 @@ func newCounters(reg prometheus.Registerer) *counters {
 	counter := func(name, help string) *metrics.Counter {
 		c := metrics.NewCounterVec(prometheus.Opts{Name: name, Help: help})
 		if reg != nil {
-			// Several clients of one process share their counters.
-			var there prometheus.AlreadyRegisteredError
-			if err := reg.Register(c); errors.As(err, &there) {
-				if old, ok := there.ExistingCollector.(*metrics.CounterVec); ok {
+			// Clients that use the same registry share their counters.
+			var exists prometheus.AlreadyRegisteredError
+			if err := reg.Register(c); errors.As(err, &exists) {
+				if old, ok := exists.ExistingCollector.(*metrics.CounterVec); ok {
 					c = old
 				}
 			}
@@ -29,9 +29,9 @@ func newCounters(reg prometheus.Registerer) *counters {
 	}
 	return &counters{
 		read:    counter("benchfs_client_read_bytes_total", "Bytes of file data read."),
-		local:   counter("benchfs_client_local_read_bytes_total", "Bytes of file data read from the files of a node on this machine."),
+		local:   counter("benchfs_client_local_read_bytes_total", "Bytes of file data read by short-circuit reads from a local node."),
 		written: counter("benchfs_client_write_bytes_total", "Bytes of file data written."),
-		hedged:  counter("benchfs_client_hedged_reads_total", "Reads sent to a second copy because the first was late."),
-		retries: counter("benchfs_client_retries_total", "Requests sent again because a node was busy, gone or no longer responsible."),
+		hedged:  counter("benchfs_client_hedged_reads_total", "Hedged reads sent to a second replica because the first was slow."),
+		retries: counter("benchfs_client_retries_total", "Requests retried because a node was busy or unreachable, or redirected the client."),
 	}
 }

@@ -14,34 +14,34 @@ import (
 func (v *Volume) RPC() *rpc.Client { return v.rpc }
 
 // Seeds returns the configured server addresses, with SRV names resolved. The result is read-only.
-func (v *Volume) Seeds() []string { return v.cluster.servers }
+func (v *Volume) Seeds() []string { return v.cluster.seeds }
 
 // Map returns the newest cluster map this client has seen. The result is read-only.
 func (v *Volume) Map() *placement.Map { return &v.cluster.view.Load().Map }
 
 // EnsureMap fetches a cluster map if the client has none yet.
-func (v *Volume) EnsureMap(ctx context.Context) error { return v.refresh(ctx, 0, "") }
+func (v *Volume) EnsureMap(ctx context.Context) error { return v.refreshMap(ctx, 0, "") }
 
 // FindLeader waits for a metadata leader and returns its address.
 func (v *Volume) FindLeader(ctx context.Context) (addr string, err error) {
 	_, err = CallLeader(ctx, v, wire.ClusterStatus, &wire.Empty{})
-	return v.cluster.ask(), err
+	return v.cluster.pickLeader(), err
 }
 
 // CanShortCircuit reports whether short-circuit reads from n are possible. It may block for up to a
 // second.
 func (v *Volume) CanShortCircuit(n placement.Node) bool {
-	return v.locals.peer(n.Instance, time.Second) != nil
+	return v.shortCircuit.peer(n.Instance, time.Second) != nil
 }
 
 // RetryNode repeats call, an RPC to one specific node, with backoff while that node is busy or
 // unreachable. It does not follow redirects. timeout limits each attempt.
 func (v *Volume) RetryNode(ctx context.Context, timeout time.Duration, call func(context.Context) error) error {
 	for r := newRetry(v.cfg.Timeout); ; {
-		once, cancel := context.WithTimeout(ctx, timeout)
-		err := call(once)
+		attemptCtx, cancel := context.WithTimeout(ctx, timeout)
+		err := call(attemptCtx)
 		cancel()
-		if err == nil || ctx.Err() != nil || judge(err) == final || judge(err) == moved {
+		if err == nil || ctx.Err() != nil || classifyError(err) == classFinal || classifyError(err) == classRedirect {
 			return err
 		}
 		if err := r.wait(ctx, err); err != nil {

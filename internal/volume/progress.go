@@ -2,17 +2,18 @@ package volume
 
 import "sync"
 
-// fault is where a transfer in several pieces failed first. Bytes before it are done, once every piece has ended.
-type fault struct {
+// progress tracks the lowest offset at which a concurrent transfer failed. Once all pieces have
+// completed, every byte before that offset has been transferred.
+type progress struct {
 	mu   sync.Mutex
 	done int
 	err  error
 }
 
-func newFault(n int) *fault { return &fault{done: n} }
+func newProgress(n int) *progress { return &progress{done: n} }
 
-// at notes that the byte at offset n could not be transferred.
-func (f *fault) at(n int, err error) {
+// failAt records that the transfer failed at offset n.
+func (f *progress) failAt(n int, err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if n < f.done {
@@ -20,15 +21,15 @@ func (f *fault) at(n int, err error) {
 	}
 }
 
-// before reports whether a piece that begins at lo still matters.
-func (f *fault) before(lo int) bool {
+// precedesFailure reports whether offset lo is before every failure recorded so far.
+func (f *progress) precedesFailure(lo int) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return lo < f.done
 }
 
-// result returns the bytes done before the first failure, and that failure.
-func (f *fault) result() (int, error) {
+// result returns the length of the successful prefix and the error that ended it.
+func (f *progress) result() (int, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.done, f.err

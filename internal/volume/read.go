@@ -14,17 +14,19 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// ReadAt fills p from byte off of a regular file and returns the bytes read, with io.EOF when the file ends before p is
-// full. Holes read as zeros. Where data is damaged on all its targets it returns what lies before and EIO.
+// ReadAt reads len(p) bytes at byte offset off of a regular file. It returns io.EOF if the file
+// ends first. Holes read as zeros. If data is corrupt on all replicas, it returns the preceding
+// bytes and EIO.
 //
-// The metadata is asked only when a chunk has less than it was asked for, which is a hole or the file's end. What is
-// missing below the size is then read once more, because it may have been written between the two answers.
+// The file size is fetched only after a short chunk read, which means a hole or end of file.
+// Missing ranges below that size are then read again, because they may have been written between
+// the two responses.
 func (v *Volume) ReadAt(ctx context.Context, ino posix.Ino, layout placement.Layout, p []byte, off int64) (int, error) {
 	f := file{ino, layout}
 	if off > posix.FileSizeMax-int64(len(p)) && off >= 0 {
 		p = p[:max(posix.FileSizeMax-off, 0)]
 	}
-	if err := f.check(len(p), off); err != nil || len(p) == 0 {
+	if err := f.checkRange(len(p), off); err != nil || len(p) == 0 {
 		return 0, err
 	}
 	n, gaps, err := v.readChunks(ctx, f, p, off)
@@ -35,13 +37,14 @@ func (v *Volume) ReadAt(ctx context.Context, ino posix.Ino, layout placement.Lay
 	return n, err
 }
 
-// gap is a part of the caller's memory for which a chunk had no data.
+// gap is a range of the caller's buffer for which a chunk returned no data.
 type gap struct{ lo, hi int }
 
-// readChunks reads what the chunks have. n bytes are done before err; gaps among them are in no order and hold anything.
+// readChunks reads the existing chunk data. n is the length of the prefix before err. The gaps are
+// unordered, and their contents in p are unspecified.
 func (v *Volume) readChunks(ctx context.Context, f file, p []byte, off int64) (n int, gaps []gap, err error) {
 	var mu sync.Mutex
-	n, err = v.each(ctx, f, off, len(p), func(ctx context.Context, pc piece) (int, error) {
+	n, err = v.forEachPiece(ctx, f, off, len(p), func(ctx context.Context, pc piece) (int, error) {
 		got, err := v.readPiece(ctx, f, pc, p[pc.lo:pc.hi])
 		if err == nil && pc.lo+got < pc.hi {
 			mu.Lock()
@@ -53,7 +56,8 @@ func (v *Volume) readChunks(ctx context.Context, f file, p []byte, off int64) (n
 	return n, gaps, err
 }
 
-// fillGaps completes a read of n bytes and err that had gaps, now that the file's size matters.
+// fillGaps completes a readChunks result, using the file size to distinguish holes from end of
+// file.
 func (v *Volume) fillGaps(ctx context.Context, f file, p []byte, off int64, gaps []gap, n int, err error) (int, error) {
 	attr, attrErr := v.Getattr(ctx, f.ino)
 	if attrErr != nil {
@@ -76,70 +80,71 @@ func (v *Volume) fillGaps(ctx context.Context, f file, p []byte, off int64, gaps
 	return n, err
 }
 
-// readPiece reads one piece from the least busy of the targets that serve its chunk. A chunk that ends before gives less, without an error.
+// readPiece reads one piece from the least loaded replica, failing over to the others. A short or
+// missing chunk gives a short read with a nil error.
 func (v *Volume) readPiece(ctx context.Context, f file, pc piece, p []byte) (int, error) {
 	r := newRetry(v.cfg.Timeout)
-	damaged := 0
-	next := -1 // index in the chain of who is asked
+	corrupt := 0
+	next := -1 // chain index of the next replica to try
 	for try := 0; ; try++ {
 		view, chain, err := v.cluster.locate(f.layout, f.ino, pc.index)
 		addr := ""
 		if err == nil {
 			if next < 0 {
-				next = v.copies.choose(chain.Serving)
+				next = v.replicas.pickReplica(chain.Serving)
 			}
 			at := next % len(chain.Serving)
 			next = at + 1
 			target := chain.Serving[at]
 			addr = view.addrs[target]
-			req := wire.ReadChunkRequest{Place: f.place(view, target, pc.index), Off: pc.off, Len: len(p)}
+			req := wire.ReadChunkRequest{Place: f.chunkAddr(view, target, pc.index), Off: pc.off, Len: len(p)}
 			var n int
-			n, err = v.readCopy(r.next(ctx), view, chain.Serving, at, req, p)
+			n, err = v.readHedged(r.nextAttempt(ctx), view, chain.Serving, at, req, p)
 			if err == nil {
 				return n, nil
 			}
 			if IsErrno(err, syscall.ENOENT) {
 				return 0, nil
 			}
-			if isDamage(err) {
-				v.log.Warn("chunk damaged", zap.Stringer("chunk", req.Chunk), zap.Uint32("target", uint32(target)), zap.Error(err))
-				if damaged++; damaged < len(chain.Serving) {
-					continue // another copy may be whole
+			if isCorruption(err) {
+				v.log.Warn("corrupt chunk replica; read fails with EIO unless another replica is intact", zap.Stringer("chunk", req.Chunk), zap.Uint32("target", uint32(target)), zap.Error(err))
+				if corrupt++; corrupt < len(chain.Serving) {
+					continue // another replica may be intact
 				}
-				return v.readUpToDamage(ctx, f, pc, p, err)
+				return v.readUntilCorruption(ctx, f, pc, p, err)
 			}
-			if judge(err) == lost && try+1 < len(chain.Serving) {
+			if classifyError(err) == classUnreachable && try+1 < len(chain.Serving) {
 				continue
 			}
-			if judge(err) == moved && at > 0 {
-				next = 0 // the chunk is being written: the head knows what counts
-				if damaged == 0 && !knowsNewer(err, view.Epoch) {
+			if classifyError(err) == classRedirect && at > 0 {
+				next = 0 // a write is in progress, so only the head is authoritative
+				if corrupt == 0 && !hasNewerEpoch(err, view.Epoch) {
 					continue
 				}
-				damaged = 0 // if it was the head's copy, another target will be the head soon
+				corrupt = 0 // a corrupt head will soon be replaced
 			}
 		}
-		if err := v.afterChunk(ctx, &r, view.Epoch, addr, err); err != nil {
+		if err := v.handleChunkError(ctx, &r, view.Epoch, addr, err); err != nil {
 			return 0, err
 		}
 	}
 }
 
-// knowsNewer reports whether a node asks for a newer cluster map than the given one.
-func knowsNewer(err error, e placement.Epoch) bool {
+// hasNewerEpoch reports whether err refers to a cluster map newer than epoch e.
+func hasNewerEpoch(err error, e placement.Epoch) bool {
 	var s *wire.Status
 	return errors.As(err, &s) && s.Epoch > e
 }
 
-func isDamage(err error) bool {
+func isCorruption(err error) bool {
 	var s *wire.Status
 	return errors.As(err, &s) && s.Class == wire.Broken
 }
 
-// readUpToDamage reads a piece that failed with cause in halves, so that only the damaged sector is lost and not all that
-// was asked for together with it. It returns the bytes before the first damage.
-func (v *Volume) readUpToDamage(ctx context.Context, f file, pc piece, p []byte, cause error) (int, error) {
-	first := (pc.off + sector) / sector * sector // where the second sector begins
+// readUntilCorruption bisects a piece that failed with cause, so that a corrupt sector does not
+// fail the whole read. It returns the number of bytes before the first corrupt sector.
+func (v *Volume) readUntilCorruption(ctx context.Context, f file, pc piece, p []byte, cause error) (int, error) {
+	first := (pc.off + sector) / sector * sector // start of the second sector
 	if first >= pc.off+int64(len(p)) {
 		return 0, cause
 	}

@@ -11,43 +11,44 @@ import (
 )
 
 const (
-	aheadBytes  = 1 << 20         // fetched by one call
-	aheadWindow = 8               // calls ahead of the reader
-	aheadAfter  = 512 << 10       // bytes read in sequence before anything is fetched ahead,
-	aheadReads  = 8               // or calls
-	aheadAge    = 1 * time.Second // older data is fetched again
+	readaheadBytes    = 1 << 20         // size of one prefetch
+	readaheadWindow   = 8               // prefetches queued ahead of the reader
+	readaheadMinBytes = 512 << 10       // sequential bytes that trigger readahead
+	readaheadMinReads = 8               // sequential reads that trigger readahead
+	readaheadMaxAge   = 1 * time.Second // older prefetched data is discarded
 )
 
-// ahead fetches what a sequential reader will ask for next. One goroutine uses it at a time.
+// Readahead detects sequential reads of a file and prefetches the data that follows. It is not safe
+// for concurrent use.
 type Readahead struct {
-	h     *Handle
-	next  int64 // where a sequential reader goes on
-	run   int64 // bytes read in sequence
-	reads int   // calls that did so
-	queue []*fetch
-	asked time.Time // when the file was last found to have a writer
+	h        *Handle
+	next     int64 // offset of the next sequential read
+	seqBytes int64 // bytes read sequentially so far
+	seqReads int   // number of those reads
+	queue    []*prefetch
+	lastStat time.Time // last time the leader was queried for writers
 }
 
 // NewReadahead returns a Readahead for h. The caller must call Discard when done with it.
 func NewReadahead(h *Handle) Readahead { return Readahead{h: h} }
 
-// fetch is a part of the file on its way, or here.
-type fetch struct {
+// prefetch is an in-flight or completed background read.
+type prefetch struct {
 	h       *Handle
 	off     int64
 	buf     *bufpool.Buffer
-	n       int // bytes in buf once done is closed
+	n       int // valid bytes in buf, once done is closed
 	err     error
 	done    chan struct{}
 	cancel  context.CancelFunc
-	begun   time.Time
-	changes uint64 // of the inode's data by this client until then
+	start   time.Time
+	changes uint64 // inode.changes when the read started
 }
 
-// newFetch begins to read n bytes at off. The caller releases it.
-func newFetch(ctx context.Context, h *Handle, off int64, n int) *fetch {
-	h.v.aheadBytes.Add(int64(n))
-	f := &fetch{h: h, off: off, buf: bufpool.Get(n), done: make(chan struct{}), begun: time.Now(), changes: h.f.changes.Load()}
+// startPrefetch starts reading n bytes at off. The caller must release the result.
+func startPrefetch(ctx context.Context, h *Handle, off int64, n int) *prefetch {
+	h.v.prefetchBytes.Add(int64(n))
+	f := &prefetch{h: h, off: off, buf: bufpool.Get(n), done: make(chan struct{}), start: time.Now(), changes: h.f.changes.Load()}
 	ctx, f.cancel = context.WithCancel(ctx)
 	f.buf.Retain()
 	go func() {
@@ -58,14 +59,14 @@ func newFetch(ctx context.Context, h *Handle, off int64, n int) *fetch {
 	return f
 }
 
-func (f *fetch) release() {
+func (f *prefetch) release() {
 	f.cancel()
-	f.h.v.aheadBytes.Add(-int64(len(f.buf.B)))
+	f.h.v.prefetchBytes.Add(-int64(len(f.buf.B)))
 	f.buf.Release()
 }
 
-// wait returns the bytes from off on once they are here.
-func (f *fetch) wait(ctx context.Context, off int64) ([]byte, error) {
+// wait waits for the read to complete and returns its data from file offset off.
+func (f *prefetch) wait(ctx context.Context, off int64) ([]byte, error) {
 	select {
 	case <-f.done:
 	case <-ctx.Done():
@@ -74,28 +75,28 @@ func (f *fetch) wait(ctx context.Context, off int64) ([]byte, error) {
 	return f.buf.B[min(off-f.off, int64(f.n)):f.n], f.err
 }
 
-// read fills p, or a part of it, from byte off.
+// Read reads up to len(p) bytes at byte offset off. It may return fewer without an error.
 func (a *Readahead) Read(ctx context.Context, p []byte, off int64) (int, error) {
-	if err := a.h.data(ctx, a.h.readable()); err != nil || len(p) == 0 {
+	if err := a.h.checkIO(ctx, a.h.readable()); err != nil || len(p) == 0 {
 		return 0, err
 	}
 	if off != a.next {
 		a.Discard()
-		a.run, a.reads = 0, 0
+		a.seqBytes, a.seqReads = 0, 0
 	}
-	n, status, err := a.take(ctx, p, off)
+	n, status, err := a.readPrefetched(ctx, p, off)
 	if n == 0 && err == nil {
-		n, err = a.direct(ctx, p, off)
+		n, err = a.readDirect(ctx, p, off)
 	}
-	a.h.v.fetched.Done(status, int64(n))
+	a.h.v.readaheadStats.Done(status, int64(n))
 	a.next = off + int64(n)
-	a.run += int64(n)
-	a.reads++
+	a.seqBytes += int64(n)
+	a.seqReads++
 	return n, err
 }
 
-// direct reads without what was fetched. It may give less than there is.
-func (a *Readahead) direct(ctx context.Context, p []byte, off int64) (int, error) {
+// readDirect discards prefetched data and reads from the targets. The read may be short.
+func (a *Readahead) readDirect(ctx context.Context, p []byte, off int64) (int, error) {
 	a.Discard()
 	if size := a.h.f.size.Load(); off < size {
 		p = p[:min(int64(len(p)), size-off)]
@@ -103,25 +104,26 @@ func (a *Readahead) direct(ctx context.Context, p []byte, off int64) (int, error
 	return a.h.ReadAt(ctx, p, off)
 }
 
-// take serves p from what was fetched ahead, and fetches on. It returns 0 and no error when there is nothing, and why.
-func (a *Readahead) take(ctx context.Context, p []byte, off int64) (int, zones.CacheStatus, error) {
+// readPrefetched serves p from prefetched data and refills the window. If it cannot, it returns 0,
+// a nil error and a cache status that gives the reason.
+func (a *Readahead) readPrefetched(ctx context.Context, p []byte, off int64) (int, zones.CacheStatus, error) {
 	switch {
-	case len(p) >= 2*aheadBytes || a.h.flag&syscall.O_DIRECT != 0:
+	case len(p) >= 2*readaheadBytes || a.h.flag&syscall.O_DIRECT != 0:
 		return 0, zones.Bypass, nil
-	case a.run < aheadAfter && a.reads < aheadReads:
+	case a.seqBytes < readaheadMinBytes && a.seqReads < readaheadMinReads:
 		return 0, zones.Scarce, nil
-	case a.written(ctx):
+	case a.hasWriter(ctx):
 		return 0, zones.Updating, nil
 	}
-	a.fetchOn(ctx, off)
+	a.fillWindow(ctx, off)
 	if len(a.queue) == 0 {
-		return 0, zones.Miss, nil // the file ends here
+		return 0, zones.Miss, nil // end of file
 	}
 	f := a.queue[0]
 	data, err := f.wait(ctx, off)
-	if len(data) == 0 || f.changes != a.h.f.changes.Load() || time.Since(f.begun) > aheadAge {
+	if len(data) == 0 || f.changes != a.h.f.changes.Load() || time.Since(f.start) > readaheadMaxAge {
 		a.Discard()
-		return 0, zones.Expired, ctx.Err() // the direct read tells what is the matter
+		return 0, zones.Expired, ctx.Err() // the direct read reports any I/O error
 	}
 	n := copy(p, data)
 	if n == len(data) && (err == nil || err == io.EOF) {
@@ -131,29 +133,29 @@ func (a *Readahead) take(ctx context.Context, p []byte, off int64) (int, zones.C
 	return n, zones.Hit, nil
 }
 
-// written reports whether someone has the file open for writing. It asks again from time to time when that was so: a file
-// that was just written remains so for a moment.
-func (a *Readahead) written(ctx context.Context) bool {
-	if a.h.f.writing.Load() && time.Since(a.asked) > aheadAge/10 {
-		_, _ = a.h.stat(ctx) // the read itself tells of errors
-		a.asked = time.Now()
+// hasWriter reports whether any client has the file open for writing. A positive result is
+// rechecked periodically, because closes reach the leader with a short delay.
+func (a *Readahead) hasWriter(ctx context.Context) bool {
+	if a.h.f.writing.Load() && time.Since(a.lastStat) > readaheadMaxAge/10 {
+		_, _ = a.h.stat(ctx) // the read itself reports errors
+		a.lastStat = time.Now()
 	}
 	return a.h.f.writing.Load()
 }
 
-// fetchOn keeps the window full up to the end that is known.
-func (a *Readahead) fetchOn(ctx context.Context, off int64) {
+// fillWindow starts prefetches until the window is full or reaches the known end of file.
+func (a *Readahead) fillWindow(ctx context.Context, off int64) {
 	if l := len(a.queue); l > 0 {
 		off = a.queue[l-1].off + int64(len(a.queue[l-1].buf.B))
 	}
-	for size := a.h.f.size.Load(); len(a.queue) < aheadWindow && off < size; {
-		n := min(aheadBytes-off%aheadBytes, size-off)
-		a.queue = append(a.queue, newFetch(ctx, a.h, off, int(n)))
+	for size := a.h.f.size.Load(); len(a.queue) < readaheadWindow && off < size; {
+		n := min(readaheadBytes-off%readaheadBytes, size-off)
+		a.queue = append(a.queue, startPrefetch(ctx, a.h, off, int(n)))
 		off += n
 	}
 }
 
-// drop gives up what was fetched.
+// Discard cancels all prefetches and releases their buffers. The Readahead remains usable.
 func (a *Readahead) Discard() {
 	for _, f := range a.queue {
 		f.release()

@@ -8,42 +8,42 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// holds counts the handles for reading that a session has on each inode, and collects what the leader does not know of
-// them yet. The leader keeps a set, not a count: it learns of an inode's first handle with the lookup that opens it, and of
-// the last one's end with the next renewal of the lease.
-type holds struct {
-	mu     sync.Mutex
-	count  map[posix.Ino]int
-	opened map[posix.Ino]struct{} // to be told
-	closed map[posix.Ino]struct{} // to be told
-	calls  uint64                 // renewals with closed inodes, counted when they begin and when they end
+// readOpens counts a session's read-only handles per inode and queues updates for the leader. The
+// leader keeps a set rather than counts: the opening lookup adds an inode, and the session renewal
+// after the last close removes it.
+type readOpens struct {
+	mu         sync.Mutex
+	count      map[posix.Ino]int
+	opened     map[posix.Ino]struct{} // opens not yet reported
+	closed     map[posix.Ino]struct{} // last closes not yet reported
+	renewalSeq uint64                 // incremented when a renewal starts and ends, so odd during one
 }
 
-func newHolds() holds {
-	return holds{count: map[posix.Ino]int{}, opened: map[posix.Ino]struct{}{}, closed: map[posix.Ino]struct{}{}}
+func newReadOpens() readOpens {
+	return readOpens{count: map[posix.Ino]int{}, opened: map[posix.Ino]struct{}{}, closed: map[posix.Ino]struct{}{}}
 }
 
-// begin is called before a lookup that opens an inode; its result goes to add.
-func (h *holds) begin() uint64 {
+// beginOpen must be called before a lookup that opens an inode. Pass its result to add.
+func (h *readOpens) beginOpen() uint64 {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.calls
+	return h.renewalSeq
 }
 
-// add counts a handle that a lookup has opened. When the leader may have heard meanwhile that the inode's former handle is
-// gone, and taken that for the new one, it is told again.
-func (h *holds) add(ino posix.Ino, begun uint64) {
+// add records a handle opened by a lookup. A renewal that overlapped the lookup may have carried an
+// earlier close of the same inode and undone the open, so in that case the open is reported again.
+func (h *readOpens) add(ino posix.Ino, start uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.count[ino]++
 	delete(h.closed, ino)
-	if begun%2 == 1 || begun != h.calls {
+	if start%2 == 1 || start != h.renewalSeq {
 		h.opened[ino] = struct{}{}
 	}
 }
 
-// drop counts a handle less.
-func (h *holds) drop(ino posix.Ino) {
+// remove records that a handle was closed.
+func (h *readOpens) remove(ino posix.Ino) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.count[ino]--; h.count[ino] > 0 {
@@ -54,15 +54,15 @@ func (h *holds) drop(ino posix.Ino) {
 	h.closed[ino] = struct{}{}
 }
 
-// pending reports whether there is something to tell.
-func (h *holds) pending() bool {
+// pending reports whether there are updates to send.
+func (h *readOpens) pending() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return len(h.opened)+len(h.closed) > 0
 }
 
-// repeat makes the next call tell everything that is open.
-func (h *holds) repeat() {
+// resendAll makes the next renewal report every open inode.
+func (h *readOpens) resendAll() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for ino := range h.count {
@@ -70,22 +70,22 @@ func (h *holds) repeat() {
 	}
 }
 
-// take returns what the next call has to tell; told must follow.
-func (h *holds) take() (opened, closed []posix.Ino) {
+// beginRenewal returns the updates to send. It must be paired with endRenewal.
+func (h *readOpens) beginRenewal() (opened, closed []posix.Ino) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.calls++
+	h.renewalSeq++
 	opened, closed = slices.Collect(maps.Keys(h.opened)), slices.Collect(maps.Keys(h.closed))
 	clear(h.opened)
 	clear(h.closed)
 	return opened, closed
 }
 
-// told ends what take began. What did not reach the leader, and still holds, is told again.
-func (h *holds) told(opened, closed []posix.Ino, ok bool) {
+// endRenewal completes a renewal. If it failed, the updates that still apply are queued again.
+func (h *readOpens) endRenewal(opened, closed []posix.Ino, ok bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.calls++
+	h.renewalSeq++
 	if ok {
 		return
 	}

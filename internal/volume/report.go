@@ -12,24 +12,25 @@ import (
 )
 
 const (
-	reportDelay = 10 * time.Millisecond // lets the files of one burst share a command
-	reportFiles = 1024                  // in one command
+	reportDelay    = 10 * time.Millisecond // lets a burst of closes share one command
+	maxReportFiles = 1024                  // files per command
 )
 
-// reports are what a session still has to tell of files that it has closed.
-type reports struct {
-	mu     sync.Mutex
-	queue  []command.Written
-	leaves []command.Written // on their way
-	wake   chan struct{}
-	send   chan struct{} // holds a token while someone sends
+// reportQueue holds a session's unsent write reports. A write report gives the leader the size,
+// block count and mtime of a file, usually when it is closed.
+type reportQueue struct {
+	mu       sync.Mutex
+	queue    []command.Written
+	inFlight []command.Written // the batch being sent
+	wake     chan struct{}
+	send     chan struct{} // semaphore: one sender at a time
 }
 
-func newReports() reports {
-	return reports{wake: make(chan struct{}, 1), send: make(chan struct{}, 1)}
+func newReportQueue() reportQueue {
+	return reportQueue{wake: make(chan struct{}, 1), send: make(chan struct{}, 1)}
 }
 
-func (r *reports) add(w ...command.Written) {
+func (r *reportQueue) add(w ...command.Written) {
 	r.mu.Lock()
 	r.queue = append(r.queue, w...)
 	r.mu.Unlock()
@@ -39,38 +40,38 @@ func (r *reports) add(w ...command.Written) {
 	}
 }
 
-func (r *reports) take() []command.Written {
+func (r *reportQueue) take() []command.Written {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	n := min(len(r.queue), reportFiles)
+	n := min(len(r.queue), maxReportFiles)
 	w := r.queue[:n:n]
 	if r.queue = r.queue[n:]; len(r.queue) == 0 {
 		r.queue = nil
 	}
-	r.leaves = w
+	r.inFlight = w
 	return w
 }
 
-// saw has the reports of a file say the mtime that a lookup, asked for at the given time, has shown. It returns false when a
-// report has left already.
-func (r *reports) saw(a *posix.Attr, asked posix.Time) bool {
+// adoptMtime is writeState.adoptMtime for the file's queued reports. It returns false if one of
+// them is already in flight.
+func (r *reportQueue) adoptMtime(a *posix.Attr, sentAt posix.Time) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	for i := range r.leaves {
-		if r.leaves[i].Ino == a.Ino && r.leaves[i].Mtime != 0 {
+	for i := range r.inFlight {
+		if r.inFlight[i].Ino == a.Ino && r.inFlight[i].Mtime != 0 {
 			return false
 		}
 	}
 	for i := range r.queue {
-		if w := &r.queue[i]; w.Ino == a.Ino && w.Mtime != 0 && w.Mtime <= asked {
+		if w := &r.queue[i]; w.Ino == a.Ino && w.Mtime != 0 && w.Mtime <= sentAt {
 			w.Mtime = a.Mtime
 		}
 	}
 	return true
 }
 
-// report sends what is queued, some moments after it came, until the session ends.
-func (s *session) report() {
+// reportLoop sends queued reports after a short batching delay, until the session ends.
+func (s *session) reportLoop() {
 	for {
 		select {
 		case <-s.reports.wake:
@@ -82,38 +83,39 @@ func (s *session) report() {
 		case <-s.ctx.Done():
 			return
 		}
-		if err := s.flush(); err != nil && s.ctx.Err() == nil {
-			s.v.log.Warn("written files not reported", zap.Uint64("session", s.id), zap.Error(err))
+		if err := s.flushReports(); err != nil && s.ctx.Err() == nil {
+			s.v.log.Warn("write report failed; file sizes will be reconciled from the targets", zap.Uint64("session", s.id), zap.Error(err))
 		}
 	}
 }
 
-// flush returns when everything queued before has been reported, or the session has ended.
-func (s *session) flush() error {
+// flushReports sends all queued reports. It retries until the leader responds or the session ends.
+func (s *session) flushReports() error {
 	select {
 	case s.reports.send <- struct{}{}:
 		defer func() { <-s.reports.send }()
 	case <-s.ctx.Done():
-		return errEnded
+		return errSessionEnded
 	}
 	for {
 		files := s.reports.take()
 		if len(files) == 0 {
 			return nil
 		}
-		// With a new number it would act twice: the same one is sent until it is answered or the session over.
-		if _, err := s.mutateFor(s.ctx, forever, &posix.Cred{}, &command.Report{Files: files}); err != nil {
+		// Reports are not idempotent, so retry indefinitely with the same sequence number.
+		if _, err := s.mutateWithTimeout(s.ctx, forever, &posix.Cred{}, &command.Report{Files: files}); err != nil {
 			return err
 		}
 	}
 }
 
-// awaitReports is flush for a caller who does not wait for ever. What is under way goes on without him.
+// awaitReports runs flushReports but stops waiting when ctx is done or the timeout expires. The
+// flush then continues in the background.
 func (s *session) awaitReports(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, s.v.cfg.Timeout)
 	defer cancel()
 	done := make(chan error, 1)
-	if !s.v.start(func() { done <- s.flush() }) {
+	if !s.v.spawn(func() { done <- s.flushReports() }) {
 		return ErrClosed
 	}
 	select {

@@ -9,36 +9,36 @@ import (
 	"github.com/benchfs/benchfs/chunkstore"
 )
 
-// tickets numbers the changes of chunks that this client asks for.
-type tickets struct {
+// requestIDs allocates the IDs with which targets deduplicate retried chunk mutations.
+type requestIDs struct {
 	client uint64
 
-	mu    sync.Mutex
-	last  uint64
-	ahead uint64   // nanoseconds that other clients' clocks are ahead of this one's, as far as it matters
-	open  []uint64 // numbers whose changes are under way, ascending
+	mu       sync.Mutex
+	last     uint64
+	skew     uint64   // nanoseconds added to the local clock to keep up with other clients' IDs
+	inFlight []uint64 // sequence numbers in flight, ascending
 }
 
-func newTickets() *tickets { return &tickets{client: rand.Uint64() | 1} }
+func newRequestIDs() *requestIDs { return &requestIDs{client: rand.Uint64() | 1} }
 
-// take returns the ticket for a new change, with a number greater than newer. The caller gives it back when nobody waits for the
-// change any more. The number behind it is the caller's too.
-func (t *tickets) take(newer uint64) chunkstore.Ticket {
+// acquire returns a request ID with a sequence number above floor. The following number is also
+// reserved for the caller, who must release the ID when the request completes or is abandoned.
+func (t *requestIDs) acquire(floor uint64) chunkstore.Ticket {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	now := uint64(time.Now().UnixNano())
-	if newer > now+t.ahead {
-		t.ahead = newer - now
+	if floor > now+t.skew {
+		t.skew = floor - now
 	}
-	t.last = max(t.last+2, now+t.ahead+1)
-	t.open = append(t.open, t.last)
-	return chunkstore.Ticket{Client: t.client, Number: t.last, Done: t.open[0]}
+	t.last = max(t.last+2, now+t.skew+1)
+	t.inFlight = append(t.inFlight, t.last)
+	return chunkstore.Ticket{Client: t.client, Number: t.last, Done: t.inFlight[0]}
 }
 
-func (t *tickets) giveBack(used chunkstore.Ticket) {
+func (t *requestIDs) release(used chunkstore.Ticket) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if i, ok := slices.BinarySearch(t.open, used.Number); ok {
-		t.open = slices.Delete(t.open, i, i+1)
+	if i, ok := slices.BinarySearch(t.inFlight, used.Number); ok {
+		t.inFlight = slices.Delete(t.inFlight, i, i+1)
 	}
 }

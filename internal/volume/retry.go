@@ -11,90 +11,90 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// verdict is what a failed attempt means for the next one.
-type verdict uint8
+// errorClass determines whether and how a failed request is retried.
+type errorClass uint8
 
 const (
-	final verdict = iota // the caller's answer
-	moved                // ask elsewhere, or with a newer cluster map
-	busy                 // ask again after a moment
-	lost                 // the node did not answer; whether it did the work is not known
+	classFinal       errorClass = iota // return the error to the caller
+	classRedirect                      // retry on another node or with a newer cluster map
+	classBusy                          // retry after a backoff
+	classUnreachable                   // no response; the request may have been applied
 )
 
-// judge reads an error of package rpc.
-func judge(err error) verdict {
+// classifyError classifies an error from package rpc.
+func classifyError(err error) errorClass {
 	var s *wire.Status
 	switch {
 	case errors.As(err, &s) && s.Class == wire.Redirect:
-		return moved
+		return classRedirect
 	case errors.As(err, &s) && s.Class == wire.Transient:
-		return busy
+		return classBusy
 	case errors.Is(err, rpc.ErrUnavailable), errors.Is(err, rpc.ErrUnknown):
-		return lost
+		return classUnreachable
 	}
-	return final
+	return classFinal
 }
 
 const (
-	firstPause = 2 * time.Millisecond
-	lastPause  = 500 * time.Millisecond
+	minBackoff = 2 * time.Millisecond
+	maxBackoff = 500 * time.Millisecond
 
-	attemptTime = 10 * time.Second
-	forever     = 1 << 62 // for requests that must not be sent with a new number
+	attemptTimeout = 10 * time.Second
+	forever        = 1 << 62 // for requests that must keep their sequence number until they complete
 )
 
-// retry paces the attempts of one call.
+// retry holds the deadline and backoff state of one call.
 type retry struct {
-	begun    time.Time
+	start    time.Time
 	deadline time.Time
 	tries    int
-	pause    time.Duration // the next one's upper bound
-	hops     int           // redirects followed since the last pause
+	backoff  time.Duration // upper bound of the next delay
+	hops     int           // redirects followed since the last backoff
 }
 
 func newRetry(timeout time.Duration) retry {
 	now := time.Now()
-	return retry{begun: now, deadline: now.Add(timeout), pause: firstPause}
+	return retry{start: now, deadline: now.Add(timeout), backoff: minBackoff}
 }
 
-// next counts an attempt, and returns a context that tells the node of those before.
-func (r *retry) next(ctx context.Context) context.Context {
+// nextAttempt counts an attempt and returns a context that passes retry statistics to the server.
+func (r *retry) nextAttempt(ctx context.Context) context.Context {
 	if r.tries++; r.tries == 1 {
 		return ctx
 	}
-	return rpc.Again(ctx, zones.Retries{Count: r.tries - 1, Elapsed: time.Since(r.begun)})
+	return rpc.Again(ctx, zones.Retries{Count: r.tries - 1, Elapsed: time.Since(r.start)})
 }
 
-// attempt gives one attempt a time of its own, so that a node which is there but silent does not use up the caller's.
-func attempt(ctx context.Context) (context.Context, context.CancelFunc) {
-	if d, ok := ctx.Deadline(); !ok || time.Until(d) <= attemptTime {
-		return ctx, func() {} // package rpc gives calls without a deadline attemptTime
+// withAttemptTimeout limits one attempt, so that a hung node cannot consume the whole deadline.
+func withAttemptTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
+	if d, ok := ctx.Deadline(); !ok || time.Until(d) <= attemptTimeout {
+		return ctx, func() {} // package rpc applies attemptTimeout if there is no deadline
 	}
-	return context.WithTimeout(ctx, attemptTime)
+	return context.WithTimeout(ctx, attemptTimeout)
 }
 
-// follow allows a few redirects to be followed at once; two nodes that point at each other, as they may during an election,
-// must not keep the client spinning.
-func (r *retry) follow(ctx context.Context, cause error) error {
+// followRedirect allows two immediate redirects and then backs off, so that the client does not
+// spin when nodes redirect to each other during an election.
+func (r *retry) followRedirect(ctx context.Context, cause error) error {
 	if r.hops++; r.hops <= 2 {
 		return ctx.Err()
 	}
 	return r.wait(ctx, cause)
 }
 
-// wait sleeps before the next attempt: twice as long each time, and a random part of it, so that many clients do not come
-// back in step. It returns an error when ctx has ended or the time for attempts is over; cause is why the last one failed.
+// wait sleeps with exponential backoff and jitter. It returns the context's error, or
+// ErrUnavailable wrapping cause if the next attempt would miss the deadline.
 func (r *retry) wait(ctx context.Context, cause error) error {
-	d := r.pause/2 + rand.N(r.pause/2)
-	r.pause = min(2*r.pause, lastPause)
+	d := r.backoff/2 + rand.N(r.backoff/2)
+	r.backoff = min(2*r.backoff, maxBackoff)
 	r.hops = 0
 	if time.Now().Add(d).After(r.deadline) {
-		return &unavailable{cause}
+		return &unavailableError{cause}
 	}
 	return sleep(ctx, d)
 }
 
-// sleep returns after d, or with an error when ctx ends before.
+// sleep waits for d, or returns the context's error if ctx is done first.
 func sleep(ctx context.Context, d time.Duration) error {
 	t := time.NewTimer(d)
 	defer t.Stop()

@@ -13,30 +13,30 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-func TestJudge(t *testing.T) {
+func TestClassifyError(t *testing.T) {
 	tests := []struct {
 		name string
 		err  error
-		want verdict
+		want errorClass
 	}{
-		{"errno", wire.Fail(syscall.ENOENT), final},
-		{"not leader", wire.NotLeader("a:1"), moved},
-		{"busy", wire.Busy("full"), busy},
-		{"damaged", wire.Damaged("sector 3"), final},
-		{"refused", fmt.Errorf("dial: %w", rpc.ErrUnavailable), lost},
-		{"cut off", fmt.Errorf("call: %w", rpc.ErrUnknown), lost},
-		{"context", context.Canceled, final},
+		{"errno", wire.Fail(syscall.ENOENT), classFinal},
+		{"not leader", wire.NotLeader("a:1"), classRedirect},
+		{"busy", wire.Busy("full"), classBusy},
+		{"corrupt", wire.Damaged("sector 3"), classFinal},
+		{"refused", fmt.Errorf("dial: %w", rpc.ErrUnavailable), classUnreachable},
+		{"connection lost", fmt.Errorf("call: %w", rpc.ErrUnknown), classUnreachable},
+		{"context", context.Canceled, classFinal},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			if got := judge(tt.err); got != tt.want {
+			if got := classifyError(tt.err); got != tt.want {
 				t.Errorf("judge(%v) = %d, want %d", tt.err, got, tt.want)
 			}
 		})
 	}
 }
 
-func TestRetryEndsWithItsTime(t *testing.T) {
+func TestRetryTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		start, cause := time.Now(), errors.New("no route")
 		r := newRetry(10 * time.Second)
@@ -46,10 +46,10 @@ func TestRetryEndsWithItsTime(t *testing.T) {
 			err = r.wait(t.Context(), cause)
 		}
 		if !errors.Is(err, ErrUnavailable) || !errors.Is(err, cause) || !errors.Is(err, syscall.EIO) {
-			t.Errorf("error %v, want one that is ErrUnavailable, EIO and its cause", err)
+			t.Errorf("error %v, want it to match ErrUnavailable, EIO and the cause", err)
 		}
 		if took := time.Since(start); took > 10*time.Second || took < 9*time.Second {
-			t.Errorf("gave up after %v, want 10 s", took)
+			t.Errorf("timed out after %v, want 10 s", took)
 		}
 		if pauses < 20 || pauses > 80 {
 			t.Errorf("%d attempts in 10 s", pauses)
@@ -57,7 +57,7 @@ func TestRetryEndsWithItsTime(t *testing.T) {
 	})
 }
 
-func TestRetryStopsWithItsContext(t *testing.T) {
+func TestRetryCancellation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
@@ -67,17 +67,17 @@ func TestRetryStopsWithItsContext(t *testing.T) {
 			err = r.wait(ctx, syscall.EAGAIN)
 		}
 		if !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("error %v, want the context's", err)
+			t.Errorf("error %v, want context.DeadlineExceeded", err)
 		}
 	})
 }
 
-// TestRedirectsDoNotSpin follows two nodes that each take the other for the leader.
+// TestRedirectsDoNotSpin simulates two nodes that redirect to each other.
 func TestRedirectsDoNotSpin(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newRetry(5 * time.Second)
 		hops := 0
-		for r.follow(t.Context(), syscall.EAGAIN) == nil {
+		for r.followRedirect(t.Context(), syscall.EAGAIN) == nil {
 			hops++
 		}
 		if hops > 200 {

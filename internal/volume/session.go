@@ -15,38 +15,38 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// sessions holds the current session: the first change opens one, and the first after its end opens the next.
-type sessions struct {
+// sessionSlot holds the current session. Sessions are opened on demand, initially and after expiry.
+type sessionSlot struct {
 	current atomic.Pointer[session]
-	open    chan struct{} // holds a token while someone opens one
+	open    chan struct{} // semaphore: one goroutine opens a session at a time
 }
 
-// session is this client's life as the cluster sees it. It numbers the changes, so that one which is sent again because its
-// answer was lost does not act twice, and it keeps the files that are open.
+// session is this client's registration with the metadata service. It owns the open files and
+// assigns the sequence numbers with which the leader deduplicates retried mutations.
 type session struct {
-	v        *Volume
-	id       uint64
-	seqs     window
-	holds    holds
-	reports  reports
-	reads    reads
-	promises promises
-	over     atomic.Bool
-	ctx      context.Context // ends with the session
-	end      context.CancelFunc
+	v         *Volume
+	id        uint64
+	seqs      seqWindow
+	readOpens readOpens
+	reports   reportQueue
+	atimes    pendingAtimes
+	creates   pendingCreates
+	ended     atomic.Bool
+	ctx       context.Context // canceled when the session ends
+	cancel    context.CancelFunc
 
 	opened   time.Time
-	lease    atomic.Int64  // until when the session lives for certain, in nanoseconds after opened
-	renewing chan struct{} // holds a token while the lease is being renewed
-	term     uint64        // the leader's, as the last renewal told; used by whoever has the token
+	lease    atomic.Int64  // lease expiry, in nanoseconds since opened
+	renewing chan struct{} // semaphore: one renewal at a time
+	term     uint64        // Raft term at the last renewal; guarded by renewing
 }
 
-// errEnded is what calls on files of a session that has ended return.
-var errEnded = fmt.Errorf("session ended: %w", syscall.ESTALE)
+// errSessionEnded is returned by calls on the files of an expired or closed session.
+var errSessionEnded = fmt.Errorf("session ended: %w", syscall.ESTALE)
 
-// needSession returns the current session, or opens one.
-func (v *Volume) needSession(ctx context.Context) (*session, error) {
-	if s := v.session.current.Load(); s != nil && !s.over.Load() {
+// ensureSession returns the current session, opening one if necessary.
+func (v *Volume) ensureSession(ctx context.Context) (*session, error) {
+	if s := v.session.current.Load(); s != nil && !s.ended.Load() {
 		return s, nil
 	}
 	select {
@@ -57,110 +57,116 @@ func (v *Volume) needSession(ctx context.Context) (*session, error) {
 	case <-v.ctx.Done():
 		return nil, ErrClosed
 	}
-	if s := v.session.current.Load(); s != nil && !s.over.Load() {
-		return s, nil // opened by the one we waited for
+	if s := v.session.current.Load(); s != nil && !s.ended.Load() {
+		return s, nil // another goroutine opened it
 	}
 	e := &command.Entry{Cmd: &command.SessionOpen{Client: clientName()}}
 	res, err := CallLeader(ctx, v, wire.Mutate(command.KindSessionOpen), e)
 	if err != nil {
 		return nil, err
 	}
-	s := &session{v: v, id: res.Session, opened: time.Now(), holds: newHolds(), reports: newReports(), renewing: make(chan struct{}, 1)}
-	s.lease.Store(int64(firstLease))
-	s.ctx, s.end = context.WithCancel(v.ctx)
+	s := &session{v: v, id: res.Session, opened: time.Now(), readOpens: newReadOpens(), reports: newReportQueue(), renewing: make(chan struct{}, 1)}
+	s.lease.Store(int64(initialLease))
+	s.ctx, s.cancel = context.WithCancel(v.ctx)
 	v.session.current.Store(s)
-	v.start(s.keep)
-	v.start(s.report)
-	v.start(s.keepTelling)
+	v.spawn(s.keepAliveLoop)
+	v.spawn(s.reportLoop)
+	v.spawn(s.atimeLoop)
 	return s, nil
 }
 
-// inSession calls fn with the current session, and with the next one when that proves to have ended before.
-func (v *Volume) inSession(ctx context.Context, fn func(*session) error) error {
+// withSession calls fn with the current session, and again with a new one if that had already
+// ended.
+func (v *Volume) withSession(ctx context.Context, fn func(*session) error) error {
 	for {
-		s, err := v.needSession(ctx)
+		s, err := v.ensureSession(ctx)
 		if err != nil {
 			return err
 		}
-		if err = fn(s); err != errEnded { // wrapped, it says that the change may have happened
+		// Deliberately not errors.Is: a wrapped error means that the mutation may have been
+		// applied.
+		if err = fn(s); err != errSessionEnded {
 			return err
 		}
 	}
 }
 
-// Mutate carries out one change of the metadata as cred, exactly once, however often it must be sent. A POSIX answer is
-// returned as a syscall.Errno. When ctx or the time for attempts ends first, the change may or may not have happened.
+// Mutate applies a metadata command as cred. Retries are deduplicated, so it is applied at most
+// once. POSIX errors are returned as syscall.Errno. After a context error or ErrUnavailable, the
+// outcome is unknown.
 func (v *Volume) Mutate(ctx context.Context, cred *posix.Cred, cmd command.Command) (res command.Result, err error) {
-	b, err := v.begin(ctx, v.payer(ctx, cred, command.Files(cmd)[0]), 0)
+	b, err := v.beginOp(ctx, v.accountFor(ctx, cred, command.Files(cmd)[0]), 0)
 	if err != nil {
 		return res, err
 	}
 	defer func() { b.end(0, 0, err) }()
-	b.locate(cmd)
-	err = v.inSession(ctx, func(s *session) error {
-		res, err = s.change(ctx, cred, cmd)
+	b.setQuotaDir(cmd)
+	err = v.withSession(ctx, func(s *session) error {
+		res, err = s.mutateWithAttr(ctx, cred, cmd)
 		return err
 	})
 	if c, ok := cmd.(*command.SetAttr); ok && err == nil && c.Mask&command.SetSize != 0 {
-		v.inodes.cut(c.Size, &res.Attr)
+		v.inodes.recordTruncate(c.Size, &res.Attr)
 	}
 	return res, err
 }
 
-// change is mutate for a caller who shows the resulting attributes to programs.
-func (s *session) change(ctx context.Context, cred *posix.Cred, cmd command.Command) (command.Result, error) {
-	asked := posix.TimeOf(time.Now())
+// mutateWithAttr is mutate for callers that return the resulting attributes to the application. It
+// makes them consistent with this client's unreported state.
+func (s *session) mutateWithAttr(ctx context.Context, cred *posix.Cred, cmd command.Command) (command.Result, error) {
+	sentAt := posix.TimeOf(time.Now())
 	res, err := s.mutate(ctx, cred, cmd)
 	if err == nil {
-		s.v.inodes.set(cmd, &res.Attr)
+		s.v.inodes.applyCommand(cmd, &res.Attr)
 	}
-	if err == nil && !s.v.lasts(ctx, &res.Attr, asked) {
+	if err == nil && !s.v.reconcileAttr(ctx, &res.Attr, sentAt) {
 		if a, err := s.v.Getattr(ctx, res.Attr.Ino); err == nil {
 			res.Attr = a
 		}
 	}
-	s.reads.show(&res.Attr)
+	s.atimes.applyTo(&res.Attr)
 	return res, err
 }
 
 func (s *session) mutate(ctx context.Context, cred *posix.Cred, cmd command.Command) (command.Result, error) {
-	return s.mutateFor(ctx, s.v.cfg.Timeout, cred, cmd)
+	return s.mutateWithTimeout(ctx, s.v.cfg.Timeout, cred, cmd)
 }
 
-// mutateFor is Mutate within s and a time for attempts. It returns errEnded when the session had ended before.
-func (s *session) mutateFor(ctx context.Context, timeout time.Duration, cred *posix.Cred, cmd command.Command) (command.Result, error) {
-	if s.over.Load() {
-		return command.Result{}, errEnded
+// mutateWithTimeout applies cmd in s, retrying for up to timeout. It returns errSessionEnded if the
+// session had already ended.
+func (s *session) mutateWithTimeout(ctx context.Context, timeout time.Duration, cred *posix.Cred, cmd command.Command) (command.Result, error) {
+	if s.ended.Load() {
+		return command.Result{}, errSessionEnded
 	}
 	switch cmd.(type) {
 	case *command.CreateMany:
 	case *command.Report:
-		s.promises.awaitAll()
+		s.creates.flushAll()
 	default:
 		files := command.Files(cmd)
-		s.promises.await(files...)
-		s.promises.changing(files)
-		defer s.promises.changing(files)
+		s.creates.flush(files...)
+		s.creates.invalidateAttrs(files)
+		defer s.creates.invalidateAttrs(files)
 	}
 	r := newRetry(timeout)
 	seq, acked := s.seqs.take()
 	e := &command.Entry{Header: command.Header{Session: s.id, Seq: seq, Acked: acked, Cred: *cred}, Cmd: cmd}
-	res, err := s.send(ctx, &r, e)
+	res, err := s.sendEntry(ctx, &r, e)
 	if k := cmd.Kind(); k != command.KindAccessed && k != command.KindLock {
-		s.v.leases.own.Add(1)
+		s.v.leases.mutations.Add(1)
 	}
-	if opensHandle(cmd) && !isAnswer(err) {
-		s.v.start(func() { s.undoOpen(e) })
+	if opensHandle(cmd) && !isDefinitive(err) {
+		s.v.spawn(func() { s.undoOpen(e) })
 		return res, err
 	}
 	s.seqs.finish(seq)
 	return res, err
 }
 
-// send repeats e until it is answered, ctx ends, or r has no more time.
-func (s *session) send(ctx context.Context, r *retry, e *command.Entry) (command.Result, error) {
+// sendEntry retries e until the leader responds, ctx is done or r times out.
+func (s *session) sendEntry(ctx context.Context, r *retry, e *command.Entry) (command.Result, error) {
 	for {
-		res, err := ask(ctx, s.v, r, wire.Mutate(e.Cmd.Kind()), e)
+		res, err := callLeaderWith(ctx, s.v, r, wire.Mutate(e.Cmd.Kind()), e)
 		if err == nil && res.Errno == 0 {
 			return *res, nil
 		}
@@ -168,63 +174,63 @@ func (s *session) send(ctx context.Context, r *retry, e *command.Entry) (command
 			err = res.Errno
 		}
 		switch {
-		case IsErrno(err, syscall.EAGAIN) && isAnswer(err): // too many results are kept for this client
+		case IsErrno(err, syscall.EAGAIN) && isDefinitive(err): // deduplication table is full
 			if err := r.wait(ctx, err); err != nil {
 				return command.Result{}, err
 			}
-			e.Acked = s.seqs.upTo()
+			e.Acked = s.seqs.lastAcked()
 			continue
-		case IsErrno(err, syscall.ESTALE) && !s.alive(ctx):
+		case IsErrno(err, syscall.ESTALE) && !s.checkAlive(ctx):
 			if r.tries == 1 {
-				return command.Result{}, errEnded
+				return command.Result{}, errSessionEnded
 			}
-			return command.Result{}, &unavailable{errEnded} // an earlier attempt may have been carried out
+			return command.Result{}, &unavailableError{errSessionEnded} // an earlier attempt may have been applied
 		}
 		return command.Result{}, ToErrno(err)
 	}
 }
 
-// window gives out the numbers of a session's changes and knows up to which all answers are here.
-type window struct {
-	mu    sync.Mutex
-	last  uint64              // given out
-	acked uint64              // finished, with all before it
-	ahead map[uint64]struct{} // finished, but one before is not
+// seqWindow allocates a session's sequence numbers and tracks their cumulative acknowledgment.
+type seqWindow struct {
+	mu         sync.Mutex
+	last       uint64              // last number allocated
+	acked      uint64              // all requests up to this number have completed
+	outOfOrder map[uint64]struct{} // completed requests above acked
 }
 
-func (w *window) take() (seq, acked uint64) {
+func (w *seqWindow) take() (seq, acked uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.last++
 	return w.last, w.acked
 }
 
-// upTo returns the number up to which all answers are here.
-func (w *window) upTo() uint64 {
+// lastAcked returns the sequence number up to which all requests have completed.
+func (w *seqWindow) lastAcked() uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.acked
 }
 
-func (w *window) finish(seq uint64) {
+func (w *seqWindow) finish(seq uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if seq != w.acked+1 {
-		if w.ahead == nil {
-			w.ahead = map[uint64]struct{}{}
+		if w.outOfOrder == nil {
+			w.outOfOrder = map[uint64]struct{}{}
 		}
-		w.ahead[seq] = struct{}{}
+		w.outOfOrder[seq] = struct{}{}
 		return
 	}
 	for w.acked++; ; w.acked++ {
-		if _, ok := w.ahead[w.acked+1]; !ok {
+		if _, ok := w.outOfOrder[w.acked+1]; !ok {
 			return
 		}
-		delete(w.ahead, w.acked+1)
+		delete(w.outOfOrder, w.acked+1)
 	}
 }
 
-// opensHandle reports whether cmd makes the session a writer of a file.
+// opensHandle reports whether cmd registers the session as a writer of a file.
 func opensHandle(cmd command.Command) bool {
 	switch c := cmd.(type) {
 	case *command.Create:
@@ -235,10 +241,11 @@ func opensHandle(cmd command.Command) bool {
 	return false
 }
 
-// undoOpen learns what became of a command whose caller has gone, and gives back the handle that it may have opened.
+// undoOpen retries an abandoned open until its outcome is known, and closes the file if it
+// succeeded.
 func (s *session) undoOpen(e *command.Entry) {
 	r := newRetry(forever)
-	res, err := s.send(s.ctx, &r, e)
+	res, err := s.sendEntry(s.ctx, &r, e)
 	s.seqs.finish(e.Seq)
 	if err == nil {
 		s.reports.add(command.Written{Ino: res.Attr.Ino, Close: true})
@@ -246,23 +253,23 @@ func (s *session) undoOpen(e *command.Entry) {
 }
 
 const (
-	tick       = time.Second // how often a session looks whether there is something to tell the leader
-	firstLease = 5 * tick    // taken for certain before the first renewal tells the lease's length
+	sessionTick  = time.Second     // how often a session checks for updates to send
+	initialLease = 5 * sessionTick // assumed until the first renewal returns the actual TTL
 )
 
-// keep renews the session's lease until the session ends.
-func (s *session) keep() {
-	t := time.NewTicker(tick)
+// keepAliveLoop renews the session lease until the session ends.
+func (s *session) keepAliveLoop() {
+	t := time.NewTicker(sessionTick)
 	defer t.Stop()
-	due := time.Now().Add(tick) // the next renewal; a lease lasts longer, and many clients are gone by then
+	due := time.Now().Add(sessionTick) // Delay the first renewal: the initial lease covers it, and many clients exit sooner.
 	for {
-		if now := time.Now(); now.After(due) || s.holds.pending() || s.v.uses.pending() {
-			ttl, err := s.renew(s.ctx)
+		if now := time.Now(); now.After(due) || s.readOpens.pending() || s.v.usage.pending() {
+			ttl, err := s.renewLease(s.ctx)
 			switch {
 			case s.ctx.Err() != nil:
 				return
 			case err != nil:
-				s.v.log.Warn("session not renewed", zap.Uint64("session", s.id), zap.Error(err))
+				s.v.log.Warn("session renewal failed; retrying", zap.Uint64("session", s.id), zap.Error(err))
 			default:
 				due = now.Add(ttl / 3)
 			}
@@ -275,36 +282,37 @@ func (s *session) keep() {
 	}
 }
 
-// alive asks whether the cluster still knows the session, after an answer that may also be about an inode. While that
-// cannot be told, it is taken to live.
-func (s *session) alive(ctx context.Context) bool {
+// checkAlive sends a no-op command to check that the session still exists, because ESTALE can refer
+// to either the session or an inode. Without a response it assumes that it does.
+func (s *session) checkAlive(ctx context.Context) bool {
 	r := newRetry(s.v.cfg.Timeout)
 	seq, acked := s.seqs.take()
 	defer s.seqs.finish(seq)
-	nothing := &command.Entry{Header: command.Header{Session: s.id, Seq: seq, Acked: acked}, Cmd: &command.Report{}}
-	res, err := ask(ctx, s.v, &r, wire.Mutate(command.KindReport), nothing)
+	noop := &command.Entry{Header: command.Header{Session: s.id, Seq: seq, Acked: acked}, Cmd: &command.Report{}}
+	res, err := callLeaderWith(ctx, s.v, &r, wire.Mutate(command.KindReport), noop)
 	if IsErrno(err, syscall.ESTALE) || err == nil && res.Errno == syscall.ESTALE {
-		s.finish()
+		s.markExpired()
 	}
-	return !s.over.Load()
+	return !s.ended.Load()
 }
 
-// leased returns nil as long as the cluster cannot have ended the session. A client that was cut off, or did not run for a
-// while, has to ask first: nobody would learn of what it writes to a file that it no longer has open.
-func (s *session) leased(ctx context.Context) error {
-	if s.over.Load() {
-		return errEnded
+// ensureLease returns nil if the session lease is valid, renewing it first if it has lapsed after a
+// partition or pause. Writes require this, because the leader would never learn of data written by
+// an expired session.
+func (s *session) ensureLease(ctx context.Context) error {
+	if s.ended.Load() {
+		return errSessionEnded
 	}
 	if time.Since(s.opened) < time.Duration(s.lease.Load()) {
 		return nil
 	}
-	_, err := s.renew(ctx)
+	_, err := s.renewLease(ctx)
 	return err
 }
 
-// renew tells the leader that the client lives and what it holds open; a leader that is new is told everything. It returns
-// errEnded when the cluster has ended the session.
-func (s *session) renew(ctx context.Context) (ttl time.Duration, err error) {
+// renewLease renews the session and reports open files and usage. After leader failover it resends
+// all open files. It returns errSessionEnded if the session has expired.
+func (s *session) renewLease(ctx context.Context) (ttl time.Duration, err error) {
 	select {
 	case s.renewing <- struct{}{}:
 		defer func() { <-s.renewing }()
@@ -312,73 +320,73 @@ func (s *session) renew(ctx context.Context) (ttl time.Duration, err error) {
 		return 0, ctx.Err()
 	}
 	for {
-		begun := time.Since(s.opened)
-		opened, closed := s.holds.take()
-		uses, giveBack := s.v.uses.take()
-		caches, giveBackCaches := s.v.caches.take()
-		req := &wire.KeepAliveRequest{Session: s.id, Term: s.term, Opened: opened, Closed: closed, Uses: uses, Caches: caches}
+		start := time.Since(s.opened)
+		opened, closed := s.readOpens.beginRenewal()
+		usage, rollback := s.v.usage.take()
+		caches, rollbackCaches := s.v.caches.take()
+		req := &wire.KeepAliveRequest{Session: s.id, Term: s.term, Opened: opened, Closed: closed, Uses: usage, Caches: caches}
 		r, err := CallLeader(ctx, s.v, wire.KeepAlive, req)
 		if err != nil {
-			giveBack()
-			giveBackCaches()
+			rollback()
+			rollbackCaches()
 		}
-		s.holds.told(opened, closed, err == nil)
-		switch late := begun > time.Duration(s.lease.Load()); {
+		s.readOpens.endRenewal(opened, closed, err == nil)
+		switch expired := start > time.Duration(s.lease.Load()); {
 		case IsErrno(err, syscall.ESTALE):
-			s.finish()
-			return 0, errEnded
+			s.markExpired()
+			return 0, errSessionEnded
 		case err != nil:
 			return 0, err
-		case late && !s.alive(ctx):
-			return 0, errEnded
+		case expired && !s.checkAlive(ctx):
+			return 0, errSessionEnded
 		}
-		if s.v.uses.hear(r.Limits, uses) {
-			s.reports.add(s.v.inodes.grown()...)
+		if s.v.usage.updateLimits(r.Limits, usage) {
+			s.reports.add(s.v.inodes.takeUnreported()...)
 		}
-		s.v.expect(r.Epoch)
+		s.v.observeEpoch(r.Epoch)
 		ttl = time.Duration(r.TTLMs) * time.Millisecond
-		s.lease.Store(int64(begun + ttl))
+		s.lease.Store(int64(start + ttl))
 		if r.Term == s.term {
 			return ttl, nil
 		}
 		s.term = r.Term
-		s.holds.repeat()
+		s.readOpens.resendAll()
 	}
 }
 
-// finish makes every call on the session's files fail, because the cluster has ended it.
-func (s *session) finish() {
-	if !s.over.Swap(true) {
-		s.v.log.Warn("session ended by the cluster", zap.Uint64("session", s.id))
+// markExpired records that the cluster has ended the session, which invalidates its handles.
+func (s *session) markExpired() {
+	if !s.ended.Swap(true) {
+		s.v.log.Warn("session expired; open files now return ESTALE and locks are released", zap.Uint64("session", s.id))
 	}
-	s.end()
+	s.cancel()
 }
 
-// endSession reports what is left and says good-bye.
+// endSession flushes pending creates and reports, and then closes the session.
 func (v *Volume) endSession(ctx context.Context) error {
 	s := v.session.current.Load()
-	if s == nil || s.over.Load() {
+	if s == nil || s.ended.Load() {
 		return nil
 	}
-	s.promises.awaitAll()
+	s.creates.flushAll()
 	err := s.awaitReports(ctx)
 	if err == nil {
-		err = s.tellReads(ctx)
+		err = s.flushAtimes(ctx)
 	}
 	if err == nil {
-		_, err = s.renew(ctx) // with what it was used for
+		_, err = s.renewLease(ctx) // send the final usage counters
 	}
 	if err == nil {
 		seq, acked := s.seqs.take()
 		e := &command.Entry{Header: command.Header{Session: s.id, Seq: seq, Acked: acked}, Cmd: &command.SessionEnd{Sessions: []uint64{s.id}}}
 		if _, err = CallLeader(ctx, v, wire.Mutate(command.KindSessionEnd), e); IsErrno(err, syscall.ESTALE) {
-			err = nil // it was ended by an attempt whose answer was lost
+			err = nil // an earlier attempt succeeded but its response was lost
 		}
 	}
-	s.over.Store(true)
-	s.end()
+	s.ended.Store(true)
+	s.cancel()
 	if err != nil {
-		return fmt.Errorf("end session: %w", err) // the cluster does it when the lease is over
+		return fmt.Errorf("end session: %w", err) // the session will expire with its lease
 	}
 	return nil
 }

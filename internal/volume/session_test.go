@@ -11,13 +11,13 @@ import (
 
 func TestWindowAcknowledgesWithoutGaps(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		var w window
+		var w seqWindow
 		open := map[uint64]bool{}
 		for range 100 {
 			if len(open) == 0 || rapid.Bool().Draw(t, "take") {
 				seq, _ := w.take()
 				if open[seq] || seq == 0 {
-					t.Fatalf("number %d given twice", seq)
+					t.Fatalf("sequence number %d allocated twice", seq)
 				}
 				open[seq] = true
 			} else {
@@ -34,27 +34,27 @@ func TestWindowAcknowledgesWithoutGaps(t *testing.T) {
 			for s := range open {
 				want = min(want, s-1)
 			}
-			if got := w.upTo(); got != want {
+			if got := w.lastAcked(); got != want {
 				t.Fatalf("acknowledged up to %d, want %d; open: %v", got, want, open)
 			}
 		}
 	})
 }
 
-// renewal is a call that tells the leader what is open: it is sent, carried out, and answered or not.
+// renewal models a session renewal in three stages: sent, applied, and acknowledged or lost.
 type renewal struct {
 	opened, closed []posix.Ino
 	done           bool
 }
 
-// step moves a renewal on by one stage and returns what is under way then.
-func (r *renewal) step(h *holds, leader map[posix.Ino]bool, answered bool) *renewal {
+// step advances a renewal by one stage and returns it, or nil once it is complete.
+func (r *renewal) step(h *readOpens, leader map[posix.Ino]bool, acked bool) *renewal {
 	switch {
 	case r == nil:
-		opened, closed := h.take()
+		opened, closed := h.beginRenewal()
 		return &renewal{opened: opened, closed: closed}
 	case r.done:
-		h.told(r.opened, r.closed, answered)
+		h.endRenewal(r.opened, r.closed, acked)
 		return nil
 	}
 	for _, ino := range r.closed {
@@ -67,20 +67,20 @@ func (r *renewal) step(h *holds, leader map[posix.Ino]bool, answered bool) *rene
 	return r
 }
 
-// TestHoldsAgreeWithTheLeader lets lookups and renewals overlap in every order, and checks that the leader ends up with the
-// set of inodes that have handles.
-func TestHoldsAgreeWithTheLeader(t *testing.T) {
+// TestReadOpensConverge interleaves lookups and renewals randomly and checks that the leader ends
+// up with exactly the inodes that have handles.
+func TestReadOpensConverge(t *testing.T) {
 	type lookup struct {
 		ino   posix.Ino
-		begun uint64
+		start uint64
 	}
 	rapid.Check(t, func(t *rapid.T) {
-		h := newHolds()
+		h := newReadOpens()
 		leader, count := map[posix.Ino]bool{}, map[posix.Ino]int{}
-		var lookups []lookup // carried out by the leader, not yet known to the client
+		var lookups []lookup // applied by the leader, response still in flight
 		var call *renewal
 		arrive := func() {
-			h.add(lookups[0].ino, lookups[0].begun)
+			h.add(lookups[0].ino, lookups[0].start)
 			count[lookups[0].ino]++
 			lookups = lookups[1:]
 		}
@@ -88,15 +88,15 @@ func TestHoldsAgreeWithTheLeader(t *testing.T) {
 			ino := posix.Ino(rapid.Uint64Range(1, 3).Draw(t, "ino"))
 			switch step := rapid.IntRange(0, 3).Draw(t, "step"); {
 			case step == 0:
-				lookups = append(lookups, lookup{ino, h.begin()})
+				lookups = append(lookups, lookup{ino, h.beginOpen()})
 				leader[ino] = true
 			case step == 1 && len(lookups) > 0:
 				arrive()
 			case step == 2 && count[ino] > 0:
 				count[ino]--
-				h.drop(ino)
+				h.remove(ino)
 			case step == 3:
-				call = call.step(&h, leader, rapid.Bool().Draw(t, "answered"))
+				call = call.step(&h, leader, rapid.Bool().Draw(t, "acked"))
 			}
 		}
 		for len(lookups) > 0 {
@@ -107,7 +107,7 @@ func TestHoldsAgreeWithTheLeader(t *testing.T) {
 		}
 		for ino := range posix.Ino(4) {
 			if leader[ino] != (count[ino] > 0) {
-				t.Fatalf("inode %d: leader holds it: %v, handles: %d", ino, leader[ino], count[ino])
+				t.Fatalf("inode %d: open on leader = %v, client handles = %d", ino, leader[ino], count[ino])
 			}
 		}
 	})

@@ -18,66 +18,71 @@ import (
 )
 
 const (
-	locatedMost = 4096                  // pieces of maxPiece, each with up to 5 KiB of checksums
-	wholeBytes  = 1 << 20               // a read of so much pays for the question where it lies, and fills the kernel's memory for the next
-	littleBytes = 64 << 10              // so much is asked of the node first: most small files are read once, and it may have them in its memory
-	dialAgain   = 10 * time.Second      // after a node was found to be elsewhere, or to refuse
-	dialWait    = 10 * time.Millisecond // far more than a node on this machine takes, unless it hangs
+	maxLocations   = 4096    // cached segments, each with up to 5 KiB of checksums
+	largeReadBytes = 1 << 20 // A read of this size amortizes a LocateChunk RPC and warms the page cache for later reads.
+	// This many bytes of a segment are first read by RPC, because most small files are read only
+	// once and may be in the node's cache.
+	initialRPCBytes = 64 << 10
+	redialInterval  = 10 * time.Second      // after a node was found to be remote or refused
+	dialWait        = 10 * time.Millisecond // ample for a local node, unless it hangs
 )
 
-// locals reads chunks of nodes on this machine from their files, without a call for each read.
-type locals struct {
-	pieces *lru.Cache[place, *located]
-	dials  sync.WaitGroup
+// shortCircuit holds the state for short-circuit reads, which read the data files of a node on this
+// machine directly instead of sending an RPC per read.
+type shortCircuit struct {
+	locations *lru.Cache[segment, *location]
+	dials     sync.WaitGroup
 
 	mu     sync.Mutex
-	nodes  map[uint64]*local // by instance
+	nodes  map[uint64]*localNode // by instance
 	closed bool
 }
 
-// local is a node that may be on this machine.
-type local struct {
-	peer  *shortcircuit.Peer // nil when it is not, or not known to be
-	tried time.Time
-	known chan struct{} // closed when that attempt is over
+// localNode is the connection state of a node that may be on this machine.
+type localNode struct {
+	peer     *shortcircuit.Peer // nil if the node is remote or not yet connected
+	lastDial time.Time
+	dialDone chan struct{} // closed when the last dial completes
 }
 
-// place is a part of a chunk: what lies within maxPiece bytes.
-type place struct {
+// segment identifies an aligned range of maxPiece bytes in a chunk replica.
+type segment struct {
 	target placement.TargetID
 	chunk  chunkstore.ID
 	part   int64
 }
 
-// located is what a node has told of a place. It is empty after first reads of little, which do not say whether there will be more.
-type located struct {
-	asked atomic.Int64 // bytes
-	again bool         // by somebody else before
-	next  atomic.Int64 // behind the last read
-	row   atomic.Int32 // reads that began near the end of the one before
+// location is the cached on-disk location and access pattern of a segment. After the first small
+// reads it is only a placeholder, with a nil peer, that counts bytes.
+type location struct {
+	requested atomic.Int64 // bytes requested so far
+	hot       bool         // the node has seen earlier readers
+	next      atomic.Int64 // end offset of the last read
+	seqReads  atomic.Int32 // consecutive nearly sequential reads
 
-	fetched atomic.Int64 // up to there
-	peer    *shortcircuit.Peer
-	told    shortcircuit.Stamp
+	prefetched atomic.Int64 // end offset of the prefetched range
+	peer       *shortcircuit.Peer
+	stamp      shortcircuit.Stamp
 	chunkstore.Location
 
-	question atomic.Pointer[question]
+	call atomic.Pointer[locateCall]
 }
 
-// question replaces what is known of a place. Readers share it, or the node would take the second for one who reads again.
-type question struct {
+// locateCall is a request that refreshes a location. Concurrent readers share one; otherwise the
+// node would mistake the second reader for a repeated read.
+type locateCall struct {
 	done chan struct{}
-	next *located // nil when it has failed
+	next *location // nil if the request failed
 }
 
-// renew returns what ask does, which only the first caller calls.
-func (l *located) renew(ctx context.Context, ask func() *located) *located {
-	if r := (&question{done: make(chan struct{})}); l.question.CompareAndSwap(nil, r) {
+// refresh returns the result of locate. Only the first caller runs it, and the others wait.
+func (l *location) refresh(ctx context.Context, locate func() *location) *location {
+	if r := (&locateCall{done: make(chan struct{})}); l.call.CompareAndSwap(nil, r) {
 		defer close(r.done)
-		r.next = ask()
+		r.next = locate()
 		return r.next
 	}
-	r := l.question.Load()
+	r := l.call.Load()
 	select {
 	case <-r.done:
 		return r.next
@@ -87,86 +92,87 @@ func (l *located) renew(ctx context.Context, ask func() *located) *located {
 }
 
 const (
-	rowLength = 4       // reads in a row until more is fetched than they ask for
-	rowGap    = 8       // reads between two of a row, which other processes or goroutines may make
-	rowAhead  = 1 << 20 // fetched at a time, one such part before it is needed
+	minSeqReads        = 4       // nearly sequential reads that trigger prefetching
+	maxSeqGap          = 8       // largest gap, in read sizes, that still counts as sequential
+	localPrefetchBytes = 1 << 20 // bytes per prefetch, and the prefetch distance
 )
 
-// once reports whether a read of n bytes is a large one of what nobody has read yet. Most such data is read only once, and to find memory for it
-// takes the kernel longer than a fast disk needs.
-func (l *located) once(n int) bool {
-	return n >= shortcircuit.DirectBytes && !l.again && l.asked.Add(int64(n)) <= int64(len(l.Sums)/4*sector)
+// useDirectIO counts a read of n bytes and reports whether it is a large first-time read. Such data
+// is rarely read again, and allocating page cache for it takes longer than reading a fast disk.
+func (l *location) useDirectIO(n int) bool {
+	return n >= shortcircuit.DirectBytes && !l.hot && l.requested.Add(int64(n)) <= int64(len(l.Sums)/4*sector)
 }
 
-// fetch has what follows a read of n bytes fetched when it is one of a row. Processes that take turns with the records of a file are not
-// known to the kernel as readers in order.
-func (l *located) fetch(t placement.TargetID, off, n int64) {
-	if d := off - l.next.Swap(off+n); max(d, -d) > rowGap*n {
-		l.row.Store(0)
+// prefetch prefetches the data after a read of n bytes at off if access is nearly sequential.
+// Kernel readahead does not detect processes that read interleaved records of a file.
+func (l *location) prefetch(t placement.TargetID, off, n int64) {
+	if d := off - l.next.Swap(off+n); max(d, -d) > maxSeqGap*n {
+		l.seqReads.Store(0)
 		return
 	}
-	if l.row.Add(1) < rowLength {
+	if l.seqReads.Add(1) < minSeqReads {
 		return
 	}
-	if done := l.fetched.Load(); off+n+rowAhead > done {
-		begin := max(done, off+n) // behind what the node has told of there is nothing to fetch
-		if l.fetched.CompareAndSwap(done, begin+rowAhead) {
-			l.peer.Fetch(t, &l.Location, begin, begin+rowAhead)
+	if done := l.prefetched.Load(); off+n+localPrefetchBytes > done {
+		begin := max(done, off+n) // ranges past the segment are ignored
+		if l.prefetched.CompareAndSwap(done, begin+localPrefetchBytes) {
+			l.peer.Fetch(t, &l.Location, begin, begin+localPrefetchBytes)
 		}
 	}
 }
 
-func newLocals() *locals {
-	c, _ := lru.New[place, *located](locatedMost) // fails for a size below 1
-	return &locals{pieces: c, nodes: map[uint64]*local{}}
+func newShortCircuit() *shortCircuit {
+	c, _ := lru.New[segment, *location](maxLocations) // fails only for a size below 1
+	return &shortCircuit{locations: c, nodes: map[uint64]*localNode{}}
 }
 
-// peer returns the node if it is known to be on this machine, or nil. It waits for that until so long after the question was asked.
-func (l *locals) peer(instance uint64, patience time.Duration) *shortcircuit.Peer {
+// peer returns the connection to a node on this machine, or nil. It dials in the background and
+// waits until at most timeout after the dial started.
+func (l *shortCircuit) peer(instance uint64, timeout time.Duration) *shortcircuit.Peer {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	n := l.nodes[instance]
 	if n == nil {
-		n = &local{}
+		n = &localNode{}
 		l.nodes[instance] = n
 	}
-	if n.peer == nil && !l.closed && time.Since(n.tried) > dialAgain {
-		known := make(chan struct{})
-		n.tried, n.known = time.Now(), known
+	if n.peer == nil && !l.closed && time.Since(n.lastDial) > redialInterval {
+		done := make(chan struct{})
+		n.lastDial, n.dialDone = time.Now(), done
 		l.dials.Go(func() {
-			defer close(known)
+			defer close(done)
 			p, err := shortcircuit.Dial(instance)
 			if err != nil {
-				return // most nodes are elsewhere
+				return // expected: most nodes are remote
 			}
 			l.mu.Lock()
 			defer l.mu.Unlock()
 			n.peer = p
 		})
 	}
-	if known := n.known; n.peer == nil && time.Since(n.tried) < patience {
-		late := time.After(patience - time.Since(n.tried))
+	if done := n.dialDone; n.peer == nil && time.Since(n.lastDial) < timeout {
+		expired := time.After(timeout - time.Since(n.lastDial))
 		l.mu.Unlock()
 		select {
-		case <-known:
-		case <-late:
+		case <-done:
+		case <-expired:
 		}
 		l.mu.Lock()
 	}
 	return n.peer
 }
 
-// lost forgets a node's process that has ended. The next one is looked for at once.
-func (l *locals) lost(instance uint64, peer *shortcircuit.Peer) {
+// dropPeer closes the connection to a daemon that has exited. The next read redials immediately.
+func (l *shortCircuit) dropPeer(instance uint64, peer *shortcircuit.Peer) {
 	l.mu.Lock()
 	if n := l.nodes[instance]; n.peer == peer {
-		n.peer, n.tried = nil, time.Time{}
+		n.peer, n.lastDial = nil, time.Time{}
 	}
 	l.mu.Unlock()
 	peer.Close()
 }
 
-func (l *locals) close() {
+func (l *shortCircuit) close() {
 	l.mu.Lock()
 	l.closed = true
 	l.mu.Unlock()
@@ -178,23 +184,23 @@ func (l *locals) close() {
 	}
 }
 
-// readLocal reads from the files of a node on this machine. It is false when the node has to be asked.
-func (v *Volume) readLocal(ctx context.Context, view *view, t placement.TargetID, req *wire.ReadChunkRequest, p []byte) (n int, ok bool) {
+// readShortCircuit attempts a short-circuit read. If ok is false, the caller must use an RPC.
+func (v *Volume) readShortCircuit(ctx context.Context, view *view, t placement.TargetID, req *wire.ReadChunkRequest, p []byte) (n int, ok bool) {
 	instance := view.instances[t]
-	peer := v.locals.peer(instance, dialWait)
-	at := place{t, req.Chunk, req.Off / maxPiece}
+	peer := v.shortCircuit.peer(instance, dialWait)
+	at := segment{t, req.Chunk, req.Off / maxPiece}
 	if peer == nil || (req.Off+int64(len(p))-1)/maxPiece != at.part {
 		return 0, false
 	}
-	l, known := v.locals.pieces.Get(at)
+	l, known := v.shortCircuit.locations.Get(at)
 	if !known {
-		l = &located{}
-		if first, ok, _ := v.locals.pieces.PeekOrAdd(at, l); ok {
+		l = &location{}
+		if first, ok, _ := v.shortCircuit.locations.PeekOrAdd(at, l); ok {
 			l = first
 		}
 	}
-	if l.peer == nil && len(p) < wholeBytes && l.asked.Add(int64(len(p))) <= max(littleBytes, int64(len(p))) {
-		v.places.Done(zones.Scarce, 0)
+	if l.peer == nil && len(p) < largeReadBytes && l.requested.Add(int64(len(p))) <= max(initialRPCBytes, int64(len(p))) {
+		v.locationStats.Done(zones.Scarce, 0)
 		return 0, false
 	}
 	status := zones.Hit
@@ -203,41 +209,41 @@ func (v *Volume) readLocal(ctx context.Context, view *view, t placement.TargetID
 			if status = zones.Miss; try > 0 {
 				status = zones.Expired
 			}
-			if l = l.renew(ctx, func() *located { return v.locate(ctx, peer, view.addrs[t], at, req) }); l == nil {
+			if l = l.refresh(ctx, func() *location { return v.locateSegment(ctx, peer, view.addrs[t], at, req) }); l == nil {
 				return 0, false
 			}
 		}
-		once := l.once(len(p))
-		if !once {
-			l.fetch(t, req.Off, int64(len(p)))
+		direct := l.useDirectIO(len(p))
+		if !direct {
+			l.prefetch(t, req.Off, int64(len(p)))
 		}
-		n, err := peer.Read(t, req.Chunk, l.told, &l.Location, p, req.Off, once)
+		n, err := peer.Read(t, req.Chunk, l.stamp, &l.Location, p, req.Off, direct)
 		switch {
 		case err == nil:
 			v.metrics.local.Add(uint64(n))
-			v.places.Done(status, 1)
+			v.locationStats.Done(status, 1)
 			return n, true
 		case errors.Is(err, shortcircuit.ErrGone):
-			v.locals.lost(instance, peer)
+			v.shortCircuit.dropPeer(instance, peer)
 			return 0, false
 		case !errors.Is(err, shortcircuit.ErrOutdated) || try > 0:
-			v.locals.pieces.Remove(at)
+			v.shortCircuit.locations.Remove(at)
 			return 0, false
 		}
 	}
 	return 0, false
 }
 
-// locate asks a node where a part of a chunk lies, or returns nil.
-func (v *Volume) locate(ctx context.Context, peer *shortcircuit.Peer, addr string, at place, req *wire.ReadChunkRequest) *located {
+// locateSegment fetches and caches the on-disk location of a segment. It returns nil on failure.
+func (v *Volume) locateSegment(ctx context.Context, peer *shortcircuit.Peer, addr string, at segment, req *wire.ReadChunkRequest) *location {
 	r, err := rpc.Call(ctx, v.rpc, addr, wire.LocateChunk, &wire.ChunkRange{
 		Place: req.Place, Off: at.part * maxPiece, Len: maxPiece,
 	})
 	if err != nil {
-		v.locals.pieces.Remove(at)
+		v.shortCircuit.locations.Remove(at)
 		return nil
 	}
-	l := &located{peer: peer, again: r.Again, told: shortcircuit.Stamp{Key: r.Key, Epoch: r.MapEpoch, Count: r.Count}, Location: r.Location}
-	v.locals.pieces.Add(at, l)
+	l := &location{peer: peer, hot: r.Again, stamp: shortcircuit.Stamp{Key: r.Key, Epoch: r.MapEpoch, Count: r.Count}, Location: r.Location}
+	v.shortCircuit.locations.Add(at, l)
 	return l
 }

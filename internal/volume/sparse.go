@@ -15,29 +15,30 @@ import (
 )
 
 const (
-	makeHole  = unix.FALLOC_FL_PUNCH_HOLE | unix.FALLOC_FL_ZERO_RANGE
-	allocates = unix.FALLOC_FL_KEEP_SIZE | makeHole
+	holeModes      = unix.FALLOC_FL_PUNCH_HOLE | unix.FALLOC_FL_ZERO_RANGE
+	supportedModes = unix.FALLOC_FL_KEEP_SIZE | holeModes
 )
 
-// Allocate is fallocate(2); mode has unix.FALLOC_FL_ constants. Zeroed ranges become holes. Without a range to zero it extends the
-// file, and returns ENOSPC when the targets have no room for that; it reserves nothing, because every write takes new space.
+// Allocate implements fallocate(2); mode combines unix.FALLOC_FL_ constants. Zeroed ranges become
+// holes. Plain allocation extends the file and returns ENOSPC if free space is insufficient, but
+// reserves nothing, because every write allocates new space.
 func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error {
-	if err := h.data(ctx, h.writable()); err != nil {
+	if err := h.checkIO(ctx, h.writable()); err != nil {
 		return err
 	}
-	hole := mode & makeHole
+	hole := mode & holeModes
 	switch {
 	case off < 0 || n <= 0:
 		return syscall.EINVAL
-	case mode&^allocates != 0, hole == makeHole, hole == unix.FALLOC_FL_PUNCH_HOLE && mode&unix.FALLOC_FL_KEEP_SIZE == 0:
+	case mode&^supportedModes != 0, hole == holeModes, hole == unix.FALLOC_FL_PUNCH_HOLE && mode&unix.FALLOC_FL_KEEP_SIZE == 0:
 		return syscall.EOPNOTSUPP
 	case off > posix.FileSizeMax-n:
 		return syscall.EFBIG
 	}
 	a, err := h.stat(ctx)
 	grows := mode&unix.FALLOC_FL_KEEP_SIZE == 0 && off+n > a.Size
-	if err == nil && grows { // a report is never refused, so the quotas are asked first
-		_, err = h.setAttr(ctx, &command.SetAttr{Mask: command.SetBelow, Size: off + n, Below: h.pays.top})
+	if err == nil && grows { // check quotas first, because write reports are never rejected
+		_, err = h.setAttr(ctx, &command.SetAttr{Mask: command.SetBelow, Size: off + n, Below: h.account.top})
 	}
 	if err == nil {
 		err = h.Disarm(ctx, h.cred)
@@ -46,20 +47,20 @@ func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error 
 	case err != nil:
 		return err
 	case hole != 0:
-		err = h.punch(ctx, off, min(off+n, a.Size))
+		err = h.punchHole(ctx, off, min(off+n, a.Size))
 	default:
-		err = h.v.room(ctx, off+n-max(off, a.Size))
+		err = h.v.checkFreeSpace(ctx, off+n-max(off, a.Size))
 	}
 	if err == nil && grows {
-		err = h.extend(ctx, off+n)
+		err = h.extendTo(ctx, off+n)
 	} else if err == nil && hole == 0 {
-		err = h.extend(ctx, 0) // for its times
+		err = h.extendTo(ctx, 0) // only update the timestamps
 	}
 	return err
 }
 
-// room returns ENOSPC unless the targets have n bytes left.
-func (v *Volume) room(ctx context.Context, n int64) error {
+// checkFreeSpace returns ENOSPC unless n bytes fit at the default replication factor.
+func (v *Volume) checkFreeSpace(ctx context.Context, n int64) error {
 	if n <= 0 {
 		return nil
 	}
@@ -70,10 +71,10 @@ func (v *Volume) room(ctx context.Context, n int64) error {
 	return err
 }
 
-// extend makes the file at least end bytes long, whatever others do meanwhile.
-func (h *Handle) extend(ctx context.Context, end int64) error {
+// extendTo grows the file to at least end bytes, retrying if it races with a truncate.
+func (h *Handle) extendTo(ctx context.Context, end int64) error {
 	for {
-		w := command.Written{Ino: h.attr.Ino, End: end, Mtime: posix.TimeOf(time.Now()), Version: h.f.account.known()}
+		w := command.Written{Ino: h.attr.Ino, End: end, Mtime: posix.TimeOf(time.Now()), Version: h.f.writes.currentVersion()}
 		res, err := h.s.mutate(ctx, &posix.Cred{}, &command.Report{Files: []command.Written{w}})
 		switch {
 		case err != nil:
@@ -81,34 +82,34 @@ func (h *Handle) extend(ctx context.Context, end int64) error {
 		case res.Attr.Ino == 0:
 			return syscall.ESTALE
 		}
-		if h.f.account.learn(res.Attr.Version); res.Attr.Size >= end {
-			raise(&h.f.size, end)
+		if h.f.writes.observeVersion(res.Attr.Version); res.Attr.Size >= end {
+			storeMax(&h.f.size, end)
 			return nil
 		}
 	}
 }
 
-// punch makes a hole of the bytes from off to end.
-func (h *Handle) punch(ctx context.Context, off, end int64) error {
+// punchHole deallocates the byte range [off, end).
+func (h *Handle) punchHole(ctx context.Context, off, end int64) error {
 	if off >= end {
 		return nil
 	}
-	version, f := h.f.account.known(), h.f.file
-	err := h.v.eachChunk(ctx, f, off, end, func(index uint64, lo, hi int64) error {
-		defer h.v.soil(f, &h.f.dirty, index)
-		return h.v.change(ctx, f, index, func(ctx context.Context, addr string, at wire.Place, by chunkstore.Ticket) (*wire.ChangeReply, error) {
-			return rpc.Call(ctx, h.v.rpc, addr, wire.PunchChunk, &wire.PunchChunkRequest{Place: at, By: by, Off: lo, Len: hi - lo})
+	version, f := h.f.writes.currentVersion(), h.f.file
+	err := h.v.forEachChunk(ctx, f, off, end, func(index uint64, lo, hi int64) error {
+		defer h.v.markDirty(f, &h.f.dirty, index)
+		return h.v.mutateChunk(ctx, f, index, func(ctx context.Context, addr string, at wire.Place, id chunkstore.Ticket) (*wire.ChangeReply, error) {
+			return rpc.Call(ctx, h.v.rpc, addr, wire.PunchChunk, &wire.PunchChunkRequest{Place: at, By: id, Off: lo, Len: hi - lo})
 		})
 	})
-	h.f.account.freed(version)
+	h.f.writes.recordPunch(version)
 	h.f.changes.Add(1)
 	return err
 }
 
-// Seek returns where the next data (unix.SEEK_DATA) or hole (unix.SEEK_HOLE) at or behind off begins. The file's end is a hole.
-// It returns ENXIO when there is none, or off lies behind the end.
+// Seek returns the offset of the first data (unix.SEEK_DATA) or hole (unix.SEEK_HOLE) at or after
+// off. End of file counts as a hole. It returns ENXIO if there is none or off is outside the file.
 func (h *Handle) Seek(ctx context.Context, off int64, whence int) (int64, error) {
-	if err := h.data(ctx, true); err != nil {
+	if err := h.checkIO(ctx, true); err != nil {
 		return 0, err
 	}
 	a, err := h.stat(ctx)
@@ -127,18 +128,18 @@ func (h *Handle) Seek(ctx context.Context, off int64, whence int) (int64, error)
 
 func (v *Volume) seekData(ctx context.Context, f file, off, size int64) (int64, error) {
 	found := int64(-1)
-	err := v.eachChunk(ctx, f, off, size, func(index uint64, lo, hi int64) error {
-		extents, err := v.extents(ctx, f, index, lo, hi)
+	err := v.forEachChunk(ctx, f, off, size, func(index uint64, lo, hi int64) error {
+		extents, err := v.listExtents(ctx, f, index, lo, hi)
 		if err == nil && len(extents) > 0 {
 			found = int64(index)*int64(f.layout.ChunkBytes) + max(lo, extents[0].Off)
-			return errEnough
+			return errStopIteration
 		}
 		return err
 	})
 	switch {
 	case found >= 0 && found < size:
 		return found, nil
-	case err == nil || err == errEnough:
+	case err == nil || err == errStopIteration:
 		return 0, syscall.ENXIO
 	}
 	return 0, err
@@ -147,14 +148,15 @@ func (v *Volume) seekData(ctx context.Context, f file, off, size int64) (int64, 
 func (v *Volume) seekHole(ctx context.Context, f file, off, size int64) (int64, error) {
 	for chunk := int64(f.layout.ChunkBytes); off < size; {
 		lo := off % chunk
-		extents, err := v.extents(ctx, f, uint64(off/chunk), lo, min(chunk, lo+size-off))
+		extents, err := v.listExtents(ctx, f, uint64(off/chunk), lo, min(chunk, lo+size-off))
 		if err != nil {
 			return 0, err
 		}
 		if len(extents) == 0 || extents[0].Off > lo {
 			return off, nil
 		}
-		end := (extents[0].Off + extents[0].Len + sector - 1) / sector * sector // the last one may end with the chunk's data
+		// The chunk's last extent may end within a sector, so round up.
+		end := (extents[0].Off + extents[0].Len + sector - 1) / sector * sector
 		if off += end - lo; end < chunk {
 			break
 		}
@@ -162,9 +164,9 @@ func (v *Volume) seekHole(ctx context.Context, f file, off, size int64) (int64, 
 	return min(off, size), nil
 }
 
-// extents returns what is written between lo and hi of a chunk.
-func (v *Volume) extents(ctx context.Context, f file, index uint64, lo, hi int64) (found []chunkstore.Extent, _ error) {
-	err := v.atHead(ctx, f, index, func(ctx context.Context, addr string, at wire.Place) error {
+// listExtents returns the allocated extents in the range [lo, hi) of a chunk.
+func (v *Volume) listExtents(ctx context.Context, f file, index uint64, lo, hi int64) (found []chunkstore.Extent, _ error) {
+	err := v.callHead(ctx, f, index, func(ctx context.Context, addr string, at wire.Place) error {
 		r, err := rpc.Call(ctx, v.rpc, addr, wire.ChunkMap, &wire.ChunkRange{Place: at, Off: lo, Len: hi - lo})
 		if err == nil {
 			found = r.Extents

@@ -17,11 +17,11 @@ const (
 // ReadInto copies the file from byte offset start to w, prefetching several buffers. It returns the
 // number of bytes written to w, and the error from reading the file or from writing to w.
 func (h *Handle) ReadInto(ctx context.Context, w io.Writer, start int64) (n int64, readErr, writeErr error) {
-	if err := h.data(ctx, h.readable()); err != nil {
+	if err := h.checkIO(ctx, h.readable()); err != nil {
 		return 0, err, nil
 	}
 	pos := start
-	var queue []*fetch
+	var queue []*prefetch
 	defer func() {
 		for _, part := range queue {
 			part.release()
@@ -31,7 +31,7 @@ func (h *Handle) ReadInto(ctx context.Context, w io.Writer, start int64) (n int6
 		size := h.f.size.Load()
 		for len(queue) < copyWindow && off < size {
 			n := min(copyBytes-off%copyBytes, size-off)
-			queue = append(queue, newFetch(ctx, h, off, int(n)))
+			queue = append(queue, startPrefetch(ctx, h, off, int(n)))
 			off += n
 		}
 		if len(queue) == 0 {
@@ -60,60 +60,62 @@ func (h *Handle) ReadInto(ctx context.Context, w io.Writer, start int64) (n int6
 	}
 }
 
-// stream is data on its way from a reader to a file, in buffers. Each buffer's data is sent as soon as it arrives, by one
-// goroutine per buffer: so a slow source's data does not wait for a full buffer, and a fast source's leaves in large writes.
+// stream pipelines data from an io.Reader to a file. Each buffer has one sender goroutine that
+// writes data as soon as it arrives, so a slow source does not wait for a full buffer and a fast
+// source produces large writes.
 type stream struct {
-	ctx   context.Context
-	h     *Handle
-	base  int64 // where the stream begins in the file
-	fault *fault
-	slots chan struct{} // a token per buffer in use
+	ctx      context.Context
+	h        *Handle
+	base     int64 // file offset at which the stream starts
+	progress *progress
+	slots    chan struct{} // semaphore that limits the buffers in use
 }
 
-// part is a buffer of the stream.
-type part struct {
+// streamBuffer is one buffer of a stream.
+type streamBuffer struct {
 	buf *bufpool.Buffer
-	off int // in the stream
+	off int // offset in the stream
 
 	mu      sync.Mutex
-	filled  int  // bytes that have arrived
-	sent    int  // of them, taken by the sender
-	sending bool // there is a sender
-	closed  bool // nothing more arrives
+	filled  int  // bytes read from the source
+	sent    int  // bytes taken by the sender
+	sending bool // a sender goroutine is running
+	closed  bool // no more data will be added
 }
 
-// pour writes what r has to h, from byte base of the file on. It returns the bytes written before the first failure of
-// writing, r's error unless that is io.EOF, and the failure.
+// WriteFrom copies r to the file, starting at byte offset base. It returns the length of the prefix
+// that was written, any error from r other than io.EOF, and the first write error. The file must
+// not have been opened with O_APPEND.
 func (h *Handle) WriteFrom(ctx context.Context, r io.Reader, base int64) (n int64, readErr, writeErr error) {
-	if err := h.data(ctx, h.writable()); err != nil {
+	if err := h.checkIO(ctx, h.writable()); err != nil {
 		return 0, nil, err
 	}
-	s := &stream{ctx: ctx, h: h, base: base, fault: newFault(math.MaxInt), slots: make(chan struct{}, copyWindow)}
+	s := &stream{ctx: ctx, h: h, base: base, progress: newProgress(math.MaxInt), slots: make(chan struct{}, copyWindow)}
 	total := 0
-	for readErr == nil && s.fault.before(total) {
+	for readErr == nil && s.progress.precedesFailure(total) {
 		s.slots <- struct{}{}
-		p := &part{buf: bufpool.Get(copyBytes - int((base+int64(total))%copyBytes)), off: total}
-		readErr = s.fill(p, r)
+		p := &streamBuffer{buf: bufpool.Get(copyBytes - int((base+int64(total))%copyBytes)), off: total}
+		readErr = s.fillBuffer(p, r)
 		total += p.filled
 	}
 	for range copyWindow {
-		s.slots <- struct{}{} // no buffer is in use any more
+		s.slots <- struct{}{} // wait until every buffer is released
 	}
 	if readErr == io.EOF {
 		readErr = nil
 	}
-	done, writeErr := s.fault.result()
+	done, writeErr := s.progress.result()
 	return int64(min(total, done)), readErr, writeErr
 }
 
-// fill reads r into p until p is full or r has no more.
-func (s *stream) fill(p *part, r io.Reader) error {
+// fillBuffer reads from r until p is full or an error occurs.
+func (s *stream) fillBuffer(p *streamBuffer, r io.Reader) error {
 	var err error
-	for idle := 0; err == nil && p.filled < len(p.buf.B) && s.fault.before(p.off); {
+	for idle := 0; err == nil && p.filled < len(p.buf.B) && s.progress.precedesFailure(p.off); {
 		var n int
 		n, err = r.Read(p.buf.B[p.filled:])
 		if n > 0 {
-			s.arrived(p, n)
+			s.queueBytes(p, n)
 			idle = 0
 		} else if idle++; err == nil && idle == 100 {
 			err = io.ErrNoProgress
@@ -122,42 +124,42 @@ func (s *stream) fill(p *part, r io.Reader) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.closed = true; !p.sending {
-		s.free(p)
+		s.releaseBuffer(p)
 	}
 	return err
 }
 
-// arrived counts n more bytes, and starts a sender when there is none.
-func (s *stream) arrived(p *part, n int) {
+// queueBytes marks n more bytes of p as filled and starts a sender if none is running.
+func (s *stream) queueBytes(p *streamBuffer, n int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.filled += n
 	if !p.sending {
 		p.sending = true
-		go s.send(p)
+		go s.sendBuffer(p)
 	}
 }
 
-// send writes what has arrived until nothing is left.
-func (s *stream) send(p *part) {
+// sendBuffer writes the filled part of p until no unsent data remains.
+func (s *stream) sendBuffer(p *streamBuffer) {
 	for {
 		p.mu.Lock()
 		lo, hi := p.sent, p.filled
 		if p.sent = hi; lo == hi {
 			if p.sending = false; p.closed {
-				s.free(p)
+				s.releaseBuffer(p)
 			}
 			p.mu.Unlock()
 			return
 		}
 		p.mu.Unlock()
 		if n, err := s.h.WriteAt(s.ctx, p.buf.B[lo:hi], s.base+int64(p.off+lo)); err != nil {
-			s.fault.at(p.off+lo+n, err)
+			s.progress.failAt(p.off+lo+n, err)
 		}
 	}
 }
 
-func (s *stream) free(p *part) {
+func (s *stream) releaseBuffer(p *streamBuffer) {
 	p.buf.Release()
 	<-s.slots
 }

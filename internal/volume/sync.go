@@ -15,48 +15,48 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// pools is a set of placement groups for each number of replicas.
-type pools [placement.MaxReplicas]placement.GroupSet
+// groupSets holds one set of placement groups per replication factor.
+type groupSets [placement.MaxReplicas]placement.GroupSet
 
-// dirty remembers where writes were answered that may not survive a loss of power yet. It names placement groups and not
-// targets, because a group's writes are wherever its chain is by the time of the flush.
-type dirty struct {
+// dirtySet tracks acknowledged writes that may not be durable yet. It records placement groups
+// rather than targets, because a group's chain may change before the flush.
+type dirtySet struct {
 	cluster *cluster
 	mu      sync.Mutex
-	set     pools
-	since   placement.Epoch // of the cluster map when the oldest of these writes was answered
+	set     groupSets
+	since   placement.Epoch // cluster map epoch when the oldest write was acknowledged
 
-	turn chan struct{} // holds a token during a flush; made for the first
-	lost atomic.Uint64 // flushes that came too late
+	flushing chan struct{} // semaphore: one flush at a time; created lazily
+	lost     atomic.Uint64 // number of flushes that detected possible data loss
 }
 
-// enter waits until no other flush is under way, which may have taken the caller's writes along.
-func (d *dirty) enter(ctx context.Context) (leave func(), err error) {
+// lockFlush waits for any flush in progress, which may include the caller's writes.
+func (d *dirtySet) lockFlush(ctx context.Context) (unlock func(), err error) {
 	d.mu.Lock()
-	if d.turn == nil {
-		d.turn = make(chan struct{}, 1)
+	if d.flushing == nil {
+		d.flushing = make(chan struct{}, 1)
 	}
 	d.mu.Unlock()
 	select {
-	case d.turn <- struct{}{}:
-		return func() { <-d.turn }, nil
+	case d.flushing <- struct{}{}:
+		return func() { <-d.flushing }, nil
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
 }
 
-// add notes the groups of the chunks that n bytes from off of f lie in.
-func (d *dirty) add(f file, off, n int64) {
+// add marks the placement groups of the n bytes at offset off of f as dirty.
+func (d *dirtySet) add(f file, off, n int64) {
 	if n <= 0 || f.layout.ChunkBytes == 0 || f.layout.Replicas == 0 || f.layout.Replicas > placement.MaxReplicas {
 		return
 	}
 	chunk := int64(f.layout.ChunkBytes)
 	first, last := uint64(off/chunk), uint64((off+n-1)/chunk)
-	last = min(last, first+placement.Groups-1) // then they are all in
+	last = min(last, first+placement.Groups-1) // this many chunks cover every group
 	now := d.cluster.view.Load().Epoch
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.set == (pools{}) {
+	if d.set == (groupSets{}) {
 		d.since = now
 	}
 	for i := first; i <= last; i++ {
@@ -64,27 +64,28 @@ func (d *dirty) add(f file, off, n int64) {
 	}
 }
 
-// soil notes a change of a chunk for the next flush of the volume, and of its file unless d is nil. That has to be right after its answer:
-// sooner, another's flush would take the note away, and later, a loss of power might lie in between.
-func (v *Volume) soil(f file, d *dirty, index uint64) {
+// markDirty adds a chunk to the volume's dirty set, and to d if it is not nil. It must be called
+// right after the mutation's response. Any earlier, a concurrent flush could clear the mark; any
+// later, a power loss in between could go undetected.
+func (v *Volume) markDirty(f file, d *dirtySet, index uint64) {
 	off := int64(index) * int64(f.layout.ChunkBytes)
 	if v.dirty.add(f, off, 1); d != nil {
 		d.add(f, off, 1)
 	}
 }
 
-func (d *dirty) take() (set pools, since placement.Epoch) {
+func (d *dirtySet) take() (set groupSets, since placement.Epoch) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	set = d.set
-	d.set = pools{}
+	d.set = groupSets{}
 	return set, d.since
 }
 
-func (d *dirty) merge(set pools, since placement.Epoch) {
+func (d *dirtySet) merge(set groupSets, since placement.Epoch) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.since = since // older than what was added meanwhile
+	d.since = since // older than any write added in the meantime
 	for r := range set {
 		for i, bits := range set[r] {
 			d.set[r][i] |= bits
@@ -93,7 +94,7 @@ func (d *dirty) merge(set pools, since placement.Epoch) {
 }
 
 // targets returns every target that serves one of the groups.
-func (v *view) targets(set pools) []placement.TargetID {
+func (v *view) targets(set groupSets) []placement.TargetID {
 	var ids []placement.TargetID
 	seen := map[placement.TargetID]bool{}
 	for r, chains := range v.Pools {
@@ -112,40 +113,40 @@ func (v *view) targets(set pools) []placement.TargetID {
 	return ids
 }
 
-// errPowerLost tells once, as fsync(2) does, of writes that may be gone.
-var errPowerLost = fmt.Errorf("%w: all nodes that had the data lost their power or their disks before it was flushed", syscall.EIO)
+// errDataLoss reports that acknowledged writes may be lost. As with fsync(2), it is returned once.
+var errDataLoss = fmt.Errorf("%w: all replicas lost power or failed before the data was synced", syscall.EIO)
 
-// flush makes what d remembers survive a loss of power. What could not be flushed is remembered again. told is how many of d's
-// losses the caller knows of.
-func (v *Volume) flush(ctx context.Context, d *dirty, told *atomic.Uint64) error {
-	known, r := told.Load(), newRetry(v.cfg.Timeout) // to wait for others counts too
-	leave, err := d.enter(ctx)
+// flushDirty makes the writes in d durable. On failure they remain in d. seenLosses counts the data
+// loss events already reported to the caller; a newer one returns errDataLoss.
+func (v *Volume) flushDirty(ctx context.Context, d *dirtySet, seenLosses *atomic.Uint64) error {
+	known, r := seenLosses.Load(), newRetry(v.cfg.Timeout) // includes the wait for the lock
+	unlock, err := d.lockFlush(ctx)
 	if err != nil {
 		return err
 	}
-	defer leave()
-	if set, since := d.take(); set != (pools{}) {
-		if err := v.flushPools(ctx, r, set); err != nil {
+	defer unlock()
+	if set, since := d.take(); set != (groupSets{}) {
+		if err := v.flushGroups(ctx, r, set); err != nil {
 			d.merge(set, since)
 			return err
 		}
-		if v.cluster.lostPower(set, since) {
+		if v.cluster.mayHaveLostData(set, since) {
 			d.lost.Add(1)
 		}
 	}
-	if told.Store(d.lost.Load()); told.Load() > known {
-		return errPowerLost
+	if seenLosses.Store(d.lost.Load()); seenLosses.Load() > known {
+		return errDataLoss
 	}
 	return nil
 }
 
-func (v *Volume) flushPools(ctx context.Context, r retry, set pools) error {
+func (v *Volume) flushGroups(ctx context.Context, r retry, set groupSets) error {
 	for {
 		view := v.cluster.view.Load()
 		epoch, err := v.syncTargets(ctx, view, view.targets(set))
-		if err == nil && epoch > view.Epoch { // there may be others now, and some may have been started anew
-			if err = v.refresh(ctx, epoch-1, ""); err == nil {
-				err = r.follow(ctx, nil)
+		if err == nil && epoch > view.Epoch { // chains may have changed, or nodes restarted
+			if err = v.refreshMap(ctx, epoch-1, ""); err == nil {
+				err = r.followRedirect(ctx, nil)
 			}
 			if err == nil {
 				continue
@@ -154,14 +155,15 @@ func (v *Volume) flushPools(ctx context.Context, r retry, set pools) error {
 		if err == nil {
 			return nil
 		}
-		// A target that does not answer leaves the chains in time; those that are left hold the data.
-		if err := v.afterChunk(ctx, &r, view.Epoch, "", err); err != nil {
+		// An unreachable target is eventually removed from its chains, and the remaining replicas
+		// have the data.
+		if err := v.handleChunkError(ctx, &r, view.Epoch, "", err); err != nil {
 			return err
 		}
 	}
 }
 
-// syncTargets has targets flush what they have, and returns the newest epoch that they know.
+// syncTargets flushes the targets in parallel and returns the highest epoch that they report.
 func (v *Volume) syncTargets(ctx context.Context, view *view, ids []placement.TargetID) (placement.Epoch, error) {
 	group, ctx := errgroup.WithContext(ctx)
 	epochs := make([]placement.Epoch, len(ids)+1)
@@ -178,16 +180,16 @@ func (v *Volume) syncTargets(ctx context.Context, view *view, ids []placement.Ta
 	return slices.Max(epochs), err
 }
 
-// Sync returns when all that this client has written would survive a loss of power and the metadata knows the sizes of all
-// files it has closed.
+// Sync makes all of this client's writes durable, commits pending creates, and waits until the
+// sizes of closed files have been reported. It returns EIO once for lost writes or failed creates.
 func (v *Volume) Sync(ctx context.Context) error {
-	if err := v.flush(ctx, &v.dirty, &v.told); err != nil {
+	if err := v.flushDirty(ctx, &v.dirty, &v.seenLosses); err != nil {
 		return err
 	}
 	if err := v.AwaitPromises(0); err != nil {
 		return err
 	}
-	if s := v.session.current.Load(); s != nil && !s.over.Load() {
+	if s := v.session.current.Load(); s != nil && !s.ended.Load() {
 		return s.awaitReports(ctx)
 	}
 	return nil

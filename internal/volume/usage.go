@@ -22,47 +22,50 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// uses are what this client did, and for whom. Only the client knows user, job and directory of each request, and how long a program has
-// waited for it; it tells the cluster with each renewal of its session, and learns what they may take.
-type uses struct {
-	job   string      // "" = none
-	mount atomic.Bool // programs ask through the kernel
+// usageTracker accounts requests to users, jobs and directories. This happens on the client because
+// only it knows those and the latency the application saw. Each session renewal sends the counters
+// and returns the applicable limits.
+type usageTracker struct {
+	job   string      // empty if there is no job
+	mount atomic.Bool // the client serves a FUSE mount
 
-	mu     sync.RWMutex
-	payers map[payerKey]*payer
-	limits map[limitKey]*limit
+	mu       sync.RWMutex
+	accounts map[accountKey]*account
+	limits   map[limitKey]*limit
 }
 
-// payerKey is a user and a directory of the root, "" for the root itself.
-type payerKey struct {
+// accountKey identifies a user and a top-level directory, which is empty for the root.
+type accountKey struct {
 	uid uint32
 	top string
 }
 
-// payer is a user who works below a directory of the root.
-type payer struct {
+// account holds the usage counters and limits of one user in one top-level directory.
+type account struct {
 	zones.Counts
-	user   string
-	top    string
-	told   []uint64                 // of the counts; guarded by uses.mu
-	limits atomic.Pointer[[]*limit] // nil = none
+	user     string
+	top      string
+	reported []uint64                 // counter values at the last report; guarded by usageTracker.mu
+	limits   atomic.Pointer[[]*limit] // nil if unlimited
 }
 
-func newUses(job string) *uses {
+func newUsageTracker(job string) *usageTracker {
 	job = cmp.Or(job, os.Getenv("BENCHFS_JOB"), os.Getenv("SLURM_JOB_ID"))
-	return &uses{job: job, payers: map[payerKey]*payer{}, limits: map[limitKey]*limit{}}
+	return &usageTracker{job: job, accounts: map[accountKey]*account{}, limits: map[limitKey]*limit{}}
 }
 
-// chargeKey is the key by which a context has a payerKey.
-type chargeKey struct{}
+// accountContextKey is the context key for an accountKey.
+type accountContextKey struct{}
 
-// Charge returns a context for calls that are made for a user, about inodes that lie below a directory of the root or are that directory. It
-// is for the statistics, and needed where neither the credentials nor a path from the root say it.
+// WithAccount returns a context whose requests are accounted to uid and the given top-level
+// directory. It is needed when the request's credentials and path do not identify them, as in calls
+// by inode number.
 func Charge(ctx context.Context, uid uint32, directory string) context.Context {
-	return context.WithValue(ctx, chargeKey{}, payerKey{uid, directory})
+	return context.WithValue(ctx, accountContextKey{}, accountKey{uid, directory})
 }
 
-// TopDir returns the directory of the root below which a path from there leads, or "" for the root itself.
+// TopDir returns the top-level directory that contains the root-relative path name, or "" if name
+// is directly in the root.
 func TopDir(name string) string {
 	if strings.Contains(name, "./") {
 		dir, _ := path.Split(name)
@@ -75,21 +78,21 @@ func TopDir(name string) string {
 	return top
 }
 
-// payer returns who pays for a request about a file.
-func (v *Volume) payer(ctx context.Context, cred *posix.Cred, at command.At) *payer {
-	key, known := ctx.Value(chargeKey{}).(payerKey)
+// accountFor returns the account to charge for a request.
+func (v *Volume) accountFor(ctx context.Context, cred *posix.Cred, at command.At) *account {
+	key, known := ctx.Value(accountContextKey{}).(accountKey)
 	if !known {
 		key.uid = cred.UID
 	}
 	if !known && at.Dir == posix.RootIno {
 		key.top = TopDir(at.Path)
 	}
-	return v.uses.payer(key)
+	return v.usage.getAccount(key)
 }
 
-func (u *uses) payer(key payerKey) *payer {
+func (u *usageTracker) getAccount(key accountKey) *account {
 	u.mu.RLock()
-	p := u.payers[key]
+	p := u.accounts[key]
 	u.mu.RUnlock()
 	if p != nil {
 		return p
@@ -100,52 +103,53 @@ func (u *uses) payer(key payerKey) *payer {
 	}
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if p = u.payers[key]; p == nil {
+	if p = u.accounts[key]; p == nil {
 		key.top = strings.Clone(key.top)
-		p = &payer{user: name, top: "/" + key.top}
-		u.payers[key] = p
-		u.limit(p)
+		p = &account{user: name, top: "/" + key.top}
+		u.accounts[key] = p
+		u.bindLimits(p)
 	}
 	return p
 }
 
-// locate has a new size count against the quota of p's directory, where the command names an inode alone.
-func (p *payer) locate(cmd command.Command) {
+// setQuotaDir makes a size change count against the quota of p's directory if the command
+// identifies the file only by inode number.
+func (p *account) setQuotaDir(cmd command.Command) {
 	if c, ok := cmd.(*command.SetAttr); ok && c.Mask&command.SetSize != 0 && c.At.Path == "" && p.top != "/" {
 		c.Mask, c.Below = c.Mask|command.SetBelow, p.top
 	}
 }
 
-// bill is a request on its way.
-type bill struct {
-	*payer
-	begun time.Time
+// operation is an accounted request in progress.
+type operation struct {
+	*account
+	start time.Time
 }
 
-// begin waits until p may make a request that moves so many bytes.
-func (v *Volume) begin(ctx context.Context, p *payer, bytes int) (bill, error) {
+// beginOp applies p's rate limits to a request of the given size and starts timing it.
+func (v *Volume) beginOp(ctx context.Context, p *account, bytes int) (operation, error) {
 	if l := p.limits.Load(); l != nil {
-		if err := pace(ctx, *l, bytes, v.cfg.Timeout); err != nil {
+		if err := throttle(ctx, *l, bytes, v.cfg.Timeout); err != nil {
 			p.Done(zones.Request{Class: zones.Retry})
-			return bill{}, err
+			return operation{}, err
 		}
 	}
-	return bill{p, time.Now()}, nil
+	return operation{p, time.Now()}, nil
 }
 
-// end counts the request.
-func (b bill) end(read, wrote int, err error) {
-	b.Done(zones.Request{In: int64(wrote), Out: int64(read), Class: classOf(err), Elapsed: time.Since(b.begun)})
+// end records the request's byte counts, outcome and latency.
+func (b operation) end(read, wrote int, err error) {
+	b.Done(zones.Request{In: int64(wrote), Out: int64(read), Class: classOf(err), Elapsed: time.Since(b.start)})
 }
 
-// classOf returns the class in which a request is counted that ends with err.
+// classOf returns the statistics class of a request that returned err.
 func classOf(err error) zones.Class {
 	if err == nil || err == io.EOF {
 		return zones.OK
 	}
-	var errno syscall.Errno // which takes memory
+	var errno syscall.Errno // escapes to the heap, so declared after the fast path
 	switch {
-	case !isAnswer(err):
+	case !isDefinitive(err):
 		return zones.Timeout
 	case errors.As(err, &errno):
 		return zones.ClassOf(errno)
@@ -155,36 +159,36 @@ func classOf(err error) zones.Class {
 	return zones.Broken
 }
 
-// pending reports whether there is something to tell.
-func (u *uses) pending() bool {
+// pending reports whether there is unreported usage.
+func (u *usageTracker) pending() bool {
 	u.mu.RLock()
 	defer u.mu.RUnlock()
-	for _, p := range u.payers {
-		if n := p.Requests(); p.told == nil && n > 0 || p.told != nil && n > zones.RequestsOf(p.told) {
+	for _, p := range u.accounts {
+		if n := p.Requests(); p.reported == nil && n > 0 || p.reported != nil && n > zones.RequestsOf(p.reported) {
 			return true
 		}
 	}
 	return false
 }
 
-// take returns what the cluster does not know yet. giveBack is for what it did not get to know.
-func (u *uses) take() (list []wire.Use, giveBack func()) {
+// take returns the usage per zone since the last report. Call rollback if sending it fails.
+func (u *usageTracker) take() (list []wire.Use, rollback func()) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	before := map[*payer][]uint64{}
+	before := map[*account][]uint64{}
 	sums := map[limitKey][]uint64{}
 	if u.mount.Load() {
-		sums[limitKey{zones.Servers, zones.Fuse}] = nil // a mount that does nothing is one too
+		sums[limitKey{zones.Servers, zones.Fuse}] = nil // report idle mounts too
 	}
-	for _, p := range u.payers {
+	for _, p := range u.accounts {
 		now := p.Numbers()
-		news := minus(now, p.told)
-		if zones.RequestsOf(news) == 0 {
+		delta := subCounters(now, p.reported)
+		if zones.RequestsOf(delta) == 0 {
 			continue
 		}
-		before[p], p.told = p.told, now
+		before[p], p.reported = p.reported, now
 		for _, key := range u.keys(p) {
-			sums[key] = plus(sums[key], news)
+			sums[key] = addCounters(sums[key], delta)
 		}
 	}
 	for key, sum := range sums {
@@ -193,14 +197,14 @@ func (u *uses) take() (list []wire.Use, giveBack func()) {
 	return list, func() {
 		u.mu.Lock()
 		defer u.mu.Unlock()
-		for p, told := range before {
-			p.told = told
+		for p, reported := range before {
+			p.reported = reported
 		}
 	}
 }
 
 // keys returns the zones that p belongs to.
-func (u *uses) keys(p *payer) []limitKey {
+func (u *usageTracker) keys(p *account) []limitKey {
 	keys := []limitKey{{"user", p.user}, {"directory", p.top}}
 	if u.job != "" {
 		keys = append(keys, limitKey{"job", u.job})
@@ -211,7 +215,7 @@ func (u *uses) keys(p *payer) []limitKey {
 	return keys
 }
 
-func minus(a, b []uint64) []uint64 {
+func subCounters(a, b []uint64) []uint64 {
 	d := slices.Clone(a)
 	for i := range b {
 		d[i] -= b[i]
@@ -219,7 +223,7 @@ func minus(a, b []uint64) []uint64 {
 	return d
 }
 
-func plus(a, b []uint64) []uint64 {
+func addCounters(a, b []uint64) []uint64 {
 	if a == nil {
 		return slices.Clone(b)
 	}

@@ -21,62 +21,66 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// Volume is a cluster's file system by inode, for programs that keep their own names and callers, as a mount does. Its
-// errors are, or wrap, a syscall.Errno, the context's error, or both ErrUnavailable and EIO.
+// Volume is an inode-level connection to a cluster, for callers that manage paths and credentials
+// themselves. Its errors are or wrap a syscall.Errno, a context error, or both ErrUnavailable and
+// EIO. It is safe for concurrent use.
 type Volume struct {
-	cfg     Config
-	log     *zap.Logger
-	rpc     *rpc.Client
-	cluster *cluster
-	session sessions
-	leases  leases
-	inodes  inodes
-	dirty   dirty
-	told    atomic.Uint64 // how many of its losses Sync has told of
-	unmade  sync.Map      // by directory: why files that were promised there were not made, until somebody is told
-	metrics *counters
-	copies  copies
-	locals  *locals
-	tickets *tickets
-	uses    *uses
-	caches  caches
+	cfg          Config
+	log          *zap.Logger
+	rpc          *rpc.Client
+	cluster      *cluster
+	session      sessionSlot
+	leases       leases
+	inodes       inodeTable
+	dirty        dirtySet
+	seenLosses   atomic.Uint64 // data loss events already reported by Sync
+	createErrors sync.Map      // directory inode to unreported async create error
+	metrics      *counters
+	replicas     replicaSelector
+	shortCircuit *shortCircuit
+	requestIDs   *requestIDs
+	usage        *usageTracker
+	caches       cacheRegistry
 
-	places, fetched *zones.CacheCounts // of where chunks lie, and of what was fetched ahead
-	aheadBytes      atomic.Int64       // in memory
+	locationStats, readaheadStats *zones.CacheCounts // cache statistics
+	prefetchBytes                 atomic.Int64       // bytes held in prefetch buffers
 
-	ctx  context.Context // ends with the volume
+	ctx  context.Context // canceled by Close
 	stop context.CancelFunc
 
 	mu     sync.Mutex
-	closed bool           // no goroutine may start
-	loops  sync.WaitGroup // the goroutines
+	closed bool           // no new goroutines may start
+	loops  sync.WaitGroup // background goroutines
 }
 
-// Dial connects to a cluster, as Dial does.
+// Dial connects to a cluster. It fails immediately if every server refuses the connection, and
+// otherwise retries until ctx is done or cfg.Timeout expires. The caller must close the Volume.
 func Dial(ctx context.Context, cfg Config) (*Volume, error) {
 	cfg = cfg.WithDefaults()
 	servers, err := cfg.addresses()
 	if err != nil {
 		return nil, err
 	}
-	network, err := cfg.connector()
+	network, err := cfg.newTransport()
 	if err != nil {
 		return nil, err
 	}
 	v := &Volume{
-		cfg:     cfg,
-		log:     cfg.Log.Named("client"),
-		rpc:     rpc.NewClient(rpc.ClientConfig{Transport: network, Timeout: attemptTime, Log: cfg.Log, Registerer: cfg.Registerer, Tracer: cfg.Tracer}),
-		cluster: newCluster(servers),
-		session: sessions{open: make(chan struct{}, 1)},
-		metrics: newCounters(cfg.Registerer),
-		locals:  newLocals(),
-		tickets: newTickets(),
-		uses:    newUses(cfg.Job),
+		cfg:          cfg,
+		log:          cfg.Log.Named("client"),
+		rpc:          rpc.NewClient(rpc.ClientConfig{Transport: network, Timeout: attemptTimeout, Log: cfg.Log, Registerer: cfg.Registerer, Tracer: cfg.Tracer}),
+		cluster:      newCluster(servers),
+		session:      sessionSlot{open: make(chan struct{}, 1)},
+		metrics:      newCounters(cfg.Registerer),
+		shortCircuit: newShortCircuit(),
+		requestIDs:   newRequestIDs(),
+		usage:        newUsageTracker(cfg.Job),
 	}
 	v.dirty.cluster, v.inodes.cluster = v.cluster, v.cluster
-	v.places = v.AddCache("client places", func() (most, used int64) { return locatedMost, int64(v.locals.pieces.Len()) })
-	v.fetched = v.AddCache("client data", func() (most, used int64) { return v.inodes.count() * aheadWindow * aheadBytes, v.aheadBytes.Load() })
+	v.locationStats = v.AddCache("client places", func() (capacity, used int64) { return maxLocations, int64(v.shortCircuit.locations.Len()) })
+	v.readaheadStats = v.AddCache("client data", func() (capacity, used int64) {
+		return v.inodes.count() * readaheadWindow * readaheadBytes, v.prefetchBytes.Load()
+	})
 	v.ctx, v.stop = context.WithCancel(context.Background())
 	if err := v.connect(ctx); err != nil {
 		return nil, errors.Join(err, v.Close())
@@ -87,28 +91,28 @@ func Dial(ctx context.Context, cfg Config) (*Volume, error) {
 // connect fetches the first cluster map.
 func (v *Volume) connect(ctx context.Context) error {
 	r := newRetry(v.cfg.Timeout)
-	if err := v.cluster.find(ctx, &r); err != nil {
+	if err := v.cluster.resolveSeeds(ctx, &r); err != nil {
 		return err
 	}
 	refused := 0
 	for {
-		// One that is there but silent must not keep the others from being asked.
-		once, cancel := context.WithTimeout(ctx, 500*time.Millisecond<<min(r.tries, 4))
-		err := v.refresh(once, 0, "")
+		// Use a short timeout so that a hung seed does not prevent trying the others.
+		attemptCtx, cancel := context.WithTimeout(ctx, 500*time.Millisecond<<min(r.tries, 4))
+		err := v.refreshMap(attemptCtx, 0, "")
 		cancel()
 		if err == nil {
 			return nil
 		}
 		r.tries++
-		if judge(err) == final {
+		if classifyError(err) == classFinal {
 			return err
 		}
 		var name *net.DNSError
 		if errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, ErrUntrusted) || errors.As(err, &name) && name.IsNotFound {
 			refused++
 		}
-		if refused == len(v.cluster.servers) {
-			return &unavailable{err}
+		if refused == len(v.cluster.seeds) {
+			return &unavailableError{err}
 		}
 		if err := r.wait(ctx, err); err != nil {
 			return err
@@ -116,10 +120,11 @@ func (v *Volume) connect(ctx context.Context) error {
 	}
 }
 
-// closeTimeout bounds what Close still tells the cluster; without it the session ends by its lease.
+// closeTimeout limits the final requests of Close. If they fail, the session expires with its
+// lease.
 const closeTimeout = 5 * time.Second
 
-// Close reports what is left to report, ends the session and disconnects.
+// Close flushes pending creates and reports, ends the session and disconnects. It does not sync.
 func (v *Volume) Close() error {
 	ctx, cancel := context.WithTimeout(v.ctx, min(closeTimeout, v.cfg.Timeout))
 	err := v.endSession(ctx)
@@ -130,12 +135,12 @@ func (v *Volume) Close() error {
 	v.stop()
 	err = errors.Join(err, v.rpc.Close())
 	v.loops.Wait()
-	v.locals.close()
+	v.shortCircuit.close()
 	return err
 }
 
-// start runs fn on a goroutine that Close waits for. It is false when the volume is closed.
-func (v *Volume) start(fn func()) bool {
+// spawn runs fn in a goroutine that Close waits for. It returns false if the volume is closed.
+func (v *Volume) spawn(fn func()) bool {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	if v.closed {
@@ -145,88 +150,93 @@ func (v *Volume) start(fn func()) bool {
 	return true
 }
 
-// CallLeader sends one request to the metadata leader, whoever that is, and repeats it through elections and restarts.
+// CallLeader sends a request to the metadata leader, retrying across failover and restarts for up
+// to Config.Timeout. The leader may receive the request more than once.
 func CallLeader[Req, Resp any, PReq wire.Ptr[Req], PResp wire.Ptr[Resp]](ctx context.Context, v *Volume, m wire.Method[Req, Resp], req *Req) (*Resp, error) {
 	r := newRetry(v.cfg.Timeout)
-	return ask[Req, Resp, PReq, PResp](ctx, v, &r, m, req)
+	return callLeaderWith[Req, Resp, PReq, PResp](ctx, v, &r, m, req)
 }
 
-// ask is CallLeader for a caller that paces the attempts.
-func ask[Req, Resp any, PReq wire.Ptr[Req], PResp wire.Ptr[Resp]](ctx context.Context, v *Volume, r *retry, m wire.Method[Req, Resp], req *Req) (*Resp, error) {
+// callLeaderWith is CallLeader with retry state supplied by the caller.
+func callLeaderWith[Req, Resp any, PReq wire.Ptr[Req], PResp wire.Ptr[Resp]](ctx context.Context, v *Volume, r *retry, m wire.Method[Req, Resp], req *Req) (*Resp, error) {
 	for {
-		addr := v.cluster.ask()
-		once, cancel := attempt(r.next(ctx))
-		resp, err := rpc.Call[Req, Resp, PReq, PResp](once, v.rpc, addr, m, req)
+		addr := v.cluster.pickLeader()
+		attemptCtx, cancel := withAttemptTimeout(r.nextAttempt(ctx))
+		resp, err := rpc.Call[Req, Resp, PReq, PResp](attemptCtx, v.rpc, addr, m, req)
 		cancel()
 		if err == nil {
-			v.cluster.answered(addr)
+			v.cluster.setLeader(addr)
 			return resp, nil
 		}
-		if err := v.afterLeader(ctx, r, addr, err); err != nil {
+		if err := v.handleLeaderError(ctx, r, addr, err); err != nil {
 			return nil, err
 		}
 	}
 }
 
-// ended returns why nothing is to be tried again, whatever went wrong.
-func (v *Volume) ended(ctx context.Context) error {
+// checkCanceled returns an error if the volume is closed or ctx is done.
+func (v *Volume) checkCanceled(ctx context.Context) error {
 	if v.ctx.Err() != nil {
 		return ErrClosed
 	}
 	return ctx.Err()
 }
 
-// afterLeader decides what follows an attempt that failed: nil means another one.
-func (v *Volume) afterLeader(ctx context.Context, r *retry, addr string, err error) error {
-	if err := v.ended(ctx); err != nil {
+// handleLeaderError handles a failed request to the presumed leader. It follows a redirect or backs
+// off, and returns nil if the caller should retry.
+func (v *Volume) handleLeaderError(ctx context.Context, r *retry, addr string, err error) error {
+	if err := v.checkCanceled(ctx); err != nil {
 		return err
 	}
-	verdict := judge(err)
-	if verdict == final {
+	class := classifyError(err)
+	if class == classFinal {
 		return err
 	}
-	v.again(addr, err)
+	v.recordRetry(addr, err)
 	var s *wire.Status
-	if verdict == moved && errors.As(err, &s) && v.cluster.deposed(addr, s.Addr) {
-		return r.follow(ctx, err)
+	if class == classRedirect && errors.As(err, &s) && v.cluster.invalidateLeader(addr, s.Addr) {
+		return r.followRedirect(ctx, err)
 	}
-	if verdict != busy {
-		v.cluster.deposed(addr, "")
+	if class != classBusy {
+		v.cluster.invalidateLeader(addr, "")
 	}
 	return r.wait(ctx, err)
 }
 
-// Lookup asks for the attributes of the inode that req names. What is to stay when its last name goes is for Open.
+// Lookup resolves req.At and returns the inode's attributes. Use Open to keep an inode alive after
+// it is unlinked.
 func (v *Volume) Lookup(ctx context.Context, req *wire.LookupRequest) (r *wire.LookupReply, err error) {
-	b, err := v.begin(ctx, v.payer(ctx, &req.Cred, req.At), 0)
+	b, err := v.beginOp(ctx, v.accountFor(ctx, &req.Cred, req.At), 0)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { b.end(0, 0, err) }()
 	if v.cfg.Cached && !req.Open {
-		near := *req
-		near.Cached = true
-		once, cancel := attempt(ctx)
-		resp, err := rpc.Call(once, v.rpc, v.cluster.servers[0], wire.Lookup, &near)
+		cachedReq := *req
+		cachedReq.Cached = true
+		attemptCtx, cancel := withAttemptTimeout(ctx)
+		resp, err := rpc.Call(attemptCtx, v.rpc, v.cluster.seeds[0], wire.Lookup, &cachedReq)
 		cancel()
-		if err == nil || judge(err) == final {
+		if err == nil || classifyError(err) == classFinal {
 			return resp, err
 		}
 	}
 	return v.lookup(ctx, req)
 }
 
-// asks returns the session in which a question about a file is asked, once the file is as this client's programs know it.
-func (v *Volume) asks(session uint64, at command.At) uint64 {
+// prepareQuery commits the pending creates that a metadata read of at could observe, and returns
+// the session ID to send with it.
+func (v *Volume) prepareQuery(session uint64, at command.At) uint64 {
 	s := v.session.current.Load()
 	if s == nil {
 		return session
 	}
-	s.promises.await(at)
+	s.creates.flush(at)
 	return cmp.Or(session, s.id)
 }
 
-// Getattr returns an inode's attributes as they are now, also with Config.Cached: reading depends on the size.
+// Getattr returns an inode's attributes from the leader. It ignores Config.Cached, because reads
+// depend on the current size.
 func (v *Volume) Getattr(ctx context.Context, ino posix.Ino) (posix.Attr, error) {
 	r, err := v.lookup(ctx, &wire.LookupRequest{At: command.At{Dir: ino}})
 	if err != nil {
@@ -236,33 +246,33 @@ func (v *Volume) Getattr(ctx context.Context, ino posix.Ino) (posix.Attr, error)
 }
 
 func (v *Volume) lookup(ctx context.Context, req *wire.LookupRequest) (*wire.LookupReply, error) {
-	req.Session = v.asks(req.Session, req.At)
-	asked := posix.TimeOf(time.Now())
-	changes := v.leases.ask(req.At)
+	req.Session = v.prepareQuery(req.Session, req.At)
+	sentAt := posix.TimeOf(time.Now())
+	changes := v.leases.dirChanges(req.At)
 	r, err := CallLeader(ctx, v, wire.Lookup, req)
-	if err == nil && !v.lasts(ctx, &r.Attr, asked) {
+	if err == nil && !v.reconcileAttr(ctx, &r.Attr, sentAt) {
 		r, err = CallLeader(ctx, v, wire.Lookup, req)
 	}
 	if s := v.session.current.Load(); s != nil && err == nil {
-		s.reads.show(&r.Attr)
+		s.atimes.applyTo(&r.Attr)
 	}
 	if err == nil && req.At.Path == "" {
-		v.leases.hear(changes, &r.Attr)
+		v.leases.refreshDirAttr(changes, &r.Attr)
 	}
 	return r, err
 }
 
-// ReadDir returns a page of a directory.
+// ReadDir returns one page of directory entries.
 func (v *Volume) ReadDir(ctx context.Context, req *wire.ReadDirRequest) (r *wire.ReadDirReply, err error) {
-	b, err := v.begin(ctx, v.payer(ctx, &req.Cred, command.At{Dir: req.Dir}), 0)
+	b, err := v.beginOp(ctx, v.accountFor(ctx, &req.Cred, command.At{Dir: req.Dir}), 0)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { b.end(0, 0, err) }()
-	v.asks(req.Session, command.At{Dir: req.Dir})
-	asked := posix.TimeOf(time.Now())
+	v.prepareQuery(req.Session, command.At{Dir: req.Dir})
+	sentAt := posix.TimeOf(time.Now())
 	r, err = CallLeader(ctx, v, wire.ReadDir, req)
-	if err == nil && slices.ContainsFunc(r.Attrs, func(a posix.Attr) bool { return !v.lasts(ctx, &a, asked) }) {
+	if err == nil && slices.ContainsFunc(r.Attrs, func(a posix.Attr) bool { return !v.reconcileAttr(ctx, &a, sentAt) }) {
 		r, err = CallLeader(ctx, v, wire.ReadDir, req)
 	}
 	if err == nil && req.Attrs && (len(r.Attrs) != len(r.Entries) || len(r.AttrMs) != len(r.Entries)) {
@@ -271,36 +281,37 @@ func (v *Volume) ReadDir(ctx context.Context, req *wire.ReadDirRequest) (r *wire
 	return r, err
 }
 
-// lasts makes sure that a file which this client has written does not show one mtime before it is reported and another one
-// afterwards, which programs take for a change. a came with the answer to what was asked at the given time. False means that
-// it is outdated by now. So are the attributes of a directory in which files were promised.
-func (v *Volume) lasts(ctx context.Context, a *posix.Attr, asked posix.Time) bool {
+// reconcileAttr reconciles attributes from a request sent at sentAt with unreported local state. It
+// makes pending write reports keep the mtime in a, because applications would interpret a different
+// value as a modification. It returns false if a must be fetched again, because a report was in
+// flight or the directory had pending creates.
+func (v *Volume) reconcileAttr(ctx context.Context, a *posix.Attr, sentAt posix.Time) bool {
 	s := v.session.current.Load()
 	if s == nil {
 		return true
 	}
-	if a.Mode.IsDir() && s.promises.await(command.At{Dir: a.Ino}) {
+	if a.Mode.IsDir() && s.creates.flush(command.At{Dir: a.Ino}) {
 		return false
 	}
 	if !a.Writing || a.Mtime <= 0 {
 		return true
 	}
-	v.inodes.saw(a, asked)
-	return s.reports.saw(a, asked) || s.awaitReports(ctx) != nil
+	v.inodes.adoptMtime(a, sentAt)
+	return s.reports.adoptMtime(a, sentAt) || s.awaitReports(ctx) != nil
 }
 
-// Xattr returns an extended attribute, or the names of all when req has none.
+// Xattr returns the value of an extended attribute, or all attribute names if req.Name is empty.
 func (v *Volume) Xattr(ctx context.Context, req *wire.XattrRequest) (r *wire.XattrReply, err error) {
-	b, err := v.begin(ctx, v.payer(ctx, &req.Cred, req.At), 0)
+	b, err := v.beginOp(ctx, v.accountFor(ctx, &req.Cred, req.At), 0)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { b.end(0, 0, err) }()
-	req.Session = v.asks(req.Session, req.At)
+	req.Session = v.prepareQuery(req.Session, req.At)
 	return CallLeader(ctx, v, wire.Xattr, req)
 }
 
-// StatFS tells how full the file system is.
+// StatFS returns the capacity and utilization of the file system.
 func (v *Volume) StatFS(ctx context.Context) (*wire.StatFSReply, error) {
 	return CallLeader(ctx, v, wire.StatFS, &wire.Empty{})
 }

@@ -9,148 +9,151 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// account is what this client has done to a file since the metadata last heard of it. Most files are written by one client,
-// from their first byte on: then it knows all there is to tell, and the metadata need not ask the targets.
-type account struct {
+// writeState tracks this client's writes to a file since they were last reported to the metadata
+// leader. Most files have a single writer that starts at offset 0. That writer knows the exact size
+// and block count, so the leader does not have to query the targets.
+type writeState struct {
 	mu      sync.Mutex
-	version uint64 // the inode's, as last heard
-	reach   int64  // behind the last byte written since the file was opened
+	version uint64 // latest known inode version
+	maxEnd  int64  // highest end offset written since the file was opened
 
-	end    int64      // behind the last byte written and not reported
-	mtime  posix.Time // of the last write not reported, 0 = none
-	since  uint64     // version of the inode when the writes not reported began
-	doubt  bool       // it changed between them, so that end may lie behind a truncation by another client
-	blocks int64      // allocated and not reported
-	used   spans      // allocated sectors, as far as known
-	vague  bool       // allocation is not known
+	end           int64      // highest end offset of the unreported writes
+	mtime         posix.Time // time of the last unreported write; 0 if there is none
+	baseVersion   uint64     // inode version when the unreported writes began
+	raced         bool       // the version changed between writes, so end may predate a remote truncate
+	blocks        int64      // 512-byte blocks allocated but not yet reported
+	allocated     spans      // sectors known to be allocated
+	blocksUnknown bool       // the block count must come from the targets
 }
 
-// begin fills an account with what the file was like when it was opened.
-func (c *account) begin(f file, a *posix.Attr) {
+// init initializes the state from the file's attributes at open.
+func (c *writeState) init(f file, a *posix.Attr) {
 	sectors := a.Size/sector + min(a.Size%sector, 1)
 	c.version = a.Version
-	c.vague = f.layout.ChunkBytes%sector != 0 || a.Blocks != sectors*sector/512
-	c.used.add(0, sectors)
+	c.blocksUnknown = f.layout.ChunkBytes%sector != 0 || a.Blocks != sectors*sector/512
+	c.allocated.add(0, sectors)
 }
 
-// learn takes note of a newer version of the inode.
-func (c *account) learn(version uint64) {
+// observeVersion records an inode version if it is newer than the known one.
+func (c *writeState) observeVersion(version uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.version == 0 { // the file was written before it was made
-		c.since = version
+	if c.version == 0 { // written before its async create committed
+		c.baseVersion = version
 	}
 	c.version = max(c.version, version)
 }
 
-// known returns the version that a write which begins now has to give to wrote.
-func (c *account) known() uint64 {
+// currentVersion returns the version that a write starting now must pass to recordWrite.
+func (c *writeState) currentVersion() uint64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.version
 }
 
-// saw takes over the mtime that a lookup, asked for at the given time, has shown: the targets' clocks gave it.
-func (c *account) saw(mtime, asked posix.Time) {
+// adoptMtime replaces the unreported mtime with the one returned by a lookup sent at sentAt, which
+// came from the targets' clocks. It has no effect if the file was written since.
+func (c *writeState) adoptMtime(mtime, sentAt posix.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.mtime != 0 && c.mtime <= asked {
+	if c.mtime != 0 && c.mtime <= sentAt {
 		c.mtime = mtime
 	}
 }
 
-// written returns how far this client's writes may reach.
-func (c *account) written() int64 {
+// maxWritten returns an upper bound on the end offset of this client's writes.
+func (c *writeState) maxWritten() int64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.reach
+	return c.maxEnd
 }
 
-// wrote notes a write of n bytes at off, begun when the inode had the given version.
-func (c *account) wrote(off, n int64, version uint64) {
+// recordWrite records a write of n bytes at off that started at the given inode version.
+func (c *writeState) recordWrite(off, n int64, version uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.mtime == 0 {
-		c.since = version
-	} else if c.since != version {
-		c.doubt = true
-		c.since = max(c.since, version)
+		c.baseVersion = version
+	} else if c.baseVersion != version {
+		c.raced = true
+		c.baseVersion = max(c.baseVersion, version)
 	}
 	c.mtime = posix.TimeOf(time.Now())
 	c.end = max(c.end, off+n)
-	c.reach = max(c.reach, off+n)
-	if !c.vague {
-		c.blocks += c.used.add(off/sector, (off+n+sector-1)/sector) * (sector / 512)
-		c.vague = len(c.used) > maxSpans
+	c.maxEnd = max(c.maxEnd, off+n)
+	if !c.blocksUnknown {
+		c.blocks += c.allocated.add(off/sector, (off+n+sector-1)/sector) * (sector / 512)
+		c.blocksUnknown = len(c.allocated) > maxSpans
 	}
 }
 
-// reserved notes that the next write goes to off, where the metadata has made room for it. expected is where it would have
-// gone if nobody else had changed the file.
-func (c *account) reserved(version uint64, off, expected int64) {
+// recordReservation records that the leader reserved space for an append at off. expected is the
+// offset the append would have had if no other client had changed the file.
+func (c *writeState) recordReservation(version uint64, off, expected int64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if off != expected {
-		c.vague = true
-	} else if c.since == c.version {
-		c.since = version // the change was ours
+		c.blocksUnknown = true
+	} else if c.baseVersion == c.version {
+		c.baseVersion = version // this client caused the version change
 	}
 	c.version = max(c.version, version)
 }
 
-// cut notes that this client has set the file's size.
-func (c *account) cut(size int64, version uint64) {
+// recordTruncate records that this client set the file size.
+func (c *writeState) recordTruncate(size int64, version uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.version = max(c.version, version)
-	c.since = c.version
+	c.baseVersion = c.version
 	if size == 0 {
-		c.used, c.blocks, c.vague, c.doubt = nil, 0, false, false
-	} else if size < c.reach {
-		c.vague = true
+		c.allocated, c.blocks, c.blocksUnknown, c.raced = nil, 0, false, false
+	} else if size < c.maxEnd {
+		c.blocksUnknown = true
 	}
-	c.end, c.reach = min(c.end, size), min(c.reach, size)
+	c.end, c.maxEnd = min(c.end, size), min(c.maxEnd, size)
 }
 
-// freed notes that data was removed within the file, by a change begun when the inode had the given version.
-func (c *account) freed(version uint64) {
-	c.wrote(0, 0, version)
-	c.guess()
+// recordPunch records a hole punch that started at the given inode version.
+func (c *writeState) recordPunch(version uint64) {
+	c.recordWrite(0, 0, version)
+	c.invalidateBlocks()
 }
 
-// guess notes that it is not known what the file has allocated.
-func (c *account) guess() {
+// invalidateBlocks marks the block count as unknown.
+func (c *writeState) invalidateBlocks() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.vague = true
+	c.blocksUnknown = true
 }
 
-// take returns what is to be reported of the file, and forgets it.
-func (c *account) take(ino posix.Ino) command.Written {
+// take returns the unreported state and resets it.
+func (c *writeState) take(ino posix.Ino) command.Written {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	w := command.Written{Ino: ino, End: c.end, Mtime: c.mtime, Blocks: c.blocks, Version: c.since}
-	if c.mtime != 0 && (c.vague || c.doubt) {
+	w := command.Written{Ino: ino, End: c.end, Mtime: c.mtime, Blocks: c.blocks, Version: c.baseVersion}
+	if c.mtime != 0 && (c.blocksUnknown || c.raced) {
 		w.Blocks = -1
 	}
-	c.end, c.mtime, c.blocks, c.doubt = 0, 0, 0, false
+	c.end, c.mtime, c.blocks, c.raced = 0, 0, 0, false
 	return w
 }
 
-// restore takes back what could not be reported. The targets know better by now.
-func (c *account) restore(w command.Written) {
+// restore puts back the state from a failed report. It may be stale by now, so the next report
+// makes the leader query the targets.
+func (c *writeState) restore(w command.Written) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.end, c.mtime = max(c.end, w.End), max(c.mtime, w.Mtime)
-	c.doubt = c.mtime != 0
+	c.raced = c.mtime != 0
 }
 
-const maxSpans = 64 // a file with more written pieces is left to the targets to measure
+const maxSpans = 64 // more fragmented files get their block count from the targets
 
-// spans is a set of sectors as ranges [lo, hi), in order and apart.
+// spans is a set of sectors, stored as sorted, non-adjacent ranges [lo, hi).
 type spans [][2]int64
 
-// add adds a range and returns how many sectors are new.
+// add inserts [lo, hi) and returns the number of sectors that were not already in the set.
 func (s *spans) add(lo, hi int64) int64 {
 	if lo >= hi {
 		return 0

@@ -10,8 +10,8 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// TestSpansCountLikeABitmap compares the set of ranges with a plain array of sectors.
-func TestSpansCountLikeABitmap(t *testing.T) {
+// TestSpansMatchBitmap compares the set of ranges with a plain array of sectors.
+func TestSpansMatchBitmap(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var s spans
 		var used [200]bool
@@ -37,55 +37,55 @@ func TestSpansCountLikeABitmap(t *testing.T) {
 	})
 }
 
-func TestAccount(t *testing.T) {
+func TestWriteState(t *testing.T) {
 	const ino = 5
 	f := file{ino: ino, layout: placement.Layout{ChunkBytes: 1 << 20, Replicas: 1}}
 	fresh := posix.Attr{Ino: ino, Version: 10}
 	tests := []struct {
 		name string
 		attr posix.Attr
-		do   func(*account)
+		do   func(*writeState)
 		want command.Written // Mtime is not compared
 	}{
-		{"nothing written", fresh, func(*account) {}, command.Written{}},
-		{"one write", fresh, func(c *account) { c.wrote(0, 5, c.known()) }, command.Written{End: 5, Blocks: 8, Version: 10}},
-		{"sectors shared by writes count once", fresh, func(c *account) {
-			c.wrote(0, 100, c.known())
-			c.wrote(100, 5000, c.known())
+		{"nothing written", fresh, func(*writeState) {}, command.Written{}},
+		{"one write", fresh, func(c *writeState) { c.recordWrite(0, 5, c.currentVersion()) }, command.Written{End: 5, Blocks: 8, Version: 10}},
+		{"sectors shared by writes count once", fresh, func(c *writeState) {
+			c.recordWrite(0, 100, c.currentVersion())
+			c.recordWrite(100, 5000, c.currentVersion())
 		}, command.Written{End: 5100, Blocks: 16, Version: 10}},
-		{"a full file overwritten", posix.Attr{Version: 3, Size: 8192, Blocks: 16}, func(c *account) {
-			c.wrote(4096, 4096, c.known())
+		{"a full file overwritten", posix.Attr{Version: 3, Size: 8192, Blocks: 16}, func(c *writeState) {
+			c.recordWrite(4096, 4096, c.currentVersion())
 		}, command.Written{End: 8192, Version: 3}},
-		{"a file with holes", posix.Attr{Version: 3, Size: 8192, Blocks: 8}, func(c *account) {
-			c.wrote(4096, 10, c.known())
+		{"a file with holes", posix.Attr{Version: 3, Size: 8192, Blocks: 8}, func(c *writeState) {
+			c.recordWrite(4096, 10, c.currentVersion())
 		}, command.Written{End: 4106, Blocks: -1, Version: 3}},
-		{"changed by others between writes", fresh, func(c *account) {
-			c.wrote(0, 9000, c.known())
-			c.learn(12)
-			c.wrote(0, 10, c.known())
+		{"modified by another client between writes", fresh, func(c *writeState) {
+			c.recordWrite(0, 9000, c.currentVersion())
+			c.observeVersion(12)
+			c.recordWrite(0, 10, c.currentVersion())
 		}, command.Written{End: 9000, Blocks: -1, Version: 12}},
-		{"cut by ourselves", fresh, func(c *account) {
-			c.wrote(0, 9000, c.known())
-			c.cut(0, 12)
-			c.wrote(0, 10, c.known())
+		{"truncated by this client", fresh, func(c *writeState) {
+			c.recordWrite(0, 9000, c.currentVersion())
+			c.recordTruncate(0, 12)
+			c.recordWrite(0, 10, c.currentVersion())
 		}, command.Written{End: 10, Blocks: 8, Version: 12}},
-		{"appended alone", fresh, func(c *account) {
-			c.reserved(11, 0, 0)
-			c.wrote(0, 10, c.known())
-			c.reserved(12, 10, 10)
-			c.wrote(10, 10, c.known())
+		{"single appender", fresh, func(c *writeState) {
+			c.recordReservation(11, 0, 0)
+			c.recordWrite(0, 10, c.currentVersion())
+			c.recordReservation(12, 10, 10)
+			c.recordWrite(10, 10, c.currentVersion())
 		}, command.Written{End: 20, Blocks: 8, Version: 12}},
-		{"appended by others too", fresh, func(c *account) {
-			c.reserved(11, 0, 0)
-			c.wrote(0, 10, c.known())
-			c.reserved(15, 30, 10)
-			c.wrote(30, 10, c.known())
+		{"concurrent appenders", fresh, func(c *writeState) {
+			c.recordReservation(11, 0, 0)
+			c.recordWrite(0, 10, c.currentVersion())
+			c.recordReservation(15, 30, 10)
+			c.recordWrite(30, 10, c.currentVersion())
 		}, command.Written{End: 40, Blocks: -1, Version: 15}},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			var c account
-			c.begin(f, &tt.attr)
+			var c writeState
+			c.init(f, &tt.attr)
 			tt.do(&c)
 			got := c.take(ino)
 			if wrote := got.Mtime != 0; wrote != (tt.want.End > 0) {

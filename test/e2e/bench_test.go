@@ -152,7 +152,7 @@ func TestBenchLosesANode(t *testing.T) {
 	defer func() { _ = cmd.Process.Kill() }()
 	wait(t, "the benchmark's directory", func() bool { return c.Run("ls", "/") != "" })
 	c.Kill(dead)
-	if err := cmd.Wait(); cmd.ProcessState.ExitCode() != 1 || out.Len() > 0 || !strings.Contains(errs.String(), fmt.Sprintf("node%d does not answer", dead)) {
+	if err := cmd.Wait(); cmd.ProcessState.ExitCode() != 1 || out.Len() > 0 || !strings.Contains(errs.String(), fmt.Sprintf("node%d is unreachable", dead)) {
 		t.Errorf("%v, printed %q and\n%s", err, &out, &errs)
 	}
 	wait(t, "the node to be down", func() bool { return strings.Contains(c.Status(), " down ") })
