@@ -16,8 +16,8 @@ import (
 	"golang.org/x/term"
 )
 
-// answer is what Prometheus' API says to a query.
-type answer struct {
+// queryResponse is a response from the Prometheus query API.
+type queryResponse struct {
 	Error    string   `json:"error"`
 	Warnings []string `json:"warnings"`
 	Data     struct {
@@ -28,7 +28,7 @@ type answer struct {
 	series []series
 }
 
-// series is a time series, or with one sample in Value its newest.
+// series is one element of a query result. Instant vectors set Value; range vectors set Values.
 type series struct {
 	Labels    map[string]string `json:"metric"`
 	Value     *sample           `json:"value"`
@@ -38,17 +38,17 @@ type series struct {
 
 // sample is [time, "value"] in JSON.
 type sample struct {
-	at    float64 // seconds since 1970
+	at    float64 // Unix time in seconds
 	value string
 }
 
 func (s *sample) UnmarshalJSON(b []byte) error { return json.Unmarshal(b, &[]any{&s.at, &s.value}) }
 
-func parseAnswer(body []byte) (*answer, error) {
-	a := new(answer)
+func parseQueryResponse(body []byte) (*queryResponse, error) {
+	a := new(queryResponse)
 	err := json.Unmarshal(body, a)
 	if err != nil {
-		return nil, fmt.Errorf("answer of the metrics store: %w", err)
+		return nil, fmt.Errorf("decode query response: %w", err)
 	}
 	switch a.Data.Type {
 	case "vector", "matrix":
@@ -57,15 +57,15 @@ func parseAnswer(body []byte) (*answer, error) {
 		a.series = []series{{Value: new(sample)}}
 		err = json.Unmarshal(a.Data.Result, a.series[0].Value)
 	default:
-		err = fmt.Errorf("result of type %q", a.Data.Type)
+		err = fmt.Errorf("unsupported result type %q", a.Data.Type)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("answer of the metrics store: %w", err)
+		return nil, fmt.Errorf("decode query response: %w", err)
 	}
 	return a, nil
 }
 
-// name writes a series as PromQL does.
+// name formats the series as a PromQL selector.
 func (s *series) name() string {
 	var labels []string
 	for _, k := range slices.Sorted(maps.Keys(s.Labels)) {
@@ -79,16 +79,16 @@ func (s *series) name() string {
 	return s.Labels["__name__"] + "{" + strings.Join(labels, ", ") + "}"
 }
 
-// table prints the newest samples, with a column for each label that any of them has.
-func (v *query) table(a *answer) error {
+// printTable prints an instant query result with one column per label.
+func (v *queryCmd) printTable(a *queryResponse) error {
 	keys := map[string]bool{}
 	for _, s := range a.series {
 		for k := range s.Labels {
 			keys[k] = true
 		}
 	}
-	columns := slices.Sorted(maps.Keys(keys)) // __name__ sorts before what begins with a small letter
-	t := table{right: strings.Repeat("-", len(columns)) + "r"}
+	columns := slices.Sorted(maps.Keys(keys)) // __name__ sorts before lower-case labels
+	t := table{align: strings.Repeat("-", len(columns)) + "r"}
 	if len(columns) > 0 {
 		t.add(append(slices.Clone(columns), "value")...)
 	}
@@ -97,7 +97,7 @@ func (v *query) table(a *answer) error {
 		for _, k := range columns {
 			row = append(row, s.Labels[k])
 		}
-		t.add(append(row, s.text())...)
+		t.add(append(row, s.formatValues())...)
 	}
 	if len(a.series) == 0 {
 		fmt.Fprintln(v.errs, "benchfs: no series match")
@@ -105,7 +105,7 @@ func (v *query) table(a *answer) error {
 	return t.print(v.out)
 }
 
-func (s *series) text() string {
+func (s *series) formatValues() string {
 	switch {
 	case s.Value != nil:
 		return s.Value.value
@@ -119,21 +119,21 @@ func (s *series) text() string {
 	return strings.Join(all, " ")
 }
 
-// grid is the points in time of a plot.
-type grid struct {
+// timeAxis describes the evenly spaced timestamps of a plot.
+type timeAxis struct {
 	start  time.Time
 	step   time.Duration
 	points int
 }
 
-// maxPlots is how many series a plot shows; more could not be told apart.
-const maxPlots = 12
+// maxPlotSeries limits a plot to the number of distinguishable colors.
+const maxPlotSeries = 12
 
-func (v *query) plot(a *answer, promql string, g grid) error {
+func (v *queryCmd) printPlot(a *queryResponse, promql string, g timeAxis) error {
 	var lines [][]float64
 	var names []string
-	for _, s := range a.series[:min(len(a.series), maxPlots)] {
-		lines = append(lines, s.line(g))
+	for _, s := range a.series[:min(len(a.series), maxPlotSeries)] {
+		lines = append(lines, s.alignSamples(g))
 		names = append(names, s.name())
 	}
 	if len(lines) == 0 {
@@ -141,10 +141,10 @@ func (v *query) plot(a *answer, promql string, g grid) error {
 		return nil
 	}
 	if n := len(a.series) - len(lines); n > 0 {
-		fmt.Fprintf(v.errs, "benchfs: %d more series are not shown, --json has them\n", n)
+		fmt.Fprintf(v.errs, "benchfs: %d series omitted; use --json to see all\n", n)
 	}
 	options := []asciigraph.Option{
-		asciigraph.Height(12), asciigraph.Width(v.width() - 16), asciigraph.Caption(promql),
+		asciigraph.Height(12), asciigraph.Width(v.terminalWidth() - 16), asciigraph.Caption(promql),
 		asciigraph.XAxisRange(float64(g.start.Unix()), float64(g.start.Add(time.Duration(g.points-1)*g.step).Unix())),
 		asciigraph.XAxisValueFormatter(func(x float64) string { return time.Unix(int64(x), 0).Format("15:04:05") }),
 		asciigraph.SeriesLegends(names...),
@@ -154,22 +154,22 @@ func (v *query) plot(a *answer, promql string, g grid) error {
 	}
 	plot := asciigraph.PlotMany(lines, options...)
 	if !isTerminal(v.out) {
-		plot = escapes.ReplaceAllString(plot, "") // legends have some even without colours
+		plot = colorEscapes.ReplaceAllString(plot, "") // legends contain escapes even without colors
 	}
 	_, err := fmt.Fprintln(v.out, plot)
 	return err
 }
 
-// escapes are what gives a terminal colours.
-var escapes = regexp.MustCompile("\x1b\\[[0-9;]*m")
+// colorEscapes matches ANSI color sequences.
+var colorEscapes = regexp.MustCompile("\x1b\\[[0-9;]*m")
 
 var colors = []asciigraph.AnsiColor{
 	asciigraph.Green, asciigraph.Blue, asciigraph.Red, asciigraph.Yellow, asciigraph.Cyan, asciigraph.Magenta,
 	asciigraph.Orange, asciigraph.White, asciigraph.Pink, asciigraph.Olive, asciigraph.Teal, asciigraph.Gray,
 }
 
-// width returns the terminal's, or the usual one.
-func (v *query) width() int {
+// terminalWidth returns the output width in columns, defaulting to 80.
+func (v *queryCmd) terminalWidth() int {
 	if f, ok := v.out.(*os.File); ok {
 		if w, _, err := term.GetSize(int(f.Fd())); err == nil && w > 40 {
 			return w
@@ -178,8 +178,8 @@ func (v *query) width() int {
 	return 80
 }
 
-// line puts the samples on the grid. Where the series has none there is a gap.
-func (s *series) line(g grid) []float64 {
+// alignSamples returns one value per timestamp of g, with NaN for missing samples.
+func (s *series) alignSamples(g timeAxis) []float64 {
 	line := make([]float64, g.points)
 	for i := range line {
 		line[i] = math.NaN()

@@ -22,29 +22,29 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/tracing"
 )
 
-// app is what verbs work with: the streams, the flags they share and the cluster.
+// app holds the state shared by all commands: streams, global flags and the cluster connection.
 type app struct {
-	in        io.Reader
-	out, errs io.Writer
-	umask     fs.FileMode
-	servers   []string      // nil means BENCHFS_SERVER or this machine
-	wait      time.Duration // for a cluster that does not answer, or that nobody leads
-	json      bool
+	in             io.Reader
+	out, errs      io.Writer
+	umask          fs.FileMode
+	servers        []string      // nil means $BENCHFS_SERVER or localhost
+	clusterTimeout time.Duration // --timeout: bounds the wait for a connection and a leader
+	json           bool
 
-	answers *bufio.Reader // in, once a question was asked
-	tracer  trace.Tracer  // nil unless the environment names a collector
-	cluster *client.FS    // nil until a verb needs it
-	files   filesync.FS
+	promptInput *bufio.Reader // buffers in; created by the first prompt
+	tracer      trace.Tracer  // nil unless tracing is configured
+	cluster     *client.FS    // connected on first use
+	files       filesync.FS
 
-	mu   sync.Mutex
-	code int  // the worst of what was reported
-	bar  bool // a progress bar stands on the last line of errs
+	mu            sync.Mutex
+	code          int  // highest exit code reported so far
+	progressShown bool // a progress line is visible on errs
 }
 
-// execute parses args and runs the verb they name.
+// execute parses args and runs the selected command.
 func (a *app) execute(ctx context.Context, args []string) error {
 	root := rootCommand(a)
-	root.SetArgs(longFlags(root, args))
+	root.SetArgs(normalizeFindFlags(root, args))
 	root.SetIn(a.in)
 	root.SetOut(a.out)
 	root.SetErr(a.errs)
@@ -65,12 +65,12 @@ func (a *app) execute(ctx context.Context, args []string) error {
 		}
 	}
 	if err != nil && (!started || errors.As(err, new(usageError))) {
-		return usageError{hinted{err, "Try '" + cmd.CommandPath() + " --help' for more information."}}
+		return usageError{hintedError{err, "Try '" + cmd.CommandPath() + " --help' for more information."}}
 	}
 	return err
 }
 
-// onStart has f called when the command line is understood and a verb of root begins.
+// onStart arranges for f to be called after argument validation, just before any command runs.
 func onStart(root *cobra.Command, f func()) {
 	if run := root.RunE; run != nil {
 		root.RunE = func(cmd *cobra.Command, args []string) error {
@@ -83,35 +83,36 @@ func onStart(root *cobra.Command, f func()) {
 	}
 }
 
-// report tells the user what went wrong, and lets the verb go on. Interruptions are told once.
+// report prints err and updates the exit code without aborting the command. Cancellation is printed
+// at most once. It is safe for concurrent use.
 func (a *app) report(err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	interrupted := errors.Is(err, context.Canceled)
 	if !interrupted || a.code == 0 {
 		clear := ""
-		if a.bar {
+		if a.progressShown {
 			clear = "\r\x1b[K"
 		}
-		fmt.Fprintf(a.errs, "%sbenchfs: %s\n", clear, explain(err))
+		fmt.Fprintf(a.errs, "%sbenchfs: %s\n", clear, formatError(err))
 	}
 	a.code = max(a.code, exitCode(err))
 }
 
-// onFiles returns a verb that works with the cluster's files.
-func (a *app) onFiles(verb func(ctx context.Context, args []string) error) func(*cobra.Command, []string) error {
+// withFS wraps a command so that a.files is connected before it runs.
+func (a *app) withFS(run func(ctx context.Context, args []string) error) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, args []string) error {
-		if _, err := a.remote(cmd.Context()); err != nil {
+		if _, err := a.remoteFS(cmd.Context()); err != nil {
 			return err
 		}
-		return verb(cmd.Context(), args)
+		return run(cmd.Context(), args)
 	}
 }
 
-// remote returns the cluster's files.
-func (a *app) remote(ctx context.Context) (filesync.FS, error) {
+// remoteFS returns the cluster's file system, connecting on first use.
+func (a *app) remoteFS(ctx context.Context) (filesync.FS, error) {
 	if a.files == nil {
-		c, err := a.led(ctx)
+		c, err := a.dialLeader(ctx)
 		if err != nil {
 			return nil, err
 		}
@@ -120,7 +121,7 @@ func (a *app) remote(ctx context.Context) (filesync.FS, error) {
 	return a.files, nil
 }
 
-// dial connects to the cluster once.
+// dial returns the shared cluster connection, connecting on first use.
 func (a *app) dial(ctx context.Context) (*client.FS, error) {
 	if a.cluster != nil {
 		return a.cluster, nil
@@ -130,12 +131,12 @@ func (a *app) dial(ctx context.Context) (*client.FS, error) {
 	return c, err
 }
 
-// led connects to the cluster once, and waits for as long as the user wants until somebody leads it.
-func (a *app) led(ctx context.Context) (*client.FS, error) {
-	for deadline := time.Now().Add(a.wait); ; {
+// dialLeader is like dial, but waits up to --timeout for the cluster to have a leader.
+func (a *app) dialLeader(ctx context.Context) (*client.FS, error) {
+	for deadline := time.Now().Add(a.clusterTimeout); ; {
 		s, err := a.status(ctx)
 		if err == nil && s.Leader == "" {
-			err = hinted{leaderless(s), "It has one when most of its voters reach each other. If they are lost for good, 'benchfs cluster recover' goes on without them."}
+			err = hintedError{checkLeader(s), "Electing a leader requires a quorum of voters. If quorum is permanently lost, see 'benchfs cluster recover --help'."}
 		}
 		if err == nil || a.cluster == nil || ctx.Err() != nil || time.Now().After(deadline) {
 			return a.cluster, err
@@ -143,31 +144,31 @@ func (a *app) led(ctx context.Context) (*client.FS, error) {
 	}
 }
 
-// connect connects to any cluster. The caller closes the connection.
+// connect opens a new connection to servers. The caller must close it.
 func (a *app) connect(ctx context.Context, servers []string) (*client.FS, error) {
-	limit, cancel := context.WithTimeout(ctx, a.wait)
+	timeoutCtx, cancel := context.WithTimeout(ctx, a.clusterTimeout)
 	defer cancel()
-	c, err := client.Dial(limit, client.Config{Servers: servers, Umask: new(posix.Mode), Tracer: a.tracer})
+	c, err := client.Dial(timeoutCtx, client.Config{Servers: servers, Umask: new(posix.Mode), Tracer: a.tracer})
 	switch {
-	case limit.Err() != nil && ctx.Err() == nil && err != nil:
-		err = hinted{fmt.Errorf("no node of the cluster has answered in %v", a.wait), "--server or BENCHFS_SERVER names nodes, and --timeout how long to wait."}
+	case timeoutCtx.Err() != nil && ctx.Err() == nil && err != nil:
+		err = hintedError{fmt.Errorf("no node responded within %v", a.clusterTimeout), "Check --server or BENCHFS_SERVER, or increase --timeout."}
 	case errors.Is(err, client.ErrAddress):
 		err = usageError{err}
 	case errors.Is(err, client.ErrUntrusted):
-		err = hinted{err, "BENCHFS_TLS_CERT, BENCHFS_TLS_KEY and BENCHFS_TLS_CA, or BENCHFS_SECRET_FILE, say who you are; see 'benchfs tls --help'."}
+		err = hintedError{err, "Provide credentials in BENCHFS_TLS_CERT, BENCHFS_TLS_KEY and BENCHFS_TLS_CA, or in BENCHFS_SECRET_FILE. See 'benchfs tls --help'."}
 	case errors.Is(err, syscall.ECONNREFUSED):
-		err = hinted{err, "Is a cluster running? 'benchfs up' starts one, and --server names another."}
+		err = hintedError{err, "Is a cluster running? Start one with 'benchfs up', or specify its address with --server."}
 	}
 	return c, err
 }
 
-// jsonFlag gives a verb that lists the flag --json.
-func (a *app) jsonFlag(cmd *cobra.Command) {
-	cmd.Flags().BoolVar(&a.json, "json", false, "print JSON")
+// addJSONFlag adds --json to cmd.
+func (a *app) addJSONFlag(cmd *cobra.Command) {
+	cmd.Flags().BoolVar(&a.json, "json", false, "print output as JSON")
 }
 
-// longFlags lets flags of find be written with one dash, as in "find / -name x".
-func longFlags(root *cobra.Command, args []string) []string {
+// normalizeFindFlags rewrites find's single-dash flags, as in "find / -name x", to long flags.
+func normalizeFindFlags(root *cobra.Command, args []string) []string {
 	cmd, _, err := root.Find(args)
 	if err != nil || cmd.Name() != "find" {
 		return args
@@ -192,7 +193,7 @@ func longFlags(root *cobra.Command, args []string) []string {
 	return long
 }
 
-// processUmask returns the umask. The process has no other thread yet that could make files meanwhile.
+// processUmask returns the umask. Reading it clears it briefly, so call it only at startup.
 func processUmask() fs.FileMode {
 	mask := syscall.Umask(0)
 	syscall.Umask(mask)

@@ -15,17 +15,17 @@ import (
 	"github.com/benchfs/benchfs/internal/localcluster"
 )
 
-// await returns when every node serves and is up in the others' eyes. Otherwise it says which node is at
-// fault, and what that node's log says last. Nodes that ran before may have been removed from the cluster since.
-func (v *up) await(ctx context.Context, c *localcluster.Cluster, started []*localcluster.Node) error {
-	limit, cancel := context.WithTimeout(ctx, v.timeout)
+// waitReady waits until all nodes are ready and marked up, ignoring already running nodes that have
+// been removed from the cluster. On failure, the error includes the end of the failed node's log.
+func (v *upCmd) waitReady(ctx context.Context, c *localcluster.Cluster, started []*localcluster.Node) error {
+	timeoutCtx, cancel := context.WithTimeout(ctx, v.timeout)
 	defer cancel()
-	files := c.Nodes[0].Config.Network.Trust() // a node may do what a client may
+	files := c.Nodes[0].Config.Network.Trust() // node credentials also grant client access
 	t, err := auth.Open(files)
 	if err != nil {
 		return err
 	}
-	w := watcher{cluster: c, started: started, trust: t, files: files, http: httpClient(t, 5*time.Second)}
+	w := readinessChecker{cluster: c, started: started, credentials: t, files: files, http: httpClient(t, 5*time.Second)}
 	defer w.close()
 	if isTerminal(v.errs) {
 		defer fmt.Fprint(v.errs, "\r\x1b[K")
@@ -33,57 +33,58 @@ func (v *up) await(ctx context.Context, c *localcluster.Cluster, started []*loca
 	tick := time.NewTicker(25 * time.Millisecond)
 	defer tick.Stop()
 	for {
-		late, err := w.late(limit)
+		unready, err := w.findUnready(timeoutCtx)
 		if err == nil {
 			return nil
 		}
 		if isTerminal(v.errs) {
-			fmt.Fprintf(v.errs, "\r\x1b[Kstarting %s, waiting for %s ", count(len(c.Nodes), "node", "nodes"), late.ID())
+			fmt.Fprintf(v.errs, "\r\x1b[Kstarting %s, waiting for %s ", pluralize(len(c.Nodes), "node", "nodes"), unready.ID())
 		}
-		if err != errEnded {
+		if err != errDaemonExited {
 			select {
 			case <-tick.C:
 				continue
-			case <-limit.Done():
+			case <-timeoutCtx.Done():
 			}
 		}
 		if ctx.Err() != nil {
 			return ctx.Err()
 		}
-		return fmt.Errorf("%s did not start: %w\nThe last lines of %s:\n%s", late.ID(), err, late.LogFile(), late.LogTail(10))
+		return fmt.Errorf("%s did not start: %w\nLast lines of %s:\n%s", unready.ID(), err, unready.LogFile(), unready.LogTail(10))
 	}
 }
 
-var errEnded = errors.New("the daemon has ended")
+var errDaemonExited = errors.New("daemon exited")
 
-// watcher looks how far the nodes of a cluster are.
-type watcher struct {
-	cluster *localcluster.Cluster
-	started []*localcluster.Node // the others ran before
-	trust   *auth.Trust
-	files   auth.Files
-	http    *http.Client
-	client  *client.FS // nil until it is needed
+// readinessChecker probes the nodes of a local cluster during startup.
+type readinessChecker struct {
+	cluster     *localcluster.Cluster
+	started     []*localcluster.Node // started by this command
+	credentials *auth.Trust
+	files       auth.Files
+	http        *http.Client
+	client      *client.FS // connected on first use
 }
 
-func (w *watcher) close() {
+func (w *readinessChecker) close() {
 	w.http.CloseIdleConnections()
 	if w.client != nil {
-		_ = w.client.Close() // it has only asked
+		_ = w.client.Close() // nothing to flush
 	}
 }
 
-// late returns a node that is not ready yet, and why: one that has ended before all others, who may be waiting for it.
-func (w *watcher) late(ctx context.Context) (*localcluster.Node, error) {
+// findUnready returns a node that is not ready and the reason. Exited nodes take precedence, since
+// the others may be waiting for them.
+func (w *readinessChecker) findUnready(ctx context.Context) (*localcluster.Node, error) {
 	for _, n := range w.cluster.Nodes {
 		if !n.Running() {
-			return n, errEnded
+			return n, errDaemonExited
 		}
 	}
 	var members []*localcluster.Node
 	for _, n := range w.cluster.Nodes {
-		err := w.serves(ctx, n)
-		if err != nil && w.removed(ctx, n) {
+		err := w.probeReady(ctx, n)
+		if err != nil && w.isRemoved(ctx, n) {
 			continue
 		}
 		if err != nil {
@@ -105,23 +106,24 @@ func (w *watcher) late(ctx context.Context) (*localcluster.Node, error) {
 	}
 	for _, n := range members {
 		if s := states[n.ID()]; s != "up" {
-			return n, fmt.Errorf("the cluster has it as %q", s)
+			return n, fmt.Errorf("node state is %q", s)
 		}
 	}
-	// Until then the death of one node could stop all changes.
+	// With fewer voters, a single failure could cause loss of quorum.
 	if votes < min(len(status.Nodes), 3) {
-		return first, fmt.Errorf("only %d nodes have a vote in the cluster", votes)
+		return first, fmt.Errorf("only %d nodes are Raft voters", votes)
 	}
 	return nil, nil
 }
 
-// serves returns nil when a node is ready. Its metrics store may still read its journal, or wait for room on the disk.
-func (w *watcher) serves(ctx context.Context, n *localcluster.Node) error {
-	return w.get(ctx, w.trust.URL(n.Config.Metrics.HTTPAddr)+"/readyz")
+// probeReady checks a node's /readyz. The metrics store of a ready node may still be replaying its
+// WAL or waiting for disk space.
+func (w *readinessChecker) probeReady(ctx context.Context, n *localcluster.Node) error {
+	return w.get(ctx, w.credentials.URL(n.Config.Metrics.HTTPAddr)+"/readyz")
 }
 
-// removed reports whether a node that ran before is no member of the cluster any more.
-func (w *watcher) removed(ctx context.Context, n *localcluster.Node) bool {
+// isRemoved reports whether n was already running and is no longer a cluster member.
+func (w *readinessChecker) isRemoved(ctx context.Context, n *localcluster.Node) bool {
 	if slices.Contains(w.started, n) {
 		return false
 	}
@@ -129,7 +131,7 @@ func (w *watcher) removed(ctx context.Context, n *localcluster.Node) bool {
 	return err == nil && !slices.ContainsFunc(status.Nodes, func(s admin.Node) bool { return s.ID == n.ID() })
 }
 
-func (w *watcher) status(ctx context.Context) (*admin.Status, error) {
+func (w *readinessChecker) status(ctx context.Context) (*admin.Status, error) {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
 	if w.client == nil {
@@ -145,7 +147,7 @@ func (w *watcher) status(ctx context.Context) (*admin.Status, error) {
 	return admin.New(w.client).Status(ctx)
 }
 
-func (w *watcher) get(ctx context.Context, url string) error {
+func (w *readinessChecker) get(ctx context.Context, url string) error {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
 		return err

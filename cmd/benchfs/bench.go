@@ -17,81 +17,83 @@ import (
 // benchmark holds the flags that all benchmarks share.
 type benchmark struct {
 	*app
-	config   bench.Config
-	disk     string // directory on the disk that is the limit
-	noLimits bool
-	limit    string // size of the file there
-	results  string // directory that keeps the report
-	page     string // file for the report as a page
+	config      bench.Config
+	disk        string // directory for the disk baseline
+	noBaselines bool
+	diskSize    string // file size for the disk baseline
+	results     string // directory for saved reports
+	htmlFile    string // path of the HTML report
 }
 
 func benchCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "bench",
-		Short: "Measure a cluster, or any directory, beside the machine's own limits",
-		Long: `bench measures a cluster through the client library, or with --target any directory, and prints each
-figure beside what the machine itself reached in the same run. Every byte that is read is verified. A run in
-which data differs, a client fails or a node falls over ends with exit code 1 and prints no figure.`,
+		Short: "Benchmark a cluster or any directory",
+		Long: `Benchmark a cluster through the client library, or any directory with --target.
+Results are shown next to hardware baselines measured in the same run.
+
+All reads are verified. If verification fails, or a client or node crashes, the
+benchmark exits with status 1 and prints no results.`,
 		Args: cobra.NoArgs,
-		RunE: func(*cobra.Command, []string) error { return usagef("say what to measure") },
+		RunE: func(*cobra.Command, []string) error { return usagef("missing subcommand") },
 	}
 	cmd.AddCommand(benchLimitsCommand(a), benchIOCommand(a), benchMDCommand(a), benchSmallCommand(a), benchRPCCommand(a),
 		benchSuiteCommand(a), benchReportCommand(a), benchCompareCommand(a), benchMatrixCommand(a), benchWorkerCommand(a))
 	return cmd
 }
 
-// benchWorkerCommand is how the benchmarks start their clients.
+// benchWorkerCommand is the entry point of the client processes that benchmarks spawn.
 func benchWorkerCommand(a *app) *cobra.Command {
 	return &cobra.Command{
 		Use:    "worker",
-		Short:  "Be a client of a benchmark",
+		Short:  "Run a benchmark client process",
 		Hidden: true,
 		Args:   cobra.NoArgs,
 		RunE:   func(cmd *cobra.Command, _ []string) error { return bench.Work(cmd.Context(), a.in, os.Stdout) },
 	}
 }
 
-func (v *benchmark) flags(f *pflag.FlagSet) {
+func (v *benchmark) addFlags(f *pflag.FlagSet) {
 	c := &v.config
-	v.commonFlags(f)
-	f.StringVar(&c.Place.Dir, "target", "", "measure this directory, which may be a mount, and not the cluster")
-	f.IntVar(&c.Clients, "clients", 2, "processes that work at the same time")
-	f.IntVar(&c.Stride, "stride", 1, "each client reads what the one so many further has made, as with IOR's -Q and mdtest's -N")
-	f.StringArrayVar(&c.Launchers, "launch", nil, "start clients behind this command, such as 'ssh node1'; more than one take turns")
-	f.StringVar(&c.Dir, "dir", "", "directory in the cluster or target for the benchmark's files (default a new one)")
-	f.BoolVar(&c.Keep, "keep", false, "leave the files there")
-	f.Uint64Var(&c.Seed, "seed", 0, "of the data that is written (default a new one)")
-	f.BoolVar(&c.OnlyFiles, "drop-files-only", false, "with --target, drop the kernel's caches of the benchmark's files only, and not all as root")
+	v.addCommonFlags(f)
+	f.StringVar(&c.Place.Dir, "target", "", "benchmark the local or mounted `DIR` instead of the cluster")
+	f.IntVar(&c.Clients, "clients", 2, "number of concurrent client processes")
+	f.IntVar(&c.Stride, "stride", 1, "client i reads the files of client i+`N`, like IOR -Q and mdtest -N")
+	f.StringArrayVar(&c.Launchers, "launch", nil, "start clients through `COMMAND`, such as 'ssh node1' (repeatable, used round-robin)")
+	f.StringVar(&c.Dir, "dir", "", "working `DIR` within the cluster or target (default: a new directory)")
+	f.BoolVar(&c.Keep, "keep", false, "do not delete the test files")
+	f.Uint64Var(&c.Seed, "seed", 0, "seed for the generated data (default: random)")
+	f.BoolVar(&c.OnlyFiles, "drop-files-only", false, "with --target, evict only the test files from the page cache, even as root")
 }
 
-// commonFlags are those that every benchmark has.
-func (v *benchmark) commonFlags(f *pflag.FlagSet) {
+// addCommonFlags adds the flags that apply to every benchmark.
+func (v *benchmark) addCommonFlags(f *pflag.FlagSet) {
 	c := &v.config
-	f.IntVar(&c.Depth, "depth", 0, "operations under way at the same time, of each client (default by the benchmark)")
-	f.IntVar(&c.Repeat, "repeat", 1, "repetitions; figures are medians")
-	f.IntVar(&c.Warmup, "warmup", 0, "repetitions before that do not count")
-	f.BoolVar(&v.noLimits, "no-limits", false, "do not measure the machine's own limits")
-	v.limitFlags(f)
-	f.StringVar(&v.results, "results", resultsDir(), "directory that keeps the report")
-	f.StringVar(&v.page, "html", "", "write the report to this file too, as a page with plots")
+	f.IntVar(&c.Depth, "depth", 0, "queue depth per client (default: depends on the benchmark)")
+	f.IntVar(&c.Repeat, "repeat", 1, "number of measured runs; the median is reported")
+	f.IntVar(&c.Warmup, "warmup", 0, "number of unmeasured warm-up runs")
+	f.BoolVar(&v.noBaselines, "no-limits", false, "skip the hardware baselines")
+	v.addBaselineFlags(f)
+	f.StringVar(&v.results, "results", resultsDir(), "save the JSON report in `DIR`")
+	f.StringVar(&v.htmlFile, "html", "", "also write an HTML report with charts to `FILE`")
 }
 
-func (v *benchmark) limitFlags(f *pflag.FlagSet) {
-	f.StringVar(&v.disk, "disk", "/var/tmp", "directory on the disk whose speed is the limit")
-	f.StringVar(&v.limit, "disk-size", "256M", "bytes to measure that disk with")
+func (v *benchmark) addBaselineFlags(f *pflag.FlagSet) {
+	f.StringVar(&v.disk, "disk", "/var/tmp", "measure the disk baseline in `DIR`")
+	f.StringVar(&v.diskSize, "disk-size", "256M", "`SIZE` of the disk baseline's test file")
 }
 
-// prepare reads the flags.
-func (v *benchmark) prepare() error {
+// applyFlags validates the flags and completes v.config.
+func (v *benchmark) applyFlags() error {
 	program, err := os.Executable()
 	if err != nil {
 		return err
 	}
 	c := &v.config
-	if c.Limits, err = v.limits(); err != nil {
+	if c.Limits, err = v.baselineConfig(); err != nil {
 		return err
 	}
-	if v.noLimits {
+	if v.noBaselines {
 		c.Limits.Dir = ""
 	}
 	c.Command = []string{program, "bench", "worker"}
@@ -102,23 +104,23 @@ func (v *benchmark) prepare() error {
 		}
 	}
 	if c.Clients < 0 || c.Repeat < 1 || c.Warmup < 0 || c.Depth < 0 || c.Stride < 0 {
-		return usagef("--repeat must be at least 1, --clients, --stride, --warmup and --depth not negative")
+		return usagef("--repeat must be at least 1, and --clients, --stride, --warmup and --depth must not be negative")
 	}
-	c.Progress = v.live()
+	c.Progress = v.progressFunc()
 	return nil
 }
 
-func (v *benchmark) limits() (bench.Limits, error) {
-	size, err := parseSize(v.limit)
+func (v *benchmark) baselineConfig() (bench.Limits, error) {
+	size, err := parseSize(v.diskSize)
 	l := bench.Limits{Dir: v.disk, Bytes: size}
-	if show := v.live(); show != nil {
-		l.Begin = func(name string) { show("limit "+name, 0, 0) }
+	if show := v.progressFunc(); show != nil {
+		l.Begin = func(name string) { show("baseline "+name, 0, 0) }
 	}
 	return l, err
 }
 
-// live returns what shows on a terminal how far the benchmark is, or nil.
-func (v *benchmark) live() func(phase string, done, total int64) {
+// progressFunc returns a callback that displays progress, or nil if stderr is not a terminal.
+func (v *benchmark) progressFunc() func(phase string, done, total int64) {
 	if !isTerminal(v.errs) {
 		return nil
 	}
@@ -129,7 +131,7 @@ func (v *benchmark) live() func(phase string, done, total int64) {
 		}
 		v.mu.Lock()
 		defer v.mu.Unlock()
-		v.bar = true
+		v.progressShown = true
 		fmt.Fprintf(v.errs, "\r\x1b[K%s", phase)
 		if total > 0 {
 			rate := float64(done) / max(time.Since(start).Seconds(), 1e-3)
@@ -138,27 +140,29 @@ func (v *benchmark) live() func(phase string, done, total int64) {
 	}
 }
 
-// clearLine removes what live has shown.
+// clearLine erases the progress line.
 func (v *benchmark) clearLine() {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if v.bar {
+	if v.progressShown {
 		fmt.Fprint(v.errs, "\r\x1b[K")
 	}
-	v.bar = false
+	v.progressShown = false
 }
 
 func benchLimitsCommand(a *app) *cobra.Command {
 	v := &benchmark{app: a}
 	cmd := &cobra.Command{
 		Use:   "limits",
-		Short: "Measure the machine itself: memory, disk, loopback",
-		Long:  `limits measures what no file system on this machine can pass. The disk is also measured by fio where that is installed.`,
+		Short: "Measure hardware baselines: memory, disk and loopback",
+		Long: `Measure this host's memory, disk and loopback performance, the upper bounds for
+any file system running on it. If fio is installed, it also measures the disk as
+a cross-check.`,
 		Example: `  benchfs bench limits
   benchfs bench limits --disk /mnt/nvme --json`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			l, err := v.limits()
+			l, err := v.baselineConfig()
 			if err != nil {
 				return err
 			}
@@ -173,26 +177,26 @@ func benchLimitsCommand(a *app) *cobra.Command {
 			return bench.WriteLimits(v.out, found)
 		},
 	}
-	v.limitFlags(cmd.Flags())
-	a.jsonFlag(cmd)
+	v.addBaselineFlags(cmd.Flags())
+	a.addJSONFlag(cmd)
 	return cmd
 }
 
-// carryOut runs a benchmark, and keeps and prints what it came to.
-func (v *benchmark) carryOut(ctx context.Context, name string, do func(bench.Config) (*bench.Report, error)) error {
-	r, err := v.noted(ctx, name, do)
+// runAndReport runs a benchmark, then saves and prints its report.
+func (v *benchmark) runAndReport(ctx context.Context, name string, do func(bench.Config) (*bench.Report, error)) error {
+	r, err := v.runWithMetrics(ctx, name, do)
 	v.clearLine()
 	if errors.As(err, new(bench.SettingError)) {
 		return usageError{err}
 	} else if err != nil {
 		return err
 	}
-	if v.page != "" { // what cannot be kept is still shown
-		err = writePage(v.page, []*bench.Report{r})
+	if v.htmlFile != "" { // print the report even if saving fails
+		err = writeHTMLReport(v.htmlFile, []*bench.Report{r})
 	}
 	if v.results != "" {
 		if _, e := r.Keep(v.results); e != nil {
-			err = errors.Join(err, fmt.Errorf("keep the report: %w", e))
+			err = errors.Join(err, fmt.Errorf("save report: %w", e))
 		}
 	}
 	if v.json {

@@ -19,12 +19,18 @@ func benchIOCommand(a *app) *cobra.Command {
 	v := &benchIO{benchmark: benchmark{app: a}}
 	cmd := &cobra.Command{
 		Use:   "io",
-		Short: "Write and read file data, as IOR does",
-		Long: `io has several processes write files, read them from the disks, and read them twice more.
+		Short: "Measure data throughput and IOPS, like IOR",
+		Long: `Write files from several processes, then read them once with cold caches and
+twice with warm caches.
 
-Patterns: easy, a file for each client in transfers of 4 MiB; hard, one file for all in records of 47,008 bytes that take
-turns; random, 4 KiB at random places of a file for each client; mixed, the same with
-three writes for seven reads. The flags named as IOR's change them.`,
+Patterns:
+  easy    one file per client, 4 MiB sequential transfers
+  hard    one shared file, interleaved 47,008-byte records
+  random  one file per client, 4 KiB random I/O
+  mixed   like random, with 70% reads and 30% writes
+
+--transfer, --block and --segments adjust a pattern and have the same meaning as
+in IOR.`,
 		Example: `  benchfs bench io --pattern easy --size 1GiB --clients 2 --json
   benchfs bench io --pattern random --size 256M --target /mnt/other
   benchfs bench io --write --dir /kept --seed 7 && benchfs bench io --read --dir /kept --seed 7`,
@@ -32,23 +38,23 @@ three writes for seven reads. The flags named as IOR's change them.`,
 		RunE: func(cmd *cobra.Command, _ []string) error { return v.run(cmd.Context()) },
 	}
 	f := cmd.Flags()
-	v.flags(f)
-	a.jsonFlag(cmd)
-	f.StringVar(&v.io.Pattern, "pattern", "easy", "easy, hard, random or mixed")
-	f.StringVar(&v.size, "size", "1GiB", "bytes of all clients together, unless --segments says otherwise")
-	f.StringVar(&v.transfer, "transfer", "", "bytes of one read or write")
-	f.StringVar(&v.block, "block", "", "bytes in a row of one client")
-	f.Int64Var(&v.io.Data.Segments, "segments", 0, "blocks of each client")
-	f.BoolVar(&v.io.Data.Shared, "shared", false, "one file for all clients")
-	f.BoolVar(&v.io.Data.Random, "random-order", false, "transfers in a random order")
-	f.BoolVar(&v.write, "write", false, "only write, and keep the files")
-	f.BoolVar(&v.read, "read", false, "only read what --write has kept with the same --dir, --seed and shape")
-	f.BoolVar(&v.io.NoFsync, "no-fsync", false, "do not count the time until written data survives a loss of power")
+	v.addFlags(f)
+	a.addJSONFlag(cmd)
+	f.StringVar(&v.io.Pattern, "pattern", "easy", "access `PATTERN`: easy, hard, random or mixed")
+	f.StringVar(&v.size, "size", "1GiB", "total data `SIZE` across all clients (overridden by --segments)")
+	f.StringVar(&v.transfer, "transfer", "", "`SIZE` of each read or write")
+	f.StringVar(&v.block, "block", "", "`SIZE` of each client's contiguous block")
+	f.Int64Var(&v.io.Data.Segments, "segments", 0, "number of blocks per client")
+	f.BoolVar(&v.io.Data.Shared, "shared", false, "use one shared file for all clients")
+	f.BoolVar(&v.io.Data.Random, "random-order", false, "issue transfers in random order")
+	f.BoolVar(&v.write, "write", false, "run only the write phase and keep the files")
+	f.BoolVar(&v.read, "read", false, "only read the files of a --write run with the same --dir, --seed and sizes")
+	f.BoolVar(&v.io.NoFsync, "no-fsync", false, "exclude fsync from the write time")
 	return cmd
 }
 
 func (v *benchIO) run(ctx context.Context) error {
-	if err := v.prepare(); err != nil {
+	if err := v.applyFlags(); err != nil {
 		return err
 	}
 	for to, text := range map[*int64]string{&v.io.Size: v.size, &v.io.Data.Transfer: v.transfer, &v.io.Data.Block: v.block} {
@@ -62,11 +68,11 @@ func (v *benchIO) run(ctx context.Context) error {
 		*to = n
 	}
 	if (v.write || v.read) && (v.config.Dir == "" || v.config.Seed == 0) {
-		return usagef("--write and --read need --dir and --seed, so that one finds what the other has written")
+		return usagef("--write and --read require --dir and --seed")
 	}
 	v.io.NoWrite, v.io.NoRead = v.read && !v.write, v.write && !v.read
 	v.config.Keep = v.config.Keep || v.io.NoRead
-	return v.carryOut(ctx, "io "+v.io.Pattern, func(c bench.Config) (*bench.Report, error) {
+	return v.runAndReport(ctx, "io "+v.io.Pattern, func(c bench.Config) (*bench.Report, error) {
 		v.io.Config = c
 		return v.io.Run(ctx)
 	})

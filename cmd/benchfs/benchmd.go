@@ -16,40 +16,44 @@ func benchMDCommand(a *app) *cobra.Command {
 	v := &benchMD{benchmark: benchmark{app: a}}
 	cmd := &cobra.Command{
 		Use:   "md",
-		Short: "Make, find, stat, read and remove many files, as mdtest does",
-		Long: `md has several processes make files, then counts them, and has each process work on those of another one.
+		Short: "Measure metadata performance, like mdtest",
+		Long: `Create, find, stat, read and delete many files from several processes. After the
+create phase, each process operates on another process's files.
 
-Patterns: easy, empty files in a directory for each client; hard, files of 3,901 bytes in one directory for all.`,
+Patterns:
+  easy  empty files, one directory per client
+  hard  3,901-byte files in one shared directory`,
 		Example: `  benchfs bench md --pattern easy --files 10000
   benchfs bench md --pattern hard --depth 64 --target /mnt/other`,
 	}
-	cmd.Flags().StringVar(&v.md.Pattern, "pattern", "easy", "easy or hard")
-	cmd.Flags().BoolVar(&v.md.Tree.Shared, "shared", false, "one directory for all clients")
-	return v.command(cmd)
+	cmd.Flags().StringVar(&v.md.Pattern, "pattern", "easy", "workload `PATTERN`: easy or hard")
+	cmd.Flags().BoolVar(&v.md.Tree.Shared, "shared", false, "use one shared directory for all clients")
+	return v.configureCommand(cmd)
 }
 
 func benchSmallCommand(a *app) *cobra.Command {
 	v := &benchMD{benchmark: benchmark{app: a}, md: bench.MD{Pattern: "small"}}
 	cmd := &cobra.Command{
 		Use:   "small",
-		Short: "Work with trees of small files, as source code has them",
-		Long:  `small is md with directories of few files each, which have from 64 bytes to --bytes.`,
+		Short: "Measure small-file performance",
+		Long: `Run the metadata benchmark on a tree that resembles source code: a few files per
+directory, with sizes between 64 bytes and --bytes.`,
 		Example: `  benchfs bench small --files 5000
   benchfs bench small --target /mnt/other --json`,
 	}
-	return v.command(cmd)
+	return v.configureCommand(cmd)
 }
 
-func (v *benchMD) command(cmd *cobra.Command) *cobra.Command {
+func (v *benchMD) configureCommand(cmd *cobra.Command) *cobra.Command {
 	f := cmd.Flags()
-	v.flags(f)
-	v.jsonFlag(cmd)
-	f.IntVar(&v.md.Tree.Files, "files", 1000, "files that each client makes")
-	f.IntVar(&v.md.Tree.PerDir, "per-dir", 0, "files in each directory (default by the benchmark)")
-	f.StringVar(&v.bytes, "bytes", "", "size of a file (default by the benchmark)")
+	v.addFlags(f)
+	v.addJSONFlag(cmd)
+	f.IntVar(&v.md.Tree.Files, "files", 1000, "number of files per client")
+	f.IntVar(&v.md.Tree.PerDir, "per-dir", 0, "number of files per directory (default: depends on the benchmark)")
+	f.StringVar(&v.bytes, "bytes", "", "file `SIZE` (default: depends on the benchmark)")
 	cmd.Args = cobra.NoArgs
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		if err := v.prepare(); err != nil {
+		if err := v.applyFlags(); err != nil {
 			return err
 		}
 		if v.bytes != "" {
@@ -60,9 +64,9 @@ func (v *benchMD) command(cmd *cobra.Command) *cobra.Command {
 			v.md.Tree.Bytes = int(n)
 		}
 		if t := v.md.Tree; v.md.Pattern != "easy" && (f.Changed("bytes") && t.Bytes == 0 || f.Changed("shared") && !t.Shared) {
-			return usagef("flags add to a pattern, and take nothing away: begin with 'md --pattern easy'")
+			return usagef("--bytes=0 and --shared=false require 'md --pattern easy'")
 		}
-		return v.carryOut(cmd.Context(), "md "+v.md.Pattern, func(c bench.Config) (*bench.Report, error) {
+		return v.runAndReport(cmd.Context(), "md "+v.md.Pattern, func(c bench.Config) (*bench.Report, error) {
 			v.md.Config = c
 			return v.md.Run(cmd.Context())
 		})
@@ -75,26 +79,26 @@ func benchRPCCommand(a *app) *cobra.Command {
 	b := bench.RPC{}
 	cmd := &cobra.Command{
 		Use:   "rpc",
-		Short: "Measure the way between two nodes, or from here to one",
+		Short: "Measure RPC latency and throughput",
 		Example: `  benchfs bench rpc
   benchfs bench rpc --from node0 --to node2 --json`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if err := v.prepare(); err != nil {
+			if err := v.applyFlags(); err != nil {
 				return err
 			}
-			return v.carryOut(cmd.Context(), "rpc", func(c bench.Config) (*bench.Report, error) {
+			return v.runAndReport(cmd.Context(), "rpc", func(c bench.Config) (*bench.Report, error) {
 				b.Config = c
 				return b.Run(cmd.Context())
 			})
 		},
 	}
 	f := cmd.Flags()
-	f.StringVar(&b.From, "from", "", "node that asks (default this process)")
-	f.StringVar(&b.To, "to", "", "node that answers (default the first)")
-	f.IntVar(&b.Count, "count", 10_000, "small pings, at most 100,000")
-	v.commonFlags(f)
-	a.jsonFlag(cmd)
+	f.StringVar(&b.From, "from", "", "source `NODE` (default: this process)")
+	f.StringVar(&b.To, "to", "", "destination `NODE` (default: the first node)")
+	f.IntVar(&b.Count, "count", 10_000, "number of small pings, at most 100000")
+	v.addCommonFlags(f)
+	a.addJSONFlag(cmd)
 	return cmd
 }
 
@@ -104,30 +108,31 @@ func benchSuiteCommand(a *app) *cobra.Command {
 	size := ""
 	cmd := &cobra.Command{
 		Use:   "suite",
-		Short: "Run the cases of IO500 and score them",
-		Long: `suite runs io and md with their easy and hard patterns one after the other. The scores are geometric means, as IO500 has them:
-of bandwidth without hot reads in GiB/s, of operations on names in thousands a second, and of these two.`,
+		Short: "Run an IO500-style benchmark suite",
+		Long: `Run the easy and hard patterns of 'bench io' and 'bench md'. As in IO500, the
+scores are geometric means: bandwidth in GiB/s (excluding cached reads),
+metadata in kIOPS, and an overall score that combines the two.`,
 		Example: `  benchfs bench suite
   benchfs bench suite --size 4GiB --files 20000 --target /mnt/other`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			err := v.prepare()
+			err := v.applyFlags()
 			if err == nil {
 				b.Size, err = parseSize(size)
 			}
 			if err != nil {
 				return err
 			}
-			return v.carryOut(cmd.Context(), "suite", func(c bench.Config) (*bench.Report, error) {
+			return v.runAndReport(cmd.Context(), "suite", func(c bench.Config) (*bench.Report, error) {
 				b.Config = c
 				return b.Run(cmd.Context())
 			})
 		},
 	}
 	f := cmd.Flags()
-	v.flags(f)
-	a.jsonFlag(cmd)
-	f.StringVar(&size, "size", "1GiB", "bytes of the easy data; the hard case has a quarter")
-	f.IntVar(&b.Files, "files", 1000, "files that each client makes, in the easy case and in the hard one")
+	v.addFlags(f)
+	a.addJSONFlag(cmd)
+	f.StringVar(&size, "size", "1GiB", "data `SIZE` for the easy pattern; hard uses a quarter")
+	f.IntVar(&b.Files, "files", 1000, "number of files per client in each metadata test")
 	return cmd
 }

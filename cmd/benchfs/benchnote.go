@@ -15,14 +15,15 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
 
-// annotate writes into the cluster's metrics store what the benchmark is doing, until stop is called, so that one can lay the
-// nodes' own series over the run. phase has to be told of each phase and how far it is.
-func (v *benchmark) annotate(ctx context.Context, name string) (phase func(string, int64), stop func() error, err error) {
+// publishProgress pushes benchmark progress to the metrics store until stop is called, so that
+// phases can be correlated with node metrics. The caller passes the current phase and its completed
+// operation count to phase.
+func (v *benchmark) publishProgress(ctx context.Context, name string) (phase func(string, int64), stop func() error, err error) {
 	status, err := v.status(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
-	t, err := known()
+	t, err := envCredentials()
 	if err != nil {
 		return nil, nil, err
 	}
@@ -37,7 +38,7 @@ func (v *benchmark) annotate(ctx context.Context, name string) (phase func(strin
 		return nil, nil, err
 	}
 	operations := prometheus.NewGaugeVec(prometheus.GaugeOpts{
-		Name: "benchfs_bench_phase_operations", Help: "Operations that a benchmark has done in the phase that is under way.",
+		Name: "benchfs_bench_phase_operations", Help: "Operations completed in the current benchmark phase.",
 	}, []string{"bench", "phase"})
 	reg := prometheus.NewRegistry()
 	reg.MustRegister(operations)
@@ -63,14 +64,15 @@ func (v *benchmark) annotate(ctx context.Context, name string) (phase func(strin
 	}, nil
 }
 
-// noted has do carry out a benchmark of the cluster with notes in the metrics store. Other places have none.
-func (v *benchmark) noted(ctx context.Context, name string, do func(bench.Config) (*bench.Report, error)) (r *bench.Report, err error) {
+// runWithMetrics runs do. If the benchmark targets a cluster, it publishes progress metrics and
+// attaches node metrics to the report.
+func (v *benchmark) runWithMetrics(ctx context.Context, name string, do func(bench.Config) (*bench.Report, error)) (r *bench.Report, err error) {
 	servers, ok := v.config.Place.Cluster()
 	if !ok {
 		return do(v.config)
 	}
 	v.servers = servers
-	phase, stop, err := v.annotate(ctx, name)
+	phase, stop, err := v.publishProgress(ctx, name)
 	if err != nil {
 		return nil, err
 	}
@@ -83,21 +85,22 @@ func (v *benchmark) noted(ctx context.Context, name string, do func(bench.Config
 		}
 	}
 	if r, err = do(c); err == nil {
-		r.Series = v.series(ctx, r)
+		r.Series = v.queryNodeSeries(ctx, r)
 	}
 	return r, err
 }
 
-// nodeSeries are laid over the time of a run. The nodes push every 10 s unless told otherwise, so a shorter run has none.
+// nodeSeries lists the metrics charted in a report. Runs shorter than the push interval (10 s by
+// default) have no samples.
 var nodeSeries = []struct{ name, unit, promql string }{
-	{"All nodes read from their chunks", "MiB/s", "sum(rate(benchfs_chunkstore_read_bytes_total[30s])) / 1048576"},
-	{"All nodes write to their chunks", "MiB/s", "sum(rate(benchfs_chunkstore_write_bytes_total[30s])) / 1048576"},
-	{"Processor time of all nodes", "s/s", "sum(rate(process_cpu_seconds_total[30s]))"},
+	{"Chunk read throughput, all nodes", "MiB/s", "sum(rate(benchfs_chunkstore_read_bytes_total[30s])) / 1048576"},
+	{"Chunk write throughput, all nodes", "MiB/s", "sum(rate(benchfs_chunkstore_write_bytes_total[30s])) / 1048576"},
+	{"CPU usage, all nodes", "s/s", "sum(rate(process_cpu_seconds_total[30s]))"},
 }
 
-// series asks the metrics store what the nodes did during the run. Without an answer the report goes without.
-func (v *benchmark) series(ctx context.Context, r *bench.Report) (found []bench.Series) {
-	q := query{app: v.app}
+// queryNodeSeries fetches nodeSeries for the duration of r. Series whose query fails are omitted.
+func (v *benchmark) queryNodeSeries(ctx context.Context, r *bench.Report) (found []bench.Series) {
+	q := queryCmd{app: v.app}
 	addrs, err := q.httpAddrs(ctx)
 	if err != nil {
 		return nil
@@ -105,12 +108,12 @@ func (v *benchmark) series(ctx context.Context, r *bench.Report) (found []bench.
 	end := r.Time.Add(time.Duration(r.Seconds * float64(time.Second)))
 	step := max(end.Sub(r.Time)/100, time.Second)
 	for _, s := range nodeSeries {
-		form := url.Values{"query": {s.promql}, "start": {seconds(r.Time)}, "end": {seconds(end)}, "step": {fmt.Sprint(step.Seconds())}}
-		body, err := ask(ctx, addrs, "/api/v1/query_range?"+form.Encode())
+		form := url.Values{"query": {s.promql}, "start": {formatUnixTime(r.Time)}, "end": {formatUnixTime(end)}, "step": {fmt.Sprint(step.Seconds())}}
+		body, err := getFromNodes(ctx, addrs, "/api/v1/query_range?"+form.Encode())
 		if err != nil {
 			continue
 		}
-		a, err := parseAnswer(body)
+		a, err := parseQueryResponse(body)
 		if err != nil || len(a.series) != 1 {
 			continue
 		}

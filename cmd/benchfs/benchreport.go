@@ -11,7 +11,7 @@ import (
 	"github.com/benchfs/benchfs/internal/bench"
 )
 
-// resultsDir returns where reports are kept unless the user says otherwise, or "" when he has no home.
+// resultsDir returns the default directory for saved reports, or "" without a home directory.
 func resultsDir() string {
 	state := os.Getenv("XDG_STATE_HOME")
 	if state == "" {
@@ -24,8 +24,8 @@ func resultsDir() string {
 	return filepath.Join(state, "benchfs", "bench")
 }
 
-// writePage writes reports as a page to a file.
-func writePage(name string, reports []*bench.Report) (err error) {
+// writeHTMLReport renders reports to the named HTML file.
+func writeHTMLReport(name string, reports []*bench.Report) (err error) {
 	f, err := os.Create(name)
 	if err != nil {
 		return err
@@ -35,11 +35,12 @@ func writePage(name string, reports []*bench.Report) (err error) {
 }
 
 func benchReportCommand(a *app) *cobra.Command {
-	page := ""
+	htmlFile := ""
 	cmd := &cobra.Command{
 		Use:   "report [FILE|DIR...]",
-		Short: "Show reports of earlier runs",
-		Long:  `report shows reports that benchmarks have kept: those given, or all in the directory where they usually go.`,
+		Short: "Show saved benchmark reports",
+		Long: `Show the given benchmark reports or, without arguments, all reports in the
+default results directory.`,
 		Example: `  benchfs bench report --html bench.html
   benchfs bench report ~/.local/state/benchfs/bench/20261201T101500.000000Z-io-easy.json`,
 		RunE: func(_ *cobra.Command, args []string) error {
@@ -55,8 +56,8 @@ func benchReportCommand(a *app) *cobra.Command {
 				all = append(all, found...)
 			}
 			switch {
-			case page != "":
-				return writePage(page, all)
+			case htmlFile != "":
+				return writeHTMLReport(htmlFile, all)
 			case a.json:
 				return printJSON(a.out, all)
 			}
@@ -71,19 +72,20 @@ func benchReportCommand(a *app) *cobra.Command {
 			return nil
 		},
 	}
-	cmd.Flags().StringVar(&page, "html", "", "write them to this file, as one page with plots")
-	a.jsonFlag(cmd)
+	cmd.Flags().StringVar(&htmlFile, "html", "", "write an HTML report with charts to `FILE`")
+	a.addJSONFlag(cmd)
 	return cmd
 }
 
 func benchCompareCommand(a *app) *cobra.Command {
-	shares, tolerance := false, 0.0
+	normalize, tolerance := false, 0.0
 	cmd := &cobra.Command{
 		Use:   "compare OLD NEW",
-		Short: "Tell whether two runs differ by more than chance",
-		Long: `compare shows the change of each figure between two reports, or two directories of reports, and how probable a
-change of that size is when nothing is different (p, by a permutation test). A tilde marks what may well be chance. It takes
-four repetitions on each side to be sure of anything.`,
+		Short: "Compare two runs and test for significance",
+		Long: `Compare two reports, or two directories of reports. Each result shows the
+relative change and a p-value from a permutation test. A tilde marks changes
+that are not statistically significant. Significance requires at least four
+repetitions on each side.`,
 		Example: `  benchfs bench io --repeat 5 --results /tmp/old
   benchfs bench io --repeat 5 --results /tmp/new --depth 8
   benchfs bench compare /tmp/old /tmp/new
@@ -98,9 +100,9 @@ four repetitions on each side to be sure of anything.`,
 			if err != nil {
 				return err
 			}
-			found := bench.Compare(old, now, shares || tolerance > 0)
+			found := bench.Compare(old, now, normalize || tolerance > 0)
 			if len(found) == 0 {
-				return fmt.Errorf("%s and %s have no figure in common", args[0], args[1])
+				return fmt.Errorf("%s and %s have no results in common", args[0], args[1])
 			}
 			if a.json {
 				err = printJSON(a.out, found)
@@ -111,43 +113,44 @@ four repetitions on each side to be sure of anything.`,
 				fmt.Fprintln(a.errs, "note:", text)
 			}
 			if missing := bench.Missing(old, now, true); tolerance > 0 && len(missing) > 0 {
-				err = errors.Join(err, fmt.Errorf("%s lacks %q", args[1], missing))
+				err = errors.Join(err, fmt.Errorf("%s is missing results %q", args[1], missing))
 			}
 			for _, d := range found {
 				if tolerance > 0 && d.Change < -tolerance/100 {
-					err = errors.Join(err, fmt.Errorf("%s is %.0f %% worse", d.Name, -100*d.Change))
+					err = errors.Join(err, fmt.Errorf("%s regressed by %.0f%%", d.Name, -100*d.Change))
 				}
 			}
 			return err
 		},
 	}
-	cmd.Flags().BoolVar(&shares, "shares", false, "compare shares of what the machine reached in the same run, for reports from different machines or hours")
-	cmd.Flags().Float64Var(&tolerance, "tolerance", 0, "compare shares, and exit with 1 when one is worse by more than this many percent")
-	a.jsonFlag(cmd)
+	cmd.Flags().BoolVar(&normalize, "shares", false, "normalize results to each run's hardware baselines, to compare across hosts")
+	cmd.Flags().Float64Var(&tolerance, "tolerance", 0, "exit with status 1 on a regression above `PERCENT` (implies --shares)")
+	a.addJSONFlag(cmd)
 	return cmd
 }
 
 func benchMatrixCommand(a *app) *cobra.Command {
 	v := &benchmark{app: a}
-	page := ""
+	htmlFile := ""
 	cmd := &cobra.Command{
 		Use:   "matrix FILE",
-		Short: "Compare configurations that take turns",
-		Long: `matrix runs one benchmark with several configurations in turn, and compares each with the first. FILE is TOML:
+		Short: "Benchmark several configurations in interleaved runs",
+		Long: `Run one benchmark against several configurations in interleaved rounds, and
+compare each configuration with the first. FILE is in TOML format:
 
   bench = ["io", "--pattern", "easy", "--size", "256M"]
   rounds = 5
 
   [[case]]
-  name = "one copy"
-  nodes = 3                               # a cluster of its own; without it the one that runs
+  name = "one replica"
+  nodes = 3                               # start a new cluster (optional)
 
   [[case]]
-  name = "two copies"
+  name = "two replicas"
   nodes = 3
   env = { BENCHFS_STORAGE_REPLICAS = "2" }
-  args = ["--depth", "8"]                 # after those of bench`,
-		Example: `  benchfs bench matrix copies.toml --html copies.html`,
+  args = ["--depth", "8"]                 # appended to bench`,
+		Example: `  benchfs bench matrix replicas.toml --html replicas.html`,
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			m, err := bench.LoadMatrix(args[0])
@@ -163,20 +166,20 @@ func benchMatrixCommand(a *app) *cobra.Command {
 					fmt.Fprintf(a.errs, "\r\x1b[Kround %d of %d: %s ", round+1, m.Rounds, c.Name)
 				}
 			})
-			v.bar = isTerminal(a.errs)
+			v.progressShown = isTerminal(a.errs)
 			v.clearLine()
 			if err != nil {
 				return err
 			}
-			return showMatrix(a, m, reports, page)
+			return printMatrix(a, m, reports, htmlFile)
 		},
 	}
-	cmd.Flags().StringVar(&page, "html", "", "write all reports to this file, as one page with plots")
-	a.jsonFlag(cmd)
+	cmd.Flags().StringVar(&htmlFile, "html", "", "write an HTML report with charts to `FILE`")
+	a.addJSONFlag(cmd)
 	return cmd
 }
 
-func showMatrix(a *app, m *bench.Matrix, reports map[string][]*bench.Report, page string) error {
+func printMatrix(a *app, m *bench.Matrix, reports map[string][]*bench.Report, htmlFile string) error {
 	first := m.Cases[0].Name
 	found := map[string][]bench.Difference{}
 	var all []*bench.Report
@@ -190,8 +193,8 @@ func showMatrix(a *app, m *bench.Matrix, reports map[string][]*bench.Report, pag
 			all = append(all, &named)
 		}
 	}
-	if page != "" {
-		if err := writePage(page, all); err != nil {
+	if htmlFile != "" {
+		if err := writeHTMLReport(htmlFile, all); err != nil {
 			return err
 		}
 	}

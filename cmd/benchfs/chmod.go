@@ -9,42 +9,42 @@ import (
 	"github.com/benchfs/benchfs/internal/filesync"
 )
 
-type chmod struct {
+type chmodCmd struct {
 	*app
 	recursive bool
 }
 
 func chmodCommand(a *app) *cobra.Command {
-	v := &chmod{app: a}
+	v := &chmodCmd{app: a}
 	cmd := &cobra.Command{
 		Use:   "chmod MODE PATH...",
-		Short: "Change permissions",
+		Short: "Change file permissions",
 		Example: `  benchfs chmod 640 /data/key
   benchfs chmod -R u+rwX,go= /private
   benchfs chmod -- -w /data/done`,
 		Args: cobra.MinimumNArgs(2),
-		RunE: a.onFiles(v.run),
+		RunE: a.withFS(v.run),
 	}
-	cmd.Flags().BoolVarP(&v.recursive, "recursive", "R", false, "change what is below directories too")
+	cmd.Flags().BoolVarP(&v.recursive, "recursive", "R", false, "change files and directories recursively")
 	return cmd
 }
 
-func (v *chmod) run(_ context.Context, args []string) error {
+func (v *chmodCmd) run(_ context.Context, args []string) error {
 	change, err := parseMode(args[0], v.umask)
 	if err != nil {
 		return err
 	}
-	return v.each(args[1:], v.recursive, func(name string, info fs.FileInfo) error {
+	return v.forEachFile(args[1:], v.recursive, func(name string, info fs.FileInfo) error {
 		if info.Mode()&fs.ModeSymlink != 0 {
-			return nil // a link has no permissions of its own
+			return nil // symlink permissions cannot be changed
 		}
 		return v.files.Chmod(name, change(info.Mode(), info.IsDir()))
 	})
 }
 
-// each calls f for the files named, through links, or for these and all below them, without following links. What fails is
-// reported.
-func (a *app) each(names []string, recursive bool, f func(name string, info fs.FileInfo) error) error {
+// forEachFile calls f for each named file, following symlinks. If recursive is set, it instead
+// walks each tree without following symlinks. Errors are reported and do not stop the iteration.
+func (a *app) forEachFile(names []string, recursive bool, f func(name string, info fs.FileInfo) error) error {
 	visit := func(name string, info fs.FileInfo, err error) error {
 		if err == nil {
 			err = f(name, info)

@@ -10,39 +10,39 @@ import (
 	"github.com/spf13/cobra"
 )
 
-type chown struct {
+type chownCmd struct {
 	*app
-	recursive, self bool
+	recursive, noDereference bool
 }
 
 func chownCommand(a *app) *cobra.Command {
-	v := &chown{app: a}
+	v := &chownCmd{app: a}
 	cmd := &cobra.Command{
 		Use:   "chown [OWNER][:GROUP] PATH...",
-		Short: "Change owner and group",
-		Long: `chown changes the owner, the group or both. They are names of this machine or numbers; "OWNER:" means the owner's
-login group.`,
+		Short: "Change file owner and group",
+		Long: `Change the owner, the group or both. OWNER and GROUP are numeric IDs or names
+resolved on this host. "OWNER:" also sets the group to the owner's login group.`,
 		Example: `  benchfs chown alice:staff /home/alice
   benchfs chown -R :1000 /shared`,
 		Args: cobra.MinimumNArgs(2),
-		RunE: a.onFiles(v.run),
+		RunE: a.withFS(v.run),
 	}
-	cmd.Flags().BoolVarP(&v.recursive, "recursive", "R", false, "change what is below directories too, and links themselves")
-	cmd.Flags().BoolVarP(&v.self, "no-dereference", "h", false, "change links themselves")
+	cmd.Flags().BoolVarP(&v.recursive, "recursive", "R", false, "operate recursively, without following symbolic links")
+	cmd.Flags().BoolVarP(&v.noDereference, "no-dereference", "h", false, "change symbolic links instead of their targets")
 	cmd.Flags().Bool("help", false, "help for chown")
 	return cmd
 }
 
-func (v *chown) run(_ context.Context, args []string) error {
+func (v *chownCmd) run(_ context.Context, args []string) error {
 	uid, gid, err := parseOwner(args[0])
 	if err != nil {
 		return err
 	}
 	change := v.files.Chown
-	if v.recursive || v.self {
+	if v.recursive || v.noDereference {
 		change = v.files.Lchown
 	}
-	if v.self && !v.recursive { // a link may lead nowhere
+	if v.noDereference && !v.recursive { // skip Stat, which fails on dangling symlinks
 		for _, name := range args[1:] {
 			if err := change(name, uid, gid); err != nil {
 				v.report(err)
@@ -50,27 +50,27 @@ func (v *chown) run(_ context.Context, args []string) error {
 		}
 		return nil
 	}
-	return v.each(args[1:], v.recursive, func(name string, _ fs.FileInfo) error { return change(name, uid, gid) })
+	return v.forEachFile(args[1:], v.recursive, func(name string, _ fs.FileInfo) error { return change(name, uid, gid) })
 }
 
-// parseOwner reads "owner", "owner:group", "owner:" or ":group". What is not given is -1.
+// parseOwner parses "owner", "owner:group", "owner:" or ":group". An omitted ID is -1.
 func parseOwner(text string) (uid, gid int, err error) {
 	owner, group, both := strings.Cut(text, ":")
 	uid, gid = -1, -1
 	if owner != "" {
-		if uid, err = number(owner, lookupUser); err != nil {
-			return 0, 0, usagef("no user %q on this machine", owner)
+		if uid, err = resolveID(owner, lookupUser); err != nil {
+			return 0, 0, usagef("unknown user %q", owner)
 		}
 	}
 	switch {
 	case group != "":
-		if gid, err = number(group, lookupGroup); err != nil {
-			return 0, 0, usagef("no group %q on this machine", group)
+		if gid, err = resolveID(group, lookupGroup); err != nil {
+			return 0, 0, usagef("unknown group %q", group)
 		}
 	case both && owner != "":
 		u, err := user.LookupId(strconv.Itoa(uid))
 		if err != nil {
-			return 0, 0, usagef("user %q has no login group on this machine", owner)
+			return 0, 0, usagef("cannot determine the login group of user %q", owner)
 		}
 		gid, err = strconv.Atoi(u.Gid)
 		return uid, gid, err
@@ -78,8 +78,9 @@ func parseOwner(text string) (uid, gid int, err error) {
 	return uid, gid, nil
 }
 
-// number returns the id that name stands for. As POSIX wants, a name made of digits is a name first.
-func number(name string, lookup func(string) (string, error)) (int, error) {
+// resolveID converts a name or number to an ID. Per POSIX, an all-digit name takes precedence over
+// the numeric ID.
+func resolveID(name string, lookup func(string) (string, error)) (int, error) {
 	id, err := lookup(name)
 	if err != nil {
 		id = name

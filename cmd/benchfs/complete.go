@@ -9,12 +9,13 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// completeTime bounds how long a shell waits for names.
-const completeTime = 2 * time.Second
+// completionTimeout bounds how long completion can block the shell.
+const completionTimeout = 2 * time.Second
 
-// complete gives the shell the names in the cluster that begin with text, and leaves to it what may be names on this machine.
-func (a *app) complete(cmd *cobra.Command, args []string, text string) ([]cobra.Completion, cobra.ShellCompDirective) {
-	none := cobra.ShellCompDirectiveNoFileComp
+// completeArgs completes text as a cluster path. It falls back to the shell's file completion for
+// arguments that may be local paths.
+func (a *app) completeArgs(cmd *cobra.Command, args []string, text string) ([]cobra.Completion, cobra.ShellCompDirective) {
+	fallback := cobra.ShellCompDirectiveNoFileComp
 	switch cmd.Name() {
 	case "sync":
 		return nil, cobra.ShellCompDirectiveDefault
@@ -22,29 +23,30 @@ func (a *app) complete(cmd *cobra.Command, args []string, text string) ([]cobra.
 		if len(args) == 0 {
 			return nil, cobra.ShellCompDirectiveDefault
 		}
-		none = cobra.ShellCompDirectiveDefault
+		fallback = cobra.ShellCompDirectiveDefault
 	case "get":
-		none = cobra.ShellCompDirectiveDefault
+		fallback = cobra.ShellCompDirectiveDefault
 	case "chmod", "chown":
 		if len(args) == 0 {
-			return nil, none
+			return nil, fallback
 		}
 	}
-	names := a.namesLike(cmd.Context(), text)
+	names := a.completePath(cmd.Context(), text)
 	switch {
 	case len(names) == 0:
-		return nil, none
+		return nil, fallback
 	case len(names) == 1 && strings.HasSuffix(names[0], "/"):
-		return names, cobra.ShellCompDirectiveNoFileComp | cobra.ShellCompDirectiveNoSpace // there is more to type
+		return names, cobra.ShellCompDirectiveNoFileComp | cobra.ShellCompDirectiveNoSpace // the path may continue
 	}
 	return names, cobra.ShellCompDirectiveNoFileComp
 }
 
-// namesLike returns the paths that begin with text, directories with a slash at the end. Without a cluster there are none.
-func (a *app) namesLike(ctx context.Context, text string) []string {
-	ctx, cancel := context.WithTimeout(ctx, completeTime)
+// completePath returns the cluster paths that start with text, or nil on error. Directories have a
+// trailing slash.
+func (a *app) completePath(ctx context.Context, text string) []string {
+	ctx, cancel := context.WithTimeout(ctx, completionTimeout)
 	defer cancel()
-	files, err := a.remote(ctx)
+	files, err := a.remoteFS(ctx)
 	if err != nil {
 		return nil
 	}
@@ -60,7 +62,8 @@ func (a *app) namesLike(ctx context.Context, text string) []string {
 	for _, e := range entries {
 		name := e.Name()
 		hidden := strings.HasPrefix(name, ".") && start == ""
-		if hidden || !strings.HasPrefix(name, start) || strings.ContainsFunc(name, unicode.IsControl) { // which the shell's script would take for its own
+		// Control characters are delimiters in the completion protocol.
+		if hidden || !strings.HasPrefix(name, start) || strings.ContainsFunc(name, unicode.IsControl) {
 			continue
 		}
 		if e.IsDir() {

@@ -13,8 +13,8 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// usage is how full the file system is. Sizes are bytes of files, of which each takes its copies.
-type usage struct {
+// fsUsage is the output of df. Sizes are usable bytes: raw bytes divided by the replication factor.
+type fsUsage struct {
 	Size     int64 `json:"size"`
 	Used     int64 `json:"used"`
 	Free     int64 `json:"free"`
@@ -26,11 +26,12 @@ func dfCommand(a *app) *cobra.Command {
 	unit := ""
 	cmd := &cobra.Command{
 		Use:   "df [PATH...]",
-		Short: "Show how full the file system is",
-		Long: `df shows how much of the file system is in use and free, in KiB. The sizes are those of files, each of which takes its copies. All
-paths lie in the one file system, and df only sees whether they exist.`,
+		Short: "Show file system capacity and usage",
+		Long: `Show total, used and available space, in KiB by default. Sizes are raw capacity
+divided by the default replication factor. PATH arguments must exist but do not
+affect the result.`,
 		Example: `  benchfs df -h`,
-		RunE: a.onFiles(func(ctx context.Context, args []string) error {
+		RunE: a.withFS(func(ctx context.Context, args []string) error {
 			for _, name := range args {
 				if _, err := a.files.Stat(name); err != nil {
 					return err
@@ -40,73 +41,74 @@ paths lie in the one file system, and df only sees whether they exist.`,
 			if err != nil {
 				return err
 			}
-			copies := int64(max(s.Replicas, 1))
-			u := usage{s.Bytes / copies, (s.Bytes - s.Free) / copies, s.Free / copies, s.Inodes, s.Replicas}
+			replicas := int64(max(s.Replicas, 1))
+			u := fsUsage{s.Bytes / replicas, (s.Bytes - s.Free) / replicas, s.Free / replicas, s.Inodes, s.Replicas}
 			if a.json {
 				return printJSON(a.out, u)
 			}
-			return a.showUsage(u, unit)
+			return a.printUsage(u, unit)
 		}),
 	}
-	a.jsonFlag(cmd)
-	unitFlags(cmd, &unit)
+	a.addJSONFlag(cmd)
+	addUnitFlags(cmd, &unit)
 	return cmd
 }
 
-// showUsage has the columns of df(1) as far as there is something to say.
-func (a *app) showUsage(u usage, unit string) error {
+// printUsage prints u in the style of df(1).
+func (a *app) printUsage(u fsUsage, unit string) error {
 	percent := "-"
 	if u.Size > 0 {
 		percent = fmt.Sprintf("%d%%", (u.Used*100+u.Size-1)/u.Size)
 	}
-	title := cmp.Or(map[string]string{readable: "Size", inMiB: "1M-blocks"}[unit], "1K-blocks")
-	t := table{right: "-rrrrrr"}
-	t.add("Filesystem", title, "Used", "Available", "Use%", "Files", "Copies")
-	t.add("benchfs", size(u.Size, unit), size(u.Used, unit), size(u.Free, unit), percent,
+	title := cmp.Or(map[string]string{unitHuman: "Size", unitMiB: "1M-blocks"}[unit], "1K-blocks")
+	t := table{align: "-rrrrrr"}
+	t.add("Filesystem", title, "Used", "Available", "Use%", "Files", "Replicas")
+	t.add("benchfs", formatSize(u.Size, unit), formatSize(u.Used, unit), formatSize(u.Free, unit), percent,
 		strconv.FormatInt(u.Files, 10), strconv.Itoa(u.Replicas))
 	return t.print(a.out)
 }
 
-type du struct {
+type duCmd struct {
 	*app
 	summary, files, apparent, bytes, total bool
 	unit                                   string
 	depth                                  int
 
-	list array
-	seen map[posix.Ino]bool // files with several names, which count once
+	list jsonArray
+	seen map[posix.Ino]bool // hard-linked files already counted
 }
 
 func duCommand(a *app) *cobra.Command {
-	v := &du{app: a}
+	v := &duCmd{app: a}
 	cmd := &cobra.Command{
 		Use:   "du [PATH...]",
-		Short: "Show how much space directories take with all below them",
-		Long:  `du shows how much space directories take with all below them, in KiB; --json has bytes.`,
+		Short: "Show disk usage of files and directories",
+		Long: `Show the disk usage of each PATH, recursively for directories. Sizes are in KiB
+by default, and in bytes with --json.`,
 		Example: `  benchfs du -hs /data /home
   benchfs du -h -d 1 /`,
-		RunE: a.onFiles(v.run),
+		RunE: a.withFS(v.run),
 	}
-	a.jsonFlag(cmd)
-	unitFlags(cmd, &v.unit)
+	a.addJSONFlag(cmd)
+	addUnitFlags(cmd, &v.unit)
 	f := cmd.Flags()
-	f.BoolVarP(&v.summary, "summarize", "s", false, "only a total for each PATH")
-	f.BoolVarP(&v.files, "all", "a", false, "files too")
-	f.BoolVar(&v.apparent, "apparent-size", false, "the lengths of files, not the space they take")
-	f.BoolVarP(&v.bytes, "bytes", "b", false, "the lengths of files, in bytes")
-	f.BoolVarP(&v.total, "total", "c", false, "the sum of all at the end")
-	f.IntVarP(&v.depth, "max-depth", "d", -1, "only directories so many levels below each PATH")
+	f.BoolVarP(&v.summary, "summarize", "s", false, "show only a total for each PATH")
+	f.BoolVarP(&v.files, "all", "a", false, "show files as well as directories")
+	f.BoolVar(&v.apparent, "apparent-size", false, "show file sizes instead of allocated space")
+	f.BoolVarP(&v.bytes, "bytes", "b", false, "show apparent sizes in bytes")
+	f.BoolVarP(&v.total, "total", "c", false, "print a grand total")
+	f.IntVarP(&v.depth, "max-depth", "d", -1, "show entries at most `N` levels below each PATH")
 	return cmd
 }
 
-func (v *du) run(_ context.Context, args []string) error {
+func (v *duCmd) run(_ context.Context, args []string) error {
 	if len(args) == 0 {
 		args = []string{"/"}
 	}
 	v.list.w = v.out
 	v.seen = map[posix.Ino]bool{}
 	if v.bytes {
-		v.apparent, v.unit = true, cmp.Or(v.unit, inBytes)
+		v.apparent, v.unit = true, cmp.Or(v.unit, unitBytes)
 	}
 	if v.summary {
 		v.depth = 0
@@ -118,7 +120,7 @@ func (v *du) run(_ context.Context, args []string) error {
 			v.report(err)
 			continue
 		}
-		n, err := v.sum(name, info, 0)
+		n, err := v.walkUsage(name, info, 0)
 		if err != nil {
 			return err
 		}
@@ -133,8 +135,8 @@ func (v *du) run(_ context.Context, args []string) error {
 	return nil
 }
 
-// sum returns the bytes of a file, or of a directory with all below it, and prints what is to be printed.
-func (v *du) sum(name string, info fs.FileInfo, level int) (int64, error) {
+// walkUsage returns the usage of a tree in bytes and prints the entries selected by the flags.
+func (v *duCmd) walkUsage(name string, info fs.FileInfo, level int) (int64, error) {
 	a := filesync.Attr(info)
 	if a.Nlink > 1 && !a.Mode.IsDir() {
 		if v.seen[a.Ino] {
@@ -157,7 +159,7 @@ func (v *du) sum(name string, info fs.FileInfo, level int) (int64, error) {
 				v.report(err)
 				continue
 			}
-			n, err := v.sum(filesync.Join(name, e.Name()), info, level+1)
+			n, err := v.walkUsage(filesync.Join(name, e.Name()), info, level+1)
 			if err != nil {
 				return 0, err
 			}
@@ -170,7 +172,7 @@ func (v *du) sum(name string, info fs.FileInfo, level int) (int64, error) {
 	return total, nil
 }
 
-func (v *du) print(name string, total int64) error {
+func (v *duCmd) print(name string, total int64) error {
 	if v.json {
 		return v.list.add(struct {
 			Path      string `json:"path"`
@@ -178,6 +180,6 @@ func (v *du) print(name string, total int64) error {
 			PathBytes []byte `json:"path_base64,omitempty"`
 		}{name, total, rawBytes(name)})
 	}
-	_, err := fmt.Fprintf(v.out, "%s\t%s\n", size(total, v.unit), v.printable(name))
+	_, err := fmt.Fprintf(v.out, "%s\t%s\n", formatSize(total, v.unit), v.printable(name))
 	return err
 }

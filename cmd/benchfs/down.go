@@ -10,20 +10,21 @@ import (
 	"github.com/benchfs/benchfs/internal/localcluster"
 )
 
-// patience is how long a daemon may take to end by itself; it promises to need less.
-const patience = 15 * time.Second
+// stopTimeout is the grace period before SIGKILL. It exceeds the daemon's own shutdown timeout.
+const stopTimeout = 15 * time.Second
 
 func downCommand(a *app) *cobra.Command {
 	dir := ""
 	cmd := &cobra.Command{
-		Use:     "down --dir DIR",
-		Short:   "Stop the cluster that 'benchfs up' started",
-		Long:    `down stops the nodes of the cluster in DIR. Their data stays, and 'benchfs up' brings them back.`,
+		Use:   "down --dir DIR",
+		Short: "Stop a local cluster",
+		Long: `Stop the local cluster in DIR. Its data is preserved; restart it with 'benchfs
+up --dir DIR'.`,
 		Example: `  benchfs down --dir /tmp/cluster`,
 		Args:    cobra.NoArgs,
 		RunE:    func(*cobra.Command, []string) error { return a.down(dir) },
 	}
-	cmd.Flags().StringVar(&dir, "dir", "", "directory of the cluster")
+	cmd.Flags().StringVar(&dir, "dir", "", "`DIR` holding the cluster's data and configuration (required)")
 	_ = cmd.MarkFlagRequired("dir")
 	return cmd
 }
@@ -42,14 +43,14 @@ func (a *app) down(dir string) error {
 	var g errgroup.Group
 	for i, n := range c.Nodes {
 		g.Go(func() error {
-			was := n.Running()
-			killed, err := n.Stop(patience)
+			wasRunning := n.Running()
+			killed, err := n.Stop(stopTimeout)
 			switch {
 			case err != nil:
 				return err
 			case killed:
-				results[i] = fmt.Sprintf("killed, it had not stopped after %s", patience)
-			case was:
+				results[i] = fmt.Sprintf("killed (did not stop within %s)", stopTimeout)
+			case wasRunning:
 				results[i] = "stopped"
 			default:
 				results[i] = "was not running"

@@ -20,19 +20,21 @@ import (
 func dumpCommand(a *app) *cobra.Command {
 	return &cobra.Command{
 		Use:   "dump FILE",
-		Short: "Write all metadata to a file, as a backup",
-		Long: `dump writes names, attributes and layouts of all files to FILE, or to standard output when it is -, as they are at one
-moment, while everyone goes on working. Contents are not in it: they stay on the nodes' disks, where 'benchfs load' finds them
-again.`,
-		Example: `  benchfs dump /backup/names.benchfs
-  benchfs dump - | ssh elsewhere 'cat >names.benchfs'`,
+		Short: "Back up the file system metadata",
+		Long: `Write a consistent snapshot of all metadata (directory tree, attributes and
+layouts) to FILE, or to standard output if FILE is -. The cluster stays online.
+
+The dump does not contain file data. 'benchfs load' reattaches the chunks that
+remain on the nodes' disks.`,
+		Example: `  benchfs dump /backup/metadata.benchfs
+  benchfs dump - | ssh backup-host 'cat >metadata.benchfs'`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error { return a.dump(cmd.Context(), args[0]) },
 	}
 }
 
 func (a *app) dump(ctx context.Context, name string) error {
-	c, err := a.led(ctx)
+	c, err := a.dialLeader(ctx)
 	if err != nil {
 		return err
 	}
@@ -43,12 +45,12 @@ func (a *app) dump(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
-	var done counter
-	stop := a.progress(ctx, "dump", &done.Int64, func(context.Context) int64 { return 0 })
+	var done byteCounter
+	stop := a.startProgress(ctx, "dump", &done.Int64, func(context.Context) int64 { return 0 })
 	err = admin.New(c).Dump(ctx, io.MultiWriter(f, &done))
 	stop()
 	if err == nil {
-		err = flushError(f.Sync()) // before it takes the place of the last one
+		err = ignoreUnsyncable(f.Sync()) // must be durable before it replaces an older dump
 	}
 	if err != nil {
 		f.Discard()
@@ -57,11 +59,11 @@ func (a *app) dump(ctx context.Context, name string) error {
 	if err := f.Commit(0o600, time.Now()); err != nil {
 		return err
 	}
-	return flushError(vfs.OS.SyncDir(filepath.Dir(name)))
+	return ignoreUnsyncable(vfs.OS.SyncDir(filepath.Dir(name)))
 }
 
-// flushError returns nil for what cannot be flushed, such as a pipe, or a directory that may only be written to.
-func flushError(err error) error {
+// ignoreUnsyncable drops the errors from syncing a pipe or a write-only directory.
+func ignoreUnsyncable(err error) error {
 	if errors.Is(err, syscall.EINVAL) || errors.Is(err, fs.ErrPermission) {
 		return nil
 	}
@@ -72,20 +74,23 @@ func loadCommand(a *app) *cobra.Command {
 	force := false
 	cmd := &cobra.Command{
 		Use:   "load FILE",
-		Short: "Bring back the metadata that 'benchfs dump' has written",
-		Long: `load makes what 'benchfs dump' has written to FILE, or what standard input has when it is -, the metadata of a cluster that
-has no files yet. Inodes keep their numbers, so that contents which are still on the nodes' disks are found again: start every
-node that has some first, and run 'benchfs fsck' afterwards.`,
-		Example: "  benchfs load /backup/names.benchfs",
+		Short: "Restore metadata from a dump",
+		Long: `Restore a 'benchfs dump' into an empty cluster. If FILE is -, read standard
+input.
+
+Inode numbers are preserved, so files are reattached to the chunks that remain
+on the nodes' disks. Start all nodes that hold data first, and run 'benchfs
+fsck' afterwards.`,
+		Example: "  benchfs load /backup/metadata.benchfs",
 		Args:    cobra.ExactArgs(1),
 		RunE:    func(cmd *cobra.Command, args []string) error { return a.load(cmd.Context(), args[0], force) },
 	}
-	cmd.Flags().BoolVar(&force, "force", false, "replace the files that the cluster has, and do without directories that it lacks: the contents of both are lost")
+	cmd.Flags().BoolVar(&force, "force", false, "discard existing files and accept missing targets; the data of both is lost")
 	return cmd
 }
 
 func (a *app) load(ctx context.Context, name string, force bool) error {
-	in, size := a.input(ctx), int64(0)
+	in, size := a.stdinReader(ctx), int64(0)
 	if name != "-" {
 		f, err := os.Open(name)
 		if err != nil {
@@ -97,15 +102,15 @@ func (a *app) load(ctx context.Context, name string, force bool) error {
 		}
 		in = f
 	}
-	c, err := a.led(ctx)
+	c, err := a.dialLeader(ctx)
 	if err != nil {
 		return err
 	}
-	var done counter
-	defer a.progress(ctx, "load", &done.Int64, func(context.Context) int64 { return size })()
+	var done byteCounter
+	defer a.startProgress(ctx, "load", &done.Int64, func(context.Context) int64 { return size })()
 	err = admin.New(c).Load(ctx, io.TeeReader(in, &done), force)
 	if errors.Is(err, syscall.ENOTEMPTY) {
-		return hinted{err, "Load into a new cluster, or replace all its files with --force."}
+		return hintedError{err, "Load into an empty cluster, or use --force to discard all existing files."}
 	}
 	return err
 }

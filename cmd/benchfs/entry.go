@@ -14,8 +14,8 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// entry is a file as --json shows it.
-type entry struct {
+// fileEntry is the JSON representation of a file.
+type fileEntry struct {
 	Name      string    `json:"name"`
 	Path      string    `json:"path"`
 	Type      string    `json:"type"` // file, directory, symlink, fifo, socket, block, character
@@ -29,13 +29,14 @@ type entry struct {
 	Atime     time.Time `json:"atime"`
 	Mtime     time.Time `json:"mtime"`
 	Ctime     time.Time `json:"ctime"`
-	Target    string    `json:"target,omitempty"` // of a symlink
+	Target    string    `json:"target,omitempty"` // symlink target
 
 	PathBytes   []byte `json:"path_base64,omitempty"` // see [rawBytes]
 	TargetBytes []byte `json:"target_base64,omitempty"`
 }
 
-// rawBytes returns a name that JSON cannot hold, because it is not UTF-8, or nil.
+// rawBytes returns name as bytes if it is invalid UTF-8, which a JSON string cannot represent, and
+// nil otherwise.
 func rawBytes(name string) []byte {
 	if utf8.ValidString(name) {
 		return nil
@@ -48,9 +49,9 @@ var typeNames = map[posix.Mode]string{
 	syscall.S_IFSOCK: "socket", syscall.S_IFBLK: "block", syscall.S_IFCHR: "character",
 }
 
-func (a *app) entry(name string, info fs.FileInfo) (entry, error) {
+func (a *app) newFileEntry(name string, info fs.FileInfo) (fileEntry, error) {
 	at := filesync.Attr(info)
-	e := entry{
+	e := fileEntry{
 		Name: info.Name(), Path: name, Type: typeNames[at.Mode.Type()],
 		Size: at.Size, Allocated: at.Blocks * 512,
 		Mode: fmt.Sprintf("%04o", at.Mode.Perm()), UID: at.UID, GID: at.GID, Nlink: at.Nlink, Ino: uint64(at.Ino),
@@ -65,7 +66,7 @@ func (a *app) entry(name string, info fs.FileInfo) (entry, error) {
 	return e, err
 }
 
-// modeString writes type and permissions as ls -l does: "drwxr-xr-x".
+// modeString formats a mode like ls -l, for example "drwxr-xr-x".
 func modeString(m posix.Mode) string {
 	types := map[posix.Mode]byte{
 		syscall.S_IFDIR: 'd', syscall.S_IFLNK: 'l', syscall.S_IFIFO: 'p',
@@ -98,16 +99,16 @@ func modeString(m posix.Mode) string {
 	return string(text)
 }
 
-// userName and groupName return this machine's names of the ids, or the numbers.
+// userName and groupName resolve IDs on the local host, falling back to the number.
 var (
-	userName = nameOf(func(id string) (string, error) {
+	userName = cachedLookup(func(id string) (string, error) {
 		u, err := user.LookupId(id)
 		if err != nil {
 			return "", err
 		}
 		return u.Username, nil
 	})
-	groupName = nameOf(func(id string) (string, error) {
+	groupName = cachedLookup(func(id string) (string, error) {
 		g, err := user.LookupGroupId(id)
 		if err != nil {
 			return "", err
@@ -116,10 +117,10 @@ var (
 	})
 )
 
-func nameOf(lookup func(id string) (string, error)) func(uint32) string {
-	var known sync.Map
+func cachedLookup(lookup func(id string) (string, error)) func(uint32) string {
+	var cache sync.Map
 	return func(id uint32) string {
-		if name, ok := known.Load(id); ok {
+		if name, ok := cache.Load(id); ok {
 			return name.(string)
 		}
 		number := strconv.FormatUint(uint64(id), 10)
@@ -127,7 +128,7 @@ func nameOf(lookup func(id string) (string, error)) func(uint32) string {
 		if err != nil {
 			name = number
 		}
-		known.Store(id, name)
+		cache.Store(id, name)
 		return name
 	}
 }

@@ -17,23 +17,23 @@ import (
 const (
 	exitRuntime = 1
 	exitUsage   = 2
-	exitDamaged = 3 // data cannot be trusted
+	exitCorrupt = 3 // data is corrupt or lost
 )
 
-// usageError is a command line that cannot be carried out as it is written.
+// usageError marks an invalid command line.
 type usageError struct{ error }
 
 func (e usageError) Unwrap() error { return e.error }
 
 func usagef(format string, args ...any) error { return usageError{fmt.Errorf(format, args...)} }
 
-// hinted is an error with a line on what to do about it.
-type hinted struct {
+// hintedError is an error with a suggested remedy, printed on a separate line.
+type hintedError struct {
 	error
 	hint string
 }
 
-func (e hinted) Unwrap() error { return e.error }
+func (e hintedError) Unwrap() error { return e.error }
 
 func exitCode(err error) int {
 	var status *wire.Status
@@ -41,13 +41,13 @@ func exitCode(err error) int {
 	case errors.As(err, new(usageError)):
 		return exitUsage
 	case errors.As(err, &status) && status.Class == wire.Broken:
-		return exitDamaged
+		return exitCorrupt
 	}
 	return exitRuntime
 }
 
-// phrases say what could not be done, by the operation of an [fs.PathError] or [os.LinkError].
-var phrases = map[string]string{
+// opDescriptions maps the Op of an [fs.PathError] or [os.LinkError] to a verb phrase.
+var opDescriptions = map[string]string{
 	"stat": "access", "lstat": "access", "statfs": "access",
 	"readdir": "list", "open": "open", "create": "create",
 	"mkdir": "create directory", "remove": "remove", "removeall": "remove",
@@ -56,33 +56,33 @@ var phrases = map[string]string{
 	"getxattr": "read attributes of", "listxattr": "read attributes of", "setxattr": "set attributes of", "removexattr": "set attributes of",
 }
 
-// explain words an error as coreutils do: "cannot open '/x': No such file or directory".
-func explain(err error) string {
+// formatError formats err in coreutils style: "cannot open '/x': No such file or directory".
+func formatError(err error) string {
 	switch e := err.(type) {
 	case usageError:
-		return explain(e.error)
-	case hinted:
-		return explain(e.error) + "\n" + e.hint
+		return formatError(e.error)
+	case hintedError:
+		return formatError(e.error) + "\n" + e.hint
 	case *fs.PathError:
-		return fmt.Sprintf("cannot %s %s: %s", phrase(e.Op), filesync.Quote(e.Path), reason(e.Err))
+		return fmt.Sprintf("cannot %s %s: %s", describeOp(e.Op), filesync.Quote(e.Path), formatCause(e.Err))
 	case *os.LinkError:
-		if e.Op == "symlink" { // its old name is just text
-			return fmt.Sprintf("cannot %s %s: %s", phrase(e.Op), filesync.Quote(e.New), reason(e.Err))
+		if e.Op == "symlink" { // e.Old is the link's contents, not an accessed path
+			return fmt.Sprintf("cannot %s %s: %s", describeOp(e.Op), filesync.Quote(e.New), formatCause(e.Err))
 		}
-		return fmt.Sprintf("cannot %s %s to %s: %s", phrase(e.Op), filesync.Quote(e.Old), filesync.Quote(e.New), reason(e.Err))
+		return fmt.Sprintf("cannot %s %s to %s: %s", describeOp(e.Op), filesync.Quote(e.Old), filesync.Quote(e.New), formatCause(e.Err))
 	}
-	return reason(err)
+	return formatCause(err)
 }
 
-func phrase(op string) string {
-	if p, ok := phrases[op]; ok {
+func describeOp(op string) string {
+	if p, ok := opDescriptions[op]; ok {
 		return p
 	}
 	return op
 }
 
-// reason returns errno's text as strerror(3) has it, or all that is known when there is more to say.
-func reason(err error) string {
+// formatCause returns the message of err, capitalizing a bare errno like strerror(3).
+func formatCause(err error) string {
 	if errors.Is(err, context.Canceled) {
 		return "interrupted"
 	}

@@ -20,50 +20,50 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-type events struct {
+type eventsCmd struct {
 	*app
 	follow bool
 
-	mu sync.Mutex // one line at a time
+	mu sync.Mutex // serializes output
 }
 
-// line is an event as it is printed.
-type line struct {
+// eventLine is an event in both output formats.
+type eventLine struct {
 	at   time.Time
 	text string
 	json any
 }
 
 func eventsCommand(a *app) *cobra.Command {
-	v := &events{app: a}
+	v := &eventsCmd{app: a}
 	cmd := &cobra.Command{
 		Use:   "events",
-		Short: "Show what happened to the cluster, and who connected to the nodes, left, or was refused",
+		Short: "Show cluster and connection events",
 		Example: `  benchfs events
   benchfs events --follow
   benchfs events --json | jq 'select(.type == "cluster")'`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return v.run(cmd.Context()) },
 	}
-	cmd.Flags().BoolVarP(&v.follow, "follow", "f", false, "go on with what happens from now on")
-	cmd.Flags().BoolVar(&a.json, "json", false, "print one JSON object for each event")
+	cmd.Flags().BoolVarP(&v.follow, "follow", "f", false, "keep running and print new events")
+	cmd.Flags().BoolVar(&a.json, "json", false, "print one JSON object per event")
 	return cmd
 }
 
-func (v *events) run(ctx context.Context) error {
+func (v *eventsCmd) run(ctx context.Context) error {
 	s, err := v.status(ctx)
 	if err != nil {
 		return err
 	}
-	var past []line
+	var past []eventLine
 	var up []admin.Node
-	var last time.Time // of the first node that answers, which speaks for the cluster
+	var last time.Time // latest cluster event, according to the first reachable node
 	for _, n := range s.Nodes {
 		var reply struct{ Events []zones.Event }
-		err := askJSON(ctx, n, "/status/connections", &reply)
+		err := getJSON(ctx, n, "/status/connections", &reply)
 		var cluster []wire.Event
 		if err == nil && up == nil {
-			err = askJSON(ctx, n, "/status/events", &cluster)
+			err = getJSON(ctx, n, "/status/events", &cluster)
 		}
 		if err != nil {
 			v.report(fmt.Errorf("node %s: %w", n.ID, err))
@@ -71,16 +71,16 @@ func (v *events) run(ctx context.Context) error {
 		}
 		up = append(up, n)
 		for _, e := range reply.Events {
-			past = append(past, v.connection(n, e))
+			past = append(past, v.formatConnectionEvent(n, e))
 		}
 		for _, e := range cluster {
-			past = append(past, v.happened(n, e))
+			past = append(past, v.formatClusterEvent(n, e))
 			last = e.Time
 		}
 	}
-	slices.SortStableFunc(past, func(a, b line) int { return a.at.Compare(b.at) })
+	slices.SortStableFunc(past, func(a, b eventLine) int { return a.at.Compare(b.at) })
 	for _, l := range past {
-		if err := v.show(l); err != nil {
+		if err := v.printEvent(l); err != nil {
 			return err
 		}
 	}
@@ -88,28 +88,28 @@ func (v *events) run(ctx context.Context) error {
 		return nil
 	}
 	g, ctx := errgroup.WithContext(ctx)
-	g.Go(func() error { return v.watch(ctx, s.Nodes, last) })
+	g.Go(func() error { return v.pollClusterEvents(ctx, s.Nodes, last) })
 	for _, n := range s.Nodes {
-		g.Go(func() error { return eachSecond(ctx, func() error { return v.listen(ctx, n) }) })
+		g.Go(func() error { return repeatEverySecond(ctx, func() error { return v.streamConnectionEvents(ctx, n) }) })
 	}
 	return g.Wait()
 }
 
-// answerTime is how long a node may take to tell of itself.
-const answerTime = 5 * time.Second
+// statusTimeout bounds a request to a node's status endpoints.
+const statusTimeout = 5 * time.Second
 
-func askJSON(ctx context.Context, n admin.Node, path string, to any) error {
-	ctx, cancel := context.WithTimeout(ctx, answerTime)
+func getJSON(ctx context.Context, n admin.Node, path string, to any) error {
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
-	body, err := ask(ctx, []string{n.HTTPAddr}, path)
+	body, err := getFromNodes(ctx, []string{n.HTTPAddr}, path)
 	if err != nil {
 		return err
 	}
 	return json.Unmarshal(body, to)
 }
 
-// eachSecond calls fn again a second after it has returned, until it fails or ctx ends.
-func eachSecond(ctx context.Context, fn func() error) error {
+// repeatEverySecond calls fn with one-second pauses until it fails or ctx is done.
+func repeatEverySecond(ctx context.Context, fn func() error) error {
 	for {
 		if err := fn(); err != nil {
 			return err
@@ -122,18 +122,19 @@ func eachSecond(ctx context.Context, fn func() error) error {
 	}
 }
 
-// watch shows what happens to the cluster after a time, as one node tells it, and the next one when that does not answer.
-func (v *events) watch(ctx context.Context, nodes []admin.Node, last time.Time) error {
+// pollClusterEvents prints cluster events newer than last. It polls one node and fails over to the
+// next on error.
+func (v *eventsCmd) pollClusterEvents(ctx context.Context, nodes []admin.Node, last time.Time) error {
 	at := 0
-	return eachSecond(ctx, func() error {
+	return repeatEverySecond(ctx, func() error {
 		var all []wire.Event
-		if askJSON(ctx, nodes[at], "/status/events", &all) != nil {
+		if getJSON(ctx, nodes[at], "/status/events", &all) != nil {
 			at = (at + 1) % len(nodes)
 			return nil
 		}
 		for _, e := range slices.DeleteFunc(all, func(e wire.Event) bool { return !e.Time.After(last) }) {
 			last = e.Time
-			if err := v.show(v.happened(nodes[at], e)); err != nil {
+			if err := v.printEvent(v.formatClusterEvent(nodes[at], e)); err != nil {
 				return err
 			}
 		}
@@ -141,9 +142,10 @@ func (v *events) watch(ctx context.Context, nodes []admin.Node, last time.Time) 
 	})
 }
 
-// listen shows a node's events until the node or the user ends it. That a node is gone is no error: watch tells of it.
-func (v *events) listen(ctx context.Context, n admin.Node) error {
-	t, err := known()
+// streamConnectionEvents prints a node's connection events until the stream ends. An unreachable
+// node is not an error, since the outage appears as a cluster event.
+func (v *eventsCmd) streamConnectionEvents(ctx context.Context, n admin.Node) error {
+	t, err := envCredentials()
 	if err != nil {
 		return err
 	}
@@ -164,14 +166,14 @@ func (v *events) listen(ctx context.Context, n admin.Node) error {
 		if !ok || json.Unmarshal([]byte(text), &e) != nil {
 			continue
 		}
-		if err := v.show(v.connection(n, e)); err != nil {
+		if err := v.printEvent(v.formatConnectionEvent(n, e)); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (v *events) show(l line) (err error) {
+func (v *eventsCmd) printEvent(l eventLine) (err error) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	if v.json {
@@ -185,24 +187,24 @@ func (v *events) show(l line) (err error) {
 	return err
 }
 
-func (v *events) happened(n admin.Node, e wire.Event) line {
-	return line{e.Time, fmt.Sprintf("%s cluster %s", n.ID, v.printable(e.Text)), struct {
+func (v *eventsCmd) formatClusterEvent(n admin.Node, e wire.Event) eventLine {
+	return eventLine{e.Time, fmt.Sprintf("%s cluster %s", n.ID, v.printable(e.Text)), struct {
 		Node string `json:"node"`
 		Kind string `json:"type"`
 		wire.Event
 	}{n.ID, "cluster", e}}
 }
 
-func (v *events) connection(n admin.Node, e zones.Event) line {
-	at, _ := time.Parse(time.RFC3339Nano, e.Time) // the node wrote it
+func (v *eventsCmd) formatConnectionEvent(n admin.Node, e zones.Event) eventLine {
+	at, _ := time.Parse(time.RFC3339Nano, e.Time) // nodes always use this format
 	text := fmt.Sprintf("%s %-7s %s %s", n.ID, e.Kind, e.Route, cmp.Or(e.Who, e.Peer))
 	if e.Kind == "close" {
-		text += fmt.Sprintf(" after %s, %s in, %s out", time.Duration(e.Secs*1e9).Round(time.Millisecond), human(int64(e.In)), human(int64(e.Out)))
+		text += fmt.Sprintf(" after %s, %s in, %s out", time.Duration(e.Secs*1e9).Round(time.Millisecond), humanSize(int64(e.In)), humanSize(int64(e.Out)))
 	}
 	if e.Reason != "" {
 		text += ": " + v.printable(e.Reason)
 	}
-	return line{at, text, struct {
+	return eventLine{at, text, struct {
 		Node string `json:"node"`
 		zones.Event
 	}{n.ID, e}}

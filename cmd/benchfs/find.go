@@ -12,47 +12,48 @@ import (
 	"github.com/benchfs/benchfs/internal/filesync"
 )
 
-type find struct {
+type findCmd struct {
 	*app
 	name, iname, kind, size, newer string
 	maxDepth, minDepth             int
-	empty, zero                    bool
+	empty, print0                  bool
 
-	list  array
-	tests []func(name string, info fs.FileInfo) (bool, error)
+	list       jsonArray
+	predicates []func(name string, info fs.FileInfo) (bool, error)
 }
 
 func findCommand(a *app) *cobra.Command {
-	v := &find{app: a}
+	v := &findCmd{app: a}
 	cmd := &cobra.Command{
 		Use:   "find [PATH...]",
 		Short: "Find files by name, type, size or time",
-		Long:  `find prints the files below each PATH that pass all tests. Its flags may be written with one dash.`,
+		Long: `Print the files under each PATH that match all given conditions. As in find(1),
+flags may be written with a single dash.`,
 		Example: `  benchfs find /data -name '*.csv' -size +10M
   benchfs find / -type f -newer 2026-01-31
   benchfs find /tmp -empty -print0 | xargs -0 benchfs rm -r`,
-		RunE: a.onFiles(v.run),
+		RunE: a.withFS(v.run),
 	}
-	a.jsonFlag(cmd)
+	a.addJSONFlag(cmd)
 	f := cmd.Flags()
-	f.StringVar(&v.name, "name", "", "names that match a pattern with * ? []")
-	f.StringVar(&v.iname, "iname", "", "like -name, whatever the case")
-	f.StringVar(&v.kind, "type", "", "types: f file, d directory, l link, p fifo, s socket, b c devices; several as f,l")
-	f.StringVar(&v.size, "size", "", "files of exactly this size, or larger (+1M), or smaller (-1M)")
-	f.StringVar(&v.newer, "newer", "", "files changed after this file of the cluster, or after this time")
-	f.IntVar(&v.maxDepth, "maxdepth", -1, "at most so many levels below PATH")
-	f.IntVar(&v.minDepth, "mindepth", 0, "at least so many levels below PATH")
-	f.BoolVar(&v.empty, "empty", false, "empty files and directories")
-	f.BoolVar(&v.zero, "print0", false, "end names with a zero byte instead of a new line")
+	f.StringVar(&v.name, "name", "", "match base names against the glob `PATTERN`")
+	f.StringVar(&v.iname, "iname", "", "like -name `PATTERN`, but case-insensitive")
+	f.StringVar(&v.kind, "type", "", "match comma-separated `TYPES`: f file, d directory, l symlink, p FIFO, s socket, b or c device")
+	f.StringVar(&v.size, "size", "", "match exactly `SIZE` bytes, more (+1M) or fewer (-1M)")
+	f.StringVar(&v.newer, "newer", "", "match files modified after `REF`, a timestamp or a cluster path")
+	f.IntVar(&v.maxDepth, "maxdepth", -1, "descend at most `N` levels below PATH")
+	f.IntVar(&v.minDepth, "mindepth", 0, "ignore entries fewer than `N` levels below PATH")
+	f.BoolVar(&v.empty, "empty", false, "match empty files and directories")
+	f.BoolVar(&v.print0, "print0", false, "terminate paths with NUL instead of a newline")
 	return cmd
 }
 
-func (v *find) run(_ context.Context, args []string) error {
+func (v *findCmd) run(_ context.Context, args []string) error {
 	if len(args) == 0 {
 		args = []string{"/"}
 	}
 	v.list.w = v.out
-	if err := v.compile(); err != nil {
+	if err := v.compilePredicates(); err != nil {
 		return err
 	}
 	for _, root := range args {
@@ -61,7 +62,7 @@ func (v *find) run(_ context.Context, args []string) error {
 				v.report(err)
 				return nil
 			}
-			return v.visit(name, info, depth(root, name))
+			return v.visit(name, info, pathDepth(root, name))
 		})
 		if err != nil {
 			return err
@@ -73,74 +74,74 @@ func (v *find) run(_ context.Context, args []string) error {
 	return nil
 }
 
-// depth returns how many levels name lies below root.
-func depth(root, name string) int {
+// pathDepth returns the depth of name relative to root.
+func pathDepth(root, name string) int {
 	if name == root {
 		return 0
 	}
 	return strings.Count(strings.TrimPrefix(name, strings.TrimRight(root, "/")), "/")
 }
 
-func (v *find) visit(name string, info fs.FileInfo, depth int) error {
+func (v *findCmd) visit(name string, info fs.FileInfo, depth int) error {
 	if depth >= v.minDepth {
-		for _, test := range v.tests {
+		for _, test := range v.predicates {
 			ok, err := test(name, info)
 			if err != nil {
 				v.report(err)
 			}
 			if !ok {
-				return v.descend(info, depth)
+				return v.limitDepth(info, depth)
 			}
 		}
 		if err := v.print(name, info); err != nil {
 			return err
 		}
 	}
-	return v.descend(info, depth)
+	return v.limitDepth(info, depth)
 }
 
-func (v *find) descend(info fs.FileInfo, depth int) error {
+func (v *findCmd) limitDepth(info fs.FileInfo, depth int) error {
 	if info.IsDir() && depth == v.maxDepth {
 		return fs.SkipDir
 	}
 	return nil
 }
 
-func (v *find) print(name string, info fs.FileInfo) error {
+func (v *findCmd) print(name string, info fs.FileInfo) error {
 	if v.json {
-		e, err := v.entry(name, info)
+		e, err := v.newFileEntry(name, info)
 		if err != nil {
 			v.report(err)
 		}
 		return v.list.add(e)
 	}
 	end := "\n"
-	if v.zero {
+	if v.print0 {
 		end = "\x00"
 	}
 	_, err := fmt.Fprint(v.out, v.printable(name), end)
 	return err
 }
 
-// compile turns the flags into tests.
-func (v *find) compile() error {
+// compilePredicates builds v.predicates from the flags.
+func (v *findCmd) compilePredicates() error {
 	for _, p := range []*string{&v.name, &v.iname} {
-		*p = strings.ReplaceAll(*p, "[!", "[^") // as the shell writes "none of"
+		*p = strings.ReplaceAll(*p, "[!", "[^") // translate shell negation for path.Match
 		if _, err := path.Match(*p, ""); err != nil {
-			return usagef("%q is not a pattern", *p)
+			return usagef("invalid pattern %q", *p)
 		}
 	}
 	if v.name != "" {
-		v.test(func(name string, _ fs.FileInfo) (bool, error) { return path.Match(v.name, path.Base(name)) })
+		v.addPredicate(func(name string, _ fs.FileInfo) (bool, error) { return path.Match(v.name, path.Base(name)) })
 	}
 	if v.iname != "" {
 		pattern := strings.ToLower(v.iname)
-		v.test(func(name string, _ fs.FileInfo) (bool, error) {
+		v.addPredicate(func(name string, _ fs.FileInfo) (bool, error) {
 			return path.Match(pattern, strings.ToLower(path.Base(name)))
 		})
 	}
 	if v.empty {
-		v.test(v.isEmpty)
+		v.addPredicate(v.isEmpty)
 	}
 	if err := v.compileType(); err != nil {
 		return err
@@ -151,9 +152,11 @@ func (v *find) compile() error {
 	return v.compileNewer()
 }
 
-func (v *find) test(f func(string, fs.FileInfo) (bool, error)) { v.tests = append(v.tests, f) }
+func (v *findCmd) addPredicate(f func(string, fs.FileInfo) (bool, error)) {
+	v.predicates = append(v.predicates, f)
+}
 
-func (v *find) isEmpty(name string, info fs.FileInfo) (bool, error) {
+func (v *findCmd) isEmpty(name string, info fs.FileInfo) (bool, error) {
 	if info.IsDir() {
 		entries, err := v.files.ReadDir(name)
 		return err == nil && len(entries) == 0, err
@@ -161,18 +164,18 @@ func (v *find) isEmpty(name string, info fs.FileInfo) (bool, error) {
 	return info.Mode().IsRegular() && info.Size() == 0, nil
 }
 
-func (v *find) compileType() error {
+func (v *findCmd) compileType() error {
 	if v.kind == "" {
 		return nil
 	}
 	wanted := map[byte]bool{}
 	for k := range strings.SplitSeq(v.kind, ",") {
 		if len(k) != 1 || !strings.Contains("fdlpsbc", k) {
-			return usagef("-type: %q is none of f, d, l, p, s, b, c", k)
+			return usagef("-type: %q is not one of f, d, l, p, s, b, c", k)
 		}
 		wanted[k[0]] = true
 	}
-	v.test(func(_ string, info fs.FileInfo) (bool, error) {
+	v.addPredicate(func(_ string, info fs.FileInfo) (bool, error) {
 		k := modeString(filesync.Attr(info).Mode)[0]
 		if k == '-' {
 			k = 'f'
@@ -182,7 +185,7 @@ func (v *find) compileType() error {
 	return nil
 }
 
-func (v *find) compileSize() error {
+func (v *findCmd) compileSize() error {
 	if v.size == "" {
 		return nil
 	}
@@ -190,7 +193,7 @@ func (v *find) compileSize() error {
 	if err != nil {
 		return err
 	}
-	v.test(func(_ string, info fs.FileInfo) (bool, error) {
+	v.addPredicate(func(_ string, info fs.FileInfo) (bool, error) {
 		switch v.size[0] {
 		case '+':
 			return info.Size() > n, nil
@@ -202,7 +205,7 @@ func (v *find) compileSize() error {
 	return nil
 }
 
-func (v *find) compileNewer() error {
+func (v *findCmd) compileNewer() error {
 	if v.newer == "" {
 		return nil
 	}
@@ -214,6 +217,6 @@ func (v *find) compileNewer() error {
 		}
 		after = info.ModTime()
 	}
-	v.test(func(_ string, info fs.FileInfo) (bool, error) { return info.ModTime().After(after), nil })
+	v.addPredicate(func(_ string, info fs.FileInfo) (bool, error) { return info.ModTime().After(after), nil })
 	return nil
 }

@@ -14,29 +14,32 @@ func fsckCommand(a *app) *cobra.Command {
 	repair := false
 	cmd := &cobra.Command{
 		Use:   "fsck",
-		Short: "Compare names, files and chunks",
-		Long: `fsck compares the namespace with itself, and every file with the chunks that the nodes have of it, while everyone goes on
-working. It reads no contents: 'benchfs scrub' does. With --repair it mends what can be mended: what has lost its name gets one in
-/lost+found, and chunks of no file are removed. It exits with 3 when damage remains.`,
+		Short: "Check metadata and chunks for inconsistencies",
+		Long: `Check the consistency of the namespace, and cross-check every file against the
+chunks stored on the nodes. The cluster stays online. File data is not read; use
+'benchfs scrub' to verify checksums.
+
+With --repair, unreachable inodes are linked into /lost+found and orphaned
+chunks are deleted. The exit status is 3 if any inconsistency remains.`,
 		Example: `  benchfs fsck
   benchfs fsck --repair`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return a.fsck(cmd.Context(), repair) },
 	}
-	cmd.Flags().BoolVar(&repair, "repair", false, "mend what can be mended")
-	a.jsonFlag(cmd)
+	cmd.Flags().BoolVar(&repair, "repair", false, "repair inconsistencies where possible")
+	a.addJSONFlag(cmd)
 	return cmd
 }
 
-// checked is what fsck --json prints.
-type checked struct {
-	Inodes int64   `json:"inodes"`
-	Chunks int64   `json:"chunks"` // each copy by itself
-	Faults []fault `json:"faults"`
-	More   int64   `json:"more"` // faults beyond those, which were left alone
+// fsckSummary is the output of fsck --json.
+type fsckSummary struct {
+	Inodes int64       `json:"inodes"`
+	Chunks int64       `json:"chunks"` // counts each replica
+	Faults []fsckFault `json:"faults"`
+	More   int64       `json:"more"` // additional faults, neither listed nor repaired
 }
 
-type fault struct {
+type fsckFault struct {
 	Kind     string `json:"kind"`
 	Ino      uint64 `json:"ino"`
 	Path     string `json:"path,omitempty"`
@@ -46,49 +49,49 @@ type fault struct {
 	PathBytes []byte `json:"path_base64,omitempty"`
 }
 
-// check has the cluster compare everything, and returns what it has found.
-func (a *app) check(ctx context.Context, repair bool) (*admin.FsckStatus, error) {
-	c, err := a.led(ctx)
+// runFsck starts a consistency check and waits for its result.
+func (a *app) runFsck(ctx context.Context, repair bool) (*admin.FsckStatus, error) {
+	c, err := a.dialLeader(ctx)
 	if err != nil {
 		return nil, err
 	}
 	var r *admin.FsckStatus
 	run := admin.NewRunID()
-	err = a.watch(ctx, func() (string, bool, error) {
+	err = a.pollProgress(ctx, func() (string, bool, error) {
 		if r, err = admin.New(c).Fsck(ctx, run, repair); err != nil {
 			return "", false, err
 		}
 		return fmt.Sprintf("%d of %d inodes checked", r.Done, r.Inodes), !r.Running, nil
 	})
 	if err == nil && r.Error != "" {
-		err = fmt.Errorf("not everything was checked: %s", r.Error)
+		err = fmt.Errorf("fsck incomplete: %s", r.Error)
 	}
 	return r, err
 }
 
 func (a *app) fsck(ctx context.Context, repair bool) error {
-	r, err := a.check(ctx, repair)
+	r, err := a.runFsck(ctx, repair)
 	if err != nil {
 		return err
 	}
-	sum := checked{Inodes: r.Inodes, Chunks: r.Chunks, More: r.More, Faults: []fault{}}
+	sum := fsckSummary{Inodes: r.Inodes, Chunks: r.Chunks, More: r.More, Faults: []fsckFault{}}
 	left := r.More
 	for _, f := range r.Faults {
-		sum.Faults = append(sum.Faults, fault{f.Kind, uint64(f.Ino), f.Path, f.Text, f.Repaired, rawBytes(f.Path)})
+		sum.Faults = append(sum.Faults, fsckFault{f.Kind, uint64(f.Ino), f.Path, f.Text, f.Repaired, rawBytes(f.Path)})
 		if !f.Repaired {
 			left++
 		}
 	}
 	if left > 0 {
-		a.code = exitDamaged
+		a.code = exitCorrupt
 	}
 	if a.json {
 		return printJSON(a.out, sum)
 	}
-	return a.tellChecked(&sum, left, repair)
+	return a.printFsckSummary(&sum, left, repair)
 }
 
-func (a *app) tellChecked(s *checked, left int64, repair bool) error {
+func (a *app) printFsckSummary(s *fsckSummary, left int64, repair bool) error {
 	for _, f := range s.Faults {
 		repaired := ""
 		if f.Repaired {
@@ -98,9 +101,9 @@ func (a *app) tellChecked(s *checked, left int64, repair bool) error {
 			return err
 		}
 	}
-	_, err := fmt.Fprintf(a.out, "%d inodes and %d chunks checked, %d faults, %d left\n", s.Inodes, s.Chunks, int64(len(s.Faults))+s.More, left)
+	_, err := fmt.Fprintf(a.out, "%d inodes and %d chunks checked, %d faults, %d unrepaired\n", s.Inodes, s.Chunks, int64(len(s.Faults))+s.More, left)
 	if left > 0 && !repair {
-		fmt.Fprintln(a.errs, "'benchfs fsck --repair' mends what can be mended.")
+		fmt.Fprintln(a.errs, "Run 'benchfs fsck --repair' to attempt a repair.")
 	}
 	return err
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 )
 
-// layout is what layout get prints. Zero fields of a directory mean that its files get the cluster's default.
+// layout is the output of layout get. For a directory, zero means the cluster default.
 type layout struct {
 	ChunkBytes uint32 `json:"chunk_size"`
 	Replicas   uint8  `json:"replicas"`
@@ -17,9 +17,9 @@ type layout struct {
 func layoutCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "layout",
-		Short: "Say how new files of a directory are cut and copied",
+		Short: "Get or set chunk size and replication factor",
 		Args:  cobra.NoArgs,
-		RunE:  func(*cobra.Command, []string) error { return usagef("say whether to get or set the layout") },
+		RunE:  func(*cobra.Command, []string) error { return usagef("missing subcommand: get or set") },
 	}
 	cmd.AddCommand(layoutGetCommand(a), layoutSetCommand(a))
 	return cmd
@@ -28,11 +28,11 @@ func layoutCommand(a *app) *cobra.Command {
 func layoutGetCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "get PATH",
-		Short:   "Show the layout of a file, or of the files made in a directory",
+		Short:   "Show a file's layout or a directory's default layout",
 		Example: "  benchfs layout get /dataset",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			c, err := a.led(cmd.Context())
+			c, err := a.dialLeader(cmd.Context())
 			if err != nil {
 				return err
 			}
@@ -47,7 +47,7 @@ func layoutGetCommand(a *app) *cobra.Command {
 			return err
 		},
 	}
-	a.jsonFlag(cmd)
+	a.addJSONFlag(cmd)
 	return cmd
 }
 
@@ -55,16 +55,17 @@ func orDefault(n int64) string {
 	if n == 0 {
 		return "as the cluster's"
 	}
-	return human(n)
+	return humanSize(n)
 }
 
 func layoutSetCommand(a *app) *cobra.Command {
 	chunk, replicas := "", 0
 	cmd := &cobra.Command{
 		Use:   "set DIRECTORY",
-		Short: "Change the layout of the files that will be made in a directory",
-		Long: `set changes how files are cut and copied that are made in a directory from now on, and in directories made in it.
-Files that exist keep the layout they were made with. What is not given is the cluster's default.`,
+		Short: "Set the default layout for new files in a directory",
+		Long: `Set the chunk size and replication factor for new files in DIRECTORY. New
+subdirectories inherit the layout. Existing files are not changed. An omitted
+setting reverts to the cluster default.`,
 		Example: "  benchfs layout set --replicas 3 /results",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -79,14 +80,14 @@ Files that exist keep the layout they were made with. What is not given is the c
 				}
 				l.ChunkBytes = uint32(n)
 			}
-			c, err := a.led(cmd.Context())
+			c, err := a.dialLeader(cmd.Context())
 			if err != nil {
 				return err
 			}
 			return c.WithContext(cmd.Context()).SetLayout(args[0], l)
 		},
 	}
-	cmd.Flags().StringVar(&chunk, "chunk-size", "", "bytes per chunk, such as 4MiB")
-	cmd.Flags().IntVar(&replicas, "replicas", 0, "copies of each chunk")
+	cmd.Flags().StringVar(&chunk, "chunk-size", "", "chunk `SIZE`, such as 4MiB")
+	cmd.Flags().IntVar(&replicas, "replicas", 0, "replication factor")
 	return cmd
 }

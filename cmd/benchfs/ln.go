@@ -12,27 +12,27 @@ import (
 	"github.com/benchfs/benchfs/internal/filesync"
 )
 
-type ln struct {
+type lnCmd struct {
 	*app
 	symbolic, force bool
 }
 
 func lnCommand(a *app) *cobra.Command {
-	v := &ln{app: a}
+	v := &lnCmd{app: a}
 	cmd := &cobra.Command{
 		Use:   "ln TARGET PATH",
-		Short: "Make a further name of a file, or a symbolic link",
+		Short: "Create a hard or symbolic link",
 		Example: `  benchfs ln /data/a /data/b
   benchfs ln -s run42 /runs/latest`,
 		Args: cobra.ExactArgs(2),
-		RunE: a.onFiles(v.run),
+		RunE: a.withFS(v.run),
 	}
-	cmd.Flags().BoolVarP(&v.symbolic, "symbolic", "s", false, "make a symbolic link")
-	cmd.Flags().BoolVarP(&v.force, "force", "f", false, "replace what has the name")
+	cmd.Flags().BoolVarP(&v.symbolic, "symbolic", "s", false, "create a symbolic link instead of a hard link")
+	cmd.Flags().BoolVarP(&v.force, "force", "f", false, "replace an existing destination")
 	return cmd
 }
 
-func (v *ln) run(_ context.Context, args []string) error {
+func (v *lnCmd) run(_ context.Context, args []string) error {
 	target, name := args[0], args[1]
 	if info, err := v.files.Stat(name); err == nil && info.IsDir() {
 		name = filesync.DestPath(name, target)
@@ -43,7 +43,7 @@ func (v *ln) run(_ context.Context, args []string) error {
 	}
 	err := link(target, name)
 	if v.force && errors.Is(err, fs.ErrExist) {
-		if err = v.replaceable(target, name); err == nil {
+		if err = v.checkReplaceable(target, name); err == nil {
 			err = v.files.Remove(name)
 		}
 		if err == nil {
@@ -53,8 +53,8 @@ func (v *ln) run(_ context.Context, args []string) error {
 	return err
 }
 
-// replaceable keeps ln -f from removing a directory, or the last name of the file it was to link.
-func (v *ln) replaceable(target, name string) error {
+// checkReplaceable prevents ln -f from removing a directory or the link target itself.
+func (v *lnCmd) checkReplaceable(target, name string) error {
 	to, err := v.files.Lstat(name)
 	if err != nil {
 		return err
@@ -78,10 +78,10 @@ func (v *ln) replaceable(target, name string) error {
 func readlinkCommand(a *app) *cobra.Command {
 	return &cobra.Command{
 		Use:     "readlink PATH...",
-		Short:   "Print where symbolic links point to",
+		Short:   "Print the targets of symbolic links",
 		Example: `  benchfs readlink /runs/latest`,
 		Args:    cobra.MinimumNArgs(1),
-		RunE: a.onFiles(func(_ context.Context, args []string) error {
+		RunE: a.withFS(func(_ context.Context, args []string) error {
 			for _, name := range args {
 				target, err := a.files.Readlink(name)
 				if err != nil {

@@ -16,33 +16,34 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// login is how a program that is no member of the cluster proves itself at metrics.web_addr. Secrets come from files, because
-// everybody sees a command line.
-type login struct{ tokenFile, user, passwordFile, caFile string }
+// httpAuth holds the credentials of an external client of metrics.web_addr. Secrets are read from
+// files because command lines are visible to other users.
+type httpAuth struct{ tokenFile, user, passwordFile, caFile string }
 
-func (l *login) flags(cmd *cobra.Command) {
+func (l *httpAuth) addFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
-	f.StringVar(&l.tokenFile, "token-file", "", "file with a bearer token for --http")
-	f.StringVar(&l.user, "user", "", "name for basic authentication at --http")
-	f.StringVar(&l.passwordFile, "password-file", "", "file with the password of --user")
-	f.StringVar(&l.caFile, "ca-file", "", "certificate of the authority that has signed that of --http")
+	f.StringVar(&l.tokenFile, "token-file", "", "read the bearer token for --http from `FILE`")
+	f.StringVar(&l.user, "user", "", "user `NAME` for basic authentication with --http")
+	f.StringVar(&l.passwordFile, "password-file", "", "read the password for --user from `FILE`")
+	f.StringVar(&l.caFile, "ca-file", "", "verify the --http server with the CA certificate in `FILE`")
 	cmd.MarkFlagsRequiredTogether("user", "password-file")
 	cmd.MarkFlagsMutuallyExclusive("token-file", "user")
 }
 
-// client returns a client for the address that --http names, and its URL. Without a login it is the one for the cluster's nodes.
-func (l login) client(addr string, timeout time.Duration) (c *http.Client, base string, err error) {
-	if l == (login{}) {
-		t, err := known()
+// newClient returns an HTTP client and the base URL for addr. If no authentication flag is set, the
+// client uses the cluster credentials.
+func (l httpAuth) newClient(addr string, timeout time.Duration) (c *http.Client, base string, err error) {
+	if l == (httpAuth{}) {
+		t, err := envCredentials()
 		if err != nil {
 			return nil, "", err
 		}
 		return httpClient(t, timeout), baseURL(t, addr), nil
 	}
-	if base, err = protectedURL(addr); err != nil {
+	if base, err = secureURL(addr); err != nil {
 		return nil, "", err
 	}
-	t := authorized{Transport: &http.Transport{Proxy: http.ProxyFromEnvironment}}
+	t := authTransport{Transport: &http.Transport{Proxy: http.ProxyFromEnvironment}}
 	if t.header, err = l.header(); err != nil {
 		return nil, "", err
 	}
@@ -53,17 +54,18 @@ func (l login) client(addr string, timeout time.Duration) (c *http.Client, base 
 		}
 		t.TLSClientConfig = &tls.Config{RootCAs: x509.NewCertPool()}
 		if !t.TLSClientConfig.RootCAs.AppendCertsFromPEM(ca) {
-			return nil, "", fmt.Errorf("%s: no certificate in PEM", l.caFile)
+			return nil, "", fmt.Errorf("%s: no PEM certificate found", l.caFile)
 		}
 	}
-	stay := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse } // the secret is for this server only
-	return &http.Client{Timeout: timeout, Transport: t, CheckRedirect: stay}, base, nil
+	// a redirect would leak the credentials
+	noRedirect := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+	return &http.Client{Timeout: timeout, Transport: t, CheckRedirect: noRedirect}, base, nil
 }
 
-// protectedURL returns the URL for an address, if a secret may be sent there.
-func protectedURL(addr string) (string, error) {
+// secureURL returns the URL for addr, defaulting to HTTPS. Plain HTTP is allowed only on loopback.
+func secureURL(addr string) (string, error) {
 	if addr == "" {
-		return "", usagef("--token-file, --user and --ca-file need --http")
+		return "", usagef("--token-file, --user and --ca-file require --http")
 	} else if !strings.Contains(addr, "://") {
 		addr = "https://" + addr
 	}
@@ -72,44 +74,44 @@ func protectedURL(addr string) (string, error) {
 		return "", usageError{err}
 	}
 	if host := u.Hostname(); u.Scheme != "https" && host != "localhost" && !net.ParseIP(host).IsLoopback() {
-		return "", usagef("a token or password leaves this machine by https only")
+		return "", usagef("sending a token or password to a remote host requires https")
 	}
 	return strings.TrimRight(addr, "/"), nil
 }
 
-// header returns the value of the header Authorization, or "".
-func (l login) header() (string, error) {
+// header returns the Authorization header value, or "" if there is none.
+func (l httpAuth) header() (string, error) {
 	switch {
 	case l.tokenFile != "":
-		token, err := secretIn(l.tokenFile)
+		token, err := readSecret(l.tokenFile)
 		return "Bearer " + token, err
 	case l.user != "":
-		password, err := secretIn(l.passwordFile)
+		password, err := readSecret(l.passwordFile)
 		return "Basic " + base64.StdEncoding.EncodeToString([]byte(l.user+":"+password)), err
 	}
 	return "", nil
 }
 
-func secretIn(file string) (string, error) {
+func readSecret(file string) (string, error) {
 	b, err := os.ReadFile(file)
 	if err != nil {
 		return "", err
 	}
 	secret := strings.TrimRight(string(b), "\r\n")
 	if secret == "" || strings.ContainsFunc(secret, unicode.IsControl) {
-		return "", fmt.Errorf("%s: not one line of text", file)
+		return "", fmt.Errorf("%s: secret must be a single non-empty line", file)
 	}
 	return secret, nil
 }
 
-// authorized gives each request the header Authorization.
-type authorized struct {
+// authTransport adds an Authorization header to every request.
+type authTransport struct {
 	*http.Transport
 	header string
 }
 
 // RoundTrip implements http.RoundTripper.
-func (a authorized) RoundTrip(r *http.Request) (*http.Response, error) {
+func (a authTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	if a.header != "" {
 		r = r.Clone(r.Context())
 		r.Header.Set("Authorization", a.header)

@@ -14,62 +14,62 @@ import (
 	"github.com/benchfs/benchfs/internal/filesync"
 )
 
-type ls struct {
+type lsCmd struct {
 	*app
-	long, all, recursive, self, reverse bool
-	unit, sort                          string // "" means KiB, and by name
+	long, all, recursive, directory, reverse bool
+	unit, sort                               string // defaults: KiB, by name
 
-	list   array
-	blocks bool // something was printed, and a blank line has to follow it
+	list          jsonArray
+	needSeparator bool // the next directory heading needs a blank line before it
 }
 
 func lsCommand(a *app) *cobra.Command {
-	v := &ls{app: a}
+	v := &lsCmd{app: a}
 	cmd := &cobra.Command{
 		Use:   "ls [PATH...]",
-		Short: "List files and the entries of directories",
+		Short: "List directory contents",
 		Example: `  benchfs ls -l /data
   benchfs ls -R --json / | jq '.[].path'`,
-		RunE: a.onFiles(v.run),
+		RunE: a.withFS(v.run),
 	}
-	a.jsonFlag(cmd)
-	unitFlags(cmd, &v.unit)
+	a.addJSONFlag(cmd)
+	addUnitFlags(cmd, &v.unit)
 	f := cmd.Flags()
-	f.BoolVarP(&v.long, "long", "l", false, "show mode, owner, size and time")
-	f.BoolVarP(&v.all, "all", "a", false, "show names that begin with a dot, but not . and ..")
-	letterToo(cmd, "all", "A")
-	f.BoolP("one", "1", false, "one name on each line, as always")
-	f.BoolVarP(&v.recursive, "recursive", "R", false, "list directories below too")
-	f.BoolVarP(&v.self, "directory", "d", false, "show directories themselves, not their entries")
-	lastOf(cmd, &v.sort, "sort-by-time", "t", "the newest first")
-	lastOf(cmd, &v.sort, "sort-by-size", "S", "the largest first")
-	f.BoolVarP(&v.reverse, "reverse", "r", false, "the other way round")
+	f.BoolVarP(&v.long, "long", "l", false, "show mode, owner, size and modification time")
+	f.BoolVarP(&v.all, "all", "a", false, "include hidden entries, except . and ..")
+	addShorthand(cmd, "all", "A")
+	f.BoolP("one", "1", false, "list one entry per line (the default)")
+	f.BoolVarP(&v.recursive, "recursive", "R", false, "list subdirectories recursively")
+	f.BoolVarP(&v.directory, "directory", "d", false, "list directories themselves, not their contents")
+	addChoiceFlag(cmd, &v.sort, "sort-by-time", "t", "sort by modification time, newest first")
+	addChoiceFlag(cmd, &v.sort, "sort-by-size", "S", "sort by size, largest first")
+	f.BoolVarP(&v.reverse, "reverse", "r", false, "reverse the sort order")
 	return cmd
 }
 
-func (v *ls) run(_ context.Context, args []string) error {
+func (v *lsCmd) run(_ context.Context, args []string) error {
 	if len(args) == 0 {
 		args = []string{"/"}
 	}
 	v.list.w = v.out
-	var dirs, files []named
+	var dirs, files []listedFile
 	for _, name := range args {
-		info, err := v.stat(name)
+		info, err := v.statArg(name)
 		switch {
 		case err != nil:
 			v.report(err)
-		case info.IsDir() && !v.self:
-			dirs = append(dirs, named{name, name, info})
+		case info.IsDir() && !v.directory:
+			dirs = append(dirs, listedFile{name, name, info})
 		default:
-			files = append(files, named{name, name, info})
+			files = append(files, listedFile{name, name, info})
 		}
 	}
 	if err := v.print(files); err != nil {
 		return err
 	}
-	v.order(dirs)
+	v.sortFiles(dirs)
 	for _, d := range dirs {
-		if err := v.dir(d.path, len(args) > 1 || v.recursive); err != nil {
+		if err := v.listDir(d.path, len(args) > 1 || v.recursive); err != nil {
 			return err
 		}
 	}
@@ -79,9 +79,10 @@ func (v *ls) run(_ context.Context, args []string) error {
 	return nil
 }
 
-// stat follows a link that is named on the command line, unless the link itself is to be described.
-func (v *ls) stat(name string) (fs.FileInfo, error) {
-	if v.long || v.self {
+// statArg stats a command-line argument. It follows symlinks, except with -l or -d or if the link
+// is dangling.
+func (v *lsCmd) statArg(name string) (fs.FileInfo, error) {
+	if v.long || v.directory {
 		return v.files.Lstat(name)
 	}
 	info, err := v.files.Stat(name)
@@ -91,15 +92,15 @@ func (v *ls) stat(name string) (fs.FileInfo, error) {
 	return info, nil
 }
 
-// named is a file with the name to show and the whole path.
-type named struct {
+// listedFile is a file with its display name and full path.
+type listedFile struct {
 	name, path string
 	info       fs.FileInfo
 }
 
-// order sorts files as the user wants them.
-func (v *ls) order(files []named) {
-	slices.SortFunc(files, func(a, b named) int {
+// sortFiles sorts files according to the flags.
+func (v *lsCmd) sortFiles(files []listedFile) {
+	slices.SortFunc(files, func(a, b listedFile) int {
 		by := 0
 		switch v.sort {
 		case "sort-by-time":
@@ -114,12 +115,12 @@ func (v *ls) order(files []named) {
 	})
 }
 
-func (v *ls) dir(name string, title bool) error {
+func (v *lsCmd) listDir(name string, title bool) error {
 	entries, err := v.files.ReadDir(name)
 	if err != nil {
 		v.report(err)
 	}
-	var files []named
+	var files []listedFile
 	for _, e := range entries {
 		if !v.all && strings.HasPrefix(e.Name(), ".") {
 			continue
@@ -129,28 +130,28 @@ func (v *ls) dir(name string, title bool) error {
 			v.report(err)
 			continue
 		}
-		files = append(files, named{e.Name(), filesync.Join(name, e.Name()), info})
+		files = append(files, listedFile{e.Name(), filesync.Join(name, e.Name()), info})
 	}
 	if title && !v.json {
-		if v.blocks {
+		if v.needSeparator {
 			fmt.Fprintln(v.out)
 		}
 		fmt.Fprintln(v.out, v.printable(name)+":")
-		v.blocks = true
+		v.needSeparator = true
 	}
 	if v.long && !v.json {
 		space := int64(0)
 		for _, f := range files {
 			space += filesync.Attr(f.info).Blocks * 512
 		}
-		fmt.Fprintln(v.out, "total", size(space, v.unit))
+		fmt.Fprintln(v.out, "total", formatSize(space, v.unit))
 	}
 	if err := v.print(files); err != nil || !v.recursive {
 		return err
 	}
 	for _, f := range files {
 		if f.info.IsDir() {
-			if err := v.dir(f.path, true); err != nil {
+			if err := v.listDir(f.path, true); err != nil {
 				return err
 			}
 		}
@@ -158,14 +159,14 @@ func (v *ls) dir(name string, title bool) error {
 	return nil
 }
 
-func (v *ls) print(files []named) error {
-	v.order(files)
-	v.blocks = v.blocks || len(files) > 0
-	t := table{right: "-r--r"}
+func (v *lsCmd) print(files []listedFile) error {
+	v.sortFiles(files)
+	v.needSeparator = v.needSeparator || len(files) > 0
+	t := table{align: "-r--r"}
 	for _, f := range files {
 		switch {
 		case v.json:
-			e, err := v.entry(f.path, f.info)
+			e, err := v.newFileEntry(f.path, f.info)
 			if err != nil {
 				v.report(err)
 			}
@@ -173,7 +174,7 @@ func (v *ls) print(files []named) error {
 				return err
 			}
 		case v.long:
-			t.add(v.row(f)...)
+			t.add(v.formatLongRow(f)...)
 		default:
 			if _, err := fmt.Fprintln(v.out, v.printable(f.name)); err != nil {
 				return err
@@ -183,7 +184,7 @@ func (v *ls) print(files []named) error {
 	return t.print(v.out)
 }
 
-func (v *ls) row(f named) []string {
+func (v *lsCmd) formatLongRow(f listedFile) []string {
 	a := filesync.Attr(f.info)
 	name := v.printable(f.name)
 	if a.Mode.IsSymlink() {
@@ -193,12 +194,12 @@ func (v *ls) row(f named) []string {
 		}
 		name += " -> " + v.printable(target)
 	}
-	unit := inBytes
-	if v.unit == readable {
-		unit = readable
+	unit := unitBytes
+	if v.unit == unitHuman {
+		unit = unitHuman
 	}
 	return []string{
 		modeString(a.Mode), strconv.FormatUint(uint64(a.Nlink), 10), userName(a.UID), groupName(a.GID),
-		size(a.Size, unit), a.Mtime.Time().Format("2006-01-02 15:04"), name,
+		formatSize(a.Size, unit), a.Mtime.Time().Format("2006-01-02 15:04"), name,
 	}
 }

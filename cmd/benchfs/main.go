@@ -1,5 +1,5 @@
-// Command benchfs works with the files of a BenchFS cluster, starts and stops clusters on one machine, and asks a cluster
-// what it did.
+// Command benchfs is the BenchFS command-line client. It mounts the file system, manages files,
+// administers clusters, queries metrics and runs benchmarks.
 package main
 
 import (
@@ -18,11 +18,11 @@ import (
 func main() {
 	heap.TuneGC()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	context.AfterFunc(ctx, stop) // a second signal ends the process at once
-	os.Exit(run(ctx, asHelper(os.Args[0], os.Args[1:])))
+	context.AfterFunc(ctx, stop) // a second signal terminates the process
+	os.Exit(run(ctx, translateMountHelperArgs(os.Args[0], os.Args[1:])))
 }
 
-// run carries out one command line on the process's own streams and returns the exit code.
+// run executes a command line on the standard streams and returns the exit code.
 func run(ctx context.Context, args []string) int {
 	a := &app{in: os.Stdin, out: os.Stdout, errs: os.Stderr, umask: processUmask()}
 	flush := func() error { return nil }
@@ -39,7 +39,7 @@ func run(ctx context.Context, args []string) int {
 	return a.code
 }
 
-// isTerminal reports whether a person reads what is written to w.
+// isTerminal reports whether w is a terminal.
 func isTerminal(w io.Writer) bool {
 	f, ok := w.(*os.File)
 	return ok && term.IsTerminal(int(f.Fd()))

@@ -23,17 +23,17 @@ const (
 	actionRebalance
 )
 
-// memberCommands returns the verbs that change who belongs to the cluster and where its data lies.
+// memberCommands returns the commands that change cluster membership and data placement.
 func memberCommands(a *app) []*cobra.Command {
 	return []*cobra.Command{
-		a.memberCommand("drain NODE[:DIR]", "Move all data away from a node or one of its directories, which goes on serving", actionDrain),
-		a.memberCommand("undrain NODE[:DIR]", "Use a node or directory again that was being drained", actionUndrain),
-		a.memberCommand("rebalance", "Spread the data over all nodes anew", actionRebalance),
+		a.memberCommand("drain NODE[:DIR]", "Migrate all data off a node or target while it stays online", actionDrain),
+		a.memberCommand("undrain NODE[:DIR]", "Return a drained node or target to service", actionUndrain),
+		a.memberCommand("rebalance", "Redistribute data evenly across all nodes", actionRebalance),
 		addCommand(a), removeCommand(a), replaceCommand(a), recoverCommand(a),
 	}
 }
 
-// memberCommand returns a verb that sends an action and waits until the data lies where it is to be.
+// memberCommand returns a command that submits action and waits for the resulting data migration.
 func (a *app) memberCommand(use, short string, action memberAction) *cobra.Command {
 	wait, force := true, false
 	args := cobra.NoArgs
@@ -46,29 +46,29 @@ func (a *app) memberCommand(use, short string, action memberAction) *cobra.Comma
 		RunE: func(cmd *cobra.Command, args []string) error {
 			var m admin.Member
 			if len(args) > 0 {
-				m = nodeAndDir(args[0])
+				m = parseMember(args[0])
 			}
 			if err := a.administer(cmd.Context(), action, m, force); err != nil || !wait {
 				return err
 			}
-			return a.awaitMoves(cmd.Context())
+			return a.waitForMigration(cmd.Context())
 		},
 	}
-	cmd.Flags().BoolVar(&wait, "wait", true, "return when the data has moved")
+	cmd.Flags().BoolVar(&wait, "wait", true, "wait for data migration to finish")
 	if action == actionDrain {
-		cmd.Flags().BoolVar(&force, "force", false, "also when too few nodes are left for all copies")
+		cmd.Flags().BoolVar(&force, "force", false, "drain even if too few nodes remain for the replication factor")
 	}
 	return cmd
 }
 
-// nodeAndDir takes apart what names a node, or with a colon behind it one of its storage directories.
-func nodeAndDir(arg string) admin.Member {
+// parseMember splits a NODE[:DIR] argument.
+func parseMember(arg string) admin.Member {
 	node, dir, _ := strings.Cut(arg, ":")
 	return admin.Member{Node: node, Dir: dir}
 }
 
 func (a *app) administer(ctx context.Context, action memberAction, m admin.Member, force bool) error {
-	c, err := a.led(ctx)
+	c, err := a.dialLeader(ctx)
 	if err != nil {
 		return err
 	}
@@ -84,30 +84,31 @@ func (a *app) administer(ctx context.Context, action memberAction, m admin.Membe
 	}
 }
 
-// awaitMoves returns when every chain has the members it is to have, or when those that have not are waiting for nodes that stay away.
-func (a *app) awaitMoves(ctx context.Context) error {
-	most, moved := 0, time.Now()
-	return a.watch(ctx, func() (string, bool, error) {
+// waitForMigration waits until no placement group is migrating. It fails if all remaining
+// migrations are blocked on unavailable targets for longer than --timeout.
+func (a *app) waitForMigration(ctx context.Context) error {
+	total, lastProgress := 0, time.Now()
+	return a.pollProgress(ctx, func() (string, bool, error) {
 		s, err := admin.New(a.cluster).Status(ctx)
 		if err != nil {
-			return "", false, fmt.Errorf("ask for the cluster's status: %w", err)
+			return "", false, fmt.Errorf("get cluster status: %w", err)
 		}
 		left := s.Groups.Moving
-		most = max(most, left)
+		total = max(total, left)
 		if left == 0 || s.Groups.Stuck < left {
-			moved = time.Now()
-		} else if time.Since(moved) > a.wait {
-			return "", false, hinted{
-				fmt.Errorf("%d placement groups wait for %s", left, strings.Join(absent(s), ", ")),
-				"They move by themselves when that is back, or was given up by 'benchfs cluster remove'.",
+			lastProgress = time.Now()
+		} else if time.Since(lastProgress) > a.clusterTimeout {
+			return "", false, hintedError{
+				fmt.Errorf("%d placement groups are waiting for %s", left, strings.Join(unavailableTargets(s), ", ")),
+				"Migration resumes when these targets are back online or removed with 'benchfs cluster remove'.",
 			}
 		}
-		return fmt.Sprintf("%d of %d placement groups have moved", most-left, most), left == 0, nil
+		return fmt.Sprintf("%d of %d placement groups migrated", total-left, total), left == 0, nil
 	})
 }
 
-// absent names the storage directories that do not answer.
-func absent(s *admin.Status) (names []string) {
+// unavailableTargets lists the unavailable targets as "NODE:DIR (state)".
+func unavailableTargets(s *admin.Status) (names []string) {
 	for _, n := range s.Nodes {
 		for _, t := range n.Targets {
 			if !t.Online() {
@@ -119,22 +120,25 @@ func absent(s *admin.Status) (names []string) {
 }
 
 func addCommand(a *app) *cobra.Command {
-	v := &up{app: a, timeout: time.Minute}
+	v := &upCmd{app: a, timeout: time.Minute}
 	cmd := &cobra.Command{
 		Use:   "add --dir DIR",
-		Short: "Add nodes to a cluster that 'benchfs up' made",
-		Long: `add starts further nodes of a cluster on this machine. They take their share of the data while everyone serves.
-On other machines, start benchfsd with any node of the cluster among its peers: it joins by itself.`,
+		Short: "Add nodes to a local cluster",
+		Long: `Add nodes to a cluster created by 'benchfs up'. Data is rebalanced onto them
+while the cluster stays online.
+
+To add a node on another host, start benchfsd there with any existing member in
+network.peers. It joins automatically.`,
 		Example: "  benchfs cluster add --dir /tmp/cluster --nodes 2",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if v.nodes < 1 {
-				return usagef("--nodes: %d is less than 1", v.nodes)
+				return usagef("--nodes must be at least 1, got %d", v.nodes)
 			}
-			return v.grow(cmd.Context())
+			return v.addNodes(cmd.Context())
 		},
 	}
-	cmd.Flags().StringVar(&v.dir, "dir", "", "directory of the cluster")
+	cmd.Flags().StringVar(&v.dir, "dir", "", "`DIR` holding the cluster's data and configuration (required)")
 	cmd.Flags().IntVar(&v.nodes, "nodes", 1, "number of nodes to add")
 	_ = cmd.MarkFlagRequired("dir")
 	return cmd
@@ -144,29 +148,34 @@ func removeCommand(a *app) *cobra.Command {
 	force := false
 	cmd := &cobra.Command{
 		Use:   "remove NODE[:DIR]",
-		Short: "Forget a node or one of its directories that was drained or will not come back",
-		Long: `remove makes the cluster forget a node, or one of its storage directories as 'benchfs cluster status' names them. It is refused while
-that holds the only copy of anything: drain it first. With --force what only it had is lost, and the files are named: such parts of them read
-as errors from then on, or as they are in an older copy.
-A node whose disk was replaced uses the empty directory when what it held was removed, from its next start on.`,
+		Short: "Remove a drained or permanently failed node or target",
+		Long: `Remove a node, or one of its targets (storage directories) as listed by 'benchfs
+cluster status'. The command fails if that would drop the last replica of any
+data; run 'benchfs cluster drain' first.
+
+With --force, such data is lost and the affected files are listed. Reads of the
+lost ranges return an error, or old data if a stale replica exists.
+
+After replacing a disk, remove the old target and restart the node to bring the
+empty directory into service.`,
 		Example: "  benchfs cluster drain node2 && benchfs cluster remove node2",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := a.remove(cmd.Context(), args[0], force); err != nil || !force {
+			if err := a.removeMember(cmd.Context(), args[0], force); err != nil || !force {
 				return err
 			}
-			return a.tellLost(cmd.Context(), args[0])
+			return a.printLostFiles(cmd.Context(), args[0])
 		},
 	}
-	cmd.Flags().BoolVar(&force, "force", false, "lose what only this node has")
+	cmd.Flags().BoolVar(&force, "force", false, "remove even if data will be lost")
 	return cmd
 }
 
-// tellLost names the files that lack data, now that a node or a directory is gone.
-func (a *app) tellLost(ctx context.Context, gone string) error {
-	r, err := a.check(ctx, false)
-	if err != nil { // the removal has succeeded all the same
-		_, err = fmt.Fprintf(a.out, "What only %s had is lost. 'benchfs fsck' names the files, which it cannot do now: %v\n", gone, err)
+// printLostFiles runs fsck after a forced removal and lists the files with missing data.
+func (a *app) printLostFiles(ctx context.Context, removed string) error {
+	r, err := a.runFsck(ctx, false)
+	if err != nil { // the removal itself succeeded
+		_, err = fmt.Fprintf(a.out, "Data stored only on %s is lost. Run 'benchfs fsck' later to list the affected files; the check failed: %v\n", removed, err)
 		return err
 	}
 	var text strings.Builder
@@ -177,17 +186,18 @@ func (a *app) tellLost(ctx context.Context, gone string) error {
 			fmt.Fprintf(&text, "%s: %s\n", a.pathOrInode(f.Path, uint64(f.Ino)), f.Text)
 		}
 	}
-	fmt.Fprintf(&text, "%s is removed; %s lost data", gone, count(lost, "file has", "files have"))
+	fmt.Fprintf(&text, "Removed %s; %s lost data", removed, pluralize(lost, "file has", "files have"))
 	if r.More > 0 {
 		fmt.Fprintf(&text, ", and up to %d more", r.More)
 	}
-	_, err = fmt.Fprintf(a.out, "%s. Not among them are files with holes, and those that an older copy stands in for.\n", &text)
+	_, err = fmt.Fprintf(a.out, "%s. Sparse files and files that fell back to a stale replica are not included.\n", &text)
 	return err
 }
 
-// remove forgets a node or a directory, and waits while others take over its duties.
-func (a *app) remove(ctx context.Context, what string, force bool) error {
-	m := nodeAndDir(what)
+// removeMember removes a node or target. If it is busy, removeMember waits for pending migrations
+// and retries.
+func (a *app) removeMember(ctx context.Context, member string, force bool) error {
+	m := parseMember(member)
 	for deadline := time.Now().Add(time.Minute); ; {
 		err := a.administer(ctx, actionRemove, m, force)
 		if !errors.Is(err, syscall.EBUSY) || time.Now().After(deadline) || a.cluster == nil {
@@ -197,7 +207,7 @@ func (a *app) remove(ctx context.Context, what string, force bool) error {
 		if e != nil || s.Groups.Moving == 0 {
 			return err
 		}
-		if e := a.awaitMoves(ctx); e != nil {
+		if e := a.waitForMigration(ctx); e != nil {
 			return e
 		}
 	}
@@ -206,37 +216,37 @@ func (a *app) remove(ctx context.Context, what string, force bool) error {
 func replaceCommand(a *app) *cobra.Command {
 	return &cobra.Command{
 		Use:     "replace OLD NEW",
-		Short:   "Let a node that has joined take over from another, which is removed",
+		Short:   "Drain and remove a node after its replacement has joined",
 		Example: "  benchfs cluster replace node2 node5",
 		Args:    cobra.ExactArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if args[0] == args[1] { // it would be drained and removed
-				return usagef("%s cannot take over from itself", args[0])
+			if args[0] == args[1] { // would drain and remove the replacement
+				return usagef("cannot replace %s with itself", args[0])
 			}
 			ctx := cmd.Context()
 			s, err := a.status(ctx)
 			if err != nil {
 				return err
 			}
-			there := false
+			isUp := false
 			for _, n := range s.Nodes {
-				there = there || n.ID == args[1] && n.State == "up"
+				isUp = isUp || n.ID == args[1] && n.State == "up"
 			}
-			if !there {
-				return fmt.Errorf("node %s is not up: start it with this cluster's nodes as its peers", args[1])
+			if !isUp {
+				return fmt.Errorf("node %s is not up: start it with a cluster member in network.peers", args[1])
 			}
-			m := nodeAndDir(args[0])
+			m := parseMember(args[0])
 			err = a.administer(ctx, actionDrain, m, false)
 			if err == nil {
-				err = a.awaitMoves(ctx)
+				err = a.waitForMigration(ctx)
 			}
-			if err != nil && !errors.Is(err, syscall.EIO) { // one that is dead cannot be drained
+			if err != nil && !errors.Is(err, syscall.EIO) { // a dead node cannot be drained
 				return err
 			}
-			if err := a.remove(ctx, args[0], false); err != nil {
+			if err := a.removeMember(ctx, args[0], false); err != nil {
 				return err
 			}
-			return a.awaitMoves(ctx)
+			return a.waitForMigration(ctx)
 		},
 	}
 }

@@ -7,28 +7,28 @@ import (
 	"github.com/spf13/cobra"
 )
 
-type mkdir struct {
+type mkdirCmd struct {
 	*app
 	parents bool
 	mode    string
 }
 
 func mkdirCommand(a *app) *cobra.Command {
-	v := &mkdir{app: a}
+	v := &mkdirCmd{app: a}
 	cmd := &cobra.Command{
 		Use:   "mkdir PATH...",
-		Short: "Make directories",
+		Short: "Create directories",
 		Example: `  benchfs mkdir -p /data/2026/01
   benchfs mkdir -m 1777 /scratch`,
 		Args: cobra.MinimumNArgs(1),
-		RunE: a.onFiles(v.run),
+		RunE: a.withFS(v.run),
 	}
-	cmd.Flags().BoolVarP(&v.parents, "parents", "p", false, "make what is missing above, and accept directories that exist")
-	cmd.Flags().StringVarP(&v.mode, "mode", "m", "", "permissions, as for chmod")
+	cmd.Flags().BoolVarP(&v.parents, "parents", "p", false, "create missing parents; no error if the directory exists")
+	cmd.Flags().StringVarP(&v.mode, "mode", "m", "", "set the permissions to `MODE`, as in chmod")
 	return cmd
 }
 
-func (v *mkdir) run(_ context.Context, args []string) error {
+func (v *mkdirCmd) run(_ context.Context, args []string) error {
 	perm := fs.ModePerm &^ v.umask
 	if v.mode != "" {
 		change, err := parseMode(v.mode, v.umask)
@@ -38,14 +38,14 @@ func (v *mkdir) run(_ context.Context, args []string) error {
 		perm = change(fs.ModePerm, true)
 	}
 	for _, name := range args {
-		if err := v.make(name, perm); err != nil {
+		if err := v.createDir(name, perm); err != nil {
 			v.report(err)
 		}
 	}
 	return nil
 }
 
-func (v *mkdir) make(name string, perm fs.FileMode) error {
+func (v *mkdirCmd) createDir(name string, perm fs.FileMode) error {
 	if !v.parents {
 		return v.files.Mkdir(name, perm)
 	}
@@ -53,7 +53,7 @@ func (v *mkdir) make(name string, perm fs.FileMode) error {
 	missing := err != nil
 	err = v.files.MkdirAll(name, fs.ModePerm&^v.umask)
 	if err == nil && missing && v.mode != "" {
-		err = v.files.Chmod(name, perm) // only the last directory gets it
+		err = v.files.Chmod(name, perm) // --mode does not apply to parents
 	}
 	return err
 }

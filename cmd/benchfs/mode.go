@@ -6,9 +6,9 @@ import (
 	"strings"
 )
 
-// parseMode reads permissions as chmod takes them, in octal or as "u+rwX,go=r", and returns what they make of a file's
-// mode. umask counts where a change does not say whose permissions it means. As with chmod(1), a directory's setuid and
-// setgid bits only change when they are named, or by an octal mode of five digits.
+// parseMode parses an octal or symbolic ("u+rwX,go=r") mode and returns a function that applies it.
+// umask affects only clauses that specify no user class. As in chmod(1), a directory keeps its
+// setuid and setgid bits unless they are changed explicitly or by a five-digit octal mode.
 func parseMode(text string, umask fs.FileMode) (func(mode fs.FileMode, dir bool) fs.FileMode, error) {
 	if n, err := strconv.ParseUint(text, 8, 12); err == nil {
 		return func(mode fs.FileMode, dir bool) fs.FileMode {
@@ -23,7 +23,7 @@ func parseMode(text string, umask fs.FileMode) (func(mode fs.FileMode, dir bool)
 	for clause := range strings.SplitSeq(text, ",") {
 		parsed, ok := parseClause(clause, uint32(umask))
 		if !ok {
-			return nil, usagef("%q is not a mode, such as 644 or u+x", text)
+			return nil, usagef("invalid mode %q (examples: 644, u+x)", text)
 		}
 		changes = append(changes, parsed...)
 	}
@@ -36,15 +36,15 @@ func parseMode(text string, umask fs.FileMode) (func(mode fs.FileMode, dir bool)
 	}, nil
 }
 
-// modeChange is one "+x" of "ug+x".
+// modeChange is a single operation of a symbolic mode, such as the "+x" in "ug+x-w".
 type modeChange struct {
-	who   uint32 // the bits that may change; 0 means all but those of the umask
+	who   uint32 // mask of affected bits; 0 means all bits not in umask
 	umask uint32
 	op    byte // + - =
 	perms string
 }
 
-// parseClause reads whom a change is for and one or more changes: "ug+x-w".
+// parseClause parses user classes followed by one or more operations, such as "ug+x-w".
 func parseClause(s string, umask uint32) ([]modeChange, bool) {
 	owners := map[byte]uint32{'u': 0o4700, 'g': 0o2070, 'o': 0o1007, 'a': 0o7777}
 	i, who := 0, uint32(0)
@@ -59,7 +59,7 @@ func parseClause(s string, umask uint32) ([]modeChange, bool) {
 			end++
 		}
 		perms := s[i+1 : end]
-		if !strings.ContainsRune("+-=", rune(op)) || strings.Trim(perms, "rwxXst") != "" && !isOwner(perms) {
+		if !strings.ContainsRune("+-=", rune(op)) || strings.Trim(perms, "rwxXst") != "" && !isUserClass(perms) {
 			return nil, false
 		}
 		changes = append(changes, modeChange{who, umask, op, perms})
@@ -68,11 +68,11 @@ func parseClause(s string, umask uint32) ([]modeChange, bool) {
 	return changes, len(changes) > 0
 }
 
-func isOwner(perms string) bool { return perms == "u" || perms == "g" || perms == "o" }
+func isUserClass(perms string) bool { return perms == "u" || perms == "g" || perms == "o" }
 
 func (c modeChange) apply(mode uint32, dir bool) uint32 {
 	bits := c.bits(mode, dir)
-	var keep uint32 // what = leaves
+	var keep uint32 // bits preserved by "="
 	if dir {
 		keep = 0o6000 &^ bits
 	}
@@ -91,9 +91,9 @@ func (c modeChange) apply(mode uint32, dir bool) uint32 {
 	return mode&keep | bits
 }
 
-// bits returns the permissions meant, for all owners.
+// bits returns the permission bits of c, repeated for all user classes.
 func (c modeChange) bits(mode uint32, dir bool) uint32 {
-	switch c.perms { // a copy of another owner's
+	switch c.perms { // copy from another class, as in g=u
 	case "u":
 		return mode >> 6 & 7 * 0o111
 	case "g":

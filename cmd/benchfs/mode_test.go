@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// What chmod(1) makes of the same files is the measure.
+// chmod(1) is the oracle.
 func TestModesLikeChmod(t *testing.T) {
 	modes := strings.Fields(`644 0 1777 4755 2755 00755 u+x g-w o=r a+x +x -r +w =r = u=rwx,go=rx u+rwX,g= a+X ug+s +s -s u-s o+t +t -t
 		=t u=s g=s g=u o=g u+x-w ug=o+x a=rwxst go-rwx u=rwxs,g+s`)
@@ -36,17 +36,17 @@ func TestModesLikeChmod(t *testing.T) {
 					t.Fatal(err)
 				}
 				if got, want := toBits(change(fromBits(start), kind == "d")), toBits(info.Mode()); got != want {
-					t.Errorf("%s %04o, %s: %04o, chmod makes it %04o", kind, start, mode, got, want)
+					t.Errorf("%s %04o, %s: got %04o, want %04o", kind, start, mode, got, want)
 				}
 			}
 		}
 	}
 }
 
-func TestNoModes(t *testing.T) {
+func TestInvalidModes(t *testing.T) {
 	for _, mode := range []string{"", "8", "77777", "u", "u+q", "x+u", "u+x,", "rwx", "u+ug", "+rwx u"} {
 		if _, err := parseMode(mode, 0o022); err == nil {
-			t.Errorf("%q is taken for a mode", mode)
+			t.Errorf("parseMode(%q) succeeded, want an error", mode)
 		}
 	}
 }

@@ -6,14 +6,17 @@ import (
 	"strings"
 )
 
-// asHelper returns the command line that mount(8) means when it runs this program as mount.fuse.benchfs SOURCE DIR [-fnsv]
-// [-o OPTIONS] [-t TYPE] [-N NAMESPACE], or args as they are.
-func asHelper(name string, args []string) []string {
+// translateMountHelperArgs converts mount(8) helper arguments to a "benchfs mount" command line:
+//
+//	mount.fuse.benchfs SOURCE DIR [-fnsv] [-o OPTIONS] [-t TYPE] [-N NAMESPACE]
+//
+// It returns args unchanged if the program was invoked under another name.
+func translateMountHelperArgs(name string, args []string) []string {
 	if !strings.HasPrefix(filepath.Base(name), "mount.") {
 		return args
 	}
 	line := []string{"mount"}
-	var places []string
+	var operands []string
 	for i := 0; i < len(args); i++ {
 		switch arg := args[i]; {
 		case arg == "-o" && i+1 < len(args):
@@ -26,15 +29,15 @@ func asHelper(name string, args []string) []string {
 				line = append(line, "--fake")
 			}
 			if strings.Contains(arg, "s") {
-				line = slices.Insert(line, 1, "--sloppy") // before any option
+				line = slices.Insert(line, 1, "--sloppy") // must precede -o
 			}
 		default:
-			places = append(places, arg)
+			operands = append(operands, arg)
 		}
 	}
-	if len(places) > 0 {
-		line = append(line, "--server", places[0])
-		places = places[1:]
+	if len(operands) > 0 {
+		line = append(line, "--server", operands[0])
+		operands = operands[1:]
 	}
-	return append(append(line, "--"), places...)
+	return append(append(line, "--"), operands...)
 }

@@ -9,9 +9,9 @@ import (
 	"go.uber.org/zap/zapcore"
 )
 
-// logger returns where a mount logs: to a file if one was named, else to standard error in the foreground, or to the
-// system's log. A machine without one gets none.
-func (o *mountOptions) logger(foreground bool) (*zap.Logger, error) {
+// newLogger returns the mount's logger. It writes to the --log file if set, otherwise to stderr in
+// the foreground and to syslog in the background. Without syslog, logs are discarded.
+func (o *mountOptions) newLogger(foreground bool) (*zap.Logger, error) {
 	c := zap.NewProductionEncoderConfig()
 	c.EncodeTime = zapcore.RFC3339NanoTimeEncoder
 	c.EncodeDuration = zapcore.SecondsDurationEncoder
@@ -29,7 +29,7 @@ func (o *mountOptions) logger(foreground bool) (*zap.Logger, error) {
 			return zap.NewNop(), nil
 		}
 		out = s
-		c.TimeKey = "" // the system's log has its own
+		c.TimeKey = "" // syslog adds timestamps
 	case isTerminal(os.Stderr):
 		c.EncodeTime = zapcore.TimeEncoderOfLayout("15:04:05.000")
 		return zap.New(zapcore.NewCore(zapcore.NewConsoleEncoder(c), zapcore.Lock(os.Stderr), zap.InfoLevel)), nil

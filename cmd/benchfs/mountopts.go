@@ -17,124 +17,124 @@ import (
 	"github.com/benchfs/benchfs/internal/fusefs"
 )
 
-// mountOptions are the choices for a mount.
+// mountOptions holds the parsed mount options.
 type mountOptions struct {
-	show    fusefs.Config
-	place   fusefs.Options
-	timeout time.Duration // for the cluster to answer a request
-	log     string        // file
-	job     string
-	sloppy  bool       // options that do not exist are ignored
-	trust   auth.Files // for a cluster that wants proof; the zero value means those of the environment
+	fsConfig    fusefs.Config
+	fuseOptions fusefs.Options
+	timeout     time.Duration // per request
+	log         string        // log file path
+	job         string
+	sloppy      bool       // ignore unknown options
+	credentials auth.Files // the zero value selects the credentials in the environment
 }
 
 func defaultMountOptions() mountOptions {
 	return mountOptions{
-		show:    fusefs.Config{Cache: fusefs.Auto},
-		place:   fusefs.Options{AllowOther: os.Geteuid() == 0, Flags: unix.MS_NOSUID | unix.MS_NODEV},
-		timeout: softTimeout,
+		fsConfig:    fusefs.Config{Cache: fusefs.Auto},
+		fuseOptions: fusefs.Options{AllowOther: os.Geteuid() == 0, Flags: unix.MS_NOSUID | unix.MS_NODEV},
+		timeout:     softTimeout,
 	}
 }
 
 const (
 	softTimeout = 30 * time.Second
-	hardTimeout = math.MaxInt64 / 2 // centuries
+	hardTimeout = math.MaxInt64 / 2 // effectively infinite
 )
 
-// mountOption is a choice that can be made after -o, or by a flag with dashes for the underscores.
+// mountOption defines an option that can be given as "-o some_name" or as "--some-name".
 type mountOption struct {
-	name, arg, usage string // arg is "" for a switch
+	name, arg, usage string // arg is empty if the option takes no value
 	set              func(o *mountOptions, arg string) error
 }
 
-var ownOptions = []mountOption{
-	{"allow_other", "", "let other users in too; always so for root", func(o *mountOptions, _ string) error {
-		o.place.AllowOther = true
+var benchfsOptions = []mountOption{
+	{"allow_other", "", "allow access by other users (always on when mounted by root)", func(o *mountOptions, _ string) error {
+		o.fuseOptions.AllowOther = true
 		return nil
 	}},
-	{"squash", "WHO", "root or all: act as nobody for them", func(o *mountOptions, arg string) error {
-		o.show.Squash = fusefs.Squash(arg)
-		return oneOf(o.show.Squash, fusefs.SquashRoot, fusefs.SquashAll)
+	{"squash", "USERS", "map USERS (root or all) to the user nobody", func(o *mountOptions, arg string) error {
+		o.fsConfig.Squash = fusefs.Squash(arg)
+		return oneOf(o.fsConfig.Squash, fusefs.SquashRoot, fusefs.SquashAll)
 	}},
-	{"cache", "MODE", "auto, direct (no file data in the kernel's cache) or kernel (all of it, from open to close)", func(o *mountOptions, arg string) error {
-		o.show.Cache = fusefs.Cache(arg)
-		return oneOf(o.show.Cache, fusefs.Auto, fusefs.Direct, fusefs.Kernel)
+	{"cache", "MODE", "page cache mode: auto, direct (bypass it) or kernel (cache from open to close)", func(o *mountOptions, arg string) error {
+		o.fsConfig.Cache = fusefs.Cache(arg)
+		return oneOf(o.fsConfig.Cache, fusefs.Auto, fusefs.Direct, fusefs.Kernel)
 	}},
-	{"entry_timeout", "SECONDS", "how long a name may be used without asking the cluster again (default 0)", func(o *mountOptions, arg string) (err error) {
-		o.show.EntryTimeout, err = parseSeconds(arg)
+	{"entry_timeout", "SECONDS", "cache directory entries this long without revalidation (default 0)", func(o *mountOptions, arg string) (err error) {
+		o.fsConfig.EntryTimeout, err = parseSeconds(arg)
 		return err
 	}},
-	{"attr_timeout", "SECONDS", "the same for sizes, times, owners and modes", func(o *mountOptions, arg string) (err error) {
-		o.show.AttrTimeout, err = parseSeconds(arg)
+	{"attr_timeout", "SECONDS", "cache file attributes this long without revalidation (default 0)", func(o *mountOptions, arg string) (err error) {
+		o.fsConfig.AttrTimeout, err = parseSeconds(arg)
 		return err
 	}},
-	{"hard", "", "wait for a cluster that does not answer, however long it takes", func(o *mountOptions, _ string) error {
+	{"hard", "", "retry indefinitely while the cluster is unreachable", func(o *mountOptions, _ string) error {
 		o.timeout = hardTimeout
 		return nil
 	}},
-	{"soft", "", "let a request fail with EIO when the cluster does not answer for 30 s, the default", func(o *mountOptions, _ string) error {
+	{"soft", "", "fail requests with EIO after 30 seconds without a response (the default)", func(o *mountOptions, _ string) error {
 		o.timeout = softTimeout
 		return nil
 	}},
-	{"timeout", "SECONDS", "soft, with another time", func(o *mountOptions, arg string) (err error) {
+	{"timeout", "SECONDS", "like --soft, with a custom timeout", func(o *mountOptions, arg string) (err error) {
 		o.timeout, err = parseSeconds(arg)
 		return err
 	}},
-	{"job", "NAME", "whom to charge in the cluster's statistics (default $BENCHFS_JOB or $SLURM_JOB_ID)", func(o *mountOptions, arg string) error {
+	{"job", "NAME", "job name for usage accounting (default $BENCHFS_JOB or $SLURM_JOB_ID)", func(o *mountOptions, arg string) error {
 		o.job = arg
 		return nil
 	}},
-	{"fsname", "TEXT", "source that df and /proc/mounts show (default: the servers as they were given)", func(o *mountOptions, arg string) error {
-		o.place.Source = arg
+	{"fsname", "TEXT", "source shown by df and in /proc/mounts (default: the server list)", func(o *mountOptions, arg string) error {
+		o.fuseOptions.Source = arg
 		return nil
 	}},
-	{"nosubtype", "", "show the type fuse, not fuse.benchfs", func(o *mountOptions, _ string) error {
-		o.place.PlainType = true
+	{"nosubtype", "", "report the file system type as fuse instead of fuse.benchfs", func(o *mountOptions, _ string) error {
+		o.fuseOptions.PlainType = true
 		return nil
 	}},
-	fileOption("tls_cert", "certificate that the cluster knows this machine by (default $BENCHFS_TLS_CERT)", func(o *mountOptions) *string { return &o.trust.Cert }),
-	fileOption("tls_key", "its key (default $BENCHFS_TLS_KEY)", func(o *mountOptions) *string { return &o.trust.Key }),
-	fileOption("tls_ca", "the authority's certificate (default $BENCHFS_TLS_CA)", func(o *mountOptions) *string { return &o.trust.CA }),
-	fileOption("secret_file", "the cluster's secret, instead of these (default $BENCHFS_SECRET_FILE)", func(o *mountOptions) *string { return &o.trust.Secret }),
-	{"log", "FILE", "where to log (default: the system's log, or standard error with --foreground)", func(o *mountOptions, arg string) error {
+	fileOption("tls_cert", "TLS client certificate (default $BENCHFS_TLS_CERT)", func(o *mountOptions) *string { return &o.credentials.Cert }),
+	fileOption("tls_key", "TLS private key (default $BENCHFS_TLS_KEY)", func(o *mountOptions) *string { return &o.credentials.Key }),
+	fileOption("tls_ca", "CA certificate (default $BENCHFS_TLS_CA)", func(o *mountOptions) *string { return &o.credentials.CA }),
+	fileOption("secret_file", "shared secret, as an alternative to certificates (default $BENCHFS_SECRET_FILE)", func(o *mountOptions) *string { return &o.credentials.Secret }),
+	{"log", "FILE", "log file (default: syslog, or standard error with --foreground)", func(o *mountOptions, arg string) error {
 		o.log = arg
 		return nil
 	}},
-	{"sloppy", "", "ignore unknown options that follow", func(o *mountOptions, _ string) error {
+	{"sloppy", "", "ignore subsequent unknown -o options", func(o *mountOptions, _ string) error {
 		o.sloppy = true
 		return nil
 	}},
-	{"debug", "", "log every request", func(o *mountOptions, _ string) error {
-		o.place.Debug = true
+	{"debug", "", "log every FUSE request", func(o *mountOptions, _ string) error {
+		o.fuseOptions.Debug = true
 		return nil
 	}},
 }
 
-// fileOption returns an option that names a file.
+// fileOption returns an option whose value is a path.
 func fileOption(name, usage string, field func(*mountOptions) *string) mountOption {
 	return mountOption{name, "FILE", usage, func(o *mountOptions, arg string) (err error) {
-		*field(o), err = filepath.Abs(arg) // the mount works in another directory
+		*field(o), err = filepath.Abs(arg) // the background process changes to /
 		return err
 	}}
 }
 
 func oneOf[T ~string](v T, choices ...T) error {
 	if !slices.Contains(choices, v) {
-		return fmt.Errorf("%q is none of %q", v, choices)
+		return fmt.Errorf("%q is not one of %q", v, choices)
 	}
 	return nil
 }
 
-// parseSeconds reads a time as other file systems have it.
+// parseSeconds parses a possibly fractional number of seconds, the usual format of FUSE options.
 func parseSeconds(s string) (time.Duration, error) {
 	f, err := strconv.ParseFloat(s, 64)
 	if err != nil || !(f >= 0 && f <= 1e9) {
-		return 0, fmt.Errorf("%q is no number of seconds", s)
+		return 0, fmt.Errorf("invalid number of seconds %q", s)
 	}
 	return time.Duration(f * float64(time.Second)), nil
 }
 
-// systemOptions are those of mount(8), with the bits of mount(2) that they set and clear.
+// systemOptions maps generic mount(8) options to the mount(2) flags they set and clear.
 var systemOptions = map[string]struct{ set, clear uintptr }{
 	"ro": {set: unix.MS_RDONLY}, "rw": {clear: unix.MS_RDONLY},
 	"nosuid": {set: unix.MS_NOSUID}, "suid": {clear: unix.MS_NOSUID},
@@ -145,57 +145,57 @@ var systemOptions = map[string]struct{ set, clear uintptr }{
 	"relatime": {set: unix.MS_RELATIME}, "strictatime": {set: unix.MS_STRICTATIME, clear: unix.MS_RELATIME},
 	"remount": {set: unix.MS_REMOUNT},
 	"sync":    {set: unix.MS_SYNCHRONOUS}, "async": {clear: unix.MS_SYNCHRONOUS}, "dirsync": {set: unix.MS_DIRSYNC},
-	// For mount(8), systemd and fuse, not for us.
+	// Ignored: these are handled by mount(8), systemd or FUSE.
 	"defaults": {}, "auto": {}, "noauto": {}, "nofail": {}, "_netdev": {}, "user": {}, "nouser": {}, "users": {}, "owner": {}, "group": {},
 	"default_permissions": {}, "comment": {},
 }
 
-// choose takes one option as it stands after -o.
-func (o *mountOptions) choose(option string) error {
+// parseOption applies one element of a -o list.
+func (o *mountOptions) parseOption(option string) error {
 	name, arg, given := strings.Cut(option, "=")
 	if bits, ok := systemOptions[name]; ok {
-		o.place.Flags = o.place.Flags&^bits.clear | bits.set
+		o.fuseOptions.Flags = o.fuseOptions.Flags&^bits.clear | bits.set
 		return nil
 	}
 	if name == "" || strings.HasPrefix(name, "x-") {
-		return nil // others' too
+		return nil // x-* options belong to other programs
 	}
-	i := slices.IndexFunc(ownOptions, func(own mountOption) bool { return own.name == name })
+	i := slices.IndexFunc(benchfsOptions, func(opt mountOption) bool { return opt.name == name })
 	switch {
 	case i < 0 && o.sloppy:
 		return nil
 	case i < 0:
-		return fmt.Errorf("there is no option %q", name)
-	case given != (ownOptions[i].arg != ""):
-		return fmt.Errorf("option %s: write %s", name, strings.TrimSuffix(name+"="+ownOptions[i].arg, "="))
+		return fmt.Errorf("unknown mount option %q", name)
+	case given != (benchfsOptions[i].arg != ""):
+		return fmt.Errorf("option %s: expected %s", name, strings.TrimSuffix(name+"="+benchfsOptions[i].arg, "="))
 	}
-	if err := ownOptions[i].set(o, arg); err != nil {
+	if err := benchfsOptions[i].set(o, arg); err != nil {
 		return fmt.Errorf("option %s: %w", name, err)
 	}
 	return nil
 }
 
-// addFlags adds -o, and every option of ours as a flag.
+// addFlags adds -o and a long flag for each BenchFS mount option.
 func (o *mountOptions) addFlags(f *pflag.FlagSet) {
 	f.VarP(optionFlag{"OPTION,...", func(list string) error {
 		options := strings.Split(list, ",")
-		o.sloppy = o.sloppy || slices.Contains(options, "remount") // mount(8) adds what /proc/mounts shows
+		o.sloppy = o.sloppy || slices.Contains(options, "remount") // mount(8) appends the options in /proc/mounts
 		for _, option := range options {
-			if err := o.choose(option); err != nil {
+			if err := o.parseOption(option); err != nil {
 				return err
 			}
 		}
 		return nil
-	}}, "options", "o", "any of the options below with _ for -, or of mount(8), as ro and noexec")
-	for _, own := range ownOptions {
-		flag := f.VarPF(optionFlag{own.arg, func(arg string) error { return own.set(o, arg) }}, strings.ReplaceAll(own.name, "_", "-"), "", own.usage)
-		if own.arg == "" {
+	}}, "options", "o", "mount(8) options such as ro and noexec, or the options below with _ in place of -")
+	for _, opt := range benchfsOptions {
+		flag := f.VarPF(optionFlag{opt.arg, func(arg string) error { return opt.set(o, arg) }}, strings.ReplaceAll(opt.name, "_", "-"), "", opt.usage)
+		if opt.arg == "" {
 			flag.NoOptDefVal = "true"
 		}
 	}
 }
 
-// optionFlag is a flag that is carried out when it is read. It implements pflag.Value.
+// optionFlag is a pflag.Value that applies an option as it is parsed.
 type optionFlag struct {
 	arg string
 	set func(string) error
@@ -203,7 +203,7 @@ type optionFlag struct {
 
 func (f optionFlag) Set(s string) error {
 	if f.arg == "" && s != "true" {
-		return fmt.Errorf("it takes no value")
+		return fmt.Errorf("option takes no value")
 	}
 	return f.set(s)
 }

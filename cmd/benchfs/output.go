@@ -9,9 +9,9 @@ import (
 	"unicode/utf8"
 )
 
-// table is text in columns, which are as wide as they need to be.
+// table formats rows as aligned columns.
 type table struct {
-	right string // "r" for each column that is aligned to the right, another letter for the others
+	align string // one character per column; 'r' means right-aligned
 	rows  [][]string
 }
 
@@ -28,21 +28,21 @@ func (t *table) print(w io.Writer) error {
 		}
 	}
 	for _, row := range t.rows {
-		if _, err := fmt.Fprintln(w, t.line(row, widths)); err != nil {
+		if _, err := fmt.Fprintln(w, t.formatRow(row, widths)); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (t *table) line(row []string, widths []int) string {
+func (t *table) formatRow(row []string, widths []int) string {
 	var b strings.Builder
 	for i, cell := range row {
 		pad := strings.Repeat(" ", widths[i]-utf8.RuneCountInString(cell))
 		if i > 0 {
 			b.WriteByte(' ')
 		}
-		if i < len(t.right) && t.right[i] == 'r' {
+		if i < len(t.align) && t.align[i] == 'r' {
 			b.WriteString(pad + cell)
 		} else {
 			b.WriteString(cell + pad)
@@ -51,27 +51,27 @@ func (t *table) line(row []string, widths []int) string {
 	return strings.TrimRight(b.String(), " ")
 }
 
-// array prints a JSON array one element at a time, so that a long list needs no memory.
-type array struct {
+// jsonArray streams a JSON array, so that long listings use constant memory.
+type jsonArray struct {
 	w io.Writer
 	n int
 }
 
-func (l *array) add(v any) error {
+func (l *jsonArray) add(v any) error {
 	b, err := json.Marshal(v)
 	if err != nil {
 		return err
 	}
-	between := ",\n "
+	separator := ",\n "
 	if l.n == 0 {
-		between = "[\n "
+		separator = "[\n "
 	}
 	l.n++
-	_, err = fmt.Fprintf(l.w, "%s%s", between, b)
+	_, err = fmt.Fprintf(l.w, "%s%s", separator, b)
 	return err
 }
 
-func (l *array) end() error {
+func (l *jsonArray) end() error {
 	text := "\n]\n"
 	if l.n == 0 {
 		text = "[]\n"
@@ -80,14 +80,15 @@ func (l *array) end() error {
 	return err
 }
 
-// printJSON prints v as one document.
+// printJSON prints v as indented JSON.
 func printJSON(w io.Writer, v any) error {
 	e := json.NewEncoder(w)
 	e.SetIndent("", "  ")
 	return e.Encode(v)
 }
 
-// printable keeps a file's name from steering the user's terminal. What is not for a terminal stays as it is.
+// printable replaces non-printable characters with '?' if stdout is a terminal, so that file names
+// cannot inject escape sequences.
 func (a *app) printable(name string) string {
 	if !isTerminal(a.out) {
 		return name

@@ -10,10 +10,10 @@ import (
 	"github.com/schollz/progressbar/v3"
 )
 
-// progress shows how far a verb is, on a terminal and when it takes more than a second, until stop is called. done is what it
-// has reached; total finds out, while the verb is at work, where that will end, or returns 0. Without total it counts files,
-// not bytes.
-func (a *app) progress(ctx context.Context, what string, done *atomic.Int64, total func(context.Context) int64) (stop func()) {
+// startProgress displays a progress bar for done until stop is called. The bar appears after one
+// second, and only on a terminal. total runs concurrently and returns the expected number of bytes,
+// or 0 if unknown. If total is nil, done counts files instead of bytes.
+func (a *app) startProgress(ctx context.Context, label string, done *atomic.Int64, total func(context.Context) int64) (stop func()) {
 	if !isTerminal(a.errs) {
 		return func() {}
 	}
@@ -24,7 +24,7 @@ func (a *app) progress(ctx context.Context, what string, done *atomic.Int64, tot
 		select {
 		case <-ctx.Done():
 		case <-time.After(time.Second):
-			a.drawProgress(ctx, what, done, total)
+			a.drawProgress(ctx, label, done, total)
 		}
 	}()
 	return func() {
@@ -33,20 +33,20 @@ func (a *app) progress(ctx context.Context, what string, done *atomic.Int64, tot
 	}
 }
 
-func (a *app) drawProgress(ctx context.Context, what string, done *atomic.Int64, total func(context.Context) int64) {
+func (a *app) drawProgress(ctx context.Context, label string, done *atomic.Int64, total func(context.Context) int64) {
 	bar := progressbar.NewOptions64(-1,
 		progressbar.OptionSetWriter(a.errs),
-		progressbar.OptionSetDescription(what),
+		progressbar.OptionSetDescription(label),
 		progressbar.OptionSetItsString("files"),
 		progressbar.OptionShowCount(),
 		progressbar.OptionShowBytes(total != nil),
 		progressbar.OptionUseIECUnits(true),
 		progressbar.OptionSetWidth(20),
-		progressbar.OptionSetSpinnerChangeInterval(0), // it is drawn here alone
+		progressbar.OptionSetSpinnerChangeInterval(0), // disable background redraws
 	)
-	known, most := make(chan int64, 1), int64(math.MaxInt64)
+	totalCh, limit := make(chan int64, 1), int64(math.MaxInt64)
 	if total != nil {
-		go func() { known <- total(ctx) }()
+		go func() { totalCh <- total(ctx) }()
 	}
 	tick := time.NewTicker(100 * time.Millisecond)
 	defer tick.Stop()
@@ -55,31 +55,32 @@ func (a *app) drawProgress(ctx context.Context, what string, done *atomic.Int64,
 		case <-ctx.Done():
 			a.mu.Lock()
 			defer a.mu.Unlock()
-			a.bar = false
+			a.progressShown = false
 			_ = bar.Clear()
 			return
-		case n := <-known:
+		case n := <-totalCh:
 			if n > 0 {
-				most = n
+				limit = n
 				bar.ChangeMax64(n)
 			}
 		case <-tick.C:
 			a.mu.Lock()
-			a.bar = true
-			_ = bar.Set64(min(done.Load(), most-1)) // a full bar would be over
+			a.progressShown = true
+			_ = bar.Set64(min(done.Load(), limit-1)) // reaching the total would finish the bar
 			a.mu.Unlock()
 		}
 	}
 }
 
-// watch asks how far the cluster is with something until it is done, and shows the answers on a terminal.
-func (a *app) watch(ctx context.Context, ask func() (line string, done bool, err error)) error {
+// pollProgress calls poll until it reports completion or fails, and shows the latest status line if
+// stderr is a terminal.
+func (a *app) pollProgress(ctx context.Context, poll func() (line string, done bool, err error)) error {
 	show := isTerminal(a.errs)
 	if show {
 		defer fmt.Fprint(a.errs, "\r\x1b[K")
 	}
 	for {
-		line, done, err := ask()
+		line, done, err := poll()
 		if err != nil || done {
 			return err
 		}

@@ -20,14 +20,14 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
 
-// pushBytes is how much text goes into one request: less than a store takes.
+// pushBytes is the approximate batch size. It is below the store's request size limit.
 const pushBytes = 4 << 20
 
 const importPath = "/api/v1/import/prometheus?"
 
-type pushOptions struct {
+type pushCmd struct {
 	*app
-	login       login
+	auth        httpAuth
 	http        string
 	labels      []string
 	openMetrics bool
@@ -36,17 +36,21 @@ type pushOptions struct {
 	spool       string
 
 	sender push.Sender
-	stores []string // their URLs; nil until they are needed
+	stores []string // base URLs, discovered on first use
 }
 
 func pushCommand(a *app) *cobra.Command {
-	v := &pushOptions{app: a}
+	v := &pushCmd{app: a}
 	cmd := &cobra.Command{
 		Use:   "push [FILE...]",
-		Short: "Store metrics of other programs",
-		Long: `push reads metrics in Prometheus' or OpenMetrics' text format from files, or from the standard input, and stores them in the
-cluster. Samples without a time are of now. It returns when everything is on disk, and tries again while no store can be reached.
-With --spool the metrics wait in a directory then, and the next push with that directory delivers them first.`,
+		Short: "Import metrics in Prometheus text format",
+		Long: `Import metrics in Prometheus or OpenMetrics text format from files or standard
+input. Samples without a timestamp get the current time. The command returns
+once the samples are durable, and retries for up to --wait if no metrics store
+is reachable.
+
+With --spool, undelivered metrics are queued on disk and sent by the next push
+that uses the same directory.`,
 		Example: `  curl -s localhost:9100/metrics | benchfs push --label job=node --label instance=db1
   echo 'backup_seconds 312' | benchfs push --label job=backup --spool /var/spool/benchfs
   benchfs push --openmetrics --old last-year.txt`,
@@ -58,23 +62,23 @@ With --spool the metrics wait in a directory then, and the next push with that d
 		},
 	}
 	f := cmd.Flags()
-	f.StringVar(&v.http, "http", "", "HTTP address of a node")
-	f.StringArrayVar(&v.labels, "label", nil, "label for every series that has none of that name, as name=value")
-	f.BoolVar(&v.openMetrics, "openmetrics", false, "the text is in OpenMetrics' format, whose times are in seconds")
-	f.BoolVar(&v.old, "old", false, "take samples of any age")
-	f.DurationVar(&v.wait, "wait", time.Minute, "how long to try again while no store takes the metrics")
-	f.StringVar(&v.spool, "spool", "", "directory where metrics wait for the next push when no store takes them; --wait is 0 then, unless given")
-	v.login.flags(cmd)
+	f.StringVar(&v.http, "http", "", "HTTP `ADDRESS` of a node (default: discovered from the cluster)")
+	f.StringArrayVar(&v.labels, "label", nil, "add the label `NAME=VALUE` to series that lack it (repeatable)")
+	f.BoolVar(&v.openMetrics, "openmetrics", false, "parse input as OpenMetrics, with timestamps in seconds")
+	f.BoolVar(&v.old, "old", false, "accept samples of any age (backfill)")
+	f.DurationVar(&v.wait, "wait", time.Minute, "how long to retry while no metrics store is available")
+	f.StringVar(&v.spool, "spool", "", "queue undelivered metrics in `DIR` (makes --wait default to 0)")
+	v.auth.addFlags(cmd)
 	return cmd
 }
 
-func (v *pushOptions) run(ctx context.Context, files []string) error {
+func (v *pushCmd) run(ctx context.Context, files []string) error {
 	for _, l := range v.labels {
 		if !strings.Contains(l, "=") {
-			return usagef("--label %s is not name=value", l)
+			return usagef("invalid --label %s: expected name=value", l)
 		}
 	}
-	c, base, err := v.login.client(v.http, time.Minute)
+	c, base, err := v.auth.newClient(v.http, time.Minute)
 	if err != nil {
 		return err
 	}
@@ -84,32 +88,33 @@ func (v *pushOptions) run(ctx context.Context, files []string) error {
 	}
 	defer c.CloseIdleConnections()
 	if v.spool != "" {
-		return v.throughSpool(ctx, files)
+		return v.pushViaSpool(ctx, files)
 	}
-	return v.read(files, func(text []byte) error { return v.send(ctx, v.message(text)) })
+	return v.readInputs(files, func(text []byte) error { return v.sendBatch(ctx, v.newMessage(text)) })
 }
 
-// throughSpool puts everything on disk before it turns to the cluster, and then sends all that waits.
-func (v *pushOptions) throughSpool(ctx context.Context, files []string) error {
-	b := push.Backlog{Dir: v.spool, Lost: func(err error) { v.report(fmt.Errorf("metrics in %s given up: %w", v.spool, err)) }}
-	if err := v.read(files, func(text []byte) error { return b.Add(ctx, v.message(text)) }); err != nil {
-		v.report(err) // if the disk is full, sending makes room
+// pushViaSpool appends the input to the spool before contacting the cluster, then drains the spool.
+func (v *pushCmd) pushViaSpool(ctx context.Context, files []string) error {
+	b := push.Backlog{Dir: v.spool, Lost: func(err error) { v.report(fmt.Errorf("dropped metrics spooled in %s: %w", v.spool, err)) }}
+	if err := v.readInputs(files, func(text []byte) error { return b.Add(ctx, v.newMessage(text)) }); err != nil {
+		v.report(err) // continue: draining frees space if the disk is full
 	}
 	err := b.Drain(ctx, func(m push.Message) error {
-		if !strings.HasPrefix(m.URL, importPath) { // who can write there is not to ask anything else with this user's rights
-			return fmt.Errorf("%w: no push has written it", push.ErrRefused)
+		// Write access to the spool must not allow arbitrary requests with this user's credentials.
+		if !strings.HasPrefix(m.URL, importPath) {
+			return fmt.Errorf("%w: spool entry is not a metrics import", push.ErrRefused)
 		}
-		return v.send(ctx, m)
+		return v.sendBatch(ctx, m)
 	})
-	if ctx.Err() == nil && (errors.As(err, new(awayError)) || errors.Is(err, push.ErrBusy)) {
-		fmt.Fprintf(v.errs, "benchfs: warning: the metrics wait in %s: %v\n", v.spool, err)
+	if ctx.Err() == nil && (errors.As(err, new(unavailableError)) || errors.Is(err, push.ErrBusy)) {
+		fmt.Fprintf(v.errs, "benchfs: warning: metrics remain spooled in %s: %v\n", v.spool, err)
 		return nil
 	}
 	return err
 }
 
-// message returns the request for text that was just read. Its URL lacks the store.
-func (v *pushOptions) message(text []byte) push.Message {
+// newMessage builds the import request for a batch. Its URL is relative to a store's base URL.
+func (v *pushCmd) newMessage(text []byte) push.Message {
 	form := url.Values{"extra_label": v.labels}
 	if v.old {
 		form.Set("old", "true")
@@ -124,18 +129,18 @@ func (v *pushOptions) message(text []byte) push.Message {
 	return m
 }
 
-// read sends the parts of the files, or of the standard input.
-func (v *pushOptions) read(files []string, send func([]byte) error) error {
+// readInputs passes the contents of files, or of stdin if there are none, to send in batches.
+func (v *pushCmd) readInputs(files []string, send func([]byte) error) error {
 	if len(files) == 0 {
-		return v.parts(v.in, send)
+		return v.splitBatches(v.in, send)
 	}
 	for _, name := range files {
 		f, err := os.Open(name)
 		if err != nil {
 			return err
 		}
-		err = v.parts(f, send)
-		f.Close() // it was only read
+		err = v.splitBatches(f, send)
+		f.Close() // read-only
 		if err != nil {
 			return fmt.Errorf("%s: %w", name, err)
 		}
@@ -143,36 +148,37 @@ func (v *pushOptions) read(files []string, send func([]byte) error) error {
 	return nil
 }
 
-// parts cuts text between lines and sends the parts. One that is full ends before the next family, if that begins soon.
-func (v *pushOptions) parts(in io.Reader, send func([]byte) error) error {
+// splitBatches splits in at line boundaries and calls send for each batch. It prefers to split
+// between metric families.
+func (v *pushCmd) splitBatches(in io.Reader, send func([]byte) error) error {
 	r := bufio.NewReaderSize(in, 1<<20)
-	var part []byte
+	var batch []byte
 	flush := func() error {
-		if len(part) == 0 {
+		if len(batch) == 0 {
 			return nil
 		}
-		if part[len(part)-1] != '\n' {
-			part = append(part, '\n')
+		if batch[len(batch)-1] != '\n' {
+			batch = append(batch, '\n')
 		}
 		if v.openMetrics {
-			part = append(part, "# EOF\n"...)
+			batch = append(batch, "# EOF\n"...)
 		}
-		err := send(part)
-		part = part[:0]
+		err := send(batch)
+		batch = batch[:0]
 		return err
 	}
 	for {
 		line, err := r.ReadSlice('\n')
 		if err != nil && !errors.Is(err, io.EOF) {
-			return fmt.Errorf("read the metrics: %w", err)
+			return fmt.Errorf("read metrics: %w", err)
 		}
-		if len(part) > pushBytes || len(part) > pushBytes/2 && bytes.HasPrefix(line, []byte("# ")) {
+		if len(batch) > pushBytes || len(batch) > pushBytes/2 && bytes.HasPrefix(line, []byte("# ")) {
 			if err := flush(); err != nil {
 				return err
 			}
 		}
 		if !bytes.HasPrefix(line, []byte("# EOF")) {
-			part = append(part, line...)
+			batch = append(batch, line...)
 		}
 		if err != nil {
 			return flush()
@@ -180,18 +186,18 @@ func (v *pushOptions) parts(in io.Reader, send func([]byte) error) error {
 	}
 }
 
-// awayError says why no store takes metrics for now.
-type awayError struct{ error }
+// unavailableError indicates that no metrics store is currently accepting samples.
+type unavailableError struct{ error }
 
-func (e awayError) Unwrap() error { return e.error }
+func (e unavailableError) Unwrap() error { return e.error }
 
-// send stores a part at the first store that takes it, and tries again for a while when none does.
-func (v *pushOptions) send(ctx context.Context, m push.Message) error {
+// sendBatch delivers m to the first store that accepts it, retrying for up to --wait.
+func (v *pushCmd) sendBatch(ctx context.Context, m push.Message) error {
 	if err := v.findStores(ctx); err != nil {
 		if v.spool == "" || exitCode(err) == exitUsage || errors.Is(err, client.ErrUntrusted) {
 			return err
 		}
-		return awayError{err}
+		return unavailableError{err}
 	}
 	path := m.URL
 	for deadline := time.Now().Add(v.wait); ; {
@@ -203,7 +209,7 @@ func (v *pushOptions) send(ctx context.Context, m push.Message) error {
 			}
 		}
 		if time.Now().After(deadline) {
-			return awayError{err}
+			return unavailableError{err}
 		}
 		select {
 		case <-time.After(time.Second):
@@ -213,12 +219,12 @@ func (v *pushOptions) send(ctx context.Context, m push.Message) error {
 	}
 }
 
-// findStores asks the cluster where its stores are, unless that is known.
-func (v *pushOptions) findStores(ctx context.Context) error {
+// findStores populates v.stores from the cluster status on first use.
+func (v *pushCmd) findStores(ctx context.Context) error {
 	if v.stores != nil {
 		return nil
 	}
-	t, err := known()
+	t, err := envCredentials()
 	if err != nil {
 		return err
 	}

@@ -13,7 +13,7 @@ import (
 	tsstore "github.com/benchfs/benchfs/internal/telemetry/store"
 )
 
-// TestPush pushes more than one request can take into a real store, as a file and as text from elsewhere.
+// TestPush imports into a real store from stdin and from a file that needs several requests.
 func TestPush(t *testing.T) {
 	s, err := tsstore.Open(tsstore.Config{Dir: t.TempDir(), MaxRequestBytes: pushBytes + 1<<20})
 	if err != nil {
@@ -48,7 +48,7 @@ func TestPush(t *testing.T) {
 	if requests < 2 {
 		t.Errorf("%d requests for %d bytes", requests, text.Len())
 	}
-	if _, errs, code := benchfsIn("a 1\nb 2", "push", "--http", srv.URL, "--label", "job=pipe"); code != 0 {
+	if _, errs, code := benchfsWithStdin("a 1\nb 2", "push", "--http", srv.URL, "--label", "job=pipe"); code != 0 {
 		t.Errorf("exit %d %s", code, errs)
 	}
 	for query, want := range map[string]string{`count({job="file"})`: fmt.Sprintln(series), `sum({job="pipe"})`: "3\n"} {
@@ -57,7 +57,7 @@ func TestPush(t *testing.T) {
 		}
 	}
 	for in, code := range map[string]int{"no metrics at all": exitRuntime, "": 0} {
-		if _, errs, got := benchfsIn(in, "push", "--http", srv.URL); got != code {
+		if _, errs, got := benchfsWithStdin(in, "push", "--http", srv.URL); got != code {
 			t.Errorf("%q: exit %d %s", in, got, errs)
 		}
 	}
@@ -66,15 +66,15 @@ func TestPush(t *testing.T) {
 	}
 }
 
-func TestPushSendsOnlyImportsOfItsSpool(t *testing.T) {
-	srv := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { t.Errorf("%s was asked for", r.URL) }))
+func TestPushRejectsForgedSpoolEntry(t *testing.T) {
+	srv := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { t.Errorf("unexpected request for %s", r.URL) }))
 	t.Cleanup(srv.Close)
 	b := push.Backlog{Dir: t.TempDir(), Lost: func(err error) { t.Error(err) }}
 	if err := b.Add(t.Context(), push.Message{URL: "/api/v1/admin/tsdb/delete_series?match[]=a"}); err != nil {
 		t.Fatal(err)
 	}
-	for _, want := range []int{exitRuntime, 0} { // it is given up once
-		if _, errs, code := benchfsIn("", "push", "--http", srv.URL, "--spool", b.Dir); code != want {
+	for _, want := range []int{exitRuntime, 0} { // the first push drops the entry
+		if _, errs, code := benchfsWithStdin("", "push", "--http", srv.URL, "--spool", b.Dir); code != want {
 			t.Errorf("exit %d, want %d: %s", code, want, errs)
 		}
 	}

@@ -16,56 +16,60 @@ import (
 	"github.com/benchfs/benchfs/internal/auth"
 )
 
-// maxAnswer bounds an answer of the metrics store in memory.
-const maxAnswer = 256 << 20
+// maxResponseBytes limits the memory used by an HTTP response.
+const maxResponseBytes = 256 << 20
 
-const askTimeout = 2 * time.Minute
+const httpTimeout = 2 * time.Minute
 
-type query struct {
+type queryCmd struct {
 	*app
-	login            login
+	auth             httpAuth
 	http, span, step string
 }
 
 func queryCommand(a *app) *cobra.Command {
-	v := &query{app: a}
+	v := &queryCmd{app: a}
 	cmd := &cobra.Command{
 		Use:   "query PROMQL",
-		Short: "Ask the cluster's metrics in PromQL",
-		Long: `query asks the cluster's own metrics store and prints a table, or with --range a plot. The HTTP address is found through
-the cluster unless --http names one, which may be any server with the API of Prometheus.`,
+		Short: "Query metrics with PromQL",
+		Long: `Evaluate a PromQL query against the built-in metrics store and print a table or,
+with --range, a chart. Use --http to query a specific node or any server with a
+Prometheus-compatible API.
+
+Unreachable nodes are skipped, but a query that may have reached a node is never
+retried.`,
 		Example: `  benchfs query 'sum by (method) (benchfs_rpc_requests_total)'
   benchfs query 'rate(benchfs_chunkstore_write_bytes_total[1m])' --range 15m --step 15s`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error { return v.run(cmd.Context(), args[0]) },
 	}
-	cmd.Flags().BoolVar(&a.json, "json", false, "print the store's answer as it is")
+	cmd.Flags().BoolVar(&a.json, "json", false, "print the raw JSON response")
 	f := cmd.Flags()
-	f.StringVar(&v.http, "http", "", "HTTP address of a node")
-	f.StringVar(&v.span, "range", "", "plot the time from so long ago, such as 15m or 2d, until now")
-	f.StringVar(&v.step, "step", "", "time between two points of a plot (default a 60th of the range)")
-	v.login.flags(cmd)
+	f.StringVar(&v.http, "http", "", "HTTP `ADDRESS` of the server (default: discovered from the cluster)")
+	f.StringVar(&v.span, "range", "", "chart the last `DURATION`, such as 15m or 2d")
+	f.StringVar(&v.step, "step", "", "`DURATION` between chart points (default: 1/60 of the range, at least 1s)")
+	v.auth.addFlags(cmd)
 	return cmd
 }
 
-func (v *query) run(ctx context.Context, promql string) error {
+func (v *queryCmd) run(ctx context.Context, promql string) error {
 	path, form := "/api/v1/query", url.Values{"query": {promql}}
 	if v.step != "" && v.span == "" {
-		return usagef("--step needs --range")
+		return usagef("--step requires --range")
 	}
 	var span, step time.Duration
 	now := time.Now()
 	if v.span != "" {
 		var err error
-		if span, step, err = v.times(); err != nil {
+		if span, step, err = v.parseRange(); err != nil {
 			return err
 		}
 		path = "/api/v1/query_range"
-		form.Set("start", seconds(now.Add(-span)))
-		form.Set("end", seconds(now))
+		form.Set("start", formatUnixTime(now.Add(-span)))
+		form.Set("end", formatUnixTime(now))
 		form.Set("step", fmt.Sprint(step.Seconds()))
 	}
-	body, err := v.get(ctx, path+"?"+form.Encode())
+	body, err := v.sendQuery(ctx, path+"?"+form.Encode())
 	if err != nil {
 		return err
 	}
@@ -73,7 +77,7 @@ func (v *query) run(ctx context.Context, promql string) error {
 		_, err = fmt.Fprintf(v.out, "%s\n", strings.TrimSpace(string(body)))
 		return err
 	}
-	a, err := parseAnswer(body)
+	a, err := parseQueryResponse(body)
 	if err != nil {
 		return err
 	}
@@ -81,46 +85,46 @@ func (v *query) run(ctx context.Context, promql string) error {
 		fmt.Fprintln(v.errs, "benchfs: warning:", w)
 	}
 	if v.span != "" {
-		return v.plot(a, promql, grid{now.Add(-span), step, int(span/step) + 1})
+		return v.printPlot(a, promql, timeAxis{now.Add(-span), step, int(span/step) + 1})
 	}
-	return v.table(a)
+	return v.printTable(a)
 }
 
-// get asks the server that --http names, or else the cluster.
-func (v *query) get(ctx context.Context, path string) ([]byte, error) {
-	c, base, err := v.login.client(v.http, askTimeout)
+// sendQuery requests path from the --http server or, by default, from a cluster node.
+func (v *queryCmd) sendQuery(ctx context.Context, path string) ([]byte, error) {
+	c, base, err := v.auth.newClient(v.http, httpTimeout)
 	if err != nil {
 		return nil, err
 	}
 	if v.http != "" {
-		return askWith(ctx, c, []string{base + path})
+		return getAtMostOnce(ctx, c, []string{base + path})
 	}
 	addrs, err := v.httpAddrs(ctx)
 	if err != nil {
 		return nil, err
 	}
-	return ask(ctx, addrs, path)
+	return getFromNodes(ctx, addrs, path)
 }
 
-func (v *query) times() (span, step time.Duration, err error) {
-	if span, err = parseSpan(v.span); err != nil {
+func (v *queryCmd) parseRange() (span, step time.Duration, err error) {
+	if span, err = parseDuration(v.span); err != nil {
 		return 0, 0, err
 	}
 	step = max(span/60, time.Second)
 	if v.step != "" {
-		if step, err = parseSpan(v.step); err != nil {
+		if step, err = parseDuration(v.step); err != nil {
 			return 0, 0, err
 		}
 	}
-	const most = 11000 // what Prometheus answers at most
-	if span/step > most {
-		return 0, 0, usagef("%s in steps of %s is more than %d points", span, step, most)
+	const maxPoints = 11000 // the Prometheus limit per series
+	if span/step > maxPoints {
+		return 0, 0, usagef("a range of %s with step %s exceeds %d points; increase --step", span, step, maxPoints)
 	}
 	return span, step, nil
 }
 
-// parseSpan reads a length of time as PromQL writes it. Go's own reader knows no days and weeks.
-func parseSpan(s string) (time.Duration, error) {
+// parseDuration parses a positive duration. It extends [time.ParseDuration] with PromQL's d and w.
+func parseDuration(s string) (time.Duration, error) {
 	text, days := s, time.Duration(1)
 	if n, ok := strings.CutSuffix(s, "d"); ok {
 		text, days = n+"h", 24
@@ -129,14 +133,14 @@ func parseSpan(s string) (time.Duration, error) {
 	}
 	d, err := time.ParseDuration(text)
 	if err != nil || d <= 0 || d > 100*365*24*time.Hour/days {
-		return 0, usagef("%q is not a length of time, such as 30s, 15m or 2d", s)
+		return 0, usagef("invalid duration %q (examples: 30s, 15m, 2d)", s)
 	}
 	return d * days, nil
 }
 
-func seconds(t time.Time) string { return fmt.Sprintf("%.3f", float64(t.UnixMilli())/1000) }
+func formatUnixTime(t time.Time) string { return fmt.Sprintf("%.3f", float64(t.UnixMilli())/1000) }
 
-// httpAddrs returns where the nodes that are up answer HTTP.
+// httpAddrs returns the HTTP addresses of the nodes that are up.
 func (a *app) httpAddrs(ctx context.Context) ([]string, error) {
 	s, err := a.status(ctx)
 	if err != nil {
@@ -149,14 +153,14 @@ func (a *app) httpAddrs(ctx context.Context) ([]string, error) {
 		}
 	}
 	if len(addrs) == 0 {
-		return nil, errors.New("no node of the cluster answers HTTP")
+		return nil, errors.New("no node with an HTTP endpoint is up")
 	}
 	return addrs, nil
 }
 
-// ask sends a request to the first of addrs that answers.
-func ask(ctx context.Context, addrs []string, path string) ([]byte, error) {
-	t, err := known()
+// getFromNodes is getAtMostOnce for node addresses, using the cluster credentials.
+func getFromNodes(ctx context.Context, addrs []string, path string) ([]byte, error) {
+	t, err := envCredentials()
 	if err != nil {
 		return nil, err
 	}
@@ -164,10 +168,10 @@ func ask(ctx context.Context, addrs []string, path string) ([]byte, error) {
 	for _, addr := range addrs {
 		urls = append(urls, baseURL(t, addr)+path)
 	}
-	return askWith(ctx, httpClient(t, askTimeout), urls)
+	return getAtMostOnce(ctx, httpClient(t, httpTimeout), urls)
 }
 
-func askWith(ctx context.Context, c *http.Client, urls []string) (body []byte, err error) {
+func getAtMostOnce(ctx context.Context, c *http.Client, urls []string) (body []byte, err error) {
 	defer c.CloseIdleConnections()
 	for _, u := range urls {
 		req, e := http.NewRequestWithContext(ctx, http.MethodGet, u, nil)
@@ -177,13 +181,13 @@ func askWith(ctx context.Context, c *http.Client, urls []string) (body []byte, e
 		resp, e := c.Do(req)
 		if err = e; err == nil {
 			defer resp.Body.Close()
-			return readAnswer(resp)
+			return readResponse(resp)
 		}
 	}
 	return nil, err
 }
 
-// baseURL returns where the HTTP API of a node is, whose address may have a scheme.
+// baseURL converts a node address, with or without a scheme, to a base URL.
 func baseURL(t *auth.Trust, addr string) string {
 	if !strings.Contains(addr, "://") {
 		addr = t.URL(addr)
@@ -191,19 +195,19 @@ func baseURL(t *auth.Trust, addr string) string {
 	return strings.TrimRight(addr, "/")
 }
 
-func readAnswer(resp *http.Response) ([]byte, error) {
-	body, err := io.ReadAll(io.LimitReader(resp.Body, maxAnswer+1))
+func readResponse(resp *http.Response) ([]byte, error) {
+	body, err := io.ReadAll(io.LimitReader(resp.Body, maxResponseBytes+1))
 	switch {
 	case err != nil:
-		return nil, fmt.Errorf("read the answer of %s: %w", resp.Request.URL.Host, err)
-	case len(body) > maxAnswer:
-		return nil, fmt.Errorf("the answer of %s is larger than %s", resp.Request.URL.Host, human(maxAnswer))
+		return nil, fmt.Errorf("read response from %s: %w", resp.Request.URL.Host, err)
+	case len(body) > maxResponseBytes:
+		return nil, fmt.Errorf("response from %s exceeds %s", resp.Request.URL.Host, humanSize(maxResponseBytes))
 	case resp.StatusCode != http.StatusOK:
-		var a answer
+		var a queryResponse
 		if json.Unmarshal(body, &a) == nil && a.Error != "" {
 			return nil, errors.New(a.Error)
 		}
-		return nil, fmt.Errorf("%s answers %s", resp.Request.URL.Host, resp.Status)
+		return nil, fmt.Errorf("%s returned %s", resp.Request.URL.Host, resp.Status)
 	}
 	return body, nil
 }

@@ -9,17 +9,17 @@ import (
 	"time"
 )
 
-// store answers every query with body, and keeps what it was asked.
-func store(t *testing.T, code int, body string) (addr string, asked *http.Request) {
+// startFakeStore starts a server that returns a fixed response and records the last request.
+func startFakeStore(t *testing.T, code int, body string) (addr string, request *http.Request) {
 	t.Helper()
-	asked = new(http.Request)
+	request = new(http.Request)
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		*asked = *r
+		*request = *r
 		w.WriteHeader(code)
 		fmt.Fprint(w, body)
 	}))
 	t.Cleanup(s.Close)
-	return s.Listener.Addr().String(), asked
+	return s.Listener.Addr().String(), request
 }
 
 func TestQueryTable(t *testing.T) {
@@ -34,27 +34,27 @@ func TestQueryTable(t *testing.T) {
 		{`{"resultType":"matrix","result":[{"metric":{"__name__":"up"},"values":[[1,"1"],[2.5,"0"]]}]}`, "__name__     value\nup       1@1 0@2.5\n"},
 		{`{"resultType":"vector","result":[]}`, ""},
 	} {
-		addr, asked := store(t, 200, `{"status":"success","data":`+row.result+`}`)
+		addr, request := startFakeStore(t, 200, `{"status":"success","data":`+row.result+`}`)
 		got, errs, code := benchfs("query", "--http", addr, `sum({a="b"})`)
 		if got != row.want || code != 0 {
 			t.Errorf("%s: exit %d %s\n%s\nwant\n%s", row.result, code, errs, got, row.want)
 		}
-		if q := asked.FormValue("query"); asked.URL.Path != "/api/v1/query" || q != `sum({a="b"})` {
-			t.Errorf("asked %s for %s", asked.URL.Path, q)
+		if q := request.FormValue("query"); request.URL.Path != "/api/v1/query" || q != `sum({a="b"})` {
+			t.Errorf("unexpected request: path %s, query %s", request.URL.Path, q)
 		}
 	}
 }
 
 func TestQueryPlot(t *testing.T) {
 	now := time.Now().Unix()
-	addr, asked := store(t, 200, fmt.Sprintf(
+	addr, request := startFakeStore(t, 200, fmt.Sprintf(
 		`{"data":{"resultType":"matrix","result":[{"metric":{"node":"node0"},"values":[[%d,"0"],[%d,"100"],[%d,"NaN"]]}]}}`, now-600, now-300, now))
 	got, errs, code := benchfs("query", "up", "--http", "http://"+addr+"/", "--range", "15m", "--step", "15s")
 	if code != 0 || !strings.Contains(got, `{node="node0"}`) || !strings.Contains(got, "100.00") || strings.Contains(got, "\x1b") {
 		t.Errorf("exit %d %s\n%s", code, errs, got)
 	}
-	if asked.URL.Path != "/api/v1/query_range" || asked.FormValue("step") != "15" {
-		t.Errorf("asked for %s", asked.URL)
+	if request.URL.Path != "/api/v1/query_range" || request.FormValue("step") != "15" {
+		t.Errorf("unexpected request %s", request.URL)
 	}
 	for _, args := range []string{"--step 1s", "--range 0s", "--range x", "--range 10d --step 1s", "--range 1m --step -1s"} {
 		if _, _, code := benchfs(append([]string{"query", "up", "--http", addr}, strings.Fields(args)...)...); code != exitUsage {
@@ -66,15 +66,15 @@ func TestQueryPlot(t *testing.T) {
 func TestQueryErrors(t *testing.T) {
 	for body, want := range map[string]string{
 		`{"status":"error","errorType":"bad_data","error":"1:3: parse error"}`: "benchfs: 1:3: parse error\n",
-		`no JSON`: " answers 400 Bad Request\n",
+		`no JSON`: " returned 400 Bad Request\n",
 	} {
-		addr, _ := store(t, 400, body)
+		addr, _ := startFakeStore(t, 400, body)
 		if out, errs, code := benchfs("query", "--http", addr, "a+"); code != 1 || out != "" || !strings.HasSuffix(errs, want) {
 			t.Errorf("exit %d %s%s", code, out, errs)
 		}
 	}
-	addr, _ := store(t, 200, `{"data":{"resultType":"vector","result":[{"value":1}]}}`)
+	addr, _ := startFakeStore(t, 200, `{"data":{"resultType":"vector","result":[{"value":1}]}}`)
 	if _, errs, code := benchfs("query", "--http", addr, "a"); code != 1 {
-		t.Errorf("an answer that is none: exit %d %s", code, errs)
+		t.Errorf("malformed response: exit %d %s", code, errs)
 	}
 }

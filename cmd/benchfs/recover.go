@@ -17,94 +17,97 @@ func recoverCommand(a *app) *cobra.Command {
 	force := false
 	cmd := &cobra.Command{
 		Use:   "recover",
-		Short: "Go on with what is left of a cluster that has lost most of its nodes for good",
-		Long: `recover is for a cluster that has no leader any more because most of the nodes that vote have lost their disks. It finds the node that has
-the newest names and attributes, and shows what the others have. With --force the cluster goes on with that. What only lost nodes knew is
-gone then, and so is data of which only they had copies.
+		Short: "Force a new quorum after permanently losing most voters",
+		Long: `Recover a cluster that has permanently lost its Raft quorum. Without --force,
+the command only shows how recent each node's metadata is. With --force, the
+most up-to-date node forms a new quorum. Metadata changes and file data stored
+only on the lost nodes are lost.
 
-Nodes that come back later join again and take over what the cluster has. Do not start so many of the lost ones at once that they find a
-majority among themselves: they would be the old cluster again, beside the new one.`,
-		Example: "  benchfs cluster recover           # says what is left\n  benchfs cluster recover --force",
+Nodes that return later rejoin and adopt the recovered metadata. Never restart a
+majority of the old voters at once: they could form a second quorum and cause a
+split brain.`,
+		Example: "  benchfs cluster recover           # dry run\n  benchfs cluster recover --force",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return a.recover(cmd.Context(), force)
+			return a.recoverQuorum(cmd.Context(), force)
 		},
 	}
-	cmd.Flags().BoolVar(&force, "force", false, "go on, and lose what only lost nodes had")
+	cmd.Flags().BoolVar(&force, "force", false, "force a new quorum, accepting possible data loss")
 	return cmd
 }
 
-func (a *app) recover(ctx context.Context, force bool) error {
+func (a *app) recoverQuorum(ctx context.Context, force bool) error {
 	s, err := a.status(ctx)
 	if err != nil {
 		return err
 	}
 	if s.Leader != "" {
-		return fmt.Errorf("node %s leads the cluster, so there is nothing to recover; 'benchfs cluster remove' forgets a node that is lost", s.Leader)
+		return fmt.Errorf("nothing to recover: node %s is the leader; use 'benchfs cluster remove' to remove a lost node", s.Leader)
 	}
 	all := admin.New(a.cluster).RaftStatus(ctx)
 	best := all[0]
 	if best.Index == 0 {
-		return errors.New("no node answers that has names and attributes: bring back a dump, see 'Back up' in docs/operations.md")
+		return errors.New("no reachable node has metadata; restore a dump with 'benchfs load' (see docs/operations.md)")
 	}
-	if err := a.showRemains(all); err != nil {
+	if err := a.printRaftStatus(all); err != nil {
 		return err
 	}
-	there := 0
+	liveVoters := 0
 	for _, r := range all {
 		if r.Index > 0 && slices.Contains(best.Voters, r.Node.ID) {
-			there++
+			liveVoters++
 		}
 	}
-	if 2*there > len(best.Voters) {
-		return fmt.Errorf("%d of %d voters are there and will elect a leader as soon as they reach each other", there, len(best.Voters))
+	if 2*liveVoters > len(best.Voters) {
+		return fmt.Errorf("quorum is not lost: %d of %d voters are up and will elect a leader once they can reach each other", liveVoters, len(best.Voters))
 	}
-	if _, err := fmt.Fprintf(a.out, "\nThe cluster can go on with what %s has. Changes that others acknowledged without it are lost then,\n"+
-		"and data of which only lost nodes had copies.\n", best.Node.ID); err != nil {
+	if _, err := fmt.Fprintf(a.out, "\nThe cluster can be recovered from %s. Metadata changes not replicated to that node\n"+
+		"and file data stored only on the failed nodes will be lost.\n", best.Node.ID); err != nil {
 		return err
 	}
 	if !force {
-		return errors.New("nothing was changed: --force does it")
+		return errors.New("no changes made; rerun with --force to recover")
 	}
 	if err := admin.New(a.cluster).ForceQuorum(ctx, best.Node.Addr); err != nil {
 		return err
 	}
-	return a.awaitHeir(ctx, all)
+	return a.waitForNewLeader(ctx, all)
 }
 
-// showRemains prints what each node has, the newest first.
-func (a *app) showRemains(all []admin.RaftStatus) error {
+// printRaftStatus prints each node's Raft log position, most recent first.
+func (a *app) printRaftStatus(all []admin.RaftStatus) error {
 	t := table{}
-	t.add("Node", "Address", "Names and attributes")
+	t.add("Node", "Address", "Metadata")
 	for _, r := range all {
-		has := "none"
+		position := "none"
 		switch {
 		case r.Node.State != "up":
-			has = "it does not answer"
+			position = "unreachable"
 		case !r.LastEntry.IsZero():
-			has = fmt.Sprintf("up to change %d, of %s", r.Index, r.LastEntry.Format(time.DateTime))
+			position = fmt.Sprintf("log index %d (%s)", r.Index, r.LastEntry.Format(time.DateTime))
 		case r.Index > 0:
-			has = fmt.Sprintf("up to change %d", r.Index)
+			position = fmt.Sprintf("log index %d", r.Index)
 		}
-		t.add(cmp.Or(r.Node.ID, "?"), r.Node.Addr, has)
+		t.add(cmp.Or(r.Node.ID, "?"), r.Node.Addr, position)
 	}
 	return t.print(a.out)
 }
 
-// awaitHeir returns when the cluster has a leader again, and tells what there is to do about the nodes that are not back.
-func (a *app) awaitHeir(ctx context.Context, all []admin.RaftStatus) error {
-	limit, cancel := context.WithTimeout(ctx, time.Minute)
+// waitForNewLeader waits for an election and prints the next steps for nodes that are still
+// missing.
+func (a *app) waitForNewLeader(ctx context.Context, all []admin.RaftStatus) error {
+	timeoutCtx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
-	s, err := a.status(limit)
-	for ; err != nil || s.Leader == ""; s, err = a.status(limit) {
-		if limit.Err() != nil {
-			return errors.Join(errors.New("the cluster has no leader after a minute: the nodes' logs say why"), ctx.Err())
+	s, err := a.status(timeoutCtx)
+	for ; err != nil || s.Leader == ""; s, err = a.status(timeoutCtx) {
+		if timeoutCtx.Err() != nil {
+			return errors.Join(errors.New("no leader elected within one minute; check the node logs"), ctx.Err())
 		}
 	}
-	text := "\nThe cluster has a leader again. 'benchfs fsck' finds what is missing.\n"
+	text := "\nQuorum restored. Run 'benchfs fsck' to check for missing data.\n"
 	for _, n := range s.Nodes {
 		if slices.ContainsFunc(all, func(r admin.RaftStatus) bool { return r.Index == 0 && r.Node.Addr == n.Addr }) {
-			text += fmt.Sprintf("If the data of %s is lost: benchfs cluster remove --force %s, and start it again.\n", n.ID, n.ID)
+			text += fmt.Sprintf("If %s has lost its data, run 'benchfs cluster remove --force %s' and restart it.\n", n.ID, n.ID)
 		}
 	}
 	_, err = fmt.Fprint(a.out, text)

@@ -15,45 +15,45 @@ import (
 	"github.com/benchfs/benchfs/internal/filesync"
 )
 
-type rm struct {
+type rmCmd struct {
 	*app
 	recursive, dir bool
-	mood           string // force, interactive or ""
+	policy         string // force, interactive or ""
 }
 
 func rmCommand(a *app) *cobra.Command {
-	v := &rm{app: a}
+	v := &rmCmd{app: a}
 	cmd := &cobra.Command{
 		Use:   "rm PATH...",
-		Short: "Remove files, and with -r directories with all that is in them",
+		Short: "Remove files or directories",
 		Example: `  benchfs rm /data/old.csv
   benchfs rm -rf /scratch`,
 		Args: func(cmd *cobra.Command, args []string) error {
-			if v.mood == "force" {
-				return nil // as coreutils: scripts may have nothing to remove
+			if v.policy == "force" {
+				return nil // like coreutils, rm -f accepts no arguments
 			}
 			return cobra.MinimumNArgs(1)(cmd, args)
 		},
-		RunE: a.onFiles(v.run),
+		RunE: a.withFS(v.run),
 	}
 	cmd.Flags().BoolVarP(&v.recursive, "recursive", "r", false, "remove directories and their contents")
-	letterToo(cmd, "recursive", "R")
-	cmd.Flags().BoolVarP(&v.dir, "dir", "d", false, "remove empty directories too")
-	lastOf(cmd, &v.mood, "force", "f", "say nothing of files that do not exist")
-	lastOf(cmd, &v.mood, "interactive", "i", "ask once for each PATH, with all that is below it")
+	addShorthand(cmd, "recursive", "R")
+	cmd.Flags().BoolVarP(&v.dir, "dir", "d", false, "remove empty directories")
+	addChoiceFlag(cmd, &v.policy, "force", "f", "ignore nonexistent files and never prompt")
+	addChoiceFlag(cmd, &v.policy, "interactive", "i", "prompt once per PATH, not for its contents")
 	return cmd
 }
 
-func (v *rm) run(ctx context.Context, args []string) error {
+func (v *rmCmd) run(ctx context.Context, args []string) error {
 	r := filesync.Remover{FS: v.files, Pool: filesync.NewPool(16), Report: v.report}
-	defer v.progress(ctx, "rm", &r.Files, nil)()
+	defer v.startProgress(ctx, "rm", &r.Files, nil)()
 	for _, name := range args {
-		info, err := v.removable(name)
+		info, err := v.checkRemovable(name)
 		switch {
-		case v.mood == "force" && (errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR)):
+		case v.policy == "force" && (errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR)):
 		case err != nil:
 			v.report(err)
-		case v.mood == "interactive" && !v.confirm(ctx, "remove "+filesync.Quote(name)+"?"):
+		case v.policy == "interactive" && !v.confirm(ctx, "remove "+filesync.Quote(name)+"?"):
 		default:
 			r.Remove(ctx, name, info.IsDir() && v.recursive)
 		}
@@ -61,9 +61,9 @@ func (v *rm) run(ctx context.Context, args []string) error {
 	return ctx.Err()
 }
 
-// removable describes a file, or says why it is to stay before anything is removed. To remove "d/." or "d/.." would empty the
-// directory and then fail, and so would "link/".
-func (v *rm) removable(name string) (fs.FileInfo, error) {
+// checkRemovable validates and stats an argument before anything is deleted. Removing "d/.", "d/.."
+// or "link/" would otherwise empty the directory and only then fail.
+func (v *rmCmd) checkRemovable(name string) (fs.FileInfo, error) {
 	bare := strings.TrimRight(name, "/")
 	if name != "" && bare == "" {
 		return nil, errors.New("the root directory cannot be removed")
@@ -73,7 +73,7 @@ func (v *rm) removable(name string) (fs.FileInfo, error) {
 	case err != nil:
 		return nil, err
 	case base == "." || base == "..":
-		return nil, fmt.Errorf("refusing to remove '.' or '..': leaving %s alone", filesync.Quote(name))
+		return nil, fmt.Errorf("refusing to remove '.' or '..': skipping %s", filesync.Quote(name))
 	case name != bare && !info.IsDir():
 		return nil, &fs.PathError{Op: "remove", Path: name, Err: syscall.ENOTDIR}
 	case info.IsDir() && !v.recursive && !v.dir:
@@ -82,37 +82,37 @@ func (v *rm) removable(name string) (fs.FileInfo, error) {
 	return info, nil
 }
 
-// confirm asks the user. No answer is a no.
+// confirm prompts for a yes or no. EOF means no.
 func (a *app) confirm(ctx context.Context, question string) bool {
-	if a.answers == nil {
-		a.answers = bufio.NewReader(a.input(ctx))
+	if a.promptInput == nil {
+		a.promptInput = bufio.NewReader(a.stdinReader(ctx))
 	}
 	fmt.Fprint(a.errs, "benchfs: ", question, " ")
-	answer, _ := a.answers.ReadString('\n')
+	answer, _ := a.promptInput.ReadString('\n')
 	return strings.HasPrefix(strings.ToLower(strings.TrimSpace(answer)), "y")
 }
 
-type rmdir struct {
+type rmdirCmd struct {
 	*app
-	parents, full bool
+	parents, ignoreNonEmpty bool
 }
 
 func rmdirCommand(a *app) *cobra.Command {
-	v := &rmdir{app: a}
+	v := &rmdirCmd{app: a}
 	cmd := &cobra.Command{
 		Use:   "rmdir PATH...",
 		Short: "Remove empty directories",
 		Example: `  benchfs rmdir /data/empty
   benchfs rmdir -p /data/2026/01`,
 		Args: cobra.MinimumNArgs(1),
-		RunE: a.onFiles(v.run),
+		RunE: a.withFS(v.run),
 	}
-	cmd.Flags().BoolVarP(&v.parents, "parents", "p", false, "remove the directories above too, as far as PATH names them")
-	cmd.Flags().BoolVar(&v.full, "ignore-fail-on-non-empty", false, "leave alone what is not empty, and say nothing")
+	cmd.Flags().BoolVarP(&v.parents, "parents", "p", false, "also remove each parent directory in PATH")
+	cmd.Flags().BoolVar(&v.ignoreNonEmpty, "ignore-fail-on-non-empty", false, "silently skip non-empty directories")
 	return cmd
 }
 
-func (v *rmdir) run(_ context.Context, args []string) error {
+func (v *rmdirCmd) run(_ context.Context, args []string) error {
 	for _, name := range args {
 		err := v.remove(name)
 		for v.parents && err == nil {
@@ -121,14 +121,14 @@ func (v *rmdir) run(_ context.Context, args []string) error {
 			}
 			err = v.remove(name)
 		}
-		if err != nil && !(v.full && errors.Is(err, syscall.ENOTEMPTY)) {
+		if err != nil && !(v.ignoreNonEmpty && errors.Is(err, syscall.ENOTEMPTY)) {
 			v.report(err)
 		}
 	}
 	return nil
 }
 
-func (v *rmdir) remove(name string) error {
+func (v *rmdirCmd) remove(name string) error {
 	info, err := v.files.Lstat(name)
 	if err == nil && !info.IsDir() {
 		err = &fs.PathError{Op: "remove", Path: name, Err: syscall.ENOTDIR}

@@ -14,29 +14,32 @@ func scrubCommand(a *app) *cobra.Command {
 	wait := false
 	cmd := &cobra.Command{
 		Use:   "scrub",
-		Short: "Read everything on all nodes' disks and check it",
-		Long: `scrub has every node read all its chunks and compare them with their checksums. Damaged copies are replaced from good ones.
-Nodes do this by themselves from time to time (scrub_interval). With --wait it returns when a whole pass is over that began after
-the command, and exits with 3 when there is damage of which no good copy is left.`,
+		Short: "Verify checksums and repair corrupt replicas",
+		Long: `Start a scrub on every node: read all chunks, verify their checksums, and repair
+corrupt replicas from healthy ones. Nodes also scrub periodically (see
+scrub_interval).
+
+With --wait, the command returns after a complete new pass. The exit status is 3
+if a corrupt chunk has no healthy replica.`,
 		Example: "  benchfs scrub --wait",
 		Args:    cobra.NoArgs,
 		RunE:    func(cmd *cobra.Command, _ []string) error { return a.scrub(cmd.Context(), wait) },
 	}
-	cmd.Flags().BoolVar(&wait, "wait", false, "return when all is checked")
-	a.jsonFlag(cmd)
+	cmd.Flags().BoolVar(&wait, "wait", false, "wait for the scrub to finish and print a summary")
+	a.addJSONFlag(cmd)
 	return cmd
 }
 
-// scrubbed is what scrub --wait --json prints, over all nodes.
-type scrubbed struct {
-	Chunks   int64 `json:"chunks"`
-	Damaged  int64 `json:"damaged"`
-	Hopeless int64 `json:"without_good_copy"`
+// scrubSummary is the output of scrub --wait --json, summed over all nodes.
+type scrubSummary struct {
+	Chunks        int64 `json:"chunks"`
+	Corrupt       int64 `json:"damaged"`
+	Unrecoverable int64 `json:"without_good_copy"`
 }
 
-// scrub has all nodes check their chunks, and tells what they found when wait is set.
+// scrub starts a scrub on all nodes. If wait is set, it waits and prints the result.
 func (a *app) scrub(ctx context.Context, wait bool) error {
-	c, err := a.led(ctx)
+	c, err := a.dialLeader(ctx)
 	if err != nil {
 		return err
 	}
@@ -45,43 +48,43 @@ func (a *app) scrub(ctx context.Context, wait bool) error {
 	if err != nil || !wait {
 		return err
 	}
-	err = a.watch(ctx, func() (string, bool, error) {
+	err = a.pollProgress(ctx, func() (string, bool, error) {
 		all, err = admin.New(c).Scrub(ctx, run)
-		return fmt.Sprintf("%d chunks checked", add(all).Chunks), !underWay(all), err
+		return fmt.Sprintf("%d chunks checked", summarizeScrub(all).Chunks), !scrubInProgress(all), err
 	})
 	if err != nil {
 		return err
 	}
-	return a.tellScrubbed(all)
+	return a.printScrubSummary(all)
 }
 
-func (a *app) tellScrubbed(all []admin.ScrubStatus) error {
-	sum := add(all)
+func (a *app) printScrubSummary(all []admin.ScrubStatus) error {
+	sum := summarizeScrub(all)
 	for _, r := range all {
 		if r.Error != "" {
-			return fmt.Errorf("not everything was checked: %s", r.Error)
+			return fmt.Errorf("scrub incomplete: %s", r.Error)
 		}
 	}
-	if sum.Hopeless > 0 {
-		a.code = exitDamaged
+	if sum.Unrecoverable > 0 {
+		a.code = exitCorrupt
 	}
 	if a.json {
 		return printJSON(a.out, sum)
 	}
-	_, err := fmt.Fprintf(a.out, "%d chunks checked, %d were damaged, %d of them without a good copy\n", sum.Chunks, sum.Damaged, sum.Hopeless)
+	_, err := fmt.Fprintf(a.out, "%d chunks checked, %d corrupt, %d unrecoverable\n", sum.Chunks, sum.Corrupt, sum.Unrecoverable)
 	return err
 }
 
-// underWay reports whether a node is still checking, or replacing what it found.
-func underWay(all []admin.ScrubStatus) bool {
+// scrubInProgress reports whether any node is still scanning or repairing.
+func scrubInProgress(all []admin.ScrubStatus) bool {
 	return slices.ContainsFunc(all, func(r admin.ScrubStatus) bool { return r.Running || r.Repairing > 0 })
 }
 
-func add(all []admin.ScrubStatus) (sum scrubbed) {
+func summarizeScrub(all []admin.ScrubStatus) (sum scrubSummary) {
 	for _, r := range all {
 		sum.Chunks += r.Done
-		sum.Damaged += r.Corrupt
-		sum.Hopeless += r.Unrecoverable
+		sum.Corrupt += r.Corrupt
+		sum.Unrecoverable += r.Unrecoverable
 	}
 	return sum
 }

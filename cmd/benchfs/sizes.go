@@ -11,8 +11,8 @@ import (
 
 const units = "KMGTPE"
 
-// human writes a number of bytes as coreutils' -h does: at most one decimal, rounded up.
-func human(n int64) string {
+// humanSize formats a byte count like coreutils -h: rounded up, with at most one decimal.
+func humanSize(n int64) string {
 	if n < 1024 {
 		return strconv.FormatInt(n, 10)
 	}
@@ -29,30 +29,30 @@ func human(n int64) string {
 	}
 }
 
-// Units in which the user can have sizes, named as the flags are.
+// Output units. The values are the corresponding flag names.
 const (
-	inBytes  = "bytes"
-	readable = "human-readable"
-	inMiB    = "mebibytes"
-	inKiB    = "kibibytes" // as coreutils without a flag
+	unitBytes = "bytes"
+	unitHuman = "human-readable"
+	unitMiB   = "mebibytes"
+	unitKiB   = "kibibytes" // the default, as in coreutils
 )
 
-// unitFlags gives cmd the flags of coreutils for sizes: -h takes the place of the short form of --help.
-func unitFlags(cmd *cobra.Command, unit *string) {
+// addUnitFlags adds the coreutils flags -h, -k and -m. It redefines --help to free -h.
+func addUnitFlags(cmd *cobra.Command, unit *string) {
 	cmd.Flags().Bool("help", false, "help for "+cmd.Name())
-	lastOf(cmd, unit, readable, "h", "print sizes as 1.5K, 234M, 2G")
-	lastOf(cmd, unit, inKiB, "k", "print sizes in KiB, the default")
-	lastOf(cmd, unit, inMiB, "m", "print sizes in MiB")
+	addChoiceFlag(cmd, unit, unitHuman, "h", "print human-readable sizes, such as 1.5K or 2G")
+	addChoiceFlag(cmd, unit, unitKiB, "k", "print sizes in KiB (the default)")
+	addChoiceFlag(cmd, unit, unitMiB, "m", "print sizes in MiB")
 }
 
-// size writes a number of bytes in a unit, rounded up.
-func size(n int64, unit string) string {
+// formatSize formats a byte count in the given unit, rounding up.
+func formatSize(n int64, unit string) string {
 	switch unit {
-	case readable:
-		return human(n)
-	case inBytes:
+	case unitHuman:
+		return humanSize(n)
+	case unitBytes:
 		return strconv.FormatInt(n, 10)
-	case inMiB:
+	case unitMiB:
 		return strconv.FormatInt((n+1<<20-1)>>20, 10)
 	}
 	return strconv.FormatInt((n+1<<10-1)>>10, 10)

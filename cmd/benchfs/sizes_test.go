@@ -14,7 +14,7 @@ func TestHumanLikeNumfmt(t *testing.T) {
 	}
 	want := strings.Fields(sh(t, t.TempDir(), script))
 	for i, n := range sizes {
-		if got := human(n); got != want[i] {
+		if got := humanSize(n); got != want[i] {
 			t.Errorf("%d: %s, want %s", n, got, want[i])
 		}
 	}

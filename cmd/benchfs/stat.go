@@ -9,46 +9,46 @@ import (
 	"github.com/benchfs/benchfs/internal/filesync"
 )
 
-type stat struct {
+type statCmd struct {
 	*app
 	follow bool
 }
 
 func statCommand(a *app) *cobra.Command {
-	v := &stat{app: a}
+	v := &statCmd{app: a}
 	cmd := &cobra.Command{
 		Use:   "stat PATH...",
-		Short: "Show all that is known of files",
+		Short: "Show file attributes",
 		Example: `  benchfs stat /data/a
   benchfs stat --json / | jq .[0].mode`,
 		Args: cobra.MinimumNArgs(1),
-		RunE: a.onFiles(v.run),
+		RunE: a.withFS(v.run),
 	}
-	a.jsonFlag(cmd)
+	a.addJSONFlag(cmd)
 	cmd.Flags().BoolVarP(&v.follow, "dereference", "L", false, "follow symbolic links")
 	return cmd
 }
 
-func (v *stat) run(_ context.Context, args []string) error {
-	look := v.files.Lstat
+func (v *statCmd) run(_ context.Context, args []string) error {
+	stat := v.files.Lstat
 	if v.follow {
-		look = v.files.Stat
+		stat = v.files.Stat
 	}
-	list := array{w: v.out}
+	list := jsonArray{w: v.out}
 	for _, name := range args {
-		info, err := look(name)
+		info, err := stat(name)
 		if err != nil {
 			v.report(err)
 			continue
 		}
-		e, err := v.entry(name, info)
+		e, err := v.newFileEntry(name, info)
 		if err != nil {
 			v.report(err)
 		}
 		if v.json {
 			err = list.add(e)
 		} else {
-			err = v.show(e, modeString(filesync.Attr(info).Mode))
+			err = v.printEntry(e, modeString(filesync.Attr(info).Mode))
 		}
 		if err != nil {
 			return err
@@ -60,7 +60,7 @@ func (v *stat) run(_ context.Context, args []string) error {
 	return nil
 }
 
-func (v *stat) show(e entry, mode string) error {
+func (v *statCmd) printEntry(e fileEntry, mode string) error {
 	name := v.printable(e.Path)
 	if e.Target != "" {
 		name += " -> " + v.printable(e.Target)

@@ -16,9 +16,9 @@ import (
 func clusterCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "cluster",
-		Short: "Look after a cluster",
+		Short: "Show cluster status and manage nodes",
 		Args:  cobra.NoArgs,
-		RunE:  func(*cobra.Command, []string) error { return usagef("say what to do with the cluster") },
+		RunE:  func(*cobra.Command, []string) error { return usagef("missing subcommand") },
 	}
 	cmd.AddCommand(statusCommand(a))
 	cmd.AddCommand(memberCommands(a)...)
@@ -28,7 +28,7 @@ func clusterCommand(a *app) *cobra.Command {
 func statusCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "status",
-		Short: "Show the nodes, who leads, and how full they are",
+		Short: "Show the health, roles and capacity of all nodes",
 		Example: `  benchfs cluster status
   benchfs cluster status --json | jq -r .leader`,
 		Args: cobra.NoArgs,
@@ -40,16 +40,16 @@ func statusCommand(a *app) *cobra.Command {
 			if a.json {
 				err = printJSON(a.out, s)
 			} else {
-				err = a.showStatus(s)
+				err = a.printStatus(s)
 			}
-			return errors.Join(err, leaderless(s))
+			return errors.Join(err, checkLeader(s))
 		},
 	}
-	a.jsonFlag(cmd)
+	a.addJSONFlag(cmd)
 	return cmd
 }
 
-// status asks the cluster how it is.
+// status fetches the cluster status without waiting for a leader.
 func (a *app) status(ctx context.Context) (*admin.Status, error) {
 	c, err := a.dial(ctx)
 	if err != nil {
@@ -57,13 +57,13 @@ func (a *app) status(ctx context.Context) (*admin.Status, error) {
 	}
 	r, err := admin.New(c).StatusNow(ctx)
 	if err != nil {
-		return nil, fmt.Errorf("ask for the cluster's status: %w", err)
+		return nil, fmt.Errorf("get cluster status: %w", err)
 	}
 	return r, nil
 }
 
-// leaderless returns an error when nobody leads the cluster, with what is known of the reasons.
-func leaderless(s *admin.Status) error {
+// checkLeader returns an error if the cluster has no leader, listing the problems its nodes report.
+func checkLeader(s *admin.Status) error {
 	if s.Leader != "" {
 		return nil
 	}
@@ -77,24 +77,24 @@ func leaderless(s *admin.Status) error {
 	return errors.New(text)
 }
 
-func (a *app) showStatus(s *admin.Status) error {
-	web, err := known()
+func (a *app) printStatus(s *admin.Status) error {
+	credentials, err := envCredentials()
 	if err != nil {
 		return err
 	}
-	about := fmt.Sprintf("Cluster %s, %s, epoch %d, led by %s", s.ClusterID, s.Durability, s.Epoch, s.Leader)
+	heading := fmt.Sprintf("Cluster %s, %s, epoch %d, led by %s", s.ClusterID, s.Durability, s.Epoch, s.Leader)
 	if s.Leader == "" {
-		about = fmt.Sprintf("Cluster %s, epoch %d, led by nobody", s.ClusterID, s.Epoch)
+		heading = fmt.Sprintf("Cluster %s, epoch %d, no leader", s.ClusterID, s.Epoch)
 	}
-	if _, err := fmt.Fprintf(a.out, "%s\n\n", about); err != nil {
+	if _, err := fmt.Fprintf(a.out, "%s\n\n", heading); err != nil {
 		return err
 	}
-	t := table{right: "-----rr"}
+	t := table{align: "-----rr"}
 	t.add("Node", "State", "Role", "Address", "HTTP", "Used", "Size")
 	for _, n := range s.Nodes {
-		t.add(n.ID, n.State, n.Role, n.Addr, web.URL(n.HTTPAddr), human(n.Used), human(n.Capacity))
+		t.add(n.ID, n.State, n.Role, n.Addr, credentials.URL(n.HTTPAddr), humanSize(n.Used), humanSize(n.Capacity))
 	}
-	dirs := table{right: "-r--rr"}
+	dirs := table{align: "-r--rr"}
 	dirs.add("Directory", "Target", "State", "Domain", "Used", "Size")
 	for _, n := range s.Nodes {
 		for _, d := range n.Targets {
@@ -102,20 +102,20 @@ func (a *app) showStatus(s *admin.Status) error {
 			if d.Fault != "" {
 				state += ": " + d.Fault
 			}
-			dirs.add(n.ID+":"+d.Dir, strconv.Itoa(int(d.ID)), state, d.Domain, human(d.Used), human(d.Capacity))
+			dirs.add(n.ID+":"+d.Dir, strconv.Itoa(int(d.ID)), state, d.Domain, humanSize(d.Used), humanSize(d.Capacity))
 		}
 	}
 	if err := t.print(a.out); err != nil || s.Leader == "" {
-		return err // nobody knows more
+		return err // only a leader knows the target states
 	}
 	_, err = fmt.Fprintln(a.out)
 	if err = errors.Join(err, dirs.print(a.out)); err != nil || s.Groups == (admin.GroupHealth{}) {
 		return err
 	}
-	_, err = fmt.Fprintf(a.out, "\nPlacement groups: %d moving, %d short of copies, %d not served\n",
+	_, err = fmt.Fprintf(a.out, "\nPlacement groups: %d migrating, %d degraded, %d unavailable\n",
 		s.Groups.Moving, s.Groups.Degraded, s.Groups.Unavailable)
 	if err == nil && s.Resync.Total > 0 {
-		_, err = fmt.Fprintf(a.out, "Copying: %s of %s done, about %v left\n", human(s.Resync.Done), human(s.Resync.Total),
+		_, err = fmt.Fprintf(a.out, "Resync: %s of %s done, about %v remaining\n", humanSize(s.Resync.Done), humanSize(s.Resync.Total),
 			time.Duration(s.Resync.Left)*time.Second)
 	}
 	return err

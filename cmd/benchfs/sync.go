@@ -14,23 +14,30 @@ import (
 	"github.com/benchfs/benchfs/internal/filesync"
 )
 
-type syncVerb struct {
+type syncCmd struct {
 	*app
-	checksum, remove, dry bool
-	jobs                  int
+	checksum, remove, dryRun bool
+	jobs                     int
 }
 
 func syncCommand(a *app) *cobra.Command {
-	v := &syncVerb{app: a}
+	v := &syncCmd{app: a}
 	cmd := &cobra.Command{
 		Use:   "sync SRC DST",
-		Short: "Make a directory equal to another, here or in a cluster",
-		Long: `sync copies what is new or different in the directory SRC to the directory DST, which is made if need be. :/PATH is a
-directory in the cluster, HOST:/PATH one in another cluster, anything else one of this machine.
+		Short: "Mirror a directory to, from or between clusters",
+		Long: `Copy new and changed files from the directory SRC to the directory DST, creating
+DST if necessary. At least one of them must be in a cluster:
 
-Files are taken as equal when their sizes and times of modification are, or with --checksum when their contents are. Modes, times,
-symbolic links, names of the same file, extended attributes and holes are kept, and owners when root runs it. After an interruption
-the same command does the rest. What was copied to a cluster when sync ends survives a loss of power.`,
+  PATH        local directory
+  :/PATH      directory in the cluster given by --server
+  HOST:/PATH  directory in another cluster
+
+Files are compared by size and modification time, or by contents with
+--checksum. Modes, modification times, symbolic links, hard links, extended
+attributes and holes are preserved, as is ownership when run as root.
+
+To resume an interrupted sync, rerun the command. Data copied to a cluster is
+durable when sync returns.`,
 		Example: `  benchfs sync dataset :/dataset
   benchfs sync --delete :/results /backup/results
   benchfs sync :/home 10.0.0.9:/home`,
@@ -38,76 +45,76 @@ the same command does the rest. What was copied to a cluster when sync ends surv
 		RunE: func(cmd *cobra.Command, args []string) error { return v.run(cmd.Context(), args[0], args[1]) },
 	}
 	f := cmd.Flags()
-	f.BoolVar(&v.checksum, "checksum", false, "compare contents, not sizes and times")
-	f.BoolVar(&v.remove, "delete", false, "remove from DST what SRC does not have")
-	f.BoolVarP(&v.dry, "dry-run", "n", false, "print what would be done, and do nothing")
-	f.IntVar(&v.jobs, "jobs", 64, "files, or parts of large files, that travel at the same time")
-	a.jsonFlag(cmd)
+	f.BoolVar(&v.checksum, "checksum", false, "compare contents instead of size and modification time")
+	f.BoolVar(&v.remove, "delete", false, "delete files in DST that do not exist in SRC")
+	f.BoolVarP(&v.dryRun, "dry-run", "n", false, "print the changes without making them")
+	f.IntVar(&v.jobs, "jobs", 64, "number of parallel transfers")
+	a.addJSONFlag(cmd)
 	return cmd
 }
 
-// synced is what sync --json prints.
-type synced struct {
-	Files   int64   `json:"files"` // in SRC, links included, directories not
+// syncSummary is the output of sync --json.
+type syncSummary struct {
+	Files   int64   `json:"files"` // files and symlinks in SRC
 	Copied  int64   `json:"copied"`
-	Linked  int64   `json:"linked"`  // further names of a file
-	Deleted int64   `json:"deleted"` // a directory with all in it counts as one
-	Failed  int64   `json:"failed"`  // errors told on standard error
+	Linked  int64   `json:"linked"`  // hard links created
+	Deleted int64   `json:"deleted"` // a directory tree counts as one
+	Failed  int64   `json:"failed"`  // errors printed to stderr
 	Bytes   int64   `json:"bytes"`   // copied
 	Seconds float64 `json:"seconds"`
 	DryRun  bool    `json:"dry_run,omitempty"`
 }
 
-func (v *syncVerb) run(ctx context.Context, src, dst string) error {
+func (v *syncCmd) run(ctx context.Context, src, dst string) error {
 	if v.jobs < 1 {
-		return usagef("--jobs: %d is less than 1", v.jobs)
+		return usagef("--jobs must be at least 1, got %d", v.jobs)
 	}
-	from, err := v.place(ctx, src)
+	from, err := v.openEndpoint(ctx, src)
 	if err != nil {
 		return err
 	}
 	defer from.close()
-	to, err := v.place(ctx, dst)
+	to, err := v.openEndpoint(ctx, dst)
 	if err != nil {
 		return err
 	}
 	defer to.close()
 	if !from.remote && !to.remote {
-		return usagef("neither %s nor %s is in a cluster: begin its name with a colon, as in :/data", filesync.Quote(src), filesync.Quote(dst))
+		return usagef("both %s and %s are local; prefix cluster paths with a colon, as in :/data", filesync.Quote(src), filesync.Quote(dst))
 	}
 	var failed atomic.Int64
 	report := func(err error) {
 		failed.Add(1)
 		v.report(err)
 	}
-	one := from.remote && to.remote && from.cluster == to.cluster
+	sameCluster := from.remote && to.remote && from.cluster == to.cluster
 	s := filesync.Syncer{
-		Copier:   filesync.Copier{From: from, To: to, SameFS: one, Recursive: true, Pool: filesync.NewPool(v.jobs), Report: report},
-		Checksum: v.checksum, Delete: v.remove, DryRun: v.dry, OnChange: v.tell,
+		Copier:   filesync.Copier{From: from, To: to, SameFS: sameCluster, Recursive: true, Pool: filesync.NewPool(v.jobs), Report: report},
+		Checksum: v.checksum, Delete: v.remove, DryRun: v.dryRun, OnChange: v.printChange,
 	}
 	start := time.Now()
-	stop := v.progress(ctx, "sync", &s.Bytes, func(ctx context.Context) int64 { return filesync.Size(ctx, from, []string{from.name}) })
+	stop := v.startProgress(ctx, "sync", &s.Bytes, func(ctx context.Context) int64 { return filesync.Size(ctx, from, []string{from.name}) })
 	err = s.Sync(ctx, from.name, to.name)
-	if err == nil && !v.dry {
+	if err == nil && !v.dryRun {
 		err = to.Sync()
 	}
 	stop()
 	if err != nil {
 		failed.Add(1)
 	}
-	sum := synced{
+	sum := syncSummary{
 		Files: s.Files.Load(), Copied: s.Copied.Load(), Linked: s.Linked.Load(), Deleted: s.Deleted.Load(),
-		Failed: failed.Load(), Bytes: s.Bytes.Load() - s.SkippedBytes.Load(), Seconds: time.Since(start).Seconds(), DryRun: v.dry,
+		Failed: failed.Load(), Bytes: s.Bytes.Load() - s.SkippedBytes.Load(), Seconds: time.Since(start).Seconds(), DryRun: v.dryRun,
 	}
-	if e := v.tellSum(&sum); err == nil {
+	if e := v.printSummary(&sum); err == nil {
 		err = e
 	}
 	return err
 }
 
-// tell prints what is done in a dry run.
-func (v *syncVerb) tell(action, name string) {
-	if !v.dry || v.json {
+// printChange prints a planned change during a dry run.
+func (v *syncCmd) printChange(action, name string) {
+	if !v.dryRun || v.json {
 		return
 	}
 	v.mu.Lock()
@@ -115,38 +122,39 @@ func (v *syncVerb) tell(action, name string) {
 	fmt.Fprintln(v.out, action, v.printable(name))
 }
 
-func (v *syncVerb) tellSum(s *synced) error {
+func (v *syncCmd) printSummary(s *syncSummary) error {
 	if v.json {
 		return printJSON(v.out, s)
 	}
-	would := ""
-	if v.dry {
-		would = ", if this were no dry run"
+	suffix := ""
+	if v.dryRun {
+		suffix = " (dry run)"
 	}
 	_, err := fmt.Fprintf(v.out, "%s, %d copied (%s), %d linked, %d deleted%s\n",
-		count(int(s.Files), "file", "files"), s.Copied, human(s.Bytes), s.Linked, s.Deleted, would)
+		pluralize(int(s.Files), "file", "files"), s.Copied, humanSize(s.Bytes), s.Linked, s.Deleted, suffix)
 	return err
 }
 
-// place is a directory of this machine or of a cluster.
-type place struct {
+// syncEndpoint is a local or remote directory.
+type syncEndpoint struct {
 	filesync.FS
 	name    string
 	remote  bool
-	cluster string // its id, "" for this machine
+	cluster string // cluster ID; empty if local
 	close   func()
 }
 
-// place finds out where name is. As for scp, a name with a slash before its first colon is one of this machine.
-func (v *syncVerb) place(ctx context.Context, name string) (*place, error) {
+// openEndpoint parses a sync argument and connects to its cluster, if any. As in scp, a slash
+// before the first colon makes the path local.
+func (v *syncCmd) openEndpoint(ctx context.Context, name string) (*syncEndpoint, error) {
 	servers, rest, found := strings.Cut(name, ":/")
 	if !found || strings.Contains(servers, "/") {
-		return &place{FS: filesync.Local{}, name: name, close: func() {}}, nil
+		return &syncEndpoint{FS: filesync.Local{}, name: name, close: func() {}}, nil
 	}
-	p := &place{name: "/" + rest, remote: true, close: func() {}}
+	p := &syncEndpoint{name: "/" + rest, remote: true, close: func() {}}
 	if servers == "" {
 		var err error
-		if p.FS, err = v.remote(ctx); err != nil || v.cluster == nil {
+		if p.FS, err = v.remoteFS(ctx); err != nil || v.cluster == nil {
 			return p, err
 		}
 		p.cluster, err = clusterID(ctx, v.cluster)
@@ -157,7 +165,7 @@ func (v *syncVerb) place(ctx context.Context, name string) (*place, error) {
 		return nil, err
 	}
 	p.FS = filesync.NewRemote(ctx, c)
-	p.close = func() { _ = c.Close() } // all was synced, or has failed already
+	p.close = func() { _ = c.Close() } // write errors were already reported by Sync
 	if p.cluster, err = clusterID(ctx, c); err != nil {
 		p.close()
 	}
@@ -167,7 +175,7 @@ func (v *syncVerb) place(ctx context.Context, name string) (*place, error) {
 func clusterID(ctx context.Context, c *client.FS) (string, error) {
 	s, err := admin.New(c).Status(ctx)
 	if err != nil {
-		return "", fmt.Errorf("ask for the cluster's status: %w", err)
+		return "", fmt.Errorf("get cluster status: %w", err)
 	}
 	return s.ClusterID, nil
 }

@@ -17,10 +17,10 @@ import (
 
 const year = 365 * 24 * time.Hour
 
-// known returns what this process proves itself with to a cluster.
-var known = sync.OnceValues(func() (*auth.Trust, error) { return auth.Open(auth.FromEnv()) })
+// envCredentials loads the cluster credentials from the environment, once.
+var envCredentials = sync.OnceValues(func() (*auth.Trust, error) { return auth.Open(auth.FromEnv()) })
 
-// httpClient returns a client for nodes' HTTP that protects its connections as t says.
+// httpClient returns a client with a new transport that authenticates to nodes with t.
 func httpClient(t *auth.Trust, timeout time.Duration) *http.Client {
 	return &http.Client{Timeout: timeout, Transport: &http.Transport{TLSClientConfig: t.Config(), Proxy: http.ProxyFromEnvironment, IdleConnTimeout: timeout}}
 }
@@ -28,9 +28,11 @@ func httpClient(t *auth.Trust, timeout time.Duration) *http.Client {
 func tlsCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "tls",
-		Short: "Make certificates for nodes and clients",
-		Long: `tls makes the certificates by which the nodes and clients of a cluster know each other. Nodes name theirs in the
-configuration (network.tls_cert, tls_key, tls_ca), clients in BENCHFS_TLS_CERT, BENCHFS_TLS_KEY and BENCHFS_TLS_CA.`,
+		Short: "Generate TLS certificates for nodes and clients",
+		Long: `Generate certificates for mutual TLS between nodes and clients.
+
+Configure nodes with network.tls_cert, tls_key and tls_ca, and clients with
+BENCHFS_TLS_CERT, BENCHFS_TLS_KEY and BENCHFS_TLS_CA.`,
 		Example: `  benchfs tls init certs --host node1.example.com --host 10.0.0.1
   benchfs tls issue certs alice
   benchfs tls issue certs node2 --node --host node2.example.com`,
@@ -44,9 +46,12 @@ func tlsInitCommand(a *app) *cobra.Command {
 	var valid time.Duration
 	cmd := &cobra.Command{
 		Use:   "init DIR",
-		Short: "Make an authority, a certificate for all nodes and one for clients",
-		Long: `init makes in DIR an authority (ca.pem, ca.key), a certificate for nodes (node.pem, node.key) and one for clients (client.pem,
-client.key). All nodes may share theirs. ca.key can make more of them: keep it away from the cluster.`,
+		Short: "Create a CA, a node certificate and a client certificate",
+		Long: `Create a certificate authority (ca.pem, ca.key), a node certificate (node.pem,
+node.key) and a client certificate (client.pem, client.key) in DIR. All nodes
+can share the node certificate.
+
+Anyone with ca.key can issue certificates, so store it outside the cluster.`,
 		Example: `  benchfs tls init certs --host node1.example.com,node2.example.com`,
 		Args:    cobra.ExactArgs(1),
 		RunE: func(_ *cobra.Command, args []string) error {
@@ -54,18 +59,18 @@ client.key). All nodes may share theirs. ca.key can make more of them: keep it a
 			if err != nil {
 				return err
 			}
-			_, err = fmt.Fprintf(a.out, `In the configuration of the nodes:
+			_, err = fmt.Fprintf(a.out, `Add to each node's configuration:
   [network]
   tls_cert = %q
   tls_key = %q
   tls_ca = %q
 For clients:
   %s
-`, files.node.Cert, files.node.Key, files.node.CA, files.exports())
+`, files.node.Cert, files.node.Key, files.node.CA, files.exportCommand())
 			return err
 		},
 	}
-	tlsFlags(cmd, &hosts, &valid)
+	addCertFlags(cmd, &hosts, &valid)
 	return cmd
 }
 
@@ -74,14 +79,15 @@ func tlsIssueCommand(a *app) *cobra.Command {
 	var valid time.Duration
 	var node bool
 	cmd := &cobra.Command{
-		Use:     "issue DIR NAME",
-		Short:   "Make one more certificate, for a client or a node",
-		Long:    "issue has the authority in DIR sign a certificate, and writes NAME.pem and NAME.key there.",
+		Use:   "issue DIR NAME",
+		Short: "Issue an additional client or node certificate",
+		Long: `Issue a certificate signed by the CA in DIR, and write it to DIR/NAME.pem and
+DIR/NAME.key.`,
 		Example: "  benchfs tls issue certs alice --valid 720h",
 		Args:    cobra.ExactArgs(2),
 		RunE: func(_ *cobra.Command, args []string) error {
 			if filepath.Base(args[1]) != args[1] || args[1] == "ca" {
-				return usagef("%q cannot be the name of a certificate", args[1])
+				return usagef("invalid certificate name %q", args[1])
 			}
 			authority, err := auth.LoadAuthority(args[0])
 			if err != nil {
@@ -94,17 +100,17 @@ func tlsIssueCommand(a *app) *cobra.Command {
 			return authority.Issue(args[0], args[1], role, hosts, valid)
 		},
 	}
-	cmd.Flags().BoolVar(&node, "node", false, "for a node, not for a client")
-	tlsFlags(cmd, &hosts, &valid)
+	cmd.Flags().BoolVar(&node, "node", false, "issue a node certificate instead of a client certificate")
+	addCertFlags(cmd, &hosts, &valid)
 	return cmd
 }
 
-func tlsFlags(cmd *cobra.Command, hosts *[]string, valid *time.Duration) {
-	cmd.Flags().StringSliceVar(hosts, "host", nil, "name or address at which browsers and other programs reach the node")
-	cmd.Flags().DurationVar(valid, "valid", 2*year, "how long it is good for")
+func addCertFlags(cmd *cobra.Command, hosts *[]string, valid *time.Duration) {
+	cmd.Flags().StringSliceVar(hosts, "host", nil, "DNS names or IP addresses to add as subject alternative `NAMES`")
+	cmd.Flags().DurationVar(valid, "valid", 2*year, "certificate lifetime")
 }
 
-// tlsFiles are what nodes and clients prove themselves with.
+// tlsFiles holds the paths of the generated node and client credentials.
 type tlsFiles struct{ node, client auth.Files }
 
 func tlsFilesIn(dir string) tlsFiles {
@@ -114,12 +120,12 @@ func tlsFilesIn(dir string) tlsFiles {
 	return tlsFiles{files("node"), files("client")}
 }
 
-// exports returns the shell's command that makes this process's children clients.
-func (f tlsFiles) exports() string {
+// exportCommand returns a shell command that exports the client credentials.
+func (f tlsFiles) exportCommand() string {
 	return fmt.Sprintf("export BENCHFS_TLS_CERT=%s BENCHFS_TLS_KEY=%s BENCHFS_TLS_CA=%s", f.client.Cert, f.client.Key, f.client.CA)
 }
 
-// initTLS makes an authority and certificates in dir. Whatever else is said, they are good on this machine.
+// initTLS creates a CA and certificates in dir. The node certificate always covers localhost.
 func initTLS(dir string, hosts []string, valid time.Duration) (tlsFiles, error) {
 	dir, err := filepath.Abs(dir)
 	if err != nil {
@@ -130,7 +136,7 @@ func initTLS(dir string, hosts []string, valid time.Duration) (tlsFiles, error) 
 	}
 	authority, err := auth.NewAuthority(dir)
 	if errors.Is(err, fs.ErrExist) {
-		return tlsFiles{}, hinted{err, "'benchfs tls issue' makes more certificates of an authority that is there."}
+		return tlsFiles{}, hintedError{err, "A CA already exists. Use 'benchfs tls issue' to create more certificates."}
 	} else if err != nil {
 		return tlsFiles{}, err
 	}

@@ -19,27 +19,33 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
-type top struct {
+type topCmd struct {
 	*app
-	every time.Duration
-	once  bool
+	interval time.Duration
+	once     bool
 
-	view    int
-	by      int // column that rows are sorted by, counted from the right
-	upwards bool
-	node    string // alone, if there is one
+	view       int
+	sortColumn int // counted from the right
+	ascending  bool
+	node       string // if set, show only this node
 }
 
 func topCommand(a *app) *cobra.Command {
-	v := &top{app: a}
+	v := &topCmd{app: a}
 	cmd := &cobra.Command{
 		Use:     "top [TABLE]",
 		Aliases: []string{"stats"},
-		Short:   "Watch who and what costs the time",
-		Long: `top shows what the cluster does at the moment, the dearest first: nodes, peers (whom nodes wait for), clients, users, jobs,
-directories, caches, methods or disks. 'benchfs stats' is 'benchfs top --once'.
+		Short:   "Show live request rates, throughput and latency",
+		Long: `Show live cluster activity, sorted by total request time. TABLE is one of nodes
+(the default), peers (node-to-node requests), clients, users, jobs, directories,
+caches, methods or disks. 'benchfs stats' is short for 'benchfs top --once'.
 
-Keys: 1 to 9 or Tab choose the table, s the column to sort by, r turns the order round, n shows one node after the other alone, q ends.`,
+Keys:
+  1-9, Tab  select a table
+  s         change the sort column
+  r         reverse the sort order
+  n         cycle through individual nodes
+  q         quit`,
 		Example: `  benchfs top
   benchfs top directories
   benchfs top peers --once
@@ -50,7 +56,7 @@ Keys: 1 to 9 or Tab choose the table, s the column to sort by, r turns the order
 			if len(args) > 0 {
 				v.view = slices.Index(viewNames(), args[0])
 			}
-			if v.every < 100*time.Millisecond {
+			if v.interval < 100*time.Millisecond {
 				return usagef("--every must be at least 100ms")
 			}
 			v.once = v.once || cmd.CalledAs() == "stats"
@@ -58,49 +64,49 @@ Keys: 1 to 9 or Tab choose the table, s the column to sort by, r turns the order
 		},
 	}
 	f := cmd.Flags()
-	f.DurationVar(&v.every, "every", 2*time.Second, "time between two looks")
-	f.BoolVar(&v.once, "once", false, "look for that time, print one table and end; so it is when the output is no terminal")
-	a.jsonFlag(cmd)
+	f.DurationVar(&v.interval, "every", 2*time.Second, "sampling interval")
+	f.BoolVar(&v.once, "once", false, "print one sample and exit (implied if output is not a terminal)")
+	a.addJSONFlag(cmd)
 	return cmd
 }
 
-func (v *top) run(ctx context.Context) error {
-	before, err := v.look(ctx)
+func (v *topCmd) run(ctx context.Context) error {
+	before, err := v.sampleNodes(ctx)
 	if err != nil {
 		return err
 	}
 	if v.once || v.json || !isTerminal(v.out) {
 		select {
-		case <-time.After(v.every):
+		case <-time.After(v.interval):
 		case <-ctx.Done():
 			return ctx.Err()
 		}
-		now, err := v.look(ctx)
+		now, err := v.sampleNodes(ctx)
 		if err != nil {
 			return err
 		}
-		rows := v.rows(before, now)
+		rows := v.computeRows(before, now)
 		if v.json {
 			return printJSON(v.out, rows)
 		}
-		return v.table(rows).print(v.out)
+		return v.formatTable(rows).print(v.out)
 	}
-	return v.watch(ctx, before)
+	return v.runInteractive(ctx, before)
 }
 
-// watch draws the table anew every time, and whenever a key is pressed.
-func (v *top) watch(ctx context.Context, before []reading) error {
+// runInteractive redraws the table after every sample and key press.
+func (v *topCmd) runInteractive(ctx context.Context, before []nodeSnapshot) error {
 	if f, ok := v.in.(*os.File); ok && term.IsTerminal(int(f.Fd())) {
-		was, err := term.MakeRaw(int(f.Fd()))
+		oldState, err := term.MakeRaw(int(f.Fd()))
 		if err != nil {
 			return err
 		}
-		defer func() { _ = term.Restore(int(f.Fd()), was) }()
+		defer func() { _ = term.Restore(int(f.Fd()), oldState) }()
 	}
-	fmt.Fprint(v.out, "\x1b[?1049h\x1b[?25l") // a screen of its own, without a cursor
+	fmt.Fprint(v.out, "\x1b[?1049h\x1b[?25l") // switch to the alternate screen and hide the cursor
 	defer fmt.Fprint(v.out, "\x1b[?25h\x1b[?1049l")
 	keys := make(chan byte)
-	go func() { // it ends with the process
+	go func() { // runs until the process exits
 		defer close(keys)
 		in := bufio.NewReader(v.in)
 		for {
@@ -114,45 +120,45 @@ func (v *top) watch(ctx context.Context, before []reading) error {
 	now := before
 	for next := time.Now(); ; {
 		if !time.Now().Before(next) {
-			later, err := v.look(ctx)
+			later, err := v.sampleNodes(ctx)
 			if err != nil {
 				return err
 			}
-			before, now, next = now, later, time.Now().Add(v.every)
+			before, now, next = now, later, time.Now().Add(v.interval)
 		}
-		v.draw(v.rows(before, now))
+		v.drawScreen(v.computeRows(before, now))
 		select {
 		case <-time.After(time.Until(next)):
 		case k, ok := <-keys:
-			if !ok || k == 'q' || k == 3 || k == 4 { // Ctrl-C and Ctrl-D are keys here
+			if !ok || k == 'q' || k == 3 || k == 4 { // raw mode delivers Ctrl-C and Ctrl-D as bytes
 				return nil
 			}
-			v.press(k, now)
+			v.handleKey(k, now)
 		case <-ctx.Done():
 			return nil
 		}
 	}
 }
 
-func (v *top) press(k byte, now []reading) {
+func (v *topCmd) handleKey(k byte, now []nodeSnapshot) {
 	switch {
 	case k >= '1' && int(k-'1') < len(views):
 		v.view = int(k - '1')
 	case k == '\t':
 		v.view = (v.view + 1) % len(views)
 	case k == 's':
-		v.by = (v.by + 1) % len(columns)
+		v.sortColumn = (v.sortColumn + 1) % len(columns)
 	case k == 'r':
-		v.upwards = !v.upwards
+		v.ascending = !v.ascending
 	case k == 'n':
-		i := slices.IndexFunc(now, func(s reading) bool { return s.HostName == v.node }) + 1
+		i := slices.IndexFunc(now, func(s nodeSnapshot) bool { return s.HostName == v.node }) + 1
 		if v.node = ""; i < len(now) {
 			v.node = now[i].HostName
 		}
 	}
 }
 
-func (v *top) draw(rows []row) {
+func (v *topCmd) drawScreen(rows []topRow) {
 	width, height := 80, 24
 	if f, ok := v.out.(*os.File); ok {
 		if w, h, err := term.GetSize(int(f.Fd())); err == nil {
@@ -166,9 +172,9 @@ func (v *top) draw(rows []row) {
 		}
 		fmt.Fprintf(&b, "%d%s ", i+1, name)
 	}
-	fmt.Fprintf(&b, "\x1b[K\r\n%s  sorted by %s\x1b[K\r\n\x1b[K\r\n", cmp.Or(v.node, "all nodes"), columns[len(columns)-1-v.by])
+	fmt.Fprintf(&b, "\x1b[K\r\n%s  sorted by %s\x1b[K\r\n\x1b[K\r\n", cmp.Or(v.node, "all nodes"), columns[len(columns)-1-v.sortColumn])
 	var text strings.Builder
-	_ = v.table(rows).print(&text) // which never fails
+	_ = v.formatTable(rows).print(&text) // strings.Builder cannot fail
 	for i, line := range strings.Split(strings.TrimRight(text.String(), "\n"), "\n") {
 		if i >= height-4 {
 			break
@@ -179,35 +185,35 @@ func (v *top) draw(rows []row) {
 	fmt.Fprint(v.out, "\x1b[H"+b.String()+"\x1b[J")
 }
 
-// reading is what a node said of itself at one time.
-type reading struct {
+// nodeSnapshot holds a node's counters at one point in time.
+type nodeSnapshot struct {
 	zones.Status
 	metrics map[string]*dto.MetricFamily // nil unless the table needs them
-	err     error                        // why it has said nothing
+	err     error                        // set if the node could not be sampled
 }
 
-// look asks all nodes. It fails when none answers.
-func (v *top) look(ctx context.Context) ([]reading, error) {
+// sampleNodes samples all nodes concurrently. It fails only if none responds.
+func (v *topCmd) sampleNodes(ctx context.Context) ([]nodeSnapshot, error) {
 	s, err := v.status(ctx)
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, answerTime)
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
-	all := make([]reading, len(s.Nodes))
-	var asked sync.WaitGroup
+	all := make([]nodeSnapshot, len(s.Nodes))
+	var wg sync.WaitGroup
 	for i, n := range s.Nodes {
 		r := &all[i]
-		if r.HostName, r.err = n.ID, errors.New("the node is down"); n.State != "up" {
+		if r.HostName, r.err = n.ID, errors.New("node is down"); n.State != "up" {
 			continue
 		}
-		asked.Go(func() {
-			if r.err = askJSON(ctx, n, "/status/json", &r.Status); r.err == nil && views[v.view].from == fromMetrics {
-				r.metrics, r.err = metricsOf(ctx, n.HTTPAddr)
+		wg.Go(func() {
+			if r.err = getJSON(ctx, n, "/status/json", &r.Status); r.err == nil && views[v.view].from == fromMetrics {
+				r.metrics, r.err = scrapeMetrics(ctx, n.HTTPAddr)
 			}
 		})
 	}
-	asked.Wait()
+	wg.Wait()
 	for _, r := range all {
 		if r.err == nil {
 			return all, nil

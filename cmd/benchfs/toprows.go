@@ -15,71 +15,71 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
-// tally is what was counted of something so far.
-type tally struct {
+// requestTotals holds the cumulative counters for one row.
+type requestTotals struct {
 	requests, in, out, failed uint64
 	msecs                     float64
 }
 
-// row is what something did between two readings, by second.
-type row struct {
+// topRow holds the per-second rates between two snapshots.
+type topRow struct {
 	Name     string  `json:"name"`
 	Requests float64 `json:"requests_per_sec"`
 	Failed   float64 `json:"failed_per_sec"`
 	In       float64 `json:"in_bytes_per_sec"`
 	Out      float64 `json:"out_bytes_per_sec"`
 	Mean     float64 `json:"mean_ms"`
-	Busy     float64 `json:"busy_ms_per_sec"` // time of all requests
+	Busy     float64 `json:"busy_ms_per_sec"` // sum of request durations
 }
 
 var columns = []string{"NAME", "REQ/S", "FAILED/S", "IN/S", "OUT/S", "MEAN", "TIME/S"}
 
-// source is where the numbers of a table are.
-type source int
+// viewSource identifies the origin of a table's counters.
+type viewSource int
 
 const (
-	fromZones  source = iota
-	fromLeader        // its zones, to which clients tell what they did with all nodes
+	fromZones  viewSource = iota
+	fromLeader            // the leader's zones, where clients report their cluster-wide usage
 	fromMetrics
 )
 
-// views are the tables. Each adds what a node counted.
+// views defines the tables. Each collect function extracts the row counters from a snapshot.
 var views = []struct {
-	name string
-	from source
-	of   func(s *reading, add func(name string, c tally))
+	name    string
+	from    viewSource
+	collect func(s *nodeSnapshot, add func(name string, c requestTotals))
 }{
-	{"nodes", fromZones, func(s *reading, add func(string, tally)) {
+	{"nodes", fromZones, func(s *nodeSnapshot, add func(string, requestTotals)) {
 		for name, z := range s.ServerZones {
-			if name != zones.Sum && name != zones.Fuse { // the latter is the work of all
-				add(s.HostName, counted(z.Requests, z.In, z.Out, z.RequestTotal, z.Responses))
+			if name != zones.Sum && name != zones.Fuse { // the FUSE zone covers the whole cluster
+				add(s.HostName, zoneTotals(z.Requests, z.In, z.Out, z.RequestTotal, z.Responses))
 			}
 		}
 	}},
-	{"peers", fromZones, func(s *reading, add func(string, tally)) {
+	{"peers", fromZones, func(s *nodeSnapshot, add func(string, requestTotals)) {
 		for group, peers := range s.UpstreamZones {
 			for _, p := range peers {
-				add(cmp.Or(p.Node, p.Server)+" ("+group+")", counted(p.Requests, p.In, p.Out, p.ResponseTotal, p.Responses))
+				add(cmp.Or(p.Node, p.Server)+" ("+group+")", zoneTotals(p.Requests, p.In, p.Out, p.ResponseTotal, p.Responses))
 			}
 		}
 	}},
-	{"clients", fromZones, filter("client")},
-	{"users", fromLeader, filter("user")},
-	{"jobs", fromLeader, filter("job")},
-	{"directories", fromLeader, filter("directory")},
-	{"caches", fromZones, func(s *reading, add func(string, tally)) {
+	{"clients", fromZones, filterZoneCollector("client")},
+	{"users", fromLeader, filterZoneCollector("user")},
+	{"jobs", fromLeader, filterZoneCollector("job")},
+	{"directories", fromLeader, filterZoneCollector("directory")},
+	{"caches", fromZones, func(s *nodeSnapshot, add func(string, requestTotals)) {
 		for name, c := range s.CacheZones {
 			for status, n := range c.Responses {
-				add(name+" "+status, tally{requests: n})
+				add(name+" "+status, requestTotals{requests: n})
 			}
 		}
 	}},
-	{"methods", fromMetrics, func(s *reading, add func(string, tally)) {
-		s.tallies("method", add, "benchfs_rpc_requests_total", "benchfs_rpc_request_seconds")
+	{"methods", fromMetrics, func(s *nodeSnapshot, add func(string, requestTotals)) {
+		s.collectMetrics("method", add, "benchfs_rpc_requests_total", "benchfs_rpc_request_seconds")
 	}},
-	{"disks", fromMetrics, func(s *reading, add func(string, tally)) {
+	{"disks", fromMetrics, func(s *nodeSnapshot, add func(string, requestTotals)) {
 		const p = "benchfs_chunkstore_"
-		s.tallies("dir", func(dir string, c tally) { add(s.HostName+":"+dir, c) }, p+"operations_total", p+"operation_seconds", p+"write_bytes_total", p+"read_bytes_total")
+		s.collectMetrics("dir", func(dir string, c requestTotals) { add(s.HostName+":"+dir, c) }, p+"operations_total", p+"operation_seconds", p+"write_bytes_total", p+"read_bytes_total")
 	}},
 }
 
@@ -90,36 +90,37 @@ func viewNames() (names []string) {
 	return names
 }
 
-func filter(group string) func(*reading, func(string, tally)) {
-	return func(s *reading, add func(string, tally)) {
+func filterZoneCollector(group string) func(*nodeSnapshot, func(string, requestTotals)) {
+	return func(s *nodeSnapshot, add func(string, requestTotals)) {
 		for name, z := range s.FilterZones[group] {
-			add(name, counted(z.Requests, z.In, z.Out, z.RequestTotal, z.Responses))
+			add(name, zoneTotals(z.Requests, z.In, z.Out, z.RequestTotal, z.Responses))
 		}
 	}
 }
 
-func counted(requests, in, out uint64, msecs float64, responses map[string]uint64) tally {
-	return tally{requests, in, out, responses["denied"] + responses["broken"] + responses["timeout"], msecs}
+func zoneTotals(requests, in, out uint64, msecs float64, responses map[string]uint64) requestTotals {
+	return requestTotals{requests, in, out, responses["denied"] + responses["broken"] + responses["timeout"], msecs}
 }
 
-func metricsOf(ctx context.Context, addr string) (map[string]*dto.MetricFamily, error) {
-	body, err := ask(ctx, []string{addr}, "/metrics")
+func scrapeMetrics(ctx context.Context, addr string) (map[string]*dto.MetricFamily, error) {
+	body, err := getFromNodes(ctx, []string{addr}, "/metrics")
 	if err != nil {
 		return nil, err
 	}
 	parser := expfmt.NewTextParser(model.UTF8Validation)
 	families, err := parser.TextToMetricFamilies(bytes.NewReader(body))
 	if err != nil {
-		return nil, fmt.Errorf("metrics of %s: %w", addr, err)
+		return nil, fmt.Errorf("parse metrics from %s: %w", addr, err)
 	}
 	return families, nil
 }
 
-// failures are the codes of methods and of disks that count as such.
-var failures = []string{"broken", "unavailable", "unknown", "eacces", "eperm", "eio", "corrupt", "no_space", "failed", "error"}
+// failureCodes lists the values of the code label that count as failed RPCs or disk operations.
+var failureCodes = []string{"broken", "unavailable", "unknown", "eacces", "eperm", "eio", "corrupt", "no_space", "failed", "error"}
 
-// tallies adds up metrics by a label. The families are those of requests, their time, bytes in and bytes out.
-func (s *reading) tallies(by string, add func(string, tally), families ...string) {
+// collectMetrics groups metrics by the label by. families names, in order, the request count, the
+// duration histogram and optionally the bytes in and bytes out.
+func (s *nodeSnapshot) collectMetrics(by string, add func(string, requestTotals), families ...string) {
 	for i, family := range families {
 		for _, m := range s.metrics[family].GetMetric() {
 			labels := map[string]string{}
@@ -127,8 +128,8 @@ func (s *reading) tallies(by string, add func(string, tally), families ...string
 				labels[l.GetName()] = l.GetValue()
 			}
 			n := uint64(m.Counter.GetValue())
-			t := []tally{{requests: n}, {msecs: 1000 * m.Histogram.GetSampleSum()}, {in: n}, {out: n}}[i]
-			if slices.Contains(failures, labels["code"]) {
+			t := []requestTotals{{requests: n}, {msecs: 1000 * m.Histogram.GetSampleSum()}, {in: n}, {out: n}}[i]
+			if slices.Contains(failureCodes, labels["code"]) {
 				t.failed = t.requests
 			}
 			add(labels[by], t)
@@ -136,25 +137,25 @@ func (s *reading) tallies(by string, add func(string, tally), families ...string
 	}
 }
 
-// sum returns what a node has counted for the table at hand.
-func (v *top) sum(s *reading) map[string]tally {
-	all := map[string]tally{}
-	views[v.view].of(s, func(name string, c tally) {
+// sumByName returns a node's counters for the current table, keyed by row name.
+func (v *topCmd) sumByName(s *nodeSnapshot) map[string]requestTotals {
+	all := map[string]requestTotals{}
+	views[v.view].collect(s, func(name string, c requestTotals) {
 		s := all[name]
-		all[name] = tally{s.requests + c.requests, s.in + c.in, s.out + c.out, s.failed + c.failed, s.msecs + c.msecs}
+		all[name] = requestTotals{s.requests + c.requests, s.in + c.in, s.out + c.out, s.failed + c.failed, s.msecs + c.msecs}
 	})
 	return all
 }
 
-// addRates adds what one node has counted between two of its readings.
-func (v *top) addRates(to map[string]row, before, now *reading) {
+// addRates accumulates the rates between two snapshots of one node.
+func (v *topCmd) addRates(to map[string]topRow, before, now *nodeSnapshot) {
 	seconds := max(float64(now.NowMsec-before.NowMsec)/1000, 0.001)
 	rate := func(now, old uint64) float64 { return float64(now-min(old, now)) / seconds }
-	old := v.sum(before)
-	for name, c := range v.sum(now) {
+	old := v.sumByName(before)
+	for name, c := range v.sumByName(now) {
 		o, r := old[name], to[name]
 		if c.requests < o.requests {
-			o = tally{} // it was reset
+			o = requestTotals{} // counter reset
 		}
 		r.Requests, r.Failed = r.Requests+rate(c.requests, o.requests), r.Failed+rate(c.failed, o.failed)
 		r.In, r.Out, r.Busy = r.In+rate(c.in, o.in), r.Out+rate(c.out, o.out), r.Busy+(c.msecs-o.msecs)/seconds
@@ -162,18 +163,18 @@ func (v *top) addRates(to map[string]row, before, now *reading) {
 	}
 }
 
-// rows returns what happened between two looks, in the order that the user wants.
-func (v *top) rows(before, now []reading) []row {
-	all, rows := map[string]row{}, []row{}
+// computeRows returns the sorted rows for the interval between two samples.
+func (v *topCmd) computeRows(before, now []nodeSnapshot) []topRow {
+	all, rows := map[string]topRow{}, []topRow{}
 	for _, s := range now {
-		// Only the same process can be compared with itself.
-		i := slices.IndexFunc(before, func(o reading) bool {
+		// Counters are not comparable across a node restart.
+		i := slices.IndexFunc(before, func(o nodeSnapshot) bool {
 			return o.HostName == s.HostName && o.err == nil && o.LoadMsec == s.LoadMsec && (o.metrics != nil || s.metrics == nil)
 		})
 		switch {
 		case v.node != "" && s.HostName != v.node && views[v.view].from != fromLeader:
 		case s.err != nil && v.view == 0:
-			all[s.HostName+" (no answer)"] = row{}
+			all[s.HostName+" (unreachable)"] = topRow{}
 		case s.err == nil && i >= 0:
 			v.addRates(all, &before[i], &s)
 		}
@@ -184,9 +185,9 @@ func (v *top) rows(before, now []reading) []row {
 		}
 		rows = append(rows, r)
 	}
-	slices.SortFunc(rows, func(a, b row) int {
-		order := cmp.Or(v.compare(&b, &a), cmp.Compare(b.Requests, a.Requests), cmp.Compare(a.Name, b.Name))
-		if v.upwards {
+	slices.SortFunc(rows, func(a, b topRow) int {
+		order := cmp.Or(v.compareRows(&b, &a), cmp.Compare(b.Requests, a.Requests), cmp.Compare(a.Name, b.Name))
+		if v.ascending {
 			return -order
 		}
 		return order
@@ -194,21 +195,21 @@ func (v *top) rows(before, now []reading) []row {
 	return rows
 }
 
-// compare compares the column that rows are sorted by.
-func (v *top) compare(a, b *row) int {
-	values := func(r *row) []float64 { return []float64{r.Requests, r.Failed, r.In, r.Out, r.Mean, r.Busy} }
-	i := len(columns) - 2 - v.by
+// compareRows compares two rows by the sort column.
+func (v *topCmd) compareRows(a, b *topRow) int {
+	values := func(r *topRow) []float64 { return []float64{r.Requests, r.Failed, r.In, r.Out, r.Mean, r.Busy} }
+	i := len(columns) - 2 - v.sortColumn
 	if i < 0 {
 		return cmp.Compare(b.Name, a.Name)
 	}
 	return cmp.Compare(values(a)[i], values(b)[i])
 }
 
-func (v *top) table(rows []row) *table {
-	t := &table{right: "lrrrrrr"}
+func (v *topCmd) formatTable(rows []topRow) *table {
+	t := &table{align: "lrrrrrr"}
 	t.add(columns...)
 	for _, r := range rows {
-		t.add(v.printable(r.Name), fmt.Sprintf("%.0f", r.Requests), fmt.Sprintf("%.0f", r.Failed), human(int64(r.In)), human(int64(r.Out)),
+		t.add(v.printable(r.Name), fmt.Sprintf("%.0f", r.Requests), fmt.Sprintf("%.0f", r.Failed), humanSize(int64(r.In)), humanSize(int64(r.Out)),
 			fmt.Sprint(time.Duration(r.Mean*1e6).Round(time.Microsecond)), fmt.Sprint(time.Duration(r.Busy*1e6).Round(10*time.Microsecond)))
 	}
 	return t

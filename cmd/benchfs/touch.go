@@ -14,45 +14,45 @@ import (
 	"github.com/benchfs/benchfs/internal/filesync"
 )
 
-type touch struct {
+type touchCmd struct {
 	*app
-	keep, link, access, change bool
-	date, stamp, like          string
+	noCreate, noDereference, access, modification bool
+	date, stamp, reference                        string
 
-	atime, mtime time.Time // zero leaves one as it is
+	atime, mtime time.Time // zero means unchanged
 }
 
 func touchCommand(a *app) *cobra.Command {
-	v := &touch{app: a}
+	v := &touchCmd{app: a}
 	cmd := &cobra.Command{
 		Use:   "touch PATH...",
-		Short: "Set the times of files, which are made when they do not exist",
+		Short: "Update timestamps or create empty files",
 		Example: `  benchfs touch /data/done
   benchfs touch -d 2026-01-31T12:00:00Z /data/report
   benchfs touch -r /data/a /data/b`,
 		Args: cobra.MinimumNArgs(1),
-		RunE: a.onFiles(v.run),
+		RunE: a.withFS(v.run),
 	}
 	f := cmd.Flags()
-	f.BoolVarP(&v.keep, "no-create", "c", false, "make no files")
-	f.BoolVarP(&v.link, "no-dereference", "h", false, "set the times of symbolic links themselves")
+	f.BoolVarP(&v.noCreate, "no-create", "c", false, "do not create missing files")
+	f.BoolVarP(&v.noDereference, "no-dereference", "h", false, "change symbolic links instead of their targets")
 	f.Bool("help", false, "help for touch")
-	f.BoolVarP(&v.access, "access", "a", false, "set only the time of access")
-	f.BoolVarP(&v.change, "modification", "m", false, "set only the time of modification")
-	f.StringVarP(&v.date, "date", "d", "", "the time to set, such as 2026-01-31, 2026-01-31T12:00:00Z or @0 (default now)")
-	f.StringVarP(&v.stamp, "stamp", "t", "", "the time to set, as [[CC]YY]MMDDhhmm[.ss]")
-	f.StringVarP(&v.like, "reference", "r", "", "set the times that this file of the cluster has")
+	f.BoolVarP(&v.access, "access", "a", false, "change only the access time")
+	f.BoolVarP(&v.modification, "modification", "m", false, "change only the modification time")
+	f.StringVarP(&v.date, "date", "d", "", "use `TIME` instead of now, such as 2026-01-31, 2026-01-31T12:00:00Z or @0")
+	f.StringVarP(&v.stamp, "stamp", "t", "", "use `STAMP` instead of now, in the format [[CC]YY]MMDDhhmm[.ss]")
+	f.StringVarP(&v.reference, "reference", "r", "", "use the timestamps of the cluster file `PATH`")
 	cmd.MarkFlagsMutuallyExclusive("date", "stamp", "reference")
 	return cmd
 }
 
-func (v *touch) run(_ context.Context, args []string) error {
-	if err := v.times(); err != nil {
+func (v *touchCmd) run(_ context.Context, args []string) error {
+	if err := v.resolveTimes(); err != nil {
 		return err
 	}
-	if v.access && !v.change {
+	if v.access && !v.modification {
 		v.mtime = time.Time{}
-	} else if v.change && !v.access {
+	} else if v.modification && !v.access {
 		v.atime = time.Time{}
 	}
 	for _, name := range args {
@@ -63,16 +63,16 @@ func (v *touch) run(_ context.Context, args []string) error {
 	return nil
 }
 
-// times finds out what to set.
-func (v *touch) times() error {
+// resolveTimes sets v.atime and v.mtime from the flags.
+func (v *touchCmd) resolveTimes() error {
 	at, err := time.Now(), error(nil)
 	switch {
 	case v.date != "":
 		at, err = parseTime(v.date)
 	case v.stamp != "":
 		at, err = parseStamp(v.stamp)
-	case v.like != "":
-		info, err := v.files.Stat(v.like)
+	case v.reference != "":
+		info, err := v.files.Stat(v.reference)
 		if err != nil {
 			return err
 		}
@@ -83,18 +83,18 @@ func (v *touch) times() error {
 	return err
 }
 
-func (v *touch) touch(name string) error {
+func (v *touchCmd) touch(name string) error {
 	set := v.files.Chtimes
-	if v.link {
+	if v.noDereference {
 		set = v.files.Lchtimes
 	}
 	err := set(name, v.atime, v.mtime)
 	switch {
 	case !errors.Is(err, fs.ErrNotExist):
 		return err
-	case v.keep:
+	case v.noCreate:
 		return nil
-	case v.link:
+	case v.noDereference:
 		return err
 	}
 	f, err := v.files.OpenFile(name, os.O_WRONLY|os.O_CREATE, 0o666&^v.umask)
@@ -110,7 +110,7 @@ func (v *touch) touch(name string) error {
 	return err
 }
 
-// parseTime reads a point in time, local unless it has a zone, or after @ the seconds since 1970.
+// parseTime parses a timestamp or "@" followed by Unix seconds. The default time zone is local.
 func parseTime(s string) (time.Time, error) {
 	if digits, ok := strings.CutPrefix(s, "@"); ok {
 		if n, err := strconv.ParseInt(digits, 10, 64); err == nil {
@@ -122,10 +122,10 @@ func parseTime(s string) (time.Time, error) {
 			return t, nil
 		}
 	}
-	return time.Time{}, usagef("%q is not a time, such as 2026-01-31, 2026-01-31T12:00:00Z or @0", s)
+	return time.Time{}, usagef("invalid time %q (examples: 2026-01-31, 2026-01-31T12:00:00Z, @0)", s)
 }
 
-// parseStamp reads a local time as [[CC]YY]MMDDhhmm[.ss].
+// parseStamp parses a local time in the format [[CC]YY]MMDDhhmm[.ss].
 func parseStamp(s string) (time.Time, error) {
 	digits, layout := s, "200601021504"
 	switch minutes, _, _ := strings.Cut(s, "."); len(minutes) {
@@ -139,34 +139,34 @@ func parseStamp(s string) (time.Time, error) {
 	}
 	t, err := time.ParseInLocation(layout, digits, time.Local)
 	if err != nil {
-		return t, usagef("%q is not a time as [[CC]YY]MMDDhhmm[.ss]", s)
+		return t, usagef("invalid timestamp %q: expected [[CC]YY]MMDDhhmm[.ss]", s)
 	}
 	return t, nil
 }
 
-type truncate struct {
+type truncateCmd struct {
 	*app
-	size string
-	keep bool
+	size     string
+	noCreate bool
 }
 
 func truncateCommand(a *app) *cobra.Command {
-	v := &truncate{app: a}
+	v := &truncateCmd{app: a}
 	cmd := &cobra.Command{
 		Use:   "truncate --size SIZE PATH...",
-		Short: "Cut files, or extend them by a hole",
+		Short: "Shrink or extend files to a given size",
 		Example: `  benchfs truncate -s 0 /data/log
   benchfs truncate -s +1G /data/image`,
 		Args: cobra.MinimumNArgs(1),
-		RunE: a.onFiles(v.run),
+		RunE: a.withFS(v.run),
 	}
-	cmd.Flags().StringVarP(&v.size, "size", "s", "", "bytes, or 64K, 2GiB; with + or - in front, by how much the size changes")
-	cmd.Flags().BoolVarP(&v.keep, "no-create", "c", false, "make no files")
+	cmd.Flags().StringVarP(&v.size, "size", "s", "", "new `SIZE`, such as 64K or 2GiB; prefix with + or - for a relative change")
+	cmd.Flags().BoolVarP(&v.noCreate, "no-create", "c", false, "do not create missing files")
 	_ = cmd.MarkFlagRequired("size")
 	return cmd
 }
 
-func (v *truncate) run(_ context.Context, args []string) error {
+func (v *truncateCmd) run(_ context.Context, args []string) error {
 	n, err := parseSize(strings.TrimLeft(v.size, "+-"))
 	if err != nil {
 		return err
@@ -179,13 +179,13 @@ func (v *truncate) run(_ context.Context, args []string) error {
 	return nil
 }
 
-func (v *truncate) truncate(name string, n int64) error {
+func (v *truncateCmd) truncate(name string, n int64) error {
 	flags := os.O_WRONLY | os.O_CREATE
-	if v.keep {
+	if v.noCreate {
 		flags = os.O_WRONLY
 	}
 	f, err := v.files.OpenFile(name, flags, 0o666&^v.umask)
-	if v.keep && errors.Is(err, fs.ErrNotExist) {
+	if v.noCreate && errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
 	if err != nil {

@@ -16,38 +16,41 @@ import (
 	"github.com/benchfs/benchfs/internal/filesync"
 )
 
-// transfer is what put, get and cp have in common.
-type transfer struct {
+// transferCmd implements put, get and cp.
+type transferCmd struct {
 	*app
-	recursive, archive, owner, force, keep bool
-	jobs                                   int
+	recursive, archive, preserve, force, noClobber bool
+	jobs                                           int
 }
 
-func (v *transfer) flags(cmd *cobra.Command) *cobra.Command {
-	cmd.Flags().BoolVarP(&v.recursive, "recursive", "r", false, "copy directories, and symbolic links as links")
-	letterToo(cmd, "recursive", "R")
-	cmd.Flags().BoolVarP(&v.archive, "archive", "a", false, "the same as -r -p")
-	cmd.Flags().BoolVarP(&v.owner, "preserve", "p", false, "keep owners too, as root")
-	cmd.Flags().BoolVarP(&v.force, "force", "f", false, "remove files that cannot be written to, and make them anew")
-	cmd.Flags().BoolVarP(&v.keep, "no-clobber", "n", false, "replace no file")
-	cmd.Flags().IntVar(&v.jobs, "jobs", 16, "files, or parts of large files, that travel at the same time")
+func (v *transferCmd) addFlags(cmd *cobra.Command) *cobra.Command {
+	cmd.Flags().BoolVarP(&v.recursive, "recursive", "r", false, "copy directories recursively, without following symbolic links")
+	addShorthand(cmd, "recursive", "R")
+	cmd.Flags().BoolVarP(&v.archive, "archive", "a", false, "same as -r -p")
+	cmd.Flags().BoolVarP(&v.preserve, "preserve", "p", false, "also preserve ownership (requires root)")
+	cmd.Flags().BoolVarP(&v.force, "force", "f", false, "remove and recreate unwritable destination files")
+	cmd.Flags().BoolVarP(&v.noClobber, "no-clobber", "n", false, "do not overwrite existing files")
+	cmd.Flags().IntVar(&v.jobs, "jobs", 16, "number of parallel transfers")
 	return cmd
 }
 
 func putCommand(a *app) *cobra.Command {
-	v := &transfer{app: a}
-	return v.flags(&cobra.Command{
-		Use:   "put FILE... PATH",
-		Short: "Copy files from this machine into the cluster",
-		Long: `put copies files from this machine into the cluster, with their modes, times, links and holes. Into PATH when that is
-a directory, to the name PATH otherwise. - is standard input. A file that exists is replaced when the new one is whole. What put
-has copied when it ends survives a loss of power.`,
+	v := &transferCmd{app: a}
+	return v.addFlags(&cobra.Command{
+		Use:   "put LOCAL... PATH",
+		Short: "Upload local files to the cluster",
+		Long: `Copy local files to PATH, or into it if it is a directory. If LOCAL is -, read
+standard input.
+
+Modes, modification times and holes are preserved, as are symbolic links with
+-r. Existing files are replaced atomically where possible. The data is durable
+when put returns.`,
 		Example: `  benchfs put -r dataset /data
   tar c . | benchfs put - /backup.tar`,
 		Args: cobra.MinimumNArgs(2),
-		RunE: a.onFiles(func(ctx context.Context, args []string) error {
+		RunE: a.withFS(func(ctx context.Context, args []string) error {
 			if args[0] == "-" && len(args) == 2 {
-				return v.fromStdin(ctx, args[1])
+				return v.copyFromStdin(ctx, args[1])
 			}
 			return v.run(ctx, "put", filesync.Local{}, a.files, args)
 		}),
@@ -55,21 +58,24 @@ has copied when it ends survives a loss of power.`,
 }
 
 func getCommand(a *app) *cobra.Command {
-	v := &transfer{app: a}
-	return v.flags(&cobra.Command{
-		Use:   "get PATH... [FILE]",
-		Short: "Copy files from the cluster to this machine",
-		Long: `get copies files from the cluster to this machine, with their modes, times, links and holes. Into FILE when that is a
-directory, to the name FILE otherwise; with one PATH alone, into the working directory. - is standard output.
-A file that exists is replaced when the new one is whole.`,
+	v := &transferCmd{app: a}
+	return v.addFlags(&cobra.Command{
+		Use:   "get PATH... [LOCAL]",
+		Short: "Download files from the cluster",
+		Long: `Copy files from the cluster to LOCAL, or into it if it is a directory. With a
+single argument, copy into the current directory. If LOCAL is -, write to
+standard output.
+
+Modes, modification times and holes are preserved, as are symbolic links with
+-r. Existing files are replaced atomically where possible.`,
 		Example: `  benchfs get -r /data/results .
   benchfs get /backup.tar - | tar t`,
 		Args: cobra.MinimumNArgs(1),
-		RunE: a.onFiles(func(ctx context.Context, args []string) error {
+		RunE: a.withFS(func(ctx context.Context, args []string) error {
 			if len(args) == 1 {
 				args = append(args, ".")
 			}
-			if dst := args[len(args)-1]; dst == "-" || dst == "/dev/stdout" { // which may be a file that others write to too
+			if dst := args[len(args)-1]; dst == "-" || dst == "/dev/stdout" { // never replace a redirected stdout
 				return a.cat(ctx, args[:len(args)-1])
 			}
 			return v.run(ctx, "get", a.files, filesync.Local{}, args)
@@ -78,36 +84,36 @@ A file that exists is replaced when the new one is whole.`,
 }
 
 func cpCommand(a *app) *cobra.Command {
-	v := &transfer{app: a}
-	return v.flags(&cobra.Command{
-		Use:   "cp PATH... PATH",
+	v := &transferCmd{app: a}
+	return v.addFlags(&cobra.Command{
+		Use:   "cp SOURCE... DEST",
 		Short: "Copy files within the cluster",
 		Example: `  benchfs cp /a /b
   benchfs cp -r /data /data.old`,
 		Args: cobra.MinimumNArgs(2),
-		RunE: a.onFiles(func(ctx context.Context, args []string) error {
+		RunE: a.withFS(func(ctx context.Context, args []string) error {
 			return v.run(ctx, "cp", a.files, a.files, args)
 		}),
 	})
 }
 
-// run copies all but the last of args to the last.
-func (v *transfer) run(ctx context.Context, verb string, from, to filesync.FS, args []string) error {
+// run copies the sources in args to the destination, which is the last element.
+func (v *transferCmd) run(ctx context.Context, verb string, from, to filesync.FS, args []string) error {
 	if v.jobs < 1 {
-		return usagef("--jobs: %d is less than 1", v.jobs)
+		return usagef("--jobs must be at least 1, got %d", v.jobs)
 	}
 	sources, dst := args[:len(args)-1], args[len(args)-1]
-	into, err := destination(to, dst, len(sources) > 1)
+	into, err := checkDestination(to, dst, len(sources) > 1)
 	if err != nil {
 		return err
 	}
 	c := filesync.Copier{
-		From: from, To: to, SameFS: from == to, Recursive: v.recursive || v.archive, PreserveOwners: v.owner || v.archive, Force: v.force, NoClobber: v.keep,
+		From: from, To: to, SameFS: from == to, Recursive: v.recursive || v.archive, PreserveOwners: v.preserve || v.archive, Force: v.force, NoClobber: v.noClobber,
 		Pool: filesync.NewPool(v.jobs), Report: v.report,
 	}
 	size := func(ctx context.Context) int64 { return filesync.Size(ctx, from, sources) }
-	defer v.progress(ctx, verb, &c.Bytes, size)()
-	for src, name := range v.names(to, sources, dst, into) {
+	defer v.startProgress(ctx, verb, &c.Bytes, size)()
+	for src, name := range v.destPaths(to, sources, dst, into) {
 		c.Copy(ctx, src, name)
 	}
 	if ctx.Err() != nil {
@@ -116,8 +122,9 @@ func (v *transfer) run(ctx context.Context, verb string, from, to filesync.FS, a
 	return to.Sync()
 }
 
-// names yields each source with the name that it is to get in fsys. It reports those that would replace an earlier one.
-func (a *app) names(fsys filesync.FS, sources []string, dst string, into bool) iter.Seq2[string, string] {
+// destPaths yields each source with its destination path. It reports and skips sources that would
+// overwrite an earlier one.
+func (a *app) destPaths(fsys filesync.FS, sources []string, dst string, into bool) iter.Seq2[string, string] {
 	return func(yield func(src, name string) bool) {
 		given := map[string]string{}
 		for _, src := range sources {
@@ -126,8 +133,8 @@ func (a *app) names(fsys filesync.FS, sources []string, dst string, into bool) i
 				name = filesync.DestPath(dst, src)
 			}
 			if first, ok := given[name]; ok && first != src {
-				if there, err := fsys.Lstat(name); !errors.Is(err, fs.ErrNotExist) && (err != nil || !there.IsDir()) {
-					a.report(fmt.Errorf("%s and %s would both become %s: the second is left out", filesync.Quote(first), filesync.Quote(src), filesync.Quote(name)))
+				if info, err := fsys.Lstat(name); !errors.Is(err, fs.ErrNotExist) && (err != nil || !info.IsDir()) {
+					a.report(fmt.Errorf("%s and %s have the same destination %s; skipping the second", filesync.Quote(first), filesync.Quote(src), filesync.Quote(name)))
 					continue
 				}
 			}
@@ -138,8 +145,8 @@ func (a *app) names(fsys filesync.FS, sources []string, dst string, into bool) i
 	}
 }
 
-// destination reports whether files go into dst, a directory, or get its name.
-func destination(fsys filesync.FS, dst string, many bool) (into bool, err error) {
+// checkDestination reports whether dst is a directory. With multiple sources it must be one.
+func checkDestination(fsys filesync.FS, dst string, many bool) (into bool, err error) {
 	info, err := fsys.Stat(dst)
 	switch {
 	case err == nil && info.IsDir():
@@ -152,9 +159,9 @@ func destination(fsys filesync.FS, dst string, many bool) (into bool, err error)
 	return false, nil
 }
 
-// fromStdin writes a stream of unknown length to a file.
-func (v *transfer) fromStdin(ctx context.Context, name string) error {
-	if v.keep {
+// copyFromStdin streams standard input to the named file.
+func (v *transferCmd) copyFromStdin(ctx context.Context, name string) error {
+	if v.noClobber {
 		if _, err := v.files.Lstat(name); !errors.Is(err, fs.ErrNotExist) {
 			return err
 		}
@@ -163,9 +170,9 @@ func (v *transfer) fromStdin(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
-	var done counter
-	stop := v.progress(ctx, "put", &done.Int64, func(context.Context) int64 { return 0 })
-	_, err = io.Copy(f, io.TeeReader(v.input(ctx), &done))
+	var done byteCounter
+	stop := v.startProgress(ctx, "put", &done.Int64, func(context.Context) int64 { return 0 })
+	_, err = io.Copy(f, io.TeeReader(v.stdinReader(ctx), &done))
 	stop()
 	if err != nil {
 		return filesync.Abort(f, name, err)
@@ -176,8 +183,8 @@ func (v *transfer) fromStdin(ctx context.Context, name string) error {
 	return v.files.Sync()
 }
 
-// input returns standard input as a stream that fails when ctx ends, though nobody may ever write to it again.
-func (a *app) input(ctx context.Context) io.Reader {
+// stdinReader wraps standard input so that a blocked read fails when ctx is done.
+func (a *app) stdinReader(ctx context.Context) io.Reader {
 	r, w := io.Pipe()
 	context.AfterFunc(ctx, func() { _ = w.CloseWithError(ctx.Err()) })
 	go func() {
@@ -187,10 +194,10 @@ func (a *app) input(ctx context.Context) io.Reader {
 	return r
 }
 
-// counter counts what is written to it.
-type counter struct{ atomic.Int64 }
+// byteCounter is a writer that counts and discards bytes.
+type byteCounter struct{ atomic.Int64 }
 
-func (c *counter) Write(p []byte) (int, error) {
+func (c *byteCounter) Write(p []byte) (int, error) {
 	c.Add(int64(len(p)))
 	return len(p), nil
 }

@@ -10,31 +10,31 @@ import (
 	"github.com/benchfs/benchfs/internal/filesync"
 )
 
-type treeVerb struct {
+type treeCmd struct {
 	*app
 	depth        int
 	dirs, leaves int
 }
 
 func treeCommand(a *app) *cobra.Command {
-	v := &treeVerb{app: a}
+	v := &treeCmd{app: a}
 	cmd := &cobra.Command{
 		Use:   "tree [PATH...]",
-		Short: "Draw directories with all that is below them",
+		Short: "List directory contents as a tree",
 		Example: `  benchfs tree /data
   benchfs tree --depth 2 /`,
-		RunE: a.onFiles(v.run),
+		RunE: a.withFS(v.run),
 	}
-	a.jsonFlag(cmd)
-	cmd.Flags().IntVarP(&v.depth, "depth", "L", 0, "show only so many levels")
+	a.addJSONFlag(cmd)
+	cmd.Flags().IntVarP(&v.depth, "depth", "L", 0, "descend at most `N` levels")
 	return cmd
 }
 
-func (v *treeVerb) run(_ context.Context, args []string) error {
+func (v *treeCmd) run(_ context.Context, args []string) error {
 	if len(args) == 0 {
 		args = []string{"/"}
 	}
-	var roots []*branch
+	var roots []*treeNode
 	for _, name := range args {
 		info, err := v.files.Lstat(name)
 		if err != nil {
@@ -42,7 +42,7 @@ func (v *treeVerb) run(_ context.Context, args []string) error {
 			continue
 		}
 		if v.json {
-			b, err := v.branch(name, info, 1)
+			b, err := v.buildNode(name, info, 1)
 			if err != nil {
 				return err
 			}
@@ -53,7 +53,7 @@ func (v *treeVerb) run(_ context.Context, args []string) error {
 			return err
 		}
 		if info.IsDir() {
-			err = v.draw(name, "", 1)
+			err = v.printTree(name, "", 1)
 		}
 		if err != nil {
 			return err
@@ -62,19 +62,19 @@ func (v *treeVerb) run(_ context.Context, args []string) error {
 	if v.json {
 		return printJSON(v.out, roots)
 	}
-	_, err := fmt.Fprintf(v.out, "\n%s, %s\n", count(v.dirs, "directory", "directories"), count(v.leaves, "file", "files"))
+	_, err := fmt.Fprintf(v.out, "\n%s, %s\n", pluralize(v.dirs, "directory", "directories"), pluralize(v.leaves, "file", "files"))
 	return err
 }
 
-func count(n int, one, many string) string {
+func pluralize(n int, one, many string) string {
 	if n == 1 {
 		return "1 " + one
 	}
 	return fmt.Sprintf("%d %s", n, many)
 }
 
-// entries reads a directory unless it lies too deep.
-func (v *treeVerb) entries(name string, level int) []fs.DirEntry {
+// readEntries lists a directory, or returns nil beyond the depth limit.
+func (v *treeCmd) readEntries(name string, level int) []fs.DirEntry {
 	if v.depth > 0 && level > v.depth {
 		return nil
 	}
@@ -85,13 +85,13 @@ func (v *treeVerb) entries(name string, level int) []fs.DirEntry {
 	return entries
 }
 
-// draw prints the entries of a directory; indent are the lines of the directories above.
-func (v *treeVerb) draw(dir, indent string, level int) error {
-	entries := v.entries(dir, level)
+// printTree prints the contents of dir recursively, prefixing each line with indent.
+func (v *treeCmd) printTree(dir, indent string, level int) error {
+	entries := v.readEntries(dir, level)
 	for i, e := range entries {
-		stem, below := "├── ", "│   "
+		stem, childIndent := "├── ", "│   "
 		if i == len(entries)-1 {
-			stem, below = "└── ", "    "
+			stem, childIndent = "└── ", "    "
 		}
 		name := v.printable(e.Name())
 		if e.Type()&fs.ModeSymlink != 0 {
@@ -109,36 +109,36 @@ func (v *treeVerb) draw(dir, indent string, level int) error {
 			continue
 		}
 		v.dirs++
-		if err := v.draw(filesync.Join(dir, e.Name()), indent+below, level+1); err != nil {
+		if err := v.printTree(filesync.Join(dir, e.Name()), indent+childIndent, level+1); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// branch is a directory with its entries.
-type branch struct {
-	entry
-	Entries []*branch `json:"entries,omitempty"`
+// treeNode is a file or directory in the output of tree --json.
+type treeNode struct {
+	fileEntry
+	Entries []*treeNode `json:"entries,omitempty"`
 }
 
-func (v *treeVerb) branch(name string, info fs.FileInfo, level int) (*branch, error) {
-	e, err := v.entry(name, info)
-	b := &branch{entry: e}
+func (v *treeCmd) buildNode(name string, info fs.FileInfo, level int) (*treeNode, error) {
+	e, err := v.newFileEntry(name, info)
+	b := &treeNode{fileEntry: e}
 	if err != nil || !info.IsDir() {
 		return b, err
 	}
-	for _, e := range v.entries(name, level) {
+	for _, e := range v.readEntries(name, level) {
 		info, err := e.Info()
 		if err != nil {
 			v.report(err)
 			continue
 		}
-		below, err := v.branch(filesync.Join(name, e.Name()), info, level+1)
+		child, err := v.buildNode(filesync.Join(name, e.Name()), info, level+1)
 		if err != nil {
 			v.report(err)
 		}
-		b.Entries = append(b.Entries, below)
+		b.Entries = append(b.Entries, child)
 	}
 	return b, nil
 }

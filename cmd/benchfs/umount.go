@@ -16,8 +16,9 @@ func umountCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "umount MOUNTPOINT...",
 		Aliases: []string{"unmount"},
-		Short:   "Undo 'benchfs mount'",
-		Long:    `umount removes mounts. It asks neither the cluster nor the process that serves the mount, and so works when they are gone.`,
+		Short:   "Unmount the file system",
+		Long: `Unmount the file system. This works even if the cluster is unreachable or the
+mount process has exited.`,
 		Example: `  benchfs umount /mnt`,
 		Args:    cobra.MinimumNArgs(1),
 		RunE: func(_ *cobra.Command, args []string) error {
@@ -29,11 +30,11 @@ func umountCommand(a *app) *cobra.Command {
 			return nil
 		},
 	}
-	cmd.Flags().BoolVarP(&lazy, "lazy", "l", false, "also while files are open; they stay until they are closed")
+	cmd.Flags().BoolVarP(&lazy, "lazy", "l", false, "detach a busy mount now and clean up when its last file is closed")
 	return cmd
 }
 
-func notMounted(dir string) error { return fmt.Errorf("nothing is mounted on %s", dir) }
+func notMountedError(dir string) error { return fmt.Errorf("nothing is mounted on %s", dir) }
 
 func umount(dir string, lazy bool) error {
 	dir, err := filepath.Abs(dir)
@@ -43,9 +44,9 @@ func umount(dir string, lazy bool) error {
 	err = fusefs.Unmount(dir, lazy)
 	switch {
 	case errors.Is(err, unix.EBUSY):
-		return hinted{fmt.Errorf("%s is in use", dir), "--lazy removes it all the same."}
+		return hintedError{fmt.Errorf("%s is in use", dir), "Close all files on the mount, or use --lazy to detach it anyway."}
 	case errors.Is(err, unix.EINVAL):
-		return notMounted(dir)
+		return notMountedError(dir)
 	case err != nil:
 		return fmt.Errorf("unmount %s: %w", dir, err)
 	}

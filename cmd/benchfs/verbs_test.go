@@ -19,12 +19,12 @@ import (
 	"github.com/benchfs/benchfs/internal/filesync"
 )
 
-// benchfs runs a command line with a local directory in the cluster's place: the verbs see one interface for both.
+// benchfs runs a command line with the local file system standing in for the cluster.
 func benchfs(args ...string) (out, errs string, code int) {
-	return benchfsIn("", args...)
+	return benchfsWithStdin("", args...)
 }
 
-func benchfsIn(in string, args ...string) (string, string, int) {
+func benchfsWithStdin(in string, args ...string) (string, string, int) {
 	var out, errs bytes.Buffer
 	a := &app{in: strings.NewReader(in), out: &out, errs: &errs, umask: 0o022, files: filesync.Local{}}
 	if err := a.execute(context.Background(), args); err != nil {
@@ -33,8 +33,8 @@ func benchfsIn(in string, args ...string) (string, string, int) {
 	return out.String(), errs.String(), a.code
 }
 
-// plant makes small trees, with every kind of file that copies have to get right.
-func plant(t *testing.T, trees ...string) (dir string) {
+// createFixture creates a tree of varied file types and modes, plus a copy for each name in trees.
+func createFixture(t *testing.T, trees ...string) (dir string) {
 	t.Helper()
 	dir = t.TempDir()
 	sh(t, dir, `umask 022
@@ -59,8 +59,8 @@ func sh(t *testing.T, dir, script string) string {
 	return string(out)
 }
 
-// listing describes a tree: names, types, modes, times and contents.
-func listing(t *testing.T, dir string) string {
+// describeTree lists the names, types, modes, mtimes and contents in a tree.
+func describeTree(t *testing.T, dir string) string {
 	t.Helper()
 	var b strings.Builder
 	err := filepath.WalkDir(dir, func(name string, d fs.DirEntry, err error) error {
@@ -79,7 +79,7 @@ func listing(t *testing.T, dir string) string {
 			target, e := os.Readlink(name)
 			content, at, err = []byte(target), "", e
 		case d.Name() == "exists":
-			at = "" // put replaces a file in it, where cp writes into the file
+			at = "" // put renames, which updates the directory mtime; cp does not
 		}
 		fmt.Fprintf(&b, "%s %s %s %q\n", name[len(dir):], info.Mode(), at, content)
 		return err
@@ -90,39 +90,40 @@ func listing(t *testing.T, dir string) string {
 	return b.String()
 }
 
-// likeCoreutils runs each command line by coreutils and by benchfs, in trees that are equal, and compares whether they fail, what they
-// print and what becomes of the trees. Where the verbs have other names or defaults, theirs returns what coreutils are to do.
-func likeCoreutils(t *testing.T, cases []string, theirs func(string) string) {
+// compareWithCoreutils runs each command line with coreutils and benchfs on identical trees, and
+// compares success, output and the resulting trees. toCoreutils translates a command line where
+// names or defaults differ.
+func compareWithCoreutils(t *testing.T, cases []string, toCoreutils func(string) string) {
 	t.Helper()
-	trees := []string{"A B"} // for those that change nothing
-	places := make([]string, len(cases))
+	trees := []string{"A B"} // shared by read-only commands
+	suffixes := make([]string, len(cases))
 	script := "export LC_ALL=C\n"
 	for i, line := range cases {
 		if verb, _, _ := strings.Cut(line, " "); !slices.Contains([]string{"ls", "du", "df"}, verb) {
-			places[i] = strconv.Itoa(i)
-			trees = append(trees, "A"+places[i], "B"+places[i])
+			suffixes[i] = strconv.Itoa(i)
+			trees = append(trees, "A"+suffixes[i], "B"+suffixes[i])
 		}
-		script += fmt.Sprintf("(cd A%s && %s) >%d.out </dev/null; echo $? >%d.code\n", places[i], theirs(line), i, i)
+		script += fmt.Sprintf("(cd A%s && %s) >%d.out </dev/null; echo $? >%d.code\n", suffixes[i], toCoreutils(line), i, i)
 	}
-	dir := plant(t, trees...)
+	dir := createFixture(t, trees...)
 	t.Log(sh(t, dir, script))
 	for i, line := range cases {
-		a, b := dir+"/A"+places[i], dir+"/B"+places[i]
+		a, b := dir+"/A"+suffixes[i], dir+"/B"+suffixes[i]
 		t.Chdir(b)
 		out, errs, code := benchfs(strings.Fields(line)...)
-		if want := read(t, fmt.Sprintf("%s/%d.code", dir, i)); (code == 0) != (want == "0\n") {
-			t.Errorf("%s: exit %d %s, coreutils have %s", line, code, errs, want)
+		if want := readFile(t, fmt.Sprintf("%s/%d.code", dir, i)); (code == 0) != (want == "0\n") {
+			t.Errorf("%s: exit %d %s, coreutils exit %s", line, code, errs, want)
 		}
-		if want := read(t, fmt.Sprintf("%s/%d.out", dir, i)); out != want {
+		if want := readFile(t, fmt.Sprintf("%s/%d.out", dir, i)); out != want {
 			t.Errorf("%s: printed\n%s\ncoreutils\n%s", line, out, want)
 		}
-		if w, g := listing(t, a), listing(t, b); w != g {
-			t.Errorf("%s: %s", line, changes(w, g))
+		if w, g := describeTree(t, a), describeTree(t, b); w != g {
+			t.Errorf("%s: %s", line, diffLines(w, g))
 		}
 	}
 }
 
-func read(t *testing.T, name string) string {
+func readFile(t *testing.T, name string) string {
 	t.Helper()
 	b, err := os.ReadFile(name)
 	if err != nil {
@@ -131,8 +132,8 @@ func read(t *testing.T, name string) string {
 	return string(b)
 }
 
-// changes returns the lines that only one of two texts has.
-func changes(want, got string) string {
+// diffLines returns the lines that occur in only one of want and got.
+func diffLines(want, got string) string {
 	var b strings.Builder
 	for line := range strings.Lines(want) {
 		if !strings.Contains(got, line) {
@@ -147,7 +148,7 @@ func changes(want, got string) string {
 	return b.String()
 }
 
-// What cp does with the same arguments is the measure for put, get and cp.
+// cp(1) is the oracle for put, get and cp.
 func TestCopiesLikeCp(t *testing.T) {
 	cases := []string{
 		"single copy", "single other", "single other/", "single exists", "single exists/single", "filelink copy", "single exists/none/x",
@@ -161,12 +162,12 @@ func TestCopiesLikeCp(t *testing.T) {
 	for i := range cases {
 		cases[i] = "put " + cases[i]
 	}
-	likeCoreutils(t, cases, func(line string) string { return "cp --preserve=mode,timestamps" + strings.TrimPrefix(line, "put") })
+	compareWithCoreutils(t, cases, func(line string) string { return "cp --preserve=mode,timestamps" + strings.TrimPrefix(line, "put") })
 }
 
-func TestVerbsLikeCoreutils(t *testing.T) {
-	likeCoreutils(t, []string{
-		// What would empty a directory that the user did not mean is refused before anything is gone.
+func TestCommandsMatchCoreutils(t *testing.T) {
+	compareWithCoreutils(t, []string{
+		// Unsafe arguments must be rejected before anything is deleted.
 		"rm -r src/.", "rm -rf src/.", "rm -rf src/sub/..", "rm -r src/sub/../", "rm -r ./", "rm -rf .", "rm -rf none/..", "rm -rf single/x",
 		"rm src", "rm src/", "rm single/", "rm -rf src single", "rm -R src/sub", "rm -d src/empty src/sub", "rm none single", "rm -f none single",
 		"rm -f", "rm filelink dirlink", "rm -r dirlink", "rm -i single", "rm -i -f single", "rm -f -i single",
@@ -198,13 +199,13 @@ func TestCopyKeepsHoles(t *testing.T) {
 		t.Fatal(err)
 	}
 	if n := info.Sys().(*syscall.Stat_t).Blocks * 512; n > 1<<20 {
-		t.Errorf("of the copy %d bytes are allocated", n)
+		t.Errorf("copy has %d bytes allocated, want at most 1 MiB", n)
 	}
 }
 
 func TestArchiveKeepsOwners(t *testing.T) {
 	if os.Getuid() != 0 {
-		t.Skip("only root can give files away")
+		t.Skip("chown requires root")
 	}
 	dir := t.TempDir()
 	sh(t, dir, "mkdir a; echo x >a/f; ln -s f a/l; chown -h 12:34 a a/f a/l; chmod 4755 a/f")
@@ -212,11 +213,11 @@ func TestArchiveKeepsOwners(t *testing.T) {
 		t.Fatal(errs)
 	}
 	if got := sh(t, dir, "stat -c '%u:%g %A' b b/f b/l"); got != "12:34 drwxr-xr-x\n12:34 -rwsr-xr-x\n12:34 lrwxrwxrwx\n" {
-		t.Errorf("the copy has\n%s", got)
+		t.Errorf("unexpected owners or modes:\n%s", got)
 	}
 }
 
-// The shell's >(tar t) is a pipe with a name.
+// Process substitution, such as >(tar t), makes the destination a pipe.
 func TestCopyToPipe(t *testing.T) {
 	dir := t.TempDir()
 	sh(t, dir, "mkfifo pipe; head -c 9000000 /dev/urandom >a")
@@ -249,7 +250,7 @@ func TestInterruptedGetLeavesNothing(t *testing.T) {
 }
 
 func TestFind(t *testing.T) {
-	dir := plant(t)
+	dir := createFixture(t)
 	compare := func(args, want string) {
 		t.Helper()
 		words := strings.Fields(args)
@@ -268,7 +269,7 @@ func TestFind(t *testing.T) {
 	compare("find %/src -name ?", real("find $PWD/src -name '?' | sort"))
 }
 
-// Whatever a name is made of, what --json prints leads back to the file.
+// Names that are invalid UTF-8 must round-trip through --json.
 func TestJSONKeepsNames(t *testing.T) {
 	dir := t.TempDir()
 	odd := dir + "/caf\xe9\n"
@@ -291,8 +292,8 @@ func TestJSONKeepsNames(t *testing.T) {
 }
 
 func TestCompletion(t *testing.T) {
-	dir := plant(t)
-	for line, want := range map[string]string{ // what is typed, and what the shell gets
+	dir := createFixture(t)
+	for line, want := range map[string]string{ // command line to completion output
 		"ls %/s":                "%/single\n%/src/\n:4\n",
 		"ls %/sr":               "%/src/\n:6\n",
 		"rm %/single %/o":       "%/other/\n:6\n",
@@ -310,16 +311,16 @@ func TestCompletion(t *testing.T) {
 	}
 }
 
-func TestFilesStayWhatTheyAre(t *testing.T) {
-	dir := plant(t)
+func TestCopyEdgeCases(t *testing.T) {
+	dir := createFixture(t)
 	if _, errs, code := benchfs("sync", dir+"/src", ":"+dir+"/single"); code != 1 || !strings.Contains(errs, "Not a directory") {
 		t.Errorf("sync onto a file: exit %d, %s", code, errs)
 	}
-	benchfsIn("new", "put", "-n", "-", dir+"/single")
+	benchfsWithStdin("new", "put", "-n", "-", dir+"/single")
 	if got := sh(t, dir, "cat single"); got != "x\n" {
-		t.Errorf("the file has %q", got)
+		t.Errorf("put -n overwrote the file with %q", got)
 	}
-	const shorter = "/sys/devices/system/cpu/online" // than its size
+	const shorter = "/sys/devices/system/cpu/online" // contents are shorter than st_size
 	benchfs("put", shorter, dir+"/copy")
 	sh(t, dir, "! test -e "+shorter+" || cat "+shorter+" | cmp - copy")
 }

@@ -111,7 +111,7 @@ func TestVerbs(t *testing.T) {
 		{"chown 12:34 /a/hard", ""},
 		{"find /a -name hard -type f -newer 2000-01-01", "/a/hard\n"},
 		{"cp /a/hard /a/copy", ""},
-		{"cp /a /x", ": -r not given: leaving out directory '/a'"},
+		{"cp /a /x", ": -r not specified; omitting directory '/a'"},
 		{"rm -r /a /private", ""},
 		{"ls /", ""},
 		{"ls /x", ": cannot access '/x': No such file or directory"},

@@ -50,7 +50,7 @@ func TestSyncRefusesOverlap(t *testing.T) {
 	c.Run("mkdir", "-p", "/s/d")
 	c.Run("ln", "-s", "/s", "/link")
 	for _, pair := range [][2]string{{":/s", ":/"}, {":/", ":/backup"}, {":/link/d", ":/s"}, {":/s", ":/link/d/new/"}, {":/s", ":/link"}} {
-		if _, errs, code := c.Try("sync", "--delete", pair[0], pair[1]); code != 1 || !strings.Contains(errs, "one is in the other") {
+		if _, errs, code := c.Try("sync", "--delete", pair[0], pair[1]); code != 1 || !strings.Contains(errs, "one directory contains the other") {
 			t.Errorf("sync %v: exit %d, %s", pair, code, errs)
 		}
 	}
