@@ -56,7 +56,7 @@ func TestCorruptIndex(t *testing.T) {
 	must(t, s.Close())
 	names, err := disk.ReadDir("store")
 	must(t, err)
-	refused, same := 0, 0
+	rejected, recovered := 0, 0
 	for _, e := range names {
 		if strings.HasPrefix(e.Name(), "data") {
 			continue
@@ -69,19 +69,19 @@ func TestCorruptIndex(t *testing.T) {
 			flipBit(t, copied, filepath.Join("store", e.Name()), at)
 			s, err := Open(Config{Dir: "store", MaxBytes: 1 << 20, FS: copied})
 			if err != nil {
-				if refused++; !strings.Contains(err.Error(), e.Name()) {
+				if rejected++; !strings.Contains(err.Error(), e.Name()) {
 					t.Errorf("bit at %d of %s: %v does not name the file", at, e.Name(), err)
 				}
 				continue
 			}
-			if same++; digest(t, s, hash) != want {
+			if recovered++; digest(t, s, hash) != want {
 				t.Errorf("bit at %d of %s: store opened with different contents", at, e.Name())
 			}
 			must(t, s.Close())
 		}
 	}
-	if refused == 0 || same == 0 {
-		t.Errorf("%d opens failed and %d recovered, want some of each", refused, same)
+	if rejected == 0 || recovered == 0 {
+		t.Errorf("%d opens failed and %d recovered, want some of each", rejected, recovered)
 	}
 }
 

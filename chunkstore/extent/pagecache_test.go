@@ -30,7 +30,7 @@ func TestWriteRouter(t *testing.T) {
 		write := func(off int64, n int) {
 			go l.write(syncDriver{}, []transfer{{file, make([]byte, n), off, true}})
 		}
-		expect := func(what string, want ...string) {
+		expect := func(step string, want ...string) {
 			t.Helper()
 			synctest.Wait()
 			var got []string
@@ -38,7 +38,7 @@ func TestWriteRouter(t *testing.T) {
 				got = append(got, <-started)
 			}
 			if !slices.Equal(got, want) {
-				t.Errorf("%s: started %v, want %v", what, got, want)
+				t.Errorf("%s: started %v, want %v", step, got, want)
 			}
 		}
 		write(2*folioBytes-sectorBytes, sectorBytes)

@@ -10,26 +10,27 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// squashes reports whether a request is made as nobody's.
-func (f *FS) squashes(h *fuse.InHeader) bool {
+// isSquashed reports whether the request's credentials are mapped to anonymousID.
+func (f *FS) isSquashed(h *fuse.InHeader) bool {
 	return f.cfg.Squash == SquashAll || f.cfg.Squash == SquashRoot && h.Uid == 0
 }
 
-// cred returns who makes a request. The kernel tells user and group; supplementary groups are read from /proc, which only
-// matters to others than root.
+// cred returns the caller's credentials. FUSE supplies only the UID and GID, so supplementary
+// groups are read from /proc. That is skipped for root, which does not need them.
 func (f *FS) cred(h *fuse.InHeader) *posix.Cred {
-	if f.squashes(h) {
-		return &posix.Cred{UID: nobody, GID: nobody}
+	if f.isSquashed(h) {
+		return &posix.Cred{UID: anonymousID, GID: anonymousID}
 	}
 	c := &posix.Cred{UID: h.Uid, GID: h.Gid}
 	if c.UID != 0 {
-		c.Groups = groups(h.Pid)
+		c.Groups = readGroups(h.Pid)
 	}
 	return c
 }
 
-// groups returns the supplementary groups of a thread, or none when it is gone or in another namespace.
-func groups(pid uint32) []uint32 {
+// readGroups returns a thread's supplementary groups, or nil if it has exited or is in another PID
+// namespace.
+func readGroups(pid uint32) []uint32 {
 	status, err := os.ReadFile("/proc/" + strconv.FormatUint(uint64(pid), 10) + "/status")
 	if err != nil {
 		return nil

@@ -12,43 +12,45 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// Positions in a directory: 0 is its start, 1 lies behind ".", 2 behind "..", and so on.
-const dots = 2
+// dotEntries is the offset of the first real entry: "." is at offset 0 and ".." at 1.
+const dotEntries = 2
 
-// dir is an open directory. The kernel reads it by position; the cluster lists it by name. Each page read is remembered by
-// both, so that a program can go back.
-type dir struct {
+// dirStream is an open directory. The kernel reads it by offset, whereas the metadata service
+// paginates by name. Recording both for each page allows seeking backwards.
+type dirStream struct {
 	ino    posix.Ino
 	handle *volume.Handle // nil for the root
 
-	mu    sync.Mutex
-	pages []page // by position
-	now   *wire.ReadDirReply
-	lease volume.Lease // on now
-	first uint64       // position before now's first entry
+	mu      sync.Mutex
+	pages   []pageCursor // sorted by offset
+	current *wire.ReadDirReply
+	lease   volume.Lease // covers current
+	first   uint64       // offset of the first entry of current
 }
 
-type page struct {
+// pageCursor pairs a page's first offset with the name after which the page starts.
+type pageCursor struct {
 	first uint64
 	after string
 }
 
-// OpenDir implements fuse.RawFileSystem. The root is there for ever and the kernel has checked the caller's rights, so nobody is
-// asked: df opens it, and must not wait for a cluster that is gone.
+// OpenDir implements fuse.RawFileSystem. Unless credentials are squashed, opening the root needs no
+// RPC: it always exists, and the kernel has checked permissions. df opens it and must not hang on
+// an unreachable cluster.
 func (f *FS) OpenDir(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
-	ctx, done := f.about(cancel, &in.InHeader, patience)
+	ctx, done := f.callerContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
-	d := &dir{ino: posix.Ino(in.NodeId)}
+	d := &dirStream{ino: posix.Ino(in.NodeId)}
 	if in.NodeId != fuse.FUSE_ROOT_ID || f.cfg.Squash != SquashNone {
 		var err error
 		if d.handle, err = f.cfg.Volume.Open(ctx, f.cred(&in.InHeader), at(in.NodeId, ""), syscall.O_RDONLY, 0, 0); err != nil {
-			return f.status("opendir", in.NodeId, err)
+			return f.toStatus("opendir", in.NodeId, err)
 		}
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.next++
-	out.Fh = f.next
+	f.lastHandle++
+	out.Fh = f.lastHandle
 	f.dirs[out.Fh] = d
 	return fuse.OK
 }
@@ -60,34 +62,36 @@ func (f *FS) ReleaseDir(in *fuse.ReleaseIn) {
 	delete(f.dirs, in.Fh)
 	f.mu.Unlock()
 	if d.handle != nil {
-		_ = f.status("closedir", in.NodeId, d.handle.Close()) // nobody waits for the answer
+		_ = f.toStatus("closedir", in.NodeId, d.handle.Close()) // RELEASEDIR cannot return an error
 	}
 }
 
-// FsyncDir implements fuse.RawFileSystem. Changes of the namespace are durable before they are answered, but for files just made.
+// FsyncDir implements fuse.RawFileSystem. It waits for pending creates; all other namespace
+// mutations are durable when acknowledged.
 func (f *FS) FsyncDir(_ <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
-	return f.status("fsyncdir", in.NodeId, f.cfg.Volume.AwaitPromises(posix.Ino(in.NodeId)))
+	return f.toStatus("fsyncdir", in.NodeId, f.cfg.Volume.AwaitPromises(posix.Ino(in.NodeId)))
 }
 
 // ReadDir implements fuse.RawFileSystem.
 func (f *FS) ReadDir(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
-	return f.list(cancel, in, func(e fuse.DirEntry, _ *posix.Attr, _ volume.Lease) bool { return out.AddDirEntry(e) })
+	return f.readEntries(cancel, in, func(e fuse.DirEntry, _ *posix.Attr, _ volume.Lease) bool { return out.AddDirEntry(e) })
 }
 
 // ReadDirPlus implements fuse.RawFileSystem.
 func (f *FS) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
-	return f.list(cancel, in, func(e fuse.DirEntry, a *posix.Attr, l volume.Lease) bool {
+	return f.readEntries(cancel, in, func(e fuse.DirEntry, a *posix.Attr, l volume.Lease) bool {
 		entry := out.AddDirLookupEntry(e)
 		if entry != nil && a != nil {
-			f.setEntry(entry, in.NodeId, e.Name, a, l)
+			f.fillEntry(entry, in.NodeId, e.Name, a, l)
 		}
 		return entry != nil
 	})
 }
 
-// list adds entries from a position on, with the lease on them, until add has no more room.
-func (f *FS) list(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirEntry, *posix.Attr, volume.Lease) bool) fuse.Status {
-	ctx, done := f.about(cancel, &in.InHeader, patience)
+// readEntries passes the entries from in.Offset on, with their leases, to add until it reports a
+// full buffer.
+func (f *FS) readEntries(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirEntry, *posix.Attr, volume.Lease) bool) fuse.Status {
+	ctx, done := f.callerContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	f.mu.Lock()
 	d := f.dirs[in.Fh]
@@ -97,17 +101,17 @@ func (f *FS) list(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirEntr
 	if in.Offset == 0 && d.handle != nil && !f.noDirAtime {
 		f.cfg.Volume.HasRead(d.handle.Opened())
 	}
-	kept := d.now
+	previous := d.current
 	for pos := in.Offset; ; pos++ {
-		e, a, lease, err := d.entry(ctx, f.cfg.Volume, pos)
+		e, a, lease, err := d.entryAt(ctx, f.cfg.Volume, pos)
 		if err != nil {
-			return f.status("readdir", in.NodeId, err)
+			return f.toStatus("readdir", in.NodeId, err)
 		}
 		if e == nil {
 			return fuse.OK
 		}
-		if a != nil && d.now == kept && (a.Writing || lease.Overtaken() || max(lease.Attr(), f.cfg.AttrTimeout) == 0) {
-			a = nil // the kernel takes what it gets for newer than all that was before this request
+		if a != nil && d.current == previous && (a.Writing || lease.Overtaken() || max(lease.Attr(), f.cfg.AttrTimeout) == 0) {
+			a = nil // Omit attributes from an earlier fetch: the kernel assumes they are as fresh as this request.
 		}
 		if !add(fuse.DirEntry{Name: e.Name, Ino: uint64(e.Ino), Mode: uint32(e.Type), Off: pos + 1}, a, lease) {
 			return fuse.OK
@@ -115,16 +119,17 @@ func (f *FS) list(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirEntr
 	}
 }
 
-// entry returns the entry behind position pos with the lease on it, or nil at the end. The dots come without attributes.
-func (d *dir) entry(ctx context.Context, v *volume.Volume, pos uint64) (*posix.Dirent, *posix.Attr, volume.Lease, error) {
-	if pos == 0 || d.now == nil {
-		d.pages, d.now = []page{{first: dots}}, nil // from the start again: the directory as it is now
+// entryAt returns the entry at offset pos with its attributes and lease, or nil at the end. "." and
+// ".." have no attributes.
+func (d *dirStream) entryAt(ctx context.Context, v *volume.Volume, pos uint64) (*posix.Dirent, *posix.Attr, volume.Lease, error) {
+	if pos == 0 || d.current == nil {
+		d.pages, d.current = []pageCursor{{first: dotEntries}}, nil // a rewind must see the current contents
 	}
-	for d.now == nil || pos >= dots && (pos < d.first || pos >= d.first+uint64(len(d.now.Entries))) {
-		if d.now != nil && d.now.End && pos >= d.first {
+	for d.current == nil || pos >= dotEntries && (pos < d.first || pos >= d.first+uint64(len(d.current.Entries))) {
+		if d.current != nil && d.current.End && pos >= d.first {
 			return nil, nil, d.lease, nil
 		}
-		if err := d.turn(ctx, v, max(pos, dots)); err != nil {
+		if err := d.fetchPage(ctx, v, max(pos, dotEntries)); err != nil {
 			return nil, nil, d.lease, err
 		}
 	}
@@ -132,17 +137,17 @@ func (d *dir) entry(ctx context.Context, v *volume.Volume, pos uint64) (*posix.D
 	case 0:
 		return &posix.Dirent{Name: ".", Ino: d.ino, Type: syscall.S_IFDIR}, nil, d.lease, nil
 	case 1:
-		return &posix.Dirent{Name: "..", Ino: d.now.Parent, Type: syscall.S_IFDIR}, nil, d.lease, nil
+		return &posix.Dirent{Name: "..", Ino: d.current.Parent, Type: syscall.S_IFDIR}, nil, d.lease, nil
 	}
 	i := pos - d.first
 	lease := d.lease
-	lease.NameMs, lease.AttrMs = d.now.NameMs, d.now.AttrMs[i]
-	return &d.now.Entries[i], &d.now.Attrs[i], lease, nil
+	lease.NameMs, lease.AttrMs = d.current.NameMs, d.current.AttrMs[i]
+	return &d.current.Entries[i], &d.current.Attrs[i], lease, nil
 }
 
-// turn reads the last known page that begins at or before position pos. The right to do so was checked when the directory was
-// opened; attributes are for the kernel, which keeps them from those who may not search the directory.
-func (d *dir) turn(ctx context.Context, v *volume.Volume, pos uint64) error {
+// fetchPage fetches the last known page that starts at or before offset pos. Read permission was
+// checked at open. The kernel withholds the attributes from callers without search permission.
+func (d *dirStream) fetchPage(ctx context.Context, v *volume.Volume, pos uint64) error {
 	i := len(d.pages) - 1
 	for d.pages[i].first > pos {
 		i--
@@ -153,9 +158,9 @@ func (d *dir) turn(ctx context.Context, v *volume.Volume, pos uint64) error {
 	if err != nil {
 		return err
 	}
-	d.now, d.lease, d.first = r, lease, p.first
+	d.current, d.lease, d.first = r, lease, p.first
 	if n := len(r.Entries); n > 0 && i == len(d.pages)-1 {
-		d.pages = append(d.pages, page{first: p.first + uint64(n), after: r.Entries[n-1].Name})
+		d.pages = append(d.pages, pageCursor{first: p.first + uint64(n), after: r.Entries[n-1].Name})
 	}
 	return nil
 }

@@ -11,128 +11,132 @@ import (
 )
 
 const (
-	familiarDirs  = 256     // remembered
-	familiarNames = 1 << 20 // in one directory
-	familiarAll   = 1 << 22 // in all of them, some 20 bytes each
-	familiarMade  = 64      // files made while the leader is asked about their directory
-	claimAfter    = 16      // files made in the usual way since the last time
+	maxCachedDirs       = 256
+	maxNamesPerDir      = 1 << 20
+	maxCachedNames      = 1 << 22 // about 20 bytes each
+	maxRecentCreates    = 64      // creates that can be replayed onto an in-flight getattr response
+	delegationThreshold = 16      // synchronous creates between delegation requests
 )
 
-// familiar are the directories in which programs make files. Before each file the kernel asks for the directory's attributes, which have
-// changed with the last one, and whether the name is free. As long as there is a lease on the directory, this mount's own changes are the
-// only ones, and so it knows.
-type familiar struct {
-	mu    sync.Mutex
-	dirs  map[posix.Ino]*directory
-	names int    // in all of them
-	other uint64 // changes of directories that are not there
+// dirCache caches the attributes and names of directories in which this mount creates files.
+//
+// Before each create, the kernel sends a GETATTR for the directory, which the previous create
+// modified, and a LOOKUP for the new name. While the mount holds a lease on the directory, it sees
+// every modification and can serve both requests locally.
+type dirCache struct {
+	mu            sync.Mutex
+	dirs          map[posix.Ino]*cachedDir
+	names         int    // total across all directories
+	invalidations uint64 // invalidations not attributed to a cached directory
 }
 
-type directory struct {
-	busy  int           // files being made
-	until time.Time     // end of the lease
-	given time.Duration // its length
-	lease volume.Lease
+// cachedDir is one directory's state, guarded by dirCache.mu.
+type cachedDir struct {
+	creating int           // creates in flight
+	expiry   time.Time     // of the lease
+	ttl      time.Duration // duration of the lease when granted
+	lease    volume.Lease
 
-	attr    posix.Attr   // as told by the leader, and with what was made since
-	told    uint64       // version as told by the leader; 0 = attr is not known
-	changes uint64       // of which it is not known what they did to attr
-	made    []posix.Attr // the last of all that were made
-	count   int          // all that were made
+	attr          posix.Attr   // from the leader, updated by later local creates
+	baseVersion   uint64       // version received from the leader; 0 if attr is invalid
+	invalidations uint64       // mutations with an unknown effect on attr
+	recent        []posix.Attr // the most recently created inodes
+	creates       int          // total number of creates
 
-	names map[uint64]struct{} // hashes of all that there may be, if whole
-	whole bool
-	vast  bool   // too large to know all names
-	claim uint64 // under which names has all; 0 = none
-	asks  bool   // for a claim
-	run   int    // files made since it did
-	vain  int    // lookups of names that did not exist, since it was listed
+	names      map[uint64]struct{} // name hashes; if complete, a superset of the existing names
+	complete   bool
+	tooLarge   bool   // too many names to cache
+	delegation uint64 // delegation under which names is complete, or 0
+	requesting bool   // a delegation request is in flight
+	streak     int    // creates since the last delegation request
+	misses     int    // negative lookups since the last listing
 }
 
-// question is what was known of a directory when the leader was asked.
-type question struct {
-	changes uint64
-	count   int
+// fetchToken captures a directory's counters before a getattr RPC, to detect concurrent mutations.
+type fetchToken struct {
+	invalidations uint64
+	creates       int
 }
 
-// add returns what is known of a directory in which something is about to be made, or nil when there are too many.
-func (f *familiar) add(ino posix.Ino) *directory {
-	d := f.dirs[ino]
+// getOrAdd returns the entry for a directory, creating it if necessary. It returns nil if the cache
+// is full. c.mu must be held.
+func (c *dirCache) getOrAdd(ino posix.Ino) *cachedDir {
+	d := c.dirs[ino]
 	if d != nil {
 		return d
 	}
-	if len(f.dirs) >= familiarDirs {
+	if len(c.dirs) >= maxCachedDirs {
 		now := time.Now()
-		maps.DeleteFunc(f.dirs, func(_ posix.Ino, d *directory) bool {
-			if d.busy > 0 || now.Before(d.until) {
+		maps.DeleteFunc(c.dirs, func(_ posix.Ino, d *cachedDir) bool {
+			if d.creating > 0 || now.Before(d.expiry) {
 				return false
 			}
-			f.other += d.changes + 1 // it may come back while someone asks about it
-			f.names -= len(d.names)
+			c.invalidations += d.invalidations + 1 // a fetch may be in flight when it is added again
+			c.names -= len(d.names)
 			return true
 		})
-		if len(f.dirs) >= familiarDirs {
+		if len(c.dirs) >= maxCachedDirs {
 			return nil
 		}
 	}
-	if f.dirs == nil {
-		f.dirs = map[posix.Ino]*directory{}
+	if c.dirs == nil {
+		c.dirs = map[posix.Ino]*cachedDir{}
 	}
-	d = &directory{names: map[uint64]struct{}{}}
-	f.dirs[ino] = d
+	d = &cachedDir{names: map[uint64]struct{}{}}
+	c.dirs[ino] = d
 	return d
 }
 
-// making is called before a name is made in a directory, and the function it returns afterwards: with the inode that got the name, or nil
-// when it is not certain that there is one.
-func (f *familiar) making(ino posix.Ino, name string) func(*posix.Attr) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	d := f.add(ino)
+// beginCreate must be called before creating a name in a directory. Afterwards, call the returned
+// function with the new entry's inode, or with nil if it may not have been created.
+func (c *dirCache) beginCreate(ino posix.Ino, name string) func(*posix.Attr) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	d := c.getOrAdd(ino)
 	if d == nil {
-		f.other++
-		return func(*posix.Attr) { f.changed(ino) }
+		c.invalidations++
+		return func(*posix.Attr) { c.invalidateAttr(ino) }
 	}
-	d.busy++
-	f.know(d, name)
+	d.creating++
+	c.addName(d, name)
 	return func(n *posix.Attr) {
-		f.mu.Lock()
-		defer f.mu.Unlock()
-		d.busy--
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		d.creating--
 		if n == nil {
-			d.change()
+			d.invalidateAttr()
 			return
 		}
-		d.count++
-		d.run++
-		if d.made = append(d.made, *n); len(d.made) > familiarMade {
-			d.made = d.made[1:]
+		d.creates++
+		d.streak++
+		if d.recent = append(d.recent, *n); len(d.recent) > maxRecentCreates {
+			d.recent = d.recent[1:]
 		}
-		d.gain(n)
+		d.applyCreate(n)
 	}
 }
 
-func (f *familiar) know(d *directory, name string) {
-	f.names -= len(d.names)
-	if len(d.names) >= familiarNames || f.names+len(d.names) >= familiarAll {
-		d.names, d.whole, d.vast, d.claim = nil, false, true, 0
+func (c *dirCache) addName(d *cachedDir, name string) {
+	c.names -= len(d.names)
+	if len(d.names) >= maxNamesPerDir || c.names+len(d.names) >= maxCachedNames {
+		d.names, d.complete, d.tooLarge, d.delegation = nil, false, true, 0
 	}
-	if !d.vast {
-		d.names[maphash.String(familiarSeed, name)] = struct{}{}
+	if !d.tooLarge {
+		d.names[maphash.String(nameSeed, name)] = struct{}{}
 	}
-	f.names += len(d.names)
+	c.names += len(d.names)
 }
 
-var familiarSeed = maphash.MakeSeed()
+var nameSeed = maphash.MakeSeed()
 
-func (d *directory) change() {
-	d.changes++
-	d.told = 0
+func (d *cachedDir) invalidateAttr() {
+	d.invalidations++
+	d.baseVersion = 0
 }
 
-// gain adds what the making of n has changed in its directory, unless the leader has told it.
-func (d *directory) gain(n *posix.Attr) {
-	if d.told == 0 || n.Version <= d.told {
+// applyCreate updates the cached attributes for the creation of n, unless they already reflect it.
+func (d *cachedDir) applyCreate(n *posix.Attr) {
+	if d.baseVersion == 0 || n.Version <= d.baseVersion {
 		return
 	}
 	d.attr.Size++
@@ -144,168 +148,175 @@ func (d *directory) gain(n *posix.Attr) {
 	}
 }
 
-// changing is making for another change of an inode, which may be a directory.
-func (f *familiar) changing(ino posix.Ino) func(*posix.Attr) {
-	f.changed(ino)
-	return func(*posix.Attr) { f.changed(ino) }
+// beginUpdate is like beginCreate for other mutations of an inode, which may be a directory. It
+// invalidates the attributes both before and after.
+func (c *dirCache) beginUpdate(ino posix.Ino) func(*posix.Attr) {
+	c.invalidateAttr(ino)
+	return func(*posix.Attr) { c.invalidateAttr(ino) }
 }
 
-// moving is changing for inodes of which only the names are known, one of which may get a new name in a directory.
-func (f *familiar) moving(to posix.Ino, name string) func(*posix.Attr) {
-	f.moved(to, name)
-	return func(*posix.Attr) { f.moved(to, name) }
+// beginMove is like beginUpdate for rename and rmdir. The affected inodes are known only by name,
+// so all attributes are invalidated. name may appear in the directory to.
+func (c *dirCache) beginMove(to posix.Ino, name string) func(*posix.Attr) {
+	c.invalidateAllAttrs(to, name)
+	return func(*posix.Attr) { c.invalidateAllAttrs(to, name) }
 }
 
-func (f *familiar) changed(ino posix.Ino) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if d := f.dirs[ino]; d != nil {
-		d.change()
+func (c *dirCache) invalidateAttr(ino posix.Ino) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if d := c.dirs[ino]; d != nil {
+		d.invalidateAttr()
 		return
 	}
-	f.other++
+	c.invalidations++
 }
 
-func (f *familiar) moved(to posix.Ino, name string) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	f.other++
-	for ino, d := range f.dirs {
-		if d.change(); ino == to {
-			f.know(d, name)
+func (c *dirCache) invalidateAllAttrs(to posix.Ino, name string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.invalidations++
+	for ino, d := range c.dirs {
+		if d.invalidateAttr(); ino == to {
+			c.addName(d, name)
 		}
 	}
 }
 
-// recalled notes that another client has changed a directory, and a name in it.
-func (f *familiar) recalled(ino posix.Ino, name string) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if d := f.dirs[ino]; d != nil {
-		d.change()
-		f.know(d, name)
+// invalidateEntry invalidates a directory's attributes and records that name may now exist, after a
+// recall or an async create.
+func (c *dirCache) invalidateEntry(ino posix.Ino, name string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if d := c.dirs[ino]; d != nil {
+		d.invalidateAttr()
+		c.addName(d, name)
 	}
 }
 
-// left returns for how long what is known can be used, or 0 when it is time to ask again.
-func (d *directory) left() time.Duration {
-	if left := time.Until(d.until); left > d.given/4 {
-		return left
+// leaseRemaining returns the remaining lease time, or 0 in its last quarter, to trigger renewal.
+func (d *cachedDir) leaseRemaining() time.Duration {
+	if ttl := time.Until(d.expiry); ttl > d.ttl/4 {
+		return ttl
 	}
 	return 0
 }
 
-// attrOf returns a directory's attributes and for how long they are good, or 0.
-func (f *familiar) attrOf(ino posix.Ino) (posix.Attr, time.Duration) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	d := f.dirs[ino]
-	if d == nil || d.told == 0 {
+// getAttr returns a directory's cached attributes and their remaining validity, which is 0 on a
+// miss.
+func (c *dirCache) getAttr(ino posix.Ino) (posix.Attr, time.Duration) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	d := c.dirs[ino]
+	if d == nil || d.baseVersion == 0 {
 		return posix.Attr{}, 0
 	}
-	return d.attr, d.left()
+	return d.attr, d.leaseRemaining()
 }
 
-// lacks reports whether it is certain that a directory has no such name. claim is the number of this mount's claim on it, or 0.
-func (f *familiar) lacks(ino posix.Ino, name string, claim uint64) bool {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	d := f.dirs[ino]
-	if d == nil || len(name) > posix.NameMax || (claim == 0 || d.claim != claim) && (!d.whole || d.left() == 0) {
+// isAbsent reports whether name is known not to exist in a directory. delegation identifies this
+// mount's delegation for it, or is 0.
+func (c *dirCache) isAbsent(ino posix.Ino, name string, delegation uint64) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	d := c.dirs[ino]
+	if d == nil || len(name) > posix.NameMax || (delegation == 0 || d.delegation != delegation) && (!d.complete || d.leaseRemaining() == 0) {
 		return false
 	}
-	_, ok := d.names[maphash.String(familiarSeed, name)] // of two with the same hash, the cluster is asked about one
+	_, ok := d.names[maphash.String(nameSeed, name)] // a hash collision only costs an RPC
 	return !ok
 }
 
-// claims reports whether so many files were made in a directory that it should be claimed now. claimed must follow.
-func (f *familiar) claims(ino posix.Ino) bool {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	d := f.dirs[ino]
-	if d == nil || d.asks || d.vast || d.run < claimAfter {
+// beginDelegationRequest reports whether a directory has had enough creates to request a
+// delegation. If so, the caller must call endDelegationRequest.
+func (c *dirCache) beginDelegationRequest(ino posix.Ino) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	d := c.dirs[ino]
+	if d == nil || d.requesting || d.tooLarge || d.streak < delegationThreshold {
 		return false
 	}
-	d.asks, d.run = true, 0
+	d.requesting, d.streak = true, 0
 	return true
 }
 
-func (f *familiar) claimed(ino posix.Ino) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if d := f.dirs[ino]; d != nil {
-		d.asks = false
+func (c *dirCache) endDelegationRequest(ino posix.Ino) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if d := c.dirs[ino]; d != nil {
+		d.requesting = false
 	}
 }
 
-// inVain notes that a name was looked up that does not exist, and reports whether it is time to list the directory: after two of them, and
-// as long as that does not help, after twice as many each time.
-func (f *familiar) inVain(ino posix.Ino) bool {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	d := f.dirs[ino]
-	if d == nil || d.whole || d.vast {
+// recordMiss counts a negative lookup and reports whether to prefetch the directory's names. It
+// does so after two misses, then with exponential backoff.
+func (c *dirCache) recordMiss(ino posix.Ino) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	d := c.dirs[ino]
+	if d == nil || d.complete || d.tooLarge {
 		return false
 	}
-	d.vain++
-	return d.vain > 1 && d.vain&(d.vain-1) == 0
+	d.misses++
+	return d.misses > 1 && d.misses&(d.misses-1) == 0
 }
 
-// ask is called before the leader is asked for a directory's attributes.
-func (f *familiar) ask(ino posix.Ino) question {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if d := f.dirs[ino]; d != nil {
-		return question{f.other + d.changes, d.count}
+// beginFetch must be called before fetching a directory's attributes from the leader.
+func (c *dirCache) beginFetch(ino posix.Ino) fetchToken {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if d := c.dirs[ino]; d != nil {
+		return fetchToken{c.invalidations + d.invalidations, d.creates}
 	}
-	return question{changes: f.other}
+	return fetchToken{invalidations: c.invalidations}
 }
 
-// hear takes note of the answer, when the directory is a familiar one.
-func (f *familiar) hear(q question, a *posix.Attr, l *volume.Lease) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	d := f.dirs[a.Ino]
-	if d == nil || !d.renew(l, l.Attr()) || q.changes != f.other+d.changes || d.count-q.count > len(d.made) {
-		return // it is not certain what the answer has seen
+// finishFetch stores the fetched attributes if the directory is cached.
+func (c *dirCache) finishFetch(token fetchToken, a *posix.Attr, l *volume.Lease) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	d := c.dirs[a.Ino]
+	if d == nil || !d.renewLease(l, l.Attr()) || token.invalidations != c.invalidations+d.invalidations || d.creates-token.creates > len(d.recent) {
+		return // the response may predate a concurrent mutation
 	}
-	d.attr, d.told = *a, a.Version
-	for i := range d.made {
-		d.gain(&d.made[i])
+	d.attr, d.baseVersion = *a, a.Version
+	for i := range d.recent {
+		d.applyCreate(&d.recent[i])
 	}
 }
 
-// renew extends the lease. When the last one had ended, or was another leader's or session's, others may have changed the directory
-// without a recall.
-func (d *directory) renew(l *volume.Lease, left time.Duration) bool {
-	if left == 0 {
+// renewLease extends the lease. If the previous one expired or belonged to another term or session,
+// recalls may have been missed, and the cached state is invalidated.
+func (d *cachedDir) renewLease(l *volume.Lease, ttl time.Duration) bool {
+	if ttl == 0 {
 		return false
 	}
 	now := time.Now()
-	if now.After(d.until) || l.Session != d.lease.Session || l.Term != d.lease.Term {
-		d.told, d.whole = 0, false
+	if now.After(d.expiry) || l.Session != d.lease.Session || l.Term != d.lease.Term {
+		d.baseVersion, d.complete = 0, false
 	}
-	d.until, d.given, d.lease = now.Add(left), left, *l
+	d.expiry, d.ttl, d.lease = now.Add(ttl), ttl, *l
 	return true
 }
 
-// listed takes note of a whole directory, which this mount has had for itself if there was a claim.
-func (f *familiar) listed(ino posix.Ino, names []posix.Dirent, l *volume.Lease, claim uint64) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	d := f.dirs[ino]
+// storeListing stores a directory's full listing, which was read under lease l and, if non-zero, a
+// delegation.
+func (c *dirCache) storeListing(ino posix.Ino, names []posix.Dirent, l *volume.Lease, delegation uint64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	d := c.dirs[ino]
 	if d == nil {
 		return
 	}
-	leased := d.renew(l, l.Name())
-	if !leased && claim == 0 {
+	leased := d.renewLease(l, l.Name())
+	if !leased && delegation == 0 {
 		return
 	}
 	for i := range names {
-		f.know(d, names[i].Name)
+		c.addName(d, names[i].Name)
 	}
-	d.whole, d.vain = leased && !d.vast, 0
-	if !d.vast {
-		d.claim = claim
+	d.complete, d.misses = leased && !d.tooLarge, 0
+	if !d.tooLarge {
+		d.delegation = delegation
 	}
 }

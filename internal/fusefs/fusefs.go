@@ -1,5 +1,19 @@
-// Package fusefs shows a BenchFS volume to the kernel. It converts and has no rules of its own: a node of the kernel's is an
-// inode of the volume's, with the same number, and whoever asks is passed on.
+// Package fusefs exposes a BenchFS volume through FUSE. It is started by "benchfs mount" and
+// translates kernel requests into calls on a [volume.Volume], which implements the file system
+// semantics. FUSE node IDs are inode numbers, and the caller's credentials are passed through.
+//
+// A write(2) reaches the disk through these packages:
+//
+//	internal/fusefs       FS.Write looks up the open file's handle
+//	internal/volume       splits the data into chunks and sends each to its chain's head
+//	chunkstore/server     receives the RPC on that node
+//	internal/replication  Target.Mutate applies it on every replica
+//	chunkstore/extent     Store.WriteAt writes the sectors and the journal record
+//
+// Request handlers are in files.go and ranges.go (file I/O), namespace.go (names and attributes),
+// dirs.go and locks.go. leases.go and dentries.go keep the kernel's caches coherent, dircache.go
+// saves RPCs during creates, and interrupts.go handles signals. Mounting is in mount.go and
+// fusermount.go.
 package fusefs
 
 import (
@@ -20,107 +34,112 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// Config says how a volume is shown.
+// Config configures an [FS].
 type Config struct {
 	Volume *volume.Volume
 	Cache  Cache
-	// EntryTimeout and AttrTimeout are how long the kernel may answer from what it was told; another client's change may stay unseen
-	// that long.
+	// EntryTimeout and AttrTimeout are how long the kernel may cache dentries and attributes
+	// without a lease. Other clients' changes may be invisible for that long.
 	EntryTimeout, AttrTimeout time.Duration
 	Squash                    Squash
 	Log                       *zap.Logger
 }
 
-// Cache says whether file data goes through the kernel's page cache.
+// Cache selects whether file data goes through the kernel's page cache.
 type Cache string
 
-// The values of Cache.
+// Cache modes.
 const (
-	Auto   Cache = "auto"   // what is written or opened with O_DIRECT goes past the cache, what is read stays in it while it is unchanged
-	Direct Cache = "direct" // nothing is cached: every read sees every write
-	Kernel Cache = "kernel" // everything is cached from open to close
+	Auto   Cache = "auto"   // cache read-only opens until the file changes; others bypass the cache
+	Direct Cache = "direct" // no caching: every read sees every write
+	Kernel Cache = "kernel" // cache reads and writes, with close-to-open consistency
 )
 
-// Squash says whose requests are made as nobody's (user and group 65534).
+// Squash selects which users are mapped to the anonymous UID and GID 65534, as in NFS.
 type Squash string
 
-// The values of Squash.
+// Squash modes.
 const (
 	SquashNone Squash = ""
 	SquashRoot Squash = "root"
 	SquashAll  Squash = "all"
 )
 
-// nobody is the user and group of squashed requests.
-const nobody = 65534
+// anonymousID is the UID and GID of squashed requests.
+const anonymousID = 65534
 
 // FS serves the kernel's requests. It implements fuse.RawFileSystem.
 type FS struct {
-	fuse.RawFileSystem // answers ENOSYS to what is not here
-	cfg                Config
-	server             *fuse.Server
-	noDirAtime         bool               // listing a directory leaves its atime as it is
-	synced             bool               // new names are with the cluster before a program has them
-	known, data        *zones.CacheCounts // of names and attributes, and of the kernel's cache of file data when files are opened
-	root               latest[posix.Attr]
-	space              latest[*wire.StatFSReply]
+	fuse.RawFileSystem   // returns ENOSYS for unimplemented operations
+	cfg                  Config
+	server               *fuse.Server
+	noDirAtime           bool               // mounted with nodiratime
+	syncCreates          bool               // mounted with sync or dirsync, which disables async creates
+	metaStats, dataStats *zones.CacheCounts // cache statistics; data is counted at open
+	rootAttr             lastKnown[posix.Attr]
+	statFS               lastKnown[*wire.StatFSReply]
 
-	familiar familiar
-	names    names
-	lockers  lockers
-	signals  signals
+	dirCache   dirCache
+	dentries   dentryTracker
+	lockOwners lockOwners
+	interrupts interruptWatcher
 
-	mu    sync.Mutex
-	next  uint64
-	files map[uint64]*volume.Handle // open files by the number the kernel has for them
-	dirs  map[uint64]*dir
-	nodes map[posix.Ino]node
+	mu         sync.Mutex
+	lastHandle uint64
+	files      map[uint64]*volume.Handle // open files by FUSE file handle
+	dirs       map[uint64]*dirStream
+	inodes     map[posix.Ino]kernelInode
 }
 
-// node is an inode that the kernel knows.
-type node struct {
-	lookups uint64 // answers that named it, less those that the kernel has forgotten
-	version uint64 // of the data that may be in the kernel's cache
-	told    uint64 // version of the attributes that the kernel was told
-	top     string // the directory of the root below which it lies, "" for the root itself
+// kernelInode tracks an inode that the kernel references.
+type kernelInode struct {
+	lookups     uint64 // FUSE lookup count; decremented by Forget
+	dataVersion uint64 // version of the data that may be in the page cache
+	attrVersion uint64 // version of the attributes last sent to the kernel
+	topDir      string // top-level directory for usage accounting; "" for the root
 }
 
-// New returns a file system to mount.
+// New returns a file system ready for [FS.Mount].
 func New(cfg Config) *FS {
 	f := &FS{
 		RawFileSystem: fuse.NewDefaultRawFileSystem(), cfg: cfg,
-		files: map[uint64]*volume.Handle{}, dirs: map[uint64]*dir{}, names: newNames(), nodes: map[posix.Ino]node{},
+		files: map[uint64]*volume.Handle{}, dirs: map[uint64]*dirStream{}, dentries: newDentryTracker(), inodes: map[posix.Ino]kernelInode{},
 	}
-	f.known = cfg.Volume.AddCache("mount names", f.names.size)
-	f.data = cfg.Volume.AddCache("mount data", func() (most, used int64) { return 0, 0 }) // the kernel does not tell
+	f.metaStats = cfg.Volume.AddCache("mount names", f.dentries.size)
+	f.dataStats = cfg.Volume.AddCache("mount data", func() (limit, used int64) { return 0, 0 }) // size unknown
 	return f
 }
 
-// String names the file system in the library's messages.
+// String returns the name that go-fuse uses in its messages.
 func (f *FS) String() string { return "benchfs" }
 
-// during returns a context for a request. It ends some time after the kernel closed cancel because of a signal.
-func (f *FS) during(cancel <-chan struct{}) (context.Context, context.CancelFunc) {
-	return f.signals.watch(context.Background(), cancel, patience)
+// requestContext returns a context that is cancelled interruptGrace after the kernel interrupts the
+// request by closing cancel.
+func (f *FS) requestContext(cancel <-chan struct{}) (context.Context, context.CancelFunc) {
+	return f.interrupts.watch(context.Background(), cancel, interruptGrace)
 }
 
-// about is during for a request about an inode, which is charged to whoever makes it.
-func (f *FS) about(cancel <-chan struct{}, h *fuse.InHeader, patience time.Duration) (context.Context, context.CancelFunc) {
-	return f.signals.watch(f.charge(context.Background(), h), cancel, patience)
+// callerContext is like requestContext with the given grace period, and also accounts the request
+// to its caller.
+func (f *FS) callerContext(cancel <-chan struct{}, h *fuse.InHeader, grace time.Duration) (context.Context, context.CancelFunc) {
+	return f.interrupts.watch(f.withAccounting(context.Background(), h), cancel, grace)
 }
 
-func (f *FS) charge(ctx context.Context, h *fuse.InHeader) context.Context {
+// withAccounting attributes usage under ctx to the caller's UID and the inode's top-level
+// directory.
+func (f *FS) withAccounting(ctx context.Context, h *fuse.InHeader) context.Context {
 	f.mu.Lock()
-	top := f.nodes[posix.Ino(h.NodeId)].top
+	top := f.inodes[posix.Ino(h.NodeId)].topDir
 	f.mu.Unlock()
-	if f.squashes(h) {
-		return volume.Charge(ctx, nobody, top)
+	if f.isSquashed(h) {
+		return volume.Charge(ctx, anonymousID, top)
 	}
 	return volume.Charge(ctx, h.Uid, top)
 }
 
-// status turns an error into the kernel's answer, and notes the ones that an operator may have to know.
-func (f *FS) status(op string, ino uint64, err error) fuse.Status {
+// toStatus converts an error to a FUSE status. It logs EIO and ESTALE, which may need an operator's
+// attention.
+func (f *FS) toStatus(op string, ino uint64, err error) fuse.Status {
 	var errno syscall.Errno
 	switch {
 	case err == nil:
@@ -131,25 +150,25 @@ func (f *FS) status(op string, ino uint64, err error) fuse.Status {
 		errno = syscall.EIO
 	}
 	if errno == syscall.EIO || errno == syscall.ESTALE {
-		f.cfg.Log.Warn("request not served", zap.String("method", op), zap.Uint64("ino", ino), zap.Error(err))
+		f.cfg.Log.Warn("file system request failed; returning the error to the kernel", zap.String("method", op), zap.Uint64("ino", ino), zap.Error(err))
 	}
 	return fuse.Status(errno)
 }
 
-func (f *FS) setAttr(out *fuse.Attr, a *posix.Attr) {
+func (f *FS) fillAttr(out *fuse.Attr, a *posix.Attr) {
 	out.Ino, out.Size, out.Blocks = uint64(a.Ino), uint64(a.Size), uint64(a.Blocks)
-	out.Atime, out.Atimensec = split(a.Atime)
-	out.Mtime, out.Mtimensec = split(a.Mtime)
-	out.Ctime, out.Ctimensec = split(a.Ctime)
+	out.Atime, out.Atimensec = splitTime(a.Atime)
+	out.Mtime, out.Mtimensec = splitTime(a.Mtime)
+	out.Ctime, out.Ctimensec = splitTime(a.Ctime)
 	out.Mode, out.Nlink, out.Rdev = uint32(a.Mode), a.Nlink, a.Rdev
 	out.Uid, out.Gid = a.UID, a.GID
 	out.Blksize = blockSize
 }
 
-// blockSize is what programs are advised to read and write at a time.
+// blockSize is the preferred I/O size reported in st_blksize.
 const blockSize = 1 << 20
 
-func split(t posix.Time) (sec uint64, nsec uint32) {
+func splitTime(t posix.Time) (sec uint64, nsec uint32) {
 	s, n := int64(t)/1e9, int64(t)%1e9
 	if n < 0 {
 		s, n = s-1, n+1e9
@@ -157,44 +176,45 @@ func split(t posix.Time) (sec uint64, nsec uint32) {
 	return uint64(s), uint32(n)
 }
 
-// setEntry tells the kernel of an inode that has a name. The kernel may answer by itself as long as the leases last, and by the user's
-// wish for longer.
-func (f *FS) setEntry(out *fuse.EntryOut, dir uint64, name string, a *posix.Attr, l volume.Lease) {
+// fillEntry fills in a dentry response and increments the inode's lookup count. The kernel may
+// cache it for the lease or the configured timeout, whichever is longer.
+func (f *FS) fillEntry(out *fuse.EntryOut, dir uint64, name string, a *posix.Attr, l volume.Lease) {
 	f.mu.Lock()
-	n := f.nodes[a.Ino]
-	n.lookups++ // before the lease is looked at: see invalidate
-	n.told = a.Version
-	n.top = f.nodes[posix.Ino(dir)].top
+	n := f.inodes[a.Ino]
+	n.lookups++ // must precede the lease check; see invalidate
+	n.attrVersion = a.Version
+	n.topDir = f.inodes[posix.Ino(dir)].topDir
 	if dir == fuse.FUSE_ROOT_ID && a.Mode.IsDir() {
-		n.top = name
+		n.topDir = name
 	}
-	f.nodes[a.Ino] = n
+	f.inodes[a.Ino] = n
 	f.mu.Unlock()
 	out.NodeId = uint64(a.Ino)
-	out.SetEntryTimeout(f.names.keep(posix.Ino(dir), name, &l, f.cfg.EntryTimeout))
+	out.SetEntryTimeout(f.dentries.track(posix.Ino(dir), name, &l, f.cfg.EntryTimeout))
 	out.SetAttrTimeout(max(l.Attr(), f.cfg.attrTimeout(a)))
-	f.setAttr(&out.Attr, a)
+	f.fillAttr(&out.Attr, a)
 }
 
-// walkTime lets the kernel check a directory's permissions while it walks through it with the attributes that came with its name, and
-// not ask for them a second time. The kernel rounds it up to its clock's tick, some milliseconds.
-const walkTime = time.Millisecond
+// pathWalkTimeout keeps a directory's attributes valid from its lookup to the permission check in
+// the same path walk, saving a GETATTR. The kernel rounds it up to a jiffy.
+const pathWalkTimeout = time.Millisecond
 
-// attrTimeout returns how long the kernel may keep attributes. Those of a file that is being written are asked for each time.
+// attrTimeout returns how long the kernel may cache attributes without a lease. Those of files open
+// for writing are not cached.
 func (c *Config) attrTimeout(a *posix.Attr) time.Duration {
 	switch {
 	case a.Writing:
 		return 0
 	case a.Mode.IsDir():
-		return max(c.AttrTimeout, walkTime)
+		return max(c.AttrTimeout, pathWalkTimeout)
 	}
 	return c.AttrTimeout
 }
 
 func at(node uint64, name string) command.At { return command.At{Dir: posix.Ino(node), Path: name} }
 
-// clean returns nil for the end of a file, which read(2) tells by returning fewer bytes.
-func clean(err error) error {
+// ignoreEOF maps io.EOF to nil; read(2) signals the end of a file with a short count.
+func ignoreEOF(err error) error {
 	if errors.Is(err, io.EOF) {
 		return nil
 	}

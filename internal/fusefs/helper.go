@@ -11,11 +11,11 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// helper is libfuse's program that mounts and unmounts for everyone but root.
-const helper = "fusermount3"
+// fusermount is libfuse's setuid program for unprivileged mounts and unmounts.
+const fusermount = "fusermount3"
 
-// helperFlags are the flags that the helper lets a user choose, as it calls them.
-var helperFlags = []struct {
+// fusermountFlags maps the mount flags permitted to unprivileged users to their option names.
+var fusermountFlags = []struct {
 	flag uintptr
 	name string
 }{
@@ -27,8 +27,8 @@ var helperFlags = []struct {
 	{unix.MS_DIRSYNC, "dirsync"},
 }
 
-// askHelper runs the helper. Its error is what the helper prints.
-func askHelper(cmd *exec.Cmd) error {
+// runFusermount runs cmd. If it fails, the error is its output.
+func runFusermount(cmd *exec.Cmd) error {
 	out, err := cmd.CombinedOutput()
 	if text := bytes.TrimSpace(out); err != nil && len(text) > 0 {
 		return errors.New(string(text))
@@ -36,17 +36,18 @@ func askHelper(cmd *exec.Cmd) error {
 	return err
 }
 
-// mountByHelper has the helper mount on dir. It sends the descriptor to serve it by through a socket.
-func mountByHelper(dir string, o Options) (int, error) {
+// mountUnprivileged mounts on dir with fusermount and returns the /dev/fuse descriptor, which it
+// receives over a socket.
+func mountUnprivileged(dir string, o Options) (int, error) {
 	if o.PlainType {
 		return -1, errors.New("only root can mount with the plain type fuse")
 	}
 	source := strings.NewReplacer(`\`, `\\`, ",", `\,`).Replace(o.Source)
-	options := []string{"fsname=" + source, "subtype=" + subtype, "default_permissions", fmt.Sprint("max_read=", requestBytes)}
+	options := []string{"fsname=" + source, "subtype=" + subtype, "default_permissions", fmt.Sprint("max_read=", maxRequestBytes)}
 	if o.AllowOther {
 		options = append(options, "allow_other")
 	}
-	for _, f := range helperFlags {
+	for _, f := range fusermountFlags {
 		if o.Flags&f.flag != 0 {
 			options = append(options, f.name)
 		}
@@ -56,19 +57,19 @@ func mountByHelper(dir string, o Options) (int, error) {
 		return -1, os.NewSyscallError("socketpair", err)
 	}
 	defer unix.Close(ends[0])
-	theirs := os.NewFile(uintptr(ends[1]), helper)
-	defer theirs.Close()
-	cmd := exec.Command(helper, "-o", strings.Join(options, ","), "--", dir)
+	childEnd := os.NewFile(uintptr(ends[1]), fusermount)
+	defer childEnd.Close()
+	cmd := exec.Command(fusermount, "-o", strings.Join(options, ","), "--", dir)
 	cmd.Env = append(os.Environ(), "_FUSE_COMMFD=3")
-	cmd.ExtraFiles = []*os.File{theirs}
-	if err := askHelper(cmd); err != nil {
+	cmd.ExtraFiles = []*os.File{childEnd}
+	if err := runFusermount(cmd); err != nil {
 		return -1, err
 	}
-	return receive(ends[0])
+	return receiveFD(ends[0])
 }
 
-// receive returns the descriptor that was sent through a socket.
-func receive(socket int) (int, error) {
+// receiveFD receives a file descriptor from a Unix socket.
+func receiveFD(socket int) (int, error) {
 	control := make([]byte, unix.CmsgSpace(4))
 	_, n, _, _, err := unix.Recvmsg(socket, make([]byte, 1), control, unix.MSG_CMSG_CLOEXEC)
 	if err != nil {
@@ -76,7 +77,7 @@ func receive(socket int) (int, error) {
 	}
 	messages, err := unix.ParseSocketControlMessage(control[:n])
 	if err != nil || len(messages) != 1 {
-		return -1, fmt.Errorf("%s has sent no descriptor", helper)
+		return -1, fmt.Errorf("%s sent no file descriptor", fusermount)
 	}
 	fds, err := unix.ParseUnixRights(&messages[0])
 	if err != nil {

@@ -10,101 +10,105 @@ import (
 )
 
 const (
-	keptNames   = 1 << 19 // noted within keptTurn
-	keptTurn    = 10 * time.Second
-	contestTime = time.Minute
-	keptSlack   = time.Second // for answers that reach the kernel late
+	maxDentries       = 1 << 19 // per generation
+	generationTime    = 10 * time.Second
+	contentionBackoff = time.Minute
+	expirySlack       = time.Second // allows for responses that reach the kernel late
 )
 
-// names are those that the kernel may answer for by itself, existing or not. It can be told to forget one only when no change in that
-// directory is under way; other names need not wait for that.
-type names struct {
-	mu           sync.Mutex
-	seed         maphash.Seed
-	fresh, stale map[uint64]time.Time // until when, by hash; what stays in stale for one turn has ended
-	turned       time.Time
-	contested    map[posix.Ino]time.Time // directories in which nothing is kept until then
+// dentryTracker records which positive and negative dentries the kernel may have cached.
+// Invalidating a dentry blocks while the directory is being modified, so recalls of uncached names
+// use this to skip it.
+type dentryTracker struct {
+	mu                sync.Mutex
+	seed              maphash.Seed
+	current, previous map[uint64]time.Time // two generations of expiry times, by name hash
+	rotated           time.Time
+	contended         map[posix.Ino]time.Time // directories with dentry caching suspended, and until when
 }
 
-func newNames() names { return names{seed: maphash.MakeSeed()} }
+func newDentryTracker() dentryTracker { return dentryTracker{seed: maphash.MakeSeed()} }
 
-func (n *names) key(dir posix.Ino, name string) uint64 {
-	return maphash.Comparable(n.seed, struct {
+func (d *dentryTracker) key(dir posix.Ino, name string) uint64 {
+	return maphash.Comparable(d.seed, struct {
 		posix.Ino
 		string
 	}{dir, name})
 }
 
-// keep returns for how long the kernel may keep a name: as long as its lease lasts, or the user wishes.
-func (n *names) keep(dir posix.Ino, name string, l *volume.Lease, wish time.Duration) time.Duration {
-	left := min(max(l.Name(), wish), keptTurn)
-	if left == 0 {
+// track records a dentry and returns its cache timeout: the remaining lease or minTimeout,
+// whichever is longer.
+func (d *dentryTracker) track(dir posix.Ino, name string, l *volume.Lease, minTimeout time.Duration) time.Duration {
+	ttl := min(max(l.Name(), minTimeout), generationTime)
+	if ttl == 0 {
 		return 0
 	}
-	n.mu.Lock()
+	d.mu.Lock()
 	now := time.Now()
-	if now.Sub(n.turned) > keptTurn {
-		n.fresh, n.stale, n.turned = map[uint64]time.Time{}, n.fresh, now
+	if now.Sub(d.rotated) > generationTime {
+		d.current, d.previous, d.rotated = map[uint64]time.Time{}, d.current, now
 	}
-	keeps := len(n.fresh) < keptNames && now.After(n.contested[dir])
-	if keeps {
-		n.fresh[n.key(dir, name)] = now.Add(left + keptSlack)
+	tracked := len(d.current) < maxDentries && now.After(d.contended[dir])
+	if tracked {
+		d.current[d.key(dir, name)] = now.Add(ttl + expirySlack)
 	}
-	n.mu.Unlock()
-	if !keeps {
-		return wish
+	d.mu.Unlock()
+	if !tracked {
+		return minTimeout
 	}
-	return max(min(l.Name(), keptTurn), wish) // a recall that did not find the name above has ended the lease
+	// Check the lease again: a recall that ran before the name was recorded has revoked it.
+	return max(min(l.Name(), generationTime), minTimeout)
 }
 
-// size returns how many names may be noted, and how many are.
-func (n *names) size() (most, used int64) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	return 2 * keptNames, int64(len(n.fresh) + len(n.stale))
+// size returns the tracker's capacity and its number of entries.
+func (d *dentryTracker) size() (limit, used int64) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return 2 * maxDentries, int64(len(d.current) + len(d.previous))
 }
 
-// until returns when the kernel will have forgotten a name by itself.
-func (n *names) until(dir posix.Ino, name string) time.Time {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	return n.untilOf(n.key(dir, name))
+// expiry returns the time by which the kernel's cached dentry will have expired.
+func (d *dentryTracker) expiry(dir posix.Ino, name string) time.Time {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.expiryLocked(d.key(dir, name))
 }
 
-func (n *names) untilOf(key uint64) time.Time {
-	if t, ok := n.fresh[key]; ok {
+func (d *dentryTracker) expiryLocked(key uint64) time.Time {
+	if t, ok := d.current[key]; ok {
 		return t
 	}
-	return n.stale[key]
+	return d.previous[key]
 }
 
-// move is called before a name is changed: the kernel keeps the new one for as long as it would have kept the old one, and when two names
-// are exchanged the other way round, too.
-func (n *names) move(fromDir posix.Ino, from string, toDir posix.Ino, to string) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	a, b := n.key(fromDir, from), n.key(toDir, to)
-	until := n.untilOf(a)
-	if other := n.untilOf(b); other.After(until) {
+// rename must be called before a rename. The kernel carries the old name's timeout over to the new
+// name and, for RENAME_EXCHANGE, vice versa.
+func (d *dentryTracker) rename(fromDir posix.Ino, from string, toDir posix.Ino, to string) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	a, b := d.key(fromDir, from), d.key(toDir, to)
+	until := d.expiryLocked(a)
+	if other := d.expiryLocked(b); other.After(until) {
 		until = other
 	}
 	if time.Now().Before(until) {
-		n.fresh[a], n.fresh[b] = until, until
+		d.current[a], d.current[b] = until, until
 	}
 }
 
-// contest notes that this mount and others change the same names in a directory, and would wait for each other if they kept them.
-func (n *names) contest(dir posix.Ino) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
+// markContended suspends dentry caching in a directory where several mounts modify the same names.
+// Their invalidations would otherwise block each other.
+func (d *dentryTracker) markContended(dir posix.Ino) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
 	now := time.Now()
-	for d, until := range n.contested {
+	for ino, until := range d.contended {
 		if now.After(until) {
-			delete(n.contested, d)
+			delete(d.contended, ino)
 		}
 	}
-	if n.contested == nil {
-		n.contested = map[posix.Ino]time.Time{}
+	if d.contended == nil {
+		d.contended = map[posix.Ino]time.Time{}
 	}
-	n.contested[dir] = now.Add(contestTime)
+	d.contended[dir] = now.Add(contentionBackoff)
 }

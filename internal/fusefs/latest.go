@@ -10,50 +10,51 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// glanceTime is how long df, and whatever else looks at all mounts of a machine, may wait for a cluster that is gone. They ask
-// several times, so those who come next wait only for glanceAgain.
+// probeTimeout bounds how long df and other tools that scan all mounts wait for an unreachable
+// cluster. They send several requests, so those that follow a timeout wait only for
+// probeRetryTimeout.
 const (
-	glanceTime  = 5 * time.Second
-	glanceAgain = 100 * time.Millisecond
+	probeTimeout      = 5 * time.Second
+	probeRetryTimeout = 100 * time.Millisecond
 )
 
-// latest is what df asks for: it is answered soon, by what was the case before if the cluster says nothing, however patient
-// the mount is otherwise.
-type latest[T any] struct {
-	known atomic.Pointer[T]
-	gone  atomic.Pointer[time.Time] // when the cluster last did not answer
+// lastKnown holds a value that df needs. If the cluster is unreachable, the previous value is
+// returned promptly, regardless of the mount's retry settings.
+type lastKnown[T any] struct {
+	value    atomic.Pointer[T]
+	failedAt atomic.Pointer[time.Time] // time of the last full timeout
 }
 
-func (l *latest[T]) ask(ctx context.Context, get func(context.Context) (T, error)) (T, error) {
-	limit := glanceTime
-	if gone := l.gone.Load(); gone != nil && time.Since(*gone) < glanceTime {
-		limit = glanceAgain
+func (l *lastKnown[T]) fetch(ctx context.Context, get func(context.Context) (T, error)) (T, error) {
+	limit := probeTimeout
+	if failedAt := l.failedAt.Load(); failedAt != nil && time.Since(*failedAt) < probeTimeout {
+		limit = probeRetryTimeout
 	}
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	v, err := get(ctx)
 	if err == nil {
-		l.known.Store(&v)
+		l.value.Store(&v)
 		return v, nil
 	}
 	if !errors.Is(err, client.ErrUnavailable) && !errors.Is(err, context.DeadlineExceeded) {
 		return v, err
 	}
-	if limit == glanceTime {
+	if limit == probeTimeout {
 		now := time.Now()
-		l.gone.Store(&now)
+		l.failedAt.Store(&now)
 	}
-	if known := l.known.Load(); known != nil {
+	if known := l.value.Load(); known != nil {
 		return *known, nil
 	}
 	return v, err
 }
 
-// look fills in what df would ask for, so that there is an answer from the start.
-func (f *FS) look(ctx context.Context) error {
-	_, err := f.space.ask(ctx, f.cfg.Volume.StatFS)
+// primeLastKnown fetches the values that df needs, so that a fallback exists from the start.
+func (f *FS) primeLastKnown(ctx context.Context) error {
+	_, err := f.statFS.fetch(ctx, f.cfg.Volume.StatFS)
 	if err == nil {
-		_, err = f.root.ask(ctx, func(ctx context.Context) (posix.Attr, error) { return f.cfg.Volume.Getattr(ctx, posix.RootIno) })
+		_, err = f.rootAttr.fetch(ctx, func(ctx context.Context) (posix.Attr, error) { return f.cfg.Volume.Getattr(ctx, posix.RootIno) })
 	}
 	return err
 }

@@ -8,7 +8,8 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// Init implements fuse.RawFileSystem. From now on the kernel may keep what it is told.
+// Init implements fuse.RawFileSystem. It enables leases, which let the kernel cache dentries and
+// attributes.
 func (f *FS) Init(s *fuse.Server) {
 	f.server = s
 	f.cfg.Volume.KeepAnswers(f.invalidate)
@@ -18,52 +19,56 @@ func (f *FS) Init(s *fuse.Server) {
 func (f *FS) Forget(ino, lookups uint64) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	n := f.nodes[posix.Ino(ino)]
+	n := f.inodes[posix.Ino(ino)]
 	if n.lookups <= lookups {
-		delete(f.nodes, posix.Ino(ino))
+		delete(f.inodes, posix.Ino(ino))
 		return
 	}
 	n.lookups -= lookups
-	f.nodes[posix.Ino(ino)] = n
+	f.inodes[posix.Ino(ino)] = n
 }
 
-func (f *FS) knows(ino posix.Ino) bool {
+func (f *FS) isReferenced(ino posix.Ino) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.nodes[ino].lookups > 0
+	return f.inodes[ino].lookups > 0
 }
 
 // OnUnmount implements fuse.RawFileSystem.
 func (f *FS) OnUnmount() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	clear(f.nodes) // the kernel does not say that it forgets them
+	clear(f.inodes) // the kernel sends no FORGET on unmount
 }
 
-// invalidate returns when the kernel answers no more from what it was told of an inode's attributes, and of a name in a directory.
+// invalidate handles a lease recall. It returns once the kernel no longer caches the attributes of
+// ino nor, if name is set, that dentry in the directory ino.
 //
-// The kernel drops an answer that it asked for before the attributes became invalid, unless it does not know the inode before the
-// answer is there: then it has to be told again. For the name it waits until nobody uses the directory. That may be until a change of this
-// mount's is answered, which may wait for this one; then the name's time runs out.
+// The kernel discards attribute responses that were requested before an invalidation, but only for
+// inodes it already has. If the first response for the inode is still in flight, the notification
+// is retried.
+//
+// Invalidating a dentry needs the directory's lock. A local mutation may hold that lock while
+// itself waiting for this recall; in that case invalidate waits for the dentry to expire.
 func (f *FS) invalidate(ino posix.Ino, name string) {
-	f.familiar.recalled(ino, name)
-	for f.server.InodeNotify(uint64(ino), -1, 0) == fuse.ENOENT && f.knows(ino) {
+	f.dirCache.invalidateEntry(ino, name)
+	for f.server.InodeNotify(uint64(ino), -1, 0) == fuse.ENOENT && f.isReferenced(ino) {
 		time.Sleep(time.Millisecond)
 	}
-	if left := time.Until(f.names.until(ino, name)); name != "" && left > 0 {
-		f.forgetName(ino, name, left)
+	if ttl := time.Until(f.dentries.expiry(ino, name)); name != "" && ttl > 0 {
+		f.invalidateDentry(ino, name, ttl)
 	}
 }
 
-func (f *FS) forgetName(dir posix.Ino, name string, left time.Duration) {
+func (f *FS) invalidateDentry(dir posix.Ino, name string, ttl time.Duration) {
 	done := make(chan struct{})
-	go func() { // it ends at the latest when the mount does
+	go func() { // ends on unmount at the latest
 		defer close(done)
 		f.server.EntryNotify(uint64(dir), name)
 	}()
 	select {
 	case <-done:
-	case <-time.After(left):
-		f.names.contest(dir)
+	case <-time.After(ttl):
+		f.dentries.markContended(dir)
 	}
 }

@@ -12,43 +12,43 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// lockers are those who may have locks, with the open file by which they took the last one. Nobody else costs a question when he
-// closes a file.
-type lockers struct {
+// lockOwners maps each owner that may hold locks to the file handle of its latest lock request.
+// Other owners need no unlock RPC on close.
+type lockOwners struct {
 	mu  sync.Mutex
-	set map[locker]uint64
+	set map[lockOwner]uint64
 }
 
-type locker struct {
-	node, owner uint64
-	flock       bool
+type lockOwner struct {
+	node, id uint64
+	flock    bool
 }
 
-func (l *lockers) add(who locker, fh uint64) {
+func (l *lockOwners) add(owner lockOwner, fh uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.set == nil {
-		l.set = map[locker]uint64{}
+		l.set = map[lockOwner]uint64{}
 	}
-	l.set[who] = fh
+	l.set[owner] = fh
 }
 
-// remove reports whether who was there.
-func (l *lockers) remove(who locker) bool {
+// remove deletes owner and reports whether it was present.
+func (l *lockOwners) remove(owner lockOwner) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	_, ok := l.set[who]
-	delete(l.set, who)
+	_, ok := l.set[owner]
+	delete(l.set, owner)
 	return ok
 }
 
-// by returns those who locked through an open file.
-func (l *lockers) by(fh uint64) (all []locker) {
+// byHandle returns the owners whose latest lock request used the file handle fh.
+func (l *lockOwners) byHandle(fh uint64) (all []lockOwner) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for who, last := range l.set {
+	for owner, last := range l.set {
 		if last == fh {
-			all = append(all, who)
+			all = append(all, owner)
 		}
 	}
 	return all
@@ -63,13 +63,13 @@ func lockOf(in *fuse.LkIn) command.Lock {
 	}
 }
 
-// GetLk implements fuse.RawFileSystem. A process of another client has no number here.
+// GetLk implements fuse.RawFileSystem. Locks held by other clients are reported with PID 0.
 func (f *FS) GetLk(cancel <-chan struct{}, in *fuse.LkIn, out *fuse.LkOut) fuse.Status {
-	ctx, done := f.during(cancel)
+	ctx, done := f.requestContext(cancel)
 	defer done()
-	l, ours, err := f.file(in.Fh).FindLock(ctx, lockOf(in))
+	l, local, err := f.handle(in.Fh).FindLock(ctx, lockOf(in))
 	if err != nil {
-		return f.status("getlk", in.NodeId, err)
+		return f.toStatus("getlk", in.NodeId, err)
 	}
 	if out.Lk.Typ = syscall.F_UNLCK; l.Type == command.Unlock {
 		return fuse.OK
@@ -78,7 +78,7 @@ func (f *FS) GetLk(cancel <-chan struct{}, in *fuse.LkIn, out *fuse.LkOut) fuse.
 	if l.Type == command.WriteLock {
 		out.Lk.Typ = syscall.F_WRLCK
 	}
-	if ours {
+	if local {
 		out.Lk.Pid = l.PID
 	}
 	return fuse.OK
@@ -86,28 +86,29 @@ func (f *FS) GetLk(cancel <-chan struct{}, in *fuse.LkIn, out *fuse.LkOut) fuse.
 
 // SetLk implements fuse.RawFileSystem.
 func (f *FS) SetLk(cancel <-chan struct{}, in *fuse.LkIn) fuse.Status {
-	return f.lock(cancel, in, false)
+	return f.setLock(cancel, in, false)
 }
 
 // SetLkw implements fuse.RawFileSystem.
 func (f *FS) SetLkw(cancel <-chan struct{}, in *fuse.LkIn) fuse.Status {
-	return f.lock(cancel, in, true)
+	return f.setLock(cancel, in, true)
 }
 
-func (f *FS) lock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) fuse.Status {
+func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) fuse.Status {
 	l := lockOf(in)
 	if l.Type != command.Unlock {
-		f.lockers.add(locker{in.NodeId, in.Owner, l.Flock}, in.Fh)
+		f.lockOwners.add(lockOwner{in.NodeId, in.Owner, l.Flock}, in.Fh)
 	}
-	ctx, done := f.signals.watch(context.Background(), cancel, 0) // a lock may be long in coming
+	ctx, done := f.interrupts.watch(context.Background(), cancel, 0) // lock waits are interruptible at once
 	defer done()
-	return f.status("setlk", in.NodeId, f.file(in.Fh).Lock(ctx, l, wait))
+	return f.toStatus("setlk", in.NodeId, f.handle(in.Fh).Lock(ctx, l, wait))
 }
 
-// unlock releases all that an owner has locked of a file, as the last close(2) does, or for fcntl(2) any.
-func (f *FS) unlock(h *volume.Handle, who locker) error {
-	if !f.lockers.remove(who) {
+// releaseLocks releases all of an owner's locks on a file. That happens on any close(2) for
+// fcntl(2) locks, and on the last one for other kinds.
+func (f *FS) releaseLocks(h *volume.Handle, owner lockOwner) error {
+	if !f.lockOwners.remove(owner) {
 		return nil
 	}
-	return h.Lock(context.Background(), command.Lock{Type: command.Unlock, Flock: who.flock, End: math.MaxInt64, Owner: who.owner}, false)
+	return h.Lock(context.Background(), command.Lock{Type: command.Unlock, Flock: owner.flock, End: math.MaxInt64, Owner: owner.id}, false)
 }

@@ -11,42 +11,43 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Options are about the mount itself.
+// Options are the kernel-level mount options.
 type Options struct {
-	Source     string  // as /proc/mounts and df show it
-	PlainType  bool    // the type is fuse, not fuse.benchfs; for root only
-	Flags      uintptr // of mount(2): MS_RDONLY, MS_NOSUID and so on
+	Source     string  // device name shown by /proc/mounts and df
+	PlainType  bool    // use type fuse instead of fuse.benchfs; requires root
+	Flags      uintptr // mount(2) flags, such as MS_RDONLY and MS_NOSUID
 	AllowOther bool
-	Debug      bool // every request is logged
+	Debug      bool // log every request
 }
 
-// subtype is what follows "fuse." in the type of a mount.
+// subtype is the suffix of the mount type "fuse.benchfs".
 const subtype = "benchfs"
 
-// requestBytes is the most that one read or write carries; the kernel allows no more.
-const requestBytes = 1 << 20
+// maxRequestBytes is the kernel's limit on the size of one read or write.
+const maxRequestBytes = 1 << 20
 
-// Mount is a file system that the kernel shows. It is served until someone unmounts it.
+// Mount is a mounted file system. It is served until it is unmounted.
 type Mount struct {
 	server *fuse.Server
 	dir    string
 }
 
-// Mount shows f at dir and serves it. The process that does so must not use dir itself: it would wait for itself.
+// Mount mounts f on dir and serves it in the background. The calling process must not access dir,
+// or it may deadlock.
 func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 	dir, err := filepath.Abs(dir)
 	if err != nil {
 		return nil, err
 	}
-	if err := f.look(ctx); err != nil {
+	if err := f.primeLastKnown(ctx); err != nil {
 		return nil, err
 	}
 	f.noDirAtime = o.Flags&unix.MS_NODIRATIME != 0
-	f.synced = o.Flags&(unix.MS_SYNCHRONOUS|unix.MS_DIRSYNC) != 0
+	f.syncCreates = o.Flags&(unix.MS_SYNCHRONOUS|unix.MS_DIRSYNC) != 0
 	opts := &fuse.MountOptions{
 		Debug:         o.Debug,
-		MaxWrite:      requestBytes,
-		MaxReadAhead:  requestBytes,
+		MaxWrite:      maxRequestBytes,
+		MaxReadAhead:  maxRequestBytes,
 		MaxBackground: 64,
 		DisableSplice: true, // a pipe holds less than one request
 		EnableAcl:     true,
@@ -57,35 +58,37 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 	}
 	mount := mountAsRoot
 	if os.Geteuid() != 0 {
-		mount = mountByHelper
+		mount = mountUnprivileged
 	}
 	fd, err := mount(dir, o)
 	if err != nil {
 		return nil, err
 	}
-	s, err := fuse.NewServer(f, fmt.Sprint("/dev/fd/", fd), opts) // so the library takes what is mounted
+	s, err := fuse.NewServer(f, fmt.Sprint("/dev/fd/", fd), opts) // go-fuse adopts the existing mount
 	if err != nil {
-		_ = Unmount(dir, true) // it may not have come that far
+		_ = Unmount(dir, true) // best effort
 		return nil, err
 	}
-	if err := readAhead(dir); err != nil {
-		f.cfg.Log.Debug("sequential reads stay slow", zap.Error(err))
+	if err := raiseReadahead(dir); err != nil {
+		f.cfg.Log.Debug("cannot raise kernel readahead; sequential reads will be slower", zap.Error(err))
 	}
 	go s.Serve()
 	return &Mount{s, dir}, nil
 }
 
-// readAhead has the kernel fetch 4 MiB ahead of a sequential reader. By itself it fetches 128 KiB, and reads half as fast. Only root can.
-func readAhead(dir string) error {
+// raiseReadahead sets the mount's readahead to 4 MiB, which doubles sequential read throughput over
+// the default of 128 KiB. It requires root.
+func raiseReadahead(dir string) error {
 	var root unix.Statx_t
-	if err := unix.Statx(unix.AT_FDCWD, dir, unix.AT_STATX_DONT_SYNC, 0, &root); err != nil { // which asks nobody
+	// DONT_SYNC avoids a FUSE request, which would not be served yet.
+	if err := unix.Statx(unix.AT_FDCWD, dir, unix.AT_STATX_DONT_SYNC, 0, &root); err != nil {
 		return os.NewSyscallError("statx", err)
 	}
 	name := fmt.Sprintf("/sys/class/bdi/%d:%d/read_ahead_kb", root.Dev_major, root.Dev_minor)
 	return os.WriteFile(name, []byte("4096"), 0)
 }
 
-// mountAsRoot mounts on dir and returns the descriptor to serve it by.
+// mountAsRoot mounts on dir with mount(2) and returns the /dev/fuse descriptor.
 func mountAsRoot(dir string, o Options) (int, error) {
 	var root unix.Stat_t
 	if err := unix.Stat(dir, &root); err != nil {
@@ -95,7 +98,7 @@ func mountAsRoot(dir string, o Options) (int, error) {
 	if err != nil {
 		return -1, &os.PathError{Op: "open", Path: "/dev/fuse", Err: err}
 	}
-	data := fmt.Sprintf("fd=%d,rootmode=%o,user_id=0,group_id=0,max_read=%d,default_permissions", fd, root.Mode&unix.S_IFMT, requestBytes)
+	data := fmt.Sprintf("fd=%d,rootmode=%o,user_id=0,group_id=0,max_read=%d,default_permissions", fd, root.Mode&unix.S_IFMT, maxRequestBytes)
 	if o.AllowOther {
 		data += ",allow_other"
 	}
@@ -110,14 +113,13 @@ func mountAsRoot(dir string, o Options) (int, error) {
 	return fd, nil
 }
 
-// Remount gives the mount on dir other flags of mount(2), whoever serves it.
+// Remount changes the mount(2) flags of the mount on dir, which another process may be serving.
 func Remount(dir string, flags uintptr) error {
 	return os.NewSyscallError("remount", unix.Mount("", dir, "", flags|unix.MS_REMOUNT, ""))
 }
 
-// Wait returns when the file system has been unmounted and its last request answered.
+// Wait blocks until the file system is unmounted and its last request has completed.
 func (m *Mount) Wait() { m.server.Wait() }
 
-// Unmount removes the mount. While files are open it fails with EBUSY, or with detach makes the mount vanish at once and lets
-// open files stay until they are closed.
+// Unmount calls [Unmount] on the mount point.
 func (m *Mount) Unmount(detach bool) error { return Unmount(m.dir, detach) }

@@ -17,48 +17,49 @@ import (
 
 // Lookup implements fuse.RawFileSystem.
 func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *fuse.EntryOut) fuse.Status {
-	if f.familiar.lacks(posix.Ino(h.NodeId), name, f.cfg.Volume.Claimed(posix.Ino(h.NodeId))) {
-		f.known.Done(zones.Hit, 1)
+	if f.dirCache.isAbsent(posix.Ino(h.NodeId), name, f.cfg.Volume.Claimed(posix.Ino(h.NodeId))) {
+		f.metaStats.Done(zones.Hit, 1)
 		return fuse.ENOENT
 	}
-	ctx, done := f.about(cancel, h, patience)
+	ctx, done := f.callerContext(cancel, h, interruptGrace)
 	defer done()
 	lease := f.cfg.Volume.Lease()
 	r, err := f.cfg.Volume.Lookup(ctx, &wire.LookupRequest{
 		At: at(h.NodeId, name), NoFollow: true, Cred: *f.cred(h), Session: lease.Session, Lease: true,
 	})
 	if err != nil {
-		return f.status("lookup", h.NodeId, err)
+		return f.toStatus("lookup", h.NodeId, err)
 	}
 	lease.Lease = r.Lease
-	f.known.Done(kept(&lease), 1)
+	f.metaStats.Done(lookupCacheStatus(&lease), 1)
 	if r.Attr.Ino == 0 {
-		if f.familiar.inVain(posix.Ino(h.NodeId)) {
-			f.learn(ctx, posix.Ino(h.NodeId))
+		if f.dirCache.recordMiss(posix.Ino(h.NodeId)) {
+			f.prefetchNames(ctx, posix.Ino(h.NodeId))
 		}
-		out.SetEntryTimeout(f.names.keep(posix.Ino(h.NodeId), name, &lease, 0)) // an entry without an inode says that there is none
+		out.SetEntryTimeout(f.dentries.track(posix.Ino(h.NodeId), name, &lease, 0)) // node ID 0 creates a negative dentry
 		return fuse.OK
 	}
-	f.setEntry(out, h.NodeId, name, &r.Attr, lease)
+	f.fillEntry(out, h.NodeId, name, &r.Attr, lease)
 	return fuse.OK
 }
 
-// kept returns what became of a name that was asked for: the kernel keeps those with a lease.
-func kept(l *volume.Lease) zones.CacheStatus {
+// lookupCacheStatus classifies a lookup for the cache statistics. Only leased names are cacheable.
+func lookupCacheStatus(l *volume.Lease) zones.CacheStatus {
 	if l.Name() > 0 {
 		return zones.Miss
 	}
 	return zones.Bypass
 }
 
-// told notes attributes that the kernel is told again, and returns what has become of the ones before.
-func (f *FS) told(a *posix.Attr) zones.CacheStatus {
+// recordAttrVersion records the attribute version sent to the kernel and returns the cache status
+// relative to the previous one.
+func (f *FS) recordAttrVersion(a *posix.Attr) zones.CacheStatus {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	n, known := f.nodes[a.Ino]
-	before := n.told
-	if n.told = a.Version; known {
-		f.nodes[a.Ino] = n
+	n, known := f.inodes[a.Ino]
+	before := n.attrVersion
+	if n.attrVersion = a.Version; known {
+		f.inodes[a.Ino] = n
 	}
 	switch {
 	case a.Writing:
@@ -71,23 +72,23 @@ func (f *FS) told(a *posix.Attr) zones.CacheStatus {
 	return zones.Expired
 }
 
-// learn has all names of a directory that has few, or that this mount has for itself, so that the next ones that are looked up and do not
-// exist cost no question.
-func (f *FS) learn(ctx context.Context, dir posix.Ino) {
-	lease, claim := f.cfg.Volume.Lease(), f.cfg.Volume.Claimed(dir)
+// prefetchNames loads all names of a small or delegated directory into the dirCache, so that
+// negative lookups need no RPC.
+func (f *FS) prefetchNames(ctx context.Context, dir posix.Ino) {
+	lease, delegation := f.cfg.Volume.Lease(), f.cfg.Volume.Claimed(dir)
 	var all []posix.Dirent
 	for {
-		q := &wire.ReadDirRequest{Dir: dir, Session: lease.Session}
+		req := &wire.ReadDirRequest{Dir: dir, Session: lease.Session}
 		if len(all) > 0 {
-			q.After = all[len(all)-1].Name
+			req.After = all[len(all)-1].Name
 		}
-		r, err := f.cfg.Volume.ReadDir(ctx, q)
-		if err != nil || !r.End && (claim == 0 || len(all) > familiarNames) {
+		r, err := f.cfg.Volume.ReadDir(ctx, req)
+		if err != nil || !r.End && (delegation == 0 || len(all) > maxNamesPerDir) {
 			return
 		}
 		if all = append(all, r.Entries...); r.End {
 			lease.NameMs, lease.Term = r.NameMs, r.Term
-			f.familiar.listed(dir, all, &lease, claim)
+			f.dirCache.storeListing(dir, all, &lease, delegation)
 			return
 		}
 	}
@@ -96,60 +97,61 @@ func (f *FS) learn(ctx context.Context, dir posix.Ino) {
 // GetAttr implements fuse.RawFileSystem.
 func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) fuse.Status {
 	if a, ok := f.cfg.Volume.Promised(posix.Ino(in.NodeId)); ok {
-		f.known.Done(zones.Hit, 1)
+		f.metaStats.Done(zones.Hit, 1)
 		out.SetTimeout(f.cfg.attrTimeout(&a))
-		f.setAttr(&out.Attr, &a)
+		f.fillAttr(&out.Attr, &a)
 		return fuse.OK
 	}
-	if a, left := f.familiar.attrOf(posix.Ino(in.NodeId)); left > 0 {
-		f.known.Done(zones.Hit, 1)
-		out.SetTimeout(left)
-		f.setAttr(&out.Attr, &a)
+	if a, ttl := f.dirCache.getAttr(posix.Ino(in.NodeId)); ttl > 0 {
+		f.metaStats.Done(zones.Hit, 1)
+		out.SetTimeout(ttl)
+		f.fillAttr(&out.Attr, &a)
 		return fuse.OK
 	}
-	ctx, done := f.about(cancel, &in.InHeader, patience)
+	ctx, done := f.callerContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
-	left := time.Duration(0) // what is known of the root while the cluster is gone has no lease
-	status := zones.Stale    // and is this
+	ttl := time.Duration(0) // stays 0 if the root's last known attributes are used
+	status := zones.Stale   // likewise
 	get := func(ctx context.Context) (posix.Attr, error) {
-		lease, q := f.cfg.Volume.Lease(), f.familiar.ask(posix.Ino(in.NodeId))
+		lease, token := f.cfg.Volume.Lease(), f.dirCache.beginFetch(posix.Ino(in.NodeId))
 		r, err := f.cfg.Volume.Lookup(ctx, &wire.LookupRequest{At: at(in.NodeId, ""), Session: lease.Session, Lease: true})
 		if err != nil {
 			return posix.Attr{}, err
 		}
 		lease.Lease = r.Lease
-		left = lease.Attr()
-		f.familiar.hear(q, &r.Attr, &lease)
-		status = f.told(&r.Attr)
+		ttl = lease.Attr()
+		f.dirCache.finishFetch(token, &r.Attr, &lease)
+		status = f.recordAttrVersion(&r.Attr)
 		return r.Attr, nil
 	}
 	var a posix.Attr
 	var err error
 	if in.NodeId == fuse.FUSE_ROOT_ID {
-		a, err = f.root.ask(ctx, get)
+		a, err = f.rootAttr.fetch(ctx, get)
 	} else {
 		a, err = get(ctx)
 	}
 	if err != nil {
-		return f.status("getattr", in.NodeId, err)
+		return f.toStatus("getattr", in.NodeId, err)
 	}
-	f.known.Done(status, 1)
-	out.SetTimeout(max(left, f.cfg.attrTimeout(&a)))
-	f.setAttr(&out.Attr, &a)
+	f.metaStats.Done(status, 1)
+	out.SetTimeout(max(ttl, f.cfg.attrTimeout(&a)))
+	f.fillAttr(&out.Attr, &a)
 	return fuse.OK
 }
 
-// change carries out a command whose result is an inode with a name, and describes it to the kernel. over is told the result.
-func (f *FS) change(cancel <-chan struct{}, h *fuse.InHeader, name string, c command.Command, out *fuse.EntryOut, over func(*posix.Attr)) fuse.Status {
-	ctx, done := f.about(cancel, h, changePatience)
+// mutate executes a metadata command and, if out is not nil, fills it with the resulting dentry. It
+// calls finish with the inode's attributes, or with nil on error.
+func (f *FS) mutate(cancel <-chan struct{}, h *fuse.InHeader, name string, c command.Command, out *fuse.EntryOut, finish func(*posix.Attr)) fuse.Status {
+	ctx, done := f.callerContext(cancel, h, mutationGrace)
 	defer done()
 	res, err := f.cfg.Volume.Mutate(ctx, f.cred(h), c)
 	if err != nil {
-		over(nil)
-		return f.status(c.Kind().String(), h.NodeId, err)
+		finish(nil)
+		return f.toStatus(c.Kind().String(), h.NodeId, err)
 	}
-	if over(&res.Attr); out != nil {
-		f.setEntry(out, h.NodeId, name, &res.Attr, volume.Lease{})
+	if finish(&res.Attr); out != nil {
+		f.fillEntry(out, h.NodeId, name, &res.Attr, volume.Lease{})
 	}
 	return fuse.OK
 }
@@ -157,49 +159,49 @@ func (f *FS) change(cancel <-chan struct{}, h *fuse.InHeader, name string, c com
 // Mknod implements fuse.RawFileSystem.
 func (f *FS) Mknod(cancel <-chan struct{}, in *fuse.MknodIn, name string, out *fuse.EntryOut) fuse.Status {
 	c := &command.Create{At: at(in.NodeId, name), Mode: posix.Mode(in.Mode), Umask: posix.Mode(in.Umask), Rdev: in.Rdev, Exclusive: true}
-	return f.change(cancel, &in.InHeader, name, c, out, f.familiar.making(posix.Ino(in.NodeId), name))
+	return f.mutate(cancel, &in.InHeader, name, c, out, f.dirCache.beginCreate(posix.Ino(in.NodeId), name))
 }
 
 // Mkdir implements fuse.RawFileSystem.
 func (f *FS) Mkdir(cancel <-chan struct{}, in *fuse.MkdirIn, name string, out *fuse.EntryOut) fuse.Status {
 	c := &command.Mkdir{At: at(in.NodeId, name), Mode: posix.Mode(in.Mode), Umask: posix.Mode(in.Umask)}
-	return f.change(cancel, &in.InHeader, name, c, out, f.familiar.making(posix.Ino(in.NodeId), name))
+	return f.mutate(cancel, &in.InHeader, name, c, out, f.dirCache.beginCreate(posix.Ino(in.NodeId), name))
 }
 
 // Symlink implements fuse.RawFileSystem.
 func (f *FS) Symlink(cancel <-chan struct{}, h *fuse.InHeader, target, name string, out *fuse.EntryOut) fuse.Status {
-	return f.change(cancel, h, name, &command.Symlink{At: at(h.NodeId, name), Target: target}, out, f.familiar.making(posix.Ino(h.NodeId), name))
+	return f.mutate(cancel, h, name, &command.Symlink{At: at(h.NodeId, name), Target: target}, out, f.dirCache.beginCreate(posix.Ino(h.NodeId), name))
 }
 
 // Link implements fuse.RawFileSystem.
 func (f *FS) Link(cancel <-chan struct{}, in *fuse.LinkIn, name string, out *fuse.EntryOut) fuse.Status {
-	return f.change(cancel, &in.InHeader, name, &command.Link{Old: at(in.Oldnodeid, ""), New: at(in.NodeId, name)}, out, f.familiar.making(posix.Ino(in.NodeId), name))
+	return f.mutate(cancel, &in.InHeader, name, &command.Link{Old: at(in.Oldnodeid, ""), New: at(in.NodeId, name)}, out, f.dirCache.beginCreate(posix.Ino(in.NodeId), name))
 }
 
 // Unlink implements fuse.RawFileSystem.
 func (f *FS) Unlink(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
-	return f.change(cancel, h, name, &command.Unlink{At: at(h.NodeId, name)}, nil, f.familiar.changing(posix.Ino(h.NodeId)))
+	return f.mutate(cancel, h, name, &command.Unlink{At: at(h.NodeId, name)}, nil, f.dirCache.beginUpdate(posix.Ino(h.NodeId)))
 }
 
 // Rmdir implements fuse.RawFileSystem.
 func (f *FS) Rmdir(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
-	return f.change(cancel, h, name, &command.Unlink{At: at(h.NodeId, name), Dir: true}, nil, f.familiar.moving(posix.Ino(h.NodeId), name))
+	return f.mutate(cancel, h, name, &command.Unlink{At: at(h.NodeId, name), Dir: true}, nil, f.dirCache.beginMove(posix.Ino(h.NodeId), name))
 }
 
 // Rename implements fuse.RawFileSystem.
 func (f *FS) Rename(cancel <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
 	c := &command.Rename{Old: at(in.NodeId, oldName), New: at(in.Newdir, newName), Flags: in.Flags}
-	f.names.move(posix.Ino(in.NodeId), oldName, posix.Ino(in.Newdir), newName)
-	return f.change(cancel, &in.InHeader, oldName, c, nil, f.familiar.moving(posix.Ino(in.Newdir), newName))
+	f.dentries.rename(posix.Ino(in.NodeId), oldName, posix.Ino(in.Newdir), newName)
+	return f.mutate(cancel, &in.InHeader, oldName, c, nil, f.dirCache.beginMove(posix.Ino(in.Newdir), newName))
 }
 
 // Readlink implements fuse.RawFileSystem.
 func (f *FS) Readlink(cancel <-chan struct{}, h *fuse.InHeader) ([]byte, fuse.Status) {
-	ctx, done := f.about(cancel, h, patience)
+	ctx, done := f.callerContext(cancel, h, interruptGrace)
 	defer done()
 	r, err := f.cfg.Volume.Lookup(ctx, &wire.LookupRequest{At: at(h.NodeId, ""), NoFollow: true, Cred: *f.cred(h)})
 	if err != nil {
-		return nil, f.status("readlink", h.NodeId, err)
+		return nil, f.toStatus("readlink", h.NodeId, err)
 	}
 	f.cfg.Volume.HasRead(r.Attr)
 	return []byte(r.Link), fuse.OK
@@ -207,14 +209,15 @@ func (f *FS) Readlink(cancel <-chan struct{}, h *fuse.InHeader) ([]byte, fuse.St
 
 // Access implements fuse.RawFileSystem.
 func (f *FS) Access(cancel <-chan struct{}, in *fuse.AccessIn) fuse.Status {
-	ctx, done := f.about(cancel, &in.InHeader, patience)
+	ctx, done := f.callerContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	r := &wire.LookupRequest{At: at(in.NodeId, ""), NoFollow: true, Cred: *f.cred(&in.InHeader), Access: posix.Mode(in.Mask & 7)}
 	_, err := f.cfg.Volume.Lookup(ctx, r)
-	return f.status("access", in.NodeId, err)
+	return f.toStatus("access", in.NodeId, err)
 }
 
-// setAttrBits pairs the kernel's bits with the command's. Setuid and setgid go by the state's own rules.
+// setAttrBits maps FUSE setattr bits to command bits. The metadata state machine decides when to
+// clear setuid and setgid.
 var setAttrBits = [...]struct{ fuse, command uint32 }{
 	{fuse.FATTR_MODE, command.SetMode},
 	{fuse.FATTR_UID, command.SetUID},
@@ -227,7 +230,7 @@ var setAttrBits = [...]struct{ fuse, command uint32 }{
 
 // SetAttr implements fuse.RawFileSystem.
 func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) fuse.Status {
-	ctx, done := f.about(cancel, &in.InHeader, patience)
+	ctx, done := f.callerContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	c := &command.SetAttr{
 		At: at(in.NodeId, ""), NoFollow: true,
@@ -249,7 +252,7 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 	if empty { // chown(-1, -1), which changes ctime
 		c.Mask, c.UID, c.GID = command.SetUID|command.SetGID, posix.Keep, posix.Keep
 	}
-	defer f.familiar.changing(posix.Ino(in.NodeId))(nil)
+	defer f.dirCache.beginUpdate(posix.Ino(in.NodeId))(nil)
 	cred := f.cred(&in.InHeader)
 	var res command.Result
 	var err error
@@ -262,79 +265,79 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 		res, err = f.cfg.Volume.Mutate(ctx, cred, c)
 	}
 	if empty && errors.Is(err, syscall.EPERM) && f.cfg.Volume.Privileged(posix.Ino(in.NodeId)) {
-		c.Mask = command.SetKill // the kernel sends the same before it changes the data of such a file
+		c.Mask = command.SetKill // the kernel also sends an empty setattr before writing to a setuid file
 		res, err = f.cfg.Volume.Mutate(ctx, cred, c)
 	}
 	if err != nil {
-		return f.status("setattr", in.NodeId, err)
+		return f.toStatus("setattr", in.NodeId, err)
 	}
-	// Without a lease: the kernel takes these attributes even if they became invalid on the way.
+	// No lease applies: the kernel accepts this response even after a concurrent invalidation.
 	out.SetTimeout(f.cfg.attrTimeout(&res.Attr))
-	f.setAttr(&out.Attr, &res.Attr)
+	f.fillAttr(&out.Attr, &res.Attr)
 	return fuse.OK
 }
 
 // GetXAttr implements fuse.RawFileSystem.
 func (f *FS) GetXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string, dest []byte) (uint32, fuse.Status) {
-	ctx, done := f.about(cancel, h, patience)
+	ctx, done := f.callerContext(cancel, h, interruptGrace)
 	defer done()
 	r, err := f.cfg.Volume.Xattr(ctx, &wire.XattrRequest{At: at(h.NodeId, ""), NoFollow: true, Cred: *f.cred(h), Name: name})
 	if err != nil {
-		return 0, f.status("getxattr", h.NodeId, err)
+		return 0, f.toStatus("getxattr", h.NodeId, err)
 	}
-	return fit(dest, r.Value)
+	return copyXattr(dest, r.Value)
 }
 
 // ListXAttr implements fuse.RawFileSystem.
 func (f *FS) ListXAttr(cancel <-chan struct{}, h *fuse.InHeader, dest []byte) (uint32, fuse.Status) {
-	ctx, done := f.about(cancel, h, patience)
+	ctx, done := f.callerContext(cancel, h, interruptGrace)
 	defer done()
 	r, err := f.cfg.Volume.Xattr(ctx, &wire.XattrRequest{At: at(h.NodeId, ""), NoFollow: true, Cred: *f.cred(h)})
 	if err != nil {
-		return 0, f.status("listxattr", h.NodeId, err)
+		return 0, f.toStatus("listxattr", h.NodeId, err)
 	}
 	var list []byte
 	for _, n := range r.Names {
 		list = append(append(list, n...), 0)
 	}
-	return fit(dest, list)
+	return copyXattr(dest, list)
 }
 
-// fit copies an answer to where the kernel wants it, or tells how much room it takes.
-func fit(dest, answer []byte) (uint32, fuse.Status) {
-	if len(answer) > len(dest) {
-		return uint32(len(answer)), fuse.ERANGE
+// copyXattr copies value to dest, or returns the required size and ERANGE.
+func copyXattr(dest, value []byte) (uint32, fuse.Status) {
+	if len(value) > len(dest) {
+		return uint32(len(value)), fuse.ERANGE
 	}
-	return uint32(copy(dest, answer)), fuse.OK
+	return uint32(copy(dest, value)), fuse.OK
 }
 
 // SetXAttr implements fuse.RawFileSystem.
 func (f *FS) SetXAttr(cancel <-chan struct{}, in *fuse.SetXAttrIn, name string, value []byte) fuse.Status {
 	c := &command.SetXattr{At: at(in.NodeId, ""), NoFollow: true, Name: name, Value: value, Flags: in.Flags}
-	return f.change(cancel, &in.InHeader, name, c, nil, f.familiar.changing(posix.Ino(in.NodeId)))
+	return f.mutate(cancel, &in.InHeader, name, c, nil, f.dirCache.beginUpdate(posix.Ino(in.NodeId)))
 }
 
 // RemoveXAttr implements fuse.RawFileSystem.
 func (f *FS) RemoveXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
-	return f.change(cancel, h, name, &command.RemoveXattr{At: at(h.NodeId, ""), NoFollow: true, Name: name}, nil, f.familiar.changing(posix.Ino(h.NodeId)))
+	return f.mutate(cancel, h, name, &command.RemoveXattr{At: at(h.NodeId, ""), NoFollow: true, Name: name}, nil, f.dirCache.beginUpdate(posix.Ino(h.NodeId)))
 }
 
 // StatFs implements fuse.RawFileSystem.
 func (f *FS) StatFs(cancel <-chan struct{}, h *fuse.InHeader, out *fuse.StatfsOut) fuse.Status {
-	ctx, done := f.during(cancel)
+	ctx, done := f.requestContext(cancel)
 	defer done()
-	r, err := f.space.ask(ctx, f.cfg.Volume.StatFS)
+	r, err := f.statFS.fetch(ctx, f.cfg.Volume.StatFS)
 	if err != nil {
-		return f.status("statfs", h.NodeId, err)
+		return f.toStatus("statfs", h.NodeId, err)
 	}
-	copies := int64(max(r.Replicas, 1))
+	replicas := int64(max(r.Replicas, 1))
 	out.Bsize, out.Frsize, out.NameLen = 4096, 4096, posix.NameMax
-	out.Blocks = uint64(r.Bytes / copies / 4096)
-	out.Bfree = uint64(r.Free / copies / 4096)
+	out.Blocks = uint64(r.Bytes / replicas / 4096)
+	out.Bfree = uint64(r.Free / replicas / 4096)
 	out.Bavail = out.Bfree
 	out.Files, out.Ffree = uint64(r.Inodes)+inodesFree, inodesFree
 	return fuse.OK
 }
 
-// inodesFree is what df -i shows: the number of inodes has no limit but memory.
+// inodesFree is the nominal count reported to df -i. Inodes are limited only by memory.
 const inodesFree = 1 << 32

@@ -6,63 +6,65 @@ import (
 	"time"
 )
 
-// How long a request goes on after its caller was sent a signal. Programs do not expect EINTR from a file system, but they want to be
-// stopped when the cluster does not answer. Who repeats a change of a name, as Go programs do, finds that it was made already: so that
-// takes longer than a new leader needs, or a mount that has died.
+// Grace periods for which a request continues after its caller receives a signal. Applications do
+// not expect EINTR from a file system, but must remain interruptible if the cluster hangs. Retrying
+// a namespace mutation after EINTR, as Go programs do, fails if it was already applied, so
+// mutationGrace outlasts a leader failover or the lease of a crashed mount.
 const (
-	patience       = time.Second
-	changePatience = 15 * time.Second
+	interruptGrace = time.Second
+	mutationGrace  = 15 * time.Second
 
-	signalTick = 20 * time.Millisecond
+	pollInterval = 20 * time.Millisecond
 )
 
-// signals ends the requests whose callers were sent one. It looks from time to time: a goroutine for each request would wake another thread.
-type signals struct {
+// interruptWatcher cancels interrupted requests. It polls, because a goroutine per request would
+// cost a thread wakeup each time.
+type interruptWatcher struct {
 	mu       sync.Mutex
-	requests map[*request]struct{} // nil while no look is due
+	requests map[*watchedRequest]struct{} // nil while no poll is scheduled
 }
 
-type request struct {
-	signal   <-chan struct{}
-	patience time.Duration // what is left of it
-	cancel   context.CancelFunc
+type watchedRequest struct {
+	signal <-chan struct{}
+	grace  time.Duration // remaining
+	cancel context.CancelFunc
 }
 
-// watch returns a context that ends some time after signal is closed.
-func (s *signals) watch(ctx context.Context, signal <-chan struct{}, patience time.Duration) (context.Context, context.CancelFunc) {
+// watch returns a context that is cancelled once grace has elapsed after signal is closed.
+func (w *interruptWatcher) watch(ctx context.Context, signal <-chan struct{}, grace time.Duration) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancel(ctx)
-	r := &request{signal, patience, cancel}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.requests == nil {
-		s.requests = map[*request]struct{}{}
-		time.AfterFunc(signalTick, s.look)
+	r := &watchedRequest{signal, grace, cancel}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.requests == nil {
+		w.requests = map[*watchedRequest]struct{}{}
+		time.AfterFunc(pollInterval, w.poll)
 	}
-	s.requests[r] = struct{}{}
+	w.requests[r] = struct{}{}
 	return ctx, func() {
 		cancel()
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		delete(s.requests, r)
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		delete(w.requests, r)
 	}
 }
 
-func (s *signals) look() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if len(s.requests) == 0 {
-		s.requests = nil
+func (w *interruptWatcher) poll() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if len(w.requests) == 0 {
+		w.requests = nil
 		return
 	}
-	for r := range s.requests {
+	for r := range w.requests {
 		select {
 		case <-r.signal:
-			r.patience -= signalTick
+			r.grace -= pollInterval
 		default:
 		}
-		if r.patience < 0 {
+		if r.grace < 0 {
 			r.cancel()
 		}
 	}
-	time.AfterFunc(signalTick, s.look)
+	time.AfterFunc(pollInterval, w.poll)
 }

@@ -8,28 +8,28 @@ import (
 
 // Fallocate implements fuse.RawFileSystem.
 func (f *FS) Fallocate(cancel <-chan struct{}, in *fuse.FallocateIn) fuse.Status {
-	ctx, done := f.during(cancel)
+	ctx, done := f.requestContext(cancel)
 	defer done()
-	return f.status("fallocate", in.NodeId, f.file(in.Fh).Allocate(ctx, in.Mode, int64(in.Offset), int64(in.Length)))
+	return f.toStatus("fallocate", in.NodeId, f.handle(in.Fh).Allocate(ctx, in.Mode, int64(in.Offset), int64(in.Length)))
 }
 
-// Lseek implements fuse.RawFileSystem. The kernel asks for data and holes only.
+// Lseek implements fuse.RawFileSystem. The kernel forwards only SEEK_DATA and SEEK_HOLE.
 func (f *FS) Lseek(cancel <-chan struct{}, in *fuse.LseekIn, out *fuse.LseekOut) fuse.Status {
-	ctx, done := f.during(cancel)
+	ctx, done := f.requestContext(cancel)
 	defer done()
-	off, err := f.file(in.Fh).Seek(ctx, int64(in.Offset), int(in.Whence))
+	off, err := f.handle(in.Fh).Seek(ctx, int64(in.Offset), int(in.Whence))
 	out.Offset = uint64(off)
-	return f.status("lseek", in.NodeId, err)
+	return f.toStatus("lseek", in.NodeId, err)
 }
 
 // CopyFileRange implements fuse.RawFileSystem.
 func (f *FS) CopyFileRange(cancel <-chan struct{}, in *fuse.CopyFileRangeIn) (uint32, fuse.Status) {
-	ctx, done := f.during(cancel)
+	ctx, done := f.requestContext(cancel)
 	defer done()
 	n := int64(min(in.Len, math.MaxUint32))
-	copied, err := f.file(in.FhIn).CopyTo(ctx, f.file(in.FhOut), int64(in.OffIn), int64(in.OffOut), n)
+	copied, err := f.handle(in.FhIn).CopyTo(ctx, f.handle(in.FhOut), int64(in.OffIn), int64(in.OffOut), n)
 	if copied > 0 {
 		return uint32(copied), fuse.OK
 	}
-	return 0, f.status("copyfilerange", in.NodeId, err)
+	return 0, f.toStatus("copyfilerange", in.NodeId, err)
 }

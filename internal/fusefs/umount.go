@@ -8,8 +8,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Unmount removes the mount on dir, whoever serves it, without asking the file system anything. While files are open it fails
-// with EBUSY, or with detach makes the mount vanish at once and lets open files stay until they are closed.
+// Unmount unmounts dir, which another process may be serving, without sending it any request. It
+// fails with EBUSY if files are open. With detach it does a lazy unmount instead, and open files
+// remain usable until closed.
 func Unmount(dir string, detach bool) error {
 	flags := unix.UMOUNT_NOFOLLOW
 	if detach {
@@ -23,5 +24,5 @@ func Unmount(dir string, detach bool) error {
 	if detach {
 		args = append([]string{"-z"}, args...)
 	}
-	return askHelper(exec.Command(helper, args...)) // everyone else's mounts are the helper's
+	return runFusermount(exec.Command(fusermount, args...)) // unprivileged users need fusermount
 }

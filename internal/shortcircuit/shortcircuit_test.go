@@ -216,7 +216,7 @@ func TestHungNode(t *testing.T) {
 func TestImpostor(t *testing.T) {
 	t.Parallel()
 	instance := rand.Uint64()
-	fake, err := os.Create(filepath.Join(t.TempDir(), "board"))
+	fake, err := os.Create(filepath.Join(t.TempDir(), "shared"))
 	if err != nil {
 		t.Fatal(err)
 	}
