@@ -10,7 +10,8 @@ import (
 )
 
 func ExampleDial() {
-	fsys, err := client.Dial(context.Background(), client.Config{Servers: []string{"node0:50051", "node1:50051"}})
+	// The zero Config connects to BENCHFS_SERVER, or to a node on this machine.
+	fsys, err := client.Dial(context.Background(), client.Config{})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -23,4 +24,47 @@ func ExampleDial() {
 	}
 	names, err := fs.Glob(fsys.FS(), "results/*/out")
 	fmt.Println(names, err)
+}
+
+func ExampleFS_SetLayout() {
+	fsys, err := client.Dial(context.Background(), client.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer fsys.Close()
+
+	// Store scratch files in 1 MiB chunks, without replication.
+	if err := fsys.MkdirAll("/scratch", 0o755); err != nil {
+		log.Fatal(err)
+	}
+	if err := fsys.SetLayout("/scratch", client.Layout{ChunkBytes: 1 << 20, Replicas: 1}); err != nil {
+		log.Fatal(err)
+	}
+}
+
+func ExampleFile_Sync() {
+	fsys, err := client.Dial(context.Background(), client.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer fsys.Close()
+
+	f, err := fsys.Create("/checkpoint")
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer f.Close()
+	if _, err := f.WriteString("step 1000\n"); err != nil {
+		log.Fatal(err)
+	}
+	// Other clients can already read the data. Sync makes it survive power loss.
+	if err := f.Sync(); err != nil {
+		log.Fatal(err)
+	}
+	info, err := f.Stat()
+	if err != nil {
+		log.Fatal(err)
+	}
+	attr := info.Sys().(*client.Attr)
+	fmt.Println("inode", attr.Ino, "has", attr.Size, "bytes")
 }

@@ -39,7 +39,10 @@ func TestFS(t *testing.T) {
 
 // TestNamespace runs the same operations on BenchFS and a local directory and compares the results.
 func TestNamespace(t *testing.T) {
-	fsys := startNode(t).dial(t)
+	// Use the identity of this process, so that owners and permission errors match for any user.
+	fsys, err := client.Dial(t.Context(), client.Config{Servers: []string{startNode(t).cfg.Network.BindAddr}, Umask: new(client.Mode)})
+	must(t, err)
+	defer func() { must(t, fsys.Close()) }()
 	dir := t.TempDir()
 	old := syscall.Umask(0)
 	defer syscall.Umask(old)

@@ -274,3 +274,11 @@ func waitForVoters(t *testing.T, fsys *client.FS, nodes []*daemon) *daemon {
 	i := slices.IndexFunc(nodes, func(d *daemon) bool { return d.cfg.Node.NodeID == status.Leader })
 	return nodes[i]
 }
+
+// TestExamples runs the examples, which need a cluster and exit on any error.
+func TestExamples(t *testing.T) {
+	t.Setenv("BENCHFS_SERVER", startNode(t).cfg.Network.BindAddr)
+	ExampleDial()
+	ExampleFS_SetLayout()
+	ExampleFile_Sync()
+}
