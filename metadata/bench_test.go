@@ -13,26 +13,27 @@ import (
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 )
 
-// onlyNode needs no network.
-var onlyNode = placement.Node{ID: "node0", Addr: "node0"}
+// soloNode is a single-node cluster's only member. It needs no network.
+var soloNode = placement.Node{ID: "node0", Addr: "node0"}
 
 func newLoopback() Transport {
 	_, t := raft.NewInmemTransport("node0")
 	return t
 }
 
-// BenchmarkCreate makes files on one node with a log on a real disk, from 1, 16 and 128 callers at a time.
+// BenchmarkCreate measures file creation on one node with its log on a real disk, with 1, 16 and
+// 128 concurrent callers.
 func BenchmarkCreate(b *testing.B) {
 	for _, callers := range []int{1, 16, 128} {
 		b.Run(fmt.Sprintf("callers=%d", callers), func(b *testing.B) {
 			s, err := Open(context.Background(), Config{
-				Dir: filepath.Join(b.TempDir(), "metadata"), Node: onlyNode, Transport: newLoopback(),
+				Dir: filepath.Join(b.TempDir(), "metadata"), Node: soloNode, Transport: newLoopback(),
 			})
 			if err != nil {
 				b.Fatal(err)
 			}
 			defer s.Close()
-			if err := s.Bootstrap(deadline(b)); err != nil {
+			if err := s.Bootstrap(testContext(b)); err != nil {
 				b.Fatal(err)
 			}
 			var next atomic.Int64

@@ -8,7 +8,7 @@ import (
 // bootstrapEntry is the first command of a cluster's log. It carries the root directory's owner so
 // that every replica, and every replay, creates the same root whatever its local configuration.
 type bootstrapEntry struct {
-	cluster founding
+	cluster clusterSettings
 	root    state.Root
 }
 

@@ -13,109 +13,111 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// staleLimit is how old an answer may grow while the leader is away.
-const staleLimit = time.Minute
+// maxStaleness is the maximum age of an entry that is served while the leader is unreachable.
+const maxStaleness = time.Minute
 
-// cache holds the leader's answers to lookups.
-type cache struct {
-	answers *lru.Cache[string, *answer]
-	seen    *lru.Cache[string, struct{}] // questions that were turned away once
-	size    atomic.Int64                 // 0 = off
-	ttl     atomic.Int64                 // nanoseconds
-	counts  zones.CacheCounts
+// lookupCache is an LRU cache of the leader's lookup replies.
+type lookupCache struct {
+	entries  *lru.Cache[string, *cacheEntry]
+	seen     *lru.Cache[string, struct{}] // keys that were denied admission once
+	capacity atomic.Int64                 // maximum entries; 0 disables the cache
+	ttl      atomic.Int64                 // nanoseconds
+	counts   zones.CacheCounts
 }
 
-type answer struct {
+type cacheEntry struct {
 	*wire.LookupReply
-	at     time.Time // when it was asked for
-	asking atomic.Bool
+	fetchedAt  time.Time // when the request was sent
+	refreshing atomic.Bool
 }
 
-func (a *answer) same(r *wire.LookupReply) bool {
+func (a *cacheEntry) sameVersion(r *wire.LookupReply) bool {
 	return a.Attr.Ino == r.Attr.Ino && a.Attr.Version == r.Attr.Version
 }
 
-func newCache(cfg Config) *cache {
-	c := &cache{}
-	c.answers, _ = lru.New[string, *answer](1) // fails only for a size below 1
+func newLookupCache(cfg Config) *lookupCache {
+	c := &lookupCache{}
+	c.entries, _ = lru.New[string, *cacheEntry](1) // fails only for a size below 1
 	c.seen, _ = lru.New[string, struct{}](1)
-	c.set(cfg.CacheEntries, cfg.CacheTTL)
+	c.configure(cfg.CacheEntries, cfg.CacheTTL)
 	return c
 }
 
-func (c *cache) set(entries int, ttl time.Duration) {
-	c.size.Store(int64(entries))
+func (c *lookupCache) configure(entries int, ttl time.Duration) {
+	c.capacity.Store(int64(entries))
 	c.ttl.Store(int64(ttl))
-	c.answers.Resize(max(entries, 1))
+	c.entries.Resize(max(entries, 1))
 	c.seen.Resize(max(entries, 1))
 	if entries <= 0 {
-		c.answers.Purge()
+		c.entries.Purge()
 	}
 }
 
-// SetCache changes how many answers [Service.Cached] keeps, 0 for none, and how long each is good for, 0 for asking the
-// leader every time whether it still holds.
-func (s *Service) SetCache(entries int, ttl time.Duration) { s.cache.set(entries, ttl) }
+// SetCache sets the capacity and TTL of the cache behind [Service.CachedLookup]. A capacity of 0
+// disables the cache; a TTL of 0 revalidates every lookup with the leader.
+func (s *Service) SetCache(entries int, ttl time.Duration) { s.cache.configure(entries, ttl) }
 
-// CacheLen returns the number of answers kept.
-func (s *Service) CacheLen() int { return s.cache.answers.Len() }
+// CacheLen returns the number of entries in the lookup cache.
+func (s *Service) CacheLen() int { return s.cache.entries.Len() }
 
-// CacheNumbers returns what became of lookups in the cache.
+// CacheStats returns the number of lookups by cache status (hit, miss and so on).
 func (s *Service) CacheNumbers() zones.CacheNumbers { return s.cache.counts.Numbers() }
 
-// Cached answers a lookup for which an answer as old as the cache's TTL is good enough; ask puts it to the leader. While the
-// leader is away an older one is given. The reply is shared and not to be changed.
-func (s *Service) Cached(ctx context.Context, r *wire.LookupRequest, ask func(context.Context) (*wire.LookupReply, error)) (*wire.LookupReply, error) {
-	reply, st, err := s.cache.get(ctx, r, ask)
+// CachedLookup serves a lookup that tolerates a reply as old as the cache's TTL. On a miss it calls
+// fetch to query the leader. While the leader is unreachable, it serves expired entries up to one
+// minute old. The reply is shared and must not be modified.
+func (s *Service) Cached(ctx context.Context, r *wire.LookupRequest, fetch func(context.Context) (*wire.LookupReply, error)) (*wire.LookupReply, error) {
+	reply, st, err := s.cache.get(ctx, r, fetch)
 	s.cache.counts.Done(st, 1)
 	return reply, err
 }
 
-func (c *cache) get(ctx context.Context, r *wire.LookupRequest, ask func(context.Context) (*wire.LookupReply, error)) (*wire.LookupReply, zones.CacheStatus, error) {
-	if c.size.Load() <= 0 || r.Open {
-		reply, err := ask(ctx)
+func (c *lookupCache) get(ctx context.Context, r *wire.LookupRequest, fetch func(context.Context) (*wire.LookupReply, error)) (*wire.LookupReply, zones.CacheStatus, error) {
+	if c.capacity.Load() <= 0 || r.Open {
+		reply, err := fetch(ctx)
 		return reply, zones.Bypass, err
 	}
-	question := *r
-	question.Session = 0
-	key, now, ttl := string(codec.Append(nil, &question)), time.Now(), time.Duration(c.ttl.Load())
-	old, ok := c.answers.Get(key)
+	req := *r
+	req.Session = 0
+	key, now, ttl := string(codec.Append(nil, &req)), time.Now(), time.Duration(c.ttl.Load())
+	old, ok := c.entries.Get(key)
 	switch {
 	case !ok:
-		reply, err := ask(ctx)
+		reply, err := fetch(ctx)
 		if err != nil {
 			return nil, zones.Miss, err
 		}
-		return reply, c.admit(key, &answer{LookupReply: reply, at: now}), nil
-	case now.Sub(old.at) < ttl:
+		return reply, c.admit(key, &cacheEntry{LookupReply: reply, fetchedAt: now}), nil
+	case now.Sub(old.fetchedAt) < ttl:
 		return old.LookupReply, zones.Hit, nil
-	case ttl > 0 && !old.asking.CompareAndSwap(false, true):
+	case ttl > 0 && !old.refreshing.CompareAndSwap(false, true):
 		return old.LookupReply, zones.Updating, nil
 	}
-	defer old.asking.Store(false)
-	reply, err := ask(ctx)
-	var final *wire.Status
+	defer old.refreshing.Store(false)
+	reply, err := fetch(ctx)
+	var status *wire.Status
 	switch {
 	case err == nil:
-		c.answers.Add(key, &answer{LookupReply: reply, at: now})
-		if old.same(reply) {
+		c.entries.Add(key, &cacheEntry{LookupReply: reply, fetchedAt: now})
+		if old.sameVersion(reply) {
 			return reply, zones.Revalidated, nil
 		}
 		return reply, zones.Expired, nil
-	case errors.As(err, &final) && final.Class == wire.Errno:
-		c.answers.Remove(key)
-	case ttl > 0 && now.Sub(old.at) < staleLimit && ctx.Err() == nil:
+	case errors.As(err, &status) && status.Class == wire.Errno:
+		c.entries.Remove(key)
+	case ttl > 0 && now.Sub(old.fetchedAt) < maxStaleness && ctx.Err() == nil:
 		return old.LookupReply, zones.Stale, nil
 	}
 	return nil, zones.Expired, err
 }
 
-// admit keeps an answer if there is room, or if the question was asked before.
-func (c *cache) admit(key string, a *answer) zones.CacheStatus {
-	if int64(c.answers.Len()) >= c.size.Load() && !c.seen.Remove(key) {
+// admit inserts an entry if the cache has free capacity or the key was requested before. This keeps
+// one-time lookups from evicting hot entries.
+func (c *lookupCache) admit(key string, a *cacheEntry) zones.CacheStatus {
+	if int64(c.entries.Len()) >= c.capacity.Load() && !c.seen.Remove(key) {
 		c.seen.Add(key, struct{}{})
 		return zones.Scarce
 	}
-	c.answers.Add(key, a)
+	c.entries.Add(key, a)
 	return zones.Miss
 }

@@ -27,36 +27,36 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// patience bounds every wait of the tests. Nothing takes a fraction of it on an idle machine.
-const patience = 20 * time.Second
+// testTimeout bounds every wait. It is far longer than any step takes on an idle machine.
+const testTimeout = 20 * time.Second
 
-func deadline(t testing.TB) context.Context {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+func testContext(t testing.TB) context.Context {
+	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	t.Cleanup(cancel)
 	return ctx
 }
 
-// testNode is a node of a cluster in one process: a disk in memory, connections over loopback.
+// testNode is a node of an in-process cluster, with an in-memory disk and loopback TCP.
 type testNode struct {
 	*Service
 	cluster *testCluster
 	cfg     Config
 	disk    *memfs.FS
-	faults  *faultfs.FS // on top of disk
-	wire    *testStreams
+	faults  *faultfs.FS // wraps disk
+	streams *testStreams
 }
 
 type testCluster struct {
-	t     testing.TB
-	nodes []*testNode
-	adapt func(*Config)
+	t         testing.TB
+	nodes     []*testNode
+	configure func(*Config)
 
-	mu  sync.Mutex
-	cut map[string]bool // addresses of nodes that reach nobody
+	mu       sync.Mutex
+	isolated map[string]bool // addresses of partitioned nodes
 }
 
-// all returns the services of the nodes, which restarts replace.
-func (c *testCluster) all() (all []*Service) {
+// services returns each node's current Service. It is safe to call while nodes restart.
+func (c *testCluster) services() (all []*Service) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, n := range c.nodes {
@@ -65,8 +65,11 @@ func (c *testCluster) all() (all []*Service) {
 	return all
 }
 
-// small makes snapshots and log files so small that every step of their lives happens in a test.
-func small(cfg *Config) { cfg.SnapshotBytes, cfg.trailing, cfg.logBytes = 8<<10, 10, 8<<10 }
+// smallFiles shrinks snapshots and log segments so that short tests trigger rotation and
+// compaction.
+func smallFiles(cfg *Config) {
+	cfg.SnapshotBytes, cfg.trailingLogs, cfg.segmentBytes = 8<<10, 10, 8<<10
+}
 
 func (c *testCluster) drop(n *testNode) {
 	c.mu.Lock()
@@ -74,16 +77,17 @@ func (c *testCluster) drop(n *testNode) {
 	c.nodes = slices.DeleteFunc(c.nodes, func(m *testNode) bool { return m == n })
 }
 
-// newCluster starts n nodes that are all members, and waits until as many vote as should. adapt may change their configuration.
-func newCluster(t testing.TB, n int, adapt func(*Config)) *testCluster {
-	c := &testCluster{t: t, cut: map[string]bool{}, adapt: adapt}
+// newCluster starts n members and waits for the expected number of voters. If configure is not nil,
+// it adjusts each node's Config.
+func newCluster(t testing.TB, n int, configure func(*Config)) *testCluster {
+	c := &testCluster{t: t, isolated: map[string]bool{}, configure: configure}
 	t.Cleanup(func() {
 		for _, n := range c.nodes {
 			_ = n.Close()
 		}
 	})
 	first := c.start(memfs.New())
-	if err := first.Bootstrap(deadline(t)); err != nil {
+	if err := first.Bootstrap(testContext(t)); err != nil {
 		t.Fatal(err)
 	}
 	for range n - 1 {
@@ -109,16 +113,16 @@ func (c *testCluster) start(disk *memfs.FS) *testNode {
 
 func (n *testNode) open(l net.Listener) {
 	t := n.cluster.t
-	n.wire = &testStreams{Listener: l, cluster: n.cluster, conns: map[net.Conn]bool{}}
+	n.streams = &testStreams{Listener: l, cluster: n.cluster, conns: map[net.Conn]bool{}}
 	n.faults = faultfs.New(n.disk)
 	n.cfg = Config{
-		Dir: "metadata", Node: n.cfg.Node, FS: n.faults, Streams: n.wire, Heartbeat: 500 * time.Millisecond,
+		Dir: "metadata", Node: n.cfg.Node, FS: n.faults, Streams: n.streams, Heartbeat: 500 * time.Millisecond,
 		Log: zaptest.NewLogger(t, zaptest.Level(zap.InfoLevel)).Named(string(n.cfg.Node.ID)),
 	}
-	if n.cluster.adapt != nil {
-		n.cluster.adapt(&n.cfg)
+	if n.cluster.configure != nil {
+		n.cluster.configure(&n.cfg)
 	}
-	s, err := Open(deadline(t), n.cfg)
+	s, err := Open(testContext(t), n.cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -127,7 +131,7 @@ func (n *testNode) open(l net.Listener) {
 	n.Service = s
 }
 
-// restart closes the node, if it still runs, and opens it again with what is on its disk.
+// restart closes the node if it is running, and reopens it from its disk.
 func (n *testNode) restart() {
 	t := n.cluster.t
 	if err := n.Close(); err != nil {
@@ -140,8 +144,7 @@ func (n *testNode) restart() {
 	n.open(l)
 }
 
-// kill ends the node as a loss of power does. Its disk is then as it was found afterwards; seed chooses what is left of
-// that which was not synced.
+// kill simulates a power loss. The seed determines which unsynced writes survive on the disk.
 func (n *testNode) kill(seed uint64) {
 	n.cluster.isolate(n, true)
 	n.disk = n.disk.Crash(seed)
@@ -149,10 +152,10 @@ func (n *testNode) kill(seed uint64) {
 	n.cluster.isolate(n, false)
 }
 
-// join makes n a member and waits for its vote, if it is to get one.
+// join adds n to the cluster and waits until the set of voters is complete.
 func (c *testCluster) join(n *testNode) {
 	leader := c.leader()
-	if err := leader.AddMember(deadline(c.t), n.cfg.Node, false); err != nil {
+	if err := leader.AddMember(testContext(c.t), n.cfg.Node, false); err != nil {
 		c.t.Fatal(err)
 	}
 	if err := n.Admit(leader.ClusterID(), leader.Term()); err != nil {
@@ -161,7 +164,7 @@ func (c *testCluster) join(n *testNode) {
 	c.waitVoters()
 }
 
-// waitVoters waits until as many nodes vote as should.
+// waitVoters waits for the number of voters that the cluster size calls for.
 func (c *testCluster) waitVoters() {
 	c.wait("voters", func() bool {
 		ms, votes := c.leader().Members(), 0
@@ -174,22 +177,22 @@ func (c *testCluster) waitVoters() {
 	})
 }
 
-// wait polls until ok, and fails the test when that takes too long.
+// wait polls until ok returns true, and fails the test after testTimeout.
 func (c *testCluster) wait(what string, ok func() bool) {
 	c.t.Helper()
-	for end := time.Now().Add(patience); !ok(); time.Sleep(5 * time.Millisecond) {
+	for end := time.Now().Add(testTimeout); !ok(); time.Sleep(5 * time.Millisecond) {
 		if time.Now().After(end) {
-			c.t.Fatalf("no %s within %v", what, patience)
+			c.t.Fatalf("no %s within %v", what, testTimeout)
 		}
 	}
 }
 
-// leader waits for a node that leads and can reach the others.
+// leader waits for a leader that can reach a quorum.
 func (c *testCluster) leader() (l *testNode) {
 	c.t.Helper()
 	c.wait("leader", func() bool {
 		for _, n := range c.nodes {
-			if n.IsLeader() && !c.isCut(n.cfg.Node.Addr) && n.confirmed() {
+			if n.IsLeader() && !c.isIsolated(n.cfg.Node.Addr) && n.hasQuorum() {
 				l = n
 				return true
 			}
@@ -199,17 +202,17 @@ func (c *testCluster) leader() (l *testNode) {
 	return l
 }
 
-func (n *testNode) confirmed() bool {
+func (n *testNode) hasQuorum() bool {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 	return n.View(ctx, Linearizable, func(*state.State) error { return nil }) == nil
 }
 
-// create makes a file, on whatever node leads, until it is known to exist.
+// create creates a file on the current leader, retrying until the file is known to exist.
 func (c *testCluster) create(name string) {
 	c.t.Helper()
-	for end := time.Now().Add(patience); ; {
-		r, err := c.leader().Apply(deadline(c.t), create(name))
+	for end := time.Now().Add(testTimeout); ; {
+		r, err := c.leader().Apply(testContext(c.t), create(name))
 		if err == nil && (r.Errno == 0 || r.Errno == syscall.EEXIST) {
 			return
 		}
@@ -223,8 +226,8 @@ func create(name string) *command.Entry {
 	return &command.Entry{Cmd: &command.Create{At: command.At{Dir: posix.RootIno, Path: name}, Mode: syscall.S_IFREG | 0o644, Exclusive: true}}
 }
 
-// missing returns those of the named files that do not exist, in the sense of consistency.
-func (n *testNode) missing(c Consistency, names ...string) (lost []string, err error) {
+// missingFiles returns the names that a read with consistency c does not find.
+func (n *testNode) missingFiles(c Consistency, names ...string) (lost []string, err error) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 	err = n.View(ctx, c, func(s *state.State) error {
@@ -238,15 +241,15 @@ func (n *testNode) missing(c Consistency, names ...string) (lost []string, err e
 	return lost, err
 }
 
-// checkFiles fails the test when one of the files 1 to n is missing. format makes their names.
+// checkFiles fails the test unless files 1 to n, named by format, all exist.
 func (c *testCluster) checkFiles(format string, n int64) {
 	c.t.Helper()
 	var names []string
 	for i := range n {
 		names = append(names, fmt.Sprintf(format, i+1))
 	}
-	c.wait("answer of a leader", func() bool {
-		lost, err := c.leader().missing(Linearizable, names...)
+	c.wait("response from a leader", func() bool {
+		lost, err := c.leader().missingFiles(Linearizable, names...)
 		if err == nil && len(lost) > 0 {
 			c.t.Fatalf("%d of %d acknowledged files are missing, first %s", len(lost), n, lost[0])
 		}
@@ -254,35 +257,35 @@ func (c *testCluster) checkFiles(format string, n int64) {
 	})
 }
 
-// isolate cuts a node off from all others, or connects it again.
-func (c *testCluster) isolate(n *testNode, cut bool) {
+// isolate partitions a node from all others, or heals the partition.
+func (c *testCluster) isolate(n *testNode, isolated bool) {
 	c.mu.Lock()
-	c.cut[n.cfg.Node.Addr] = cut
+	c.isolated[n.cfg.Node.Addr] = isolated
 	c.mu.Unlock()
 	for _, n := range c.nodes {
-		n.wire.hangUp()
+		n.streams.closeConns()
 	}
 }
 
-func (c *testCluster) isCut(addr string) bool {
+func (c *testCluster) isIsolated(addr string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.cut[addr]
+	return c.isolated[addr]
 }
 
-// testStreams is a [raft.StreamLayer] that can be cut.
+// testStreams is a [raft.StreamLayer] that supports partitions.
 type testStreams struct {
 	net.Listener
 	cluster *testCluster
 	mu      sync.Mutex
-	conns   map[net.Conn]bool // dialled
+	conns   map[net.Conn]bool // outgoing connections
 }
 
-var errCut = errors.New("the cable is cut")
+var errPartitioned = errors.New("network partitioned")
 
 func (s *testStreams) Dial(addr raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
-	if s.cluster.isCut(string(addr)) || s.cluster.isCut(s.Addr().String()) {
-		return nil, errCut
+	if s.cluster.isIsolated(string(addr)) || s.cluster.isIsolated(s.Addr().String()) {
+		return nil, errPartitioned
 	}
 	c, err := net.DialTimeout("tcp", string(addr), timeout)
 	if err != nil {
@@ -291,14 +294,14 @@ func (s *testStreams) Dial(addr raft.ServerAddress, timeout time.Duration) (net.
 	s.mu.Lock()
 	s.conns[c] = true
 	s.mu.Unlock()
-	if s.cluster.isCut(string(addr)) || s.cluster.isCut(s.Addr().String()) { // meanwhile
-		return nil, errors.Join(errCut, c.Close())
+	if s.cluster.isIsolated(string(addr)) || s.cluster.isIsolated(s.Addr().String()) { // partitioned while dialing
+		return nil, errors.Join(errPartitioned, c.Close())
 	}
 	return c, nil
 }
 
-// hangUp ends every connection this node has made.
-func (s *testStreams) hangUp() {
+// closeConns closes the node's outgoing connections.
+func (s *testStreams) closeConns() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for c := range s.conns {

@@ -8,26 +8,26 @@ import (
 	"go.uber.org/zap"
 )
 
-// snapshotRetry is how long a snapshot that failed, most likely for want of space, is put off.
-const snapshotRetry = 10 * time.Second
+// snapshotRetryDelay is the backoff after a failed snapshot. The usual cause is a full disk.
+const snapshotRetryDelay = 10 * time.Second
 
-// checkGrowth asks for a snapshot when the log has grown enough: a restart reads the snapshot and the log behind it, so
-// neither is to be much longer than the other.
-func (s *Service) checkGrowth() {
-	if s.machine.pending.Load() < max(s.cfg.SnapshotBytes, s.snaps.newest.Load()) {
+// maybeScheduleSnapshot requests a snapshot once the log has outgrown both SnapshotBytes and the
+// last snapshot. A restart reads the snapshot and replays the log, so neither should dominate.
+func (s *Service) maybeScheduleSnapshot() {
+	if s.fsm.logBytes.Load() < max(s.cfg.SnapshotBytes, s.snaps.newestBytes.Load()) {
 		return
 	}
 	select {
-	case s.compact <- struct{}{}:
+	case s.snapshotDue <- struct{}{}:
 	default:
 	}
 }
 
-// takeSnapshots replaces log by snapshots until the service stops.
-func (s *Service) takeSnapshots() {
+// snapshotLoop takes the requested snapshots, which compacts the log, until the service stops.
+func (s *Service) snapshotLoop() {
 	for {
 		select {
-		case <-s.compact:
+		case <-s.snapshotDue:
 		case <-s.stopped:
 			return
 		}
@@ -37,9 +37,9 @@ func (s *Service) takeSnapshots() {
 			s.metrics.snapshot.Observe(time.Since(start).Seconds())
 			continue
 		}
-		s.log.Warn("metadata snapshot put off", zap.Error(err))
+		s.log.Warn("metadata snapshot failed; retrying later", zap.Error(err))
 		select {
-		case <-time.After(snapshotRetry):
+		case <-time.After(snapshotRetryDelay):
 		case <-s.stopped:
 			return
 		}

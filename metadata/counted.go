@@ -11,18 +11,19 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
-// counted is a transport whose entries and heartbeats are counted in the zones of the members that they go to, so that a slow one shows.
-type counted struct {
+// instrumentedTransport records AppendEntries RPCs, including heartbeats, in one upstream zone per
+// follower, so that a slow follower is visible.
+type instrumentedTransport struct {
 	Transport
 	zones *zones.Set
 }
 
-// zone returns the zone of what [memberAt] has named.
-func (c counted) zone(member raft.ServerAddress) *zones.Zone {
+// zone returns the zone for an address in the format of [memberAddress].
+func (c instrumentedTransport) zone(member raft.ServerAddress) *zones.Zone {
 	return c.zones.Zone(zones.Upstreams+"@metadata", string(member[strings.LastIndexByte(string(member), '@')+1:]))
 }
 
-func countAppend(z *zones.Zone, sent time.Time, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse, err error) {
+func recordAppend(z *zones.Zone, sent time.Time, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse, err error) {
 	r := zones.Request{Elapsed: time.Since(sent)}
 	switch r.Response = r.Elapsed; {
 	case err != nil:
@@ -38,40 +39,40 @@ func countAppend(z *zones.Zone, sent time.Time, req *raft.AppendEntriesRequest, 
 }
 
 // AppendEntries implements [raft.Transport].
-func (c counted) AppendEntries(id raft.ServerID, addr raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+func (c instrumentedTransport) AppendEntries(id raft.ServerID, addr raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
 	sent := time.Now()
 	err := c.Transport.AppendEntries(id, addr, req, resp)
-	countAppend(c.zone(addr), sent, req, resp, err)
+	recordAppend(c.zone(addr), sent, req, resp, err)
 	return err
 }
 
 // AppendEntriesPipeline implements [raft.Transport].
-func (c counted) AppendEntriesPipeline(id raft.ServerID, addr raft.ServerAddress) (raft.AppendPipeline, error) {
+func (c instrumentedTransport) AppendEntriesPipeline(id raft.ServerID, addr raft.ServerAddress) (raft.AppendPipeline, error) {
 	inner, err := c.Transport.AppendEntriesPipeline(id, addr)
 	if err != nil {
 		return nil, err
 	}
 	ctx, stop := context.WithCancel(context.Background())
-	p := &countedPipeline{AppendPipeline: inner, answered: make(chan raft.AppendFuture), stop: stop}
-	p.passing.Go(func() { p.pass(ctx, c.zone(addr)) })
+	p := &instrumentedPipeline{AppendPipeline: inner, responses: make(chan raft.AppendFuture), stop: stop}
+	p.forwarder.Go(func() { p.forwardResponses(ctx, c.zone(addr)) })
 	return p, nil
 }
 
-type countedPipeline struct {
+type instrumentedPipeline struct {
 	raft.AppendPipeline
-	answered chan raft.AppendFuture
-	stop     func()
-	passing  sync.WaitGroup
+	responses chan raft.AppendFuture
+	stop      func()
+	forwarder sync.WaitGroup
 }
 
-func (p *countedPipeline) pass(ctx context.Context, z *zones.Zone) {
+func (p *instrumentedPipeline) forwardResponses(ctx context.Context, z *zones.Zone) {
 	for ctx.Err() == nil {
 		select {
 		case f := <-p.AppendPipeline.Consumer():
-			err := f.Error() // before the response is looked at
-			countAppend(z, f.Start(), f.Request(), f.Response(), err)
+			err := f.Error() // must be called before Response
+			recordAppend(z, f.Start(), f.Request(), f.Response(), err)
 			select {
-			case p.answered <- f:
+			case p.responses <- f:
 			case <-ctx.Done():
 			}
 		case <-ctx.Done():
@@ -80,11 +81,11 @@ func (p *countedPipeline) pass(ctx context.Context, z *zones.Zone) {
 }
 
 // Consumer implements [raft.AppendPipeline].
-func (p *countedPipeline) Consumer() <-chan raft.AppendFuture { return p.answered }
+func (p *instrumentedPipeline) Consumer() <-chan raft.AppendFuture { return p.responses }
 
 // Close implements [raft.AppendPipeline].
-func (p *countedPipeline) Close() error {
+func (p *instrumentedPipeline) Close() error {
 	p.stop()
-	p.passing.Wait()
+	p.forwarder.Wait()
 	return p.AppendPipeline.Close()
 }

@@ -7,43 +7,45 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs"
 )
 
-// disk is the file system under the log and the register. After the first write or sync that failed nobody knows what the
-// device holds, and a second sync would report success for data that is gone. So it is never written again.
+// disk wraps the file system used by the log and the stable store, and rejects all writes after the
+// first failed write or sync. At that point the device's contents are unknown, and a retried fsync
+// could report success for pages that the kernel has dropped.
 type disk struct {
 	vfs.FS
 	reserve  reserve
-	broken   atomic.Pointer[error]
-	onFail   func(error) // called once
-	volatile atomic.Bool // nothing waits for the device
+	firstErr atomic.Pointer[error]
+	onFail   func(error) // called once, with the first error
+	noSync   atomic.Bool // skip syncs; see Store.DisableSync
 }
 
-// check latches err, if it is one, and returns what made the disk unusable.
-func (d *disk) check(err error) error {
-	if err != nil && d.broken.CompareAndSwap(nil, &err) {
+// latchError records err if it is the first failure. It returns the first failure, or nil if the
+// disk is healthy.
+func (d *disk) latchError(err error) error {
+	if err != nil && d.firstErr.CompareAndSwap(nil, &err) {
 		d.onFail(err)
 	}
-	if first := d.broken.Load(); first != nil {
+	if first := d.firstErr.Load(); first != nil {
 		return *first
 	}
 	return nil
 }
 
-// change runs a call that changes the disk. When there is no space for it, the reserve is given up and the call repeated.
-func (d *disk) change(call func() error) error {
-	if err := d.check(nil); err != nil {
+// mutate runs a call that modifies the disk. On ENOSPC it releases the reserve and retries once.
+func (d *disk) mutate(call func() error) error {
+	if err := d.latchError(nil); err != nil {
 		return err
 	}
 	err := call()
-	if d.reserve.spend(err) {
+	if d.reserve.releaseIfFull(err) {
 		err = call()
 	}
-	return d.check(err)
+	return d.latchError(err)
 }
 
 // OpenFile implements [vfs.FS].
 func (d *disk) OpenFile(name string, flag int, perm fs.FileMode) (vfs.File, error) {
 	f, err := d.FS.OpenFile(name, flag, perm)
-	if d.reserve.spend(err) {
+	if d.reserve.releaseIfFull(err) {
 		f, err = d.FS.OpenFile(name, flag, perm)
 	}
 	if err != nil {
@@ -54,15 +56,15 @@ func (d *disk) OpenFile(name string, flag int, perm fs.FileMode) (vfs.File, erro
 
 // Rename implements [vfs.FS].
 func (d *disk) Rename(oldname, newname string) error {
-	return d.change(func() error { return d.FS.Rename(oldname, newname) })
+	return d.mutate(func() error { return d.FS.Rename(oldname, newname) })
 }
 
 // SyncDir implements [vfs.FS].
 func (d *disk) SyncDir(name string) error {
-	if d.volatile.Load() {
-		return d.check(nil)
+	if d.noSync.Load() {
+		return d.latchError(nil)
 	}
-	return d.change(func() error { return d.FS.SyncDir(name) })
+	return d.mutate(func() error { return d.FS.SyncDir(name) })
 }
 
 type diskFile struct {
@@ -71,13 +73,13 @@ type diskFile struct {
 }
 
 func (f diskFile) WriteAt(p []byte, off int64) (n int, err error) {
-	err = f.disk.change(func() (err error) { n, err = f.File.WriteAt(p, off); return err })
+	err = f.disk.mutate(func() (err error) { n, err = f.File.WriteAt(p, off); return err })
 	return n, err
 }
 
 func (f diskFile) Sync() error {
-	if f.disk.volatile.Load() {
-		return f.disk.check(nil)
+	if f.disk.noSync.Load() {
+		return f.disk.latchError(nil)
 	}
-	return f.disk.change(f.File.Sync)
+	return f.disk.mutate(f.File.Sync)
 }

@@ -18,10 +18,11 @@ import (
 	"github.com/benchfs/benchfs/metadata/state"
 )
 
-// TestPowerLossOfOneNode takes images of a disk while a client makes files, and looks for every acknowledged one after a
-// start from each image. Small snapshots make sure that those are hit too.
+// TestPowerLossOfOneNode takes crash images of the disk while a client creates files, and checks
+// that a node started from each image has every acknowledged file. Snapshots are frequent so that
+// crashes also interrupt them.
 func TestPowerLossOfOneNode(t *testing.T) {
-	c := newCluster(t, 1, small)
+	c := newCluster(t, 1, smallFiles)
 	n := c.nodes[0]
 	var acked atomic.Int64 // files 1 to acked exist
 	ctx, stop := context.WithCancel(context.Background())
@@ -41,7 +42,7 @@ func TestPowerLossOfOneNode(t *testing.T) {
 		before := acked.Load()
 		c.wait("progress", func() bool { return acked.Load() > before+100 })
 		want := acked.Load()
-		after := &testCluster{t: t, cut: map[string]bool{}, adapt: c.adapt}
+		after := &testCluster{t: t, isolated: map[string]bool{}, configure: c.configure}
 		image := after.start(n.disk.Crash(seed))
 		t.Logf("seed %d: %d files", seed, want)
 		after.checkFiles("%d", want)
@@ -54,13 +55,13 @@ func TestPowerLossOfOneNode(t *testing.T) {
 	}
 }
 
-// TestPowerLossAfterNewSegment writes more than one file of the log can hold: the names of the later ones must be durable too.
+// TestPowerLossAfterNewSegment checks that the directory entries of new log segments are durable.
 func TestPowerLossAfterNewSegment(t *testing.T) {
-	c := newCluster(t, 1, func(cfg *Config) { cfg.SnapshotBytes, cfg.logBytes = 1<<30, 1<<20 })
+	c := newCluster(t, 1, func(cfg *Config) { cfg.SnapshotBytes, cfg.segmentBytes = 1<<30, 1<<20 })
 	n := c.nodes[0]
 	big := &command.Entry{Cmd: &command.SetXattr{At: command.At{Dir: posix.RootIno}, Name: "user.big", Value: make([]byte, posix.XattrSizeMax)}}
-	for range 2*n.cfg.logBytes/posix.XattrSizeMax + 10 {
-		if r, err := n.Apply(deadline(t), big); err != nil || r.Errno != 0 {
+	for range 2*n.cfg.segmentBytes/posix.XattrSizeMax + 10 {
+		if r, err := n.Apply(testContext(t), big); err != nil || r.Errno != 0 {
 			t.Fatal(r.Errno, err)
 		}
 	}
@@ -70,9 +71,10 @@ func TestPowerLossAfterNewSegment(t *testing.T) {
 	c.checkFiles("%d", 1)
 }
 
-// TestPowerLossBetweenLogFiles crashes when a file of the log is full and the name of the next one is not yet durable.
-func TestPowerLossBetweenLogFiles(t *testing.T) {
-	c := newCluster(t, 1, func(cfg *Config) { cfg.logBytes = 8 << 10 })
+// TestPowerLossBetweenSegments crashes after a segment has filled up and before the next one's
+// directory entry is durable.
+func TestPowerLossBetweenSegments(t *testing.T) {
+	c := newCluster(t, 1, func(cfg *Config) { cfg.segmentBytes = 8 << 10 })
 	n := c.nodes[0]
 	hits := n.faults.Inject(faultfs.Fault{Op: faultfs.SyncDir, Name: "metadata/log", Delay: 200 * time.Millisecond, Times: 1})
 	var files atomic.Int64
@@ -85,7 +87,7 @@ func TestPowerLossBetweenLogFiles(t *testing.T) {
 			files.Add(1)
 		}
 	}()
-	c.wait("full log file", func() bool { return hits() > 0 })
+	c.wait("full segment", func() bool { return hits() > 0 })
 	acked := files.Load()
 	n.kill(0)
 	n.restart()
@@ -95,29 +97,29 @@ func TestPowerLossBetweenLogFiles(t *testing.T) {
 	c.checkFiles("%d", acked+100)
 }
 
-// TestFailedSync lets the log's disk refuse one sync. The service must be out of use at once and for good, and whatever it
-// acknowledged, then or after a restart, must be there after a loss of power.
+// TestFailedSync fails one fsync of the log. The service must fail immediately and permanently, and
+// every command acknowledged before the fault or after a restart must survive a power loss.
 func TestFailedSync(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	n := c.nodes[0]
 	c.create("before")
 	hits := n.faults.Inject(faultfs.Fault{Op: faultfs.Sync, Name: ".log", Times: 1, Err: syscall.EIO})
-	// It is longer than a sector: what comes behind it cannot bring it back to the disk.
+	// The entry spans several sectors, so later writes cannot flush it as a side effect.
 	lost := &command.Entry{Cmd: &command.Symlink{At: command.At{Dir: posix.RootIno, Path: "lost"}, Target: strings.Repeat("x", 4095)}}
-	if r, err := n.Apply(deadline(t), lost); !errors.Is(err, ErrUnknownOutcome) {
+	if r, err := n.Apply(testContext(t), lost); !errors.Is(err, ErrUnknownOutcome) {
 		t.Errorf("Apply on a failing disk = %v, %v, want %v", r.Errno, err, ErrUnknownOutcome)
 	}
-	if err := n.Wait(deadline(t)); !errors.Is(err, syscall.EIO) {
+	if err := n.Wait(testContext(t)); !errors.Is(err, syscall.EIO) {
 		t.Errorf("Wait = %v, want EIO", err)
 	}
 	for range 3 {
-		if _, err := n.Apply(deadline(t), create("after")); err == nil {
+		if _, err := n.Apply(testContext(t), create("after")); err == nil {
 			t.Error("Apply after a failed sync succeeded")
 		}
 	}
-	for _, how := range []Consistency{Local, Linearizable} {
-		if err := n.View(deadline(t), how, func(*state.State) error { return nil }); err == nil {
-			t.Errorf("View %d after a failed sync succeeded", how)
+	for _, consistency := range []Consistency{Local, Linearizable} {
+		if err := n.View(testContext(t), consistency, func(*state.State) error { return nil }); err == nil {
+			t.Errorf("View %d after a failed sync succeeded", consistency)
 		}
 	}
 	if hits() != 1 {
@@ -127,34 +129,34 @@ func TestFailedSync(t *testing.T) {
 	c.create("after")
 	n.disk = n.disk.Crash(0)
 	n.restart()
-	if lost, err := c.leader().missing(Linearizable, "before", "after"); err != nil || lost != nil {
+	if lost, err := c.leader().missingFiles(Linearizable, "before", "after"); err != nil || lost != nil {
 		t.Errorf("after the restart %v is missing, %v", lost, err)
 	}
 }
 
-// TestFailpoints fails once at every place that persists something. Whether the service goes on or not, what it acknowledged
-// is there after a restart.
+// TestFailpoints injects an I/O error at each failpoint. Whether or not the service survives it,
+// all acknowledged commands must be present after a restart.
 func TestFailpoints(t *testing.T) {
 	for _, name := range failpoint.Names() {
 		if !strings.HasPrefix(name, "metadata.") {
 			continue
 		}
 		t.Run(name, func(t *testing.T) {
-			c := newCluster(t, 1, small)
+			c := newCluster(t, 1, smallFiles)
 			n := c.nodes[0]
 			if err := failpoint.Set(name, "3*off->error(EIO)"); err != nil {
 				t.Fatal(err)
 			}
-			defer failpoint.Set(name, "") // it exists
+			defer failpoint.Set(name, "") // cannot fail: the name is registered
 			acked := int64(0)
 			for acked < 100 {
-				if r, err := n.Apply(deadline(t), create(fmt.Sprint(acked+1))); err != nil || r.Errno != 0 {
+				if r, err := n.Apply(testContext(t), create(fmt.Sprint(acked+1))); err != nil || r.Errno != 0 {
 					break
 				}
 				acked++
 			}
 			if strings.Contains(name, ".log.") && n.Err() == nil {
-				t.Error("the service goes on with a log that failed")
+				t.Error("service still running after a log failure")
 			}
 			if err := failpoint.Set(name, ""); err != nil {
 				t.Fatal(err)
@@ -166,7 +168,8 @@ func TestFailpoints(t *testing.T) {
 	}
 }
 
-// TestFullDisk fills the disk. Files can then still be deleted, and new ones made once there is space again.
+// TestFullDisk checks that unlink works on a full disk, and that create works again once space is
+// available.
 func TestFullDisk(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	n := c.nodes[0]
@@ -177,7 +180,7 @@ func TestFullDisk(t *testing.T) {
 	}
 	full := func() bool {
 		for range 100 {
-			r, err := n.Apply(deadline(t), create(fmt.Sprintf("%d%0200d", time.Now().UnixNano(), 0)))
+			r, err := n.Apply(testContext(t), create(fmt.Sprintf("%d%0200d", time.Now().UnixNano(), 0)))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -190,7 +193,7 @@ func TestFullDisk(t *testing.T) {
 	n.disk.SetLimit(total - free)
 	c.wait("full disk", full)
 	for range 1000 {
-		r, err := n.Apply(deadline(t), &command.Entry{Cmd: &command.Unlink{At: command.At{Dir: posix.RootIno, Path: "old"}}})
+		r, err := n.Apply(testContext(t), &command.Entry{Cmd: &command.Unlink{At: command.At{Dir: posix.RootIno, Path: "old"}}})
 		if err != nil || r.Errno != 0 && r.Errno != syscall.ENOENT {
 			t.Fatalf("unlink on a full disk: %v, %v", r.Errno, err)
 		}
@@ -199,9 +202,10 @@ func TestFullDisk(t *testing.T) {
 	c.wait("space", func() bool { return !full() })
 }
 
-// TestDamagedSnapshot flips a bit in the newest snapshot: the older one and the log behind it hold the same.
-func TestDamagedSnapshot(t *testing.T) {
-	c := newCluster(t, 1, small)
+// TestCorruptSnapshot flips a bit in the newest snapshot. The node must recover from the previous
+// snapshot and the log.
+func TestCorruptSnapshot(t *testing.T) {
+	c := newCluster(t, 1, smallFiles)
 	n := c.nodes[0]
 	files := int64(0)
 	for len(must(n.snaps.List())) < 2 || files < 500 {

@@ -10,41 +10,44 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// A log entry holds the commands that waited when it was proposed: a head of fixed size, and the commands one behind the
-// other. Its checksum is made by the leader and compared before the commands are applied, so it covers network and disk.
+// A log entry is a fixed-size header followed by a batch of encoded commands. The leader computes
+// the checksum and every member verifies it before applying, so it covers both network and disk.
+// These are the header's field offsets and its size.
 const (
-	headSum   = 0  // uint32, CRC-32C of all that follows
-	headCount = 4  // uint32, commands; 0 = the entry founds the cluster
-	headNow   = 8  // int64, the leader's time for all of them
-	headBytes = 16 // integers are little-endian
+	checksumOffset = 0  // uint32, CRC-32C of the rest of the entry
+	countOffset    = 4  // uint32, number of commands; 0 marks the bootstrap entry
+	timeOffset     = 8  // int64, the leader's timestamp for all commands
+	headerBytes    = 16 // integers are little-endian
 )
 
-// seal completes the head of a log entry.
-func seal(entry []byte, count int, now posix.Time) {
-	binary.LittleEndian.PutUint32(entry[headCount:], uint32(count))
-	binary.LittleEndian.PutUint64(entry[headNow:], uint64(now))
-	binary.LittleEndian.PutUint32(entry[headSum:], crc32.Checksum(entry[headCount:], castagnoli))
+// sealEntry fills in the header of a log entry.
+func sealEntry(entry []byte, count int, now posix.Time) {
+	binary.LittleEndian.PutUint32(entry[countOffset:], uint32(count))
+	binary.LittleEndian.PutUint64(entry[timeOffset:], uint64(now))
+	binary.LittleEndian.PutUint32(entry[checksumOffset:], crc32.Checksum(entry[countOffset:], castagnoli))
 }
 
-// unseal checks a log entry.
-func unseal(entry []byte) (count int, now posix.Time, body []byte, err error) {
-	if len(entry) < headBytes || binary.LittleEndian.Uint32(entry[headSum:]) != crc32.Checksum(entry[headCount:], castagnoli) {
+// parseEntry verifies the checksum of a log entry and returns its header fields and body.
+func parseEntry(entry []byte) (count int, now posix.Time, body []byte, err error) {
+	if len(entry) < headerBytes || binary.LittleEndian.Uint32(entry[checksumOffset:]) != crc32.Checksum(entry[countOffset:], castagnoli) {
 		return 0, 0, nil, fmt.Errorf("log entry: %w", ErrDamaged)
 	}
-	count = int(binary.LittleEndian.Uint32(entry[headCount:]))
-	now = posix.Time(binary.LittleEndian.Uint64(entry[headNow:]))
-	return count, now, entry[headBytes:], nil
+	count = int(binary.LittleEndian.Uint32(entry[countOffset:]))
+	now = posix.Time(binary.LittleEndian.Uint64(entry[timeOffset:]))
+	return count, now, entry[headerBytes:], nil
 }
 
-// founding is the first entry of a cluster's log.
-type founding struct {
-	Cluster   string           // the cluster's id
-	Layout    placement.Layout // of files for which nobody chooses one
-	Ephemeral bool             // nothing waits for the disks
+// clusterSettings are fixed when the cluster is created. They are stored in the bootstrap entry and
+// in every snapshot.
+type clusterSettings struct {
+	Cluster   string           // cluster ID
+	Layout    placement.Layout // default file layout
+	Ephemeral bool             // writes are acknowledged without fsync
 }
 
-// codeFounding codes f and what follows it. Ephemeral is the last field, and only there when it is set: so older formats are the same.
-func codeFounding(c *codec.Coder, f *founding, rest func()) {
+// codeClusterSettings encodes or decodes f together with the fields coded by rest. Ephemeral comes
+// last and is omitted when false.
+func codeClusterSettings(c *codec.Coder, f *clusterSettings, rest func()) {
 	c.String(&f.Cluster)
 	f.Layout.Code(c)
 	rest()
@@ -54,4 +57,4 @@ func codeFounding(c *codec.Coder, f *founding, rest func()) {
 }
 
 // Code implements [codec.Message].
-func (f *founding) Code(c *codec.Coder) { codeFounding(c, f, func() {}) }
+func (f *clusterSettings) Code(c *codec.Coder) { codeClusterSettings(c, f, func() {}) }

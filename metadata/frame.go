@@ -10,15 +10,15 @@ import (
 	"github.com/benchfs/benchfs/internal/wal/frame"
 )
 
-// record is an entry of the log, or says that entries were removed from its end.
+// record is either a Raft log entry or a marker that truncates the log's tail.
 type record struct {
 	raft.Log
-	cut bool // the entry at Index and all behind it are gone
+	truncate bool // discard the entries from Index on
 }
 
 // Code implements [codec.Message].
 func (r *record) Code(c *codec.Coder) {
-	c.Bool(&r.cut)
+	c.Bool(&r.truncate)
 	codec.Uint(c, &r.Index)
 	codec.Uint(c, &r.Term)
 	codec.Uint(c, &r.Type)
@@ -34,7 +34,8 @@ func (r *record) Code(c *codec.Coder) {
 	c.Blob(&r.Data)
 }
 
-// appendFrame adds a frame to b, the content of a write that goes to offset start. It returns the record's length too.
+// appendFrame appends r as a frame to b, which will be written at file offset start. It also
+// returns the length of the encoded record.
 func appendFrame(b []byte, start int64, r *record) (_ []byte, n int) {
 	at := len(b)
 	b = codec.Append(append(b, make([]byte, frame.Head)...), r)
@@ -42,11 +43,14 @@ func appendFrame(b []byte, start int64, r *record) (_ []byte, n int) {
 	return frame.Seal(b, at, start), n
 }
 
-func aligned(n int64) int64 { return (n + frame.Align - 1) &^ (frame.Align - 1) }
+func alignUp(n int64) int64 { return (n + frame.Align - 1) &^ (frame.Align - 1) }
 
-// readFrames calls fn for each record in b, the content of a log file up to a multiple of frame.Align, and returns the offset
-// behind the last one. What follows must be zeros, or the rest of a single write that a crash cut off. If a frame of a later
-// write is there, the log was whole once and has been damaged: to go on would be to lose acknowledged changes.
+// readFrames calls fn for each record in b and returns the offset past the last one. b holds a
+// segment, padded to a multiple of frame.Align.
+//
+// The remainder must be zeros or a single torn write. A valid frame from a later write proves that
+// synced data was corrupted. That is reported as [ErrCorrupt], because truncating the log there
+// would lose acknowledged entries.
 func readFrames(b []byte, fn func(at int64, n int, r *record)) (end int64, err error) {
 	for body := frame.Open(b, 0, 0); body != nil; body = frame.Open(b[end:], 0, end) {
 		var r record

@@ -15,25 +15,25 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// leadership is one term in which this node leads.
+// leadership is the state of one term in which this node is the leader.
 type leadership struct {
-	term  uint64
-	ctx   context.Context // ends with it
-	end   context.CancelFunc
-	ready chan struct{} // closed when all that earlier leaders acknowledged is applied here
+	term   uint64
+	ctx    context.Context // canceled when leadership is lost
+	cancel context.CancelFunc
+	ready  chan struct{} // closed once all entries of earlier terms are applied
 
-	until  atomic.Int64 // no other leader exists before this time, in nanoseconds since the lease was opened
-	mu     sync.Mutex
-	moving bool // a transfer was begun: the lease no longer holds, every read asks a majority
+	leaseExpiry  atomic.Int64 // no other leader can exist before this, in ns since lease.opened
+	mu           sync.Mutex
+	transferring bool // a leadership transfer has voided the lease; every read needs a quorum
 }
 
-// watchLeadership follows the elections until the service stops.
+// watchLeadership tracks leadership changes until the service stops.
 func (s *Service) watchLeadership() {
 	for {
 		select {
-		case leads := <-s.raft.LeaderCh():
+		case isLeader := <-s.raft.LeaderCh():
 			s.endLeadership()
-			if leads {
+			if isLeader {
 				s.beginLeadership()
 			}
 		case <-s.stopped:
@@ -45,51 +45,53 @@ func (s *Service) watchLeadership() {
 
 func (s *Service) beginLeadership() {
 	l := &leadership{term: s.raft.CurrentTerm(), ready: make(chan struct{})}
-	l.ctx, l.end = context.WithCancel(context.Background())
-	s.lead.Store(l)
-	s.work.Go(func() {
-		err := s.await(l.ctx, s.raft.Barrier(0))
-		if err == nil && s.machine.at.Load().Cluster == "" {
-			err = s.name(l.ctx)
+	l.ctx, l.cancel = context.WithCancel(context.Background())
+	s.leadership.Store(l)
+	s.workers.Go(func() {
+		err := s.awaitFuture(l.ctx, s.raft.Barrier(0))
+		if err == nil && s.fsm.current.Load().Cluster == "" {
+			err = s.commitBootstrapEntry(l.ctx)
 		}
 		if err != nil {
-			return // it is over already
+			return // leadership already lost
 		}
 		close(l.ready)
-		s.led.broadcast()
-		s.log.Info("leads the metadata", zap.Uint64("term", l.term))
-		s.keepVoters(l)
+		s.leaderReady.broadcast()
+		s.log.Info("became metadata leader", zap.Uint64("term", l.term))
+		s.manageVoters(l)
 	})
 }
 
-// name founds the cluster that this node is the first to lead.
-func (s *Service) name(ctx context.Context) error {
-	entry := codec.Append(make([]byte, headBytes), &bootstrapEntry{founding{rand.Text(), s.cfg.Layout, s.cfg.Ephemeral}, s.cfg.Root})
-	seal(entry, 0, 0)
-	return s.await(ctx, s.raft.Apply(entry, 0))
+// commitBootstrapEntry gives a new cluster its ID and settings. The first leader calls it.
+func (s *Service) commitBootstrapEntry(ctx context.Context) error {
+	entry := codec.Append(make([]byte, headerBytes), &bootstrapEntry{clusterSettings{rand.Text(), s.cfg.Layout, s.cfg.Ephemeral}, s.cfg.Root})
+	sealEntry(entry, 0, 0)
+	return s.awaitFuture(ctx, s.raft.Apply(entry, 0))
 }
 
 func (s *Service) endLeadership() {
-	if l := s.lead.Swap(nil); l != nil {
-		l.end()
-		s.log.Info("no longer leads the metadata", zap.Uint64("term", l.term))
+	if l := s.leadership.Swap(nil); l != nil {
+		l.cancel()
+		s.log.Info("no longer metadata leader", zap.Uint64("term", l.term))
 	}
 }
 
-// usable returns an error once the service is out of use: nobody is to build on what it holds.
-func (s *Service) usable() error {
+// checkHealthy returns a transient error if the service has failed, since its state can no longer
+// be trusted.
+func (s *Service) checkHealthy() error {
 	if err := s.Err(); err != nil {
-		return wire.Busy("metadata out of use: %v", err)
+		return wire.Busy("metadata service failed: %v", err)
 	}
 	return nil
 }
 
-// leading returns this node's leadership, for which it waits when it was only just elected.
-func (s *Service) leading(ctx context.Context) (*leadership, error) {
-	if err := s.usable(); err != nil {
+// requireLeader returns the current leadership, or a redirect if this node is not the leader. Right
+// after an election it waits for the entries of earlier terms to be applied.
+func (s *Service) requireLeader(ctx context.Context) (*leadership, error) {
+	if err := s.checkHealthy(); err != nil {
 		return nil, err
 	}
-	l := s.lead.Load()
+	l := s.leadership.Load()
 	if l == nil {
 		return nil, s.notLeader()
 	}
@@ -111,7 +113,7 @@ func (s *Service) leading(ctx context.Context) (*leadership, error) {
 	}
 }
 
-// mayWait asks the owner of the context of a read whether the read may wait.
+// mayWait returns an error if Config.MayWait forbids the request to block.
 func (s *Service) mayWait(ctx context.Context) error {
 	if s.cfg.MayWait == nil {
 		return nil
@@ -119,7 +121,7 @@ func (s *Service) mayWait(ctx context.Context) error {
 	return s.cfg.MayWait(ctx)
 }
 
-// notLeader returns the error that sends a caller to the leader.
+// notLeader returns the error that redirects a caller to the leader.
 func (s *Service) notLeader() error {
 	id, addr := s.Leader()
 	if id == s.cfg.Node.ID {
@@ -128,18 +130,18 @@ func (s *Service) notLeader() error {
 	return wire.NotLeader(addr)
 }
 
-// Leader returns the node that leads the metadata and its address; both are empty while none is known.
+// Leader returns the ID and address of the metadata leader. Both are empty if no leader is known.
 func (s *Service) Leader() (placement.NodeID, string) {
-	if !s.takesPart() {
+	if !s.raftStarted() {
 		return "", ""
 	}
 	addr, id := s.raft.LeaderWithID()
 	return placement.NodeID(id), string(addr)
 }
 
-// IsLeader reports whether this node leads the metadata and has caught up with it.
+// IsLeader reports whether this node is the leader and has applied all entries of earlier terms.
 func (s *Service) IsLeader() bool {
-	l := s.lead.Load()
+	l := s.leadership.Load()
 	if l == nil {
 		return false
 	}
@@ -151,21 +153,22 @@ func (s *Service) IsLeader() bool {
 	}
 }
 
-// Term returns the number of the current leader's term, 0 on a node that is no member.
+// Term returns the current Raft term, or 0 if this node is not a member.
 func (s *Service) Term() uint64 {
-	if !s.takesPart() {
+	if !s.raftStarted() {
 		return 0
 	}
 	return s.raft.CurrentTerm()
 }
 
-// Lead calls fn each time this node leads the metadata, with the number of its term, until ctx ends or fn fails. The
-// context that fn gets is for work that only the leader may do: it ends with the leadership.
+// RunAsLeader calls fn once for each term in which this node is the leader. The context passed to
+// fn is canceled when leadership is lost. RunAsLeader returns fn's first error, or nil when ctx
+// ends or the service stops.
 func (s *Service) Lead(ctx context.Context, fn func(ctx context.Context, term uint64) error) error {
 	for {
-		l, err := s.waitLeading(ctx)
+		l, err := s.waitForLeadership(ctx)
 		if err != nil || ctx.Err() != nil {
-			return nil // asked to stop, or out of use: Wait tells the latter
+			return nil // canceled or stopped; Wait reports any failure
 		}
 		work, cancel := context.WithCancel(ctx)
 		stop := context.AfterFunc(l.ctx, cancel)
@@ -182,17 +185,17 @@ func (s *Service) Lead(ctx context.Context, fn func(ctx context.Context, term ui
 	}
 }
 
-// waitLeading blocks until this node leads the metadata.
-func (s *Service) waitLeading(ctx context.Context) (*leadership, error) {
+// waitForLeadership blocks until this node is the leader.
+func (s *Service) waitForLeadership(ctx context.Context) (*leadership, error) {
 	for {
-		led := s.led.next()
+		ready := s.leaderReady.next()
 		if s.IsLeader() {
-			if l := s.lead.Load(); l != nil {
+			if l := s.leadership.Load(); l != nil {
 				return l, nil
 			}
 		}
 		select {
-		case <-led:
+		case <-ready:
 		case <-ctx.Done():
 			return nil, ctx.Err()
 		case <-s.stopped:
@@ -201,37 +204,39 @@ func (s *Service) waitLeading(ctx context.Context) (*leadership, error) {
 	}
 }
 
-// TransferLeadership makes another voter the leader. Changes are refused as busy meanwhile.
+// TransferLeadership makes another voter the leader. Commands fail with a transient error during
+// the transfer.
 func (s *Service) TransferLeadership(ctx context.Context) error {
-	l, err := s.leading(ctx)
+	l, err := s.requireLeader(ctx)
 	if err != nil {
 		return err
 	}
 	l.mu.Lock()
-	l.moving = true
-	l.until.Store(0)
+	l.transferring = true
+	l.leaseExpiry.Store(0)
 	l.mu.Unlock()
-	return s.await(ctx, s.raft.LeadershipTransfer())
+	return s.awaitFuture(ctx, s.raft.LeadershipTransfer())
 }
 
-// confirm returns nil when this node led the metadata without a break until now. Most often the lease tells; if it does
-// not, because the process was paused or others are slow to answer, a majority is asked.
-func (s *Service) confirm(ctx context.Context, l *leadership) error {
+// confirmLeadership returns nil if this node has been the leader from the start of l until the
+// call. The leader lease usually proves it. If the lease has expired, because the process was
+// paused or followers are slow, it waits for a quorum of heartbeat responses.
+func (s *Service) confirmLeadership(ctx context.Context, l *leadership) error {
 	for now := time.Since(s.lease.opened); ; {
 		if s.raft.State() != raft.Leader || s.raft.CurrentTerm() != l.term {
 			return s.notLeader()
 		}
-		if int64(now) < l.until.Load() {
+		if int64(now) < l.leaseExpiry.Load() {
 			return nil
 		}
 		renewed := s.lease.renewed.next()
-		if s.renew(l); int64(now) < l.until.Load() {
+		if s.renewLease(l); int64(now) < l.leaseExpiry.Load() {
 			continue
 		}
 		if err := s.mayWait(ctx); err != nil {
 			return err
 		}
-		s.raft.VerifyLeader() // sends heartbeats at once; their answers renew the lease
+		s.raft.VerifyLeader() // sends heartbeats now; the responses renew the lease
 		select {
 		case <-renewed:
 		case <-l.ctx.Done():
@@ -241,13 +246,13 @@ func (s *Service) confirm(ctx context.Context, l *leadership) error {
 	}
 }
 
-// renew sets the end of the lease by the heartbeats that were answered.
-func (s *Service) renew(l *leadership) {
+// renewLease recomputes the lease expiry from the acknowledged heartbeats.
+func (s *Service) renewLease(l *leadership) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	sure := s.lease.confirmed(l.term, s.servers(), raft.ServerID(s.cfg.Node.ID)).Sub(s.lease.opened)
-	if !l.moving {
-		sure += s.lease.hold * 9 / 10 // clocks may run at slightly different speeds
+	expiry := s.lease.quorumTime(l.term, s.servers(), raft.ServerID(s.cfg.Node.ID)).Sub(s.lease.opened)
+	if !l.transferring {
+		expiry += s.lease.duration * 9 / 10 // 10% margin for clock drift
 	}
-	l.until.Store(int64(sure))
+	l.leaseExpiry.Store(int64(expiry))
 }

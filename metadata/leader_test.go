@@ -15,32 +15,32 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// TestLeaderLoss kills the leader again and again under clients that repeat each change until its outcome is known. No
-// change may be lost, and none may act twice: a file that exists already would answer EEXIST.
+// TestLeaderLoss repeatedly kills the leader while clients retry each command until its outcome is
+// known. Every command must take effect exactly once; a duplicate create would return EEXIST.
 func TestLeaderLoss(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	const clients, kills = 4, 3
 	ctx, stop := context.WithCancel(t.Context())
-	var made [clients]atomic.Int64
+	var created [clients]atomic.Int64
 	var writers sync.WaitGroup
 	defer writers.Wait()
 	defer stop()
 	for i := range clients {
-		session := c.persist(command.Header{}, &command.SessionOpen{Client: fmt.Sprint(i)}).Session
+		session := c.applyWithRetry(command.Header{}, &command.SessionOpen{Client: fmt.Sprint(i)}).Session
 		writers.Go(func() {
 			for seq := uint64(1); ctx.Err() == nil; seq++ {
 				h := command.Header{Session: session, Seq: seq, Acked: seq - 1}
-				if r := c.persist(h, create(fmt.Sprintf("%d.%d", i, seq)).Cmd); r.Errno != 0 {
-					t.Errorf("client %d: change %d = %v, want success exactly once", i, seq, r.Errno)
+				if r := c.applyWithRetry(h, create(fmt.Sprintf("%d.%d", i, seq)).Cmd); r.Errno != 0 {
+					t.Errorf("client %d: command %d = %v, want success exactly once", i, seq, r.Errno)
 					return
 				}
-				made[i].Store(int64(seq))
+				created[i].Store(int64(seq))
 			}
 		})
 	}
 	progress := func() (n int64) {
-		for i := range made {
-			n += made[i].Load()
+		for i := range created {
+			n += created[i].Load()
 		}
 		return n
 	}
@@ -55,15 +55,15 @@ func TestLeaderLoss(t *testing.T) {
 	}
 	stop()
 	writers.Wait()
-	for i := range made {
-		c.checkFiles(fmt.Sprint(i, ".%d"), made[i].Load())
+	for i := range created {
+		c.checkFiles(fmt.Sprint(i, ".%d"), created[i].Load())
 	}
 }
 
-// persist sends a change, again and again as a client does, until its outcome is known.
-func (c *testCluster) persist(h command.Header, cmd command.Command) command.Result {
-	for end := time.Now().Add(patience); time.Now().Before(end); time.Sleep(time.Millisecond) {
-		for _, n := range c.all() {
+// applyWithRetry retries a command on all nodes, as a client does, until its outcome is known.
+func (c *testCluster) applyWithRetry(h command.Header, cmd command.Command) command.Result {
+	for end := time.Now().Add(testTimeout); time.Now().Before(end); time.Sleep(time.Millisecond) {
+		for _, n := range c.services() {
 			ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 			r, err := n.Apply(ctx, &command.Entry{Header: h, Cmd: cmd})
 			cancel()
@@ -75,23 +75,24 @@ func (c *testCluster) persist(h command.Header, cmd command.Command) command.Res
 	return command.Result{Errno: syscall.ETIMEDOUT}
 }
 
-// TestNoStaleRead cuts the leader off and lets another one change what the old one is asked for all the time. The old one
-// may answer only until the new one has acknowledged its first change. That its disk hangs keeps it from stepping down.
+// TestNoStaleRead partitions the leader and keeps reading from it while a new leader creates a
+// file. The old leader must stop serving reads before that create is acknowledged. A stalled disk
+// prevents it from stepping down.
 func TestNoStaleRead(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	for round := range 3 {
 		old, name := c.leader(), fmt.Sprint(round)
 		var acked atomic.Bool
-		ctx, stop := context.WithCancel(deadline(t))
+		ctx, stop := context.WithCancel(testContext(t))
 		var readers sync.WaitGroup
 		var reads atomic.Int64
 		for range 2 {
 			readers.Go(func() {
 				for ctx.Err() == nil {
 					before := acked.Load()
-					lost, err := old.missing(Linearizable, name)
+					lost, err := old.missingFiles(Linearizable, name)
 					if err == nil && before && lost != nil {
-						t.Error("the old leader answered with the past")
+						t.Error("stale read from the deposed leader")
 						return
 					}
 					if err == nil {
@@ -106,31 +107,30 @@ func TestNoStaleRead(t *testing.T) {
 		c.isolate(old, true)
 		c.create(name)
 		acked.Store(true)
-		time.Sleep(50 * time.Millisecond) // the readers' time to see the past
+		time.Sleep(50 * time.Millisecond) // give the readers time to observe stale state
 		stop()
 		readers.Wait()
 		c.isolate(old, false)
 	}
 }
 
-// TestTransferLeadership moves the leadership under readers and writers. A read on the node that gave it away must not be
-// older than what the new one acknowledged.
+// TestTransferLeadership checks that the former leader serves no stale read after a transfer.
 func TestTransferLeadership(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	for i := range 6 {
 		old := c.leader()
-		if err := old.TransferLeadership(deadline(t)); err != nil {
-			t.Logf("transfer: %v", err) // on a busy machine it may take too long, and then nothing has changed
+		if err := old.TransferLeadership(testContext(t)); err != nil {
+			t.Logf("transfer: %v", err) // may time out under load, leaving the leader unchanged
 		}
 		name := fmt.Sprint(i)
 		c.create(name)
-		if lost, err := old.missing(Linearizable, name); err == nil && lost != nil {
+		if lost, err := old.missingFiles(Linearizable, name); err == nil && lost != nil {
 			t.Error("stale read after a transfer")
 		}
 	}
 }
 
-// TestFollowerRedirects asks a follower for what only the leader may do.
+// TestFollowerRedirects checks that a follower redirects commands and serves local reads.
 func TestFollowerRedirects(t *testing.T) {
 	c := newCluster(t, 2, nil)
 	l := c.leader()
@@ -138,22 +138,22 @@ func TestFollowerRedirects(t *testing.T) {
 		if n == l {
 			continue
 		}
-		c.wait("knowledge of the leader", func() bool { id, _ := n.Leader(); return id == l.cfg.Node.ID })
-		_, err := n.Apply(deadline(t), create("a"))
+		c.wait("known leader", func() bool { id, _ := n.Leader(); return id == l.cfg.Node.ID })
+		_, err := n.Apply(testContext(t), create("a"))
 		var s *wire.Status
 		if !errors.As(err, &s) || s.Class != wire.Redirect || s.Addr != l.cfg.Node.Addr {
 			t.Errorf("Apply on a follower = %v, want a redirect to %s", err, l.cfg.Node.Addr)
 		}
 		c.create("b")
-		c.wait("copy on the follower", func() bool { lost, err := n.missing(Local, "b"); return lost == nil && err == nil })
+		c.wait("replication to the follower", func() bool { lost, err := n.missingFiles(Local, "b"); return lost == nil && err == nil })
 	}
 }
 
-// TestLead checks that work of the leader ends with the leadership, and begins again with the next one.
-func TestLead(t *testing.T) {
+// TestRunAsLeader checks that the callback receives the term and is canceled with the context.
+func TestRunAsLeader(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	n := c.nodes[0]
-	ctx, stop := context.WithCancel(deadline(t))
+	ctx, stop := context.WithCancel(testContext(t))
 	terms := make(chan uint64)
 	done := make(chan error)
 	go func() {
@@ -164,10 +164,10 @@ func TestLead(t *testing.T) {
 		})
 	}()
 	if got := <-terms; got != n.Term() {
-		t.Errorf("leads in term %d, want %d", got, n.Term())
+		t.Errorf("callback got term %d, want %d", got, n.Term())
 	}
 	stop()
 	if err := <-done; err != nil {
-		t.Errorf("Lead = %v after its context ended", err)
+		t.Errorf("RunAsLeader = %v after cancellation", err)
 	}
 }

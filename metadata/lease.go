@@ -9,97 +9,101 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Transport carries Raft's messages.
+// Transport is the set of Raft transport interfaces that the service requires.
 type Transport interface {
 	raft.Transport
 	raft.WithPreVote
 	raft.WithClose
 }
 
-// lease watches the heartbeats that pass through a transport, so that a leader can answer reads without asking the others
-// each time. A node that has answered a heartbeat gives nobody its vote for the time of hold, and neither does one that
-// has just started, for it may have answered one before. So no other leader comes up before hold has passed since the
-// leader sent the heartbeats that a majority answered.
-type lease struct {
-	*moved
-	addr   raft.ServerAddress
-	hold   time.Duration
-	opened time.Time
-	heard  atomic.Int64 // when the last heartbeat came in, in nanoseconds since opened
+// leaderLease is a Transport that observes heartbeats to implement lease-based reads (Ongaro,
+// "Consensus: Bridging Theory and Practice", section 6.4.1), which need no round trip to a quorum.
+//
+// A node withholds its vote for the lease duration after acknowledging a heartbeat. It also does so
+// after startup, because it may have acknowledged one before the restart. No other leader can
+// therefore be elected within that duration of sending heartbeats that a quorum acknowledged.
+type leaderLease struct {
+	*overrideTransport
+	addr          raft.ServerAddress
+	duration      time.Duration
+	opened        time.Time
+	lastHeartbeat atomic.Int64 // time of the last incoming heartbeat, in ns since opened
 
 	renewed signal
 	mu      sync.Mutex
 	term    uint64
-	peers   map[raft.ServerID]peer
+	acks    map[raft.ServerID]heartbeatAck
 }
 
-// peer is what a leader knows of another node from its last answer to a heartbeat.
-type peer struct {
-	sent time.Time // when the heartbeat left
-	last uint64    // index of the last entry in the node's log
+// heartbeatAck describes the last heartbeat that a follower acknowledged.
+type heartbeatAck struct {
+	sent      time.Time // when the heartbeat was sent
+	lastIndex uint64    // last index in the follower's log
 }
 
-func newLease(cfg Config, cluster func() string) *lease {
+func newLeaderLease(cfg Config, cluster func() string) *leaderLease {
 	t := cfg.Transport
 	if t == nil {
 		t = raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
-			Stream: newStreams(cfg.Streams, raft.ServerID(cfg.Node.ID), cluster), Logger: raftLogger(cfg.Log), MaxPool: 3, Timeout: 4 * cfg.Heartbeat,
+			Stream: newStreamLayer(cfg.Streams, raft.ServerID(cfg.Node.ID), cluster), Logger: newRaftLogger(cfg.Log), MaxPool: 3, Timeout: 4 * cfg.Heartbeat,
 		})
 	}
 	if cfg.Zones != nil {
-		t = counted{t, cfg.Zones}
+		t = instrumentedTransport{t, cfg.Zones}
 	}
-	return &lease{moved: &moved{Transport: t}, addr: raft.ServerAddress(cfg.Node.Addr), hold: cfg.Heartbeat * 3 / 10, opened: time.Now()}
+	return &leaderLease{overrideTransport: &overrideTransport{Transport: t}, addr: raft.ServerAddress(cfg.Node.Addr), duration: cfg.Heartbeat * 3 / 10, opened: time.Now()}
 }
 
-// LocalAddr returns the address others reach this node at, which need not be the one it listens on.
-func (l *lease) LocalAddr() raft.ServerAddress { return l.addr }
+// LocalAddr returns the advertised address, which may differ from the listen address.
+func (l *leaderLease) LocalAddr() raft.ServerAddress { return l.addr }
 
 // SetHeartbeatHandler implements [raft.Transport].
-func (l *lease) SetHeartbeatHandler(handle func(raft.RPC)) {
+func (l *leaderLease) SetHeartbeatHandler(handle func(raft.RPC)) {
 	l.Transport.SetHeartbeatHandler(func(rpc raft.RPC) {
-		l.heard.Store(int64(time.Since(l.opened)))
+		l.lastHeartbeat.Store(int64(time.Since(l.opened)))
 		handle(rpc)
 	})
 }
 
 // AppendEntries implements [raft.Transport].
-func (l *lease) AppendEntries(id raft.ServerID, addr raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+func (l *leaderLease) AppendEntries(id raft.ServerID, addr raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
 	sent := time.Now()
-	err := l.moved.AppendEntries(id, addr, req, resp)
+	err := l.overrideTransport.AppendEntries(id, addr, req, resp)
 	heartbeat := req.PrevLogEntry == 0 && len(req.Entries) == 0 && req.LeaderCommitIndex == 0
 	if err == nil && heartbeat && resp.Success {
-		l.note(req.Term, id, peer{sent, resp.LastLog})
+		l.recordAck(req.Term, id, heartbeatAck{sent, resp.LastLog})
 	}
 	return err
 }
 
-func (l *lease) note(term uint64, id raft.ServerID, p peer) {
+func (l *leaderLease) recordAck(term uint64, id raft.ServerID, p heartbeatAck) {
 	l.mu.Lock()
 	if term > l.term {
-		l.term, l.peers = term, map[raft.ServerID]peer{}
+		l.term, l.acks = term, map[raft.ServerID]heartbeatAck{}
 	}
 	if term == l.term {
-		l.peers[id] = p
+		l.acks[id] = p
 	}
 	l.mu.Unlock()
 	l.renewed.broadcast()
 }
 
-// promisedUntil returns the time before which this node must not vote, for itself or for another.
-func (l *lease) promisedUntil(self bool) time.Time {
-	var heard time.Time
-	if h := l.heard.Load(); h > 0 {
-		heard = l.opened.Add(time.Duration(h))
+// earliestVote returns the earliest time at which this node may vote, either for itself (self) or
+// for another candidate.
+func (l *leaderLease) earliestVote(self bool) time.Time {
+	var last time.Time
+	if h := l.lastHeartbeat.Load(); h > 0 {
+		last = l.opened.Add(time.Duration(h))
 	}
-	if !self && heard.Before(l.opened) {
-		heard = l.opened
+	if !self && last.Before(l.opened) {
+		last = l.opened
 	}
-	return heard.Add(l.hold)
+	return last.Add(l.duration)
 }
 
-// confirmed returns the latest time at which this node, leader in term, can have been sure of a majority of the voters.
-func (l *lease) confirmed(term uint64, servers []raft.Server, self raft.ServerID) time.Time {
+// quorumTime returns the latest time at which a quorum of voters is known to have accepted this
+// node as the leader of term, or the zero time if there is none.
+func (l *leaderLease) quorumTime(term uint64, servers []raft.Server, self raft.ServerID) time.Time {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	var sent []time.Time
@@ -109,7 +113,7 @@ func (l *lease) confirmed(term uint64, servers []raft.Server, self raft.ServerID
 		case s.ID == self:
 			sent = append(sent, time.Now())
 		case term == l.term:
-			sent = append(sent, l.peers[s.ID].sent)
+			sent = append(sent, l.acks[s.ID].sent)
 		default:
 			sent = append(sent, time.Time{})
 		}
@@ -121,9 +125,9 @@ func (l *lease) confirmed(term uint64, servers []raft.Server, self raft.ServerID
 	return sent[len(sent)/2]
 }
 
-// peer returns what is known of a node in this term.
-func (l *lease) peer(id raft.ServerID) peer {
+// lastAck returns a follower's last acknowledged heartbeat in the current term.
+func (l *leaderLease) lastAck(id raft.ServerID) heartbeatAck {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.peers[id]
+	return l.acks[id]
 }

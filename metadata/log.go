@@ -19,34 +19,35 @@ import (
 	"github.com/benchfs/benchfs/internal/wal/frame"
 )
 
-const logSuffix = ".log"
+const segmentSuffix = ".log"
 
-// diskLog keeps Raft's log in files that are only ever appended to. An entry whose index is taken already replaces the old
-// one and all behind it. An entry that leaves a gap makes all before it obsolete: a snapshot holds them.
+// diskLog stores the Raft log in append-only segment files. An entry with an existing index
+// replaces that entry and all later ones. An entry that leaves a gap discards all earlier ones,
+// which a snapshot then covers.
 type diskLog struct {
-	disk      *disk
-	dir       string
-	fileBytes int64 // a file that is longer is followed by a new one
+	disk         *disk
+	dir          string
+	segmentBytes int64 // size at which a new segment is started
 
-	writing sync.Mutex
-	files   []*logFile   // guarded by writing; the oldest first, the last is written to
-	buf     []byte       // guarded by writing
-	witness *vfs.Witness // of where the last file ends; guarded by writing
+	writeMu  sync.Mutex
+	segments []*segment   // oldest first, the last one is active; guarded by writeMu
+	buf      []byte       // guarded by writeMu
+	marker   *vfs.Witness // durable end of the active segment; guarded by writeMu
 
-	mu     sync.RWMutex // changed by whoever holds writing
-	first  uint64       // index of the first entry
-	places []place      // of the entries
+	mu        sync.RWMutex // guards the fields below; writers also hold writeMu
+	first     uint64       // index of the first entry
+	locations []location   // one per entry
 }
 
-// place is where a record is.
-type place struct {
-	file *logFile
-	at   int64 // of its frame
-	n    int   // its length
+// location is the position of a record on disk.
+type location struct {
+	file   *segment
+	offset int64 // offset of the frame
+	length int   // record length in bytes
 }
 
-func openLog(d *disk, dir string, fileBytes int64) (_ *diskLog, err error) {
-	l := &diskLog{disk: d, dir: dir, fileBytes: fileBytes}
+func openLog(d *disk, dir string, segmentBytes int64) (_ *diskLog, err error) {
+	l := &diskLog{disk: d, dir: dir, segmentBytes: segmentBytes}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, l.Close())
@@ -56,84 +57,85 @@ func openLog(d *disk, dir string, fileBytes int64) (_ *diskLog, err error) {
 	if err != nil {
 		return nil, err
 	}
-	entries = slices.DeleteFunc(entries, func(e fs.DirEntry) bool { return !strings.HasSuffix(e.Name(), logSuffix) })
-	var reached uint64
-	if l.witness, reached, err = vfs.OpenWitness(d.FS, dir+".witness"); err != nil {
+	entries = slices.DeleteFunc(entries, func(e fs.DirEntry) bool { return !strings.HasSuffix(e.Name(), segmentSuffix) })
+	var durablePos uint64
+	if l.marker, durablePos, err = vfs.OpenWitness(d.FS, dir+".witness"); err != nil {
 		return nil, err
 	}
-	if name := logName(reached >> offsetBits); reached > 0 && (len(entries) == 0 || entries[len(entries)-1].Name() < name) {
-		return nil, fmt.Errorf("log file %s: %w: it is missing", name, ErrDamaged)
+	if name := segmentName(durablePos >> offsetBits); durablePos > 0 && (len(entries) == 0 || entries[len(entries)-1].Name() < name) {
+		return nil, fmt.Errorf("log file %s: %w: file is missing", name, ErrDamaged)
 	}
 	for i, e := range entries {
-		if err := l.load(filepath.Join(dir, e.Name()), i == len(entries)-1, reached); err != nil {
+		if err := l.loadSegment(filepath.Join(dir, e.Name()), i == len(entries)-1, durablePos); err != nil {
 			return nil, fmt.Errorf("log file %s: %w", e.Name(), err)
 		}
 	}
 	return l, nil
 }
 
-// load finds the entries in the next file. Only in the last one a crash can have cut a write off, and not before the position reached.
-func (l *diskLog) load(name string, last bool, reached uint64) error {
-	f, err := openLogFile(l.disk, name, 0, l.fileBytes)
+// loadSegment indexes the entries of the next segment. A torn write is tolerated only in the last
+// segment, and only past durablePos, the position recorded by the durable-offset marker.
+func (l *diskLog) loadSegment(name string, last bool, durablePos uint64) error {
+	f, err := openSegment(l.disk, name, 0, l.segmentBytes)
 	if err != nil {
 		return err
 	}
-	l.files = append(l.files, f)
+	l.segments = append(l.segments, f)
 	size, err := f.Size()
 	if err != nil {
 		return err
 	}
-	b := make([]byte, aligned(size))
+	b := make([]byte, alignUp(size))
 	if _, err := f.ReadAt(b, 0); err != nil && !errors.Is(err, io.EOF) {
 		return err
 	}
-	written := int64(0) // where the last write began
+	lastWrite := int64(0) // offset of the last write
 	f.end, err = readFrames(b, func(at int64, n int, r *record) {
-		l.put(r, place{f, at, n})
-		written = frame.Written(b[at:])
+		l.indexRecord(r, location{f, at, n})
+		lastWrite = frame.Written(b[at:])
 	})
 	if err != nil {
 		return err
 	}
-	if f.seq == reached>>offsetBits && f.position() < reached {
-		return fmt.Errorf("%w at byte %d: its end is missing", ErrDamaged, f.end)
+	if f.seq == durablePos>>offsetBits && f.position() < durablePos {
+		return fmt.Errorf("%w at byte %d: synced entries are missing", ErrDamaged, f.end)
 	}
 	if last {
-		if err := f.again(b[written:f.end], written); err != nil {
+		if err := f.rewriteTail(b[lastWrite:f.end], lastWrite); err != nil {
 			return err
 		}
 	}
 	if len(bytes.TrimLeft(b[f.end:], "\x00")) == 0 {
-		f.filled = size
+		f.allocated = size
 		return nil
 	} else if !last {
 		return fmt.Errorf("%w at byte %d", ErrDamaged, f.end)
 	}
-	return f.clean(size)
+	return f.zeroTail(size)
 }
 
-// put makes a record known.
-func (l *diskLog) put(r *record, p place) {
+// indexRecord applies a record to the in-memory index.
+func (l *diskLog) indexRecord(r *record, p location) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	keep := r.Index - l.first // entries before it
-	if r.Index < l.first || keep > uint64(len(l.places)) {
+	keep := r.Index - l.first // number of entries that precede r
+	if r.Index < l.first || keep > uint64(len(l.locations)) {
 		l.first, keep = r.Index, 0
 	}
-	l.places = l.places[:keep]
-	if !r.cut {
-		l.places = append(l.places, p)
+	l.locations = l.locations[:keep]
+	if !r.truncate {
+		l.locations = append(l.locations, p)
 	}
 }
 
-// bounds returns the first and the last index, 0 and 0 for an empty log.
+// bounds returns the first and last index. Both are 0 if the log is empty.
 func (l *diskLog) bounds() (first, last uint64) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
-	if len(l.places) == 0 {
+	if len(l.locations) == 0 {
 		return 0, 0
 	}
-	return l.first, l.first + uint64(len(l.places)) - 1
+	return l.first, l.first + uint64(len(l.locations)) - 1
 }
 
 // FirstIndex implements [raft.LogStore].
@@ -150,19 +152,19 @@ func (l *diskLog) LastIndex() (uint64, error) {
 
 // GetLog implements [raft.LogStore].
 func (l *diskLog) GetLog(index uint64, log *raft.Log) error {
-	l.mu.RLock() // until the entry is read: its file may be on its way out
+	l.mu.RLock() // held across the read, so that compaction cannot remove the segment
 	defer l.mu.RUnlock()
-	if index < l.first || index-l.first >= uint64(len(l.places)) {
+	if index < l.first || index-l.first >= uint64(len(l.locations)) {
 		return raft.ErrLogNotFound
 	}
-	p := l.places[index-l.first]
-	b := make([]byte, frame.Head+p.n)
-	if _, err := p.file.ReadAt(b, p.at); err != nil && !errors.Is(err, io.EOF) {
+	p := l.locations[index-l.first]
+	b := make([]byte, frame.Head+p.length)
+	if _, err := p.file.ReadAt(b, p.offset); err != nil && !errors.Is(err, io.EOF) {
 		return err
 	}
-	body := frame.Open(b, 0, p.at)
+	body := frame.Open(b, 0, p.offset)
 	if body == nil {
-		return fmt.Errorf("log file %s: %w at byte %d", p.file.name, ErrDamaged, p.at)
+		return fmt.Errorf("log file %s: %w at byte %d", p.file.name, ErrDamaged, p.offset)
 	}
 	var r record
 	err := codec.Decode(body, &r)
@@ -176,84 +178,85 @@ func (l *diskLog) StoreLogs(logs []*raft.Log) error {
 	for i, e := range logs {
 		records[i].Log = *e
 	}
-	l.writing.Lock()
-	defer l.writing.Unlock()
-	return l.write(records)
+	l.writeMu.Lock()
+	defer l.writeMu.Unlock()
+	return l.writeRecords(records)
 }
 
-// write makes records durable, then known. l.writing is held.
-func (l *diskLog) write(records []record) error {
-	f, err := l.last()
+// writeRecords makes records durable and then indexes them. The caller must hold writeMu.
+func (l *diskLog) writeRecords(records []record) error {
+	f, err := l.activeSegment()
 	if err != nil {
 		return err
 	}
 	start := f.end
 	l.buf = l.buf[:0]
-	places := make([]place, len(records))
+	locations := make([]location, len(records))
 	for i := range records {
-		places[i] = place{file: f, at: start + int64(len(l.buf))}
-		l.buf, places[i].n = appendFrame(l.buf, start, &records[i])
+		locations[i] = location{file: f, offset: start + int64(len(l.buf))}
+		l.buf, locations[i].length = appendFrame(l.buf, start, &records[i])
 	}
 	if err := f.append(l.buf); err != nil {
 		return err
 	}
-	l.witness.Note(f.position())
+	l.marker.Note(f.position())
 	for i := range records {
-		l.put(&records[i], places[i])
+		l.indexRecord(&records[i], locations[i])
 	}
 	return nil
 }
 
-// last returns the file to write to, a new one when the last is full. l.writing is held.
-func (l *diskLog) last() (*logFile, error) {
+// activeSegment returns the segment to append to, starting a new one if the last is full. The
+// caller must hold writeMu.
+func (l *diskLog) activeSegment() (*segment, error) {
 	seq := uint64(0)
-	if n := len(l.files); n > 0 {
-		f := l.files[n-1]
-		if f.end < l.fileBytes {
+	if n := len(l.segments); n > 0 {
+		f := l.segments[n-1]
+		if f.end < l.segmentBytes {
 			return f, nil
 		}
 		seq = f.seq
 	}
-	f, err := openLogFile(l.disk, filepath.Join(l.dir, logName(seq+1)), os.O_CREATE|os.O_EXCL, l.fileBytes)
+	f, err := openSegment(l.disk, filepath.Join(l.dir, segmentName(seq+1)), os.O_CREATE|os.O_EXCL, l.segmentBytes)
 	if err != nil {
 		return nil, err
 	}
-	l.files = append(l.files, f)
+	l.segments = append(l.segments, f)
 	return f, nil
 }
 
-// DeleteRange implements [raft.LogStore]. The range must reach one end of the log. What is removed from the beginning may be
-// there again after a restart.
+// DeleteRange implements [raft.LogStore]. The range must be a prefix or a suffix of the log. A
+// deleted prefix may reappear after a restart.
 func (l *diskLog) DeleteRange(first, last uint64) error {
-	l.writing.Lock()
-	defer l.writing.Unlock()
+	l.writeMu.Lock()
+	defer l.writeMu.Unlock()
 	begin, end := l.bounds()
 	switch {
 	case end == 0 || first > last || last < begin || first > end:
 		return nil
 	case first > begin && last < end:
-		return fmt.Errorf("delete log entries %d to %d of %d to %d: not at an end", first, last, begin, end)
+		return fmt.Errorf("delete log entries %d to %d of %d to %d: range is neither a prefix nor a suffix", first, last, begin, end)
 	case last < end:
 		l.mu.Lock()
-		l.places = slices.Clone(l.places[last+1-begin:])
+		l.locations = slices.Clone(l.locations[last+1-begin:])
 		l.first = last + 1
 		l.mu.Unlock()
-		return l.dropFiles()
+		return l.removeObsoleteSegments()
 	case first <= begin:
-		first = 0 // with whatever a restart may bring back
+		first = 0 // also discard any deleted prefix that a restart would restore
 	}
-	if err := l.write([]record{{Log: raft.Log{Index: first}, cut: true}}); err != nil {
+	if err := l.writeRecords([]record{{Log: raft.Log{Index: first}, truncate: true}}); err != nil {
 		return err
 	}
-	return l.dropFiles()
+	return l.removeObsoleteSegments()
 }
 
-// dropFiles removes the files before that of the first entry, the oldest first and each for good, so that no crash leaves a
-// hole. l.writing is held.
-func (l *diskLog) dropFiles() error {
-	for len(l.files) > 1 && (len(l.places) == 0 || l.places[0].file != l.files[0]) {
-		f := l.files[0]
-		l.files = l.files[1:]
+// removeObsoleteSegments removes the segments that precede the first entry. It goes oldest first
+// and syncs each removal, so that a crash cannot leave a gap. The caller must hold writeMu.
+func (l *diskLog) removeObsoleteSegments() error {
+	for len(l.segments) > 1 && (len(l.locations) == 0 || l.locations[0].file != l.segments[0]) {
+		f := l.segments[0]
+		l.segments = l.segments[1:]
 		if err := f.remove(); err != nil {
 			return err
 		}
@@ -261,11 +264,11 @@ func (l *diskLog) dropFiles() error {
 	return nil
 }
 
-// sync makes all files durable.
+// sync makes all segments and their directory entries durable.
 func (l *diskLog) sync() error {
-	l.writing.Lock()
-	defer l.writing.Unlock()
-	for _, f := range l.files {
+	l.writeMu.Lock()
+	defer l.writeMu.Unlock()
+	for _, f := range l.segments {
 		if err := f.Sync(); err != nil {
 			return err
 		}
@@ -273,14 +276,14 @@ func (l *diskLog) sync() error {
 	return l.disk.SyncDir(l.dir)
 }
 
-// Close closes the files.
+// Close closes the log's files.
 func (l *diskLog) Close() error {
-	l.writing.Lock()
-	defer l.writing.Unlock()
-	errs := []error{l.witness.Close()}
-	for _, f := range l.files {
+	l.writeMu.Lock()
+	defer l.writeMu.Unlock()
+	errs := []error{l.marker.Close()}
+	for _, f := range l.segments {
 		errs = append(errs, f.Close())
 	}
-	l.files, l.witness = nil, nil
+	l.segments, l.marker = nil, nil
 	return errors.Join(errs...)
 }

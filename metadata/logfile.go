@@ -18,27 +18,27 @@ var (
 	afterLogSync   = failpoint.New("metadata.log.after-sync")
 )
 
-// logFile is one file of the log. It is written at its end only.
-type logFile struct {
+// segment is one append-only file of the log.
+type segment struct {
 	vfs.File
-	disk   *disk
-	name   string
-	seq    uint64 // in its name
-	end    int64  // of what was written
-	ahead  int64  // how far it is filled with zeros beyond the end
-	filled int64  // blocks are written, if only with zeros, up to here
-	named  bool   // its name is durable
+	disk          *disk
+	name          string
+	seq           uint64 // sequence number, also the file name
+	end           int64  // offset past the last record
+	preallocBytes int64  // size of each zero-fill step
+	allocated     int64  // blocks below this offset hold records or zeros
+	dirSynced     bool   // the directory entry is durable
 }
 
-func logName(seq uint64) string { return fmt.Sprintf("%016d%s", seq, logSuffix) }
+func segmentName(seq uint64) string { return fmt.Sprintf("%016d%s", seq, segmentSuffix) }
 
-// offsetBits is how much of a position is the offset in its file.
+// offsetBits is the number of low bits of a position that hold the file offset.
 const offsetBits = 32
 
-// position returns the file and its end as one number that only grows.
-func (f *logFile) position() uint64 { return f.seq<<offsetBits | uint64(f.end) }
+// position packs the sequence number and end offset into one monotonically increasing value.
+func (f *segment) position() uint64 { return f.seq<<offsetBits | uint64(f.end) }
 
-func openLogFile(d *disk, name string, flag int, ahead int64) (*logFile, error) {
+func openSegment(d *disk, name string, flag int, preallocBytes int64) (*segment, error) {
 	var seq uint64
 	if _, err := fmt.Sscanf(filepath.Base(name), "%d", &seq); err != nil {
 		return nil, err
@@ -47,79 +47,79 @@ func openLogFile(d *disk, name string, flag int, ahead int64) (*logFile, error) 
 	if err != nil {
 		return nil, err
 	}
-	return &logFile{File: f, disk: d, name: name, seq: seq, ahead: min(ahead, int64(len(zeros)))}, nil
+	return &segment{File: f, disk: d, name: name, seq: seq, preallocBytes: min(preallocBytes, int64(len(zeros)))}, nil
 }
 
-// append writes p to the end and makes it durable.
-func (f *logFile) append(p []byte) error {
+// append writes p at the end of the segment and makes it durable.
+func (f *segment) append(p []byte) error {
 	end := f.end + int64(len(p))
-	if err := f.disk.check(beforeLogWrite.Pass()); err != nil {
+	if err := f.disk.latchError(beforeLogWrite.Pass()); err != nil {
 		return err
 	}
-	if err := f.fill(end); err != nil {
+	if err := f.preallocate(end); err != nil {
 		return err
 	}
 	if _, err := f.WriteAt(p, f.end); err != nil {
 		return err
 	}
-	if err := f.disk.check(beforeLogSync.Pass()); err != nil {
+	if err := f.disk.latchError(beforeLogSync.Pass()); err != nil {
 		return err
 	}
 	if err := f.Sync(); err != nil {
 		return err
 	}
-	if !f.named {
+	if !f.dirSynced {
 		if err := f.disk.SyncDir(filepath.Dir(f.name)); err != nil {
 			return err
 		}
-		f.named = true
+		f.dirSynced = true
 	}
 	f.end = end
-	return f.disk.check(afterLogSync.Pass())
+	return f.disk.latchError(afterLogSync.Pass())
 }
 
 var zeros [1 << 20]byte
 
-// fill sees to it that the blocks up to end are written, and some more: to sync blocks that were written before, the file
-// system need not commit its journal, which halves the time. That a full disk has no room for zeros is no failure: the log
-// itself may still fit.
-func (f *logFile) fill(end int64) error {
-	if end <= f.filled || f.disk.volatile.Load() {
+// preallocate zero-fills the file up to at least end. Syncing overwritten blocks needs no commit of
+// the file system's journal, which halves the latency. ENOSPC is ignored because the records
+// themselves may still fit.
+func (f *segment) preallocate(end int64) error {
+	if end <= f.allocated || f.disk.noSync.Load() {
 		return nil
 	}
-	file := f.File.(diskFile).File // past the guard, for which a full disk is a failure
-	for at := max(f.end, f.filled); at < end; at += f.ahead {
-		if _, err := file.WriteAt(zeros[:f.ahead], at); errors.Is(err, syscall.ENOSPC) {
+	file := f.File.(diskFile).File // bypass disk, which would latch ENOSPC as a failure
+	for at := max(f.end, f.allocated); at < end; at += f.preallocBytes {
+		if _, err := file.WriteAt(zeros[:f.preallocBytes], at); errors.Is(err, syscall.ENOSPC) {
 			return nil
 		} else if err != nil {
-			return f.disk.check(err)
+			return f.disk.latchError(err)
 		}
-		f.filled = at + f.ahead
+		f.allocated = at + f.preallocBytes
 	}
 	return nil
 }
 
-// again writes the end of the file once more and syncs it. If the last sync had failed, only the page cache would have it, and no later
-// sync would say so.
-func (f *logFile) again(p []byte, at int64) error {
+// rewriteTail repeats the segment's last write and syncs it. If the previous process's last fsync
+// failed, that data may exist only in the page cache, and no later fsync would report it.
+func (f *segment) rewriteTail(p []byte, at int64) error {
 	if _, err := f.WriteAt(p, at); err != nil {
 		return err
 	}
 	return f.Sync()
 }
 
-// clean removes for good what a crash left behind the end of a file of the given size, so that no later start takes it for a
-// part of the log.
-func (f *logFile) clean(size int64) error {
+// zeroTail durably erases a torn write between the last record and size, so that a later recovery
+// cannot mistake it for part of the log.
+func (f *segment) zeroTail(size int64) error {
 	if _, err := f.WriteAt(make([]byte, size-f.end), f.end); err != nil {
 		return err
 	}
-	f.filled = size
+	f.allocated = size
 	return f.Sync()
 }
 
-// remove closes the file and removes it for good.
-func (f *logFile) remove() error {
+// remove closes the segment and durably deletes its file.
+func (f *segment) remove() error {
 	if err := f.Close(); err != nil {
 		return err
 	}

@@ -12,10 +12,11 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs/memfs"
 )
 
-// TestDamagedLog flips a bit at many places of the log. Whatever a start makes of it, no acknowledged file may be missing
-// without a word. Only the very last write cannot be told from one that a crash cut off.
-func TestDamagedLog(t *testing.T) {
-	c := newCluster(t, 1, func(cfg *Config) { cfg.SnapshotBytes, cfg.logBytes = 1<<30, 512 })
+// TestCorruptLog flips bits throughout the log. Startup must either fail or recover every
+// acknowledged file. The exception is the last write, where corruption is indistinguishable from a
+// torn write.
+func TestCorruptLog(t *testing.T) {
+	c := newCluster(t, 1, func(cfg *Config) { cfg.SnapshotBytes, cfg.segmentBytes = 1<<30, 512 })
 	n := c.nodes[0]
 	const files = 20
 	for i := range files {
@@ -24,7 +25,7 @@ func TestDamagedLog(t *testing.T) {
 	if err := n.Close(); err != nil {
 		t.Fatal(err)
 	}
-	told := 0
+	detected := 0
 	names := must(n.disk.ReadDir("metadata/log"))
 	for i, e := range names {
 		name := "metadata/log/" + e.Name()
@@ -37,28 +38,28 @@ func TestDamagedLog(t *testing.T) {
 			if err := f.Close(); err != nil {
 				t.Fatal(err)
 			}
-			lost, err := startDamaged(t, disk, files)
+			lost, err := countLostFiles(t, disk, files)
 			if lastWrite := i == len(names)-1 && at > end-200; err == nil && lost > 0 && !lastWrite {
-				t.Fatalf("byte %d of %d of file %d: %d files are missing and nobody says so", at, end, i, lost)
+				t.Fatalf("byte %d of %d of segment %d: %d files silently lost", at, end, i, lost)
 			}
 			if errors.Is(err, ErrDamaged) {
-				told++
+				detected++
 			}
 		}
 	}
-	if len(names) < 3 || told == 0 {
-		t.Errorf("damage was noticed %d times in %d files", told, len(names))
+	if len(names) < 3 || detected == 0 {
+		t.Errorf("corruption detected %d times in %d segments", detected, len(names))
 	}
 }
 
-// FuzzFrames reads log files of any content. Where one ends, another write must be readable.
+// FuzzFrames parses arbitrary segments. A record appended at the reported end must be readable.
 func FuzzFrames(f *testing.F) {
 	first, _ := appendFrame(nil, 0, &record{Log: raft.Log{Index: 1, Term: 1, Data: []byte("data")}})
-	second, _ := appendFrame(nil, int64(len(first)), &record{Log: raft.Log{Index: 1}, cut: true})
+	second, _ := appendFrame(nil, int64(len(first)), &record{Log: raft.Log{Index: 1}, truncate: true})
 	f.Add(first)
 	f.Add(append(first, second...))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		b = append(b, zeros[:aligned(int64(len(b)))-int64(len(b))]...)
+		b = append(b, zeros[:alignUp(int64(len(b)))-int64(len(b))]...)
 		before := 0
 		end, err := readFrames(b, func(int64, int, *record) { before++ })
 		if err != nil {
@@ -72,20 +73,21 @@ func FuzzFrames(f *testing.F) {
 	})
 }
 
-// startDamaged returns how many of the files are missing after a start from disk, or the error that prevents one.
-func startDamaged(t *testing.T, disk *memfs.FS, files int) (lost int, err error) {
-	s, err := Open(deadline(t), Config{Dir: "metadata", FS: disk, Node: onlyNode, Transport: newLoopback()})
+// countLostFiles starts a node from disk and returns the number of missing files, or the startup
+// error.
+func countLostFiles(t *testing.T, disk *memfs.FS, files int) (lost int, err error) {
+	s, err := Open(testContext(t), Config{Dir: "metadata", FS: disk, Node: soloNode, Transport: newLoopback()})
 	if err != nil {
 		return 0, err
 	}
-	defer s.Close() // the disk is thrown away
-	if _, err := s.waitLeading(deadline(t)); err != nil {
+	defer s.Close() // the disk is discarded
+	if _, err := s.waitForLeadership(testContext(t)); err != nil {
 		return 0, errors.Join(err, s.Err())
 	}
 	var names []string
 	for i := range files {
 		names = append(names, fmt.Sprint(i+1))
 	}
-	missing, err := (&testNode{Service: s}).missing(Linearizable, names...)
+	missing, err := (&testNode{Service: s}).missingFiles(Linearizable, names...)
 	return len(missing), err
 }

@@ -10,14 +10,15 @@ import (
 	"go.uber.org/zap/zapcore"
 )
 
-// raftLogger returns a logger for the Raft library. What it calls an error is most often a peer that is away, and its
-// informations are steps of elections, which the service itself reports when they matter: all goes one level down. A peer
-// that stays away is mentioned a few times in a minute, not with each heartbeat.
-func raftLogger(log *zap.Logger) hclog.Logger {
+// newRaftLogger adapts log for hashicorp/raft and lowers each message by one level. The library's
+// errors mostly concern unreachable peers, and its info messages are election steps whose outcome
+// the service logs itself. Messages are sampled so that an unreachable peer is reported a few times
+// per minute, not on every heartbeat.
+func newRaftLogger(log *zap.Logger) hclog.Logger {
 	l := hclog.NewInterceptLogger(&hclog.LoggerOptions{Name: "raft", Level: hclog.Off, Output: io.Discard})
 	log = log.Named("raft")
-	seldom := func(c zapcore.Core) zapcore.Core { return zapcore.NewSamplerWithOptions(c, time.Minute, 3, 0) }
-	l.RegisterSink(&raftSink{log, log.WithOptions(zap.WrapCore(seldom))})
+	sampled := func(c zapcore.Core) zapcore.Core { return zapcore.NewSamplerWithOptions(c, time.Minute, 3, 0) }
+	l.RegisterSink(&raftSink{log, log.WithOptions(zap.WrapCore(sampled))})
 	return l
 }
 
@@ -38,12 +39,12 @@ func (s *raftSink) Accept(_ string, level hclog.Level, msg string, args ...any) 
 	}
 	fields := make([]zap.Field, 0, len(args)/2)
 	for i := 0; i+1 < len(args); i += 2 {
-		fields = append(fields, zap.String(fmt.Sprint(args[i]), text(args[i+1])))
+		fields = append(fields, zap.String(fmt.Sprint(args[i]), formatLogValue(args[i+1])))
 	}
 	entry.Write(fields...)
 }
 
-func text(v any) string {
+func formatLogValue(v any) string {
 	if f, ok := v.(hclog.Format); ok && len(f) > 0 {
 		return fmt.Sprintf(fmt.Sprint(f[0]), f[1:]...)
 	}

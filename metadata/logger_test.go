@@ -8,10 +8,10 @@ import (
 	"go.uber.org/zap/zaptest/observer"
 )
 
-// TestRaftLogger checks levels and fields, and that a peer which stays away does not fill the log.
+// TestRaftLogger checks levels, fields and the sampling of repeated messages.
 func TestRaftLogger(t *testing.T) {
 	core, seen := observer.New(zapcore.DebugLevel)
-	l := raftLogger(zap.New(core))
+	l := newRaftLogger(zap.New(core))
 	l.Info("entering leader state", "term", 2)
 	l.Named("net").With("peer", "a").Warn("rejected")
 	for range 100 {
@@ -33,7 +33,7 @@ func TestRaftLogger(t *testing.T) {
 			}
 		}
 	}
-	if n := seen.FilterMessage("no heartbeat").Len(); n > 6 { // a minute may end meanwhile
-		t.Errorf("%d of 100 equal messages logged", n)
+	if n := seen.FilterMessage("no heartbeat").Len(); n > 6 { // the loop may span two sampling intervals
+		t.Errorf("%d of 100 identical messages logged", n)
 	}
 }

@@ -11,24 +11,24 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs/memfs"
 )
 
-// logModel is what a log of tiny files must hold.
+// logModel pairs a log of tiny segments with the entries it is expected to hold.
 type logModel struct {
 	t       *testing.T
 	rnd     *rand.Rand
 	fs      *memfs.FS
 	log     *diskLog
-	entries []*raft.Log // without gaps
+	entries []*raft.Log // contiguous
 	next    uint64      // index of the next entry
 }
 
-// TestLogAgainstModel does to the log at random what Raft does, with crashes and restarts in between.
+// TestLogAgainstModel runs random sequences of Raft's log operations, crashes and restarts.
 func TestLogAgainstModel(t *testing.T) {
 	for seed := range uint64(60) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			m := &logModel{t: t, rnd: rand.New(rand.NewPCG(seed, 0)), fs: memfs.New(), next: 1}
 			m.open()
 			for range 60 {
-				steps := []func(){m.append, m.append, m.append, m.append, m.replace, m.compact, m.clear, m.restart, m.crash}
+				steps := []func(){m.append, m.append, m.append, m.append, m.truncateTail, m.compact, m.clear, m.restart, m.crash}
 				steps[m.rnd.IntN(len(steps))]()
 				m.check()
 				if t.Failed() {
@@ -77,8 +77,8 @@ func (m *logModel) remove(i, j int) {
 	}
 }
 
-// replace removes the end, for another leader's entries to take its place.
-func (m *logModel) replace() {
+// truncateTail deletes a suffix, as a follower does when it conflicts with a new leader's log.
+func (m *logModel) truncateTail() {
 	if n := len(m.entries); n > 1 {
 		from := 1 + m.rnd.IntN(n-1)
 		m.remove(from, n)
@@ -87,7 +87,7 @@ func (m *logModel) replace() {
 	}
 }
 
-// compact removes the beginning, which a snapshot holds.
+// compact deletes a prefix, as Raft does after a snapshot.
 func (m *logModel) compact() {
 	if n := len(m.entries); n > 1 {
 		to := m.rnd.IntN(n - 1)
@@ -96,7 +96,7 @@ func (m *logModel) compact() {
 	}
 }
 
-// clear removes everything, as when a snapshot comes from the leader. The log goes on behind it.
+// clear deletes all entries and skips indexes, as Raft does when it installs a snapshot.
 func (m *logModel) clear() {
 	m.remove(0, len(m.entries))
 	m.entries = nil
@@ -122,7 +122,8 @@ func (m *logModel) check() {
 	if n := len(m.entries); n > 0 {
 		first, last = m.entries[0].Index, m.entries[n-1].Index
 	}
-	if f, err := m.log.FirstIndex(); f > first || first > 0 && f == 0 || err != nil { // a restart may bring old ones back
+	// a restart may restore a deleted prefix
+	if f, err := m.log.FirstIndex(); f > first || first > 0 && f == 0 || err != nil {
 		m.t.Errorf("first index %d, %v, want %d", f, err, first)
 	}
 	if l, err := m.log.LastIndex(); l != last || err != nil {

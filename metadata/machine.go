@@ -16,92 +16,94 @@ import (
 	"github.com/benchfs/benchfs/metadata/state"
 )
 
-// entryCost is what reading an entry at a restart costs beside its length, in bytes.
-const entryCost = 512
+// entryOverheadBytes is the fixed cost of replaying one entry, expressed in bytes of log.
+const entryOverheadBytes = 512
 
-// machine applies the log to the state. It implements [raft.BatchingFSM]; Raft calls it from one goroutine.
-type machine struct {
-	at      atomic.Pointer[moment]
-	cluster atomic.Pointer[placement.Map] // the newest cluster map
-	changed signal                        // cluster
-	pending atomic.Int64                  // bytes of log since the last snapshot, entryCost included
-	applied func(entry []byte, results []command.Result)
-	touched func(*command.Header, []state.Touched)
-	grown   func()                     // pending has grown
-	follows func(placement.Epoch)      // called before a new cluster map counts
-	founded func(ephemeral bool) error // the cluster's class is known
-	onFail  func(error)
-	broken  error // the log cannot be followed any further
+// fsm applies committed log entries to the state. It implements [raft.BatchingFSM]; Raft calls it
+// from a single goroutine.
+type fsm struct {
+	current     atomic.Pointer[fsmState]
+	clusterMap  atomic.Pointer[placement.Map] // latest cluster map
+	mapChanged  signal                        // broadcast when clusterMap changes
+	logBytes    atomic.Int64                  // log size since the last snapshot, including overhead
+	onApplied   func(entry []byte, results []command.Result)
+	onCommand   func(*command.Header, []state.Touched)
+	onLogGrowth func()                     // called after logBytes has increased
+	onEpoch     func(placement.Epoch)      // called before a new cluster map is published
+	onBootstrap func(ephemeral bool) error // called once the durability class is known
+	onFail      func(error)
+	err         error // set when an entry cannot be applied; permanent
 }
 
-// moment is the state, and what the service itself keeps beside it.
-type moment struct {
+// fsmState is the complete replicated state: the file system and the service's own fields.
+type fsmState struct {
 	*state.State
-	founding
-	now posix.Time // of the newest entry: time never goes back, whoever leads
+	clusterSettings
+	now posix.Time // highest timestamp applied; keeps time monotonic across leaders
 }
 
-func newMachine() *machine {
-	m := &machine{touched: func(*command.Header, []state.Touched) {}, follows: func(placement.Epoch) {}}
-	m.at.Store(&moment{State: state.New(placement.Layout{})})
-	m.publish()
+func newFSM() *fsm {
+	m := &fsm{onCommand: func(*command.Header, []state.Touched) {}, onEpoch: func(placement.Epoch) {}}
+	m.current.Store(&fsmState{State: state.New(placement.Layout{})})
+	m.publishMap()
 	return m
 }
 
-// publish makes the state's cluster map known when it is new.
-func (m *machine) publish() {
-	if now := m.at.Load().Map(); now != m.cluster.Load() {
-		m.follows(now.Epoch)
-		m.cluster.Store(now)
-		m.changed.broadcast()
+// publishMap publishes the state's cluster map if it has changed.
+func (m *fsm) publishMap() {
+	if latest := m.current.Load().Map(); latest != m.clusterMap.Load() {
+		m.onEpoch(latest.Epoch)
+		m.clusterMap.Store(latest)
+		m.mapChanged.broadcast()
 	}
 }
 
-// ApplyBatch implements [raft.BatchingFSM]. The answer to an entry of commands is a []command.Result.
-func (m *machine) ApplyBatch(logs []*raft.Log) []any {
-	answers := make([]any, len(logs))
+// ApplyBatch implements [raft.BatchingFSM]. The response to a command entry is a []command.Result.
+func (m *fsm) ApplyBatch(logs []*raft.Log) []any {
+	responses := make([]any, len(logs))
 	for i, l := range logs {
-		if l.Type == raft.LogCommand && m.broken == nil {
-			answers[i] = m.follow(l)
-			m.pending.Add(int64(len(l.Data)) + entryCost)
+		if l.Type == raft.LogCommand && m.err == nil {
+			responses[i] = m.applyOrFail(l)
+			m.logBytes.Add(int64(len(l.Data)) + entryOverheadBytes)
 		}
 	}
-	m.grown()
-	return answers
+	m.onLogGrowth()
+	return responses
 }
 
 // Apply implements [raft.FSM].
-func (m *machine) Apply(l *raft.Log) any { return m.ApplyBatch([]*raft.Log{l})[0] }
+func (m *fsm) Apply(l *raft.Log) any { return m.ApplyBatch([]*raft.Log{l})[0] }
 
-// follow applies one entry. An entry that cannot be read ends the service: whoever skips one has another state than the rest.
-func (m *machine) follow(l *raft.Log) []command.Result {
-	results, err := m.apply(l)
+// applyOrFail applies one entry. An undecodable entry fails the service, because skipping it would
+// make this replica diverge.
+func (m *fsm) applyOrFail(l *raft.Log) []command.Result {
+	results, err := m.applyEntry(l)
 	if err != nil {
-		m.broken = fmt.Errorf("apply log entry %d: %w", l.Index, err)
-		m.onFail(m.broken)
+		m.err = fmt.Errorf("apply log entry %d: %w", l.Index, err)
+		m.onFail(m.err)
 		return nil
 	}
-	m.publish()
-	m.applied(l.Data, results)
+	m.publishMap()
+	m.onApplied(l.Data, results)
 	return results
 }
 
-func (m *machine) apply(l *raft.Log) ([]command.Result, error) {
-	count, now, body, err := unseal(l.Data)
+func (m *fsm) applyEntry(l *raft.Log) ([]command.Result, error) {
+	count, now, body, err := parseEntry(l.Data)
 	if err != nil {
 		return nil, err
 	}
-	at := m.at.Load()
+	st := m.current.Load()
 	if count == 0 {
 		var first bootstrapEntry
-		if err := codec.Decode(body, &first); err != nil || at.Cluster != "" {
+		if err := codec.Decode(body, &first); err != nil || st.Cluster != "" {
 			return nil, err
 		}
-		next := &moment{State: state.NewWithRoot(first.cluster.Layout, first.root), founding: first.cluster, now: now}
-		m.at.Store(next)
-		return nil, m.founded(next.Ephemeral)
+		next := &fsmState{State: state.NewWithRoot(first.cluster.Layout, first.root), clusterSettings: first.cluster, now: now}
+		m.current.Store(next)
+		return nil, m.onBootstrap(next.Ephemeral)
 	}
-	at.now = max(at.now, now)
+	st.now = max(st.now, now)
 	results := make([]command.Result, 0, min(count, maxBatch))
 	c := codec.NewDecoder(body)
 	for range count {
@@ -109,82 +111,82 @@ func (m *machine) apply(l *raft.Log) ([]command.Result, error) {
 		if e.Code(c); c.Err() != nil {
 			return nil, c.Err()
 		}
-		e.Now = at.now
-		results = append(results, at.Apply(l.Index, &e))
-		m.touched(&e.Header, at.Touched())
+		e.Now = st.now
+		results = append(results, st.Apply(l.Index, &e))
+		m.onCommand(&e.Header, st.Touched())
 	}
 	return results, c.Finish()
 }
 
 // Snapshot implements [raft.FSM].
-func (m *machine) Snapshot() (raft.FSMSnapshot, error) {
-	if m.broken != nil {
-		return nil, m.broken
+func (m *fsm) Snapshot() (raft.FSMSnapshot, error) {
+	if m.err != nil {
+		return nil, m.err
 	}
-	f := m.at.Load().freeze()
-	f.log, f.pending = m.pending.Swap(0), &m.pending
+	f := m.current.Load().snapshot()
+	f.coveredBytes, f.fsmLogBytes = m.logBytes.Swap(0), &m.logBytes
 	return f, nil
 }
 
-// freeze returns the moment in the form in which it is kept.
-func (at *moment) freeze() *frozen {
-	head := codec.NewEncoder(make([]byte, 4))
-	codeFounding(head, &at.founding, func() { codec.Int(head, &at.now) })
-	b := head.Bytes()
+// snapshot returns a point-in-time image of the state.
+func (st *fsmState) snapshot() *fsmSnapshot {
+	header := codec.NewEncoder(make([]byte, 4))
+	codeClusterSettings(header, &st.clusterSettings, func() { codec.Int(header, &st.now) })
+	b := header.Bytes()
 	binary.LittleEndian.PutUint32(b, uint32(len(b)-4))
-	return &frozen{head: b, state: at.Freeze()}
+	return &fsmSnapshot{header: b, state: st.Freeze()}
 }
 
-// frozen is a state on its way to a snapshot.
-type frozen struct {
-	head    []byte // length, then the founding and the time
-	state   io.WriterTo
-	log     int64 // bytes of log it makes dispensable
-	pending *atomic.Int64
+// fsmSnapshot is an immutable image of the state that can be written while commands are applied.
+type fsmSnapshot struct {
+	header       []byte // uint32 length, cluster settings, timestamp
+	state        io.WriterTo
+	coveredBytes int64 // log bytes covered; added back to fsmLogBytes if Persist fails
+	fsmLogBytes  *atomic.Int64
 }
 
 // WriteTo implements [io.WriterTo].
-func (f *frozen) WriteTo(to io.Writer) (int64, error) {
+func (f *fsmSnapshot) WriteTo(to io.Writer) (int64, error) {
 	w := bufio.NewWriterSize(to, 1<<20)
-	if _, err := w.Write(f.head); err != nil {
+	if _, err := w.Write(f.header); err != nil {
 		return 0, err
 	}
 	n, err := f.state.WriteTo(w)
 	if err == nil {
 		err = w.Flush()
 	}
-	return int64(len(f.head)) + n, err
+	return int64(len(f.header)) + n, err
 }
 
 // Persist implements [raft.FSMSnapshot].
-func (f *frozen) Persist(to raft.SnapshotSink) error {
+func (f *fsmSnapshot) Persist(to raft.SnapshotSink) error {
 	_, err := f.WriteTo(to)
 	if err == nil {
 		err = to.Close()
 	}
 	if err != nil {
-		f.pending.Add(f.log)
+		f.fsmLogBytes.Add(f.coveredBytes)
 	}
 	return err
 }
 
 // Release implements [raft.FSMSnapshot].
-func (*frozen) Release() {}
+func (*fsmSnapshot) Release() {}
 
 // Restore implements [raft.FSM].
-func (m *machine) Restore(from io.ReadCloser) error {
+func (m *fsm) Restore(from io.ReadCloser) error {
 	r := bufio.NewReaderSize(from, 1<<20)
 	var n [4]byte
 	if _, err := io.ReadFull(r, n[:]); err != nil {
 		return fmt.Errorf("read snapshot: %w", err)
 	}
-	head := make([]byte, min(binary.LittleEndian.Uint32(n[:]), 1<<16))
-	if _, err := io.ReadFull(r, head); err != nil {
+	header := make([]byte, min(binary.LittleEndian.Uint32(n[:]), 1<<16))
+	if _, err := io.ReadFull(r, header); err != nil {
 		return fmt.Errorf("read snapshot: %w", err)
 	}
-	next := &moment{}
-	c := codec.NewDecoder(head)
-	codeFounding(c, &next.founding, func() { codec.Int(c, &next.now) })
+	next := &fsmState{}
+	c := codec.NewDecoder(header)
+	codeClusterSettings(c, &next.clusterSettings, func() { codec.Int(c, &next.now) })
 	err := c.Finish()
 	if err == nil {
 		next.State, err = state.Read(r)
@@ -192,7 +194,7 @@ func (m *machine) Restore(from io.ReadCloser) error {
 	if err != nil {
 		return fmt.Errorf("read snapshot: %w", err)
 	}
-	m.at.Store(next)
-	m.publish()
-	return m.founded(next.Ephemeral)
+	m.current.Store(next)
+	m.publishMap()
+	return m.onBootstrap(next.Ephemeral)
 }

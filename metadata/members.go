@@ -14,27 +14,27 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// Member is a node that holds a copy of the metadata.
+// Member is a node that holds a replica of the metadata.
 type Member struct {
-	Node  placement.Node // only ID and Addr until the node has joined the cluster map
-	Voter bool           // it counts when a majority is needed
+	Node  placement.Node // only ID and Addr are set until the node is in the cluster map
+	Voter bool           // counts toward the quorum
 }
 
 const (
-	memberCheck  = 100 * time.Millisecond // how often the leader looks whether others should vote
-	memberGone   = 15 * time.Second       // a voter that did not answer for so long is replaced, if another node can be
-	memberBehind = 64                     // log entries a node may lack and yet be given a vote
-	changeStart  = 10 * time.Second       // longest wait for an earlier change of the members to end
+	voterCheckInterval  = 100 * time.Millisecond // how often the leader reviews the set of voters
+	voterTimeout        = 15 * time.Second       // silence after which a voter is replaced, if possible
+	maxPromotionLag     = 64                     // log entries by which a new voter may lag
+	configChangeTimeout = 10 * time.Second       // maximum wait for a pending configuration change
 )
 
 func (s *Service) servers() []raft.Server {
-	if !s.takesPart() {
+	if !s.raftStarted() {
 		return nil
 	}
 	return s.raft.GetConfiguration().Configuration().Servers
 }
 
-// Members returns the nodes that hold the metadata, by ID.
+// Members returns the members of the Raft configuration, sorted by ID.
 func (s *Service) Members() []Member {
 	var ms []Member
 	for _, v := range s.servers() {
@@ -46,58 +46,64 @@ func (s *Service) Members() []Member {
 	return ms
 }
 
-// AddMember has the metadata sent to a node, which then takes part by [Service.Admit], or to the new address of a member. Only the
-// leader can do so. The node gets a vote later: when it has caught up, and if one more voter is useful. A member that has forgotten what it
-// knew has no vote in between.
-func (s *Service) AddMember(ctx context.Context, n placement.Node, forgot bool) error {
-	if _, err := s.leading(ctx); err != nil {
+// AddMember adds n to the Raft configuration as a nonvoter, or updates a member's address. It must
+// be called on the leader; the new node then calls [Service.Admit]. The leader promotes the node
+// once it has caught up, if another voter is needed.
+//
+// lostState indicates an existing member that has lost its Raft state. It is removed and added
+// again, so that it cannot vote until it has caught up.
+func (s *Service) AddMember(ctx context.Context, n placement.Node, lostState bool) error {
+	if _, err := s.requireLeader(ctx); err != nil {
 		return err
 	}
 	id, addr := raft.ServerID(n.ID), raft.ServerAddress(n.Addr)
 	_, joined := s.Map().Node(n.ID)
 	for _, v := range s.servers() {
 		switch {
-		case v.ID == id && (forgot || !joined) && n.ID != s.cfg.Node.ID:
-			// When it has not joined, it was being removed, or never came: whoever comes now may know nothing of what that one acknowledged.
+		case v.ID == id && (lostState || !joined) && n.ID != s.cfg.Node.ID:
+			// A member that is not in the cluster map was being removed or never finished joining.
+			// The node now using its ID may lack the entries that it acknowledged.
 			if err := s.RemoveMember(ctx, n.ID); err != nil {
 				return err
 			}
 		case v.ID == id && v.Address == addr:
 			return nil
 		case v.ID != id && v.Address == addr:
-			return wire.Busy("address %s is still that of member %s", addr, v.ID) // which may have moved too, and tell so soon
+			// Transient: that member may also have moved and not yet reported its new address.
+			return wire.Busy("address %s is still in use by member %s", addr, v.ID)
 		}
 	}
-	return s.reconfigured(ctx, "add member", n.ID, s.raft.AddNonvoter(id, addr, 0, changeStart))
+	return s.awaitConfigChange(ctx, "add member", n.ID, s.raft.AddNonvoter(id, addr, 0, configChangeTimeout))
 }
 
-// RemoveMember has the metadata sent to a node no longer. Only the leader can do so, and not for itself.
+// RemoveMember removes a node from the Raft configuration. It must be called on the leader, which
+// cannot remove itself.
 func (s *Service) RemoveMember(ctx context.Context, id placement.NodeID) error {
-	if _, err := s.leading(ctx); err != nil {
+	if _, err := s.requireLeader(ctx); err != nil {
 		return err
 	}
 	if id == s.cfg.Node.ID {
-		return fmt.Errorf("remove member %s: it leads the metadata", id)
+		return fmt.Errorf("remove member %s: node is the metadata leader", id)
 	}
-	return s.reconfigured(ctx, "remove member", id, s.raft.RemoveServer(raft.ServerID(id), 0, changeStart))
+	return s.awaitConfigChange(ctx, "remove member", id, s.raft.RemoveServer(raft.ServerID(id), 0, configChangeTimeout))
 }
 
-func (s *Service) reconfigured(ctx context.Context, what string, id placement.NodeID, f raft.Future) error {
-	if err := s.await(ctx, f); err != nil {
-		return fmt.Errorf("%s %s: %w", what, id, s.status(err))
+func (s *Service) awaitConfigChange(ctx context.Context, action string, id placement.NodeID, f raft.Future) error {
+	if err := s.awaitFuture(ctx, f); err != nil {
+		return fmt.Errorf("%s %s: %w", action, id, s.translateRaftError(err))
 	}
-	s.log.Info("metadata members changed", zap.String("change", what), zap.String("node", string(id)))
+	s.log.Info("metadata membership changed", zap.String("change", action), zap.String("node", string(id)))
 	return nil
 }
 
-// keepVoters gives and takes votes while this node leads.
-func (s *Service) keepVoters(l *leadership) {
-	began := time.Now()
-	tick := time.NewTicker(memberCheck)
+// manageVoters promotes and demotes members until leadership ends.
+func (s *Service) manageVoters(l *leadership) {
+	electedAt := time.Now()
+	tick := time.NewTicker(voterCheckInterval)
 	defer tick.Stop()
 	for {
-		if err := s.changeVoters(l, began); err != nil && l.ctx.Err() == nil {
-			s.log.Warn("metadata voters not changed", zap.Error(err))
+		if err := s.adjustVoters(l, electedAt); err != nil && l.ctx.Err() == nil {
+			s.log.Warn("metadata voter change failed; retrying", zap.Error(err))
 		}
 		select {
 		case <-tick.C:
@@ -107,79 +113,80 @@ func (s *Service) keepVoters(l *leadership) {
 	}
 }
 
-func (s *Service) changeVoters(l *leadership, began time.Time) error {
-	var all []standing
+func (s *Service) adjustVoters(l *leadership, electedAt time.Time) error {
+	var all []memberStatus
 	for _, v := range s.servers() {
-		p := s.lease.peer(v.ID)
-		heard := time.Since(later(p.sent, began))
+		p := s.lease.lastAck(v.ID)
+		silence := time.Since(maxTime(p.sent, electedAt))
 		self := string(v.ID) == string(s.cfg.Node.ID)
-		all = append(all, standing{
-			Server: v,
-			self:   self,
-			alive:  self || heard < memberGone,
-			ready:  time.Since(p.sent) < time.Second && p.last+memberBehind >= s.raft.LastIndex(),
+		all = append(all, memberStatus{
+			Server:   v,
+			self:     self,
+			alive:    self || silence < voterTimeout,
+			caughtUp: time.Since(p.sent) < time.Second && p.lastIndex+maxPromotionLag >= s.raft.LastIndex(),
 		})
 	}
-	v, ok := nextVoter(all)
+	v, ok := nextVoterChange(all)
 	switch {
 	case !ok:
 		return nil
 	case v.Suffrage == raft.Voter:
-		return s.reconfigured(l.ctx, "take vote", placement.NodeID(v.ID), s.raft.DemoteVoter(v.ID, 0, changeStart))
+		return s.awaitConfigChange(l.ctx, "demote voter", placement.NodeID(v.ID), s.raft.DemoteVoter(v.ID, 0, configChangeTimeout))
 	}
-	return s.reconfigured(l.ctx, "give vote", placement.NodeID(v.ID), s.raft.AddVoter(v.ID, v.Address, 0, changeStart))
+	return s.awaitConfigChange(l.ctx, "promote to voter", placement.NodeID(v.ID), s.raft.AddVoter(v.ID, v.Address, 0, configChangeTimeout))
 }
 
-func later(a, b time.Time) time.Time {
+func maxTime(a, b time.Time) time.Time {
 	if a.After(b) {
 		return a
 	}
 	return b
 }
 
-// standing is how the leader sees a member.
-type standing struct {
+// memberStatus is the leader's view of a member.
+type memberStatus struct {
 	raft.Server
-	self  bool
-	alive bool // has answered not long ago
-	ready bool // has nearly all of the log
+	self     bool
+	alive    bool // responded within voterTimeout
+	caughtUp bool // responsive and at most maxPromotionLag entries behind
 }
 
-func (m standing) votes() bool { return m.Suffrage == raft.Voter }
+func (m memberStatus) isVoter() bool { return m.Suffrage == raft.Voter }
 
-// nextVoter returns the member whose vote is to be given or taken next. Five of five or more members vote, three of three
-// or four, and otherwise all. A voter that is gone is replaced before it loses its vote.
-func nextVoter(all []standing) (standing, bool) {
+// nextVoterChange returns the next member to promote or demote, if any. The goal is five voters
+// with five or more members, three with three or four, and otherwise all members. An unresponsive
+// voter is demoted only after its replacement has been promoted.
+func nextVoterChange(all []memberStatus) (memberStatus, bool) {
 	want := len(all)
 	if want > 2 {
 		want = min((want-1)|1, 5)
 	}
 	voters, alive := 0, 0
 	for _, m := range all {
-		if m.votes() {
+		if m.isVoter() {
 			voters++
 			if m.alive {
 				alive++
 			}
 		}
 	}
-	pick := func(fits func(standing) bool) (standing, bool) {
-		i := slices.IndexFunc(all, fits)
+	pick := func(match func(memberStatus) bool) (memberStatus, bool) {
+		i := slices.IndexFunc(all, match)
 		if i < 0 {
-			return standing{}, false
+			return memberStatus{}, false
 		}
 		return all[i], true
 	}
 	if alive < want {
-		if m, ok := pick(func(m standing) bool { return !m.votes() && m.ready }); ok {
+		if m, ok := pick(func(m memberStatus) bool { return !m.isVoter() && m.caughtUp }); ok {
 			return m, true
 		}
 	}
 	if voters <= want {
-		return standing{}, false
+		return memberStatus{}, false
 	}
-	if m, ok := pick(func(m standing) bool { return m.votes() && !m.alive }); ok {
+	if m, ok := pick(func(m memberStatus) bool { return m.isVoter() && !m.alive }); ok {
 		return m, true
 	}
-	return pick(func(m standing) bool { return m.votes() && !m.self })
+	return pick(func(m memberStatus) bool { return m.isVoter() && !m.self })
 }

@@ -12,33 +12,33 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs/memfs"
 )
 
-// TestMembership grows a cluster from one node to five and shrinks it again. Small snapshots make the later nodes start
-// from one.
+// TestMembership grows a cluster from one node to five and shrinks it again. The log is compacted
+// first, so that new members must install a snapshot.
 func TestMembership(t *testing.T) {
-	c := newCluster(t, 1, small)
+	c := newCluster(t, 1, smallFiles)
 	file := 0
-	more := func() {
+	createFiles := func() {
 		for range 100 {
 			file++
 			c.create(fmt.Sprint(file))
 		}
 	}
-	c.wait("log that lacks its beginning", func() bool {
-		more()
-		first, err := c.leader().logs.FirstIndex()
+	c.wait("log compaction", func() bool {
+		createFiles()
+		first, err := c.leader().store.FirstIndex()
 		return first > 1 && err == nil
 	})
 	for len(c.nodes) < 5 {
 		n := c.start(memfs.New())
 		c.join(n)
-		if first, err := n.logs.FirstIndex(); err != nil || first == 1 {
+		if first, err := n.store.FirstIndex(); err != nil || first == 1 {
 			t.Errorf("%s has the whole log (%v): it did not start from a snapshot", n.cfg.Node.ID, err)
 		}
-		more()
+		createFiles()
 	}
 	for _, n := range c.nodes {
-		c.wait("copy", func() bool {
-			lost, err := n.missing(Local, "1", fmt.Sprint(file))
+		c.wait("replication", func() bool {
+			lost, err := n.missingFiles(Local, "1", fmt.Sprint(file))
 			return lost == nil && err == nil
 		})
 		if n.ClusterID() != c.leader().ClusterID() {
@@ -51,57 +51,58 @@ func TestMembership(t *testing.T) {
 		for c.nodes[i] == l {
 			i++
 		}
-		gone := c.nodes[i]
-		if err := l.RemoveMember(deadline(t), gone.cfg.Node.ID); err != nil {
+		removed := c.nodes[i]
+		if err := l.RemoveMember(testContext(t), removed.cfg.Node.ID); err != nil {
 			t.Fatal(err)
 		}
-		c.drop(gone)
-		if err := gone.Close(); err != nil {
+		c.drop(removed)
+		if err := removed.Close(); err != nil {
 			t.Error(err)
 		}
 		c.waitVoters()
-		more()
+		createFiles()
 	}
 	if ms := c.leader().Members(); len(ms) != 1 || !ms[0].Voter {
 		t.Errorf("members at the end: %v", ms)
 	}
 }
 
-// TestNextVoter gives members as letters: V votes, v votes but is gone, n has all of the log, - does not, L leads.
-func TestNextVoter(t *testing.T) {
+// TestNextVoterChange encodes members as letters: L is the leader, V a voter, v an unresponsive
+// voter, n a nonvoter that has caught up, and - a lagging nonvoter.
+func TestNextVoterChange(t *testing.T) {
 	for _, tt := range []struct{ members, want string }{
 		{"L", ""},
 		{"L-", ""},
-		{"Ln", "give 1"},
+		{"Ln", "promote 1"},
 		{"LV", ""},
 		{"Lv", ""},
-		{"LVn", "give 2"},
+		{"LVn", "promote 2"},
 		{"LVVn", ""},
 		{"LVV-", ""},
-		{"LVvn", "give 3"},
-		{"LVvV", "take 2"},
-		{"LVVV", "take 1"},
-		{"LVVnn", "give 3"},
+		{"LVvn", "promote 3"},
+		{"LVvV", "demote 2"},
+		{"LVVV", "demote 1"},
+		{"LVVnn", "promote 3"},
 		{"LVVVV", ""},
 		{"LVVVVn", ""},
-		{"LVVVvn", "give 5"},
-		{"LVVVvV", "take 4"},
+		{"LVVVvn", "promote 5"},
+		{"LVVVvV", "demote 4"},
 		{"LVv-", ""},
 		{"VL", ""},
-		{"VLVV", "take 0"},
+		{"VLVV", "demote 0"},
 	} {
 		t.Run(tt.members, func(t *testing.T) {
-			var all []standing
+			var all []memberStatus
 			for i, m := range tt.members {
-				s := standing{Server: raft.Server{ID: raft.ServerID(fmt.Sprint(i))}, self: m == 'L', alive: m != 'v', ready: m == 'n'}
+				s := memberStatus{Server: raft.Server{ID: raft.ServerID(fmt.Sprint(i))}, self: m == 'L', alive: m != 'v', caughtUp: m == 'n'}
 				if !strings.ContainsRune("LVv", m) {
 					s.Suffrage = raft.Nonvoter
 				}
 				all = append(all, s)
 			}
 			got := ""
-			if m, ok := nextVoter(all); ok {
-				got = map[bool]string{true: "take ", false: "give "}[m.votes()] + string(m.ID)
+			if m, ok := nextVoterChange(all); ok {
+				got = map[bool]string{true: "demote ", false: "promote "}[m.isVoter()] + string(m.ID)
 			}
 			if got != tt.want {
 				t.Errorf("nextVoter(%s) = %q, want %q", tt.members, got, tt.want)
@@ -110,42 +111,42 @@ func TestNextVoter(t *testing.T) {
 	}
 }
 
-// TestEmptiedMember lets a voter lose its disk while another one lacks what the first had acknowledged. Together they are two of
-// three, and must not agree on anything.
-func TestEmptiedMember(t *testing.T) {
+// TestWipedMember wipes one voter's disk while a second voter lacks entries that the first had
+// acknowledged. Although they are two of three voters, they must not form a quorum.
+func TestWipedMember(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	leader := c.leader()
 	others := slices.DeleteFunc(slices.Clone(c.nodes), func(n *testNode) bool { return n == leader })
-	emptied, behind := others[0], others[1]
+	wiped, lagging := others[0], others[1]
 	c.create("1")
-	c.wait("copy", func() bool { lost, err := behind.missing(Local, "1"); return lost == nil && err == nil })
-	c.isolate(behind, true)
+	c.wait("replication", func() bool { lost, err := lagging.missingFiles(Local, "1"); return lost == nil && err == nil })
+	c.isolate(lagging, true)
 	for i := range 20 {
 		c.create(fmt.Sprint(i + 2))
 	}
 	leader.kill(0)
-	emptied.kill(0)
-	emptied.disk = memfs.New()
-	emptied.restart()
-	c.isolate(behind, false)
-	for end := time.Now().Add(10 * emptied.cfg.Heartbeat); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
-		if id, _ := behind.Leader(); id == behind.cfg.Node.ID {
-			t.Fatalf("%s leads with the vote of one that has lost its metadata", id)
+	wiped.kill(0)
+	wiped.disk = memfs.New()
+	wiped.restart()
+	c.isolate(lagging, false)
+	for end := time.Now().Add(10 * wiped.cfg.Heartbeat); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
+		if id, _ := lagging.Leader(); id == lagging.cfg.Node.ID {
+			t.Fatalf("%s was elected with the vote of a wiped member", id)
 		}
 	}
 	leader.restart()
 	c.checkFiles("%d", 21)
 
-	// Made a member anew, it counts again.
+	// Once readmitted, the wiped node counts toward the quorum again.
 	l := c.leader()
-	if err := l.AddMember(deadline(t), emptied.cfg.Node, false); err != nil { // the test's nodes are in no cluster map
+	if err := l.AddMember(testContext(t), wiped.cfg.Node, false); err != nil { // test nodes are not in the cluster map
 		t.Fatal(err)
 	}
-	if err := emptied.Admit(l.ClusterID(), l.Term()); err != nil {
+	if err := wiped.Admit(l.ClusterID(), l.Term()); err != nil {
 		t.Fatal(err)
 	}
 	c.waitVoters()
-	behind.kill(0)
+	lagging.kill(0)
 	c.create("22")
 	c.checkFiles("%d", 22)
 }

@@ -21,51 +21,52 @@ const (
 	maxErrno = 133
 )
 
-// Outcomes of a command beside the errnos, which count from 0 = ok.
+// Outcome codes beyond the errno range. Code 0 is success.
 const (
 	codeRedirect = maxErrno + 1 + iota
 	codeTransient
 	codeUnknown
-	codes
+	numCodes
 )
 
-// instruments are the metrics of a service. Counters are looked up once for each pair of command and outcome.
-type instruments struct {
-	commands *metrics.CounterVec
-	seconds  *metrics.HistogramVec
-	counters [maxKind][codes]atomic.Pointer[metrics.Counter]
-	times    [maxKind]*metrics.Histogram
-	batch    prometheus.Histogram
-	snapshot prometheus.Histogram
+// serviceMetrics holds the service's metrics. Counters are cached by command kind and outcome to
+// avoid a label lookup per command.
+type serviceMetrics struct {
+	commands  *metrics.CounterVec
+	seconds   *metrics.HistogramVec
+	counters  [maxKind][numCodes]atomic.Pointer[metrics.Counter]
+	latencies [maxKind]*metrics.Histogram
+	batch     prometheus.Histogram
+	snapshot  prometheus.Histogram
 }
 
-func newInstruments() *instruments {
-	m := &instruments{
-		commands: metrics.NewCounterVec(prometheus.Opts{Name: "benchfs_metadata_commands_total", Help: "Changes of the metadata asked of this node."}, "command", "code"),
-		seconds:  metrics.NewHistogramVec(metrics.HistogramOpts{Name: "benchfs_metadata_command_seconds", Help: "Time until a change was durable and applied, or failed."}, "command"),
+func newServiceMetrics() *serviceMetrics {
+	m := &serviceMetrics{
+		commands: metrics.NewCounterVec(prometheus.Opts{Name: "benchfs_metadata_commands_total", Help: "Metadata commands submitted to this node."}, "command", "code"),
+		seconds:  metrics.NewHistogramVec(metrics.HistogramOpts{Name: "benchfs_metadata_command_seconds", Help: "Latency of metadata commands until they are committed and applied, or fail."}, "command"),
 		batch: prometheus.NewHistogram(prometheus.HistogramOpts{
-			Name: "benchfs_metadata_batch_commands", Help: "Commands that shared a log entry.", Buckets: prometheus.ExponentialBuckets(1, 2, 10),
+			Name: "benchfs_metadata_batch_commands", Help: "Commands per Raft log entry.", Buckets: prometheus.ExponentialBuckets(1, 2, 10),
 		}),
 		snapshot: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name: "benchfs_metadata_snapshot_seconds", Help: "Time to write a snapshot.", Buckets: prometheus.ExponentialBuckets(0.01, 4, 8),
 		}),
 	}
 	command.Kinds(func(k command.Kind, _ bool) {
-		m.times[k%maxKind] = m.seconds.With(k.String())
-		m.count(k, 0, 0)
+		m.latencies[k%maxKind] = m.seconds.With(k.String())
+		m.countCommands(k, 0, 0)
 	})
 	return m
 }
 
-// done counts a command that took d.
-func (m *instruments) done(k command.Kind, errno syscall.Errno, err error, d time.Duration) {
-	m.count(k, code(errno, err), 1)
-	if h := m.times[k%maxKind]; h != nil {
+// observeCommand records the outcome and latency of a command.
+func (m *serviceMetrics) observeCommand(k command.Kind, errno syscall.Errno, err error, d time.Duration) {
+	m.countCommands(k, outcomeCode(errno, err), 1)
+	if h := m.latencies[k%maxKind]; h != nil {
 		h.Observe(int64(d))
 	}
 }
 
-func (m *instruments) count(k command.Kind, code int, n uint64) {
+func (m *serviceMetrics) countCommands(k command.Kind, code int, n uint64) {
 	p := &m.counters[k%maxKind][code]
 	c := p.Load()
 	if c == nil {
@@ -75,13 +76,13 @@ func (m *instruments) count(k command.Kind, code int, n uint64) {
 	c.Add(n)
 }
 
-func code(errno syscall.Errno, err error) int {
+func outcomeCode(errno syscall.Errno, err error) int {
 	if err == nil {
 		return int(min(errno, maxErrno))
 	}
 	var s *wire.Status
 	switch {
-	case err == ErrUnknownOutcome || !errors.As(err, &s): // it is never wrapped here
+	case err == ErrUnknownOutcome || !errors.As(err, &s): // never wrapped here
 		return codeUnknown
 	case s.Class == wire.Redirect:
 		return codeRedirect
@@ -106,29 +107,29 @@ func codeName(code int) string {
 	return "errno"
 }
 
-// register makes the metrics known to reg.
-func (s *Service) register(reg prometheus.Registerer) {
+// registerMetrics registers the service's metrics with reg.
+func (s *Service) registerMetrics(reg prometheus.Registerer) {
 	gauge := func(name, help string, value func() float64) prometheus.Collector {
 		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "benchfs_metadata_" + name, Help: help}, func() float64 {
-			if !s.takesPart() {
+			if !s.raftStarted() {
 				return 0
 			}
 			return value()
 		})
 	}
 	class := func(name string) prometheus.Collector {
-		o := prometheus.GaugeOpts{Name: "benchfs_cluster_info", Help: "1 for what the cluster promises.", ConstLabels: prometheus.Labels{"durability": name}}
-		return prometheus.NewGaugeFunc(o, func() float64 { return truth(s.Durability() == name) })
+		o := prometheus.GaugeOpts{Name: "benchfs_cluster_info", Help: "1 for the cluster's durability class, otherwise 0.", ConstLabels: prometheus.Labels{"durability": name}}
+		return prometheus.NewGaugeFunc(o, func() float64 { return boolToFloat(s.Durability() == name) })
 	}
 	reg.MustRegister(class("replicated"), class("ephemeral"), s.metrics.commands, s.metrics.seconds, s.metrics.batch, s.metrics.snapshot,
-		gauge("cache_entries", "Answers to lookups in the cache.", func() float64 { return float64(s.CacheLen()) }),
-		gauge("raft_term", "Term of the newest leader known.", func() float64 { return float64(s.raft.CurrentTerm()) }),
-		gauge("raft_index", "Last entry of this node's log.", func() float64 { return float64(s.raft.LastIndex()) }),
-		gauge("raft_applied_index", "Last log entry applied.", func() float64 { return float64(s.raft.AppliedIndex()) }),
-		gauge("leader", "1 on the node that leads the metadata.", func() float64 { return truth(s.raft.State() == raft.Leader) }))
+		gauge("cache_entries", "Entries in the lookup cache.", func() float64 { return float64(s.CacheLen()) }),
+		gauge("raft_term", "Current Raft term.", func() float64 { return float64(s.raft.CurrentTerm()) }),
+		gauge("raft_index", "Index of the last entry in this node's Raft log.", func() float64 { return float64(s.raft.LastIndex()) }),
+		gauge("raft_applied_index", "Index of the last applied Raft log entry.", func() float64 { return float64(s.raft.AppliedIndex()) }),
+		gauge("leader", "1 if this node is the metadata leader, otherwise 0.", func() float64 { return boolToFloat(s.raft.State() == raft.Leader) }))
 }
 
-func truth(b bool) float64 {
+func boolToFloat(b bool) float64 {
 	if b {
 		return 1
 	}

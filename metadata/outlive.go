@@ -15,39 +15,45 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// A cluster that has lost most of its voters for good goes on with what one member has, when a person says so. From then on it is
-// another one, whose id is that of the old cluster with something behind it: members of the old one that come back exchange no
-// messages of Raft's with it. They find out that it has outlived theirs, and start over as its members.
+// When a majority of voters is permanently lost, an operator can force a new quorum from one
+// member's state. The result is a new cluster whose ID is the old one plus a suffix, so returning
+// members cannot exchange Raft messages with it. They detect that their cluster was superseded,
+// discard their metadata and rejoin.
 
-// ErrRestart is in the error with which the service ends when it was told to go on otherwise: that is done when it is opened again.
-var ErrRestart = errors.New("the node has to start again")
+// ErrRestart is wrapped by the error that stops the service when a recovery step must be completed
+// by the next [Open].
+var ErrRestart = errors.New("node restart required")
 
-const aloneFile = "alone" // in Dir: the other members are lost, and this one is to go on without them
+// forceQuorumFile is a marker in Dir that makes the next Open force a quorum.
+const forceQuorumFile = "alone"
 
-// OutliveOthers has the node go on as the only member, with what it has, when it is opened again. The service ends.
+// ForceQuorum makes this node the only member at the next [Open], keeping its current log and
+// state. On success it stops the service and returns an error that wraps [ErrRestart].
 func (s *Service) OutliveOthers() error {
-	why := "the cluster goes on with what this node has"
-	if err := vfs.WriteFile(s.cfg.FS, filepath.Join(s.cfg.Dir, aloneFile), []byte(why+"\n"), 0o600); err != nil {
+	reason := "forcing a new quorum from this node's metadata"
+	if err := vfs.WriteFile(s.cfg.FS, filepath.Join(s.cfg.Dir, forceQuorumFile), []byte(reason+"\n"), 0o600); err != nil {
 		return err
 	}
-	return s.restart(why)
+	return s.requestRestart(reason)
 }
 
-// Outlived ends the service, because the cluster has gone on without this node. It has to be opened with [Config].Outlived.
-func (s *Service) Outlived() error { return s.restart(outlived) }
+// MarkSuperseded stops the service because a quorum was forced without this node, and returns an
+// error that wraps [ErrRestart]. The service must be reopened with [Config].Superseded set.
+func (s *Service) Outlived() error { return s.requestRestart(supersededReason) }
 
-const outlived = "the cluster has gone on without what this node has"
+const supersededReason = "a new quorum was forced without this node"
 
-func (s *Service) restart(why string) error {
-	err := fmt.Errorf("%s: %w", why, ErrRestart)
+func (s *Service) requestRestart(reason string) error {
+	err := fmt.Errorf("%s: %w", reason, ErrRestart)
 	s.fail(err)
 	return err
 }
 
-// HasOutlived reports whether cluster is what another one, whose id was old, became.
+// Supersedes reports whether the cluster ID was derived from old by forcing a quorum.
 func HasOutlived(cluster, old string) bool { return old != "" && strings.HasPrefix(cluster, old+"+") }
 
-// Remains describes what this node has of the metadata, for a person who has to choose with whom to go on.
+// RaftStatus returns the voters and the last log position known to this node, so that an operator
+// can choose the most up-to-date survivor for [Service.ForceQuorum].
 func (s *Service) Remains() (*wire.RemainsReply, error) {
 	r := &wire.RemainsReply{}
 	for _, m := range s.Members() {
@@ -55,10 +61,10 @@ func (s *Service) Remains() (*wire.RemainsReply, error) {
 			r.Voters = append(r.Voters, m.Node.ID)
 		}
 	}
-	_, r.Index = s.logs.bounds()
+	_, r.Index = s.store.bounds()
 	if r.Index > 0 {
 		var last raft.Log
-		if err := s.logs.diskLog.GetLog(r.Index, &last); err != nil {
+		if err := s.store.diskLog.GetLog(r.Index, &last); err != nil {
 			return nil, err
 		}
 		r.Term, r.Newest = last.Term, last.AppendedAt.UnixNano()
@@ -71,34 +77,34 @@ func (s *Service) Remains() (*wire.RemainsReply, error) {
 	return r, err
 }
 
-// outlive makes this node the only member if it was told to be.
-func (s *Service) outlive() error {
-	order := filepath.Join(s.cfg.Dir, aloneFile)
-	if _, err := s.cfg.FS.Stat(order); errors.Is(err, fs.ErrNotExist) {
+// completeForceQuorum makes this node the only member if ForceQuorum has left its marker.
+func (s *Service) completeForceQuorum() error {
+	marker := filepath.Join(s.cfg.Dir, forceQuorumFile)
+	if _, err := s.cfg.FS.Stat(marker); errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	m := &heir{newMachine()}
-	m.applied, m.grown = func([]byte, []command.Result) {}, func() {}
-	m.founded, m.onFail = func(bool) error { return nil }, func(error) {} // Snapshot tells what has failed
+	m := &recoveryFSM{newFSM()}
+	m.onApplied, m.onLogGrowth = func([]byte, []command.Result) {}, func() {}
+	m.onBootstrap, m.onFail = func(bool) error { return nil }, func(error) {} // Snapshot returns any failure
 	self := raft.Server{ID: raft.ServerID(s.cfg.Node.ID), Address: raft.ServerAddress(s.cfg.Node.Addr)}
-	alone := raft.Configuration{Servers: []raft.Server{self}}
-	if err := raft.RecoverCluster(s.raftConfig(), m, s.logs, s.logs, s.snaps, nil, alone); err != nil {
-		return fmt.Errorf("go on without the other members: %w", err)
+	conf := raft.Configuration{Servers: []raft.Server{self}}
+	if err := raft.RecoverCluster(s.raftConfig(), m, s.store, s.store, s.snaps, nil, conf); err != nil {
+		return fmt.Errorf("force quorum: %w", err)
 	}
-	if err := s.logs.disk.Remove(order); err != nil {
+	if err := s.store.disk.Remove(marker); err != nil {
 		return err
 	}
-	return s.logs.disk.SyncDir(s.cfg.Dir)
+	return s.store.disk.SyncDir(s.cfg.Dir)
 }
 
-// heir is a machine whose snapshot is the beginning of another cluster.
-type heir struct{ *machine }
+// recoveryFSM is an fsm whose snapshot becomes the initial state of the successor cluster.
+type recoveryFSM struct{ *fsm }
 
 // Snapshot implements [raft.FSM].
-func (m *heir) Snapshot() (raft.FSMSnapshot, error) {
-	at := *m.at.Load()
-	at.Cluster += fmt.Sprintf("+%x", time.Now().UnixNano()&0xffffff)
-	at.State.Outlive()
-	m.at.Store(&at)
-	return m.machine.Snapshot()
+func (m *recoveryFSM) Snapshot() (raft.FSMSnapshot, error) {
+	st := *m.current.Load()
+	st.Cluster += fmt.Sprintf("+%x", time.Now().UnixNano()&0xffffff)
+	st.State.Outlive()
+	m.current.Store(&st)
+	return m.fsm.Snapshot()
 }

@@ -18,31 +18,32 @@ import (
 )
 
 const (
-	maxBatch      = 512       // commands in one log entry
-	maxBatchBytes = 256 << 10 // beyond which an entry takes no further command
-	inFlight      = 2         // log entries proposed and not yet applied
+	maxBatch      = 512       // commands per log entry
+	maxBatchBytes = 256 << 10 // a larger entry accepts no more commands
+	maxInFlight   = 2         // log entries proposed but not yet applied
 )
 
-// ErrUnknownOutcome tells that a change may or may not have been made. Within a session it is safe to send it again.
-var ErrUnknownOutcome error = &wire.Status{Class: wire.Transient, Errno: syscall.EIO, Text: "outcome of the change not known"}
+// ErrUnknownOutcome means that a command may or may not have been applied. Retrying is safe within
+// a session, because the state machine deduplicates commands.
+var ErrUnknownOutcome error = &wire.Status{Class: wire.Transient, Errno: syscall.EIO, Text: "outcome of the operation is unknown"}
 
 var errClosed = wire.Busy("metadata service is closed")
 
-// batch is the commands that will share a log entry.
+// batch is a group of commands that share a log entry.
 type batch struct {
 	entry   []byte
 	count   int
-	once    sync.Once     // for finish
-	done    chan struct{} // closed when the rest is set
+	once    sync.Once     // makes finish idempotent
+	done    chan struct{} // closed once results and err are set
 	results []command.Result
 	err     error
 }
 
 func newBatch() *batch {
-	return &batch{entry: make([]byte, headBytes, 4<<10), done: make(chan struct{})}
+	return &batch{entry: make([]byte, headerBytes, 4<<10), done: make(chan struct{})}
 }
 
-// finish answers those who wait for the batch. Only the first call counts.
+// finish delivers the outcome to the batch's waiters. Only the first call has an effect.
 func (b *batch) finish(results []command.Result, err error) {
 	b.once.Do(func() {
 		b.results, b.err = results, err
@@ -50,24 +51,24 @@ func (b *batch) finish(results []command.Result, err error) {
 	})
 }
 
-// queue holds the commands that wait to be proposed. A command that finds a proposer idle leaves at once; those that come
-// while all are busy leave together.
-type queue struct {
-	mu      sync.Mutex
-	some    sync.Cond // batches is not empty, or closed is set
-	batches []*batch
-	flying  []*batch // taken, and not yet landed
-	closed  bool
+// proposalQueue implements group commit. A command is proposed immediately if a proposer is idle;
+// commands that arrive while all proposers are busy are batched.
+type proposalQueue struct {
+	mu       sync.Mutex
+	notEmpty sync.Cond // signaled when a batch is added or the queue is closed
+	batches  []*batch
+	inFlight []*batch // dequeued but not yet completed
+	closed   bool
 }
 
-func newQueue() *queue {
-	q := &queue{}
-	q.some.L = &q.mu
+func newProposalQueue() *proposalQueue {
+	q := &proposalQueue{}
+	q.notEmpty.L = &q.mu
 	return q
 }
 
-// add returns the batch that will carry e, and e's place in it.
-func (q *queue) add(e *command.Entry) (*batch, int, error) {
+// enqueue adds e to a batch and returns the batch and e's index in it.
+func (q *proposalQueue) enqueue(e *command.Entry) (*batch, int, error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.closed {
@@ -80,78 +81,81 @@ func (q *queue) add(e *command.Entry) (*batch, int, error) {
 	if b == nil || b.count == maxBatch || len(b.entry) > maxBatchBytes {
 		b = newBatch()
 		q.batches = append(q.batches, b)
-		q.some.Signal()
+		q.notEmpty.Signal()
 	}
 	b.entry = codec.Append(b.entry, e)
 	b.count++
 	return b, b.count - 1, nil
 }
 
-// take blocks until there is a batch. It returns nil when the queue is closed and empty.
-func (q *queue) take() *batch {
+// dequeue blocks until a batch is available. It returns nil once the queue is closed and empty.
+func (q *proposalQueue) dequeue() *batch {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	for len(q.batches) == 0 && !q.closed {
-		q.some.Wait()
+		q.notEmpty.Wait()
 	}
 	if len(q.batches) == 0 {
 		return nil
 	}
 	b := q.batches[0]
 	q.batches = q.batches[1:]
-	q.flying = append(q.flying, b)
+	q.inFlight = append(q.inFlight, b)
 	return b
 }
 
-// land ends a batch that was taken.
-func (q *queue) land(b *batch, results []command.Result, err error) {
+// completeBatch finishes a dequeued batch and stops tracking it.
+func (q *proposalQueue) completeBatch(b *batch, results []command.Result, err error) {
 	b.finish(results, err)
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.flying = slices.DeleteFunc(q.flying, func(f *batch) bool { return f == b })
+	q.inFlight = slices.DeleteFunc(q.inFlight, func(f *batch) bool { return f == b })
 }
 
-// applied answers the batch whose entry this is, if it was proposed here. It saves the callers the way of the answer through Raft.
-func (q *queue) applied(entry []byte, results []command.Result) {
+// notifyApplied finishes the batch that owns entry, if this node proposed it. Waking the callers
+// directly from the FSM is faster than going through Raft's future.
+func (q *proposalQueue) notifyApplied(entry []byte, results []command.Result) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	for _, b := range q.flying {
+	for _, b := range q.inFlight {
 		if &b.entry[0] == &entry[0] {
 			b.finish(results, nil)
 		}
 	}
 }
 
-func (q *queue) close() {
+func (q *proposalQueue) close() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.closed = true
-	q.some.Broadcast()
+	q.notEmpty.Broadcast()
 }
 
-// Apply makes a change and returns what it came to; Result.Errno is POSIX's answer. e is not retained.
+// Apply commits and applies a command and returns its result. POSIX errors are reported in
+// Result.Errno. e is not retained.
 //
-// The error is a redirect when this node does not lead, [ErrUnknownOutcome] when leadership or ctx ended on the way, and
-// otherwise says that nothing was changed.
+// The error is a redirect if this node is not the leader, and [ErrUnknownOutcome] if leadership was
+// lost or ctx ended after the command was queued. Any other error means that the command was not
+// applied.
 func (s *Service) Apply(ctx context.Context, e *command.Entry) (command.Result, error) {
 	start := time.Now()
 	r, err := s.apply(ctx, e)
 	elapsed := time.Since(start)
-	s.metrics.done(e.Cmd.Kind(), r.Errno, err, elapsed)
+	s.metrics.observeCommand(e.Cmd.Kind(), r.Errno, err, elapsed)
 	zones.Spend(ctx, zones.Metadata, elapsed)
 	return r, err
 }
 
 func (s *Service) apply(ctx context.Context, e *command.Entry) (command.Result, error) {
-	if _, err := s.leading(ctx); err != nil {
+	if _, err := s.requireLeader(ctx); err != nil {
 		return command.Result{}, err
 	}
-	s.gate.RLock()
-	defer s.gate.RUnlock()
-	if s.logs.disk.reserve.refuses(e.Cmd) {
+	s.replaceMu.RLock()
+	defer s.replaceMu.RUnlock()
+	if s.store.disk.reserve.refuses(e.Cmd) {
 		return command.Result{Errno: syscall.ENOSPC}, nil
 	}
-	b, i, err := s.queue.add(e)
+	b, i, err := s.queue.enqueue(e)
 	if err != nil {
 		return command.Result{}, err
 	}
@@ -166,35 +170,36 @@ func (s *Service) apply(ctx context.Context, e *command.Entry) (command.Result, 
 	return b.results[i], nil
 }
 
-// propose carries batches to the log, one at a time.
-func (s *Service) propose() {
-	for b := s.queue.take(); b != nil; b = s.queue.take() {
-		seal(b.entry, b.count, posix.TimeOf(s.cfg.Now()))
+// proposeLoop commits batches one at a time until the queue is closed.
+func (s *Service) proposeLoop() {
+	for b := s.queue.dequeue(); b != nil; b = s.queue.dequeue() {
+		sealEntry(b.entry, b.count, posix.TimeOf(s.cfg.Now()))
 		s.metrics.batch.Observe(float64(b.count))
-		results, err := s.commit(b.entry)
-		s.queue.land(b, results, err)
+		results, err := s.commitEntry(b.entry)
+		s.queue.completeBatch(b, results, err)
 	}
 }
 
-// commit writes an entry to the log and returns the results once it is applied.
-func (s *Service) commit(entry []byte) ([]command.Result, error) {
+// commitEntry proposes an entry and returns its results once it is applied.
+func (s *Service) commitEntry(entry []byte) ([]command.Result, error) {
 	f := s.raft.Apply(entry, 0)
-	if err := s.await(context.Background(), f); err != nil {
-		return nil, s.status(err)
+	if err := s.awaitFuture(context.Background(), f); err != nil {
+		return nil, s.translateRaftError(err)
 	}
 	results, ok := f.Response().([]command.Result)
 	if !ok {
-		return nil, ErrUnknownOutcome // the log could not be followed
+		return nil, ErrUnknownOutcome // the FSM has failed
 	}
 	return results, nil
 }
 
-// await returns the outcome of one of Raft's futures, or ctx's error. Raft leaves some without an answer when it stops.
-func (s *Service) await(ctx context.Context, f raft.Future) error {
-	answer := make(chan error, 1)
-	go func() { answer <- f.Error() }()
+// awaitFuture waits until f resolves, ctx ends or the service stops. Raft leaves some futures
+// unresolved at shutdown.
+func (s *Service) awaitFuture(ctx context.Context, f raft.Future) error {
+	done := make(chan error, 1)
+	go func() { done <- f.Error() }()
 	select {
-	case err := <-answer:
+	case err := <-done:
 		return err
 	case <-ctx.Done():
 		return ctx.Err()
@@ -203,17 +208,17 @@ func (s *Service) await(ctx context.Context, f raft.Future) error {
 	}
 }
 
-// status translates an error of Raft's for callers.
-func (s *Service) status(err error) error {
+// translateRaftError converts a Raft error to a wire status.
+func (s *Service) translateRaftError(err error) error {
 	switch {
 	case err == nil:
 		return nil
 	case errors.Is(err, raft.ErrNotLeader):
 		return s.notLeader()
 	case errors.Is(err, raft.ErrLeadershipTransferInProgress):
-		return wire.Busy("metadata leadership is moving")
+		return wire.Busy("metadata leadership transfer in progress")
 	case errors.Is(err, raft.ErrEnqueueTimeout):
-		return wire.Busy("metadata members are changing")
+		return wire.Busy("metadata membership change in progress")
 	}
 	return ErrUnknownOutcome
 }

@@ -7,41 +7,44 @@ import (
 	"github.com/benchfs/benchfs/metadata/state"
 )
 
-// Consistency says what a read may see.
+// Consistency is the consistency level of a read.
 type Consistency uint8
 
 const (
-	Linearizable Consistency = iota // every change acknowledged before the read began; only the leader can tell
-	Local                           // what this node has applied, which may be old
+	Linearizable Consistency = iota // sees every previously acknowledged command; leader only
+	Local                           // sees this node's state, which may be stale
 )
 
-// View calls fn with the state and returns its error. A linearizable view is refused with a redirect when this node does
-// not lead; fn may have run by then, so what it found is valid only when View returns its error or nil.
+// View calls fn with the state and returns fn's error. A linearizable view returns a redirect if
+// this node is not the leader. Leadership is confirmed after fn has run, so the values that fn read
+// are valid only if View returns nil or fn's own error.
 func (s *Service) View(ctx context.Context, c Consistency, fn func(*state.State) error) error {
 	if c == Local {
-		if err := s.usable(); err != nil {
+		if err := s.checkHealthy(); err != nil {
 			return err
 		}
-		return fn(s.machine.at.Load().State)
+		return fn(s.fsm.current.Load().State)
 	}
-	l, err := s.leading(ctx)
+	l, err := s.requireLeader(ctx)
 	if err != nil {
 		return err
 	}
-	found := fn(s.machine.at.Load().State)
-	if err := s.confirm(ctx, l); err != nil {
+	viewErr := fn(s.fsm.current.Load().State)
+	if err := s.confirmLeadership(ctx, l); err != nil {
 		return err
 	}
-	return found
+	return viewErr
 }
 
-// Map returns the newest cluster map this node knows. It is never nil, and empty before the first node has joined.
-func (s *Service) Map() *placement.Map { return s.machine.cluster.Load() }
+// Map returns this node's latest cluster map. It is never nil, but is empty until the first node
+// has joined. The map is shared and must not be modified.
+func (s *Service) Map() *placement.Map { return s.fsm.clusterMap.Load() }
 
-// WaitMap returns a cluster map newer than after, as soon as there is one.
+// WaitMap blocks until the cluster map's epoch exceeds after, and returns that map. It returns an
+// error if ctx ends or the service stops first.
 func (s *Service) WaitMap(ctx context.Context, after placement.Epoch) (*placement.Map, error) {
 	for {
-		changed := s.machine.changed.next()
+		changed := s.fsm.mapChanged.next()
 		if m := s.Map(); m.Epoch > after {
 			return m, nil
 		}

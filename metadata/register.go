@@ -15,26 +15,26 @@ import (
 )
 
 var (
-	beforeRegisterSave = failpoint.New("metadata.register.before-save")
-	afterRegisterSave  = failpoint.New("metadata.register.after-save")
+	beforeStableSave = failpoint.New("metadata.register.before-save")
+	afterStableSave  = failpoint.New("metadata.register.after-save")
 )
 
-// ErrDamaged is wrapped by errors about files whose content is not what was written.
-var ErrDamaged = errors.New("damaged")
+// ErrCorrupt is wrapped by errors that report corrupt or incomplete Raft state.
+var ErrDamaged = errors.New("corrupt")
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// register holds the term and the vote that Raft must never forget, in a small file that is replaced as a whole: a checksum
-// in hexadecimal, then JSON. It implements [raft.StableStore].
-type register struct {
-	disk *disk
-	name string
-	mu   sync.Mutex
-	held map[string][]byte // never changed, only replaced
+// stableStore persists Raft's current term and vote in a small file that is replaced atomically: a
+// hexadecimal CRC-32C on the first line, then JSON. It implements [raft.StableStore].
+type stableStore struct {
+	disk   *disk
+	name   string
+	mu     sync.Mutex
+	values map[string][]byte // copy-on-write
 }
 
-func openRegister(d *disk, name string) (*register, error) {
-	r := &register{disk: d, name: name}
+func openStableStore(d *disk, name string) (*stableStore, error) {
+	r := &stableStore{disk: d, name: name}
 	b, err := vfs.ReadFile(d, name)
 	if errors.Is(err, fs.ErrNotExist) {
 		return r, nil
@@ -45,18 +45,18 @@ func openRegister(d *disk, name string) (*register, error) {
 	if n, _ := fmt.Sscanf(string(b[:min(len(b), 8)]), "%08x", &sum); n != 1 || len(b) < 9 || crc32.Checksum(b[9:], castagnoli) != sum {
 		return nil, fmt.Errorf("read %s: %w", name, ErrDamaged)
 	}
-	return r, json.Unmarshal(b[9:], &r.held)
+	return r, json.Unmarshal(b[9:], &r.values)
 }
 
-// Get implements [raft.StableStore]. A value that was never set is nil.
-func (r *register) Get(key []byte) ([]byte, error) {
+// Get implements [raft.StableStore]. It returns nil for an unset key.
+func (r *stableStore) Get(key []byte) ([]byte, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.held[string(key)], nil
+	return r.values[string(key)], nil
 }
 
-// GetUint64 implements [raft.StableStore]. A value that was never set is 0.
-func (r *register) GetUint64(key []byte) (uint64, error) {
+// GetUint64 implements [raft.StableStore]. It returns 0 for an unset key.
+func (r *stableStore) GetUint64(key []byte) (uint64, error) {
 	b, err := r.Get(key)
 	if len(b) != 8 {
 		return 0, err
@@ -65,18 +65,18 @@ func (r *register) GetUint64(key []byte) (uint64, error) {
 }
 
 // SetUint64 implements [raft.StableStore].
-func (r *register) SetUint64(key []byte, v uint64) error {
+func (r *stableStore) SetUint64(key []byte, v uint64) error {
 	return r.Set(key, binary.BigEndian.AppendUint64(nil, v))
 }
 
 // Set implements [raft.StableStore].
-func (r *register) Set(key, value []byte) error {
+func (r *stableStore) Set(key, value []byte) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if old, ok := r.held[string(key)]; ok && string(old) == string(value) {
-		return r.disk.check(nil)
+	if old, ok := r.values[string(key)]; ok && string(old) == string(value) {
+		return r.disk.latchError(nil)
 	}
-	next := maps.Clone(r.held)
+	next := maps.Clone(r.values)
 	if next == nil {
 		next = map[string][]byte{}
 	}
@@ -84,27 +84,27 @@ func (r *register) Set(key, value []byte) error {
 	if err := r.save(next); err != nil {
 		return err
 	}
-	r.held = next
+	r.values = next
 	return nil
 }
 
-// sync writes everything once more.
-func (r *register) sync() error {
+// sync makes the current values durable by rewriting the file.
+func (r *stableStore) sync() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.save(r.held)
+	return r.save(r.values)
 }
 
-func (r *register) save(next map[string][]byte) error {
+func (r *stableStore) save(next map[string][]byte) error {
 	b, err := json.Marshal(next)
 	if err != nil {
 		return err
 	}
-	if err := r.disk.check(beforeRegisterSave.Pass()); err != nil {
+	if err := r.disk.latchError(beforeStableSave.Pass()); err != nil {
 		return err
 	}
 	if err := vfs.WriteFile(r.disk, r.name, fmt.Appendf(nil, "%08x\n%s", crc32.Checksum(b, castagnoli), b), 0o600); err != nil {
-		return r.disk.check(err)
+		return r.disk.latchError(err)
 	}
-	return r.disk.check(afterRegisterSave.Pass())
+	return r.disk.latchError(afterStableSave.Pass())
 }

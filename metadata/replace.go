@@ -13,23 +13,24 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// Replace makes next, which comes from a dump, the metadata of this cluster, and returns when a majority has it. held is for
-// [state.State.Adopt]. Only the leader can do so. ENOTEMPTY says that the cluster has files and force is not set.
-func (s *Service) Replace(ctx context.Context, next *state.State, held *state.Holders, force bool) error {
-	if _, err := s.leading(ctx); err != nil {
+// Replace installs next, a state loaded from a dump, as the cluster's metadata and returns once a
+// quorum has it. It takes ownership of next and passes holders to [state.State.AdoptCluster]. It
+// must be called on the leader. Unless force is set, it returns ENOTEMPTY if the cluster has files.
+func (s *Service) Replace(ctx context.Context, next *state.State, holders *state.Holders, force bool) error {
+	if _, err := s.requireLeader(ctx); err != nil {
 		return err
 	}
-	s.gate.Lock() // no change is under way, and none begins
-	defer s.gate.Unlock()
-	now := s.machine.at.Load()
-	if now.Inodes() > 1 && !force {
-		return &wire.Status{Class: wire.Errno, Errno: syscall.ENOTEMPTY, Text: "the cluster has files already"}
+	s.replaceMu.Lock() // wait for commands in flight and block new ones
+	defer s.replaceMu.Unlock()
+	current := s.fsm.current.Load()
+	if current.Inodes() > 1 && !force {
+		return &wire.Status{Class: wire.Errno, Errno: syscall.ENOTEMPTY, Text: "the cluster already contains files"}
 	}
-	if err := s.await(ctx, s.raft.Barrier(0)); err != nil { // Raft refuses while a change of the members is under way
-		return fmt.Errorf("replace the metadata: %w", s.status(err))
+	if err := s.awaitFuture(ctx, s.raft.Barrier(0)); err != nil { // Restore fails during a configuration change
+		return fmt.Errorf("replace metadata: %w", s.translateRaftError(err))
 	}
-	next.Adopt(now.State, held)
-	image := (&moment{State: next, founding: now.founding, now: now.now}).freeze()
+	next.Adopt(current.State, holders)
+	image := (&fsmState{State: next, clusterSettings: current.clusterSettings, now: current.now}).snapshot()
 	size, err := image.WriteTo(io.Discard)
 	if err != nil {
 		return err
@@ -47,7 +48,7 @@ func (s *Service) Replace(ctx context.Context, next *state.State, held *state.Ho
 	if errors.Is(err, raft.ErrNotLeader) {
 		return s.notLeader()
 	} else if err != nil {
-		return fmt.Errorf("replace the metadata: %w", err)
+		return fmt.Errorf("replace metadata: %w", err)
 	}
 	return nil
 }

@@ -9,15 +9,15 @@ import (
 	"github.com/benchfs/benchfs/metadata/state"
 )
 
-// TestReplace loads the metadata of one cluster into another, all of whose members must have it from then on, also after a
-// restart.
+// TestReplace loads one cluster's metadata into another and checks that all members have it, before
+// and after a restart.
 func TestReplace(t *testing.T) {
-	from := newCluster(t, 1, small)
+	from := newCluster(t, 1, smallFiles)
 	for _, name := range []string{"a", "b"} {
 		from.create(name)
 	}
 	var dump bytes.Buffer
-	err := from.nodes[0].View(deadline(t), Linearizable, func(s *state.State) error {
+	err := from.nodes[0].View(testContext(t), Linearizable, func(s *state.State) error {
 		_, err := s.Freeze().WriteTo(&dump)
 		return err
 	})
@@ -29,10 +29,10 @@ func TestReplace(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		return l.Replace(deadline(t), s, &state.Holders{}, force)
+		return l.Replace(testContext(t), s, &state.Holders{}, force)
 	}
 
-	c := newCluster(t, 3, small)
+	c := newCluster(t, 3, smallFiles)
 	c.waitVoters()
 	cluster := c.leader().ClusterID()
 	if err := replace(c.leader(), false); err != nil {
@@ -43,14 +43,14 @@ func TestReplace(t *testing.T) {
 		t.Helper()
 		for _, n := range c.nodes {
 			c.wait("all files at "+string(n.cfg.Node.ID), func() bool {
-				lost, err := n.missing(Local, "a", "b", "c")
+				lost, err := n.missingFiles(Local, "a", "b", "c")
 				return err == nil && len(lost) == 0
 			})
 		}
 	}
 	check()
 	if err := replace(c.leader(), false); !errors.Is(err, syscall.ENOTEMPTY) {
-		t.Errorf("in a cluster with files: %v", err)
+		t.Errorf("Replace in a non-empty cluster = %v, want ENOTEMPTY", err)
 	}
 	for _, n := range c.nodes {
 		n.restart()
@@ -64,7 +64,7 @@ func TestReplace(t *testing.T) {
 	if err := replace(c.leader(), true); err != nil {
 		t.Fatal(err)
 	}
-	if lost, err := c.leader().missing(Linearizable, "a", "b", "c"); err != nil || len(lost) != 1 {
-		t.Errorf("replaced by force, it lacks %q, %v", lost, err)
+	if lost, err := c.leader().missingFiles(Linearizable, "a", "b", "c"); err != nil || len(lost) != 1 {
+		t.Errorf("missing after a forced Replace: %q, %v; want only c", lost, err)
 	}
 }

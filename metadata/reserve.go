@@ -13,28 +13,29 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// reserveBytes is room for some ten thousand changes.
+// reserveBytes is enough log space for tens of thousands of commands.
 const reserveBytes = 8 << 20
 
-// reserve is a file that holds space for the day the disk is full. Then it is removed, and until there is space again,
-// changes that need more of it are refused. Without a reserve nobody could delete anything.
+// reserve is a preallocated file that is deleted when the disk fills up. Deleting a file from the
+// namespace also needs a log entry, so without the reserve users could not free any space.
 type reserve struct {
-	fs    vfs.FS
-	name  string
-	spent atomic.Bool
+	fs       vfs.FS
+	name     string
+	released atomic.Bool
 
-	mu     sync.Mutex
-	looked time.Time
+	mu          sync.Mutex
+	lastAttempt time.Time
 }
 
-// build makes the reserve when it is missing and there is room for twice as much. It looks once in a second at most.
-func (r *reserve) build() error {
+// allocate creates the reserve if it is missing and twice its size is free. It makes at most one
+// attempt per second.
+func (r *reserve) allocate() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if time.Since(r.looked) < time.Second {
+	if time.Since(r.lastAttempt) < time.Second {
 		return nil
 	}
-	r.looked = time.Now()
+	r.lastAttempt = time.Now()
 	free, _, err := r.fs.Free(filepath.Dir(r.name))
 	if err != nil {
 		return err
@@ -50,27 +51,27 @@ func (r *reserve) build() error {
 	if err == nil {
 		err = f.Allocate(0, reserveBytes)
 	}
-	r.spent.Store(errors.Is(err, syscall.ENOSPC))
+	r.released.Store(errors.Is(err, syscall.ENOSPC))
 	return errors.Join(err, f.Close())
 }
 
-// spend gives the space away when err says that the disk is full, and reports whether it is worth trying again.
-func (r *reserve) spend(err error) bool {
-	return errors.Is(err, syscall.ENOSPC) && !r.spent.Swap(true) && r.fs.Remove(r.name) == nil
+// releaseIfFull deletes the reserve if err is ENOSPC, and reports whether that freed any space.
+func (r *reserve) releaseIfFull(err error) bool {
+	return errors.Is(err, syscall.ENOSPC) && !r.released.Swap(true) && r.fs.Remove(r.name) == nil
 }
 
 // refuses reports whether the disk is too full for a command.
 func (r *reserve) refuses(c command.Command) bool {
-	if !r.spent.Load() {
+	if !r.released.Load() {
 		return false
 	}
 	switch c.Kind() {
 	case command.KindCreate, command.KindMkdir, command.KindSymlink, command.KindLink, command.KindSetXattr:
-		_ = r.build() // when it cannot, the answer stands
-		return r.spent.Load()
+		_ = r.allocate() // when it cannot, the answer stands
+		return r.released.Load()
 	}
 	return false
 }
 
 // Full reports whether this node's disk is too full for new names, so that nobody can make one while it leads.
-func (s *Service) Full() bool { return s.logs.disk.reserve.refuses(&command.Create{}) }
+func (s *Service) Full() bool { return s.store.disk.reserve.refuses(&command.Create{}) }

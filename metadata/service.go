@@ -1,5 +1,6 @@
-// Package metadata keeps the replicated metadata: it carries commands through a Raft log into the state machine of package
-// metadata/state, on as many nodes as there are. See DESIGN.md.
+// Package metadata replicates the file system's metadata with Raft. It commits commands to the log,
+// applies them to the state machine in metadata/state, and serves linearizable reads. See
+// DESIGN.md.
 package metadata
 
 import (
@@ -24,67 +25,75 @@ import (
 	"github.com/benchfs/benchfs/metadata/state"
 )
 
-// Config says where the metadata lies and who this node is. Dir, Node and one of Streams and Transport are required.
+// Config configures a [Service]. Dir, Node and either Streams or Transport are required.
 type Config struct {
-	Dir    string
-	Node   placement.Node   // ID never changes; Addr is where the other members reach Raft
-	Layout placement.Layout // of files for which nobody chooses one, in a cluster founded here; 0 means 4 MiB and one copy
-	// Ephemeral makes a cluster founded here one whose changes are answered before they are on any disk. It does not outlive its machines.
+	Dir  string
+	Node placement.Node // ID is permanent; Addr is the advertised Raft address
+	// Layout is the default file layout if this node bootstraps the cluster. The zero value means 4
+	// MiB chunks and one replica.
+	Layout placement.Layout
+	// Ephemeral applies if this node bootstraps the cluster. An ephemeral cluster acknowledges
+	// writes without fsync and does not survive a crash of its machines.
 	Ephemeral bool
 
 	// Root is the owner and mode of the root directory of a cluster that this node bootstraps.
 	Root state.Root
 
-	ClusterID string // that Dir belongs to, when that is known from elsewhere
-	// Others says that the cluster has other members. Metadata that is damaged is then set aside, to be copied from them.
-	Others   bool
-	Outlived bool // they have gone on without this one, see [HasOutlived]: what Dir has is as good as damaged
+	ClusterID string // cluster that Dir belongs to, if already known
+	// HasPeers indicates that the cluster has other members. Open then quarantines corrupt
+	// metadata, to be restored from them, instead of failing.
+	Others bool
+	// Superseded indicates that a quorum was forced without this node (see [Supersedes]). The
+	// contents of Dir are then treated as corrupt.
+	Outlived bool
 
 	Streams   raft.StreamLayer // connections for Raft; closed with the service
-	Transport Transport        // instead of Streams
-	FS        vfs.FS           // nil means the operating system's
+	Transport Transport        // alternative to Streams
+	FS        vfs.FS           // nil means vfs.OS
 	Now       func() time.Time // nil means time.Now
 
-	Log        *zap.Logger           // nil means none
-	Registerer prometheus.Registerer // nil means none
-	Zones      *zones.Set            // counts what the leader sends to each member; nil means nobody
+	Log        *zap.Logger           // nil disables logging
+	Registerer prometheus.Registerer // nil disables metrics
+	Zones      *zones.Set            // per-follower replication statistics; may be nil
 
 	CacheEntries int           // see [Service.SetCache]
 	CacheTTL     time.Duration // see [Service.SetCache]
 
-	// Follows is called before a new cluster map counts on this node. It must not wait.
+	// OnEpoch, if set, is called before a new cluster map takes effect on this node. It must not
+	// block.
 	Follows func(placement.Epoch)
-	// Touched is told what each command has changed, in the order of the log, before anyone learns of its result. It must not
-	// wait, and keeps neither argument. Nil means that nobody wants to know.
+	// OnApply, if set, receives the inodes and dentries modified by each command, in log order and
+	// before the result is delivered. It must not block or retain its arguments.
 	Touched func(*command.Header, []state.Touched)
 
-	// MayWait is asked before a read waits for other nodes; its error is the read's. Nil means that reads may wait.
+	// MayWait, if set, is called before a read blocks on other nodes. If it returns an error, the
+	// read fails with that error instead of blocking.
 	MayWait func(context.Context) error
 
-	// Heartbeat is how long a follower waits for its leader before it calls an election; 0 means 500 ms. It must be the same
-	// on all nodes.
+	// Heartbeat is the time without leader contact after which a follower starts an election; 0
+	// means 500 ms. It must be equal on all nodes, because the leader lease is derived from it.
 	Heartbeat time.Duration
-	// SnapshotBytes is how much log is gathered before a snapshot replaces it, but never less than the snapshot is large;
-	// 0 means 8 MiB.
+	// SnapshotBytes is the log growth that triggers a snapshot; 0 means 8 MiB. The size of the last
+	// snapshot is used instead if it is larger.
 	SnapshotBytes int64
 
-	trailing uint64 // log entries kept behind a snapshot for members that are slow; 0 means 4096
-	logBytes int64  // in one file of the log; 0 means 16 MiB
-	boot     func() (string, error)
+	trailingLogs uint64 // entries retained for lagging followers; 0 means 4096
+	segmentBytes int64  // size of a log segment; 0 means 16 MiB
+	bootID       func() (string, error)
 }
 
 func (c Config) withDefaults() Config {
 	c.Heartbeat = cmp.Or(c.Heartbeat, 500*time.Millisecond)
 	c.SnapshotBytes = cmp.Or(c.SnapshotBytes, 8<<20)
-	c.trailing = cmp.Or(c.trailing, 4096)
-	c.logBytes = cmp.Or(c.logBytes, 16<<20)
+	c.trailingLogs = cmp.Or(c.trailingLogs, 4096)
+	c.segmentBytes = cmp.Or(c.segmentBytes, 16<<20)
 	c.Layout.ChunkBytes = cmp.Or(c.Layout.ChunkBytes, 4<<20)
 	c.Layout.Replicas = cmp.Or(c.Layout.Replicas, 1)
 	if c.FS == nil {
 		c.FS = vfs.OS
 	}
-	if c.boot == nil {
-		c.boot = vfs.Boot
+	if c.bootID == nil {
+		c.bootID = vfs.Boot
 	}
 	if c.Now == nil {
 		c.Now = time.Now
@@ -98,83 +107,85 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// Service is a node's part of the metadata. Its methods may be called from any goroutine.
+// Service is one node's replica of the metadata. It is safe for concurrent use.
 type Service struct {
-	cfg      Config
-	log      *zap.Logger
-	metrics  *instruments
-	hadState bool
-	joined   atomic.Value // string, the cluster's id as long as only others know it
+	cfg             Config
+	log             *zap.Logger
+	metrics         *serviceMetrics
+	hadState        bool
+	joinedClusterID atomic.Value // string; cluster ID to use until the state has one
 
-	logs    *logStore
-	snaps   *snapshotStore
-	machine *machine
-	queue   *queue
-	cache   *cache
+	store *logStore
+	snaps *snapshotStore
+	fsm   *fsm
+	queue *proposalQueue
+	cache *lookupCache
 
-	entering sync.Mutex    // held while this node begins to take part in Raft, and while it ends
-	member   chan struct{} // closed when it takes part; before that there is no raft and no lease
-	raft     *raft.Raft
-	lease    *lease
+	lifecycleMu sync.Mutex    // serializes starting and stopping Raft
+	started     chan struct{} // closed once raft and lease are set
+	raft        *raft.Raft
+	lease       *leaderLease
 
-	lead    atomic.Pointer[leadership] // nil while another node leads
-	led     signal                     // lead is ready
-	fault   atomic.Pointer[error]
-	failed  chan struct{} // closed when fault is set
-	compact chan struct{} // has one element when a snapshot is due
+	leadership  atomic.Pointer[leadership] // nil unless this node is the leader
+	leaderReady signal                     // broadcast when a leadership becomes ready
+	fault       atomic.Pointer[error]
+	failed      chan struct{} // closed when fault is set
+	snapshotDue chan struct{} // holds a token when a snapshot is due
 
-	closing sync.Once
-	closed  error
-	stopped chan struct{} // closed when Raft has ended
-	work    sync.WaitGroup
+	closeOnce sync.Once
+	closeErr  error
+	stopped   chan struct{} // closed after Raft has shut down
+	workers   sync.WaitGroup
 
 	proposers sync.WaitGroup
-	gate      sync.RWMutex // held for writing while all of the metadata is replaced, for reading by each change
+	replaceMu sync.RWMutex // held exclusively by Replace, shared by each command
 }
 
-// Open restores what Dir holds and takes part in the cluster it belongs to. With an empty directory the service waits for
-// [Service.Bootstrap] or [Service.Admit]. Until then it answers no message of Raft's: a member that has lost its metadata has
-// forgotten what it promised and acknowledged, and must count in no majority.
+// Open recovers the state in cfg.Dir and starts Raft. It returns an error that wraps [ErrCorrupt]
+// if the state is corrupt and cfg.HasPeers is not set.
+//
+// If the directory is empty, Raft does not start until [Service.Bootstrap] or [Service.Admit] is
+// called. A member that has lost its votes and acknowledged entries must not count toward a quorum.
 func Open(_ context.Context, cfg Config) (_ *Service, err error) {
 	cfg = cfg.withDefaults()
 	s := &Service{
-		cfg: cfg, log: cfg.Log, metrics: newInstruments(), machine: newMachine(), queue: newQueue(),
-		failed: make(chan struct{}), stopped: make(chan struct{}), compact: make(chan struct{}, 1), member: make(chan struct{}),
+		cfg: cfg, log: cfg.Log, metrics: newServiceMetrics(), fsm: newFSM(), queue: newProposalQueue(),
+		failed: make(chan struct{}), stopped: make(chan struct{}), snapshotDue: make(chan struct{}, 1), started: make(chan struct{}),
 	}
-	s.joined.Store(cfg.ClusterID)
-	s.machine.onFail, s.machine.grown, s.machine.applied = s.fail, s.checkGrowth, s.queue.applied
+	s.joinedClusterID.Store(cfg.ClusterID)
+	s.fsm.onFail, s.fsm.onLogGrowth, s.fsm.onApplied = s.fail, s.maybeScheduleSnapshot, s.queue.notifyApplied
 	if cfg.Follows != nil {
-		s.machine.follows = cfg.Follows
+		s.fsm.onEpoch = cfg.Follows
 	}
 	if cfg.Touched != nil {
-		s.machine.touched = cfg.Touched
+		s.fsm.onCommand = cfg.Touched
 	}
-	s.cache = newCache(cfg)
-	err = s.openStores()
+	s.cache = newLookupCache(cfg)
+	err = s.openStore()
 	if errors.Is(err, ErrDamaged) && cfg.Others {
-		err = s.startOver(err)
+		err = s.quarantineStore(err)
 	}
 	if err == nil && s.hadState {
-		err = s.outlive()
+		err = s.completeForceQuorum()
 	}
 	if err == nil && s.hadState {
-		if err = vfs.RemoveAll(cfg.FS, s.aside()); err == nil {
-			err = s.takePart()
+		if err = vfs.RemoveAll(cfg.FS, s.quarantineDir()); err == nil {
+			err = s.startRaft()
 		}
 	}
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("open metadata in %s: %w", cfg.Dir, err), s.closeLog())
+		return nil, errors.Join(fmt.Errorf("open metadata in %s: %w", cfg.Dir, err), s.closeStore())
 	}
-	s.register(cfg.Registerer)
-	for range inFlight {
-		s.proposers.Go(s.propose)
+	s.registerMetrics(cfg.Registerer)
+	for range maxInFlight {
+		s.proposers.Go(s.proposeLoop)
 	}
 	go s.stopOnFault()
 	return s, nil
 }
 
-func (s *Service) openStores() error {
-	s.machine.founded = s.founded
+func (s *Service) openStore() error {
+	s.fsm.onBootstrap = s.applyDurability
 	if err := s.survived(); err != nil {
 		return err
 	}
@@ -190,90 +201,90 @@ func (s *Service) openStores() error {
 			return err
 		}
 	}
-	if err := d.reserve.build(); err != nil {
+	if err := d.reserve.allocate(); err != nil {
 		s.log.Warn("no space reserved for a full disk", zap.Error(err))
 	}
 	var err error
 	if s.snaps, err = openSnapshots(d, snapshots, s.log); err != nil {
 		return err
 	}
-	r, err := openRegister(d, filepath.Join(s.cfg.Dir, "vote.json"))
+	r, err := openStableStore(d, filepath.Join(s.cfg.Dir, "vote.json"))
 	if err != nil {
 		return err
 	}
-	l, err := openLog(d, log, s.cfg.logBytes)
+	l, err := openLog(d, log, s.cfg.segmentBytes)
 	if err != nil {
 		return err
 	}
-	s.logs = &logStore{diskLog: l, register: r, disk: d, snaps: s.snaps}
+	s.store = &logStore{diskLog: l, stableStore: r, disk: d, snaps: s.snaps}
 	if err := s.whole(); err != nil {
 		return err
 	}
-	s.hadState, err = raft.HasExistingState(s.logs, s.logs, s.snaps)
+	s.hadState, err = raft.HasExistingState(s.store, s.store, s.snaps)
 	return err
 }
 
-func (s *Service) closeLog() error {
-	if s.logs == nil {
+func (s *Service) closeStore() error {
+	if s.store == nil {
 		return nil
 	}
-	return s.logs.Close()
+	return s.store.Close()
 }
 
 func (s *Service) raftConfig() *raft.Config {
 	c := raft.DefaultConfig()
 	c.LocalID = raft.ServerID(s.cfg.Node.ID)
-	c.HeartbeatTimeout = s.cfg.Heartbeat + time.Millisecond // see elect
+	c.HeartbeatTimeout = s.cfg.Heartbeat + time.Millisecond // see electIfSoleVoter
 	c.ElectionTimeout = s.cfg.Heartbeat + time.Millisecond
 	c.LeaderLeaseTimeout = s.cfg.Heartbeat
-	c.Logger = raftLogger(s.log)
+	c.Logger = newRaftLogger(s.log)
 	c.NoLegacyTelemetry = true
 	c.ShutdownOnRemove = false
-	c.TrailingLogs = s.cfg.trailing
-	c.SnapshotThreshold = math.MaxUint64 // takeSnapshots decides
+	c.TrailingLogs = s.cfg.trailingLogs
+	c.SnapshotThreshold = math.MaxUint64 // maybeScheduleSnapshot triggers snapshots instead
 	c.SnapshotInterval = time.Hour
 	return c
 }
 
-// takePart begins to take part in Raft, with what is in the log.
-func (s *Service) takePart() error {
-	s.entering.Lock()
-	defer s.entering.Unlock()
+// startRaft starts Raft from the stored state. It does nothing if Raft is already running.
+func (s *Service) startRaft() error {
+	s.lifecycleMu.Lock()
+	defer s.lifecycleMu.Unlock()
 	select {
 	case <-s.stopped:
 		return errClosed
-	case <-s.member:
+	case <-s.started:
 		return nil
 	default:
 	}
-	s.lease = newLease(s.cfg, s.ClusterID)
-	s.logs.lease = s.lease
-	if err := s.startRaft(); err != nil {
+	s.lease = newLeaderLease(s.cfg, s.ClusterID)
+	s.store.lease = s.lease
+	if err := s.newRaft(); err != nil {
 		return errors.Join(err, s.lease.Close())
 	}
-	close(s.member)
-	s.work.Go(s.watchLeadership)
-	s.work.Go(s.takeSnapshots)
-	return s.elect()
+	close(s.started)
+	s.workers.Go(s.watchLeadership)
+	s.workers.Go(s.snapshotLoop)
+	return s.electIfSoleVoter()
 }
 
-// takesPart reports whether this node takes part in Raft.
-func (s *Service) takesPart() bool {
+// raftStarted reports whether Raft has been started on this node.
+func (s *Service) raftStarted() bool {
 	select {
-	case <-s.member:
+	case <-s.started:
 		return true
 	default:
 		return false
 	}
 }
 
-func (s *Service) startRaft() error {
-	cache, err := raft.NewLogCache(cachedLogs, s.logs)
+func (s *Service) newRaft() error {
+	cache, err := raft.NewLogCache(logCacheEntries, s.store)
 	if err != nil {
 		return err
 	}
-	// In a goroutine of its own, because a log that cannot be read ends the goroutine (see logStore), and one that lacks an
-	// entry makes Raft panic.
+	// NewRaft needs its own goroutine: an unreadable log exits the calling goroutine (see
+	// raftstore.Store), and a missing entry makes Raft panic.
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
@@ -282,7 +293,7 @@ func (s *Service) startRaft() error {
 				err = fmt.Errorf("log: %w: %v", ErrDamaged, fault)
 			}
 		}()
-		s.raft, err = raft.NewRaft(s.raftConfig(), s.machine, cache, s.logs, s.snaps, s.lease)
+		s.raft, err = raft.NewRaft(s.raftConfig(), s.fsm, cache, s.store, s.snaps, s.lease)
 	}()
 	<-done
 	if err == nil && s.raft == nil {
@@ -291,9 +302,9 @@ func (s *Service) startRaft() error {
 	return err
 }
 
-// elect spares a node that is the only voter the wait for a leader: a follower whose timeout is shortened looks at once
-// whether it has one.
-func (s *Service) elect() error {
+// electIfSoleVoter skips the election timeout if this node is the only voter. It relies on
+// hashicorp/raft checking for a leader immediately when a follower's timeout is shortened.
+func (s *Service) electIfSoleVoter() error {
 	voters, self := 0, false
 	for _, v := range s.servers() {
 		if v.Suffrage == raft.Voter {
@@ -309,61 +320,65 @@ func (s *Service) elect() error {
 	return s.raft.ReloadConfig(c)
 }
 
-// HasState reports whether Dir held metadata when it was opened. A member of a cluster whose directory is empty has lost it.
+// HasState reports whether Open found Raft state in Dir. If it is false on an existing member, that
+// member has lost its metadata.
 func (s *Service) HasState() bool { return s.hadState }
 
-// ClusterID returns the id of the cluster this node belongs to, "" before it is known.
+// ClusterID returns the ID of this node's cluster, or "" if it is not yet known.
 func (s *Service) ClusterID() string {
-	if id := s.machine.at.Load().Cluster; id != "" {
+	if id := s.fsm.current.Load().Cluster; id != "" {
 		return id
 	}
-	id, _ := s.joined.Load().(string)
+	id, _ := s.joinedClusterID.Load().(string)
 	return id
 }
 
-// Bootstrap founds a cluster with this node as its only member, and returns when it leads it. A member of any cluster just
-// waits until it leads, so what a crash has left half done can be finished by doing it again.
+// Bootstrap creates a cluster with this node as its only member and returns once the node is the
+// leader. On an existing member it only waits for leadership, so it can be retried after a crash.
 func (s *Service) Bootstrap(ctx context.Context) error {
-	if !s.takesPart() {
+	if !s.raftStarted() {
 		self := raft.Server{ID: raft.ServerID(s.cfg.Node.ID), Address: raft.ServerAddress(s.cfg.Node.Addr)}
 		members := raft.EncodeConfiguration(raft.Configuration{Servers: []raft.Server{self}})
-		if err := s.logs.StoreLog(&raft.Log{Index: 1, Term: 1, Type: raft.LogConfiguration, Data: members}); err != nil {
-			return fmt.Errorf("found a cluster: %w", err)
+		if err := s.store.StoreLog(&raft.Log{Index: 1, Term: 1, Type: raft.LogConfiguration, Data: members}); err != nil {
+			return fmt.Errorf("bootstrap cluster: %w", err)
 		}
-		if err := s.takePart(); err != nil {
-			return fmt.Errorf("found a cluster: %w", err)
+		if err := s.startRaft(); err != nil {
+			return fmt.Errorf("bootstrap cluster: %w", err)
 		}
 	}
-	_, err := s.waitLeading(ctx)
+	_, err := s.waitForLeadership(ctx)
 	return err
 }
 
-// Admit has this node take part in a cluster whose leader has made it a member, by [Service.AddMember], in the given term or an
-// earlier one. Whoever led before that has no say here.
+// Admit starts Raft on a node that the leader added with [Service.AddMember] in term or earlier.
+// The node starts in term, so it rejects leaders of earlier terms. Admit does nothing if Raft is
+// already running.
 func (s *Service) Admit(cluster string, term uint64) error {
-	if s.takesPart() {
+	if s.raftStarted() {
 		return nil
 	}
-	s.joined.Store(cluster)
-	r := s.logs.register
+	s.joinedClusterID.Store(cluster)
+	r := s.store.stableStore
 	// Its vote in this term counts as given: it may have been, by the member that this node was before it lost its metadata.
 	err := errors.Join(r.SetUint64([]byte("LastVoteTerm"), term), r.Set([]byte("LastVoteCand"), []byte("forgotten")), r.SetUint64([]byte("CurrentTerm"), term))
 	if err != nil {
-		return fmt.Errorf("join a cluster: %w", err)
+		return fmt.Errorf("join cluster: %w", err)
 	}
-	return s.takePart()
+	return s.startRaft()
 }
 
-// fail puts the service out of use. It may be called by Raft's own goroutines.
+// fail records a fatal error, which stops the service. It does not block, so Raft's goroutines may
+// call it.
 func (s *Service) fail(err error) {
 	if !s.fault.CompareAndSwap(nil, &err) {
 		return
 	}
 	close(s.failed)
-	s.log.Error("metadata out of use", zap.Error(err))
+	s.log.Error("metadata service failed; stopping it on this node", zap.Error(err))
 }
 
-// Err returns the fault that put the service out of use: a write or sync that failed, or a log that cannot be followed.
+// Err returns the fatal error that stopped the service, such as a failed write or sync or an entry
+// that could not be applied. It returns nil while the service is healthy.
 func (s *Service) Err() error {
 	if err := s.fault.Load(); err != nil {
 		return *err
@@ -371,11 +386,11 @@ func (s *Service) Err() error {
 	return nil
 }
 
-// Wait blocks until the service is out of use and returns the fault, or until ctx ends and returns nil.
+// Wait blocks until the service fails and returns the cause. It returns nil if ctx ends first.
 func (s *Service) Wait(ctx context.Context) error {
 	select {
 	case <-s.failed:
-		return fmt.Errorf("metadata out of use: %w", s.Err())
+		return fmt.Errorf("metadata service failed: %w", s.Err())
 	case <-ctx.Done():
 		return nil
 	}
@@ -389,38 +404,38 @@ func (s *Service) stopOnFault() {
 	}
 }
 
-// Close hands the leadership on, lets the changes under way finish and closes the log.
+// Close transfers leadership if possible, waits for commands in flight and closes the store.
 func (s *Service) Close() error {
 	if s.IsLeader() && len(s.servers()) > 1 {
 		ctx, cancel := context.WithTimeout(context.Background(), 2*s.cfg.Heartbeat)
 		defer cancel()
 		if err := s.TransferLeadership(ctx); err != nil {
-			s.log.Info("metadata leadership not handed on", zap.Error(err))
+			s.log.Info("metadata leadership transfer failed; shutting down anyway", zap.Error(err))
 		}
 	}
 	s.stop()
-	return s.closed
+	return s.closeErr
 }
 
 func (s *Service) stop() {
-	s.closing.Do(func() {
+	s.closeOnce.Do(func() {
 		s.queue.close()
 		idle := make(chan struct{})
 		go func() { s.proposers.Wait(); close(idle) }()
 		select {
 		case <-idle:
-		case <-time.After(4 * s.cfg.Heartbeat): // without a majority nothing finishes
+		case <-time.After(4 * s.cfg.Heartbeat): // proposals cannot complete without a quorum
 		}
-		s.entering.Lock()
-		if s.takesPart() {
+		s.lifecycleMu.Lock()
+		if s.raftStarted() {
 			_ = s.raft.Shutdown().Error()
 		} else if s.cfg.Streams != nil {
-			_ = s.cfg.Streams.Close() // nobody has used it
+			_ = s.cfg.Streams.Close() // never used
 		}
 		close(s.stopped)
-		s.entering.Unlock()
+		s.lifecycleMu.Unlock()
 		<-idle
-		s.work.Wait()
-		s.closed = errors.Join(s.harden(), s.logs.Close())
+		s.workers.Wait()
+		s.closeErr = errors.Join(s.harden(), s.store.Close())
 	})
 }

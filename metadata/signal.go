@@ -2,13 +2,14 @@ package metadata
 
 import "sync"
 
-// signal wakes all who wait for something to change. The zero value is ready.
+// signal is a broadcast notification that can be used in a select. The zero value is ready for use.
 type signal struct {
 	mu sync.Mutex
 	ch chan struct{}
 }
 
-// next returns a channel that the next broadcast closes. Take it before looking at what may change.
+// next returns a channel that the next broadcast closes. Call it before checking the condition, to
+// avoid a lost wakeup.
 func (s *signal) next() <-chan struct{} {
 	s.mu.Lock()
 	defer s.mu.Unlock()

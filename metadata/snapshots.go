@@ -29,37 +29,37 @@ var (
 )
 
 const (
-	snapshotSuffix = ".snapshot"
-	keptSnapshots  = 2
-	footerBytes    = 8 // length of the description before it, and the checksum of all before that
+	snapshotSuffix    = ".snapshot"
+	retainedSnapshots = 2
+	footerBytes       = 8 // uint32 length of the JSON, then CRC-32C of all preceding bytes
 )
 
-// snapshotStore keeps the two newest snapshots, one file each: the state, its description in JSON, a footer.
-// It implements [raft.SnapshotStore].
+// snapshotStore retains the two newest snapshots. Each is one file that holds the state, its
+// [raft.SnapshotMeta] as JSON, and a footer. It implements [raft.SnapshotStore].
 type snapshotStore struct {
-	fs    vfs.FS
-	check func(error) error // tells the log's disk of a failed sync
-	dir   string
-	log   *zap.Logger
+	fs         vfs.FS
+	latchError func(error) error // reports a failed sync to the disk shared with the log
+	dir        string
+	log        *zap.Logger
 
-	last    uint64   // log index of the newest snapshot that was whole when the store was opened, 0 if there was none
-	damaged []damage // snapshots that were not
+	lastValidIndex uint64            // log index of the newest valid snapshot at open, or 0
+	corrupt        []corruptSnapshot // found at open
 
-	mu     sync.Mutex    // held while files come and go
-	older  atomic.Uint64 // log index of the older snapshot, 0 while there is none
-	newest atomic.Int64  // bytes of the newest snapshot
+	mu            sync.Mutex    // guards renaming, removing and listing files
+	previousIndex atomic.Uint64 // log index of the second newest snapshot, or 0
+	newestBytes   atomic.Int64  // size of the newest snapshot
 }
 
-// damage is a snapshot whose content is not what was written.
-type damage struct {
+// corruptSnapshot describes a snapshot that failed verification.
+type corruptSnapshot struct {
 	name  string
 	index uint64
 	err   error
 }
 
-// openSnapshots removes what a crash left half written in dir, and reads all the rest.
+// openSnapshots removes temporary files left in dir by a crash and verifies every snapshot.
 func openSnapshots(d *disk, dir string, log *zap.Logger) (*snapshotStore, error) {
-	s := &snapshotStore{fs: d.FS, check: d.check, dir: dir, log: log}
+	s := &snapshotStore{fs: d.FS, latchError: d.latchError, dir: dir, log: log}
 	entries, err := d.ReadDir(dir)
 	if err != nil {
 		return nil, err
@@ -69,7 +69,7 @@ func openSnapshots(d *disk, dir string, log *zap.Logger) (*snapshotStore, error)
 		if !ok {
 			err = d.Remove(filepath.Join(dir, e.Name()))
 		} else {
-			err = s.examine(id)
+			err = s.verifySnapshot(id)
 		}
 		if err != nil {
 			return nil, err
@@ -78,32 +78,33 @@ func openSnapshots(d *disk, dir string, log *zap.Logger) (*snapshotStore, error)
 	return s, nil
 }
 
-// examine notes whether a snapshot is whole.
-func (s *snapshotStore) examine(id string) error {
+// verifySnapshot verifies a snapshot and records the outcome in lastValidIndex or corrupt.
+func (s *snapshotStore) verifySnapshot(id string) error {
 	_, from, err := s.Open(id)
 	if err == nil {
 		err = from.Close()
 	}
 	var term, index uint64
 	if _, e := fmt.Sscanf(id, "%d-%d", &term, &index); e != nil {
-		return fmt.Errorf("snapshot %s: its name is not TERM-INDEX", id)
+		return fmt.Errorf("snapshot %s: name does not have the form TERM-INDEX", id)
 	}
 	if errors.Is(err, ErrDamaged) {
-		s.damaged = append(s.damaged, damage{s.path(id), index, err})
+		s.corrupt = append(s.corrupt, corruptSnapshot{s.path(id), index, err})
 		return nil
 	}
-	s.last = max(s.last, index)
+	s.lastValidIndex = max(s.lastValidIndex, index)
 	return err
 }
 
-// List describes the snapshots, newest first. Damaged ones are left out unless there are no others.
+// List implements [raft.SnapshotStore]. It returns the snapshots newest first and skips unreadable
+// ones. If all are unreadable, it returns their errors.
 func (s *snapshotStore) List() ([]*raft.SnapshotMeta, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.list()
+	return s.listLocked()
 }
 
-func (s *snapshotStore) list() ([]*raft.SnapshotMeta, error) {
+func (s *snapshotStore) listLocked() ([]*raft.SnapshotMeta, error) {
 	entries, err := s.fs.ReadDir(s.dir)
 	if err != nil {
 		return nil, err
@@ -115,7 +116,7 @@ func (s *snapshotStore) list() ([]*raft.SnapshotMeta, error) {
 		if !ok {
 			continue
 		}
-		f, meta, err := s.open(id)
+		f, meta, err := s.openFile(id)
 		if err != nil {
 			faults = append(faults, err)
 			continue
@@ -126,28 +127,28 @@ func (s *snapshotStore) list() ([]*raft.SnapshotMeta, error) {
 	if err := errors.Join(faults...); err != nil && len(metas) == 0 {
 		return nil, err
 	} else if err != nil {
-		s.log.Error("snapshot not usable", zap.Error(err))
+		s.log.Error("skipping unreadable metadata snapshot", zap.Error(err))
 	}
 	slices.SortFunc(metas, func(a, b *raft.SnapshotMeta) int {
 		return cmp.Or(cmp.Compare(b.Term, a.Term), cmp.Compare(b.Index, a.Index))
 	})
-	s.note(metas)
+	s.updateStats(metas)
 	return metas, nil
 }
 
-func (s *snapshotStore) note(metas []*raft.SnapshotMeta) {
+func (s *snapshotStore) updateStats(metas []*raft.SnapshotMeta) {
 	if len(metas) > 0 {
-		s.newest.Store(metas[0].Size)
+		s.newestBytes.Store(metas[0].Size)
 	}
-	if len(metas) >= keptSnapshots {
-		s.older.Store(metas[keptSnapshots-1].Index)
+	if len(metas) >= retainedSnapshots {
+		s.previousIndex.Store(metas[retainedSnapshots-1].Index)
 	}
 }
 
 func (s *snapshotStore) path(id string) string { return filepath.Join(s.dir, id+snapshotSuffix) }
 
-// open opens a snapshot's file and reads its description.
-func (s *snapshotStore) open(id string) (_ vfs.File, _ *raft.SnapshotMeta, err error) {
+// openFile opens a snapshot file and reads its metadata.
+func (s *snapshotStore) openFile(id string) (_ vfs.File, _ *raft.SnapshotMeta, err error) {
 	f, err := s.fs.OpenFile(s.path(id), os.O_RDONLY, 0)
 	if err != nil {
 		return nil, nil, err
@@ -163,7 +164,7 @@ func (s *snapshotStore) open(id string) (_ vfs.File, _ *raft.SnapshotMeta, err e
 	}
 	var footer [footerBytes]byte
 	if size < footerBytes {
-		return nil, nil, fmt.Errorf("%w: it ends at byte %d", ErrDamaged, size)
+		return nil, nil, fmt.Errorf("%w: truncated at byte %d", ErrDamaged, size)
 	}
 	if _, err := f.ReadAt(footer[:], size-footerBytes); err != nil && !errors.Is(err, io.EOF) {
 		return nil, nil, err
@@ -183,13 +184,13 @@ func (s *snapshotStore) open(id string) (_ vfs.File, _ *raft.SnapshotMeta, err e
 	return f, meta, nil
 }
 
-// Open returns the state in a snapshot, after it has compared the checksum of the whole.
+// Open implements [raft.SnapshotStore]. It verifies the whole file's checksum before returning.
 func (s *snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
-	f, meta, err := s.open(id)
+	f, meta, err := s.openFile(id)
 	if err != nil {
 		return nil, nil, err
 	}
-	if err := verify(f); err != nil {
+	if err := verifyChecksum(f); err != nil {
 		return nil, nil, errors.Join(fmt.Errorf("snapshot %s: %w", s.path(id), err), f.Close())
 	}
 	return meta, struct {
@@ -198,7 +199,7 @@ func (s *snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, erro
 	}{io.NewSectionReader(f, 0, meta.Size), f}, nil
 }
 
-func verify(f vfs.File) error {
+func verifyChecksum(f vfs.File) error {
 	size, err := f.Size()
 	if err != nil {
 		return err
@@ -212,14 +213,14 @@ func verify(f vfs.File) error {
 		return err
 	}
 	if binary.LittleEndian.Uint32(want[:]) != sum.Sum32() {
-		return fmt.Errorf("%w: bytes 0 to %d do not have their checksum", ErrDamaged, size-4)
+		return fmt.Errorf("%w: checksum mismatch in bytes 0 to %d", ErrDamaged, size-4)
 	}
 	return nil
 }
 
-// Create begins a snapshot.
+// Create implements [raft.SnapshotStore].
 func (s *snapshotStore) Create(version raft.SnapshotVersion, index, term uint64, conf raft.Configuration, confIndex uint64, _ raft.Transport) (raft.SnapshotSink, error) {
-	k := &sink{store: s, meta: raft.SnapshotMeta{
+	k := &snapshotSink{store: s, meta: raft.SnapshotMeta{
 		Version: version, ID: fmt.Sprintf("%d-%d", term, index), Index: index, Term: term, Configuration: conf, ConfigurationIndex: confIndex,
 	}}
 	var err error
@@ -227,53 +228,55 @@ func (s *snapshotStore) Create(version raft.SnapshotVersion, index, term uint64,
 	return k, err
 }
 
-// sink is a snapshot being written. What goes wrong before it has its name harms no one: the log is still there.
-type sink struct {
-	store *snapshotStore
-	f     vfs.File
-	meta  raft.SnapshotMeta
-	end   int64
-	sum   uint32
-	over  bool // closed or cancelled: Raft closes once more
+// snapshotSink writes a snapshot to a temporary file. A failure before the rename loses nothing,
+// because the log has not been compacted yet.
+type snapshotSink struct {
+	store  *snapshotStore
+	f      vfs.File
+	meta   raft.SnapshotMeta
+	end    int64
+	sum    uint32
+	closed bool // closed or canceled; Raft calls Close a second time
 
 	unsynced int // bytes
 }
 
-func (k *sink) ID() string { return k.meta.ID }
+func (k *snapshotSink) ID() string { return k.meta.ID }
 
-// syncEvery keeps the log, which is on the same disk, from waiting behind a whole snapshot.
-const syncEvery = 4 << 20
+// snapshotSyncBytes bounds a snapshot's dirty data, so that log syncs on the same disk do not wait
+// for the writeback of a whole snapshot.
+const snapshotSyncBytes = 4 << 20
 
 // Write implements [io.Writer].
-func (k *sink) Write(p []byte) (int, error) {
+func (k *snapshotSink) Write(p []byte) (int, error) {
 	n, err := k.f.WriteAt(p, k.end)
 	k.sum = crc32.Update(k.sum, castagnoli, p[:n])
 	k.end += int64(n)
-	if k.unsynced += n; err == nil && k.unsynced >= syncEvery {
+	if k.unsynced += n; err == nil && k.unsynced >= snapshotSyncBytes {
 		k.unsynced = 0
-		err = k.store.check(k.f.Sync())
+		err = k.store.latchError(k.f.Sync())
 	}
 	return n, err
 }
 
-// Cancel throws the snapshot away.
-func (k *sink) Cancel() error {
-	if k.over {
+// Cancel discards the snapshot.
+func (k *snapshotSink) Cancel() error {
+	if k.closed {
 		return nil
 	}
-	k.over = true
+	k.closed = true
 	return errors.Join(k.f.Close(), k.store.fs.Remove(k.store.path(k.meta.ID)+".tmp"))
 }
 
-// Close makes the snapshot durable and removes those that are too old.
-func (k *sink) Close() error {
-	if k.over {
+// Close makes the snapshot durable and removes obsolete snapshots.
+func (k *snapshotSink) Close() error {
+	if k.closed {
 		return nil
 	}
-	if err := k.finish(); err != nil {
+	if err := k.writeFooter(); err != nil {
 		return errors.Join(err, k.Cancel())
 	}
-	k.over = true
+	k.closed = true
 	if err := k.f.Close(); err != nil {
 		return err
 	}
@@ -282,10 +285,10 @@ func (k *sink) Close() error {
 	if err := k.publish(); err != nil {
 		return err
 	}
-	return k.store.reap()
+	return k.store.removeObsolete()
 }
 
-func (k *sink) finish() error {
+func (k *snapshotSink) writeFooter() error {
 	k.meta.Size = k.end
 	b, err := json.Marshal(k.meta)
 	if err != nil {
@@ -301,10 +304,10 @@ func (k *sink) finish() error {
 	if err := beforeSnapshotSync.Pass(); err != nil {
 		return err
 	}
-	return k.store.check(k.f.Sync())
+	return k.store.latchError(k.f.Sync())
 }
 
-func (k *sink) publish() error {
+func (k *snapshotSink) publish() error {
 	s, name := k.store, k.store.path(k.meta.ID)
 	if err := beforeSnapshotRename.Pass(); err != nil {
 		return err
@@ -312,18 +315,18 @@ func (k *sink) publish() error {
 	if err := s.fs.Rename(name+".tmp", name); err != nil {
 		return err
 	}
-	if err := s.check(s.fs.SyncDir(s.dir)); err != nil {
+	if err := s.latchError(s.fs.SyncDir(s.dir)); err != nil {
 		return err
 	}
 	return afterSnapshotRename.Pass()
 }
 
-func (s *snapshotStore) reap() error {
-	metas, err := s.list()
+func (s *snapshotStore) removeObsolete() error {
+	metas, err := s.listLocked()
 	if err != nil {
 		return err
 	}
-	for _, m := range metas[min(len(metas), keptSnapshots):] {
+	for _, m := range metas[min(len(metas), retainedSnapshots):] {
 		if err := s.fs.Remove(s.path(m.ID)); err != nil {
 			return err
 		}

@@ -12,80 +12,85 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// streams closes with the listener every connection that it accepted or dialled, and waits until those it accepted are no
-// longer served: Raft's transport does neither. Each connection begins with the dialler's cluster and the member that it wants: members
-// of two clusters do not talk to each other, and nobody answers for the member that had its address before. Raft would count such an
-// answer, a vote or a copy, for the other one.
-type streams struct {
+// streamLayer adds connection tracking and a handshake to a [raft.StreamLayer].
+//
+// Close closes every accepted or dialed connection and waits for the handlers of accepted ones.
+// Raft's transport does neither.
+//
+// The handshake carries the dialer's cluster ID and the ID of the member it expects. This keeps
+// clusters apart, and prevents a node that has taken over a member's address from responding in its
+// place. Raft would credit such a vote or acknowledgment to the wrong member.
+type streamLayer struct {
 	raft.StreamLayer
-	self    raft.ServerID
-	cluster func() string // "" while it is not known
-	served  sync.WaitGroup
-	mu      sync.Mutex
-	conns   map[*stream]struct{} // nil when closed
+	self      raft.ServerID
+	clusterID func() string // returns "" until the ID is known
+	handlers  sync.WaitGroup
+	mu        sync.Mutex
+	conns     map[*trackedConn]struct{} // nil when closed
 }
 
-type stream struct {
+type trackedConn struct {
 	net.Conn
-	of    *streams
-	done  func()
-	greet func() error // reads what an accepted connection begins with, once
+	layer     *streamLayer
+	done      func()
+	handshake func() error // verifies an accepted connection's handshake, once
 }
 
-func newStreams(l raft.StreamLayer, self raft.ServerID, cluster func() string) *streams {
-	return &streams{StreamLayer: l, self: self, cluster: cluster, conns: map[*stream]struct{}{}}
+func newStreamLayer(l raft.StreamLayer, self raft.ServerID, cluster func() string) *streamLayer {
+	return &streamLayer{StreamLayer: l, self: self, clusterID: cluster, conns: map[*trackedConn]struct{}{}}
 }
 
-// memberAt is the address by which streams dials a member: Raft's transport keeps its connections by address, and passes on nothing else.
-func memberAt(id raft.ServerID, addr raft.ServerAddress) raft.ServerAddress {
+// memberAddress returns "id@addr", the address format of streamLayer.Dial. Raft's transport pools
+// connections by address and passes nothing else to Dial, so the ID must be part of it.
+func memberAddress(id raft.ServerID, addr raft.ServerAddress) raft.ServerAddress {
 	return raft.ServerAddress(id) + "@" + addr
 }
 
-// keep remembers a connection until it is closed.
-func (s *streams) keep(c net.Conn, served bool) (net.Conn, error) {
+// trackConn wraps c and tracks it until it is closed.
+func (s *streamLayer) trackConn(c net.Conn, accepted bool) (net.Conn, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.conns == nil {
 		return nil, errors.Join(net.ErrClosed, c.Close())
 	}
-	k := &stream{Conn: c, of: s, done: func() {}, greet: func() error { return nil }}
-	if served {
-		s.served.Add(1)
-		k.done = sync.OnceFunc(s.served.Done)
-		k.greet = sync.OnceValue(func() error { return s.recognize(c) })
+	k := &trackedConn{Conn: c, layer: s, done: func() {}, handshake: func() error { return nil }}
+	if accepted {
+		s.handlers.Add(1)
+		k.done = sync.OnceFunc(s.handlers.Done)
+		k.handshake = sync.OnceValue(func() error { return s.verifyHandshake(c) })
 	}
 	s.conns[k] = struct{}{}
 	return k, nil
 }
 
 // Accept implements [net.Listener].
-func (s *streams) Accept() (net.Conn, error) {
+func (s *streamLayer) Accept() (net.Conn, error) {
 	c, err := s.StreamLayer.Accept()
 	if err != nil {
 		return nil, err
 	}
-	return s.keep(c, true)
+	return s.trackConn(c, true)
 }
 
-// Dial implements [raft.StreamLayer]. The address is one of [memberAt].
-func (s *streams) Dial(addr raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
+// Dial implements [raft.StreamLayer]. addr must be in the format of [memberAddress].
+func (s *streamLayer) Dial(addr raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
 	id, host, _ := strings.Cut(string(addr), "@")
 	c, err := s.StreamLayer.Dial(raft.ServerAddress(host), timeout)
 	if err != nil {
 		return nil, err
 	}
 	var hello []byte
-	for _, name := range []string{s.cluster(), id} {
+	for _, name := range []string{s.clusterID(), id} {
 		hello = append(append(hello, byte(len(name))), name...)
 	}
 	if _, err := c.Write(hello); err != nil {
 		return nil, errors.Join(err, c.Close())
 	}
-	return s.keep(c, false)
+	return s.trackConn(c, false)
 }
 
-// recognize reads the dialler's cluster and the member it wants, and returns an error if they are not this node's.
-func (s *streams) recognize(c net.Conn) error {
+// verifyHandshake reads the handshake and rejects it if it is for another cluster or member.
+func (s *streamLayer) verifyHandshake(c net.Conn) error {
 	var hello [2]string
 	for i := range hello {
 		b := make([]byte, 256)
@@ -99,25 +104,25 @@ func (s *streams) recognize(c net.Conn) error {
 		hello[i] = string(name)
 	}
 	theirs, wanted := hello[0], hello[1]
-	if ours := s.cluster(); ours != "" && theirs != "" && ours != theirs {
+	if ours := s.clusterID(); ours != "" && theirs != "" && ours != theirs {
 		return fmt.Errorf("%s is a member of another cluster, %s", c.RemoteAddr(), theirs)
 	}
 	if wanted != string(s.self) {
-		return fmt.Errorf("%s looks for %s, which had this address before", c.RemoteAddr(), wanted)
+		return fmt.Errorf("%s dialed member %s, which is no longer at this address", c.RemoteAddr(), wanted)
 	}
 	return nil
 }
 
 // Read implements [net.Conn].
-func (c *stream) Read(p []byte) (int, error) {
-	if err := c.greet(); err != nil {
+func (c *trackedConn) Read(p []byte) (int, error) {
+	if err := c.handshake(); err != nil {
 		return 0, err
 	}
 	return c.Conn.Read(p)
 }
 
 // Close implements [net.Listener].
-func (s *streams) Close() error {
+func (s *streamLayer) Close() error {
 	err := s.StreamLayer.Close()
 	s.mu.Lock()
 	conns := s.conns
@@ -126,15 +131,15 @@ func (s *streams) Close() error {
 	for c := range conns {
 		_ = c.Conn.Close()
 	}
-	s.served.Wait()
+	s.handlers.Wait()
 	return err
 }
 
 // Close implements [net.Conn].
-func (c *stream) Close() error {
-	c.of.mu.Lock()
-	delete(c.of.conns, c)
-	c.of.mu.Unlock()
+func (c *trackedConn) Close() error {
+	c.layer.mu.Lock()
+	delete(c.layer.conns, c)
+	c.layer.mu.Unlock()
 	defer c.done()
 	return c.Conn.Close()
 }

@@ -15,7 +15,7 @@ import (
 
 // Durability returns the cluster's class: "ephemeral" when changes wait for no disk, "replicated" when they wait for a majority's.
 func (s *Service) Durability() string {
-	if s.machine.at.Load().Ephemeral {
+	if s.fsm.current.Load().Ephemeral {
 		return "ephemeral"
 	}
 	return "replicated"
@@ -26,7 +26,7 @@ func (s *Service) volatileFile() string { return filepath.Join(s.cfg.Dir, "volat
 // survived returns ErrDamaged when the node's files have not outlived their machine, or the cluster has outlived them.
 func (s *Service) survived() error {
 	if s.cfg.Outlived {
-		return fmt.Errorf("%w: %s", ErrDamaged, outlived)
+		return fmt.Errorf("%w: %s", ErrDamaged, supersededReason)
 	}
 	then, err := vfs.ReadFile(s.cfg.FS, s.volatileFile())
 	if errors.Is(err, fs.ErrNotExist) {
@@ -34,37 +34,37 @@ func (s *Service) survived() error {
 	} else if err != nil {
 		return err
 	}
-	now, err := s.cfg.boot()
+	now, err := s.cfg.bootID()
 	if err == nil && now != string(then) {
 		err = fmt.Errorf("%w: this machine has stopped while the node was running, and an ephemeral cluster does not survive that", ErrDamaged)
 	}
 	return err
 }
 
-// founded is called when the class of the cluster is known.
-func (s *Service) founded(ephemeral bool) error {
-	d := s.logs.disk
-	if !ephemeral || d.volatile.Load() {
+// applyDurability is called when the class of the cluster is known.
+func (s *Service) applyDurability(ephemeral bool) error {
+	d := s.store.disk
+	if !ephemeral || d.noSync.Load() {
 		return nil
 	}
-	boot, err := s.cfg.boot()
+	boot, err := s.cfg.bootID()
 	if err == nil {
 		err = vfs.WriteFile(d, s.volatileFile(), []byte(boot), 0o600)
 	}
-	d.volatile.Store(err == nil)
+	d.noSync.Store(err == nil)
 	return err
 }
 
 // harden makes durable what nobody has waited for. After that the node can go on with it whatever happens.
 func (s *Service) harden() error {
-	d := s.logs.disk
-	if !d.volatile.Swap(false) || s.Err() != nil {
+	d := s.store.disk
+	if !d.noSync.Swap(false) || s.Err() != nil {
 		return nil
 	}
-	if err := s.logs.diskLog.sync(); err != nil {
+	if err := s.store.diskLog.sync(); err != nil {
 		return err
 	}
-	if err := s.logs.register.sync(); err != nil {
+	if err := s.store.stableStore.sync(); err != nil {
 		return err
 	}
 	if err := d.Remove(s.volatileFile()); err != nil {

@@ -7,31 +7,31 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs/faultfs"
 )
 
-// TestEphemeral runs nodes that wait for no disk. What they have survives their processes and an orderly end, and after a loss of
-// power they say so.
+// TestEphemeral checks that an ephemeral node skips fsync, keeps its state across a restart and
+// across a reboot after a clean shutdown, and reports corruption after a power loss.
 func TestEphemeral(t *testing.T) {
 	boot := "first"
 	c := newCluster(t, 1, func(cfg *Config) {
-		small(cfg)
-		cfg.Ephemeral, cfg.boot = true, func() (string, error) { return boot, nil }
+		smallFiles(cfg)
+		cfg.Ephemeral, cfg.bootID = true, func() (string, error) { return boot, nil }
 	})
 	n := c.nodes[0]
 	synced := n.faults.Inject(faultfs.Fault{Op: faultfs.Sync, Name: ".log"})
 	c.create("a")
 	c.create("b")
 	if synced() > 0 || n.Durability() != "ephemeral" {
-		t.Errorf("%d changes have waited for the disk", synced())
+		t.Errorf("log synced %d times, want 0", synced())
 	}
 	n.faults.Heal()
 	names := []string{"a", "b"}
-	whole := func(when string) {
+	checkIntact := func(when string) {
 		t.Helper()
-		if lost, err := c.leader().missing(Linearizable, names...); err != nil || len(lost) > 0 || n.Durability() != "ephemeral" {
+		if lost, err := c.leader().missingFiles(Linearizable, names...); err != nil || len(lost) > 0 || n.Durability() != "ephemeral" {
 			t.Errorf("after %s %v are missing, %v", when, lost, err)
 		}
 	}
 	n.restart()
-	whole("a restart")
+	checkIntact("a restart")
 	names = append(names, "c")
 	c.create("c")
 	if err := n.Close(); err != nil {
@@ -39,13 +39,13 @@ func TestEphemeral(t *testing.T) {
 	}
 	n.disk, boot = n.disk.Crash(0), "second"
 	n.restart()
-	whole("an orderly end and a loss of power")
+	checkIntact("a clean shutdown and a power loss")
 	c.create("d")
 	n.kill(2)
 	boot = "third"
 	cfg := n.cfg
 	cfg.FS = n.disk
-	if s, err := Open(deadline(t), cfg); !errors.Is(err, ErrDamaged) {
-		t.Errorf("after a loss of power: %v, %v", s, err)
+	if s, err := Open(testContext(t), cfg); !errors.Is(err, ErrDamaged) {
+		t.Errorf("Open after a power loss = %v, %v, want ErrCorrupt", s, err)
 	}
 }
