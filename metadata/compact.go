@@ -14,7 +14,7 @@ const snapshotRetryDelay = 10 * time.Second
 // maybeScheduleSnapshot requests a snapshot once the log has outgrown both SnapshotBytes and the
 // last snapshot. A restart reads the snapshot and replays the log, so neither should dominate.
 func (s *Service) maybeScheduleSnapshot() {
-	if s.fsm.logBytes.Load() < max(s.cfg.SnapshotBytes, s.snaps.newestBytes.Load()) {
+	if s.fsm.logBytes.Load() < max(s.cfg.SnapshotBytes, s.store.Snapshots().NewestBytes()) {
 		return
 	}
 	select {

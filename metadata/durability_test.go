@@ -208,15 +208,15 @@ func TestCorruptSnapshot(t *testing.T) {
 	c := newCluster(t, 1, smallFiles)
 	n := c.nodes[0]
 	files := int64(0)
-	for len(must(n.snaps.List())) < 2 || files < 500 {
+	for len(must(n.store.Snapshots().List())) < 2 || files < 500 {
 		files++
 		c.create(fmt.Sprint(files))
 	}
-	last := must(n.snaps.List())[0]
+	last := must(n.store.Snapshots().List())[0]
 	if err := n.Close(); err != nil {
 		t.Fatal(err)
 	}
-	f := must(n.disk.OpenFile(n.snaps.path(last.ID), syscall.O_RDWR, 0))
+	f := must(n.disk.OpenFile("metadata/snapshots/"+last.ID+".snapshot", syscall.O_RDWR, 0))
 	b := make([]byte, 1)
 	must(f.ReadAt(b, last.Size/2))
 	b[0] ^= 1

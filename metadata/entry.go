@@ -20,6 +20,8 @@ const (
 	headerBytes    = 16 // integers are little-endian
 )
 
+var castagnoli = crc32.MakeTable(crc32.Castagnoli)
+
 // sealEntry fills in the header of a log entry.
 func sealEntry(entry []byte, count int, now posix.Time) {
 	binary.LittleEndian.PutUint32(entry[countOffset:], uint32(count))

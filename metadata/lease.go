@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/benchfs/benchfs/metadata/raftstore"
 )
 
 // Transport is the set of Raft transport interfaces that the service requires.
@@ -130,4 +132,21 @@ func (l *leaderLease) lastAck(id raft.ServerID) heartbeatAck {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.acks[id]
+}
+
+// voteDelayStore enforces the follower's side of the leader lease. Raft persists a vote before
+// granting it, so delaying that write delays the vote.
+type voteDelayStore struct {
+	raft.StableStore
+	lease *leaderLease
+}
+
+// Set implements [raft.StableStore]. It blocks a vote until any lease that this node may have
+// granted has expired.
+func (s voteDelayStore) Set(key, value []byte) error {
+	if string(key) == raftstore.KeyLastVoteCand {
+		self := string(value) == string(s.lease.LocalAddr())
+		time.Sleep(time.Until(s.lease.earliestVote(self)))
+	}
+	return s.StableStore.Set(key, value)
 }

@@ -152,7 +152,7 @@ func (s *Service) apply(ctx context.Context, e *command.Entry) (command.Result, 
 	}
 	s.replaceMu.RLock()
 	defer s.replaceMu.RUnlock()
-	if s.store.disk.reserve.refuses(e.Cmd) {
+	if needsSpace(e.Cmd.Kind()) && s.store.DiskFull() {
 		return command.Result{Errno: syscall.ENOSPC}, nil
 	}
 	b, i, err := s.queue.enqueue(e)

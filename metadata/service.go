@@ -9,7 +9,6 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"path/filepath"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -22,6 +21,7 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/internal/vfs"
 	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/metadata/raftstore"
 	"github.com/benchfs/benchfs/metadata/state"
 )
 
@@ -115,8 +115,7 @@ type Service struct {
 	hadState        bool
 	joinedClusterID atomic.Value // string; cluster ID to use until the state has one
 
-	store *logStore
-	snaps *snapshotStore
+	store *raftstore.Store
 	fsm   *fsm
 	queue *proposalQueue
 	cache *lookupCache
@@ -154,6 +153,7 @@ func Open(_ context.Context, cfg Config) (_ *Service, err error) {
 	}
 	s.joinedClusterID.Store(cfg.ClusterID)
 	s.fsm.onFail, s.fsm.onLogGrowth, s.fsm.onApplied = s.fail, s.maybeScheduleSnapshot, s.queue.notifyApplied
+	s.fsm.onBootstrap = s.applyDurability
 	if cfg.Follows != nil {
 		s.fsm.onEpoch = cfg.Follows
 	}
@@ -184,53 +184,6 @@ func Open(_ context.Context, cfg Config) (_ *Service, err error) {
 	return s, nil
 }
 
-func (s *Service) openStore() error {
-	s.fsm.onBootstrap = s.applyDurability
-	if err := s.survived(); err != nil {
-		return err
-	}
-	d := &disk{FS: s.cfg.FS, onFail: s.fail, reserve: reserve{fs: s.cfg.FS, name: filepath.Join(s.cfg.Dir, "reserve")}}
-	log, snapshots := filepath.Join(s.cfg.Dir, "log"), filepath.Join(s.cfg.Dir, "snapshots")
-	for _, dir := range []string{log, snapshots} {
-		if err := d.MkdirAll(dir, 0o700); err != nil {
-			return err
-		}
-	}
-	for _, dir := range []string{s.cfg.Dir, filepath.Dir(s.cfg.Dir)} {
-		if err := d.SyncDir(dir); err != nil {
-			return err
-		}
-	}
-	if err := d.reserve.allocate(); err != nil {
-		s.log.Warn("no space reserved for a full disk", zap.Error(err))
-	}
-	var err error
-	if s.snaps, err = openSnapshots(d, snapshots, s.log); err != nil {
-		return err
-	}
-	r, err := openStableStore(d, filepath.Join(s.cfg.Dir, "vote.json"))
-	if err != nil {
-		return err
-	}
-	l, err := openLog(d, log, s.cfg.segmentBytes)
-	if err != nil {
-		return err
-	}
-	s.store = &logStore{diskLog: l, stableStore: r, disk: d, snaps: s.snaps}
-	if err := s.whole(); err != nil {
-		return err
-	}
-	s.hadState, err = raft.HasExistingState(s.store, s.store, s.snaps)
-	return err
-}
-
-func (s *Service) closeStore() error {
-	if s.store == nil {
-		return nil
-	}
-	return s.store.Close()
-}
-
 func (s *Service) raftConfig() *raft.Config {
 	c := raft.DefaultConfig()
 	c.LocalID = raft.ServerID(s.cfg.Node.ID)
@@ -258,7 +211,6 @@ func (s *Service) startRaft() error {
 	default:
 	}
 	s.lease = newLeaderLease(s.cfg, s.ClusterID)
-	s.store.lease = s.lease
 	if err := s.newRaft(); err != nil {
 		return errors.Join(err, s.lease.Close())
 	}
@@ -293,7 +245,7 @@ func (s *Service) newRaft() error {
 				err = fmt.Errorf("log: %w: %v", ErrDamaged, fault)
 			}
 		}()
-		s.raft, err = raft.NewRaft(s.raftConfig(), s.fsm, cache, s.store, s.snaps, s.lease)
+		s.raft, err = raft.NewRaft(s.raftConfig(), s.fsm, cache, voteDelayStore{s.store, s.lease}, s.store.Snapshots(), s.lease)
 	}()
 	<-done
 	if err == nil && s.raft == nil {
@@ -358,10 +310,7 @@ func (s *Service) Admit(cluster string, term uint64) error {
 		return nil
 	}
 	s.joinedClusterID.Store(cluster)
-	r := s.store.stableStore
-	// Its vote in this term counts as given: it may have been, by the member that this node was before it lost its metadata.
-	err := errors.Join(r.SetUint64([]byte("LastVoteTerm"), term), r.Set([]byte("LastVoteCand"), []byte("forgotten")), r.SetUint64([]byte("CurrentTerm"), term))
-	if err != nil {
+	if err := s.store.InitTerm(term); err != nil {
 		return fmt.Errorf("join cluster: %w", err)
 	}
 	return s.startRaft()
@@ -436,6 +385,6 @@ func (s *Service) stop() {
 		s.lifecycleMu.Unlock()
 		<-idle
 		s.workers.Wait()
-		s.closeErr = errors.Join(s.harden(), s.store.Close())
+		s.closeErr = errors.Join(s.flushStore(), s.store.Close())
 	})
 }

@@ -21,7 +21,7 @@ var layers = [][]string{
 	{"internal/telemetry"},
 	{"internal/cluster/placement", "internal/cluster/discovery"},
 	{"config", "metadata/command", "chunkstore"},
-	{"rpc/wire", "metadata/state", "internal/shortcircuit"},
+	{"rpc/wire", "metadata/state", "metadata/raftstore", "internal/shortcircuit"},
 	{"rpc", "metadata"},
 	{"internal/replication", "internal/volume"},
 	{"client", "internal/cluster"},

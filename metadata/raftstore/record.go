@@ -1,4 +1,4 @@
-package metadata
+package raftstore
 
 import (
 	"fmt"
@@ -62,7 +62,7 @@ func readFrames(b []byte, fn func(at int64, n int, r *record)) (end int64, err e
 	}
 	for at := end; at < int64(len(b)); at += frame.Align {
 		if frame.Open(b[at:], end+1, at) != nil {
-			return end, fmt.Errorf("%w at byte %d", ErrDamaged, end)
+			return end, fmt.Errorf("%w at byte %d", ErrCorrupt, end)
 		}
 	}
 	return end, nil

@@ -61,16 +61,15 @@ func (s *Service) Remains() (*wire.RemainsReply, error) {
 			r.Voters = append(r.Voters, m.Node.ID)
 		}
 	}
-	_, r.Index = s.store.bounds()
-	if r.Index > 0 {
-		var last raft.Log
-		if err := s.store.diskLog.GetLog(r.Index, &last); err != nil {
-			return nil, err
-		}
-		r.Term, r.Newest = last.Term, last.AppendedAt.UnixNano()
+	last, err := s.store.LastLog()
+	if err != nil {
+		return nil, err
+	}
+	if last.Index > 0 {
+		r.Index, r.Term, r.Newest = last.Index, last.Term, last.AppendedAt.UnixNano()
 		return r, nil
 	}
-	all, err := s.snaps.List()
+	all, err := s.store.Snapshots().List()
 	if len(all) > 0 {
 		r.Term, r.Index = all[0].Term, all[0].Index
 	}
@@ -88,13 +87,10 @@ func (s *Service) completeForceQuorum() error {
 	m.onBootstrap, m.onFail = func(bool) error { return nil }, func(error) {} // Snapshot returns any failure
 	self := raft.Server{ID: raft.ServerID(s.cfg.Node.ID), Address: raft.ServerAddress(s.cfg.Node.Addr)}
 	conf := raft.Configuration{Servers: []raft.Server{self}}
-	if err := raft.RecoverCluster(s.raftConfig(), m, s.store, s.store, s.snaps, nil, conf); err != nil {
+	if err := raft.RecoverCluster(s.raftConfig(), m, s.store, s.store, s.store.Snapshots(), nil, conf); err != nil {
 		return fmt.Errorf("force quorum: %w", err)
 	}
-	if err := s.store.disk.Remove(marker); err != nil {
-		return err
-	}
-	return s.store.disk.SyncDir(s.cfg.Dir)
+	return s.store.RemoveMarker(marker)
 }
 
 // recoveryFSM is an fsm whose snapshot becomes the initial state of the successor cluster.

@@ -1,4 +1,4 @@
-package metadata
+package raftstore
 
 import (
 	"cmp"
@@ -34,9 +34,9 @@ const (
 	footerBytes       = 8 // uint32 length of the JSON, then CRC-32C of all preceding bytes
 )
 
-// snapshotStore retains the two newest snapshots. Each is one file that holds the state, its
+// SnapshotStore retains the two newest snapshots. Each is one file that holds the state, its
 // [raft.SnapshotMeta] as JSON, and a footer. It implements [raft.SnapshotStore].
-type snapshotStore struct {
+type SnapshotStore struct {
 	fs         vfs.FS
 	latchError func(error) error // reports a failed sync to the disk shared with the log
 	dir        string
@@ -58,8 +58,8 @@ type corruptSnapshot struct {
 }
 
 // openSnapshots removes temporary files left in dir by a crash and verifies every snapshot.
-func openSnapshots(d *disk, dir string, log *zap.Logger) (*snapshotStore, error) {
-	s := &snapshotStore{fs: d.FS, latchError: d.latchError, dir: dir, log: log}
+func openSnapshots(d *disk, dir string, log *zap.Logger) (*SnapshotStore, error) {
+	s := &SnapshotStore{fs: d.FS, latchError: d.latchError, dir: dir, log: log}
 	entries, err := d.ReadDir(dir)
 	if err != nil {
 		return nil, err
@@ -79,7 +79,7 @@ func openSnapshots(d *disk, dir string, log *zap.Logger) (*snapshotStore, error)
 }
 
 // verifySnapshot verifies a snapshot and records the outcome in lastValidIndex or corrupt.
-func (s *snapshotStore) verifySnapshot(id string) error {
+func (s *SnapshotStore) verifySnapshot(id string) error {
 	_, from, err := s.Open(id)
 	if err == nil {
 		err = from.Close()
@@ -88,7 +88,7 @@ func (s *snapshotStore) verifySnapshot(id string) error {
 	if _, e := fmt.Sscanf(id, "%d-%d", &term, &index); e != nil {
 		return fmt.Errorf("snapshot %s: name does not have the form TERM-INDEX", id)
 	}
-	if errors.Is(err, ErrDamaged) {
+	if errors.Is(err, ErrCorrupt) {
 		s.corrupt = append(s.corrupt, corruptSnapshot{s.path(id), index, err})
 		return nil
 	}
@@ -98,13 +98,13 @@ func (s *snapshotStore) verifySnapshot(id string) error {
 
 // List implements [raft.SnapshotStore]. It returns the snapshots newest first and skips unreadable
 // ones. If all are unreadable, it returns their errors.
-func (s *snapshotStore) List() ([]*raft.SnapshotMeta, error) {
+func (s *SnapshotStore) List() ([]*raft.SnapshotMeta, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.listLocked()
 }
 
-func (s *snapshotStore) listLocked() ([]*raft.SnapshotMeta, error) {
+func (s *SnapshotStore) listLocked() ([]*raft.SnapshotMeta, error) {
 	entries, err := s.fs.ReadDir(s.dir)
 	if err != nil {
 		return nil, err
@@ -136,7 +136,7 @@ func (s *snapshotStore) listLocked() ([]*raft.SnapshotMeta, error) {
 	return metas, nil
 }
 
-func (s *snapshotStore) updateStats(metas []*raft.SnapshotMeta) {
+func (s *SnapshotStore) updateStats(metas []*raft.SnapshotMeta) {
 	if len(metas) > 0 {
 		s.newestBytes.Store(metas[0].Size)
 	}
@@ -145,10 +145,13 @@ func (s *snapshotStore) updateStats(metas []*raft.SnapshotMeta) {
 	}
 }
 
-func (s *snapshotStore) path(id string) string { return filepath.Join(s.dir, id+snapshotSuffix) }
+// NewestBytes returns the size of the newest snapshot as of the last List or completed snapshot.
+func (s *SnapshotStore) NewestBytes() int64 { return s.newestBytes.Load() }
+
+func (s *SnapshotStore) path(id string) string { return filepath.Join(s.dir, id+snapshotSuffix) }
 
 // openFile opens a snapshot file and reads its metadata.
-func (s *snapshotStore) openFile(id string) (_ vfs.File, _ *raft.SnapshotMeta, err error) {
+func (s *SnapshotStore) openFile(id string) (_ vfs.File, _ *raft.SnapshotMeta, err error) {
 	f, err := s.fs.OpenFile(s.path(id), os.O_RDONLY, 0)
 	if err != nil {
 		return nil, nil, err
@@ -164,14 +167,14 @@ func (s *snapshotStore) openFile(id string) (_ vfs.File, _ *raft.SnapshotMeta, e
 	}
 	var footer [footerBytes]byte
 	if size < footerBytes {
-		return nil, nil, fmt.Errorf("%w: truncated at byte %d", ErrDamaged, size)
+		return nil, nil, fmt.Errorf("%w: truncated at byte %d", ErrCorrupt, size)
 	}
 	if _, err := f.ReadAt(footer[:], size-footerBytes); err != nil && !errors.Is(err, io.EOF) {
 		return nil, nil, err
 	}
 	n := int64(binary.LittleEndian.Uint32(footer[:4]))
 	if n > size-footerBytes || n > 1<<20 {
-		return nil, nil, fmt.Errorf("%w at byte %d", ErrDamaged, size-footerBytes)
+		return nil, nil, fmt.Errorf("%w at byte %d", ErrCorrupt, size-footerBytes)
 	}
 	b := make([]byte, n)
 	if _, err := f.ReadAt(b, size-footerBytes-n); err != nil && !errors.Is(err, io.EOF) {
@@ -179,13 +182,13 @@ func (s *snapshotStore) openFile(id string) (_ vfs.File, _ *raft.SnapshotMeta, e
 	}
 	meta := new(raft.SnapshotMeta)
 	if err := json.Unmarshal(b, meta); err != nil || meta.Size != size-footerBytes-n {
-		return nil, nil, fmt.Errorf("%w at byte %d", ErrDamaged, size-footerBytes-n)
+		return nil, nil, fmt.Errorf("%w at byte %d", ErrCorrupt, size-footerBytes-n)
 	}
 	return f, meta, nil
 }
 
 // Open implements [raft.SnapshotStore]. It verifies the whole file's checksum before returning.
-func (s *snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
+func (s *SnapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	f, meta, err := s.openFile(id)
 	if err != nil {
 		return nil, nil, err
@@ -213,13 +216,13 @@ func verifyChecksum(f vfs.File) error {
 		return err
 	}
 	if binary.LittleEndian.Uint32(want[:]) != sum.Sum32() {
-		return fmt.Errorf("%w: checksum mismatch in bytes 0 to %d", ErrDamaged, size-4)
+		return fmt.Errorf("%w: checksum mismatch in bytes 0 to %d", ErrCorrupt, size-4)
 	}
 	return nil
 }
 
 // Create implements [raft.SnapshotStore].
-func (s *snapshotStore) Create(version raft.SnapshotVersion, index, term uint64, conf raft.Configuration, confIndex uint64, _ raft.Transport) (raft.SnapshotSink, error) {
+func (s *SnapshotStore) Create(version raft.SnapshotVersion, index, term uint64, conf raft.Configuration, confIndex uint64, _ raft.Transport) (raft.SnapshotSink, error) {
 	k := &snapshotSink{store: s, meta: raft.SnapshotMeta{
 		Version: version, ID: fmt.Sprintf("%d-%d", term, index), Index: index, Term: term, Configuration: conf, ConfigurationIndex: confIndex,
 	}}
@@ -231,7 +234,7 @@ func (s *snapshotStore) Create(version raft.SnapshotVersion, index, term uint64,
 // snapshotSink writes a snapshot to a temporary file. A failure before the rename loses nothing,
 // because the log has not been compacted yet.
 type snapshotSink struct {
-	store  *snapshotStore
+	store  *SnapshotStore
 	f      vfs.File
 	meta   raft.SnapshotMeta
 	end    int64
@@ -321,7 +324,7 @@ func (k *snapshotSink) publish() error {
 	return afterSnapshotRename.Pass()
 }
 
-func (s *snapshotStore) removeObsolete() error {
+func (s *SnapshotStore) removeObsolete() error {
 	metas, err := s.listLocked()
 	if err != nil {
 		return err

@@ -6,10 +6,9 @@ import (
 	"os"
 	"testing"
 
-	"github.com/hashicorp/raft"
-
 	"github.com/benchfs/benchfs/internal/vfs"
 	"github.com/benchfs/benchfs/internal/vfs/memfs"
+	"github.com/benchfs/benchfs/internal/wal/frame"
 )
 
 // TestCorruptLog flips bits throughout the log. Startup must either fail or recover every
@@ -30,7 +29,7 @@ func TestCorruptLog(t *testing.T) {
 	for i, e := range names {
 		name := "metadata/log/" + e.Name()
 		log := must(vfs.ReadFile(n.disk, name))
-		end := int(must(readFrames(log, func(int64, int, *record) {})))
+		end := int(framesEnd(log))
 		for at := 0; at < end; at += 37 {
 			disk := n.disk.Crash(0)
 			f := must(disk.OpenFile(name, os.O_RDWR, 0))
@@ -52,25 +51,12 @@ func TestCorruptLog(t *testing.T) {
 	}
 }
 
-// FuzzFrames parses arbitrary segments. A record appended at the reported end must be readable.
-func FuzzFrames(f *testing.F) {
-	first, _ := appendFrame(nil, 0, &record{Log: raft.Log{Index: 1, Term: 1, Data: []byte("data")}})
-	second, _ := appendFrame(nil, int64(len(first)), &record{Log: raft.Log{Index: 1}, truncate: true})
-	f.Add(first)
-	f.Add(append(first, second...))
-	f.Fuzz(func(t *testing.T, b []byte) {
-		b = append(b, zeros[:alignUp(int64(len(b)))-int64(len(b))]...)
-		before := 0
-		end, err := readFrames(b, func(int64, int, *record) { before++ })
-		if err != nil {
-			return
-		}
-		next, _ := appendFrame(b[:end:end], end, &record{})
-		after := 0
-		if _, err := readFrames(next, func(int64, int, *record) { after++ }); err != nil || after != before+1 {
-			t.Errorf("%d records, then %d, %v", before, after, err)
-		}
-	})
+// framesEnd returns the offset past the last frame of a log segment.
+func framesEnd(segment []byte) (end int64) {
+	for body := frame.Open(segment, 0, 0); body != nil; body = frame.Open(segment[end:], 0, end) {
+		end += frame.Bytes(len(body))
+	}
+	return end
 }
 
 // countLostFiles starts a node from disk and returns the number of missing files, or the startup

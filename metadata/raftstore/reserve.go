@@ -1,4 +1,4 @@
-package metadata
+package raftstore
 
 import (
 	"errors"
@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/vfs"
-	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // reserveBytes is enough log space for tens of thousands of commands.
@@ -60,18 +59,12 @@ func (r *reserve) releaseIfFull(err error) bool {
 	return errors.Is(err, syscall.ENOSPC) && !r.released.Swap(true) && r.fs.Remove(r.name) == nil
 }
 
-// refuses reports whether the disk is too full for a command.
-func (r *reserve) refuses(c command.Command) bool {
-	if !r.released.Load() {
-		return false
+// DiskFull reports whether the reserve has been released and cannot be allocated again yet. While
+// it returns true, the caller should reject commands that grow the state.
+func (s *Store) DiskFull() bool {
+	r := &s.disk.reserve
+	if r.released.Load() {
+		_ = r.allocate() // on failure the disk still counts as full
 	}
-	switch c.Kind() {
-	case command.KindCreate, command.KindMkdir, command.KindSymlink, command.KindLink, command.KindSetXattr:
-		_ = r.allocate() // when it cannot, the answer stands
-		return r.released.Load()
-	}
-	return false
+	return r.released.Load()
 }
-
-// Full reports whether this node's disk is too full for new names, so that nobody can make one while it leads.
-func (s *Service) Full() bool { return s.store.disk.reserve.refuses(&command.Create{}) }

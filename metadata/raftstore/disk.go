@@ -1,4 +1,4 @@
-package metadata
+package raftstore
 
 import (
 	"io/fs"

@@ -1,4 +1,4 @@
-package metadata
+package raftstore
 
 import (
 	"encoding/binary"
@@ -19,11 +19,6 @@ var (
 	afterStableSave  = failpoint.New("metadata.register.after-save")
 )
 
-// ErrCorrupt is wrapped by errors that report corrupt or incomplete Raft state.
-var ErrDamaged = errors.New("corrupt")
-
-var castagnoli = crc32.MakeTable(crc32.Castagnoli)
-
 // stableStore persists Raft's current term and vote in a small file that is replaced atomically: a
 // hexadecimal CRC-32C on the first line, then JSON. It implements [raft.StableStore].
 type stableStore struct {
@@ -43,7 +38,7 @@ func openStableStore(d *disk, name string) (*stableStore, error) {
 	}
 	var sum uint32
 	if n, _ := fmt.Sscanf(string(b[:min(len(b), 8)]), "%08x", &sum); n != 1 || len(b) < 9 || crc32.Checksum(b[9:], castagnoli) != sum {
-		return nil, fmt.Errorf("read %s: %w", name, ErrDamaged)
+		return nil, fmt.Errorf("read %s: %w", name, ErrCorrupt)
 	}
 	return r, json.Unmarshal(b[9:], &r.values)
 }

@@ -1,4 +1,4 @@
-package metadata
+package raftstore
 
 import (
 	"bytes"
@@ -63,7 +63,7 @@ func openLog(d *disk, dir string, segmentBytes int64) (_ *diskLog, err error) {
 		return nil, err
 	}
 	if name := segmentName(durablePos >> offsetBits); durablePos > 0 && (len(entries) == 0 || entries[len(entries)-1].Name() < name) {
-		return nil, fmt.Errorf("log file %s: %w: file is missing", name, ErrDamaged)
+		return nil, fmt.Errorf("log file %s: %w: file is missing", name, ErrCorrupt)
 	}
 	for i, e := range entries {
 		if err := l.loadSegment(filepath.Join(dir, e.Name()), i == len(entries)-1, durablePos); err != nil {
@@ -98,7 +98,7 @@ func (l *diskLog) loadSegment(name string, last bool, durablePos uint64) error {
 		return err
 	}
 	if f.seq == durablePos>>offsetBits && f.position() < durablePos {
-		return fmt.Errorf("%w at byte %d: synced entries are missing", ErrDamaged, f.end)
+		return fmt.Errorf("%w at byte %d: synced entries are missing", ErrCorrupt, f.end)
 	}
 	if last {
 		if err := f.rewriteTail(b[lastWrite:f.end], lastWrite); err != nil {
@@ -109,7 +109,7 @@ func (l *diskLog) loadSegment(name string, last bool, durablePos uint64) error {
 		f.allocated = size
 		return nil
 	} else if !last {
-		return fmt.Errorf("%w at byte %d", ErrDamaged, f.end)
+		return fmt.Errorf("%w at byte %d", ErrCorrupt, f.end)
 	}
 	return f.zeroTail(size)
 }
@@ -164,7 +164,7 @@ func (l *diskLog) GetLog(index uint64, log *raft.Log) error {
 	}
 	body := frame.Open(b, 0, p.offset)
 	if body == nil {
-		return fmt.Errorf("log file %s: %w at byte %d", p.file.name, ErrDamaged, p.offset)
+		return fmt.Errorf("log file %s: %w at byte %d", p.file.name, ErrCorrupt, p.offset)
 	}
 	var r record
 	err := codec.Decode(body, &r)

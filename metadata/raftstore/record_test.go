@@ -1,0 +1,28 @@
+package raftstore
+
+import (
+	"testing"
+
+	"github.com/hashicorp/raft"
+)
+
+// FuzzFrames parses arbitrary segments. A record appended at the reported end must be readable.
+func FuzzFrames(f *testing.F) {
+	first, _ := appendFrame(nil, 0, &record{Log: raft.Log{Index: 1, Term: 1, Data: []byte("data")}})
+	second, _ := appendFrame(nil, int64(len(first)), &record{Log: raft.Log{Index: 1}, truncate: true})
+	f.Add(first)
+	f.Add(append(first, second...))
+	f.Fuzz(func(t *testing.T, b []byte) {
+		b = append(b, zeros[:alignUp(int64(len(b)))-int64(len(b))]...)
+		before := 0
+		end, err := readFrames(b, func(int64, int, *record) { before++ })
+		if err != nil {
+			return
+		}
+		next, _ := appendFrame(b[:end:end], end, &record{})
+		after := 0
+		if _, err := readFrames(next, func(int64, int, *record) { after++ }); err != nil || after != before+1 {
+			t.Errorf("%d records, then %d, %v", before, after, err)
+		}
+	})
+}

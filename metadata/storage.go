@@ -1,0 +1,103 @@
+package metadata
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/hashicorp/raft"
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/internal/vfs"
+	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/metadata/raftstore"
+)
+
+// ErrCorrupt is wrapped by errors that report corrupt or incomplete metadata on this node.
+var ErrDamaged = raftstore.ErrCorrupt
+
+// logCacheEntries is the number of recent log entries kept in memory for replication.
+const logCacheEntries = 512
+
+func (s *Service) openStore() (err error) {
+	if s.cfg.Outlived {
+		return fmt.Errorf("%w: %s", ErrDamaged, supersededReason)
+	}
+	s.store, err = raftstore.Open(raftstore.Config{
+		Dir: s.cfg.Dir, FS: s.cfg.FS, Log: s.log,
+		SegmentBytes: s.cfg.segmentBytes, BootID: s.cfg.bootID, OnFail: s.fail,
+	})
+	if err != nil {
+		return err
+	}
+	s.hadState, err = raft.HasExistingState(s.store, s.store, s.store.Snapshots())
+	return err
+}
+
+func (s *Service) closeStore() error {
+	if s.store == nil {
+		return nil
+	}
+	return s.store.Close()
+}
+
+// quarantineStore moves unusable metadata aside and opens an empty store. The node thereby loses
+// its votes and acknowledged entries, so it waits for [Service.Admit] like a new member.
+func (s *Service) quarantineStore(cause error) error {
+	err := s.closeStore()
+	s.store = nil
+	if err == nil {
+		err = vfs.RemoveAll(s.cfg.FS, s.quarantineDir())
+	}
+	if err == nil {
+		err = s.cfg.FS.Rename(s.cfg.Dir, s.quarantineDir())
+	}
+	if err != nil {
+		return errors.Join(cause, err)
+	}
+	s.log.Error("unusable metadata quarantined; restoring from the other members", zap.String("dir", s.quarantineDir()), zap.Error(cause))
+	s.cfg.Outlived = false
+	return s.openStore()
+}
+
+// quarantineDir returns the directory that holds quarantined metadata. It is removed by the next
+// Open that finds valid state.
+func (s *Service) quarantineDir() string { return s.cfg.Dir + ".damaged" }
+
+// Durability returns the cluster's durability class: "replicated" if a command is acknowledged
+// after a quorum has synced it, or "ephemeral" if it is acknowledged without fsync.
+func (s *Service) Durability() string {
+	if s.fsm.current.Load().Ephemeral {
+		return "ephemeral"
+	}
+	return "replicated"
+}
+
+// applyDurability configures the store once the cluster's durability class is known.
+func (s *Service) applyDurability(ephemeral bool) error {
+	if !ephemeral {
+		return nil
+	}
+	return s.store.DisableSync()
+}
+
+// flushStore makes an ephemeral node's state durable at a clean shutdown, so that it survives a
+// reboot.
+func (s *Service) flushStore() error {
+	if s.Err() != nil {
+		return nil
+	}
+	return s.store.EnableSync()
+}
+
+// DiskFull reports whether this node's metadata disk is full. While that is true of the leader,
+// commands that add dentries or extended attributes fail with ENOSPC.
+func (s *Service) Full() bool { return s.store.DiskFull() }
+
+// needsSpace reports whether commands of kind k are rejected on a full disk.
+func needsSpace(k command.Kind) bool {
+	switch k {
+	case command.KindCreate, command.KindMkdir, command.KindSymlink, command.KindLink, command.KindSetXattr:
+		return true
+	}
+	return false
+}
