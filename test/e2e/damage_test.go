@@ -43,8 +43,8 @@ func TestDamagedMetadata(t *testing.T) {
 		}
 	}
 	for i, damage := range []func(i int) string{
-		func(i int) string { flip(t, c, i, "metadata/log/*.log", 0.5); return `0+1\.log: damaged at byte \d+` },
-		func(i int) string { flip(t, c, i, "metadata/vote.json", 0.5); return `vote\.json: damaged` },
+		func(i int) string { flip(t, c, i, "metadata/log/*.log", 0.5); return `0+1\.log: corrupt at byte \d+` },
+		func(i int) string { flip(t, c, i, "metadata/vote.json", 0.5); return `vote\.json: corrupt` },
 		func(i int) string {
 			if err := os.RemoveAll(filepath.Join(c.Dir, fmt.Sprintf("node%d", i), "metadata")); err != nil {
 				t.Fatal(err)
@@ -82,7 +82,7 @@ func TestDamagedAlone(t *testing.T) {
 		if !errors.As(err, &exit) || exit.ExitCode() != 3 {
 			t.Errorf("the daemon ends with %v", err)
 		}
-		for _, want := range []string{filepath.Base(name) + ": damaged at byte ", "network.peers"} {
+		for _, want := range []string{filepath.Base(name) + ": corrupt at byte ", "network.peers"} {
 			if !strings.Contains(string(out), want) {
 				t.Errorf("the daemon does not say %q:\n%s", want, out)
 			}
@@ -159,7 +159,7 @@ func TestLogLosesItsEnd(t *testing.T) {
 	c := Up(t, 1)
 	c.Run("mkdir", "/a", "/b", "/c")
 	c.Kill(0)
-	for _, tt := range []struct{ damage, says string }{{"truncate -s 300", "its end is missing"}, {"rm", "it is missing"}} {
+	for _, tt := range []struct{ damage, says string }{{"truncate -s 300", "synced entries are missing"}, {"rm", "file is missing"}} {
 		sh(t, c.Dir, tt.damage+" node0/metadata/log/*")
 		if _, errs, code := c.Try("up", "--dir", c.Dir); code == 0 || !strings.Contains(errs, tt.says) {
 			t.Errorf("after %s: exit %d, %s", tt.damage, code, errs)

@@ -56,7 +56,7 @@ func TestMetadataLostAndLoaded(t *testing.T) {
 	if n := int64(len(names)); n < before || n > after+1 || names[n-1] != fmt.Sprintf("%06d", n-1) {
 		t.Errorf("of the files made meanwhile there are %d, the last one is %s; it was begun with %d and over with %d", n, names[n-1], before, after)
 	}
-	if _, errs, code := c.Try("load", dir+"/names"); code != 1 || !strings.Contains(errs, "has files already") {
+	if _, errs, code := c.Try("load", dir+"/names"); code != 1 || !strings.Contains(errs, "already contains files") {
 		t.Errorf("loaded twice: exit %d, %s", code, errs)
 	}
 }
