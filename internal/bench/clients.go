@@ -16,24 +16,25 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// clients are the processes that do the work.
-type clients struct {
-	all      []*process
+// clientGroup is the set of client processes that generate the load.
+type clientGroup struct {
+	procs    []*process
 	progress func(phase string, done, total int64) // may be nil
 }
 
 type process struct {
-	cmd  *exec.Cmd
-	in   io.WriteCloser
-	say  *json.Encoder
-	hear *json.Decoder
-	errs bytes.Buffer
-	done atomic.Int64
+	cmd    *exec.Cmd
+	in     io.WriteCloser
+	enc    *json.Encoder
+	dec    *json.Decoder
+	stderr bytes.Buffer
+	done   atomic.Int64
 }
 
-// startClients starts n processes with command, each behind one of the launchers in turn, such as "ssh node1". They end when ctx does.
-func startClients(ctx context.Context, n int, command, launchers []string, at Place) (_ *clients, err error) {
-	c := &clients{}
+// startClients starts n processes running command. Launcher prefixes such as "ssh node1" are
+// assigned round-robin. The processes are killed when ctx is done.
+func startClients(ctx context.Context, n int, command, launchers []string, at Location) (_ *clientGroup, err error) {
+	c := &clientGroup{}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, c.close())
@@ -44,14 +45,14 @@ func startClients(ctx context.Context, n int, command, launchers []string, at Pl
 		if len(launchers) > 0 {
 			args = append(strings.Fields(launchers[i%len(launchers)]), command...)
 		}
-		p, err := start(ctx, args)
+		p, err := startProcess(ctx, args)
 		if err != nil {
 			return nil, fmt.Errorf("start client %d: %w", i, err)
 		}
-		c.all = append(c.all, p)
+		c.procs = append(c.procs, p)
 	}
-	return c, c.each(func(_ int, p *process) error {
-		if err := p.say.Encode(order{Place: &at}); err != nil {
+	return c, c.forEach(func(_ int, p *process) error {
+		if err := p.enc.Encode(workerRequest{Location: &at}); err != nil {
 			return err
 		}
 		_, err := p.wait()
@@ -59,9 +60,9 @@ func startClients(ctx context.Context, n int, command, launchers []string, at Pl
 	})
 }
 
-func start(ctx context.Context, args []string) (*process, error) {
+func startProcess(ctx context.Context, args []string) (*process, error) {
 	p := &process{cmd: exec.CommandContext(ctx, args[0], args[1:]...)}
-	p.cmd.Stderr = &p.errs
+	p.cmd.Stderr = &p.stderr
 	p.cmd.WaitDelay = 5 * time.Second
 	in, err := p.cmd.StdinPipe()
 	if err != nil {
@@ -71,16 +72,16 @@ func start(ctx context.Context, args []string) (*process, error) {
 	if err != nil {
 		return nil, err
 	}
-	p.in, p.say, p.hear = in, json.NewEncoder(in), json.NewDecoder(out)
+	p.in, p.enc, p.dec = in, json.NewEncoder(in), json.NewDecoder(out)
 	return p, p.cmd.Start()
 }
 
-// wait returns when the client is ready or has done its work.
-func (p *process) wait() (*outcome, error) {
+// wait blocks until the client reports that it is ready or has finished its job.
+func (p *process) wait() (*jobResult, error) {
 	for {
-		var a answer
-		if err := p.hear.Decode(&a); err != nil {
-			return nil, fmt.Errorf("the client has ended: %w", err)
+		var a workerResponse
+		if err := p.dec.Decode(&a); err != nil {
+			return nil, fmt.Errorf("client process exited: %w", err)
 		}
 		switch {
 		case a.Error != "":
@@ -92,9 +93,9 @@ func (p *process) wait() (*outcome, error) {
 	}
 }
 
-func (c *clients) each(fn func(i int, p *process) error) error {
+func (c *clientGroup) forEach(fn func(i int, p *process) error) error {
 	var g errgroup.Group
-	for i, p := range c.all {
+	for i, p := range c.procs {
 		g.Go(func() error {
 			if err := fn(i, p); err != nil {
 				return fmt.Errorf("client %d: %w", i, err)
@@ -105,34 +106,34 @@ func (c *clients) each(fn func(i int, p *process) error) error {
 	return g.Wait()
 }
 
-// close ends the clients and returns what went wrong with them.
-func (c *clients) close() error {
-	for _, p := range c.all {
-		_ = p.in.Close() // it may have ended
+// close stops the clients and returns the first exit error.
+func (c *clientGroup) close() error {
+	for _, p := range c.procs {
+		_ = p.in.Close() // the process may already have exited
 	}
-	return c.each(func(_ int, p *process) error {
+	return c.forEach(func(_ int, p *process) error {
 		if err := p.cmd.Wait(); err != nil {
-			return fmt.Errorf("%w: %s", err, bytes.TrimSpace(p.errs.Bytes()))
+			return fmt.Errorf("%w: %s", err, bytes.TrimSpace(p.stderr.Bytes()))
 		}
 		return nil
 	})
 }
 
-// total is what all clients did in a phase.
-type total struct {
+// phaseStats aggregates the results of all clients for one phase.
+type phaseStats struct {
 	ops, bytes int64
-	seconds    float64 // until the last had ended
+	seconds    float64 // duration of the slowest client
 	latency    *hdrhistogram.Histogram
 }
 
-// run has all clients do their part of a job of count operations each, starting together when all are ready.
-func (c *clients) run(phase string, job Job, count int) (*total, error) {
-	job.Clients = len(c.all)
-	err := c.each(func(i int, p *process) error {
-		mine := job
-		mine.Rank = i
+// runJob runs count operations on every client. The clients start together, once all are ready.
+func (c *clientGroup) runJob(phase string, job Job, count int) (*phaseStats, error) {
+	job.Clients = len(c.procs)
+	err := c.forEach(func(i int, p *process) error {
+		clientJob := job
+		clientJob.Rank = i
 		p.done.Store(0)
-		if err := p.say.Encode(order{Job: &mine}); err != nil {
+		if err := p.enc.Encode(workerRequest{Job: &clientJob}); err != nil {
 			return err
 		}
 		_, err := p.wait()
@@ -141,10 +142,10 @@ func (c *clients) run(phase string, job Job, count int) (*total, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", phase, err)
 	}
-	stop := c.show(phase, int64(count)*int64(len(c.all)))
-	results := make([]*outcome, len(c.all))
-	err = c.each(func(i int, p *process) (err error) {
-		if err := p.say.Encode(order{Go: true}); err != nil {
+	stop := c.reportProgress(phase, int64(count)*int64(len(c.procs)))
+	results := make([]*jobResult, len(c.procs))
+	err = c.forEach(func(i int, p *process) (err error) {
+		if err := p.enc.Encode(workerRequest{Go: true}); err != nil {
 			return err
 		}
 		results[i], err = p.wait()
@@ -154,19 +155,20 @@ func (c *clients) run(phase string, job Job, count int) (*total, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", phase, err)
 	}
-	return sum(phase, results, count)
+	return mergeResults(phase, results, count)
 }
 
-// sum adds up what the clients measured. A client that did less than it was to do spoils the run.
-func sum(phase string, results []*outcome, count int) (*total, error) {
-	t := &total{latency: newHistogram()}
+// mergeResults aggregates the clients' results. It fails if any client did not complete count
+// operations.
+func mergeResults(phase string, results []*jobResult, count int) (*phaseStats, error) {
+	t := &phaseStats{latency: newHistogram()}
 	for i, r := range results {
 		if r == nil || r.Ops != int64(count) {
-			return nil, fmt.Errorf("%s: client %d did not do its %d operations", phase, i, count)
+			return nil, fmt.Errorf("%s: client %d did not complete its %d operations", phase, i, count)
 		}
 		h, err := hdrhistogram.Decode(r.Latency)
 		if err != nil {
-			return nil, fmt.Errorf("%s: latencies of client %d: %w", phase, i, err)
+			return nil, fmt.Errorf("%s: decode latencies of client %d: %w", phase, i, err)
 		}
 		t.latency.Merge(h)
 		t.ops += r.Ops
@@ -176,8 +178,8 @@ func sum(phase string, results []*outcome, count int) (*total, error) {
 	return t, nil
 }
 
-// show reports progress until stop has returned.
-func (c *clients) show(phase string, all int64) (stop func()) {
+// reportProgress calls c.progress periodically until stop returns.
+func (c *clientGroup) reportProgress(phase string, all int64) (stop func()) {
 	if c.progress == nil {
 		return func() {}
 	}
@@ -188,7 +190,7 @@ func (c *clients) show(phase string, all int64) (stop func()) {
 		defer tick.Stop()
 		for {
 			var done int64
-			for _, p := range c.all {
+			for _, p := range c.procs {
 				done += p.done.Load()
 			}
 			c.progress(phase, done, all)

@@ -9,34 +9,35 @@ import (
 	"text/tabwriter"
 )
 
-// Difference is how a figure of one set of reports stands to that of another.
+// Difference is the change in one result between two sets of reports.
 type Difference struct {
-	Name   string  `json:"name"` // of the benchmark and the figure
+	Name   string  `json:"name"` // benchmark and result name
 	Unit   string  `json:"unit"`
 	Old    float64 `json:"old"` // medians of all repetitions
 	New    float64 `json:"new"`
 	Change float64 `json:"change"` // New/Old - 1
-	// P is how probable a difference of this size is when nothing has changed. It cannot fall below 0.05 with fewer than
-	// four repetitions on each side.
+	// P is the two-sided p-value. With equal sample counts, at least four repetitions on each side
+	// are needed to get below 0.05.
 	P        float64 `json:"p"`
 	OldCount int     `json:"old_count"`
 	NewCount int     `json:"new_count"`
 }
 
-// Sure reports whether the difference is more than chance.
+// Significant reports whether the difference is statistically significant (p < 0.05).
 func (d Difference) Sure() bool { return d.P < 0.05 }
 
-// samples are the repetitions of one figure, out of all reports that have it.
-type samples struct {
+// sampleSet holds the repetitions of one result across reports.
+type sampleSet struct {
 	name, unit string
 	values     []float64
 }
 
-func (s *samples) same(o *samples) bool { return s.name == o.name && s.unit == o.unit }
+func (s *sampleSet) same(o *sampleSet) bool { return s.name == o.name && s.unit == o.unit }
 
-// pool puts together what several reports say of the same figure: of what the machine itself reached, if shares is true.
-func pool(reports []*Report, shares bool) []*samples {
-	var all []*samples
+// groupSamples groups the reports' samples by result. If shares is true, they are converted to
+// percentages of the hardware limit.
+func groupSamples(reports []*Report, shares bool) []*sampleSet {
+	var all []*sampleSet
 	for _, r := range reports {
 		for _, f := range r.Results {
 			name, unit, limit := r.Name+" "+f.Name, f.Unit, 1.0
@@ -46,10 +47,10 @@ func pool(reports []*Report, shares bool) []*samples {
 				}
 				unit, limit = "% of "+f.LimitBy, *f.Limit/100
 			}
-			i := slices.IndexFunc(all, func(s *samples) bool { return s.name == name && s.unit == unit })
+			i := slices.IndexFunc(all, func(s *sampleSet) bool { return s.name == name && s.unit == unit })
 			if i < 0 {
 				i = len(all)
-				all = append(all, &samples{name: name, unit: unit})
+				all = append(all, &sampleSet{name: name, unit: unit})
 			}
 			for _, v := range f.Samples {
 				all[i].values = append(all[i].values, v/limit)
@@ -59,28 +60,28 @@ func pool(reports []*Report, shares bool) []*samples {
 	return all
 }
 
-// Compare returns the differences of the figures that both sets have, or of their shares of the machine's limits, for reports from
-// different machines or hours.
+// Compare returns the differences for the results present in both sets. If shares is true, it
+// compares percentages of the hardware limit, which suits reports from different machines or times.
 func Compare(old, now []*Report, shares bool) []Difference {
-	var found []Difference
-	after := pool(now, shares)
-	for _, a := range pool(old, shares) {
+	var diffs []Difference
+	after := groupSamples(now, shares)
+	for _, a := range groupSamples(old, shares) {
 		i := slices.IndexFunc(after, a.same)
 		if i < 0 || len(a.values) == 0 || len(after[i].values) == 0 {
 			continue
 		}
 		b := after[i]
 		d := Difference{Name: a.name, Unit: a.unit, Old: median(a.values), New: median(b.values), OldCount: len(a.values), NewCount: len(b.values)}
-		d.Change, d.P = d.New/d.Old-1, chance(a.values, b.values)
-		found = append(found, d)
+		d.Change, d.P = d.New/d.Old-1, rankSumPValue(a.values, b.values)
+		diffs = append(diffs, d)
 	}
-	return found
+	return diffs
 }
 
-// Missing names the figures of old that now lacks.
+// Missing lists the results that are in old but not in now.
 func Missing(old, now []*Report, shares bool) (names []string) {
-	after := pool(now, shares)
-	for _, a := range pool(old, shares) {
+	after := groupSamples(now, shares)
+	for _, a := range groupSamples(old, shares) {
 		if !slices.ContainsFunc(after, a.same) {
 			names = append(names, a.name+" in "+a.unit)
 		}
@@ -88,7 +89,8 @@ func Missing(old, now []*Report, shares bool) (names []string) {
 	return names
 }
 
-// Unlike says in which settings reports of the same benchmark differ, as far as these bear on the figures.
+// SettingMismatches describes the settings that differ between reports of the same benchmark. It
+// ignores the seed and the number of repetitions.
 func Unlike(reports []*Report) (found []string) {
 	first := map[string]string{}
 	for _, r := range reports {
@@ -105,33 +107,35 @@ func Unlike(reports []*Report) (found []string) {
 	return slices.Compact(found)
 }
 
-// WriteDifferences prints differences as a table. What may be chance is marked with a tilde.
-func WriteDifferences(w io.Writer, found []Difference) error {
+// WriteDifferences prints a table of differences. Those that are not significant are marked with a
+// tilde.
+func WriteDifferences(w io.Writer, diffs []Difference) error {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
-	fmt.Fprintln(t, "what\told\tnew\tchange\tp\trepetitions")
-	for _, d := range found {
+	fmt.Fprintln(t, "result\told\tnew\tchange\tp\trepetitions")
+	for _, d := range diffs {
 		change := fmt.Sprintf("%+.1f%%", d.Change*100)
 		if !d.Sure() {
 			change = "~ " + change
 		}
-		fmt.Fprintf(t, "%s\t%s\t%s %s\t%s\t%.3f\t%d+%d\n", d.Name, number(d.Old), number(d.New), d.Unit, change, d.P, d.OldCount, d.NewCount)
+		fmt.Fprintf(t, "%s\t%s\t%s %s\t%s\t%.3f\t%d+%d\n", d.Name, formatNumber(d.Old), formatNumber(d.New), d.Unit, change, d.P, d.OldCount, d.NewCount)
 	}
 	return t.Flush()
 }
 
-// shuffles is how many ways to part the samples are looked at when there are too many for all of them.
-const shuffles = 20_000
+// randomPermutations is the number of permutations sampled when there are too many to enumerate.
+const randomPermutations = 20_000
 
-// chance returns the share of all ways to part the samples into two sets of these sizes whose ranks differ at least as much: a
-// permutation test, which assumes nothing about how the samples are spread.
-func chance(a, b []float64) float64 {
+// rankSumPValue returns the two-sided p-value of a permutation test on rank sums (Wilcoxon rank-sum
+// test), which assumes no particular distribution. It is exact for up to 16 samples, and a Monte
+// Carlo estimate for more.
+func rankSumPValue(a, b []float64) float64 {
 	ranks := ranksOf(slices.Concat(a, b))
 	expected := float64(len(a)) * float64(len(ranks)+1) / 2
-	far := func(sum float64) bool { return math.Abs(sum-expected) >= math.Abs(sumOf(ranks[:len(a)])-expected)-1e-9 }
+	asExtreme := func(sum float64) bool { return math.Abs(sum-expected) >= math.Abs(sumOf(ranks[:len(a)])-expected)-1e-9 }
 	if len(ranks) <= 16 {
 		all, hits := 0, 0
-		part(ranks, len(a), 0, func(sum float64) {
-			if all++; far(sum) {
+		forEachRankSum(ranks, len(a), 0, func(sum float64) {
+			if all++; asExtreme(sum) {
 				hits++
 			}
 		})
@@ -139,13 +143,13 @@ func chance(a, b []float64) float64 {
 	}
 	r := rand.New(rand.NewPCG(1, uint64(len(ranks))))
 	mixed, hits := slices.Clone(ranks), 1
-	for range shuffles {
+	for range randomPermutations {
 		r.Shuffle(len(mixed), func(i, j int) { mixed[i], mixed[j] = mixed[j], mixed[i] })
-		if far(sumOf(mixed[:len(a)])) {
+		if asExtreme(sumOf(mixed[:len(a)])) {
 			hits++
 		}
 	}
-	return float64(hits) / (shuffles + 1)
+	return float64(hits) / (randomPermutations + 1)
 }
 
 func sumOf(values []float64) (sum float64) {
@@ -155,18 +159,18 @@ func sumOf(values []float64) (sum float64) {
 	return sum
 }
 
-// part calls fn with the sum of every choice of n of the ranks.
-func part(ranks []float64, n int, sum float64, fn func(float64)) {
+// forEachRankSum calls fn with the sum of every n-element subset of ranks.
+func forEachRankSum(ranks []float64, n int, sum float64, fn func(float64)) {
 	if n == 0 {
 		fn(sum)
 		return
 	}
 	for i := 0; i <= len(ranks)-n; i++ {
-		part(ranks[i+1:], n-1, sum+ranks[i], fn)
+		forEachRankSum(ranks[i+1:], n-1, sum+ranks[i], fn)
 	}
 }
 
-// ranksOf returns the place of each value among all, from 1; equal ones share the middle of their places.
+// ranksOf returns the 1-based rank of each value. Ties get their average rank.
 func ranksOf(values []float64) []float64 {
 	ranks := make([]float64, len(values))
 	for i, v := range values {

@@ -1,3 +1,4 @@
-// Package bench measures file systems: a BenchFS cluster through its client library, or any directory. Several processes do the
-// same work at the same time, every byte that is read is verified, and each figure stands beside what the machine itself can do.
+// Package bench benchmarks a BenchFS cluster through the client library, or any file system through
+// a directory. Several processes generate the load concurrently, and every byte read is verified.
+// Results are reported relative to hardware limits measured in the same run.
 package bench

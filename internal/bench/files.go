@@ -15,14 +15,15 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// Place is where a benchmark works.
-type Place struct {
-	Servers []string `json:"servers,omitempty"` // of a cluster, used when Dir is empty; nil means as for [client.Config]
-	Dir     string   `json:"dir,omitempty"`     // any directory, which may be a mount
+// Location selects the file system under test.
+type Location struct {
+	Servers []string `json:"servers,omitempty"` // used if Dir is empty; nil selects the client's default
+	Dir     string   `json:"dir,omitempty"`     // a directory on any mounted file system
 }
 
-// files is the file system under test. Names begin with a slash and are relative to the place.
-type files interface {
+// fileSystem is the file system under test. Paths start with a slash and are relative to the
+// [Location].
+type fileSystem interface {
 	OpenFile(name string, flag int, perm fs.FileMode) (file, error)
 	MkdirAll(name string, perm fs.FileMode) error
 	Stat(name string) (fs.FileInfo, error)
@@ -39,29 +40,29 @@ type file interface {
 	Close() error
 }
 
-// open connects to the place. Calls on its files end when ctx does, except in directories.
-func (p Place) open(ctx context.Context) (files, error) {
+// open connects to the file system. ctx cancels cluster operations, but not local ones.
+func (p Location) open(ctx context.Context) (fileSystem, error) {
 	if p.Dir != "" {
-		return directory(p.Dir), nil
+		return localFS(p.Dir), nil
 	}
 	c, err := client.Dial(ctx, client.Config{Servers: p.Servers, Umask: new(posix.Mode)})
 	if err != nil {
 		return nil, err
 	}
-	return remote{c.WithContext(ctx)}, nil
+	return clusterFS{c.WithContext(ctx)}, nil
 }
 
-// within returns files whose calls end when ctx does, except in directories.
-func within(ctx context.Context, f files) files {
-	if r, ok := f.(remote); ok {
-		return remote{r.WithContext(ctx)}
+// withContext binds f's operations to ctx. It has no effect on a local directory.
+func withContext(ctx context.Context, f fileSystem) fileSystem {
+	if r, ok := f.(clusterFS); ok {
+		return clusterFS{r.WithContext(ctx)}
 	}
 	return f
 }
 
-type remote struct{ *client.FS }
+type clusterFS struct{ *client.FS }
 
-func (r remote) OpenFile(name string, flag int, perm fs.FileMode) (file, error) {
+func (r clusterFS) OpenFile(name string, flag int, perm fs.FileMode) (file, error) {
 	f, err := r.FS.OpenFile(name, flag, perm)
 	if err != nil {
 		return nil, err
@@ -69,13 +70,13 @@ func (r remote) OpenFile(name string, flag int, perm fs.FileMode) (file, error) 
 	return f, nil
 }
 
-type directory string
+type localFS string
 
-func (d directory) at(name string) string { return filepath.Join(string(d), name) }
+func (d localFS) path(name string) string { return filepath.Join(string(d), name) }
 
-func (d directory) OpenFile(name string, flag int, perm fs.FileMode) (file, error) {
+func (d localFS) OpenFile(name string, flag int, perm fs.FileMode) (file, error) {
 	// os.OpenFile would add system calls for Go's poller, which mdtest and IOR do not make.
-	for name := d.at(name); ; {
+	for name := d.path(name); ; {
 		fd, err := unix.Open(name, flag|unix.O_CLOEXEC, uint32(perm))
 		if err == nil {
 			return os.NewFile(uintptr(fd), name), nil
@@ -85,51 +86,51 @@ func (d directory) OpenFile(name string, flag int, perm fs.FileMode) (file, erro
 	}
 }
 
-func (d directory) MkdirAll(name string, perm fs.FileMode) error {
-	return os.MkdirAll(d.at(name), perm)
+func (d localFS) MkdirAll(name string, perm fs.FileMode) error {
+	return os.MkdirAll(d.path(name), perm)
 }
-func (d directory) Stat(name string) (fs.FileInfo, error)      { return os.Stat(d.at(name)) }
-func (d directory) Remove(name string) error                   { return os.Remove(d.at(name)) }
-func (d directory) RemoveAll(name string) error                { return os.RemoveAll(d.at(name)) }
-func (d directory) ReadDir(name string) ([]fs.DirEntry, error) { return os.ReadDir(d.at(name)) }
-func (d directory) Close() error                               { return nil }
+func (d localFS) Stat(name string) (fs.FileInfo, error)      { return os.Stat(d.path(name)) }
+func (d localFS) Remove(name string) error                   { return os.Remove(d.path(name)) }
+func (d localFS) RemoveAll(name string) error                { return os.RemoveAll(d.path(name)) }
+func (d localFS) ReadDir(name string) ([]fs.DirEntry, error) { return os.ReadDir(d.path(name)) }
+func (d localFS) Close() error                               { return nil }
 
-// mount is a line of /proc/self/mounts.
-type mount struct {
-	source, kind string
-	within       string // the path below it that was asked for
+// mountEntry is an entry of /proc/self/mounts.
+type mountEntry struct {
+	source, fsType string
+	relPath        string // queried path, relative to the mount point
 }
 
-// mountOf returns what is mounted where dir lies.
-func mountOf(dir string) (mount, error) {
+// mountOf returns the mount that contains dir.
+func mountOf(dir string) (mountEntry, error) {
 	dir, err := filepath.Abs(dir)
 	if err == nil {
 		dir, err = filepath.EvalSymlinks(dir)
 	}
 	if err != nil {
-		return mount{}, err
+		return mountEntry{}, err
 	}
 	table, err := os.ReadFile("/proc/self/mounts")
 	if err != nil {
-		return mount{}, err
+		return mountEntry{}, err
 	}
-	var found mount
+	var found mountEntry
 	longest := -1
 	for line := range strings.Lines(string(table)) {
 		f := strings.Fields(line)
 		if len(f) < 3 {
 			continue
 		}
-		at := unescape(f[1])
+		at := unescapeMountField(f[1])
 		if inside := at == "/" || dir == at || strings.HasPrefix(dir, at+"/"); inside && len(at) >= longest {
-			found, longest = mount{unescape(f[0]), f[2], dir[len(at):]}, len(at)
+			found, longest = mountEntry{unescapeMountField(f[0]), f[2], dir[len(at):]}, len(at)
 		}
 	}
 	return found, nil
 }
 
-// unescape reads a name as the kernel writes it into its table, with blanks as \040.
-func unescape(s string) string {
+// unescapeMountField decodes the octal escapes in the mount table, such as \040 for a space.
+func unescapeMountField(s string) string {
 	var b strings.Builder
 	for i := 0; i < len(s); i++ {
 		if s[i] == '\\' && i+3 < len(s) {
@@ -144,29 +145,31 @@ func unescape(s string) string {
 	return b.String()
 }
 
-// Cluster returns the servers behind the place, and whether there are any: those of a cluster, or of one that is mounted there.
-func (p Place) Cluster() ([]string, bool) {
+// Cluster reports whether p refers to a BenchFS cluster, directly or through a mount, and returns
+// its server addresses.
+func (p Location) Cluster() ([]string, bool) {
 	if p.Dir == "" {
 		return p.Servers, true
 	}
 	m, err := mountOf(p.Dir)
-	if err != nil || !strings.HasSuffix(m.kind, "benchfs") {
+	if err != nil || !strings.HasSuffix(m.fsType, "benchfs") {
 		return nil, false
 	}
 	servers := strings.Split(m.source, ",")
-	if slices.Contains(servers, "benchfs") { // mounted with the default
+	if slices.Contains(servers, "benchfs") { // mounted with the default servers
 		servers = nil
 	}
 	return servers, true
 }
 
-// forget drops what the kernel holds of the files below root, or of everything when the machine may be asked to.
-func (d directory) forget(root string, machine bool) error {
-	if machine {
+// dropCaches evicts the files under root from the page cache. If global is true, it drops all
+// kernel caches instead.
+func (d localFS) dropCaches(root string, global bool) error {
+	if global {
 		unix.Sync()
 		return os.WriteFile("/proc/sys/vm/drop_caches", []byte("3\n"), 0)
 	}
-	return filepath.WalkDir(d.at(root), func(name string, e fs.DirEntry, err error) error {
+	return filepath.WalkDir(d.path(root), func(name string, e fs.DirEntry, err error) error {
 		if err != nil || !e.Type().IsRegular() {
 			return err
 		}

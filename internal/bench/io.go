@@ -8,18 +8,18 @@ import (
 	"strconv"
 )
 
-// IO measures reading and writing of file data.
+// IO is an IOR-style benchmark of data throughput and IOPS.
 type IO struct {
 	Config
 	Pattern string // easy, hard, random or mixed
-	Size    int64  // bytes of all clients together, when Data has no segments; 0 means 1 GiB
-	Data    Shape  // what is zero follows from the pattern
-	NoWrite bool   // read what an earlier run with the same Dir, Seed, Clients and shape has kept
+	Size    int64  // total bytes across clients, unless Data determines it; 0 means 1 GiB
+	Data    Shape  // zero fields default to the pattern's values
+	NoWrite bool   // read the files of an earlier run with the same Dir, Seed, Clients and Data
 	NoRead  bool
-	NoFsync bool // do not count the time until written data survives a loss of power
+	NoFsync bool // skip the timed fsync at the end of the write phase
 }
 
-// patterns are IOR's easy and hard cases as IO500 has them, and small blocks at random.
+// patterns holds the IO500 ior-easy and ior-hard workloads, and two 4 KiB random workloads.
 var patterns = map[string]struct {
 	Shape
 	depth int
@@ -43,24 +43,24 @@ func (b IO) withDefaults() (IO, error) {
 	d.Transfer = cmp.Or(d.Transfer, p.Transfer)
 	d.Shared = d.Shared || p.Shared
 	d.Random = d.Random || p.Random
-	each := b.Size / int64(b.Clients)
+	perClient := b.Size / int64(b.Clients)
 	switch {
 	case d.Transfer <= 0:
 	case d.Block == 0 && p.Block != 0:
 		d.Block = d.Transfer
 	case d.Block == 0:
-		d.Block = each / cmp.Or(d.Segments, 1) / d.Transfer * d.Transfer
+		d.Block = perClient / cmp.Or(d.Segments, 1) / d.Transfer * d.Transfer
 	}
 	if d.Segments == 0 && d.Block > 0 {
-		d.Segments = each / d.Block
+		d.Segments = perClient / d.Block
 	}
 	if d.Transfer > 0 && (d.Block == 0 || d.Segments == 0) {
-		return b, fmt.Errorf("a size of %d bytes is too little for %d clients: each needs %d", b.Size, b.Clients, max(d.Block, d.Transfer)*max(d.Segments, 1))
+		return b, fmt.Errorf("size of %d bytes is too small for %d clients: each needs %d", b.Size, b.Clients, max(d.Block, d.Transfer)*max(d.Segments, 1))
 	}
-	b.kept = b.NoWrite
+	b.reuseFiles = b.NoWrite
 	err := d.Validate()
 	if b.Pattern == "mixed" && (b.NoWrite || b.NoRead) {
-		err = errors.Join(err, errors.New("the mixed pattern cannot only read or only write"))
+		err = errors.Join(err, errors.New("the mixed pattern cannot be read-only or write-only"))
 	}
 	if b.Clients < 1 || b.Depth < 1 || b.Depth > 4096 {
 		err = errors.Join(err, errors.New("clients and depth must be at least 1, depth at most 4096"))
@@ -68,7 +68,8 @@ func (b IO) withDefaults() (IO, error) {
 	return b, err
 }
 
-// Run writes, reads what is on the disks, and reads it again. It returns a [DataError] when anything comes back changed.
+// Run executes the write phase, a cold read and two rereads. It fails if the data read differs from
+// the data written.
 func (b IO) Run(ctx context.Context) (*Report, error) {
 	b, err := b.withDefaults()
 	if err != nil {
@@ -76,93 +77,94 @@ func (b IO) Run(ctx context.Context) (*Report, error) {
 	}
 	unit, write, read := MiBps, DiskWrite, DiskRead
 	if b.Data.Random {
-		unit, write, read = Persec, DiskWrite4K, DiskRead4K
+		unit, write, read = PerSec, DiskWrite4K, DiskRead4K
 	}
-	limits := func(w *watch) []string { return []string{write, read, b.hotLimit(w)} }
-	r, err := b.run(ctx, "io "+b.Pattern, limits, func(s *session) error {
-		return b.once(s, unit, write, read, b.hotLimit(s.watch))
+	limits := func(w *monitor) []string { return []string{write, read, b.hotLimit(w)} }
+	r, err := b.run(ctx, "io "+b.Pattern, limits, func(s *runner) error {
+		return b.runOnce(s, unit, write, read, b.hotLimit(s.monitor))
 	})
 	if err != nil {
 		return nil, err
 	}
-	r.Target.Durability = "written data survives a loss of power at the end of the phase (fsync, timed)"
+	r.Target.Durability = "data is durable at the end of the write phase (timed fsync)"
 	if r.Target.Class == "ephemeral" {
-		r.Target.Durability = "written data is flushed at the end of the phase (fsync, timed), but an ephemeral cluster does not survive a loss of power"
+		r.Target.Durability = "data is flushed at the end of the write phase (timed fsync), but an ephemeral cluster does not survive power loss"
 	}
 	if b.NoFsync {
-		r.Target.Durability = "written data has been answered, not flushed"
+		r.Target.Durability = "writes are acknowledged but not flushed"
 	}
 	r.Settings = b.settings()
 	return r, nil
 }
 
-// hotLimit names what bounds reads from memory on the way that they take.
-func (b IO) hotLimit(w *watch) string {
+// hotLimit returns the name of the limit for cached reads, which depends on the data path.
+func (b IO) hotLimit(w *monitor) string {
 	switch {
 	case b.Data.Random && b.Place.Dir != "":
-		return "" // nothing compares
+		return "" // no comparable limit
 	case b.Data.Random:
 		return Pings
-	case b.Place.Dir != "", w.local() == len(w.up()) && len(b.Launchers) == 0:
+	case b.Place.Dir != "", w.countLocalNodes() == len(w.upNodes()) && len(b.Launchers) == 0:
 		return MemoryCopy
 	}
 	return TCP
 }
 
-// mixed reads and writes at the same time, then looks whether all that was written is there.
-func (b IO) mixed(s *session) error {
+// runMixed runs concurrent reads and writes, and then verifies the files.
+func (b IO) runMixed(s *runner) error {
 	count := b.Data.transfers()
 	job := Job{Op: "write_data", Depth: 4, Data: b.Data, Fsync: true}
 	job.Data.Random = false
-	if err := s.phase("", "", "", job, count); err != nil {
+	if err := s.runPhase("", "", "", job, count); err != nil {
 		return err
 	}
-	if err := errors.Join(s.watch.layout(dataFile(s.dir, 0)), s.watch.drop(s.ctx, s.dir)); err != nil {
+	if err := errors.Join(s.monitor.recordLayout(dataFile(s.dir, 0)), s.monitor.dropCaches(s.ctx, s.dir)); err != nil {
 		return err
 	}
 	job = Job{Op: "mix_data", Depth: b.Depth, Data: b.Data, Fsync: !b.NoFsync}
-	if err := s.phase("mixed", Persec, DiskRead4K, job, count); err != nil {
+	if err := s.runPhase("mixed", PerSec, DiskRead4K, job, count); err != nil {
 		return err
 	}
 	job.Op, job.Mixed = "read_data", true
-	return s.phase("", "", "", job, count)
+	return s.runPhase("", "", "", job, count)
 }
 
-func (b IO) once(s *session, unit, write, read, hot string) error {
+func (b IO) runOnce(s *runner, unit, write, read, hot string) error {
 	if b.Pattern == "mixed" {
-		return b.mixed(s)
+		return b.runMixed(s)
 	}
 	job := Job{Depth: b.Depth, Data: b.Data, Fsync: !b.NoFsync}
 	count := b.Data.transfers()
 	if b.Data.Random {
-		if job.Latest = 1; !b.NoWrite { // it is overwriting that is measured: the files are there before
+		if job.Generation = 1; !b.NoWrite { // write first, so that the phase measures overwrites
 			first := Job{Op: "write_data", Depth: 4, Data: b.Data, Fsync: true}
 			first.Data.Random = false
-			if err := s.phase("", "", "", first, count); err != nil {
+			if err := s.runPhase("", "", "", first, count); err != nil {
 				return err
 			}
 		}
 	}
 	if !b.NoWrite {
 		job.Op = "write_data"
-		if err := s.phase("write", unit, write, job, count); err != nil {
+		if err := s.runPhase("write", unit, write, job, count); err != nil {
 			return err
 		}
 	}
-	if err := s.watch.layout(dataFile(s.dir, 0)); err != nil || b.NoRead {
+	if err := s.monitor.recordLayout(dataFile(s.dir, 0)); err != nil || b.NoRead {
 		return err
 	}
-	if err := s.watch.drop(s.ctx, s.dir); err != nil {
+	if err := s.monitor.dropCaches(s.ctx, s.dir); err != nil {
 		return err
 	}
 	job.Op = "read_data"
-	if err := s.phase("read_cold", unit, read, job, count); err != nil {
+	if err := s.runPhase("read_cold", unit, read, job, count); err != nil {
 		return err
 	}
-	if err := s.phase("read_again", unit, read, job, count); err != nil { // caches that resist scans take only what comes a second time
+	// Scan-resistant caches admit data only on the second access.
+	if err := s.runPhase("read_again", unit, read, job, count); err != nil {
 		return err
 	}
-	return s.phase("read_hot", unit, hot, job, count)
+	return s.runPhase("read_hot", unit, hot, job, count)
 }
 
 func (b IO) settings() []Setting {

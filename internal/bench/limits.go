@@ -18,18 +18,18 @@ import (
 	"github.com/benchfs/benchfs/internal/bufpool"
 )
 
-// Limit is what the machine itself can do.
+// Limit is a measured hardware baseline that results are compared against.
 type Limit struct {
 	Name  string  `json:"name"`
 	Value float64 `json:"value"`
 	Unit  string  `json:"unit"`
-	By    string  `json:"by"` // how it was measured
+	By    string  `json:"by"` // measurement method
 }
 
-// Units of figures.
+// Result units.
 const (
 	MiBps  = "MiB/s"
-	Persec = "1/s"
+	PerSec = "1/s"
 )
 
 // Names of limits.
@@ -44,26 +44,26 @@ const (
 	TCP4K       = "tcp_4k"
 )
 
-// Limits measures what a machine can do. Its zero value is not of use: Dir is required.
+// Limits configures the measurement of hardware limits. Dir is required.
 type Limits struct {
-	Dir   string            // on the disk to measure
-	Bytes int64             // of the file that is written there; 0 means 256 MiB
-	Time  time.Duration     // of each measurement that does not move a set number of bytes; 0 means 300 ms
-	Begin func(name string) // told what is measured next; may be nil
+	Dir   string            // a directory on the disk to measure
+	Bytes int64             // test file size; 0 means 256 MiB
+	Time  time.Duration     // duration of each time-based measurement; 0 means 300 ms
+	Begin func(name string) // called before each measurement; may be nil
 }
 
 const (
-	large      = 4 << 20
-	largeDepth = 16
-	smallDepth = 32
-	tries      = 3 // the best counts: whatever else the machine does only makes it slower
+	largeBlockBytes = 4 << 20
+	largeDepth      = 16
+	smallDepth      = 32
+	limitTrials     = 3 // the best is used, because background load only lowers a result
 )
 
 func (l Limits) withDefaults() Limits {
 	if l.Bytes == 0 {
 		l.Bytes = 256 << 20
 	}
-	l.Bytes = max(l.Bytes/large, 1) * large
+	l.Bytes = max(l.Bytes/largeBlockBytes, 1) * largeBlockBytes
 	if l.Time == 0 {
 		l.Time = 300 * time.Millisecond
 	}
@@ -73,24 +73,25 @@ func (l Limits) withDefaults() Limits {
 	return l
 }
 
-// Measure takes the named limits, or all there are and those by fio, if that is installed, when no name is given.
+// Measure measures the named limits. With no names it measures all of them, and also runs fio if it
+// is installed.
 func (l Limits) Measure(ctx context.Context, names ...string) (found []Limit, err error) {
 	l = l.withDefaults()
 	all := len(names) == 0
 	if all {
 		names = []string{MemoryCopy, DiskWrite, DiskRead, DiskWrite4K, DiskRead4K, DiskSync, TCP, TCP4K}
 	}
-	d := disk{Limits: l}
+	d := diskProbe{Limits: l}
 	defer func() { err = errors.Join(err, d.close()) }()
-	ways := map[string]func(context.Context) (Limit, error){
-		MemoryCopy: l.memory, TCP: l.tcp, TCP4K: l.tcp4K,
+	probes := map[string]func(context.Context) (Limit, error){
+		MemoryCopy: l.measureMemory, TCP: l.measureTCP, TCP4K: l.measureTCP4K,
 		DiskWrite: d.write, DiskRead: d.read, DiskWrite4K: d.write4K, DiskRead4K: d.read4K, DiskSync: d.sync,
 	}
 	for _, name := range names {
 		l.Begin(name)
 		var best Limit
-		for range tries {
-			got, err := ways[name](ctx)
+		for range limitTrials {
+			got, err := probes[name](ctx)
 			if err != nil {
 				return nil, fmt.Errorf("measure %s: %w", name, err)
 			}
@@ -104,12 +105,12 @@ func (l Limits) Measure(ctx context.Context, names ...string) (found []Limit, er
 	if !all {
 		return found, nil
 	}
-	more, err := l.byFio(ctx)
+	more, err := l.runFio(ctx)
 	return append(found, more...), err
 }
 
-// crowd has n goroutines call fn until it is told that time is over, and returns the calls per second.
-func (l Limits) crowd(ctx context.Context, n int, fn func(worker, call int) error) (float64, error) {
+// measureRate calls fn repeatedly from n goroutines for l.Time and returns the calls per second.
+func (l Limits) measureRate(ctx context.Context, n int, fn func(worker, call int) error) (float64, error) {
 	ctx, cancel := context.WithTimeout(ctx, l.Time)
 	defer cancel()
 	var calls atomic.Int64
@@ -133,39 +134,39 @@ func (l Limits) crowd(ctx context.Context, n int, fn func(worker, call int) erro
 	return float64(calls.Load()) / time.Since(start).Seconds(), err
 }
 
-// memory copies pieces of 4 MiB out of more than processors' caches hold.
-func (l Limits) memory(ctx context.Context) (Limit, error) {
+// measureMemory copies 4 MiB blocks within a working set larger than the CPU caches.
+func (l Limits) measureMemory(ctx context.Context) (Limit, error) {
 	const pieces = 16
 	n := runtime.GOMAXPROCS(0)
 	bufs := make([]*bufpool.Buffer, n)
 	for i := range bufs {
-		bufs[i] = bufpool.Get(pieces * large)
+		bufs[i] = bufpool.Get(pieces * largeBlockBytes)
 		defer bufs[i].Release()
-		clear(bufs[i].B) // the first touch of memory costs more than a copy
+		clear(bufs[i].B) // fault in the pages before timing
 	}
-	rate, err := l.crowd(ctx, n, func(w, i int) error {
-		from, to := i%pieces*large, (i+pieces/2)%pieces*large
-		copy(bufs[w].B[to:to+large], bufs[w].B[from:from+large])
+	rate, err := l.measureRate(ctx, n, func(w, i int) error {
+		from, to := i%pieces*largeBlockBytes, (i+pieces/2)%pieces*largeBlockBytes
+		copy(bufs[w].B[to:to+largeBlockBytes], bufs[w].B[from:from+largeBlockBytes])
 		return nil
 	})
-	return Limit{Value: rate * large / (1 << 20), Unit: MiBps, By: fmt.Sprintf("copies of 4 MiB on %d processors", n)}, err
+	return Limit{Value: rate * largeBlockBytes / (1 << 20), Unit: MiBps, By: fmt.Sprintf("4 MiB copies on %d CPUs", n)}, err
 }
 
-// disk is a file past the kernel's cache.
-type disk struct {
+// diskProbe measures a disk through an O_DIRECT test file.
+type diskProbe struct {
 	Limits
 	f *os.File
 }
 
-func (d *disk) close() error {
+func (d *diskProbe) close() error {
 	if d.f == nil {
 		return nil
 	}
 	return d.f.Close()
 }
 
-// open makes the file, whose name goes at once, and writes all of it.
-func (d *disk) open(ctx context.Context) error {
+// open creates, unlinks and fills the test file on first use.
+func (d *diskProbe) open(ctx context.Context) error {
 	if d.f != nil {
 		return nil
 	}
@@ -178,17 +179,17 @@ func (d *disk) open(ctx context.Context) error {
 	if err := os.Remove(name); err != nil {
 		return err
 	}
-	_, err = d.pass(ctx, f.WriteAt)
+	_, err = d.runSequential(ctx, f.WriteAt)
 	return err
 }
 
-// pass moves the whole file once, in pieces of 4 MiB, and returns bytes per second.
-func (d *disk) pass(ctx context.Context, move func(p []byte, off int64) (int, error)) (float64, error) {
+// runSequential reads or writes the whole file in 4 MiB blocks and returns bytes per second.
+func (d *diskProbe) runSequential(ctx context.Context, transfer func(p []byte, off int64) (int, error)) (float64, error) {
 	var next atomic.Int64
 	g, ctx := errgroup.WithContext(ctx)
 	bufs := make([]*bufpool.Buffer, largeDepth)
 	for i := range bufs {
-		bufs[i] = bufpool.Get(large)
+		bufs[i] = bufpool.Get(largeBlockBytes)
 		defer bufs[i].Release()
 		contentOf(1, i, 0).fill(bufs[i].B, 0)
 	}
@@ -196,11 +197,11 @@ func (d *disk) pass(ctx context.Context, move func(p []byte, off int64) (int, er
 	for _, b := range bufs {
 		g.Go(func() error {
 			for ctx.Err() == nil {
-				off := (next.Add(1) - 1) * large
+				off := (next.Add(1) - 1) * largeBlockBytes
 				if off >= d.Bytes {
 					return nil
 				}
-				if _, err := move(b.B, off); err != nil {
+				if _, err := transfer(b.B, off); err != nil {
 					return err
 				}
 			}
@@ -214,148 +215,148 @@ func (d *disk) pass(ctx context.Context, move func(p []byte, off int64) (int, er
 	return float64(d.Bytes) / time.Since(start).Seconds(), err
 }
 
-func (d *disk) write(ctx context.Context) (Limit, error) {
+func (d *diskProbe) write(ctx context.Context) (Limit, error) {
 	if err := d.open(ctx); err != nil {
 		return Limit{}, err
 	}
-	rate, err := d.pass(ctx, d.f.WriteAt)
+	rate, err := d.runSequential(ctx, d.f.WriteAt)
 	return Limit{Value: rate / (1 << 20), Unit: MiBps, By: "O_DIRECT, 4 MiB, depth 16, fdatasync at the end"}, err
 }
 
-func (d *disk) read(ctx context.Context) (Limit, error) {
+func (d *diskProbe) read(ctx context.Context) (Limit, error) {
 	if err := d.open(ctx); err != nil {
 		return Limit{}, err
 	}
-	rate, err := d.pass(ctx, d.f.ReadAt)
+	rate, err := d.runSequential(ctx, d.f.ReadAt)
 	return Limit{Value: rate / (1 << 20), Unit: MiBps, By: "O_DIRECT, 4 MiB, depth 16"}, err
 }
 
-func (d *disk) small(ctx context.Context, move func(p []byte, off int64) (int, error)) (Limit, error) {
+func (d *diskProbe) runRandom(ctx context.Context, transfer func(p []byte, off int64) (int, error)) (Limit, error) {
 	if err := d.open(ctx); err != nil {
 		return Limit{}, err
 	}
 	bufs := make([]*bufpool.Buffer, smallDepth)
 	for i := range bufs {
-		bufs[i] = bufpool.Get(unit)
+		bufs[i] = bufpool.Get(blockBytes)
 		defer bufs[i].Release()
 		contentOf(1, i, 0).fill(bufs[i].B, 0)
 	}
-	places := uint64(d.Bytes / unit)
-	rate, err := d.crowd(ctx, smallDepth, func(w, i int) error {
-		_, err := move(bufs[w].B, int64(mix(uint64(w)<<32|uint64(i))%places)*unit)
+	blocks := uint64(d.Bytes / blockBytes)
+	rate, err := d.measureRate(ctx, smallDepth, func(w, i int) error {
+		_, err := transfer(bufs[w].B, int64(splitMix64(uint64(w)<<32|uint64(i))%blocks)*blockBytes)
 		return err
 	})
-	return Limit{Value: rate, Unit: Persec, By: "O_DIRECT, 4 KiB at random, depth 32"}, err
+	return Limit{Value: rate, Unit: PerSec, By: "O_DIRECT, 4 KiB random, depth 32"}, err
 }
 
-func (d *disk) write4K(ctx context.Context) (Limit, error) {
-	return d.small(ctx, func(p []byte, off int64) (int, error) { return d.f.WriteAt(p, off) })
+func (d *diskProbe) write4K(ctx context.Context) (Limit, error) {
+	return d.runRandom(ctx, func(p []byte, off int64) (int, error) { return d.f.WriteAt(p, off) })
 }
 
-func (d *disk) read4K(ctx context.Context) (Limit, error) {
-	return d.small(ctx, func(p []byte, off int64) (int, error) { return d.f.ReadAt(p, off) })
+func (d *diskProbe) read4K(ctx context.Context) (Limit, error) {
+	return d.runRandom(ctx, func(p []byte, off int64) (int, error) { return d.f.ReadAt(p, off) })
 }
 
-// sync overwrites one block after the other and has each survive a loss of power.
-func (d *disk) sync(ctx context.Context) (Limit, error) {
+// sync measures sequential 4 KiB overwrites, each followed by fdatasync.
+func (d *diskProbe) sync(ctx context.Context) (Limit, error) {
 	if err := d.open(ctx); err != nil {
 		return Limit{}, err
 	}
-	b := bufpool.Get(unit)
+	b := bufpool.Get(blockBytes)
 	defer b.Release()
 	clear(b.B)
-	rate, err := d.crowd(ctx, 1, func(_, i int) error {
-		if _, err := d.f.WriteAt(b.B, int64(i)*unit%d.Bytes); err != nil {
+	rate, err := d.measureRate(ctx, 1, func(_, i int) error {
+		if _, err := d.f.WriteAt(b.B, int64(i)*blockBytes%d.Bytes); err != nil {
 			return err
 		}
 		return unix.Fdatasync(int(d.f.Fd()))
 	})
-	return Limit{Value: rate, Unit: Persec, By: "4 KiB and fdatasync, one at a time"}, err
+	return Limit{Value: rate, Unit: PerSec, By: "4 KiB write + fdatasync, depth 1"}, err
 }
 
-// line is a connection over the loopback interface.
-type line struct{ near, far net.Conn }
+// connPair holds both sides of a loopback TCP connection.
+type connPair struct{ client, server net.Conn }
 
-func dialSelf() (l line, err error) {
+func dialLoopback() (l connPair, err error) {
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		return l, err
 	}
 	defer ln.Close()
-	if l.near, err = net.Dial("tcp", ln.Addr().String()); err != nil {
+	if l.client, err = net.Dial("tcp", ln.Addr().String()); err != nil {
 		return l, err
 	}
-	l.far, err = ln.Accept()
+	l.server, err = ln.Accept()
 	return l, err
 }
 
-// tcp sends as fast as another goroutine receives.
-func (l Limits) tcp(ctx context.Context) (Limit, error) {
-	const lines = 2
+// measureTCP measures streaming throughput over loopback.
+func (l Limits) measureTCP(ctx context.Context) (Limit, error) {
+	const numConns = 2
 	var g errgroup.Group
-	var ends [lines]line
-	var bufs [lines]*bufpool.Buffer
-	for i := range ends {
+	var pairs [numConns]connPair
+	var bufs [numConns]*bufpool.Buffer
+	for i := range pairs {
 		var err error
-		if ends[i], err = dialSelf(); err != nil {
+		if pairs[i], err = dialLoopback(); err != nil {
 			return Limit{}, err
 		}
-		in := bufpool.Get(large)
-		bufs[i] = bufpool.Get(large)
+		in := bufpool.Get(largeBlockBytes)
+		bufs[i] = bufpool.Get(largeBlockBytes)
 		defer bufs[i].Release()
 		clear(bufs[i].B)
 		g.Go(func() error {
 			defer in.Release()
-			defer ends[i].far.Close()
+			defer pairs[i].server.Close()
 			for {
-				if _, err := io.ReadFull(ends[i].far, in.B); err != nil {
-					return nil // the sender has enough
+				if _, err := io.ReadFull(pairs[i].server, in.B); err != nil {
+					return nil // the sender has closed
 				}
 			}
 		})
 	}
-	rate, err := l.crowd(ctx, lines, func(w, _ int) error {
-		_, err := ends[w].near.Write(bufs[w].B)
+	rate, err := l.measureRate(ctx, numConns, func(w, _ int) error {
+		_, err := pairs[w].client.Write(bufs[w].B)
 		return err
 	})
-	for _, e := range ends {
-		err = errors.Join(err, e.near.Close())
+	for _, e := range pairs {
+		err = errors.Join(err, e.client.Close())
 	}
-	return Limit{Value: rate * large / (1 << 20), Unit: MiBps, By: "2 connections over loopback, 4 MiB writes"}, errors.Join(err, g.Wait())
+	return Limit{Value: rate * largeBlockBytes / (1 << 20), Unit: MiBps, By: "2 connections over loopback, 4 MiB writes"}, errors.Join(err, g.Wait())
 }
 
-// tcp4K asks for 4 KiB with 32 bytes.
-func (l Limits) tcp4K(ctx context.Context) (Limit, error) {
+// measureTCP4K measures round trips with a 32-byte request and a 4 KiB response.
+func (l Limits) measureTCP4K(ctx context.Context) (Limit, error) {
 	var g errgroup.Group
-	var ends [smallDepth]line
-	var bufs [smallDepth][unit]byte
-	for i := range ends {
+	var pairs [smallDepth]connPair
+	var bufs [smallDepth][blockBytes]byte
+	for i := range pairs {
 		var err error
-		if ends[i], err = dialSelf(); err != nil {
+		if pairs[i], err = dialLoopback(); err != nil {
 			return Limit{}, err
 		}
 		g.Go(func() error {
-			defer ends[i].far.Close()
-			var p [unit]byte
+			defer pairs[i].server.Close()
+			var p [blockBytes]byte
 			for {
-				if _, err := io.ReadFull(ends[i].far, p[:32]); err != nil {
-					return nil // the asker has enough
+				if _, err := io.ReadFull(pairs[i].server, p[:32]); err != nil {
+					return nil // the client has closed
 				}
-				if _, err := ends[i].far.Write(p[:]); err != nil {
+				if _, err := pairs[i].server.Write(p[:]); err != nil {
 					return err
 				}
 			}
 		})
 	}
-	rate, err := l.crowd(ctx, smallDepth, func(w, _ int) error {
-		if _, err := ends[w].near.Write(bufs[w][:32]); err != nil {
+	rate, err := l.measureRate(ctx, smallDepth, func(w, _ int) error {
+		if _, err := pairs[w].client.Write(bufs[w][:32]); err != nil {
 			return err
 		}
-		_, err := io.ReadFull(ends[w].near, bufs[w][:])
+		_, err := io.ReadFull(pairs[w].client, bufs[w][:])
 		return err
 	})
-	for _, e := range ends {
-		err = errors.Join(err, e.near.Close())
+	for _, e := range pairs {
+		err = errors.Join(err, e.client.Close())
 	}
-	return Limit{Value: rate, Unit: Persec, By: "4 KiB answers to 32 bytes over loopback, 32 connections"}, errors.Join(err, g.Wait())
+	return Limit{Value: rate, Unit: PerSec, By: "32 connections over loopback, 32-byte requests, 4 KiB responses"}, errors.Join(err, g.Wait())
 }

@@ -17,24 +17,25 @@ import (
 	"github.com/pelletier/go-toml/v2"
 )
 
-// Matrix is one benchmark with several configurations that take turns, so that whatever else the machine does meets all of them.
+// Matrix runs one benchmark in several configurations. The runs are interleaved so that background
+// load affects all configurations equally.
 type Matrix struct {
 	Bench  []string `toml:"bench"`  // arguments of benchfs bench
-	Rounds int      `toml:"rounds"` // how often each case has its turn; 0 means 4, the fewest that can tell a difference from chance
-	Dir    string   `toml:"dir"`    // for the data of clusters; "" means a temporary one
-	Port   int      `toml:"port"`   // the first one for clusters; 0 means 52051
+	Rounds int      `toml:"rounds"` // runs per case; default 4, the minimum for significance
+	Dir    string   `toml:"dir"`    // parent of cluster data; default is the temporary directory
+	Port   int      `toml:"port"`   // base port of the clusters; default 52051
 	Cases  []Case   `toml:"case"`
 }
 
 // Case is one configuration.
 type Case struct {
 	Name  string            `toml:"name"`
-	Args  []string          `toml:"args"`  // after those of the matrix
-	Env   map[string]string `toml:"env"`   // of the benchmark and of the daemons, such as BENCHFS_STORAGE_REPLICAS
-	Nodes int               `toml:"nodes"` // of a cluster that is started for each turn; 0 means the one that runs
+	Args  []string          `toml:"args"`  // appended to Matrix.Bench
+	Env   map[string]string `toml:"env"`   // environment of the benchmark and daemons
+	Nodes int               `toml:"nodes"` // size of a fresh cluster for each run; 0 uses the running cluster
 }
 
-// LoadMatrix reads a matrix and returns everything that is wrong with it.
+// LoadMatrix reads a TOML matrix file and reports all validation errors.
 func LoadMatrix(name string) (*Matrix, error) {
 	text, err := os.ReadFile(name)
 	if err != nil {
@@ -46,15 +47,15 @@ func LoadMatrix(name string) (*Matrix, error) {
 	}
 	var errs []error
 	if len(m.Bench) == 0 {
-		errs = append(errs, errors.New("bench: say what to run, such as [\"io\", \"--size\", \"256M\"]"))
+		errs = append(errs, errors.New("bench: arguments are required, such as [\"io\", \"--size\", \"256M\"]"))
 	}
 	if len(m.Cases) < 2 || m.Rounds < 1 {
-		errs = append(errs, errors.New("there must be two cases and one round at least"))
+		errs = append(errs, errors.New("at least two cases and one round are required"))
 	}
 	seen := map[string]bool{}
 	for _, c := range m.Cases {
 		if c.Name == "" || seen[c.Name] || c.Nodes < 0 {
-			errs = append(errs, fmt.Errorf("case %q: each needs a name of its own, and not less than 0 nodes", c.Name))
+			errs = append(errs, fmt.Errorf("case %q: name must be set and unique, and nodes must not be negative", c.Name))
 		}
 		seen[c.Name] = true
 	}
@@ -64,17 +65,18 @@ func LoadMatrix(name string) (*Matrix, error) {
 	return m, nil
 }
 
-// Run runs program, the benchfs command, for every case in turn, and returns the reports of each case.
+// Run executes all rounds and returns the reports by case name. program is the path of the benchfs
+// command, and begin is called before each run.
 func (m *Matrix) Run(ctx context.Context, program string, begin func(round int, c *Case)) (map[string][]*Report, error) {
 	reports := map[string][]*Report{}
 	for round := range m.Rounds {
 		order := slices.Clone(m.Cases)
 		if round%2 == 1 {
-			slices.Reverse(order) // nobody is always first
+			slices.Reverse(order) // cancel out ordering effects
 		}
 		for _, c := range order {
 			begin(round, &c)
-			r, err := m.turn(ctx, program, &c)
+			r, err := m.runCase(ctx, program, &c)
 			if err != nil {
 				return nil, fmt.Errorf("case %q: %w", c.Name, err)
 			}
@@ -85,7 +87,7 @@ func (m *Matrix) Run(ctx context.Context, program string, begin func(round int, 
 	return reports, nil
 }
 
-func (m *Matrix) turn(ctx context.Context, program string, c *Case) (_ *Report, err error) {
+func (m *Matrix) runCase(ctx context.Context, program string, c *Case) (_ *Report, err error) {
 	env := os.Environ()
 	for k, v := range c.Env {
 		env = append(env, k+"="+v)
@@ -94,7 +96,7 @@ func (m *Matrix) turn(ctx context.Context, program string, c *Case) (_ *Report, 
 		var out, errs bytes.Buffer
 		cmd := exec.CommandContext(ctx, program, args...)
 		cmd.Env, cmd.Stdout, cmd.Stderr = env, &out, &errs
-		cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) } // so that it clears up
+		cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) } // let it clean up
 		cmd.WaitDelay = 20 * time.Second
 		if err := cmd.Run(); err != nil {
 			return nil, fmt.Errorf("%s: %w\n%s", strings.Join(args, " "), err, bytes.TrimSpace(errs.Bytes()))

@@ -13,14 +13,15 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// MD measures names: making, looking up, reading and removing many files.
+// MD is an mdtest-style benchmark of metadata operations.
 type MD struct {
 	Config
-	Pattern string // easy, hard or small, or a name for Tree
-	Tree    Tree   // what is zero follows from the pattern
+	Pattern string // easy, hard or small
+	Tree    Tree   // zero fields default to the pattern's values
 }
 
-// trees are mdtest's easy and hard cases as IO500 has them, and a tree as source code makes one.
+// trees holds the IO500 mdtest-easy and mdtest-hard workloads, and one that resembles a source
+// tree.
 var trees = map[string]Tree{
 	"easy":  {Files: 1000},
 	"hard":  {Files: 1000, Bytes: 3901, Shared: true},
@@ -39,78 +40,79 @@ func (b MD) withDefaults() (MD, error) {
 	t.Files, t.Bytes, t.PerDir = cmp.Or(t.Files, p.Files), cmp.Or(t.Bytes, p.Bytes), cmp.Or(t.PerDir, p.PerDir)
 	t.Shared, t.Mixed = t.Shared || p.Shared, t.Mixed || p.Mixed
 	if t.Files < 1 || t.Bytes < 0 || t.Bytes > 64<<20 || t.PerDir < 0 || b.Clients < 1 || b.Depth < 1 {
-		return b, errors.New("files, clients and depth must be at least 1, and a file at most 64 MiB")
+		return b, errors.New("files, clients and depth must be at least 1, and the file size at most 64 MiB")
 	}
 	return b, nil
 }
 
-// Run makes files, asks for their attributes, counts them, reads them and removes them.
+// Run executes the create, stat, find, read and remove phases.
 func (b MD) Run(ctx context.Context) (*Report, error) {
 	b, err := b.withDefaults()
 	if err != nil {
 		return nil, SettingError{err}
 	}
-	limits := func(w *watch) []string {
+	limits := func(w *monitor) []string {
 		if w.cluster == nil {
 			return nil
 		}
-		return []string{Pings} // each operation asks the cluster at least once
+		return []string{Pings} // each operation takes at least one RPC
 	}
-	r, err := b.run(ctx, "md "+b.Pattern, limits, b.once)
+	r, err := b.run(ctx, "md "+b.Pattern, limits, b.runOnce)
 	if err != nil {
 		return nil, err
 	}
-	r.Target.Durability = "a name that has been made survives the end of any process; file data has been answered, not flushed"
+	r.Target.Durability = "creates survive a crash of any process; writes are acknowledged but not flushed"
 	r.Settings = b.settings()
 	return r, nil
 }
 
-func (b MD) once(s *session) error {
+func (b MD) runOnce(s *runner) error {
 	t := b.Tree
 	for rank := range b.Clients {
-		if err := s.files.MkdirAll(t.top(s.dir, rank), 0o755); err != nil {
+		if err := s.files.MkdirAll(t.rootDir(s.dir, rank), 0o755); err != nil {
 			return err
 		}
 	}
 	if t.PerDir > 0 {
-		if err := s.phase("mkdir", Persec, Pings, Job{Op: "mkdir", Depth: b.Depth, Tree: t}, t.dirs()); err != nil {
+		if err := s.runPhase("mkdir", PerSec, Pings, Job{Op: "mkdir", Depth: b.Depth, Tree: t}, t.numDirs()); err != nil {
 			return err
 		}
 	}
-	for _, op := range []string{"create", "stat", "find", "read"} { // what find has seen, a kernel would answer to stat by itself
-		if err := b.step(s, op); err != nil {
+	// stat runs before find, which would warm the kernel's attribute cache.
+	for _, op := range []string{"create", "stat", "find", "read"} {
+		if err := b.runStep(s, op); err != nil {
 			return err
 		}
 	}
-	if err := s.watch.layout(t.name(s.dir, 0, 0)); err != nil || b.Keep {
+	if err := s.monitor.recordLayout(t.filePath(s.dir, 0, 0)); err != nil || b.Keep {
 		return err
 	}
-	if err := b.step(s, "remove"); err != nil {
+	if err := b.runStep(s, "remove"); err != nil {
 		return err
 	}
-	return s.count(0)
+	return s.countFiles(0)
 }
 
-func (b MD) step(s *session, op string) error {
+func (b MD) runStep(s *runner, op string) error {
 	if op == "find" {
-		return s.count(b.Tree.Files * b.Clients)
+		return s.countFiles(b.Tree.Files * b.Clients)
 	}
 	if op == "read" && b.Tree.Bytes > 0 {
-		if err := s.watch.drop(s.ctx, s.dir); err != nil {
+		if err := s.monitor.dropCaches(s.ctx, s.dir); err != nil {
 			return err
 		}
 	}
-	return s.phase(op, Persec, Pings, Job{Op: op, Depth: b.Depth, Tree: b.Tree}, b.Tree.Files)
+	return s.runPhase(op, PerSec, Pings, Job{Op: op, Depth: b.Depth, Tree: b.Tree}, b.Tree.Files)
 }
 
-// count lists the whole tree, which must hold the wanted number of files, and notes how fast that went.
-func (s *session) count(want int) error {
+// countFiles walks the tree, verifies that it holds want files, and records the "find" result.
+func (s *runner) countFiles(want int) error {
 	start := time.Now()
-	all, err := s.list(s.dir, nil)
+	all, err := s.listFiles(s.dir, nil)
 	if err != nil {
 		return err
 	}
-	took := time.Since(start).Seconds()
+	elapsed := time.Since(start).Seconds()
 	inodes := map[uint64]bool{}
 	for _, e := range all {
 		info, err := e.Info()
@@ -125,16 +127,16 @@ func (s *session) count(want int) error {
 		}
 	}
 	if len(all) != want || len(inodes) != want {
-		return fmt.Errorf("there are %d names of %d files, and there should be %d", len(all), len(inodes), want)
+		return fmt.Errorf("found %d directory entries and %d inodes, want %d of each", len(all), len(inodes), want)
 	}
 	if want > 0 {
-		s.note("find", Persec, "", &total{ops: int64(want), seconds: took, latency: newHistogram()})
+		s.recordResult("find", PerSec, "", &phaseStats{ops: int64(want), seconds: elapsed, latency: newHistogram()})
 	}
 	return nil
 }
 
-// list adds all below dir but directories to found.
-func (s *session) list(dir string, found []fs.DirEntry) ([]fs.DirEntry, error) {
+// listFiles recursively appends the non-directory entries under dir to found.
+func (s *runner) listFiles(dir string, found []fs.DirEntry) ([]fs.DirEntry, error) {
 	entries, err := s.files.ReadDir(dir)
 	if err != nil {
 		return nil, err
@@ -142,7 +144,7 @@ func (s *session) list(dir string, found []fs.DirEntry) ([]fs.DirEntry, error) {
 	for _, e := range entries {
 		if !e.IsDir() {
 			found = append(found, e)
-		} else if found, err = s.list(dir+"/"+e.Name(), found); err != nil {
+		} else if found, err = s.listFiles(dir+"/"+e.Name(), found); err != nil {
 			return nil, err
 		}
 	}

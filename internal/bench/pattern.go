@@ -8,41 +8,43 @@ import (
 )
 
 const (
-	unit     = 4096      // bytes of a file that are told apart from all others
-	noiseLen = 256 << 10 // small enough for a processor's cache, so that filling and checking cost little
+	blockBytes = 4096      // each block of this size has unique content
+	noiseLen   = 256 << 10 // fits in the CPU cache, which keeps generation and verification cheap
 )
 
-// noise is what all content is cut from. It does not compress.
+// noise is the incompressible random data from which file content is taken.
 var noise = func() []byte {
-	b := make([]byte, noiseLen+unit)
+	b := make([]byte, noiseLen+blockBytes)
 	r := rand.NewChaCha8([32]byte{1})
-	_, _ = r.Read(b) // it never fails
+	_, _ = r.Read(b) // never fails
 	return b
 }()
 
-// content is what a file holds: a function of its seed and the offset.
+// content is a seed that determines a file's data at every offset.
 type content uint64
 
-// contentOf returns the content of a file for a benchmark's seed; generation tells what is written anew from what was there.
+// contentOf derives a file's content from the benchmark seed. generation distinguishes an overwrite
+// from the data it replaces.
 func contentOf(seed uint64, file, generation int) content {
-	return content(mix(mix(mix(seed)^uint64(file)) ^ uint64(generation)))
+	return content(splitMix64(splitMix64(splitMix64(seed)^uint64(file)) ^ uint64(generation)))
 }
 
-// mix is the finisher of SplitMix64: each bit of x changes half the bits of the result.
-func mix(x uint64) uint64 {
+// splitMix64 hashes x with one step of the SplitMix64 generator.
+func splitMix64(x uint64) uint64 {
 	x += 0x9e3779b97f4a7c15
 	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
 	x = (x ^ x>>27) * 0x94d049bb133111eb
 	return x ^ x>>31
 }
 
-// each calls fn with the pieces of p, which begins at off of the file, and what they hold: a stamp and noise.
-func (c content) each(p []byte, off int64, fn func(p []byte, at int64, head, tail []byte) error) error {
+// forEachBlock splits p, which starts at file offset off, at block boundaries. It calls fn with
+// each piece and its expected data: head from the block's 8-byte stamp, and tail from noise.
+func (c content) forEachBlock(p []byte, off int64, fn func(p []byte, at int64, head, tail []byte) error) error {
 	var head [8]byte
 	for len(p) > 0 {
-		lo := off % unit
-		hi := min(unit, lo+int64(len(p)))
-		stamp := mix(uint64(c) ^ uint64(off/unit))
+		lo := off % blockBytes
+		hi := min(blockBytes, lo+int64(len(p)))
+		stamp := splitMix64(uint64(c) ^ uint64(off/blockBytes))
 		binary.LittleEndian.PutUint64(head[:], stamp)
 		start := int64(stamp % noiseLen)
 		if err := fn(p[:hi-lo], off, head[min(lo, 8):min(hi, 8)], noise[start+max(lo, 8):start+max(hi, 8)]); err != nil {
@@ -53,17 +55,18 @@ func (c content) each(p []byte, off int64, fn func(p []byte, at int64, head, tai
 	return nil
 }
 
-// fill makes p what the file holds from off on.
+// fill fills p with the file's data at offset off.
 func (c content) fill(p []byte, off int64) {
-	_ = c.each(p, off, func(p []byte, _ int64, head, tail []byte) error {
+	_ = c.forEachBlock(p, off, func(p []byte, _ int64, head, tail []byte) error {
 		copy(p[copy(p, head):], tail)
 		return nil
 	})
 }
 
-// check returns a [DataError] for the first byte of p that is not what the file holds from off on.
-func (c content) check(name string, p []byte, off int64) error {
-	return c.each(p, off, func(p []byte, at int64, head, tail []byte) error {
+// verify compares p with the file's data at offset off and returns a [DataError] for the first
+// mismatch.
+func (c content) verify(name string, p []byte, off int64) error {
+	return c.forEachBlock(p, off, func(p []byte, at int64, head, tail []byte) error {
 		if bytes.Equal(p[:len(head)], head) && bytes.Equal(p[len(head):], tail) {
 			return nil
 		}
@@ -77,7 +80,7 @@ func (c content) check(name string, p []byte, off int64) error {
 	})
 }
 
-// DataError says that a file does not hold what was written to it.
+// DataError reports that the data read from a file differs from the data written.
 type DataError struct {
 	File      string
 	Off       int64
@@ -85,5 +88,5 @@ type DataError struct {
 }
 
 func (e *DataError) Error() string {
-	return fmt.Sprintf("wrong data in %s: byte %d is %#02x and was written as %#02x", e.File, e.Off, e.Got, e.Want)
+	return fmt.Sprintf("data mismatch in %s: byte %d is %#02x, want %#02x", e.File, e.Off, e.Got, e.Want)
 }

@@ -8,10 +8,10 @@ import (
 	"github.com/HdrHistogram/hdrhistogram-go"
 )
 
-// Report is a benchmark that has succeeded; one that failed has none.
+// Report holds the results of a successful benchmark run. A failed run produces no report.
 type Report struct {
-	Name     string    `json:"name"` // of the benchmark, such as "io easy"
-	Time     time.Time `json:"time"` // when it began
+	Name     string    `json:"name"` // benchmark name, such as "io easy"
+	Time     time.Time `json:"time"` // start time
 	Seconds  float64   `json:"seconds"`
 	Results  []Result  `json:"results"`
 	Limits   []Limit   `json:"limits"`
@@ -21,27 +21,27 @@ type Report struct {
 	Series   []Series  `json:"series,omitempty"`
 }
 
-// Series is what the cluster's metrics store has of the time of the run.
+// Series is a time series from the cluster's metrics store that covers the run.
 type Series struct {
 	Name   string       `json:"name"`
 	Unit   string       `json:"unit"`
-	Points [][2]float64 `json:"points"` // seconds since the run began, and the value
+	Points [][2]float64 `json:"points"` // (seconds since the start, value)
 }
 
-// Result is one figure: the median of all repetitions.
+// Result is the rate of one phase. Value is the median of all repetitions.
 type Result struct {
 	Name    string    `json:"name"`
 	Value   float64   `json:"value"`
 	Unit    string    `json:"unit"`
-	Limit   *float64  `json:"limit"`              // what the machine itself can do, in the same unit; null where nothing compares
-	Share   *float64  `json:"share"`              // Value of Limit
+	Limit   *float64  `json:"limit"`              // hardware limit in Unit; nil if none applies
+	Share   *float64  `json:"share"`              // Value / Limit
 	LimitBy string    `json:"limit_by,omitempty"` // name of the limit
-	Samples []float64 `json:"samples"`            // of each repetition
-	Ops     int64     `json:"ops"`                // in all repetitions
+	Samples []float64 `json:"samples"`            // one per repetition
+	Ops     int64     `json:"ops"`                // total over all repetitions
 	Latency *Latency  `json:"latency,omitempty"`
 }
 
-// Latency tells how long single operations took, in microseconds.
+// Latency holds per-operation latency percentiles in microseconds.
 type Latency struct {
 	P50  float64 `json:"p50_us"`
 	P99  float64 `json:"p99_us"`
@@ -49,19 +49,19 @@ type Latency struct {
 	Max  float64 `json:"max_us"`
 }
 
-// Setting is something that the user chose.
+// Setting is a benchmark parameter. Saved reports are matched by Name, so names must stay stable.
 type Setting struct {
 	Name  string `json:"name"`
 	Value string `json:"value"`
 }
 
-// Machine is where the benchmark ran.
+// Machine describes the host that ran the benchmark.
 type Machine struct {
-	Host       string  `json:"host"`
-	Kernel     string  `json:"kernel"`
-	Processors int     `json:"processors"`
-	Load       float64 `json:"load"` // of the last minute, before the run
-	Version    string  `json:"version"`
+	Host    string  `json:"host"`
+	Kernel  string  `json:"kernel"`
+	CPUs    int     `json:"processors"`
+	Load    float64 `json:"load"` // one-minute load average before the run
+	Version string  `json:"version"`
 }
 
 func median(samples []float64) float64 {
@@ -82,8 +82,8 @@ func latencyOf(h *hdrhistogram.Histogram) *Latency {
 	}
 }
 
-// newResult makes a figure of the totals of all repetitions.
-func newResult(name, unit string, runs []*total, limits []Limit, limit string) Result {
+// newResult aggregates the repetitions of one phase and attaches the named limit.
+func newResult(name, unit string, runs []*phaseStats, limits []Limit, limit string) Result {
 	r := Result{Name: name, Unit: unit}
 	all := newHistogram()
 	for _, t := range runs {

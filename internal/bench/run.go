@@ -14,29 +14,29 @@ import (
 	"github.com/benchfs/benchfs/client/admin"
 )
 
-// Config is what all benchmarks share.
+// Config holds the settings common to all benchmarks.
 type Config struct {
-	Place     Place
-	Command   []string // starts a process that calls [Work] on its standard streams
-	Launchers []string // go before Command, each for a client in turn, such as "ssh node1"; nil means this machine
-	Clients   int      // processes; 0 means 2
-	Depth     int      // operations that each client has under way; 0 means the benchmark's own
-	Stride    int      // each client reads and removes what the one so many further has made; 0 is its own, which it may remember
+	Place     Location
+	Command   []string // client process; must call [RunWorker] on stdin and stdout
+	Launchers []string // Command prefixes such as "ssh node1", used round-robin; nil runs locally
+	Clients   int      // number of processes; 0 means 2
+	Depth     int      // queue depth per client; 0 selects the benchmark's default
+	Stride    int      // client i reads and removes the files of client i+Stride, to defeat caching
 	Repeat    int      // measured repetitions; 0 means 1
-	Warmup    int      // repetitions before, which do not count
-	Dir       string   // within the place, for the benchmark's files; "" means a new one
-	Keep      bool     // leave the files there
-	Seed      uint64   // of the data; 0 means a new one
-	Limits    Limits   // how the machine is measured; without a Dir it is not
-	OnlyFiles bool     // drop the kernel's caches of the benchmark's files only, although this process could drop all
-	// Progress is told how far a phase is, in operations; total is 0 when that is not known. It may be nil.
+	Warmup    int      // unmeasured repetitions that run first
+	Dir       string   // working directory within Location; empty selects a random name
+	Keep      bool     // do not delete the files afterwards
+	Seed      uint64   // seed of the file content; 0 selects a random one
+	Limits    Limits   // hardware limits are measured only if Limits.Dir is set
+	OnlyFiles bool     // evict only the benchmark's files from the page cache, even as root
+	// Progress, if not nil, receives a phase's progress in operations. total is 0 if unknown.
 	Progress func(phase string, done, total int64)
 
-	part string // of a suite, which names its directories
-	kept bool   // the files are there from an earlier run, and stay
+	dirPrefix  string // distinguishes the directories of a suite's cases
+	reuseFiles bool   // use the files of an earlier run and do not delete them
 }
 
-// SettingError says that a benchmark cannot be run as it was asked for.
+// SettingError reports invalid benchmark settings.
 type SettingError struct{ error }
 
 func (c Config) withDefaults() Config {
@@ -52,7 +52,7 @@ func (c Config) withDefaults() Config {
 	if c.Dir == "" {
 		c.Dir = fmt.Sprintf("/benchfs-bench-%016x", rand.Uint64())
 	}
-	c.Dir = path.Join("/", c.Dir) // which no ".." leads out of
+	c.Dir = path.Join("/", c.Dir) // prevents escaping with ".."
 	if c.Progress == nil {
 		c.Progress = func(string, int64, int64) {}
 	}
@@ -60,157 +60,158 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// figure is something measured, with its total of each repetition.
-type figure struct {
+// measurement collects the statistics of one phase across repetitions.
+type measurement struct {
 	name, unit, limit string
-	runs              []*total
+	runs              []*phaseStats
 }
 
-// session is a benchmark under way.
-type session struct {
+// runner holds the state of a running benchmark.
+type runner struct {
 	Config
-	ctx     context.Context
-	watch   *watch
-	files   files // whose calls end with ctx
-	clients *clients
-	dir     string // of this repetition
-	warm    bool   // nothing counts yet
-	figures []*figure
+	ctx          context.Context
+	monitor      *monitor
+	files        fileSystem // bound to ctx
+	clients      *clientGroup
+	dir          string // directory of the current repetition
+	warmingUp    bool   // results are discarded
+	measurements []*measurement
 }
 
-// run calls body for each repetition and makes a report of what that measured. Whatever goes wrong, there is no report.
-func (c Config) run(ctx context.Context, name string, limits func(*watch) []string, body func(*session) error) (_ *Report, err error) {
+// run calls body once per repetition and builds the report. Any error invalidates the run.
+func (c Config) run(ctx context.Context, name string, limits func(*monitor) []string, body func(*runner) error) (_ *Report, err error) {
 	c = c.withDefaults()
-	r := &Report{Name: name, Time: time.Now().UTC(), Limits: []Limit{}, Machine: thisMachine()}
-	s := &session{Config: c, ctx: ctx}
-	if s.watch, err = openWatch(ctx, c.Place, c.OnlyFiles); err != nil {
+	r := &Report{Name: name, Time: time.Now().UTC(), Limits: []Limit{}, Machine: describeMachine()}
+	s := &runner{Config: c, ctx: ctx}
+	if s.monitor, err = openMonitor(ctx, c.Place, c.OnlyFiles); err != nil {
 		return nil, err
 	}
-	defer func() { err = errors.Join(err, s.watch.close()) }()
+	defer func() { err = errors.Join(err, s.monitor.close()) }()
 	if c.Limits.Dir != "" {
-		if r.Limits, err = s.limits(limits(s.watch)); err != nil {
+		if r.Limits, err = s.measureLimits(limits(s.monitor)); err != nil {
 			return nil, err
 		}
 	}
-	if err := s.guarded(body); err != nil {
+	if err := s.runMonitored(body); err != nil {
 		return nil, err
 	}
-	r.Seconds, r.Target = time.Since(r.Time).Seconds(), s.watch.Target
-	for _, f := range s.figures {
+	r.Seconds, r.Target = time.Since(r.Time).Seconds(), s.monitor.Target
+	for _, f := range s.measurements {
 		r.Results = append(r.Results, newResult(f.name, f.unit, f.runs, r.Limits, f.limit))
 	}
 	return r, nil
 }
 
-// guarded has clients do all repetitions, and ends them as soon as a node falls over.
-func (s *session) guarded(body func(*session) error) (err error) {
-	var guard sync.WaitGroup
-	defer guard.Wait()
-	ctx, end := context.WithCancelCause(s.ctx)
-	defer end(nil)
-	guard.Go(func() { end(s.watch.guard(ctx)) })
-	s.ctx, s.files = ctx, within(ctx, s.watch.files)
+// runMonitored starts the clients and runs all repetitions. It aborts as soon as a node fails.
+func (s *runner) runMonitored(body func(*runner) error) (err error) {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	ctx, cancel := context.WithCancelCause(s.ctx)
+	defer cancel(nil)
+	wg.Go(func() { cancel(s.monitor.watchNodes(ctx)) })
+	s.ctx, s.files = ctx, withContext(ctx, s.monitor.files)
 	if s.clients, err = startClients(ctx, s.Clients, s.Command, s.Launchers, s.Place); err != nil {
 		return err
 	}
 	s.clients.progress = s.Progress
-	err = errors.Join(s.repeat(body), s.clients.close())
+	err = errors.Join(s.runRepetitions(body), s.clients.close())
 	if ctx.Err() != nil {
-		return context.Cause(ctx) // of which the rest follows
+		return context.Cause(ctx) // the other errors are consequences
 	}
-	return errors.Join(s.watch.steady(ctx), err)
+	return errors.Join(s.monitor.checkNodes(ctx), err)
 }
 
-// Pings is the limit of all operations that ask the cluster once: requests and answers with nothing in them.
+// Pings names the rate of empty RPCs, which is the limit for operations that take one round trip.
 const Pings = "pings"
 
-// limits measures what names say: pings to the cluster's leader, and the machine itself.
-func (s *session) limits(names []string) (found []Limit, err error) {
-	own := slices.DeleteFunc(slices.Clone(names), func(n string) bool { return n == Pings || n == "" })
-	if len(own) > 0 {
-		found, err = s.Limits.Measure(s.ctx, own...)
+// measureLimits measures the named limits, including the ping rate to the leader.
+func (s *runner) measureLimits(names []string) (found []Limit, err error) {
+	local := slices.DeleteFunc(slices.Clone(names), func(n string) bool { return n == Pings || n == "" })
+	if len(local) > 0 {
+		found, err = s.Limits.Measure(s.ctx, local...)
 	}
 	if err != nil || !slices.Contains(names, Pings) {
 		return found, err
 	}
 	s.Progress("limit "+Pings, 0, 0)
-	p := admin.PingOptions{To: s.watch.leader, Depth: min(s.Clients*s.Depth, 1024)}
-	p.Count = min(max(1000*p.Depth, 10_000), 100_000) // some tenths of a second; a shorter try differs from the next by half
-	best := Limit{Name: Pings, Unit: Persec, By: fmt.Sprintf("empty requests to the leader, %d at a time, from one process", p.Depth)}
-	for range tries {
-		took, _, err := admin.New(s.watch.cluster).Ping(s.ctx, p)
+	p := admin.PingOptions{To: s.monitor.leader, Depth: min(s.Clients*s.Depth, 1024)}
+	p.Count = min(max(1000*p.Depth, 10_000), 100_000) // Run for a few hundred milliseconds. Shorter trials vary by 50%.
+	best := Limit{Name: Pings, Unit: PerSec, By: fmt.Sprintf("empty RPCs to the leader, depth %d, one process", p.Depth)}
+	for range limitTrials {
+		elapsed, _, err := admin.New(s.monitor.cluster).Ping(s.ctx, p)
 		if err != nil {
 			return nil, err
 		}
-		best.Value = max(best.Value, float64(p.Count)/took.Seconds())
+		best.Value = max(best.Value, float64(p.Count)/elapsed.Seconds())
 	}
 	return append(found, best), nil
 }
 
-// repeat calls body for each repetition with a directory of its own, which goes afterwards. Nothing is touched that was there before.
-func (s *session) repeat(body func(*session) error) (err error) {
+// runRepetitions calls body with a new directory for each repetition and then removes it.
+// Preexisting files are never modified.
+func (s *runner) runRepetitions(body func(*runner) error) (err error) {
 	if _, e := s.files.Stat(s.Dir); errors.Is(e, fs.ErrNotExist) {
-		defer func() { err = errors.Join(err, s.clear(files.Remove, s.Dir)) }()
+		defer func() { err = errors.Join(err, s.cleanUp(fileSystem.Remove, s.Dir)) }()
 	}
 	for i := 0; i < s.Warmup+s.Repeat && err == nil; i++ {
-		s.warm, s.dir = i < s.Warmup, path.Join(s.Dir, fmt.Sprint(s.part, i))
+		s.warmingUp, s.dir = i < s.Warmup, path.Join(s.Dir, fmt.Sprint(s.dirPrefix, i))
 		if err = s.makeDir(); err == nil {
-			err = errors.Join(body(s), s.clear(files.RemoveAll, s.dir))
+			err = errors.Join(body(s), s.cleanUp(fileSystem.RemoveAll, s.dir))
 		}
 	}
 	return err
 }
 
-func (s *session) makeDir() error {
+func (s *runner) makeDir() error {
 	switch _, err := s.files.Stat(s.dir); {
-	case err == nil && !s.kept:
-		return fmt.Errorf("%s is there already: remove it, or name another directory", s.dir)
-	case s.kept || !errors.Is(err, fs.ErrNotExist):
+	case err == nil && !s.reuseFiles:
+		return fmt.Errorf("%s already exists: remove it or choose another directory", s.dir)
+	case s.reuseFiles || !errors.Is(err, fs.ErrNotExist):
 		return err
 	}
 	return s.files.MkdirAll(s.dir, 0o755)
 }
 
-// cleanupTime bounds each removal of what an interrupted benchmark has left.
-const cleanupTime = 5 * time.Second
+// cleanupTimeout bounds each cleanup step after an interrupted run.
+const cleanupTimeout = 5 * time.Second
 
-func (s *session) clear(remove func(files, string) error, dir string) error {
-	if s.Keep || s.kept {
+func (s *runner) cleanUp(remove func(fileSystem, string) error, dir string) error {
+	if s.Keep || s.reuseFiles {
 		return nil
 	}
 	if s.ctx.Err() == nil {
 		return remove(s.files, dir)
 	}
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(s.ctx), cleanupTime)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(s.ctx), cleanupTimeout)
 	defer cancel()
-	return remove(within(ctx, s.files), dir)
+	return remove(withContext(ctx, s.files), dir)
 }
 
-// phase has all clients do count operations each, and notes the figure unless it has no name.
-func (s *session) phase(name, unit, limit string, job Job, count int) error {
+// runPhase runs count operations on every client. It records the result unless name is empty.
+func (s *runner) runPhase(name, unit, limit string, job Job, count int) error {
 	job.Dir, job.Seed, job.Stride = s.dir, s.Seed, s.Stride
 	label := name
 	if label == "" {
 		label = "prepare"
 	}
-	t, err := s.clients.run(label, job, count)
+	t, err := s.clients.runJob(label, job, count)
 	if err != nil || name == "" {
 		return err
 	}
-	s.note(name, unit, limit, t)
+	s.recordResult(name, unit, limit, t)
 	return nil
 }
 
-// note keeps a figure of this repetition.
-func (s *session) note(name, unit, limit string, t *total) {
-	if s.warm {
+// recordResult records a phase of the current repetition, except during warm-up.
+func (s *runner) recordResult(name, unit, limit string, t *phaseStats) {
+	if s.warmingUp {
 		return
 	}
-	for _, f := range s.figures {
+	for _, f := range s.measurements {
 		if f.name == name {
 			f.runs = append(f.runs, t)
 			return
 		}
 	}
-	s.figures = append(s.figures, &figure{name, unit, limit, []*total{t}})
+	s.measurements = append(s.measurements, &measurement{name, unit, limit, []*phaseStats{t}})
 }

@@ -2,7 +2,7 @@ package bench
 
 import "testing"
 
-// Whatever the shape, the clients together write each byte of each file once.
+// TestShapeCoversFiles checks that the clients together write every byte exactly once.
 func TestShapeCoversFiles(t *testing.T) {
 	for _, s := range []Shape{
 		{Transfer: 4, Block: 12, Segments: 3},
@@ -13,7 +13,7 @@ func TestShapeCoversFiles(t *testing.T) {
 		seen := map[[2]int64]int{}
 		for rank := range clients {
 			for i := range s.transfers() {
-				seen[[2]int64{int64(s.file(rank)), s.offset(i, rank, clients)}]++
+				seen[[2]int64{int64(s.fileIndex(rank)), s.offset(i, rank, clients)}]++
 			}
 		}
 		files := int64(clients)
@@ -28,26 +28,26 @@ func TestShapeCoversFiles(t *testing.T) {
 			}
 		}
 		if want := clients * s.transfers(); len(seen) != want {
-			t.Errorf("%+v: %d places for %d transfers", s, len(seen), want)
+			t.Errorf("%+v: %d distinct offsets for %d transfers", s, len(seen), want)
 		}
 	}
 }
 
-func TestShuffle(t *testing.T) {
+func TestPermutation(t *testing.T) {
 	for _, n := range []int{1, 2, 3, 5, 64, 1000} {
 		seen := make([]bool, n)
 		fixed := 0
 		for i := range n {
-			at := newShuffle(n, 3).at(i)
+			at := newPermutation(n, 3).at(i)
 			if seen[at] {
-				t.Fatalf("%d of %d comes twice", at, n)
+				t.Fatalf("duplicate element %d in a permutation of %d", at, n)
 			}
 			if seen[at] = true; at == i {
 				fixed++
 			}
 		}
 		if n >= 64 && fixed > n/8 {
-			t.Errorf("%d of %d things stay where they are", fixed, n)
+			t.Errorf("%d of %d elements are fixed points", fixed, n)
 		}
 	}
 }

@@ -11,7 +11,8 @@ import (
 	"strings"
 )
 
-// Keep writes the report into dir, which is made when it is missing, and returns the name of the file. A file that has its name is whole.
+// Save atomically writes the report to a file in dir and returns its path. It creates dir if
+// necessary.
 func (r *Report) Keep(dir string) (string, error) {
 	text, err := json.MarshalIndent(r, "", "  ")
 	if err != nil {
@@ -35,7 +36,7 @@ func (r *Report) Keep(dir string) (string, error) {
 	return name, nil
 }
 
-// Load reads a report, or all that a directory keeps, the oldest first.
+// Load reads one report file, or all reports in a directory, oldest first.
 func Load(name string) ([]*Report, error) {
 	info, err := os.Stat(name)
 	if err != nil {
@@ -59,12 +60,12 @@ func Load(name string) ([]*Report, error) {
 		}
 		r := new(Report)
 		if err := json.Unmarshal(text, r); err != nil || len(r.Results) == 0 {
-			return nil, errors.Join(fmt.Errorf("%s is no benchmark's report", name), err)
+			return nil, errors.Join(fmt.Errorf("%s is not a benchmark report", name), err)
 		}
 		all = append(all, r)
 	}
 	if len(all) == 0 {
-		return nil, fmt.Errorf("%s keeps no reports", name)
+		return nil, fmt.Errorf("%s contains no reports", name)
 	}
 	return all, nil
 }

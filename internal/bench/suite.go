@@ -9,14 +9,15 @@ import (
 	"time"
 )
 
-// Suite runs the cases of IO500 one after the other, each once cold, and scores them as IO500 does.
+// Suite runs the IO500 workloads in sequence and computes IO500-style scores from writes, cold
+// reads and metadata operations.
 type Suite struct {
 	Config
-	Size  int64 // of the easy data; the hard case has a quarter of it; 0 means 1 GiB
-	Files int   // of each client, in the easy case and in the hard one; 0 means 1,000
+	Size  int64 // bytes for ior-easy; ior-hard uses a quarter; 0 means 1 GiB
+	Files int   // files per client in both mdtest cases; 0 means 1,000
 }
 
-// Run returns one report with the figures of all cases, and the scores.
+// Run returns a single report with the results of all cases and the scores.
 func (b Suite) Run(ctx context.Context) (*Report, error) {
 	b.Config = b.Config.withDefaults()
 	b.Size, b.Files = cmp.Or(b.Size, 1<<30), cmp.Or(b.Files, 1000)
@@ -36,7 +37,7 @@ func (b Suite) Run(ctx context.Context) (*Report, error) {
 		}},
 	} {
 		c := b.Config
-		c.part = one.name + "."
+		c.dirPrefix = one.name + "."
 		progress := c.Progress
 		c.Progress = func(phase string, done, total int64) { progress(one.name+" "+phase, done, total) }
 		r, err := one.run(c)
@@ -63,22 +64,23 @@ func (b Suite) Run(ctx context.Context) (*Report, error) {
 		{"warm-up", fmt.Sprint(b.Warmup)},
 		{"seed", fmt.Sprint(b.Seed)},
 	}
-	all.score()
+	all.addScores()
 	return all, nil
 }
 
-// score adds the geometric means: of bandwidth in GiB/s, of names in thousands a second, and of both.
-func (r *Report) score() {
-	var data, names []float64
+// addScores appends the geometric means of bandwidth (GiB/s), of metadata rates (kIOPS), and of
+// those two.
+func (r *Report) addScores() {
+	var data, metadata []float64
 	for _, f := range r.Results {
 		switch {
 		case f.Unit == MiBps && (strings.HasSuffix(f.Name, "write") || strings.HasSuffix(f.Name, "read_cold")):
 			data = append(data, f.Value/1024)
-		case f.Unit == Persec:
-			names = append(names, f.Value/1000)
+		case f.Unit == PerSec:
+			metadata = append(metadata, f.Value/1000)
 		}
 	}
-	bw, md := geometricMean(data), geometricMean(names)
+	bw, md := geometricMean(data), geometricMean(metadata)
 	for _, s := range []Result{
 		{Name: "score-bandwidth", Value: bw, Unit: "GiB/s"},
 		{Name: "score-names", Value: md, Unit: "k/s"},

@@ -19,13 +19,13 @@ import (
 	"github.com/benchfs/benchfs/internal/version"
 )
 
-// Target is what was measured.
+// Target describes the system under test.
 type Target struct {
-	Kind       string       `json:"kind"` // "cluster", or the kind of the file system that holds Dir
+	Kind       string       `json:"kind"` // "cluster", or the file system type of Dir
 	Dir        string       `json:"dir,omitempty"`
-	Source     string       `json:"source,omitempty"` // of the file system that holds Dir
+	Source     string       `json:"source,omitempty"` // mount source of Dir
 	Cluster    string       `json:"cluster,omitempty"`
-	Class      string       `json:"class,omitempty"` // what the cluster promises: replicated or ephemeral
+	Class      string       `json:"class,omitempty"` // durability class: replicated or ephemeral
 	Transport  string       `json:"transport,omitempty"`
 	ChunkBytes uint32       `json:"chunk_bytes,omitempty"`
 	Replicas   uint8        `json:"replicas,omitempty"`
@@ -35,27 +35,27 @@ type Target struct {
 	Health     string       `json:"health,omitempty"`
 }
 
-// TargetNode is a node of the cluster that was measured.
+// TargetNode is a node of the cluster under test.
 type TargetNode struct {
 	ID           string `json:"id"`
 	State        string `json:"state"` // up, down
 	Role         string `json:"role"`
-	admin.Daemon        // unless it is down
+	admin.Daemon        // zero if the node is down
 }
 
-// watch is the benchmark's own look at what it measures.
-type watch struct {
-	place   Place
-	files   files
-	cluster *client.FS // nil when there is none
-	leader  string     // node that leads the metadata
-	root    string     // the place's path in the cluster
-	machine bool       // the kernel's caches may be dropped
+// monitor describes the system under test, checks its health and drops its caches.
+type monitor struct {
+	location   Location
+	files      fileSystem
+	cluster    *client.FS // nil if the target is not BenchFS
+	leader     string     // ID of the metadata leader
+	root       string     // path of the location within the cluster
+	dropGlobal bool       // drop all kernel caches, not just those of the benchmark's files
 	Target
 }
 
-func openWatch(ctx context.Context, p Place, onlyFiles bool) (_ *watch, err error) {
-	w := &watch{place: p, machine: os.Geteuid() == 0 && !onlyFiles}
+func openMonitor(ctx context.Context, p Location, onlyFiles bool) (_ *monitor, err error) {
+	w := &monitor{location: p, dropGlobal: os.Geteuid() == 0 && !onlyFiles}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, w.close())
@@ -77,14 +77,14 @@ func openWatch(ctx context.Context, p Place, onlyFiles bool) (_ *watch, err erro
 		if err != nil {
 			return nil, err
 		}
-		w.Kind, w.Source, w.Dir, w.root = m.kind, m.source, p.Dir, m.within
+		w.Kind, w.Source, w.Dir, w.root = m.fsType, m.source, p.Dir, m.relPath
 	}
-	w.Cold = w.howCold()
+	w.Cold = w.describeCacheDrop()
 	w.files, err = p.open(ctx)
 	return w, err
 }
 
-func (w *watch) close() (err error) {
+func (w *monitor) close() (err error) {
 	if w.files != nil {
 		err = w.files.Close()
 	}
@@ -94,27 +94,27 @@ func (w *watch) close() (err error) {
 	return err
 }
 
-func (w *watch) howCold() string {
+func (w *monitor) describeCacheDrop() string {
 	var how []string
 	if w.cluster != nil {
 		how = append(how, "chunk caches of all nodes dropped")
 	}
-	if w.place.Dir != "" && w.machine {
-		how = append(how, "kernel's caches dropped")
-	} else if w.place.Dir != "" {
-		how = append(how, "kernel's cache of the files dropped")
+	if w.location.Dir != "" && w.dropGlobal {
+		how = append(how, "kernel caches dropped")
+	} else if w.location.Dir != "" {
+		how = append(how, "benchmark files evicted from the page cache")
 	}
 	return strings.Join(how, ", ")
 }
 
-// drop makes what lies below dir cold.
-func (w *watch) drop(ctx context.Context, dir string) error {
-	if w.place.Dir != "" {
-		if err := directory(w.place.Dir).forget(dir, w.machine); err != nil {
-			return fmt.Errorf("drop the kernel's caches: %w", err)
+// dropCaches evicts the data under dir from the kernel's and the nodes' caches.
+func (w *monitor) dropCaches(ctx context.Context, dir string) error {
+	if w.location.Dir != "" {
+		if err := localFS(w.location.Dir).dropCaches(dir, w.dropGlobal); err != nil {
+			return fmt.Errorf("drop kernel caches: %w", err)
 		}
 	}
-	for _, n := range w.up() {
+	for _, n := range w.upNodes() {
 		if err := admin.New(w.cluster).DropCaches(ctx, n.ID); err != nil {
 			return err
 		}
@@ -122,30 +122,30 @@ func (w *watch) drop(ctx context.Context, dir string) error {
 	return nil
 }
 
-// up returns the nodes that were up when the run began.
-func (t *Target) up() []TargetNode {
+// upNodes returns the nodes that were up at the start of the run.
+func (t *Target) upNodes() []TargetNode {
 	return slices.DeleteFunc(slices.Clone(t.Nodes), func(n TargetNode) bool { return n.State != "up" })
 }
 
-// local counts the nodes from whose disks this machine reads by the short cut.
-func (t *Target) local() int {
-	return len(slices.DeleteFunc(t.up(), func(n TargetNode) bool { return !n.Local }))
+// countLocalNodes counts the nodes available for short-circuit reads from this host.
+func (t *Target) countLocalNodes() int {
+	return len(slices.DeleteFunc(t.upNodes(), func(n TargetNode) bool { return !n.Local }))
 }
 
-// each returns what the nodes that are up have, without repetitions.
-func (t *Target) each(of func(TargetNode) string) string {
+// joinDistinct returns the distinct values of a field across the up nodes, comma-separated.
+func (t *Target) joinDistinct(field func(TargetNode) string) string {
 	var all []string
-	for _, n := range t.up() {
-		all = append(all, of(n))
+	for _, n := range t.upNodes() {
+		all = append(all, field(n))
 	}
 	slices.Sort(all)
 	return strings.Join(slices.Compact(all), ", ")
 }
 
-func (w *watch) describeCluster(ctx context.Context) error {
+func (w *monitor) describeCluster(ctx context.Context) error {
 	s, err := admin.New(w.cluster).Status(ctx)
 	if err != nil {
-		return fmt.Errorf("ask for the cluster's status: %w", err)
+		return fmt.Errorf("get cluster status: %w", err)
 	}
 	w.Cluster, w.Class, w.leader = s.ClusterID, s.Durability, s.Leader
 	for _, n := range s.Nodes {
@@ -157,57 +157,58 @@ func (w *watch) describeCluster(ctx context.Context) error {
 		}
 		w.Nodes = append(w.Nodes, node)
 	}
-	w.Transport = w.each(func(n TargetNode) string { return n.Transport })
-	w.Health = fmt.Sprintf("%d of %d nodes up", len(w.up()), len(w.Nodes))
+	w.Transport = w.joinDistinct(func(n TargetNode) string { return n.Transport })
+	w.Health = fmt.Sprintf("%d of %d nodes up", len(w.upNodes()), len(w.Nodes))
 	if c := s.Groups; c.Moving+c.Degraded+c.Unavailable > 0 {
-		w.Health += fmt.Sprintf("; placement groups: %d moving, %d short of copies, %d lost", c.Moving, c.Degraded, c.Unavailable)
+		w.Health += fmt.Sprintf("; placement groups: %d moving, %d degraded, %d unavailable", c.Moving, c.Degraded, c.Unavailable)
 	}
 	return nil
 }
 
-// steady returns an error when a node fell over since the run began: then no figure is worth anything.
-func (w *watch) steady(ctx context.Context) error {
-	for _, n := range w.up() {
+// checkNodes returns an error if a node has failed or restarted during the run, which invalidates
+// the results.
+func (w *monitor) checkNodes(ctx context.Context) error {
+	for _, n := range w.upNodes() {
 		now, err := admin.New(w.cluster).Probe(ctx, n.ID)
 		if err != nil {
 			return err
 		}
 		if now.Boot != n.Boot {
-			return fmt.Errorf("node %s was started anew during the run", n.ID)
+			return fmt.Errorf("node %s restarted during the run", n.ID)
 		}
 	}
 	return nil
 }
 
-// guard returns when a node falls over, or ctx ends.
-func (w *watch) guard(ctx context.Context) error {
+// watchNodes polls the nodes until one fails or ctx is done.
+func (w *monitor) watchNodes(ctx context.Context) error {
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-time.After(time.Second):
 		}
-		if err := w.steady(ctx); err != nil {
+		if err := w.checkNodes(ctx); err != nil {
 			return err
 		}
 	}
 }
 
-// layout notes how the cluster cuts and copies a file.
-func (w *watch) layout(name string) error {
+// recordLayout records a file's chunk size and replication factor.
+func (w *monitor) recordLayout(name string) error {
 	if w.cluster == nil {
 		return nil
 	}
 	l, err := w.cluster.Layout(path.Join(w.root, name))
 	w.ChunkBytes, w.Replicas = l.ChunkBytes, l.Replicas
-	if w.place.Dir != "" {
-		return nil // a mount may show any part of the cluster, with other rights: the report goes without
+	if w.location.Dir != "" {
+		return nil // A mount may expose a subtree or use other credentials, so the layout is optional.
 	}
 	return err
 }
 
-func thisMachine() Machine {
-	m := Machine{Processors: runtime.GOMAXPROCS(0), Version: version.String()}
+func describeMachine() Machine {
+	m := Machine{CPUs: runtime.GOMAXPROCS(0), Version: version.String()}
 	m.Host, _ = os.Hostname()
 	var u unix.Utsname
 	if unix.Uname(&u) == nil {

@@ -9,8 +9,8 @@ import (
 	"text/tabwriter"
 )
 
-// number writes a measured value with as many digits as mean something.
-func number(f float64) string {
+// formatNumber formats f with zero to two decimals, depending on its magnitude.
+func formatNumber(f float64) string {
 	switch {
 	case f >= 100:
 		return strconv.FormatFloat(f, 'f', 0, 64)
@@ -24,18 +24,18 @@ func number(f float64) string {
 func WriteLimits(w io.Writer, limits []Limit) error {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	for _, l := range limits {
-		fmt.Fprintf(t, "%s\t%s %s\t%s\n", l.Name, number(l.Value), l.Unit, l.By)
+		fmt.Fprintf(t, "%s\t%s %s\t%s\n", l.Name, formatNumber(l.Value), l.Unit, l.By)
 	}
 	return t.Flush()
 }
 
-// WriteText prints the report for a person.
+// WriteText prints the report in human-readable form.
 func (r *Report) WriteText(w io.Writer) error {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	fmt.Fprintf(t, "%s, %s\n\n", r.Name, r.Time.Format("2006-01-02 15:04:05 MST"))
-	fmt.Fprintln(t, "what\tclass\tmedian\tspread\tof the limit\tp50\tp99\tp99.9")
+	fmt.Fprintln(t, "phase\tclass\tmedian\trange\tshare of limit\tp50\tp99\tp99.9")
 	for _, f := range r.Results {
-		fmt.Fprintf(t, "%s\t%s\t%s %s\t%s\t%s\t%s\n", f.Name, cmp.Or(r.Target.Class, "-"), number(f.Value), f.Unit, f.spread(), f.limitText(), f.Latency.text())
+		fmt.Fprintf(t, "%s\t%s\t%s %s\t%s\t%s\t%s\n", f.Name, cmp.Or(r.Target.Class, "-"), formatNumber(f.Value), f.Unit, f.rangeText(), f.limitText(), f.Latency.text())
 	}
 	fmt.Fprintln(t)
 	for _, s := range r.Facts() {
@@ -44,8 +44,8 @@ func (r *Report) WriteText(w io.Writer) error {
 	return t.Flush()
 }
 
-// spread is how far the repetitions lie apart.
-func (r *Result) spread() string {
+// rangeText formats the minimum and maximum of the repetitions.
+func (r *Result) rangeText() string {
 	if len(r.Samples) < 2 {
 		return "-"
 	}
@@ -53,34 +53,34 @@ func (r *Result) spread() string {
 	for _, s := range r.Samples {
 		lo, hi = min(lo, s), max(hi, s)
 	}
-	return number(lo) + " to " + number(hi)
+	return formatNumber(lo) + " to " + formatNumber(hi)
 }
 
 func (r *Result) limitText() string {
 	if r.Share == nil {
 		return "-"
 	}
-	return fmt.Sprintf("%.0f%% of %s %s", *r.Share*100, number(*r.Limit), r.LimitBy)
+	return fmt.Sprintf("%.0f%% of %s %s", *r.Share*100, formatNumber(*r.Limit), r.LimitBy)
 }
 
 func (l *Latency) text() string {
 	if l == nil {
 		return "-\t-\t-"
 	}
-	return fmt.Sprintf("%s\t%s\t%s", micros(l.P50), micros(l.P99), micros(l.P999))
+	return fmt.Sprintf("%s\t%s\t%s", formatMicros(l.P50), formatMicros(l.P99), formatMicros(l.P999))
 }
 
-func micros(us float64) string {
+func formatMicros(us float64) string {
 	switch {
 	case us >= 1e6:
-		return number(us/1e6) + " s"
+		return formatNumber(us/1e6) + " s"
 	case us >= 1e3:
-		return number(us/1e3) + " ms"
+		return formatNumber(us/1e3) + " ms"
 	}
-	return number(us) + " µs"
+	return formatNumber(us) + " µs"
 }
 
-// Facts are what a reader has to know to judge the figures.
+// Facts returns the settings and environment details needed to interpret the results.
 func (r *Report) Facts() []Setting {
 	t, m := r.Target, r.Machine
 	facts := append([]Setting{}, r.Settings...)
@@ -91,18 +91,18 @@ func (r *Report) Facts() []Setting {
 	}
 	add("target", strings.Join(strings.Fields(t.Kind+" "+t.Dir+" "+t.Cluster), " "))
 	if t.Replicas > 0 {
-		add("copies", strconv.Itoa(int(t.Replicas)))
+		add("replicas", strconv.Itoa(int(t.Replicas)))
 		add("chunk size", strconv.Itoa(int(t.ChunkBytes)))
 	}
 	add("transport", t.Transport)
-	if n := t.local(); n > 0 {
-		add("short cut", fmt.Sprintf("clients on this machine read the disks of %d of %d nodes themselves", n, len(t.Nodes)))
+	if n := t.countLocalNodes(); n > 0 {
+		add("short-circuit reads", fmt.Sprintf("%d of %d nodes, for clients on this host", n, len(t.Nodes)))
 	}
 	add("nodes", t.Health)
 	add("durability", t.Durability)
-	add("cold by", t.Cold)
+	add("cold reads", t.Cold)
 	add("version", m.Version)
-	add("nodes' version", t.each(func(n TargetNode) string { return n.Version }))
-	add("machine", fmt.Sprintf("%s, Linux %s, %d processors, load %.1f before the run", m.Host, m.Kernel, m.Processors, m.Load))
+	add("server version", t.joinDistinct(func(n TargetNode) string { return n.Version }))
+	add("machine", fmt.Sprintf("%s, Linux %s, %d CPUs, load %.1f before the run", m.Host, m.Kernel, m.CPUs, m.Load))
 	return facts
 }

@@ -11,22 +11,24 @@ import (
 	"time"
 )
 
-// order is a line from the benchmark to a client: the place once, then jobs, each followed by Go when all clients are ready.
-type order struct {
-	Place *Place `json:"place,omitempty"`
-	Job   *Job   `json:"job,omitempty"`
-	Go    bool   `json:"go,omitempty"`
+// workerRequest is a JSON line from the coordinator to a client. The first sets the location. Each
+// later job is followed by Go once all clients are ready.
+type workerRequest struct {
+	Location *Location `json:"place,omitempty"`
+	Job      *Job      `json:"job,omitempty"`
+	Go       bool      `json:"go,omitempty"`
 }
 
-// answer is a line from a client: it is ready, how far it is, or how it went.
-type answer struct {
-	Ready   bool     `json:"ready,omitempty"`
-	Done    int64    `json:"done,omitempty"`
-	Outcome *outcome `json:"outcome,omitempty"`
-	Error   string   `json:"error,omitempty"`
+// workerResponse is a JSON line from a client, reporting readiness, progress, a result or an error.
+type workerResponse struct {
+	Ready   bool       `json:"ready,omitempty"`
+	Done    int64      `json:"done,omitempty"`
+	Outcome *jobResult `json:"outcome,omitempty"`
+	Error   string     `json:"error,omitempty"`
 }
 
-// Work is a client in a process of its own. It takes orders from in until that ends, and answers on out.
+// RunWorker is the main loop of a client process. It reads requests from in until EOF and writes
+// responses to out.
 func Work(ctx context.Context, in io.Reader, out io.Writer) (err error) {
 	w := worker{in: json.NewDecoder(in), out: json.NewEncoder(out)}
 	defer func() {
@@ -35,73 +37,74 @@ func Work(ctx context.Context, in io.Reader, out io.Writer) (err error) {
 		}
 	}()
 	for {
-		var o order
+		var o workerRequest
 		switch err := w.in.Decode(&o); {
 		case errors.Is(err, io.EOF):
 			return nil
 		case err != nil:
-			return fmt.Errorf("read an order: %w", err)
+			return fmt.Errorf("read request: %w", err)
 		}
-		if err := w.follow(ctx, o); err != nil {
-			w.say(answer{Error: err.Error()})
+		if err := w.handleRequest(ctx, o); err != nil {
+			w.sendResponse(workerResponse{Error: err.Error()})
 		}
 	}
 }
 
 type worker struct {
 	in   *json.Decoder
-	fsys files
+	fsys fileSystem
 
 	mu  sync.Mutex
 	out *json.Encoder
 }
 
-// say answers. When nobody listens any more, reading the next order fails too.
-func (w *worker) say(a answer) {
+// sendResponse writes a response. Errors are ignored: if the coordinator has exited, the next read
+// fails too.
+func (w *worker) sendResponse(a workerResponse) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	_ = w.out.Encode(a)
 }
 
-func (w *worker) follow(ctx context.Context, o order) (err error) {
+func (w *worker) handleRequest(ctx context.Context, o workerRequest) (err error) {
 	switch {
-	case o.Place != nil:
-		if w.fsys, err = o.Place.open(ctx); err == nil {
-			w.say(answer{Ready: true})
+	case o.Location != nil:
+		if w.fsys, err = o.Location.open(ctx); err == nil {
+			w.sendResponse(workerResponse{Ready: true})
 		}
 		return err
 	case o.Job == nil || w.fsys == nil || ops[o.Job.Op] == nil:
-		return errors.New("an order without a known job")
+		return errors.New("request has no valid job")
 	}
 	work, err := ops[o.Job.Op](ctx, w.fsys, o.Job)
 	if err != nil {
 		return err
 	}
-	w.say(answer{Ready: true})
+	w.sendResponse(workerResponse{Ready: true})
 	if err := w.in.Decode(&o); err != nil || !o.Go {
-		return errors.Join(errors.New("not told to go"), err, work.finish())
+		return errors.Join(errors.New("start signal not received"), err, work.finish())
 	}
 	var done atomic.Int64
-	stop := w.tell(&done)
+	stop := w.reportProgress(&done)
 	result, err := work.run(ctx, o.Job.Depth, &done)
 	stop()
 	if err == nil {
-		w.say(answer{Outcome: result})
+		w.sendResponse(workerResponse{Outcome: result})
 	}
 	return err
 }
 
-// tell says now and then how far the work is, until stop has returned.
-func (w *worker) tell(done *atomic.Int64) (stop func()) {
+// reportProgress sends progress updates periodically until stop returns.
+func (w *worker) reportProgress(done *atomic.Int64) (stop func()) {
 	quit := make(chan struct{})
-	var ended sync.WaitGroup
-	ended.Go(func() {
+	var wg sync.WaitGroup
+	wg.Go(func() {
 		tick := time.NewTicker(200 * time.Millisecond)
 		defer tick.Stop()
 		for {
 			select {
 			case <-tick.C:
-				w.say(answer{Done: done.Load()})
+				w.sendResponse(workerResponse{Done: done.Load()})
 			case <-quit:
 				return
 			}
@@ -109,6 +112,6 @@ func (w *worker) tell(done *atomic.Int64) (stop func()) {
 	})
 	return func() {
 		close(quit)
-		ended.Wait()
+		wg.Wait()
 	}
 }

@@ -97,12 +97,12 @@ func TestBenchFindsDamage(t *testing.T) {
 		t.Fatal(err)
 	}
 	for what, damage := range map[string]func(*client.FS) error{
-		"wrong data in " + name + ": byte 300000": func(f *client.FS) error {
+		"data mismatch in " + name + ": byte 300000": func(f *client.FS) error {
 			whole[300000] ^= 1
 			defer func() { whole[300000] ^= 1 }()
 			return f.WriteFile(name, whole, 0o644)
 		},
-		name + " ends at byte ": func(f *client.FS) error { return f.Truncate(name, 500000) },
+		name + ": unexpected EOF at byte ": func(f *client.FS) error { return f.Truncate(name, 500000) },
 	} {
 		if err := f.WriteFile(name, whole, 0o644); err != nil {
 			t.Fatal(err)
@@ -125,12 +125,12 @@ func TestBenchKeepsToItself(t *testing.T) {
 	md := []string{"bench", "md", "--files", "5", "--no-limits", "--results", "", "--dir"}
 	out := c.Run(append(md, "/home")...)
 	out += c.Run("bench", "io", "--size", "1M", "--transfer", "4K", "--block", "4K", "--no-limits", "--results", "", "--dir", "/")
-	for _, want := range []string{"copies 1 chunk size 65536 transport tcp short cut", "nodes' version", "transfer 4096 block 4096"} {
+	for _, want := range []string{"replicas 1 chunk size 65536 transport tcp short-circuit reads", "server version", "transfer 4096 block 4096"} {
 		if !strings.Contains(strings.Join(strings.Fields(out), " "), want) {
 			t.Errorf("no %q in\n%s", want, out)
 		}
 	}
-	if _, errs, code := c.Try(append(md, "/taken")...); code != 1 || !strings.Contains(errs, "/taken/0 is there already") {
+	if _, errs, code := c.Try(append(md, "/taken")...); code != 1 || !strings.Contains(errs, "/taken/0 already exists") {
 		t.Errorf("in a directory that is taken: exit %d, %s", code, errs)
 	}
 	if got, want := strings.Join(strings.Fields(c.Run("find", "/")), " "), "/ /home /home/mine /taken /taken/0 /taken/0/mine"; got != want {
