@@ -7,8 +7,10 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"net/http/httptrace"
 	"net/url"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -171,20 +173,39 @@ func getFromNodes(ctx context.Context, addrs []string, path string) ([]byte, err
 	return getAtMostOnce(ctx, httpClient(t, httpTimeout), urls)
 }
 
-func getAtMostOnce(ctx context.Context, c *http.Client, urls []string) (body []byte, err error) {
-	defer c.CloseIdleConnections()
+// getAtMostOnce sends a GET request to the first reachable URL and returns the response body. It
+// fails over only if no connection was established. After that the server may have executed the
+// request, and retrying a query that crashed one node would crash all the others.
+func getAtMostOnce(ctx context.Context, c *http.Client, urls []string) ([]byte, error) {
+	// net/http silently replays a GET that fails on a reused connection, so never reuse one.
+	c.CloseIdleConnections()
+	var connected atomic.Bool
+	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+		GotConn: func(httptrace.GotConnInfo) { connected.Store(true) },
+	})
+	var lastErr error
 	for _, u := range urls {
-		req, e := http.NewRequestWithContext(ctx, http.MethodGet, u, nil)
-		if e != nil {
-			return nil, usageError{e}
+		req, err := http.NewRequestWithContext(ctx, http.MethodGet, u, nil)
+		if err != nil {
+			return nil, usageError{err}
 		}
-		resp, e := c.Do(req)
-		if err = e; err == nil {
+		req.Close = true
+		resp, err := c.Do(req)
+		switch {
+		case err == nil:
 			defer resp.Body.Close()
 			return readResponse(resp)
+		case ctx.Err() != nil:
+			return nil, err
+		case connected.Load():
+			return nil, hintedError{
+				fmt.Errorf("no response from %s: %w", req.URL.Host, errors.Unwrap(err)), // omit the URL
+				"The query was not retried because it may have crashed or overloaded the server. Check the server's log before running it again.",
+			}
 		}
+		lastErr = err
 	}
-	return nil, err
+	return nil, lastErr
 }
 
 // baseURL converts a node address, with or without a scheme, to a base URL.

@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -76,5 +77,55 @@ func TestQueryErrors(t *testing.T) {
 	addr, _ := startFakeStore(t, 200, `{"data":{"resultType":"vector","result":[{"value":1}]}}`)
 	if _, errs, code := benchfs("query", "--http", addr, "a"); code != 1 {
 		t.Errorf("malformed response: exit %d %s", code, errs)
+	}
+}
+
+// A query that may have crashed a server must not be sent again, to that server or another.
+func TestQueryIsNotRetried(t *testing.T) {
+	tests := []struct {
+		name string
+		fail func(http.ResponseWriter)
+		want string
+	}{
+		{"crash before response", func(http.ResponseWriter) { panic(http.ErrAbortHandler) }, "was not retried"},
+		{"truncated response", func(w http.ResponseWriter) { w.Header().Set("Content-Length", "100") }, "read response from"},
+		{"crash behind proxy", func(w http.ResponseWriter) { w.WriteHeader(http.StatusBadGateway) }, "502 Bad Gateway"},
+	}
+	for _, tt := range tests {
+		t.Run(tt.name, func(t *testing.T) {
+			var queries atomic.Int32
+			handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				if r.URL.Path == "/query" {
+					queries.Add(1)
+					tt.fail(w)
+				}
+			})
+			first, second := httptest.NewServer(handler), httptest.NewServer(handler)
+			defer first.Close()
+			defer second.Close()
+
+			// Leave an idle connection in the pool, which would enable net/http's own retry.
+			resp, err := first.Client().Get(first.URL)
+			if err != nil {
+				t.Fatal(err)
+			}
+			resp.Body.Close()
+
+			_, err = getAtMostOnce(t.Context(), first.Client(), []string{first.URL + "/query", second.URL + "/query"})
+			if err == nil || !strings.Contains(formatError(err), tt.want) {
+				t.Errorf("error = %v, want a message containing %q", err, tt.want)
+			}
+			if n := queries.Load(); n != 1 {
+				t.Errorf("servers received the query %d times, want 1", n)
+			}
+		})
+	}
+}
+
+func TestQuerySkipsUnreachableNode(t *testing.T) {
+	addr, _ := startFakeStore(t, http.StatusOK, "result")
+	body, err := getFromNodes(t.Context(), []string{"127.0.0.1:0", addr}, "/query")
+	if err != nil || string(body) != "result" {
+		t.Errorf("getFromNodes = %q, %v, want the second node's response", body, err)
 	}
 }
