@@ -95,8 +95,8 @@ func TestVerbs(t *testing.T) {
 		{"find /a -size 4000 -type f", "/a/hard\n/a/one\n"},
 		{"find / -maxdepth 1 -type d -name p*", "/private\n"},
 		{"rm /a/b", ": cannot remove '/a/b': Is a directory"},
-		{"rm -r /a/.", ": refusing to remove '.' or '..': leaving '/a/.' alone"},
-		{"rm -rf /a/b/..", ": refusing to remove '.' or '..': leaving '/a/b/..' alone"},
+		{"rm -r /a/.", ": refusing to remove '.' or '..': skipping '/a/.'"},
+		{"rm -rf /a/b/..", ": refusing to remove '.' or '..': skipping '/a/b/..'"},
 		{"mv /a/b/.. /private", ": cannot move '/a/b/..' to '/private': Device or resource busy"},
 		{"rmdir /a/b", ": cannot remove '/a/b': Directory not empty"},
 		{"rmdir /a/one", ": cannot remove '/a/one': Not a directory"},
@@ -325,9 +325,9 @@ func TestUpRefuses(t *testing.T) {
 		{"--dir " + foreign, "is not empty", 1},
 		{"--dir " + fresh + " --port " + port, c.Servers[0] + ": address already in use", 1},
 		{"--dir " + fresh + " --tls --port " + port, c.Servers[0] + ": address already in use", 1},
-		{"--dir " + c.Dir + " --nodes 2", "holds another cluster", 1},
+		{"--dir " + c.Dir + " --nodes 2", "contains a cluster with different settings", 1},
 		{"--dir " + fresh + " --nodes 0", "--nodes", 2},
-		{"--dir " + fresh + " --nodes 1 --replicas 2", "need as many nodes", 2},
+		{"--dir " + fresh + " --nodes 1 --replicas 2", "exceeds the number of nodes", 2},
 		{"", "dir", 2},
 	} {
 		if _, errs, code := c.Try(append([]string{"up"}, strings.Fields(row.args)...)...); code != row.code || !strings.Contains(errs, row.want) {

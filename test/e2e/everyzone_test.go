@@ -340,7 +340,7 @@ func TestZonesOfTrouble(t *testing.T) {
 	if there, _ := c.Get((at+2)%3, "/status/slow"); !regexp.MustCompile(`"chunk.write"[^}]*"retries":[1-9]`).MatchString(here + there) {
 		t.Errorf("no slow write has retries: %s%s", here, there)
 	}
-	if out := c.Run("stats", "nodes", "--every", "100ms"); !strings.Contains(out, fmt.Sprintf("node%d (no answer)", dead)) {
+	if out := c.Run("stats", "nodes", "--every", "100ms"); !strings.Contains(out, fmt.Sprintf("node%d (unreachable)", dead)) {
 		t.Errorf("benchfs stats does not miss the dead node:\n%s", out)
 	}
 	wait(t, "end of a connection to the dead node", func() bool {

@@ -152,7 +152,7 @@ func TestStatusWithoutLeader(t *testing.T) {
 	c := Up(t, 2)
 	c.Kill(0)
 	out, errs, code := c.Try("cluster", "status")
-	if code != 1 || !strings.Contains(out, "led by nobody") || !strings.Contains(errs, "node0 "+c.Servers[0]+": not responding") {
+	if code != 1 || !strings.Contains(out, ", no leader") || !strings.Contains(errs, "node0 "+c.Servers[0]+": not responding") {
 		t.Errorf("one of two is gone: exit %d\n%s%s", code, out, errs)
 	}
 	var s struct {

@@ -156,7 +156,7 @@ func TestDamageIsHealed(t *testing.T) {
 		if got, err := f.ReadFile("/f"); err != nil || !bytes.Equal(got, want) {
 			t.Errorf("with one damaged copy: %d bytes, %v", len(got), err)
 		}
-		if out := c.Run("scrub", "--wait"); !strings.Contains(out, "0 of them without a good copy") {
+		if out := c.Run("scrub", "--wait"); !strings.Contains(out, ", 0 unrecoverable") {
 			t.Error(out)
 		}
 	}

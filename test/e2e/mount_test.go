@@ -285,7 +285,7 @@ func TestMountAsUser(t *testing.T) {
 	if out, err := as("mount", theirs); err == nil || !strings.Contains(out, "user has no write access to mountpoint") {
 		t.Errorf("mount on another user's directory: %v, %s", err, out)
 	}
-	if out, err := as("mount", ours, "-o", "ro,fsname=a,b"); err == nil || !strings.Contains(out, `no option "b"`) {
+	if out, err := as("mount", ours, "-o", "ro,fsname=a,b"); err == nil || !strings.Contains(out, `unknown mount option "b"`) {
 		t.Errorf("mount with a mistake: %v, %s", err, out)
 	}
 	if out, err := as("mount", ours, "--fsname", `a,b\c`, "-o", "ro"); err != nil {

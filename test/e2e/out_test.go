@@ -62,7 +62,7 @@ func TestOutForGood(t *testing.T) {
 	awaitOut(t, c)
 	f = c.Client()
 	spread(t, f, "/new")
-	if _, errs, code := c.Try("cluster", "rebalance", "--timeout", "3s"); code != 1 || !strings.Contains(errs, "wait for "+name) {
+	if _, errs, code := c.Try("cluster", "rebalance", "--timeout", "3s"); code != 1 || !strings.Contains(errs, "waiting for "+name) {
 		t.Errorf("rebalance: exit %d, %s", code, errs)
 	}
 	told := c.Run("cluster", "remove", "--force", name)

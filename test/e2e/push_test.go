@@ -42,7 +42,7 @@ func TestPushSpools(t *testing.T) {
 		push("no metrics at all\n", "--http", "127.0.0.1:1"),
 		push("spooled 2\n", "--label", "job=alone", "--openmetrics", "--server", "127.0.0.1:1", "--timeout", "100ms"),
 	} {
-		if _, errs, code := c.Try(args...); code != 0 || !strings.Contains(errs, "wait in") {
+		if _, errs, code := c.Try(args...); code != 0 || !strings.Contains(errs, "remain spooled in") {
 			t.Errorf("%v: exit %d %s", args, code, errs)
 		}
 	}
@@ -88,13 +88,13 @@ roles: {agent: write}
 		{"PUSH WEB --user grafana --password-file PASSWORD", 1, "403 Forbidden"},
 		{"PUSH --http ADDR --token-file TOKEN", 1, "certificate"},
 		{"PUSH --http http://ADDR --token-file TOKEN", 1, "400 Bad Request"},
-		{"PUSH --http http://192.0.2.1 --token-file TOKEN", 2, "https only"},
+		{"PUSH --http http://192.0.2.1 --token-file TOKEN", 2, "requires https"},
 		{"PUSH WEB --token-file TOKEN", 0, ""},
 		{"query WEB --user grafana --password-file PASSWORD sum(guarded)", 0, "42"},
 		{"query WEB --token-file TOKEN 1", 1, "403 Forbidden"},
 		{"query WEB 1", 1, "401 Unauthorized"},
 		{"query WEB --user grafana 1", 2, "password-file"},
-		{"query --token-file TOKEN 1", 2, "need --http"},
+		{"query --token-file TOKEN 1", 2, "require --http"},
 	} {
 		if out, errs, code := c.Try(strings.Fields(words.Replace(tt.line))...); code != tt.code || !strings.Contains(out+errs, tt.says) {
 			t.Errorf("%s: exit %d %s%s, want %d and %q", tt.line, code, out, errs, tt.code, tt.says)

@@ -32,7 +32,7 @@ func TestMajorityLost(t *testing.T) {
 			if err := f.WriteFile("/kept", []byte("kept"), 0o644); err != nil {
 				t.Fatal(err)
 			}
-			if _, errs, code := c.Try("cluster", "recover", "--force"); code != 1 || !strings.Contains(errs, "leads the cluster") {
+			if _, errs, code := c.Try("cluster", "recover", "--force"); code != 1 || !strings.Contains(errs, "is the leader") {
 				t.Errorf("recover of a cluster that has a leader: exit %d, %s", code, errs)
 			}
 			for i := 1; i < nodes; i++ {

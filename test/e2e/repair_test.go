@@ -67,7 +67,7 @@ func TestRepairIsLimited(t *testing.T) {
 	if out, code := c.Get(leader(t, c), "/metrics"); code != 200 || !strings.Contains(out, "benchfs_replica_copied_bytes_total") {
 		t.Errorf("metrics of copies: status %d, %d bytes", code, len(out))
 	}
-	if out := c.Status(); strings.Contains(out, "short of copies") {
+	if out := c.Status(); strings.Contains(out, " degraded,") {
 		t.Errorf("after the repair:\n%s", out)
 	}
 }
