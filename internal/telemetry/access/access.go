@@ -1,5 +1,5 @@
-// Package access decides who may read and write metrics over HTTP without being a member of the cluster. A file says so, in the
-// format that Prometheus' exporters have for it, with two keys more: bearer_tokens and roles.
+// Package access authenticates and authorizes metrics clients from outside the cluster. It reads a
+// Prometheus web configuration file with two additional keys: bearer_tokens and roles.
 package access
 
 import (
@@ -23,52 +23,54 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// Role is what somebody may do.
+// Role is a set of permissions.
 type Role string
 
-// Roles. Who is not named in the file may read.
+// Authenticated clients without a configured role get Read.
 const (
 	Read  Role = "read"
-	Write Role = "write" // and not read
-	Admin Role = "admin" // everything, deletion included
+	Write Role = "write" // does not include Read
+	Admin Role = "admin" // all operations, including deletion
 )
 
-// Access is what the file says. It is read again when it changes. Nil is valid, and lets everybody do everything.
+// Access enforces a web configuration file and reloads it when it changes. A nil *Access allows all
+// requests.
 type Access struct {
 	path string
 	log  *zap.Logger
 
-	mu     sync.Mutex
-	looked time.Time
-	text   []byte
-	now    *rules
+	mu      sync.Mutex
+	checked time.Time
+	text    []byte
+	policy  *policy
 
-	checking sync.Mutex // one password at a time, because each is meant to cost a processor 50 ms
+	bcryptMu sync.Mutex // serializes password checks, which cost about 50 ms of CPU each
 }
 
-// rules are one version of the file.
-type rules struct {
+// policy is one parsed version of the file.
+type policy struct {
 	web.Config `yaml:",inline"`
-	Tokens     map[string]string `yaml:"bearer_tokens"` // the SHA-256 of each, by its bearer
+	Tokens     map[string]string `yaml:"bearer_tokens"` // hex SHA-256 of the token, by client name
 	Roles      map[string]Role   `yaml:"roles"`
 
-	limit *rate.Limiter // nil means none
-	known sync.Map      // digests of names with right passwords
+	limit    *rate.Limiter // nil means none
+	verified sync.Map      // digests of verified user and password pairs
 }
 
-// Open reads the file. log hears of later versions that make no sense, while the last good one goes on.
+// Open loads the file at path and fails if it is invalid. Errors in later reloads are logged, and
+// the last valid configuration stays in effect.
 func Open(path string, log *zap.Logger) (*Access, error) {
-	a := &Access{path: path, log: log, looked: time.Now()}
+	a := &Access{path: path, log: log, checked: time.Now()}
 	var err error
 	if a.text, err = os.ReadFile(path); err != nil {
 		return nil, err
 	}
-	a.now, err = parse(path, a.text)
+	a.policy, err = parsePolicy(path, a.text)
 	return a, err
 }
 
-func parse(path string, text []byte) (*rules, error) {
-	r := &rules{Config: web.Config{
+func parsePolicy(path string, text []byte) (*policy, error) {
+	r := &policy{Config: web.Config{
 		TLSConfig: web.TLSConfig{MinVersion: tls.VersionTLS12, MaxVersion: tls.VersionTLS13}, HTTPConfig: web.HTTPConfig{HTTP2: true},
 	}}
 	if err := yaml.UnmarshalStrict(text, r); err != nil {
@@ -87,11 +89,12 @@ func parse(path string, text []byte) (*rules, error) {
 	}
 	for name, role := range r.Roles {
 		if !slices.Contains([]Role{Read, Write, Admin}, role) {
-			errs = append(errs, fmt.Errorf("roles: %s has %q, which is none of read, write and admin", name, role))
+			errs = append(errs, fmt.Errorf("roles: %s has %q, want read, write or admin", name, role))
 		}
 	}
-	if len(r.Users)+len(r.Tokens) == 0 && r.TLSConfig.ClientAuth != "RequireAndVerifyClientCert" { // also while somebody writes the file
-		errs = append(errs, errors.New("nobody would have to prove who he is: it needs basic_auth_users, bearer_tokens or client_auth_type: RequireAndVerifyClientCert"))
+	// also catches a truncated file
+	if len(r.Users)+len(r.Tokens) == 0 && r.TLSConfig.ClientAuth != "RequireAndVerifyClientCert" {
+		errs = append(errs, errors.New("no authentication configured: set basic_auth_users, bearer_tokens or client_auth_type: RequireAndVerifyClientCert"))
 	}
 	r.TLSConfig.SetDirectory(filepath.Dir(path))
 	if r.TLSConfig.IsEnabled() {
@@ -107,60 +110,61 @@ func parse(path string, text []byte) (*rules, error) {
 	return r, nil
 }
 
-// current returns the newest version that makes sense. The file is looked at once a second at most.
-func (a *Access) current() *rules {
+// currentPolicy returns the latest valid policy. It checks the file at most once per second.
+func (a *Access) currentPolicy() *policy {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if time.Since(a.looked) < time.Second {
-		return a.now
+	if time.Since(a.checked) < time.Second {
+		return a.policy
 	}
-	a.looked = time.Now()
+	a.checked = time.Now()
 	text, err := os.ReadFile(a.path)
 	if bytes.Equal(text, a.text) {
-		return a.now
+		return a.policy
 	}
 	a.text = text
-	var next *rules
+	var next *policy
 	if err == nil {
-		next, err = parse(a.path, text)
+		next, err = parsePolicy(a.path, text)
 	}
-	if err == nil && next.TLSConfig.IsEnabled() != a.now.TLSConfig.IsEnabled() {
-		err = fmt.Errorf("%s: TLS is turned on or off by a restart only", a.path)
+	if err == nil && next.TLSConfig.IsEnabled() != a.policy.TLSConfig.IsEnabled() {
+		err = fmt.Errorf("%s: enabling or disabling TLS requires a restart", a.path)
 	}
 	if err != nil {
-		a.log.Error("the old rules for access go on", zap.Error(err))
-		return a.now
+		a.log.Error("web config reload failed; keeping previous access rules", zap.Error(err))
+		return a.policy
 	}
-	a.now = next
-	return a.now
+	a.policy = next
+	return a.policy
 }
 
-// Files returns the other files that the file names.
+// Files returns the configured certificate, key and client CA paths. Unset paths are empty.
 func (a *Access) Files() []string {
-	t := a.current().TLSConfig
+	t := a.currentPolicy().TLSConfig
 	return []string{t.TLSCertPath, t.TLSKeyPath, t.ClientCAs}
 }
 
-// Encrypted reports whether the file asks for TLS.
-func (a *Access) Encrypted() bool { return a != nil && a.current().TLSConfig.IsEnabled() }
+// Encrypted reports whether TLS is enabled.
+func (a *Access) Encrypted() bool { return a != nil && a.currentPolicy().TLSConfig.IsEnabled() }
 
-// TLS returns the settings of a server, or nil when the file asks for none. They follow the file.
+// TLS returns a server configuration that tracks reloads, or nil if TLS is disabled.
 func (a *Access) TLS() *tls.Config {
 	if !a.Encrypted() {
 		return nil
 	}
 	return &tls.Config{MinVersion: tls.VersionTLS12, GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
-		r := a.current()
+		r := a.currentPolicy()
 		c, err := web.ConfigToTLSConfig(&r.TLSConfig)
 		if err != nil {
 			return nil, err
 		}
 		if allowed := c.VerifyPeerCertificate; allowed != nil {
-			// That check takes a certificate for granted, and would not be made when a session is resumed.
+			// The toolkit's callback assumes that a certificate is present, and
+			// VerifyPeerCertificate is skipped on session resumption.
 			c.VerifyPeerCertificate = nil
 			c.VerifyConnection = func(s tls.ConnectionState) error {
 				if len(s.PeerCertificates) == 0 {
-					return nil // client_auth_type allows that
+					return nil // permitted by client_auth_type
 				}
 				return allowed([][]byte{s.PeerCertificates[0].Raw}, s.VerifiedChains)
 			}
@@ -173,7 +177,7 @@ func (a *Access) TLS() *tls.Config {
 	}}
 }
 
-// Expires returns when the server's certificate ends; the zero time without one.
+// Expires returns the server certificate's expiry time, or the zero time if none can be loaded.
 func (a *Access) Expires() time.Time {
 	c := a.TLS()
 	if c == nil {
@@ -183,15 +187,15 @@ func (a *Access) Expires() time.Time {
 	if err != nil {
 		return time.Time{}
 	}
-	own, err := c.GetCertificate(nil)
+	cert, err := c.GetCertificate(nil)
 	if err != nil {
 		return time.Time{}
 	}
-	return own.Leaf.NotAfter
+	return cert.Leaf.NotAfter
 }
 
-// names returns whom a certificate was made for.
-func names(c *x509.Certificate) []string {
+// certificateNames returns the common name and subject alternative names of c.
+func certificateNames(c *x509.Certificate) []string {
 	all := slices.Concat([]string{c.Subject.CommonName}, c.DNSNames, c.EmailAddresses)
 	for _, ip := range c.IPAddresses {
 		all = append(all, ip.String())

@@ -11,16 +11,16 @@ import (
 	"go.uber.org/zap"
 )
 
-func TestFaultsAreNamed(t *testing.T) {
+func TestInvalidConfig(t *testing.T) {
 	const user = "basic_auth_users: {a: $2a$04$9xPuEgY0kcBqbG8eQz3zOeXhNn6QbkZ9fVw0Z9a2pTqOZP4xq0nLa}\n"
 	for name, tt := range map[string]struct{ text, says string }{
-		"nothing":                   {"", "nobody would have to prove"},
-		"certificates that are not": {"tls_server_config: {cert_file: none, key_file: none}\n" + user, "none"},
-		"optional certificates":     {"tls_server_config: {client_auth_type: VerifyClientCertIfGiven}", "nobody would have to prove"},
-		"a password as it is":       {"basic_auth_users: {a: secret}", "password of a is not hashed"},
-		"a token as it is":          {"bearer_tokens: {a: secret}", "a needs the SHA-256"},
-		"a role that there is not":  {user + "roles: {a: king}", `a has "king"`},
-		"a key that there is not":   {user + "rolls: {a: read}", "rolls"},
+		"empty file":            {"", "no authentication configured"},
+		"missing certificate":   {"tls_server_config: {cert_file: none, key_file: none}\n" + user, "none"},
+		"optional certificates": {"tls_server_config: {client_auth_type: VerifyClientCertIfGiven}", "no authentication configured"},
+		"plaintext password":    {"basic_auth_users: {a: secret}", "password of a is not hashed"},
+		"plaintext token":       {"bearer_tokens: {a: secret}", "a needs the SHA-256"},
+		"unknown role":          {user + "roles: {a: king}", `a has "king"`},
+		"unknown key":           {user + "rolls: {a: read}", "rolls"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			file := filepath.Join(t.TempDir(), "web.yml")
@@ -28,30 +28,30 @@ func TestFaultsAreNamed(t *testing.T) {
 				t.Fatal(err)
 			}
 			if _, err := Open(file, zap.NewNop()); err == nil || !strings.Contains(err.Error(), tt.says) || !strings.Contains(err.Error(), file) {
-				t.Errorf("Open says %v, want %q", err, tt.says)
+				t.Errorf("Open = %v, want %q", err, tt.says)
 			}
 		})
 	}
 }
 
-func TestPathsNeedRoles(t *testing.T) {
+func TestRequiredRole(t *testing.T) {
 	for request, want := range map[string]Role{
 		"GET /metrics": Read, "POST /api/v1/query": Read, "POST /api/v1/read": Read, "GET /federate": Read, "GET /status/control": Read,
 		"POST /api/v1/write": Write, "POST /api/v1/import/prometheus": Write, "POST /api/v1/otlp/v1/metrics": Write, "POST /benchfs.metrics.v1.Metrics/Write": Write,
 		"PUT /api/v1/admin/tsdb/snapshot": Admin, "POST /status/control": Admin,
 	} {
 		method, path, _ := strings.Cut(request, " ")
-		if got := needed(method, path); got != want {
+		if got := requiredRole(method, path); got != want {
 			t.Errorf("%s needs %s, want %s", request, got, want)
 		}
 	}
 }
 
-// A connection may be older than the rule that everybody needs a certificate.
-func TestNobodyWithoutCertificate(t *testing.T) {
+// A connection may predate the reload that made client certificates mandatory.
+func TestMissingCertificateIsRejected(t *testing.T) {
 	for _, url := range []string{"http://node/metrics", "https://node/metrics"} {
-		if _, ok := new(Access).identify(&rules{}, httptest.NewRequest(http.MethodGet, url, nil)); ok {
-			t.Errorf("%s is answered without any proof", url)
+		if _, ok := new(Access).authenticate(&policy{}, httptest.NewRequest(http.MethodGet, url, nil)); ok {
+			t.Errorf("%s authenticated without credentials", url)
 		}
 	}
 }

@@ -11,9 +11,9 @@ import (
 	writev2 "github.com/prometheus/prometheus/prompb/io/prometheus/write/v2"
 )
 
-// TestConvertAsPrometheusDoes converts a request that OpenTelemetry's own library wrote, with a metric of each kind. The
-// wanted series are what Prometheus v0.315.0 makes of the same request.
-func TestConvertAsPrometheusDoes(t *testing.T) {
+// TestConvertMatchesPrometheus converts a request written by the OpenTelemetry library, with one
+// metric of each type. The golden file is the output of Prometheus v0.315.0 for that request.
+func TestConvertMatchesPrometheus(t *testing.T) {
 	body, err := os.ReadFile("testdata/request.binpb")
 	if err != nil {
 		t.Fatal(err)
@@ -26,7 +26,7 @@ func TestConvertAsPrometheusDoes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	got := describe(t, req)
+	got := formatSeries(t, req)
 	for i, line := range strings.Split(strings.TrimSpace(string(want)), "\n") {
 		if i >= len(got) || got[i] != line {
 			t.Errorf("series %d\n got %s\nwant %s", i, slices.Concat(got, make([]string, i+1))[i], line)
@@ -34,7 +34,7 @@ func TestConvertAsPrometheusDoes(t *testing.T) {
 	}
 }
 
-func describe(t *testing.T, req *writev2.Request) (lines []string) {
+func formatSeries(t *testing.T, req *writev2.Request) (lines []string) {
 	t.Helper()
 	b := labels.NewScratchBuilder(0)
 	for _, ts := range req.Timeseries {
@@ -60,8 +60,8 @@ func describe(t *testing.T, req *writev2.Request) (lines []string) {
 	return lines
 }
 
-func TestDeltaIsLeftOut(t *testing.T) {
-	// A Sum "d" with aggregation temporality 1 (delta), beside a Gauge "g" of 1.
+func TestDeltaIsDropped(t *testing.T) {
+	// A Sum "d" with delta temporality, and a Gauge "g" with value 1.
 	metric := func(name string, data ...byte) []byte {
 		return slices.Concat([]byte{0x12, byte(3 + len(data))}, []byte{0x0a, 1, name[0]}, data)
 	}
@@ -73,7 +73,7 @@ func TestDeltaIsLeftOut(t *testing.T) {
 	if err == nil || !strings.Contains(err.Error(), `metric "d": only cumulative`) {
 		t.Errorf("Convert: %v, want an error that names d", err)
 	}
-	if got := describe(t, req); len(got) != 1 || !strings.HasPrefix(got[0], `{__name__="g"} 1 `) {
+	if got := formatSeries(t, req); len(got) != 1 || !strings.HasPrefix(got[0], `{__name__="g"} 1 `) {
 		t.Errorf("series %v, want g alone", got)
 	}
 }

@@ -222,7 +222,7 @@ func buckets(b []byte) ([]writev2.BucketSpan, []int64, error) {
 			for rest := f.Bytes; len(rest) > 0; {
 				n, size := protobuf.Uvarint(rest)
 				if size == 0 {
-					return protobuf.ErrTorn
+					return protobuf.ErrMalformed
 				}
 				add(n)
 				rest = rest[size:]
@@ -283,7 +283,7 @@ const maxDepth = 16
 // anyValue reads an AnyValue.
 func anyValue(b []byte, depth int) (v any, err error) {
 	if depth > maxDepth {
-		return nil, protobuf.ErrWire
+		return nil, protobuf.ErrWireType
 	}
 	v = ""
 	err = protobuf.Walk(b, func(f protobuf.Field) (err error) {

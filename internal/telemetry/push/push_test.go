@@ -89,7 +89,7 @@ func (r *receiver) take(body io.Reader) error {
 	first := int32(0)
 	for i := range req.Series {
 		s := &req.Series[i]
-		run, err := req.LabelRun(s)
+		run, err := req.EncodedLabels(s)
 		if err != nil {
 			return err
 		}

@@ -12,16 +12,16 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/internal/protobuf"
 )
 
-// partBytes is how small the parts of an honest request are on average, at the least. Without a limit a few bytes of body
-// would make many of memory.
-const partBytes = 6
+// minElementBytes is the lowest plausible average size of an encoded series, sample or metadata
+// entry. It bounds the memory that a hostile body can make the decoder allocate.
+const minElementBytes = 6
 
-var errParts = errors.New("protobuf: too many parts for the size of the message")
+var errTooManyElements = errors.New("protobuf: too many elements for the message size")
 
-// part counts a part of the request.
-func (r *Request) part() error {
-	if r.room--; r.room < 0 {
-		return errParts
+// countElement charges one element to the request's budget.
+func (r *Request) countElement() error {
+	if r.budget--; r.budget < 0 {
+		return errTooManyElements
 	}
 	return nil
 }
@@ -29,13 +29,13 @@ func (r *Request) part() error {
 // Decode1 decodes a prometheus.WriteRequest. body must not change while r is in use.
 func (r *Request) Decode1(body []byte) error {
 	r.Reset()
-	r.room = 64 + len(body)/partBytes
+	r.budget = 64 + len(body)/minElementBytes
 	return protobuf.Walk(body, func(f protobuf.Field) error {
 		switch f.Num {
 		case 1:
-			return r.series1(f)
+			return r.decodeSeries1(f)
 		case 3:
-			return r.family(f)
+			return r.decodeFamily(f)
 		}
 		return nil
 	})
@@ -44,24 +44,24 @@ func (r *Request) Decode1(body []byte) error {
 // Decode2 decodes an io.prometheus.write.v2.Request. body must not change while r is in use.
 func (r *Request) Decode2(body []byte) error {
 	r.Reset()
-	r.v2, r.room = true, 64+len(body)/partBytes
+	r.v2, r.budget = true, 64+len(body)/minElementBytes
 	return protobuf.Walk(body, func(f protobuf.Field) error {
 		switch {
 		case f.Num != 4 && f.Num != 5:
 			return nil
 		case f.Wire != protobuf.Bytes:
-			return protobuf.ErrWire
+			return protobuf.ErrWireType
 		case f.Num == 4:
 			r.symbols = append(r.symbols, f.Text())
 			return nil
 		}
-		return r.series2(f.Bytes)
+		return r.decodeSeries2(f.Bytes)
 	})
 }
 
-func (r *Request) series1(ts protobuf.Field) error {
+func (r *Request) decodeSeries1(ts protobuf.Field) error {
 	if ts.Wire != protobuf.Bytes {
-		return protobuf.ErrWire
+		return protobuf.ErrWireType
 	}
 	s := Series{}
 	b, from, to := ts.Bytes, 0, 0 // the labels are b[from:to]
@@ -74,18 +74,18 @@ func (r *Request) series1(ts protobuf.Field) error {
 		switch {
 		case f.Num > 4:
 		case f.Wire != protobuf.Bytes:
-			return protobuf.ErrWire
+			return protobuf.ErrWireType
 		case f.Num == 1 && from == to:
 			from, to = off, end
 		case f.Num == 1 && to == off && s.labels == nil:
 			to = end
-		case f.Num == 1: // not side by side: nobody writes this, but it is allowed
+		case f.Num == 1: // non-contiguous labels: unusual but valid
 			if s.labels == nil {
 				s.labels = slices.Clone(b[from:to])
 			}
 			s.labels = append(s.labels, b[off:end]...)
 		case f.Num == 2:
-			if err := r.sample(f.Bytes); err != nil {
+			if err := r.decodeSample(f.Bytes); err != nil {
 				return err
 			}
 		case f.Num == 3:
@@ -98,10 +98,10 @@ func (r *Request) series1(ts protobuf.Field) error {
 	if s.labels == nil {
 		s.labels = b[from:to:to]
 	}
-	return r.add(s)
+	return r.addSeries(s)
 }
 
-func (r *Request) series2(b []byte) error {
+func (r *Request) decodeSeries2(b []byte) error {
 	s := Series{}
 	err := protobuf.Walk(b, func(f protobuf.Field) error {
 		switch {
@@ -110,9 +110,9 @@ func (r *Request) series2(b []byte) error {
 		case f.Num == 1:
 			return s.addRefs(f)
 		case f.Wire != protobuf.Bytes:
-			return protobuf.ErrWire
+			return protobuf.ErrWireType
 		case f.Num == 2:
-			return r.sample(f.Bytes)
+			return r.decodeSample(f.Bytes)
 		case f.Num == 3:
 			r.histograms = append(r.histograms, f.Bytes)
 			return nil
@@ -120,21 +120,21 @@ func (r *Request) series2(b []byte) error {
 			r.exemplars = append(r.exemplars, f.Bytes)
 			return nil
 		}
-		return s.metadata(f.Bytes)
+		return s.decodeMetadata(f.Bytes)
 	})
 	if err != nil {
 		return err
 	}
-	return r.add(s)
+	return r.addSeries(s)
 }
 
-func (s *Series) metadata(b []byte) error {
+func (s *Series) decodeMetadata(b []byte) error {
 	return protobuf.Walk(b, func(f protobuf.Field) error {
 		switch {
 		case f.Num == 2 || f.Num > 4:
 			return nil
 		case f.Wire != protobuf.Varint:
-			return protobuf.ErrWire
+			return protobuf.ErrWireType
 		case f.Num == 1:
 			s.family = writev2.Metadata_MetricType(f.Value)
 		case f.Num == 3:
@@ -146,13 +146,13 @@ func (s *Series) metadata(b []byte) error {
 	})
 }
 
-// addRefs adds references to the labels, which are packed or not.
+// addRefs appends label references in packed or unpacked encoding.
 func (s *Series) addRefs(f protobuf.Field) error {
 	switch {
 	case f.Wire == protobuf.Varint:
-		s.labels = binary.AppendUvarint(s.labels, f.Value) // the bytes of a field have no room behind them, so this copies
+		s.labels = binary.AppendUvarint(s.labels, f.Value) // copies: Field.Bytes has no spare capacity
 	case f.Wire != protobuf.Bytes:
-		return protobuf.ErrWire
+		return protobuf.ErrWireType
 	case s.labels == nil:
 		s.labels = f.Bytes
 	default:
@@ -161,14 +161,14 @@ func (s *Series) addRefs(f protobuf.Field) error {
 	return nil
 }
 
-func (r *Request) add(s Series) error {
+func (r *Request) addSeries(s Series) error {
 	s.Samples, s.Histograms, s.Exemplars = int32(len(r.Samples)), int32(len(r.histograms)), int32(len(r.exemplars))
 	r.Series = append(r.Series, s)
-	return r.part()
+	return r.countElement()
 }
 
-// sample decodes a sample, which has the same form in both versions, save that only 2.0 has a start.
-func (r *Request) sample(b []byte) error {
+// decodeSample decodes a sample of either version. Only 2.0 has a start timestamp.
+func (r *Request) decodeSample(b []byte) error {
 	s := Sample{}
 	for len(b) > 0 {
 		f, rest, err := protobuf.Next(b)
@@ -183,24 +183,24 @@ func (r *Request) sample(b []byte) error {
 		case f.Num == 3 && f.Wire == protobuf.Varint && r.v2:
 			s.Start = int64(f.Value)
 		case f.Num <= 2 || f.Num == 3 && r.v2:
-			return protobuf.ErrWire
+			return protobuf.ErrWireType
 		}
 		b = rest
 	}
 	r.Samples = append(r.Samples, s)
-	return r.part()
+	return r.countElement()
 }
 
-func (r *Request) family(f protobuf.Field) error {
+func (r *Request) decodeFamily(f protobuf.Field) error {
 	if f.Wire != protobuf.Bytes {
-		return protobuf.ErrWire
+		return protobuf.ErrWireType
 	}
 	var m prompb.MetricMetadata
 	if err := m.Unmarshal(f.Bytes); err != nil {
 		return err
 	}
 	r.Families = append(r.Families, Family{Name: m.MetricFamilyName, Help: m.Help, Unit: m.Unit, Type: familyType(m.Type)})
-	return r.part()
+	return r.countElement()
 }
 
 func familyType(t prompb.MetricMetadata_MetricType) model.MetricType {

@@ -45,36 +45,36 @@ func example2() *writev2.Request {
 	}
 }
 
-// plain is a series as both decoders see it.
-type plain struct {
+// flatSeries is a decoder-independent representation of a series.
+type flatSeries struct {
 	labels     labels.Labels
-	invalid    bool // the labels refer to symbols that are not there
+	invalid    bool // a label references a missing symbol
 	samples    []Sample
 	histograms []string // encoded
 	exemplars  []exemplar.Exemplar
 }
 
-func (p *plain) equal(q *plain) bool {
+func (p *flatSeries) equal(q *flatSeries) bool {
 	return p.invalid == q.invalid && labels.Equal(p.labels, q.labels) && slices.Equal(p.histograms, q.histograms) &&
 		slices.EqualFunc(p.samples, q.samples, func(a, b Sample) bool {
 			return a.Time == b.Time && a.Start == b.Start && math.Float64bits(a.Value) == math.Float64bits(b.Value)
 		}) && slices.EqualFunc(p.exemplars, q.exemplars, exemplar.Exemplar.Equals)
 }
 
-// ours lists the series of a decoded request. An error means that labels or exemplars, which are decoded late, are torn.
-func ours(r *Request) (all []plain, err error) {
+// flatten lists the series of a decoded request. It fails if a lazily decoded part is malformed.
+func flatten(r *Request) (all []flatSeries, err error) {
 	var b labels.ScratchBuilder
 	from := Series{}
 	for i := range r.Series {
 		s := &r.Series[i]
-		p := plain{samples: r.Samples[from.Samples:s.Samples]}
-		if run, bad := r.LabelRun(s); errors.Is(bad, protobuf.ErrTorn) {
+		p := flatSeries{samples: r.Samples[from.Samples:s.Samples]}
+		if encoded, bad := r.EncodedLabels(s); errors.Is(bad, protobuf.ErrMalformed) {
 			return nil, bad
 		} else if bad != nil {
 			p.invalid = true
 		} else {
-			ls, bad := Labels(run, &b)
-			if errors.Is(bad, protobuf.ErrTorn) || errors.Is(bad, protobuf.ErrWire) {
+			ls, bad := Labels(encoded, &b)
+			if errors.Is(bad, protobuf.ErrMalformed) || errors.Is(bad, protobuf.ErrWireType) {
 				return nil, bad
 			}
 			p.labels = ls
@@ -108,10 +108,10 @@ func encode(h interface{ Marshal() ([]byte, error) }) string {
 	return string(b)
 }
 
-func theirs1(req *prompb.WriteRequest) (all []plain) {
+func flattenUpstream1(req *prompb.WriteRequest) (all []flatSeries) {
 	b := labels.NewScratchBuilder(0)
 	for _, ts := range req.Timeseries {
-		p := plain{labels: ts.ToLabels(&b, nil)}
+		p := flatSeries{labels: ts.ToLabels(&b, nil)}
 		for _, h := range ts.Histograms {
 			p.histograms = append(p.histograms, encode(&h))
 		}
@@ -126,10 +126,10 @@ func theirs1(req *prompb.WriteRequest) (all []plain) {
 	return all
 }
 
-func theirs2(req *writev2.Request) (all []plain) {
+func flattenUpstream2(req *writev2.Request) (all []flatSeries) {
 	b := labels.NewScratchBuilder(0)
 	for _, ts := range req.Timeseries {
-		p := plain{}
+		p := flatSeries{}
 		for _, h := range ts.Histograms {
 			p.histograms = append(p.histograms, encode(&h))
 		}
@@ -150,14 +150,15 @@ func theirs2(req *writev2.Request) (all []plain) {
 	return all
 }
 
-func compare(t *testing.T, got, want []plain) {
+func compare(t *testing.T, got, want []flatSeries) {
 	t.Helper()
-	if !slices.EqualFunc(got, want, func(a, b plain) bool { return a.equal(&b) }) {
+	if !slices.EqualFunc(got, want, func(a, b flatSeries) bool { return a.equal(&b) }) {
 		t.Fatalf("series %+v, want %+v", got, want)
 	}
 }
 
-// FuzzDecode1 compares with the protocol's own decoder: what we accept means the same to it, and what it writes we accept.
+// FuzzDecode1 is a differential test against prompb: accepted input must decode identically, and
+// prompb's output must be accepted.
 func FuzzDecode1(f *testing.F) {
 	seed, err := example1().Marshal()
 	if err != nil {
@@ -168,15 +169,15 @@ func FuzzDecode1(f *testing.F) {
 	f.Fuzz(func(t *testing.T, body []byte) {
 		var r Request
 		var upstream prompb.WriteRequest
-		refused := upstream.Unmarshal(body)
+		upstreamErr := upstream.Unmarshal(body)
 		if r.Decode1(body) == nil {
-			if got, err := ours(&r); err == nil && refused != nil {
-				t.Fatalf("accepted, but upstream says %v", refused)
+			if got, err := flatten(&r); err == nil && upstreamErr != nil {
+				t.Fatalf("accepted input that upstream rejects: %v", upstreamErr)
 			} else if err == nil {
-				compare(t, got, theirs1(&upstream))
+				compare(t, got, flattenUpstream1(&upstream))
 			}
 		}
-		if refused != nil {
+		if upstreamErr != nil {
 			return
 		}
 		clean, err := upstream.Marshal()
@@ -184,36 +185,36 @@ func FuzzDecode1(f *testing.F) {
 			t.Fatal(err)
 		}
 		if err := r.Decode1(clean); err != nil {
-			t.Fatalf("refused what upstream wrote: %v", err)
+			t.Fatalf("rejected upstream's encoding: %v", err)
 		}
-		got, err := ours(&r)
+		got, err := flatten(&r)
 		if err != nil {
-			t.Fatalf("refused what upstream wrote: %v", err)
+			t.Fatalf("rejected upstream's encoding: %v", err)
 		}
-		compare(t, got, theirs1(&upstream))
+		compare(t, got, flattenUpstream1(&upstream))
 	})
 }
 
-// FuzzDecode2 does the same for 2.0.
+// FuzzDecode2 is FuzzDecode1 for remote write 2.0.
 func FuzzDecode2(f *testing.F) {
 	seed, err := example2().Marshal()
 	if err != nil {
 		f.Fatal(err)
 	}
 	f.Add(seed)
-	f.Add([]byte{0x22, 0x00, 0x2a, 0x04, 0x08, 0x00, 0x08, 0x00}) // references that are not packed
+	f.Add([]byte{0x22, 0x00, 0x2a, 0x04, 0x08, 0x00, 0x08, 0x00}) // unpacked references
 	f.Fuzz(func(t *testing.T, body []byte) {
 		var r Request
 		var upstream writev2.Request
-		refused := upstream.Unmarshal(body)
+		upstreamErr := upstream.Unmarshal(body)
 		if r.Decode2(body) == nil {
-			if got, err := ours(&r); err == nil && refused != nil {
-				t.Fatalf("accepted, but upstream says %v", refused)
+			if got, err := flatten(&r); err == nil && upstreamErr != nil {
+				t.Fatalf("accepted input that upstream rejects: %v", upstreamErr)
 			} else if err == nil {
-				compare(t, got, theirs2(&upstream))
+				compare(t, got, flattenUpstream2(&upstream))
 			}
 		}
-		if refused != nil {
+		if upstreamErr != nil {
 			return
 		}
 		clean, err := upstream.Marshal()
@@ -221,13 +222,13 @@ func FuzzDecode2(f *testing.F) {
 			t.Fatal(err)
 		}
 		if err := r.Decode2(clean); err != nil {
-			t.Fatalf("refused what upstream wrote: %v", err)
+			t.Fatalf("rejected upstream's encoding: %v", err)
 		}
-		got, err := ours(&r)
+		got, err := flatten(&r)
 		if err != nil {
-			t.Fatalf("refused what upstream wrote: %v", err)
+			t.Fatalf("rejected upstream's encoding: %v", err)
 		}
-		compare(t, got, theirs2(&upstream))
+		compare(t, got, flattenUpstream2(&upstream))
 	})
 }
 

@@ -1,6 +1,6 @@
-// Package remotewrite decodes the requests of Prometheus' remote write protocol, 1.0 and 2.0, without copying them: one
-// that was decoded points into its body. Only what a store needs for every sample is unpacked; the labels of a series stay
-// as they came, since a store knows nearly every series already.
+// Package remotewrite is a zero-copy decoder for Prometheus remote write 1.0 and 2.0. A decoded
+// request aliases its body. Samples are decoded eagerly and labels on demand, because a store
+// already knows almost every series that it receives.
 package remotewrite
 
 import (
@@ -17,30 +17,31 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/internal/protobuf"
 )
 
-// Request is a decoded request. The zero value can be decoded into, and so can a used one, which keeps its memory.
+// Request is a decoded request. The zero value is ready to use; decoding into a used Request reuses
+// its buffers.
 type Request struct {
 	Series   []Series
-	Samples  []Sample // of all series, one series after the other
-	Families []Family // 1.0 sends metadata apart from the series
+	Samples  []Sample // of all series, concatenated
+	Families []Family // 1.0 only; 2.0 attaches metadata to each series
 
-	histograms, exemplars [][]byte // encoded, likewise
-	symbols               []string // 2.0; they point into the body
+	histograms, exemplars [][]byte // of all series, still encoded
+	symbols               []string // 2.0 only; alias the body
 	v2                    bool
-	room                  int    // how many more parts the body may have
-	run                   []byte // scratch of LabelRun
+	budget                int    // remaining element budget
+	scratch               []byte // buffer for EncodedLabels
 }
 
-// Series is one time series of a request. The numbers say where its samples end in the request's; they begin where those
-// of the series before it end.
+// Series is one time series of a request. The exported fields are exclusive end indexes into the
+// request's lists; each range starts at the end of the previous series.
 type Series struct {
 	Samples, Histograms, Exemplars int32
 
-	family     writev2.Metadata_MetricType // 2.0, as are these references to symbols
+	family     writev2.Metadata_MetricType // 2.0 only, like the symbol references below
 	help, unit uint32
 	labels     []byte // 1.0: Label messages; 2.0: packed references to symbols
 }
 
-// Sample is a value at a time, both times in milliseconds. Start is when its counter began, or 0.
+// Sample is a float sample. Times are Unix milliseconds; Start is the counter's start time, or 0.
 type Sample struct {
 	Time, Start int64
 	Value       float64
@@ -52,57 +53,58 @@ type Family struct {
 	Type             model.MetricType
 }
 
-// Reset forgets the request, but not its memory.
+// Reset clears the request and keeps its buffers.
 func (r *Request) Reset() {
 	*r = Request{
 		Series: r.Series[:0], Samples: r.Samples[:0], Families: r.Families[:0],
-		histograms: r.histograms[:0], exemplars: r.exemplars[:0], symbols: r.symbols[:0], run: r.run[:0],
+		histograms: r.histograms[:0], exemplars: r.exemplars[:0], symbols: r.symbols[:0], scratch: r.scratch[:0],
 	}
 }
 
-// Empty reports whether the message had none of the fields that its protocol knows.
+// Empty reports whether the message contained no known fields.
 func (r *Request) Empty() bool {
 	return len(r.Series) == 0 && len(r.Families) == 0 && len(r.symbols) == 0
 }
 
-// Identity returns bytes that differ between series, and between descriptions of a series, but are the same each time a
-// sender sends one. They are nil when the labels are malformed. They hold until the next call of a method of r.
+// Identity returns a cache key for the labels and metadata of s, stable across requests from one
+// sender, or nil if they are malformed. The result is valid until the next method call on r.
 func (r *Request) Identity(s *Series) []byte {
-	run, err := r.LabelRun(s)
+	encoded, err := r.EncodedLabels(s)
 	if err != nil || s.family == 0 && s.help == 0 && s.unit == 0 {
-		return run
+		return encoded
 	}
 	m, err := r.Metadata(s)
 	if err != nil {
 		return nil
 	}
-	r.run = append(append(append(append(run, m.Type...), 0xff), m.Help...), 0xff)
-	r.run = append(r.run, m.Unit...)
-	return r.run
+	r.scratch = append(append(append(append(encoded, m.Type...), 0xff), m.Help...), 0xff)
+	r.scratch = append(r.scratch, m.Unit...)
+	return r.scratch
 }
 
-// LabelRun returns the labels of a series, encoded in the form of 1.0. They hold until the next call of a method of r.
-func (r *Request) LabelRun(s *Series) ([]byte, error) {
+// EncodedLabels returns the labels of s in the 1.0 wire format. The result is valid until the next
+// method call on r.
+func (r *Request) EncodedLabels(s *Series) ([]byte, error) {
 	if !r.v2 {
 		return s.labels, nil
 	}
-	r.run = r.run[:0]
+	r.scratch = r.scratch[:0]
 	for refs := s.labels; len(refs) > 0; {
-		name, refs1, err := r.symbol(refs)
+		name, refs1, err := r.nextSymbol(refs)
 		if err != nil {
 			return nil, err
 		}
-		value, refs2, err := r.symbol(refs1)
+		value, refs2, err := r.nextSymbol(refs1)
 		if err != nil {
 			return nil, err
 		}
 		refs = refs2
 		size := 2 + uvarintLen(len(name)) + len(name) + uvarintLen(len(value)) + len(value)
-		r.run = binary.AppendUvarint(append(r.run, 0x0a), uint64(size))
-		r.run = append(binary.AppendUvarint(append(r.run, 0x0a), uint64(len(name))), name...)
-		r.run = append(binary.AppendUvarint(append(r.run, 0x12), uint64(len(value))), value...)
+		r.scratch = binary.AppendUvarint(append(r.scratch, 0x0a), uint64(size))
+		r.scratch = append(binary.AppendUvarint(append(r.scratch, 0x0a), uint64(len(name))), name...)
+		r.scratch = append(binary.AppendUvarint(append(r.scratch, 0x12), uint64(len(value))), value...)
 	}
-	return r.run, nil
+	return r.scratch, nil
 }
 
 func uvarintLen(n int) int {
@@ -113,32 +115,33 @@ func uvarintLen(n int) int {
 	return size
 }
 
-// symbol returns the symbol that the first reference in refs names, and the references after it.
-func (r *Request) symbol(refs []byte) (string, []byte, error) {
+// nextSymbol resolves the first reference in refs and returns the remaining references.
+func (r *Request) nextSymbol(refs []byte) (string, []byte, error) {
 	if len(refs) == 0 {
 		return "", nil, errors.New("a label has a name but no value")
 	}
 	i, n := protobuf.Uvarint(refs)
 	if n == 0 {
-		return "", nil, protobuf.ErrTorn
+		return "", nil, protobuf.ErrMalformed
 	}
 	if i = uint64(uint32(i)); i >= uint64(len(r.symbols)) { // references have 32 bits
-		return "", nil, fmt.Errorf("symbol %d of %d", i, len(r.symbols))
+		return "", nil, fmt.Errorf("symbol reference %d out of range (%d symbols)", i, len(r.symbols))
 	}
 	return r.symbols[i], refs[n:], nil
 }
 
-// Labels unpacks what LabelRun returned, sorted. They own their memory. An error means that they name no valid series.
-func Labels(run []byte, b *labels.ScratchBuilder) (labels.Labels, error) {
+// Labels decodes, sorts and validates the output of EncodedLabels. The result does not alias the
+// input.
+func Labels(encoded []byte, b *labels.ScratchBuilder) (labels.Labels, error) {
 	b.Reset()
-	err := protobuf.Walk(run, func(f protobuf.Field) error {
+	err := protobuf.Walk(encoded, func(f protobuf.Field) error {
 		var name, value string
 		err := protobuf.Walk(f.Bytes, func(f protobuf.Field) error {
 			switch {
 			case f.Num > 2:
 				return nil
 			case f.Wire != protobuf.Bytes:
-				return protobuf.ErrWire
+				return protobuf.ErrWireType
 			case f.Num == 1:
 				name = f.Text()
 			default:
@@ -146,7 +149,7 @@ func Labels(run []byte, b *labels.ScratchBuilder) (labels.Labels, error) {
 			}
 			return nil
 		})
-		b.Add(name, value) // they are copied by Labels
+		b.Add(name, value) // b.Labels copies the strings
 		return err
 	})
 	if err != nil {
@@ -154,10 +157,10 @@ func Labels(run []byte, b *labels.ScratchBuilder) (labels.Labels, error) {
 	}
 	b.Sort()
 	ls := b.Labels()
-	return ls, check(ls)
+	return ls, validateLabels(ls)
 }
 
-func check(ls labels.Labels) error {
+func validateLabels(ls labels.Labels) error {
 	if !ls.Has(model.MetricNameLabel) {
 		return fmt.Errorf("series %s has no %s", ls, model.MetricNameLabel)
 	}
@@ -170,15 +173,15 @@ func check(ls labels.Labels) error {
 	return nil
 }
 
-// Histograms returns how many native histograms the request has.
+// Histograms returns the number of native histograms in the request.
 func (r *Request) Histograms() int { return len(r.histograms) }
 
-// Histogram unpacks native histogram i of the request. It owns its memory.
+// Histogram decodes native histogram i. The result does not alias the body.
 func (r *Request) Histogram(i int32) (h writev2.Histogram, err error) {
-	return h, h.Unmarshal(r.histograms[i]) // that of 2.0 is that of 1.0 and a start
+	return h, h.Unmarshal(r.histograms[i]) // the 2.0 message is a superset of 1.0
 }
 
-// Exemplar unpacks exemplar i of the request. It owns its memory.
+// Exemplar decodes exemplar i. The result does not alias the body.
 func (r *Request) Exemplar(i int32, b *labels.ScratchBuilder) (exemplar.Exemplar, error) {
 	if r.v2 {
 		var e writev2.Exemplar
@@ -194,7 +197,7 @@ func (r *Request) Exemplar(i int32, b *labels.ScratchBuilder) (exemplar.Exemplar
 	return e.ToExemplar(b, nil), nil
 }
 
-// Metadata returns the metadata that a series of 2.0 carries. Its Name is left empty; its strings point into the body.
+// Metadata returns the metadata of a 2.0 series. Name is empty; the other strings alias the body.
 func (r *Request) Metadata(s *Series) (Family, error) {
 	if !r.v2 {
 		return Family{Type: model.MetricTypeUnknown}, nil

@@ -9,33 +9,35 @@ import (
 	"strconv"
 )
 
-// admin answers a request that changes what is stored, if that is allowed.
-func (s *Store) admin(do answer) answer {
-	return func(r *http.Request) (*reply, error) {
+// requireAdmin responds with 403 unless the admin API is enabled.
+func (s *Store) requireAdmin(do apiFunc) apiFunc {
+	return func(r *http.Request) (*apiResult, error) {
 		if !s.cfg.Admin {
-			return nil, &apiError{http.StatusForbidden, "unavailable", errors.New("series may not be deleted or copied over HTTP here")}
+			return nil, &apiError{http.StatusForbidden, "unavailable", errors.New("admin API is disabled; set metrics.admin_api to enable it")}
 		}
 		return do(r)
 	}
 }
 
-// everywhere has the other stores do the same: their copies would show in every answer.
-func (s *Store) everywhere(do answer) answer {
-	return func(r *http.Request) (*reply, error) {
+// onAllStores runs a request locally and then on every peer. Otherwise the peers' replicas of
+// deleted samples would still appear in query results.
+func (s *Store) onAllStores(do apiFunc) apiFunc {
+	return func(r *http.Request) (*apiResult, error) {
 		rep, err := do(r)
 		if err != nil {
 			return nil, err
 		}
-		if _, err := askPeers[any](s, r); err != nil {
-			return nil, &apiError{http.StatusServiceUnavailable, "unavailable", fmt.Errorf("not done by all stores, repeat it: %w", err)}
+		if _, err := callPeers[any](s, r); err != nil {
+			return nil, &apiError{http.StatusServiceUnavailable, "unavailable", fmt.Errorf("request did not complete on all stores; retry it: %w", err)}
 		}
 		return rep, nil
 	}
 }
 
-// twice is for deleting: the copies that one store sends before it deletes may reach another that has done so already.
-func twice(do answer) answer {
-	return func(r *http.Request) (*reply, error) {
+// runTwice repeats a cluster-wide deletion. During the first pass, a store may replicate pending
+// samples to a peer that has already deleted the series.
+func runTwice(do apiFunc) apiFunc {
+	return func(r *http.Request) (*apiResult, error) {
 		if rep, err := do(r); err != nil || isLocal(r) {
 			return rep, err
 		}
@@ -43,8 +45,9 @@ func twice(do answer) answer {
 	}
 }
 
-// deleteSeries removes the samples of series in a time. They are only marked, until cleanTombstones.
-func (s *Store) deleteSeries(r *http.Request) (*reply, error) {
+// deleteSeries writes tombstones for the matching samples in a time range. The samples stay on disk
+// until cleanTombstones.
+func (s *Store) deleteSeries(r *http.Request) (*apiResult, error) {
 	if len(r.Form["match[]"]) == 0 {
 		return nil, badData(errors.New("no match[] parameter provided"))
 	}
@@ -56,16 +59,16 @@ func (s *Store) deleteSeries(r *http.Request) (*reply, error) {
 	if err != nil {
 		return nil, err
 	}
-	selectors, err := s.selectors(r)
+	selectors, err := s.parseSelectors(r)
 	if err != nil {
 		return nil, err
 	}
-	if err := s.awaitCopies(r.Context()); err != nil {
+	if err := s.awaitReplication(r.Context()); err != nil {
 		return nil, &apiError{http.StatusServiceUnavailable, "unavailable", err}
 	}
-	s.tidying.Lock()
-	defer s.tidying.Unlock()
-	if err := s.flush(r.Context()); err != nil { // or a restart would bring back what is in the journal
+	s.compactMu.Lock()
+	defer s.compactMu.Unlock()
+	if err := s.flushHead(r.Context()); err != nil { // WAL replay would restore unflushed samples
 		return nil, err
 	}
 	for _, selector := range selectors {
@@ -73,16 +76,17 @@ func (s *Store) deleteSeries(r *http.Request) (*reply, error) {
 			return nil, fmt.Errorf("delete series: %w", err)
 		}
 	}
-	return &reply{}, nil
+	return &apiResult{}, nil
 }
 
-// cleanTombstones removes from the disk what was deleted.
-func (s *Store) cleanTombstones(*http.Request) (*reply, error) {
-	return &reply{}, s.db.CleanTombstones()
+// cleanTombstones rewrites blocks without their deleted samples.
+func (s *Store) cleanTombstones(*http.Request) (*apiResult, error) {
+	return &apiResult{}, s.db.CleanTombstones()
 }
 
-// snapshot copies all blocks, and with them what is in memory, into a directory that a store can open.
-func (s *Store) snapshot(r *http.Request) (*reply, error) {
+// snapshot copies all blocks and, unless skip_head is set, the head into a directory that can be
+// opened as a store.
+func (s *Store) snapshot(r *http.Request) (*apiResult, error) {
 	withoutHead := false
 	if p := r.FormValue("skip_head"); p != "" {
 		var err error
@@ -91,7 +95,7 @@ func (s *Store) snapshot(r *http.Request) (*reply, error) {
 		}
 	}
 	if !withoutHead {
-		if err := s.compactLate(); err != nil { // which the database leaves out of its copy
+		if err := s.compactAll(); err != nil { // TSDB snapshots omit the out-of-order head
 			return nil, err
 		}
 	}
@@ -101,7 +105,7 @@ func (s *Store) snapshot(r *http.Request) (*reply, error) {
 		return nil, err
 	}
 	if err := s.db.Snapshot(dir, !withoutHead); err != nil {
-		return nil, errors.Join(fmt.Errorf("copy the blocks: %w", err), os.RemoveAll(dir))
+		return nil, errors.Join(fmt.Errorf("snapshot blocks: %w", err), os.RemoveAll(dir))
 	}
-	return &reply{data: map[string]string{"name": name}}, nil
+	return &apiResult{data: map[string]string{"name": name}}, nil
 }

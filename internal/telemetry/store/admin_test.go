@@ -21,20 +21,20 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs"
 )
 
-func TestDeleteAndCopy(t *testing.T) {
+func TestDeleteAndSnapshot(t *testing.T) {
 	s := open(t, Config{Admin: true})
 	now := time.Now().UnixMilli()
 	s.write1(&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{series("a", now, 1), series("b", now, 2)}})
 	s.write1(&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{series("a", now-5000, 10)}})
 
 	var copied struct{ Data struct{ Name string } }
-	if answer := s.ask(http.MethodPost, "admin/tsdb/snapshot", ""); json.Unmarshal([]byte(answer), &copied) != nil || copied.Data.Name == "" {
+	if answer := s.call(http.MethodPost, "admin/tsdb/snapshot", ""); json.Unmarshal([]byte(answer), &copied) != nil || copied.Data.Name == "" {
 		t.Fatalf("snapshot: %s", answer)
 	}
-	if answer := s.ask(http.MethodPost, "admin/tsdb/delete_series", "match[]=a"); answer != `{"status":"success","data":null}` {
+	if answer := s.call(http.MethodPost, "admin/tsdb/delete_series", "match[]=a"); answer != `{"status":"success","data":null}` {
 		t.Errorf("delete: %s", answer)
 	}
-	if answer := s.ask(http.MethodPost, "admin/tsdb/clean_tombstones", ""); answer != `{"status":"success","data":null}` {
+	if answer := s.call(http.MethodPost, "admin/tsdb/clean_tombstones", ""); answer != `{"status":"success","data":null}` {
 		t.Errorf("clean: %s", answer)
 	}
 	if got := s.value("count({job='test'})"); got != "1" {
@@ -42,29 +42,30 @@ func TestDeleteAndCopy(t *testing.T) {
 	}
 	old := open(t, Config{Dir: filepath.Join(s.cfg.Dir, "snapshots", copied.Data.Name)})
 	if got := old.value("sum_over_time(a[1h]) + on(job) b"); got != "13" {
-		t.Errorf("in the copy all samples add up to %s, want 13", got)
+		t.Errorf("sum of samples in the snapshot = %s, want 13", got)
 	}
-	if answer := old.ask(http.MethodPost, "admin/tsdb/delete_series", "match[]=a"); !strings.Contains(answer, `"errorType":"unavailable"`) {
-		t.Errorf("delete where it is not allowed: %s", answer)
+	if answer := old.call(http.MethodPost, "admin/tsdb/delete_series", "match[]=a"); !strings.Contains(answer, `"errorType":"unavailable"`) {
+		t.Errorf("delete with the admin API disabled: %s", answer)
 	}
 }
 
-// unreadable is a disk whose files cannot be opened for reading once it is broken.
-type unreadable struct {
+// unreadableFS fails read-only opens with EIO while broken is set.
+type unreadableFS struct {
 	vfs.FS
 	broken atomic.Bool
 }
 
-func (u *unreadable) OpenFile(name string, flag int, perm fs.FileMode) (vfs.File, error) {
+func (u *unreadableFS) OpenFile(name string, flag int, perm fs.FileMode) (vfs.File, error) {
 	if flag == os.O_RDONLY && u.broken.Load() {
 		return nil, syscall.EIO
 	}
 	return u.FS.OpenFile(name, flag, perm)
 }
 
-// A journal that cannot be read may hold copies for another store, which would bring back what was deleted.
-func TestDeleteNeedsTheJournal(t *testing.T) {
-	disk := &unreadable{FS: vfs.OS}
+// An unreadable WAL may hold unreplicated writes, which would later resurrect deleted samples on a
+// peer.
+func TestDeleteRequiresReadableWAL(t *testing.T) {
+	disk := &unreadableFS{FS: vfs.OS}
 	s := open(t, Config{Admin: true, FS: disk, Copies: func() []string { return []string{"http://127.0.0.1:1/api/v1/write"} }})
 	if err := s.Ready(t.Context()); err != nil {
 		t.Fatal(err)
@@ -72,13 +73,13 @@ func TestDeleteNeedsTheJournal(t *testing.T) {
 	s.write1(&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{series("a", time.Now().UnixMilli(), 1)}})
 	disk.broken.Store(true)
 	ctx, cancel := context.WithCancel(t.Context())
-	cancel() // so it looks once, and does not wait
+	cancel() // check once without waiting
 	r := httptest.NewRequestWithContext(ctx, http.MethodPost, "/?match[]=a", nil)
 	if err := r.ParseForm(); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := s.deleteSeries(r); err == nil || !strings.Contains(err.Error(), "copies") {
-		t.Errorf("delete = %v, want to be told of the copies", err)
+	if _, err := s.deleteSeries(r); err == nil || !strings.Contains(err.Error(), "replication") {
+		t.Errorf("delete = %v, want a pending replication error", err)
 	}
 	disk.broken.Store(false)
 	if got := s.value("a"); got != "1" {
@@ -101,8 +102,8 @@ func TestFederate(t *testing.T) {
 	}
 }
 
-// TestOldSamples imports a day of a year ago in OpenMetrics' format.
-func TestOldSamples(t *testing.T) {
+// TestBackfill imports one day of year-old samples in OpenMetrics format.
+func TestBackfill(t *testing.T) {
 	s := open(t, Config{Retention: 1000 * 24 * time.Hour})
 	s.write1(&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{series("a", time.Now().UnixMilli(), 1)}})
 	begin := time.Now().Add(-365 * 24 * time.Hour).Unix()
@@ -118,15 +119,15 @@ func TestOldSamples(t *testing.T) {
 		t.Errorf("%s = %s, want %s", query, got, want)
 	}
 	code, body := s.post("/api/v1/import/prometheus?old=true", "application/openmetrics-text", []byte("old 1 1000000000\n# EOF\n"))
-	if code != 400 || !strings.Contains(body, "2001-09-09") { // it would be removed at once
-		t.Errorf("what is older than the retention: %d %s", code, body)
+	if code != 400 || !strings.Contains(body, "2001-09-09") { // retention would delete it immediately
+		t.Errorf("sample older than the retention period: %d %s", code, body)
 	}
 }
 
-// TestSizeRetention imports a day into a store that may not keep all of it: the oldest goes.
+// TestSizeRetention imports more than MaxBytes and expects the oldest blocks to be deleted.
 func TestSizeRetention(t *testing.T) {
-	const most = 4000
-	s := open(t, Config{MaxBytes: most})
+	const limit = 4000
+	s := open(t, Config{MaxBytes: limit})
 	text, begin := "", time.Now().Add(-48*time.Hour).Unix()
 	for i := range int64(24 * 60) {
 		text += fmt.Sprintf("old %d %d\n", i, begin+i*60)
@@ -140,8 +141,8 @@ func TestSizeRetention(t *testing.T) {
 			size += b.Size()
 		}
 	}
-	if size == 0 || size > most {
-		t.Errorf("%d bytes are kept, want some and at most %d", size, most)
+	if size == 0 || size > limit {
+		t.Errorf("retained %d bytes, want 1 to %d", size, limit)
 	}
 	if got := s.value(fmt.Sprintf("old @ %d", begin+24*3600)); got != "1439" {
 		t.Errorf("the newest sample is %s, want 1439", got)

@@ -15,8 +15,9 @@ import (
 	"go.uber.org/zap"
 )
 
-// sentAlert is an alert as Alertmanager takes it, and as it passes it on to webhooks with what is omitted else.
-type sentAlert struct {
+// alertPayload is an alert in Alertmanager's format. Status and Fingerprint are set only for
+// webhooks.
+type alertPayload struct {
 	Status      string        `json:"status,omitempty"`
 	Labels      labels.Labels `json:"labels"`
 	Annotations labels.Labels `json:"annotations"`
@@ -25,53 +26,53 @@ type sentAlert struct {
 	Fingerprint string        `json:"fingerprint,omitempty"`
 }
 
-// hook is a message to a webhook.
-type hook struct {
-	Version  string      `json:"version"`
-	Status   string      `json:"status"`
-	Receiver string      `json:"receiver"`
-	Alerts   []sentAlert `json:"alerts"`
+// webhookPayload is the body of an Alertmanager-style webhook request.
+type webhookPayload struct {
+	Version  string         `json:"version"`
+	Status   string         `json:"status"`
+	Receiver string         `json:"receiver"`
+	Alerts   []alertPayload `json:"alerts"`
 }
 
-// alertTime is how long is tried to deliver alerts. The rules bring up again every minute what goes on, and for 15 minutes what
-// has ended, so nothing is kept here.
-const alertTime = 30 * time.Second
+// alertTimeout bounds the retries for one notification. No queue is needed: the rule manager
+// resends firing alerts every minute, and resolved ones for 15 minutes.
+const alertTimeout = 30 * time.Second
 
-// alert tells everyone configured of alerts that fire or have ended.
-func (s *Store) alert(_ context.Context, _ string, alerts ...*rules.Alert) {
+// sendAlerts notifies the configured receivers of firing and resolved alerts.
+func (s *Store) sendAlerts(_ context.Context, _ string, alerts ...*rules.Alert) {
 	if len(alerts) == 0 {
 		return
 	}
-	all, message := make([]sentAlert, len(alerts)), hook{Version: "4", Status: "resolved", Receiver: "benchfs"}
+	all, message := make([]alertPayload, len(alerts)), webhookPayload{Version: "4", Status: "resolved", Receiver: "benchfs"}
 	for i, a := range alerts {
-		all[i] = sentAlert{Labels: a.Labels, Annotations: a.Annotations, Starts: a.FiredAt, Ends: a.ValidUntil}
-		told := all[i]
-		told.Status, told.Ends, told.Fingerprint = "firing", time.Time{}, fmt.Sprintf("%016x", a.Labels.Hash())
+		all[i] = alertPayload{Labels: a.Labels, Annotations: a.Annotations, Starts: a.FiredAt, Ends: a.ValidUntil}
+		entry := all[i]
+		entry.Status, entry.Ends, entry.Fingerprint = "firing", time.Time{}, fmt.Sprintf("%016x", a.Labels.Hash())
 		if !a.ResolvedAt.IsZero() {
-			all[i].Ends, told.Ends, told.Status = a.ResolvedAt, a.ResolvedAt, "resolved"
+			all[i].Ends, entry.Ends, entry.Status = a.ResolvedAt, a.ResolvedAt, "resolved"
 		} else {
 			message.Status = "firing"
 		}
-		message.Alerts = append(message.Alerts, told)
+		message.Alerts = append(message.Alerts, entry)
 	}
 	for _, to := range s.cfg.Rules.Alertmanagers {
-		s.tell(strings.TrimRight(to, "/")+"/api/v2/alerts", all)
+		s.notifyAsync(strings.TrimRight(to, "/")+"/api/v2/alerts", all)
 	}
 	if len(s.cfg.Rules.Webhooks) > 0 {
-		s.inside.Go(func() {
-			if !s.tellsWebhooks() {
+		s.active.Go(func() {
+			if !s.isWebhookSender() {
 				return
 			}
 			for _, to := range s.cfg.Rules.Webhooks {
-				s.tell(to, message)
+				s.notifyAsync(to, message)
 			}
 		})
 	}
 }
 
-// tellsWebhooks reports whether this store is the first of those that evaluate the rules and answer. Alertmanagers hear of an alert from
-// all and know it again, webhooks would take it for another.
-func (s *Store) tellsWebhooks() bool {
+// isWebhookSender reports whether this store is the first reachable rule evaluator. Only that store
+// calls webhooks, which unlike Alertmanager do not deduplicate alerts.
+func (s *Store) isWebhookSender() bool {
 	ctx, cancel := context.WithTimeout(s.closing, 5*time.Second)
 	defer cancel()
 	for _, addr := range s.cfg.Rules.Stores() {
@@ -80,52 +81,52 @@ func (s *Store) tellsWebhooks() bool {
 		}
 		req, err := http.NewRequestWithContext(ctx, http.MethodGet, addr+"/api/v1/status/buildinfo", nil)
 		if err != nil {
-			continue // cannot be: it is asked for data all the time
+			continue // unreachable: queries use the same address
 		}
 		if body, err := (&peer{client: s.cfg.Client}).do(req); err == nil {
-			body.Close() // it was not read
+			body.Close()
 			return false
 		}
 	}
 	return true
 }
 
-// tell posts a message in the background.
-func (s *Store) tell(url string, message any) {
+// notifyAsync posts message as JSON in the background, retrying with backoff.
+func (s *Store) notifyAsync(url string, message any) {
 	body, err := json.Marshal(message)
 	if err != nil {
-		s.log.Error("alerts not encoded", zap.Error(err))
+		s.log.Error("alert encoding failed; dropping notification", zap.Error(err))
 		return
 	}
-	s.inside.Go(func() {
-		ctx, cancel := context.WithTimeout(s.closing, alertTime)
+	s.active.Go(func() {
+		ctx, cancel := context.WithTimeout(s.closing, alertTimeout)
 		defer cancel()
-		for pause := time.Second; ; pause *= 2 {
-			err := s.post(ctx, url, body)
+		for backoff := time.Second; ; backoff *= 2 {
+			err := s.postJSON(ctx, url, body)
 			if err == nil {
 				return
 			}
 			select {
-			case <-time.After(pause):
+			case <-time.After(backoff):
 			case <-ctx.Done():
-				s.log.Warn("alerts not delivered", zap.String("addr", public(url)), zap.Error(err))
+				s.log.Warn("alert delivery failed; will retry when the rule resends the alert", zap.String("addr", redactURL(url)), zap.Error(err))
 				return
 			}
 		}
 	})
 }
 
-func (s *Store) post(ctx context.Context, url string, body []byte) error {
+func (s *Store) postJSON(ctx context.Context, url string, body []byte) error {
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, url, bytes.NewReader(body))
 	if err != nil {
 		return err
 	}
 	req.Header.Set("Content-Type", "application/json")
-	resp, err := http.DefaultClient.Do(req) // receivers are no members of the cluster
+	resp, err := http.DefaultClient.Do(req) // external receivers get no cluster credentials
 	if err != nil {
 		return err
 	}
-	defer resp.Body.Close() // it was not read
+	defer resp.Body.Close()
 	if resp.StatusCode/100 != 2 {
 		return errors.New(resp.Status)
 	}

@@ -16,23 +16,23 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 )
 
-// answer answers one path of the API that is asked with GET or with a POSTed form.
-type answer func(r *http.Request) (*reply, error)
+// apiFunc handles one JSON API endpoint. Parameters come from the URL or a POST form.
+type apiFunc func(r *http.Request) (*apiResult, error)
 
-// reply is what goes into the answer's envelope.
-type reply struct {
-	data     any // an appender of JSON, or what encoding/json takes
+// apiResult is the content of a successful response.
+type apiResult struct {
+	data     any // a jsonAppender or a value for encoding/json
 	warnings annotations.Annotations
-	close    func() // called once data was written; may be nil
+	close    func() // called after data is written; may be nil
 }
 
-// jsonAppender is data that writes itself, because encoding/json would be slow or cannot. It stops early once b is longer than limit,
-// so that an answer nobody gets takes no more memory.
+// jsonAppender is implemented by results that encoding/json handles slowly or not at all.
+// appendJSON stops once b exceeds limit bytes, which bounds the memory of an oversized response.
 type jsonAppender interface {
 	appendJSON(b []byte, limit int) []byte
 }
 
-// apiError is an error with its class in the API.
+// apiError is an error with an HTTP status and a Prometheus errorType.
 type apiError struct {
 	code  int
 	class string
@@ -48,11 +48,11 @@ func badParam(name string, err error) error {
 	return badData(fmt.Errorf("invalid parameter %q: %w", name, err))
 }
 
-// statusClientClosed is what nginx and Prometheus log when nobody waits for the answer any more.
+// statusClientClosed is the status that nginx and Prometheus use when the client disconnects.
 const statusClientClosed = 499
 
-// classify gives an error of the query engine or of the database its class.
-func classify(err error) *apiError {
+// classifyError maps an engine or TSDB error to an API error.
+func classifyError(err error) *apiError {
 	var known *apiError
 	var canceled promql.ErrQueryCanceled
 	var timeout promql.ErrQueryTimeout
@@ -70,15 +70,15 @@ func classify(err error) *apiError {
 	return &apiError{http.StatusUnprocessableEntity, "execution", err}
 }
 
-// answers returns the handler that gives an answer, unless that is too long.
-func (s *Store) answers(a answer) http.Handler {
+// jsonHandler adapts an apiFunc to HTTP and enforces MaxResponseBytes.
+func (s *Store) jsonHandler(a apiFunc) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { a.serve(w, r, s.cfg.MaxResponseBytes) })
 }
 
-func (a answer) serve(w http.ResponseWriter, r *http.Request, limit int) {
+func (a apiFunc) serve(w http.ResponseWriter, r *http.Request, limit int) {
 	w.Header().Set("Content-Type", "application/json")
 	if err := r.ParseForm(); err != nil {
-		writeError(w, badData(fmt.Errorf("read the form: %w", err)))
+		writeError(w, badData(fmt.Errorf("parse form: %w", err)))
 		return
 	}
 	rep, err := a(r)
@@ -91,26 +91,26 @@ func (a answer) serve(w http.ResponseWriter, r *http.Request, limit int) {
 	}
 	body, err := rep.encode(r.FormValue("query"), limit)
 	if err == nil && len(body) > limit {
-		writeError(w, &apiError{http.StatusUnprocessableEntity, "execution", fmt.Errorf("the answer has more than %d bytes: ask for fewer series, or for fewer steps", limit)})
+		writeError(w, &apiError{http.StatusUnprocessableEntity, "execution", fmt.Errorf("response exceeds %d bytes; select fewer series or use a larger step", limit)})
 		return
 	} else if err != nil {
 		writeError(w, &apiError{http.StatusInternalServerError, "internal", err})
 		return
 	}
-	w.Write(body) // the client is gone
+	w.Write(body) // fails only if the client disconnected
 }
 
 func writeError(w http.ResponseWriter, err error) {
-	e := classify(err)
+	e := classifyError(err)
 	body, err := json.Marshal(map[string]string{"status": "error", "errorType": e.class, "error": e.err.Error()})
 	if err != nil {
-		body = nil // cannot be: these are strings
+		body = nil // unreachable: strings always encode
 	}
 	w.WriteHeader(e.code)
-	w.Write(body) // the client is gone
+	w.Write(body) // fails only if the client disconnected
 }
 
-func (r *reply) encode(query string, limit int) (b []byte, err error) {
+func (r *apiResult) encode(query string, limit int) (b []byte, err error) {
 	b = append(b, `{"status":"success","data":`...)
 	if data, ok := r.data.(jsonAppender); ok {
 		b = data.appendJSON(b, limit)
@@ -122,12 +122,12 @@ func (r *reply) encode(query string, limit int) (b []byte, err error) {
 		b = append(b, data...)
 	}
 	warnings, infos := r.warnings.AsStrings(query, 10, 10)
-	b = appendNotes(b, "warnings", warnings)
-	b = appendNotes(b, "infos", infos)
+	b = appendAnnotations(b, "warnings", warnings)
+	b = appendAnnotations(b, "infos", infos)
 	return append(b, '}'), nil
 }
 
-func appendNotes(b []byte, name string, notes []string) []byte {
+func appendAnnotations(b []byte, name string, notes []string) []byte {
 	if len(notes) == 0 {
 		return b
 	}
@@ -143,13 +143,14 @@ func appendNotes(b []byte, name string, notes []string) []byte {
 
 var errTruncated = errors.New("results truncated due to limit")
 
-// The earliest and the latest time that a question can name. In milliseconds a float64 holds them exactly.
+// Bounds of query timestamps. A float64 represents every millisecond between them exactly.
 var (
 	minTime = time.UnixMilli(-1 << 53).UTC()
 	maxTime = time.UnixMilli(1 << 53).UTC()
 )
 
-// parseTime parses seconds since 1970 or RFC 3339. What lies beyond the limits, as Prometheus' own do, is cut to them.
+// parseTime parses Unix seconds or RFC 3339. Numbers out of range and Prometheus' own minimum and
+// maximum timestamps are clamped to minTime and maxTime.
 func parseTime(s string) (time.Time, error) {
 	if f, err := strconv.ParseFloat(s, 64); err == nil && !math.IsNaN(f) {
 		return time.UnixMilli(int64(math.Round(min(max(f*1000, -1<<53), 1<<53)))).UTC(), nil
@@ -167,10 +168,10 @@ func parseTime(s string) (time.Time, error) {
 	return t, nil
 }
 
-// parseDuration parses seconds or Prometheus' notation, as in 1h30m.
+// parseDuration parses seconds or a Prometheus duration such as 1h30m.
 func parseDuration(s string) (time.Duration, error) {
 	if f, err := strconv.ParseFloat(s, 64); err == nil {
-		if ns := f * float64(time.Second); math.Abs(ns) < math.MaxInt64 { // and not NaN
+		if ns := f * float64(time.Second); math.Abs(ns) < math.MaxInt64 { // false for NaN
 			return time.Duration(ns), nil
 		}
 		return 0, fmt.Errorf("cannot parse %q to a valid duration. It overflows int64", s)
@@ -182,11 +183,11 @@ func parseDuration(s string) (time.Duration, error) {
 	return time.Duration(d), nil
 }
 
-// timeParam returns the time in parameter name, or the given one when there is none.
-func timeParam(r *http.Request, name string, otherwise time.Time) (time.Time, error) {
+// timeParam parses the named parameter, or returns fallback if it is absent.
+func timeParam(r *http.Request, name string, fallback time.Time) (time.Time, error) {
 	s := r.FormValue(name)
 	if s == "" {
-		return otherwise, nil
+		return fallback, nil
 	}
 	t, err := parseTime(s)
 	if err != nil {
@@ -195,7 +196,7 @@ func timeParam(r *http.Request, name string, otherwise time.Time) (time.Time, er
 	return t, nil
 }
 
-// limitParam returns parameter limit; 0 means none.
+// limitParam parses the limit parameter; 0 means unlimited.
 func limitParam(r *http.Request) (int, error) {
 	s := r.FormValue("limit")
 	if s == "" {
@@ -211,21 +212,21 @@ func limitParam(r *http.Request) (int, error) {
 	return n, nil
 }
 
-// selectors returns the sets of matchers in the parameters match[].
-func (s *Store) selectors(r *http.Request) ([][]*labels.Matcher, error) {
+// parseSelectors parses the match[] parameters.
+func (s *Store) parseSelectors(r *http.Request) ([][]*labels.Matcher, error) {
 	sets, err := s.parser.ParseMetricSelectors(r.Form["match[]"])
 	if err != nil {
 		return nil, badParam("match[]", err)
 	}
 	for _, set := range sets {
-		if all(set, func(m *labels.Matcher) bool { return m.Matches("") }) {
+		if allMatch(set, func(m *labels.Matcher) bool { return m.Matches("") }) {
 			return nil, badParam("match[]", errors.New("match[] must contain at least one non-empty matcher"))
 		}
 	}
 	return sets, nil
 }
 
-func all[T any](s []T, is func(T) bool) bool {
+func allMatch[T any](s []T, is func(T) bool) bool {
 	for _, v := range s {
 		if !is(v) {
 			return false

@@ -16,8 +16,8 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/remotewrite"
 )
 
-// TestAnswersAreThoseOfPrometheus compares whole answers with what Prometheus' documentation shows for such data.
-func TestAnswersAreThoseOfPrometheus(t *testing.T) {
+// TestResponsesMatchPrometheus compares responses with the format that Prometheus documents.
+func TestResponsesMatchPrometheus(t *testing.T) {
 	s := open(t, Config{OutOfOrder: -1, Version: "v1"})
 	const at = 1_700_000_000_000
 	native := &histogram.Histogram{
@@ -66,7 +66,7 @@ func TestAnswersAreThoseOfPrometheus(t *testing.T) {
 		{"label/%ff/values", "", `"errorType":"bad_data"`},
 	} {
 		for _, method := range []string{http.MethodGet, http.MethodPost} {
-			got := s.ask(method, tt.path, tt.query)
+			got := s.call(method, tt.path, tt.query)
 			if part := tt.want[0] == '"'; part && !strings.Contains(got, tt.want) || !part && got != tt.want {
 				t.Errorf("%s %s?%s\n got %s\nwant %s", method, tt.path, tt.query, got, tt.want)
 			}
@@ -74,8 +74,8 @@ func TestAnswersAreThoseOfPrometheus(t *testing.T) {
 	}
 }
 
-// ask returns the whole answer to a question.
-func (s *testStore) ask(method, path, query string) string {
+// call sends an API request and returns the response body.
+func (s *testStore) call(method, path, query string) string {
 	s.t.Helper()
 	form, err := url.ParseQuery(query)
 	if err != nil {
@@ -104,8 +104,9 @@ func (s *testStore) ask(method, path, query string) string {
 	return string(b)
 }
 
-// TestPeersAnswerTogether keeps a series in two stores, each with a gap, and one more in each.
-func TestPeersAnswerTogether(t *testing.T) {
+// TestQueriesMergePeers uses two stores, each with a gap in a shared series and one series of its
+// own.
+func TestQueriesMergePeers(t *testing.T) {
 	var a, b *testStore
 	a = open(t, Config{Peers: func() []string { return []string{b.url} }})
 	b = open(t, Config{Peers: func() []string { return []string{a.url, "http://127.0.0.1:1"} }})
@@ -121,7 +122,7 @@ func TestPeersAnswerTogether(t *testing.T) {
 			}
 		}
 	}
-	a.families.learn([]remotewrite.Family{{Name: "only_a", Help: "Of a."}})
+	a.families.add([]remotewrite.Family{{Name: "only_a", Help: "Of a."}})
 	for name, s := range map[string]*testStore{"a": a, "b": b} {
 		if got := s.get("metadata", url.Values{"metric": {"only_a"}}); !strings.Contains(got, "Of a.") {
 			t.Errorf("store %s: metadata %s", name, got)
@@ -137,13 +138,13 @@ func TestPeersAnswerTogether(t *testing.T) {
 			t.Errorf("store %s: names %s, want %s", name, got, want)
 		}
 	}
-	if got := b.ask(http.MethodGet, "query", "query=shared"); !strings.Contains(got, `"warnings":["ask store http://127.0.0.1:1:`) {
-		t.Errorf("no warning about the store that is away: %s", got)
+	if got := b.call(http.MethodGet, "query", "query=shared"); !strings.Contains(got, `"warnings":["query store http://127.0.0.1:1:`) {
+		t.Errorf("no warning about the unreachable store: %s", got)
 	}
 }
 
-// Rules read one answer and then ask on, with a store away.
-func TestQuerierAnswersAgain(t *testing.T) {
+// Rules reuse a querier after consuming a result. That must work while a peer is down.
+func TestQuerierIsReusable(t *testing.T) {
 	s := open(t, Config{Peers: func() []string { return []string{"http://127.0.0.1:1"} }})
 	now := time.Now().UnixMilli()
 	if code, body := s.write1(&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{series("here", now, 1)}}); code != 204 {
@@ -157,31 +158,32 @@ func TestQuerierAnswersAgain(t *testing.T) {
 	for range 2 {
 		found := q.Select(t.Context(), true, nil, labels.MustNewMatcher(labels.MatchEqual, "__name__", "here"))
 		if !found.Next() || found.Err() != nil || len(found.Warnings()) != 1 {
-			t.Errorf("nothing found: %v, warnings %v", found.Err(), found.Warnings())
+			t.Errorf("want a series and one warning; got error %v, warnings %v", found.Err(), found.Warnings())
 		}
 	}
 }
 
-// Remote read and federation cannot warn, so they fail when both stores of some series may be away.
-func TestNoPartialAnswerWithoutWarning(t *testing.T) {
+// Remote read and federation cannot carry warnings, so they must fail when all replicas of a series
+// may be down.
+func TestNoSilentPartialResults(t *testing.T) {
 	away := []string{"http://127.0.0.1:1", "http://127.0.0.1:2"}
 	for n, want := range []int{200, 200, 503} {
 		s := open(t, Config{Peers: func() []string { return away[:n] }, Copies: func() []string { return away[:1] }})
 		now := time.Now().UnixMilli()
-		s.must(series("a", now, 1))
+		s.mustWrite(series("a", now, 1))
 		for _, kind := range []prompb.ReadRequest_ResponseType{prompb.ReadRequest_SAMPLES, prompb.ReadRequest_STREAMED_XOR_CHUNKS} {
 			req := &prompb.ReadRequest{
 				Queries:               []*prompb.Query{{EndTimestampMs: now, Matchers: []*prompb.LabelMatcher{{Name: "job", Value: "test"}}}},
 				AcceptedResponseTypes: []prompb.ReadRequest_ResponseType{kind},
 			}
-			if code, _ := s.post("/api/v1/read", "application/x-protobuf", pack(t, req)); code != want {
-				t.Errorf("%d away: %v: %d, want %d", n, kind, code, want)
+			if code, _ := s.post("/api/v1/read", "application/x-protobuf", encodeRequest(t, req)); code != want {
+				t.Errorf("%d down: %v: %d, want %d", n, kind, code, want)
 			}
 		}
 		w := httptest.NewRecorder()
 		s.Handler().ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/federate?match[]=a&match[]=b", nil))
 		if w.Code != want {
-			t.Errorf("%d away: federate: %d, want %d", n, w.Code, want)
+			t.Errorf("%d down: federate: %d, want %d", n, w.Code, want)
 		}
 	}
 }

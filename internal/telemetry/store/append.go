@@ -21,205 +21,210 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/remotewrite"
 )
 
-// written counts what a write stored, and what was bad.
-type written struct{ samples, histograms, exemplars, bad int }
+// writeStats counts the stored and rejected items of a write.
+type writeStats struct{ samples, histograms, exemplars, rejected int }
 
-// append stores a decoded request, whose packed form is given, and returns when it is as durable as configured. Samples that
-// cannot be stored do not hinder the others: the error names the first of them.
-func (s *Store) append(b *write, packed []byte, v2 bool) (count written, err error) {
+// appendRequest appends a decoded request to the TSDB and its compressed form to the WAL. It
+// returns once the write has the configured durability. Valid samples are stored even if others are
+// rejected; the error then describes the first rejection.
+func (s *Store) appendRequest(b *writeBuffer, compressed []byte, v2 bool) (count writeStats, err error) {
 	defer func() {
-		if bad := s.broken.Load(); bad != nil {
+		if bad := s.panicErr.Load(); bad != nil {
 			err = *bad
 		}
 	}()
-	defer s.rescue()
-	if err := errors.Join(s.Err(), s.room()); err != nil {
-		return written{}, err
+	defer s.recoverPanic()
+	if err := errors.Join(s.Err(), s.checkFreeSpace()); err != nil {
+		return writeStats{}, err
 	}
-	s.identify(b)
-	s.taking.RLock()
-	defer s.taking.RUnlock()
-	a := appender{to: unread{}, oldest: math.MinInt64, latest: s.cfg.Now().Add(s.cfg.Future).UnixMilli(), known: math.MinInt64}
+	s.hashSeries(b)
+	s.ingestMu.RLock()
+	defer s.ingestMu.RUnlock()
+	a := appender{sink: validatingSink{}, oldest: math.MinInt64, latest: s.cfg.Now().Add(s.cfg.Future).UnixMilli(), persisted: math.MinInt64}
 	if s.replayed {
-		a.to, a.oldest = s.sampler(), s.oldest()
+		a.sink, a.oldest = s.newSink(), s.minValidTime()
 	}
-	if b.past() { // what is older would be accepted and removed at once
-		a.oldest = s.cfg.Now().Add(-time.Duration(s.keep.Load())).UnixMilli()
+	if b.isBackfill() { // retention would delete older samples immediately
+		a.oldest = s.cfg.Now().Add(-time.Duration(s.retention.Load())).UnixMilli()
 	}
 	if s.cfg.OutOfOrder == 0 {
 		a.last = map[refKey]int64{}
 	}
-	if err := s.put(b, &a); err != nil {
-		return written{}, err
+	if err := s.commitRequest(b, &a); err != nil {
+		return writeStats{}, err
 	}
-	if a.written == (written{bad: a.written.bad}) && a.first != nil {
-		return a.written, a.refusal()
+	if a.stats == (writeStats{rejected: a.stats.rejected}) && a.firstErr != nil {
+		return a.stats, a.rejectionError()
 	}
-	segment, err := s.journal.Append(head{v2, b.scope, a.refused}.encode(), packed)
+	segment, err := s.wal.Append(recordHeader{v2, b.scope, a.rejected}.encode(), compressed)
 	if err != nil {
-		return written{}, err // to be sent again, whatever else is wrong with it
+		return writeStats{}, err // retryable, so it takes precedence over rejections
 	}
-	s.note(segment, a.newest)
-	return a.written, a.refusal()
+	s.noteSampleTime(segment, a.newest)
+	return a.stats, a.rejectionError()
 }
 
-// oldest returns the time before which samples are too old, in milliseconds. A newest sample that lies in the future, because
-// a clock was wrong, does not count.
-func (s *Store) oldest() int64 {
+// minValidTime returns the oldest acceptable timestamp in milliseconds. The window never ends later
+// than now, so a sample from a skewed clock cannot move it forward.
+func (s *Store) minValidTime() int64 {
 	newest := min(s.db.Head().MaxTime(), s.cfg.Now().UnixMilli())
 	if s.cfg.OutOfOrder == 0 || newest < 0 {
-		return math.MinInt64 // the database decides, or has nothing
+		return math.MinInt64 // the TSDB enforces ordering, or is empty
 	}
 	return newest - s.cfg.OutOfOrder.Milliseconds()
 }
 
-// identify finds out which series the request in b has.
-func (s *Store) identify(b *write) {
+// hashSeries computes the reference cache key of each series in b.
+func (s *Store) hashSeries(b *writeBuffer) {
 	b.series = b.series[:0]
 	for i := range b.request.Series {
-		b.series = append(b.series, known{key: s.refs.key(b.request.Identity(&b.request.Series[i]))})
+		b.series = append(b.series, refEntry{key: s.refs.key(b.request.Identity(&b.request.Series[i]))})
 	}
 }
 
-// put appends the request in b, whose series are identified.
-func (s *Store) put(b *write, a *appender) error {
-	s.refs.find(b.series)
-	a.all(b)
-	if err := a.to.Commit(); err != nil {
+// commitRequest appends and commits the request in b. hashSeries must have been called.
+func (s *Store) commitRequest(b *writeBuffer, a *appender) error {
+	s.refs.lookup(b.series)
+	a.appendAll(b)
+	if err := a.sink.Commit(); err != nil {
 		return fmt.Errorf("store samples: %w", err)
 	}
-	s.refs.learn(b.series)
-	s.families.learn(append(b.request.Families, a.told...))
+	s.refs.update(b.series)
+	s.families.add(append(b.request.Families, a.metadata...))
 	return nil
 }
 
-// Err returns why the store takes no more writes, or nil. Queries are still answered.
+// Err returns the failure that stopped ingestion, or nil. Queries continue after a WAL failure, but
+// not after a TSDB panic or a failed replay.
 func (s *Store) Err() error {
-	if err := s.broken.Load(); err != nil {
+	if err := s.panicErr.Load(); err != nil {
 		return *err
 	}
 	select {
 	case <-s.opened:
 	default:
-		return s.journal.Err()
+		return s.wal.Err()
 	}
-	return cmp.Or(s.failure, s.journal.Err())
+	return cmp.Or(s.openErr, s.wal.Err())
 }
 
-// sampler is the part of the database's appenders that a request needs.
-type sampler interface {
+// sampleSink is the subset of the TSDB appender interfaces that ingestion needs.
+type sampleSink interface {
 	Append(ref storage.SeriesRef, ls labels.Labels, start, t int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram, opts storage.AOptions) (storage.SeriesRef, error)
-	// Exemplar appends an exemplar that comes without a sample.
+	// Exemplar appends an exemplar that has no accompanying sample.
 	Exemplar(ref storage.SeriesRef, ls labels.Labels, e exemplar.Exemplar) (storage.SeriesRef, error)
 	Commit() error
 }
 
-// dbSampler appends to the database, whose newer appender takes exemplars only beside samples.
-type dbSampler struct {
+// tsdbSink appends to the TSDB. AppenderV2 accepts exemplars only with a sample, so standalone
+// exemplars use the V1 appender.
+type tsdbSink struct {
 	storage.AppenderV2
-	db    *tsdb.DB
-	older storage.Appender // nil until an exemplar comes alone
+	db *tsdb.DB
+	v1 storage.Appender // nil until the first standalone exemplar
 }
 
-func (s *Store) sampler() sampler {
-	return &dbSampler{AppenderV2: s.db.AppenderV2(context.Background()), db: s.db}
+func (s *Store) newSink() sampleSink {
+	return &tsdbSink{AppenderV2: s.db.AppenderV2(context.Background()), db: s.db}
 }
 
-func (d *dbSampler) Exemplar(ref storage.SeriesRef, ls labels.Labels, e exemplar.Exemplar) (storage.SeriesRef, error) {
-	if d.older == nil {
-		d.older = d.db.Appender(context.Background())
+func (d *tsdbSink) Exemplar(ref storage.SeriesRef, ls labels.Labels, e exemplar.Exemplar) (storage.SeriesRef, error) {
+	if d.v1 == nil {
+		d.v1 = d.db.Appender(context.Background())
 	}
-	return d.older.AppendExemplar(ref, ls, e)
+	return d.v1.AppendExemplar(ref, ls, e)
 }
 
-func (d *dbSampler) Commit() error {
+func (d *tsdbSink) Commit() error {
 	err := d.AppenderV2.Commit()
-	if d.older != nil {
-		err = errors.Join(err, d.older.Commit())
+	if d.v1 != nil {
+		err = errors.Join(err, d.v1.Commit())
 	}
 	return err
 }
 
-// appender appends the series of a request one by one.
+// appender validates the series of one request and passes them to a sink.
 type appender struct {
-	to      sampler
+	sink    sampleSink
 	request *remotewrite.Request
 	builder labels.ScratchBuilder
 
 	// Times in milliseconds.
-	oldest, latest int64 // what is before or after is refused
-	known          int64 // what is before is stored already
-	newest         int64 // of what was taken
+	oldest, latest int64 // samples outside this range are rejected
+	persisted      int64 // earlier samples are already in blocks
+	newest         int64 // newest accepted sample
 
-	// last is the newest of each series, or nil where samples may come in any order. Within one request the database would drop others silently.
+	// last holds the newest timestamp of each series; nil if out-of-order samples are allowed. The
+	// TSDB would silently drop samples that are out of order within one request.
 	last map[refKey]int64
 
-	tried   int   // samples
-	skip    []int // numbers of tries that are to be left out, in order
-	refused []int // numbers of tries that failed
+	ordinal  int   // samples seen so far
+	skip     []int // ordinals of samples to skip, ascending, from 1
+	rejected []int // ordinals of rejected samples
 
-	now    *remotewrite.Series // the series at hand
-	key    refKey
-	ref    storage.SeriesRef // its reference, or 0 when it is not known
-	labels labels.Labels     // its labels, or empty when they were not needed yet
+	current *remotewrite.Series // series being appended
+	key     refKey
+	ref     storage.SeriesRef // 0 if unknown
+	labels  labels.Labels     // decoded lazily; empty until needed
 
-	told    []remotewrite.Family // metadata of the series that were not known
-	written written
-	first   error // why the first bad sample is bad
+	metadata []remotewrite.Family // metadata of series that missed the cache
+	stats    writeStats
+	firstErr error // reason for the first rejection
 }
 
-// all appends the request in b, and notes the references of its series.
-func (a *appender) all(b *write) {
+// appendAll appends the request in b and records the series references in b.series.
+func (a *appender) appendAll(b *writeBuffer) {
 	a.request, a.newest = &b.request, math.MinInt64
 	from := remotewrite.Series{}
 	for i, to := range b.request.Series {
-		a.now, a.key, a.ref, a.labels = &b.request.Series[i], b.series[i].key, b.series[i].ref, labels.EmptyLabels()
-		a.series(from, to)
+		a.current, a.key, a.ref, a.labels = &b.request.Series[i], b.series[i].key, b.series[i].ref, labels.EmptyLabels()
+		a.appendSeries(from, to)
 		b.series[i].ref = a.ref
 		from = to
 	}
 }
 
-// series appends what lies between from and to in the request, floats and histograms in the order of time.
-func (a *appender) series(from, to remotewrite.Series) {
-	samples, histograms := a.request.Samples[from.Samples:to.Samples], a.histograms(from.Histograms, to.Histograms)
+// appendSeries appends the floats and histograms between the end offsets of two consecutive series,
+// in timestamp order.
+func (a *appender) appendSeries(from, to remotewrite.Series) {
+	samples, histograms := a.request.Samples[from.Samples:to.Samples], a.decodeHistograms(from.Histograms, to.Histograms)
 	n := len(samples) + len(histograms)
 	if a.ref == 0 {
-		if err := a.unpack(); err != nil {
-			a.count(err, n)
+		if err := a.decodeLabels(); err != nil {
+			a.countRejected(err, n)
 			return
 		}
-		a.describe()
+		a.collectMetadata()
 	}
-	exemplars := a.exemplars(from.Exemplars, to.Exemplars)
+	exemplars := a.decodeExemplars(from.Exemplars, to.Exemplars)
 	if n == 0 {
-		a.alone(exemplars)
+		a.appendExemplars(exemplars)
 	}
 	for ; n > 0; n-- {
-		last := only(exemplars, n == 1)
+		last := exemplarsIfLast(exemplars, n == 1)
 		if len(histograms) == 0 || len(samples) > 0 && samples[0].Time <= histograms[0].Timestamp {
-			if s := samples[0]; a.append(s.Start, s.Time, s.Value, nil, nil, last) {
-				a.written.samples++
+			if s := samples[0]; a.appendSample(s.Start, s.Time, s.Value, nil, nil, last) {
+				a.stats.samples++
 			}
 			samples = samples[1:]
 			continue
 		}
 		p := histograms[0]
 		histograms = histograms[1:]
-		if h, fh, err := native(&p); err != nil {
-			a.fail(err, 1)
-		} else if a.append(p.StartTimestamp, p.Timestamp, 0, h, fh, last) {
-			a.written.histograms++
+		if h, fh, err := convertHistogram(&p); err != nil {
+			a.rejectSamples(err, 1)
+		} else if a.appendSample(p.StartTimestamp, p.Timestamp, 0, h, fh, last) {
+			a.stats.histograms++
 		}
 	}
 }
 
-func (a *appender) histograms(from, to int32) []writev2.Histogram {
+func (a *appender) decodeHistograms(from, to int32) []writev2.Histogram {
 	var all []writev2.Histogram
 	for i := from; i < to; i++ {
 		h, err := a.request.Histogram(i)
 		if err != nil {
-			a.fail(err, 1)
+			a.rejectSamples(err, 1)
 			continue
 		}
 		all = append(all, h)
@@ -227,52 +232,53 @@ func (a *appender) histograms(from, to int32) []writev2.Histogram {
 	return all
 }
 
-// only returns the exemplars with the last sample: the database takes them beside one.
-func only(all []exemplar.Exemplar, last bool) []exemplar.Exemplar {
+// exemplarsIfLast attaches a series' exemplars to its last sample.
+func exemplarsIfLast(all []exemplar.Exemplar, last bool) []exemplar.Exemplar {
 	if last {
 		return all
 	}
 	return nil
 }
 
-// alone appends exemplars that came without samples. Prometheus sends all of them so, each after a sample of its series.
-func (a *appender) alone(all []exemplar.Exemplar) {
+// appendExemplars appends standalone exemplars. Prometheus sends all exemplars this way, after a
+// sample of the same series.
+func (a *appender) appendExemplars(all []exemplar.Exemplar) {
 	for _, e := range all {
-		err := a.unpack()
+		err := a.decodeLabels()
 		if err == nil {
-			_, err = a.to.Exemplar(a.ref, a.labels, e)
+			_, err = a.sink.Exemplar(a.ref, a.labels, e)
 		}
 		if err != nil {
-			a.fail(fmt.Errorf("exemplar: %w", err), 1)
+			a.rejectSamples(fmt.Errorf("exemplar: %w", err), 1)
 			continue
 		}
-		a.written.exemplars++
+		a.stats.exemplars++
 	}
 }
 
-// append appends one sample and reports whether it was taken.
-func (a *appender) append(start, t int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram, ex []exemplar.Exemplar) bool {
-	a.tried++
-	if len(a.skip) > 0 && a.skip[0] == a.tried {
+// appendSample appends one sample and reports whether it was accepted.
+func (a *appender) appendSample(start, t int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram, ex []exemplar.Exemplar) bool {
+	a.ordinal++
+	if len(a.skip) > 0 && a.skip[0] == a.ordinal {
 		a.skip = a.skip[1:]
 		return false
-	} else if t < a.known {
+	} else if t < a.persisted {
 		return true
 	}
-	if err := a.try(start, t, v, h, fh, ex); err != nil && !a.tolerate(err) {
-		a.refused = append(a.refused, a.tried)
+	if err := a.tryAppend(start, t, v, h, fh, ex); err != nil && !a.recordAppendError(err) {
+		a.rejected = append(a.rejected, a.ordinal)
 		return false
 	}
 	a.newest = max(a.newest, t)
-	a.written.exemplars += len(ex)
+	a.stats.exemplars += len(ex)
 	return true
 }
 
-func (a *appender) try(start, t int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram, ex []exemplar.Exemplar) error {
+func (a *appender) tryAppend(start, t int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram, ex []exemplar.Exemplar) error {
 	if t > a.latest {
-		return fmt.Errorf("%w: %s lies in the future", storage.ErrOutOfBounds, time.UnixMilli(t).UTC().Format(time.RFC3339))
+		return fmt.Errorf("%w: timestamp %s is too far in the future", storage.ErrOutOfBounds, time.UnixMilli(t).UTC().Format(time.RFC3339))
 	} else if t < a.oldest {
-		return fmt.Errorf("%w: it is of %s, see metrics.out_of_order and metrics.retention", storage.ErrTooOldSample, time.UnixMilli(t).UTC().Format(time.RFC3339))
+		return fmt.Errorf("%w: timestamp %s; see metrics.out_of_order and metrics.retention", storage.ErrTooOldSample, time.UnixMilli(t).UTC().Format(time.RFC3339))
 	}
 	if a.last != nil {
 		if last, ok := a.last[a.key]; ok && t < last {
@@ -281,12 +287,12 @@ func (a *appender) try(start, t int64, v float64, h *histogram.Histogram, fh *hi
 		a.last[a.key] = t
 	}
 	opts := storage.AOptions{Exemplars: ex}
-	ref, err := a.to.Append(a.ref, a.labels, start, t, v, h, fh, opts)
-	if errors.Is(err, tsdb.ErrInvalidSample) && a.labels.IsEmpty() { // the series had left the head since it was learned
-		if err := a.unpack(); err != nil {
+	ref, err := a.sink.Append(a.ref, a.labels, start, t, v, h, fh, opts)
+	if errors.Is(err, tsdb.ErrInvalidSample) && a.labels.IsEmpty() { // stale cached reference
+		if err := a.decodeLabels(); err != nil {
 			return err
 		}
-		ref, err = a.to.Append(0, a.labels, start, t, v, h, fh, opts)
+		ref, err = a.sink.Append(0, a.labels, start, t, v, h, fh, opts)
 	}
 	if lost := (*storage.AppendPartialError)(nil); err == nil || errors.As(err, &lost) {
 		a.ref = ref
@@ -294,23 +300,23 @@ func (a *appender) try(start, t int64, v float64, h *histogram.Histogram, fh *hi
 	return err
 }
 
-// tolerate counts what went wrong, and reports whether only exemplars were lost.
-func (a *appender) tolerate(err error) bool {
+// recordAppendError counts the rejections in err and reports whether they affect only exemplars.
+func (a *appender) recordAppendError(err error) bool {
 	lost := &storage.AppendPartialError{}
 	if !errors.As(err, &lost) {
-		a.fail(err, 1)
+		a.rejectSamples(err, 1)
 		return false
 	}
-	a.written.exemplars -= len(lost.ExemplarErrors)
-	a.fail(fmt.Errorf("exemplar: %w", lost.ExemplarErrors[0]), len(lost.ExemplarErrors))
+	a.stats.exemplars -= len(lost.ExemplarErrors)
+	a.rejectSamples(fmt.Errorf("exemplar: %w", lost.ExemplarErrors[0]), len(lost.ExemplarErrors))
 	return true
 }
 
-// unpack unpacks the labels of the series at hand.
-func (a *appender) unpack() error {
-	run, err := a.request.LabelRun(a.now)
+// decodeLabels decodes the labels of the current series.
+func (a *appender) decodeLabels() error {
+	encoded, err := a.request.EncodedLabels(a.current)
 	if err == nil {
-		a.labels, err = remotewrite.Labels(run, &a.builder)
+		a.labels, err = remotewrite.Labels(encoded, &a.builder)
 	}
 	if err != nil {
 		a.labels = labels.EmptyLabels()
@@ -319,19 +325,19 @@ func (a *appender) unpack() error {
 	return err
 }
 
-// describe notes the metadata that the series at hand carries.
-func (a *appender) describe() {
-	f, err := a.request.Metadata(a.now)
+// collectMetadata records the metadata of the current series.
+func (a *appender) collectMetadata() {
+	f, err := a.request.Metadata(a.current)
 	if err != nil || f.Type == model.MetricTypeUnknown && f.Help == "" {
 		return
 	}
 	f.Name = familyName(a.labels.Get(model.MetricNameLabel), f.Type)
-	if n := len(a.told); n == 0 || a.told[n-1] != f {
-		a.told = append(a.told, f)
+	if n := len(a.metadata); n == 0 || a.metadata[n-1] != f {
+		a.metadata = append(a.metadata, f)
 	}
 }
 
-// familyName returns the name of the family that a series of the given name belongs to.
+// familyName returns the metric family name for a series name.
 func familyName(series string, t model.MetricType) string {
 	suffixes := []string{"_bucket", "_count", "_sum"}
 	if t != model.MetricTypeHistogram && t != model.MetricTypeGaugeHistogram && t != model.MetricTypeSummary {
@@ -345,12 +351,12 @@ func familyName(series string, t model.MetricType) string {
 	return series
 }
 
-func (a *appender) exemplars(from, to int32) []exemplar.Exemplar {
+func (a *appender) decodeExemplars(from, to int32) []exemplar.Exemplar {
 	var all []exemplar.Exemplar
 	for i := from; i < to; i++ {
 		e, err := a.request.Exemplar(i, &a.builder)
 		if err != nil {
-			a.fail(fmt.Errorf("exemplar: %w", err), 1)
+			a.rejectSamples(fmt.Errorf("exemplar: %w", err), 1)
 			continue
 		}
 		all = append(all, e)
@@ -358,35 +364,35 @@ func (a *appender) exemplars(from, to int32) []exemplar.Exemplar {
 	return all
 }
 
-// fail counts n bad samples of the series at hand.
-func (a *appender) fail(err error, n int) {
-	if a.first == nil {
+// rejectSamples counts n rejected samples of the current series.
+func (a *appender) rejectSamples(err error, n int) {
+	if a.firstErr == nil {
 		ls := a.labels
-		if run, bad := a.request.LabelRun(a.now); bad == nil && ls.IsEmpty() {
-			ls, _ = remotewrite.Labels(run, &a.builder)
+		if encoded, bad := a.request.EncodedLabels(a.current); bad == nil && ls.IsEmpty() {
+			ls, _ = remotewrite.Labels(encoded, &a.builder)
 		}
 		err = fmt.Errorf("series %s: %w", ls, err)
 	}
-	a.count(err, n)
+	a.countRejected(err, n)
 }
 
-func (a *appender) count(err error, n int) {
-	if a.first == nil {
-		a.first = err
+func (a *appender) countRejected(err error, n int) {
+	if a.firstErr == nil {
+		a.firstErr = err
 	}
-	a.written.bad += n
+	a.stats.rejected += n
 }
 
-// refusal returns what to answer for bad samples, or nil.
-func (a *appender) refusal() error {
-	if a.first == nil {
+// rejectionError returns a 400 error if anything was rejected, and nil otherwise.
+func (a *appender) rejectionError() error {
+	if a.firstErr == nil {
 		return nil
 	}
-	return refuse(http.StatusBadRequest, "%v (%d refused, %d stored)", a.first, a.written.bad, a.written.samples+a.written.histograms)
+	return statusErrorf(http.StatusBadRequest, "%v (%d rejected, %d stored)", a.firstErr, a.stats.rejected, a.stats.samples+a.stats.histograms)
 }
 
-// native converts a histogram, and coarsens one that is finer than the database keeps.
-func native(p *writev2.Histogram) (h *histogram.Histogram, fh *histogram.FloatHistogram, err error) {
+// convertHistogram converts a native histogram, reducing its resolution to the TSDB's maximum.
+func convertHistogram(p *writev2.Histogram) (h *histogram.Histogram, fh *histogram.FloatHistogram, err error) {
 	if p.IsFloatHistogram() {
 		fh = p.ToFloatHistogram()
 		if histogram.IsExponentialSchemaReserved(fh.Schema) && fh.Schema > histogram.ExponentialSchemaMax {

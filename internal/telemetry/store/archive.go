@@ -22,24 +22,25 @@ import (
 	"go.uber.org/zap"
 )
 
-// archive is storage that speaks S3 and gets a copy of every block, in the files that it has here. A block is there when its meta.json is,
-// which comes last. It stays when it is too old for the store, and goes when one that was made of it is there.
+// archive uploads every block to S3-compatible storage, in its on-disk layout. meta.json is
+// uploaded last and marks a block as complete. Archived blocks are exempt from retention; one is
+// deleted only after a block compacted from it has been uploaded.
 type archive struct {
 	client         *minio.Client
 	bucket, prefix string
-	there          map[ulid.ULID]bool // nil until the bucket was looked at
-	fresh          []tsdb.BlockMeta   // of blocks that are there, perhaps still beside those they were made of
+	uploaded       map[ulid.ULID]bool // nil until the bucket has been listed
+	fresh          []tsdb.BlockMeta   // uploaded blocks whose sources may still be in the bucket
 	blocks         *prometheus.CounterVec
 }
 
 const (
-	metaFile     = "meta.json"
-	archivePause = time.Second // between two looks for new blocks
-	archivePart  = 16 << 20    // bytes of a file that are in memory
+	metaFile         = "meta.json"
+	archiveInterval  = time.Second // polling interval for new blocks
+	archivePartBytes = 16 << 20    // multipart upload buffer
 )
 
-// newArchive returns the archive at an address as https://HOST/BUCKET/PREFIX. Who is to use it stands where programs for S3 look for that:
-// in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, in ~/.aws/credentials, or in the role of the machine.
+// newArchive returns the archive at https://HOST/BUCKET/PREFIX. Credentials come from
+// AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, ~/.aws/credentials, or the machine's IAM role.
 func newArchive(addr string) (*archive, error) {
 	u, err := url.Parse(addr)
 	if err != nil {
@@ -54,58 +55,58 @@ func newArchive(addr string) (*archive, error) {
 		Creds: credentials.NewChainCredentials([]credentials.Provider{&credentials.EnvAWS{}, &credentials.FileAWSCredentials{}, &credentials.IAM{}}),
 	})
 	return &archive{client: client, bucket: bucket, prefix: prefix, blocks: prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "benchfs_metrics_archive_blocks_total", Help: "Blocks by what became of their copies in the archive: stored, or failed and to be tried again.",
+		Name: "benchfs_metrics_archive_blocks_total", Help: "Block uploads to the archive by outcome: stored, or failed (will be retried).",
 	}, []string{"code"})}, err
 }
 
-// archiveBlocks copies blocks to the archive, until the store closes.
-func (s *Store) archiveBlocks() {
-	pause := archivePause
+// archiveLoop uploads new blocks until the store closes.
+func (s *Store) archiveLoop() {
+	backoff := archiveInterval
 	for {
 		select {
-		case <-time.After(pause):
+		case <-time.After(backoff):
 		case <-s.closing.Done():
 			return
 		}
-		if err := s.archiveNew(s.closing); err == nil {
-			pause = archivePause
+		if err := s.syncArchive(s.closing); err == nil {
+			backoff = archiveInterval
 		} else if s.closing.Err() == nil {
 			s.archive.blocks.WithLabelValues("failed").Inc()
-			s.log.Warn("metrics not archived, to be tried again", zap.Error(err))
-			pause = min(2*pause, time.Minute)
+			s.log.Warn("archiving metrics blocks failed; retrying with backoff", zap.Error(err))
+			backoff = min(2*backoff, time.Minute)
 		}
 	}
 }
 
-// archiveNew copies the blocks that the archive lacks.
-func (s *Store) archiveNew(ctx context.Context) (err error) {
+// syncArchive uploads missing blocks and deletes the blocks that they supersede.
+func (s *Store) syncArchive(ctx context.Context) (err error) {
 	a := s.archive
-	if a.there == nil {
-		if a.there, err = a.list(ctx); err != nil {
+	if a.uploaded == nil {
+		if a.uploaded, err = a.listBlocks(ctx); err != nil {
 			return fmt.Errorf("list %s: %w", a.bucket, err)
 		}
 	}
 	for _, b := range s.db.Blocks() {
 		meta := b.Meta()
-		if a.there[meta.ULID] {
+		if a.uploaded[meta.ULID] {
 			continue
 		}
-		// Links, so that the block can be merged with others meanwhile.
+		// Upload from hard links, so that compaction can delete the block concurrently.
 		links := filepath.Join(s.cfg.Blocks, "archiving")
 		if err := errors.Join(os.RemoveAll(links), b.Snapshot(links)); err != nil {
 			return err
 		}
-		err := a.put(ctx, links, meta.ULID)
+		err := a.uploadBlock(ctx, links, meta.ULID)
 		if err = errors.Join(err, os.RemoveAll(links)); err != nil {
-			return fmt.Errorf("copy block %s: %w", meta.ULID, err)
+			return fmt.Errorf("upload block %s: %w", meta.ULID, err)
 		}
-		a.there[meta.ULID] = true
+		a.uploaded[meta.ULID] = true
 		a.blocks.WithLabelValues("stored").Inc()
 		a.fresh = append(a.fresh, meta)
 	}
-	for ; len(a.fresh) > 0; a.fresh = a.fresh[1:] { // last, so that a bucket that lets nothing be removed gets all blocks
-		if err := a.replace(ctx, &a.fresh[0]); err != nil {
-			return fmt.Errorf("remove what block %s was made of: %w", a.fresh[0].ULID, err)
+	for ; len(a.fresh) > 0; a.fresh = a.fresh[1:] { // last, so append-only buckets get all blocks
+		if err := a.removeSuperseded(ctx, &a.fresh[0]); err != nil {
+			return fmt.Errorf("remove blocks superseded by %s: %w", a.fresh[0].ULID, err)
 		}
 	}
 	return nil
@@ -113,24 +114,24 @@ func (s *Store) archiveNew(ctx context.Context) (err error) {
 
 func (a *archive) key(name string) string { return path.Join(a.prefix, name) }
 
-// list returns the blocks that are there as a whole.
-func (a *archive) list(ctx context.Context) (map[ulid.ULID]bool, error) {
-	there := map[ulid.ULID]bool{}
+// listBlocks returns the completely uploaded blocks.
+func (a *archive) listBlocks(ctx context.Context) (map[ulid.ULID]bool, error) {
+	uploaded := map[ulid.ULID]bool{}
 	for o := range a.client.ListObjects(ctx, a.bucket, minio.ListObjectsOptions{Prefix: a.key("") + "/", Recursive: true}) {
 		if o.Err != nil {
 			return nil, o.Err
 		}
 		if dir, file := path.Split(o.Key); file == metaFile {
 			if id, err := ulid.ParseStrict(path.Base(dir)); err == nil {
-				there[id] = true
+				uploaded[id] = true
 			}
 		}
 	}
-	return there, nil
+	return uploaded, nil
 }
 
-// put copies the files of a block, which lies in dir.
-func (a *archive) put(ctx context.Context, dir string, id ulid.ULID) error {
+// uploadBlock uploads the files under dir/id.
+func (a *archive) uploadBlock(ctx context.Context, dir string, id ulid.ULID) error {
 	var files []string
 	err := filepath.WalkDir(filepath.Join(dir, id.String()), func(name string, d fs.DirEntry, err error) error {
 		if err == nil && !d.IsDir() && d.Name() != metaFile {
@@ -146,57 +147,57 @@ func (a *archive) put(ctx context.Context, dir string, id ulid.ULID) error {
 		if err != nil {
 			return err
 		}
-		if _, err := a.client.FPutObject(ctx, a.bucket, a.key(filepath.ToSlash(name)), file, minio.PutObjectOptions{PartSize: archivePart}); err != nil {
+		if _, err := a.client.FPutObject(ctx, a.bucket, a.key(filepath.ToSlash(name)), file, minio.PutObjectOptions{PartSize: archivePartBytes}); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// replace removes the blocks whose samples are all in a new one.
-func (a *archive) replace(ctx context.Context, by *tsdb.BlockMeta) error {
+// removeSuperseded deletes the blocks that were compacted into the given block.
+func (a *archive) removeSuperseded(ctx context.Context, by *tsdb.BlockMeta) error {
 	if len(by.Compaction.Parents) == 0 {
 		return nil
 	}
-	for id := range a.there {
+	for id := range a.uploaded {
 		if id == by.ULID {
 			continue
 		}
-		old, err := a.meta(ctx, id)
-		if err != nil && minio.ToErrorResponse(err).Code != "NoSuchKey" { // or else it is half removed
+		old, err := a.readMeta(ctx, id)
+		if err != nil && minio.ToErrorResponse(err).Code != "NoSuchKey" { // NoSuchKey: partially deleted
 			return err
-		} else if err == nil && !madeOf(by, old) {
+		} else if err == nil && !compactedFrom(by, old) {
 			continue
 		}
-		if err := a.remove(ctx, id); err != nil {
+		if err := a.removeBlock(ctx, id); err != nil {
 			return err
 		}
-		delete(a.there, id)
+		delete(a.uploaded, id)
 	}
 	return nil
 }
 
-// madeOf reports whether a block was made of an old one, at once or in several steps.
-func madeOf(b, old *tsdb.BlockMeta) bool {
+// compactedFrom reports whether b was compacted from old, directly or transitively.
+func compactedFrom(b, old *tsdb.BlockMeta) bool {
 	if slices.ContainsFunc(b.Compaction.Parents, func(p tsdb.BlockDesc) bool { return p.ULID == old.ULID }) {
 		return true
 	}
 	return old.Compaction.Level < b.Compaction.Level &&
-		all(old.Compaction.Sources, func(source ulid.ULID) bool { return slices.Contains(b.Compaction.Sources, source) })
+		allMatch(old.Compaction.Sources, func(source ulid.ULID) bool { return slices.Contains(b.Compaction.Sources, source) })
 }
 
-func (a *archive) meta(ctx context.Context, id ulid.ULID) (*tsdb.BlockMeta, error) {
+func (a *archive) readMeta(ctx context.Context, id ulid.ULID) (*tsdb.BlockMeta, error) {
 	o, err := a.client.GetObject(ctx, a.bucket, a.key(id.String()+"/"+metaFile), minio.GetObjectOptions{})
 	if err != nil {
 		return nil, err
 	}
-	defer o.Close() // it was only read
+	defer o.Close()
 	meta := &tsdb.BlockMeta{}
 	return meta, json.NewDecoder(o).Decode(meta)
 }
 
-// remove removes a block, first what says that it is there.
-func (a *archive) remove(ctx context.Context, id ulid.ULID) error {
+// removeBlock deletes a block, meta.json first so that a partial block never looks complete.
+func (a *archive) removeBlock(ctx context.Context, id ulid.ULID) error {
 	if err := a.client.RemoveObject(ctx, a.bucket, a.key(id.String()+"/"+metaFile), minio.RemoveObjectOptions{}); err != nil {
 		return err
 	}

@@ -15,21 +15,22 @@ import (
 	"github.com/benchfs/benchfs/test/s3server"
 )
 
-// TestArchiveFollowsMerges has blocks merged while they are copied. In the end the archive has those that are left, and no others.
-func TestArchiveFollowsMerges(t *testing.T) {
+// TestArchiveFollowsCompaction compacts blocks during uploads. The archive must converge on exactly
+// the local set of blocks.
+func TestArchiveFollowsCompaction(t *testing.T) {
 	addr, _ := s3server.Start(t)
 	addr += "/" + s3server.Bucket + "/merged"
-	s := open(t, Config{Archive: addr, Durability: Write, OutOfOrder: -1, blockDuration: 5 * time.Minute, upkeep: 10 * time.Millisecond})
-	look, err := newArchive(addr)
+	s := open(t, Config{Archive: addr, Durability: Write, OutOfOrder: -1, blockDuration: 5 * time.Minute, maintenanceInterval: 10 * time.Millisecond})
+	bucket, err := newArchive(addr)
 	if err != nil {
 		t.Fatal(err)
 	}
 	archived := func() int {
-		there, err := look.list(t.Context())
+		uploaded, err := bucket.listBlocks(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
-		return len(there)
+		return len(uploaded)
 	}
 	at := time.Now().Add(-2 * time.Hour).UnixMilli()
 	for minute := range 110 {
@@ -37,34 +38,34 @@ func TestArchiveFollowsMerges(t *testing.T) {
 			t.Fatalf("%d %s", code, body)
 		}
 		if at += 60_000; minute == 12 {
-			s.until(func() bool { return archived() > 0 }) // before it is merged with others
+			s.waitFor(func() bool { return archived() > 0 }) // before the block is compacted
 		}
 	}
 	merged := false
-	s.until(func() bool {
-		there, err := look.list(t.Context())
+	s.waitFor(func() bool {
+		uploaded, err := bucket.listBlocks(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
 		blocks := s.db.Blocks()
 		for _, b := range blocks {
 			merged = merged || b.Meta().Compaction.Level > 1
-			if !there[b.Meta().ULID] {
+			if !uploaded[b.Meta().ULID] {
 				return false
 			}
 		}
-		return merged && len(there) == len(blocks)
+		return merged && len(uploaded) == len(blocks)
 	})
 }
 
-// TestArchiveRemovesAgain has a bucket fail when a block with deleted samples is half removed.
-func TestArchiveRemovesAgain(t *testing.T) {
-	s := open(t, Config{Admin: true, upkeep: never})
+// TestArchiveRetriesRemoval injects a bucket error midway through deleting a superseded block.
+func TestArchiveRetriesRemoval(t *testing.T) {
+	s := open(t, Config{Admin: true, maintenanceInterval: never})
 	now := time.Now().UnixMilli()
-	s.must(series("a", now, 1), series("b", now, 1))
-	s.ask(http.MethodPost, "admin/tsdb/delete_series", "match[]=a")
+	s.mustWrite(series("a", now, 1), series("b", now, 1))
+	s.call(http.MethodPost, "admin/tsdb/delete_series", "match[]=a")
 	old := s.db.Blocks()[0].Meta()
-	s.ask(http.MethodPost, "admin/tsdb/clean_tombstones", "")
+	s.call(http.MethodPost, "admin/tsdb/clean_tombstones", "")
 	var removed, failed atomic.Bool
 	bucket := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		io.Copy(io.Discard, r.Body)
@@ -92,11 +93,11 @@ func TestArchiveRemovesAgain(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s.archive, a.there = a, map[ulid.ULID]bool{old.ULID: true}
-	if err := s.archiveNew(t.Context()); err == nil || !failed.Load() {
-		t.Fatalf("archiveNew = %v, want the bucket's failure", err)
+	s.archive, a.uploaded = a, map[ulid.ULID]bool{old.ULID: true}
+	if err := s.syncArchive(t.Context()); err == nil || !failed.Load() {
+		t.Fatalf("syncArchive = %v, want the injected error", err)
 	}
-	if err := s.archiveNew(t.Context()); err != nil || a.there[old.ULID] || len(a.there) != 1 {
-		t.Errorf("archiveNew = %v and leaves %v, want only the new block", err, a.there)
+	if err := s.syncArchive(t.Context()); err != nil || a.uploaded[old.ULID] || len(a.uploaded) != 1 {
+		t.Errorf("syncArchive = %v with blocks %v, want only the new block", err, a.uploaded)
 	}
 }

@@ -18,8 +18,8 @@ import (
 	writev2 "github.com/prometheus/prometheus/prompb/io/prometheus/write/v2"
 )
 
-// BenchmarkWrite sends 20 rounds of 10,000 series in requests of 5,000, two at a time, as a few hundred nodes would. cpu-ns
-// is the processor time of the store; the network and the sender are not in it.
+// BenchmarkWrite sends 20 rounds of 10,000 series as two concurrent requests of 5,000, roughly the
+// load of a few hundred nodes. cpu-ns is the store's CPU time, excluding network and sender.
 func BenchmarkWrite(b *testing.B) {
 	for _, v2 := range []bool{false, true} {
 		for _, durability := range []Durability{Write, Fsync} {
@@ -41,15 +41,15 @@ func benchmarkWrite(b *testing.B, v2 bool, durability Durability) {
 		var bodies [2][rounds][]byte
 		for r := range int64(rounds) {
 			at += 15_000
-			bodies[0][r], bodies[1][r] = load(b, v2, 0, at, r), load(b, v2, 5000, at, r)
+			bodies[0][r], bodies[1][r] = makeLoad(b, v2, 0, at, r), makeLoad(b, v2, 5000, at, r)
 		}
 		runtime.GC()
 		busy, begin := cpuTime(), time.Now()
-		var wait sync.WaitGroup
+		var wg sync.WaitGroup
 		for _, half := range bodies {
-			wait.Go(func() { send(b, s.Handler(), v2, half[:]) })
+			wg.Go(func() { send(b, s.Handler(), v2, half[:]) })
 		}
-		wait.Wait()
+		wg.Wait()
 		cpu, wall = cpu+cpuTime()-busy, wall+time.Since(begin)
 	}
 	b.ReportMetric(float64(cpu.Nanoseconds())/float64(b.N)/10_000/rounds, "cpu-ns/sample")
@@ -79,8 +79,8 @@ func cpuTime() time.Duration {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// load makes a request with one sample of 5,000 series.
-func load(b *testing.B, v2 bool, first int, at, round int64) []byte {
+// makeLoad encodes a request with one sample for each of 5,000 series.
+func makeLoad(b *testing.B, v2 bool, first int, at, round int64) []byte {
 	var one prompb.WriteRequest
 	two, table := writev2.Request{}, writev2.NewSymbolTable()
 	for i := first; i < first+5000; i++ {
@@ -103,8 +103,8 @@ func load(b *testing.B, v2 bool, first int, at, round int64) []byte {
 	return snappy.Encode(nil, plain)
 }
 
-// BenchmarkStart measures how long a store of 10,000 series takes to answer queries after it was killed, with what came in an
-// hour every 15 s.
+// BenchmarkStart measures crash recovery with one hour of 10,000 series at 15 s intervals in the
+// WAL.
 func BenchmarkStart(b *testing.B) {
 	s, err := Open(Config{Dir: b.TempDir(), Durability: Write, BufferSamples: 1e9})
 	if err != nil {
@@ -113,7 +113,7 @@ func BenchmarkStart(b *testing.B) {
 	defer s.Close()
 	at := time.Now().Add(-time.Hour).UnixMilli()
 	for r := range int64(240) {
-		send(b, s.Handler(), true, [][]byte{load(b, true, 0, at+r*15_000, r), load(b, true, 5000, at+r*15_000, r)})
+		send(b, s.Handler(), true, [][]byte{makeLoad(b, true, 0, at+r*15_000, r), makeLoad(b, true, 5000, at+r*15_000, r)})
 	}
 	var cpu time.Duration
 	b.ResetTimer()

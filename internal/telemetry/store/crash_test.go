@@ -15,12 +15,13 @@ import (
 	"github.com/prometheus/prometheus/prompb"
 )
 
-// TestKillLosesNothingAccepted kills a store while two writers write, and counts what it accepted after it was opened again.
-func TestKillLosesNothingAccepted(t *testing.T) {
+// TestKillLosesNoAckedWrites kills a store under two concurrent writers, reopens it and counts the
+// samples.
+func TestKillLosesNoAckedWrites(t *testing.T) {
 	dir := t.TempDir()
 	addr, kill := startChild(t, dir)
 	child := &testStore{t: t, url: addr}
-	begin := time.Now().Add(-2 * time.Minute).UnixMilli() // so that the last sample is of the past too
+	begin := time.Now().Add(-2 * time.Minute).UnixMilli() // keeps every sample in the past
 	accepted := make([]atomic.Int64, 2)
 	var writers sync.WaitGroup
 	for w := range accepted {
@@ -37,28 +38,28 @@ func TestKillLosesNothingAccepted(t *testing.T) {
 			}
 		})
 	}
-	child.until(func() bool { return accepted[0].Load() > 10 && accepted[1].Load() > 10 })
+	child.waitFor(func() bool { return accepted[0].Load() > 10 && accepted[1].Load() > 10 })
 	kill()
 	writers.Wait()
 
 	s := open(t, Config{Dir: dir})
 	for w := range accepted {
 		got, _ := strconv.ParseInt(s.value("count_over_time(w"+strconv.Itoa(w)+"[1h])"), 10, 64)
-		if n := accepted[w].Load(); got < n || got > n+1 { // one write was on its way
+		if n := accepted[w].Load(); got < n || got > n+1 { // one write may have been in flight
 			t.Errorf("writer %d: %d samples accepted, %d found", w, n, got)
 		}
 	}
 }
 
-// TestCleanRestart checks that everything that a store knows is there after it was closed, whether that is in blocks or not.
+// TestCleanRestart checks that samples and metadata survive a restart, from the WAL or from blocks.
 func TestCleanRestart(t *testing.T) {
-	t.Run("journal", func(t *testing.T) { testCleanRestart(t, 1<<20) })
+	t.Run("wal", func(t *testing.T) { testCleanRestart(t, 1<<20) })
 	t.Run("blocks", func(t *testing.T) { testCleanRestart(t, 1) })
 }
 
-func testCleanRestart(t *testing.T, settleBytes int64) {
+func testCleanRestart(t *testing.T, flushOnCloseBytes int64) {
 	dir := t.TempDir()
-	st, err := Open(Config{Dir: dir, settleBytes: settleBytes})
+	st, err := Open(Config{Dir: dir, flushOnCloseBytes: flushOnCloseBytes})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -77,8 +78,8 @@ func testCleanRestart(t *testing.T, settleBytes int64) {
 		t.Errorf("write to a closed store: %d, want 503", code)
 	}
 	s := open(t, Config{Dir: dir})
-	if left := s.journal.Bytes() > 0; left != (settleBytes > 1) {
-		t.Errorf("the journal has %d bytes", s.journal.Bytes())
+	if left := s.wal.Bytes() > 0; left != (flushOnCloseBytes > 1) {
+		t.Errorf("WAL has %d bytes", s.wal.Bytes())
 	}
 	if got := s.value("a"); got != "7" {
 		t.Errorf("a = %s, want 7", got)
@@ -88,8 +89,9 @@ func testCleanRestart(t *testing.T, settleBytes int64) {
 	}
 }
 
-// TestDatabaseThatPanicsIsClosed takes away the directory that chunks are written to. The process must go on.
-func TestDatabaseThatPanicsIsClosed(t *testing.T) {
+// TestTSDBPanicClosesStore removes the head chunk directory to make the TSDB panic. The process
+// must survive.
+func TestTSDBPanicClosesStore(t *testing.T) {
 	dir := t.TempDir()
 	addr, _ := startChild(t, dir)
 	child := &testStore{t: t, url: addr}
@@ -103,8 +105,8 @@ func TestDatabaseThatPanicsIsClosed(t *testing.T) {
 		many.Samples = append(many.Samples, prompb.Sample{Timestamp: begin + i, Value: float64(i * i)})
 	}
 	child.write1(&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{many}})
-	child.until(func() bool {
+	child.waitFor(func() bool {
 		code, body := child.write1(&prompb.WriteRequest{})
-		return code == 503 && strings.Contains(body, "the metrics store failed")
+		return code == 503 && strings.Contains(body, "metrics store failed")
 	})
 }

@@ -11,8 +11,8 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 )
 
-// queryExemplars answers the exemplars of all series that a query reads.
-func (s *Store) queryExemplars(r *http.Request) (*reply, error) {
+// queryExemplars returns the exemplars of all series that a query selects.
+func (s *Store) queryExemplars(r *http.Request) (*apiResult, error) {
 	start, err := timeParam(r, "start", minTime)
 	if err != nil {
 		return nil, err
@@ -23,13 +23,13 @@ func (s *Store) queryExemplars(r *http.Request) (*reply, error) {
 	} else if end.Before(start) {
 		return nil, badData(errors.New("end timestamp must not be before start timestamp"))
 	}
-	expr, err := s.parse(r)
+	expr, err := s.parseQueryParam(r)
 	if err != nil {
 		return nil, err
 	}
 	selectors := parser.ExtractSelectors(expr)
 	if len(selectors) == 0 {
-		return &reply{}, nil
+		return &apiResult{}, nil
 	}
 	q, err := s.db.ExemplarQuerier(r.Context())
 	if err != nil {
@@ -39,19 +39,19 @@ func (s *Store) queryExemplars(r *http.Request) (*reply, error) {
 	if err != nil {
 		return nil, err
 	}
-	others, err := askPeers[[]toldExemplars](s, r)
-	for _, told := range slices.Concat(others...) {
-		found = append(found, told.result())
+	others, err := callPeers[[]peerExemplars](s, r)
+	for _, remote := range slices.Concat(others...) {
+		found = append(found, remote.result())
 	}
-	rep := &reply{data: mergeExemplars(found)}
+	rep := &apiResult{data: mergeExemplars(found)}
 	if err != nil {
 		rep.warnings.Add(err)
 	}
 	return rep, nil
 }
 
-// toldExemplars are those of a series, as another store answers them.
-type toldExemplars struct {
+// peerExemplars is one series in a peer's query_exemplars response.
+type peerExemplars struct {
 	SeriesLabels labels.Labels
 	Exemplars    []struct {
 		Labels    labels.Labels
@@ -60,7 +60,7 @@ type toldExemplars struct {
 	}
 }
 
-func (t toldExemplars) result() exemplar.QueryResult {
+func (t peerExemplars) result() exemplar.QueryResult {
 	r := exemplar.QueryResult{SeriesLabels: t.SeriesLabels}
 	for _, e := range t.Exemplars {
 		r.Exemplars = append(r.Exemplars, exemplar.Exemplar{Labels: e.Labels, Value: float64(e.Value), Ts: int64(e.Timestamp)})
@@ -68,7 +68,7 @@ func (t toldExemplars) result() exemplar.QueryResult {
 	return r
 }
 
-// mergeExemplars returns each series and each of its exemplars once, in order.
+// mergeExemplars sorts and deduplicates series and their exemplars.
 func mergeExemplars(found []exemplar.QueryResult) (all exemplarList) {
 	slices.SortFunc(found, func(a, b exemplar.QueryResult) int { return labels.Compare(a.SeriesLabels, b.SeriesLabels) })
 	for _, r := range found {
@@ -84,7 +84,7 @@ func mergeExemplars(found []exemplar.QueryResult) (all exemplarList) {
 	return all
 }
 
-// exemplarList is the result of a question for exemplars.
+// exemplarList is the result of an exemplar query.
 type exemplarList []exemplar.QueryResult
 
 func (l exemplarList) appendJSON(b []byte, limit int) []byte {

@@ -21,24 +21,25 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs"
 )
 
-// families remembers what senders told about metric families. What is not in its file yet, the journal holds.
+// families holds metric family metadata. Entries not yet saved to its file are recovered from the
+// WAL.
 type families struct {
 	fs   vfs.FS
 	path string
 
-	mu      sync.RWMutex
-	byName  map[string][]family
-	changed bool // since the file was written
+	mu     sync.RWMutex
+	byName map[string][]family
+	dirty  bool // modified since the last save
 }
 
-// family is what one sender said of a family.
+// family is one description of a metric family. Senders may disagree.
 type family struct {
 	Type model.MetricType `json:"type"`
 	Help string           `json:"help"`
 	Unit string           `json:"unit"`
 }
 
-// Limits of what is remembered: of one family the newest descriptions.
+// Limits on stored metadata. Each family keeps its newest descriptions.
 const (
 	maxFamilies     = 100_000
 	maxDescriptions = 4
@@ -58,53 +59,53 @@ func openFamilies(fsys vfs.FS, path string) (*families, error) {
 	return f, nil
 }
 
-// learn remembers families.
-func (f *families) learn(told []remotewrite.Family) {
+// add records new descriptions. It copies their strings.
+func (f *families) add(incoming []remotewrite.Family) {
 	f.mu.RLock()
-	news := slices.DeleteFunc(slices.Clone(told), func(t remotewrite.Family) bool {
+	unseen := slices.DeleteFunc(slices.Clone(incoming), func(t remotewrite.Family) bool {
 		return slices.Contains(f.byName[t.Name], family{t.Type, t.Help, t.Unit})
 	})
 	f.mu.RUnlock()
-	if len(news) == 0 {
+	if len(unseen) == 0 {
 		return
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	for _, t := range news {
-		f.note(strings.Clone(t.Name), family{t.Type, strings.Clone(t.Help), strings.Clone(t.Unit)})
+	for _, t := range unseen {
+		f.addLocked(strings.Clone(t.Name), family{t.Type, strings.Clone(t.Help), strings.Clone(t.Unit)})
 	}
 }
 
-// note adds a description. f.mu is held.
-func (f *families) note(name string, told family) {
+// addLocked adds one description. The caller holds f.mu.
+func (f *families) addLocked(name string, desc family) {
 	known := f.byName[name]
-	if slices.Contains(known, told) || known == nil && len(f.byName) >= maxFamilies {
+	if slices.Contains(known, desc) || known == nil && len(f.byName) >= maxFamilies {
 		return
 	}
 	if len(known) == maxDescriptions {
 		known = slices.Clone(known[1:]) // readers may hold the old slice
 	}
-	f.byName[name] = append(slices.Clip(known), told)
-	f.changed = true
+	f.byName[name] = append(slices.Clip(known), desc)
+	f.dirty = true
 }
 
-// save writes the file if there is something new.
+// save writes the file if the metadata has changed.
 func (f *families) save() error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if !f.changed {
+	if !f.dirty {
 		return nil
 	}
 	b, err := json.Marshal(f.byName)
 	if err == nil {
 		err = vfs.WriteFile(f.fs, f.path, b, 0o640)
 	}
-	f.changed = err != nil
+	f.dirty = err != nil
 	return err
 }
 
-// metadata answers what is known of metric families.
-func (s *Store) metadata(r *http.Request) (*reply, error) {
+// metadata returns metric family metadata from all stores.
+func (s *Store) metadata(r *http.Request) (*apiResult, error) {
 	limit, perMetric := -1, -1
 	for name, p := range map[string]*int{"limit": &limit, "limit_per_metric": &perMetric} {
 		if v := r.FormValue(name); v != "" {
@@ -118,11 +119,11 @@ func (s *Store) metadata(r *http.Request) (*reply, error) {
 	metric := r.FormValue("metric")
 	known := s.families.find(metric)
 	found := map[string][]family{}
-	rep := &reply{data: found}
+	rep := &apiResult{data: found}
 	if s.cfg.Peers != nil && !isLocal(r) {
 		for _, addr := range s.cfg.Peers() {
 			p := &peer{client: s.cfg.Client, addr: addr}
-			rep.warnings.Merge(p.warn(p.families(r.Context(), metric, known)))
+			rep.warnings.Merge(p.asWarning(p.mergeFamilies(r.Context(), metric, known)))
 		}
 	}
 	for name, all := range known {
@@ -137,7 +138,7 @@ func (s *Store) metadata(r *http.Request) (*reply, error) {
 	return rep, nil
 }
 
-// find returns what is known of one family, or of all if the name is empty.
+// find returns the metadata of one family, or of all families if name is empty.
 func (f *families) find(name string) map[string][]family {
 	f.mu.RLock()
 	defer f.mu.RUnlock()
@@ -151,8 +152,8 @@ func (f *families) find(name string) map[string][]family {
 	return found
 }
 
-// families adds to known what another store knows of one family, or of all.
-func (p *peer) families(ctx context.Context, name string, known map[string][]family) error {
+// mergeFamilies adds the peer's metadata to known. An empty name selects all families.
+func (p *peer) mergeFamilies(ctx context.Context, name string, known map[string][]family) error {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, p.addr+"/api/v1/metadata?"+url.Values{"metric": {name}}.Encode(), nil)
 	if err != nil {
 		return err
@@ -161,15 +162,15 @@ func (p *peer) families(ctx context.Context, name string, known map[string][]fam
 	if err != nil {
 		return err
 	}
-	defer body.Close() // it was only read
-	var answer struct{ Data map[string][]family }
-	if err := json.NewDecoder(io.LimitReader(body, maxPeerAnswer)).Decode(&answer); err != nil {
+	defer body.Close()
+	var response struct{ Data map[string][]family }
+	if err := json.NewDecoder(io.LimitReader(body, maxPeerResponseBytes)).Decode(&response); err != nil {
 		return err
 	}
-	for name, all := range answer.Data {
-		for _, told := range all {
-			if !slices.Contains(known[name], told) {
-				known[name] = append(slices.Clip(known[name]), told)
+	for name, all := range response.Data {
+		for _, desc := range all {
+			if !slices.Contains(known[name], desc) {
+				known[name] = append(slices.Clip(known[name]), desc)
 			}
 		}
 	}

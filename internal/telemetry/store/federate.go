@@ -16,32 +16,32 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 )
 
-// handleFederate writes the newest sample of each selected series in an exposition format, for a Prometheus that scrapes
-// it. Native histograms are left out: those are to be had by remote read.
+// handleFederate serves the latest sample of each selected series in an exposition format. Native
+// histograms are omitted; they are available through remote read.
 func (s *Store) handleFederate(w http.ResponseWriter, r *http.Request) {
 	if err := r.ParseForm(); err != nil {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
-	selectors, err := s.selectors(r)
+	selectors, err := s.parseSelectors(r)
 	if err != nil {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
 	now := s.cfg.Now()
-	q, err := s.complete(isLocal(r)).Querier(now.Add(-lookback).UnixMilli(), now.UnixMilli())
+	q, err := s.strictQueryable(isLocal(r)).Querier(now.Add(-lookback).UnixMilli(), now.UnixMilli())
 	if err != nil {
 		http.Error(w, err.Error(), http.StatusInternalServerError)
 		return
 	}
-	defer q.Close() // it was only read
+	defer q.Close()
 	sets := make([]storage.SeriesSet, len(selectors))
 	for i, selector := range selectors {
 		sets[i] = q.Select(r.Context(), true, nil, selector...)
 	}
-	families, err := newest(storage.NewMergeSeriesSet(sets, 0, storage.ChainedSeriesMerge))
+	families, err := latestSamples(storage.NewMergeSeriesSet(sets, 0, storage.ChainedSeriesMerge))
 	if err != nil {
-		http.Error(w, err.Error(), classify(err).code)
+		http.Error(w, err.Error(), classifyError(err).code)
 		return
 	}
 	format := expfmt.NegotiateAccept(r.Header, expfmt.DefaultAcceptedFormats()...)
@@ -49,7 +49,7 @@ func (s *Store) handleFederate(w http.ResponseWriter, r *http.Request) {
 	enc := expfmt.NewEncoder(&body, format)
 	for _, f := range families {
 		if err = enc.Encode(f); err == nil && body.Len() > s.cfg.MaxResponseBytes {
-			err = fmt.Errorf("the answer has more than %d bytes: ask for fewer series", s.cfg.MaxResponseBytes)
+			err = fmt.Errorf("response exceeds %d bytes; select fewer series", s.cfg.MaxResponseBytes)
 		}
 		if err != nil {
 			http.Error(w, err.Error(), http.StatusUnprocessableEntity)
@@ -57,11 +57,11 @@ func (s *Store) handleFederate(w http.ResponseWriter, r *http.Request) {
 		}
 	}
 	w.Header().Set("Content-Type", string(format))
-	w.Write(body.Bytes()) // the client is gone
+	w.Write(body.Bytes()) // fails only if the client disconnected
 }
 
-// newest returns the last sample of each series that has not ended, by family.
-func newest(set storage.SeriesSet) ([]*dto.MetricFamily, error) {
+// latestSamples returns the last sample of each non-stale series, grouped by metric name.
+func latestSamples(set storage.SeriesSet) ([]*dto.MetricFamily, error) {
 	byName := map[string]*dto.MetricFamily{}
 	var it chunkenc.Iterator
 	for set.Next() {
@@ -84,7 +84,7 @@ func newest(set storage.SeriesSet) ([]*dto.MetricFamily, error) {
 		if byName[name] == nil {
 			byName[name] = &dto.MetricFamily{Name: &name, Type: dto.MetricType_UNTYPED.Enum()}
 		}
-		byName[name].Metric = append(byName[name].Metric, untyped(set.At().Labels(), at, v))
+		byName[name].Metric = append(byName[name].Metric, untypedMetric(set.At().Labels(), at, v))
 	}
 	all := make([]*dto.MetricFamily, 0, len(byName))
 	for _, f := range byName {
@@ -94,8 +94,9 @@ func newest(set storage.SeriesSet) ([]*dto.MetricFamily, error) {
 	return all, set.Err()
 }
 
-// untyped returns a sample. One without an instance says so, or whoever scrapes it would give it this store's.
-func untyped(ls labels.Labels, at int64, v float64) *dto.Metric {
+// untypedMetric converts a sample. A missing instance label is emitted as empty so that the scraper
+// does not fill in this store's address.
+func untypedMetric(ls labels.Labels, at int64, v float64) *dto.Metric {
 	m := &dto.Metric{TimestampMs: &at, Untyped: &dto.Untyped{Value: &v}}
 	ls.Range(func(l labels.Label) {
 		if l.Name != model.MetricNameLabel {

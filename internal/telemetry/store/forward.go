@@ -27,47 +27,49 @@ import (
 	"github.com/benchfs/benchfs/internal/wal"
 )
 
-// forwarding sends writes on, out of the journal, which is kept until all have them. What a destination has is noted now and
-// then, so after a crash it may get some writes again; stores take that without harm.
+// forwarding tracks the delivery of WAL records to replicas and external remote-write endpoints.
+// The WAL is retained until every destination has received it. Positions are saved periodically, so
+// a crash may cause duplicates; writes are idempotent.
 type forwarding struct {
 	writes *prometheus.CounterVec
 
-	mu      sync.Mutex
-	at      map[string]wal.Position // by address: where the next write for it is
-	changed bool                    // since it was saved
+	mu        sync.Mutex
+	positions map[string]wal.Position // next record to send, by redacted URL
+	dirty     bool                    // modified since the last save
 
-	// Stores get nothing of the segments before this one: those have been copied, and may hold what was deleted since.
-	copied atomic.Uint64
+	// Segments before this one are never sent to replicas. They have been replicated already and
+	// may contain samples that were deleted since.
+	replicated atomic.Uint64
 }
 
 func newForwarding() *forwarding {
-	f := &forwarding{at: map[string]wal.Position{}, writes: prometheus.NewCounterVec(prometheus.CounterOpts{
+	f := &forwarding{positions: map[string]wal.Position{}, writes: prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "benchfs_metrics_forward_writes_total",
-		Help: "Writes that were sent on to other stores and larger systems, by what became of them: stored or refused.",
+		Help: "Writes forwarded to replica stores and external endpoints by outcome: stored or refused.",
 	}, []string{"code"})}
 	f.writes.WithLabelValues("stored")
 	f.writes.WithLabelValues("refused")
 	return f
 }
 
-// forwardPause is how often the journal is looked at for what is new, and followPause how often the destinations are.
+// Polling intervals for new WAL records and for changes to the destination list.
 const (
-	forwardPause = time.Second
-	followPause  = 5 * time.Second
+	forwardInterval     = time.Second
+	destinationInterval = 5 * time.Second
 )
 
 func (s *Store) forwardFile() string { return filepath.Join(s.cfg.Dir, "forward.json") }
 
-func (s *Store) copiedFile() string { return filepath.Join(s.cfg.Dir, "copied.json") }
+func (s *Store) replicatedFile() string { return filepath.Join(s.cfg.Dir, "copied.json") }
 
-func (s *Store) readForwarded() error {
-	var copied uint64
-	err := errors.Join(s.readJSON(s.forwardFile(), &s.forwarding.at), s.readJSON(s.copiedFile(), &copied))
-	s.forwarding.copied.Store(copied)
+func (s *Store) loadForwardState() error {
+	var replicated uint64
+	err := errors.Join(s.readJSON(s.forwardFile(), &s.forwarding.positions), s.readJSON(s.replicatedFile(), &replicated))
+	s.forwarding.replicated.Store(replicated)
 	return err
 }
 
-// readJSON decodes a file into what v points to, if it is there.
+// readJSON decodes a file into v. A missing file is not an error.
 func (s *Store) readJSON(name string, v any) error {
 	b, err := vfs.ReadFile(s.cfg.FS, name)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -81,14 +83,14 @@ func (s *Store) readJSON(name string, v any) error {
 	return nil
 }
 
-// forwardAll sends writes to everyone who is to have them until the store closes.
-func (s *Store) forwardAll() {
+// runForwarders runs one forwarder per destination until the store closes.
+func (s *Store) runForwarders() {
 	running := map[string]context.CancelFunc{}
-	var wait sync.WaitGroup
+	var wg sync.WaitGroup
 	for s.closing.Err() == nil {
-		copies := s.cfg.Copies()
-		all := slices.Concat(copies, s.cfg.Forward)
-		s.follow(all)
+		replicas := s.cfg.Copies()
+		all := slices.Concat(replicas, s.cfg.Forward)
+		s.setDestinations(all)
 		for url, stop := range running {
 			if !slices.Contains(all, url) {
 				stop()
@@ -99,177 +101,180 @@ func (s *Store) forwardAll() {
 			if running[url] == nil {
 				ctx, cancel := context.WithCancel(s.closing)
 				running[url] = cancel
-				wait.Go(func() { s.forward(ctx, url, slices.Contains(copies, url)) })
+				wg.Go(func() { s.forwardLoop(ctx, url, slices.Contains(replicas, url)) })
 			}
 		}
 		select {
-		case <-time.After(followPause):
+		case <-time.After(destinationInterval):
 		case <-s.closing.Done():
 		}
 	}
 	for _, stop := range running {
 		stop()
 	}
-	wait.Wait()
-	s.saveForwarded()
+	wg.Wait()
+	s.saveForwardState()
 }
 
-// follow makes the given addresses those that writes are kept for.
-func (s *Store) follow(addrs []string) {
+// setDestinations sets the destinations for which the WAL is retained.
+func (s *Store) setDestinations(addrs []string) {
 	var all []string
 	for _, addr := range addrs {
-		all = append(all, public(addr))
+		all = append(all, redactURL(addr))
 	}
 	f := s.forwarding
 	f.mu.Lock()
-	for url := range f.at {
+	for url := range f.positions {
 		if !slices.Contains(all, url) {
-			delete(f.at, url)
-			f.changed = true
+			delete(f.positions, url)
+			f.dirty = true
 		}
 	}
 	for _, url := range all {
-		if _, ok := f.at[url]; !ok {
-			f.at[url] = wal.Position{}
+		if _, ok := f.positions[url]; !ok {
+			f.positions[url] = wal.Position{}
 		}
 	}
 	f.mu.Unlock()
-	s.saveForwarded()
+	s.saveForwardState()
 }
 
-func (s *Store) saveForwarded() {
+func (s *Store) saveForwardState() {
 	f := s.forwarding
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if !f.changed {
+	if !f.dirty {
 		return
 	}
-	b, err := json.Marshal(f.at)
+	b, err := json.Marshal(f.positions)
 	if err == nil {
 		err = vfs.WriteFile(s.cfg.FS, s.forwardFile(), b, 0o640)
 	}
-	if f.changed = err != nil; f.changed {
-		s.log.Warn("progress not saved, some metrics may be sent on twice", zap.Error(err))
+	if f.dirty = err != nil; f.dirty {
+		s.log.Warn("saving metrics forwarding positions failed; a restart may resend samples", zap.Error(err))
 	}
 }
 
-// wanted returns the first segment that somebody still has to get something of.
-func (f *forwarding) wanted() uint64 {
+// oldestNeededSegment returns the first segment that a destination has not fully received.
+func (f *forwarding) oldestNeededSegment() uint64 {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	first := uint64(math.MaxUint64)
-	for _, at := range f.at {
+	for _, at := range f.positions {
 		first = min(first, at.Segment)
 	}
 	return first
 }
 
-// awaitCopies returns when the other stores have their copies of all that was written so far, or with an error when that takes too long.
-// None of that is copied again, neither after a crash nor to a store that is new.
-func (s *Store) awaitCopies(ctx context.Context) error {
-	next, err := s.cut()
+// awaitReplication waits, with a timeout, until the replicas have received all earlier writes.
+// After it succeeds those writes are never replicated again, even after a crash or to a new
+// replica.
+func (s *Store) awaitReplication(ctx context.Context) error {
+	next, err := s.cutSegment()
 	if err != nil {
 		return err
 	}
-	lacks := func(url string) (some bool) {
+	lagging := func(url string) (pending bool) {
 		s.forwarding.mu.Lock()
-		at := s.forwarding.at[public(url)]
+		at := s.forwarding.positions[redactURL(url)]
 		s.forwarding.mu.Unlock()
-		_, err := s.journal.Read(at, func(_ []byte, behind wal.Position) error {
-			some = behind.Segment < next
+		_, err := s.wal.Read(at, func(_ []byte, end wal.Position) error {
+			pending = end.Segment < next
 			return fs.SkipAll
 		})
-		return some || err != nil && !errors.Is(err, fs.SkipAll) // what cannot be read now may be sent later
+		return pending || err != nil && !errors.Is(err, fs.SkipAll) // unreadable records may be sent later
 	}
-	ctx, cancel := context.WithTimeout(ctx, 3*followPause)
+	ctx, cancel := context.WithTimeout(ctx, 3*destinationInterval)
 	defer cancel()
-	for slices.ContainsFunc(s.cfg.Copies(), lacks) {
+	for slices.ContainsFunc(s.cfg.Copies(), lagging) {
 		select {
-		case <-time.After(forwardPause / 4):
+		case <-time.After(forwardInterval / 4):
 		case <-ctx.Done():
-			return errors.New("another store has not got all its copies yet: repeat it later")
+			return errors.New("replication to another store is still pending; retry later")
 		}
 	}
-	return s.noteCopied(next)
+	return s.markReplicated(next)
 }
 
-// noteCopied ends the copying of the segments before the given one for good.
-func (s *Store) noteCopied(segment uint64) error {
+// markReplicated durably excludes the segments before segment from replication.
+func (s *Store) markReplicated(segment uint64) error {
 	f := s.forwarding
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	segment = max(segment, f.copied.Load())
-	if err := vfs.WriteFile(s.cfg.FS, s.copiedFile(), fmt.Append(nil, segment), 0o640); err != nil {
+	segment = max(segment, f.replicated.Load())
+	if err := vfs.WriteFile(s.cfg.FS, s.replicatedFile(), fmt.Append(nil, segment), 0o640); err != nil {
 		return err
 	}
-	f.copied.Store(segment)
+	f.replicated.Store(segment)
 	return nil
 }
 
-// forward sends one destination what it is to have, in order, until ctx ends. A store of the cluster gets copies of what only
-// this one was sent, a larger system everything that no other store sends it.
-func (s *Store) forward(ctx context.Context, url string, isStore bool) {
-	f, send := s.forwarding, push.Sender{Client: s.cfg.ForwardClient, Log: s.log.With(zap.String("addr", public(url)))}
-	if isStore {
+// forwardLoop sends WAL records to one destination, in order, until ctx ends. A replica receives
+// the writes that were sent only to this store. An external endpoint receives the writes that no
+// other store forwards.
+func (s *Store) forwardLoop(ctx context.Context, url string, isReplica bool) {
+	f, send := s.forwarding, push.Sender{Client: s.cfg.ForwardClient, Log: s.log.With(zap.String("addr", redactURL(url)))}
+	if isReplica {
 		send.Client = s.cfg.Client
 	}
-	name := public(url)
+	name := redactURL(url)
 	f.mu.Lock()
-	at := f.at[name]
+	at := f.positions[name]
 	f.mu.Unlock()
 	for {
-		next, err := s.journal.Read(at, func(record []byte, next wal.Position) error {
-			m, err := s.message(record, isStore)
+		next, err := s.wal.Read(at, func(record []byte, next wal.Position) error {
+			m, err := s.buildMessage(record, isReplica)
 			if err != nil {
-				s.log.Error("metrics not sent on", zap.Error(err))
-			} else if m.Body != nil && (!isStore || next.Segment >= f.copied.Load()) {
+				s.log.Error("invalid metrics WAL record; not forwarding it", zap.Error(err))
+			} else if m.Body != nil && (!isReplica || next.Segment >= f.replicated.Load()) {
 				m.URL = url
 				code := "stored"
-				if err := s.deliver(ctx, &send, m); ctx.Err() != nil {
+				if err := s.deliverMessage(ctx, &send, m); ctx.Err() != nil {
 					return ctx.Err()
 				} else if err != nil {
 					code = "refused"
-					send.Log.Warn("metrics given up", zap.Error(err))
+					send.Log.Warn("destination rejected forwarded metrics; dropping the batch", zap.Error(err))
 				}
 				f.writes.WithLabelValues(code).Inc()
 			}
 			f.mu.Lock()
 			defer f.mu.Unlock()
-			f.at[name], f.changed = next, true
+			f.positions[name], f.dirty = next, true
 			return nil
 		})
 		if at = next; err != nil && ctx.Err() == nil {
-			s.log.Warn("journal not read, to be tried again", zap.Error(err))
+			s.log.Warn("reading the metrics WAL for forwarding failed; retrying", zap.Error(err))
 		}
 		select {
-		case <-time.After(forwardPause):
+		case <-time.After(forwardInterval):
 		case <-ctx.Done():
 			return
 		}
 	}
 }
 
-// message makes what is to be sent of a record. It has no body if that is nothing.
-func (s *Store) message(record []byte, isStore bool) (m push.Message, err error) {
-	h, body, err := readHead(record)
-	scope, copied := copyScopes[h.scope]
-	if err != nil || !copied && (isStore || h.scope != push.First) {
+// buildMessage converts a WAL record to a request. Body is nil if the record is not meant for this
+// kind of destination.
+func (s *Store) buildMessage(record []byte, isReplica bool) (m push.Message, err error) {
+	h, body, err := parseRecord(record)
+	scope, replicate := replicaScopes[h.scope]
+	if err != nil || !replicate && (isReplica || h.scope != push.First) {
 		return m, err
 	}
-	if isStore {
+	if isReplica {
 		return push.Message{Body: slices.Clone(body), V2: h.v2, Scope: scope}, nil
 	}
-	b := writes.Get().(*write)
-	defer writes.Put(b)
-	if _, err := b.unpack(record); err != nil {
+	b := writeBuffers.Get().(*writeBuffer)
+	defer writeBuffers.Put(b)
+	if _, err := b.decodeRecord(record); err != nil {
 		return m, err
 	}
-	// Larger systems get 1.0: some take 2.0 without a word and store nothing.
-	b.series = make([]known, len(b.request.Series))
+	// External endpoints get remote write 1.0: some acknowledge 2.0 requests but store nothing.
+	b.series = make([]refEntry, len(b.request.Series))
 	c := collector{}
-	a := appender{to: &c, oldest: math.MinInt64, latest: math.MaxInt64, known: math.MinInt64, skip: h.refused}
-	a.all(b)
-	for _, f := range append(b.request.Families, a.told...) {
+	a := appender{sink: &c, oldest: math.MinInt64, latest: math.MaxInt64, persisted: math.MinInt64, skip: h.rejected}
+	a.appendAll(b)
+	for _, f := range append(b.request.Families, a.metadata...) {
 		c.request.Metadata = append(c.request.Metadata, prompb.MetricMetadata{
 			Type: prompb.FromMetadataType(f.Type), MetricFamilyName: f.Name, Help: f.Help, Unit: f.Unit,
 		})
@@ -278,7 +283,7 @@ func (s *Store) message(record []byte, isStore bool) (m push.Message, err error)
 	return push.Message{Body: snappy.Encode(nil, plain)}, err
 }
 
-// collector makes a request of remote write 1.0 of what is appended.
+// collector is a sampleSink that builds a remote write 1.0 request.
 type collector struct {
 	request prompb.WriteRequest
 	last    labels.Labels
@@ -306,7 +311,7 @@ func (c *collector) Exemplar(_ storage.SeriesRef, ls labels.Labels, e exemplar.E
 	return 0, nil
 }
 
-// series returns the series of the request that has these labels, if it is the last, or else a new one.
+// series returns the request's last series if it has labels ls, and appends a new one otherwise.
 func (c *collector) series(ls labels.Labels) *prompb.TimeSeries {
 	all := &c.request.Timeseries
 	if len(*all) == 0 || !labels.Equal(ls, c.last) {

@@ -17,22 +17,23 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs/memfs"
 )
 
-// TestForwarding sends to a store that copies to another one and forwards to a third, which is away at first, and restarts meanwhile.
+// TestForwarding uses one replica and one external endpoint. The endpoint is down until the
+// forwarding store has restarted.
 func TestForwarding(t *testing.T) {
-	partner, larger := open(t, Config{}), open(t, Config{})
+	replica, external := open(t, Config{}), open(t, Config{})
 	var away atomic.Bool
 	away.Store(true)
 	gate := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if away.Load() {
-			http.Error(w, "away", http.StatusBadGateway)
+			http.Error(w, "down", http.StatusBadGateway)
 			return
 		}
-		larger.Handler().ServeHTTP(w, r)
+		external.Handler().ServeHTTP(w, r)
 	}))
 	t.Cleanup(gate.Close)
 	cfg := Config{
 		Dir: "/m", FS: memfs.New(), Blocks: t.TempDir(), Forward: []string{gate.URL + "/api/v1/write"},
-		Copies: func() []string { return []string{partner.url + "/api/v1/write"} },
+		Copies: func() []string { return []string{replica.url + "/api/v1/write"} },
 	}
 	st, err := Open(cfg)
 	if err != nil {
@@ -41,7 +42,7 @@ func TestForwarding(t *testing.T) {
 	s := serveOnly(t, st)
 	now := time.Now().UnixMilli()
 	write := func(name string, scope push.Scope, all ...prompb.TimeSeries) (code int) {
-		req, _ := http.NewRequest(http.MethodPost, s.url+"/api/v1/write", bytes.NewReader(pack(t, &prompb.WriteRequest{Timeseries: append(all, series(name, now, 1))})))
+		req, _ := http.NewRequest(http.MethodPost, s.url+"/api/v1/write", bytes.NewReader(encodeRequest(t, &prompb.WriteRequest{Timeseries: append(all, series(name, now, 1))})))
 		req.Header.Set(push.ScopeHeader, string(scope))
 		resp, err := http.DefaultClient.Do(req)
 		if err != nil {
@@ -58,79 +59,80 @@ func TestForwarding(t *testing.T) {
 	if code := write("beside", push.Alone, series("early", now+7200e3, 1)); code != 400 {
 		t.Errorf("a sample from the future: %d", code)
 	}
-	partner.until(func() bool { return names(partner) == `["alone","beside"]` })
+	replica.waitFor(func() bool { return metricNames(replica) == `["alone","beside"]` })
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
 	open(t, cfg)
 	away.Store(false)
-	larger.until(func() bool { return names(larger) == `["alone","beside","first"]` })
-	if got := larger.value(`count_over_time(first[5m])`); got != "1" {
+	external.waitFor(func() bool { return metricNames(external) == `["alone","beside","first"]` })
+	if got := external.value(`count_over_time(first[5m])`); got != "1" {
 		t.Errorf("%s samples, want 1", got)
 	}
 }
 
-func names(s *testStore) string { return s.get("label/__name__/values", url.Values{}) }
+func metricNames(s *testStore) string { return s.get("label/__name__/values", url.Values{}) }
 
-// The journal keeps deleted samples for a larger system that is away. A store that is not known to have got them must not get them.
-func TestDeletedIsNotCopied(t *testing.T) {
-	partner := open(t, Config{})
+// The WAL retains deleted samples while an external endpoint is down. A new replica must not
+// receive them.
+func TestDeletedSamplesAreNotReplicated(t *testing.T) {
+	replica := open(t, Config{})
 	cfg := Config{Dir: t.TempDir(), Admin: true, Forward: []string{"http://127.0.0.1:1"}}
 	s := open(t, cfg)
-	s.until(func() bool { return s.forwarding.wanted() == 0 })
-	s.must(series("deleted", time.Now().UnixMilli(), 1))
-	if answer := s.ask(http.MethodPost, "admin/tsdb/delete_series", "match[]=deleted"); !strings.Contains(answer, "success") {
+	s.waitFor(func() bool { return s.forwarding.oldestNeededSegment() == 0 })
+	s.mustWrite(series("deleted", time.Now().UnixMilli(), 1))
+	if answer := s.call(http.MethodPost, "admin/tsdb/delete_series", "match[]=deleted"); !strings.Contains(answer, "success") {
 		t.Fatal(answer)
 	}
-	s.must(series("later", time.Now().UnixMilli(), 1))
+	s.mustWrite(series("later", time.Now().UnixMilli(), 1))
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
-	cfg.Copies = func() []string { return []string{partner.url + "/api/v1/write"} }
+	cfg.Copies = func() []string { return []string{replica.url + "/api/v1/write"} }
 	open(t, cfg)
-	partner.until(func() bool { return strings.Contains(names(partner), "later") })
-	if got := names(partner); got != `["later"]` {
-		t.Errorf("the other store has %s", got)
+	replica.waitFor(func() bool { return strings.Contains(metricNames(replica), "later") })
+	if got := metricNames(replica); got != `["later"]` {
+		t.Errorf("replica has series %s, want only later", got)
 	}
 }
 
-func TestImportThatGrowsIsCopied(t *testing.T) {
+func TestOversizedImportIsReplicated(t *testing.T) {
 	text := ""
 	for i := range 100 {
 		text += fmt.Sprintf("a{n=\"%d\"} %[1]d\n", i)
 	}
-	partner := open(t, Config{MaxRequestBytes: len(text)})
-	s := open(t, Config{MaxRequestBytes: len(text), Copies: func() []string { return []string{partner.url + "/api/v1/write"} }})
+	replica := open(t, Config{MaxRequestBytes: len(text)})
+	s := open(t, Config{MaxRequestBytes: len(text), Copies: func() []string { return []string{replica.url + "/api/v1/write"} }})
 	if code, body := s.post("/api/v1/import/prometheus", "text/plain", []byte(text)); code != 204 {
 		t.Fatalf("%d %s", code, body)
 	}
-	s.must(series("later", time.Now().UnixMilli(), 1))
-	partner.until(func() bool { return strings.Contains(names(partner), "later") })
+	s.mustWrite(series("later", time.Now().UnixMilli(), 1))
+	replica.waitFor(func() bool { return strings.Contains(metricNames(replica), "later") })
 	for query, want := range map[string]string{"count(a)": "100", `a{n="77"}`: "77"} {
-		if got := partner.value(query); got != want {
+		if got := replica.value(query); got != want {
 			t.Errorf("%s = %s, want %s", query, got, want)
 		}
 	}
 }
 
-func TestFullJournalGivesUpTheOldest(t *testing.T) {
-	s := open(t, Config{Forward: []string{"http://127.0.0.1:1"}, upkeep: never})
-	s.until(func() bool { return s.forwarding.wanted() == 0 })
-	s.tidying.Lock()
-	defer s.tidying.Unlock()
+func TestFullForwardQueueDropsOldest(t *testing.T) {
+	s := open(t, Config{Forward: []string{"http://127.0.0.1:1"}, maintenanceInterval: never})
+	s.waitFor(func() bool { return s.forwarding.oldestNeededSegment() == 0 })
+	s.compactMu.Lock()
+	defer s.compactMu.Unlock()
 	var sizes []int64
 	for i := range 3 {
-		s.must(series(fmt.Sprint("a", i), time.Now().UnixMilli(), 1))
-		sizes = append(sizes, s.journal.Bytes())
-		if _, err := s.cut(); err != nil {
+		s.mustWrite(series(fmt.Sprint("a", i), time.Now().UnixMilli(), 1))
+		sizes = append(sizes, s.wal.Bytes())
+		if _, err := s.cutSegment(); err != nil {
 			t.Fatal(err)
 		}
 	}
 	s.cfg.ForwardBytes = sizes[2] - 1
-	if err := s.flush(t.Context()); err != nil {
+	if err := s.flushHead(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	if got, want := s.journal.Bytes(), sizes[2]-sizes[0]; got != want {
-		t.Errorf("%d bytes wait, want %d", got, want)
+	if got, want := s.wal.Bytes(), sizes[2]-sizes[0]; got != want {
+		t.Errorf("WAL has %d bytes, want %d", got, want)
 	}
 }

@@ -12,7 +12,8 @@ import (
 	"github.com/golang/snappy"
 )
 
-// FuzzBodies sends the same bytes as text, as OpenMetrics, as a remote read and as a peer's answer to one. They are taken or refused, and the store goes on.
+// FuzzBodies feeds the same bytes to the text, OpenMetrics, remote read request and remote read
+// response decoders. The store must stay healthy.
 func FuzzBodies(f *testing.F) {
 	f.Add([]byte("a{b=\"c\"} 1\n"))
 	f.Add([]byte("# TYPE m counter\nm_total 1 # {trace=\"1\"} 1\nm_created 5\n# TYPE h histogram\nh_bucket{le=\"+Inf\"} 1\n# EOF\n"))
@@ -28,7 +29,7 @@ func FuzzBodies(f *testing.F) {
 			r, w := httptest.NewRequest(http.MethodPost, "/api/v1/"+path, bytes.NewReader(body)), httptest.NewRecorder()
 			r.Header.Set("Content-Type", contentType)
 			if h.ServeHTTP(w, r); w.Code >= 500 || s.Err() != nil {
-				t.Errorf("%s as %s: %d %s, and the store says %v", path, contentType, w.Code, w.Body, s.Err())
+				t.Errorf("%s as %s: %d %s; store error: %v", path, contentType, w.Code, w.Body, s.Err())
 			}
 		}
 		post("import/prometheus", "text/plain", body)

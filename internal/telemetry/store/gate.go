@@ -9,66 +9,68 @@ import (
 	"time"
 )
 
-// gate lets writes in while the store is open, and what reads once the journal was read.
-type gate struct {
-	opened  chan struct{} // closed when the journal was read, or could not be
-	failure error         // set before
-	broken  atomic.Pointer[error]
+// lifecycle admits writes while the store is open, and reads once WAL replay has finished.
+type lifecycle struct {
+	opened   chan struct{} // closed when replay finishes or fails
+	openErr  error         // set before opened is closed
+	panicErr atomic.Pointer[error]
 
-	mu       sync.Mutex
-	shutting bool
-	inside   sync.WaitGroup
-	closing  context.Context // ends when the store is to close
-	end      context.CancelFunc
+	mu      sync.Mutex
+	closed  bool
+	active  sync.WaitGroup
+	closing context.Context // canceled when Close begins
+	cancel  context.CancelFunc
 }
 
-// patience is how long a request waits for the journal to be read.
-const patience = 5 * time.Second
+// replayWait is how long a read waits for WAL replay.
+const replayWait = 5 * time.Second
 
-var errClosed = errors.New("the metrics store is closed")
+var errClosed = errors.New("metrics store is closed")
 
-func newGate() gate {
+func newLifecycle() lifecycle {
 	ctx, cancel := context.WithCancel(context.Background())
-	return gate{opened: make(chan struct{}), closing: ctx, end: cancel}
+	return lifecycle{opened: make(chan struct{}), closing: ctx, cancel: cancel}
 }
 
-func (g *gate) open(err error) {
-	g.failure = err
+func (g *lifecycle) finishOpen(err error) {
+	g.openErr = err
 	close(g.opened)
 }
 
-// Ready waits until the store answers queries. It returns why it never will, or ctx.Err().
-func (g *gate) Ready(ctx context.Context) error {
+// Ready waits until the store can serve queries. It returns the startup error, if any, or
+// ctx.Err().
+func (g *lifecycle) Ready(ctx context.Context) error {
 	select {
 	case <-g.opened:
-		return g.failure
+		return g.openErr
 	case <-ctx.Done():
 		return ctx.Err()
 	}
 }
 
-// enter reports a request that has begun.
-func (g *gate) enter() error {
-	if err := g.broken.Load(); err != nil {
+// beginRequest registers a request. On success the caller must call g.active.Done.
+func (g *lifecycle) beginRequest() error {
+	if err := g.panicErr.Load(); err != nil {
 		return *err
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.shutting {
+	if g.closed {
 		return errClosed
 	}
-	g.inside.Add(1)
+	g.active.Add(1)
 	return nil
 }
 
-// guard lets requests through the gate. Their contexts end when the store is to close.
-func (g *gate) guard(next http.Handler) http.Handler {
+// trackRequests rejects requests to a closed or failed store and cancels admitted requests when the
+// store closes.
+func (g *lifecycle) trackRequests(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if err := g.enter(); err != nil {
-			unavailable(w, err)
+		if err := g.beginRequest(); err != nil {
+			respondUnavailable(w, err)
 			return
 		}
-		defer g.inside.Done()
+		defer g.active.Done()
 		ctx, cancel := context.WithCancel(r.Context())
 		defer cancel()
 		defer context.AfterFunc(g.closing, cancel)()
@@ -76,32 +78,33 @@ func (g *gate) guard(next http.Handler) http.Handler {
 	})
 }
 
-func unavailable(w http.ResponseWriter, err error) {
+func respondUnavailable(w http.ResponseWriter, err error) {
 	w.Header().Set("Retry-After", "1")
 	http.Error(w, err.Error(), http.StatusServiceUnavailable)
 }
 
-// whenRead keeps a request waiting while the journal is read, but not for long.
-func (g *gate) whenRead(next http.Handler) http.Handler {
+// afterReplay delays requests until WAL replay finishes, or responds with 503 after replayWait.
+func (g *lifecycle) afterReplay(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		ctx, cancel := context.WithTimeoutCause(r.Context(), patience, errors.New("the metrics store is still reading its journal"))
+		ctx, cancel := context.WithTimeoutCause(r.Context(), replayWait, errors.New("metrics store is still replaying its WAL"))
 		defer cancel()
 		if err := g.Ready(ctx); err != nil {
-			unavailable(w, errors.Join(context.Cause(ctx), g.failure))
+			respondUnavailable(w, errors.Join(context.Cause(ctx), g.openErr))
 			return
 		}
 		next.ServeHTTP(w, r)
 	})
 }
 
-// shut ends the requests and waits for them. It reports false when that was done before.
-func (g *gate) shut() bool {
+// drain cancels requests and background work and waits for them. It returns true on the first call
+// only.
+func (g *lifecycle) drain() bool {
 	g.mu.Lock()
-	before := g.shutting
-	g.shutting = true
+	before := g.closed
+	g.closed = true
 	g.mu.Unlock()
-	g.end()
+	g.cancel()
 	<-g.opened
-	g.inside.Wait()
+	g.active.Wait()
 	return !before
 }

@@ -22,103 +22,106 @@ import (
 	"github.com/benchfs/benchfs/internal/wal"
 )
 
-// intake is the way into the store. The database keeps samples in memory until it writes them into blocks, so each write goes
-// into the journal before it is acknowledged, and at the next start what is in no block comes from there.
-type intake struct {
-	journal *wal.Journal
+// walState coordinates the WAL with the TSDB. The TSDB keeps samples in its in-memory head until
+// they are compacted into blocks, so each write is logged before it is acknowledged and replayed at
+// the next start.
+type walState struct {
+	wal *wal.Journal
 
-	// Held for reading by each write, from when it is tried until it is in the journal.
-	taking   sync.RWMutex
-	replayed bool // the database has what is in the journal; until then writes only go there
+	// Each write holds ingestMu for reading from its TSDB append through its WAL append.
+	ingestMu sync.RWMutex
+	replayed bool // replay is complete; until then writes go only to the WAL
 
-	hasPast  chan struct{} // asks for blocks to be made of late samples
-	tidying  sync.Mutex    // held while memory is moved into blocks
-	advanced time.Time     // when that was done last
+	backfilled   chan struct{} // requests compaction of backfilled samples
+	compactMu    sync.Mutex    // held while the head is compacted into blocks
+	checkpointed time.Time     // time of the last checkpoint
 
-	noting sync.Mutex
-	newest map[uint64]int64 // by segment: the time of its newest sample, milliseconds
+	newestMu sync.Mutex
+	newest   map[uint64]int64 // newest sample time by segment, milliseconds
 }
 
-// horizon says what of the journal is in blocks: all that is in segments before the first, and the samples before a time in those
-// before another. It lies in a file.
-type horizon struct {
+// checkpoint records which part of the WAL is already in blocks: all segments before First, and
+// samples older than Before in the segments before Segment.
+type checkpoint struct {
 	First   uint64 `json:"first"`
 	Segment uint64 `json:"segment"`
 	Before  int64  `json:"before"` // milliseconds
 }
 
-func (s *Store) horizonFile() string { return filepath.Join(s.cfg.Dir, "horizon.json") }
+func (s *Store) checkpointFile() string { return filepath.Join(s.cfg.Dir, "horizon.json") }
 
-// note remembers that a segment has a sample of time t.
-func (i *intake) note(segment uint64, t int64) {
-	i.noting.Lock()
-	defer i.noting.Unlock()
+// noteSampleTime records that segment contains a sample with timestamp t.
+func (i *walState) noteSampleTime(segment uint64, t int64) {
+	i.newestMu.Lock()
+	defer i.newestMu.Unlock()
 	if newest, ok := i.newest[segment]; !ok || t > newest {
 		i.newest[segment] = t
 	}
 }
 
-// replay fills the database's memory from the journal. Writes that come meanwhile are in the journal too.
-func (s *Store) replay() (err error) {
+// replayWAL rebuilds the TSDB head from the WAL. A second pass, with writes blocked, picks up the
+// records appended during the first.
+func (s *Store) replayWAL() (err error) {
 	defer func() {
-		if bad := s.broken.Load(); bad != nil {
+		if bad := s.panicErr.Load(); bad != nil {
 			err = *bad
 		}
 	}()
-	defer s.rescue()
-	if err := s.waitForRoom(); err != nil {
+	defer s.recoverPanic()
+	if err := s.waitForFreeSpace(); err != nil {
 		return err
 	}
-	var known horizon
-	if err := s.readJSON(s.horizonFile(), &known); err != nil {
+	var saved checkpoint
+	if err := s.readJSON(s.checkpointFile(), &saved); err != nil {
 		return err
 	}
-	r := replay{store: s, known: known}
-	at, err := r.from(wal.Position{Segment: known.First})
+	r := replayer{store: s, checkpoint: saved}
+	at, err := r.replayFrom(wal.Position{Segment: saved.First})
 	if err != nil {
 		return err
 	}
-	s.taking.Lock()
-	defer s.taking.Unlock()
-	if _, err := r.from(at); err != nil {
+	s.ingestMu.Lock()
+	defer s.ingestMu.Unlock()
+	if _, err := r.replayFrom(at); err != nil {
 		return err
 	}
 	if r.lost > 0 {
-		s.log.Warn("some metrics that came while the journal was read contradict others and are lost", zap.Int("samples", r.lost), zap.Error(r.first))
+		s.log.Warn("samples accepted during WAL replay conflict with stored samples; dropping them", zap.Int("samples", r.lost), zap.Error(r.firstErr))
 	}
-	s.db.Head().SetOutOfOrderTimeWindow(s.cfg.outOfOrder(), nil)
-	s.replayed, s.advanced = true, s.cfg.Now()
+	s.db.Head().SetOutOfOrderTimeWindow(s.cfg.outOfOrderWindow(), nil)
+	s.replayed, s.checkpointed = true, s.cfg.Now()
 	return nil
 }
 
-// replay is the state of a replay.
-type replay struct {
-	store   *Store
-	known   horizon
-	segment uint64 // whose samples came last
-	lost    int    // samples
-	first   error  // why the first was
+// replayer holds the state of a WAL replay.
+type replayer struct {
+	store      *Store
+	checkpoint checkpoint
+	segment    uint64 // segment of the last record applied
+	lost       int    // number of samples dropped
+	firstErr   error  // reason for the first drop
 }
 
-// old is a write that was read from the journal.
-type old struct {
-	*write
-	segment uint64
-	refused []int
+// replayRecord is a decoded WAL record.
+type replayRecord struct {
+	*writeBuffer
+	segment  uint64
+	rejected []int
 }
 
-// from replays what is behind a position, and returns where that ends. While one write is stored, the next are decoded.
-func (r *replay) from(at wal.Position) (end wal.Position, err error) {
-	s, read := r.store, make(chan old, 8)
+// replayFrom applies the records from at onwards and returns the end position. Decoding runs
+// concurrently with appending.
+func (r *replayer) replayFrom(at wal.Position) (end wal.Position, err error) {
+	s, read := r.store, make(chan replayRecord, 8)
 	go func() {
 		defer close(read)
-		end, err = s.journal.Read(at, func(record []byte, next wal.Position) error {
-			o := old{write: writes.Get().(*write), segment: next.Segment}
-			if o.refused, err = o.unpack(record); err != nil {
-				s.log.Error("metrics left out of the journal", zap.Error(err))
+		end, err = s.wal.Read(at, func(record []byte, next wal.Position) error {
+			o := replayRecord{writeBuffer: writeBuffers.Get().(*writeBuffer), segment: next.Segment}
+			if o.rejected, err = o.decodeRecord(record); err != nil {
+				s.log.Error("invalid metrics WAL record; skipping it during replay", zap.Error(err))
 				return nil
 			}
-			s.identify(o.write)
+			s.hashSeries(o.writeBuffer)
 			read <- o
 			return s.closing.Err()
 		})
@@ -126,9 +129,9 @@ func (r *replay) from(at wal.Position) (end wal.Position, err error) {
 	var failure error
 	for o := range read {
 		if failure == nil {
-			failure = r.add(o)
+			failure = r.applyRecord(o)
 		}
-		writes.Put(o.write)
+		writeBuffers.Put(o.writeBuffer)
 	}
 	if s.closing.Err() != nil {
 		return end, errClosed
@@ -136,31 +139,31 @@ func (r *replay) from(at wal.Position) (end wal.Position, err error) {
 	return end, errors.Join(err, failure)
 }
 
-func (r *replay) add(o old) error {
+func (r *replayer) applyRecord(o replayRecord) error {
 	s := r.store
 	if r.segment != o.segment {
 		r.segment = o.segment
-		s.db.ForceHeadMMap() // or all of it would be in memory
+		s.db.ForceHeadMMap() // bounds heap usage
 	}
-	a := appender{to: s.sampler(), oldest: math.MinInt64, latest: math.MaxInt64, known: math.MinInt64, skip: o.refused}
-	if o.segment < r.known.Segment {
-		a.known = r.known.Before
+	a := appender{sink: s.newSink(), oldest: math.MinInt64, latest: math.MaxInt64, persisted: math.MinInt64, skip: o.rejected}
+	if o.segment < r.checkpoint.Segment {
+		a.persisted = r.checkpoint.Before
 	}
-	if err := s.put(o.write, &a); err != nil {
+	if err := s.commitRequest(o.writeBuffer, &a); err != nil {
 		return err
 	}
-	s.note(o.segment, a.newest)
-	if n := len(a.refused); n > 0 {
+	s.noteSampleTime(o.segment, a.newest)
+	if n := len(a.rejected); n > 0 {
 		r.lost += n
-		r.first = cmp.Or(r.first, a.first)
+		r.firstErr = cmp.Or(r.firstErr, a.firstErr)
 	}
 	return nil
 }
 
-// unread stands for the database while the journal is read: it takes everything that is valid.
-type unread struct{}
+// validatingSink replaces the TSDB during replay. It validates samples and discards them.
+type validatingSink struct{}
 
-func (unread) Append(ref storage.SeriesRef, _ labels.Labels, _, _ int64, _ float64, h *histogram.Histogram, fh *histogram.FloatHistogram, _ storage.AOptions) (storage.SeriesRef, error) {
+func (validatingSink) Append(ref storage.SeriesRef, _ labels.Labels, _, _ int64, _ float64, h *histogram.Histogram, fh *histogram.FloatHistogram, _ storage.AOptions) (storage.SeriesRef, error) {
 	switch {
 	case h != nil:
 		return ref, h.Validate()
@@ -170,25 +173,26 @@ func (unread) Append(ref storage.SeriesRef, _ labels.Labels, _, _ int64, _ float
 	return ref, nil
 }
 
-func (unread) Exemplar(ref storage.SeriesRef, _ labels.Labels, _ exemplar.Exemplar) (storage.SeriesRef, error) {
+func (validatingSink) Exemplar(ref storage.SeriesRef, _ labels.Labels, _ exemplar.Exemplar) (storage.SeriesRef, error) {
 	return ref, nil
 }
 
-func (unread) Commit() error { return nil }
+func (validatingSink) Commit() error { return nil }
 
-// cut begins a new segment. Whatever is in those before it is in the database as well.
-func (s *Store) cut() (segment uint64, err error) {
-	s.taking.Lock()
-	defer s.taking.Unlock()
-	return s.journal.Cut()
+// cutSegment starts a new WAL segment. All records in earlier segments are in the TSDB.
+func (s *Store) cutSegment() (segment uint64, err error) {
+	s.ingestMu.Lock()
+	defer s.ingestMu.Unlock()
+	return s.wal.Cut()
 }
 
-// advance notes that blocks hold all samples before a time of the segments before the given one, and drops what nobody needs.
-func (s *Store) advance(segment uint64, before int64) error {
+// writeCheckpoint records that, for the segments before segment, all samples older than before are
+// in blocks. It then deletes the segments that neither replay nor forwarding needs.
+func (s *Store) writeCheckpoint(segment uint64, before int64) error {
 	if err := s.families.save(); err != nil {
 		return fmt.Errorf("store metadata: %w", err)
 	}
-	s.noting.Lock()
+	s.newestMu.Lock()
 	first := segment
 	for n, newest := range s.newest {
 		if n < segment && newest < before {
@@ -197,33 +201,33 @@ func (s *Store) advance(segment uint64, before int64) error {
 			first = min(first, n)
 		}
 	}
-	s.noting.Unlock()
-	b, err := json.Marshal(horizon{first, segment, before})
+	s.newestMu.Unlock()
+	b, err := json.Marshal(checkpoint{first, segment, before})
 	if err != nil {
 		return err
 	}
-	if err := vfs.WriteFile(s.cfg.FS, s.horizonFile(), b, 0o640); err != nil {
+	if err := vfs.WriteFile(s.cfg.FS, s.checkpointFile(), b, 0o640); err != nil {
 		return err
 	}
-	s.advanced = s.cfg.Now()
-	wanted := s.forwarding.wanted()
-	if first = min(first, max(wanted, s.journal.Within(s.cfg.ForwardBytes))); wanted < first {
-		s.log.Warn("too many metrics wait to be sent on, the oldest are not")
+	s.checkpointed = s.cfg.Now()
+	wanted := s.forwarding.oldestNeededSegment()
+	if first = min(first, max(wanted, s.wal.Within(s.cfg.ForwardBytes))); wanted < first {
+		s.log.Warn("metrics forward queue full; dropping oldest samples")
 	}
-	return s.journal.Drop(func(n uint64) bool { return n < first })
+	return s.wal.Drop(func(n uint64) bool { return n < first })
 }
 
-// flush moves all that is in memory into blocks. Nothing is taken meanwhile. s.tidying is held.
-func (s *Store) flush(ctx context.Context) error {
-	s.taking.Lock()
-	defer s.taking.Unlock()
-	segment, err := s.journal.Cut()
+// flushHead compacts the entire head into blocks, blocking writes. The caller holds s.compactMu.
+func (s *Store) flushHead(ctx context.Context) error {
+	s.ingestMu.Lock()
+	defer s.ingestMu.Unlock()
+	segment, err := s.wal.Cut()
 	if err != nil {
 		return err
 	}
 	head, length := s.db.Head(), s.cfg.blockDuration.Milliseconds()
 	for last := head.MaxTime(); head.MinTime() <= last; {
-		end := min(floor(head.MinTime(), length)+length-1, last)
+		end := min(alignDown(head.MinTime(), length)+length-1, last)
 		if err := s.db.CompactHead(tsdb.NewRangeHead(head, head.MinTime(), end)); err != nil {
 			return err
 		}
@@ -231,5 +235,5 @@ func (s *Store) flush(ctx context.Context) error {
 	if err := s.db.CompactOOOHead(ctx); err != nil {
 		return err
 	}
-	return s.advance(segment, math.MaxInt64)
+	return s.writeCheckpoint(segment, math.MaxInt64)
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/prometheus/prometheus/promql"
 )
 
-// appendJSON writes the result in the form of Prometheus' API.
+// appendJSON encodes the result in the format of the Prometheus API.
 func (d queryData) appendJSON(b []byte, limit int) []byte {
 	b = append(append(b, `{"resultType":"`...), d.value.Type()...)
 	b = append(b, `","result":`...)
@@ -37,7 +37,7 @@ func appendList[T any](b []byte, list []T, one func([]byte, T) []byte) []byte {
 	return appendUpTo(math.MaxInt, b, list, one)
 }
 
-// appendUpTo leaves out the rest of a list once b is longer than limit.
+// appendUpTo encodes a list, truncating it once b exceeds limit bytes.
 func appendUpTo[T any](limit int, b []byte, list []T, one func([]byte, T) []byte) []byte {
 	b = append(b, '[')
 	for i, v := range list {
@@ -83,8 +83,8 @@ func appendHistogramPoint(b []byte, p promql.HPoint) []byte {
 	return append(appendHistogram(b, p.H), ']')
 }
 
-// appendHistogram writes the buckets that are not empty, each with its kind of bounds: 0 is open on the left, 1 on the
-// right, 2 on both sides, 3 on none.
+// appendHistogram encodes the non-empty buckets, each with its boundary rule: 0 is left-open, 1
+// right-open, 2 open and 3 closed.
 func appendHistogram(b []byte, h *histogram.FloatHistogram) []byte {
 	b = appendFloat(append(b, `{"count":`...), h.Count)
 	b = appendFloat(append(b, `,"sum":`...), h.Sum)
@@ -154,7 +154,7 @@ func appendString(b []byte, s string) []byte {
 		if c := s[i]; c < ' ' || c >= 0x7f || c == '"' || c == '\\' {
 			quoted, err := json.Marshal(s)
 			if err != nil {
-				quoted = []byte(`""`) // cannot be: it is a string
+				quoted = []byte(`""`) // unreachable: strings always encode
 			}
 			return append(b, quoted...)
 		}

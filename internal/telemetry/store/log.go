@@ -8,8 +8,8 @@ import (
 	"go.uber.org/zap/zapcore"
 )
 
-// slogTo returns a logger for Prometheus' packages that writes to log.
-func slogTo(log *zap.Logger) *slog.Logger { return slog.New(slogHandler{log}) }
+// newSlogLogger returns a logger for Prometheus' packages that writes to log.
+func newSlogLogger(log *zap.Logger) *slog.Logger { return slog.New(slogHandler{log}) }
 
 type slogHandler struct{ log *zap.Logger }
 

@@ -14,7 +14,8 @@ import (
 	"go.uber.org/goleak"
 )
 
-// childDir makes this test binary a daemon that serves the store in the named directory until it is killed.
+// childDir names the environment variable that makes the test binary serve a store from that
+// directory until it is killed.
 const childDir = "BENCHFS_TEST_STORE_DIR"
 
 func TestMain(m *testing.M) {
@@ -29,7 +30,7 @@ func TestMain(m *testing.M) {
 }
 
 func serve(dir string) error {
-	s, err := Open(Config{Dir: dir, upkeep: 50 * time.Millisecond})
+	s, err := Open(Config{Dir: dir, maintenanceInterval: 50 * time.Millisecond})
 	if err != nil {
 		return err
 	}
@@ -41,7 +42,7 @@ func serve(dir string) error {
 	return http.Serve(ln, s.Handler())
 }
 
-// startChild runs a store in a process of its own and returns its address and what kills it.
+// startChild runs a store in a child process and returns its URL and a function that kills it.
 func startChild(t *testing.T, dir string) (url string, kill func()) {
 	t.Helper()
 	cmd := exec.Command(os.Args[0])
@@ -55,8 +56,8 @@ func startChild(t *testing.T, dir string) (url string, kill func()) {
 		t.Fatal(err)
 	}
 	kill = func() {
-		cmd.Process.Kill() // it may be dead already
-		cmd.Wait()         // it was killed
+		cmd.Process.Kill() // may have exited already
+		cmd.Wait()         // reports the kill
 	}
 	t.Cleanup(kill)
 	addr, err := bufio.NewReader(out).ReadString('\n')

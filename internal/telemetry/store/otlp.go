@@ -14,61 +14,61 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/otlp"
 )
 
-// handleOTLP stores metrics of the OpenTelemetry protocol, as protobuf over HTTP.
+// handleOTLP ingests OTLP/HTTP metrics in protobuf encoding.
 func (s *Store) handleOTLP(w http.ResponseWriter, r *http.Request) {
 	media, _, err := mime.ParseMediaType(r.Header.Get("Content-Type"))
 	if enc := r.Header.Get("Content-Encoding"); err != nil || media != "application/x-protobuf" || enc != "" && enc != "gzip" {
-		answerWrite(w, r, refuse(http.StatusUnsupportedMediaType, "only application/x-protobuf is taken, plain or with gzip"))
+		respondToWrite(w, r, statusErrorf(http.StatusUnsupportedMediaType, "unsupported content: send application/x-protobuf, optionally with gzip"))
 		return
 	}
-	b := writes.Get().(*write)
-	defer s.done(b)
-	err = s.read(b, w, r, s.cfg.MaxRequestBytes)
+	b := writeBuffers.Get().(*writeBuffer)
+	defer s.releaseBuffer(b)
+	err = s.readBody(b, w, r, s.cfg.MaxRequestBytes)
 	if err == nil && r.Header.Get("Content-Encoding") == "gzip" {
 		err = b.gunzip(s.cfg.MaxRequestBytes)
 	}
 	if err != nil {
-		answerWrite(w, r, err)
+		respondToWrite(w, r, err)
 		return
 	}
-	count, err := s.convert(b)
-	if no := (*refusal)(nil); err != nil && (!errors.As(err, &no) || no.code != http.StatusBadRequest || count.samples+count.histograms == 0) {
-		answerWrite(w, r, err)
+	count, err := s.ingestOTLP(b)
+	if statusErr := (*statusError)(nil); err != nil && (!errors.As(err, &statusErr) || statusErr.code != http.StatusBadRequest || count.samples+count.histograms == 0) {
+		respondToWrite(w, r, err)
 		return
 	}
 	w.Header().Set("Content-Type", "application/x-protobuf")
-	w.Write(partialSuccess(count.bad, err)) // the client is gone
+	w.Write(partialSuccess(count.rejected, err)) // fails only if the client disconnected
 }
 
-// gunzip unpacks b.body in place, to at most limit bytes.
-func (b *write) gunzip(limit int) error {
+// gunzip replaces b.body with its decompressed content, which may be at most limit bytes.
+func (b *writeBuffer) gunzip(limit int) error {
 	r, err := gzip.NewReader(bytes.NewReader(b.body))
 	if err != nil {
-		return refuse(http.StatusBadRequest, "unpack: %v", err)
+		return statusErrorf(http.StatusBadRequest, "decompress: %v", err)
 	}
 	plain, err := io.ReadAll(io.LimitReader(r, int64(limit)+1))
 	if err != nil {
-		return refuse(http.StatusBadRequest, "unpack: %v", err)
+		return statusErrorf(http.StatusBadRequest, "decompress: %v", err)
 	} else if len(plain) > limit {
-		return tooLarge(limit)
+		return tooLargeError(limit)
 	}
 	b.body = plain
 	return nil
 }
 
-// convert stores the metrics in b.body. An error of what was left out comes together with the count of what was stored.
-func (s *Store) convert(b *write) (written, error) {
+// ingestOTLP stores the metrics in b.body. On partial success it returns both counts and an error.
+func (s *Store) ingestOTLP(b *writeBuffer) (writeStats, error) {
 	req, lost := otlp.Convert(b.body)
 	if req == nil {
-		return written{}, refuse(http.StatusBadRequest, "decode: %v", lost)
+		return writeStats{}, statusErrorf(http.StatusBadRequest, "decode: %v", lost)
 	}
 	plain, err := req.OptimizedMarshal(nil)
 	if err != nil {
-		return written{}, err
+		return writeStats{}, err
 	}
 	count, err := s.ingest(b, plain, snappy.Encode(nil, plain), true)
 	if err == nil && lost != nil {
-		err = refuse(http.StatusBadRequest, "%v", lost)
+		err = statusErrorf(http.StatusBadRequest, "%v", lost)
 	}
 	return count, err
 }

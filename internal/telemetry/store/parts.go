@@ -10,8 +10,9 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
 
-// deliver delivers a message, in parts if it is more than a store takes: text and OTLP may grow on their way into remote write 2.0.
-func (s *Store) deliver(ctx context.Context, send *push.Sender, m push.Message) error {
+// deliverMessage sends m, splitting it if it exceeds MaxRequestBytes. Text and OTLP requests can
+// grow past that limit when converted to remote write 2.0.
+func (s *Store) deliverMessage(ctx context.Context, send *push.Sender, m push.Message) error {
 	if n, err := snappy.DecodedLen(m.Body); err != nil || !m.V2 || n <= s.cfg.MaxRequestBytes {
 		return send.Deliver(ctx, m)
 	}
@@ -29,19 +30,20 @@ func (s *Store) deliver(ctx context.Context, send *push.Sender, m push.Message) 
 	}
 	var errs []error
 	for _, series := range [][]writev2.TimeSeries{req.Timeseries[:half], req.Timeseries[half:]} {
-		if m.Body, err = packSeries(series, req.Symbols); err == nil {
-			err = s.deliver(ctx, send, m)
+		if m.Body, err = encodeSeries(series, req.Symbols); err == nil {
+			err = s.deliverMessage(ctx, send, m)
 		}
 		errs = append(errs, err)
 	}
 	return errors.Join(errs...)
 }
 
-// packSeries returns a packed request with series, which it changes, and with only those symbols that they use.
-func packSeries(series []writev2.TimeSeries, symbols []string) ([]byte, error) {
+// encodeSeries returns a compressed request with only the symbols that series use. It rewrites
+// their symbol references in place.
+func encodeSeries(series []writev2.TimeSeries, symbols []string) ([]byte, error) {
 	used := writev2.NewSymbolTable()
 	move := func(ref *uint32) {
-		if uint64(*ref) < uint64(len(symbols)) { // or else it stays wrong
+		if uint64(*ref) < uint64(len(symbols)) { // an invalid reference stays invalid
 			*ref = used.Symbolize(symbols[*ref])
 		}
 	}

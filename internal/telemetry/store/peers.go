@@ -27,19 +27,22 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
 
-// isLocal reports whether another store asks, so that questions do not go round in circles.
+// isLocal reports whether r comes from a peer. Such requests are not fanned out again.
 func isLocal(r *http.Request) bool { return r.Header.Get(push.ScopeHeader) == string(push.Local) }
 
-// queryable returns what is asked: this store, and its peers unless the question is local.
-func (s *Store) queryable(local bool) storage.Queryable { return s.tolerating(local, math.MaxInt) }
+// queryable returns a merged view of this store and, unless local is set, its peers. Peer failures
+// become warnings.
+func (s *Store) queryable(local bool) storage.Queryable { return s.fanoutQueryable(local, math.MaxInt) }
 
-// complete is queryable for answers that have no place for warnings. It fails when all stores that have some series may be away.
-func (s *Store) complete(local bool) storage.Queryable {
-	return s.tolerating(local, len(s.cfg.Copies()))
+// strictQueryable is for responses that cannot carry warnings. It fails if all replicas of a series
+// may be unreachable.
+func (s *Store) strictQueryable(local bool) storage.Queryable {
+	return s.fanoutQueryable(local, len(s.cfg.Copies()))
 }
 
-// tolerating is queryable, and selects nothing when more than so many peers are away.
-func (s *Store) tolerating(local bool, away int) storage.Queryable {
+// fanoutQueryable returns a merged view whose Select fails once more than maxFailures peers have
+// failed.
+func (s *Store) fanoutQueryable(local bool, maxFailures int) storage.Queryable {
 	if s.cfg.Peers == nil || local {
 		return s.db
 	}
@@ -50,46 +53,48 @@ func (s *Store) tolerating(local bool, away int) storage.Queryable {
 		}
 		all := []storage.Querier{local}
 		spare := new(atomic.Int64)
-		spare.Store(int64(away))
+		spare.Store(int64(maxFailures))
 		for _, addr := range s.cfg.Peers() {
-			all = append(all, &peer{client: s.cfg.Client, addr: addr, from: from, to: to, spare: spare})
+			all = append(all, &peer{client: s.cfg.Client, addr: addr, from: from, to: to, failureBudget: spare})
 		}
 		return storage.NewMergeQuerier(all, nil, storage.ChainedSeriesMerge), nil
 	})
 }
 
-// peer asks another store, by Prometheus' remote read for samples. What it does not answer becomes a warning beside the others' answers.
+// peer is a storage.Querier for another store. It fetches samples by remote read and reports
+// failures as warnings.
 type peer struct {
 	client   *http.Client
 	addr     string
 	from, to int64 // milliseconds
 
-	failed atomic.Bool   // in a Select
-	spare  *atomic.Int64 // how many more peers of the querier may
+	failed        atomic.Bool   // a Select has failed
+	failureBudget *atomic.Int64 // failures still tolerated; shared by the querier's peers
 }
 
-// maxPeerAnswer is how many bytes a peer may answer to one selector.
-const maxPeerAnswer = 1 << 30
+// maxPeerResponseBytes limits a peer's response to one selector.
+const maxPeerResponseBytes = 1 << 30
 
 func (p *peer) Close() error { return nil }
 
-// Select implements storage.Querier. It reads the whole answer, because a merge cannot use one that breaks off.
+// Select implements storage.Querier. It buffers the whole response, because the merge cannot
+// recover from a stream that fails midway.
 func (p *peer) Select(ctx context.Context, _ bool, hints *storage.SelectHints, matchers ...*labels.Matcher) storage.SeriesSet {
-	set, err := p.read(ctx, hints, matchers)
-	if err != nil && !p.failed.Swap(true) && p.spare.Add(-1) < 0 {
-		return storage.ErrSeriesSet(&apiError{http.StatusServiceUnavailable, "unavailable", fmt.Errorf("too many stores are away: ask store %s: %w", p.addr, err)})
+	set, err := p.readSeries(ctx, hints, matchers)
+	if err != nil && !p.failed.Swap(true) && p.failureBudget.Add(-1) < 0 {
+		return storage.ErrSeriesSet(&apiError{http.StatusServiceUnavailable, "unavailable", fmt.Errorf("too many stores are unreachable: query store %s: %w", p.addr, err)})
 	}
-	return storage.NewSeriesSetFromChunkSeriesSet(&chunkSets{all: set, warnings: p.warn(err)})
+	return storage.NewSeriesSetFromChunkSeriesSet(&chunkSeriesList{all: set, warnings: p.asWarning(err)})
 }
 
-func (p *peer) warn(err error) annotations.Annotations {
+func (p *peer) asWarning(err error) annotations.Annotations {
 	if err == nil {
 		return nil
 	}
-	return annotations.New().Add(fmt.Errorf("ask store %s: %w", p.addr, err))
+	return annotations.New().Add(fmt.Errorf("query store %s: %w", p.addr, err))
 }
 
-func (p *peer) read(ctx context.Context, hints *storage.SelectHints, matchers []*labels.Matcher) ([]*storage.ChunkSeriesEntry, error) {
+func (p *peer) readSeries(ctx context.Context, hints *storage.SelectHints, matchers []*labels.Matcher) ([]*storage.ChunkSeriesEntry, error) {
 	q := &prompb.Query{StartTimestampMs: p.from, EndTimestampMs: p.to}
 	if hints != nil {
 		q.Hints = &prompb.ReadHints{StartMs: hints.Start, EndMs: hints.End, StepMs: hints.Step, Func: hints.Func, RangeMs: hints.Range}
@@ -114,11 +119,11 @@ func (p *peer) read(ctx context.Context, hints *storage.SelectHints, matchers []
 	if err != nil {
 		return nil, err
 	}
-	defer body.Close() // it was only read
-	return readFrames(bufio.NewReader(io.LimitReader(body, maxPeerAnswer)))
+	defer body.Close()
+	return readFrames(bufio.NewReader(io.LimitReader(body, maxPeerResponseBytes)))
 }
 
-// do sends a request and returns the body of a successful answer.
+// do sends a request and returns the response body if the status is 200. The caller closes it.
 func (p *peer) do(req *http.Request) (io.ReadCloser, error) {
 	req.Header.Set(push.ScopeHeader, string(push.Local))
 	resp, err := p.client.Do(req)
@@ -126,7 +131,7 @@ func (p *peer) do(req *http.Request) (io.ReadCloser, error) {
 		return nil, err
 	}
 	if resp.StatusCode != http.StatusOK {
-		defer resp.Body.Close() // it was only read
+		defer resp.Body.Close()
 		text, _ := io.ReadAll(io.LimitReader(resp.Body, 1024))
 		return nil, fmt.Errorf("%s: %s", resp.Status, bytes.TrimSpace(text))
 	}
@@ -135,7 +140,8 @@ func (p *peer) do(req *http.Request) (io.ReadCloser, error) {
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// readFrames reads series as remote read streams them: frames of length, CRC-32C and message. A series may take several.
+// readFrames decodes a streamed remote read response. Each frame holds a length, a CRC-32C and a
+// message; a series may span frames.
 func readFrames(r *bufio.Reader) (all []*storage.ChunkSeriesEntry, err error) {
 	var last labels.Labels
 	var found []chunks.Meta
@@ -182,56 +188,56 @@ func readFrame(r *bufio.Reader) ([]byte, error) {
 	if err != nil {
 		return nil, err // io.EOF at the end
 	}
-	if size > maxFrame {
-		return nil, fmt.Errorf("frame of %d bytes", size)
+	if size > maxFrameBytes {
+		return nil, fmt.Errorf("frame of %d bytes is too large", size)
 	}
 	b := make([]byte, 4+size)
 	if _, err := io.ReadFull(r, b); err != nil {
 		return nil, io.ErrUnexpectedEOF
 	}
 	if crc32.Checksum(b[4:], castagnoli) != binary.BigEndian.Uint32(b) {
-		return nil, errors.New("frame is damaged")
+		return nil, errors.New("corrupt frame: checksum mismatch")
 	}
 	return b[4:], nil
 }
 
-// chunkSets is a list as a storage.ChunkSeriesSet.
-type chunkSets struct {
+// chunkSeriesList adapts a slice to storage.ChunkSeriesSet.
+type chunkSeriesList struct {
 	all      []*storage.ChunkSeriesEntry
 	at       int
 	warnings annotations.Annotations
 }
 
-func (c *chunkSets) Next() bool                        { c.at++; return c.at <= len(c.all) }
-func (c *chunkSets) At() storage.ChunkSeries           { return c.all[c.at-1] }
-func (c *chunkSets) Err() error                        { return nil }
-func (c *chunkSets) Warnings() annotations.Annotations { return c.warnings }
+func (c *chunkSeriesList) Next() bool                        { c.at++; return c.at <= len(c.all) }
+func (c *chunkSeriesList) At() storage.ChunkSeries           { return c.all[c.at-1] }
+func (c *chunkSeriesList) Err() error                        { return nil }
+func (c *chunkSeriesList) Warnings() annotations.Annotations { return c.warnings }
 
 // LabelNames implements storage.Querier.
 func (p *peer) LabelNames(ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher) ([]string, annotations.Annotations, error) {
-	return p.strings(ctx, "labels", hints, matchers)
+	return p.fetchStrings(ctx, "labels", hints, matchers)
 }
 
 // LabelValues implements storage.Querier.
 func (p *peer) LabelValues(ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher) ([]string, annotations.Annotations, error) {
-	return p.strings(ctx, "label/"+url.PathEscape(name)+"/values", hints, matchers)
+	return p.fetchStrings(ctx, "label/"+url.PathEscape(name)+"/values", hints, matchers)
 }
 
-func (p *peer) strings(ctx context.Context, path string, hints *storage.LabelHints, matchers []*labels.Matcher) ([]string, annotations.Annotations, error) {
+func (p *peer) fetchStrings(ctx context.Context, path string, hints *storage.LabelHints, matchers []*labels.Matcher) ([]string, annotations.Annotations, error) {
 	form := url.Values{"start": {formatTime(p.from)}, "end": {formatTime(p.to)}}
 	if hints != nil && hints.Limit > 0 {
 		form.Set("limit", strconv.Itoa(hints.Limit))
 	}
 	if len(matchers) > 0 {
-		form.Set("match[]", selector(matchers))
+		form.Set("match[]", formatSelector(matchers))
 	}
 	var found []string
-	err := p.ask(ctx, http.MethodGet, "/api/v1/"+path, form, &found)
-	return found, p.warn(err), nil
+	err := p.call(ctx, http.MethodGet, "/api/v1/"+path, form, &found)
+	return found, p.asWarning(err), nil
 }
 
-// ask decodes the data of the peer's answer into what data points to.
-func (p *peer) ask(ctx context.Context, method, path string, form url.Values, data any) error {
+// call sends an API request to the peer and decodes the response's data field into data.
+func (p *peer) call(ctx context.Context, method, path string, form url.Values, data any) error {
 	req, err := http.NewRequestWithContext(ctx, method, p.addr+path+"?"+form.Encode(), nil)
 	if err != nil {
 		return err
@@ -240,27 +246,28 @@ func (p *peer) ask(ctx context.Context, method, path string, form url.Values, da
 	if err != nil {
 		return err
 	}
-	defer body.Close() // it was only read
-	return json.NewDecoder(io.LimitReader(body, maxPeerAnswer)).Decode(&struct{ Data any }{data})
+	defer body.Close()
+	return json.NewDecoder(io.LimitReader(body, maxPeerResponseBytes)).Decode(&struct{ Data any }{data})
 }
 
-// public returns an address without its password.
-func public(addr string) string {
+// redactURL masks the password in addr.
+func redactURL(addr string) string {
 	if u, err := url.Parse(addr); err == nil {
 		return u.Redacted()
 	}
 	return addr
 }
 
-// askPeers puts a request to the other stores as well, unless it comes from one, and returns the data of those that answer.
-func askPeers[T any](s *Store, r *http.Request) (all []T, err error) {
+// callPeers forwards r to all peers, unless it came from one. It returns the successful results and
+// the joined errors.
+func callPeers[T any](s *Store, r *http.Request) (all []T, err error) {
 	if s.cfg.Peers == nil || isLocal(r) {
 		return nil, nil
 	}
 	for _, addr := range s.cfg.Peers() {
 		var data T
-		if e := (&peer{client: s.cfg.Client, addr: addr}).ask(r.Context(), http.MethodPost, r.URL.Path, r.Form, &data); e != nil {
-			err = errors.Join(err, fmt.Errorf("ask store %s: %w", addr, e))
+		if e := (&peer{client: s.cfg.Client, addr: addr}).call(r.Context(), http.MethodPost, r.URL.Path, r.Form, &data); e != nil {
+			err = errors.Join(err, fmt.Errorf("query store %s: %w", addr, e))
 			continue
 		}
 		all = append(all, data)
@@ -270,8 +277,8 @@ func askPeers[T any](s *Store, r *http.Request) (all []T, err error) {
 
 func formatTime(ms int64) string { return string(appendTime(nil, ms)) }
 
-// selector writes matchers as PromQL.
-func selector(matchers []*labels.Matcher) string {
+// formatSelector formats matchers as a PromQL selector.
+func formatSelector(matchers []*labels.Matcher) string {
 	b := []byte{'{'}
 	for i, m := range matchers {
 		if i > 0 {

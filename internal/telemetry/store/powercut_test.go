@@ -17,8 +17,8 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs/memfs"
 )
 
-// TestPowerCuts cuts the power while three writers write and blocks are made all the time. Of each writer's samples, which
-// count up, all that were answered with 204 must be there, each once. BENCHFS_TEST_FULL=1 cuts it 60 times.
+// TestPowerCuts simulates power loss under three writers and continuous compaction. Every
+// acknowledged sample must survive exactly once. BENCHFS_TEST_FULL=1 runs 60 rounds.
 func TestPowerCuts(t *testing.T) {
 	cuts := 4
 	if os.Getenv("BENCHFS_TEST_FULL") != "" {
@@ -28,7 +28,7 @@ func TestPowerCuts(t *testing.T) {
 	rnd := rand.New(rand.NewPCG(seed, 0))
 	for i := range cuts {
 		t.Run(fmt.Sprint(i), func(t *testing.T) {
-			c := &cutter{t: t, disk: &cutDisk{FS: memfs.New()}, blocks: t.TempDir(), copy: t.TempDir(), seed: rnd.Uint64(), begin: time.Now().Add(-23 * time.Hour).UnixMilli()}
+			c := &powerCutRun{t: t, disk: &hookFS{FS: memfs.New()}, blocks: t.TempDir(), copy: t.TempDir(), seed: rnd.Uint64(), begin: time.Now().Add(-23 * time.Hour).UnixMilli()}
 			c.run(rnd.IntN(2) == 0, rnd.IntN(12), time.Duration(rnd.IntN(400))*time.Millisecond)
 			c.check()
 			if t.Failed() {
@@ -38,43 +38,44 @@ func TestPowerCuts(t *testing.T) {
 	}
 }
 
-// cutDisk tells of each file that is renamed or removed, which happens only while memory is moved into blocks.
-type cutDisk struct {
+// hookFS calls a hook before each rename and removal. These occur only during head compaction.
+type hookFS struct {
 	*memfs.FS
 	before func()
 }
 
-func (d *cutDisk) Rename(from, to string) error { d.before(); return d.FS.Rename(from, to) }
-func (d *cutDisk) Remove(name string) error     { d.before(); return d.FS.Remove(name) }
+func (d *hookFS) Rename(from, to string) error { d.before(); return d.FS.Rename(from, to) }
+func (d *hookFS) Remove(name string) error     { d.before(); return d.FS.Remove(name) }
 
-// cutter runs a store until the power is cut.
-type cutter struct {
+// powerCutRun runs a store until a simulated power loss.
+type powerCutRun struct {
 	t            *testing.T
-	disk         *cutDisk
-	blocks, copy string // directories of the blocks, now and after the cut
+	disk         *hookFS
+	blocks, copy string // block directories before and after the power loss
 	seed         uint64
 	begin        int64 // time of the first samples, milliseconds
 
 	mu       sync.Mutex
 	accepted [3]int
-	left     *memfs.FS // after the cut
-	wanted   [3]int    // accepted before it
+	survived *memfs.FS // disk contents after the power loss
+	wanted   [3]int    // samples acknowledged before the power loss
 }
 
-// cut notes what is left if the power goes now. Nobody may be making blocks, except the caller.
-func (c *cutter) cut() {
+// cutPower captures the state that would survive a power loss now. No other goroutine may be
+// compacting.
+func (c *powerCutRun) cutPower() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.left != nil {
+	if c.survived != nil {
 		return
 	}
-	c.left, c.wanted = c.disk.Crash(c.seed), c.accepted
+	c.survived, c.wanted = c.disk.Crash(c.seed), c.accepted
 	if err := os.CopyFS(c.copy, blocksOnly{os.DirFS(c.blocks)}); err != nil {
 		c.t.Error(err)
 	}
 }
 
-// blocksOnly hides the database's memory, whose files come and go at any time and are not read after a start.
+// blocksOnly hides the head chunk files, which change at any time and are discarded at startup.
 type blocksOnly struct{ fs.FS }
 
 func (b blocksOnly) ReadDir(name string) ([]fs.DirEntry, error) {
@@ -84,20 +85,20 @@ func (b blocksOnly) ReadDir(name string) ([]fs.DirEntry, error) {
 	return fs.ReadDir(b.FS, name)
 }
 
-func (c *cutter) over() bool {
+func (c *powerCutRun) isCut() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.left != nil
+	return c.survived != nil
 }
 
-// run cuts the power at the given change of a name, or when some time is over.
-func (c *cutter) run(byTime bool, change int, after time.Duration) {
+// run cuts the power after a delay if byTime is set, and otherwise at the given rename or removal.
+func (c *powerCutRun) run(byTime bool, change int, after time.Duration) {
 	c.disk.before = func() {
 		if change--; change < 0 && !byTime {
-			c.cut()
+			c.cutPower()
 		}
 	}
-	st, err := Open(Config{Dir: "/metrics", FS: c.disk, Blocks: c.blocks, blockDuration: 5 * time.Minute, upkeep: time.Millisecond})
+	st, err := Open(Config{Dir: "/metrics", FS: c.disk, Blocks: c.blocks, blockDuration: 5 * time.Minute, maintenanceInterval: time.Millisecond})
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -108,19 +109,19 @@ func (c *cutter) run(byTime bool, change int, after time.Duration) {
 	}
 	if byTime {
 		time.Sleep(after)
-		s.tidying.Lock()
-		c.cut()
-		s.tidying.Unlock()
+		s.compactMu.Lock()
+		c.cutPower()
+		s.compactMu.Unlock()
 	}
-	s.until(c.over)
+	s.waitFor(c.isCut)
 	writers.Wait()
 }
 
-// write writes numbers, a second apart. The second writer sends every other pair in the wrong order.
-func (c *cutter) write(s *testStore, w int) {
-	for i := 0; !c.over(); i += 4 {
-		for head := s.db.Head(); head.MaxTime()-head.MinTime() > 500_000 && !c.over(); {
-			time.Sleep(time.Millisecond) // so that blocks are made as fast as there is something for them
+// write sends increasing values one second apart. Writer 1 sends every other pair out of order.
+func (c *powerCutRun) write(s *testStore, w int) {
+	for i := 0; !c.isCut(); i += 4 {
+		for head := s.db.Head(); head.MaxTime()-head.MinTime() > 500_000 && !c.isCut(); {
+			time.Sleep(time.Millisecond) // let compaction keep up
 		}
 		order := []int{i, i + 1, i + 2, i + 3}
 		if w == 1 {
@@ -143,9 +144,9 @@ func (c *cutter) write(s *testStore, w int) {
 	}
 }
 
-// check opens what is left and reads every sample.
-func (c *cutter) check() {
-	s := open(c.t, Config{Dir: "/metrics", FS: c.left, Blocks: c.copy})
+// check opens the surviving state and verifies every sample.
+func (c *powerCutRun) check() {
+	s := open(c.t, Config{Dir: "/metrics", FS: c.survived, Blocks: c.copy})
 	q, err := s.db.Querier(0, time.Now().UnixMilli())
 	if err != nil {
 		c.t.Fatal(err)
@@ -169,7 +170,7 @@ func (c *cutter) check() {
 		}
 		for n := range wanted {
 			if found[n] != 1 {
-				c.t.Errorf("writer %d: sample %d of %d that were accepted is there %d times", w, n, wanted, found[n])
+				c.t.Errorf("writer %d: sample %d of %d acknowledged found %d times, want once", w, n, wanted, found[n])
 				return
 			}
 		}

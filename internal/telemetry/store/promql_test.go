@@ -31,13 +31,14 @@ import (
 	"github.com/prometheus/prometheus/util/stats"
 )
 
-// quickFiles are those of Prometheus' tests that always run. All run when BENCHFS_TEST_PROMQL is "all".
+// quickFiles lists the upstream test files that run by default. BENCHFS_TEST_PROMQL=all runs every
+// file.
 var quickFiles = []string{"at_modifier", "collision", "limit", "literals", "range_queries", "selectors", "staleness", "start_timestamps", "subquery"}
 
-// TestPromQL runs Prometheus' own acceptance tests of PromQL against the store: what they load is sent by remote write 2.0,
-// and what they evaluate is asked over HTTP.
+// TestPromQL runs Prometheus' PromQL acceptance tests, loading data by remote write 2.0 and
+// querying over HTTP.
 func TestPromQL(t *testing.T) {
-	promqltest.RunBuiltinTestsWithStorage(testRun{t}, overHTTP{}, func(tb testing.TB) storage.Storage {
+	promqltest.RunBuiltinTestsWithStorage(testRun{t}, httpEngine{}, func(tb testing.TB) storage.Storage {
 		s, err := Open(Config{
 			Dir: tb.TempDir(), Durability: Write, OutOfOrder: -1, BufferSamples: 1e9, MaxRequestBytes: 1 << 30,
 			blockDuration: 24 * time.Hour, splitSteps: 2, Experimental: os.Getenv("BENCHFS_METRICS_EXPERIMENTAL") != "false",
@@ -50,7 +51,7 @@ func TestPromQL(t *testing.T) {
 	})
 }
 
-// testRun runs the files side by side.
+// testRun runs the selected files in parallel.
 type testRun struct{ *testing.T }
 
 func (r testRun) Run(name string, f func(*testing.T)) bool {
@@ -60,15 +61,15 @@ func (r testRun) Run(name string, f func(*testing.T)) bool {
 	return r.T.Run(name, func(t *testing.T) { t.Parallel(); f(t) })
 }
 
-// withHistograms adds paths that answer the native histograms of a result as the engine has them, because those in JSON
-// have lost their schema.
+// withHistograms adds endpoints that return a result's native histograms losslessly. The JSON
+// format omits their schema.
 func withHistograms(s *Store) http.Handler {
 	mux := http.NewServeMux()
 	mux.Handle("/", s.Handler())
-	for path, answer := range map[string]answer{"query": s.query, "query_range": s.queryRange} {
+	for path, handler := range map[string]apiFunc{"query": s.query, "query_range": s.queryRange} {
 		mux.HandleFunc("/histograms/"+path, func(w http.ResponseWriter, r *http.Request) {
 			r.ParseForm()
-			rep, err := answer(r)
+			rep, err := handler(r)
 			if err != nil {
 				http.Error(w, err.Error(), 500)
 				return
@@ -95,7 +96,7 @@ func withHistograms(s *Store) http.Handler {
 	return mux
 }
 
-// remoteStorage is a store behind HTTP. Only what the tests call is there.
+// remoteStorage accesses a store over HTTP. It implements only the methods that the tests call.
 type remoteStorage struct {
 	storage.Storage
 	store *Store
@@ -159,14 +160,14 @@ func (a *remoteAppender) Commit() error {
 	return nil
 }
 
-// overHTTP is a query engine that asks the store over HTTP.
-type overHTTP struct{}
+// httpEngine is a query engine that queries the store over HTTP.
+type httpEngine struct{}
 
-func (overHTTP) NewInstantQuery(_ context.Context, q storage.Queryable, _ promql.QueryOpts, text string, at time.Time) (promql.Query, error) {
+func (httpEngine) NewInstantQuery(_ context.Context, q storage.Queryable, _ promql.QueryOpts, text string, at time.Time) (promql.Query, error) {
 	return &remoteQuery{url: q.(*remoteStorage).srv.URL, path: "query", form: url.Values{"query": {text}, "time": {formatTime(at.UnixMilli())}}}, nil
 }
 
-func (overHTTP) NewRangeQuery(_ context.Context, q storage.Queryable, _ promql.QueryOpts, text string, start, end time.Time, step time.Duration) (promql.Query, error) {
+func (httpEngine) NewRangeQuery(_ context.Context, q storage.Queryable, _ promql.QueryOpts, text string, start, end time.Time, step time.Duration) (promql.Query, error) {
 	return &remoteQuery{url: q.(*remoteStorage).srv.URL, path: "query_range", form: url.Values{
 		"query": {text}, "start": {formatTime(start.UnixMilli())}, "end": {formatTime(end.UnixMilli())}, "step": {formatTime(step.Milliseconds())},
 	}}, nil
@@ -183,14 +184,14 @@ func (q *remoteQuery) Stats() *stats.Statistics    { return nil }
 func (q *remoteQuery) Cancel()                     {}
 func (q *remoteQuery) String() string              { return q.form.Get("query") }
 
-// note is a warning or info that came as text.
-type note struct {
+// annotation is a warning or info message from a response.
+type annotation struct {
 	text string
 	kind error
 }
 
-func (n note) Error() string { return n.text }
-func (n note) Unwrap() error { return n.kind }
+func (n annotation) Error() string { return n.text }
+func (n annotation) Unwrap() error { return n.kind }
 
 func (q *remoteQuery) Exec(context.Context) *promql.Result {
 	resp, err := http.PostForm(q.url+"/api/v1/"+q.path, q.form)
@@ -214,10 +215,10 @@ func (q *remoteQuery) Exec(context.Context) *promql.Result {
 	}
 	res := &promql.Result{}
 	for _, text := range answer.Warnings {
-		res.Warnings.Add(note{text, annotations.PromQLWarning})
+		res.Warnings.Add(annotation{text, annotations.PromQLWarning})
 	}
 	for _, text := range answer.Infos {
-		res.Warnings.Add(note{text, annotations.PromQLInfo})
+		res.Warnings.Add(annotation{text, annotations.PromQLInfo})
 	}
 	res.Value, res.Err = q.value(answer.Data.ResultType, answer.Data.Result)
 	return res

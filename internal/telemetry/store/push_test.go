@@ -15,10 +15,10 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
 
-// never is an interval so long that no random part of it ends during a test.
+// never is an interval that does not elapse during a test, even with jitter.
 const never = time.Duration(1<<63 - 1)
 
-// startPusher runs a pusher of reg to the given stores until the test ends.
+// startPusher pushes reg to the given stores until the test ends.
 func startPusher(t *testing.T, reg prometheus.Gatherer, dir string, urls ...string) *push.Pusher {
 	t.Helper()
 	for i := range urls {
@@ -74,8 +74,8 @@ func TestPushedCountsAreExact(t *testing.T) {
 	}
 }
 
-// TestStoreThatWasAwayHasNoGap closes a store for a while and opens it again at the same address.
-func TestStoreThatWasAwayHasNoGap(t *testing.T) {
+// TestStoreOutageLeavesNoGap closes a store and later reopens it at the same address.
+func TestStoreOutageLeavesNoGap(t *testing.T) {
 	dir := t.TempDir()
 	var now atomic.Pointer[http.Handler]
 	srv := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { (*now.Load()).ServeHTTP(w, r) }))
@@ -105,7 +105,7 @@ func TestStoreThatWasAwayHasNoGap(t *testing.T) {
 	for range 5 {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 		if err := p.Flush(ctx); err == nil {
-			t.Error("a closed store took a batch")
+			t.Error("closed store accepted a batch")
 		}
 		cancel()
 	}

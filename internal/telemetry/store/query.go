@@ -11,22 +11,22 @@ import (
 	"github.com/prometheus/prometheus/util/stats"
 )
 
-// maxPoints is how many points a range query may ask of a series: a week by the minute.
+// maxPoints limits the points per series of a range query: about a week at one-minute steps.
 const maxPoints = 11000
 
-// query answers an instant query.
-func (s *Store) query(r *http.Request) (*reply, error) {
+// query evaluates an instant query.
+func (s *Store) query(r *http.Request) (*apiResult, error) {
 	at, err := timeParam(r, "time", s.cfg.Now())
 	if err != nil {
 		return nil, err
 	}
-	return s.run(r, func(ctx context.Context, opts promql.QueryOpts) (promql.Query, error) {
+	return s.runQuery(r, func(ctx context.Context, opts promql.QueryOpts) (promql.Query, error) {
 		return s.engine.NewInstantQuery(ctx, s.queryable(isLocal(r)), opts, r.FormValue("query"), at)
 	})
 }
 
-// queryRange answers a range query.
-func (s *Store) queryRange(r *http.Request) (*reply, error) {
+// queryRange evaluates a range query.
+func (s *Store) queryRange(r *http.Request) (*apiResult, error) {
 	start, err := parseTime(r.FormValue("start"))
 	if err != nil {
 		return nil, badParam("start", err)
@@ -39,7 +39,7 @@ func (s *Store) queryRange(r *http.Request) (*reply, error) {
 		return nil, badParam("end", err)
 	}
 	step, err := parseDuration(r.FormValue("step"))
-	if step = step.Truncate(time.Millisecond); err == nil && step <= 0 { // as the engine counts
+	if step = step.Truncate(time.Millisecond); err == nil && step <= 0 { // the engine's resolution
 		err = errors.New("zero or negative query resolution step widths are not accepted. Try a positive integer")
 	}
 	if err != nil {
@@ -48,16 +48,17 @@ func (s *Store) queryRange(r *http.Request) (*reply, error) {
 	if end.Sub(start)/step > maxPoints {
 		return nil, badData(errors.New("exceeded maximum resolution of 11,000 points per timeseries. Try decreasing the query resolution (?step=XX)"))
 	}
-	return s.run(r, func(ctx context.Context, opts promql.QueryOpts) (promql.Query, error) {
-		if r.FormValue("stats") != "" { // those of parts do not add up
+	return s.runQuery(r, func(ctx context.Context, opts promql.QueryOpts) (promql.Query, error) {
+		if r.FormValue("stats") != "" { // statistics of a split query cannot be merged
 			return s.engine.NewRangeQuery(ctx, s.queryable(isLocal(r)), opts, r.FormValue("query"), start, end, step)
 		}
 		return s.newRangeQuery(ctx, s.queryable(isLocal(r)), opts, r.FormValue("query"), start, end, step)
 	})
 }
 
-// run runs the query that prepare returns, with the parameters that both kinds have.
-func (s *Store) run(r *http.Request, prepare func(context.Context, promql.QueryOpts) (promql.Query, error)) (*reply, error) {
+// runQuery executes the query that prepare returns, applying the parameters common to instant and
+// range queries.
+func (s *Store) runQuery(r *http.Request, prepare func(context.Context, promql.QueryOpts) (promql.Query, error)) (*apiResult, error) {
 	limit, err := limitParam(r)
 	if err != nil {
 		return nil, err
@@ -78,7 +79,7 @@ func (s *Store) run(r *http.Request, prepare func(context.Context, promql.QueryO
 		}
 	}
 	q, err := prepare(ctx, promql.NewPrometheusQueryOpts(r.FormValue("stats") == "all", lookback))
-	if ctx.Err() != nil && errors.Is(err, ctx.Err()) { // while it waited for its turn
+	if ctx.Err() != nil && errors.Is(err, ctx.Err()) { // ended while waiting for a query slot
 		return nil, err
 	} else if err != nil {
 		return nil, badParam("query", err)
@@ -95,16 +96,16 @@ func (s *Store) run(r *http.Request, prepare func(context.Context, promql.QueryO
 	if r.FormValue("stats") != "" {
 		data.stats = stats.NewQueryStats(q.Stats())
 	}
-	return &reply{data: data, warnings: res.Warnings, close: q.Close}, nil
+	return &apiResult{data: data, warnings: res.Warnings, close: q.Close}, nil
 }
 
 // queryData is the result of a query.
 type queryData struct {
 	value parser.Value
-	stats stats.QueryStats // nil unless asked for
+	stats stats.QueryStats // nil unless requested
 }
 
-// truncate cuts the result after limit series and reports whether there were more.
+// truncate keeps the first limit series and reports whether any were dropped.
 func (d *queryData) truncate(limit int) bool {
 	switch v := d.value.(type) {
 	case promql.Vector:
@@ -121,7 +122,7 @@ func (d *queryData) truncate(limit int) bool {
 	return false
 }
 
-// querySlots bounds how many queries run at once. It implements promql.QueryTracker.
+// querySlots limits the number of concurrent queries. It implements promql.QueryTracker.
 type querySlots chan struct{}
 
 func (q querySlots) GetMaxConcurrent() int { return cap(q) }

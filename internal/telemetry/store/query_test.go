@@ -10,8 +10,8 @@ import (
 	"github.com/prometheus/prometheus/prompb"
 )
 
-// TestSplitQueryAnswersTheSame asks for a range in one piece and in many.
-func TestSplitQueryAnswersTheSame(t *testing.T) {
+// TestSplitQueryMatchesUnsplit compares range query results with and without splitting.
+func TestSplitQueryMatchesUnsplit(t *testing.T) {
 	dir := t.TempDir()
 	const begin = 1_700_000_000_000
 	var want []string
@@ -28,14 +28,14 @@ func TestSplitQueryAnswersTheSame(t *testing.T) {
 		}
 		var got []string
 		for _, query := range []string{"{job='test'}", "rate(all_total[1m])", "sum_over_time(all_total[2m:7s])", "quantile_over_time(2,all_total[1m])", "start()"} {
-			got = append(got, s.ask(http.MethodGet, "query_range", "start=1700000000&end=1700000600&step=3&query="+query))
+			got = append(got, s.call(http.MethodGet, "query_range", "start=1700000000&end=1700000600&step=3&query="+query))
 		}
 		if want == nil {
 			want = got
 		}
 		for i := range want {
 			if got[i] != want[i] {
-				t.Errorf("in parts %s\nin one  %s", got[i], want[i])
+				t.Errorf("split   %s\nunsplit %s", got[i], want[i])
 			}
 		}
 		if err := s.Close(); err != nil {
@@ -44,24 +44,25 @@ func TestSplitQueryAnswersTheSame(t *testing.T) {
 	}
 }
 
-// TestLongAnswerIsRefused asks for more than an answer may have, and for a part of it.
-func TestLongAnswerIsRefused(t *testing.T) {
+// TestResponseSizeLimit requests results above and below MaxResponseBytes.
+func TestResponseSizeLimit(t *testing.T) {
 	s := open(t, Config{MaxResponseBytes: 1000})
 	for path, form := range map[string]string{
 		"query_range": "start=0&end=200&step=1&query=vector(1)", "query": `query=label_replace(vector(1),"a","` + strings.Repeat("x", 1000) + `","","")`,
 	} {
-		if got := s.ask(http.MethodGet, path, form); !strings.Contains(got, "more than 1000 bytes") {
-			t.Errorf("%s answers %s", path, got)
+		if got := s.call(http.MethodGet, path, form); !strings.Contains(got, "exceeds 1000 bytes") {
+			t.Errorf("%s returned %s", path, got)
 		}
 	}
-	if got := s.ask(http.MethodGet, "query_range", "start=0&end=10&step=1&query=vector(1)"); !strings.Contains(got, "success") {
-		t.Errorf("a short answer: %s", got)
+	if got := s.call(http.MethodGet, "query_range", "start=0&end=10&step=1&query=vector(1)"); !strings.Contains(got, "success") {
+		t.Errorf("response within the limit: %s", got)
 	}
 }
 
-// TestCancelledQueryStops gives up a query that would take minutes, and needs the only slot for the next.
+// TestCancelledQueryStops cancels a query that would run for minutes and checks that it releases
+// the only query slot.
 func TestCancelledQueryStops(t *testing.T) {
-	terms := strings.Repeat("count_over_time(vector(1)[1d:1s])*", 400) // the engine looks for the end between series, not within one
+	terms := strings.Repeat("count_over_time(vector(1)[1d:1s])*", 400) // cancellation is checked between series
 	s := open(t, Config{MaxQueries: 1})
 	ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
 	defer cancel()
@@ -70,10 +71,10 @@ func TestCancelledQueryStops(t *testing.T) {
 		t.Fatal(err)
 	}
 	if resp, err := http.DefaultClient.Do(req); err == nil {
-		t.Fatalf("answered: %s", resp.Status)
+		t.Fatalf("query finished before it was canceled: %s", resp.Status)
 	}
-	if got := s.ask(http.MethodGet, "query", "query=1&timeout=20"); !strings.Contains(got, "success") {
-		t.Errorf("the next query waits for the one that was given up: %s", got)
+	if got := s.call(http.MethodGet, "query", "query=1&timeout=20"); !strings.Contains(got, "success") {
+		t.Errorf("canceled query still holds the slot: %s", got)
 	}
 }
 

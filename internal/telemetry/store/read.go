@@ -16,16 +16,17 @@ import (
 )
 
 const (
-	frameBytes = 1 << 20  // of chunks, after which a series goes on in the next frame
-	maxFrame   = 64 << 20 // that is accepted from others
+	frameBytes    = 1 << 20  // chunk bytes after which a series continues in a new frame
+	maxFrameBytes = 64 << 20 // largest frame accepted from a peer
 )
 
-// handleRead answers Prometheus' remote read: with chunks if the client takes them, else with samples.
+// handleRead serves Prometheus remote read, as streamed chunks if the client accepts them and as
+// samples otherwise.
 func (s *Store) handleRead(w http.ResponseWriter, r *http.Request) {
-	b := writes.Get().(*write)
-	defer s.done(b)
-	if err := s.receive(b, w, r); err != nil {
-		answerWrite(w, r, err)
+	b := writeBuffers.Get().(*writeBuffer)
+	defer s.releaseBuffer(b)
+	if err := s.readSnappyBody(b, w, r); err != nil {
+		respondToWrite(w, r, err)
 		return
 	}
 	var req prompb.ReadRequest
@@ -33,16 +34,16 @@ func (s *Store) handleRead(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
-	answer := s.readSamples
+	respond := s.readSamples
 	if slices.Contains(req.AcceptedResponseTypes, prompb.ReadRequest_STREAMED_XOR_CHUNKS) {
-		answer = s.readChunks
+		respond = s.readChunks
 	}
-	if err := answer(w, r, &req); err != nil {
-		http.Error(w, err.Error(), classify(err).code) // too late for the status when a part was sent: the frame will be torn
+	if err := respond(w, r, &req); err != nil {
+		http.Error(w, err.Error(), classifyError(err).code) // mid-stream, the client sees an invalid frame
 	}
 }
 
-// selection is one query of a remote read.
+// selection is one query of a remote read request.
 type selection struct {
 	*prompb.Query
 	hints    *storage.SelectHints
@@ -64,9 +65,10 @@ func newSelection(q *prompb.Query) (*selection, error) {
 	return s, nil
 }
 
-// chunkQuerier returns what to read chunks from: as they lie on disk, or made from the samples of several stores.
-func (s *Store) chunkQuerier(r *http.Request, q *selection) (set storage.ChunkSeriesSet, done func() error, err error) {
-	if all := s.complete(isLocal(r)); all != storage.Queryable(s.db) {
+// selectChunks returns the stored chunks for a local read, or re-encodes the merged samples of all
+// stores. The caller must call done.
+func (s *Store) selectChunks(r *http.Request, q *selection) (set storage.ChunkSeriesSet, done func() error, err error) {
+	if all := s.strictQueryable(isLocal(r)); all != storage.Queryable(s.db) {
 		querier, err := all.Querier(q.StartTimestampMs, q.EndTimestampMs)
 		if err != nil {
 			return nil, nil, err
@@ -87,7 +89,7 @@ func (s *Store) readChunks(w http.ResponseWriter, r *http.Request, req *prompb.R
 		if err != nil {
 			return err
 		}
-		set, done, err := s.chunkQuerier(r, q)
+		set, done, err := s.selectChunks(r, q)
 		if err != nil {
 			return err
 		}
@@ -99,7 +101,7 @@ func (s *Store) readChunks(w http.ResponseWriter, r *http.Request, req *prompb.R
 		if err == nil {
 			err = set.Err()
 		}
-		done() // it was only read
+		done()
 		if err != nil {
 			return err
 		}
@@ -107,7 +109,7 @@ func (s *Store) readChunks(w http.ResponseWriter, r *http.Request, req *prompb.R
 	return nil
 }
 
-// writeSeries writes one series in as many frames as it takes.
+// writeSeries writes one series as one or more frames.
 func writeSeries(w http.ResponseWriter, query int64, ls []prompb.Label, it chunks.Iterator) error {
 	series, size := &prompb.ChunkedSeries{Labels: ls}, 0
 	flush := func() error {
@@ -147,12 +149,12 @@ func (s *Store) readSamples(w http.ResponseWriter, r *http.Request, req *prompb.
 		if err != nil {
 			return err
 		}
-		querier, err := s.complete(isLocal(r)).Querier(q.StartTimestampMs, q.EndTimestampMs)
+		querier, err := s.strictQueryable(isLocal(r)).Querier(q.StartTimestampMs, q.EndTimestampMs)
 		if err != nil {
 			return err
 		}
-		result, err := samplesOf(querier.Select(r.Context(), true, q.hints, q.matchers...), &left)
-		querier.Close() // it was only read
+		result, err := collectSamples(querier.Select(r.Context(), true, q.hints, q.matchers...), &left)
+		querier.Close()
 		if err != nil {
 			return err
 		}
@@ -168,8 +170,8 @@ func (s *Store) readSamples(w http.ResponseWriter, r *http.Request, req *prompb.
 	return err
 }
 
-// samplesOf reads a set of series of at most *left samples.
-func samplesOf(set storage.SeriesSet, left *int) (*prompb.QueryResult, error) {
+// collectSamples reads set, decrementing *left per sample. It fails when that budget runs out.
+func collectSamples(set storage.SeriesSet, left *int) (*prompb.QueryResult, error) {
 	result := &prompb.QueryResult{}
 	var it chunkenc.Iterator
 	for set.Next() {
@@ -177,7 +179,7 @@ func samplesOf(set storage.SeriesSet, left *int) (*prompb.QueryResult, error) {
 		it = set.At().Iterator(it)
 		for kind := it.Next(); kind != chunkenc.ValNone; kind = it.Next() {
 			if *left--; *left < 0 {
-				return nil, badData(errors.New("more samples than a query may read: ask for less, or for chunks"))
+				return nil, badData(errors.New("sample limit exceeded; narrow the query or request streamed chunks"))
 			}
 			switch kind {
 			case chunkenc.ValFloat:

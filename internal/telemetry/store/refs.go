@@ -7,15 +7,18 @@ import (
 	"github.com/prometheus/prometheus/storage"
 )
 
-// maxRefs bounds each half of the cache: about 50 MB at the most.
+// maxRefs limits the entries in each cache generation, to about 50 MB.
 const maxRefs = 1 << 20
 
-// refs remembers which series has which encoded labels, so that labels are unpacked, checked and looked up only once.
+// refCache maps encoded labels to TSDB series references, so that labels are decoded, validated and
+// looked up only once.
 //
-// It keeps two hashes of the labels with secret seeds in place of the labels themselves: two series meet once in 2^128, and
-// whoever could force them to may write to either series anyway. It has two halves: what is asked for moves to the young
-// one, and when that is full the old one is dropped.
-type refs struct {
+// The key is a pair of randomly seeded hashes. Two series collide with probability 2^-128, and a
+// client able to force a collision could write to either series anyway.
+//
+// Eviction uses two generations: hits are promoted to the young one, and the old one is dropped
+// when the young one is full.
+type refCache struct {
 	seeds      [2]maphash.Seed
 	mu         sync.RWMutex
 	young, old map[refKey]storage.SeriesRef
@@ -24,26 +27,26 @@ type refs struct {
 
 type refKey [2]uint64
 
-func newRefs(max int) *refs {
-	return &refs{
+func newRefCache(max int) *refCache {
+	return &refCache{
 		seeds: [2]maphash.Seed{maphash.MakeSeed(), maphash.MakeSeed()},
 		young: map[refKey]storage.SeriesRef{}, old: map[refKey]storage.SeriesRef{}, max: max,
 	}
 }
 
-func (r *refs) key(run []byte) refKey {
-	return refKey{maphash.Bytes(r.seeds[0], run), maphash.Bytes(r.seeds[1], run)}
+func (r *refCache) key(encoded []byte) refKey {
+	return refKey{maphash.Bytes(r.seeds[0], encoded), maphash.Bytes(r.seeds[1], encoded)}
 }
 
-// known is a series of a request with what the cache knows of it.
-type known struct {
+// refEntry is the cache lookup result for one series of a request.
+type refEntry struct {
 	key   refKey
 	ref   storage.SeriesRef // 0 means unknown
-	fresh bool              // the cache must be told
+	fresh bool              // not yet in the young generation
 }
 
-// find fills in the references of all.
-func (r *refs) find(all []known) {
+// lookup fills in the cached references.
+func (r *refCache) lookup(all []refEntry) {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	for i := range all {
@@ -55,8 +58,8 @@ func (r *refs) find(all []known) {
 	}
 }
 
-// learn takes in the references of those that are fresh.
-func (r *refs) learn(all []known) {
+// update adds the fresh entries to the young generation.
+func (r *refCache) update(all []refEntry) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, k := range all {

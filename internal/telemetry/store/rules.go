@@ -23,38 +23,39 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
 
-// RuleConfig says which rules are evaluated, where, and who is told of alerts.
+// RuleConfig configures rule evaluation and alert delivery.
 type RuleConfig struct {
-	Files         []string // patterns of files in Prometheus' format, beside the rules that come with BenchFS
-	Alertmanagers []string // base addresses
-	Webhooks      []string // addresses that get alerts in the form of Alertmanager's webhooks
+	Files         []string // globs of Prometheus rule files, in addition to the built-in rules
+	Alertmanagers []string // base URLs
+	Webhooks      []string // URLs that receive alerts in Alertmanager's webhook format
 
-	// Stores returns the base addresses of the stores that evaluate the rules, "" for this one. They come to the same results at the
-	// same times. nil means this one only.
+	// Stores returns the base URLs of the stores that evaluate rules, with "" for this store. All
+	// of them evaluate at the same timestamps and get the same results. nil means this store only.
 	Stores func() []string
 }
 
-// shippedRules is the name under which shipped appears.
-const shippedRules = "benchfs"
+// builtinRulesName is the file name under which the built-in rules are reported.
+const builtinRulesName = "benchfs"
 
 //go:embed rules.yml
-var shipped []byte
+var builtinRules []byte
 
-// ruleLoader loads the shipped rules and files.
+// ruleLoader loads the built-in rules and rule files.
 type ruleLoader struct{ log *zap.Logger }
 
 func (l ruleLoader) Load(name string, ignoreUnknown bool, scheme model.ValidationScheme) (*rulefmt.RuleGroups, []error) {
-	if name == shippedRules {
-		return rulefmt.Parse(shipped, ignoreUnknown, scheme, newParser(), slogTo(l.log))
+	if name == builtinRulesName {
+		return rulefmt.Parse(builtinRules, ignoreUnknown, scheme, newParser(), newSlogLogger(l.log))
 	}
-	return rulefmt.ParseFile(name, ignoreUnknown, scheme, newParser(), slogTo(l.log))
+	return rulefmt.ParseFile(name, ignoreUnknown, scheme, newParser(), newSlogLogger(l.log))
 }
 
 func (ruleLoader) Parse(query string) (parser.Expr, error) { return newParser().ParseExpr(query) }
 
-// Check returns the names of all files with rules, and an error if there is a fault in one.
+// Check expands the globs, validates every rule file and returns the file names. A glob without
+// matches is an error.
 func (c RuleConfig) Check() ([]string, error) {
-	files := []string{shippedRules}
+	files := []string{builtinRulesName}
 	for _, pattern := range c.Files {
 		found, err := filepath.Glob(pattern)
 		if err == nil && len(found) == 0 {
@@ -65,35 +66,35 @@ func (c RuleConfig) Check() ([]string, error) {
 		}
 		files = append(files, found...)
 	}
-	var faults []error
+	var invalid []error
 	for _, name := range files {
 		_, errs := ruleLoader{zap.NewNop()}.Load(name, false, model.UTF8Validation)
 		for _, err := range errs {
-			faults = append(faults, fmt.Errorf("rules %s: %w", name, err))
+			invalid = append(invalid, fmt.Errorf("rules %s: %w", name, err))
 		}
 	}
-	return files, errors.Join(faults...)
+	return files, errors.Join(invalid...)
 }
 
-func (s *Store) newRules(files []string) error {
+func (s *Store) initRules(files []string) error {
 	s.rules = rules.NewManager(&rules.ManagerOptions{
 		QueryFunc: rules.EngineQueryFunc(s.engine, s.queryable(false)), Queryable: s.queryable(false), Appendable: ruleStorage{s},
-		NotifyFunc: s.alert, Context: s.closing, Logger: slogTo(s.log), Registerer: s.own, GroupLoader: ruleLoader{s.log}, Parser: s.parser,
+		NotifyFunc: s.sendAlerts, Context: s.closing, Logger: newSlogLogger(s.log), Registerer: s.registry, GroupLoader: ruleLoader{s.log}, Parser: s.parser,
 		OutageTolerance: time.Hour, ForGracePeriod: 10 * time.Minute, ResendDelay: time.Minute,
 	})
-	return s.useRules(files)
+	return s.loadRules(files)
 }
 
-// ReloadRules reads the files with rules again. After an error the old rules go on.
+// ReloadRules reloads the rule files. On error the previous rules stay in effect.
 func (s *Store) ReloadRules() error {
 	files, err := s.cfg.Rules.Check()
 	if err = errors.Join(err, s.Ready(s.closing)); err != nil {
 		return err
 	}
-	return s.useRules(files)
+	return s.loadRules(files)
 }
 
-func (s *Store) useRules(files []string) error {
+func (s *Store) loadRules(files []string) error {
 	return s.rules.Update(time.Minute, files, labels.EmptyLabels(), "", func(ctx context.Context, g *rules.Group, t time.Time) {
 		if slices.Contains(s.cfg.Rules.Stores(), "") {
 			rules.DefaultEvalIterationFunc(ctx, g, t)
@@ -112,7 +113,8 @@ type ruleStorage struct{ s *Store }
 
 func (r ruleStorage) Appender(context.Context) storage.Appender { return &ruleAppender{s: r.s} }
 
-// ruleAppender collects the results of one rule. Only what the rules use of a storage.Appender is there.
+// ruleAppender buffers the results of one rule. It implements only the storage.Appender methods
+// that the rule manager calls.
 type ruleAppender struct {
 	storage.Appender
 	s *Store
@@ -138,16 +140,16 @@ func (a *ruleAppender) Commit() error {
 	if err != nil {
 		return err
 	}
-	b := writes.Get().(*write)
-	defer a.s.done(b)
-	b.scope = push.Copy // every store that evaluates the rules has its own
+	b := writeBuffers.Get().(*writeBuffer)
+	defer a.s.releaseBuffer(b)
+	b.scope = push.Copy // no replication: every evaluator stores its own results
 	if all := a.s.cfg.Rules.Stores(); len(all) > 0 && all[0] == "" {
 		b.scope = push.First
 	}
 	_, err = a.s.ingest(b, plain, snappy.Encode(nil, plain), false)
-	if no := (*refusal)(nil); errors.As(err, &no) && no.code == http.StatusBadRequest {
-		a.s.log.Debug("results of rules refused", zap.Error(err))
-		return nil // they are there already
+	if statusErr := (*statusError)(nil); errors.As(err, &statusErr) && statusErr.code == http.StatusBadRequest {
+		a.s.log.Debug("rule results rejected; assuming they are duplicates", zap.Error(err))
+		return nil // already stored
 	}
 	return err
 }

@@ -18,16 +18,16 @@ import (
 	"github.com/prometheus/prometheus/rules"
 )
 
-// TestShippedRules evaluates the rules that come with BenchFS each minute over series in promtool's notation, whose values are a
-// minute apart, and looks when each alert fires. Nothing else may fire meanwhile.
-func TestShippedRules(t *testing.T) {
+// TestBuiltinRules evaluates the built-in rules once a minute over series in promtool notation and
+// checks when each alert fires. No other alert may fire.
+func TestBuiltinRules(t *testing.T) {
 	bucket := func(le, values string) string {
 		return fmt.Sprintf(`benchfs_chunkstore_flush_seconds_bucket{instance="a",le=%q} %s`, le, values)
 	}
 	for _, tt := range []struct {
 		alert       string
 		series      []string
-		first, last int // minute in which it fires for the first and the last time; -1 means never
+		first, last int // first and last minute of firing; -1 means never
 	}{
 		{"", []string{`benchfs_build_info{job="benchfs",instance="a"} 1x40`, `benchfs_metadata_leader{job="benchfs",instance="a"} 1x40`}, -1, -1},
 		{"BenchFSNodeDown", []string{`benchfs_build_info{job="benchfs",instance="a"} 1x10 _x10 1x20`, `benchfs_build_info{job="benchfs",instance="b"} 1x40`}, 12, 20},
@@ -45,16 +45,16 @@ func TestShippedRules(t *testing.T) {
 		}, 10, 41},
 	} {
 		t.Run(tt.alert, func(t *testing.T) {
-			s := open(t, Config{Rules: RuleConfig{Stores: func() []string { return nil }}}) // only the test evaluates them
+			s := open(t, Config{Rules: RuleConfig{Stores: func() []string { return nil }}}) // no background evaluation
 			begin := time.Now().Add(-2 * time.Hour).Truncate(time.Minute)
 			for _, text := range tt.series {
-				s.must(s.describe(text, begin))
+				s.mustWrite(s.parseSeries(text, begin))
 			}
 			first, last := -1, -1
 			for minute := range 42 {
-				fires := s.evaluate(begin.Add(time.Duration(minute) * time.Minute))
+				fires := s.evaluateRules(begin.Add(time.Duration(minute) * time.Minute))
 				if slices.ContainsFunc(fires, func(a string) bool { return a != tt.alert }) {
-					t.Fatalf("minute %d: %v fire", minute, fires)
+					t.Fatalf("minute %d: unexpected alerts %v", minute, fires)
 				}
 				if len(fires) > 0 {
 					last = minute
@@ -70,8 +70,8 @@ func TestShippedRules(t *testing.T) {
 	}
 }
 
-// describe makes a series of promtool's notation.
-func (s *testStore) describe(text string, begin time.Time) prompb.TimeSeries {
+// parseSeries parses promtool's series notation, with one value per minute.
+func (s *testStore) parseSeries(text string, begin time.Time) prompb.TimeSeries {
 	s.t.Helper()
 	ls, values, err := s.parser.ParseSeriesDesc(text)
 	if err != nil {
@@ -86,8 +86,8 @@ func (s *testStore) describe(text string, begin time.Time) prompb.TimeSeries {
 	return ts
 }
 
-// evaluate evaluates the shipped rules at a time and returns the alerts that fire.
-func (s *testStore) evaluate(at time.Time) (fires []string) {
+// evaluateRules evaluates all rules at the given time and returns the firing alerts.
+func (s *testStore) evaluateRules(at time.Time) (fires []string) {
 	for _, g := range s.rules.RuleGroups() {
 		g.Eval(s.t.Context(), at)
 		for _, r := range g.Rules() {
@@ -102,9 +102,9 @@ func (s *testStore) evaluate(at time.Time) (fires []string) {
 	return fires
 }
 
-// TestRulesOfOthers lets a file's rules run by themselves: what they record can be asked for, and alerts reach both kinds of receivers,
-// one of which fails at first.
-func TestRulesOfOthers(t *testing.T) {
+// TestUserRules checks that recorded series can be queried and that alerts reach both an
+// Alertmanager and a webhook, which fails once.
+func TestUserRules(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "rules.yml")
 	if err := os.WriteFile(file, []byte(`
 groups:
@@ -130,24 +130,24 @@ groups:
 	}))
 	t.Cleanup(receiver.Close)
 	s := open(t, Config{Rules: RuleConfig{Files: []string{file}, Alertmanagers: []string{receiver.URL + "/"}, Webhooks: []string{receiver.URL + "/hook"}}})
-	s.must(series("a", time.Now().UnixMilli(), 6))
-	told := map[string]string{}
-	for deadline := time.After(30 * time.Second); len(told) < 2; {
+	s.mustWrite(series("a", time.Now().UnixMilli(), 6))
+	received := map[string]string{}
+	for deadline := time.After(30 * time.Second); len(received) < 2; {
 		select {
 		case message := <-got:
 			path, body, _ := strings.Cut(message, " ")
-			told[path] = body
+			received[path] = body
 		case <-deadline:
-			t.Fatalf("only %v was told after 30 s", told)
+			t.Fatalf("received only %v within 30 s", received)
 		}
 	}
-	var direct []sentAlert
-	if err := json.Unmarshal([]byte(told["/api/v2/alerts"]), &direct); err != nil || len(direct) != 1 || direct[0].Annotations.Get("summary") != "It is 12." {
-		t.Errorf("Alertmanager got %s", told["/api/v2/alerts"])
+	var direct []alertPayload
+	if err := json.Unmarshal([]byte(received["/api/v2/alerts"]), &direct); err != nil || len(direct) != 1 || direct[0].Annotations.Get("summary") != "It is 12." {
+		t.Errorf("Alertmanager got %s", received["/api/v2/alerts"])
 	}
-	var hooked hook
-	if err := json.Unmarshal([]byte(told["/hook"]), &hooked); err != nil || len(hooked.Alerts) != 1 || hooked.Status != "firing" || hooked.Alerts[0].Labels.Get("severity") != "page" {
-		t.Errorf("the webhook got %s", told["/hook"])
+	var hooked webhookPayload
+	if err := json.Unmarshal([]byte(received["/hook"]), &hooked); err != nil || len(hooked.Alerts) != 1 || hooked.Status != "firing" || hooked.Alerts[0].Labels.Get("severity") != "page" {
+		t.Errorf("the webhook got %s", received["/hook"])
 	}
 	if v := s.value("twice"); v != "12" {
 		t.Errorf("twice = %s, want 12", v)
@@ -163,26 +163,26 @@ groups:
 	}
 	far := open(t, Config{Rules: RuleConfig{Stores: func() []string { return []string{"http://127.0.0.1:1", s.url} }}})
 	if a := far.get("alerts", nil); !strings.Contains(a, "High") {
-		t.Errorf("a store that evaluates no rules answers %s", a)
+		t.Errorf("alerts from a store that evaluates no rules: %s", a)
 	}
 }
 
-// Two stores evaluate the rules, and a webhook hears of an alert from one, whichever is away.
-func TestOneStoreTellsWebhooks(t *testing.T) {
+// Of two rule evaluators, only the first reachable one calls webhooks.
+func TestSingleWebhookSender(t *testing.T) {
 	first := open(t, Config{Rules: RuleConfig{Stores: func() []string { return []string{"", "http://127.0.0.1:1"} }}})
 	second := open(t, Config{Rules: RuleConfig{Stores: func() []string { return []string{first.url, ""} }}})
-	if !first.tellsWebhooks() || second.tellsWebhooks() {
-		t.Errorf("the first tells: %v, the second: %v", first.tellsWebhooks(), second.tellsWebhooks())
+	if !first.isWebhookSender() || second.isWebhookSender() {
+		t.Errorf("isWebhookSender = %v and %v, want true and false", first.isWebhookSender(), second.isWebhookSender())
 	}
 	if err := first.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if !second.tellsWebhooks() {
-		t.Error("nobody tells when the first store is away")
+	if !second.isWebhookSender() {
+		t.Error("second store did not take over webhooks")
 	}
 }
 
-func TestFaultyRulesAreRefused(t *testing.T) {
+func TestInvalidRulesAreRejected(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "rules.yml")
 	if err := os.WriteFile(file, []byte("groups: [{name: a, rules: [{record: x, expr: 'sum('}]}]"), 0o600); err != nil {
 		t.Fatal(err)

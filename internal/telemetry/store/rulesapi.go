@@ -13,11 +13,11 @@ import (
 	"github.com/prometheus/prometheus/rules"
 )
 
-// ruleGroup, rule and activeAlert are what Prometheus' API answers.
+// ruleGroup, rule and activeAlert mirror the response types of the Prometheus API.
 type ruleGroup struct {
 	Name           string    `json:"name"`
 	File           string    `json:"file"`
-	Interval       float64   `json:"interval"` // seconds, as all lengths of time here
+	Interval       float64   `json:"interval"` // all durations are in seconds
 	Limit          int       `json:"limit"`
 	Rules          []rule    `json:"rules"`
 	EvaluationTime float64   `json:"evaluationTime"`
@@ -56,7 +56,7 @@ func activeAlerts(r *rules.AlertingRule) []activeAlert {
 	return all
 }
 
-func describe(r rules.Rule) rule {
+func describeRule(r rules.Rule) rule {
 	d := rule{
 		Name: r.Name(), Query: r.Query().String(), Labels: r.Labels(), Health: string(r.Health()), Type: "recording",
 		EvaluationTime: r.GetEvaluationDuration().Seconds(), LastEvaluation: r.GetEvaluationTimestamp(),
@@ -71,13 +71,13 @@ func describe(r rules.Rule) rule {
 	return d
 }
 
-// ruleGroups answers which rules there are and how they are.
-func (s *Store) ruleGroups(r *http.Request) (*reply, error) {
+// ruleGroups returns the rules and their evaluation state.
+func (s *Store) ruleGroups(r *http.Request) (*apiResult, error) {
 	kind := r.FormValue("type")
 	if kind != "" && kind != "alert" && kind != "record" {
 		return nil, badParam("type", fmt.Errorf("not supported value %q", kind))
 	}
-	if rep, err := s.askRules(r, "rules"); rep != nil || err != nil {
+	if rep, err := s.proxyToEvaluator(r, "rules"); rep != nil || err != nil {
 		return rep, err
 	}
 	wanted := func(param, name string) bool { return len(r.Form[param]) == 0 || slices.Contains(r.Form[param], name) }
@@ -88,7 +88,7 @@ func (s *Store) ruleGroups(r *http.Request) (*reply, error) {
 			EvaluationTime: g.GetEvaluationTime().Seconds(), LastEvaluation: g.GetLastEvaluation(),
 		}
 		for _, one := range g.Rules() {
-			d := describe(one)
+			d := describeRule(one)
 			if wanted("rule_name[]", d.Name) && (kind == "" || d.Type[:5] == kind[:5]) {
 				group.Rules = append(group.Rules, d)
 			}
@@ -97,23 +97,24 @@ func (s *Store) ruleGroups(r *http.Request) (*reply, error) {
 			groups = append(groups, group)
 		}
 	}
-	return &reply{data: map[string]any{"groups": groups}}, nil
+	return &apiResult{data: map[string]any{"groups": groups}}, nil
 }
 
-// alerts answers which alerts are pending or fire.
-func (s *Store) alerts(r *http.Request) (*reply, error) {
-	if rep, err := s.askRules(r, "alerts"); rep != nil || err != nil {
+// alerts returns the pending and firing alerts.
+func (s *Store) alerts(r *http.Request) (*apiResult, error) {
+	if rep, err := s.proxyToEvaluator(r, "alerts"); rep != nil || err != nil {
 		return rep, err
 	}
 	all := []activeAlert{}
 	for _, rule := range s.rules.AlertingRules() {
 		all = append(all, activeAlerts(rule)...)
 	}
-	return &reply{data: map[string]any{"alerts": all}}, nil
+	return &apiResult{data: map[string]any{"alerts": all}}, nil
 }
 
-// askRules asks a store that evaluates the rules, if this one does not. It returns nil if it does.
-func (s *Store) askRules(r *http.Request, path string) (*reply, error) {
+// proxyToEvaluator forwards r to a store that evaluates rules. It returns nil, nil if r should be
+// served locally.
+func (s *Store) proxyToEvaluator(r *http.Request, path string) (*apiResult, error) {
 	stores := s.cfg.Rules.Stores()
 	if slices.Contains(stores, "") || isLocal(r) {
 		return nil, nil
@@ -121,8 +122,8 @@ func (s *Store) askRules(r *http.Request, path string) (*reply, error) {
 	err := errors.New("no store evaluates the rules")
 	for _, addr := range stores {
 		var data json.RawMessage
-		if err = (&peer{client: s.cfg.Client, addr: addr}).ask(r.Context(), http.MethodGet, "/api/v1/"+path, r.Form, &data); err == nil {
-			return &reply{data: data}, nil
+		if err = (&peer{client: s.cfg.Client, addr: addr}).call(r.Context(), http.MethodGet, "/api/v1/"+path, r.Form, &data); err == nil {
+			return &apiResult{data: data}, nil
 		}
 	}
 	return nil, &apiError{http.StatusServiceUnavailable, "unavailable", err}

@@ -13,15 +13,15 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 )
 
-// lookup is a question about series rather than samples.
+// lookup is a query for series or labels rather than samples.
 type lookup struct {
 	querier    storage.Querier
 	start, end int64 // milliseconds
 	selectors  [][]*labels.Matcher
-	limit      int // 0 means none
+	limit      int // 0 means unlimited
 }
 
-func (s *Store) lookup(r *http.Request) (*lookup, error) {
+func (s *Store) newLookup(r *http.Request) (*lookup, error) {
 	limit, err := limitParam(r)
 	if err != nil {
 		return nil, err
@@ -34,7 +34,7 @@ func (s *Store) lookup(r *http.Request) (*lookup, error) {
 	if err != nil {
 		return nil, err
 	}
-	sets, err := s.selectors(r)
+	sets, err := s.parseSelectors(r)
 	if err != nil {
 		return nil, err
 	}
@@ -42,30 +42,31 @@ func (s *Store) lookup(r *http.Request) (*lookup, error) {
 	return &lookup{q, start.UnixMilli(), end.UnixMilli(), sets, limit}, err
 }
 
-// hint is one more than the limit, so that it shows when there was more.
-func (l *lookup) hint() int {
+// limitHint returns limit+1, so that truncation can be detected.
+func (l *lookup) limitHint() int {
 	if l.limit == 0 {
 		return 0
 	}
 	return l.limit + 1
 }
 
-// reply returns an empty reply. It closes the querier only when it was sent, because strings may point into a block.
-func (l *lookup) reply() *reply {
-	return &reply{close: func() { l.querier.Close() }} // it was only read
+// newResult returns an empty result that keeps the querier open until the response is sent, because
+// strings may point into a memory-mapped block.
+func (l *lookup) newResult() *apiResult {
+	return &apiResult{close: func() { l.querier.Close() }}
 }
 
-// labelNames answers which labels exist.
-func (s *Store) labelNames(r *http.Request) (*reply, error) {
-	l, err := s.lookup(r)
+// labelNames returns the label names of the matching series.
+func (s *Store) labelNames(r *http.Request) (*apiResult, error) {
+	l, err := s.newLookup(r)
 	if err != nil {
 		return nil, err
 	}
-	return l.strings(r.Context(), l.querier.LabelNames)
+	return l.collectStrings(r.Context(), l.querier.LabelNames)
 }
 
-// labelValues answers which values a label has.
-func (s *Store) labelValues(r *http.Request) (*reply, error) {
+// labelValues returns the values of one label.
+func (s *Store) labelValues(r *http.Request) (*apiResult, error) {
 	name := r.PathValue("name")
 	if len(name) > 3 && name[:3] == "U__" {
 		name = model.UnescapeName(name, model.ValueEncodingEscaping)
@@ -73,23 +74,23 @@ func (s *Store) labelValues(r *http.Request) (*reply, error) {
 	if !model.UTF8Validation.IsValidLabelName(name) {
 		return nil, badData(fmt.Errorf("invalid label name: %q", name))
 	}
-	l, err := s.lookup(r)
+	l, err := s.newLookup(r)
 	if err != nil {
 		return nil, err
 	}
-	return l.strings(r.Context(), func(ctx context.Context, hints *storage.LabelHints, m ...*labels.Matcher) ([]string, annotations.Annotations, error) {
+	return l.collectStrings(r.Context(), func(ctx context.Context, hints *storage.LabelHints, m ...*labels.Matcher) ([]string, annotations.Annotations, error) {
 		return l.querier.LabelValues(ctx, name, hints, m...)
 	})
 }
 
-// strings asks for each selector and replies with the sorted union.
-func (l *lookup) strings(ctx context.Context, ask func(context.Context, *storage.LabelHints, ...*labels.Matcher) ([]string, annotations.Annotations, error)) (*reply, error) {
+// collectStrings calls fetch for each selector and returns the sorted union.
+func (l *lookup) collectStrings(ctx context.Context, fetch func(context.Context, *storage.LabelHints, ...*labels.Matcher) ([]string, annotations.Annotations, error)) (*apiResult, error) {
 	if len(l.selectors) == 0 {
 		l.selectors = [][]*labels.Matcher{nil}
 	}
-	rep, found := l.reply(), []string{}
+	rep, found := l.newResult(), []string{}
 	for _, selector := range l.selectors {
-		names, warnings, err := ask(ctx, &storage.LabelHints{Limit: l.hint()}, selector...)
+		names, warnings, err := fetch(ctx, &storage.LabelHints{Limit: l.limitHint()}, selector...)
 		if err != nil {
 			rep.close()
 			return nil, err
@@ -114,17 +115,17 @@ func (l seriesList) appendJSON(b []byte, limit int) []byte {
 	return appendUpTo(limit, b, l, appendLabels)
 }
 
-// series answers which series exist.
-func (s *Store) series(r *http.Request) (*reply, error) {
+// series returns the label sets of the matching series.
+func (s *Store) series(r *http.Request) (*apiResult, error) {
 	if len(r.Form["match[]"]) == 0 {
 		return nil, badData(errors.New("no match[] parameter provided"))
 	}
-	l, err := s.lookup(r)
+	l, err := s.newLookup(r)
 	if err != nil {
 		return nil, err
 	}
-	rep := l.reply()
-	found, err := l.series(r.Context(), rep)
+	rep := l.newResult()
+	found, err := l.collectSeries(r.Context(), rep)
 	if err != nil {
 		rep.close()
 		return nil, err
@@ -133,8 +134,8 @@ func (s *Store) series(r *http.Request) (*reply, error) {
 	return rep, nil
 }
 
-func (l *lookup) series(ctx context.Context, rep *reply) (found seriesList, err error) {
-	hints := &storage.SelectHints{Start: l.start, End: l.end, Func: "series", Limit: l.hint()} // "series" means no samples
+func (l *lookup) collectSeries(ctx context.Context, rep *apiResult) (found seriesList, err error) {
+	hints := &storage.SelectHints{Start: l.start, End: l.end, Func: "series", Limit: l.limitHint()} // "series" means no samples
 	sets := make([]storage.SeriesSet, len(l.selectors))
 	for i, selector := range l.selectors {
 		sets[i] = l.querier.Select(ctx, true, hints, selector...)

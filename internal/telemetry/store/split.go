@@ -13,15 +13,15 @@ import (
 	"github.com/prometheus/prometheus/storage"
 )
 
-// splitSteps is how many steps a range query must have for each part, so that it is worth while to split it.
+// splitSteps is the minimum number of steps per part that makes splitting worthwhile.
 const splitSteps = 30
 
-// splitQuery is a range query cut into parts of its time, one for each processor, because the engine uses only one for each
-// query. No step depends on another, so the answer is the same.
+// splitQuery runs a range query as consecutive time ranges, one per CPU, because the engine is
+// single-threaded per query. Steps are independent, so the result is unchanged.
 type splitQuery struct {
-	promql.Query // the first part, which speaks for all
+	promql.Query // the first part; provides the remaining methods
 	parts        []promql.Query
-	maxSamples   int // of the result; the engine bounds each part
+	maxSamples   int // limit on the merged result; the engine limits each part
 }
 
 // newRangeQuery returns a range query, split if it is long.
@@ -45,7 +45,8 @@ func (s *Store) newRangeQuery(ctx context.Context, q storage.Queryable, opts pro
 	return all, nil
 }
 
-// dependsOnRange reports whether a query may ask for its own start, end, range or step: in either case, and with comments between.
+// dependsOnRange reports whether a query may call start(), end(), range() or step(). It ignores
+// case and allows comments before the parenthesis.
 var dependsOnRange = regexp.MustCompile(`(?i)(start|end|range|step)(\s|#.*)*\(`).MatchString
 
 // Close implements promql.Query.
@@ -65,25 +66,25 @@ func (q *splitQuery) Cancel() {
 // Exec implements promql.Query.
 func (q *splitQuery) Exec(ctx context.Context) *promql.Result {
 	results := make([]*promql.Result, len(q.parts))
-	var wait sync.WaitGroup
+	var wg sync.WaitGroup
 	for i, part := range q.parts {
-		wait.Go(func() {
+		wg.Go(func() {
 			if results[i] = part.Exec(ctx); results[i].Err != nil {
 				q.Cancel()
 			}
 		})
 	}
-	wait.Wait()
+	wg.Wait()
 	all := &promql.Result{}
 	var whole promql.Matrix
 	for _, r := range results {
 		var canceled promql.ErrQueryCanceled
-		if r.Err != nil && (all.Err == nil || errors.As(all.Err, &canceled)) { // the others were canceled because of it
+		if r.Err != nil && (all.Err == nil || errors.As(all.Err, &canceled)) { // prefer the root cause
 			all.Err = r.Err
 		}
 		all.Warnings.Merge(r.Warnings)
 		if part, ok := r.Value.(promql.Matrix); ok {
-			whole = join(whole, part)
+			whole = concatMatrices(whole, part)
 		}
 	}
 	if all.Value = whole; all.Err == nil && whole.TotalSamples() > q.maxSamples {
@@ -92,8 +93,9 @@ func (q *splitQuery) Exec(ctx context.Context) *promql.Result {
 	return all
 }
 
-// join appends the points of b, which are all later, to those of a. Both are sorted by labels, and so is the result.
-func join(a, b promql.Matrix) promql.Matrix {
+// concatMatrices appends the points of b to the earlier points of a. The inputs and the result are
+// sorted by labels.
+func concatMatrices(a, b promql.Matrix) promql.Matrix {
 	if len(a) == 0 {
 		return b
 	}

@@ -14,14 +14,14 @@ import (
 	"github.com/prometheus/prometheus/tsdb/index"
 )
 
-// buildInfo answers which version runs. Grafana takes what the API can do from the version, so it is that of the engine.
-func (s *Store) buildInfo(*http.Request) (*reply, error) {
-	return &reply{data: map[string]string{
+// buildInfo reports the embedded Prometheus version, from which Grafana infers API features.
+func (s *Store) buildInfo(*http.Request) (*apiResult, error) {
+	return &apiResult{data: map[string]string{
 		"version": prometheusVersion(), "revision": "benchfs " + s.cfg.Version, "branch": "", "buildUser": "", "buildDate": "", "goVersion": runtime.Version(),
 	}}, nil
 }
 
-// prometheusVersion returns the version of the engine that was built in, as Prometheus numbers it: module v0.315.0 is 3.15.0.
+// prometheusVersion returns the release number of the linked Prometheus module: v0.315.0 is 3.15.0.
 func prometheusVersion() string {
 	info, ok := debug.ReadBuildInfo()
 	if !ok {
@@ -38,23 +38,23 @@ func prometheusVersion() string {
 	return "3.0.0"
 }
 
-// runtimeInfo answers how the process does.
-func (s *Store) runtimeInfo(*http.Request) (*reply, error) {
+// runtimeInfo returns process information.
+func (s *Store) runtimeInfo(*http.Request) (*apiResult, error) {
 	host, err := os.Hostname()
 	if err != nil {
 		return nil, err
 	}
-	return &reply{data: map[string]any{
-		"startTime": s.began, "serverTime": s.cfg.Now(), "hostname": host, "CWD": "", "reloadConfigSuccess": true, "lastConfigTime": s.began,
+	return &apiResult{data: map[string]any{
+		"startTime": s.started, "serverTime": s.cfg.Now(), "hostname": host, "CWD": "", "reloadConfigSuccess": true, "lastConfigTime": s.started,
 		"goroutineCount": runtime.NumGoroutine(), "GOMAXPROCS": runtime.GOMAXPROCS(0),
 		"GOMEMLIMIT": debug.SetMemoryLimit(-1), "GOGC": os.Getenv("GOGC"), "GODEBUG": os.Getenv("GODEBUG"),
-		"storageRetention": model.Duration(s.keep.Load()).String(),
+		"storageRetention": model.Duration(s.retention.Load()).String(),
 	}}, nil
 }
 
-// gauge returns a metric of the database that has no labels.
-func (s *Store) gauge(name string) int64 {
-	families, err := s.own.Gather()
+// metricValue returns the value of an unlabeled TSDB metric, or 0 if it is missing.
+func (s *Store) metricValue(name string) int64 {
+	families, err := s.registry.Gather()
 	if err != nil {
 		return 0
 	}
@@ -66,22 +66,22 @@ func (s *Store) gauge(name string) int64 {
 	return 0
 }
 
-// count is one line of a table of status/tsdb.
-type count struct {
+// statRow is one table row in the status/tsdb response.
+type statRow struct {
 	Name  string `json:"name"`
 	Value uint64 `json:"value"`
 }
 
-func counts(stats []index.Stat) []count {
-	all := make([]count, len(stats))
+func statRows(stats []index.Stat) []statRow {
+	all := make([]statRow, len(stats))
 	for i, s := range stats {
-		all[i] = count{s.Name, s.Count}
+		all[i] = statRow{s.Name, s.Count}
 	}
 	return all
 }
 
-// tsdbStatus answers which names and labels have the most series.
-func (s *Store) tsdbStatus(r *http.Request) (*reply, error) {
+// tsdbStatus returns cardinality statistics for the head.
+func (s *Store) tsdbStatus(r *http.Request) (*apiResult, error) {
 	limit := 10
 	if p := r.FormValue("limit"); p != "" {
 		var err error
@@ -90,19 +90,19 @@ func (s *Store) tsdbStatus(r *http.Request) (*reply, error) {
 		}
 	}
 	head := s.db.Head().Stats(model.MetricNameLabel, limit)
-	return &reply{data: map[string]any{
+	return &apiResult{data: map[string]any{
 		"headStats": map[string]any{
-			"numSeries": head.NumSeries, "numLabelPairs": head.IndexPostingStats.NumLabelPairs, "chunkCount": s.gauge("prometheus_tsdb_head_chunks"),
+			"numSeries": head.NumSeries, "numLabelPairs": head.IndexPostingStats.NumLabelPairs, "chunkCount": s.metricValue("prometheus_tsdb_head_chunks"),
 			"minTime": head.MinTime, "maxTime": head.MaxTime,
 		},
-		"seriesCountByMetricName":     counts(head.IndexPostingStats.CardinalityMetricsStats),
-		"labelValueCountByLabelName":  counts(head.IndexPostingStats.CardinalityLabelStats),
-		"memoryInBytesByLabelName":    counts(head.IndexPostingStats.LabelValueStats),
-		"seriesCountByLabelValuePair": counts(head.IndexPostingStats.LabelValuePairsStats),
+		"seriesCountByMetricName":     statRows(head.IndexPostingStats.CardinalityMetricsStats),
+		"labelValueCountByLabelName":  statRows(head.IndexPostingStats.CardinalityLabelStats),
+		"memoryInBytesByLabelName":    statRows(head.IndexPostingStats.LabelValueStats),
+		"seriesCountByLabelValuePair": statRows(head.IndexPostingStats.LabelValuePairsStats),
 	}}, nil
 }
 
-func (s *Store) parse(r *http.Request) (parser.Expr, error) {
+func (s *Store) parseQueryParam(r *http.Request) (parser.Expr, error) {
 	expr, err := s.parser.ParseExpr(r.FormValue("query"))
 	if err != nil {
 		return nil, badParam("query", err)
@@ -110,20 +110,20 @@ func (s *Store) parse(r *http.Request) (parser.Expr, error) {
 	return expr, nil
 }
 
-// formatQuery answers a query as it should be written.
-func (s *Store) formatQuery(r *http.Request) (*reply, error) {
-	expr, err := s.parse(r)
+// formatQuery pretty-prints a query.
+func (s *Store) formatQuery(r *http.Request) (*apiResult, error) {
+	expr, err := s.parseQueryParam(r)
 	if err != nil {
 		return nil, err
 	}
-	return &reply{data: expr.Pretty(0)}, nil
+	return &apiResult{data: expr.Pretty(0)}, nil
 }
 
-// parseQuery answers a query as a tree.
-func (s *Store) parseQuery(r *http.Request) (*reply, error) {
-	expr, err := s.parse(r)
+// parseQuery returns the syntax tree of a query.
+func (s *Store) parseQuery(r *http.Request) (*apiResult, error) {
+	expr, err := s.parseQueryParam(r)
 	if err != nil {
 		return nil, err
 	}
-	return &reply{data: tree(expr)}, nil
+	return &apiResult{data: exprJSON(expr)}, nil
 }

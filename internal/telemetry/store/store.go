@@ -1,6 +1,8 @@
-// Package store is a time series database with Prometheus' HTTP API: it takes series by remote write and answers PromQL.
+// Package store is a time series database with the Prometheus HTTP API: it ingests remote write,
+// text and OTLP, and serves PromQL.
 //
-// It embeds Prometheus' own storage and query engine. What it answered with 204 is on disk.
+// It embeds the Prometheus TSDB and query engine, but uses its own write-ahead log (WAL) so that
+// writes are durable before they are acknowledged.
 package store
 
 import (
@@ -29,66 +31,66 @@ import (
 	"github.com/benchfs/benchfs/internal/wal"
 )
 
-// Durability says when a write is answered.
+// Durability selects when a write is acknowledged.
 type Durability string
 
 const (
-	Fsync Durability = "fsync" // when it is on disk: it survives a loss of power
-	Write Durability = "write" // when the kernel has it: it survives the end of the process
+	Fsync Durability = "fsync" // after fsync; survives power loss
+	Write Durability = "write" // after write(2); survives a process crash
 )
 
 // Config configures a Store.
 type Config struct {
 	Dir        string                // required
-	FS         vfs.FS                // has Dir; nil means the operating system's
-	Blocks     string                // directory for finished blocks, always on the operating system's file system; "" means Dir
+	FS         vfs.FS                // holds Dir; nil means the OS file system
+	Blocks     string                // block directory, always on the OS file system; "" means Dir
 	Now        func() time.Time      // nil means time.Now
 	Log        *zap.Logger           // nil means none
 	Registerer prometheus.Registerer // nil means none
 	Version    string                // shown by status/buildinfo
 
-	// Peers returns the addresses, as http://10.0.0.2:9180, of other stores whose series are to be found here too. It is
-	// asked with each query. nil means none.
+	// Peers returns the base URLs, such as http://10.0.0.2:9180, of the stores that queries fan out
+	// to. It is called for every query. nil means none.
 	Peers  func() []string
-	Client *http.Client // to ask them; nil means http.DefaultClient
+	Client *http.Client // for peers and replicas; nil means http.DefaultClient
 
-	// Copies returns the remote write addresses of the stores that get a copy of what was sent to this one only. It is asked now
-	// and then. nil means none.
+	// Replicas returns the remote write URLs of the stores that replicate writes sent only to this
+	// store. It is polled periodically. nil means none.
 	Copies        func() []string
-	Forward       []string     // remote write addresses of larger systems that get everything
-	ForwardClient *http.Client // to reach those; nil means http.DefaultClient
-	Archive       string       // storage that speaks S3 and gets a copy of every block, as https://HOST/BUCKET/PREFIX; "" means none
+	Forward       []string     // external remote write URLs that receive all samples
+	ForwardClient *http.Client // for Forward; nil means http.DefaultClient
+	Archive       string       // S3 block archive, https://HOST/BUCKET/PREFIX; "" means none
 
 	Rules RuleConfig
 
 	Retention time.Duration // how long samples are kept; 0 means 15 days
-	MaxBytes  int64         // bytes of blocks beyond which the oldest go; 0 means no limit
+	MaxBytes  int64         // size-based retention of blocks; 0 means unlimited
 
-	ForwardBytes int64 // of the journal kept for those who did not get their part yet; 0 means 1 GiB
-	MinFreeBytes int64 // of the disk, below which nothing is taken; 0 means 128 MiB
+	ForwardBytes int64 // WAL retained for lagging destinations; 0 means 1 GiB
+	MinFreeBytes int64 // free disk space required to accept writes; 0 means 128 MiB
 
 	Durability      Durability    // "" means Fsync
-	OutOfOrder      time.Duration // how far a sample may lie behind the newest; 0 means 24 h, below 0 means not at all
-	Future          time.Duration // how far a sample may lie ahead of the clock; 0 means 10 min
-	MaxRequestBytes int           // of a write, unpacked; 0 means 10 MiB
-	BufferSamples   int           // samples in writes not yet answered, beyond which more are refused; 0 means 100,000
+	OutOfOrder      time.Duration // out-of-order window; 0 means 24 h, negative disables it
+	Future          time.Duration // how far a sample may be ahead of the clock; 0 means 10 min
+	MaxRequestBytes int           // per write, decompressed; 0 means 10 MiB
+	BufferSamples   int           // limit on samples in unacknowledged writes; 0 means 100,000
 	MaxExemplars    int64         // kept in memory; 0 means 10,000
 
-	Admin bool // series may be deleted and blocks copied over HTTP
-	// Experimental turns on what Prometheus is still trying out and that changes answers or formats: start times of samples are kept and
-	// used, and names are removed from results last.
+	Admin bool // enables the deletion and snapshot endpoints
+	// Experimental enables the experimental Prometheus features that change results or formats:
+	// start timestamps and delayed name removal.
 	Experimental bool
 
 	MaxSamples   int           // samples a query may hold in memory; 0 means 50 million
 	QueryTimeout time.Duration // 0 means 2 min
-	MaxQueries   int           // at once; 0 means 20
+	MaxQueries   int           // concurrent queries; 0 means 20
 
-	MaxResponseBytes int // of an answer in JSON; 0 means 256 MiB
+	MaxResponseBytes int // per JSON or federation response; 0 means 256 MiB
 
-	blockDuration time.Duration // of the head; 0 means 2 h
-	upkeep        time.Duration // between two tidyings; 0 means 1 min
-	settleBytes   int64         // of the journal, above which Close makes blocks; 0 means 8 MiB, which take about a second to read
-	splitSteps    int           // at least 2: the engine treats a range of one step apart
+	blockDuration       time.Duration // time span of a new block; 0 means 2 h
+	maintenanceInterval time.Duration // 0 means 1 min
+	flushOnCloseBytes   int64         // WAL size; 0 means 8 MiB, about one second of replay
+	splitSteps          int           // at least 2: the engine special-cases one-step ranges
 }
 
 func (c Config) withDefaults() Config {
@@ -120,14 +122,14 @@ func (c Config) withDefaults() Config {
 	c.QueryTimeout = cmp.Or(c.QueryTimeout, 2*time.Minute)
 	c.MaxQueries = cmp.Or(c.MaxQueries, 20)
 	c.MaxResponseBytes = cmp.Or(c.MaxResponseBytes, 256<<20)
-	c.upkeep = cmp.Or(c.upkeep, time.Minute)
-	c.settleBytes = cmp.Or(c.settleBytes, 8<<20)
+	c.maintenanceInterval = cmp.Or(c.maintenanceInterval, time.Minute)
+	c.flushOnCloseBytes = cmp.Or(c.flushOnCloseBytes, 8<<20)
 	c.splitSteps = cmp.Or(c.splitSteps, splitSteps)
 	c.blockDuration = cmp.Or(c.blockDuration, time.Duration(tsdb.DefaultBlockDuration)*time.Millisecond)
 	return c
 }
 
-// Validate reports every value that cannot be.
+// Validate reports all invalid fields.
 func (c Config) Validate() error {
 	var errs []error
 	if c.Dir == "" {
@@ -141,7 +143,7 @@ func (c Config) Validate() error {
 		"max_request_bytes": int64(c.MaxRequestBytes), "buffer_samples": int64(c.BufferSamples),
 	} {
 		if v < 0 {
-			errs = append(errs, fmt.Errorf("%s: %d is below 0", name, v))
+			errs = append(errs, fmt.Errorf("%s: %d is negative", name, v))
 		}
 	}
 	return errors.Join(errs...)
@@ -149,46 +151,46 @@ func (c Config) Validate() error {
 
 // Store is an open time series database.
 type Store struct {
-	cfg      Config
-	log      *zap.Logger
-	parser   parser.Parser
-	refs     *refs
-	buffered atomic.Int64 // samples in writes not yet answered
-	memory   atomic.Int64 // bytes of their bodies
-	began    time.Time
-	keep     atomic.Int64         // retention, a time.Duration
-	own      *prometheus.Registry // metrics of the database and the engine
+	cfg       Config
+	log       *zap.Logger
+	parser    parser.Parser
+	refs      *refCache
+	buffered  atomic.Int64 // samples in unacknowledged writes
+	memory    atomic.Int64 // bytes of request bodies in memory
+	started   time.Time
+	retention atomic.Int64         // a time.Duration
+	registry  *prometheus.Registry // TSDB and engine metrics
 
-	gate
-	intake
+	lifecycle
+	walState
 	forwarding *forwarding
 	archive    *archive // nil means none
 	db         *tsdb.DB
 	families   *families
 	engine     *promql.Engine
-	rules      *rules.Manager // set before the gate opens
+	rules      *rules.Manager // set before opened is closed
 	closers    []func() error
 }
 
-// lookback is how old the newest sample of a series may be, before the series counts as gone.
+// lookback is the PromQL lookback delta: a series without a sample this recent is stale.
 const lookback = 5 * time.Minute
 
-// openWait is how long Open waits for the journal to be read, so that a small store answers queries at once.
+// openWait is how long Open waits for WAL replay, so that a small store is ready on return.
 const openWait = 200 * time.Millisecond
 
-// Open opens the store in cfg.Dir, which it makes if need be and locks. From then on it takes writes. Reading a long journal
-// takes time: until the end of that, the handler keeps queries waiting for some seconds and then answers 503, and Ready tells
-// more.
+// Open creates or opens the store in cfg.Dir and locks it. Writes are accepted immediately. WAL
+// replay may continue in the background; until it finishes, queries wait a few seconds and then
+// fail with 503. Use Ready to wait for it. The caller must call Close.
 func Open(cfg Config) (*Store, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
 	cfg = cfg.withDefaults()
 	s := &Store{
-		cfg: cfg, log: cfg.Log, refs: newRefs(maxRefs), began: cfg.Now(), gate: newGate(), intake: intake{newest: map[uint64]int64{}, hasPast: make(chan struct{}, 1)}, forwarding: newForwarding(),
-		own: prometheus.NewRegistry(), parser: newParser(),
+		cfg: cfg, log: cfg.Log, refs: newRefCache(maxRefs), started: cfg.Now(), lifecycle: newLifecycle(), walState: walState{newest: map[uint64]int64{}, backfilled: make(chan struct{}, 1)}, forwarding: newForwarding(),
+		registry: prometheus.NewRegistry(), parser: newParser(),
 	}
-	s.keep.Store(int64(cfg.Retention))
+	s.retention.Store(int64(cfg.Retention))
 	files, err := cfg.Rules.Check()
 	if err != nil {
 		return nil, err
@@ -197,48 +199,49 @@ func Open(cfg Config) (*Store, error) {
 		if s.archive, err = newArchive(cfg.Archive); err != nil {
 			return nil, fmt.Errorf("archive: %w", err)
 		}
-		s.own.MustRegister(s.archive.blocks)
+		s.registry.MustRegister(s.archive.blocks)
 	}
-	if err := s.start(); err != nil {
-		return nil, errors.Join(err, s.stop())
+	if err := s.openStorage(); err != nil {
+		return nil, errors.Join(err, s.closeStorage())
 	}
-	s.inside.Go(s.forwardAll)
+	s.active.Go(s.runForwarders)
 	go func() {
-		err := s.replay()
+		err := s.replayWAL()
 		if err == nil {
-			err = s.newRules(files)
+			err = s.initRules(files)
 		}
 		if err != nil && !errors.Is(err, errClosed) {
-			s.log.Error("metrics store does not open", zap.Error(err))
+			s.log.Error("metrics store startup failed; unavailable until the node restarts", zap.Error(err))
 		} else if err == nil {
-			s.inside.Go(s.upkeep)
-			s.inside.Go(s.runRules)
+			s.active.Go(s.maintenanceLoop)
+			s.active.Go(s.runRules)
 			if s.archive != nil {
-				s.inside.Go(s.archiveBlocks)
+				s.active.Go(s.archiveLoop)
 			}
 		}
-		s.open(err)
+		s.finishOpen(err)
 	}()
 	select {
 	case <-s.opened:
-		if s.failure != nil {
-			return nil, errors.Join(s.failure, s.Close())
+		if s.openErr != nil {
+			return nil, errors.Join(s.openErr, s.Close())
 		}
 	case <-time.After(openWait):
 	}
 	return s, nil
 }
 
-// newParser returns a parser for all of PromQL, also what Prometheus has behind flags: that changes no other query.
+// newParser returns a parser with all experimental syntax enabled, which does not affect standard
+// queries.
 func newParser() parser.Parser {
 	return parser.NewParser(parser.Options{
 		EnableExperimentalFunctions: true, ExperimentalDurationExpr: true, EnableExtendedRangeSelectors: true, EnableBinopFillModifiers: true,
 	})
 }
 
-// start opens everything that lies on disk.
-func (s *Store) start() (err error) {
-	logger := slogTo(s.log)
+// openStorage opens the TSDB, metadata and WAL, and creates the query engine.
+func (s *Store) openStorage() (err error) {
+	logger := newSlogLogger(s.log)
 	if err := errors.Join(os.MkdirAll(s.cfg.Blocks, 0o750), vfs.MakeDir(s.cfg.FS, s.cfg.Dir, 0o750)); err != nil {
 		return err
 	}
@@ -250,32 +253,32 @@ func (s *Store) start() (err error) {
 		return fmt.Errorf("lock %s: %w", s.cfg.Blocks, err)
 	}
 	s.closers = append(s.closers, lock.Release)
-	if err := os.RemoveAll(filepath.Join(s.cfg.Blocks, "chunks_head")); err != nil { // the database's memory, which is filled afresh
+	if err := os.RemoveAll(filepath.Join(s.cfg.Blocks, "chunks_head")); err != nil { // rebuilt by replay
 		return err
 	}
-	if s.db, err = tsdb.Open(s.cfg.Blocks, logger, s.own, s.tsdbOptions(), nil); err != nil {
-		return fmt.Errorf("open time series in %s: %w", s.cfg.Blocks, err)
+	if s.db, err = tsdb.Open(s.cfg.Blocks, logger, s.registry, s.tsdbOptions(), nil); err != nil {
+		return fmt.Errorf("open TSDB in %s: %w", s.cfg.Blocks, err)
 	}
 	s.closers = append(s.closers, func() error {
-		defer s.rescue() // it writes chunks, which nobody needs: the journal has their samples
+		defer s.recoverPanic() // Close writes head chunks and may panic; the WAL has their samples
 		return s.db.Close()
 	})
-	s.db.DisableCompactions() // upkeep does it
+	s.db.DisableCompactions() // maintenanceLoop compacts
 	if s.families, err = openFamilies(s.cfg.FS, filepath.Join(s.cfg.Dir, "families.json")); err != nil {
 		return fmt.Errorf("open metadata: %w", err)
 	}
-	if s.journal, err = wal.Open(wal.Config{
+	if s.wal, err = wal.Open(wal.Config{
 		FS: s.cfg.FS, Dir: filepath.Join(s.cfg.Dir, "journal"), NoSync: s.cfg.Durability == Write, Log: s.log,
 	}); err != nil {
-		return fmt.Errorf("open journal: %w", err)
+		return fmt.Errorf("open WAL: %w", err)
 	}
-	s.closers = append(s.closers, s.journal.Close)
-	if err := s.readForwarded(); err != nil {
+	s.closers = append(s.closers, s.wal.Close)
+	if err := s.loadForwardState(); err != nil {
 		return err
 	}
-	s.own.MustRegister(s.forwarding.writes)
+	s.registry.MustRegister(s.forwarding.writes)
 	s.engine = promql.NewEngine(promql.EngineOpts{
-		Logger: logger, Reg: s.own, MaxSamples: s.cfg.MaxSamples, Timeout: s.cfg.QueryTimeout, LookbackDelta: lookback,
+		Logger: logger, Reg: s.registry, MaxSamples: s.cfg.MaxSamples, Timeout: s.cfg.QueryTimeout, LookbackDelta: lookback,
 		ActiveQueryTracker: make(querySlots, s.cfg.MaxQueries), Parser: s.parser,
 		NoStepSubqueryIntervalFn: func(int64) int64 { return time.Minute.Milliseconds() },
 		EnableAtModifier:         true, EnableNegativeOffset: true,
@@ -283,17 +286,17 @@ func (s *Store) start() (err error) {
 	})
 	s.closers = append(s.closers, s.engine.Close)
 	if reg := s.cfg.Registerer; reg != nil {
-		s.closers = append(s.closers, func() error { reg.Unregister(s.own); return nil })
-		err = reg.Register(s.own)
+		s.closers = append(s.closers, func() error { reg.Unregister(s.registry); return nil })
+		err = reg.Register(s.registry)
 	}
 	return err
 }
 
-// stop closes what start opened, the last first.
-func (s *Store) stop() error {
+// closeStorage undoes openStorage in reverse order.
+func (s *Store) closeStorage() error {
 	var errs []error
-	if err := s.broken.Load(); err != nil {
-		return *err // closing the database might wait for a lock for ever
+	if err := s.panicErr.Load(); err != nil {
+		return *err // closing the TSDB after a panic could deadlock
 	}
 	for _, closer := range slices.Backward(s.closers) {
 		errs = append(errs, closer())
@@ -302,12 +305,13 @@ func (s *Store) stop() error {
 	return errors.Join(errs...)
 }
 
-// anyAge is how late the database takes samples. The store itself refuses what is too old, by its clock as well: one sample
-// from the future would otherwise make the database refuse all others until then.
+// anyAge is an effectively unlimited out-of-order window for the TSDB. The store enforces the real
+// window in minValidTime; the TSDB ignores the clock, so one future sample would make it reject all
+// current ones.
 const anyAge = 100 * 365 * 24 * time.Hour
 
-// outOfOrder returns how late the database takes samples once the journal was read.
-func (c Config) outOfOrder() int64 {
+// outOfOrderWindow returns the TSDB's out-of-order window after replay, in milliseconds.
+func (c Config) outOfOrderWindow() int64 {
 	if c.OutOfOrder == 0 {
 		return 0
 	}
@@ -316,61 +320,61 @@ func (c Config) outOfOrder() int64 {
 
 func (s *Store) tsdbOptions() *tsdb.Options {
 	c, o := s.cfg, tsdb.DefaultOptions()
-	o.RetentionDuration, o.BlocksToDelete = 0, s.expired
+	o.RetentionDuration, o.BlocksToDelete = 0, s.expiredBlocks
 	o.MaxBytes = c.MaxBytes
 	o.MinBlockDuration = c.blockDuration.Milliseconds()
 	o.MaxBlockDuration = max(o.MinBlockDuration, min(31*24*time.Hour, c.Retention/10).Milliseconds())
 	o.OutOfOrderTimeWindow = anyAge.Milliseconds()
-	o.WALSegmentSize = -1 // none: there is the journal
+	o.WALSegmentSize = -1 // disabled; the store has its own WAL
 	o.NoLockfile = true
 	o.EnableExemplarStorage, o.MaxExemplars = true, c.MaxExemplars
-	o.MaxBlockChunkSegmentSize = 64 << 20              // reserved while a block is written; the usual 512 MiB are not there on a disk that is nearly full
-	o.StripeSize = 1 << 11                             // locks; the usual 1 << 14 cost 3 MB
-	o.BlockReloadInterval = 100 * 365 * 24 * time.Hour // upkeep does it
-	o.CompactionDelay = anyAge                         // so Compact only merges blocks: it would move late samples while more come, see flushLate
+	o.MaxBlockChunkSegmentSize = 64 << 20              // preallocated; the default 512 MiB may not fit
+	o.StripeSize = 1 << 11                             // lock stripes; the default 1 << 14 costs 3 MB
+	o.BlockReloadInterval = 100 * 365 * 24 * time.Hour // maintenanceLoop reloads
+	o.CompactionDelay = anyAge                         // keeps Compact off the head; see flushOutOfOrder
 	if c.Experimental {
 		o.EnableSTStorage, o.EnableHistogramSTEncoding, o.FloatChunkEncoding = true, true, chunkenc.EncXOR2
 	}
 	return o
 }
 
-// SetRetention changes how long samples are kept, from the next compaction on.
+// SetRetention changes the retention period, effective at the next compaction. d must be positive.
 func (s *Store) SetRetention(d time.Duration) error {
 	if d <= 0 {
-		return fmt.Errorf("retention: %s is not above 0", d)
+		return fmt.Errorf("retention: %s is not positive", d)
 	}
 	if err := s.Ready(s.closing); err != nil {
 		return err
 	}
 	keep := config.TSDBRetentionConfig{}
 	setInt(&keep.Size, s.cfg.MaxBytes)
-	s.keep.Store(int64(d))
+	s.retention.Store(int64(d))
 	return s.db.ApplyConfig(&config.Config{StorageConfig: config.StorageConfig{
-		TSDBConfig:      &config.TSDBConfig{OutOfOrderTimeWindow: s.cfg.outOfOrder(), Retention: &keep},
+		TSDBConfig:      &config.TSDBConfig{OutOfOrderTimeWindow: s.cfg.outOfOrderWindow(), Retention: &keep},
 		ExemplarsConfig: &config.ExemplarsConfig{MaxExemplars: s.cfg.MaxExemplars},
 	}})
 }
 
-// expired returns the blocks that are to go. The database would compare their age with the newest block only, so that one sample
-// from the future removed all others.
-func (s *Store) expired(blocks []*tsdb.Block) map[ulid.ULID]struct{} {
-	gone := map[ulid.ULID]struct{}{}
-	if s.db != nil { // it is open
-		gone = tsdb.DefaultBlocksToDelete(s.db)(blocks)
+// expiredBlocks returns the blocks to delete. The TSDB's default measures age against the newest
+// block only, so one future sample would expire all other blocks.
+func (s *Store) expiredBlocks(blocks []*tsdb.Block) map[ulid.ULID]struct{} {
+	expired := map[ulid.ULID]struct{}{}
+	if s.db != nil { // nil during tsdb.Open
+		expired = tsdb.DefaultBlocksToDelete(s.db)(blocks)
 	}
 	newest := s.cfg.Now().UnixMilli()
 	if len(blocks) > 0 {
 		newest = min(newest, slices.MaxFunc(blocks, func(a, b *tsdb.Block) int { return cmp.Compare(a.MaxTime(), b.MaxTime()) }).MaxTime())
 	}
 	for _, b := range blocks {
-		if newest-b.MaxTime() >= time.Duration(s.keep.Load()).Milliseconds() {
-			gone[b.Meta().ULID] = struct{}{}
+		if newest-b.MaxTime() >= time.Duration(s.retention.Load()).Milliseconds() {
+			expired[b.Meta().ULID] = struct{}{}
 		}
 	}
-	return gone
+	return expired
 }
 
-// setInt sets an integer whose type's name lies in a module that is not ours to import.
+// setInt assigns to an integer type without importing the indirect dependency that defines it.
 func setInt[T ~int64](p *T, v int64) { *p = T(v) }
 
 // Handler returns the HTTP API: paths that begin with /api/v1/, and /federate.
@@ -379,9 +383,9 @@ func (s *Store) Handler() http.Handler {
 	mux.HandleFunc("POST /api/v1/write", s.handleWrite)
 	mux.HandleFunc("POST /api/v1/import/prometheus", s.handleImport)
 	mux.HandleFunc("POST /api/v1/otlp/v1/metrics", s.handleOTLP)
-	mux.Handle("POST /api/v1/read", s.whenRead(http.HandlerFunc(s.handleRead)))
-	mux.Handle("GET /federate", s.whenRead(http.HandlerFunc(s.handleFederate)))
-	for path, answer := range map[string]answer{
+	mux.Handle("POST /api/v1/read", s.afterReplay(http.HandlerFunc(s.handleRead)))
+	mux.Handle("GET /federate", s.afterReplay(http.HandlerFunc(s.handleFederate)))
+	for path, handler := range map[string]apiFunc{
 		"query":               s.query,
 		"query_range":         s.queryRange,
 		"query_exemplars":     s.queryExemplars,
@@ -397,23 +401,23 @@ func (s *Store) Handler() http.Handler {
 		"status/runtimeinfo":  s.runtimeInfo,
 		"status/tsdb":         s.tsdbStatus,
 	} {
-		mux.Handle("GET /api/v1/"+path, s.whenRead(s.answers(answer)))
-		mux.Handle("POST /api/v1/"+path, s.whenRead(s.answers(answer)))
+		mux.Handle("GET /api/v1/"+path, s.afterReplay(s.jsonHandler(handler)))
+		mux.Handle("POST /api/v1/"+path, s.afterReplay(s.jsonHandler(handler)))
 	}
-	for path, answer := range map[string]answer{
-		"delete_series": twice(s.everywhere(s.deleteSeries)), "clean_tombstones": s.everywhere(s.cleanTombstones), "snapshot": s.snapshot,
+	for path, handler := range map[string]apiFunc{
+		"delete_series": runTwice(s.onAllStores(s.deleteSeries)), "clean_tombstones": s.onAllStores(s.cleanTombstones), "snapshot": s.snapshot,
 	} {
-		mux.Handle("POST /api/v1/admin/tsdb/"+path, s.whenRead(s.answers(s.admin(answer))))
-		mux.Handle("PUT /api/v1/admin/tsdb/"+path, s.whenRead(s.answers(s.admin(answer))))
+		mux.Handle("POST /api/v1/admin/tsdb/"+path, s.afterReplay(s.jsonHandler(s.requireAdmin(handler))))
+		mux.Handle("PUT /api/v1/admin/tsdb/"+path, s.afterReplay(s.jsonHandler(s.requireAdmin(handler))))
 	}
-	return s.guard(mux)
+	return s.trackRequests(mux)
 }
 
-// Close ends the requests and closes the store.
+// Close cancels requests in flight, waits for them and closes the store. It is idempotent.
 func (s *Store) Close() error {
-	if !s.shut() {
+	if !s.drain() {
 		return nil
 	}
-	s.settle()
-	return s.stop()
+	s.flushOnClose()
+	return s.closeStorage()
 }

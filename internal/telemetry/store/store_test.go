@@ -14,24 +14,24 @@ import (
 	"github.com/prometheus/prometheus/prompb"
 )
 
-// testStore is a store behind a real HTTP server.
+// testStore is a store served by a real HTTP server.
 type testStore struct {
 	*Store
 	t   *testing.T
 	url string
 }
 
-// open returns a store that has read its journal.
+// open returns a store that has finished WAL replay.
 func open(t *testing.T, cfg Config) *testStore {
 	t.Helper()
-	s := openUnread(t, cfg)
+	s := openNoWait(t, cfg)
 	if err := s.Ready(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	return s
 }
 
-func openUnread(t *testing.T, cfg Config) *testStore {
+func openNoWait(t *testing.T, cfg Config) *testStore {
 	t.Helper()
 	if cfg.Dir == "" {
 		cfg.Dir = t.TempDir()
@@ -59,22 +59,22 @@ func serveOnly(t *testing.T, s *Store) *testStore {
 	return &testStore{s, t, srv.URL}
 }
 
-// write1 sends a request of remote write 1.0 and returns the answer.
+// write1 sends a remote write 1.0 request and returns the response.
 func (s *testStore) write1(req *prompb.WriteRequest) (code int, body string) {
 	s.t.Helper()
-	return s.post("/api/v1/write", "application/x-protobuf", pack(s.t, req))
+	return s.post("/api/v1/write", "application/x-protobuf", encodeRequest(s.t, req))
 }
 
-// tryWrite1 sends a request of remote write 1.0 to a store that may go away.
+// tryWrite1 is like write1 but returns transport errors.
 func (s *testStore) tryWrite1(req *prompb.WriteRequest) (code int, err error) {
-	resp, err := http.Post(s.url+"/api/v1/write", "application/x-protobuf", bytes.NewReader(pack(s.t, req)))
+	resp, err := http.Post(s.url+"/api/v1/write", "application/x-protobuf", bytes.NewReader(encodeRequest(s.t, req)))
 	if err != nil {
 		return 0, err
 	}
 	return resp.StatusCode, resp.Body.Close()
 }
 
-func pack(t *testing.T, req interface{ Marshal() ([]byte, error) }) []byte {
+func encodeRequest(t *testing.T, req interface{ Marshal() ([]byte, error) }) []byte {
 	t.Helper()
 	plain, err := req.Marshal()
 	if err != nil {
@@ -97,7 +97,7 @@ func (s *testStore) post(path, contentType string, body []byte) (code int, answe
 	return resp.StatusCode, string(b)
 }
 
-// get returns the data in the answer to path.
+// get returns the data field of a successful API response.
 func (s *testStore) get(path string, params url.Values) string {
 	s.t.Helper()
 	resp, err := http.Get(s.url + "/api/v1/" + path + "?" + params.Encode())
@@ -146,13 +146,13 @@ func TestWriteThenQuery(t *testing.T) {
 	}
 }
 
-// value returns the one value that a query answers.
+// value returns the single value of an instant query.
 func (s *testStore) value(query string) string {
 	s.t.Helper()
 	var data struct{ Result []struct{ Value []any } }
 	answer := s.get("query", url.Values{"query": {query}})
 	if err := json.Unmarshal([]byte(answer), &data); err != nil || len(data.Result) != 1 {
-		s.t.Errorf("%s answers %s, want one value", query, answer)
+		s.t.Errorf("%s = %s, want one value", query, answer)
 		return ""
 	}
 	return data.Result[0].Value[1].(string)

@@ -20,59 +20,59 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/remotewrite"
 )
 
-// refusal is an answer other than 2xx.
-type refusal struct {
+// statusError is a write error with an HTTP status.
+type statusError struct {
 	code int
 	text string
 }
 
-func (r *refusal) Error() string { return r.text }
+func (r *statusError) Error() string { return r.text }
 
-func refuse(code int, format string, args ...any) error {
-	return &refusal{code, fmt.Sprintf(format, args...)}
+func statusErrorf(code int, format string, args ...any) error {
+	return &statusError{code, fmt.Sprintf(format, args...)}
 }
 
-// write is the memory of one request that brings samples, kept for the next.
-type write struct {
+// writeBuffer holds the pooled buffers of one ingest request.
+type writeBuffer struct {
 	body, plain []byte
 	request     remotewrite.Request
-	series      []known
+	series      []refEntry
 	scope       push.Scope
-	taken       int // bytes out of the store's budget
+	reserved    int // bytes charged to the store's memory budget
 }
 
-var writes = sync.Pool{New: func() any { return new(write) }}
+var writeBuffers = sync.Pool{New: func() any { return new(writeBuffer) }}
 
-// maxBodies is how many bodies of full size may be in memory at once.
+// maxBodies is the memory budget for request bodies, in multiples of MaxRequestBytes.
 const maxBodies = 16
 
-// take takes n bytes for b out of the budget of all requests, until done.
-func (s *Store) take(b *write, n int) error {
-	b.taken += n
+// reserveMemory charges n bytes to the shared budget until releaseBuffer, even if it fails.
+func (s *Store) reserveMemory(b *writeBuffer, n int) error {
+	b.reserved += n
 	if s.memory.Add(int64(n)) > maxBodies*int64(s.cfg.MaxRequestBytes) {
-		return refuse(http.StatusServiceUnavailable, "too many writes at once")
+		return statusErrorf(http.StatusServiceUnavailable, "too many concurrent writes")
 	}
 	return nil
 }
 
-// done gives b back.
-func (s *Store) done(b *write) {
-	s.memory.Add(-int64(b.taken))
-	b.taken = 0
-	writes.Put(b)
+// releaseBuffer releases b's reservation and returns b to the pool.
+func (s *Store) releaseBuffer(b *writeBuffer) {
+	s.memory.Add(-int64(b.reserved))
+	b.reserved = 0
+	writeBuffers.Put(b)
 }
 
-// handleWrite answers remote write, 1.0 and 2.0.
+// handleWrite serves remote write 1.0 and 2.0.
 func (s *Store) handleWrite(w http.ResponseWriter, r *http.Request) {
-	v2, err := protocol(r.Header)
+	v2, err := detectProtocol(r.Header)
 	if err != nil {
-		answerWrite(w, r, err)
+		respondToWrite(w, r, err)
 		return
 	}
-	b := writes.Get().(*write)
-	defer s.done(b)
-	var count written
-	if err = s.receive(b, w, r); err == nil {
+	b := writeBuffers.Get().(*writeBuffer)
+	defer s.releaseBuffer(b)
+	var count writeStats
+	if err = s.readSnappyBody(b, w, r); err == nil {
 		count, err = s.ingest(b, b.plain, b.body, v2)
 	}
 	if v2 {
@@ -81,42 +81,44 @@ func (s *Store) handleWrite(w http.ResponseWriter, r *http.Request) {
 		h.Set("X-Prometheus-Remote-Write-Histograms-Written", strconv.Itoa(count.histograms))
 		h.Set("X-Prometheus-Remote-Write-Exemplars-Written", strconv.Itoa(count.exemplars))
 	}
-	answerWrite(w, r, err)
+	respondToWrite(w, r, err)
 }
 
-// answerWrite answers 204, or why not: what is no refusal is the store's fault and to be sent again.
-func answerWrite(w http.ResponseWriter, r *http.Request, err error) {
+// respondToWrite sends 204 or an error. Errors other than statusError are server-side failures and
+// get a retryable 503.
+func respondToWrite(w http.ResponseWriter, r *http.Request, err error) {
 	if err == nil {
 		w.WriteHeader(http.StatusNoContent)
 		return
 	}
-	no := &refusal{http.StatusServiceUnavailable, err.Error()}
-	errors.As(err, &no)
-	if no.code == http.StatusServiceUnavailable {
+	statusErr := &statusError{http.StatusServiceUnavailable, err.Error()}
+	errors.As(err, &statusErr)
+	if statusErr.code == http.StatusServiceUnavailable {
 		w.Header().Set("Retry-After", "1")
 	}
-	if no == errBufferFull && repeats429(r.UserAgent()) {
-		no = &refusal{http.StatusTooManyRequests, no.text}
+	if statusErr == errBufferFull && retriesOn429(r.UserAgent()) {
+		statusErr = &statusError{http.StatusTooManyRequests, statusErr.text}
 	}
-	http.Error(w, no.text, no.code)
+	http.Error(w, statusErr.text, statusErr.code)
 }
 
-var errBufferFull = &refusal{http.StatusServiceUnavailable, "too many samples wait to be stored, see metrics.buffer_samples"}
+var errBufferFull = &statusError{http.StatusServiceUnavailable, "ingest buffer full; see metrics.buffer_samples"}
 
-// repeats429 reports whether a sender is known to send again what was answered with 429. A Prometheus drops it by default.
-func repeats429(userAgent string) bool {
+// retriesOn429 reports whether a client is known to retry after 429. Prometheus drops the samples
+// by default.
+func retriesOn429(userAgent string) bool {
 	name, _, _ := strings.Cut(userAgent, "/")
 	return name == "benchfs" || name == "vmagent"
 }
 
-// protocol tells from the headers whether a request speaks 2.0 rather than 1.0.
-func protocol(h http.Header) (v2 bool, err error) {
+// detectProtocol reports whether the headers select remote write 2.0 rather than 1.0.
+func detectProtocol(h http.Header) (v2 bool, err error) {
 	if enc := strings.Join(h.Values("Content-Encoding"), ", "); enc != "" && enc != "snappy" {
-		return false, refuse(http.StatusUnsupportedMediaType, "content encoding %q is not snappy", enc)
+		return false, statusErrorf(http.StatusUnsupportedMediaType, "content encoding %q is not snappy", enc)
 	}
 	media, params, err := mime.ParseMediaType(h.Get("Content-Type"))
 	if h.Get("Content-Type") != "" && (err != nil || media != "application/x-protobuf") {
-		return false, refuse(http.StatusUnsupportedMediaType, "content type %q is not application/x-protobuf", h.Get("Content-Type"))
+		return false, statusErrorf(http.StatusUnsupportedMediaType, "content type %q is not application/x-protobuf", h.Get("Content-Type"))
 	}
 	switch params["proto"] {
 	case "", "prometheus.WriteRequest":
@@ -124,89 +126,92 @@ func protocol(h http.Header) (v2 bool, err error) {
 	case "io.prometheus.write.v2.Request":
 		return true, nil
 	}
-	return false, refuse(http.StatusUnsupportedMediaType, "protobuf message %q is not known", params["proto"])
+	return false, statusErrorf(http.StatusUnsupportedMediaType, "unsupported protobuf message %q", params["proto"])
 }
 
-// store decodes and stores a request, given plain and packed, unless too many samples wait already.
-func (s *Store) store(b *write, plain, packed []byte, v2 bool) (written, error) {
+// decodeAndAppend stores a request, given both decompressed and compressed, unless the ingest
+// buffer is full.
+func (s *Store) decodeAndAppend(b *writeBuffer, plain, compressed []byte, v2 bool) (writeStats, error) {
 	if err := b.decode(plain, v2); err != nil {
-		return written{}, refuse(http.StatusBadRequest, "decode: %v", err)
-	} else if len(plain) > 0 && b.request.Empty() { // the messages share no field, so one looks like nothing to the other's decoder
-		return written{}, refuse(http.StatusBadRequest, "the body is not the message that Content-Type names")
+		return writeStats{}, statusErrorf(http.StatusBadRequest, "decode: %v", err)
+	} else if len(plain) > 0 && b.request.Empty() { // 1.0 and 2.0 share no field numbers
+		return writeStats{}, statusErrorf(http.StatusBadRequest, "body does not match the protobuf message in Content-Type")
 	}
 	n := int64(len(b.request.Samples) + b.request.Histograms())
 	defer s.buffered.Add(-n)
-	if all := s.buffered.Add(n); all > int64(s.cfg.BufferSamples) && all > n { // one write is taken however large
-		return written{}, errBufferFull
+	if all := s.buffered.Add(n); all > int64(s.cfg.BufferSamples) && all > n { // a lone write may exceed the limit
+		return writeStats{}, errBufferFull
 	}
-	return s.append(b, packed, v2)
+	return s.appendRequest(b, compressed, v2)
 }
 
-// past reports whether the samples may be of any age.
-func (b *write) past() bool { return b.scope == push.Past || b.scope == push.PastCopy }
+// isBackfill reports whether the write is exempt from the out-of-order window.
+func (b *writeBuffer) isBackfill() bool {
+	return b.scope == push.Past || b.scope == push.PastCopy
+}
 
-// ingest is store, and does not let the past pile up in memory.
-func (s *Store) ingest(b *write, plain, packed []byte, v2 bool) (written, error) {
-	if b.past() && s.cfg.OutOfOrder == 0 {
-		return written{}, refuse(http.StatusBadRequest, "a store that takes no late samples takes no old ones either")
+// ingest stores a request. After a backfill it triggers compaction to bound memory usage.
+func (s *Store) ingest(b *writeBuffer, plain, compressed []byte, v2 bool) (writeStats, error) {
+	if b.isBackfill() && s.cfg.OutOfOrder == 0 {
+		return writeStats{}, statusErrorf(http.StatusBadRequest, "backfill requires out-of-order ingestion; see metrics.out_of_order")
 	}
-	count, err := s.store(b, plain, packed, v2)
-	if b.past() {
+	count, err := s.decodeAndAppend(b, plain, compressed, v2)
+	if b.isBackfill() {
 		select {
-		case s.hasPast <- struct{}{}: // which may take longer than a sender waits
+		case s.backfilled <- struct{}{}: // asynchronous: compaction may exceed the client's timeout
 		default:
 		}
 	}
 	return count, err
 }
 
-// receive reads a body into b.body and unpacks it into b.plain.
-func (s *Store) receive(b *write, w http.ResponseWriter, r *http.Request) error {
+// readSnappyBody reads the body into b.body and decompresses it into b.plain.
+func (s *Store) readSnappyBody(b *writeBuffer, w http.ResponseWriter, r *http.Request) error {
 	limit := s.cfg.MaxRequestBytes
-	if err := s.read(b, w, r, snappy.MaxEncodedLen(limit)); err != nil {
+	if err := s.readBody(b, w, r, snappy.MaxEncodedLen(limit)); err != nil {
 		return err
 	}
-	n, _ := binary.Uvarint(b.body) // the length unpacked
+	n, _ := binary.Uvarint(b.body) // decompressed length
 	if n > uint64(limit) {
-		return tooLarge(limit)
+		return tooLargeError(limit)
 	}
-	err := s.take(b, int(n))
+	err := s.reserveMemory(b, int(n))
 	if err != nil {
 		return err
 	}
 	if b.plain, err = snappy.Decode(b.plain[:cap(b.plain)], b.body); err != nil {
-		return refuse(http.StatusBadRequest, "unpack: %v", err)
+		return statusErrorf(http.StatusBadRequest, "decompress: %v", err)
 	}
 	return nil
 }
 
-func tooLarge(limit int) error {
-	return refuse(http.StatusRequestEntityTooLarge, "a request may have %d bytes", limit)
+func tooLargeError(limit int) error {
+	return statusErrorf(http.StatusRequestEntityTooLarge, "request exceeds %d bytes", limit)
 }
 
-// read reads a body of at most limit bytes into b.body. How long that may take is for the server to say.
-func (s *Store) read(b *write, w http.ResponseWriter, r *http.Request, limit int) error {
+// readBody reads at most limit bytes into b.body. The HTTP server enforces the read timeout.
+func (s *Store) readBody(b *writeBuffer, w http.ResponseWriter, r *http.Request, limit int) error {
 	if r.ContentLength > int64(limit) {
-		return tooLarge(limit)
+		return tooLargeError(limit)
 	}
 	if b.scope = push.Scope(r.Header.Get(push.ScopeHeader)); !slices.Contains(scopes, b.scope) {
 		b.scope = push.Alone
 	}
 	conn := http.NewResponseController(w)
-	defer context.AfterFunc(r.Context(), func() { conn.SetReadDeadline(time.Now()) })() // in a test it may be no connection
+	defer context.AfterFunc(r.Context(), func() { conn.SetReadDeadline(time.Now()) })() // unsupported by test recorders
 	b.body = b.body[:0]
 	for body := http.MaxBytesReader(w, r.Body, int64(limit)); ; {
-		b.body = append(b.body, 0)[:len(b.body)] // makes room
+		b.body = append(b.body, 0)[:len(b.body)] // grow if full
 		n, err := body.Read(b.body[len(b.body):cap(b.body)])
 		b.body = b.body[:len(b.body)+n]
 		if errors.Is(err, io.EOF) {
 			return nil
 		} else if large := (*http.MaxBytesError)(nil); errors.As(err, &large) {
-			return tooLarge(limit)
+			return tooLargeError(limit)
 		} else if err != nil {
-			return fmt.Errorf("read the body: %w", err) // to be sent again
+			return fmt.Errorf("read body: %w", err) // retryable
 		}
-		if err := s.take(b, n); err != nil {
+		if err := s.reserveMemory(b, n); err != nil {
 			return err
 		}
 	}

@@ -25,7 +25,7 @@ import (
 
 const contentType2 = "application/x-protobuf;proto=io.prometheus.write.v2.Request"
 
-// labels1 makes a series of 1.0 from names and values.
+// labels1 builds a remote write 1.0 series from name-value pairs.
 func labels1(pairs ...string) prompb.TimeSeries {
 	ts := prompb.TimeSeries{Samples: []prompb.Sample{{Value: 1, Timestamp: time.Now().UnixMilli()}}}
 	for i := 0; i < len(pairs); i += 2 {
@@ -34,10 +34,10 @@ func labels1(pairs ...string) prompb.TimeSeries {
 	return ts
 }
 
-func TestWriteAnswers(t *testing.T) {
+func TestWriteResponses(t *testing.T) {
 	s := open(t, Config{MaxRequestBytes: 1 << 16})
 	now := time.Now().UnixMilli()
-	one := func(ts ...prompb.TimeSeries) []byte { return pack(t, &prompb.WriteRequest{Timeseries: ts}) }
+	one := func(ts ...prompb.TimeSeries) []byte { return encodeRequest(t, &prompb.WriteRequest{Timeseries: ts}) }
 	good := series("good", now, 1)
 	bomb := binary.AppendUvarint(nil, 10<<30)
 	for _, tt := range []struct {
@@ -49,19 +49,19 @@ func TestWriteAnswers(t *testing.T) {
 		{"1.0", "application/x-protobuf", "snappy", one(good), 204, ""},
 		{"1.0 by its full name", "application/x-protobuf;proto=prometheus.WriteRequest", "snappy", one(good), 204, ""},
 		{"no series", "application/x-protobuf", "snappy", one(), 204, ""},
-		{"the same again", "application/x-protobuf", "snappy", one(good), 204, ""},
-		{"unknown type beside a broken body", "application/json", "snappy", []byte("{}"), 415, "application/json"},
+		{"retried write", "application/x-protobuf", "snappy", one(good), 204, ""},
+		{"unknown type with an invalid body", "application/json", "snappy", []byte("{}"), 415, "application/json"},
 		{"unknown message", "application/x-protobuf;proto=x.Y", "snappy", one(good), 415, "x.Y"},
 		{"unknown encoding", "application/x-protobuf", "gzip", one(good), 415, "gzip"},
-		{"empty", "application/x-protobuf", "snappy", nil, 400, "unpack"},
-		{"not snappy", "application/x-protobuf", "snappy", []byte("hello, world"), 400, "unpack"},
+		{"empty", "application/x-protobuf", "snappy", nil, 400, "decompress"},
+		{"not snappy", "application/x-protobuf", "snappy", []byte("hello, world"), 400, "decompress"},
 		{"not protobuf", "application/x-protobuf", "snappy", snappy.Encode(nil, []byte("hello, world")), 400, "decode"},
-		{"torn protobuf", "application/x-protobuf", "snappy", snappy.Encode(nil, []byte{0x0a, 0x7f, 1}), 400, "decode"},
+		{"truncated protobuf", "application/x-protobuf", "snappy", snappy.Encode(nil, []byte{0x0a, 0x7f, 1}), 400, "decode"},
 		{"bomb of 10 GiB", "application/x-protobuf", "snappy", bomb, 413, "65536 bytes"},
 		{"larger than allowed", "application/x-protobuf", "snappy", snappy.Encode(nil, make([]byte, 1<<16+1)), 413, "65536 bytes"},
-		{"larger than allowed when packed", "application/x-protobuf", "snappy", make([]byte, 1<<18), 413, "bytes"},
+		{"larger than allowed when compressed", "application/x-protobuf", "snappy", make([]byte, 1<<18), 413, "bytes"},
 		{"no name", "application/x-protobuf", "snappy", one(labels1("job", "a")), 400, `{job="a"}`},
-		{"a label twice", "application/x-protobuf", "snappy", one(labels1("__name__", "a", "b", "1", "b", "2")), 400, `"b" twice`},
+		{"duplicate label", "application/x-protobuf", "snappy", one(labels1("__name__", "a", "b", "1", "b", "2")), 400, `"b" twice`},
 		{"not UTF-8", "application/x-protobuf", "snappy", one(labels1("__name__", "a", "b", "\xff")), 400, "invalid"},
 		{"labels not in order", "application/x-protobuf", "snappy", one(labels1("z", "1", "__name__", "unsorted", "a", "1")), 204, ""},
 		{"too far in the future", "application/x-protobuf", "snappy", one(series("a", now+3600e3, 1)), 400, "future"},
@@ -88,18 +88,19 @@ func TestWriteAnswers(t *testing.T) {
 	}
 }
 
-// TestBadSeriesDoNotHinderGood checks that the answer names the first bad series and that the others are stored.
-func TestBadSeriesDoNotHinderGood(t *testing.T) {
+// TestPartialWrite checks that the response names the first invalid series and that valid series
+// are stored.
+func TestPartialWrite(t *testing.T) {
 	s := open(t, Config{})
 	now := time.Now().UnixMilli()
 	code, body := s.write1(&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{
 		series("a", now, 1), series("first_bad", now+3600e3, 1), series("b", now, 2), labels1("job", "second_bad"), series("c", now, 3),
 	}})
-	if code != 400 || !strings.Contains(body, "first_bad") || strings.Contains(body, "second_bad") || !strings.Contains(body, "2 refused, 3 stored") {
+	if code != 400 || !strings.Contains(body, "first_bad") || strings.Contains(body, "second_bad") || !strings.Contains(body, "2 rejected, 3 stored") {
 		t.Errorf("%d %s", code, body)
 	}
 	if got := s.value("sum({job='test'})"); got != "6" {
-		t.Errorf("sum of the good ones is %s, want 6", got)
+		t.Errorf("sum of valid series = %s, want 6", got)
 	}
 }
 
@@ -121,10 +122,10 @@ func request2(now int64) *writev2.Request {
 
 func TestWrite2(t *testing.T) {
 	s := open(t, Config{})
-	now := time.Now().Add(-time.Second).UnixMilli() // all samples lie behind the time of the queries
-	for range 2 {                                   // the second time the series are known
+	now := time.Now().Add(-time.Second).UnixMilli() // all samples precede the queries
+	for range 2 {                                   // the second round hits the reference cache
 		now += 2
-		req, _ := http.NewRequest(http.MethodPost, s.url+"/api/v1/write", bytes.NewReader(pack(t, request2(now))))
+		req, _ := http.NewRequest(http.MethodPost, s.url+"/api/v1/write", bytes.NewReader(encodeRequest(t, request2(now))))
 		req.Header.Set("Content-Type", contentType2)
 		resp, err := http.DefaultClient.Do(req)
 		if err != nil {
@@ -161,11 +162,12 @@ func TestStaleMarkerEndsASeries(t *testing.T) {
 	}
 }
 
-// TestFullBufferAsksToRetry fills the buffer by hand: a real writer would have to be caught in the middle of a sync.
-func TestFullBufferAsksToRetry(t *testing.T) {
+// TestFullBufferIsRetryable sets the counter directly, to avoid having to stall a real write in
+// fsync.
+func TestFullBufferIsRetryable(t *testing.T) {
 	s := open(t, Config{BufferSamples: 10})
 	s.buffered.Add(10)
-	body := pack(t, &prompb.WriteRequest{Timeseries: []prompb.TimeSeries{series("a", time.Now().UnixMilli(), 1)}})
+	body := encodeRequest(t, &prompb.WriteRequest{Timeseries: []prompb.TimeSeries{series("a", time.Now().UnixMilli(), 1)}})
 	for agent, want := range map[string]int{"": 503, "Prometheus/3.5.0": 503, "vmagent-like": 503, "vmagent": 429, "benchfs": 429} {
 		w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/api/v1/write", bytes.NewReader(body))
 		r.Header.Set("User-Agent", agent)
@@ -176,20 +178,20 @@ func TestFullBufferAsksToRetry(t *testing.T) {
 	}
 	for _, m := range []push.Message{{URL: s.url + "/api/v1/write", Body: body}, {URL: s.url + "/api/v1/import/prometheus", Text: "text/plain", Body: []byte("a 1\n")}} {
 		if after, err := new(push.Sender).Send(t.Context(), m); after != time.Second || !strings.HasPrefix(err.Error(), "429") {
-			t.Errorf("our own sender at %s: again in %v after %v, want in 1s after 429", m.URL, after, err)
+			t.Errorf("Send to %s: retry after %v, error %v; want 1s and 429", m.URL, after, err)
 		}
 	}
 	s.buffered.Add(-10)
 	if code, body := s.write1(&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{series("a", time.Now().UnixMilli(), 1)}}); code != 204 {
-		t.Errorf("after that: %d %s", code, body)
+		t.Errorf("write after the buffer drained: %d %s", code, body)
 	}
 }
 
-// TestMalformedWritesLeaveNoMemory sends thousands of broken requests and looks at the heap.
-func TestMalformedWritesLeaveNoMemory(t *testing.T) {
+// TestMalformedWritesDoNotLeak checks heap growth over thousands of corrupt requests.
+func TestMalformedWritesDoNotLeak(t *testing.T) {
 	s := open(t, Config{Durability: Write})
 	h := s.Handler()
-	good := pack(t, request2(time.Now().UnixMilli()))
+	good := encodeRequest(t, request2(time.Now().UnixMilli()))
 	heap := func() int64 {
 		runtime.GC()
 		var m runtime.MemStats
@@ -232,7 +234,7 @@ jobs_total{queue="b",job="own"} 4
 		t.Errorf("metadata %s, want %s", got, want)
 	}
 	if code, body := s.post("/api/v1/import/prometheus", "text/plain", []byte("a b c\n")); code != 400 {
-		t.Errorf("nonsense: %d %s, want 400", code, body)
+		t.Errorf("malformed text: %d %s, want 400", code, body)
 	}
 }
 
@@ -249,15 +251,15 @@ func TestOTLP(t *testing.T) {
 		t.Errorf("requests %s, want 12.5", got)
 	}
 	if code, answer := s.post("/api/v1/otlp/v1/metrics", "application/x-protobuf", body[:100]); code != 400 {
-		t.Errorf("half a request: %d %q, want 400", code, answer)
+		t.Errorf("truncated request: %d %q, want 400", code, answer)
 	}
 	if code, answer := s.post("/api/v1/otlp/v1/metrics", "application/json", []byte("{}")); code != 415 {
 		t.Errorf("JSON: %d %q, want 415", code, answer)
 	}
 }
 
-// TestCloseCutsStalledSender closes a store while a client has sent half of a body and stays silent.
-func TestCloseCutsStalledSender(t *testing.T) {
+// TestCloseAbortsStalledSender closes a store while a client is stalled mid-body.
+func TestCloseAbortsStalledSender(t *testing.T) {
 	s := open(t, Config{})
 	conn, err := net.Dial("tcp", strings.TrimPrefix(s.url, "http://"))
 	if err != nil {
@@ -265,7 +267,7 @@ func TestCloseCutsStalledSender(t *testing.T) {
 	}
 	defer conn.Close()
 	fmt.Fprintf(conn, "POST /api/v1/write HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\nhalf")
-	s.until(func() bool { return s.memory.Load() == 4 })
+	s.waitFor(func() bool { return s.memory.Load() == 4 })
 	done := make(chan error, 1)
 	go func() { done <- s.Close() }()
 	select {
@@ -274,14 +276,14 @@ func TestCloseCutsStalledSender(t *testing.T) {
 			t.Error(err)
 		}
 	case <-time.After(20 * time.Second):
-		t.Fatal("Close waits for the client")
+		t.Fatal("Close blocked on the stalled client")
 	}
 }
 
-func TestDisorderWithinARequestIsTold(t *testing.T) {
+func TestOutOfOrderWithinRequestIsReported(t *testing.T) {
 	s, now := open(t, Config{OutOfOrder: -1}), time.Now().UnixMilli()
 	code, body := s.write1(&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{series("a", now, 1), series("b", now, 1), series("a", now-1, 2)}})
-	if code != http.StatusBadRequest || !strings.Contains(body, "out of order sample (1 refused, 2 stored)") {
+	if code != http.StatusBadRequest || !strings.Contains(body, "out of order sample (1 rejected, 2 stored)") {
 		t.Errorf("%d %s", code, body)
 	}
 }

@@ -20,8 +20,8 @@ const (
 
 // What can be wrong with a message.
 var (
-	ErrTorn = errors.New("protobuf: the message ends within a field")
-	ErrWire = errors.New("protobuf: a field has the wrong wire type")
+	ErrMalformed = errors.New("protobuf: the message ends within a field")
+	ErrWireType  = errors.New("protobuf: a field has the wrong wire type")
 )
 
 // Field is one field of a message. Its bytes point into the message.
@@ -61,27 +61,27 @@ func longUvarint(b []byte) (v uint64, n int) {
 func Next(b []byte) (f Field, rest []byte, err error) {
 	tag, n := Uvarint(b)
 	if n == 0 {
-		return f, nil, ErrTorn
+		return f, nil, ErrMalformed
 	}
 	b = b[n:]
 	f.Num, f.Wire = int32(tag>>3), uint8(tag&7)
 	if f.Num <= 0 || f.Wire == groupEnd {
-		return f, nil, ErrWire
+		return f, nil, ErrWireType
 	}
 	switch f.Wire {
 	case Varint:
 		if f.Value, n = Uvarint(b); n == 0 {
-			return f, nil, ErrTorn
+			return f, nil, ErrMalformed
 		}
 	case Fixed64:
 		if n = 8; len(b) < n {
-			return f, nil, ErrTorn
+			return f, nil, ErrMalformed
 		}
 		f.Value = binary.LittleEndian.Uint64(b)
 	case Bytes:
 		size, m := Uvarint(b)
 		if m == 0 || size > uint64(len(b)-m) {
-			return f, nil, ErrTorn
+			return f, nil, ErrMalformed
 		}
 		n = m + int(size)
 		f.Bytes = b[m:n:n]
@@ -100,7 +100,7 @@ func skip(b []byte, wire uint8) (n int, err error) {
 		case Varint:
 			_, m := Uvarint(b[n:])
 			if m == 0 {
-				return 0, ErrTorn
+				return 0, ErrMalformed
 			}
 			n += m
 		case Fixed64:
@@ -108,7 +108,7 @@ func skip(b []byte, wire uint8) (n int, err error) {
 		case Bytes:
 			size, m := Uvarint(b[n:])
 			if m == 0 || size > uint64(len(b)) {
-				return 0, ErrTorn
+				return 0, ErrMalformed
 			}
 			n += m + int(size)
 		case group:
@@ -118,17 +118,17 @@ func skip(b []byte, wire uint8) (n int, err error) {
 		case Fixed32:
 			n += 4
 		default:
-			return 0, ErrWire
+			return 0, ErrWireType
 		}
 		if n > len(b) {
-			return 0, ErrTorn
+			return 0, ErrMalformed
 		}
 		if depth == 0 {
 			return n, nil
 		}
 		tag, m := Uvarint(b[n:])
 		if m == 0 {
-			return 0, ErrTorn
+			return 0, ErrMalformed
 		}
 		n, wire = n+m, uint8(tag&7)
 	}
