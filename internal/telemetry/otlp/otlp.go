@@ -1,66 +1,63 @@
-// Package otlp turns metrics of the OpenTelemetry protocol into remote write requests, with the names and labels that
-// Prometheus gives them.
+// Package otlp converts OpenTelemetry metrics to remote write 2.0 requests, using the same metric
+// and label names as Prometheus.
 package otlp
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"slices"
 
 	"github.com/prometheus/otlptranslator"
 	writev2 "github.com/prometheus/prometheus/prompb/io/prometheus/write/v2"
-
-	"github.com/benchfs/benchfs/internal/telemetry/internal/protobuf"
+	collectorpb "go.opentelemetry.io/proto/otlp/collector/metrics/v1"
+	metricspb "go.opentelemetry.io/proto/otlp/metrics/v1"
+	"google.golang.org/protobuf/proto"
 )
 
-// Convert converts an ExportMetricsServiceRequest. A metric that has no counterpart is left out: then the error says which
-// was the first, and the request holds the others. Without a request, the body is malformed.
+// maxMessageDepth bounds the decoder's recursion: three messages per level of a map attribute, plus
+// the enclosing messages.
+const maxMessageDepth = 3*maxDepth + 16
+
+const cumulativeTemporality = metricspb.AggregationTemporality_AGGREGATION_TEMPORALITY_CUMULATIVE
+
+// Convert converts an encoded ExportMetricsServiceRequest. Metrics that Prometheus cannot represent
+// are dropped: the request then holds the rest, and the error describes the first one dropped. A
+// nil request means that body is malformed. body is not retained.
 func Convert(body []byte) (*writev2.Request, error) {
-	c := converter{symbols: writev2.NewSymbolTable()}
-	err := protobuf.Walk(body, func(f protobuf.Field) error {
-		if f.Num != 1 {
-			return nil
-		}
-		return c.resource(f.Bytes)
-	})
-	if err != nil {
+	var req collectorpb.ExportMetricsServiceRequest
+	opts := proto.UnmarshalOptions{DiscardUnknown: true, RecursionLimit: maxMessageDepth}
+	if err := opts.Unmarshal(body, &req); err != nil {
 		return nil, err
 	}
-	return &writev2.Request{Symbols: c.symbols.Symbols(), Timeseries: c.series}, c.lost
+	c := converter{symbols: writev2.NewSymbolTable()}
+	for _, resource := range req.ResourceMetrics {
+		if err := c.convertResource(resource); err != nil {
+			return nil, err
+		}
+	}
+	return &writev2.Request{Symbols: c.symbols.Symbols(), Timeseries: c.series}, c.dropErr
 }
 
 type converter struct {
 	symbols writev2.SymbolsTable
 	series  []writev2.TimeSeries
-	lost    error // why the first metric that is lost is lost
+	dropErr error // reason for the first dropped metric
 
-	labels map[string]string // of the resource at hand: job and instance
-	latest int64             // time of its newest sample, milliseconds
-	name   string            // of the metric at hand
+	labels map[string]string // job and instance of the current resource
+	latest int64             // its newest sample time, milliseconds
+	name   string            // name of the current metric
 	meta   writev2.Metadata
 }
 
-// lose notes that a metric is left out.
-func (c *converter) lose(name, why string) {
-	if c.lost == nil {
-		c.lost = fmt.Errorf("metric %q: %s", name, why)
+func (c *converter) dropMetric(name, reason string) {
+	if c.dropErr == nil {
+		c.dropErr = fmt.Errorf("metric %q: %s", name, reason)
 	}
 }
 
-// resource converts ResourceMetrics.
-func (c *converter) resource(b []byte) error {
-	attributes := map[string]string{}
-	err := protobuf.Walk(b, func(f protobuf.Field) error {
-		if f.Num != 1 {
-			return nil
-		}
-		return protobuf.Walk(f.Bytes, func(f protobuf.Field) error {
-			if f.Num != 1 {
-				return nil
-			}
-			return attribute(f.Bytes, attributes)
-		})
-	})
+func (c *converter) convertResource(r *metricspb.ResourceMetrics) error {
+	attributes, err := convertAttributes(r.Resource.GetAttributes())
 	if err != nil {
 		return err
 	}
@@ -74,25 +71,18 @@ func (c *converter) resource(b []byte) error {
 	if instance := attributes["service.instance.id"]; instance != "" {
 		c.labels["instance"] = instance
 	}
-	err = protobuf.Walk(b, func(f protobuf.Field) error {
-		if f.Num != 2 {
-			return nil
-		}
-		return protobuf.Walk(f.Bytes, func(f protobuf.Field) error { // ScopeMetrics
-			if f.Num != 2 {
-				return nil
+	for _, scope := range r.ScopeMetrics {
+		for _, m := range scope.Metrics {
+			if err := c.convertMetric(m); err != nil {
+				return err
 			}
-			return c.metric(f.Bytes)
-		})
-	})
-	if err != nil {
-		return err
+		}
 	}
-	return c.targetInfo(attributes)
+	return c.addTargetInfo(attributes)
 }
 
-// targetInfo adds the series that carries the attributes of a resource which are no labels of its other series.
-func (c *converter) targetInfo(attributes map[string]string) error {
+// addTargetInfo adds the target_info series, which carries the remaining resource attributes.
+func (c *converter) addTargetInfo(attributes map[string]string) error {
 	for _, name := range []string{"service.name", "service.namespace", "service.instance.id"} {
 		delete(attributes, name)
 	}
@@ -100,91 +90,59 @@ func (c *converter) targetInfo(attributes map[string]string) error {
 		return nil
 	}
 	c.name, c.meta = "target_info", writev2.Metadata{Type: writev2.Metadata_METRIC_TYPE_GAUGE, HelpRef: c.symbols.Symbolize("Target metadata")}
-	return c.add("", attributes, writev2.Sample{Value: 1, Timestamp: c.latest})
+	return c.addSample("", attributes, writev2.Sample{Value: 1, Timestamp: c.latest})
 }
 
-// metric converts a Metric.
-func (c *converter) metric(b []byte) error {
-	var m otlptranslator.Metric
-	var help string
-	var kind, data protobuf.Field
-	err := protobuf.Walk(b, func(f protobuf.Field) error {
-		switch f.Num {
-		case 1:
-			m.Name = f.Text()
-		case 2:
-			help = f.Text()
-		case 3:
-			m.Unit = f.Text()
-		case 5, 7, 9, 10, 11:
-			kind, data = f, f
-		}
-		return nil
-	})
-	if err != nil {
-		return err
-	}
-	delta, monotonic := false, false
-	if kind.Num != 5 && kind.Num != 11 { // a gauge and a summary have neither
-		err = protobuf.Walk(data.Bytes, func(f protobuf.Field) error {
-			delta = delta || f.Num == 2 && f.Value != 2
-			monotonic = monotonic || f.Num == 3 && f.Value == 1
-			return nil
-		})
-		if err != nil {
-			return err
-		}
-	}
-	if delta {
-		c.lose(m.Name, "only cumulative values can be stored")
+func (c *converter) convertMetric(m *metricspb.Metric) (err error) {
+	// An unspecified temporality is treated as cumulative.
+	temporality := cmp.Or(m.GetSum().GetAggregationTemporality(), m.GetHistogram().GetAggregationTemporality(),
+		m.GetExponentialHistogram().GetAggregationTemporality(), cumulativeTemporality)
+	if temporality != cumulativeTemporality {
+		c.dropMetric(m.Name, "only cumulative temporality is supported")
 		return nil
 	}
-	convert, ok := c.kind(kind.Num, monotonic, &m)
-	if !ok {
-		c.lose(m.Name, "it has no data of a known kind")
+	desc := otlptranslator.Metric{Name: m.Name, Unit: m.Unit}
+	if desc.Type, c.meta.Type = metricTypes(m); desc.Type == otlptranslator.MetricTypeUnknown {
+		c.dropMetric(m.Name, "missing or unknown data type")
 		return nil
 	}
 	namer, unit := otlptranslator.MetricNamer{WithMetricSuffixes: true}, otlptranslator.UnitNamer{}
-	if c.name, err = namer.Build(m); err != nil {
-		c.lose(m.Name, err.Error())
+	if c.name, err = namer.Build(desc); err != nil {
+		c.dropMetric(m.Name, err.Error())
 		return nil
 	}
-	c.meta.HelpRef, c.meta.UnitRef = c.symbols.Symbolize(help), c.symbols.Symbolize(unit.Build(m.Unit))
-	return protobuf.Walk(data.Bytes, func(f protobuf.Field) error {
-		if f.Num != 1 {
-			return nil
-		}
-		return convert(f.Bytes)
-	})
+	c.meta.HelpRef, c.meta.UnitRef = c.symbols.Symbolize(m.Description), c.symbols.Symbolize(unit.Build(m.Unit))
+	return cmp.Or( // at most one of these lists is non-empty
+		convertPoints(m.GetGauge().GetDataPoints(), c.convertNumber),
+		convertPoints(m.GetSum().GetDataPoints(), c.convertNumber),
+		convertPoints(m.GetHistogram().GetDataPoints(), c.convertHistogram),
+		convertPoints(m.GetExponentialHistogram().GetDataPoints(), c.convertExponential),
+		convertPoints(m.GetSummary().GetDataPoints(), c.convertSummary),
+	)
 }
 
-// kind sets the type of a metric and returns what converts its data points.
-func (c *converter) kind(field int32, monotonic bool, m *otlptranslator.Metric) (func([]byte) error, bool) {
-	switch field {
-	case 5:
-		m.Type, c.meta.Type = otlptranslator.MetricTypeGauge, writev2.Metadata_METRIC_TYPE_GAUGE
-		return c.number, true
-	case 7:
-		m.Type, c.meta.Type = otlptranslator.MetricTypeNonMonotonicCounter, writev2.Metadata_METRIC_TYPE_GAUGE
-		if monotonic {
-			m.Type, c.meta.Type = otlptranslator.MetricTypeMonotonicCounter, writev2.Metadata_METRIC_TYPE_COUNTER
+// metricTypes returns the type of m for naming and for remote write metadata.
+func metricTypes(m *metricspb.Metric) (otlptranslator.MetricType, writev2.Metadata_MetricType) {
+	switch data := m.Data.(type) {
+	case *metricspb.Metric_Gauge:
+		return otlptranslator.MetricTypeGauge, writev2.Metadata_METRIC_TYPE_GAUGE
+	case *metricspb.Metric_Sum:
+		if data.Sum.IsMonotonic {
+			return otlptranslator.MetricTypeMonotonicCounter, writev2.Metadata_METRIC_TYPE_COUNTER
 		}
-		return c.number, true
-	case 9:
-		m.Type, c.meta.Type = otlptranslator.MetricTypeHistogram, writev2.Metadata_METRIC_TYPE_HISTOGRAM
-		return c.histogram, true
-	case 10:
-		m.Type, c.meta.Type = otlptranslator.MetricTypeExponentialHistogram, writev2.Metadata_METRIC_TYPE_HISTOGRAM
-		return c.exponential, true
-	case 11:
-		m.Type, c.meta.Type = otlptranslator.MetricTypeSummary, writev2.Metadata_METRIC_TYPE_SUMMARY
-		return c.summary, true
+		return otlptranslator.MetricTypeNonMonotonicCounter, writev2.Metadata_METRIC_TYPE_GAUGE
+	case *metricspb.Metric_Histogram:
+		return otlptranslator.MetricTypeHistogram, writev2.Metadata_METRIC_TYPE_HISTOGRAM
+	case *metricspb.Metric_ExponentialHistogram:
+		return otlptranslator.MetricTypeExponentialHistogram, writev2.Metadata_METRIC_TYPE_HISTOGRAM
+	case *metricspb.Metric_Summary:
+		return otlptranslator.MetricTypeSummary, writev2.Metadata_METRIC_TYPE_SUMMARY
 	}
-	return nil, false
+	return otlptranslator.MetricTypeUnknown, writev2.Metadata_METRIC_TYPE_UNSPECIFIED
 }
 
-// add adds a series with one sample, named as the metric at hand with a suffix.
-func (c *converter) add(suffix string, attributes map[string]string, s writev2.Sample) error {
+// addSample adds a single-sample series, named after the current metric plus suffix.
+func (c *converter) addSample(suffix string, attributes map[string]string, s writev2.Sample) error {
 	series, err := c.newSeries(suffix, attributes)
 	if err != nil {
 		return err
@@ -195,8 +153,8 @@ func (c *converter) add(suffix string, attributes map[string]string, s writev2.S
 	return nil
 }
 
-// newSeries returns a series with labels made of attributes, two of which may come to the same name: then their values are
-// joined, as Prometheus does.
+// newSeries returns an empty series labeled with attributes. As in Prometheus, the values of
+// attributes that map to the same label name are joined with semicolons.
 func (c *converter) newSeries(suffix string, attributes map[string]string) (writev2.TimeSeries, error) {
 	all, namer := map[string]string{}, otlptranslator.LabelNamer{}
 	for _, key := range slices.Sorted(maps.Keys(attributes)) {

@@ -9,6 +9,10 @@ import (
 
 	"github.com/prometheus/prometheus/model/labels"
 	writev2 "github.com/prometheus/prometheus/prompb/io/prometheus/write/v2"
+	commonpb "go.opentelemetry.io/proto/otlp/common/v1"
+	metricspb "go.opentelemetry.io/proto/otlp/metrics/v1"
+	resourcepb "go.opentelemetry.io/proto/otlp/resource/v1"
+	"google.golang.org/protobuf/proto"
 )
 
 // TestConvertMatchesPrometheus converts a request written by the OpenTelemetry library, with one
@@ -75,6 +79,25 @@ func TestDeltaIsDropped(t *testing.T) {
 	}
 	if got := formatSeries(t, req); len(got) != 1 || !strings.HasPrefix(got[0], `{__name__="g"} 1 `) {
 		t.Errorf("series %v, want g alone", got)
+	}
+}
+
+func TestAttributeDepthLimit(t *testing.T) {
+	for _, depth := range []int{maxDepth, maxDepth + 1, 1000} {
+		pairs := []*commonpb.KeyValue{{Key: "k", Value: &commonpb.AnyValue{}}}
+		for range depth {
+			nested := &commonpb.AnyValue_KvlistValue{KvlistValue: &commonpb.KeyValueList{Values: pairs}}
+			pairs = []*commonpb.KeyValue{{Key: "k", Value: &commonpb.AnyValue{Value: nested}}}
+		}
+		body, err := proto.Marshal(&metricspb.MetricsData{
+			ResourceMetrics: []*metricspb.ResourceMetrics{{Resource: &resourcepb.Resource{Attributes: pairs}}},
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if req, err := Convert(body); (req != nil) != (depth <= maxDepth) {
+			t.Errorf("depth %d: Convert = %v, %v", depth, req, err)
+		}
 	}
 }
 

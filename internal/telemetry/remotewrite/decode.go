@@ -8,6 +8,7 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/prompb"
 	writev2 "github.com/prometheus/prometheus/prompb/io/prometheus/write/v2"
+	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/benchfs/benchfs/internal/telemetry/internal/protobuf"
 )
@@ -49,7 +50,7 @@ func (r *Request) Decode2(body []byte) error {
 		switch {
 		case f.Num != 4 && f.Num != 5:
 			return nil
-		case f.Wire != protobuf.Bytes:
+		case f.Wire != protowire.BytesType:
 			return protobuf.ErrWireType
 		case f.Num == 4:
 			r.symbols = append(r.symbols, f.Text())
@@ -60,20 +61,21 @@ func (r *Request) Decode2(body []byte) error {
 }
 
 func (r *Request) decodeSeries1(ts protobuf.Field) error {
-	if ts.Wire != protobuf.Bytes {
+	if ts.Wire != protowire.BytesType {
 		return protobuf.ErrWireType
 	}
 	s := Series{}
 	b, from, to := ts.Bytes, 0, 0 // the labels are b[from:to]
 	for off := 0; off < len(b); {
-		f, rest, err := protobuf.Next(b[off:])
+		var f protobuf.Field
+		rest, err := f.Parse(b[off:])
 		if err != nil {
 			return err
 		}
 		end := len(b) - len(rest)
 		switch {
 		case f.Num > 4:
-		case f.Wire != protobuf.Bytes:
+		case f.Wire != protowire.BytesType:
 			return protobuf.ErrWireType
 		case f.Num == 1 && from == to:
 			from, to = off, end
@@ -109,7 +111,7 @@ func (r *Request) decodeSeries2(b []byte) error {
 			return nil
 		case f.Num == 1:
 			return s.addRefs(f)
-		case f.Wire != protobuf.Bytes:
+		case f.Wire != protowire.BytesType:
 			return protobuf.ErrWireType
 		case f.Num == 2:
 			return r.decodeSample(f.Bytes)
@@ -133,7 +135,7 @@ func (s *Series) decodeMetadata(b []byte) error {
 		switch {
 		case f.Num == 2 || f.Num > 4:
 			return nil
-		case f.Wire != protobuf.Varint:
+		case f.Wire != protowire.VarintType:
 			return protobuf.ErrWireType
 		case f.Num == 1:
 			s.family = writev2.Metadata_MetricType(f.Value)
@@ -149,9 +151,9 @@ func (s *Series) decodeMetadata(b []byte) error {
 // addRefs appends label references in packed or unpacked encoding.
 func (s *Series) addRefs(f protobuf.Field) error {
 	switch {
-	case f.Wire == protobuf.Varint:
+	case f.Wire == protowire.VarintType:
 		s.labels = binary.AppendUvarint(s.labels, f.Value) // copies: Field.Bytes has no spare capacity
-	case f.Wire != protobuf.Bytes:
+	case f.Wire != protowire.BytesType:
 		return protobuf.ErrWireType
 	case s.labels == nil:
 		s.labels = f.Bytes
@@ -171,16 +173,17 @@ func (r *Request) addSeries(s Series) error {
 func (r *Request) decodeSample(b []byte) error {
 	s := Sample{}
 	for len(b) > 0 {
-		f, rest, err := protobuf.Next(b)
+		var f protobuf.Field
+		rest, err := f.Parse(b)
 		if err != nil {
 			return err
 		}
 		switch {
-		case f.Num == 1 && f.Wire == protobuf.Fixed64:
+		case f.Num == 1 && f.Wire == protowire.Fixed64Type:
 			s.Value = f.Float()
-		case f.Num == 2 && f.Wire == protobuf.Varint:
+		case f.Num == 2 && f.Wire == protowire.VarintType:
 			s.Time = int64(f.Value)
-		case f.Num == 3 && f.Wire == protobuf.Varint && r.v2:
+		case f.Num == 3 && f.Wire == protowire.VarintType && r.v2:
 			s.Start = int64(f.Value)
 		case f.Num <= 2 || f.Num == 3 && r.v2:
 			return protobuf.ErrWireType
@@ -192,7 +195,7 @@ func (r *Request) decodeSample(b []byte) error {
 }
 
 func (r *Request) decodeFamily(f protobuf.Field) error {
-	if f.Wire != protobuf.Bytes {
+	if f.Wire != protowire.BytesType {
 		return protobuf.ErrWireType
 	}
 	var m prompb.MetricMetadata

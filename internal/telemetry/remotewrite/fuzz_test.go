@@ -3,6 +3,7 @@ package remotewrite
 import (
 	"errors"
 	"math"
+	"reflect"
 	"slices"
 	"testing"
 
@@ -157,6 +158,32 @@ func compare(t *testing.T, got, want []flatSeries) {
 	}
 }
 
+// isMalformed reports whether protowire rejected any part of r, given the result of decoding it.
+func isMalformed(r *Request, err error) bool {
+	if err == nil {
+		_, err = flatten(r)
+	}
+	return errors.Is(err, protobuf.ErrMalformed)
+}
+
+// discardUnknown removes unknown fields. Upstream re-encodes them verbatim even if they are invalid
+// protobuf, such as overflowing varints or mismatched groups.
+func discardUnknown(v reflect.Value) {
+	switch v.Kind() {
+	case reflect.Slice:
+		for i := range v.Len() {
+			discardUnknown(v.Index(i))
+		}
+	case reflect.Struct:
+		if unknown := v.FieldByName("XXX_unrecognized"); unknown.IsValid() {
+			unknown.SetZero()
+		}
+		for i := range v.NumField() {
+			discardUnknown(v.Field(i))
+		}
+	}
+}
+
 // FuzzDecode1 is a differential test against prompb: accepted input must decode identically, and
 // prompb's output must be accepted.
 func FuzzDecode1(f *testing.F) {
@@ -179,6 +206,9 @@ func FuzzDecode1(f *testing.F) {
 		}
 		if upstreamErr != nil {
 			return
+		}
+		if isMalformed(&r, r.Decode1(body)) {
+			discardUnknown(reflect.ValueOf(&upstream).Elem())
 		}
 		clean, err := upstream.Marshal()
 		if err != nil {
@@ -216,6 +246,9 @@ func FuzzDecode2(f *testing.F) {
 		}
 		if upstreamErr != nil {
 			return
+		}
+		if isMalformed(&r, r.Decode2(body)) {
+			discardUnknown(reflect.ValueOf(&upstream).Elem())
 		}
 		clean, err := upstream.Marshal()
 		if err != nil {

@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/prompb"
 	writev2 "github.com/prometheus/prometheus/prompb/io/prometheus/write/v2"
+	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/benchfs/benchfs/internal/telemetry/internal/protobuf"
 )
@@ -99,7 +100,7 @@ func (r *Request) EncodedLabels(s *Series) ([]byte, error) {
 			return nil, err
 		}
 		refs = refs2
-		size := 2 + uvarintLen(len(name)) + len(name) + uvarintLen(len(value)) + len(value)
+		size := 2 + protowire.SizeBytes(len(name)) + protowire.SizeBytes(len(value))
 		r.scratch = binary.AppendUvarint(append(r.scratch, 0x0a), uint64(size))
 		r.scratch = append(binary.AppendUvarint(append(r.scratch, 0x0a), uint64(len(name))), name...)
 		r.scratch = append(binary.AppendUvarint(append(r.scratch, 0x12), uint64(len(value))), value...)
@@ -107,21 +108,13 @@ func (r *Request) EncodedLabels(s *Series) ([]byte, error) {
 	return r.scratch, nil
 }
 
-func uvarintLen(n int) int {
-	size := 1
-	for ; n >= 0x80; n >>= 7 {
-		size++
-	}
-	return size
-}
-
 // nextSymbol resolves the first reference in refs and returns the remaining references.
 func (r *Request) nextSymbol(refs []byte) (string, []byte, error) {
 	if len(refs) == 0 {
 		return "", nil, errors.New("a label has a name but no value")
 	}
-	i, n := protobuf.Uvarint(refs)
-	if n == 0 {
+	i, n := protowire.ConsumeVarint(refs)
+	if n < 0 {
 		return "", nil, protobuf.ErrMalformed
 	}
 	if i = uint64(uint32(i)); i >= uint64(len(r.symbols)) { // references have 32 bits
@@ -140,7 +133,7 @@ func Labels(encoded []byte, b *labels.ScratchBuilder) (labels.Labels, error) {
 			switch {
 			case f.Num > 2:
 				return nil
-			case f.Wire != protobuf.Bytes:
+			case f.Wire != protowire.BytesType:
 				return protobuf.ErrWireType
 			case f.Num == 1:
 				name = f.Text()

@@ -3,13 +3,15 @@ package store
 import (
 	"bytes"
 	"compress/gzip"
-	"encoding/binary"
 	"errors"
 	"io"
 	"mime"
 	"net/http"
+	"strings"
 
 	"github.com/golang/snappy"
+	collectorpb "go.opentelemetry.io/proto/otlp/collector/metrics/v1"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/benchfs/benchfs/internal/telemetry/otlp"
 )
@@ -78,8 +80,11 @@ func partialSuccess(rejected int, err error) []byte {
 	if err == nil {
 		return nil
 	}
-	partial := binary.AppendUvarint([]byte{0x08}, uint64(rejected))
-	partial = binary.AppendUvarint(append(partial, 0x12), uint64(len(err.Error())))
-	partial = append(partial, err.Error()...)
-	return append(binary.AppendUvarint([]byte{0x0a}, uint64(len(partial))), partial...)
+	body, _ := proto.Marshal(&collectorpb.ExportMetricsServiceResponse{ // fails only on invalid UTF-8
+		PartialSuccess: &collectorpb.ExportMetricsPartialSuccess{
+			RejectedDataPoints: int64(rejected),
+			ErrorMessage:       strings.ToValidUTF8(err.Error(), "?"),
+		},
+	})
+	return body
 }
