@@ -2,7 +2,7 @@
 // versions:
 // 	protoc-gen-go v1.36.12
 // 	protoc        v3.21.12
-// source: metrics/metricspb/metrics.proto
+// source: rpc/metricspb/metrics.proto
 
 package metricspb
 
@@ -23,7 +23,7 @@ const (
 
 type WriteRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A message io.prometheus.write.v2.Request, as remote write 2.0 has it, but not packed.
+	// An uncompressed io.prometheus.write.v2.Request (remote write 2.0).
 	Request       []byte `protobuf:"bytes,1,opt,name=request,proto3" json:"request,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -31,7 +31,7 @@ type WriteRequest struct {
 
 func (x *WriteRequest) Reset() {
 	*x = WriteRequest{}
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[0]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[0]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -43,7 +43,7 @@ func (x *WriteRequest) String() string {
 func (*WriteRequest) ProtoMessage() {}
 
 func (x *WriteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[0]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[0]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -56,7 +56,7 @@ func (x *WriteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteRequest.ProtoReflect.Descriptor instead.
 func (*WriteRequest) Descriptor() ([]byte, []int) {
-	return file_metrics_metricspb_metrics_proto_rawDescGZIP(), []int{0}
+	return file_rpc_metricspb_metrics_proto_rawDescGZIP(), []int{0}
 }
 
 func (x *WriteRequest) GetRequest() []byte {
@@ -77,7 +77,7 @@ type WriteResponse struct {
 
 func (x *WriteResponse) Reset() {
 	*x = WriteResponse{}
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[1]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -89,7 +89,7 @@ func (x *WriteResponse) String() string {
 func (*WriteResponse) ProtoMessage() {}
 
 func (x *WriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[1]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -102,7 +102,7 @@ func (x *WriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResponse.ProtoReflect.Descriptor instead.
 func (*WriteResponse) Descriptor() ([]byte, []int) {
-	return file_metrics_metricspb_metrics_proto_rawDescGZIP(), []int{1}
+	return file_rpc_metricspb_metrics_proto_rawDescGZIP(), []int{1}
 }
 
 func (x *WriteResponse) GetSamples() uint64 {
@@ -130,14 +130,14 @@ type QueryRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Query         string                 `protobuf:"bytes,1,opt,name=query,proto3" json:"query,omitempty"`
 	Time          int64                  `protobuf:"varint,2,opt,name=time,proto3" json:"time,omitempty"`   // 0 means now
-	Limit         uint32                 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"` // of series; 0 means none
+	Limit         uint32                 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"` // maximum number of series; 0 means unlimited
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *QueryRequest) Reset() {
 	*x = QueryRequest{}
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[2]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -149,7 +149,7 @@ func (x *QueryRequest) String() string {
 func (*QueryRequest) ProtoMessage() {}
 
 func (x *QueryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[2]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -162,7 +162,7 @@ func (x *QueryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryRequest.ProtoReflect.Descriptor instead.
 func (*QueryRequest) Descriptor() ([]byte, []int) {
-	return file_metrics_metricspb_metrics_proto_rawDescGZIP(), []int{2}
+	return file_rpc_metricspb_metrics_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *QueryRequest) GetQuery() string {
@@ -192,14 +192,14 @@ type QueryRangeRequest struct {
 	Start         int64                  `protobuf:"varint,2,opt,name=start,proto3" json:"start,omitempty"`
 	End           int64                  `protobuf:"varint,3,opt,name=end,proto3" json:"end,omitempty"`
 	Step          int64                  `protobuf:"varint,4,opt,name=step,proto3" json:"step,omitempty"`   // milliseconds
-	Limit         uint32                 `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"` // of series; 0 means none
+	Limit         uint32                 `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"` // maximum number of series; 0 means unlimited
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *QueryRangeRequest) Reset() {
 	*x = QueryRangeRequest{}
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[3]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -211,7 +211,7 @@ func (x *QueryRangeRequest) String() string {
 func (*QueryRangeRequest) ProtoMessage() {}
 
 func (x *QueryRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[3]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -224,7 +224,7 @@ func (x *QueryRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryRangeRequest.ProtoReflect.Descriptor instead.
 func (*QueryRangeRequest) Descriptor() ([]byte, []int) {
-	return file_metrics_metricspb_metrics_proto_rawDescGZIP(), []int{3}
+	return file_rpc_metricspb_metrics_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *QueryRangeRequest) GetQuery() string {
@@ -264,8 +264,8 @@ func (x *QueryRangeRequest) GetLimit() uint32 {
 
 type QueryResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Series        []*Series              `protobuf:"bytes,1,rep,name=series,proto3" json:"series,omitempty"` // a scalar is one without labels
-	Text          string                 `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`     // of a query whose result is a string
+	Series        []*Series              `protobuf:"bytes,1,rep,name=series,proto3" json:"series,omitempty"` // a scalar is one series without labels
+	Text          string                 `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`     // set if the result is a string
 	Warnings      []string               `protobuf:"bytes,3,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	Infos         []string               `protobuf:"bytes,4,rep,name=infos,proto3" json:"infos,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -274,7 +274,7 @@ type QueryResponse struct {
 
 func (x *QueryResponse) Reset() {
 	*x = QueryResponse{}
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[4]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -286,7 +286,7 @@ func (x *QueryResponse) String() string {
 func (*QueryResponse) ProtoMessage() {}
 
 func (x *QueryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[4]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -299,7 +299,7 @@ func (x *QueryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryResponse.ProtoReflect.Descriptor instead.
 func (*QueryResponse) Descriptor() ([]byte, []int) {
-	return file_metrics_metricspb_metrics_proto_rawDescGZIP(), []int{4}
+	return file_rpc_metricspb_metrics_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *QueryResponse) GetSeries() []*Series {
@@ -333,14 +333,14 @@ func (x *QueryResponse) GetInfos() []string {
 type Series struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Labels        map[string]string      `protobuf:"bytes,1,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	Samples       []*Sample              `protobuf:"bytes,2,rep,name=samples,proto3" json:"samples,omitempty"` // in the order of time
+	Samples       []*Sample              `protobuf:"bytes,2,rep,name=samples,proto3" json:"samples,omitempty"` // in timestamp order
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Series) Reset() {
 	*x = Series{}
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[5]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -352,7 +352,7 @@ func (x *Series) String() string {
 func (*Series) ProtoMessage() {}
 
 func (x *Series) ProtoReflect() protoreflect.Message {
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[5]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -365,7 +365,7 @@ func (x *Series) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Series.ProtoReflect.Descriptor instead.
 func (*Series) Descriptor() ([]byte, []int) {
-	return file_metrics_metricspb_metrics_proto_rawDescGZIP(), []int{5}
+	return file_rpc_metricspb_metrics_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Series) GetLabels() map[string]string {
@@ -386,14 +386,14 @@ type Sample struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Time          int64                  `protobuf:"varint,1,opt,name=time,proto3" json:"time,omitempty"`
 	Value         float64                `protobuf:"fixed64,2,opt,name=value,proto3" json:"value,omitempty"`
-	Histogram     *Histogram             `protobuf:"bytes,3,opt,name=histogram,proto3" json:"histogram,omitempty"` // in place of a value
+	Histogram     *Histogram             `protobuf:"bytes,3,opt,name=histogram,proto3" json:"histogram,omitempty"` // if set, replaces value
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Sample) Reset() {
 	*x = Sample{}
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[6]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -405,7 +405,7 @@ func (x *Sample) String() string {
 func (*Sample) ProtoMessage() {}
 
 func (x *Sample) ProtoReflect() protoreflect.Message {
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[6]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -418,7 +418,7 @@ func (x *Sample) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Sample.ProtoReflect.Descriptor instead.
 func (*Sample) Descriptor() ([]byte, []int) {
-	return file_metrics_metricspb_metrics_proto_rawDescGZIP(), []int{6}
+	return file_rpc_metricspb_metrics_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Sample) GetTime() int64 {
@@ -453,7 +453,7 @@ type Histogram struct {
 
 func (x *Histogram) Reset() {
 	*x = Histogram{}
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[7]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -465,7 +465,7 @@ func (x *Histogram) String() string {
 func (*Histogram) ProtoMessage() {}
 
 func (x *Histogram) ProtoReflect() protoreflect.Message {
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[7]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -478,7 +478,7 @@ func (x *Histogram) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Histogram.ProtoReflect.Descriptor instead.
 func (*Histogram) Descriptor() ([]byte, []int) {
-	return file_metrics_metricspb_metrics_proto_rawDescGZIP(), []int{7}
+	return file_rpc_metricspb_metrics_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Histogram) GetCount() float64 {
@@ -513,7 +513,7 @@ type Bucket struct {
 
 func (x *Bucket) Reset() {
 	*x = Bucket{}
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[8]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -525,7 +525,7 @@ func (x *Bucket) String() string {
 func (*Bucket) ProtoMessage() {}
 
 func (x *Bucket) ProtoReflect() protoreflect.Message {
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[8]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -538,7 +538,7 @@ func (x *Bucket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Bucket.ProtoReflect.Descriptor instead.
 func (*Bucket) Descriptor() ([]byte, []int) {
-	return file_metrics_metricspb_metrics_proto_rawDescGZIP(), []int{8}
+	return file_rpc_metricspb_metrics_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Bucket) GetLower() float64 {
@@ -564,17 +564,17 @@ func (x *Bucket) GetCount() float64 {
 
 type SeriesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Match         []string               `protobuf:"bytes,1,rep,name=match,proto3" json:"match,omitempty"`  // selectors, as up{job="a"}; at least one
-	Start         int64                  `protobuf:"varint,2,opt,name=start,proto3" json:"start,omitempty"` // 0 means the first
-	End           int64                  `protobuf:"varint,3,opt,name=end,proto3" json:"end,omitempty"`     // 0 means the last
-	Limit         uint32                 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"` // 0 means none
+	Match         []string               `protobuf:"bytes,1,rep,name=match,proto3" json:"match,omitempty"`  // selectors, such as up{job="a"}; at least one
+	Start         int64                  `protobuf:"varint,2,opt,name=start,proto3" json:"start,omitempty"` // 0 means unbounded
+	End           int64                  `protobuf:"varint,3,opt,name=end,proto3" json:"end,omitempty"`     // 0 means unbounded
+	Limit         uint32                 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"` // 0 means unlimited
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SeriesRequest) Reset() {
 	*x = SeriesRequest{}
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[9]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -586,7 +586,7 @@ func (x *SeriesRequest) String() string {
 func (*SeriesRequest) ProtoMessage() {}
 
 func (x *SeriesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[9]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -599,7 +599,7 @@ func (x *SeriesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeriesRequest.ProtoReflect.Descriptor instead.
 func (*SeriesRequest) Descriptor() ([]byte, []int) {
-	return file_metrics_metricspb_metrics_proto_rawDescGZIP(), []int{9}
+	return file_rpc_metricspb_metrics_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SeriesRequest) GetMatch() []string {
@@ -640,7 +640,7 @@ type SeriesResponse struct {
 
 func (x *SeriesResponse) Reset() {
 	*x = SeriesResponse{}
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[10]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -652,7 +652,7 @@ func (x *SeriesResponse) String() string {
 func (*SeriesResponse) ProtoMessage() {}
 
 func (x *SeriesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[10]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -665,7 +665,7 @@ func (x *SeriesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeriesResponse.ProtoReflect.Descriptor instead.
 func (*SeriesResponse) Descriptor() ([]byte, []int) {
-	return file_metrics_metricspb_metrics_proto_rawDescGZIP(), []int{10}
+	return file_rpc_metricspb_metrics_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *SeriesResponse) GetSeries() []*Series {
@@ -685,7 +685,7 @@ func (x *SeriesResponse) GetWarnings() []string {
 type LabelValuesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Match         []string               `protobuf:"bytes,2,rep,name=match,proto3" json:"match,omitempty"` // selectors of the series that count; none means all
+	Match         []string               `protobuf:"bytes,2,rep,name=match,proto3" json:"match,omitempty"` // series selectors; empty means all series
 	Start         int64                  `protobuf:"varint,3,opt,name=start,proto3" json:"start,omitempty"`
 	End           int64                  `protobuf:"varint,4,opt,name=end,proto3" json:"end,omitempty"`
 	Limit         uint32                 `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`
@@ -695,7 +695,7 @@ type LabelValuesRequest struct {
 
 func (x *LabelValuesRequest) Reset() {
 	*x = LabelValuesRequest{}
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[11]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -707,7 +707,7 @@ func (x *LabelValuesRequest) String() string {
 func (*LabelValuesRequest) ProtoMessage() {}
 
 func (x *LabelValuesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[11]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -720,7 +720,7 @@ func (x *LabelValuesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LabelValuesRequest.ProtoReflect.Descriptor instead.
 func (*LabelValuesRequest) Descriptor() ([]byte, []int) {
-	return file_metrics_metricspb_metrics_proto_rawDescGZIP(), []int{11}
+	return file_rpc_metricspb_metrics_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *LabelValuesRequest) GetName() string {
@@ -768,7 +768,7 @@ type LabelValuesResponse struct {
 
 func (x *LabelValuesResponse) Reset() {
 	*x = LabelValuesResponse{}
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[12]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -780,7 +780,7 @@ func (x *LabelValuesResponse) String() string {
 func (*LabelValuesResponse) ProtoMessage() {}
 
 func (x *LabelValuesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[12]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -793,7 +793,7 @@ func (x *LabelValuesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LabelValuesResponse.ProtoReflect.Descriptor instead.
 func (*LabelValuesResponse) Descriptor() ([]byte, []int) {
-	return file_metrics_metricspb_metrics_proto_rawDescGZIP(), []int{12}
+	return file_rpc_metricspb_metrics_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *LabelValuesResponse) GetValues() []string {
@@ -818,7 +818,7 @@ type StatsRequest struct {
 
 func (x *StatsRequest) Reset() {
 	*x = StatsRequest{}
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[13]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -830,7 +830,7 @@ func (x *StatsRequest) String() string {
 func (*StatsRequest) ProtoMessage() {}
 
 func (x *StatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[13]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -843,7 +843,7 @@ func (x *StatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsRequest.ProtoReflect.Descriptor instead.
 func (*StatsRequest) Descriptor() ([]byte, []int) {
-	return file_metrics_metricspb_metrics_proto_rawDescGZIP(), []int{13}
+	return file_rpc_metricspb_metrics_proto_rawDescGZIP(), []int{13}
 }
 
 type StatsResponse struct {
@@ -857,7 +857,7 @@ type StatsResponse struct {
 
 func (x *StatsResponse) Reset() {
 	*x = StatsResponse{}
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[14]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -869,7 +869,7 @@ func (x *StatsResponse) String() string {
 func (*StatsResponse) ProtoMessage() {}
 
 func (x *StatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[14]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -882,7 +882,7 @@ func (x *StatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsResponse.ProtoReflect.Descriptor instead.
 func (*StatsResponse) Descriptor() ([]byte, []int) {
-	return file_metrics_metricspb_metrics_proto_rawDescGZIP(), []int{14}
+	return file_rpc_metricspb_metrics_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *StatsResponse) GetSeries() uint64 {
@@ -914,7 +914,7 @@ type BuildInfoRequest struct {
 
 func (x *BuildInfoRequest) Reset() {
 	*x = BuildInfoRequest{}
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[15]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -926,7 +926,7 @@ func (x *BuildInfoRequest) String() string {
 func (*BuildInfoRequest) ProtoMessage() {}
 
 func (x *BuildInfoRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[15]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -939,12 +939,12 @@ func (x *BuildInfoRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BuildInfoRequest.ProtoReflect.Descriptor instead.
 func (*BuildInfoRequest) Descriptor() ([]byte, []int) {
-	return file_metrics_metricspb_metrics_proto_rawDescGZIP(), []int{15}
+	return file_rpc_metricspb_metrics_proto_rawDescGZIP(), []int{15}
 }
 
 type BuildInfoResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Version       string                 `protobuf:"bytes,1,opt,name=version,proto3" json:"version,omitempty"` // of Prometheus' query engine
+	Version       string                 `protobuf:"bytes,1,opt,name=version,proto3" json:"version,omitempty"` // version of the embedded Prometheus
 	Revision      string                 `protobuf:"bytes,2,opt,name=revision,proto3" json:"revision,omitempty"`
 	GoVersion     string                 `protobuf:"bytes,3,opt,name=go_version,json=goVersion,proto3" json:"go_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -953,7 +953,7 @@ type BuildInfoResponse struct {
 
 func (x *BuildInfoResponse) Reset() {
 	*x = BuildInfoResponse{}
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[16]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -965,7 +965,7 @@ func (x *BuildInfoResponse) String() string {
 func (*BuildInfoResponse) ProtoMessage() {}
 
 func (x *BuildInfoResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metrics_metricspb_metrics_proto_msgTypes[16]
+	mi := &file_rpc_metricspb_metrics_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -978,7 +978,7 @@ func (x *BuildInfoResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BuildInfoResponse.ProtoReflect.Descriptor instead.
 func (*BuildInfoResponse) Descriptor() ([]byte, []int) {
-	return file_metrics_metricspb_metrics_proto_rawDescGZIP(), []int{16}
+	return file_rpc_metricspb_metrics_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *BuildInfoResponse) GetVersion() string {
@@ -1002,11 +1002,11 @@ func (x *BuildInfoResponse) GetGoVersion() string {
 	return ""
 }
 
-var File_metrics_metricspb_metrics_proto protoreflect.FileDescriptor
+var File_rpc_metricspb_metrics_proto protoreflect.FileDescriptor
 
-const file_metrics_metricspb_metrics_proto_rawDesc = "" +
+const file_rpc_metricspb_metrics_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmetrics/metricspb/metrics.proto\x12\x12benchfs.metrics.v1\"(\n" +
+	"\x1brpc/metricspb/metrics.proto\x12\x12benchfs.metrics.v1\"(\n" +
 	"\fWriteRequest\x12\x18\n" +
 	"\arequest\x18\x01 \x01(\fR\arequest\"g\n" +
 	"\rWriteResponse\x12\x18\n" +
@@ -1084,22 +1084,22 @@ const file_metrics_metricspb_metrics_proto_rawDesc = "" +
 	"\x06Series\x12!.benchfs.metrics.v1.SeriesRequest\x1a\".benchfs.metrics.v1.SeriesResponse\x12^\n" +
 	"\vLabelValues\x12&.benchfs.metrics.v1.LabelValuesRequest\x1a'.benchfs.metrics.v1.LabelValuesResponse\x12L\n" +
 	"\x05Stats\x12 .benchfs.metrics.v1.StatsRequest\x1a!.benchfs.metrics.v1.StatsResponse\x12X\n" +
-	"\tBuildInfo\x12$.benchfs.metrics.v1.BuildInfoRequest\x1a%.benchfs.metrics.v1.BuildInfoResponseB.Z,github.com/benchfs/benchfs/metrics/metricspbb\x06proto3"
+	"\tBuildInfo\x12$.benchfs.metrics.v1.BuildInfoRequest\x1a%.benchfs.metrics.v1.BuildInfoResponseB*Z(github.com/benchfs/benchfs/rpc/metricspbb\x06proto3"
 
 var (
-	file_metrics_metricspb_metrics_proto_rawDescOnce sync.Once
-	file_metrics_metricspb_metrics_proto_rawDescData []byte
+	file_rpc_metricspb_metrics_proto_rawDescOnce sync.Once
+	file_rpc_metricspb_metrics_proto_rawDescData []byte
 )
 
-func file_metrics_metricspb_metrics_proto_rawDescGZIP() []byte {
-	file_metrics_metricspb_metrics_proto_rawDescOnce.Do(func() {
-		file_metrics_metricspb_metrics_proto_rawDescData = protoimpl.X.CompressGZIP(unsafe.Slice(unsafe.StringData(file_metrics_metricspb_metrics_proto_rawDesc), len(file_metrics_metricspb_metrics_proto_rawDesc)))
+func file_rpc_metricspb_metrics_proto_rawDescGZIP() []byte {
+	file_rpc_metricspb_metrics_proto_rawDescOnce.Do(func() {
+		file_rpc_metricspb_metrics_proto_rawDescData = protoimpl.X.CompressGZIP(unsafe.Slice(unsafe.StringData(file_rpc_metricspb_metrics_proto_rawDesc), len(file_rpc_metricspb_metrics_proto_rawDesc)))
 	})
-	return file_metrics_metricspb_metrics_proto_rawDescData
+	return file_rpc_metricspb_metrics_proto_rawDescData
 }
 
-var file_metrics_metricspb_metrics_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
-var file_metrics_metricspb_metrics_proto_goTypes = []any{
+var file_rpc_metricspb_metrics_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_rpc_metricspb_metrics_proto_goTypes = []any{
 	(*WriteRequest)(nil),        // 0: benchfs.metrics.v1.WriteRequest
 	(*WriteResponse)(nil),       // 1: benchfs.metrics.v1.WriteResponse
 	(*QueryRequest)(nil),        // 2: benchfs.metrics.v1.QueryRequest
@@ -1119,7 +1119,7 @@ var file_metrics_metricspb_metrics_proto_goTypes = []any{
 	(*BuildInfoResponse)(nil),   // 16: benchfs.metrics.v1.BuildInfoResponse
 	nil,                         // 17: benchfs.metrics.v1.Series.LabelsEntry
 }
-var file_metrics_metricspb_metrics_proto_depIdxs = []int32{
+var file_rpc_metricspb_metrics_proto_depIdxs = []int32{
 	5,  // 0: benchfs.metrics.v1.QueryResponse.series:type_name -> benchfs.metrics.v1.Series
 	17, // 1: benchfs.metrics.v1.Series.labels:type_name -> benchfs.metrics.v1.Series.LabelsEntry
 	6,  // 2: benchfs.metrics.v1.Series.samples:type_name -> benchfs.metrics.v1.Sample
@@ -1147,26 +1147,26 @@ var file_metrics_metricspb_metrics_proto_depIdxs = []int32{
 	0,  // [0:6] is the sub-list for field type_name
 }
 
-func init() { file_metrics_metricspb_metrics_proto_init() }
-func file_metrics_metricspb_metrics_proto_init() {
-	if File_metrics_metricspb_metrics_proto != nil {
+func init() { file_rpc_metricspb_metrics_proto_init() }
+func file_rpc_metricspb_metrics_proto_init() {
+	if File_rpc_metricspb_metrics_proto != nil {
 		return
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
-			RawDescriptor: unsafe.Slice(unsafe.StringData(file_metrics_metricspb_metrics_proto_rawDesc), len(file_metrics_metricspb_metrics_proto_rawDesc)),
+			RawDescriptor: unsafe.Slice(unsafe.StringData(file_rpc_metricspb_metrics_proto_rawDesc), len(file_rpc_metricspb_metrics_proto_rawDesc)),
 			NumEnums:      0,
 			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
-		GoTypes:           file_metrics_metricspb_metrics_proto_goTypes,
-		DependencyIndexes: file_metrics_metricspb_metrics_proto_depIdxs,
-		MessageInfos:      file_metrics_metricspb_metrics_proto_msgTypes,
+		GoTypes:           file_rpc_metricspb_metrics_proto_goTypes,
+		DependencyIndexes: file_rpc_metricspb_metrics_proto_depIdxs,
+		MessageInfos:      file_rpc_metricspb_metrics_proto_msgTypes,
 	}.Build()
-	File_metrics_metricspb_metrics_proto = out.File
-	file_metrics_metricspb_metrics_proto_goTypes = nil
-	file_metrics_metricspb_metrics_proto_depIdxs = nil
+	File_rpc_metricspb_metrics_proto = out.File
+	file_rpc_metricspb_metrics_proto_goTypes = nil
+	file_rpc_metricspb_metrics_proto_depIdxs = nil
 }

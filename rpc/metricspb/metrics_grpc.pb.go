@@ -2,7 +2,7 @@
 // versions:
 // - protoc-gen-go-grpc v1.6.2
 // - protoc             v3.21.12
-// source: metrics/metricspb/metrics.proto
+// source: rpc/metricspb/metrics.proto
 
 package metricspb
 
@@ -32,24 +32,27 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Metrics is a cluster's metrics store. Each node that serves it answers for all nodes. All times are in milliseconds since 1970.
+// Metrics is the API of a cluster's metrics store. Queries on any node cover the whole cluster.
+// All timestamps are Unix milliseconds.
 //
-// Errors: INVALID_ARGUMENT what was asked or sent makes no sense, and will not the next time; UNAVAILABLE and DEADLINE_EXCEEDED
-// try again; PERMISSION_DENIED the role does not allow it.
+// Errors: INVALID_ARGUMENT means that the request is invalid or exceeds a limit; do not retry it.
+// UNAVAILABLE and DEADLINE_EXCEEDED are retryable. PERMISSION_DENIED means that the client's role
+// does not allow the call.
 type MetricsClient interface {
-	// Write stores samples, and answers when they are on disk. With INVALID_ARGUMENT the good ones are stored nevertheless.
+	// Write returns once the samples are durable. Valid samples are stored even if others cause
+	// INVALID_ARGUMENT.
 	Write(ctx context.Context, in *WriteRequest, opts ...grpc.CallOption) (*WriteResponse, error)
-	// Query evaluates PromQL at one time.
+	// Query evaluates an instant query.
 	Query(ctx context.Context, in *QueryRequest, opts ...grpc.CallOption) (*QueryResponse, error)
-	// QueryRange evaluates PromQL at many times.
+	// QueryRange evaluates a range query.
 	QueryRange(ctx context.Context, in *QueryRangeRequest, opts ...grpc.CallOption) (*QueryResponse, error)
-	// Series tells which series there are.
+	// Series returns the label sets of the matching series.
 	Series(ctx context.Context, in *SeriesRequest, opts ...grpc.CallOption) (*SeriesResponse, error)
-	// LabelValues tells which values a label has.
+	// LabelValues returns the values of one label.
 	LabelValues(ctx context.Context, in *LabelValuesRequest, opts ...grpc.CallOption) (*LabelValuesResponse, error)
-	// Stats tells what the store of the asked node holds in memory.
+	// Stats returns statistics of the in-memory head on this node.
 	Stats(ctx context.Context, in *StatsRequest, opts ...grpc.CallOption) (*StatsResponse, error)
-	// BuildInfo tells which version answers.
+	// BuildInfo returns the server version.
 	BuildInfo(ctx context.Context, in *BuildInfoRequest, opts ...grpc.CallOption) (*BuildInfoResponse, error)
 }
 
@@ -135,24 +138,27 @@ func (c *metricsClient) BuildInfo(ctx context.Context, in *BuildInfoRequest, opt
 // All implementations must embed UnimplementedMetricsServer
 // for forward compatibility.
 //
-// Metrics is a cluster's metrics store. Each node that serves it answers for all nodes. All times are in milliseconds since 1970.
+// Metrics is the API of a cluster's metrics store. Queries on any node cover the whole cluster.
+// All timestamps are Unix milliseconds.
 //
-// Errors: INVALID_ARGUMENT what was asked or sent makes no sense, and will not the next time; UNAVAILABLE and DEADLINE_EXCEEDED
-// try again; PERMISSION_DENIED the role does not allow it.
+// Errors: INVALID_ARGUMENT means that the request is invalid or exceeds a limit; do not retry it.
+// UNAVAILABLE and DEADLINE_EXCEEDED are retryable. PERMISSION_DENIED means that the client's role
+// does not allow the call.
 type MetricsServer interface {
-	// Write stores samples, and answers when they are on disk. With INVALID_ARGUMENT the good ones are stored nevertheless.
+	// Write returns once the samples are durable. Valid samples are stored even if others cause
+	// INVALID_ARGUMENT.
 	Write(context.Context, *WriteRequest) (*WriteResponse, error)
-	// Query evaluates PromQL at one time.
+	// Query evaluates an instant query.
 	Query(context.Context, *QueryRequest) (*QueryResponse, error)
-	// QueryRange evaluates PromQL at many times.
+	// QueryRange evaluates a range query.
 	QueryRange(context.Context, *QueryRangeRequest) (*QueryResponse, error)
-	// Series tells which series there are.
+	// Series returns the label sets of the matching series.
 	Series(context.Context, *SeriesRequest) (*SeriesResponse, error)
-	// LabelValues tells which values a label has.
+	// LabelValues returns the values of one label.
 	LabelValues(context.Context, *LabelValuesRequest) (*LabelValuesResponse, error)
-	// Stats tells what the store of the asked node holds in memory.
+	// Stats returns statistics of the in-memory head on this node.
 	Stats(context.Context, *StatsRequest) (*StatsResponse, error)
-	// BuildInfo tells which version answers.
+	// BuildInfo returns the server version.
 	BuildInfo(context.Context, *BuildInfoRequest) (*BuildInfoResponse, error)
 	mustEmbedUnimplementedMetricsServer()
 }
@@ -369,5 +375,5 @@ var Metrics_ServiceDesc = grpc.ServiceDesc{
 		},
 	},
 	Streams:  []grpc.StreamDesc{},
-	Metadata: "metrics/metricspb/metrics.proto",
+	Metadata: "rpc/metricspb/metrics.proto",
 }

@@ -13,7 +13,7 @@ import (
 
 func TestInvalidConfig(t *testing.T) {
 	const user = "basic_auth_users: {a: $2a$04$9xPuEgY0kcBqbG8eQz3zOeXhNn6QbkZ9fVw0Z9a2pTqOZP4xq0nLa}\n"
-	for name, tt := range map[string]struct{ text, says string }{
+	for name, tt := range map[string]struct{ text, wantErr string }{
 		"empty file":            {"", "no authentication configured"},
 		"missing certificate":   {"tls_server_config: {cert_file: none, key_file: none}\n" + user, "none"},
 		"optional certificates": {"tls_server_config: {client_auth_type: VerifyClientCertIfGiven}", "no authentication configured"},
@@ -27,8 +27,8 @@ func TestInvalidConfig(t *testing.T) {
 			if err := os.WriteFile(file, []byte(tt.text), 0o600); err != nil {
 				t.Fatal(err)
 			}
-			if _, err := Open(file, zap.NewNop()); err == nil || !strings.Contains(err.Error(), tt.says) || !strings.Contains(err.Error(), file) {
-				t.Errorf("Open = %v, want %q", err, tt.says)
+			if _, err := Open(file, zap.NewNop()); err == nil || !strings.Contains(err.Error(), tt.wantErr) || !strings.Contains(err.Error(), file) {
+				t.Errorf("Open = %v, want %q", err, tt.wantErr)
 			}
 		})
 	}

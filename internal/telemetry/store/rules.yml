@@ -16,22 +16,22 @@ groups:
             unless max by (instance) (last_over_time(benchfs_build_info{job="benchfs"}[1m]))
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: 'Node {{ $labels.instance }} sends no metrics: it is down or cut off.'}
+        annotations: {summary: 'Node {{ $labels.instance }} has stopped reporting metrics: it is down or unreachable.'}
       - alert: BenchFSNoLeader
         expr: sum(last_over_time(benchfs_metadata_leader{job="benchfs"}[1m])) == 0
         for: 30s
         labels: {severity: critical}
-        annotations: {summary: 'No node leads the metadata: names cannot be changed.'}
+        annotations: {summary: 'The metadata service has no Raft leader: metadata writes are blocked.'}
       - alert: BenchFSDataUnreachable
         expr: max(last_over_time(benchfs_node_chains{job="benchfs",state="unreachable"}[1m])) > 0
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: 'No target that holds all of {{ $value }} chains answers: a part of the files cannot be read.'}
+        annotations: {summary: '{{ $value }} placement groups have no reachable up-to-date replica: some files are unreadable.'}
       - alert: BenchFSCopiesMissing
         expr: max(last_over_time(benchfs_node_chains{job="benchfs",state="short"}[1m])) > 0
         for: 15m
         labels: {severity: warning}
-        annotations: {summary: '{{ $value }} chains have had fewer copies than they should for a quarter of an hour.'}
+        annotations: {summary: '{{ $value }} placement groups have been degraded (missing replicas) for 15 minutes.'}
       - alert: BenchFSDiskNearlyFull
         expr: benchfs_chunkstore_used_bytes / benchfs_chunkstore_capacity_bytes > 0.85
         for: 10m
@@ -41,21 +41,21 @@ groups:
         expr: histogram_quantile(0.9, sum by (instance, le) (rate(benchfs_chunkstore_flush_seconds_bucket[5m]))) > 0.5
         for: 10m
         labels: {severity: warning}
-        annotations: {summary: 'A disk of node {{ $labels.instance }} takes {{ $value | humanizeDuration }} to flush.'}
+        annotations: {summary: 'p90 disk flush latency on node {{ $labels.instance }} is {{ $value | humanizeDuration }}.'}
       - alert: BenchFSDataCorrupt
         expr: increase(benchfs_chunkstore_corrupt_sectors_total[1h]) > 0
         labels: {severity: warning}
-        annotations: {summary: '{{ $labels.dir }} on node {{ $labels.instance }} returned damaged data, which other copies replace. The disk may be about to fail.'}
+        annotations: {summary: '{{ $labels.dir }} on node {{ $labels.instance }} returned corrupt data, which is repaired from other replicas. The disk may be failing.'}
       - alert: BenchFSMetricsLost
         expr: sum by (instance, code) (increase(benchfs_metrics_push_batches_total{code!="stored"}[15m])) > 0
         labels: {severity: warning}
-        annotations: {summary: 'Metrics of node {{ $labels.instance }} were {{ $labels.code }}: a metrics store is away for too long, or refuses them.'}
+        annotations: {summary: 'Node {{ $labels.instance }} lost metric batches ({{ $labels.code }}): a metrics store was down for too long or rejected them.'}
       - alert: BenchFSMetricsStoreBehind
         expr: benchfs_metrics_push_waiting_batches > 30
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: '{{ $value }} batches of metrics of node {{ $labels.instance }} wait on its disk: a metrics store is away or too slow.'}
+        annotations: {summary: '{{ $value }} metric batches are spooled on node {{ $labels.instance }}: a metrics store is down or too slow.'}
       - alert: BenchFSCertificateEnds
         expr: benchfs_node_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
-        annotations: {summary: 'The certificate of node {{ $labels.instance }} for the {{ $labels.use }} is good for {{ $value | humanizeDuration }} more. benchfs tls issue makes another.'}
+        annotations: {summary: 'The {{ $labels.use }} certificate of node {{ $labels.instance }} expires in {{ $value | humanizeDuration }}. Renew it with benchfs tls issue.'}
