@@ -173,7 +173,7 @@ func TestNodeWithoutStore(t *testing.T) {
 	await(t, c, 2, `sum(benchfs_metrics_forward_writes_total{code="stored"})`, 1) // both have it
 	c.Kill(slices.Index([]string{"node0", "node1"}, push.Choose("node2", []string{"node0", "node1"}, 1)[0]))
 	code := sample("while_away")
-	for i := 0; code == http.StatusServiceUnavailable && i < 10; i++ { // connections to the node that is away break one by one
+	for i := 0; code == http.StatusBadGateway && i < 10; i++ { // connections to the node that is away break one by one
 		code = sample("while_away")
 	}
 	if code != http.StatusNoContent {

@@ -28,14 +28,14 @@ func TestDeleteAndSnapshot(t *testing.T) {
 	s.write1(&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{series("a", now-5000, 10)}})
 
 	var copied struct{ Data struct{ Name string } }
-	if answer := s.call(http.MethodPost, "admin/tsdb/snapshot", ""); json.Unmarshal([]byte(answer), &copied) != nil || copied.Data.Name == "" {
-		t.Fatalf("snapshot: %s", answer)
+	if response := s.call(http.MethodPost, "admin/tsdb/snapshot", ""); json.Unmarshal([]byte(response), &copied) != nil || copied.Data.Name == "" {
+		t.Fatalf("snapshot: %s", response)
 	}
-	if answer := s.call(http.MethodPost, "admin/tsdb/delete_series", "match[]=a"); answer != `{"status":"success","data":null}` {
-		t.Errorf("delete: %s", answer)
+	if response := s.call(http.MethodPost, "admin/tsdb/delete_series", "match[]=a"); response != `{"status":"success","data":null}` {
+		t.Errorf("delete: %s", response)
 	}
-	if answer := s.call(http.MethodPost, "admin/tsdb/clean_tombstones", ""); answer != `{"status":"success","data":null}` {
-		t.Errorf("clean: %s", answer)
+	if response := s.call(http.MethodPost, "admin/tsdb/clean_tombstones", ""); response != `{"status":"success","data":null}` {
+		t.Errorf("clean: %s", response)
 	}
 	if got := s.value("count({job='test'})"); got != "1" {
 		t.Errorf("%s series left, want 1", got)
@@ -44,8 +44,8 @@ func TestDeleteAndSnapshot(t *testing.T) {
 	if got := old.value("sum_over_time(a[1h]) + on(job) b"); got != "13" {
 		t.Errorf("sum of samples in the snapshot = %s, want 13", got)
 	}
-	if answer := old.call(http.MethodPost, "admin/tsdb/delete_series", "match[]=a"); !strings.Contains(answer, `"errorType":"unavailable"`) {
-		t.Errorf("delete with the admin API disabled: %s", answer)
+	if response := old.call(http.MethodPost, "admin/tsdb/delete_series", "match[]=a"); !strings.Contains(response, `"errorType":"unavailable"`) {
+		t.Errorf("delete with the admin API disabled: %s", response)
 	}
 }
 

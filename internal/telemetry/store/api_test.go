@@ -166,9 +166,9 @@ func TestQuerierIsReusable(t *testing.T) {
 // Remote read and federation cannot carry warnings, so they must fail when all replicas of a series
 // may be down.
 func TestNoSilentPartialResults(t *testing.T) {
-	away := []string{"http://127.0.0.1:1", "http://127.0.0.1:2"}
+	down := []string{"http://127.0.0.1:1", "http://127.0.0.1:2"}
 	for n, want := range []int{200, 200, 503} {
-		s := open(t, Config{Peers: func() []string { return away[:n] }, Copies: func() []string { return away[:1] }})
+		s := open(t, Config{Peers: func() []string { return down[:n] }, Copies: func() []string { return down[:1] }})
 		now := time.Now().UnixMilli()
 		s.mustWrite(series("a", now, 1))
 		for _, kind := range []prompb.ReadRequest_ResponseType{prompb.ReadRequest_SAMPLES, prompb.ReadRequest_STREAMED_XOR_CHUNKS} {

@@ -35,8 +35,7 @@ type archive struct {
 
 const (
 	metaFile         = "meta.json"
-	archiveInterval  = time.Second // polling interval for new blocks
-	archivePartBytes = 16 << 20    // multipart upload buffer
+	archivePartBytes = 16 << 20 // multipart upload buffer
 )
 
 // newArchive returns the archive at https://HOST/BUCKET/PREFIX. Credentials come from
@@ -61,7 +60,7 @@ func newArchive(addr string) (*archive, error) {
 
 // archiveLoop uploads new blocks until the store closes.
 func (s *Store) archiveLoop() {
-	backoff := archiveInterval
+	backoff := s.cfg.pollInterval
 	for {
 		select {
 		case <-time.After(backoff):
@@ -69,7 +68,7 @@ func (s *Store) archiveLoop() {
 			return
 		}
 		if err := s.syncArchive(s.closing); err == nil {
-			backoff = archiveInterval
+			backoff = s.cfg.pollInterval
 		} else if s.closing.Err() == nil {
 			s.archive.blocks.WithLabelValues("failed").Inc()
 			s.log.Warn("archiving metrics blocks failed; retrying with backoff", zap.Error(err))

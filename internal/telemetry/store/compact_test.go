@@ -12,6 +12,7 @@ import (
 // survive head compaction, old ones must expire once retention is shortened, and a series evicted
 // from the head must be writable again.
 func TestBlocksAndRetention(t *testing.T) {
+	t.Parallel()
 	// Retention deletes whole blocks, which span at most a tenth of the initial retention.
 	s := open(t, Config{Retention: 3 * time.Hour, Durability: Write, OutOfOrder: -1, blockDuration: 5 * time.Minute, maintenanceInterval: 10 * time.Millisecond})
 	at := time.Now().Add(-2 * time.Hour).UnixMilli()
@@ -64,6 +65,7 @@ func (s *testStore) waitFor(done func() bool) {
 // The head may become compactable just before block compaction starts. Writes are not blocked then,
 // so block compaction must not touch out-of-order samples in the head.
 func TestBlockCompactionSkipsHead(t *testing.T) {
+	t.Parallel()
 	s := open(t, Config{blockDuration: 5 * time.Minute, maintenanceInterval: never})
 	now := time.Now().UnixMilli()
 	for _, minutes := range []int64{10, 0, 5} {

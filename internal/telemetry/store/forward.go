@@ -52,11 +52,8 @@ func newForwarding() *forwarding {
 	return f
 }
 
-// Polling intervals for new WAL records and for changes to the destination list.
-const (
-	forwardInterval     = time.Second
-	destinationInterval = 5 * time.Second
-)
+// destinationInterval is how often the list of destinations is refreshed.
+const destinationInterval = 5 * time.Second
 
 func (s *Store) forwardFile() string { return filepath.Join(s.cfg.Dir, "forward.json") }
 
@@ -188,7 +185,7 @@ func (s *Store) awaitReplication(ctx context.Context) error {
 	defer cancel()
 	for slices.ContainsFunc(s.cfg.Copies(), lagging) {
 		select {
-		case <-time.After(forwardInterval / 4):
+		case <-time.After(s.cfg.pollInterval / 4):
 		case <-ctx.Done():
 			return errors.New("replication to another store is still pending; retry later")
 		}
@@ -246,7 +243,7 @@ func (s *Store) forwardLoop(ctx context.Context, url string, isReplica bool) {
 			s.log.Warn("reading the metrics WAL for forwarding failed; retrying", zap.Error(err))
 		}
 		select {
-		case <-time.After(forwardInterval):
+		case <-time.After(s.cfg.pollInterval):
 		case <-ctx.Done():
 			return
 		}

@@ -20,19 +20,21 @@ import (
 // TestForwarding uses one replica and one external endpoint. The endpoint is down until the
 // forwarding store has restarted.
 func TestForwarding(t *testing.T) {
+	t.Parallel()
 	replica, external := open(t, Config{}), open(t, Config{})
-	var away atomic.Bool
-	away.Store(true)
-	gate := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if away.Load() {
+	var down atomic.Bool
+	down.Store(true)
+	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if down.Load() {
 			http.Error(w, "down", http.StatusBadGateway)
 			return
 		}
 		external.Handler().ServeHTTP(w, r)
 	}))
-	t.Cleanup(gate.Close)
+	t.Cleanup(proxy.Close)
 	cfg := Config{
-		Dir: "/m", FS: memfs.New(), Blocks: t.TempDir(), Forward: []string{gate.URL + "/api/v1/write"},
+		pollInterval: testPollInterval,
+		Dir:          "/m", FS: memfs.New(), Blocks: t.TempDir(), Forward: []string{proxy.URL + "/api/v1/write"},
 		Copies: func() []string { return []string{replica.url + "/api/v1/write"} },
 	}
 	st, err := Open(cfg)
@@ -56,16 +58,16 @@ func TestForwarding(t *testing.T) {
 			t.Fatalf("%s: %d", name, code)
 		}
 	}
-	if code := write("beside", push.Alone, series("early", now+7200e3, 1)); code != 400 {
+	if code := write("batch", push.Alone, series("early", now+7200e3, 1)); code != 400 {
 		t.Errorf("a sample from the future: %d", code)
 	}
-	replica.waitFor(func() bool { return metricNames(replica) == `["alone","beside"]` })
+	replica.waitFor(func() bool { return metricNames(replica) == `["alone","batch"]` })
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
 	open(t, cfg)
-	away.Store(false)
-	external.waitFor(func() bool { return metricNames(external) == `["alone","beside","first"]` })
+	down.Store(false)
+	external.waitFor(func() bool { return metricNames(external) == `["alone","batch","first"]` })
 	if got := external.value(`count_over_time(first[5m])`); got != "1" {
 		t.Errorf("%s samples, want 1", got)
 	}
@@ -76,13 +78,14 @@ func metricNames(s *testStore) string { return s.get("label/__name__/values", ur
 // The WAL retains deleted samples while an external endpoint is down. A new replica must not
 // receive them.
 func TestDeletedSamplesAreNotReplicated(t *testing.T) {
+	t.Parallel()
 	replica := open(t, Config{})
 	cfg := Config{Dir: t.TempDir(), Admin: true, Forward: []string{"http://127.0.0.1:1"}}
 	s := open(t, cfg)
 	s.waitFor(func() bool { return s.forwarding.oldestNeededSegment() == 0 })
 	s.mustWrite(series("deleted", time.Now().UnixMilli(), 1))
-	if answer := s.call(http.MethodPost, "admin/tsdb/delete_series", "match[]=deleted"); !strings.Contains(answer, "success") {
-		t.Fatal(answer)
+	if response := s.call(http.MethodPost, "admin/tsdb/delete_series", "match[]=deleted"); !strings.Contains(response, "success") {
+		t.Fatal(response)
 	}
 	s.mustWrite(series("later", time.Now().UnixMilli(), 1))
 	if err := s.Close(); err != nil {
@@ -97,6 +100,7 @@ func TestDeletedSamplesAreNotReplicated(t *testing.T) {
 }
 
 func TestOversizedImportIsReplicated(t *testing.T) {
+	t.Parallel()
 	text := ""
 	for i := range 100 {
 		text += fmt.Sprintf("a{n=\"%d\"} %[1]d\n", i)
@@ -116,6 +120,7 @@ func TestOversizedImportIsReplicated(t *testing.T) {
 }
 
 func TestFullForwardQueueDropsOldest(t *testing.T) {
+	t.Parallel()
 	s := open(t, Config{Forward: []string{"http://127.0.0.1:1"}, maintenanceInterval: never})
 	s.waitFor(func() bool { return s.forwarding.oldestNeededSegment() == 0 })
 	s.compactMu.Lock()

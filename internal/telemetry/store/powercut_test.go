@@ -20,6 +20,7 @@ import (
 // TestPowerCuts simulates power loss under three writers and continuous compaction. Every
 // acknowledged sample must survive exactly once. BENCHFS_TEST_FULL=1 runs 60 rounds.
 func TestPowerCuts(t *testing.T) {
+	t.Parallel()
 	cuts := 4
 	if os.Getenv("BENCHFS_TEST_FULL") != "" {
 		cuts = 60

@@ -199,7 +199,7 @@ func (q *remoteQuery) Exec(context.Context) *promql.Result {
 		return &promql.Result{Err: err}
 	}
 	defer resp.Body.Close()
-	var answer struct {
+	var response struct {
 		Error string
 		Data  struct {
 			ResultType string
@@ -207,20 +207,20 @@ func (q *remoteQuery) Exec(context.Context) *promql.Result {
 		}
 		Warnings, Infos []string
 	}
-	if err := json.NewDecoder(resp.Body).Decode(&answer); err != nil {
+	if err := json.NewDecoder(resp.Body).Decode(&response); err != nil {
 		return &promql.Result{Err: err}
 	}
-	if answer.Error != "" {
-		return &promql.Result{Err: errors.New(strings.TrimPrefix(answer.Error, `invalid parameter "query": `))}
+	if response.Error != "" {
+		return &promql.Result{Err: errors.New(strings.TrimPrefix(response.Error, `invalid parameter "query": `))}
 	}
 	res := &promql.Result{}
-	for _, text := range answer.Warnings {
+	for _, text := range response.Warnings {
 		res.Warnings.Add(annotation{text, annotations.PromQLWarning})
 	}
-	for _, text := range answer.Infos {
+	for _, text := range response.Infos {
 		res.Warnings.Add(annotation{text, annotations.PromQLInfo})
 	}
-	res.Value, res.Err = q.value(answer.Data.ResultType, answer.Data.Result)
+	res.Value, res.Err = q.value(response.Data.ResultType, response.Data.Result)
 	return res
 }
 

@@ -45,7 +45,7 @@ func (s *Store) queryRange(r *http.Request) (*apiResult, error) {
 	if err != nil {
 		return nil, badParam("step", err)
 	}
-	if end.Sub(start)/step > maxPoints {
+	if (end.UnixMilli()-start.UnixMilli())/step.Milliseconds() > maxPoints { // Sub saturates at 292 years
 		return nil, badData(errors.New("exceeded maximum resolution of 11,000 points per timeseries. Try decreasing the query resolution (?step=XX)"))
 	}
 	return s.runQuery(r, func(ctx context.Context, opts promql.QueryOpts) (promql.Query, error) {

@@ -63,7 +63,7 @@ func TestResponseSizeLimit(t *testing.T) {
 // the only query slot.
 func TestCancelledQueryStops(t *testing.T) {
 	terms := strings.Repeat("count_over_time(vector(1)[1d:1s])*", 400) // cancellation is checked between series
-	s := open(t, Config{MaxQueries: 1})
+	s := open(t, Config{MaxQueries: 1, maxSubquerySteps: 1e9})
 	ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, s.url+"/api/v1/query_range?start=1e9&end=1000010000&step=1&query="+terms+"1", nil)

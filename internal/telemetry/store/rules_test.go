@@ -21,6 +21,7 @@ import (
 // TestBuiltinRules evaluates the built-in rules once a minute over series in promtool notation and
 // checks when each alert fires. No other alert may fire.
 func TestBuiltinRules(t *testing.T) {
+	t.Parallel()
 	bucket := func(le, values string) string {
 		return fmt.Sprintf(`benchfs_chunkstore_flush_seconds_bucket{instance="a",le=%q} %s`, le, values)
 	}
@@ -105,6 +106,7 @@ func (s *testStore) evaluateRules(at time.Time) (fires []string) {
 // TestUserRules checks that recorded series can be queried and that alerts reach both an
 // Alertmanager and a webhook, which fails once.
 func TestUserRules(t *testing.T) {
+	t.Parallel()
 	file := filepath.Join(t.TempDir(), "rules.yml")
 	if err := os.WriteFile(file, []byte(`
 groups:
@@ -169,6 +171,7 @@ groups:
 
 // Of two rule evaluators, only the first reachable one calls webhooks.
 func TestSingleWebhookSender(t *testing.T) {
+	t.Parallel()
 	first := open(t, Config{Rules: RuleConfig{Stores: func() []string { return []string{"", "http://127.0.0.1:1"} }}})
 	second := open(t, Config{Rules: RuleConfig{Stores: func() []string { return []string{first.url, ""} }}})
 	if !first.isWebhookSender() || second.isWebhookSender() {
@@ -183,6 +186,7 @@ func TestSingleWebhookSender(t *testing.T) {
 }
 
 func TestInvalidRulesAreRejected(t *testing.T) {
+	t.Parallel()
 	file := filepath.Join(t.TempDir(), "rules.yml")
 	if err := os.WriteFile(file, []byte("groups: [{name: a, rules: [{record: x, expr: 'sum('}]}]"), 0o600); err != nil {
 		t.Fatal(err)

@@ -26,11 +26,18 @@ type splitQuery struct {
 
 // newRangeQuery returns a range query, split if it is long.
 func (s *Store) newRangeQuery(ctx context.Context, q storage.Queryable, opts promql.QueryOpts, text string, start, end time.Time, step time.Duration) (promql.Query, error) {
+	whole, err := s.engine.NewRangeQuery(ctx, q, opts, text, start, end, step)
+	if err != nil {
+		return nil, err
+	}
 	steps := int(end.Sub(start)/step) + 1
 	n := min(runtime.GOMAXPROCS(0), steps/s.cfg.splitSteps)
+	// Every part evaluates each subquery again; together they must stay within the step limit.
+	n = min(n, s.cfg.maxSubquerySteps/max(1, int(countSubquerySteps(whole))))
 	if n < 2 || dependsOnRange(text) {
-		return s.engine.NewRangeQuery(ctx, q, opts, text, start, end, step)
+		return whole, nil
 	}
+	whole.Close()
 	all := &splitQuery{maxSamples: s.cfg.MaxSamples}
 	for i := range n {
 		from, to := i*steps/n, (i+1)*steps/n-1

@@ -91,6 +91,8 @@ type Config struct {
 	maintenanceInterval time.Duration // 0 means 1 min
 	flushOnCloseBytes   int64         // WAL size; 0 means 8 MiB, about one second of replay
 	splitSteps          int           // at least 2: the engine special-cases one-step ranges
+	maxSubquerySteps    int           // 0 means maxSubquerySteps
+	pollInterval        time.Duration // of the forwarders and the archive; 0 means 1 s
 }
 
 func (c Config) withDefaults() Config {
@@ -124,6 +126,8 @@ func (c Config) withDefaults() Config {
 	c.MaxResponseBytes = cmp.Or(c.MaxResponseBytes, 256<<20)
 	c.maintenanceInterval = cmp.Or(c.maintenanceInterval, time.Minute)
 	c.flushOnCloseBytes = cmp.Or(c.flushOnCloseBytes, 8<<20)
+	c.maxSubquerySteps = cmp.Or(c.maxSubquerySteps, maxSubquerySteps)
+	c.pollInterval = cmp.Or(c.pollInterval, time.Second)
 	c.splitSteps = cmp.Or(c.splitSteps, splitSteps)
 	c.blockDuration = cmp.Or(c.blockDuration, time.Duration(tsdb.DefaultBlockDuration)*time.Millisecond)
 	return c
@@ -167,7 +171,7 @@ type Store struct {
 	archive    *archive // nil means none
 	db         *tsdb.DB
 	families   *families
-	engine     *promql.Engine
+	engine     limitedEngine
 	rules      *rules.Manager // set before opened is closed
 	closers    []func() error
 }
@@ -277,14 +281,15 @@ func (s *Store) openStorage() (err error) {
 		return err
 	}
 	s.registry.MustRegister(s.forwarding.writes)
-	s.engine = promql.NewEngine(promql.EngineOpts{
+	engine := promql.NewEngine(promql.EngineOpts{
 		Logger: logger, Reg: s.registry, MaxSamples: s.cfg.MaxSamples, Timeout: s.cfg.QueryTimeout, LookbackDelta: lookback,
 		ActiveQueryTracker: make(querySlots, s.cfg.MaxQueries), Parser: s.parser,
-		NoStepSubqueryIntervalFn: func(int64) int64 { return time.Minute.Milliseconds() },
+		NoStepSubqueryIntervalFn: func(int64) int64 { return defaultSubqueryStep.Milliseconds() },
 		EnableAtModifier:         true, EnableNegativeOffset: true,
 		EnableDelayedNameRemoval: s.cfg.Experimental, UseStartTimestamps: s.cfg.Experimental,
 	})
-	s.closers = append(s.closers, s.engine.Close)
+	s.engine = limitedEngine{engine, float64(s.cfg.maxSubquerySteps)}
+	s.closers = append(s.closers, engine.Close)
 	if reg := s.cfg.Registerer; reg != nil {
 		s.closers = append(s.closers, func() error { reg.Unregister(s.registry); return nil })
 		err = reg.Register(s.registry)

@@ -14,6 +14,8 @@ import (
 	"github.com/prometheus/prometheus/prompb"
 )
 
+const testPollInterval = 20 * time.Millisecond
+
 // testStore is a store served by a real HTTP server.
 type testStore struct {
 	*Store
@@ -36,6 +38,7 @@ func openNoWait(t *testing.T, cfg Config) *testStore {
 	if cfg.Dir == "" {
 		cfg.Dir = t.TempDir()
 	}
+	cfg.pollInterval = testPollInterval
 	s, err := Open(cfg)
 	if err != nil {
 		t.Fatal(err)
@@ -83,7 +86,7 @@ func encodeRequest(t *testing.T, req interface{ Marshal() ([]byte, error) }) []b
 	return snappy.Encode(nil, plain)
 }
 
-func (s *testStore) post(path, contentType string, body []byte) (code int, answer string) {
+func (s *testStore) post(path, contentType string, body []byte) (code int, response string) {
 	s.t.Helper()
 	resp, err := http.Post(s.url+path, contentType, bytes.NewReader(body))
 	if err != nil {
@@ -109,14 +112,14 @@ func (s *testStore) get(path string, params url.Values) string {
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	var answer struct {
+	var response struct {
 		Status string
 		Data   json.RawMessage
 	}
-	if err := json.Unmarshal(b, &answer); err != nil || answer.Status != "success" {
+	if err := json.Unmarshal(b, &response); err != nil || response.Status != "success" {
 		s.t.Fatalf("GET %s %v: %s", path, params, b)
 	}
-	return string(answer.Data)
+	return string(response.Data)
 }
 
 func series(name string, t int64, v float64) prompb.TimeSeries {
@@ -150,9 +153,9 @@ func TestWriteThenQuery(t *testing.T) {
 func (s *testStore) value(query string) string {
 	s.t.Helper()
 	var data struct{ Result []struct{ Value []any } }
-	answer := s.get("query", url.Values{"query": {query}})
-	if err := json.Unmarshal([]byte(answer), &data); err != nil || len(data.Result) != 1 {
-		s.t.Errorf("%s = %s, want one value", query, answer)
+	response := s.get("query", url.Values{"query": {query}})
+	if err := json.Unmarshal([]byte(response), &data); err != nil || len(data.Result) != 1 {
+		s.t.Errorf("%s = %s, want one value", query, response)
 		return ""
 	}
 	return data.Result[0].Value[1].(string)

@@ -44,7 +44,7 @@ func TestWriteResponses(t *testing.T) {
 		name, contentType, encoding string
 		body                        []byte
 		code                        int
-		says                        string
+		wantText                    string
 	}{
 		{"1.0", "application/x-protobuf", "snappy", one(good), 204, ""},
 		{"1.0 by its full name", "application/x-protobuf;proto=prometheus.WriteRequest", "snappy", one(good), 204, ""},
@@ -78,8 +78,8 @@ func TestWriteResponses(t *testing.T) {
 			}
 			defer resp.Body.Close()
 			body, _ := io.ReadAll(resp.Body)
-			if resp.StatusCode != tt.code || !strings.Contains(string(body), tt.says) {
-				t.Errorf("status %d, %q, want %d, %q", resp.StatusCode, body, tt.code, tt.says)
+			if resp.StatusCode != tt.code || !strings.Contains(string(body), tt.wantText) {
+				t.Errorf("status %d, %q, want %d, %q", resp.StatusCode, body, tt.code, tt.wantText)
 			}
 		})
 	}
@@ -244,17 +244,17 @@ func TestOTLP(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if code, answer := s.post("/api/v1/otlp/v1/metrics", "application/x-protobuf", body); code != 200 || answer != "" {
-		t.Fatalf("%d %q", code, answer)
+	if code, response := s.post("/api/v1/otlp/v1/metrics", "application/x-protobuf", body); code != 200 || response != "" {
+		t.Fatalf("%d %q", code, response)
 	}
 	if got := s.value(`http_server_requests_total{http_method="GET",job="shop/checkout"} @ 1700000010`); got != "12.5" {
 		t.Errorf("requests %s, want 12.5", got)
 	}
-	if code, answer := s.post("/api/v1/otlp/v1/metrics", "application/x-protobuf", body[:100]); code != 400 {
-		t.Errorf("truncated request: %d %q, want 400", code, answer)
+	if code, response := s.post("/api/v1/otlp/v1/metrics", "application/x-protobuf", body[:100]); code != 400 {
+		t.Errorf("truncated request: %d %q, want 400", code, response)
 	}
-	if code, answer := s.post("/api/v1/otlp/v1/metrics", "application/json", []byte("{}")); code != 415 {
-		t.Errorf("JSON: %d %q, want 415", code, answer)
+	if code, response := s.post("/api/v1/otlp/v1/metrics", "application/json", []byte("{}")); code != 415 {
+		t.Errorf("JSON: %d %q, want 415", code, response)
 	}
 }
 

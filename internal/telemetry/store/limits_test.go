@@ -1,0 +1,86 @@
+package store
+
+import (
+	"net/http"
+	"net/url"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/benchfs/benchfs/rpc/metricspb"
+)
+
+const tooManySteps = "too many subquery steps"
+
+func TestSubqueryLimit(t *testing.T) {
+	s := open(t, Config{})
+	const year = "_range?start=0&end=31536000&step=1d"
+	for _, tt := range []struct{ name, query, suffix, wantErr string }{
+		{"at the limit", "x[1000s:1ms]", "", ""},
+		{"above the limit", "x[1000s1ms:1ms]", "", tooManySteps},
+		{"year by the minute", "x[1y:]", "", ""},
+		{"year by the millisecond", "x[1y:1ms]", "", tooManySteps},
+		{"default step", "x[200y:]", "", tooManySteps},
+		{"nested", "rate(x[1s:1ms])[1y:1d]", "", tooManySteps},
+		{"nested ranges do not multiply", "rate(x[1d:10s])[1d:10s]", "", ""},
+		{"nested ranges overflow", "rate(rate(x[1s:1s])[290y:1y])[290y:1y]", "", tooManySteps},
+		{"aggregation parameter", "topk(scalar(rate(x[1y:1ms])), x)", "", tooManySteps},
+		{"offset", "x[1y:1ms] offset -1y", "", tooManySteps},
+		{"@ modifier", "rate(x[1y:1ms] @ 0)", "", tooManySteps},
+		{"duration expressions", "x[1d*365:1s/1000]", "", tooManySteps},
+		{"sub-millisecond step", "x[1s:0.0001]", "", "at least 1ms"},
+		{"many subqueries", strings.Repeat("rate(x[1d:1s])+", 20) + "1", "", tooManySteps},
+		{"range query", "rate(x[1s:1ms])", year, tooManySteps},
+		{"range query with stats", "rate(x[1s:1ms])", year + "&stats=all", tooManySteps},
+		{"range query with small parts", "rate(x[1m:30s])", year, tooManySteps},
+		{"range query within the limit", "rate(x[1h:5m])", year, ""},
+		{"step-invariant", "rate(x[1s:1ms] @ 0)", year, ""},
+		{"@ without step invariance", "predict_linear(x[1s:1ms] @ 0, 1)", year, tooManySteps},
+		{"range()", "rate(x[1s+range():1ms] @ end())", year, tooManySteps},
+		{"query range overflows", "x", "_range?start=-9e12&end=9e12&step=10d", "11,000 points"},
+	} {
+		form := url.Values{"query": {tt.query}}.Encode()
+		code, body := s.post("/api/v1/query"+tt.suffix, "application/x-www-form-urlencoded", []byte(form))
+		want := http.StatusOK
+		if tt.wantErr != "" {
+			want = http.StatusBadRequest
+		}
+		if code != want || !strings.Contains(body, tt.wantErr) {
+			t.Errorf("%s: got %d %s, want %d %s", tt.name, code, body, want, tt.wantErr)
+		}
+	}
+}
+
+func TestSubqueryLimitOverGRPC(t *testing.T) {
+	api := &grpcAPI{s: open(t, Config{}).Store}
+	_, instantErr := api.Query(t.Context(), &pb.QueryRequest{Query: "x[1y:1ms]"})
+	_, rangeErr := api.QueryRange(t.Context(), &pb.QueryRangeRequest{Query: "rate(x[1s:1ms])", End: 1e11, Step: 1e9})
+	for _, err := range []error{instantErr, rangeErr} {
+		if status.Code(err) != codes.InvalidArgument || !strings.Contains(err.Error(), tooManySteps) {
+			t.Errorf("got %v, want InvalidArgument: %s", err, tooManySteps)
+		}
+	}
+}
+
+func TestSubqueryLimitInRules(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "rules.yml")
+	if err := os.WriteFile(file, []byte("groups: [{name: a, rules: [{record: r, expr: 'rate(x[1y:1ms])'}]}]"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	s := open(t, Config{Rules: RuleConfig{Files: []string{file}, Stores: func() []string { return nil }}})
+	for _, g := range s.rules.RuleGroups() {
+		if g.File() == file {
+			g.Eval(t.Context(), time.Now())
+			if err := g.Rules()[0].LastError(); err == nil || !strings.Contains(err.Error(), tooManySteps) {
+				t.Errorf("rule error = %v, want %s", err, tooManySteps)
+			}
+			return
+		}
+	}
+	t.Error("rule file was not loaded")
+}
