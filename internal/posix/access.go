@@ -5,7 +5,7 @@ import (
 	"syscall"
 )
 
-// Rights, as access(2) counts them.
+// Permission bits, as in access(2).
 const (
 	R Mode = 4
 	W Mode = 2
@@ -15,11 +15,11 @@ const (
 // InGroup reports whether gid is c's group or one of its supplementary groups.
 func (c *Cred) InGroup(gid uint32) bool { return c.GID == gid || slices.Contains(c.Groups, gid) }
 
-// Owns reports whether c may change what only an inode's owner may.
+// Owns reports whether c is the inode's owner or root.
 func (c *Cred) Owns(a *Attr) bool { return c.UID == 0 || c.UID == a.UID }
 
-// May reports whether c has the rights want on an inode. acl is the inode's access ACL, nil when it has none beyond its
-// mode. Root lacks only the right to execute a file that nobody may execute.
+// CanAccess reports whether c has the permissions want on an inode. acl is the inode's access ACL,
+// or nil. Root has all permissions, except to execute a file with no execute bit set.
 func (c *Cred) May(a *Attr, acl ACL, want Mode) bool {
 	if c.UID == 0 {
 		return want&X == 0 || a.Mode.IsDir() || a.Mode&0o111 != 0
@@ -28,15 +28,15 @@ func (c *Cred) May(a *Attr, acl ACL, want Mode) bool {
 	switch {
 	case c.UID == a.UID:
 		m >>= 6
-	case acl != nil && m&0o070 != 0: // as Linux does: with an empty mask the mode's other bits decide
-		return acl.may(c, a, want)
+	case acl != nil && m&0o070 != 0: // like Linux, ignore the ACL if its mask is empty
+		return acl.allows(c, a, want)
 	case c.InGroup(a.GID):
 		m >>= 3
 	}
 	return want&^m&7 == 0
 }
 
-// Sticky reports whether a directory's sticky bit keeps c from removing or renaming the entry of victim in it.
+// StickyDenies reports whether dir's sticky bit prevents c from removing or renaming victim.
 func (c *Cred) Sticky(dir, victim *Attr) bool {
 	return dir.Mode&syscall.S_ISVTX != 0 && c.UID != 0 && c.UID != victim.UID && c.UID != dir.UID
 }

@@ -12,49 +12,49 @@ const (
 	XattrACLDefault = "system.posix_acl_default"
 )
 
-// ACLTag says whom an entry of an ACL is about. An ACL's entries are in this order.
+// ACLTag is the type of an ACL entry. Entries are sorted by tag.
 type ACLTag uint16
 
-// The tags.
+// ACL tags, as in acl(5).
 const (
 	ACLUserObj  ACLTag = 0x01 // the owner
-	ACLUser     ACLTag = 0x02 // the user ID
+	ACLUser     ACLTag = 0x02 // a named user
 	ACLGroupObj ACLTag = 0x04 // the owning group
-	ACLGroup    ACLTag = 0x08 // the group ID
-	ACLMask     ACLTag = 0x10 // the most that users and groups by number, and the owning group, can have
+	ACLGroup    ACLTag = 0x08 // a named group
+	ACLMask     ACLTag = 0x10 // upper bound for named users, named groups and the owning group
 	ACLOther    ACLTag = 0x20
 )
 
-// ACLEntry grants rights.
+// ACLEntry is one entry of an [ACL].
 type ACLEntry struct {
 	Tag  ACLTag
 	Perm uint16
-	ID   uint32 // of ACLUser and ACLGroup, otherwise noID
+	ID   uint32 // UID or GID for ACLUser and ACLGroup, otherwise noID
 }
 
 const (
-	noID       = ^uint32(0)
-	aclVersion = 2
-	aclEntry   = 8 // bytes
+	noID          = ^uint32(0)
+	aclVersion    = 2
+	aclEntryBytes = 8
 )
 
-// ACL is a POSIX access control list. nil is one that says no more than the mode.
+// ACL is a POSIX access control list. A nil ACL means that only the mode bits apply.
 type ACL []ACLEntry
 
-// ParseACL reads the value of one of the ACL attributes. One without entries is nil. It returns EINVAL for what is no
-// valid list, and EOPNOTSUPP for another version of the format.
+// ParseACL decodes an ACL in Linux's extended attribute format. It returns nil for an empty list,
+// EINVAL for an invalid one, and EOPNOTSUPP for an unknown format version.
 func ParseACL(b []byte) (ACL, syscall.Errno) {
 	if len(b) == 0 {
 		return nil, 0
 	}
-	if len(b) < 4 || (len(b)-4)%aclEntry != 0 {
+	if len(b) < 4 || (len(b)-4)%aclEntryBytes != 0 {
 		return nil, syscall.EINVAL
 	}
 	if binary.LittleEndian.Uint32(b) != aclVersion {
 		return nil, syscall.EOPNOTSUPP
 	}
 	var l ACL
-	for b = b[4:]; len(b) > 0; b = b[aclEntry:] {
+	for b = b[4:]; len(b) > 0; b = b[aclEntryBytes:] {
 		e := ACLEntry{ACLTag(binary.LittleEndian.Uint16(b)), binary.LittleEndian.Uint16(b[2:]), binary.LittleEndian.Uint32(b[4:])}
 		if e.Tag != ACLUser && e.Tag != ACLGroup {
 			e.ID = noID
@@ -67,9 +67,9 @@ func ParseACL(b []byte) (ACL, syscall.Errno) {
 	return l, 0
 }
 
-// Bytes returns the attribute's value that [ParseACL] reads.
+// Bytes encodes l in the format that [ParseACL] accepts.
 func (l ACL) Bytes() []byte {
-	b := binary.LittleEndian.AppendUint32(make([]byte, 0, 4+aclEntry*len(l)), aclVersion)
+	b := binary.LittleEndian.AppendUint32(make([]byte, 0, 4+aclEntryBytes*len(l)), aclVersion)
 	for _, e := range l {
 		b = binary.LittleEndian.AppendUint16(b, uint16(e.Tag))
 		b = binary.LittleEndian.AppendUint16(b, e.Perm)
@@ -78,7 +78,8 @@ func (l ACL) Bytes() []byte {
 	return b
 }
 
-// valid reports whether l has each of the three basic entries once, in order, and a mask when it names users or groups.
+// valid reports whether l is sorted, has exactly one owner, group and other entry, and has a mask
+// if it contains named users or groups.
 func (l ACL) valid() bool {
 	var seen ACLTag
 	for i, e := range l {
@@ -95,7 +96,7 @@ func (l ACL) valid() bool {
 	return seen&basic == basic && (seen&(ACLUser|ACLGroup) == 0 || seen&ACLMask != 0)
 }
 
-// perm returns the rights of the first entry with the tag.
+// perm returns the permissions of the first entry with tag t.
 func (l ACL) perm(t ACLTag) (Mode, bool) {
 	i := slices.IndexFunc(l, func(e ACLEntry) bool { return e.Tag == t })
 	if i < 0 {
@@ -104,8 +105,8 @@ func (l ACL) perm(t ACLTag) (Mode, bool) {
 	return Mode(l[i].Perm), true
 }
 
-// may reports whether c, who does not own the inode, has the rights want.
-func (l ACL) may(c *Cred, a *Attr, want Mode) bool {
+// allows implements the access check of acl(5) for a caller that does not own the inode.
+func (l ACL) allows(c *Cred, a *Attr, want Mode) bool {
 	mask, masked := l.perm(ACLMask)
 	if !masked {
 		mask = 7
@@ -134,9 +135,9 @@ func (l ACL) may(c *Cred, a *Attr, want Mode) bool {
 	return !member && want&^other == 0
 }
 
-// Mode returns the permission bits that stand for l, and whether they say all that l does. The group's are the mask's when
-// there is one.
-func (l ACL) Mode() (perm Mode, all bool) {
+// Mode returns the permission bits that correspond to l, and whether they are equivalent to it. The
+// group bits come from the mask entry if there is one.
+func (l ACL) Mode() (perm Mode, equivalent bool) {
 	user, _ := l.perm(ACLUserObj)
 	group, _ := l.perm(ACLGroupObj)
 	other, _ := l.perm(ACLOther)
@@ -147,7 +148,7 @@ func (l ACL) Mode() (perm Mode, all bool) {
 	return user<<6 | group<<3 | other, len(l) == 3
 }
 
-// WithMode returns l as chmod(2) to mode m leaves it.
+// WithMode returns a copy of l updated for a chmod(2) to mode m.
 func (l ACL) WithMode(m Mode) ACL {
 	_, masked := l.perm(ACLMask)
 	out := slices.Clone(l)
@@ -165,13 +166,13 @@ func (l ACL) WithMode(m Mode) ACL {
 	return out
 }
 
-// Inherit returns the access ACL and the mode of an inode made with mode m in a directory whose default ACL is l. The ACL
-// is nil when the mode says it all.
+// Inherit returns the access ACL and mode of an inode created with mode m in a directory whose
+// default ACL is l. The returned ACL is nil if the mode is equivalent to it.
 func (l ACL) Inherit(m Mode) (ACL, Mode) {
 	have, _ := l.Mode()
 	m = m&^0o777 | m&have
 	access := l.WithMode(m)
-	if _, all := access.Mode(); all {
+	if _, equivalent := access.Mode(); equivalent {
 		access = nil
 	}
 	return access, m

@@ -5,13 +5,15 @@ import (
 	"time"
 )
 
-// Keep, as a UID or GID in a chown, leaves it as it is.
+// KeepID is the UID or GID -1, which chown(2) leaves unchanged.
 const Keep = ^uint32(0)
 
-// setgidExec is a setgid bit that lets others run a file with its group's rights; alone it once meant mandatory locking.
+// setgidExec marks a setgid executable. S_ISGID without S_IXGRP historically meant mandatory
+// locking.
 const setgidExec = syscall.S_ISGID | syscall.S_IXGRP
 
-// Chmod returns the mode that c's chmod(2) of a to perm comes to, or EPERM. The setgid bit needs membership in the group.
+// ModeAfterChmod returns a's mode after c calls chmod(2) with perm, or EPERM. The setgid bit is
+// cleared unless c is root or a member of the file's group.
 func (c *Cred) Chmod(a *Attr, perm Mode) (Mode, syscall.Errno) {
 	if !c.Owns(a) {
 		return 0, syscall.EPERM
@@ -22,8 +24,9 @@ func (c *Cred) Chmod(a *Attr, perm Mode) (Mode, syscall.Errno) {
 	return a.Mode.Type() | perm.Perm(), 0
 }
 
-// Chown reports whether c may give a to uid and gid, either of which may be [Keep]: only root gives files away, and owners
-// choose among their groups. It returns EPERM.
+// CheckChown returns EPERM unless c may change a's owner to uid and its group to gid, either of
+// which may be [KeepID]. Only root may change the owner. The owner may select any group it belongs
+// to.
 func (c *Cred) Chown(a *Attr, uid, gid uint32) syscall.Errno {
 	switch {
 	case c.UID == 0:
@@ -36,8 +39,9 @@ func (c *Cred) Chown(a *Attr, uid, gid uint32) syscall.Errno {
 	return 0
 }
 
-// Disown returns the mode that chown(2) by c leaves: files lose their setuid bit, and the setgid bit when it means
-// execution, whoever asks.
+// ModeAfterChown returns a's mode after c calls chown(2). A non-directory loses its setuid bit,
+// even if c is root. It loses its setgid bit if it is group-executable, or if c is neither root nor
+// in its group.
 func (c *Cred) Disown(a *Attr) Mode {
 	if a.Mode.IsDir() {
 		return a.Mode
@@ -49,7 +53,8 @@ func (c *Cred) Disown(a *Attr) Mode {
 	return m
 }
 
-// Overwrite returns the mode that a write(2) or truncation by c leaves: as [Cred.Disown], but root's keeps all.
+// ModeAfterWrite returns a's mode after c writes or truncates the file. It is like
+// [Cred.ModeAfterChown], except that root preserves all bits.
 func (c *Cred) Overwrite(a *Attr) Mode {
 	if c.UID == 0 || !a.Mode.IsRegular() {
 		return a.Mode
@@ -57,8 +62,8 @@ func (c *Cred) Overwrite(a *Attr) Mode {
 	return c.Disown(a)
 }
 
-// NewOwner returns the owner, group and mode of an inode that c makes with mode m in directory dir: a setgid directory
-// hands down its group, and to directories the bit itself.
+// NewOwner returns the owner, group and mode of an inode that c creates in dir with mode m. In a
+// setgid directory the inode inherits the group, and a subdirectory also inherits the setgid bit.
 func (c *Cred) NewOwner(dir *Attr, m Mode) (uid, gid uint32, mode Mode) {
 	if dir.Mode&syscall.S_ISGID == 0 {
 		return c.UID, c.GID, m
@@ -71,8 +76,9 @@ func (c *Cred) NewOwner(dir *Attr, m Mode) (uid, gid uint32, mode Mode) {
 	return c.UID, dir.GID, m
 }
 
-// Read notes that data was read at time t, as Linux does with the option relatime: after a change, and otherwise once a day. What was
-// read before the last change does not count, because that may have been an utimensat(2). It reports whether a has changed.
+// UpdateAtime records a read at time t with Linux's relatime semantics: atime advances on the first
+// read after a change, and otherwise once a day. Reads no later than ctime are ignored, because
+// they may predate a utimensat(2). It reports whether a was modified.
 func (a *Attr) Read(t Time) bool {
 	if t <= a.Ctime || a.Atime > max(a.Mtime, a.Ctime) && t-a.Atime < Time(24*time.Hour) {
 		return false
@@ -81,7 +87,8 @@ func (a *Attr) Read(t Time) bool {
 	return true
 }
 
-// Wrote notes that data was written at time t. An mtime in the future, which only utimensat(2) makes, gives way.
+// UpdateMtime records a write at time t in mtime and ctime. Neither moves backward, except for an
+// mtime that utimensat(2) has set in the future.
 func (a *Attr) Wrote(t Time) {
 	if t > a.Mtime || a.Mtime > a.Ctime {
 		a.Mtime = t

@@ -1,5 +1,5 @@
-// Package posix holds the vocabulary every part of BenchFS shares (inode numbers, attributes, credentials, directory
-// entries) and POSIX's rules about them as pure functions, so that each rule exists once.
+// Package posix defines the file system types shared across BenchFS (inode numbers, attributes,
+// credentials and directory entries) and implements the POSIX permission rules as pure functions.
 package posix
 
 import (
@@ -10,7 +10,7 @@ import (
 	"github.com/benchfs/benchfs/internal/codec"
 )
 
-// Ino is an inode number. It is never used again after the inode is gone.
+// Ino is an inode number. Numbers are never reused.
 type Ino uint64
 
 // RootIno is the inode of the file system's root directory.
@@ -19,13 +19,13 @@ const RootIno Ino = 1
 // Limits, as in Linux's limits.h and xattr.h.
 const (
 	NameMax      = 255            // bytes in one name
-	PathMax      = 4096           // bytes in a path, its final NUL included
+	PathMax      = 4096           // bytes in a path, including the terminating NUL
 	SymlinkMax   = 40             // symbolic links followed in one resolution
 	LinkMax      = 1 << 31        // hard links to one inode
 	XattrNameMax = 255            // bytes in an attribute's name
 	XattrSizeMax = 64 << 10       // bytes in an attribute's value
 	XattrListMax = 64 << 10       // bytes in the list of names
-	FileSizeMax  = 1<<63 - 1      // bytes; an offset beyond is EFBIG
+	FileSizeMax  = 1<<63 - 1      // bytes; larger offsets fail with EFBIG
 	ModeMask     = syscall.S_IFMT // file type bits of a Mode
 )
 
@@ -47,10 +47,10 @@ func (m Mode) IsRegular() bool { return m.Type() == syscall.S_IFREG }
 // IsSymlink reports whether m describes a symbolic link.
 func (m Mode) IsSymlink() bool { return m.Type() == syscall.S_IFLNK }
 
-// Time is a point in time: nanoseconds since 1970 in UTC.
+// Time is a timestamp in nanoseconds since the Unix epoch.
 type Time int64
 
-// TimeOf converts t. What lies beyond the years 1677 to 2262 becomes their end.
+// TimeOf converts t, clamping it to the representable range (years 1677 to 2262).
 func TimeOf(t time.Time) Time {
 	const second = int64(time.Second)
 	switch s := t.Unix(); {
@@ -65,7 +65,7 @@ func TimeOf(t time.Time) Time {
 // Time converts t to the standard library's type, in local time.
 func (t Time) Time() time.Time { return time.Unix(0, int64(t)) }
 
-// Cred says who asks. UID 0 may do everything.
+// Cred holds a caller's credentials. UID 0 is the superuser.
 type Cred struct {
 	UID, GID uint32
 	Groups   []uint32 // supplementary groups
@@ -78,20 +78,21 @@ func (c *Cred) Code(k *codec.Coder) {
 	codec.Slice(k, &c.Groups, codec.Uint[uint32])
 }
 
-// Attr is what stat tells of an inode.
+// Attr holds an inode's attributes, as returned by stat(2).
 type Attr struct {
 	Ino      Ino
 	Mode     Mode
 	Nlink    uint32
 	UID, GID uint32
 	Rdev     uint32 // device number of a device node
-	// Writing says that a client has the file open for writing, so that Size, Blocks and Mtime may lag behind its data.
-	// The metadata leader settles them with the chunks' targets before it answers a client.
+	// Writing indicates that Size, Blocks and Mtime may be stale, usually because a client has the
+	// file open for writing. The metadata leader reconciles them with the targets before
+	// responding.
 	Writing                    bool
-	Size                       int64 // bytes; a directory's is its number of entries, a symlink's its target's length
+	Size                       int64 // bytes; entry count for a directory, target length for a symlink
 	Blocks                     int64 // allocated, in units of 512 bytes
 	Atime, Mtime, Ctime, Btime Time
-	Version                    uint64 // grows with each change of the inode, its data's last settling included; never 0
+	Version                    uint64 // increases with each change, including size reconciliation; never 0
 }
 
 // Code implements [codec.Message].

@@ -14,30 +14,30 @@ func TestAttrCoding(t *testing.T) {
 		Ino: 1, Mode: 2, Nlink: 3, UID: 4, GID: 5, Rdev: 6, Writing: true, Size: -7, Blocks: 8,
 		Atime: 9, Mtime: -10, Ctime: 11, Btime: 12, Version: 13,
 	}
-	var back Attr
-	if err := codec.Decode(codec.Append(nil, &a), &back); err != nil || back != a {
-		t.Errorf("%+v came back as %+v, %v", a, back, err)
+	var decoded Attr
+	if err := codec.Decode(codec.Append(nil, &a), &decoded); err != nil || decoded != a {
+		t.Errorf("round trip of %+v = %+v, %v", a, decoded, err)
 	}
 	c := Cred{UID: 1, GID: 2, Groups: []uint32{3, 4}}
 	var cred Cred
 	if err := codec.Decode(codec.Append(nil, &c), &cred); err != nil || !reflect.DeepEqual(c, cred) {
-		t.Errorf("%+v came back as %+v, %v", c, cred, err)
+		t.Errorf("round trip of %+v = %+v, %v", c, cred, err)
 	}
 	d := Dirent{Name: "a", Ino: 2, Type: 3}
 	var dirent Dirent
 	if err := codec.Decode(codec.Append(nil, &d), &dirent); err != nil || d != dirent {
-		t.Errorf("%+v came back as %+v, %v", d, dirent, err)
+		t.Errorf("round trip of %+v = %+v, %v", d, dirent, err)
 	}
 }
 
-func TestWrote(t *testing.T) {
+func TestUpdateMtime(t *testing.T) {
 	for _, tt := range []struct {
 		name                string
 		mtime, ctime, write Time
 		wantM, wantC        Time
 	}{
 		{"newer", 10, 10, 20, 20, 20},
-		{"older than another's", 30, 30, 20, 30, 30},
+		{"older than the last write", 30, 30, 20, 30, 30},
 		{"mtime set to the past", 5, 30, 40, 40, 40},
 		{"mtime set to the future", 99, 30, 40, 40, 40},
 		{"mtime set to the future, slow clock", 99, 30, 20, 20, 30},
@@ -49,7 +49,7 @@ func TestWrote(t *testing.T) {
 	}
 }
 
-// FuzzACL takes attribute values from strangers.
+// FuzzACL parses and uses untrusted ACL attribute values.
 func FuzzACL(f *testing.F) {
 	f.Add(ACL{{ACLUserObj, 7, noID}, {ACLUser, 5, 1001}, {ACLGroupObj, 5, noID}, {ACLMask, 5, noID}, {ACLOther, 0, noID}}.Bytes())
 	f.Add([]byte{2, 0, 0, 0})
@@ -58,19 +58,19 @@ func FuzzACL(f *testing.F) {
 		if e != 0 || l == nil {
 			return
 		}
-		if again, e := ParseACL(l.Bytes()); e != 0 || !reflect.DeepEqual(l, again) {
-			t.Fatalf("%v came back as %v, %v", l, again, e)
+		if decoded, e := ParseACL(l.Bytes()); e != 0 || !reflect.DeepEqual(l, decoded) {
+			t.Fatalf("round trip of %v = %v, %v", l, decoded, e)
 		}
 		access, m := l.Inherit(syscall.S_IFREG | 0o666)
 		if perm, _ := l.WithMode(m).Mode(); perm != m.Perm() {
-			t.Errorf("chmod %#o leaves %#o", m, perm)
+			t.Errorf("mode after chmod %#o = %#o", m, perm)
 		}
 		if access != nil && !access.valid() {
-			t.Errorf("%v hands down %v", l, access)
+			t.Errorf("default ACL %v yields invalid access ACL %v", l, access)
 		}
 		(&Cred{UID: 1001, GID: 5}).May(&Attr{Mode: m}, l, R)
 		if !bytes.Equal(l.Bytes()[:4], b[:4]) {
-			t.Error("another version")
+			t.Error("format version changed in the round trip")
 		}
 	})
 }

@@ -5,7 +5,7 @@ import (
 	"syscall"
 )
 
-// XattrName returns ERANGE unless name has a length that an extended attribute's name can have.
+// CheckXattrName returns ERANGE if name is empty or longer than XattrNameMax.
 func XattrName(name string) syscall.Errno {
 	if name == "" || len(name) > XattrNameMax {
 		return syscall.ERANGE
@@ -13,13 +13,14 @@ func XattrName(name string) syscall.Errno {
 	return 0
 }
 
-// XattrSpace returns EOPNOTSUPP unless name is in a namespace that we keep, and EINVAL when it is no more than a namespace.
+// CheckXattrNamespace returns EOPNOTSUPP if name is in an unsupported namespace, and EINVAL if it
+// consists only of a namespace prefix.
 func XattrSpace(name string) syscall.Errno {
 	if name == XattrACLAccess || name == XattrACLDefault {
 		return 0
 	}
-	for _, space := range []string{"user.", "trusted.", "security."} {
-		if rest, ok := strings.CutPrefix(name, space); ok {
+	for _, namespace := range []string{"user.", "trusted.", "security."} {
+		if rest, ok := strings.CutPrefix(name, namespace); ok {
 			if rest == "" {
 				return syscall.EINVAL
 			}
@@ -29,39 +30,41 @@ func XattrSpace(name string) syscall.Errno {
 	return syscall.EOPNOTSUPP
 }
 
-// SetXattr reports whether c may change the attribute name of a. access says that the right to write a is needed too.
-func (c *Cred) SetXattr(a *Attr, name string) (_ syscall.Errno, access bool) {
-	space, _, _ := strings.Cut(name, ".")
+// CheckSetXattr returns EPERM if the namespace rules forbid c to set or remove attribute name on a.
+// If needsAccess is true, the caller must also check write permission.
+func (c *Cred) SetXattr(a *Attr, name string) (_ syscall.Errno, needsAccess bool) {
+	namespace, _, _ := strings.Cut(name, ".")
 	switch {
-	case space == "system":
+	case namespace == "system":
 		return 0, false // the ACLs have their own rules
-	case (space == "trusted" || space == "security") && c.UID != 0:
+	case (namespace == "trusted" || namespace == "security") && c.UID != 0:
 		return syscall.EPERM, false
-	case space == "trusted" || space == "security":
+	case namespace == "trusted" || namespace == "security":
 		return 0, false
-	case space == "user" && !a.Mode.IsRegular() && !a.Mode.IsDir():
+	case namespace == "user" && !a.Mode.IsRegular() && !a.Mode.IsDir():
 		return syscall.EPERM, false
-	case space == "user" && a.Mode.IsDir() && a.Mode&syscall.S_ISVTX != 0 && !c.Owns(a):
+	case namespace == "user" && a.Mode.IsDir() && a.Mode&syscall.S_ISVTX != 0 && !c.Owns(a):
 		return syscall.EPERM, false
 	}
 	return 0, true
 }
 
-// GetXattr is the same as [Cred.SetXattr] for reading.
-func (c *Cred) GetXattr(a *Attr, name string) (_ syscall.Errno, access bool) {
-	space, _, _ := strings.Cut(name, ".")
+// CheckGetXattr returns ENODATA if the namespace rules hide attribute name on a from c. If
+// needsAccess is true, the caller must also check read permission.
+func (c *Cred) GetXattr(a *Attr, name string) (_ syscall.Errno, needsAccess bool) {
+	namespace, _, _ := strings.Cut(name, ".")
 	switch {
-	case space == "system" || space == "security":
+	case namespace == "system" || namespace == "security":
 		return 0, false
-	case space == "trusted" && c.UID != 0:
+	case namespace == "trusted" && c.UID != 0:
 		return syscall.ENODATA, false
-	case space == "trusted":
+	case namespace == "trusted":
 		return 0, false
-	case space == "user" && !a.Mode.IsRegular() && !a.Mode.IsDir():
+	case namespace == "user" && !a.Mode.IsRegular() && !a.Mode.IsDir():
 		return syscall.ENODATA, false
 	}
 	return 0, true
 }
 
-// XattrCapability holds the capabilities that a program gets. A write or a new owner removes it.
+// XattrCapability is the attribute that holds file capabilities. A write or chown removes it.
 const XattrCapability = "security.capability"

@@ -5,30 +5,32 @@ import (
 	"slices"
 )
 
-// Balance returns the members of each placement group's chain, heads first, for files with the given number of copies. Every
-// target is in as many chains, and heads as many, as its weight says, give or take one. Members of a chain are apart as far as
-// there are domains, then nodes, for that. Each target shares its groups with as many others as possible, which then help when it
-// is lost, and few consecutive groups have the same head. Of old, the chains so far, it changes only what it must. Without targets it
-// returns nil.
+// Balance assigns a chain of targets, head first, to each placement group for the given replication
+// factor. It returns nil if there are no targets. The assignment:
+//   - spreads each chain's members across failure domains and nodes where possible;
+//   - gives each target a share of chains and of heads proportional to its weight, within one;
+//   - pairs each target with many different peers, so that recovery runs in parallel;
+//   - avoids giving consecutive groups the same head;
+//   - changes old, the previous assignment, as little as possible.
 //
-// All replicas of the metadata must come to the same chains: the function is pinned by golden vectors.
+// Every metadata replica must compute the same result, so golden tests pin the output.
 func Balance(old [][]TargetID, targets []Target, replicas int) [][]TargetID {
 	if len(targets) == 0 {
 		return nil
 	}
 	n := len(targets)
 	b := balancer{targets: targets, size: min(replicas, n), chains: make([][]int, Groups), load: make([]int, n), pairs: make([]uint16, n*n)}
-	b.keep(old)
-	for place := range b.size {
+	b.retainMembers(old)
+	for slot := range b.size {
 		for g, c := range b.chains {
-			if len(c) == place {
-				b.join(g, b.choose(g))
+			if len(c) == slot {
+				b.addMember(g, b.chooseMember(g))
 			}
 		}
 	}
-	for b.level() {
+	for b.moveReplica() {
 	}
-	b.lead()
+	b.balanceHeads()
 	chains := make([][]TargetID, Groups)
 	for g, c := range b.chains {
 		for _, t := range c {
@@ -38,16 +40,16 @@ func Balance(old [][]TargetID, targets []Target, replicas int) [][]TargetID {
 	return chains
 }
 
-// balancer moves targets in and out of chains. Targets are indices into its list.
+// balancer holds the working state of Balance. It refers to targets by their index in targets.
 type balancer struct {
 	targets []Target
-	size    int // members of a chain
+	size    int // members per chain
 	chains  [][]int
-	load    []int    // chains that each target is in
-	pairs   []uint16 // chains that two targets are in, by both
+	load    []int    // number of chains per target
+	pairs   []uint16 // matrix: number of chains shared by each pair of targets
 }
 
-func (b *balancer) join(g, t int) {
+func (b *balancer) addMember(g, t int) {
 	for _, m := range b.chains[g] {
 		b.pairs[t*len(b.targets)+m]++
 		b.pairs[m*len(b.targets)+t]++
@@ -56,7 +58,7 @@ func (b *balancer) join(g, t int) {
 	b.load[t]++
 }
 
-func (b *balancer) leave(g, t int) {
+func (b *balancer) removeMember(g, t int) {
 	i := slices.Index(b.chains[g], t)
 	b.chains[g] = slices.Delete(b.chains[g], i, i+1)
 	for _, m := range b.chains[g] {
@@ -66,8 +68,9 @@ func (b *balancer) leave(g, t int) {
 	b.load[t]--
 }
 
-// keep takes over the old chains' members as far as they are there and far enough apart.
-func (b *balancer) keep(old [][]TargetID) {
+// retainMembers copies the members of the old chains that still exist and satisfy the failure
+// domain rules.
+func (b *balancer) retainMembers(old [][]TargetID) {
 	index := make(map[TargetID]int, len(b.targets))
 	for t := range b.targets {
 		index[b.targets[t].ID] = t
@@ -75,15 +78,16 @@ func (b *balancer) keep(old [][]TargetID) {
 	for g, members := range old {
 		for _, id := range members {
 			t, ok := index[id]
-			if ok && len(b.chains[g]) < b.size && !slices.Contains(b.chains[g], t) && b.crowd(g, t) <= b.leastCrowd(g) {
-				b.join(g, t)
+			if ok && len(b.chains[g]) < b.size && !slices.Contains(b.chains[g], t) && b.chainProximity(g, t) <= b.minChainProximity(g) {
+				b.addMember(g, t)
 			}
 		}
 	}
 }
 
-// close tells how near two targets are: on the same node, or at least in the same domain.
-func (b *balancer) close(t, u int) int {
+// proximity returns the penalty for placing t and u in one chain. A shared node outweighs any
+// number of shared domains.
+func (b *balancer) proximity(t, u int) int {
 	x, y := &b.targets[t], &b.targets[u]
 	switch {
 	case t == u:
@@ -96,76 +100,78 @@ func (b *balancer) close(t, u int) int {
 	return 0
 }
 
-// crowd tells how near t is to the members of chain g.
-func (b *balancer) crowd(g, t int) (n int) {
+// chainProximity returns the total proximity of t to the members of chain g.
+func (b *balancer) chainProximity(g, t int) (n int) {
 	for _, m := range b.chains[g] {
-		n += b.close(t, m)
+		n += b.proximity(t, m)
 	}
 	return n
 }
 
-func (b *balancer) leastCrowd(g int) int {
-	least := MaxReplicas * (1 + MaxReplicas)
+func (b *balancer) minChainProximity(g int) int {
+	minimum := MaxReplicas * (1 + MaxReplicas)
 	for t := range b.targets {
 		if !slices.Contains(b.chains[g], t) {
-			least = min(least, b.crowd(g, t))
+			minimum = min(minimum, b.chainProximity(g, t))
 		}
 	}
-	return least
+	return minimum
 }
 
-// lighter compares what two targets would carry for their weight, with n chains and with m.
-func (b *balancer) lighter(t, n, u, m int) int {
+// compareLoad compares the weighted load of target t with n chains to that of u with m chains.
+func (b *balancer) compareLoad(t, n, u, m int) int {
 	return cmp.Compare(uint64(n)*uint64(max(b.targets[u].Weight, 1)), uint64(m)*uint64(max(b.targets[t].Weight, 1)))
 }
 
-// together counts the other chains that t shares with the members of chain g.
-func (b *balancer) together(g, t int) (n int) {
+// sharedChains sums the number of chains that t shares with each member of chain g.
+func (b *balancer) sharedChains(g, t int) (n int) {
 	for _, m := range b.chains[g] {
 		n += int(b.pairs[t*len(b.targets)+m])
 	}
 	return n
 }
 
-// choose returns who is to join chain g: far from its members, with little to carry, in few chains with them already, and whose
-// other groups are far away.
-func (b *balancer) choose(g int) int {
-	away := slices.Repeat([]int{Groups}, len(b.targets))
+// chooseMember returns the best target to add to chain g. In order of priority, it prefers low
+// proximity, low weighted load, few chains shared with the members, and a large distance to the
+// target's other groups.
+func (b *balancer) chooseMember(g int) int {
+	distance := slices.Repeat([]int{Groups}, len(b.targets))
 	for d := Groups / 2; d > 0; d-- {
 		for _, h := range [...]int{(g + d) % Groups, (g + Groups - d) % Groups} {
 			for _, t := range b.chains[h] {
-				away[t] = d
+				distance[t] = d
 			}
 		}
 	}
-	best, crowd := -1, 0
+	best, bestProximity := -1, 0
 	for t := range b.targets {
 		if slices.Contains(b.chains[g], t) {
 			continue
 		}
-		c := b.crowd(g, t)
-		if best < 0 || cmp.Or(c-crowd, b.lighter(t, b.load[t]+1, best, b.load[best]+1), b.together(g, t)-b.together(g, best), away[best]-away[t]) < 0 {
-			best, crowd = t, c
+		c := b.chainProximity(g, t)
+		if best < 0 || cmp.Or(c-bestProximity, b.compareLoad(t, b.load[t]+1, best, b.load[best]+1), b.sharedChains(g, t)-b.sharedChains(g, best), distance[best]-distance[t]) < 0 {
+			best, bestProximity = t, c
 		}
 	}
 	return best
 }
 
-// level moves one place from a target that carries much to one that carries little. It returns false when there is nothing to gain.
-func (b *balancer) level() bool {
+// moveReplica moves one replica from a more loaded to a less loaded target. It returns false if no
+// move improves the balance.
+func (b *balancer) moveReplica() bool {
 	order := make([]int, len(b.targets))
 	for t := range order {
 		order[t] = t
 	}
-	slices.SortStableFunc(order, func(t, u int) int { return b.lighter(t, b.load[t], u, b.load[u]) })
+	slices.SortStableFunc(order, func(t, u int) int { return b.compareLoad(t, b.load[t], u, b.load[u]) })
 	for _, t := range order {
 		for _, u := range slices.Backward(order) {
-			if b.lighter(t, b.load[t]+1, u, b.load[u]) >= 0 {
+			if b.compareLoad(t, b.load[t]+1, u, b.load[u]) >= 0 {
 				break
 			}
-			if g := b.exchange(u, t); g >= 0 {
-				b.leave(g, u)
-				b.join(g, t)
+			if g := b.findSwap(u, t); g >= 0 {
+				b.removeMember(g, u)
+				b.addMember(g, t)
 				return true
 			}
 		}
@@ -173,19 +179,19 @@ func (b *balancer) level() bool {
 	return false
 }
 
-// exchange returns the chain in which t can best take the place of u, or -1.
-func (b *balancer) exchange(u, t int) int {
-	best, least := -1, 0
+// findSwap returns the best chain in which to replace u with t, or -1.
+func (b *balancer) findSwap(u, t int) int {
+	best, minimum := -1, 0
 	for g, c := range b.chains {
-		if !slices.Contains(c, u) || slices.Contains(c, t) || b.crowd(g, t)-b.close(t, u) > b.crowd(g, u) {
+		if !slices.Contains(c, u) || slices.Contains(c, t) || b.chainProximity(g, t)-b.proximity(t, u) > b.chainProximity(g, u) {
 			continue
 		}
-		cost := 2 * (b.together(g, t) - int(b.pairs[t*len(b.targets)+u]) - b.together(g, u))
+		cost := 2 * (b.sharedChains(g, t) - int(b.pairs[t*len(b.targets)+u]) - b.sharedChains(g, u))
 		if slices.Contains(b.chains[(g+1)%Groups], t) || slices.Contains(b.chains[(g+Groups-1)%Groups], t) {
 			cost++
 		}
-		if best < 0 || cost < least {
-			best, least = g, cost
+		if best < 0 || cost < minimum {
+			best, minimum = g, cost
 		}
 	}
 	return best

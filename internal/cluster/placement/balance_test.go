@@ -10,16 +10,16 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// targetsOn returns n targets with the given number on each node.
-func targetsOn(n, each int) (ts []Target) {
+// makeTargets returns n targets, perNode on each node.
+func makeTargets(n, perNode int) (ts []Target) {
 	for i := range n {
-		ts = append(ts, Target{ID: TargetID(i + 1), Node: NodeID(fmt.Sprintf("n%d", i/each))})
+		ts = append(ts, Target{ID: TargetID(i + 1), Node: NodeID(fmt.Sprintf("n%d", i/perNode))})
 	}
 	return ts
 }
 
-// check fails unless the chains keep Balance's promises.
-func check(t *testing.T, chains [][]TargetID, ts []Target, replicas int) {
+// checkBalance checks chain sizes and the distribution of members and heads.
+func checkBalance(t *testing.T, chains [][]TargetID, ts []Target, replicas int) {
 	t.Helper()
 	index := map[TargetID]Target{}
 	total := 0.0
@@ -27,7 +27,7 @@ func check(t *testing.T, chains [][]TargetID, ts []Target, replicas int) {
 		index[x.ID] = x
 		total += float64(max(x.Weight, 1))
 	}
-	heads, all, alike := map[TargetID]int{}, map[TargetID]int{}, 0
+	heads, all, sameHead := map[TargetID]int{}, map[TargetID]int{}, 0
 	for g, c := range chains {
 		if len(c) != min(replicas, len(ts)) {
 			t.Fatalf("group %d: chain %v", g, c)
@@ -39,11 +39,11 @@ func check(t *testing.T, chains [][]TargetID, ts []Target, replicas int) {
 		}
 		heads[c[0]]++
 		if c[0] == chains[(g+1)%Groups][0] {
-			alike++
+			sameHead++
 		}
 	}
-	if len(ts) > 2 && alike > Groups/len(ts)+8 { // what chance would give
-		t.Errorf("%d groups have the same head as the next", alike)
+	if len(ts) > 2 && sameHead > Groups/len(ts)+8 { // expected for a random assignment, plus a margin
+		t.Errorf("%d groups have the same head as the next", sameHead)
 	}
 	for _, x := range ts {
 		share := float64(Groups) * float64(max(x.Weight, 1)) / total
@@ -57,9 +57,9 @@ func check(t *testing.T, chains [][]TargetID, ts []Target, replicas int) {
 	}
 }
 
-func moves(old, now [][]TargetID) (n int) {
-	for g := range now {
-		for _, id := range now[g] {
+func countMoves(old, next [][]TargetID) (n int) {
+	for g := range next {
+		for _, id := range next[g] {
 			if !slices.Contains(old[g], id) {
 				n++
 			}
@@ -71,26 +71,27 @@ func moves(old, now [][]TargetID) (n int) {
 func TestBalance(t *testing.T) {
 	for n := 1; n <= 64; n++ {
 		for replicas := 1; replicas <= MaxReplicas; replicas++ {
-			ts := targetsOn(n, 1)
-			check(t, Balance(nil, ts, replicas), ts, replicas)
+			ts := makeTargets(n, 1)
+			checkBalance(t, Balance(nil, ts, replicas), ts, replicas)
 			if t.Failed() {
 				t.Fatalf("%d targets, %d replicas", n, replicas)
 			}
 		}
 	}
 	if got := Balance(nil, nil, 1); got != nil {
-		t.Errorf("chains of no targets: %v", got)
+		t.Errorf("Balance without targets = %v, want nil", got)
 	}
 }
 
 func TestBalanceByWeight(t *testing.T) {
-	ts := targetsOn(10, 1)
+	ts := makeTargets(10, 1)
 	for i := range ts {
 		ts[i].Weight = []uint32{100, 250, 400}[i%3]
 	}
-	check(t, Balance(nil, ts, 2), ts, 2)
-	// One that has more than its chains can take gets all of them, and the others share the rest.
-	ts = targetsOn(4, 1)
+	checkBalance(t, Balance(nil, ts, 2), ts, 2)
+	// A target whose share exceeds the number of chains is in all of them; the others split the
+	// rest.
+	ts = makeTargets(4, 1)
 	ts[0].Weight = 100
 	all := map[TargetID]int{}
 	for _, c := range Balance(nil, ts, 2) {
@@ -103,24 +104,23 @@ func TestBalanceByWeight(t *testing.T) {
 	}
 }
 
-// TestBalanceApart puts the members of chains into different domains, else on different nodes, and on one node only when there is no
-// other way.
-func TestBalanceApart(t *testing.T) {
+// TestBalanceFailureDomains checks that chains span as many domains and nodes as possible.
+func TestBalanceFailureDomains(t *testing.T) {
 	for _, tt := range []struct {
-		targets, each, racks, replicas int
-		domains, nodes                 int // that every chain has
+		targets, perNode, racks, replicas int
+		domains, nodes                    int // expected per chain
 	}{
 		{12, 1, 3, 3, 3, 3}, {12, 2, 3, 3, 3, 3}, {12, 1, 2, 3, 2, 3}, {12, 1, 1, 3, 1, 3}, {6, 3, 2, 3, 2, 2}, {4, 4, 1, 3, 1, 1}, {8, 2, 0, 3, 3, 3},
 	} {
-		ts := targetsOn(tt.targets, tt.each)
-		old := Balance(nil, ts, tt.replicas) // before there were racks
+		ts := makeTargets(tt.targets, tt.perNode)
+		old := Balance(nil, ts, tt.replicas) // assignment without failure domains
 		for i := range ts {
 			if tt.racks > 0 {
-				ts[i].Domain = fmt.Sprint("rack", i/tt.each%tt.racks)
+				ts[i].Domain = fmt.Sprint("rack", i/tt.perNode%tt.racks)
 			}
 		}
 		for _, chains := range [][][]TargetID{Balance(nil, ts, tt.replicas), Balance(old, ts, tt.replicas)} {
-			check(t, chains, ts, tt.replicas)
+			checkBalance(t, chains, ts, tt.replicas)
 			for g, c := range chains {
 				domains, nodes := map[string]bool{}, map[NodeID]bool{}
 				for _, id := range c {
@@ -135,21 +135,21 @@ func TestBalanceApart(t *testing.T) {
 	}
 }
 
-// TestBalanceMovesLittle adds and removes one target of 2 to 64: nothing moves that need not, and what a lost one had in common with
-// others it had with most of them.
-func TestBalanceMovesLittle(t *testing.T) {
+// TestBalanceMinimizesMoves adds and removes one target in clusters of up to 64. Movement must be
+// near the minimum, and each target must share chains with most of its possible peers.
+func TestBalanceMinimizesMoves(t *testing.T) {
 	for replicas := 1; replicas <= MaxReplicas; replicas++ {
-		old := Balance(nil, targetsOn(2, 1), replicas)
+		old := Balance(nil, makeTargets(2, 1), replicas)
 		for n := 3; n <= 64; n++ {
-			ts := targetsOn(n, 1)
-			now := Balance(old, ts, replicas)
-			check(t, now, ts, replicas)
-			if got, least := moves(old, now), min(replicas, n)*Groups/n; n > replicas && 10*got > 12*(least+1) {
-				t.Errorf("%d replicas, target %d comes: %d moves, at least %d needed", replicas, n, got, least)
+			ts := makeTargets(n, 1)
+			next := Balance(old, ts, replicas)
+			checkBalance(t, next, ts, replicas)
+			if got, minimum := countMoves(old, next), min(replicas, n)*Groups/n; n > replicas && 10*got > 12*(minimum+1) {
+				t.Errorf("%d replicas, adding target %d: %d moves, minimum %d", replicas, n, got, minimum)
 			}
 			lost := TargetID(1 + n/2)
 			held, peers := 0, map[TargetID]bool{}
-			for _, c := range now {
+			for _, c := range next {
 				if slices.Contains(c, lost) {
 					held++
 					for _, id := range c {
@@ -157,24 +157,25 @@ func TestBalanceMovesLittle(t *testing.T) {
 					}
 				}
 			}
-			if most := min(n-1, held*(replicas-1)); 10*(len(peers)-1) < 7*most {
-				t.Errorf("%d replicas, %d targets: %d others share groups with one, %d could", replicas, n, len(peers)-1, most)
+			if maxPeers := min(n-1, held*(replicas-1)); 10*(len(peers)-1) < 7*maxPeers {
+				t.Errorf("%d replicas, %d targets: a target has %d peers, maximum %d", replicas, n, len(peers)-1, maxPeers)
 			}
 			rest := slices.Delete(slices.Clone(ts), n/2, n/2+1)
-			without := Balance(now, rest, replicas)
-			check(t, without, rest, replicas)
-			if got := moves(now, without); n > replicas && 10*got > 12*held {
-				t.Errorf("%d replicas, one of %d targets goes: %d moves, %d needed", replicas, n, got, held)
+			without := Balance(next, rest, replicas)
+			checkBalance(t, without, rest, replicas)
+			if got := countMoves(next, without); n > replicas && 10*got > 12*held {
+				t.Errorf("%d replicas, removing one of %d targets: %d moves, minimum %d", replicas, n, got, held)
 			}
 			if t.Failed() {
 				t.FailNow()
 			}
-			old = now
+			old = next
 		}
 	}
 }
 
-// TestBalanceGolden pins the function: replicas of different versions must agree.
+// TestBalanceGolden pins the output, because metadata replicas running different versions must
+// agree.
 func TestBalanceGolden(t *testing.T) {
 	want := map[int][2]uint32{
 		1:  {0xb7509b17, 0x50b744ef},
@@ -184,15 +185,15 @@ func TestBalanceGolden(t *testing.T) {
 		16: {0x457a39f2, 0x83d8afa8},
 	}
 	for n, sums := range want {
-		old := Balance(nil, targetsOn(n, 1), 3)
-		now := Balance(old, targetsOn(n+1, 1), 3)
-		if got := [2]uint32{crc32.ChecksumIEEE(fmt.Append(nil, old)), crc32.ChecksumIEEE(fmt.Append(nil, now))}; got != sums {
+		old := Balance(nil, makeTargets(n, 1), 3)
+		next := Balance(old, makeTargets(n+1, 1), 3)
+		if got := [2]uint32{crc32.ChecksumIEEE(fmt.Append(nil, old)), crc32.ChecksumIEEE(fmt.Append(nil, next))}; got != sums {
 			t.Errorf("%d targets and one more: %#x, want %#x", n, got, sums)
 		}
 	}
 }
 
-// TestGroupGolden pins where chunks lie: data on disk depends on it.
+// TestGroupGolden pins the mapping from chunks to groups, on which stored data depends.
 func TestGroupGolden(t *testing.T) {
 	for _, tt := range []struct {
 		ino   posix.Ino
@@ -207,7 +208,7 @@ func TestGroupGolden(t *testing.T) {
 
 func TestLocate(t *testing.T) {
 	var m Map
-	for _, c := range Balance(nil, targetsOn(3, 1), 2) {
+	for _, c := range Balance(nil, makeTargets(3, 1), 2) {
 		m.Pools[1] = append(m.Pools[1], Chain{Serving: c})
 	}
 	if c, ok := m.Locate(Layout{Replicas: 2}, 1, 0); !ok || !slices.Equal(c.Serving, m.Pools[1][158].Serving) {
@@ -215,7 +216,7 @@ func TestLocate(t *testing.T) {
 	}
 	for _, r := range []uint8{0, 1, 4} {
 		if _, ok := m.Locate(Layout{Replicas: r}, 1, 0); ok {
-			t.Errorf("a chain for %d replicas", r)
+			t.Errorf("Locate succeeded for %d replicas", r)
 		}
 	}
 }
@@ -223,9 +224,9 @@ func TestLocate(t *testing.T) {
 func BenchmarkBalance(b *testing.B) {
 	for _, n := range []int{3, 100, 1000} {
 		b.Run(fmt.Sprintf("targets=%d", n), func(b *testing.B) {
-			old := Balance(nil, targetsOn(n, 1), 3)
+			old := Balance(nil, makeTargets(n, 1), 3)
 			for range b.N {
-				Balance(old, targetsOn(n+1, 1), 3)
+				Balance(old, makeTargets(n+1, 1), 3)
 			}
 		})
 	}

@@ -1,5 +1,6 @@
-// Package placement says where each chunk of each file lives. The cluster map is an immutable value with an epoch, owned
-// by the replicated metadata; [Map.Locate] is a pure function of it, so that every client finds every chunk without asking.
+// Package placement maps chunks to storage targets. The cluster map is an immutable value,
+// versioned by an epoch and owned by the metadata service. [Map.Locate] is a pure function of the
+// map, so clients locate chunks without a metadata request.
 package placement
 
 import (
@@ -9,25 +10,26 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// NodeID names a daemon, as its configuration's node_id does.
+// NodeID identifies a daemon. It is the node_id of its configuration.
 type NodeID string
 
-// TargetID names one storage directory of one node. It is given by the metadata and never used again.
+// TargetID identifies one storage directory of one node. The metadata service assigns IDs and never
+// reuses them.
 type TargetID uint32
 
-// Epoch is the version of the cluster map. Every change of a chunk carries it as a fence.
+// Epoch is the version of the cluster map. Every chunk mutation carries it as a fence.
 type Epoch uint64
 
 // Groups is the number of placement groups in a pool.
 const Groups = 256
 
-// MaxReplicas is the largest number of copies a layout may ask for.
+// MaxReplicas is the maximum replication factor.
 const MaxReplicas = 3
 
-// MaxChunkBytes is the largest chunk a layout may ask for.
+// MaxChunkBytes is the maximum chunk size.
 const MaxChunkBytes = 128 << 20
 
-// Layout says how a file is cut and spread. It is fixed in the inode when the file is made.
+// Layout is a file's chunk size and replication factor. It is fixed when the file is created.
 type Layout struct {
 	ChunkBytes uint32 // bytes per chunk
 	Replicas   uint8  // 1 to MaxReplicas
@@ -47,14 +49,15 @@ func (l Layout) Valid() bool {
 // Node is a member of the cluster.
 type Node struct {
 	ID       NodeID
-	Addr     string // RPC address other members and clients reach it at
+	Addr     string // advertised RPC address
 	HTTPAddr string // metrics and health
-	Boot     uint64 // drawn when the daemon started, so that a restart is noticed; see Machine
-	Instance uint64 // drawn when the data directory was made, so that an emptied one is noticed
-	NoStore  bool   // it keeps no metrics
+	Boot     uint64 // changes with each start of the daemon; see MachineBoot
+	Instance uint64 // random ID of the data directory; changes if it is wiped
+	NoStore  bool   // the node runs no metrics store
 }
 
-// Machine tells two starts of the daemon's machine apart: after another one, what was not flushed is gone.
+// MachineBoot identifies the current boot of the node's machine. If it changes, unflushed writes
+// have been lost.
 func (n Node) Machine() uint32 { return uint32(n.Boot >> 32) }
 
 // Code implements [codec.Message].
@@ -70,13 +73,14 @@ func (n *Node) Code(c *codec.Coder) {
 // GroupSet is a set of placement groups.
 type GroupSet [Groups / 64]uint64
 
-// Add puts a group into the set.
+// Add adds group g to the set.
 func (s *GroupSet) Add(g int) { s[g/64] |= 1 << (g % 64) }
 
 // Has reports whether a group is in the set.
 func (s *GroupSet) Has(g int) bool { return s[g/64]&(1<<(g%64)) != 0 }
 
-// Unserved returns the groups that a target does not serve for files with so many copies.
+// UnservedGroups returns the groups that target id does not serve in the pool with the given
+// replication factor.
 func (m *Map) Unserved(id TargetID, replicas uint8) (s GroupSet) {
 	for g := range m.Pools[replicas-1] {
 		if !slices.Contains(m.Pools[replicas-1][g].Serving, id) {
@@ -86,29 +90,29 @@ func (m *Map) Unserved(id TargetID, replicas uint8) (s GroupSet) {
 	return s
 }
 
-// TargetState says what a target is good for.
+// TargetState is the availability of a target.
 type TargetState uint8
 
 // States of a target.
 const (
-	Up       TargetState = iota // serves
-	Down                        // does not answer; its copies are still counted on
-	Draining                    // serves, and is being emptied
-	Out                         // gone; its copies are made anew elsewhere
+	Up       TargetState = iota // in service
+	Down                        // unreachable but expected to return; not re-replicated
+	Draining                    // in service while its data is moved elsewhere
+	Out                         // out of service; its data is re-replicated elsewhere
 )
 
 // String returns the state's name.
 func (s TargetState) String() string { return [...]string{"up", "down", "draining", "out"}[s&3] }
 
-// Answers reports whether a target in this state can be asked.
+// Online reports whether a target in this state accepts requests.
 func (s TargetState) Answers() bool { return s == Up || s == Draining }
 
-// Directory is what a node says of one of its storage directories.
+// Directory describes a target's storage directory, as reported by its node.
 type Directory struct {
-	Instance uint64 // drawn when the directory was made, so that an emptied one is noticed
-	Path     string // as the node's configuration has it
-	Domain   string // what fails together with it besides its node, such as a rack; "" for nothing
-	Weight   uint32 // its share of the data, compared with the others'; 0 counts as 1
+	Instance uint64 // random ID; changes if the directory is wiped
+	Path     string // as configured on the node
+	Domain   string // failure domain above the node, such as a rack; may be empty
+	Weight   uint32 // relative share of the data; 0 means 1
 	Bytes    int64  // capacity
 }
 
@@ -121,23 +125,23 @@ func (d *Directory) Code(c *codec.Coder) {
 	codec.Int(c, &d.Bytes)
 }
 
-// Target is one storage directory of the cluster. Of what its node says, only the capacity travels with the map: the rest is for the
-// cluster's own decisions.
+// Target is one storage directory of the cluster. Of its Directory, only Bytes is encoded with the
+// map; the other fields are available only in the metadata state.
 type Target struct {
 	ID    TargetID
 	Node  NodeID
 	State TargetState
-	// Drained says that it was Draining when it last answered.
+	// WasDraining records that an offline target was draining, so that it resumes when it returns.
 	Drained bool
 	Directory
 }
 
-// Become changes the target's state.
+// SetState changes the target's state and maintains WasDraining.
 func (t *Target) Become(s TargetState) {
 	t.State, t.Drained = s, !s.Answers() && t.Back() == Draining
 }
 
-// Back returns the state that the target has when it answers.
+// OnlineState returns the state that the target has when it is online: Up or Draining.
 func (t *Target) Back() TargetState {
 	if t.Drained || t.State == Draining {
 		return Draining
@@ -159,19 +163,20 @@ func (t *Target) Code(c *codec.Coder) {
 	}
 	codec.Int(c, &t.Bytes)
 	if t.State > Out {
-		c.Fail("target state %d", t.State)
+		c.Fail("invalid target state %d", t.State)
 	}
 }
 
-// Chain is the ordered targets of a placement group. Writes enter at the head; the tail acknowledges them.
+// Chain is the ordered list of targets that replicate a placement group. Writes enter at the head.
 type Chain struct {
-	Epoch   Epoch      // of the map in which the chain last changed; requests made under an older map are refused
+	Epoch   Epoch      // last change of the chain; requests with an older epoch are rejected
 	Serving []TargetID // hold every acknowledged write
-	Syncing []TargetID // receive new writes and are catching up on old ones
-	Away    []TargetID // members that are down while others serve: they will sync when they are back
-	Goal    []TargetID // who is to serve in the end
-	// Lost is the newest file that may have lost chunks of this group, because the last target that had them was given up.
-	// What such a file lacks here is damage, not a hole.
+	Syncing []TargetID // receive new writes while they resync older data
+	Away    []TargetID // down while others serve; must resync when they return
+	Goal    []TargetID // desired members once rebalancing is complete
+	// LostUpTo is the highest inode that may have lost chunks in this group because the last
+	// up-to-date replica was forcibly removed. For such files a missing chunk is data loss, not a
+	// hole.
 	Lost posix.Ino
 }
 
@@ -185,17 +190,19 @@ func (g *Chain) Code(c *codec.Coder) {
 	codec.Uint(c, &g.Lost)
 }
 
-// Same reports whether g and o have the same members with the same duties.
+// SameMembers reports whether g and o have the same members in the same roles and order.
 func (g Chain) Same(o Chain) bool {
 	return slices.Equal(g.Serving, o.Serving) && slices.Equal(g.Syncing, o.Syncing) && slices.Equal(g.Away, o.Away)
 }
 
-// Map is one version of the cluster map. It is never changed after it was published.
+// Map is one version of the cluster map. It is immutable once published.
 type Map struct {
 	Epoch   Epoch
-	Nodes   []Node               // by ID
-	Targets []Target             // by ID
-	Pools   [MaxReplicas][]Chain // Pools[r-1] has the Groups chains of files with r replicas; nil while no target exists
+	Nodes   []Node   // sorted by ID
+	Targets []Target // sorted by ID
+	// Pools[r-1] holds one chain per group for replication factor r. It is nil until a target
+	// exists.
+	Pools [MaxReplicas][]Chain
 }
 
 // Code implements [codec.Message].
@@ -235,9 +242,9 @@ func (m *Map) Addr(id TargetID) string {
 	return n.Addr
 }
 
-// Group returns the placement group of chunk index of file ino. The chunks of one file go round the groups one by one from
-// a start that depends on the inode, so that neighbours lie on different targets. This function is part of the on-disk
-// format: it is pinned by golden vectors and never changes.
+// Group returns the placement group of chunk index of file ino. A file's chunks are striped
+// round-robin over the groups, starting at a hash of the inode number, so that adjacent chunks go
+// to different targets. This function is part of the on-disk format and must never change.
 func Group(ino posix.Ino, index uint64) int {
 	h := uint64(ino) * 0x9e3779b97f4a7c15 // Fibonacci hashing: 2^64 divided by the golden ratio
 	return int((h>>56 + index) % Groups)

@@ -8,12 +8,14 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// stepChains is how many chains gain a member at the same time: each of their changes goes to one target more meanwhile.
-const stepChains = 96
+// maxSyncingChains limits the number of chains that add a member concurrently, because each one
+// sends its writes to an additional target while it resyncs.
+const maxSyncingChains = 96
 
-// Plan decides anew which targets each chain shall have: all but those that are being drained or out. [Map.Step] leads there.
+// PlanRebalance recomputes each chain's Goal from the targets that are neither draining nor out.
+// [Map.AdvanceRebalance] then moves the chains toward their goals.
 func (m *Map) Plan() {
-	stay := slices.DeleteFunc(slices.Clone(m.Targets), func(t Target) bool { return t.State == Draining || t.State == Out })
+	eligible := slices.DeleteFunc(slices.Clone(m.Targets), func(t Target) bool { return t.State == Draining || t.State == Out })
 	for i, pool := range m.Pools {
 		old := make([][]TargetID, len(pool))
 		for g, c := range pool {
@@ -21,7 +23,7 @@ func (m *Map) Plan() {
 				old[g] = slices.Concat(c.Serving, c.Syncing, c.Away)
 			}
 		}
-		goals := Balance(old, stay, i+1)
+		goals := Balance(old, eligible, i+1)
 		if len(pool) == 0 {
 			pool = make([]Chain, len(goals))
 		}
@@ -33,75 +35,81 @@ func (m *Map) Plan() {
 	}
 }
 
-// Step brings the chains nearer to their goals. A chain whose goal serves drops everyone else. Of the others, those with the
-// fewest copies take in a missing member first, and only so many at a time.
+// AdvanceRebalance moves the chains one step toward their goals. A chain whose goal members all
+// serve drops its other members. The remaining chains start to resync their missing members, a
+// limited number at a time, those with the fewest replicas first.
 func (m *Map) Step() {
 	var waiting []*Chain
 	busy := 0
-	for c := range m.edit() {
+	for c := range m.mutableChains() {
 		if m.Answering(c) > 0 {
-			c.reach()
+			c.pruneMembers()
 		}
 		switch {
-		case len(c.Serving) == 0: // the data was given up
-			if next := m.missing(c); len(next) > 0 { // what is left of it may differ between them
+		case len(c.Serving) == 0: // all replicas were lost
+			if next := m.missingMembers(c); len(next) > 0 { // leftover data may differ, so only one target serves
 				c.Serving, c.Syncing = next[:1], next[1:]
 			}
-		case m.Answering(c) == 0: // there is nobody to copy from, and the others are not to wait for that
+		case m.Answering(c) == 0: // no source to copy from; must not occupy a resync slot
 		case len(c.Syncing) > 0:
 			busy++
-		case len(m.missing(c)) > 0:
+		case len(m.missingMembers(c)) > 0:
 			waiting = append(waiting, c)
 		}
 	}
 	slices.SortStableFunc(waiting, func(a, b *Chain) int { return cmp.Compare(len(a.Serving), len(b.Serving)) })
-	for _, c := range waiting[:min(len(waiting), max(stepChains-busy, 0))] {
-		c.Syncing = m.missing(c)
+	for _, c := range waiting[:min(len(waiting), max(maxSyncingChains-busy, 0))] {
+		c.Syncing = m.missingMembers(c)
 	}
 }
 
-// Regroup gives the members of all chains the duties that follow from their states; those that are gone do not answer, whatever theirs is.
-// While none answers of those who serve a chain, all of them stay: each has everything, and nobody knows whose disk will be whole.
-func (m *Map) Regroup(gone []TargetID) {
+// UpdateRoles moves chain members between Serving, Syncing and Offline according to their states.
+// Targets in down are treated as offline regardless of their state.
+//
+// If all serving members of a chain are offline, they all remain in Serving: each has every
+// acknowledged write, and it is unknown which of them will return intact.
+func (m *Map) Regroup(down []TargetID) {
 	state := map[TargetID]TargetState{}
 	for _, t := range m.Targets {
-		if state[t.ID] = t.State; t.State.Answers() && slices.Contains(gone, t.ID) {
+		if state[t.ID] = t.State; t.State.Answers() && slices.Contains(down, t.ID) {
 			state[t.ID] = Down
 		}
 	}
-	answers := func(id TargetID) bool { return state[id].Answers() }
-	for c := range m.edit() {
-		c.Syncing, c.Away = split(slices.Concat(c.Syncing, c.Away), answers)
-		if serving, silent := split(c.Serving, answers); len(serving) > 0 {
+	online := func(id TargetID) bool { return state[id].Answers() }
+	for c := range m.mutableChains() {
+		c.Syncing, c.Away = partitionTargets(slices.Concat(c.Syncing, c.Away), online)
+		if serving, offline := partitionTargets(c.Serving, online); len(serving) > 0 {
 			c.Serving = serving
-			c.Away, _ = split(slices.Concat(silent, c.Away), func(id TargetID) bool { return state[id] != Out })
+			c.Away, _ = partitionTargets(slices.Concat(offline, c.Away), func(id TargetID) bool { return state[id] != Out })
 		}
 	}
 }
 
-// Dismiss takes targets out of their chains. Where nobody else serves they stay, unless the chain's data is given up: that of the files up
-// to lost, which is 0 otherwise. A member that had fallen behind goes on with what it has then, if there is one.
-func (m *Map) Dismiss(ids []TargetID, lost posix.Ino) {
-	stays := func(id TargetID) bool { return !slices.Contains(ids, id) }
-	for c := range m.edit() {
-		c.Syncing, _ = split(c.Syncing, stays)
-		c.Away, _ = split(c.Away, stays)
-		switch serving, _ := split(c.Serving, stays); {
+// RemoveFromChains removes targets from all chains. If lostUpTo is 0, they remain in the chains
+// that no other target serves. Otherwise those chains record data loss for inodes up to lostUpTo,
+// and promote a stale replica if they have one.
+func (m *Map) Dismiss(ids []TargetID, lostUpTo posix.Ino) {
+	keep := func(id TargetID) bool { return !slices.Contains(ids, id) }
+	for c := range m.mutableChains() {
+		c.Syncing, _ = partitionTargets(c.Syncing, keep)
+		c.Away, _ = partitionTargets(c.Away, keep)
+		switch serving, _ := partitionTargets(c.Serving, keep); {
 		case len(serving) > 0 || len(c.Serving) == 0:
 			c.Serving = serving
-		case lost == 0:
+		case lostUpTo == 0:
 		case len(c.Syncing) > 0:
-			c.Serving, c.Syncing, c.Lost = c.Syncing[:1], c.Syncing[1:], lost
+			c.Serving, c.Syncing, c.Lost = c.Syncing[:1], c.Syncing[1:], lostUpTo
 		case len(c.Away) > 0:
-			c.Serving, c.Away, c.Lost = c.Away[:1], c.Away[1:], lost
+			c.Serving, c.Away, c.Lost = c.Away[:1], c.Away[1:], lostUpTo
 		default:
-			c.Serving, c.Lost = nil, lost
+			c.Serving, c.Lost = nil, lostUpTo
 		}
 	}
 }
 
-// edit returns all chains, which m shares with no other map then. Their lists it still does.
-func (m *Map) edit() iter.Seq[*Chain] {
+// mutableChains copies the pools and yields each chain for modification. The member slices are
+// still shared with other maps and must not be modified in place.
+func (m *Map) mutableChains() iter.Seq[*Chain] {
 	return func(yield func(*Chain) bool) {
 		for i := range m.Pools {
 			m.Pools[i] = slices.Clone(m.Pools[i])
@@ -114,9 +122,9 @@ func (m *Map) edit() iter.Seq[*Chain] {
 	}
 }
 
-func split(ids []TargetID, is func(TargetID) bool) (yes, no []TargetID) {
+func partitionTargets(ids []TargetID, match func(TargetID) bool) (yes, no []TargetID) {
 	for _, id := range ids {
-		if is(id) {
+		if match(id) {
 			yes = append(yes, id)
 		} else {
 			no = append(no, id)
@@ -125,8 +133,9 @@ func split(ids []TargetID, is func(TargetID) bool) (yes, no []TargetID) {
 	return yes, no
 }
 
-// reach drops members that the chain was not to have, as soon as it can do without them.
-func (c *Chain) reach() {
+// pruneMembers drops members that are not in the goal. Serving members are dropped only once all
+// goal members serve.
+func (c *Chain) pruneMembers() {
 	stray := func(id TargetID) bool { return !slices.Contains(c.Goal, id) }
 	if len(c.Goal) == 0 {
 		return
@@ -138,8 +147,8 @@ func (c *Chain) reach() {
 	}
 }
 
-// missing returns the targets that the chain is to have, has not, and could take in now.
-func (m *Map) missing(c *Chain) []TargetID {
+// missingMembers returns the goal targets that are up but not yet members of c.
+func (m *Map) missingMembers(c *Chain) []TargetID {
 	members := slices.Concat(c.Serving, c.Syncing, c.Away)
 	return slices.DeleteFunc(slices.Clone(c.Goal), func(id TargetID) bool {
 		t, _ := m.Target(id)
@@ -147,7 +156,7 @@ func (m *Map) missing(c *Chain) []TargetID {
 	})
 }
 
-// Uses reports whether any chain has target id, or is to have it.
+// UsesTarget reports whether target id is a member of any chain or of its goal.
 func (m *Map) Uses(id TargetID) bool {
 	for _, pool := range m.Pools {
 		for _, c := range pool {
@@ -159,24 +168,24 @@ func (m *Map) Uses(id TargetID) bool {
 	return false
 }
 
-// Health counts chains.
+// Health counts chains by condition. A chain can be in several categories.
 type Health struct {
-	Moving int // not yet where they are to be in the end
-	Short  int // with fewer copies that answer than they are to have
-	Lost   int // without any that answers
+	Moving int // serving members differ from the goal
+	Short  int // fewer online replicas than the goal, but at least one
+	Lost   int // no online replica
 
-	Copying int // in which somebody is catching up; the others that are not as they are to be wait for their turn
-	Stuck   int // of the moving ones: that cannot go on before a target is back or was given up
+	Copying int // a member is resyncing
+	Stuck   int // misplaced, and blocked until a target returns or is removed
 }
 
-// Health tells how the chains are. Those of pools that hold no file count like the others.
+// Health summarizes all chains, including those of empty pools.
 func (m *Map) Health() (h Health) {
 	for _, pool := range m.Pools {
 		for _, c := range pool {
 			up := m.Answering(&c)
 			if !slices.Equal(c.Serving, c.Goal) {
 				h.Moving++
-				if up == 0 || len(c.Syncing) == 0 && len(m.missing(&c)) == 0 {
+				if up == 0 || len(c.Syncing) == 0 && len(m.missingMembers(&c)) == 0 {
 					h.Stuck++
 				}
 			}
@@ -194,8 +203,9 @@ func (m *Map) Health() (h Health) {
 	return h
 }
 
-// Writable returns the layout for a new file that is to have l: with more copies when that is what it takes for every chunk to
-// have a target that answers.
+// WritableLayout returns the layout to use for a new file that requests l. It raises the
+// replication factor if that is necessary for every chain to have an online replica. If no factor
+// achieves that, it returns l.
 func (m *Map) Writable(l Layout) Layout {
 	if !slices.ContainsFunc(m.Targets, func(t Target) bool { return !t.State.Answers() }) {
 		return l
@@ -209,7 +219,7 @@ func (m *Map) Writable(l Layout) Layout {
 	return l
 }
 
-// Answering counts the targets that serve a chain and are not down.
+// OnlineReplicas returns the number of c's serving members that are online.
 func (m *Map) Answering(c *Chain) (n int) {
 	for _, id := range c.Serving {
 		if t, _ := m.Target(id); t.State.Answers() {
@@ -219,8 +229,9 @@ func (m *Map) Answering(c *Chain) (n int) {
 	return n
 }
 
-// Needs reports whether target id has to be asked about all files with so many copies: unless it is down or out, and others answer in
-// each chain that it serves.
+// MustQuery reports whether a whole-file operation with the given replication factor must include
+// target id. A target can be skipped only if it is offline and every chain it serves has another
+// online replica.
 func (m *Map) Needs(id TargetID, replicas uint8) bool {
 	if t, _ := m.Target(id); t.State.Answers() {
 		return true
@@ -228,7 +239,8 @@ func (m *Map) Needs(id TargetID, replicas uint8) bool {
 	return slices.ContainsFunc(m.Pools[replicas-1], func(c Chain) bool { return slices.Contains(c.Serving, id) && m.Answering(&c) == 0 })
 }
 
-// OnlyCopies counts the chains that nobody but the given targets serves, of files with these numbers of copies.
+// CountSoleReplicas returns the number of chains served only by targets in ids, in the pools with
+// the given replication factors.
 func (m *Map) OnlyCopies(ids []TargetID, replicas []uint8) (n int) {
 	for _, r := range replicas {
 		for _, c := range m.Pools[r-1] {

@@ -5,9 +5,9 @@ import (
 	"testing"
 )
 
-// clusterOf returns a map of n nodes whose chains are at their goals.
-func clusterOf(n int) *Map {
-	m := &Map{Targets: targetsOn(n, 1)}
+// balancedMap returns a map of n nodes whose chains have reached their goals.
+func balancedMap(n int) *Map {
+	m := &Map{Targets: makeTargets(n, 1)}
 	m.Plan()
 	for i := range m.Pools {
 		for g := range m.Pools[i] {
@@ -17,9 +17,9 @@ func clusterOf(n int) *Map {
 	return m
 }
 
-// sync lets everyone who syncs serve, as the nodes do when they have copied all data, until nobody syncs. It returns the
-// number of chain members gained on the way, and fails when a chain is ever without anyone who serves.
-func (m *Map) sync(t *testing.T) (gained int) {
+// converge completes resyncs until no chain is syncing, and returns the number of members added. It
+// fails the test if a chain ever has no serving member.
+func (m *Map) converge(t *testing.T) (added int) {
 	t.Helper()
 	for range 1000 {
 		m.Step()
@@ -28,22 +28,22 @@ func (m *Map) sync(t *testing.T) (gained int) {
 			for g := range m.Pools[i] {
 				c := &m.Pools[i][g]
 				if len(c.Serving) == 0 {
-					t.Fatalf("pool %d group %d: nobody serves", i, g)
+					t.Fatalf("pool %d group %d: no serving member", i, g)
 				}
-				gained += len(c.Syncing)
+				added += len(c.Syncing)
 				busy = busy || len(c.Syncing) > 0
 				c.Serving, c.Syncing = slices.Concat(c.Serving, c.Syncing), nil
 			}
 		}
 		if !busy {
-			return gained
+			return added
 		}
 	}
 	t.Fatal("chains never reach their goals")
 	return 0
 }
 
-func (m *Map) check(t *testing.T, targets int) {
+func (m *Map) checkConverged(t *testing.T, targets int) {
 	t.Helper()
 	for i, pool := range m.Pools {
 		for g, c := range pool {
@@ -55,19 +55,19 @@ func (m *Map) check(t *testing.T, targets int) {
 }
 
 func TestGrowAndDrain(t *testing.T) {
-	m := clusterOf(4)
-	m.Targets = targetsOn(5, 1)
+	m := balancedMap(4)
+	m.Targets = makeTargets(5, 1)
 	m.Plan()
-	gained := m.sync(t)
-	m.check(t, 5)
-	// A fifth of all places belongs to the new target, and no more than that is to be copied.
-	if ideal := Groups * (1 + 2 + 3) / 5; gained > ideal*12/10 {
-		t.Errorf("%d places copied for a fifth target, %d would do", gained, ideal)
+	added := m.converge(t)
+	m.checkConverged(t, 5)
+	// The new target's share is a fifth of all replicas; little more than that may be copied.
+	if ideal := Groups * (1 + 2 + 3) / 5; added > ideal*12/10 {
+		t.Errorf("copied %d replicas to add a fifth target, minimum %d", added, ideal)
 	}
 	m.Targets[0].State = Draining
 	m.Plan()
-	m.sync(t)
-	m.check(t, 4)
+	m.converge(t)
+	m.checkConverged(t, 4)
 	for i, pool := range m.Pools {
 		for g, c := range pool {
 			if slices.Contains(c.Serving, 1) {
@@ -77,9 +77,10 @@ func TestGrowAndDrain(t *testing.T) {
 	}
 }
 
-// A lost target's chains are filled up by nearly all others, those with the fewest copies first.
+// TestReplaceLost checks that recovery involves nearly all remaining targets and starts with the
+// chains that have the fewest replicas.
 func TestReplaceLost(t *testing.T) {
-	m := clusterOf(8)
+	m := balancedMap(8)
 	m.Targets[2].State = Out
 	for i := range m.Pools {
 		for g := range m.Pools[i] {
@@ -93,52 +94,53 @@ func TestReplaceLost(t *testing.T) {
 	m.Step()
 	for _, c := range m.Pools[2] {
 		if len(c.Serving) == 2 && len(c.Syncing) > 0 && slices.ContainsFunc(m.Pools[1], func(c Chain) bool {
-			return len(c.Serving) == 1 && len(c.Syncing) == 0 && len(m.missing(&c)) > 0
+			return len(c.Serving) == 1 && len(c.Syncing) == 0 && len(m.missingMembers(&c)) > 0
 		}) {
-			t.Fatal("a chain with two copies went before one with a single copy")
+			t.Fatal("a chain with two replicas was scheduled before a chain with one")
 		}
 	}
-	helpers := map[TargetID]bool{}
+	receivers := map[TargetID]bool{}
 	for _, pool := range m.Pools {
 		for _, c := range pool {
 			for _, id := range c.Syncing {
-				helpers[id] = true
+				receivers[id] = true
 			}
 		}
 	}
-	if len(helpers) < 6 {
-		t.Errorf("only %d of 7 targets take part in the repair", len(helpers))
+	if len(receivers) < 6 {
+		t.Errorf("only %d of 7 targets take part in the repair", len(receivers))
 	}
 	for g, c := range m.Pools[0] {
-		if c.Serving[0] == 3 { // single copies have to be given up
+		if c.Serving[0] == 3 { // unreplicated data is lost
 			m.Pools[0][g].Serving = nil
 		}
 	}
-	m.sync(t)
-	m.check(t, 7)
+	m.converge(t)
+	m.checkConverged(t, 7)
 }
 
-// While a target does not answer, new files get as many copies as it takes to write them, and not one more.
-func TestNewFilesGoRoundDeadTargets(t *testing.T) {
-	m := clusterOf(4)
+// TestWritableLayout checks that new files get the lowest replication factor that is writable while
+// targets are down.
+func TestWritableLayout(t *testing.T) {
+	m := balancedMap(4)
 	l := Layout{ChunkBytes: 1, Replicas: 1}
 	for dead, want := range []uint8{1, 2, 3} {
 		if dead > 0 {
 			m.Targets[dead].State = Down
 		}
 		if got := m.Writable(l); got.Replicas != want || got.ChunkBytes != 1 {
-			t.Errorf("%d of 4 targets down: %+v, want %d copies", dead, got, want)
+			t.Errorf("%d of 4 targets down: %+v, want %d replicas", dead, got, want)
 		}
 	}
 	m.Targets[0].State, m.Targets[3].State = Down, Down
 	if got := m.Writable(l); got != l {
-		t.Errorf("all targets down: %+v, want what was asked for", got)
+		t.Errorf("all targets down: %+v, want the requested layout", got)
 	}
 }
 
-// TestNeeds has two of three targets down: who wants to know a file's end has to wait for them, unless the third has a copy of everything.
-func TestNeeds(t *testing.T) {
-	m := &Map{Targets: targetsOn(3, 1)}
+// TestMustQuery checks that a down target is required unless online replicas cover all its chains.
+func TestMustQuery(t *testing.T) {
+	m := &Map{Targets: makeTargets(3, 1)}
 	for i := range m.Pools {
 		for _, c := range Balance(nil, m.Targets, i+1) {
 			m.Pools[i] = append(m.Pools[i], Chain{Serving: c})
@@ -150,20 +152,21 @@ func TestNeeds(t *testing.T) {
 		}
 		for i, needs := range want {
 			if got := m.Needs(1, uint8(i+1)); got != needs {
-				t.Errorf("%d targets are down, %d copies: the first is needed: %v", down, i+1, got)
+				t.Errorf("%d targets down, %d replicas: MustQuery = %v", down, i+1, got)
 			}
 		}
 	}
 }
 
-// TestStepPassesTheDead has more chains without a copy that answers than may be copied at a time. The others get their turn all the same.
-func TestStepPassesTheDead(t *testing.T) {
-	m := clusterOf(4)
+// TestRebalanceSkipsUnavailableChains checks that other chains still resync when there are more
+// unavailable chains than resync slots.
+func TestRebalanceSkipsUnavailableChains(t *testing.T) {
+	m := balancedMap(4)
 	m.Targets[0].State, m.Targets[1].State = Out, Out
 	m.Plan()
 	dead := m.Health().Lost
-	m.sync(t)
-	if h := m.Health(); dead <= stepChains || h != (Health{Moving: dead, Lost: dead, Stuck: dead}) {
-		t.Errorf("%d chains had nobody to copy from, and in the end there are %+v", dead, h)
+	m.converge(t)
+	if h := m.Health(); dead <= maxSyncingChains || h != (Health{Moving: dead, Lost: dead, Stuck: dead}) {
+		t.Errorf("%d chains unavailable; final health %+v", dead, h)
 	}
 }
