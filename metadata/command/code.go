@@ -19,7 +19,6 @@ func (*SessionOpen) Kind() Kind { return KindSessionOpen }
 func (*SessionEnd) Kind() Kind  { return KindSessionEnd }
 func (*Trimmed) Kind() Kind     { return KindTrimmed }
 func (*Collected) Kind() Kind   { return KindCollected }
-func (*JoinNode) Kind() Kind    { return KindJoinNode }
 func (*SetTargets) Kind() Kind  { return KindSetTargets }
 func (*Synced) Kind() Kind      { return KindSynced }
 func (*RemoveNode) Kind() Kind  { return KindRemoveNode }
@@ -179,13 +178,6 @@ func (m *Join) Code(c *codec.Coder) {
 func (m *DropTargets) Code(c *codec.Coder) { codec.Slice(c, &m.Targets, codec.Uint) }
 
 // Code implements [codec.Message].
-func (m *JoinNode) Code(c *codec.Coder) {
-	m.Node.Code(c)
-	codec.Int(c, &m.Bytes)
-	codec.Slice(c, &m.Gone, codec.Uint)
-}
-
-// Code implements [codec.Message].
 func (l *Duty) Code(c *codec.Coder) {
 	codec.Int(c, &l.Pool)
 	codec.Int(c, &l.Group)
@@ -204,7 +196,7 @@ func (m *SetTargets) Code(c *codec.Coder) {
 	codec.Slice(c, &m.Targets, codec.Uint)
 	codec.Uint(c, &m.State)
 	if m.State > 3 {
-		c.Fail("target state %d", m.State)
+		c.Fail("invalid target state %d", m.State)
 	}
 	c.Bool(&m.Force)
 }

@@ -1,5 +1,5 @@
-// Package command holds every change of the replicated metadata as one struct: the same value goes over the wire, into
-// the log and through the tests. Package metadata/state applies them.
+// Package command defines one struct for each mutation of the replicated metadata. The same
+// encoding is used on the wire and in the Raft log. Package metadata/state applies the commands.
 package command
 
 import (
@@ -10,14 +10,15 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// Command is a change of the metadata.
+// Command is a metadata mutation.
 type Command interface {
 	codec.Message
 	Kind() Kind
 }
 
-// At names a file as openat(2) does: Path is walked from directory Dir, symbolic links included, within the change
-// itself. An absolute Path starts at the root. An empty one names the inode Dir, whatever its type.
+// At identifies a file as openat(2) does. Path is resolved relative to directory Dir, including
+// symlinks, atomically with the command. An absolute Path starts at the root. An empty Path refers
+// to inode Dir itself, which may be of any type.
 type At struct {
 	Dir  posix.Ino
 	Path string
@@ -29,12 +30,12 @@ func (a *At) Code(c *codec.Coder) {
 	c.String(&a.Path)
 }
 
-// Header says who asks for a change and which of his changes it is. A client numbers its changes in a session from 1; one
-// that is sent again, because its answer was lost, gets the first one's result.
+// Header identifies the caller and makes retries idempotent. A client numbers the commands of a
+// session from 1; a command that is retried with the same Seq returns its original result.
 type Header struct {
-	Session uint64 // as SessionOpen's result gave it; 0 = no session, the change may act twice when repeated
-	Seq     uint64 // of this change
-	Acked   uint64 // every result up to this Seq has reached the client, so it may be forgotten
+	Session uint64 // from SessionOpen; 0 disables deduplication
+	Seq     uint64 // sequence number within the session
+	Acked   uint64 // the client has received all results up to this Seq, so they may be evicted
 	Cred    posix.Cred
 }
 
@@ -46,8 +47,8 @@ func (h *Header) Code(c *codec.Coder) {
 	h.Cred.Code(c)
 }
 
-// Entry is a command with its header, as a client sends it and the log keeps it. Now is stamped by the leader, so that
-// all replicas agree; what a client writes there is ignored.
+// Entry is a command with its header, as sent by a client and stored in the log. The leader sets
+// Now, overriding the client's value, so that all replicas use the same timestamp.
 type Entry struct {
 	Header
 	Now posix.Time
@@ -72,17 +73,20 @@ func (e *Entry) Code(c *codec.Coder) {
 	e.Cmd.Code(c)
 }
 
-// Result is what a command came to. Fields that do not belong to the command are zero.
+// Result is the outcome of a command. Fields that do not apply to the command are zero.
 type Result struct {
-	Errno   syscall.Errno    // 0 = done
-	Attr    posix.Attr       // of the inode made, opened or changed
+	Errno   syscall.Errno    // 0 on success
+	Attr    posix.Attr       // of the inode created, opened or modified
 	Layout  placement.Layout // of a regular file
-	Created bool             // Create made the file
-	Session uint64           // SessionOpen
-	Offset  int64            // Reserve: where the appended bytes go. From the leader to who opens a file: 1 if that has capabilities
-	Target  placement.TargetID
-	// Trim says that data beyond a truncation is still to be removed from the file's chunks: the state's Trims tell where it
-	// begins. The leader removes it, and logs Trimmed, before the client is answered.
+	Created bool             // Create: the file did not exist
+	Session uint64           // SessionOpen: the new session's ID
+	// Offset is the write offset for ReserveAppend, the first preallocated inode for Delegate, and
+	// the number of files created for CreateMany. In the response to an open, the leader sets it to
+	// 1 if the file has capabilities.
+	Offset int64
+	Target placement.TargetID // unused; part of the wire and snapshot formats
+	// TruncatePending indicates that the file's chunks still hold truncated data. The leader
+	// removes it and commits FinishTruncate before responding to the client.
 	Trim bool
 }
 
@@ -98,8 +102,8 @@ func (r *Result) Code(c *codec.Coder) {
 	c.Bool(&r.Trim)
 }
 
-// Create is open(2) with O_CREAT, or mknod(2): it makes a regular file, fifo, socket or device node, or opens the regular
-// file that is there. With Exclusive and neither Read nor Write it is mknod(2).
+// Create implements open(2) with O_CREAT: it creates a regular file or opens the existing one. For
+// other file types, or with Exclusive and neither Read nor Write, it implements mknod(2).
 type Create struct {
 	At        At
 	Mode      posix.Mode // type and permissions, before the umask
@@ -108,33 +112,33 @@ type Create struct {
 	Exclusive bool             // O_EXCL
 	NoFollow  bool             // O_NOFOLLOW
 	Truncate  bool             // O_TRUNC
-	Read      bool             // what the file is opened for, when it exists: permissions are checked
-	Write     bool             // registers the session as a writer until Close
-	Append    bool             // O_APPEND: with Write, all writes will be reserved
-	Nameless  bool             // O_TMPFILE: At is the directory's, and Link can give the file its first name unless it is Exclusive
-	Layout    placement.Layout // zero fields: the directory's, then the cluster's
+	Read      bool             // requires read permission on an existing file
+	Write     bool             // registers the session as a writer until it reports Close
+	Append    bool             // O_APPEND: every write will use ReserveAppend
+	Nameless  bool             // O_TMPFILE: At is the directory; linkable unless Exclusive
+	Layout    placement.Layout // zero fields inherit from the directory, then the cluster
 }
 
-// Mkdir makes a directory.
+// Mkdir creates a directory.
 type Mkdir struct {
 	At    At
 	Mode  posix.Mode
 	Umask posix.Mode
 }
 
-// Symlink makes a symbolic link.
+// Symlink creates a symbolic link.
 type Symlink struct {
 	At     At
 	Target string
 }
 
-// Link makes a hard link.
+// Link creates a hard link.
 type Link struct {
 	Old, New At
 	Follow   bool // AT_SYMLINK_FOLLOW
 }
 
-// Unlink removes a name; Dir asks for a directory (rmdir), otherwise anything else.
+// Unlink implements unlink(2), or rmdir(2) if Dir is set.
 type Unlink struct {
 	At  At
 	Dir bool
@@ -146,7 +150,7 @@ const (
 	RenameExchange  = 2
 )
 
-// Rename moves a name.
+// Rename implements renameat2(2).
 type Rename struct {
 	Old, New At
 	Flags    uint32
@@ -160,28 +164,30 @@ const (
 	SetSize
 	SetAtime
 	SetMtime
-	SetAtimeNow // the leader's time; permission as for writing
+	SetAtimeNow // use the leader's clock; write permission suffices
 	SetMtimeNow
-	SetKill   // the data was written: clear setuid and setgid as write(2) does
-	SetLayout // of the files that will be made in a directory; zero fields: the cluster's
-	SetBelow  // sets nothing: Size is held against the quotas, also that of Below
+	SetKill   // clear setuid, setgid and capabilities, as write(2) does
+	SetLayout // set a directory's default layout; zero fields inherit the cluster's
+	SetBelow  // change nothing; check Size against the user's and QuotaDir's quotas
 )
 
-// SetAttr changes attributes: chmod, chown, truncate, utimensat. An empty Mask changes nothing.
+// SetAttr implements chmod, chown, truncate and utimensat. Mask selects the fields to apply.
 type SetAttr struct {
 	At           At
 	NoFollow     bool
 	Mask         uint32
 	Mode         posix.Mode
-	UID, GID     uint32 // posix.Keep leaves it as it is
+	UID, GID     uint32 // posix.KeepID leaves the ID unchanged
 	Size         int64
 	Atime, Mtime posix.Time
 	Layout       placement.Layout
-	// Handle says that the change comes through an open file. A writer's may change the size and clear setuid without
-	// further permission; a reader's may set Atime to now, as read(2) does.
+	// Handle indicates a change made through an open file. A write handle may truncate and clear
+	// privileges without a permission check; a read handle may set atime to now, as read(2) does.
 	Handle bool
-	End    int64  // with Handle and Size: offset behind the last byte that the session has written to the file so far
-	Below  string // the directory of the root against whose quota Size counts, as a path: an inode does not know where it lies
+	End    int64 // with Handle and SetSize: end offset of the session's writes so far
+	// QuotaDir is the path of the top-level directory to check with CheckQuota. The client supplies
+	// it because a file's inode does not record its parent.
+	Below string
 }
 
 // SetXattr sets an extended attribute; Flags are XATTR_CREATE and XATTR_REPLACE.
@@ -200,87 +206,96 @@ type RemoveXattr struct {
 	Name     string
 }
 
-// OpenWrite opens an existing regular file for writing and registers the session as a writer until Close.
+// OpenWrite opens an existing regular file for writing and registers the session as a writer until
+// it reports Close.
 type OpenWrite struct {
 	At       At
 	NoFollow bool
 	Read     bool
 	Truncate bool
-	Append   bool // O_APPEND: all writes will be reserved
-	Held     bool // the session has the file open for reading, so that it is there also without a name
+	Append   bool // O_APPEND: every write will use ReserveAppend
+	Held     bool // the session has a read handle, so the file is intact even if unlinked
 }
 
-// Written tells what a writer did to a file.
+// WriteReport summarizes a session's writes to one file.
 type Written struct {
 	Ino    posix.Ino
-	End    int64      // offset behind its last byte written, 0 = it wrote nothing
-	Blocks int64      // 512-byte units it allocated; -1 = not known, the targets are to be asked
-	Mtime  posix.Time // of its last write, 0 = none
-	Close  bool       // one of the session's writing handles is gone
-	// Version is the inode's as the client knew it when it last wrote: it tells whether a truncation or an utimensat came
-	// before that write or after. A client that truncates a file itself lowers End to the new size. 0 = not known.
+	End    int64      // offset past the highest byte written; 0 if nothing was written
+	Blocks int64      // 512-byte blocks allocated; -1 if the targets must be queried
+	Mtime  posix.Time // time of the last write, or 0
+	Close  bool       // releases one of the session's write handles
+	// Version is the inode version that the client knew at its last write, or 0 if unknown. It
+	// orders that write relative to truncate and utimensat. A client that truncates the file itself
+	// lowers End to the new size.
 	Version uint64
 }
 
-// Report settles sizes and times of files written, and ends writing handles. Clients send many at a time, some moments
-// after close(2) has returned: until then the inode says Writing, and the truth is asked from the targets.
+// ReportWrites updates the sizes and times of written files and releases write handles. Clients
+// send reports in batches, shortly after close(2) has returned. Until then the inode has
+// Attr.Writing set, and its current size is obtained from the targets.
 //
-// Without a session it is the leader's, who asked the targets about files whose writers cannot tell. Then Blocks counts all
-// of the file, and a file whose Version is another one by now is left alone, to be asked about again.
+// Without a session, the command carries values that the leader collected from the targets to
+// reconcile stale sizes. Blocks is then the file's total, and a file whose Version has changed is
+// skipped and queried again later.
 type Report struct{ Files []Written }
 
-// Access tells when an inode was last read.
+// Access records when an inode was last read.
 type Access struct {
 	Ino  posix.Ino
 	Time posix.Time
 }
 
-// Accessed sets the atimes of what a client has read, as far as [posix.Attr.Read] lets it. Nobody is told: attributes keep their version.
+// UpdateAtimes sets access times according to [posix.Attr.UpdateAtime]. It does not change inode
+// versions, so it invalidates no caches.
 type Accessed struct{ Files []Access }
 
-// Reserve takes Bytes at the end of a file for one O_APPEND write.
+// ReserveAppend extends a file by Bytes for one O_APPEND write. Result.Offset is the start of the
+// reserved range.
 type Reserve struct {
 	Ino   posix.Ino
 	Bytes int64
-	// End is where the file's data ends on the targets. The leader stamps it when not all writers only append.
+	// End is the end of the file's data on the targets. The leader sets it if the recorded size may
+	// be stale, for example because a writer does not use O_APPEND.
 	End int64
 }
 
-// Claim asks for a directory to be the session's alone: others who come near it wait until the session has given it up. The result has the
-// layout of new files, and in Offset the first of some inode numbers that the session may give to them.
+// Delegate requests an exclusive delegation of a directory. Other sessions that access it wait
+// until the delegation is recalled. Result.Layout is the layout for new files, and Result.Offset is
+// the first of InosPerDelegation inode numbers preallocated for them.
 type Claim struct{ Dir posix.Ino }
 
-// ClaimInos is how many inode numbers a session gets with a claim.
+// InosPerDelegation is the number of inodes that each Delegate command preallocates.
 const ClaimInos = 1 << 14
 
-// Disclaim ends a session's claim.
+// RevokeDelegation ends Session's delegation of Dir, if it still holds it.
 type Disclaim struct {
 	Dir     posix.Ino
 	Session uint64
 }
 
-// NewFile is an empty regular file to be made.
+// NewFile describes a regular file in a [CreateMany] batch.
 type NewFile struct {
 	Name  string
-	Ino   posix.Ino // from a Claim; 0 = the next one
+	Ino   posix.Ino // preallocated by Delegate; 0 allocates a new number
 	Mode  posix.Mode
 	Umask posix.Mode
-	Write bool // registers the session as a writer until Close
-	// Done tells what the session wrote, with Write, if it has closed the file already.
+	Write bool // registers the session as a writer until it reports Close
+	// Report describes the session's writes if it has already closed the file. It requires Write.
 	Done Written
-	// Time is when a client that has the directory for itself has shown the file to its programs; 0 = now.
+	// Time is when an async create was acknowledged to the application; 0 means now.
 	Time posix.Time
 }
 
-// CreateMany makes files that must not exist, in one directory. It stops before one that cannot be made, and Offset tells how many were.
-// When that is the first, the result is its error.
+// CreateMany exclusively creates files in one directory. It stops at the first failure and returns
+// the number of files created in Result.Offset. Result.Errno is set only if the first file fails.
 type CreateMany struct {
 	Dir    posix.Ino
-	Layout placement.Layout // zero fields mean the directory's
+	Layout placement.Layout // zero fields inherit from the directory
 	Files  []NewFile
 }
 
-// Files returns what a client's command finds by its name or number, for others to be kept away.
+// Paths returns the paths that a command resolves, which must be checked against other sessions'
+// delegations.
 func Files(cmd Command) []At {
 	switch m := cmd.(type) {
 	case *Create:
@@ -311,91 +326,89 @@ func Files(cmd Command) []At {
 	return nil
 }
 
-// Swept tells that chunks are gone which ended sessions had written to inodes that they did not come to make. First is the first of the
-// numbers they had got for them with one Claim.
+// ReleaseInoRange discards an inode range preallocated to an ended session, after any chunks
+// written to its uncreated inodes have been deleted. First is the range's first number.
 type Swept struct{ First posix.Ino }
 
-// SessionOpen begins a session; its Result carries the number.
+// SessionOpen starts a session and returns its ID in Result.Session.
 type SessionOpen struct{ Client string }
 
-// SessionEnd ends sessions: their handles, locks and reservations go. Their unsettled files stay Writing until Settled.
+// SessionEnd ends sessions and releases their write handles, locks and delegations. Files that they
+// had open keep Attr.Writing set until their sizes are reconciled.
 type SessionEnd struct{ Sessions []uint64 }
 
-// Trimmed tells that a truncated file's data beyond Size is gone from all targets.
+// FinishTruncate records that a file's data past Size has been removed from all targets.
 type Trimmed struct {
 	Ino  posix.Ino
 	Size int64
 }
 
-// Collected tells that deleted inodes can be forgotten: nobody has them open, and their chunks are gone from all targets.
+// PurgeInodes completes the garbage collection of orphans that are no longer open and whose chunks
+// have been deleted from all targets.
 type Collected struct{ Inos []posix.Ino }
 
-// Join adds a node to the cluster map with its storage directories, or changes its addresses, or tells that it has started again.
-// Targets of the node that are not among the directories are down.
+// Join adds a node and its targets to the cluster map, or records a restart or new addresses.
+// Existing targets of the node that are missing from Dirs are marked down.
 type Join struct {
 	Node placement.Node
 	Dirs []placement.Directory
-	// Gone has the targets that are down besides. A node that has started again may have a change that others lack: it syncs
-	// from those that went on, or, when there are none, they will sync from it.
+	// Down lists additional targets to mark down. A restarted node may hold writes that its peers
+	// lack, so it resyncs from the replicas that stayed online. If there are none, the others
+	// resync from it.
 	Gone []placement.TargetID
 }
 
-// JoinNode is the Join of a node with a single directory, as older logs have it; its Result carries the target.
-type JoinNode struct {
-	Node  placement.Node
-	Bytes int64 // capacity of its target
-	Gone  []placement.TargetID
-}
-
-// Duty names a chain, as of the map in which it last changed.
+// ChainRef identifies a chain and the epoch of its last change.
 type Duty struct {
 	Pool, Group int
 	Epoch       placement.Epoch
 }
 
-// Synced tells that a target holds all that its chains do, so that it may serve; or, with Again, that it does not and has to
-// sync while others serve.
+// Synced records that Target has finished resyncing Chains and may serve them. With Stale set, it
+// instead demotes Target to syncing, in the chains that have another serving replica.
 type Synced struct {
 	Target placement.TargetID
 	Chains []Duty
 	Again  bool
 }
 
-// SetTargets changes the state of targets.
+// SetTargets changes the state of targets. An empty list only recomputes the placement goals.
 type SetTargets struct {
 	Targets []placement.TargetID
 	State   placement.TargetState
-	Force   bool // Out: also where nobody else has a copy
+	Force   bool // with Out: also remove sole replicas, accepting data loss
 }
 
-// DropTargets forgets targets. It is EBUSY while one of them belongs to a chain.
+// DropTargets removes targets from the cluster map. It fails with EBUSY if a chain uses one of
+// them.
 type DropTargets struct{ Targets []placement.TargetID }
 
-// RemoveNode takes a node out of the cluster map. EBUSY while a chain has one of its targets.
+// RemoveNode removes a node and its targets from the cluster map. It fails with EBUSY if a chain
+// uses one of the targets.
 type RemoveNode struct{ Node placement.NodeID }
 
-// What a Lock asks for.
+// Values of Lock.Type.
 const (
 	Unlock uint8 = iota
 	ReadLock
 	WriteLock
 )
 
-// Lock takes, changes or releases a lock on a range of a file, as flock(2) or fcntl(2) does. EBUSY says that another owner has
-// one in the way.
+// Lock acquires, converts or releases a byte-range lock, as flock(2) or fcntl(2) does. It never
+// blocks: it fails with EBUSY if another owner holds a conflicting lock.
 type Lock struct {
 	Ino        posix.Ino
 	Type       uint8
-	Flock      bool   // flock(2)'s locks and fcntl(2)'s do not see each other
-	Start, End int64  // the first and the last byte; posix.FileSizeMax is the end of every file
-	Owner      uint64 // as the client's kernel numbers those who lock
-	PID        uint32 // for those who ask who is in the way
+	Flock      bool   // flock(2) and fcntl(2) locks never conflict with each other
+	Start, End int64  // inclusive; End is posix.FileSizeMax for "to end of file"
+	Owner      uint64 // lock owner ID assigned by the client's kernel
+	PID        uint32 // reported by F_GETLK
 }
 
-// Kind numbers a command on disk and on the wire: never change one, never use one again.
+// Kind identifies a command type on disk and on the wire. Values must never be changed or reused.
 type Kind uint8
 
-// The kinds.
+// Command kinds. 17 is retired.
 const (
 	KindCreate      Kind = 1
 	KindMkdir       Kind = 2
@@ -413,7 +426,6 @@ const (
 	KindSessionEnd  Kind = 14
 	KindTrimmed     Kind = 15
 	KindCollected   Kind = 16
-	KindJoinNode    Kind = 17
 	KindSetTargets  Kind = 18
 	KindSynced      Kind = 19
 	KindMend        Kind = 24
@@ -451,7 +463,6 @@ var kinds = [...]kindInfo{
 	KindSessionEnd:  {"sessionend", func() Command { return new(SessionEnd) }, true},
 	KindTrimmed:     {"trimmed", func() Command { return new(Trimmed) }, false},
 	KindCollected:   {"collected", func() Command { return new(Collected) }, false},
-	KindJoinNode:    {"joinnode", func() Command { return new(JoinNode) }, false},
 	KindSetTargets:  {"settargets", func() Command { return new(SetTargets) }, false},
 	KindSynced:      {"synced", func() Command { return new(Synced) }, false},
 	KindMend:        {"mend", func() Command { return new(Mend) }, false},
@@ -466,7 +477,7 @@ var kinds = [...]kindInfo{
 	KindSwept:       {"swept", func() Command { return new(Swept) }, false},
 }
 
-// New returns an empty command of kind k, or nil when there is no such kind.
+// New returns a zero command of kind k, or nil if k is unknown.
 func New(k Kind) Command {
 	if int(k) >= len(kinds) || kinds[k].make == nil {
 		return nil
@@ -474,7 +485,7 @@ func New(k Kind) Command {
 	return kinds[k].make()
 }
 
-// String returns the kind's name, as metrics show it.
+// String returns the kind's name, which is used as a metric label.
 func (k Kind) String() string {
 	if int(k) >= len(kinds) || kinds[k].make == nil {
 		return "unknown"
@@ -482,7 +493,7 @@ func (k Kind) String() string {
 	return kinds[k].name
 }
 
-// Kinds calls fn for every kind; client says whether clients may send it.
+// Kinds calls fn for every kind; client indicates whether clients may send it.
 func Kinds(fn func(k Kind, client bool)) {
 	for k, info := range kinds {
 		if info.make != nil {

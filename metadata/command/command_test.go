@@ -13,19 +13,19 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-var update = flag.Bool("update", false, "write the golden file anew")
+var update = flag.Bool("update", false, "rewrite the golden file")
 
-// fill gives every field of v a value of its own.
-func fill(v reflect.Value, n *int) {
+// fillFields sets every field of v to a distinct nonzero value.
+func fillFields(v reflect.Value, n *int) {
 	*n++
 	switch v.Kind() {
 	case reflect.Struct:
 		for i := range v.NumField() {
-			fill(v.Field(i), n)
+			fillFields(v.Field(i), n)
 		}
 	case reflect.Slice:
 		v.Set(reflect.MakeSlice(v.Type(), 1, 1))
-		fill(v.Index(0), n)
+		fillFields(v.Index(0), n)
 	case reflect.String:
 		v.SetString(fmt.Sprintf("s%d", *n))
 	case reflect.Bool:
@@ -37,16 +37,17 @@ func fill(v reflect.Value, n *int) {
 	}
 }
 
-// TestGolden pins the coding of every command: logs on disk are full of them. It also shows that no field is forgotten.
+// TestGolden pins the encoding of every command, which is part of the log format. The round trip
+// also catches fields that Code omits.
 func TestGolden(t *testing.T) {
 	var got strings.Builder
 	Kinds(func(k Kind, _ bool) {
 		e := Entry{Header: Header{1, 2, 3, posix.Cred{UID: 4, GID: 5, Groups: []uint32{6}}}, Now: 7, Cmd: New(k)}
 		if e.Cmd.Kind() != k {
-			t.Errorf("%s says that it is of kind %d", k, e.Cmd.Kind())
+			t.Errorf("New(%s).Kind() = %d", k, e.Cmd.Kind())
 		}
 		n := 0
-		fill(reflect.ValueOf(e.Cmd).Elem(), &n)
+		fillFields(reflect.ValueOf(e.Cmd).Elem(), &n)
 		switch c := e.Cmd.(type) {
 		case *SetTargets:
 			c.State = placement.Out
@@ -55,19 +56,19 @@ func TestGolden(t *testing.T) {
 		}
 		b := codec.Append(nil, &e)
 		fmt.Fprintf(&got, "%s %x\n", k, b)
-		var back Entry
-		if err := codec.Decode(b, &back); err != nil || !reflect.DeepEqual(e, back) {
-			t.Errorf("%s: %+v came back as %+v, %v", k, e.Cmd, back.Cmd, err)
+		var decoded Entry
+		if err := codec.Decode(b, &decoded); err != nil || !reflect.DeepEqual(e, decoded) {
+			t.Errorf("%s: round trip of %+v = %+v, %v", k, e.Cmd, decoded.Cmd, err)
 		}
 	})
 	r := Result{}
 	n := 0
-	fill(reflect.ValueOf(&r).Elem(), &n)
+	fillFields(reflect.ValueOf(&r).Elem(), &n)
 	b := codec.Append(nil, &r)
 	fmt.Fprintf(&got, "result %x\n", b)
-	var back Result
-	if err := codec.Decode(b, &back); err != nil || r != back {
-		t.Errorf("%+v came back as %+v, %v", r, back, err)
+	var decoded Result
+	if err := codec.Decode(b, &decoded); err != nil || r != decoded {
+		t.Errorf("round trip of %+v = %+v, %v", r, decoded, err)
 	}
 	const file = "testdata/commands.golden"
 	if *update {
@@ -80,19 +81,19 @@ func TestGolden(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got.String() != string(want) {
-		t.Errorf("codings have changed:\n%s", got.String())
+		t.Errorf("encodings have changed:\n%s", got.String())
 	}
 }
 
 func FuzzEntry(f *testing.F) {
 	Kinds(func(k Kind, _ bool) { f.Add(codec.Append(nil, &Entry{Cmd: New(k)})) })
 	f.Fuzz(func(t *testing.T, b []byte) {
-		var e, again Entry
+		var e, decoded Entry
 		if codec.Decode(b, &e) != nil {
 			return
 		}
-		if err := codec.Decode(codec.Append(nil, &e), &again); err != nil || !reflect.DeepEqual(e, again) {
-			t.Errorf("%+v came back as %+v, %v", e, again, err)
+		if err := codec.Decode(codec.Append(nil, &e), &decoded); err != nil || !reflect.DeepEqual(e, decoded) {
+			t.Errorf("round trip of %+v = %+v, %v", e, decoded, err)
 		}
 	})
 }

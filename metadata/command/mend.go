@@ -5,10 +5,10 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// Mend repairs what a check has found.
+// Repair fixes inconsistencies found by fsck.
 type Mend struct {
-	Names bool        // makes the namespace agree with itself; what lacks a name gets one in /lost+found
-	Cut   []posix.Ino // files whose data behind their end is to be removed
+	Names bool        // repair dentries and counts; link unattached inodes into /lost+found
+	Cut   []posix.Ino // files whose data past EOF must be removed
 }
 
 // Kind implements [Command].

@@ -8,68 +8,73 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// A dump is older than what it replaces. Chunks may have outlived it that carry numbers given since then, so these are left out.
+// A state restored from a dump or by a forced quorum may be older than the chunks on the targets.
+// Counters are advanced by these gaps so that values issued in the lost history are not reused.
 const (
-	inoGap    = 1 << 40
-	epochGap  = 1 << 20
-	changeGap = 1 << 40
-	targetGap = 1 << 10
+	inoGap     = 1 << 40
+	epochGap   = 1 << 20
+	versionGap = 1 << 40
+	targetGap  = 1 << 10
 )
 
-// Deleted reports whether an inode has existed and is gone for good. Of numbers from before the last gap that is not known: another dump may have them.
+// Deleted reports whether inode ino is known to be permanently deleted. It returns false for
+// numbers issued before the last gap, because another dump may still contain them.
 func (s *State) Deleted(ino posix.Ino) bool {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	return s.inodes.get(ino) == nil && !s.unborn(ino) && s.nextIno-ino < inoGap/2
+	return s.inodes.get(ino) == nil && !s.mayBePendingCreate(ino) && s.nextIno-ino < inoGap/2
 }
 
-// Holders has the targets on which chunks were found, by pool and placement group. The first one's copies are the ones to go on with.
+// Holders lists the targets on which chunks were found, by pool and placement group. The first
+// target of each list is authoritative.
 type Holders [placement.MaxReplicas][placement.Groups][]placement.TargetID
 
-// Absent returns the targets on which s, which comes from a dump, may have data, and whose directories do not answer in the cluster of now.
-func (s *State) Absent(now *placement.Map) []placement.Target {
+// MissingTargets returns the targets that may hold data of s, a state loaded from a dump, but are
+// not online in the current cluster map. Targets are matched by instance ID.
+func (s *State) Absent(current *placement.Map) []placement.Target {
 	if len(s.Replicas()) == 0 {
 		return nil
 	}
-	then := s.Map()
-	return slices.DeleteFunc(slices.Clone(then.Targets), func(t placement.Target) bool {
-		return !then.Uses(t.ID) || slices.ContainsFunc(now.Targets, func(o placement.Target) bool { return o.Instance == t.Instance && o.State.Answers() })
+	dumped := s.Map()
+	return slices.DeleteFunc(slices.Clone(dumped.Targets), func(t placement.Target) bool {
+		return !dumped.Uses(t.ID) || slices.ContainsFunc(current.Targets, func(o placement.Target) bool { return o.Instance == t.Instance && o.State.Answers() })
 	})
 }
 
-// Adopt makes s, which comes from a dump, the metadata of the cluster whose state is now. The nodes are those of now, and the chains
-// begin with the targets that have the data. All sessions end: what they were writing is settled by the chunks.
-func (s *State) Adopt(now *State, held *Holders) {
-	now.mu.RLock()
-	was, cluster := now.tables, *now.cluster
-	now.mu.RUnlock()
+// AdoptCluster prepares s, a state loaded from a dump, to replace current. It takes the nodes and
+// targets from current and rebuilds each chain from the targets that hold its data. All sessions
+// are ended, so the sizes of their open files will be reconciled from the chunks.
+func (s *State) Adopt(current *State, holders *Holders) {
+	current.mu.RLock()
+	live, cluster := current.tables, *current.cluster
+	current.mu.RUnlock()
 
-	absent := s.Absent(&cluster)
+	missing := s.Absent(&cluster)
 	end := &command.SessionEnd{}
 	for _, x := range s.Sessions() {
 		end.Sessions = append(end.Sessions, x.ID)
 	}
-	s.Apply(was.index, &command.Entry{Cmd: end})
+	s.Apply(live.index, &command.Entry{Cmd: end})
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.change = max(s.change, was.change)
-	s.def, s.nextTarget = was.def, was.nextTarget
-	s.nextIno = max(s.nextIno, was.nextIno) + inoGap
+	s.version = max(s.version, live.version)
+	s.defaultLayout, s.nextTarget = live.defaultLayout, live.nextTarget
+	s.nextIno = max(s.nextIno, live.nextIno) + inoGap
 	old := s.cluster
 	for i := range cluster.Pools {
 		cluster.Pools[i] = slices.Clone(cluster.Pools[i])
 		for g := range cluster.Pools[i] {
 			c := &cluster.Pools[i][g]
-			if ids := held[i][g]; len(ids) > 0 {
+			if ids := holders[i][g]; len(ids) > 0 {
 				*c = placement.Chain{Serving: ids[:1], Goal: ids[:min(len(ids), i+1)]}
 			}
 			if len(old.Pools[i]) > g {
 				c.Lost = old.Pools[i][g].Lost
-				here := func(id placement.TargetID) bool {
-					return !slices.ContainsFunc(absent, func(t placement.Target) bool { return t.ID == id })
+				present := func(id placement.TargetID) bool {
+					return !slices.ContainsFunc(missing, func(t placement.Target) bool { return t.ID == id })
 				}
-				if !slices.ContainsFunc(old.Pools[i][g].Serving, here) { // what others have may be a part
+				if !slices.ContainsFunc(old.Pools[i][g].Serving, present) { // other replicas may be incomplete
 					c.Lost = s.nextIno - 1
 				}
 			}
@@ -77,16 +82,17 @@ func (s *State) Adopt(now *State, held *Holders) {
 	}
 	s.cluster = &placement.Map{Epoch: max(old.Epoch, cluster.Epoch) + epochGap}
 	cluster.Plan()
-	(&change{State: s}).publish(&cluster)
+	(&applier{State: s}).publishMap(&cluster)
 }
 
-// Outlive makes s go on where newer states of the same cluster are lost. What these may have numbered is left out, and changes of
-// chunks that were begun under them are refused.
+// FenceLostHistory prepares s for use after a forced quorum, when newer states may have been lost.
+// It skips the IDs and versions that those states may have issued, and raises every chain's epoch
+// so that targets reject chunk writes begun under them.
 func (s *State) Outlive() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.nextIno += inoGap
-	s.change += changeGap
+	s.version += versionGap
 	s.nextTarget += targetGap
 	next := *s.cluster
 	next.Epoch += epochGap

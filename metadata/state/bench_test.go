@@ -11,7 +11,7 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// populate makes n empty files in directories of 1000, as one client does.
+// populate creates n empty files in one session, 1000 per directory.
 func populate(tb testing.TB, m *machine, n int) {
 	h := command.Header{Session: m.do(command.Header{}, &command.SessionOpen{}).Session}
 	dir := posix.RootIno
@@ -29,8 +29,9 @@ func populate(tb testing.TB, m *machine, n int) {
 	}
 }
 
-// cpu reports the processor time of an operation, which a busy machine distorts less than the time that passes.
-func cpu(b *testing.B) (report func()) {
+// measureCPU returns a function that reports CPU time per operation, which is less sensitive to
+// load than wall time.
+func measureCPU(b *testing.B) (report func()) {
 	used := func() int64 {
 		var u syscall.Rusage
 		syscall.Getrusage(syscall.RUSAGE_SELF, &u)
@@ -40,7 +41,7 @@ func cpu(b *testing.B) (report func()) {
 	return func() { b.ReportMetric(float64(used()-before)/float64(b.N), "cpu-ns/op") }
 }
 
-func heap() uint64 {
+func heapBytes() uint64 {
 	runtime.GC()
 	runtime.GC()
 	var m runtime.MemStats
@@ -48,16 +49,16 @@ func heap() uint64 {
 	return m.HeapAlloc
 }
 
-// TestBytesPerFile keeps an empty file within 200 bytes of heap.
+// TestBytesPerFile checks that an empty file uses at most 200 bytes of heap.
 func TestBytesPerFile(t *testing.T) {
 	const files = 64_000
-	before := heap()
+	before := heapBytes()
 	m := newMachine()
 	populate(t, m, files)
-	each := float64(heap()-before) / files
-	t.Logf("%.0f bytes of heap per empty file", each)
-	if each > 200 {
-		t.Errorf("%.0f bytes per file, want at most 200", each)
+	perFile := float64(heapBytes()-before) / files
+	t.Logf("%.0f bytes of heap per empty file", perFile)
+	if perFile > 200 {
+		t.Errorf("%.0f bytes per file, want at most 200", perFile)
 	}
 	runtime.KeepAlive(m)
 }
@@ -77,7 +78,7 @@ func BenchmarkCreate(b *testing.B) {
 			h := command.Header{Session: m.do(command.Header{}, &command.SessionOpen{}).Session}
 			b.ReportAllocs()
 			b.ResetTimer()
-			defer cpu(b)()
+			defer measureCPU(b)()
 			for _, name := range names {
 				h.Seq++
 				h.Acked = h.Seq - 1
@@ -100,7 +101,7 @@ func BenchmarkLookup(b *testing.B) {
 	cred := &posix.Cred{UID: 1}
 	b.ReportAllocs()
 	b.ResetTimer()
-	defer cpu(b)()
+	defer measureCPU(b)()
 	for i := range b.N {
 		if _, e := m.Lookup(root(paths[i%len(paths)]), false, cred, posix.R); e != 0 {
 			b.Fatal(e)

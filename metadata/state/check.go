@@ -9,77 +9,78 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// FaultKind says what is wrong with the namespace.
+// InconsistencyKind classifies an [Inconsistency].
 type FaultKind string
 
-// The kinds of faults. What a fault of one of the first group looks like depends on others of it, and numbers on all of them.
+// Kinds of inconsistency. The first group is structural, and repairing one can expose another. The
+// counts in the second group are meaningful only once the structure is correct.
 const (
-	Dangling FaultKind = "dangling" // a name that leads to no inode, to one of another type, or lies in no directory
-	Double   FaultKind = "double"   // a further name of a directory
-	Loop     FaultKind = "loop"     // a directory that lies below itself
-	Lost     FaultKind = "lost"     // an inode that has links and no name
-	Parent   FaultKind = "parent"   // ".." that does not lead to where the directory lies
+	Dangling FaultKind = "dangling" // dentry with a missing inode or parent, or the wrong type
+	Double   FaultKind = "double"   // extra hard link to a directory
+	Loop     FaultKind = "loop"     // directory that is its own ancestor
+	Lost     FaultKind = "lost"     // inode with a nonzero link count but no dentry
+	Parent   FaultKind = "parent"   // ".." does not point to the parent directory
 
-	Links   FaultKind = "links"   // a wrong number of links
-	Entries FaultKind = "entries" // a directory's size that is not the number of its entries
+	Links   FaultKind = "links"   // link count differs from the number of links
+	Entries FaultKind = "entries" // directory size differs from the number of entries
 )
 
-func (k FaultKind) counts() bool { return k == Links || k == Entries }
+func (k FaultKind) isCount() bool { return k == Links || k == Entries }
 
-// Fault is a place where the namespace does not agree with itself.
+// Inconsistency is a violation of a namespace invariant.
 type Fault struct {
 	Kind FaultKind
 	Ino  posix.Ino
-	Dir  posix.Ino // where Name is, for the first three kinds; where ".." should lead
+	Dir  posix.Ino // directory that contains Name; for WrongParent, the correct parent
 	Name string
 	Text string
-	is   int64 // the right number
+	want int64 // correct value of a count
 }
 
-// Check returns the faults of the namespace.
-func (s *Snapshot) Check() []Fault { return s.check() }
+// Check scans the whole namespace and returns its inconsistencies in a deterministic order.
+func (s *Snapshot) Check() []Fault { return s.checkNamespace() }
 
-// census counts what leads where.
-type census struct {
+// checker accumulates reference counts and inconsistencies during a namespace scan.
+type checker struct {
 	*tables
-	links   map[posix.Ino]uint32 // names of an inode; ".." is none
-	entries map[posix.Ino]int64
-	subdirs map[posix.Ino]uint32
-	names   map[posix.Ino]dentry // of directories
-	faults  []Fault
+	links       map[posix.Ino]uint32 // dentries per inode, excluding ".."
+	entries     map[posix.Ino]int64
+	subdirs     map[posix.Ino]uint32
+	dirDentries map[posix.Ino]dentry // the dentry of each directory
+	problems    []Fault
 }
 
-func (t *tables) check() []Fault {
-	c := census{t, map[posix.Ino]uint32{}, map[posix.Ino]int64{}, map[posix.Ino]uint32{}, map[posix.Ino]dentry{}, nil}
+func (t *tables) checkNamespace() []Fault {
+	c := checker{t, map[posix.Ino]uint32{}, map[posix.Ino]int64{}, map[posix.Ino]uint32{}, map[posix.Ino]dentry{}, nil}
 	t.dentries.Scan(func(d dentry) bool {
 		if d.name != ".." {
-			c.count(d)
+			c.checkDentry(d)
 		}
 		return true
 	})
-	c.findLoops()
-	t.inodes.all(func(n *inode) bool {
-		c.compare(n)
+	c.findCycles()
+	t.inodes.scan(func(n *inode) bool {
+		c.checkInode(n)
 		return true
 	})
-	return c.faults
+	return c.problems
 }
 
-func (c *census) count(d dentry) {
+func (c *checker) checkDentry(d dentry) {
 	dir, n := c.inodes.get(d.dir), c.inodes.get(d.ino())
-	fault := Fault{Ino: d.ino(), Dir: d.dir, Name: d.name}
+	problem := Fault{Ino: d.ino(), Dir: d.dir, Name: d.name}
 	switch {
 	case dir == nil || !dir.Mode.IsDir():
-		fault.Text = "lies in no directory"
+		problem.Text = "has no parent directory"
 	case n == nil:
-		fault.Text = "leads nowhere"
+		problem.Text = "points to a missing inode"
 	case n.Mode.Type() != d.mode():
-		fault.Text = "has another type than what it leads to"
+		problem.Text = "has a different file type than its inode"
 	}
 	c.entries[d.dir]++
-	if fault.Text != "" {
-		fault.Kind = Dangling
-		c.faults = append(c.faults, fault)
+	if problem.Text != "" {
+		problem.Kind = Dangling
+		c.problems = append(c.problems, problem)
 		return
 	}
 	c.links[d.ino()]++
@@ -87,72 +88,72 @@ func (c *census) count(d dentry) {
 		return
 	}
 	c.subdirs[d.dir]++
-	if first, ok := c.names[d.ino()]; ok || d.ino() == posix.RootIno {
+	if first, ok := c.dirDentries[d.ino()]; ok || d.ino() == posix.RootIno {
 		if parent := c.parent(d.ino()); ok && d.dir == parent && first.dir != parent {
-			c.names[d.ino()], fault.Dir, fault.Name = d, first.dir, first.name
+			c.dirDentries[d.ino()], problem.Dir, problem.Name = d, first.dir, first.name
 		}
-		fault.Kind, fault.Text = Double, "is a further name of a directory"
-		c.faults = append(c.faults, fault)
+		problem.Kind, problem.Text = Double, "is an extra hard link to a directory"
+		c.problems = append(c.problems, problem)
 		return
 	}
-	c.names[d.ino()] = d
+	c.dirDentries[d.ino()] = d
 }
 
-// findLoops reports one name of each circle of directories.
-func (c *census) findLoops() {
-	seen := map[posix.Ino]posix.Ino{} // directory to the one from which the way upwards came by first
-	for start := range c.names {
+// findCycles reports one dentry of each directory cycle.
+func (c *checker) findCycles() {
+	seen := map[posix.Ino]posix.Ino{} // directory -> start of the upward walk that first reached it
+	for start := range c.dirDentries {
 		at := start
 		for {
 			if _, ok := seen[at]; ok || at == posix.RootIno {
 				break
 			}
 			seen[at] = start
-			up, ok := c.names[at]
+			up, ok := c.dirDentries[at]
 			if !ok {
 				break
 			}
 			at = up.dir
 		}
-		if at == posix.RootIno || seen[at] != start || c.names[at].name == "" {
+		if at == posix.RootIno || seen[at] != start || c.dirDentries[at].name == "" {
 			continue
 		}
-		least := c.names[at] // so that every replica finds the same
-		for d := c.names[least.dir]; d.ino() != at; d = c.names[d.dir] {
-			if d.ino() < least.ino() {
-				least = d
+		lowest := c.dirDentries[at] // pick the lowest inode, so that all replicas agree
+		for d := c.dirDentries[lowest.dir]; d.ino() != at; d = c.dirDentries[d.dir] {
+			if d.ino() < lowest.ino() {
+				lowest = d
 			}
 		}
-		c.faults = append(c.faults, Fault{Kind: Loop, Ino: least.ino(), Dir: least.dir, Name: least.name, Text: "lies below itself"})
+		c.problems = append(c.problems, Fault{Kind: Loop, Ino: lowest.ino(), Dir: lowest.dir, Name: lowest.name, Text: "is its own ancestor"})
 	}
-	slices.SortStableFunc(c.faults, func(a, b Fault) int {
+	slices.SortStableFunc(c.problems, func(a, b Fault) int {
 		return cmp.Or(cmp.Compare(a.Dir, b.Dir), strings.Compare(a.Name, b.Name))
 	})
 }
 
-func (c *census) compare(n *inode) {
+func (c *checker) checkInode(n *inode) {
 	links, entries := c.links[n.Ino], c.entries[n.Ino]
-	fault := func(f Fault, format string, args ...any) {
+	problem := func(f Fault, format string, args ...any) {
 		f.Ino, f.Text = n.Ino, fmt.Sprintf(format, args...)
-		c.faults = append(c.faults, f)
+		c.problems = append(c.problems, f)
 	}
 	root := n.Ino == posix.RootIno
 	if links == 0 && !root {
 		if n.Nlink > 0 || entries > 0 {
-			fault(Fault{Kind: Lost}, "has %d links and no name", n.Nlink)
+			problem(Fault{Kind: Lost}, "has link count %d but no directory entry", n.Nlink)
 		}
 		return
 	}
 	if n.Mode.IsDir() {
-		if up := c.names[n.Ino].dir; !root && c.parent(n.Ino) != up {
-			fault(Fault{Kind: Parent, Dir: up}, `".." leads to inode %d, not to %d`, c.parent(n.Ino), up)
+		if up := c.dirDentries[n.Ino].dir; !root && c.parent(n.Ino) != up {
+			problem(Fault{Kind: Parent, Dir: up}, `".." points to inode %d, should be %d`, c.parent(n.Ino), up)
 		}
 		if n.Size != entries {
-			fault(Fault{Kind: Entries, is: entries}, "counts %d entries and has %d", n.Size, entries)
+			problem(Fault{Kind: Entries, want: entries}, "has entry count %d, should be %d", n.Size, entries)
 		}
 		links = 2 + c.subdirs[n.Ino]
 	}
 	if n.Nlink != links {
-		fault(Fault{Kind: Links, is: int64(links)}, "counts %d links and has %d", n.Nlink, links)
+		problem(Fault{Kind: Links, want: int64(links)}, "has link count %d, should be %d", n.Nlink, links)
 	}
 }

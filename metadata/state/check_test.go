@@ -9,21 +9,22 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// TestCheck plants every kind of fault, lets it go through a snapshot, finds it and repairs it.
+// TestCheck injects each kind of inconsistency and checks that it survives a snapshot round trip,
+// is detected, and is repaired.
 func TestCheck(t *testing.T) {
 	for _, tt := range []struct {
-		name  string
-		plant func(m *machine, ino func(path string) posix.Ino)
-		want  []FaultKind
-		then  string // a path that exists when all is repaired
+		name     string
+		inject   func(m *machine, ino func(path string) posix.Ino)
+		want     []FaultKind
+		wantPath string // must exist after the repair
 	}{
-		{"sound", func(*machine, func(string) posix.Ino) {}, nil, "a/b/file"},
+		{"consistent", func(*machine, func(string) posix.Ino) {}, nil, "a/b/file"},
 		{"dangling", func(m *machine, ino func(string) posix.Ino) { m.inodes.remove(ino("a/b/file")) }, []FaultKind{Dangling}, "a/b"},
 		{"wrong type", func(m *machine, ino func(string) posix.Ino) {
 			m.dentries.Set(dentry{ino("a"), "x", uint64(ino("a/b/file"))})
 		}, []FaultKind{Dangling, Entries}, "a/b/file"},
-		{"in no directory", func(m *machine, ino func(string) posix.Ino) {
-			m.dentries.Set(dentryOf(ino("a/b/file"), "x", m.inodes.get(ino("a/b/file"))))
+		{"parent is not a directory", func(m *machine, ino func(string) posix.Ino) {
+			m.dentries.Set(newDentry(ino("a/b/file"), "x", m.inodes.get(ino("a/b/file"))))
 		}, []FaultKind{Dangling}, "a/b/file"},
 		{"lost file", func(m *machine, ino func(string) posix.Ino) {
 			m.dentries.Delete(dentry{dir: ino("a/b"), name: "file"})
@@ -31,17 +32,17 @@ func TestCheck(t *testing.T) {
 		{"lost directory", func(m *machine, ino func(string) posix.Ino) {
 			m.dentries.Delete(dentry{dir: ino("a"), name: "b"})
 		}, []FaultKind{Entries, Links, Lost}, "lost+found/#3/file"},
-		{"two names", func(m *machine, ino func(string) posix.Ino) {
-			m.dentries.Set(dentryOf(posix.RootIno, "0", m.inodes.get(ino("a/b"))))
+		{"hard-linked directory", func(m *machine, ino func(string) posix.Ino) {
+			m.dentries.Set(newDentry(posix.RootIno, "0", m.inodes.get(ino("a/b"))))
 		}, []FaultKind{Double, Entries, Links}, "a/b/file"},
 		{"loop", func(m *machine, ino func(string) posix.Ino) {
 			a, b := ino("a"), ino("a/b")
 			m.dentries.Delete(dentry{dir: posix.RootIno, name: "a"})
-			m.dentries.Set(dentryOf(b, "up", m.inodes.get(a)))
-			m.dentries.Set(dentryOf(a, "..", m.inodes.get(b)))
+			m.dentries.Set(newDentry(b, "up", m.inodes.get(a)))
+			m.dentries.Set(newDentry(a, "..", m.inodes.get(b)))
 		}, []FaultKind{Loop, Entries, Links, Entries, Links}, "lost+found/#2/b/file"},
 		{"parent", func(m *machine, ino func(string) posix.Ino) {
-			m.dentries.Set(dentryOf(ino("a/b"), "..", m.inodes.get(posix.RootIno)))
+			m.dentries.Set(newDentry(ino("a/b"), "..", m.inodes.get(posix.RootIno)))
 		}, []FaultKind{Parent}, "a/b/file"},
 		{"no parent", func(m *machine, ino func(string) posix.Ino) {
 			m.dentries.Delete(dentry{dir: ino("a/b"), name: ".."})
@@ -56,7 +57,7 @@ func TestCheck(t *testing.T) {
 			c.must(&command.Mkdir{At: root("a/b")})
 			c.must(&command.Mkdir{At: root("other")})
 			c.must(&command.Create{At: root("a/b/file"), Exclusive: true})
-			tt.plant(m, func(path string) posix.Ino {
+			tt.inject(m, func(path string) posix.Ino {
 				f, e := m.Lookup(root(path), true, &posix.Cred{}, 0)
 				if e != 0 {
 					t.Fatalf("%s: %v", path, e)
@@ -68,21 +69,21 @@ func TestCheck(t *testing.T) {
 				t.Fatal(err)
 			}
 			m.State = s
-			use(&machine{State: must(Read(bytes.NewReader(encode(t, m.Freeze()))))})
+			exerciseState(&machine{State: must(Read(bytes.NewReader(encode(t, m.Freeze()))))})
 			var got []FaultKind
-			faults := m.Freeze().Check()
-			for _, f := range faults {
+			problems := m.Freeze().Check()
+			for _, f := range problems {
 				got = append(got, f.Kind)
 			}
 			if !slices.Equal(got, tt.want) {
-				t.Errorf("found %+v", faults)
+				t.Errorf("found %+v", problems)
 			}
 			m.do(command.Header{}, &command.Mend{Names: true})
-			if fault := verify(m.State); fault != "" {
-				t.Errorf("after the repair: %s", fault)
+			if problem := checkInvariants(m.State); problem != "" {
+				t.Errorf("after the repair: %s", problem)
 			}
-			if _, e := m.Lookup(root(tt.then), true, &posix.Cred{}, 0); e != 0 {
-				t.Errorf("after the repair %s: %v", tt.then, e)
+			if _, e := m.Lookup(root(tt.wantPath), true, &posix.Cred{}, 0); e != 0 {
+				t.Errorf("after the repair %s: %v", tt.wantPath, e)
 			}
 		})
 	}

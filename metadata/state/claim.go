@@ -7,25 +7,28 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// Claim says that only one session may see and change the names in a directory, and the directory's attributes. So it knows what comes of
-// making a file there, and need not wait for it.
+// Delegation gives one session exclusive access to a directory's entries and attributes. The holder
+// can predict the result of a create in that directory, so it may create files asynchronously.
 type Claim struct {
 	Dir     posix.Ino
 	Session uint64
 }
 
-// ErrClaimed is the result of a command that another session's claim is in the way of; it has changed nothing. [State.Obstacle] names the
-// claim. No client gets to see it: it stands for "have the claim given up, and try again".
+// ErrDelegated is the result of a command that conflicts with another session's delegation. The
+// command has no effect. Clients never see this error: the server recalls the delegation returned
+// by [State.ConflictingDelegation] and retries.
 const ErrClaimed = syscall.EKEYREJECTED
 
-// given are inode numbers that a session may give to files: command.ClaimInos from first on. It writes to them before it makes them.
-type given struct {
+// inoRange is a range of command.InosPerDelegation inode numbers preallocated to a session. The
+// session may write chunks for these inodes before it creates them.
+type inoRange struct {
 	first   posix.Ino
 	session uint64
 }
 
-// claim is also how a session that has a directory gets more inode numbers.
-func (c *change) claim(m *command.Claim) command.Result {
+// delegate grants a directory delegation and an inode range. The holder sends the command again to
+// get another range.
+func (c *applier) delegate(m *command.Claim) command.Result {
 	n := c.inodes.get(m.Dir)
 	switch {
 	case c.Session == 0:
@@ -34,61 +37,64 @@ func (c *change) claim(m *command.Claim) command.Result {
 		return fail(syscall.ESTALE)
 	case !n.Mode.IsDir():
 		return fail(syscall.ENOTDIR)
-	case n.flags&hasACLForNew != 0:
-		return fail(syscall.EOPNOTSUPP) // what new files get is more than their maker can tell
+	case n.flags&hasDefaultACL != 0:
+		return fail(syscall.EOPNOTSUPP) // the client cannot predict attributes inherited from an ACL
 	}
-	c.claims.Set(Claim{m.Dir, c.Session})
-	r := c.done(n)
-	r.Layout, _ = c.layoutIn(n, r.Layout)
+	c.delegations.Set(Claim{m.Dir, c.Session})
+	r := c.inodeResult(n)
+	r.Layout, _ = c.resolveLayout(n, r.Layout)
 	r.Offset = int64(c.nextIno)
-	c.given.Set(given{c.nextIno, c.Session})
+	c.inoRanges.Set(inoRange{c.nextIno, c.Session})
 	c.nextIno += command.ClaimInos
 	return r
 }
 
-func (c *change) disclaim(m *command.Disclaim) command.Result {
-	if now, ok := c.claims.Get(Claim{Dir: m.Dir}); ok && now.Session == m.Session {
-		c.claims.Delete(now)
+func (c *applier) revokeDelegation(m *command.Disclaim) command.Result {
+	if d, ok := c.delegations.Get(Claim{Dir: m.Dir}); ok && d.Session == m.Session {
+		c.delegations.Delete(d)
 	}
 	return command.Result{}
 }
 
-// endClaims drops the claims of sessions.
-func (c *change) endClaims(ended map[uint64]bool) {
-	for _, x := range c.claims.Items() {
+// releaseDelegations drops the delegations of ended sessions.
+func (c *applier) releaseDelegations(ended map[uint64]bool) {
+	for _, x := range c.delegations.Items() {
 		if ended[x.Session] {
-			c.claims.Delete(x)
+			c.delegations.Delete(x)
 		}
 	}
 }
 
-// Unborn reports whether somebody may have written to an inode that does not exist yet, as far as this node knows.
+// MayBePendingCreate reports whether ino does not exist in this state but may still be created,
+// because it is in a preallocated range or has not been issued yet. Such an inode may already have
+// chunks, which must not be collected.
 func (s *State) Unborn(ino posix.Ino) bool {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	return s.unborn(ino)
+	return s.mayBePendingCreate(ino)
 }
 
-// Unborn is [State.Unborn].
-func (s *Snapshot) Unborn(ino posix.Ino) bool { return s.unborn(ino) }
+// MayBePendingCreate is like [State.MayBePendingCreate].
+func (s *Snapshot) Unborn(ino posix.Ino) bool { return s.mayBePendingCreate(ino) }
 
-func (t *tables) unborn(ino posix.Ino) (is bool) {
+func (t *tables) mayBePendingCreate(ino posix.Ino) (pending bool) {
 	if t.inodes.get(ino) != nil || ino >= t.nextIno {
 		return ino >= t.nextIno
 	}
-	t.given.Descend(given{first: ino}, func(g given) bool {
-		is = ino < g.first+command.ClaimInos
+	t.inoRanges.Descend(inoRange{first: ino}, func(g inoRange) bool {
+		pending = ino < g.first+command.ClaimInos
 		return false
 	})
-	return is
+	return pending
 }
 
-// Strays returns numbers that ended sessions have got, with one Claim, and not used. ok is false when there are none.
+// AbandonedInos finds one inode range preallocated to an ended session, and returns its first
+// number and the numbers that have no inode. ok is false if there is no such range.
 func (s *State) Strays() (first posix.Ino, unused []posix.Ino, ok bool) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	s.given.Scan(func(g given) bool {
-		if _, goesOn := s.sessions.Get(session{id: g.session}); goesOn {
+	s.inoRanges.Scan(func(g inoRange) bool {
+		if _, live := s.sessions.Get(session{id: g.session}); live {
 			return true
 		}
 		first, ok = g.first, true
@@ -102,32 +108,34 @@ func (s *State) Strays() (first posix.Ino, unused []posix.Ino, ok bool) {
 	return first, unused, ok
 }
 
-// barred reports whether a claim is in the way of a command. Its result is not kept: the same command will come again.
-func (c *change) barred(cmd command.Command) bool {
-	if c.claims.Len() == 0 {
+// blockedByDelegation reports whether cmd conflicts with another session's delegation. The result
+// of such a command is not cached, because it will be retried with the same sequence number.
+func (c *applier) blockedByDelegation(cmd command.Command) bool {
+	if c.delegations.Len() == 0 {
 		return false
 	}
-	_, barred := c.obstacle(c.Session, command.Files(cmd))
-	if barred && c.who.id != 0 {
-		c.sessions.Set(c.who)
+	_, blocked := c.conflictingDelegation(c.Session, command.Files(cmd))
+	if blocked && c.sess.id != 0 {
+		c.sessions.Set(c.sess)
 	}
-	return barred
+	return blocked
 }
 
-// Obstacle returns a claim of another session's that is in the way of one who looks up these files, or changes them.
+// ConflictingDelegation returns a delegation that another session holds on a directory along any of
+// the given paths, if there is one.
 func (s *State) Obstacle(session uint64, files ...command.At) (Claim, bool) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	return s.obstacle(session, files)
+	return s.conflictingDelegation(session, files)
 }
 
-func (t *tables) obstacle(session uint64, files []command.At) (found Claim, ok bool) {
-	if t.claims.Len() == 0 {
+func (t *tables) conflictingDelegation(session uint64, files []command.At) (found Claim, ok bool) {
+	if t.delegations.Len() == 0 {
 		return Claim{}, false
 	}
 	for _, at := range files {
-		_, _ = t.trace(at, followAlways, &posix.Cred{}, func(dir posix.Ino) bool {
-			found, ok = t.claims.Get(Claim{Dir: dir})
+		_, _ = t.visitPath(at, followAlways, &posix.Cred{}, func(dir posix.Ino) bool {
+			found, ok = t.delegations.Get(Claim{Dir: dir})
 			ok = ok && found.Session != session
 			return !ok
 		})
@@ -138,8 +146,8 @@ func (t *tables) obstacle(session uint64, files []command.At) (found Claim, ok b
 	return Claim{}, false
 }
 
-// createMany makes files that their client has not waited for, or wants at once.
-func (c *change) createMany(m *command.CreateMany) command.Result {
+// createMany applies a batch of creates, stopping at the first failure.
+func (c *applier) createMany(m *command.CreateMany) command.Result {
 	var r command.Result
 	for i := range m.Files {
 		n, e := c.createOne(m, &m.Files[i])
@@ -149,21 +157,21 @@ func (c *change) createMany(m *command.CreateMany) command.Result {
 		if e != 0 {
 			break
 		}
-		r = c.created(n)
+		r = c.createdResult(n)
 		r.Offset = int64(i + 1)
 	}
 	return r
 }
 
-func (c *change) createOne(m *command.CreateMany, f *command.NewFile) (*inode, syscall.Errno) {
+func (c *applier) createOne(m *command.CreateMany, f *command.NewFile) (*inode, syscall.Errno) {
 	if f.Write && c.Session == 0 || f.Done.End < 0 || f.Ino >= c.nextIno || f.Ino != 0 && c.inodes.get(f.Ino) != nil {
 		return nil, syscall.EINVAL
 	}
-	p, e := c.newFile(command.At{Dir: m.Dir, Path: f.Name})
+	p, e := c.resolveNewFile(command.At{Dir: m.Dir, Path: f.Name})
 	if e != 0 {
 		return nil, e
 	}
-	layout, ok := c.layoutIn(p.dir, m.Layout)
+	layout, ok := c.resolveLayout(p.dir, m.Layout)
 	if !ok {
 		return nil, syscall.EINVAL
 	}
@@ -171,14 +179,14 @@ func (c *change) createOne(m *command.CreateMany, f *command.NewFile) (*inode, s
 	if f.Time != 0 {
 		c.now = f.Time
 	}
-	n := c.makeAs(f.Ino, p, syscall.S_IFREG|f.Mode.Perm(), f.Umask)
+	n := c.createInodeWithIno(f.Ino, p, syscall.S_IFREG|f.Mode.Perm(), f.Umask)
 	n.setLayout(c.cluster.Writable(layout))
 	if f.Write {
 		c.addWriter(n, true)
 	}
 	if f.Done.Close {
 		f.Done.Ino, f.Done.Version = n.Ino, n.Version
-		c.hear(n, &f.Done)
+		c.applyWriteReport(n, &f.Done)
 	}
 	return n, 0
 }

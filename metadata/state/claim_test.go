@@ -8,73 +8,75 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// TestClaim has one session claim directory d of a/d/{sub,f}, and the other one come near it.
-func TestClaim(t *testing.T) {
+// TestDelegation delegates a/d to one session and checks which commands of another session
+// conflict.
+func TestDelegation(t *testing.T) {
 	for _, tt := range []struct {
-		name   string
-		cmd    func(dir posix.Ino) command.Command
-		barred bool
+		name    string
+		cmd     func(dir posix.Ino) command.Command
+		blocked bool
 	}{
-		{"make a file", func(posix.Ino) command.Command { return &command.Create{At: root("a/d/new"), Exclusive: true} }, true},
-		{"make a file by the directory's number", func(d posix.Ino) command.Command { return &command.Mkdir{At: command.At{Dir: d, Path: "new"}} }, true},
-		{"make a file below", func(posix.Ino) command.Command { return &command.Mkdir{At: root("a/d/sub/new")} }, true},
+		{"create", func(posix.Ino) command.Command { return &command.Create{At: root("a/d/new"), Exclusive: true} }, true},
+		{"mkdir by inode number", func(d posix.Ino) command.Command { return &command.Mkdir{At: command.At{Dir: d, Path: "new"}} }, true},
+		{"mkdir in a subdirectory", func(posix.Ino) command.Command { return &command.Mkdir{At: root("a/d/sub/new")} }, true},
 		{"remove", func(posix.Ino) command.Command { return &command.Unlink{At: root("a/d/f")} }, true},
-		{"change its mode", func(d posix.Ino) command.Command {
+		{"chmod", func(d posix.Ino) command.Command {
 			return &command.SetAttr{At: command.At{Dir: d}, Mask: command.SetMode}
 		}, true},
-		{"move a file there", func(posix.Ino) command.Command { return &command.Rename{Old: root("x"), New: root("a/d/x")} }, true},
-		{"move the directory", func(posix.Ino) command.Command { return &command.Rename{Old: root("a/d"), New: root("b")} }, true},
-		{"move a directory above", func(posix.Ino) command.Command { return &command.Rename{Old: root("a"), New: root("b")} }, false},
-		{"beside it", func(posix.Ino) command.Command { return &command.Mkdir{At: root("a/e")} }, false},
-		{"through a link", func(posix.Ino) command.Command { return &command.Mkdir{At: root("l/new")} }, true},
+		{"rename into the directory", func(posix.Ino) command.Command { return &command.Rename{Old: root("x"), New: root("a/d/x")} }, true},
+		{"rename the directory", func(posix.Ino) command.Command { return &command.Rename{Old: root("a/d"), New: root("b")} }, true},
+		{"rename an ancestor", func(posix.Ino) command.Command { return &command.Rename{Old: root("a"), New: root("b")} }, false},
+		{"mkdir of a sibling", func(posix.Ino) command.Command { return &command.Mkdir{At: root("a/e")} }, false},
+		{"through a symlink", func(posix.Ino) command.Command { return &command.Mkdir{At: root("l/new")} }, true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			m := newMachine()
-			mine, other := m.do(command.Header{}, &command.SessionOpen{}).Session, m.do(command.Header{}, &command.SessionOpen{}).Session
+			holder, other := m.do(command.Header{}, &command.SessionOpen{}).Session, m.do(command.Header{}, &command.SessionOpen{}).Session
 			for _, path := range []string{"a", "a/d", "a/d/sub", "a/d/f", "x"} {
 				m.do(command.Header{}, &command.Mkdir{At: root(path)})
 			}
 			m.do(command.Header{}, &command.Symlink{At: root("l"), Target: "a/d"})
 			found, _ := m.Lookup(root("a/d"), true, &posix.Cred{}, 0)
 			d := found.Attr.Ino
-			if r := m.do(command.Header{Session: mine}, &command.Claim{Dir: d}); r.Errno != 0 {
+			if r := m.do(command.Header{Session: holder}, &command.Claim{Dir: d}); r.Errno != 0 {
 				t.Fatal(r.Errno)
 			}
 			cmd := tt.cmd(d)
 			h := command.Header{Session: other, Seq: 1}
-			if r := m.do(h, cmd); (r.Errno == ErrClaimed) != tt.barred {
+			if r := m.do(h, cmd); (r.Errno == ErrClaimed) != tt.blocked {
 				t.Errorf("another session: %v", r.Errno)
 			}
-			if c, ok := m.Obstacle(other, command.Files(cmd)...); ok != tt.barred || ok && c != (Claim{d, mine}) {
-				t.Errorf("obstacle %+v, %v", c, ok)
+			if c, ok := m.Obstacle(other, command.Files(cmd)...); ok != tt.blocked || ok && c != (Claim{d, holder}) {
+				t.Errorf("ConflictingDelegation = %+v, %v", c, ok)
 			}
-			if _, ok := m.Obstacle(mine, command.Files(cmd)...); ok {
-				t.Error("a session is in its own way")
+			if _, ok := m.Obstacle(holder, command.Files(cmd)...); ok {
+				t.Error("session conflicts with its own delegation")
 			}
-			m.do(command.Header{}, &command.Disclaim{Dir: d, Session: mine})
+			m.do(command.Header{}, &command.Disclaim{Dir: d, Session: holder})
 			if r := m.do(h, cmd); r.Errno == ErrClaimed {
-				t.Error("barred after the claim was given up")
+				t.Error("still blocked after the delegation was revoked")
 			}
 		})
 	}
 }
 
-// TestCreateMany makes files with numbers that a claim has given, in any order, and stops at a name that exists.
+// TestCreateMany creates files with preallocated inode numbers in arbitrary order, and checks that
+// the batch stops at an existing name.
 func TestCreateMany(t *testing.T) {
 	m := newMachine()
 	h := command.Header{Session: m.do(command.Header{}, &command.SessionOpen{}).Session}
 	first := posix.Ino(m.do(h, &command.Claim{Dir: posix.RootIno}).Offset)
 	later := m.do(command.Header{Session: h.Session}, &command.Create{At: root("later"), Exclusive: true}).Attr.Ino
 	if later < first+command.ClaimInos {
-		t.Errorf("inode %d was given out twice", later)
+		t.Errorf("inode %d was allocated twice", later)
 	}
 	files := []command.NewFile{{Name: "b", Ino: first + 70}, {Name: "a", Ino: first + 1, Write: true}, {Name: "later", Ino: first + 2}, {Name: "c", Ino: first + 3}}
 	r := m.do(h, &command.CreateMany{Dir: posix.RootIno, Layout: m.Default(), Files: files})
 	if r.Errno != 0 || r.Offset != 2 {
-		t.Errorf("%d files made, then %v", r.Offset, r.Errno)
+		t.Errorf("created %d files, %v; want 2", r.Offset, r.Errno)
 	}
 	if r := m.do(h, &command.CreateMany{Dir: posix.RootIno, Layout: m.Default(), Files: files[2:]}); r.Errno != syscall.EEXIST {
-		t.Errorf("the file that exists: %v", r.Errno)
+		t.Errorf("create of an existing file = %v, want EEXIST", r.Errno)
 	}
 	for name, want := range map[string]posix.Ino{"a": first + 1, "b": first + 70, "later": later, "c": 0} {
 		if f, _ := m.Lookup(root(name), true, &posix.Cred{}, 0); f.Attr.Ino != want || f.Attr.Writing != (name == "a") {
@@ -83,27 +85,27 @@ func TestCreateMany(t *testing.T) {
 	}
 	for _, ino := range []posix.Ino{later, later + 1} {
 		if r := m.do(h, &command.CreateMany{Dir: posix.RootIno, Layout: m.Default(), Files: []command.NewFile{{Name: "x", Ino: ino}}}); r.Errno != syscall.EINVAL {
-			t.Errorf("with number %d, which nobody gave: %v", ino, r.Errno)
+			t.Errorf("create with inode %d, which was not preallocated = %v, want EINVAL", ino, r.Errno)
 		}
 	}
 	if _, _, ok := m.Strays(); ok {
-		t.Error("the numbers of a session that goes on are strays")
+		t.Error("range of a live session reported as abandoned")
 	}
 	m.do(command.Header{}, &command.SessionEnd{Sessions: []uint64{h.Session}})
 	if at, unused, ok := m.Strays(); !ok || at != first || len(unused) != command.ClaimInos-2 || unused[0] != first || unused[1] != first+2 {
-		t.Errorf("strays from %d: %d, %v", at, len(unused), ok)
+		t.Errorf("AbandonedInos = %d, %d unused, %v", at, len(unused), ok)
 	}
 	m.do(command.Header{}, &command.Swept{First: first})
 	if _, _, ok := m.Strays(); ok {
-		t.Error("strays after all were swept")
+		t.Error("range still reported after it was released")
 	}
-	if fault := verify(m.State); fault != "" {
-		t.Error(fault)
+	if problem := checkInvariants(m.State); problem != "" {
+		t.Error(problem)
 	}
 }
 
-// TestCreateWritten makes a file whose maker has written and closed it before.
-func TestCreateWritten(t *testing.T) {
+// TestCreateWithReport creates a file that the client has already written and closed.
+func TestCreateWithReport(t *testing.T) {
 	m := newMachine()
 	h := command.Header{Session: m.do(command.Header{}, &command.SessionOpen{}).Session}
 	f := command.NewFile{Name: "f", Write: true, Time: 5, Done: command.Written{End: 9, Blocks: 8, Mtime: 7, Close: true}}
@@ -111,7 +113,7 @@ func TestCreateWritten(t *testing.T) {
 	if a := r.Attr; r.Errno != 0 || a.Size != 9 || a.Blocks != 8 || a.Btime != 5 || a.Mtime != 7 || a.Writing {
 		t.Errorf("%v, %+v", r.Errno, a)
 	}
-	if fault := verify(m.State); fault != "" {
-		t.Error(fault)
+	if problem := checkInvariants(m.State); problem != "" {
+		t.Error(problem)
 	}
 }

@@ -9,16 +9,9 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-func (c *change) joinNode(m *command.JoinNode) command.Result {
-	r := c.join(&command.Join{Node: m.Node, Dirs: []placement.Directory{{Bytes: m.Bytes}}, Gone: m.Gone})
-	if i := slices.IndexFunc(c.cluster.Targets, func(t placement.Target) bool { return t.Node == m.Node.ID }); r.Errno == 0 {
-		r.Target = c.cluster.Targets[i].ID
-	}
-	return r
-}
-
-// join makes a node a member, with a target for each directory, or changes its addresses. Targets that were down or out are again what they were before.
-func (c *change) join(m *command.Join) command.Result {
+// join adds a node with one target per directory, or updates an existing node. Targets that were
+// down or out return to their previous online state.
+func (c *applier) join(m *command.Join) command.Result {
 	if m.Node.ID == "" {
 		return fail(syscall.EINVAL)
 	}
@@ -33,51 +26,54 @@ func (c *change) join(m *command.Join) command.Result {
 		next.Nodes = slices.Insert(next.Nodes, i, m.Node)
 	}
 	next.Targets = slices.Clone(next.Targets)
-	mine := c.adopt(&next, m)
-	gone := slices.Clone(m.Gone)
+	nodeTargets := c.assignTargets(&next, m)
+	down := slices.Clone(m.Gone)
 	for _, t := range next.Targets {
-		if t.Node == m.Node.ID && !slices.Contains(mine, t.ID) {
-			gone = append(gone, t.ID)
+		if t.Node == m.Node.ID && !slices.Contains(nodeTargets, t.ID) {
+			down = append(down, t.ID)
 		}
 	}
 	if known && m.Node.Boot != c.cluster.Nodes[i].Boot {
-		gone = append(gone, mine...) // they may have died between their own copy and the others'
+		down = append(down, nodeTargets...) // restarted: may hold writes that never reached the other replicas
 	}
 	for i, t := range next.Targets {
 		switch {
-		case !slices.Contains(gone, t.ID):
-		case t.State == placement.Draining && !slices.Contains(mine, t.ID): // or it would pass for one that answers
+		case !slices.Contains(down, t.ID):
+		case t.State == placement.Draining && !slices.Contains(nodeTargets, t.ID): // Draining would count as online
 			next.Targets[i].Become(placement.Out)
 		default:
 			next.Targets[i].Become(max(t.State, placement.Down))
 		}
 	}
-	next.Regroup(gone)
-	for i, t := range next.Targets { // one after the other: where nobody went on, the first one back serves alone
-		if slices.Contains(mine, t.ID) {
+	next.Regroup(down)
+	// Bring targets back one at a time. If a chain had no surviving replica, the first one becomes
+	// authoritative and the others resync from it.
+	for i, t := range next.Targets {
+		if slices.Contains(nodeTargets, t.ID) {
 			next.Targets[i].Become(t.Back())
-			gone = without(gone, t.ID)
-			next.Regroup(gone)
+			down = withoutTarget(down, t.ID)
+			next.Regroup(down)
 		}
 	}
 	same := slices.EqualFunc(next.Targets, c.cluster.Targets, func(a, b placement.Target) bool {
 		return a.ID == b.ID && a.State == b.State && a.Domain == b.Domain
 	})
 	if known && next.Nodes[i] == c.cluster.Nodes[i] && slices.Equal(next.Targets, c.cluster.Targets) {
-		return command.Result{} // nothing new
+		return command.Result{} // no change
 	}
 	if !same {
 		next.Plan()
 	}
-	c.publish(&next)
+	c.publishMap(&next)
 	return command.Result{}
 }
 
-// adopt finds the targets of a node's directories by their instances, gives new ones to those that have none, and returns all.
-func (c *change) adopt(next *placement.Map, m *command.Join) (mine []placement.TargetID) {
+// assignTargets matches a node's directories to targets by instance ID, creates targets for unknown
+// directories, and returns the IDs of all of them.
+func (c *applier) assignTargets(next *placement.Map, m *command.Join) (ids []placement.TargetID) {
 	for _, d := range m.Dirs {
 		i := slices.IndexFunc(next.Targets, func(t placement.Target) bool {
-			return t.Node == m.Node.ID && (t.Instance == d.Instance || t.Instance == 0) && !slices.Contains(mine, t.ID)
+			return t.Node == m.Node.ID && (t.Instance == d.Instance || t.Instance == 0) && !slices.Contains(ids, t.ID)
 		})
 		if i < 0 {
 			i = len(next.Targets)
@@ -85,13 +81,14 @@ func (c *change) adopt(next *placement.Map, m *command.Join) (mine []placement.T
 			c.nextTarget++
 		}
 		next.Targets[i].Directory = d
-		mine = append(mine, next.Targets[i].ID)
+		ids = append(ids, next.Targets[i].ID)
 	}
-	return mine
+	return ids
 }
 
-// synced lets a target serve the chains it has caught up with, unless they have changed since it was told to.
-func (c *change) synced(m *command.Synced) command.Result {
+// markSynced moves a target from Syncing to Serving, or back if m.Stale is set. It skips chains
+// that have changed since the epoch given in the command.
+func (c *applier) markSynced(m *command.Synced) command.Result {
 	next := *c.cluster
 	for i := range next.Pools {
 		next.Pools[i] = slices.Clone(next.Pools[i])
@@ -106,21 +103,22 @@ func (c *change) synced(m *command.Synced) command.Result {
 		}
 		switch {
 		case m.Again && len(chain.Serving) > 1 && slices.Contains(chain.Serving, m.Target):
-			chain.Serving, chain.Syncing = without(chain.Serving, m.Target), with(chain.Syncing, m.Target)
+			chain.Serving, chain.Syncing = withoutTarget(chain.Serving, m.Target), withTarget(chain.Syncing, m.Target)
 		case !m.Again && slices.Contains(chain.Syncing, m.Target):
-			chain.Serving, chain.Syncing = with(chain.Serving, m.Target), without(chain.Syncing, m.Target)
+			chain.Serving, chain.Syncing = withTarget(chain.Serving, m.Target), withoutTarget(chain.Syncing, m.Target)
 		}
 	}
-	next.Regroup(nil) // the head may have died since it said so
-	c.publish(&next)
+	next.Regroup(nil) // the head may have failed since it sent the command
+	c.publishMap(&next)
 	return command.Result{}
 }
 
-// Replicas returns the numbers of copies that files with data have, in rising order.
+// ReplicationFactors returns the replication factors of all pools that may hold data, in ascending
+// order.
 func (s *State) Replicas() (used []uint8) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	for i, files := range s.poolUsers() {
+	for i, files := range s.countPoolRefs() {
 		if files > 0 {
 			used = append(used, uint8(i+1))
 		}
@@ -128,31 +126,32 @@ func (s *State) Replicas() (used []uint8) {
 	return used
 }
 
-// poolUsers counts, for each pool, who may have data in it.
-func (s *State) poolUsers() [placement.MaxReplicas]int {
-	used := s.stored
+// countPoolRefs counts the inodes, writers and delegations that may have data in each pool.
+func (s *State) countPoolRefs() [placement.MaxReplicas]int {
+	used := s.poolInodes
 	s.writers.Scan(func(w writer) bool {
 		used[s.inodes.get(w.ino).pool()]++
 		return true
 	})
-	for _, x := range s.claims.Items() { // there may be data of files that are not made yet
+	for _, x := range s.delegations.Items() { // pending creates may already have chunks
 		if dir := s.inodes.get(x.Dir); dir != nil {
-			l, _ := s.layoutIn(dir, placement.Layout{})
+			l, _ := s.resolveLayout(dir, placement.Layout{})
 			used[l.Replicas-1]++
 		}
 	}
 	return used
 }
 
-// publish makes m the cluster map. The chains of pools in which no file has data are free to change.
-func (c *change) publish(m *placement.Map) {
-	used := c.poolUsers()
+// publishMap installs m as the cluster map with the next epoch. Pools without data are rebuilt
+// immediately, since nothing has to be copied.
+func (c *applier) publishMap(m *placement.Map) {
+	used := c.countPoolRefs()
 	for i := range m.Pools {
 		if used[i] == 0 {
-			rebuild(m, i)
+			rebuildPool(m, i)
 		}
 	}
-	m.Step() // only so many chains take their turn at once, so those that need none come first
+	m.Step() // after rebuildPool, so that empty pools use none of the limited resync slots
 	m.Epoch = c.cluster.Epoch + 1
 	for i, pool := range m.Pools {
 		before := c.cluster.Pools[i]
@@ -167,10 +166,10 @@ func (c *change) publish(m *placement.Map) {
 	c.cluster = m
 }
 
-// rebuild spreads the chains of pool i over the targets that are up.
-func rebuild(m *placement.Map, i int) {
+// rebuildPool redistributes the chains of the empty pool i over the targets that are up.
+func rebuildPool(m *placement.Map, i int) {
 	up := slices.DeleteFunc(slices.Clone(m.Targets), func(t placement.Target) bool { return t.State != placement.Up })
-	if len(up) == 0 { // one that is out is not to wait for the others
+	if len(up) == 0 { // fall back to down targets, so that an out target can still be removed
 		up = slices.DeleteFunc(slices.Clone(m.Targets), func(t placement.Target) bool { return t.State != placement.Down })
 	}
 	if len(up) == 0 {
@@ -188,10 +187,10 @@ func rebuild(m *placement.Map, i int) {
 	}
 }
 
-func (c *change) setTargets(m *command.SetTargets) command.Result {
+func (c *applier) setTargets(m *command.SetTargets) command.Result {
 	next := *c.cluster
 	next.Targets = slices.Clone(next.Targets)
-	changed := len(m.Targets) == 0 // asks for a new plan alone
+	changed := len(m.Targets) == 0 // an empty list only requests a new plan
 	for _, id := range m.Targets {
 		i := slices.IndexFunc(next.Targets, func(t placement.Target) bool { return t.ID == id })
 		if i < 0 {
@@ -202,7 +201,7 @@ func (c *change) setTargets(m *command.SetTargets) command.Result {
 			changed = true
 		}
 	}
-	if m.State == placement.Out && m.Force { // they may be out already, for having been away too long
+	if m.State == placement.Out && m.Force { // the targets may already be out after a timeout
 		next.Dismiss(m.Targets, c.nextIno-1)
 		changed = true
 	}
@@ -211,23 +210,24 @@ func (c *change) setTargets(m *command.SetTargets) command.Result {
 		next.Plan()
 	}
 	if changed {
-		c.publish(&next)
+		c.publishMap(&next)
 	}
 	return command.Result{}
 }
 
-func with(ids []placement.TargetID, id placement.TargetID) []placement.TargetID {
+func withTarget(ids []placement.TargetID, id placement.TargetID) []placement.TargetID {
 	return append(slices.Clone(ids), id)
 }
 
-func without(ids []placement.TargetID, id placement.TargetID) []placement.TargetID {
+func withoutTarget(ids []placement.TargetID, id placement.TargetID) []placement.TargetID {
 	return slices.DeleteFunc(slices.Clone(ids), func(x placement.TargetID) bool { return x == id })
 }
 
-// forget takes targets out of a map, and reports whether it can do without them.
-func forget(m *placement.Map, which func(placement.Target) bool) bool {
+// removeTargets deletes the matching targets from m. It returns false if a chain still needs one of
+// them; m must then be discarded.
+func removeTargets(m *placement.Map, match func(placement.Target) bool) bool {
 	for _, t := range m.Targets {
-		if !which(t) {
+		if !match(t) {
 			continue
 		}
 		if t.State == placement.Out {
@@ -237,28 +237,28 @@ func forget(m *placement.Map, which func(placement.Target) bool) bool {
 			return false
 		}
 	}
-	m.Targets = slices.DeleteFunc(slices.Clone(m.Targets), which)
+	m.Targets = slices.DeleteFunc(slices.Clone(m.Targets), match)
 	return true
 }
 
-func (c *change) dropTargets(m *command.DropTargets) command.Result {
+func (c *applier) dropTargets(m *command.DropTargets) command.Result {
 	next := *c.cluster
-	if !forget(&next, func(t placement.Target) bool { return slices.Contains(m.Targets, t.ID) }) {
+	if !removeTargets(&next, func(t placement.Target) bool { return slices.Contains(m.Targets, t.ID) }) {
 		return fail(syscall.EBUSY)
 	}
-	c.publish(&next)
+	c.publishMap(&next)
 	return command.Result{}
 }
 
-func (c *change) removeNode(m *command.RemoveNode) command.Result {
+func (c *applier) removeNode(m *command.RemoveNode) command.Result {
 	next := *c.cluster
-	if !forget(&next, func(t placement.Target) bool { return t.Node == m.Node }) {
+	if !removeTargets(&next, func(t placement.Target) bool { return t.Node == m.Node }) {
 		return fail(syscall.EBUSY)
 	}
 	next.Nodes = slices.DeleteFunc(slices.Clone(next.Nodes), func(n placement.Node) bool { return n.ID == m.Node })
 	if len(next.Nodes) == len(c.cluster.Nodes) {
 		return fail(syscall.ENOENT)
 	}
-	c.publish(&next)
+	c.publishMap(&next)
 	return command.Result{}
 }

@@ -11,21 +11,27 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
+// join adds a node with one directory and returns its target.
 func (m *machine) join(t *testing.T, node, addr string) placement.TargetID {
 	t.Helper()
-	r := m.do(command.Header{}, &command.JoinNode{Node: placement.Node{ID: placement.NodeID(node), Addr: addr}, Bytes: 100})
+	r := m.do(command.Header{}, joinCommand(placement.Node{ID: placement.NodeID(node), Addr: addr}, 100))
 	if r.Errno != 0 {
 		t.Fatalf("join %s: %v", node, r.Errno)
 	}
-	return r.Target
+	targets := m.Map().Targets
+	return targets[slices.IndexFunc(targets, func(x placement.Target) bool { return string(x.Node) == node })].ID
 }
 
-func (m *machine) set(s placement.TargetState, ids ...placement.TargetID) syscall.Errno {
+func joinCommand(n placement.Node, capacity int64) *command.Join {
+	return &command.Join{Node: n, Dirs: []placement.Directory{{Bytes: capacity}}}
+}
+
+func (m *machine) setTargets(s placement.TargetState, ids ...placement.TargetID) syscall.Errno {
 	return m.do(command.Header{}, &command.SetTargets{Targets: ids, State: s}).Errno
 }
 
-// write has a client write files of one, two and three copies, so that the chains of all have data to lose.
-func (m *machine) write(t *testing.T) {
+// fillPools opens a file for writing with each replication factor, so that no pool counts as empty.
+func (m *machine) fillPools(t *testing.T) {
 	t.Helper()
 	c := newClient(t, m)
 	for r := uint8(1); r <= placement.MaxReplicas; r++ {
@@ -33,22 +39,22 @@ func (m *machine) write(t *testing.T) {
 	}
 }
 
-// groupsOf counts the groups of a pool in whose chains target id serves, syncs, or is away.
-func groupsOf(m *machine, pool int, id placement.TargetID) (serving, syncing, away int) {
+// countRoles counts the chains of a pool in which target id is serving, syncing or offline.
+func countRoles(m *machine, pool int, id placement.TargetID) (serving, syncing, offline int) {
 	for _, c := range m.Map().Pools[pool] {
 		for _, x := range []struct {
 			in    []placement.TargetID
 			count *int
-		}{{c.Serving, &serving}, {c.Syncing, &syncing}, {c.Away, &away}} {
+		}{{c.Serving, &serving}, {c.Syncing, &syncing}, {c.Away, &offline}} {
 			if slices.Contains(x.in, id) {
 				*x.count++
 			}
 		}
 	}
-	return serving, syncing, away
+	return serving, syncing, offline
 }
 
-func TestJoinNode(t *testing.T) {
+func TestJoin(t *testing.T) {
 	m := newMachine()
 	before := m.Map()
 	a, b := m.join(t, "b", "1"), m.join(t, "a", "2")
@@ -65,30 +71,30 @@ func TestJoinNode(t *testing.T) {
 	if before.Epoch != 0 || len(before.Nodes) != 0 {
 		t.Error("a published map has changed")
 	}
-	if r := m.do(command.Header{}, &command.JoinNode{}); r.Errno != syscall.EINVAL {
+	if r := m.do(command.Header{}, &command.Join{}); r.Errno != syscall.EINVAL {
 		t.Errorf("join without an id: %v", r.Errno)
 	}
 }
 
-// TestJoinLeavesDataAlone is about a node that comes when files have data already: nothing may move away from under it.
-func TestJoinLeavesDataAlone(t *testing.T) {
+// TestJoinKeepsDataInPlace checks that a new target serves immediately only in pools without data.
+func TestJoinKeepsDataInPlace(t *testing.T) {
 	m := newMachine()
 	m.join(t, "a", "")
 	c := newClient(t, m)
 	f := c.must(&command.Create{At: root("f"), Write: true}).Attr
 	b := m.join(t, "b", "")
-	if n, _, _ := groupsOf(m, 0, b); n != 0 {
+	if n, _, _ := countRoles(m, 0, b); n != 0 {
 		t.Errorf("%d groups have moved while a file was being written", n)
 	}
-	if n, _, _ := groupsOf(m, 1, b); n != placement.Groups {
-		t.Errorf("no file has two copies, and the new target is in %d groups for them", n)
+	if n, _, _ := countRoles(m, 1, b); n != placement.Groups {
+		t.Errorf("new target serves %d groups of the empty 2-replica pool, want all", n)
 	}
 	c.report(command.Written{Ino: f.Ino, End: 1, Close: true, Version: f.Version})
 	c.must(&command.Unlink{At: root("f")})
 	m.join(t, "c", "")
 	m.do(command.Header{}, &command.Collected{Inos: []posix.Ino{f.Ino}})
 	d := m.join(t, "d", "")
-	if n, _, _ := groupsOf(m, 0, d); n != placement.Groups/4 {
+	if n, _, _ := countRoles(m, 0, d); n != placement.Groups/4 {
 		t.Errorf("target of an empty cluster serves %d groups", n)
 	}
 }
@@ -96,63 +102,64 @@ func TestJoinLeavesDataAlone(t *testing.T) {
 func TestTargetStates(t *testing.T) {
 	m := newMachine()
 	a, b := m.join(t, "a", ""), m.join(t, "b", "")
-	m.write(t)
-	single, _, _ := groupsOf(m, 0, a)
-	if e := m.set(placement.Down, a) + m.set(placement.Down, b); e != 0 {
+	m.fillPools(t)
+	single, _, _ := countRoles(m, 0, a)
+	if e := m.setTargets(placement.Down, a) + m.setTargets(placement.Down, b); e != 0 {
 		t.Fatal(e)
 	}
-	if n, _, away := groupsOf(m, 0, a); n != single || away != 0 {
-		t.Errorf("single copies: %d groups of %d, %d away", n, single, away)
+	if n, _, offline := countRoles(m, 0, a); n != single || offline != 0 {
+		t.Errorf("1 replica: serving %d groups of %d, offline in %d", n, single, offline)
 	}
-	if n, _, away := groupsOf(m, 1, a); n != 0 || away != placement.Groups {
-		t.Errorf("two copies, the first target down: serves %d, away from %d", n, away)
+	if n, _, offline := countRoles(m, 1, a); n != 0 || offline != placement.Groups {
+		t.Errorf("2 replicas, first target down: serving %d, offline in %d", n, offline)
 	}
-	if n, _, away := groupsOf(m, 1, b); n != placement.Groups || away != 0 {
-		t.Errorf("two copies, the last target down: serves %d, away from %d", n, away)
+	if n, _, offline := countRoles(m, 1, b); n != placement.Groups || offline != 0 {
+		t.Errorf("2 replicas, last target down: serving %d, offline in %d", n, offline)
 	}
-	m.join(t, "a", "") // it is back
-	if n, syncing, away := groupsOf(m, 1, a); n != 0 || syncing != placement.Groups || away != 0 {
-		t.Errorf("back: serves %d, syncs %d, away from %d", n, syncing, away)
+	m.join(t, "a", "") // rejoin
+	if n, syncing, offline := countRoles(m, 1, a); n != 0 || syncing != placement.Groups || offline != 0 {
+		t.Errorf("after rejoin: serving %d, syncing %d, offline in %d", n, syncing, offline)
 	}
 	epoch := m.Map().Epoch
-	if e := m.set(placement.Up, a); e != 0 || m.Map().Epoch != epoch {
-		t.Errorf("nothing new: %v, epoch %d after %d", e, m.Map().Epoch, epoch)
+	if e := m.setTargets(placement.Up, a); e != 0 || m.Map().Epoch != epoch {
+		t.Errorf("no-op: %v, epoch %d, want %d", e, m.Map().Epoch, epoch)
 	}
-	if e := m.set(placement.Out, a); e != 0 {
+	if e := m.setTargets(placement.Out, a); e != 0 {
 		t.Fatal(e)
 	}
-	if n, syncing, _ := groupsOf(m, 1, a); n+syncing != 0 {
-		t.Errorf("out: serves %d, syncs %d", n, syncing)
+	if n, syncing, _ := countRoles(m, 1, a); n+syncing != 0 {
+		t.Errorf("out: serving %d, syncing %d", n, syncing)
 	}
-	if e := m.set(placement.Up, 99); e != syscall.ENOENT {
+	if e := m.setTargets(placement.Up, 99); e != syscall.ENOENT {
 		t.Errorf("unknown target: %v", e)
 	}
 }
 
-// Copies are made anew where there is data, however many chains without any have to change too.
-func TestUnusedPoolsTakeNoTurns(t *testing.T) {
+// TestEmptyPoolsUseNoResyncSlots checks that changes to empty pools do not delay re-replication.
+func TestEmptyPoolsUseNoResyncSlots(t *testing.T) {
 	m := newMachine()
 	a, b, c := m.join(t, "a", ""), m.join(t, "b", ""), m.join(t, "c", "")
 	for _, state := range []placement.TargetState{placement.Down, placement.Up} {
-		if e := m.set(state, b, c); e != 0 {
+		if e := m.setTargets(state, b, c); e != 0 {
 			t.Fatal(e)
 		}
-		if state == placement.Down { // a file is made that has one copy at first
+		if state == placement.Down { // the new file starts with only one live replica
 			newClient(t, m).must(&command.Create{At: root("f"), Write: true, Layout: placement.Layout{Replicas: 2}})
 		}
 	}
-	if n, _, _ := groupsOf(m, 1, a); n != placement.Groups {
+	if n, _, _ := countRoles(m, 1, a); n != placement.Groups {
 		t.Errorf("%d groups are served by the target that has their data", n)
 	}
-	_, first, _ := groupsOf(m, 1, b)
-	_, second, _ := groupsOf(m, 1, c)
+	_, first, _ := countRoles(m, 1, b)
+	_, second, _ := countRoles(m, 1, c)
 	if first+second == 0 {
-		t.Error("nobody catches up")
+		t.Error("no target is resyncing")
 	}
 }
 
-// TestDirectories is about a node with two directories, of which one vanishes and comes back, or is replaced.
-func TestDirectories(t *testing.T) {
+// TestJoinDirectories covers a node with two directories, one of which disappears, returns and is
+// then replaced.
+func TestJoinDirectories(t *testing.T) {
 	m := newMachine()
 	join := func(boot uint64, instances ...uint64) {
 		j := &command.Join{Node: placement.Node{ID: "a", Boot: boot}}
@@ -174,18 +181,18 @@ func TestDirectories(t *testing.T) {
 		}
 	}
 	join(1, 10, 20)
-	m.write(t)
+	m.fillPools(t)
 	states(placement.Up, placement.Up)
-	if n, _, _ := groupsOf(m, 1, 1); n != placement.Groups {
-		t.Errorf("two copies on the only node: its first directory serves %d groups", n)
+	if n, _, _ := countRoles(m, 1, 1); n != placement.Groups {
+		t.Errorf("2 replicas on a single node: first target serves %d groups", n)
 	}
 	join(2, 20)
 	states(placement.Down, placement.Up)
-	if n, _, away := groupsOf(m, 1, 1); n != 0 || away != placement.Groups {
-		t.Errorf("vanished: serves %d, away from %d", n, away)
+	if n, _, offline := countRoles(m, 1, 1); n != 0 || offline != placement.Groups {
+		t.Errorf("missing directory: serving %d, offline in %d", n, offline)
 	}
-	if n, _, _ := groupsOf(m, 0, 1); n != placement.Groups/2 {
-		t.Errorf("%d single copies are still expected back, want %d", n, placement.Groups/2)
+	if n, _, _ := countRoles(m, 0, 1); n != placement.Groups/2 {
+		t.Errorf("missing target is still assigned %d single-replica groups, want %d", n, placement.Groups/2)
 	}
 	join(3, 10, 20)
 	states(placement.Up, placement.Up)
@@ -193,29 +200,29 @@ func TestDirectories(t *testing.T) {
 	states(placement.Down, placement.Up, placement.Up)
 	drop := &command.DropTargets{Targets: []placement.TargetID{1}}
 	if r := m.do(command.Header{}, drop); r.Errno != syscall.EBUSY {
-		t.Errorf("dropped with the only copies: %v", r.Errno)
+		t.Errorf("drop of a target with sole replicas = %v, want EBUSY", r.Errno)
 	}
 	m.do(command.Header{}, &command.SetTargets{Targets: drop.Targets, State: placement.Out, Force: true})
 	if r := m.do(command.Header{}, drop); r.Errno != 0 || len(m.Map().Targets) != 2 {
-		t.Errorf("dropped when given up: %v, %d targets", r.Errno, len(m.Map().Targets))
+		t.Errorf("drop after a forced mark-out = %v, %d targets", r.Errno, len(m.Map().Targets))
 	}
-	back, err := Read(bytes.NewReader(encode(t, m.Freeze())))
-	if err != nil || !slices.Equal(back.Map().Targets, m.Map().Targets) {
-		t.Errorf("from a snapshot: %v, %v", back.Map().Targets, err)
+	restored, err := Read(bytes.NewReader(encode(t, m.Freeze())))
+	if err != nil || !slices.Equal(restored.Map().Targets, m.Map().Targets) {
+		t.Errorf("from a snapshot: %v, %v", restored.Map().Targets, err)
 	}
 }
 
-// Of targets that fall silent together, whichever is back first serves.
-func TestDownTogether(t *testing.T) {
+// TestSimultaneousFailure checks that when all replicas fail together, the first to return serves.
+func TestSimultaneousFailure(t *testing.T) {
 	for first := range 2 {
 		m := newMachine()
 		both := []placement.TargetID{m.join(t, "a", ""), m.join(t, "b", "")}
-		m.write(t)
-		m.set(placement.Down, both...)
-		m.set(placement.Up, both[first])
-		serves, _, _ := groupsOf(m, 1, both[first])
-		if _, _, away := groupsOf(m, 1, both[1-first]); serves != placement.Groups || away != placement.Groups {
-			t.Errorf("target %d is back and serves %d groups, the other is away from %d", both[first], serves, away)
+		m.fillPools(t)
+		m.setTargets(placement.Down, both...)
+		m.setTargets(placement.Up, both[first])
+		serves, _, _ := countRoles(m, 1, both[first])
+		if _, _, offline := countRoles(m, 1, both[1-first]); serves != placement.Groups || offline != placement.Groups {
+			t.Errorf("returned target %d serves %d groups, the other is offline in %d", both[first], serves, offline)
 		}
 	}
 }

@@ -8,11 +8,11 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// create is open(2) with O_CREAT for regular files and mknod(2) for others.
-func (c *change) create(m *command.Create) command.Result {
+// create implements open(2) with O_CREAT for regular files, and mknod(2) for other types.
+func (c *applier) create(m *command.Create) command.Result {
 	mode := m.Mode.Type() | m.Mode.Perm()
 	if m.Write && c.Session == 0 {
-		return fail(syscall.EINVAL) // nobody could tell what was written
+		return fail(syscall.EINVAL) // writes can only be reported within a session
 	}
 	switch mode.Type() {
 	case 0:
@@ -27,13 +27,13 @@ func (c *change) create(m *command.Create) command.Result {
 		return c.mknod(m, mode)
 	}
 	if m.Nameless {
-		return c.nameless(m, mode)
+		return c.createTmpfile(m, mode)
 	}
-	f := followPlain
+	f := followNoSlash
 	if m.Exclusive || m.NoFollow {
 		f = followNever
 	}
-	p, e := c.walk(m.At, f, &c.Cred)
+	p, e := c.walkPath(m.At, f, &c.Cred)
 	switch {
 	case e != 0:
 		return fail(e)
@@ -44,14 +44,14 @@ func (c *change) create(m *command.Create) command.Result {
 	case p.node != nil && m.Exclusive:
 		return fail(syscall.EEXIST)
 	case p.node != nil:
-		return c.open(p.node, m.Read, m.Write, m.Append, m.Truncate)
+		return c.openExisting(p.node, m.Read, m.Write, m.Append, m.Truncate)
 	}
-	return c.newRegular(m, p, mode)
+	return c.createRegular(m, p, mode)
 }
 
-// nameless is open(2) with O_TMPFILE. The file lives for as long as someone has it open, or gets a name.
-func (c *change) nameless(m *command.Create, mode posix.Mode) command.Result {
-	dir, e := c.find(m.At, m.NoFollow, &c.Cred)
+// createTmpfile implements O_TMPFILE. The file is an orphan until it is linked.
+func (c *applier) createTmpfile(m *command.Create, mode posix.Mode) command.Result {
+	dir, e := c.findInode(m.At, m.NoFollow, &c.Cred)
 	switch {
 	case e != 0:
 		return fail(e)
@@ -60,37 +60,37 @@ func (c *change) nameless(m *command.Create, mode posix.Mode) command.Result {
 	case !m.Write:
 		return fail(syscall.EINVAL)
 	}
-	return c.newRegular(m, place{dir: dir}, mode)
+	return c.createRegular(m, resolvedPath{dir: dir}, mode)
 }
 
-func (c *change) newRegular(m *command.Create, p place, mode posix.Mode) command.Result {
-	if e := c.addable(p.dir); e != 0 {
+func (c *applier) createRegular(m *command.Create, p resolvedPath, mode posix.Mode) command.Result {
+	if e := c.checkAddEntry(p.dir); e != 0 {
 		return fail(e)
 	}
-	layout, ok := c.layoutIn(p.dir, m.Layout)
+	layout, ok := c.resolveLayout(p.dir, m.Layout)
 	if !ok {
 		return fail(syscall.EINVAL)
 	}
-	n := c.make(p, mode, m.Umask)
+	n := c.createInode(p, mode, m.Umask)
 	n.setLayout(c.cluster.Writable(layout))
 	if m.Nameless && !m.Exclusive {
-		n.flags |= mayLink
+		n.flags |= linkable
 	}
 	if m.Write {
 		c.addWriter(n, !m.Append)
 	}
-	return c.created(n)
+	return c.createdResult(n)
 }
 
-func (c *change) created(n *inode) command.Result {
-	r := c.done(n)
+func (c *applier) createdResult(n *inode) command.Result {
+	r := c.inodeResult(n)
 	r.Created = true
 	return r
 }
 
-// mknod is mknod(2), which opens nothing.
-func (c *change) mknod(m *command.Create, mode posix.Mode) command.Result {
-	p, e := c.newFile(m.At)
+// mknod implements mknod(2). It does not open the file.
+func (c *applier) mknod(m *command.Create, mode posix.Mode) command.Result {
+	p, e := c.resolveNewFile(m.At)
 	device := mode.Type() == syscall.S_IFCHR || mode.Type() == syscall.S_IFBLK
 	if e == 0 && device && c.Cred.UID != 0 {
 		e = syscall.EPERM
@@ -98,23 +98,24 @@ func (c *change) mknod(m *command.Create, mode posix.Mode) command.Result {
 	if e != 0 {
 		return fail(e)
 	}
-	layout, ok := c.layoutIn(p.dir, m.Layout)
+	layout, ok := c.resolveLayout(p.dir, m.Layout)
 	if !ok {
 		return fail(syscall.EINVAL)
 	}
-	n := c.make(p, mode, m.Umask)
+	n := c.createInode(p, mode, m.Umask)
 	if mode.IsRegular() {
 		n.setLayout(layout)
 	}
 	if device {
 		n.Rdev = m.Rdev
 	}
-	return c.created(n)
+	return c.createdResult(n)
 }
 
-// layoutIn completes the layout that was asked for a new file in dir.
-func (t *tables) layoutIn(dir *inode, l placement.Layout) (_ placement.Layout, ok bool) {
-	for _, from := range []placement.Layout{dir.layout(), t.def} {
+// resolveLayout fills the zero fields of l from dir's layout and then from the cluster default. ok
+// reports whether the result is valid.
+func (t *tables) resolveLayout(dir *inode, l placement.Layout) (_ placement.Layout, ok bool) {
+	for _, from := range []placement.Layout{dir.layout(), t.defaultLayout} {
 		if l.ChunkBytes == 0 {
 			l.ChunkBytes = from.ChunkBytes
 		}
@@ -125,23 +126,23 @@ func (t *tables) layoutIn(dir *inode, l placement.Layout) (_ placement.Layout, o
 	return l, l.Valid()
 }
 
-// openWrite is open(2) for writing without O_CREAT.
-func (c *change) openWrite(m *command.OpenWrite) command.Result {
-	n, e := c.find(m.At, m.NoFollow, &c.Cred)
+// openWrite implements open(2) for writing without O_CREAT.
+func (c *applier) openWrite(m *command.OpenWrite) command.Result {
+	n, e := c.findInode(m.At, m.NoFollow, &c.Cred)
 	if e == 0 && c.Session == 0 {
 		e = syscall.EINVAL
 	}
-	if e == 0 && n.Nlink == 0 && n.Mode.IsRegular() && !m.Held && !c.written(n.Ino) {
-		e = syscall.ESTALE // its chunks may be gone already
+	if e == 0 && n.Nlink == 0 && n.Mode.IsRegular() && !m.Held && !c.hasWriter(n.Ino) {
+		e = syscall.ESTALE // its chunks may already have been collected
 	}
 	if e != 0 {
 		return fail(e)
 	}
-	return c.open(n, m.Read, true, m.Append, m.Truncate)
+	return c.openExisting(n, m.Read, true, m.Append, m.Truncate)
 }
 
-// open opens what exists.
-func (c *change) open(n *inode, read, write, appends, truncate bool) command.Result {
+// openExisting checks access to n, truncates it if requested, and registers the writer.
+func (c *applier) openExisting(n *inode, read, write, appends, truncate bool) command.Result {
 	var want posix.Mode
 	if read {
 		want |= posix.R
@@ -155,21 +156,21 @@ func (c *change) open(n *inode, read, write, appends, truncate bool) command.Res
 	case syscall.S_IFLNK:
 		return fail(syscall.ELOOP)
 	}
-	if e := c.may(n, &c.Cred, want); e != 0 {
+	if e := c.checkAccess(n, &c.Cred, want); e != 0 {
 		return fail(e)
 	}
 	if n.Mode.Type() == syscall.S_IFSOCK {
 		return fail(syscall.ENXIO)
 	}
 	if !n.Mode.IsRegular() {
-		return c.done(n) // what it does is up to the caller's kernel
+		return c.inodeResult(n) // the client's kernel handles FIFOs and devices
 	}
 	n = c.inodes.edit(n.Ino)
 	if truncate {
-		c.truncate(n, 0, c.reach(n, -1))
+		c.truncate(n, 0, c.maxDataEnd(n, -1))
 	}
 	if write {
 		c.addWriter(n, !appends)
 	}
-	return c.done(n)
+	return c.inodeResult(n)
 }

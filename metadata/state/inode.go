@@ -10,26 +10,27 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// inode is what the state keeps of each inode. Without pointers, and in 96 bytes: there are many.
+// inode is the in-memory form of an inode. It is kept at 96 bytes and free of pointers, because
+// there are millions of them.
 type inode struct {
 	posix.Attr
-	chunkBytes uint32 // layout of a file, or of the files made in a directory (0 = the cluster's)
+	chunkBytes uint32 // layout of a file, or a directory's default layout (0 inherits the cluster's)
 	replicas   uint8
 	flags      uint8
 }
 
-// Flags of an inode.
+// Inode flags. The values are stored in snapshots.
 const (
-	hasData      = 1 << iota // chunks may exist
-	hasRest                  // what was written last has to be asked from the targets
-	hasDate                  // mtime was set by utimensat after that
-	hasXattr                 // there are extended attributes
-	hasACL                   // an access ACL among them
-	hasACLForNew             // a default ACL among them
-	mayLink                  // it has no name yet, and may get one
+	hasData       = 1 << iota // chunks may exist
+	sizeStale                 // size, blocks and mtime must be reconciled with the targets
+	mtimeExplicit             // mtime was set explicitly after the last write and must be preserved
+	hasXattr                  // extended attributes may exist
+	hasACL                    // has an access ACL
+	hasDefaultACL             // has a default ACL
+	linkable                  // O_TMPFILE inode that may still be linked
 )
 
-// pool returns the place in the cluster map of the chains that hold a regular file.
+// pool returns a regular file's index into placement.Map.Pools.
 func (n *inode) pool() int { return max(int(n.replicas), 1) - 1 }
 
 func (n *inode) layout() placement.Layout {
@@ -38,18 +39,18 @@ func (n *inode) layout() placement.Layout {
 
 func (n *inode) setLayout(l placement.Layout) { n.chunkBytes, n.replicas = l.ChunkBytes, l.Replicas }
 
-// pageBits gives pages of 64 inodes: as many as a bitmap of one word describes.
+// pageBits gives 64 inodes per page, so that a page's bitmap fits in one word.
 const pageBits = 6
 
-// page holds the inodes whose numbers differ only in the low bits, without gaps.
+// page densely stores the inodes whose numbers differ only in the low pageBits bits.
 type page struct {
-	age  uint64 // the table's when the page was made: an older page belongs to a snapshot too
-	used uint64 // bit i = inode number i of the page exists
-	list []inode
+	generation uint64 // table generation at creation; older pages are shared with a snapshot
+	used       uint64 // bit i is set if the page's inode i exists
+	list       []inode
 }
 
-// at returns where inode number ino is, or would be, in the list.
-func (p *page) at(ino posix.Ino) (i int, ok bool) {
+// find returns the index of ino in list, or its insertion point and false.
+func (p *page) find(ino posix.Ino) (i int, ok bool) {
 	bit := uint64(1) << (ino & (1<<pageBits - 1))
 	return bits.OnesCount64(p.used & (bit - 1)), p.used&bit != 0
 }
@@ -59,69 +60,71 @@ type pageRef struct {
 	page *page
 }
 
-// table finds inodes by number. Numbers are given in ascending order, which would leave the nodes of a plain B-tree half
-// empty; so the tree holds pages.
-type table struct {
-	pages *btree.BTreeG[pageRef]
-	age   uint64
-	count int
-	last  posix.Ino // greatest number so far
+// inodeTable is a copy-on-write map from inode number to inode. Numbers are allocated in ascending
+// order, which would leave the nodes of a plain B-tree half empty, so the tree holds pages instead.
+type inodeTable struct {
+	pages      *btree.BTreeG[pageRef]
+	generation uint64
+	count      int
+	last       posix.Ino // highest number ever added
 }
 
-func newTable() table {
-	return table{pages: newTree(func(a, b pageRef) bool { return a.key < b.key })}
+func newInodeTable() inodeTable {
+	return inodeTable{pages: newTree(func(a, b pageRef) bool { return a.key < b.key })}
 }
 
-// get returns the inode to read, or nil. It is valid until the next change of the table.
-func (t *table) get(ino posix.Ino) *inode {
+// get returns a read-only pointer to an inode, or nil. It is valid until the table is modified.
+func (t *inodeTable) get(ino posix.Ino) *inode {
 	ref, ok := t.pages.Get(pageRef{key: uint64(ino) >> pageBits})
 	if !ok {
 		return nil
 	}
-	i, ok := ref.page.at(ino)
+	i, ok := ref.page.find(ino)
 	if !ok {
 		return nil
 	}
 	return &ref.page.list[i]
 }
 
-// edit returns the inode to change, or nil. It is valid until an inode is added or removed, or the table is copied.
-func (t *table) edit(ino posix.Ino) *inode {
+// edit returns a writable pointer to an inode, or nil. It is valid until an inode is added or
+// removed, or the table is cloned.
+func (t *inodeTable) edit(ino posix.Ino) *inode {
 	ref, ok := t.pages.Get(pageRef{key: uint64(ino) >> pageBits})
 	if !ok {
 		return nil
 	}
-	i, ok := ref.page.at(ino)
+	i, ok := ref.page.find(ino)
 	if !ok {
 		return nil
 	}
-	return &t.own(ref).list[i]
+	return &t.unsharePage(ref).list[i]
 }
 
-// own returns a page that no snapshot shares. It has room for every inode that may still be added to it.
-func (t *table) own(ref pageRef) *page {
-	if ref.page.age == t.age {
+// unsharePage returns a writable page, copying it if a snapshot shares it. The copy keeps the
+// original's capacity for future inodes.
+func (t *inodeTable) unsharePage(ref pageRef) *page {
+	if ref.page.generation == t.generation {
 		return ref.page
 	}
-	p := &page{age: t.age, used: ref.page.used, list: make([]inode, len(ref.page.list), cap(ref.page.list))}
+	p := &page{generation: t.generation, used: ref.page.used, list: make([]inode, len(ref.page.list), cap(ref.page.list))}
 	copy(p.list, ref.page.list)
 	t.pages.Set(pageRef{ref.key, p})
 	return p
 }
 
-// add makes room for inode ino, which must not exist, and returns it empty.
-func (t *table) add(ino posix.Ino) *inode {
+// add inserts and returns an empty inode. ino must not exist.
+func (t *inodeTable) add(ino posix.Ino) *inode {
 	key := uint64(ino) >> pageBits
 	ref, ok := t.pages.Get(pageRef{key: key})
 	if !ok {
 		if last, ok := t.pages.Max(); ok && last.key < key {
-			t.shrink(last)
+			t.shrinkPage(last)
 		}
-		ref = pageRef{key, &page{age: t.age, list: make([]inode, 0, 1<<pageBits)}}
+		ref = pageRef{key, &page{generation: t.generation, list: make([]inode, 0, 1<<pageBits)}}
 		t.pages.Set(ref)
 	}
-	p := t.own(ref)
-	i, _ := p.at(ino)
+	p := t.unsharePage(ref)
+	i, _ := p.find(ino)
 	p.used |= 1 << (ino & (1<<pageBits - 1))
 	p.list = slices.Insert(p.list, i, inode{Attr: posix.Attr{Ino: ino}})
 	t.count++
@@ -129,41 +132,42 @@ func (t *table) add(ino posix.Ino) *inode {
 	return &p.list[i]
 }
 
-// remove forgets inode ino, which must exist.
-func (t *table) remove(ino posix.Ino) {
+// remove deletes inode ino, which must exist.
+func (t *inodeTable) remove(ino posix.Ino) {
 	ref, _ := t.pages.Get(pageRef{key: uint64(ino) >> pageBits})
-	p := t.own(ref)
-	i, _ := p.at(ino)
+	p := t.unsharePage(ref)
+	i, _ := p.find(ino)
 	p.used &^= 1 << (ino & (1<<pageBits - 1))
 	p.list = append(p.list[:i], p.list[i+1:]...)
 	t.count--
-	if last, _ := t.pages.Max(); ref.key != last.key { // to the last one more will be added
-		t.shrink(pageRef{ref.key, p})
+	if last, _ := t.pages.Max(); ref.key != last.key { // the last page will still grow
+		t.shrinkPage(pageRef{ref.key, p})
 	}
 }
 
-// shrink gives back memory that a page to which nothing will be added does not need.
-func (t *table) shrink(ref pageRef) {
+// shrinkPage releases the spare capacity of a page that is not expected to grow, or deletes it if
+// it is empty.
+func (t *inodeTable) shrinkPage(ref pageRef) {
 	p := ref.page
 	switch n := len(p.list); {
 	case n == 0:
 		t.pages.Delete(ref)
 	case 2*n <= cap(p.list):
-		p = t.own(ref)
+		p = t.unsharePage(ref)
 		p.list = append(make([]inode, 0, n), p.list...)
 	}
 }
 
-// copy returns the table as it is now; either may change without the other.
-func (t *table) copy() table {
+// clone returns a read-only copy of the table that is unaffected by later changes to t.
+func (t *inodeTable) clone() inodeTable {
 	c := *t
 	c.pages = t.pages.Copy()
-	t.age++
+	t.generation++
 	return c
 }
 
-// all calls fn for each inode in order.
-func (t *table) all(fn func(*inode) bool) {
+// scan calls fn for each inode in ascending order until fn returns false.
+func (t *inodeTable) scan(fn func(*inode) bool) {
 	t.pages.Scan(func(ref pageRef) bool {
 		for i := range ref.page.list {
 			if !fn(&ref.page.list[i]) {

@@ -7,43 +7,44 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// NextIno returns the number that no inode had yet, nor any after it.
+// NextIno returns the next inode number to allocate. It and all higher numbers are unused.
 func (s *Snapshot) NextIno() posix.Ino { return s.nextIno }
 
 // Len returns the number of inodes.
 func (s *Snapshot) Len() int { return s.inodes.count }
 
-// Inodes returns all inodes in the order of their numbers, without the targets of symbolic links.
+// Inodes iterates over all inodes in ascending order. Symlink targets are omitted.
 func (s *Snapshot) Inodes() iter.Seq[Found] {
 	return func(yield func(Found) bool) {
-		s.inodes.all(func(n *inode) bool { return yield(Found{Attr: n.Attr, Layout: n.layout()}) })
+		s.inodes.scan(func(n *inode) bool { return yield(Found{Attr: n.Attr, Layout: n.layout()}) })
 	}
 }
 
-// Paths returns one path for each of the given inodes that has a name.
-func (s *Snapshot) Paths(of map[posix.Ino]bool) map[posix.Ino]string {
+// Paths returns one absolute path for each given inode that is reachable from the root. It scans
+// all dentries.
+func (s *Snapshot) Paths(inos map[posix.Ino]bool) map[posix.Ino]string {
 	names := map[posix.Ino]dentry{}
 	s.dentries.Scan(func(d dentry) bool {
-		if d.name != ".." && (d.mode().IsDir() || of[d.ino()]) {
+		if d.name != ".." && (d.mode().IsDir() || inos[d.ino()]) {
 			names[d.ino()] = d
 		}
 		return true
 	})
-	paths := make(map[posix.Ino]string, len(of))
-	for ino := range of {
-		if path, ok := pathOf(names, ino); ok {
+	paths := make(map[posix.Ino]string, len(inos))
+	for ino := range inos {
+		if path, ok := buildPath(names, ino); ok {
 			paths[ino] = path
 		}
 	}
 	return paths
 }
 
-// pathOf goes up from an inode to the root.
-func pathOf(names map[posix.Ino]dentry, ino posix.Ino) (string, bool) {
+// buildPath returns the path of ino by following dentries up to the root.
+func buildPath(names map[posix.Ino]dentry, ino posix.Ino) (string, bool) {
 	var up []string
 	for ; ino != posix.RootIno; ino = names[ino].dir {
 		d, ok := names[ino]
-		if !ok || len(up) > len(names) { // it lies below itself
+		if !ok || len(up) > len(names) { // unattached, or in a cycle
 			return "", false
 		}
 		up = append(up, d.name)

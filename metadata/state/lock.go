@@ -8,8 +8,8 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// locksMax is how many locks there can be, over all files.
-const locksMax = 1 << 20
+// maxLocks limits the number of locked ranges in the whole file system.
+const maxLocks = 1 << 20
 
 // lock is a locked range. Ranges of one owner do not overlap.
 type lock struct {
@@ -32,36 +32,36 @@ func compareBools(a, b bool) int {
 	return 1
 }
 
-// same reports whether both are of one owner and kind.
-func (l *lock) same(o *lock) bool {
+// sameOwner reports whether both locks have the same owner and class (flock or fcntl).
+func (l *lock) sameOwner(o *lock) bool {
 	return l.session == o.session && l.Owner == o.Owner && l.Flock == o.Flock
 }
 
-// bars reports whether l keeps o from being taken.
-func (l *lock) bars(o *lock) bool {
-	return l.Flock == o.Flock && !l.same(o) && l.Start <= o.End && o.Start <= l.End &&
+// conflicts reports whether holding l prevents o from being granted.
+func (l *lock) conflicts(o *lock) bool {
+	return l.Flock == o.Flock && !l.sameOwner(o) && l.Start <= o.End && o.Start <= l.End &&
 		(l.Type == command.WriteLock || o.Type == command.WriteLock)
 }
 
-func (t *tables) locksOf(ino posix.Ino, fn func(lock) bool) {
+func (t *tables) scanLocks(ino posix.Ino, fn func(lock) bool) {
 	t.locks.Ascend(lock{Lock: command.Lock{Ino: ino}}, func(l lock) bool { return l.Ino == ino && fn(l) })
 }
 
-func (c *change) lock(m *command.Lock) command.Result {
+func (c *applier) setLock(m *command.Lock) command.Result {
 	want := lock{c.Session, *m}
 	switch {
 	case c.Session == 0, m.Start < 0, m.End < m.Start, m.Type > command.WriteLock:
 		return fail(syscall.EINVAL)
 	case m.Type != command.Unlock && c.inodes.get(m.Ino) == nil:
 		return fail(syscall.ESTALE)
-	case m.Type != command.Unlock && c.locks.Len() >= locksMax:
+	case m.Type != command.Unlock && c.locks.Len() >= maxLocks:
 		return fail(syscall.ENOLCK)
-	case m.Type != command.Unlock && len(c.barriers(&want)) > 0:
+	case m.Type != command.Unlock && len(c.conflictingLocks(&want)) > 0:
 		return fail(syscall.EBUSY)
 	}
 	var own []lock
-	c.locksOf(m.Ino, func(l lock) bool {
-		if l.same(&want) && l.Start-1 <= m.End && l.End >= m.Start-1 { // overlaps or touches
+	c.scanLocks(m.Ino, func(l lock) bool {
+		if l.sameOwner(&want) && l.Start-1 <= m.End && l.End >= m.Start-1 { // overlapping or adjacent
 			own = append(own, l)
 		}
 		return true
@@ -88,9 +88,9 @@ func (c *change) lock(m *command.Lock) command.Result {
 	return command.Result{}
 }
 
-func (t *tables) barriers(want *lock) (found []lock) {
-	t.locksOf(want.Ino, func(l lock) bool {
-		if l.bars(want) {
+func (t *tables) conflictingLocks(want *lock) (found []lock) {
+	t.scanLocks(want.Ino, func(l lock) bool {
+		if l.conflicts(want) {
 			found = append(found, l)
 		}
 		return true
@@ -98,41 +98,43 @@ func (t *tables) barriers(want *lock) (found []lock) {
 	return found
 }
 
-// endLocks releases the locks for which gone returns true.
-func (c *change) endLocks(gone func(lock) bool) {
-	var ends []lock
+// releaseLocks releases the locks for which match returns true.
+func (c *applier) releaseLocks(match func(lock) bool) {
+	var matched []lock
 	c.locks.Scan(func(l lock) bool {
-		if gone(l) {
-			ends = append(ends, l)
+		if match(l) {
+			matched = append(matched, l)
 		}
 		return true
 	})
-	for _, l := range ends {
+	for _, l := range matched {
 		c.locks.Delete(l)
 	}
 }
 
-func (c *change) endLocksOf(ino posix.Ino) {
+func (c *applier) releaseInodeLocks(ino posix.Ino) {
 	if c.locks.Len() > 0 {
-		c.endLocks(func(l lock) bool { return l.Ino == ino })
+		c.releaseLocks(func(l lock) bool { return l.Ino == ino })
 	}
 }
 
-// Held is a lock with the session of its owner.
+// SessionLock is a held or requested lock together with its session.
 type Held struct {
 	Session uint64
 	command.Lock
 }
 
-// Barriers returns the locks that keep a session from taking one.
+// ConflictingLocks returns the held locks that prevent want from being granted.
 func (s *State) Barriers(want Held) (found []Held) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	for _, l := range s.barriers(&lock{want.Session, want.Lock}) {
+	for _, l := range s.conflictingLocks(&lock{want.Session, want.Lock}) {
 		found = append(found, Held{l.session, l.Lock})
 	}
 	return found
 }
 
-// Bars reports whether h, if it were held, would keep o from being taken.
-func (h Held) Bars(o Held) bool { return (&lock{h.Session, h.Lock}).bars(&lock{o.Session, o.Lock}) }
+// Conflicts reports whether holding h would prevent o from being granted.
+func (h Held) Bars(o Held) bool {
+	return (&lock{h.Session, h.Lock}).conflicts(&lock{o.Session, o.Lock})
+}

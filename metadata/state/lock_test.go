@@ -11,13 +11,14 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// TestLocks runs scripts of "OWNER TYPE START END", where TYPE is r, w or u, or R, W and U for flock(2)'s. Odd owners belong to the
-// first session, even ones to the second. left has what is locked in the end.
+// TestLocks runs scripts of "OWNER TYPE START END" steps. TYPE is r, w or u for fcntl(2) locks and
+// upper case for flock(2) locks. Odd owners belong to the first session and even owners to the
+// second. remaining lists the locks held at the end.
 func TestLocks(t *testing.T) {
 	for _, tt := range []struct {
-		script string
-		want   syscall.Errno // of the last one
-		left   string
+		script    string
+		want      syscall.Errno // result of the last step
+		remaining string
 	}{
 		{"1 w 0 9", 0, "1w0-9"},
 		{"1 w 0 9; 2 r 9 9", syscall.EBUSY, "1w0-9"},
@@ -56,8 +57,8 @@ func TestLocks(t *testing.T) {
 				c.Type, c.Flock = uint8(strings.Index("urw", strings.ToLower(kind))), kind < "a"
 				last = m.do(command.Header{Session: sessions[(c.Owner+1)%2]}, &c).Errno
 			}
-			if got := locked(m); last != tt.want || got != tt.left {
-				t.Errorf("%v, left %q, want %v, %q", last, got, tt.want, tt.left)
+			if got := formatLocks(m); last != tt.want || got != tt.remaining {
+				t.Errorf("got %v, locks %q; want %v, %q", last, got, tt.want, tt.remaining)
 			}
 			var b bytes.Buffer
 			if _, err := m.Freeze().WriteTo(&b); err != nil {
@@ -67,18 +68,18 @@ func TestLocks(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if got := locked(&machine{State: again}); got != tt.left {
-				t.Errorf("a snapshot holds %q, want %q", got, tt.left)
+			if got := formatLocks(&machine{State: again}); got != tt.remaining {
+				t.Errorf("a snapshot holds %q, want %q", got, tt.remaining)
 			}
 			m.do(command.Header{}, &command.SessionEnd{Sessions: sessions[:]})
-			if got := locked(m); got != "" {
-				t.Errorf("%q has outlived its sessions", got)
+			if got := formatLocks(m); got != "" {
+				t.Errorf("locks %q remain after their sessions ended", got)
 			}
 		})
 	}
 }
 
-func locked(m *machine) string {
+func formatLocks(m *machine) string {
 	var all []string
 	m.locks.Scan(func(l lock) bool {
 		kind := "urw"[l.Type : l.Type+1]
@@ -91,15 +92,15 @@ func locked(m *machine) string {
 	return strings.Join(all, " ")
 }
 
-// TestLocksGoWithTheirFile removes a locked file.
-func TestLocksGoWithTheirFile(t *testing.T) {
+// TestPurgeReleasesLocks checks that purging an inode releases its locks.
+func TestPurgeReleasesLocks(t *testing.T) {
 	m := newMachine()
 	h := command.Header{Session: m.do(command.Header{}, &command.SessionOpen{}).Session}
 	ino := m.do(h, &command.Create{At: root("f"), Exclusive: true}).Attr.Ino
 	m.do(h, &command.Lock{Ino: ino, Type: command.WriteLock, End: posix.FileSizeMax})
 	m.do(h, &command.Unlink{At: root("f")})
 	m.do(command.Header{}, &command.Collected{Inos: []posix.Ino{ino}})
-	if got := locked(m); got != "" {
-		t.Errorf("%q is left of a file that is gone", got)
+	if got := formatLocks(m); got != "" {
+		t.Errorf("locks %q remain on a purged inode", got)
 	}
 }

@@ -9,39 +9,39 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// mendRounds bounds how often the namespace is checked again: removing a name may leave an inode without one, and that takes
-// its number of links with it.
-const mendRounds = 8
+// maxRepairPasses bounds the check-and-repair loop. Several passes are needed because removing a
+// dentry can leave an inode unattached, and reattaching it changes link counts.
+const maxRepairPasses = 8
 
-func (c *change) mend(m *command.Mend) command.Result {
-	for range mendRounds {
-		var faults []Fault
+func (c *applier) repair(m *command.Mend) command.Result {
+	for range maxRepairPasses {
+		var problems []Fault
 		if m.Names {
-			faults = c.check()
+			problems = c.checkNamespace()
 		}
-		if len(faults) == 0 {
+		if len(problems) == 0 {
 			break
 		}
-		names := slices.DeleteFunc(slices.Clone(faults), func(f Fault) bool { return f.Kind.counts() })
-		for i := range names {
-			c.mendName(&names[i])
+		structural := slices.DeleteFunc(slices.Clone(problems), func(f Fault) bool { return f.Kind.isCount() })
+		for i := range structural {
+			c.repairDentry(&structural[i])
 		}
-		if len(names) == 0 {
-			for i := range faults {
-				c.mendCount(&faults[i])
+		if len(structural) == 0 {
+			for i := range problems {
+				c.repairCount(&problems[i])
 			}
 		}
 	}
 	for _, ino := range m.Cut {
-		if n := c.inodes.edit(ino); n != nil && n.Mode.IsRegular() && !c.written(ino) {
-			c.trims.Set(trim{ino, n.Size})
-			c.touch(n)
+		if n := c.inodes.edit(ino); n != nil && n.Mode.IsRegular() && !c.hasWriter(ino) {
+			c.truncations.Set(truncation{ino, n.Size})
+			c.touchInode(n)
 		}
 	}
 	return command.Result{}
 }
 
-func (c *change) mendName(f *Fault) {
+func (c *applier) repairDentry(f *Fault) {
 	switch f.Kind {
 	case Dangling, Double, Loop:
 		if dir := c.inodes.edit(f.Dir); dir != nil && dir.Mode.IsDir() {
@@ -50,39 +50,39 @@ func (c *change) mendName(f *Fault) {
 			c.dentries.Delete(dentry{dir: f.Dir, name: f.Name})
 		}
 	case Parent:
-		c.dentries.Set(dentryOf(f.Ino, "..", c.inodes.get(f.Dir)))
+		c.dentries.Set(newDentry(f.Ino, "..", c.inodes.get(f.Dir)))
 	case Lost:
-		dir := c.lostFound()
+		dir := c.ensureLostFound()
 		n := c.inodes.edit(f.Ino)
 		c.setEntry(c.inodes.edit(dir), fmt.Sprintf("#%d", f.Ino), n)
 		if n.Mode.IsDir() {
-			c.dentries.Set(dentryOf(f.Ino, "..", c.inodes.get(dir)))
+			c.dentries.Set(newDentry(f.Ino, "..", c.inodes.get(dir)))
 		}
 	}
 }
 
-// lostFound returns the directory for what has lost its name: /lost+found, which is made if need be, or the root when that is
-// something else.
-func (c *change) lostFound() posix.Ino {
+// ensureLostFound returns /lost+found, creating it if necessary. If that name is not a directory,
+// it returns the root.
+func (c *applier) ensureLostFound() posix.Ino {
 	root := c.inodes.get(posix.RootIno)
-	p := place{dir: root, name: "lost+found"}
+	p := resolvedPath{dir: root, name: "lost+found"}
 	d, ok := c.dentries.Get(dentry{dir: root.Ino, name: p.name})
 	switch {
 	case !ok:
-		return c.make(p, syscall.S_IFDIR|0o700, 0).Ino
+		return c.createInode(p, syscall.S_IFDIR|0o700, 0).Ino
 	case d.mode().IsDir():
 		return d.ino()
 	}
 	return root.Ino
 }
 
-func (c *change) mendCount(f *Fault) {
+func (c *applier) repairCount(f *Fault) {
 	n := c.inodes.edit(f.Ino)
 	if f.Kind == Entries {
-		n.Size = f.is
+		n.Size = f.want
 	} else {
-		n.Nlink = uint32(f.is)
+		n.Nlink = uint32(f.want)
 		c.orphans.Delete(f.Ino)
 	}
-	c.touch(n)
+	c.touchInode(n)
 }

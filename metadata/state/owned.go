@@ -8,88 +8,91 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// Owned is what belongs to a user.
+// Usage is the resource usage of a user or a directory tree, as counted for quotas.
 type Owned struct {
-	Files int64 // and directories, and whatever else has an inode
-	Bytes int64 // the sizes of the files, holes included
+	Files int64 // inodes of any type
+	Bytes int64 // logical size of regular files, including holes
 }
 
-// own counts an inode for its owner, or no longer with by = -1.
-func (t *tables) own(n *inode, by int64) {
-	h := t.owned[n.UID]
-	h.Files += by
+// accountInode adds n to its owner's usage (sign 1) or subtracts it (sign -1).
+func (t *tables) accountInode(n *inode, sign int64) {
+	u := t.usage[n.UID]
+	u.Files += sign
 	if n.Mode.IsRegular() {
-		h.Bytes += by * n.Size
-		t.bytes += by * n.Size
+		u.Bytes += sign * n.Size
+		t.bytes += sign * n.Size
 	}
-	if h == (Owned{}) {
-		delete(t.owned, n.UID)
+	if u == (Owned{}) {
+		delete(t.usage, n.UID)
 		return
 	}
-	t.owned[n.UID] = h
+	t.usage[n.UID] = u
 }
 
-// OwnedBy returns what belongs to a user, up to what open files have grown by since their writers last told.
+// UserUsage returns a user's usage. It excludes writes that clients have not reported yet.
 func (s *State) OwnedBy(uid uint32) Owned {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	return s.owned[uid]
+	return s.usage[uid]
 }
 
-// Owned returns what belongs to each user.
+// UsageByUser returns a copy of all users' usage, keyed by UID.
 func (s *State) Owned() map[uint32]Owned {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	return maps.Clone(s.owned)
+	return maps.Clone(s.usage)
 }
 
-// Exceeds reports whether what is held would pass most with more, in which 0 means any number.
-func (h Owned) Exceeds(more, most Owned) bool {
-	return most.Files > 0 && more.Files > 0 && h.Files+more.Files > most.Files || most.Bytes > 0 && more.Bytes > 0 && h.Bytes+more.Bytes > most.Bytes
+// Exceeds reports whether adding delta to u would exceed limit. A zero field of limit means
+// unlimited, and a field that does not grow never exceeds its limit.
+func (u Owned) Exceeds(delta, limit Owned) bool {
+	return limit.Files > 0 && delta.Files > 0 && u.Files+delta.Files > limit.Files || limit.Bytes > 0 && delta.Bytes > 0 && u.Bytes+delta.Bytes > limit.Bytes
 }
 
-// Adds returns what a client's command would add at most, unless it was applied already, and below which directory of the root: 0 when
-// it is none, or the command names an inode alone.
-func (s *State) Adds(e *command.Entry) (more Owned, top posix.Ino) {
+// UsageDelta estimates the usage that a client command would add, which is zero for a retry of an
+// applied command. top is the top-level directory to charge, or 0 if there is none or the command
+// identifies its file only by inode number.
+func (s *State) Adds(e *command.Entry) (delta Owned, top posix.Ino) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	if _, done := s.outcomes.Get(outcome{session: e.Session, seq: e.Seq}); done {
+	if _, done := s.results.Get(cachedResult{session: e.Session, seq: e.Seq}); done {
 		return Owned{}, 0
 	}
-	more, at := s.adds(e)
+	delta, at := s.usageDelta(e)
 	switch e.Cmd.(type) {
 	case *command.Rename, *command.Link:
-		return more, s.topAt(at, true, &e.Cred)
+		return delta, s.topDirOfPath(at, true, &e.Cred)
 	}
-	return more, s.topAt(at, false, &e.Cred)
+	return delta, s.topDirOfPath(at, false, &e.Cred)
 }
 
-// topAt returns the directory of the root below which a name lies, or 0.
-func (t *tables) topAt(at command.At, noFollow bool, cred *posix.Cred) posix.Ino {
-	if p, errno := t.walk(at, followUnless(noFollow), cred); errno == 0 && p.dir != nil {
-		return t.topOf(p.dir.Ino)
+// topDirOfPath returns the top-level directory that contains a path, or 0.
+func (t *tables) topDirOfPath(at command.At, noFollow bool, cred *posix.Cred) posix.Ino {
+	if p, errno := t.walkPath(at, followUnless(noFollow), cred); errno == 0 && p.dir != nil {
+		return t.topDirOf(p.dir.Ino)
 	}
 	return 0
 }
 
-// brings returns what a new name for an old one adds to its directory of the root. A tree is not weighed: there has to be some room.
-func (t *tables) brings(from, to command.At, cred *posix.Cred) Owned {
-	n, _ := t.find(from, true, cred)
-	if n == nil || t.topAt(from, true, cred) == t.topAt(to, true, cred) {
+// moveUsage estimates the usage that a rename or link adds to the destination's top-level
+// directory. A subtree is not traversed, so moving one requires only a nominal amount of quota.
+func (t *tables) moveUsage(from, to command.At, cred *posix.Cred) Owned {
+	n, _ := t.findInode(from, true, cred)
+	if n == nil || t.topDirOfPath(from, true, cred) == t.topDirOfPath(to, true, cred) {
 		return Owned{}
 	}
-	if from.Path == "" { // an inode alone, as in a mount's links, most likely lies there already
+	if from.Path == "" { // link by inode number, as mounts do: probably within the same tree
 		return Owned{Bytes: 1}
 	}
-	if old, _ := t.find(to, true, cred); old != nil {
+	if old, _ := t.findInode(to, true, cred); old != nil {
 		return Owned{Bytes: n.Size - old.Size}
 	}
 	return Owned{Files: 1, Bytes: max(n.Size, 1)}
 }
 
-// topOf returns the directory of the root that dir is, or lies below.
-func (t *tables) topOf(dir posix.Ino) posix.Ino {
-	for range t.inodes.count { // in a damaged tree the way may be a circle
+// topDirOf returns the top-level directory that is or contains dir, or 0.
+func (t *tables) topDirOf(dir posix.Ino) posix.Ino {
+	for range t.inodes.count { // bounded, because a corrupt tree may contain a cycle
 		up, ok := t.dentries.Get(dentry{dir: dir, name: ".."})
 		if !ok || dir == posix.RootIno {
 			break
@@ -102,27 +105,28 @@ func (t *tables) topOf(dir posix.Ino) posix.Ino {
 	return 0
 }
 
-// Top is a directory of the root, with what lies below it.
+// TopDir is a top-level directory (a child of the root) and the usage of its subtree.
 type Top struct {
 	Ino  posix.Ino
 	Path string
 	Owned
 }
 
-// Tops adds up what lies below the wanted directories of the root, which takes as long as to list it. A file with several names there counts once.
+// TopDirs returns the usage of the top-level directories whose path is accepted by wanted. It
+// traverses their subtrees. A file with several hard links in one subtree counts once.
 func (s *Snapshot) Tops(wanted func(path string) bool) (all []Top) {
-	s.entries(posix.RootIno, func(d dentry) {
+	s.scanEntries(posix.RootIno, func(d dentry) {
 		if d.mode().IsDir() && wanted("/"+d.name) {
-			all = append(all, Top{d.ino(), "/" + d.name, s.below(d.ino())})
+			all = append(all, Top{d.ino(), "/" + d.name, s.subtreeUsage(d.ino())})
 		}
 	})
 	return all
 }
 
-func (t *tables) below(top posix.Ino) (sum Owned) {
-	seen := map[posix.Ino]bool{top: true} // of those that can be met again
+func (t *tables) subtreeUsage(top posix.Ino) (sum Owned) {
+	seen := map[posix.Ino]bool{top: true} // only directories and hard-linked files can recur
 	for todo := []posix.Ino{top}; len(todo) > 0; todo = todo[1:] {
-		t.entries(todo[0], func(d dentry) {
+		t.scanEntries(todo[0], func(d dentry) {
 			n := t.inodes.get(d.ino())
 			if n == nil || seen[n.Ino] {
 				return
@@ -140,8 +144,8 @@ func (t *tables) below(top posix.Ino) (sum Owned) {
 	return sum
 }
 
-// entries calls fn for what a directory holds.
-func (t *tables) entries(dir posix.Ino, fn func(dentry)) {
+// scanEntries calls fn for each entry of dir except "..".
+func (t *tables) scanEntries(dir posix.Ino, fn func(dentry)) {
 	t.dentries.Ascend(dentry{dir: dir}, func(d dentry) bool {
 		if d.dir == dir && d.name != ".." {
 			fn(d)
@@ -150,42 +154,42 @@ func (t *tables) entries(dir posix.Ino, fn func(dentry)) {
 	})
 }
 
-// adds returns what a command would add at most, and where.
-func (t *tables) adds(e *command.Entry) (h Owned, at command.At) {
+// usageDelta estimates the usage that a command would add, and returns the path to charge.
+func (t *tables) usageDelta(e *command.Entry) (delta Owned, at command.At) {
 	switch m := e.Cmd.(type) {
 	case *command.Create:
 		at = m.At
-		if n, _ := t.find(m.At, m.NoFollow, &e.Cred); n == nil || m.Nameless {
-			h.Files = 1
+		if n, _ := t.findInode(m.At, m.NoFollow, &e.Cred); n == nil || m.Nameless {
+			delta.Files = 1
 		}
 		if m.Write {
-			h.Bytes = h.Files // nobody makes a file to leave it empty
+			delta.Bytes = delta.Files // a file created for writing needs at least one byte of quota
 		}
 	case *command.Mkdir:
-		h.Files, at = 1, m.At
+		delta.Files, at = 1, m.At
 	case *command.Symlink:
-		h.Files, at = 1, m.At
+		delta.Files, at = 1, m.At
 	case *command.Rename:
-		h, at = t.brings(m.Old, m.New, &e.Cred), m.New
+		delta, at = t.moveUsage(m.Old, m.New, &e.Cred), m.New
 	case *command.Link:
-		h, at = t.brings(m.Old, m.New, &e.Cred), m.New
+		delta, at = t.moveUsage(m.Old, m.New, &e.Cred), m.New
 	case *command.CreateMany:
 		if len(m.Files) == 0 {
 			break
 		}
 		at = command.At{Dir: m.Dir, Path: m.Files[0].Name}
-		if m.Files[0].Time == 0 { // otherwise programs have them already
-			h.Files = int64(len(m.Files))
+		if m.Files[0].Time == 0 { // async creates are already acknowledged and cannot be refused
+			delta.Files = int64(len(m.Files))
 		}
 	case *command.Reserve:
-		h.Bytes = m.Bytes
+		delta.Bytes = m.Bytes
 	case *command.SetAttr:
-		if n, _ := t.find(m.At, m.NoFollow, &e.Cred); n != nil && m.Mask&(command.SetSize|command.SetBelow) != 0 {
-			h.Bytes, at = m.Size-n.Size, m.At
+		if n, _ := t.findInode(m.At, m.NoFollow, &e.Cred); n != nil && m.Mask&(command.SetSize|command.SetBelow) != 0 {
+			delta.Bytes, at = m.Size-n.Size, m.At
 		}
 		if m.Mask&command.SetBelow != 0 {
 			at = command.At{Dir: posix.RootIno, Path: m.Below + "/file"}
 		}
 	}
-	return h, at
+	return delta, at
 }

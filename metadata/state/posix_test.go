@@ -19,22 +19,22 @@ func TestPOSIX(t *testing.T) {
 	posixtest.Run(t, false, func(*testing.T) posixtest.FS { return newCalls() })
 }
 
-// caller sends commands within a session.
-type caller struct {
+// sessionCaller implements commandtest.Metadata within one session.
+type sessionCaller struct {
 	*machine
 	session uint64
 }
 
-func (c caller) Mutate(cred *posix.Cred, cmd command.Command) syscall.Errno {
+func (c sessionCaller) Mutate(cred *posix.Cred, cmd command.Command) syscall.Errno {
 	return c.do(command.Header{Session: c.session, Cred: *cred}, cmd).Errno
 }
 
-func (c caller) Find(at command.At, noFollow bool, cred *posix.Cred, access posix.Mode) (posix.Attr, string, syscall.Errno) {
+func (c sessionCaller) Find(at command.At, noFollow bool, cred *posix.Cred, access posix.Mode) (posix.Attr, string, syscall.Errno) {
 	f, e := c.Lookup(at, noFollow, cred, access)
 	return f.Attr, f.Link, e
 }
 
-func (c caller) List(dir posix.Ino, cred *posix.Cred, after string) (names []string, end bool, e syscall.Errno) {
+func (c sessionCaller) List(dir posix.Ino, cred *posix.Cred, after string) (names []string, end bool, e syscall.Errno) {
 	p, e := c.ReadDir(dir, cred, after, 2, false)
 	for _, d := range p.Entries {
 		names = append(names, d.Name)
@@ -44,13 +44,13 @@ func (c caller) List(dir posix.Ino, cred *posix.Cred, after string) (names []str
 
 func newCalls() commandtest.Calls {
 	m := newMachine()
-	return commandtest.Calls{Metadata: caller{m, m.do(command.Header{}, &command.SessionOpen{}).Session}, Dir: posix.RootIno}
+	return commandtest.Calls{Metadata: sessionCaller{m, m.do(command.Header{}, &command.SessionOpen{}).Session}, Dir: posix.RootIno}
 }
 
-// TestLikeLocal compares random calls with those on a local directory.
-func TestLikeLocal(t *testing.T) {
+// TestMatchesLocalFS compares random system calls against a local file system.
+func TestMatchesLocalFS(t *testing.T) {
 	if os.Getuid() != 0 {
-		t.Skip("only root can call as others")
+		t.Skip("switching credentials requires root")
 	}
 	base, n := t.TempDir(), 0
 	rapid.Check(t, func(t *rapid.T) {

@@ -13,20 +13,21 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// TestDeterministic applies a random log to two replicas, one of which is restored from a snapshot somewhere on the way. They
-// must give the same results and the same bytes, each step must leave a sound state, and a snapshot must not change later.
+// TestDeterministic applies a random log to two replicas and restores one of them from a snapshot
+// midway. Results and final snapshots must be identical, invariants must hold after each command,
+// and later commands must not affect the snapshot.
 func TestDeterministic(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		a, b := newMachine(), newMachine()
 		n := rapid.IntRange(1, 60).Draw(t, "commands")
 		at := rapid.IntRange(0, n).Draw(t, "snapshot")
 		var frozen *Snapshot
-		var then []byte
+		var encoded []byte
 		for i := range n {
 			if i == at {
 				frozen = a.Freeze()
-				then = encode(t, frozen)
-				s, err := Read(bytes.NewReader(then))
+				encoded = encode(t, frozen)
+				s, err := Read(bytes.NewReader(encoded))
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -35,16 +36,16 @@ func TestDeterministic(t *testing.T) {
 			e := randomEntry(t, a.State, uint64(i+2))
 			x, y := a.do(e.Header, e.Cmd), b.do(e.Header, e.Cmd)
 			if x != y {
-				t.Fatalf("%s: %+v or %+v", e.Cmd.Kind(), x, y)
+				t.Fatalf("%s: results differ: %+v and %+v", e.Cmd.Kind(), x, y)
 			}
-			if fault := verify(a.State); fault != "" {
-				t.Fatalf("after %s %+v: %s", e.Cmd.Kind(), e.Cmd, fault)
+			if problem := checkInvariants(a.State); problem != "" {
+				t.Fatalf("after %s %+v: %s", e.Cmd.Kind(), e.Cmd, problem)
 			}
 		}
 		if !bytes.Equal(encode(t, a.Freeze()), encode(t, b.Freeze())) {
 			t.Fatal("the replicas differ")
 		}
-		if frozen != nil && !bytes.Equal(encode(t, frozen), then) {
+		if frozen != nil && !bytes.Equal(encode(t, frozen), encoded) {
 			t.Fatal("the snapshot has changed")
 		}
 	})
@@ -60,7 +61,8 @@ func encode(t fataler, s *Snapshot) []byte {
 	return b.Bytes()
 }
 
-// randomEntry draws a command that has a chance to do something to s. Now and then its session has sent it before.
+// randomEntry draws a command that is likely to affect s. It occasionally reuses a sequence number
+// to simulate a retry.
 func randomEntry(t *rapid.T, s *State, seq uint64) command.Entry {
 	e := command.Entry{Cmd: randomCommand(t, s)}
 	if all := s.Sessions(); len(all) > 0 && rapid.IntRange(0, 9).Draw(t, "session") > 0 {
@@ -72,7 +74,7 @@ func randomEntry(t *rapid.T, s *State, seq uint64) command.Entry {
 	return e
 }
 
-// randomCommand draws any kind of command, over few names, inodes and numbers.
+// randomCommand draws a command of any kind. Arguments come from small sets, so that they collide.
 func randomCommand(t *rapid.T, s *State) command.Command {
 	var kinds []command.Kind
 	command.Kinds(func(k command.Kind, _ bool) { kinds = append(kinds, k) })
@@ -135,8 +137,8 @@ func randomCommand(t *rapid.T, s *State) command.Command {
 		return &command.Trimmed{Ino: ino(), Size: num()}
 	case command.KindCollected:
 		return &command.Collected{Inos: []posix.Ino{ino(), ino()}}
-	case command.KindJoinNode:
-		return &command.JoinNode{Node: placement.Node{ID: placement.NodeID(name().Path)}, Bytes: 1}
+	case command.KindJoin:
+		return joinCommand(placement.Node{ID: placement.NodeID(name().Path)}, 1)
 	case command.KindClaim:
 		return &command.Claim{Dir: ino()}
 	case command.KindDisclaim:
@@ -154,42 +156,46 @@ func randomCommand(t *rapid.T, s *State) command.Command {
 	}
 }
 
-// verify returns what is wrong with a state.
-func verify(s *State) string {
-	fault := ""
+// checkInvariants describes the first invariant that s violates, or returns "".
+func checkInvariants(s *State) string {
+	problem := ""
 	expect := func(ok bool, what string, of any) {
-		if !ok && fault == "" {
-			fault = fmt.Sprintf("%s %+v", what, of)
+		if !ok && problem == "" {
+			problem = fmt.Sprintf("%s %+v", what, of)
 		}
 	}
 	for _, f := range s.Freeze().Check() {
 		expect(false, "namespace", f)
 	}
-	bytes, owned := int64(0), map[uint32]Owned{}
+	bytes, usage := int64(0), map[uint32]Owned{}
 	var stored [placement.MaxReplicas]int
-	s.inodes.all(func(n *inode) bool {
+	s.inodes.scan(func(n *inode) bool {
 		_, orphan := s.orphans.Get(n.Ino)
-		_, rest := s.rests.Get(n.Ino)
+		_, stale := s.staleSizes.Get(n.Ino)
 		expect(orphan == (n.Nlink == 0), "orphan", *n)
-		expect(rest == (n.flags&hasRest != 0) && n.Writing == (rest || s.written(n.Ino)), "writing", *n)
-		expect(n.Size >= 0 && n.Blocks >= 0 && n.Version <= s.change && n.Ino < s.nextIno, "attributes", *n)
-		h := owned[n.UID]
+		expect(stale == (n.flags&sizeStale != 0) && n.Writing == (stale || s.hasWriter(n.Ino)), "writing", *n)
+		expect(n.Size >= 0 && n.Blocks >= 0 && n.Version <= s.version && n.Ino < s.nextIno, "attributes", *n)
+		h := usage[n.UID]
 		h.Files++
 		if n.Mode.IsRegular() {
 			bytes += n.Size
 			h.Bytes += n.Size
 		}
-		owned[n.UID] = h
+		usage[n.UID] = h
 		if n.flags&hasData != 0 {
 			stored[n.pool()]++
 		}
 		return true
 	})
-	kept := map[uint64]int{}
-	s.outcomes.Scan(func(o outcome) bool { kept[o.session]++; return true })
-	s.sessions.Scan(func(x session) bool { expect(x.kept == kept[x.id], "results of", x); delete(kept, x.id); return true })
-	expect(len(kept) == 0, "results of ended sessions", kept)
-	expect(bytes == s.bytes && stored == s.stored, "sums", []any{bytes, s.bytes, stored, s.stored})
-	expect(maps.Equal(owned, s.owned), "what users own", []any{owned, s.owned})
-	return fault
+	cached := map[uint64]int{}
+	s.results.Scan(func(o cachedResult) bool { cached[o.session]++; return true })
+	s.sessions.Scan(func(x session) bool {
+		expect(x.cached == cached[x.id], "results of", x)
+		delete(cached, x.id)
+		return true
+	})
+	expect(len(cached) == 0, "results of ended sessions", cached)
+	expect(bytes == s.bytes && stored == s.poolInodes, "sums", []any{bytes, s.bytes, stored, s.poolInodes})
+	expect(maps.Equal(usage, s.usage), "usage by user", []any{usage, s.usage})
+	return problem
 }

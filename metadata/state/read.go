@@ -8,38 +8,42 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// Found describes an inode.
+// InodeInfo is the result of a lookup.
 type Found struct {
 	Attr   posix.Attr
-	Layout placement.Layout // of a regular file, or of those made in a directory
-	Link   string           // a symbolic link's target
+	Layout placement.Layout // of a regular file, or a directory's default for new files
+	Link   string           // symlink target
 }
 
-// Lookup returns the inode that a path leads to, if cred has the rights access on it. An empty path names the inode at.Dir
-// itself, which may have lost its last name. Without an inode at.Dir it returns ESTALE.
+// Lookup resolves a path and checks that cred has the access permissions on the result. An empty
+// path refers to inode at.Dir itself, even if it is unlinked. It returns ESTALE if at.Dir does not
+// exist, and otherwise the errors of path resolution.
 func (s *State) Lookup(at command.At, noFollow bool, cred *posix.Cred, access posix.Mode) (Found, syscall.Errno) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	return s.lookup(at, noFollow, cred, access)
 }
 
-// Open is Lookup for a caller who is going to hold the inode. It asks hold to take note of that, in one step with the lookup:
-// named says that a name or a writer keeps the inode. Without, [State.Garbage] may have listed it, unless it has other
-// holders; then hold refuses and Open returns ESTALE.
-func (s *State) Open(at command.At, noFollow bool, cred *posix.Cred, access posix.Mode, hold func(ino posix.Ino, named bool) bool) (Found, syscall.Errno) {
+// Open is like Lookup, but calls hold under the state's read lock, so that the caller can register
+// an open handle atomically with the lookup.
+//
+// referenced indicates that a link or a writer keeps the inode alive. If it is false and no other
+// handle exists, [State.CollectableOrphans] may already have returned the inode. hold must then
+// return false, and Open returns ESTALE.
+func (s *State) Open(at command.At, noFollow bool, cred *posix.Cred, access posix.Mode, hold func(ino posix.Ino, referenced bool) bool) (Found, syscall.Errno) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	f, e := s.lookup(at, noFollow, cred, access)
-	if e == 0 && !hold(f.Attr.Ino, f.Attr.Nlink > 0 || s.written(f.Attr.Ino)) {
+	if e == 0 && !hold(f.Attr.Ino, f.Attr.Nlink > 0 || s.hasWriter(f.Attr.Ino)) {
 		return Found{}, syscall.ESTALE
 	}
 	return f, e
 }
 
 func (t *tables) lookup(at command.At, noFollow bool, cred *posix.Cred, access posix.Mode) (Found, syscall.Errno) {
-	n, e := t.find(at, noFollow, cred)
+	n, e := t.findInode(at, noFollow, cred)
 	if e == 0 && access != 0 {
-		e = t.may(n, cred, access)
+		e = t.checkAccess(n, cred, access)
 	}
 	if e != 0 {
 		return Found{}, e
@@ -49,24 +53,25 @@ func (t *tables) lookup(at command.At, noFollow bool, cred *posix.Cred, access p
 	case n.Mode.IsRegular(), n.Mode.IsDir():
 		f.Layout = n.layout()
 	case n.Mode.IsSymlink():
-		f.Link = t.target(n)
+		f.Link = t.symlinkTarget(n)
 	}
 	return f, 0
 }
 
-// Page is a part of a directory, by name in byte order, without "." and "..".
+// DirPage is part of a directory listing, sorted bytewise by name, without "." and "..".
 type Page struct {
 	Entries []posix.Dirent
-	Attrs   []posix.Attr // as many as Entries when asked for
-	Parent  posix.Ino    // what ".." names
+	Attrs   []posix.Attr // parallel to Entries, if requested
+	Parent  posix.Ino    // inode of ".."
 	End     bool         // no entries follow
 }
 
-// maxPage is the number of entries that ReadDir returns at most.
-const maxPage = 10_000
+// maxPageEntries is the maximum number of entries that ReadDir returns.
+const maxPageEntries = 10_000
 
-// ReadDir returns up to limit entries of dir whose names sort behind after. Attributes need the right to search the
-// directory besides the one to read it.
+// ReadDir returns up to limit entries of dir whose names are greater than after; a limit of 0
+// selects the maximum. It requires read permission, and search permission as well if attrs is set.
+// It returns ESTALE if dir does not exist.
 func (s *State) ReadDir(dir posix.Ino, cred *posix.Cred, after string, limit int, attrs bool) (Page, syscall.Errno) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
@@ -81,11 +86,11 @@ func (s *State) ReadDir(dir posix.Ino, cred *posix.Cred, after string, limit int
 	if attrs {
 		want |= posix.X
 	}
-	if e := s.may(n, cred, want); e != 0 {
+	if e := s.checkAccess(n, cred, want); e != 0 {
 		return Page{}, e
 	}
-	if limit <= 0 || limit > maxPage {
-		limit = maxPage
+	if limit <= 0 || limit > maxPageEntries {
+		limit = maxPageEntries
 	}
 	p := Page{Parent: s.parent(dir), End: true}
 	s.dentries.Ascend(dentry{dir: dir, name: after}, func(d dentry) bool {
@@ -101,7 +106,7 @@ func (s *State) ReadDir(dir posix.Ino, cred *posix.Cred, after string, limit int
 		}
 		p.Entries = append(p.Entries, posix.Dirent{Name: d.name, Ino: d.ino(), Type: d.mode()})
 		if attrs {
-			a := posix.Attr{Ino: d.ino(), Mode: d.mode()} // of a name that leads nowhere; see Check
+			a := posix.Attr{Ino: d.ino(), Mode: d.mode()} // fallback for a dangling dentry; see Check
 			if n := s.inodes.get(d.ino()); n != nil {
 				a = n.Attr
 			}
@@ -112,24 +117,24 @@ func (s *State) ReadDir(dir posix.Ino, cred *posix.Cred, after string, limit int
 	return p, 0
 }
 
-// Map returns the cluster map. It is never changed.
+// Map returns the current cluster map, which is immutable.
 func (s *State) Map() *placement.Map {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	return s.cluster
 }
 
-// Default returns the layout of files for which nobody chose one.
-func (s *State) Default() placement.Layout { return s.def }
+// DefaultLayout returns the cluster's default file layout.
+func (s *State) Default() placement.Layout { return s.defaultLayout }
 
-// Inodes returns the number of inodes, those included that have lost their names and wait to be collected.
+// Inodes returns the number of inodes, including orphans that await garbage collection.
 func (s *State) Inodes() int {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	return s.inodes.count
 }
 
-// Bytes returns the sum of the sizes of all files.
+// Bytes returns the total logical size of all regular files.
 func (s *State) Bytes() int64 {
 	s.mu.RLock()
 	defer s.mu.RUnlock()

@@ -8,9 +8,10 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// relink makes a state of the tables of a snapshot: it checks that they fit together and derives what follows from them. Names
-// are left to [Snapshot.Check]: what they lead to may be missing.
-func (t *tables) relink() error {
+// rebuildIndexes validates the references between tables loaded from a snapshot and recomputes the
+// derived indexes and counters. Dentries are not validated, so that a state with dangling ones can
+// be loaded and repaired; see [Snapshot.Check].
+func (t *tables) rebuildIndexes() error {
 	root := t.inodes.get(posix.RootIno)
 	if root == nil || !root.Mode.IsDir() || t.parent(posix.RootIno) != posix.RootIno {
 		return fmt.Errorf("%w: no root directory", codec.ErrMalformed)
@@ -20,63 +21,63 @@ func (t *tables) relink() error {
 			return fmt.Errorf("%w: pool of %d chains", codec.ErrMalformed, len(p))
 		}
 	}
-	var wrong error
-	t.inodes.all(func(n *inode) bool {
-		wrong = t.relinkInode(n)
-		return wrong == nil
+	var err error
+	t.inodes.scan(func(n *inode) bool {
+		err = t.indexInode(n)
+		return err == nil
 	})
-	check(&wrong, t.links, func(l symlink) bool { return l.target != "" && t.inodes.get(l.ino) != nil })
-	check(&wrong, t.xattrs, func(x xattr) bool { return t.inodes.get(x.ino) != nil })
-	check(&wrong, t.trims, func(x trim) bool { return t.inodes.get(x.ino) != nil })
-	check(&wrong, t.writers, func(w writer) bool {
+	validateTree(&err, t.symlinks, func(l symlink) bool { return l.target != "" && t.inodes.get(l.ino) != nil })
+	validateTree(&err, t.xattrs, func(x xattr) bool { return t.inodes.get(x.ino) != nil })
+	validateTree(&err, t.truncations, func(x truncation) bool { return t.inodes.get(x.ino) != nil })
+	validateTree(&err, t.writers, func(w writer) bool {
 		_, ok := t.sessions.Get(session{id: w.session})
 		return ok && t.inodes.get(w.ino) != nil
 	})
-	check(&wrong, t.locks, func(l lock) bool {
+	validateTree(&err, t.locks, func(l lock) bool {
 		_, ok := t.sessions.Get(session{id: l.session})
 		return ok && t.inodes.get(l.Ino) != nil && l.Start >= 0 && l.Start <= l.End
 	})
-	check(&wrong, t.claims, func(x Claim) bool {
+	validateTree(&err, t.delegations, func(x Claim) bool {
 		_, ok := t.sessions.Get(session{id: x.Session})
 		return ok && t.inodes.get(x.Dir) != nil
 	})
-	check(&wrong, t.outcomes, func(o outcome) bool {
+	validateTree(&err, t.results, func(o cachedResult) bool {
 		s, ok := t.sessions.Get(session{id: o.session})
-		if s.kept++; ok {
+		if s.cached++; ok {
 			t.sessions.Set(s)
 		}
 		return ok
 	})
-	return wrong
+	return err
 }
 
 type scanner[T any] interface{ Scan(func(T) bool) }
 
-// check notes in wrong the first entry that does not fit.
-func check[T any](wrong *error, tree scanner[T], fits func(T) bool) {
-	if *wrong != nil {
+// validateTree sets *err for the first invalid entry. It does nothing if *err is already set.
+func validateTree[T any](err *error, tree scanner[T], valid func(T) bool) {
+	if *err != nil {
 		return
 	}
 	tree.Scan(func(v T) bool {
-		if !fits(v) {
-			*wrong = fmt.Errorf("%w: %T %+v leads nowhere", codec.ErrMalformed, v, v)
+		if !valid(v) {
+			*err = fmt.Errorf("%w: %T %+v has a dangling reference", codec.ErrMalformed, v, v)
 		}
-		return *wrong == nil
+		return *err == nil
 	})
 }
 
-func (t *tables) relinkInode(n *inode) error {
-	t.own(n, 1)
+func (t *tables) indexInode(n *inode) error {
+	t.accountInode(n, 1)
 	if n.flags&hasData != 0 {
-		t.stored[n.pool()]++
+		t.poolInodes[n.pool()]++
 	}
-	if n.flags&hasRest != 0 {
-		t.rests.Load(n.Ino)
+	if n.flags&sizeStale != 0 {
+		t.staleSizes.Load(n.Ino)
 	}
 	if n.Nlink == 0 {
 		t.orphans.Load(n.Ino)
 	}
-	if n.Mode.IsSymlink() && t.target(n) == "" {
+	if n.Mode.IsSymlink() && t.symlinkTarget(n) == "" {
 		return fmt.Errorf("%w: symbolic link %d without a target", codec.ErrMalformed, n.Ino)
 	}
 	return nil

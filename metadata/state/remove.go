@@ -7,13 +7,13 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-func (c *change) unlink(m *command.Unlink) command.Result {
-	p, e := c.walk(m.At, followNever, &c.Cred)
+func (c *applier) unlink(m *command.Unlink) command.Result {
+	p, e := c.walkPath(m.At, followNever, &c.Cred)
 	if e == 0 {
-		e = nameToRemove(p, m.Dir)
+		e = checkUnlinkPath(p, m.Dir)
 	}
 	if e == 0 {
-		e = c.removable(p, m.Dir)
+		e = c.checkRemoveEntry(p, m.Dir)
 	}
 	if e == 0 && m.Dir && p.node.Size > 0 {
 		e = syscall.ENOTEMPTY
@@ -23,12 +23,13 @@ func (c *change) unlink(m *command.Unlink) command.Result {
 	}
 	dir, n := c.inodes.edit(p.dir.Ino), c.inodes.edit(p.node.Ino)
 	c.removeEntry(dir, p.name)
-	c.unname(dir, n)
+	c.dropLink(dir, n)
 	return command.Result{}
 }
 
-// nameToRemove returns why the path's end is nothing that unlink(2), or rmdir(2) when asDir is set, could remove.
-func nameToRemove(p place, asDir bool) syscall.Errno {
+// checkUnlinkPath checks that the last path component is valid for unlink(2), or for rmdir(2) if
+// asDir is set.
+func checkUnlinkPath(p resolvedPath, asDir bool) syscall.Errno {
 	switch {
 	case p.last == lastNone:
 		return syscall.ENOENT
@@ -50,10 +51,11 @@ func nameToRemove(p place, asDir bool) syscall.Errno {
 	return 0
 }
 
-// unname takes one link from n, whose name in dir is gone or another's now. Without links it is an orphan: it lives on for
-// those who have it open, until the leader knows that there is nobody and that its chunks are gone, and logs Collected.
-func (c *change) unname(dir, n *inode) {
-	c.touch(n)
+// dropLink updates link counts after n's entry in dir was removed or replaced. An inode without
+// links becomes an orphan. It remains usable through open handles until the leader has deleted its
+// chunks and committed PurgeInodes.
+func (c *applier) dropLink(dir, n *inode) {
+	c.touchInode(n)
 	if n.Mode.IsDir() {
 		dir.Nlink--
 		n.Nlink = 0
@@ -65,20 +67,21 @@ func (c *change) unname(dir, n *inode) {
 	}
 }
 
-// Orphan is an inode without a name.
+// Orphan is an inode with no links.
 type Orphan struct {
 	Ino  posix.Ino
 	Data bool // it may have chunks
 }
 
-// Garbage returns up to limit inodes that have neither a name nor a writer, and for which held returns false: the leader
-// alone knows which ones sessions hold open for reading. Once their chunks are gone, Collected ends them.
-func (s *State) Garbage(limit int, held func(posix.Ino) bool) []Orphan {
+// CollectableOrphans returns up to limit orphans that have no writer and for which isOpen returns
+// false. The callback is needed because read handles are not replicated; only the leader tracks
+// them. The caller deletes the orphans' chunks and then commits PurgeInodes.
+func (s *State) Garbage(limit int, isOpen func(posix.Ino) bool) []Orphan {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	var found []Orphan
 	s.orphans.Scan(func(ino posix.Ino) bool {
-		if !s.written(ino) && !held(ino) {
+		if !s.hasWriter(ino) && !isOpen(ino) {
 			found = append(found, Orphan{ino, s.inodes.get(ino).flags&hasData != 0})
 		}
 		return len(found) < limit
@@ -86,35 +89,35 @@ func (s *State) Garbage(limit int, held func(posix.Ino) bool) []Orphan {
 	return found
 }
 
-func (c *change) collected(m *command.Collected) command.Result {
+func (c *applier) purgeInodes(m *command.Collected) command.Result {
 	for _, ino := range m.Inos {
-		if _, ok := c.orphans.Get(ino); ok && !c.written(ino) {
-			c.collect(c.inodes.get(ino))
+		if _, ok := c.orphans.Get(ino); ok && !c.hasWriter(ino) {
+			c.purgeInode(c.inodes.get(ino))
 		}
 	}
 	return command.Result{}
 }
 
-// collect forgets an orphan.
-func (c *change) collect(n *inode) {
+// purgeInode deletes an orphan and all state associated with it.
+func (c *applier) purgeInode(n *inode) {
 	ino := n.Ino
-	c.own(n, -1)
+	c.accountInode(n, -1)
 	if n.flags&hasData != 0 {
-		c.stored[n.pool()]--
+		c.poolInodes[n.pool()]--
 	}
 	if n.Mode.IsDir() {
 		c.dentries.Delete(dentry{dir: ino, name: ".."})
 	}
 	if n.Mode.IsSymlink() {
-		c.links.Delete(symlink{ino: ino})
+		c.symlinks.Delete(symlink{ino: ino})
 	}
 	if n.flags&hasXattr != 0 {
 		c.removeXattrs(n)
 	}
 	c.orphans.Delete(ino)
-	c.rests.Delete(ino)
-	c.trims.Delete(trim{ino: ino})
-	c.endLocksOf(ino)
-	c.claims.Delete(Claim{Dir: ino})
+	c.staleSizes.Delete(ino)
+	c.truncations.Delete(truncation{ino: ino})
+	c.releaseInodeLocks(ino)
+	c.delegations.Delete(Claim{Dir: ino})
 	c.inodes.remove(ino)
 }

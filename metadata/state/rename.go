@@ -7,37 +7,37 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-func (c *change) rename(m *command.Rename) command.Result {
+func (c *applier) rename(m *command.Rename) command.Result {
 	exchange := m.Flags&command.RenameExchange != 0
 	noReplace := m.Flags&command.RenameNoReplace != 0
 	if m.Flags&^(command.RenameExchange|command.RenameNoReplace) != 0 || exchange && noReplace {
 		return fail(syscall.EINVAL)
 	}
-	from, e := c.walk(m.Old, followNever, &c.Cred)
+	from, e := c.walkPath(m.Old, followNever, &c.Cred)
 	if e != 0 {
 		return fail(e)
 	}
-	to, e := c.walk(m.New, followNever, &c.Cred)
+	to, e := c.walkPath(m.New, followNever, &c.Cred)
 	if e == 0 {
-		e = c.renameNames(from, to, exchange, noReplace)
+		e = c.checkRenamePaths(from, to, exchange, noReplace)
 	}
 	if e != 0 {
 		return fail(e)
 	}
 	if from.node == to.node {
-		return command.Result{} // two links to one inode: POSIX wants that nothing happens
+		return command.Result{} // hard links to the same inode: POSIX requires a no-op
 	}
-	if e = c.renameRights(from, to, exchange); e != 0 {
+	if e = c.checkRenameAccess(from, to, exchange); e != 0 {
 		return fail(e)
 	}
 	if exchange {
-		return c.exchange(from, to)
+		return c.exchangeEntries(from, to)
 	}
-	return c.move(from, to)
+	return c.moveEntry(from, to)
 }
 
-// renameNames returns why the names do not fit together.
-func (c *change) renameNames(from, to place, exchange, noReplace bool) syscall.Errno {
+// checkRenamePaths checks the conditions of rename(2) that do not depend on permissions.
+func (c *applier) checkRenamePaths(from, to resolvedPath, exchange, noReplace bool) syscall.Errno {
 	switch {
 	case from.last == lastNone || to.last == lastNone:
 		return syscall.ENOENT
@@ -57,23 +57,23 @@ func (c *change) renameNames(from, to place, exchange, noReplace bool) syscall.E
 		return syscall.ENOTDIR
 	case !from.node.Mode.IsDir() && (from.slash || to.slash && !exchange):
 		return syscall.ENOTDIR
-	case c.within(to.dir, from.node):
+	case c.inSubtree(to.dir, from.node):
 		return syscall.EINVAL
-	case to.node != nil && c.within(from.dir, to.node) && exchange:
+	case to.node != nil && c.inSubtree(from.dir, to.node) && exchange:
 		return syscall.EINVAL
-	case to.node != nil && c.within(from.dir, to.node):
+	case to.node != nil && c.inSubtree(from.dir, to.node):
 		return syscall.ENOTEMPTY
 	}
 	return 0
 }
 
-// within reports whether dir is top or lies somewhere below it.
-func (t *tables) within(dir, top *inode) bool {
+// inSubtree reports whether dir is top or one of its descendants.
+func (t *tables) inSubtree(dir, top *inode) bool {
 	if !top.Mode.IsDir() {
 		return false
 	}
 	ino := dir.Ino
-	for range t.inodes.count { // the deepest that a tree can be
+	for range t.inodes.count { // bounded, because a corrupt tree may contain a cycle
 		if ino == top.Ino || ino == posix.RootIno {
 			break
 		}
@@ -82,37 +82,37 @@ func (t *tables) within(dir, top *inode) bool {
 	return ino == top.Ino
 }
 
-// parent returns what ".." names in a directory.
+// parent returns the inode of dir's ".." entry.
 func (t *tables) parent(dir posix.Ino) posix.Ino {
 	d, _ := t.dentries.Get(dentry{dir: dir, name: ".."})
 	return d.ino()
 }
 
-func (c *change) renameRights(from, to place, exchange bool) syscall.Errno {
+func (c *applier) checkRenameAccess(from, to resolvedPath, exchange bool) syscall.Errno {
 	isDir := from.node.Mode.IsDir()
-	e := c.removable(from, isDir)
+	e := c.checkRemoveEntry(from, isDir)
 	switch {
 	case e != 0:
 	case to.node == nil:
-		e = c.addable(to.dir)
+		e = c.checkAddEntry(to.dir)
 	case exchange:
-		e = c.removable(to, to.node.Mode.IsDir())
+		e = c.checkRemoveEntry(to, to.node.Mode.IsDir())
 	default:
-		e = c.removable(to, isDir)
+		e = c.checkRemoveEntry(to, isDir)
 	}
 	if from.dir == to.dir || e != 0 {
 		return e
 	}
 	if isDir { // its ".." changes
-		e = c.may(from.node, &c.Cred, posix.W)
+		e = c.checkAccess(from.node, &c.Cred, posix.W)
 	}
 	if e == 0 && exchange && to.node.Mode.IsDir() {
-		e = c.may(to.node, &c.Cred, posix.W)
+		e = c.checkAccess(to.node, &c.Cred, posix.W)
 	}
 	return e
 }
 
-func (c *change) move(from, to place) command.Result {
+func (c *applier) moveEntry(from, to resolvedPath) command.Result {
 	if to.node != nil && to.node.Mode.IsDir() && to.node.Size > 0 {
 		return fail(syscall.ENOTEMPTY)
 	}
@@ -120,28 +120,29 @@ func (c *change) move(from, to place) command.Result {
 	c.removeEntry(src, from.name)
 	c.setEntry(dst, to.name, n)
 	if to.node != nil {
-		c.unname(dst, c.inodes.edit(to.node.Ino))
+		c.dropLink(dst, c.inodes.edit(to.node.Ino))
 	}
-	c.moved(n, src, dst)
+	c.reparentInode(n, src, dst)
 	return command.Result{}
 }
 
-func (c *change) exchange(from, to place) command.Result {
+func (c *applier) exchangeEntries(from, to resolvedPath) command.Result {
 	a, b := c.inodes.edit(from.node.Ino), c.inodes.edit(to.node.Ino)
 	src, dst := c.inodes.edit(from.dir.Ino), c.inodes.edit(to.dir.Ino)
 	c.setEntry(src, from.name, b)
 	c.setEntry(dst, to.name, a)
-	c.moved(a, src, dst)
-	c.moved(b, dst, src)
+	c.reparentInode(a, src, dst)
+	c.reparentInode(b, dst, src)
 	return command.Result{}
 }
 
-// moved notes that n has a name in dst instead of src.
-func (c *change) moved(n, src, dst *inode) {
-	c.touch(n)
+// reparentInode updates n's ctime after a move from src to dst. For a directory it also updates
+// ".." and the parents' link counts.
+func (c *applier) reparentInode(n, src, dst *inode) {
+	c.touchInode(n)
 	if n.Mode.IsDir() && src != dst {
 		src.Nlink--
 		dst.Nlink++
-		c.dentries.Set(dentryOf(n.Ino, "..", dst))
+		c.dentries.Set(newDentry(n.Ino, "..", dst))
 	}
 }

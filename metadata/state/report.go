@@ -6,8 +6,8 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-func (c *change) report(m *command.Report) command.Result {
-	r := command.Result{Attr: posix.Attr{Version: c.change}}
+func (c *applier) reportWrites(m *command.Report) command.Result {
+	r := command.Result{Attr: posix.Attr{Version: c.version}}
 	for i := range m.Files {
 		f := &m.Files[i]
 		n := c.inodes.edit(f.Ino)
@@ -15,34 +15,35 @@ func (c *change) report(m *command.Report) command.Result {
 			continue
 		}
 		if c.Session == 0 {
-			if f.Version != 0 && f.Version != n.Version || c.may(n, &c.Cred, posix.W) != 0 {
+			if f.Version != 0 && f.Version != n.Version || c.checkAccess(n, &c.Cred, posix.W) != 0 {
 				continue
 			}
-			c.settle(n, f)
-		} else if !c.hear(n, f) {
+			c.reconcileSize(n, f)
+		} else if !c.applyWriteReport(n, f) {
 			continue
 		}
-		c.renew(n)
+		c.bumpVersion(n)
 		if len(m.Files) == 1 {
-			r = c.done(n)
+			r = c.inodeResult(n)
 		}
 	}
 	return r
 }
 
-// settled returns the attributes of n, given what the targets hold of it.
-func (n *inode) settled(f *command.Written) posix.Attr {
+// reconciledAttr returns n's attributes merged with f, the values collected from the targets.
+func (n *inode) reconciledAttr(f *command.Written) posix.Attr {
 	a := n.Attr
 	a.Size = max(a.Size, f.End)
 	a.Blocks = max(f.Blocks, 0)
-	if f.Mtime != 0 && n.flags&hasDate == 0 {
+	if f.Mtime != 0 && n.flags&mtimeExplicit == 0 {
 		a.Wrote(f.Mtime)
 	}
 	return a
 }
 
-// Settled returns the true attributes of a file that is being written, given what the targets hold of it. ok is false when
-// its Version is not f's any more: then the caller has to ask again.
+// ReconciledAttr returns the up-to-date attributes of a file that is being written, given the
+// values f collected from the targets. It does not modify the state. ok is false if the inode's
+// version no longer equals f.Version; the caller must then query the targets again.
 func (s *State) Settled(f *command.Written) (a posix.Attr, ok bool) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
@@ -50,67 +51,70 @@ func (s *State) Settled(f *command.Written) (a posix.Attr, ok bool) {
 	if n == nil || n.Version != f.Version {
 		return posix.Attr{}, false
 	}
-	return n.settled(f), true
+	return n.reconciledAttr(f), true
 }
 
-func (c *change) settle(n *inode, f *command.Written) {
-	c.own(n, -1)
-	n.Attr = n.settled(f)
-	c.own(n, 1)
-	c.markWriters(n.Ino, func(w *writer) { w.cut = c.change }) // what they will say is counted here
-	c.setRest(n, false)
+func (c *applier) reconcileSize(n *inode, f *command.Written) {
+	c.accountInode(n, -1)
+	n.Attr = n.reconciledAttr(f)
+	c.accountInode(n, 1)
+	c.updateWriters(n.Ino, func(w *writer) { w.sizeVersion = c.version }) // their pending reports are already included
+	c.setSizeStale(n, false)
 }
 
-// hear takes over what a writer says of n, as far as nobody truncated it or set its times meanwhile. It returns false when
-// the session is no writer.
-func (c *change) hear(n *inode, f *command.Written) bool {
+// applyWriteReport merges a writer's report into n. If the report predates a truncation, the size
+// is marked stale instead; if it predates an explicit mtime, that mtime is kept. It returns false
+// if the session does not have n open for writing.
+func (c *applier) applyWriteReport(n *inode, f *command.Written) bool {
 	w, ok := c.writers.Get(writer{ino: f.Ino, session: c.Session})
 	if !ok {
 		return false
 	}
 	if f.End > 0 || f.Blocks != 0 {
-		c.setData(n)
+		c.markHasData(n)
 	}
-	rest := n.flags&hasRest != 0
-	if f.Blocks < 0 || f.Version < w.cut && (f.End > n.Size || f.Blocks != 0) {
-		rest = true
+	stale := n.flags&sizeStale != 0
+	if f.Blocks < 0 || f.Version < w.sizeVersion && (f.End > n.Size || f.Blocks != 0) {
+		stale = true
 	} else {
 		c.setSize(n, max(n.Size, f.End))
 		n.Blocks = max(n.Blocks+f.Blocks, 0)
 	}
-	if f.Mtime != 0 && f.Version >= w.dated {
-		n.flags &^= hasDate
+	if f.Mtime != 0 && f.Version >= w.mtimeVersion {
+		n.flags &^= mtimeExplicit
 		n.Wrote(f.Mtime)
 	}
 	if f.Close {
 		c.closeWriter(w)
 	}
-	c.setRest(n, rest)
+	c.setSizeStale(n, stale)
 	return true
 }
 
-// Rest is a file of which the targets know more than the state: whoever wrote it is gone, or cannot tell.
+// StaleFile is a file whose size must be reconciled with the targets, because its writer's session
+// has ended or the reported values are unreliable.
 type Rest struct {
 	Ino     posix.Ino
 	Version uint64
 	Layout  placement.Layout
 }
 
-// Unsettled returns the files that stay Writing until the leader has asked the targets and logged a Report. Those that are being
-// truncated are left out: the targets have more of them than they should.
+// StaleFiles returns up to 10,000 files for which the leader must query the targets and commit
+// ReportWrites. Their Attr.Writing remains set until then. Files with a pending truncation are
+// omitted, because the targets still hold their truncated data.
 func (s *State) Unsettled() []Rest {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	all := make([]Rest, 0, min(s.rests.Len(), maxListed))
-	s.rests.Scan(func(ino posix.Ino) bool {
-		if _, trimming := s.trims.Get(trim{ino: ino}); !trimming {
+	all := make([]Rest, 0, min(s.staleSizes.Len(), maxWorkItems))
+	s.staleSizes.Scan(func(ino posix.Ino) bool {
+		if _, truncating := s.truncations.Get(truncation{ino: ino}); !truncating {
 			n := s.inodes.get(ino)
 			all = append(all, Rest{ino, n.Version, n.layout()})
 		}
-		return len(all) < maxListed
+		return len(all) < maxWorkItems
 	})
 	return all
 }
 
-// maxListed is how much work for the leader is listed at once. There is more when that is done.
-const maxListed = 10_000
+// maxWorkItems bounds the lists of background work returned to the leader in one call.
+const maxWorkItems = 10_000

@@ -14,13 +14,13 @@ type Root struct {
 }
 
 // NewWithRoot is like [New], but gives the root directory the owner and mode in r.
-func NewWithRoot(def placement.Layout, r Root) *State {
-	s := New(def)
+func NewWithRoot(defaultLayout placement.Layout, r Root) *State {
+	s := New(defaultLayout)
 	root := s.inodes.edit(posix.RootIno)
-	s.own(root, -1)
+	s.accountInode(root, -1)
 	root.UID, root.GID = r.UID, r.GID
 	root.Mode = root.Mode.Type() | cmp.Or(r.Mode, root.Mode).Perm()
-	s.own(root, 1)
+	s.accountInode(root, 1)
 	return s
 }
 

@@ -11,52 +11,52 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// section is one table's part of a snapshot.
+// section encodes and decodes one table of a snapshot.
 type section interface {
 	write(*tables, *blockWriter)
-	read(*tables, *codec.Coder) // one record
+	read(*tables, *codec.Coder) // decodes one record
 }
 
-// sections are in the order in which they are written; a block's kind is the place in this list, from 1.
+// sections lists the sections in file order. A block's kind is its section's index plus one.
 var sections = []section{
-	headSection{},
+	globalsSection{},
 	inodeSection{},
 	treeSection[dentry]{func(t *tables) *btree.BTreeG[dentry] { return t.dentries }, codeDentry},
-	treeSection[symlink]{func(t *tables) *btree.BTreeG[symlink] { return t.links }, codeSymlink},
+	treeSection[symlink]{func(t *tables) *btree.BTreeG[symlink] { return t.symlinks }, codeSymlink},
 	treeSection[xattr]{func(t *tables) *btree.BTreeG[xattr] { return t.xattrs }, codeXattr},
 	treeSection[session]{func(t *tables) *btree.BTreeG[session] { return t.sessions }, codeSession},
-	treeSection[outcome]{func(t *tables) *btree.BTreeG[outcome] { return t.outcomes }, codeOutcome},
+	treeSection[cachedResult]{func(t *tables) *btree.BTreeG[cachedResult] { return t.results }, codeCachedResult},
 	treeSection[writer]{func(t *tables) *btree.BTreeG[writer] { return t.writers }, codeWriter},
-	treeSection[trim]{func(t *tables) *btree.BTreeG[trim] { return t.trims }, codeTrim},
+	treeSection[truncation]{func(t *tables) *btree.BTreeG[truncation] { return t.truncations }, codeTruncation},
 	treeSection[lock]{func(t *tables) *btree.BTreeG[lock] { return t.locks }, codeLock},
 	directorySection{},
-	treeSection[Claim]{func(t *tables) *btree.BTreeG[Claim] { return t.claims }, codeClaim},
-	treeSection[given]{func(t *tables) *btree.BTreeG[given] { return t.given }, codeGiven},
+	treeSection[Claim]{func(t *tables) *btree.BTreeG[Claim] { return t.delegations }, codeDelegation},
+	treeSection[inoRange]{func(t *tables) *btree.BTreeG[inoRange] { return t.inoRanges }, codeInoRange},
 }
 
-// headSection has what exists once.
-type headSection struct{}
+// globalsSection holds the counters, the default layout and the cluster map.
+type globalsSection struct{}
 
-func (headSection) write(t *tables, b *blockWriter) {
-	codeHead(b.c, t)
-	b.wrote()
+func (globalsSection) write(t *tables, b *blockWriter) {
+	codeGlobals(b.c, t)
+	b.endRecord()
 }
 
-func (headSection) read(t *tables, c *codec.Coder) {
+func (globalsSection) read(t *tables, c *codec.Coder) {
 	t.cluster = &placement.Map{}
-	codeHead(c, t)
+	codeGlobals(c, t)
 }
 
-func codeHead(c *codec.Coder, t *tables) {
+func codeGlobals(c *codec.Coder, t *tables) {
 	codec.Uint(c, &t.index)
-	codec.Uint(c, &t.change)
+	codec.Uint(c, &t.version)
 	codec.Uint(c, &t.nextIno)
 	codec.Uint(c, &t.nextTarget)
-	t.def.Code(c)
+	t.defaultLayout.Code(c)
 	t.cluster.Code(c)
 }
 
-// directorySection has what nodes say of the directories that are targets of the cluster map.
+// directorySection holds each target's placement.Directory, which the map's own encoding omits.
 type directorySection struct{}
 
 func (directorySection) write(t *tables, b *blockWriter) {
@@ -64,7 +64,7 @@ func (directorySection) write(t *tables, b *blockWriter) {
 		if target.Instance != 0 {
 			codec.Uint(b.c, &target.ID)
 			target.Directory.Code(b.c)
-			b.wrote()
+			b.endRecord()
 		}
 	}
 }
@@ -76,7 +76,7 @@ func (directorySection) read(t *tables, c *codec.Coder) {
 	d.Code(c)
 	i := slices.IndexFunc(t.cluster.Targets, func(t placement.Target) bool { return t.ID == id })
 	if i < 0 {
-		c.Fail("directory of target %d, which does not exist", id)
+		c.Fail("directory of unknown target %d", id)
 		return
 	}
 	t.cluster.Targets[i].Directory = d
@@ -85,9 +85,9 @@ func (directorySection) read(t *tables, c *codec.Coder) {
 type inodeSection struct{}
 
 func (inodeSection) write(t *tables, b *blockWriter) {
-	t.inodes.all(func(n *inode) bool {
+	t.inodes.scan(func(n *inode) bool {
 		codeInode(b.c, n)
-		return b.wrote()
+		return b.endRecord()
 	})
 }
 
@@ -110,7 +110,7 @@ func codeInode(c *codec.Coder, n *inode) {
 	codec.Uint(c, &n.flags)
 }
 
-// treeSection has the entries of a tree in order.
+// treeSection holds the entries of a B-tree in key order.
 type treeSection[T any] struct {
 	tree func(*tables) *btree.BTreeG[T]
 	code func(*codec.Coder, *T)
@@ -119,7 +119,7 @@ type treeSection[T any] struct {
 func (s treeSection[T]) write(t *tables, b *blockWriter) {
 	s.tree(t).Scan(func(v T) bool {
 		s.code(b.c, &v)
-		return b.wrote()
+		return b.endRecord()
 	})
 }
 
@@ -139,7 +139,7 @@ func (s treeSection[T]) read(t *tables, c *codec.Coder) {
 func codeDentry(c *codec.Coder, d *dentry) {
 	codec.Uint(c, &d.dir)
 	c.String(&d.name)
-	codec.Uint(c, &d.to)
+	codec.Uint(c, &d.inoAndType)
 }
 
 func codeSymlink(c *codec.Coder, l *symlink) {
@@ -152,7 +152,7 @@ func codeXattr(c *codec.Coder, x *xattr) {
 	c.String(&x.name)
 	c.Blob(&x.value)
 	if c.Decoding() {
-		x.value = bytes.Clone(x.value) // not to keep the block
+		x.value = bytes.Clone(x.value) // do not alias the block buffer
 	}
 }
 
@@ -162,7 +162,7 @@ func codeSession(c *codec.Coder, s *session) {
 	codec.Uint(c, &s.acked)
 }
 
-func codeOutcome(c *codec.Coder, o *outcome) {
+func codeCachedResult(c *codec.Coder, o *cachedResult) {
 	codec.Uint(c, &o.session)
 	codec.Uint(c, &o.seq)
 	if c.Decoding() {
@@ -175,22 +175,22 @@ func codeWriter(c *codec.Coder, w *writer) {
 	codec.Uint(c, &w.ino)
 	codec.Uint(c, &w.session)
 	codec.Uint(c, &w.handles)
-	c.Bool(&w.plain)
-	codec.Uint(c, &w.cut)
-	codec.Uint(c, &w.dated)
+	c.Bool(&w.nonAppend)
+	codec.Uint(c, &w.sizeVersion)
+	codec.Uint(c, &w.mtimeVersion)
 }
 
-func codeTrim(c *codec.Coder, t *trim) {
+func codeTruncation(c *codec.Coder, t *truncation) {
 	codec.Uint(c, &t.ino)
 	codec.Int(c, &t.size)
 }
 
-func codeClaim(c *codec.Coder, x *Claim) {
+func codeDelegation(c *codec.Coder, x *Claim) {
 	codec.Uint(c, &x.Dir)
 	codec.Uint(c, &x.Session)
 }
 
-func codeGiven(c *codec.Coder, x *given) {
+func codeInoRange(c *codec.Coder, x *inoRange) {
 	codec.Uint(c, &x.first)
 	codec.Uint(c, &x.session)
 }

@@ -8,115 +8,117 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// maxOutcomes is how many results are kept for a session. Beyond, its changes are refused with EAGAIN until it has
-// acknowledged some.
-const maxOutcomes = 4096
+// maxCachedResults limits the unacknowledged results per session. At the limit, commands fail with
+// EAGAIN until the client acknowledges some.
+const maxCachedResults = 4096
 
-// before answers a command that is not to be applied: of a session that is no more, or sent again.
-func (c *change) before() (_ command.Result, answered bool) {
+// checkSession validates the command's session and deduplicates retries. If done is true, the
+// command must not be applied and the returned result is its response.
+func (c *applier) checkSession() (_ command.Result, done bool) {
 	if c.Session == 0 {
 		return command.Result{}, false
 	}
 	var ok bool
-	if c.who, ok = c.sessions.Get(session{id: c.Session}); !ok {
+	if c.sess, ok = c.sessions.Get(session{id: c.Session}); !ok {
 		return fail(syscall.ESTALE), true
 	}
 	if c.Seq == 0 {
 		return command.Result{}, false
 	}
-	if o, ok := c.outcomes.Get(outcome{session: c.Session, seq: c.Seq}); ok {
+	if o, ok := c.results.Get(cachedResult{session: c.Session, seq: c.Seq}); ok {
 		return *o.result, true
 	}
-	if c.Seq <= c.who.acked {
-		return fail(syscall.ESTALE), true // a stray copy: the client has its answer
+	if c.Seq <= c.sess.acked {
+		return fail(syscall.ESTALE), true // late duplicate of an acknowledged command
 	}
-	if c.Acked > c.who.acked {
-		c.who.acked = c.Acked
-		c.forget(&c.who)
+	if c.Acked > c.sess.acked {
+		c.sess.acked = c.Acked
+		c.evictAckedResults(&c.sess)
 	}
-	if c.who.kept >= maxOutcomes {
-		c.sessions.Set(c.who)
+	if c.sess.cached >= maxCachedResults {
+		c.sessions.Set(c.sess)
 		return fail(syscall.EAGAIN), true
 	}
 	return command.Result{}, false
 }
 
-// forget drops the results that a session has acknowledged.
-func (c *change) forget(s *session) {
-	for s.kept > 0 {
-		var first outcome
-		c.outcomes.Ascend(outcome{session: s.id}, func(o outcome) bool {
+// evictAckedResults drops the cached results that a session has acknowledged.
+func (c *applier) evictAckedResults(s *session) {
+	for s.cached > 0 {
+		var first cachedResult
+		c.results.Ascend(cachedResult{session: s.id}, func(o cachedResult) bool {
 			first = o
 			return false
 		})
 		if first.session != s.id || first.seq > s.acked {
 			return
 		}
-		c.outcomes.Delete(first)
-		s.kept--
+		c.results.Delete(first)
+		s.cached--
 	}
 }
 
-// after keeps the result for the case that the command comes again.
-func (c *change) after(r command.Result) {
-	if c.who.id == 0 || c.Seq == 0 {
-		return // no session, or the command has ended it
+// cacheResult stores r, to be returned if the command is retried.
+func (c *applier) cacheResult(r command.Result) {
+	if c.sess.id == 0 || c.Seq == 0 {
+		return // not deduplicated, or the command ended the session
 	}
-	c.outcomes.Set(outcome{c.Session, c.Seq, &r})
-	c.who.kept++
-	c.sessions.Set(c.who)
+	c.results.Set(cachedResult{c.Session, c.Seq, &r})
+	c.sess.cached++
+	c.sessions.Set(c.sess)
 }
 
-func (c *change) sessionOpen(m *command.SessionOpen) command.Result {
-	c.sessions.Set(session{id: c.change, client: m.Client})
-	return command.Result{Session: c.change}
+func (c *applier) openSession(m *command.SessionOpen) command.Result {
+	c.sessions.Set(session{id: c.version, client: m.Client})
+	return command.Result{Session: c.version}
 }
 
-func (c *change) sessionEnd(m *command.SessionEnd) command.Result {
+func (c *applier) endSessions(m *command.SessionEnd) command.Result {
 	if c.Session != 0 && (len(m.Sessions) != 1 || m.Sessions[0] != c.Session) {
-		return fail(syscall.EPERM) // a client ends its own
+		return fail(syscall.EPERM) // a client may end only its own session
 	}
 	ended := make(map[uint64]bool, len(m.Sessions))
 	for _, id := range m.Sessions {
 		if s, ok := c.sessions.Delete(session{id: id}); ok {
 			s.acked = math.MaxUint64
-			c.forget(&s)
+			c.evictAckedResults(&s)
 			ended[id] = true
 		}
 	}
-	c.who = session{}
+	c.sess = session{}
 	if len(ended) > 0 {
-		c.endWriters(ended)
-		c.endClaims(ended)
-		c.endLocks(func(l lock) bool { return ended[l.session] })
+		c.releaseWriters(ended)
+		c.releaseDelegations(ended)
+		c.releaseLocks(func(l lock) bool { return ended[l.session] })
 	}
 	return command.Result{}
 }
 
-// endWriters closes what sessions had open for writing. What they wrote last is known to the targets alone.
-func (c *change) endWriters(ended map[uint64]bool) {
-	var gone []writer
+// releaseWriters closes the write handles of ended sessions. Their last writes were never reported,
+// so the files' sizes become stale.
+func (c *applier) releaseWriters(ended map[uint64]bool) {
+	var closed []writer
 	c.writers.Scan(func(w writer) bool {
 		if ended[w.session] {
-			gone = append(gone, w)
+			closed = append(closed, w)
 		}
 		return true
 	})
-	for _, w := range gone {
+	for _, w := range closed {
 		c.writers.Delete(w)
 		n := c.inodes.edit(w.ino)
-		c.renew(n)
-		c.setRest(n, true)
+		c.bumpVersion(n)
+		c.setSizeStale(n, true)
 	}
 }
 
-// Session is a client's life.
+// Session describes a client session.
 type Session struct {
 	ID     uint64
-	Client string // as it called itself
+	Client string // name supplied by the client
 }
 
-// Sessions returns all sessions, the oldest first.
+// Sessions returns all sessions, oldest first.
 func (s *State) Sessions() []Session {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
@@ -128,7 +130,7 @@ func (s *State) Sessions() []Session {
 	return all
 }
 
-// HasSession reports whether a session goes on.
+// HasSession reports whether session id is open.
 func (s *State) HasSession(id uint64) bool {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
@@ -139,21 +141,21 @@ func (s *State) HasSession(id uint64) bool {
 // Writer is a session that has a file open for writing.
 type Writer struct {
 	Session uint64
-	Plain   bool // it does not only append, so that data may lie beyond the file's size
+	Plain   bool // opened without O_APPEND, so data may extend past the recorded size
 }
 
-// Writers returns who has inode ino open for writing.
+// Writers returns the sessions that have inode ino open for writing.
 func (s *State) Writers(ino posix.Ino) []Writer {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	var ws []Writer
-	s.writersOf(ino, func(w writer) bool {
-		ws = append(ws, Writer{w.session, w.plain})
+	s.scanWriters(ino, func(w writer) bool {
+		ws = append(ws, Writer{w.session, w.nonAppend})
 		return true
 	})
 	return ws
 }
 
-func (t *tables) writersOf(ino posix.Ino, fn func(writer) bool) {
+func (t *tables) scanWriters(ino posix.Ino, fn func(writer) bool) {
 	t.writers.Ascend(writer{ino: ino}, func(w writer) bool { return w.ino == ino && fn(w) })
 }

@@ -10,24 +10,24 @@ import (
 )
 
 const (
-	setOwner = command.SetUID | command.SetGID
-	setBoth  = command.SetAtimeNow | command.SetMtimeNow
-	setTimes = command.SetAtime | command.SetMtime | setBoth
+	setOwner    = command.SetUID | command.SetGID
+	setTimesNow = command.SetAtimeNow | command.SetMtimeNow
+	setTimes    = command.SetAtime | command.SetMtime | setTimesNow
 )
 
-func (c *change) setAttr(m *command.SetAttr) command.Result {
+func (c *applier) setAttr(m *command.SetAttr) command.Result {
 	if m.Mask&command.SetSize != 0 && m.Size < 0 {
 		return fail(syscall.EINVAL)
 	}
-	n, e := c.find(m.At, m.NoFollow, &c.Cred)
+	n, e := c.findInode(m.At, m.NoFollow, &c.Cred)
 	if e == 0 {
-		e = c.settable(n, m)
+		e = c.checkSetAttr(n, m)
 	}
 	if e != 0 {
 		return fail(e)
 	}
 	if m.Mask == 0 {
-		return c.done(n)
+		return c.inodeResult(n)
 	}
 	n = c.inodes.edit(n.Ino)
 	if m.Mask&command.SetSize != 0 {
@@ -35,10 +35,10 @@ func (c *change) setAttr(m *command.SetAttr) command.Result {
 		if m.Handle {
 			end = m.End
 		}
-		c.truncate(n, m.Size, c.reach(n, end))
+		c.truncate(n, m.Size, c.maxDataEnd(n, end))
 	}
 	if m.Mask&command.SetKill != 0 {
-		c.overwrite(n)
+		c.clearPrivileges(n)
 	}
 	if m.Mask&setOwner != 0 {
 		c.chown(n, m)
@@ -48,17 +48,17 @@ func (c *change) setAttr(m *command.SetAttr) command.Result {
 	}
 	if m.Mask&command.SetLayout != 0 {
 		n.setLayout(m.Layout)
-		c.touch(n)
+		c.touchInode(n)
 	}
 	c.utimes(n, m)
-	return c.done(n)
+	return c.inodeResult(n)
 }
 
-// settable returns the first reason why m may not change n.
-func (c *change) settable(n *inode, m *command.SetAttr) syscall.Errno {
-	e := c.resizable(n, m)
+// checkSetAttr validates all changes in m before any is applied, and returns the first error.
+func (c *applier) checkSetAttr(n *inode, m *command.SetAttr) syscall.Errno {
+	e := c.checkModifyData(n, m)
 	if e == 0 && m.Mask&setOwner != 0 {
-		uid, gid := owner(m)
+		uid, gid := requestedOwner(m)
 		e = c.Cred.Chown(&n.Attr, uid, gid)
 		if e == 0 && c.Cred.Disown(&n.Attr) != n.Mode && !c.Cred.Owns(&n.Attr) {
 			e = syscall.EPERM
@@ -71,16 +71,16 @@ func (c *change) settable(n *inode, m *command.SetAttr) syscall.Errno {
 		_, e = c.Cred.Chmod(&n.Attr, m.Mode)
 	}
 	if e == 0 && m.Mask&command.SetLayout != 0 {
-		e = c.layoutable(n, m.Layout)
+		e = c.checkSetLayout(n, m.Layout)
 	}
 	if e == 0 && m.Mask&setTimes != 0 {
-		e = c.datable(n, m)
+		e = c.checkSetTimes(n, m)
 	}
 	return e
 }
 
-// resizable checks what changes a file's data.
-func (c *change) resizable(n *inode, m *command.SetAttr) syscall.Errno {
+// checkModifyData checks SetSize and SetKillPriv, which require write access to a regular file.
+func (c *applier) checkModifyData(n *inode, m *command.SetAttr) syscall.Errno {
 	switch {
 	case m.Mask&(command.SetSize|command.SetKill) == 0:
 		return 0
@@ -88,19 +88,19 @@ func (c *change) resizable(n *inode, m *command.SetAttr) syscall.Errno {
 		return syscall.EISDIR
 	case !n.Mode.IsRegular():
 		return syscall.EINVAL
-	case m.Handle && c.hasOpen(n.Ino):
+	case m.Handle && c.isWriter(n.Ino):
 		return 0
 	}
-	return c.may(n, &c.Cred, posix.W)
+	return c.checkAccess(n, &c.Cred, posix.W)
 }
 
-// hasOpen reports whether the session has inode ino open for writing.
-func (c *change) hasOpen(ino posix.Ino) bool {
+// isWriter reports whether the command's session has inode ino open for writing.
+func (c *applier) isWriter(ino posix.Ino) bool {
 	_, ok := c.writers.Get(writer{ino: ino, session: c.Session})
 	return ok
 }
 
-func (c *change) layoutable(n *inode, l placement.Layout) syscall.Errno {
+func (c *applier) checkSetLayout(n *inode, l placement.Layout) syscall.Errno {
 	switch full := (placement.Layout{ChunkBytes: cmp.Or(l.ChunkBytes, 1), Replicas: cmp.Or(l.Replicas, 1)}); {
 	case !n.Mode.IsDir():
 		return syscall.ENOTDIR
@@ -112,20 +112,21 @@ func (c *change) layoutable(n *inode, l placement.Layout) syscall.Errno {
 	return 0
 }
 
-// datable checks what sets times: any time needs the owner, the present one a writer too.
-func (c *change) datable(n *inode, m *command.SetAttr) syscall.Errno {
+// checkSetTimes checks a timestamp change. Only the owner may set arbitrary times; write permission
+// suffices to set them to the current time.
+func (c *applier) checkSetTimes(n *inode, m *command.SetAttr) syscall.Errno {
 	switch set := m.Mask & setTimes; {
 	case c.Cred.Owns(&n.Attr):
 		return 0
-	case set == setBoth, set == command.SetMtimeNow && m.Mask&command.SetSize != 0:
-		return c.may(n, &c.Cred, posix.W)
+	case set == setTimesNow, set == command.SetMtimeNow && m.Mask&command.SetSize != 0:
+		return c.checkAccess(n, &c.Cred, posix.W)
 	case set == command.SetAtimeNow && m.Handle:
-		return c.may(n, &c.Cred, posix.R)
+		return c.checkAccess(n, &c.Cred, posix.R)
 	}
 	return syscall.EPERM
 }
 
-func owner(m *command.SetAttr) (uid, gid uint32) {
+func requestedOwner(m *command.SetAttr) (uid, gid uint32) {
 	uid, gid = posix.Keep, posix.Keep
 	if m.Mask&command.SetUID != 0 {
 		uid = m.UID
@@ -136,10 +137,10 @@ func owner(m *command.SetAttr) (uid, gid uint32) {
 	return uid, gid
 }
 
-func (c *change) chown(n *inode, m *command.SetAttr) {
-	uid, gid := owner(m)
-	c.own(n, -1)
-	defer c.own(n, 1)
+func (c *applier) chown(n *inode, m *command.SetAttr) {
+	uid, gid := requestedOwner(m)
+	c.accountInode(n, -1)
+	defer c.accountInode(n, 1)
 	if !n.Mode.IsDir() {
 		n.Mode = c.Cred.Disown(&n.Attr)
 		c.dropXattr(n, posix.XattrCapability)
@@ -150,18 +151,18 @@ func (c *change) chown(n *inode, m *command.SetAttr) {
 	if gid != posix.Keep {
 		n.GID = gid
 	}
-	c.touch(n)
+	c.touchInode(n)
 }
 
-func (c *change) chmod(n *inode, perm posix.Mode) {
+func (c *applier) chmod(n *inode, perm posix.Mode) {
 	n.Mode, _ = c.Cred.Chmod(&n.Attr, perm)
 	if n.flags&hasACL != 0 {
 		c.setACL(n, posix.XattrACLAccess, c.acl(n, posix.XattrACLAccess).WithMode(n.Mode))
 	}
-	c.touch(n)
+	c.touchInode(n)
 }
 
-func (c *change) accessed(m *command.Accessed) command.Result {
+func (c *applier) updateAtimes(m *command.Accessed) command.Result {
 	for _, f := range m.Files {
 		if n := c.inodes.edit(f.Ino); n != nil {
 			n.Read(min(f.Time, c.now))
@@ -170,7 +171,7 @@ func (c *change) accessed(m *command.Accessed) command.Result {
 	return command.Result{}
 }
 
-func (c *change) utimes(n *inode, m *command.SetAttr) {
+func (c *applier) utimes(n *inode, m *command.SetAttr) {
 	set := m.Mask & setTimes
 	switch {
 	case set&command.SetAtimeNow != 0:
@@ -185,10 +186,10 @@ func (c *change) utimes(n *inode, m *command.SetAttr) {
 		n.Mtime = m.Mtime
 	}
 	if set&(command.SetMtime|command.SetMtimeNow) != 0 && n.Writing {
-		n.flags |= hasDate
-		c.markWriters(n.Ino, func(w *writer) { w.dated = c.change })
+		n.flags |= mtimeExplicit
+		c.updateWriters(n.Ino, func(w *writer) { w.mtimeVersion = c.version })
 	}
 	if set != 0 && !(set == command.SetAtimeNow && m.Handle) {
-		c.touch(n)
+		c.touchInode(n)
 	}
 }

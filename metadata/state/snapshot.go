@@ -11,66 +11,67 @@ import (
 	"github.com/benchfs/benchfs/internal/codec"
 )
 
-// A snapshot is a header and blocks; docs/formats.md describes them.
+// A snapshot is a header followed by checksummed blocks. See docs/formats.md.
 const (
 	snapshotMagic   = "BFSMETA\n"
 	snapshotVersion = 1
-	blockBytes      = 64 << 10 // a block is written when it has grown beyond this
-	blockBytesMax   = 16 << 20 // one record may make a block larger
+	blockBytes      = 64 << 10 // a block is flushed once it exceeds this size
+	maxBlockBytes   = 16 << 20 // hard limit; a large record can exceed blockBytes
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// Snapshot is the state at one moment. It stays as it is while the state goes on.
+// Snapshot is an immutable point-in-time view of a [State].
 type Snapshot struct{ tables }
 
-// Freeze returns the present state. It takes microseconds: what changes later is copied then.
+// Freeze returns a snapshot of the state. It takes constant time because the tables are
+// copy-on-write.
 func (s *State) Freeze() *Snapshot {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	t := s.tables
-	t.owned = nil // it follows from the inodes
-	t.inodes = s.inodes.copy()
+	t.usage = nil // derived from the inodes
+	t.inodes = s.inodes.clone()
 	t.dentries = s.dentries.Copy()
-	t.links = s.links.Copy()
+	t.symlinks = s.symlinks.Copy()
 	t.xattrs = s.xattrs.Copy()
 	t.sessions = s.sessions.Copy()
-	t.outcomes = s.outcomes.Copy()
+	t.results = s.results.Copy()
 	t.writers = s.writers.Copy()
-	t.rests = s.rests.Copy()
-	t.trims = s.trims.Copy()
+	t.staleSizes = s.staleSizes.Copy()
+	t.truncations = s.truncations.Copy()
 	t.orphans = s.orphans.Copy()
 	t.locks = s.locks.Copy()
-	t.claims = s.claims.Copy()
-	t.given = s.given.Copy()
+	t.delegations = s.delegations.Copy()
+	t.inoRanges = s.inoRanges.Copy()
 	return &Snapshot{t}
 }
 
 // Index returns the index of the last log entry in the snapshot.
 func (s *Snapshot) Index() uint64 { return s.index }
 
-// WriteTo writes the snapshot in the form that [Read] reads. Equal states give equal bytes.
+// WriteTo encodes the snapshot for [Read]. Equal states produce identical bytes.
 func (s *Snapshot) WriteTo(w io.Writer) (int64, error) {
 	b := blockWriter{w: w}
-	head := binary.LittleEndian.AppendUint32([]byte(snapshotMagic), snapshotVersion)
-	b.write(head)
+	header := binary.LittleEndian.AppendUint32([]byte(snapshotMagic), snapshotVersion)
+	b.write(header)
 	for i, sec := range sections {
-		b.begin(byte(i + 1))
+		b.beginBlock(byte(i + 1))
 		sec.write(&s.tables, &b)
 		b.flush()
 	}
-	b.begin(0)
+	b.beginBlock(0)
 	codec.Uint(b.c, &b.records)
-	b.wrote()
+	b.endRecord()
 	b.flush()
 	return b.n, b.err
 }
 
-// blockWriter collects records to blocks.
+// blockWriter packs records into blocks. The first write error is sticky.
 type blockWriter struct {
 	w       io.Writer
 	kind    uint8
-	c       *codec.Coder // takes the next records of the block
+	c       *codec.Coder // encoder of the current block
 	records uint64
 	n       int64
 	err     error
@@ -84,8 +85,8 @@ func (b *blockWriter) write(p []byte) {
 	}
 }
 
-// begin starts a block for records of one kind.
-func (b *blockWriter) begin(kind uint8) {
+// beginBlock starts a block for records of one kind.
+func (b *blockWriter) beginBlock(kind uint8) {
 	b.kind = kind
 	if b.c == nil {
 		b.c = codec.NewEncoder(make([]byte, 0, 2*blockBytes))
@@ -95,12 +96,13 @@ func (b *blockWriter) begin(kind uint8) {
 	codec.Uint(b.c, &b.kind)
 }
 
-// wrote is called after each record, and reports whether it makes sense to go on.
-func (b *blockWriter) wrote() bool {
+// endRecord completes a record and flushes the block if it is full. It returns false after a write
+// error.
+func (b *blockWriter) endRecord() bool {
 	b.records++
 	if len(b.c.Bytes()) > blockBytes {
 		b.flush()
-		b.begin(b.kind)
+		b.beginBlock(b.kind)
 	}
 	return b.err == nil
 }
@@ -110,20 +112,20 @@ func (b *blockWriter) flush() {
 	if len(block) == 1 {
 		return // no records
 	}
-	head := binary.LittleEndian.AppendUint32(nil, uint32(len(block)))
-	b.write(binary.LittleEndian.AppendUint32(head, crc32.Checksum(block, castagnoli)))
+	header := binary.LittleEndian.AppendUint32(nil, uint32(len(block)))
+	b.write(binary.LittleEndian.AppendUint32(header, crc32.Checksum(block, castagnoli)))
 	b.write(block)
 }
 
-// Read returns the state whose snapshot r holds. It checks all of it, so that a damaged snapshot is an error here and not
-// a surprise later.
+// Read decodes and validates a snapshot, so that corruption is detected at load time. It returns an
+// error that wraps [codec.ErrMalformed] for corrupt or truncated input.
 func Read(r io.Reader) (*State, error) {
 	s := &State{tables: emptyTables()}
 	b := bufio.NewReaderSize(r, 4<<10)
-	err := s.read(b)
+	err := s.readSnapshot(b)
 	if err == nil {
 		if _, err = b.ReadByte(); err == nil {
-			err = fmt.Errorf("%w: something follows the last block", codec.ErrMalformed)
+			err = fmt.Errorf("%w: trailing data after the last block", codec.ErrMalformed)
 		} else if err == io.EOF {
 			err = nil
 		}
@@ -134,16 +136,16 @@ func Read(r io.Reader) (*State, error) {
 	return s, nil
 }
 
-func (t *tables) read(r io.Reader) error {
-	var head [len(snapshotMagic) + 4]byte
-	if _, err := io.ReadFull(r, head[:]); err != nil {
-		return early(err)
+func (t *tables) readSnapshot(r io.Reader) error {
+	var header [len(snapshotMagic) + 4]byte
+	if _, err := io.ReadFull(r, header[:]); err != nil {
+		return wrapEOF(err)
 	}
-	if string(head[:len(snapshotMagic)]) != snapshotMagic {
+	if string(header[:len(snapshotMagic)]) != snapshotMagic {
 		return fmt.Errorf("%w: not a metadata snapshot", codec.ErrMalformed)
 	}
-	if v := binary.LittleEndian.Uint32(head[len(snapshotMagic):]); v != snapshotVersion {
-		return fmt.Errorf("its format has version %d, this program knows version %d", v, snapshotVersion)
+	if v := binary.LittleEndian.Uint32(header[len(snapshotMagic):]); v != snapshotVersion {
+		return fmt.Errorf("unsupported format version %d, want %d", v, snapshotVersion)
 	}
 	var records uint64
 	var buf bytes.Buffer
@@ -154,7 +156,7 @@ func (t *tables) read(r io.Reader) error {
 		}
 		kind, c := block[0], codec.NewDecoder(block[1:])
 		if kind == 0 {
-			return t.end(c, records)
+			return t.finishRead(c, records)
 		}
 		if int(kind) > len(sections) || kind < last {
 			return fmt.Errorf("%w: block of kind %d after %d", codec.ErrMalformed, kind, last)
@@ -167,43 +169,43 @@ func (t *tables) read(r io.Reader) error {
 	}
 }
 
-// readBlock returns the next block, which is valid until buf is used again.
+// readBlock reads and verifies the next block. The result is valid until buf is reused.
 func readBlock(r io.Reader, buf *bytes.Buffer) ([]byte, error) {
-	var head [8]byte
-	if _, err := io.ReadFull(r, head[:]); err != nil {
-		return nil, early(err)
+	var header [8]byte
+	if _, err := io.ReadFull(r, header[:]); err != nil {
+		return nil, wrapEOF(err)
 	}
-	n := binary.LittleEndian.Uint32(head[:])
-	if n < 2 || n > blockBytesMax {
+	n := binary.LittleEndian.Uint32(header[:])
+	if n < 2 || n > maxBlockBytes {
 		return nil, fmt.Errorf("%w: block of %d bytes", codec.ErrMalformed, n)
 	}
 	buf.Reset()
-	if _, err := io.CopyN(buf, r, int64(n)); err != nil { // memory grows with what is there, not with what is announced
-		return nil, early(err)
+	if _, err := io.CopyN(buf, r, int64(n)); err != nil { // allocate as data arrives; the length is untrusted
+		return nil, wrapEOF(err)
 	}
 	block := buf.Bytes()
-	if crc32.Checksum(block, castagnoli) != binary.LittleEndian.Uint32(head[4:]) {
+	if crc32.Checksum(block, castagnoli) != binary.LittleEndian.Uint32(header[4:]) {
 		return nil, fmt.Errorf("%w: checksum mismatch", codec.ErrMalformed)
 	}
 	return block, nil
 }
 
-// early explains an error of reading what must follow.
-func early(err error) error {
+// wrapEOF converts a premature EOF to codec.ErrMalformed.
+func wrapEOF(err error) error {
 	if err == io.EOF || err == io.ErrUnexpectedEOF {
-		return fmt.Errorf("%w: it ends too early", codec.ErrMalformed)
+		return fmt.Errorf("%w: unexpected end of file", codec.ErrMalformed)
 	}
 	return err
 }
 
-// end checks the last block and derives what is not in the snapshot.
-func (t *tables) end(c *codec.Coder, records uint64) error {
+// finishRead verifies the record count in the trailer block and rebuilds derived state.
+func (t *tables) finishRead(c *codec.Coder, records uint64) error {
 	var want uint64
 	if codec.Uint(c, &want); c.Finish() != nil {
 		return c.Err()
 	}
 	if want != records {
-		return fmt.Errorf("%w: %d records of %d", codec.ErrMalformed, records, want)
+		return fmt.Errorf("%w: read %d records, want %d", codec.ErrMalformed, records, want)
 	}
-	return t.relink()
+	return t.rebuildIndexes()
 }

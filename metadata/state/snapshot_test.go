@@ -15,12 +15,12 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-var update = flag.Bool("update", false, "write the golden snapshot anew")
+var update = flag.Bool("update", false, "rewrite the golden snapshot")
 
-// sample has something of everything that a snapshot can hold.
-func sample(t *testing.T) *machine {
+// sampleState returns a small state that exercises the snapshot's main sections.
+func sampleState(t *testing.T) *machine {
 	m := newMachine()
-	m.do(command.Header{}, &command.JoinNode{Node: placement.Node{ID: "n", Addr: "a:1", HTTPAddr: "a:2", Instance: 3}, Bytes: 1 << 40})
+	m.do(command.Header{}, joinCommand(placement.Node{ID: "n", Addr: "a:1", HTTPAddr: "a:2", Instance: 3}, 1<<40))
 	c := newClient(t, m)
 	c.must(&command.Mkdir{At: root("dir"), Mode: 0o755})
 	c.must(&command.Symlink{At: root("dir/link"), Target: "../file"})
@@ -34,10 +34,10 @@ func sample(t *testing.T) *machine {
 	return m
 }
 
-// TestSnapshotGolden pins the format: what was written must be readable for ever, and is written the same way.
+// TestSnapshotGolden pins the snapshot format for both encoding and decoding.
 func TestSnapshotGolden(t *testing.T) {
 	const file = "testdata/v1.snapshot"
-	got := encode(t, sample(t).Freeze())
+	got := encode(t, sampleState(t).Freeze())
 	if *update {
 		if err := os.WriteFile(file, got, 0o644); err != nil {
 			t.Fatal(err)
@@ -48,63 +48,63 @@ func TestSnapshotGolden(t *testing.T) {
 		t.Fatal(err)
 	}
 	if !bytes.Equal(got, want) {
-		t.Errorf("the format has changed: %d bytes, were %d", len(got), len(want))
+		t.Errorf("format has changed: %d bytes, want %d", len(got), len(want))
 	}
 	s, err := Read(bytes.NewReader(want))
 	if err != nil {
 		t.Fatal(err)
 	}
-	if fault := verify(s); fault != "" {
-		t.Error(fault)
+	if problem := checkInvariants(s); problem != "" {
+		t.Error(problem)
 	}
 	if !bytes.Equal(encode(t, s.Freeze()), want) {
-		t.Error("what was read is written differently")
+		t.Error("snapshot differs after a round trip")
 	}
 }
 
-func TestDamagedSnapshot(t *testing.T) {
-	good := encode(t, sample(t).Freeze())
+func TestCorruptSnapshot(t *testing.T) {
+	good := encode(t, sampleState(t).Freeze())
 	for i := 0; i < len(good); i += 5 {
 		if _, err := Read(bytes.NewReader(good[:i])); err == nil {
-			t.Errorf("cut at byte %d: no error", i)
+			t.Errorf("truncated at byte %d: no error", i)
 		}
 		bad := bytes.Clone(good)
 		bad[i] ^= 0x10
 		if _, err := Read(bytes.NewReader(bad)); err == nil {
-			t.Errorf("damaged at byte %d: no error", i)
+			t.Errorf("corrupted at byte %d: no error", i)
 		}
 	}
 	if _, err := Read(bytes.NewReader(append([]byte("somethingelse"), good...))); !errors.Is(err, codec.ErrMalformed) {
-		t.Errorf("another file: %v", err)
+		t.Errorf("wrong magic: %v, want ErrMalformed", err)
 	}
 }
 
-type brokenWriter struct{ left int }
+type failingWriter struct{ remaining int }
 
-func (w *brokenWriter) Write(p []byte) (int, error) {
-	if w.left -= len(p); w.left < 0 {
+func (w *failingWriter) Write(p []byte) (int, error) {
+	if w.remaining -= len(p); w.remaining < 0 {
 		return 0, os.ErrClosed
 	}
 	return len(p), nil
 }
 
 func TestSnapshotWriteError(t *testing.T) {
-	s := sample(t).Freeze()
-	for left := 0; left < len(encode(t, s)); left += 50 {
-		if _, err := s.WriteTo(&brokenWriter{left}); !errors.Is(err, os.ErrClosed) {
-			t.Fatalf("disk full after %d bytes: %v", left, err)
+	s := sampleState(t).Freeze()
+	for remaining := 0; remaining < len(encode(t, s)); remaining += 50 {
+		if _, err := s.WriteTo(&failingWriter{remaining}); !errors.Is(err, os.ErrClosed) {
+			t.Fatalf("disk full after %d bytes: %v", remaining, err)
 		}
 	}
 }
 
-// seal gives a snapshot's blocks the checksums they need to be looked into.
-func seal(b []byte) []byte {
-	head := len(snapshotMagic) + 4
-	if len(b) < head {
+// fixChecksums corrects block lengths and checksums, so that fuzzed input reaches the decoders.
+func fixChecksums(b []byte) []byte {
+	header := len(snapshotMagic) + 4
+	if len(b) < header {
 		return b
 	}
 	b = bytes.Clone(b)
-	for at := head; at+8 <= len(b); {
+	for at := header; at+8 <= len(b); {
 		n := min(int(binary.LittleEndian.Uint32(b[at:])), len(b)-at-8)
 		if n < 0 {
 			break
@@ -116,30 +116,30 @@ func seal(b []byte) []byte {
 	return b
 }
 
-// FuzzRead looks for snapshots that are read and then make trouble.
+// FuzzRead checks that any snapshot accepted by Read round-trips and can be used without a panic.
 func FuzzRead(f *testing.F) {
 	if b, err := os.ReadFile("testdata/v1.snapshot"); err == nil {
 		f.Add(b)
 	}
 	f.Add(encode(f, New(testLayout).Freeze()))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		s, err := Read(bytes.NewReader(seal(b)))
+		s, err := Read(bytes.NewReader(fixChecksums(b)))
 		if err != nil {
 			return
 		}
 		once := encode(t, s.Freeze())
 		again, err := Read(bytes.NewReader(once))
 		if err != nil || !bytes.Equal(encode(t, again.Freeze()), once) {
-			t.Fatalf("what was read cannot be written: %v", err)
+			t.Fatalf("round trip failed: %v", err)
 		}
-		use(&machine{State: s})
+		exerciseState(&machine{State: s})
 	})
 }
 
-// use touches everything that a state holds.
-func use(m *machine) {
+// exerciseState runs reads and commands over all of the state's tables.
+func exerciseState(m *machine) {
 	var inos []posix.Ino
-	m.inodes.all(func(n *inode) bool {
+	m.inodes.scan(func(n *inode) bool {
 		inos = append(inos, n.Ino)
 		return len(inos) < 100
 	})
@@ -151,7 +151,7 @@ func use(m *machine) {
 	}
 	m.Trims()
 	m.Unsettled()
-	m.do(command.Header{}, &command.JoinNode{Node: placement.Node{ID: "x"}})
+	m.do(command.Header{}, joinCommand(placement.Node{ID: "x"}, 0))
 	for _, s := range m.Sessions() {
 		m.do(command.Header{Session: s.ID, Seq: 1 << 60, Acked: 1 << 50}, &command.SessionEnd{Sessions: []uint64{s.ID}})
 	}

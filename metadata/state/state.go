@@ -1,7 +1,9 @@
-// Package state is the metadata as a function of its log: [State.Apply] takes one command after the other and gives the
-// same results and the same bytes on every replica. There is no clock, no chance and no I/O in it.
+// Package state is the deterministic state machine of the metadata service. Given the same
+// commands, [State.Apply] produces the same results and the same snapshot on every replica. It uses
+// no clock, randomness or I/O.
 //
-// All of POSIX's namespace rules are enforced here and nowhere else. Where POSIX leaves a choice, Linux decides.
+// All POSIX namespace rules are enforced here. Where POSIX allows a choice, the package follows
+// Linux.
 package state
 
 import (
@@ -15,120 +17,124 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// State is the replicated metadata. Apply and Freeze are called by one goroutine; everything else by anyone at any time.
+// State is the replicated metadata. Commands must be applied from a single goroutine; the query
+// methods are safe for concurrent use.
 type State struct {
 	mu sync.RWMutex
 	tables
-	touched []Touched // by the last command
+	modifications []Touched // made by the last command
 }
 
-// Touched is something that a command has changed: the attributes of an inode, or a directory's together with a name in it.
+// Modification identifies an inode, and optionally one of its dentries, that a command has changed.
+// It drives the invalidation of client caches.
 type Touched struct {
 	Ino  posix.Ino
-	Name string // "" = attributes alone
+	Name string // entry of directory Ino; empty if only attributes changed
 }
 
-// tables are all that a snapshot holds. What they point to is shared with snapshots and copied when it changes.
+// tables holds the data of a State or Snapshot. The trees are shared between them, copy-on-write.
 type tables struct {
-	index      uint64                     // of the last log entry applied
-	change     uint64                     // commands applied so far: the version of what the last one changed
-	nextIno    posix.Ino                  // never used before
-	bytes      int64                      // sum of the sizes of all files
-	owned      map[uint32]Owned           // by user
-	stored     [placement.MaxReplicas]int // inodes that may have chunks, by copies
-	def        placement.Layout
-	nextTarget placement.TargetID
-	cluster    *placement.Map // replaced, never changed
+	index         uint64                     // of the last log entry applied
+	version       uint64                     // incremented by each command; source of inode versions and session IDs
+	nextIno       posix.Ino                  // lowest number not yet allocated
+	bytes         int64                      // total size of all regular files
+	usage         map[uint32]Owned           // by UID
+	poolInodes    [placement.MaxReplicas]int // inodes that may have chunks, by pool
+	defaultLayout placement.Layout
+	nextTarget    placement.TargetID
+	cluster       *placement.Map // immutable; replaced on each change
 
-	inodes   table
-	dentries *btree.BTreeG[dentry]
-	links    *btree.BTreeG[symlink]
-	xattrs   *btree.BTreeG[xattr]
-	sessions *btree.BTreeG[session]
-	outcomes *btree.BTreeG[outcome]
-	writers  *btree.BTreeG[writer]
-	rests    *btree.BTreeG[posix.Ino] // inodes with hasRest
-	trims    *btree.BTreeG[trim]
-	orphans  *btree.BTreeG[posix.Ino] // inodes without a name
-	locks    *btree.BTreeG[lock]
-	claims   *btree.BTreeG[Claim]
-	given    *btree.BTreeG[given]
+	inodes      inodeTable
+	dentries    *btree.BTreeG[dentry]
+	symlinks    *btree.BTreeG[symlink]
+	xattrs      *btree.BTreeG[xattr]
+	sessions    *btree.BTreeG[session]
+	results     *btree.BTreeG[cachedResult]
+	writers     *btree.BTreeG[writer]
+	staleSizes  *btree.BTreeG[posix.Ino] // inodes with sizeStale set
+	truncations *btree.BTreeG[truncation]
+	orphans     *btree.BTreeG[posix.Ino] // inodes with no links
+	locks       *btree.BTreeG[lock]
+	delegations *btree.BTreeG[Claim]
+	inoRanges   *btree.BTreeG[inoRange]
 }
 
-// New returns the metadata of a new file system: an empty root directory of root's. def is the layout of files for which
-// nobody chooses one.
-func New(def placement.Layout) *State {
+// New returns the state of an empty file system whose root directory belongs to UID 0.
+func New(defaultLayout placement.Layout) *State {
 	s := &State{tables: emptyTables()}
-	s.def = def
+	s.defaultLayout = defaultLayout
 	s.nextIno = posix.RootIno + 1
 	s.nextTarget = 1
 	root := s.inodes.add(posix.RootIno)
 	root.Mode, root.Nlink, root.Version = 0o040755, 2, 1
-	s.own(root, 1)
-	s.change = 1
-	s.dentries.Set(dentryOf(posix.RootIno, "..", root))
+	s.accountInode(root, 1)
+	s.version = 1
+	s.dentries.Set(newDentry(posix.RootIno, "..", root))
 	return s
 }
 
 func emptyTables() tables {
 	inoLess := func(a, b posix.Ino) bool { return a < b }
 	return tables{
-		cluster:  &placement.Map{},
-		owned:    map[uint32]Owned{},
-		inodes:   newTable(),
-		dentries: newTree(dentryLess),
-		links:    newTree(func(a, b symlink) bool { return a.ino < b.ino }),
-		xattrs:   newTree(xattrLess),
-		sessions: newTree(func(a, b session) bool { return a.id < b.id }),
-		outcomes: newTree(outcomeLess),
-		writers:  newTree(writerLess),
-		rests:    newTree(inoLess),
-		trims:    newTree(func(a, b trim) bool { return a.ino < b.ino }),
-		orphans:  newTree(inoLess),
-		locks:    newTree(lockLess),
-		claims:   newTree(func(a, b Claim) bool { return a.Dir < b.Dir }),
-		given:    newTree(func(a, b given) bool { return a.first < b.first }),
+		cluster:     &placement.Map{},
+		usage:       map[uint32]Owned{},
+		inodes:      newInodeTable(),
+		dentries:    newTree(dentryLess),
+		symlinks:    newTree(func(a, b symlink) bool { return a.ino < b.ino }),
+		xattrs:      newTree(xattrLess),
+		sessions:    newTree(func(a, b session) bool { return a.id < b.id }),
+		results:     newTree(cachedResultLess),
+		writers:     newTree(writerLess),
+		staleSizes:  newTree(inoLess),
+		truncations: newTree(func(a, b truncation) bool { return a.ino < b.ino }),
+		orphans:     newTree(inoLess),
+		locks:       newTree(lockLess),
+		delegations: newTree(func(a, b Claim) bool { return a.Dir < b.Dir }),
+		inoRanges:   newTree(func(a, b inoRange) bool { return a.first < b.first }),
 	}
 }
 
-// change is one command while it is applied.
-type change struct {
+// applier holds the context of one command while it is applied. Its methods require State.mu to be
+// locked for writing.
+type applier struct {
 	*State
 	*command.Header
-	now posix.Time
-	who session // of the client, as it will be kept
+	now  posix.Time
+	sess session // working copy of the command's session
 }
 
-// Apply makes the change e and returns what it came to. index is that of the log entry; several commands may share one. A
-// command that its session has sent before changes nothing and returns the first one's result.
+// Apply executes a command and returns its result. index is the index of its log entry, which
+// several commands may share. A retry within a session has no effect and returns the original
+// result.
 func (s *State) Apply(index uint64, e *command.Entry) command.Result {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.index = index
-	s.change++
-	s.touched = s.touched[:0]
-	c := change{State: s, Header: &e.Header, now: e.Now}
-	if r, done := c.before(); done {
+	s.version++
+	s.modifications = s.modifications[:0]
+	c := applier{State: s, Header: &e.Header, now: e.Now}
+	if r, done := c.checkSession(); done {
 		return r
 	}
-	if c.barred(e.Cmd) {
+	if c.blockedByDelegation(e.Cmd) {
 		return fail(ErrClaimed)
 	}
-	r := c.apply(e.Cmd)
-	c.after(r)
+	r := c.dispatch(e.Cmd)
+	c.cacheResult(r)
 	return r
 }
 
-// Touched returns what the last command has changed. It is for whoever calls Apply, and valid until he does so again.
-func (s *State) Touched() []Touched { return s.touched }
+// Modifications returns the changes made by the last command. Only the goroutine that calls Apply
+// may use it, and the slice is valid until the next Apply.
+func (s *State) Touched() []Touched { return s.modifications }
 
-// renew gives n's attributes a new version.
-func (c *change) renew(n *inode) {
-	n.Version = c.change
-	c.touched = append(c.touched, Touched{Ino: n.Ino})
+// bumpVersion gives n a new version and records the modification.
+func (c *applier) bumpVersion(n *inode) {
+	n.Version = c.version
+	c.modifications = append(c.modifications, Touched{Ino: n.Ino})
 }
 
-func (c *change) apply(cmd command.Command) command.Result {
+func (c *applier) dispatch(cmd command.Command) command.Result {
 	switch m := cmd.(type) {
 	case *command.Create:
 		return c.create(m)
@@ -151,27 +157,25 @@ func (c *change) apply(cmd command.Command) command.Result {
 	case *command.OpenWrite:
 		return c.openWrite(m)
 	case *command.Report:
-		return c.report(m)
+		return c.reportWrites(m)
 	case *command.Accessed:
-		return c.accessed(m)
+		return c.updateAtimes(m)
 	case *command.Reserve:
-		return c.reserve(m)
+		return c.reserveAppend(m)
 	case *command.Trimmed:
-		return c.trimmed(m)
+		return c.finishTruncate(m)
 	case *command.Collected:
-		return c.collected(m)
+		return c.purgeInodes(m)
 	case *command.SessionOpen:
-		return c.sessionOpen(m)
+		return c.openSession(m)
 	case *command.SessionEnd:
-		return c.sessionEnd(m)
+		return c.endSessions(m)
 	case *command.Join:
 		return c.join(m)
-	case *command.JoinNode:
-		return c.joinNode(m)
 	case *command.Synced:
-		return c.synced(m)
+		return c.markSynced(m)
 	case *command.Lock:
-		return c.lock(m)
+		return c.setLock(m)
 	case *command.DropTargets:
 		return c.dropTargets(m)
 	case *command.RemoveNode:
@@ -179,28 +183,28 @@ func (c *change) apply(cmd command.Command) command.Result {
 	case *command.SetTargets:
 		return c.setTargets(m)
 	case *command.Claim:
-		return c.claim(m)
+		return c.delegate(m)
 	case *command.Disclaim:
-		return c.disclaim(m)
+		return c.revokeDelegation(m)
 	case *command.CreateMany:
 		return c.createMany(m)
 	case *command.Swept:
-		c.given.Delete(given{first: m.First})
+		c.inoRanges.Delete(inoRange{first: m.First})
 		return command.Result{}
 	case *command.Mend:
-		return c.mend(m)
+		return c.repair(m)
 	}
 	return fail(syscall.ENOSYS)
 }
 
 func fail(e syscall.Errno) command.Result { return command.Result{Errno: e} }
 
-// done returns the result of a command that made, opened or changed n.
-func (c *change) done(n *inode) command.Result {
+// inodeResult returns the result of a command that created, opened or modified n.
+func (c *applier) inodeResult(n *inode) command.Result {
 	r := command.Result{Attr: n.Attr}
 	if n.Mode.IsRegular() {
 		r.Layout = n.layout()
-		_, r.Trim = c.trims.Get(trim{ino: n.Ino})
+		_, r.Trim = c.truncations.Get(truncation{ino: n.Ino})
 	}
 	return r
 }

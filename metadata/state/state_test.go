@@ -15,7 +15,7 @@ import (
 
 var testLayout = placement.Layout{ChunkBytes: 4 << 20, Replicas: 1}
 
-// machine applies commands with a clock that ticks once a command.
+// machine wraps a State with a log index and a clock that advance with each command.
 type machine struct {
 	*State
 	index uint64
@@ -30,7 +30,7 @@ func (m *machine) do(h command.Header, cmd command.Command) command.Result {
 
 func root(path string) command.At { return command.At{Dir: posix.RootIno, Path: path} }
 
-// client numbers its changes in a session.
+// client sends commands in a session with consecutive sequence numbers.
 type client struct {
 	t *testing.T
 	m *machine
@@ -47,7 +47,7 @@ func (c *client) do(cmd command.Command) command.Result {
 	return c.m.do(c.Header, cmd)
 }
 
-// must is do for what has to succeed.
+// must is like do, but fails the test if the command fails.
 func (c *client) must(cmd command.Command) command.Result {
 	c.t.Helper()
 	r := c.do(cmd)
@@ -71,43 +71,43 @@ func (m *machine) stat(t *testing.T, ino posix.Ino) posix.Attr {
 	return f.Attr
 }
 
-func TestRepeatedCommandActsOnce(t *testing.T) {
+func TestRetryIsIdempotent(t *testing.T) {
 	m := newMachine()
 	h := command.Header{Session: m.do(command.Header{}, &command.SessionOpen{}).Session, Seq: 1}
 	first := m.do(h, &command.Mkdir{At: root("d"), Mode: 0o755})
 	m.do(command.Header{}, &command.SetAttr{At: root("d"), Mask: command.SetMode, Mode: 0o700})
 	if again := m.do(h, &command.Mkdir{At: root("d"), Mode: 0o755}); again != first || first.Errno != 0 {
-		t.Errorf("repeated: %+v, first %+v", again, first)
+		t.Errorf("retry = %+v, want %+v", again, first)
 	}
 	h.Seq = 2
 	failed := m.do(h, &command.Unlink{At: root("x")})
 	m.do(command.Header{}, &command.Create{At: root("x")})
 	if again := m.do(h, &command.Unlink{At: root("x")}); again != failed || failed.Errno != syscall.ENOENT {
-		t.Errorf("repeated failure: %v, first %v", again.Errno, failed.Errno)
+		t.Errorf("retry of a failed command = %v, want %v", again.Errno, failed.Errno)
 	}
 	h.Seq, h.Acked = 3, 2
 	m.do(h, &command.Report{})
 	h.Seq = 1
 	if r := m.do(h, &command.Mkdir{At: root("e")}); r.Errno != syscall.ESTALE {
-		t.Errorf("copy of an acknowledged command: %v", r.Errno)
+		t.Errorf("duplicate of an acknowledged command = %v, want ESTALE", r.Errno)
 	}
-	if n := m.outcomes.Len(); n != 1 {
-		t.Errorf("%d results kept, want that of number 3", n)
+	if n := m.results.Len(); n != 1 {
+		t.Errorf("%d results cached, want only that of seq 3", n)
 	}
 }
 
 func TestUnacknowledgedResultsAreBounded(t *testing.T) {
 	m := newMachine()
 	h := command.Header{Session: m.do(command.Header{}, &command.SessionOpen{}).Session}
-	for h.Seq < maxOutcomes {
+	for h.Seq < maxCachedResults {
 		h.Seq++
 		if r := m.do(h, &command.Report{}); r.Errno != 0 {
-			t.Fatalf("number %d: %v", h.Seq, r.Errno)
+			t.Fatalf("seq %d: %v", h.Seq, r.Errno)
 		}
 	}
 	h.Seq++
 	if r := m.do(h, &command.Report{}); r.Errno != syscall.EAGAIN {
-		t.Errorf("one more: %v", r.Errno)
+		t.Errorf("command over the limit = %v, want EAGAIN", r.Errno)
 	}
 	h.Acked = 1
 	if r := m.do(h, &command.Report{}); r.Errno != 0 {
@@ -119,7 +119,7 @@ func TestEndedSession(t *testing.T) {
 	m := newMachine()
 	c, other := newClient(t, m), newClient(t, m)
 	if r := other.do(&command.SessionEnd{Sessions: []uint64{c.Session}}); r.Errno != syscall.EPERM {
-		t.Errorf("a client ends another's session: %v", r.Errno)
+		t.Errorf("ending another client's session = %v, want EPERM", r.Errno)
 	}
 	c.must(&command.SessionEnd{Sessions: []uint64{c.Session}})
 	if r := c.do(&command.Mkdir{At: root("d")}); r.Errno != syscall.ESTALE {
@@ -167,11 +167,11 @@ func TestLimits(t *testing.T) {
 	f := c.must(&command.Create{At: root("f")}).Attr.Ino
 	m.inodes.edit(f).Nlink = posix.LinkMax
 	if r := c.do(&command.Link{Old: root("f"), New: root("g")}); r.Errno != syscall.EMLINK {
-		t.Errorf("link too many: %v", r.Errno)
+		t.Errorf("link beyond LinkMax = %v, want EMLINK", r.Errno)
 	}
 	for i := range 20 {
 		r := c.do(&command.SetXattr{At: root("f"), Name: fmt.Sprintf("user.%d", i), Value: make([]byte, posix.XattrSizeMax)})
-		if fits := i < xattrBytesMax/posix.XattrSizeMax-1; fits != (r.Errno == 0) || !fits && r.Errno != syscall.ENOSPC {
+		if fits := i < maxXattrBytes/posix.XattrSizeMax-1; fits != (r.Errno == 0) || !fits && r.Errno != syscall.ENOSPC {
 			t.Errorf("attribute %d: %v", i, r.Errno)
 		}
 	}
@@ -197,7 +197,7 @@ func TestLayoutIsInherited(t *testing.T) {
 		}
 	}
 	if r := c.must(&command.Create{At: root("d/g"), Layout: placement.Layout{ChunkBytes: 512}}); r.Layout != (placement.Layout{ChunkBytes: 512, Replicas: 3}) {
-		t.Errorf("own chunk size: %+v", r.Layout)
+		t.Errorf("explicit chunk size: %+v", r.Layout)
 	}
 	if r := c.do(&command.SetAttr{At: root("f"), Mask: command.SetLayout}); r.Errno != syscall.ENOTDIR {
 		t.Errorf("layout of a file: %v", r.Errno)
@@ -226,14 +226,14 @@ func TestReadDirPages(t *testing.T) {
 			got = append(got, d.Name)
 		}
 		after, end = got[len(got)-1], p.End
-		c.do(&command.Unlink{At: root(after)}) // a page goes on behind a name that is gone
+		c.do(&command.Unlink{At: root(after)}) // the cursor must survive the removal of its entry
 	}
 	if !slices.Equal(got, want) {
 		t.Errorf("got %s, want %s", strings.Join(got, " "), strings.Join(want, " "))
 	}
 	c.must(&command.Mkdir{At: root("d"), Mode: 0o744})
 	if _, e := m.ReadDir(m.mustFind(t, "d"), &posix.Cred{UID: 1}, "", 4, true); e != syscall.EACCES {
-		t.Errorf("attributes without the right to search: %v", e)
+		t.Errorf("attributes without search permission = %v, want EACCES", e)
 	}
 }
 
@@ -286,27 +286,27 @@ func TestConcurrentUse(t *testing.T) {
 	}
 }
 
-// TestOpenNameless asks the holder about inodes without a name.
-func TestOpenNameless(t *testing.T) {
+// TestOpenOrphan checks the arguments and the effect of Open's hold callback for unlinked inodes.
+func TestOpenOrphan(t *testing.T) {
 	m := newMachine()
 	h := command.Header{Session: m.do(command.Header{}, &command.SessionOpen{}).Session}
-	made := m.do(h, &command.Create{At: root("f"), Mode: 0o644, Write: true})
+	created := m.do(h, &command.Create{At: root("f"), Mode: 0o644, Write: true})
 	m.do(h, &command.Unlink{At: root("f")})
-	at := command.At{Dir: made.Attr.Ino}
-	ask := func(want bool) syscall.Errno {
-		_, e := m.Open(at, true, &posix.Cred{}, posix.R, func(ino posix.Ino, named bool) bool {
-			if ino != at.Dir || named != want {
-				t.Errorf("asked about %d, %t, want %d, %t", ino, named, at.Dir, want)
+	at := command.At{Dir: created.Attr.Ino}
+	open := func(want bool) syscall.Errno {
+		_, e := m.Open(at, true, &posix.Cred{}, posix.R, func(ino posix.Ino, referenced bool) bool {
+			if ino != at.Dir || referenced != want {
+				t.Errorf("hold(%d, %t), want hold(%d, %t)", ino, referenced, at.Dir, want)
 			}
-			return named
+			return referenced
 		})
 		return e
 	}
-	if e := ask(true); e != 0 {
+	if e := open(true); e != 0 {
 		t.Errorf("open of a file that has a writer: %v", e)
 	}
 	m.do(h, &command.Report{Files: []command.Written{{Ino: at.Dir, Close: true}}})
-	if e := ask(false); e != syscall.ESTALE {
-		t.Errorf("open of a file that nobody holds: %v, want %v", e, syscall.ESTALE)
+	if e := open(false); e != syscall.ESTALE {
+		t.Errorf("open of an unreferenced orphan: %v, want %v", e, syscall.ESTALE)
 	}
 }

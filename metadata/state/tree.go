@@ -11,26 +11,26 @@ func newTree[T any](less func(a, b T) bool) *btree.BTreeG[T] {
 	return btree.NewBTreeGOptions(less, btree.Options{Degree: 64, NoLocks: true})
 }
 
-// dentry is a name in a directory. Each directory has one called "..".
+// dentry is a directory entry. ".." is stored as a dentry; "." is not.
 type dentry struct {
-	dir  posix.Ino
-	name string
-	to   uint64 // the inode's number, and its file type in the topmost 4 bits
+	dir        posix.Ino
+	name       string
+	inoAndType uint64 // inode number, with the file type in the top 4 bits
 }
 
-const typeShift = 60 - 12 // from S_IFMT's place in a mode to a dentry's
+const typeShift = 60 - 12 // moves S_IFMT from its position in a mode to the top 4 bits
 
-func dentryOf(dir posix.Ino, name string, n *inode) dentry {
+func newDentry(dir posix.Ino, name string, n *inode) dentry {
 	return dentry{dir, name, uint64(n.Mode.Type())<<typeShift | uint64(n.Ino)}
 }
 
-func (d dentry) ino() posix.Ino { return posix.Ino(d.to & (1<<60 - 1)) }
+func (d dentry) ino() posix.Ino { return posix.Ino(d.inoAndType & (1<<60 - 1)) }
 
-func (d dentry) mode() posix.Mode { return posix.Mode(d.to >> typeShift).Type() }
+func (d dentry) mode() posix.Mode { return posix.Mode(d.inoAndType >> typeShift).Type() }
 
 func dentryLess(a, b dentry) bool { return a.dir < b.dir || a.dir == b.dir && a.name < b.name }
 
-// symlink is what a symbolic link says.
+// symlink holds the target of a symbolic link.
 type symlink struct {
 	ino    posix.Ino
 	target string
@@ -47,36 +47,36 @@ func xattrLess(a, b xattr) bool { return a.ino < b.ino || a.ino == b.ino && a.na
 
 // writer is a session that has a file open for writing.
 type writer struct {
-	ino     posix.Ino
-	session uint64
-	handles uint32
-	plain   bool   // not all handles append only: data may lie beyond the file's size
-	cut     uint64 // version of the inode when it was truncated under the writer, 0 = never
-	dated   uint64 // the same for an mtime set by utimensat
+	ino          posix.Ino
+	session      uint64
+	handles      uint32
+	nonAppend    bool   // opened without O_APPEND, so data may extend past the recorded size
+	sizeVersion  uint64 // version of the last truncation or reconciliation while open, or 0
+	mtimeVersion uint64 // version of the last explicit mtime change while open, or 0
 }
 
 func writerLess(a, b writer) bool { return a.ino < b.ino || a.ino == b.ino && a.session < b.session }
 
-// session is a client's life.
+// session is the replicated state of a client session.
 type session struct {
 	id     uint64
 	client string
-	acked  uint64 // results up to this one are forgotten
-	kept   int    // results remembered
+	acked  uint64 // results up to this sequence number have been evicted
+	cached int    // number of cached results
 }
 
-// outcome is the result of a session's change, kept until the client has it.
-type outcome struct {
+// cachedResult is a command's result, retained for retries until the client acknowledges it.
+type cachedResult struct {
 	session, seq uint64
-	result       *command.Result // never changed
+	result       *command.Result // immutable
 }
 
-func outcomeLess(a, b outcome) bool {
+func cachedResultLess(a, b cachedResult) bool {
 	return a.session < b.session || a.session == b.session && a.seq < b.seq
 }
 
-// trim is a truncation whose data is still to be removed.
-type trim struct {
+// truncation is a committed truncate that has not been applied to the chunks yet.
+type truncation struct {
 	ino  posix.Ino
-	size int64 // everything beyond is to go
+	size int64 // data past this offset must be removed
 }

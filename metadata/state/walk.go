@@ -8,88 +8,89 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// lastName says what kind of name a path ended with.
-type lastName uint8
+// componentKind classifies the last component of a path.
+type componentKind uint8
 
 const (
-	lastNorm   lastName = iota // a name in a directory
-	lastDot                    // "."
-	lastDotDot                 // ".."
-	lastRoot                   // none: the path was all slashes
-	lastNone                   // none: the path was empty
+	lastNorm   componentKind = iota // an ordinary name
+	lastDot                         // "."
+	lastDotDot                      // ".."
+	lastRoot                        // none: the path was all slashes
+	lastNone                        // none: the path was empty
 )
 
-// place is where a path leads.
-type place struct {
-	dir   *inode // directory of the last name; nil when there is no such name
+// resolvedPath is the result of a path walk.
+type resolvedPath struct {
+	dir   *inode // parent of the last component; nil for lastRoot and lastNone
 	name  string
-	node  *inode // nil when the directory has no such name
-	last  lastName
-	slash bool // the path ended with a slash, so a directory was meant
+	node  *inode // nil if the last component does not exist
+	last  componentKind
+	slash bool // trailing slash, which requires a directory
 }
 
-// follow says what becomes of a symbolic link at a path's end.
-type follow uint8
+// followMode determines whether a symlink in the last component is followed.
+type followMode uint8
 
 const (
-	followNever follow = iota // the link itself is meant: the name is about to be made, removed or renamed
-	followSlash               // only when a slash comes after it
-	followPlain               // only when no slash comes after it: with one, no file can be made
+	followNever   followMode = iota // for creating, removing or renaming the entry itself
+	followSlash                     // only with a trailing slash
+	followNoSlash                   // only without a trailing slash; O_CREAT fails with one
 	followAlways
 )
 
-// at reports whether a link is followed at a path's end.
-func (f follow) at(slash bool) bool {
-	return f == followAlways || f == followSlash && slash || f == followPlain && !slash
+// follows reports whether a symlink in the last component is followed.
+func (f followMode) follows(slash bool) bool {
+	return f == followAlways || f == followSlash && slash || f == followNoSlash && !slash
 }
 
-func followUnless(noFollow bool) follow {
+func followUnless(noFollow bool) followMode {
 	if noFollow {
 		return followSlash
 	}
 	return followAlways
 }
 
-// walk goes the way of a path, as openat(2) does. That nothing has the last name is no error.
-func (t *tables) walk(at command.At, f follow, cred *posix.Cred) (place, syscall.Errno) {
-	return t.trace(at, f, cred, func(posix.Ino) bool { return true })
+// walkPath resolves a path as openat(2) does. A missing last component is not an error.
+func (t *tables) walkPath(at command.At, f followMode, cred *posix.Cred) (resolvedPath, syscall.Errno) {
+	return t.visitPath(at, f, cred, func(posix.Ino) bool { return true })
 }
 
-// trace is walk for a caller who wants to know each inode on the way. When pass returns false, the walk ends with an error.
-func (t *tables) trace(at command.At, f follow, cred *posix.Cred, pass func(posix.Ino) bool) (place, syscall.Errno) {
+// visitPath is like walkPath, but calls visit for each directory it traverses and for the final
+// inode. If visit rejects a traversed directory, the walk fails with ErrDelegated.
+func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit func(posix.Ino) bool) (resolvedPath, syscall.Errno) {
 	cur := t.inodes.get(at.Dir)
 	rest := at.Path
 	switch {
 	case len(rest) >= posix.PathMax:
-		return place{}, syscall.ENAMETOOLONG
+		return resolvedPath{}, syscall.ENAMETOOLONG
 	case strings.HasPrefix(rest, "/"):
 		cur = t.inodes.get(posix.RootIno)
 	case cur == nil:
-		return place{}, syscall.ESTALE
+		return resolvedPath{}, syscall.ESTALE
 	case rest == "":
-		pass(cur.Ino)
-		return place{node: cur, last: lastNone}, 0
+		visit(cur.Ino)
+		return resolvedPath{node: cur, last: lastNone}, 0
 	case strings.IndexByte(rest, 0) >= 0:
-		return place{}, syscall.EINVAL
+		return resolvedPath{}, syscall.EINVAL
 	}
 	for links := 0; ; {
-		name, after, slash := cutName(rest)
-		if !pass(cur.Ino) {
-			return place{}, ErrClaimed
+		name, after, slash := cutComponent(rest)
+		if !visit(cur.Ino) {
+			return resolvedPath{}, ErrClaimed
 		}
 		if name == "" {
-			return place{node: cur, last: lastRoot}, 0
+			return resolvedPath{node: cur, last: lastRoot}, 0
 		}
-		p, e := t.step(cur, name, cred)
+		p, e := t.lookupComponent(cur, name, cred)
 		if e != 0 {
-			return place{}, e
+			return resolvedPath{}, e
 		}
 		final := after == ""
-		if n := p.node; n != nil && n.Mode.IsSymlink() && (!final || f.at(slash)) {
+		if n := p.node; n != nil && n.Mode.IsSymlink() && (!final || f.follows(slash)) {
 			if links++; links > posix.SymlinkMax {
-				return place{}, syscall.ELOOP
+				return resolvedPath{}, syscall.ELOOP
 			}
-			if rest = t.target(n); slash {
+			if rest = t.symlinkTarget(n); slash {
 				rest += "/" + after
 			}
 			if rest[0] == '/' {
@@ -99,31 +100,31 @@ func (t *tables) trace(at command.At, f follow, cred *posix.Cred, pass func(posi
 		}
 		if final {
 			if p.node != nil {
-				pass(p.node.Ino)
+				visit(p.node.Ino)
 			}
 			p.slash = slash
 			return p, 0
 		}
 		if cur = p.node; cur == nil {
-			return place{}, syscall.ENOENT
+			return resolvedPath{}, syscall.ENOENT
 		}
 		rest = after
 	}
 }
 
-// cutName splits a path behind its first name. slash says that at least one came after it.
-func cutName(path string) (name, after string, slash bool) {
+// cutComponent splits off the first component of path. slash reports whether a slash followed it.
+func cutComponent(path string) (name, after string, slash bool) {
 	path = strings.TrimLeft(path, "/")
 	name, after, slash = strings.Cut(path, "/")
 	return name, strings.TrimLeft(after, "/"), slash
 }
 
-// step looks up one name in dir.
-func (t *tables) step(dir *inode, name string, cred *posix.Cred) (place, syscall.Errno) {
-	if e := t.searchable(dir, cred); e != 0 {
-		return place{}, e
+// lookupComponent looks up a single name in dir.
+func (t *tables) lookupComponent(dir *inode, name string, cred *posix.Cred) (resolvedPath, syscall.Errno) {
+	if e := t.checkSearch(dir, cred); e != 0 {
+		return resolvedPath{}, e
 	}
-	p := place{dir: dir, name: name}
+	p := resolvedPath{dir: dir, name: name}
 	switch {
 	case len(name) > posix.NameMax:
 		return p, syscall.ENAMETOOLONG
@@ -139,15 +140,15 @@ func (t *tables) step(dir *inode, name string, cred *posix.Cred) (place, syscall
 	return p, 0
 }
 
-func (t *tables) searchable(dir *inode, cred *posix.Cred) syscall.Errno {
+func (t *tables) checkSearch(dir *inode, cred *posix.Cred) syscall.Errno {
 	if !dir.Mode.IsDir() {
 		return syscall.ENOTDIR
 	}
-	return t.may(dir, cred, posix.X)
+	return t.checkAccess(dir, cred, posix.X)
 }
 
-// may returns EACCES unless cred has the rights want on n.
-func (t *tables) may(n *inode, cred *posix.Cred, want posix.Mode) syscall.Errno {
+// checkAccess returns EACCES unless cred has the permissions want on n.
+func (t *tables) checkAccess(n *inode, cred *posix.Cred, want posix.Mode) syscall.Errno {
 	var acl posix.ACL
 	if n.flags&hasACL != 0 && cred.UID != 0 {
 		acl = t.acl(n, posix.XattrACLAccess)
@@ -158,14 +159,14 @@ func (t *tables) may(n *inode, cred *posix.Cred, want posix.Mode) syscall.Errno 
 	return 0
 }
 
-func (t *tables) target(n *inode) string {
-	l, _ := t.links.Get(symlink{ino: n.Ino})
+func (t *tables) symlinkTarget(n *inode) string {
+	l, _ := t.symlinks.Get(symlink{ino: n.Ino})
 	return l.target
 }
 
-// find returns the inode that a path leads to.
-func (t *tables) find(at command.At, noFollow bool, cred *posix.Cred) (*inode, syscall.Errno) {
-	p, e := t.walk(at, followUnless(noFollow), cred)
+// findInode resolves a path to an existing inode, which must not be modified.
+func (t *tables) findInode(at command.At, noFollow bool, cred *posix.Cred) (*inode, syscall.Errno) {
+	p, e := t.walkPath(at, followUnless(noFollow), cred)
 	switch {
 	case e != 0:
 		return nil, e
@@ -177,9 +178,9 @@ func (t *tables) find(at command.At, noFollow bool, cred *posix.Cred) (*inode, s
 	return p.node, 0
 }
 
-// findEdit returns the inode that a path leads to, to be changed.
-func (c *change) findEdit(at command.At, noFollow bool) (*inode, syscall.Errno) {
-	n, e := c.find(at, noFollow, &c.Cred)
+// findInodeForEdit is like findInode, but returns a writable inode.
+func (c *applier) findInodeForEdit(at command.At, noFollow bool) (*inode, syscall.Errno) {
+	n, e := c.findInode(at, noFollow, &c.Cred)
 	if e != 0 {
 		return nil, e
 	}

@@ -7,29 +7,29 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// written reports whether a session has inode ino open for writing.
-func (t *tables) written(ino posix.Ino) bool {
-	any := false
-	t.writersOf(ino, func(writer) bool {
-		any = true
+// hasWriter reports whether any session has inode ino open for writing.
+func (t *tables) hasWriter(ino posix.Ino) bool {
+	found := false
+	t.scanWriters(ino, func(writer) bool {
+		found = true
 		return false
 	})
-	return any
+	return found
 }
 
-// addWriter notes that the session opened n for writing.
-func (c *change) addWriter(n *inode, plain bool) {
-	c.renew(n)
+// addWriter registers a write handle of the command's session on n.
+func (c *applier) addWriter(n *inode, nonAppend bool) {
+	c.bumpVersion(n)
 	w, _ := c.writers.Get(writer{ino: n.Ino, session: c.Session})
 	w.ino, w.session = n.Ino, c.Session
 	w.handles++
-	w.plain = w.plain || plain
+	w.nonAppend = w.nonAppend || nonAppend
 	c.writers.Set(w)
 	n.Writing = true
 }
 
-// closeWriter notes that one of the session's handles is gone.
-func (c *change) closeWriter(w writer) {
+// closeWriter releases one of w's handles.
+func (c *applier) closeWriter(w writer) {
 	if w.handles--; w.handles == 0 {
 		c.writers.Delete(w)
 	} else {
@@ -37,38 +37,38 @@ func (c *change) closeWriter(w writer) {
 	}
 }
 
-// setData notes that n may have chunks.
-func (c *change) setData(n *inode) {
+// markHasData records that n may have chunks.
+func (c *applier) markHasData(n *inode) {
 	if n.flags&hasData == 0 {
 		n.flags |= hasData
-		c.stored[n.pool()]++
+		c.poolInodes[n.pool()]++
 	}
 }
 
-// setRest notes whether the targets know more of n than the state does.
-func (c *change) setRest(n *inode, rest bool) {
-	if rest {
-		c.setData(n)
-		n.flags |= hasRest
-		c.rests.Set(n.Ino)
-	} else if n.flags&hasRest != 0 {
-		n.flags &^= hasRest
-		c.rests.Delete(n.Ino)
+// setSizeStale records whether n must be reconciled with the targets, and updates n.Writing.
+func (c *applier) setSizeStale(n *inode, stale bool) {
+	if stale {
+		c.markHasData(n)
+		n.flags |= sizeStale
+		c.staleSizes.Set(n.Ino)
+	} else if n.flags&sizeStale != 0 {
+		n.flags &^= sizeStale
+		c.staleSizes.Delete(n.Ino)
 	}
-	if n.Writing = rest || c.written(n.Ino); !n.Writing {
-		n.flags &^= hasDate
+	if n.Writing = stale || c.hasWriter(n.Ino); !n.Writing {
+		n.flags &^= mtimeExplicit
 	}
 }
 
-func (c *change) setSize(n *inode, size int64) {
-	c.own(n, -1)
+func (c *applier) setSize(n *inode, size int64) {
+	c.accountInode(n, -1)
 	n.Size = size
-	c.own(n, 1)
+	c.accountInode(n, 1)
 }
 
-func (c *change) markWriters(ino posix.Ino, mark func(*writer)) {
+func (c *applier) updateWriters(ino posix.Ino, mark func(*writer)) {
 	var ws []writer
-	c.writersOf(ino, func(w writer) bool {
+	c.scanWriters(ino, func(w writer) bool {
 		ws = append(ws, w)
 		return true
 	})
@@ -78,30 +78,30 @@ func (c *change) markWriters(ino posix.Ino, mark func(*writer)) {
 	}
 }
 
-// overwrite takes from n the rights that do not outlive a change of its data.
-func (c *change) overwrite(n *inode) {
+// clearPrivileges removes the setuid and setgid bits and file capabilities, as write(2) does.
+func (c *applier) clearPrivileges(n *inode) {
 	mode := c.Cred.Overwrite(&n.Attr)
 	if c.dropXattr(n, posix.XattrCapability) || mode != n.Mode {
 		n.Mode = mode
-		c.touch(n)
+		c.touchInode(n)
 	}
 }
 
-// Overhangs reports whether a file's data may reach beyond its size: someone writes it who does not only append, or has written it and
-// the targets have not been asked yet.
+// MayHaveDataPastEOF reports whether a file's chunks may extend past its recorded size. That is the
+// case while it has a writer without O_APPEND or its size is stale.
 func (s *State) Overhangs(ino posix.Ino) bool {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	n := s.inodes.get(ino)
-	over := n != nil && n.flags&hasRest != 0
-	s.writersOf(ino, func(w writer) bool {
-		over = over || w.plain
-		return !over
+	pastEOF := n != nil && n.flags&sizeStale != 0
+	s.scanWriters(ino, func(w writer) bool {
+		pastEOF = pastEOF || w.nonAppend
+		return !pastEOF
 	})
-	return over
+	return pastEOF
 }
 
-func (c *change) reserve(m *command.Reserve) command.Result {
+func (c *applier) reserveAppend(m *command.Reserve) command.Result {
 	n := c.inodes.edit(m.Ino)
 	if n == nil {
 		return fail(syscall.ESTALE)
@@ -116,10 +116,10 @@ func (c *change) reserve(m *command.Reserve) command.Result {
 	case m.Bytes > posix.FileSizeMax-off:
 		return fail(syscall.EFBIG)
 	}
-	c.setData(n)
+	c.markHasData(n)
 	c.setSize(n, off+m.Bytes)
-	c.renew(n)
-	r := c.done(n)
+	c.bumpVersion(n)
+	r := c.inodeResult(n)
 	r.Offset = off
 	return r
 }

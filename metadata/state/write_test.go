@@ -26,37 +26,37 @@ func TestWriterReports(t *testing.T) {
 		t.Errorf("after the last: %+v", a)
 	}
 	if late := c.report(command.Written{Ino: f.Ino, End: 999}); late.Size != 0 || m.stat(t, f.Ino).Size != 100 {
-		t.Error("a report by no writer counts")
+		t.Error("report from a non-writer was applied")
 	}
 	if m.Bytes() != 100 {
 		t.Errorf("Bytes = %d", m.Bytes())
 	}
 }
 
-// TestDeadWriter settles a file from its targets when its writer's session has ended.
+// TestDeadWriter checks that a file's size is reconciled after its writer's session has ended.
 func TestDeadWriter(t *testing.T) {
 	m := newMachine()
 	c := newClient(t, m)
 	f := c.must(&command.Create{At: root("f"), Write: true}).Attr.Ino
 	m.do(command.Header{}, &command.SessionEnd{Sessions: []uint64{c.Session}})
-	rests := m.Unsettled()
-	if len(rests) != 1 || rests[0].Ino != f || rests[0].Layout != testLayout || !m.stat(t, f).Writing {
-		t.Fatalf("unsettled: %+v", rests)
+	stale := m.Unsettled()
+	if len(stale) != 1 || stale[0].Ino != f || stale[0].Layout != testLayout || !m.stat(t, f).Writing {
+		t.Fatalf("StaleFiles = %+v", stale)
 	}
-	w := command.Written{Ino: f, End: 70, Blocks: 8, Mtime: 1 << 40, Version: rests[0].Version - 1}
+	w := command.Written{Ino: f, End: 70, Blocks: 8, Mtime: 1 << 40, Version: stale[0].Version - 1}
 	m.do(command.Header{}, &command.Report{Files: []command.Written{w}})
 	if len(m.Unsettled()) != 1 {
-		t.Error("settled with the figures of an older version")
+		t.Error("report with an outdated version was applied")
 	}
 	if _, ok := m.Settled(&w); ok {
-		t.Error("Settled with the figures of an older version")
+		t.Error("ReconciledAttr accepted an outdated version")
 	}
 	w.Version++
 	a, ok := m.Settled(&w)
 	m.do(command.Header{}, &command.Report{Files: []command.Written{w}})
 	got := m.stat(t, f)
 	if a.Writing, a.Version = false, got.Version; !ok || got != a || got.Size != 70 || got.Mtime != 1<<40 || len(m.Unsettled()) != 0 {
-		t.Errorf("settled: %+v, promised %+v", got, a)
+		t.Errorf("after reconciliation: %+v, want %+v", got, a)
 	}
 }
 
@@ -65,22 +65,22 @@ func TestOpenUnlinkedFile(t *testing.T) {
 	c := newClient(t, m)
 	f := c.must(&command.Create{At: root("f"), Write: true}).Attr
 	c.must(&command.Unlink{At: root("f")})
-	nobody := func(posix.Ino) bool { return false }
-	if g := m.Garbage(9, nobody); len(g) != 0 || m.stat(t, f.Ino).Nlink != 0 {
-		t.Errorf("garbage while a session writes: %+v", g)
+	neverOpen := func(posix.Ino) bool { return false }
+	if g := m.Garbage(9, neverOpen); len(g) != 0 || m.stat(t, f.Ino).Nlink != 0 {
+		t.Errorf("collectable while open for writing: %+v", g)
 	}
 	m.do(command.Header{}, &command.Collected{Inos: []posix.Ino{f.Ino}})
 	c.must(&command.OpenWrite{At: command.At{Dir: f.Ino}})
 	c.report(command.Written{Ino: f.Ino, End: 9, Close: true, Version: f.Version})
 	c.report(command.Written{Ino: f.Ino, Close: true})
 	if g := m.Garbage(9, func(ino posix.Ino) bool { return ino == f.Ino }); len(g) != 0 {
-		t.Errorf("garbage while a session reads: %+v", g)
+		t.Errorf("collectable while open for reading: %+v", g)
 	}
-	if g := m.Garbage(9, nobody); len(g) != 1 || g[0] != (Orphan{f.Ino, true}) {
-		t.Errorf("garbage: %+v", g)
+	if g := m.Garbage(9, neverOpen); len(g) != 1 || g[0] != (Orphan{f.Ino, true}) {
+		t.Errorf("CollectableOrphans = %+v", g)
 	}
 	if r := c.do(&command.OpenWrite{At: command.At{Dir: f.Ino}}); r.Errno != syscall.ESTALE {
-		t.Errorf("open of what nobody has open: %v", r.Errno)
+		t.Errorf("open of an unreferenced orphan = %v, want ESTALE", r.Errno)
 	}
 	if r := c.do(&command.Link{Old: command.At{Dir: f.Ino}, New: root("g")}); r.Errno != syscall.ENOENT {
 		t.Errorf("link to a deleted file: %v", r.Errno)
@@ -88,12 +88,12 @@ func TestOpenUnlinkedFile(t *testing.T) {
 	c.must(&command.OpenWrite{At: command.At{Dir: f.Ino}, Held: true})
 	c.report(command.Written{Ino: f.Ino, Close: true})
 	m.do(command.Header{}, &command.Collected{Inos: []posix.Ino{f.Ino}})
-	if m.Inodes() != 1 || m.Bytes() != 0 || m.stored != [placement.MaxReplicas]int{} {
-		t.Errorf("%d inodes, %d bytes, %d with data", m.Inodes(), m.Bytes(), m.stored)
+	if m.Inodes() != 1 || m.Bytes() != 0 || m.poolInodes != [placement.MaxReplicas]int{} {
+		t.Errorf("%d inodes, %d bytes, %d with data", m.Inodes(), m.Bytes(), m.poolInodes)
 	}
 }
 
-func TestNamelessFile(t *testing.T) {
+func TestTmpfile(t *testing.T) {
 	m := newMachine()
 	c := newClient(t, m)
 	create := func(exclusive bool) command.At {
@@ -101,22 +101,22 @@ func TestNamelessFile(t *testing.T) {
 	}
 	f := create(true)
 	if r := c.do(&command.Link{Old: f, New: root("f")}); r.Errno != syscall.ENOENT {
-		t.Errorf("link to a file that may have no name: %v", r.Errno)
+		t.Errorf("link to an O_TMPFILE|O_EXCL file = %v, want ENOENT", r.Errno)
 	}
 	c.report(command.Written{Ino: f.Dir, Close: true})
 	f = create(false)
 	c.report(command.Written{Ino: f.Dir, Close: true})
 	if r := c.do(&command.Link{Old: f, New: root("f")}); r.Errno != syscall.ENOENT {
-		t.Errorf("link to a file that nobody has open: %v", r.Errno)
+		t.Errorf("link to a closed O_TMPFILE file = %v, want ENOENT", r.Errno)
 	}
 	f = create(false)
 	c.must(&command.Link{Old: f, New: root("f")})
 	c.report(command.Written{Ino: f.Dir, Close: true})
 	if g := m.Garbage(9, func(posix.Ino) bool { return false }); len(g) != 2 || m.stat(t, f.Dir).Nlink != 1 {
-		t.Errorf("garbage: %+v", g)
+		t.Errorf("CollectableOrphans = %+v", g)
 	}
 	if r := c.do(&command.Create{At: root("f"), Nameless: true, Write: true}); r.Errno != syscall.ENOTDIR {
-		t.Errorf("a nameless file in a file: %v", r.Errno)
+		t.Errorf("O_TMPFILE in a regular file = %v, want ENOTDIR", r.Errno)
 	}
 }
 
@@ -126,47 +126,47 @@ func TestTruncate(t *testing.T) {
 	c := newClient(t, m)
 	f := c.must(&command.Create{At: root("f"), Write: true}).Attr
 	if r := c.must(&command.SetAttr{At: root("f"), Mask: command.SetSize, Size: 1000, Handle: true}); r.Trim {
-		t.Error("trim of a file without data")
+		t.Error("truncation pending for a file without data")
 	}
 	c.report(command.Written{Ino: f.Ino, End: 5000, Blocks: 16, Close: true, Version: f.Version})
 	if r := c.must(size(6000)); r.Trim {
-		t.Error("trim when the file grows")
+		t.Error("truncation pending after extending the file")
 	}
 	if r := c.must(size(100)); !r.Trim || r.Attr.Blocks != 8 {
-		t.Errorf("no trim when the file shrinks: %+v", r)
+		t.Errorf("no truncation pending after shrinking the file: %+v", r)
 	}
 	c.must(size(50))
 	if r := c.must(size(70)); !r.Trim {
-		t.Error("the answer does not wait for the trim before it")
+		t.Error("result does not report the earlier pending truncation")
 	}
 	if all, one := m.Trims(), (Trim{f.Ino, 50, testLayout}); len(all) != 1 || all[0] != one {
-		t.Errorf("trims: %+v, want %+v", all, one)
+		t.Errorf("PendingTruncations = %+v, want %+v", all, one)
 	}
 	m.do(command.Header{}, &command.Trimmed{Ino: f.Ino, Size: 100})
 	if _, ok := m.Trimming(f.Ino); !ok {
-		t.Error("the trim to 100 bytes ended the one to 50")
+		t.Error("finishing the truncation to 100 bytes cleared the one to 50")
 	}
 	m.do(command.Header{}, &command.Trimmed{Ino: f.Ino, Size: 50})
 	if _, ok := m.Trimming(f.Ino); ok || m.stat(t, f.Ino).Size != 70 {
-		t.Error("the trim has not ended")
+		t.Error("truncation did not finish")
 	}
 }
 
-// TestTruncateUnderWriter is about sizes reported after a truncation, of writes before it.
+// TestTruncateUnderWriter covers writes that precede a truncation but are reported after it.
 func TestTruncateUnderWriter(t *testing.T) {
 	m := newMachine()
 	writer, other := newClient(t, m), newClient(t, m)
 	f := writer.must(&command.Create{At: root("f"), Mode: 0o666, Write: true}).Attr
 	r := other.must(&command.OpenWrite{At: root("f"), Truncate: true})
 	if !r.Trim {
-		t.Error("no trim, though the writer may have written anything")
+		t.Error("no truncation pending despite an open writer")
 	}
 	w := command.Written{Ino: f.Ino, End: 5000, Blocks: 16, Mtime: 1 << 40, Version: f.Version}
 	if a := writer.report(w); a.Size != 0 || a.Blocks != 0 || len(m.Unsettled()) != 0 {
-		t.Errorf("a report of writes before the truncation counts, or the targets are asked too early: %+v", a)
+		t.Errorf("outdated report was applied, or reconciliation precedes the truncation: %+v", a)
 	}
 	if m.do(command.Header{}, &command.Trimmed{Ino: f.Ino}); len(m.Unsettled()) != 1 {
-		t.Error("the targets are not to be asked after the truncation")
+		t.Error("size is not stale after the truncation")
 	}
 	w.Version = r.Attr.Version
 	if a := writer.report(w); a.Size != 5000 {
@@ -174,7 +174,7 @@ func TestTruncateUnderWriter(t *testing.T) {
 	}
 }
 
-// TestTruncateWithHoles leaves it to the targets to say how much of the data is left.
+// TestTruncateWithHoles checks that a truncated sparse file gets its block count from the targets.
 func TestTruncateWithHoles(t *testing.T) {
 	m := newMachine()
 	c := newClient(t, m)
@@ -182,13 +182,13 @@ func TestTruncateWithHoles(t *testing.T) {
 	c.report(command.Written{Ino: f.Ino, End: 1 << 20, Blocks: 16, Close: true, Version: f.Version})
 	a := c.must(&command.SetAttr{At: root("f"), Mask: command.SetSize, Size: 8192}).Attr
 	m.do(command.Header{}, &command.Trimmed{Ino: f.Ino, Size: 8192})
-	rests := m.Unsettled()
-	if len(rests) != 1 || a.Size != 8192 {
-		t.Fatalf("unsettled %+v, %+v", rests, a)
+	stale := m.Unsettled()
+	if len(stale) != 1 || a.Size != 8192 {
+		t.Fatalf("StaleFiles = %+v, attr %+v", stale, a)
 	}
-	m.do(command.Header{}, &command.Report{Files: []command.Written{{Ino: f.Ino, End: 4096, Blocks: 8, Mtime: 1 << 40, Version: rests[0].Version}}})
+	m.do(command.Header{}, &command.Report{Files: []command.Written{{Ino: f.Ino, End: 4096, Blocks: 8, Mtime: 1 << 40, Version: stale[0].Version}}})
 	if got := m.stat(t, f.Ino); got.Size != 8192 || got.Blocks != 8 || got.Mtime != a.Mtime || got.Writing {
-		t.Errorf("settled: %+v", got)
+		t.Errorf("after reconciliation: %+v", got)
 	}
 }
 
@@ -233,7 +233,7 @@ func TestAppend(t *testing.T) {
 		t.Errorf("writers: %+v", w)
 	}
 	if r := a.must(&command.Reserve{Ino: f, Bytes: 10, End: 500}); r.Offset != 500 {
-		t.Errorf("append behind data on the targets: %d", r.Offset)
+		t.Errorf("append after unreported data: offset %d, want 500", r.Offset)
 	}
 	if r := a.do(&command.Reserve{Ino: f, Bytes: posix.FileSizeMax}); r.Errno != syscall.EFBIG {
 		t.Errorf("append beyond the largest size: %v", r.Errno)
@@ -250,39 +250,40 @@ func TestWriteClearsSetuid(t *testing.T) {
 		t.Errorf("root's write: mode %#o", a.Mode)
 	}
 	if _, e := m.GetXattr(root("f"), false, &posix.Cred{}, posix.XattrCapability); e != syscall.ENODATA {
-		t.Errorf("capabilities outlive a write: %v", e)
+		t.Errorf("capabilities after a write: %v, want ENODATA", e)
 	}
 	c.Cred.UID = 1
 	if a := c.must(kill).Attr; a.Mode.Perm() != 0o777 {
-		t.Errorf("another's write: mode %#o", a.Mode)
+		t.Errorf("unprivileged write: mode %#o", a.Mode)
 	}
 }
 
 func TestReadSetsAtime(t *testing.T) {
 	m := newMachine()
 	c := newClient(t, m)
-	was := c.must(&command.Create{At: root("f"), Mode: 0o644}).Attr
+	before := c.must(&command.Create{At: root("f"), Mode: 0o644}).Attr
 	c.Cred.UID = 1
-	now := c.must(&command.SetAttr{At: root("f"), Mask: command.SetAtimeNow, Handle: true}).Attr
-	if now.Atime <= was.Atime || now.Ctime != was.Ctime || now.Mtime != was.Mtime {
-		t.Errorf("before %+v, after %+v", was, now)
+	after := c.must(&command.SetAttr{At: root("f"), Mask: command.SetAtimeNow, Handle: true}).Attr
+	if after.Atime <= before.Atime || after.Ctime != before.Ctime || after.Mtime != before.Mtime {
+		t.Errorf("before %+v, after %+v", before, after)
 	}
 }
 
-// TestOverhangs follows a file whose writer closes it without knowing what it has allocated: an append must not trust its size.
-func TestOverhangs(t *testing.T) {
+// TestMayHaveDataPastEOF closes a file with an unknown block count. Appends must not trust its size
+// until it is reconciled.
+func TestMayHaveDataPastEOF(t *testing.T) {
 	m := newMachine()
 	h := command.Header{Session: m.do(command.Header{}, &command.SessionOpen{}).Session}
 	ino := m.do(h, &command.Create{At: root("f"), Mode: 0o644, Write: true}).Attr.Ino
 	if !m.Overhangs(ino) {
-		t.Error("not while it is written")
+		t.Error("false while open for writing")
 	}
 	m.do(h, &command.Report{Files: []command.Written{{Ino: ino, End: 9, Blocks: -1, Mtime: 1, Close: true}}})
 	if !m.Overhangs(ino) {
-		t.Error("not while the targets know more")
+		t.Error("false while the size is stale")
 	}
 	m.do(command.Header{}, &command.Report{Files: []command.Written{{Ino: ino, End: 9, Blocks: 8, Mtime: 1}}})
 	if m.Overhangs(ino) {
-		t.Error("still after it was settled")
+		t.Error("true after reconciliation")
 	}
 }

@@ -13,12 +13,12 @@ import (
 const (
 	xattrCreate   = 1       // XATTR_CREATE
 	xattrReplace  = 2       // XATTR_REPLACE
-	xattrBytesMax = 1 << 20 // names and values of one inode, which live in every replica's memory
+	maxXattrBytes = 1 << 20 // per inode, names and values; every replica keeps them in memory
 )
 
 func isACL(name string) bool { return name == posix.XattrACLAccess || name == posix.XattrACLDefault }
 
-func (c *change) setXattr(m *command.SetXattr) command.Result {
+func (c *applier) setXattr(m *command.SetXattr) command.Result {
 	if m.Flags&^(xattrCreate|xattrReplace) != 0 {
 		return fail(syscall.EINVAL)
 	}
@@ -28,29 +28,29 @@ func (c *change) setXattr(m *command.SetXattr) command.Result {
 	if len(m.Value) > posix.XattrSizeMax {
 		return fail(syscall.E2BIG)
 	}
-	n, e := c.findEdit(m.At, m.NoFollow)
+	n, e := c.findInodeForEdit(m.At, m.NoFollow)
 	if e == 0 {
-		e = c.xattrChangeable(n, m.Name)
+		e = c.checkModifyXattr(n, m.Name)
 	}
 	if e != 0 {
 		return fail(e)
 	}
 	if isACL(m.Name) {
-		e = c.storeACL(n, m.Name, m.Value)
+		e = c.applyACLXattr(n, m.Name, m.Value)
 	} else {
 		e = c.storeXattr(n, m)
 	}
 	if e != 0 {
 		return fail(e)
 	}
-	c.touch(n)
-	return c.done(n)
+	c.touchInode(n)
+	return c.inodeResult(n)
 }
 
-func (c *change) xattrChangeable(n *inode, name string) syscall.Errno {
+func (c *applier) checkModifyXattr(n *inode, name string) syscall.Errno {
 	e, access := c.Cred.SetXattr(&n.Attr, name)
 	if e == 0 && access {
-		e = c.may(n, &c.Cred, posix.W)
+		e = c.checkAccess(n, &c.Cred, posix.W)
 	}
 	if e == 0 {
 		e = posix.XattrSpace(name)
@@ -58,7 +58,7 @@ func (c *change) xattrChangeable(n *inode, name string) syscall.Errno {
 	return e
 }
 
-func (c *change) storeXattr(n *inode, m *command.SetXattr) syscall.Errno {
+func (c *applier) storeXattr(n *inode, m *command.SetXattr) syscall.Errno {
 	old, exists := c.xattrs.Get(xattr{ino: n.Ino, name: m.Name})
 	switch {
 	case exists && m.Flags&xattrCreate != 0:
@@ -67,7 +67,7 @@ func (c *change) storeXattr(n *inode, m *command.SetXattr) syscall.Errno {
 		return syscall.ENODATA
 	}
 	names, total := 0, len(m.Value)-len(old.value)
-	c.xattrsOf(n.Ino, func(x xattr) bool {
+	c.scanXattrs(n.Ino, func(x xattr) bool {
 		names += len(x.name) + 1
 		total += len(x.name) + len(x.value)
 		return true
@@ -76,20 +76,20 @@ func (c *change) storeXattr(n *inode, m *command.SetXattr) syscall.Errno {
 		names += len(m.Name) + 1
 		total += len(m.Name)
 	}
-	if names > posix.XattrListMax || total > xattrBytesMax {
+	if names > posix.XattrListMax || total > maxXattrBytes {
 		return syscall.ENOSPC
 	}
 	c.putXattr(n, m.Name, bytes.Clone(m.Value))
 	return 0
 }
 
-func (c *change) putXattr(n *inode, name string, value []byte) {
+func (c *applier) putXattr(n *inode, name string, value []byte) {
 	c.xattrs.Set(xattr{n.Ino, strings.Clone(name), value})
 	n.flags |= hasXattr
 }
 
-// dropXattr removes an attribute and reports whether there was one.
-func (c *change) dropXattr(n *inode, name string) bool {
+// dropXattr removes an attribute and reports whether it existed.
+func (c *applier) dropXattr(n *inode, name string) bool {
 	if n.flags&hasXattr == 0 {
 		return false
 	}
@@ -97,49 +97,50 @@ func (c *change) dropXattr(n *inode, name string) bool {
 	return ok
 }
 
-func (c *change) removeXattr(m *command.RemoveXattr) command.Result {
+func (c *applier) removeXattr(m *command.RemoveXattr) command.Result {
 	if e := posix.XattrName(m.Name); e != 0 {
 		return fail(e)
 	}
-	n, e := c.findEdit(m.At, m.NoFollow)
+	n, e := c.findInodeForEdit(m.At, m.NoFollow)
 	if e == 0 {
-		e = c.xattrChangeable(n, m.Name)
+		e = c.checkModifyXattr(n, m.Name)
 	}
 	if e == 0 && isACL(m.Name) {
-		e = c.storeACL(n, m.Name, nil)
+		e = c.applyACLXattr(n, m.Name, nil)
 	} else if e == 0 && !c.dropXattr(n, m.Name) {
 		e = syscall.ENODATA
 	}
 	if e != 0 {
 		return fail(e)
 	}
-	c.touch(n)
-	return c.done(n)
+	c.touchInode(n)
+	return c.inodeResult(n)
 }
 
-func (t *tables) xattrsOf(ino posix.Ino, fn func(xattr) bool) {
+func (t *tables) scanXattrs(ino posix.Ino, fn func(xattr) bool) {
 	t.xattrs.Ascend(xattr{ino: ino}, func(x xattr) bool { return x.ino == ino && fn(x) })
 }
 
-func (c *change) removeXattrs(n *inode) {
-	var gone []xattr
-	c.xattrsOf(n.Ino, func(x xattr) bool {
-		gone = append(gone, x)
+func (c *applier) removeXattrs(n *inode) {
+	var attrs []xattr
+	c.scanXattrs(n.Ino, func(x xattr) bool {
+		attrs = append(attrs, x)
 		return true
 	})
-	for _, x := range gone {
+	for _, x := range attrs {
 		c.xattrs.Delete(x)
 	}
 }
 
-// GetXattr returns the value of an extended attribute. It must not be changed.
+// GetXattr returns the value of an extended attribute, or ENODATA if it is not set. The value is
+// shared and must not be modified.
 func (s *State) GetXattr(at command.At, noFollow bool, cred *posix.Cred, name string) ([]byte, syscall.Errno) {
 	if e := posix.XattrName(name); e != 0 {
 		return nil, e
 	}
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	n, e := s.find(at, noFollow, cred)
+	n, e := s.findInode(at, noFollow, cred)
 	if e != 0 {
 		return nil, e
 	}
@@ -148,7 +149,7 @@ func (s *State) GetXattr(at command.At, noFollow bool, cred *posix.Cred, name st
 	}
 	e, access := cred.GetXattr(&n.Attr, name)
 	if e == 0 && access {
-		e = s.may(n, cred, posix.R)
+		e = s.checkAccess(n, cred, posix.R)
 	}
 	if e == 0 {
 		e = posix.XattrSpace(name)
@@ -162,16 +163,16 @@ func (s *State) GetXattr(at command.At, noFollow bool, cred *posix.Cred, name st
 	return nil, syscall.ENODATA
 }
 
-// ListXattr returns the names of the extended attributes that cred may know of.
+// ListXattr returns the names of the extended attributes that are visible to cred.
 func (s *State) ListXattr(at command.At, noFollow bool, cred *posix.Cred) ([]string, syscall.Errno) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	n, e := s.find(at, noFollow, cred)
+	n, e := s.findInode(at, noFollow, cred)
 	if e != 0 {
 		return nil, e
 	}
 	var names []string
-	s.xattrsOf(n.Ino, func(x xattr) bool {
+	s.scanXattrs(n.Ino, func(x xattr) bool {
 		if cred.UID == 0 || !strings.HasPrefix(x.name, "trusted.") {
 			names = append(names, x.name)
 		}
@@ -180,7 +181,7 @@ func (s *State) ListXattr(at command.At, noFollow bool, cred *posix.Cred) ([]str
 	return names, 0
 }
 
-// acl returns one of the ACLs of n, nil when it has none.
+// acl returns n's access or default ACL, selected by attribute name, or nil.
 func (t *tables) acl(n *inode, name string) posix.ACL {
 	x, ok := t.xattrs.Get(xattr{ino: n.Ino, name: name})
 	if !ok {
@@ -190,8 +191,9 @@ func (t *tables) acl(n *inode, name string) posix.ACL {
 	return l
 }
 
-// storeACL is what setting one of the ACL attributes means.
-func (c *change) storeACL(n *inode, name string, value []byte) syscall.Errno {
+// applyACLXattr validates and applies a new value of an ACL attribute. An access ACL also updates
+// the mode.
+func (c *applier) applyACLXattr(n *inode, name string, value []byte) syscall.Errno {
 	if n.Mode.IsSymlink() {
 		return syscall.EOPNOTSUPP
 	}
@@ -205,9 +207,9 @@ func (c *change) storeACL(n *inode, name string, value []byte) syscall.Errno {
 		return syscall.EPERM
 	}
 	if name == posix.XattrACLAccess && l != nil {
-		perm, all := l.Mode()
+		perm, equivalent := l.Mode()
 		n.Mode, _ = c.Cred.Chmod(&n.Attr, n.Mode&0o7000|perm)
-		if all {
+		if equivalent {
 			l = nil
 		}
 	}
@@ -215,11 +217,11 @@ func (c *change) storeACL(n *inode, name string, value []byte) syscall.Errno {
 	return 0
 }
 
-// setACL stores an ACL, or removes it when it is nil.
-func (c *change) setACL(n *inode, name string, l posix.ACL) {
+// setACL stores an ACL, or removes it if l is nil.
+func (c *applier) setACL(n *inode, name string, l posix.ACL) {
 	flag := uint8(hasACL)
 	if name == posix.XattrACLDefault {
-		flag = hasACLForNew
+		flag = hasDefaultACL
 	}
 	if l == nil {
 		c.dropXattr(n, name)
@@ -230,12 +232,13 @@ func (c *change) setACL(n *inode, name string, l posix.ACL) {
 	n.flags |= flag
 }
 
-// inheritACL completes the mode of a new inode n: by the default ACL of its directory, or else by the umask.
-func (c *change) inheritACL(dir, n *inode, mode *posix.Mode, umask posix.Mode) posix.ACL {
+// inheritACL masks the mode of the new inode n with dir's default ACL, or with umask if there is
+// none. A new directory also inherits the default ACL. It returns n's access ACL, or nil.
+func (c *applier) inheritACL(dir, n *inode, mode *posix.Mode, umask posix.Mode) posix.ACL {
 	if mode.IsSymlink() {
 		return nil
 	}
-	if dir.flags&hasACLForNew == 0 {
+	if dir.flags&hasDefaultACL == 0 {
 		*mode &^= umask & 0o777
 		return nil
 	}

@@ -147,10 +147,10 @@ func refuseDamaged(t *testing.T, c *Cluster, name string) {
 		t.Fatal(err)
 	}
 	for fault, change := range map[string]func([]byte) []byte{
-		"it ends too early":              func(b []byte) []byte { return b[:len(b)/2] },
+		"unexpected end of file":         func(b []byte) []byte { return b[:len(b)/2] },
 		"checksum mismatch":              func(b []byte) []byte { b[len(b)/2]++; return b },
-		"something follows":              func(b []byte) []byte { return append(b, 0) },
-		"its format has version 2":       func(b []byte) []byte { b[8]++; return b },
+		"trailing data":                  func(b []byte) []byte { return append(b, 0) },
+		"unsupported format version 2":   func(b []byte) []byte { b[8]++; return b },
 		"not a metadata snapshot":        func(b []byte) []byte { return b[1:] },
 		"read metadata snapshot: malfor": func([]byte) []byte { return nil },
 	} {

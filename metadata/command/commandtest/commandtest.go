@@ -1,5 +1,5 @@
-// Package commandtest makes system calls of commands, as a client does, so that posix/posixtest can be run against whoever
-// answers them: the metadata's state machine, or a cluster.
+// Package commandtest translates system calls to commands, as a client does, so that the posixtest
+// suite can run against the state machine or a cluster.
 package commandtest
 
 import (
@@ -11,12 +11,12 @@ import (
 	"github.com/benchfs/benchfs/test/posixtest"
 )
 
-// Metadata answers commands and questions.
+// Metadata is the metadata implementation under test.
 type Metadata interface {
 	Mutate(c *posix.Cred, cmd command.Command) syscall.Errno
-	// Find describes an inode, and tells a symbolic link's target.
+	// Find returns an inode's attributes and, for a symlink, its target.
 	Find(at command.At, noFollow bool, c *posix.Cred, access posix.Mode) (a posix.Attr, link string, e syscall.Errno)
-	// List returns some of a directory's names behind after, and whether they are the last.
+	// List returns a page of the names greater than after, and whether it is the last page.
 	List(dir posix.Ino, c *posix.Cred, after string) (names []string, end bool, e syscall.Errno)
 	GetXattr(at command.At, noFollow bool, c *posix.Cred, name string) ([]byte, syscall.Errno)
 	ListXattr(at command.At, noFollow bool, c *posix.Cred) ([]string, syscall.Errno)
@@ -25,11 +25,12 @@ type Metadata interface {
 // Calls implements [posixtest.FS].
 type Calls struct {
 	Metadata
-	Dir  posix.Ino // where the paths begin
+	Dir  posix.Ino // base directory for relative paths
 	Path string    // of Dir
 }
 
-// at names a file for a command. An empty path is the directory itself for commands, and nothing for system calls.
+// at converts a path to a command.At. An empty path must fail with ENOENT, whereas in a command it
+// would refer to Dir.
 func (f Calls) at(path string) command.At {
 	if path == "" {
 		path = "no such directory/x"
@@ -37,13 +38,13 @@ func (f Calls) at(path string) command.At {
 	return command.At{Dir: f.Dir, Path: path}
 }
 
-// Root returns the path of the directory in which paths begin.
+// Root returns the path of the base directory.
 func (f Calls) Root() string { return f.Path }
 
 func (f Calls) Open(c *posixtest.Caller, path string, flags int, mode posix.Mode) syscall.Errno {
 	e := f.open(c, path, flags, mode)
 	if a, _ := f.Stat(&posixtest.Caller{}, path, false); e == 0 && a.Mode.Type() == syscall.S_IFIFO && flags&os.O_WRONLY != 0 {
-		return syscall.ENXIO // the kernel knows of no reader
+		return syscall.ENXIO // a FIFO without a reader; normally handled by the kernel
 	}
 	return e
 }
