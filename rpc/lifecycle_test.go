@@ -193,7 +193,7 @@ func TestDrain(t *testing.T) {
 	}
 }
 
-// TestDrainWhileCallBegins stops a server between a call's arrival and its handler's start on a worker.
+// TestDrainWhileCallBegins stops a server after a call arrives but before it reaches a worker.
 func TestDrainWhileCallBegins(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		arrived, drained := make(chan struct{}), make(chan struct{})

@@ -54,7 +54,7 @@ func methods() []method {
 	return all
 }
 
-// TestMethods checks that the list above is complete, and that no two methods share an id or a name.
+// TestMethods checks that the list above is complete and that IDs and names are unique.
 func TestMethods(t *testing.T) {
 	names, listed := map[string]bool{}, 0
 	for i, m := range methods() {

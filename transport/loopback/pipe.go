@@ -18,7 +18,8 @@ type packet struct {
 	head, body []byte
 }
 
-// pipe is one direction of a connection. It has no goroutine: the receiver waits until a packet is due.
+// pipe is one direction of a connection. It has no goroutine: the receiver waits until a packet is
+// due.
 type pipe struct {
 	net *Network
 	dir direction
