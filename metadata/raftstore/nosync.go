@@ -30,7 +30,8 @@ func (s *Store) checkBootID() error {
 }
 
 // DisableSync stops syncing the log, term and vote. Writes then survive a process crash, but not a
-// reboot: unless [Store.EnableSync] has completed first, [Open] after a reboot returns [ErrCorrupt].
+// reboot: unless [Store.EnableSync] has completed first, [Open] after a reboot returns
+// [ErrCorrupt].
 func (s *Store) DisableSync() error {
 	if s.disk.noSync.Load() {
 		return nil

@@ -250,7 +250,8 @@ func Group(ino posix.Ino, index uint64) int {
 	return int((h>>56 + index) % Groups)
 }
 
-// Locate returns the chain of chunk index of file ino. ok is false while the cluster has no target for the layout.
+// Locate returns the chain that stores chunk index of file ino. ok is false if the replication
+// factor is invalid or the cluster has no targets yet.
 func (m *Map) Locate(l Layout, ino posix.Ino, index uint64) (chain Chain, ok bool) {
 	if l.Replicas < 1 || l.Replicas > MaxReplicas {
 		return Chain{}, false
