@@ -24,8 +24,8 @@ var machineFaults = []fault{
 	{"network: halves and a bridge", cutNodes(func(a, b int) bool { return min(a, b) < 2 && max(a, b) > 2 })},
 	{"network: ring", cutNodes(func(a, b int) bool { return (a+1)%nodesApart != b && (b+1)%nodesApart != a })},
 	{"network: one way cut", cutNodes(func(a, b int) bool { return a == 0 && b <= 2 })},
-	{"network: frames lost", disturb(tapswitch.Trouble{Loss: 0.05}, func(_, _ int) bool { return true })},
-	{"network: frames late", disturb(tapswitch.Trouble{Delay: 200 * time.Millisecond}, func(a, b int) bool { return a == 0 || b == 0 })},
+	{"network: frames lost", disturb(tapswitch.Impairment{Loss: 0.05}, func(_, _ int) bool { return true })},
+	{"network: frames late", disturb(tapswitch.Impairment{Delay: 200 * time.Millisecond}, func(a, b int) bool { return a == 0 || b == 0 })},
 	{"disk: slow", onDisk((*nemesis).slowDisk)},
 	{"disk: full", onDisk((*nemesis).fillDisk)},
 	{"disk: fails", onDisk((*nemesis).failDisk)},
@@ -50,21 +50,21 @@ func (n *nemesis) dataDir(i int) string { return filepath.Join(n.disks[i].dir, "
 // ways picks the ways from a to b that are troubled. Nodes draw their numbers each time; the clients have nodesApart.
 type ways func(a, b int) bool
 
-func cut(w ways) func(*nemesis) bool { return disturb(tapswitch.Trouble{Loss: 1}, w) }
+func cut(w ways) func(*nemesis) bool { return disturb(tapswitch.Impairment{Loss: 1}, w) }
 
 func cutNodes(w ways) func(*nemesis) bool {
 	return cut(func(a, b int) bool { return max(a, b) < nodesApart && w(a, b) })
 }
 
 // disturb returns a fault of the network, which bites when frames have met it.
-func disturb(t tapswitch.Trouble, w ways) func(*nemesis) bool {
+func disturb(t tapswitch.Impairment, w ways) func(*nemesis) bool {
 	return func(n *nemesis) bool {
 		n.whole()
 		ports := append(n.r.Perm(nodesApart), nodesApart)
 		for a, from := range ports {
 			for b, to := range ports {
 				if a != b && w(a, b) {
-					n.wires.Disturb(from, to, t)
+					n.wires.Impair(from, to, t)
 				}
 			}
 		}

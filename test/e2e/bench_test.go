@@ -176,7 +176,7 @@ name = "b"
 nodes = 1
 args = ["--depth", "1"]
 env = { BENCHFS_STORAGE_CHUNK_SIZE = "1048576" }
-`, dir, ports.Take(t))
+`, dir, ports.Reserve(t))
 	if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}

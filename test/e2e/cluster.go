@@ -39,7 +39,7 @@ type Cluster struct {
 func Up(t testing.TB, nodes int, env ...string) *Cluster {
 	t.Helper()
 	c := &Cluster{Dir: t.TempDir(), t: t, bin: Build(t), env: env}
-	port := ports.Take(t)
+	port := ports.Reserve(t)
 	t.Cleanup(c.end)
 	for i := range nodes {
 		c.Servers = append(c.Servers, fmt.Sprintf("127.0.0.1:%d", port+2*i))

@@ -121,7 +121,7 @@ func TestDNS(t *testing.T) {
 	if _, errs, code := c.Try("ls", "--server", "dns+srv://"+addr+"/nothing."+domain); code != 1 || !strings.Contains(errs, "no such host") {
 		t.Errorf("a name that does not exist: exit %d, %s", code, errs)
 	}
-	late := launch(t, "late", ports.Take(t), service)
+	late := launch(t, "late", ports.Reserve(t), service)
 	for end := time.Now().Add(time.Minute); late.health(t).Status != "ok"; time.Sleep(100 * time.Millisecond) {
 		if time.Now().After(end) {
 			t.Fatalf("the node that knows the cluster's name is no member: %+v", late.health(t))

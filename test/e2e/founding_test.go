@@ -110,7 +110,7 @@ func TestFounding(t *testing.T) {
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			port := ports.Take(t)
+			port := ports.Reserve(t)
 			address := func(node string) string {
 				host, i := "127.0.0.1", strings.Index("abcd", strings.ToLower(node))
 				if strings.ToLower(node) != node {
@@ -175,7 +175,7 @@ func TestStatusWithoutLeader(t *testing.T) {
 		t.Errorf("the node says of itself: %s", health)
 	}
 
-	port := ports.Take(t)
+	port := ports.Reserve(t)
 	missing := fmt.Sprintf("127.0.0.1:%d", port+2)
 	launch(t, "a", port, missing)
 	alone := fmt.Sprintf("127.0.0.1:%d", port)

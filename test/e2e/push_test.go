@@ -74,7 +74,7 @@ basic_auth_users: {grafana: %s}
 bearer_tokens: {agent: %x}
 roles: {agent: write}
 `, hash, sha256.Sum256([]byte("token"))))
-	addr := fmt.Sprintf("localhost:%d", ports.Take(t))
+	addr := fmt.Sprintf("localhost:%d", ports.Reserve(t))
 	c := Up(t, 1, "BENCHFS_METRICS_WEB_ADDR="+addr, "BENCHFS_METRICS_WEB_CONFIG="+rules)
 	await(t, c, 0, "vector(1)", 1)
 	words := strings.NewReplacer("PUSH", "push --wait 1m --spool "+dir+"/spool", "WEB", "--http "+addr+" --ca-file "+dir+"/tls/ca.pem", "ADDR", addr,

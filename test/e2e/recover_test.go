@@ -93,7 +93,7 @@ func TestGivenUpNodesComeBack(t *testing.T) {
 func TestAddressesChange(t *testing.T) {
 	c := Up(t, 3)
 	c.Run("mkdir", "/kept")
-	port := ports.Take(t)
+	port := ports.Reserve(t)
 	next := append(slices.Clone(c.Servers[1:]), fmt.Sprintf("127.0.0.1:%d", port))
 	var changes []string
 	for i := range c.Servers {

@@ -34,7 +34,7 @@ func TestBootstrapUserOwnsRoot(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
-	port := strconv.Itoa(ports.Take(t))
+	port := strconv.Itoa(ports.Reserve(t))
 	c := &Cluster{Dir: dir + "/cluster", Servers: []string{"127.0.0.1:" + port}, t: t, bin: Build(t)}
 	t.Cleanup(c.end)
 	sh(t, dir, "mkdir dataset; echo x >dataset/a")

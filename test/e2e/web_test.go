@@ -49,7 +49,7 @@ roles: {ops: admin, agent: write, backup: write}
 		}
 	}
 	write(rules)
-	port := ports.Take(t)
+	port := ports.Reserve(t)
 	addr, grpcAddr := fmt.Sprintf("localhost:%d", port), fmt.Sprintf("localhost:%d", port+1)
 	c := Up(t, 1, "BENCHFS_METRICS_WEB_ADDR="+addr, "BENCHFS_METRICS_GRPC_ADDR="+grpcAddr, "BENCHFS_METRICS_WEB_CONFIG="+file, "BENCHFS_METRICS_ADMIN_API=true", "BENCHFS_METRICS_PUSH_INTERVAL=500ms")
 

@@ -1,4 +1,5 @@
-// Package fsfuzz makes random calls on two mounts of one cluster and holds every answer to a model in memory.
+// Package fsfuzz runs random operations on two mounts of one cluster and checks each result against
+// an in-memory model.
 package fsfuzz
 
 import (
@@ -16,30 +17,33 @@ import (
 )
 
 const (
-	sequence   = 250 // operations that begin in an empty directory
-	quick      = 8 * time.Second
-	minimising = 20 * time.Second
+	sequenceLen     = 250 // operations per sequence; each starts in an empty directory
+	defaultDuration = 8 * time.Second
+	shrinkTimeout   = 20 * time.Second
 )
 
-// young lets the kernels keep at once what was just changed, and not only what others have left alone for a while.
-const young = "BENCHFS_FAILPOINTS=node.lease.young=error(EAGAIN)"
+// eagerLeases makes the server grant leases even on recently modified inodes, so that the kernel
+// caches them immediately.
+const eagerLeases = "BENCHFS_FAILPOINTS=node.lease.young=error(EAGAIN)"
 
-// TestFuzz runs for some seconds, or as many operations as BENCHFS_FSFUZZ_OPS says. BENCHFS_FSFUZZ_SEED repeats a run.
+// TestFuzz runs BENCHFS_FSFUZZ_OPS operations, or for a few seconds if that is unset. Set
+// BENCHFS_FSFUZZ_SEED to reproduce a run.
 func TestFuzz(t *testing.T) {
 	e2e.NeedMount(t)
-	// The kernels would go on showing what is old for half a minute if they were not told of every change.
-	c := e2e.Up(t, 1, "BENCHFS_STORAGE_CHUNK_SIZE=65536", "BENCHFS_CACHE_LEASE_SECS=30", young)
-	fuzz(t, c, number(t, "BENCHFS_FSFUZZ_OPS", 0), func() {})
+	// With long leases, a missed invalidation leaves stale metadata in the kernel for 30 s.
+	c := e2e.Up(t, 1, "BENCHFS_STORAGE_CHUNK_SIZE=65536", "BENCHFS_CACHE_LEASE_SECS=30", eagerLeases)
+	fuzz(t, c, envUint(t, "BENCHFS_FSFUZZ_OPS", 0), func() {})
 }
 
-// TestFuzzRestarts kills the node again and again while the operations go on. It makes a tenth as many.
+// TestFuzzRestarts kills and restarts the node before each sequence. It runs a tenth of
+// BENCHFS_FSFUZZ_OPS operations.
 func TestFuzzRestarts(t *testing.T) {
 	e2e.NeedMount(t)
-	total := number(t, "BENCHFS_FSFUZZ_OPS", 0) / 10
+	total := envUint(t, "BENCHFS_FSFUZZ_OPS", 0) / 10
 	if total == 0 {
-		t.Skip("SKIP: BENCHFS_FSFUZZ_OPS is not set; make fuse sets it")
+		t.Skip("needs BENCHFS_FSFUZZ_OPS; run 'make fuse'")
 	}
-	c := e2e.Up(t, 1, "BENCHFS_STORAGE_CHUNK_SIZE=65536", "BENCHFS_CACHE_LEASE_SECS=1", young)
+	c := e2e.Up(t, 1, "BENCHFS_STORAGE_CHUNK_SIZE=65536", "BENCHFS_CACHE_LEASE_SECS=1", eagerLeases)
 	wait := func() error { return nil }
 	fuzz(t, c, total, func() {
 		if err := wait(); err != nil {
@@ -57,30 +61,31 @@ func TestFuzzRestarts(t *testing.T) {
 	}
 }
 
-// fuzz makes total operations, or runs for some seconds. It calls before at the beginning of each sequence.
+// fuzz runs total operations, or for defaultDuration if total is 0. It calls before at the start of
+// each sequence.
 func fuzz(t *testing.T, c *e2e.Cluster, total uint64, before func()) {
-	seed := number(t, "BENCHFS_FSFUZZ_SEED", rand.Uint64()>>1)
-	w := &world{mounts: [2]string{c.Mount("--cache", "direct"), c.Mount()}}
+	seed := envUint(t, "BENCHFS_FSFUZZ_SEED", rand.Uint64()>>1)
+	w := &runner{mounts: [2]string{c.Mount("--cache", "direct"), c.Mount()}}
 	begin, done := time.Now(), uint64(0)
-	for done < total || total == 0 && time.Since(begin) < quick {
+	for done < total || total == 0 && time.Since(begin) < defaultDuration {
 		before()
-		ops := generate(rand.New(rand.NewPCG(seed, done)), sequence)
+		ops := generateOps(rand.New(rand.NewPCG(seed, done)), sequenceLen)
 		if at, err := w.run(ops); err != nil {
-			ops, err = w.minimise(ops[:at+1], err)
-			t.Fatalf("seed %d, after %d operations: %v\n%s", seed, done, err, script(ops))
+			ops, err = w.shrink(ops[:at+1], err)
+			t.Fatalf("seed %d, after %d operations: %v\n%s", seed, done, err, formatOps(ops))
 		}
-		done += sequence
+		done += sequenceLen
 	}
 	if out, errs, code := c.Try("fsck"); code != 0 {
-		t.Errorf("seed %d: fsck ends with %d\n%s%s", seed, code, out, errs)
+		t.Errorf("seed %d: fsck exited with status %d\n%s%s", seed, code, out, errs)
 	}
 	t.Logf("seed %d: %d operations", seed, done)
 }
 
-func number(t *testing.T, name string, otherwise uint64) uint64 {
+func envUint(t *testing.T, name string, fallback uint64) uint64 {
 	text := os.Getenv(name)
 	if text == "" {
-		return otherwise
+		return fallback
 	}
 	n, err := strconv.ParseUint(text, 10, 64)
 	if err != nil {
@@ -89,7 +94,7 @@ func number(t *testing.T, name string, otherwise uint64) uint64 {
 	return n
 }
 
-func script(ops []op) string {
+func formatOps(ops []op) string {
 	var b strings.Builder
 	for _, o := range ops {
 		fmt.Fprintf(&b, "\t%+v\n", o)
@@ -97,14 +102,14 @@ func script(ops []op) string {
 	return b.String()
 }
 
-// world is where sequences run, each in a directory of its own.
-type world struct {
+// runner executes each sequence in a new directory.
+type runner struct {
 	mounts [2]string
 	runs   int
 }
 
-// run carries out a sequence and returns where the mounts and the model differ first.
-func (w *world) run(ops []op) (at int, err error) {
+// run executes ops and returns the index and error of the first mismatch with the model.
+func (w *runner) run(ops []op) (at int, err error) {
 	w.runs++
 	name := strconv.Itoa(w.runs)
 	if err := os.Mkdir(filepath.Join(w.mounts[0], name), 0o755); err != nil {
@@ -116,19 +121,19 @@ func (w *world) run(ops []op) (at int, err error) {
 	}
 	defer m.close()
 	for i := range ops {
-		if err := m.do(&ops[i]); err != nil {
+		if err := m.apply(&ops[i]); err != nil {
 			return i, err
 		}
 	}
 	if w.runs%2 == 0 {
-		return 0, nil // fsck looks at it in the end
+		return 0, nil // leave the files for the final fsck
 	}
 	return 0, os.RemoveAll(m.dirs[1])
 }
 
-// minimise leaves out what is not needed for a failure.
-func (w *world) minimise(ops []op, err error) ([]op, error) {
-	end := time.Now().Add(minimising)
+// shrink removes the operations that are not needed to reproduce a failure.
+func (w *runner) shrink(ops []op, err error) ([]op, error) {
+	end := time.Now().Add(shrinkTimeout)
 	for size := len(ops) / 2; size > 0; size /= 2 {
 		for lo := 0; lo+size <= len(ops) && time.Now().Before(end); {
 			fewer := slices.Concat(ops[:lo], ops[lo+size:])

@@ -14,12 +14,12 @@ import (
 )
 
 const (
-	names    = 10
-	handles  = 3
-	sizeMost = 300_000 // bytes: several chunks
+	numNames   = 10
+	numHandles = 3
+	maxOffset  = 300_000 // bytes; spans several chunks
 )
 
-// op is a call on one of the mounts. Which fields matter depends on the kind.
+// op is an operation on one mount. Kind determines which fields are used.
 type op struct {
 	Kind        string
 	Mount       int
@@ -30,15 +30,15 @@ type op struct {
 
 var kinds = []string{
 	"write", "write", "append", "read", "read", "truncate", "punch", "zero", "allocate", "rename", "link", "unlink", "mmap", "stat", "copy",
-	"look", "look", "list", "chmod", "open", "hwrite", "hread", "htruncate", "hsync",
+	"lookup", "lookup", "list", "chmod", "open", "hwrite", "hread", "htruncate", "hsync",
 }
 
-func generate(r *rand.Rand, n int) []op {
+func generateOps(r *rand.Rand, n int) []op {
 	ops := make([]op, n)
 	for i := range ops {
 		ops[i] = op{
-			Kind: kinds[r.IntN(len(kinds))], Mount: r.IntN(2), Name: r.IntN(names), Other: r.IntN(names),
-			Off: r.Int64N(sizeMost), Len: 1 + r.Int64N(70_000), Fill: byte('a' + r.IntN(26)),
+			Kind: kinds[r.IntN(len(kinds))], Mount: r.IntN(2), Name: r.IntN(numNames), Other: r.IntN(numNames),
+			Off: r.Int64N(maxOffset), Len: 1 + r.Int64N(70_000), Fill: byte('a' + r.IntN(26)),
 		}
 		if r.IntN(2) == 0 {
 			ops[i].Off &^= 4095
@@ -47,7 +47,7 @@ func generate(r *rand.Rand, n int) []op {
 	return ops
 }
 
-// file is what an inode should hold.
+// file is the expected state of an inode.
 type file struct {
 	data  []byte
 	links int
@@ -72,7 +72,7 @@ func (f *file) write(off, n int64, b byte) {
 	f.fill(off, n, b)
 }
 
-// handle is a file that stays open, on the mount that caches nothing.
+// handle is a file kept open across operations on the direct I/O mount.
 type handle struct {
 	fd int
 	*file
@@ -81,7 +81,7 @@ type handle struct {
 type model struct {
 	dirs  [2]string
 	names map[int]*file
-	open  [handles]*handle
+	open  [numHandles]*handle
 }
 
 func (m *model) close() {
@@ -96,21 +96,21 @@ func (m *model) path(o *op, name int) string {
 	return filepath.Join(m.dirs[o.Mount], strconv.Itoa(name))
 }
 
-// do makes a call and compares its outcome with the model's.
-func (m *model) do(o *op) error {
+// apply executes an operation and checks its result against the model.
+func (m *model) apply(o *op) error {
 	if o.Kind[0] == 'h' {
-		return m.byHandle(o)
+		return m.applyHandleOp(o)
 	}
 	f := m.names[o.Name]
 	switch o.Kind {
 	case "rename", "link", "unlink":
-		return m.rename(o, f)
+		return m.applyNamespaceOp(o, f)
 	case "open":
-		return m.keep(o, f)
-	case "look":
-		return m.look(o, f)
+		return m.openHandle(o, f)
+	case "lookup":
+		return m.checkLookup(o, f)
 	case "list":
-		return m.list(o)
+		return m.checkDir(o)
 	case "chmod":
 		if err := unix.Chmod(m.path(o, o.Name), 0o600|uint32(o.Off%64)); f != nil {
 			return err
@@ -140,7 +140,7 @@ func (m *model) do(o *op) error {
 	if err != nil {
 		return err
 	}
-	err = m.change(o, fd, f)
+	err = m.applyFileOp(o, fd, f)
 	if e := unix.Close(fd); err == nil {
 		err = e
 	}
@@ -148,14 +148,14 @@ func (m *model) do(o *op) error {
 }
 
 func wantErrno(got error, want syscall.Errno) error {
-	if got != want { // system calls return it as it is
-		return fmt.Errorf("%v, want %v", got, want)
+	if got != want { // system calls return an unwrapped errno
+		return fmt.Errorf("got %v, want %v", got, want)
 	}
 	return nil
 }
 
-// change acts on an open file.
-func (m *model) change(o *op, fd int, f *file) error {
+// applyFileOp executes an operation on an open file.
+func (m *model) applyFileOp(o *op, fd int, f *file) error {
 	switch o.Kind {
 	case "write":
 		f.write(o.Off, o.Len, o.Fill)
@@ -164,9 +164,9 @@ func (m *model) change(o *op, fd int, f *file) error {
 		f.write(int64(len(f.data)), o.Len, o.Fill)
 		return pwrite(fd, o)
 	case "read":
-		return compare(fd, f)
+		return checkData(fd, f)
 	case "stat":
-		return check(fd, f)
+		return checkAttr(fd, f)
 	case "truncate":
 		f.resize(o.Off)
 		return unix.Ftruncate(fd, o.Off)
@@ -188,7 +188,7 @@ func (m *model) change(o *op, fd int, f *file) error {
 func pwrite(fd int, o *op) error {
 	n, err := unix.Pwrite(fd, bytes.Repeat([]byte{o.Fill}, int(o.Len)), o.Off)
 	if err == nil && int64(n) != o.Len {
-		err = fmt.Errorf("%d bytes written", n)
+		err = fmt.Errorf("short write of %d bytes", n)
 	}
 	return err
 }
@@ -202,24 +202,25 @@ func mmap(o *op, fd int, f *file) error {
 		return err
 	}
 	f.fill(o.Off, o.Len, o.Fill)
-	wrong := onPages(func() error {
+	mismatch := catchFault(func() error {
 		for i := o.Off; i < min(o.Off+o.Len, int64(len(p))); i++ {
 			p[i] = o.Fill
 		}
-		return differs(p, f.data)
+		return compareBytes(p, f.data)
 	})
 	err = unix.Msync(p, unix.MS_SYNC)
 	if e := unix.Munmap(p); err == nil {
 		err = e
 	}
 	if err == nil {
-		err = wrong
+		err = mismatch
 	}
 	return err
 }
 
-// onPages calls fn, which uses mapped memory. That the kernel takes a page for one behind the file's end is its error.
-func onPages(fn func() error) (err error) {
+// catchFault calls fn and converts a memory fault to an error. A fault occurs if the kernel has a
+// stale file size and considers a mapped page to be past EOF.
+func catchFault(fn func() error) (err error) {
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {
 		if fault := recover(); fault != nil {
@@ -250,7 +251,7 @@ func (m *model) copy(o *op, fd int, f *file) error {
 	return err
 }
 
-func compare(fd int, f *file) error {
+func checkData(fd int, f *file) error {
 	p := make([]byte, len(f.data)+10)
 	got := 0
 	for {
@@ -265,11 +266,11 @@ func compare(fd int, f *file) error {
 	if got != len(f.data) {
 		return fmt.Errorf("%d bytes read, want %d", got, len(f.data))
 	}
-	return differs(p, f.data)
+	return compareBytes(p, f.data)
 }
 
-// differs tells the first byte of got, which is not shorter, that is not want's.
-func differs(got, want []byte) error {
+// compareBytes reports the first mismatch. got must be at least as long as want.
+func compareBytes(got, want []byte) error {
 	for i, b := range want {
 		if got[i] != b {
 			return fmt.Errorf("byte %d of %d is %q, want %q", i, len(want), got[i], b)
@@ -278,7 +279,7 @@ func differs(got, want []byte) error {
 	return nil
 }
 
-func check(fd int, f *file) error {
+func checkAttr(fd int, f *file) error {
 	var st unix.Stat_t
 	if err := unix.Fstat(fd, &st); err != nil {
 		return err
@@ -289,8 +290,8 @@ func check(fd int, f *file) error {
 	return nil
 }
 
-// look has both mounts tell of a name, which they may know, and of its attributes.
-func (m *model) look(o *op, f *file) error {
+// checkLookup checks the possibly cached dentry and attributes of a name on both mounts.
+func (m *model) checkLookup(o *op, f *file) error {
 	var st [2]unix.Stat_t
 	for i, dir := range m.dirs {
 		err := unix.Lstat(filepath.Join(dir, strconv.Itoa(o.Name)), &st[i])
@@ -304,37 +305,37 @@ func (m *model) look(o *op, f *file) error {
 		}
 	}
 	if st[0].Ino != st[1].Ino || st[0].Mode != st[1].Mode {
-		return fmt.Errorf("the mounts tell different things:\n%+v\n%+v", st[0], st[1])
+		return fmt.Errorf("attributes differ between mounts:\n%+v\n%+v", st[0], st[1])
 	}
 	return nil
 }
 
-// list has one mount tell all names, and both of them of the directory itself.
-func (m *model) list(o *op) error {
+// checkDir checks the directory's attributes on both mounts and its entries on one.
+func (m *model) checkDir(o *op) error {
 	var st [2]unix.Stat_t
 	for i, dir := range m.dirs {
 		if err := unix.Stat(dir, &st[i]); err != nil {
 			return err
 		}
 	}
-	st[0].Dev, st[0].Atim = st[1].Dev, st[1].Atim // others learn of reads later
+	st[0].Dev, st[0].Atim = st[1].Dev, st[1].Atim // atime updates propagate lazily
 	if st[0] != st[1] {
-		return fmt.Errorf("the mounts tell different things of the directory:\n%+v\n%+v", st[0], st[1])
+		return fmt.Errorf("directory attributes differ between mounts:\n%+v\n%+v", st[0], st[1])
 	}
 	entries, err := os.ReadDir(m.dirs[o.Mount])
 	if err == nil && len(entries) != len(m.names) {
-		err = fmt.Errorf("%d names, want %d", len(entries), len(m.names))
+		err = fmt.Errorf("got %d entries, want %d", len(entries), len(m.names))
 	}
 	for _, e := range entries {
 		if n, _ := strconv.Atoi(e.Name()); m.names[n] == nil {
-			return fmt.Errorf("%s is listed, and does not exist", e.Name())
+			return fmt.Errorf("readdir returned nonexistent entry %s", e.Name())
 		}
 	}
 	return err
 }
 
-// rename changes names.
-func (m *model) rename(o *op, f *file) error {
+// applyNamespaceOp executes rename, link or unlink.
+func (m *model) applyNamespaceOp(o *op, f *file) error {
 	from, to := m.path(o, o.Name), m.path(o, o.Other)
 	old := m.names[o.Other]
 	var err error
@@ -369,12 +370,12 @@ func (m *model) rename(o *op, f *file) error {
 	return nil
 }
 
-// keep opens a file that stays open, whatever becomes of its name.
-func (m *model) keep(o *op, f *file) error {
+// openHandle opens a file and keeps it open across later renames and unlinks.
+func (m *model) openHandle(o *op, f *file) error {
 	if f == nil {
 		return nil
 	}
-	h := &m.open[o.Other%handles]
+	h := &m.open[o.Other%numHandles]
 	if *h != nil {
 		_ = unix.Close((*h).fd)
 		*h = nil
@@ -386,8 +387,8 @@ func (m *model) keep(o *op, f *file) error {
 	return err
 }
 
-func (m *model) byHandle(o *op) error {
-	h := m.open[o.Other%handles]
+func (m *model) applyHandleOp(o *op) error {
+	h := m.open[o.Other%numHandles]
 	if h == nil {
 		return nil
 	}
@@ -396,7 +397,7 @@ func (m *model) byHandle(o *op) error {
 		h.write(o.Off, o.Len, o.Fill)
 		return pwrite(h.fd, o)
 	case "hread":
-		return compare(h.fd, h.file)
+		return checkData(h.fd, h.file)
 	case "htruncate":
 		h.resize(o.Off)
 		return unix.Ftruncate(h.fd, o.Off)

@@ -93,7 +93,7 @@ func (c apiChecker) checkNamed(path string, typ *types.Named) {
 	pkg, inModule := strings.CutPrefix(typ.Obj().Pkg().Path(), module)
 	switch {
 	case !inModule:
-	case under(pkg, protocolPackages) != "":
+	case findTree(pkg, protocolPackages) != "":
 		c.t.Errorf("%s exposes protocol type %s", path, typ)
 	case c.aliased[typ]:
 		// Aliases are supported as plain data. Their encoding and permission methods are not.

@@ -1,4 +1,4 @@
-// Package imports holds the direction in which packages may import each other, as docs/architecture.md states it.
+// Package imports enforces the package layering described in docs/architecture.md.
 package imports
 
 import (
@@ -33,7 +33,7 @@ var layers = [][]string{
 
 const root = "../.."
 
-// watchSource looks at every source file: the go command notes that, and does not take an earlier result for that of changed source.
+// watchSource stats every source file so that any change invalidates the cached test result.
 func watchSource(t *testing.T) {
 	t.Helper()
 	err := filepath.WalkDir(root, func(name string, d fs.DirEntry, err error) error {
@@ -43,7 +43,7 @@ func watchSource(t *testing.T) {
 		case d.Name() == ".git" || d.Name() == "bin":
 			return fs.SkipDir
 		case filepath.Ext(name) == ".go":
-			_, _ = os.Stat(name) // an editor's file may be gone
+			_, _ = os.Stat(name) // an editor's temporary file may have been removed
 		}
 		return nil
 	})
@@ -57,17 +57,17 @@ func golist(t *testing.T, args ...string) []string {
 	watchSource(t)
 	cmd := exec.Command("go", append([]string{"list"}, args...)...)
 	cmd.Dir = root
-	var problem strings.Builder
-	cmd.Stderr = &problem
+	var stderr strings.Builder
+	cmd.Stderr = &stderr
 	out, err := cmd.Output()
 	if err != nil {
-		t.Fatalf("go list %s: %v\n%s", strings.Join(args, " "), err, problem.String())
+		t.Fatalf("go list %s: %v\n%s", strings.Join(args, " "), err, stderr.String())
 	}
 	return strings.Split(strings.TrimSpace(string(out)), "\n")
 }
 
-// under returns the one of trees that pkg is or lies in, or "".
-func under(pkg string, trees []string) string {
+// findTree returns the first of trees that contains pkg, or "".
+func findTree(pkg string, trees []string) string {
 	i := slices.IndexFunc(trees, func(t string) bool { return pkg == t || strings.HasPrefix(pkg, t+"/") })
 	if i < 0 {
 		return ""
@@ -78,7 +78,7 @@ func under(pkg string, trees []string) string {
 // findLayer returns the entry of layers that pkg belongs to, or "", and the index of its layer.
 func findLayer(pkg string) (tree string, layer int) {
 	for i, trees := range layers {
-		if t := under(pkg, trees); len(t) > len(tree) {
+		if t := findTree(pkg, trees); len(t) > len(tree) {
 			tree, layer = t, i
 		}
 	}
@@ -108,7 +108,7 @@ func TestLayers(t *testing.T) {
 
 // Importing the client or the chunk store must not link Raft, Prometheus server code, the metrics
 // pusher, an HTTP or WebSocket server, or cgo.
-func TestClientIsLight(t *testing.T) {
+func TestClientDependencies(t *testing.T) {
 	forbidden := []string{
 		"github.com/hashicorp/raft", "github.com/hashicorp/raft-wal", "github.com/prometheus/prometheus",
 		"github.com/gogo/protobuf", "github.com/coder/websocket", module + "internal/telemetry/push",
@@ -121,7 +121,7 @@ func TestClientIsLight(t *testing.T) {
 			if cgo != "" {
 				t.Errorf("%s depends on %s, which needs cgo: %s", library, pkg, cgo)
 			}
-			if under(pkg, forbidden) != "" {
+			if findTree(pkg, forbidden) != "" {
 				t.Errorf("%s depends on %s", library, pkg)
 			}
 			// zap and client_golang import net/http themselves, but start no server.
@@ -132,8 +132,8 @@ func TestClientIsLight(t *testing.T) {
 	}
 }
 
-// The command line sends metrics and asks for them, and has no database for that.
-func TestCommandLineHasNoDatabase(t *testing.T) {
+// The CLI only pushes and queries metrics, so it must not link the TSDB.
+func TestCLIDoesNotLinkTSDB(t *testing.T) {
 	const tsdb = "github.com/prometheus/prometheus/tsdb"
 	if slices.Contains(golist(t, "-deps", "./cmd/benchfs"), tsdb) {
 		t.Errorf("benchfs depends on %s", tsdb)

@@ -1,4 +1,4 @@
-// Command ledger adds up the campaigns whose files it is given.
+// Command ledger prints the totals of the chaos campaign reports given as arguments.
 package main
 
 import (
@@ -13,7 +13,7 @@ import (
 )
 
 func main() {
-	sums := map[bool]map[string]int{false: {}, true: {}} // by whether they are simulated
+	sums := map[bool]map[string]int{false: {}, true: {}} // keyed by Report.Simulated
 	for _, name := range os.Args[1:] {
 		var f chaos.Figures
 		text, err := os.ReadFile(name)
@@ -35,8 +35,8 @@ func main() {
 
 func add(sum map[string]int, f *chaos.Figures) {
 	for name, n := range map[string]int{
-		"calls": f.Operations, "calls without an answer": f.Unknown, "histories": f.Histories, "copies compared": f.Copies,
-		"copies damaged": int(f.Damaged), "processes killed": f.Killed, "seconds": f.Seconds, "violations": f.Violations,
+		"operations": f.Operations, "operations with unknown outcome": f.Unknown, "histories": f.Histories, "replicas compared": f.Copies,
+		"corrupt replicas detected": int(f.Damaged), "processes killed": f.Killed, "seconds": f.Seconds, "violations": f.Violations,
 	} {
 		sum[name] += n
 	}
@@ -44,7 +44,7 @@ func add(sum map[string]int, f *chaos.Figures) {
 		sum["faults"] += n
 		sum["faults, "+name] += n
 	}
-	const gap = "longest wait after a leader's death, ms"
+	const gap = "longest leader failover, ms"
 	for _, ms := range f.GapsMs {
 		sum[gap] = max(sum[gap], int(ms))
 	}

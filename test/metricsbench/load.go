@@ -22,24 +22,24 @@ const (
 	senders    = 2
 )
 
-// load is requests of remote write, made beforehand.
+// load is a set of pre-encoded remote write requests.
 type load struct {
 	series, rounds int
 	v2             bool
 	begin          int64
-	bodies         [senders][][]byte // each has its own series, in the order of time
+	bodies         [senders][][]byte // per sender, in time order; senders share no series
 }
 
 func newLoad(series, rounds int, v2 bool) *load {
 	l := &load{series: series, rounds: rounds, v2: v2, begin: time.Now().UnixMilli() - int64(rounds)*interval}
-	values, chance := make([]float64, series), rand.New(rand.NewPCG(1, 2))
+	values, rng := make([]float64, series), rand.New(rand.NewPCG(1, 2))
 	for round := range rounds {
 		for i := range values {
-			values[i] += float64(chance.IntN(100))
+			values[i] += float64(rng.IntN(100))
 		}
 		for n, first := 0, 0; first < series; n, first = n+1, first+perRequest {
 			part := values[first:min(first+perRequest, series)]
-			l.bodies[n%senders] = append(l.bodies[n%senders], l.request(first, part, l.begin+int64(round)*interval))
+			l.bodies[n%senders] = append(l.bodies[n%senders], l.encodeRequest(first, part, l.begin+int64(round)*interval))
 		}
 	}
 	return l
@@ -56,7 +56,8 @@ func (l *load) version() string {
 	return "1.0"
 }
 
-// labelsOf names series i: eleven of a histogram with ten buckets after the other.
+// labelsOf returns the labels of series i. Every 11 consecutive series form one histogram: a count
+// and ten buckets.
 func labelsOf(i int) labels.Labels {
 	name, le := "bench_request_seconds_count", ""
 	if i%11 > 0 {
@@ -69,7 +70,7 @@ func labelsOf(i int) labels.Labels {
 	return labels.FromStrings("__name__", name, "instance", fmt.Sprintf("node%d:9180", h/20), "job", "bench", "le", le, "method", fmt.Sprintf("method%d", h%20)).WithoutEmpty()
 }
 
-func (l *load) request(first int, values []float64, at int64) []byte {
+func (l *load) encodeRequest(first int, values []float64, at int64) []byte {
 	var message interface{ Marshal() ([]byte, error) }
 	if l.v2 {
 		r, table := &writev2.Request{}, writev2.NewSymbolTable()
@@ -87,12 +88,12 @@ func (l *load) request(first int, values []float64, at int64) []byte {
 	}
 	plain, err := message.Marshal()
 	if err != nil {
-		panic(err) // cannot be: it was made here
+		panic(err) // unreachable: the message was built above
 	}
 	return snappy.Encode(nil, plain)
 }
 
-// send sends everything over as many connections as there are senders.
+// send posts all requests, using one connection per sender.
 func (l *load) send(ctx context.Context, c *http.Client, url string) error {
 	g, ctx := errgroup.WithContext(ctx)
 	for _, bodies := range l.bodies {
@@ -121,9 +122,9 @@ func (l *load) post(ctx context.Context, c *http.Client, url string, body []byte
 	if err != nil {
 		return err
 	}
-	defer resp.Body.Close() // it was only read
-	if says, _ := io.ReadAll(resp.Body); resp.StatusCode/100 != 2 {
-		return fmt.Errorf("%s: %s", resp.Status, says)
+	defer resp.Body.Close()
+	if text, _ := io.ReadAll(resp.Body); resp.StatusCode/100 != 2 {
+		return fmt.Errorf("%s: %s", resp.Status, text)
 	}
 	return nil
 }

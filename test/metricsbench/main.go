@@ -1,5 +1,6 @@
-// Command metricsbench measures the metrics store of benchfsd beside other servers that take remote write: all of them as processes, one
-// after the other, over HTTP, with the sender on the same machine. 'make bench-metrics' runs it.
+// Command metricsbench compares the benchfsd metrics store with other remote write receivers. It
+// runs one server process at a time and sends the load over HTTP from the same host. Run it with
+// 'make bench-metrics'.
 package main
 
 import (
@@ -19,7 +20,7 @@ import (
 	"time"
 )
 
-// queries are what dashboards ask, over one hour with 60 steps.
+// queries lists typical dashboard queries. Each covers one hour in 60 steps.
 var queries = []struct{ name, text string }{
 	{"rate by method", `sum by (method) (rate(bench_request_seconds_count[5m]))`},
 	{"p99 by method", `histogram_quantile(0.99, sum by (method, le) (rate(bench_request_seconds_bucket[5m])))`},
@@ -27,20 +28,20 @@ var queries = []struct{ name, text string }{
 }
 
 const (
-	repeats  = 20
-	patience = 15 * time.Second // for the repeats of a query
+	queryRuns      = 20
+	queryTimeLimit = 15 * time.Second // for all runs of one query
 )
 
 func main() {
 	series := flag.Int("series", 10_000, "active series")
-	rounds := flag.Int("rounds", 240, "samples of each, 15 s apart")
+	rounds := flag.Int("rounds", 240, "samples per series, at 15 s intervals")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	fmt.Printf("%d series, %d samples of each: histograms with 10 buckets whose counters grow by chance\n", *series, *rounds)
+	fmt.Printf("%d series, %d samples each: 10-bucket histograms with random increments\n", *series, *rounds)
 	table := tabwriter.NewWriter(os.Stdout, 0, 0, 2, ' ', 0)
-	fmt.Fprintln(table, "server\tsamples/s\tper CPU-second\tmemory/series\tdisk/sample\tafter kill -9\t"+strings.Join(names(), ", p95\t")+", p95")
-	fmt.Fprintln(table, aims)
+	fmt.Fprintln(table, "server\tsamples/s\tper CPU-second\tmemory/series\tdisk/sample\tafter kill -9\t"+strings.Join(queryNames(), ", p95\t")+", p95")
+	fmt.Fprintln(table, goalRow)
 	for _, s := range servers() {
 		if _, err := exec.LookPath(s.program); err != nil {
 			fmt.Fprintf(table, "%s\tnot installed\n", s.name)
@@ -60,25 +61,25 @@ func main() {
 	}
 }
 
-// aims are what the store is to reach on two cores, in the columns of a result.
-const aims = "aim\t1000000 by 1.0, 1500000 by 2.0\twith TLS 10 % less\t1.00 kB\t\t3 s with -series 1000000\t100 ms\t100 ms\t"
+// goalRow is the table row with the performance goals for two cores.
+const goalRow = "goal\t1000000 (v1.0), 1500000 (v2.0)\twith TLS: -10 percent\t1.00 kB\t\t3 s with -series 1000000\t100 ms\t100 ms\t"
 
-func names() (all []string) {
+func queryNames() (all []string) {
 	for _, q := range queries {
 		all = append(all, q.name)
 	}
 	return all
 }
 
-// result is one line of the table.
+// result is one row of the table.
 type result struct {
 	name            string
 	samples, series int
 	wall, cpu       time.Duration
-	restart         time.Duration // until the first query is answered after kill -9
+	restart         time.Duration // from kill -9 to the first successful query
 	restartCPU      time.Duration
 	memory, disk    int64
-	latencies       []time.Duration // by query: of 20, the second slowest
+	latencies       []time.Duration // p95 latency of each query
 }
 
 func (r *result) String() string {
@@ -90,7 +91,7 @@ func (r *result) String() string {
 	return line
 }
 
-// measure runs a server in a new directory, sends it everything, asks it, kills it, and looks when it answers again.
+// measure starts a server in a new directory and measures ingestion, queries and crash recovery.
 func measure(ctx context.Context, s server, l *load) (_ *result, err error) {
 	dir, err := os.MkdirTemp("", "metricsbench")
 	if err != nil {
@@ -108,14 +109,14 @@ func measure(ctx context.Context, s server, l *load) (_ *result, err error) {
 		return nil, err
 	}
 	r.wall, r.cpu, r.memory = time.Since(begin), p.cpu()-busy, p.memory()-idle
-	if err := p.answers(ctx, l); err != nil {
+	if err := p.awaitSamples(ctx, l); err != nil {
 		return nil, err
 	}
 	for _, q := range queries {
 		var took []time.Duration
-		for first := time.Now(); len(took) < repeats && time.Since(first) < patience; {
+		for first := time.Now(); len(took) < queryRuns && time.Since(first) < queryTimeLimit; {
 			begin := time.Now()
-			if err := p.ask(ctx, q.text, l.first(), l.last()); err != nil {
+			if err := p.queryRange(ctx, q.text, l.first(), l.last()); err != nil {
 				return nil, err
 			}
 			took = append(took, time.Since(begin))
@@ -128,13 +129,14 @@ func measure(ctx context.Context, s server, l *load) (_ *result, err error) {
 	if p, err = s.start(ctx, dir); err != nil {
 		return nil, err
 	}
-	if err := p.answers(ctx, l); errors.Is(err, errNoResult) && s.program != "benchfsd" { // not all promise to keep what they have taken
-		r.name += " (samples gone after kill -9)"
+	// other servers may lose acknowledged samples
+	if err := p.awaitSamples(ctx, l); errors.Is(err, errNoResult) && s.program != "benchfsd" {
+		r.name += " (samples lost after kill -9)"
 	} else if err != nil {
 		return nil, err
 	}
 	r.restart, r.restartCPU = time.Since(begin), p.cpu()
 	p.stop()
-	r.disk = size(filepath.Join(dir, data, s.metrics))
+	r.disk = diskUsage(filepath.Join(dir, dataDir, s.metrics))
 	return r, nil
 }

@@ -20,12 +20,12 @@ import (
 	"github.com/benchfs/benchfs/internal/auth"
 )
 
-// server is a program that takes remote write and answers PromQL.
+// server describes a program that accepts remote write and serves PromQL queries.
 type server struct {
 	name, program string
-	metrics       string // directory below the data directory that has the metrics alone
-	versions      []bool // of remote write: whether 2.0
-	mutual        bool   // TLS, with certificates on both sides
+	metrics       string // subdirectory of the data directory that holds only metrics
+	versions      []bool // remote write versions to test: false is 1.0, true is 2.0
+	mutualTLS     bool
 	args          func(dir, addr string) (args, env []string)
 }
 
@@ -50,8 +50,9 @@ func servers() []server {
 	}
 }
 
-// certificates makes what a node and its client need to know each other, unless an earlier start did, and returns the node's variables.
-func certificates(dir string) (*auth.Trust, []string, error) {
+// setupTLS creates a CA and a node certificate in dir unless they exist. It returns the client
+// credentials and the node's environment variables.
+func setupTLS(dir string) (*auth.Trust, []string, error) {
 	files := auth.Files{Cert: filepath.Join(dir, "node.pem"), Key: filepath.Join(dir, "node.key"), CA: filepath.Join(dir, "ca.pem")}
 	if _, err := os.Stat(files.Cert); err != nil {
 		if err := os.MkdirAll(dir, 0o700); err != nil {
@@ -76,10 +77,10 @@ type process struct {
 	client *http.Client
 }
 
-// data is where a server keeps its data, below the directory of its run.
-const data = "data"
+// dataDir is the server's data directory, relative to the directory of the run.
+const dataDir = "data"
 
-// start starts the server and returns when it answers.
+// start launches the server and waits until it serves queries.
 func (s server) start(ctx context.Context, dir string) (*process, error) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -89,52 +90,54 @@ func (s server) start(ctx context.Context, dir string) (*process, error) {
 	if err := l.Close(); err != nil {
 		return nil, err
 	}
-	args, env := s.args(filepath.Join(dir, data), addr)
-	var known *auth.Trust
-	if s.mutual {
+	args, env := s.args(filepath.Join(dir, dataDir), addr)
+	var creds *auth.Trust
+	if s.mutualTLS {
 		var files []string
-		if known, files, err = certificates(filepath.Join(dir, "tls")); err != nil {
+		if creds, files, err = setupTLS(filepath.Join(dir, "tls")); err != nil {
 			return nil, err
 		}
 		env = append(env, files...)
 	}
-	p := &process{exec.CommandContext(ctx, s.program, args...), known.URL(addr), &http.Client{Transport: &http.Transport{TLSClientConfig: known.Config()}}}
+	p := &process{exec.CommandContext(ctx, s.program, args...), creds.URL(addr), &http.Client{Transport: &http.Transport{TLSClientConfig: creds.Config()}}}
 	p.cmd.Env, p.cmd.Dir, p.cmd.Stderr = append(os.Environ(), env...), dir, os.Stderr
 	if err := p.cmd.Start(); err != nil {
 		return nil, err
 	}
 	for deadline := time.Now().Add(time.Minute); time.Now().Before(deadline); time.Sleep(10 * time.Millisecond) {
-		if err = p.ask(ctx, "1", 0, 60_000); err == nil || ctx.Err() != nil {
+		if err = p.queryRange(ctx, "1", 0, 60_000); err == nil || ctx.Err() != nil {
 			return p, err
 		}
 	}
 	p.kill()
-	return nil, fmt.Errorf("no answer within a minute: %w", err)
+	return nil, fmt.Errorf("server not ready after one minute: %w", err)
 }
 
 func (p *process) kill() {
-	_ = p.cmd.Process.Kill() // it may have ended
-	_ = p.cmd.Wait()         // it was killed
+	_ = p.cmd.Process.Kill() // may have exited already
+	_ = p.cmd.Wait()         // reports the kill signal
 }
 
 func (p *process) stop() {
 	_ = p.cmd.Process.Signal(syscall.SIGTERM)
-	_ = p.cmd.Wait() // how it ends is not measured
+	_ = p.cmd.Wait() // the exit status is irrelevant
 }
 
 var errNoResult = errors.New("no result")
 
-// answers returns when the cheapest query has a result: some servers show samples a moment after they have taken them.
-func (p *process) answers(ctx context.Context, l *load) error {
+// awaitSamples waits until the cheapest query returns data. Some servers make samples visible only
+// after a delay.
+func (p *process) awaitSamples(ctx context.Context, l *load) error {
 	for begin := time.Now(); ; time.Sleep(20 * time.Millisecond) {
-		if err := p.ask(ctx, queries[len(queries)-1].text, l.first(), l.last()); err == nil || ctx.Err() != nil || time.Since(begin) > time.Minute {
+		if err := p.queryRange(ctx, queries[len(queries)-1].text, l.first(), l.last()); err == nil || ctx.Err() != nil || time.Since(begin) > time.Minute {
 			return err
 		}
 	}
 }
 
-// ask evaluates a query at 60 times, given in milliseconds, and fails when there is no result.
-func (p *process) ask(ctx context.Context, query string, from, to int64) error {
+// queryRange evaluates query in 60 steps between from and to, in Unix milliseconds. It returns
+// errNoResult if the result is empty.
+func (p *process) queryRange(ctx context.Context, query string, from, to int64) error {
 	form := url.Values{"query": {query}, "step": {fmt.Sprint((to - from) / 60_000)}}
 	form.Set("start", strconv.FormatInt(from/1000, 10))
 	form.Set("end", strconv.FormatInt(to/1000, 10))
@@ -146,42 +149,42 @@ func (p *process) ask(ctx context.Context, query string, from, to int64) error {
 	if err != nil {
 		return err
 	}
-	defer resp.Body.Close() // it was only read
-	var answer struct{ Data struct{ Result []any } }
-	if err := json.NewDecoder(resp.Body).Decode(&answer); err != nil {
+	defer resp.Body.Close()
+	var body struct{ Data struct{ Result []any } }
+	if err := json.NewDecoder(resp.Body).Decode(&body); err != nil {
 		return fmt.Errorf("%s: %s: %w", query, resp.Status, err)
 	}
-	if len(answer.Data.Result) == 0 {
+	if len(body.Data.Result) == 0 {
 		return fmt.Errorf("%s: %s: %w", query, resp.Status, errNoResult)
 	}
 	return nil
 }
 
-// cpu returns the processor time that the server has used.
+// cpu returns the CPU time used by the server.
 func (p *process) cpu() time.Duration {
-	fields := strings.Fields(p.proc("stat"))
+	fields := strings.Fields(p.readProcFile("stat"))
 	user, _ := strconv.Atoi(fields[13])
 	system, _ := strconv.Atoi(fields[14])
-	return time.Duration(user+system) * time.Second / 100 // the kernel's unit, the same on all machines
+	return time.Duration(user+system) * time.Second / 100 // USER_HZ is 100
 }
 
 // memory returns the resident memory in bytes.
 func (p *process) memory() int64 {
-	_, rest, _ := strings.Cut(p.proc("status"), "VmRSS:")
+	_, rest, _ := strings.Cut(p.readProcFile("status"), "VmRSS:")
 	kB, _ := strconv.ParseInt(strings.Fields(rest)[0], 10, 64)
 	return kB << 10
 }
 
-func (p *process) proc(name string) string {
+func (p *process) readProcFile(name string) string {
 	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/%s", p.cmd.Process.Pid, name))
 	if err != nil {
-		panic(err) // the server has ended by itself
+		panic(err) // the server exited unexpectedly
 	}
 	return string(b)
 }
 
-// size returns how many bytes a directory takes on disk.
-func size(dir string) (bytes int64) {
+// diskUsage returns the bytes allocated under dir.
+func diskUsage(dir string) (bytes int64) {
 	_ = filepath.WalkDir(dir, func(_ string, d fs.DirEntry, err error) error {
 		if err != nil {
 			return err

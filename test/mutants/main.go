@@ -1,5 +1,6 @@
-// Command mutants plants bugs in the source, one at a time, and tells whether the tests find them. The source itself stays as it
-// is: the go command is told to read the changed file in its place. Arguments are words of the bugs to plant; without any, it is all.
+// Command mutants runs mutation tests: it injects one bug at a time and reports whether the tests
+// detect it. Bugs are applied with a build overlay, so the source tree is not modified. Arguments
+// select mutants by a substring of their description; the default is all mutants.
 package main
 
 import (
@@ -13,11 +14,11 @@ import (
 	"strings"
 )
 
-// mutant is a bug and the test that has to find it.
+// mutant is a bug and the test that must detect it.
 type mutant struct {
 	bug       string
 	file      string
-	from, to  string // from is in the file once
+	from, to  string // from must occur exactly once in file
 	pkg, test string
 }
 
@@ -27,23 +28,24 @@ func main() {
 	})
 	found := 0
 	for _, m := range chosen {
-		verdict, err := m.judge()
+		verdict, err := m.check()
 		if err != nil {
 			fmt.Fprintf(os.Stderr, "mutants: %s: %v\n", m.bug, err)
 		}
 		if verdict {
 			found++
 		}
-		fmt.Printf("%-55s %-35s found: %v\n", m.bug, m.test, verdict)
+		fmt.Printf("%-55s %-35s detected: %v\n", m.bug, m.test, verdict)
 	}
-	fmt.Printf("planted bugs found %d/%d\n", found, len(chosen))
+	fmt.Printf("mutants detected: %d/%d\n", found, len(chosen))
 	if found < len(chosen) {
 		os.Exit(1)
 	}
 }
 
-// judge reports whether the test finds the bug. A test that fails without it proves nothing and is an error.
-func (m *mutant) judge() (found bool, err error) {
+// check reports whether the test detects the bug. It returns an error if the test also fails on
+// unmodified source.
+func (m *mutant) check() (found bool, err error) {
 	if ok, out := m.run(); !ok {
 		return false, fmt.Errorf("%s fails without the bug:\n%s", m.test, out)
 	}
@@ -52,7 +54,7 @@ func (m *mutant) judge() (found bool, err error) {
 		return false, err
 	}
 	defer os.RemoveAll(dir)
-	overlay, err := m.plant(dir)
+	overlay, err := m.writeOverlay(dir)
 	if err != nil {
 		return false, err
 	}
@@ -63,14 +65,14 @@ func (m *mutant) judge() (found bool, err error) {
 	return !ok, nil
 }
 
-// plant writes the file with the bug into dir, and what tells the go command to take it.
-func (m *mutant) plant(dir string) (overlay string, err error) {
+// writeOverlay writes the mutated source and a build overlay to dir and returns the overlay's path.
+func (m *mutant) writeOverlay(dir string) (overlay string, err error) {
 	source, err := os.ReadFile(m.file)
 	if err != nil {
 		return "", err
 	}
 	if n := strings.Count(string(source), m.from); n != 1 {
-		return "", fmt.Errorf("%s has %d places that read %q, not one: has it been rewritten?", m.file, n, m.from)
+		return "", fmt.Errorf("%s has %d occurrences of %q, want 1; update the mutant", m.file, n, m.from)
 	}
 	bad := filepath.Join(dir, filepath.Base(m.file))
 	if err := os.WriteFile(bad, []byte(strings.Replace(string(source), m.from, m.to, 1)), 0o644); err != nil {
@@ -90,7 +92,7 @@ func (m *mutant) plant(dir string) (overlay string, err error) {
 
 func (m *mutant) run(flags ...string) (ok bool, out []byte) {
 	cmd := exec.Command("go", "test", "-tags=netgo,osusergo,failpoints", "-vet=off", "-timeout=2m", "-run=^"+m.test+"$", m.pkg)
-	if len(flags) > 0 { // by the environment they also reach the programs that a test builds
+	if len(flags) > 0 { // GOFLAGS also applies to binaries that the test builds
 		cmd.Env = append(os.Environ(), "GOFLAGS="+os.Getenv("GOFLAGS")+" -count=1 "+strings.Join(flags, " "))
 	}
 	out, err := cmd.CombinedOutput()

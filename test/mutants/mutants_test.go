@@ -12,7 +12,7 @@ func TestMutants(t *testing.T) {
 		if !slices.Contains([]string{"./vfs", "./placement", "./replica"}, m.pkg) || m.test == "TestExplore" && m.bug != oneOfTheChain {
 			continue
 		}
-		if found, err := m.judge(); err != nil || !found {
+		if found, err := m.check(); err != nil || !found {
 			t.Errorf("%s does not notice that %s: %v", m.test, m.bug, err)
 		}
 	}

@@ -1,4 +1,5 @@
-// Package ports gives tests ports on loopback that no other test takes, also while the server on them is down.
+// Package ports reserves loopback ports for tests. A reservation holds even while no server is
+// listening on the port.
 package ports
 
 import (
@@ -8,41 +9,43 @@ import (
 	"testing"
 )
 
-// Ports go in blocks, below those that the system gives to clients.
+// Ports are reserved in blocks below the ephemeral port range.
 const (
-	lowest = 23000
-	blocks = 400
-	block  = 20
+	minPort   = 23000
+	numBlocks = 400
+	blockSize = 20
 )
 
-// Take returns the first of 20 free ports in a row, which are the test's until it ends.
-func Take(t testing.TB) int {
+// Reserve reserves 20 consecutive free ports until the test ends and returns the first.
+func Reserve(t testing.TB) int {
 	t.Helper()
-	for _, i := range rand.Perm(blocks) {
-		first := lowest + i*block
-		// Tests of other packages are other processes. The name is seen by all that see the ports, and goes with its process.
-		claim, err := net.Listen("unix", fmt.Sprint("@benchfs-test-ports-", first))
+	for _, i := range rand.Perm(numBlocks) {
+		first := minPort + i*blockSize
+		// Other test packages run as separate processes. An abstract socket works as a lock because
+		// it shares the ports' network namespace and is released when its process exits.
+		lock, err := net.Listen("unix", fmt.Sprint("@benchfs-test-ports-", first))
 		if err != nil {
 			continue
 		}
-		t.Cleanup(func() { _ = claim.Close() })
-		if free(first) {
+		t.Cleanup(func() { _ = lock.Close() })
+		if isBlockFree(first) {
 			return first
 		}
 	}
-	t.Fatalf("found no %d free ports in a row", block)
+	t.Fatalf("no block of %d consecutive free ports", blockSize)
 	return 0
 }
 
-// Addr returns an address with such a port.
+// Addr returns a loopback address with a reserved port.
 func Addr(t testing.TB) string {
 	t.Helper()
-	return fmt.Sprint("127.0.0.1:", Take(t))
+	return fmt.Sprint("127.0.0.1:", Reserve(t))
 }
 
-// free asks by connecting: a port that it had listened on would stay taken while a process that is just being started has a copy of it.
-func free(first int) bool {
-	for port := first; port < first+block; port++ {
+// isBlockFree probes by connecting, not by listening: a concurrently forked child could inherit the
+// listener and keep the port bound until it calls exec.
+func isBlockFree(first int) bool {
+	for port := first; port < first+blockSize; port++ {
 		if c, err := net.Dial("tcp", fmt.Sprint("127.0.0.1:", port)); err == nil {
 			_ = c.Close()
 			return false

@@ -11,8 +11,9 @@ import (
 	"github.com/benchfs/benchfs/test/e2e"
 )
 
-// locker is a Python process that takes locks as it is told, a line at a time, and answers with "ok" or the errno's name.
-const locker = `
+// lockerScript is a Python program that reads one lock request per line and replies with "ok" or
+// the name of the errno.
+const lockerScript = `
 import errno, fcntl, struct, sys
 f = open(sys.argv[1], "r+b", buffering=0)
 for line in sys.stdin:
@@ -35,16 +36,16 @@ for line in sys.stdin:
         print(errno.errorcode[e.errno].replace("DEADLOCK", "DEADLK"), flush=True)
 `
 
-type process struct {
+type locker struct {
 	t       *testing.T
 	in      io.WriteCloser
-	answers chan string
+	replies chan string
 	cmd     *exec.Cmd
 }
 
-func start(t *testing.T, file string) *process {
+func startLocker(t *testing.T, file string) *locker {
 	t.Helper()
-	cmd := exec.Command("python3", "-c", locker, file)
+	cmd := exec.Command("python3", "-c", lockerScript, file)
 	in, err := cmd.StdinPipe()
 	if err != nil {
 		t.Fatal(err)
@@ -54,55 +55,55 @@ func start(t *testing.T, file string) *process {
 		t.Fatal(err)
 	}
 	if err := cmd.Start(); err != nil {
-		t.Skipf("SKIP: no Python here: %v", err)
+		t.Skipf("needs python3: %v", err)
 	}
-	p := &process{t, in, make(chan string, 10), cmd}
+	p := &locker{t, in, make(chan string, 10), cmd}
 	go func() {
-		defer close(p.answers)
+		defer close(p.replies)
 		for s := bufio.NewScanner(out); s.Scan(); {
-			p.answers <- s.Text()
+			p.replies <- s.Text()
 		}
 	}()
-	t.Cleanup(p.end)
+	t.Cleanup(p.kill)
 	return p
 }
 
-func (p *process) end() {
+func (p *locker) kill() {
 	_ = p.cmd.Process.Kill()
 	_ = p.cmd.Wait()
 }
 
-func (p *process) ask(line string) {
+func (p *locker) send(line string) {
 	p.t.Helper()
 	if _, err := io.WriteString(p.in, line+"\n"); err != nil {
 		p.t.Fatal(err)
 	}
 }
 
-func (p *process) want(answer string) {
+func (p *locker) expectReply(reply string) {
 	p.t.Helper()
 	select {
-	case got := <-p.answers:
-		if got != answer {
-			p.t.Fatalf("%q, want %q", got, answer)
+	case got := <-p.replies:
+		if got != reply {
+			p.t.Fatalf("got %q, want %q", got, reply)
 		}
 	case <-time.After(time.Minute):
-		p.t.Fatalf("no answer, want %q", answer)
+		p.t.Fatalf("no reply, want %q", reply)
 	}
 }
 
-func (p *process) do(line, answer string) {
+func (p *locker) call(line, reply string) {
 	p.t.Helper()
-	p.ask(line)
-	p.want(answer)
+	p.send(line)
+	p.expectReply(reply)
 }
 
-// waits fails when the process has an answer already.
-func (p *process) waits() {
+// expectBlocked fails if the pending request completes within 300 ms.
+func (p *locker) expectBlocked() {
 	p.t.Helper()
 	select {
-	case got := <-p.answers:
-		p.t.Fatalf("%q while another has the lock", got)
+	case got := <-p.replies:
+		p.t.Fatalf("got %q while another process holds the lock", got)
 	case <-time.After(300 * time.Millisecond):
 	}
 }
@@ -122,37 +123,37 @@ func TestLocks(t *testing.T) {
 		return strings.TrimSpace(string(out))
 	}
 	sh(one, "echo hello >f")
-	for _, how := range []string{"fcntl", "ofd", "flock"} {
-		t.Run(how, func(t *testing.T) {
-			a, b, d := start(t, one+"/f"), start(t, two+"/f"), start(t, one+"/f")
-			a.do(how+" w 0 0", "ok")
-			b.do(how+"try r 0 0", "EAGAIN")
-			d.do(how+"try w 0 0", "EAGAIN")
-			b.ask(how + " w 0 0")
-			b.waits()
-			a.do(how+" u 0 0", "ok")
-			b.want("ok")
-			a.ask(how + " r 0 0")
-			a.waits()
-			b.end() // its locks go with it
-			a.want("ok")
-			d.do(how+"try r 0 0", "ok")
+	for _, api := range []string{"fcntl", "ofd", "flock"} {
+		t.Run(api, func(t *testing.T) {
+			a, b, d := startLocker(t, one+"/f"), startLocker(t, two+"/f"), startLocker(t, one+"/f")
+			a.call(api+" w 0 0", "ok")
+			b.call(api+"try r 0 0", "EAGAIN")
+			d.call(api+"try w 0 0", "EAGAIN")
+			b.send(api + " w 0 0")
+			b.expectBlocked()
+			a.call(api+" u 0 0", "ok")
+			b.expectReply("ok")
+			a.send(api + " r 0 0")
+			a.expectBlocked()
+			b.kill() // exiting releases its locks
+			a.expectReply("ok")
+			d.call(api+"try r 0 0", "ok")
 		})
 	}
 	t.Run("ranges", func(t *testing.T) {
-		a, b := start(t, one+"/f"), start(t, two+"/f")
-		a.do("fcntl w 0 10", "ok")
-		b.do("fcntl w 10 10", "ok")
-		b.ask("fcntl w 0 10")
-		b.waits()
-		a.do("fcntl w 10 10", "EDEADLK")
-		a.do("reopen u 0 0", "ok") // closing any descriptor releases the process's locks
-		b.want("ok")
+		a, b := startLocker(t, one+"/f"), startLocker(t, two+"/f")
+		a.call("fcntl w 0 10", "ok")
+		b.call("fcntl w 10 10", "ok")
+		b.send("fcntl w 0 10")
+		b.expectBlocked()
+		a.call("fcntl w 10 10", "EDEADLK")
+		a.call("reopen u 0 0", "ok") // closing any descriptor releases the process's locks
+		b.expectReply("ok")
 	})
 	t.Run("flock(1)", func(t *testing.T) {
-		// The kernel tells a mount of a file's last close without waiting for it, so the lock goes a moment later.
+		// FUSE RELEASE is asynchronous, so the lock is dropped shortly after the last close.
 		if got := sh(one, "flock f sh -c 'flock -n "+two+"/f echo taken || echo refused'; flock -w 60 "+two+"/f echo free"); got != "refused\nfree" {
-			t.Errorf("%q", got)
+			t.Errorf("got %q, want refused, then free", got)
 		}
 	})
 }

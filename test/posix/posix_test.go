@@ -1,5 +1,5 @@
-// Package posix holds the client library and the mount to the table of posix/posixtest, whose oracle is a local directory. The
-// state machine and that directory are held to it by tests of their own packages.
+// Package posix runs the posixtest suite against the client library and a FUSE mount. The metadata
+// state machine and the local oracle run it in their own packages.
 package posix
 
 import (
@@ -29,13 +29,13 @@ func TestLibrary(t *testing.T) {
 		n++
 		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 		t.Cleanup(cancel)
-		l := library{v, ctx}
+		l := volumeMetadata{v, ctx}
 		path := fmt.Sprint("/", n)
 		res, err := v.Mutate(ctx, &posix.Cred{}, &command.Mkdir{At: command.At{Dir: posix.RootIno, Path: path}, Mode: 0o755})
 		if err != nil {
 			t.Fatal(err)
 		}
-		return files{commandtest.Calls{Metadata: l, Dir: res.Attr.Ino, Path: path}, l}
+		return volumeFS{commandtest.Calls{Metadata: l, Dir: res.Attr.Ino, Path: path}, l}
 	})
 }
 
@@ -57,13 +57,13 @@ func TestMount(t *testing.T) {
 	})
 }
 
-// library asks a cluster.
-type library struct {
+// volumeMetadata adapts a volume to commandtest.Metadata.
+type volumeMetadata struct {
 	*volume.Volume
 	ctx context.Context
 }
 
-// errno returns what a program would be told.
+// errno returns the errno that an application would see for err.
 func errno(err error) syscall.Errno {
 	var e syscall.Errno
 	if err != nil && !errors.As(err, &e) {
@@ -72,12 +72,12 @@ func errno(err error) syscall.Errno {
 	return e
 }
 
-func (l library) Mutate(c *posix.Cred, cmd command.Command) syscall.Errno {
+func (l volumeMetadata) Mutate(c *posix.Cred, cmd command.Command) syscall.Errno {
 	_, err := l.Volume.Mutate(l.ctx, c, cmd)
 	return errno(err)
 }
 
-func (l library) Find(at command.At, noFollow bool, c *posix.Cred, access posix.Mode) (posix.Attr, string, syscall.Errno) {
+func (l volumeMetadata) Find(at command.At, noFollow bool, c *posix.Cred, access posix.Mode) (posix.Attr, string, syscall.Errno) {
 	r, err := l.Lookup(l.ctx, &wire.LookupRequest{At: at, NoFollow: noFollow, Cred: *c, Access: access})
 	if err != nil {
 		return posix.Attr{}, "", errno(err)
@@ -85,7 +85,7 @@ func (l library) Find(at command.At, noFollow bool, c *posix.Cred, access posix.
 	return r.Attr, r.Link, 0
 }
 
-func (l library) List(dir posix.Ino, c *posix.Cred, after string) (names []string, end bool, e syscall.Errno) {
+func (l volumeMetadata) List(dir posix.Ino, c *posix.Cred, after string) (names []string, end bool, e syscall.Errno) {
 	r, err := l.ReadDir(l.ctx, &wire.ReadDirRequest{Dir: dir, Cred: *c, After: after, Limit: 2})
 	if err != nil {
 		return nil, false, errno(err)
@@ -96,9 +96,9 @@ func (l library) List(dir posix.Ino, c *posix.Cred, after string) (names []strin
 	return names, r.End, 0
 }
 
-func (l library) GetXattr(at command.At, noFollow bool, c *posix.Cred, name string) ([]byte, syscall.Errno) {
+func (l volumeMetadata) GetXattr(at command.At, noFollow bool, c *posix.Cred, name string) ([]byte, syscall.Errno) {
 	if name == "" {
-		return nil, syscall.ERANGE // the request without a name is for all names
+		return nil, syscall.ERANGE // on the wire, an empty name means listxattr
 	}
 	r, err := l.Xattr(l.ctx, &wire.XattrRequest{At: at, NoFollow: noFollow, Cred: *c, Name: name})
 	if err != nil {
@@ -107,7 +107,7 @@ func (l library) GetXattr(at command.At, noFollow bool, c *posix.Cred, name stri
 	return r.Value, 0
 }
 
-func (l library) ListXattr(at command.At, noFollow bool, c *posix.Cred) ([]string, syscall.Errno) {
+func (l volumeMetadata) ListXattr(at command.At, noFollow bool, c *posix.Cred) ([]string, syscall.Errno) {
 	r, err := l.Xattr(l.ctx, &wire.XattrRequest{At: at, NoFollow: noFollow, Cred: *c})
 	if err != nil {
 		return nil, errno(err)
@@ -115,13 +115,13 @@ func (l library) ListXattr(at command.At, noFollow bool, c *posix.Cred) ([]strin
 	return r.Names, 0
 }
 
-// files opens files as the library does.
-type files struct {
+// volumeFS adds file I/O through volume handles to the metadata calls.
+type volumeFS struct {
 	commandtest.Calls
-	l library
+	l volumeMetadata
 }
 
-func (f files) Open(c *posixtest.Caller, path string, flags int, mode posix.Mode) syscall.Errno {
+func (f volumeFS) Open(c *posixtest.Caller, path string, flags int, mode posix.Mode) syscall.Errno {
 	if path == "" {
 		return syscall.ENOENT
 	}
@@ -132,14 +132,14 @@ func (f files) Open(c *posixtest.Caller, path string, flags int, mode posix.Mode
 	return errno(h.Close())
 }
 
-// file is a handle.
+// file adapts a volume handle to [posixtest.File].
 type file struct {
 	ctx context.Context
 	*volume.Handle
 }
 
-// File implements [posixtest.Files].
-func (f files) File(c *posixtest.Caller, path string, flags int, mode posix.Mode) (posixtest.File, syscall.Errno) {
+// File implements [posixtest.DataFS].
+func (f volumeFS) File(c *posixtest.Caller, path string, flags int, mode posix.Mode) (posixtest.File, syscall.Errno) {
 	h, err := f.l.Open(f.l.ctx, &c.Cred, command.At{Dir: f.Dir, Path: path}, flags, mode, c.Umask)
 	return &file{f.l.ctx, h}, errno(err)
 }

@@ -24,14 +24,14 @@ def mode(f):
     return oct(os.stat(f).st_mode & 0o7777)
 `
 
-// scripts are as calls, for what needs a process of its own.
+// scripts is like calls, for cases that need a separate process.
 var scripts = []struct{ name, text, want string }{
-	{"a program that nobody may read", `
+	{"execute-only program", `
 		shutil.copy("/bin/true", "true")
 		os.chmod("true", 0o711)
 		become_user()
 		print(subprocess.call("./true"))`, "0"},
-	{"setuid while open, and another user goes on", `
+	{"unprivileged write to an open fd clears setuid", `
 		files = [make(name, 0o6777) for name in "abcd"]
 		source = make("source")
 		become_user()
@@ -40,22 +40,22 @@ var scripts = []struct{ name, text, want string }{
 		os.posix_fallocate(files[2], 0, 9000)
 		os.copy_file_range(source, files[3], 1, 0)
 		print(*map(mode, "abcd"))`, "0o777 0o777 0o777 0o777"},
-	{"chown to nobody else takes setuid", `
+	{"no-op chown clears setuid", `
 		os.fchown(make("f", 0o4755), -1, -1)
 		print(mode("f"))`, "0o755"},
-	{"a write takes capabilities", `
+	{"write clears file capabilities", `
 		os.close(make("f"))
 		os.setxattr("f", "security.capability", struct.pack("5I", 0x2000001, 1, 0, 0, 0))
 		become_user()
 		f = os.open("f", os.O_WRONLY)
 		print("security.capability" in os.listxattr(f), os.write(f, b"y"), "security.capability" in os.listxattr(f))`, "True 1 False"},
-	{"changes after utimes", `
+	{"write after utimes updates mtime", `
 		for name, change in ("w", lambda: os.write(f, b"y")), ("a", lambda: os.posix_fallocate(f, 0, 1)):
 		    f = make(name)
 		    os.utime(name, (1, 1))
 		    change()
 		    print(os.stat(name).st_mtime > 1, end=" ")`, "True True"},
-	{"flock is lost by a vain upgrade", `
+	{"failed flock upgrade drops the lock", `
 		a, b = make("f"), make("f")
 		for f in a, b:
 		    fcntl.flock(f, fcntl.LOCK_SH)
@@ -63,28 +63,28 @@ var scripts = []struct{ name, text, want string }{
 		    fcntl.flock(a, fcntl.LOCK_EX | fcntl.LOCK_NB)
 		except BlockingIOError:
 		    print(fcntl.flock(b, fcntl.LOCK_EX | fcntl.LOCK_NB))`, "None"},
-	{"files change while their directory is read", `
+	{"files modified during readdir", `
 		names = ["f%02d" % i for i in range(60)]
 		for name in names:
 		    os.close(make(name))
-		time.sleep(2) # what has rested gets a lease
-		listing, room = os.open(".", os.O_RDONLY), ctypes.create_string_buffer(4096)
-		more = ctypes.CDLL(None).getdents64
-		more(listing, room, 200)
+		time.sleep(2) # recently modified inodes get no lease
+		listing, buf = os.open(".", os.O_RDONLY), ctypes.create_string_buffer(4096)
+		getdents = ctypes.CDLL(None).getdents64
+		getdents(listing, buf, 200)
 		for name in names:
 		    os.truncate(name, 5)
-		while os.stat(names[0]) and not os.path.exists(str(time.time())) and more(listing, room, 4096) > 0:
-		    pass # who looks names up gets attributes with the next ones
+		while os.stat(names[0]) and not os.path.exists(str(time.time())) and getdents(listing, buf, 4096) > 0:
+		    pass # the lookups make the kernel use READDIRPLUS
 		print({os.stat(name).st_size for name in names})`, "{5}"},
 }
 
 func TestScripts(t *testing.T) {
 	e2e.NeedMount(t)
 	if _, err := exec.LookPath("python3"); err != nil || os.Geteuid() != 0 {
-		t.Skip("SKIP: this needs root and Python")
+		t.Skip("needs root and python3")
 	}
 	t.Parallel()
-	for place, root := range map[string]string{"local": t.TempDir(), "mount": e2e.Up(t, 1).Serve("-o", "allow_other,suid").Dir} {
+	for backend, root := range map[string]string{"local": t.TempDir(), "mount": e2e.Up(t, 1).Serve("-o", "allow_other,suid").Dir} {
 		for _, s := range scripts {
 			cmd := exec.Command("python3", "-c", prelude+strings.ReplaceAll(s.text, "\t", ""))
 			cmd.Dir = root + "/" + s.name
@@ -92,7 +92,7 @@ func TestScripts(t *testing.T) {
 				t.Fatal(err)
 			}
 			if out, err := cmd.CombinedOutput(); err != nil || strings.TrimSpace(string(out)) != s.want {
-				t.Errorf("%s, %s: %v, want %s:\n%s", place, s.name, err, s.want, out)
+				t.Errorf("%s, %s: %v, want %s:\n%s", backend, s.name, err, s.want, out)
 			}
 		}
 	}

@@ -1,15 +1,15 @@
 package posixtest
 
-import . "syscall" //lint:ignore ST1001 errnos by the hundred
+import . "syscall" //lint:ignore ST1001 keeps the errno column readable
 
-// groups are all cases, by what they are about.
+// groups lists all cases by topic.
 var groups = []struct {
 	name  string
 	cases []Case
 }{
 	{"path", pathCases},
 	{"open", openCases},
-	{"make", makeCases},
+	{"create", createCases},
 	{"link", linkCases},
 	{"remove", removeCases},
 	{"rename", renameCases},
@@ -22,7 +22,7 @@ var groups = []struct {
 	{"acl", aclCases},
 	{"data", dataCases},
 	{"users", userCases()},
-	{"faults", faultCases()},
+	{"path-errors", pathErrorCases()},
 }
 
 var pathCases = []Case{
@@ -164,7 +164,7 @@ var openCases = []Case{
 	{"create f 0644; chmod f 06777; open f w,trunc; stat f mode=06777", 0, ""},
 }
 
-var makeCases = []Case{
+var createCases = []Case{
 	{"mkdir d 0777; stat d type=0040000 mode=0755 nlink=2", 0, ""},
 	{"umask 0; mkdir d 07777; stat d mode=01777", 0, ""},
 	{"mkdir d 0755; stat . nlink=3", 0, ""},

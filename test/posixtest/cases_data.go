@@ -1,9 +1,9 @@
 package posixtest
 
-import . "syscall" //lint:ignore ST1001 errnos by the hundred
+import . "syscall" //lint:ignore ST1001 keeps the errno column readable
 
-// mayBeNoatime is why a local directory may not agree about relatime.
-const mayBeNoatime = "it may be mounted with noatime"
+// mayBeNoatime is the reason for skipping relatime cases on the local file system.
+const mayBeNoatime = "needs relatime; the local file system may be mounted with noatime"
 
 var dataCases = []Case{
 	{"use f rw,creat 0644; write 0 hello; read 0 9 hello", 0, ""},
@@ -52,7 +52,7 @@ var dataCases = []Case{
 	{"use f rw,creat 0644; chmod f 0; write 0 hello; read 0 9 hello", 0, ""},
 	{"chmod . 0777; as alice; use f rw,creat 0; write 0 hello; read 0 9 hello", 0, ""},
 	{"create f 0; chmod f 06777; as alice; use f w; write 0 x; stat f mode=0777", 0, ""},
-	{"create f 0; chmod f 02767; as alice; use f w; write 0 x; stat f mode=0767", 0, "depends on the kernel's age"},
+	{"create f 0; chmod f 02767; as alice; use f w; write 0 x; stat f mode=0767", 0, "the local result depends on the kernel version"},
 	{"create f 0; chmod f 06777; use f w; write 0 x; stat f mode=06777", 0, ""},
 	{"create f 0; chmod f 06777; as alice; use f r; read 0 1; stat f mode=06777", 0, ""},
 	{"use f rw,creat 0644; mark f; write 0 x; moved f mc", 0, ""},
@@ -80,8 +80,8 @@ var dataCases = []Case{
 	{"use f rw,creat 0644; write 0 hello; fallocate 4 4 zero,keep; read 0 9 hell_", 0, ""},
 	{"use f rw,creat 0644; fallocate 0 4096 punch", EOPNOTSUPP, ""},
 	{"use f rw,creat 0644; fallocate 0 4096 keep,punch,zero", EOPNOTSUPP, ""},
-	{"use f rw,creat 0644; write 0 <x*9000>; fallocate 0 4096 collapse", EOPNOTSUPP, "ext4 and xfs can"},
-	{"use f rw,creat 0644; write 0 <x*9000>; fallocate 0 4096 insert", EOPNOTSUPP, "ext4 and xfs can"},
+	{"use f rw,creat 0644; write 0 <x*9000>; fallocate 0 4096 collapse", EOPNOTSUPP, "ext4 and XFS support this fallocate mode; BenchFS does not"},
+	{"use f rw,creat 0644; write 0 <x*9000>; fallocate 0 4096 insert", EOPNOTSUPP, "ext4 and XFS support this fallocate mode; BenchFS does not"},
 	{"use f rw,creat 0644; fallocate 0 0", EINVAL, ""},
 	{"use f rw,creat 0644; fallocate -1 5", EINVAL, ""},
 	{"use f rw,creat 0644; fallocate 5 -1", EINVAL, ""},
@@ -115,8 +115,8 @@ var dataCases = []Case{
 	{"use f w,creat 0644; copy g 0 0 5", EBADF, ""},
 	{"create g 0644; use f rw,creat 0644; write 0 hello; mark g; copy g 0 0 5 5; moved g mc", 0, ""},
 
-	{"use f rw,creat 0644; ftruncate 0x7fffffffffffffff; fsize 0x7fffffffffffffff", 0, "ext4 ends at 16 TiB"},
-	{"use f rw,creat 0644; write 0x7ffffffffffffffe x; read 0x7ffffffffffffffd 2 _x", 0, "ext4 ends at 16 TiB"},
-	{"use f rw,creat 0644; write 0 a; ftruncate 0x7fffffffffffffff; seek data 5", ENXIO, "ext4 ends at 16 TiB"},
-	{"use f rw,creat 0644; write 0 ab; ftruncate 0x7fffffffffffffff; fallocate 1 0x7ffffffffffffffe keep,punch; read 0 3 a__", 0, "ext4 ends at 16 TiB"},
+	{"use f rw,creat 0644; ftruncate 0x7fffffffffffffff; fsize 0x7fffffffffffffff", 0, "needs files above the 16 TiB limit of ext4"},
+	{"use f rw,creat 0644; write 0x7ffffffffffffffe x; read 0x7ffffffffffffffd 2 _x", 0, "needs files above the 16 TiB limit of ext4"},
+	{"use f rw,creat 0644; write 0 a; ftruncate 0x7fffffffffffffff; seek data 5", ENXIO, "needs files above the 16 TiB limit of ext4"},
+	{"use f rw,creat 0644; write 0 ab; ftruncate 0x7fffffffffffffff; fallocate 1 0x7ffffffffffffffe keep,punch; read 0 3 a__", 0, "needs files above the 16 TiB limit of ext4"},
 }

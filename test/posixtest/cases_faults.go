@@ -5,8 +5,8 @@ import (
 	. "syscall" //lint:ignore ST1001 errnos by the hundred
 )
 
-// faultCases give every call that takes a path each kind of path that leads nowhere.
-func faultCases() (cases []Case) {
+// pathErrorCases combines every call that takes a path with every path resolution error.
+func pathErrorCases() (cases []Case) {
 	const tree = "create f 0644; symlink l l; mkdir d 0700; create d/f 0644; "
 	for _, call := range []string{
 		"open P r", "open P w,creat 0644", "mkdir P 0755", "mkfifo P 0644", "symlink x P", "link P new", "link f P", "unlink P", "rmdir P",

@@ -1,6 +1,6 @@
 package posixtest
 
-import . "syscall" //lint:ignore ST1001 errnos by the hundred
+import . "syscall" //lint:ignore ST1001 keeps the errno column readable
 
 var renameCases = []Case{
 	{"create f 0644; rename f g; stat f", ENOENT, ""},

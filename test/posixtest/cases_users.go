@@ -5,12 +5,12 @@ import (
 	. "syscall" //lint:ignore ST1001 errnos by the hundred
 )
 
-// userCases hold every call that needs a right to who has it: the owner, a member of the group or anyone, by
-// just the bits it needs and by all others.
+// userCases runs each permission-checked call as the owner, a group member and another user, once
+// with exactly the required permission bits and once with their complement.
 func userCases() (cases []Case) {
 	for _, call := range []struct {
-		right int // 4 = read, 2 = write, 1 = search or execute
-		line  string
+		required int // 4 = read, 2 = write, 1 = search or execute
+		line     string
 	}{
 		{4, "open f r"},
 		{2, "open f w"},
@@ -34,22 +34,23 @@ func userCases() (cases []Case) {
 			name  string
 			shift int
 		}{{"alice", 6}, {"carol", 3}, {"bob", 0}} {
-			for _, bits := range []int{call.right, 7 &^ call.right} {
-				cases = append(cases, userCase(call.line, call.right, user.name, user.shift, bits))
+			for _, bits := range []int{call.required, 7 &^ call.required} {
+				cases = append(cases, userCase(call.line, call.required, user.name, user.shift, bits))
 			}
 		}
 	}
 	return cases
 }
 
-// userCase is one call by a user to whom a file or directory of alice's grants the given bits, and everyone else the others.
-func userCase(line string, right int, user string, shift, bits int) Case {
+// userCase runs one call on a file and a directory owned by alice. The caller's permission class
+// has the given bits, and the other two classes have full access.
+func userCase(line string, required int, user string, shift, bits int) Case {
 	mode := 0o777&^(7<<shift) | bits<<shift
 	c := Case{Script: fmt.Sprintf("create f 0; setxattr f user.a 1; mkdir d 0755; create d/f 0644; chown f 1001 1001; chown d 1001 1001; "+
 		"chmod f %#o; chmod d %#o; as %s; %s", mode, mode, user, line)}
 	switch {
-	case right&^bits == 0:
-	case line == "utimes f now now" && user == "alice": // needs the owner or the right to write
+	case required&^bits == 0:
+	case line == "utimes f now now" && user == "alice": // the owner does not need write permission
 	default:
 		c.Want = EACCES
 	}

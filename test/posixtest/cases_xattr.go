@@ -1,6 +1,6 @@
 package posixtest
 
-import . "syscall" //lint:ignore ST1001 errnos by the hundred
+import . "syscall" //lint:ignore ST1001 keeps the errno column readable
 
 var xattrCases = []Case{
 	{"create f 0644; setxattr f user.a 1; getxattr f user.a 1", 0, ""},

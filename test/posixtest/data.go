@@ -10,7 +10,7 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// File is an open file. Methods are the system calls with an offset.
+// File is an open file. Its methods mirror the system calls that take an explicit offset.
 type File interface {
 	Read(p []byte, off int64) (int, syscall.Errno)
 	Write(p []byte, off int64) (int, syscall.Errno)
@@ -23,26 +23,27 @@ type File interface {
 	Close()
 }
 
-// Files is an FS whose files have data.
-type Files interface {
+// DataFS is an FS that also supports file I/O.
+type DataFS interface {
 	FS
 	File(c *Caller, path string, flags int, mode posix.Mode) (File, syscall.Errno)
 }
 
-// Statements about data act on one open file, which stays open until the case ends:
+// dataCalls holds the I/O statements. They act on the current file, which stays open until the
+// case ends:
 //
 //	use PATH FLAGS [MODE]    opens it, as open does
 //	write OFF TEXT    read OFF LEN [TEXT] (_ = a zero byte)    fsync    ftruncate SIZE    fsize SIZE
 //	fallocate OFF LEN [keep,punch,zero,collapse,insert]    seek data|hole OFF [WANT]
 //	copy PATH OFF AT LEN [COPIED]    into another file, opened for writing, or into itself
 var dataCalls = map[string]call{
-	"use": use, "write": write, "read": read, "fallocate": allocate, "seek": seek, "copy": copyRange, "fsize": size,
+	"use": useFile, "write": write, "read": read, "fallocate": allocate, "seek": seek, "copy": copyRange, "fsize": checkSize,
 	"fsync":     func(s *script, _ []string) (syscall.Errno, error) { return s.file.Sync(), nil },
-	"ftruncate": func(s *script, w []string) (syscall.Errno, error) { return s.file.Truncate(int64(number(w[0]))), nil },
+	"ftruncate": func(s *script, w []string) (syscall.Errno, error) { return s.file.Truncate(int64(parseInt(w[0]))), nil },
 }
 
 func (s *script) openFile(path, flags string, perm posix.Mode) (File, syscall.Errno) {
-	f, e := s.fs.(Files).File(&s.caller, path, parseFlags(flags), perm)
+	f, e := s.fs.(DataFS).File(&s.caller, path, parseFlags(flags), perm)
 	if e == 0 {
 		s.opened = append(s.opened, f)
 	}
@@ -55,28 +56,28 @@ func (s *script) close() {
 	}
 }
 
-func use(s *script, w []string) (e syscall.Errno, _ error) {
+func useFile(s *script, w []string) (e syscall.Errno, _ error) {
 	perm := posix.Mode(0)
 	if len(w) > 2 {
-		perm = mode(w[2])
+		perm = parseMode(w[2])
 	}
 	s.file, e = s.openFile(w[0], w[1], perm)
 	return e, nil
 }
 
 func write(s *script, w []string) (syscall.Errno, error) {
-	n, e := s.file.Write([]byte(w[1]), int64(number(w[0])))
+	n, e := s.file.Write([]byte(w[1]), int64(parseInt(w[0])))
 	if e == 0 && n != len(w[1]) {
-		return e, fmt.Errorf("%d bytes written", n)
+		return e, fmt.Errorf("short write of %d bytes", n)
 	}
 	return e, nil
 }
 
 func read(s *script, w []string) (syscall.Errno, error) {
-	p := make([]byte, number(w[1]))
-	n, e := s.file.Read(p, int64(number(w[0])))
+	p := make([]byte, parseInt(w[1]))
+	n, e := s.file.Read(p, int64(parseInt(w[0])))
 	if got := strings.ReplaceAll(string(p[:max(n, 0)]), "\x00", "_"); e == 0 && len(w) > 2 && got != w[2] {
-		return e, fmt.Errorf("%q", got)
+		return e, fmt.Errorf("got %q", got)
 	}
 	return e, nil
 }
@@ -93,7 +94,7 @@ func allocate(s *script, w []string) (syscall.Errno, error) {
 			m |= allocateModes[name]
 		}
 	}
-	return s.file.Allocate(m, int64(number(w[0])), int64(number(w[1]))), nil
+	return s.file.Allocate(m, int64(parseInt(w[0])), int64(parseInt(w[1]))), nil
 }
 
 func seek(s *script, w []string) (syscall.Errno, error) {
@@ -101,7 +102,7 @@ func seek(s *script, w []string) (syscall.Errno, error) {
 	if w[0] == "hole" {
 		whence = unix.SEEK_HOLE
 	}
-	off, e := s.file.Lseek(int64(number(w[1])), whence)
+	off, e := s.file.Lseek(int64(parseInt(w[1])), whence)
 	return e, wantNumber(e, off, w[2:])
 }
 
@@ -113,18 +114,18 @@ func copyRange(s *script, w []string) (syscall.Errno, error) {
 			return e, nil
 		}
 	}
-	n, e := s.file.CopyTo(to, int64(number(w[1])), int64(number(w[2])), int64(number(w[3])))
+	n, e := s.file.CopyTo(to, int64(parseInt(w[1])), int64(parseInt(w[2])), int64(parseInt(w[3])))
 	return e, wantNumber(e, n, w[4:])
 }
 
-func size(s *script, w []string) (syscall.Errno, error) {
+func checkSize(s *script, w []string) (syscall.Errno, error) {
 	n, e := s.file.Size()
 	return e, wantNumber(e, n, w)
 }
 
 func wantNumber(e syscall.Errno, got int64, want []string) error {
-	if e == 0 && len(want) > 0 && got != int64(number(want[0])) {
-		return fmt.Errorf("%d", got)
+	if e == 0 && len(want) > 0 && got != int64(parseInt(want[0])) {
+		return fmt.Errorf("got %d", got)
 	}
 	return nil
 }

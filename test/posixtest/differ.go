@@ -9,21 +9,21 @@ import (
 	"pgregory.net/rapid"
 )
 
-// Differ makes random calls on two empty file systems and fails where their answers, or the trees in the end, are not the
-// same. What it prints is a script for the table.
+// Compare runs the same random calls on two empty file systems and fails if any result or the final
+// trees differ. The failure message is a script that can be added to the case tables.
 func Differ(t *rapid.T, a, b FS) {
 	one := script{fs: a, caller: Caller{Umask: 0o022}}
 	two := script{fs: b, caller: Caller{Umask: 0o022}}
 	var done []string
-	for _, line := range rapid.SliceOfN(rapid.Custom(statement), 1, 40).Draw(t, "script") {
+	for _, line := range rapid.SliceOfN(rapid.Custom(drawStatement), 1, 40).Draw(t, "script") {
 		if strings.HasPrefix(line, "link") && one.caller.UID != 0 {
-			continue // Linux has a policy about it (fs.protected_hardlinks)
+			continue // the result depends on the fs.protected_hardlinks sysctl
 		}
 		done = append(done, line)
-		e1, err1 := one.do(strings.Fields(line))
-		e2, err2 := two.do(strings.Fields(line))
-		if e1 != e2 || fmt.Sprint(err1) != fmt.Sprint(err2) { // err is what a listing shows
-			t.Fatalf("%s\n%v (%d) %v or %v (%d) %v", strings.Join(done, "; "), e1, e1, err1, e2, e2, err2)
+		e1, err1 := one.exec(strings.Fields(line))
+		e2, err2 := two.exec(strings.Fields(line))
+		if e1 != e2 || fmt.Sprint(err1) != fmt.Sprint(err2) { // for ls, the error contains the listing
+			t.Fatalf("%s\nresults differ: %v (%d) %v vs. %v (%d) %v", strings.Join(done, "; "), e1, e1, err1, e2, e2, err2)
 		}
 	}
 	if x, y := Tree(a), Tree(b); !slices.Equal(x, y) {
@@ -31,7 +31,7 @@ func Differ(t *rapid.T, a, b FS) {
 	}
 }
 
-// Tree describes all that root can see, one line an inode, without times.
+// Tree lists the file system as root, one line per directory entry, without timestamps.
 func Tree(fs FS) (lines []string) {
 	root := &Caller{}
 	var walk func(string)
@@ -62,8 +62,8 @@ func Tree(fs FS) (lines []string) {
 	return lines
 }
 
-// statement draws one call. Few names and users make calls that meet.
-func statement(t *rapid.T) string {
+// drawStatement generates one call. The sets of names and users are small so that calls interact.
+func drawStatement(t *rapid.T) string {
 	forms := []string{
 		"as U", "as U", "umask M", "open P F M", "create P M", "mkdir P M", "mkdir P M", "mkfifo P M", "mkchr P M", "symlink P P",
 		"link P P", "link-follow P P", "unlink P", "rmdir P", "rename P P", "rename P P", "rename P P noreplace", "rename P P exchange",

@@ -12,19 +12,19 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// Local is a directory reached through the kernel: the oracle, or a mount. Only root can use it, because its calls are made
-// by a thread that takes on their callers' identities.
+// Local is a directory accessed through system calls: either the oracle or a BenchFS mount. It
+// requires root, because a dedicated thread assumes the credentials of each caller.
 type Local struct {
 	dir   string
 	calls chan func()
 }
 
-// OpenLocal returns directory dir as a file system. The caller closes it.
+// OpenLocal returns an FS rooted at dir. The caller must close it.
 func OpenLocal(dir string) (*Local, error) {
 	l := &Local{dir, make(chan func())}
 	ready := make(chan error)
 	go func() {
-		runtime.LockOSThread() // and never unlock: the thread ends with the goroutine
+		runtime.LockOSThread() // never unlocked, so the thread exits with the goroutine
 		err := unix.Unshare(unix.CLONE_FS)
 		if err == nil {
 			err = unix.Chdir(dir)
@@ -41,14 +41,14 @@ func OpenLocal(dir string) (*Local, error) {
 	return l, nil
 }
 
-// Close ends the thread. The directory stays.
+// Close stops the thread. It does not remove the directory.
 func (l *Local) Close() { close(l.calls) }
 
-// as runs fn in the directory with the caller's identity and umask.
-func (l *Local) as(c *Caller, fn func() error) syscall.Errno {
+// runAs runs fn in the directory with the caller's credentials and umask.
+func (l *Local) runAs(c *Caller, fn func() error) syscall.Errno {
 	result := make(chan error)
 	l.calls <- func() {
-		err := become(c)
+		err := setThreadCred(c)
 		if err == nil {
 			err = fn()
 		}
@@ -58,11 +58,12 @@ func (l *Local) as(c *Caller, fn func() error) syscall.Errno {
 	if err == nil {
 		return 0
 	}
-	return err.(syscall.Errno) // system calls return it as it is
+	return err.(syscall.Errno) // system calls return an unwrapped errno
 }
 
-// become gives the calling thread another identity. Its real user stays root, so that it can do so again.
-func become(c *Caller) error {
+// setThreadCred sets the effective credentials and umask of the calling thread. The real UID
+// remains root so that the thread can switch again.
+func setThreadCred(c *Caller) error {
 	unix.Umask(int(c.Umask))
 	groups := append([]uint32{c.GID}, c.Groups...)
 	keep := ^uintptr(0)
@@ -79,7 +80,7 @@ func become(c *Caller) error {
 func (l *Local) Root() string { return l.dir }
 
 func (l *Local) Open(c *Caller, path string, flags int, mode posix.Mode) syscall.Errno {
-	return l.as(c, func() error {
+	return l.runAs(c, func() error {
 		fd, err := unix.Open(path, flags|unix.O_NONBLOCK, uint32(mode))
 		if err == nil {
 			err = unix.Close(fd)
@@ -89,15 +90,15 @@ func (l *Local) Open(c *Caller, path string, flags int, mode posix.Mode) syscall
 }
 
 func (l *Local) Mkdir(c *Caller, path string, mode posix.Mode) syscall.Errno {
-	return l.as(c, func() error { return unix.Mkdir(path, uint32(mode)) })
+	return l.runAs(c, func() error { return unix.Mkdir(path, uint32(mode)) })
 }
 
 func (l *Local) Mknod(c *Caller, path string, mode posix.Mode, dev uint32) syscall.Errno {
-	return l.as(c, func() error { return unix.Mknod(path, uint32(mode), int(dev)) })
+	return l.runAs(c, func() error { return unix.Mknod(path, uint32(mode), int(dev)) })
 }
 
 func (l *Local) Symlink(c *Caller, target, path string) syscall.Errno {
-	return l.as(c, func() error { return unix.Symlink(target, path) })
+	return l.runAs(c, func() error { return unix.Symlink(target, path) })
 }
 
 func (l *Local) Link(c *Caller, old, path string, follow bool) syscall.Errno {
@@ -105,27 +106,27 @@ func (l *Local) Link(c *Caller, old, path string, follow bool) syscall.Errno {
 	if follow {
 		flags = unix.AT_SYMLINK_FOLLOW
 	}
-	return l.as(c, func() error { return unix.Linkat(unix.AT_FDCWD, old, unix.AT_FDCWD, path, flags) })
+	return l.runAs(c, func() error { return unix.Linkat(unix.AT_FDCWD, old, unix.AT_FDCWD, path, flags) })
 }
 
 func (l *Local) Unlink(c *Caller, path string) syscall.Errno {
-	return l.as(c, func() error { return unix.Unlinkat(unix.AT_FDCWD, path, 0) })
+	return l.runAs(c, func() error { return unix.Unlinkat(unix.AT_FDCWD, path, 0) })
 }
 
 func (l *Local) Rmdir(c *Caller, path string) syscall.Errno {
-	return l.as(c, func() error { return unix.Unlinkat(unix.AT_FDCWD, path, unix.AT_REMOVEDIR) })
+	return l.runAs(c, func() error { return unix.Unlinkat(unix.AT_FDCWD, path, unix.AT_REMOVEDIR) })
 }
 
 func (l *Local) Rename(c *Caller, old, path string, flags uint32) syscall.Errno {
-	return l.as(c, func() error { return unix.Renameat2(unix.AT_FDCWD, old, unix.AT_FDCWD, path, uint(flags)) })
+	return l.runAs(c, func() error { return unix.Renameat2(unix.AT_FDCWD, old, unix.AT_FDCWD, path, uint(flags)) })
 }
 
 func (l *Local) Chmod(c *Caller, path string, mode posix.Mode) syscall.Errno {
-	return l.as(c, func() error { return unix.Chmod(path, uint32(mode)) })
+	return l.runAs(c, func() error { return unix.Chmod(path, uint32(mode)) })
 }
 
 func (l *Local) Chown(c *Caller, path string, uid, gid uint32, nofollow bool) syscall.Errno {
-	return l.as(c, func() error {
+	return l.runAs(c, func() error {
 		return unix.Fchownat(unix.AT_FDCWD, path, int(int32(uid)), int(int32(gid)), linkFlag(nofollow))
 	})
 }
@@ -138,12 +139,12 @@ func linkFlag(nofollow bool) int {
 }
 
 func (l *Local) Truncate(c *Caller, path string, size int64) syscall.Errno {
-	return l.as(c, func() error { return unix.Truncate(path, size) })
+	return l.runAs(c, func() error { return unix.Truncate(path, size) })
 }
 
 func (l *Local) Utimens(c *Caller, path string, atime, mtime posix.Time, nofollow bool) syscall.Errno {
 	times := []unix.Timespec{timespec(atime), timespec(mtime)}
-	return l.as(c, func() error { return unix.UtimesNanoAt(unix.AT_FDCWD, path, times, linkFlag(nofollow)) })
+	return l.runAs(c, func() error { return unix.UtimesNanoAt(unix.AT_FDCWD, path, times, linkFlag(nofollow)) })
 }
 
 func timespec(t posix.Time) unix.Timespec {
@@ -157,12 +158,12 @@ func timespec(t posix.Time) unix.Timespec {
 }
 
 func (l *Local) Access(c *Caller, path string, mode posix.Mode) syscall.Errno {
-	return l.as(c, func() error { return unix.Faccessat2(unix.AT_FDCWD, path, uint32(mode), unix.AT_EACCESS) })
+	return l.runAs(c, func() error { return unix.Faccessat2(unix.AT_FDCWD, path, uint32(mode), unix.AT_EACCESS) })
 }
 
 func (l *Local) Stat(c *Caller, path string, nofollow bool) (a posix.Attr, e syscall.Errno) {
 	var st unix.Stat_t
-	e = l.as(c, func() error { return unix.Fstatat(unix.AT_FDCWD, path, &st, linkFlag(nofollow)) })
+	e = l.runAs(c, func() error { return unix.Fstatat(unix.AT_FDCWD, path, &st, linkFlag(nofollow)) })
 	return posix.Attr{
 		Ino: posix.Ino(st.Ino), Mode: posix.Mode(st.Mode), Nlink: uint32(st.Nlink), UID: st.Uid, GID: st.Gid,
 		Rdev: uint32(st.Rdev), Size: st.Size, Blocks: st.Blocks,
@@ -171,13 +172,13 @@ func (l *Local) Stat(c *Caller, path string, nofollow bool) (a posix.Attr, e sys
 }
 
 func (l *Local) Readlink(c *Caller, path string) (string, syscall.Errno) {
-	return l.read(c, func(b []byte) (int, error) { return unix.Readlink(path, b) })
+	return l.readString(c, func(b []byte) (int, error) { return unix.Readlink(path, b) })
 }
 
-// read calls fn with a buffer that is large enough for anything and returns what it put there.
-func (l *Local) read(c *Caller, fn func([]byte) (int, error)) (string, syscall.Errno) {
+// readString calls fn with a buffer that fits any symlink target or xattr and returns the result.
+func (l *Local) readString(c *Caller, fn func([]byte) (int, error)) (string, syscall.Errno) {
 	b, n := make([]byte, 64<<10), 0
-	e := l.as(c, func() (err error) {
+	e := l.runAs(c, func() (err error) {
 		n, err = fn(b)
 		return err
 	})
@@ -185,7 +186,7 @@ func (l *Local) read(c *Caller, fn func([]byte) (int, error)) (string, syscall.E
 }
 
 func (l *Local) ReadDir(c *Caller, path string) (names []string, e syscall.Errno) {
-	e = l.as(c, func() error {
+	e = l.runAs(c, func() error {
 		fd, err := unix.Open(path, unix.O_RDONLY|unix.O_DIRECTORY, 0)
 		if err != nil {
 			return err
@@ -206,7 +207,7 @@ func (l *Local) SetXattr(c *Caller, path, name, value string, flags int, nofollo
 	if nofollow {
 		call = unix.Lsetxattr
 	}
-	return l.as(c, func() error { return call(path, name, []byte(value), flags) })
+	return l.runAs(c, func() error { return call(path, name, []byte(value), flags) })
 }
 
 func (l *Local) GetXattr(c *Caller, path, name string, nofollow bool) (string, syscall.Errno) {
@@ -214,7 +215,7 @@ func (l *Local) GetXattr(c *Caller, path, name string, nofollow bool) (string, s
 	if nofollow {
 		call = unix.Lgetxattr
 	}
-	return l.read(c, func(b []byte) (int, error) { return call(path, name, b) })
+	return l.readString(c, func(b []byte) (int, error) { return call(path, name, b) })
 }
 
 func (l *Local) RemoveXattr(c *Caller, path, name string, nofollow bool) syscall.Errno {
@@ -222,7 +223,7 @@ func (l *Local) RemoveXattr(c *Caller, path, name string, nofollow bool) syscall
 	if nofollow {
 		call = unix.Lremovexattr
 	}
-	return l.as(c, func() error { return call(path, name) })
+	return l.runAs(c, func() error { return call(path, name) })
 }
 
 func (l *Local) ListXattr(c *Caller, path string, nofollow bool) ([]string, syscall.Errno) {
@@ -230,6 +231,6 @@ func (l *Local) ListXattr(c *Caller, path string, nofollow bool) ([]string, sysc
 	if nofollow {
 		call = unix.Llistxattr
 	}
-	all, e := l.read(c, func(b []byte) (int, error) { return call(path, b) })
+	all, e := l.readString(c, func(b []byte) (int, error) { return call(path, b) })
 	return strings.FieldsFunc(all, func(r rune) bool { return r == 0 }), e
 }

@@ -1,5 +1,6 @@
-// Package posixtest holds POSIX's namespace rules as a table of small scripts, and runs it against anything that behaves
-// like a file system: the metadata's state machine, the client library, a mount, and a local directory as the oracle.
+// Package posixtest is a POSIX conformance suite written as tables of short scripts. It runs
+// against the metadata state machine, the client library, a FUSE mount, and a local directory that
+// serves as the oracle.
 package posixtest
 
 import (
@@ -10,16 +11,17 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// Caller is who makes a call.
+// Caller holds the credentials and umask of a call.
 type Caller struct {
 	posix.Cred
 	Umask posix.Mode
 }
 
-// FS is a file system under test. Paths are relative to an empty directory with mode 0755 that belongs to root, or begin with
-// what Root returns. Methods are the system calls of the same name; nofollow means the link itself.
+// FS is a file system under test. The test directory starts empty, owned by root, with mode 0755.
+// Paths are relative to it or start with the result of Root. Methods mirror the system calls of the
+// same name; with nofollow they act on a symlink instead of its target.
 type FS interface {
-	Root() string // absolute path of the directory
+	Root() string // absolute path of the test directory
 	Open(c *Caller, path string, flags int, mode posix.Mode) syscall.Errno
 	Mkdir(c *Caller, path string, mode posix.Mode) syscall.Errno
 	Mknod(c *Caller, path string, mode posix.Mode, dev uint32) syscall.Errno
@@ -31,7 +33,7 @@ type FS interface {
 	Chmod(c *Caller, path string, mode posix.Mode) syscall.Errno
 	Chown(c *Caller, path string, uid, gid uint32, nofollow bool) syscall.Errno
 	Truncate(c *Caller, path string, size int64) syscall.Errno
-	// Utimens sets times in nanoseconds since 1970; Now and Omit stand for UTIME_NOW and UTIME_OMIT.
+	// Utimens takes Unix times in nanoseconds, Now or Omit.
 	Utimens(c *Caller, path string, atime, mtime posix.Time, nofollow bool) syscall.Errno
 	Access(c *Caller, path string, mode posix.Mode) syscall.Errno
 	Stat(c *Caller, path string, nofollow bool) (posix.Attr, syscall.Errno)
@@ -43,30 +45,30 @@ type FS interface {
 	ListXattr(c *Caller, path string, nofollow bool) ([]string, syscall.Errno)
 }
 
-// Times that Utimens understands besides points in time.
+// Special Utimens arguments, equivalent to UTIME_NOW and UTIME_OMIT.
 const (
 	Now  posix.Time = -1
 	Omit posix.Time = -2
 )
 
-// Case is a script and the errno of its last statement; those before must succeed.
+// Case is a script and the expected errno of its last statement. Earlier statements must succeed.
 type Case struct {
-	Script string
-	Want   syscall.Errno
-	Local  string // why a local file system does not agree, if it does not
+	Script    string
+	Want      syscall.Errno
+	SkipLocal string // if set, the reason for skipping the case on a local file system
 }
 
-// Run runs all cases, each on the fresh file system that open returns. local says that it is an ordinary local one.
+// Run runs each case on a fresh file system returned by open. Set local when testing the oracle.
 func Run(t *testing.T, local bool, open func(*testing.T) FS) {
 	for _, group := range groups {
 		t.Run(group.name, func(t *testing.T) {
-			if _, ok := open(t).(Files); !ok && group.name == "data" {
-				t.Skip("no file data here")
+			if _, ok := open(t).(DataFS); !ok && group.name == "data" {
+				t.Skip("needs a file system that supports file I/O")
 			}
 			for _, c := range group.cases {
 				t.Run(c.Script, func(t *testing.T) {
-					if local && c.Local != "" {
-						t.Skip(c.Local)
+					if local && c.SkipLocal != "" {
+						t.Skip(c.SkipLocal)
 					}
 					c.run(t, open(t), local)
 				})
@@ -88,7 +90,7 @@ func (c *Case) run(t *testing.T, fs FS, local bool) {
 	defer s.close()
 	statements := strings.Split(c.Script, ";")
 	for i, line := range statements {
-		got, err := s.do(strings.Fields(line))
+		got, err := s.exec(strings.Fields(line))
 		if err != nil {
 			t.Fatalf("%s: %v", line, err)
 		}

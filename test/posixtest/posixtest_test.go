@@ -5,13 +5,13 @@ import (
 	"testing"
 )
 
-// TestLocal holds the table itself to the truth: what a local file system answers.
+// TestLocal validates the expected results against a local file system.
 func TestLocal(t *testing.T) {
 	if os.Getuid() != 0 {
-		t.Skip("only root can call as others")
+		t.Skip("needs root to switch credentials")
 	}
 	if n := Count(); n < 600 {
-		t.Errorf("%d cases", n)
+		t.Errorf("got %d cases, want at least 600", n)
 	}
 	Run(t, true, func(t *testing.T) FS {
 		l, err := OpenLocal(t.TempDir())

@@ -14,11 +14,11 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// script runs the statements of a case. Their words are separated by spaces:
+// script interprets the statements of a case. Arguments are separated by spaces:
 //
-//	as USER            who makes the following calls, see users
+//	as USER            sets the caller of later statements; see users
 //	umask MODE
-//	open PATH FLAGS [MODE]   flags of O_: r w rw creat excl trunc nofollow dir append
+//	open PATH FLAGS [MODE]   open flags: r w rw creat excl trunc nofollow dir append
 //	mkdir mkfifo mksock mkchr mkblk mkreg PATH MODE     create PATH MODE
 //	symlink TARGET PATH    link[-follow] OLD NEW    unlink rmdir PATH    rename OLD NEW [noreplace|exchange|FLAGS]
 //	chmod PATH MODE    [l]chown PATH UID GID (- = unchanged)    truncate PATH SIZE
@@ -26,20 +26,21 @@ import (
 //	[l]setxattr PATH NAME VALUE [create|replace]    [l]getxattr PATH NAME [VALUE]    [l]removexattr PATH NAME
 //	[l]listxattr PATH [NAME...]    setacl PATH access|default ENTRY...    getacl PATH access|default [ENTRY...]
 //	[l]stat PATH [FIELD=VALUE...]    readlink PATH [TARGET]    ls PATH [NAME...]
-//	mark PATH          remembers the times     moved PATH [amc]    checks that just these have changed since
-//	same PATH PATH     checks that both are one inode
+//	mark PATH saves the timestamps   moved PATH [amc] checks that exactly these changed
+//	same PATH PATH     checks that both refer to the same inode
 //
-// In words, ” is an empty string, <x*255> repeats x 255 times and $R is the directory's absolute path.
+// In arguments, two single quotes denote the empty string, <x*255> repeats x 255 times, and $R is
+// the absolute path of the test directory.
 type script struct {
 	fs     FS
-	local  bool // its clock takes steps
+	local  bool // local file systems have coarse timestamps
 	caller Caller
 	marks  map[string]posix.Attr
-	file   File // of the statements about data
+	file   File // current file of the I/O statements
 	opened []File
 }
 
-// users are the callers that scripts name.
+// users maps the user names in scripts to credentials.
 var users = map[string]posix.Cred{
 	"root":  {},
 	"alice": {UID: 1001, GID: 1001},
@@ -47,7 +48,7 @@ var users = map[string]posix.Cred{
 	"carol": {UID: 1003, GID: 1003, Groups: []uint32{1001, 2000}}, // in alice's group
 }
 
-// call is a statement: what it does with its words, the verb not among them.
+// call implements a statement. w holds the arguments after the verb.
 type call func(s *script, w []string) (syscall.Errno, error)
 
 var calls map[string]call
@@ -56,7 +57,7 @@ func init() {
 	calls = map[string]call{
 		"as": asUser, "umask": umask, "open": open, "create": create, "access": access,
 		"mkdir": func(s *script, w []string) (syscall.Errno, error) {
-			return s.fs.Mkdir(&s.caller, w[0], mode(w[1])), nil
+			return s.fs.Mkdir(&s.caller, w[0], parseMode(w[1])), nil
 		},
 		"mkreg": mknod(syscall.S_IFREG), "mkfifo": mknod(syscall.S_IFIFO), "mksock": mknod(syscall.S_IFSOCK),
 		"mkchr": mknod(syscall.S_IFCHR), "mkblk": mknod(syscall.S_IFBLK), "mknod-dir": mknod(syscall.S_IFDIR),
@@ -71,12 +72,12 @@ func init() {
 		"rmdir":  func(s *script, w []string) (syscall.Errno, error) { return s.fs.Rmdir(&s.caller, w[0]), nil },
 		"rename": rename,
 		"chmod": func(s *script, w []string) (syscall.Errno, error) {
-			return s.fs.Chmod(&s.caller, w[0], mode(w[1])), nil
+			return s.fs.Chmod(&s.caller, w[0], parseMode(w[1])), nil
 		},
 		"chown":  chown(false),
 		"lchown": chown(true),
 		"truncate": func(s *script, w []string) (syscall.Errno, error) {
-			return s.fs.Truncate(&s.caller, w[0], int64(number(w[1]))), nil
+			return s.fs.Truncate(&s.caller, w[0], int64(parseInt(w[1]))), nil
 		},
 		"utimes": utimes(false), "lutimes": utimes(true),
 		"setxattr": setXattr(false), "lsetxattr": setXattr(true), "getxattr": getXattr(false), "lgetxattr": getXattr(true),
@@ -87,20 +88,20 @@ func init() {
 			return s.fs.RemoveXattr(&s.caller, w[0], w[1], true), nil
 		},
 		"listxattr": listXattr(false), "llistxattr": listXattr(true), "setacl": setACL, "getacl": getACL,
-		"stat": stat(false), "lstat": stat(true), "readlink": readlink, "ls": list,
-		"mark": mark, "moved": moved, "same": same,
+		"stat": stat(false), "lstat": stat(true), "readlink": readlink, "ls": listDir,
+		"mark": saveTimes, "moved": checkChangedTimes, "same": checkSameInode,
 	}
 	maps.Copy(calls, dataCalls)
 }
 
-// do runs one statement. An error is a check that failed.
-func (s *script) do(words []string) (syscall.Errno, error) {
+// exec runs one statement. It returns the errno of the call, and an error if an assertion failed.
+func (s *script) exec(words []string) (syscall.Errno, error) {
 	c, ok := calls[words[0]]
 	if !ok {
-		return 0, fmt.Errorf("no statement %q", words[0])
+		return 0, fmt.Errorf("unknown statement %q", words[0])
 	}
 	for i, w := range words {
-		words[i] = strings.ReplaceAll(repeat(w), "$R", s.fs.Root())
+		words[i] = strings.ReplaceAll(expandRepeats(w), "$R", s.fs.Root())
 		if w == "''" {
 			words[i] = ""
 		}
@@ -108,45 +109,45 @@ func (s *script) do(words []string) (syscall.Errno, error) {
 	return c(s, words[1:])
 }
 
-// repeat expands <x*255>.
-func repeat(w string) string {
+// expandRepeats expands <x*255>.
+func expandRepeats(w string) string {
 	before, rest, ok := strings.Cut(w, "<")
 	if !ok {
 		return w
 	}
-	what, rest, _ := strings.Cut(rest, "*")
+	unit, rest, _ := strings.Cut(rest, "*")
 	count, after, _ := strings.Cut(rest, ">")
-	return before + strings.Repeat(what, number(count)) + repeat(after)
+	return before + strings.Repeat(unit, parseInt(count)) + expandRepeats(after)
 }
 
-func number(s string) int {
+func parseInt(s string) int {
 	n, err := strconv.ParseInt(s, 0, 64)
 	if err != nil {
-		panic(err) // a mistake in the table
+		panic(err) // malformed test case
 	}
 	return int(n)
 }
 
-func mode(s string) posix.Mode { return posix.Mode(number(s)) }
+func parseMode(s string) posix.Mode { return posix.Mode(parseInt(s)) }
 
-func id(s string) uint32 {
+func parseID(s string) uint32 {
 	if s == "-" {
 		return posix.Keep
 	}
-	return uint32(number(s))
+	return uint32(parseInt(s))
 }
 
 func asUser(s *script, w []string) (syscall.Errno, error) {
 	c, ok := users[w[0]]
 	if !ok {
-		return 0, fmt.Errorf("no user %q", w[0])
+		return 0, fmt.Errorf("unknown user %q", w[0])
 	}
 	s.caller.Cred = c
 	return 0, nil
 }
 
 func umask(s *script, w []string) (syscall.Errno, error) {
-	s.caller.Umask = mode(w[0])
+	s.caller.Umask = parseMode(w[0])
 	return 0, nil
 }
 
@@ -159,7 +160,7 @@ var openFlags = map[string]int{
 func open(s *script, w []string) (syscall.Errno, error) {
 	perm := posix.Mode(0)
 	if len(w) > 2 {
-		perm = mode(w[2])
+		perm = parseMode(w[2])
 	}
 	return s.fs.Open(&s.caller, w[0], parseFlags(w[1]), perm), nil
 }
@@ -172,7 +173,7 @@ func parseFlags(names string) (flags int) {
 }
 
 func create(s *script, w []string) (syscall.Errno, error) {
-	return s.fs.Open(&s.caller, w[0], os.O_CREATE|os.O_EXCL|os.O_WRONLY, mode(w[1])), nil
+	return s.fs.Open(&s.caller, w[0], os.O_CREATE|os.O_EXCL|os.O_WRONLY, parseMode(w[1])), nil
 }
 
 func access(s *script, w []string) (syscall.Errno, error) {
@@ -187,7 +188,7 @@ func access(s *script, w []string) (syscall.Errno, error) {
 
 func mknod(kind posix.Mode) call {
 	return func(s *script, w []string) (syscall.Errno, error) {
-		return s.fs.Mknod(&s.caller, w[0], kind|mode(w[1]), 0x0103), nil
+		return s.fs.Mknod(&s.caller, w[0], kind|parseMode(w[1]), 0x0103), nil
 	}
 }
 
@@ -200,7 +201,7 @@ func rename(s *script, w []string) (syscall.Errno, error) {
 		case "exchange":
 			flags = 2
 		default:
-			flags = uint32(number(w[2]))
+			flags = uint32(parseInt(w[2]))
 		}
 	}
 	return s.fs.Rename(&s.caller, w[0], w[1], flags), nil
@@ -208,23 +209,23 @@ func rename(s *script, w []string) (syscall.Errno, error) {
 
 func chown(nofollow bool) call {
 	return func(s *script, w []string) (syscall.Errno, error) {
-		return s.fs.Chown(&s.caller, w[0], id(w[1]), id(w[2]), nofollow), nil
+		return s.fs.Chown(&s.caller, w[0], parseID(w[1]), parseID(w[2]), nofollow), nil
 	}
 }
 
-func instant(s string) posix.Time {
+func parseTime(s string) posix.Time {
 	switch s {
 	case "now":
 		return Now
 	case "omit":
 		return Omit
 	}
-	return posix.Time(number(s))
+	return posix.Time(parseInt(s))
 }
 
 func utimes(nofollow bool) call {
 	return func(s *script, w []string) (syscall.Errno, error) {
-		return s.fs.Utimens(&s.caller, w[0], instant(w[1]), instant(w[2]), nofollow), nil
+		return s.fs.Utimens(&s.caller, w[0], parseTime(w[1]), parseTime(w[2]), nofollow), nil
 	}
 }
 
@@ -242,7 +243,7 @@ func getXattr(nofollow bool) call {
 	return func(s *script, w []string) (syscall.Errno, error) {
 		v, e := s.fs.GetXattr(&s.caller, w[0], w[1], nofollow)
 		if e == 0 && len(w) > 2 && v != w[2] {
-			return e, fmt.Errorf("value %q", v)
+			return e, fmt.Errorf("got value %q", v)
 		}
 		return e, nil
 	}
@@ -259,12 +260,12 @@ func listXattr(nofollow bool) call {
 func wantNames(e syscall.Errno, got, want []string) error {
 	slices.Sort(got)
 	if e == 0 && !slices.Equal(got, want) {
-		return fmt.Errorf("%q", got)
+		return fmt.Errorf("got %q", got)
 	}
 	return nil
 }
 
-func list(s *script, w []string) (syscall.Errno, error) {
+func listDir(s *script, w []string) (syscall.Errno, error) {
 	names, e := s.fs.ReadDir(&s.caller, w[0])
 	return e, wantNames(e, names, w[1:])
 }
@@ -272,15 +273,16 @@ func list(s *script, w []string) (syscall.Errno, error) {
 func readlink(s *script, w []string) (syscall.Errno, error) {
 	target, e := s.fs.Readlink(&s.caller, w[0])
 	if e == 0 && len(w) > 1 && target != w[1] {
-		return e, fmt.Errorf("%q", target)
+		return e, fmt.Errorf("got %q", target)
 	}
 	return e, nil
 }
 
 var aclNames = map[string]string{"access": posix.XattrACLAccess, "default": posix.XattrACLDefault}
 
-// acl reads entries like u::rwx u:1001:r-- g::r-x m::rw- o::---, or hex:… for bytes as they are.
-func acl(entries []string) string {
+// encodeACL builds an xattr value from entries such as u::rwx u:1001:r-- g::r-x m::rw- o::---, or
+// from raw bytes given as hex:DIGITS.
+func encodeACL(entries []string) string {
 	if len(entries) == 1 && strings.HasPrefix(entries[0], "hex:") {
 		b, err := hex.DecodeString(entries[0][4:])
 		if err != nil {
@@ -294,7 +296,7 @@ func acl(entries []string) string {
 		e := posix.ACLEntry{ID: posix.Keep}
 		e.Tag = map[string]posix.ACLTag{"u": posix.ACLUserObj, "g": posix.ACLGroupObj, "m": posix.ACLMask, "o": posix.ACLOther}[f[0]]
 		if f[1] != "" {
-			e.ID = id(f[1])
+			e.ID = parseID(f[1])
 			e.Tag <<= 1
 		}
 		for i, bit := range []uint16{4, 2, 1} {
@@ -308,19 +310,19 @@ func acl(entries []string) string {
 }
 
 func setACL(s *script, w []string) (syscall.Errno, error) {
-	return s.fs.SetXattr(&s.caller, w[0], aclNames[w[1]], acl(w[2:]), 0, false), nil
+	return s.fs.SetXattr(&s.caller, w[0], aclNames[w[1]], encodeACL(w[2:]), 0, false), nil
 }
 
 func getACL(s *script, w []string) (syscall.Errno, error) {
 	v, e := s.fs.GetXattr(&s.caller, w[0], aclNames[w[1]], false)
-	if e == 0 && len(w) > 2 && v != acl(w[2:]) {
-		return e, fmt.Errorf("% x, want % x", v, acl(w[2:]))
+	if e == 0 && len(w) > 2 && v != encodeACL(w[2:]) {
+		return e, fmt.Errorf("% x, want % x", v, encodeACL(w[2:]))
 	}
 	return e, nil
 }
 
-// fields are what stat can check.
-var fields = map[string]func(posix.Attr) int64{
+// statFields lists the attributes that the stat statement can check.
+var statFields = map[string]func(posix.Attr) int64{
 	"type": func(a posix.Attr) int64 { return int64(a.Mode.Type()) }, "mode": func(a posix.Attr) int64 { return int64(a.Mode.Perm()) },
 	"nlink": func(a posix.Attr) int64 { return int64(a.Nlink) }, "uid": func(a posix.Attr) int64 { return int64(a.UID) },
 	"gid": func(a posix.Attr) int64 { return int64(a.GID) }, "size": func(a posix.Attr) int64 { return a.Size },
@@ -333,7 +335,7 @@ func stat(nofollow bool) call {
 		a, e := s.fs.Stat(&s.caller, w[0], nofollow)
 		for _, want := range w[1:] {
 			name, value, _ := strings.Cut(want, "=")
-			if got := fields[name](a); e == 0 && got != int64(number(value)) {
+			if got := statFields[name](a); e == 0 && got != int64(parseInt(value)) {
 				return e, fmt.Errorf("%s = %d (%#o)", name, got, got)
 			}
 		}
@@ -341,7 +343,7 @@ func stat(nofollow bool) call {
 	}
 }
 
-func mark(s *script, w []string) (syscall.Errno, error) {
+func saveTimes(s *script, w []string) (syscall.Errno, error) {
 	a, e := s.fs.Stat(&s.caller, w[0], true)
 	s.marks[w[0]] = a
 	if s.local {
@@ -350,28 +352,28 @@ func mark(s *script, w []string) (syscall.Errno, error) {
 	return e, nil
 }
 
-func moved(s *script, w []string) (syscall.Errno, error) {
+func checkChangedTimes(s *script, w []string) (syscall.Errno, error) {
 	a, e := s.fs.Stat(&s.caller, w[0], true)
-	was, got := s.marks[w[0]], ""
+	before, got := s.marks[w[0]], ""
 	for _, t := range []struct {
 		name string
 		same bool
-	}{{"a", a.Atime == was.Atime}, {"m", a.Mtime == was.Mtime}, {"c", a.Ctime == was.Ctime}} {
+	}{{"a", a.Atime == before.Atime}, {"m", a.Mtime == before.Mtime}, {"c", a.Ctime == before.Ctime}} {
 		if !t.same {
 			got += t.name
 		}
 	}
 	if want := strings.Join(w[1:], ""); e == 0 && got != want {
-		return e, fmt.Errorf("%q have changed", got)
+		return e, fmt.Errorf("changed timestamps: %q", got)
 	}
 	return e, nil
 }
 
-func same(s *script, w []string) (syscall.Errno, error) {
+func checkSameInode(s *script, w []string) (syscall.Errno, error) {
 	a, e := s.fs.Stat(&s.caller, w[0], true)
 	b, e2 := s.fs.Stat(&s.caller, w[1], true)
 	if e == 0 && e2 == 0 && a.Ino != b.Ino {
-		return 0, fmt.Errorf("inodes %d and %d", a.Ino, b.Ino)
+		return 0, fmt.Errorf("different inodes: %d and %d", a.Ino, b.Ino)
 	}
 	return max(e, e2), nil
 }

@@ -18,8 +18,8 @@ import (
 	"github.com/benchfs/benchfs/test/e2e"
 )
 
-// place is where files are measured: below a directory of this machine, or in the cluster by the client library.
-type place interface {
+// backend is the file system being measured: a directory on this host, or the client library.
+type backend interface {
 	OpenFile(name string, flag int) (file, error)
 	Mkdir(name string) error
 	Stat(name string) error
@@ -32,31 +32,31 @@ type file interface {
 	io.Closer
 }
 
-type directory string
+type dirBackend string
 
-func (d directory) OpenFile(name string, flag int) (file, error) {
+func (d dirBackend) OpenFile(name string, flag int) (file, error) {
 	return os.OpenFile(filepath.Join(string(d), name), flag, 0o644)
 }
 
-func (d directory) Mkdir(name string) error  { return os.Mkdir(filepath.Join(string(d), name), 0o755) }
-func (d directory) Remove(name string) error { return os.Remove(filepath.Join(string(d), name)) }
-func (d directory) Stat(name string) error {
+func (d dirBackend) Mkdir(name string) error  { return os.Mkdir(filepath.Join(string(d), name), 0o755) }
+func (d dirBackend) Remove(name string) error { return os.Remove(filepath.Join(string(d), name)) }
+func (d dirBackend) Stat(name string) error {
 	_, err := os.Stat(filepath.Join(string(d), name))
 	return err
 }
 
-type library struct{ *client.FS }
+type clientBackend struct{ *client.FS }
 
-func (l library) OpenFile(name string, flag int) (file, error) {
+func (l clientBackend) OpenFile(name string, flag int) (file, error) {
 	return l.FS.OpenFile(name, flag, 0o644)
 }
-func (l library) Mkdir(name string) error { return l.FS.Mkdir(name, 0o755) }
-func (l library) Stat(name string) error {
+func (l clientBackend) Mkdir(name string) error { return l.FS.Mkdir(name, 0o755) }
+func (l clientBackend) Stat(name string) error {
 	_, err := l.FS.Stat(name)
 	return err
 }
 
-// BenchmarkMount measures a mount beside the client library, the local disk and a file system in memory.
+// BenchmarkMount compares a mount with the client library, the local disk and tmpfs.
 func BenchmarkMount(b *testing.B) {
 	e2e.NeedMount(b)
 	c := e2e.Up(b, 1)
@@ -65,31 +65,31 @@ func BenchmarkMount(b *testing.B) {
 		b.Fatal(err)
 	}
 	b.Cleanup(func() { _ = unix.Unmount(memory, unix.MNT_DETACH) })
-	mount, disk := directory(c.Serve().Dir), directory(b.TempDir())
-	places := []struct {
+	mount, disk := dirBackend(c.Serve().Dir), dirBackend(b.TempDir())
+	backends := []struct {
 		name string
-		place
-	}{{"mount", mount}, {"library", library{c.Client()}}, {"disk", disk}, {"memory", directory(memory)}}
+		backend
+	}{{"mount", mount}, {"library", clientBackend{c.Client()}}, {"disk", disk}, {"memory", dirBackend(memory)}}
 	for _, op := range []string{"write", "read"} {
 		for _, size := range []int{1 << 20, 4 << 10} {
-			for _, p := range places {
-				b.Run(fmt.Sprintf("%s=%dKiB/%s", op, size>>10, p.name), func(b *testing.B) { transfer(b, p, op, size) })
+			for _, p := range backends {
+				b.Run(fmt.Sprintf("%s=%dKiB/%s", op, size>>10, p.name), func(b *testing.B) { benchmarkIO(b, p, op, size) })
 			}
 		}
 	}
 	for _, clients := range []int{1, 2} {
 		for _, dirs := range []string{"own", "shared"}[:clients] {
 			for _, op := range []string{"create", "stat", "open", "unlink"} {
-				for _, p := range places {
-					b.Run(fmt.Sprintf("%s/clients=%d/dir=%s/%s", op, clients, dirs, p.name), func(b *testing.B) { names(b, p, op, clients, dirs == "shared") })
+				for _, p := range backends {
+					b.Run(fmt.Sprintf("%s/clients=%d/dir=%s/%s", op, clients, dirs, p.name), func(b *testing.B) { benchmarkMetadata(b, p, op, clients, dirs == "shared") })
 				}
 			}
 		}
 	}
 	for step := range treeSteps {
-		for _, p := range places {
-			if dir, ok := p.place.(directory); ok {
-				b.Run(treeSteps[step].name+"/"+p.name, func(b *testing.B) { trees(b, string(dir), step) })
+		for _, p := range backends {
+			if dir, ok := p.backend.(dirBackend); ok {
+				b.Run(treeSteps[step].name+"/"+p.name, func(b *testing.B) { benchmarkTree(b, string(dir), step) })
 			}
 		}
 	}
@@ -98,9 +98,9 @@ func BenchmarkMount(b *testing.B) {
 // fileBytes is the size of the file that is read and written.
 const fileBytes = 256 << 20
 
-// transfer writes or reads size bytes at a time: in order if they are many, at random places if they are few. The file's pages
-// are not in the kernel's cache when it begins.
-func transfer(b *testing.B, p place, op string, size int) {
+// benchmarkIO reads or writes size bytes per operation: sequentially for 1 MiB, at random offsets
+// for smaller sizes. It starts with a cold page cache.
+func benchmarkIO(b *testing.B, p backend, op string, size int) {
 	f, err := p.OpenFile("data", os.O_RDWR|os.O_CREATE)
 	if err != nil {
 		b.Fatal(err)
@@ -139,15 +139,15 @@ func transfer(b *testing.B, p place, op string, size int) {
 
 var runs atomic.Int64
 
-// names creates, looks at, opens or removes b.N empty files.
-func names(b *testing.B, p place, op string, clients int, shared bool) {
+// benchmarkMetadata creates, stats, opens or unlinks b.N empty files.
+func benchmarkMetadata(b *testing.B, p backend, op string, clients int, shared bool) {
 	dirs := make([]string, clients)
 	for i := range dirs {
 		if shared && i > 0 {
 			dirs[i] = dirs[0]
 			continue
 		}
-		dirs[i] = fmt.Sprint("names", runs.Add(1))
+		dirs[i] = fmt.Sprint("meta", runs.Add(1))
 		if err := p.Mkdir(dirs[i]); err != nil {
 			b.Fatal(err)
 		}
@@ -185,15 +185,15 @@ func names(b *testing.B, p place, op string, clients int, shared bool) {
 	b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "op/s")
 }
 
-// treeSteps work on a part of Go's own source, about 1,500 files.
+// treeSteps operate on about 1,500 files from the Go source tree.
 var treeSteps = []struct{ name, script string }{
 	{"copy-tree", `cp -r "$(go env GOROOT)/src/net" "$(go env GOROOT)/src/go" .`},
 	{"grep-tree", `test "$(grep -r func net go | wc -l)" -gt 1000`},
 	{"remove-tree", `rm -r net go`},
 }
 
-// trees takes all steps in dir, and the time of one.
-func trees(b *testing.B, dir string, measured int) {
+// benchmarkTree runs all treeSteps in dir and times the one at index measured.
+func benchmarkTree(b *testing.B, dir string, measured int) {
 	b.StopTimer()
 	for range b.N {
 		for i, step := range treeSteps {

@@ -1,4 +1,5 @@
-// Package programs runs programs as they are on a mounted cluster and on a local directory, and compares what they print.
+// Package programs runs unmodified applications on a mount and on a local directory and compares
+// their output.
 package programs
 
 import (
@@ -11,8 +12,8 @@ import (
 	"github.com/benchfs/benchfs/test/e2e"
 )
 
-// programs are scripts that print the same wherever they run. They find a tree of files in $SRC and a git repository of it in
-// $REPO. $SCALE is 1, or 20 when all is to be tested.
+// programs lists scripts whose output does not depend on the file system. $SRC is a sample tree and
+// $REPO a Git repository of it. $SCALE is 1, or 20 if BENCHFS_TEST_FULL is set.
 var programs = []struct {
 	name, needs string
 	script      string
@@ -83,7 +84,7 @@ grep -c Throughput log`},
 
 func TestPrograms(t *testing.T) {
 	e2e.NeedMount(t)
-	src, repo := source(t)
+	src, repo := createFixtures(t)
 	scale := "1"
 	if os.Getenv("BENCHFS_TEST_FULL") != "" {
 		scale = "20"
@@ -92,7 +93,7 @@ func TestPrograms(t *testing.T) {
 	for _, p := range programs {
 		t.Run(p.name, func(t *testing.T) {
 			if _, err := exec.LookPath(p.needs); err != nil {
-				t.Skipf("SKIP: %v; 'make deps' installs it", err)
+				t.Skipf("needs %s; run 'make deps'", p.needs)
 			}
 			run := func(dir string) string {
 				if err := os.Mkdir(dir, 0o755); err != nil {
@@ -115,8 +116,9 @@ func TestPrograms(t *testing.T) {
 	}
 }
 
-// source makes a small tree of files of many kinds, and a git repository with some history of it.
-func source(t *testing.T) (tree, repo string) {
+// createFixtures creates a small tree with various file types, and a Git repository of it with a
+// few commits.
+func createFixtures(t *testing.T) (tree, repo string) {
 	t.Helper()
 	dir := t.TempDir()
 	script := `
@@ -134,7 +136,7 @@ git add README && git commit -qm first && git add . && git commit -qm second && 
 	cmd.Env = append(os.Environ(), "GIT_AUTHOR_NAME=a", "GIT_AUTHOR_EMAIL=a@b", "GIT_COMMITTER_NAME=a", "GIT_COMMITTER_EMAIL=a@b")
 	if out, err := cmd.CombinedOutput(); err != nil {
 		if strings.Contains(string(out), "git") {
-			t.Skipf("SKIP: no git: %s", out)
+			t.Skipf("needs git: %s", out)
 		}
 		t.Fatalf("%v\n%s", err, out)
 	}

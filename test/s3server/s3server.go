@@ -1,4 +1,4 @@
-// Package s3server runs a real server for S3, whose data lies in a directory.
+// Package s3server runs a real S3 server backed by a temporary directory.
 package s3server
 
 import (
@@ -11,27 +11,28 @@ import (
 	"github.com/minio/minio-go/v7/pkg/credentials"
 )
 
-// Bucket is there at the start.
+// Bucket is the name of the bucket that Start creates.
 const Bucket = "metrics"
 
 const key, secret = "benchfs", "no-secret-at-all"
 
-// command returns a server that is installed, or skips the test.
-func command(t *testing.T, addr string) *exec.Cmd {
+// serverCommand returns the command for an installed S3 server, or skips the test.
+func serverCommand(t *testing.T, addr string) *exec.Cmd {
 	t.Helper()
 	if cmd := exec.Command("versitygw", "--access", key, "--secret", secret, "--port", addr, "posix", t.TempDir()); cmd.Err == nil {
 		return cmd
 	}
 	cmd := exec.Command("minio", "server", "--address", addr, "--certs-dir", t.TempDir(), t.TempDir())
 	if cmd.Err != nil {
-		t.Skip("no server for S3 here: 'make s3' installs one")
+		t.Skip("needs versitygw or minio; run 'make s3'")
 	}
 	cmd.Env = append(cmd.Environ(), "MINIO_ROOT_USER="+key, "MINIO_ROOT_PASSWORD="+secret, "MINIO_BROWSER=off", "MINIO_UPDATE=off")
 	return cmd
 }
 
-// Start starts a server that ends with the test, and returns its URL and a client. This process and its children may use it from then on.
-// The test is skipped where there is neither versitygw nor minio; 'make s3' installs one.
+// Start runs a server until the test ends and returns its URL and a client. It exports the
+// credentials in the environment for this process and its children. The test is skipped if neither
+// versitygw nor minio is installed.
 func Start(t *testing.T) (url string, client *minio.Client) {
 	t.Helper()
 	t.Setenv("AWS_ACCESS_KEY_ID", key)
@@ -44,13 +45,13 @@ func Start(t *testing.T) (url string, client *minio.Client) {
 	if err := l.Close(); err != nil {
 		t.Fatal(err)
 	}
-	server := command(t, addr)
+	server := serverCommand(t, addr)
 	if err := server.Start(); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
-		_ = server.Process.Kill() // it may have ended
-		_ = server.Wait()         // it was killed
+		_ = server.Process.Kill() // may have exited already
+		_ = server.Wait()         // reports the kill signal
 	})
 	if client, err = minio.New(addr, &minio.Options{Creds: credentials.NewStaticV4(key, secret, "")}); err != nil {
 		t.Fatal(err)

@@ -1,4 +1,4 @@
-// Package systemd checks the files in systemd/ with systemd's own tools and Nix', where they are installed.
+// Package systemd validates the files in systemd/ with the systemd and Nix tools, if installed.
 package systemd
 
 import (
@@ -11,11 +11,11 @@ import (
 
 const dir = "../../systemd/"
 
-// run runs a tool of systemd and returns what it prints.
+// run returns the output of a tool, or skips the test if the tool is missing.
 func run(t *testing.T, name string, args ...string) string {
 	t.Helper()
 	if _, err := exec.LookPath(name); err != nil {
-		t.Skipf("%s is not installed", name)
+		t.Skipf("needs %s", name)
 	}
 	out, err := exec.Command(name, args...).CombinedOutput()
 	if err != nil {
@@ -24,18 +24,19 @@ func run(t *testing.T, name string, args ...string) string {
 	return string(out)
 }
 
-// The service's exposure is at most 2.0 of 10.
+// The unit's exposure score must not exceed 2.0 out of 10.
 func TestServiceIsConfined(t *testing.T) {
 	run(t, "systemd-analyze", "security", "--offline=true", "--no-pager", "--threshold=20", dir+"benchfsd.service")
 }
 
-func TestServiceIsUnderstood(t *testing.T) {
+func TestServiceUnitIsValid(t *testing.T) {
 	unit, err := os.ReadFile(dir + "benchfsd.service")
 	if err != nil {
 		t.Fatal(err)
 	}
 	here := filepath.Join(t.TempDir(), "benchfsd.service")
-	text := strings.ReplaceAll(string(unit), "/usr/local/bin/benchfsd", os.Args[0]) // which must exist
+	// verify requires an existing executable
+	text := strings.ReplaceAll(string(unit), "/usr/local/bin/benchfsd", os.Args[0])
 	if err := os.WriteFile(here, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -44,13 +45,13 @@ func TestServiceIsUnderstood(t *testing.T) {
 	}
 }
 
-func TestNixOSModuleIsUnderstood(t *testing.T) {
+func TestNixOSModuleParses(t *testing.T) {
 	run(t, "nix-instantiate", "--parse", dir+"nixos.nix")
 }
 
 func TestUserAndDirectories(t *testing.T) {
 	if os.Getuid() != 0 {
-		t.Skip("making users and directories needs root")
+		t.Skip("needs root to create users and directories")
 	}
 	root := t.TempDir()
 	source, err := filepath.Abs(dir)
@@ -60,7 +61,7 @@ func TestUserAndDirectories(t *testing.T) {
 	if err := os.Mkdir(root+"/etc", 0o755); err != nil {
 		t.Fatal(err)
 	}
-	for _, name := range []string{"/sysusers.conf", "/tmpfiles.conf"} { // the go command repeats the test when they change
+	for _, name := range []string{"/sysusers.conf", "/tmpfiles.conf"} { // makes the test cache depend on these files
 		if _, err := os.Stat(source + name); err != nil {
 			t.Fatal(err)
 		}
@@ -68,6 +69,6 @@ func TestUserAndDirectories(t *testing.T) {
 	run(t, "systemd-sysusers", "--root="+root, source+"/sysusers.conf")
 	run(t, "systemd-tmpfiles", "--root="+root, "--create", source+"/tmpfiles.conf")
 	if st, err := os.Stat(root + "/var/lib/benchfs"); err != nil || st.Mode().Perm() != 0o700 {
-		t.Errorf("the data directory is %v, %v", st, err)
+		t.Errorf("stat data directory = %v, %v, want mode 0700", st, err)
 	}
 }

@@ -1,4 +1,5 @@
-// Package tapswitch is an Ethernet switch between TAP devices, on whose ways frames can be lost or late. It needs root, and no queueing discipline of the kernel's.
+// Package tapswitch is a user-space Ethernet switch between TAP devices that can drop and delay
+// frames. It requires root but not the netem qdisc.
 package tapswitch
 
 import (
@@ -13,40 +14,41 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Trouble is what happens to the frames on one way.
-type Trouble struct {
-	Loss  float64       // their share that is lost; 1 cuts the way
-	Delay time.Duration // the others are late by half of it to all of it, so that they overtake each other too
+// Impairment describes the faults on one direction of a link.
+type Impairment struct {
+	Loss  float64       // fraction of frames dropped; 1 blocks the link
+	Delay time.Duration // frames are delayed by Delay/2 to Delay, which also reorders them
 }
 
-// Switch carries frames between its ports until it is closed.
+// Switch forwards frames between its ports until it is closed.
 type Switch struct {
 	ports []*os.File
-	work  sync.WaitGroup
+	wg    sync.WaitGroup
 
-	mu      sync.Mutex
-	trouble map[[2]int]Trouble // by the ports that a way leads from and to
-	hit     int
+	mu          sync.Mutex
+	impairments map[[2]int]Impairment // keyed by source and destination port
+	affected    int
 }
 
-// Device returns the name of a port's device, which may be moved to another network namespace.
+// Device returns the interface name of a port. The interface may be moved to another network
+// namespace.
 func Device(port int) string { return fmt.Sprint("tap", port) }
 
-// Address returns the hardware address that a port's device has to be given.
+// Address returns the MAC address that must be assigned to a port's interface.
 func Address(port int) string { return fmt.Sprintf("02:00:00:00:00:%02x", port) }
 
-// Open makes a device for each of up to 256 ports, in this process' network namespace.
+// Open creates one TAP device per port, up to 256, in the current network namespace.
 func Open(ports int) (*Switch, error) {
-	s := &Switch{trouble: map[[2]int]Trouble{}}
+	s := &Switch{impairments: map[[2]int]Impairment{}}
 	for i := range ports {
 		f, err := openTAP(Device(i))
 		if err != nil {
-			return nil, errors.Join(fmt.Errorf("make %s: %w", Device(i), err), s.Close())
+			return nil, errors.Join(fmt.Errorf("create %s: %w", Device(i), err), s.Close())
 		}
 		s.ports = append(s.ports, f)
 	}
 	for i := range ports {
-		s.work.Go(func() { s.serve(i) })
+		s.wg.Go(func() { s.serve(i) })
 	}
 	return s, nil
 }
@@ -72,30 +74,30 @@ func (s *Switch) serve(from int) {
 	for {
 		n, err := s.ports[from].Read(frame)
 		if err != nil {
-			return // it was closed
+			return // the port was closed
 		}
 		for to := range s.ports {
-			if toAll := frame[0]&1 != 0; to != from && (toAll || int(frame[5]) == to) {
-				s.carry(from, to, frame[:n])
+			if multicast := frame[0]&1 != 0; to != from && (multicast || int(frame[5]) == to) {
+				s.forward(from, to, frame[:n])
 			}
 		}
 	}
 }
 
-// carry delivers a frame as its way allows. A port that is down loses it, as a real one does.
-func (s *Switch) carry(from, to int, frame []byte) {
+// forward delivers a frame, subject to the link's impairment. A port that is down drops the frame.
+func (s *Switch) forward(from, to int, frame []byte) {
 	s.mu.Lock()
-	t := s.trouble[[2]int{from, to}]
+	t := s.impairments[[2]int{from, to}]
 	lost := rand.Float64() < t.Loss
 	if lost || t.Delay > 0 {
-		s.hit++
+		s.affected++
 	}
 	s.mu.Unlock()
 	switch {
 	case lost:
 	case t.Delay > 0:
 		frame = slices.Clone(frame)
-		s.work.Go(func() {
+		s.wg.Go(func() {
 			time.Sleep(t.Delay - rand.N(t.Delay)/2)
 			_, _ = s.ports[to].Write(frame)
 		})
@@ -104,19 +106,20 @@ func (s *Switch) carry(from, to int, frame []byte) {
 	}
 }
 
-// Disturb troubles the way from one port to another. Nobody is told.
-func (s *Switch) Disturb(from, to int, t Trouble) {
+// Impair applies t to frames from one port to another. Neither endpoint is notified.
+func (s *Switch) Impair(from, to int, t Impairment) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.trouble[[2]int{from, to}] = t
+	s.impairments[[2]int{from, to}] = t
 }
 
-// Heal ends all trouble, and returns how many frames it has cost or held up.
+// Heal removes all impairments and returns the number of frames dropped or delayed since the
+// previous call.
 func (s *Switch) Heal() (frames int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	clear(s.trouble)
-	frames, s.hit = s.hit, 0
+	clear(s.impairments)
+	frames, s.affected = s.affected, 0
 	return frames
 }
 
@@ -125,6 +128,6 @@ func (s *Switch) Close() (err error) {
 	for _, f := range s.ports {
 		err = errors.Join(err, f.Close())
 	}
-	s.work.Wait()
+	s.wg.Wait()
 	return err
 }
