@@ -27,7 +27,7 @@ func (c *Client) Undrain(ctx context.Context, m Member) error {
 }
 
 // Remove removes m from the cluster. It returns ENOENT if there is no such member, and EBUSY while
-// m holds the only replica of any data. With force, that data is lost instead.
+// m holds the only replica of any data (EIO if m is down). With force, that data is lost instead.
 func (c *Client) Remove(ctx context.Context, m Member, force bool) error {
 	return c.sendAction(ctx, wire.Remove, m, force)
 }
