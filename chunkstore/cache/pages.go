@@ -113,7 +113,7 @@ func (s *pageSet) addGhost(g ghost, valid sectorMask) {
 		return
 	}
 	s.ghosts[g] = valid
-	if len(s.recent) < int(s.limit/pageBytes) {
+	if len(s.recent) < max(int(s.limit/pageBytes), 1) {
 		s.recent = append(s.recent, g)
 		return
 	}

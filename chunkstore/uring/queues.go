@@ -86,13 +86,13 @@ type queues struct {
 
 // setupQueues creates a submission queue of the given size, a power of two, and a completion queue
 // twice as large.
-func setupQueues(entries uint32) (q *queues, err error) {
+func setupQueues(entries uint32) (_ *queues, err error) {
 	var p params
 	fd, _, errno := unix.Syscall(unix.SYS_IO_URING_SETUP, uintptr(entries), uintptr(unsafe.Pointer(&p)), 0)
 	if errno != 0 {
 		return nil, os.NewSyscallError("io_uring_setup", errno)
 	}
-	q = &queues{fd: int(fd)}
+	q := &queues{fd: int(fd)}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, q.close())
