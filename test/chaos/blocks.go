@@ -12,30 +12,31 @@ import (
 )
 
 const (
-	chunkBytes = 64 << 10
-	blocks     = 8 // in one file, two in each chunk
-	headBytes  = 32
+	chunkBytes    = 64 << 10
+	blocksPerFile = 8 // two per chunk
+	headerBytes   = 32
 )
 
-// blockOp writes a block, which then has the value seq, or reads it when seq is 0.
+// blockOp writes the value seq to a block, or reads the block if seq is 0.
 type blockOp struct{ seq uint64 }
 
-var blockModel = model(func(s uint64, op blockOp) (uint64, answer) {
+var blockModel = newModel(func(s uint64, op blockOp) (uint64, outcome) {
 	if op.seq != 0 {
-		return op.seq, answer{}
+		return op.seq, outcome{}
 	}
-	return s, answer{value: s}
+	return s, outcome{value: s}
 })
 
-// block is a place in a file. What is written there says what it is: checksum, file, offset and sequence number, and a
-// pattern that follows from them.
+// block is a byte range of a file. Its contents are self-describing: a checksum, the file ID, the
+// offset, a sequence number, and a pattern derived from the sequence number.
 type block struct {
 	file  uint64
 	off   int64
 	bytes int
 }
 
-// blockAt returns block i of a file. Two neighbours share a chunk, and where they are small a sector.
+// blockAt returns block i of a file. Each pair of blocks shares a chunk, and also a sector if the
+// blocks are small.
 func blockAt(file uint64, i int) block {
 	size := []int{512, 4096, 1000, 16384}[file%4]
 	return block{file: file, off: int64(i/2*chunkBytes + i%2*size), bytes: size}
@@ -48,15 +49,15 @@ func (b block) encode(seq uint64) []byte {
 	binary.LittleEndian.PutUint64(p[8:], b.file)
 	binary.LittleEndian.PutUint64(p[16:], uint64(b.off))
 	binary.LittleEndian.PutUint64(p[24:], seq)
-	for i := headBytes; i < len(p); i++ {
+	for i := headerBytes; i < len(p); i++ {
 		p[i] = byte(seq) + byte(i)
 	}
 	binary.LittleEndian.PutUint32(p, crc32.Checksum(p[8:], castagnoli))
 	return p
 }
 
-// decode returns the sequence number of the block in p, 0 when nothing was written there. Anything else but a whole block of
-// this place is an error.
+// decode returns the sequence number stored in p, or 0 if the block was never written. It returns
+// an error for short, torn or misplaced data.
 func (b block) decode(p []byte) (seq uint64, err error) {
 	zero := true
 	for _, c := range p {
@@ -66,36 +67,36 @@ func (b block) decode(p []byte) (seq uint64, err error) {
 		return 0, nil
 	}
 	if len(p) != b.bytes {
-		return 0, fmt.Errorf("%d of %d bytes", len(p), b.bytes)
+		return 0, fmt.Errorf("short read: %d of %d bytes", len(p), b.bytes)
 	}
 	file, off := binary.LittleEndian.Uint64(p[8:]), binary.LittleEndian.Uint64(p[16:])
 	seq = binary.LittleEndian.Uint64(p[24:])
 	if crc32.Checksum(p[8:], castagnoli) != binary.LittleEndian.Uint32(p) {
-		return 0, fmt.Errorf("torn or damaged, as of file %d, offset %d, write %d", file, off, seq)
+		return 0, fmt.Errorf("torn or corrupt block with header file %d, offset %d, write %d", file, off, seq)
 	}
 	if file != b.file || off != uint64(b.off) {
-		return 0, fmt.Errorf("it is that of file %d, offset %d, write %d", file, off, seq)
+		return 0, fmt.Errorf("misplaced block from file %d, offset %d, write %d", file, off, seq)
 	}
 	return seq, nil
 }
 
-// do carries out the operation on the block through a handle of its file.
-func (b block) do(ctx context.Context, h *volume.Handle, op blockOp) (answer, error) {
+// execute applies op to the block through h.
+func (b block) execute(ctx context.Context, h *volume.Handle, op blockOp) (outcome, error) {
 	if op.seq != 0 {
 		_, err := h.WriteAt(ctx, b.encode(op.seq), b.off)
-		if noAnswer(err) {
-			return answer{unknown: true}, nil
+		if isOutcomeUnknown(err) {
+			return outcome{unknown: true}, nil
 		}
-		return answer{}, err
+		return outcome{}, err
 	}
 	p := make([]byte, b.bytes)
 	n, err := h.ReadAt(ctx, p, b.off)
-	if noAnswer(err) {
-		return answer{unknown: true}, nil
+	if isOutcomeUnknown(err) {
+		return outcome{unknown: true}, nil
 	}
 	if err != nil && !errors.Is(err, io.EOF) {
-		return answer{}, err
+		return outcome{}, err
 	}
 	seq, err := b.decode(p[:n])
-	return answer{value: seq}, err
+	return outcome{value: seq}, err
 }

@@ -1,6 +1,6 @@
-// Package chaos runs real daemons under load while a seeded nemesis kills, stops and breaks them, and then holds what the
-// clients were told against what is there: every history has to be linearizable, with the reads of a fresh client after
-// healing as its end, and all copies have to be the same.
+// Package chaos runs a cluster under load while a seeded nemesis injects process, network and disk
+// faults. After the cluster heals, a new client reads every object. Each history, including these
+// final reads, must be linearizable, and all replicas must be identical.
 package chaos
 
 import (
@@ -24,89 +24,90 @@ import (
 )
 
 const (
-	nodes      = 3
-	nodesApart = 5 // fewer make neither halves nor a ring
+	defaultNodes = 3
+	netnsNodes   = 5 // the minimum for bridge and ring partitions
 )
 
-// Spec says what a campaign is to be. The same seed gives the same faults, not the same timing.
+// Spec configures a campaign. A seed reproduces the sequence of faults, but not their timing.
 type Spec struct {
 	Seed     uint64
 	Replicas int
-	Faults   time.Duration // how long there are faults; healing and checking come on top
-	Only     string        // kinds of faults that have this in their name
-	Apart    bool          // the nodes have a network and a disk each, which fail too
+	Duration time.Duration // of fault injection; excludes healing and verification
+	Only     string        // selects the faults whose name contains this string
+	Netns    bool          // per-node network namespaces and disks, with their faults
 }
 
-// Run carries out a campaign. It fails the test on every broken promise, and when there was too little to break one.
-func Run(t testing.TB, s Spec) *Figures {
+// Run executes a campaign against real daemons. It fails the test on any consistency violation, or
+// if too few operations or faults occurred for the result to be meaningful.
+func Run(t testing.TB, s Spec) *Report {
 	t.Helper()
-	f := newFigures(s)
-	n := &nemesis{t: t, r: rand.New(rand.NewPCG(s.Seed, 0)), only: s.Only, figures: f}
+	report := newReport(s)
+	n := &nemesis{t: t, r: rand.New(rand.NewPCG(s.Seed, 0)), only: s.Only, report: report}
 	env := []string{fmt.Sprintf("BENCHFS_STORAGE_REPLICAS=%d", s.Replicas), "BENCHFS_STORAGE_CHUNK_SIZE=" + strconv.Itoa(chunkBytes)}
-	if s.Apart {
-		n.upApart(env)
+	if s.Netns {
+		n.startNetnsCluster(env)
 	} else {
-		n.c = e2e.Up(t, nodes, env...)
+		n.c = e2e.Up(t, defaultNodes, env...)
 	}
 	c := n.c
 	clients := []*client.FS{c.Client(), c.Client(), c.Client(), c.Client()}
-	l := newLoad(clients[0], s.Replicas == 1)
+	l := newWorkload(clients[0], s.Replicas == 1)
 	n.l, n.status = l, clients[1]
 
-	n.awaitVotes()
+	n.awaitVoters()
 	ctx, stop := context.WithCancel(context.Background())
 	ended := make(chan struct{})
 	go func() { defer close(ended); l.run(ctx, s.Seed, clients) }()
 	defer func() { stop(); <-ended }()
-	n.run(time.Now().Add(s.Faults))
-	progress(t, l)
+	n.run(time.Now().Add(s.Duration))
+	awaitProgress(t, l)
 	stop()
 	<-ended
 
-	c.Run("cluster", "rebalance") // returns when all copies are there
-	readAll(t, l, c.Client())
-	check(t, l, f)
-	sameEverywhere(t, c, l, f)
+	c.Run("cluster", "rebalance") // waits for full replication
+	appendFinalReads(t, l, c.Client())
+	checkHistories(t, l, report)
+	checkReplicas(t, c, l, report)
 	for _, check := range [][]string{{"scrub", "--wait"}, {"fsck"}} {
 		if out, errs, code := c.Try(check...); code != 0 {
 			t.Errorf("benchfs %s: exit %d\n%s%s", check[0], code, out, errs)
 		}
 	}
-	noLeaks(t, c, f)
-	f.enough(t)
-	return f
+	checkLeaks(t, c, report)
+	report.checkCoverage(t)
+	return report
 }
 
-// progress fails unless the healed cluster goes on.
-func progress(t testing.TB, l *load) {
+// awaitProgress fails unless the healed cluster acknowledges new mutations.
+func awaitProgress(t testing.TB, l *workload) {
 	healed := l.now()
 	for l.ackedSince(healed) < workers {
 		if l.now() > healed+time.Minute {
-			t.Fatal("nothing is acknowledged a minute after healing")
+			t.Fatal("no progress one minute after healing")
 		}
 		time.Sleep(time.Millisecond)
 	}
 }
 
-// readAll ends every history with what a client finds that has not been there before.
-func readAll(t testing.TB, l *load, f *client.FS) {
+// appendFinalReads ends every history with a read by f, which must be a new client.
+func appendFinalReads(t testing.TB, l *workload, f *client.FS) {
 	ctx := context.Background()
-	final := func(h *history, in any, do func() (answer, error)) {
-		begun := l.now()
+	final := func(h *history, in any, do func() (outcome, error)) {
+		start := l.now()
 		out, err := do()
 		if err != nil || out.unknown {
 			t.Errorf("%s after healing: %v, %v", h.name, out, err)
 			return
 		}
-		h.add(2*workers, in, out, begun, l.now())
+		h.add(2*workers, in, out, start, l.now())
 	}
-	parallel(l.dirs.all, func(c *cell) {
+	forEachObject(l.dirs.all, func(c *object) {
 		for slot := range slots {
-			op := nameOp{kind: readLink, slot: slot}
-			final(c.hist[0], op, func() (answer, error) { return op.do(ctx, f, c.name) })
+			op := dirOp{kind: readLink, slot: slot}
+			final(c.hist[0], op, func() (outcome, error) { return op.execute(ctx, f, c.name) })
 		}
 	})
-	parallel(l.files.all, func(c *cell) {
+	forEachObject(l.files.all, func(c *object) {
 		file, err := f.Open(c.name)
 		if err != nil {
 			t.Errorf("after healing: %v", err)
@@ -114,58 +115,58 @@ func readAll(t testing.TB, l *load, f *client.FS) {
 		}
 		defer file.Close()
 		for i, h := range c.hist {
-			final(h, blockOp{}, func() (answer, error) { return blockAt(c.id, i).do(ctx, volume.Unwrap(file), blockOp{}) })
+			final(h, blockOp{}, func() (outcome, error) { return blockAt(c.id, i).execute(ctx, volume.Unwrap(file), blockOp{}) })
 		}
 	})
 }
 
-func check(t testing.TB, l *load, f *Figures) {
-	for _, err := range l.faults[:min(len(l.faults), 10)] {
-		t.Errorf("a client got: %v", err)
+func checkHistories(t testing.TB, l *workload, report *Report) {
+	for _, err := range l.errs[:min(len(l.errs), 10)] {
+		t.Errorf("unexpected client error: %v", err)
 	}
 	var bad atomic.Int64
-	all := func(cells []*cell, m porcupine.Model) {
-		parallel(cells, func(c *cell) {
+	all := func(objects []*object, m porcupine.Model) {
+		forEachObject(objects, func(c *object) {
 			for _, h := range c.hist {
-				if ok, picture := h.check(m); !ok && bad.Add(1) <= 10 {
-					t.Errorf("%s: no order of its %d operations explains their answers, see %s", h.name, len(h.ops), picture)
+				if ok, htmlPath := h.check(m); !ok && bad.Add(1) <= 10 {
+					t.Errorf("%s: history of %d operations is not linearizable; see %s", h.name, len(h.ops), htmlPath)
 				}
 			}
 		})
 	}
-	all(l.dirs.all, nameModel)
+	all(l.dirs.all, dirModel)
 	all(l.files.all, blockModel)
-	f.count(l)
-	f.Violations = int(bad.Load()) + len(l.faults)
+	report.countOps(l)
+	report.Violations = int(bad.Load()) + len(l.errs)
 }
 
-func sameEverywhere(t testing.TB, c *e2e.Cluster, l *load, f *Figures) {
+func checkReplicas(t testing.TB, c *e2e.Cluster, l *workload, report *Report) {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
 	defer cancel()
 	peers := rpc.NewClient(rpc.ClientConfig{Transport: tcp.New(tcp.Config{})})
 	defer peers.Close()
 	files, err := l.layouts(c.Client())
 	if err == nil {
-		f.Copies, err = sameReplicas(ctx, peers, c.Servers[0], files)
+		report.Compared, err = awaitReplicasEqual(ctx, peers, c.Servers[0], files)
 	}
 	if err != nil {
-		t.Errorf("copies: %v", err)
+		t.Errorf("compare replicas: %v", err)
 	}
 }
 
-// parallel calls fn for all cells, a few at a time.
-func parallel(cells []*cell, fn func(*cell)) {
+// forEachObject calls fn for every object, with bounded concurrency.
+func forEachObject(objects []*object, fn func(*object)) {
 	var next atomic.Int64
 	var g sync.WaitGroup
 	for range 4 {
 		g.Go(func() {
-			for i := next.Add(1) - 1; i < int64(len(cells)); i = next.Add(1) - 1 {
-				fn(cells[i])
+			for i := next.Add(1) - 1; i < int64(len(objects)); i = next.Add(1) - 1 {
+				fn(objects[i])
 			}
 		})
 	}
 	g.Wait()
 }
 
-// commit names the source that was tested.
+// commit returns the Git revision under test.
 func commit() string { return os.Getenv("CHAOS_COMMIT") }

@@ -17,21 +17,21 @@ import (
 
 const diskBytes = 4 << 30
 
-// disk is a file system of its own in a file, which can lose its power. What went past the page cache is kept, unless there is a device
-// with a cache below.
+// disk is a loop-mounted ext4 file system that supports simulated power loss. Data written back
+// from the page cache survives, unless it is still in the volatile write cache of device.
 type disk struct {
-	t      testing.TB
-	image  string
-	dir    string
-	device *blockdev.Device // or nil
-	lost   int              // sectors, from its cache
+	t           testing.TB
+	image       string
+	dir         string
+	device      *blockdev.Device // nil without a volatile write cache
+	lostSectors int              // dropped from the write cache so far
 }
 
 func mountDisk(t testing.TB, cache bool) *disk {
 	t.Helper()
 	e2e.NeedKernelFaults(t)
-	at := t.TempDir()
-	d := &disk{t: t, image: filepath.Join(at, "image"), dir: filepath.Join(at, "disk")}
+	base := t.TempDir()
+	d := &disk{t: t, image: filepath.Join(base, "image"), dir: filepath.Join(base, "disk")}
 	if err := os.WriteFile(d.image, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -39,14 +39,14 @@ func mountDisk(t testing.TB, cache bool) *disk {
 		t.Fatal(err)
 	}
 	if out, err := exec.Command("mkfs.ext4", "-q", "-F", "-m0", "-Elazy_itable_init=0", d.image).CombinedOutput(); err != nil {
-		t.Skipf("SKIP: mkfs.ext4: %v %s", err, out)
+		t.Skipf("needs mkfs.ext4: %v %s", err, out)
 	}
 	if cache {
 		d.device = blockdev.Start(t, d.image)
 		d.image = d.device.Path
 	}
 	if out, err := d.mount(); err != nil {
-		t.Skipf("SKIP: this machine mounts no disk images: %v %s", err, out)
+		t.Skipf("needs loop mounts: %v %s", err, out)
 	}
 	t.Cleanup(func() { _ = unix.Unmount(d.dir, unix.MNT_DETACH) })
 	return d
@@ -57,13 +57,13 @@ func (d *disk) mount() ([]byte, error) {
 }
 
 const (
-	fsIocShutdown = 0x8004587d // of ext4 and XFS
-	noLogFlush    = 2          // what is in memory is lost, the journal's end too
+	fsIocShutdown = 0x8004587d // supported by ext4 and XFS
+	noLogFlush    = 2          // discard dirty pages and the unflushed journal tail
 )
 
-// cut kills the nodes and discards everything that was not flushed. The nodes die first, so that
+// cutPower kills the nodes and discards everything that was not flushed. The nodes die first, so that
 // they acknowledge nothing after the cut.
-func (d *disk) cut(c *e2e.Cluster, nodes ...int) {
+func (d *disk) cutPower(c *e2e.Cluster, nodes ...int) {
 	d.t.Helper()
 	d.cutAfter(func() {
 		for _, pid := range findPIDs(c, nodes) {
@@ -124,7 +124,7 @@ func findPIDs(c *e2e.Cluster, nodes []int) (pids []int) {
 	return pids
 }
 
-// remount brings back a disk that has failed or lost its power, when nobody uses it any more.
+// remount recovers a disk after a failure or power cut. It waits until the disk is no longer busy.
 func (d *disk) remount() {
 	d.t.Helper()
 	for end := time.Now().Add(time.Minute); ; time.Sleep(10 * time.Millisecond) {
@@ -137,21 +137,22 @@ func (d *disk) remount() {
 		}
 	}
 	if d.device != nil {
-		d.lost += d.device.PowerCycle(uint64(d.lost))
+		d.lostSectors += d.device.PowerCycle(uint64(d.lostSectors))
 	}
 	if out, err := d.mount(); err != nil {
 		d.t.Fatalf("mount after the cut: %v %s", err, out)
 	}
 }
 
-// fill takes all space that is left, in a file of this name.
+// fill allocates all remaining space to the named file.
 func (d *disk) fill(name string) {
 	f, err := os.OpenFile(name, os.O_CREATE|os.O_WRONLY, 0o600)
 	if err != nil {
 		d.t.Fatal(err)
 	}
-	defer f.Close()                                                                        // nothing was written
-	if err := unix.Fallocate(int(f.Fd()), 0, 0, diskBytes); !errors.Is(err, unix.ENOSPC) { // ext4 keeps what it got
+	defer f.Close() // nothing was written
+	// ext4 keeps the partial allocation
+	if err := unix.Fallocate(int(f.Fd()), 0, 0, diskBytes); !errors.Is(err, unix.ENOSPC) {
 		d.t.Fatalf("fill the disk: %v", err)
 	}
 }

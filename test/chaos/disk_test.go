@@ -18,8 +18,9 @@ import (
 	"github.com/benchfs/benchfs/test/e2e"
 )
 
-// A disk that refuses writes costs nobody anything while there are other copies: its node says so, and the others go on.
-func TestDiskRefusesWrites(t *testing.T) {
+// Write errors on one disk are invisible to clients while other replicas exist: the node reports
+// the failed target and the remaining replicas keep serving.
+func TestDiskWriteErrors(t *testing.T) {
 	for _, setting := range []string{
 		"chunk.data.before-write=error(EIO)", "chunk.log.before-append=10*off->error(EIO)", "chunk.flush.before=error(EIO)",
 	} {
@@ -33,12 +34,12 @@ func TestDiskRefusesWrites(t *testing.T) {
 				t.Fatalf("benchfs up: %v\n%s", err, out)
 			}
 			f := c.Client()
-			want := bytes.Repeat([]byte("two copies"), 10_000)
+			want := bytes.Repeat([]byte("replicated"), 10_000)
 			for i, after := 0, 0; after < 10; i++ {
 				if strings.Contains(c.Log(1), "directory out of use") {
 					after++
 				} else if i > 2000 {
-					t.Fatal("the disk has not refused anything")
+					t.Fatal("the injected write error did not fail the target")
 				}
 				name := fmt.Sprintf("/%d", i)
 				if err := f.WriteFile(name, want, 0o644); err != nil {
@@ -55,20 +56,21 @@ func TestDiskRefusesWrites(t *testing.T) {
 	}
 }
 
-// A small write is acknowledged from the page cache, the disk refuses it later, and the kernel never tries again. The next daemon does, or
-// else has fsync fail and keeps what was there before.
+// A small write is acknowledged from the page cache, writeback fails, and the kernel does not
+// retry. After a restart the daemon must rewrite the data if it is still cached. Otherwise fsync
+// must fail and the previous contents must be intact.
 func TestKernelWritebackError(t *testing.T) {
 	disk := mountDisk(t, true)
-	for _, kept := range []bool{true, false} {
-		t.Run(fmt.Sprint("kept=", kept), func(t *testing.T) { // a test of its own has its files where TMPDIR says then
+	for _, cached := range []bool{true, false} {
+		t.Run(fmt.Sprint("cached=", cached), func(t *testing.T) { // a subtest re-reads TMPDIR
 			t.Setenv("TMPDIR", disk.dir)
 			disk.t = t
-			refuseLater(t, disk, kept)
+			testWritebackError(t, disk, cached)
 		})
 	}
 }
 
-func refuseLater(t *testing.T, disk *disk, kept bool) {
+func testWritebackError(t *testing.T, disk *disk, cached bool) {
 	const rejected = "rejected by disk"
 	c := e2e.Up(t, 1, "BENCHFS_NETWORK_LOCAL_READS=false")
 	data := filepath.Join(c.Dir, "node0", "chunks", "data-00000")
@@ -77,7 +79,7 @@ func refuseLater(t *testing.T, disk *disk, kept bool) {
 	if err := errors.Join(f.WriteFile("/file", want, 0o644), f.Sync()); err != nil {
 		t.Fatal(err)
 	}
-	unpin := pin(t, data)
+	unpin := pinPages(t, data)
 	disk.device.Inject(blockdev.Faults{Reject: rejected})
 	file, err := f.OpenFile("/file", os.O_WRONLY, 0)
 	if err != nil {
@@ -88,12 +90,12 @@ func refuseLater(t *testing.T, disk *disk, kept bool) {
 	}
 	for end := time.Now().Add(time.Minute); !strings.Contains(c.Log(0), "chunk store failed"); time.Sleep(10 * time.Millisecond) {
 		if time.Now().After(end) {
-			t.Fatal("the node has not noticed")
+			t.Fatal("the node did not detect the writeback error")
 		}
 	}
 	c.Kill(0)
 	disk.device.Inject(blockdev.Faults{})
-	if kept {
+	if cached {
 		want, wantErr = next, nil
 	} else {
 		unpin()
@@ -104,15 +106,15 @@ func refuseLater(t *testing.T, disk *disk, kept bool) {
 		t.Errorf("sync: %v, want %v", err, wantErr)
 	}
 	unpin()
-	disk.cut(c, 0)
+	disk.cutPower(c, 0)
 	c.Run("up", "--dir", c.Dir)
 	if got, err := f.ReadFile("/file"); err != nil || !bytes.Equal(got, want) {
-		t.Errorf("%.16q, %v, want %.16q", got, err, want)
+		t.Errorf("ReadFile = %.16q, %v, want %.16q", got, err, want)
 	}
 }
 
-// pin keeps the beginning of a file in the page cache, whoever drops that.
-func pin(t *testing.T, name string) (unpin func()) {
+// pinPages locks the start of a file in the page cache so that it cannot be evicted.
+func pinPages(t *testing.T, name string) (unpin func()) {
 	f, err := os.Open(name)
 	if err != nil {
 		t.Fatal(err)

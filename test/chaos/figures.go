@@ -10,86 +10,86 @@ import (
 	"time"
 )
 
-// Figures are what a campaign did and found, as the ledger keeps them.
-type Figures struct {
+// Report holds the results of a campaign, as stored in test/results/reliability.
+type Report struct {
 	Seed       uint64         `json:"seed"`
 	Commit     string         `json:"commit,omitempty"`
 	Kernel     string         `json:"kernel"`
-	Simulated  bool           `json:"simulated,omitempty"` // machines, network and time
-	Apart      bool           `json:"apart,omitempty"`     // a network and a disk for each daemon
+	Simulated  bool           `json:"simulated,omitempty"` // virtual hosts, network and time
+	Netns      bool           `json:"apart,omitempty"`     // see Spec.Netns
 	Replicas   int            `json:"replicas"`
-	Seconds    int            `json:"seconds"` // with faults
+	Seconds    int            `json:"seconds"` // of fault injection
 	Operations int            `json:"operations"`
 	Unknown    int            `json:"unknown_outcomes"`
 	Histories  int            `json:"histories"`
-	Copies     int            `json:"copies_compared"`
+	Compared   int            `json:"copies_compared"`
 	Faults     map[string]int `json:"faults"`
-	Killed     int            `json:"killed,omitempty"`          // daemons, by SIGKILL
-	Damaged    int64          `json:"damaged_copies,omitempty"`  // of chunks, by turned bits: all found and replaced
-	GapsMs     []int64        `json:"leader_loss_gap_ms"`        // without an acknowledged change, after each death of a leader
-	Held       map[string]int `json:"held_at_the_end,omitempty"` // the most of any daemon, by metric
+	Killed     int            `json:"killed,omitempty"`          // daemons killed with SIGKILL
+	Corrupt    int64          `json:"damaged_copies,omitempty"`  // corrupt replicas found and repaired
+	FailoverMs []int64        `json:"leader_loss_gap_ms"`        // write outage after each leader kill
+	FinalUsage map[string]int `json:"held_at_the_end,omitempty"` // per metric, the maximum over daemons
 	Violations int            `json:"violations"`
 }
 
-func newFigures(s Spec) *Figures {
-	return &Figures{Seed: s.Seed, Commit: commit(), Kernel: kernel(), Apart: s.Apart, Replicas: s.Replicas, Seconds: int(s.Faults.Seconds()), Faults: map[string]int{}}
+func newReport(s Spec) *Report {
+	return &Report{Seed: s.Seed, Commit: commit(), Kernel: kernelVersion(), Netns: s.Netns, Replicas: s.Replicas, Seconds: int(s.Duration.Seconds()), Faults: map[string]int{}}
 }
 
-func (f *Figures) addGap(d time.Duration) { f.GapsMs = append(f.GapsMs, d.Milliseconds()) }
+func (r *Report) addFailover(d time.Duration) { r.FailoverMs = append(r.FailoverMs, d.Milliseconds()) }
 
-func (f *Figures) count(l *load) {
+func (r *Report) countOps(l *workload) {
 	for _, c := range slices.Concat(l.dirs.all, l.files.all) {
 		for _, h := range c.hist {
-			f.Histories++
-			f.Operations += len(h.ops)
+			r.Histories++
+			r.Operations += len(h.ops)
 			for _, op := range h.ops {
-				if op.Output.(answer).unknown {
-					f.Unknown++
+				if op.Output.(outcome).unknown {
+					r.Unknown++
 				}
 			}
 		}
 	}
 }
 
-// enough fails a campaign that proves nothing.
-func (f *Figures) enough(t testing.TB) {
-	bit := 0
-	for _, n := range f.Faults {
-		bit += n
+// checkCoverage fails a campaign that ran too few operations or faults to be meaningful.
+func (r *Report) checkCoverage(t testing.TB) {
+	effective := 0
+	for _, n := range r.Faults {
+		effective += n
 	}
-	if least := f.Seconds * 20; f.Operations < least {
-		t.Errorf("%d operations are too few: a campaign of %d s needs %d", f.Operations, f.Seconds, least)
+	if want := r.Seconds * 20; r.Operations < want {
+		t.Errorf("only %d operations; a campaign of %d s needs at least %d", r.Operations, r.Seconds, want)
 	}
-	if least := 1 + f.Seconds/30; bit < least {
-		t.Errorf("%d faults are too few: a campaign of %d s needs %d", bit, f.Seconds, least)
+	if want := 1 + r.Seconds/30; effective < want {
+		t.Errorf("only %d faults took effect; a campaign of %d s needs at least %d", effective, r.Seconds, want)
 	}
 }
 
-// String is the one line that says it all.
-func (f *Figures) String() string {
+// String returns a one-line summary.
+func (r *Report) String() string {
 	faults := 0
-	for _, n := range f.Faults {
+	for _, n := range r.Faults {
 		faults += n
 	}
-	gaps := slices.Sorted(slices.Values(f.GapsMs))
+	gaps := slices.Sorted(slices.Values(r.FailoverMs))
 	worst := int64(0)
 	if len(gaps) > 0 {
 		worst = gaps[len(gaps)-1]
 	}
-	what := "chaos"
-	if f.Simulated {
-		what = "simulation"
+	kind := "chaos"
+	if r.Simulated {
+		kind = "simulation"
 	}
-	return fmt.Sprintf("%s seed=%d replicas=%d: %d operations (%d without an answer), %d faults, %d daemons killed, %d copies compared, %d violations; longest wait after a leader's death %d ms",
-		what, f.Seed, f.Replicas, f.Operations, f.Unknown, faults, f.Killed, f.Copies, f.Violations, worst)
+	return fmt.Sprintf("%s seed=%d replicas=%d: %d operations (%d with unknown outcome), %d faults, %d daemons killed, %d replicas compared, %d violations; longest leader failover %d ms",
+		kind, r.Seed, r.Replicas, r.Operations, r.Unknown, faults, r.Killed, r.Compared, r.Violations, worst)
 }
 
-// save adds the figures to the ledger.
-func (f *Figures) save(dir string) error {
-	b, err := json.MarshalIndent(f, "", "  ")
+// save writes the report to a new JSON file in dir.
+func (r *Report) save(dir string) error {
+	b, err := json.MarshalIndent(r, "", "  ")
 	if err != nil {
 		return err
 	}
-	name := fmt.Sprintf("%s-%d.json", time.Now().UTC().Format("20060102T150405"), f.Seed)
+	name := fmt.Sprintf("%s-%d.json", time.Now().UTC().Format("20060102T150405"), r.Seed)
 	return os.WriteFile(filepath.Join(dir, name), append(b, '\n'), 0o644)
 }

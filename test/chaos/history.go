@@ -11,17 +11,17 @@ import (
 	"github.com/anishathalye/porcupine"
 )
 
-// cellOps is how many operations one history has at most: what the checker can do without ever running out of memory.
-const cellOps = 200
+// maxOpsPerObject bounds the length of a history, and with it the checker's memory use.
+const maxOpsPerObject = 200
 
-// answer is what came of an operation.
-type answer struct {
+// outcome is the result of an operation.
+type outcome struct {
 	errno   syscall.Errno
 	value   uint64
-	unknown bool // no answer came: it may have happened, or happen yet
+	unknown bool // no response; the operation may take effect at any later time
 }
 
-// history is what was done to one object, as its clients saw it.
+// history records the operations on one object as observed by the clients.
 type history struct {
 	name string
 
@@ -29,9 +29,10 @@ type history struct {
 	ops []porcupine.Operation
 }
 
-// add notes an operation that has just ended. Reads without an answer say nothing and are not to be added.
-func (h *history) add(client int, in any, out answer, begun, ended time.Duration) {
-	op := porcupine.Operation{ClientId: client, Input: in, Output: out, Call: int64(begun), Return: int64(ended)}
+// add records a finished operation. Callers omit reads with an unknown outcome, which carry no
+// information.
+func (h *history) add(client int, in any, out outcome, start, ended time.Duration) {
+	op := porcupine.Operation{ClientId: client, Input: in, Output: out, Call: int64(start), Return: int64(ended)}
 	if out.unknown {
 		op.Return = math.MaxInt64
 	}
@@ -40,31 +41,31 @@ func (h *history) add(client int, in any, out answer, begun, ended time.Duration
 	h.ops = append(h.ops, op)
 }
 
-// model describes an object by what an operation does to its state and what it answers.
-func model[S comparable, I any](apply func(S, I) (S, answer)) porcupine.Model {
+// newModel builds a sequential specification from a state transition function.
+func newModel[S comparable, I any](apply func(S, I) (S, outcome)) porcupine.Model {
 	return porcupine.Model{
 		Init: func() any { var s S; return s },
 		Step: func(state, in, out any) (bool, any) {
 			next, want := apply(state.(S), in.(I))
-			got := out.(answer)
+			got := out.(outcome)
 			return got.unknown || got == want, next
 		},
 	}
 }
 
-// checkTime is how long one history may take; a sound one takes milliseconds.
-const checkTime = time.Minute
+// checkTimeout limits the check of one history. A linearizable history takes milliseconds.
+const checkTimeout = time.Minute
 
-// check reports whether there is an order of the operations that explains all answers. If not, it draws the history into a
-// file for people.
-func (h *history) check(m porcupine.Model) (ok bool, picture string) {
-	result, detail := porcupine.CheckOperationsVerbose(m, h.ops, checkTime)
+// check reports whether the history is linearizable. If not, it writes an HTML visualization and
+// returns its path.
+func (h *history) check(m porcupine.Model) (ok bool, htmlPath string) {
+	result, detail := porcupine.CheckOperationsVerbose(m, h.ops, checkTimeout)
 	if result == porcupine.Ok {
 		return true, ""
 	}
-	picture = filepath.Join(os.TempDir(), "benchfs-"+filepath.Base(h.name)+".html")
-	if err := porcupine.VisualizePath(m, detail, picture); err != nil {
-		picture = err.Error()
+	htmlPath = filepath.Join(os.TempDir(), "benchfs-"+filepath.Base(h.name)+".html")
+	if err := porcupine.VisualizePath(m, detail, htmlPath); err != nil {
+		htmlPath = err.Error()
 	}
-	return false, picture
+	return false, htmlPath
 }

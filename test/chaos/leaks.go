@@ -9,28 +9,28 @@ import (
 	"github.com/benchfs/benchfs/test/e2e"
 )
 
-// atRest bounds what a daemon holds when a campaign is over, however long that was.
-var atRest = map[string]int{"go_goroutines": 300, "process_open_fds": 200, "go_memstats_heap_inuse_bytes": 256 << 20}
+// idleLimits bounds a daemon's resource usage after a campaign of any length.
+var idleLimits = map[string]int{"go_goroutines": 300, "process_open_fds": 200, "go_memstats_heap_inuse_bytes": 256 << 20}
 
-// noLeaks fails when a daemon does not come to rest.
-func noLeaks(t testing.TB, c *e2e.Cluster, f *Figures) {
-	f.Held = map[string]int{}
+// checkLeaks fails unless every daemon falls within idleLimits in one minute.
+func checkLeaks(t testing.TB, c *e2e.Cluster, report *Report) {
+	report.FinalUsage = map[string]int{}
 	end := time.Now().Add(time.Minute)
 	for i := range c.Servers {
-		for name, most := range atRest {
-			held := gauge(t, c, i, name)
-			for ; held > most && time.Now().Before(end); held = gauge(t, c, i, name) {
+		for name, limit := range idleLimits {
+			usage := readGauge(t, c, i, name)
+			for ; usage > limit && time.Now().Before(end); usage = readGauge(t, c, i, name) {
 				time.Sleep(time.Second)
 			}
-			if f.Held[name] = max(f.Held[name], held); held > most {
-				t.Errorf("node%d has %s = %d a minute after the end, want at most %d", i, name, held, most)
+			if report.FinalUsage[name] = max(report.FinalUsage[name], usage); usage > limit {
+				t.Errorf("node%d: %s = %d one minute after the campaign, want at most %d", i, name, usage, limit)
 			}
 		}
 	}
-	t.Logf("held at the end: %v", f.Held)
+	t.Logf("final resource usage: %v", report.FinalUsage)
 }
 
-func gauge(t testing.TB, c *e2e.Cluster, node int, name string) int {
+func readGauge(t testing.TB, c *e2e.Cluster, node int, name string) int {
 	text, _ := c.Get(node, "/metrics")
 	m := regexp.MustCompile(`(?m)^` + name + `\S* (\S+)$`).FindStringSubmatch(text)
 	if m == nil {

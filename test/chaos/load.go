@@ -16,82 +16,84 @@ import (
 )
 
 const (
-	workers   = 6                    // of each kind, spread over the clients
-	hurry     = 3 * time.Millisecond // the usual pace
-	impatient = 40                   // one in so many calls is given up early, so that its outcome is not known
-	revisits  = 10                   // one in so many operations goes to an older object
+	workers      = 6 // per workload type, spread across the clients
+	defaultPace  = 3 * time.Millisecond
+	timeoutOneIn = 40 // 1 in N calls gets a short deadline, to produce unknown outcomes
+	revisitOneIn = 10 // 1 in N operations targets an older object
 )
 
-// cell is a directory or a file that takes some operations before the load moves on to the next.
-type cell struct {
-	id   uint64
-	name string
-	left atomic.Int32
-	hist []*history // of the directory, or of each block of the file
+// object is a directory or file that receives a bounded number of operations.
+type object struct {
+	id        uint64
+	name      string
+	remaining atomic.Int32
+	hist      []*history // one for a directory, one per block for a file
 }
 
-// load is what the clients of a campaign do and have seen.
-type load struct {
-	start  time.Time
-	single bool          // there is one copy of each chunk
-	pace   time.Duration // between two operations of a worker
-	seq    atomic.Uint64 // numbers everything that is written
-	dirs   cells
-	files  cells
-	full   atomic.Bool  // a disk has been full, so that changes may be refused
-	dark   atomic.Bool  // all nodes have lost their power, which fsync may tell of
-	still  atomic.Bool  // nobody is to begin with a block
-	busy   atomic.Int32 // workers that use one
+// workload generates the client operations of a campaign and records their results.
+type workload struct {
+	start        time.Time
+	unreplicated bool          // the replication factor is 1
+	pace         time.Duration // delay between a worker's operations
+	seq          atomic.Uint64 // source of unique values to write
+	dirs         objectPool
+	files        objectPool
+	diskFull     atomic.Bool  // a disk has been filled, so ENOSPC is allowed
+	powerLost    atomic.Bool  // all nodes have lost power, so fsync may return EIO
+	ioPaused     atomic.Bool  // no new block operation may start
+	ioInFlight   atomic.Int32 // block operations in progress
 
-	mu     sync.Mutex
-	acked  []time.Duration // when changes of names were acknowledged
-	faults []error         // answers that no client may get
+	mu    sync.Mutex
+	acked []time.Duration // acknowledgment times of namespace mutations
+	errs  []error         // errors that clients must never see
 }
 
-// cells hands out the places for operations.
-type cells struct {
-	make func(id uint64) (*cell, error)
+// objectPool selects the object for each operation.
+type objectPool struct {
+	create func(id uint64) (*object, error)
 
-	turn chan struct{} // holds one element while nobody uses all; a simulation's time stands still while one waits for a mutex
-	all  []*cell
+	// lock guards all and holds a token while unlocked. It is a channel because synctest's clock
+	// does not advance while a goroutine waits for a mutex.
+	lock chan struct{}
+	all  []*object
 }
 
-// take returns a cell that has room for one more operation: the current one or, now and then, an older one.
-func (c *cells) take(r *rand.Rand) (*cell, error) {
-	<-c.turn
-	defer func() { c.turn <- struct{}{} }()
-	if n := len(c.all); n > 0 && r.IntN(revisits) == 0 {
-		if old := c.all[r.IntN(n)]; old.left.Add(-1) >= 0 {
+// pick returns an object with operations remaining: usually the newest, occasionally an older one.
+func (c *objectPool) pick(r *rand.Rand) (*object, error) {
+	<-c.lock
+	defer func() { c.lock <- struct{}{} }()
+	if n := len(c.all); n > 0 && r.IntN(revisitOneIn) == 0 {
+		if old := c.all[r.IntN(n)]; old.remaining.Add(-1) >= 0 {
 			return old, nil
 		}
 	}
-	// The last tenth is kept for those who come back.
-	if n := len(c.all); n > 0 && c.all[n-1].left.Add(-1) >= cellOps/10 {
+	// Reserve the last tenth of the operations for revisits.
+	if n := len(c.all); n > 0 && c.all[n-1].remaining.Add(-1) >= maxOpsPerObject/10 {
 		return c.all[n-1], nil
 	}
-	next, err := c.make(uint64(len(c.all) + 1))
+	next, err := c.create(uint64(len(c.all) + 1))
 	if err != nil {
 		return nil, err
 	}
-	next.left.Store(cellOps - 1)
+	next.remaining.Store(maxOpsPerObject - 1)
 	c.all = append(c.all, next)
 	return next, nil
 }
 
-func newLoad(f *client.FS, single bool) *load {
-	l := &load{start: time.Now(), single: single, pace: hurry}
-	for _, c := range []*cells{&l.dirs, &l.files} {
-		c.turn = make(chan struct{}, 1)
-		c.turn <- struct{}{}
+func newWorkload(f *client.FS, unreplicated bool) *workload {
+	l := &workload{start: time.Now(), unreplicated: unreplicated, pace: defaultPace}
+	for _, c := range []*objectPool{&l.dirs, &l.files} {
+		c.lock = make(chan struct{}, 1)
+		c.lock <- struct{}{}
 	}
-	l.dirs.make = func(id uint64) (*cell, error) {
-		c := &cell{id: id, name: fmt.Sprintf("/dir%d", id)}
+	l.dirs.create = func(id uint64) (*object, error) {
+		c := &object{id: id, name: fmt.Sprintf("/dir%d", id)}
 		c.hist = []*history{{name: c.name}}
 		return c, f.Mkdir(c.name, 0o755)
 	}
-	l.files.make = func(id uint64) (*cell, error) {
-		c := &cell{id: id, name: fmt.Sprintf("/file%d", id)}
-		for i := range blocks {
+	l.files.create = func(id uint64) (*object, error) {
+		c := &object{id: id, name: fmt.Sprintf("/file%d", id)}
+		for i := range blocksPerFile {
 			c.hist = append(c.hist, &history{name: fmt.Sprintf("%s-%d", c.name, i)})
 		}
 		return c, f.WriteFile(c.name, nil, 0o644)
@@ -99,16 +101,16 @@ func newLoad(f *client.FS, single bool) *load {
 	return l
 }
 
-func (l *load) now() time.Duration { return time.Since(l.start) }
+func (l *workload) now() time.Duration { return time.Since(l.start) }
 
-func (l *load) fault(err error) {
+func (l *workload) recordError(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.faults = append(l.faults, err)
+	l.errs = append(l.errs, err)
 }
 
-// ackedSince counts the changes of names that were acknowledged after a moment.
-func (l *load) ackedSince(t time.Duration) (n int) {
+// ackedSince counts the namespace mutations acknowledged after t.
+func (l *workload) ackedSince(t time.Duration) (n int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for i := len(l.acked) - 1; i >= 0 && l.acked[i] > t; i-- {
@@ -117,8 +119,9 @@ func (l *load) ackedSince(t time.Duration) (n int) {
 	return n
 }
 
-// gap returns the longest time in which no change of a name was acknowledged, from one moment to another.
-func (l *load) gap(from, to time.Duration) (longest time.Duration) {
+// longestOutage returns the longest interval between from and to in which no namespace mutation was
+// acknowledged.
+func (l *workload) longestOutage(from, to time.Duration) (longest time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	last := from
@@ -130,22 +133,24 @@ func (l *load) gap(from, to time.Duration) (longest time.Duration) {
 	return max(longest, to-last)
 }
 
-// run has the workers work until ctx ends, and returns when all have their last answers.
-func (l *load) run(ctx context.Context, seed uint64, clients []*client.FS) {
+// run runs the workers until ctx is done and waits for their outstanding operations.
+func (l *workload) run(ctx context.Context, seed uint64, clients []*client.FS) {
 	var g sync.WaitGroup
 	for i := range 2 * workers {
 		r := rand.New(rand.NewPCG(seed, uint64(i)))
 		f := clients[i%len(clients)]
-		do := l.nameWorker(i, f, r)
+		do := l.dirWorker(i, f, r)
 		if i >= workers {
 			do = l.blockWorker(i, f, r)
 		}
 		g.Go(func() {
 			for ctx.Err() == nil {
-				if err := do(); errors.Is(err, syscall.ENOSPC) && l.full.Load() {
-					time.Sleep(10 * time.Millisecond) // a name was refused, until another node leads; the histories must do without it
+				if err := do(); errors.Is(err, syscall.ENOSPC) && l.diskFull.Load() {
+					// Mutations are rejected until another node becomes leader. They are not
+					// recorded, so they must have had no effect.
+					time.Sleep(10 * time.Millisecond)
 				} else if err != nil {
-					l.fault(err)
+					l.recordError(err)
 				}
 				time.Sleep(l.pace)
 			}
@@ -154,51 +159,51 @@ func (l *load) run(ctx context.Context, seed uint64, clients []*client.FS) {
 	g.Wait()
 }
 
-// patience returns the context of one call: a few are given up soon.
-func patience(r *rand.Rand) (context.Context, context.CancelFunc) {
-	if r.IntN(impatient) != 0 {
+// newOpContext returns the context for one operation, occasionally with a very short deadline.
+func newOpContext(r *rand.Rand) (context.Context, context.CancelFunc) {
+	if r.IntN(timeoutOneIn) != 0 {
 		return context.WithCancel(context.Background())
 	}
 	return context.WithTimeout(context.Background(), time.Duration(r.IntN(20_000))*time.Microsecond)
 }
 
-func (l *load) nameWorker(id int, f *client.FS, r *rand.Rand) func() error {
+func (l *workload) dirWorker(id int, f *client.FS, r *rand.Rand) func() error {
 	return func() error {
-		c, err := l.dirs.take(r)
+		c, err := l.dirs.pick(r)
 		if err != nil {
 			return err
 		}
-		ctx, cancel := patience(r)
+		ctx, cancel := newOpContext(r)
 		defer cancel()
-		op := randomNameOp(r, l.seq.Add(1))
-		begun := l.now()
-		out, err := op.do(ctx, f, c.name)
+		op := randomDirOp(r, l.seq.Add(1))
+		start := l.now()
+		out, err := op.execute(ctx, f, c.name)
 		ended := l.now()
 		if err != nil {
 			return err
 		}
-		if op.changes() && !out.unknown {
+		if op.isMutation() && !out.unknown {
 			l.mu.Lock()
 			l.acked = append(l.acked, ended)
 			l.mu.Unlock()
 		}
-		if op.changes() || !out.unknown {
-			c.hist[0].add(id, op, out, begun, ended)
+		if op.isMutation() || !out.unknown {
+			c.hist[0].add(id, op, out, start, ended)
 		}
 		return nil
 	}
 }
 
-func (l *load) blockWorker(id int, f *client.FS, r *rand.Rand) func() error {
+func (l *workload) blockWorker(id int, f *client.FS, r *rand.Rand) func() error {
 	var open *client.File
 	var name string
 	return func() error {
-		l.busy.Add(1)
-		defer l.busy.Add(-1)
-		if l.still.Load() {
+		l.ioInFlight.Add(1)
+		defer l.ioInFlight.Add(-1)
+		if l.ioPaused.Load() {
 			return nil
 		}
-		c, err := l.files.take(r)
+		c, err := l.files.pick(r)
 		if err != nil {
 			return err
 		}
@@ -208,32 +213,33 @@ func (l *load) blockWorker(id int, f *client.FS, r *rand.Rand) func() error {
 			}
 			if open, err = f.OpenFile(c.name, os.O_RDWR, 0); err != nil {
 				open = nil
-				return fmt.Errorf("open of a file that is there: %w", err)
+				return fmt.Errorf("open existing file: %w", err)
 			}
 			name = c.name
 		}
-		ctx, cancel := patience(r)
+		ctx, cancel := newOpContext(r)
 		defer cancel()
-		i, op := r.IntN(blocks), blockOp{}
+		i, op := r.IntN(blocksPerFile), blockOp{}
 		if r.IntN(2) == 0 {
 			op.seq = l.seq.Add(1)
 		}
-		begun := l.now()
-		out, err := blockAt(c.id, i).do(ctx, volume.Unwrap(open), op)
+		start := l.now()
+		out, err := blockAt(c.id, i).execute(ctx, volume.Unwrap(open), op)
 		switch {
-		case errors.Is(err, syscall.ESTALE): // the cluster took this client for dead
-			open, out, err = nil, answer{unknown: true}, nil
-		case errors.Is(err, syscall.ENOSPC) && l.full.Load() && op.seq != 0: // other copies may have it
-			out, err = answer{unknown: true}, nil
-		case errors.Is(err, syscall.EIO) && l.single: // a failed disk, and nobody else has the data
-			out, err = answer{unknown: true}, nil
+		case errors.Is(err, syscall.ESTALE): // the session expired
+			open, out, err = nil, outcome{unknown: true}, nil
+		// other replicas may have applied the write
+		case errors.Is(err, syscall.ENOSPC) && l.diskFull.Load() && op.seq != 0:
+			out, err = outcome{unknown: true}, nil
+		case errors.Is(err, syscall.EIO) && l.unreplicated: // the only replica is on a failed disk
+			out, err = outcome{unknown: true}, nil
 		}
 		if err != nil {
 			return fmt.Errorf("%s, block %d, write %d: %w", c.name, i, op.seq, err)
 		}
 		ended := l.now()
 		if op.seq != 0 || !out.unknown {
-			c.hist[i].add(id, op, out, begun, ended)
+			c.hist[i].add(id, op, out, start, ended)
 		}
 		if r.IntN(20) == 0 && open != nil {
 			return l.sync(ctx, open)
@@ -242,9 +248,9 @@ func (l *load) blockWorker(id int, f *client.FS, r *rand.Rand) func() error {
 	}
 }
 
-func (l *load) sync(ctx context.Context, f *client.File) error {
+func (l *workload) sync(ctx context.Context, f *client.File) error {
 	err := volume.Unwrap(f).Sync(ctx)
-	if told := l.dark.Load() && errors.Is(err, syscall.EIO); err != nil && !told && !noAnswer(err) && !errors.Is(err, syscall.ESTALE) {
+	if expected := l.powerLost.Load() && errors.Is(err, syscall.EIO); err != nil && !expected && !isOutcomeUnknown(err) && !errors.Is(err, syscall.ESTALE) {
 		return fmt.Errorf("sync %s: %w", f.Name(), err)
 	}
 	return nil

@@ -20,63 +20,65 @@ import (
 	"github.com/benchfs/benchfs/test/simulate"
 )
 
-// machines is the nemesis of a simulated cluster.
-type machines struct {
+// simNemesis injects faults into a simulated cluster.
+type simNemesis struct {
 	t       testing.TB
 	c       *simulate.Cluster
-	l       *load
+	l       *workload
 	r       *rand.Rand
 	spec    Spec
-	figures *Figures
+	report  *Report
 	peers   *rpc.Client
 	clients []*client.FS
 }
 
-type harm struct {
-	name string
-	do   func(*machines)
+type simFault struct {
+	name   string
+	inject func(*simNemesis)
 }
 
-var harms = []harm{
-	{"power of a node cut", (*machines).cutOne},
-	{"power of all nodes cut", (*machines).cutAll},
-	{"node cut off", func(m *machines) { m.c.Net.Isolate(m.any().Name) }},
-	{"two nodes cut off from each other", (*machines).part},
-	{"one way cut", (*machines).oneWay},
-	{"clock jumps", (*machines).jump},
-	{"frames lost", func(m *machines) { m.c.Disturb(0.01, 0) }},
-	{"frames late", func(m *machines) { m.c.Disturb(0, time.Duration(m.r.Int64N(int64(time.Second)))) }},
-	{"leader stopped in order", func(m *machines) { m.leader().Stop() }},
-	{"disk emptied", (*machines).wipe},
-	{"disk fails", (*machines).fail},
-	{"bits of file data turned", (*machines).rot},
-	{"node added, or drained and removed", (*machines).exchange},
+var simFaults = []simFault{
+	{"power cut on one node", (*simNemesis).cutPowerOne},
+	{"power cut on all nodes", (*simNemesis).cutPowerAll},
+	{"node isolated", func(m *simNemesis) { m.c.Net.Isolate(m.randomNode().Name) }},
+	{"partition between two nodes", (*simNemesis).partitionPair},
+	{"one-way partition", (*simNemesis).partitionOneWay},
+	{"clock skew", (*simNemesis).skewClock},
+	{"packet loss", func(m *simNemesis) { m.c.ImpairNetwork(0.01, 0) }},
+	{"packet delay", func(m *simNemesis) { m.c.ImpairNetwork(0, time.Duration(m.r.Int64N(int64(time.Second)))) }},
+	{"leader shut down gracefully", func(m *simNemesis) { m.leader().Stop() }},
+	{"disk wiped", (*simNemesis).wipeDisk},
+	{"disk I/O errors", (*simNemesis).failDisk},
+	{"bit flips in file data", (*simNemesis).corruptData},
+	{"node added, or drained and removed", (*simNemesis).changeMembership},
 }
 
-// run does every kind of harm in turn, and heals the cluster after each, until the time is over.
-func (m *machines) run(end time.Time) {
-	harms := slices.DeleteFunc(slices.Clone(harms), func(h harm) bool { return !strings.Contains(h.name, m.spec.Only) })
-	for order := m.r.Perm(len(harms)); len(harms) > 0; order = m.r.Perm(len(harms)) {
+// run injects every fault type in random order until end, and heals the cluster after each fault.
+func (m *simNemesis) run(end time.Time) {
+	selected := slices.DeleteFunc(slices.Clone(simFaults), func(h simFault) bool { return !strings.Contains(h.name, m.spec.Only) })
+	for order := m.r.Perm(len(selected)); len(selected) > 0; order = m.r.Perm(len(selected)) {
 		for _, i := range order {
 			if time.Now().After(end) {
 				return
 			}
-			m.t.Logf("%8.2fs %s", m.l.now().Seconds(), harms[i].name)
-			harms[i].do(m)
-			m.figures.Faults[harms[i].name]++
-			m.rest(12 * time.Second)
+			m.t.Logf("%8.2fs %s", m.l.now().Seconds(), selected[i].name)
+			selected[i].inject(m)
+			m.report.Faults[selected[i].name]++
+			m.sleepUpTo(12 * time.Second)
 			m.heal()
-			m.rest(2 * time.Second)
+			m.sleepUpTo(2 * time.Second)
 		}
 	}
 }
 
-func (m *machines) rest(most time.Duration) { time.Sleep(time.Duration(m.r.Int64N(int64(most)))) }
+func (m *simNemesis) sleepUpTo(limit time.Duration) {
+	time.Sleep(time.Duration(m.r.Int64N(int64(limit))))
+}
 
-func (m *machines) any() *simulate.Node { return m.c.Nodes[m.r.IntN(len(m.c.Nodes))] }
+func (m *simNemesis) randomNode() *simulate.Node { return m.c.Nodes[m.r.IntN(len(m.c.Nodes))] }
 
-// admin calls fn with the tools of an operator until it succeeds.
-func (m *machines) admin(what string, fn func(context.Context, *admin.Client) error) {
+// retryAdmin calls fn with an admin client until it succeeds, for up to five minutes.
+func (m *simNemesis) retryAdmin(action string, fn func(context.Context, *admin.Client) error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
 	defer cancel()
 	for last := error(nil); ; time.Sleep(100 * time.Millisecond) {
@@ -85,22 +87,22 @@ func (m *machines) admin(what string, fn func(context.Context, *admin.Client) er
 			return
 		}
 		if ctx.Err() != nil {
-			m.t.Fatalf("%s: %v; before that: %v", what, err, last)
+			m.t.Fatalf("%s: %v; previous error: %v", action, err, last)
 		}
 		last = err
 	}
 }
 
-// leader returns the node that leads the metadata.
-func (m *machines) leader() (leader *simulate.Node) {
-	m.admin("find the leader", func(ctx context.Context, v *admin.Client) error {
+// leader returns the metadata leader.
+func (m *simNemesis) leader() (leader *simulate.Node) {
+	m.retryAdmin("find the leader", func(ctx context.Context, v *admin.Client) error {
 		s, err := v.Status(ctx)
 		if err != nil {
 			return err
 		}
 		i := slices.IndexFunc(m.c.Nodes, func(n *simulate.Node) bool { return n.Name == s.Leader })
 		if i < 0 {
-			return fmt.Errorf("the leader is %q", s.Leader)
+			return fmt.Errorf("unknown leader %q", s.Leader)
 		}
 		leader = m.c.Nodes[i]
 		return nil
@@ -108,13 +110,14 @@ func (m *machines) leader() (leader *simulate.Node) {
 	return leader
 }
 
-func (m *machines) cutOne() { m.any().Cut(m.r.Uint64()) }
+func (m *simNemesis) cutPowerOne() { m.randomNode().CutPower(m.r.Uint64()) }
 
-// cutAll takes the power of all nodes at once, while names are changed. File data survives that when it was synced.
-func (m *machines) cutAll() {
-	m.l.still.Store(true)
-	defer m.l.still.Store(false)
-	for m.l.busy.Load() > 0 {
+// cutPowerAll cuts the power of all nodes during namespace mutations. It first pauses file I/O and
+// syncs, because only synced data is guaranteed to survive.
+func (m *simNemesis) cutPowerAll() {
+	m.l.ioPaused.Store(true)
+	defer m.l.ioPaused.Store(false)
+	for m.l.ioInFlight.Load() > 0 {
 		time.Sleep(time.Millisecond)
 	}
 	for _, f := range m.clients {
@@ -122,100 +125,102 @@ func (m *machines) cutAll() {
 			m.t.Errorf("sync: %v", err)
 		}
 	}
-	m.rest(time.Second)
-	m.l.dark.Store(true)
+	m.sleepUpTo(time.Second)
+	m.l.powerLost.Store(true)
 	for _, n := range m.c.Nodes {
-		n.Cut(m.r.Uint64())
+		n.CutPower(m.r.Uint64())
 	}
 	m.heal()
 }
 
-func (m *machines) pair() (a, b string) {
+func (m *simNemesis) randomPair() (a, b string) {
 	order := m.r.Perm(len(m.c.Nodes))
 	return m.c.Nodes[order[0]].Name, m.c.Nodes[order[1]].Name
 }
 
-func (m *machines) part() {
-	a, b := m.pair()
+func (m *simNemesis) partitionPair() {
+	a, b := m.randomPair()
 	m.c.Net.Cut(a, b)
 	m.c.Net.Cut(b, a)
 }
 
-func (m *machines) oneWay() { m.c.Net.Cut(m.pair()) }
+func (m *simNemesis) partitionOneWay() { m.c.Net.Cut(m.randomPair()) }
 
-// jump sets one clock wrong, and leaves it so.
-func (m *machines) jump() { m.any().Skew.Store(int64(skew(m.r))) }
+// skewClock offsets one node's clock. Healing does not reset it.
+func (m *simNemesis) skewClock() { m.randomNode().Skew.Store(int64(randomSkew(m.r))) }
 
-// wipe empties a node's disk. The cluster does not take it back before an operator has told it to forget the old one.
-func (m *machines) wipe() {
-	n := m.any()
+// wipeDisk erases a node's disk. The node must be unable to rejoin until an operator removes its
+// old membership.
+func (m *simNemesis) wipeDisk() {
+	n := m.randomNode()
 	n.Wipe()
-	m.rest(12 * time.Second)
+	m.sleepUpTo(12 * time.Second)
 	n.Start()
-	if err := n.Ended(); err == nil || !strings.Contains(err.Error(), "is a member already") {
-		m.t.Errorf("%s with an empty disk ended with: %v", n.Name, err)
+	if err := n.Wait(); err == nil || !strings.Contains(err.Error(), "is a member already") {
+		m.t.Errorf("%s with an empty disk exited with %v, want a rejected join", n.Name, err)
 	}
-	m.remove(n.Name)
+	m.removeNode(n.Name)
 	n.Start()
 }
 
-func (m *machines) remove(node string) {
-	m.admin("remove "+node, func(ctx context.Context, v *admin.Client) error {
+func (m *simNemesis) removeNode(node string) {
+	m.retryAdmin("remove "+node, func(ctx context.Context, v *admin.Client) error {
 		err := v.Remove(ctx, admin.Member{Node: node}, false)
 		if errors.Is(err, syscall.ENOENT) {
-			return nil // an attempt without an answer has done it
+			return nil // an earlier attempt succeeded but its response was lost
 		}
 		return err
 	})
 }
 
-// fail breaks a disk for chunks, for the metadata, or for all.
-func (m *machines) fail() {
-	m.any().Break(faultfs.Fault{
+// failDisk injects I/O errors into one node's chunk files, metadata files, or both.
+func (m *simNemesis) failDisk() {
+	m.randomNode().FailDisk(faultfs.Fault{
 		Op:    []faultfs.Op{faultfs.Write, faultfs.Sync, faultfs.Read}[m.r.IntN(3)],
 		Name:  []string{"chunks", "metadata", ""}[m.r.IntN(3)],
 		After: m.r.IntN(100), Err: syscall.EIO,
 	})
 }
 
-// rot damages much of one disk. Everything is found and replaced while the clients work, and a second look finds nothing.
-func (m *machines) rot() {
-	if err := m.any().Rot(m.r, m.r.Float64()); err != nil {
-		m.t.Errorf("turn bits: %v", err)
+// corruptData corrupts a random fraction of one disk. A scrub under load must repair everything, so
+// that a second scrub finds no corruption.
+func (m *simNemesis) corruptData() {
+	if err := m.randomNode().CorruptData(m.r, m.r.Float64()); err != nil {
+		m.t.Errorf("flip bits: %v", err)
 	}
-	m.figures.Damaged += m.scrub()
+	m.report.Corrupt += m.scrub()
 	if left := m.scrub(); left > 0 {
-		m.t.Errorf("%d damaged chunks were not replaced", left)
+		m.t.Errorf("%d corrupt chunks were not repaired", left)
 	}
 }
 
-// scrub has all nodes check their chunks, and returns the number of damaged ones when all are replaced.
-func (m *machines) scrub() (damaged int64) {
+// scrub scrubs all nodes, waits for the repairs, and returns the number of corrupt replicas.
+func (m *simNemesis) scrub() (corrupt int64) {
 	r := admin.RunID(m.r.Uint64() | 1)
-	m.admin("scrub", func(ctx context.Context, v *admin.Client) error {
+	m.retryAdmin("scrub", func(ctx context.Context, v *admin.Client) error {
 		all, err := v.Scrub(ctx, r)
-		damaged = 0
+		corrupt = 0
 		for _, n := range all {
 			if n.Running || n.Repairing > 0 || n.Unrecoverable > 0 || n.Error != "" {
 				return fmt.Errorf("%+v", n)
 			}
-			damaged += n.Corrupt
+			corrupt += n.Corrupt
 		}
 		return err
 	})
-	return damaged
+	return corrupt
 }
 
-// fsck fails when names, files and chunks do not agree.
-func (m *machines) fsck() {
+// fsck fails the test if the metadata and the chunks are inconsistent.
+func (m *simNemesis) fsck() {
 	run := admin.RunID(m.r.Uint64() | 1)
-	m.admin("fsck", func(ctx context.Context, v *admin.Client) error {
+	m.retryAdmin("fsck", func(ctx context.Context, v *admin.Client) error {
 		r, err := v.Fsck(ctx, run, false)
 		if err != nil {
 			return err
 		}
 		if r.Running {
-			return errors.New("it is not over")
+			return errors.New("still running")
 		}
 		if len(r.Faults) > 0 || r.Error != "" {
 			m.t.Errorf("fsck: %+v", r)
@@ -224,45 +229,45 @@ func (m *machines) fsck() {
 	})
 }
 
-// exchange changes the members: there are three to five.
-func (m *machines) exchange() {
-	if n := len(m.c.Nodes); n == nodes || n < nodes+2 && m.r.IntN(2) == 0 {
-		m.c.Grow()
+// changeMembership adds or removes a node, keeping between three and five.
+func (m *simNemesis) changeMembership() {
+	if n := len(m.c.Nodes); n == defaultNodes || n < defaultNodes+2 && m.r.IntN(2) == 0 {
+		m.c.AddNode()
 		return
 	}
-	n := m.any()
-	m.admin("drain "+n.Name, func(ctx context.Context, v *admin.Client) error {
+	n := m.randomNode()
+	m.retryAdmin("drain "+n.Name, func(ctx context.Context, v *admin.Client) error {
 		return v.Drain(ctx, admin.Member{Node: n.Name}, false)
 	})
-	m.admin("drain "+n.Name, func(ctx context.Context, v *admin.Client) error {
+	m.retryAdmin("drain "+n.Name, func(ctx context.Context, v *admin.Client) error {
 		s, err := v.Status(ctx)
 		if err == nil && s.Groups.Moving > 0 {
 			err = fmt.Errorf("%+v", s.Groups)
 		}
 		return err
 	})
-	m.remove(n.Name)
-	m.c.Drop(n)
+	m.removeNode(n.Name)
+	m.c.RemoveNode(n)
 }
 
-// heal mends everything and returns when all copies are back: a write that nobody has synced is safe from the next loss of power from
-// then on.
-func (m *machines) heal() {
+// heal clears the faults and waits for full replication. After that, even unsynced writes survive
+// the power loss of a single node.
+func (m *simNemesis) heal() {
 	m.c.Net.Heal()
-	m.c.Disturb(0, 0)
+	m.c.ImpairNetwork(0, 0)
 	for _, n := range m.c.Nodes {
-		n.Mend()
+		n.Recover()
 	}
-	m.admin("wait for all copies", func(ctx context.Context, v *admin.Client) error {
-		if err := m.whole(ctx); err != nil {
+	m.retryAdmin("wait for full replication", func(ctx context.Context, v *admin.Client) error {
+		if err := m.checkRedundancy(ctx); err != nil {
 			return err
 		}
-		return m.votes(ctx, v)
+		return m.checkVoters(ctx, v)
 	})
 }
 
-// whole returns nil when all nodes are members and every chain serves with all its targets.
-func (m *machines) whole(ctx context.Context) error {
+// checkRedundancy returns nil if all nodes are members and no chain is degraded.
+func (m *simNemesis) checkRedundancy(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	boots := map[placement.NodeID]uint64{}
@@ -279,36 +284,36 @@ func (m *machines) whole(ctx context.Context) error {
 			return err
 		}
 		for _, n := range r.Map.Nodes {
-			if n.Boot != boots[n.ID] { // what it had not flushed may be gone, and nobody has noticed
-				return fmt.Errorf("%s does not know that %s was started anew", addr, n.ID)
+			if n.Boot != boots[n.ID] { // the node may have lost unflushed data undetected
+				return fmt.Errorf("%s has not seen the restart of %s", addr, n.ID)
 			}
 		}
 		if n := len(r.Map.Nodes); n != len(m.c.Nodes) {
-			return fmt.Errorf("%d nodes are members", n)
+			return fmt.Errorf("cluster map has %d nodes", n)
 		}
 		for g, c := range r.Map.Pools[m.spec.Replicas-1] {
 			if len(c.Serving) < m.spec.Replicas {
-				return fmt.Errorf("group %d of epoch %d, as %s has it: %+v", g, r.Map.Epoch, addr, c)
+				return fmt.Errorf("group %d is degraded in epoch %d on %s: %+v", g, r.Map.Epoch, addr, c)
 			}
 		}
 	}
 	return nil
 }
 
-// votes returns nil when the metadata survives the loss of a node.
-func (m *machines) votes(ctx context.Context, v *admin.Client) error {
+// checkVoters returns nil if Raft has enough voters to keep quorum after losing one.
+func (m *simNemesis) checkVoters(ctx context.Context, v *admin.Client) error {
 	s, err := v.Status(ctx)
 	if err != nil {
 		return err
 	}
-	have := 0
+	voters := 0
 	for _, n := range s.Nodes {
 		if n.Role != "follower" {
-			have++
+			voters++
 		}
 	}
-	if have < nodes {
-		return fmt.Errorf("%d nodes have a vote", have)
+	if voters < defaultNodes {
+		return fmt.Errorf("only %d voters", voters)
 	}
 	return nil
 }

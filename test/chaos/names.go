@@ -12,31 +12,31 @@ import (
 	"github.com/benchfs/benchfs/client"
 )
 
-const slots = 8 // names in one directory
+const slots = 8 // entries per directory
 
-// nameOp is an operation on a directory of symbolic links, whose targets tell which link it is.
-type nameOp struct {
-	kind     nameKind
+// dirOp is an operation on a directory of symlinks. Each symlink's target is its unique ID.
+type dirOp struct {
+	kind     dirOpKind
 	slot, to int
 	id       uint64
 }
 
-type nameKind uint8
+type dirOpKind uint8
 
 const (
-	makeLink nameKind = iota
+	createLink dirOpKind = iota
 	readLink
 	removeLink
 	renameLink
 	listLinks
-	nameKinds
+	numDirOpKinds
 )
 
-// names is a directory: the id of the link in each slot, 0 for none.
-type names [slots]uint64
+// dirState holds the ID of the symlink in each slot, or 0 if the slot is empty.
+type dirState [slots]uint64
 
-var nameModel = model(func(s names, op nameOp) (names, answer) {
-	there := s[op.slot] != 0
+var dirModel = newModel(func(s dirState, op dirOp) (dirState, outcome) {
+	exists := s[op.slot] != 0
 	switch {
 	case op.kind == listLinks:
 		mask := uint64(0)
@@ -45,40 +45,40 @@ var nameModel = model(func(s names, op nameOp) (names, answer) {
 				mask |= 1 << i
 			}
 		}
-		return s, answer{value: mask}
-	case op.kind == makeLink && there:
-		return s, answer{errno: syscall.EEXIST}
-	case op.kind == makeLink:
+		return s, outcome{value: mask}
+	case op.kind == createLink && exists:
+		return s, outcome{errno: syscall.EEXIST}
+	case op.kind == createLink:
 		s[op.slot] = op.id
-		return s, answer{}
-	case !there:
-		return s, answer{errno: syscall.ENOENT}
+		return s, outcome{}
+	case !exists:
+		return s, outcome{errno: syscall.ENOENT}
 	case op.kind == readLink:
-		return s, answer{value: s[op.slot]}
+		return s, outcome{value: s[op.slot]}
 	case op.kind == renameLink && op.slot != op.to:
 		s[op.to] = s[op.slot]
 	}
 	if op.kind == removeLink || op.slot != op.to {
 		s[op.slot] = 0
 	}
-	return s, answer{}
+	return s, outcome{}
 })
 
-func randomNameOp(r *rand.Rand, id uint64) nameOp {
-	return nameOp{kind: nameKind(r.IntN(int(nameKinds))), slot: r.IntN(slots), to: r.IntN(slots), id: id}
+func randomDirOp(r *rand.Rand, id uint64) dirOp {
+	return dirOp{kind: dirOpKind(r.IntN(int(numDirOpKinds))), slot: r.IntN(slots), to: r.IntN(slots), id: id}
 }
 
-// changes reports whether the operation can change anything.
-func (op nameOp) changes() bool { return op.kind != readLink && op.kind != listLinks }
+// isMutation reports whether op can modify the directory.
+func (op dirOp) isMutation() bool { return op.kind != readLink && op.kind != listLinks }
 
-// do carries the operation out in directory dir.
-func (op nameOp) do(ctx context.Context, f *client.FS, dir string) (answer, error) {
+// execute applies op to directory dir.
+func (op dirOp) execute(ctx context.Context, f *client.FS, dir string) (outcome, error) {
 	f = f.WithContext(ctx)
 	name := func(slot int) string { return dir + "/" + strconv.Itoa(slot) }
-	var out answer
+	var out outcome
 	var err error
 	switch op.kind {
-	case makeLink:
+	case createLink:
 		err = f.Symlink(strconv.FormatUint(op.id, 10), name(op.slot))
 	case readLink:
 		var text string
@@ -90,32 +90,32 @@ func (op nameOp) do(ctx context.Context, f *client.FS, dir string) (answer, erro
 	case renameLink:
 		err = f.Rename(name(op.slot), name(op.to))
 	default:
-		out.value, err = list(f, dir)
+		out.value, err = listSlots(f, dir)
 	}
 	switch {
-	case noAnswer(err):
-		return answer{unknown: true}, nil
+	case isOutcomeUnknown(err):
+		return outcome{unknown: true}, nil
 	case errors.Is(err, fs.ErrExist):
-		return answer{errno: syscall.EEXIST}, nil
+		return outcome{errno: syscall.EEXIST}, nil
 	case errors.Is(err, fs.ErrNotExist):
-		return answer{errno: syscall.ENOENT}, nil
+		return outcome{errno: syscall.ENOENT}, nil
 	}
 	return out, err
 }
 
-func list(f *client.FS, dir string) (mask uint64, err error) {
+func listSlots(f *client.FS, dir string) (mask uint64, err error) {
 	entries, err := f.ReadDir(dir)
 	for _, e := range entries {
 		slot, err := strconv.Atoi(e.Name())
 		if err != nil || slot >= slots {
-			return 0, fmt.Errorf("%s has an entry %q that nobody made", dir, e.Name())
+			return 0, fmt.Errorf("%s has unexpected entry %q", dir, e.Name())
 		}
 		mask |= 1 << slot
 	}
 	return mask, err
 }
 
-// noAnswer reports whether err leaves open what became of a call.
-func noAnswer(err error) bool {
+// isOutcomeUnknown reports whether a call that returned err may still have taken effect.
+func isOutcomeUnknown(err error) bool {
 	return errors.Is(err, client.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)
 }

@@ -17,77 +17,81 @@ import (
 	"github.com/benchfs/benchfs/test/tapswitch"
 )
 
-// nemesis does harm to a cluster, one fault after the other, and takes it back each time.
+// nemesis injects one fault at a time into a cluster of real daemons and heals it afterwards.
 type nemesis struct {
-	t       testing.TB
-	c       *e2e.Cluster
-	l       *load
-	r       *rand.Rand
-	status  *client.FS
-	only    string // kinds of faults that have this in their name
-	figures *Figures
+	t      testing.TB
+	c      *e2e.Cluster
+	l      *workload
+	r      *rand.Rand
+	status *client.FS
+	only   string // see Spec.Only
+	report *Report
 
-	wires *tapswitch.Switch // nil unless the nodes have a network each,
-	disks []*disk           // and a disk
+	network *tapswitch.Switch // nil unless Spec.Netns is set
+	disks   []*disk           // one per node if Spec.Netns is set
 }
 
-// fault is one kind of harm. It returns whether it bit.
+// fault is a type of fault. inject reports whether it took effect.
 type fault struct {
-	name string
-	do   func(*nemesis) bool
+	name   string
+	inject func(*nemesis) bool
 }
 
-var faults = []fault{
+var processFaults = []fault{
 	{"leader killed", (*nemesis).killLeader},
-	{"node stopped and continued", (*nemesis).pause},
-	{"failpoint", (*nemesis).failpoint},
+	{"node paused", (*nemesis).pauseOne},
+	{"failpoint", (*nemesis).injectFailpoint},
 	{"all nodes killed", (*nemesis).killAll},
 	{"node killed", (*nemesis).killOne},
-	{"node killed again and again as it starts", (*nemesis).killStarting},
-	{"leader stopped and continued", (*nemesis).pauseLeader},
-	{"leader hands over and ends", (*nemesis).handOver},
-	{"clock jumps", (*nemesis).jump},
+	{"node killed repeatedly during startup", (*nemesis).killDuringStartup},
+	{"leader paused", (*nemesis).pauseLeader},
+	{"leader shut down with leadership transfer", (*nemesis).stopLeader},
+	{"clock skew", (*nemesis).skewClock},
 }
 
-// run does every kind of harm in turn until the time is over.
+// run injects every fault type in random order until end.
 func (n *nemesis) run(end time.Time) {
-	faults := slices.Clone(faults)
-	if n.wires != nil {
-		faults = append(faults, machineFaults...)
+	faults := slices.Clone(processFaults)
+	if n.network != nil {
+		faults = append(faults, kernelFaults...)
 	}
 	faults = slices.DeleteFunc(faults, func(f fault) bool { return !strings.Contains(f.name, n.only) })
-	over := func() bool { // on a slow machine a fault that does not bite can take all of a short run
-		return time.Now().After(end) && len(n.figures.Faults) > 0 || time.Since(end) > time.Minute
+	// On a slow host one ineffective fault can use up a short run, so allow an extra minute for the
+	// first effective one.
+	done := func() bool {
+		return time.Now().After(end) && len(n.report.Faults) > 0 || time.Since(end) > time.Minute
 	}
-	for order := n.r.Perm(len(faults)); len(faults) > 0 && !over(); order = n.r.Perm(len(faults)) {
+	for order := n.r.Perm(len(faults)); len(faults) > 0 && !done(); order = n.r.Perm(len(faults)) {
 		for _, i := range order {
-			if over() {
+			if done() {
 				return
 			}
-			begun := time.Now()
-			if bit := faults[i].do(n); bit {
-				n.figures.Faults[faults[i].name]++
+			start := time.Now()
+			if effective := faults[i].inject(n); effective {
+				n.report.Faults[faults[i].name]++
 			}
-			n.t.Logf("%6.2fs %s, healed after %v", n.l.now().Seconds(), faults[i].name, time.Since(begun).Round(time.Millisecond))
-			n.rest(500)
+			n.t.Logf("%6.2fs %s, healed after %v", n.l.now().Seconds(), faults[i].name, time.Since(start).Round(time.Millisecond))
+			n.sleepUpTo(500)
 		}
 	}
 }
 
-// rest lets up to ms milliseconds pass, during which the clients work.
-func (n *nemesis) rest(ms int) { time.Sleep(time.Duration(n.r.IntN(ms)) * time.Millisecond) }
+// sleepUpTo sleeps for a random time below ms milliseconds while the workload runs.
+func (n *nemesis) sleepUpTo(ms int) { time.Sleep(time.Duration(n.r.IntN(ms)) * time.Millisecond) }
 
-// suffer lets a fault last: mostly for less time than the others take to notice, so that there are many, and now and then for longer.
-func (n *nemesis) suffer() { n.rest([]int{500, 500, 5000}[n.r.IntN(3)]) }
+// holdFault keeps a fault active. Most faults end before failure detection, which allows more of
+// them per run; some last longer.
+func (n *nemesis) holdFault() { n.sleepUpTo([]int{500, 500, 5000}[n.r.IntN(3)]) }
 
-// awaitVotes returns when all nodes have a vote. Until then the cluster does not survive the loss of the first one.
-func (n *nemesis) awaitVotes() {
+// awaitVoters waits until all nodes are Raft voters. Before that, losing the bootstrap node would
+// lose quorum.
+func (n *nemesis) awaitVoters() {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	for {
 		s, err := admin.New(n.status).Status(ctx)
 		if err != nil {
-			n.t.Fatalf("not all nodes have a vote after a minute: %v", err)
+			n.t.Fatalf("not all nodes are voters after one minute: %v", err)
 		}
 		if !slices.ContainsFunc(s.Nodes, func(s admin.Node) bool { return s.Role == "follower" }) {
 			return
@@ -96,7 +100,7 @@ func (n *nemesis) awaitVotes() {
 	}
 }
 
-// leader returns the number of the node that leads the metadata.
+// leader returns the index of the metadata leader.
 func (n *nemesis) leader() int {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
@@ -111,139 +115,139 @@ func (n *nemesis) leader() int {
 	return i
 }
 
-func (n *nemesis) any() int { return n.r.IntN(len(n.c.Servers)) }
+func (n *nemesis) randomNode() int { return n.r.IntN(len(n.c.Servers)) }
 
 func (n *nemesis) kill(i int) bool {
-	ran := n.c.PID(i) != 0
+	wasRunning := n.c.PID(i) != 0
 	n.c.Kill(i)
-	if ran {
-		n.figures.Killed++
+	if wasRunning {
+		n.report.Killed++
 	}
-	return ran
+	return wasRunning
 }
 
 func (n *nemesis) killOne() bool {
-	bit := n.kill(n.any())
-	n.suffer()
-	n.up()
-	return bit
+	effective := n.kill(n.randomNode())
+	n.holdFault()
+	n.restartNodes()
+	return effective
 }
 
-// killLeader measures how long nobody could change anything.
+// killLeader kills the leader and records how long metadata writes are unavailable.
 func (n *nemesis) killLeader() bool {
 	i := n.leader()
 	at := n.l.now()
-	bit := n.kill(i)
+	effective := n.kill(i)
 	for n.l.now() < at+time.Minute && n.l.ackedSince(at+50*time.Millisecond) == 0 {
 		time.Sleep(time.Millisecond)
 	}
-	n.figures.addGap(n.l.gap(at, n.l.now()))
-	n.rest(500)
-	n.up()
-	return bit
+	n.report.addFailover(n.l.longestOutage(at, n.l.now()))
+	n.sleepUpTo(500)
+	n.restartNodes()
+	return effective
 }
 
-func (n *nemesis) killAll() (bit bool) {
+func (n *nemesis) killAll() (effective bool) {
 	for i := range n.c.Servers {
-		bit = n.kill(i) || bit
+		effective = n.kill(i) || effective
 	}
-	n.up()
-	return bit
+	n.restartNodes()
+	return effective
 }
 
-// killStarting has a node die on its way back, in whatever it mends there, and some moments after.
-func (n *nemesis) killStarting() (bit bool) {
-	i := n.any()
+// killDuringStartup repeatedly kills a node during or shortly after its crash recovery.
+func (n *nemesis) killDuringStartup() (effective bool) {
+	i := n.randomNode()
 	for range 12 {
-		bit = n.kill(i) || bit
+		effective = n.kill(i) || effective
 		n.c.Start(i)
-		n.rest(700)
+		n.sleepUpTo(700)
 	}
-	n.up()
-	return bit
+	n.restartNodes()
+	return effective
 }
 
-func (n *nemesis) pause() bool       { return n.stop(n.any()) }
-func (n *nemesis) pauseLeader() bool { return n.stop(n.leader()) }
+func (n *nemesis) pauseOne() bool    { return n.pauseNode(n.randomNode()) }
+func (n *nemesis) pauseLeader() bool { return n.pauseNode(n.leader()) }
 
-// stop stops a node for a time after which the others may or may not have replaced it.
-func (n *nemesis) stop(i int) bool {
-	bit := n.c.Signal(i, syscall.SIGSTOP)
-	n.rest(5000)
+// pauseNode suspends a node for a random time that may or may not trigger failover.
+func (n *nemesis) pauseNode(i int) bool {
+	effective := n.c.Signal(i, syscall.SIGSTOP)
+	n.sleepUpTo(5000)
 	n.c.Signal(i, syscall.SIGCONT)
-	return bit
+	return effective
 }
 
-// handOver stops the leader in order, for which it has another one take over.
-func (n *nemesis) handOver() bool {
+// stopLeader shuts the leader down gracefully, which makes it transfer leadership.
+func (n *nemesis) stopLeader() bool {
 	i := n.leader()
 	n.c.Signal(i, syscall.SIGTERM)
-	if !n.ends(i, time.Minute) {
-		n.t.Fatalf("node%d is still there a minute after SIGTERM", i)
+	if !n.awaitExit(i, time.Minute) {
+		n.t.Fatalf("node%d is still running one minute after SIGTERM", i)
 	}
-	bit := n.leader() != i
-	n.up()
-	return bit
+	effective := n.leader() != i
+	n.restartNodes()
+	return effective
 }
 
-// ends waits for the end of a daemon.
-func (n *nemesis) ends(i int, within time.Duration) bool {
-	for end := time.Now().Add(within); n.c.PID(i) != 0 && time.Now().Before(end); {
+// awaitExit reports whether node i exits within the timeout.
+func (n *nemesis) awaitExit(i int, timeout time.Duration) bool {
+	for end := time.Now().Add(timeout); n.c.PID(i) != 0 && time.Now().Before(end); {
 		time.Sleep(10 * time.Millisecond)
 	}
 	return n.c.PID(i) == 0
 }
 
-// jump has a node's clock go wrong while it serves, and stay so until its next start.
-func (n *nemesis) jump() bool {
-	bit := n.kill(n.any())
-	if out, err := n.upWith(fmt.Sprintf("node.clock=%d*off->shift(%v)", n.r.IntN(100), skew(n.r))); err != nil {
-		n.t.Fatalf("benchfs up with a clock that jumps: %v\n%s", err, out)
+// skewClock makes a node's clock jump while it is serving. The offset lasts until its next restart.
+func (n *nemesis) skewClock() bool {
+	effective := n.kill(n.randomNode())
+	if out, err := n.restartWithFailpoints(fmt.Sprintf("node.clock=%d*off->shift(%v)", n.r.IntN(100), randomSkew(n.r))); err != nil {
+		n.t.Fatalf("benchfs up with clock skew: %v\n%s", err, out)
 	}
-	n.suffer()
-	return bit
+	n.holdFault()
+	return effective
 }
 
-// skew returns by how much a clock is wrong: anything from a millisecond to half a year, either way.
-func skew(r *rand.Rand) time.Duration { return time.Duration(1-2*r.IntN(2)) << (20 + r.IntN(35)) }
+// randomSkew returns a positive or negative clock offset between 1 ms and about six months.
+func randomSkew(r *rand.Rand) time.Duration { return time.Duration(1-2*r.IntN(2)) << (20 + r.IntN(35)) }
 
-// points are places between two steps that persist something.
-var points = []string{
+// crashPoints lists the failpoints between persistence steps.
+var crashPoints = []string{
 	"metadata.log.before-write", "metadata.log.before-sync", "metadata.log.after-sync", "metadata.register.before-save", "metadata.register.after-save",
 	"chunk.data.before-write", "chunk.data.after-write", "chunk.log.before-append", "chunk.log.after-append", "chunk.flush.before", "chunk.flush.after", "chunk.change.before-answer",
 }
 
-// failpoint has a node die, or its disk fail, between two steps of its work.
-func (n *nemesis) failpoint() bool {
-	i := n.any()
+// injectFailpoint makes a node crash or get an I/O error at a random crash point.
+func (n *nemesis) injectFailpoint() bool {
+	i := n.randomNode()
 	n.kill(i)
 	action := []string{"kill", "kill", "error(EIO)"}[n.r.IntN(3)]
-	setting := fmt.Sprintf("%s=%d*off->%s", points[n.r.IntN(len(points))], n.r.IntN(300), action)
-	n.t.Logf("node%d gets %s", i, setting)
-	out, err := n.upWith(setting) // it may die before it serves
+	setting := fmt.Sprintf("%s=%d*off->%s", crashPoints[n.r.IntN(len(crashPoints))], n.r.IntN(300), action)
+	n.t.Logf("node%d: failpoint %s", i, setting)
+	out, err := n.restartWithFailpoints(setting) // the node may crash during startup
 	if err != nil && !strings.Contains(string(out), "did not start") {
 		n.t.Fatalf("benchfs up with %s: %v\n%s", setting, err, out)
 	}
-	bit := n.ends(i, 3*time.Second) || action != "kill" && strings.Contains(n.c.Log(i), "failpoint ")
+	effective := n.awaitExit(i, 3*time.Second) || action != "kill" && strings.Contains(n.c.Log(i), "failpoint ")
 	n.kill(i)
-	n.up()
-	return bit
+	n.restartNodes()
+	return effective
 }
 
-// up brings all nodes back, as an operator would.
-func (n *nemesis) up() {
-	if out, err := n.upWith(""); err != nil {
+// restartNodes starts all stopped nodes with 'benchfs up'.
+func (n *nemesis) restartNodes() {
+	if out, err := n.restartWithFailpoints(""); err != nil {
 		n.t.Fatalf("benchfs up after a fault: %v\n%s", err, out)
 	}
 }
 
-func (n *nemesis) upWith(failpoints string) ([]byte, error) {
+func (n *nemesis) restartWithFailpoints(failpoints string) ([]byte, error) {
 	up := n.c.Command("up", "--dir", n.c.Dir)
 	up.Env = append(up.Env, "BENCHFS_FAILPOINTS="+failpoints)
 	return up.CombinedOutput()
 }
 
-func kernel() string {
+func kernelVersion() string {
 	b, err := os.ReadFile("/proc/sys/kernel/osrelease")
 	if err != nil {
 		return err.Error()

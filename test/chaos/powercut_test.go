@@ -13,80 +13,81 @@ import (
 	"github.com/benchfs/benchfs/test/e2e"
 )
 
-// All nodes lose their power at once, again and again. What was synced is there, and every directory that was made.
+// Synced data and acknowledged mkdirs survive repeated simultaneous power loss on all nodes.
 func TestKernelPowerCut(t *testing.T) {
 	for _, cache := range []bool{false, true} {
 		disk := mountDisk(t, cache)
-		t.Run(fmt.Sprintf("cache=%v", cache), func(t *testing.T) { // a test of its own has its files where TMPDIR says then
+		t.Run(fmt.Sprintf("cache=%v", cache), func(t *testing.T) { // a subtest re-reads TMPDIR
 			t.Setenv("TMPDIR", disk.dir)
 			disk.t = t
-			powerCuts(t, disk)
+			testPowerCuts(t, disk)
 		})
 	}
 }
 
-func powerCuts(t *testing.T, disk *disk) {
-	c := e2e.Up(t, nodes, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_STORAGE_CHUNK_SIZE=65536")
+func testPowerCuts(t *testing.T, disk *disk) {
+	c := e2e.Up(t, defaultNodes, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_STORAGE_CHUNK_SIZE=65536")
 	if !strings.HasPrefix(c.Dir, disk.dir) {
-		t.Fatalf("the cluster is in %s, and would not notice", c.Dir)
+		t.Fatalf("cluster directory %s is not on the test disk", c.Dir)
 	}
 	cuts := 3
 	if text := os.Getenv("POWER_CUTS"); text != "" {
-		cuts = int(number(t, text))
+		cuts = int(parseUint(t, text))
 	}
-	made, seq, synced := 0, uint64(0), [blocks]uint64{}
+	dirs, seq, synced := 0, uint64(0), [blocksPerFile]uint64{}
 	for cut := 0; cut < cuts; cut++ {
 		f := c.Client()
 		last, err := f.OpenFile("/unsynced", os.O_RDWR|os.O_CREATE, 0o644)
 		if err != nil {
 			t.Fatal(err)
 		}
-		for end := time.Now().Add(time.Second); time.Now().Before(end); made++ {
-			if err := f.Mkdir(fmt.Sprintf("/%d", made), 0o755); err != nil {
+		for end := time.Now().Add(time.Second); time.Now().Before(end); dirs++ {
+			if err := f.Mkdir(fmt.Sprintf("/%d", dirs), 0o755); err != nil {
 				t.Fatal(err)
 			}
 			seq++
-			writeBlock(t, f, seq, made%3 == 0, &synced)
+			writeBlock(t, f, seq, dirs%3 == 0, &synced)
 		}
-		over, wrote := make(chan struct{}), make(chan error, 1)
+		done, wrote := make(chan struct{}), make(chan error, 1)
 		// Acknowledged but unsynced data precedes the write that the cut interrupts.
 		if _, err := last.WriteAt(bytes.Repeat([]byte{byte(cut + 1)}, 1<<20), 0); err != nil {
 			t.Fatal(err)
 		}
 		marker := fmt.Sprintf("power cut %06d", cut)
 		startWriter := func() {
-			go func() { wrote <- overwriteUntil(over, last, bytes.Repeat([]byte(marker), 1<<16)) }()
+			go func() { wrote <- overwriteUntil(done, last, bytes.Repeat([]byte(marker), 1<<16)) }()
 		}
-		if lostBefore := disk.lost; disk.device == nil {
+		if lostBefore := disk.lostSectors; disk.device == nil {
 			startWriter()
 			time.Sleep(100 * time.Millisecond) // the assertions hold wherever the cut falls
-			disk.cut(c, 0, 1, 2)
-		} else if disk.cutDuringWrite(marker, startWriter, c, 0, 1, 2); disk.lost == lostBefore {
+			disk.cutPower(c, 0, 1, 2)
+		} else if disk.cutDuringWrite(marker, startWriter, c, 0, 1, 2); disk.lostSectors == lostBefore {
 			t.Errorf("cut %d: no sector was lost from the disk's cache", cut)
 		}
-		close(over)
+		close(done)
 		c.Run("up", "--dir", c.Dir)
 		if err := <-wrote; err != nil {
-			t.Errorf("cut %d: a write that the cut interrupted: %v", cut, err)
+			t.Errorf("cut %d: interrupted write: %v", cut, err)
 		}
 		f = c.Client()
-		if entries, err := f.ReadDir("/"); err != nil || len(entries) != made+2 {
-			t.Errorf("cut %d: %d entries, %v; want %d", cut, len(entries), err, made+2)
+		if entries, err := f.ReadDir("/"); err != nil || len(entries) != dirs+2 {
+			t.Errorf("cut %d: %d entries, %v; want %d", cut, len(entries), err, dirs+2)
 		}
 		if _, err := f.ReadFile("/unsynced"); err != nil {
-			t.Errorf("cut %d: what was not synced is to be old or new: %v", cut, err)
+			t.Errorf("cut %d: unsynced file must remain readable: %v", cut, err)
 		}
 		for i, floor := range synced {
 			got := readBlock(t, f, i)
 			if got < floor || got > seq {
-				t.Errorf("cut %d: block %d has write %d, synced was %d", cut, i, got, floor)
+				t.Errorf("cut %d: block %d holds write %d; the last synced write was %d", cut, i, got, floor)
 			}
 		}
-		if err := f.Close(); err != nil { // who reads may have the nodes' files open, and the disk could not be unmounted
+		// Short-circuit reads hold the nodes' files open, which would block the unmount.
+		if err := f.Close(); err != nil {
 			t.Error(err)
 		}
 	}
-	t.Logf("%d cuts of %d nodes, %d directories and %d writes, %d sectors lost from the disk's cache", cuts, nodes, made, seq, disk.lost)
+	t.Logf("%d cuts of %d nodes, %d directories and %d writes, %d sectors lost from the disk's cache", cuts, defaultNodes, dirs, seq, disk.lostSectors)
 }
 
 // overwriteUntil keeps writing data at offset 0 until stop is closed.
@@ -103,15 +104,16 @@ func overwriteUntil(stop <-chan struct{}, f *client.File, data []byte) error {
 	}
 }
 
-// writeBlock writes the block whose turn it is, and notes in synced that it survives.
-func writeBlock(t *testing.T, f *client.FS, seq uint64, sync bool, synced *[blocks]uint64) {
+// writeBlock writes seq to the next block in round-robin order. If sync is set, it also syncs the
+// file and records seq in synced.
+func writeBlock(t *testing.T, f *client.FS, seq uint64, sync bool, synced *[blocksPerFile]uint64) {
 	t.Helper()
 	file, err := f.OpenFile("/file", os.O_RDWR|os.O_CREATE, 0o644)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer file.Close()
-	i := int(seq % blocks)
+	i := int(seq % blocksPerFile)
 	b := blockAt(1, i)
 	if _, err := file.WriteAt(b.encode(seq), b.off); err != nil {
 		t.Fatal(err)
@@ -132,7 +134,7 @@ func readBlock(t *testing.T, f *client.FS, i int) uint64 {
 		t.Fatal(err)
 	}
 	defer file.Close()
-	out, err := blockAt(1, i).do(t.Context(), volume.Unwrap(file), blockOp{})
+	out, err := blockAt(1, i).execute(t.Context(), volume.Unwrap(file), blockOp{})
 	if err != nil || out.unknown {
 		t.Errorf("block %d: %v, %v", i, out, err)
 	}

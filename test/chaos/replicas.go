@@ -15,13 +15,14 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// agreeTime is more than it takes until copies are the same that differ in what nobody was told to be there.
-const agreeTime = 20 * time.Second
+// convergeTimeout exceeds the time needed to reconcile replicas after unacknowledged writes.
+const convergeTimeout = 20 * time.Second
 
-// layouts tells how files are laid out. Those that are made while a node is down may have a copy more than others.
+// layouts maps inodes to their layouts. Files created while a node is down may have an extra
+// replica.
 type layouts map[posix.Ino]placement.Layout
 
-func (l *load) layouts(f *client.FS) (layouts, error) {
+func (l *workload) layouts(f *client.FS) (layouts, error) {
 	all := layouts{}
 	for _, c := range l.files.all {
 		i, err := f.Stat(c.name)
@@ -35,18 +36,18 @@ func (l *load) layouts(f *client.FS) (layouts, error) {
 	return all, nil
 }
 
-// sameReplicas returns the number of copies of all chunks of files when they are the same.
-func sameReplicas(ctx context.Context, c *rpc.Client, server string, files layouts) (copies int, err error) {
-	for patience := time.Now().Add(agreeTime); ; time.Sleep(100 * time.Millisecond) {
-		if copies, err = compare(ctx, c, server, files); err == nil || time.Now().After(patience) {
-			return copies, err
+// awaitReplicasEqual retries compareReplicas until it succeeds or convergeTimeout expires.
+func awaitReplicasEqual(ctx context.Context, c *rpc.Client, server string, files layouts) (compared int, err error) {
+	for deadline := time.Now().Add(convergeTimeout); ; time.Sleep(100 * time.Millisecond) {
+		if compared, err = compareReplicas(ctx, c, server, files); err == nil || time.Now().After(deadline) {
+			return compared, err
 		}
 	}
 }
 
-// compare reads every chunk of the files from each of the targets that are to have it, and compares. It returns the number of copies
-// it has read.
-func compare(ctx context.Context, c *rpc.Client, server string, files layouts) (copies int, err error) {
+// compareReplicas reads every chunk of files from each target in its chain and compares data and
+// versions. It returns the number of replicas compared.
+func compareReplicas(ctx context.Context, c *rpc.Client, server string, files layouts) (compared int, err error) {
 	r, err := rpc.Call(ctx, c, server, wire.ClusterMap, &wire.ClusterMapRequest{})
 	if err != nil {
 		return 0, err
@@ -64,24 +65,24 @@ func compare(ctx context.Context, c *rpc.Client, server string, files layouts) (
 		}
 		chain, _ := r.Map.Locate(l, id.Ino, id.Index)
 		if len(chain.Serving) != int(l.Replicas) {
-			return copies, fmt.Errorf("chunk %v: %d of %d copies serve", id, len(chain.Serving), l.Replicas)
+			return compared, fmt.Errorf("chunk %v: only %d of %d replicas are serving", id, len(chain.Serving), l.Replicas)
 		}
 		var first []byte
 		for i, t := range chain.Serving {
-			data, err := readCopy(ctx, c, &r.Map, t, i == 0, wire.Place{Target: t, Epoch: r.Map.Epoch, Chunk: id, Layout: l})
+			data, err := readReplica(ctx, c, &r.Map, t, i == 0, wire.Place{Target: t, Epoch: r.Map.Epoch, Chunk: id, Layout: l})
 			if err != nil {
-				return copies, fmt.Errorf("chunk %v of target %d: %w", id, t, err)
+				return compared, fmt.Errorf("chunk %v of target %d: %w", id, t, err)
 			}
 			if i == 0 {
 				first = data
 			}
 			if data != nil && !bytes.Equal(data, first) || at[t].Version != at[chain.Serving[0]].Version {
-				return copies, fmt.Errorf("chunk %v differs: %+v at the head, %+v at target %d", id, at[chain.Serving[0]], at[t], t)
+				return compared, fmt.Errorf("chunk %v differs: %+v at the head, %+v at target %d", id, at[chain.Serving[0]], at[t], t)
 			}
-			copies++
+			compared++
 		}
 	}
-	return copies, nil
+	return compared, nil
 }
 
 func listTarget(ctx context.Context, c *rpc.Client, m *placement.Map, t placement.TargetID, all map[chunkstore.ID]map[placement.TargetID]chunkstore.Info) error {
@@ -100,10 +101,11 @@ func listTarget(ctx context.Context, c *rpc.Client, m *placement.Map, t placemen
 	}
 }
 
-// readCopy reads a chunk from one target. One that was not told that everybody has its copy sends readers to the chain's head until
-// the next change: it returns nil, and the version has to do.
-func readCopy(ctx context.Context, c *rpc.Client, m *placement.Map, t placement.TargetID, head bool, at wire.Place) ([]byte, error) {
-	for patience := time.Now().Add(time.Second); ; time.Sleep(5 * time.Millisecond) {
+// readReplica reads a chunk from one target. A replica that missed the commit notification
+// redirects reads to the head until the next mutation. In that case readReplica returns nil, and
+// only the version can be compared.
+func readReplica(ctx context.Context, c *rpc.Client, m *placement.Map, t placement.TargetID, head bool, at wire.Place) ([]byte, error) {
+	for deadline := time.Now().Add(time.Second); ; time.Sleep(5 * time.Millisecond) {
 		buf := make([]byte, at.Layout.ChunkBytes)
 		_, n, err := rpc.CallBulk(ctx, c, m.Addr(t), wire.ReadChunk, &wire.ReadChunkRequest{Place: at, Len: len(buf)}, nil, buf)
 		var s *wire.Status
@@ -112,7 +114,7 @@ func readCopy(ctx context.Context, c *rpc.Client, m *placement.Map, t placement.
 			return buf[:n], nil
 		case !errors.As(err, &s) || s.Class != wire.Redirect && s.Class != wire.Transient:
 			return nil, err
-		case time.Now().After(patience) && !head && s.Class == wire.Redirect:
+		case time.Now().After(deadline) && !head && s.Class == wire.Redirect:
 			return nil, nil
 		case ctx.Err() != nil:
 			return nil, err

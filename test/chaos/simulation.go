@@ -11,16 +11,16 @@ import (
 	"github.com/benchfs/benchfs/test/simulate"
 )
 
-// calm is the pace of clients whose time costs nothing.
-const calm = 50 * time.Millisecond
+// simulatedPace is the delay between a worker's operations in virtual time.
+const simulatedPace = 50 * time.Millisecond
 
-// Simulate carries out a campaign on simulated machines, in a bubble of testing/synctest. They lose power and what they had not synced,
-// the network between them is cut and loses frames, and their clocks jump.
-func Simulate(t testing.TB, s Spec) *Figures {
+// Simulate executes a campaign on a simulated cluster, with power loss, partitions, packet loss and
+// clock skew. It must be called inside a testing/synctest bubble.
+func Simulate(t testing.TB, s Spec) *Report {
 	t.Helper()
-	f := newFigures(s)
-	f.Simulated = true
-	c := simulate.Up(t, nodes, s.Replicas, chunkBytes)
+	report := newReport(s)
+	report.Simulated = true
+	c := simulate.Up(t, defaultNodes, s.Replicas, chunkBytes)
 	defer c.Down()
 	clients := []*client.FS{c.Client(), c.Client(), c.Client()}
 	defer func() {
@@ -28,9 +28,9 @@ func Simulate(t testing.TB, s Spec) *Figures {
 			_ = f.Close()
 		}
 	}()
-	l := newLoad(clients[0], false)
-	l.pace = calm
-	m := &machines{t: t, c: c, l: l, r: rand.New(rand.NewPCG(s.Seed, 1)), spec: s, figures: f, clients: clients}
+	l := newWorkload(clients[0], false)
+	l.pace = simulatedPace
+	m := &simNemesis{t: t, c: c, l: l, r: rand.New(rand.NewPCG(s.Seed, 1)), spec: s, report: report, clients: clients}
 	m.peers = rpc.NewClient(rpc.ClientConfig{Transport: c.Net.Node("watcher")})
 	defer m.peers.Close()
 
@@ -39,24 +39,24 @@ func Simulate(t testing.TB, s Spec) *Figures {
 	ended := make(chan struct{})
 	go func() { defer close(ended); l.run(ctx, s.Seed, clients) }()
 	defer func() { stop(); <-ended }()
-	m.run(time.Now().Add(s.Faults))
-	progress(t, l)
+	m.run(time.Now().Add(s.Duration))
+	awaitProgress(t, l)
 	stop()
 	<-ended
 
 	last := c.Client()
 	defer last.Close()
-	readAll(t, l, last)
-	check(t, l, f)
-	m.scrub() // a disk that failed may have lost what it had said it kept
+	appendFinalReads(t, l, last)
+	checkHistories(t, l, report)
+	m.scrub() // a failed disk may have lost acknowledged data
 	files, err := l.layouts(last)
 	if err == nil {
-		f.Copies, err = sameReplicas(context.Background(), m.peers, c.Addrs()[0], files)
+		report.Compared, err = awaitReplicasEqual(context.Background(), m.peers, c.Addrs()[0], files)
 	}
 	if err != nil {
-		t.Errorf("copies: %v", err)
+		t.Errorf("compare replicas: %v", err)
 	}
 	m.fsck()
-	f.enough(t)
-	return f
+	report.checkCoverage(t)
+	return report
 }

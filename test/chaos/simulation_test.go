@@ -13,22 +13,23 @@ import (
 	"github.com/benchfs/benchfs/test/simulate"
 )
 
-// What [TestChaos] holds for daemons holds for simulated machines too, which also lose power, connections and their sense of time.
+// TestSimulation checks the invariants of [TestChaos] under simulated power, network, disk and
+// clock faults.
 func TestSimulation(t *testing.T) {
-	s := campaign(t, 2*time.Minute, "SIMULATE_MINUTES", time.Minute)
+	s := specFromEnv(t, 2*time.Minute, "SIMULATE_MINUTES", time.Minute)
 	s.Replicas = 2 + int(s.Seed%2)
-	t.Logf("CHAOS_SEED=%d, %d copies", s.Seed, s.Replicas)
-	var f *Figures
-	synctest.Test(t, func(t *testing.T) { f = Simulate(t, s) })
-	if f != nil {
-		note(t, f)
+	t.Logf("CHAOS_SEED=%d, %d replicas", s.Seed, s.Replicas)
+	var report *Report
+	synctest.Test(t, func(t *testing.T) { report = Simulate(t, s) })
+	if report != nil {
+		recordReport(t, report)
 	}
 }
 
-// Data that was synced and has moved since survives a loss of power wherever it is now.
+// Synced data remains durable after rebalancing moves it to another target.
 func TestMovedDataSurvivesPowerCut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := simulate.Up(t, nodes, 1, chunkBytes)
+		c := simulate.Up(t, defaultNodes, 1, chunkBytes)
 		defer c.Down()
 		f := c.Client()
 		defer f.Close()
@@ -53,7 +54,7 @@ func TestMovedDataSurvivesPowerCut(t *testing.T) {
 			moving = s.Groups.Moving > 0
 		}
 		for _, n := range c.Nodes {
-			n.Cut(0)
+			n.CutPower(0)
 		}
 		for _, n := range c.Nodes {
 			n.Start()
@@ -66,59 +67,60 @@ func TestMovedDataSurvivesPowerCut(t *testing.T) {
 	})
 }
 
-// What was cut off a file stays so after a loss of power, and when a node comes back that still has it.
-func TestTruncationLasts(t *testing.T) {
-	for _, away := range []bool{false, true} {
+// A truncation survives power loss and the return of a node that still has the old chunks.
+func TestTruncateIsDurable(t *testing.T) {
+	for _, offline := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			c := simulate.Up(t, nodes, 2, chunkBytes)
+			c := simulate.Up(t, defaultNodes, 2, chunkBytes)
 			defer c.Down()
-			time.Sleep(10 * time.Second) // all have a vote
+			time.Sleep(10 * time.Second) // wait until all nodes are voters
 			f := c.Client()
 			defer f.Close()
 			if err := errors.Join(f.WriteFile("/f", make([]byte, 20*chunkBytes), 0o644), f.Sync()); err != nil {
 				t.Fatal(err)
 			}
-			gone := c.Nodes
-			if away {
-				gone = gone[2:]
-				gone[0].Stop()
+			victims := c.Nodes
+			if offline {
+				victims = victims[2:]
+				victims[0].Stop()
 			}
 			file, err := f.OpenFile("/f", os.O_RDWR|os.O_TRUNC, 0)
 			if err != nil {
 				t.Fatal(err)
 			}
 			defer file.Close()
-			for _, n := range gone {
-				n.Cut(0)
+			for _, n := range victims {
+				n.CutPower(0)
 			}
-			c.Disturb(0, 20*time.Millisecond) // so that catching up takes a while
-			for _, n := range gone {
+			c.ImpairNetwork(0, 20*time.Millisecond) // slow down the resync
+			for _, n := range victims {
 				n.Start()
 			}
 			for end := time.Now().Add(10 * time.Second); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
 				if info, err := file.Stat(); err != nil {
 					t.Fatal(err)
 				} else if info.Size() != 0 {
-					t.Fatalf("a node away: %t; the file has %d bytes", away, info.Size())
+					t.Fatalf("node offline=%t: size = %d, want 0", offline, info.Size())
 				}
 			}
 		})
 	}
 }
 
-// While all three copies move, a chain has more members than calls may be deep. Writes go on.
+// While all three replicas move, a chain is longer than the RPC nesting limit. Writes must still
+// succeed.
 func TestLongChains(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := simulate.Up(t, nodes, 3, chunkBytes)
+		c := simulate.Up(t, defaultNodes, 3, chunkBytes)
 		defer c.Down()
 		f, want := c.Client(), make([]byte, 64*chunkBytes)
 		defer f.Close()
 		if err := f.WriteFile("/f", want, 0o644); err != nil {
 			t.Fatal(err)
 		}
-		c.Disturb(0, 100*time.Millisecond) // so that catching up takes a while
-		for range nodes {
-			c.Grow()
+		c.ImpairNetwork(0, 100*time.Millisecond) // slow down the resync
+		for range defaultNodes {
+			c.AddNode()
 		}
 		file, err := f.OpenFile("/f", os.O_RDWR, 0)
 		if err != nil {
@@ -132,7 +134,7 @@ func TestLongChains(t *testing.T) {
 			}
 		}
 		if got, err := f.ReadFile("/f"); err != nil || !bytes.Equal(got, want) {
-			t.Errorf("%d bytes, or others: %v", len(got), err)
+			t.Errorf("ReadFile returned wrong data (%d bytes): %v", len(got), err)
 		}
 	})
 }

@@ -15,7 +15,7 @@ import (
 func main() {
 	sums := map[bool]map[string]int{false: {}, true: {}} // keyed by Report.Simulated
 	for _, name := range os.Args[1:] {
-		var f chaos.Figures
+		var f chaos.Report
 		text, err := os.ReadFile(name)
 		if err == nil {
 			err = json.Unmarshal(text, &f)
@@ -33,10 +33,10 @@ func main() {
 	}
 }
 
-func add(sum map[string]int, f *chaos.Figures) {
+func add(sum map[string]int, f *chaos.Report) {
 	for name, n := range map[string]int{
-		"operations": f.Operations, "operations with unknown outcome": f.Unknown, "histories": f.Histories, "replicas compared": f.Copies,
-		"corrupt replicas detected": int(f.Damaged), "processes killed": f.Killed, "seconds": f.Seconds, "violations": f.Violations,
+		"operations": f.Operations, "operations with unknown outcome": f.Unknown, "histories": f.Histories, "replicas compared": f.Compared,
+		"corrupt replicas detected": int(f.Corrupt), "processes killed": f.Killed, "seconds": f.Seconds, "violations": f.Violations,
 	} {
 		sum[name] += n
 	}
@@ -45,7 +45,7 @@ func add(sum map[string]int, f *chaos.Figures) {
 		sum["faults, "+name] += n
 	}
 	const gap = "longest leader failover, ms"
-	for _, ms := range f.GapsMs {
+	for _, ms := range f.FailoverMs {
 		sum[gap] = max(sum[gap], int(ms))
 	}
 }

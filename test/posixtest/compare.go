@@ -27,7 +27,7 @@ func Differ(t *rapid.T, a, b FS) {
 		}
 	}
 	if x, y := Tree(a), Tree(b); !slices.Equal(x, y) {
-		t.Fatalf("%s\n%s\nor\n%s", strings.Join(done, "; "), strings.Join(x, "\n"), strings.Join(y, "\n"))
+		t.Fatalf("%s\ntrees differ:\n%s\nvs.\n%s", strings.Join(done, "; "), strings.Join(x, "\n"), strings.Join(y, "\n"))
 	}
 }
 

@@ -1,5 +1,5 @@
-// Package simulate runs whole nodes in one process, on disks that forget what was not synced, in a network that can be cut, and in
-// time that does not pass by itself: hours take seconds. What they are made of is the real thing, Raft and all.
+// Package simulate runs complete nodes, including Raft, in one process. Disks lose unsynced data on
+// power loss, the network can be partitioned, and time is virtual, so hours pass in seconds.
 package simulate
 
 import (
@@ -20,25 +20,25 @@ import (
 	"github.com/benchfs/benchfs/transport/loopback"
 )
 
-// Cluster is a set of nodes that have nothing but each other. It lives within a bubble of testing/synctest.
+// Cluster is a set of simulated nodes. It must be used inside a testing/synctest bubble.
 type Cluster struct {
 	Net   *loopback.Network
 	Nodes []*Node
 
-	t        testing.TB
-	dir      string
-	replicas int
-	chunk    int64 // bytes
-	http     *loopback.Network
-	made     int          // nodes, so far
-	ends     atomic.Int32 // of clients
+	t          testing.TB
+	dir        string
+	replicas   int
+	chunkBytes int64
+	http       *loopback.Network
+	nodeSeq    int
+	clientSeq  atomic.Int32
 }
 
-// Up starts n nodes that know each other and returns when all serve. They stop when the test ends.
+// Up starts a cluster of n nodes. The caller must stop it with [Cluster.Down].
 func Up(t testing.TB, n, replicas int, chunkBytes int64) *Cluster {
-	c := &Cluster{Net: loopback.New(network), t: t, dir: t.TempDir(), replicas: replicas, chunk: chunkBytes, http: loopback.New(loopback.Config{})}
+	c := &Cluster{Net: loopback.New(defaultNetwork), t: t, dir: t.TempDir(), replicas: replicas, chunkBytes: chunkBytes, http: loopback.New(loopback.Config{})}
 	for range n {
-		c.add()
+		c.newNode()
 	}
 	for _, m := range c.Nodes {
 		m.cfg.Network.Peers = c.Addrs()
@@ -47,29 +47,29 @@ func Up(t testing.TB, n, replicas int, chunkBytes int64) *Cluster {
 	return c
 }
 
-func (c *Cluster) add() *Node {
+func (c *Cluster) newNode() *Node {
 	cfg := config.Default()
-	cfg.Node.NodeID = fmt.Sprintf("node%d", c.made)
+	cfg.Node.NodeID = fmt.Sprintf("node%d", c.nodeSeq)
 	cfg.Node.DataDir = filepath.Join(c.dir, cfg.Node.NodeID)
 	cfg.Network.BindAddr = cfg.Node.NodeID + ":1"
-	cfg.Storage.Replicas, cfg.Storage.ChunkSize = c.replicas, c.chunk
+	cfg.Storage.Replicas, cfg.Storage.ChunkSize = c.replicas, c.chunkBytes
 	cfg.Metrics.PushInterval = 0
 	m := &Node{Name: cfg.Node.NodeID, c: c, cfg: cfg, disk: memfs.New()}
 	c.Nodes = append(c.Nodes, m)
-	c.made++
+	c.nodeSeq++
 	return m
 }
 
-// Grow starts a new node that knows the others.
-func (c *Cluster) Grow() {
+// AddNode starts a new node that joins the cluster.
+func (c *Cluster) AddNode() {
 	peers := c.Addrs()
-	m := c.add()
+	m := c.newNode()
 	m.cfg.Network.Peers = peers
 	m.Start()
 }
 
-// Drop turns a node off for good.
-func (c *Cluster) Drop(m *Node) {
+// RemoveNode stops a node and deletes it from Nodes. It does not change the cluster map.
+func (c *Cluster) RemoveNode(m *Node) {
 	m.Stop()
 	c.Nodes = slices.DeleteFunc(c.Nodes, func(n *Node) bool { return n == m })
 }
@@ -82,29 +82,29 @@ func (c *Cluster) Addrs() (all []string) {
 	return all
 }
 
-// network is a fast local one.
-var network = loopback.Config{MinDelay: 50 * time.Microsecond, MaxDelay: 500 * time.Microsecond}
+// defaultNetwork models a fast LAN.
+var defaultNetwork = loopback.Config{MinDelay: 50 * time.Microsecond, MaxDelay: 500 * time.Microsecond}
 
-// Disturb has the network lose frames from now on, and the connection with each, with the given probability, and keep others for up
-// to so long.
-func (c *Cluster) Disturb(drop float64, delay time.Duration) {
-	n := network
+// ImpairNetwork drops frames with probability drop and delays the rest by up to delay. A dropped
+// frame also breaks its connection.
+func (c *Cluster) ImpairNetwork(drop float64, delay time.Duration) {
+	n := defaultNetwork
 	n.Drop, n.MaxDelay = drop, max(delay, n.MaxDelay)
 	c.Net.Configure(n)
 }
 
-// Down stops all nodes in order.
+// Down shuts down all nodes gracefully.
 func (c *Cluster) Down() {
 	for _, m := range c.Nodes {
 		m.Stop()
 	}
 }
 
-// Client returns a client on a machine of its own.
+// Client returns a client on a new simulated host. The caller must close it.
 func (c *Cluster) Client() *client.FS {
 	c.t.Helper()
 	f, err := client.Dial(context.Background(), client.Config{
-		Servers: c.Addrs(), Transport: c.Net.Node(fmt.Sprintf("client%d", c.ends.Add(1))),
+		Servers: c.Addrs(), Transport: c.Net.Node(fmt.Sprintf("client%d", c.clientSeq.Add(1))),
 	})
 	if err != nil {
 		c.t.Fatal(err)
@@ -112,7 +112,7 @@ func (c *Cluster) Client() *client.FS {
 	return f
 }
 
-func logger(t testing.TB) *zap.Logger {
+func newLogger(t testing.TB) *zap.Logger {
 	if !testing.Verbose() {
 		return zap.NewNop()
 	}

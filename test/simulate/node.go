@@ -18,77 +18,77 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// Node is a machine: what it has on its disk outlives what it runs.
+// Node is a simulated host. Its disk persists across restarts of the daemon.
 type Node struct {
 	Name string
-	Skew atomic.Int64 // of its clock, in nanoseconds
+	Skew atomic.Int64 // clock offset in nanoseconds
 
-	c      *Cluster
-	cfg    *config.Config
-	disk   *memfs.FS
-	faults *faultfs.FS        // of the disk, since the last start
-	broken bool               // the disk has failed: the daemon may end for that
-	stop   context.CancelFunc // nil while the machine is off
-	done   chan error
+	c          *Cluster
+	cfg        *config.Config
+	disk       *memfs.FS
+	faults     *faultfs.FS        // wraps disk; replaced on every start
+	diskFailed bool               // if set, the daemon may exit with an error
+	stop       context.CancelFunc // nil while the node is down
+	done       chan error
 }
 
-// Start boots the machine on what its disk holds, unless it runs.
+// Start boots the node from its disk. It does nothing if the node is running.
 func (m *Node) Start() {
 	if m.stop != nil {
 		return
 	}
 	ctx, stop := context.WithCancel(context.Background())
-	m.faults, m.broken = faultfs.New(m.disk), false
+	m.faults, m.diskFailed = faultfs.New(m.disk), false
 	n, err := node.Open(ctx, m.cfg, node.Host{
-		FS: m.faults, Transport: m.c.Net.Node(m.Name), Log: logger(m.c.t).Named(m.Name),
+		FS: m.faults, Transport: m.c.Net.Node(m.Name), Log: newLogger(m.c.t).Named(m.Name),
 		Now: func() time.Time { return time.Now().Add(time.Duration(m.Skew.Load())) },
 		Listen: func(ctx context.Context, addr string) (net.Listener, error) {
 			l, err := m.c.http.Node(m.Name).Listen(ctx, m.Name+":"+addr)
 			if err != nil {
 				return nil, err
 			}
-			return port{l.(transport.StreamListener).Streams(), l}, nil
+			return streamListener{l.(transport.StreamListener).Streams(), l}, nil
 		},
 	})
 	if err != nil {
 		stop()
-		m.c.t.Fatalf("%s does not start: %v", m.Name, err)
+		m.c.t.Fatalf("start %s: %v", m.Name, err)
 	}
 	m.stop, m.done = stop, make(chan error, 1)
 	go func() { m.done <- n.Run(ctx) }()
 }
 
-// port is a listener for streams alone.
-type port struct {
+// streamListener exposes the byte streams of a transport listener and owns that listener.
+type streamListener struct {
 	net.Listener
-	whole transport.Listener
+	parent transport.Listener
 }
 
 // Close implements [net.Listener].
-func (p port) Close() error { return errors.Join(p.Listener.Close(), p.whole.Close()) }
+func (p streamListener) Close() error { return errors.Join(p.Listener.Close(), p.parent.Close()) }
 
-// Stop shuts the machine down in order.
+// Stop shuts the node down gracefully.
 func (m *Node) Stop() {
 	if m.stop == nil {
 		return
 	}
 	m.stop()
-	if err := <-m.done; err != nil && !m.broken {
-		m.c.t.Errorf("%s ended with: %v", m.Name, err)
+	if err := <-m.done; err != nil && !m.diskFailed {
+		m.c.t.Errorf("%s exited with error: %v", m.Name, err)
 	}
 	m.stop = nil
 }
 
-// Ended waits until the daemon ends by itself, and returns why it did.
-func (m *Node) Ended() error {
+// Wait waits for the daemon to exit on its own and returns its error.
+func (m *Node) Wait() error {
 	err := <-m.done
 	m.stop()
 	m.stop = nil
 	return err
 }
 
-// Cut takes the machine's power. The seed decides what is left of that which was not synced; 0 leaves nothing.
-func (m *Node) Cut(seed uint64) {
+// CutPower simulates power loss. seed selects the unsynced data that survives; with 0, none does.
+func (m *Node) CutPower(seed uint64) {
 	if m.stop == nil {
 		return
 	}
@@ -96,39 +96,41 @@ func (m *Node) Cut(seed uint64) {
 	m.c.Net.Kill(m.Name)
 	m.c.http.Kill(m.Name)
 	m.stop()
-	<-m.done // what it still does, it does to a disk that nobody will see
+	<-m.done // writes during shutdown go to the discarded disk
 	m.stop, m.disk = nil, after
 }
 
-// Wipe takes the machine's power and gives it an empty disk, with a configuration that names those who are members now.
+// Wipe cuts the power, replaces the disk with an empty one, and sets the node's peers to the
+// current members.
 func (m *Node) Wipe() {
-	m.Cut(0)
+	m.CutPower(0)
 	m.disk = memfs.New()
 	m.cfg.Network.Peers = m.c.Addrs()
 }
 
-// Break has the disk fail as f says. It must not be slow: time stands still while somebody waits for a mutex.
-func (m *Node) Break(f faultfs.Fault) {
-	m.broken = true
+// FailDisk injects f into the disk. f must not add latency, because virtual time does not advance
+// while a goroutine waits for a mutex.
+func (m *Node) FailDisk(f faultfs.Fault) {
+	m.diskFailed = true
 	m.faults.Inject(f)
 }
 
-// Mend starts a machine anew whose disk has failed.
-func (m *Node) Mend() {
-	if m.broken {
+// Recover starts the node if it is down. After FailDisk, it clears the fault and restarts the node.
+func (m *Node) Recover() {
+	if m.diskFailed {
 		m.faults.Heal()
 		m.Stop()
 	}
 	m.Start()
 }
 
-// Rot turns a bit in some of the disk's sectors that have held file data, each with the given probability.
-func (m *Node) Rot(r *rand.Rand, share float64) error {
+// CorruptData flips one bit in each nonzero sector of the chunk data files with probability p.
+func (m *Node) CorruptData(r *rand.Rand, p float64) error {
 	dir := filepath.Join(m.cfg.Node.DataDir, "chunks")
 	entries, err := m.disk.ReadDir(dir)
 	for _, e := range entries {
 		if strings.HasPrefix(e.Name(), "data-") {
-			err = errors.Join(err, m.rotFile(filepath.Join(dir, e.Name()), r, share))
+			err = errors.Join(err, m.corruptFile(filepath.Join(dir, e.Name()), r, p))
 		}
 	}
 	return err
@@ -136,7 +138,7 @@ func (m *Node) Rot(r *rand.Rand, share float64) error {
 
 const sectorBytes = 4096
 
-func (m *Node) rotFile(name string, r *rand.Rand, share float64) error {
+func (m *Node) corruptFile(name string, r *rand.Rand, p float64) error {
 	f, err := m.disk.OpenFile(name, os.O_RDWR, 0)
 	if err != nil {
 		return err
@@ -145,7 +147,7 @@ func (m *Node) rotFile(name string, r *rand.Rand, share float64) error {
 	size, err := f.Size()
 	sector := make([]byte, sectorBytes)
 	for off := int64(0); off < size && err == nil; off += sectorBytes {
-		if r.Float64() >= share {
+		if r.Float64() >= p {
 			continue
 		}
 		if _, err = f.ReadAt(sector, off); err != nil || [sectorBytes]byte(sector) == [sectorBytes]byte{} {
