@@ -137,6 +137,9 @@ func TestFailedSync(t *testing.T) {
 // TestFailpoints injects an I/O error at each failpoint. Whether or not the service survives it,
 // all acknowledged commands must be present after a restart.
 func TestFailpoints(t *testing.T) {
+	if !failpoint.Enabled {
+		t.Skip("requires the failpoints build tag")
+	}
 	for _, name := range failpoint.Names() {
 		if !strings.HasPrefix(name, "metadata.") {
 			continue
