@@ -5,36 +5,44 @@ import (
 	"crypto/tls"
 	"fmt"
 	"net"
+	"sync/atomic"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/auth"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/failpoint"
+	"github.com/benchfs/benchfs/internal/monitor"
+	"github.com/benchfs/benchfs/internal/telemetry/metrics"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
+	"github.com/benchfs/benchfs/internal/version"
 	"github.com/benchfs/benchfs/internal/vfs"
 	"github.com/benchfs/benchfs/transport"
 	"github.com/benchfs/benchfs/transport/tcp"
 	"github.com/benchfs/benchfs/transport/ucx"
 )
 
-// Host is what a node lives on: its disk, its network and its clock. The zero value is this machine. Tests hand in others, which
-// forget what was not synced, cut connections or jump.
+// Host supplies a node's disk, network and clock. The zero value uses the real ones; tests
+// substitute implementations that inject faults.
 type Host struct {
-	FS        vfs.FS                    // under all that the node keeps; nil means the operating system's
-	Transport transport.StreamTransport // between nodes and clients; nil means TCP
-	// Listen opens the port for HTTP; nil means TCP.
+	FS        vfs.FS                    // for all persistent state; nil means the OS file system
+	Transport transport.StreamTransport // for RPC and Raft; nil means TCP
+
+	// Listen opens the internal HTTP listener; nil means TCP.
 	Listen func(ctx context.Context, addr string) (net.Listener, error)
-	// Now gives the time for stamps that are kept or shown; nil means time.Now. How long something takes is always measured by the
-	// monotonic clock.
+	// Now supplies stored and displayed timestamps; nil means time.Now. Durations always use
+	// the monotonic clock.
 	Now func() time.Time
-	Log *zap.Logger // nil means none
+	Log *zap.Logger // nil disables logging
 }
 
 var clock = failpoint.New("node.clock")
 
-// withDefaults fills in what is missing. Connections of this machine are protected as t says.
-func (h Host) withDefaults(t *auth.Trust, network config.Network) (Host, error) {
+// withDefaults fills in the unset fields. The default network uses TLS if creds is not nil.
+func (h Host) withDefaults(creds *auth.Trust, network config.Network) (Host, error) {
 	if h.Log == nil {
 		h.Log = zap.NewNop()
 	}
@@ -42,7 +50,7 @@ func (h Host) withDefaults(t *auth.Trust, network config.Network) (Host, error) 
 		h.FS = vfs.OS
 	}
 	if h.Transport == nil {
-		cfg := tcp.Config{TLS: t.Config()}
+		cfg := tcp.Config{TLS: creds.Config()}
 		if network.Transport == "ucx" {
 			if err := ucx.Open(); err != nil {
 				return h, fmt.Errorf("network.transport: %w", err)
@@ -54,14 +62,53 @@ func (h Host) withDefaults(t *auth.Trust, network config.Network) (Host, error) 
 	if h.Listen == nil {
 		h.Listen = func(ctx context.Context, addr string) (net.Listener, error) {
 			l, err := (&net.ListenConfig{}).Listen(ctx, "tcp", addr)
-			if err != nil || t == nil {
+			if err != nil || creds == nil {
 				return l, err
 			}
-			return tls.NewListener(l, t.Config()), nil
+			return tls.NewListener(l, creds.Config()), nil
 		}
 	}
 	if h.Now == nil {
 		h.Now = clock.Now
 	}
 	return h, nil
+}
+
+// environment holds the node-wide facilities from which the components are configured.
+type environment struct {
+	Host
+	started     time.Time
+	credentials *auth.Trust // nil without TLS
+	registry    *prometheus.Registry
+	zones       *zones.Set
+	cfg         atomic.Pointer[config.Config]
+}
+
+func newEnvironment(cfg *config.Config, host Host) (*environment, error) {
+	creds, err := auth.Open(cfg.Network.Trust())
+	if err != nil {
+		return nil, fmt.Errorf("network: %w", err)
+	}
+	if host, err = host.withDefaults(creds, cfg.Network); err != nil {
+		return nil, err
+	}
+	creds.OnFault(func(err error) {
+		host.Log.Error("credential reload failed; keeping previous credentials", zap.Error(err))
+	})
+	e := &environment{
+		Host: host, started: time.Now(), credentials: creds,
+		registry: metrics.NewRegistry(cfg.Node.NodeID, version.String()), zones: zones.New(monitor.MaxZones),
+	}
+	e.zones.Log(host.Log)
+	e.cfg.Store(cfg)
+	return e, nil
+}
+
+// config returns the current configuration, which must not be modified.
+func (e *environment) config() *config.Config { return e.cfg.Load() }
+
+// layout returns the configured default file layout.
+func (e *environment) layout() placement.Layout {
+	cfg := e.config()
+	return placement.Layout{ChunkBytes: uint32(cfg.Storage.ChunkSize), Replicas: uint8(cfg.Storage.Replicas)}
 }

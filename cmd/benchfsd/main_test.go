@@ -245,9 +245,9 @@ func TestStartupErrors(t *testing.T) {
 	}{
 		{"port in use", []string{"benchfs.toml", strings.Replace(testConfig, "127.0.0.1:0", taken.Addr().String(), 1)}, exitFailure, "address already in use"},
 		{"directory of another node", []string{"benchfs.toml", testConfig, identity, `{"format": 1, "node_id": "other", "instance": 1}`}, exitFailure, `belongs to node "other"`},
-		{"directory of something else", []string{"benchfs.toml", testConfig, "benchfs-data/photo.jpg", "x"}, exitFailure, `it has "photo.jpg"`},
+		{"directory of something else", []string{"benchfs.toml", testConfig, "benchfs-data/photo.jpg", "x"}, exitFailure, `it contains "photo.jpg"`},
 		{"file for a directory", []string{"benchfs.toml", testConfig, "benchfs-data", "x"}, exitFailure, "not a directory"},
-		{"damaged identity", []string{"benchfs.toml", testConfig, identity, "{"}, exitCorrupt, "damaged data"},
+		{"damaged identity", []string{"benchfs.toml", testConfig, identity, "{"}, exitCorrupt, "corrupt data"},
 		{"failpoint that is none", []string{"benchfs.toml", testConfig}, exitUsage, "no such point: no.such.point"},
 	}
 	for _, tt := range tests {

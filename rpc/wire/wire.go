@@ -104,3 +104,8 @@ func NotLeader(addr string) *Status {
 func Damaged(format string, args ...any) *Status {
 	return &Status{Class: Broken, Errno: syscall.EIO, Text: fmt.Sprintf(format, args...)}
 }
+
+// Failf is like [Fail], but adds a message for the user.
+func Failf(errno syscall.Errno, format string, args ...any) error {
+	return &Status{Class: Errno, Errno: errno, Text: fmt.Sprintf(format, args...)}
+}

@@ -36,7 +36,7 @@ func TestDiskWriteErrors(t *testing.T) {
 			f := c.Client()
 			want := bytes.Repeat([]byte("replicated"), 10_000)
 			for i, after := 0, 0; after < 10; i++ {
-				if strings.Contains(c.Log(1), "directory out of use") {
+				if strings.Contains(c.Log(1), "target failed; offline") {
 					after++
 				} else if i > 2000 {
 					t.Fatal("the injected write error did not fail the target")

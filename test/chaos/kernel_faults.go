@@ -144,7 +144,7 @@ func (n *nemesis) cutPower(i int) bool {
 // corruptData flips bits in sectors that hold file data. It takes effect if a scrub or a read
 // detects the corruption.
 func (n *nemesis) corruptData(i int) bool {
-	const found = "damaged chunks are copied anew"
+	const found = "restoring corrupt chunks from replicas"
 	before := strings.Count(n.c.Log(i), found)
 	n.kill(i) // our read-modify-write could undo concurrent writes
 	files, err := filepath.Glob(filepath.Join(n.dataDir(i), "chunks", "data*"))

@@ -156,7 +156,7 @@ func (m *simNemesis) wipeDisk() {
 	n.Wipe()
 	m.sleepUpTo(12 * time.Second)
 	n.Start()
-	if err := n.Wait(); err == nil || !strings.Contains(err.Error(), "is a member already") {
+	if err := n.Wait(); err == nil || !strings.Contains(err.Error(), "is already a member") {
 		m.t.Errorf("%s with an empty disk exited with %v, want a rejected join", n.Name, err)
 	}
 	m.removeNode(n.Name)

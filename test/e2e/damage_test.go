@@ -109,7 +109,7 @@ func TestDamagedIndex(t *testing.T) {
 			if replicas == 1 {
 				wait(t, "reason why the node leaves its directory alone", func() bool { // the leader may be new, and hear of it soon
 					status, _, _ := c.Try("cluster", "status")
-					return strings.Contains(status, "corrupt at byte 0") && strings.Contains(status, "only copy")
+					return strings.Contains(status, "corrupt at byte 0") && strings.Contains(status, "only replica")
 				})
 				return
 			}

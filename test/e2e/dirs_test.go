@@ -87,7 +87,7 @@ func TestDiskReplaced(t *testing.T) {
 	if faults := c.targets(t, "a down", "b up", "c up"); !strings.Contains(faults, "cluster remove") {
 		t.Errorf("the empty disk is refused with %q", faults)
 	}
-	if _, errs, code := c.Try("scrub", "--wait"); code == 0 || !strings.Contains(errs, "a is out of use") {
+	if _, errs, code := c.Try("scrub", "--wait"); code == 0 || !strings.Contains(errs, "a is offline") {
 		t.Errorf("scrub: exit %d, %s", code, errs)
 	}
 	write()

@@ -348,7 +348,7 @@ func TestZonesOfTrouble(t *testing.T) {
 		return regexp.MustCompile(`"close"[^}]*"to-raft","peer":"`+c.Servers[dead]+`"[^}]*"in_bytes"[^}]*"out_bytes"[^}]*"reason"`).MatchString(told) && strings.Contains(told, `"to-rpc"`)
 	})
 	wait(t, "the death among the events", func() bool {
-		return strings.Contains(readFile(t, events), fmt.Sprintf("of node%d does not answer", dead))
+		return strings.Contains(readFile(t, events), fmt.Sprintf("of node%d is down", dead))
 	})
 }
 

@@ -181,6 +181,6 @@ func TestStatusWithoutLeader(t *testing.T) {
 	alone := fmt.Sprintf("127.0.0.1:%d", port)
 	wait(t, "reason", func() bool {
 		_, errs, code := c.Try("--server", alone, "cluster", "status")
-		return code == 1 && strings.Contains(errs, "a "+alone+": no peer belongs to a cluster") && strings.Contains(errs, "no answer from "+missing)
+		return code == 1 && strings.Contains(errs, "a "+alone+": no peer belongs to a cluster") && strings.Contains(errs, "no response from "+missing)
 	})
 }

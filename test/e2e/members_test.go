@@ -41,7 +41,7 @@ func TestGrowAndShrink(t *testing.T) {
 		}
 	}
 	c.Run("cluster", "rebalance")
-	if _, errs, code := c.Try("cluster", "remove", "node1"); code != 1 || !strings.Contains(errs, "only copy") {
+	if _, errs, code := c.Try("cluster", "remove", "node1"); code != 1 || !strings.Contains(errs, "only replica") {
 		t.Errorf("remove of a node that holds data: exit %d, %s", code, errs)
 	}
 	if _, errs, code := c.Try("cluster", "replace", "node1", "node1"); code != 2 {
@@ -231,7 +231,7 @@ func TestEmptiedNode(t *testing.T) {
 	}
 
 	wait(t, "end of the emptied node", func() bool { return c.PID(emptied) == 0 })
-	if log := c.Log(emptied); !strings.Contains(log, "is a member already, and its data is not in this data directory") {
+	if log := c.Log(emptied); !strings.Contains(log, "is already a member with a different data directory") {
 		t.Error("the emptied node does not say why it ended")
 	}
 	c.Run("cluster", "remove", "--force", fmt.Sprintf("node%d", emptied))

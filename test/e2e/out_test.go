@@ -117,7 +117,7 @@ func TestLeaderIsRemoved(t *testing.T) {
 	spread(t, f, "/")
 	lead := leader(t, c)
 	name := fmt.Sprint("node", lead)
-	if _, errs, code := c.Try("cluster", "drain", name); code != 1 || !strings.Contains(errs, "with 3 copies would have 2") {
+	if _, errs, code := c.Try("cluster", "drain", name); code != 1 || !strings.Contains(errs, "with 3 replicas would have 2") {
 		t.Errorf("drain: exit %d, %s", code, errs)
 	}
 	c.Run("cluster", "drain", "--force", name)

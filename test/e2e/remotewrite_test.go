@@ -59,7 +59,7 @@ func TestRemoteWriteSpecification(t *testing.T) {
 			"MUST NOT return 2xx on a partial write, MUST return 400 with a readable message", v2, "snappy",
 			request(named(11, one...), named(12, writev2.Sample{Timestamp: now + 3600e3}), named(13, one...)), 400, "2 0 0", `n="6"`,
 		},
-		{"references MUST point to the symbols", v2, "snappy", request(named(99, one...)), 400, "0 0 0", "symbol 99"},
+		{"references MUST point to the symbols", v2, "snappy", request(named(99, one...)), 400, "0 0 0", "symbol reference 99"},
 		{"labels MUST be pairs", v2, "snappy", request(writev2.TimeSeries{LabelsRefs: []uint32{1, 2, 3}, Samples: one}), 400, "0 0 0", "no value"},
 		{"labels MUST NOT be repeated", v2, "snappy", request(writev2.TimeSeries{LabelsRefs: []uint32{1, 2, 3, 7, 3, 8}, Samples: one}), 400, "0 0 0", "twice"},
 		{"labels should contain __name__", v2, "snappy", request(writev2.TimeSeries{LabelsRefs: []uint32{3, 7}, Samples: one}), 400, "0 0 0", "__name__"},

@@ -98,7 +98,7 @@ func TestForwardToTheOutside(t *testing.T) {
 		if conn, err := tls.Dial("tcp", c.HTTP[0], nil); err == nil {
 			conn.Close()
 		}
-		return strings.Contains(c.Log(0), "the old certificates or secret go on")
+		return strings.Contains(c.Log(0), "credential reload failed")
 	})
 }
 

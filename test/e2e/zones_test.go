@@ -250,7 +250,7 @@ func TestTop(t *testing.T) {
 	}
 	if out := c.Run("events"); !strings.Contains(out, " open    rpc 127.0.0.1:") {
 		t.Errorf("no connections in\n%s", out)
-	} else if !strings.Contains(out, " node0 cluster node0 leads the metadata") {
+	} else if !strings.Contains(out, " node0 cluster node0 is the metadata leader") {
 		t.Errorf("nothing of the cluster in\n%s", out)
 	}
 }

@@ -1,0 +1,162 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"io"
+	"syscall"
+
+	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/internal/cluster"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/transport"
+)
+
+// readChunk reads a range of a chunk. The response is short, or empty, if the chunk ends early or
+// does not exist.
+func (s *Server) readChunk(ctx context.Context, r *wire.ReadChunkRequest, _ *bufpool.Buffer) (*wire.ReadChunkReply, *bufpool.Buffer, error) {
+	t, err := s.findTarget(r.Target)
+	if err != nil {
+		return nil, nil, err
+	}
+	if r.Len < 0 || r.Len > transport.MaxBody || r.Off < 0 {
+		return nil, nil, wire.Fail(syscall.EINVAL)
+	}
+	buf, err := rpc.Buffer(ctx, r.Len)
+	if err != nil {
+		return nil, nil, err
+	}
+	got, err := t.ReadAt(ctx, &r.Place, buf.B, r.Off)
+	if err != nil && !errors.Is(err, io.EOF) && !errors.Is(err, chunkstore.ErrNotFound) {
+		buf.Release()
+		return nil, nil, chunkError(err)
+	}
+	buf.B = buf.B[:got]
+	return &wire.ReadChunkReply{}, buf, nil
+}
+
+// writeChunk handles a client's write at the head of a chain, which stores and replicates it.
+func (s *Server) writeChunk(ctx context.Context, r *wire.WriteChunkRequest, body *bufpool.Buffer) (*wire.ChangeReply, *bufpool.Buffer, error) {
+	t, err := s.findTarget(r.Target)
+	if err != nil {
+		return nil, nil, err
+	}
+	if body == nil || r.Off < 0 || r.Off+int64(len(body.B)) > int64(r.Layout.ChunkBytes) {
+		return nil, nil, wire.Fail(syscall.EINVAL)
+	}
+	reply, err := t.changeReply(t.Change(ctx, &r.Place, r.By, wire.ChangeWrite, r.Off, 0, body.B))
+	return reply, nil, err
+}
+
+// replicate applies a mutation forwarded by a predecessor in the chain.
+func (s *Server) replicate(ctx context.Context, r *wire.ReplicateRequest, body *bufpool.Buffer) (*wire.ReplicateReply, *bufpool.Buffer, error) {
+	t, err := s.findTarget(r.Target)
+	if err != nil {
+		return nil, nil, err
+	}
+	var p []byte
+	if body != nil {
+		p = body.B
+	}
+	reply, err := t.Replicate(ctx, r, p)
+	return reply, nil, t.changeError(err)
+}
+
+func (s *Server) punchChunk(ctx context.Context, r *wire.PunchChunkRequest) (*wire.ChangeReply, error) {
+	t, err := s.findTarget(r.Target)
+	if err != nil {
+		return nil, err
+	}
+	if r.Off < 0 || r.Len < 0 || r.Off+r.Len > int64(r.Layout.ChunkBytes) {
+		return nil, wire.Fail(syscall.EINVAL)
+	}
+	if exists, err := chunkExists(ctx, t, &r.Place); !exists {
+		return &wire.ChangeReply{}, err
+	}
+	return t.changeReply(t.Change(ctx, &r.Place, r.By, wire.ChangePunch, r.Off, r.Len, nil))
+}
+
+// chunkExists reports whether the target stores the chunk. It returns an error if the target cannot
+// serve the chunk.
+func chunkExists(ctx context.Context, t *target, at *wire.Place) (bool, error) {
+	_, err := t.ReadAt(ctx, at, nil, 0)
+	switch {
+	case errors.Is(err, chunkstore.ErrNotFound):
+		return false, nil
+	case err == nil, errors.Is(err, io.EOF):
+		return true, nil
+	}
+	return false, chunkError(err)
+}
+
+// copyChunk copies a range of a local chunk to another chunk's chain. The part past the end of the
+// source becomes a hole.
+func (s *Server) copyChunk(ctx context.Context, r *wire.CopyChunkRequest) (*wire.ChangeReply, error) {
+	_, body, err := s.readChunk(ctx, &wire.ReadChunkRequest{Place: r.Place, Off: r.Off, Len: r.Len}, nil)
+	if err != nil {
+		return nil, err
+	}
+	defer body.Release()
+	to, reply := s.cfg.Meta.Map().Addr(r.To.Target), &wire.ChangeReply{}
+	if len(body.B) < r.Len {
+		reply, err = rpc.Call(ctx, s.cfg.RPC, to, wire.PunchChunk, &wire.PunchChunkRequest{Place: r.To, By: r.By, Off: r.ToOff, Len: int64(r.Len)})
+	}
+	r.By.Number++
+	if err == nil && reply.Newer == 0 && len(body.B) > 0 {
+		w := &wire.WriteChunkRequest{Place: r.To, By: r.By, Off: r.ToOff}
+		reply, _, err = rpc.CallBulk(ctx, s.cfg.RPC, to, wire.WriteChunk, w, [][]byte{body.B}, nil)
+	}
+	return reply, err
+}
+
+func (s *Server) syncChunks(ctx context.Context, r *wire.SyncChunksRequest) (*wire.SyncChunksReply, error) {
+	t, err := s.findTarget(r.Target)
+	if err != nil {
+		return nil, err
+	}
+	err = t.changeError(t.Store().Sync(ctx))
+	return &wire.SyncChunksReply{Epoch: s.cfg.Meta.Map().Epoch}, err
+}
+
+func (s *Server) chunkMap(ctx context.Context, r *wire.ChunkRange) (*wire.ChunkMapReply, error) {
+	t, err := s.findTarget(r.Target)
+	if err != nil {
+		return nil, err
+	}
+	if exists, err := chunkExists(ctx, t, &r.Place); !exists {
+		return &wire.ChunkMapReply{}, err
+	}
+	extents, err := t.Store().Extents(ctx, r.Chunk, r.Off, r.Len)
+	if errors.Is(err, chunkstore.ErrNotFound) {
+		err = nil
+	}
+	return &wire.ChunkMapReply{Extents: extents}, chunkError(err)
+}
+
+func (s *Server) listChunks(ctx context.Context, r *wire.ListChunksRequest) (*wire.ListChunksReply, error) {
+	t, err := s.findTarget(r.Target)
+	if err != nil {
+		return nil, err
+	}
+	page, err := t.List(ctx, r.Epoch, r.After, min(max(r.Limit, 1), cluster.MaxListChunks))
+	return &wire.ListChunksReply{Chunks: page}, chunkError(err)
+}
+
+func (s *Server) reconcileChunk(ctx context.Context, r *wire.AgreeRequest) (*wire.Empty, error) {
+	t, err := s.findTarget(r.Target)
+	if err != nil {
+		return nil, err
+	}
+	return &wire.Empty{}, t.changeError(t.Agree(ctx, &r.Place))
+}
+
+func (s *Server) markCommitted(_ context.Context, r *wire.CommittedRequest) (*wire.Empty, error) {
+	t, err := s.findTarget(r.Target)
+	if err != nil {
+		return nil, err
+	}
+	t.Committed(r)
+	return &wire.Empty{}, nil
+}

@@ -1,0 +1,103 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata"
+	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// repairInterval is the time between maintenance rounds of a target.
+const repairInterval = 500 * time.Millisecond
+
+// repairLoop resyncs lagging replicas, repairs corrupt chunks, and deletes chunks that the target
+// no longer needs, until ctx is canceled.
+func (s *Server) repairLoop(ctx context.Context, t *target) error {
+	var swept, known placement.Epoch
+	for next := time.Now(); ; {
+		wait, cancel := context.WithDeadline(ctx, next)
+		m, err := s.cfg.Meta.WaitMap(wait, known)
+		cancel()
+		if err == nil && time.Since(next) < repairInterval { // a new map may start new resyncs
+			known = m.Epoch
+			s.resync(ctx, t)
+			continue
+		}
+		if ctx.Err() != nil || err != nil && !errors.Is(err, context.DeadlineExceeded) {
+			return nil // shutting down
+		}
+		next = time.Now().Add(repairInterval)
+		t.probeDisk(s.storage.cfg.FS)
+		s.repairCorrupt(ctx, t)
+		if err := t.Doubt(ctx, s.layoutOf); err != nil && ctx.Err() == nil {
+			s.cfg.Log.Debug("replica reconciliation incomplete; will retry", zap.Error(err))
+		}
+		synced := s.resync(ctx, t)
+		if m := s.cfg.Meta.Map(); synced && m.Epoch != swept {
+			removed, err := t.Sweep(ctx, s.layoutOf, s.isDeleted)
+			if err == nil {
+				swept = m.Epoch
+			}
+			if removed > 0 {
+				s.cfg.Log.Info("removed chunks of migrated placement groups and deleted files", zap.Int("chunks", removed), zap.Error(err))
+			}
+		}
+	}
+}
+
+// resync updates the lagging replicas in t's chains. It returns true if there were none.
+func (s *Server) resync(ctx context.Context, t *target) bool {
+	done, err := t.Sync(ctx, s.layoutOf)
+	if err != nil && ctx.Err() == nil {
+		s.cfg.Log.Info("resync incomplete; will retry", zap.Error(err))
+	}
+	for i := range done {
+		s.cfg.Log.Info("target resync complete", zap.Uint32("target", uint32(done[i].Target)), zap.Int("chains", len(done[i].Chains)))
+		s.reportSynced(ctx, &done[i])
+	}
+	return len(done) == 0 && err == nil
+}
+
+// repairCorrupt requests a resync of the chains in which t has corrupt chunks.
+func (s *Server) repairCorrupt(ctx context.Context, t *target) {
+	chains, err := t.Heal(ctx, s.layoutOf)
+	if err != nil && ctx.Err() == nil {
+		s.cfg.Log.Warn("repair of corrupt chunks incomplete; will retry", zap.Error(err))
+	}
+	if len(chains) > 0 {
+		s.cfg.Log.Warn("restoring corrupt chunks from replicas", zap.Int("chains", len(chains)))
+		s.reportSynced(ctx, &command.Synced{Target: t.ID(), Chains: chains, Again: true})
+	}
+}
+
+// reportSynced sends resync state to the leader. A lost report is regenerated in a later round.
+func (s *Server) reportSynced(ctx context.Context, report *command.Synced) {
+	_, leader := s.cfg.Meta.Leader()
+	if _, err := rpc.Call(ctx, s.cfg.RPC, leader, wire.Synced, report); err != nil {
+		s.cfg.Log.Debug("cannot report resync state to the leader; will retry", zap.Error(err))
+	}
+}
+
+// layoutOf implements [replication.Layouts] from the local metadata replica.
+func (s *Server) layoutOf(ino posix.Ino) (l placement.Layout, known bool) {
+	known, err := metadata.ReadLocal(context.Background(), s.cfg.Meta, func(st *state.State) bool {
+		f, errno := st.Lookup(command.At{Dir: ino}, true, &posix.Cred{}, 0)
+		l = f.Layout
+		return errno == 0 || !st.Unborn(ino)
+	})
+	return l, known && err == nil
+}
+
+func (s *Server) isDeleted(ino posix.Ino) bool {
+	gone, err := metadata.ReadLocal(context.Background(), s.cfg.Meta, func(st *state.State) bool { return st.Deleted(ino) })
+	return gone && err == nil
+}

@@ -1,0 +1,160 @@
+package server
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"go.uber.org/zap"
+	"golang.org/x/time/rate"
+
+	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/internal/replication"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+const scrubPage = 1024 // chunks listed per batch
+
+// scrubber tracks the scrub passes of one target. Clients identify their requests by a run ID; only
+// a pass that starts after a request satisfies it.
+type scrubber struct {
+	wake chan struct{}
+
+	mu       sync.Mutex
+	limit    *rate.Limiter // of the current pass; nil when idle
+	progress wire.ScrubReply
+	runs     []uint64                   // satisfied by the current pass
+	waiting  []uint64                   // need the next pass
+	results  map[uint64]wire.ScrubReply // of recent runs
+}
+
+const maxScrubResults = 64
+
+// poll returns the progress of a run, and schedules a pass if the run is new.
+func (s *scrubber) poll(run uint64) wire.ScrubReply {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if r, ok := s.results[run]; ok {
+		return r
+	}
+	if run == 0 || slices.Contains(s.runs, run) {
+		return s.progress
+	}
+	if !slices.Contains(s.waiting, run) {
+		s.waiting = append(s.waiting, run)
+		if s.limit != nil {
+			s.limit.SetLimit(rate.Inf) // a client is waiting for the next pass
+		}
+		select {
+		case s.wake <- struct{}{}:
+		default:
+		}
+	}
+	return wire.ScrubReply{Running: true}
+}
+
+// begin starts a pass. It is unthrottled if any run is waiting for it.
+func (s *scrubber) begin(limit *rate.Limiter, chunks int64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	select {
+	case <-s.wake: // this pass serves the pending wakeup
+	default:
+	}
+	s.runs, s.waiting = s.waiting, nil
+	if len(s.runs) > 0 {
+		limit.SetLimit(rate.Inf)
+	}
+	s.limit, s.progress = limit, wire.ScrubReply{Running: true, Chunks: chunks}
+}
+
+func (s *scrubber) recordChunk(corrupt bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.progress.Done++
+	if corrupt {
+		s.progress.Damaged++
+	}
+}
+
+// end finishes the pass and saves the result for its runs.
+func (s *scrubber) end(err error) wire.ScrubReply {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.limit, s.progress.Running = nil, false
+	if err != nil {
+		s.progress.Error = err.Error()
+	}
+	if s.results == nil || len(s.results) >= maxScrubResults {
+		s.results = map[uint64]wire.ScrubReply{}
+	}
+	for _, run := range s.runs {
+		s.results[run] = s.progress
+	}
+	return s.progress
+}
+
+// handleScrub starts or polls a scrub of all local targets and sums their progress.
+func (s *Server) handleScrub(_ context.Context, r *wire.ScrubRequest) (*wire.ScrubReply, error) {
+	sum := &wire.ScrubReply{}
+	all := s.active.Load()
+	if all == nil {
+		return nil, wire.Busy("the node has not joined its cluster yet")
+	}
+	for _, t := range *all {
+		reply := t.scrubber.poll(r.Run)
+		repairing, unrecoverable := t.Damaged(s.layoutOf)
+		sum.Running = sum.Running || reply.Running
+		sum.Chunks, sum.Done, sum.Damaged = sum.Chunks+reply.Chunks, sum.Done+reply.Done, sum.Damaged+reply.Damaged
+		sum.Healing, sum.Hopeless = sum.Healing+int64(repairing), sum.Hopeless+int64(unrecoverable)
+		sum.Error = cmp.Or(sum.Error, reply.Error)
+	}
+	m := s.cfg.Meta.Map()
+	for _, t := range m.Targets {
+		if _, err := s.findTarget(t.ID); err != nil && t.Node == s.cfg.Self.ID && m.Uses(t.ID) {
+			sum.Error = cmp.Or(sum.Error, fmt.Sprintf("%s:%s is offline", t.Node, t.Path))
+		}
+	}
+	return sum, nil
+}
+
+// scrubLoop scrubs the target periodically and on request, until ctx is canceled.
+func (s *Server) scrubLoop(ctx context.Context, t *target) error {
+	for {
+		cfg := s.storage.cfg.Settings()
+		var due <-chan time.Time
+		if cfg.ScrubInterval > 0 {
+			due = time.After(time.Duration(cfg.ScrubInterval))
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-t.scrubber.wake:
+		case <-due:
+		}
+		limit := rate.NewLimiter(rate.Limit(cfg.ScrubMBPerSec<<20), 1<<20)
+		t.scrubber.begin(limit, t.disk.Usage().Chunks)
+		r := t.scrubber.end(t.scrubAll(ctx, limit))
+		t.log.Info("scrub complete", zap.Int64("chunks", r.Done), zap.Int64("damaged", r.Damaged), zap.String("error", r.Error))
+	}
+}
+
+func (t *target) scrubAll(ctx context.Context, limit *rate.Limiter) error {
+	for after := (chunkstore.ID{}); ; {
+		page, err := replication.Page(ctx, t.disk, after, scrubPage)
+		if err != nil || len(page) == 0 {
+			return err
+		}
+		for _, i := range page {
+			corrupt, err := t.Scrub(ctx, i.ID, limit)
+			if err != nil {
+				return err
+			}
+			t.scrubber.recordChunk(corrupt)
+		}
+		after = page[len(page)-1].ID
+	}
+}

@@ -1,0 +1,72 @@
+package backup
+
+import (
+	"bufio"
+	"context"
+	"iter"
+	"slices"
+	"syscall"
+
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// dump encodes a snapshot incrementally.
+type dump struct {
+	next func() (part []byte, more bool)
+	part []byte // most recent part, kept for retries
+}
+
+// partYielder is an [io.Writer] that yields its input in parts.
+type partYielder func([]byte) bool
+
+func (yield partYielder) Write(p []byte) (int, error) {
+	for part := range slices.Chunk(p, wire.DumpPart) {
+		if !yield(part) {
+			return 0, errAborted
+		}
+	}
+	return len(p), nil
+}
+
+func newDump(s *state.Snapshot) *transfer {
+	next, stop := iter.Pull(func(yield func([]byte) bool) {
+		w := bufio.NewWriterSize(partYielder(yield), wire.DumpPart)
+		if _, err := s.WriteTo(w); err == nil {
+			_ = w.Flush() // fails only if the transfer was aborted
+		}
+	})
+	return &transfer{dump: &dump{next: next}, stop: stop}
+}
+
+// dumpPart returns the next part of a dump, starting one if the request has no ID.
+func (s *Service) dumpPart(ctx context.Context, r *wire.DumpRequest, _ *bufpool.Buffer) (*wire.DumpReply, *bufpool.Buffer, error) {
+	if r.Dump == 0 {
+		snap, err := s.cfg.Meta.ReadSnapshot(ctx)
+		if err == nil {
+			r.Dump, err = s.transfers.begin(newDump(snap))
+		}
+		if err != nil {
+			return nil, nil, err
+		}
+	}
+	t, err := s.transfers.acquire(r.Dump)
+	if err != nil {
+		return nil, nil, err
+	}
+	defer t.mu.Unlock()
+	retry, err := t.isRetry(r.Off)
+	if t.dump == nil || err != nil {
+		return nil, nil, wire.Fail(syscall.EINVAL)
+	}
+	if !retry {
+		part, more := t.dump.next()
+		t.finished.Store(!more)
+		t.dump.part = append(t.dump.part[:0], part...)
+		t.advance(len(part))
+	}
+	buf := bufpool.Get(len(t.dump.part))
+	copy(buf.B, t.dump.part)
+	return &wire.DumpReply{Dump: r.Dump}, buf, nil
+}

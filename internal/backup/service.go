@@ -1,0 +1,37 @@
+// Package backup serves metadata dumps and restores them. A dump holds no file data; a restore
+// matches it with the chunks that the targets still store.
+package backup
+
+import (
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/metadata"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// Config holds the dependencies of a [Service]. All are required.
+type Config struct {
+	Meta *metadata.Service
+	RPC  *rpc.Client
+	Log  *zap.Logger
+}
+
+// Service serves the Dump and Load RPCs. Transfers start on the leader but are not tied to its
+// term: a dump reads an immutable snapshot and can finish after failover.
+type Service struct {
+	cfg       Config
+	transfers transfers
+}
+
+// New returns a service, which the caller must close.
+func New(cfg Config) *Service { return &Service{cfg: cfg} }
+
+// Register installs the backup RPCs.
+func (s *Service) Register(srv *rpc.Server) {
+	rpc.HandleBulk(srv, wire.Dump, s.dumpPart)
+	rpc.HandleBulk(srv, wire.Load, s.loadPart)
+}
+
+// Close aborts all transfers.
+func (s *Service) Close() error { return s.transfers.close() }

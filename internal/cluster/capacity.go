@@ -1,0 +1,92 @@
+package cluster
+
+import (
+	"context"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+const (
+	// drainFullAfter is how long a target must stay full before it is drained. When space is
+	// freed in a full cluster, some targets report it later than others.
+	drainFullAfter = 5 * time.Second
+	// stepDownInterval limits leadership transfers, since the other nodes may be full too.
+	stepDownInterval = 30 * time.Second
+)
+
+// Capacity returns the total and free bytes of all healthy targets, before replication. It returns
+// a redirect if this node is not the leader.
+func (c *Controller) Capacity() (total, free int64, err error) {
+	d, err := c.detector.Current()
+	if err != nil {
+		return 0, 0, err
+	}
+	for _, node := range c.cfg.Meta.Map().Nodes {
+		h, up := d.health(node.ID)
+		for _, t := range h.targets {
+			if up && t.Fault == "" {
+				total += t.Bytes
+				free += max(t.Bytes-t.Used, 0)
+			}
+		}
+	}
+	return total, free, nil
+}
+
+// newDrainJob returns a job that drains a target that stays full. The target keeps serving
+// meanwhile.
+func (c *Controller) newDrainJob(d *failureDetector) func(context.Context) error {
+	var last placement.TargetID
+	var since time.Time
+	return func(ctx context.Context) error {
+		full := c.findFullTarget(d)
+		if full.ID != last {
+			last, since = full.ID, time.Now()
+		}
+		if full.ID == 0 || time.Since(since) < drainFullAfter {
+			return nil
+		}
+		if _, err := c.administer(ctx, &wire.AdministerRequest{Action: wire.Drain, Node: full.Node, Dir: full.Path}); err != nil {
+			return err
+		}
+		c.cfg.Log.Error("target is full; draining it (free some space, then run 'benchfs cluster undrain')", zap.String("node", string(full.Node)), zap.String("dir", full.Path))
+		return nil
+	}
+}
+
+// findFullTarget returns a target that cannot fit another chunk while enough others have ample
+// space, as when another program fills its disk. It returns the zero value if there is none, or if
+// the whole cluster is nearly full.
+func (c *Controller) findFullTarget(d *failureDetector) (full placement.Target) {
+	var used, bytes int64
+	withSpace := map[placement.NodeID]bool{}
+	for _, t := range c.cfg.Meta.Map().Targets {
+		h, _ := d.health(t.Node)
+		u := h.usage(t.ID)
+		switch used += u.Used; {
+		case t.State != placement.Up || !h.serves(t.ID):
+		case u.Bytes-u.Used < int64(c.cfg.Layout().ChunkBytes):
+			full = t
+		default:
+			bytes, withSpace[t.Node] = bytes+u.Bytes, true
+		}
+	}
+	if used >= bytes*3/4 || len(withSpace) < int(c.cfg.Layout().Replicas) {
+		return placement.Target{}
+	}
+	return full
+}
+
+// stepDownIfFull transfers leadership if this node's metadata disk is full.
+func (c *Controller) stepDownIfFull(ctx context.Context) error {
+	if !c.cfg.Meta.Full() || len(c.cfg.Meta.Map().Nodes) < 2 || time.Since(c.lastStepDown) < stepDownInterval {
+		return nil
+	}
+	c.lastStepDown = time.Now()
+	c.cfg.Log.Error("metadata disk is full; transferring leadership", zap.String("dir", c.cfg.DataDir))
+	return c.cfg.Meta.TransferLeadership(ctx)
+}

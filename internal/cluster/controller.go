@@ -1,0 +1,200 @@
+package cluster
+
+import (
+	"context"
+	"sync"
+	"syscall"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/metadata"
+	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// ControllerConfig holds the dependencies of a [Controller]. All are required.
+type ControllerConfig struct {
+	Self     placement.NodeID
+	DataDir  string // for log messages
+	Meta     *metadata.Service
+	Log      *zap.Logger
+	Settings func() config.Cluster   // current settings
+	Layout   func() placement.Layout // default file layout
+}
+
+// Controller maintains the cluster map while this node is the metadata leader. On other nodes its
+// RPCs return a redirect.
+type Controller struct {
+	cfg      ControllerConfig
+	detector *metadata.PerTerm[failureDetector]
+
+	// removing is held between marking targets out and deleting them from the map, so that
+	// failure detection does not mark them up again. A removal may span a re-election.
+	removing sync.Mutex
+	// lastStepDown rate-limits stepDownIfFull across terms.
+	lastStepDown time.Time
+}
+
+// NewController returns a controller. It starts no goroutines.
+func NewController(cfg ControllerConfig) *Controller {
+	downAfter := func() time.Duration { return time.Duration(cfg.Settings().DownAfter) }
+	create := func(metadata.Term, *state.State) *failureDetector {
+		return newFailureDetector(cfg.Meta.Map().Nodes, downAfter)
+	}
+	return &Controller{cfg: cfg, detector: metadata.NewPerTerm(cfg.Meta, create)}
+}
+
+// Register installs the cluster RPCs that the leader serves.
+func (c *Controller) Register(s *rpc.Server) {
+	rpc.Handle(s, wire.Join, c.handleJoin)
+	rpc.Handle(s, wire.Heartbeat, c.handleHeartbeat, rpc.Inline)
+	rpc.Handle(s, wire.Synced, c.handleSynced)
+	rpc.Handle(s, wire.Administer, c.administer)
+	rpc.Handle(s, wire.ClusterStatus, c.handleStatus)
+}
+
+// Run monitors targets and free space whenever this node is the leader, until ctx is canceled.
+func (c *Controller) Run(ctx context.Context) error {
+	return c.detector.Run(ctx, func(d *failureDetector, ctx context.Context) error {
+		// Failure detection must not share a loop with a job that can wait for a dead node.
+		var wg sync.WaitGroup
+		wg.Go(func() { RunJobs(ctx, c.cfg.Log, c.stepDownIfFull) })
+		detect := func(ctx context.Context) error { return c.updateTargetStates(ctx, d) }
+		RunJobs(ctx, c.cfg.Log, detect, c.newDrainJob(d))
+		wg.Wait()
+		return nil
+	})
+}
+
+// handleJoin adds a node to the cluster, or records that a member has restarted or moved.
+func (c *Controller) handleJoin(ctx context.Context, r *wire.JoinRequest) (*wire.JoinReply, error) {
+	d, err := c.detector.Current()
+	if err != nil {
+		return nil, err
+	}
+	m := c.cfg.Meta.Map()
+	if _, bootstrapped := m.Node(c.cfg.Self); !bootstrapped && r.Node.ID != c.cfg.Self {
+		return nil, wire.Busy("node %s is bootstrapping the cluster", c.cfg.Self)
+	}
+	known, ok := m.Node(r.Node.ID)
+	if ok && known.Instance != r.Node.Instance {
+		return nil, wire.Failf(syscall.EEXIST, "node %[1]s is already a member with a different data directory: "+
+			"mount the right one, choose another node_id, or, if its disk is lost, "+
+			"run 'benchfs cluster remove %[1]s' and restart it", r.Node.ID)
+	}
+	if err := c.cfg.Meta.AddMember(ctx, r.Node, r.Forgot); err != nil {
+		return nil, err
+	}
+	sameBoot := known.Boot == r.Node.Boot
+	d.update(r.Node.ID, func(h *nodeHealth) {
+		if !sameBoot {
+			*h = nodeHealth{deadBoot: known.Boot} // discard the previous process's reports
+		}
+		h.last = time.Now()
+	})
+	join := &command.Join{Node: r.Node, Dirs: r.Dirs}
+	if ok && !sameBoot {
+		if join.Gone, err = d.deadTargets(m, r.Node.ID); err != nil {
+			return nil, err
+		}
+	}
+	if err := c.cfg.Meta.Submit(ctx, join); err != nil {
+		return nil, err
+	}
+	return &wire.JoinReply{ClusterID: c.cfg.Meta.ClusterID(), Epoch: c.cfg.Meta.Map().Epoch, Term: c.cfg.Meta.Term()}, nil
+}
+
+func (c *Controller) handleHeartbeat(_ context.Context, r *wire.HeartbeatRequest) (*wire.HeartbeatReply, error) {
+	d, err := c.detector.Current()
+	if err != nil {
+		return nil, err
+	}
+	d.update(r.Node, func(h *nodeHealth) { h.last, h.reported, h.targets = time.Now(), true, r.Targets })
+	return &wire.HeartbeatReply{Epoch: c.cfg.Meta.Map().Epoch}, nil
+}
+
+func (c *Controller) handleSynced(ctx context.Context, r *command.Synced) (*wire.Empty, error) {
+	if err := c.cfg.Meta.RequireLeader(); err != nil {
+		return nil, err
+	}
+	return &wire.Empty{}, c.cfg.Meta.Submit(ctx, r)
+}
+
+func (c *Controller) handleStatus(context.Context, *wire.Empty) (*wire.ClusterStatusReply, error) {
+	d, err := c.detector.Current()
+	if err != nil {
+		return nil, err
+	}
+	m := c.cfg.Meta.Map()
+	reply := &wire.ClusterStatusReply{ClusterID: c.cfg.Meta.ClusterID(), Durability: c.cfg.Meta.Durability(), Leader: c.cfg.Self, Epoch: m.Epoch, Chains: m.Health()}
+	voters := map[placement.NodeID]bool{}
+	for _, member := range c.cfg.Meta.Members() {
+		voters[member.Node.ID] = member.Voter
+	}
+	for _, node := range m.Nodes {
+		h, up := d.health(node.ID)
+		s := wire.NodeStatus{Node: node, State: "down", Role: "follower"}
+		for _, t := range m.Targets {
+			if t.Node == node.ID {
+				s.Targets = append(s.Targets, wire.TargetStatus{TargetUsage: h.usage(t.ID), State: t.State, Directory: t.Directory})
+			}
+		}
+		if up {
+			s.State = "up"
+		}
+		switch {
+		case node.ID == c.cfg.Self:
+			s.Role = "leader"
+		case voters[node.ID]:
+			s.Role = "voter"
+		}
+		reply.Nodes = append(reply.Nodes, s)
+	}
+	return reply, nil
+}
+
+// updateTargetStates marks unresponsive targets down and recovered ones up, and marks out those
+// that have been down for cluster.out_after.
+func (c *Controller) updateTargetStates(ctx context.Context, d *failureDetector) error {
+	c.removing.Lock()
+	defer c.removing.Unlock()
+	change := map[placement.TargetState][]placement.TargetID{}
+	var restarting []placement.TargetID
+	m := c.cfg.Meta.Map()
+	for _, t := range m.Targets {
+		h, up := d.health(t.Node)
+		if node, _ := m.Node(t.Node); h.deadBoot == node.Boot && t.State.Answers() {
+			restarting = append(restarting, t.ID)
+		}
+		up = up && (!h.reported || h.serves(t.ID))
+		downtime := d.trackDowntime(t.ID, up)
+		if !up && t.State.Answers() { // in one command, so no chain fails over to another dead target
+			change[placement.Down] = append(change[placement.Down], t.ID)
+		}
+		switch {
+		case up && !t.State.Answers() && h.reported:
+			change[t.Back()] = append(change[t.Back()], t.ID)
+		case !up && t.State == placement.Draining, !up && t.State == placement.Down && downtime > time.Duration(c.cfg.Settings().OutAfter):
+			change[placement.Out] = append(change[placement.Out], t.ID)
+		}
+	}
+	for _, state := range []placement.TargetState{placement.Down, placement.Out, placement.Up, placement.Draining} {
+		ids := change[state]
+		if len(ids) == 0 {
+			continue
+		}
+		if state == placement.Down { // a restarting target may have lost data: never fail over to it
+			ids = append(ids, restarting...)
+		}
+		c.cfg.Log.Warn("changing target state based on heartbeats", zap.Stringer("state", state), zap.Any("targets", ids))
+		if err := c.cfg.Meta.Submit(ctx, &command.SetTargets{Targets: ids, State: state}); err != nil {
+			return err
+		}
+	}
+	return nil
+}

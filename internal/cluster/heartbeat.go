@@ -1,0 +1,82 @@
+package cluster
+
+import (
+	"context"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+const (
+	// HeartbeatInterval is the time between a node's heartbeats to the leader.
+	HeartbeatInterval = 500 * time.Millisecond
+	// rediscoverAfter is how long a node waits for an election before it queries its peers.
+	rediscoverAfter = 3 * time.Second
+	// nodeLease is how long after sending an acknowledged heartbeat a node may assume that its
+	// targets have not been failed over. The margin to the minimum cluster.down_after exceeds
+	// the time that a deposed leader takes to step down.
+	nodeLease = 2 * time.Second
+)
+
+// Run sends heartbeats until ctx is canceled.
+func (m *Member) Run(ctx context.Context) error {
+	tick := time.NewTicker(HeartbeatInterval)
+	defer tick.Stop()
+	leaderSeen := time.Now()
+	for {
+		if _, leader := m.cfg.Meta.Leader(); leader != "" {
+			leaderSeen = time.Now()
+		} else if time.Since(leaderSeen) > rediscoverAfter {
+			_, _ = m.findLeader(ctx) // peers may have moved or forced a new quorum
+		}
+		m.SendHeartbeat(ctx)
+		m.saveMembers()
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-tick.C:
+		}
+	}
+}
+
+// SendHeartbeat reports target usage to the leader and, on success, renews the node lease.
+func (m *Member) SendHeartbeat(ctx context.Context) {
+	_, leader := m.cfg.Meta.Leader()
+	if leader == "" {
+		return
+	}
+	sent := time.Now()
+	ctx, cancel := context.WithTimeout(ctx, nodeLease)
+	defer cancel()
+	r := &wire.HeartbeatRequest{Node: m.cfg.Identity.Self().ID, Targets: m.cfg.Storage.TargetUsage(m.cfg.Meta.Map())}
+	reply, err := rpc.Call(ctx, m.cfg.RPC, leader, wire.Heartbeat, r)
+	if err == nil && reply.Epoch > m.cfg.Meta.Map().Epoch {
+		// A stale local map may still list this node in chains that it has been removed from.
+		_, err = m.cfg.Meta.WaitMap(ctx, reply.Epoch-1)
+	}
+	if err != nil {
+		m.cfg.Log.Debug("heartbeat not delivered", zap.String("peer", leader), zap.Error(err))
+		return
+	}
+	m.leaseEnd.Store(int64(sent.Add(nodeLease).Sub(m.started)))
+	m.cfg.Storage.ExtendLease(sent.Add(nodeLease))
+}
+
+// saveMembers persists the other nodes' addresses outside the metadata.
+func (m *Member) saveMembers() {
+	var addrs []string
+	for _, node := range m.cfg.Meta.Map().Nodes {
+		if node.ID != m.cfg.Identity.Self().ID {
+			addrs = append(addrs, node.Addr)
+		}
+	}
+	if err := m.cfg.Identity.setMembers(addrs); err != nil {
+		m.cfg.Log.Warn("cannot save member addresses; rejoining after metadata loss may require network.peers", zap.Error(err))
+	}
+}
+
+// HasLease reports whether the node lease is valid. It takes no lock.
+func (m *Member) HasLease() bool { return int64(time.Since(m.started)) < m.leaseEnd.Load() }

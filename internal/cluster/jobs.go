@@ -1,0 +1,29 @@
+package cluster
+
+import (
+	"context"
+	"time"
+
+	"go.uber.org/zap"
+)
+
+const jobInterval = 250 * time.Millisecond
+
+// RunJobs runs a leader's background jobs in order, four times a second, until ctx is canceled. A
+// job that fails is retried in the next round.
+func RunJobs(ctx context.Context, log *zap.Logger, jobs ...func(context.Context) error) {
+	tick := time.NewTicker(jobInterval)
+	defer tick.Stop()
+	for {
+		for _, job := range jobs {
+			if err := job(ctx); err != nil && ctx.Err() == nil {
+				log.Debug("background job failed; will retry", zap.Error(err))
+			}
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick.C:
+		}
+	}
+}

@@ -1,0 +1,80 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"iter"
+	"math"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// MaxListChunks is the maximum number of chunks in one ListChunks response.
+const MaxListChunks = 4096
+
+// FindTarget returns the ID under which m lists a node's target with the given instance ID.
+func FindTarget(m *placement.Map, node placement.NodeID, instance uint64) (placement.TargetID, bool) {
+	for _, t := range m.Targets {
+		if t.Node == node && t.Instance == instance {
+			return t.ID, true
+		}
+	}
+	return 0, false
+}
+
+// TargetFilter selects targets of a cluster map.
+type TargetFilter func(*placement.Map, placement.Target) bool
+
+// NotOut selects all targets that may hold chunks.
+func NotOut(_ *placement.Map, t placement.Target) bool { return t.State != placement.Out }
+
+// ForEachTarget calls fn for the selected targets in parallel and returns the first error. A
+// failure does not cancel the other calls.
+func ForEachTarget(m *placement.Map, selected TargetFilter, fn func(*placement.Map, placement.TargetID) error) error {
+	var g errgroup.Group
+	for _, t := range m.Targets {
+		if selected(m, t) {
+			g.Go(func() error { return fn(m, t.ID) })
+		}
+	}
+	return g.Wait()
+}
+
+// RemoveChunks deletes all chunks of the given inodes from the selected targets. It is idempotent.
+func RemoveChunks(ctx context.Context, client *rpc.Client, m *placement.Map, selected TargetFilter, inos ...posix.Ino) error {
+	if len(inos) == 0 {
+		return nil
+	}
+	return ForEachTarget(m, selected, func(m *placement.Map, t placement.TargetID) error {
+		_, err := rpc.Call(ctx, client, m.Addr(t), wire.RemoveFiles, &wire.RemoveFilesRequest{Target: t, Inos: inos})
+		return err
+	})
+}
+
+// ListChunks iterates over a target's chunks in ID order, starting at inode first. An error ends
+// the sequence.
+func ListChunks(ctx context.Context, client *rpc.Client, m *placement.Map, t placement.TargetID, first posix.Ino) iter.Seq2[chunkstore.Info, error] {
+	return func(yield func(chunkstore.Info, error) bool) {
+		for after := (chunkstore.ID{Ino: first - 1, Index: math.MaxUint64}); ; {
+			page, err := rpc.Call(ctx, client, m.Addr(t), wire.ListChunks, &wire.ListChunksRequest{Target: t, After: after, Limit: MaxListChunks})
+			if err != nil {
+				yield(chunkstore.Info{}, fmt.Errorf("list the chunks of target %d: %w", t, err))
+				return
+			}
+			if len(page.Chunks) == 0 {
+				return
+			}
+			for _, i := range page.Chunks {
+				if after = i.ID; !yield(i, nil) {
+					return
+				}
+			}
+		}
+	}
+}

@@ -1,0 +1,167 @@
+// Package monitor runs a node's telemetry: its share of the metrics store, the push agent, zone
+// statistics, the cluster event log, the nginx log receiver and DNS service discovery. It only
+// observes the cluster; the file system does not depend on it.
+package monitor
+
+import (
+	"context"
+	"errors"
+	"net"
+	"net/http"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promhttp"
+	"go.uber.org/zap"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/auth"
+	"github.com/benchfs/benchfs/internal/cluster/discovery/nameserver"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/telemetry/access"
+	"github.com/benchfs/benchfs/internal/telemetry/nginx"
+	"github.com/benchfs/benchfs/internal/telemetry/store"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
+	"github.com/benchfs/benchfs/internal/vfs"
+	"github.com/benchfs/benchfs/metadata"
+	"github.com/benchfs/benchfs/rpc"
+)
+
+// Config holds the settings and dependencies of a [Monitor].
+type Config struct {
+	Self        placement.Node
+	DataDir     string
+	Settings    func() config.Metrics // current settings
+	DownAfter   func() time.Duration  // current cluster.down_after
+	DNS         config.DNS
+	MaxDNSConns int
+
+	Ready       <-chan struct{} // closed when the node has joined
+	Meta        *metadata.Service
+	RPC         *rpc.Client
+	Credentials *auth.Trust    // nil without TLS
+	Access      *access.Access // nil without metrics.web_config
+	Registry    *prometheus.Registry
+	Zones       *zones.Set
+	FS          vfs.FS
+	Now         func() time.Time
+	Log         *zap.Logger
+}
+
+// Monitor is the telemetry of one node.
+type Monitor struct {
+	cfg       Config
+	transport *http.Transport // to the HTTP ports of other nodes
+	pipeline  *pipeline
+	events    eventLog
+	dns       *nameserver.Server // nil if disabled
+	nginx     *nginx.Receiver    // nil if disabled
+}
+
+// Open opens the metrics store, binds the optional listeners and loads the saved statistics.
+func Open(ctx context.Context, cfg Config) (_ *Monitor, err error) {
+	m := &Monitor{cfg: cfg}
+	m.transport = m.newTransport()
+	if m.pipeline, err = openPipeline(&m.cfg, m.transport); err != nil {
+		return nil, err
+	}
+	if err = m.openNginx(ctx); err == nil {
+		err = m.openDNS(ctx)
+	}
+	if err != nil {
+		return nil, errors.Join(err, m.Close())
+	}
+	m.loadZones()
+	m.registerGauges()
+	return m, nil
+}
+
+// CheckFiles validates the rule files and the forwarding configuration that cfg refers to.
+func CheckFiles(cfg config.Metrics) error {
+	_, rulesErr := store.RuleConfig{Files: cfg.Rules}.Check()
+	_, forwardErr := newForwardClient(cfg.ForwardConfig)
+	return errors.Join(rulesErr, forwardErr)
+}
+
+func (m *Monitor) newTransport() *http.Transport {
+	return &http.Transport{
+		DialContext: func(ctx context.Context, network, addr string) (net.Conn, error) {
+			c, err := (&net.Dialer{Timeout: 2 * time.Second}).DialContext(ctx, network, addr) // bounds a query's wait for a dead node
+			if err != nil {
+				return nil, err
+			}
+			return m.cfg.Zones.Dialed("http", addr).Stream(c), nil
+		},
+		ResponseHeaderTimeout: time.Minute,
+		IdleConnTimeout:       time.Minute,
+		MaxIdleConnsPerHost:   8,
+		TLSClientConfig:       m.cfg.Credentials.Config(),
+	}
+}
+
+// Register installs the metrics and status endpoints.
+func (m *Monitor) Register(mux *http.ServeMux) {
+	mux.Handle("GET /metrics", promhttp.HandlerFor(m.cfg.Registry, promhttp.HandlerOpts{EnableOpenMetrics: true}))
+	mux.Handle("/api/v1/", m.pipeline.api)
+	mux.Handle("/federate", m.pipeline.api)
+	csrf := http.NewCrossOriginProtection() // for endpoints that can delete data
+	mux.Handle("/api/v1/admin/", csrf.Handler(m.pipeline.api))
+	mux.Handle("/status/", csrf.Handler(m.zonesHandler()))
+	mux.HandleFunc("GET /status/cluster", m.serveCluster)
+	mux.HandleFunc("GET /status/events", m.serveEvents)
+	mux.HandleFunc("GET /status/slow/all", m.serveSlow)
+	mux.HandleFunc("GET /status/dns", m.serveDNSStats)
+	mux.HandleFunc("GET /status/nginx", m.serveNginxStats)
+}
+
+// GRPC returns the gRPC handler of the local metrics store, which must be enabled.
+func (m *Monitor) GRPC() http.Handler { return m.pipeline.store.GRPC() }
+
+// Servers returns the serve loops of the enabled listeners. Each runs until its context is
+// canceled.
+func (m *Monitor) Servers() (servers []func(context.Context) error) {
+	if m.dns != nil {
+		servers = append(servers, m.dns.Run)
+	}
+	if m.nginx != nil {
+		servers = append(servers, m.nginx.Run)
+	}
+	return servers
+}
+
+// Run pushes metrics, saves statistics and records events until ctx is canceled. The node's HTTP
+// server must outlast it, to receive the final push.
+func (m *Monitor) Run(ctx context.Context) error {
+	g, ctx := errgroup.WithContext(ctx)
+	if m.cfg.Settings().PushInterval != 0 {
+		g.Go(func() error { return m.pipeline.pusher.Run(ctx) })
+	}
+	g.Go(func() error { return m.saveZonesLoop(ctx) })
+	g.Go(func() error { return m.recordEvents(ctx) })
+	return g.Wait()
+}
+
+// Reload applies the current retention and rereads the rule files. Failures are logged.
+func (m *Monitor) Reload() {
+	s := m.pipeline.store
+	if s == nil {
+		return
+	}
+	if err := errors.Join(s.SetRetention(time.Duration(m.cfg.Settings().Retention)), s.ReloadRules()); err != nil {
+		m.cfg.Log.Error("metrics store reload failed; keeping previous settings", zap.Error(err))
+	}
+}
+
+// Close closes the listeners and the metrics store.
+func (m *Monitor) Close() error {
+	defer m.transport.CloseIdleConnections()
+	var errs []error
+	if m.dns != nil {
+		errs = append(errs, m.dns.Close())
+	}
+	if m.nginx != nil {
+		errs = append(errs, m.nginx.Close())
+	}
+	return errors.Join(append(errs, m.pipeline.close())...)
+}

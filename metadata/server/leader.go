@@ -1,0 +1,58 @@
+package server
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/cluster"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
+	"github.com/benchfs/benchfs/metadata"
+	"github.com/benchfs/benchfs/metadata/state"
+)
+
+// leader is the metadata server's volatile state for one term.
+//
+// A request uses the same leader from start to finish, so it may still hold one whose term has
+// ended. It therefore reads and proposes through term, and checks term before it acknowledges
+// anything that depends on the tables below. See DESIGN.md.
+type leader struct {
+	term     metadata.Term
+	sessions *sessionTable
+	leases   *leaseTable
+	locks    lockQueue
+	rates    rateAllocator
+	mounts   *mountGauge
+
+	// Shared by all terms.
+	cfg    *Config
+	quotas *quotas
+	data   *fileData
+}
+
+func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
+	now := time.Now()
+	l := &leader{
+		term:     term,
+		sessions: newSessionTable(term.Number(), now, len(st.Sessions()) > 0),
+		leases:   newLeaseTable(term.Number(), now, s.cfg.LeaseDuration(), hasMounts(st)),
+		mounts:   &mountGauge{zones: map[uint64]*zones.Zone{}},
+		cfg:      &s.cfg,
+		quotas:   s.quotas,
+		data:     s.data,
+	}
+	context.AfterFunc(term.Context(), l.mounts.close)
+	return l
+}
+
+// run does the leader's background work until ctx is canceled.
+func (l *leader) run(ctx context.Context) error {
+	var wg sync.WaitGroup
+	wg.Go(func() { l.mounts.pruneLoop(ctx, l.cfg.Meta) })
+	gc := &garbageCollector{cfg: l.cfg, term: l.term, sessions: l.sessions, emptied: map[posix.Ino]bool{}}
+	cluster.RunJobs(ctx, l.cfg.Log,
+		l.expireSessions, l.reconcileAbandoned, l.data.finishTruncations, gc.collectDeleted, gc.collectUncreated)
+	wg.Wait()
+	return nil
+}

@@ -1,0 +1,154 @@
+package server
+
+import (
+	"context"
+	"sync"
+	"syscall"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata"
+	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// sessionTTL is how long a session keeps its handles and locks without a keep-alive.
+const sessionTTL = 15 * time.Second
+
+func (l *leader) keepAlive(ctx context.Context, r *wire.KeepAliveRequest) (*wire.KeepAliveReply, error) {
+	if known, err := metadata.ReadLocal(ctx, l.cfg.Meta, func(s *state.State) bool { return s.HasSession(r.Session) }); err != nil {
+		return nil, err
+	} else if !known {
+		return nil, wire.Fail(syscall.ESTALE)
+	}
+	reply := l.sessions.renew(r, time.Now())
+	reply.Epoch = l.cfg.Meta.Map().Epoch
+	reply.Limits = l.recordUsage(ctx, r)
+	return reply, nil
+}
+
+func (l *leader) expireSessions(ctx context.Context) error {
+	all, err := metadata.ReadLocal(ctx, l.cfg.Meta, (*state.State).Sessions)
+	if err != nil {
+		return err
+	}
+	expired := l.sessions.expired(all, time.Now())
+	if len(expired) == 0 {
+		return nil
+	}
+	l.cfg.Log.Info("client sessions timed out; releasing their locks and open files", zap.Uint64s("sessions", expired))
+	return l.term.Submit(ctx, &command.SessionEnd{Sessions: expired})
+}
+
+// sessionTable holds the unreplicated state of sessions: the last keep-alive, and the inodes open
+// for reading. A new leader starts with an empty table. It gives each session a full TTL to report
+// its open files again, and treats every inode as open during that grace period.
+type sessionTable struct {
+	mu       sync.Mutex
+	term     uint64
+	since    time.Time // start of the term
+	graceEnd time.Time // until then, any inode may be open
+	lastSeen map[uint64]time.Time
+	readers  map[posix.Ino]map[uint64]struct{}
+}
+
+// newSessionTable returns the table for a term. inherited indicates that sessions from earlier
+// terms exist, which requires a grace period.
+func newSessionTable(term uint64, now time.Time, inherited bool) *sessionTable {
+	s := &sessionTable{
+		term: term, since: now, graceEnd: now,
+		lastSeen: map[uint64]time.Time{}, readers: map[posix.Ino]map[uint64]struct{}{},
+	}
+	if inherited {
+		s.graceEnd = now.Add(sessionTTL)
+	}
+	return s
+}
+
+// open records that session has ino open for reading. It rejects an unlinked inode that is not
+// already open, because garbage collection may have begun.
+func (s *sessionTable) open(session uint64, ino posix.Ino, linked bool, now time.Time) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !linked && !s.isOpenLocked(ino, now) {
+		return false
+	}
+	s.openLocked(session, ino)
+	return true
+}
+
+func (s *sessionTable) openLocked(session uint64, ino posix.Ino) {
+	if session == 0 {
+		return
+	}
+	if s.readers[ino] == nil {
+		s.readers[ino] = map[uint64]struct{}{}
+	}
+	s.readers[ino][session] = struct{}{}
+}
+
+// isOpen reports whether any session may have ino open for reading.
+func (s *sessionTable) isOpen(ino posix.Ino, now time.Time) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.isOpenLocked(ino, now)
+}
+
+func (s *sessionTable) isOpenLocked(ino posix.Ino, now time.Time) bool {
+	return len(s.readers[ino]) > 0 || now.Before(s.graceEnd)
+}
+
+// begin starts the TTL of a new session.
+func (s *sessionTable) begin(session uint64, now time.Time) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.lastSeen[session] = now
+}
+
+// renew restarts a session's TTL and records the files it has opened and closed.
+func (s *sessionTable) renew(r *wire.KeepAliveRequest, now time.Time) *wire.KeepAliveReply {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.lastSeen[r.Session] = now
+	for _, ino := range r.Closed {
+		delete(s.readers[ino], r.Session)
+		if len(s.readers[ino]) == 0 {
+			delete(s.readers, ino)
+		}
+	}
+	for _, ino := range r.Opened {
+		s.openLocked(r.Session, ino)
+	}
+	return &wire.KeepAliveReply{Term: s.term, TTLMs: uint32(sessionTTL.Milliseconds())}
+}
+
+// expired returns the IDs of the sessions in all that have timed out, and drops their open files.
+func (s *sessionTable) expired(all []state.Session, now time.Time) []uint64 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	var ids []uint64
+	for _, session := range all {
+		id := session.ID
+		last, ok := s.lastSeen[id]
+		if !ok {
+			last = s.since
+		}
+		if now.Sub(last) > sessionTTL {
+			ids = append(ids, id)
+			s.dropSession(id)
+		}
+	}
+	return ids
+}
+
+func (s *sessionTable) dropSession(session uint64) {
+	delete(s.lastSeen, session)
+	for ino, readers := range s.readers {
+		if delete(readers, session); len(readers) == 0 {
+			delete(s.readers, ino)
+		}
+	}
+}

@@ -1,0 +1,112 @@
+package server
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
+	"github.com/benchfs/benchfs/metadata"
+	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// clientCaches lists the cache zones that clients may report.
+var clientCaches = []string{"client data", "client places", "mount data", "mount names"}
+
+// recordUsage adds the usage in a keep-alive to the zones and returns the client's new limits.
+func (l *leader) recordUsage(ctx context.Context, r *wire.KeepAliveRequest) []wire.Limit {
+	var total zones.Counts
+	var limits []wire.Limit
+	for i := range r.Uses {
+		u := &r.Uses[i]
+		if u.Filter == zones.Servers && u.Name == zones.Fuse {
+			z := l.cfg.Zones.Zone(zones.Servers, u.Name)
+			z.Tell(u.Numbers)
+			l.mounts.add(r.Session, z)
+		}
+		if len(u.Name) > posix.NameMax+1 || u.Filter == "client" || !slices.Contains(config.Filters, u.Filter) {
+			continue
+		}
+		if !l.cfg.Zones.Zone(zones.Filters+"@"+u.Filter, u.Name).Tell(u.Numbers) {
+			continue // counters from an incompatible client version
+		}
+		if u.Filter == "user" {
+			total.Tell(u.Numbers)
+		}
+		limits = l.appendLimit(limits, r.Session, u, u.Name)
+	}
+	for i := range r.Caches {
+		c := &r.Caches[i]
+		if slices.Contains(clientCaches, c.Name) && len(c.Numbers) == len(zones.CacheNumbers{}) {
+			l.cfg.Zones.TellCache(c.Name, r.Session, c.Max, c.Used, (*zones.CacheNumbers)(c.Numbers))
+		}
+	}
+	if l.quotas.isEmpty() {
+		return nil
+	}
+	name, numbers := zones.ClientOf(ctx), total.Numbers()
+	if limit := l.quotas.find("client", name); limit != nil && limit.Bytes > 0 {
+		l.cfg.Zones.Zone(writeQuotaGroups["client"], name).Tell(numbers)
+	}
+	return l.appendLimit(limits, r.Session, &wire.Use{Filter: "client", Numbers: numbers}, name)
+}
+
+// appendLimit appends the session's share of the limit for name, if one is configured.
+func (l *leader) appendLimit(all []wire.Limit, session uint64, u *wire.Use, name string) []wire.Limit {
+	limit := l.quotas.find(u.Filter, name)
+	if limit == nil {
+		return all
+	}
+	m := wire.Limit{Filter: u.Filter, Name: u.Name, Quota: (limit.Bytes > 0 || limit.Files > 0) && writeQuotaGroups[u.Filter] == ""}
+	m.Full = limit.Bytes > 0 && l.quotas.usageOf(u.Filter, name).Bytes >= limit.Bytes
+	m.Bytes, m.Requests = l.rates.allocate(limit, limitKey{u.Filter, name}, session, u.Numbers, time.Now())
+	return append(all, m)
+}
+
+// mountGauge counts each mount that reports to this leader as an active connection of its zone.
+type mountGauge struct {
+	mu    sync.Mutex
+	zones map[uint64]*zones.Zone // by session; nil after close
+}
+
+func (g *mountGauge) add(session uint64, z *zones.Zone) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.zones != nil && g.zones[session] == nil {
+		g.zones[session] = z
+		z.Enter()
+	}
+}
+
+// pruneLoop removes the mounts whose sessions have ended, until ctx is canceled.
+func (g *mountGauge) pruneLoop(ctx context.Context, meta *metadata.Service) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(time.Second):
+		}
+		g.mu.Lock()
+		for session, z := range g.zones {
+			if alive, _ := metadata.ReadLocal(ctx, meta, func(s *state.State) bool { return s.HasSession(session) }); !alive {
+				delete(g.zones, session)
+				z.Leave()
+			}
+		}
+		g.mu.Unlock()
+	}
+}
+
+// close removes all mounts; the next leader counts them.
+func (g *mountGauge) close() {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	for _, z := range g.zones {
+		z.Leave()
+	}
+	g.zones = nil
+}

@@ -1,0 +1,200 @@
+package node
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"path/filepath"
+	"sync/atomic"
+	"time"
+
+	"go.uber.org/zap"
+
+	chunkserver "github.com/benchfs/benchfs/chunkstore/server"
+	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/auth"
+	"github.com/benchfs/benchfs/internal/backup"
+	"github.com/benchfs/benchfs/internal/cluster"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/fsck"
+	"github.com/benchfs/benchfs/internal/monitor"
+	"github.com/benchfs/benchfs/internal/telemetry/access"
+	"github.com/benchfs/benchfs/internal/telemetry/zones"
+	"github.com/benchfs/benchfs/metadata"
+	"github.com/benchfs/benchfs/metadata/command"
+	metaserver "github.com/benchfs/benchfs/metadata/server"
+	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/rpc"
+)
+
+// Open binds the ports, locks the data directory and opens the on-disk state, but serves no
+// requests yet. It retains cfg. Errors may wrap [ErrInUse] or [ErrCorrupt]; after an error nothing
+// is left open.
+func Open(ctx context.Context, cfg *config.Config, host Host) (*Node, error) {
+	env, err := newEnvironment(cfg, host)
+	if err != nil {
+		return nil, err
+	}
+	n := &Node{env: env}
+	if err := n.open(ctx, cfg); err != nil {
+		return nil, errors.Join(err, n.closers.close())
+	}
+	return n, nil
+}
+
+// CheckFiles validates the files and accounts that cfg refers to, without opening a node.
+func CheckFiles(cfg *config.Config) error {
+	_, authErr := auth.Open(cfg.Network.Trust())
+	var webErr error
+	if cfg.Metrics.WebConfig != "" {
+		_, webErr = access.Open(cfg.Metrics.WebConfig, zap.NewNop())
+	}
+	_, _, _, rootErr := cfg.Cluster.Root()
+	return errors.Join(authErr, monitor.CheckFiles(cfg.Metrics), webErr, rootErr)
+}
+
+// open creates the components in dependency order.
+func (n *Node) open(ctx context.Context, cfg *config.Config) (err error) {
+	if n.rpc, err = openRPC(ctx, n.env, &n.closers); err != nil {
+		return err
+	}
+	if n.http, err = openHTTP(ctx, n.env, &n.closers); err != nil {
+		return err
+	}
+	if err := n.openStorage(cfg); err != nil {
+		return err
+	}
+	peers := &cluster.Peers{
+		Identity: n.identity, RPC: n.rpc.client,
+		Configured: func() []string { return n.env.config().Network.Peers },
+	}
+	// Raft may apply commands before the metadata server exists. There are no leases to recall
+	// until then.
+	var metaServer atomic.Pointer[metaserver.Server]
+	onChange := func(h *command.Header, touched []state.Touched) {
+		if s := metaServer.Load(); s != nil {
+			s.OnChange(h, touched)
+		}
+	}
+	if err := n.openMetadata(ctx, cfg, peers, onChange); err != nil {
+		return err
+	}
+	n.createServers(cfg, peers)
+	metaServer.Store(n.metaServer)
+	return n.openMonitor(ctx, cfg)
+}
+
+func (n *Node) openStorage(cfg *config.Config) (err error) {
+	env, bound := n.env, n.rpc.listener.Addr()
+	addr := cmp.Or(cfg.Network.AdvertiseAddr, advertiseAddr(bound, advertiseHost(bound, cfg.Network.Peers)))
+	host, _, _ := net.SplitHostPort(addr) // validated with the configuration
+	n.identity, err = cluster.OpenIdentity(env.FS, cfg.Node.DataDir, placement.Node{
+		ID: placement.NodeID(cfg.Node.NodeID), NoStore: !cfg.Metrics.Store,
+		Addr: addr, HTTPAddr: advertiseAddr(n.http.internal.Addr().String(), host),
+	})
+	if err != nil {
+		return err
+	}
+	n.closers.push(n.identity.Close)
+	n.storage = chunkserver.OpenStorage(chunkserver.StorageConfig{
+		DataDir: cfg.Node.DataDir, Domain: cfg.Node.Domain, ShortCircuit: cfg.Network.LocalReads,
+		CacheBytes: int64(cfg.Cache.ChunkCacheMB) << 20,
+		Settings:   func() config.Storage { return env.config().Storage },
+		Identity:   n.identity, FS: env.FS, Now: env.Now, Log: env.Log, Registry: env.registry,
+	})
+	n.closers.push(n.storage.Close)
+	return nil
+}
+
+func (n *Node) openMetadata(ctx context.Context, cfg *config.Config, peers *cluster.Peers, onChange func(*command.Header, []state.Touched)) error {
+	var root state.Root
+	if n.identity.ClusterID() == "" { // a member must still start after the account was deleted
+		var err error
+		if root.UID, root.GID, root.Mode, err = cfg.Cluster.Root(); err != nil {
+			return err
+		}
+	}
+	hasPeers := len(peers.Addrs(ctx)) > 0
+	m, err := metadata.Open(ctx, metadata.Config{
+		FS: n.env.FS, Now: n.env.Now, Dir: filepath.Join(cfg.Node.DataDir, "metadata"), Node: n.identity.Self(),
+		Log: n.env.Log.Named("meta"), Registerer: n.env.registry,
+		Streams: &streamLayer{Listener: n.rpc.listener.Streams(), transport: n.rpc.transport, addr: advertisedAddr(n.identity.Self().Addr)},
+		Layout:  n.env.layout(), Root: root,
+		Touched: onChange, Follows: n.storage.SetEpoch, MayWait: rpc.MayWait,
+		CacheEntries: cfg.Cache.MetadataCacheEntries, CacheTTL: time.Duration(cfg.Cache.CacheTTLSecs) * time.Second,
+		Ephemeral: cfg.Cluster.Durability == "ephemeral", ClusterID: n.identity.ClusterID(),
+		Zones: n.env.zones, Others: hasPeers, Outlived: peers.Superseded(ctx),
+	})
+	if errors.Is(err, metadata.ErrDamaged) {
+		return fmt.Errorf("%w: %w\n%s", ErrDamaged, err, restoreAdvice)
+	} else if err != nil {
+		return err
+	}
+	n.meta = m
+	n.closers.push(m.Close)
+	if n.identity.ClusterID() != "" && !m.HasState() && !hasPeers {
+		return fmt.Errorf("%w: %s belonged to a cluster but its metadata is missing\n%s", ErrDamaged, cfg.Node.DataDir, restoreAdvice)
+	}
+	return nil
+}
+
+const restoreAdvice = "no other member is known to hold a replica: add one to network.peers, or restore a dump (see 'Back up' in docs/operations.md)"
+
+// createServers creates the components that serve RPCs and registers their handlers.
+func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
+	env, self, client := n.env, n.identity.Self(), n.rpc.client
+	n.member = cluster.NewMember(cluster.MemberConfig{
+		Identity: n.identity, Peers: peers, Storage: n.storage, Meta: n.meta, RPC: client,
+		Log: env.Log, Layout: env.layout, TLS: env.credentials != nil,
+	})
+	n.controller = cluster.NewController(cluster.ControllerConfig{
+		Self: self.ID, DataDir: cfg.Node.DataDir, Meta: n.meta, Log: env.Log, Layout: env.layout,
+		Settings: func() config.Cluster { return env.config().Cluster },
+	})
+	n.chunkServer = chunkserver.New(chunkserver.Config{
+		Self: self, Member: n.member, Meta: n.meta, RPC: client, Zones: env.zones, Log: env.Log,
+	}, n.storage, int64(cfg.Cluster.RepairMBPerSec)<<20)
+	n.metaServer = metaserver.New(metaserver.Config{
+		Meta: n.meta, RPC: client, Zones: env.zones, Log: env.Log,
+		Layout: env.layout, Capacity: n.controller.Capacity,
+		LeaseDuration: func() time.Duration { return time.Duration(env.config().Cache.LeaseSecs) * time.Second },
+	})
+	n.metaServer.SetLimits(cfg.Cluster.Limits())
+	n.fsck = fsck.New(fsck.Config{Meta: n.meta, RPC: client, Log: env.Log, FinishTruncate: n.metaServer.FinishTruncate})
+	backups := backup.New(backup.Config{Meta: n.meta, RPC: client, Log: env.Log})
+	n.closers.push(backups.Close)
+
+	n.member.Register(n.rpc.server)
+	n.controller.Register(n.rpc.server)
+	n.chunkServer.Register(n.rpc.server)
+	n.metaServer.Register(n.rpc.server)
+	n.fsck.Register(n.rpc.server)
+	backups.Register(n.rpc.server)
+}
+
+func (n *Node) openMonitor(ctx context.Context, cfg *config.Config) (err error) {
+	env := n.env
+	n.monitor, err = monitor.Open(ctx, monitor.Config{
+		Self: n.identity.Self(), DataDir: cfg.Node.DataDir,
+		Settings:  func() config.Metrics { return env.config().Metrics },
+		DownAfter: func() time.Duration { return time.Duration(env.config().Cluster.DownAfter) },
+		DNS:       cfg.DNS, MaxDNSConns: cfg.Network.Connections("dns"),
+		Ready: n.member.Ready(), Meta: n.meta, RPC: n.rpc.client,
+		Credentials: env.credentials, Access: n.http.access,
+		Registry: env.registry, Zones: env.zones, FS: env.FS, Now: env.Now, Log: env.Log,
+	})
+	if err != nil {
+		return err
+	}
+	n.closers.push(n.monitor.Close)
+	env.zones.AddCache("chunks", n.storage.CacheZone())
+	env.zones.AddCache("metadata", zones.Cache{
+		Size: func() (limit, used int64) {
+			return int64(env.config().Cache.MetadataCacheEntries), int64(n.meta.CacheLen())
+		},
+		Numbers: n.meta.CacheNumbers,
+	})
+	return nil
+}

@@ -1,0 +1,83 @@
+package node
+
+import (
+	"context"
+	"net/http"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/internal/monitor"
+	"github.com/benchfs/benchfs/internal/telemetry/webui"
+)
+
+// httpServers returns the serve loops of the enabled HTTP listeners.
+func (n *Node) httpServers() []runFunc {
+	e := n.http
+	servers := []runFunc{func(ctx context.Context) error { return e.serveInternal(ctx, n.routes()) }}
+	if e.web != nil {
+		servers = append(servers, func(ctx context.Context) error { return e.serveExternal(ctx, "web", e.web, n.routes()) })
+	}
+	if e.grpc != nil {
+		servers = append(servers, func(ctx context.Context) error { return e.serveExternal(ctx, "grpc", e.grpc, n.monitor.GRPC()) })
+	}
+	return servers
+}
+
+// routes returns the handler for the web UI, health checks, status and metrics.
+func (n *Node) routes() http.Handler {
+	mux := http.NewServeMux()
+	mux.Handle("/", webui.Handler())
+	mux.HandleFunc("GET /healthz", n.serveHealth)
+	mux.HandleFunc("GET /readyz", n.serveReady)
+	mux.HandleFunc("GET /status/limits", func(w http.ResponseWriter, r *http.Request) {
+		monitor.WriteJSON(w, n.metaServer.Limits(r.Context()))
+	})
+	n.monitor.Register(mux)
+	return mux
+}
+
+type healthReply struct {
+	NodeID  string        `json:"node_id"`
+	Status  string        `json:"status"` // starting, ok, degraded
+	Trouble string        `json:"trouble,omitempty"`
+	Uptime  float64       `json:"uptime_secs"`
+	Cluster string        `json:"cluster_id"`
+	Leader  string        `json:"leader"`
+	Cache   cacheHealth   `json:"cache"`
+	Storage storageHealth `json:"storage"`
+}
+
+type cacheHealth struct {
+	Entries       int   `json:"metadata_entries"`
+	BuffersMapped int64 `json:"buffers_mapped_bytes"`
+	BuffersInUse  int64 `json:"buffers_used_bytes"`
+}
+
+type storageHealth struct {
+	Capacity int64 `json:"capacity_bytes"`
+	Used     int64 `json:"used_bytes"`
+	Chunks   int64 `json:"chunks"`
+}
+
+func (n *Node) serveHealth(w http.ResponseWriter, _ *http.Request) {
+	leader, _ := n.meta.Leader()
+	u := n.storage.Usage()
+	health := healthReply{
+		NodeID: string(n.identity.Self().ID), Uptime: time.Since(n.env.started).Seconds(),
+		Cluster: n.meta.ClusterID(), Leader: string(leader),
+		Storage: storageHealth{Capacity: u.Capacity, Used: u.Used, Chunks: u.Chunks},
+	}
+	health.Cache.Entries = n.meta.CacheLen()
+	health.Cache.BuffersMapped, health.Cache.BuffersInUse = bufpool.Stats()
+	health.Status, health.Trouble = n.member.Health()
+	monitor.WriteJSON(w, health)
+}
+
+func (n *Node) serveReady(w http.ResponseWriter, _ *http.Request) {
+	if !n.member.IsServing() {
+		_, problem := n.member.Health()
+		http.Error(w, "not ready: "+problem, http.StatusServiceUnavailable)
+		return
+	}
+	_, _ = w.Write([]byte("ready\n")) // fails only if the client has disconnected
+}

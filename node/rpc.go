@@ -1,0 +1,100 @@
+package node
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"time"
+
+	"github.com/KimMachineGun/automemlimit/memlimit"
+	"github.com/hashicorp/raft"
+	"go.opentelemetry.io/otel/trace"
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/internal/telemetry/tracing"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/transport"
+)
+
+// rpcEndpoint is the node's RPC port, which also carries Raft, and its client.
+type rpcEndpoint struct {
+	transport transport.StreamTransport
+	listener  transport.StreamListener
+	server    *rpc.Server
+	client    *rpc.Client // to all nodes, including this one
+}
+
+// openRPC binds the RPC port. It adds the resources that it acquires to closers, even on error.
+func openRPC(ctx context.Context, env *environment, closers *closerStack) (*rpcEndpoint, error) {
+	e, cfg := &rpcEndpoint{}, env.config()
+	e.transport = meteredTransport{env.Transport, env.zones}
+	l, err := e.transport.Listen(ctx, cfg.Network.BindAddr)
+	if err != nil {
+		return nil, fmt.Errorf("listen on network.bind_addr: %w", err)
+	}
+	e.listener = l.(transport.StreamListener)
+	closers.push(l.Close)
+	timeout := func() time.Duration { return time.Duration(env.config().Network.TimeoutSecs) * time.Second }
+	var tracer trace.Tracer
+	if m := cfg.Metrics; m.Traces != "" {
+		t, shutdown, err := tracing.Open(ctx, tracing.Config{
+			Collector: m.Traces, OneIn: m.TracesOneIn, Service: "benchfsd", Instance: cfg.Node.NodeID,
+			Lost: func(err error) { env.Log.Warn("trace export failed; spans dropped", zap.Error(err)) },
+		})
+		if err != nil {
+			return nil, err
+		}
+		tracer = t
+		closers.push(shutdown)
+	}
+	e.client = rpc.NewClient(rpc.ClientConfig{
+		Transport: e.transport, Timeout: timeout(), Log: env.Log.Named("rpc"),
+		Registerer: env.registry, Zones: env.zones, Tracer: tracer,
+	})
+	closers.push(e.client.Close)
+	slow := func() time.Duration { return time.Duration(env.config().Metrics.SlowRequest) }
+	e.server = rpc.NewServer(rpc.ServerConfig{
+		Log:        env.Log.Named("rpc"),
+		Registerer: env.registry, Timeout: timeout, Zones: env.zones, Slow: slow, Tracer: tracer,
+		MaxConns: cfg.Network.Connections("rpc"), BodyBytes: bodyBudget(),
+	})
+	return e, nil
+}
+
+func (e *rpcEndpoint) serve(ctx context.Context) error { return e.server.Serve(ctx, e.listener) }
+
+// bodyBudget returns the memory budget, in bytes, for the bodies of one class of requests. It
+// shrinks with the machine's or cgroup's memory, which the other classes and the caches share.
+func bodyBudget() int64 {
+	limit, err := memlimit.FromSystem()
+	if group, e := memlimit.FromCgroup(); e == nil && (err != nil || group < limit) {
+		limit, err = group, nil
+	}
+	if err != nil {
+		return 0 // selects the default
+	}
+	return int64(min(max(limit/16, 8<<20), 256<<20))
+}
+
+// streamLayer carries Raft connections over the RPC port.
+type streamLayer struct {
+	net.Listener
+	transport transport.StreamTransport
+	addr      advertisedAddr
+}
+
+type advertisedAddr string
+
+func (advertisedAddr) Network() string { return "tcp" }
+
+func (a advertisedAddr) String() string { return string(a) }
+
+// Addr returns the node's advertised address.
+func (s *streamLayer) Addr() net.Addr { return s.addr }
+
+// Dial implements [raft.StreamLayer].
+func (s *streamLayer) Dial(addr raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
+	defer cancel()
+	return s.transport.DialStream(ctx, string(addr))
+}
