@@ -2,7 +2,8 @@ package wal
 
 import "github.com/benchfs/benchfs/internal/wal/frame"
 
-// appendFrame adds a frame to b, the content of a write that goes to offset start. The record is given in parts.
+// appendFrame appends a frame to b, a buffer that will be written at file offset start. The record
+// is the concatenation of the given slices.
 func appendFrame(b []byte, start int64, record [][]byte) []byte {
 	at := len(b)
 	b = append(b, make([]byte, frame.Head)...)
@@ -12,9 +13,10 @@ func appendFrame(b []byte, start int64, record [][]byte) []byte {
 	return frame.Seal(b, at, start)
 }
 
-// nextFrame returns how far into b, which lies at offset at of a file and begins with no frame, there is one, or the length of
-// b. It reports damage if a later write is there: a crash can only cut off the last one.
-func nextFrame(b []byte, at int64) (n int64, damaged bool) {
+// nextFrame returns the distance to the next valid frame in b, or len(b). b starts with invalid
+// data at file offset at. The gap is corruption if a later write follows it, because a crash can
+// tear only the last write.
+func nextFrame(b []byte, at int64) (n int64, corrupt bool) {
 	n = int64(len(b))
 	for i := int64(frame.Align); i < int64(len(b)); i += frame.Align {
 		if n == int64(len(b)) && frame.Open(b[i:], 0, at+i) != nil {

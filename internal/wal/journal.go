@@ -1,4 +1,4 @@
-// Package wal keeps records on disk, in order, until whoever wrote them needs them no more.
+// Package wal implements a segmented, checksummed write-ahead log with group commit.
 package wal
 
 import (
@@ -19,43 +19,49 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs"
 )
 
-// Config says where a journal lies and what it promises.
+// Config configures a [Log].
 type Config struct {
-	FS           vfs.FS      // nil means the operating system's
-	Dir          string      // required, and the journal's alone; it is made if need be
-	SegmentBytes int64       // a file that is longer is followed by a new one; 0 means 16 MiB
-	NoSync       bool        // a record then survives the end of the process, but not a loss of power
-	Log          *zap.Logger // is told of damage; nil means none
+	FS           vfs.FS      // nil means vfs.OS
+	Dir          string      // required; created if missing
+	SegmentBytes int64       // size at which a new segment starts; 0 means 16 MiB
+	NoSync       bool        // records survive a process crash but not a power loss
+	Log          *zap.Logger // reports corruption; nil disables logging
+
+	// BestEffort is for expendable data. Nothing is synced, not even the directory; a failed write
+	// abandons its segment instead of failing the log; and other processes may drop segments.
+	BestEffort bool
 }
 
-// Journal is an open journal. Its files, the segments, are numbered and written one after the other, each by one process only.
+// Log is an open write-ahead log, safe for concurrent use. It consists of numbered segment files. A
+// segment is never appended to after the log is reopened.
 type Journal struct {
 	cfg Config
 
 	mu       sync.Mutex
-	waiting  *batch    // of records that nobody writes yet
-	segments []segment // the oldest first
-	broken   error     // why nothing is written any more
+	pending  *batch    // records queued for the next write
+	segments []Segment // oldest first
+	err      error     // sticky write error
 
-	writing sync.Mutex // held while writing; taken before mu
-	file    vfs.File   // the newest segment, or nil when the next record begins one
+	writeMu sync.Mutex // serializes writes; acquired before mu
+	file    vfs.File   // active segment; nil if the next write must start one
 	buf     []byte
 }
 
-type segment struct {
-	number uint64
-	bytes  int64
+// Segment describes one file of the log.
+type Segment struct {
+	Number uint64
+	Bytes  int64
 }
 
-// batch is what is written at once.
+// batch is a set of records committed by one write.
 type batch struct {
 	records [][][]byte
 	done    chan struct{}
-	segment uint64 // where the records are; set before done, as err
+	segment uint64 // segment and err are set before done is closed
 	err     error
 }
 
-// Places where tests stop the process or let the disk fail.
+// Failpoints for crash and I/O error tests. Best-effort logs bypass them.
 var (
 	beforeWrite = failpoint.New("journal.before-write")
 	beforeSync  = failpoint.New("journal.before-sync")
@@ -64,15 +70,19 @@ var (
 
 const suffix = ".journal"
 
-// Open opens the journal in cfg.Dir. It does not read what is there.
+// Open opens the log in cfg.Dir. It lists the segments but does not read them.
 func Open(cfg Config) (*Journal, error) {
 	cfg.SegmentBytes = cmp.Or(cfg.SegmentBytes, 16<<20)
 	cfg.Log = cmp.Or(cfg.Log, zap.NewNop())
 	if cfg.FS == nil {
 		cfg.FS = vfs.OS
 	}
-	j := &Journal{cfg: cfg}
-	if err := vfs.MakeDir(cfg.FS, cfg.Dir, 0o750); err != nil {
+	l := &Journal{cfg: cfg}
+	mkdir := vfs.MakeDir
+	if cfg.BestEffort {
+		mkdir = vfs.FS.MkdirAll
+	}
+	if err := mkdir(cfg.FS, cfg.Dir, 0o750); err != nil {
 		return nil, err
 	}
 	entries, err := cfg.FS.ReadDir(cfg.Dir)
@@ -83,214 +93,245 @@ func Open(cfg Config) (*Journal, error) {
 		digits, ok := strings.CutSuffix(e.Name(), suffix)
 		n, err := strconv.ParseUint(digits, 10, 64)
 		if !ok || err != nil {
-			continue // not ours
+			continue // not a segment
 		}
-		st, err := cfg.FS.Stat(j.path(n))
-		if err != nil {
+		st, err := cfg.FS.Stat(l.path(n))
+		if l.alreadyDropped(err) {
+			continue
+		} else if err != nil {
 			return nil, err
 		}
-		j.segments = append(j.segments, segment{n, st.Size()})
+		l.segments = append(l.segments, Segment{n, st.Size()})
 	}
-	slices.SortFunc(j.segments, func(a, b segment) int { return cmp.Compare(a.number, b.number) })
-	return j, nil
+	slices.SortFunc(l.segments, func(a, b Segment) int { return cmp.Compare(a.Number, b.Number) })
+	return l, nil
 }
 
-func (j *Journal) path(n uint64) string {
-	return filepath.Join(j.cfg.Dir, fmt.Sprintf("%016d%s", n, suffix))
+// alreadyDropped reports whether err means that another process dropped the segment.
+func (l *Journal) alreadyDropped(err error) bool {
+	return l.cfg.BestEffort && errors.Is(err, os.ErrNotExist)
 }
 
-// Append writes a record, given in parts, and returns when it is durable, with the segment it is in. Callers that wait at the
-// same time share one write. After a write or a sync has failed, nobody knows what the disk holds, so every later call fails
-// too; only where the disk was full can it go well again.
-func (j *Journal) Append(record ...[]byte) (segment uint64, err error) {
-	j.mu.Lock()
-	b := j.waiting
+func (l *Journal) path(n uint64) string {
+	return filepath.Join(l.cfg.Dir, fmt.Sprintf("%016d%s", n, suffix))
+}
+
+// Append writes the concatenation of the given slices as one record, waits until it is durable, and
+// returns its segment number. The slices are not retained. Concurrent callers share one write and
+// sync (group commit).
+//
+// After a failed write or sync the on-disk state is unknown, so all later calls fail too. The
+// exception is ENOSPC from a write, which may be retried.
+func (l *Journal) Append(record ...[]byte) (segment uint64, err error) {
+	l.mu.Lock()
+	b := l.pending
 	first := b == nil
 	if first {
 		b = &batch{done: make(chan struct{})}
-		j.waiting = b
+		l.pending = b
 	}
 	b.records = append(b.records, record)
-	j.mu.Unlock()
+	l.mu.Unlock()
 	if !first {
 		<-b.done
 		return b.segment, b.err
 	}
-	j.writing.Lock() // meanwhile others join
-	defer j.writing.Unlock()
-	j.mu.Lock()
-	j.waiting = nil
-	j.mu.Unlock()
-	b.segment, b.err = j.write(b.records)
+	l.writeMu.Lock() // other callers join the batch while this one waits
+	defer l.writeMu.Unlock()
+	l.mu.Lock()
+	l.pending = nil
+	l.mu.Unlock()
+	b.segment, b.err = l.write(b.records)
 	close(b.done)
 	return b.segment, b.err
 }
 
-// write writes records behind all others. j.writing is held.
-func (j *Journal) write(records [][][]byte) (segment uint64, err error) {
-	if err := j.Err(); err != nil {
+// write appends records to the active segment. The caller must hold l.writeMu.
+func (l *Journal) write(records [][][]byte) (segment uint64, err error) {
+	if err := l.Err(); err != nil {
 		return 0, err
 	}
-	last, err := j.last()
+	last, err := l.activeSegment()
 	if err != nil {
 		return 0, err
 	}
-	b := j.buf[:0]
+	b := l.buf[:0]
 	for _, r := range records {
-		b = appendFrame(b, last.bytes, r)
+		b = appendFrame(b, last.Bytes, r)
 	}
 	if cap(b) <= 4<<20 {
-		j.buf = b
+		l.buf = b
 	}
-	if err = beforeWrite.Pass(); err == nil {
-		_, err = j.file.WriteAt(b, last.bytes)
+	if l.cfg.BestEffort {
+		if _, err := l.file.WriteAt(b, last.Bytes); err != nil {
+			return 0, errors.Join(err, l.closeSegment())
+		}
+	} else if err = beforeWrite.Pass(); err == nil {
+		_, err = l.file.WriteAt(b, last.Bytes)
 	}
 	if errors.Is(err, syscall.ENOSPC) {
-		return 0, err // the next write takes the place of what was written
-	} else if err == nil && !j.cfg.NoSync {
-		err = j.sync(last.bytes == 0)
+		return 0, err // the next write overwrites any partial data
+	} else if err == nil && !l.cfg.NoSync && !l.cfg.BestEffort {
+		err = l.sync(last.Bytes == 0)
 	}
-	j.mu.Lock()
-	defer j.mu.Unlock()
+	l.mu.Lock()
+	defer l.mu.Unlock()
 	if err != nil {
-		j.broken = fmt.Errorf("write to journal: %w", err)
-		return 0, j.broken
+		l.err = fmt.Errorf("append to write-ahead log: %w", err)
+		return 0, l.err
 	}
-	j.segments[len(j.segments)-1].bytes += int64(len(b))
-	return last.number, nil
+	l.segments[len(l.segments)-1].Bytes += int64(len(b))
+	return last.Number, nil
 }
 
-func (j *Journal) sync(named bool) error {
+func (l *Journal) sync(newSegment bool) error {
 	if err := beforeSync.Pass(); err != nil {
 		return err
 	}
-	if err := j.file.Sync(); err != nil {
+	if err := l.file.Sync(); err != nil {
 		return err
 	}
-	if named {
-		if err := j.cfg.FS.SyncDir(j.cfg.Dir); err != nil {
+	if newSegment {
+		if err := l.syncDir(); err != nil {
 			return err
 		}
 	}
 	return afterSync.Pass()
 }
 
-// last returns the segment to write to, a new one when there is none or it is full. j.writing is held.
-func (j *Journal) last() (segment, error) {
-	if j.file != nil {
-		if last := j.newest(); last.bytes < j.cfg.SegmentBytes {
+func (l *Journal) syncDir() error {
+	if l.cfg.BestEffort {
+		return nil
+	}
+	return l.cfg.FS.SyncDir(l.cfg.Dir)
+}
+
+// activeSegment returns the segment to append to, starting one if there is none or it is full. The
+// caller must hold l.writeMu.
+func (l *Journal) activeSegment() (Segment, error) {
+	if l.file != nil {
+		if last := l.newest(); last.Bytes < l.cfg.SegmentBytes {
 			return last, nil
 		}
 	}
-	return j.begin()
+	return l.startSegment()
 }
 
 // newest returns the segment with the highest number, or the zero value.
-func (j *Journal) newest() segment {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	if len(j.segments) == 0 {
-		return segment{}
+func (l *Journal) newest() Segment {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if len(l.segments) == 0 {
+		return Segment{}
 	}
-	return j.segments[len(j.segments)-1]
+	return l.segments[len(l.segments)-1]
 }
 
-// begin ends the newest segment and begins another. j.writing is held.
-func (j *Journal) begin() (segment, error) {
-	if err := j.end(); err != nil {
-		return segment{}, err
+// startSegment closes the active segment and creates the next. The caller must hold l.writeMu.
+func (l *Journal) startSegment() (Segment, error) {
+	if err := l.closeSegment(); err != nil {
+		return Segment{}, err
 	}
-	s := segment{number: j.newest().number + 1}
-	f, err := j.cfg.FS.OpenFile(j.path(s.number), os.O_CREATE|os.O_EXCL|os.O_RDWR, 0o640)
+	s := Segment{Number: l.newest().Number + 1}
+	f, err := l.cfg.FS.OpenFile(l.path(s.Number), os.O_CREATE|os.O_EXCL|os.O_RDWR, 0o640)
 	if err != nil {
-		return segment{}, err
+		return Segment{}, err
 	}
-	j.file = f
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	j.segments = append(j.segments, s)
+	l.file = f
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.segments = append(l.segments, s)
 	return s, nil
 }
 
-// end closes the newest segment. j.writing is held.
-func (j *Journal) end() error {
-	f := j.file
-	j.file = nil
+// closeSegment closes the active segment, if any. The caller must hold l.writeMu.
+func (l *Journal) closeSegment() error {
+	f := l.file
+	l.file = nil
 	if f == nil {
 		return nil
 	}
 	return f.Close()
 }
 
-// Cut sees to it that later records are in another segment than earlier ones, and returns its number. The number is never
-// used again, whatever is dropped and whenever the power goes.
-func (j *Journal) Cut() (segment uint64, err error) {
-	j.writing.Lock()
-	defer j.writing.Unlock()
-	if last := j.newest(); j.file != nil && last.bytes == 0 {
-		return last.number, nil
+// Rotate ensures that the active segment is empty and returns its number, so that later records are
+// separate from earlier ones. The number is never reused, even after Drop or a power loss.
+func (l *Journal) Cut() (segment uint64, err error) {
+	l.writeMu.Lock()
+	defer l.writeMu.Unlock()
+	if last := l.newest(); l.file != nil && last.Bytes == 0 {
+		return last.Number, nil
 	}
-	s, err := j.begin()
+	s, err := l.startSegment()
 	if err != nil {
 		return 0, err
 	}
-	return s.number, j.cfg.FS.SyncDir(j.cfg.Dir)
+	return s.Number, l.syncDir()
 }
 
-// Drop removes segments for good, but never the newest.
-func (j *Journal) Drop(unneeded func(segment uint64) bool) error {
-	j.mu.Lock()
-	defer j.mu.Unlock()
+// Drop durably deletes the segments for which unneeded returns true. It always keeps the newest
+// segment. unneeded must not call methods of the log.
+func (l *Journal) Drop(unneeded func(segment uint64) bool) error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
 	var errs []error
-	last := len(j.segments) - 1
-	kept := j.segments[:0]
-	for i, s := range j.segments {
-		if i == last || !unneeded(s.number) {
+	last := len(l.segments) - 1
+	kept := l.segments[:0]
+	for i, s := range l.segments {
+		if i == last || !unneeded(s.Number) {
 			kept = append(kept, s)
-		} else if err := j.cfg.FS.Remove(j.path(s.number)); err != nil {
+		} else if err := l.cfg.FS.Remove(l.path(s.Number)); err != nil && !l.alreadyDropped(err) {
 			errs = append(errs, err)
 			kept = append(kept, s)
 		}
 	}
 	if len(kept) <= last {
-		errs = append(errs, j.cfg.FS.SyncDir(j.cfg.Dir))
+		errs = append(errs, l.syncDir())
 	}
-	j.segments = kept
+	l.segments = kept
 	return errors.Join(errs...)
 }
 
-// Bytes returns how much the journal holds.
-func (j *Journal) Bytes() (n int64) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	for _, s := range j.segments {
-		n += s.bytes
+// Segments returns a copy of the segment list, oldest first.
+func (l *Journal) Segments() []Segment {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return slices.Clone(l.segments)
+}
+
+// Bytes returns the total size of the segments.
+func (l *Journal) Bytes() (n int64) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, s := range l.segments {
+		n += s.Bytes
 	}
 	return n
 }
 
-// Within returns the lowest number from which on the segments hold at most so many bytes together.
-func (j *Journal) Within(bytes int64) (segment uint64) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	for _, s := range slices.Backward(j.segments) {
-		if bytes -= s.bytes; bytes < 0 {
-			return s.number + 1
+// OldestWithin returns the lowest number n such that the segments from n onward total at most the
+// given size.
+func (l *Journal) Within(bytes int64) (segment uint64) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, s := range slices.Backward(l.segments) {
+		if bytes -= s.Bytes; bytes < 0 {
+			return s.Number + 1
 		}
 	}
 	return 0
 }
 
-// Err returns why nothing is written any more, or nil.
-func (j *Journal) Err() error {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	return j.broken
+// Err returns the error that made the log unwritable, or nil.
+func (l *Journal) Err() error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.err
 }
 
-// Close closes the journal. Nobody may write any more.
-func (j *Journal) Close() error {
-	j.writing.Lock()
-	defer j.writing.Unlock()
-	return j.end()
+// Close closes the log. It must not be written to afterwards.
+func (l *Journal) Close() error {
+	l.writeMu.Lock()
+	defer l.writeMu.Unlock()
+	return l.closeSegment()
 }

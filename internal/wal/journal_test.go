@@ -21,40 +21,40 @@ import (
 
 func open(t *testing.T, fsys vfs.FS) (*Journal, *observer.ObservedLogs) {
 	t.Helper()
-	core, said := observer.New(zap.WarnLevel)
-	j, err := Open(Config{FS: fsys, Dir: "/j", SegmentBytes: 8 << 10, Log: zap.New(core)})
+	core, logs := observer.New(zap.WarnLevel)
+	l, err := Open(Config{FS: fsys, Dir: "/j", SegmentBytes: 8 << 10, Log: zap.New(core)})
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { j.Close() }) // the disk is thrown away
-	return j, said
+	t.Cleanup(func() { l.Close() }) // the file system is discarded
+	return l, logs
 }
 
 // read returns all records.
-func read(t *testing.T, j *Journal) (all []string) {
+func read(t *testing.T, l *Journal) (all []string) {
 	t.Helper()
-	if _, err := j.Read(Position{}, func(r []byte, _ Position) error { all = append(all, string(r)); return nil }); err != nil {
+	if _, err := l.Read(Position{}, func(r []byte, _ Position) error { all = append(all, string(r)); return nil }); err != nil {
 		t.Fatal(err)
 	}
 	return all
 }
 
-// TestPowerCuts writes from four sides and cuts the power at random moments. Whatever was acknowledged before is there once,
-// and each writer's records are in order.
+// TestPowerCuts simulates power loss at random times under four concurrent writers. Every
+// acknowledged record must survive exactly once, in per-writer order.
 func TestPowerCuts(t *testing.T) {
 	seed := uint64(time.Now().UnixNano())
 	rnd := rand.New(rand.NewPCG(seed, 0))
 	for cut := range 60 {
 		disk := memfs.New()
-		j, _ := open(t, disk)
+		l, _ := open(t, disk)
 		var acked [4]int
-		var mu sync.Mutex // held while the power goes and while a success is noted
+		var mu sync.Mutex // orders acknowledgements relative to the crash
 		after := disk
 		var writers sync.WaitGroup
 		for w := range acked {
 			writers.Go(func() {
 				for i := 0; ; i++ {
-					if _, err := j.Append([]byte{byte(w)}, fmt.Appendf(nil, "%d:", i), make([]byte, i*37%2000)); err != nil {
+					if _, err := l.Append([]byte{byte(w)}, fmt.Appendf(nil, "%d:", i), make([]byte, i*37%2000)); err != nil {
 						return
 					}
 					mu.Lock()
@@ -75,12 +75,12 @@ func TestPowerCuts(t *testing.T) {
 		writers.Wait()
 		disk = after
 
-		j, said := open(t, disk)
+		l, logs := open(t, disk)
 		var found [4]int
-		for _, r := range read(t, j) {
+		for _, r := range read(t, l) {
 			w, i := int(r[0]), 0
 			if _, err := fmt.Sscanf(r[1:], "%d:", &i); err != nil || i != found[w] {
-				t.Fatalf("seed %d, cut %d: writer %d has %q behind %d", seed, cut, w, r[1:8], found[w])
+				t.Fatalf("seed %d, cut %d: writer %d has %q at index %d", seed, cut, w, r[1:8], found[w])
 			}
 			found[w] = i + 1
 		}
@@ -89,23 +89,23 @@ func TestPowerCuts(t *testing.T) {
 				t.Fatalf("seed %d, cut %d: writer %d has %d records, %d were acknowledged", seed, cut, w, found[w], before[w])
 			}
 		}
-		if n := said.FilterLevelExact(zap.ErrorLevel).Len(); n > 0 {
-			t.Fatalf("seed %d, cut %d: the journal calls itself damaged: %v", seed, cut, said.All())
+		if n := logs.FilterLevelExact(zap.ErrorLevel).Len(); n > 0 {
+			t.Fatalf("seed %d, cut %d: torn write reported as corruption: %v", seed, cut, logs.All())
 		}
 	}
 }
 
-// TestDamage flips a bit at many places: every other record is still there, and the log says where something is missing.
-func TestDamage(t *testing.T) {
+// A bit flip must lose only the affected record, and its offset must be logged.
+func TestCorruption(t *testing.T) {
 	disk := memfs.New()
-	j, _ := open(t, disk)
+	l, _ := open(t, disk)
 	const records = 50
 	for i := range records {
-		if _, err := j.Append(fmt.Appendf(nil, "%02d", i), make([]byte, 100)); err != nil {
+		if _, err := l.Append(fmt.Appendf(nil, "%02d", i), make([]byte, 100)); err != nil {
 			t.Fatal(err)
 		}
 	}
-	size := j.Bytes()
+	size := l.Bytes()
 	for at := int64(0); at < size; at += 43 {
 		after := disk.Crash(0)
 		f, err := after.OpenFile("/j/0000000000000001.journal", os.O_RDWR, 0)
@@ -120,23 +120,23 @@ func TestDamage(t *testing.T) {
 		if _, err := f.WriteAt(b, at); err != nil {
 			t.Fatal(err)
 		}
-		j, said := open(t, after)
-		found := read(t, j)
-		if len(found) == records && said.Len() == 0 {
-			continue // it hit the zeros behind a record
+		l, logs := open(t, after)
+		found := read(t, l)
+		if len(found) == records && logs.Len() == 0 {
+			continue // the flip hit padding
 		}
-		if len(found) != records-1 || said.Len() != 1 || said.All()[0].ContextMap()["offset"].(int64) > at {
-			t.Fatalf("byte %d: %d records of %d, said %v", at, len(found), records, said.All())
+		if len(found) != records-1 || logs.Len() != 1 || logs.All()[0].ContextMap()["offset"].(int64) > at {
+			t.Fatalf("byte %d: %d records of %d, logged %v", at, len(found), records, logs.All())
 		}
 	}
 }
 
-// TestFailingDisk lets one write or sync fail: nothing is acknowledged after it, unless the disk was only full.
+// After a failed write or sync no append may succeed, unless the write failed with ENOSPC.
 func TestFailingDisk(t *testing.T) {
 	for _, tt := range []struct {
 		op    faultfs.Op
 		err   syscall.Errno
-		later bool // the next record is taken
+		later bool // the next append succeeds
 	}{
 		{faultfs.Write, syscall.EIO, false},
 		{faultfs.Sync, syscall.EIO, false},
@@ -147,75 +147,75 @@ func TestFailingDisk(t *testing.T) {
 	} {
 		t.Run(fmt.Sprint(tt.op, " ", tt.err), func(t *testing.T) {
 			disk := faultfs.New(memfs.New())
-			j, _ := open(t, disk)
+			l, _ := open(t, disk)
 			disk.Inject(faultfs.Fault{Op: tt.op, Err: tt.err, Times: 1})
-			if _, err := j.Append(bytes.Repeat([]byte("a"), 2000)); !errors.Is(err, tt.err) {
+			if _, err := l.Append(bytes.Repeat([]byte("a"), 2000)); !errors.Is(err, tt.err) {
 				t.Errorf("Append = %v, want %v", err, tt.err)
 			}
-			if _, err := j.Append([]byte("b")); (err == nil) != tt.later {
+			if _, err := l.Append([]byte("b")); (err == nil) != tt.later {
 				t.Errorf("the next Append = %v", err)
 			}
-			if got := read(t, j); tt.later && (len(got) != 1 || got[0] != "b") {
+			if got := read(t, l); tt.later && (len(got) != 1 || got[0] != "b") {
 				t.Errorf("%d records", len(got))
 			}
 		})
 	}
 }
 
-func TestDropAndCut(t *testing.T) {
+func TestDropAndRotate(t *testing.T) {
 	disk := memfs.New()
-	j, _ := open(t, disk)
+	l, _ := open(t, disk)
 	write := func(r string) uint64 {
 		t.Helper()
-		n, err := j.Append([]byte(r))
+		n, err := l.Append([]byte(r))
 		if err != nil {
 			t.Fatal(err)
 		}
 		return n
 	}
-	cut := func() uint64 {
+	rotate := func() uint64 {
 		t.Helper()
-		n, err := j.Cut()
+		n, err := l.Cut()
 		if err != nil {
 			t.Fatal(err)
 		}
 		return n
 	}
 	old := write("a")
-	if n := cut(); n != old+1 || cut() != n {
+	if n := rotate(); n != old+1 || rotate() != n {
 		t.Errorf("segment %d after %d", n, old)
 	}
 	write("b")
-	last := cut()
-	if err := j.Drop(func(n uint64) bool { return n != 2 }); err != nil {
+	last := rotate()
+	if err := l.Drop(func(n uint64) bool { return n != 2 }); err != nil {
 		t.Fatal(err)
 	}
-	if got := read(t, j); len(got) != 1 || got[0] != "b" {
-		t.Errorf("left: %q", got)
+	if got := read(t, l); len(got) != 1 || got[0] != "b" {
+		t.Errorf("remaining records: %q", got)
 	}
-	if err := j.Drop(func(uint64) bool { return true }); err != nil {
+	if err := l.Drop(func(uint64) bool { return true }); err != nil {
 		t.Fatal(err)
 	}
 	for seed := range uint64(10) {
-		j, _ = open(t, disk.Crash(seed))
+		l, _ = open(t, disk.Crash(seed))
 		if n := write("c"); n <= last {
 			t.Errorf("segment %d after %d", n, last)
 		}
-		if got := read(t, j); len(got) != 1 {
-			t.Errorf("crash %d: left: %q", seed, got)
+		if got := read(t, l); len(got) != 1 {
+			t.Errorf("crash %d: remaining records: %q", seed, got)
 		}
 	}
 }
 
-// TestReadGoesOn reads what is written meanwhile, each record once.
-func TestReadGoesOn(t *testing.T) {
-	j, _ := open(t, memfs.New())
+// Tailing the log during appends must return each record exactly once.
+func TestReadDuringAppend(t *testing.T) {
+	l, _ := open(t, memfs.New())
 	const records = 500
 	written := make(chan error, 1)
 	go func() {
 		var err error
 		for i := range records {
-			_, e := j.Append(fmt.Appendf(nil, "%d", i), make([]byte, 100))
+			_, e := l.Append(fmt.Appendf(nil, "%d", i), make([]byte, 100))
 			err = errors.Join(err, e)
 		}
 		written <- err
@@ -223,7 +223,7 @@ func TestReadGoesOn(t *testing.T) {
 	at, n := Position{}, 0
 	for n < records {
 		var err error
-		if at, err = j.Read(at, func(r []byte, _ Position) error {
+		if at, err = l.Read(at, func(r []byte, _ Position) error {
 			if want := fmt.Sprint(n); string(r[:len(want)]) != want {
 				return fmt.Errorf("record %d is %q", n, r[:len(want)])
 			}
@@ -238,14 +238,14 @@ func TestReadGoesOn(t *testing.T) {
 	}
 }
 
-// FuzzScan reads segments of any content.
+// FuzzScan scans arbitrary segment contents.
 func FuzzScan(f *testing.F) {
 	first := appendFrame(nil, 0, [][]byte{[]byte("data")})
 	f.Add(first)
 	f.Add(appendFrame(first, int64(len(first)), [][]byte{[]byte("more")}))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		j := &Journal{cfg: Config{Log: zap.NewNop()}}
-		end, err := j.scan(b, Position{Segment: 1}, func([]byte, Position) error { return nil })
+		l := &Journal{cfg: Config{Log: zap.NewNop()}}
+		end, err := l.scan(b, Position{Segment: 1}, func([]byte, Position) error { return nil })
 		if err != nil || end.Offset != int64(len(b)) {
 			t.Errorf("scan of %d bytes ends at %d, %v", len(b), end.Offset, err)
 		}

@@ -12,31 +12,30 @@ import (
 	"github.com/benchfs/benchfs/internal/wal/frame"
 )
 
-// Position is a place between two records. The zero value is before all.
+// Position is a record boundary. The zero value is the start of the log.
 type Position struct {
 	Segment uint64
 	Offset  int64
 }
 
-// Read calls fn for each record from a position on, until there is none or fn fails, and returns where to go on. A record is
-// only valid during the call. next is the position behind it.
+// Read calls fn for each record starting at from, until the log ends or fn fails, and returns the
+// position to resume at. record is valid only during the call, and next is the position after it.
 //
-// Where a crash cut off a write, the segment ends with the last whole record. What is damaged otherwise is left out. The log
-// tells of both, with the file and the offset.
-func (j *Journal) Read(from Position, fn func(record []byte, next Position) error) (Position, error) {
+// Torn writes and corrupt records are skipped, and logged with their file and offset.
+func (l *Journal) Read(from Position, fn func(record []byte, next Position) error) (Position, error) {
 	for {
-		s, last, ok := j.at(from.Segment)
+		s, last, ok := l.findSegment(from.Segment)
 		if !ok {
 			return from, nil
 		}
-		if s.number > from.Segment {
-			from = Position{Segment: s.number}
+		if s.Number > from.Segment {
+			from = Position{Segment: s.Number}
 		}
 		switch {
-		case from.Offset < s.bytes:
-			b, err := j.load(from, s.bytes)
+		case from.Offset < s.Bytes:
+			b, err := l.readRange(from, s.Bytes)
 			if err == nil {
-				from, err = j.scan(b, from, fn)
+				from, err = l.scan(b, from, fn)
 			}
 			if err != nil {
 				return from, err
@@ -44,29 +43,40 @@ func (j *Journal) Read(from Position, fn func(record []byte, next Position) erro
 		case last:
 			return from, nil
 		default:
-			from = Position{Segment: s.number + 1}
+			from = Position{Segment: s.Number + 1}
 		}
 	}
 }
 
-// at returns the first segment with the given number or a higher one, and whether it is the last, which may grow.
-func (j *Journal) at(number uint64) (s segment, last, ok bool) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	i := slices.IndexFunc(j.segments, func(s segment) bool { return s.number >= number })
-	if i < 0 {
-		return segment{}, false, false
+// ReadSegment is like [Log.Read], but reads only the records of s.
+func (l *Journal) ReadSegment(s Segment, fn func(record []byte, next Position) error) error {
+	from := Position{Segment: s.Number}
+	b, err := l.readRange(from, s.Bytes)
+	if err == nil {
+		_, err = l.scan(b, from, fn)
 	}
-	return j.segments[i], i == len(j.segments)-1, true
+	return err
 }
 
-// load reads a segment from a position to an offset.
-func (j *Journal) load(from Position, to int64) ([]byte, error) {
-	f, err := j.cfg.FS.OpenFile(j.path(from.Segment), os.O_RDONLY, 0)
+// findSegment returns the first segment at or after number, and whether it is the newest, which may
+// still grow.
+func (l *Journal) findSegment(number uint64) (s Segment, last, ok bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	i := slices.IndexFunc(l.segments, func(s Segment) bool { return s.Number >= number })
+	if i < 0 {
+		return Segment{}, false, false
+	}
+	return l.segments[i], i == len(l.segments)-1, true
+}
+
+// readRange reads a segment's bytes in [from.Offset, to).
+func (l *Journal) readRange(from Position, to int64) ([]byte, error) {
+	f, err := l.cfg.FS.OpenFile(l.path(from.Segment), os.O_RDONLY, 0)
 	if err != nil {
 		return nil, err
 	}
-	defer f.Close() // it was only read
+	defer f.Close() // read-only
 	b := make([]byte, to-from.Offset)
 	if _, err := f.ReadAt(b, from.Offset); err != nil && !errors.Is(err, io.EOF) {
 		return nil, err
@@ -74,15 +84,15 @@ func (j *Journal) load(from Position, to int64) ([]byte, error) {
 	return b, nil
 }
 
-// scan calls fn for the records in b, which lies at a position.
-func (j *Journal) scan(b []byte, from Position, fn func(record []byte, next Position) error) (Position, error) {
+// scan calls fn for each record in b, which was read at from.
+func (l *Journal) scan(b []byte, from Position, fn func(record []byte, next Position) error) (Position, error) {
 	for len(b) > 0 {
 		record := frame.Open(b, 0, from.Offset)
 		n := int64(0)
 		if record == nil {
-			n = j.skip(b, from)
+			n = l.skipInvalid(b, from)
 		} else {
-			n = min(frame.Bytes(len(record)), int64(len(b))) // a crash may have cut the zeros off
+			n = min(frame.Bytes(len(record)), int64(len(b))) // a crash may have truncated the padding
 		}
 		next := Position{from.Segment, from.Offset + n}
 		if record != nil {
@@ -95,14 +105,14 @@ func (j *Journal) scan(b []byte, from Position, fn func(record []byte, next Posi
 	return from, nil
 }
 
-// skip tells of a place that no record begins at, and returns after how many bytes of b one does.
-func (j *Journal) skip(b []byte, at Position) int64 {
-	n, damaged := nextFrame(b, at.Offset)
-	where := []zap.Field{zap.String("file", j.path(at.Segment)), zap.Int64("offset", at.Offset), zap.Int64("bytes", n)}
-	if damaged {
-		j.cfg.Log.Error("journal is damaged, what is whole is kept", where...)
+// skipInvalid logs the invalid data at the start of b and returns its length.
+func (l *Journal) skipInvalid(b []byte, at Position) int64 {
+	n, corrupt := nextFrame(b, at.Offset)
+	fields := []zap.Field{zap.String("file", l.path(at.Segment)), zap.Int64("offset", at.Offset), zap.Int64("bytes", n)}
+	if corrupt {
+		l.cfg.Log.Error("write-ahead log is corrupt; skipping to the next valid record", fields...)
 	} else if len(bytes.TrimLeft(b[:n], "\x00")) > 0 {
-		j.cfg.Log.Warn("journal ends with a write that was cut off, what is whole is kept", where...)
+		l.cfg.Log.Warn("write-ahead log ends in a torn write; ignoring the incomplete record", fields...)
 	}
 	return n
 }

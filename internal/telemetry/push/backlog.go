@@ -17,41 +17,43 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs"
 )
 
-// Backlog is a spool for processes that come and go, and may use it at the same time: what one could not deliver, the next does.
-// Of a message it keeps URL, Text and Body.
+// SharedSpool is a spool for short-lived processes, which may use it concurrently. Messages that
+// one process cannot deliver are delivered by the next. It persists the URL, ContentType and Body
+// of each message.
 type Backlog struct {
-	Dir      string      // required, and no Pusher's
-	MaxBytes int64       // of waiting messages, beyond which the oldest go; 0 means 128 MiB
-	Lost     func(error) // told of what is given up; required
+	Dir      string      // required; must not be shared with a Pusher
+	MaxBytes int64       // the oldest messages are dropped above this size; 0 means 128 MiB
+	Lost     func(error) // called when messages are dropped; required
 }
 
-// There are two locks, so that a store that is slow to answer keeps nobody's samples from the disk.
+// Adding and draining use separate locks so that a slow store does not block spooling.
 const (
-	addLock      = "add.lock"
-	drainLock    = "drain.lock"
-	lockPatience = time.Minute
+	addLock     = "add.lock"
+	drainLock   = "drain.lock"
+	lockTimeout = time.Minute
 )
 
-// ErrBusy is returned when another process has kept a [Backlog] to itself for a minute.
+// ErrBusy is returned when another process holds a [SharedSpool] lock for more than a minute.
 var ErrBusy = errors.New("another process is using the spool")
 
-// Add keeps m behind those that wait already.
+// Add appends m to the spool.
 func (b Backlog) Add(ctx context.Context, m Message) error {
 	s, lock, err := b.open(ctx)
 	if err != nil {
 		return err
 	}
 	defer lock.Close()
-	s.next = max(s.next, uint64(time.Now().UnixNano())) // not the number of one that is gone, which a Drain may be about to remove
+	defer s.close()
 	_, dropped, err := s.add(snappy.Encode(nil, fmt.Appendf(nil, "%s\n%s\n%s", m.URL, m.Text, m.Body)))
 	if dropped > 0 {
-		b.Lost(fmt.Errorf("the spool is full: the oldest %d of its batches had to go", dropped))
+		b.Lost(fmt.Errorf("spool is full: dropped the oldest %d batches", dropped))
 	}
 	return err
 }
 
-// Drain hands the waiting messages to send, the oldest first, and forgets those that are taken, damaged or refused for their content.
-// At any other error of send, [ErrDenied] too, it stops and returns that.
+// Drain passes the spooled messages to send, oldest first, and removes those that are accepted,
+// corrupt or rejected for their content. It stops at any other error, including [ErrDenied], and
+// returns it.
 func (b Backlog) Drain(ctx context.Context, send func(Message) error) error {
 	draining, err := b.lock(ctx, drainLock)
 	if err != nil {
@@ -62,50 +64,51 @@ func (b Backlog) Drain(ctx context.Context, send func(Message) error) error {
 	if err != nil {
 		return err
 	}
-	lock.Close() // s knows no batch that is still being written
-	for len(s.kept) > 0 {
-		m, err := oldestMessage(ctx, s)
+	defer s.close()
+	lock.Close() // s lists only completely written batches
+	for len(s.pending) > 0 {
+		m, err := readOldestMessage(ctx, s)
 		if errors.As(err, new(*fs.PathError)) && !errors.Is(err, fs.ErrNotExist) {
-			return err // it may be whole
+			return err // an I/O error does not mean that the batch is corrupt
 		}
 		if err == nil {
 			if err = send(m); errors.Is(err, ErrDenied) || err != nil && !errors.Is(err, ErrRefused) {
 				return err
 			}
 		}
-		if err != nil && !errors.Is(err, fs.ErrNotExist) { // or else an Add has dropped it, and told so
+		if err != nil && !errors.Is(err, fs.ErrNotExist) { // a concurrent Add reports its own drops
 			b.Lost(err)
 		}
-		s.drop(0)
+		s.dropOldest(1)
 	}
 	return nil
 }
 
-func oldestMessage(ctx context.Context, s *spool) (Message, error) {
-	_, packed, err := s.get(ctx, "")
+func readOldestMessage(ctx context.Context, s *spool) (Message, error) {
+	_, compressed, err := s.next(ctx, "")
 	if err != nil {
 		return Message{}, err
 	}
-	plain, err := snappy.Decode(nil, packed)
+	plain, err := snappy.Decode(nil, compressed)
 	parts := bytes.SplitN(plain, []byte("\n"), 3)
 	if err != nil || len(parts) < 3 {
-		return Message{}, errDamaged
+		return Message{}, errCorrupt
 	}
 	return Message{URL: string(parts[0]), Text: string(parts[1]), Body: parts[2]}, nil
 }
 
-// open returns the spool as it is now. Nobody else adds to it until lock is closed.
+// open opens the spool and blocks Add in other processes until lock is closed.
 func (b Backlog) open(ctx context.Context) (s *spool, lock *os.File, err error) {
 	if lock, err = b.lock(ctx, addLock); err != nil {
 		return nil, nil, err
 	}
-	if s, err = openSpool(vfs.OS, b.Dir, cmp.Or(b.MaxBytes, spoolBytes)); err != nil {
+	if s, err = openSpool(vfs.OS, b.Dir, cmp.Or(b.MaxBytes, defaultSpoolBytes)); err != nil {
 		return nil, nil, errors.Join(fmt.Errorf("open spool: %w", err), lock.Close())
 	}
 	return s, lock, nil
 }
 
-// lock takes a lock, which is held until the file is closed or the process ends.
+// lock acquires a file lock, which is held until the file is closed or the process exits.
 func (b Backlog) lock(ctx context.Context, name string) (*os.File, error) {
 	if err := os.MkdirAll(b.Dir, 0o750); err != nil {
 		return nil, err
@@ -114,7 +117,7 @@ func (b Backlog) lock(ctx context.Context, name string) (*os.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, lockPatience, ErrBusy)
+	ctx, cancel := context.WithTimeoutCause(ctx, lockTimeout, ErrBusy)
 	defer cancel()
 	for {
 		if err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB); err == nil {

@@ -11,20 +11,20 @@ import (
 	"testing"
 )
 
-func TestBacklogGivesUpLittle(t *testing.T) {
-	const each = 9 // bytes of a batch with one letter
+func TestSharedSpoolDropPolicy(t *testing.T) {
+	const each = 24 // on-disk size of a one-letter batch, including 3 bytes of padding
 	lost, sent := 0, ""
 	b := Backlog{Dir: t.TempDir(), MaxBytes: 5 * each, Lost: func(error) { lost++ }}
-	for _, letter := range []byte("abcdef") { // a has to go
+	for _, letter := range []byte("abcdef") { // "a" is dropped
 		if err := b.Add(t.Context(), Message{Body: []byte{letter}}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	files, _ := filepath.Glob(filepath.Join(b.Dir, "[0-9]*"))
-	if err := os.Truncate(files[0], each-1); err != nil { // b, as if by a kill
+	files := spooled(t, b.Dir)
+	if err := os.Truncate(files[0], each-4); err != nil { // torn write of "b"
 		t.Fatal(err)
 	}
-	for _, stop := range []error{errors.New("away"), ErrDenied, nil, nil} {
+	for _, stop := range []error{errors.New("unreachable"), ErrDenied, nil, nil} {
 		err := b.Drain(t.Context(), func(m Message) error {
 			sent += string(m.Body)
 			return map[string]error{"c": ErrRefused, "e": stop}[string(m.Body)]
@@ -38,7 +38,7 @@ func TestBacklogGivesUpLittle(t *testing.T) {
 	}
 }
 
-func TestBacklogIsShared(t *testing.T) {
+func TestSharedSpoolConcurrentUse(t *testing.T) {
 	b := Backlog{Dir: t.TempDir(), Lost: func(err error) { t.Error(err) }}
 	var (
 		mu   sync.Mutex
@@ -48,32 +48,32 @@ func TestBacklogIsShared(t *testing.T) {
 	send := func(m Message) error {
 		mu.Lock()
 		defer mu.Unlock()
-		who, err := strconv.Atoi(m.URL)
-		got[who] = append(got[who], m.Body...)
+		writer, err := strconv.Atoi(m.URL)
+		got[writer] = append(got[writer], m.Body...)
 		return err
 	}
 	want := []byte("each once and in order")
-	for who := range got {
+	for writer := range got {
 		wait.Go(func() {
 			for _, letter := range want {
-				if err := errors.Join(b.Add(t.Context(), Message{URL: strconv.Itoa(who), Body: []byte{letter}}), b.Drain(t.Context(), send)); err != nil {
+				if err := errors.Join(b.Add(t.Context(), Message{URL: strconv.Itoa(writer), Body: []byte{letter}}), b.Drain(t.Context(), send)); err != nil {
 					t.Error(err)
 				}
 			}
 		})
 	}
 	wait.Wait()
-	for who := range got {
-		if !slices.Equal(got[who], want) {
-			t.Errorf("of %d came %q, want %q", who, got[who], want)
+	for writer := range got {
+		if !slices.Equal(got[writer], want) {
+			t.Errorf("writer %d: received %q, want %q", writer, got[writer], want)
 		}
 	}
 }
 
-func TestBacklogKeepsWhatItCannotRead(t *testing.T) {
+func TestSharedSpoolKeepsUnreadableBatch(t *testing.T) {
 	b := Backlog{Dir: t.TempDir(), Lost: func(err error) { t.Error(err) }}
-	batch := filepath.Join(b.Dir, "0000000000000001")
-	if err := os.Symlink(b.Dir, batch); err != nil { // not even root can read a directory
+	batch := filepath.Join(b.Dir, "0000000000000001.journal")
+	if err := os.Symlink(b.Dir, batch); err != nil { // reading a directory fails even for root
 		t.Fatal(err)
 	}
 	if err := b.Drain(t.Context(), func(Message) error { return nil }); !errors.Is(err, syscall.EISDIR) {

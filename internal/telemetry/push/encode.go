@@ -13,20 +13,20 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 )
 
-// encoder turns gathered metrics into a request of remote write 2.0.
+// encoder converts gathered metrics to a remote write 2.0 request.
 type encoder struct {
-	last    int64 // when there was a request before, in milliseconds; 0 = never
+	last    int64 // time of the previous request in Unix milliseconds, or 0
 	now     int64
-	extra   map[string]string // labels of every series that has none of that name
+	extra   map[string]string // default labels; a series' own labels take precedence
 	symbols writev2.SymbolsTable
 	series  []writev2.TimeSeries
-	meta    writev2.Metadata // of the family at hand
+	meta    writev2.Metadata // metadata of the current family
 }
 
 func encode(families []*dto.MetricFamily, extra map[string]string, last, now int64) ([]byte, error) {
 	e := encoder{last: last, now: now, extra: extra, symbols: writev2.NewSymbolTable()}
 	for _, f := range families {
-		e.family(f)
+		e.addFamily(f)
 	}
 	return (&writev2.Request{Symbols: e.symbols.Symbols(), Timeseries: e.series}).OptimizedMarshal(nil)
 }
@@ -36,7 +36,7 @@ var familyTypes = map[dto.MetricType]writev2.Metadata_MetricType{
 	dto.MetricType_SUMMARY: writev2.Metadata_METRIC_TYPE_SUMMARY, dto.MetricType_HISTOGRAM: writev2.Metadata_METRIC_TYPE_HISTOGRAM,
 }
 
-func (e *encoder) family(f *dto.MetricFamily) {
+func (e *encoder) addFamily(f *dto.MetricFamily) {
 	e.meta = writev2.Metadata{Type: familyTypes[f.GetType()], HelpRef: e.symbols.Symbolize(f.GetHelp()), UnitRef: e.symbols.Symbolize(f.GetUnit())}
 	name := f.GetName()
 	for _, m := range f.GetMetric() {
@@ -48,14 +48,14 @@ func (e *encoder) family(f *dto.MetricFamily) {
 		case m.Untyped != nil:
 			e.add(name, m, "", m.Untyped.GetValue(), nil, nil)
 		case m.Summary != nil:
-			e.summary(name, m, m.Summary)
+			e.addSummary(name, m, m.Summary)
 		case m.Histogram != nil:
-			e.histogram(name, m, m.Histogram)
+			e.addHistogram(name, m, m.Histogram)
 		}
 	}
 }
 
-func (e *encoder) summary(name string, m *dto.Metric, s *dto.Summary) {
+func (e *encoder) addSummary(name string, m *dto.Metric, s *dto.Summary) {
 	for _, q := range s.GetQuantile() {
 		e.add(name, m, "quantile="+formatBound(q.GetQuantile()), q.GetValue(), nil, nil)
 	}
@@ -63,37 +63,38 @@ func (e *encoder) summary(name string, m *dto.Metric, s *dto.Summary) {
 	e.add(name+"_count", m, "", float64(s.GetSampleCount()), s.GetCreatedTimestamp(), nil)
 }
 
-// histogram adds the classic series, which every dashboard knows, and the native one, which is exact, if there are both.
-func (e *encoder) histogram(name string, m *dto.Metric, h *dto.Histogram) {
-	made, count := h.GetCreatedTimestamp(), float64(h.GetSampleCount())
+// addHistogram adds both representations where available: classic buckets for compatibility with
+// dashboards, and the native histogram for precision.
+func (e *encoder) addHistogram(name string, m *dto.Metric, h *dto.Histogram) {
+	createdAt, count := h.GetCreatedTimestamp(), float64(h.GetSampleCount())
 	for _, b := range h.GetBucket() {
 		if !math.IsInf(b.GetUpperBound(), 1) {
-			e.add(name+"_bucket", m, "le="+formatBound(b.GetUpperBound()), float64(b.GetCumulativeCount()), made, b.GetExemplar())
+			e.add(name+"_bucket", m, "le="+formatBound(b.GetUpperBound()), float64(b.GetCumulativeCount()), createdAt, b.GetExemplar())
 		}
 	}
 	if len(h.GetBucket()) > 0 || h.Schema == nil {
-		e.add(name+"_bucket", m, "le=+Inf", count, made, nil)
-		e.add(name+"_sum", m, "", h.GetSampleSum(), made, nil)
-		e.add(name+"_count", m, "", count, made, nil)
+		e.add(name+"_bucket", m, "le=+Inf", count, createdAt, nil)
+		e.add(name+"_sum", m, "", h.GetSampleSum(), createdAt, nil)
+		e.add(name+"_count", m, "", count, createdAt, nil)
 	}
 	if h.Schema != nil && h.SampleCountFloat == nil {
 		s := e.newSeries(name, m, "")
-		s.Histograms = []writev2.Histogram{e.native(m, h)}
+		s.Histograms = []writev2.Histogram{e.nativeHistogram(m, h)}
 		e.series = append(e.series, s)
 	}
 }
 
-func (e *encoder) native(m *dto.Metric, h *dto.Histogram) writev2.Histogram {
+func (e *encoder) nativeHistogram(m *dto.Metric, h *dto.Histogram) writev2.Histogram {
 	return writev2.Histogram{
 		Count: &writev2.Histogram_CountInt{CountInt: h.GetSampleCount()}, Sum: h.GetSampleSum(), Schema: h.GetSchema(),
 		ZeroThreshold: h.GetZeroThreshold(), ZeroCount: &writev2.Histogram_ZeroCountInt{ZeroCountInt: h.GetZeroCount()},
-		PositiveSpans: spans(h.GetPositiveSpan()), PositiveDeltas: h.GetPositiveDelta(),
-		NegativeSpans: spans(h.GetNegativeSpan()), NegativeDeltas: h.GetNegativeDelta(),
-		Timestamp: e.time(m), StartTimestamp: created(h.GetCreatedTimestamp()),
+		PositiveSpans: convertSpans(h.GetPositiveSpan()), PositiveDeltas: h.GetPositiveDelta(),
+		NegativeSpans: convertSpans(h.GetNegativeSpan()), NegativeDeltas: h.GetNegativeDelta(),
+		Timestamp: e.timestamp(m), StartTimestamp: toMillis(h.GetCreatedTimestamp()),
 	}
 }
 
-func spans(in []*dto.BucketSpan) []writev2.BucketSpan {
+func convertSpans(in []*dto.BucketSpan) []writev2.BucketSpan {
 	out := make([]writev2.BucketSpan, len(in))
 	for i, s := range in {
 		out[i] = writev2.BucketSpan{Offset: s.GetOffset(), Length: s.GetLength()}
@@ -101,13 +102,14 @@ func spans(in []*dto.BucketSpan) []writev2.BucketSpan {
 	return out
 }
 
-// add adds a series with one sample. label is a further label as name=value, or empty.
-func (e *encoder) add(name string, m *dto.Metric, label string, v float64, made *timestamppb.Timestamp, ex *dto.Exemplar) {
+// add adds a single-sample series. label is an optional extra label, as name=value.
+func (e *encoder) add(name string, m *dto.Metric, label string, v float64, createdAt *timestamppb.Timestamp, ex *dto.Exemplar) {
 	s := e.newSeries(name, m, label)
-	start := created(made)
-	s.Samples = []writev2.Sample{{Value: v, Timestamp: e.time(m), StartTimestamp: start}}
-	if e.last > 0 && start > e.last && start < e.time(m) {
-		s.Samples = append([]writev2.Sample{{Timestamp: start}}, s.Samples...) // a rate needs two samples: so it is there one push earlier
+	start := toMillis(createdAt)
+	s.Samples = []writev2.Sample{{Value: v, Timestamp: e.timestamp(m), StartTimestamp: start}}
+	if e.last > 0 && start > e.last && start < e.timestamp(m) {
+		// rate() needs two samples. An initial zero makes it available one push earlier.
+		s.Samples = append([]writev2.Sample{{Timestamp: start}}, s.Samples...)
 	}
 	if ex != nil {
 		out := writev2.Exemplar{Value: ex.GetValue(), Timestamp: ex.GetTimestamp().AsTime().UnixMilli()}
@@ -138,16 +140,17 @@ func (e *encoder) newSeries(name string, m *dto.Metric, label string) writev2.Ti
 	return s
 }
 
-func (e *encoder) time(m *dto.Metric) int64 { return cmp.Or(m.GetTimestampMs(), e.now) }
+func (e *encoder) timestamp(m *dto.Metric) int64 { return cmp.Or(m.GetTimestampMs(), e.now) }
 
-func created(t *timestamppb.Timestamp) int64 {
+func toMillis(t *timestamppb.Timestamp) int64 {
 	if t == nil {
 		return 0
 	}
 	return t.AsTime().UnixMilli()
 }
 
-// formatBound writes a bound as Prometheus stores it: with a point, so that 1 and 1.0 are one series.
+// formatBound formats f as Prometheus normalizes it, with a decimal point, so that 1 and 1.0
+// identify the same series.
 func formatBound(f float64) string {
 	s := strconv.FormatFloat(f, 'g', -1, 64)
 	if !strings.ContainsAny(s, "e.IN") {

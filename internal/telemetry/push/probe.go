@@ -12,91 +12,92 @@ import (
 )
 
 const (
-	probeAfter = time.Second            // that a request has taken, and between two probes
-	probeTime  = 3 * time.Second        // for the answer to one
-	probeAgain = 250 * time.Millisecond // the same for a store that was silent the last time
+	probeInterval  = time.Second            // before the first probe and between probes
+	probeTimeout   = 3 * time.Second        // for a probe's response
+	reprobeTimeout = 250 * time.Millisecond // timeout if the store was already unresponsive
 )
 
-// ErrSilent is the error of a request to a store that answers nothing at all.
-var ErrSilent = errors.New("the store does not answer")
+// ErrUnresponsive is returned for requests to a store that fails its liveness probe.
+var ErrSilent = errors.New("metrics store is not responding")
 
-// Watchful is an [http.RoundTripper] that tells a store which takes long for a request from one which is frozen, or gone with its machine: it
-// asks for a sign of life meanwhile. No deadline could do that, since a query may rightly take minutes.
+// ProbingTransport is an [http.RoundTripper] that sends liveness probes while a request is in
+// flight, to distinguish a slow request from a hung or dead store. A deadline would not work,
+// because a valid query can take minutes.
 type Watchful struct {
-	Via    http.RoundTripper
-	silent sync.Map // silence by host
+	Via     http.RoundTripper
+	outages sync.Map // host to outage
 }
 
-// silence is when a store was found to be silent, with all patience and at all.
-type silence struct{ found, probed time.Time }
+// outage records when a store failed a full-length probe and when it was last probed.
+type outage struct{ detected, probed time.Time }
 
-// stillSilent spares most requests to a silent store the wait.
-func (w *Watchful) stillSilent(r *http.Request) bool {
-	known, _ := w.silent.Load(r.URL.Host)
-	switch s, _ := known.(silence); {
-	case time.Since(s.found) > time.Minute: // it may just be slow by now
+// shouldFailFast reports whether r is addressed to a store that is still unresponsive.
+func (w *Watchful) shouldFailFast(r *http.Request) bool {
+	known, _ := w.outages.Load(r.URL.Host)
+	switch s, _ := known.(outage); {
+	case time.Since(s.detected) > time.Minute: // it may be alive but too slow for the short probe
 		return false
-	case time.Since(s.probed) < probeAfter || !w.silent.CompareAndSwap(r.URL.Host, s, silence{s.found, time.Now()}):
+	case time.Since(s.probed) < probeInterval || !w.outages.CompareAndSwap(r.URL.Host, s, outage{s.detected, time.Now()}):
 		return true
 	}
-	return !w.lives(r.Context(), r.URL, probeAgain)
+	return !w.probe(r.Context(), r.URL, reprobeTimeout)
 }
 
 // RoundTrip implements [http.RoundTripper].
 func (w *Watchful) RoundTrip(r *http.Request) (*http.Response, error) {
-	if w.stillSilent(r) {
+	if w.shouldFailFast(r) {
 		if r.Body != nil {
-			_ = r.Body.Close() // it was not read
+			_ = r.Body.Close() // required of a RoundTripper
 		}
-		return nil, &net.OpError{Op: "dial", Err: ErrSilent} // by which callers know that nothing was sent
+		return nil, &net.OpError{Op: "dial", Err: ErrSilent} // a dial error signals that nothing was sent
 	}
-	ctx, end := context.WithCancelCause(r.Context())
-	var watch sync.WaitGroup
-	watch.Go(func() { end(w.watch(ctx, r.URL)) })
-	stop := func() { end(nil); watch.Wait() }
+	ctx, cancel := context.WithCancelCause(r.Context())
+	var wg sync.WaitGroup
+	wg.Go(func() { cancel(w.monitor(ctx, r.URL)) })
+	stop := func() { cancel(nil); wg.Wait() }
 	resp, err := w.Via.RoundTrip(r.WithContext(ctx))
 	if err != nil {
 		stop()
 		return nil, err
 	}
-	resp.Body = watchedBody{resp.Body, stop}
+	resp.Body = monitoredBody{resp.Body, stop}
 	return resp, nil
 }
 
-// watch returns when ctx ends or the store is silent.
-func (w *Watchful) watch(ctx context.Context, at *url.URL) error {
+// monitor probes the store until ctx is done or a probe fails.
+func (w *Watchful) monitor(ctx context.Context, u *url.URL) error {
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-time.After(probeAfter):
+		case <-time.After(probeInterval):
 		}
-		if !w.lives(ctx, at, probeTime) && ctx.Err() == nil {
-			w.silent.Store(at.Host, silence{time.Now(), time.Now()})
+		if !w.probe(ctx, u, probeTimeout) && ctx.Err() == nil {
+			w.outages.Store(u.Host, outage{time.Now(), time.Now()})
 			return ErrSilent
 		}
 	}
 }
 
-// lives reports whether the store answers anything in time.
-func (w *Watchful) lives(ctx context.Context, at *url.URL, within time.Duration) bool {
-	ctx, cancel := context.WithTimeout(ctx, within)
+// probe reports whether the store sends any response within the timeout.
+func (w *Watchful) probe(ctx context.Context, u *url.URL, timeout time.Duration) bool {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	probe := &http.Request{Method: http.MethodHead, URL: &url.URL{Scheme: at.Scheme, Host: at.Host, Path: "/readyz"}, Header: http.Header{}}
+	probe := &http.Request{Method: http.MethodHead, URL: &url.URL{Scheme: u.Scheme, Host: u.Host, Path: "/readyz"}, Header: http.Header{}}
 	resp, err := w.Via.RoundTrip(probe.WithContext(ctx))
 	if err != nil {
 		return false
 	}
-	w.silent.Delete(at.Host)
+	w.outages.Delete(u.Host)
 	return resp.Body.Close() == nil
 }
 
-type watchedBody struct {
+type monitoredBody struct {
 	io.ReadCloser
 	stop func()
 }
 
-func (b watchedBody) Close() error {
+func (b monitoredBody) Close() error {
 	defer b.stop()
 	return b.ReadCloser.Close()
 }

@@ -26,7 +26,7 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/remotewrite"
 )
 
-// childURL makes this test binary a program that pushes to the named store until it is killed, with the spool in childDir.
+// If childURL is set, the test binary pushes to that URL until it is killed, spooling in childDir.
 const childURL, childDir = "BENCHFS_TEST_PUSH_URL", "BENCHFS_TEST_PUSH_DIR"
 
 func TestMain(m *testing.M) {
@@ -43,14 +43,14 @@ func TestMain(m *testing.M) {
 	}))
 }
 
-// receiver is a store that keeps nothing but what it was sent.
+// receiver is a fake store that records the samples it receives.
 type receiver struct {
 	*httptest.Server
-	mu     sync.Mutex
-	code   int                  // answered to writes
-	values map[string][]float64 // by name, in the order received
-	times  []int64              // of the batches, as is the next
-	tries  int
+	mu       sync.Mutex
+	code     int                  // response status
+	values   map[string][]float64 // by metric name, in arrival order
+	times    []int64              // timestamp of each batch
+	attempts int
 }
 
 func newReceiver(t *testing.T, code int) *receiver {
@@ -63,21 +63,21 @@ func newReceiver(t *testing.T, code int) *receiver {
 func (r *receiver) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.tries++
+	r.attempts++
 	if r.code == http.StatusNoContent {
-		if err := r.take(req.Body); err != nil {
+		if err := r.ingest(req.Body); err != nil {
 			panic(err)
 		}
 	}
 	w.WriteHeader(r.code)
 }
 
-func (r *receiver) take(body io.Reader) error {
-	packed, err := io.ReadAll(body)
+func (r *receiver) ingest(body io.Reader) error {
+	compressed, err := io.ReadAll(body)
 	if err != nil {
 		return err
 	}
-	plain, err := snappy.Decode(nil, packed)
+	plain, err := snappy.Decode(nil, compressed)
 	if err != nil {
 		return err
 	}
@@ -102,18 +102,18 @@ func (r *receiver) take(body io.Reader) error {
 		}
 		first = s.Samples
 	}
-	r.times = append(r.times, req.Samples[len(req.Samples)-1].Time) // the first may be the zero of a new counter
+	r.times = append(r.times, req.Samples[len(req.Samples)-1].Time) // the first sample may be a counter's initial zero
 	return nil
 }
 
-func (r *receiver) answer(code int) {
+func (r *receiver) setStatus(code int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.code = code
 }
 
-// got returns the values of a series once there are n.
-func (r *receiver) got(t *testing.T, name string, n int) []float64 {
+// waitValues waits until a series has at least n values and returns them.
+func (r *receiver) waitValues(t *testing.T, name string, n int) []float64 {
 	t.Helper()
 	for deadline := time.Now().Add(30 * time.Second); ; time.Sleep(5 * time.Millisecond) {
 		r.mu.Lock()
@@ -127,10 +127,10 @@ func (r *receiver) got(t *testing.T, name string, n int) []float64 {
 	}
 }
 
-// never is an interval so long that no random part of it ends during a test.
+// never is an interval so long that the jittered first push does not fire during a test.
 const never = time.Duration(1<<63 - 1)
 
-// start runs a pusher of a gauge that grows by one with each push.
+// start runs a pusher with a gauge that increments on every gather.
 func start(t *testing.T, cfg PushConfig) (p *Pusher, reg *prometheus.Registry, stop func()) {
 	t.Helper()
 	reg = prometheus.NewRegistry()
@@ -155,13 +155,13 @@ func start(t *testing.T, cfg PushConfig) (p *Pusher, reg *prometheus.Registry, s
 	return p, reg, stop
 }
 
-func push(t *testing.T, p *Pusher, wait time.Duration) error {
+func flush(t *testing.T, p *Pusher, wait time.Duration) error {
 	ctx, cancel := context.WithTimeout(t.Context(), wait)
 	defer cancel()
 	return p.Flush(ctx)
 }
 
-func to(stores ...*receiver) func() []string {
+func urlsOf(stores ...*receiver) func() []string {
 	return func() (urls []string) {
 		for _, s := range stores {
 			urls = append(urls, s.URL)
@@ -170,8 +170,8 @@ func to(stores ...*receiver) func() []string {
 	}
 }
 
-// count returns one of the pusher's own counters.
-func count(t *testing.T, reg *prometheus.Registry, code string) int {
+// batchCount returns benchfs_metrics_push_batches_total for code.
+func batchCount(t *testing.T, reg *prometheus.Registry, code string) int {
 	t.Helper()
 	families, err := reg.Gather()
 	if err != nil {
@@ -188,39 +188,39 @@ func count(t *testing.T, reg *prometheus.Registry, code string) int {
 	return 0
 }
 
-// TestStoreAwayCostsOnlyDelay lets one of two stores fail for a while: the other is not held up, and in the end both have all.
-func TestStoreAwayCostsOnlyDelay(t *testing.T) {
+// An outage of one store must not delay the other, and both must eventually receive every batch.
+func TestStoreOutageLosesNothing(t *testing.T) {
 	good, bad := newReceiver(t, 204), newReceiver(t, 503)
-	p, _, stop := start(t, PushConfig{URLs: to(good, bad)})
+	p, _, stop := start(t, PushConfig{URLs: urlsOf(good, bad)})
 	for range 5 {
-		if err := push(t, p, time.Millisecond); !errors.Is(err, context.DeadlineExceeded) {
-			t.Fatalf("Flush with a store away: %v", err)
+		if err := flush(t, p, time.Millisecond); !errors.Is(err, context.DeadlineExceeded) {
+			t.Fatalf("Flush during outage = %v, want DeadlineExceeded", err)
 		}
 	}
-	good.got(t, "n", 6)
-	bad.answer(204)
-	if err := push(t, p, 30*time.Second); err != nil {
+	good.waitValues(t, "n", 6)
+	bad.setStatus(204)
+	if err := flush(t, p, 30*time.Second); err != nil {
 		t.Fatal(err)
 	}
-	stop() // which pushes once more
+	stop() // triggers a final push
 	for name, r := range map[string]*receiver{"good": good, "bad": bad} {
-		if got, want := r.got(t, "n", 8), []float64{1, 2, 3, 4, 5, 6, 7, 8}; !slices.Equal(got, want) {
+		if got, want := r.waitValues(t, "n", 8), []float64{1, 2, 3, 4, 5, 6, 7, 8}; !slices.Equal(got, want) {
 			t.Errorf("%s store got %v, want %v", name, got, want)
 		}
 		if !slices.IsSorted(r.times) || len(slices.Compact(slices.Clone(r.times))) != 8 {
-			t.Errorf("%s store got batches of %v, want rising times", name, r.times)
+			t.Errorf("%s store: timestamps %v, want strictly increasing", name, r.times)
 		}
 	}
 }
 
-// TestStoreAwayForAnHour pushes for an hour by the clock while the store is away. Half way the program is killed and another goes on
-// with what it left on disk.
-func TestStoreAwayForAnHour(t *testing.T) {
+// Simulates a one-hour outage. Halfway through, a second pusher resumes from a copy of the spool,
+// as after a crash.
+func TestLongOutageWithRestart(t *testing.T) {
 	var now atomic.Int64
 	now.Store(time.Now().Add(-time.Hour).UnixMilli())
 	clock := func() time.Time { return time.UnixMilli(now.Add(10_000)) }
 	push180 := func(dir string, r *receiver) (*Pusher, *prometheus.Registry) {
-		p, reg, _ := start(t, PushConfig{URLs: to(r), Dir: dir, Now: clock})
+		p, reg, _ := start(t, PushConfig{URLs: urlsOf(r), Dir: dir, Now: clock})
 		for range 179 {
 			p.push()
 		}
@@ -233,57 +233,57 @@ func TestStoreAwayForAnHour(t *testing.T) {
 	}
 	r := newReceiver(t, 503)
 	p, reg := push180(left, r)
-	if n := p.waiting(); n < 2*179 {
-		t.Errorf("%d batches wait, want all", n)
+	if n := p.pendingBatches(); n < 2*179 {
+		t.Errorf("%d batches pending, want all", n)
 	}
-	r.answer(204)
-	if err := push(t, p, 30*time.Second); err != nil {
+	r.setStatus(204)
+	if err := flush(t, p, 30*time.Second); err != nil {
 		t.Fatal(err)
 	}
-	if n := p.waiting(); n != 0 {
-		t.Errorf("%d batches wait for a store that has all", n)
+	if n := p.pendingBatches(); n != 0 {
+		t.Errorf("%d batches pending after delivery, want 0", n)
 	}
-	if got := r.got(t, "n", 361); len(got) != 361 || got[179] != 180 || count(t, reg, "dropped") != 0 {
+	if got := r.waitValues(t, "n", 361); len(got) != 361 || got[179] != 180 || batchCount(t, reg, "dropped") != 0 {
 		t.Errorf("%d batches arrived, want 361", len(got))
 	}
 	for i, at := range r.times {
 		if at != r.times[0]+int64(i)*10_000 {
-			t.Fatalf("batch %d is of %d, want %d", i, at, r.times[0]+int64(i)*10_000)
+			t.Fatalf("batch %d has timestamp %d, want %d", i, at, r.times[0]+int64(i)*10_000)
 		}
 	}
 }
 
-func TestRefusedBatchIsDroppedAndCounted(t *testing.T) {
+func TestRejectedBatchIsDroppedAndCounted(t *testing.T) {
 	r := newReceiver(t, 400)
-	p, reg, _ := start(t, PushConfig{URLs: to(r)})
-	if err := push(t, p, 30*time.Second); err != nil {
+	p, reg, _ := start(t, PushConfig{URLs: urlsOf(r)})
+	if err := flush(t, p, 30*time.Second); err != nil {
 		t.Fatal(err)
 	}
-	if got := count(t, reg, "refused"); got != 2 || r.tries != 2 {
-		t.Errorf("%d refused after %d tries, want 2 after 2", got, r.tries)
+	if got := batchCount(t, reg, "refused"); got != 2 || r.attempts != 2 {
+		t.Errorf("%d rejected after %d attempts, want 2 after 2", got, r.attempts)
 	}
 }
 
 func TestFullSpoolDropsTheOldest(t *testing.T) {
 	r := newReceiver(t, 503)
-	p, reg, _ := start(t, PushConfig{URLs: to(r), MaxBytes: 1000})
+	p, reg, _ := start(t, PushConfig{URLs: urlsOf(r), MaxBytes: 1000})
 	for range 20 {
-		push(t, p, time.Millisecond) // the store is away
+		flush(t, p, time.Millisecond) // times out: the store is down
 	}
-	dropped := count(t, reg, "dropped")
+	dropped := batchCount(t, reg, "dropped")
 	if dropped == 0 || dropped > 20 {
 		t.Fatalf("%d dropped, want some of 21", dropped)
 	}
-	r.answer(204)
-	if err := push(t, p, 30*time.Second); err != nil {
+	r.setStatus(204)
+	if err := flush(t, p, 30*time.Second); err != nil {
 		t.Fatal(err)
 	}
-	if got := r.got(t, "n", 2); !slices.Equal(got[len(got)-2:], []float64{21, 23}) { // count took 22
+	if got := r.waitValues(t, "n", 2); !slices.Equal(got[len(got)-2:], []float64{21, 23}) { // batchCount consumed 22
 		t.Errorf("got %v, want the newest", got)
 	}
 }
 
-// TestKilledPusherResumes kills a program whose store was away: what it had gathered is sent by the next one.
+// Batches spooled by a killed process must be delivered by its successor.
 func TestKilledPusherResumes(t *testing.T) {
 	r, dir := newReceiver(t, 503), t.TempDir()
 	cmd := exec.Command(os.Args[0])
@@ -300,49 +300,53 @@ func TestKilledPusherResumes(t *testing.T) {
 	if err := cmd.Process.Kill(); err != nil {
 		t.Fatal(err)
 	}
-	cmd.Wait() // it was killed
+	cmd.Wait() // reports the kill
 	waiting := len(spooled(t, dir))
-	r.answer(204)
-	p, reg, _ := start(t, PushConfig{URLs: to(r), Dir: dir})
-	if err := push(t, p, 30*time.Second); err != nil {
+	r.setStatus(204)
+	p, reg, _ := start(t, PushConfig{URLs: urlsOf(r), Dir: dir})
+	if err := flush(t, p, 30*time.Second); err != nil {
 		t.Fatal(err)
 	}
-	got := r.got(t, "pid", waiting-count(t, reg, "damaged"))
-	if got[0] != float64(cmd.Process.Pid) || count(t, reg, "damaged") > 1 { // one may have been half written
+	got := r.waitValues(t, "pid", waiting-batchCount(t, reg, "damaged"))
+	if got[0] != float64(cmd.Process.Pid) || batchCount(t, reg, "damaged") > 1 { // the last write may be torn
 		t.Errorf("got %d batches of process %v, want %d of %d", len(got), got[0], waiting, cmd.Process.Pid)
 	}
 }
 
+// spooled returns the non-empty segment files in dir.
 func spooled(t *testing.T, dir string) []string {
 	files, err := filepath.Glob(filepath.Join(dir, "0*"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	return files
+	return slices.DeleteFunc(files, func(name string) bool {
+		st, err := os.Stat(name)
+		return err != nil || st.Size() == 0
+	})
 }
 
-func TestDamagedBatchIsSkipped(t *testing.T) {
+func TestCorruptBatchIsSkipped(t *testing.T) {
 	r, dir := newReceiver(t, 503), t.TempDir()
 	_, _, stop := start(t, PushConfig{URLs: func() []string { return nil }, Dir: dir})
 	stop()
 	files := spooled(t, dir)
 	if len(files) != 2 {
-		t.Fatalf("%d batches wait, want the first and the last", len(files))
+		t.Fatalf("%d batches spooled, want the initial and the final push", len(files))
 	}
 	if err := os.Truncate(files[0], 20); err != nil {
 		t.Fatal(err)
 	}
-	r.answer(204)
-	p, reg, _ := start(t, PushConfig{URLs: to(r), Dir: dir})
-	if err := push(t, p, 30*time.Second); err != nil {
+	r.setStatus(204)
+	p, reg, _ := start(t, PushConfig{URLs: urlsOf(r), Dir: dir})
+	if err := flush(t, p, 30*time.Second); err != nil {
 		t.Fatal(err)
 	}
-	if got := count(t, reg, "damaged"); got != 1 || len(r.got(t, "n", 3)) != 3 {
-		t.Errorf("%d damaged, %d received, want 1, 3", got, len(r.got(t, "n", 3)))
+	if got := batchCount(t, reg, "damaged"); got != 1 || len(r.waitValues(t, "n", 3)) != 3 {
+		t.Errorf("%d corrupt, %d received, want 1, 3", got, len(r.waitValues(t, "n", 3)))
 	}
 }
 
-func TestChoose(t *testing.T) {
+func TestChooseStores(t *testing.T) {
 	stores := []string{"a", "b", "c", "d"}
 	load := map[string]int{}
 	moved := 0
@@ -368,7 +372,8 @@ func TestChoose(t *testing.T) {
 	}
 }
 
-// A counter that is new since the last push comes with the zero it began at, or its first rate would have to wait for the next one.
+// A counter created since the last push is sent with an initial zero, so that its rate is available
+// immediately.
 func TestNewCounterBeginsWithZero(t *testing.T) {
 	r := newReceiver(t, http.StatusNoContent)
 	reg := prometheus.NewRegistry()
@@ -378,12 +383,12 @@ func TestNewCounterBeginsWithZero(t *testing.T) {
 	c.WithLabelValues("early").Add(3)
 	p := NewPusher(PushConfig{Registry: reg, URLs: func() []string { return []string{r.URL} }, Interval: never, Dir: t.TempDir()})
 	ctx, stop := context.WithCancel(t.Context())
-	ended := make(chan error, 1)
-	go func() { ended <- p.Run(ctx) }()
+	done := make(chan error, 1)
+	go func() { done <- p.Run(ctx) }()
 	if err := p.Flush(ctx); err != nil {
 		t.Fatal(err)
 	}
-	time.Sleep(2 * time.Millisecond) // times are milliseconds
+	time.Sleep(2 * time.Millisecond) // timestamps have millisecond resolution
 	late.WithLabelValues("late").Add(5)
 	time.Sleep(2 * time.Millisecond)
 	for range 2 {
@@ -392,7 +397,7 @@ func TestNewCounterBeginsWithZero(t *testing.T) {
 		}
 	}
 	stop()
-	if err := <-ended; err != nil {
+	if err := <-done; err != nil {
 		t.Fatal(err)
 	}
 	r.mu.Lock()
@@ -405,17 +410,17 @@ func TestNewCounterBeginsWithZero(t *testing.T) {
 	}
 }
 
-func TestFlushPushesWithoutTimeToWait(t *testing.T) {
-	p, _, _ := start(t, PushConfig{URLs: to(newReceiver(t, 503))})
+func TestFlushPushesWithExpiredContext(t *testing.T) {
+	p, _, _ := start(t, PushConfig{URLs: urlsOf(newReceiver(t, 503))})
 	for range 40 {
-		push(t, p, 0) // the store is away
+		flush(t, p, 0) // times out: the store is down
 	}
-	if n := p.waiting(); n != 41 {
-		t.Errorf("%d batches wait, want 41", n)
+	if n := p.pendingBatches(); n != 41 {
+		t.Errorf("%d batches pending, want 41", n)
 	}
 }
 
-func TestDeniedMessageIsSentAgain(t *testing.T) {
+func TestDeniedMessageIsRetried(t *testing.T) {
 	for _, code := range []int{302, 307, 401, 403, 404, 408} {
 		var posts atomic.Int64
 		srv := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -427,7 +432,7 @@ func TestDeniedMessageIsSentAgain(t *testing.T) {
 		t.Cleanup(srv.Close)
 		send := Sender{Log: zap.NewNop()}
 		if err := send.Deliver(t.Context(), Message{URL: srv.URL, Body: []byte("a")}); err != nil || posts.Load() != 2 {
-			t.Errorf("%d: Deliver = %v after %d tries, want nil after 2", code, err, posts.Load())
+			t.Errorf("%d: Deliver = %v after %d attempts, want nil after 2", code, err, posts.Load())
 		}
 	}
 }

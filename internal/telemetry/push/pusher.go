@@ -1,8 +1,11 @@
+// Package push sends metrics to the cluster's metrics stores using Prometheus remote write.
+// Undelivered batches are spooled on disk.
 package push
 
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net/http"
@@ -16,22 +19,27 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs"
 )
 
-// PushConfig configures a Pusher.
+// Config configures a [Pusher].
 type PushConfig struct {
-	Registry prometheus.Gatherer // what is pushed; if it is a Registerer as well, the pusher's own counters go there
-	URLs     func() []string     // remote write addresses of the stores, as http://127.0.0.1:9180/api/v1/write; asked before each push
-	Interval time.Duration       // 0 means 10 s
-	Labels   map[string]string   // of every series that has none of that name: instance and job
-	Dir      string              // where batches wait for stores; required, and the pusher's alone
-	MaxBytes int64               // of waiting batches, beyond which the oldest go; 0 means 128 MiB
-	Log      *zap.Logger         // nil means none
-	Client   *http.Client        // nil means http.DefaultClient
-	FS       vfs.FS              // nil means the operating system's
-	Now      func() time.Time    // nil means time.Now
+	// Registry is the source of metrics. If it is also a Registerer, the pusher registers its own
+	// metrics with it.
+	Registry prometheus.Gatherer
+	// URLs returns the stores' remote write endpoints, such as http://127.0.0.1:9180/api/v1/write.
+	// It is called before each push.
+	URLs     func() []string
+	Interval time.Duration     // 0 means 10 s
+	Labels   map[string]string // default labels, such as instance and job
+	Dir      string            // spool directory, used exclusively; required
+	MaxBytes int64             // spool size limit; 0 means 128 MiB
+	Log      *zap.Logger       // nil disables logging
+	Client   *http.Client      // nil means http.DefaultClient
+	FS       vfs.FS            // nil means vfs.OS
+	Now      func() time.Time  // nil means time.Now
 }
 
-// Pusher sends a registry to the stores of the cluster by remote write 2.0. Each store gets every batch in order. A batch
-// waits on disk until all have it, also across the end of the process, so that a store that is away costs only delay.
+// Pusher periodically sends a registry to the metrics stores using remote write 2.0. Every store
+// receives every batch in order. Batches stay in the spool, across restarts, until all stores have
+// acknowledged them, so an outage loses no samples unless the spool fills up.
 type Pusher struct {
 	cfg     PushConfig
 	log     *zap.Logger
@@ -39,14 +47,14 @@ type Pusher struct {
 
 	mu    sync.Mutex // held while gathering
 	spool *spool     // nil until Run
-	last  int64      // time of the last batch, milliseconds
+	last  int64      // timestamp of the last batch, in Unix milliseconds
 	ready chan struct{}
 }
 
-// NewPusher returns a pusher that does nothing until Run.
+// NewPusher returns a pusher. Call [Pusher.Run] to start it.
 func NewPusher(cfg PushConfig) *Pusher {
 	cfg.Interval = cmp.Or(cfg.Interval, 10*time.Second)
-	cfg.MaxBytes = cmp.Or(cfg.MaxBytes, spoolBytes)
+	cfg.MaxBytes = cmp.Or(cfg.MaxBytes, defaultSpoolBytes)
 	cfg.Log = cmp.Or(cfg.Log, zap.NewNop())
 	cfg.Client = cmp.Or(cfg.Client, http.DefaultClient)
 	if cfg.FS == nil {
@@ -57,21 +65,21 @@ func NewPusher(cfg PushConfig) *Pusher {
 	}
 	p := &Pusher{cfg: cfg, log: cfg.Log, ready: make(chan struct{}), batches: prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "benchfs_metrics_push_batches_total",
-		Help: "Pushes of the registry by what became of them at a store: stored, refused by it, damaged on disk, or dropped because too many waited.",
+		Help: "Metric batches by outcome: stored, refused (rejected by a store), damaged (corrupt on disk) or dropped (spool full or not writable).",
 	}, []string{"code"})}
 	for _, code := range []string{"stored", "refused", "damaged", "dropped"} {
 		p.batches.WithLabelValues(code)
 	}
 	if reg, ok := cfg.Registry.(prometheus.Registerer); ok {
 		reg.MustRegister(p.batches, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "benchfs_metrics_push_waiting_batches", Help: "Pushes of the registry that wait on disk because a store does not have them yet.",
-		}, func() float64 { return float64(p.waiting()) }))
+			Name: "benchfs_metrics_push_waiting_batches", Help: "Spooled metric batches not yet acknowledged by every store.",
+		}, func() float64 { return float64(p.pendingBatches()) }))
 	}
 	return p
 }
 
-// waiting returns how many batches some store does not have yet.
-func (p *Pusher) waiting() int {
+// pendingBatches returns the number of batches not yet acknowledged by every store.
+func (p *Pusher) pendingBatches() int {
 	select {
 	case <-p.ready:
 	default:
@@ -79,55 +87,59 @@ func (p *Pusher) waiting() int {
 	}
 	p.spool.mu.Lock()
 	defer p.spool.mu.Unlock()
-	return len(p.spool.kept)
+	return len(p.spool.pending)
 }
 
-// Run pushes every interval until ctx ends, then once more. It waits at most 3 s for the stores to take the last batch.
+// Run pushes at every interval until ctx is done. It then pushes a final batch and waits up to 3 s
+// for its delivery.
 func (p *Pusher) Run(ctx context.Context) error {
 	spool, err := openSpool(p.cfg.FS, p.cfg.Dir, p.cfg.MaxBytes)
 	if err != nil {
 		return fmt.Errorf("open spool: %w", err)
 	}
+	defer spool.close()
 	p.spool = spool
-	queues := queues{pusher: p, running: map[string]func(){}}
-	defer queues.stop()
-	queues.follow(p.cfg.URLs())
-	p.mu.Lock() // so that a Flush comes after the first push
+	senders := senderPool{pusher: p, running: map[string]func(){}}
+	defer senders.stop()
+	senders.setStores(p.cfg.URLs())
+	p.mu.Lock() // orders any Flush after the first push
 	close(p.ready)
-	p.gather()
+	p.pushLocked()
 	p.mu.Unlock()
 
-	wait := time.NewTimer(rand.N(p.cfg.Interval)) // so that nodes started together do not push together
-	defer wait.Stop()
+	timer := time.NewTimer(rand.N(p.cfg.Interval)) // jitter, to desynchronize nodes started together
+	defer timer.Stop()
 	for {
 		select {
-		case <-wait.C:
-			wait.Reset(p.cfg.Interval)
-			queues.follow(p.cfg.URLs())
+		case <-timer.C:
+			timer.Reset(p.cfg.Interval)
+			senders.setStores(p.cfg.URLs())
 			p.push()
 		case <-ctx.Done():
-			last, cancel := context.WithTimeout(context.WithoutCancel(ctx), 3*time.Second)
+			drainCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 3*time.Second)
 			defer cancel()
-			if n := p.push(); len(queues.running) == 0 || spool.delivered(last, n) != nil {
-				p.log.Info("the last metrics wait on disk for the next start")
+			if n := p.push(); len(senders.running) == 0 || spool.waitDelivered(drainCtx, n) != nil {
+				p.log.Info("final metrics not delivered; they stay spooled until the next start")
 			}
 			return nil
 		}
 	}
 }
 
-// Flush pushes at once and returns when every store has taken or refused it, or when ctx ends. It waits for Run.
+// Flush pushes immediately and waits until every store has accepted or rejected the batch, or ctx
+// is done. It first waits for Run to start.
 func (p *Pusher) Flush(ctx context.Context) error {
 	select {
 	case <-p.ready:
 	case <-ctx.Done():
-		p.Push() // both may be so
+		p.Push() // p.ready may be closed as well
 		return ctx.Err()
 	}
-	return p.spool.delivered(ctx, p.push())
+	return p.spool.waitDelivered(ctx, p.push())
 }
 
-// Push pushes at once, and waits for no store. Before Run it does nothing, which begins with a push.
+// Push spools a batch immediately without waiting for delivery. It is a no-op unless Run is
+// running; Run itself pushes when it starts and when it stops.
 func (p *Pusher) Push() {
 	select {
 	case <-p.ready:
@@ -136,36 +148,37 @@ func (p *Pusher) Push() {
 	}
 }
 
-// push gathers the registry into a batch and returns its number.
+// push spools the current metrics and returns the batch's sequence number.
 func (p *Pusher) push() uint64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.gather()
+	return p.pushLocked()
 }
 
-// gather is push for who holds p.mu.
-func (p *Pusher) gather() uint64 {
+// pushLocked is like push, but the caller must hold p.mu.
+func (p *Pusher) pushLocked() uint64 {
 	families, err := p.cfg.Registry.Gather()
 	if err != nil {
-		p.log.Warn("some metrics could not be gathered", zap.Error(err)) // the others were
+		p.log.Warn("some metrics could not be gathered; pushing the rest", zap.Error(err))
 	}
 	last := p.last
-	body, err := encode(families, p.cfg.Labels, last, p.now())
+	body, err := encode(families, p.cfg.Labels, last, p.nextTimestamp())
 	if err != nil {
-		p.log.Error("metrics could not be encoded", zap.Error(err))
+		p.log.Error("cannot encode metrics; skipping this push", zap.Error(err))
 		return 0
 	}
 	n, dropped, err := p.spool.add(snappy.Encode(nil, body))
-	if err != nil {
-		p.log.Warn("metrics lost", zap.Error(err))
+	if err != nil && !errors.Is(err, errSpoolClosed) {
+		p.log.Warn("cannot write to metrics spool; dropping batch", zap.Error(err))
 		dropped++
 	}
 	p.batches.WithLabelValues("dropped").Add(float64(dropped))
 	return n
 }
 
-// now returns the time of a batch, which is later than the one before unless the clock was set back.
-func (p *Pusher) now() int64 {
+// nextTimestamp returns the timestamp for a new batch. Timestamps increase strictly unless the
+// clock steps back by a second or more.
+func (p *Pusher) nextTimestamp() int64 {
 	now := p.cfg.Now().UnixMilli()
 	if now <= p.last && now > p.last-1000 {
 		now = p.last + 1

@@ -8,16 +8,16 @@ import (
 	"go.uber.org/zap"
 )
 
-// queues sends to each store what it wants.
-type queues struct {
+// senderPool runs one sender goroutine per store.
+type senderPool struct {
 	pusher  *Pusher
-	running map[string]func() // what stops it, by store
-	wait    sync.WaitGroup
+	running map[string]func() // cancel functions by store URL
+	wg      sync.WaitGroup
 }
 
-// follow makes the given stores those that are sent to.
-func (q *queues) follow(stores []string) {
-	q.pusher.spool.follow(stores)
+// setStores starts and stops senders to match stores.
+func (q *senderPool) setStores(stores []string) {
+	q.pusher.spool.setStores(stores)
 	for store, stop := range q.running {
 		if !slices.Contains(stores, store) {
 			stop()
@@ -28,30 +28,30 @@ func (q *queues) follow(stores []string) {
 		if q.running[store] == nil {
 			ctx, cancel := context.WithCancel(context.Background())
 			q.running[store] = cancel
-			q.wait.Go(func() { q.pusher.serve(ctx, store) })
+			q.wg.Go(func() { q.pusher.sendLoop(ctx, store) })
 		}
 	}
 }
 
-func (q *queues) stop() {
+func (q *senderPool) stop() {
 	for _, stop := range q.running {
 		stop()
 	}
-	q.wait.Wait()
+	q.wg.Wait()
 }
 
-// serve sends a store its batches, one after the other, until ctx ends.
-func (p *Pusher) serve(ctx context.Context, store string) {
+// sendLoop delivers batches to store in order until ctx is done.
+func (p *Pusher) sendLoop(ctx context.Context, store string) {
 	log := p.log.With(zap.String("addr", store))
 	send := Sender{Client: p.cfg.Client, Log: log}
 	for {
-		n, body, err := p.spool.get(ctx, store)
+		n, body, err := p.spool.next(ctx, store)
 		if ctx.Err() != nil {
 			return
 		}
 		code := "damaged"
 		if err == nil {
-			err = send.Deliver(ctx, Message{URL: store, Body: body, V2: true, Scope: scope(p.cfg.URLs(), store)})
+			err = send.Deliver(ctx, Message{URL: store, Body: body, V2: true, Scope: scopeFor(p.cfg.URLs(), store)})
 			code = "refused"
 		}
 		switch {
@@ -60,17 +60,17 @@ func (p *Pusher) serve(ctx context.Context, store string) {
 		case err == nil:
 			code = "stored"
 		default:
-			log.Warn("metrics given up", zap.String("code", code), zap.Error(err))
+			log.Warn("metrics batch is corrupt or was rejected by the store; dropping it", zap.String("code", code), zap.Error(err))
 		}
 		p.batches.WithLabelValues(code).Inc()
-		if err := p.spool.done(store, n); err != nil {
-			log.Warn("progress not saved, some metrics may be sent twice", zap.Error(err))
+		if err := p.spool.ack(store, n); err != nil {
+			log.Warn("cannot save spool cursors; some metrics may be resent after a restart", zap.Error(err))
 		}
 	}
 }
 
-// scope returns how a batch is marked for one of the stores, all of which get it.
-func scope(stores []string, store string) Scope {
+// scopeFor returns the scope of batches sent to store. The first of stores is the primary.
+func scopeFor(stores []string, store string) Scope {
 	if len(stores) > 0 && stores[0] == store {
 		return First
 	}

@@ -7,8 +7,9 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// Choose returns the n stores that node should push to. Every node comes to the same answer for each, the nodes spread over
-// the stores evenly, and when a store comes or goes only those nodes change that chose it or now do.
+// ChooseStores returns up to n stores that node should push to, using rendezvous hashing (Thaler
+// and Ravishankar, 1998). The result is deterministic and spreads nodes evenly. Adding or removing
+// a store affects only the nodes assigned to it.
 func Choose(node string, stores []string, n int) []string {
 	weight := func(store string) uint64 { return xxhash.Sum64String(store + "\xff" + node) }
 	chosen := slices.Clone(stores)

@@ -15,72 +15,75 @@ import (
 	"go.uber.org/zap"
 )
 
-// Scope tells a store who else has a write, or whom a question is for. It is the value of [ScopeHeader].
+// Scope controls how a store replicates a write or fans out a query. It is sent in [ScopeHeader].
 type Scope string
 
-// ScopeHeader is only set between the parts of BenchFS.
+// ScopeHeader is an HTTP header internal to BenchFS.
 const ScopeHeader = "X-Benchfs-Scope"
 
-// Scopes of a write, and of a question.
+// Scopes of writes and queries.
 const (
-	Alone Scope = ""      // nobody else has it: the store passes it on to others
-	First Scope = "first" // the sender sees to copies itself; this one goes on to larger systems
-	Copy  Scope = "copy"  // another store has it too, and does what is to be done with it
-	// Past and PastCopy are Alone and Copy for samples that may be as old as the retention.
+	Alone Scope = ""      // not yet replicated: the store replicates the write
+	First Scope = "first" // replicated by the sender; this store forwards it to external systems
+	Copy  Scope = "copy"  // another store is the primary and handles forwarding
+	// ScopeBackfill and ScopeBackfillReplica are like ScopeDefault and ScopeReplica, but accept
+	// samples as old as the retention period.
 	Past     Scope = "past"
 	PastCopy Scope = "past-copy"
-	Local    Scope = "local" // the question is for this store only
+	Local    Scope = "local" // query this store only
 )
 
-// Message is a packed request of remote write, or text to import.
+// Message is a snappy-compressed remote write request or a text import.
 type Message struct {
 	URL   string
 	Body  []byte
 	V2    bool   // remote write 2.0 rather than 1.0
-	Text  string // the media type of a Body that is text
+	Text  string // media type of a text Body; empty for remote write
 	Scope Scope
 }
 
-// Sender delivers messages.
+// Sender posts messages to stores over HTTP.
 type Sender struct {
 	Client *http.Client
 	Log    *zap.Logger
 }
 
-// The pause after the first failure, and the longest.
+// Bounds of the exponential retry backoff.
 const (
-	firstPause = 50 * time.Millisecond
-	maxPause   = 5 * time.Second
+	minBackoff = 50 * time.Millisecond
+	maxBackoff = 5 * time.Second
 )
 
-// ErrRefused is returned for what a store will never take.
+// ErrRejected means that the store rejected a message, and resending it will not help.
 var ErrRefused = errors.New("refused")
 
-// ErrDenied is the [ErrRefused] that is about who has sent or where to, and not about the message.
+// ErrDenied is an [ErrRejected] caused by the credentials or the URL rather than by the message.
 var ErrDenied = fmt.Errorf("%w", ErrRefused)
 
-// Deliver sends m until it is taken. It returns [ErrRefused] when it never will be. [ErrDenied] is not that: an operator can mend it.
+// Deliver sends m, retrying with backoff until it is accepted or ctx is done. It returns
+// [ErrRejected] if the content is rejected. [ErrDenied] is retried, since an operator can fix it.
 func (s *Sender) Deliver(ctx context.Context, m Message) error {
-	for pause := firstPause; ; pause = min(2*pause, maxPause) {
-		after, err := s.Send(ctx, m)
+	for backoff := minBackoff; ; backoff = min(2*backoff, maxBackoff) {
+		retryAfter, err := s.Send(ctx, m)
 		denied := errors.Is(err, ErrDenied)
 		if err == nil || errors.Is(err, ErrRefused) && !denied || ctx.Err() != nil {
 			return err
 		}
-		if pause == firstPause && denied {
-			s.Log.Warn("store denies access, metrics wait", zap.Error(err))
-		} else if pause == firstPause {
-			s.Log.Info("store not reached, metrics wait", zap.Error(err))
+		if backoff == minBackoff && denied {
+			s.Log.Warn("metrics store denied access; retrying (check the URL and credentials)", zap.Error(err))
+		} else if backoff == minBackoff {
+			s.Log.Info("metrics store unavailable; retrying", zap.Error(err))
 		}
 		select {
-		case <-time.After(max(min(after, maxPause), pause/2+rand.N(pause))):
+		case <-time.After(max(min(retryAfter, maxBackoff), backoff/2+rand.N(backoff))):
 		case <-ctx.Done():
 			return ctx.Err()
 		}
 	}
 }
 
-// Send sends m once. After an error other than ErrRefused it is to be sent again, not before the returned time.
+// Send makes one attempt to send m. Errors other than [ErrRejected] are transient, and the duration
+// is the delay that the store requested with Retry-After.
 func (s *Sender) Send(ctx context.Context, m Message) (time.Duration, error) {
 	ctx, cancel := context.WithTimeout(ctx, 30*time.Second)
 	defer cancel()
@@ -106,10 +109,10 @@ func (s *Sender) Send(ctx context.Context, m Message) (time.Duration, error) {
 	if err != nil {
 		return 0, err
 	}
-	defer resp.Body.Close() // it was only read
+	defer resp.Body.Close()
 	text, _ := io.ReadAll(io.LimitReader(resp.Body, 1024))
 	switch {
-	case resp.Request != nil && resp.Request.Method != http.MethodPost: // after 301, 302 or 303 the body is not sent again
+	case resp.Request != nil && resp.Request.Method != http.MethodPost: // 301, 302 and 303 drop the body
 		return 0, fmt.Errorf("%w: redirected to %s%s", ErrDenied, resp.Request.URL.Host, resp.Request.URL.Path)
 	case resp.StatusCode/100 == 2:
 		return 0, nil
@@ -117,7 +120,7 @@ func (s *Sender) Send(ctx context.Context, m Message) (time.Duration, error) {
 		seconds, _ := strconv.Atoi(resp.Header.Get("Retry-After"))
 		return time.Duration(seconds) * time.Second, fmt.Errorf("%s: %s", resp.Status, bytes.TrimSpace(text))
 	case resp.StatusCode/100 == 3, resp.StatusCode >= http.StatusUnauthorized && resp.StatusCode <= http.StatusRequestTimeout,
-		!resp.ProtoAtLeast(1, 1): // so a server with TLS answers 400 to plain HTTP
+		!resp.ProtoAtLeast(1, 1): // a TLS server responds to plain HTTP with an HTTP/1.0 400
 		return 0, fmt.Errorf("%w: %s: %s", ErrDenied, resp.Status, bytes.TrimSpace(text))
 	}
 	return 0, fmt.Errorf("%w: %s: %s", ErrRefused, resp.Status, bytes.TrimSpace(text))

@@ -3,190 +3,195 @@ package push
 import (
 	"cmp"
 	"context"
-	"encoding/binary"
 	"encoding/json"
 	"errors"
-	"fmt"
-	"hash/crc32"
 	"io/fs"
-	"os"
+	"maps"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"sync"
 
 	"github.com/benchfs/benchfs/internal/vfs"
+	"github.com/benchfs/benchfs/internal/wal"
+	"github.com/benchfs/benchfs/internal/wal/frame"
 )
 
-// spool keeps batches on disk until every store has them: one file for each, named by its number, a CRC-32C before its
-// content. The files are not synced: they survive the process, and most are gone before the disk would see them.
+const (
+	defaultSpoolBytes = 128 << 20
+
+	// cursorFile persists the delivery cursors. It is written only while a store is lagging.
+	cursorFile = "cursors.json"
+)
+
+var (
+	errCorrupt     = errors.New("spooled batch is corrupt")
+	errSpoolClosed = errors.New("spool is closed")
+)
+
+// spool is a bounded on-disk queue of batches with one delivery cursor per store.
+//
+// It is a write-ahead log with one batch per segment, so that batches are deleted individually and
+// the segment number serves as the sequence number. Nothing is synced: batches survive a process
+// crash, and most are deleted before they reach the disk.
 type spool struct {
-	fs  vfs.FS
-	dir string
-	max int64 // bytes
+	fs         vfs.FS
+	cursorPath string
+	maxBytes   int64
 
 	mu      sync.Mutex
-	next    uint64            // number of the next batch
-	kept    []batch           // oldest first
-	bytes   int64             // of all that are kept
-	wanted  map[string]uint64 // by store: the number of the next batch it wants
-	changed chan struct{}     // closed and replaced with each change
+	log     *wal.Journal
+	pending []wal.Segment     // undelivered batches, oldest first
+	bytes   int64             // total size of pending
+	last    uint64            // highest sequence number used
+	cursors map[string]uint64 // by store: the lowest sequence number it still needs
+	changed chan struct{}     // closed and replaced on every change
+	closed  bool
 }
-
-type batch struct {
-	n     uint64
-	bytes int64
-}
-
-var castagnoli = crc32.MakeTable(crc32.Castagnoli)
-
-// spoolBytes bounds a spool by default.
-const spoolBytes = 128 << 20
-
-// cursorFile says how far each store is, as long as there is one that lags.
-const cursorFile = "cursors.json"
 
 func openSpool(fsys vfs.FS, dir string, maxBytes int64) (*spool, error) {
-	s := &spool{fs: fsys, dir: dir, max: maxBytes, next: 1, wanted: map[string]uint64{}, changed: make(chan struct{})}
-	if err := fsys.MkdirAll(dir, 0o750); err != nil {
-		return nil, err
-	}
-	entries, err := fsys.ReadDir(dir)
+	log, err := wal.Open(wal.Config{FS: fsys, Dir: dir, SegmentBytes: 1, BestEffort: true})
 	if err != nil {
 		return nil, err
 	}
-	for _, e := range entries {
-		n, err := strconv.ParseUint(e.Name(), 16, 64)
-		if err != nil {
-			continue
-		}
-		st, err := fsys.Stat(filepath.Join(dir, e.Name()))
-		if errors.Is(err, fs.ErrNotExist) {
-			continue // another user of a Backlog has just delivered it
-		} else if err != nil {
-			return nil, err
-		}
-		s.kept = append(s.kept, batch{n, st.Size()})
-		s.bytes += st.Size()
-		s.next = max(s.next, n+1)
+	s := &spool{
+		fs: fsys, cursorPath: filepath.Join(dir, cursorFile), maxBytes: maxBytes,
+		log: log, cursors: map[string]uint64{}, changed: make(chan struct{}),
 	}
-	slices.SortFunc(s.kept, func(a, b batch) int { return cmp.Compare(a.n, b.n) })
-	return s, s.readCursors()
+	sealed := true
+	for _, seg := range log.Segments() {
+		s.last, sealed = seg.Number, seg.Bytes == 0
+		if seg.Bytes > 0 {
+			s.pending = append(s.pending, seg)
+			s.bytes += seg.Bytes
+		}
+	}
+	if err := s.loadCursors(); err != nil {
+		return nil, errors.Join(err, log.Close())
+	}
+	if !sealed { // the previous process died in add
+		s.seal()
+	}
+	return s, nil
 }
 
-func (s *spool) readCursors() error {
-	b, err := vfs.ReadFile(s.fs, filepath.Join(s.dir, cursorFile))
+// loadCursors restores the cursors. It discards invalid ones, since redelivery is idempotent.
+func (s *spool) loadCursors() error {
+	b, err := vfs.ReadFile(s.fs, s.cursorPath)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	} else if err != nil {
 		return err
 	}
-	if json.Unmarshal(b, &s.wanted) != nil {
-		s.wanted = map[string]uint64{} // stores take a batch twice without harm
+	var saved map[string]uint64
+	if json.Unmarshal(b, &saved) != nil {
+		return nil
 	}
-	for _, n := range s.wanted {
-		s.next = max(s.next, n) // a number is never used twice
+	for _, seq := range saved {
+		if seq > s.last+1 { // segments were lost, and the cursor would skip new batches
+			return s.fs.Remove(s.cursorPath)
+		}
 	}
+	maps.Copy(s.cursors, saved)
 	return nil
 }
 
-func (s *spool) path(n uint64) string { return filepath.Join(s.dir, fmt.Sprintf("%016x", n)) }
+// seal starts an empty segment so that the last batch can be deleted: the log always keeps its
+// newest segment. If this fails, the batch is at worst sent again after a restart.
+func (s *spool) seal() { _, _ = s.log.Cut() }
 
-// add keeps a batch, and returns its number and how many of the oldest had to go to make room.
-func (s *spool) add(content []byte) (n uint64, dropped int, err error) {
+func (s *spool) close() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	size := int64(len(content)) + 4
-	for len(s.kept) > 0 && s.bytes+size > s.max {
-		s.drop(0)
-		dropped++
+	s.closed = true
+	_ = s.log.Close() // the active segment is empty
+}
+
+// add appends a non-empty batch. It returns the latest sequence number and how many old batches
+// were dropped to stay within the size limit.
+func (s *spool) add(batch []byte) (seq uint64, dropped int, err error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.closed {
+		return s.last, 0, errSpoolClosed
 	}
-	n = s.next
-	s.next++
-	if err := s.write(s.path(n), content); err != nil {
-		return n, dropped, err
+	size := frame.Bytes(len(batch))
+	for total := s.bytes + size; total > s.maxBytes && dropped < len(s.pending); dropped++ {
+		total -= s.pending[dropped].Bytes
 	}
-	s.kept = append(s.kept, batch{n, size})
+	s.dropOldest(dropped)
+	if seq, err = s.log.Append(batch); err != nil {
+		return s.last, dropped, err
+	}
+	s.seal()
+	s.pending = append(s.pending, wal.Segment{Number: seq, Bytes: size})
 	s.bytes += size
-	s.wake()
-	return n, dropped, nil
+	s.last = seq
+	s.notify()
+	return seq, dropped, nil
 }
 
-func (s *spool) write(name string, content []byte) error {
-	f, err := s.fs.OpenFile(name, os.O_CREATE|os.O_TRUNC|os.O_WRONLY, 0o640)
-	if err != nil {
-		return err
-	}
-	_, err = f.WriteAt(append(binary.LittleEndian.AppendUint32(nil, crc32.Checksum(content, castagnoli)), content...), 0)
-	if err = errors.Join(err, f.Close()); err != nil {
-		err = errors.Join(err, s.fs.Remove(name))
-	}
-	return err
-}
-
-// wake tells those who wait that something changed. The caller holds mu.
-func (s *spool) wake() {
+// notify wakes all waiters. The caller must hold s.mu.
+func (s *spool) notify() {
 	close(s.changed)
 	s.changed = make(chan struct{})
 }
 
-// drop forgets kept batch i. The caller holds mu.
-func (s *spool) drop(i int) {
-	s.fs.Remove(s.path(s.kept[i].n)) // at worst it is sent twice
-	s.bytes -= s.kept[i].bytes
-	s.kept = slices.Delete(s.kept, i, i+1)
+// search returns the index of the first pending batch at or after seq. The caller must hold s.mu.
+func (s *spool) search(seq uint64) (i int, found bool) {
+	return slices.BinarySearchFunc(s.pending, seq, func(seg wal.Segment, seq uint64) int {
+		return cmp.Compare(seg.Number, seq)
+	})
 }
 
-// follow makes the given stores those that batches are kept for. One that is new wants all that are kept.
-func (s *spool) follow(stores []string) {
+// dropOldest removes n batches, and deletes all segments without a pending batch. The caller must
+// hold s.mu or be the only user of s.
+func (s *spool) dropOldest(n int) {
+	for _, seg := range s.pending[:n] {
+		s.bytes -= seg.Bytes
+	}
+	s.pending = s.pending[n:]
+	// A batch that cannot be deleted is at worst sent again after a restart.
+	_ = s.log.Drop(func(seq uint64) bool {
+		_, pending := s.search(seq)
+		return !pending
+	})
+}
+
+// setStores sets the stores that batches are retained for. A new store starts at the oldest batch.
+func (s *spool) setStores(stores []string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for store := range s.wanted {
-		if !slices.Contains(stores, store) {
-			delete(s.wanted, store)
-		}
-	}
+	cursors := make(map[string]uint64, len(stores))
 	for _, store := range stores {
-		if _, ok := s.wanted[store]; !ok {
-			s.wanted[store] = 0
-		}
+		cursors[store] = s.cursors[store]
 	}
-	s.sweep()
+	s.cursors = cursors
+	s.dropDelivered()
 }
 
-// sweep forgets what every store has. The caller holds mu.
-func (s *spool) sweep() {
-	if len(s.wanted) == 0 {
+// dropDelivered removes the batches that every store has acknowledged. The caller must hold s.mu.
+func (s *spool) dropDelivered() {
+	if len(s.cursors) == 0 {
 		return
 	}
-	least := s.next
-	for _, n := range s.wanted {
-		least = min(least, n)
-	}
-	for len(s.kept) > 0 && s.kept[0].n < least {
-		s.drop(0)
-	}
-	s.wake()
+	n, _ := s.search(slices.Min(slices.Collect(maps.Values(s.cursors))))
+	s.dropOldest(n)
+	s.notify()
 }
 
-// get waits for the next batch that a store wants, and returns it. It returns errDamaged for one that is not as it was
-// written; the caller gives it up with done.
-func (s *spool) get(ctx context.Context, store string) (n uint64, content []byte, err error) {
+// next waits for the next batch that store needs. It returns errCorrupt for an unreadable batch,
+// which the caller skips by acknowledging it.
+func (s *spool) next(ctx context.Context, store string) (seq uint64, batch []byte, err error) {
 	for {
 		s.mu.Lock()
-		i := slices.IndexFunc(s.kept, func(b batch) bool { return b.n >= s.wanted[store] })
+		if i, _ := s.search(s.cursors[store]); i < len(s.pending) {
+			seg := s.pending[i]
+			batch, err = s.readBatch(seg)
+			s.mu.Unlock()
+			return seg.Number, batch, err
+		}
 		changed := s.changed
-		if i >= 0 {
-			n = s.kept[i].n
-			content, err = vfs.ReadFile(s.fs, s.path(n))
-		}
 		s.mu.Unlock()
-		if i >= 0 {
-			if err != nil || len(content) < 4 || crc32.Checksum(content[4:], castagnoli) != binary.LittleEndian.Uint32(content) {
-				return n, nil, errors.Join(errDamaged, err)
-			}
-			return n, content[4:], nil
-		}
 		select {
 		case <-changed:
 		case <-ctx.Done():
@@ -195,34 +200,48 @@ func (s *spool) get(ctx context.Context, store string) (n uint64, content []byte
 	}
 }
 
-var errDamaged = errors.New("batch is damaged")
+func (s *spool) readBatch(seg wal.Segment) (batch []byte, err error) {
+	err = s.log.ReadSegment(seg, func(record []byte, _ wal.Position) error {
+		batch = slices.Clone(record)
+		return nil
+	})
+	if batch == nil {
+		return nil, errors.Join(errCorrupt, err)
+	}
+	return batch, nil
+}
 
-// done notes that a store wants batch n no more.
-func (s *spool) done(store string, n uint64) error {
+// ack advances the cursor of store past batch seq.
+func (s *spool) ack(store string, seq uint64) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if _, ok := s.wanted[store]; !ok {
-		return nil // it left meanwhile
+	if _, ok := s.cursors[store]; !ok {
+		return nil // the store was removed during delivery
 	}
-	s.wanted[store] = n + 1
-	s.sweep()
-	if len(s.kept) == 0 || s.kept[0].n > n {
+	s.cursors[store] = seq + 1
+	s.dropDelivered()
+	if s.delivered(seq) {
 		return nil
 	}
-	b, err := json.Marshal(s.wanted)
+	b, err := json.Marshal(s.cursors)
 	if err != nil {
 		return err
 	}
-	return vfs.WriteFile(s.fs, filepath.Join(s.dir, cursorFile), b, 0o640)
+	return vfs.WriteFile(s.fs, s.cursorPath, b, 0o640)
 }
 
-// delivered waits until no store wants batch n any more.
-func (s *spool) delivered(ctx context.Context, n uint64) error {
+// delivered reports whether no batch up to seq is pending. The caller must hold s.mu.
+func (s *spool) delivered(seq uint64) bool {
+	return len(s.pending) == 0 || s.pending[0].Number > seq
+}
+
+// waitDelivered waits until batch seq has been acknowledged by every store, or dropped.
+func (s *spool) waitDelivered(ctx context.Context, seq uint64) error {
 	for {
 		s.mu.Lock()
-		gone, changed := len(s.kept) == 0 || s.kept[0].n > n, s.changed
+		done, changed := s.delivered(seq), s.changed
 		s.mu.Unlock()
-		if gone {
+		if done {
 			return nil
 		}
 		select {

@@ -1,7 +1,8 @@
-// Package frame is how records lie in files that are only appended to, so that after a crash it is known which are whole.
+// Package frame defines the record framing of append-only files, which lets recovery detect torn
+// and corrupt records.
 //
-// A file is frames one behind the other. A frame is a head, a record, and zeros up to a whole multiple of Align. One write may hold
-// many frames.
+// A file is a sequence of frames. Each consists of a header, the record, and zero padding to a
+// multiple of [Align]. One write may contain several frames.
 package frame
 
 import (
@@ -11,47 +12,49 @@ import (
 
 // Sizes in bytes.
 const (
-	Head  = 16 // before the record
+	Head  = 16
 	Align = 8
 )
 
-// What the head holds; integers are little-endian.
+// Offsets of the header fields, which are little-endian.
 const (
-	length = 0 // uint32, bytes of the record; never 0
-	sum    = 4 // uint32, CRC-32C of the rest of the head and the record
-	start  = 8 // uint64, where in the file the write began that the frame belongs to
+	lengthField      = 0 // uint32: record length in bytes; never 0
+	checksumField    = 4 // uint32: CRC-32C of the rest of the header and the record
+	writeOffsetField = 8 // uint64: file offset of the write that contains the frame
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// Seal completes the frame that begins at b[at:] with Head bytes for the head and then the record, and that goes to the disk with a
-// write to offset written.
-func Seal(b []byte, at int, written int64) []byte {
+// Seal fills in the header of the frame at b[at:] and returns b with padding appended. The frame
+// must consist of HeaderSize reserved bytes and the record. writeOffset is the file offset of the
+// write that will contain it.
+func Seal(b []byte, at int, writeOffset int64) []byte {
 	f := b[at:]
-	binary.LittleEndian.PutUint32(f[length:], uint32(len(f)-Head))
-	binary.LittleEndian.PutUint64(f[start:], uint64(written))
-	binary.LittleEndian.PutUint32(f[sum:], crc32.Checksum(f[start:], castagnoli))
+	binary.LittleEndian.PutUint32(f[lengthField:], uint32(len(f)-Head))
+	binary.LittleEndian.PutUint64(f[writeOffsetField:], uint64(writeOffset))
+	binary.LittleEndian.PutUint32(f[checksumField:], crc32.Checksum(f[writeOffsetField:], castagnoli))
 	var zeros [Align]byte
 	return append(b, zeros[:-len(f)&(Align-1)]...)
 }
 
-// Open returns the record in the frame that b begins with, which lies at offset at of a file. It is nil unless there is a whole frame
-// whose write began at earliest or later.
+// Decode returns the record of the frame at the start of b, which was read at file offset at. The
+// result aliases b. It is nil unless the frame is valid and its write began at or after earliest.
 func Open(b []byte, earliest, at int64) []byte {
 	if len(b) < Head {
 		return nil
 	}
-	n := int64(binary.LittleEndian.Uint32(b[length:]))
-	written := int64(binary.LittleEndian.Uint64(b[start:]))
-	if n == 0 || n > int64(len(b)-Head) || written < earliest || written > at ||
-		crc32.Checksum(b[start:Head+n], castagnoli) != binary.LittleEndian.Uint32(b[sum:]) {
+	n := int64(binary.LittleEndian.Uint32(b[lengthField:]))
+	writeOffset := int64(binary.LittleEndian.Uint64(b[writeOffsetField:]))
+	if n == 0 || n > int64(len(b)-Head) || writeOffset < earliest || writeOffset > at ||
+		crc32.Checksum(b[writeOffsetField:Head+n], castagnoli) != binary.LittleEndian.Uint32(b[checksumField:]) {
 		return nil
 	}
 	return b[Head : Head+n]
 }
 
-// Written returns the offset to which the write went that the whole frame at the beginning of b belongs to.
-func Written(b []byte) int64 { return int64(binary.LittleEndian.Uint64(b[start:])) }
+// WriteOffset returns the file offset of the write that contained the valid frame at the start of
+// b.
+func Written(b []byte) int64 { return int64(binary.LittleEndian.Uint64(b[writeOffsetField:])) }
 
-// Bytes returns how many bytes the frame of a record of n bytes takes.
+// Size returns the framed size in bytes of an n-byte record.
 func Bytes(n int) int64 { return int64(Head+n+Align-1) &^ (Align - 1) }
