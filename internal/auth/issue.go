@@ -25,32 +25,32 @@ import (
 
 const (
 	authorityYears = 10
-	minSecret      = 16 // bytes
+	minSecretBytes = 16 // bytes
 )
 
-// Role is what a certificate is good for.
+// Role determines the extended key usage of a certificate.
 type Role int
 
 // Roles.
 const (
-	Client Role = iota // use the cluster
-	Node               // be one of its nodes, and use it
+	Client Role = iota // client authentication
+	Node               // client and server authentication
 )
 
-// Authority signs certificates.
+// Authority is a certificate authority (CA).
 type Authority struct {
 	cert *x509.Certificate
 	key  crypto.Signer
 }
 
-// NewAuthority makes an authority and writes ca.pem and ca.key in dir, where there must be none yet. The key can make new nodes and
-// clients: keep it off the cluster.
+// NewAuthority creates a CA and writes ca.pem and ca.key to dir. It fails if they exist. The key
+// can issue node and client certificates, so it should be stored outside the cluster.
 func NewAuthority(dir string) (*Authority, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, err
 	}
-	c := template("BenchFS authority", time.Now().AddDate(authorityYears, 0, 0))
+	c := newTemplate("BenchFS authority", time.Now().AddDate(authorityYears, 0, 0))
 	c.IsCA, c.KeyUsage = true, x509.KeyUsageCertSign
 	der, err := x509.CreateCertificate(rand.Reader, c, c, key.Public(), key)
 	if err != nil {
@@ -59,10 +59,10 @@ func NewAuthority(dir string) (*Authority, error) {
 	if c, err = x509.ParseCertificate(der); err != nil {
 		return nil, err
 	}
-	return &Authority{c, key}, write(dir, "ca", der, key)
+	return &Authority{c, key}, writeKeyPair(dir, "ca", der, key)
 }
 
-// LoadAuthority reads what [NewAuthority] has written.
+// LoadAuthority loads the CA that [NewAuthority] created in dir.
 func LoadAuthority(dir string) (*Authority, error) {
 	pair, err := tls.LoadX509KeyPair(filepath.Join(dir, "ca.pem"), filepath.Join(dir, "ca.key"))
 	if err != nil {
@@ -71,28 +71,28 @@ func LoadAuthority(dir string) (*Authority, error) {
 	return &Authority{pair.Leaf, pair.PrivateKey.(crypto.Signer)}, nil
 }
 
-// Issue signs a certificate for a name and writes NAME.pem and NAME.key in dir. hosts are names and addresses that other programs, such as
-// browsers, reach a node at; BenchFS itself needs none.
-func (a *Authority) Issue(dir, name string, r Role, hosts []string, valid time.Duration) error {
+// Issue signs a certificate and writes NAME.pem and NAME.key to dir. hosts are additional subject
+// alternative names, for third-party clients such as browsers. BenchFS itself needs none.
+func (a *Authority) Issue(dir, name string, r Role, hosts []string, validity time.Duration) error {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return err
 	}
-	der, err := a.sign(name, r, hosts, time.Now().Add(valid), key)
+	der, err := a.sign(name, r, hosts, time.Now().Add(validity), key)
 	if err != nil {
 		return err
 	}
-	return write(dir, name, der, key)
+	return writeKeyPair(dir, name, der, key)
 }
 
-func (a *Authority) sign(name string, r Role, hosts []string, until time.Time, key crypto.Signer) ([]byte, error) {
-	c := template(name, until)
+func (a *Authority) sign(name string, r Role, hosts []string, notAfter time.Time, key crypto.Signer) ([]byte, error) {
+	c := newTemplate(name, notAfter)
 	c.KeyUsage, c.ExtKeyUsage = x509.KeyUsageDigitalSignature, []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 	if r == Node {
 		c.ExtKeyUsage = append(c.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
 		c.DNSNames = []string{nodeName}
 	} else if len(hosts) == 0 && !strings.ContainsFunc(name, func(r rune) bool { return r <= ' ' || r > '~' }) {
-		c.DNSNames = []string{name} // for lists of allowed names, which do not look at the subject
+		c.DNSNames = []string{name} // allowlists match SANs, not the subject
 	}
 	for _, h := range hosts {
 		if ip := net.ParseIP(h); ip != nil {
@@ -104,16 +104,16 @@ func (a *Authority) sign(name string, r Role, hosts []string, until time.Time, k
 	return x509.CreateCertificate(rand.Reader, c, a.cert, key.Public(), a.key)
 }
 
-func template(name string, until time.Time) *x509.Certificate {
+func newTemplate(name string, notAfter time.Time) *x509.Certificate {
 	serial, _ := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), 120)) // never fails
 	return &x509.Certificate{
 		SerialNumber: serial, Subject: pkix.Name{CommonName: name}, BasicConstraintsValid: true,
-		NotBefore: time.Now().Add(-time.Hour), NotAfter: until, // clocks differ
+		NotBefore: time.Now().Add(-time.Hour), NotAfter: notAfter, // tolerate clock skew
 	}
 }
 
-// write makes NAME.pem and NAME.key. It replaces nothing.
-func write(dir, name string, der []byte, key crypto.Signer) error {
+// writeKeyPair creates NAME.pem and NAME.key. It never overwrites a file.
+func writeKeyPair(dir, name string, der []byte, key crypto.Signer) error {
 	secret, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
 		return err
@@ -131,15 +131,15 @@ func write(dir, name string, der []byte, key crypto.Signer) error {
 	return create(".pem", "CERTIFICATE", der, 0o644)
 }
 
-// fromSecret makes an authority that follows from the secret alone, and a new certificate signed by it. So whoever knows the secret
-// trusts all others who do, and nobody else can pass.
-func fromSecret(file string) (*material, error) {
+// deriveFromSecret derives a CA deterministically from a shared secret (HKDF-SHA256, Ed25519) and
+// issues a fresh certificate with it. Peers authenticate each other only if they share the secret.
+func deriveFromSecret(file string) (*keyMaterial, error) {
 	secret, err := os.ReadFile(file)
 	if err != nil {
 		return nil, err
 	}
-	if secret = bytes.TrimSpace(secret); len(secret) < minSecret {
-		return nil, fmt.Errorf("%s: a secret of %d bytes is too short, it needs %d", file, len(secret), minSecret)
+	if secret = bytes.TrimSpace(secret); len(secret) < minSecretBytes {
+		return nil, fmt.Errorf("%s: secret is too short: %d bytes, need at least %d", file, len(secret), minSecretBytes)
 	}
 	seed, err := hkdf.Key(sha256.New, secret, nil, "benchfs cluster secret", ed25519.SeedSize)
 	if err != nil {
@@ -157,15 +157,15 @@ func fromSecret(file string) (*material, error) {
 	if c, err = x509.ParseCertificate(der); err != nil {
 		return nil, err
 	}
-	_, own, err := ed25519.GenerateKey(rand.Reader)
+	_, leafKey, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
 		return nil, err
 	}
 	a := &Authority{c, key}
-	if der, err = a.sign("member", Node, nil, c.NotAfter, own); err != nil {
+	if der, err = a.sign("member", Node, nil, c.NotAfter, leafKey); err != nil {
 		return nil, err
 	}
 	roots := x509.NewCertPool()
 	roots.AddCert(c)
-	return &material{tls.Certificate{Certificate: [][]byte{der}, PrivateKey: own}, roots}, nil
+	return &keyMaterial{tls.Certificate{Certificate: [][]byte{der}, PrivateKey: leafKey}, roots}, nil
 }

@@ -1,5 +1,5 @@
-// Package auth decides who may talk to a cluster: whoever has a certificate that its authority has signed, or knows its secret.
-// Everybody proves it to everybody, and nothing is sent in the clear.
+// Package auth provides mutual TLS for cluster connections. Peers authenticate with a certificate
+// signed by the cluster's CA, or with one derived from a shared secret.
 package auth
 
 import (
@@ -13,67 +13,69 @@ import (
 	"time"
 )
 
-// nodeName is in the certificates of nodes, so that nobody else can pass for one, whatever address it is reached at.
+// nodeName is a SAN in every node certificate. It identifies a server as a node at any address.
 const nodeName = "node.benchfs"
 
-// Files name what a process proves itself with: either the first three, in PEM, or Secret. The zero value means no protection.
+// Files holds the paths of credentials: either Cert, Key and CA in PEM format, or Secret. The zero
+// value disables authentication and encryption.
 type Files struct {
-	Cert, Key string // of this process, with the certificates between it and the authority
-	CA        string // whom others have to be signed by
-	Secret    string // at least 16 bytes that only the cluster and its clients know
+	Cert, Key string // certificate chain and private key of this process
+	CA        string // CA certificates used to verify peers
+	Secret    string // file with a shared secret of at least 16 bytes
 }
 
-// None reports whether nothing is protected.
+// Empty reports whether no credentials are configured.
 func (f Files) None() bool { return f == Files{} }
 
-// Validate says what is missing.
+// Validate rejects incomplete or conflicting settings. It does not read the files.
 func (f Files) Validate() error {
 	pem := Files{Cert: f.Cert, Key: f.Key, CA: f.CA}
 	switch {
 	case f.Secret != "" && !pem.None():
-		return errors.New("either a secret or certificates, not both")
+		return errors.New("use either a shared secret or certificates, not both")
 	case !pem.None() && (f.Cert == "" || f.Key == "" || f.CA == ""):
-		return errors.New("a certificate, its key and the authority's certificate belong together")
+		return errors.New("certificate, key and CA certificate must be set together")
 	}
 	return nil
 }
 
-// Trust is what a process has loaded. Nil is valid and stands for no protection.
+// Credentials are the loaded, automatically reloaded TLS credentials of a process. A nil
+// *Credentials is valid and disables TLS.
 type Trust struct {
 	files Files
 
-	mu     sync.Mutex
-	looked time.Time
-	read   [sha256.Size]byte // what the files held
-	fault  func(error)
-	now    *material
+	mu        sync.Mutex
+	lastCheck time.Time
+	digest    [sha256.Size]byte // digest of the files at the last load attempt
+	onError   func(error)
+	keys      *keyMaterial
 }
 
-// material is one version of it.
-type material struct {
+// keyMaterial is one immutable version of the credentials.
+type keyMaterial struct {
 	leaf  tls.Certificate
 	roots *x509.CertPool
 }
 
-// Open reads the files; it returns nil for the zero value. They are read again whenever they change. While what is there then makes no
-// sense, the last good version goes on.
+// Open loads credentials, or returns nil if f is empty. The files are reloaded when they change. If
+// a reload fails, the previous credentials stay in use.
 func Open(f Files) (*Trust, error) {
 	if err := f.Validate(); err != nil || f.None() {
 		return nil, err
 	}
-	t := &Trust{files: f, read: f.digest(), fault: func(error) {}}
+	t := &Trust{files: f, digest: f.digest(), onError: func(error) {}}
 	var err error
-	t.now, err = f.load()
+	t.keys, err = f.load()
 	return t, err
 }
 
-func (f Files) load() (*material, error) {
+func (f Files) load() (*keyMaterial, error) {
 	if f.Secret != "" {
-		return fromSecret(f.Secret)
+		return deriveFromSecret(f.Secret)
 	}
 	leaf, err := tls.LoadX509KeyPair(f.Cert, f.Key)
 	if err != nil {
-		return nil, fmt.Errorf("certificate %s with key %s: %w", f.Cert, f.Key, err)
+		return nil, fmt.Errorf("load certificate %s with key %s: %w", f.Cert, f.Key, err)
 	}
 	ca, err := os.ReadFile(f.CA)
 	if err != nil {
@@ -81,48 +83,49 @@ func (f Files) load() (*material, error) {
 	}
 	roots := x509.NewCertPool()
 	if !roots.AppendCertsFromPEM(ca) {
-		return nil, fmt.Errorf("%s: no certificate in PEM", f.CA)
+		return nil, fmt.Errorf("%s: no PEM certificate found", f.CA)
 	}
-	return &material{leaf, roots}, nil
+	return &keyMaterial{leaf, roots}, nil
 }
 
-// digest tells versions of the files apart.
+// digest hashes the contents of the files to detect changes.
 func (f Files) digest() [sha256.Size]byte {
 	var all []byte
 	for _, name := range []string{f.Cert, f.Key, f.CA, f.Secret} {
-		text, _ := os.ReadFile(name) // load tells why not
+		text, _ := os.ReadFile(name) // load reports read errors
 		all = append(all, text...)
 	}
 	return sha256.Sum256(all)
 }
 
-// OnFault has tell called once for each version of the files that makes no sense. It is to be called before t is used.
-func (t *Trust) OnFault(tell func(error)) {
+// OnReloadError sets a callback that runs once for each invalid version of the files. Call it
+// before the credentials are used.
+func (t *Trust) OnFault(fn func(error)) {
 	if t != nil {
-		t.fault = tell
+		t.onError = fn
 	}
 }
 
-// current returns the newest version. The files are looked at once a second at most.
-func (t *Trust) current() *material {
+// current returns the latest valid key material. It checks the files at most once per second.
+func (t *Trust) current() *keyMaterial {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if time.Since(t.looked) < time.Second {
-		return t.now
+	if time.Since(t.lastCheck) < time.Second {
+		return t.keys
 	}
-	t.looked = time.Now()
-	if read := t.files.digest(); read != t.read {
-		t.read = read
+	t.lastCheck = time.Now()
+	if digest := t.files.digest(); digest != t.digest {
+		t.digest = digest
 		if m, err := t.files.load(); err != nil {
-			t.fault(err)
+			t.onError(err)
 		} else {
-			t.now = m
+			t.keys = m
 		}
 	}
-	return t.now
+	return t.keys
 }
 
-// Config returns the settings for both ends of a connection, or nil.
+// TLSConfig returns a configuration for both clients and servers, or nil if TLS is disabled.
 func (t *Trust) Config() *tls.Config {
 	if t == nil {
 		return nil
@@ -130,7 +133,7 @@ func (t *Trust) Config() *tls.Config {
 	return &tls.Config{
 		MinVersion:           tls.VersionTLS13,
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &t.current().leaf, nil },
-		// The library would check with the authorities of the time when the connection was configured. verify does it with today's.
+		// Built-in verification would use a fixed CA pool. VerifyConnection uses the current one.
 		InsecureSkipVerify: true,
 		VerifyConnection:   func(s tls.ConnectionState) error { return t.verify(s, x509.ExtKeyUsageServerAuth) },
 		GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
@@ -143,24 +146,25 @@ func (t *Trust) Config() *tls.Config {
 	}
 }
 
-// verify checks that our authority has signed the peer for this use, and that a server is one of the nodes or bears its host's name.
-func (t *Trust) verify(s tls.ConnectionState, use x509.ExtKeyUsage) error {
+// verify checks that the peer's certificate chains to the CA and permits the given usage. A server
+// certificate must also contain nodeName or the dialed host name.
+func (t *Trust) verify(s tls.ConnectionState, usage x509.ExtKeyUsage) error {
 	if len(s.PeerCertificates) == 0 {
-		return errors.New("the peer has no certificate")
+		return errors.New("peer presented no certificate")
 	}
-	between := x509.NewCertPool()
+	intermediates := x509.NewCertPool()
 	for _, c := range s.PeerCertificates[1:] {
-		between.AddCert(c)
+		intermediates.AddCert(c)
 	}
 	peer := s.PeerCertificates[0]
-	_, err := peer.Verify(x509.VerifyOptions{Roots: t.current().roots, Intermediates: between, KeyUsages: []x509.ExtKeyUsage{use}})
-	if err == nil && use == x509.ExtKeyUsageServerAuth && peer.VerifyHostname(nodeName) != nil {
+	_, err := peer.Verify(x509.VerifyOptions{Roots: t.current().roots, Intermediates: intermediates, KeyUsages: []x509.ExtKeyUsage{usage}})
+	if err == nil && usage == x509.ExtKeyUsageServerAuth && peer.VerifyHostname(nodeName) != nil {
 		err = peer.VerifyHostname(s.ServerName)
 	}
 	return err
 }
 
-// URL returns the address of a node's HTTP API.
+// URL returns the base URL of the HTTP API at addr.
 func (t *Trust) URL(addr string) string {
 	if t == nil {
 		return "http://" + addr
@@ -168,7 +172,7 @@ func (t *Trust) URL(addr string) string {
 	return "https://" + addr
 }
 
-// Expires returns when this process's certificate ends; the zero time without one.
+// Expires returns the certificate's expiry time, or the zero time if no certificate file is used.
 func (t *Trust) Expires() time.Time {
 	if t == nil || t.files.Secret != "" {
 		return time.Time{}
@@ -176,7 +180,8 @@ func (t *Trust) Expires() time.Time {
 	return t.current().leaf.Leaf.NotAfter
 }
 
-// FromEnv returns the files that BENCHFS_TLS_CERT, BENCHFS_TLS_KEY, BENCHFS_TLS_CA and BENCHFS_SECRET_FILE name, as clients use them.
+// FromEnv returns the client credential paths set in BENCHFS_TLS_CERT, BENCHFS_TLS_KEY,
+// BENCHFS_TLS_CA and BENCHFS_SECRET_FILE.
 func FromEnv() Files {
 	return Files{Cert: os.Getenv("BENCHFS_TLS_CERT"), Key: os.Getenv("BENCHFS_TLS_KEY"), CA: os.Getenv("BENCHFS_TLS_CA"), Secret: os.Getenv("BENCHFS_SECRET_FILE")}
 }

@@ -11,20 +11,20 @@ import (
 	"time"
 )
 
-// issue has a new authority sign a certificate and returns the files.
-func issue(t *testing.T, r Role, hosts []string, valid time.Duration) Files {
+// issue creates a CA and a certificate signed by it.
+func issue(t *testing.T, r Role, hosts []string, validity time.Duration) Files {
 	t.Helper()
 	dir := t.TempDir()
 	a, err := NewAuthority(dir)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return a.issue(t, dir, "node", r, hosts, valid)
+	return a.issue(t, dir, "node", r, hosts, validity)
 }
 
-func (a *Authority) issue(t *testing.T, dir, name string, r Role, hosts []string, valid time.Duration) Files {
+func (a *Authority) issue(t *testing.T, dir, name string, r Role, hosts []string, validity time.Duration) Files {
 	t.Helper()
-	if err := a.Issue(dir, name, r, hosts, valid); err != nil {
+	if err := a.Issue(dir, name, r, hosts, validity); err != nil {
 		t.Fatal(err)
 	}
 	return Files{Cert: filepath.Join(dir, name+".pem"), Key: filepath.Join(dir, name+".key"), CA: filepath.Join(dir, "ca.pem")}
@@ -40,15 +40,15 @@ func secret(t *testing.T, text string) Files {
 
 func open(t *testing.T, f Files) *Trust {
 	t.Helper()
-	tr, err := Open(f)
+	creds, err := Open(f)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return tr
+	return creds
 }
 
-// meet connects a client with a server and returns what each says about the other.
-func meet(t *testing.T, client, server *tls.Config) error {
+// handshake performs a TLS handshake and returns the errors of both sides.
+func handshake(t *testing.T, client, server *tls.Config) error {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -73,7 +73,7 @@ func meet(t *testing.T, client, server *tls.Config) error {
 	return errors.Join(err, <-served)
 }
 
-func TestWhoMayTalk(t *testing.T) {
+func TestMutualAuthentication(t *testing.T) {
 	dir := t.TempDir()
 	a, err := NewAuthority(dir)
 	if err != nil {
@@ -81,9 +81,9 @@ func TestWhoMayTalk(t *testing.T) {
 	}
 	node := open(t, a.issue(t, dir, "node", Node, nil, time.Hour))
 	client := open(t, a.issue(t, dir, "client", Client, nil, time.Hour))
-	old := open(t, a.issue(t, dir, "old", Client, nil, -time.Minute))
-	stranger := open(t, issue(t, Node, []string{"127.0.0.1"}, time.Hour))
-	knows, guesses := open(t, secret(t, "correct horse battery")), open(t, secret(t, "correct horse batteries\n"))
+	expired := open(t, a.issue(t, dir, "old", Client, nil, -time.Minute))
+	otherCA := open(t, issue(t, Node, []string{"127.0.0.1"}, time.Hour))
+	rightSecret, wrongSecret := open(t, secret(t, "correct horse battery")), open(t, secret(t, "correct horse batteries\n"))
 	for _, c := range []struct {
 		name           string
 		client, server *tls.Config
@@ -91,23 +91,23 @@ func TestWhoMayTalk(t *testing.T) {
 	}{
 		{"client and node", client.Config(), node.Config(), true},
 		{"node and node", node.Config(), node.Config(), true},
-		{"a client that plays node", client.Config(), client.Config(), false},
-		{"a client whose time is over", old.Config(), node.Config(), false},
-		{"a client of another authority", stranger.Config(), node.Config(), false},
-		{"a node of another authority", client.Config(), stranger.Config(), false},
-		{"nobody", &tls.Config{InsecureSkipVerify: true}, node.Config(), false},
-		{"two that know the secret", knows.Config(), open(t, secret(t, "correct horse battery\n")).Config(), true},
-		{"one that does not", guesses.Config(), knows.Config(), false},
-		{"a secret and a certificate", knows.Config(), node.Config(), false},
+		{"client certificate used as server", client.Config(), client.Config(), false},
+		{"expired client certificate", expired.Config(), node.Config(), false},
+		{"client from another CA", otherCA.Config(), node.Config(), false},
+		{"node from another CA", client.Config(), otherCA.Config(), false},
+		{"no client certificate", &tls.Config{InsecureSkipVerify: true}, node.Config(), false},
+		{"same secret", rightSecret.Config(), open(t, secret(t, "correct horse battery\n")).Config(), true},
+		{"wrong secret", wrongSecret.Config(), rightSecret.Config(), false},
+		{"a secret and a certificate", rightSecret.Config(), node.Config(), false},
 	} {
-		if err := meet(t, c.client, c.server); (err == nil) != c.ok {
+		if err := handshake(t, c.client, c.server); (err == nil) != c.ok {
 			t.Errorf("%s: %v", c.name, err)
 		}
 	}
 }
 
-// New files count without a restart, and broken ones do no harm.
-func TestFilesChange(t *testing.T) {
+// New credentials take effect without a restart, and invalid ones are ignored.
+func TestReload(t *testing.T) {
 	f := issue(t, Node, nil, time.Hour)
 	server := open(t, f)
 	replace := func(with Files) {
@@ -122,28 +122,28 @@ func TestFilesChange(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		server.looked = time.Time{}
+		server.lastCheck = time.Time{}
 	}
 	next := issue(t, Node, nil, time.Hour)
 	client := open(t, next)
-	if err := meet(t, client.Config(), server.Config()); err == nil {
-		t.Error("a stranger is let in")
+	if err := handshake(t, client.Config(), server.Config()); err == nil {
+		t.Error("handshake with a certificate from another CA succeeded")
 	}
 	replace(next)
-	if err := meet(t, client.Config(), server.Config()); err != nil {
+	if err := handshake(t, client.Config(), server.Config()); err != nil {
 		t.Errorf("after the files were replaced: %v", err)
 	}
 	broken := secret(t, "no certificate at all").Secret
 	replace(Files{Cert: broken, Key: broken, CA: broken})
-	if err := meet(t, client.Config(), server.Config()); err != nil {
-		t.Errorf("after the files were spoilt: %v", err)
+	if err := handshake(t, client.Config(), server.Config()); err != nil {
+		t.Errorf("handshake after a failed reload: %v", err)
 	}
 }
 
-func TestOpenSaysWhatIsWrong(t *testing.T) {
+func TestOpenRejectsInvalidFiles(t *testing.T) {
 	good := issue(t, Node, nil, time.Hour)
-	if tr, err := Open(Files{}); tr != nil || err != nil || tr.Config() != nil || tr.URL("a:1") != "http://a:1" {
-		t.Errorf("without files: %v, %v", tr, err)
+	if creds, err := Open(Files{}); creds != nil || err != nil || creds.Config() != nil || creds.URL("a:1") != "http://a:1" {
+		t.Errorf("without files: %v, %v", creds, err)
 	}
 	for _, f := range []Files{
 		{Cert: good.Cert},
@@ -155,7 +155,7 @@ func TestOpenSaysWhatIsWrong(t *testing.T) {
 		{Secret: "/nowhere"},
 	} {
 		if _, err := Open(f); err == nil {
-			t.Errorf("%+v is taken", f)
+			t.Errorf("Open(%+v) succeeded, want an error", f)
 		}
 	}
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/benchfs/benchfs/internal/bufpool"
 )
 
-func TestBuffersAreAlignedAndApart(t *testing.T) {
+func TestBuffersAreAlignedAndDisjoint(t *testing.T) {
 	var held []*bufpool.Buffer
 	for i, n := range []int{0, 1, 4096, 4097, 1 << 20, 4<<20 + 1, 60 << 20, 1, 70 << 20, 4096} {
 		b := bufpool.Get(n)
@@ -26,13 +26,13 @@ func TestBuffersAreAlignedAndApart(t *testing.T) {
 	}
 	for i, b := range held {
 		if whole := b.B[:cap(b.B)]; whole[0] != byte(i) || whole[len(whole)-1] != byte(i) {
-			t.Errorf("buffer %d was written by another's owner", i)
+			t.Errorf("buffer %d overlaps another buffer", i)
 		}
 		b.Release()
 	}
 }
 
-func TestMemoryIsUsedAgain(t *testing.T) {
+func TestMemoryIsReused(t *testing.T) {
 	_, before := bufpool.Stats()
 	bufpool.Get(1 << 20).Release()
 	mapped, _ := bufpool.Stats()
@@ -50,13 +50,13 @@ func TestMemoryIsUsedAgain(t *testing.T) {
 	(*bufpool.Buffer)(nil).Release()
 }
 
-func TestWrongOwnershipPanics(t *testing.T) {
+func TestUseAfterReleasePanics(t *testing.T) {
 	for name, do := range map[string]func(b *bufpool.Buffer){
 		"release": (*bufpool.Buffer).Release,
 		"retain":  func(b *bufpool.Buffer) { b.Retain() },
 	} {
 		t.Run(name, func(t *testing.T) {
-			b := bufpool.Get(100 << 20) // a size nobody else takes, so that the spoilt buffer serves nobody
+			b := bufpool.Get(100 << 20) // an otherwise unused size class, so the buffer is not reused
 			b.Release()
 			defer func() {
 				if recover() == nil {
@@ -80,7 +80,7 @@ func TestConcurrentOwners(t *testing.T) {
 				}
 				for i := range b.B {
 					if b.B[i] != id {
-						t.Error("two owners of one buffer")
+						t.Error("buffer was modified by another goroutine")
 						return
 					}
 				}

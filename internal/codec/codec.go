@@ -1,14 +1,16 @@
-// Package codec is the binary coding of everything BenchFS writes to its log, its snapshots and the wire.
+// Package codec implements the binary encoding used in logs, snapshots and RPC messages.
 //
-// A type states its fields once, in a Code method that both encodes and decodes, so that the two can never disagree:
+// A type lists its fields once, in a Code method that both encodes and decodes, so the two
+// directions cannot diverge:
 //
 //	func (a *Attr) Code(c *codec.Coder) {
 //		codec.Uint(c, &a.Ino)
 //		c.String(&a.Name)
 //	}
 //
-// Integers are varints (zigzag when signed), strings and byte slices carry their length. A decoder never allocates more
-// than its input could fill, and reports the first fault through [Coder.Err]; fields decoded after a fault are zero.
+// Integers are varints (zigzag if signed). Strings and slices are length-prefixed. A decoder's
+// allocations are bounded by the size of its input. It reports the first error through [Coder.Err],
+// and fields decoded after an error are zero.
 package codec
 
 import (
@@ -21,11 +23,11 @@ import (
 // ErrMalformed is wrapped by every decoding error.
 var ErrMalformed = errors.New("malformed encoding")
 
-// Message is a value with a binary coding. Code is called with an encoding or a decoding Coder and must visit the same
-// fields in the same order for both.
+// Message is a value with a binary encoding. Code must visit the same fields in the same order when
+// encoding and decoding.
 type Message interface{ Code(c *Coder) }
 
-// Coder encodes to or decodes from one byte slice. Make one with [NewEncoder] or [NewDecoder].
+// Coder encodes to or decodes from a byte slice. Create one with [NewEncoder] or [NewDecoder].
 type Coder struct {
 	buf      []byte
 	off      int
@@ -53,24 +55,24 @@ func Decode(b []byte, m Message) error {
 	return c.Finish()
 }
 
-// Decoding reports whether Code methods are to fill their fields rather than to write them.
+// Decoding reports whether c is a decoder.
 func (c *Coder) Decoding() bool { return c.decoding }
 
-// Err returns the first decoding fault.
+// Err returns the first decoding error.
 func (c *Coder) Err() error { return c.err }
 
-// Finish returns the first decoding fault, or an error when input is left over.
+// Finish returns the first decoding error, or an error if there is trailing input.
 func (c *Coder) Finish() error {
 	if c.err == nil && c.decoding && c.off != len(c.buf) {
-		c.Fail("%d bytes left over", len(c.buf)-c.off)
+		c.Fail("%d trailing bytes", len(c.buf)-c.off)
 	}
 	return c.err
 }
 
-// Bytes returns what has been encoded, or what is left to decode.
+// Bytes returns the encoded output or, for a decoder, the remaining input.
 func (c *Coder) Bytes() []byte { return c.buf[c.off:] }
 
-// Fail records a decoding fault found by a Code method, such as a value out of range.
+// Fail records a decoding error found by a Code method, such as a value out of range.
 func (c *Coder) Fail(format string, args ...any) {
 	if c.err == nil {
 		c.err = fmt.Errorf("%w at byte %d: %s", ErrMalformed, c.off, fmt.Sprintf(format, args...))
@@ -84,15 +86,15 @@ func (c *Coder) getUvarint() uint64 {
 		return 0
 	}
 	v, n := binary.Uvarint(c.buf[c.off:])
-	if n <= 0 || n > 1 && c.buf[c.off+n-1] == 0 { // a value has one encoding only
-		c.Fail("no varint")
+	if n <= 0 || n > 1 && c.buf[c.off+n-1] == 0 { // reject non-canonical encodings
+		c.Fail("invalid varint")
 		return 0
 	}
 	c.off += n
 	return v
 }
 
-// Uint codes any unsigned integer as a varint; a value too large for its type is a fault.
+// Uint encodes or decodes an unsigned varint. Decoding fails if the value overflows T.
 func Uint[T ~uint8 | ~uint16 | ~uint32 | ~uint64 | ~uint | ~uintptr](c *Coder, v *T) {
 	if !c.decoding {
 		c.putUvarint(uint64(*v))
@@ -102,11 +104,11 @@ func Uint[T ~uint8 | ~uint16 | ~uint32 | ~uint64 | ~uint | ~uintptr](c *Coder, v
 	*v = T(u)
 	if uint64(*v) != u {
 		*v = 0
-		c.Fail("%d-bit value in a smaller field", bits.Len64(u))
+		c.Fail("%d-bit value overflows the field", bits.Len64(u))
 	}
 }
 
-// Int codes any signed integer as a zigzag varint; a value too large for its type is a fault.
+// Int encodes or decodes a zigzag varint. Decoding fails if the value overflows T.
 func Int[T ~int8 | ~int16 | ~int32 | ~int64 | ~int](c *Coder, v *T) {
 	if !c.decoding {
 		s := int64(*v)
@@ -118,11 +120,11 @@ func Int[T ~int8 | ~int16 | ~int32 | ~int64 | ~int](c *Coder, v *T) {
 	*v = T(s)
 	if int64(*v) != s {
 		*v = 0
-		c.Fail("%d-bit value in a smaller field", bits.Len64(u))
+		c.Fail("%d-bit value overflows the field", bits.Len64(u))
 	}
 }
 
-// Bool codes a truth value as one byte.
+// Bool encodes or decodes a boolean as one byte.
 func (c *Coder) Bool(v *bool) {
 	b := uint8(0)
 	if *v {
@@ -130,15 +132,16 @@ func (c *Coder) Bool(v *bool) {
 	}
 	Uint(c, &b)
 	if !c.decoding {
-		return // v may be read by others
+		return // do not write to v, which may have concurrent readers
 	}
 	if b > 1 {
-		c.Fail("%d is no truth value", b)
+		c.Fail("invalid boolean %d", b)
 	}
 	*v = b == 1
 }
 
-// Bits codes up to eight truth values as one byte. A single one is coded as by Bool, so others can join it.
+// Bits encodes or decodes up to seven booleans as one byte. A single flag is encoded like Bool, so
+// a Bool field can be extended compatibly.
 func (c *Coder) Bits(vs ...*bool) {
 	b := uint8(0)
 	for i, v := range vs {
@@ -151,7 +154,7 @@ func (c *Coder) Bits(vs ...*bool) {
 		return
 	}
 	if b >= 1<<len(vs) {
-		c.Fail("%#x has more than %d truth values", b, len(vs))
+		c.Fail("bit set %#x has more than %d flags", b, len(vs))
 	}
 	for i, v := range vs {
 		*v = b>>i&1 == 1
@@ -161,7 +164,7 @@ func (c *Coder) Bits(vs ...*bool) {
 // take returns the next n encoded bytes.
 func (c *Coder) take(n uint64) []byte {
 	if c.err == nil && n > uint64(len(c.buf)-c.off) {
-		c.Fail("%d bytes announced, %d left", n, len(c.buf)-c.off)
+		c.Fail("length %d exceeds the remaining %d bytes", n, len(c.buf)-c.off)
 	}
 	if c.err != nil {
 		return nil
@@ -171,7 +174,7 @@ func (c *Coder) take(n uint64) []byte {
 	return p
 }
 
-// String codes a string of any bytes.
+// String encodes or decodes a string, which need not be UTF-8.
 func (c *Coder) String(v *string) {
 	if c.decoding {
 		*v = string(c.take(c.getUvarint()))
@@ -181,7 +184,7 @@ func (c *Coder) String(v *string) {
 	c.buf = append(c.buf, *v...)
 }
 
-// Blob codes a byte slice. A decoded slice aliases the input; an empty one is nil.
+// Blob encodes or decodes a byte slice. A decoded slice aliases the input, and is nil if empty.
 func (c *Coder) Blob(v *[]byte) {
 	if c.decoding {
 		*v = nil
@@ -194,7 +197,8 @@ func (c *Coder) Blob(v *[]byte) {
 	c.buf = append(c.buf, *v...)
 }
 
-// Slice codes the length of s and then each element with code. An empty slice decodes as nil.
+// Slice encodes or decodes a length-prefixed slice, calling code for each element. An empty slice
+// decodes as nil.
 func Slice[T any](c *Coder, s *[]T, code func(*Coder, *T)) {
 	n := len(*s)
 	Int(c, &n)
@@ -202,7 +206,7 @@ func Slice[T any](c *Coder, s *[]T, code func(*Coder, *T)) {
 		*s = nil
 		// Every element takes at least one byte, so this bounds the allocation by the input.
 		if n < 0 || n > len(c.buf)-c.off {
-			c.Fail("%d elements announced, %d bytes left", n, len(c.buf)-c.off)
+			c.Fail("invalid element count %d with %d bytes remaining", n, len(c.buf)-c.off)
 			return
 		}
 		if n > 0 {
@@ -223,7 +227,7 @@ func Slice[T any](c *Coder, s *[]T, code func(*Coder, *T)) {
 	}
 }
 
-// Messages codes a slice of values whose pointers are messages.
+// Messages encodes or decodes a slice of values whose pointers implement [Message].
 func Messages[T any, P interface {
 	*T
 	Message

@@ -74,12 +74,12 @@ func TestMalformed(t *testing.T) {
 		in   []byte
 		into codec.Message
 	}{
-		{"left over", append(bytes.Clone(whole), 0), &tree{}},
+		{"trailing bytes", append(bytes.Clone(whole), 0), &tree{}},
 		{"value too large for uint8", []byte{0x80, 0x02}, &tree{}},
 		{"varint of more than 64 bits", bytes.Repeat([]byte{0xff}, 11), &leaf{}},
 		{"varint longer than needed", []byte{0x80, 0x00, 0x00}, &leaf{}},
 		{"string longer than the input", []byte{0, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01}, &leaf{}},
-		{"truth value of 2", []byte{0, 0, 0, 0, 2, 0, 0, 0, 0}, &tree{}},
+		{"invalid boolean", []byte{0, 0, 0, 0, 2, 0, 0, 0, 0}, &tree{}},
 		{"slice longer than the input", []byte{0, 0, 0, 0, 0, 0, 0, 0xfe, 0xff, 0xff, 0xff, 0x0f, 0}, &tree{}},
 		{"slice of negative length", []byte{0, 0, 0, 0, 0, 0, 0, 1, 0}, &tree{}},
 	}
@@ -92,7 +92,7 @@ func TestMalformed(t *testing.T) {
 	}
 }
 
-// A blob aliases the input, and growing it must not write into what follows.
+// A decoded blob aliases the input, but appending to it must not overwrite the following bytes.
 func TestBlobCannotGrowIntoTheInput(t *testing.T) {
 	b := codec.Append(nil, &tree{Data: []byte("data"), Leaves: []leaf{{1, "after"}}})
 	want := bytes.Clone(b)
@@ -106,7 +106,7 @@ func TestBlobCannotGrowIntoTheInput(t *testing.T) {
 	}
 }
 
-// FuzzDecode holds that what decodes is the one encoding of its value.
+// FuzzDecode checks that only canonical encodings are accepted.
 func FuzzDecode(f *testing.F) {
 	f.Add([]byte{})
 	f.Add(codec.Append(nil, &tree{U8: 1, U64: 1 << 40, I16: -5, Name: "n", Data: []byte("d"), Leaves: []leaf{{1, "a"}}, Counts: []uint32{7}}))

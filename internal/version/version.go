@@ -1,9 +1,9 @@
-// Package version tells which build of BenchFS a program is.
+// Package version identifies the build of BenchFS.
 package version
 
 import "runtime/debug"
 
-// String returns what the Go tool noted while it built the program: a release, or the commit.
+// String returns the module version embedded by the Go toolchain: a release or a pseudo-version.
 func String() string {
 	info, ok := debug.ReadBuildInfo()
 	if !ok {

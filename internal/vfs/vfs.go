@@ -1,5 +1,5 @@
-// Package vfs is the file system under everything BenchFS keeps on disk, as a small interface, so that tests can hand in one
-// that forgets what was not synced, fails, fills up or is slow.
+// Package vfs abstracts the local file system that holds all persistent state, so that tests can
+// simulate power loss, I/O errors, full disks and latency.
 package vfs
 
 import (
@@ -13,7 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// FS is a file system. Names are as for package os.
+// FS is a file system. Paths follow the conventions of package os.
 type FS interface {
 	OpenFile(name string, flag int, perm fs.FileMode) (File, error)
 	MkdirAll(name string, perm fs.FileMode) error
@@ -21,10 +21,10 @@ type FS interface {
 	Remove(name string) error
 	ReadDir(name string) ([]fs.DirEntry, error) // sorted by name
 	Stat(name string) (fs.FileInfo, error)
-	// SyncDir makes the names in directory name survive a loss of power: a file made, renamed or removed there may be
-	// undone until then, however well its content was synced.
+	// SyncDir makes the entries of a directory durable. Until then a power loss may undo a create,
+	// rename or remove, even if the file's content was synced.
 	SyncDir(name string) error
-	// Free returns the bytes left and the bytes in all on the file system that holds name.
+	// Free returns the available and total bytes of the file system containing name.
 	Free(name string) (free, total int64, err error)
 }
 
@@ -33,22 +33,22 @@ type File interface {
 	io.ReaderAt
 	io.WriterAt
 	io.Closer
-	// Sync makes the content written so far survive a loss of power (fdatasync).
+	// Sync makes all data written so far durable (fdatasync).
 	Sync() error
 	Truncate(size int64) error
-	// Allocate reserves disk space for n bytes from off, which read as zeros, and extends the file over them.
+	// Allocate reserves space for n bytes at off, extending the file with zeros if needed.
 	Allocate(off, n int64) error
 	Size() (int64, error)
 }
 
-// Descriptor is implemented by files the kernel knows, so that io_uring can work on them.
+// Descriptor is implemented by files backed by a kernel file descriptor, as io_uring requires.
 type Descriptor interface{ Fd() uintptr }
 
 // OS is the operating system's file system.
 var OS FS = osFS{}
 
-// Boot names the time since the operating system was started. Until it ends, what was written to [OS] is there whether it was synced
-// or not.
+// BootID returns the kernel's boot ID. As long as it is unchanged, unsynced writes to [OS] are
+// still visible.
 func Boot() (string, error) {
 	id, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
 	return strings.TrimSpace(string(id)), err
@@ -115,10 +115,10 @@ func (f osFile) Size() (int64, error) {
 	return st.Size(), nil
 }
 
-// MakeDir makes a directory with the parents it lacks, all of which survive a loss of power.
+// MkdirAllSync durably creates a directory and any missing parents.
 func MakeDir(fsys FS, name string, perm fs.FileMode) error {
 	name = filepath.Clean(name)
-	var changed []string // directories with a new name in them
+	var changed []string // directories that gain an entry
 	for dir := filepath.Dir(name); ; dir = filepath.Dir(dir) {
 		changed = append(changed, dir)
 		if _, err := fsys.Stat(dir); err == nil || dir == filepath.Dir(dir) {
@@ -136,7 +136,8 @@ func MakeDir(fsys FS, name string, perm fs.FileMode) error {
 	return nil
 }
 
-// WriteFile replaces name by a file with the given content, so that after a crash there is the old one or the new one.
+// WriteFile atomically and durably replaces the named file. A crash leaves either the old or the
+// new content.
 func WriteFile(fsys FS, name string, data []byte, perm fs.FileMode) (err error) {
 	tmp := name + ".tmp"
 	f, err := fsys.OpenFile(tmp, os.O_CREATE|os.O_TRUNC|os.O_WRONLY, perm)
@@ -156,7 +157,7 @@ func WriteFile(fsys FS, name string, data []byte, perm fs.FileMode) (err error) 
 	return fsys.SyncDir(filepath.Dir(name))
 }
 
-// RemoveAll removes a file, or a directory with all that is in it. It returns nil when there is none.
+// RemoveAll removes name recursively. It returns nil if name does not exist.
 func RemoveAll(fsys FS, name string) error {
 	st, err := fsys.Stat(name)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -184,7 +185,7 @@ func ReadFile(fsys FS, name string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	defer f.Close() // nothing was written
+	defer f.Close() // read-only
 	n, err := f.Size()
 	if err != nil {
 		return nil, err

@@ -12,8 +12,8 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs/memfs"
 )
 
-// Whatever fails and whenever the power goes, WriteFile leaves the old content or the new.
-func TestWriteFileIsAllOrNothing(t *testing.T) {
+// WriteFile must leave the old or the new content after any I/O error or power loss.
+func TestWriteFileIsAtomic(t *testing.T) {
 	const old, new = "old", "newer"
 	for _, op := range []faultfs.Op{"", faultfs.Open, faultfs.Write, faultfs.Sync, faultfs.Rename, faultfs.SyncDir} {
 		disk := memfs.New()
@@ -40,14 +40,14 @@ func TestWriteFileIsAllOrNothing(t *testing.T) {
 	}
 }
 
-func TestMakeDirSurvivesLossOfPower(t *testing.T) {
+func TestMkdirAllSyncIsDurable(t *testing.T) {
 	f := memfs.New()
 	for _, dir := range []string{"/a/b/c", "/a/b/d", "/a/b/c"} {
 		if err := vfs.MakeDir(f, dir, 0o750); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := f.Crash(0).Stat(dir); err != nil {
-			t.Errorf("after a loss of power: %v", err)
+			t.Errorf("after power loss: %v", err)
 		}
 	}
 }
@@ -84,6 +84,6 @@ func TestOperatingSystem(t *testing.T) {
 		t.Errorf("Free = %d, %d, %v", free, total, err)
 	}
 	if _, _, err := vfs.OS.Free(name + "/none"); !errors.Is(err, syscall.ENOTDIR) {
-		t.Errorf("Free below a file = %v", err)
+		t.Errorf("Free with a file as parent = %v, want ENOTDIR", err)
 	}
 }

@@ -7,12 +7,13 @@ import (
 	"os"
 )
 
-// Witness remembers, in a file of its own, how far a log was durable. The log alone cannot tell whether it has lost its end or a crash has
-// kept that from being written. Nobody waits for the witness' disk, so it may remember less than was, or nothing, but never more.
+// DurableMarker records a log's durable offset in a separate file. It lets recovery distinguish the
+// loss of synced records from a torn final write, which the log alone cannot do. Updates are not
+// synced, so the marker is a lower bound: it may lag or be missing, but is never ahead.
 type Witness struct{ file File }
 
-// OpenWitness opens or makes the file, and returns what it remembers, or 0.
-func OpenWitness(fsys FS, name string) (w *Witness, reached uint64, err error) {
+// OpenDurableMarker opens or creates a marker. The offset is 0 if the file is new or invalid.
+func OpenWitness(fsys FS, name string) (w *Witness, offset uint64, err error) {
 	f, err := fsys.OpenFile(name, os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {
 		return nil, 0, err
@@ -22,21 +23,21 @@ func OpenWitness(fsys FS, name string) (w *Witness, reached uint64, err error) {
 		return nil, 0, errors.Join(err, f.Close())
 	}
 	if n := binary.LittleEndian.Uint64(b[:]); n == ^binary.LittleEndian.Uint64(b[8:]) {
-		reached = n
+		offset = n
 	}
-	return &Witness{f}, reached, nil
+	return &Witness{f}, offset, nil
 }
 
-// Note remembers a position that is durable.
-func (w *Witness) Note(reached uint64) {
+// Set records an offset that is already durable in the log.
+func (w *Witness) Note(offset uint64) {
 	var b [16]byte
-	binary.LittleEndian.PutUint64(b[:], reached)
-	binary.LittleEndian.PutUint64(b[8:], ^reached)
-	_, _ = w.file.WriteAt(b[:], 0) // then it remembers less
+	binary.LittleEndian.PutUint64(b[:], offset)
+	binary.LittleEndian.PutUint64(b[8:], ^offset)
+	_, _ = w.file.WriteAt(b[:], 0) // on failure the marker lags, which is safe
 }
 
-// Keep has what it remembers outlive a loss of power.
-func (w *Witness) Keep() { _ = w.file.Sync() } // then it remembers less
+// Sync makes the marker durable. Errors are ignored, because a lagging marker is safe.
+func (w *Witness) Keep() { _ = w.file.Sync() }
 
 // Close closes the file. w may be nil.
 func (w *Witness) Close() error {

@@ -1,5 +1,6 @@
-// Package discovery finds a cluster's nodes by DNS: whoever takes the address of a node also takes dns+srv://NAME, and asks for the SRV records
-// of that name. dns+srv://RESOLVER/NAME asks one name server, HOST or HOST:PORT, in place of the machine's own.
+// Package discovery locates nodes through DNS SRV records. Wherever a node address is accepted,
+// dns+srv://NAME is accepted too. dns+srv://RESOLVER/NAME queries the given name server (HOST or
+// HOST:PORT) instead of the system resolver.
 package discovery
 
 import (
@@ -14,18 +15,18 @@ import (
 
 const scheme = "dns+srv://"
 
-// dialTime bounds how long a name server may take to accept a connection.
-const dialTime = 2 * time.Second
+// dialTimeout bounds connecting to a name server.
+const dialTimeout = 2 * time.Second
 
-var name = regexp.MustCompile(`^[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?$`)
+var domainPattern = regexp.MustCompile(`^[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?$`)
 
-// Is reports whether server is to be looked up by [Resolve].
+// IsSRV reports whether server is a dns+srv:// address, to be passed to [Resolve].
 func Is(server string) bool { return strings.HasPrefix(server, scheme) }
 
-// IsDomain reports whether s is the name of a domain.
-func IsDomain(s string) bool { return len(s) < 254 && name.MatchString(s) }
+// IsDomain reports whether s is a syntactically valid domain name.
+func IsDomain(s string) bool { return len(s) < 254 && domainPattern.MatchString(s) }
 
-// Check returns what is wrong with an address that [Is] one of ours.
+// Validate checks the syntax of a dns+srv:// address.
 func Check(server string) error {
 	_, _, err := parse(server)
 	return err
@@ -40,17 +41,17 @@ func parse(server string) (resolver, service string, err error) {
 		}
 		host, port, err := net.SplitHostPort(resolver)
 		if _, e := strconv.ParseUint(port, 10, 16); err != nil || e != nil || host == "" {
-			return "", "", fmt.Errorf("%q names no resolver: write dns+srv://HOST:PORT/NAME", server)
+			return "", "", fmt.Errorf("invalid resolver in %q: use dns+srv://HOST:PORT/NAME", server)
 		}
 	}
 	if !IsDomain(service) {
-		return "", "", fmt.Errorf("%q has no name such as dns+srv://_benchfs._tcp.example.com", server)
+		return "", "", fmt.Errorf("invalid service name in %q: use a name such as dns+srv://_benchfs._tcp.example.com", server)
 	}
 	return resolver, service, nil
 }
 
-// Resolve returns the nodes behind an address that [Is] one of ours, as HOST:PORT, those first that the records prefer. The error is a
-// [net.DNSError] when the name server has none.
+// Resolve returns the HOST:PORT targets of a dns+srv:// address, ordered by SRV priority and
+// weight. If there are no records, the error is a [net.DNSError].
 func Resolve(ctx context.Context, server string) ([]string, error) {
 	resolver, service, err := parse(server)
 	if err != nil {
@@ -58,19 +59,19 @@ func Resolve(ctx context.Context, server string) ([]string, error) {
 	}
 	r := net.DefaultResolver
 	if resolver != "" {
-		service = strings.TrimSuffix(service, ".") + "." // the machine's search list is for its own resolver
+		service = strings.TrimSuffix(service, ".") + "." // the search list applies to the system resolver only
 		r = &net.Resolver{PreferGo: true, Dial: func(ctx context.Context, network, _ string) (net.Conn, error) {
-			return (&net.Dialer{Timeout: dialTime}).DialContext(ctx, network, resolver)
+			return (&net.Dialer{Timeout: dialTimeout}).DialContext(ctx, network, resolver)
 		}}
 	}
 	_, records, err := r.LookupSRV(ctx, "", "", service)
 	if len(records) == 0 {
-		return nil, err // one record that is wrong is no reason to do without the others
+		return nil, err // err is ignored if some records are valid
 	}
 	var addrs []string
 	for _, record := range records {
 		hosts := []string{strings.TrimSuffix(record.Target, ".")}
-		if resolver != "" { // the machine's own may not know its names
+		if resolver != "" { // the system resolver may not know the targets
 			if found, err := r.LookupHost(ctx, record.Target); err == nil {
 				hosts = found
 			}

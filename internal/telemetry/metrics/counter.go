@@ -8,27 +8,27 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 )
 
-// CounterVec is a set of counters that differ in their label values.
+// CounterVec is a family of counters partitioned by label values.
 type CounterVec struct{ vec[*Counter] }
 
-// NewCounterVec returns a set of counters to be registered.
+// NewCounterVec returns an unregistered counter family.
 func NewCounterVec(opts prometheus.Opts, labels ...string) *CounterVec {
 	desc := prometheus.NewDesc(prometheus.BuildFQName(opts.Namespace, opts.Subsystem, opts.Name), opts.Help, labels, opts.ConstLabels)
 	return &CounterVec{newVec(desc, func(values []string) *Counter {
-		return &Counter{desc: desc, labels: prometheus.MakeLabelPairs(desc, values), made: timestamppb.Now(), cells: make([]cell, shards)}
+		return &Counter{desc: desc, labels: prometheus.MakeLabelPairs(desc, values), created: timestamppb.Now(), shards: make([]counterShard, shards)}
 	})}
 }
 
-// Counter is a number that only grows.
+// Counter is a monotonic counter, sharded per CPU.
 type Counter struct {
-	cells  []cell
-	desc   *prometheus.Desc
-	labels []*dto.LabelPair
-	made   *timestamppb.Timestamp
+	shards  []counterShard
+	desc    *prometheus.Desc
+	labels  []*dto.LabelPair
+	created *timestamppb.Timestamp
 }
 
-// cell is alone on its cache lines: processors fetch them in pairs.
-type cell struct {
+// counterShard is padded to two cache lines because CPUs prefetch adjacent lines in pairs.
+type counterShard struct {
 	n atomic.Uint64
 	_ [120]byte
 }
@@ -37,13 +37,13 @@ type cell struct {
 func (c *Counter) Inc() { c.Add(1) }
 
 // Add adds n.
-func (c *Counter) Add(n uint64) { c.cells[Shard(len(c.cells))].n.Add(n) }
+func (c *Counter) Add(n uint64) { c.shards[Shard(len(c.shards))].n.Add(n) }
 
-// Value returns the sum so far.
+// Value returns the sum of all shards.
 func (c *Counter) Value() uint64 {
 	var sum uint64
-	for i := range c.cells {
-		sum += c.cells[i].n.Load()
+	for i := range c.shards {
+		sum += c.shards[i].n.Load()
 	}
 	return sum
 }
@@ -55,6 +55,6 @@ func (c *Counter) Desc() *prometheus.Desc { return c.desc }
 func (c *Counter) Write(out *dto.Metric) error {
 	value := float64(c.Value())
 	out.Label = c.labels
-	out.Counter = &dto.Counter{Value: &value, CreatedTimestamp: c.made}
+	out.Counter = &dto.Counter{Value: &value, CreatedTimestamp: c.created}
 	return nil
 }

@@ -9,7 +9,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 )
 
-// Unit says what is observed, and in which unit it is shown.
+// Unit is the unit in which a histogram is exported.
 type Unit int
 
 const (
@@ -17,17 +17,17 @@ const (
 	Bytes               // observed in bytes
 )
 
-// A histogram has four buckets for each power of two, which are those of a native histogram of schema 2: a quantile is at
-// most a tenth off. The buckets cover every positive int64 in either unit. Readers that know only classic buckets get one
-// for each power of two in the unit's usual range.
+// Histograms use the buckets of Prometheus native histogram schema 2: four per power of two, for a
+// quantile error of at most 10%. They cover every positive int64 in either unit. Classic buckets
+// are exported too, one per power of two in the unit's typical range.
 const (
-	schema  = 2
-	perPow2 = 1 << schema
-	buckets = 64 * perPow2
+	schema     = 2
+	perPow2    = 1 << schema
+	numBuckets = 64 * perPow2
 )
 
-// scale holds what differs between units: the factor to the unit shown, the key of the first bucket, and the
-// powers of two of the first and last classic bucket.
+// scale holds, for each unit, the conversion factor to the exported unit, the key of the first
+// bucket, and the base-2 exponents of the first and last classic buckets.
 var scale = [...]struct {
 	factor      float64
 	base        int
@@ -40,68 +40,68 @@ var scale = [...]struct {
 // quarter holds the mantissas of 2^(1/4), 2^(2/4) and 2^(3/4).
 var quarter = func() (m [perPow2 - 1]uint64) {
 	for i := range m {
-		m[i] = math.Float64bits(math.Exp2(float64(i+1)/perPow2)) & mantissa
+		m[i] = math.Float64bits(math.Exp2(float64(i+1)/perPow2)) & mantissaMask
 	}
 	return m
 }()
 
-const mantissa = 1<<52 - 1
+const mantissaMask = 1<<52 - 1
 
-// key returns the number of the native bucket that holds v > 0: the i with 2^((i-1)/4) < v <= 2^(i/4).
-func key(v float64) int {
+// bucketKey returns the native bucket index of v > 0: the i with 2^((i-1)/4) < v <= 2^(i/4).
+func bucketKey(v float64) int {
 	b := math.Float64bits(v)
-	m := b & mantissa
+	m := b & mantissaMask
 	sub := -m>>63 + (quarter[0]-m)>>63 + (quarter[1]-m)>>63 + (quarter[2]-m)>>63
 	return (int(b>>52)-1023)*perPow2 + int(sub)
 }
 
-// HistogramOpts names a set of histograms.
+// HistogramOpts configures a [HistogramVec].
 type HistogramOpts struct {
 	Name, Help string
 	Unit       Unit
 }
 
-// HistogramVec is a set of histograms that differ in their label values.
+// HistogramVec is a family of histograms partitioned by label values.
 type HistogramVec struct{ vec[*Histogram] }
 
-// NewHistogramVec returns a set of histograms to be registered.
+// NewHistogramVec returns an unregistered histogram family.
 func NewHistogramVec(opts HistogramOpts, labels ...string) *HistogramVec {
 	desc := prometheus.NewDesc(opts.Name, opts.Help, labels, nil)
 	return &HistogramVec{newVec(desc, func(values []string) *Histogram {
 		return &Histogram{
-			unit: opts.Unit, factor: scale[opts.Unit].factor, base: scale[opts.Unit].base, parts: make([]part, shards),
-			desc: desc, labels: prometheus.MakeLabelPairs(desc, values), made: timestamppb.Now(),
+			unit: opts.Unit, factor: scale[opts.Unit].factor, base: scale[opts.Unit].base, shards: make([]histogramShard, shards),
+			desc: desc, labels: prometheus.MakeLabelPairs(desc, values), created: timestamppb.Now(),
 		}
 	})}
 }
 
-// Histogram counts observations by size.
+// Histogram is a lock-free histogram with exponential buckets, sharded per CPU.
 type Histogram struct {
-	parts  []part
-	factor float64
-	base   int
-	unit   Unit
-	desc   *prometheus.Desc
-	labels []*dto.LabelPair
-	made   *timestamppb.Timestamp
+	shards  []histogramShard
+	factor  float64
+	base    int
+	unit    Unit
+	desc    *prometheus.Desc
+	labels  []*dto.LabelPair
+	created *timestamppb.Timestamp
 }
 
-// part is one shard of a histogram.
-type part struct {
-	sum    atomic.Int64 // in the unit observed
+// histogramShard is padded to avoid false sharing.
+type histogramShard struct {
+	sum    atomic.Int64 // nanoseconds or bytes
 	zeros  atomic.Uint64
-	counts [buckets]atomic.Uint64
+	counts [numBuckets]atomic.Uint64
 	_      [112]byte
 }
 
-// Observe counts v, in nanoseconds or bytes. What is below zero counts as zero.
+// Observe records v, in nanoseconds or bytes. Negative values count as zero.
 func (h *Histogram) Observe(v int64) {
-	p := &h.parts[Shard(len(h.parts))]
+	p := &h.shards[Shard(len(h.shards))]
 	if v <= 0 {
 		p.zeros.Add(1)
 		return
 	}
-	p.counts[uint(key(float64(v)*h.factor)-h.base)%buckets].Add(1)
+	p.counts[uint(bucketKey(float64(v)*h.factor)-h.base)%numBuckets].Add(1)
 	p.sum.Add(v)
 }
 
@@ -110,11 +110,11 @@ func (h *Histogram) Desc() *prometheus.Desc { return h.desc }
 
 // Write implements prometheus.Metric.
 func (h *Histogram) Write(out *dto.Metric) error {
-	var counts [buckets]uint64
+	var counts [numBuckets]uint64
 	var zeros, total uint64
 	var sum float64
-	for i := range h.parts {
-		p := &h.parts[i]
+	for i := range h.shards {
+		p := &h.shards[i]
 		zeros += p.zeros.Load()
 		sum += float64(p.sum.Load())
 		for j := range counts {
@@ -127,25 +127,25 @@ func (h *Histogram) Write(out *dto.Metric) error {
 	total += zeros
 	sum *= h.factor
 	out.Label = h.labels
-	out.Histogram = &dto.Histogram{SampleCount: &total, SampleSum: &sum, CreatedTimestamp: h.made}
+	out.Histogram = &dto.Histogram{SampleCount: &total, SampleSum: &sum, CreatedTimestamp: h.created}
 	h.writeClassic(out.Histogram, &counts, zeros)
 	h.writeNative(out.Histogram, &counts, zeros)
 	return nil
 }
 
-func (h *Histogram) writeClassic(out *dto.Histogram, counts *[buckets]uint64, below uint64) {
+func (h *Histogram) writeClassic(out *dto.Histogram, counts *[numBuckets]uint64, cumulative uint64) {
 	next := 0
 	for pow := scale[h.unit].first; pow <= scale[h.unit].last; pow++ {
 		for ; next+h.base <= pow*perPow2; next++ {
-			below += counts[next]
+			cumulative += counts[next]
 		}
-		n, bound := below, math.Ldexp(1, pow)
+		n, bound := cumulative, math.Ldexp(1, pow)
 		out.Bucket = append(out.Bucket, &dto.Bucket{CumulativeCount: &n, UpperBound: &bound})
 	}
 }
 
-// writeNative writes the buckets as one run from the first to the last that counted something.
-func (h *Histogram) writeNative(out *dto.Histogram, counts *[buckets]uint64, zeros uint64) {
+// writeNative encodes a single span from the first to the last non-empty bucket.
+func (h *Histogram) writeNative(out *dto.Histogram, counts *[numBuckets]uint64, zeros uint64) {
 	first, last := 0, len(counts)
 	for first < last && counts[first] == 0 {
 		first++

@@ -12,21 +12,21 @@ import (
 	dto "github.com/prometheus/client_model/go"
 )
 
-// TestKey compares the bucket of each bound, and of what lies just beside it, with the definition of native histograms.
-func TestKey(t *testing.T) {
+// Checks values on both sides of each bucket boundary against the native histogram definition.
+func TestBucketKey(t *testing.T) {
 	for i := -120; i <= 252; i++ {
 		bound := math.Exp2(float64(i) / perPow2)
 		for _, tt := range []struct {
 			v    float64
 			want int
 		}{{bound * (1 - 1e-12), i}, {bound * (1 + 1e-12), i + 1}} {
-			if got := key(tt.v); got != tt.want {
-				t.Fatalf("key(%g) = %d, want %d", tt.v, got, tt.want)
+			if got := bucketKey(tt.v); got != tt.want {
+				t.Fatalf("bucketKey(%g) = %d, want %d", tt.v, got, tt.want)
 			}
 		}
 	}
-	if got := key(1); got != 0 {
-		t.Errorf("key(1) = %d, want 0", got)
+	if got := bucketKey(1); got != 0 {
+		t.Errorf("bucketKey(1) = %d, want 0", got)
 	}
 }
 
@@ -90,7 +90,7 @@ func TestInstrumentsAllocateNothing(t *testing.T) {
 	c := NewCounterVec(prometheus.Opts{Name: "c"}, "code").With("ok")
 	h := NewHistogramVec(HistogramOpts{Name: "h"}, "code").With("ok")
 	if n := testing.AllocsPerRun(100, func() { c.Inc(); h.Observe(12345) }); n != 0 {
-		t.Errorf("%g allocations for a count and an observation, want none", n)
+		t.Errorf("Inc and Observe made %g allocations, want 0", n)
 	}
 }
 
@@ -123,8 +123,8 @@ func TestRegistry(t *testing.T) {
 	}
 }
 
-// BenchmarkInstruments compares what happens with every operation with the same in client_golang, and with a bare atomic. The time of
-// processors is that of all together; on a machine with other work it tells more than that of the clock.
+// BenchmarkInstruments compares the hot path with client_golang and a plain atomic. cpu-ns/op is
+// the total CPU time, which is more reliable than wall time on a busy machine.
 func BenchmarkInstruments(b *testing.B) {
 	var bare atomic.Uint64
 	counter, histogram := NewCounterVec(prometheus.Opts{Name: "c"}).With(), NewHistogramVec(HistogramOpts{Name: "h"}).With()
@@ -143,7 +143,7 @@ func BenchmarkInstruments(b *testing.B) {
 	} {
 		b.Run(bb.name, func(b *testing.B) {
 			b.ReportAllocs()
-			before := processorTime()
+			before := cpuTime()
 			b.RunParallel(func(pb *testing.PB) {
 				v := rand.Int64N(1e6)
 				for pb.Next() {
@@ -151,12 +151,12 @@ func BenchmarkInstruments(b *testing.B) {
 					v = (v*5 + 1) & 0xfffff
 				}
 			})
-			b.ReportMetric(float64(processorTime()-before)/float64(b.N), "cpu-ns/op")
+			b.ReportMetric(float64(cpuTime()-before)/float64(b.N), "cpu-ns/op")
 		})
 	}
 }
 
-func processorTime() time.Duration {
+func cpuTime() time.Duration {
 	var u syscall.Rusage
 	_ = syscall.Getrusage(syscall.RUSAGE_SELF, &u) // cannot fail for this process
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())

@@ -10,17 +10,18 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// shards is how many copies of a hot number exist, so that cores seldom meet on one cache line: a power of two.
+// shards is the number of shards per metric, a power of two. Sharding avoids cache line contention.
 var shards = min(1<<bits.Len(uint(runtime.GOMAXPROCS(0)-1)), 16)
 
-// Shard picks one of n copies, a power of two, by the processor that the caller runs on: as long as there are enough, no two meet.
+// Shard returns an index in [0, n) derived from the caller's scheduler P. n must be a power of two.
+// If n >= GOMAXPROCS, goroutines running in parallel get distinct indexes.
 func Shard(n int) int {
 	p := procPin()
 	procUnpin()
 	return p & (n - 1)
 }
 
-// The runtime has promised to keep these two for those who link to them: go.dev/issue/67401.
+// The runtime keeps procPin and procUnpin available to linkname users: go.dev/issue/67401.
 //
 //go:linkname procPin runtime.procPin
 func procPin() int
@@ -40,8 +41,8 @@ func newVec[T prometheus.Metric](desc *prometheus.Desc, build func([]string) T) 
 	return vec[T]{desc: desc, build: build, children: map[string]T{}}
 }
 
-// With returns the child with the given label values, in the order of the labels. It takes a lock and a lookup: keep what
-// it returns. It panics when the number of values is wrong.
+// With returns the child for the given label values, in label order. It locks and does a map
+// lookup, so hot paths should cache the result. It panics if the number of values is wrong.
 func (v *vec[T]) With(values ...string) T {
 	key := strings.Join(values, "\xff")
 	v.mu.Lock()

@@ -19,44 +19,45 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
-// Receiver keeps zones for web servers that send their access log by syslog. docs/zones.md has the log's format.
+// Receiver is a syslog listener for nginx access logs. docs/zones.md defines the log format.
 type Receiver struct {
-	Set     *zones.Set
-	conn    net.PacketConn
-	strange atomic.Uint64 // messages that are no such log
+	Set       *zones.Set
+	conn      net.PacketConn
+	malformed atomic.Uint64 // messages that could not be parsed
 }
 
-// nginxLine is what nginx tells of a request. Where it asked several servers one after the other, a field has a list.
-type nginxLine struct {
-	Server    string `json:"server"`
-	Status    string `json:"status"`
-	In        string `json:"in"`
-	Out       string `json:"out"`
-	Secs      string `json:"secs"`
-	Upstream  string `json:"upstream"`
-	Addrs     string `json:"upstream_addr"`
-	Statuses  string `json:"upstream_status"`
-	Times     string `json:"upstream_response_time"`
-	Sent      string `json:"upstream_sent"`
-	Received  string `json:"upstream_received"`
-	Cache     string `json:"cache"`
-	CacheDone string `json:"cache_status"`
+// logEntry is one access log line. The upstream fields are lists if nginx tried several servers.
+type logEntry struct {
+	Server      string `json:"server"`
+	Status      string `json:"status"`
+	In          string `json:"in"`
+	Out         string `json:"out"`
+	Secs        string `json:"secs"`
+	Upstream    string `json:"upstream"`
+	Addrs       string `json:"upstream_addr"`
+	Statuses    string `json:"upstream_status"`
+	Times       string `json:"upstream_response_time"`
+	Sent        string `json:"upstream_sent"`
+	Received    string `json:"upstream_received"`
+	Cache       string `json:"cache"`
+	CacheStatus string `json:"cache_status"`
 }
 
-// Listen takes the address, by UDP. [Receiver.Run] counts.
-func Listen(ctx context.Context, addr string, most int) (*Receiver, error) {
+// Listen binds the UDP address addr. limit is the maximum number of zones per group. Call
+// [Receiver.Run] to process messages.
+func Listen(ctx context.Context, addr string, limit int) (*Receiver, error) {
 	c, err := (&net.ListenConfig{}).ListenPacket(ctx, "udp", addr)
 	if err != nil {
 		return nil, err
 	}
-	_ = c.(*net.UDPConn).SetReadBuffer(8 << 20) // for bursts, as far as the system allows
-	return &Receiver{Set: zones.New(most), conn: c}, nil
+	_ = c.(*net.UDPConn).SetReadBuffer(8 << 20) // absorb bursts; the kernel may cap the size
+	return &Receiver{Set: zones.New(limit), conn: c}, nil
 }
 
-// Addr returns where the log is taken.
+// Addr returns the listening address.
 func (n *Receiver) Addr() string { return n.conn.LocalAddr().String() }
 
-// Close gives the address back. Run has done so too.
+// Close closes the socket. It is safe to call after Run has returned.
 func (n *Receiver) Close() error {
 	if err := n.conn.Close(); !errors.Is(err, net.ErrClosed) {
 		return err
@@ -64,7 +65,7 @@ func (n *Receiver) Close() error {
 	return nil
 }
 
-// Run counts what arrives until ctx ends.
+// Run processes messages until ctx is done.
 func (n *Receiver) Run(ctx context.Context) error {
 	defer context.AfterFunc(ctx, func() { _ = n.conn.Close() })()
 	b := make([]byte, 64<<10)
@@ -75,41 +76,42 @@ func (n *Receiver) Run(ctx context.Context) error {
 		} else if err != nil {
 			return err
 		}
-		var l nginxLine
-		at := bytes.IndexByte(b[:size], '{') // behind the head of syslog
+		var l logEntry
+		at := bytes.IndexByte(b[:size], '{') // skip the syslog header
 		if at < 0 || json.Unmarshal(b[at:size], &l) != nil || l.Status == "" {
-			n.strange.Add(1)
+			n.malformed.Add(1)
 			continue
 		}
-		n.count(&l)
+		n.record(&l)
 	}
 }
 
-func (n *Receiver) count(l *nginxLine) {
-	n.Set.Zone(zones.Servers, cmp.Or(l.Server, "_")).Done(zones.Request{In: number(l.In), Out: number(l.Out), Class: classOfCode(l.Status), Elapsed: seconds(l.Secs)})
-	statuses, times, sent, received := attempts(l.Statuses), attempts(l.Times), attempts(l.Sent), attempts(l.Received)
-	for i, addr := range attempts(l.Addrs) {
-		took := max(seconds(nth(times, i)), 1) // nginx rounds to milliseconds, and 0 would be no response
+func (n *Receiver) record(l *logEntry) {
+	n.Set.Zone(zones.Servers, cmp.Or(l.Server, "_")).Done(zones.Request{In: parseCount(l.In), Out: parseCount(l.Out), Class: classOfCode(l.Status), Elapsed: parseSeconds(l.Secs)})
+	statuses, times, sent, received := splitAttempts(l.Statuses), splitAttempts(l.Times), splitAttempts(l.Sent), splitAttempts(l.Received)
+	for i, addr := range splitAttempts(l.Addrs) {
+		elapsed := max(parseSeconds(nth(times, i)), 1) // nginx rounds to milliseconds, and 0 would mean no response.
 		z, status := n.Set.Zone(zones.Upstreams+"@"+l.Upstream, addr), nth(statuses, i)
-		z.Done(zones.Request{In: number(nth(received, i)), Out: number(nth(sent, i)), Class: classOfCode(status), Elapsed: took, Response: took})
+		z.Done(zones.Request{In: parseCount(nth(received, i)), Out: parseCount(nth(sent, i)), Class: classOfCode(status), Elapsed: elapsed, Response: elapsed})
 		z.SetFailing(status == "502" || status == "504")
 	}
-	if status, ok := zones.ParseCacheStatus(l.CacheDone); ok {
-		numbers := zones.CacheNumbers{zones.In: uint64(sum(received)), zones.Out: uint64(max(number(l.Out), 0))}
-		numbers[status] = 1
-		n.Set.TellCache(l.Cache, 0, 0, 0, &numbers) // nginx does not tell how large it is
+	if status, ok := zones.ParseCacheStatus(l.CacheStatus); ok {
+		stats := zones.CacheNumbers{zones.In: uint64(sumCounts(received)), zones.Out: uint64(max(parseCount(l.Out), 0))}
+		stats[status] = 1
+		n.Set.TellCache(l.Cache, 0, 0, 0, &stats) // the log does not include the cache size
 	}
 }
 
-func sum(list []string) (n int64) {
+func sumCounts(list []string) (n int64) {
 	for _, s := range list {
-		n += max(number(s), 0)
+		n += max(parseCount(s), 0)
 	}
 	return n
 }
 
-// attempts splits a list as nginx writes it: with commas, and with colons between servers of different groups.
-func attempts(list string) []string {
+// splitAttempts splits an upstream list. nginx separates servers with commas and groups with
+// colons.
+func splitAttempts(list string) []string {
 	if list == "" {
 		return nil
 	}
@@ -123,18 +125,18 @@ func nth(list []string, i int) string {
 	return ""
 }
 
-// number reads a count; nginx writes "-" for none.
-func number(s string) int64 {
+// parseCount parses an integer. The placeholder "-" yields 0.
+func parseCount(s string) int64 {
 	n, _ := strconv.ParseInt(s, 10, 64)
 	return n
 }
 
-func seconds(s string) time.Duration {
+func parseSeconds(s string) time.Duration {
 	f, _ := strconv.ParseFloat(s, 64)
 	return time.Duration(f * float64(time.Second))
 }
 
-// classOfCode returns the class that [vtsClass] turns back into the hundred of an HTTP status.
+// classOfCode maps an HTTP status to a class whose [zones.Class.HTTPClass] matches it.
 func classOfCode(status string) zones.Class {
 	switch nth(strings.Split(status, ""), 0) {
 	case "1", "2":
@@ -152,21 +154,21 @@ func vtsDesc(name, help string, labels ...string) *prometheus.Desc {
 }
 
 var (
-	vtsServerRequests   = vtsDesc("server_requests_total", "Requests by the hundred of their status.", "host", "code")
-	vtsServerBytes      = vtsDesc("server_bytes_total", "Bytes of requests and answers.", "host", "direction")
-	vtsServerSeconds    = vtsDesc("server_request_duration_seconds", "Time until a request was answered.", "host")
-	vtsUpstreamRequests = vtsDesc("upstream_requests_total", "Requests to servers behind nginx, by the hundred of their status.", "upstream", "backend", "code")
-	vtsUpstreamBytes    = vtsDesc("upstream_bytes_total", "Bytes from and to servers behind nginx.", "upstream", "backend", "direction")
-	vtsUpstreamSeconds  = vtsDesc("upstream_response_duration_seconds", "Time until a server behind nginx had answered.", "upstream", "backend")
-	vtsCacheRequests    = vtsDesc("cache_requests_total", "Questions to nginx' cache, by what it did for them.", "cache_zone", "status")
-	vtsCacheBytes       = vtsDesc("cache_bytes_total", "Bytes that nginx has fetched for its cache, and sent for requests that went by it.", "cache_zone", "direction")
-	vtsStrange          = vtsDesc("strange_messages_total", "Messages that were no access log in the format of docs/zones.md.")
+	vtsServerRequests   = vtsDesc("server_requests_total", "Requests by HTTP status class.", "host", "code")
+	vtsServerBytes      = vtsDesc("server_bytes_total", "Request and response bytes.", "host", "direction")
+	vtsServerSeconds    = vtsDesc("server_request_duration_seconds", "Request latency.", "host")
+	vtsUpstreamRequests = vtsDesc("upstream_requests_total", "Upstream requests by HTTP status class.", "upstream", "backend", "code")
+	vtsUpstreamBytes    = vtsDesc("upstream_bytes_total", "Bytes received from and sent to upstream servers.", "upstream", "backend", "direction")
+	vtsUpstreamSeconds  = vtsDesc("upstream_response_duration_seconds", "Upstream response time.", "upstream", "backend")
+	vtsCacheRequests    = vtsDesc("cache_requests_total", "Cache lookups by status.", "cache_zone", "status")
+	vtsCacheBytes       = vtsDesc("cache_bytes_total", "Bytes fetched from upstreams (in) and sent to clients (out) for requests that used the cache.", "cache_zone", "direction")
+	vtsMalformed        = vtsDesc("strange_messages_total", "Syslog messages that did not match the access log format in docs/zones.md.")
 )
 
 // Describe implements [prometheus.Collector].
 func (n *Receiver) Describe(ch chan<- *prometheus.Desc) {
 	for _, d := range []*prometheus.Desc{
-		vtsServerRequests, vtsServerBytes, vtsServerSeconds, vtsUpstreamRequests, vtsUpstreamBytes, vtsUpstreamSeconds, vtsCacheRequests, vtsCacheBytes, vtsStrange,
+		vtsServerRequests, vtsServerBytes, vtsServerSeconds, vtsUpstreamRequests, vtsUpstreamBytes, vtsUpstreamSeconds, vtsCacheRequests, vtsCacheBytes, vtsMalformed,
 	} {
 		ch <- d
 	}
@@ -194,12 +196,12 @@ func (n *Receiver) Collect(ch chan<- prometheus.Metric) {
 			ch <- z.ResponseHistogram(vtsUpstreamSeconds, z.Group, z.Name)
 		}
 	}
-	for name, numbers := range n.Set.CacheTotals() {
-		count(vtsCacheBytes, numbers[zones.In], name, "in")
-		count(vtsCacheBytes, numbers[zones.Out], name, "out")
+	for name, stats := range n.Set.CacheTotals() {
+		count(vtsCacheBytes, stats[zones.In], name, "in")
+		count(vtsCacheBytes, stats[zones.Out], name, "out")
 		for status := range zones.Statuses {
-			count(vtsCacheRequests, numbers[status], name, status.String())
+			count(vtsCacheRequests, stats[status], name, status.String())
 		}
 	}
-	count(vtsStrange, n.strange.Load())
+	count(vtsMalformed, n.malformed.Load())
 }

@@ -1,4 +1,4 @@
-// Package tracing tells a collector by OpenTelemetry's protocol which calls a request led to, and how long each took.
+// Package tracing exports request traces to an OpenTelemetry collector over OTLP/HTTP.
 package tracing
 
 import (
@@ -17,20 +17,23 @@ import (
 	"github.com/benchfs/benchfs/internal/version"
 )
 
-// closeTime bounds what the last spans may cost at the end.
-const closeTime = 2 * time.Second
+// shutdownTimeout bounds the final flush.
+const shutdownTimeout = 2 * time.Second
 
-// Config says who is traced, and where that goes.
+// Config configures sampling and export.
 type Config struct {
-	Collector string // "http://HOST:PORT", or "" for what OTEL_EXPORTER_OTLP_ENDPOINT says
-	OneIn     int    // of so many requests that begin here one is traced, others are as their callers say; 0 = as OTEL_TRACES_SAMPLER says
-	Service   string // "benchfsd", "benchfs"
-	Instance  string // name of the node, if it is one
+	Collector string // "http://HOST:PORT"; empty means OTEL_EXPORTER_OTLP_ENDPOINT
+	// SampleOneIn samples one in this many root spans. Other spans follow their parent. 0 defers to
+	// OTEL_TRACES_SAMPLER.
+	OneIn    int
+	Service  string // "benchfsd", "benchfs"
+	Instance string // node ID; empty for clients
 
-	Lost func(error) // is told why spans were lost; it counts for the whole process
+	Lost func(error) // receives export errors; installed process-wide
 }
 
-// Open returns a tracer. close sends what is left. While the collector is away, spans are lost and nothing waits for it.
+// Open returns a tracer and a function that flushes and stops it. If the collector is unreachable,
+// spans are dropped without blocking requests.
 func Open(ctx context.Context, cfg Config) (t api.Tracer, closer func() error, err error) {
 	var options []otlptracehttp.Option
 	if cfg.Collector != "" {
@@ -39,26 +42,26 @@ func Open(ctx context.Context, cfg Config) (t api.Tracer, closer func() error, e
 	otel.SetErrorHandler(otel.ErrorHandlerFunc(cfg.Lost))
 	exporter, err := otlptracehttp.New(ctx, options...)
 	if err != nil {
-		return nil, nil, fmt.Errorf("send traces: %w", err)
+		return nil, nil, fmt.Errorf("create trace exporter: %w", err)
 	}
-	about := []attribute.KeyValue{attribute.String("service.name", cfg.Service), attribute.String("service.version", version.String())}
+	attrs := []attribute.KeyValue{attribute.String("service.name", cfg.Service), attribute.String("service.version", version.String())}
 	if cfg.Instance != "" {
-		about = append(about, attribute.String("service.instance.id", cfg.Instance))
+		attrs = append(attrs, attribute.String("service.instance.id", cfg.Instance))
 	}
-	how := []trace.TracerProviderOption{trace.WithBatcher(exporter), trace.WithResource(resource.NewSchemaless(about...))}
+	providerOptions := []trace.TracerProviderOption{trace.WithBatcher(exporter), trace.WithResource(resource.NewSchemaless(attrs...))}
 	if cfg.OneIn > 0 {
-		how = append(how, trace.WithSampler(trace.ParentBased(trace.TraceIDRatioBased(1/float64(cfg.OneIn)))))
+		providerOptions = append(providerOptions, trace.WithSampler(trace.ParentBased(trace.TraceIDRatioBased(1/float64(cfg.OneIn)))))
 	}
-	p := trace.NewTracerProvider(how...)
+	p := trace.NewTracerProvider(providerOptions...)
 	return p.Tracer("github.com/benchfs/benchfs"), func() error {
-		ctx, cancel := context.WithTimeout(context.Background(), closeTime)
+		ctx, cancel := context.WithTimeout(context.Background(), shutdownTimeout)
 		defer cancel()
-		_ = p.Shutdown(ctx) // Lost has been told
+		_ = p.Shutdown(ctx) // errors go to OnError
 		return nil
 	}, nil
 }
 
-// Wanted reports whether the environment names a collector.
+// EnabledByEnv reports whether an OTLP endpoint is set in the environment.
 func Wanted() bool {
 	return os.Getenv("OTEL_EXPORTER_OTLP_ENDPOINT") != "" || os.Getenv("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") != ""
 }

@@ -1,6 +1,8 @@
-// Package webui is the live view of a cluster that every node shows to browsers. It reads what everybody may read, and changes nothing.
+// Package webui serves the read-only cluster dashboard built into every node. It uses only
+// unprivileged APIs.
 //
-// Its sources are in app. 'make page' bundles them into dist, which is committed, so that building a node needs Go alone.
+// The sources are in app. "make webui" bundles them into dist, which is committed so that building
+// BenchFS requires only Go.
 package webui
 
 import (
@@ -14,28 +16,28 @@ import (
 //go:embed dist
 var embedded embed.FS
 
-// policy has browsers load and ask nothing but this node.
-const policy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+// contentSecurityPolicy restricts all resources and requests to the serving node.
+const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 
-// Handler answers with the page at "/" and its parts beside it.
+// Handler serves the web UI and its assets at "/".
 func Handler() http.Handler {
 	files, err := fs.Sub(embedded, "dist")
 	if err != nil {
-		panic(err) // the name is not valid
+		panic(err) // unreachable: the path is a valid constant
 	}
 	tag, serve := `"`+digest(files)+`"`, http.FileServerFS(files)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		h := w.Header()
-		h.Set("Content-Security-Policy", policy)
+		h.Set("Content-Security-Policy", contentSecurityPolicy)
 		h.Set("X-Content-Type-Options", "nosniff")
 		h.Set("Referrer-Policy", "no-referrer")
-		h.Set("Cache-Control", "no-cache") // but ask whether it is the same
+		h.Set("Cache-Control", "no-cache") // revalidate using the ETag
 		h.Set("ETag", tag)
 		serve.ServeHTTP(w, r)
 	})
 }
 
-// digest returns a short name of everything in a tree of files, whose names count too.
+// digest returns a short hash of the names and contents of files.
 func digest(files fs.FS) string {
 	sum := sha256.New()
 	err := fs.WalkDir(files, ".", func(name string, d fs.DirEntry, err error) error {
@@ -48,7 +50,7 @@ func digest(files fs.FS) string {
 		return err
 	})
 	if err != nil {
-		panic(err) // the files are part of the program
+		panic(err) // unreachable: the files are embedded
 	}
 	return hex.EncodeToString(sum.Sum(nil)[:8])
 }

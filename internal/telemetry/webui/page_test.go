@@ -12,8 +12,8 @@ import (
 	"testing"
 )
 
-// What is committed in dist has to be the bundle of what is committed in app.
-func TestBundleIsOfItsSources(t *testing.T) {
+// The committed bundle in dist must be built from the current sources in app.
+func TestBundleIsUpToDate(t *testing.T) {
 	names, err := filepath.Glob("app/*")
 	if err != nil || len(names) == 0 {
 		t.Fatalf("sources: %d, %v", len(names), err)
@@ -26,12 +26,12 @@ func TestBundleIsOfItsSources(t *testing.T) {
 		}
 		sum.Write(text)
 	}
-	bundle, err := embedded.ReadFile("dist/page.js")
+	bundle, err := embedded.ReadFile("dist/webui.js")
 	if err != nil {
 		t.Fatal(err)
 	}
 	if want := fmt.Sprintf("%x", sum.Sum(nil)[:8]); !bytes.Contains(bundle[:100], []byte(want)) {
-		t.Errorf("dist is of other sources than %s: run 'make page'", want)
+		t.Errorf("dist is stale (source hash %s): run 'make webui'", want)
 	}
 }
 
@@ -44,13 +44,13 @@ func TestHandler(t *testing.T) {
 		return w.Result()
 	}
 	page := get("/", "")
-	if page.StatusCode != http.StatusOK || !strings.HasPrefix(page.Header.Get("Content-Type"), "text/html") || page.Header.Get("Content-Security-Policy") != policy {
-		t.Errorf("the page: %s, %v", page.Status, page.Header)
+	if page.StatusCode != http.StatusOK || !strings.HasPrefix(page.Header.Get("Content-Type"), "text/html") || page.Header.Get("Content-Security-Policy") != contentSecurityPolicy {
+		t.Errorf("GET /: %s, %v", page.Status, page.Header)
 	}
 	if again := get("/", page.Header.Get("ETag")); again.StatusCode != http.StatusNotModified {
-		t.Errorf("the same page again: %s", again.Status)
+		t.Errorf("conditional GET /: %s, want 304", again.Status)
 	}
 	if other := get("/other", ""); other.StatusCode != http.StatusNotFound {
-		t.Errorf("something else: %s", other.Status)
+		t.Errorf("GET /other: %s, want 404", other.Status)
 	}
 }

@@ -8,54 +8,55 @@ import (
 	"time"
 )
 
-// CacheStatus is what a cache did for a request.
+// CacheStatus is the outcome of a cache lookup.
 type CacheStatus uint8
 
-// The statuses.
+// Cache statuses, named as in nginx-module-vts.
 const (
-	Hit         CacheStatus = iota // answered from the cache
-	Miss                           // not there: fetched, and kept
-	Expired                        // too old: fetched, and something else than before
-	Revalidated                    // too old: asked whether it still holds, and it did
-	Updating                       // being changed or fetched by another
-	Stale                          // too old, and answered with since nobody could be asked
-	Bypass                         // not for the cache
-	Scarce                         // not there: fetched, and not kept since it is asked for too seldom
+	Hit         CacheStatus = iota // served from the cache
+	Miss                           // not cached; fetched and inserted
+	Expired                        // expired; refetched and found changed
+	Revalidated                    // expired; confirmed unchanged by the source
+	Updating                       // being updated or fetched by another request
+	Stale                          // expired, but served because the source was unreachable
+	Bypass                         // not cacheable
+	Scarce                         // not cached; fetched but too rarely used to be admitted
 	Statuses
 )
 
 var statusNames = [Statuses]string{"hit", "miss", "expired", "revalidated", "updating", "stale", "bypass", "scarce"}
 
-// String returns the status as labels and JSON have it.
+// String returns the name used in metric labels and JSON.
 func (s CacheStatus) String() string { return statusNames[s] }
 
-// CacheNumbers are requests by [CacheStatus], and then what has come into the cache and what was answered from it, in its unit.
+// CacheStats holds request counts indexed by [CacheStatus], followed by the amounts inserted into
+// and served from the cache, in the cache's unit (bytes or entries).
 type CacheNumbers [Statuses + 2]uint64
 
-// In and Out are where [CacheNumbers] has these.
+// Indexes of the inserted and served amounts in [CacheStats].
 const (
 	In  = Statuses
 	Out = Statuses + 1
 )
 
-// Add adds numbers to others.
+// Add adds o to n element-wise.
 func (n *CacheNumbers) Add(o *CacheNumbers) {
 	for i := range n {
 		n[i] += o[i]
 	}
 }
 
-// Sub takes numbers from others.
+// Sub subtracts o from n element-wise.
 func (n *CacheNumbers) Sub(o *CacheNumbers) {
 	for i := range n {
 		n[i] -= o[i]
 	}
 }
 
-// CacheCounts counts for a cache. The zero value has counted nothing.
+// CacheCounters is the atomic form of [CacheStats]. The zero value is ready to use.
 type CacheCounts [Statuses + 2]atomic.Uint64
 
-// Done counts a request for n of what the cache holds.
+// Record counts a lookup of n bytes or entries.
 func (c *CacheCounts) Done(s CacheStatus, n int64) {
 	c[s].Add(1)
 	switch s {
@@ -66,7 +67,7 @@ func (c *CacheCounts) Done(s CacheStatus, n int64) {
 	}
 }
 
-// Numbers returns what was counted.
+// Snapshot returns the current values.
 func (c *CacheCounts) Numbers() (n CacheNumbers) {
 	for i := range c {
 		n[i] = c[i].Load()
@@ -74,58 +75,59 @@ func (c *CacheCounts) Numbers() (n CacheNumbers) {
 	return n
 }
 
-// Cache describes a cache of this process. Its functions are called when somebody looks.
+// Cache describes a cache in this process. Its functions are called when statistics are read.
 type Cache struct {
-	Size    func() (most, used int64) // bytes, or entries where nobody counts bytes
+	Size    func() (limit, used int64) // bytes, or entries if the cache does not track bytes
 	Numbers func() CacheNumbers
 }
 
-// cacheZone is a cache, or several of the same kind in other processes.
+// cacheZone represents a local cache, or the sum of same-named caches in other processes.
 type cacheZone struct {
 	Cache
 	name string
 
-	mu       sync.Mutex
-	more     CacheNumbers // than the process' own: told by others. After a reset less
-	restored CacheNumbers // from before the start
-	sizes    map[uint64]cacheSize
+	mu         sync.Mutex
+	adjustment CacheNumbers // merged remote counts, minus the local counts at the last reset
+	restored   CacheNumbers // loaded from disk at startup
+	sizes      map[uint64]cacheSize
 }
 
-// cacheSize is what another process has told.
+// cacheSize is the size last reported by a remote process.
 type cacheSize struct {
-	most, used int64
-	at         time.Time
+	limit, used int64
+	at          time.Time
 }
 
-// sizeAge is for how long the caches of a process count that tells nothing more.
-const sizeAge = 15 * time.Second
+// cacheSizeTTL is how long a remote size report stays valid.
+const cacheSizeTTL = 15 * time.Second
 
-// maxCaches bounds what others can have counted with names of their own.
+// maxCaches bounds the number of cache zones, whose names can come from remote input.
 const maxCaches = 100
 
-// AddCache shows a cache with the zones.
+// AddCache registers a local cache.
 func (s *Set) AddCache(name string, c Cache) {
 	if z := s.cache(name); z != nil {
 		z.Cache = c
 	}
 }
 
-// TellCache counts what the cache of another process has done since it last told, and how large it is.
-func (s *Set) TellCache(name string, who uint64, most, used int64, numbers *CacheNumbers) {
+// MergeCache adds a remote cache's counts since its previous report and records its size. source
+// identifies the reporting process.
+func (s *Set) TellCache(name string, source uint64, limit, used int64, values *CacheNumbers) {
 	z := s.cache(name)
 	if z == nil {
 		return
 	}
 	z.mu.Lock()
 	defer z.mu.Unlock()
-	z.more.Add(numbers)
+	z.adjustment.Add(values)
 	if z.sizes == nil {
 		z.sizes = map[uint64]cacheSize{}
 	}
-	z.sizes[who] = cacheSize{most, used, time.Now()}
+	z.sizes[source] = cacheSize{limit, used, time.Now()}
 }
 
-// cache returns a cache's zone, which is new if need be, or nil when there are too many.
+// cache returns the named cache zone, creating it if needed, or nil if maxCaches is reached.
 func (s *Set) cache(name string) *cacheZone {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -141,21 +143,21 @@ func (s *Set) cache(name string) *cacheZone {
 	return z
 }
 
-func (s *Set) cacheList() []*cacheZone {
+func (s *Set) listCaches() []*cacheZone {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	return slices.Clone(s.caches)
 }
 
-// own returns what this process has counted itself.
-func (z *cacheZone) own() (n CacheNumbers) {
+// localStats returns the counts of this process.
+func (z *cacheZone) localStats() (n CacheNumbers) {
 	if z.Numbers != nil {
 		n = z.Numbers()
 	}
 	return n
 }
 
-func (z *cacheZone) numbers() CacheNumbers {
+func (z *cacheZone) stats() CacheNumbers {
 	n := z.sinceStart()
 	z.mu.Lock()
 	defer z.mu.Unlock()
@@ -163,37 +165,37 @@ func (z *cacheZone) numbers() CacheNumbers {
 	return n
 }
 
-// sinceStart is [Zone.sinceStart].
+// sinceStart excludes restored counts; see [Zone.sinceStart].
 func (z *cacheZone) sinceStart() CacheNumbers {
-	n := z.own()
+	n := z.localStats()
 	z.mu.Lock()
 	defer z.mu.Unlock()
-	n.Add(&z.more)
+	n.Add(&z.adjustment)
 	return n
 }
 
-func (z *cacheZone) size() (most, used int64) {
+func (z *cacheZone) size() (limit, used int64) {
 	if z.Size != nil {
-		most, used = z.Size()
+		limit, used = z.Size()
 	}
 	z.mu.Lock()
 	defer z.mu.Unlock()
-	for who, c := range z.sizes {
-		if time.Since(c.at) > sizeAge {
-			delete(z.sizes, who)
+	for source, c := range z.sizes {
+		if time.Since(c.at) > cacheSizeTTL {
+			delete(z.sizes, source)
 			continue
 		}
-		most, used = most+c.most, used+c.used
+		limit, used = limit+c.limit, used+c.used
 	}
-	return most, used
+	return limit, used
 }
 
 func (z *cacheZone) reset() {
-	own := z.own()
+	local := z.localStats()
 	z.mu.Lock()
 	defer z.mu.Unlock()
-	z.more, z.restored = CacheNumbers{}, CacheNumbers{}
-	z.more.Sub(&own)
+	z.adjustment, z.restored = CacheNumbers{}, CacheNumbers{}
+	z.adjustment.Sub(&local)
 }
 
 // ParseCacheStatus is the inverse of [CacheStatus.String]. It ignores case.

@@ -4,29 +4,29 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-func desc(name, help string, labels ...string) *prometheus.Desc {
+func newDesc(name, help string, labels ...string) *prometheus.Desc {
 	return prometheus.NewDesc("benchfs_"+name, help, labels, nil)
 }
 
 var (
-	upstreamRequests = desc("upstream_requests_total", "Calls of other nodes, by how they ended.", "upstream", "server", "class")
-	upstreamBytes    = desc("upstream_bytes_total", "Bytes received from and sent to other nodes.", "upstream", "server", "direction")
-	upstreamSeconds  = desc("upstream_response_seconds", "Time of calls: request has all waiting, response begins when the call was sent.", "upstream", "server", "type")
-	upstreamUp       = desc("upstream_server_up", "1 for a node that shows signs of life.", "upstream", "server")
-	serverRequests   = desc("server_requests_total", "Requests answered, by how they ended.", "zone", "class")
-	serverBytes      = desc("server_bytes_total", "Bytes of requests and answers.", "zone", "direction")
-	serverSeconds    = desc("server_request_seconds", "Time until a request was answered.", "zone")
-	serverConns      = desc("server_connections", "Connections by state: active, and accepted and refused so far.", "zone", "state")
-	filterRequests   = desc("filter_requests_total", "Requests by whom they were for.", "filter", "name", "class")
-	filterBytes      = desc("filter_bytes_total", "Bytes by whom they were for.", "filter", "name", "direction")
-	filterSeconds    = desc("filter_request_seconds", "Time of requests by whom they were for.", "filter", "name")
-	droppedZones     = desc("zones_dropped_total", "Zones that had to make room for others.", "group")
-	cacheBytes       = desc("cache_size_bytes", "Room in a cache: max and used.", "zone", "type")
-	cacheHits        = desc("cache_hits_total", "Questions to a cache, by what it did for them.", "zone", "status")
-	cacheTraffic     = desc("cache_bytes_total", "What has come into a cache, and what was answered from it.", "zone", "direction")
+	upstreamRequests = newDesc("upstream_requests_total", "Requests to other nodes, by outcome class.", "upstream", "server", "class")
+	upstreamBytes    = newDesc("upstream_bytes_total", "Bytes received from and sent to other nodes.", "upstream", "server", "direction")
+	upstreamSeconds  = newDesc("upstream_response_seconds", "Upstream latency: type request includes queueing, type response starts when the request is sent.", "upstream", "server", "type")
+	upstreamUp       = newDesc("upstream_server_up", "Whether the upstream node is up (1) or not (0).", "upstream", "server")
+	serverRequests   = newDesc("server_requests_total", "Requests served, by outcome class.", "zone", "class")
+	serverBytes      = newDesc("server_bytes_total", "Request and response bytes.", "zone", "direction")
+	serverSeconds    = newDesc("server_request_seconds", "Latency of requests served.", "zone")
+	serverConns      = newDesc("server_connections", "Connections by state: currently active, total accepted and total refused.", "zone", "state")
+	filterRequests   = newDesc("filter_requests_total", "Requests per filter zone, such as a user, job or client.", "filter", "name", "class")
+	filterBytes      = newDesc("filter_bytes_total", "Bytes transferred per filter zone.", "filter", "name", "direction")
+	filterSeconds    = newDesc("filter_request_seconds", "Request latency per filter zone.", "filter", "name")
+	droppedZones     = newDesc("zones_dropped_total", "Zones evicted because their group was full.", "group")
+	cacheBytes       = newDesc("cache_size_bytes", "Cache capacity (max) and usage (used).", "zone", "type")
+	cacheHits        = newDesc("cache_hits_total", "Cache lookups by status.", "zone", "status")
+	cacheTraffic     = newDesc("cache_bytes_total", "Bytes inserted into (in) and served from (out) the cache.", "zone", "direction")
 )
 
-// Collector returns the zones as metrics. describe tells of a peer.
+// Collector exports the zones as Prometheus metrics. describe returns the state of an upstream.
 func (s *Set) Collector(describe func(addr string) Peer) prometheus.Collector {
 	return &collector{s, describe}
 }
@@ -36,7 +36,7 @@ type collector struct {
 	describe func(string) Peer
 }
 
-// Describe implements [prometheus.Collector]: it tells nothing, since which zones there are is seen in time.
+// Describe implements [prometheus.Collector].
 func (c *collector) Describe(ch chan<- *prometheus.Desc) {
 	for _, d := range []*prometheus.Desc{
 		upstreamRequests, upstreamBytes, upstreamSeconds, upstreamUp, serverRequests, serverBytes, serverSeconds, serverConns,
@@ -52,7 +52,7 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.CounterValue, float64(n), labels...)
 	}
 	since := func(z *Zone, d *prometheus.Desc, v float64, labels ...string) {
-		ch <- prometheus.MustNewConstMetricWithCreatedTimestamp(d, prometheus.CounterValue, v, z.made, labels...)
+		ch <- prometheus.MustNewConstMetricWithCreatedTimestamp(d, prometheus.CounterValue, v, z.created, labels...)
 	}
 	gauge := func(d *prometheus.Desc, v float64, labels ...string) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v, labels...)
@@ -60,29 +60,29 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	traffic := func(z *Zone, requests, bytes *prometheus.Desc, labels ...string) {
 		counts := z.sinceStart()
 		for class := range Classes {
-			since(z, requests, float64(counts.class(class)), append(labels[:len(labels):len(labels)], class.String())...)
+			since(z, requests, float64(counts.requestsByClass(class)), append(labels[:len(labels):len(labels)], class.String())...)
 		}
 		in, out := counts.bytes()
 		since(z, bytes, float64(in), append(labels[:len(labels):len(labels)], "in")...)
 		since(z, bytes, float64(out), append(labels[:len(labels):len(labels)], "out")...)
 	}
-	for _, g := range c.list("") {
+	for _, g := range c.listGroups("") {
 		count(droppedZones, g.dropped.Load(), g.key())
 		for _, z := range g.list() {
 			switch g.kind {
 			case Servers:
 				traffic(z, serverRequests, serverBytes, z.name)
-				ch <- z.metric(request, serverSeconds, z.name)
+				ch <- z.histogramMetric(requestLatency, serverSeconds, z.name)
 				gauge(serverConns, float64(z.conns.Load()), z.name, "active")
 				gauge(serverConns, float64(z.accepted.Load()), z.name, "accepted")
 				gauge(serverConns, float64(z.refused.Load()), z.name, "refused")
 			case Filters:
 				traffic(z, filterRequests, filterBytes, g.name, z.name)
-				ch <- z.metric(request, filterSeconds, g.name, z.name)
+				ch <- z.histogramMetric(requestLatency, filterSeconds, g.name, z.name)
 			case Upstreams:
 				traffic(z, upstreamRequests, upstreamBytes, g.name, z.name)
-				ch <- z.metric(request, upstreamSeconds, g.name, z.name, "request")
-				ch <- z.metric(response, upstreamSeconds, g.name, z.name, "response")
+				ch <- z.histogramMetric(requestLatency, upstreamSeconds, g.name, z.name, "request")
+				ch <- z.histogramMetric(responseLatency, upstreamSeconds, g.name, z.name, "response")
 				up := 0.0
 				if c.describe(z.name).Up {
 					up = 1
@@ -91,9 +91,9 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 			}
 		}
 	}
-	for _, z := range c.cacheList() {
-		most, used := z.size()
-		gauge(cacheBytes, float64(most), z.name, "max")
+	for _, z := range c.listCaches() {
+		limit, used := z.size()
+		gauge(cacheBytes, float64(limit), z.name, "max")
 		gauge(cacheBytes, float64(used), z.name, "used")
 		n := z.sinceStart()
 		for status := range Statuses {
@@ -104,14 +104,14 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	}
 }
 
-// metric returns the times of requests, or of responses, as a histogram.
-func (z *Zone) metric(of func(*part) *timing, d *prometheus.Desc, labels ...string) prometheus.Metric {
-	sum, counts := z.sinceStart().times(of)
-	total, below := uint64(0), map[float64]uint64{}
+// histogramMetric exports the request or response latencies as a classic histogram.
+func (z *Zone) histogramMetric(field func(*shard) *latencyHistogram, d *prometheus.Desc, labels ...string) prometheus.Metric {
+	sum, counts := z.sinceStart().sumLatencies(field)
+	total, cumulative := uint64(0), map[float64]uint64{}
 	for i, n := range counts {
-		if total += n; i < buckets-1 {
-			below[bound(i).Seconds()] = total
+		if total += n; i < numBuckets-1 {
+			cumulative[bucketBound(i).Seconds()] = total
 		}
 	}
-	return prometheus.MustNewConstHistogramWithCreatedTimestamp(d, total, sum.Seconds(), below, z.made, labels...)
+	return prometheus.MustNewConstHistogramWithCreatedTimestamp(d, total, sum.Seconds(), cumulative, z.created, labels...)
 }

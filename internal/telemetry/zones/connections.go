@@ -11,66 +11,66 @@ import (
 	"go.uber.org/zap"
 )
 
-// events is how many of the last events are remembered.
-const events = 4096
+// maxEvents is the capacity of the connection event ring.
+const maxEvents = 4096
 
-// Connections are those that a node has accepted, and what became of the last ones.
-type Connections struct {
+// connTracker holds the open inbound connections and the recent connection events.
+type connTracker struct {
 	log *zap.Logger // may be nil
 
-	mu    sync.Mutex
-	last  uint64 // event
-	ids   atomic.Uint64
-	open  map[uint64]*Connection
-	ring  []Event // the oldest at next
-	next  int
-	watch map[chan Event]struct{}
+	mu          sync.Mutex
+	lastSeq     uint64 // sequence number of the latest event
+	ids         atomic.Uint64
+	open        map[uint64]*Connection
+	ring        []Event // ring[next] is the oldest
+	next        int
+	subscribers map[chan Event]struct{}
 }
 
-// Connection is open.
+// Connection tracks an open inbound connection.
 type Connection struct {
-	set     *Set
-	id      uint64
-	route   string
-	peer    string
-	who     atomic.Pointer[string] // of the certificate, if it has one
-	since   time.Time
-	in, out atomic.Uint64
-	server  *Zone
-	client  *Zone
-	carries sync.Once
-	bulk    *Zone // nil until it has carried file data
+	set      *Set
+	id       uint64
+	route    string
+	peer     string
+	certName atomic.Pointer[string] // common name of the peer's certificate, if any
+	start    time.Time
+	in, out  atomic.Uint64
+	server   *Zone
+	client   *Zone
+	bulkOnce sync.Once
+	bulk     *Zone // nil until the connection carries file data
 }
 
-// Server zones without a listener. Their connections are among those of rpc, so sums leave them out.
+// Server zones that have no listener. Their connections also count under rpc, so totals omit them.
 const (
 	Bulk = "bulk" // file data
 	Fuse = "fuse" // mounts
 )
 
-func (z *Zone) listens() bool { return z.name != Bulk && z.name != Fuse }
+func (z *Zone) hasListener() bool { return z.name != Bulk && z.name != Fuse }
 
-// Enter counts a connection, until Leave is called.
+// ConnOpened counts an accepted connection, which is active until [Zone.ConnClosed].
 func (z *Zone) Enter() {
 	z.conns.Add(1)
 	z.accepted.Add(1)
 }
 
-// Leave notes that a connection has ended.
+// ConnClosed decrements the number of active connections.
 func (z *Zone) Leave() { z.conns.Add(-1) }
 
-// CarryBulk has the connection count for [Bulk] too, from the first call on.
+// MarkBulk also counts the connection in the [Bulk] zone. It is idempotent.
 func (c *Connection) CarryBulk() {
-	c.carries.Do(func() {
+	c.bulkOnce.Do(func() {
 		c.bulk = c.set.Zone(Servers, Bulk)
 		c.bulk.Enter()
 	})
 }
 
-// ConnectionKey is the key by which a context gives the *Connection of its request.
+// ConnectionKey is the context key for the *[Connection] that a request arrived on.
 type ConnectionKey struct{}
 
-// ClientOf returns the name of the client's zone for which the request with ctx is served.
+// ClientOf returns the client zone name of the request in ctx, or "" if there is none.
 func ClientOf(ctx context.Context) string {
 	if c, ok := ctx.Value(ConnectionKey{}).(*Connection); ok {
 		return c.client.name
@@ -78,7 +78,7 @@ func ClientOf(ctx context.Context) string {
 	return ""
 }
 
-// Event tells of a connection that was opened, closed or refused.
+// Event records that a connection was opened, closed or refused.
 type Event struct {
 	Seq    uint64  `json:"seq"`
 	Time   string  `json:"time"`
@@ -93,54 +93,56 @@ type Event struct {
 	Reason string  `json:"reason,omitempty"`
 }
 
-func (c *Connections) tell(e Event) {
+func (c *connTracker) publish(e Event) {
 	if c.log != nil {
 		c.log.Debug("connection "+e.Kind, zap.Uint64("id", e.ID), zap.String("route", e.Route), zap.String("peer", e.Peer), zap.String("certificate", e.Who),
 			zap.Float64("elapsed", e.Secs), zap.Uint64("in", e.In), zap.Uint64("out", e.Out), zap.String("reason", e.Reason))
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.last++
-	e.Seq, e.Time = c.last, time.Now().UTC().Format(time.RFC3339Nano)
-	if len(c.ring) < events {
+	c.lastSeq++
+	e.Seq, e.Time = c.lastSeq, time.Now().UTC().Format(time.RFC3339Nano)
+	if len(c.ring) < maxEvents {
 		c.ring = append(c.ring, e)
 	} else {
 		c.ring[c.next] = e
-		c.next = (c.next + 1) % events
+		c.next = (c.next + 1) % maxEvents
 	}
-	for w := range c.watch {
+	for w := range c.subscribers {
 		select {
 		case w <- e:
-		default: // who reads too slowly is let go
-			delete(c.watch, w)
+		default: // drop a slow subscriber
+			delete(c.subscribers, w)
 			close(w)
 		}
 	}
 }
 
-// Subscribe returns a channel of all events from now on, until stop is called. It is closed when its reader falls behind.
+// Subscribe delivers future connection events until stop is called. The channel is closed if the
+// subscriber falls too far behind.
 func (s *Set) Subscribe() (events <-chan Event, stop func()) {
 	c, w := &s.conns, make(chan Event, 256)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.watch == nil {
-		c.watch = map[chan Event]struct{}{}
+	if c.subscribers == nil {
+		c.subscribers = map[chan Event]struct{}{}
 	}
-	c.watch[w] = struct{}{}
+	c.subscribers[w] = struct{}{}
 	return w, func() {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		if _, ok := c.watch[w]; ok {
-			delete(c.watch, w)
+		if _, ok := c.subscribers[w]; ok {
+			delete(c.subscribers, w)
 			close(w)
 		}
 	}
 }
 
-// Connect notes a connection that a server has accepted. route names the server; who is the certificate's name.
-func (s *Set) Connect(route, peer, who string) *Connection {
-	c := &Connection{set: s, route: route, peer: peer, since: time.Now(), server: s.Zone(Servers, route)}
-	c.Identify(who)
+// Connect tracks an accepted connection. route is the server zone, and certName is the common name
+// of the peer's certificate, if any. The caller must close the result.
+func (s *Set) Connect(route, peer, certName string) *Connection {
+	c := &Connection{set: s, route: route, peer: peer, start: time.Now(), server: s.Zone(Servers, route)}
+	c.Identify(certName)
 	c.server.Enter()
 	s.conns.mu.Lock()
 	c.id = s.conns.ids.Add(1)
@@ -149,35 +151,37 @@ func (s *Set) Connect(route, peer, who string) *Connection {
 	}
 	s.conns.open[c.id] = c
 	s.conns.mu.Unlock()
-	s.conns.tell(Event{Kind: "open", ID: c.id, Route: route, Peer: peer, Who: who})
+	s.conns.publish(Event{Kind: "open", ID: c.id, Route: route, Peer: peer, Who: certName})
 	return c
 }
 
-// Identify notes the name in the peer's certificate, before the first request is counted.
-func (c *Connection) Identify(who string) {
-	c.who.Store(&who)
-	c.client = c.set.Zone(Filters+"@client", cmp.Or(who, host(c.peer)))
+// Identify sets the peer's certificate name. Call it before recording the first request.
+func (c *Connection) Identify(certName string) {
+	c.certName.Store(&certName)
+	c.client = c.set.Zone(Filters+"@client", cmp.Or(certName, host(c.peer)))
 }
 
-// Admit is Connect, or Refuse and nil while the route has as many connections as most.
-func (s *Set) Admit(route, peer string, most int) *Connection {
-	if s.Zone(Servers, route).conns.Load() >= int64(most) {
+// Admit is like [Set.Connect], but records a refusal and returns nil if the route already has limit
+// connections.
+func (s *Set) Admit(route, peer string, limit int) *Connection {
+	if s.Zone(Servers, route).conns.Load() >= int64(limit) {
 		s.Refuse(route, peer, "too many connections")
 		return nil
 	}
 	return s.Connect(route, peer, "")
 }
 
-// Log has every event logged, at the level debug: a busy node has thousands. It is to be called before there are any.
-func (s *Set) Log(to *zap.Logger) { s.conns.log = to }
+// SetLogger logs connection events at debug level, since a busy node produces thousands. Call it
+// before the first connection.
+func (s *Set) Log(log *zap.Logger) { s.conns.log = log }
 
-// Refuse notes a peer that was turned away.
+// Refuse records a refused connection.
 func (s *Set) Refuse(route, peer, reason string) {
 	s.Zone(Servers, route).refused.Add(1)
-	s.conns.tell(Event{Kind: "refused", Route: route, Peer: peer, Reason: reason})
+	s.conns.publish(Event{Kind: "refused", Route: route, Peer: peer, Reason: reason})
 }
 
-// Done counts a request that came by the connection for a route.
+// Record counts a request for the connection, its client zone and route.
 func (c *Connection) Done(route *Zone, r Request) {
 	c.in.Add(uint64(max(r.In, 0)))
 	c.out.Add(uint64(max(r.Out, 0)))
@@ -185,10 +189,10 @@ func (c *Connection) Done(route *Zone, r Request) {
 	c.client.Done(r)
 }
 
-// Close notes that the connection has ended.
+// Close records the end of the connection.
 func (c *Connection) Close(reason string) {
 	c.server.Leave()
-	c.carries.Do(func() {}) // an answer that is late counts no connection
+	c.bulkOnce.Do(func() {}) // prevent a late response from counting a bulk connection
 	if c.bulk != nil {
 		c.bulk.Leave()
 	}
@@ -196,14 +200,14 @@ func (c *Connection) Close(reason string) {
 	l.mu.Lock()
 	delete(l.open, c.id)
 	l.mu.Unlock()
-	l.tell(Event{
-		Kind: "close", ID: c.id, Route: c.route, Peer: c.peer, Who: *c.who.Load(), Secs: time.Since(c.since).Seconds(),
+	l.publish(Event{
+		Kind: "close", ID: c.id, Route: c.route, Peer: c.peer, Who: *c.certName.Load(), Secs: time.Since(c.start).Seconds(),
 		In: c.in.Load(), Out: c.out.Load(), Reason: reason,
 	})
 }
 
-// Events returns the last events behind a number, the oldest first, and what is open now.
-func (c *Connections) list(after uint64) (events []Event, open []*Connection) {
+// list returns the retained events with Seq > after, oldest first, and the open connections.
+func (c *connTracker) list(after uint64) (events []Event, open []*Connection) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for i := range c.ring {

@@ -7,24 +7,25 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/metrics"
 )
 
-// part is one copy of a zone's numbers.
-type part struct {
+// shard is one CPU's share of a zone's counters.
+type shard struct {
 	requests [Classes]atomic.Uint64
 	in, out  atomic.Uint64
-	request  timing
-	response timing
+	request  latencyHistogram
+	response latencyHistogram
 	_        [64]byte
 }
 
-// Counts are the numbers of requests. The zero value has counted nothing.
-type Counts struct{ parts [parts]part }
+// Counters accumulates request counts, bytes and latencies. It is safe for concurrent use, and the
+// zero value is ready to use.
+type Counts struct{ shards [numShards]shard }
 
-// Done counts a request that has ended.
-func (s *Counts) Done(r Request) { s.count(&r) }
+// Record counts a completed request.
+func (s *Counts) Done(r Request) { s.record(&r) }
 
-// count returns how many requests of the class there were, in one of the parts.
-func (s *Counts) count(r *Request) uint64 {
-	p := &s.parts[metrics.Shard(parts)]
+// record counts r and returns the shard's new request count for r.Class.
+func (s *Counts) record(r *Request) uint64 {
+	p := &s.shards[metrics.Shard(numShards)]
 	n := p.requests[r.Class].Add(1)
 	if r.In > 0 {
 		p.in.Add(uint64(r.In))
@@ -40,59 +41,59 @@ func (s *Counts) count(r *Request) uint64 {
 	return n
 }
 
-// sum adds up one of the numbers.
-func (s *Counts) sum(of func(*part) *atomic.Uint64) (n uint64) {
-	for i := range s.parts {
-		n += of(&s.parts[i]).Load()
+// sum adds up one counter across the shards.
+func (s *Counts) sum(field func(*shard) *atomic.Uint64) (n uint64) {
+	for i := range s.shards {
+		n += field(&s.shards[i]).Load()
 	}
 	return n
 }
 
-// Requests returns the number of all requests.
+// Requests returns the total number of requests.
 func (s *Counts) Requests() (n uint64) {
 	for c := range Classes {
-		n += s.class(c)
+		n += s.requestsByClass(c)
 	}
 	return n
 }
 
-func (s *Counts) class(c Class) uint64 {
-	return s.sum(func(p *part) *atomic.Uint64 { return &p.requests[c] })
+func (s *Counts) requestsByClass(c Class) uint64 {
+	return s.sum(func(p *shard) *atomic.Uint64 { return &p.requests[c] })
 }
 
 func (s *Counts) bytes() (in, out uint64) {
-	return s.sum(func(p *part) *atomic.Uint64 { return &p.in }), s.sum(func(p *part) *atomic.Uint64 { return &p.out })
+	return s.sum(func(p *shard) *atomic.Uint64 { return &p.in }), s.sum(func(p *shard) *atomic.Uint64 { return &p.out })
 }
 
-// times adds up the times of requests, or of responses.
-func (s *Counts) times(of func(*part) *timing) (total time.Duration, counts [buckets]uint64) {
+// sumLatencies adds up the request or response histogram across the shards.
+func (s *Counts) sumLatencies(field func(*shard) *latencyHistogram) (total time.Duration, counts [numBuckets]uint64) {
 	for i := range counts {
-		counts[i] = s.sum(func(p *part) *atomic.Uint64 { return &of(p).counts[i] })
+		counts[i] = s.sum(func(p *shard) *atomic.Uint64 { return &field(p).counts[i] })
 	}
-	return time.Duration(s.sum(func(p *part) *atomic.Uint64 { return &of(p).nanos })), counts
+	return time.Duration(s.sum(func(p *shard) *atomic.Uint64 { return &field(p).nanos })), counts
 }
 
-func request(p *part) *timing  { return &p.request }
-func response(p *part) *timing { return &p.response }
+func requestLatency(p *shard) *latencyHistogram  { return &p.request }
+func responseLatency(p *shard) *latencyHistogram { return &p.response }
 
-// numbers returns everything that outlives a restart, always in this order.
-func (p *part) numbers() []*atomic.Uint64 {
+// counters lists the shard's counters. The order is part of the disk and wire formats.
+func (p *shard) counters() []*atomic.Uint64 {
 	var all []*atomic.Uint64
 	for i := range p.requests {
 		all = append(all, &p.requests[i])
 	}
 	all = append(all, &p.request.nanos, &p.response.nanos, &p.in, &p.out)
-	for i := range buckets {
+	for i := range numBuckets {
 		all = append(all, &p.request.counts[i], &p.response.counts[i])
 	}
 	return all
 }
 
-// Numbers returns everything that was counted, for [Zone.Tell] and the disk.
+// Snapshot returns the counter values in the flat layout used on disk and by [Zone.Merge].
 func (s *Counts) Numbers() []uint64 {
 	var sums []uint64
-	for i := range s.parts {
-		for j, n := range s.parts[i].numbers() {
+	for i := range s.shards {
+		for j, n := range s.shards[i].counters() {
 			if i == 0 {
 				sums = append(sums, 0)
 			}
@@ -102,25 +103,25 @@ func (s *Counts) Numbers() []uint64 {
 	return sums
 }
 
-// Tell adds what was counted elsewhere, as Numbers gives it. It returns false for numbers of another layout.
-func (s *Counts) Tell(numbers []uint64) bool {
-	all := s.parts[0].numbers()
-	if len(all) != len(numbers) {
+// Merge adds a snapshot to s. It returns false if the snapshot has the wrong length.
+func (s *Counts) Tell(values []uint64) bool {
+	all := s.shards[0].counters()
+	if len(all) != len(values) {
 		return false
 	}
 	for i, n := range all {
-		n.Add(numbers[i])
+		n.Add(values[i])
 	}
 	return true
 }
 
-// RequestsOf returns how many requests are in what [Counts.Numbers] gave.
-func RequestsOf(numbers []uint64) (n uint64) {
-	for _, class := range numbers[:Classes] {
+// RequestsOf returns the total number of requests in a [Counters.Snapshot].
+func RequestsOf(values []uint64) (n uint64) {
+	for _, class := range values[:Classes] {
 		n += class
 	}
 	return n
 }
 
-// BytesOf returns how many bytes are in what [Counts.Numbers] gave, in both directions.
-func BytesOf(numbers []uint64) uint64 { return numbers[Classes+2] + numbers[Classes+3] }
+// BytesOf returns the bytes received plus the bytes sent in a [Counters.Snapshot].
+func BytesOf(values []uint64) uint64 { return values[Classes+2] + values[Classes+3] }

@@ -5,14 +5,15 @@ import (
 	"slices"
 )
 
-// Delta is a message of the stream. The first one has everything, the others the zones that have counted since.
+// Delta is a message of /status/stream. The first contains all zones, and later ones contain only
+// the zones that changed.
 type Delta struct {
 	Seq    uint64 `json:"seq"`
 	Status Status `json:"status"`
-	Gone   []Name `json:"gone,omitempty"` // deleted or dropped since
+	Gone   []Name `json:"gone,omitempty"` // deleted or evicted since the previous message
 }
 
-// Name says which zone is meant.
+// Name identifies a zone.
 type Name struct {
 	Group string `json:"group"`
 	Zone  string `json:"zone"`
@@ -20,13 +21,13 @@ type Name struct {
 
 // NewDelta returns the changes from before to now, with sequence number seq.
 func NewDelta(seq uint64, before, now *Status) Delta {
-	there := now.names()
-	gone := slices.DeleteFunc(slices.Collect(maps.Keys(before.names())), func(n Name) bool { return there[n] })
-	return Delta{seq, now.since(before), gone}
+	present := now.removableZones()
+	removed := slices.DeleteFunc(slices.Collect(maps.Keys(before.removableZones())), func(n Name) bool { return present[n] })
+	return Delta{seq, now.changedSince(before), removed}
 }
 
-// names returns the zones that can go.
-func (s *Status) names() map[Name]bool {
+// removableZones returns the names of all zones except caches, which are never removed.
+func (s *Status) removableZones() map[Name]bool {
 	all := map[Name]bool{}
 	for zone := range s.ServerZones {
 		all[Name{Servers, zone}] = true
@@ -44,20 +45,20 @@ func (s *Status) names() map[Name]bool {
 	return all
 }
 
-// since returns s without the zones that are the same in before.
-func (s Status) since(before *Status) Status {
+// changedSince returns s without the zones that are unchanged from before.
+func (s Status) changedSince(before *Status) Status {
 	s.ServerZones, s.FilterZones, s.UpstreamZones = maps.Clone(s.ServerZones), maps.Clone(s.FilterZones), maps.Clone(s.UpstreamZones)
-	maps.DeleteFunc(s.ServerZones, func(name string, z zoneStatus) bool { return before.ServerZones[name].same(&z) })
+	maps.DeleteFunc(s.ServerZones, func(name string, z zoneStatus) bool { return before.ServerZones[name].equal(&z) })
 	for group, zones := range s.FilterZones {
 		zones = maps.Clone(zones)
-		maps.DeleteFunc(zones, func(name string, z zoneStatus) bool { return before.FilterZones[group][name].same(&z) })
+		maps.DeleteFunc(zones, func(name string, z zoneStatus) bool { return before.FilterZones[group][name].equal(&z) })
 		s.FilterZones[group] = zones
 	}
 	for group, peers := range s.UpstreamZones {
 		changed := []peerStatus{}
 		for i := range peers {
 			old := before.UpstreamZones[group]
-			if i >= len(old) || old[i].Server != peers[i].Server || !old[i].same(&peers[i].zoneStatus) || old[i].Peer != peers[i].Peer {
+			if i >= len(old) || old[i].Server != peers[i].Server || !old[i].equal(&peers[i].zoneStatus) || old[i].Peer != peers[i].Peer {
 				changed = append(changed, peers[i])
 			}
 		}
@@ -66,11 +67,12 @@ func (s Status) since(before *Status) Status {
 	return s
 }
 
-func (z zoneStatus) same(o *zoneStatus) bool {
+func (z zoneStatus) equal(o *zoneStatus) bool {
 	return z.RequestBuckets.Counters != nil && z.Requests == o.Requests && z.Active == o.Active && z.Accepted == o.Accepted && z.Refused == o.Refused && z.In == o.In && z.Out == o.Out
 }
 
-// only leaves the zones that a control command names.
+// Select keeps only the zones matching group and zone, as in [Set.Control]. It modifies the maps of
+// s in place.
 func (s Status) Select(group, zone string) Status {
 	matches := func(kind, name, z string) bool {
 		key := kind

@@ -8,24 +8,25 @@ import (
 	"time"
 )
 
-// Outgoing is a connection that this node has made. It has events alone: its requests, and attempts that fail, count in the zones of upstreams.
+// Outgoing tracks an outbound connection. It only emits events: requests and failed dials are
+// counted in upstream zones.
 type Outgoing struct {
-	conns   *Connections
+	conns   *connTracker
 	opened  Event
-	since   time.Time
+	start   time.Time
 	in, out atomic.Uint64
 	reason  atomic.Pointer[string]
 	once    sync.Once
 }
 
-// Dialed notes a connection to a route of a peer.
+// TrackOutgoing records a new connection to a route on peer. The caller must close the result.
 func (s *Set) Dialed(route, peer string) *Outgoing {
-	o := &Outgoing{conns: &s.conns, opened: Event{Kind: "open", ID: s.conns.ids.Add(1), Route: "to-" + route, Peer: peer}, since: time.Now()}
-	s.conns.tell(o.opened)
+	o := &Outgoing{conns: &s.conns, opened: Event{Kind: "open", ID: s.conns.ids.Add(1), Route: "to-" + route, Peer: peer}, start: time.Now()}
+	s.conns.publish(o.opened)
 	return o
 }
 
-// Moved counts bytes. The first error becomes the reason for the connection's end.
+// RecordIO counts transferred bytes. The first error becomes the close reason.
 func (o *Outgoing) Moved(in, out int, err error) {
 	o.in.Add(uint64(in))
 	o.out.Add(uint64(out))
@@ -35,49 +36,49 @@ func (o *Outgoing) Moved(in, out int, err error) {
 	}
 }
 
-// Close notes the end, once.
+// Close emits the close event. It is idempotent.
 func (o *Outgoing) Close() {
 	o.once.Do(func() {
 		e := o.opened
-		e.Kind, e.Secs, e.In, e.Out = "close", time.Since(o.since).Seconds(), o.in.Load(), o.out.Load()
+		e.Kind, e.Secs, e.In, e.Out = "close", time.Since(o.start).Seconds(), o.in.Load(), o.out.Load()
 		if reason := o.reason.Load(); reason != nil {
 			e.Reason = *reason
 		}
-		o.conns.tell(e)
+		o.conns.publish(e)
 	})
 }
 
-// Stream returns c, of which o is told everything.
-func (o *Outgoing) Stream(c net.Conn) net.Conn { return outgoingStream{wrapped{c}, o} }
+// WrapConn returns a connection that reports its I/O and its closing to o.
+func (o *Outgoing) Stream(c net.Conn) net.Conn { return outgoingConn{passthroughConn{c}, o} }
 
-type outgoingStream struct {
-	wrapped
-	told *Outgoing
+type outgoingConn struct {
+	passthroughConn
+	tracker *Outgoing
 }
 
 // Read implements [net.Conn].
-func (c outgoingStream) Read(p []byte) (int, error) {
+func (c outgoingConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
-	c.told.Moved(n, 0, err)
+	c.tracker.Moved(n, 0, err)
 	return n, err
 }
 
 // Write implements [net.Conn].
-func (c outgoingStream) Write(p []byte) (int, error) {
+func (c outgoingConn) Write(p []byte) (int, error) {
 	n, err := c.Conn.Write(p)
-	c.told.Moved(0, n, err)
+	c.tracker.Moved(0, n, err)
 	return n, err
 }
 
 // ReadFrom implements [io.ReaderFrom].
-func (c outgoingStream) ReadFrom(r io.Reader) (int64, error) {
-	n, err := c.wrapped.ReadFrom(r)
-	c.told.Moved(0, int(n), err)
+func (c outgoingConn) ReadFrom(r io.Reader) (int64, error) {
+	n, err := c.passthroughConn.ReadFrom(r)
+	c.tracker.Moved(0, int(n), err)
 	return n, err
 }
 
 // Close implements [net.Conn].
-func (c outgoingStream) Close() error {
-	c.told.Close()
+func (c outgoingConn) Close() error {
+	c.tracker.Close()
 	return c.Conn.Close()
 }

@@ -4,9 +4,10 @@ import (
 	"time"
 )
 
-// The names below are those of nginx-module-vts, so that its dashboards can show a node. Times are in milliseconds.
+// JSON keys follow nginx-module-vts, for compatibility with its dashboards. Times are in
+// milliseconds.
 
-// Status is a whole set as JSON.
+// Status is the JSON representation of a [Set].
 type Status struct {
 	HostName      string                           `json:"hostName"`
 	NginxVersion  string                           `json:"nginxVersion"`
@@ -38,13 +39,13 @@ type sharedZone struct {
 	Dropped   uint64 `json:"dropped"`
 }
 
-type times struct {
-	Times []int64   `json:"times"` // when
+type latencySamples struct {
+	Times []int64   `json:"times"` // Unix milliseconds
 	Msecs []float64 `json:"msecs"`
 }
 
 type histogram struct {
-	Msecs    []float64 `json:"msecs"` // upper bounds; the last counter also has all above
+	Msecs    []float64 `json:"msecs"` // upper bounds; the last bucket includes overflow
 	Counters []uint64  `json:"counters"`
 }
 
@@ -54,34 +55,34 @@ type zoneStatus struct {
 	Out            uint64            `json:"outBytes"`
 	Responses      map[string]uint64 `json:"responses"`
 	RequestTotal   float64           `json:"requestMsecCounter"`
-	Request        float64           `json:"requestMsec"` // weighted mean of the last minute
-	RequestTimes   times             `json:"requestMsecs"`
+	Request        float64           `json:"requestMsec"` // weighted mean over the last minute
+	RequestTimes   latencySamples    `json:"requestMsecs"`
 	RequestBuckets histogram         `json:"requestBuckets"`
 	Active         int64             `json:"active"` // connections
 	Accepted       uint64            `json:"accepted"`
-	Handled        uint64            `json:"handled"` // the same: who is refused does not count as accepted
+	Handled        uint64            `json:"handled"` // equals Accepted, which excludes refused connections
 	Refused        uint64            `json:"refused"`
 }
 
 type peerStatus struct {
 	Server string `json:"server"`
 	zoneStatus
-	ResponseTotal   float64   `json:"responseMsecCounter"`
-	Response        float64   `json:"responseMsec"`
-	ResponseTimes   times     `json:"responseMsecs"`
-	ResponseBuckets histogram `json:"responseBuckets"`
+	ResponseTotal   float64        `json:"responseMsecCounter"`
+	Response        float64        `json:"responseMsec"`
+	ResponseTimes   latencySamples `json:"responseMsecs"`
+	ResponseBuckets histogram      `json:"responseBuckets"`
 	Peer
 }
 
-// Peer is what is known of a node that this one calls, besides the calls.
+// Peer is the configuration and health of an upstream node.
 type Peer struct {
 	Node        string  `json:"node,omitempty"`
 	Weight      int     `json:"weight"`
-	MaxFails    int     `json:"maxFails"`    // heartbeats in a row
-	FailTimeout float64 `json:"failTimeout"` // seconds of silence after which it counts as down
-	Backup      bool    `json:"backup"`      // it has the metadata, and no vote until another one loses its
-	Down        bool    `json:"down"`        // by an operator
-	Up          bool    `json:"up"`          // as measured
+	MaxFails    int     `json:"maxFails"`    // consecutive missed heartbeats
+	FailTimeout float64 `json:"failTimeout"` // seconds without a heartbeat before it is down
+	Backup      bool    `json:"backup"`      // Raft non-voter, promoted when a voter is lost
+	Down        bool    `json:"down"`        // administratively down
+	Up          bool    `json:"up"`          // observed health
 }
 
 type cacheStatus struct {
@@ -92,22 +93,22 @@ type cacheStatus struct {
 	Responses map[string]uint64 `json:"responses"`
 }
 
-// vtsClass has the classes of HTTP that readers of vts know.
+// vtsClass maps each class to the HTTP status class that vts consumers expect.
 var vtsClass = [Classes]string{"2xx", "4xx", "4xx", "3xx", "5xx", "5xx"}
 
 func msecs(d time.Duration) float64 { return float64(d.Microseconds()) / 1000 }
 
-// timeStatus returns the times of requests, or of responses, of which last has the newest.
-func (z *Zone) timeStatus(of func(*part) *timing, last *latest) (total, mean float64, newest times, b histogram) {
-	sum, counts := z.times(of)
+// latencyStatus summarizes the request or response latencies. last holds the matching samples.
+func (z *Zone) latencyStatus(field func(*shard) *latencyHistogram, last *sampleRing) (total, mean float64, newest latencySamples, b histogram) {
+	sum, counts := z.sumLatencies(field)
 	now := time.Now().UnixMilli()
-	newest = times{Times: []int64{}, Msecs: []float64{}}
+	newest = latencySamples{Times: []int64{}, Msecs: []float64{}}
 	last.each(now, func(age int64, d time.Duration) {
 		newest.Times = append(newest.Times, now-age)
 		newest.Msecs = append(newest.Msecs, msecs(d))
 	})
 	for i, n := range counts {
-		b.Msecs = append(b.Msecs, float64(bound(i))/1e6)
+		b.Msecs = append(b.Msecs, float64(bucketBound(i))/1e6)
 		b.Counters = append(b.Counters, n)
 	}
 	return msecs(sum), msecs(last.average(now)), newest, b
@@ -118,24 +119,24 @@ func (z *Zone) status() zoneStatus {
 	s.Handled = s.Accepted
 	s.In, s.Out = z.bytes()
 	for c := range Classes {
-		n := z.class(c)
+		n := z.requestsByClass(c)
 		s.Responses[vtsClass[c]] += n
 		s.Responses[c.String()] = n
 	}
-	s.RequestTotal, s.Request, s.RequestTimes, s.RequestBuckets = z.timeStatus(request, &z.requests)
+	s.RequestTotal, s.Request, s.RequestTimes, s.RequestBuckets = z.latencyStatus(requestLatency, &z.requests)
 	return s
 }
 
-// Status returns all numbers. describe tells of a peer; it may be nil.
+// Status returns a snapshot of all zones. describe returns the state of an upstream and may be nil.
 func (s *Set) Status(host, version string, describe func(addr string) Peer) Status {
 	r := Status{
-		HostName: host, NginxVersion: version, ModuleVersion: version, LoadMsec: s.begun.UnixMilli(), NowMsec: time.Now().UnixMilli(),
+		HostName: host, NginxVersion: version, ModuleVersion: version, LoadMsec: s.started.UnixMilli(), NowMsec: time.Now().UnixMilli(),
 		SharedZones: map[string]sharedZone{}, ServerZones: map[string]zoneStatus{}, FilterZones: map[string]map[string]zoneStatus{},
 		UpstreamZones: map[string][]peerStatus{}, CacheZones: map[string]cacheStatus{},
 	}
-	for _, g := range s.list("") {
+	for _, g := range s.listGroups("") {
 		zones := g.list()
-		r.SharedZones[g.key()] = sharedZone{s.most, len(zones), g.dropped.Load()}
+		r.SharedZones[g.key()] = sharedZone{s.limit, len(zones), g.dropped.Load()}
 		for _, z := range zones {
 			switch g.kind {
 			case Servers:
@@ -148,7 +149,7 @@ func (s *Set) Status(host, version string, describe func(addr string) Peer) Stat
 				r.FilterZones[g.name][z.name] = z.status()
 			case Upstreams:
 				p := peerStatus{Server: z.name, zoneStatus: z.status(), Peer: Peer{Up: !z.failing.Load()}}
-				p.ResponseTotal, p.Response, p.ResponseTimes, p.ResponseBuckets = z.timeStatus(response, &z.answers)
+				p.ResponseTotal, p.Response, p.ResponseTimes, p.ResponseBuckets = z.latencyStatus(responseLatency, &z.responses)
 				if describe != nil {
 					p.Peer = describe(z.name)
 				}
@@ -156,9 +157,9 @@ func (s *Set) Status(host, version string, describe func(addr string) Peer) Stat
 			}
 		}
 	}
-	r.ServerZones[Sum] = sumOf(r.ServerZones, r.Connections)
-	for _, z := range s.cacheList() {
-		n, c := z.numbers(), cacheStatus{Responses: map[string]uint64{}}
+	r.ServerZones[Sum] = sumZones(r.ServerZones, r.Connections)
+	for _, z := range s.listCaches() {
+		n, c := z.stats(), cacheStatus{Responses: map[string]uint64{}}
 		c.MaxSize, c.UsedSize = z.size()
 		c.In, c.Out = n[In], n[Out]
 		for status := range Statuses {
@@ -171,11 +172,11 @@ func (s *Set) Status(host, version string, describe func(addr string) Peer) Stat
 
 func (c *connectionCounts) add(z *Zone) {
 	c.Requests += z.Requests()
-	if !z.listens() {
+	if !z.hasListener() {
 		return
 	}
 	c.Active += z.conns.Load()
-	c.Waiting = c.Active // a connection carries many requests at once
+	c.Waiting = c.Active // connections are multiplexed, so reading and writing do not apply
 	c.Accepted += z.accepted.Load()
 	c.Handled = c.Accepted
 	c.Refused += z.refused.Load()

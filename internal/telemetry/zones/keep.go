@@ -11,23 +11,24 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs"
 )
 
-// What is kept on disk: magic, CRC-32C of the rest, and the zones one after the other. A zone whose numbers mean something else by now begins anew.
+// The file consists of magic, a CRC-32C of the remainder, and the encoded zones. A zone saved with
+// a different counter layout restarts from zero.
 const magic = "BFSZONE1"
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// Save writes all numbers to a file, in place of what is there.
+// Save atomically replaces the named file with the current counters.
 func (s *Set) Save(fsys vfs.FS, name string) error {
-	var all []kept
-	for _, g := range s.list("") {
+	var all []savedZone
+	for _, g := range s.listGroups("") {
 		for _, z := range g.list() {
-			z.lastUsed() // so it is never further off than the time between two saves
-			all = append(all, kept{g.key(), z.name, append(z.Numbers(), z.accepted.Load(), z.refused.Load())})
+			z.lastUsed() // refresh the timestamp, bounding its error by the save interval
+			all = append(all, savedZone{g.key(), z.name, append(z.Numbers(), z.accepted.Load(), z.refused.Load())})
 		}
 	}
-	for _, z := range s.cacheList() {
-		n := z.numbers()
-		all = append(all, kept{Caches, z.name, n[:]})
+	for _, z := range s.listCaches() {
+		n := z.stats()
+		all = append(all, savedZone{Caches, z.name, n[:]})
 	}
 	c := codec.NewEncoder(nil)
 	codec.Messages(c, &all)
@@ -35,7 +36,7 @@ func (s *Set) Save(fsys vfs.FS, name string) error {
 	return vfs.WriteFile(fsys, name, append(b, c.Bytes()...), 0o640)
 }
 
-// Load adds the numbers of a file that [Set.Save] wrote. Without one there is nothing to add.
+// Load adds the counters saved by [Set.Save]. A missing file is not an error.
 func (s *Set) Load(fsys vfs.FS, name string) error {
 	b, err := vfs.ReadFile(fsys, name)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -45,21 +46,21 @@ func (s *Set) Load(fsys vfs.FS, name string) error {
 	}
 	head := len(magic) + 4
 	if len(b) < head || string(b[:len(magic)]) != magic || crc32.Checksum(b[head:], castagnoli) != binary.LittleEndian.Uint32(b[len(magic):]) {
-		return fmt.Errorf("%s: damaged, or of another version", name)
+		return fmt.Errorf("%s: corrupt file or unsupported version", name)
 	}
-	var all []kept
+	var all []savedZone
 	c := codec.NewDecoder(b[head:])
 	if codec.Messages(c, &all); c.Finish() != nil {
 		return fmt.Errorf("%s: %w", name, c.Err())
 	}
 	for i := range all {
 		if all[i].group == Caches {
-			if c := s.cache(all[i].name); c != nil && len(all[i].numbers) == len(c.more) {
-				c.restored = CacheNumbers(all[i].numbers)
+			if c := s.cache(all[i].name); c != nil && len(all[i].values) == len(c.adjustment) {
+				c.restored = CacheNumbers(all[i].values)
 			}
 			continue
 		}
-		z, n := s.Zone(all[i].group, all[i].name), all[i].numbers
+		z, n := s.Zone(all[i].group, all[i].name), all[i].values
 		if l := len(n) - 2; l > 0 && z.Counts.Tell(n[:l]) {
 			z.restored.Store(new(n[:l]))
 			z.accepted.Add(n[l])

@@ -8,17 +8,17 @@ import (
 	"syscall"
 )
 
-// Listen has the connections that l accepts counted as those of a route. While as many as most are open, further ones are refused: closed at
-// once, for protocols that have no word for it.
-func (s *Set) Listen(l net.Listener, route string, most int) net.Listener {
-	return &listener{l, s, route, most}
+// WrapListener counts the connections accepted by l under route. Connections beyond limit are
+// closed immediately, which suits protocols that cannot signal overload.
+func (s *Set) Listen(l net.Listener, route string, limit int) net.Listener {
+	return &listener{l, s, route, limit}
 }
 
 type listener struct {
 	net.Listener
 	set   *Set
 	route string
-	most  int
+	limit int
 }
 
 // Accept implements [net.Listener].
@@ -29,9 +29,9 @@ func (l *listener) Accept() (net.Conn, error) {
 			return nil, err
 		}
 		peer := c.RemoteAddr().String()
-		w := &conn{wrapped: wrapped{c}, set: l.set, Connection: l.set.Admit(l.route, peer, l.most)}
+		w := &conn{passthroughConn: passthroughConn{c}, set: l.set, Connection: l.set.Admit(l.route, peer, l.limit)}
 		if w.Connection == nil {
-			_ = c.Close() // it is of no use
+			_ = c.Close()
 			continue
 		}
 		l.set.byPeer.Store(peer, w.Connection)
@@ -40,20 +40,20 @@ func (l *listener) Accept() (net.Conn, error) {
 }
 
 type conn struct {
-	wrapped
+	passthroughConn
 	*Connection
 	set  *Set
 	once sync.Once
 }
 
-// wrapped is a connection inside another type that keeps its fast paths.
-type wrapped struct{ net.Conn }
+// passthroughConn lets a wrapper keep the optional interfaces of the underlying connection.
+type passthroughConn struct{ net.Conn }
 
-// ReadFrom keeps the way on which data is sent without a copy.
-func (c wrapped) ReadFrom(r io.Reader) (int64, error) { return io.Copy(c.Conn, r) }
+// ReadFrom preserves the zero-copy path (sendfile, splice).
+func (c passthroughConn) ReadFrom(r io.Reader) (int64, error) { return io.Copy(c.Conn, r) }
 
 // SyscallConn implements [syscall.Conn].
-func (c wrapped) SyscallConn() (syscall.RawConn, error) {
+func (c passthroughConn) SyscallConn() (syscall.RawConn, error) {
 	if raw, ok := c.Conn.(syscall.Conn); ok {
 		return raw.SyscallConn()
 	}
@@ -69,7 +69,8 @@ func (c *conn) Close() error {
 	return c.Conn.Close()
 }
 
-// Served counts a request for a route. from is the address of one of its connections, or of a peer without one, as by UDP.
+// RecordFrom counts a request for route. from is the remote address of a connection accepted
+// through [Set.WrapListener], or the sender of a datagram.
 func (s *Set) Served(from net.Addr, route *Zone, r Request) {
 	if c, ok := s.byPeer.Load(from.String()); ok && from.Network() == "tcp" {
 		c.(*Connection).Done(route, r)

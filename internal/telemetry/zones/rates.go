@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// ConnectionRates is what connections do in a second, over the time between two looks.
+// ConnectionRates are per-second rates, averaged over the time between two reports.
 type ConnectionRates struct {
 	Accepted float64 `json:"accepted_per_sec"`
 	Requests float64 `json:"requests_per_sec"`
@@ -13,7 +13,7 @@ type ConnectionRates struct {
 	Out      float64 `json:"out_bytes_per_sec"`
 }
 
-// RouteStatus are the connections of one route.
+// RouteStatus holds the connection statistics of one route.
 type RouteStatus struct {
 	Active   int64  `json:"active"`
 	Accepted uint64 `json:"accepted"`
@@ -23,43 +23,43 @@ type RouteStatus struct {
 	Out      uint64 `json:"out_bytes"`
 }
 
-// looks are the last times at which the routes were looked at.
-type looks struct {
-	mu           sync.Mutex
-	before, last look
+// rateWindow holds the two most recent samples of the route totals.
+type rateWindow struct {
+	mu         sync.Mutex
+	prev, last rateSample
 }
 
-type look struct {
+type rateSample struct {
 	at  time.Time
 	sum RouteStatus
 }
 
-// rateTime is the shortest time between two looks that says something.
-const rateTime = time.Second
+// minRateInterval is the minimum time between two samples.
+const minRateInterval = time.Second
 
-// routes returns the connections by route, and what they do in a second.
-func (s *Set) routes() (map[string]RouteStatus, ConnectionRates) {
-	all, now := map[string]RouteStatus{}, look{at: time.Now()}
+// sampleRoutes returns per-route statistics and the overall rates.
+func (s *Set) sampleRoutes() (map[string]RouteStatus, ConnectionRates) {
+	all, now := map[string]RouteStatus{}, rateSample{at: time.Now()}
 	for _, z := range s.group(Servers).list() {
 		r := RouteStatus{Active: z.conns.Load(), Accepted: z.accepted.Load(), Refused: z.refused.Load(), Requests: z.Requests()}
 		r.In, r.Out = z.bytes()
 		all[z.name] = r
-		if z.listens() {
+		if z.hasListener() {
 			now.sum.Accepted += r.Accepted
 		}
 		now.sum.Requests += r.Requests
 		now.sum.In += r.In
 		now.sum.Out += r.Out
 	}
-	l := &s.looks
+	l := &s.rates
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if now.at.Sub(l.last.at) >= rateTime {
-		l.before, l.last = l.last, now
+	if now.at.Sub(l.last.at) >= minRateInterval {
+		l.prev, l.last = l.last, now
 	}
-	old := l.before
+	old := l.prev
 	if old.at.IsZero() {
-		return all, ConnectionRates{} // nobody has looked yet
+		return all, ConnectionRates{} // no earlier sample
 	}
 	secs := now.at.Sub(old.at).Seconds()
 	per := func(now, old uint64) float64 { return float64(now-min(old, now)) / secs }
@@ -68,15 +68,15 @@ func (s *Set) routes() (map[string]RouteStatus, ConnectionRates) {
 	}
 }
 
-// openConnection is a connection as JSON.
+// openConnection is the JSON representation of a [Connection].
 type openConnection struct {
-	ID    uint64  `json:"id"`
-	Route string  `json:"route"`
-	Peer  string  `json:"peer"`
-	Who   string  `json:"certificate,omitempty"`
-	Secs  float64 `json:"duration_secs"`
-	In    uint64  `json:"in_bytes"`
-	Out   uint64  `json:"out_bytes"`
+	ID       uint64  `json:"id"`
+	Route    string  `json:"route"`
+	Peer     string  `json:"peer"`
+	CertName string  `json:"certificate,omitempty"`
+	Secs     float64 `json:"duration_secs"`
+	In       uint64  `json:"in_bytes"`
+	Out      uint64  `json:"out_bytes"`
 }
 
 // ConnectionReport is the response of /status/connections.
@@ -94,12 +94,12 @@ type ConnectionReport struct {
 // whose sequence number is greater than after.
 func (s *Set) ConnectionReport(after uint64) ConnectionReport {
 	events, open := s.conns.list(after)
-	routes, rates := s.routes()
+	routes, rates := s.sampleRoutes()
 	r := ConnectionReport{Open: []openConnection{}, Events: append([]Event{}, events...)}
 	r.Counts.connectionCounts = s.Status("", "", nil).Connections
 	r.Counts.ConnectionRates, r.Counts.Routes = rates, routes
 	for _, c := range open {
-		r.Open = append(r.Open, openConnection{c.id, c.route, c.peer, *c.who.Load(), time.Since(c.since).Seconds(), c.in.Load(), c.out.Load()})
+		r.Open = append(r.Open, openConnection{c.id, c.route, c.peer, *c.certName.Load(), time.Since(c.start).Seconds(), c.in.Load(), c.out.Load()})
 	}
 	return r
 }

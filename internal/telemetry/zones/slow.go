@@ -7,41 +7,41 @@ import (
 	"time"
 )
 
-// Part is something that a request spends time with.
+// Phase is a component of a request's latency.
 type Part int
 
-// The parts. What is left is the processor's time, or waiting for other requests.
+// Phases. The remainder of the latency is CPU time or contention with other requests.
 const (
-	Queue    Part = iota // for a free worker
-	Disk                 // for the chunk store
-	Network              // for other nodes
-	Metadata             // until a change of the metadata was agreed on, durable and applied
-	parted
+	Queue    Part = iota // waiting for a worker
+	Disk                 // chunk store I/O
+	Network              // waiting for other nodes
+	Metadata             // Raft commit and apply
+	numPhases
 )
 
-// Spent adds up where the time of one request has gone.
-type Spent [parted]atomic.Int64
+// PhaseTimes accumulates the nanoseconds that one request spends in each phase.
+type Spent [numPhases]atomic.Int64
 
-// SpentKey is the key by which a context gives the *Spent of its request.
+// PhaseTimesKey is the context key for a request's *[PhaseTimes].
 type SpentKey struct{}
 
-// Spend notes that the request served with ctx, if there is one, has spent d with part.
-func Spend(ctx context.Context, part Part, d time.Duration) {
+// AddPhaseTime charges d to a phase of the request in ctx, if there is one.
+func Spend(ctx context.Context, phase Part, d time.Duration) {
 	if s, ok := ctx.Value(SpentKey{}).(*Spent); ok {
-		s[part].Add(int64(d))
+		s[phase].Add(int64(d))
 	}
 }
 
-// slowMost is how many slow requests are remembered, and slowRate how many of one second.
+// Capacity and rate limit of the slow request log.
 const (
-	slowMost = 256
-	slowRate = 20
+	maxSlowRequests  = 256
+	maxSlowPerSecond = 20
 )
 
-// Slow is a request that took long. Times are in milliseconds.
+// SlowRequest is an entry of the slow request log. Durations are in milliseconds.
 type Slow struct {
-	Node     string  `json:"node"` // that has answered
-	Time     string  `json:"time"` // of its end
+	Node     string  `json:"node"` // serving node
+	Time     string  `json:"time"` // completion time
 	Method   string  `json:"method"`
 	Peer     string  `json:"peer"`
 	Class    string  `json:"class"`
@@ -56,45 +56,45 @@ type Slow struct {
 	Retrying float64 `json:"retries_ms"`
 }
 
-// Retries are the attempts that a client had made before the one at hand.
+// Retries describes a client's earlier attempts at the current request.
 type Retries struct {
 	Count   int
-	Elapsed time.Duration // with the pauses between them
+	Elapsed time.Duration // including backoff
 }
 
-// slowList has the last slow requests.
-type slowList struct {
-	mu     sync.Mutex
-	ring   []Slow // the oldest at next
-	next   int
-	second int64 // in which so many were noted
-	noted  int
-	total  uint64
+// slowLog is a ring of recent slow requests.
+type slowLog struct {
+	mu       sync.Mutex
+	ring     []Slow // ring[next] is the oldest
+	next     int
+	second   int64 // current rate limit window, in Unix seconds
+	inWindow int
+	total    uint64
 }
 
-// NoteSlow remembers a request that took long. When there are very many, a sample is enough.
-func (s *Set) NoteSlow(method, peer string, r *Request, spent *Spent, before Retries) {
+// RecordSlow adds a request to the slow log. Requests above the rate limit are only counted.
+func (s *Set) NoteSlow(method, peer string, r *Request, phases *Spent, retries Retries) {
 	l, now := &s.slow, time.Now()
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.total++
 	if l.second != now.Unix() {
-		l.second, l.noted = now.Unix(), 0
+		l.second, l.inWindow = now.Unix(), 0
 	}
-	if l.noted++; l.noted > slowRate {
+	if l.inWindow++; l.inWindow > maxSlowPerSecond {
 		return
 	}
-	ms := func(p Part) float64 { return msecs(time.Duration(spent[p].Load())) }
+	ms := func(p Part) float64 { return msecs(time.Duration(phases[p].Load())) }
 	x := Slow{
-		Time: now.UTC().Format(time.RFC3339Nano), Method: method, Peer: peer, Class: r.Class.String(), In: r.In, Out: r.Out, Total: msecs(before.Elapsed + r.Elapsed),
-		Queue: ms(Queue), Disk: ms(Disk), Network: ms(Network), Metadata: ms(Metadata), Retries: before.Count, Retrying: msecs(before.Elapsed),
+		Time: now.UTC().Format(time.RFC3339Nano), Method: method, Peer: peer, Class: r.Class.String(), In: r.In, Out: r.Out, Total: msecs(retries.Elapsed + r.Elapsed),
+		Queue: ms(Queue), Disk: ms(Disk), Network: ms(Network), Metadata: ms(Metadata), Retries: retries.Count, Retrying: msecs(retries.Elapsed),
 	}
-	if len(l.ring) < slowMost {
+	if len(l.ring) < maxSlowRequests {
 		l.ring = append(l.ring, x)
 		return
 	}
 	l.ring[l.next] = x
-	l.next = (l.next + 1) % slowMost
+	l.next = (l.next + 1) % maxSlowRequests
 }
 
 // SlowReport is the response of /status/slow.

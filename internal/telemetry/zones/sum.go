@@ -7,11 +7,12 @@ import (
 	"time"
 )
 
-// Sum is the name under which a [Status] has all server zones together. It is no metric: PromQL adds for itself.
+// Sum is the name of the total of all server zones in a [Status]. It is not exported as a metric,
+// since PromQL can aggregate.
 const Sum = "*"
 
-// sumOf adds up zones as they are shown, so that the sum fits them while they go on counting.
-func sumOf(all map[string]zoneStatus, conns connectionCounts) zoneStatus {
+// sumZones adds up snapshots rather than live counters, so that the total matches its parts.
+func sumZones(all map[string]zoneStatus, conns connectionCounts) zoneStatus {
 	type sample struct {
 		at   int64
 		took time.Duration
@@ -41,6 +42,6 @@ func sumOf(all map[string]zoneStatus, conns connectionCounts) zoneStatus {
 			s.RequestBuckets.Counters[i] += n
 		}
 	}
-	s.RequestTotal = math.Round(s.RequestTotal*1000) / 1000 // the same in whatever order it was added
+	s.RequestTotal = math.Round(s.RequestTotal*1000) / 1000 // make the result independent of map order
 	return s
 }

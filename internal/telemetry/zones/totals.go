@@ -17,12 +17,12 @@ type Totals struct {
 // Totals returns the counters of all zones except caches.
 func (s *Set) Totals() []Totals {
 	var all []Totals
-	for _, g := range s.list("") {
+	for _, g := range s.listGroups("") {
 		for _, z := range g.list() {
 			t := Totals{Kind: g.kind, Group: g.name, Name: z.name, zone: z}
 			counts := z.sinceStart()
 			for class := range Classes {
-				t.Requests[class] = counts.class(class)
+				t.Requests[class] = counts.requestsByClass(class)
 			}
 			t.In, t.Out = counts.bytes()
 			all = append(all, t)
@@ -33,18 +33,18 @@ func (s *Set) Totals() []Totals {
 
 // RequestHistogram returns the distribution of [Request.Elapsed], in seconds.
 func (t Totals) RequestHistogram(d *prometheus.Desc, labels ...string) prometheus.Metric {
-	return t.zone.metric(request, d, labels...)
+	return t.zone.histogramMetric(requestLatency, d, labels...)
 }
 
 // ResponseHistogram returns the distribution of [Request.Response], in seconds.
 func (t Totals) ResponseHistogram(d *prometheus.Desc, labels ...string) prometheus.Metric {
-	return t.zone.metric(response, d, labels...)
+	return t.zone.histogramMetric(responseLatency, d, labels...)
 }
 
 // CacheTotals returns the counters of each cache since startup, by cache name.
 func (s *Set) CacheTotals() map[string]CacheNumbers {
 	all := map[string]CacheNumbers{}
-	for _, z := range s.cacheList() {
+	for _, z := range s.listCaches() {
 		all[z.name] = z.sinceStart()
 	}
 	return all

@@ -1,7 +1,8 @@
-// Package zones keeps statistics of who talks to whom: of the servers of a node, of the peers it calls, and of those it works for. They
-// are shown as traffic status modules of web servers show theirs, so that what reads those reads these.
+// Package zones collects traffic statistics per server, upstream peer, consumer and cache. The
+// model and the JSON format follow nginx-module-vts, so that existing tools can read them.
 //
-// Counting takes no lock and no memory. A zone is looked up once, when a connection is made.
+// Recording a request takes no lock and does not allocate. Callers look up a zone once, typically
+// when a connection is established.
 package zones
 
 import (
@@ -13,26 +14,26 @@ import (
 	"github.com/benchfs/benchfs/internal/codec"
 )
 
-// Class is how a request ended.
+// Class is the outcome of a request.
 type Class uint8
 
-// The classes.
+// Outcome classes.
 const (
-	OK      Class = iota // done
-	Client               // what the client asked for is not possible: no such file, it exists
-	Denied               // the client may not
-	Retry                // to be asked again: busy, or of another node
-	Broken               // a fault of the server, or of its disk
-	Timeout              // no answer
+	OK      Class = iota // success
+	Client               // invalid request, such as ENOENT or EEXIST
+	Denied               // permission denied or quota exceeded
+	Retry                // busy or redirected; the client should retry
+	Broken               // server or disk failure
+	Timeout              // no response
 	Classes
 )
 
 var classNames = [Classes]string{"ok", "client", "denied", "retry", "broken", "timeout"}
 
-// String returns the class as labels and JSON have it.
+// String returns the name used in metric labels and JSON.
 func (c Class) String() string { return classNames[c] }
 
-// ClassOf returns the class of a POSIX answer.
+// ClassOf classifies an errno.
 func ClassOf(e syscall.Errno) Class {
 	switch e {
 	case 0:
@@ -45,57 +46,58 @@ func ClassOf(e syscall.Errno) Class {
 	return Client
 }
 
-// Request is what a zone is told of a request that has ended.
+// Request describes a completed request.
 type Request struct {
 	In, Out  int64 // bytes received and sent
 	Class    Class
-	Elapsed  time.Duration // with all waiting
-	Response time.Duration // of a peer: from when it was sent until the answer was there
+	Elapsed  time.Duration // total latency, including queueing
+	Response time.Duration // upstreams only: time from send to response
 }
 
 const (
-	buckets = 24 // of times: up to 1 µs, 2 µs, 4 µs, and so on; the last one has all above 4 s
-	recent  = 64 // times kept for the moving average
-	parts   = 4  // copies of the numbers, so that cores seldom meet on one; a power of two
+	numBuckets = 24 // bounds are 1 µs, 2 µs, 4 µs, ...; the last holds everything above 4 s
+	numSamples = 64 // latency samples kept for the moving average
+	numShards  = 4  // reduces cache line contention; must be a power of two
 )
 
-// timing is a set of times.
-type timing struct {
+// latencyHistogram is a histogram with power-of-two buckets.
+type latencyHistogram struct {
 	nanos  atomic.Uint64
-	counts [buckets]atomic.Uint64
+	counts [numBuckets]atomic.Uint64
 }
 
-func (t *timing) add(d time.Duration) {
+func (t *latencyHistogram) add(d time.Duration) {
 	t.nanos.Add(uint64(d))
-	t.counts[min(bits.Len64(uint64(max(d-1, 0)/time.Microsecond)), buckets-1)].Add(1)
+	t.counts[min(bits.Len64(uint64(max(d-1, 0)/time.Microsecond)), numBuckets-1)].Add(1)
 }
 
-// bound returns the upper end of bucket i.
-func bound(i int) time.Duration { return time.Microsecond << i }
+// bucketBound returns the upper bound of bucket i.
+func bucketBound(i int) time.Duration { return time.Microsecond << i }
 
-// latest are the last times, each with when it was taken: milliseconds and microseconds in 32 bits each.
-type latest struct {
-	times [recent]atomic.Uint64
+// sampleRing holds recent latencies. Each slot packs a timestamp in milliseconds (high 32 bits) and
+// a latency in microseconds (low 32 bits).
+type sampleRing struct {
+	slots [numSamples]atomic.Uint64
 	next  atomic.Uint32
 }
 
-func (l *latest) add(d time.Duration, nowMs int64) {
+func (l *sampleRing) add(d time.Duration, nowMs int64) {
 	i := l.next.Add(1) - 1
-	l.times[i%recent].Store(uint64(uint32(nowMs))<<32 | uint64(min(d.Microseconds(), 1<<32-1)))
+	l.slots[i%numSamples].Store(uint64(uint32(nowMs))<<32 | uint64(min(d.Microseconds(), 1<<32-1)))
 }
 
-// each calls fn for every time, the oldest first, with its age in milliseconds.
-func (l *latest) each(nowMs int64, fn func(age int64, d time.Duration)) {
+// each calls fn for every sample, oldest first, with its age in milliseconds.
+func (l *sampleRing) each(nowMs int64, fn func(age int64, d time.Duration)) {
 	end := l.next.Load()
-	for i := range uint32(recent) {
-		if v := l.times[(end+i)%recent].Load(); v != 0 {
+	for i := range uint32(numSamples) {
+		if v := l.slots[(end+i)%numSamples].Load(); v != 0 {
 			fn(int64(uint32(nowMs)-uint32(v>>32)), time.Duration(v&(1<<32-1))*time.Microsecond)
 		}
 	}
 }
 
-// average returns the mean of the last minute's times, in which a newer one weighs more.
-func (l *latest) average(nowMs int64) time.Duration {
+// average returns the linearly weighted moving average of the last minute's samples.
+func (l *sampleRing) average(nowMs int64) time.Duration {
 	var sum, weights, weight time.Duration
 	l.each(nowMs, func(age int64, d time.Duration) {
 		if weight++; age < 60_000 {
@@ -106,107 +108,109 @@ func (l *latest) average(nowMs int64) time.Duration {
 	return sum / max(weights, 1)
 }
 
-// Zone counts the requests of one server, peer, user or whatever its name says.
+// Zone holds the statistics of one server, peer, user or other named entity.
 type Zone struct {
 	Counts
-	group             *group
-	gone              atomic.Bool              // from it
-	restored          atomic.Pointer[[]uint64] // the part of Counts that is from before the start
-	stirred           atomic.Bool              // it has counted since used was set
-	failing           atomic.Bool              // its last request has failed; only nginx' are told
-	name              string
-	made              time.Time
-	requests, answers latest       // some of many
-	used              atomic.Int64 // when it counted last, in milliseconds; see lastUsed
-	conns             atomic.Int64 // open
-	accepted, refused atomic.Uint64
+	group               *group
+	removed             atomic.Bool              // evicted or deleted from the group
+	restored            atomic.Pointer[[]uint64] // share of the counters that was loaded from disk
+	touched             atomic.Bool              // a request was recorded since used was set
+	failing             atomic.Bool              // see SetFailing
+	name                string
+	created             time.Time
+	requests, responses sampleRing   // sampled latencies
+	used                atomic.Int64 // Unix milliseconds; see lastUsed
+	conns               atomic.Int64 // active connections
+	accepted, refused   atomic.Uint64
 }
 
-// Done counts a request that has ended now.
+// Record counts a request that has just completed.
 func (z *Zone) Done(r Request) {
-	if z.gone.Load() {
-		z = z.group.zone(z.name, z)
+	if z.removed.Load() {
+		z = z.group.getOrInsert(z.name, z)
 	}
-	if n := z.count(&r); n > recent && n%16 != 0 {
-		if !z.stirred.Load() {
-			z.stirred.Store(true)
+	if n := z.record(&r); n > numSamples && n%16 != 0 {
+		if !z.touched.Load() {
+			z.touched.Store(true)
 		}
-		return // a sample is enough for the mean, and the clock is the dearest part
+		return // sampling suffices for the mean and avoids the cost of reading the clock
 	}
 	now := time.Now().UnixMilli()
 	z.requests.add(r.Elapsed, now)
 	if r.Response > 0 {
-		z.answers.add(r.Response, now)
+		z.responses.add(r.Response, now)
 	}
 	z.used.Store(now)
 }
 
-// Tell counts what somebody else has counted, as [Counts.Numbers] gives it.
-func (z *Zone) Tell(numbers []uint64) bool {
-	if !z.Counts.Tell(numbers) {
+// Merge adds a [Counters.Snapshot] from another process. It returns false if the snapshot has the
+// wrong length.
+func (z *Zone) Tell(values []uint64) bool {
+	if !z.Counts.Tell(values) {
 		return false
 	}
 	now := time.Now().UnixMilli()
-	if n := RequestsOf(numbers); n > 0 {
-		z.requests.add(time.Duration(numbers[Classes]/n), now)
+	if n := RequestsOf(values); n > 0 {
+		z.requests.add(time.Duration(values[Classes]/n), now)
 	}
 	z.used.Store(now)
 	return true
 }
 
-// lastUsed returns when the zone has counted last, or the first time after that at which this was asked.
+// lastUsed returns the approximate time of the last request. If that request was not sampled, it is
+// the time of the first call to lastUsed after it.
 func (z *Zone) lastUsed() int64 {
-	if z.stirred.Swap(false) {
+	if z.touched.Swap(false) {
 		z.used.Store(time.Now().UnixMilli())
 	}
 	return z.used.Load()
 }
 
-// Mean returns how long a request took in the last minute.
+// MeanLatency returns the weighted mean latency over the last minute.
 func (z *Zone) Mean() time.Duration { return z.requests.average(time.Now().UnixMilli()) }
 
-// sinceStart returns what this process has counted, for metrics. Counters that went on from what was saved would step back after a
-// crash, and PromQL would take all that they have ever counted for new.
+// sinceStart returns the counters without the restored values, for export as metrics. A restored
+// counter would decrease after a crash, and PromQL would treat its whole value as an increase.
 func (z *Zone) sinceStart() *Counts {
 	restored := z.restored.Load()
 	if restored == nil {
 		return &z.Counts
 	}
-	own, c := z.Numbers(), &Counts{}
+	local, c := z.Numbers(), &Counts{}
 	for i, n := range *restored {
-		own[i] -= min(n, own[i])
+		local[i] -= min(n, local[i])
 	}
-	c.Tell(own)
+	c.Tell(local)
 	return c
 }
 
-// reset begins to count anew.
+// reset zeroes the statistics.
 func (z *Zone) reset() {
 	z.restored.Store(nil)
-	for i := range z.parts {
-		for _, n := range z.parts[i].numbers() {
+	for i := range z.shards {
+		for _, n := range z.shards[i].counters() {
 			n.Store(0)
 		}
 	}
 	z.accepted.Store(0)
 	z.refused.Store(0)
-	for i := range recent {
-		z.requests.times[i].Store(0)
-		z.answers.times[i].Store(0)
+	for i := range numSamples {
+		z.requests.slots[i].Store(0)
+		z.responses.slots[i].Store(0)
 	}
 }
 
-// kept is what a zone is on disk.
-type kept struct {
+// savedZone is the on-disk form of a zone.
+type savedZone struct {
 	group, name string
-	numbers     []uint64
+	values      []uint64
 }
 
 // Code implements [codec.Message].
-func (k *kept) Code(c *codec.Coder) {
+func (k *savedZone) Code(c *codec.Coder) {
 	c.String(&k.group)
 	c.String(&k.name)
-	codec.Slice(c, &k.numbers, codec.Uint[uint64])
+	codec.Slice(c, &k.values, codec.Uint[uint64])
 }
 
 // SetFailing records whether the last request to an upstream failed. [Set.Status] reports such an

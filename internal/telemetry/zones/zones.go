@@ -11,47 +11,50 @@ import (
 
 // Kinds of groups.
 const (
-	Servers   = "server"   // what the node answers, by route
-	Upstreams = "upstream" // whom it calls: "upstream@chains" and others, by peer
-	Filters   = "filter"   // for whom it works: "filter@user" and others
+	Servers   = "server"   // inbound requests, by route
+	Upstreams = "upstream" // outbound requests, by peer; for example "upstream@chains"
+	Filters   = "filter"   // requests by consumer; for example "filter@user"
 	Caches    = "cache"
 )
 
-// Set has all zones of a node. A group's name is its kind, or "kind@name".
+// Set holds all zones of a node, in groups named "kind" or "kind@name". It is safe for concurrent
+// use.
 type Set struct {
-	mu     sync.RWMutex
-	groups map[string]*group
-	caches []*cacheZone
-	begun  time.Time
-	most   int // zones in a group
+	mu      sync.RWMutex
+	groups  map[string]*group
+	caches  []*cacheZone
+	started time.Time
+	limit   int // maximum zones per group
 
-	conns Connections
-	slow  slowList
-	looks looks
+	conns connTracker
+	slow  slowLog
+	rates rateWindow
 
-	byPeer sync.Map // *Connection by the address of its peer
+	byPeer sync.Map // remote address to *Connection
 }
 
-// group is a set of zones that can be told apart by their names.
+// group is a bounded set of zones, keyed by name.
 type group struct {
 	mu      sync.RWMutex
 	zones   map[string]*Zone
-	most    int
-	dropped atomic.Uint64 // zones forgotten for others
+	limit   int
+	dropped atomic.Uint64 // evicted zones
 }
 
-// New returns a set in which each group has up to most zones. Those that were not used for longest make room for new ones.
-func New(most int) *Set {
-	return &Set{groups: map[string]*group{}, begun: time.Now(), most: most}
+// New returns a set with at most limit zones per group. A full group evicts its least recently used
+// zone.
+func New(limit int) *Set {
+	return &Set{groups: map[string]*group{}, started: time.Now(), limit: limit}
 }
 
-// Zone returns a zone, and makes it when it is new.
-// Whoever keeps it may go on counting when it was dropped or deleted: then it is there again.
+// Zone returns the named zone, creating it if needed. Callers may retain it: recording to an
+// evicted or deleted zone reinserts it.
 func (s *Set) Zone(groupName, name string) *Zone {
-	return s.group(groupName).zone(strings.ToValidUTF8(name, "\uFFFD"), nil) // a label has to be UTF-8, a directory's name has not
+	// Label values must be valid UTF-8, but directory names need not be.
+	return s.group(groupName).getOrInsert(strings.ToValidUTF8(name, "\uFFFD"), nil)
 }
 
-// Received returns the bytes that have come in for a zone. It makes none.
+// BytesReceived returns the inbound bytes of a zone, or 0 if the zone does not exist.
 func (s *Set) Received(groupName, name string) (in uint64) {
 	g := s.group(groupName)
 	g.mu.RLock()
@@ -62,8 +65,9 @@ func (s *Set) Received(groupName, name string) (in uint64) {
 	return in
 }
 
-// zone returns the zone of a name. When there is none it is spare, or a new one.
-func (g *group) zone(name string, spare *Zone) *Zone {
+// getOrInsert returns the named zone. If there is none, it inserts spare, or a new zone if spare is
+// nil.
+func (g *group) getOrInsert(name string, spare *Zone) *Zone {
 	g.mu.RLock()
 	z := g.zones[name]
 	g.mu.RUnlock()
@@ -73,41 +77,42 @@ func (g *group) zone(name string, spare *Zone) *Zone {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if z = g.zones[name]; z == nil {
-		if len(g.zones) >= g.most {
-			g.drop()
+		if len(g.zones) >= g.limit {
+			g.evictOldest()
 		}
 		if z = spare; z == nil {
-			z = &Zone{group: g, name: strings.Clone(name), made: time.Now()}
+			z = &Zone{group: g, name: strings.Clone(name), created: time.Now()}
 		}
-		z.gone.Store(false)
+		z.removed.Store(false)
 		z.used.Store(time.Now().UnixMilli())
 		g.zones[z.name] = z
 	}
 	return z
 }
 
-// drop forgets the zone that was not used for longest. g.mu is held.
-func (g *group) drop() {
+// evictOldest removes the least recently used zone. The caller must hold g.mu.
+func (g *group) evictOldest() {
 	var oldest *Zone
 	for _, z := range g.zones {
 		if oldest == nil || z.lastUsed() < oldest.used.Load() {
 			oldest = z
 		}
 	}
-	g.forget(oldest)
+	g.remove(oldest)
 	g.dropped.Add(1)
 }
 
-// forget takes a zone out. g.mu is held.
-func (g *group) forget(z *Zone) {
+// remove deletes z from the group. The caller must hold g.mu.
+func (g *group) remove(z *Zone) {
 	if g.zones[z.name] == z {
 		delete(g.zones, z.name)
-		z.gone.Store(true)
+		z.removed.Store(true)
 		z.reset()
 	}
 }
 
-// maxGroups bounds what others can have counted with names of their own. Further groups count as one.
+// maxGroups bounds the number of groups, whose names can come from remote input. Additional groups
+// are merged into "kind@others".
 const maxGroups = 200
 
 func (s *Set) group(name string) *group {
@@ -123,42 +128,42 @@ func (s *Set) group(name string) *group {
 		name = kind + "@others"
 	}
 	if g = s.groups[name]; g == nil {
-		g = &group{most: s.most, zones: map[string]*Zone{}}
+		g = &group{limit: s.limit, zones: map[string]*Zone{}}
 		s.groups[name] = g
 	}
 	return g
 }
 
-// named is a group with its name.
-type named struct {
+// namedGroup is a group with its parsed key.
+type namedGroup struct {
 	kind, name string
 	*group
 }
 
-// list returns the groups of a kind by name; "" is every kind.
-func (s *Set) list(kind string) []named {
+// listGroups returns the groups of a kind, or all groups if kind is "", sorted by name.
+func (s *Set) listGroups(kind string) []namedGroup {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	var all []named
+	var all []namedGroup
 	for key, g := range s.groups {
 		k, name, _ := strings.Cut(key, "@")
 		if kind == "" || k == kind {
-			all = append(all, named{k, name, g})
+			all = append(all, namedGroup{k, name, g})
 		}
 	}
-	slices.SortFunc(all, func(a, b named) int { return cmp.Or(cmp.Compare(a.kind, b.kind), cmp.Compare(a.name, b.name)) })
+	slices.SortFunc(all, func(a, b namedGroup) int { return cmp.Or(cmp.Compare(a.kind, b.kind), cmp.Compare(a.name, b.name)) })
 	return all
 }
 
-// key returns the name by which [Set.Zone] finds the group.
-func (n named) key() string {
+// key returns the group name as passed to [Set.Zone].
+func (n namedGroup) key() string {
 	if n.name == "" {
 		return n.kind
 	}
 	return n.kind + "@" + n.name
 }
 
-// list returns the zones by name.
+// list returns the zones sorted by name.
 func (g *group) list() []*Zone {
 	g.mu.RLock()
 	defer g.mu.RUnlock()
@@ -170,17 +175,18 @@ func (g *group) list() []*Zone {
 	return all
 }
 
-// Control counts zones anew ("reset") or forgets them ("delete"), and returns how many. group is "server", "upstream", "filter", "cache", "*", or one with a name;
-// zone is a zone's name or "*". With idle only those are meant that were not used for so long.
+// Control applies cmd, "reset" or "delete", to the matching zones and returns their number. group
+// is a kind, "kind@name" or "*", and zone is a name or "*". If idle is positive, only zones unused
+// for that long match.
 func (s *Set) Control(cmd, group, zone string, idle time.Duration) int {
 	before, n := time.Now().Add(-idle).UnixMilli(), 0
-	for _, c := range s.cacheList() { // which stay, because what they describe does
+	for _, c := range s.listCaches() { // cache zones are never deleted, since the caches still exist
 		if (group == "*" || group == Caches) && (zone == "*" || zone == c.name) && idle == 0 {
 			c.reset()
 			n++
 		}
 	}
-	for _, g := range s.list("") {
+	for _, g := range s.listGroups("") {
 		if group != "*" && group != g.kind && group != g.key() {
 			continue
 		}
@@ -188,12 +194,12 @@ func (s *Set) Control(cmd, group, zone string, idle time.Duration) int {
 			if zone != "*" && zone != z.name || idle > 0 && z.lastUsed() > before {
 				continue
 			}
-			if n++; cmd == "reset" || z.conns.Load() > 0 { // open connections are counted there, and bounded
+			if n++; cmd == "reset" || z.conns.Load() > 0 { // the connection limit needs the active count
 				z.reset()
 				continue
 			}
 			g.mu.Lock()
-			g.forget(z)
+			g.remove(z)
 			g.mu.Unlock()
 		}
 	}

@@ -19,7 +19,7 @@ func TestZoneCounts(t *testing.T) {
 		p[0].Responses["4xx"] != 50 || p[0].RequestTotal != 4950 || p[0].ResponseTotal != 100 || p[0].Response != 1 || !p[0].Up {
 		t.Errorf("%+v", p)
 	}
-	// The last 64 took 36 to 99 ms; the newer ones weigh more.
+	// The last 64 samples range from 36 to 99 ms, and newer ones have more weight.
 	if mean := st.UpstreamZones["chains"][0].Request; mean < 70 || mean > 85 {
 		t.Errorf("weighted mean %v ms", mean)
 	}
@@ -28,20 +28,19 @@ func TestZoneCounts(t *testing.T) {
 		sum += n
 	}
 	if sum != 100 {
-		t.Errorf("%d times in buckets", sum)
+		t.Errorf("buckets hold %d samples, want 100", sum)
 	}
 }
 
-// TestBucket has times at the edges of buckets.
-func TestBucket(t *testing.T) {
+func TestBucketBoundaries(t *testing.T) {
 	for _, tt := range []struct {
 		d    time.Duration
 		want int
-	}{{0, 0}, {time.Microsecond, 0}, {time.Microsecond + 1, 1}, {2 * time.Microsecond, 1}, {4 * time.Microsecond, 2}, {time.Hour, buckets - 1}} {
-		var m timing
+	}{{0, 0}, {time.Microsecond, 0}, {time.Microsecond + 1, 1}, {2 * time.Microsecond, 1}, {4 * time.Microsecond, 2}, {time.Hour, numBuckets - 1}} {
+		var m latencyHistogram
 		m.add(tt.d)
 		if m.counts[tt.want].Load() != 1 {
-			t.Errorf("%v is not in bucket %d, up to %v", tt.d, tt.want, bound(tt.want))
+			t.Errorf("%v is not in bucket %d (upper bound %v)", tt.d, tt.want, bucketBound(tt.want))
 		}
 	}
 }
@@ -51,7 +50,7 @@ func TestGroupsAreBounded(t *testing.T) {
 	for i := range 10 {
 		z := s.Zone(Filters+"@user", fmt.Sprint(i))
 		z.Done(Request{})
-		z.used.Store(int64(i)) // as time passes
+		z.used.Store(int64(i)) // simulate the passage of time
 		s.Zone(Filters+"@user", "0").used.Store(1 << 40)
 	}
 	st := s.Status("", "", nil)
@@ -60,7 +59,7 @@ func TestGroupsAreBounded(t *testing.T) {
 	}
 }
 
-func TestKeep(t *testing.T) {
+func TestSaveLoad(t *testing.T) {
 	disk := memfs.New()
 	s := New(10)
 	s.Zone(Servers, "rpc").Done(Request{In: 5, Elapsed: time.Second})
@@ -68,12 +67,12 @@ func TestKeep(t *testing.T) {
 	if err := s.Save(disk, "zones"); err != nil {
 		t.Fatal(err)
 	}
-	again := New(10)
-	again.Zone(Servers, "rpc").Done(Request{In: 1})
-	if err := again.Load(disk, "zones"); err != nil {
+	loaded := New(10)
+	loaded.Zone(Servers, "rpc").Done(Request{In: 1})
+	if err := loaded.Load(disk, "zones"); err != nil {
 		t.Fatal(err)
 	}
-	st := again.Status("", "", nil)
+	st := loaded.Status("", "", nil)
 	if z := st.ServerZones["rpc"]; z.Requests != 2 || z.In != 6 || z.RequestTotal != 1000 || st.FilterZones["user"]["1000"].Out != 7 {
 		t.Errorf("%+v", st)
 	}
@@ -85,7 +84,7 @@ func TestKeep(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := New(10).Load(disk, "zones"); err == nil {
-		t.Error("a damaged file was read")
+		t.Error("Load accepted a corrupt file")
 	}
 }
 
@@ -117,7 +116,7 @@ func TestControl(t *testing.T) {
 	}
 }
 
-func BenchmarkDone(b *testing.B) {
+func BenchmarkRecord(b *testing.B) {
 	z := New(1).Zone(Servers, "rpc")
 	b.RunParallel(func(pb *testing.PB) {
 		for pb.Next() {

@@ -11,14 +11,15 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
-// Watch has an HTTP server's connections and requests counted as those of a route. Connections above the given number are told to come
-// back later.
-func InstrumentServer(s *zones.Set, server *http.Server, route string, most int) {
+// InstrumentServer counts the server's connections and requests under route. Connections beyond
+// limit get status 503 with Retry-After. It wraps server.Handler and replaces ConnContext and
+// ConnState, so call it before the server starts.
+func InstrumentServer(s *zones.Set, server *http.Server, route string, limit int) {
 	z := s.Zone(zones.Servers, route)
 	var conns sync.Map // net.Conn to *connState
 	next := server.Handler
 	server.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		c := r.Context().Value(connKey{}).(*holder)
+		c := r.Context().Value(connKey{}).(*connState)
 		if c.Connection == nil {
 			w.Header().Set("Connection", "close")
 			w.Header().Set("Retry-After", "1")
@@ -26,24 +27,24 @@ func InstrumentServer(s *zones.Set, server *http.Server, route string, most int)
 			return
 		}
 		if r.TLS != nil && len(r.TLS.PeerCertificates) > 0 {
-			c.known.Do(func() { c.Identify(r.TLS.PeerCertificates[0].Subject.CommonName) })
+			c.identifyOnce.Do(func() { c.Identify(r.TLS.PeerCertificates[0].Subject.CommonName) })
 		}
-		begun, body := time.Now(), &counter{ReadCloser: r.Body}
+		start, body := time.Now(), &countingReader{ReadCloser: r.Body}
 		r.Body = body
-		answer := &answer{ResponseWriter: w, status: http.StatusOK}
+		resp := &countingWriter{ResponseWriter: w, status: http.StatusOK}
 		defer func() {
-			q := zones.Request{In: body.n, Out: answer.n, Class: classOfStatus(answer.status), Elapsed: time.Since(begun)}
+			q := zones.Request{In: body.n, Out: resp.n, Class: classOfStatus(resp.status), Elapsed: time.Since(start)}
 			if c.hijacked || w.Header().Get("Content-Type") == "text/event-stream" {
-				q.Elapsed = 0 // nobody has waited for a stream to end
+				q.Elapsed = 0 // the lifetime of a stream is not latency
 			}
 			if c.Done(z, q); c.hijacked {
-				c.Close("its stream has ended")
+				c.Close("stream ended")
 			}
 		}()
-		next.ServeHTTP(answer, r)
+		next.ServeHTTP(resp, r)
 	})
 	server.ConnContext = func(ctx context.Context, c net.Conn) context.Context {
-		h := &holder{Connection: s.Admit(route, c.RemoteAddr().String(), most)}
+		h := &connState{Connection: s.Admit(route, c.RemoteAddr().String(), limit)}
 		if h.Connection != nil {
 			conns.Store(c, h)
 		}
@@ -54,19 +55,19 @@ func InstrumentServer(s *zones.Set, server *http.Server, route string, most int)
 			return
 		}
 		if h, ok := conns.LoadAndDelete(c); ok && state == http.StateHijacked {
-			h.(*holder).hijacked = true
+			h.(*connState).hijacked = true
 		} else if ok {
-			h.(*holder).Close("")
+			h.(*connState).Close("")
 		}
 	}
 }
 
 type connKey struct{}
 
-type holder struct {
-	*zones.Connection // nil when it was refused
-	known             sync.Once
-	hijacked          bool // by the handler, on its goroutine
+type connState struct {
+	*zones.Connection // nil if the connection was refused
+	identifyOnce      sync.Once
+	hijacked          bool // accessed only on the handler's goroutine
 }
 
 func classOfStatus(code int) zones.Class {
@@ -85,54 +86,54 @@ func classOfStatus(code int) zones.Class {
 	return zones.Broken
 }
 
-type counter struct {
+type countingReader struct {
 	io.ReadCloser
 	n int64
 }
 
-func (c *counter) Read(p []byte) (int, error) {
+func (c *countingReader) Read(p []byte) (int, error) {
 	n, err := c.ReadCloser.Read(p)
 	c.n += int64(n)
 	return n, err
 }
 
-// answer counts what a handler writes.
-type answer struct {
+// countingWriter records the status and size of a response.
+type countingWriter struct {
 	http.ResponseWriter
 	status int
 	n      int64
 }
 
-// Unwrap lets [http.ResponseController] flush and take over the connection.
-func (a *answer) Unwrap() http.ResponseWriter { return a.ResponseWriter }
+// Unwrap lets [http.ResponseController] flush and hijack the connection.
+func (a *countingWriter) Unwrap() http.ResponseWriter { return a.ResponseWriter }
 
-// Flush implements [http.Flusher], without which gRPC answers nothing.
-func (a *answer) Flush() { _ = http.NewResponseController(a.ResponseWriter).Flush() } // the client is gone when this fails
+// Flush implements [http.Flusher], which gRPC requires. It fails only if the client disconnected.
+func (a *countingWriter) Flush() { _ = http.NewResponseController(a.ResponseWriter).Flush() }
 
-func (a *answer) WriteHeader(status int) {
+func (a *countingWriter) WriteHeader(status int) {
 	a.status = status
 	a.ResponseWriter.WriteHeader(status)
 }
 
-func (a *answer) Write(p []byte) (int, error) {
+func (a *countingWriter) Write(p []byte) (int, error) {
 	n, err := a.ResponseWriter.Write(p)
 	a.n += int64(n)
 	return n, err
 }
 
-// ReadFrom keeps the way on which files are sent without a copy.
-func (a *answer) ReadFrom(r io.Reader) (int64, error) {
+// ReadFrom preserves the zero-copy path (sendfile).
+func (a *countingWriter) ReadFrom(r io.Reader) (int64, error) {
 	n, err := io.Copy(a.ResponseWriter, r)
 	a.n += n
 	return n, err
 }
 
-// Via counts the requests that an HTTP client sends, as those of an upstream.
+// InstrumentTransport counts the requests sent through next in the named upstream group.
 func InstrumentTransport(s *zones.Set, upstream string, next http.RoundTripper) http.RoundTripper {
 	return roundTripper(func(r *http.Request) (*http.Response, error) {
-		begun := time.Now()
+		start := time.Now()
 		resp, err := next.RoundTrip(r)
-		q := zones.Request{Out: max(r.ContentLength, 0), Elapsed: time.Since(begun), Class: zones.Timeout}
+		q := zones.Request{Out: max(r.ContentLength, 0), Elapsed: time.Since(start), Class: zones.Timeout}
 		q.Response = q.Elapsed
 		if err == nil {
 			q.In, q.Class = max(resp.ContentLength, 0), classOfStatus(resp.StatusCode)

@@ -13,25 +13,25 @@ import (
 )
 
 const (
-	streamEvery = time.Second
-	streamSlow  = 5 * time.Second // a reader that takes longer is let go
+	streamInterval     = time.Second
+	streamWriteTimeout = 5 * time.Second // slower clients are disconnected
 )
 
-// stream sends the zones by WebSocket as they change.
-func (a *API) stream(w http.ResponseWriter, r *http.Request) {
+// handleStream sends periodic [zones.Delta] messages over a WebSocket.
+func (a *API) handleStream(w http.ResponseWriter, r *http.Request) {
 	c, err := websocket.Accept(w, r, nil)
 	if err != nil {
-		return // Accept has answered
+		return // Accept has written the error response
 	}
 	defer c.CloseNow()
 	ctx := c.CloseRead(r.Context())
-	tick := time.NewTicker(streamEvery)
+	tick := time.NewTicker(streamInterval)
 	defer tick.Stop()
 	before := zones.Status{}
 	for seq := uint64(1); ; seq++ {
 		now := a.status()
-		send, cancel := context.WithTimeout(ctx, streamSlow)
-		err := wsjson.Write(send, c, zones.NewDelta(seq, &before, &now))
+		sendCtx, cancel := context.WithTimeout(ctx, streamWriteTimeout)
+		err := wsjson.Write(sendCtx, c, zones.NewDelta(seq, &before, &now))
 		cancel()
 		if err != nil {
 			return
@@ -45,7 +45,8 @@ func (a *API) stream(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-func (a *API) follow(w http.ResponseWriter, r *http.Request) {
+// streamEvents sends connection events as server-sent events.
+func (a *API) streamEvents(w http.ResponseWriter, r *http.Request) {
 	events, stop := a.Set.Subscribe()
 	defer stop()
 	w.Header().Set("Content-Type", "text/event-stream")
@@ -59,7 +60,7 @@ func (a *API) follow(w http.ResponseWriter, r *http.Request) {
 			if !ok {
 				return
 			}
-			text, _ := json.Marshal(e) // it has nothing that cannot be
+			text, _ := json.Marshal(e) // cannot fail for this type
 			if _, err := w.Write([]byte("data: " + string(text) + "\n\n")); err != nil {
 				return
 			}

@@ -1,4 +1,4 @@
-// Package faultfs makes a file system fail or dawdle where a test asks for it.
+// Package faultfs injects errors and latency into a [vfs.FS] for tests.
 package faultfs
 
 import (
@@ -11,14 +11,14 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs"
 )
 
-// Op names what a fault hits.
+// Op identifies a file system operation.
 type Op string
 
 // The operations of [vfs.FS] and [vfs.File].
 const (
 	Open     Op = "open"
 	Mkdir    Op = "mkdir"
-	Rename   Op = "rename" // by its old name
+	Rename   Op = "rename" // matched against the old path
 	Remove   Op = "remove"
 	ReadDir  Op = "readdir"
 	Stat     Op = "stat"
@@ -31,27 +31,27 @@ const (
 	Allocate Op = "allocate"
 )
 
-// Fault is what goes wrong. The zero value of a field narrows nothing.
+// Fault describes an injected error or delay. Zero-valued filters match every call.
 type Fault struct {
 	Op    Op            // only this operation
 	Name  string        // only files whose path contains this
-	After int           // let this many matching calls pass first
-	Times int           // then hit this many
-	Delay time.Duration // before the call, or before its failure
-	Err   error         // what the call returns; nil lets it proceed after the delay
+	After int           // number of matching calls to skip first
+	Times int           // number of calls to affect; 0 means all
+	Delay time.Duration // applied before the call proceeds or fails
+	Err   error         // error to return; nil only delays the call
 }
 
-// FS passes calls on to another file system, except where a fault says otherwise.
+// FS wraps a file system and applies the injected faults.
 //
-// A write that fails has written the first half of its bytes. A sync that fails loses what it was to save, if the file
-// system below can do that (memfs can): a second sync succeeds and saves nothing of it.
+// A failed write stores the first half of its data. If the base is a memfs, a failed sync marks the
+// dirty data clean, so a second sync succeeds without persisting it.
 type FS struct {
 	base   vfs.FS
 	mu     sync.Mutex
-	faults []*armed
+	faults []*activeFault
 }
 
-type armed struct {
+type activeFault struct {
 	Fault
 	seen, hits int
 }
@@ -59,9 +59,9 @@ type armed struct {
 // New returns a file system without faults.
 func New(base vfs.FS) *FS { return &FS{base: base} }
 
-// Inject adds a fault and returns a function that says how often it has hit.
+// Inject adds a fault. The returned function reports how many times it has fired.
 func (f *FS) Inject(fault Fault) (hits func() int) {
-	a := &armed{Fault: fault}
+	a := &activeFault{Fault: fault}
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.faults = append(f.faults, a)
@@ -79,7 +79,7 @@ func (f *FS) Heal() {
 	f.faults = nil
 }
 
-// check waits and fails as the first fault that matches demands.
+// check applies the first matching fault.
 func (f *FS) check(op Op, name string) error {
 	delay, err := f.match(op, name)
 	if delay > 0 {

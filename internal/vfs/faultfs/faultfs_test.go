@@ -42,7 +42,7 @@ func TestFaults(t *testing.T) {
 		t.Error(err)
 	}
 	if b, err := vfs.ReadFile(disk.Crash(0), "/log"); err != nil || strings.Contains(string(b), "x") {
-		t.Errorf("the sync after a failed one saved %d bytes, %v", len(b), err)
+		t.Errorf("sync after a failed sync persisted data: %d bytes, %v", len(b), err)
 	}
 }
 
@@ -60,7 +60,7 @@ func TestDelayAndHeal(t *testing.T) {
 	}
 }
 
-// Every call can fail, so none goes past the faults.
+// No operation may bypass fault injection.
 func TestEveryOperationCanFail(t *testing.T) {
 	f := faultfs.New(memfs.New())
 	h, err := f.OpenFile("/f", os.O_CREATE|os.O_RDWR, 0o600)

@@ -2,9 +2,9 @@ package faultfs
 
 import "github.com/benchfs/benchfs/internal/vfs"
 
-const directAlign = 512 // so that half of an O_DIRECT write is one too
+const directAlign = 512 // keeps a partial O_DIRECT write aligned
 
-// file hides the descriptor of the one below, so that no kernel interface goes past the faults.
+// file does not implement [vfs.Descriptor], so that io_uring cannot bypass fault injection.
 type file struct {
 	vfs.File
 	fs   *FS
@@ -28,8 +28,8 @@ func (h *file) WriteAt(p []byte, off int64) (int, error) {
 
 func (h *file) Sync() error {
 	if err := h.fs.check(Sync, h.name); err != nil {
-		if f, ok := h.File.(interface{ Forget() }); ok {
-			f.Forget()
+		if f, ok := h.File.(interface{ MarkClean() }); ok {
+			f.MarkClean()
 		}
 		return err
 	}

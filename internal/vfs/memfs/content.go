@@ -10,27 +10,27 @@ import (
 )
 
 const (
-	sectorBytes = 4096
-	maxFile     = 64 << 30
+	sectorBytes  = 4096
+	maxFileBytes = 64 << 30
 )
 
 type sector [sectorBytes]byte
 
 var zeros sector
 
-// image is a state of a file. A nil sector is a hole.
+// image is one version of a file's data. A nil sector is a hole.
 type image struct {
 	size    int64
 	sectors []*sector
 }
 
-// content is what a file holds. A sector is shared by live and durable until it is written again.
+// content is the data of a file. live and durable share sectors copy-on-write.
 type content struct {
 	mu             sync.RWMutex
 	live, durable  image
 	dirty          map[int]struct{} // sectors written since the last sync
-	cut            int64            // the least size since the last sync
-	held           int64            // bytes taken from the disk
+	minSize        int64            // smallest size since the last sync
+	reserved       int64            // bytes charged against the capacity
 	links, handles int
 }
 
@@ -67,16 +67,16 @@ func (m *image) sector(i int) *sector {
 	return &zeros
 }
 
-// writeAt stores p sector by sector, so that a full disk takes the beginning of it.
+// writeAt writes p sector by sector, so that a full disk causes a short write.
 func (c *content) writeAt(f *FS, p []byte, off int64) (n int, err error) {
-	if off+int64(len(p)) > maxFile {
+	if off+int64(len(p)) > maxFileBytes {
 		return 0, syscall.EFBIG
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for n < len(p) {
 		at := off + int64(n)
-		s, err := c.own(f, int(at/sectorBytes))
+		s, err := c.writableSector(f, int(at/sectorBytes))
 		if err != nil {
 			return n, err
 		}
@@ -86,12 +86,12 @@ func (c *content) writeAt(f *FS, p []byte, off int64) (n int, err error) {
 	return n, nil
 }
 
-// own returns sector i for writing.
-func (c *content) own(f *FS, i int) (*sector, error) {
+// writableSector returns sector i, copying it first if it is shared.
+func (c *content) writableSector(f *FS, i int) (*sector, error) {
 	if err := c.allocate(f, i, i+1); err != nil {
 		return nil, err
 	}
-	if _, mine := c.dirty[i]; !mine {
+	if _, dirty := c.dirty[i]; !dirty {
 		s := *c.live.sectors[i]
 		c.live.sectors[i] = &s
 		if c.dirty == nil {
@@ -102,7 +102,7 @@ func (c *content) own(f *FS, i int) (*sector, error) {
 	return c.live.sectors[i], nil
 }
 
-// allocate gives every hole among the sectors from..to a place on the disk, or none of them.
+// allocate reserves space for all holes in sectors [from, to), or for none.
 func (c *content) allocate(f *FS, from, to int) error {
 	c.live.grow(to)
 	var holes int64
@@ -117,7 +117,7 @@ func (c *content) allocate(f *FS, from, to int) error {
 	if err := f.reserve(holes); err != nil {
 		return err
 	}
-	c.held += holes
+	c.reserved += holes
 	for i, s := range c.live.sectors[from:to] {
 		if s == nil {
 			c.live.sectors[from+i] = &zeros
@@ -133,7 +133,7 @@ func (m *image) grow(sectors int) {
 }
 
 func (c *content) preallocate(f *FS, off, n int64) error {
-	if off+n > maxFile {
+	if off+n > maxFileBytes {
 		return syscall.EFBIG
 	}
 	c.mu.Lock()
@@ -153,9 +153,9 @@ func (c *content) truncate(f *FS, size int64) {
 		c.live.truncate(size)
 		maps.DeleteFunc(c.dirty, func(i int, _ struct{}) bool { return i >= sectorsOf(size) })
 		freed := before - c.live.allocated()
-		c.held -= freed
+		c.reserved -= freed
 		_ = f.reserve(-freed)
-		c.cut = min(c.cut, size)
+		c.minSize = min(c.minSize, size)
 	}
 	c.live.size = size
 }
@@ -169,7 +169,7 @@ func (m *image) allocated() (bytes int64) {
 	return bytes
 }
 
-// truncate drops what lies beyond size.
+// truncate discards the data beyond size.
 func (m *image) truncate(size int64) {
 	m.size = min(m.size, size)
 	if n := sectorsOf(size); n <= len(m.sectors) {
@@ -183,12 +183,12 @@ func (m *image) truncate(size int64) {
 	}
 }
 
-// sync makes the length and the sectors from..to durable.
+// sync makes the size and sectors [from, to) durable.
 func (c *content) sync(from, to int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.cut < c.durable.size {
-		c.durable.truncate(c.cut)
+	if c.minSize < c.durable.size {
+		c.durable.truncate(c.minSize)
 	}
 	c.durable.size = c.live.size
 	c.durable.grow(len(c.live.sectors))
@@ -198,46 +198,47 @@ func (c *content) sync(from, to int) {
 			delete(c.dirty, i)
 		}
 	}
-	c.cut = math.MaxInt64
+	c.minSize = math.MaxInt64
 }
 
-// forget does what the kernel does when it could not write pages back: they pass for clean and never reach the disk.
-func (c *content) forget() {
+// markClean mimics Linux after a writeback error: dirty pages are marked clean but never written.
+func (c *content) markClean() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.dirty = nil
 }
 
-// crash returns what a loss of power leaves: the synced state, and what came after it where luck has it.
-func (c *content) crash(l luck) image {
+// crash returns the data after a power loss: the synced state plus a random subset of later
+// changes.
+func (c *content) crash(rnd crashRand) image {
 	m := image{c.durable.size, slices.Clone(c.durable.sectors)}
 	end := len(c.live.sectors)
-	if c.cut < m.size && !l.keep() {
-		end = min(end, sectorsOf(c.cut)) // it was never cut, so nothing was written in the place of what the cut removed
+	if c.minSize < m.size && !rnd.keep() {
+		end = min(end, sectorsOf(c.minSize)) // the truncate was lost, and so were later writes beyond it
 	} else {
-		m.truncate(min(c.cut, m.size))
-		m.size += l.part(c.live.size - m.size)
+		m.truncate(min(c.minSize, m.size))
+		m.size += rnd.portion(c.live.size - m.size)
 	}
 	m.grow(end)
 	for i, s := range c.live.sectors[:end] {
-		if _, dirty := c.dirty[i]; dirty && l.keep() {
+		if _, dirty := c.dirty[i]; dirty && rnd.keep() {
 			written := *s
 			m.sectors[i] = &written
 		} else if s != nil && m.sectors[i] == nil {
-			m.sectors[i] = &zeros // an allocation lasts
+			m.sectors[i] = &zeros // allocations survive
 		}
 	}
 	m.truncate(m.size)
 	return m
 }
 
-func (c *content) link(f *FS, links, handles int) {
+func (c *content) addRefs(f *FS, links, handles int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.links += links
 	c.handles += handles
 	if c.links == 0 && c.handles == 0 {
-		_ = f.reserve(-c.held)
-		c.held = 0
+		_ = f.reserve(-c.reserved)
+		c.reserved = 0
 	}
 }

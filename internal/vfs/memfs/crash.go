@@ -9,13 +9,13 @@ import (
 	"syscall"
 )
 
-// change is what one call did to directories. A crash keeps or undoes it as a whole.
+// change is the set of directory updates made by one call. It is atomic across a crash.
 type change []entry
 
 type entry struct {
 	dir  *inode
 	name string
-	to   *inode // nil when the name was removed
+	to   *inode // nil if the entry was removed
 }
 
 type key struct {
@@ -23,18 +23,19 @@ type key struct {
 	name string
 }
 
-// commit carries out a change, which is durable once one of its directories is synced. f.mu is held.
+// commit applies c, which becomes durable when any of its directories is synced. The caller must
+// hold f.mu.
 func (f *FS) commit(c change) {
 	for _, e := range c {
-		old := e.dir.names[e.name]
+		old := e.dir.entries[e.name]
 		if e.to == nil {
-			delete(e.dir.names, e.name)
+			delete(e.dir.entries, e.name)
 		} else {
-			e.dir.names[e.name] = e.to
-			e.to.content.link(f, 1, 0)
+			e.dir.entries[e.name] = e.to
+			e.to.content.addRefs(f, 1, 0)
 		}
 		if old != nil {
-			old.content.link(f, -1, 0)
+			old.content.addRefs(f, -1, 0)
 		}
 	}
 	f.journal = append(f.journal, c)
@@ -60,12 +61,12 @@ func (c change) apply(names func(*inode) map[string]*inode) {
 	}
 }
 
-// SyncDir makes the changes of names in directory name durable, with those before them that they rest on.
+// SyncDir makes the changes to a directory durable, along with earlier changes they depend on.
 func (f *FS) SyncDir(name string) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	dir, err := f.walk(split(name))
-	if err == nil && dir.names == nil {
+	if err == nil && dir.entries == nil {
 		err = syscall.ENOTDIR
 	}
 	if err != nil {
@@ -89,48 +90,49 @@ func (f *FS) SyncDir(name string) error {
 	return nil
 }
 
-// luck decides what survives of that which was not synced.
-type luck struct{ *rand.Rand }
+// crashRand selects the unsynced changes that survive a crash. The zero value keeps none.
+type crashRand struct{ *rand.Rand }
 
-func (l luck) keep() bool { return l.Rand != nil && l.IntN(2) == 0 }
+func (rnd crashRand) keep() bool { return rnd.Rand != nil && rnd.IntN(2) == 0 }
 
-// part returns a part of n: all, nothing or something between.
-func (l luck) part(n int64) int64 {
+// portion returns 0, n, or a random value in between.
+func (rnd crashRand) portion(n int64) int64 {
 	switch {
-	case n <= 0 || !l.keep():
+	case n <= 0 || !rnd.keep():
 		return 0
-	case l.keep():
+	case rnd.keep():
 		return n
 	}
-	return l.Int64N(n)
+	return rnd.Int64N(n)
 }
 
-// Crash returns the file system as it is found after a loss of power at this moment. f goes on undisturbed, so whoever
-// still runs on it cannot touch what the next start reads, and many crashes can be taken from one run.
+// Crash returns a copy of the file system as it would be after a power loss now. f is unaffected,
+// so goroutines still using it cannot disturb recovery, and one run can yield many crash images.
 //
-// All that was synced is there. Of the rest, seed 0 keeps nothing; any other seed keeps each sector of 4 KiB, each length
-// and each change of a name with a chance of one half. Changes of one name survive in their order, a rename as a whole.
+// All synced state survives. Seed 0 discards everything else. Any other seed keeps each unsynced 4
+// KiB sector, size change and directory update with probability 1/2. Updates to the same entry
+// survive in order, and renames are atomic.
 func (f *FS) Crash(seed uint64) *FS {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.still.Lock()
-	defer f.still.Unlock()
-	l := luck{}
+	f.crashMu.Lock()
+	defer f.crashMu.Unlock()
+	rnd := crashRand{}
 	if seed != 0 {
-		l.Rand = rand.New(rand.NewPCG(seed, 0))
+		rnd.Rand = rand.New(rand.NewPCG(seed, 0))
 	}
 	after := New()
 	after.limit.Store(f.limit.Load())
-	after.root = after.restore(f.root, f.survivors(l), l)
+	after.root = after.restore(f.root, f.survivingEntries(rnd), rnd)
 	return after
 }
 
-// survivors returns the names left in each directory that has unsynced changes.
-func (f *FS) survivors(l luck) map[*inode]map[string]*inode {
+// survivingEntries returns the post-crash entries of directories that keep an unsynced change.
+func (f *FS) survivingEntries(rnd crashRand) map[*inode]map[string]*inode {
 	left := map[*inode]map[string]*inode{}
 	undone := map[key]bool{}
 	for _, c := range f.journal {
-		if c.touches(nil, undone) || !l.keep() {
+		if c.touches(nil, undone) || !rnd.keep() {
 			c.mark(undone)
 			continue
 		}
@@ -144,27 +146,27 @@ func (f *FS) survivors(l luck) map[*inode]map[string]*inode {
 	return left
 }
 
-// restore copies an inode and all below it as the crash leaves them.
-func (f *FS) restore(n *inode, left map[*inode]map[string]*inode, l luck) *inode {
+// restore returns a post-crash copy of the tree rooted at n.
+func (f *FS) restore(n *inode, left map[*inode]map[string]*inode, rnd crashRand) *inode {
 	c := &inode{perm: n.perm}
-	if n.names == nil {
-		m := n.content.crash(l)
+	if n.entries == nil {
+		m := n.content.crash(rnd)
 		c.content.live = m
 		c.content.durable = image{m.size, slices.Clone(m.sectors)}
-		c.content.cut = math.MaxInt64
-		c.content.held = m.allocated()
+		c.content.minSize = math.MaxInt64
+		c.content.reserved = m.allocated()
 		c.content.links = 1
-		f.used.Add(c.content.held)
+		f.used.Add(c.content.reserved)
 		return c
 	}
 	names := left[n]
 	if names == nil {
 		names = n.durable
 	}
-	c.names = make(map[string]*inode, len(names))
+	c.entries = make(map[string]*inode, len(names))
 	for _, name := range slices.Sorted(maps.Keys(names)) {
-		c.names[name] = f.restore(names[name], left, l)
+		c.entries[name] = f.restore(names[name], left, rnd)
 	}
-	c.durable = maps.Clone(c.names)
+	c.durable = maps.Clone(c.entries)
 	return c
 }

@@ -9,7 +9,7 @@ import (
 	"syscall"
 )
 
-const directAlign = 512 // what O_DIRECT demands of offsets and lengths
+const directAlign = 512 // required alignment of O_DIRECT offsets and lengths
 
 // file is an open file.
 type file struct {
@@ -20,11 +20,11 @@ type file struct {
 	closed atomic.Bool
 }
 
-// do runs a call on the file while no crash image is taken.
+// do runs a file operation, excluding a concurrent Crash.
 func (h *file) do(op string, writes bool, call func(c *content) error) error {
-	h.fs.still.RLock()
-	defer h.fs.still.RUnlock()
-	err := h.allows(writes)
+	h.fs.crashMu.RLock()
+	defer h.fs.crashMu.RUnlock()
+	err := h.checkAccess(writes)
 	if err == nil {
 		err = call(&h.inode.content)
 	}
@@ -34,7 +34,7 @@ func (h *file) do(op string, writes bool, call func(c *content) error) error {
 	return err
 }
 
-func (h *file) allows(writes bool) error {
+func (h *file) checkAccess(writes bool) error {
 	mode := h.flag & (os.O_WRONLY | os.O_RDWR)
 	switch {
 	case h.closed.Load():
@@ -79,7 +79,7 @@ func (h *file) WriteAt(p []byte, off int64) (n int, err error) {
 
 func (h *file) Truncate(size int64) error {
 	return h.do("truncate", false, func(c *content) error {
-		if size < 0 || h.allows(true) != nil {
+		if size < 0 || h.checkAccess(true) != nil {
 			return syscall.EINVAL
 		}
 		c.truncate(h.fs, size)
@@ -100,9 +100,9 @@ func (h *file) Sync() error {
 	return h.do("fdatasync", false, func(c *content) error { c.sync(0, math.MaxInt); return nil })
 }
 
-// Forget makes what was written since the last sync pass for synced though it is not, as Linux does after a failed sync:
-// the next Sync says nothing, and a crash loses it.
-func (h *file) Forget() { h.inode.content.forget() }
+// MarkClean marks unsynced data as clean without persisting it, as Linux does after a failed fsync.
+// The next Sync succeeds, but a crash loses the data.
+func (h *file) MarkClean() { h.inode.content.markClean() }
 
 func (h *file) Size() (n int64, err error) {
 	err = h.do("stat", false, func(c *content) error { n = c.size(); return nil })
@@ -113,6 +113,6 @@ func (h *file) Close() error {
 	if h.closed.Swap(true) {
 		return &fs.PathError{Op: "close", Path: h.name, Err: fs.ErrClosed}
 	}
-	h.inode.content.link(h.fs, 0, -1)
+	h.inode.content.addRefs(h.fs, 0, -1)
 	return nil
 }

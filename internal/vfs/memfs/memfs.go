@@ -1,5 +1,5 @@
-// Package memfs is a file system in memory that is as forgetful as a disk may be. What was not synced can be gone after a
-// crash: sectors, lengths, and the names of files whose directory was not synced.
+// Package memfs is an in-memory file system that simulates power loss. A crash may discard any
+// unsynced sector, file size or directory entry.
 package memfs
 
 import (
@@ -18,12 +18,12 @@ import (
 
 const unlimited = 1 << 50
 
-// FS is a [vfs.FS] in memory. Relative names start at the root, which exists.
+// FS is an in-memory [vfs.FS]. Relative paths are resolved from the root.
 type FS struct {
 	limit, used atomic.Int64 // bytes, in whole sectors
 
-	still   sync.RWMutex // held by Crash, so that its image is of one moment; taken after mu
-	mu      sync.Mutex   // guards every directory and journal
+	crashMu sync.RWMutex // held by Crash for a consistent image; acquired after mu
+	mu      sync.Mutex   // guards all directories and journal
 	root    *inode
 	journal []change // not yet durable, in order
 }
@@ -31,12 +31,12 @@ type FS struct {
 // inode is a file or a directory.
 type inode struct {
 	perm    fs.FileMode
-	names   map[string]*inode // of a directory; nil for a file
-	durable map[string]*inode // the names a crash cannot take away
+	entries map[string]*inode // nil for a regular file
+	durable map[string]*inode // entries that survive a crash
 	content content
 }
 
-// New returns an empty file system without a limit.
+// New returns an empty file system of unlimited capacity.
 func New() *FS {
 	f := &FS{root: newDir(0o755)}
 	f.limit.Store(unlimited)
@@ -44,13 +44,14 @@ func New() *FS {
 }
 
 func newDir(perm fs.FileMode) *inode {
-	return &inode{perm: perm | fs.ModeDir, names: map[string]*inode{}, durable: map[string]*inode{}}
+	return &inode{perm: perm | fs.ModeDir, entries: map[string]*inode{}, durable: map[string]*inode{}}
 }
 
-// SetLimit makes the disk n bytes large. Writes that need more fail with ENOSPC; what is there already stays.
+// SetLimit sets the capacity to n bytes. Allocations beyond it fail with ENOSPC, but existing data
+// is kept.
 func (f *FS) SetLimit(n int64) { f.limit.Store(n) }
 
-// reserve takes n bytes of the disk, or gives them back when n is negative.
+// reserve charges n bytes against the capacity, or releases them if n is negative.
 func (f *FS) reserve(n int64) error {
 	if f.used.Add(n) > f.limit.Load() && n > 0 {
 		f.used.Add(-n)
@@ -59,39 +60,40 @@ func (f *FS) reserve(n int64) error {
 	return nil
 }
 
-// split returns the cleaned parts of name, none for the root.
+// split returns the components of the cleaned path. The root has none.
 func split(name string) []string {
 	return strings.FieldsFunc(filepath.Clean("/"+name), func(r rune) bool { return r == '/' })
 }
 
-// walk returns the inode at the end of parts. f.mu is held.
+// walk resolves path components to an inode. The caller must hold f.mu.
 func (f *FS) walk(parts []string) (*inode, error) {
 	n := f.root
 	for _, p := range parts {
-		if n.names == nil {
+		if n.entries == nil {
 			return nil, syscall.ENOTDIR
 		}
-		if n = n.names[p]; n == nil {
+		if n = n.entries[p]; n == nil {
 			return nil, syscall.ENOENT
 		}
 	}
 	return n, nil
 }
 
-// parent returns the directory that holds, or would hold, name, and the last part of name. f.mu is held.
+// parent returns the parent directory and the last component of name. The caller must hold f.mu.
 func (f *FS) parent(name string) (*inode, string, error) {
 	parts := split(name)
 	if len(parts) == 0 {
 		return nil, "", syscall.EBUSY
 	}
 	dir, err := f.walk(parts[:len(parts)-1])
-	if err == nil && dir.names == nil {
+	if err == nil && dir.entries == nil {
 		err = syscall.ENOTDIR
 	}
 	return dir, parts[len(parts)-1], err
 }
 
-// OpenFile opens or creates a file, never a directory. O_DIRECT demands aligned offsets and lengths, O_SYNC and O_DSYNC sync every write.
+// OpenFile opens or creates a regular file. O_DIRECT requires aligned offsets and lengths. O_SYNC
+// and O_DSYNC sync every write.
 func (f *FS) OpenFile(name string, flag int, perm fs.FileMode) (vfs.File, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -99,7 +101,7 @@ func (f *FS) OpenFile(name string, flag int, perm fs.FileMode) (vfs.File, error)
 	if err != nil {
 		return nil, &fs.PathError{Op: "open", Path: name, Err: err}
 	}
-	n.content.link(f, 0, 1)
+	n.content.addRefs(f, 0, 1)
 	h := &file{fs: f, inode: n, name: name, flag: flag}
 	if flag&os.O_TRUNC != 0 {
 		n.content.truncate(f, 0)
@@ -115,7 +117,7 @@ func (f *FS) open(name string, flag int, perm fs.FileMode) (*inode, error) {
 		}
 		return nil, err
 	}
-	n := dir.names[base]
+	n := dir.entries[base]
 	switch {
 	case n == nil && flag&os.O_CREATE == 0:
 		return nil, syscall.ENOENT
@@ -124,24 +126,24 @@ func (f *FS) open(name string, flag int, perm fs.FileMode) (*inode, error) {
 		f.commit(change{{dir, base, n}})
 	case flag&(os.O_CREATE|os.O_EXCL) == os.O_CREATE|os.O_EXCL:
 		return nil, syscall.EEXIST
-	case n.names != nil:
+	case n.entries != nil:
 		return nil, syscall.EISDIR
 	}
 	return n, nil
 }
 
-// MkdirAll makes a directory and those above it.
+// MkdirAll creates a directory and any missing parents.
 func (f *FS) MkdirAll(name string, perm fs.FileMode) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	n := f.root
 	for _, p := range split(name) {
-		next := n.names[p]
+		next := n.entries[p]
 		if next == nil {
 			next = newDir(perm.Perm())
 			f.commit(change{{n, p, next}})
 		}
-		if next.names == nil {
+		if next.entries == nil {
 			return &fs.PathError{Op: "mkdir", Path: name, Err: syscall.ENOTDIR}
 		}
 		n = next
@@ -149,7 +151,7 @@ func (f *FS) MkdirAll(name string, perm fs.FileMode) error {
 	return nil
 }
 
-// Rename moves a file or a directory. A file may take the place of another.
+// Rename moves a file or directory. A file may replace an existing file.
 func (f *FS) Rename(oldname, newname string) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -168,29 +170,29 @@ func (f *FS) rename(oldname, newname string) error {
 	if err != nil {
 		return err
 	}
-	n, old := from.names[oldbase], to.names[newbase]
+	n, old := from.entries[oldbase], to.entries[newbase]
 	switch {
 	case n == nil:
 		return syscall.ENOENT
-	case old != nil && old.names != nil:
-		return syscall.EEXIST // as package os has it
+	case old != nil && old.entries != nil:
+		return syscall.EEXIST // matches os.Rename
 	case n == old:
 		return nil
-	case n.names != nil && slices.Contains(f.above(newname), n):
+	case n.entries != nil && slices.Contains(f.ancestors(newname), n):
 		return syscall.EINVAL
-	case old != nil && n.names != nil:
+	case old != nil && n.entries != nil:
 		return syscall.ENOTDIR
 	}
 	f.commit(change{{to, newbase, n}, {from, oldbase, nil}})
 	return nil
 }
 
-// above returns the directories on the way to name, whose parent exists.
-func (f *FS) above(name string) []*inode {
+// ancestors returns the directories from the root to the parent of name, which must exist.
+func (f *FS) ancestors(name string) []*inode {
 	dirs := []*inode{f.root}
 	parts := split(name)
 	for _, p := range parts[:len(parts)-1] {
-		dirs = append(dirs, dirs[len(dirs)-1].names[p])
+		dirs = append(dirs, dirs[len(dirs)-1].entries[p])
 	}
 	return dirs
 }
@@ -202,9 +204,9 @@ func (f *FS) Remove(name string) error {
 	dir, base, err := f.parent(name)
 	switch {
 	case err != nil:
-	case dir.names[base] == nil:
+	case dir.entries[base] == nil:
 		err = syscall.ENOENT
-	case len(dir.names[base].names) > 0:
+	case len(dir.entries[base].entries) > 0:
 		err = syscall.ENOTEMPTY
 	default:
 		f.commit(change{{dir, base, nil}})
@@ -218,14 +220,14 @@ func (f *FS) ReadDir(name string) ([]fs.DirEntry, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	dir, err := f.walk(split(name))
-	if err == nil && dir.names == nil {
+	if err == nil && dir.entries == nil {
 		err = syscall.ENOTDIR
 	}
 	if err != nil {
 		return nil, &fs.PathError{Op: "open", Path: name, Err: err}
 	}
-	list := make([]fs.DirEntry, 0, len(dir.names))
-	for base, n := range dir.names {
+	list := make([]fs.DirEntry, 0, len(dir.entries))
+	for base, n := range dir.entries {
 		list = append(list, fs.FileInfoToDirEntry(n.info(base)))
 	}
 	slices.SortFunc(list, func(a, b fs.DirEntry) int { return strings.Compare(a.Name(), b.Name()) })
@@ -243,7 +245,7 @@ func (f *FS) Stat(name string) (fs.FileInfo, error) {
 	return n.info(filepath.Base(name)), nil
 }
 
-// Free returns what [FS.SetLimit] leaves.
+// Free returns the available and total bytes; see [FS.SetLimit].
 func (f *FS) Free(string) (free, total int64, err error) {
 	total = f.limit.Load()
 	return max(0, total-f.used.Load()), total, nil

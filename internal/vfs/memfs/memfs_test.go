@@ -52,14 +52,14 @@ func read(t *testing.T, fsys vfs.FS, name string) string {
 	return string(b)
 }
 
-func TestCrashKeepsOnlyWhatWasSynced(t *testing.T) {
+func TestCrashDiscardsUnsyncedData(t *testing.T) {
 	const a, b = "before", "after!"
 	tests := []struct {
 		name string
 		do   func(t *testing.T, d *memfs.FS, f vfs.File)
-		want string // of file /f, which holds "before" durably
+		want string // content of /f, which starts as a synced "before"
 	}{
-		{"nothing done", func(*testing.T, *memfs.FS, vfs.File) {}, a},
+		{"unchanged", func(*testing.T, *memfs.FS, vfs.File) {}, a},
 		{"overwritten", func(t *testing.T, _ *memfs.FS, f vfs.File) { write(t, f, b, 0) }, a},
 		{"overwritten and synced", func(t *testing.T, _ *memfs.FS, f vfs.File) { write(t, f, b, 0); must(t, f.Sync()) }, b},
 		{"overwritten again after the sync", func(t *testing.T, _ *memfs.FS, f vfs.File) {
@@ -67,9 +67,9 @@ func TestCrashKeepsOnlyWhatWasSynced(t *testing.T) {
 			must(t, f.Sync())
 			write(t, f, "other!", 0)
 		}, b},
-		{"longer", func(t *testing.T, _ *memfs.FS, f vfs.File) { write(t, f, strings.Repeat("x", 9000), 0) }, a},
-		{"cut", func(t *testing.T, _ *memfs.FS, f vfs.File) { must(t, f.Truncate(2)) }, a},
-		{"cut, synced and longer", func(t *testing.T, _ *memfs.FS, f vfs.File) {
+		{"extended", func(t *testing.T, _ *memfs.FS, f vfs.File) { write(t, f, strings.Repeat("x", 9000), 0) }, a},
+		{"truncated", func(t *testing.T, _ *memfs.FS, f vfs.File) { must(t, f.Truncate(2)) }, a},
+		{"truncated, synced and extended", func(t *testing.T, _ *memfs.FS, f vfs.File) {
 			must(t, f.Truncate(2), f.Sync(), f.Truncate(4), f.Sync())
 		}, "be\x00\x00"},
 		{"removed", func(t *testing.T, d *memfs.FS, _ vfs.File) { must(t, d.Remove("/f")) }, a},
@@ -82,7 +82,7 @@ func TestCrashKeepsOnlyWhatWasSynced(t *testing.T) {
 			must(t, d.Rename("/g", "/f"), d.SyncDir("/"))
 		}, ""},
 		{"replaced by vfs.WriteFile", func(t *testing.T, d *memfs.FS, _ vfs.File) { must(t, vfs.WriteFile(d, "/f", []byte(b), 0o600)) }, b},
-		{"moved and a new one made", func(t *testing.T, d *memfs.FS, _ vfs.File) {
+		{"renamed and recreated", func(t *testing.T, d *memfs.FS, _ vfs.File) {
 			must(t, d.Rename("/f", "/old"), create(t, d, "/f", b).Sync(), d.SyncDir("/"))
 		}, b},
 	}
@@ -99,7 +99,7 @@ func TestCrashKeepsOnlyWhatWasSynced(t *testing.T) {
 	}
 }
 
-func TestCrashForgetsNames(t *testing.T) {
+func TestCrashDiscardsUnsyncedEntries(t *testing.T) {
 	d := memfs.New()
 	must(t, d.MkdirAll("/a/b", 0o700), create(t, d, "/a/b/f", "x").Sync(), d.SyncDir("/a/b"))
 	if got := read(t, d.Crash(0), "/a/b/f"); got != "(none)" {
@@ -111,8 +111,8 @@ func TestCrashForgetsNames(t *testing.T) {
 	}
 }
 
-// A rename lasts as a whole or not at all: the file is never in both places nor in none.
-func TestCrashKeepsRenamesWhole(t *testing.T) {
+// After a crash, a renamed file must exist under exactly one name.
+func TestRenameIsCrashAtomic(t *testing.T) {
 	d := memfs.New()
 	must(t, d.MkdirAll("/a", 0o700), d.MkdirAll("/b", 0o700), d.SyncDir("/"), create(t, d, "/a/f", "x").Sync(), d.SyncDir("/a"))
 	must(t, d.Rename("/a/f", "/b/g"), d.Rename("/b/g", "/b/h"))
@@ -122,7 +122,7 @@ func TestCrashKeepsRenamesWhole(t *testing.T) {
 		found[read(t, c, "/a/f")+read(t, c, "/b/g")+read(t, c, "/b/h")]++
 	}
 	if a, b, c := found["x(none)(none)"], found["(none)x(none)"], found["(none)(none)x"]; a+b+c != 100 || a == 0 || b == 0 || c == 0 {
-		t.Errorf("places of the file after 100 crashes: %v", found)
+		t.Errorf("file locations after 100 crashes: %v", found)
 	}
 	must(t, d.SyncDir("/b"))
 	if got := read(t, d.Crash(0), "/b/h"); got != "x" {
@@ -138,7 +138,7 @@ func TestCrashTearsWrites(t *testing.T) {
 	write(t, f, strings.Repeat("b", sectors*4096), 0)
 	one, again, other := read(t, d.Crash(7), "/f"), read(t, d.Crash(7), "/f"), read(t, d.Crash(8), "/f")
 	if one != again || one == other {
-		t.Error("the seed alone must decide what survives")
+		t.Error("crash image must be determined by the seed")
 	}
 	for i := range sectors {
 		if s := one[i*4096 : (i+1)*4096]; strings.Count(s, s[:1]) != 4096 {
@@ -177,19 +177,20 @@ func TestFullDisk(t *testing.T) {
 	}
 }
 
-func TestForgottenWritesNeverReachTheDisk(t *testing.T) {
+func TestMarkCleanLosesWrites(t *testing.T) {
 	d := memfs.New()
 	f := create(t, d, "/f", "aaaa")
 	must(t, f.Sync(), d.SyncDir("/"))
 	write(t, f, "bbbb", 0)
-	f.(interface{ Forget() }).Forget()
+	f.(interface{ MarkClean() }).MarkClean()
 	must(t, f.Sync())
 	if now, later := read(t, d, "/f"), read(t, d.Crash(0), "/f"); now != "bbbb" || later != "aaaa" {
 		t.Errorf("before and after the crash: %q and %q, want bbbb and aaaa", now, later)
 	}
 }
 
-// Every image taken while writers run is of one moment: what was written second is never there without the first.
+// A crash image taken during writes must be a point-in-time snapshot: a later synced write never
+// appears without an earlier one.
 func TestCrashWhileWriting(t *testing.T) {
 	d := memfs.New()
 	a, b := create(t, d, "/a", "00000000"), create(t, d, "/b", "00000000")
@@ -221,7 +222,7 @@ func TestCrashWhileWriting(t *testing.T) {
 	writer.Wait()
 }
 
-// TestAgainstTheOperatingSystem runs the same random calls on a directory and in memory and compares every answer.
+// Runs the same random operations on memfs and on a real directory, and compares the results.
 func TestAgainstTheOperatingSystem(t *testing.T) {
 	for seed := range uint64(20) {
 		osRoot, mem := t.TempDir(), memfs.New()
@@ -229,10 +230,10 @@ func TestAgainstTheOperatingSystem(t *testing.T) {
 		open := map[string][2]vfs.File{}
 		for step := range 400 {
 			name, other := randomName(rnd), randomName(rnd)
-			what, run := randomCall(rnd, name, other, open)
+			op, run := randomCall(rnd, name, other, open)
 			want, got := run(vfs.OS, osRoot, 0), run(mem, "/", 1)
 			if want != got {
-				t.Fatalf("seed %d step %d: %s: memory %s, disk %s", seed, step, what, got, want)
+				t.Fatalf("seed %d step %d: %s: memory %s, disk %s", seed, step, op, got, want)
 			}
 		}
 		for _, pair := range open {
@@ -257,7 +258,7 @@ func randomCall(rnd *rand.Rand, name, other string, open map[string][2]vfs.File)
 				return "not open"
 			}
 			text, err := do(f)
-			return text + answer(err)
+			return text + formatResult(err)
 		}
 	}
 	switch rnd.IntN(10) {
@@ -274,17 +275,19 @@ func randomCall(rnd *rand.Rand, name, other string, open map[string][2]vfs.File)
 				pair[side] = f
 				open[name] = pair
 			}
-			return answer(err)
+			return formatResult(err)
 		}
 	case 2:
 		return "rename " + name + " " + other, func(fsys vfs.FS, root string, _ int) string {
-			return answer(fsys.Rename(filepath.Join(root, name), filepath.Join(root, other)))
+			return formatResult(fsys.Rename(filepath.Join(root, name), filepath.Join(root, other)))
 		}
 	case 3:
-		return "remove " + name, func(fsys vfs.FS, root string, _ int) string { return answer(fsys.Remove(filepath.Join(root, name))) }
+		return "remove " + name, func(fsys vfs.FS, root string, _ int) string {
+			return formatResult(fsys.Remove(filepath.Join(root, name)))
+		}
 	case 4:
 		return "mkdir " + name, func(fsys vfs.FS, root string, _ int) string {
-			return answer(fsys.MkdirAll(filepath.Join(root, name), 0o700))
+			return formatResult(fsys.MkdirAll(filepath.Join(root, name), 0o700))
 		}
 	case 5:
 		return "list " + name, func(fsys vfs.FS, root string, _ int) string { return list(fsys, filepath.Join(root, name)) }
@@ -307,10 +310,10 @@ func randomCall(rnd *rand.Rand, name, other string, open map[string][2]vfs.File)
 
 func list(fsys vfs.FS, name string) string {
 	entries, err := fsys.ReadDir(name)
-	text := answer(err)
+	text := formatResult(err)
 	for _, e := range entries {
 		st, err := e.Info()
-		text += " " + e.Name() + answer(err)
+		text += " " + e.Name() + formatResult(err)
 		if err == nil && !e.IsDir() {
 			text += fmt.Sprint(st.Size())
 		}
@@ -318,7 +321,7 @@ func list(fsys vfs.FS, name string) string {
 	return text
 }
 
-func answer(err error) string {
+func formatResult(err error) string {
 	var errno syscall.Errno
 	switch {
 	case errors.As(err, &errno):

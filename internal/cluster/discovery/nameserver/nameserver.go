@@ -1,5 +1,5 @@
-// Package nameserver answers for a domain of the cluster's own by DNS: where its healthy nodes, its leader and its metrics are. It knows nothing
-// else, asks nobody for others, and hands its zone to no one.
+// Package nameserver is an authoritative DNS server that publishes the cluster's healthy nodes,
+// leader and metrics stores. It supports neither recursion nor zone transfers.
 package nameserver
 
 import (
@@ -21,18 +21,18 @@ import (
 )
 
 const (
-	refresh = time.Second      // how often the cluster is looked at
-	renew   = 30 * time.Second // how often hosts' names are looked up again
-	// maxUDP is the most that is sent in one datagram, so that none is cut up on its way.
+	refreshInterval = time.Second      // between checks of the cluster state
+	resolveInterval = 30 * time.Second // between lookups of the nodes' host names
+	// maxUDP is the largest UDP response in bytes, chosen to avoid IP fragmentation.
 	maxUDP = 1232
 )
 
-// Config configures a Server. All fields are needed.
+// Config configures a Server. All fields are required.
 type Config struct {
-	Addr       string // to listen on, by UDP and TCP
+	Addr       string // UDP and TCP listen address
 	Domain     string
-	MaxConns   int             // by TCP
-	Cluster    func() *Cluster // as this node knows it; nil while it is no member
+	MaxConns   int             // TCP connection limit
+	Cluster    func() *Cluster // this node's view; returns nil if it is not a member
 	Zones      *zones.Set
 	Registerer prometheus.Registerer
 	Log        *zap.Logger
@@ -44,11 +44,11 @@ type Server struct {
 	origin  string
 	tcp     net.Listener
 	udp     net.PacketConn
-	records atomic.Pointer[records] // nil while there is nothing to answer with
+	records atomic.Pointer[records] // nil while the node is not a member
 	stats   *stats
 }
 
-// Open takes the ports. [Server.Run] serves.
+// Open binds the TCP and UDP ports. Call [Server.Run] to serve queries.
 func Open(ctx context.Context, cfg Config) (*Server, error) {
 	s := &Server{cfg: cfg, origin: dns.CanonicalName(cfg.Domain), stats: newStats(cfg)}
 	var err error
@@ -56,7 +56,7 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 		if s.tcp, err = (&net.ListenConfig{}).Listen(ctx, "tcp", cfg.Addr); err != nil {
 			return nil, err
 		}
-		// With port 0 this is one that was free, but maybe by TCP only.
+		// An ephemeral port that is free for TCP may be taken for UDP, hence the retries.
 		if s.udp, err = (&net.ListenConfig{}).ListenPacket(ctx, "udp", s.tcp.Addr().String()); err == nil {
 			return s, nil
 		}
@@ -65,10 +65,10 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 	return nil, err
 }
 
-// Addr returns where the server listens.
+// Addr returns the listening address.
 func (s *Server) Addr() string { return s.tcp.Addr().String() }
 
-// Close gives the ports back. Run has done so too.
+// Close closes the sockets. It is safe to call after Run has returned.
 func (s *Server) Close() error {
 	err := errors.Join(s.tcp.Close(), s.udp.Close())
 	if errors.Is(err, net.ErrClosed) {
@@ -77,34 +77,34 @@ func (s *Server) Close() error {
 	return err
 }
 
-// Run answers until ctx ends.
+// Run serves queries until ctx is done.
 func (s *Server) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	for _, server := range []*dns.Server{{Listener: s.cfg.Zones.Listen(s.tcp, zoneName, s.cfg.MaxConns)}, {PacketConn: s.udp}} {
 		server.Handler, server.MsgAcceptFunc = s, s.accept
 		g.Go(func() error {
 			if err := server.ActivateAndServe(); err != nil && ctx.Err() == nil {
-				return fmt.Errorf("answer by DNS: %w", err)
+				return fmt.Errorf("serve DNS: %w", err)
 			}
 			return nil
 		})
 	}
 	g.Go(func() error {
-		s.follow(ctx)
-		return s.Close() // which ends the servers
+		s.refreshLoop(ctx)
+		return s.Close() // stops both servers
 	})
 	return g.Wait()
 }
 
-// follow keeps the records as the cluster is.
-func (s *Server) follow(ctx context.Context) {
-	tick := time.NewTicker(refresh)
+// refreshLoop keeps the records in sync with the cluster state.
+func (s *Server) refreshLoop(ctx context.Context) {
+	tick := time.NewTicker(refreshInterval)
 	defer tick.Stop()
 	var last *Cluster
 	var built time.Time
 	for {
 		now := s.cfg.Cluster()
-		if !reflect.DeepEqual(now, last) || time.Since(built) > renew {
+		if !reflect.DeepEqual(now, last) || time.Since(built) > resolveInterval {
 			last, built = now, time.Now()
 			s.records.Store(newRecords(ctx, s.origin, now, s.cfg.Log))
 		}
@@ -117,27 +117,27 @@ func (s *Server) follow(ctx context.Context) {
 	}
 }
 
-// accept turns away what is no question, as the library does, and counts it.
+// accept applies the library's default message filter and counts rejections.
 func (s *Server) accept(h dns.Header) dns.MsgAcceptAction {
 	action := dns.DefaultMsgAcceptFunc(h)
 	switch action {
 	case dns.MsgReject:
-		s.stats.answered("none", dns.RcodeFormatError)
+		s.stats.countResponse("none", dns.RcodeFormatError)
 	case dns.MsgRejectNotImplemented:
-		s.stats.answered("none", dns.RcodeNotImplemented)
+		s.stats.countResponse("none", dns.RcodeNotImplemented)
 	}
 	return action
 }
 
 // ServeDNS implements [dns.Handler].
 func (s *Server) ServeDNS(w dns.ResponseWriter, r *dns.Msg) {
-	if len(r.Question) != 1 { // though its header says so
-		s.stats.answered("none", dns.RcodeFormatError)
-		_ = w.WriteMsg(new(dns.Msg).SetRcodeFormatError(r)) // the asker is gone when this fails
+	if len(r.Question) != 1 { // the count in the header may be wrong
+		s.stats.countResponse("none", dns.RcodeFormatError)
+		_ = w.WriteMsg(new(dns.Msg).SetRcodeFormatError(r)) // best effort
 		return
 	}
-	begun := time.Now()
-	m := s.answer(r)
+	start := time.Now()
+	m := s.buildResponse(r)
 	limit := dns.MaxMsgSize
 	if _, ok := w.RemoteAddr().(*net.UDPAddr); ok {
 		limit = dns.MinMsgSize
@@ -145,18 +145,19 @@ func (s *Server) ServeDNS(w dns.ResponseWriter, r *dns.Msg) {
 			limit = min(max(limit, int(opt.UDPSize())), maxUDP)
 		}
 	}
-	fit(m, limit)
+	truncateResponse(m, limit)
 	b, err := m.Pack()
 	if err != nil {
-		s.cfg.Log.Error("DNS answer not written", zap.Error(err))
+		s.cfg.Log.Error("cannot encode DNS response; dropping query", zap.Error(err))
 		return
 	}
-	n, _ := w.Write(b) // the asker asks again when this fails
-	s.stats.count(w, r, m.Rcode, zones.Request{In: int64(r.Len()), Out: int64(n), Elapsed: time.Since(begun)})
+	n, _ := w.Write(b) // the client retries on failure
+	s.stats.recordQuery(w, r, m.Rcode, zones.Request{In: int64(r.Len()), Out: int64(n), Elapsed: time.Since(start)})
 }
 
-// fit makes an answer small enough: first it goes without what nobody has asked for, then it says that there is more by TCP.
-func fit(m *dns.Msg, limit int) {
+// truncateResponse shrinks m to limit bytes. It drops the additional section first, and only then
+// drops answers and sets the TC bit.
+func truncateResponse(m *dns.Msg, limit int) {
 	m.Compress = true
 	if m.Len() > limit {
 		opt := m.IsEdns0()
@@ -168,8 +169,8 @@ func fit(m *dns.Msg, limit int) {
 	m.Truncate(limit)
 }
 
-// answer returns the reply to a message with one question.
-func (s *Server) answer(r *dns.Msg) *dns.Msg {
+// buildResponse returns the response to a single-question query.
+func (s *Server) buildResponse(r *dns.Msg) *dns.Msg {
 	m := new(dns.Msg).SetReply(r)
 	q := r.Question[0]
 	name := dns.CanonicalName(q.Name)
@@ -187,17 +188,17 @@ func (s *Server) answer(r *dns.Msg) *dns.Msg {
 	case !dns.IsSubDomain(s.origin, name), q.Qclass != dns.ClassINET, q.Qtype == dns.TypeAXFR, q.Qtype == dns.TypeIXFR:
 		m.Rcode = dns.RcodeRefused
 	case known == nil:
-		m.Rcode = dns.RcodeServerFailure // the resolver asks another node
+		m.Rcode = dns.RcodeServerFailure // makes the resolver try another node
 	default:
 		m.Authoritative = true
-		if known.answer(m, name, q.Qtype); len(m.Answer) > 0 {
+		if known.fillResponse(m, name, q.Qtype); len(m.Answer) > 0 {
 			s.stats.hits.Add(1)
 		}
 	}
 	return m
 }
 
-// label returns a node's name as one label of a domain name.
-func label(id string) string {
+// dnsLabel converts a node ID to a DNS label.
+func dnsLabel(id string) string {
 	return strings.ToLower(strings.ReplaceAll(id[:min(len(id), 63)], ".", "-"))
 }

@@ -16,69 +16,69 @@ import (
 	"go.uber.org/zap"
 )
 
-// ttl is how many seconds others may remember an answer, and that there is none.
+// ttl is the TTL of positive and negative responses, in seconds.
 const ttl = 5
 
-// lookupTime bounds how long the hosts' names are looked up.
-const lookupTime = 3 * time.Second
+// lookupTimeout bounds the resolution of the nodes' host names.
+const lookupTimeout = 3 * time.Second
 
-// Cluster is what the records are made of.
+// Cluster is the cluster state that the records are built from.
 type Cluster struct {
 	ID      string
-	Self    string   // this node's name
-	Leader  string   // "" while nobody leads
-	Members []Member // that are healthy
+	Self    string   // ID of this node
+	Leader  string   // empty if there is no leader
+	Members []Member // healthy nodes only
 }
 
-// Member is a node that others can use.
+// Member is a healthy node.
 type Member struct {
 	ID       string
 	Addr     string // HOST:PORT
 	HTTPAddr string
-	Store    bool // it keeps metrics
-	Weight   int  // how much it holds beside the others
+	Store    bool // runs a metrics store
+	Weight   int  // relative capacity, used as the SRV weight
 }
 
-// records are all that there is to know. They do not change.
+// records is an immutable snapshot of the DNS zone.
 type records struct {
 	origin string
 	soa    *dns.SOA
-	names  map[string]map[uint16][]dns.RR // by name and type; a name that only others stand below has no type
+	names  map[string]map[uint16][]dns.RR // by name and type; empty non-terminals have no types
 }
 
-// newRecords returns the records of a cluster, nil for nil.
+// newRecords builds the zone for c. It returns nil if c is nil.
 func newRecords(ctx context.Context, origin string, c *Cluster, log *zap.Logger) *records {
 	if c == nil {
 		return nil
 	}
 	r := &records{origin: origin, names: map[string]map[uint16][]dns.RR{}}
-	self := label(c.Self) + ".nodes." + origin
+	self := dnsLabel(c.Self) + ".nodes." + origin
 	r.soa = &dns.SOA{
 		Hdr: header(origin, dns.TypeSOA), Ns: self, Mbox: "hostmaster." + origin, Serial: uint32(time.Now().Unix()),
 		Refresh: ttl, Retry: ttl, Expire: 60, Minttl: ttl,
 	}
 	r.add(r.soa)
-	r.add(&dns.NS{Hdr: header(origin, dns.TypeNS), Ns: self}) // whether others serve the domain too is not known here
+	r.add(&dns.NS{Hdr: header(origin, dns.TypeNS), Ns: self}) // other name servers are unknown to this node
 	for _, name := range []string{"_benchfs._tcp.", "nodes.", "leader.", "metrics."} {
 		r.add(&dns.TXT{Hdr: header(name+origin, dns.TypeTXT), Txt: []string{"cluster=" + c.ID}})
 	}
-	hosts := lookUp(ctx, c.Members, log)
+	hosts := resolveHosts(ctx, c.Members, log)
 	for i, m := range c.Members {
 		if len(hosts[i]) == 0 {
 			continue
 		}
-		target := label(m.ID) + ".nodes." + origin
+		target := dnsLabel(m.ID) + ".nodes." + origin
 		r.addHost(target, hosts[i])
 		r.add(&dns.TXT{Hdr: header(target, dns.TypeTXT), Txt: []string{"node=" + m.ID}})
-		places := map[string]string{"_benchfs._tcp.": m.Addr, "nodes.": m.Addr}
+		services := map[string]string{"_benchfs._tcp.": m.Addr, "nodes.": m.Addr}
 		if m.ID == c.Leader {
-			places["leader."] = m.Addr
+			services["leader."] = m.Addr
 		}
 		if m.Store {
-			places["metrics."] = m.HTTPAddr
+			services["metrics."] = m.HTTPAddr
 		}
-		for name, addr := range places {
-			_, port, _ := net.SplitHostPort(addr) // a node has checked its own
+		for name, addr := range services {
+			_, port, _ := net.SplitHostPort(addr) // validated by the node's configuration
 			number, _ := strconv.ParseUint(port, 10, 16)
 			r.add(&dns.SRV{Hdr: header(name+origin, dns.TypeSRV), Weight: uint16(min(max(m.Weight, 1), math.MaxUint16)), Port: uint16(number), Target: target})
 			if !strings.HasPrefix(name, "_") {
@@ -103,7 +103,7 @@ func (r *records) addHost(name string, addrs []netip.Addr) {
 	}
 }
 
-// add takes a record, unless it is there already, as the address of a machine with two nodes.
+// add inserts rr unless it is a duplicate, as happens when two nodes share a host.
 func (r *records) add(rr dns.RR) {
 	h := rr.Header()
 	for name := h.Name; name != r.origin; name = name[strings.IndexByte(name, '.')+1:] {
@@ -120,13 +120,13 @@ func (r *records) add(rr dns.RR) {
 	}
 }
 
-// answer completes the reply to a question for a name of the domain.
-func (r *records) answer(m *dns.Msg, name string, kind uint16) {
+// fillResponse adds the records for an in-zone query to m.
+func (r *records) fillResponse(m *dns.Msg, name string, kind uint16) {
 	types, exists := r.names[name]
 	switch {
 	case !exists:
 		m.Rcode = dns.RcodeNameError
-	case kind == dns.TypeANY && len(types) > 0: // as RFC 8482 wants it: little, so that nobody is flooded with it
+	case kind == dns.TypeANY && len(types) > 0: // minimal response against amplification (RFC 8482)
 		m.Answer = []dns.RR{&dns.HINFO{Hdr: header(name, dns.TypeHINFO), Cpu: "RFC8482"}}
 	default:
 		m.Answer = slices.Clone(types[kind])
@@ -135,7 +135,7 @@ func (r *records) answer(m *dns.Msg, name string, kind uint16) {
 		m.Ns = []dns.RR{r.soa}
 		return
 	}
-	// Whoever takes the first one shall not always meet the same node.
+	// Shuffle to balance clients that always use the first record.
 	rand.Shuffle(len(m.Answer), func(i, j int) { m.Answer[i], m.Answer[j] = m.Answer[j], m.Answer[i] })
 	for _, rr := range m.Answer {
 		target := ""
@@ -151,24 +151,24 @@ func (r *records) answer(m *dns.Msg, name string, kind uint16) {
 	}
 }
 
-// lookUp returns the addresses of the members' hosts, in their order.
-func lookUp(ctx context.Context, members []Member, log *zap.Logger) [][]netip.Addr {
-	ctx, cancel := context.WithTimeout(ctx, lookupTime)
+// resolveHosts returns the IP addresses of each member, in member order.
+func resolveHosts(ctx context.Context, members []Member, log *zap.Logger) [][]netip.Addr {
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
 	all := make([][]netip.Addr, len(members))
-	var wait sync.WaitGroup
+	var wg sync.WaitGroup
 	for i, m := range members {
-		host, _, _ := net.SplitHostPort(m.Addr) // as above
-		wait.Go(func() {
+		host, _, _ := net.SplitHostPort(m.Addr) // validated by the node's configuration
+		wg.Go(func() {
 			found, err := net.DefaultResolver.LookupNetIP(ctx, "ip", host)
 			if err != nil {
-				log.Warn("a node is missing in the DNS: its host has no address", zap.String("node", m.ID), zap.Error(err))
+				log.Warn("cannot resolve the host name of a node; omitting it from DNS records", zap.String("node", m.ID), zap.Error(err))
 			}
 			for _, a := range found {
 				all[i] = append(all[i], a.Unmap().WithZone(""))
 			}
 		})
 	}
-	wait.Wait()
+	wg.Wait()
 	return all
 }

@@ -16,47 +16,47 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
-// zoneName is the server zone of the name server.
+// zoneName is the statistics zone for DNS traffic.
 const zoneName = "dns"
 
 const (
-	topNames = 100       // counted at once
-	halfLife = time.Hour // after which a question counts half among them
+	topNames = 100       // capacity of the sketch
+	halfLife = time.Hour // interval at which its counts are halved
 )
 
-// types are those that are counted apart.
-var types = []uint16{dns.TypeA, dns.TypeAAAA, dns.TypeSRV, dns.TypeTXT, dns.TypeSOA, dns.TypeNS, dns.TypeANY}
+// trackedTypes are the query types with their own label value.
+var trackedTypes = []uint16{dns.TypeA, dns.TypeAAAA, dns.TypeSRV, dns.TypeTXT, dns.TypeSOA, dns.TypeNS, dns.TypeANY}
 
-// stats tells what was asked for.
+// stats holds the query statistics.
 type stats struct {
 	zones   *zones.Set
-	zone    *zones.Zone // times and bytes
+	zone    *zones.Zone // latency and bytes
 	queries *prometheus.CounterVec
-	last    uint64        // queries when the last second began
+	last    uint64        // query count at the previous tick
 	rate    atomic.Uint64 // queries in the last second
-	hits    atomic.Uint64 // queries for which there were records in memory
+	hits    atomic.Uint64 // queries that returned records
 
-	mu     sync.Mutex
-	counts map[[2]string]uint64 // by type and code
-	names  sketch
-	aged   time.Time
+	mu        sync.Mutex
+	counts    map[[2]string]uint64 // by type and code
+	names     sketch
+	lastDecay time.Time
 }
 
 func newStats(cfg Config) *stats {
 	s := &stats{
-		zones: cfg.Zones, zone: cfg.Zones.Zone(zones.Servers, zoneName), counts: map[[2]string]uint64{}, names: sketch{}, aged: time.Now(),
-		queries: prometheus.NewCounterVec(prometheus.CounterOpts{Name: "benchfs_dns_queries_total", Help: "Questions by DNS, by type and the answer's code."}, []string{"type", "code"}),
+		zones: cfg.Zones, zone: cfg.Zones.Zone(zones.Servers, zoneName), counts: map[[2]string]uint64{}, names: sketch{}, lastDecay: time.Now(),
+		queries: prometheus.NewCounterVec(prometheus.CounterOpts{Name: "benchfs_dns_queries_total", Help: "DNS queries by type and response code."}, []string{"type", "code"}),
 	}
 	cfg.Registerer.MustRegister(s.queries, prometheus.NewCounterFunc(prometheus.CounterOpts{
-		Name: "benchfs_dns_cache_hits_total", Help: "Questions by DNS that were answered with records from memory.",
+		Name: "benchfs_dns_cache_hits_total", Help: "DNS queries that returned records from memory.",
 	}, func() float64 { return float64(s.hits.Load()) }))
 	return s
 }
 
-// classes are the codes as a zone has them; others are the asker's fault.
+// classes maps response codes to outcome classes. All other codes are client errors.
 var classes = map[int]zones.Class{dns.RcodeSuccess: zones.OK, dns.RcodeRefused: zones.Denied, dns.RcodeServerFailure: zones.Retry}
 
-func (s *stats) count(w dns.ResponseWriter, r *dns.Msg, code int, q zones.Request) {
+func (s *stats) recordQuery(w dns.ResponseWriter, r *dns.Msg, code int, q zones.Request) {
 	class, ok := classes[code]
 	if !ok {
 		class = zones.Client
@@ -64,16 +64,16 @@ func (s *stats) count(w dns.ResponseWriter, r *dns.Msg, code int, q zones.Reques
 	q.Class = class
 	s.zones.Served(w.RemoteAddr(), s.zone, q)
 	kind := "other"
-	if t := r.Question[0].Qtype; slices.Contains(types, t) {
+	if t := r.Question[0].Qtype; slices.Contains(trackedTypes, t) {
 		kind = dns.TypeToString[t]
 	}
-	s.answered(kind, code)
+	s.countResponse(kind, code)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.names.add(dns.CanonicalName(r.Question[0].Name))
 }
 
-func (s *stats) answered(kind string, code int) {
+func (s *stats) countResponse(kind string, code int) {
 	s.queries.WithLabelValues(kind, dns.RcodeToString[code]).Inc()
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -87,17 +87,18 @@ func (s *stats) tick() {
 	s.last = n
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if time.Since(s.aged) > halfLife {
+	if time.Since(s.lastDecay) > halfLife {
 		s.names.halve()
-		s.aged = time.Now()
+		s.lastDecay = time.Now()
 	}
 }
 
-// sketch counts the names that are asked for most, by the space-saving algorithm: a new name takes the place and the count of the rarest. So
-// whoever asks for ever new names takes up no memory, and a name that is asked for often stays.
+// sketch tracks the most queried names with the Space-Saving algorithm (Metwally et al., 2005): a
+// new name replaces the least frequent one and inherits its count. Memory stays bounded under a
+// flood of unique names, and frequent names are retained.
 type sketch map[string]Name
 
-// Name is how often a name was asked for: at most Count times, and at least Count-Error times.
+// Name is the estimated query count of a name. The true count is in [Count-Error, Count].
 type Name struct {
 	Name  string `json:"name"`
 	Count uint64 `json:"count"`
@@ -128,21 +129,21 @@ func (s sketch) halve() {
 	}
 }
 
-// Status is what /status/dns shows.
+// Status is the response of /status/dns.
 type Status struct {
 	Domain  string            `json:"domain"`
 	Addr    string            `json:"addr"`
 	PerSec  uint64            `json:"queries_per_sec"`
-	Mean    float64           `json:"response_ms"` // in the last minute
+	Mean    float64           `json:"response_ms"` // mean over the last minute
 	Hits    uint64            `json:"cache_hits"`
 	Errors  uint64            `json:"errors"` // all codes but NOERROR and NXDOMAIN
 	Types   map[string]uint64 `json:"types"`
 	Codes   map[string]uint64 `json:"codes"`
-	Names   []Name            `json:"names"`   // asked for most, in the last hours
-	Records []string          `json:"records"` // as a zone file has them
+	Names   []Name            `json:"names"`   // most queried in recent hours
+	Records []string          `json:"records"` // in zone file format
 }
 
-// ServeHTTP answers with the [Status].
+// ServeHTTP serves the [Status] as JSON.
 func (s *Server) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
 	st := Status{Domain: s.cfg.Domain, Addr: s.Addr(), PerSec: s.stats.rate.Load(), Types: map[string]uint64{}, Codes: map[string]uint64{}, Names: []Name{}, Records: []string{}}
 	s.stats.mu.Lock()
@@ -168,5 +169,5 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
 	}
 	slices.Sort(st.Records)
 	w.Header().Set("Content-Type", "application/json")
-	_ = json.NewEncoder(w).Encode(st) // the asker is gone when this fails
+	_ = json.NewEncoder(w).Encode(st) // fails only if the client disconnected
 }

@@ -1,36 +1,36 @@
-// Questions to the node that showed the page.
+// HTTP API of the node that served the web UI.
 import { useEffect, useState } from 'preact/hooks';
 
-async function json(path, signal) {
-  const reply = await fetch(path, { signal, headers: { Accept: 'application/json' } });
-  const text = await reply.text();
+async function fetchJSON(path, signal) {
+  const response = await fetch(path, { signal, headers: { Accept: 'application/json' } });
+  const text = await response.text();
   let body;
   try {
     body = JSON.parse(text);
   } catch {
-    throw new Error(text.trim() || `status ${reply.status}`); // what the node says in plain words
+    throw new Error(text.trim() || `status ${response.status}`); // plain-text error
   }
-  if (!reply.ok) throw new Error(body.error || `status ${reply.status}`);
+  if (!response.ok) throw new Error(body.error || `status ${response.status}`);
   return body;
 }
 
-// A node that hangs is not to pass for one in which nothing changes.
-export const status = (what) => (signal) => json(`status/${what}`, AbortSignal.any([signal, AbortSignal.timeout(10_000)]));
+// The timeout keeps a hung node from looking like an idle one.
+export const status = (endpoint) => (signal) => fetchJSON(`status/${endpoint}`, AbortSignal.any([signal, AbortSignal.timeout(10_000)]));
 
-export const alerts = async (signal) => (await json('api/v1/alerts', signal)).data.alerts;
+export const alerts = async (signal) => (await fetchJSON('api/v1/alerts', signal)).data.alerts;
 
 async function promql(path, params, signal) {
-  const { data, warnings = [] } = await json(`api/v1/${path}?${new URLSearchParams(params)}`, signal);
+  const { data, warnings = [] } = await fetchJSON(`api/v1/${path}?${new URLSearchParams(params)}`, signal);
   return { ...data, warnings };
 }
 
-// instant answers a query as of a moment, so that the same numbers can be asked for again.
+// instant runs an instant query at an explicit timestamp, so that the result is reproducible.
 export const instant = (query) => async (signal) => {
   const time = Math.floor(Date.now() / 1000);
   return { time, ...(await promql('query', { query, time }, signal)) };
 };
 
-// range answers a query for the last seconds, with about 200 points.
+// range runs a range query over the last `seconds`, with about 200 points.
 export const range = (query, seconds) => async (signal) => {
   const step = stepOf(seconds);
   const end = Math.floor(Date.now() / 1000 / step) * step;
@@ -39,36 +39,37 @@ export const range = (query, seconds) => async (signal) => {
 
 export const stepOf = (seconds) => Math.max(5, Math.ceil(seconds / 200 / 5) * 5);
 
-// usePoll asks again and again while somebody looks, and keeps the last answer while there is no newer one. key names the question.
-export function usePoll(key, ask, everySeconds) {
+// usePoll calls load periodically while the tab is visible. After an error it keeps the last value.
+// Changing key restarts polling.
+export function usePoll(key, load, intervalSeconds) {
   const [state, set] = useState({});
   useEffect(() => {
-    const stop = new AbortController();
+    const controller = new AbortController();
     let timer;
     const run = async () => {
       timer = undefined;
       let next;
       try {
-        const value = await ask(stop.signal);
+        const value = await load(controller.signal);
         next = () => ({ key, value });
       } catch (error) {
         next = (old) => ({ key, value: old.key === key ? old.value : undefined, error: error.message });
       }
-      if (stop.signal.aborted) return;
+      if (controller.signal.aborted) return;
       set(next);
-      timer = setTimeout(document.hidden ? () => {} : run, everySeconds * 1000);
+      timer = setTimeout(document.hidden ? () => {} : run, intervalSeconds * 1000);
     };
-    const look = () => {
-      if (document.hidden || timer === undefined) return; // or it is being asked
+    const onVisibilityChange = () => {
+      if (document.hidden || timer === undefined) return; // hidden, or a request is in flight
       clearTimeout(timer);
       run();
     };
-    document.addEventListener('visibilitychange', look);
+    document.addEventListener('visibilitychange', onVisibilityChange);
     run();
     return () => {
-      stop.abort();
+      controller.abort();
       clearTimeout(timer);
-      document.removeEventListener('visibilitychange', look);
+      document.removeEventListener('visibilitychange', onVisibilityChange);
     };
   }, [key]);
   return state.key === key ? state : {};

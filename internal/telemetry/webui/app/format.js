@@ -1,4 +1,4 @@
-// Numbers for people. Each function takes a number that may be missing.
+// Number and time formatting. Missing numbers are rendered as an empty string.
 const missing = (v) => v === undefined || v === null || Number.isNaN(v);
 
 function scaled(v, base, units) {
@@ -25,16 +25,16 @@ export function seconds(v) {
   return `${Math.round(v / size)} ${unit}`;
 }
 
-// spent is the time that something takes of each second.
-export const spent = (v) => (missing(v) ? '' : `${seconds(v)}/s`);
+// timeRate formats seconds spent per second of wall time.
+export const timeRate = (v) => (missing(v) ? '' : `${seconds(v)}/s`);
 
-const written = (how) => {
-  const format = new Intl.DateTimeFormat([], { hourCycle: 'h23', ...how });
+const timeFormatter = (options) => {
+  const format = new Intl.DateTimeFormat([], { hourCycle: 'h23', ...options });
   return (time) => format.format(time);
 };
-export const clock = written({ hour: '2-digit', minute: '2-digit', second: '2-digit' });
-const minute = written({ hour: '2-digit', minute: '2-digit' });
-const hour = written({ weekday: 'short', hour: '2-digit', minute: '2-digit' });
+export const timeOfDay = timeFormatter({ hour: '2-digit', minute: '2-digit', second: '2-digit' });
+const minute = timeFormatter({ hour: '2-digit', minute: '2-digit' });
+const hour = timeFormatter({ weekday: 'short', hour: '2-digit', minute: '2-digit' });
 
-// moment is a mark on an axis that is so many seconds long.
-export const moment = (time, seconds) => (seconds < 86400 ? minute : hour)(time * 1000);
+// timeTick formats a tick on a time axis that spans `seconds`.
+export const timeTick = (time, seconds) => (seconds < 86400 ? minute : hour)(time * 1000);

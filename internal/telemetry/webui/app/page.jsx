@@ -1,20 +1,20 @@
 import { render } from 'preact';
 import { useState } from 'preact/hooks';
-import './page.css';
-import { range, status, stepOf, usePoll } from './ask.js';
-import { Connections, Events, Health, Nodes, Slow } from './cluster.jsx';
+import './webui.css';
+import { range, status, stepOf, usePoll } from './api.js';
+import { Connections, Events, Health, Nodes, SlowRequests } from './cluster.jsx';
 import { byteRate, count, seconds } from './format.js';
 import { Plot } from './plot.jsx';
 import { Query } from './query.jsx';
 import { ZoneTables } from './zones.jsx';
 
 const spans = [[60, 'minute'], [900, '15 minutes'], [3600, 'hour'], [6 * 3600, '6 hours'], [86400, 'day'], [7 * 86400, 'week']];
-const parts = [
+const sections = [
   ['nodes', 'Nodes'], ['directories', 'Directories'], ['jobs', 'Jobs'], ['users', 'Users'], ['clients', 'Clients'], ['methods', 'Methods'], ['slow', 'Slow'],
   ['events', 'Events'], ['disks', 'Disks'], ['peers', 'Peers'], ['servers', 'Servers'], ['caches', 'Caches'], ['connections', 'Connections'], ['query', 'PromQL'],
 ];
 
-// useView keeps what the user looks at in the address, so that it can be sent to others.
+// useView keeps the view settings in the URL, so that links can be shared.
 function useView() {
   const read = () => {
     const p = new URLSearchParams(location.search);
@@ -22,8 +22,8 @@ function useView() {
     return { over: spans.some(([s]) => s === over) ? over : 60, node: p.get('node') ?? '', query: p.get('query') ?? '' };
   };
   const [view, set] = useState(read);
-  const change = (part) => {
-    const next = { ...view, ...part };
+  const change = (patch) => {
+    const next = { ...view, ...patch };
     const p = new URLSearchParams(Object.entries(next).filter(([, v]) => v));
     history.replaceState(null, '', `?${p}${location.hash}`);
     set(next);
@@ -33,7 +33,7 @@ function useView() {
 
 function Series({ query, span, ...plot }) {
   const { value, error } = usePoll(`${query}\n${span}`, range(query, span), 10);
-  return <Plot {...plot} answer={value} error={error} />;
+  return <Plot {...plot} response={value} error={error} />;
 }
 
 function Plots({ view }) {
@@ -41,20 +41,20 @@ function Plots({ view }) {
   const over = `[${Math.max(60, 4 * stepOf(span))}s]`;
   const match = view.node && view.node !== 'each' ? `, instance=${JSON.stringify(view.node)}` : '';
   const by = view.node === 'each' ? 'instance, ' : '';
-  const seen = view.node ? 'server_bytes_total{zone="bulk"' : 'filter_bytes_total{filter="user"'; // clients tell only the leader what they use
-  const zone = { names: { rpc: 'names', bulk: 'data' }, span };
+  const bytesMetric = view.node ? 'server_bytes_total{zone="bulk"' : 'filter_bytes_total{filter="user"'; // clients report usage only to the leader
+  const zone = { names: { rpc: 'metadata', bulk: 'data' }, span };
   return (
     <section id="plots" class="plots" aria-label="Throughput and latency">
-      <Series title={view.node ? 'Read from and written to nodes' : 'Read and written by clients'} text={byteRate} span={span} names={{ out: 'read', in: 'written' }}
-        query={`sum by (${by}direction) (rate(benchfs_${seen}${match}}${over}))`} />
-      <Series title="Requests per second" text={count} {...zone} query={`sum by (${by}zone) (rate(benchfs_server_requests_total{zone=~"rpc|bulk"${match}}${over}))`} />
-      <Series title="99 of 100 requests take less than" text={seconds} {...zone}
+      <Series title={view.node ? 'Node throughput' : 'Client throughput'} format={byteRate} span={span} names={{ out: 'read', in: 'write' }}
+        query={`sum by (${by}direction) (rate(benchfs_${bytesMetric}${match}}${over}))`} />
+      <Series title="Requests per second" format={count} {...zone} query={`sum by (${by}zone) (rate(benchfs_server_requests_total{zone=~"rpc|bulk"${match}}${over}))`} />
+      <Series title="p99 latency" format={seconds} {...zone}
         query={`histogram_quantile(0.99, sum by (${by}zone, le) (rate(benchfs_server_request_seconds_bucket{zone=~"rpc|bulk"${match}}${over})))`} />
     </section>
   );
 }
 
-function Choice({ label, value, options, onChange }) {
+function Select({ label, value, options, onChange }) {
   return (
     <label>
       {label}{' '}
@@ -65,7 +65,7 @@ function Choice({ label, value, options, onChange }) {
   );
 }
 
-function Page() {
+function App() {
   const [view, change] = useView();
   const { value: cluster, error } = usePoll('cluster', status('cluster'), 2);
   const nodes = cluster?.nodes ?? [];
@@ -74,21 +74,21 @@ function Page() {
     <>
       <header>
         <h1>BenchFS</h1>
-        <nav aria-label="Parts of the page">{parts.map(([id, title]) => <a key={id} href={`#${id}`}>{title}</a>)}</nav>
-        <div class="choices">
-          <Choice label="Of" value={view.node} onChange={(node) => change({ node })}
-            options={[['', 'all nodes together'], ['each', 'each node'], ...nodes.map((n) => [n.id, n.id])]} />
-          <Choice label="over the last" value={view.over} options={spans} onChange={(over) => change({ over: Number(over) })} />
+        <nav aria-label="Sections">{sections.map(([id, title]) => <a key={id} href={`#${id}`}>{title}</a>)}</nav>
+        <div class="filters">
+          <Select label="Node" value={view.node} onChange={(node) => change({ node })}
+            options={[['', 'all nodes'], ['each', 'per node'], ...nodes.map((n) => [n.id, n.id])]} />
+          <Select label="Last" value={view.over} options={spans} onChange={(over) => change({ over: Number(over) })} />
         </div>
       </header>
       <main>
         <Health cluster={cluster} error={error} />
         <Plots view={view} />
-        <div class="halves">
+        <div class="columns">
           <div>
-            {cluster && <Nodes cluster={cluster} view={view} choose={(node) => change({ node })} />}
+            {cluster && <Nodes cluster={cluster} view={view} onSelect={(node) => change({ node })} />}
             <ZoneTables ids={['directories', 'jobs', 'users', 'clients', 'methods']} view={view} names={names} />
-            <Slow />
+            <SlowRequests />
           </div>
           <div>
             <Events />
@@ -102,4 +102,4 @@ function Page() {
   );
 }
 
-render(<Page />, document.body);
+render(<App />, document.body);
