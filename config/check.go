@@ -14,16 +14,18 @@ import (
 	"github.com/benchfs/benchfs/internal/version"
 )
 
-// Levels are the values of log_level, the most talkative first.
-var Levels = []string{"trace", "debug", "info", "warn", "error"}
+// LogLevels are the values of node.log_level, most verbose first.
+var LogLevels = []string{"trace", "debug", "info", "warn", "error"}
 
-// Classes are the values of durability: changes are on the disks of a majority before they are answered, or wait for no disk.
+// Durabilities are the values of cluster.durability: sync changes on a quorum before acknowledging
+// them, or never sync.
 var Classes = []string{"replicated", "ephemeral"}
 
-// MetricsDurabilities are the values of durability for metrics: they are answered when they are on disk, or when the kernel has them.
+// MetricsDurabilities are the values of metrics.durability: acknowledge samples after fsync, or
+// once they are in the page cache.
 var MetricsDurabilities = []string{"fsync", "write"}
 
-// Transports are the values of transport.
+// Transports are the values of network.transport.
 var Transports = []string{"tcp", "ucx"}
 
 const (
@@ -34,20 +36,20 @@ const (
 
 var idPattern = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$`)
 
-// Validate returns everything that is wrong, joined, or nil.
+// Validate returns all configuration errors joined, or nil.
 func (c *Config) Validate() error {
-	if faults := c.check(); len(faults) > 0 {
-		return join(faults)
+	if problems := c.check(); len(problems) > 0 {
+		return joinErrors(problems)
 	}
 	return nil
 }
 
-func (c *Config) check() []fault {
-	var faults []fault
+func (c *Config) check() []configError {
+	var problems []configError
 	fail := func(key, format string, args ...any) {
-		faults = append(faults, fault{c.origins[key], key, fmt.Sprintf(format, args...)})
+		problems = append(problems, configError{c.origins[key], key, fmt.Sprintf(format, args...)})
 	}
-	within := func(key string, v, low, high int64) {
+	checkRange := func(key string, v, low, high int64) {
 		if v < low || v > high {
 			fail(key, "%d is not between %d and %d", v, low, high)
 		}
@@ -56,20 +58,20 @@ func (c *Config) check() []fault {
 		fail("node.node_id", "%q is not a name of at most 64 letters, digits, dots, dashes and underscores", c.Node.NodeID)
 	}
 	if c.Node.DataDir == "" || strings.ContainsRune(c.Node.DataDir, 0) {
-		fail("node.data_dir", "%q is no directory", c.Node.DataDir)
+		fail("node.data_dir", "%q is not a valid directory path", c.Node.DataDir)
 	}
-	if !slices.Contains(Levels, c.Node.LogLevel) {
-		fail("node.log_level", "%q is not one of %s", c.Node.LogLevel, strings.Join(Levels, ", "))
+	if !slices.Contains(LogLevels, c.Node.LogLevel) {
+		fail("node.log_level", "%q is not one of %s", c.Node.LogLevel, strings.Join(LogLevels, ", "))
 	}
-	within("storage.chunk_size", c.Storage.ChunkSize, 1, maxChunkBytes)
-	within("storage.max_storage_gb", c.Storage.MaxStorageGB, 0, maxCount)
-	within("storage.weight", int64(c.Storage.Weight), 1, 10_000)
+	checkRange("storage.chunk_size", c.Storage.ChunkSize, 1, maxChunkBytes)
+	checkRange("storage.max_storage_gb", c.Storage.MaxStorageGB, 0, maxCount)
+	checkRange("storage.weight", int64(c.Storage.Weight), 1, 10_000)
 	for i, d := range c.Storage.Dirs {
 		if d == "" || strings.ContainsRune(d, 0) || slices.Contains(c.Storage.Dirs[:i], d) {
-			fail("storage.dirs", "%q is no directory, or named twice", d)
+			fail("storage.dirs", "%q is an invalid or duplicate directory path", d)
 		}
 	}
-	// A node counts on the cluster for 2 s after a sign of life, so nobody may take its place before that.
+	// A node's lease lasts 2 s after a heartbeat, so failover must not happen earlier.
 	if d := time.Duration(c.Cluster.DownAfter); d < 3*time.Second || d > time.Hour {
 		fail("cluster.down_after", "%s is not between 3s and 1h", c.Cluster.DownAfter)
 	}
@@ -77,17 +79,17 @@ func (c *Config) check() []fault {
 		fail("cluster.out_after", "%s is negative", c.Cluster.OutAfter)
 	}
 	c.Cluster.checkRoot(fail)
-	within("cluster.repair_mb_per_sec", int64(c.Cluster.RepairMBPerSec), 0, 1<<20)
-	within("storage.replicas", int64(c.Storage.Replicas), 1, maxReplicas)
-	within("storage.scrub_mb_per_sec", int64(c.Storage.ScrubMBPerSec), 1, 1<<20)
+	checkRange("cluster.repair_mb_per_sec", int64(c.Cluster.RepairMBPerSec), 0, 1<<20)
+	checkRange("storage.replicas", int64(c.Storage.Replicas), 1, maxReplicas)
+	checkRange("storage.scrub_mb_per_sec", int64(c.Storage.ScrubMBPerSec), 1, 1<<20)
 	if !slices.Contains(Classes, c.Cluster.Durability) {
 		fail("cluster.durability", "%q is not one of %s", c.Cluster.Durability, strings.Join(Classes, ", "))
 	}
-	within("network.timeout_secs", int64(c.Network.TimeoutSecs), 1, 3600)
-	within("network.max_connections", int64(c.Network.MaxConnections), 1, maxCount)
-	within("cache.metadata_cache_entries", int64(c.Cache.MetadataCacheEntries), 0, maxCount)
-	within("cache.chunk_cache_mb", int64(c.Cache.ChunkCacheMB), 0, maxCount)
-	within("cache.cache_ttl_secs", int64(c.Cache.CacheTTLSecs), 0, maxCount)
+	checkRange("network.timeout_secs", int64(c.Network.TimeoutSecs), 1, 3600)
+	checkRange("network.max_connections", int64(c.Network.MaxConnections), 1, maxCount)
+	checkRange("cache.metadata_cache_entries", int64(c.Cache.MetadataCacheEntries), 0, maxCount)
+	checkRange("cache.chunk_cache_mb", int64(c.Cache.ChunkCacheMB), 0, maxCount)
+	checkRange("cache.cache_ttl_secs", int64(c.Cache.CacheTTLSecs), 0, maxCount)
 	for _, text := range c.Cluster.Limit {
 		if _, err := ParseLimit(text); err != nil {
 			fail("cluster.limit", "%v", err)
@@ -98,18 +100,18 @@ func (c *Config) check() []fault {
 			fail("network.route_connections", "%v", err)
 		}
 	}
-	within("cache.lease_secs", int64(c.Cache.LeaseSecs), 0, 60)
+	checkRange("cache.lease_secs", int64(c.Cache.LeaseSecs), 0, 60)
 	c.checkTransport(fail)
 	c.checkAddresses(fail)
-	c.checkMetrics(fail, within)
-	return faults
+	c.checkMetrics(fail, checkRange)
+	return problems
 }
 
-func (c *Config) checkMetrics(fail func(key, format string, args ...any), within func(key string, v, low, high int64)) {
+func (c *Config) checkMetrics(fail func(key, format string, args ...any), checkRange func(key string, v, low, high int64)) {
 	if r := time.Duration(c.Metrics.Retention); r < time.Minute {
 		fail("metrics.retention", "%s is shorter than a minute", c.Metrics.Retention)
 	}
-	within("metrics.max_storage_gb", c.Metrics.MaxStorageGB, 0, maxCount)
+	checkRange("metrics.max_storage_gb", c.Metrics.MaxStorageGB, 0, maxCount)
 	if !slices.Contains(MetricsDurabilities, c.Metrics.Durability) {
 		fail("metrics.durability", "%q is not one of %s", c.Metrics.Durability, strings.Join(MetricsDurabilities, ", "))
 	}
@@ -117,40 +119,40 @@ func (c *Config) checkMetrics(fail func(key, format string, args ...any), within
 		fail("metrics.out_of_order", "%s is negative", c.Metrics.OutOfOrder)
 	}
 	if c.Metrics.Future < second {
-		fail("metrics.future", "%s is shorter than a second, which clocks may differ by", c.Metrics.Future)
+		fail("metrics.future", "%s is shorter than a second, the minimum allowance for clock skew", c.Metrics.Future)
 	}
 	if c.Metrics.QueryTimeout < second {
 		fail("metrics.query_timeout", "%s is shorter than a second", c.Metrics.QueryTimeout)
 	}
-	within("metrics.max_request_bytes", c.Metrics.MaxRequestBytes, 64<<10, 1<<30)
-	within("metrics.buffer_samples", c.Metrics.BufferSamples, 1, maxCount)
-	within("metrics.max_queries", int64(c.Metrics.MaxQueries), 1, 10_000)
-	within("metrics.max_query_samples", c.Metrics.MaxQuerySamples, 1, maxCount)
-	within("metrics.max_response_bytes", c.Metrics.MaxResponseBytes, 64<<10, maxCount)
+	checkRange("metrics.max_request_bytes", c.Metrics.MaxRequestBytes, 64<<10, 1<<30)
+	checkRange("metrics.buffer_samples", c.Metrics.BufferSamples, 1, maxCount)
+	checkRange("metrics.max_queries", int64(c.Metrics.MaxQueries), 1, 10_000)
+	checkRange("metrics.max_query_samples", c.Metrics.MaxQuerySamples, 1, maxCount)
+	checkRange("metrics.max_response_bytes", c.Metrics.MaxResponseBytes, 64<<10, maxCount)
 	if p := time.Duration(c.Metrics.PushInterval); p != 0 && (p < 10*time.Millisecond || p > time.Hour) {
 		fail("metrics.push_interval", "%s is neither 0s (never) nor between 10ms and 1h", c.Metrics.PushInterval)
 	}
-	within("metrics.replicas", int64(c.Metrics.Replicas), 1, 10)
+	checkRange("metrics.replicas", int64(c.Metrics.Replicas), 1, 10)
 	for key, urls := range map[string][]string{
 		"metrics.forward": c.Metrics.Forward, "metrics.alertmanagers": c.Metrics.Alertmanagers, "metrics.webhooks": c.Metrics.Webhooks,
 	} {
 		for _, f := range urls {
-			if _, ok := webAddr(f); !ok {
-				fail(key, "%q is no address such as https://metrics.example.com/api/v1/write", f)
+			if _, ok := parseHTTPURL(f); !ok {
+				fail(key, "%q is not a URL such as https://metrics.example.com/api/v1/write", f)
 			}
 		}
 	}
-	if path, ok := webAddr(c.Metrics.Traces); c.Metrics.Traces != "" && (!ok || path != "") {
-		fail("metrics.traces", "%q is no address such as http://127.0.0.1:4318", c.Metrics.Traces)
+	if path, ok := parseHTTPURL(c.Metrics.Traces); c.Metrics.Traces != "" && (!ok || path != "") {
+		fail("metrics.traces", "%q is not a URL such as http://127.0.0.1:4318", c.Metrics.Traces)
 	}
-	within("metrics.traces_one_in", int64(c.Metrics.TracesOneIn), 1, maxCount)
-	if path, ok := webAddr(c.Metrics.Archive); c.Metrics.Archive != "" && (!ok || strings.Trim(path, "/") == "") {
-		fail("metrics.archive", "%q is no bucket such as https://s3.example.com/metrics", c.Metrics.Archive)
+	checkRange("metrics.traces_one_in", int64(c.Metrics.TracesOneIn), 1, maxCount)
+	if path, ok := parseHTTPURL(c.Metrics.Archive); c.Metrics.Archive != "" && (!ok || strings.Trim(path, "/") == "") {
+		fail("metrics.archive", "%q is not a bucket URL such as https://s3.example.com/metrics", c.Metrics.Archive)
 	}
 }
 
-// webAddr returns the path of an address for HTTP, and whether it is one.
-func webAddr(s string) (path string, ok bool) {
+// parseHTTPURL reports whether s is an HTTP or HTTPS URL and returns its path.
+func parseHTTPURL(s string) (path string, ok bool) {
 	u, err := url.Parse(s)
 	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" {
 		return "", false
@@ -169,13 +171,13 @@ func (c *Config) checkAddresses(fail func(key, format string, args ...any)) {
 	if c.Metrics.WebAddr != "" {
 		check("metrics.web_addr", c.Metrics.WebAddr, true)
 		if c.Metrics.WebConfig == "" {
-			fail("metrics.web_config", "metrics.web_addr needs a file that says who may use it")
+			fail("metrics.web_config", "an access control file is required when metrics.web_addr is set")
 		}
 	}
 	if c.Metrics.GRPCAddr != "" {
 		check("metrics.grpc_addr", c.Metrics.GRPCAddr, true)
 		if !c.Metrics.Store {
-			fail("metrics.grpc_addr", "a node with metrics.store = false has nothing to answer there")
+			fail("metrics.grpc_addr", "requires metrics.store = true")
 		}
 	}
 	if c.Network.AdvertiseAddr != "" {
@@ -194,7 +196,7 @@ func (c *Config) checkAddresses(fail func(key, format string, args ...any)) {
 	if c.DNS.Addr != "" {
 		check("dns.addr", c.DNS.Addr, true)
 		if !discovery.IsDomain(c.DNS.Domain) {
-			fail("dns.domain", "%q is no domain such as benchfs.example.com, for which dns.addr could answer", c.DNS.Domain)
+			fail("dns.domain", "%q is not a domain such as benchfs.example.com (required when dns.addr is set)", c.DNS.Domain)
 		}
 	}
 	if err := c.Network.Trust().Validate(); err != nil {
@@ -202,16 +204,16 @@ func (c *Config) checkAddresses(fail func(key, format string, args ...any)) {
 	}
 	if c.Network.Trust().None() && !c.Network.Insecure {
 		for _, l := range [][2]string{{"network.bind_addr", c.Network.BindAddr}, {"metrics.http_addr", c.Metrics.HTTPAddr}} {
-			if key, addr := l[0], l[1]; checkAddr(addr, true) == nil && !local(addr) {
-				fail(key, "%s is open to everybody: set network.tls_cert, tls_key and tls_ca ('benchfs tls init' makes the files) or secret_file, or write insecure = true", addr)
+			if key, addr := l[0], l[1]; checkAddr(addr, true) == nil && !isLoopback(addr) {
+				fail(key, "%s would allow unauthenticated remote access: set network.tls_cert, tls_key and tls_ca ('benchfs tls init' creates the files) or secret_file, or set insecure = true", addr)
 			}
 		}
 	}
 	taken := [][2]string{{"network.bind_addr", c.Network.BindAddr}}
 	for _, l := range [][2]string{{"metrics.http_addr", c.Metrics.HTTPAddr}, {"metrics.web_addr", c.Metrics.WebAddr}, {"metrics.grpc_addr", c.Metrics.GRPCAddr}, {"dns.addr", c.DNS.Addr}} {
 		for _, other := range taken {
-			if overlap(l[1], other[1]) {
-				fail(l[0], "%s is taken by %s %s", l[1], other[0], other[1])
+			if addrsConflict(l[1], other[1]) {
+				fail(l[0], "%s conflicts with %s %s", l[1], other[0], other[1])
 			}
 		}
 		taken = append(taken, l)
@@ -223,13 +225,13 @@ func (c *Config) checkTransport(fail func(key, format string, args ...any)) {
 	case !slices.Contains(Transports, c.Network.Transport):
 		fail("network.transport", "%q is not one of %s", c.Network.Transport, strings.Join(Transports, ", "))
 	case c.Network.Transport == "ucx" && !version.UCX:
-		fail("network.transport", "this program was built without UCX; 'make build-ucx' builds one that has it")
+		fail("network.transport", "this binary was built without UCX; rebuild it with 'make build-ucx'")
 	case c.Network.Transport == "ucx" && !c.Network.Insecure:
-		fail("network.transport", "UCX opens ports of its own to everybody, and encrypts nothing: write insecure = true if only friends reach this machine")
+		fail("network.transport", "UCX is neither authenticated nor encrypted: set insecure = true if the network is trusted")
 	}
 }
 
-// checkAddr checks HOST:PORT. One to listen on may leave out the host, for every address, and have port 0, for any that is free.
+// checkAddr validates HOST:PORT. A listen address may also have a wildcard host or port 0.
 func checkAddr(addr string, listen bool) error {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -238,31 +240,31 @@ func checkAddr(addr string, listen bool) error {
 	if n, err := strconv.ParseUint(port, 10, 16); err != nil || n == 0 && !listen {
 		return fmt.Errorf("%q has no port between 1 and 65535", addr)
 	}
-	if !listen && everywhere(host) {
-		return fmt.Errorf("%q names no host that others could reach", addr)
+	if !listen && isWildcard(host) {
+		return fmt.Errorf("%q must name a specific host", addr)
 	}
 	if strings.ContainsAny(host, " \t\n/\x00") {
-		return fmt.Errorf("%q has no host's name", addr)
+		return fmt.Errorf("%q has an invalid host name", addr)
 	}
 	return nil
 }
 
-func everywhere(host string) bool {
+func isWildcard(host string) bool {
 	ip := net.ParseIP(host)
 	return host == "" || ip != nil && ip.IsUnspecified()
 }
 
-// local reports whether only this machine can reach addr.
-func local(addr string) bool {
+// isLoopback reports whether addr is reachable only from this host.
+func isLoopback(addr string) bool {
 	host, _, _ := net.SplitHostPort(addr)
 	ip := net.ParseIP(host)
 	return host == "localhost" || ip != nil && ip.IsLoopback()
 }
 
-// overlap reports whether two listeners would be in each other's way.
-func overlap(a, b string) bool {
+// addrsConflict reports whether a and b cannot both be bound.
+func addrsConflict(a, b string) bool {
 	hostA, portA, errA := net.SplitHostPort(a)
 	hostB, portB, errB := net.SplitHostPort(b)
-	same := hostA == hostB || everywhere(hostA) || everywhere(hostB)
+	same := hostA == hostB || isWildcard(hostA) || isWildcard(hostB)
 	return errA == nil && errB == nil && portA == portB && portA != "0" && same
 }

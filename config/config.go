@@ -1,6 +1,7 @@
-// Package config is benchfs.toml: what can be set, where a setting comes from, and everything that can be wrong with it.
+// Package config loads and validates the daemon's configuration. benchfs.toml.example documents
+// every key.
 //
-// The environment (BENCHFS_<SECTION>_<KEY>) goes before the file, the file before the defaults.
+// Environment variables (BENCHFS_<SECTION>_<KEY>) override the file, which overrides the defaults.
 package config
 
 import (
@@ -12,10 +13,10 @@ import (
 	"github.com/benchfs/benchfs/internal/auth"
 )
 
-// DefaultFile is read from the working directory when no file is named.
+// DefaultFile is read from the working directory if no path is given.
 const DefaultFile = "benchfs.toml"
 
-// Config is a daemon's configuration. Keys tagged live can change while the daemon runs.
+// Config is the daemon's configuration. Fields tagged reload:"live" can change without a restart.
 type Config struct {
 	Node    Node    `toml:"node"`
 	Storage Storage `toml:"storage"`
@@ -25,129 +26,132 @@ type Config struct {
 	Metrics Metrics `toml:"metrics"`
 	DNS     DNS     `toml:"dns"`
 
-	origins map[string]origin // of the keys that are not defaults, by section.key
+	origins map[string]origin // where each explicitly set key came from, by section.key
 }
 
-// Node says who the daemon is and where it keeps everything.
+// Node is the [node] section: identity, data directory and logging.
 type Node struct {
 	NodeID   string `toml:"node_id"`
 	DataDir  string `toml:"data_dir"`
 	LogLevel string `toml:"log_level" reload:"live"`
-	Domain   string `toml:"domain"`  // what fails together with the node, such as its rack
-	Confine  bool   `toml:"confine"` // to the node's directories, where the kernel has Landlock
+	Domain   string `toml:"domain"`  // failure domain, such as a rack
+	Confine  bool   `toml:"confine"` // sandbox file access with Landlock, if available
 }
 
-// Storage says how new files are cut and copied, and how much this node holds.
+// Storage is the [storage] section: this node's targets and the default file layout.
 type Storage struct {
 	ChunkSize    int64 `toml:"chunk_size"` // bytes
 	UseIOUring   bool  `toml:"use_iouring"`
-	MaxStorageGB int64 `toml:"max_storage_gb"` // of 2^30 bytes; 0 means as much as the disk has
-	// Dirs are the directories that hold chunks, each on a disk of its own. Relative ones lie in the data directory; none means the
-	// data directory itself.
+	MaxStorageGB int64 `toml:"max_storage_gb"` // GiB; 0 means the whole disk
+	// Dirs lists the targets, one directory per disk. Relative paths are resolved against the data
+	// directory, which is also the default target.
 	Dirs     []string `toml:"dirs"`
-	Weight   int      `toml:"weight"` // percent of what a node with disks of this size usually holds
+	Weight   int      `toml:"weight"` // placement weight in percent, scaled by capacity
 	Replicas int      `toml:"replicas"`
-	// ScrubInterval is how often everything on disk is read and checked; 0 means only when asked.
+	// ScrubInterval is the time between full scrubs. 0 disables periodic scrubbing.
 	ScrubInterval Duration `toml:"scrub_interval" reload:"live"`
-	ScrubMBPerSec int      `toml:"scrub_mb_per_sec" reload:"live"` // of 2^20 bytes
+	ScrubMBPerSec int      `toml:"scrub_mb_per_sec" reload:"live"` // MiB/s
 }
 
-// Cluster says what the cluster promises, and how it deals with nodes and disks that are gone.
+// Cluster is the [cluster] section: durability, failure handling and limits.
 type Cluster struct {
 	// RootOwner and RootMode apply once, when this node bootstraps a cluster; see [Cluster.Root].
 	RootOwner string `toml:"root_owner"`
 	RootMode  string `toml:"root_mode"`
 
-	Durability string `toml:"durability"` // one of Classes; that of a cluster founded by this node
-	// The metadata leader's values of these count.
-	DownAfter Duration `toml:"down_after" reload:"live"` // without a sign of life
-	OutAfter  Duration `toml:"out_after" reload:"live"`  // down
-	// RepairMBPerSec bounds what a node copies to others while they catch up; of 2^20 bytes, 0 means no limit.
+	Durability string `toml:"durability"` // one of Durabilities; fixed at bootstrap
+	// Failure detection uses the values configured on the metadata leader.
+	DownAfter Duration `toml:"down_after" reload:"live"` // time without a heartbeat
+	OutAfter  Duration `toml:"out_after" reload:"live"`  // time down before being marked out
+	// RepairMBPerSec limits a node's outbound resync traffic, in MiB/s. 0 means unlimited.
 	RepairMBPerSec int `toml:"repair_mb_per_sec" reload:"live"`
-	// Limit is what users, jobs, clients and directories may take, as [ParseLimit] reads it. The metadata leader's counts.
+	// Limit lists quotas and rate limits in [ParseLimit] syntax. The metadata leader's value
+	// applies.
 	Limit []string `toml:"limit" reload:"live"`
 }
 
-// Network says where the daemon listens and whom it looks for.
+// Network is the [network] section: addresses, transport and authentication.
 type Network struct {
 	BindAddr         string   `toml:"bind_addr"`
-	AdvertiseAddr    string   `toml:"advertise_addr"` // "" means bind_addr, with this host's name for "every address"
+	AdvertiseAddr    string   `toml:"advertise_addr"` // defaults to BindAddr, with the host name in place of a wildcard
 	Peers            []string `toml:"peers"`
 	TimeoutSecs      int      `toml:"timeout_secs" reload:"live"`
-	MaxConnections   int      `toml:"max_connections"`   // for calls, and as many for each address that speaks HTTP
-	RouteConnections []string `toml:"route_connections"` // others for some of Routes, as "web=100"
+	MaxConnections   int      `toml:"max_connections"`   // per listener
+	RouteConnections []string `toml:"route_connections"` // per-route overrides, such as "web=100"
 	Transport        string   `toml:"transport"`         // one of Transports
-	LocalReads       bool     `toml:"local_reads"`       // by clients on this machine, from the data files
-	// Whom to talk to: those with a certificate of TLSCA, or those who know the secret. The files are read again when they change.
+	LocalReads       bool     `toml:"local_reads"`       // allow short-circuit reads
+	// Credentials: either a certificate, key and CA, or a shared secret. The files are reloaded
+	// when they change.
 	TLSCert    string `toml:"tls_cert"`
 	TLSKey     string `toml:"tls_key"`
 	TLSCA      string `toml:"tls_ca"`
 	SecretFile string `toml:"secret_file"`
-	Insecure   bool   `toml:"insecure"` // anybody, from any machine
+	Insecure   bool   `toml:"insecure"` // allow unauthenticated remote access
 }
 
-// Trust returns the files by which nodes and clients know each other.
+// CredentialFiles returns the paths of the node's credentials.
 func (n Network) Trust() auth.Files {
 	return auth.Files{Cert: n.TLSCert, Key: n.TLSKey, CA: n.TLSCA, Secret: n.SecretFile}
 }
 
-// Cache bounds what is kept in memory.
+// Cache is the [cache] section: cache sizes and lifetimes.
 type Cache struct {
 	MetadataCacheEntries int `toml:"metadata_cache_entries" reload:"live"`
-	ChunkCacheMB         int `toml:"chunk_cache_mb" reload:"live"` // of 2^20 bytes
-	CacheTTLSecs         int `toml:"cache_ttl_secs" reload:"live"` // 0 means that the leader is asked each time
-	LeaseSecs            int `toml:"lease_secs"`                   // 0 means that mounts ask each time
+	ChunkCacheMB         int `toml:"chunk_cache_mb" reload:"live"` // MiB
+	CacheTTLSecs         int `toml:"cache_ttl_secs" reload:"live"` // 0 revalidates every lookup
+	LeaseSecs            int `toml:"lease_secs"`                   // 0 disables mount leases
 }
 
-// Metrics says where the node's HTTP address is and how its metrics are kept.
+// Metrics is the [metrics] section: HTTP endpoints, the metrics store, tracing and alerting.
 type Metrics struct {
 	HTTPAddr string `toml:"http_addr"`
-	// WebAddr is for programs that are no members of the cluster. The file WebConfig says who they are, and is read again when it changes.
+	// WebAddr serves clients that have no cluster credentials. WebConfig is its access control
+	// file, which is reloaded when it changes.
 	WebAddr       string   `toml:"web_addr"`
 	WebConfig     string   `toml:"web_config"`
 	GRPCAddr      string   `toml:"grpc_addr"`
-	AdminAPI      bool     `toml:"admin_api"` // series may be deleted and copied over HTTP
-	Store         bool     `toml:"store"`     // false means that other nodes keep this one's metrics
+	AdminAPI      bool     `toml:"admin_api"` // allow deletion and snapshots over HTTP
+	Store         bool     `toml:"store"`     // run a metrics store on this node
 	Retention     Duration `toml:"retention" reload:"live"`
-	MaxStorageGB  int64    `toml:"max_storage_gb"` // of 2^30 bytes, beyond which the oldest go; 0 means no limit
-	PushInterval  Duration `toml:"push_interval"`  // 0 means never
+	MaxStorageGB  int64    `toml:"max_storage_gb"` // GiB; 0 means unlimited
+	PushInterval  Duration `toml:"push_interval"`  // 0 disables pushing
 	Replicas      int      `toml:"replicas" reload:"live"`
-	SlowRequest   Duration `toml:"slow_request" reload:"live"` // requests that take as long are remembered with their reasons; 0 means none
-	Traces        string   `toml:"traces"`                     // a collector that gets spans by OTLP
-	TracesOneIn   int      `toml:"traces_one_in"`              // of so many requests one is traced
+	SlowRequest   Duration `toml:"slow_request" reload:"live"` // slow log threshold; 0 disables it
+	Traces        string   `toml:"traces"`                     // URL of an OTLP/HTTP collector
+	TracesOneIn   int      `toml:"traces_one_in"`              // sample one in this many requests
 	Forward       []string `toml:"forward"`
-	ForwardConfig string   `toml:"forward_config"` // a file with what it takes to reach those
-	Experimental  bool     `toml:"experimental"`   // features of Prometheus that change answers or formats
-	Archive       string   `toml:"archive"`        // a bucket that gets a copy of all blocks
-	// Rules are patterns of files. Whoever is in Alertmanagers and Webhooks is told of alerts.
+	ForwardConfig string   `toml:"forward_config"` // HTTP client settings for Forward
+	Experimental  bool     `toml:"experimental"`   // enable experimental Prometheus features
+	Archive       string   `toml:"archive"`        // S3 bucket URL for block uploads
+	// Rules lists glob patterns of rule files. Alerts are sent to Alertmanagers and Webhooks.
 	Rules         []string `toml:"rules"`
 	Alertmanagers []string `toml:"alertmanagers"`
 	Webhooks      []string `toml:"webhooks"`
-	// NginxAddr takes access logs of nginx by syslog.
+	// NginxAddr is the syslog listen address for nginx access logs.
 	NginxAddr string `toml:"nginx.syslog_addr"`
-	// What a store takes.
+	// Ingestion settings.
 	Durability      string   `toml:"durability"`   // one of MetricsDurabilities
-	OutOfOrder      Duration `toml:"out_of_order"` // behind the newest; 0 means not at all
-	Future          Duration `toml:"future"`       // ahead of the clock
+	OutOfOrder      Duration `toml:"out_of_order"` // out-of-order window; 0 disables it
+	Future          Duration `toml:"future"`       // maximum timestamp ahead of the clock
 	MaxRequestBytes int64    `toml:"max_request_bytes"`
-	BufferSamples   int64    `toml:"buffer_samples"` // in writes that are not answered yet
-	// What a query may cost.
+	BufferSamples   int64    `toml:"buffer_samples"` // maximum unacknowledged samples
+	// Query limits.
 	QueryTimeout     Duration `toml:"query_timeout"`
-	MaxQueries       int      `toml:"max_queries"` // at once
+	MaxQueries       int      `toml:"max_queries"` // concurrent queries
 	MaxQuerySamples  int64    `toml:"max_query_samples"`
 	MaxResponseBytes int64    `toml:"max_response_bytes"`
 }
 
-// DNS says whether the node answers for a domain of the cluster's own.
+// DNS is the [dns] section: the built-in authoritative name server.
 type DNS struct {
-	Addr   string `toml:"addr"` // "" means that it does not
+	Addr   string `toml:"addr"` // empty disables the server
 	Domain string `toml:"domain"`
 }
 
-// Default returns the configuration of a daemon that was told nothing. Its name is the host's. Its data directory is the one the service
-// manager set up for it, if there is one, or benchfs-data in the working directory.
+// Default returns the default configuration. The node ID is the host name. The data directory is
+// systemd's $STATE_DIRECTORY if set, and otherwise ./benchfs-data.
 func Default() *Config {
-	host, _ := os.Hostname() // without a name, Validate asks for node_id
+	host, _ := os.Hostname() // on failure, Validate rejects the empty node_id
 	return &Config{
 		Node:    Node{NodeID: host, DataDir: cmp.Or(os.Getenv("STATE_DIRECTORY"), "benchfs-data"), LogLevel: "info", Confine: true},
 		Storage: Storage{ChunkSize: 4 << 20, UseIOUring: true, Weight: 100, Replicas: 1, ScrubInterval: 7 * day, ScrubMBPerSec: 50},
@@ -171,11 +175,11 @@ type key struct {
 
 func (k key) path() string { return k.section + "." + k.name }
 
-func (k key) variable() string {
+func (k key) envVar() string {
 	return strings.ToUpper("BENCHFS_" + k.section + "_" + strings.ReplaceAll(k.name, ".", "_"))
 }
 
-// keys returns every setting of c in the order of the file.
+// keys returns every setting of c in declaration order.
 func (c *Config) keys() []key {
 	var keys []key
 	sections := reflect.ValueOf(c).Elem()
@@ -193,12 +197,13 @@ func (c *Config) keys() []key {
 	return keys
 }
 
-// Diff returns the keys that differ, apart: those a running daemon can take over and those that need a restart.
+// Diff returns the changed keys, split into those that can be reloaded and those that need a
+// restart.
 func Diff(old, new *Config) (live, restart []string) {
-	was := old.keys()
+	oldKeys := old.keys()
 	for i, k := range new.keys() {
 		switch {
-		case k.text() == was[i].text():
+		case k.text() == oldKeys[i].text():
 		case k.live:
 			live = append(live, k.path())
 		default:
@@ -208,7 +213,7 @@ func Diff(old, new *Config) (live, restart []string) {
 	return live, restart
 }
 
-// TOML returns the configuration as a file that says the same.
+// TOML serializes c in a form that [Load] accepts.
 func (c *Config) TOML() string {
 	var b strings.Builder
 	section := ""
@@ -225,7 +230,7 @@ func (c *Config) TOML() string {
 	return b.String()
 }
 
-// Reloaded returns c with the values of next for the keys that can change live.
+// Reloaded returns a copy of c with the live-reloadable settings taken from next.
 func (c *Config) Reloaded(next *Config) *Config {
 	merged := *c
 	from := next.keys()

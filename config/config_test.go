@@ -21,23 +21,23 @@ func load(t *testing.T, text string, env ...string) (*config.Config, error) {
 	return config.Load("c.toml", env)
 }
 
-func TestEveryFaultAtOnce(t *testing.T) {
+func TestLoadReportsAllErrors(t *testing.T) {
 	tests := []struct {
 		name, text string
 		env        []string
 		want       string
 	}{
 		{
-			"not between", "[storage]\nchunk_size = 0\nreplicas = 4", nil,
+			"out of range", "[storage]\nchunk_size = 0\nreplicas = 4", nil,
 			"c.toml:2: storage.chunk_size: 0 is not between 1 and 134217728\nc.toml:3: storage.replicas: 4 is not between 1 and 3",
 		},
 		{"chunk too large", "[storage]\nchunk_size = 134217729", nil, "c.toml:2: storage.chunk_size: 134217729 is not between 1 and 134217728"},
 		{
 			"wrong types", "[storage]\nchunk_size = '4M'\nuse_iouring = 1\n[network]\npeers = 'a:1'\ntimeout_secs = 1.5\n[node]\nlog_level = 3\n[metrics]\nretention = 15", nil,
-			"c.toml:2: storage.chunk_size: 4M is not a whole number\n" +
+			"c.toml:2: storage.chunk_size: 4M is not an integer\n" +
 				"c.toml:3: storage.use_iouring: 1 is not true or false\n" +
 				"c.toml:5: network.peers: a:1 is not a list, such as [\"10.0.0.2:50051\"]\n" +
-				"c.toml:6: network.timeout_secs: 1.5 is not a whole number\n" +
+				"c.toml:6: network.timeout_secs: 1.5 is not an integer\n" +
 				"c.toml:8: node.log_level: 3 is not a string in quotes\n" +
 				"c.toml:10: metrics.retention: 15 is not a duration in quotes, such as \"15d\"",
 		},
@@ -55,10 +55,10 @@ func TestEveryFaultAtOnce(t *testing.T) {
 			"c.toml:1: chunk_size: belongs in section [storage]\nc.toml:2: node: is a section, written [node]\nc.toml:3: x.y: unknown key",
 		},
 		{
-			"broken lines beside a bad value", "[node]\nlog_level = loud\nnode_id = 'a\n[storage]\nchunk_size = 0\nchunk_size = 1", nil,
+			"syntax errors and an invalid value", "[node]\nlog_level = loud\nnode_id = 'a\n[storage]\nchunk_size = 0\nchunk_size = 1", nil,
 			"c.toml:2: unexpected character U+006C 'l' at start of value\nc.toml:3: literal strings cannot have new lines\nc.toml:5: storage.chunk_size: 0 is not between 1 and 134217728\nc.toml:6: key chunk_size is already defined",
 		},
-		{"open list", "[network]\npeers = [\n[storage]\nchunk_size = 1", nil, "c.toml:3: unexpected character U+0073 's' at start of value"},
+		{"unterminated list", "[network]\npeers = [\n[storage]\nchunk_size = 1", nil, "c.toml:3: unexpected character U+0073 's' at start of value"},
 		{
 			"broken headers", "[storage\nreplicas = 9\n[node]\n[storage]\nweight = 0\n[node]\nnode_id = 1\n[cache]]\nchunk_cache_mb = -1\n[]\nx = 1\n[nodes\nx = 2", nil,
 			"c.toml:1: expected ']' to close table name\n" +
@@ -77,20 +77,20 @@ func TestEveryFaultAtOnce(t *testing.T) {
 		{
 			"addresses", "[network]\nbind_addr = 'here'\nadvertise_addr = '0.0.0.0:1'\npeers = ['a:0', 'b:70000', 'c:x', ':5']\n[metrics]\nhttp_addr = 'a b:1'", nil,
 			"c.toml:2: network.bind_addr: \"here\" is not HOST:PORT\n" +
-				"c.toml:3: network.advertise_addr: \"0.0.0.0:1\" names no host that others could reach\n" +
+				"c.toml:3: network.advertise_addr: \"0.0.0.0:1\" must name a specific host\n" +
 				"c.toml:4: network.peers: \"a:0\" has no port between 1 and 65535\n" +
 				"c.toml:4: network.peers: \"b:70000\" has no port between 1 and 65535\n" +
 				"c.toml:4: network.peers: \"c:x\" has no port between 1 and 65535\n" +
-				"c.toml:4: network.peers: \":5\" names no host that others could reach\n" +
-				"c.toml:6: metrics.http_addr: \"a b:1\" has no host's name",
+				"c.toml:4: network.peers: \":5\" must name a specific host\n" +
+				"c.toml:6: metrics.http_addr: \"a b:1\" has an invalid host name",
 		},
-		{"half a certificate", "[network]\nbind_addr = '10.0.0.1:50051'\ntls_cert = 'x'", nil, "c.toml:3: network.tls_cert: a certificate, its key and the authority's certificate belong together"},
+		{"incomplete TLS settings", "[network]\nbind_addr = '10.0.0.1:50051'\ntls_cert = 'x'", nil, "c.toml:3: network.tls_cert: certificate, key and CA certificate must be set together"},
 		{
-			"open to everybody", "[network]\nbind_addr = '10.0.0.1:50051'", nil,
-			"c.toml:2: network.bind_addr: 10.0.0.1:50051 is open to everybody: set network.tls_cert, tls_key and tls_ca ('benchfs tls init' makes the files) or secret_file, or write insecure = true",
+			"unauthenticated public address", "[network]\nbind_addr = '10.0.0.1:50051'", nil,
+			"c.toml:2: network.bind_addr: 10.0.0.1:50051 would allow unauthenticated remote access: set network.tls_cert, tls_key and tls_ca ('benchfs tls init' creates the files) or secret_file, or set insecure = true",
 		},
 		{"transport", "[network]\ntransport = 'udp'", nil, "c.toml:2: network.transport: \"udp\" is not one of tcp, ucx"},
-		{"one port for two", "[network]\ninsecure = true\n[metrics]\nhttp_addr = '0.0.0.0:50051'", nil, "c.toml:4: metrics.http_addr: 0.0.0.0:50051 is taken by network.bind_addr 127.0.0.1:50051"},
+		{"port conflict", "[network]\ninsecure = true\n[metrics]\nhttp_addr = '0.0.0.0:50051'", nil, "c.toml:4: metrics.http_addr: 0.0.0.0:50051 conflicts with network.bind_addr 127.0.0.1:50051"},
 		{
 			"durations", "[metrics]\nretention = '15 days'\npush_interval = '-1s'", nil,
 			"c.toml:2: metrics.retention: \"15 days\" is not a duration such as 10s, 12h, 15d or 2w\nc.toml:3: metrics.push_interval: -1s is neither 0s (never) nor between 10ms and 1h",
@@ -99,17 +99,17 @@ func TestEveryFaultAtOnce(t *testing.T) {
 			"limits", `[cluster]
 limit = ["alice bytes=1T", "user bytes=1T", "user alice", "job a files=1", "directory /a/b requests/s=1", "user a bytes=1X", "user a files=0"]`, nil,
 			`c.toml:2: cluster.limit: "alice bytes=1T" does not begin with one of user, job, client, directory` + "\n" +
-				`c.toml:2: cluster.limit: "user bytes=1T" does not say which user` + "\n" +
-				`c.toml:2: cluster.limit: "user alice" limits nothing: add bytes=, files=, bytes/s= or requests/s=` + "\n" +
-				`c.toml:2: cluster.limit: "job a files=1": files are counted by user and by directory; a job can have bytes=, bytes/s= and requests/s=` + "\n" +
-				`c.toml:2: cluster.limit: "directory /a/b requests/s=1": only a directory of the root, such as /scratch, can have a limit` + "\n" +
-				`c.toml:2: cluster.limit: "user a bytes=1X": bytes=1X is no amount such as 1000000, 500M or 2T` + "\n" +
-				`c.toml:2: cluster.limit: "user a files=0": files=0 is no amount such as 1000000, 500M or 2T`,
+				`c.toml:2: cluster.limit: "user bytes=1T" is missing the name of the user` + "\n" +
+				`c.toml:2: cluster.limit: "user alice" sets no limit: add bytes=, files=, bytes/s= or requests/s=` + "\n" +
+				`c.toml:2: cluster.limit: "job a files=1": files= applies only to users and directories; a job can have bytes=, bytes/s= and requests/s=` + "\n" +
+				`c.toml:2: cluster.limit: "directory /a/b requests/s=1": only a top-level directory, such as /scratch, can have a limit` + "\n" +
+				`c.toml:2: cluster.limit: "user a bytes=1X": bytes=1X is not a positive amount such as 1000000, 500M or 2T` + "\n" +
+				`c.toml:2: cluster.limit: "user a files=0": files=0 is not a positive amount such as 1000000, 500M or 2T`,
 		},
 		{
 			"names", "[node]\nnode_id = 'a/b'\ndata_dir = ''\nlog_level = 'loud'", nil,
 			"c.toml:2: node.node_id: \"a/b\" is not a name of at most 64 letters, digits, dots, dashes and underscores\n" +
-				"c.toml:3: node.data_dir: \"\" is no directory\nc.toml:4: node.log_level: \"loud\" is not one of trace, debug, info, warn, error",
+				"c.toml:3: node.data_dir: \"\" is not a valid directory path\nc.toml:4: node.log_level: \"loud\" is not one of trace, debug, info, warn, error",
 		},
 		{
 			"environment", "[node]\nnode_id = 'a'",
@@ -117,7 +117,7 @@ limit = ["alice bytes=1T", "user bytes=1T", "user alice", "job a files=1", "dire
 				"BENCHFS_STORAGE_CHUNK_SIZE=big", "BENCHFS_NODE_ID=x", "BENCHFS_CACHE_CHUNK_CACHE_MB=-1",
 				"BENCHFS_NETWROK_PEERS=a:1", "BENCHFS_STORAGEREPLICAS=2",
 			},
-			"BENCHFS_STORAGE_CHUNK_SIZE: storage.chunk_size: \"big\" is not a whole number\n" +
+			"BENCHFS_STORAGE_CHUNK_SIZE: storage.chunk_size: \"big\" is not an integer\n" +
 				"BENCHFS_NODE_ID: node.id: unknown key; did you mean node_id?\n" +
 				"BENCHFS_NETWROK_PEERS: unknown variable; did you mean BENCHFS_NETWORK_PEERS?\n" +
 				"BENCHFS_STORAGEREPLICAS: unknown variable; did you mean BENCHFS_STORAGE_REPLICAS?\n" +
@@ -135,9 +135,9 @@ limit = ["alice bytes=1T", "user bytes=1T", "user alice", "job a files=1", "dire
 }
 
 func TestUCX(t *testing.T) {
-	want := "c.toml:2: network.transport: this program was built without UCX; 'make build-ucx' builds one that has it"
+	want := "c.toml:2: network.transport: this binary was built without UCX; rebuild it with 'make build-ucx'"
 	if version.UCX {
-		want = "c.toml:2: network.transport: UCX opens ports of its own to everybody, and encrypts nothing: write insecure = true if only friends reach this machine"
+		want = "c.toml:2: network.transport: UCX is neither authenticated nor encrypted: set insecure = true if the network is trusted"
 	}
 	if _, err := load(t, "[network]\ntransport = 'ucx'"); err == nil || err.Error() != want {
 		t.Errorf("Load = %v, want %s", err, want)
@@ -156,7 +156,7 @@ func TestPrecedence(t *testing.T) {
 	}
 }
 
-func TestFileNamedOrNot(t *testing.T) {
+func TestDefaultFile(t *testing.T) {
 	t.Chdir(t.TempDir())
 	t.Setenv("STATE_DIRECTORY", "/var/lib/benchfs")
 	c, err := config.Load("", nil)
@@ -176,7 +176,7 @@ func TestFileNamedOrNot(t *testing.T) {
 	}
 }
 
-func TestTOMLReadsBack(t *testing.T) {
+func TestTOMLRoundTrip(t *testing.T) {
 	c := config.Default()
 	c.Node.DataDir = "a \"b\"\\\n\t\x7fü<&>'"
 	c.Node.NodeID = "n"
@@ -203,7 +203,8 @@ func TestDiff(t *testing.T) {
 	}
 }
 
-// The example lists every key with its default. Those that depend on the machine are comments, so that a copy of it works everywhere.
+// The example must list every key with its default. Host-specific keys are commented out, so that
+// the file is valid anywhere.
 func TestExample(t *testing.T) {
 	path, err := filepath.Abs("../benchfs.toml.example")
 	if err != nil {
@@ -221,11 +222,11 @@ func TestExample(t *testing.T) {
 	}
 	want := config.Default()
 	if c.TOML() != want.TOML() {
-		t.Errorf("the example says\n%s\nthe defaults are\n%s", c.TOML(), want.TOML())
+		t.Errorf("example:\n%s\ndefaults:\n%s", c.TOML(), want.TOML())
 	}
 	for line := range strings.Lines(want.TOML()) {
 		name, _, _ := strings.Cut(line, " ")
-		name = name[strings.LastIndexByte(name, '.')+1:] // it may stand in a table of its own
+		name = name[strings.LastIndexByte(name, '.')+1:] // the key may be in a subtable
 		if !strings.Contains(strings.ReplaceAll("\n"+string(text), "\n# ", "\n"), "\n"+name) {
 			t.Errorf("the example does not mention %s", name)
 		}
@@ -249,7 +250,7 @@ func FuzzLoad(f *testing.F) {
 			t.Fatal(err)
 		}
 		if back, err := config.Load(path, nil); err != nil || back.TOML() != c.TOML() {
-			t.Errorf("what TOML wrote does not read back: %v\n%s", err, c.TOML())
+			t.Errorf("TOML output does not round-trip: %v\n%s", err, c.TOML())
 		}
 	})
 }

@@ -9,20 +9,23 @@ import (
 	"github.com/benchfs/benchfs/internal/bytesize"
 )
 
-// Limit is what a user, a job, a client or what lies below a directory of the root may take. 0 means any amount.
+// Limit holds the quotas and rate limits of a user, job, client or top-level directory. Zero means
+// unlimited.
 type Limit struct {
 	Filter string // one of Filters
-	Name   string // "*" = each one that has no limit of its own
-	// What a user or a directory may hold. Bytes of a job or a client are what it may write.
+	Name   string // "*" applies to each one without a limit of its own
+	// Quotas. Bytes counts stored data for users and directories, and written data for jobs and
+	// clients.
 	Bytes, Files int64
-	// What may be read and written, and asked for, in a second.
+	// Rate limits per second. ByteRate covers reads and writes.
 	ByteRate, RequestRate int64
 }
 
-// Filters are those who can have limits.
+// Filters are the kinds of entity that a limit can apply to.
 var Filters = []string{"user", "job", "client", "directory"}
 
-// ParseLimit reads a limit such as "user alice bytes=2T files=1000000 bytes/s=500M requests/s=10000".
+// ParseLimit parses a limit such as "user alice bytes=2T files=1000000 bytes/s=500M
+// requests/s=10000".
 func ParseLimit(text string) (Limit, error) {
 	filter, rest, _ := strings.Cut(strings.TrimSpace(text), " ")
 	l := Limit{Filter: filter}
@@ -37,7 +40,7 @@ func ParseLimit(text string) (Limit, error) {
 		}
 		n, err := bytesize.Parse(strings.TrimPrefix(value, "+"))
 		if err != nil || n == 0 {
-			return l, fmt.Errorf("%q: %s=%s is no amount such as 1000000, 500M or 2T", text, key, value)
+			return l, fmt.Errorf("%q: %s=%s is not a positive amount such as 1000000, 500M or 2T", text, key, value)
 		}
 		*field = n
 		name--
@@ -47,44 +50,44 @@ func ParseLimit(text string) (Limit, error) {
 	case !slices.Contains(Filters, filter):
 		return l, fmt.Errorf("%q does not begin with one of %s", text, strings.Join(Filters, ", "))
 	case l.Name == "":
-		return l, fmt.Errorf("%q does not say which %s", text, filter)
+		return l, fmt.Errorf("%q is missing the name of the %s", text, filter)
 	case name == len(words):
-		return l, fmt.Errorf("%q limits nothing: add bytes=, files=, bytes/s= or requests/s=", text)
+		return l, fmt.Errorf("%q sets no limit: add bytes=, files=, bytes/s= or requests/s=", text)
 	case filter == "directory" && l.Name != "*" && (l.Name[0] != '/' || strings.Contains(l.Name[1:], "/")):
-		return l, fmt.Errorf("%q: only a directory of the root, such as /scratch, can have a limit", text)
+		return l, fmt.Errorf("%q: only a top-level directory, such as /scratch, can have a limit", text)
 	case filter != "user" && filter != "directory" && l.Files > 0:
-		return l, fmt.Errorf("%q: files are counted by user and by directory; a %s can have bytes=, bytes/s= and requests/s=", text, filter)
+		return l, fmt.Errorf("%q: files= applies only to users and directories; a %s can have bytes=, bytes/s= and requests/s=", text, filter)
 	}
 	return l, nil
 }
 
-// Limits returns the limits, of which a later one takes the place of an earlier one for the same.
+// Limits returns the parsed limits. A later entry replaces an earlier one for the same entity.
 func (c *Cluster) Limits() []Limit {
 	var all []Limit
 	for _, text := range c.Limit {
-		l, _ := ParseLimit(text) // it was checked
+		l, _ := ParseLimit(text) // already validated
 		all = append(slices.DeleteFunc(all, func(o Limit) bool { return o.Filter == l.Filter && o.Name == l.Name }), l)
 	}
 	return all
 }
 
-// Routes are the listeners whose connections are bounded.
+// Routes are the listeners that have a connection limit.
 var Routes = []string{"rpc", "http", "web", "grpc", "dns"}
 
-// Connections returns how many connections one of Routes may have.
+// ConnectionLimit returns the maximum number of connections for one of [Routes].
 func (n Network) Connections(route string) int {
 	for _, text := range slices.Backward(n.RouteConnections) {
-		if name, most, _ := parseRoute(text); name == route { // it was checked
-			return most
+		if name, limit, _ := parseRoute(text); name == route { // already validated
+			return limit
 		}
 	}
 	return n.MaxConnections
 }
 
-func parseRoute(text string) (route string, most int, err error) {
+func parseRoute(text string) (route string, limit int, err error) {
 	route, number, _ := strings.Cut(text, "=")
-	if most, err = strconv.Atoi(number); err != nil || most < 1 || !slices.Contains(Routes, route) {
-		return "", 0, fmt.Errorf("%q is not as web=100, with one of %s", text, strings.Join(Routes, ", "))
+	if limit, err = strconv.Atoi(number); err != nil || limit < 1 || !slices.Contains(Routes, route) {
+		return "", 0, fmt.Errorf("%q is not ROUTE=COUNT, such as web=100, where ROUTE is one of %s", text, strings.Join(Routes, ", "))
 	}
-	return route, most, nil
+	return route, limit, nil
 }

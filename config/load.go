@@ -16,19 +16,19 @@ import (
 	"github.com/pelletier/go-toml/v2/unstable"
 )
 
-// origin is where a key was set, for messages.
+// origin is the place where a key was set, for error messages.
 type origin struct {
-	name string // the file or the variable
+	name string // file or environment variable
 	line int    // 0 for a variable
 }
 
-// fault is something wrong with the configuration.
-type fault struct {
+// configError is one configuration error with its location.
+type configError struct {
 	origin
 	key, text string
 }
 
-func (f fault) Error() string {
+func (f configError) Error() string {
 	where := f.name + ": "
 	switch {
 	case f.name == "":
@@ -42,8 +42,9 @@ func (f fault) Error() string {
 	return where + f.text
 }
 
-// Load reads the configuration: the file at path, or [DefaultFile] if path is empty and it exists, then env, as [os.Environ] gives it.
-// The error joins everything that is wrong, each fault with its line or variable.
+// Load reads the file at path and applies the overrides in env, given in [os.Environ] format. If
+// path is empty, it reads [DefaultFile] if that exists. The error lists every problem with its line
+// or variable.
 func Load(path string, env []string) (*Config, error) {
 	c := Default()
 	c.origins = map[string]origin{}
@@ -51,61 +52,61 @@ func Load(path string, env []string) (*Config, error) {
 	if err != nil && (path != "" || !errors.Is(err, fs.ErrNotExist)) {
 		return nil, err
 	}
-	faults := c.readFile(cmp.Or(path, DefaultFile), doc)
-	faults = append(faults, c.readEnv(env)...)
+	problems := c.readFile(cmp.Or(path, DefaultFile), doc)
+	problems = append(problems, c.readEnv(env)...)
 	seen := map[string]bool{}
-	for _, f := range faults {
+	for _, f := range problems {
 		seen[f.key] = true
 	}
-	// A key whose value could not be read is not judged by the default that stands in its place.
-	faults = append(faults, slices.DeleteFunc(c.check(), func(f fault) bool { return seen[f.key] })...)
-	if len(faults) > 0 {
-		return nil, join(faults)
+	// Skip validation of keys that could not be parsed, since they do not hold the user's value.
+	problems = append(problems, slices.DeleteFunc(c.check(), func(f configError) bool { return seen[f.key] })...)
+	if len(problems) > 0 {
+		return nil, joinErrors(problems)
 	}
 	return c, nil
 }
 
-func join(faults []fault) error {
-	slices.SortStableFunc(faults, func(a, b fault) int { return a.line - b.line })
-	errs := make([]error, len(faults))
-	for i, f := range faults {
+func joinErrors(problems []configError) error {
+	slices.SortStableFunc(problems, func(a, b configError) int { return a.line - b.line })
+	errs := make([]error, len(problems))
+	for i, f := range problems {
 		errs[i] = f
 	}
 	return errors.Join(errs...)
 }
 
-func (c *Config) readFile(name string, doc []byte) []fault {
-	values, lines, faults := parse(name, doc)
+func (c *Config) readFile(name string, doc []byte) []configError {
+	values, lines, problems := parse(name, doc)
 	known := c.keys()
-	strange := map[string]bool{}
+	unknownKeys := map[string]bool{}
 	for _, raw := range slices.Sorted(maps.Keys(lines)) {
 		at := origin{name, lines[raw]}
 		head, rest, _ := strings.Cut(raw, ".")
 		table, isTable := values[head].(map[string]any)
-		section := strings.TrimRight(head, " ") // see [mended]
+		section := strings.TrimRight(head, " ") // see repairHeader
 		path := section + raw[len(head):]
 		switch i := slices.IndexFunc(known, func(k key) bool { return k.path() == path }); {
 		case i >= 0:
 			c.origins[path] = at
 			if err := known[i].set(valueAt(table, rest)); isTable && err != nil {
-				faults = append(faults, fault{at, path, err.Error()})
+				problems = append(problems, configError{at, path, err.Error()})
 			}
-		case strange[raw[:max(0, strings.LastIndexByte(raw, '.'))]] || path == "":
-			strange[raw] = true // said by what it stands in
+		case unknownKeys[raw[:max(0, strings.LastIndexByte(raw, '.'))]] || path == "":
+			unknownKeys[raw] = true // already reported for the enclosing table
 		case rest == "" && isTable && isSection(known, section):
 		case slices.ContainsFunc(known, func(k key) bool { return strings.HasPrefix(k.path(), path+".") }) && isTable && isTableIn(table, rest):
 		default:
-			strange[raw] = true
-			faults = append(faults, fault{at, path, unknown(known, section, rest)})
+			unknownKeys[raw] = true
+			problems = append(problems, configError{at, path, describeUnknown(known, section, rest)})
 		}
 	}
-	return faults
+	return problems
 }
 
-// valueAt returns the value of a key that may lie in a table of its own.
+// valueAt looks up a dotted key, descending into subtables.
 func valueAt(table map[string]any, name string) any {
-	head, rest, deeper := strings.Cut(name, ".")
-	if inner, ok := table[head].(map[string]any); ok && deeper {
+	head, rest, nested := strings.Cut(name, ".")
+	if inner, ok := table[head].(map[string]any); ok && nested {
 		return valueAt(inner, rest)
 	}
 	return table[name]
@@ -116,41 +117,41 @@ func isTableIn(table map[string]any, name string) bool {
 	return ok
 }
 
-// parse returns the document's values and the line of every key and section. A line that is no TOML is reported and left out or mended,
-// so that the rest is checked too.
-func parse(name string, doc []byte) (values map[string]any, lines map[string]int, faults []fault) {
+// parse returns the document's values and the line of every key and section. A line with a syntax
+// error is reported and then removed or repaired, so that the remaining lines are checked too.
+func parse(name string, doc []byte) (values map[string]any, lines map[string]int, problems []configError) {
 	for {
 		values = nil
 		err := toml.Unmarshal(doc, &values)
 		bad := (*toml.DecodeError)(nil)
 		if !errors.As(err, &bad) {
-			return values, positions(doc), faults
+			return values, positions(doc), problems
 		}
 		row, _ := bad.Position()
-		faults = append(faults, fault{origin: origin{name, row}, text: strings.TrimPrefix(bad.Error(), "toml: ")})
+		problems = append(problems, configError{origin: origin{name, row}, text: strings.TrimPrefix(bad.Error(), "toml: ")})
 		start, end := lineAt(doc, row)
 		text := bytes.TrimSpace(doc[start:end])
-		open := toml.Unmarshal(doc[:start], &map[string]any{}) != nil // a list or string that began further up
-		instead := []byte(nil)
+		open := toml.Unmarshal(doc[:start], &map[string]any{}) != nil // inside a multi-line list or string
+		replacement := []byte(nil)
 		if bytes.HasPrefix(text, []byte("[")) {
-			instead = mended(text, row)
+			replacement = repairHeader(text, row)
 		}
-		if open || bytes.Equal(text, instead) {
-			return nil, nil, faults
+		if open || bytes.Equal(text, replacement) {
+			return nil, nil, problems
 		}
-		doc = slices.Concat(doc[:start], instead, doc[end:])
+		doc = slices.Concat(doc[:start], replacement, doc[end:])
 	}
 }
 
-// mended returns a header for the section that text seems to mean. Blanks after its name, as many as its line has, keep it apart from
-// another one of that name.
-func mended(text []byte, row int) []byte {
+// repairHeader returns a valid replacement for a malformed section header. The name is padded with
+// row spaces so that it cannot collide with another section.
+func repairHeader(text []byte, row int) []byte {
 	return fmt.Appendf(nil, `["%s%*s"]`, sectionName.Find(text), row, "")
 }
 
 var sectionName = regexp.MustCompile(`[A-Za-z0-9_-]+`)
 
-// lineAt returns where line row, counted from 1, begins and ends.
+// lineAt returns the byte range of a 1-based line number.
 func lineAt(doc []byte, row int) (start, end int) {
 	for range row - 1 {
 		start += bytes.IndexByte(doc[start:], '\n') + 1
@@ -172,21 +173,21 @@ func positions(doc []byte) map[string]int {
 		if e.Kind != unstable.KeyValue {
 			section = nil
 		}
-		at := note(lines, doc, section, e)
+		at := recordPosition(lines, doc, section, e)
 		switch {
 		case e.Kind != unstable.KeyValue:
 			section = at
 		case e.Value().Kind == unstable.InlineTable:
 			for it := e.Value().Children(); it.Next(); {
-				note(lines, doc, at, it.Node())
+				recordPosition(lines, doc, at, it.Node())
 			}
 		}
 	}
 	return lines
 }
 
-// note records where the key of e stands and returns its path.
-func note(lines map[string]int, doc []byte, section []string, e *unstable.Node) []string {
+// recordPosition stores the line of e's key in lines and returns the key's full path.
+func recordPosition(lines map[string]int, doc []byte, section []string, e *unstable.Node) []string {
 	path := slices.Clone(section)
 	line := 0
 	for it := e.Key(); it.Next(); {
@@ -197,33 +198,34 @@ func note(lines map[string]int, doc []byte, section []string, e *unstable.Node) 
 	return path
 }
 
-// Container platforms set variables such as BENCHFS_NODE_SERVICE_HOST and BENCHFS_NODE_PORT for a service named benchfs-node.
-var foreign = regexp.MustCompile(`^BENCHFS_[A-Z]+_(SERVICE|PORT)(_|$)`)
+// platformEnvVar matches variables that container platforms inject, such as
+// BENCHFS_NODE_SERVICE_HOST and BENCHFS_NODE_PORT for a service named benchfs-node.
+var platformEnvVar = regexp.MustCompile(`^BENCHFS_[A-Z]+_(SERVICE|PORT)(_|$)`)
 
-func (c *Config) readEnv(env []string) []fault {
-	var faults []fault
+func (c *Config) readEnv(env []string) []configError {
+	var problems []configError
 	known := c.keys()
 	for _, pair := range env {
 		name, value, _ := strings.Cut(pair, "=")
 		at := origin{name: name}
-		i := slices.IndexFunc(known, func(k key) bool { return k.variable() == name })
+		i := slices.IndexFunc(known, func(k key) bool { return k.envVar() == name })
 		if i >= 0 {
 			c.origins[known[i].path()] = at
 			if err := known[i].setText(value); err != nil {
-				faults = append(faults, fault{at, known[i].path(), err.Error()})
+				problems = append(problems, configError{at, known[i].path(), err.Error()})
 			}
 			continue
 		}
-		ours, ok := strings.CutPrefix(name, "BENCHFS_")
-		if !ok || foreign.MatchString(name) {
+		suffix, ok := strings.CutPrefix(name, "BENCHFS_")
+		if !ok || platformEnvVar.MatchString(name) {
 			continue
 		}
-		section, rest, _ := strings.Cut(strings.ToLower(ours), "_")
+		section, rest, _ := strings.Cut(strings.ToLower(suffix), "_")
 		if isSection(known, section) {
-			faults = append(faults, fault{at, section + "." + rest, unknown(known, section, rest)})
-		} else if meant := meantVariable(known, ours); meant != "" {
-			faults = append(faults, fault{origin: at, text: "unknown variable; did you mean " + meant + "?"})
+			problems = append(problems, configError{at, section + "." + rest, describeUnknown(known, section, rest)})
+		} else if suggestion := suggestEnvVar(known, suffix); suggestion != "" {
+			problems = append(problems, configError{origin: at, text: "unknown variable; did you mean " + suggestion + "?"})
 		}
 	}
-	return faults
+	return problems
 }

@@ -9,11 +9,12 @@ func isSection(known []key, name string) bool {
 	return slices.ContainsFunc(known, func(k key) bool { return k.section == name })
 }
 
-// unknown says what is wrong with a key that is none, or with a section if name is empty, and what may have been meant.
-func unknown(known []key, section, name string) string {
-	given, what := name, "unknown key"
+// describeUnknown returns the error text for an unknown key, or for an unknown section if name is
+// empty, with a suggestion if there is a close match.
+func describeUnknown(known []key, section, name string) string {
+	given, msg := name, "unknown key"
 	if name == "" {
-		given, what = section, "unknown section"
+		given, msg = section, "unknown section"
 	}
 	if isSection(known, given) {
 		return "is a section, written [" + given + "]"
@@ -30,29 +31,30 @@ func unknown(known []key, section, name string) string {
 		}
 	}
 	if len(options) == 0 {
-		return what
+		return msg
 	}
-	best := slices.MinFunc(options, func(a, b string) int { return distance(given, a) - distance(given, b) })
+	best := slices.MinFunc(options, func(a, b string) int { return editDistance(given, a) - editDistance(given, b) })
 	if i := slices.IndexFunc(options, func(o string) bool { return strings.HasSuffix(o, "_"+given) }); i >= 0 {
 		best = options[i]
-	} else if distance(given, best) > 1+len(given)/4 {
-		return what
+	} else if editDistance(given, best) > 1+len(given)/4 {
+		return msg
 	}
-	return what + "; did you mean " + best + "?"
+	return msg + "; did you mean " + best + "?"
 }
 
-// meantVariable returns the variable of a key that looks like BENCHFS_name, or "". Clients and others have variables with that prefix too.
-func meantVariable(known []key, name string) string {
+// suggestEnvVar returns the variable that BENCHFS_name is probably a typo of, or "". Other names
+// are not errors, because clients and tools share the prefix.
+func suggestEnvVar(known []key, name string) string {
 	for _, k := range known {
-		if distance(name, strings.TrimPrefix(k.variable(), "BENCHFS_")) <= len(name)/5 {
-			return k.variable()
+		if editDistance(name, strings.TrimPrefix(k.envVar(), "BENCHFS_")) <= len(name)/5 {
+			return k.envVar()
 		}
 	}
 	return ""
 }
 
-// distance is the number of letters to add, drop or change to make b of a.
-func distance(a, b string) int {
+// editDistance returns the Levenshtein distance between a and b.
+func editDistance(a, b string) int {
 	row := make([]int, len(b)+1)
 	for j := range row {
 		row[j] = j

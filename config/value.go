@@ -12,7 +12,7 @@ import (
 	"time"
 )
 
-// Duration is a length of time that is written with the units of [time.ParseDuration] and d and w before them, as in "1d12h".
+// Duration extends the syntax of [time.ParseDuration] with leading weeks and days, as in "1d12h".
 type Duration time.Duration
 
 const (
@@ -49,7 +49,7 @@ func parseDuration(s string) (Duration, error) {
 	return sum + Duration(d), nil
 }
 
-// String writes d so that it can be read back.
+// String formats d in configuration syntax.
 func (d Duration) String() string {
 	if d != 0 && d%day == 0 {
 		return strconv.FormatInt(int64(d/day), 10) + "d"
@@ -64,7 +64,7 @@ func (d Duration) String() string {
 	return s
 }
 
-// text returns the value as it stands in a file.
+// text returns the value in TOML syntax.
 func (k key) text() string {
 	switch v := k.value.Interface().(type) {
 	case string:
@@ -82,16 +82,16 @@ func (k key) text() string {
 	}
 }
 
-// quote writes a string as JSON does, whose escapes are TOML's too.
+// quote returns s as a TOML string. JSON's escapes are valid in TOML.
 func quote(s string) string {
 	var b bytes.Buffer
 	e := json.NewEncoder(&b)
 	e.SetEscapeHTML(false)
-	_ = e.Encode(s) // strings always can
+	_ = e.Encode(s) // cannot fail for a string
 	return strings.ReplaceAll(strings.TrimSuffix(b.String(), "\n"), "\x7f", `\u007f`)
 }
 
-// set takes a value that the TOML decoder made.
+// set assigns a value produced by the TOML decoder.
 func (k key) set(v any) error {
 	switch v := v.(type) {
 	case string:
@@ -119,7 +119,7 @@ func (k key) set(v any) error {
 			return k.setList(v)
 		}
 	}
-	return fmt.Errorf("%v is not %s", v, k.wants())
+	return fmt.Errorf("%v is not %s", v, k.expectedType())
 }
 
 func (k key) setList(v []any) error {
@@ -135,12 +135,12 @@ func (k key) setList(v []any) error {
 	return nil
 }
 
-func (k key) wants() string {
+func (k key) expectedType() string {
 	switch {
 	case k.value.Type() == reflect.TypeFor[Duration]():
 		return `a duration in quotes, such as "15d"`
 	case k.value.CanInt():
-		return "a whole number"
+		return "an integer"
 	case k.value.Kind() == reflect.Bool:
 		return "true or false"
 	case k.value.Kind() == reflect.Slice:
@@ -149,7 +149,7 @@ func (k key) wants() string {
 	return "a string in quotes"
 }
 
-// setText takes a value from the environment: without quotes, a list with commas.
+// setText assigns a value from the environment. Strings are unquoted and lists are comma-separated.
 func (k key) setText(s string) error {
 	var v any = s
 	var err error
@@ -169,7 +169,7 @@ func (k key) setText(s string) error {
 		v = list
 	}
 	if err != nil {
-		return errors.New(strconv.Quote(s) + " is not " + k.wants())
+		return errors.New(strconv.Quote(s) + " is not " + k.expectedType())
 	}
 	return k.set(v)
 }

@@ -120,7 +120,7 @@ func TestBadConfigurationStartsNothing(t *testing.T) {
 		{"several faults", []string{"c.toml"}, []string{"c.toml", "[node]\nlog_levl = 'info'\n[storage]\nchunk_size = 0\n[cache]\nchunk_cache_mb = 'much'\n[network]\npeers = ['x']\n"}, []string{
 			"c.toml:2: node.log_levl: unknown key; did you mean log_level?",
 			"c.toml:4: storage.chunk_size: 0 is not between 1 and 134217728",
-			"c.toml:6: cache.chunk_cache_mb: much is not a whole number",
+			"c.toml:6: cache.chunk_cache_mb: much is not an integer",
 			"c.toml:8: network.peers: \"x\" is not HOST:PORT",
 		}},
 		{"the same, only checked", []string{"--check-config", "c.toml"}, []string{"c.toml", "[storage]\nreplicas = 9\n"}, []string{"c.toml:2: storage.replicas: 9 is not between 1 and 3"}},
