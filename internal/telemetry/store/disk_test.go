@@ -43,7 +43,7 @@ func TestCorruptWALKeepsOtherRecords(t *testing.T) {
 	if got := s.value("count_over_time(a[5m])"); got != "199" {
 		t.Errorf("%s of 200 samples left, want 199", got)
 	}
-	if all := logs.FilterMessageSnippet("journal is damaged").All(); len(all) != 1 || all[0].ContextMap()["offset"].(int64) > size/2 {
+	if all := logs.FilterMessageSnippet("write-ahead log is corrupt").All(); len(all) != 1 || all[0].ContextMap()["offset"].(int64) > size/2 {
 		t.Errorf("want one corruption warning, got %v", logs.All())
 	}
 	s.mustWrite(series("a", begin+1000, 1))
