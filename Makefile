@@ -23,7 +23,7 @@ BENCH  ?= .
 MINUTES ?= 10
 
 .NOTPARALLEL:
-.PHONY: help run build build-ucx test test-full test-kernel test-ucx race lint fmt bench bench-check bench-copies bench-disk bench-metrics microbench fuse bench-fuse fuzz proto s3 page promql chaos machines simulate ledger mutants clean deps
+.PHONY: help run build build-ucx test test-full test-kernel test-ucx race lint fmt bench bench-check bench-copies bench-disk bench-metrics microbench fuse bench-fuse fuzz proto s3 webui promql chaos machines simulate ledger mutants clean deps
 
 help: ## list these targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 20
@@ -100,8 +100,8 @@ s3: ## test metrics archiving against an S3 server: minio from PATH, or versityg
 	command -v minio || GOBIN=$(CURDIR)/bin $(GO) install github.com/versity/versitygw/cmd/versitygw@v1.8.0
 	PATH=$(CURDIR)/bin:$$PATH $(GO) test -count=1 -run Archive -v ./test/e2e ./internal/telemetry/store
 
-page: ## bundle the page that nodes show to browsers anew, with npm
-	@test/scripts/page
+webui: ## rebuild the web UI bundle (requires npm)
+	@test/scripts/webui
 
 promql: ## run Prometheus' full PromQL test suite against the metrics store
 	BENCHFS_TEST_PROMQL=all $(GO) test -vet=off -count=1 -timeout 30m -run PromQL ./internal/telemetry/store

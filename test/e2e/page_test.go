@@ -147,10 +147,10 @@ func TestPage(t *testing.T) {
 		return err == nil && n == 3
 	})
 	for _, tt := range []struct{ table, name, row, column, query string }{
-		{"servers", "Server", "bulk", "Requests", `sum(rate(benchfs_server_requests_total{zone="bulk"}[1m]))`},
+		{"servers", "Server", "bulk", "Req/s", `sum(rate(benchfs_server_requests_total{zone="bulk"}[1m]))`},
 		{"servers", "Server", "rpc", "Time", `sum(rate(benchfs_server_request_seconds_sum{zone="rpc"}[1m]))`},
 		{"clients", "Client", "127.0.0.1", "In", `sum(rate(benchfs_filter_bytes_total{name="127.0.0.1",direction="in"}[1m]))`},
-		{"disks", "Node", "node1", "Written", `sum(rate(benchfs_chunkstore_write_bytes_total{instance="node1"}[1m]))`},
+		{"disks", "Node", "node1", "Write", `sum(rate(benchfs_chunkstore_write_bytes_total{instance="node1"}[1m]))`},
 		{"caches", "Cache", "chunks", "Miss", `sum(rate(benchfs_cache_hits_total{zone="chunks",status="miss"}[1m]))`},
 	} {
 		b.await(tt.column+" of "+tt.row+" as the API has it", func() bool {
@@ -168,21 +168,21 @@ func TestPage(t *testing.T) {
 	c.env = append(c.env, "BENCHFS_FAILPOINTS=chunk.data.before-write=sleep(100ms)")
 	c.Kill(2)
 	b.await("that node2 is down", func() bool { return b.shows(".health", "node2 is down") && b.shows("#events", "node2") })
-	b.await("that its slow requests are missing", func() bool { return b.shows("#slow", "No answer from node2") })
+	b.await("that its slow requests are missing", func() bool { return b.shows("#slow", "No response from node2") })
 	c.Start(2)
 	b.await("the slow disk first", func() bool {
 		rows, _ := b.table("disks")
 		if len(rows) != 3 {
 			return false
 		}
-		slow, _ := rows[0]["99 %"].(float64)
+		slow, _ := rows[0]["p99"].(float64)
 		return rows[0]["Node"] == "node2" && slow >= 0.1
 	})
 	b.await("the slow peer first", func() bool { rows, _ := b.table("peers"); return len(rows) > 0 && rows[0]["Peer"] == "node2" })
 	b.await("slow requests that waited for other nodes", func() bool {
 		rows, _ := b.table("slow")
 		return slices.ContainsFunc(rows, func(r row) bool {
-			waited, _ := r["Nodes"].(float64)
+			waited, _ := r["Network"].(float64)
 			return waited >= 100 && strings.HasPrefix(fmt.Sprint(r["Node"]), "node")
 		})
 	})
@@ -210,7 +210,7 @@ func TestPageQueries(t *testing.T) {
 		t.Fatal(err)
 	}
 	b.await("the answer as text", func() bool {
-		rows, _ := b.table("answer")
+		rows, _ := b.table("result")
 		return len(rows) == 1 && rows[0]["user"] == "<img src=x onerror=alert(1)>" && rows[0]["Value"] == 7.0
 	})
 }
