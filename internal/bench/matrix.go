@@ -104,8 +104,8 @@ func (m *Matrix) runCase(ctx context.Context, program string, c *Case) (_ *Repor
 		return out.Bytes(), nil
 	}
 	if c.Nodes > 0 {
-		top, err := os.MkdirTemp(m.Dir, "benchfs-matrix-")
-		if err != nil {
+		var top string
+		if top, err = os.MkdirTemp(m.Dir, "benchfs-matrix-"); err != nil {
 			return nil, err
 		}
 		defer func() { err = errors.Join(err, os.RemoveAll(top)) }()

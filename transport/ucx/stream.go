@@ -108,7 +108,10 @@ func (s *stream) Read(p []byte) (int, error) {
 		return 0, err
 	}
 	if m.rendezvous && m.len <= len(p) {
-		return m.len, s.fetch(m, p[:m.len])
+		if err := s.fetch(m, p[:m.len]); err != nil {
+			return 0, err // io.ReadFull would drop an error that comes with a full count
+		}
+		return m.len, nil
 	}
 	if len(s.rest) == 0 {
 		if err := s.bufferMessage(m); err != nil {
