@@ -42,7 +42,8 @@ func (l *leader) recallDelegations(ctx context.Context, session uint64, files ..
 // delegate grants a session an exclusive directory delegation, and waits for other sessions' leases
 // on the directory to end. It returns EBUSY instead of recalling an existing delegation.
 func (l *leader) delegate(ctx context.Context, e *command.Entry, dir posix.Ino) (*command.Result, error) {
-	if l.cfg.LeaseDuration() == 0 {
+	// Async creates are acknowledged before the leader could check them against a file quota.
+	if l.cfg.LeaseDuration() == 0 || l.quotas.limitsFiles() {
 		return nil, syscall.EOPNOTSUPP
 	}
 	res, err := l.cfg.Meta.Apply(ctx, e)

@@ -58,6 +58,11 @@ func (q *quotas) configured() []config.Limit {
 	return nil
 }
 
+// limitsFiles reports whether any quota limits the number of files.
+func (q *quotas) limitsFiles() bool {
+	return slices.ContainsFunc(q.configured(), func(l config.Limit) bool { return l.Files > 0 })
+}
+
 // find returns the limit that applies to name, or nil. The wildcard user limit excludes root.
 func (q *quotas) find(filter, name string) *config.Limit {
 	set := q.set.Load()
