@@ -378,6 +378,9 @@ func TestKill(t *testing.T) {
 
 // TestFailpoints injects an error at each of the store's failpoints.
 func TestFailpoints(t *testing.T) {
+	if !failpoint.Enabled {
+		t.Skip("requires the failpoints build tag")
+	}
 	l := newCrashTest(t)
 	for _, name := range failpoint.Names() {
 		for range 3 {

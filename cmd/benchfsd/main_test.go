@@ -12,7 +12,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/failpoint"
 	"github.com/benchfs/benchfs/test/ports"
+	"github.com/benchfs/benchfs/test/sandbox"
 )
 
 // TestMain runs the test binary as the daemon if BENCHFSD_MAIN is set, which avoids a second build.
@@ -20,6 +22,7 @@ func TestMain(m *testing.M) {
 	if os.Getenv("BENCHFSD_MAIN") != "" {
 		os.Exit(run())
 	}
+	sandbox.Enter()
 	os.Exit(m.Run())
 }
 
@@ -248,11 +251,14 @@ func TestStartupErrors(t *testing.T) {
 		{"directory of something else", []string{"benchfs.toml", testConfig, "benchfs-data/photo.jpg", "x"}, exitFailure, `it contains "photo.jpg"`},
 		{"file for a directory", []string{"benchfs.toml", testConfig, "benchfs-data", "x"}, exitFailure, "not a directory"},
 		{"damaged identity", []string{"benchfs.toml", testConfig, identity, "{"}, exitCorrupt, "corrupt data"},
-		{"failpoint that is none", []string{"benchfs.toml", testConfig}, exitUsage, "no such point: no.such.point"},
+		{"unknown failpoint", []string{"benchfs.toml", testConfig}, exitUsage, "no such point: no.such.point"},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			if tt.code == exitUsage {
+				if !failpoint.Enabled {
+					t.Skip("requires the failpoints build tag")
+				}
 				t.Setenv("BENCHFS_FAILPOINTS", "no.such.point=kill")
 			}
 			p := startDaemon(t, nil, tt.files...)

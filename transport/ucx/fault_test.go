@@ -19,6 +19,7 @@ import (
 	"go.uber.org/zap"
 	"go.uber.org/zap/zaptest"
 
+	"github.com/benchfs/benchfs/test/sandbox"
 	"github.com/benchfs/benchfs/transport"
 	"github.com/benchfs/benchfs/transport/tcp"
 )
@@ -27,6 +28,7 @@ func TestMain(m *testing.M) {
 	if addr := os.Getenv("UCX_TEST_PEER"); addr != "" {
 		os.Exit(peerMain(addr))
 	}
+	sandbox.Enter()
 	goleak.VerifyTestMain(m)
 }
 

@@ -24,6 +24,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/telemetry/remotewrite"
+	"github.com/benchfs/benchfs/test/sandbox"
 )
 
 // If childURL is set, the test binary pushes to that URL until it is killed, spooling in childDir.
@@ -37,6 +38,7 @@ func TestMain(m *testing.M) {
 		fmt.Fprintln(os.Stderr, p.Run(context.Background()))
 		os.Exit(1)
 	}
+	sandbox.Enter()
 	goleak.VerifyTestMain(m, goleak.Cleanup(func(code int) {
 		http.DefaultClient.CloseIdleConnections()
 		os.Exit(code)

@@ -12,6 +12,8 @@ import (
 	"time"
 
 	"go.uber.org/goleak"
+
+	"github.com/benchfs/benchfs/test/sandbox"
 )
 
 // childDir names the environment variable that makes the test binary serve a store from that
@@ -23,6 +25,7 @@ func TestMain(m *testing.M) {
 		fmt.Fprintln(os.Stderr, serve(dir))
 		os.Exit(1)
 	}
+	sandbox.Enter()
 	goleak.VerifyTestMain(m, goleak.Cleanup(func(code int) {
 		http.DefaultClient.CloseIdleConnections()
 		os.Exit(code)
