@@ -14,23 +14,24 @@ import (
 
 const apartPort = 7000
 
-// ApartInTest runs the calling test once more, in a network of its own that ends with it, and returns false. In there it returns true, and
-// [UpApart] works. It skips the test where that cannot be done.
+// RunInNetns re-executes the calling test in private network and mount namespaces. It returns true
+// in the child, where [UpNetns] may be used, and false in the parent once the child has finished.
+// It skips the test if namespaces are unavailable.
 func ApartInTest(t *testing.T) bool {
 	t.Helper()
-	const inside = "BENCHFS_TEST_APART"
+	const inside = "BENCHFS_TEST_IN_NETNS"
 	if os.Getenv(inside) != "" {
 		return true
 	}
 	if os.Getuid() != 0 {
-		t.Skip("SKIP: only root can make networks")
+		t.Skip("needs root to create network namespaces")
 	}
 	for _, program := range []string{"ip", "unshare", "nsenter"} {
 		if _, err := exec.LookPath(program); err != nil {
-			t.Skipf("SKIP: no networks can be made: %v", err)
+			t.Skipf("needs ip, unshare and nsenter: %v", err)
 		}
 	}
-	Build(t) // in there nothing can be fetched
+	Build(t) // the child has no network access to download modules
 	args := []string{"--net", "--mount", "--", os.Args[0], "-test.run=^" + t.Name() + "$", "-test.v=" + fmt.Sprint(testing.Verbose())}
 	if limit, ok := t.Deadline(); ok {
 		args = append(args, "-test.timeout="+time.Until(limit).String())
@@ -39,24 +40,25 @@ func ApartInTest(t *testing.T) bool {
 	cmd.Env = append(os.Environ(), inside+"=1")
 	out, err := cmd.CombinedOutput()
 	if strings.Contains(string(out), "unshare: ") {
-		t.Skipf("SKIP: no networks can be made: %s", out)
+		t.Skipf("needs network namespaces: %s", out)
 	}
-	t.Logf("in its own network:\n%s", out)
+	t.Logf("output from the network namespace:\n%s", out)
 	if err != nil {
 		t.Error(err)
 	}
 	return false
 }
 
-// UpApart is [Up] for nodes with a network each, and with these data directories. Node i lies at port i of the switch, and the clients at the last one.
+// UpNetns is like [Up], but starts one node per data directory, each in its own network namespace.
+// Node i is attached to switch port i, and the clients to the last port.
 func UpApart(t testing.TB, dataDirs []string, env ...string) (*Cluster, *tapswitch.Switch) {
 	t.Helper()
 	nodes := len(dataDirs)
 	wires, err := tapswitch.Open(nodes + 1)
 	if err != nil {
-		t.Skipf("SKIP: no networks can be made: %v", err)
+		t.Skipf("needs TAP devices: %v", err)
 	}
-	t.Cleanup(func() { _ = wires.Close() }) // the network ends with the test
+	t.Cleanup(func() { _ = wires.Close() })
 	c := &Cluster{Dir: t.TempDir(), t: t, bin: t.TempDir(), env: env}
 	t.Cleanup(c.end)
 	plug := func(command string, port int) {
@@ -68,7 +70,7 @@ func UpApart(t testing.TB, dataDirs []string, env ...string) (*Cluster, *tapswit
 	c.shell(`
 		mkdir -p /run/netns
 		mount -t tmpfs none /run/netns
-		echo 1 >/proc/sys/net/ipv4/ip_nonlocal_bind # benchfs up looks whether the nodes' ports are free`)
+		echo 1 >/proc/sys/net/ipv4/ip_nonlocal_bind # benchfs up checks that the nodes' ports are free`)
 	plug("ip", nodes)
 	for i, dir := range dataDirs {
 		c.Servers = append(c.Servers, fmt.Sprintf("%s:%d", ip(i), apartPort))
@@ -87,7 +89,8 @@ func UpApart(t testing.TB, dataDirs []string, env ...string) (*Cluster, *tapswit
 			t.Fatal(err)
 		}
 	}
-	// benchfs up starts the benchfsd beside it: here one that goes to the node's network first. Logs stay apart from the data, and outlive what happens to its disk.
+	// 'benchfs up' starts the benchfsd in its own directory. Substitute a wrapper that enters the
+	// node's namespace. Logs stay outside the data directory so that they survive disk faults.
 	real := Build(t)
 	daemon := fmt.Sprintf(`#!/bin/sh
 		node=$(basename "$1" .toml)

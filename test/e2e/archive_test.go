@@ -15,11 +15,13 @@ import (
 	"github.com/benchfs/benchfs/test/s3server"
 )
 
-// Blocks of metrics go to storage that speaks S3, and a node that begins with what lies there answers the same.
+// Metric blocks are archived to S3, and a node restored from the archive returns the same samples.
 func TestArchiveByS3(t *testing.T) {
 	addr, s3 := s3server.Start(t)
 	c := Up(t, 1, "BENCHFS_METRICS_ARCHIVE="+addr+"/"+s3server.Bucket+"/cluster", "BENCHFS_METRICS_PUSH_INTERVAL=500ms")
-	await(t, c, 0, "count(benchfs_build_info)", 1) // in an empty store no sample is late, and its block would wait for the next upkeep
+	// Wait for a current sample. An empty store would not treat the old sample as backfill, and its
+	// block would be delayed until the next maintenance pass.
+	await(t, c, 0, "count(benchfs_build_info)", 1)
 	old := time.Now().Add(-5 * 24 * time.Hour).UnixMilli()
 	resp, err := http.Post("http://"+c.HTTP[0]+"/api/v1/import/prometheus?old=true", "text/plain", strings.NewReader(fmt.Sprintf("archived 17 %d\n", old)))
 	if err != nil {

@@ -17,7 +17,7 @@ import (
 	"github.com/benchfs/benchfs/test/ports"
 )
 
-// report is what is promised of a benchmark's JSON.
+// benchReport is the documented part of a benchmark's JSON output.
 type report struct {
 	Results []struct {
 		Name  string   `json:"name"`
@@ -28,7 +28,7 @@ type report struct {
 	} `json:"results"`
 }
 
-// bench runs a benchmark with a small disk limit and checks that it has the figures named.
+// runBench runs 'benchfs bench' and checks that it reports the space-separated result names.
 func (c *Cluster) bench(names string, args ...string) {
 	c.t.Helper()
 	out := c.Run(append([]string{"bench"}, append(args, "--json", "--results", "")...)...)
@@ -44,7 +44,7 @@ func (c *Cluster) bench(names string, args ...string) {
 		}
 	}
 	if strings.Join(got, " ") != names {
-		c.t.Errorf("benchfs bench %s has the figures %q, want %q", strings.Join(args, " "), got, names)
+		c.t.Errorf("benchfs bench %s: results %q, want %q", strings.Join(args, " "), got, names)
 	}
 }
 
@@ -63,10 +63,10 @@ func TestBenchIO(t *testing.T) {
 	c.bench("mixed", append(small, "--pattern", "mixed", "--size", "1M")...)
 	c.bench(names, append(small, "--size", "2M", "--transfer", "64K", "--target", dir, "--drop-files-only")...)
 	if left, err := c.Client().ReadDir("/"); err != nil || len(left) > 0 {
-		t.Errorf("the benchmarks have left %v, %v", left, err)
+		t.Errorf("leftover benchmark files: %v, %v", left, err)
 	}
 	if left, err := os.ReadDir(dir); err != nil || len(left) > 0 {
-		t.Errorf("the benchmarks have left %v, %v", left, err)
+		t.Errorf("leftover benchmark files: %v, %v", left, err)
 	}
 }
 
@@ -80,11 +80,11 @@ func TestBenchNames(t *testing.T) {
 	c.bench("mkdir "+names, append([]string{"small", "--target", t.TempDir(), "--drop-files-only"}, few...)...)
 	c.bench("ping pings bandwidth", "rpc", "--count", "100", "--no-limits", "--from", "node0", "--to", "node1")
 	if left, err := c.Client().ReadDir("/"); err != nil || len(left) > 0 {
-		t.Errorf("the benchmarks have left %v, %v", left, err)
+		t.Errorf("leftover benchmark files: %v, %v", left, err)
 	}
 }
 
-// A byte that changes, and a file that ends too early, fail the benchmark, and there is no figure.
+// A corrupt byte or a truncated file fails the benchmark, and no result is printed.
 func TestBenchFindsDamage(t *testing.T) {
 	c := Up(t, 1)
 	f := c.Client()
@@ -117,7 +117,7 @@ func TestBenchFindsDamage(t *testing.T) {
 	}
 }
 
-// A benchmark removes what it has made and nothing else, and its report says what was measured.
+// A benchmark removes only the files it created, and its report lists the configuration.
 func TestBenchKeepsToItself(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1, "BENCHFS_STORAGE_CHUNK_SIZE=65536")
@@ -131,14 +131,15 @@ func TestBenchKeepsToItself(t *testing.T) {
 		}
 	}
 	if _, errs, code := c.Try(append(md, "/taken")...); code != 1 || !strings.Contains(errs, "/taken/0 already exists") {
-		t.Errorf("in a directory that is taken: exit %d, %s", code, errs)
+		t.Errorf("existing work directory: exit %d, %s", code, errs)
 	}
 	if got, want := strings.Join(strings.Fields(c.Run("find", "/")), " "), "/ /home /home/mine /taken /taken/0 /taken/0/mine"; got != want {
-		t.Errorf("there is %s, want %s", got, want)
+		t.Errorf("remaining paths: %s, want %s", got, want)
 	}
 }
 
-// A node that dies ends the benchmark without a figure, though the clients do not need it. Once it is known to be down, the others can be measured.
+// A node failure aborts the benchmark even if the clients do not need that node. Once the node is
+// marked down, the degraded cluster can be benchmarked.
 func TestBenchLosesANode(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=2")
@@ -159,7 +160,7 @@ func TestBenchLosesANode(t *testing.T) {
 	c.bench("write read_cold read_again read_hot", "io", "--size", "1M", "--transfer", "64K", "--no-limits")
 }
 
-// A matrix starts a cluster for each case, and stops it.
+// 'bench matrix' starts and stops a cluster for each case.
 func TestBenchMatrix(t *testing.T) {
 	c := &Cluster{t: t, bin: Build(t), env: []string{"XDG_STATE_HOME=" + t.TempDir()}}
 	dir := t.TempDir()
@@ -185,18 +186,18 @@ env = { BENCHFS_STORAGE_CHUNK_SIZE = "1048576" }
 		t.Error(out)
 	}
 	if text, err := os.ReadFile(page); err != nil || strings.Count(string(text), "<section>") != 2 || !strings.Contains(string(text), "<td>1048576") {
-		t.Errorf("the page has not both cases: %v\n%s", err, text)
+		t.Errorf("HTML report does not contain both cases: %v\n%s", err, text)
 	}
 	if left, err := os.ReadDir(dir); err != nil || len(left) > 0 {
-		t.Errorf("the clusters have left %v, %v", left, err)
+		t.Errorf("leftover cluster files: %v, %v", left, err)
 	}
 	if out := c.Run("bench", "report"); strings.Count(out, "io easy, ") != 2 {
-		t.Errorf("two runs were kept, and there are\n%s", out)
+		t.Errorf("want two saved runs, got:\n%s", out)
 	}
 }
 
-// BenchmarkSmallFiles compares small files as they are with what they would cost inside the metadata, for which an extended attribute of the
-// same length stands: it takes the same commands.
+// BenchmarkSmallFiles compares storing small files in chunks with inlining them in the metadata. An
+// xattr of the same size models inline data, because it needs the same commands.
 func BenchmarkSmallFiles(b *testing.B) {
 	f := Up(b, 1).Client()
 	for _, size := range []int{256, 3901} {
@@ -243,7 +244,7 @@ func BenchmarkSmallFiles(b *testing.B) {
 	}
 }
 
-// each runs do b.N times from 64 goroutines.
+// runParallel calls do b.N times from 64 goroutines.
 func each(b *testing.B, do func() error) {
 	b.Helper()
 	b.SetParallelism(64 / runtime.GOMAXPROCS(0))
@@ -258,7 +259,8 @@ func each(b *testing.B, do func() error) {
 	b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "files/s")
 }
 
-// BenchmarkMemory makes b.N empty files and reports what the node's process takes, without them and with them: BENCHTIME=1000000x.
+// BenchmarkMemory reports the daemon's RSS before and after creating b.N empty files. Run it with
+// -benchtime=1000000x.
 func BenchmarkMemory(b *testing.B) {
 	c := Up(b, 1)
 	f := c.Client()
@@ -280,11 +282,11 @@ func BenchmarkMemory(b *testing.B) {
 		made += n
 	}
 	b.StopTimer()
-	b.ReportMetric(rest, "MB-at-rest")
+	b.ReportMetric(rest, "MB-idle")
 	b.ReportMetric(c.resident(0), "MB-with-files")
 }
 
-// resident returns the memory of node i in MB.
+// residentMB returns the RSS of node i in MB.
 func (c *Cluster) resident(i int) float64 {
 	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", c.PID(i)))
 	if err != nil {

@@ -7,8 +7,8 @@ import (
 	"github.com/benchfs/benchfs/client"
 )
 
-// A node that does not lead answers lookups from its metadata cache to clients that are content with that, and counts how
-// each one went.
+// A follower serves lookups from its metadata cache to clients that accept cached results, and
+// counts the hits and misses.
 func TestMetadataCache(t *testing.T) {
 	c := Up(t, 3, "BENCHFS_METRICS_PUSH_INTERVAL=500ms", "BENCHFS_CACHE_CACHE_TTL_SECS=3600")
 	node := (leader(t, c) + 1) % 3

@@ -17,7 +17,7 @@ import (
 	"github.com/benchfs/benchfs/test/e2e"
 )
 
-// create makes a file that does not exist.
+// createExclusive creates a file with O_EXCL and writes content to it.
 func create(name, content string) error {
 	f, err := os.OpenFile(name, os.O_CREATE|os.O_EXCL|os.O_WRONLY, 0o644)
 	if err != nil {
@@ -29,7 +29,7 @@ func create(name, content string) error {
 	return errors.Join(err, f.Close())
 }
 
-// createMany returns how often the cluster was told of files that nobody had to wait for.
+// countCreateBatches returns the number of async create batches that node0 has served.
 func createMany(t *testing.T, c *e2e.Cluster) int {
 	t.Helper()
 	text, _ := c.Get(0, "/metrics")
@@ -40,8 +40,8 @@ func createMany(t *testing.T, c *e2e.Cluster) int {
 	return n
 }
 
-// TestClaims has one mount make files so fast that it gets their directory for itself, and another one come at any moment: it finds all that
-// was made, and what it changes is seen by the first.
+// One mount creates files fast enough to acquire a directory delegation, and a second mount
+// accesses the directory at varying points. Each mount must see all changes made by the other.
 func TestClaims(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
@@ -53,7 +53,7 @@ func TestClaims(t *testing.T) {
 		if err := os.Mkdir(filepath.Join(here, dir), 0o755); err != nil {
 			t.Fatal(err)
 		}
-		n := 17 + rounds*7%90 // it is claimed after 16
+		n := 17 + rounds*7%90 // the delegation is acquired after 16 creates
 		for i := range n {
 			name := fmt.Sprint(i)
 			if err := create(filepath.Join(here, dir, name), name[:i%2]); err != nil {
@@ -65,12 +65,13 @@ func TestClaims(t *testing.T) {
 		}
 	}
 	if n := createMany(t, c); n < rounds {
-		t.Errorf("%d rounds, and %d calls that made files which nobody waited for", rounds, n)
+		t.Errorf("%d rounds but only %d async create batches", rounds, n)
 	}
 	t.Logf("%d rounds", rounds)
 }
 
-// meddle uses a directory there in which n files were just made here, in one of several ways.
+// checkConflictingAccess runs one of five scenarios on a directory in which n files were just
+// created. local and remote are its paths on the creating mount and on another mount.
 func meddle(here, there string, n, way int) error {
 	last := fmt.Sprint(n - 1)
 	var before, after, mine unix.Stat_t
@@ -81,21 +82,21 @@ func meddle(here, there string, n, way int) error {
 	case 0:
 		names, err := os.ReadDir(there)
 		if err != nil || len(names) != n {
-			return fmt.Errorf("%d names, %w", len(names), err)
+			return fmt.Errorf("readdir returned %d entries, %w", len(names), err)
 		}
 		if data, err := os.ReadFile(filepath.Join(there, last)); err != nil || string(data) != last[:(n-1)%2] {
 			return fmt.Errorf("%s has %q, %w", last, data, err)
 		}
 	case 1:
 		if err := create(filepath.Join(there, last), ""); !errors.Is(err, fs.ErrExist) {
-			return fmt.Errorf("made %s a second time, %w", last, err)
+			return fmt.Errorf("duplicate create of %s: %w, want EEXIST", last, err)
 		}
 	case 2:
 		if err := os.Remove(filepath.Join(there, last)); err != nil {
 			return err
 		}
 		if err := create(filepath.Join(here, last), ""); err != nil {
-			return fmt.Errorf("make a file again that was removed elsewhere: %w", err)
+			return fmt.Errorf("recreate file removed through the other mount: %w", err)
 		}
 		return nil
 	case 3:
@@ -103,7 +104,7 @@ func meddle(here, there string, n, way int) error {
 			return err
 		}
 		if err := create(filepath.Join(here, "new"), ""); !errors.Is(err, fs.ErrExist) {
-			return fmt.Errorf("made a file a second time, %w", err)
+			return fmt.Errorf("duplicate create: %w, want EEXIST", err)
 		}
 		return nil
 	case 4:
@@ -116,12 +117,12 @@ func meddle(here, there string, n, way int) error {
 	}
 	err := errors.Join(unix.Stat(there, &after), unix.Stat(here, &mine))
 	if before.Mtim != after.Mtim || before.Size != after.Size || before.Mtim != mine.Mtim || before.Ino != after.Ino {
-		err = errors.Join(err, fmt.Errorf("the directory was %+v, is %+v there and %+v here", before, after, mine))
+		err = errors.Join(err, fmt.Errorf("directory attributes differ: before %+v, remote %+v, local %+v", before, after, mine))
 	}
 	return err
 }
 
-// TestClaimOfDeadMount kills a mount that has a directory for itself. Others wait for it, but not long.
+// After a mount dies holding a delegation, other mounts are blocked only until it expires.
 func TestClaimOfDeadMount(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
@@ -134,7 +135,7 @@ func TestClaimOfDeadMount(t *testing.T) {
 		}
 	}
 	if createMany(t, c) == 0 {
-		t.Error("the directory was not claimed")
+		t.Error("the directory was not delegated")
 	}
 	if err := syncDir(dead.Dir); err != nil {
 		t.Fatal(err)
@@ -148,7 +149,7 @@ func TestClaimOfDeadMount(t *testing.T) {
 	}
 	names, err := os.ReadDir(there)
 	if err != nil || len(names) != files {
-		t.Errorf("%d of %d synced files are there, %v", len(names), files, err)
+		t.Errorf("found %d of %d synced files, %v", len(names), files, err)
 	}
 	if err := create(filepath.Join(there, "new"), ""); err != nil {
 		t.Error(err)
@@ -163,7 +164,7 @@ func syncDir(name string) error {
 	return errors.Join(d.Sync(), d.Close())
 }
 
-// TestClaimsInTurns makes files in two directories in turns, as two processes do. They are all there.
+// No file is lost when creates alternate between two directories.
 func TestClaimsInTurns(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
@@ -185,7 +186,7 @@ func TestClaimsInTurns(t *testing.T) {
 	t.Logf("%d files in %d calls", files, createMany(t, c))
 }
 
-// TestUnmadeFilesFailSync stops the node while a mount makes files by itself. Their directory's fsync does not say that they are safe.
+// If the node dies while creates are pending, fsync of their directory must fail.
 func TestUnmadeFilesFailSync(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
@@ -203,7 +204,7 @@ func TestUnmadeFilesFailSync(t *testing.T) {
 	}
 	c.Kill(0)
 	if err := create(mount+"/last", ""); err != nil {
-		t.Skipf("SKIP: this machine was so slow that the claim had ended: %v", err)
+		t.Skipf("needs a less loaded host: the delegation expired before the create: %v", err)
 	}
 	if err := dir.Sync(); !errors.Is(err, syscall.EIO) {
 		t.Errorf("fsync: %v, want EIO", err)

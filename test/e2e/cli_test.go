@@ -12,7 +12,7 @@ import (
 	"time"
 )
 
-// sh runs a script in dir and returns what it prints.
+// sh runs a script in dir and returns its output.
 func sh(t *testing.T, dir, script string) string {
 	t.Helper()
 	cmd := exec.Command("sh", "-c", script)
@@ -24,10 +24,11 @@ func sh(t *testing.T, dir, script string) string {
 	return string(out)
 }
 
-// describe lists a local tree: names, types, modes, sizes, times, links, contents.
+// listTreeScript prints the names, types, modes, sizes, mtimes, symlink targets and checksums of a
+// local tree.
 const describe = `find . -mindepth 1 ! -type d -printf '%P %M %s %T@ %l\n' -o -printf '%P %M %T@\n' | sort; find . -type f -print0 | sort -z | xargs -0 cksum`
 
-// difference returns the first lines that differ.
+// firstDiff describes the first line that differs.
 func difference(want, got string) string {
 	w, g := strings.Split(want, "\n"), strings.Split(got, "\n")
 	for i := range min(len(w), len(g)) {
@@ -56,15 +57,15 @@ on two lines'; echo secret >tree/closed/file
 	for _, name := range []string{"tree", "copy"} {
 		c.Run("get", "-r", "/"+name, dir+"/back-"+name)
 		if got := sh(t, dir+"/back-"+name, "touch -h -r ../tree/dangling dangling; touch -h -r ../tree/a/link a/link;"+describe); got != want {
-			t.Errorf("%s came back different: %s", name, difference(want, got))
+			t.Errorf("%s differs after the round trip: %s", name, difference(want, got))
 		}
 		if used := sh(t, dir, "du -k back-"+name+"/sparse | cut -f 1"); len(used) > 4 {
-			t.Errorf("%s/sparse has lost its holes: %s KiB", name, used)
+			t.Errorf("%s/sparse is no longer sparse: %s KiB", name, used)
 		}
 	}
 	var du []struct{ Bytes int64 }
 	if parse(t, c.Run("du", "-s", "--json", "/copy/sparse"), &du); du[0].Bytes > 1<<20 {
-		t.Errorf("/copy/sparse has lost its holes: %d bytes", du[0].Bytes)
+		t.Errorf("/copy/sparse is no longer sparse: %d bytes", du[0].Bytes)
 	}
 }
 
@@ -78,7 +79,7 @@ func parse(t *testing.T, doc string, v any) {
 func TestVerbs(t *testing.T) {
 	c := Up(t, 1)
 	dir := t.TempDir()
-	for _, step := range []struct{ args, want string }{ // what it prints, or ": what goes wrong"
+	for _, step := range []struct{ args, want string }{ // want is stdout, or ": " followed by the error
 		{"ls /", ""},
 		{"mkdir -p /a/b/c", ""},
 		{"mkdir /a", ": cannot create directory '/a': File exists"},
@@ -133,7 +134,7 @@ func TestVerbs(t *testing.T) {
 		t.Fatalf("%v: %s", err, out)
 	}
 	if got := c.Run("get", "/stream", "-"); got != "from a pipe\n" {
-		t.Errorf("the stream came back as %q", got)
+		t.Errorf("get to stdout printed %q", got)
 	}
 	c.Run("get", "/stream", dir)
 	if left := sh(t, dir, "ls -A; cat stream"); left != "stream\nfrom a pipe\n" {
@@ -175,20 +176,20 @@ func TestInterruptedPutLeavesWhatWas(t *testing.T) {
 		}
 		for end := time.Now().Add(time.Minute); c.Run("find", "/", "-size", "+1M") == ""; {
 			if time.Now().After(end) {
-				t.Fatal("nothing has arrived")
+				t.Fatal("put wrote no data within a minute")
 			}
 		}
 		if err := put.Process.Signal(os.Interrupt); err != nil {
 			t.Fatal(err)
 		}
 		if err := put.Wait(); put.ProcessState.ExitCode() != 1 || errs.String() != "benchfs: cannot write '/half': interrupted\n" {
-			t.Errorf("put ends with %v: %s", err, &errs)
+			t.Errorf("put exited with %v: %s", err, &errs)
 		}
 		if out, _, _ := c.Try("cat", "/half"); out != before.old {
-			t.Errorf("/half holds %q, not %q", out, before.old)
+			t.Errorf("/half contains %q, want %q", out, before.old)
 		}
 		if out := c.Run("ls", "-a", "/"); out != before.names {
-			t.Errorf("put has left %s", out)
+			t.Errorf("unexpected files after put: %s", out)
 		}
 	}
 }
@@ -211,11 +212,11 @@ func TestDamagedDataHasItsOwnExitCode(t *testing.T) {
 		}
 	}
 	if _, err := os.Stat(dst); !os.IsNotExist(err) || c.Run("ls", "/") != "file\n" {
-		t.Errorf("a copy of damaged data is left: %v", err)
+		t.Errorf("a partial copy of the corrupt file remains: %v", err)
 	}
 }
 
-// damage changes a byte of the data that begins with text in one of the files in dir.
+// corruptText finds text in the files of dir and overwrites one of its bytes.
 func damage(t *testing.T, dir, text string) {
 	t.Helper()
 	files, err := filepath.Glob(dir + "/*")
@@ -239,7 +240,7 @@ func damage(t *testing.T, dir, text string) {
 		}
 		return
 	}
-	t.Fatalf("the text is in none of %q", files)
+	t.Fatalf("text not found in %q", files)
 }
 
 // status is the documented part of cluster status --json.
@@ -278,7 +279,7 @@ func TestClusterComesBack(t *testing.T) {
 	c.Kill(1)
 	c.Run("up", "--dir", c.Dir)
 	if check(); c.PID(0) != old {
-		t.Error("up has restarted a node that ran")
+		t.Error("up restarted a running node")
 	}
 	for i := range c.Servers {
 		c.Kill(i)
@@ -296,16 +297,16 @@ func TestClusterComesBack(t *testing.T) {
 	old = c.PID(2)
 	forget()
 	if c.Run("up", "--dir", c.Dir); c.PID(2) != old {
-		t.Errorf("with a wrong pid file node2 is %d, was %d", c.PID(2), old)
+		t.Errorf("stale pid file: node2 has pid %d, want %d", c.PID(2), old)
 	}
 	forget()
 	c.Run("down", "--dir", c.Dir)
 	if line, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", old)); len(line) > 0 {
-		t.Error("with a wrong pid file node2 outlives the cluster")
+		t.Error("stale pid file: node2 is still running after down")
 	}
 	for i := range c.Servers {
 		if c.PID(i) != 0 {
-			t.Errorf("node%d runs after down", i)
+			t.Errorf("node%d is still running after down", i)
 		}
 	}
 	if out := c.Run("down", "--dir", c.Dir); strings.Count(out, "was not running") != 3 {
@@ -335,10 +336,10 @@ func TestUpRefuses(t *testing.T) {
 		}
 	}
 	if left := sh(t, foreign, "ls -A"); left != "file\n" {
-		t.Errorf("up has left %q in a directory that is no cluster", left)
+		t.Errorf("up modified an unrelated directory, which now contains %q", left)
 	}
 	if left, err := os.ReadDir(fresh); err != nil || len(left) > 0 {
-		t.Errorf("up has left %v, %v, for a cluster that it has refused", left, err)
+		t.Errorf("rejected up left files: %v, %v", left, err)
 	}
 }
 
@@ -354,7 +355,7 @@ func TestUpShowsWhyANodeFails(t *testing.T) {
 		t.Errorf("exit %d, %s", code, errs)
 	}
 	if c.PID(0) != 0 || c.PID(1) != 0 {
-		t.Error("up has failed and left a node running")
+		t.Error("failed up left a node running")
 	}
 }
 
@@ -369,9 +370,9 @@ func TestQueryCounts(t *testing.T) {
 		got = c.Run("query", q)
 	}
 	if got != "7\n" {
-		t.Errorf("query says %q", got)
+		t.Errorf("query printed %q, want 7", got)
 	}
 	if plot := c.Run("query", q, "--range", "1m", "--step", "1s"); !strings.Contains(plot, "7.00") {
-		t.Errorf("the plot is\n%s", plot)
+		t.Errorf("plot does not contain 7.00:\n%s", plot)
 	}
 }

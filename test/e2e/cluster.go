@@ -21,12 +21,13 @@ import (
 	"github.com/benchfs/benchfs/test/ports"
 )
 
-// patience is how long a command line may take.
+// commandTimeout limits each CLI invocation.
 const patience = 5 * time.Minute
 
-// Cluster is a running cluster of real daemons. It ends with the test, which then shows the logs if it has failed.
+// Cluster is a running cluster of real daemons. It is killed when the test ends, and its logs are
+// printed if the test failed.
 type Cluster struct {
-	Dir     string   // as for benchfs up
+	Dir     string   // the --dir of 'benchfs up'
 	Servers []string // RPC addresses, by node
 	HTTP    []string // HTTP addresses, by node
 
@@ -35,7 +36,8 @@ type Cluster struct {
 	env []string
 }
 
-// Up starts a cluster of nodes on free ports. env, such as "BENCHFS_STORAGE_REPLICAS=3", goes before the daemons' defaults.
+// Up starts a cluster on reserved ports. Entries of env, such as "BENCHFS_STORAGE_REPLICAS=3",
+// override the daemons' defaults.
 func Up(t testing.TB, nodes int, env ...string) *Cluster {
 	t.Helper()
 	c := &Cluster{Dir: t.TempDir(), t: t, bin: Build(t), env: env}
@@ -65,7 +67,7 @@ func (c *Cluster) Grow(nodes int) {
 	}
 }
 
-// Command returns the command line with the cluster as its server, yet to be run.
+// Command returns an unstarted benchfs command that connects to the cluster.
 func (c *Cluster) Command(args ...string) *exec.Cmd {
 	cmd := exec.Command(filepath.Join(c.bin, "benchfs"), args...)
 	cmd.Env = append(os.Environ(), c.env...)
@@ -73,7 +75,7 @@ func (c *Cluster) Command(args ...string) *exec.Cmd {
 	return cmd
 }
 
-// Try runs the command line and returns what it printed and its exit code.
+// Try runs benchfs and returns its stdout, stderr and exit code.
 func (c *Cluster) Try(args ...string) (out, errs string, code int) {
 	c.t.Helper()
 	cmd := c.Command(args...)
@@ -81,7 +83,8 @@ func (c *Cluster) Try(args ...string) (out, errs string, code int) {
 	cmd.Stdout, cmd.Stderr = &o, &e
 	err := cmd.Start()
 	if err == nil {
-		hung := time.AfterFunc(patience, func() { _ = cmd.Process.Kill() }) // so that the test fails, and shows the logs
+		// Kill a hung command so that the test fails and prints the logs.
+		hung := time.AfterFunc(patience, func() { _ = cmd.Process.Kill() })
 		err = cmd.Wait()
 		hung.Stop()
 	}
@@ -92,7 +95,7 @@ func (c *Cluster) Try(args ...string) (out, errs string, code int) {
 	return o.String(), e.String(), cmd.ProcessState.ExitCode()
 }
 
-// Run runs the command line, which must succeed, and returns what it printed.
+// Run runs benchfs and returns its stdout. It fails the test on a nonzero exit code.
 func (c *Cluster) Run(args ...string) string {
 	c.t.Helper()
 	out, errs, code := c.Try(args...)
@@ -102,7 +105,8 @@ func (c *Cluster) Run(args ...string) string {
 	return out
 }
 
-// Status returns what 'benchfs cluster status' prints once there is a leader, for whom that does not wait.
+// Status returns the output of 'benchfs cluster status'. It retries until there is a leader,
+// because the command itself does not wait for one.
 func (c *Cluster) Status(flags ...string) string {
 	c.t.Helper()
 	args := append([]string{"cluster", "status"}, flags...)
@@ -114,7 +118,7 @@ func (c *Cluster) Status(flags ...string) string {
 	return c.Run(args...)
 }
 
-// Client connects to the cluster. The connection ends with the test.
+// Client connects to the cluster. The client is closed when the test ends.
 func (c *Cluster) Client() *client.FS {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
@@ -127,7 +131,7 @@ func (c *Cluster) Client() *client.FS {
 	return f
 }
 
-// Get returns what node i answers to an HTTP request for path.
+// Get sends an HTTP GET for path to node i.
 func (c *Cluster) Get(i int, path string) (body string, code int) {
 	c.t.Helper()
 	hc := http.Client{Timeout: time.Minute}
@@ -143,7 +147,7 @@ func (c *Cluster) Get(i int, path string) (body string, code int) {
 	return string(b), resp.StatusCode
 }
 
-// Signal sends a signal to node i's daemon, as SIGKILL or SIGSTOP, and reports whether it ran.
+// Signal sends s to node i's daemon and reports whether the daemon was running.
 func (c *Cluster) Signal(i int, s syscall.Signal) bool {
 	c.t.Helper()
 	pid := c.PID(i)
@@ -156,13 +160,13 @@ func (c *Cluster) Signal(i int, s syscall.Signal) bool {
 	return true
 }
 
-// Kill ends node i's daemon as kill -9 does, and returns when it is gone. 'benchfs up' brings it back.
+// Kill sends SIGKILL to node i's daemon and waits for it to exit. 'benchfs up' restarts it.
 func (c *Cluster) Kill(i int) {
 	c.t.Helper()
 	c.Signal(i, syscall.SIGKILL)
 	for deadline := time.Now().Add(time.Minute); c.PID(i) != 0; time.Sleep(time.Millisecond) {
 		if time.Now().After(deadline) {
-			c.t.Fatalf("node%d is still there a minute after SIGKILL", i)
+			c.t.Fatalf("node%d is still running one minute after SIGKILL", i)
 		}
 	}
 	for deadline := time.Now().Add(10 * time.Second); c.dying(i) && time.Now().Before(deadline); {
@@ -170,15 +174,17 @@ func (c *Cluster) Kill(i int) {
 	}
 }
 
-// dying reports whether node i's process has lost its memory and may still hold its ports, which lasts while a slow disk closes its files.
+// isExiting reports whether node i's process has released its memory but may still hold its ports.
+// This state can last while files on a slow disk are being closed.
 func (c *Cluster) dying(i int) bool {
-	pid, _ := os.ReadFile(filepath.Join(c.Dir, fmt.Sprintf("node%d", i), "benchfsd.pid")) // without one there is no status
+	// a missing file makes the next read fail
+	pid, _ := os.ReadFile(filepath.Join(c.Dir, fmt.Sprintf("node%d", i), "benchfsd.pid"))
 	status, err := os.ReadFile("/proc/" + strings.TrimSpace(string(pid)) + "/status")
 	has := func(text string) bool { return bytes.Contains(status, []byte(text)) }
 	return err == nil && !has("VmSize:") && !(has("(zombie)") && has("Threads:\t1\n"))
 }
 
-// Start starts node i's daemon alone, by another program if one is given, and does not wait until it serves.
+// Start starts node i's daemon, under the wrapper command if given. It does not wait for readiness.
 func (c *Cluster) Start(i int, by ...string) {
 	c.t.Helper()
 	dir := filepath.Join(c.Dir, fmt.Sprintf("node%d", i))
@@ -194,13 +200,13 @@ func (c *Cluster) Start(i int, by ...string) {
 	if err := cmd.Start(); err != nil {
 		c.t.Fatal(err)
 	}
-	go func() { _ = cmd.Wait() }() // its log says how it ended
+	go func() { _ = cmd.Wait() }() // the log records the exit reason
 	if err := os.WriteFile(filepath.Join(dir, "benchfsd.pid"), fmt.Append(nil, cmd.Process.Pid), 0o644); err != nil {
 		c.t.Fatal(err)
 	}
 }
 
-// PID returns the process id of node i's daemon, or 0 when it does not run.
+// PID returns the process ID of node i's daemon, or 0 if it is not running.
 func (c *Cluster) PID(i int) int {
 	text, err := os.ReadFile(filepath.Join(c.Dir, fmt.Sprintf("node%d", i), "benchfsd.pid"))
 	if err != nil {
@@ -212,12 +218,12 @@ func (c *Cluster) PID(i int) int {
 	}
 	line, err := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid))
 	if err != nil || !strings.Contains(string(line), c.Dir) {
-		return 0 // ended, and its number may be another's now
+		return 0 // exited; the PID may have been reused
 	}
 	return pid
 }
 
-// Log returns what node i has logged.
+// Log returns the contents of node i's log.
 func (c *Cluster) Log(i int) string {
 	b, err := os.ReadFile(filepath.Join(c.Dir, fmt.Sprintf("node%d", i), "benchfsd.log"))
 	if err != nil {
@@ -232,11 +238,11 @@ func (c *Cluster) end() {
 		log := c.Log(i)
 		for _, fault := range []string{"WARNING: DATA RACE", "\npanic: ", "\nfatal error: "} {
 			if at := strings.Index(log, fault); at >= 0 {
-				c.t.Errorf("node%d has a fault of the program in its log:\n%.6000s", i, log[max(0, at-1500):])
+				c.t.Errorf("node%d logged a panic or data race:\n%.6000s", i, log[max(0, at-1500):])
 			}
 		}
 		if c.t.Failed() {
-			c.t.Logf("the end of node%d's log:\n%s", i, log[max(0, len(log)-8000):])
+			c.t.Logf("tail of node%d's log:\n%s", i, log[max(0, len(log)-8000):])
 		}
 	}
 }

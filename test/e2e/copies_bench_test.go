@@ -22,7 +22,8 @@ import (
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 )
 
-// BenchmarkCopies measures what copies cost and what they give, as shares of what was measured in the same run. 'make bench-copies' runs it.
+// BenchmarkCopies measures repair throughput, the CPU cost of replication and degraded read
+// throughput, each relative to a baseline from the same run. Run it with 'make bench-copies'.
 func BenchmarkCopies(b *testing.B) {
 	b.Run("repair", benchRepair)
 	b.Run("cpu", benchCopiesCPU)
@@ -31,7 +32,7 @@ func BenchmarkCopies(b *testing.B) {
 
 const (
 	copiedFiles = 32
-	copiedBytes = 32 << 20 // of each file
+	copiedBytes = 32 << 20
 )
 
 var copiedData = sync.OnceValue(func() []byte {
@@ -40,7 +41,7 @@ var copiedData = sync.OnceValue(func() []byte {
 	return data
 })
 
-// fillFiles writes the files of a directory, two at a time, and has them survive a loss of power.
+// writeBenchFiles writes and syncs the benchmark files in dir, two at a time.
 func fillFiles(b *testing.B, f *client.FS, dir string) {
 	b.Helper()
 	data := copiedData()
@@ -49,7 +50,7 @@ func fillFiles(b *testing.B, f *client.FS, dir string) {
 		if err != nil {
 			return err
 		}
-		defer w.Close() // Sync has the last word
+		defer w.Close() // Sync reports write errors
 		for p := data; len(p) > 0; p = p[4<<20:] {
 			if _, err := w.Write(p[:4<<20]); err != nil {
 				return err
@@ -59,7 +60,7 @@ func fillFiles(b *testing.B, f *client.FS, dir string) {
 	})
 }
 
-// both calls fn for every file, in two goroutines.
+// forEachBenchFile calls fn for every file index from two goroutines.
 func both(b *testing.B, fn func(i int) error) {
 	b.Helper()
 	var g sync.WaitGroup
@@ -84,7 +85,7 @@ func clusterStatus(b testing.TB, f *client.FS) *admin.Status {
 	return s
 }
 
-// node returns what the cluster knows of node i.
+// nodeStatus returns node i's entry in the cluster status.
 func node(b testing.TB, f *client.FS, i int) admin.Node {
 	b.Helper()
 	for _, n := range clusterStatus(b, f).Nodes {
@@ -96,23 +97,25 @@ func node(b testing.TB, f *client.FS, i int) admin.Node {
 	return admin.Node{}
 }
 
-// lose kills node i, and returns when the others go on without it.
+// killAndAwaitDown kills node i and waits until its target is marked down.
 func (c *Cluster) lose(b *testing.B, f *client.FS, i int) {
 	b.Helper()
 	c.Kill(i)
 	for deadline := time.Now().Add(time.Minute); node(b, f, i).Targets[0].State == "up"; time.Sleep(20 * time.Millisecond) {
 		if time.Now().After(deadline) {
-			b.Fatalf("node%d counts as up a minute after its death", i)
+			b.Fatalf("node%d is still marked up one minute after it was killed", i)
 		}
 	}
 }
 
-// benchRepair loses one of four nodes with its disk, and takes the time from when it is given up until every file has two copies again.
+// benchRepair kills one of four nodes and measures the time from its removal until every file has
+// two replicas again.
 func benchRepair(b *testing.B) {
 	for range b.N {
 		c := Up(b, 4, "BENCHFS_STORAGE_REPLICAS=2")
 		f := c.Client()
-		// Space that the disk has never written is slower on many, so what is to come finds some that it has.
+		// The first write to a block is slower on many disks, so pre-write the space for the
+		// repair.
 		if err := errors.Join(f.Mkdir("/old", 0o755), f.Mkdir("/new", 0o755)); err != nil {
 			b.Fatal(err)
 		}
@@ -135,7 +138,7 @@ func benchRepair(b *testing.B) {
 		c.Run("cluster", "remove", fmt.Sprintf("node%d", gone))
 		for clusterStatus(b, f).Groups.Moving > 0 {
 			if time.Sleep(20 * time.Millisecond); time.Since(begin) > 5*time.Minute {
-				b.Fatalf("five minutes after the loss: %+v", clusterStatus(b, f).Groups)
+				b.Fatalf("repair incomplete after five minutes: %+v", clusterStatus(b, f).Groups)
 			}
 		}
 		took := time.Since(begin)
@@ -149,7 +152,7 @@ func benchRepair(b *testing.B) {
 	}
 }
 
-// used returns the processor time of this process and the daemons.
+// cpuTime returns the total CPU time of this process and the daemons.
 func (c *Cluster) used(b *testing.B) time.Duration {
 	b.Helper()
 	var own unix.Rusage
@@ -163,7 +166,7 @@ func (c *Cluster) used(b *testing.B) time.Duration {
 			b.Fatal(err)
 		}
 		fields := strings.Fields(string(text))
-		for _, field := range fields[13:15] { // in user and kernel mode, in the kernel's unit, which is the same on all machines
+		for _, field := range fields[13:15] { // utime and stime, in 10 ms ticks
 			ticks, err := strconv.Atoi(field)
 			if err != nil {
 				b.Fatal(err)
@@ -174,7 +177,7 @@ func (c *Cluster) used(b *testing.B) time.Duration {
 	return sum
 }
 
-// benchCopiesCPU writes the same bytes with one copy and with three.
+// benchReplicationCPU compares the CPU cost of writes at replication factors 1 and 3.
 func benchCopiesCPU(b *testing.B) {
 	c := Up(b, 3)
 	f := c.Client()
@@ -198,7 +201,7 @@ func benchCopiesCPU(b *testing.B) {
 	}
 }
 
-// benchReadsWithoutNode reads everything over the network, from the disks, with three nodes and again from the death of one on.
+// benchDegradedReads measures uncached network reads with three nodes, then with one of them down.
 func benchReadsWithoutNode(b *testing.B) {
 	for range b.N {
 		c := Up(b, 3, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_NETWORK_LOCAL_READS=false", "BENCHFS_CACHE_CHUNK_CACHE_MB=0")
@@ -211,7 +214,7 @@ func benchReadsWithoutNode(b *testing.B) {
 				if err != nil {
 					return err
 				}
-				defer r.Close() // it was only read
+				defer r.Close()
 				n, err := io.CopyBuffer(io.Discard, struct{ io.Reader }{r}, make([]byte, 4<<20))
 				if err == nil && n != copiedBytes {
 					err = fmt.Errorf("%s has %d bytes", r.Name(), n)
@@ -225,7 +228,7 @@ func benchReadsWithoutNode(b *testing.B) {
 		c.lose(b, f, (leader(b, c)+1)%3)
 		without := read()
 		b.ReportMetric(all, "MiB/s")
-		b.ReportMetric(without, "MiB/s-without")
+		b.ReportMetric(without, "MiB/s-degraded")
 		b.ReportMetric(100*without/all, "%")
 	}
 }

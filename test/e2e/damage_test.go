@@ -12,7 +12,8 @@ import (
 	"testing"
 )
 
-// flip turns a bit of node i's file, which pattern names below its directory, at the given part of its content.
+// flipBit flips a bit in the first file that matches pattern in node i's directory and returns its
+// path. fraction is the position within the file's contents.
 func flip(t *testing.T, c *Cluster, i int, pattern string, part float64) (name string) {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join(c.Dir, fmt.Sprintf("node%d", i), pattern))
@@ -23,7 +24,7 @@ func flip(t *testing.T, c *Cluster, i int, pattern string, part float64) (name s
 	if err != nil {
 		t.Fatal(err)
 	}
-	content := len(strings.TrimRight(string(b), "\x00")) // a log goes on with zeros
+	content := len(strings.TrimRight(string(b), "\x00")) // logs are padded with zeros
 	b[int(float64(content)*part)] ^= 1
 	if err := os.WriteFile(files[0], b, 0o600); err != nil {
 		t.Fatal(err)
@@ -31,7 +32,7 @@ func flip(t *testing.T, c *Cluster, i int, pattern string, part float64) (name s
 	return files[0]
 }
 
-// A node whose metadata is damaged or gone gets it from the others, and its vote counts again.
+// A node with corrupt or missing metadata restores it from its peers and becomes a voter again.
 func TestDamagedMetadata(t *testing.T) {
 	c := Up(t, 3)
 	var want []string
@@ -55,20 +56,20 @@ func TestDamagedMetadata(t *testing.T) {
 		more()
 		c.Kill(i)
 		text := damage(i)
-		c.Run("up", "--dir", c.Dir) // returns when all three vote
+		c.Run("up", "--dir", c.Dir) // waits until all three are voters
 		if !regexp.MustCompile(text).MatchString(c.Log(i)) {
-			t.Errorf("node%d does not say that %s", i, text)
+			t.Errorf("log of node%d does not match %s", i, text)
 		}
 		other := (i + 1) % 3
 		c.Kill(other)
 		if got := strings.Fields(c.Run("ls", "/")); strings.Join(got, " ") != strings.Join(want, " ") {
-			t.Errorf("with the vote of node%d, which was damaged, the cluster has %q, want %q", i, got, want)
+			t.Errorf("with repaired node%d in the quorum: ls = %q, want %q", i, got, want)
 		}
 		c.Run("up", "--dir", c.Dir)
 	}
 }
 
-// A node that is alone with its damaged metadata does not start, and says where the damage is and what to do.
+// A single node with corrupt metadata refuses to start and reports the location and the remedy.
 func TestDamagedAlone(t *testing.T) {
 	c := Up(t, 1)
 	for i := range 5 {
@@ -76,22 +77,22 @@ func TestDamagedAlone(t *testing.T) {
 	}
 	c.Kill(0)
 	name := flip(t, c, 0, "metadata/log/*.log", 0.5)
-	for range 2 { // it stays like this
+	for range 2 { // a second start must fail in the same way
 		out, err := exec.Command(filepath.Join(c.bin, "benchfsd"), filepath.Join(c.Dir, "node0.toml")).CombinedOutput()
 		var exit *exec.ExitError
 		if !errors.As(err, &exit) || exit.ExitCode() != 3 {
-			t.Errorf("the daemon ends with %v", err)
+			t.Errorf("daemon exited with %v, want status 3", err)
 		}
 		for _, want := range []string{filepath.Base(name) + ": corrupt at byte ", "network.peers"} {
 			if !strings.Contains(string(out), want) {
-				t.Errorf("the daemon does not say %q:\n%s", want, out)
+				t.Errorf("daemon output does not contain %q:\n%s", want, out)
 			}
 		}
 	}
 }
 
-// A node whose index of chunks is damaged gets its copies from the others, even if the cluster has no leader at first. When it has the only
-// ones, it leaves everything as it is.
+// A node with a corrupt chunk index restores its replicas from its peers, even if there is no
+// leader at first. If it holds the only replicas, it leaves the target untouched.
 func TestDamagedIndex(t *testing.T) {
 	for _, replicas := range []int{1, 2} {
 		t.Run(fmt.Sprint(replicas), func(t *testing.T) {
@@ -107,27 +108,28 @@ func TestDamagedIndex(t *testing.T) {
 			flip(t, c, 1, "chunks/log-*", 0)
 			c.Run("up", "--dir", c.Dir)
 			if replicas == 1 {
-				wait(t, "reason why the node leaves its directory alone", func() bool { // the leader may be new, and hear of it soon
+				wait(t, "the status to report the corrupt target", func() bool { // a new leader may not know yet
 					status, _, _ := c.Try("cluster", "status")
 					return strings.Contains(status, "corrupt at byte 0") && strings.Contains(status, "only replica")
 				})
 				return
 			}
-			c.Run("cluster", "rebalance") // returns when all copies are there
+			c.Run("cluster", "rebalance") // waits for full replication
 			c.Run("fsck")
 			if status := c.Status(); strings.Contains(status, "corrupt") {
-				t.Errorf("the directory is not in use again:\n%s", status)
+				t.Errorf("the target is still offline:\n%s", status)
 			}
 		})
 	}
 }
 
-// While all nodes are down, the files of two are damaged. They are back before the third, which is not made equal to them.
+// Two nodes are corrupted while the cluster is down and restart before the third. Their replicas
+// must not overwrite the intact ones.
 func TestDamagedWhileAllAreDown(t *testing.T) {
 	for name, damage := range map[string]string{
-		"index cut":    "truncate -s 4096 chunks/log-*",
-		"index turned": "printf turned | dd of=chunks/log-00000001 bs=1 seek=600 conv=notrunc status=none",
-		"data cut":     "truncate -s 4096 chunks/data-*",
+		"index truncated":   "truncate -s 4096 chunks/log-*",
+		"index overwritten": "printf xxxxxx | dd of=chunks/log-00000001 bs=1 seek=600 conv=notrunc status=none",
+		"data truncated":    "truncate -s 4096 chunks/data-*",
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -140,11 +142,11 @@ func TestDamagedWhileAllAreDown(t *testing.T) {
 			for i := range c.Servers {
 				c.Kill(i)
 			}
-			for i := range 2 { // so that whoever joins first has the damage
+			for i := range 2 { // so that the first node to join is a corrupt one
 				sh(t, filepath.Join(c.Dir, fmt.Sprint("node", i)), damage)
 				c.Start(i)
 			}
-			wait(t, "two nodes", func() bool { return strings.Count(c.Log(0)+c.Log(1), `"msg":"ready"`) == 4 })
+			wait(t, "two nodes to restart", func() bool { return strings.Count(c.Log(0)+c.Log(1), `"msg":"ready"`) == 4 })
 			c.Run("up", "--dir", c.Dir)
 			c.Run("cluster", "rebalance")
 			c.Kill(2)
@@ -153,7 +155,7 @@ func TestDamagedWhileAllAreDown(t *testing.T) {
 	}
 }
 
-// A log of the metadata that has lost its end does not pass for one that a crash has cut off.
+// A Raft log that has lost synced entries is not mistaken for a torn tail after a crash.
 func TestLogLosesItsEnd(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1)
@@ -167,18 +169,18 @@ func TestLogLosesItsEnd(t *testing.T) {
 	}
 }
 
-// smallDisk returns a directory with so much room.
+// mountTmpfs mounts a tmpfs of the given size and returns its path.
 func smallDisk(t *testing.T, size string) string {
 	t.Helper()
 	dir := t.TempDir()
 	if err := syscall.Mount("none", dir, "tmpfs", 0, "size="+size); err != nil {
-		t.Skipf("SKIP: only root can make a small disk: %v", err)
+		t.Skipf("needs root to mount a tmpfs: %v", err)
 	}
 	t.Cleanup(func() { _ = syscall.Unmount(dir, syscall.MNT_DETACH) })
 	return dir
 }
 
-// Another program fills one of a node's disks. Files go to the other one.
+// When another program fills one of a node's disks, new files go to the other disk.
 func TestOneDiskIsFull(t *testing.T) {
 	t.Parallel()
 	small := smallDisk(t, "100m")
@@ -188,25 +190,25 @@ func TestOneDiskIsFull(t *testing.T) {
 	spread(t, c.Client(), "/")
 }
 
-// A cluster that is full starts again, and takes new files when old ones were removed.
+// A full cluster can restart, and accepts new files after old ones are deleted.
 func TestAllIsFull(t *testing.T) {
-	Build(t) // which needs more room
+	Build(t) // the build does not fit in the tmpfs
 	t.Setenv("TMPDIR", smallDisk(t, "100m"))
-	t.Run("there", func(t *testing.T) {
+	t.Run("tmpfs", func(t *testing.T) {
 		c := Up(t, 1)
 		f := c.Client()
 		if err := errors.Join(f.WriteFile("/large", make([]byte, 100<<20), 0o644), f.Close()); !errors.Is(err, syscall.ENOSPC) {
-			t.Fatalf("more than there is room for: %v", err)
+			t.Fatalf("write beyond capacity: %v, want ENOSPC", err)
 		}
 		c.Run("down", "--dir", c.Dir)
 		c.Run("up", "--dir", c.Dir)
 		c.Run("rm", "/large")
 		f = c.Client()
-		wait(t, "room", func() bool { return f.WriteFile("/new", make([]byte, 20<<20), 0o644) == nil })
+		wait(t, "free space", func() bool { return f.WriteFile("/new", make([]byte, 20<<20), 0o644) == nil })
 	})
 }
 
-// A leader without room for its log leaves the lead to a node that has some, so that new names can be made.
+// A leader whose Raft log disk is full transfers leadership, so that metadata writes can continue.
 func TestLeaderIsFull(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3)
@@ -221,8 +223,8 @@ func TestLeaderIsFull(t *testing.T) {
 	c.Run("up", "--dir", c.Dir)
 	f := c.Client()
 	sh(t, dirs[leader(t, c)], "cat /dev/zero >filler 2>&- || true")
-	for i := range 600 { // twice of what the log has ready
-		wait(t, "room for a link", func() bool {
+	for i := range 600 { // twice the log's preallocated space
+		wait(t, "symlink to succeed", func() bool {
 			err := f.Symlink(strings.Repeat("x", 4000), fmt.Sprint("/", i))
 			return err == nil || errors.Is(err, syscall.EEXIST)
 		})

@@ -13,7 +13,8 @@ import (
 	"time"
 )
 
-// targets waits until the storage directories are in the given states, by name, and returns the reasons for those that are out of use.
+// awaitTargets waits until the targets match want, a sorted list of "name state", and returns the
+// concatenated errors of the failed targets.
 func (c *Cluster) targets(t *testing.T, want ...string) (faults string) {
 	t.Helper()
 	for deadline := time.Now().Add(time.Minute); ; time.Sleep(20 * time.Millisecond) {
@@ -43,8 +44,8 @@ func (c *Cluster) targets(t *testing.T, want ...string) (faults string) {
 	}
 }
 
-// One of a node's disks vanishes, and later there is an empty one in its place. All the while everything can be read and written, and
-// the empty disk is used only when the cluster was told that the old one will not come back.
+// A disk disappears and is later replaced by an empty one. Reads and writes continue throughout,
+// and the new disk is used only after the old target has been removed from the cluster.
 func TestDiskReplaced(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1, "BENCHFS_STORAGE_DIRS=a,b,c", "BENCHFS_CACHE_CHUNK_CACHE_MB=0")
@@ -77,7 +78,7 @@ func TestDiskReplaced(t *testing.T) {
 		t.Fatal(err)
 	}
 	if faults := c.targets(t, "a down", "b up", "c up"); faults == "" {
-		t.Error("nobody says what is wrong with the directory")
+		t.Error("the status gives no reason for the failed target")
 	}
 	write()
 	if err := os.Mkdir(disk, 0o755); err != nil {
@@ -85,7 +86,7 @@ func TestDiskReplaced(t *testing.T) {
 	}
 	restart()
 	if faults := c.targets(t, "a down", "b up", "c up"); !strings.Contains(faults, "cluster remove") {
-		t.Errorf("the empty disk is refused with %q", faults)
+		t.Errorf("error for the empty disk is %q, want a hint to run cluster remove", faults)
 	}
 	if _, errs, code := c.Try("scrub", "--wait"); code == 0 || !strings.Contains(errs, "a is offline") {
 		t.Errorf("scrub: exit %d, %s", code, errs)

@@ -14,7 +14,7 @@ import (
 	"github.com/benchfs/benchfs/test/ports"
 )
 
-// dnsStatus returns what a node says of its name server.
+// dnsStatus returns the statistics of a node's DNS server.
 func dnsStatus(t *testing.T, c *Cluster, node int) (s nameserver.Status) {
 	t.Helper()
 	body, code := c.Get(node, "/status/dns")
@@ -24,7 +24,7 @@ func dnsStatus(t *testing.T, c *Cluster, node int) (s nameserver.Status) {
 	return s
 }
 
-// dig asks a name server and returns everything that dig prints.
+// dig queries the DNS server at addr and returns dig's output.
 func dig(t *testing.T, addr string, args ...string) string {
 	t.Helper()
 	host, port, _ := net.SplitHostPort(addr)
@@ -35,25 +35,26 @@ func dig(t *testing.T, addr string, args ...string) string {
 	return string(out)
 }
 
-// TestDNS asks a cluster's name servers with dig, and finds the cluster by them: a command, and a node that becomes a member.
+// TestDNS checks the cluster's DNS records with dig, then uses SRV discovery from the CLI and from
+// a joining node.
 func TestDNS(t *testing.T) {
 	if _, err := exec.LookPath("dig"); err != nil {
-		t.Skip("dig is missing; test/scripts/deps installs it")
+		t.Skip("needs dig; run 'make deps'")
 	}
 	t.Parallel()
 	const domain = "fs.example"
 	c := Up(t, 3, "BENCHFS_DNS_ADDR=127.0.0.1:0", "BENCHFS_DNS_DOMAIN="+domain)
 	addr := dnsStatus(t, c, 0).Addr
-	// A header that promises a question, and none.
+	// Send a malformed query: QDCOUNT is 1, but the question section is missing.
 	if out := sh(t, c.Dir, `bash -c "printf '\0\1\0\0\0\1\0\0\0\0\0\0' >/dev/udp/`+strings.Replace(addr, ":", "/", 1)+`"`); out != "" {
 		t.Error(out)
 	}
-	served := func() []string { // of the nodes that are found
+	served := func() []string { // returns the addresses in the SRV records
 		var all []string
 		for line := range strings.Lines(dig(t, addr, "+short", "SRV", "_benchfs._tcp."+domain)) {
 			f := strings.Fields(line)
 			if len(f) != 4 || f[0] != "0" || f[1] == "0" || !strings.HasSuffix(f[3], ".nodes."+domain+".") {
-				t.Errorf("a strange record: %s", line)
+				t.Errorf("unexpected SRV record: %s", line)
 				continue
 			}
 			all = append(all, "127.0.0.1:"+f[2])
@@ -101,10 +102,10 @@ func TestDNS(t *testing.T) {
 	s := dnsStatus(t, c, 0)
 	if s.Codes["NXDOMAIN"] != 1 || s.Codes["REFUSED"] != 2 || s.Codes["NOTIMP"] != 1 || s.Types["TXT"] != 1 || s.Types["SRV"] < 5 ||
 		len(s.Names) == 0 || s.Names[0].Name != "_benchfs._tcp."+domain+"." || s.Names[0].Count < 4 {
-		t.Errorf("counted %+v", s)
+		t.Errorf("unexpected DNS statistics: %+v", s)
 	}
 	if body, _ := c.Get(0, "/status/connections"); !strings.Contains(body, `"type":"close"`) || !strings.Contains(body, `"route":"dns"`) {
-		t.Errorf("no connection of the name server's in %.1000s", body)
+		t.Errorf("no DNS connection event in %.1000s", body)
 	}
 	text, _ := c.Get(0, "/metrics")
 	for _, want := range []string{`benchfs_dns_queries_total{code="NXDOMAIN",type="A"} 1`, `benchfs_server_request_seconds_count{zone="dns"} `, `benchfs_server_connections{state="accepted",zone="dns"} 2`} {
@@ -116,15 +117,15 @@ func TestDNS(t *testing.T) {
 	service := "dns+srv://" + addr + "/_benchfs._tcp." + domain
 	c.Run("mkdir", "/found", "--server", service)
 	if out := c.Run("ls", "/"); out != "found\n" {
-		t.Errorf("the cluster that was found has %q", out)
+		t.Errorf("ls after mkdir through SRV discovery = %q", out)
 	}
 	if _, errs, code := c.Try("ls", "--server", "dns+srv://"+addr+"/nothing."+domain); code != 1 || !strings.Contains(errs, "no such host") {
-		t.Errorf("a name that does not exist: exit %d, %s", code, errs)
+		t.Errorf("nonexistent SRV name: exit %d, %s", code, errs)
 	}
 	late := launch(t, "late", ports.Reserve(t), service)
 	for end := time.Now().Add(time.Minute); late.health(t).Status != "ok"; time.Sleep(100 * time.Millisecond) {
 		if time.Now().After(end) {
-			t.Fatalf("the node that knows the cluster's name is no member: %+v", late.health(t))
+			t.Fatalf("the node did not join through SRV discovery: %+v", late.health(t))
 		}
 	}
 	if out := c.Status(); !strings.Contains(out, "late") {
@@ -133,7 +134,7 @@ func TestDNS(t *testing.T) {
 	c.Kill(2)
 	for end := time.Now().Add(time.Minute); slices.Contains(served(), c.Servers[2]); time.Sleep(100 * time.Millisecond) {
 		if time.Now().After(end) {
-			t.Fatalf("a dead node is still named: %v", served())
+			t.Fatalf("SRV records still list the dead node: %v", served())
 		}
 	}
 }

@@ -14,8 +14,8 @@ import (
 	"github.com/benchfs/benchfs/client/admin"
 )
 
-// TestMetadataLostAndLoaded takes a dump while files are made, removes the metadata of all nodes and leaves them their chunks. With
-// the dump loaded, every file must be as it was.
+// TestDumpAndLoad takes a dump during file creation, then deletes the metadata of all nodes but
+// keeps their chunks. Loading the dump must restore every file.
 func TestMetadataLostAndLoaded(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3)
@@ -32,7 +32,7 @@ func TestMetadataLostAndLoaded(t *testing.T) {
 	var made atomic.Int64
 	stop, ended := make(chan struct{}), make(chan error, 1)
 	go func() { ended <- fill(fs, &made, stop) }()
-	wait(t, "files", func() bool { return made.Load() > 100 })
+	wait(t, "100 files", func() bool { return made.Load() > 100 })
 	before := made.Load()
 	c.Run("dump", dir+"/names")
 	after := made.Load()
@@ -43,25 +43,25 @@ func TestMetadataLostAndLoaded(t *testing.T) {
 
 	loseMetadata(t, c)
 	if left := c.Run("ls", "/"); left != "" {
-		t.Fatalf("without metadata there are %q", left)
+		t.Fatalf("ls after metadata loss = %q, want no entries", left)
 	}
 	refuseDamaged(t, c, dir+"/names")
 	c.Run("load", dir+"/names")
 	c.Run("sync", ":/src", dir+"/back")
 	if got := sh(t, dir+"/back", describe); got != want {
-		t.Errorf("the tree came back different: %s", difference(want, got))
+		t.Errorf("restored tree differs: %s", difference(want, got))
 	}
-	// The names were made one after the other, so a dump of one moment has the first ones, without a gap.
+	// The files were created sequentially, so a point-in-time dump contains a prefix without gaps.
 	names := strings.Fields(c.Run("ls", "/load"))
 	if n := int64(len(names)); n < before || n > after+1 || names[n-1] != fmt.Sprintf("%06d", n-1) {
-		t.Errorf("of the files made meanwhile there are %d, the last one is %s; it was begun with %d and over with %d", n, names[n-1], before, after)
+		t.Errorf("dump has %d files ending at %s; %d existed when it started and %d when it finished", n, names[n-1], before, after)
 	}
 	if _, errs, code := c.Try("load", dir+"/names"); code != 1 || !strings.Contains(errs, "already contains files") {
-		t.Errorf("loaded twice: exit %d, %s", code, errs)
+		t.Errorf("second load: exit %d, %s", code, errs)
 	}
 }
 
-// loseMetadata has the nodes found a new cluster, with the chunks of the old one.
+// loseMetadata deletes all metadata and bootstraps a new cluster over the existing chunks.
 func loseMetadata(t *testing.T, c *Cluster) {
 	t.Helper()
 	c.Run("down", "--dir", c.Dir)
@@ -69,7 +69,8 @@ func loseMetadata(t *testing.T, c *Cluster) {
 	c.Run("up", "--dir", c.Dir)
 }
 
-// A load goes on with the newest copies, not with those of a node that was away, and does not do without a node that has some.
+// Load selects the newest replicas, not the stale ones of a node that was offline. It fails if a
+// node that holds data is missing.
 func TestLoadFindsTheNewest(t *testing.T) {
 	t.Parallel()
 	c, names := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_CLUSTER_OUT_AFTER=3s"), filepath.Join(t.TempDir(), "names")
@@ -79,7 +80,8 @@ func TestLoadFindsTheNewest(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	gone, err := f.Create("/gone") // of which the node that is out keeps more chunks than the others have at all
+	// After this file is deleted, the stale node has more chunks than the other nodes combined.
+	gone, err := f.Create("/gone")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -94,14 +96,14 @@ func TestLoadFindsTheNewest(t *testing.T) {
 	if err := f.Close(); err != nil {
 		t.Fatal(err)
 	}
-	for range 10 { // more than may be under way at once
+	for range 10 { // more than the limit on concurrent dumps
 		c.Run("dump", names)
 	}
 	awaitOut(t, c)
 	c.Run("cluster", "rebalance", "--timeout", "1m")
 	c.Run("rm", "/gone")
 	f = c.Client()
-	wait(t, "its chunks to be collected", func() bool {
+	wait(t, "garbage collection of /gone", func() bool {
 		s, err := admin.New(f).Status(t.Context())
 		return err == nil && s.Nodes[1].Targets[0].Chunks+s.Nodes[2].Targets[0].Chunks < 500
 	})
@@ -116,7 +118,7 @@ func TestLoadFindsTheNewest(t *testing.T) {
 	allSpread(t, c, "/")
 }
 
-// fill makes empty files, numbered from 0, until stop is closed.
+// createFilesUntil creates empty files numbered from 0 until stop is closed.
 func fill(fs *client.FS, made *atomic.Int64, stop <-chan struct{}) error {
 	for {
 		select {
@@ -131,16 +133,17 @@ func fill(fs *client.FS, made *atomic.Int64, stop <-chan struct{}) error {
 	}
 }
 
+// waitFor polls ok and fails the test if it is still false after one minute.
 func wait(t testing.TB, what string, ok func() bool) {
 	t.Helper()
 	for deadline := time.Now().Add(time.Minute); !ok(); time.Sleep(time.Millisecond) {
 		if time.Now().After(deadline) {
-			t.Fatalf("no %s after a minute", what)
+			t.Fatalf("timed out waiting for %s", what)
 		}
 	}
 }
 
-// refuseDamaged loads what has become of a dump on the way.
+// checkCorruptDumpsRejected corrupts a dump in several ways and checks that load rejects each.
 func refuseDamaged(t *testing.T, c *Cluster, name string) {
 	good, err := os.ReadFile(name)
 	if err != nil {

@@ -15,8 +15,8 @@ import (
 	"time"
 )
 
-// A real source tree of some thousand files and more than 100 MB is stored, compared, and compared again after every
-// daemon was killed and the cluster brought back.
+// A source tree of thousands of files and over 100 MB is intact both before and after all daemons
+// are killed and restarted.
 func TestTreeSurvivesKillOfAll(t *testing.T) {
 	t.Parallel()
 	src := filepath.Join(gobuild.Default.GOROOT, "src")
@@ -44,8 +44,8 @@ func sameTree(t *testing.T, c *Cluster, want, when string) {
 	}
 }
 
-// The leader is killed while a client makes directories. Writing goes on within 5 seconds, and whatever was
-// acknowledged is there.
+// If the leader is killed during a series of mkdirs, failover takes at most 5 seconds and no
+// acknowledged mkdir is lost.
 func TestLeaderKilledWhileWriting(t *testing.T) {
 	c := Up(t, 3)
 	f := c.Client()
@@ -65,13 +65,13 @@ func TestLeaderKilledWhileWriting(t *testing.T) {
 		}
 		longest = max(longest, time.Since(begun))
 	}
-	t.Logf("longest wait for an answer: %v", longest)
+	t.Logf("maximum mkdir latency: %v", longest)
 	if longest > 5*time.Second {
-		t.Errorf("writing stood still for %v", longest)
+		t.Errorf("writes stalled for %v, want at most 5s", longest)
 	}
 	entries, err := f.ReadDir("/acked")
 	if err != nil || len(entries) != before+after {
-		t.Errorf("%d of %d acknowledged directories are there, %v", len(entries), before+after, err)
+		t.Errorf("found %d of %d acknowledged directories, %v", len(entries), before+after, err)
 	}
 }
 
@@ -87,7 +87,7 @@ func leader(t testing.TB, c *Cluster) int {
 	return 0
 }
 
-// What was written before a full disk's ENOSPC stays whole, and deleting makes room without a restart.
+// Data written before ENOSPC stays intact, and deleting files frees space without a restart.
 func TestFullDisk(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1, "BENCHFS_STORAGE_MAX_STORAGE_GB=1")
@@ -121,30 +121,30 @@ func TestFullDisk(t *testing.T) {
 			return
 		}
 		if !errors.Is(err, syscall.ENOSPC) || time.Now().After(deadline) {
-			t.Fatalf("no room after files were removed: %v", err)
+			t.Fatalf("write after deleting files: %v", err)
 		}
 	}
 }
 
-// TestEphemeralCluster kills the daemon of a cluster that waits for no disk, and then lets it believe that the machine was started
-// anew meanwhile.
+// An ephemeral cluster, which does not sync to disk, survives a daemon crash but refuses to start
+// after a simulated host reboot.
 func TestEphemeralCluster(t *testing.T) {
 	c := Up(t, 1, "BENCHFS_CLUSTER_DURABILITY=ephemeral")
 	if out := c.Status(); !strings.Contains(out, ", ephemeral, ") {
 		t.Errorf("status: %s", out)
 	}
 	if out, _ := c.Get(0, "/metrics"); !strings.Contains(out, `benchfs_cluster_info{durability="ephemeral"} 1`) {
-		t.Error("the metrics do not tell the class")
+		t.Error("/metrics does not report the durability class")
 	}
 	c.Run("mkdir", "/kept")
 	c.Kill(0)
 	c.Run("up", "--dir", c.Dir)
 	c.Run("stat", "/kept")
 	c.Kill(0)
-	if err := os.WriteFile(c.Dir+"/node0/metadata/volatile", []byte("another start of the machine"), 0o600); err != nil {
+	if err := os.WriteFile(c.Dir+"/node0/metadata/volatile", []byte("different boot ID"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	if _, errs, code := c.Try("up", "--dir", c.Dir); code != 1 || !strings.Contains(errs, "ephemeral") {
-		t.Errorf("after the machine's end: exit %d, %s", code, errs)
+		t.Errorf("after reboot: exit %d, %s", code, errs)
 	}
 }

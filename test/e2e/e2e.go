@@ -1,4 +1,5 @@
-// Package e2e runs the real programs as processes: clusters of daemons on this machine, driven by the command line.
+// Package e2e runs clusters of real daemons on the local host and drives them through the CLI, the
+// client library and FUSE mounts.
 package e2e
 
 import (
@@ -12,8 +13,8 @@ import (
 	"testing"
 )
 
-// Build builds the programs from the source as it is, once for a test process, and returns the directory that holds
-// benchfs and benchfsd. Under the race detector they are built with it too.
+// Build compiles benchfs and benchfsd, once per test process, and returns their directory. The race
+// detector is enabled in the binaries if it is enabled in the test.
 func Build(t testing.TB) string {
 	t.Helper()
 	dir, err := build()
@@ -44,8 +45,8 @@ var build = sync.OnceValues(func() (string, error) {
 	return dir, nil
 })
 
-// dependOnSource looks at every source file. The go command notes what a test looks at, and so it does not take the result
-// of an earlier run for one of these programs after they have changed.
+// dependOnSource stats every source file. The go command tracks the files that a test accesses, so
+// a change to the binaries' source then invalidates the cached test result.
 func dependOnSource(root string) error {
 	return filepath.WalkDir(root, func(name string, d fs.DirEntry, err error) error {
 		switch {
@@ -56,7 +57,7 @@ func dependOnSource(root string) error {
 		case filepath.Ext(name) == ".go":
 			_, err = os.Stat(name)
 			if errors.Is(err, fs.ErrNotExist) {
-				err = nil // an editor's file
+				err = nil // an editor's temporary file
 			}
 		}
 		return err

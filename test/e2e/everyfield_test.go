@@ -12,34 +12,36 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
-// bounds are the least and the most that a number may be.
+// bounds is an inclusive range of allowed values.
 type bounds [2]float64
 
 func exactly(n float64) bounds { return bounds{n, n} }
 func atLeast(n float64) bounds { return bounds{n, math.Inf(1)} }
 
-// wanted has the fields of a zone, for all nodes together.
+// fieldBounds holds the expected fields of a zone, summed over all nodes.
 type wanted map[string]bounds
 
-// with returns w with other or further fields.
+// with returns a copy of w with fields added or replaced.
 func (w wanted) with(more wanted) wanted {
 	w = maps.Clone(w)
 	maps.Copy(w, more)
 	return w
 }
 
-// audit looks at every field of every zone. A field either follows from others, or is added up over the nodes and has to be wanted.
+// zoneChecker checks every field of every zone. A field is either checked against related fields,
+// or summed over the nodes and compared with an explicit expectation.
 type audit struct {
-	begun  time.Time // before the nodes
+	begun  time.Time // taken before the nodes started
 	totals map[string]map[string]float64
 	faults []string
 
-	zone string         // at hand
-	left map[string]any // its fields that were not looked at yet
-	now  float64        // when its node began to answer, in milliseconds
+	zone string         // name of the current zone
+	left map[string]any // remaining fields of the current zone
+	now  float64        // timestamp of the node's status, in Unix milliseconds
 }
 
-// awaitZones fails unless the zones, as read gives them, come to be as wanted. It looks again because nodes count while they answer.
+// awaitZones waits until the zones returned by read match want. It retries because counters keep
+// changing while a node builds its response.
 func (c *Cluster) awaitZones(t *testing.T, begun time.Time, want map[string]wanted, read func(node int) *zones.Status) {
 	t.Helper()
 	for end := time.Now().Add(time.Minute); ; time.Sleep(100 * time.Millisecond) {
@@ -97,7 +99,7 @@ func (a *audit) node(c *Cluster, s *zones.Status) {
 	}
 }
 
-// weights returns those of the nodes, which follow from the size of the disk.
+// weights returns the placement weight of each node, which depends on its disk size.
 func (c *Cluster) weights() map[string]float64 {
 	var status struct {
 		Nodes []struct {
@@ -106,7 +108,7 @@ func (c *Cluster) weights() map[string]float64 {
 		}
 	}
 	if body, _ := c.Get(0, "/status/cluster"); json.Unmarshal([]byte(body), &status) != nil {
-		c.t.Fatalf("the cluster's status: %s", body)
+		c.t.Fatalf("malformed cluster status: %s", body)
 	}
 	all := map[string]float64{}
 	for _, n := range status.Nodes {
@@ -117,11 +119,11 @@ func (c *Cluster) weights() map[string]float64 {
 	return all
 }
 
-// open turns to a zone, with whatever fields its JSON has.
+// beginZone makes zone the current zone and flattens its JSON fields into unchecked.
 func (a *audit) open(name string, zone any) {
 	a.zone, a.left = name, nil
 	if text, err := json.Marshal(zone); err != nil || json.Unmarshal(text, &a.left) != nil {
-		a.fault("is no JSON")
+		a.fault("cannot be converted to JSON")
 	}
 	for field, v := range maps.Clone(a.left) {
 		if inner, ok := v.(map[string]any); ok {
@@ -160,19 +162,19 @@ func (a *audit) equal(field string, want any) {
 }
 
 func (a *audit) within(field string, got float64, want bounds) {
-	const cut = 0.01 // times are cut to microseconds
+	const cut = 0.01 // latencies are truncated to microseconds
 	if got < want[0]-cut || got > want[1]+cut {
 		a.fault("%s is %v, want %v to %v", field, got, want[0], want[1])
 	}
 }
 
-// requests checks what follows from the outcomes of a zone's requests.
+// checkRequests checks the fields derived from the zone's per-class response counts.
 func (a *audit) requests() {
 	all := 0.0
 	for code, classes := range map[string][]string{"1xx": nil, "2xx": {"ok"}, "3xx": {"retry"}, "4xx": {"client", "denied"}, "5xx": {"broken", "timeout"}} {
 		sum := 0.0
 		for _, class := range classes {
-			n, _ := a.left["responses."+class].(float64) // compare misses it
+			n, _ := a.left["responses."+class].(float64) // compare reports it if missing
 			sum += n
 		}
 		a.equal("responses."+code, sum)
@@ -183,7 +185,8 @@ func (a *audit) requests() {
 	a.times("request", exactly(all))
 }
 
-// times checks that the histogram, the sum, the samples and the mean of so many times fit each other and the clock.
+// checkLatencies checks that the histogram, sum, samples and mean are consistent with each other,
+// with count and with the clock.
 func (a *audit) times(kind string, count bounds) {
 	age := float64(time.Since(a.begun).Milliseconds())
 	ends, counters := a.list(kind+"Buckets.msecs"), a.list(kind+"Buckets.counters")
@@ -213,28 +216,29 @@ func (a *audit) times(kind string, count bounds) {
 	for i, took := range samples {
 		a.within(kind+"Msecs.msecs", took, each)
 		a.within(kind+"Msecs.times", when[i], bounds{float64(a.begun.UnixMilli()), float64(time.Now().UnixMilli())})
-		if when[i] > a.now-60_000 { // it may count
+		if when[i] > a.now-60_000 { // may be in the averaging window
 			mean[1] = max(mean[1], took)
 		}
-		if time.Since(time.UnixMilli(int64(when[i]))) < time.Minute { // it does
+		if time.Since(time.UnixMilli(int64(when[i]))) < time.Minute { // certainly in the window
 			mean[0] = slices.Min(samples)
 		}
 	}
 	a.within(kind+"Msec", takeField[float64](a, kind+"Msec"), mean)
 }
 
-// addUp leaves the rest of the zone's fields to compare.
+// accumulate adds the zone's unchecked fields to the totals for compare.
 func (a *audit) addUp() {
 	if a.totals[a.zone] == nil {
 		a.totals[a.zone] = map[string]float64{}
 	}
 	for field, v := range a.left {
-		n, _ := v.(float64) // what is no number is not wanted either
+		n, _ := v.(float64) // compare reports non-numeric fields as unchecked
 		a.totals[a.zone][field] += n
 	}
 }
 
-// compare finds what is not as wanted, and what nothing is wanted of. The sum zone has to be the sum.
+// compare reports totals that are out of bounds or have no expectation. The sum zone must equal the
+// sum of the server zones.
 func (a *audit) compare(want map[string]wanted) {
 	sum := wanted{}
 	for _, name := range []string{"rpc", "http", zones.Bulk} {
@@ -258,7 +262,7 @@ func (a *audit) compare(want map[string]wanted) {
 	}
 	for a.zone = range a.totals {
 		if left := a.totals[a.zone]; len(left) > 0 {
-			a.fault("nothing checks %v", left)
+			a.fault("unchecked fields: %v", left)
 		}
 	}
 }

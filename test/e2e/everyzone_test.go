@@ -37,7 +37,7 @@ func (c *Cluster) zones(node int) (s zones.Status) {
 	return s
 }
 
-// numbersOf returns every number of a node's zones by the name and the labels that it has as a metric.
+// flattenZones returns every value of a node's zones, keyed by metric name and labels.
 func numbersOf(s *zones.Status) map[string]float64 {
 	all := map[string]float64{}
 	add := func(v float64, name string, labels ...string) { all[name+"{"+strings.Join(labels, ",")+"}"] = v }
@@ -56,7 +56,7 @@ func numbersOf(s *zones.Status) map[string]float64 {
 	}
 	for name, z := range s.ServerZones {
 		if name == zones.Sum {
-			continue // which is no metric
+			continue // not exported as a metric
 		}
 		zone := "zone=" + name
 		for class := range zones.Classes {
@@ -109,7 +109,7 @@ func numbersOf(s *zones.Status) map[string]float64 {
 	return all
 }
 
-// metricsOf returns the same from a node's metrics.
+// scrapeZones returns a node's zone metrics, keyed like the result of flattenZones.
 func (c *Cluster) metricsOf(node int) map[string]float64 {
 	c.t.Helper()
 	body, _ := c.Get(node, "/metrics")
@@ -143,7 +143,7 @@ func (c *Cluster) metricsOf(node int) map[string]float64 {
 	return all
 }
 
-// streamed returns the first message of a node's stream.
+// streamZones returns the first message of a node's status stream.
 func (c *Cluster) streamed(node int) *zones.Status {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(c.t.Context(), time.Minute)
@@ -161,11 +161,12 @@ func (c *Cluster) streamed(node int) *zones.Status {
 	return &first.Status
 }
 
-// Each file of the mixture has so many bytes, and is read so often.
+// File size in bytes and reads per file in the mixed workload.
 const mixSize, mixReads = 100_000, 5
 
-// TestEveryZone has users with their jobs do a known mixture of things in their directories, some of which fail, and compares every field of
-// every zone with that, in all three formats. A field or a zone of which it knows nothing fails it.
+// TestAllZoneFields runs a known workload, including failing requests, across several users, jobs
+// and directories. It checks every field of every zone in JSON, /metrics and the stream. Any zone
+// or field without an expectation fails the test.
 func TestEveryZone(t *testing.T) {
 	t.Parallel()
 	begun := time.Now()
@@ -176,7 +177,7 @@ func TestEveryZone(t *testing.T) {
 			t.Fatal(err)
 		}
 		do(f)
-		if err := f.Close(); err != nil { // which tells what was done
+		if err := f.Close(); err != nil { // reports the client's usage
 			t.Fatal(err)
 		}
 	}
@@ -190,9 +191,11 @@ func TestEveryZone(t *testing.T) {
 	as(5001, "one", func(f *client.FS) { mix(t, f, "/x", 3) })
 	as(5002, "two", func(f *client.FS) { mix(t, f, "/y", 2) })
 	hasty := 0.0
-	as(5003, "slow", func(f *client.FS) { // who would have to wait for a day, once the limit is known, is told to come again
-		wait(t, "refusal", func() bool {
-			time.Sleep(50 * time.Millisecond) // few writes are enough
+	// Once the client learns of the limit, a write would have to wait a day and gets EAGAIN
+	// instead.
+	as(5003, "slow", func(f *client.FS) {
+		wait(t, "the rate limit to apply", func() bool {
+			time.Sleep(50 * time.Millisecond) // keep the number of writes small
 			err := f.WriteFile(fmt.Sprint("/z/", hasty), make([]byte, mixSize), 0o644)
 			if err == nil {
 				hasty++
@@ -205,17 +208,18 @@ func TestEveryZone(t *testing.T) {
 
 	want := zonesOfMix(hasty)
 	c.awaitZones(t, begun, want, c.streamed)
-	c.compareFormats(t) // so the metrics lie between two looks that are as wanted
+	c.compareFormats(t) // bracketed by two verified snapshots
 	c.awaitZones(t, begun, want, func(node int) *zones.Status { return new(c.zones(node)) })
 	one, two := c.zones(0).CacheZones["chunks"], c.zones(1).CacheZones["chunks"]
 	hits, misses := one.Responses["hit"]+two.Responses["hit"], one.Responses["miss"]+two.Responses["miss"]
 	if hits+misses != 5*mixReads || one.Out+two.Out != hits*mixSize || one.In+two.In != misses*mixSize {
-		t.Errorf("the caches of chunks after %d reads: %+v, %+v", 5*mixReads, one, two)
+		t.Errorf("chunk caches after %d reads: %+v, %+v", 5*mixReads, one, two)
 	}
 	c.followConnection(t)
 }
 
-// mix writes and reads files, and for each asks for something that is impossible and something that is forbidden.
+// runMixedWorkload writes and reads files. For each file it also makes one invalid request and one
+// that is denied.
 func mix(t *testing.T, f *client.FS, dir string, files int) {
 	for i := range files {
 		name := fmt.Sprint(dir, "/", i)
@@ -228,15 +232,17 @@ func mix(t *testing.T, f *client.FS, dir string, files int) {
 			}
 		}
 		if _, err := f.Stat(name + "/nothing"); err == nil {
-			t.Error("a file is a directory")
+			t.Error("Stat below a regular file succeeded")
 		}
 		if _, err := f.ReadFile(dir + "/secret"); !errors.Is(err, fs.ErrPermission) {
-			t.Errorf("read another one's secret: %v", err)
+			t.Errorf("read another user's private file: %v, want EACCES", err)
 		}
 	}
 }
 
-// zonesOfMix returns what TestEveryZone has done, of which so many writes were hasty. Where the nodes' own talk counts too, that is the least.
+// expectedZones returns the expectations for TestAllZoneFields. earlyWrites is the number of writes
+// that succeeded before the rate limit applied. Zones that also count traffic between nodes have
+// only lower bounds.
 func zonesOfMix(hasty float64) map[string]wanted {
 	const files, reads = 5, 5 * mixReads
 	writes, none, some := files+hasty, exactly(0), atLeast(0)
@@ -259,16 +265,18 @@ func zonesOfMix(hasty float64) map[string]wanted {
 	// Nodes call each other before they are ready.
 	talk := idle.with(wanted{"responses.ok": atLeast(1), "responses.retry": some, "responses.timeout": some, "inBytes": atLeast(1), "outBytes": atLeast(1)})
 	asked := talk.with(wanted{"responses.ok": atLeast(writes + reads), "responses.client": exactly(files), "responses.denied": exactly(files)})
-	const head = 1000 // bytes that a call has at most besides its data
+	const head = 1000 // maximum bytes per RPC besides the payload
 	return map[string]wanted{
-		"user root": plain(12), "job setup": plain(12), "directory /": plain(6), // the secrets are two requests in each directory
+		// Creating the private file takes two requests in each directory.
+		"user root": plain(12), "job setup": plain(12), "directory /": plain(6),
 		"user 5001": mixed(3, 0), "job one": mixed(3, 0), "directory /x": mixed(3, 2),
 		"user 5002": mixed(2, 0), "job two": mixed(2, 0), "directory /y": mixed(2, 2),
 		"user 5003": limited(0), "job slow": limited(0), "directory /z": limited(2),
 		"client 127.0.0.1": asked.with(wanted{"inBytes": atLeast(2 * writes * mixSize), "outBytes": atLeast(reads * mixSize)}),
 		"server rpc":       asked.with(wanted{"active": atLeast(2), "accepted": atLeast(2 + 4)}),
 		"server http":      talk.with(wanted{"active": atLeast(2), "accepted": atLeast(2)}),
-		"server bulk": plain(2*writes + reads).with(wanted{ // each copy of a write is one; the connections between the nodes stay
+		// Each replica of a write is one request. Connections between nodes stay open.
+		"server bulk": plain(2*writes + reads).with(wanted{
 			"inBytes": {2 * writes * mixSize, 2*writes*(mixSize+head) + reads*head}, "outBytes": {reads * mixSize, reads*(mixSize+head) + 2*writes*head},
 			"responses.retry": some, "active": {1, 2}, "accepted": {1 + 3, 2 + 2*3},
 		}),
@@ -276,7 +284,7 @@ func zonesOfMix(hasty float64) map[string]wanted {
 		"upstream stores":   talk.with(wanted{"inBytes": some}),
 		"upstream chains":   talk.with(wanted{"responses.ok": atLeast(writes), "outBytes": {writes * mixSize, (writes + 1) * (mixSize + head)}}),
 		"cache metadata":    cold.with(wanted{"maxSize": exactly(2 * 1000)}),
-		"cache chunks": cold.with(wanted{ // a file is read from one of its copies or from both
+		"cache chunks": cold.with(wanted{ // reads may go to one replica or both
 			"maxSize": exactly(2 * 100 << 20), "usedSize": {files * mixSize, 4 * files * mixSize},
 			"responses.miss": {files, 2 * files}, "inBytes": {files * mixSize, 2 * files * mixSize},
 			"responses.hit": {reads - 2*files, reads - files}, "outBytes": {(reads - 2*files) * mixSize, (reads - files) * mixSize},
@@ -284,13 +292,14 @@ func zonesOfMix(hasty float64) map[string]wanted {
 	}
 }
 
-// TestZonesOfTrouble has data be damaged, a node die, and zones be deleted under those who count in them.
+// TestZonesUnderFaults checks zone statistics after data corruption, a node failure, and deletion
+// of zones that are in use.
 func TestZonesOfTrouble(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3, "BENCHFS_CACHE_CHUNK_CACHE_MB=0", "BENCHFS_CLUSTER_OUT_AFTER=3s")
 	f := c.Client()
 	const dir, zone = "/caf\xe9", "/caf\uFFFD"
-	pattern := []byte("to be damaged")
+	pattern := []byte("to be corrupted")
 	err := errors.Join(f.Mkdir(dir, 0o755), f.WriteFile("."+dir+"/f", append(pattern, make([]byte, 1<<20)...), 0o644),
 		f.Mkdir("/3", 0o755), f.SetLayout("/3", placement.Layout{Replicas: 3}))
 	if err != nil {
@@ -300,16 +309,16 @@ func TestZonesOfTrouble(t *testing.T) {
 		sectors(t, c, i, pattern, func(file *os.File, off int64) { _, err = file.WriteAt([]byte("TO"), off) })
 	}
 	if _, e := f.ReadFile(dir + "/f"); err != nil || !errors.Is(e, syscall.EIO) {
-		t.Fatalf("damaged (%v) and read: %v", err, e)
+		t.Fatalf("corrupt data: %v; read: %v, want EIO", err, e)
 	}
-	wait(t, "one write and one broken read", func() bool {
+	wait(t, "one write and one failed read to be counted", func() bool {
 		m := c.metricsOf(leader(t, c))
 		return m["benchfs_filter_requests_total{class=broken,filter=directory,name="+zone+"}"] == 1 && m["benchfs_filter_bytes_total{direction=in,filter=directory,name="+zone+"}"] > 1<<20
 	})
 	at := leader(t, c)
 	dead := (at + 1) % 3
 	if c.zones(at).ServerZones["unix"].Accepted+c.zones(dead).ServerZones["unix"].Accepted+c.zones((at + 2) % 3).ServerZones["unix"].Accepted != 1 {
-		t.Error("the short cut's connection is in no zone")
+		t.Error("the short-circuit connection is not counted in the unix zone")
 	}
 
 	resp, err := http.Post("http://"+c.HTTP[at]+"/status/control?cmd=delete&group=*", "", nil)
@@ -319,19 +328,19 @@ func TestZonesOfTrouble(t *testing.T) {
 	events := filepath.Join(t.TempDir(), "events")
 	follow := c.Command("events", "--follow")
 	if follow.Stdout, err = os.Create(events); errors.Join(err, follow.Start()) != nil {
-		t.Fatal("events are not followed")
+		t.Fatal("cannot start benchfs events --follow")
 	}
 	defer func() { _, _ = follow.Process.Kill(), follow.Wait() }()
 	wait(t, "past events", func() bool { return readFile(t, events) != "" })
-	if err := f.Sync(); err != nil { // or it would wait for the dead node in the end
+	if err := f.Sync(); err != nil { // otherwise Close would wait for the dead node
 		t.Fatal(err)
 	}
 	c.Kill(dead)
-	spread(t, f, "/3/") // the first waits until the node is known to be down
+	spread(t, f, "/3/") // the first write blocks until the node is marked down
 	awaitOut(t, c)
 	m, peer := c.metricsOf(at), "server="+c.Servers[dead]+",upstream=metadata}"
 	if up, known := m["benchfs_upstream_server_up{"+peer]; !known || up != 0 || m["benchfs_upstream_requests_total{class=timeout,"+peer] == 0 {
-		t.Errorf("the dead peer is up (%v), or has no calls without an answer", up)
+		t.Errorf("dead peer: up = %v, want 0 and at least one timed-out request", up)
 	}
 	if got := m["benchfs_server_requests_total{class=ok,zone=bulk}"]; got < spreadFiles {
 		t.Errorf("%v of %d writes are counted after the zones were deleted", got, spreadFiles)
@@ -341,18 +350,19 @@ func TestZonesOfTrouble(t *testing.T) {
 		t.Errorf("no slow write has retries: %s%s", here, there)
 	}
 	if out := c.Run("stats", "nodes", "--every", "100ms"); !strings.Contains(out, fmt.Sprintf("node%d (unreachable)", dead)) {
-		t.Errorf("benchfs stats does not miss the dead node:\n%s", out)
+		t.Errorf("benchfs stats does not report the dead node:\n%s", out)
 	}
-	wait(t, "end of a connection to the dead node", func() bool {
+	wait(t, "a close event for a connection to the dead node", func() bool {
 		told, _ := c.Get(at, "/status/connections")
 		return regexp.MustCompile(`"close"[^}]*"to-raft","peer":"`+c.Servers[dead]+`"[^}]*"in_bytes"[^}]*"out_bytes"[^}]*"reason"`).MatchString(told) && strings.Contains(told, `"to-rpc"`)
 	})
-	wait(t, "the death among the events", func() bool {
+	wait(t, "the node failure event", func() bool {
 		return strings.Contains(readFile(t, events), fmt.Sprintf("of node%d is down", dead))
 	})
 }
 
-// compareFormats looks at each node's zones four times. Most numbers only grow, so each look lies between the ones before and after.
+// compareFormats reads each node's zones as JSON, metrics, stream and JSON again. Most values are
+// monotonic, so the middle readings must be between the outer two.
 func (c *Cluster) compareFormats(t *testing.T) {
 	t.Helper()
 	for i := range c.Servers {
@@ -362,12 +372,13 @@ func (c *Cluster) compareFormats(t *testing.T) {
 		s = c.zones(i)
 		after := numbersOf(&s)
 		if len(before) < 50 {
-			t.Errorf("node%d has %d numbers", i, len(before))
+			t.Errorf("node%d has only %d values", i, len(before))
 		}
 		for format, numbers := range map[string]map[string]float64{"a metric": metrics, "the stream": live} {
 			for key, low := range before {
 				v, ok := numbers[key]
-				if strings.Contains(key, "state=active") && !strings.Contains(key, "zone=bulk") && v >= 1 && v <= after[strings.Replace(key, "active", "accepted", 1)] { // they come and go
+				// not monotonic
+				if strings.Contains(key, "state=active") && !strings.Contains(key, "zone=bulk") && v >= 1 && v <= after[strings.Replace(key, "active", "accepted", 1)] {
 					v = low
 				}
 				if high := after[key]; !ok || v < min(low, high)-0.002 || v > max(low, high)+0.002 {
@@ -376,14 +387,14 @@ func (c *Cluster) compareFormats(t *testing.T) {
 			}
 			for key := range numbers {
 				if _, ok := after[key]; !ok {
-					t.Errorf("node%d: %s is there as %s alone", i, key, format)
+					t.Errorf("node%d: %s appears only as %s", i, key, format)
 				}
 			}
 		}
 	}
 }
 
-// followConnection opens and closes a connection, and finds it.
+// checkConnectionEvents opens and closes a connection and checks that both events are reported.
 func (c *Cluster) followConnection(t *testing.T) {
 	t.Helper()
 	conn, err := net.Dial("tcp", c.HTTP[0])

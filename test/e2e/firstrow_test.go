@@ -14,7 +14,7 @@ import (
 	"github.com/chromedp/chromedp"
 )
 
-// first returns the first row of a table of benchfs top.
+// topRow returns the name in the first row of a 'benchfs top' table.
 func (c *Cluster) first(table string) string {
 	c.t.Helper()
 	var rows []struct{ Name string }
@@ -27,11 +27,11 @@ func (c *Cluster) first(table string) string {
 	return rows[0].Name
 }
 
-// TestFirstRow makes one disk slow, one peer, and one directory hot, and waits until the page and benchfs top have each in their
-// first row, with everything as it is by default. TestPage and TestTop look for less, in less time.
+// With default settings, a hot directory, a slow peer and a slow disk each rank first in the web UI
+// and in 'benchfs top' within 15 seconds. TestWebUI and TestTop are quicker, partial checks.
 func TestFirstRow(t *testing.T) {
 	if os.Getenv("BENCHFS_TEST_FULL") == "" {
-		t.Skip("SKIP: BENCHFS_TEST_FULL=1 runs it")
+		t.Skip("needs BENCHFS_TEST_FULL=1")
 	}
 	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=3", "BENCHFS_NETWORK_LOCAL_READS=false")
 	f := c.Client()
@@ -44,7 +44,8 @@ func TestFirstRow(t *testing.T) {
 		go func() {
 			defer func() { ended <- struct{}{} }()
 			for i := 0; ctx.Err() == nil; i++ {
-				_ = f.WriteFile(fmt.Sprint(dir, "/", i%100), make([]byte, 10_000), 0o644) // a node is restarted meanwhile
+				// may fail while a node restarts
+				_ = f.WriteFile(fmt.Sprint(dir, "/", i%100), make([]byte, 10_000), 0o644)
 				time.Sleep(pause)
 			}
 		}()
@@ -66,28 +67,28 @@ func TestFirstRow(t *testing.T) {
 		t.Helper()
 		b.await(what, ok)
 		if took := time.Since(begun); took > 15*time.Second {
-			t.Errorf("%s after %v", what, took)
+			t.Errorf("%s took %v, want at most 15s", what, took)
 		}
 	}
 	row := func(table, column, want string) func() bool {
 		return func() bool { rows, _ := b.table(table); return len(rows) > 0 && rows[0][column] == want }
 	}
 
-	time.Sleep(time.Minute) // the page's numbers are over that time: what is new has to outweigh all of it
+	time.Sleep(time.Minute) // fill the UI's rate window, which the new load must outweigh
 	begun := time.Now()
 	for range 4 {
 		works++
 		work("/hot", 0)
 	}
 	await(begun, "the hot directory first in benchfs top", func() bool { return c.first("directories") == "/hot" })
-	await(begun, "the hot directory first on the page", row("directories", "Directory", "/hot"))
+	await(begun, "the hot directory first in the web UI", row("directories", "Directory", "/hot"))
 
 	late, slow := (leader(t, c)+1)%3, (leader(t, c)+2)%3
 	node := fmt.Sprint("node", late)
 	stutter, enough := context.WithCancel(ctx)
 	defer enough()
 	works++
-	go func() { // it runs a tenth of the time
+	go func() { // let the node run only 10% of the time
 		defer func() { ended <- struct{}{} }()
 		for ; stutter.Err() == nil; time.Sleep(10 * time.Millisecond) {
 			c.Signal(late, syscall.SIGSTOP)
@@ -97,7 +98,7 @@ func TestFirstRow(t *testing.T) {
 	}()
 	begun = time.Now()
 	await(begun, "the slow peer first in benchfs top", func() bool { return strings.HasPrefix(c.first("peers"), node+" ") })
-	await(begun, "the slow peer first on the page", row("peers", "Peer", node))
+	await(begun, "the slow peer first in the web UI", row("peers", "Peer", node))
 	enough()
 
 	node = fmt.Sprint("node", slow)
@@ -106,15 +107,15 @@ func TestFirstRow(t *testing.T) {
 	c.Start(slow)
 	for end := time.Now().Add(time.Minute); !strings.Contains(c.Run("top", "disks", "--once", "--every", "100ms"), node); {
 		if time.Now().After(end) {
-			t.Fatal("the node does not come back")
+			t.Fatal("the node did not restart")
 		}
 	}
 	begun = time.Now()
 	await(begun, "the slow disk first in benchfs top", func() bool { return strings.HasPrefix(c.first("disks"), node+":") })
-	await(begun, "the slow disk first on the page", row("disks", "Node", node))
+	await(begun, "the slow disk first in the web UI", row("disks", "Node", node))
 
 	c.Signal(2, syscall.SIGSTOP)
-	await(time.Now(), "a frozen node on the page", func() bool {
+	await(time.Now(), "the paused node as down", func() bool {
 		text, _ := chromedp.Run(b.ctx, chromedp.Evaluate[string](`document.body.innerText`))
 		return strings.Contains(text, "node2 is down")
 	})

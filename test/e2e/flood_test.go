@@ -23,7 +23,8 @@ import (
 
 const floodMemory = 512 << 20
 
-// bound restarts node i in a control group that has only so many bytes of memory, and returns a function that tells the most it took.
+// limitMemory restarts node i in a cgroup with the given memory limit. The returned function
+// reports the peak usage in bytes.
 func (c *Cluster) bound(i int, bytes int64) (peak func() int64) {
 	c.t.Helper()
 	root, limit, most := "/sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.max_usage_in_bytes"
@@ -32,18 +33,18 @@ func (c *Cluster) bound(i int, bytes int64) (peak func() int64) {
 	}
 	dir := filepath.Join(root, fmt.Sprintf("benchfs-test-%d", os.Getpid()))
 	if err := os.Mkdir(dir, 0o755); err != nil {
-		c.t.Skipf("no control group to bound memory with: %v", err)
+		c.t.Skipf("needs permission to create a cgroup: %v", err)
 	}
 	c.t.Cleanup(func() {
 		c.Kill(i)
-		_ = os.Remove(dir) // what is left costs nothing
+		_ = os.Remove(dir) // a leftover empty cgroup is harmless
 	})
 	if err := os.WriteFile(filepath.Join(dir, limit), strconv.AppendInt(nil, bytes, 10), 0o644); err != nil {
-		c.t.Skipf("no memory controller: %v", err)
+		c.t.Skipf("needs the cgroup memory controller: %v", err)
 	}
 	c.Kill(i)
 	c.Start(i, "sh", "-c", `echo $$ > "$0" && exec "$@"`, filepath.Join(dir, "cgroup.procs"))
-	c.Run("up", "--dir", c.Dir) // returns when it serves
+	c.Run("up", "--dir", c.Dir) // waits until the node is ready
 	return func() int64 {
 		text, err := os.ReadFile(filepath.Join(dir, most))
 		if err != nil {
@@ -57,7 +58,8 @@ func (c *Cluster) bound(i int, bytes int64) (peak func() int64) {
 	}
 }
 
-// clog forwards connections to a node until so many bytes have gone there and back. Then nothing moves any more, and nobody hangs up.
+// startStallingProxy forwards each connection to node for sendBytes and recvBytes, then stalls it
+// without closing it.
 func clog(t *testing.T, node string, there, back int64) (addr string) {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -85,7 +87,7 @@ func clog(t *testing.T, node string, there, back int64) (addr string) {
 	return l.Addr().String()
 }
 
-// A node with little memory is not killed for what strangers and greedy clients make it hold, and serves the others meanwhile.
+// A node with a low memory limit is not OOM-killed by abusive clients, and keeps serving others.
 func TestFloods(t *testing.T) {
 	t.Parallel()
 	lasting := 3 * time.Second
@@ -134,13 +136,13 @@ func TestFloods(t *testing.T) {
 					conn, err = tcp.New(tcp.Config{}).Dial(ctx, c.Servers[0])
 				}
 				if err != nil {
-					continue // there are too many
+					continue // over the connection limit
 				}
 				context.AfterFunc(ctx, func() { _ = conn.Close() })
 			}
 			<-ctx.Done()
 		}},
-		{"writes that are announced and never sent", func(ctx context.Context) {
+		{"writes with stalled payloads", func(ctx context.Context) {
 			var g sync.WaitGroup
 			for range 32 {
 				addr, x := clog(t, c.Servers[0], 256<<10, 1<<20), newClient()
@@ -152,7 +154,7 @@ func TestFloods(t *testing.T) {
 			}
 			g.Wait()
 		}},
-		{"reads whose answers nobody takes", func(ctx context.Context) {
+		{"reads with unconsumed responses", func(ctx context.Context) {
 			var g sync.WaitGroup
 			for range 8 {
 				addr, x := clog(t, c.Servers[0], 1<<20, 256<<10), newClient()
@@ -164,7 +166,7 @@ func TestFloods(t *testing.T) {
 			}
 			g.Wait()
 		}},
-		{"large writes side by side", func(ctx context.Context) {
+		{"concurrent large writes", func(ctx context.Context) {
 			var g sync.WaitGroup
 			greedy := c.Client()
 			for i := range 64 {
@@ -194,7 +196,7 @@ func TestFloods(t *testing.T) {
 					_, err = f.ReadFile(name)
 				}
 				if err != nil {
-					t.Errorf("a good client got %v after %v", err, time.Since(begin))
+					t.Errorf("the well-behaved client got %v after %v", err, time.Since(begin))
 					break
 				}
 				served++
@@ -202,7 +204,7 @@ func TestFloods(t *testing.T) {
 			}
 			cancel()
 			<-ended
-			t.Logf("%d files written and read meanwhile, the slowest in %v; %d MiB at most", served, longest.Round(time.Millisecond), peak()>>20)
+			t.Logf("%d files written and read during the flood; maximum latency %v; peak memory %d MiB", served, longest.Round(time.Millisecond), peak()>>20)
 			if now := c.PID(0); now != pid {
 				t.Fatalf("the daemon was killed: pid %d was %d", now, pid)
 			}

@@ -16,15 +16,15 @@ import (
 	"github.com/benchfs/benchfs/test/ports"
 )
 
-// daemon is a node that was started by hand, with a configuration of its own.
+// daemon is a node started directly, without 'benchfs up'.
 type daemon struct {
 	id, http string
-	log      string // its file
+	log      string // path of the log file
 	ended    chan struct{}
 	process  *os.Process
 }
 
-// launch starts a node. It ends with the test.
+// startDaemon starts a node and kills it when the test ends.
 func launch(t *testing.T, id string, port int, peers string, env ...string) *daemon {
 	t.Helper()
 	dir := filepath.Join(t.TempDir(), id)
@@ -63,7 +63,7 @@ type health struct {
 	Cluster         string `json:"cluster_id"`
 }
 
-// health waits until the daemon answers and returns what it says of itself.
+// health waits until the daemon serves /healthz and returns the response.
 func (d *daemon) health(t *testing.T) (h health) {
 	t.Helper()
 	c := http.Client{Timeout: 5 * time.Second}
@@ -75,31 +75,32 @@ func (d *daemon) health(t *testing.T) (h health) {
 		}
 		select {
 		case <-d.ended:
-			t.Fatalf("%s has ended", d.id)
+			t.Fatalf("%s exited", d.id)
 		default:
 		}
 		if err == nil {
 			return h
 		} else if time.Now().After(deadline) {
-			t.Fatalf("%s does not answer: %v", d.id, err)
+			t.Fatalf("%s is not responding: %v", d.id, err)
 		}
 	}
 }
 
-// Nodes form one cluster in whatever order they start, each when the one before has looked for the others in vain.
+// Nodes bootstrap a single cluster in any start order. Each node starts only after the previous
+// ones have completed a discovery attempt.
 func TestFounding(t *testing.T) {
 	const all, byName = "a b c", "A B C"
 	tests := map[string]struct {
-		order string            // as they are started; "ab c" starts two at once
-		peers map[string]string // by node; capitals stand for host names
+		order string            // start order; "ab c" starts a and b together
+		peers map[string]string // by node; upper case means a host name instead of an IP address
 	}{
-		"newcomer names the only node":  {"a b", map[string]string{"a": "b", "b": ""}},
-		"both at once":                  {"ab", map[string]string{"a": "b", "b": ""}},
-		"newcomer names one of three":   {"ac b d", map[string]string{"a": "c", "b": "b c d", "c": "b c d", "d": "b c d"}},
-		"all name the first":            {"c b a", map[string]string{"a": "a", "b": "a", "c": "a"}},
-		"nobody names himself":          {"b c a", map[string]string{"a": "b c", "b": "a c", "c": "a b"}},
-		"one names everybody, who come": {"c a b", map[string]string{"a": all, "b": "a", "c": "a"}},
-		"host names and addresses":      {"b a c", map[string]string{"a": byName, "b": all, "c": "A b C"}},
+		"joiner lists the only node": {"a b", map[string]string{"a": "b", "b": ""}},
+		"simultaneous start":         {"ab", map[string]string{"a": "b", "b": ""}},
+		"joiner lists one of three":  {"ac b d", map[string]string{"a": "c", "b": "b c d", "c": "b c d", "d": "b c d"}},
+		"all list the first":         {"c b a", map[string]string{"a": "a", "b": "a", "c": "a"}},
+		"no node lists itself":       {"b c a", map[string]string{"a": "b c", "b": "a c", "c": "a b"}},
+		"only one lists all peers":   {"c a b", map[string]string{"a": all, "b": "a", "c": "a"}},
+		"host names and addresses":   {"b a c", map[string]string{"a": byName, "b": all, "c": "A b C"}},
 	}
 	for _, order := range []string{"abc", "a b c", "a c b", "b a c", "b c a", "c a b", "c b a"} {
 		test := tests[order]
@@ -128,7 +129,7 @@ func TestFounding(t *testing.T) {
 					nodes = append(nodes, launch(t, id, port+2*strings.Index("abcd", id), strings.Join(peers, ",")))
 				}
 				for _, d := range nodes {
-					wait(t, d.id+" to look around", func() bool {
+					wait(t, d.id+" to attempt discovery", func() bool {
 						h := d.health(t)
 						return h.Status == "ok" || h.Trouble != "looking for the cluster"
 					})
@@ -146,14 +147,14 @@ func TestFounding(t *testing.T) {
 	}
 }
 
-// Whoever runs says what is wrong when the cluster has no leader, or does not exist yet.
+// Running nodes report the problem when the cluster has no leader or is not yet bootstrapped.
 func TestStatusWithoutLeader(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 2)
 	c.Kill(0)
 	out, errs, code := c.Try("cluster", "status")
 	if code != 1 || !strings.Contains(out, ", no leader") || !strings.Contains(errs, "node0 "+c.Servers[0]+": not responding") {
-		t.Errorf("one of two is gone: exit %d\n%s%s", code, out, errs)
+		t.Errorf("one of two nodes down: exit %d\n%s%s", code, out, errs)
 	}
 	var s struct {
 		Leader string
@@ -170,16 +171,16 @@ func TestStatusWithoutLeader(t *testing.T) {
 			t.Errorf("%s without a leader: exit %d after %v, %s", args[0], code, d, errs)
 		}
 	}
-	c.Run("query", "vector(1)") // finds the node that is left
+	c.Run("query", "vector(1)") // fails over to the surviving node
 	if health, _ := c.Get(1, "/healthz"); !strings.Contains(health, `"status":"degraded","trouble":"the cluster has no leader"`) {
-		t.Errorf("the node says of itself: %s", health)
+		t.Errorf("/healthz = %s, want degraded", health)
 	}
 
 	port := ports.Reserve(t)
 	missing := fmt.Sprintf("127.0.0.1:%d", port+2)
 	launch(t, "a", port, missing)
 	alone := fmt.Sprintf("127.0.0.1:%d", port)
-	wait(t, "reason", func() bool {
+	wait(t, "the status to explain the pending bootstrap", func() bool {
 		_, errs, code := c.Try("--server", alone, "cluster", "status")
 		return code == 1 && strings.Contains(errs, "a "+alone+": no peer belongs to a cluster") && strings.Contains(errs, "no response from "+missing)
 	})

@@ -19,7 +19,7 @@ import (
 	"github.com/benchfs/benchfs/transport/tcp"
 )
 
-// inodeRecord and dentryRecord are records of a metadata snapshot, as docs/formats.md describes them.
+// inodeRecord and dentryRecord are metadata snapshot records; see docs/formats.md.
 type inodeRecord struct {
 	posix.Attr
 	chunkBytes, replicas, flags uint64
@@ -44,7 +44,7 @@ func (r *dentryRecord) Code(c *codec.Coder) {
 	codec.Uint(c, &r.to)
 }
 
-// edit changes the records of a dump. keep says which ones stay.
+// editDump rewrites a dump in place. The callbacks may modify a record, or return false to drop it.
 func edit(t *testing.T, name string, inode func(*inodeRecord) (keep bool), dentry func(*dentryRecord) (keep bool)) {
 	t.Helper()
 	b, err := os.ReadFile(name)
@@ -91,7 +91,7 @@ func editBlock[R any, P wire.Ptr[R]](t *testing.T, block []byte, change func(P) 
 	return out
 }
 
-// checks is what fsck --json prints.
+// fsckReport is the output of 'fsck --json'.
 type checks struct {
 	Inodes int
 	Faults []struct {
@@ -100,7 +100,7 @@ type checks struct {
 	}
 }
 
-// fsck returns the faults as "kind path", sorted, and how many are not repaired.
+// runFsck returns the inconsistencies as sorted "kind path" strings, and the number not repaired.
 func fsck(t *testing.T, c *Cluster, args ...string) (faults []string, left int) {
 	t.Helper()
 	out, errs, code := c.Try(append([]string{"fsck", "--json"}, args...)...)
@@ -116,19 +116,19 @@ func fsck(t *testing.T, c *Cluster, args ...string) (faults []string, left int) 
 		}
 	}
 	if (left > 0) != (code == 3) {
-		t.Errorf("fsck: exit %d with %d faults left\n%s", code, left, out)
+		t.Errorf("fsck: exit %d with %d unrepaired inconsistencies\n%s", code, left, out)
 	}
 	slices.Sort(faults)
 	return faults, left
 }
 
-// TestFsck damages the metadata of a cluster, by a dump that is changed and loaded again, and its chunks, by taking them from one
-// node. Each damage must be found, and repaired if that is possible.
+// TestFsck corrupts the metadata by loading an edited dump, and deletes replicas from individual
+// nodes. fsck must detect each inconsistency and repair it where possible.
 func TestFsck(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 2, "BENCHFS_STORAGE_REPLICAS=2")
 	dir := t.TempDir()
-	sh(t, dir, `mkdir -p src/names src/data src/r1/x src/r2/y src/turned; cd src; for i in gone lost linked; do head -c 10000 /dev/urandom >names/$i; done
+	sh(t, dir, `mkdir -p src/names src/data src/r1/x src/r2/y src/reparented; cd src; for i in gone lost linked; do head -c 10000 /dev/urandom >names/$i; done
 		head -c 5000000 /dev/urandom >data/long; head -c 5000000 /dev/urandom >data/copy; head -c 5000000 /dev/urandom >single
 		truncate -s 9M sparse; echo end >>sparse`)
 	c.Run("mkdir", "/src")
@@ -136,7 +136,7 @@ func TestFsck(t *testing.T) {
 	c.Run("layout", "set", "--replicas", "1", "/src")
 	c.Run("cp", "/src/single", "/src/one")
 	if faults, _ := fsck(t, c); len(faults) > 0 {
-		t.Fatalf("a sound cluster has %q", faults)
+		t.Fatalf("fsck of a healthy cluster found %q", faults)
 	}
 	ino := func(path string) uint64 {
 		var s []struct{ Ino uint64 }
@@ -144,7 +144,7 @@ func TestFsck(t *testing.T) {
 		return s[0].Ino
 	}
 	gone, linked, names, long := ino("/src/names/gone"), ino("/src/names/linked"), ino("/src/names"), ino("/src/data/long")
-	src, r1, r2, turned := ino("/src"), ino("/src/r1"), ino("/src/r2"), ino("/src/turned")
+	src, r1, r2, reparented := ino("/src"), ino("/src/r1"), ino("/src/r2"), ino("/src/reparented")
 
 	c.Run("dump", dir+"/dump")
 	edit(t, dir+"/dump", func(r *inodeRecord) bool {
@@ -164,11 +164,11 @@ func TestFsck(t *testing.T) {
 		switch {
 		case r.name == "lost", r.dir == src && (r.name == "r1" || r.name == "r2"):
 			return false
-		case r.name == "x": // r1 and r2 lie in each other
+		case r.name == "x": // r1 and r2 form a cycle
 			r.to = directory | r2
 		case r.name == "y":
 			r.to = directory | r1
-		case r.dir == turned && r.name == "..":
+		case r.dir == reparented && r.name == "..":
 			r.to = directory | names
 		}
 		return true
@@ -176,20 +176,20 @@ func TestFsck(t *testing.T) {
 	c.Run("load", "--force", dir+"/dump")
 	want := []string{
 		"behind /src/data/long", "dangling /src/names/gone", "entries /src", "entries /src/names", "links /src", "links /src/names/linked", "loop ",
-		"lost ", "lost ", "lost ", "orphan /src/names/gone", "parent ", "parent ", "parent /src/turned",
+		"lost ", "lost ", "lost ", "orphan /src/names/gone", "parent ", "parent ", "parent /src/reparented",
 	}
 	if faults, left := fsck(t, c); !slices.Equal(faults, want) || left != len(want) {
-		t.Errorf("found %q, %d left; want %q", faults, left, want)
+		t.Errorf("found %q, %d unrepaired; want %q", faults, left, want)
 	}
 	if _, left := fsck(t, c, "--repair"); left > 0 {
-		t.Errorf("%d faults were not repaired", left)
+		t.Errorf("%d inconsistencies were not repaired", left)
 	}
 	if faults, _ := fsck(t, c); len(faults) > 0 {
-		t.Errorf("after the repair there are %q", faults)
+		t.Errorf("fsck after repair found %q", faults)
 	}
 	c.Run("sync", ":/", dir+"/back")
 	sh(t, dir, `cmp src/names/linked back/src/names/linked; cmp src/names/lost back/lost+found/*; head -c 4999000 src/data/long | cmp - back/src/data/long
-		cmp src/sparse back/src/sparse; test ! -e back/src/names/gone; test -d back/src/turned; find back/lost+found -name x -o -name y | grep -q .`)
+		cmp src/sparse back/src/sparse; test ! -e back/src/names/gone; test -d back/src/reparented; find back/lost+found -name x -o -name y | grep -q .`)
 
 	copied, one := posix.Ino(ino("/src/data/copy")), posix.Ino(ino("/src/one"))
 	takeChunks(t, c, 0, copied)
@@ -197,19 +197,19 @@ func TestFsck(t *testing.T) {
 	takeChunks(t, c, 1, one)
 	want = []string{"copy /src/data/copy", "copy /src/data/copy", "missing /src/one"}
 	if faults, left := fsck(t, c, "--repair"); !slices.Equal(faults, want) || left != 1 {
-		t.Errorf("without some chunks: %q, %d left; want %q", faults, left, want)
+		t.Errorf("after deleting replicas: %q, %d unrepaired; want %q", faults, left, want)
 	}
 	c.Run("rm", "/src/one")
-	wait(t, "second copy", func() bool { return countChunks(t, c, 0, copied) == 2 })
-	wait(t, "end of the repair", func() bool { return !strings.Contains(c.Status(), "Placement groups") })
+	wait(t, "the replicas to be restored", func() bool { return countChunks(t, c, 0, copied) == 2 })
+	wait(t, "the repair to finish", func() bool { return !strings.Contains(c.Status(), "Placement groups") })
 	if faults, _ := fsck(t, c); len(faults) > 0 {
-		t.Errorf("in the end there are %q", faults)
+		t.Errorf("final fsck found %q", faults)
 	}
 	c.Run("get", "/src/data/copy", dir+"/copy")
 	sh(t, dir, "cmp src/data/copy copy")
 }
 
-// onTarget calls fn with a connection to a node, and the node's target.
+// withTarget calls fn with an RPC client and the ID of the node's target.
 func onTarget(t *testing.T, c *Cluster, node int, fn func(ctx context.Context, r *rpc.Client, target placement.TargetID) error) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
@@ -226,7 +226,7 @@ func onTarget(t *testing.T, c *Cluster, node int, fn func(ctx context.Context, r
 	}
 }
 
-// takeChunks removes a file's chunks from one node without telling anyone.
+// deleteReplicas removes a file's chunks from one node, bypassing the metadata and replication.
 func takeChunks(t *testing.T, c *Cluster, node int, ino posix.Ino) {
 	t.Helper()
 	onTarget(t, c, node, func(ctx context.Context, r *rpc.Client, target placement.TargetID) error {

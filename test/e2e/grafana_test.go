@@ -12,7 +12,7 @@ import (
 	"time"
 )
 
-// panel is what a Grafana dashboard asks for one graph.
+// panel holds the queries of one Grafana panel.
 type panel struct {
 	Title   string
 	Targets []struct{ Expr, LegendFormat string }
@@ -20,7 +20,8 @@ type panel struct {
 
 var legendLabel = regexp.MustCompile(`{{(\w+)}}`)
 
-// answered says whether every question of a panel has an answer with the labels that its legend names.
+// panelHasData reports whether every query of p returns data. It fails the test if a result lacks a
+// label used in the legend.
 func (c *Cluster) answered(p panel) bool {
 	c.t.Helper()
 	for _, q := range p.Targets {
@@ -39,14 +40,14 @@ func (c *Cluster) answered(p panel) bool {
 		}
 		for _, label := range legendLabel.FindAllStringSubmatch(q.LegendFormat, -1) {
 			if answer.Data.Result[0].Metric[label[1]] == "" {
-				c.t.Fatalf("%s: the answer has no label %s: %s", p.Title, label[1], expr)
+				c.t.Fatalf("%s: result has no label %s: %s", p.Title, label[1], expr)
 			}
 		}
 	}
 	return len(p.Targets) > 0
 }
 
-// TestGrafanaDashboards asks a cluster in use everything that the dashboards ask.
+// Every dashboard query returns data on a cluster under load.
 func TestGrafanaDashboards(t *testing.T) {
 	t.Setenv("BENCHFS_JOB", "train")
 	c := Up(t, 2, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_METRICS_PUSH_INTERVAL=1s")

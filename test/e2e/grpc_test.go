@@ -30,7 +30,7 @@ func dialGRPC(t *testing.T, addr string, c credentials.TransportCredentials) *gr
 	return conn
 }
 
-// writeRequest makes a write of one sample for each value of the label n.
+// writeRequest builds a request with one sample for each value of the label n.
 func writeRequest(t *testing.T, name string, at int64, n ...string) *pb.WriteRequest {
 	t.Helper()
 	r := writev2.Request{Symbols: append([]string{"", "__name__", name, "n"}, n...)}
@@ -44,7 +44,8 @@ func writeRequest(t *testing.T, name string, at int64, n ...string) *pb.WriteReq
 	return &pb.WriteRequest{Request: b}
 }
 
-// What is written by gRPC can be asked by gRPC and by HTTP, and tools find out by themselves what there is.
+// Samples written over gRPC can be queried over gRPC and HTTP, and the server supports health
+// checks and reflection.
 func TestGRPC(t *testing.T) {
 	addr := ports.Addr(t)
 	c := Up(t, 1, "BENCHFS_METRICS_GRPC_ADDR="+addr, "BENCHFS_METRICS_PUSH_INTERVAL=0s")
@@ -54,7 +55,7 @@ func TestGRPC(t *testing.T) {
 		t.Fatalf("write: %v %v", r, err)
 	}
 	if got := ask(t, c, 0, `sum(by_grpc)`); got != 3 {
-		t.Errorf("by HTTP the sum is %v, want 3", got)
+		t.Errorf("sum over HTTP = %v, want 3", got)
 	}
 	for query, want := range map[string]string{`by_grpc{n="b"}`: "2", "7 * 6": "42", `"text"`: "text"} {
 		r, err := m.Query(ctx, &pb.QueryRequest{Query: query, Time: now})
@@ -87,7 +88,7 @@ func TestGRPC(t *testing.T) {
 		t.Errorf("build info: %v %v", r, err)
 	}
 	if _, err := m.Query(ctx, &pb.QueryRequest{Query: "sum("}); grpcstatus.Code(err) != codes.InvalidArgument {
-		t.Errorf("half a query: %v", err)
+		t.Errorf("malformed query: %v, want InvalidArgument", err)
 	}
 	if _, err := m.Write(ctx, writeRequest(t, "by_grpc", now+3600e3, "late")); grpcstatus.Code(err) != codes.InvalidArgument || !strings.Contains(err.Error(), "late") {
 		t.Errorf("a sample from the future: %v", err)

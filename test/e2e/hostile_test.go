@@ -13,7 +13,7 @@ import (
 	"github.com/benchfs/benchfs/transport/tcp"
 )
 
-// Whatever a stranger sends to a node's ports, he is cut off, and the node goes on serving the others.
+// A node disconnects peers that send garbage or nothing to its RPC port, and keeps serving others.
 func TestStrangers(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1)
@@ -22,9 +22,9 @@ func TestStrangers(t *testing.T) {
 	noise := make([]byte, 1<<20)
 	_, _ = rand.Read(noise) // never fails
 	for name, sent := range map[string][]byte{
-		"noise":           noise,
+		"random bytes":    noise,
 		"zeros":           make([]byte, 1<<20),
-		"all bits":        bytes.Repeat([]byte{0xff}, 1<<20),
+		"all ones":        bytes.Repeat([]byte{0xff}, 1<<20),
 		"an HTTP request": []byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n"),
 		"nothing":         nil,
 	} {
@@ -34,7 +34,7 @@ func TestStrangers(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer conn.Close()
-			_, _ = conn.Write(sent) // it may be cut off before all is sent
+			_, _ = conn.Write(sent) // the node may disconnect first
 			if err := conn.SetReadDeadline(time.Now().Add(time.Minute)); err != nil {
 				t.Fatal(err)
 			}
@@ -43,17 +43,17 @@ func TestStrangers(t *testing.T) {
 			}
 		})
 	}
-	t.Run("frames of noise", func(t *testing.T) {
+	t.Run("random frames", func(t *testing.T) {
 		for n := range 200 {
 			conn, err := tcp.New(tcp.Config{}).Dial(context.Background(), c.Servers[0])
 			if err != nil {
 				t.Fatal(err)
 			}
-			_ = conn.Send(noise[n*100:n*100+n], noise[:n]) // it may be cut off
+			_ = conn.Send(noise[n*100:n*100+n], noise[:n]) // the node may disconnect first
 			_ = conn.Close()
 		}
 	})
 	if err := f.WriteFile("/after", []byte("served"), 0o644); err != nil || c.PID(0) != pid {
-		t.Errorf("the node serves no more: %v, pid %d was %d", err, c.PID(0), pid)
+		t.Errorf("the node stopped serving: %v, pid %d was %d", err, c.PID(0), pid)
 	}
 }

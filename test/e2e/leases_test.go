@@ -19,10 +19,11 @@ import (
 	"github.com/benchfs/benchfs/test/e2e"
 )
 
-// young lets mounts keep at once what was just made, and not only what others have left alone for a while.
+// eagerLeases makes the server grant leases even on recently modified inodes, so that mounts cache
+// them immediately.
 const young = "BENCHFS_FAILPOINTS=node.lease.young=error(EAGAIN)"
 
-// lookups returns how often the first node was asked for names and attributes.
+// countLookups returns the number of lookup RPCs that node0 has served.
 func lookups(t *testing.T, c *e2e.Cluster) (n int) {
 	t.Helper()
 	text, _ := c.Get(0, "/metrics")
@@ -39,11 +40,12 @@ func lookups(t *testing.T, c *e2e.Cluster) (n int) {
 func exists(t *testing.T, name string, want bool) {
 	t.Helper()
 	if _, err := os.Stat(name); (err == nil) != want || err != nil && !errors.Is(err, fs.ErrNotExist) {
-		t.Errorf("Stat(%s) = %v, want that it exists: %t", name, err, want)
+		t.Errorf("Stat(%s) = %v, want exists=%t", name, err, want)
 	}
 }
 
-// TestLeases looks at names through one mount, which costs the cluster nothing after the first time, and changes them through another.
+// Repeated lookups on one mount are served from its cache, and changes through another mount
+// invalidate that cache.
 func TestLeases(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
@@ -68,7 +70,7 @@ func TestLeases(t *testing.T) {
 		look()
 	}
 	if n := lookups(t, c) - before; n > 100 {
-		t.Errorf("looking at two names 1000 times cost %d questions", n)
+		t.Errorf("1000 lookups of two names took %d RPCs, want at most 100", n)
 	}
 	if err := os.Rename(filepath.Join(here, "old"), filepath.Join(here, "new")); err != nil {
 		t.Fatal(err)
@@ -87,8 +89,8 @@ func TestLeases(t *testing.T) {
 	}
 }
 
-// TestLeasesInOneDirectory has several programs change names of their own in one directory through two mounts, and look at each change
-// through the other mount.
+// Concurrent workers modify distinct entries of one directory through two mounts. Each change must
+// be immediately visible on the other mount.
 func TestLeasesInOneDirectory(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
@@ -114,12 +116,13 @@ func TestLeasesInOneDirectory(t *testing.T) {
 	t.Logf("%d rounds", rounds.Load())
 }
 
-// changeNames makes, renames and removes a name here, and looks at it there.
+// checkDentryCoherence creates, renames and removes an entry in local and checks each step in
+// remote.
 func changeNames(here, there, name string) error {
 	see := func(name string, want bool) error {
 		_, err := os.Lstat(filepath.Join(there, name))
 		if (err == nil) != want {
-			return fmt.Errorf("Lstat(%s) = %w, want that it exists: %t", name, err, want)
+			return fmt.Errorf("Lstat(%s) = %w, want exists=%t", name, err, want)
 		}
 		return nil
 	}
@@ -135,7 +138,7 @@ func changeNames(here, there, name string) error {
 	)
 }
 
-// TestOneMaker has two mounts make the same names at the same time.
+// When two mounts race to create a file with O_EXCL, exactly one succeeds.
 func TestOneMaker(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
@@ -158,12 +161,12 @@ func TestOneMaker(t *testing.T) {
 			})
 		}
 		if err := programs.Wait(); err != nil || made.Load() != 1 {
-			t.Fatalf("name %d was made %d times, %v", n, made.Load(), err)
+			t.Fatalf("file %d was created %d times, want once: %v", n, made.Load(), err)
 		}
 	}
 }
 
-// TestLeasesEnd kills a mount that has leases, and then the leader that gave others.
+// Caches stay coherent when a mount that holds leases is killed, and across leader failover.
 func TestLeasesEnd(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()

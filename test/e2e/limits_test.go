@@ -17,7 +17,7 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// as connects to the cluster as a user.
+// clientAs connects to the cluster with the given UID and GID.
 func (c *Cluster) as(uid uint32) *client.FS {
 	c.t.Helper()
 	f, err := client.Dial(c.t.Context(), client.Config{Servers: c.Servers, Cred: &posix.Cred{UID: uid, GID: uid}, Timeout: 20 * time.Second})
@@ -28,7 +28,8 @@ func (c *Cluster) as(uid uint32) *client.FS {
 	return f
 }
 
-// TestQuota gives a user four files and a mebibyte while everything runs, lets him reach both, and lets him go on when he has made room.
+// TestQuota sets a quota of four files and 1 MiB at run time. The user reaches both limits and can
+// continue after freeing space.
 func TestQuota(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1)
@@ -38,7 +39,7 @@ func TestQuota(t *testing.T) {
 	}
 	c.reload("limit = []", `limit = ["user 4711 files=4 bytes=1M"]`)
 	made := 0
-	for end := time.Now().Add(time.Minute); ; made++ { // the new configuration counts in a moment
+	for end := time.Now().Add(time.Minute); ; made++ { // the reload takes effect asynchronously
 		err := user.WriteFile(fmt.Sprint("/q/", made), []byte("x"), 0o644)
 		if errors.Is(err, syscall.EDQUOT) {
 			break
@@ -47,28 +48,28 @@ func TestQuota(t *testing.T) {
 		}
 	}
 	if err := errors.Join(other.WriteFile("/q/other", []byte("x"), 0o644), root.WriteFile("/q/root", []byte("x"), 0o644)); err != nil {
-		t.Errorf("others than the user: %v", err)
+		t.Errorf("users without a quota: %v", err)
 	}
 	if told, _ := c.Get(0, "/status/limits"); !strings.Contains(told, `"name":"4711","bytes":1048576,"files":4,"bytes_owned":`) || !strings.Contains(told, `"files_owned":4}`) {
-		t.Errorf("the limits are told as %s", told)
+		t.Errorf("/status/limits = %s", told)
 	}
 	if err := user.Mkdir("/q/dir", 0o755); !errors.Is(err, syscall.EDQUOT) {
-		t.Errorf("a directory beyond the quota: %v", err)
+		t.Errorf("mkdir over quota: %v, want EDQUOT", err)
 	}
 	if err := user.WriteFile("/q/0", []byte("again"), 0o644); err != nil {
-		t.Errorf("a file that is there already: %v", err)
+		t.Errorf("overwrite existing file: %v", err)
 	}
 	for i := range made - 3 {
 		if err := user.Remove(fmt.Sprint("/q/", made-1-i)); err != nil {
 			t.Fatal(err)
 		}
 	}
-	// A file grows as long as there is room, also while it stays open. Removed files count until they are collected.
+	// The quota also limits a file that stays open. Deleted files count until garbage collection.
 	var file *client.File
 	var err error
 	for end := time.Now().Add(time.Minute); file == nil; time.Sleep(50 * time.Millisecond) {
 		if file, err = user.Create("/q/large"); err != nil && time.Now().After(end) {
-			t.Fatalf("a file in place of removed ones: %v", err)
+			t.Fatalf("create after deleting files: %v", err)
 		}
 	}
 	defer file.Close()
@@ -77,31 +78,32 @@ func TestQuota(t *testing.T) {
 		n := 0
 		n, err = file.Write(make([]byte, 64<<10))
 		if written += n; time.Now().After(end) {
-			t.Fatalf("%d bytes written, of 1 MiB", written)
+			t.Fatalf("wrote %d bytes without reaching the 1 MiB quota", written)
 		}
 	}
 	if !errors.Is(err, syscall.EDQUOT) || written < 1<<20-10 {
 		t.Errorf("%d bytes written, then %v", written, err)
 	}
 	if _, err := file.WriteAt([]byte("within"), 0); err != nil {
-		t.Errorf("a write within the file: %v", err)
+		t.Errorf("overwrite in place: %v", err)
 	}
 	if err := user.Truncate("/q/0", 10<<20); !errors.Is(err, syscall.EDQUOT) {
-		t.Errorf("a file made longer than the quota: %v", err)
+		t.Errorf("truncate over quota: %v, want EDQUOT", err)
 	}
 	if err := file.Truncate(0); err != nil {
 		t.Fatal(err)
 	}
 	for end := time.Now().Add(time.Minute); ; time.Sleep(50 * time.Millisecond) {
-		if _, err = file.WriteAt([]byte("there is room again"), 0); err == nil {
+		if _, err = file.WriteAt([]byte("within quota again"), 0); err == nil {
 			break
 		} else if time.Now().After(end) {
-			t.Fatalf("after the file was cut: %v", err)
+			t.Fatalf("write after truncating to 0: %v", err)
 		}
 	}
 }
 
-// TestDirectoryQuota fills a directory with names and another with bytes, however they are reached, and makes room by moving things out.
+// Directory quotas on files and bytes apply through any path or operation, and moving entries out
+// releases quota.
 func TestDirectoryQuota(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1, "BENCHFS_CLUSTER_LIMIT=directory /few files=3,directory /small bytes=1M")
@@ -109,7 +111,7 @@ func TestDirectoryQuota(t *testing.T) {
 	if err := errors.Join(f.MkdirAll("/few/a/b/c", 0o755), f.Symlink("/few/a/b", "/link"), f.Mkdir("/small", 0o755)); err != nil {
 		t.Fatal(err)
 	}
-	wait(t, "the directory to be weighed", func() bool { told, _ := c.Get(0, "/status/limits"); return strings.Contains(told, `"files_owned":3}`) })
+	wait(t, "directory usage to be computed", func() bool { told, _ := c.Get(0, "/status/limits"); return strings.Contains(told, `"files_owned":3}`) })
 	for _, name := range []string{"/few/x", "/link/c/x"} {
 		if err := f.WriteFile(name, nil, 0o644); !errors.Is(err, syscall.EDQUOT) {
 			t.Errorf("%s: %v", name, err)
@@ -118,7 +120,7 @@ func TestDirectoryQuota(t *testing.T) {
 	if err := errors.Join(f.WriteFile("/elsewhere", nil, 0o644), f.Rename("/few/a/b", "/b")); err != nil {
 		t.Fatal(err)
 	}
-	wait(t, "room for a name", func() bool { return f.Mkdir("/few/x", 0o755) == nil })
+	wait(t, "quota to be released", func() bool { return f.Mkdir("/few/x", 0o755) == nil })
 
 	file, err := f.Create("/small/grows")
 	if err != nil {
@@ -130,11 +132,11 @@ func TestDirectoryQuota(t *testing.T) {
 	}
 	for way, err := range map[string]error{"ftruncate": file.Truncate(2 << 20), "rename": f.Rename("/elsewhere", "/small/x"), "link": f.Link("/elsewhere", "/small/y")} {
 		if !errors.Is(err, syscall.EDQUOT) {
-			t.Errorf("beyond the quota by %s: %v", way, err)
+			t.Errorf("%s over quota: %v, want EDQUOT", way, err)
 		}
 	}
 	written := 0
-	wait(t, "the end of the room", func() bool {
+	wait(t, "the quota to be exhausted", func() bool {
 		var n int
 		n, err = file.Write(make([]byte, 4096))
 		written += n
@@ -145,7 +147,8 @@ func TestDirectoryQuota(t *testing.T) {
 	}
 }
 
-// TestQuotaOfWrites has a job and a client write over the same bytes, on either of two nodes, until they may not, and again after a reset.
+// Job and client quotas count bytes written, including overwrites, across nodes. Resetting the zone
+// allows writes again.
 func TestQuotaOfWrites(t *testing.T) {
 	t.Parallel()
 	for who, zone := range map[string]string{"job nightly": "job@nightly", "client 127.0.0.1": "writer@127.0.0.1"} {
@@ -169,13 +172,13 @@ func TestQuotaOfWrites(t *testing.T) {
 				}
 				return err == nil
 			}
-			wait(t, "end of the quota", func() bool { return !write() })
+			wait(t, "the quota to be exhausted", func() bool { return !write() })
 			if _, err := f.ReadFile("/file"); err != nil || written < 64<<10 {
-				t.Errorf("%d bytes written, and read: %v", written, err)
+				t.Errorf("wrote %d bytes, want at least 64 KiB; read: %v", written, err)
 			}
-			wait(t, "count of just what was written", func() bool {
+			wait(t, "usage to equal the bytes written", func() bool {
 				counted := 0
-				for i := range c.HTTP { // the lead may have changed
+				for i := range c.HTTP { // the leader may have changed
 					var limits []struct {
 						Bytes int `json:"bytes_owned"`
 					}
@@ -193,12 +196,13 @@ func TestQuotaOfWrites(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			wait(t, "write after the reset", write)
+			wait(t, "a write to succeed after the reset", write)
 		})
 	}
 }
 
-// TestRateLimit lets two clients of a user write together no more than he may, and another user's as much as they can.
+// Two clients of one user share that user's bandwidth limit, and a directory's request rate is
+// limited.
 func TestRateLimit(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1)
@@ -238,7 +242,7 @@ func TestRateLimit(t *testing.T) {
 			ended <- r
 		}()
 	}
-	time.Sleep(5 * time.Second) // until both know, and know of each other
+	time.Sleep(5 * time.Second) // let the limit reach both clients and be divided between them
 	begun := time.Now()
 	close(begin)
 	time.Sleep(5 * time.Second)
@@ -251,10 +255,10 @@ func TestRateLimit(t *testing.T) {
 		}
 	}
 	if rate := float64(sum) / time.Since(begun).Seconds(); rate > 1.3*perSec || rate < 0.2*perSec {
-		t.Errorf("%.0f bytes per second, of %d", rate, perSec)
+		t.Errorf("%.0f bytes/s with a limit of %d", rate, perSec)
 	}
 
-	// The limit of a directory is for everybody, root included.
+	// A directory limit applies to all users, including root.
 	asked := 0
 	for end := time.Now().Add(6 * time.Second); time.Now().Before(end); asked++ {
 		if err := root.WriteFile("/few/file", nil, 0o644); err != nil { // one request
@@ -265,11 +269,11 @@ func TestRateLimit(t *testing.T) {
 		}
 	}
 	if asked > 90 {
-		t.Errorf("%d requests in 3 s, of 20 a second", asked)
+		t.Errorf("%d requests in 3 s with a limit of 20/s", asked)
 	}
 }
 
-// TestQuotaOfMount sees what programs are told.
+// Applications on a mount get EDQUOT.
 func TestQuotaOfMount(t *testing.T) {
 	NeedMount(t)
 	t.Parallel()
@@ -282,15 +286,15 @@ func TestQuotaOfMount(t *testing.T) {
 	cmd := exec.Command("sh", "-c", "for i in $(seq 500); do echo $i > file$i || exit; done")
 	cmd.Dir, cmd.SysProcAttr = dir, &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: 4711, Gid: 4711}}
 	if out, err := cmd.CombinedOutput(); err == nil || !strings.Contains(string(out), "quota exceeded") {
-		t.Errorf("500 files, of 20: %v\n%s", err, out)
+		t.Errorf("create 500 files with a quota of 20: %v\n%s", err, out)
 	}
 	if made, _ := filepath.Glob(filepath.Join(dir, "file*")); len(made) < 20 {
-		t.Errorf("%d files made, of 20", len(made))
+		t.Errorf("created %d files, want at least 20", len(made))
 	}
 	if err := os.Mkdir(dir+"/small", 0o755); err != nil {
 		t.Fatal(err)
 	}
-	wait(t, "refusal of fallocate", func() bool {
+	wait(t, "fallocate to fail with EDQUOT", func() bool {
 		out, _ := exec.Command("sh", "-c", `rm -f "$0"; fallocate -l 2M "$0"`, dir+"/small/f").CombinedOutput()
 		return strings.Contains(string(out), "fallocate failed: Disk quota exceeded")
 	})

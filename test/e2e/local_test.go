@@ -16,7 +16,7 @@ import (
 	"github.com/benchfs/benchfs/test/e2e"
 )
 
-// localBytes returns how much a client has read from the files of nodes.
+// shortCircuitBytes returns the bytes that a client has read directly from the nodes' data files.
 func localBytes(t testing.TB, reg *prometheus.Registry) float64 {
 	t.Helper()
 	families, err := reg.Gather()
@@ -28,11 +28,12 @@ func localBytes(t testing.TB, reg *prometheus.Registry) float64 {
 			return f.GetMetric()[0].GetCounter().GetValue()
 		}
 	}
-	t.Fatal("no counter of local reads")
+	t.Fatal("short-circuit read counter not found")
 	return 0
 }
 
-// TestLocalReads reads a file from the nodes' disks while another client changes it, the nodes' map changes and a node is killed.
+// Short-circuit reads return current data while another client writes, the cluster map changes and
+// a node is killed.
 func TestLocalReads(t *testing.T) {
 	t.Parallel()
 	c := e2e.Up(t, 3, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_STORAGE_CHUNK_SIZE=1048576")
@@ -64,7 +65,7 @@ func TestLocalReads(t *testing.T) {
 	check := func(rounds int) {
 		t.Helper()
 		for range rounds {
-			// Every change is there for readers once it has returned.
+			// A write is visible to readers as soon as it returns.
 			n := 1 + rnd.IntN(20_000)
 			off := rnd.IntN(len(want) - n)
 			for i := range n {
@@ -86,18 +87,19 @@ func TestLocalReads(t *testing.T) {
 	check(50)
 	before := localBytes(t, reg)
 	if before < 1<<20 {
-		t.Errorf("%.0f bytes read from the disks, want most of some 30 MB", before)
+		t.Errorf("%.0f bytes of short-circuit reads, want most of about 30 MB", before)
 	}
 	c.Kill(1)
 	check(20)
 	c.Start(1)
 	check(50)
 	if after := localBytes(t, reg); after < before+1<<20 {
-		t.Errorf("%.0f bytes read from the disks after a node was killed, %.0f before", after, before)
+		t.Errorf("%.0f bytes of short-circuit reads after the node failure, %.0f before", after, before)
 	}
 }
 
-// TestLocalReadsOfNextDaemon kills a daemon while nobody reads, so that the lease of what it told is over when its successor is asked.
+// Short-circuit reads resume after a daemon restart, even if the old daemon's lease expired while
+// the client was idle.
 func TestLocalReadsOfNextDaemon(t *testing.T) {
 	t.Parallel()
 	c := e2e.Up(t, 1)
@@ -124,18 +126,18 @@ func TestLocalReadsOfNextDaemon(t *testing.T) {
 				t.Fatalf("%s: %v, equal: %t", when, err, bytes.Equal(got, want))
 			}
 			if time.Now().After(deadline) {
-				t.Fatalf("%s: nothing is read from the disk", when)
+				t.Fatalf("%s: no short-circuit reads", when)
 			}
 		}
 	}
-	await("at first")
+	await("before the restart")
 	c.Kill(0)
-	time.Sleep(3 * time.Second) // a lease takes two
+	time.Sleep(3 * time.Second) // the lease lasts 2 s
 	c.Start(0)
 	await("after a restart")
 }
 
-// TestFirstReadLeavesNoPages sees that a large file takes the kernel's memory only when it is read again, by whomever.
+// A large file enters the page cache only when it is read again, by any client.
 func TestFirstReadLeavesNoPages(t *testing.T) {
 	t.Parallel()
 	c, want, got := e2e.Up(t, 1), bytes.Repeat([]byte("page"), 8<<20), bufpool.Get(32<<20)
@@ -151,7 +153,7 @@ func TestFirstReadLeavesNoPages(t *testing.T) {
 	pages := func() uint64 {
 		var has unix.Cachestat_t
 		if err := unix.Cachestat(uint(data.Fd()), &unix.CachestatRange{}, &has, 0); err != nil {
-			t.Skipf("SKIP: cachestat: %v", err)
+			t.Skipf("needs cachestat(2): %v", err)
 		}
 		return has.Cache
 	}
@@ -168,23 +170,23 @@ func TestFirstReadLeavesNoPages(t *testing.T) {
 		}
 		defer f.Close()
 		if _, err := f.ReadAt(got.B, 0); err != nil || !bytes.Equal(got.B, want) {
-			t.Fatalf("other bytes, or %v", err)
+			t.Fatalf("ReadAt failed or returned wrong data: %v", err)
 		}
-		return localBytes(t, reg) > 0 // the node itself serves a client until that has found it
+		return localBytes(t, reg) > 0 // reads use RPC until the short-circuit path is set up
 	}
 	before, end := pages(), time.Now().Add(time.Minute)
 	if before > 1000 {
-		t.Skip("SKIP: this file system keeps all in memory")
+		t.Skip("needs a file system on which direct I/O bypasses the page cache")
 	}
 	for !read() && time.Now().Before(end) {
-		t.Log("the node has served it")
+		t.Log("read was served over RPC; retrying")
 	}
 	if pages() > before {
 		t.Errorf("%d pages after one read, %d before", pages(), before)
 	}
 	for ; pages() <= before; read() {
 		if time.Now().After(end) {
-			t.Fatal("no pages, however often it is read")
+			t.Fatal("repeated reads did not populate the page cache")
 		}
 	}
 }

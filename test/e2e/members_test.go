@@ -16,8 +16,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A cluster of one node with single copies grows to three, loses the first node again, and has all its data, while a client goes
-// on reading and writing.
+// An unreplicated cluster grows from one node to three, then drains and removes a node. It loses no
+// data, and the same client keeps working throughout.
 func TestGrowAndShrink(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1)
@@ -50,7 +50,7 @@ func TestGrowAndShrink(t *testing.T) {
 	c.Run("cluster", "drain", "node1")
 	c.Run("cluster", "remove", "node1")
 	c.Kill(2)
-	c.Run("up", "--dir", c.Dir) // it waits for members alone
+	c.Run("up", "--dir", c.Dir) // does not wait for the removed node
 	c.Kill(1)
 	for i := range files {
 		if got, err := f.ReadFile(fmt.Sprintf("/%d", i)); err != nil || !bytes.Equal(got, data(i)) {
@@ -59,8 +59,8 @@ func TestGrowAndShrink(t *testing.T) {
 	}
 }
 
-// With two copies a node's death costs nothing: what it had is read from the others, and copied to it when it is back. What was cut off
-// meanwhile does not come back with it.
+// With two replicas, data stays available when a node fails, and the node resyncs on return. Data
+// truncated during the outage must not reappear.
 func TestNodeLostAndBack(t *testing.T) {
 	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=2")
 	f := c.Client()
@@ -78,7 +78,7 @@ func TestNodeLostAndBack(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.Run("up", "--dir", c.Dir)
-	c.Run("cluster", "rebalance") // returns when all copies are there
+	c.Run("cluster", "rebalance") // waits for full replication
 	other := (down + 1) % 3
 	c.Kill(other)
 	for name, want := range map[string][]byte{"/before": want, "/after": want, "/cut": cut} {
@@ -88,17 +88,18 @@ func TestNodeLostAndBack(t *testing.T) {
 	}
 }
 
-// With single copies a node's death costs what it had. New files go elsewhere as soon as the others know.
+// Without replication, a failed node's data is unavailable, but new files avoid the node once the
+// failure is detected.
 func TestNewFilesWithoutANode(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3)
 	f := c.Client()
 	c.Kill((leader(t, c) + 1) % 3)
 	want := bytes.Repeat([]byte("new"), 1_000_000)
-	// A file with one copy waits for its node if it was made before the cluster knew that the node's directory is down too.
+	// An unreplicated file created before the target is also marked down could block on that node.
 	for deadline := time.Now().Add(time.Minute); strings.Count(c.Status(), " down ") < 2; time.Sleep(50 * time.Millisecond) {
 		if time.Now().After(deadline) {
-			t.Fatal("a minute after its death nobody has noticed that a node is gone")
+			t.Fatal("node failure not detected within a minute")
 		}
 	}
 	start := time.Now()
@@ -111,13 +112,13 @@ func TestNewFilesWithoutANode(t *testing.T) {
 			t.Fatalf("%s: %d bytes, %v", name, len(got), err)
 		}
 	}
-	if d := time.Since(start); d > 25*time.Second { // a call gives up after 30 s
+	if d := time.Since(start); d > 25*time.Second { // an RPC times out after 30 s
 		t.Errorf("20 files took %v", d)
 	}
 }
 
-// A bit that has turned on one node's disk is never returned: the other copy is, and scrub replaces the bad one. What is written into a
-// damaged sector is there as well, whoever has the damage.
+// Corrupt data is never returned: reads fail over to the other replica, and scrub repairs the bad
+// one. A write into a corrupt sector is preserved, whichever replica is affected.
 func TestDamageIsHealed(t *testing.T) {
 	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_CACHE_CHUNK_CACHE_MB=0")
 	f := c.Client()
@@ -148,13 +149,13 @@ func TestDamageIsHealed(t *testing.T) {
 		at := 10_000 * (i + 1)
 		copy(want[at:], "changed")
 		if _, err := file.WriteAt(want[at:at+7], int64(at)); err != nil {
-			t.Errorf("write into a damaged sector: %v", err)
+			t.Errorf("write into a corrupt sector: %v", err)
 		}
 		if err := file.Close(); err != nil {
 			t.Error(err)
 		}
 		if got, err := f.ReadFile("/f"); err != nil || !bytes.Equal(got, want) {
-			t.Errorf("with one damaged copy: %d bytes, %v", len(got), err)
+			t.Errorf("read with one corrupt replica: %d bytes, %v", len(got), err)
 		}
 		if out := c.Run("scrub", "--wait"); !strings.Contains(out, ", 0 unrecoverable") {
 			t.Error(out)
@@ -162,11 +163,12 @@ func TestDamageIsHealed(t *testing.T) {
 	}
 	c.Kill(holders[1])
 	if got, err := f.ReadFile("/f"); err != nil || !bytes.Equal(got, want) {
-		t.Errorf("from the copy that was replaced: %d bytes, %v", len(got), err)
+		t.Errorf("read from the repaired replica: %d bytes, %v", len(got), err)
 	}
 }
 
-// sectors calls fn with the place of the pattern in every sector of node i's chunk store that holds it, and counts them.
+// forEachSector calls fn with the offset of pattern in each sector of node i's chunk store that
+// contains it, and returns the number of such sectors.
 func sectors(t *testing.T, c *Cluster, i int, pattern []byte, fn func(*os.File, int64)) (n int) {
 	t.Helper()
 	dir := filepath.Join(c.Dir, fmt.Sprintf("node%d", i), "chunks")
@@ -186,7 +188,7 @@ func sectors(t *testing.T, c *Cluster, i int, pattern []byte, fn func(*os.File, 
 				return nil // no more data
 			}
 			if got, _ := file.ReadAt(sector, next); got < len(sector) {
-				return nil // the end
+				return nil // EOF
 			}
 			if at := bytes.Index(sector, pattern); at >= 0 {
 				fn(file, next+int64(at))
@@ -201,8 +203,8 @@ func sectors(t *testing.T, c *Cluster, i int, pattern []byte, fn func(*os.File, 
 	return n
 }
 
-// A node loses its disk while another one lacks what the first had acknowledged. The two are a majority, but not one that can decide
-// anything: nothing that was acknowledged is lost. The cluster takes the emptied node back when it was told to forget the old one.
+// A wiped node and a lagging node are a majority, but must not form a quorum, because that would
+// lose acknowledged writes. The wiped node can rejoin after its old membership is removed.
 func TestEmptiedNode(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3)
@@ -224,20 +226,20 @@ func TestEmptiedNode(t *testing.T) {
 	}
 	c.Start(emptied)
 	c.Start(behind)
-	wait(t, "attempts to be elected", func() bool { return strings.Count(c.Log(behind), "starting election") > 3 })
+	wait(t, "several election attempts", func() bool { return strings.Count(c.Log(behind), "starting election") > 3 })
 	c.Start(lead)
 	if got := strings.Fields(c.Run("ls", "/")); !slices.Equal(got, want) {
-		t.Errorf("the cluster has %q, acknowledged were %q", got, want)
+		t.Errorf("ls = %q, want the acknowledged entries %q", got, want)
 	}
 
-	wait(t, "end of the emptied node", func() bool { return c.PID(emptied) == 0 })
+	wait(t, "the wiped node to exit", func() bool { return c.PID(emptied) == 0 })
 	if log := c.Log(emptied); !strings.Contains(log, "is already a member with a different data directory") {
-		t.Error("the emptied node does not say why it ended")
+		t.Error("the wiped node did not log why it exited")
 	}
 	c.Run("cluster", "remove", "--force", fmt.Sprintf("node%d", emptied))
-	c.Run("up", "--dir", c.Dir) // returns when all three vote
+	c.Run("up", "--dir", c.Dir) // waits until all three are voters
 	c.Kill(lead)
 	if got := strings.Fields(c.Run("ls", "/")); !slices.Equal(got, want) {
-		t.Errorf("with the vote of the node that is back, the cluster has %q, want %q", got, want)
+		t.Errorf("with the rejoined node in the quorum: ls = %q, want %q", got, want)
 	}
 }

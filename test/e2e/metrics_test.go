@@ -19,7 +19,7 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
 
-// The cluster's own store answers, in PromQL, with exactly the operations that were done, at every node.
+// PromQL queries on any node return exact operation counts.
 func TestExactCounts(t *testing.T) {
 	c := Up(t, 3, "BENCHFS_METRICS_PUSH_INTERVAL=500ms")
 	f := c.Client()
@@ -39,7 +39,7 @@ func TestExactCounts(t *testing.T) {
 		}
 	}
 	if err := f.Mkdir("/d0", 0o755); err == nil {
-		t.Fatal("a directory was made twice")
+		t.Fatal("duplicate mkdir succeeded")
 	}
 	for _, want := range []struct {
 		query string
@@ -57,7 +57,8 @@ func TestExactCounts(t *testing.T) {
 	}
 }
 
-// await asks node for a query's value until it is the wanted one: metrics are pushed, so they arrive a moment later.
+// awaitValue polls until query returns want, because pushed metrics arrive with a delay. It fails
+// immediately if the value exceeds want.
 func await(t *testing.T, c *Cluster, node int, query string, want float64) {
 	t.Helper()
 	var got float64
@@ -72,12 +73,12 @@ func await(t *testing.T, c *Cluster, node int, query string, want float64) {
 	t.Fatalf("node%d: %s = %v, want %v", node, query, got, want)
 }
 
-// ask returns the value of a query that gives one, or 0 for none.
+// queryValue returns the first value of an instant query, or 0 if the result is empty.
 func ask(t *testing.T, c *Cluster, node int, query string) float64 {
 	t.Helper()
 	var body string
 	var code int
-	wait(t, "store that has read its journal", func() bool {
+	wait(t, "the metrics store to replay its WAL", func() bool {
 		body, code = c.Get(node, "/api/v1/query?query="+url.QueryEscape(query))
 		return code != http.StatusServiceUnavailable
 	})
@@ -97,7 +98,8 @@ func ask(t *testing.T, c *Cluster, node int, query string) float64 {
 	return v
 }
 
-// Samples of strangers, sent to all nodes in turn, are there at every node: also when one was killed, and after all were.
+// External samples sent round-robin can be queried on every node, including after one node is
+// killed and after all nodes are killed and restarted.
 func TestMetricsSurviveKills(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3, "BENCHFS_METRICS_PUSH_INTERVAL=500ms")
@@ -117,7 +119,7 @@ func TestMetricsSurviveKills(t *testing.T) {
 	for node := range c.HTTP {
 		await(t, c, node, all, sum)
 	}
-	await(t, c, 0, `sum(benchfs_metrics_forward_writes_total{code="stored"})`, samples) // each has a copy
+	await(t, c, 0, `sum(benchfs_metrics_forward_writes_total{code="stored"})`, samples) // all replicated
 	c.Kill(1)
 	await(t, c, 0, all, sum)
 	await(t, c, 2, all, sum)
@@ -129,7 +131,7 @@ func TestMetricsSurviveKills(t *testing.T) {
 	}
 }
 
-// Whoever opens the address that up prints gets a page with all its parts.
+// The web UI's index page and every asset it references are served.
 func TestIndexLeadsOn(t *testing.T) {
 	c := Up(t, 1)
 	page, code := c.Get(0, "/")
@@ -139,15 +141,15 @@ func TestIndexLeadsOn(t *testing.T) {
 	}
 	for _, link := range links {
 		if answer, code := c.Get(0, "/"+link[1]); code != http.StatusOK {
-			t.Errorf("%s answers %d %s", link[1], code, answer)
+			t.Errorf("GET %s = %d %s, want 200", link[1], code, answer)
 		}
 	}
 	if _, code := c.Get(0, "/none"); code != http.StatusNotFound {
-		t.Errorf("/none answers %d", code)
+		t.Errorf("GET /none = %d, want 404", code)
 	}
 }
 
-// A node that keeps no metrics sends its own to the others, and has them answer what it is asked, whichever of them is away.
+// A node without a metrics store forwards its samples and queries to other nodes, with failover.
 func TestNodeWithoutStore(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 2, "BENCHFS_METRICS_PUSH_INTERVAL=500ms")
@@ -170,10 +172,10 @@ func TestNodeWithoutStore(t *testing.T) {
 	if code := sample("before"); code != http.StatusNoContent {
 		t.Fatalf("HTTP %d", code)
 	}
-	await(t, c, 2, `sum(benchfs_metrics_forward_writes_total{code="stored"})`, 1) // both have it
+	await(t, c, 2, `sum(benchfs_metrics_forward_writes_total{code="stored"})`, 1) // replicated
 	c.Kill(slices.Index([]string{"node0", "node1"}, push.Choose("node2", []string{"node0", "node1"}, 1)[0]))
 	code := sample("while_away")
-	for i := 0; code == http.StatusBadGateway && i < 10; i++ { // connections to the node that is away break one by one
+	for i := 0; code == http.StatusBadGateway && i < 10; i++ { // pooled connections fail one at a time
 		code = sample("while_away")
 	}
 	if code != http.StatusNoContent {

@@ -7,21 +7,21 @@ import (
 	"testing"
 )
 
-// NeedMount skips a test where nothing can be mounted.
+// NeedMount skips the test unless it runs as root and FUSE is available.
 func NeedMount(t testing.TB) {
 	t.Helper()
 	if os.Getuid() != 0 {
-		t.Skip("SKIP: only root can mount and call as others")
+		t.Skip("needs root to mount and to switch credentials")
 	}
 	f, err := os.OpenFile("/dev/fuse", os.O_RDWR, 0)
 	if err != nil {
-		t.Skipf("SKIP: no FUSE here: %v", err)
+		t.Skipf("needs /dev/fuse: %v", err)
 	}
 	_ = f.Close()
 }
 
 // NeedKernelFaults skips a test that injects faults below the kernel's file system or network
-// stack, unless 'make test-full' asked for it. It runs TestKernel* in test/chaos.
+// stack, unless it is run by 'make test-full'. That target selects TestKernel* in test/chaos.
 func NeedKernelFaults(t testing.TB) {
 	t.Helper()
 	if !strings.HasPrefix(t.Name(), "TestKernel") {
@@ -33,7 +33,8 @@ func NeedKernelFaults(t testing.TB) {
 	NeedMount(t)
 }
 
-// Mount shows the cluster in a new directory, served by a process of its own, until the test ends. args are for benchfs mount.
+// Mount mounts the cluster on a new directory, using a background process, until the test ends.
+// args are passed to 'benchfs mount'.
 func (c *Cluster) Mount(args ...string) string {
 	c.t.Helper()
 	dir := c.t.TempDir()
@@ -44,7 +45,7 @@ func (c *Cluster) Mount(args ...string) string {
 			c.t.Errorf("benchfs umount: exit %d\n%s", code, errs)
 		}
 		if text, err := os.ReadFile(log); c.t.Failed() && err == nil {
-			c.t.Logf("the end of the mount's log:\n%s", text[max(0, len(text)-8000):])
+			c.t.Logf("tail of the mount's log:\n%s", text[max(0, len(text)-8000):])
 		}
 	})
 	return dir

@@ -17,13 +17,14 @@ import (
 	"github.com/benchfs/benchfs/test/e2e"
 )
 
-// command runs a program that may wait for a cluster, for at most a minute, and returns what it printed.
+// runWithTimeout runs a program that may block on the cluster, kills it after one minute, and
+// returns its output.
 func command(name string, args ...string) (string, error) {
 	out, err := exec.Command("timeout", append([]string{"--kill-after=5", "60", name}, args...)...).CombinedOutput()
 	return string(out), err
 }
 
-// TestMountOutlivesCluster kills the daemon under mounts that give up and that wait.
+// During an outage a soft mount returns EIO and a hard mount blocks. Both recover afterwards.
 func TestMountOutlivesCluster(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
@@ -54,12 +55,12 @@ func TestMountOutlivesCluster(t *testing.T) {
 		t.Errorf("cat on the hard mount = %v, %q, want the file's content", err, got.String())
 	}
 	if out, err := command("sh", "-c", `cat "$1" && echo after > "$1" && cat "$1"`, "sh", file); err != nil || out != "beforeafter\n" {
-		t.Errorf("on the soft mount after the cluster's return: %v, %q", err, out)
+		t.Errorf("soft mount after the restart: %v, %q", err, out)
 	}
 }
 
-// TestUnmountWithoutCluster ends mounts by umount(2) and by SIGTERM while the cluster is gone, one of them with a file in use and a
-// program that waits.
+// Unmounting by umount(2) or SIGTERM works while the cluster is down, even with an open file and a
+// blocked process.
 func TestUnmountWithoutCluster(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
@@ -83,16 +84,16 @@ func TestUnmountWithoutCluster(t *testing.T) {
 		select {
 		case <-m.Ended:
 		case <-time.After(time.Minute):
-			t.Fatal("a mount's process still runs a minute after the unmount")
+			t.Fatal("the mount process is still running one minute after the unmount")
 		}
 		if m.Up() {
 			t.Errorf("%s is still mounted", m.Dir)
 		}
 	}
-	_ = waits.Wait() // it ends, with an error or because it sees no mount any more
+	_ = waits.Wait() // must return; the exit status is irrelevant
 }
 
-// TestMountsAgree changes files through one mount and looks at them through another, which has seen them before.
+// Changes through one mount are visible on another mount that has cached the file.
 func TestMountsAgree(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
@@ -141,7 +142,7 @@ func TestMountsAgree(t *testing.T) {
 	write("x", 10)
 	check("writes to a file that was cached", "012abc6789x")
 	if got, err := io.ReadAll(open); string(got) != "012abc6789x" {
-		t.Errorf("a file that was open before reads %q, %v", got, err)
+		t.Errorf("read from a previously opened fd = %q, %v", got, err)
 	}
 	if err := f.Truncate(4); err != nil {
 		t.Fatal(err)
@@ -151,13 +152,13 @@ func TestMountsAgree(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := os.Stat(name); !os.IsNotExist(err) {
-		t.Errorf("Stat after Rename = %v, want that it does not exist", err)
+		t.Errorf("Stat after Rename = %v, want ENOENT", err)
 	}
 	name += "2"
 	check("Rename", "012a")
 }
 
-// TestCloseToOpen writes a file through one mount and opens it through another, with every way to cache it. Its size never changes.
+// Close-to-open consistency holds in every cache mode, even if the file size does not change.
 func TestCloseToOpen(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
@@ -177,7 +178,8 @@ func TestCloseToOpen(t *testing.T) {
 	}
 }
 
-// TestAppendThroughCache appends through two mounts that cache what is written. The kernel would cut a write where a page ends.
+// Appends from two mounts in kernel cache mode are atomic, although the kernel normally splits
+// cached writes at page boundaries.
 func TestAppendThroughCache(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
@@ -212,12 +214,12 @@ func TestAppendThroughCache(t *testing.T) {
 	}
 	for _, letter := range []string{"a", "b"} {
 		if n := whole[strings.Repeat(letter, 100)+"\n"]; n != lines {
-			t.Errorf("%d whole lines of %q in %d bytes, want %d", n, letter, len(text), lines)
+			t.Errorf("%d intact lines of %q in %d bytes, want %d", n, letter, len(text), lines)
 		}
 	}
 }
 
-// TestMountCommand mounts in the background, as mount(8) does it.
+// TestMountCommand invokes benchfs as a mount(8) helper.
 func TestMountCommand(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
@@ -241,7 +243,7 @@ func TestMountCommand(t *testing.T) {
 	}
 	shows(source + " " + dir + " fuse ro,nosuid,nodev,")
 	for _, args := range [][]string{
-		{source, dir, "-o", "rw,remount,noatime,user_id=0"}, // mount -o remount passes on what /proc/mounts shows
+		{source, dir, "-o", "rw,remount,noatime,user_id=0"}, // a remount passes the options from /proc/mounts
 		{source, dir, "-sf", "-o", "mistake"},               // mount -s -f
 	} {
 		if out, err := command(helper, args...); err != nil {
@@ -261,11 +263,11 @@ func TestMountCommand(t *testing.T) {
 	}
 }
 
-// TestMountAsUser mounts with the rights of someone who is not root.
+// TestMountAsUser mounts as an unprivileged user.
 func TestMountAsUser(t *testing.T) {
 	e2e.NeedMount(t)
 	if info, err := os.Stat("/dev/fuse"); err != nil || info.Mode()&0o006 != 0o006 {
-		t.Skip("SKIP: /dev/fuse is for root alone")
+		t.Skip("needs /dev/fuse to be accessible to all users")
 	}
 	c := e2e.Up(t, 1)
 	base := t.TempDir()
@@ -286,12 +288,12 @@ func TestMountAsUser(t *testing.T) {
 		t.Errorf("mount on another user's directory: %v, %s", err, out)
 	}
 	if out, err := as("mount", ours, "-o", "ro,fsname=a,b"); err == nil || !strings.Contains(out, `unknown mount option "b"`) {
-		t.Errorf("mount with a mistake: %v, %s", err, out)
+		t.Errorf("mount with an unknown option: %v, %s", err, out)
 	}
 	if out, err := as("mount", ours, "--fsname", `a,b\c`, "-o", "ro"); err != nil {
 		t.Fatalf("mount: %v, %s", err, out)
 	}
-	defer c.Try("umount", "--lazy", ours) // in case that he cannot
+	defer c.Try("umount", "--lazy", ours) // in case the unprivileged umount fails
 	if table, err := os.ReadFile("/proc/self/mounts"); err != nil || !strings.Contains(string(table), `a,b\134c `+ours+" fuse.benchfs ro,") {
 		t.Errorf("%v, %s", err, table)
 	}
@@ -299,11 +301,11 @@ func TestMountAsUser(t *testing.T) {
 		t.Errorf("umount: %v, %s", err, out)
 	}
 	if out, err := as("umount", ours); err == nil || !strings.Contains(out, ours+" not found") {
-		t.Errorf("umount once more: %v, %s", err, out)
+		t.Errorf("second umount: %v, %s", err, out)
 	}
 }
 
-// TestDamageThroughMount reads a file with one damaged sector: that is an error and not the file's end, and all other bytes are there.
+// Reading a corrupt sector returns EIO, not EOF, and the rest of the file stays readable.
 func TestDamageThroughMount(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
@@ -329,12 +331,12 @@ func TestDamageThroughMount(t *testing.T) {
 			t.Errorf("%s: %d bytes and %v, want %d and EIO", cache, len(got), err, bad)
 		}
 		if got, err := command("tail", "-c", fmt.Sprint("+", bad+sector+1), file); err != nil || got != string(want[bad+sector:]) {
-			t.Errorf("%s: behind the damage %d bytes, %v", cache, len(got), err)
+			t.Errorf("%s: read after the corrupt sector: %d bytes, %v", cache, len(got), err)
 		}
 	}
 }
 
-// TestSyncedWriteFails has a disk take a write with O_DSYNC and refuse its flush.
+// An O_DSYNC write fails if the disk accepts the data but fails the flush.
 func TestSyncedWriteFails(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()

@@ -18,7 +18,7 @@ const spreadFiles = 30
 
 var spreadData = bytes.Repeat([]byte("spread"), 1000)
 
-// spread makes so many files, each with prefix and a number as its name, that all nodes have some.
+// writeFileSet writes enough numbered files under prefix to place data on every node.
 func spread(t *testing.T, f *client.FS, prefix string) {
 	t.Helper()
 	for i := range spreadFiles {
@@ -28,30 +28,31 @@ func spread(t *testing.T, f *client.FS, prefix string) {
 	}
 }
 
-// allSpread fails unless a new client finds what spread has written.
+// checkFileSet verifies the files of writeFileSet with a new client.
 func allSpread(t *testing.T, c *Cluster, prefix string) {
 	t.Helper()
 	f := c.Client()
 	defer f.Close()
 	for i := range spreadFiles {
 		if got, err := f.ReadFile(fmt.Sprint(prefix, i)); err != nil || !bytes.Equal(got, spreadData) {
-			t.Fatalf("%s%d has %d bytes, or others: %v", prefix, i, len(got), err)
+			t.Fatalf("%s%d has wrong data (%d bytes): %v", prefix, i, len(got), err)
 		}
 	}
 }
 
 func awaitOut(t *testing.T, c *Cluster) {
 	t.Helper()
-	wait(t, "a directory to be out", func() bool { return strings.Contains(c.Status(), " out ") })
+	wait(t, "a target to be marked out", func() bool { return strings.Contains(c.Status(), " out ") })
 }
 
-// A node with the only copies of some files stays away. Nothing waits for it for ever, and whoever gives it up is told which files that costs.
+// When a node with the only replicas of some files is lost permanently, no operation blocks
+// forever, and a forced removal lists the lost files.
 func TestOutForGood(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3, "BENCHFS_CLUSTER_OUT_AFTER=3s")
 	f := c.Client()
 	spread(t, f, "/old")
-	if err := f.Close(); err != nil { // the sizes are known from here on
+	if err := f.Close(); err != nil { // commits the file sizes
 		t.Fatal(err)
 	}
 	unsynced := c.Client()
@@ -68,7 +69,7 @@ func TestOutForGood(t *testing.T) {
 	told := c.Run("cluster", "remove", "--force", name)
 	c.Run("cluster", "rebalance")
 	if err := unsynced.Sync(); !errors.Is(err, syscall.EIO) {
-		t.Errorf("sync of what has gone with the node: %v, want EIO", err)
+		t.Errorf("sync of data lost with the node: %v, want EIO", err)
 	}
 	lost := 0
 	for i := range spreadFiles {
@@ -78,15 +79,16 @@ func TestOutForGood(t *testing.T) {
 		case named && errors.Is(err, syscall.EIO):
 			lost++
 		case named || err != nil || !bytes.Equal(got, spreadData):
-			t.Errorf("%s has %d bytes, %v, and remove said:\n%s", file, len(got), err, told)
+			t.Errorf("%s has %d bytes, %v; output of remove:\n%s", file, len(got), err, told)
 		}
 	}
 	if lost == 0 || strings.Contains(told, "/new") {
-		t.Errorf("%d files are lost, and remove said:\n%s", lost, told)
+		t.Errorf("%d files lost; output of remove:\n%s", lost, told)
 	}
 }
 
-// A node that was given up answers again, without a restart. It is used again, and drops the chunks of files that were removed meanwhile.
+// A node that was marked out and becomes reachable without a restart returns to service, and
+// deletes the chunks of files removed in the meantime.
 func TestOutAndBack(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3, "BENCHFS_CLUSTER_OUT_AFTER=3s", "BENCHFS_STORAGE_REPLICAS=3")
@@ -100,16 +102,16 @@ func TestOutAndBack(t *testing.T) {
 	if err := f.RemoveAll("/gone"); err != nil {
 		t.Fatal(err)
 	}
-	wait(t, "the others to collect", func() bool { return node(t, f, (away+1)%3).Chunks == spreadFiles })
+	wait(t, "garbage collection on the other nodes", func() bool { return node(t, f, (away+1)%3).Chunks == spreadFiles })
 	c.Signal(away, syscall.SIGCONT)
-	wait(t, "the node to have what the others have", func() bool {
+	wait(t, "the node to resync", func() bool {
 		n := node(t, f, away)
 		return n.Targets[0].State == "up" && n.Chunks == spreadFiles && clusterStatus(t, f).Groups.Moving == 0
 	})
 	c.Run("fsck")
 }
 
-// A cluster shrinks by its leader, and only to fewer copies when it is told to.
+// The leader can be drained and removed. Dropping below the replication factor requires --force.
 func TestLeaderIsRemoved(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=3")
@@ -125,11 +127,12 @@ func TestLeaderIsRemoved(t *testing.T) {
 	c.Kill(lead)
 	spread(t, f, "/")
 	if nodes := clusterStatus(t, f).Nodes; len(nodes) != 2 {
-		t.Errorf("the members are %+v", nodes)
+		t.Errorf("members = %+v, want two", nodes)
 	}
 }
 
-// While a node is down the others get back the room of all that is removed, which is more than the leader looks at in one go.
+// While a node is down, the other nodes reclaim the space of all deleted files, even if that takes
+// more than one garbage collection batch.
 func TestRoomComesBackWithoutANode(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=3")
@@ -146,15 +149,15 @@ func TestRoomComesBackWithoutANode(t *testing.T) {
 	away := (leader(t, c) + 1) % 3
 	c.Kill(away)
 	c.Run("rm", "-r", "/gone")
-	wait(t, "the others to collect", func() bool { return node(t, f, (away+1)%3).Chunks == 0 })
+	wait(t, "garbage collection on the other nodes", func() bool { return node(t, f, (away+1)%3).Chunks == 0 })
 	c.Run("up", "--dir", c.Dir)
-	wait(t, "the node to collect", func() bool {
+	wait(t, "garbage collection on the restarted node", func() bool {
 		health, _ := c.Get(away, "/healthz")
 		return regexp.MustCompile(`"chunks": ?0\b`).MatchString(health)
 	})
 }
 
-// A node that was drained for repairs takes no data when it is back, whether it was started anew or only silent, until it is told to.
+// A drained node stays drained across a restart or a pause, until 'cluster undrain'.
 func TestDrainOutlastsAbsence(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3)

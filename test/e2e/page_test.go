@@ -18,14 +18,14 @@ import (
 	"github.com/chromedp/chromedp"
 )
 
-// browser is a page of a node in a real browser.
+// browser is a headless browser that displays a node's web UI.
 type browser struct {
 	t   *testing.T
 	c   *Cluster
 	ctx context.Context
 }
 
-// browse opens the page of node i. Whatever it writes to the console fails the test.
+// openWebUI loads node i's web UI. Any console output fails the test.
 func (c *Cluster) browse(t *testing.T, i int) *browser {
 	program := ""
 	for _, name := range []string{"chromium", "chromium-browser", "google-chrome"} {
@@ -34,13 +34,13 @@ func (c *Cluster) browse(t *testing.T, i int) *browser {
 		}
 	}
 	if program == "" {
-		t.Skip("there is no browser: apt-get install chromium")
+		t.Skip("needs chromium or google-chrome")
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 8*time.Minute)
 	t.Cleanup(cancel)
 	ctx, stop := chromedp.NewExecAllocator(ctx, append(chromedp.DefaultExecAllocatorOptions[:], chromedp.NoSandbox, chromedp.ExecPath(program))...)
 	t.Cleanup(stop)
-	for try, all := 1, ctx; ; try++ { // a browser may die as it starts, and its context is good for nothing then
+	for try, all := 1, ctx; ; try++ { // a browser that crashes on startup needs a new context
 		ctx, stop = chromedp.NewContext(all)
 		err := chromedp.Do(ctx)
 		if err == nil {
@@ -69,10 +69,10 @@ func (c *Cluster) browse(t *testing.T, i int) *browser {
 	return b
 }
 
-// row is a line of a table as the page shows it: text, or the number behind it.
+// tableRow maps column titles to the cell's raw numeric value if it has one, or else to its text.
 type row map[string]any
 
-// table returns a table's rows in their order, and of when they are.
+// table returns a table's rows in display order and the time at which they were evaluated.
 func (b *browser) table(id string) (rows []row, at int64) {
 	b.t.Helper()
 	found, err := chromedp.Run(b.ctx, chromedp.Evaluate[struct {
@@ -93,20 +93,21 @@ func (b *browser) table(id string) (rows []row, at int64) {
 	return found.Rows, found.At
 }
 
-// await waits until ok, which is told what the page shows when it never is.
+// await polls ok for up to one minute. On timeout it fails the test and prints the page text.
 func (b *browser) await(what string, ok func() bool) {
 	b.t.Helper()
 	begun := time.Now()
 	for ; !ok(); time.Sleep(200 * time.Millisecond) {
 		if time.Since(begun) > time.Minute {
 			text, _ := chromedp.Run(b.ctx, chromedp.Evaluate[string](`document.body.innerText`))
-			b.t.Fatalf("a minute later the page does not show %s:\n%s", what, text)
+			b.t.Fatalf("timed out waiting for the web UI to show %s:\n%s", what, text)
 		}
 	}
 	b.t.Logf("%s after %v", what, time.Since(begun).Round(100*time.Millisecond))
 }
 
-// value returns what a node answers to a query as of a time, which has to be one number.
+// queryValueAt evaluates query at the given Unix time. It returns NaN unless there is exactly one
+// result.
 func (c *Cluster) value(query string, at int64) float64 {
 	c.t.Helper()
 	body, code := c.Get(0, "/api/v1/query?time="+strconv.FormatInt(at, 10)+"&query="+url.QueryEscape(query))
@@ -120,11 +121,12 @@ func (c *Cluster) value(query string, at int64) float64 {
 	return v
 }
 
-// TestPage looks at a cluster under load in a browser: every table fills, the numbers are those of the API, a slow disk comes first, and a node
-// that dies is seen.
+// TestWebUI checks the web UI of a cluster under load: all tables have rows, values match the query
+// API, a slow disk ranks first, and a node failure is displayed.
 func TestPage(t *testing.T) {
 	t.Parallel()
-	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=3", "BENCHFS_METRICS_PUSH_INTERVAL=1s") // so that each node has to wait for each other one
+	// With three replicas, every write involves every node.
+	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=3", "BENCHFS_METRICS_PUSH_INTERVAL=1s")
 	b := c.browse(t, 0)
 	f := c.Client()
 	ctx, stop := context.WithCancel(t.Context())
@@ -133,7 +135,7 @@ func TestPage(t *testing.T) {
 		defer close(worked)
 		for i := 0; ctx.Err() == nil; i++ {
 			name := fmt.Sprintf("/%d", i%100)
-			_ = f.WriteFile(name, make([]byte, 100_000), 0o644) // nodes die meanwhile
+			_ = f.WriteFile(name, make([]byte, 100_000), 0o644) // may fail while a node is down
 			_, _ = f.ReadFile(name)
 		}
 	}()
@@ -153,7 +155,7 @@ func TestPage(t *testing.T) {
 		{"disks", "Node", "node1", "Write", `sum(rate(benchfs_chunkstore_write_bytes_total{instance="node1"}[1m]))`},
 		{"caches", "Cache", "chunks", "Miss", `sum(rate(benchfs_cache_hits_total{zone="chunks",status="miss"}[1m]))`},
 	} {
-		b.await(tt.column+" of "+tt.row+" as the API has it", func() bool {
+		b.await(tt.column+" of "+tt.row+" matching the API", func() bool {
 			rows, at := b.table(tt.table)
 			for _, r := range rows {
 				if r[tt.name] == tt.row {
@@ -197,7 +199,7 @@ func (b *browser) shows(selector, text string) bool {
 	return strings.Contains(found, text)
 }
 
-// TestPageQueries types a query whose answer has what could be markup.
+// Query results that contain HTML are escaped.
 func TestPageQueries(t *testing.T) {
 	c := Up(t, 1)
 	resp, err := http.Post("http://"+c.HTTP[0]+"/api/v1/import/prometheus", "text/plain", strings.NewReader(`page_test{user="<img src=x onerror=alert(1)>"} 7`+"\n"))
@@ -209,17 +211,17 @@ func TestPageQueries(t *testing.T) {
 	if err := chromedp.Do(b.ctx, chromedp.SendKeys("#query input", "page_test\r")); err != nil {
 		t.Fatal(err)
 	}
-	b.await("the answer as text", func() bool {
+	b.await("the result as text", func() bool {
 		rows, _ := b.table("result")
 		return len(rows) == 1 && rows[0]["user"] == "<img src=x onerror=alert(1)>" && rows[0]["Value"] == 7.0
 	})
 }
 
-// TestStatusOfEveryNode compares what each node says of the cluster with what the command line prints.
+// /status/cluster on every node matches 'benchfs cluster status --json'.
 func TestStatusOfEveryNode(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 2)
-	capacity := regexp.MustCompile(`"capacity_bytes": ?[1-9]\d*`) // changes with what other programs leave of the disk
+	capacity := regexp.MustCompile(`"capacity_bytes": ?[1-9]\d*`) // varies with the host's free space
 	parse := func(text string) string {
 		var status any
 		if err := json.Unmarshal([]byte(capacity.ReplaceAllString(text, `"capacity_bytes":1`)), &status); err != nil {
@@ -228,7 +230,7 @@ func TestStatusOfEveryNode(t *testing.T) {
 		return fmt.Sprint(status)
 	}
 	for i := range c.HTTP {
-		wait(t, fmt.Sprintf("status of node%d that is the command line's", i), func() bool {
+		wait(t, fmt.Sprintf("the status of node%d to match the CLI", i), func() bool {
 			body, code := c.Get(i, "/status/cluster")
 			return code == http.StatusOK && parse(body) == parse(c.Status("--json"))
 		})
@@ -240,7 +242,7 @@ func TestStatusOfEveryNode(t *testing.T) {
 			return
 		}
 		if time.Now().After(deadline) {
-			t.Fatalf("node0 does not see that node1 is gone and nobody leads: %s", body)
+			t.Fatalf("node0 does not report node1 as down and the cluster as leaderless: %s", body)
 		}
 	}
 }

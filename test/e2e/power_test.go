@@ -15,17 +15,17 @@ import (
 	"github.com/benchfs/benchfs/internal/volume"
 )
 
-// All machines lose their power after a write and before its fsync, which says so once. The daemons are only told that their machines were
-// started anew.
+// If all hosts lose power between a write and its fsync, fsync fails once per open file. The power
+// loss is simulated by changing the boot ID.
 func TestSyncAfterPowerLoss(t *testing.T) {
 	t.Parallel()
 	boot := filepath.Join(t.TempDir(), "boot_id")
-	if err := os.WriteFile(boot, []byte("another start of the machine\n"), 0o644); err != nil {
+	if err := os.WriteFile(boot, []byte("different boot ID\n"), 0o644); err != nil {
 		t.Fatal(err)
 	}
 	const inNewMachine = `mount --bind "$1" /proc/sys/kernel/random/boot_id && shift && exec "$@"`
 	if err := exec.Command("unshare", "--mount", "sh", "-c", inNewMachine, "sh", boot, "true").Run(); err != nil {
-		t.Skipf("SKIP: this needs root and a mount namespace: %v", err)
+		t.Skipf("needs root and a mount namespace: %v", err)
 	}
 	c := Up(t, 2, "BENCHFS_STORAGE_REPLICAS=2")
 	fsys := c.Client()
@@ -58,7 +58,7 @@ func TestSyncAfterPowerLoss(t *testing.T) {
 	write()
 	restart()
 	if err := f.Sync(); err != nil {
-		t.Errorf("fsync after all daemons have ended: %v", err)
+		t.Errorf("fsync after all daemons restarted: %v", err)
 	}
 	write()
 	other, err := fsys.Open("/f")
@@ -68,16 +68,16 @@ func TestSyncAfterPowerLoss(t *testing.T) {
 	defer other.Close()
 	restart("unshare", "--mount", "sh", "-c", inNewMachine, "sh", boot)
 	if first, second := other.Sync(), f.Sync(); !errors.Is(first, syscall.EIO) || !errors.Is(second, syscall.EIO) {
-		t.Errorf("fsync of what may be gone: %v and %v, want EIO for each", first, second)
+		t.Errorf("fsync of possibly lost data: %v and %v, want EIO for each", first, second)
 	}
 	write()
 	start := time.Now()
 	if err := f.Sync(); err != nil {
-		t.Errorf("fsync of what was written since: %v, after %v", err, time.Since(start))
+		t.Errorf("fsync of a later write: %v, after %v", err, time.Since(start))
 	}
 }
 
-// On a disk that takes data and never flushes it, no way to ask for a flush succeeds.
+// No form of sync succeeds while the disk's flush hangs.
 func TestNoFlushNoSuccess(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1, "BENCHFS_FAILPOINTS=chunk.flush.before=sleep(1h)")
@@ -101,9 +101,9 @@ func TestNoFlushNoSuccess(t *testing.T) {
 	defer cancel()
 	var all sync.WaitGroup
 	for name, flush := range map[string]func(context.Context) error{
-		"fsync":                             mine.Sync,
-		"fsync beside another":              mine.Sync,
-		"fsync of what another has written": open(fsys, "/theirs", 0).Sync,
+		"fsync":                           mine.Sync,
+		"concurrent fsync":                mine.Sync,
+		"fsync of another client's write": open(fsys, "/theirs", 0).Sync,
 		"copy to a file with O_SYNC": func(ctx context.Context) error {
 			_, err := mine.CopyTo(ctx, synced, 0, 0, 4)
 			return err
@@ -111,7 +111,7 @@ func TestNoFlushNoSuccess(t *testing.T) {
 	} {
 		all.Go(func() {
 			if flush(ctx) == nil {
-				t.Errorf("%s has succeeded", name)
+				t.Errorf("%s succeeded without a flush", name)
 			}
 		})
 	}

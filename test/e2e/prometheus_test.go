@@ -12,7 +12,8 @@ import (
 	"github.com/benchfs/benchfs/test/ports"
 )
 
-// debians returns one of the programs of Debian's prometheus, which make deps unpacks.
+// findPrometheusTool returns the path of a Prometheus binary in PATH or in bin/, where 'make deps'
+// unpacks it.
 func debians(t *testing.T, name string) string {
 	t.Helper()
 	if path, err := exec.LookPath(name); err == nil {
@@ -23,13 +24,13 @@ func debians(t *testing.T, name string) string {
 		_, err = os.Stat(path)
 	}
 	if err != nil {
-		t.Skip("no " + name + "; make deps gets it")
+		t.Skipf("needs %s; run 'make deps'", name)
 	}
 	return path
 }
 
-// A stock Prometheus sends what it scrapes while the store is killed and comes back: then the store has every sample that Prometheus has.
-// promtool asks the store, and finds no fault with the rules.
+// An unmodified Prometheus remote-writes to the store across a crash and restart without losing
+// samples. promtool can query the store and accepts the built-in rules.
 func TestStockPrometheus(t *testing.T) {
 	promtool, prometheus := debians(t, "promtool"), debians(t, "prometheus")
 	c := Up(t, 1, "BENCHFS_METRICS_PUSH_INTERVAL=0s")
@@ -48,8 +49,8 @@ remote_write: [{url: "http://%s/api/v1/write"}]
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
-		_ = cmd.Process.Kill() // it may have ended
-		_ = cmd.Wait()         // it was killed
+		_ = cmd.Process.Kill() // may have exited already
+		_ = cmd.Wait()         // reports the kill signal
 	})
 	sender := &Cluster{HTTP: []string{addr}, t: t}
 	const got = `sum(count_over_time(up[10m]))`
@@ -57,7 +58,7 @@ remote_write: [{url: "http://%s/api/v1/write"}]
 		time.Sleep(100 * time.Millisecond)
 	}
 	c.Kill(0)
-	time.Sleep(2 * time.Second) // how long the store is away
+	time.Sleep(2 * time.Second) // duration of the outage
 	c.Run("up", "--dir", c.Dir)
 	now := time.Now().Unix()
 	all := fmt.Sprintf("sum(count_over_time(up[10m] @ %d))", now)
@@ -80,11 +81,12 @@ remote_write: [{url: "http://%s/api/v1/write"}]
 	}
 }
 
-// The tests of github.com/prometheus/compliance for who receives remote write run when PROMETHEUS_COMPLIANCE_DIR names a checkout of it.
+// TestPrometheusCompliance runs the remote write receiver tests of github.com/prometheus/compliance
+// from the checkout in PROMETHEUS_COMPLIANCE_DIR.
 func TestPrometheusCompliance(t *testing.T) {
 	dir := os.Getenv("PROMETHEUS_COMPLIANCE_DIR")
 	if dir == "" {
-		t.Skip("PROMETHEUS_COMPLIANCE_DIR names no checkout of github.com/prometheus/compliance")
+		t.Skip("needs a checkout of github.com/prometheus/compliance in PROMETHEUS_COMPLIANCE_DIR")
 	}
 	c := Up(t, 1)
 	config := filepath.Join(t.TempDir(), "config.yml")

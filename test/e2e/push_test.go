@@ -13,7 +13,7 @@ import (
 	"github.com/benchfs/benchfs/test/ports"
 )
 
-// What push could not deliver, the next one does, with the time at which it was read.
+// Samples that a push could not deliver are sent by the next push with their original timestamps.
 func TestPushSpools(t *testing.T) {
 	t.Parallel()
 	c, dir := Up(t, 1), t.TempDir()
@@ -33,7 +33,7 @@ func TestPushSpools(t *testing.T) {
 	mute.SetDeadline(time.Now().Add(time.Minute))
 	conn, err := mute.Accept()
 	killed.Process.Kill()
-	killed.Wait() // it was killed
+	killed.Wait() // reports the kill signal
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -53,11 +53,12 @@ func TestPushSpools(t *testing.T) {
 	await(t, c, 0, "sum(sum_over_time(spooled[1h]))", 7)
 	await(t, c, 0, fmt.Sprintf(`count(round(timestamp(spooled{job=~"killed|alone"}) * 1000) >= %d <= %d)`, begin, end), 2)
 	if _, errs, code := c.Try(push("", "--http", "127.0.0.1:1")...); code != 0 || errs != "" {
-		t.Errorf("when nothing is left: exit %d %s", code, errs)
+		t.Errorf("with an empty spool: exit %d %s", code, errs)
 	}
 }
 
-// push and query prove themselves at metrics.web_addr, and a mistake in that costs nothing of a spool.
+// push and query authenticate to metrics.web_addr, and authentication errors do not discard spooled
+// samples.
 func TestPushAndQueryLogIn(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()

@@ -12,7 +12,7 @@ import (
 	"github.com/benchfs/benchfs/test/ports"
 )
 
-// empty ends node i and gives it another disk.
+// wipeNode kills node i and empties its data directory.
 func empty(t *testing.T, c *Cluster, i int) {
 	t.Helper()
 	c.Kill(i)
@@ -22,7 +22,8 @@ func empty(t *testing.T, c *Cluster, i int) {
 	}
 }
 
-// Most nodes of a cluster lose their disks. It goes on with what one has when it is told to, and takes the others in as new ones.
+// After a majority loses its disks, 'cluster recover --force' forms a new quorum from the survivor,
+// and the wiped nodes join as new members.
 func TestMajorityLost(t *testing.T) {
 	for _, nodes := range []int{2, 3} {
 		t.Run(fmt.Sprint(nodes), func(t *testing.T) {
@@ -38,7 +39,7 @@ func TestMajorityLost(t *testing.T) {
 			for i := 1; i < nodes; i++ {
 				empty(t, c, i)
 			}
-			wait(t, "end of the old leadership", func() bool {
+			wait(t, "the leader to step down", func() bool {
 				_, _, code := c.Try("cluster", "status")
 				return code == 1
 			})
@@ -46,26 +47,27 @@ func TestMajorityLost(t *testing.T) {
 				t.Errorf("recover without --force: exit %d\n%s%s", code, out, errs)
 			}
 			if _, _, code := c.Try("cluster", "status"); code != 1 {
-				t.Error("recover without --force has changed something")
+				t.Error("recover without --force restored quorum")
 			}
 			c.Run("cluster", "recover", "--force")
 			if got := c.Run("cat", "/kept"); got != "kept" {
-				t.Errorf("the file is %q", got)
+				t.Errorf("cat /kept = %q", got)
 			}
 			if err := f.WriteFile("/new", []byte("new"), 0o644); err != nil {
-				t.Errorf("a client from before: %v", err)
+				t.Errorf("write by a client connected before recovery: %v", err)
 			}
 			for i := 1; i < nodes; i++ {
 				c.Run("cluster", "remove", "--force", fmt.Sprintf("node%d", i))
 			}
-			c.Run("up", "--dir", c.Dir) // returns when all vote
+			c.Run("up", "--dir", c.Dir) // waits until all are voters
 			c.Run("cluster", "rebalance")
 			c.Run("fsck")
 		})
 	}
 }
 
-// Nodes that were given up come back with all they had. They do not go on as the old cluster, but take over what the others have.
+// Nodes excluded by a forced quorum return with their data intact. They must adopt the recovered
+// state instead of reviving the old cluster.
 func TestGivenUpNodesComeBack(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3)
@@ -73,11 +75,11 @@ func TestGivenUpNodesComeBack(t *testing.T) {
 	lead := leader(t, c)
 	left := (lead + 1) % 3
 	c.Kill(left)
-	c.Run("mkdir", "/lost") // acknowledged by the two that are given up
+	c.Run("mkdir", "/lost") // committed only on the two nodes that will be excluded
 	c.Kill(lead)
 	c.Kill((lead + 2) % 3)
 	c.Start(left)
-	wait(t, "node that is left", func() bool {
+	wait(t, "recovery on the surviving node", func() bool {
 		_, _, code := c.Try("cluster", "recover", "--force")
 		return code == 0
 	})
@@ -85,11 +87,12 @@ func TestGivenUpNodesComeBack(t *testing.T) {
 	c.Run("up", "--dir", c.Dir)
 	c.Kill(left)
 	if got := strings.Fields(c.Run("ls", "/")); fmt.Sprint(got) != "[after before]" {
-		t.Errorf("the cluster has %q", got)
+		t.Errorf("ls = %q, want after and before", got)
 	}
 }
 
-// All nodes get other addresses while none runs, two of them those that others had.
+// All nodes change addresses while the cluster is down. Two of them reuse another node's old
+// address.
 func TestAddressesChange(t *testing.T) {
 	c := Up(t, 3)
 	c.Run("mkdir", "/kept")
@@ -113,6 +116,6 @@ func TestAddressesChange(t *testing.T) {
 	}
 	c.Run("up", "--dir", c.Dir)
 	if got := c.Run("ls", "/"); got != "kept\n" {
-		t.Errorf("the cluster has %q", got)
+		t.Errorf("ls = %q, want kept", got)
 	}
 }

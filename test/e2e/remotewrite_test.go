@@ -13,7 +13,8 @@ import (
 	writev2 "github.com/prometheus/prometheus/prompb/io/prometheus/write/v2"
 )
 
-// What the specification of remote write 2.0 asks of a receiver: each test bears the words that it is about.
+// TestRemoteWriteSpecification checks the receiver requirements of remote write 2.0. Each subtest
+// is named after its requirement.
 func TestRemoteWriteSpecification(t *testing.T) {
 	c := Up(t, 1, "BENCHFS_METRICS_PUSH_INTERVAL=0s")
 	now := time.Now().UnixMilli()
@@ -46,14 +47,14 @@ func TestRemoteWriteSpecification(t *testing.T) {
 		{"MUST return 415 for a content type that is not supported", "application/json", "snappy", old, 415, "", "application/json"},
 		{"MUST return 415 for a message that is not supported", "application/x-protobuf;proto=a.B", "snappy", old, 415, "", "a.B"},
 		{"MUST return 415 for an encoding that is not supported", v2, "zstd", request(), 415, "", "zstd"},
-		{"MUST return 2xx when all was written, nothing included", v2, "snappy", request(), 204, "0 0 0", ""},
+		{"MUST return 2xx when all data was written, even for an empty request", v2, "snappy", request(), 204, "0 0 0", ""},
 		{"MUST support idempotency", v2, "snappy", request(named(7, one...)), 204, "1 0 0", ""},
 		{
 			"MUST send the precise number of successfully written elements", v2, "snappy",
 			request(named(9, writev2.Sample{Timestamp: now - 1, Value: 1}, one[0]), writev2.TimeSeries{LabelsRefs: []uint32{1, 2, 3, 10}, Samples: one, Exemplars: traced}),
 			204, "3 0 1", "",
 		},
-		{"takes exemplars alone, as Prometheus sends them", v2, "snappy", request(writev2.TimeSeries{LabelsRefs: []uint32{1, 2, 3, 9}, Exemplars: traced}), 204, "0 0 1", ""},
+		{"accepts exemplars without samples, as sent by Prometheus", v2, "snappy", request(writev2.TimeSeries{LabelsRefs: []uint32{1, 2, 3, 9}, Exemplars: traced}), 204, "0 0 1", ""},
 		{"MUST NOT return 2xx if an exemplar was not written", v2, "snappy", request(writev2.TimeSeries{LabelsRefs: []uint32{1, 4}, Exemplars: traced}), 400, "0 0 0", "exemplar"},
 		{
 			"MUST NOT return 2xx on a partial write, MUST return 400 with a readable message", v2, "snappy",
@@ -92,7 +93,7 @@ func TestRemoteWriteSpecification(t *testing.T) {
 	}
 }
 
-// send posts a remote write request and returns the answer and its body.
+// postRemoteWrite sends a remote write request and returns the response and its body.
 func send(t *testing.T, addr, kind, encoding string, body []byte) (*http.Response, string) {
 	t.Helper()
 	req, err := http.NewRequest(http.MethodPost, "http://"+addr+"/api/v1/write", bytes.NewReader(body))

@@ -12,7 +12,7 @@ import (
 	"time"
 )
 
-// reload changes a line of every node's configuration while the nodes run.
+// reloadConfig replaces old with next in every node's configuration and reloads the running nodes.
 func (c *Cluster) reload(old, next string) {
 	c.t.Helper()
 	for i := range c.Servers {
@@ -26,13 +26,13 @@ func (c *Cluster) reload(old, next string) {
 		}
 		reloads := func() int { return strings.Count(c.Log(i), "configuration reloaded") }
 		if before := reloads(); c.Signal(i, syscall.SIGHUP) {
-			wait(c.t, "reload", func() bool { return reloads() > before })
+			wait(c.t, "the configuration reload", func() bool { return reloads() > before })
 		}
 	}
 }
 
-// A node that stays away is given up after the time that was set meanwhile, and the others make its copies anew: first slowly, with an
-// estimate of how long that will take, and then as fast as they can.
+// A dead node is marked out after the reloaded out_after and its data is re-replicated: first
+// throttled, with an estimate of the remaining time, then at full speed.
 func TestRepairIsLimited(t *testing.T) {
 	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=2")
 	c.reload(`out_after = "10m"`, `out_after = "1s"`)
@@ -56,18 +56,18 @@ func TestRepairIsLimited(t *testing.T) {
 			t.Fatal(err)
 		}
 		if time.Now().After(deadline) {
-			t.Fatalf("no estimate a minute after the loss: %+v", s)
+			t.Fatalf("no repair time estimate one minute after the failure: %+v", s)
 		}
 	}
 	if s.Copying.Done <= 0 || s.Copying.Done >= s.Copying.Total {
-		t.Errorf("while it is repaired: %+v", s.Copying)
+		t.Errorf("implausible repair progress: %+v", s.Copying)
 	}
 	c.reload("repair_mb_per_sec = 2", "repair_mb_per_sec = 0")
 	c.Run("cluster", "rebalance")
 	if out, code := c.Get(leader(t, c), "/metrics"); code != 200 || !strings.Contains(out, "benchfs_replica_copied_bytes_total") {
-		t.Errorf("metrics of copies: status %d, %d bytes", code, len(out))
+		t.Errorf("replication metrics missing: status %d, %d bytes", code, len(out))
 	}
 	if out := c.Status(); strings.Contains(out, " degraded,") {
-		t.Errorf("after the repair:\n%s", out)
+		t.Errorf("still degraded after the repair:\n%s", out)
 	}
 }

@@ -9,18 +9,19 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Mount is a mounted cluster with the process that serves it.
+// Mount is a mount point and the FUSE process that serves it.
 type Mount struct {
 	Dir     string
 	Process *os.Process
-	Ended   <-chan struct{} // closed when the process has ended
+	Ended   <-chan struct{} // closed when the process exits
 
 	c   *Cluster
-	log bytes.Buffer // complete when the process has ended
+	log bytes.Buffer // safe to read after Exited is closed
 }
 
-// Serve shows the cluster in a new directory until the test ends. args are for benchfs mount. Whoever uses the directory when
-// the cluster was killed does so by another process with a time limit.
+// MountForeground mounts the cluster on a new directory, using a child process, until the test
+// ends. args are passed to 'benchfs mount'. While the cluster is down, access the directory only
+// from another process with a timeout.
 func (c *Cluster) Serve(args ...string) *Mount {
 	c.t.Helper()
 	m := &Mount{Dir: c.t.TempDir(), c: c}
@@ -51,7 +52,7 @@ func (m *Mount) end() {
 	select {
 	case <-m.Ended:
 	case <-time.After(time.Minute):
-		m.c.t.Error("benchfs mount still runs a minute after SIGTERM")
+		m.c.t.Error("benchfs mount is still running one minute after SIGTERM")
 		_ = m.Process.Kill()
 		_ = unix.Unmount(m.Dir, unix.MNT_DETACH)
 		<-m.Ended
@@ -61,7 +62,7 @@ func (m *Mount) end() {
 	}
 }
 
-// Up reports whether the mount is there.
+// IsMounted reports whether Dir is in the mount table.
 func (m *Mount) Up() bool {
 	table, err := os.ReadFile("/proc/self/mounts")
 	if err != nil {

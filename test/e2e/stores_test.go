@@ -17,7 +17,7 @@ import (
 	"time"
 )
 
-// fileWith returns the name of a new file that holds text.
+// writeFile writes text to dir/name and returns the path.
 func fileWith(t *testing.T, dir, name, text string) string {
 	t.Helper()
 	name = filepath.Join(dir, name)
@@ -27,7 +27,8 @@ func fileWith(t *testing.T, dir, name, text string) string {
 	return name
 }
 
-// The stores of a cluster act as one: for exemplars, for the past, for deletion, and when one of them is frozen.
+// Exemplar queries, backfill and deletion span all metrics stores of a cluster, and queries
+// tolerate a hung store.
 func TestStoresActAsOne(t *testing.T) {
 	t.Parallel()
 	c, dir := Up(t, 3, "BENCHFS_METRICS_ADMIN_API=true"), t.TempDir()
@@ -37,7 +38,7 @@ func TestStoresActAsOne(t *testing.T) {
 	c.Run(append(push, "--old", fileWith(t, dir, "past", fmt.Sprintf("past 1 %d\npast 2 %d\n# EOF\n", then, then-60)))...)
 	copied := func(writes int) {
 		t.Helper()
-		wait(t, "copies", func() bool {
+		wait(t, "the writes to be replicated", func() bool {
 			text, _ := c.Get(0, "/metrics")
 			return strings.Contains(text, fmt.Sprint(`benchfs_metrics_forward_writes_total{code="stored"} `, writes))
 		})
@@ -45,7 +46,7 @@ func TestStoresActAsOne(t *testing.T) {
 	copied(2)
 	for i := range c.HTTP {
 		if text, _ := c.Get(i, "/api/v1/query_exemplars?query=jobs_total"); strings.Count(text, `"trace":"abc"`) != 1 {
-			t.Errorf("node%d has the exemplars %s", i, text)
+			t.Errorf("node%d: want exactly one exemplar, got %s", i, text)
 		}
 	}
 	remove := func(want int) {
@@ -59,20 +60,21 @@ func TestStoresActAsOne(t *testing.T) {
 		}
 	}
 	await(t, c, 2, "limitk(1, jobs_total)", 7)
-	c.Run(append(push, filepath.Join(dir, "now"))...) // whose copy is still on its way
+	c.Run(append(push, filepath.Join(dir, "now"))...) // its replication races with the delete
 	remove(http.StatusOK)
 	copied(3)
 	await(t, c, 2, "absent(jobs_total)", 1)
 
 	c.Signal(0, syscall.SIGSTOP)
-	wait(t, "copy and warning while a store is frozen", func() bool {
+	wait(t, "the replica's result and a warning about the hung store", func() bool {
 		text, _ := c.Get(1, "/api/v1/query?timeout=30&query=sum_over_time(past[4d])")
 		return strings.Contains(text, `"3"]`) && strings.Contains(text, "does not answer")
 	})
 	remove(http.StatusServiceUnavailable)
 }
 
-// A cluster that only trusts itself reaches a larger system as it is told to, and takes over new rules while it runs.
+// A cluster secured by a shared secret forwards metrics to an external receiver with separate
+// credentials, and reloads its rules at run time.
 func TestForwardToTheOutside(t *testing.T) {
 	t.Parallel()
 	var writes atomic.Int64
@@ -84,17 +86,17 @@ func TestForwardToTheOutside(t *testing.T) {
 	defer outside.Close()
 	dir := t.TempDir()
 	fileWith(t, dir, "ca.pem", string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: outside.Certificate().Raw})))
-	secret := fileWith(t, dir, "secret", "what only the cluster knows")
+	secret := fileWith(t, dir, "secret", "shared secret of the cluster")
 	how := fileWith(t, dir, "forward.yml", "{tls_config: {ca_file: ca.pem}, authorization: {credentials: token}, http_headers: {X-Scope-OrgID: {values: [hpc]}}}")
 	c := Up(t, 1, "BENCHFS_NETWORK_SECRET_FILE="+secret, "BENCHFS_SECRET_FILE="+secret, "BENCHFS_METRICS_PUSH_INTERVAL=500ms",
 		"BENCHFS_METRICS_FORWARD="+outside.URL, "BENCHFS_METRICS_FORWARD_CONFIG="+how, "BENCHFS_METRICS_RULES="+fileWith(t, dir, "rules.yml", "groups: []"))
-	wait(t, "a write at the larger system", func() bool { return writes.Load() > 0 })
+	wait(t, "a write to the external receiver", func() bool { return writes.Load() > 0 })
 
 	fileWith(t, dir, "rules.yml", "groups: [{name: own, interval: 1s, rules: [{record: answer, expr: vector(4242)}]}]")
 	c.Signal(0, syscall.SIGHUP)
 	wait(t, "the result of a new rule", func() bool { return strings.Contains(c.Run("query", "answer"), "4242") })
 	fileWith(t, dir, "secret", "short")
-	wait(t, "a word about the bad secret", func() bool {
+	wait(t, "a log message about the invalid secret", func() bool {
 		if conn, err := tls.Dial("tcp", c.HTTP[0], nil); err == nil {
 			conn.Close()
 		}
@@ -102,7 +104,8 @@ func TestForwardToTheOutside(t *testing.T) {
 	})
 }
 
-// Whoever announces a body and does not send it is cut off, and a sender of samples is told to try again.
+// A client that stalls in the request body is disconnected. For remote write the status is
+// retryable.
 func TestStalledSenders(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1, "BENCHFS_NETWORK_TIMEOUT_SECS=3")
@@ -116,7 +119,7 @@ func TestStalledSenders(t *testing.T) {
 		defer conn.Close()
 		_ = conn.SetDeadline(time.Now().Add(time.Minute))
 		fmt.Fprintf(conn, "POST /api/v1/%s HTTP/1.1\r\nHost: node\r\nContent-Type: %s\r\nContent-Length: 100\r\n\r\nab", tt.path, tt.contentType)
-		defer func() { // all wait side by side
+		defer func() { // deferred so that the timeouts run concurrently
 			if got, err := io.ReadAll(conn); err != nil || !strings.HasPrefix(string(got), "HTTP/1.1 "+tt.want) {
 				t.Errorf("%v: %q, %v", tt, got, err)
 			}

@@ -13,8 +13,8 @@ import (
 	"github.com/benchfs/benchfs/test/e2e"
 )
 
-// TestWhatSurvives holds clusters of both classes to the table in docs/consistency.md: what was answered is there after the death of the
-// client, of all daemons, and of a machine.
+// TestDurabilityClasses checks both classes against the table in docs/consistency.md: acknowledged
+// operations survive the failure of the client, of all daemons, and of one host.
 func TestWhatSurvives(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
@@ -45,11 +45,11 @@ func TestWhatSurvives(t *testing.T) {
 				fsys := c.Client()
 				for _, name := range []string{"/open", "/closed"} {
 					if got, err := fsys.ReadFile(name); err != nil || string(got) != string(text) {
-						t.Errorf("after the death of %s, %s has %d bytes, %v", after, name, len(got), err)
+						t.Errorf("after killing %s: %s has %d bytes, %v", after, name, len(got), err)
 					}
 				}
 				if names, err := fsys.ReadDir("/"); err != nil || len(names) != 3 || names[0].Name() != "b" {
-					t.Errorf("after the death of %s there are %v, %v", after, names, err)
+					t.Errorf("after killing %s: ReadDir = %v, %v", after, names, err)
 				}
 			}
 			whole("the client")
@@ -58,17 +58,18 @@ func TestWhatSurvives(t *testing.T) {
 			}
 			c.Run("up", "--dir", c.Dir)
 			whole("all daemons")
-			c.Run("cluster", "rebalance") // returns when all copies are there
+			c.Run("cluster", "rebalance") // waits for full replication
 			c.Kill(0)
-			whole("a machine")
+			whole("one node")
 		})
 	}
 }
 
-// TestMountCutOff stops a mount's process until its session has ended: then others get its locks and the room of its unlinked files, and
-// when it goes on, it does not use what it had open.
+// TestMountSessionExpires pauses a mount until its session expires. Its locks are released, its
+// unlinked files are reclaimed, and its open files return ESTALE when it resumes.
 //
-// It runs alone: every program that this process starts closes its copies of these files, and would wait for the mount.
+// The test must not run in parallel: a child forked by another test would close its inherited
+// descriptors and block on the paused mount.
 func TestMountCutOff(t *testing.T) {
 	e2e.NeedMount(t)
 	c := e2e.Up(t, 1)
@@ -89,7 +90,7 @@ func TestMountCutOff(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := unix.Flock(int(theirs.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != unix.EWOULDBLOCK {
-		t.Errorf("a lock that another mount has: %v", err)
+		t.Errorf("flock held by another mount: %v, want EWOULDBLOCK", err)
 	}
 	if err := here.Process.Signal(syscall.SIGSTOP); err != nil {
 		t.Fatal(err)
@@ -108,10 +109,10 @@ func TestMountCutOff(t *testing.T) {
 	_, writeErr := ours.WriteAt([]byte("ours"), 0)
 	_, readErr := gone.ReadAt(make([]byte, 1), 0)
 	if !errors.Is(writeErr, syscall.ESTALE) || !errors.Is(readErr, syscall.ESTALE) {
-		t.Errorf("files from before: %v, %v, want ESTALE", writeErr, readErr)
+		t.Errorf("files of the expired session: %v, %v, want ESTALE", writeErr, readErr)
 	}
 	if got, err := os.ReadFile(ours.Name()); err != nil || string(got) != "theirs" {
-		t.Errorf("opened again, the file reads %q, %v", got, err)
+		t.Errorf("read after reopening = %q, %v", got, err)
 	}
 }
 

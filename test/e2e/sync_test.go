@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// TestSyncGoesOnAfterAKill kills sync in the middle, to a cluster and back, and lets the next run do the rest.
+// An upload or download killed midway is completed by the next 'benchfs sync'.
 func TestSyncGoesOnAfterAKill(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1)
@@ -18,7 +18,7 @@ func TestSyncGoesOnAfterAKill(t *testing.T) {
 	want := sh(t, dir+"/src", list)
 	for _, run := range []struct {
 		src, dst string
-		begun    func() bool // some of it is copied
+		begun    func() bool // reports whether some files have been copied
 	}{
 		{dir + "/src", ":/dst", func() bool { out, _, _ := c.Try("ls", "/dst/a"); return strings.Count(out, "\n") > 20 }},
 		{":/dst", dir + "/back", func() bool { names, _ := os.ReadDir(dir + "/back/a"); return len(names) > 20 }},
@@ -30,7 +30,7 @@ func TestSyncGoesOnAfterAKill(t *testing.T) {
 		for deadline := time.Now().Add(time.Minute); !run.begun() && time.Now().Before(deadline); {
 			time.Sleep(time.Millisecond)
 		}
-		_ = cmd.Process.Kill() // it may have ended
+		_ = cmd.Process.Kill() // may have exited already
 		_ = cmd.Wait()
 		var s struct{ Files, Copied, Linked int }
 		if parse(t, c.Run("sync", "--json", run.src, run.dst), &s); s.Files != 402 || s.Copied > 390 {
@@ -39,11 +39,11 @@ func TestSyncGoesOnAfterAKill(t *testing.T) {
 		t.Logf("the second run from %s had %d files to copy", run.src, s.Copied)
 	}
 	if got := sh(t, dir+"/back", list); got != want {
-		t.Errorf("the tree came back different: %s", difference(want, got))
+		t.Errorf("tree differs after the round trip: %s", difference(want, got))
 	}
 }
 
-// However they are named, a tree is not made equal to one within it, or around it.
+// sync rejects a source and destination that contain one another, including through symlinks.
 func TestSyncRefusesOverlap(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1)

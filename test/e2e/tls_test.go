@@ -12,7 +12,8 @@ import (
 	"github.com/benchfs/benchfs/internal/auth"
 )
 
-// With certificates, or with a secret, everything works as without, and strangers get nothing.
+// With certificates or a shared secret, authenticated clients work normally and all others are
+// rejected.
 func TestOnlyThoseWhoAreKnown(t *testing.T) {
 	dir := t.TempDir()
 	certs, other, secret := filepath.Join(dir, "certs"), filepath.Join(dir, "other"), filepath.Join(dir, "secret")
@@ -50,24 +51,24 @@ func onlyThoseWhoAreKnown(t *testing.T, node, known, stranger auth.Files) {
 	if out := c.Run("query", "vector(17)"); !strings.Contains(out, "17") {
 		t.Errorf("query:\n%s", out)
 	}
-	for who, f := range map[string]auth.Files{"somebody without a certificate": {Secret: "none"}, "a client of others": stranger} {
+	for who, f := range map[string]auth.Files{"client without credentials": {Secret: "none"}, "client of another CA": stranger} {
 		cmd := c.Command("cluster", "status")
 		if f.Secret == "none" {
 			f = auth.Files{}
 		}
 		cmd.Env = append(cmd.Env, env("BENCHFS_", f)...)
 		if out, err := cmd.CombinedOutput(); err == nil || !strings.Contains(string(out), "BENCHFS_TLS_CERT") {
-			t.Errorf("%s is served, or not told why not: %s", who, out)
+			t.Errorf("%s was not rejected with a hint about credentials: %s", who, out)
 		}
 	}
 	if resp, err := http.Get(fmt.Sprintf("http://%s/metrics", c.HTTP[0])); err == nil {
 		resp.Body.Close()
 		if resp.StatusCode == http.StatusOK {
-			t.Error("metrics are given to anybody")
+			t.Error("/metrics is served without authentication")
 		}
 	}
 	if f, err := client.Dial(t.Context(), client.Config{Servers: c.Servers, Auth: known}); err != nil {
-		t.Errorf("a program: %v", err)
+		t.Errorf("Dial with valid credentials: %v", err)
 	} else if err := f.Close(); err != nil {
 		t.Error(err)
 	}

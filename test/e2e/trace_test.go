@@ -17,7 +17,7 @@ import (
 	"github.com/benchfs/benchfs/test/e2e"
 )
 
-// TestTraces follows a write from the command line to the node that heads a chain and on to the next one.
+// A trace follows a write from the CLI through the head of the chain to the next replica.
 func TestTraces(t *testing.T) {
 	t.Parallel()
 	var mu sync.Mutex
@@ -50,7 +50,8 @@ func TestTraces(t *testing.T) {
 	if out, err := put.CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
-	// way returns the names of the spans from the first call to the one that has copied the data.
+	// findTrace returns the span names from the replica's span up to the root, or nil if the trace
+	// is incomplete.
 	way := func() (names []string) {
 		mu.Lock()
 		defer mu.Unlock()
@@ -70,7 +71,7 @@ func TestTraces(t *testing.T) {
 	}
 	for end := time.Now().Add(20 * time.Second); way() == nil; time.Sleep(100 * time.Millisecond) {
 		if time.Now().After(end) {
-			t.Fatalf("none of %d spans tells of the whole way", len(spans))
+			t.Fatalf("no complete trace among %d spans", len(spans))
 		}
 	}
 }

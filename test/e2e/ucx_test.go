@@ -15,8 +15,8 @@ import (
 	"github.com/benchfs/benchfs/test/e2e"
 )
 
-// TestUCX runs a cluster whose nodes, command line and mount talk over UCX, and know each other by a secret. One node is killed between two
-// writes.
+// TestUCX runs the nodes, the CLI and a mount over UCX with shared-secret authentication. One node
+// is killed between two writes.
 func TestUCX(t *testing.T) {
 	e2e.NeedMount(t)
 	secret := filepath.Join(t.TempDir(), "secret")
@@ -33,10 +33,10 @@ func TestUCX(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := c.Run("cat", "/"+name); got != string(content) {
-			t.Errorf("cat /%s prints %d other bytes", name, len(got))
+			t.Errorf("cat /%s printed wrong data (%d bytes)", name, len(got))
 		}
 		if got, err := os.ReadFile(filepath.Join(mount, name)); err != nil || !bytes.Equal(got, content) {
-			t.Errorf("ReadFile(%s) = %d other bytes, %v", name, len(got), err)
+			t.Errorf("ReadFile(%s) returned wrong data (%d bytes), %v", name, len(got), err)
 		}
 		if name == "before" {
 			waitForUCX(t, c, 3)
@@ -45,12 +45,12 @@ func TestUCX(t *testing.T) {
 	}
 	for _, i := range []int{0, 2} {
 		if log := c.Log(i); strings.Contains(log, "falling back to TCP") {
-			t.Errorf("node%d was reached by TCP:\n%s", i, log)
+			t.Errorf("node%d fell back to TCP:\n%s", i, log)
 		}
 	}
 }
 
-// waitForUCX returns when the metrics of all nodes say that they use UCX.
+// waitForUCX waits until every node reports UCX connections.
 func waitForUCX(t *testing.T, c *e2e.Cluster, nodes int) {
 	t.Helper()
 	var out string

@@ -23,7 +23,7 @@ import (
 	"github.com/benchfs/benchfs/test/ports"
 )
 
-// Programs that are no members of the cluster prove themselves by password, token or certificate, and may do what their role says.
+// External clients authenticate by password, token or certificate and are authorized by role.
 func TestProgramsHaveRoles(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
@@ -76,7 +76,7 @@ roles: {ops: admin, agent: write, backup: write}
 		defer resp.Body.Close()
 		says, _ := io.ReadAll(resp.Body)
 		if resp.StatusCode == http.StatusForbidden && !strings.Contains(string(says), "web.yml") {
-			t.Errorf("%s is not told why %s is not for him: %s", name, path, says)
+			t.Errorf("%s: the 403 response for %s does not mention web.yml: %s", name, path, says)
 		}
 		return resp.StatusCode
 	}
@@ -86,10 +86,10 @@ roles: {ops: admin, agent: write, backup: write}
 		name, password string
 		codes          [4]int
 	}{
-		{"nobody", plain, "", "", [4]int{401, 401, 401, 401}},
+		{"anonymous", plain, "", "", [4]int{401, 401, 401, 401}},
 		{"a reader", plain, "grafana", "right", [4]int{200, 200, 403, 403}},
 		{"a reader with a wrong password", plain, "grafana", "wrong", [4]int{401, 401, 401, 401}},
-		{"a name that there is not", plain, "other", "right", [4]int{401, 401, 401, 401}},
+		{"an unknown user", plain, "other", "right", [4]int{401, 401, 401, 401}},
 		{"a writer by token", plain, "token", "token", [4]int{403, 403, 204, 403}},
 		{"a wrong token", plain, "token", "wrong", [4]int{401, 401, 401, 401}},
 		{"a writer by certificate", known, "", "", [4]int{403, 403, 204, 403}},
@@ -97,13 +97,13 @@ roles: {ops: admin, agent: write, backup: write}
 	} {
 		for i, path := range []string{"/metrics", "/api/v1/query?query=1", "/api/v1/import/prometheus", "/api/v1/admin/tsdb/clean_tombstones"} {
 			if got := ask(tt.client, tt.name, tt.password, path); got != tt.codes[i] {
-				t.Errorf("%s: %s answers %d, want %d", tt.who, path, got, tt.codes[i])
+				t.Errorf("%s: %s returned %d, want %d", tt.who, path, got, tt.codes[i])
 			}
 		}
 	}
 	if resp, err := program(t, dir+"/nodes/ca.pem", dir+"/programs/other.pem", dir+"/programs/other.key").Get("https://" + addr); err == nil {
 		resp.Body.Close()
-		t.Error("a certificate with a name that is not allowed gets an answer")
+		t.Error("a certificate with a disallowed SAN was accepted")
 	}
 	tlsOnly, err := credentials.NewClientTLSFromFile(dir+"/nodes/ca.pem", "")
 	if err != nil {
@@ -112,19 +112,19 @@ roles: {ops: admin, agent: write, backup: write}
 	m := pb.NewMetricsClient(dialGRPC(t, grpcAddr, tlsOnly))
 	agent := metadata.AppendToOutgoingContext(t.Context(), "authorization", "Bearer token")
 	if _, err := m.Write(agent, writeRequest(t, "role_test", time.Now().UnixMilli(), "grpc")); err != nil {
-		t.Errorf("a writer by gRPC: %v", err)
+		t.Errorf("gRPC write with the write role: %v", err)
 	}
 	if _, err := m.Query(agent, &pb.QueryRequest{Query: "1"}); grpcstatus.Code(err) != codes.PermissionDenied {
-		t.Errorf("a writer reads by gRPC: %v", err)
+		t.Errorf("gRPC query with the write role: %v, want PermissionDenied", err)
 	}
 	if _, err := m.Query(t.Context(), &pb.QueryRequest{Query: "1"}); grpcstatus.Code(err) != codes.Unauthenticated {
-		t.Errorf("nobody reads by gRPC: %v", err)
+		t.Errorf("anonymous gRPC query: %v, want Unauthenticated", err)
 	}
 	until := func(code int) {
 		t.Helper()
 		for deadline := time.Now().Add(20 * time.Second); ask(plain, "grafana", "right", "/metrics") != code; time.Sleep(50 * time.Millisecond) {
 			if time.Now().After(deadline) {
-				t.Fatalf("the new rules do not lead to %d", code)
+				t.Fatalf("status did not become %d after the configuration changed", code)
 			}
 		}
 	}
@@ -132,13 +132,14 @@ roles: {ops: admin, agent: write, backup: write}
 	until(http.StatusForbidden)
 	write(rules)
 	until(http.StatusOK)
-	write("no sense")
-	time.Sleep(1100 * time.Millisecond) // after that the file was looked at
+	write("invalid config")
+	time.Sleep(1100 * time.Millisecond) // longer than the reload interval
 	until(http.StatusOK)
 	await(t, c, 0, `count(benchfs_node_certificate_expiry_timestamp_seconds{use="web"} > time() + 86400)`, 1)
 }
 
-// program returns a client that trusts an authority and may have a certificate and its key.
+// newTLSClient returns an HTTP client that trusts ca. pair optionally names a client certificate
+// and its key.
 func program(t *testing.T, ca string, pair ...string) *http.Client {
 	t.Helper()
 	cfg := &tls.Config{RootCAs: x509.NewCertPool()}

@@ -34,8 +34,8 @@ func status(t *testing.T, c *e2e.Cluster, node int) (s zones.Status) {
 	return s
 }
 
-// TestZones makes so many requests of each kind and finds them in the zones of the node that answered and of the node that asked, as JSON, as
-// metrics and in the stream, also after a restart.
+// TestZones checks that a known workload is counted in the server and upstream zones, in JSON,
+// /metrics and the stream, and that the JSON totals survive a restart.
 func TestZones(t *testing.T) {
 	t.Parallel()
 	c := e2e.Up(t, 2, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_STORAGE_CHUNK_SIZE=65536")
@@ -54,9 +54,9 @@ func TestZones(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := f.Stat("/nothing"); err == nil {
-		t.Error("a file that was not made exists")
+		t.Error("Stat of a nonexistent file succeeded")
 	}
-	// Each write goes to the head of a chain, which passes it to the other node.
+	// Each write goes to the head of a chain, which forwards it to the other node.
 	var arrived, passed, denied uint64
 	for i := range c.Servers {
 		s := status(t, c, i)
@@ -72,18 +72,18 @@ func TestZones(t *testing.T) {
 		for _, p := range s.UpstreamZones["chains"] {
 			passed += p.Out
 			if !p.Up || p.Node == "" || p.Down || p.Requests > 0 && p.ResponseTotal == 0 {
-				t.Errorf("node %d says of %s: %+v", i, p.Server, p)
+				t.Errorf("node%d: unexpected upstream zone for %s: %+v", i, p.Server, p)
 			}
 		}
 	}
-	if passed < writes*piece || passed >= (writes+1)*piece { // calls without data count too
-		t.Errorf("%d bytes passed on, want little more than %d", passed, writes*piece)
+	if passed < writes*piece || passed >= (writes+1)*piece { // includes RPCs without a payload
+		t.Errorf("%d bytes forwarded, want slightly more than %d", passed, writes*piece)
 	}
 	if arrived < 2*writes*piece || arrived >= (2*writes+1)*piece {
-		t.Errorf("%d bytes arrived, want little more than %d", arrived, 2*writes*piece)
+		t.Errorf("%d bytes received, want slightly more than %d", arrived, 2*writes*piece)
 	}
 	if denied == 0 {
-		t.Error("nobody has counted the file that does not exist")
+		t.Error("the failed lookup was not counted")
 	}
 	bulk := status(t, c, 0).ServerZones["bulk"]
 	text, _ := c.Get(0, "/metrics")
@@ -92,7 +92,7 @@ func TestZones(t *testing.T) {
 	}
 	first := stream(t, c)
 	if z := first.Status.ServerZones["bulk"]; first.Seq != 1 || z.Requests != bulk.Requests {
-		t.Errorf("the stream begins with number %d and %d requests, want %d", first.Seq, z.Requests, bulk.Requests)
+		t.Errorf("first stream message has sequence number %d and %d requests, want 1 and %d", first.Seq, z.Requests, bulk.Requests)
 	}
 	if body, _ := c.Get(0, "/status/connections"); !strings.Contains(body, `"type":"open"`) || !strings.Contains(body, `"route":"rpc"`) {
 		t.Errorf("connections: %.500s", body)
@@ -103,14 +103,14 @@ func TestZones(t *testing.T) {
 		t.Errorf("%d requests after a restart, %d before", again.Requests, bulk.Requests)
 	}
 	if text, _ := c.Get(0, "/metrics"); !strings.Contains(text, `benchfs_server_bytes_total{direction="in",zone="bulk"} 0`+"\n") {
-		t.Error("counters do not begin with the process: after a crash they would step back")
+		t.Error("Prometheus counters must restart at 0; restored values could decrease after a crash")
 	}
 	if _, code := c.Get(0, "/status/control?cmd=reset"); code != http.StatusMethodNotAllowed {
-		t.Errorf("GET resets zones: status %d", code)
+		t.Errorf("reset by GET: status %d, want 405", code)
 	}
 }
 
-// stream returns the first message of a node's stream, after a second one has come.
+// readStream reads two messages from node0's status stream and returns the first.
 func stream(t *testing.T, c *e2e.Cluster) (first zones.Delta) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
@@ -131,7 +131,8 @@ func stream(t *testing.T, c *e2e.Cluster) (first zones.Delta) {
 	return first
 }
 
-// TestFilterZones has two users work in two directories, one of them for a job, by the library and through a mount.
+// Requests from the client library and from a mount are attributed to their user, job and
+// directory.
 func TestFilterZones(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
@@ -167,7 +168,7 @@ func TestFilterZones(t *testing.T) {
 		}
 		names, data := s.CacheZones["mount names"], s.CacheZones["mount data"]
 		if names.Responses["miss"] == 0 || names.MaxSize == 0 || data.Responses["bypass"] == 0 || s.ServerZones["fuse"].In != 5000 {
-			missing += fmt.Sprintf("of the mount: %+v, %+v, %d bytes in", names, data, s.ServerZones["fuse"].In)
+			missing += fmt.Sprintf("mount zones: %+v, %+v, %d bytes in", names, data, s.ServerZones["fuse"].In)
 		}
 		if missing == "" {
 			return
@@ -178,7 +179,7 @@ func TestFilterZones(t *testing.T) {
 	}
 }
 
-// TestConnectionsOfDataAndMounts sees a client that writes, and a mount that does nothing, come and go.
+// Connection statistics track a writing client and an idle mount as they connect and disconnect.
 func TestConnectionsOfDataAndMounts(t *testing.T) {
 	t.Parallel()
 	c := e2e.Up(t, 1)
@@ -204,7 +205,7 @@ func TestConnectionsOfDataAndMounts(t *testing.T) {
 	awaitText(t, c, "/status/connections", `"fuse":{"active":0,"accepted":1,`)
 }
 
-// TestTop has one directory used much more than another, and finds it first.
+// 'benchfs top' ranks the busiest directory first.
 func TestTop(t *testing.T) {
 	t.Parallel()
 	c := e2e.Up(t, 1)
@@ -236,7 +237,7 @@ func TestTop(t *testing.T) {
 		Requests float64 `json:"requests_per_sec"`
 	}
 	out, shown := "", false
-	for try := 0; try < 5 && !shown; try++ { // a busy machine may get too little done in one look
+	for try := 0; try < 5 && !shown; try++ { // a loaded host may complete too few requests in one interval
 		out = c.Run("top", "directories", "--once", "--every", "3s", "--json")
 		err := json.Unmarshal([]byte(out), &rows)
 		shown = err == nil && len(rows) >= 2 && rows[0].Name == "/hot" && rows[0].Requests >= 5*rows[1].Requests && rows[1].Requests > 0
@@ -251,18 +252,18 @@ func TestTop(t *testing.T) {
 	if out := c.Run("events"); !strings.Contains(out, " open    rpc 127.0.0.1:") {
 		t.Errorf("no connections in\n%s", out)
 	} else if !strings.Contains(out, " node0 cluster node0 is the metadata leader") {
-		t.Errorf("nothing of the cluster in\n%s", out)
+		t.Errorf("no leadership event in\n%s", out)
 	}
 }
 
-// TestSlowRequests sees what requests spent their time on.
+// The slow request log breaks latency down by phase.
 func TestSlowRequests(t *testing.T) {
 	t.Parallel()
 	c := e2e.Up(t, 2, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_METRICS_SLOW_REQUEST=1us")
 	if err := c.Client().WriteFile("/file", make([]byte, 1<<20), 0o644); err != nil {
 		t.Fatal(err)
 	}
-	var waited zones.Slow // the most of each part, among all requests
+	var waited zones.Slow // per-phase maximum over all requests
 	for i := range c.Servers {
 		body, _ := c.Get(i, "/status/slow")
 		var list struct{ Requests []zones.Slow }
@@ -279,7 +280,7 @@ func TestSlowRequests(t *testing.T) {
 		}
 	}
 	if waited.Disk == 0 || waited.Network == 0 || waited.Metadata == 0 {
-		t.Errorf("nothing has waited for one of disk, network and metadata: %+v", waited)
+		t.Errorf("want nonzero disk, network and metadata time: %+v", waited)
 	}
 	awaitText(t, c, "/status/slow/all", `"node":"node0"`, `"node":"node1"`, `"missing":[]`)
 	c.Signal(1, syscall.SIGSTOP)
@@ -287,7 +288,7 @@ func TestSlowRequests(t *testing.T) {
 	awaitText(t, c, "/status/slow/all", `"node":"node0"`, `"missing":["node1"]`)
 }
 
-// awaitText waits for an answer of node0 that has all the parts.
+// awaitText polls path on node0 until the response contains all parts.
 func awaitText(t *testing.T, c *e2e.Cluster, path string, parts ...string) {
 	t.Helper()
 	for end := time.Now().Add(time.Minute); ; time.Sleep(50 * time.Millisecond) {
@@ -301,7 +302,7 @@ func awaitText(t *testing.T, c *e2e.Cluster, path string, parts ...string) {
 	}
 }
 
-// TestTooManyConnections sees each protocol refuse a connection that is too many, and take others later.
+// The HTTP server rejects connections over the limit and accepts new ones after others close.
 func TestTooManyConnections(t *testing.T) {
 	t.Parallel()
 	c := e2e.Up(t, 1, "BENCHFS_NETWORK_MAX_CONNECTIONS=20")
@@ -330,7 +331,7 @@ func TestTooManyConnections(t *testing.T) {
 	}
 	for end := time.Now().Add(10 * time.Second); ask() != http.StatusOK; time.Sleep(20 * time.Millisecond) {
 		if time.Now().After(end) {
-			t.Fatal("refused although the others have gone")
+			t.Fatal("still rejected after the idle connections were closed")
 		}
 	}
 }
