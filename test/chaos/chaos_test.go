@@ -21,7 +21,7 @@ func TestChaos(t *testing.T) {
 // machines' runs a longer campaign.
 func TestKernelChaos(t *testing.T) {
 	e2e.NeedKernelFaults(t)
-	if e2e.ApartInTest(t) {
+	if e2e.RunInNetns(t) {
 		runDaemonCampaign(t, true)
 	}
 }

@@ -61,8 +61,8 @@ const (
 	noLogFlush    = 2          // discard dirty pages and the unflushed journal tail
 )
 
-// cutPower kills the nodes and discards everything that was not flushed. The nodes die first, so that
-// they acknowledge nothing after the cut.
+// cutPower kills the nodes and discards everything that was not flushed. The nodes die first, so
+// that they acknowledge nothing after the cut.
 func (d *disk) cutPower(c *e2e.Cluster, nodes ...int) {
 	d.t.Helper()
 	d.cutAfter(func() {

@@ -42,7 +42,7 @@ func (n *nemesis) startNetnsCluster(env []string) {
 		n.disks = append(n.disks, mountDisk(n.t, true))
 		dirs = append(dirs, n.dataDir(i))
 	}
-	n.c, n.network = e2e.UpApart(n.t, dirs, env...)
+	n.c, n.network = e2e.UpNetns(n.t, dirs, env...)
 }
 
 func (n *nemesis) dataDir(i int) string { return filepath.Join(n.disks[i].dir, "data") }

@@ -12,15 +12,15 @@ import (
 	"github.com/benchfs/benchfs/test/tapswitch"
 )
 
-const apartPort = 7000
+const netnsPort = 7000
 
 // RunInNetns re-executes the calling test in private network and mount namespaces. It returns true
 // in the child, where [UpNetns] may be used, and false in the parent once the child has finished.
 // It skips the test if namespaces are unavailable.
-func ApartInTest(t *testing.T) bool {
+func RunInNetns(t *testing.T) bool {
 	t.Helper()
-	const inside = "BENCHFS_TEST_IN_NETNS"
-	if os.Getenv(inside) != "" {
+	const childEnv = "BENCHFS_TEST_IN_NETNS"
+	if os.Getenv(childEnv) != "" {
 		return true
 	}
 	if os.Getuid() != 0 {
@@ -37,7 +37,7 @@ func ApartInTest(t *testing.T) bool {
 		args = append(args, "-test.timeout="+time.Until(limit).String())
 	}
 	cmd := exec.Command("unshare", args...)
-	cmd.Env = append(os.Environ(), inside+"=1")
+	cmd.Env = append(os.Environ(), childEnv+"=1")
 	out, err := cmd.CombinedOutput()
 	if strings.Contains(string(out), "unshare: ") {
 		t.Skipf("needs network namespaces: %s", out)
@@ -51,35 +51,35 @@ func ApartInTest(t *testing.T) bool {
 
 // UpNetns is like [Up], but starts one node per data directory, each in its own network namespace.
 // Node i is attached to switch port i, and the clients to the last port.
-func UpApart(t testing.TB, dataDirs []string, env ...string) (*Cluster, *tapswitch.Switch) {
+func UpNetns(t testing.TB, dataDirs []string, env ...string) (*Cluster, *tapswitch.Switch) {
 	t.Helper()
 	nodes := len(dataDirs)
-	wires, err := tapswitch.Open(nodes + 1)
+	network, err := tapswitch.Open(nodes + 1)
 	if err != nil {
 		t.Skipf("needs TAP devices: %v", err)
 	}
-	t.Cleanup(func() { _ = wires.Close() })
+	t.Cleanup(func() { _ = network.Close() })
 	c := &Cluster{Dir: t.TempDir(), t: t, bin: t.TempDir(), env: env}
-	t.Cleanup(c.end)
-	plug := func(command string, port int) {
-		c.shell(fmt.Sprintf(`
+	t.Cleanup(c.cleanup)
+	configureLink := func(command string, port int) {
+		c.runShell(fmt.Sprintf(`
 			%[1]s link set lo up
 			%[1]s link set %[2]s address %[3]s mtu 9000 up
-			%[1]s addr add %[4]s/24 dev %[2]s`, command, tapswitch.Device(port), tapswitch.Address(port), ip(port)))
+			%[1]s addr add %[4]s/24 dev %[2]s`, command, tapswitch.Device(port), tapswitch.Address(port), portIP(port)))
 	}
-	c.shell(`
+	c.runShell(`
 		mkdir -p /run/netns
 		mount -t tmpfs none /run/netns
 		echo 1 >/proc/sys/net/ipv4/ip_nonlocal_bind # benchfs up checks that the nodes' ports are free`)
-	plug("ip", nodes)
+	configureLink("ip", nodes)
 	for i, dir := range dataDirs {
-		c.Servers = append(c.Servers, fmt.Sprintf("%s:%d", ip(i), apartPort))
-		c.HTTP = append(c.HTTP, fmt.Sprintf("%s:%d", ip(i), apartPort+1))
-		c.shell(fmt.Sprintf(`
+		c.Servers = append(c.Servers, fmt.Sprintf("%s:%d", portIP(i), netnsPort))
+		c.HTTP = append(c.HTTP, fmt.Sprintf("%s:%d", portIP(i), netnsPort+1))
+		c.runShell(fmt.Sprintf(`
 			ip netns add node%[1]d
 			ip link set %[2]s netns node%[1]d
 			ln -s %[3]s %[4]s/node%[1]d`, i, tapswitch.Device(i), dir, c.bin))
-		plug(fmt.Sprint("ip -n node", i), i)
+		configureLink(fmt.Sprint("ip -n node", i), i)
 	}
 	for i := range nodes {
 		node := fmt.Sprintf("node%d", i)
@@ -98,14 +98,14 @@ func UpApart(t testing.TB, dataDirs []string, env ...string) (*Cluster, *tapswit
 	if err := os.WriteFile(filepath.Join(c.bin, "benchfsd"), []byte(daemon), 0o755); err != nil {
 		t.Fatal(err)
 	}
-	c.shell("cp " + filepath.Join(real, "benchfs") + " " + c.bin)
+	c.runShell("cp " + filepath.Join(real, "benchfs") + " " + c.bin)
 	c.Run("up", "--dir", c.Dir)
-	return c, wires
+	return c, network
 }
 
-func ip(port int) string { return fmt.Sprintf("10.99.0.%d", port+1) }
+func portIP(port int) string { return fmt.Sprintf("10.99.0.%d", port+1) }
 
-func (c *Cluster) shell(text string) {
+func (c *Cluster) runShell(text string) {
 	c.t.Helper()
 	if out, err := exec.Command("sh", "-euc", text).CombinedOutput(); err != nil {
 		c.t.Fatalf("%s\n%v: %s", text, err, out)

@@ -16,12 +16,12 @@ import (
 )
 
 // Metric blocks are archived to S3, and a node restored from the archive returns the same samples.
-func TestArchiveByS3(t *testing.T) {
+func TestArchiveToS3(t *testing.T) {
 	addr, s3 := s3server.Start(t)
 	c := Up(t, 1, "BENCHFS_METRICS_ARCHIVE="+addr+"/"+s3server.Bucket+"/cluster", "BENCHFS_METRICS_PUSH_INTERVAL=500ms")
 	// Wait for a current sample. An empty store would not treat the old sample as backfill, and its
 	// block would be delayed until the next maintenance pass.
-	await(t, c, 0, "count(benchfs_build_info)", 1)
+	awaitValue(t, c, 0, "count(benchfs_build_info)", 1)
 	old := time.Now().Add(-5 * 24 * time.Hour).UnixMilli()
 	resp, err := http.Post("http://"+c.HTTP[0]+"/api/v1/import/prometheus?old=true", "text/plain", strings.NewReader(fmt.Sprintf("archived 17 %d\n", old)))
 	if err != nil {
@@ -30,20 +30,20 @@ func TestArchiveByS3(t *testing.T) {
 	if resp.Body.Close(); resp.StatusCode != http.StatusNoContent {
 		t.Fatal(resp.Status)
 	}
-	await(t, c, 0, `sum(benchfs_metrics_archive_blocks_total{code="stored"})`, 1)
+	awaitValue(t, c, 0, `sum(benchfs_metrics_archive_blocks_total{code="stored"})`, 1)
 	c.Run("down", "--dir", c.Dir)
 	metrics := filepath.Join(c.Dir, "node0", "metrics")
 	if err := os.RemoveAll(metrics); err != nil {
 		t.Fatal(err)
 	}
-	restore(t, s3, "cluster/node0/", metrics)
+	restoreArchive(t, s3, "cluster/node0/", metrics)
 	c.Run("up", "--dir", c.Dir)
-	if got := ask(t, c, 0, fmt.Sprintf("archived @ %d", old/1000+1)); got != 17 {
+	if got := queryValue(t, c, 0, fmt.Sprintf("archived @ %d", old/1000+1)); got != 17 {
 		t.Errorf("after a restore the sample is %v, want 17", got)
 	}
 }
 
-func restore(t *testing.T, s3 *minio.Client, prefix, dir string) {
+func restoreArchive(t *testing.T, s3 *minio.Client, prefix, dir string) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()

@@ -18,7 +18,7 @@ import (
 )
 
 // benchReport is the documented part of a benchmark's JSON output.
-type report struct {
+type benchReport struct {
 	Results []struct {
 		Name  string   `json:"name"`
 		Value float64  `json:"value"`
@@ -29,10 +29,10 @@ type report struct {
 }
 
 // runBench runs 'benchfs bench' and checks that it reports the space-separated result names.
-func (c *Cluster) bench(names string, args ...string) {
+func (c *Cluster) runBench(names string, args ...string) {
 	c.t.Helper()
 	out := c.Run(append([]string{"bench"}, append(args, "--json", "--results", "")...)...)
-	var r report
+	var r benchReport
 	if err := json.Unmarshal([]byte(out), &r); err != nil {
 		c.t.Fatalf("%v in\n%s", err, out)
 	}
@@ -57,11 +57,11 @@ func TestBenchIO(t *testing.T) {
 	}
 	const names = "write read_cold read_again read_hot"
 	small := []string{"io", "--disk", dir, "--disk-size", "4M"}
-	c.bench(names, append(small, "--pattern", "easy", "--size", "8M", "--transfer", "1M")...)
-	c.bench(names, append(small, "--pattern", "hard", "--size", "1M", "--repeat", "2")...)
-	c.bench(names, append(small, "--pattern", "random", "--size", "1M")...)
-	c.bench("mixed", append(small, "--pattern", "mixed", "--size", "1M")...)
-	c.bench(names, append(small, "--size", "2M", "--transfer", "64K", "--target", dir, "--drop-files-only")...)
+	c.runBench(names, append(small, "--pattern", "easy", "--size", "8M", "--transfer", "1M")...)
+	c.runBench(names, append(small, "--pattern", "hard", "--size", "1M", "--repeat", "2")...)
+	c.runBench(names, append(small, "--pattern", "random", "--size", "1M")...)
+	c.runBench("mixed", append(small, "--pattern", "mixed", "--size", "1M")...)
+	c.runBench(names, append(small, "--size", "2M", "--transfer", "64K", "--target", dir, "--drop-files-only")...)
 	if left, err := c.Client().ReadDir("/"); err != nil || len(left) > 0 {
 		t.Errorf("leftover benchmark files: %v, %v", left, err)
 	}
@@ -70,55 +70,55 @@ func TestBenchIO(t *testing.T) {
 	}
 }
 
-func TestBenchNames(t *testing.T) {
+func TestBenchMetadata(t *testing.T) {
 	c := Up(t, 2)
 	const names = "create stat find read remove"
 	few := []string{"--no-limits", "--files", "20"}
-	c.bench(names, append([]string{"md", "--pattern", "easy", "--repeat", "2"}, few...)...)
-	c.bench(names, append([]string{"md", "--pattern", "hard", "--clients", "3"}, few...)...)
-	c.bench("mkdir "+names, append([]string{"small"}, few...)...)
-	c.bench("mkdir "+names, append([]string{"small", "--target", t.TempDir(), "--drop-files-only"}, few...)...)
-	c.bench("ping pings bandwidth", "rpc", "--count", "100", "--no-limits", "--from", "node0", "--to", "node1")
+	c.runBench(names, append([]string{"md", "--pattern", "easy", "--repeat", "2"}, few...)...)
+	c.runBench(names, append([]string{"md", "--pattern", "hard", "--clients", "3"}, few...)...)
+	c.runBench("mkdir "+names, append([]string{"small"}, few...)...)
+	c.runBench("mkdir "+names, append([]string{"small", "--target", t.TempDir(), "--drop-files-only"}, few...)...)
+	c.runBench("ping pings bandwidth", "rpc", "--count", "100", "--no-limits", "--from", "node0", "--to", "node1")
 	if left, err := c.Client().ReadDir("/"); err != nil || len(left) > 0 {
 		t.Errorf("leftover benchmark files: %v, %v", left, err)
 	}
 }
 
 // A corrupt byte or a truncated file fails the benchmark, and no result is printed.
-func TestBenchFindsDamage(t *testing.T) {
+func TestBenchDetectsCorruption(t *testing.T) {
 	c := Up(t, 1)
 	f := c.Client()
 	args := []string{"bench", "io", "--no-limits", "--size", "1M", "--transfer", "16K", "--dir", "/b", "--seed", "7", "--results", ""}
 	c.Run(append(args, "--write")...)
 	c.Run(append(args, "--read")...)
 	const name = "/b/0/data.1"
-	whole, err := f.ReadFile(name)
+	original, err := f.ReadFile(name)
 	if err != nil {
 		t.Fatal(err)
 	}
-	for what, damage := range map[string]func(*client.FS) error{
+	for wantErr, corrupt := range map[string]func(*client.FS) error{
 		"data mismatch in " + name + ": byte 300000": func(f *client.FS) error {
-			whole[300000] ^= 1
-			defer func() { whole[300000] ^= 1 }()
-			return f.WriteFile(name, whole, 0o644)
+			original[300000] ^= 1
+			defer func() { original[300000] ^= 1 }()
+			return f.WriteFile(name, original, 0o644)
 		},
 		name + ": unexpected EOF at byte ": func(f *client.FS) error { return f.Truncate(name, 500000) },
 	} {
-		if err := f.WriteFile(name, whole, 0o644); err != nil {
+		if err := f.WriteFile(name, original, 0o644); err != nil {
 			t.Fatal(err)
 		}
-		if err := damage(f); err != nil {
+		if err := corrupt(f); err != nil {
 			t.Fatal(err)
 		}
 		out, errs, code := c.Try(append(args, "--read")...)
-		if code != 1 || out != "" || !strings.Contains(errs, what) {
-			t.Errorf("exit %d, printed %q and\n%s\nwant exit 1 and %q", code, out, errs, what)
+		if code != 1 || out != "" || !strings.Contains(errs, wantErr) {
+			t.Errorf("exit %d, printed %q and\n%s\nwant exit 1 and %q", code, out, errs, wantErr)
 		}
 	}
 }
 
 // A benchmark removes only the files it created, and its report lists the configuration.
-func TestBenchKeepsToItself(t *testing.T) {
+func TestBenchRemovesOnlyItsFiles(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1, "BENCHFS_STORAGE_CHUNK_SIZE=65536")
 	c.Run("mkdir", "-p", "/home/mine", "/taken/0/mine")
@@ -140,10 +140,10 @@ func TestBenchKeepsToItself(t *testing.T) {
 
 // A node failure aborts the benchmark even if the clients do not need that node. Once the node is
 // marked down, the degraded cluster can be benchmarked.
-func TestBenchLosesANode(t *testing.T) {
+func TestBenchNodeFailure(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=2")
-	dead := (leader(t, c) + 1) % 3
+	dead := (findLeader(t, c) + 1) % 3
 	var out, errs strings.Builder
 	cmd := c.Command("bench", "md", "--files", "100000", "--depth", "1", "--no-limits", "--results", "")
 	cmd.Stdout, cmd.Stderr = &out, &errs
@@ -151,13 +151,13 @@ func TestBenchLosesANode(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = cmd.Process.Kill() }()
-	wait(t, "the benchmark's directory", func() bool { return c.Run("ls", "/") != "" })
+	waitFor(t, "the benchmark's directory", func() bool { return c.Run("ls", "/") != "" })
 	c.Kill(dead)
 	if err := cmd.Wait(); cmd.ProcessState.ExitCode() != 1 || out.Len() > 0 || !strings.Contains(errs.String(), fmt.Sprintf("node%d is unreachable", dead)) {
 		t.Errorf("%v, printed %q and\n%s", err, &out, &errs)
 	}
-	wait(t, "the node to be down", func() bool { return strings.Contains(c.Status(), " down ") })
-	c.bench("write read_cold read_again read_hot", "io", "--size", "1M", "--transfer", "64K", "--no-limits")
+	waitFor(t, "the node to be down", func() bool { return strings.Contains(c.Status(), " down ") })
+	c.runBench("write read_cold read_again read_hot", "io", "--size", "1M", "--transfer", "64K", "--no-limits")
 }
 
 // 'bench matrix' starts and stops a cluster for each case.
@@ -202,21 +202,21 @@ func BenchmarkSmallFiles(b *testing.B) {
 	f := Up(b, 1).Client()
 	for _, size := range []int{256, 3901} {
 		data := make([]byte, size)
-		for _, inside := range []bool{false, true} {
-			where := map[bool]string{false: "chunks", true: "metadata"}[inside]
+		for _, inline := range []bool{false, true} {
+			where := map[bool]string{false: "chunks", true: "metadata"}[inline]
 			dir := fmt.Sprintf("/%d-%s", size, where)
 			if err := f.Mkdir(dir, 0o755); err != nil {
 				b.Fatal(err)
 			}
-			var made atomic.Int64
+			var created atomic.Int64
 			b.Run(fmt.Sprintf("write/bytes=%d/%s", size, where), func(b *testing.B) {
-				each(b, func() error {
-					name := fmt.Sprintf("%s/%d", dir, made.Add(1))
+				runParallel(b, func() error {
+					name := fmt.Sprintf("%s/%d", dir, created.Add(1))
 					file, err := f.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o644)
 					if err != nil {
 						return err
 					}
-					if inside {
+					if inline {
 						err = f.Setxattr(name, "user.data", data, 0)
 					} else {
 						_, err = file.Write(data)
@@ -225,11 +225,11 @@ func BenchmarkSmallFiles(b *testing.B) {
 				})
 			})
 			b.Run(fmt.Sprintf("read/bytes=%d/%s", size, where), func(b *testing.B) {
-				each(b, func() error {
-					name := fmt.Sprintf("%s/%d", dir, 1+rand.Int64N(made.Load()))
+				runParallel(b, func() error {
+					name := fmt.Sprintf("%s/%d", dir, 1+rand.Int64N(created.Load()))
 					var got []byte
 					var err error
-					if inside {
+					if inline {
 						got, err = f.Getxattr(name, "user.data")
 					} else {
 						got, err = f.ReadFile(name)
@@ -245,7 +245,7 @@ func BenchmarkSmallFiles(b *testing.B) {
 }
 
 // runParallel calls do b.N times from 64 goroutines.
-func each(b *testing.B, do func() error) {
+func runParallel(b *testing.B, do func() error) {
 	b.Helper()
 	b.SetParallelism(64 / runtime.GOMAXPROCS(0))
 	b.RunParallel(func(pb *testing.PB) {
@@ -264,14 +264,14 @@ func each(b *testing.B, do func() error) {
 func BenchmarkMemory(b *testing.B) {
 	c := Up(b, 1)
 	f := c.Client()
-	rest := c.resident(0)
+	idle := c.residentMB(0)
 	const perDir = 10000
-	for made := 0; made < b.N; {
-		dir := fmt.Sprint("/", made/perDir)
+	for created := 0; created < b.N; {
+		dir := fmt.Sprint("/", created/perDir)
 		if err := f.Mkdir(dir, 0o755); err != nil {
 			b.Fatal(err)
 		}
-		names := make([]string, min(perDir, b.N-made))
+		names := make([]string, min(perDir, b.N-created))
 		for i := range names {
 			names[i] = fmt.Sprint("file.", i)
 		}
@@ -279,15 +279,15 @@ func BenchmarkMemory(b *testing.B) {
 		if err != nil {
 			b.Fatal(err)
 		}
-		made += n
+		created += n
 	}
 	b.StopTimer()
-	b.ReportMetric(rest, "MB-idle")
-	b.ReportMetric(c.resident(0), "MB-with-files")
+	b.ReportMetric(idle, "MB-idle")
+	b.ReportMetric(c.residentMB(0), "MB-with-files")
 }
 
 // residentMB returns the RSS of node i in MB.
-func (c *Cluster) resident(i int) float64 {
+func (c *Cluster) residentMB(i int) float64 {
 	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", c.PID(i)))
 	if err != nil {
 		c.t.Fatal(err)

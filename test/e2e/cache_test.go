@@ -11,7 +11,7 @@ import (
 // counts the hits and misses.
 func TestMetadataCache(t *testing.T) {
 	c := Up(t, 3, "BENCHFS_METRICS_PUSH_INTERVAL=500ms", "BENCHFS_CACHE_CACHE_TTL_SECS=3600")
-	node := (leader(t, c) + 1) % 3
+	node := (findLeader(t, c) + 1) % 3
 	f, err := client.Dial(context.Background(), client.Config{Servers: c.Servers[node : node+1], Cached: true})
 	if err != nil {
 		t.Fatal(err)
@@ -26,6 +26,6 @@ func TestMetadataCache(t *testing.T) {
 		}
 	}
 	for status, want := range map[string]float64{"miss": 1, "hit": 9} {
-		await(t, c, node, `sum(benchfs_cache_hits_total{zone="metadata", status="`+status+`"})`, want)
+		awaitValue(t, c, node, `sum(benchfs_cache_hits_total{zone="metadata", status="`+status+`"})`, want)
 	}
 }

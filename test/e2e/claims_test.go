@@ -18,7 +18,7 @@ import (
 )
 
 // createExclusive creates a file with O_EXCL and writes content to it.
-func create(name, content string) error {
+func createExclusive(name, content string) error {
 	f, err := os.OpenFile(name, os.O_CREATE|os.O_EXCL|os.O_WRONLY, 0o644)
 	if err != nil {
 		return err
@@ -30,7 +30,7 @@ func create(name, content string) error {
 }
 
 // countCreateBatches returns the number of async create batches that node0 has served.
-func createMany(t *testing.T, c *e2e.Cluster) int {
+func countCreateBatches(t *testing.T, c *e2e.Cluster) int {
 	t.Helper()
 	text, _ := c.Get(0, "/metrics")
 	n := 0
@@ -42,29 +42,29 @@ func createMany(t *testing.T, c *e2e.Cluster) int {
 
 // One mount creates files fast enough to acquire a directory delegation, and a second mount
 // accesses the directory at varying points. Each mount must see all changes made by the other.
-func TestClaims(t *testing.T) {
+func TestDelegationRecall(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
 	c := e2e.Up(t, 1)
-	here, there := c.Serve().Dir, c.Serve().Dir
+	local, remote := c.MountForeground().Dir, c.MountForeground().Dir
 	rounds := 0
 	for end := time.Now().Add(6 * time.Second); rounds < 13 || time.Now().Before(end); rounds++ {
 		dir := fmt.Sprint(rounds)
-		if err := os.Mkdir(filepath.Join(here, dir), 0o755); err != nil {
+		if err := os.Mkdir(filepath.Join(local, dir), 0o755); err != nil {
 			t.Fatal(err)
 		}
 		n := 17 + rounds*7%90 // the delegation is acquired after 16 creates
 		for i := range n {
 			name := fmt.Sprint(i)
-			if err := create(filepath.Join(here, dir, name), name[:i%2]); err != nil {
+			if err := createExclusive(filepath.Join(local, dir, name), name[:i%2]); err != nil {
 				t.Fatal(err)
 			}
 		}
-		if err := meddle(filepath.Join(here, dir), filepath.Join(there, dir), n, rounds%5); err != nil {
+		if err := checkConflictingAccess(filepath.Join(local, dir), filepath.Join(remote, dir), n, rounds%5); err != nil {
 			t.Fatalf("round %d, %d files: %v", rounds, n, err)
 		}
 	}
-	if n := createMany(t, c); n < rounds {
+	if n := countCreateBatches(t, c); n < rounds {
 		t.Errorf("%d rounds but only %d async create batches", rounds, n)
 	}
 	t.Logf("%d rounds", rounds)
@@ -72,69 +72,69 @@ func TestClaims(t *testing.T) {
 
 // checkConflictingAccess runs one of five scenarios on a directory in which n files were just
 // created. local and remote are its paths on the creating mount and on another mount.
-func meddle(here, there string, n, way int) error {
+func checkConflictingAccess(local, remote string, n, scenario int) error {
 	last := fmt.Sprint(n - 1)
-	var before, after, mine unix.Stat_t
-	if err := unix.Stat(here, &before); err != nil {
+	var before, after, localAfter unix.Stat_t
+	if err := unix.Stat(local, &before); err != nil {
 		return err
 	}
-	switch way {
+	switch scenario {
 	case 0:
-		names, err := os.ReadDir(there)
+		names, err := os.ReadDir(remote)
 		if err != nil || len(names) != n {
 			return fmt.Errorf("readdir returned %d entries, %w", len(names), err)
 		}
-		if data, err := os.ReadFile(filepath.Join(there, last)); err != nil || string(data) != last[:(n-1)%2] {
+		if data, err := os.ReadFile(filepath.Join(remote, last)); err != nil || string(data) != last[:(n-1)%2] {
 			return fmt.Errorf("%s has %q, %w", last, data, err)
 		}
 	case 1:
-		if err := create(filepath.Join(there, last), ""); !errors.Is(err, fs.ErrExist) {
+		if err := createExclusive(filepath.Join(remote, last), ""); !errors.Is(err, fs.ErrExist) {
 			return fmt.Errorf("duplicate create of %s: %w, want EEXIST", last, err)
 		}
 	case 2:
-		if err := os.Remove(filepath.Join(there, last)); err != nil {
+		if err := os.Remove(filepath.Join(remote, last)); err != nil {
 			return err
 		}
-		if err := create(filepath.Join(here, last), ""); err != nil {
+		if err := createExclusive(filepath.Join(local, last), ""); err != nil {
 			return fmt.Errorf("recreate file removed through the other mount: %w", err)
 		}
 		return nil
 	case 3:
-		if err := create(filepath.Join(there, "new"), ""); err != nil {
+		if err := createExclusive(filepath.Join(remote, "new"), ""); err != nil {
 			return err
 		}
-		if err := create(filepath.Join(here, "new"), ""); !errors.Is(err, fs.ErrExist) {
+		if err := createExclusive(filepath.Join(local, "new"), ""); !errors.Is(err, fs.ErrExist) {
 			return fmt.Errorf("duplicate create: %w, want EEXIST", err)
 		}
 		return nil
 	case 4:
-		if err := os.WriteFile(filepath.Join(here, last), []byte("x"), 0); err != nil {
+		if err := os.WriteFile(filepath.Join(local, last), []byte("x"), 0); err != nil {
 			return err
 		}
-		if data, err := os.ReadFile(filepath.Join(there, last)); err != nil || string(data) != "x" {
+		if data, err := os.ReadFile(filepath.Join(remote, last)); err != nil || string(data) != "x" {
 			return fmt.Errorf("read %q, %w", data, err)
 		}
 	}
-	err := errors.Join(unix.Stat(there, &after), unix.Stat(here, &mine))
-	if before.Mtim != after.Mtim || before.Size != after.Size || before.Mtim != mine.Mtim || before.Ino != after.Ino {
-		err = errors.Join(err, fmt.Errorf("directory attributes differ: before %+v, remote %+v, local %+v", before, after, mine))
+	err := errors.Join(unix.Stat(remote, &after), unix.Stat(local, &localAfter))
+	if before.Mtim != after.Mtim || before.Size != after.Size || before.Mtim != localAfter.Mtim || before.Ino != after.Ino {
+		err = errors.Join(err, fmt.Errorf("directory attributes differ: before %+v, remote %+v, local %+v", before, after, localAfter))
 	}
 	return err
 }
 
 // After a mount dies holding a delegation, other mounts are blocked only until it expires.
-func TestClaimOfDeadMount(t *testing.T) {
+func TestDelegationOfDeadMount(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
 	c := e2e.Up(t, 1)
-	dead, there := c.Serve(), c.Serve().Dir
+	dead, remote := c.MountForeground(), c.MountForeground().Dir
 	const files = 2000
 	for i := range files {
-		if err := create(filepath.Join(dead.Dir, fmt.Sprint(i)), ""); err != nil {
+		if err := createExclusive(filepath.Join(dead.Dir, fmt.Sprint(i)), ""); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if createMany(t, c) == 0 {
+	if countCreateBatches(t, c) == 0 {
 		t.Error("the directory was not delegated")
 	}
 	if err := syncDir(dead.Dir); err != nil {
@@ -143,15 +143,15 @@ func TestClaimOfDeadMount(t *testing.T) {
 	if err := dead.Process.Signal(syscall.SIGKILL); err != nil {
 		t.Fatal(err)
 	}
-	<-dead.Ended
+	<-dead.Exited
 	if err := unix.Unmount(dead.Dir, unix.MNT_DETACH); err != nil {
 		t.Fatal(err)
 	}
-	names, err := os.ReadDir(there)
+	names, err := os.ReadDir(remote)
 	if err != nil || len(names) != files {
 		t.Errorf("found %d of %d synced files, %v", len(names), files, err)
 	}
-	if err := create(filepath.Join(there, "new"), ""); err != nil {
+	if err := createExclusive(filepath.Join(remote, "new"), ""); err != nil {
 		t.Error(err)
 	}
 }
@@ -165,16 +165,16 @@ func syncDir(name string) error {
 }
 
 // No file is lost when creates alternate between two directories.
-func TestClaimsInTurns(t *testing.T) {
+func TestAlternatingDelegations(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
 	c := e2e.Up(t, 1)
 	c.Run("mkdir", "/a", "/b")
-	mount, f := c.Serve().Dir, c.Client()
+	mount, f := c.MountForeground().Dir, c.Client()
 	const files = 1000
 	name := func(i int) string { return fmt.Sprintf("/%c/%d", 'a'+i%2, i) }
 	for i := range files {
-		if err := create(mount+name(i), "xx"[:i%3]); err != nil {
+		if err := createExclusive(mount+name(i), "xx"[:i%3]); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -183,27 +183,27 @@ func TestClaimsInTurns(t *testing.T) {
 			t.Fatalf("%s has %q, %v", name(i), got, err)
 		}
 	}
-	t.Logf("%d files in %d calls", files, createMany(t, c))
+	t.Logf("%d files in %d calls", files, countCreateBatches(t, c))
 }
 
 // If the node dies while creates are pending, fsync of their directory must fail.
-func TestUnmadeFilesFailSync(t *testing.T) {
+func TestPendingCreatesFailSync(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
 	c := e2e.Up(t, 1)
-	mount := c.Serve("-o", "timeout=3").Dir
+	mount := c.MountForeground("-o", "timeout=3").Dir
 	dir, err := os.Open(mount)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer dir.Close()
-	for i := 0; i < 5000 && (i%50 != 0 || createMany(t, c) == 0); i++ {
-		if err := create(fmt.Sprint(mount, "/", i), ""); err != nil {
+	for i := 0; i < 5000 && (i%50 != 0 || countCreateBatches(t, c) == 0); i++ {
+		if err := createExclusive(fmt.Sprint(mount, "/", i), ""); err != nil {
 			t.Fatal(err)
 		}
 	}
 	c.Kill(0)
-	if err := create(mount+"/last", ""); err != nil {
+	if err := createExclusive(mount+"/last", ""); err != nil {
 		t.Skipf("needs a less loaded host: the delegation expired before the create: %v", err)
 	}
 	if err := dir.Sync(); !errors.Is(err, syscall.EIO) {

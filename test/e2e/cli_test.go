@@ -26,10 +26,10 @@ func sh(t *testing.T, dir, script string) string {
 
 // listTreeScript prints the names, types, modes, sizes, mtimes, symlink targets and checksums of a
 // local tree.
-const describe = `find . -mindepth 1 ! -type d -printf '%P %M %s %T@ %l\n' -o -printf '%P %M %T@\n' | sort; find . -type f -print0 | sort -z | xargs -0 cksum`
+const listTreeScript = `find . -mindepth 1 ! -type d -printf '%P %M %s %T@ %l\n' -o -printf '%P %M %T@\n' | sort; find . -type f -print0 | sort -z | xargs -0 cksum`
 
 // firstDiff describes the first line that differs.
-func difference(want, got string) string {
+func firstDiff(want, got string) string {
 	w, g := strings.Split(want, "\n"), strings.Split(got, "\n")
 	for i := range min(len(w), len(g)) {
 		if w[i] != g[i] {
@@ -39,7 +39,7 @@ func difference(want, got string) string {
 	return fmt.Sprintf("%d lines, want %d", len(g), len(w))
 }
 
-func TestFilesThereAndBack(t *testing.T) {
+func TestPutGetRoundTrip(t *testing.T) {
 	c := Up(t, 1)
 	dir := t.TempDir()
 	sh(t, dir, `mkdir -p tree/a/b tree/empty tree/closed
@@ -51,32 +51,32 @@ on two lines'; echo secret >tree/closed/file
 		chmod 640 tree/large; chmod 755 tree/a/chunk; chmod 1777 tree/empty; chmod 500 tree/closed
 		find tree -exec touch -h -d '2021-03-04 05:06:07.123456789' {} +`)
 	t.Cleanup(func() { sh(t, dir, "chmod -R u+w .") })
-	want := sh(t, dir+"/tree", describe)
+	want := sh(t, dir+"/tree", listTreeScript)
 	c.Run("put", "-r", dir+"/tree", "/")
 	c.Run("cp", "-r", "/tree", "/copy")
 	for _, name := range []string{"tree", "copy"} {
 		c.Run("get", "-r", "/"+name, dir+"/back-"+name)
-		if got := sh(t, dir+"/back-"+name, "touch -h -r ../tree/dangling dangling; touch -h -r ../tree/a/link a/link;"+describe); got != want {
-			t.Errorf("%s differs after the round trip: %s", name, difference(want, got))
+		if got := sh(t, dir+"/back-"+name, "touch -h -r ../tree/dangling dangling; touch -h -r ../tree/a/link a/link;"+listTreeScript); got != want {
+			t.Errorf("%s differs after the round trip: %s", name, firstDiff(want, got))
 		}
 		if used := sh(t, dir, "du -k back-"+name+"/sparse | cut -f 1"); len(used) > 4 {
 			t.Errorf("%s/sparse is no longer sparse: %s KiB", name, used)
 		}
 	}
 	var du []struct{ Bytes int64 }
-	if parse(t, c.Run("du", "-s", "--json", "/copy/sparse"), &du); du[0].Bytes > 1<<20 {
+	if parseJSON(t, c.Run("du", "-s", "--json", "/copy/sparse"), &du); du[0].Bytes > 1<<20 {
 		t.Errorf("/copy/sparse is no longer sparse: %d bytes", du[0].Bytes)
 	}
 }
 
-func parse(t *testing.T, doc string, v any) {
+func parseJSON(t *testing.T, doc string, v any) {
 	t.Helper()
 	if err := json.Unmarshal([]byte(doc), v); err != nil {
 		t.Fatalf("%v in %s", err, doc)
 	}
 }
 
-func TestVerbs(t *testing.T) {
+func TestFileCommands(t *testing.T) {
 	c := Up(t, 1)
 	dir := t.TempDir()
 	for _, step := range []struct{ args, want string }{ // want is stdout, or ": " followed by the error
@@ -118,14 +118,14 @@ func TestVerbs(t *testing.T) {
 		{"ls /x", ": cannot access '/x': No such file or directory"},
 	} {
 		out, errs, code := c.Try(strings.Fields(step.args)...)
-		want, fault, fails := strings.Cut(step.want, ": ")
+		want, wantErr, fails := strings.Cut(step.want, ": ")
 		if !fails || want != "" {
-			want, fault = step.want, ""
+			want, wantErr = step.want, ""
 		} else {
-			fault = "benchfs: " + fault + "\n"
+			wantErr = "benchfs: " + wantErr + "\n"
 		}
-		if out != want || errs != fault || (code == 1) != (fault != "") || code > 1 {
-			t.Errorf("%s: exit %d\n%s%s\nwant\n%s%s", step.args, code, out, errs, want, fault)
+		if out != want || errs != wantErr || (code == 1) != (wantErr != "") || code > 1 {
+			t.Errorf("%s: exit %d\n%s%s\nwant\n%s%s", step.args, code, out, errs, want, wantErr)
 		}
 	}
 	put := c.Command("put", "-", "/stream")
@@ -144,13 +144,13 @@ func TestVerbs(t *testing.T) {
 		Path, Mode string
 		Size       int64
 	}
-	parse(t, c.Run("stat", "--json", "/stream"), &stat)
+	parseJSON(t, c.Run("stat", "--json", "/stream"), &stat)
 	if len(stat) != 1 || stat[0].Path != "/stream" || stat[0].Mode != "0644" || stat[0].Size != 12 {
 		t.Errorf("stat --json: %+v", stat)
 	}
 }
 
-func TestInterruptedPutLeavesWhatWas(t *testing.T) {
+func TestInterruptedPutKeepsOldFile(t *testing.T) {
 	c := Up(t, 1)
 	for _, before := range []struct{ old, names string }{{"", ""}, {"old", "half\n"}} {
 		if before.old != "" {
@@ -194,7 +194,7 @@ func TestInterruptedPutLeavesWhatWas(t *testing.T) {
 	}
 }
 
-func TestDamagedDataHasItsOwnExitCode(t *testing.T) {
+func TestCorruptDataExitCode(t *testing.T) {
 	c := Up(t, 1)
 	text := strings.Repeat("a text that is not found anywhere else\n", 1000)
 	put := c.Command("put", "-", "/file")
@@ -203,7 +203,7 @@ func TestDamagedDataHasItsOwnExitCode(t *testing.T) {
 		t.Fatalf("%v: %s", err, out)
 	}
 	c.Kill(0)
-	damage(t, c.Dir+"/node0/chunks", text[:4096])
+	corruptText(t, c.Dir+"/node0/chunks", text[:4096])
 	c.Run("up", "--dir", c.Dir)
 	dst := filepath.Join(t.TempDir(), "file")
 	for _, args := range [][]string{{"cat", "/file"}, {"get", "/file", dst}, {"cp", "/file", "/copy"}} {
@@ -217,7 +217,7 @@ func TestDamagedDataHasItsOwnExitCode(t *testing.T) {
 }
 
 // corruptText finds text in the files of dir and overwrites one of its bytes.
-func damage(t *testing.T, dir, text string) {
+func corruptText(t *testing.T, dir, text string) {
 	t.Helper()
 	files, err := filepath.Glob(dir + "/*")
 	if err != nil {
@@ -253,13 +253,13 @@ type status struct {
 	}
 }
 
-func TestClusterComesBack(t *testing.T) {
+func TestClusterRestart(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3)
 	check := func() {
 		t.Helper()
 		var s status
-		parse(t, c.Status("--json"), &s)
+		parseJSON(t, c.Status("--json"), &s)
 		if s.Epoch == nil || len(s.Nodes) != 3 || !strings.HasPrefix(s.Leader, "node") {
 			t.Fatalf("status %+v", s)
 		}
@@ -289,17 +289,17 @@ func TestClusterComesBack(t *testing.T) {
 	if got := c.Run("cat", "/kept"); got != "still there" {
 		t.Errorf("after kill -9 of all nodes /kept holds %q", got)
 	}
-	forget := func() {
+	writeStalePID := func() {
 		if err := os.WriteFile(c.Dir+"/node2/benchfsd.pid", []byte("1\n"), 0o644); err != nil {
 			t.Fatal(err)
 		}
 	}
 	old = c.PID(2)
-	forget()
+	writeStalePID()
 	if c.Run("up", "--dir", c.Dir); c.PID(2) != old {
 		t.Errorf("stale pid file: node2 has pid %d, want %d", c.PID(2), old)
 	}
-	forget()
+	writeStalePID()
 	c.Run("down", "--dir", c.Dir)
 	if line, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", old)); len(line) > 0 {
 		t.Error("stale pid file: node2 is still running after down")
@@ -314,7 +314,7 @@ func TestClusterComesBack(t *testing.T) {
 	}
 }
 
-func TestUpRefuses(t *testing.T) {
+func TestUpRejectsBadArguments(t *testing.T) {
 	c := Up(t, 1)
 	foreign, fresh := t.TempDir(), filepath.Join(t.TempDir(), "new")
 	sh(t, foreign, "echo mine >file")
@@ -343,7 +343,7 @@ func TestUpRefuses(t *testing.T) {
 	}
 }
 
-func TestUpShowsWhyANodeFails(t *testing.T) {
+func TestUpReportsStartupFailure(t *testing.T) {
 	c := Up(t, 2)
 	c.Kill(0)
 	c.Kill(1)

@@ -22,7 +22,7 @@ import (
 )
 
 // commandTimeout limits each CLI invocation.
-const patience = 5 * time.Minute
+const commandTimeout = 5 * time.Minute
 
 // Cluster is a running cluster of real daemons. It is killed when the test ends, and its logs are
 // printed if the test failed.
@@ -42,7 +42,7 @@ func Up(t testing.TB, nodes int, env ...string) *Cluster {
 	t.Helper()
 	c := &Cluster{Dir: t.TempDir(), t: t, bin: Build(t), env: env}
 	port := ports.Reserve(t)
-	t.Cleanup(c.end)
+	t.Cleanup(c.cleanup)
 	for i := range nodes {
 		c.Servers = append(c.Servers, fmt.Sprintf("127.0.0.1:%d", port+2*i))
 		c.HTTP = append(c.HTTP, fmt.Sprintf("127.0.0.1:%d", port+2*i+1))
@@ -51,8 +51,8 @@ func Up(t testing.TB, nodes int, env ...string) *Cluster {
 	return c
 }
 
-// Grow adds nodes to the cluster.
-func (c *Cluster) Grow(nodes int) {
+// AddNodes adds nodes to the cluster.
+func (c *Cluster) AddNodes(nodes int) {
 	c.t.Helper()
 	c.Run("cluster", "add", "--dir", c.Dir, "--nodes", strconv.Itoa(nodes))
 	_, text, _ := net.SplitHostPort(c.Servers[0])
@@ -84,7 +84,7 @@ func (c *Cluster) Try(args ...string) (out, errs string, code int) {
 	err := cmd.Start()
 	if err == nil {
 		// Kill a hung command so that the test fails and prints the logs.
-		hung := time.AfterFunc(patience, func() { _ = cmd.Process.Kill() })
+		hung := time.AfterFunc(commandTimeout, func() { _ = cmd.Process.Kill() })
 		err = cmd.Wait()
 		hung.Stop()
 	}
@@ -169,14 +169,14 @@ func (c *Cluster) Kill(i int) {
 			c.t.Fatalf("node%d is still running one minute after SIGKILL", i)
 		}
 	}
-	for deadline := time.Now().Add(10 * time.Second); c.dying(i) && time.Now().Before(deadline); {
+	for deadline := time.Now().Add(10 * time.Second); c.isExiting(i) && time.Now().Before(deadline); {
 		time.Sleep(time.Millisecond)
 	}
 }
 
 // isExiting reports whether node i's process has released its memory but may still hold its ports.
 // This state can last while files on a slow disk are being closed.
-func (c *Cluster) dying(i int) bool {
+func (c *Cluster) isExiting(i int) bool {
 	// a missing file makes the next read fail
 	pid, _ := os.ReadFile(filepath.Join(c.Dir, fmt.Sprintf("node%d", i), "benchfsd.pid"))
 	status, err := os.ReadFile("/proc/" + strings.TrimSpace(string(pid)) + "/status")
@@ -185,7 +185,7 @@ func (c *Cluster) dying(i int) bool {
 }
 
 // Start starts node i's daemon, under the wrapper command if given. It does not wait for readiness.
-func (c *Cluster) Start(i int, by ...string) {
+func (c *Cluster) Start(i int, wrapper ...string) {
 	c.t.Helper()
 	dir := filepath.Join(c.Dir, fmt.Sprintf("node%d", i))
 	log, err := os.OpenFile(filepath.Join(dir, "benchfsd.log"), os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o640)
@@ -193,8 +193,8 @@ func (c *Cluster) Start(i int, by ...string) {
 		c.t.Fatal(err)
 	}
 	defer log.Close()
-	by = append(by, filepath.Join(c.bin, "benchfsd"), dir+".toml")
-	cmd := exec.Command(by[0], by[1:]...)
+	wrapper = append(wrapper, filepath.Join(c.bin, "benchfsd"), dir+".toml")
+	cmd := exec.Command(wrapper[0], wrapper[1:]...)
 	cmd.Env = append(os.Environ(), c.env...)
 	cmd.Stdout, cmd.Stderr = log, log
 	if err := cmd.Start(); err != nil {
@@ -232,12 +232,12 @@ func (c *Cluster) Log(i int) string {
 	return string(b)
 }
 
-func (c *Cluster) end() {
+func (c *Cluster) cleanup() {
 	for i := range c.Servers {
 		c.Kill(i)
 		log := c.Log(i)
-		for _, fault := range []string{"WARNING: DATA RACE", "\npanic: ", "\nfatal error: "} {
-			if at := strings.Index(log, fault); at >= 0 {
+		for _, marker := range []string{"WARNING: DATA RACE", "\npanic: ", "\nfatal error: "} {
+			if at := strings.Index(log, marker); at >= 0 {
 				c.t.Errorf("node%d logged a panic or data race:\n%.6000s", i, log[max(0, at-1500):])
 			}
 		}

@@ -26,26 +26,26 @@ import (
 // throughput, each relative to a baseline from the same run. Run it with 'make bench-copies'.
 func BenchmarkCopies(b *testing.B) {
 	b.Run("repair", benchRepair)
-	b.Run("cpu", benchCopiesCPU)
-	b.Run("reads", benchReadsWithoutNode)
+	b.Run("cpu", benchReplicationCPU)
+	b.Run("reads", benchDegradedReads)
 }
 
 const (
-	copiedFiles = 32
-	copiedBytes = 32 << 20
+	benchFiles     = 32
+	benchFileBytes = 32 << 20
 )
 
-var copiedData = sync.OnceValue(func() []byte {
-	data := make([]byte, copiedBytes)
+var benchData = sync.OnceValue(func() []byte {
+	data := make([]byte, benchFileBytes)
 	_, _ = rand.NewChaCha8([32]byte{}).Read(data) // never fails
 	return data
 })
 
 // writeBenchFiles writes and syncs the benchmark files in dir, two at a time.
-func fillFiles(b *testing.B, f *client.FS, dir string) {
+func writeBenchFiles(b *testing.B, f *client.FS, dir string) {
 	b.Helper()
-	data := copiedData()
-	both(b, func(i int) error {
+	data := benchData()
+	forEachBenchFile(b, func(i int) error {
 		w, err := f.Create(fmt.Sprintf("%s/%d", dir, i))
 		if err != nil {
 			return err
@@ -61,12 +61,12 @@ func fillFiles(b *testing.B, f *client.FS, dir string) {
 }
 
 // forEachBenchFile calls fn for every file index from two goroutines.
-func both(b *testing.B, fn func(i int) error) {
+func forEachBenchFile(b *testing.B, fn func(i int) error) {
 	b.Helper()
 	var g sync.WaitGroup
 	for w := range 2 {
 		g.Go(func() {
-			for i := w; i < copiedFiles; i += 2 {
+			for i := w; i < benchFiles; i += 2 {
 				if err := fn(i); err != nil {
 					b.Error(err)
 				}
@@ -86,7 +86,7 @@ func clusterStatus(b testing.TB, f *client.FS) *admin.Status {
 }
 
 // nodeStatus returns node i's entry in the cluster status.
-func node(b testing.TB, f *client.FS, i int) admin.Node {
+func nodeStatus(b testing.TB, f *client.FS, i int) admin.Node {
 	b.Helper()
 	for _, n := range clusterStatus(b, f).Nodes {
 		if n.ID == fmt.Sprintf("node%d", i) {
@@ -98,10 +98,10 @@ func node(b testing.TB, f *client.FS, i int) admin.Node {
 }
 
 // killAndAwaitDown kills node i and waits until its target is marked down.
-func (c *Cluster) lose(b *testing.B, f *client.FS, i int) {
+func (c *Cluster) killAndAwaitDown(b *testing.B, f *client.FS, i int) {
 	b.Helper()
 	c.Kill(i)
-	for deadline := time.Now().Add(time.Minute); node(b, f, i).Targets[0].State == "up"; time.Sleep(20 * time.Millisecond) {
+	for deadline := time.Now().Add(time.Minute); nodeStatus(b, f, i).Targets[0].State == "up"; time.Sleep(20 * time.Millisecond) {
 		if time.Now().After(deadline) {
 			b.Fatalf("node%d is still marked up one minute after it was killed", i)
 		}
@@ -119,30 +119,30 @@ func benchRepair(b *testing.B) {
 		if err := errors.Join(f.Mkdir("/old", 0o755), f.Mkdir("/new", 0o755)); err != nil {
 			b.Fatal(err)
 		}
-		fillFiles(b, f, "/old")
-		fillFiles(b, f, "/new")
+		writeBenchFiles(b, f, "/old")
+		writeBenchFiles(b, f, "/new")
 		if err := f.RemoveAll("/old"); err != nil {
 			b.Fatal(err)
 		}
-		for node(b, f, 0).Used > copiedFiles*copiedBytes*3/4 {
+		for nodeStatus(b, f, 0).Used > benchFiles*benchFileBytes*3/4 {
 			time.Sleep(50 * time.Millisecond)
 		}
 		disk, err := bench.Limits{Dir: c.Dir, Bytes: 256 << 20}.Measure(context.Background(), bench.DiskWrite)
 		if err != nil {
 			b.Fatal(err)
 		}
-		gone := (leader(b, c) + 1) % 4
-		lost := node(b, f, gone).Used
-		c.lose(b, f, gone)
+		victim := (findLeader(b, c) + 1) % 4
+		lost := nodeStatus(b, f, victim).Used
+		c.killAndAwaitDown(b, f, victim)
 		begin := time.Now()
-		c.Run("cluster", "remove", fmt.Sprintf("node%d", gone))
+		c.Run("cluster", "remove", fmt.Sprintf("node%d", victim))
 		for clusterStatus(b, f).Groups.Moving > 0 {
 			if time.Sleep(20 * time.Millisecond); time.Since(begin) > 5*time.Minute {
 				b.Fatalf("repair incomplete after five minutes: %+v", clusterStatus(b, f).Groups)
 			}
 		}
 		took := time.Since(begin)
-		if err := os.RemoveAll(filepath.Join(c.Dir, fmt.Sprintf("node%d", gone))); err != nil {
+		if err := os.RemoveAll(filepath.Join(c.Dir, fmt.Sprintf("node%d", victim))); err != nil {
 			b.Fatal(err)
 		}
 		rate := float64(lost) / took.Seconds() / (1 << 20)
@@ -153,7 +153,7 @@ func benchRepair(b *testing.B) {
 }
 
 // cpuTime returns the total CPU time of this process and the daemons.
-func (c *Cluster) used(b *testing.B) time.Duration {
+func (c *Cluster) cpuTime(b *testing.B) time.Duration {
 	b.Helper()
 	var own unix.Rusage
 	if err := unix.Getrusage(unix.RUSAGE_SELF, &own); err != nil {
@@ -178,21 +178,21 @@ func (c *Cluster) used(b *testing.B) time.Duration {
 }
 
 // benchReplicationCPU compares the CPU cost of writes at replication factors 1 and 3.
-func benchCopiesCPU(b *testing.B) {
+func benchReplicationCPU(b *testing.B) {
 	c := Up(b, 3)
 	f := c.Client()
-	copiedData()
+	benchData()
 	for range b.N {
 		var used [4]time.Duration
-		for _, copies := range []uint8{1, 3} {
-			dir := fmt.Sprintf("/%d", copies)
-			if err := errors.Join(f.Mkdir(dir, 0o755), f.SetLayout(dir, placement.Layout{Replicas: copies})); err != nil {
+		for _, replicas := range []uint8{1, 3} {
+			dir := fmt.Sprintf("/%d", replicas)
+			if err := errors.Join(f.Mkdir(dir, 0o755), f.SetLayout(dir, placement.Layout{Replicas: replicas})); err != nil {
 				b.Fatal(err)
 			}
-			before := c.used(b)
-			fillFiles(b, f, dir)
-			used[copies] = c.used(b) - before
-			b.ReportMetric(used[copies].Seconds()/(copiedFiles*copiedBytes)*(1<<30), fmt.Sprintf("s/GiB-%d", copies))
+			before := c.cpuTime(b)
+			writeBenchFiles(b, f, dir)
+			used[replicas] = c.cpuTime(b) - before
+			b.ReportMetric(used[replicas].Seconds()/(benchFiles*benchFileBytes)*(1<<30), fmt.Sprintf("s/GiB-%d", replicas))
 			if err := f.RemoveAll(dir); err != nil {
 				b.Fatal(err)
 			}
@@ -202,33 +202,33 @@ func benchCopiesCPU(b *testing.B) {
 }
 
 // benchDegradedReads measures uncached network reads with three nodes, then with one of them down.
-func benchReadsWithoutNode(b *testing.B) {
+func benchDegradedReads(b *testing.B) {
 	for range b.N {
 		c := Up(b, 3, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_NETWORK_LOCAL_READS=false", "BENCHFS_CACHE_CHUNK_CACHE_MB=0")
 		f := c.Client()
-		fillFiles(b, f, "/")
+		writeBenchFiles(b, f, "/")
 		read := func() float64 {
 			begin := time.Now()
-			both(b, func(i int) error {
+			forEachBenchFile(b, func(i int) error {
 				r, err := f.Open(fmt.Sprintf("/%d", i))
 				if err != nil {
 					return err
 				}
 				defer r.Close()
 				n, err := io.CopyBuffer(io.Discard, struct{ io.Reader }{r}, make([]byte, 4<<20))
-				if err == nil && n != copiedBytes {
+				if err == nil && n != benchFileBytes {
 					err = fmt.Errorf("%s has %d bytes", r.Name(), n)
 				}
 				return err
 			})
-			return copiedFiles * copiedBytes / time.Since(begin).Seconds() / (1 << 20)
+			return benchFiles * benchFileBytes / time.Since(begin).Seconds() / (1 << 20)
 		}
 		read() // the first pass opens connections
 		all := read()
-		c.lose(b, f, (leader(b, c)+1)%3)
-		without := read()
+		c.killAndAwaitDown(b, f, (findLeader(b, c)+1)%3)
+		degraded := read()
 		b.ReportMetric(all, "MiB/s")
-		b.ReportMetric(without, "MiB/s-degraded")
-		b.ReportMetric(100*without/all, "%")
+		b.ReportMetric(degraded, "MiB/s-degraded")
+		b.ReportMetric(100*degraded/all, "%")
 	}
 }

@@ -14,7 +14,7 @@ import (
 
 // flipBit flips a bit in the first file that matches pattern in node i's directory and returns its
 // path. fraction is the position within the file's contents.
-func flip(t *testing.T, c *Cluster, i int, pattern string, part float64) (name string) {
+func flipBit(t *testing.T, c *Cluster, i int, pattern string, fraction float64) (name string) {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join(c.Dir, fmt.Sprintf("node%d", i), pattern))
 	if err != nil || len(files) == 0 {
@@ -25,7 +25,7 @@ func flip(t *testing.T, c *Cluster, i int, pattern string, part float64) (name s
 		t.Fatal(err)
 	}
 	content := len(strings.TrimRight(string(b), "\x00")) // logs are padded with zeros
-	b[int(float64(content)*part)] ^= 1
+	b[int(float64(content)*fraction)] ^= 1
 	if err := os.WriteFile(files[0], b, 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -33,19 +33,22 @@ func flip(t *testing.T, c *Cluster, i int, pattern string, part float64) (name s
 }
 
 // A node with corrupt or missing metadata restores it from its peers and becomes a voter again.
-func TestDamagedMetadata(t *testing.T) {
+func TestCorruptMetadata(t *testing.T) {
 	c := Up(t, 3)
 	var want []string
-	more := func() {
+	addDirs := func() {
 		t.Helper()
 		for range 3 {
 			want = append(want, fmt.Sprintf("d%d", len(want)))
 			c.Run("mkdir", "/"+want[len(want)-1])
 		}
 	}
-	for i, damage := range []func(i int) string{
-		func(i int) string { flip(t, c, i, "metadata/log/*.log", 0.5); return `0+1\.log: corrupt at byte \d+` },
-		func(i int) string { flip(t, c, i, "metadata/vote.json", 0.5); return `vote\.json: corrupt` },
+	for i, corrupt := range []func(i int) string{
+		func(i int) string {
+			flipBit(t, c, i, "metadata/log/*.log", 0.5)
+			return `0+1\.log: corrupt at byte \d+`
+		},
+		func(i int) string { flipBit(t, c, i, "metadata/vote.json", 0.5); return `vote\.json: corrupt` },
 		func(i int) string {
 			if err := os.RemoveAll(filepath.Join(c.Dir, fmt.Sprintf("node%d", i), "metadata")); err != nil {
 				t.Fatal(err)
@@ -53,9 +56,9 @@ func TestDamagedMetadata(t *testing.T) {
 			return ""
 		},
 	} {
-		more()
+		addDirs()
 		c.Kill(i)
-		text := damage(i)
+		text := corrupt(i)
 		c.Run("up", "--dir", c.Dir) // waits until all three are voters
 		if !regexp.MustCompile(text).MatchString(c.Log(i)) {
 			t.Errorf("log of node%d does not match %s", i, text)
@@ -70,13 +73,13 @@ func TestDamagedMetadata(t *testing.T) {
 }
 
 // A single node with corrupt metadata refuses to start and reports the location and the remedy.
-func TestDamagedAlone(t *testing.T) {
+func TestCorruptSingleNode(t *testing.T) {
 	c := Up(t, 1)
 	for i := range 5 {
 		c.Run("mkdir", fmt.Sprintf("/%d", i))
 	}
 	c.Kill(0)
-	name := flip(t, c, 0, "metadata/log/*.log", 0.5)
+	name := flipBit(t, c, 0, "metadata/log/*.log", 0.5)
 	for range 2 { // a second start must fail in the same way
 		out, err := exec.Command(filepath.Join(c.bin, "benchfsd"), filepath.Join(c.Dir, "node0.toml")).CombinedOutput()
 		var exit *exec.ExitError
@@ -93,7 +96,7 @@ func TestDamagedAlone(t *testing.T) {
 
 // A node with a corrupt chunk index restores its replicas from its peers, even if there is no
 // leader at first. If it holds the only replicas, it leaves the target untouched.
-func TestDamagedIndex(t *testing.T) {
+func TestCorruptChunkIndex(t *testing.T) {
 	for _, replicas := range []int{1, 2} {
 		t.Run(fmt.Sprint(replicas), func(t *testing.T) {
 			t.Parallel()
@@ -105,10 +108,10 @@ func TestDamagedIndex(t *testing.T) {
 				}
 			}
 			c.Kill(1)
-			flip(t, c, 1, "chunks/log-*", 0)
+			flipBit(t, c, 1, "chunks/log-*", 0)
 			c.Run("up", "--dir", c.Dir)
 			if replicas == 1 {
-				wait(t, "the status to report the corrupt target", func() bool { // a new leader may not know yet
+				waitFor(t, "the status to report the corrupt target", func() bool { // a new leader may not know yet
 					status, _, _ := c.Try("cluster", "status")
 					return strings.Contains(status, "corrupt at byte 0") && strings.Contains(status, "only replica")
 				})
@@ -125,8 +128,8 @@ func TestDamagedIndex(t *testing.T) {
 
 // Two nodes are corrupted while the cluster is down and restart before the third. Their replicas
 // must not overwrite the intact ones.
-func TestDamagedWhileAllAreDown(t *testing.T) {
-	for name, damage := range map[string]string{
+func TestCorruptionDuringOutage(t *testing.T) {
+	for name, corrupt := range map[string]string{
 		"index truncated":   "truncate -s 4096 chunks/log-*",
 		"index overwritten": "printf xxxxxx | dd of=chunks/log-00000001 bs=1 seek=600 conv=notrunc status=none",
 		"data truncated":    "truncate -s 4096 chunks/data-*",
@@ -135,7 +138,7 @@ func TestDamagedWhileAllAreDown(t *testing.T) {
 			t.Parallel()
 			c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=3")
 			f := c.Client()
-			spread(t, f, "/")
+			writeFileSet(t, f, "/")
 			if err := errors.Join(f.Sync(), f.Close()); err != nil {
 				t.Fatal(err)
 			}
@@ -143,34 +146,34 @@ func TestDamagedWhileAllAreDown(t *testing.T) {
 				c.Kill(i)
 			}
 			for i := range 2 { // so that the first node to join is a corrupt one
-				sh(t, filepath.Join(c.Dir, fmt.Sprint("node", i)), damage)
+				sh(t, filepath.Join(c.Dir, fmt.Sprint("node", i)), corrupt)
 				c.Start(i)
 			}
-			wait(t, "two nodes to restart", func() bool { return strings.Count(c.Log(0)+c.Log(1), `"msg":"ready"`) == 4 })
+			waitFor(t, "two nodes to restart", func() bool { return strings.Count(c.Log(0)+c.Log(1), `"msg":"ready"`) == 4 })
 			c.Run("up", "--dir", c.Dir)
 			c.Run("cluster", "rebalance")
 			c.Kill(2)
-			allSpread(t, c, "/")
+			checkFileSet(t, c, "/")
 		})
 	}
 }
 
 // A Raft log that has lost synced entries is not mistaken for a torn tail after a crash.
-func TestLogLosesItsEnd(t *testing.T) {
+func TestTruncatedRaftLog(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1)
 	c.Run("mkdir", "/a", "/b", "/c")
 	c.Kill(0)
-	for _, tt := range []struct{ damage, says string }{{"truncate -s 300", "synced entries are missing"}, {"rm", "file is missing"}} {
-		sh(t, c.Dir, tt.damage+" node0/metadata/log/*")
-		if _, errs, code := c.Try("up", "--dir", c.Dir); code == 0 || !strings.Contains(errs, tt.says) {
-			t.Errorf("after %s: exit %d, %s", tt.damage, code, errs)
+	for _, tt := range []struct{ corrupt, message string }{{"truncate -s 300", "synced entries are missing"}, {"rm", "file is missing"}} {
+		sh(t, c.Dir, tt.corrupt+" node0/metadata/log/*")
+		if _, errs, code := c.Try("up", "--dir", c.Dir); code == 0 || !strings.Contains(errs, tt.message) {
+			t.Errorf("after %s: exit %d, %s", tt.corrupt, code, errs)
 		}
 	}
 }
 
 // mountTmpfs mounts a tmpfs of the given size and returns its path.
-func smallDisk(t *testing.T, size string) string {
+func mountTmpfs(t *testing.T, size string) string {
 	t.Helper()
 	dir := t.TempDir()
 	if err := syscall.Mount("none", dir, "tmpfs", 0, "size="+size); err != nil {
@@ -183,17 +186,17 @@ func smallDisk(t *testing.T, size string) string {
 // When another program fills one of a node's disks, new files go to the other disk.
 func TestOneDiskIsFull(t *testing.T) {
 	t.Parallel()
-	small := smallDisk(t, "100m")
-	c := Up(t, 1, "BENCHFS_STORAGE_DIRS="+small+"/dir,"+smallDisk(t, "100m"))
+	small := mountTmpfs(t, "100m")
+	c := Up(t, 1, "BENCHFS_STORAGE_DIRS="+small+"/dir,"+mountTmpfs(t, "100m"))
 	sh(t, small, "cat /dev/zero >filler 2>&- || true")
-	wait(t, "the full disk to be drained", func() bool { return strings.Contains(c.Status(), " draining ") })
-	spread(t, c.Client(), "/")
+	waitFor(t, "the full disk to be drained", func() bool { return strings.Contains(c.Status(), " draining ") })
+	writeFileSet(t, c.Client(), "/")
 }
 
 // A full cluster can restart, and accepts new files after old ones are deleted.
-func TestAllIsFull(t *testing.T) {
+func TestClusterFull(t *testing.T) {
 	Build(t) // the build does not fit in the tmpfs
-	t.Setenv("TMPDIR", smallDisk(t, "100m"))
+	t.Setenv("TMPDIR", mountTmpfs(t, "100m"))
 	t.Run("tmpfs", func(t *testing.T) {
 		c := Up(t, 1)
 		f := c.Client()
@@ -204,27 +207,27 @@ func TestAllIsFull(t *testing.T) {
 		c.Run("up", "--dir", c.Dir)
 		c.Run("rm", "/large")
 		f = c.Client()
-		wait(t, "free space", func() bool { return f.WriteFile("/new", make([]byte, 20<<20), 0o644) == nil })
+		waitFor(t, "free space", func() bool { return f.WriteFile("/new", make([]byte, 20<<20), 0o644) == nil })
 	})
 }
 
 // A leader whose Raft log disk is full transfers leadership, so that metadata writes can continue.
-func TestLeaderIsFull(t *testing.T) {
+func TestLeaderDiskFull(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3)
 	c.Run("down", "--dir", c.Dir)
 	var dirs []string
 	for i := range c.Servers {
 		dir := fmt.Sprintf("%s/node%d/metadata", c.Dir, i)
-		sh(t, smallDisk(t, "40m"), "cp -a "+dir+"/. . && mount --bind . "+dir)
+		sh(t, mountTmpfs(t, "40m"), "cp -a "+dir+"/. . && mount --bind . "+dir)
 		t.Cleanup(func() { _ = syscall.Unmount(dir, syscall.MNT_DETACH) })
 		dirs = append(dirs, dir)
 	}
 	c.Run("up", "--dir", c.Dir)
 	f := c.Client()
-	sh(t, dirs[leader(t, c)], "cat /dev/zero >filler 2>&- || true")
+	sh(t, dirs[findLeader(t, c)], "cat /dev/zero >filler 2>&- || true")
 	for i := range 600 { // twice the log's preallocated space
-		wait(t, "symlink to succeed", func() bool {
+		waitFor(t, "symlink to succeed", func() bool {
 			err := f.Symlink(strings.Repeat("x", 4000), fmt.Sprint("/", i))
 			return err == nil || errors.Is(err, syscall.EEXIST)
 		})

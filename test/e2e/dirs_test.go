@@ -15,7 +15,7 @@ import (
 
 // awaitTargets waits until the targets match want, a sorted list of "name state", and returns the
 // concatenated errors of the failed targets.
-func (c *Cluster) targets(t *testing.T, want ...string) (faults string) {
+func (c *Cluster) awaitTargets(t *testing.T, want ...string) (faults string) {
 	t.Helper()
 	for deadline := time.Now().Add(time.Minute); ; time.Sleep(20 * time.Millisecond) {
 		var s struct {
@@ -77,7 +77,7 @@ func TestDiskReplaced(t *testing.T) {
 	if err := os.RemoveAll(disk); err != nil {
 		t.Fatal(err)
 	}
-	if faults := c.targets(t, "a down", "b up", "c up"); faults == "" {
+	if faults := c.awaitTargets(t, "a down", "b up", "c up"); faults == "" {
 		t.Error("the status gives no reason for the failed target")
 	}
 	write()
@@ -85,7 +85,7 @@ func TestDiskReplaced(t *testing.T) {
 		t.Fatal(err)
 	}
 	restart()
-	if faults := c.targets(t, "a down", "b up", "c up"); !strings.Contains(faults, "cluster remove") {
+	if faults := c.awaitTargets(t, "a down", "b up", "c up"); !strings.Contains(faults, "cluster remove") {
 		t.Errorf("error for the empty disk is %q, want a hint to run cluster remove", faults)
 	}
 	if _, errs, code := c.Try("scrub", "--wait"); code == 0 || !strings.Contains(errs, "a is offline") {
@@ -94,11 +94,11 @@ func TestDiskReplaced(t *testing.T) {
 	write()
 	c.Run("cluster", "remove", "node0:"+disk)
 	restart()
-	c.targets(t, "a up", "b up", "c up")
+	c.awaitTargets(t, "a up", "b up", "c up")
 	c.Run("cluster", "rebalance")
 	if err := os.RemoveAll(filepath.Join(c.Dir, "node0", "b")); err != nil {
 		t.Fatal(err)
 	}
-	c.targets(t, "a up", "b down", "c up")
+	c.awaitTargets(t, "a up", "b down", "c up")
 	write()
 }

@@ -72,8 +72,8 @@ func TestDNS(t *testing.T) {
 	}
 	await(c.Servers)
 	for _, tt := range []struct {
-		ask  string
-		want []string
+		request string
+		want    []string
 	}{
 		{"SRV _benchfs._tcp." + domain, []string{"status: NOERROR", " aa", "ANSWER: 3", "node0.nodes.fs.example.\t5\tIN\tA\t127.0.0.1"}},
 		{"+tcp SRV _benchfs._tcp." + domain, []string{"status: NOERROR", "ANSWER: 3", "(TCP)"}},
@@ -92,10 +92,10 @@ func TestDNS(t *testing.T) {
 		{"+recurse A nodes." + domain, []string{"recursion requested but not available"}},
 		{"+opcode=UPDATE A " + domain, []string{"status: NOTIMP"}},
 	} {
-		out := dig(t, addr, strings.Fields(tt.ask)...)
+		out := dig(t, addr, strings.Fields(tt.request)...)
 		for _, want := range tt.want {
 			if !strings.Contains(out, want) {
-				t.Errorf("dig %s lacks %q:\n%s", tt.ask, want, out)
+				t.Errorf("dig %s lacks %q:\n%s", tt.request, want, out)
 			}
 		}
 	}
@@ -122,7 +122,7 @@ func TestDNS(t *testing.T) {
 	if _, errs, code := c.Try("ls", "--server", "dns+srv://"+addr+"/nothing."+domain); code != 1 || !strings.Contains(errs, "no such host") {
 		t.Errorf("nonexistent SRV name: exit %d, %s", code, errs)
 	}
-	late := launch(t, "late", ports.Reserve(t), service)
+	late := startDaemon(t, "late", ports.Reserve(t), service)
 	for end := time.Now().Add(time.Minute); late.health(t).Status != "ok"; time.Sleep(100 * time.Millisecond) {
 		if time.Now().After(end) {
 			t.Fatalf("the node did not join through SRV discovery: %+v", late.health(t))

@@ -16,26 +16,26 @@ import (
 
 // TestDumpAndLoad takes a dump during file creation, then deletes the metadata of all nodes but
 // keeps their chunks. Loading the dump must restore every file.
-func TestMetadataLostAndLoaded(t *testing.T) {
+func TestDumpAndLoad(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3)
 	dir := t.TempDir()
 	sh(t, dir, `mkdir -p src/a/b; cd src; for i in $(seq 40); do head -c 30000 /dev/urandom >a/$i; done; head -c 9000000 /dev/urandom >large
 		ln a/1 a/b/one; ln -s ../1 a/b/link; truncate -s 9M sparse; echo end >>sparse; chmod 600 a/2; chown 5:6 a/3`)
 	c.Run("sync", dir+"/src", ":/src")
-	want := sh(t, dir+"/src", describe)
+	want := sh(t, dir+"/src", listTreeScript)
 
 	fs := c.Client()
 	if err := fs.Mkdir("/load", 0o755); err != nil {
 		t.Fatal(err)
 	}
-	var made atomic.Int64
+	var created atomic.Int64
 	stop, ended := make(chan struct{}), make(chan error, 1)
-	go func() { ended <- fill(fs, &made, stop) }()
-	wait(t, "100 files", func() bool { return made.Load() > 100 })
-	before := made.Load()
+	go func() { ended <- createFilesUntil(fs, &created, stop) }()
+	waitFor(t, "100 files", func() bool { return created.Load() > 100 })
+	before := created.Load()
 	c.Run("dump", dir+"/names")
-	after := made.Load()
+	after := created.Load()
 	close(stop)
 	if err := <-ended; err != nil {
 		t.Fatal(err)
@@ -45,11 +45,11 @@ func TestMetadataLostAndLoaded(t *testing.T) {
 	if left := c.Run("ls", "/"); left != "" {
 		t.Fatalf("ls after metadata loss = %q, want no entries", left)
 	}
-	refuseDamaged(t, c, dir+"/names")
+	checkCorruptDumpsRejected(t, c, dir+"/names")
 	c.Run("load", dir+"/names")
 	c.Run("sync", ":/src", dir+"/back")
-	if got := sh(t, dir+"/back", describe); got != want {
-		t.Errorf("restored tree differs: %s", difference(want, got))
+	if got := sh(t, dir+"/back", listTreeScript); got != want {
+		t.Errorf("restored tree differs: %s", firstDiff(want, got))
 	}
 	// The files were created sequentially, so a point-in-time dump contains a prefix without gaps.
 	names := strings.Fields(c.Run("ls", "/load"))
@@ -71,11 +71,11 @@ func loseMetadata(t *testing.T, c *Cluster) {
 
 // Load selects the newest replicas, not the stale ones of a node that was offline. It fails if a
 // node that holds data is missing.
-func TestLoadFindsTheNewest(t *testing.T) {
+func TestLoadSelectsNewestReplicas(t *testing.T) {
 	t.Parallel()
-	c, names := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_CLUSTER_OUT_AFTER=3s"), filepath.Join(t.TempDir(), "names")
+	c, dump := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_CLUSTER_OUT_AFTER=3s"), filepath.Join(t.TempDir(), "names")
 	f := c.Client()
-	for i := range spreadFiles {
+	for i := range fileSetSize {
 		if err := f.WriteFile(fmt.Sprint("/", i), []byte("old"), 0o644); err != nil {
 			t.Fatal(err)
 		}
@@ -92,49 +92,49 @@ func TestLoadFindsTheNewest(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.Kill(0)
-	spread(t, f, "/")
+	writeFileSet(t, f, "/")
 	if err := f.Close(); err != nil {
 		t.Fatal(err)
 	}
 	for range 10 { // more than the limit on concurrent dumps
-		c.Run("dump", names)
+		c.Run("dump", dump)
 	}
 	awaitOut(t, c)
 	c.Run("cluster", "rebalance", "--timeout", "1m")
 	c.Run("rm", "/gone")
 	f = c.Client()
-	wait(t, "garbage collection of /gone", func() bool {
+	waitFor(t, "garbage collection of /gone", func() bool {
 		s, err := admin.New(f).Status(t.Context())
 		return err == nil && s.Nodes[1].Targets[0].Chunks+s.Nodes[2].Targets[0].Chunks < 500
 	})
 	if err := f.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if _, errs, code := Up(t, 1).Try("load", names); code != 1 || !strings.Contains(errs, "node2:") {
+	if _, errs, code := Up(t, 1).Try("load", dump); code != 1 || !strings.Contains(errs, "node2:") {
 		t.Errorf("load into a cluster without the data: exit %d, %s", code, errs)
 	}
 	loseMetadata(t, c)
-	c.Run("load", names)
-	allSpread(t, c, "/")
+	c.Run("load", dump)
+	checkFileSet(t, c, "/")
 }
 
 // createFilesUntil creates empty files numbered from 0 until stop is closed.
-func fill(fs *client.FS, made *atomic.Int64, stop <-chan struct{}) error {
+func createFilesUntil(fs *client.FS, created *atomic.Int64, stop <-chan struct{}) error {
 	for {
 		select {
 		case <-stop:
 			return nil
 		default:
 		}
-		if err := fs.WriteFile(fmt.Sprintf("/load/%06d", made.Load()), nil, 0o644); err != nil {
+		if err := fs.WriteFile(fmt.Sprintf("/load/%06d", created.Load()), nil, 0o644); err != nil {
 			return err
 		}
-		made.Add(1)
+		created.Add(1)
 	}
 }
 
 // waitFor polls ok and fails the test if it is still false after one minute.
-func wait(t testing.TB, what string, ok func() bool) {
+func waitFor(t testing.TB, what string, ok func() bool) {
 	t.Helper()
 	for deadline := time.Now().Add(time.Minute); !ok(); time.Sleep(time.Millisecond) {
 		if time.Now().After(deadline) {
@@ -144,7 +144,7 @@ func wait(t testing.TB, what string, ok func() bool) {
 }
 
 // checkCorruptDumpsRejected corrupts a dump in several ways and checks that load rejects each.
-func refuseDamaged(t *testing.T, c *Cluster, name string) {
+func checkCorruptDumpsRejected(t *testing.T, c *Cluster, name string) {
 	good, err := os.ReadFile(name)
 	if err != nil {
 		t.Fatal(err)

@@ -25,17 +25,17 @@ func TestTreeSurvivesKillOfAll(t *testing.T) {
 			t.Parallel()
 			c := Up(t, nodes)
 			c.Run("put", "-r", src, "/src")
-			sameTree(t, c, src, "before")
+			checkTree(t, c, src, "before")
 			for i := range nodes {
 				c.Kill(i)
 			}
 			c.Run("up", "--dir", c.Dir, "--nodes", strconv.Itoa(nodes))
-			sameTree(t, c, src, "after")
+			checkTree(t, c, src, "after")
 		})
 	}
 }
 
-func sameTree(t *testing.T, c *Cluster, want, when string) {
+func checkTree(t *testing.T, c *Cluster, want, when string) {
 	t.Helper()
 	got := filepath.Join(t.TempDir(), when)
 	c.Run("get", "-r", "/src", got)
@@ -56,14 +56,14 @@ func TestLeaderKilledWhileWriting(t *testing.T) {
 	var longest time.Duration
 	for i := range before + after {
 		if i == before {
-			c.Kill(leader(t, c))
+			c.Kill(findLeader(t, c))
 			longest = 0
 		}
-		begun := time.Now()
+		started := time.Now()
 		if err := f.Mkdir(fmt.Sprintf("/acked/%d", i), 0o755); err != nil {
 			t.Fatalf("mkdir %d: %v", i, err)
 		}
-		longest = max(longest, time.Since(begun))
+		longest = max(longest, time.Since(started))
 	}
 	t.Logf("maximum mkdir latency: %v", longest)
 	if longest > 5*time.Second {
@@ -75,7 +75,7 @@ func TestLeaderKilledWhileWriting(t *testing.T) {
 	}
 }
 
-func leader(t testing.TB, c *Cluster) int {
+func findLeader(t testing.TB, c *Cluster) int {
 	t.Helper()
 	status := c.Status()
 	for i := range c.Servers {

@@ -19,10 +19,10 @@ func exactly(n float64) bounds { return bounds{n, n} }
 func atLeast(n float64) bounds { return bounds{n, math.Inf(1)} }
 
 // fieldBounds holds the expected fields of a zone, summed over all nodes.
-type wanted map[string]bounds
+type fieldBounds map[string]bounds
 
 // with returns a copy of w with fields added or replaced.
-func (w wanted) with(more wanted) wanted {
+func (w fieldBounds) with(more fieldBounds) fieldBounds {
 	w = maps.Clone(w)
 	maps.Copy(w, more)
 	return w
@@ -30,30 +30,30 @@ func (w wanted) with(more wanted) wanted {
 
 // zoneChecker checks every field of every zone. A field is either checked against related fields,
 // or summed over the nodes and compared with an explicit expectation.
-type audit struct {
-	begun  time.Time // taken before the nodes started
-	totals map[string]map[string]float64
-	faults []string
+type zoneChecker struct {
+	started  time.Time // taken before the nodes started
+	totals   map[string]map[string]float64
+	failures []string
 
-	zone string         // name of the current zone
-	left map[string]any // remaining fields of the current zone
-	now  float64        // timestamp of the node's status, in Unix milliseconds
+	zone      string         // name of the current zone
+	unchecked map[string]any // remaining fields of the current zone
+	now       float64        // timestamp of the node's status, in Unix milliseconds
 }
 
 // awaitZones waits until the zones returned by read match want. It retries because counters keep
 // changing while a node builds its response.
-func (c *Cluster) awaitZones(t *testing.T, begun time.Time, want map[string]wanted, read func(node int) *zones.Status) {
+func (c *Cluster) awaitZones(t *testing.T, started time.Time, want map[string]fieldBounds, read func(node int) *zones.Status) {
 	t.Helper()
 	for end := time.Now().Add(time.Minute); ; time.Sleep(100 * time.Millisecond) {
-		a := audit{begun: begun, totals: map[string]map[string]float64{}}
+		a := zoneChecker{started: started, totals: map[string]map[string]float64{}}
 		for i := range c.Servers {
-			a.node(c, read(i))
+			a.checkNode(c, read(i))
 		}
-		if a.compare(want); len(a.faults) == 0 {
+		if a.compare(want); len(a.failures) == 0 {
 			return
 		}
 		if time.Now().After(end) {
-			for _, fault := range slices.Sorted(slices.Values(a.faults)) {
+			for _, fault := range slices.Sorted(slices.Values(a.failures)) {
 				t.Error(fault)
 			}
 			t.FailNow()
@@ -61,41 +61,41 @@ func (c *Cluster) awaitZones(t *testing.T, begun time.Time, want map[string]want
 	}
 }
 
-func (a *audit) node(c *Cluster, s *zones.Status) {
+func (a *zoneChecker) checkNode(c *Cluster, s *zones.Status) {
 	a.now = float64(s.NowMsec)
 	weights := c.weights()
 	for name, z := range s.ServerZones {
-		a.open("server "+name, z)
-		a.requests()
-		a.addUp()
+		a.beginZone("server "+name, z)
+		a.checkRequests()
+		a.accumulate()
 	}
 	for filter, list := range s.FilterZones {
 		for name, z := range list {
-			a.open(filter+" "+name, z)
-			a.requests()
-			a.addUp()
+			a.beginZone(filter+" "+name, z)
+			a.checkRequests()
+			a.accumulate()
 		}
 	}
 	for upstream, peers := range s.UpstreamZones {
 		for _, p := range peers {
-			a.open("upstream "+upstream, p)
-			a.requests()
-			a.within("responseMsecCounter", p.ResponseTotal, bounds{0, p.RequestTotal})
-			a.times("response", bounds{float64(p.Responses["ok"]), float64(p.Requests)})
+			a.beginZone("upstream "+upstream, p)
+			a.checkRequests()
+			a.checkWithin("responseMsecCounter", p.ResponseTotal, bounds{0, p.RequestTotal})
+			a.checkLatencies("response", bounds{float64(p.Responses["ok"]), float64(p.Requests)})
 			addrs := c.Servers
 			if upstream == "stores" {
 				addrs = c.HTTP
 			}
-			a.equal("node", fmt.Sprint("node", slices.Index(addrs, takeField[string](a, "server"))))
+			a.checkEqual("node", fmt.Sprint("node", slices.Index(addrs, takeField[string](a, "server"))))
 			for field, want := range map[string]any{"weight": weights[p.Node], "maxFails": 6.0, "failTimeout": 3.0, "backup": false, "down": false, "up": true} {
-				a.equal(field, want)
+				a.checkEqual(field, want)
 			}
-			a.addUp()
+			a.accumulate()
 		}
 	}
 	for name, z := range s.CacheZones {
-		a.open("cache "+name, z)
-		a.addUp()
+		a.beginZone("cache "+name, z)
+		a.accumulate()
 	}
 }
 
@@ -120,86 +120,86 @@ func (c *Cluster) weights() map[string]float64 {
 }
 
 // beginZone makes zone the current zone and flattens its JSON fields into unchecked.
-func (a *audit) open(name string, zone any) {
-	a.zone, a.left = name, nil
-	if text, err := json.Marshal(zone); err != nil || json.Unmarshal(text, &a.left) != nil {
-		a.fault("cannot be converted to JSON")
+func (a *zoneChecker) beginZone(name string, zone any) {
+	a.zone, a.unchecked = name, nil
+	if text, err := json.Marshal(zone); err != nil || json.Unmarshal(text, &a.unchecked) != nil {
+		a.errorf("cannot be converted to JSON")
 	}
-	for field, v := range maps.Clone(a.left) {
+	for field, v := range maps.Clone(a.unchecked) {
 		if inner, ok := v.(map[string]any); ok {
-			delete(a.left, field)
+			delete(a.unchecked, field)
 			for key, v := range inner {
-				a.left[field+"."+key] = v
+				a.unchecked[field+"."+key] = v
 			}
 		}
 	}
 }
 
-func (a *audit) fault(format string, args ...any) {
-	a.faults = append(a.faults, a.zone+": "+fmt.Sprintf(format, args...))
+func (a *zoneChecker) errorf(format string, args ...any) {
+	a.failures = append(a.failures, a.zone+": "+fmt.Sprintf(format, args...))
 }
 
-func takeField[T any](a *audit, field string) T {
-	v, ok := a.left[field].(T)
+func takeField[T any](a *zoneChecker, field string) T {
+	v, ok := a.unchecked[field].(T)
 	if !ok {
-		a.fault("%s is missing", field)
+		a.errorf("%s is missing", field)
 	}
-	delete(a.left, field)
+	delete(a.unchecked, field)
 	return v
 }
 
-func (a *audit) list(field string) (all []float64) {
+func (a *zoneChecker) takeList(field string) (all []float64) {
 	for _, v := range takeField[[]any](a, field) {
 		all = append(all, v.(float64))
 	}
 	return all
 }
 
-func (a *audit) equal(field string, want any) {
+func (a *zoneChecker) checkEqual(field string, want any) {
 	if got := takeField[any](a, field); got != want {
-		a.fault("%s is %v, want %v", field, got, want)
+		a.errorf("%s is %v, want %v", field, got, want)
 	}
 }
 
-func (a *audit) within(field string, got float64, want bounds) {
-	const cut = 0.01 // latencies are truncated to microseconds
-	if got < want[0]-cut || got > want[1]+cut {
-		a.fault("%s is %v, want %v to %v", field, got, want[0], want[1])
+func (a *zoneChecker) checkWithin(field string, got float64, want bounds) {
+	const tolerance = 0.01 // latencies are truncated to microseconds
+	if got < want[0]-tolerance || got > want[1]+tolerance {
+		a.errorf("%s is %v, want %v to %v", field, got, want[0], want[1])
 	}
 }
 
 // checkRequests checks the fields derived from the zone's per-class response counts.
-func (a *audit) requests() {
+func (a *zoneChecker) checkRequests() {
 	all := 0.0
 	for code, classes := range map[string][]string{"1xx": nil, "2xx": {"ok"}, "3xx": {"retry"}, "4xx": {"client", "denied"}, "5xx": {"broken", "timeout"}} {
 		sum := 0.0
 		for _, class := range classes {
-			n, _ := a.left["responses."+class].(float64) // compare reports it if missing
+			n, _ := a.unchecked["responses."+class].(float64) // compare reports it if missing
 			sum += n
 		}
-		a.equal("responses."+code, sum)
+		a.checkEqual("responses."+code, sum)
 		all += sum
 	}
-	a.equal("requestCounter", all)
-	a.equal("handled", a.left["accepted"])
-	a.times("request", exactly(all))
+	a.checkEqual("requestCounter", all)
+	a.checkEqual("handled", a.unchecked["accepted"])
+	a.checkLatencies("request", exactly(all))
 }
 
 // checkLatencies checks that the histogram, sum, samples and mean are consistent with each other,
 // with count and with the clock.
-func (a *audit) times(kind string, count bounds) {
-	age := float64(time.Since(a.begun).Milliseconds())
-	ends, counters := a.list(kind+"Buckets.msecs"), a.list(kind+"Buckets.counters")
-	when, samples := a.list(kind+"Msecs.times"), a.list(kind+"Msecs.msecs")
+func (a *zoneChecker) checkLatencies(kind string, count bounds) {
+	age := float64(time.Since(a.started).Milliseconds())
+	ends, counters := a.takeList(kind+"Buckets.msecs"), a.takeList(kind+"Buckets.counters")
+	when, samples := a.takeList(kind+"Msecs.times"), a.takeList(kind+"Msecs.msecs")
 	if len(ends) != 24 || len(counters) != 24 || len(when) != len(samples) {
-		a.fault("%s has %d buckets with %d counters, %d samples with %d times", kind, len(ends), len(counters), len(samples), len(when))
+		a.errorf("%s has %d buckets with %d counters, %d samples with %d times", kind, len(ends), len(counters), len(samples), len(when))
 		return
 	}
 	var n, from float64
 	sum, each := exactly(0), bounds{age, 0}
 	for i, to := range ends {
 		if to != float64(int(1)<<i)/1000 {
-			a.fault("%s bucket %d ends at %v", kind, i, to)
+			a.errorf("%s bucket %d ends at %v", kind, i, to)
 		}
 		if i == len(ends)-1 {
 			to = age
@@ -209,13 +209,13 @@ func (a *audit) times(kind string, count bounds) {
 		}
 		from = to
 	}
-	a.within(kind+"Buckets.counters", n, count)
-	a.within(kind+"MsecCounter", takeField[float64](a, kind+"MsecCounter"), sum)
-	a.within("the number of "+kind+"Msecs", float64(len(samples)), bounds{min(n, 1), min(n, 64)})
+	a.checkWithin(kind+"Buckets.counters", n, count)
+	a.checkWithin(kind+"MsecCounter", takeField[float64](a, kind+"MsecCounter"), sum)
+	a.checkWithin("the number of "+kind+"Msecs", float64(len(samples)), bounds{min(n, 1), min(n, 64)})
 	mean := exactly(0)
 	for i, took := range samples {
-		a.within(kind+"Msecs.msecs", took, each)
-		a.within(kind+"Msecs.times", when[i], bounds{float64(a.begun.UnixMilli()), float64(time.Now().UnixMilli())})
+		a.checkWithin(kind+"Msecs.msecs", took, each)
+		a.checkWithin(kind+"Msecs.times", when[i], bounds{float64(a.started.UnixMilli()), float64(time.Now().UnixMilli())})
 		if when[i] > a.now-60_000 { // may be in the averaging window
 			mean[1] = max(mean[1], took)
 		}
@@ -223,15 +223,15 @@ func (a *audit) times(kind string, count bounds) {
 			mean[0] = slices.Min(samples)
 		}
 	}
-	a.within(kind+"Msec", takeField[float64](a, kind+"Msec"), mean)
+	a.checkWithin(kind+"Msec", takeField[float64](a, kind+"Msec"), mean)
 }
 
 // accumulate adds the zone's unchecked fields to the totals for compare.
-func (a *audit) addUp() {
+func (a *zoneChecker) accumulate() {
 	if a.totals[a.zone] == nil {
 		a.totals[a.zone] = map[string]float64{}
 	}
-	for field, v := range a.left {
+	for field, v := range a.unchecked {
 		n, _ := v.(float64) // compare reports non-numeric fields as unchecked
 		a.totals[a.zone][field] += n
 	}
@@ -239,8 +239,8 @@ func (a *audit) addUp() {
 
 // compare reports totals that are out of bounds or have no expectation. The sum zone must equal the
 // sum of the server zones.
-func (a *audit) compare(want map[string]wanted) {
-	sum := wanted{}
+func (a *zoneChecker) compare(want map[string]fieldBounds) {
+	sum := fieldBounds{}
 	for _, name := range []string{"rpc", "http", zones.Bulk} {
 		for field, n := range a.totals["server "+name] {
 			if name != zones.Bulk || field != "active" && field != "accepted" {
@@ -253,16 +253,16 @@ func (a *audit) compare(want map[string]wanted) {
 	for a.zone = range want {
 		for field, b := range want[a.zone] {
 			if got, ok := a.totals[a.zone][field]; ok {
-				a.within(field, got, b)
+				a.checkWithin(field, got, b)
 			} else {
-				a.fault("%s is missing", field)
+				a.errorf("%s is missing", field)
 			}
 			delete(a.totals[a.zone], field)
 		}
 	}
 	for a.zone = range a.totals {
 		if left := a.totals[a.zone]; len(left) > 0 {
-			a.fault("unchecked fields: %v", left)
+			a.errorf("unchecked fields: %v", left)
 		}
 	}
 }

@@ -38,7 +38,7 @@ func (c *Cluster) zones(node int) (s zones.Status) {
 }
 
 // flattenZones returns every value of a node's zones, keyed by metric name and labels.
-func numbersOf(s *zones.Status) map[string]float64 {
+func flattenZones(s *zones.Status) map[string]float64 {
 	all := map[string]float64{}
 	add := func(v float64, name string, labels ...string) { all[name+"{"+strings.Join(labels, ",")+"}"] = v }
 	times := func(name string, sum float64, counters []uint64, labels ...string) {
@@ -110,7 +110,7 @@ func numbersOf(s *zones.Status) map[string]float64 {
 }
 
 // scrapeZones returns a node's zone metrics, keyed like the result of flattenZones.
-func (c *Cluster) metricsOf(node int) map[string]float64 {
+func (c *Cluster) scrapeZones(node int) map[string]float64 {
 	c.t.Helper()
 	body, _ := c.Get(node, "/metrics")
 	parser := expfmt.NewTextParser(model.UTF8Validation)
@@ -144,7 +144,7 @@ func (c *Cluster) metricsOf(node int) map[string]float64 {
 }
 
 // streamZones returns the first message of a node's status stream.
-func (c *Cluster) streamed(node int) *zones.Status {
+func (c *Cluster) streamZones(node int) *zones.Status {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(c.t.Context(), time.Minute)
 	defer cancel()
@@ -167,11 +167,11 @@ const mixSize, mixReads = 100_000, 5
 // TestAllZoneFields runs a known workload, including failing requests, across several users, jobs
 // and directories. It checks every field of every zone in JSON, /metrics and the stream. Any zone
 // or field without an expectation fails the test.
-func TestEveryZone(t *testing.T) {
+func TestAllZoneFields(t *testing.T) {
 	t.Parallel()
-	begun := time.Now()
+	started := time.Now()
 	c := Up(t, 2, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_NETWORK_LOCAL_READS=false", "BENCHFS_METRICS_PUSH_INTERVAL=1s", "BENCHFS_CLUSTER_LIMIT=job slow bytes/s=1")
-	as := func(uid uint32, job string, do func(*client.FS)) {
+	runAs := func(uid uint32, job string, do func(*client.FS)) {
 		f, err := client.Dial(t.Context(), client.Config{Servers: c.Servers, Cred: &posix.Cred{UID: uid, GID: uid}, Job: job})
 		if err != nil {
 			t.Fatal(err)
@@ -181,24 +181,24 @@ func TestEveryZone(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	as(0, "setup", func(f *client.FS) {
+	runAs(0, "setup", func(f *client.FS) {
 		for _, dir := range []string{"/x", "/y", "/z"} {
 			if err := errors.Join(f.Mkdir(dir, 0o777), f.Chmod(dir, 0o777), f.WriteFile(dir+"/secret", nil, 0o600)); err != nil {
 				t.Fatal(err)
 			}
 		}
 	})
-	as(5001, "one", func(f *client.FS) { mix(t, f, "/x", 3) })
-	as(5002, "two", func(f *client.FS) { mix(t, f, "/y", 2) })
-	hasty := 0.0
+	runAs(5001, "one", func(f *client.FS) { runMixedWorkload(t, f, "/x", 3) })
+	runAs(5002, "two", func(f *client.FS) { runMixedWorkload(t, f, "/y", 2) })
+	earlyWrites := 0.0
 	// Once the client learns of the limit, a write would have to wait a day and gets EAGAIN
 	// instead.
-	as(5003, "slow", func(f *client.FS) {
-		wait(t, "the rate limit to apply", func() bool {
+	runAs(5003, "slow", func(f *client.FS) {
+		waitFor(t, "the rate limit to apply", func() bool {
 			time.Sleep(50 * time.Millisecond) // keep the number of writes small
-			err := f.WriteFile(fmt.Sprint("/z/", hasty), make([]byte, mixSize), 0o644)
+			err := f.WriteFile(fmt.Sprint("/z/", earlyWrites), make([]byte, mixSize), 0o644)
 			if err == nil {
-				hasty++
+				earlyWrites++
 			} else if !errors.Is(err, syscall.EAGAIN) {
 				t.Fatal(err)
 			}
@@ -206,21 +206,21 @@ func TestEveryZone(t *testing.T) {
 		})
 	})
 
-	want := zonesOfMix(hasty)
-	c.awaitZones(t, begun, want, c.streamed)
+	want := expectedZones(earlyWrites)
+	c.awaitZones(t, started, want, c.streamZones)
 	c.compareFormats(t) // bracketed by two verified snapshots
-	c.awaitZones(t, begun, want, func(node int) *zones.Status { return new(c.zones(node)) })
+	c.awaitZones(t, started, want, func(node int) *zones.Status { return new(c.zones(node)) })
 	one, two := c.zones(0).CacheZones["chunks"], c.zones(1).CacheZones["chunks"]
 	hits, misses := one.Responses["hit"]+two.Responses["hit"], one.Responses["miss"]+two.Responses["miss"]
 	if hits+misses != 5*mixReads || one.Out+two.Out != hits*mixSize || one.In+two.In != misses*mixSize {
 		t.Errorf("chunk caches after %d reads: %+v, %+v", 5*mixReads, one, two)
 	}
-	c.followConnection(t)
+	c.checkConnectionEvents(t)
 }
 
 // runMixedWorkload writes and reads files. For each file it also makes one invalid request and one
 // that is denied.
-func mix(t *testing.T, f *client.FS, dir string, files int) {
+func runMixedWorkload(t *testing.T, f *client.FS, dir string, files int) {
 	for i := range files {
 		name := fmt.Sprint(dir, "/", i)
 		if err := f.WriteFile(name, make([]byte, mixSize), 0o644); err != nil { // an open and a write
@@ -243,48 +243,48 @@ func mix(t *testing.T, f *client.FS, dir string, files int) {
 // expectedZones returns the expectations for TestAllZoneFields. earlyWrites is the number of writes
 // that succeeded before the rate limit applied. Zones that also count traffic between nodes have
 // only lower bounds.
-func zonesOfMix(hasty float64) map[string]wanted {
+func expectedZones(earlyWrites float64) map[string]fieldBounds {
 	const files, reads = 5, 5 * mixReads
-	writes, none, some := files+hasty, exactly(0), atLeast(0)
-	idle, cold := wanted{"inBytes": none, "outBytes": none, "active": none, "accepted": none, "refused": none}, wanted{"inBytes": none, "outBytes": none, "usedSize": none}
+	writes, none, some := files+earlyWrites, exactly(0), atLeast(0)
+	idle, cold := fieldBounds{"inBytes": none, "outBytes": none, "active": none, "accepted": none, "refused": none}, fieldBounds{"inBytes": none, "outBytes": none, "usedSize": none}
 	for class := range zones.Classes {
 		idle["responses."+class.String()] = none
 	}
 	for status := range zones.Statuses {
 		cold["responses."+status.String()] = none
 	}
-	plain := func(requests float64) wanted { return idle.with(wanted{"responses.ok": exactly(requests)}) }
-	mixed := func(files, more float64) wanted {
-		return plain(files*(2+2*mixReads) + more).with(wanted{
+	plain := func(requests float64) fieldBounds { return idle.with(fieldBounds{"responses.ok": exactly(requests)}) }
+	mixed := func(files, more float64) fieldBounds {
+		return plain(files*(2+2*mixReads) + more).with(fieldBounds{
 			"responses.client": exactly(files), "responses.denied": exactly(files), "inBytes": exactly(files * mixSize), "outBytes": exactly(files * mixReads * mixSize),
 		})
 	}
-	limited := func(more float64) wanted {
-		return plain(2*hasty + 1 + more).with(wanted{"responses.retry": exactly(1), "inBytes": exactly(hasty * mixSize)})
+	limited := func(more float64) fieldBounds {
+		return plain(2*earlyWrites + 1 + more).with(fieldBounds{"responses.retry": exactly(1), "inBytes": exactly(earlyWrites * mixSize)})
 	}
 	// Nodes call each other before they are ready.
-	talk := idle.with(wanted{"responses.ok": atLeast(1), "responses.retry": some, "responses.timeout": some, "inBytes": atLeast(1), "outBytes": atLeast(1)})
-	asked := talk.with(wanted{"responses.ok": atLeast(writes + reads), "responses.client": exactly(files), "responses.denied": exactly(files)})
-	const head = 1000 // maximum bytes per RPC besides the payload
-	return map[string]wanted{
+	peerTraffic := idle.with(fieldBounds{"responses.ok": atLeast(1), "responses.retry": some, "responses.timeout": some, "inBytes": atLeast(1), "outBytes": atLeast(1)})
+	allTraffic := peerTraffic.with(fieldBounds{"responses.ok": atLeast(writes + reads), "responses.client": exactly(files), "responses.denied": exactly(files)})
+	const overhead = 1000 // maximum bytes per RPC besides the payload
+	return map[string]fieldBounds{
 		// Creating the private file takes two requests in each directory.
 		"user root": plain(12), "job setup": plain(12), "directory /": plain(6),
 		"user 5001": mixed(3, 0), "job one": mixed(3, 0), "directory /x": mixed(3, 2),
 		"user 5002": mixed(2, 0), "job two": mixed(2, 0), "directory /y": mixed(2, 2),
 		"user 5003": limited(0), "job slow": limited(0), "directory /z": limited(2),
-		"client 127.0.0.1": asked.with(wanted{"inBytes": atLeast(2 * writes * mixSize), "outBytes": atLeast(reads * mixSize)}),
-		"server rpc":       asked.with(wanted{"active": atLeast(2), "accepted": atLeast(2 + 4)}),
-		"server http":      talk.with(wanted{"active": atLeast(2), "accepted": atLeast(2)}),
+		"client 127.0.0.1": allTraffic.with(fieldBounds{"inBytes": atLeast(2 * writes * mixSize), "outBytes": atLeast(reads * mixSize)}),
+		"server rpc":       allTraffic.with(fieldBounds{"active": atLeast(2), "accepted": atLeast(2 + 4)}),
+		"server http":      peerTraffic.with(fieldBounds{"active": atLeast(2), "accepted": atLeast(2)}),
 		// Each replica of a write is one request. Connections between nodes stay open.
-		"server bulk": plain(2*writes + reads).with(wanted{
-			"inBytes": {2 * writes * mixSize, 2*writes*(mixSize+head) + reads*head}, "outBytes": {reads * mixSize, reads*(mixSize+head) + 2*writes*head},
+		"server bulk": plain(2*writes + reads).with(fieldBounds{
+			"inBytes": {2 * writes * mixSize, 2*writes*(mixSize+overhead) + reads*overhead}, "outBytes": {reads * mixSize, reads*(mixSize+overhead) + 2*writes*overhead},
 			"responses.retry": some, "active": {1, 2}, "accepted": {1 + 3, 2 + 2*3},
 		}),
-		"upstream metadata": talk,
-		"upstream stores":   talk.with(wanted{"inBytes": some}),
-		"upstream chains":   talk.with(wanted{"responses.ok": atLeast(writes), "outBytes": {writes * mixSize, (writes + 1) * (mixSize + head)}}),
-		"cache metadata":    cold.with(wanted{"maxSize": exactly(2 * 1000)}),
-		"cache chunks": cold.with(wanted{ // reads may go to one replica or both
+		"upstream metadata": peerTraffic,
+		"upstream stores":   peerTraffic.with(fieldBounds{"inBytes": some}),
+		"upstream chains":   peerTraffic.with(fieldBounds{"responses.ok": atLeast(writes), "outBytes": {writes * mixSize, (writes + 1) * (mixSize + overhead)}}),
+		"cache metadata":    cold.with(fieldBounds{"maxSize": exactly(2 * 1000)}),
+		"cache chunks": cold.with(fieldBounds{ // reads may go to one replica or both
 			"maxSize": exactly(2 * 100 << 20), "usedSize": {files * mixSize, 4 * files * mixSize},
 			"responses.miss": {files, 2 * files}, "inBytes": {files * mixSize, 2 * files * mixSize},
 			"responses.hit": {reads - 2*files, reads - files}, "outBytes": {(reads - 2*files) * mixSize, (reads - files) * mixSize},
@@ -294,7 +294,7 @@ func zonesOfMix(hasty float64) map[string]wanted {
 
 // TestZonesUnderFaults checks zone statistics after data corruption, a node failure, and deletion
 // of zones that are in use.
-func TestZonesOfTrouble(t *testing.T) {
+func TestZonesUnderFaults(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3, "BENCHFS_CACHE_CHUNK_CACHE_MB=0", "BENCHFS_CLUSTER_OUT_AFTER=3s")
 	f := c.Client()
@@ -306,16 +306,16 @@ func TestZonesOfTrouble(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i := range c.Servers {
-		sectors(t, c, i, pattern, func(file *os.File, off int64) { _, err = file.WriteAt([]byte("TO"), off) })
+		forEachSector(t, c, i, pattern, func(file *os.File, off int64) { _, err = file.WriteAt([]byte("TO"), off) })
 	}
 	if _, e := f.ReadFile(dir + "/f"); err != nil || !errors.Is(e, syscall.EIO) {
 		t.Fatalf("corrupt data: %v; read: %v, want EIO", err, e)
 	}
-	wait(t, "one write and one failed read to be counted", func() bool {
-		m := c.metricsOf(leader(t, c))
+	waitFor(t, "one write and one failed read to be counted", func() bool {
+		m := c.scrapeZones(findLeader(t, c))
 		return m["benchfs_filter_requests_total{class=broken,filter=directory,name="+zone+"}"] == 1 && m["benchfs_filter_bytes_total{direction=in,filter=directory,name="+zone+"}"] > 1<<20
 	})
-	at := leader(t, c)
+	at := findLeader(t, c)
 	dead := (at + 1) % 3
 	if c.zones(at).ServerZones["unix"].Accepted+c.zones(dead).ServerZones["unix"].Accepted+c.zones((at + 2) % 3).ServerZones["unix"].Accepted != 1 {
 		t.Error("the short-circuit connection is not counted in the unix zone")
@@ -331,32 +331,32 @@ func TestZonesOfTrouble(t *testing.T) {
 		t.Fatal("cannot start benchfs events --follow")
 	}
 	defer func() { _, _ = follow.Process.Kill(), follow.Wait() }()
-	wait(t, "past events", func() bool { return readFile(t, events) != "" })
+	waitFor(t, "past events", func() bool { return readFile(t, events) != "" })
 	if err := f.Sync(); err != nil { // otherwise Close would wait for the dead node
 		t.Fatal(err)
 	}
 	c.Kill(dead)
-	spread(t, f, "/3/") // the first write blocks until the node is marked down
+	writeFileSet(t, f, "/3/") // the first write blocks until the node is marked down
 	awaitOut(t, c)
-	m, peer := c.metricsOf(at), "server="+c.Servers[dead]+",upstream=metadata}"
+	m, peer := c.scrapeZones(at), "server="+c.Servers[dead]+",upstream=metadata}"
 	if up, known := m["benchfs_upstream_server_up{"+peer]; !known || up != 0 || m["benchfs_upstream_requests_total{class=timeout,"+peer] == 0 {
 		t.Errorf("dead peer: up = %v, want 0 and at least one timed-out request", up)
 	}
-	if got := m["benchfs_server_requests_total{class=ok,zone=bulk}"]; got < spreadFiles {
-		t.Errorf("%v of %d writes are counted after the zones were deleted", got, spreadFiles)
+	if got := m["benchfs_server_requests_total{class=ok,zone=bulk}"]; got < fileSetSize {
+		t.Errorf("%v of %d writes are counted after the zones were deleted", got, fileSetSize)
 	}
-	here, _ := c.Get(at, "/status/slow")
-	if there, _ := c.Get((at+2)%3, "/status/slow"); !regexp.MustCompile(`"chunk.write"[^}]*"retries":[1-9]`).MatchString(here + there) {
-		t.Errorf("no slow write has retries: %s%s", here, there)
+	local, _ := c.Get(at, "/status/slow")
+	if remote, _ := c.Get((at+2)%3, "/status/slow"); !regexp.MustCompile(`"chunk.write"[^}]*"retries":[1-9]`).MatchString(local + remote) {
+		t.Errorf("no slow write has retries: %s%s", local, remote)
 	}
 	if out := c.Run("stats", "nodes", "--every", "100ms"); !strings.Contains(out, fmt.Sprintf("node%d (unreachable)", dead)) {
 		t.Errorf("benchfs stats does not report the dead node:\n%s", out)
 	}
-	wait(t, "a close event for a connection to the dead node", func() bool {
-		told, _ := c.Get(at, "/status/connections")
-		return regexp.MustCompile(`"close"[^}]*"to-raft","peer":"`+c.Servers[dead]+`"[^}]*"in_bytes"[^}]*"out_bytes"[^}]*"reason"`).MatchString(told) && strings.Contains(told, `"to-rpc"`)
+	waitFor(t, "a close event for a connection to the dead node", func() bool {
+		output, _ := c.Get(at, "/status/connections")
+		return regexp.MustCompile(`"close"[^}]*"to-raft","peer":"`+c.Servers[dead]+`"[^}]*"in_bytes"[^}]*"out_bytes"[^}]*"reason"`).MatchString(output) && strings.Contains(output, `"to-rpc"`)
 	})
-	wait(t, "the node failure event", func() bool {
+	waitFor(t, "the node failure event", func() bool {
 		return strings.Contains(readFile(t, events), fmt.Sprintf("of node%d is down", dead))
 	})
 }
@@ -367,10 +367,10 @@ func (c *Cluster) compareFormats(t *testing.T) {
 	t.Helper()
 	for i := range c.Servers {
 		s := c.zones(i)
-		before := numbersOf(&s)
-		metrics, live := c.metricsOf(i), numbersOf(c.streamed(i))
+		before := flattenZones(&s)
+		metrics, live := c.scrapeZones(i), flattenZones(c.streamZones(i))
 		s = c.zones(i)
-		after := numbersOf(&s)
+		after := flattenZones(&s)
 		if len(before) < 50 {
 			t.Errorf("node%d has only %d values", i, len(before))
 		}
@@ -395,24 +395,24 @@ func (c *Cluster) compareFormats(t *testing.T) {
 }
 
 // checkConnectionEvents opens and closes a connection and checks that both events are reported.
-func (c *Cluster) followConnection(t *testing.T) {
+func (c *Cluster) checkConnectionEvents(t *testing.T) {
 	t.Helper()
 	conn, err := net.Dial("tcp", c.HTTP[0])
 	if err != nil {
 		t.Fatal(err)
 	}
 	peer := conn.LocalAddr().String()
-	type answer struct {
+	type response struct {
 		Statistics struct {
 			Routes map[string]zones.RouteStatus `json:"by_route"`
 		}
 		Open   []struct{ Route, Peer string }
 		Events []zones.Event
 	}
-	await := func(what string, ok func(*answer) bool) {
+	await := func(what string, ok func(*response) bool) {
 		t.Helper()
 		for end := time.Now().Add(time.Minute); ; time.Sleep(10 * time.Millisecond) {
-			var a answer
+			var a response
 			body, _ := c.Get(0, "/status/connections")
 			if err := json.Unmarshal([]byte(body), &a); err != nil {
 				t.Fatal(err)
@@ -425,7 +425,7 @@ func (c *Cluster) followConnection(t *testing.T) {
 			}
 		}
 	}
-	has := func(a *answer, kind string) bool {
+	has := func(a *response, kind string) bool {
 		for _, e := range a.Events {
 			if e.Peer == peer && e.Kind == kind && e.Route == "http" {
 				return true
@@ -433,7 +433,7 @@ func (c *Cluster) followConnection(t *testing.T) {
 		}
 		return false
 	}
-	await("an open connection", func(a *answer) bool {
+	await("an open connection", func(a *response) bool {
 		for _, o := range a.Open {
 			if o.Peer == peer && o.Route == "http" {
 				return has(a, "open") && a.Statistics.Routes["http"].Active >= 1
@@ -444,5 +444,5 @@ func (c *Cluster) followConnection(t *testing.T) {
 	if err := conn.Close(); err != nil {
 		t.Fatal(err)
 	}
-	await("a closed connection", func(a *answer) bool { return has(a, "close") })
+	await("a closed connection", func(a *response) bool { return has(a, "close") })
 }

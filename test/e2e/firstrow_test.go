@@ -15,7 +15,7 @@ import (
 )
 
 // topRow returns the name in the first row of a 'benchfs top' table.
-func (c *Cluster) first(table string) string {
+func (c *Cluster) topRow(table string) string {
 	c.t.Helper()
 	var rows []struct{ Name string }
 	if err := json.Unmarshal([]byte(c.Run("top", table, "--once", "--json")), &rows); err != nil {
@@ -29,7 +29,7 @@ func (c *Cluster) first(table string) string {
 
 // With default settings, a hot directory, a slow peer and a slow disk each rank first in the web UI
 // and in 'benchfs top' within 15 seconds. TestWebUI and TestTop are quicker, partial checks.
-func TestFirstRow(t *testing.T) {
+func TestBottlenecksRankFirst(t *testing.T) {
 	if os.Getenv("BENCHFS_TEST_FULL") == "" {
 		t.Skip("needs BENCHFS_TEST_FULL=1")
 	}
@@ -50,23 +50,23 @@ func TestFirstRow(t *testing.T) {
 			}
 		}()
 	}
-	works := 1
+	workers := 1
 	work("/usual", 20*time.Millisecond)
 	t.Cleanup(func() {
 		stop()
-		for range works {
+		for range workers {
 			<-ended
 		}
 	})
-	b := c.browse(t, 0)
+	b := c.openWebUI(t, 0)
 	b.await("the usual directory", func() bool {
 		rows, _ := b.table("directories")
 		return len(rows) > 0 && rows[0]["Directory"] == "/usual"
 	})
-	await := func(begun time.Time, what string, ok func() bool) {
+	await := func(started time.Time, what string, ok func() bool) {
 		t.Helper()
 		b.await(what, ok)
-		if took := time.Since(begun); took > 15*time.Second {
+		if took := time.Since(started); took > 15*time.Second {
 			t.Errorf("%s took %v, want at most 15s", what, took)
 		}
 	}
@@ -75,44 +75,44 @@ func TestFirstRow(t *testing.T) {
 	}
 
 	time.Sleep(time.Minute) // fill the UI's rate window, which the new load must outweigh
-	begun := time.Now()
+	started := time.Now()
 	for range 4 {
-		works++
+		workers++
 		work("/hot", 0)
 	}
-	await(begun, "the hot directory first in benchfs top", func() bool { return c.first("directories") == "/hot" })
-	await(begun, "the hot directory first in the web UI", row("directories", "Directory", "/hot"))
+	await(started, "the hot directory first in benchfs top", func() bool { return c.topRow("directories") == "/hot" })
+	await(started, "the hot directory first in the web UI", row("directories", "Directory", "/hot"))
 
-	late, slow := (leader(t, c)+1)%3, (leader(t, c)+2)%3
-	node := fmt.Sprint("node", late)
-	stutter, enough := context.WithCancel(ctx)
-	defer enough()
-	works++
+	slowPeer, slowDisk := (findLeader(t, c)+1)%3, (findLeader(t, c)+2)%3
+	node := fmt.Sprint("node", slowPeer)
+	stutter, stopStutter := context.WithCancel(ctx)
+	defer stopStutter()
+	workers++
 	go func() { // let the node run only 10% of the time
 		defer func() { ended <- struct{}{} }()
 		for ; stutter.Err() == nil; time.Sleep(10 * time.Millisecond) {
-			c.Signal(late, syscall.SIGSTOP)
+			c.Signal(slowPeer, syscall.SIGSTOP)
 			time.Sleep(90 * time.Millisecond)
-			c.Signal(late, syscall.SIGCONT)
+			c.Signal(slowPeer, syscall.SIGCONT)
 		}
 	}()
-	begun = time.Now()
-	await(begun, "the slow peer first in benchfs top", func() bool { return strings.HasPrefix(c.first("peers"), node+" ") })
-	await(begun, "the slow peer first in the web UI", row("peers", "Peer", node))
-	enough()
+	started = time.Now()
+	await(started, "the slow peer first in benchfs top", func() bool { return strings.HasPrefix(c.topRow("peers"), node+" ") })
+	await(started, "the slow peer first in the web UI", row("peers", "Peer", node))
+	stopStutter()
 
-	node = fmt.Sprint("node", slow)
+	node = fmt.Sprint("node", slowDisk)
 	c.env = append(c.env, "BENCHFS_FAILPOINTS=chunk.data.before-write=sleep(200ms)")
-	c.Kill(slow)
-	c.Start(slow)
+	c.Kill(slowDisk)
+	c.Start(slowDisk)
 	for end := time.Now().Add(time.Minute); !strings.Contains(c.Run("top", "disks", "--once", "--every", "100ms"), node); {
 		if time.Now().After(end) {
 			t.Fatal("the node did not restart")
 		}
 	}
-	begun = time.Now()
-	await(begun, "the slow disk first in benchfs top", func() bool { return strings.HasPrefix(c.first("disks"), node+":") })
-	await(begun, "the slow disk first in the web UI", row("disks", "Node", node))
+	started = time.Now()
+	await(started, "the slow disk first in benchfs top", func() bool { return strings.HasPrefix(c.topRow("disks"), node+":") })
+	await(started, "the slow disk first in the web UI", row("disks", "Node", node))
 
 	c.Signal(2, syscall.SIGSTOP)
 	await(time.Now(), "the paused node as down", func() bool {

@@ -25,11 +25,11 @@ const floodMemory = 512 << 20
 
 // limitMemory restarts node i in a cgroup with the given memory limit. The returned function
 // reports the peak usage in bytes.
-func (c *Cluster) bound(i int, bytes int64) (peak func() int64) {
+func (c *Cluster) limitMemory(i int, bytes int64) (peak func() int64) {
 	c.t.Helper()
-	root, limit, most := "/sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.max_usage_in_bytes"
+	root, limitFile, peakFile := "/sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.max_usage_in_bytes"
 	if _, err := os.Stat(root); err != nil {
-		root, limit, most = "/sys/fs/cgroup", "memory.max", "memory.peak"
+		root, limitFile, peakFile = "/sys/fs/cgroup", "memory.max", "memory.peak"
 	}
 	dir := filepath.Join(root, fmt.Sprintf("benchfs-test-%d", os.Getpid()))
 	if err := os.Mkdir(dir, 0o755); err != nil {
@@ -39,14 +39,14 @@ func (c *Cluster) bound(i int, bytes int64) (peak func() int64) {
 		c.Kill(i)
 		_ = os.Remove(dir) // a leftover empty cgroup is harmless
 	})
-	if err := os.WriteFile(filepath.Join(dir, limit), strconv.AppendInt(nil, bytes, 10), 0o644); err != nil {
+	if err := os.WriteFile(filepath.Join(dir, limitFile), strconv.AppendInt(nil, bytes, 10), 0o644); err != nil {
 		c.t.Skipf("needs the cgroup memory controller: %v", err)
 	}
 	c.Kill(i)
 	c.Start(i, "sh", "-c", `echo $$ > "$0" && exec "$@"`, filepath.Join(dir, "cgroup.procs"))
 	c.Run("up", "--dir", c.Dir) // waits until the node is ready
 	return func() int64 {
-		text, err := os.ReadFile(filepath.Join(dir, most))
+		text, err := os.ReadFile(filepath.Join(dir, peakFile))
 		if err != nil {
 			c.t.Fatal(err)
 		}
@@ -60,7 +60,7 @@ func (c *Cluster) bound(i int, bytes int64) (peak func() int64) {
 
 // startStallingProxy forwards each connection to node for sendBytes and recvBytes, then stalls it
 // without closing it.
-func clog(t *testing.T, node string, there, back int64) (addr string) {
+func startStallingProxy(t *testing.T, node string, sendBytes, recvBytes int64) (addr string) {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -70,18 +70,18 @@ func clog(t *testing.T, node string, there, back int64) (addr string) {
 	t.Cleanup(func() { cancel(); _ = l.Close() })
 	go func() {
 		for {
-			near, err := l.Accept()
+			downstream, err := l.Accept()
 			if err != nil {
 				return
 			}
-			far, err := net.Dial("tcp", node)
+			upstream, err := net.Dial("tcp", node)
 			if err != nil {
-				_ = near.Close()
+				_ = downstream.Close()
 				continue
 			}
-			context.AfterFunc(ctx, func() { _, _ = near.Close(), far.Close() })
-			go func() { _, _ = io.CopyN(far, near, there) }()
-			go func() { _, _ = io.CopyN(near, far, back) }()
+			context.AfterFunc(ctx, func() { _, _ = downstream.Close(), upstream.Close() })
+			go func() { _, _ = io.CopyN(upstream, downstream, sendBytes) }()
+			go func() { _, _ = io.CopyN(downstream, upstream, recvBytes) }()
 		}
 	}()
 	return l.Addr().String()
@@ -90,12 +90,12 @@ func clog(t *testing.T, node string, there, back int64) (addr string) {
 // A node with a low memory limit is not OOM-killed by abusive clients, and keeps serving others.
 func TestFloods(t *testing.T) {
 	t.Parallel()
-	lasting := 3 * time.Second
+	duration := 3 * time.Second
 	if os.Getenv("BENCHFS_TEST_FULL") != "" {
-		lasting = 30 * time.Second
+		duration = 30 * time.Second
 	}
 	c := Up(t, 1)
-	peak := c.bound(0, floodMemory)
+	peak := c.limitMemory(0, floodMemory)
 	f := c.Client()
 	data := make([]byte, 64<<20)
 	if err := f.WriteFile("/large", data, 0o644); err != nil {
@@ -116,7 +116,7 @@ func TestFloods(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	place := func(i int) wire.Place {
+	chunkAddr := func(i int) wire.Place {
 		id := chunkstore.ID{Ino: info.Sys().(*posix.Attr).Ino, Index: uint64(i % 16)}
 		l := placement.Layout{ChunkBytes: 4 << 20, Replicas: 1}
 		chain, _ := m.Map.Locate(l, id.Ino, id.Index)
@@ -145,10 +145,10 @@ func TestFloods(t *testing.T) {
 		{"writes with stalled payloads", func(ctx context.Context) {
 			var g sync.WaitGroup
 			for range 32 {
-				addr, x := clog(t, c.Servers[0], 256<<10, 1<<20), newClient()
+				addr, x := startStallingProxy(t, c.Servers[0], 256<<10, 1<<20), newClient()
 				for i := range 8 {
 					g.Go(func() {
-						_, _, _ = rpc.CallBulk(ctx, x, addr, wire.WriteChunk, &wire.WriteChunkRequest{Place: place(i)}, [][]byte{data[:4<<20]}, nil)
+						_, _, _ = rpc.CallBulk(ctx, x, addr, wire.WriteChunk, &wire.WriteChunkRequest{Place: chunkAddr(i)}, [][]byte{data[:4<<20]}, nil)
 					})
 				}
 			}
@@ -157,10 +157,10 @@ func TestFloods(t *testing.T) {
 		{"reads with unconsumed responses", func(ctx context.Context) {
 			var g sync.WaitGroup
 			for range 8 {
-				addr, x := clog(t, c.Servers[0], 1<<20, 256<<10), newClient()
+				addr, x := startStallingProxy(t, c.Servers[0], 1<<20, 256<<10), newClient()
 				for i := range 100 {
 					g.Go(func() {
-						_, _, _ = rpc.CallBulk(ctx, x, addr, wire.ReadChunk, &wire.ReadChunkRequest{Place: place(i), Len: 4 << 20}, nil, make([]byte, 4<<20))
+						_, _, _ = rpc.CallBulk(ctx, x, addr, wire.ReadChunk, &wire.ReadChunkRequest{Place: chunkAddr(i), Len: 4 << 20}, nil, make([]byte, 4<<20))
 					})
 				}
 			}
@@ -181,7 +181,7 @@ func TestFloods(t *testing.T) {
 	}
 	for _, flood := range floods {
 		t.Run(flood.name, func(t *testing.T) {
-			ctx, cancel := context.WithTimeout(ctx, lasting)
+			ctx, cancel := context.WithTimeout(ctx, duration)
 			defer cancel()
 			ended := make(chan struct{})
 			go func() { defer close(ended); flood.run(ctx) }()

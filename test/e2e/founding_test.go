@@ -20,15 +20,15 @@ import (
 type daemon struct {
 	id, http string
 	log      string // path of the log file
-	ended    chan struct{}
+	exited   chan struct{}
 	process  *os.Process
 }
 
 // startDaemon starts a node and kills it when the test ends.
-func launch(t *testing.T, id string, port int, peers string, env ...string) *daemon {
+func startDaemon(t *testing.T, id string, port int, peers string, env ...string) *daemon {
 	t.Helper()
 	dir := filepath.Join(t.TempDir(), id)
-	d := &daemon{id: id, http: fmt.Sprintf("127.0.0.1:%d", port+1), log: dir + ".log", ended: make(chan struct{})}
+	d := &daemon{id: id, http: fmt.Sprintf("127.0.0.1:%d", port+1), log: dir + ".log", exited: make(chan struct{})}
 	out, err := os.Create(d.log)
 	if err != nil {
 		t.Fatal(err)
@@ -46,10 +46,10 @@ func launch(t *testing.T, id string, port int, peers string, env ...string) *dae
 		t.Fatal(err)
 	}
 	d.process = cmd.Process
-	go func() { defer close(d.ended); _ = cmd.Wait() }()
+	go func() { defer close(d.exited); _ = cmd.Wait() }()
 	t.Cleanup(func() {
 		_ = d.process.Signal(syscall.SIGKILL)
-		<-d.ended
+		<-d.exited
 		if t.Failed() {
 			log, _ := os.ReadFile(d.log)
 			t.Logf("%s's log:\n%s", id, log[max(0, len(log)-4000):])
@@ -74,7 +74,7 @@ func (d *daemon) health(t *testing.T) (h health) {
 			_ = resp.Body.Close()
 		}
 		select {
-		case <-d.ended:
+		case <-d.exited:
 			t.Fatalf("%s exited", d.id)
 		default:
 		}
@@ -88,7 +88,7 @@ func (d *daemon) health(t *testing.T) (h health) {
 
 // Nodes bootstrap a single cluster in any start order. Each node starts only after the previous
 // ones have completed a discovery attempt.
-func TestFounding(t *testing.T) {
+func TestBootstrapOrder(t *testing.T) {
 	const all, byName = "a b c", "A B C"
 	tests := map[string]struct {
 		order string            // start order; "ab c" starts a and b together
@@ -126,10 +126,10 @@ func TestFounding(t *testing.T) {
 					for _, p := range strings.Fields(tt.peers[id]) {
 						peers = append(peers, address(p))
 					}
-					nodes = append(nodes, launch(t, id, port+2*strings.Index("abcd", id), strings.Join(peers, ",")))
+					nodes = append(nodes, startDaemon(t, id, port+2*strings.Index("abcd", id), strings.Join(peers, ",")))
 				}
 				for _, d := range nodes {
-					wait(t, d.id+" to attempt discovery", func() bool {
+					waitFor(t, d.id+" to attempt discovery", func() bool {
 						h := d.health(t)
 						return h.Status == "ok" || h.Trouble != "looking for the cluster"
 					})
@@ -137,7 +137,7 @@ func TestFounding(t *testing.T) {
 			}
 			var clusters []string
 			for _, d := range nodes {
-				wait(t, d.id+" to serve", func() bool { return d.health(t).Status == "ok" })
+				waitFor(t, d.id+" to serve", func() bool { return d.health(t).Status == "ok" })
 				clusters = append(clusters, d.health(t).Cluster)
 			}
 			if slices.Sort(clusters); len(slices.Compact(clusters)) != 1 {
@@ -178,9 +178,9 @@ func TestStatusWithoutLeader(t *testing.T) {
 
 	port := ports.Reserve(t)
 	missing := fmt.Sprintf("127.0.0.1:%d", port+2)
-	launch(t, "a", port, missing)
+	startDaemon(t, "a", port, missing)
 	alone := fmt.Sprintf("127.0.0.1:%d", port)
-	wait(t, "the status to explain the pending bootstrap", func() bool {
+	waitFor(t, "the status to explain the pending bootstrap", func() bool {
 		_, errs, code := c.Try("--server", alone, "cluster", "status")
 		return code == 1 && strings.Contains(errs, "a "+alone+": no peer belongs to a cluster") && strings.Contains(errs, "no response from "+missing)
 	})

@@ -45,13 +45,13 @@ func (r *dentryRecord) Code(c *codec.Coder) {
 }
 
 // editDump rewrites a dump in place. The callbacks may modify a record, or return false to drop it.
-func edit(t *testing.T, name string, inode func(*inodeRecord) (keep bool), dentry func(*dentryRecord) (keep bool)) {
+func editDump(t *testing.T, name string, inode func(*inodeRecord) (keep bool), dentry func(*dentryRecord) (keep bool)) {
 	t.Helper()
 	b, err := os.ReadFile(name)
 	if err != nil {
 		t.Fatal(err)
 	}
-	out, gone := slices.Clone(b[:12]), uint64(0)
+	out, dropped := slices.Clone(b[:12]), uint64(0)
 	for b = b[12:]; len(b) > 0; {
 		n := binary.LittleEndian.Uint32(b)
 		block := b[8 : 8+n]
@@ -59,11 +59,11 @@ func edit(t *testing.T, name string, inode func(*inodeRecord) (keep bool), dentr
 		switch block[0] {
 		case 0:
 			records, _ := binary.Uvarint(block[1:])
-			block = binary.AppendUvarint([]byte{0}, records-gone)
+			block = binary.AppendUvarint([]byte{0}, records-dropped)
 		case 2:
-			block = editBlock(t, block, inode, &gone)
+			block = editBlock(t, block, inode, &dropped)
 		case 3:
-			block = editBlock(t, block, dentry, &gone)
+			block = editBlock(t, block, dentry, &dropped)
 		}
 		out = binary.LittleEndian.AppendUint32(out, uint32(len(block)))
 		out = binary.LittleEndian.AppendUint32(out, crc32.Checksum(block, crc32.MakeTable(crc32.Castagnoli)))
@@ -74,7 +74,7 @@ func edit(t *testing.T, name string, inode func(*inodeRecord) (keep bool), dentr
 	}
 }
 
-func editBlock[R any, P wire.Ptr[R]](t *testing.T, block []byte, change func(P) bool, gone *uint64) []byte {
+func editBlock[R any, P wire.Ptr[R]](t *testing.T, block []byte, change func(P) bool, dropped *uint64) []byte {
 	t.Helper()
 	out := []byte{block[0]}
 	for c := codec.NewDecoder(block[1:]); len(c.Bytes()) > 0; {
@@ -85,14 +85,14 @@ func editBlock[R any, P wire.Ptr[R]](t *testing.T, block []byte, change func(P) 
 		if change(r) {
 			out = codec.Append(out, r)
 		} else {
-			*gone++
+			*dropped++
 		}
 	}
 	return out
 }
 
 // fsckReport is the output of 'fsck --json'.
-type checks struct {
+type fsckReport struct {
 	Inodes int
 	Faults []struct {
 		Kind, Path, Text string
@@ -101,14 +101,14 @@ type checks struct {
 }
 
 // runFsck returns the inconsistencies as sorted "kind path" strings, and the number not repaired.
-func fsck(t *testing.T, c *Cluster, args ...string) (faults []string, left int) {
+func runFsck(t *testing.T, c *Cluster, args ...string) (faults []string, left int) {
 	t.Helper()
 	out, errs, code := c.Try(append([]string{"fsck", "--json"}, args...)...)
-	var s checks
+	var s fsckReport
 	if code != 0 && code != 3 {
 		t.Fatalf("fsck: exit %d\n%s", code, errs)
 	}
-	parse(t, out, &s)
+	parseJSON(t, out, &s)
 	for _, f := range s.Faults {
 		faults = append(faults, f.Kind+" "+f.Path)
 		if !f.Repaired {
@@ -135,19 +135,19 @@ func TestFsck(t *testing.T) {
 	c.Run("sync", dir+"/src", ":/src")
 	c.Run("layout", "set", "--replicas", "1", "/src")
 	c.Run("cp", "/src/single", "/src/one")
-	if faults, _ := fsck(t, c); len(faults) > 0 {
+	if faults, _ := runFsck(t, c); len(faults) > 0 {
 		t.Fatalf("fsck of a healthy cluster found %q", faults)
 	}
 	ino := func(path string) uint64 {
 		var s []struct{ Ino uint64 }
-		parse(t, c.Run("stat", "--json", path), &s)
+		parseJSON(t, c.Run("stat", "--json", path), &s)
 		return s[0].Ino
 	}
 	gone, linked, names, long := ino("/src/names/gone"), ino("/src/names/linked"), ino("/src/names"), ino("/src/data/long")
 	src, r1, r2, reparented := ino("/src"), ino("/src/r1"), ino("/src/r2"), ino("/src/reparented")
 
 	c.Run("dump", dir+"/dump")
-	edit(t, dir+"/dump", func(r *inodeRecord) bool {
+	editDump(t, dir+"/dump", func(r *inodeRecord) bool {
 		switch uint64(r.Ino) {
 		case gone:
 			return false
@@ -178,13 +178,13 @@ func TestFsck(t *testing.T) {
 		"behind /src/data/long", "dangling /src/names/gone", "entries /src", "entries /src/names", "links /src", "links /src/names/linked", "loop ",
 		"lost ", "lost ", "lost ", "orphan /src/names/gone", "parent ", "parent ", "parent /src/reparented",
 	}
-	if faults, left := fsck(t, c); !slices.Equal(faults, want) || left != len(want) {
+	if faults, left := runFsck(t, c); !slices.Equal(faults, want) || left != len(want) {
 		t.Errorf("found %q, %d unrepaired; want %q", faults, left, want)
 	}
-	if _, left := fsck(t, c, "--repair"); left > 0 {
+	if _, left := runFsck(t, c, "--repair"); left > 0 {
 		t.Errorf("%d inconsistencies were not repaired", left)
 	}
-	if faults, _ := fsck(t, c); len(faults) > 0 {
+	if faults, _ := runFsck(t, c); len(faults) > 0 {
 		t.Errorf("fsck after repair found %q", faults)
 	}
 	c.Run("sync", ":/", dir+"/back")
@@ -192,17 +192,17 @@ func TestFsck(t *testing.T) {
 		cmp src/sparse back/src/sparse; test ! -e back/src/names/gone; test -d back/src/reparented; find back/lost+found -name x -o -name y | grep -q .`)
 
 	copied, one := posix.Ino(ino("/src/data/copy")), posix.Ino(ino("/src/one"))
-	takeChunks(t, c, 0, copied)
-	takeChunks(t, c, 0, one)
-	takeChunks(t, c, 1, one)
+	deleteReplicas(t, c, 0, copied)
+	deleteReplicas(t, c, 0, one)
+	deleteReplicas(t, c, 1, one)
 	want = []string{"copy /src/data/copy", "copy /src/data/copy", "missing /src/one"}
-	if faults, left := fsck(t, c, "--repair"); !slices.Equal(faults, want) || left != 1 {
+	if faults, left := runFsck(t, c, "--repair"); !slices.Equal(faults, want) || left != 1 {
 		t.Errorf("after deleting replicas: %q, %d unrepaired; want %q", faults, left, want)
 	}
 	c.Run("rm", "/src/one")
-	wait(t, "the replicas to be restored", func() bool { return countChunks(t, c, 0, copied) == 2 })
-	wait(t, "the repair to finish", func() bool { return !strings.Contains(c.Status(), "Placement groups") })
-	if faults, _ := fsck(t, c); len(faults) > 0 {
+	waitFor(t, "the replicas to be restored", func() bool { return countChunks(t, c, 0, copied) == 2 })
+	waitFor(t, "the repair to finish", func() bool { return !strings.Contains(c.Status(), "Placement groups") })
+	if faults, _ := runFsck(t, c); len(faults) > 0 {
 		t.Errorf("final fsck found %q", faults)
 	}
 	c.Run("get", "/src/data/copy", dir+"/copy")
@@ -210,7 +210,7 @@ func TestFsck(t *testing.T) {
 }
 
 // withTarget calls fn with an RPC client and the ID of the node's target.
-func onTarget(t *testing.T, c *Cluster, node int, fn func(ctx context.Context, r *rpc.Client, target placement.TargetID) error) {
+func withTarget(t *testing.T, c *Cluster, node int, fn func(ctx context.Context, r *rpc.Client, target placement.TargetID) error) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
@@ -227,9 +227,9 @@ func onTarget(t *testing.T, c *Cluster, node int, fn func(ctx context.Context, r
 }
 
 // deleteReplicas removes a file's chunks from one node, bypassing the metadata and replication.
-func takeChunks(t *testing.T, c *Cluster, node int, ino posix.Ino) {
+func deleteReplicas(t *testing.T, c *Cluster, node int, ino posix.Ino) {
 	t.Helper()
-	onTarget(t, c, node, func(ctx context.Context, r *rpc.Client, target placement.TargetID) error {
+	withTarget(t, c, node, func(ctx context.Context, r *rpc.Client, target placement.TargetID) error {
 		_, err := rpc.Call(ctx, r, c.Servers[node], wire.RemoveFiles, &wire.RemoveFilesRequest{Target: target, Inos: []posix.Ino{ino}})
 		return err
 	})
@@ -237,7 +237,7 @@ func takeChunks(t *testing.T, c *Cluster, node int, ino posix.Ino) {
 
 func countChunks(t *testing.T, c *Cluster, node int, ino posix.Ino) (n int64) {
 	t.Helper()
-	onTarget(t, c, node, func(ctx context.Context, r *rpc.Client, target placement.TargetID) error {
+	withTarget(t, c, node, func(ctx context.Context, r *rpc.Client, target placement.TargetID) error {
 		reply, err := rpc.Call(ctx, r, c.Servers[node], wire.FileExtent, &wire.FileExtentRequest{Target: target, Ino: ino})
 		if err == nil {
 			n = reply.Chunks

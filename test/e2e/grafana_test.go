@@ -22,24 +22,24 @@ var legendLabel = regexp.MustCompile(`{{(\w+)}}`)
 
 // panelHasData reports whether every query of p returns data. It fails the test if a result lacks a
 // label used in the legend.
-func (c *Cluster) answered(p panel) bool {
+func (c *Cluster) panelHasData(p panel) bool {
 	c.t.Helper()
 	for _, q := range p.Targets {
 		expr := strings.NewReplacer("$__rate_interval", "1m", "$instance", ".*").Replace(q.Expr)
 		body, code := c.Get(0, "/api/v1/query?query="+url.QueryEscape(expr))
-		var answer struct {
+		var response struct {
 			Data struct {
 				Result []struct{ Metric map[string]string }
 			}
 		}
-		if err := json.Unmarshal([]byte(body), &answer); err != nil || code != http.StatusOK {
+		if err := json.Unmarshal([]byte(body), &response); err != nil || code != http.StatusOK {
 			c.t.Fatalf("%s: %s\n%s", p.Title, expr, body)
 		}
-		if len(answer.Data.Result) == 0 {
+		if len(response.Data.Result) == 0 {
 			return false
 		}
 		for _, label := range legendLabel.FindAllStringSubmatch(q.LegendFormat, -1) {
-			if answer.Data.Result[0].Metric[label[1]] == "" {
+			if response.Data.Result[0].Metric[label[1]] == "" {
 				c.t.Fatalf("%s: result has no label %s: %s", p.Title, label[1], expr)
 			}
 		}
@@ -66,8 +66,8 @@ func TestGrafanaDashboards(t *testing.T) {
 			t.Fatalf("%s: %d panels, %v", file, len(board.Panels), err)
 		}
 		for _, p := range board.Panels {
-			for begun := time.Now(); !c.answered(p); time.Sleep(100 * time.Millisecond) {
-				if time.Since(begun) > time.Minute {
+			for started := time.Now(); !c.panelHasData(p); time.Sleep(100 * time.Millisecond) {
+				if time.Since(started) > time.Minute {
 					t.Errorf("%s: %s has no data", file, p.Title)
 					break
 				}

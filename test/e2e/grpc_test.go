@@ -54,7 +54,7 @@ func TestGRPC(t *testing.T) {
 	if r, err := m.Write(ctx, writeRequest(t, "by_grpc", now, "a", "b")); err != nil || r.Samples != 2 {
 		t.Fatalf("write: %v %v", r, err)
 	}
-	if got := ask(t, c, 0, `sum(by_grpc)`); got != 3 {
+	if got := queryValue(t, c, 0, `sum(by_grpc)`); got != 3 {
 		t.Errorf("sum over HTTP = %v, want 3", got)
 	}
 	for query, want := range map[string]string{`by_grpc{n="b"}`: "2", "7 * 6": "42", `"text"`: "text"} {

@@ -14,7 +14,7 @@ import (
 )
 
 // A node disconnects peers that send garbage or nothing to its RPC port, and keeps serving others.
-func TestStrangers(t *testing.T) {
+func TestGarbageOnRPCPort(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1)
 	f := c.Client()

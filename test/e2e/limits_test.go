@@ -18,7 +18,7 @@ import (
 )
 
 // clientAs connects to the cluster with the given UID and GID.
-func (c *Cluster) as(uid uint32) *client.FS {
+func (c *Cluster) clientAs(uid uint32) *client.FS {
 	c.t.Helper()
 	f, err := client.Dial(c.t.Context(), client.Config{Servers: c.Servers, Cred: &posix.Cred{UID: uid, GID: uid}, Timeout: 20 * time.Second})
 	if err != nil {
@@ -33,25 +33,25 @@ func (c *Cluster) as(uid uint32) *client.FS {
 func TestQuota(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1)
-	root, user, other := c.Client(), c.as(4711), c.as(4712)
+	root, user, other := c.Client(), c.clientAs(4711), c.clientAs(4712)
 	if err := errors.Join(root.Mkdir("/q", 0o777), root.Chmod("/q", 0o777)); err != nil {
 		t.Fatal(err)
 	}
-	c.reload("limit = []", `limit = ["user 4711 files=4 bytes=1M"]`)
-	made := 0
-	for end := time.Now().Add(time.Minute); ; made++ { // the reload takes effect asynchronously
-		err := user.WriteFile(fmt.Sprint("/q/", made), []byte("x"), 0o644)
+	c.reloadConfig("limit = []", `limit = ["user 4711 files=4 bytes=1M"]`)
+	created := 0
+	for end := time.Now().Add(time.Minute); ; created++ { // the reload takes effect asynchronously
+		err := user.WriteFile(fmt.Sprint("/q/", created), []byte("x"), 0o644)
 		if errors.Is(err, syscall.EDQUOT) {
 			break
 		} else if err != nil || time.Now().After(end) {
-			t.Fatalf("file %d: %v", made, err)
+			t.Fatalf("file %d: %v", created, err)
 		}
 	}
 	if err := errors.Join(other.WriteFile("/q/other", []byte("x"), 0o644), root.WriteFile("/q/root", []byte("x"), 0o644)); err != nil {
 		t.Errorf("users without a quota: %v", err)
 	}
-	if told, _ := c.Get(0, "/status/limits"); !strings.Contains(told, `"name":"4711","bytes":1048576,"files":4,"bytes_owned":`) || !strings.Contains(told, `"files_owned":4}`) {
-		t.Errorf("/status/limits = %s", told)
+	if output, _ := c.Get(0, "/status/limits"); !strings.Contains(output, `"name":"4711","bytes":1048576,"files":4,"bytes_owned":`) || !strings.Contains(output, `"files_owned":4}`) {
+		t.Errorf("/status/limits = %s", output)
 	}
 	if err := user.Mkdir("/q/dir", 0o755); !errors.Is(err, syscall.EDQUOT) {
 		t.Errorf("mkdir over quota: %v, want EDQUOT", err)
@@ -59,8 +59,8 @@ func TestQuota(t *testing.T) {
 	if err := user.WriteFile("/q/0", []byte("again"), 0o644); err != nil {
 		t.Errorf("overwrite existing file: %v", err)
 	}
-	for i := range made - 3 {
-		if err := user.Remove(fmt.Sprint("/q/", made-1-i)); err != nil {
+	for i := range created - 3 {
+		if err := user.Remove(fmt.Sprint("/q/", created-1-i)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -111,7 +111,10 @@ func TestDirectoryQuota(t *testing.T) {
 	if err := errors.Join(f.MkdirAll("/few/a/b/c", 0o755), f.Symlink("/few/a/b", "/link"), f.Mkdir("/small", 0o755)); err != nil {
 		t.Fatal(err)
 	}
-	wait(t, "directory usage to be computed", func() bool { told, _ := c.Get(0, "/status/limits"); return strings.Contains(told, `"files_owned":3}`) })
+	waitFor(t, "directory usage to be computed", func() bool {
+		output, _ := c.Get(0, "/status/limits")
+		return strings.Contains(output, `"files_owned":3}`)
+	})
 	for _, name := range []string{"/few/x", "/link/c/x"} {
 		if err := f.WriteFile(name, nil, 0o644); !errors.Is(err, syscall.EDQUOT) {
 			t.Errorf("%s: %v", name, err)
@@ -120,7 +123,7 @@ func TestDirectoryQuota(t *testing.T) {
 	if err := errors.Join(f.WriteFile("/elsewhere", nil, 0o644), f.Rename("/few/a/b", "/b")); err != nil {
 		t.Fatal(err)
 	}
-	wait(t, "quota to be released", func() bool { return f.Mkdir("/few/x", 0o755) == nil })
+	waitFor(t, "quota to be released", func() bool { return f.Mkdir("/few/x", 0o755) == nil })
 
 	file, err := f.Create("/small/grows")
 	if err != nil {
@@ -130,13 +133,13 @@ func TestDirectoryQuota(t *testing.T) {
 	if err := f.Truncate("/elsewhere", 2<<20); err != nil {
 		t.Fatal(err)
 	}
-	for way, err := range map[string]error{"ftruncate": file.Truncate(2 << 20), "rename": f.Rename("/elsewhere", "/small/x"), "link": f.Link("/elsewhere", "/small/y")} {
+	for op, err := range map[string]error{"ftruncate": file.Truncate(2 << 20), "rename": f.Rename("/elsewhere", "/small/x"), "link": f.Link("/elsewhere", "/small/y")} {
 		if !errors.Is(err, syscall.EDQUOT) {
-			t.Errorf("%s over quota: %v, want EDQUOT", way, err)
+			t.Errorf("%s over quota: %v, want EDQUOT", op, err)
 		}
 	}
 	written := 0
-	wait(t, "the quota to be exhausted", func() bool {
+	waitFor(t, "the quota to be exhausted", func() bool {
 		var n int
 		n, err = file.Write(make([]byte, 4096))
 		written += n
@@ -149,11 +152,11 @@ func TestDirectoryQuota(t *testing.T) {
 
 // Job and client quotas count bytes written, including overwrites, across nodes. Resetting the zone
 // allows writes again.
-func TestQuotaOfWrites(t *testing.T) {
+func TestWriteQuota(t *testing.T) {
 	t.Parallel()
-	for who, zone := range map[string]string{"job nightly": "job@nightly", "client 127.0.0.1": "writer@127.0.0.1"} {
-		t.Run(strings.Fields(who)[0], func(t *testing.T) {
-			c := Up(t, 2, "BENCHFS_STORAGE_REPLICAS=1", "BENCHFS_CLUSTER_LIMIT="+who+" bytes=64K")
+	for subject, zone := range map[string]string{"job nightly": "job@nightly", "client 127.0.0.1": "writer@127.0.0.1"} {
+		t.Run(strings.Fields(subject)[0], func(t *testing.T) {
+			c := Up(t, 2, "BENCHFS_STORAGE_REPLICAS=1", "BENCHFS_CLUSTER_LIMIT="+subject+" bytes=64K")
 			f, err := client.Dial(t.Context(), client.Config{Servers: c.Servers, Job: "nightly"})
 			if err != nil {
 				t.Fatal(err)
@@ -172,19 +175,19 @@ func TestQuotaOfWrites(t *testing.T) {
 				}
 				return err == nil
 			}
-			wait(t, "the quota to be exhausted", func() bool { return !write() })
+			waitFor(t, "the quota to be exhausted", func() bool { return !write() })
 			if _, err := f.ReadFile("/file"); err != nil || written < 64<<10 {
 				t.Errorf("wrote %d bytes, want at least 64 KiB; read: %v", written, err)
 			}
-			wait(t, "usage to equal the bytes written", func() bool {
+			waitFor(t, "usage to equal the bytes written", func() bool {
 				counted := 0
 				for i := range c.HTTP { // the leader may have changed
 					var limits []struct {
 						Bytes int `json:"bytes_owned"`
 					}
-					told, _ := c.Get(i, "/status/limits")
-					if err := json.Unmarshal([]byte(told), &limits); err != nil || len(limits) != 1 {
-						t.Fatalf("%v: %s", err, told)
+					output, _ := c.Get(i, "/status/limits")
+					if err := json.Unmarshal([]byte(output), &limits); err != nil || len(limits) != 1 {
+						t.Fatalf("%v: %s", err, output)
 					}
 					counted += limits[0].Bytes
 				}
@@ -196,7 +199,7 @@ func TestQuotaOfWrites(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			wait(t, "a write to succeed after the reset", write)
+			waitFor(t, "a write to succeed after the reset", write)
 		})
 	}
 }
@@ -206,8 +209,8 @@ func TestQuotaOfWrites(t *testing.T) {
 func TestRateLimit(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1)
-	const perSec, piece = 4 << 20, 256 << 10
-	c.reload("limit = []", `limit = ["user 4711 bytes/s=4M", "directory /few requests/s=20"]`)
+	const perSec, writeSize = 4 << 20, 256 << 10
+	c.reloadConfig("limit = []", `limit = ["user 4711 bytes/s=4M", "directory /few requests/s=20"]`)
 	root := c.Client()
 	if err := errors.Join(root.Mkdir("/r", 0o777), root.Chmod("/r", 0o777), root.Mkdir("/few", 0o777)); err != nil {
 		t.Fatal(err)
@@ -218,7 +221,7 @@ func TestRateLimit(t *testing.T) {
 	}
 	ended, begin, stop := make(chan result), make(chan struct{}), make(chan struct{})
 	for i := range 2 {
-		f := c.as(4711)
+		f := c.clientAs(4711)
 		go func() {
 			file, err := f.Create(fmt.Sprint("/r/", i))
 			r := result{err: err}
@@ -235,7 +238,7 @@ func TestRateLimit(t *testing.T) {
 				default:
 				}
 				var n int
-				if n, r.err = file.WriteAt(make([]byte, piece), 0); counts {
+				if n, r.err = file.WriteAt(make([]byte, writeSize), 0); counts {
 					r.bytes += n
 				}
 			}
@@ -243,7 +246,7 @@ func TestRateLimit(t *testing.T) {
 		}()
 	}
 	time.Sleep(5 * time.Second) // let the limit reach both clients and be divided between them
-	begun := time.Now()
+	started := time.Now()
 	close(begin)
 	time.Sleep(5 * time.Second)
 	close(stop)
@@ -254,31 +257,31 @@ func TestRateLimit(t *testing.T) {
 			t.Errorf("%d bytes, %v", r.bytes, r.err)
 		}
 	}
-	if rate := float64(sum) / time.Since(begun).Seconds(); rate > 1.3*perSec || rate < 0.2*perSec {
+	if rate := float64(sum) / time.Since(started).Seconds(); rate > 1.3*perSec || rate < 0.2*perSec {
 		t.Errorf("%.0f bytes/s with a limit of %d", rate, perSec)
 	}
 
 	// A directory limit applies to all users, including root.
-	asked := 0
-	for end := time.Now().Add(6 * time.Second); time.Now().Before(end); asked++ {
+	requests := 0
+	for end := time.Now().Add(6 * time.Second); time.Now().Before(end); requests++ {
 		if err := root.WriteFile("/few/file", nil, 0o644); err != nil { // one request
 			t.Fatal(err)
 		}
 		if time.Until(end) > 3*time.Second {
-			asked = 0
+			requests = 0
 		}
 	}
-	if asked > 90 {
-		t.Errorf("%d requests in 3 s with a limit of 20/s", asked)
+	if requests > 90 {
+		t.Errorf("%d requests in 3 s with a limit of 20/s", requests)
 	}
 }
 
 // Applications on a mount get EDQUOT.
-func TestQuotaOfMount(t *testing.T) {
+func TestQuotaThroughMount(t *testing.T) {
 	NeedMount(t)
 	t.Parallel()
 	c := Up(t, 1)
-	c.reload("limit = []", `limit = ["user * files=20", "directory /small bytes=1M"]`)
+	c.reloadConfig("limit = []", `limit = ["user * files=20", "directory /small bytes=1M"]`)
 	dir := c.Mount()
 	if err := errors.Join(os.Chmod(dir, 0o777), os.Chmod(filepath.Dir(dir), 0o755)); err != nil {
 		t.Fatal(err)
@@ -288,13 +291,13 @@ func TestQuotaOfMount(t *testing.T) {
 	if out, err := cmd.CombinedOutput(); err == nil || !strings.Contains(string(out), "quota exceeded") {
 		t.Errorf("create 500 files with a quota of 20: %v\n%s", err, out)
 	}
-	if made, _ := filepath.Glob(filepath.Join(dir, "file*")); len(made) < 20 {
-		t.Errorf("created %d files, want at least 20", len(made))
+	if created, _ := filepath.Glob(filepath.Join(dir, "file*")); len(created) < 20 {
+		t.Errorf("created %d files, want at least 20", len(created))
 	}
 	if err := os.Mkdir(dir+"/small", 0o755); err != nil {
 		t.Fatal(err)
 	}
-	wait(t, "fallocate to fail with EDQUOT", func() bool {
+	waitFor(t, "fallocate to fail with EDQUOT", func() bool {
 		out, _ := exec.Command("sh", "-c", `rm -f "$0"; fallocate -l 2M "$0"`, dir+"/small/f").CombinedOutput()
 		return strings.Contains(string(out), "fallocate failed: Disk quota exceeded")
 	})

@@ -17,7 +17,7 @@ import (
 )
 
 // shortCircuitBytes returns the bytes that a client has read directly from the nodes' data files.
-func localBytes(t testing.TB, reg *prometheus.Registry) float64 {
+func shortCircuitBytes(t testing.TB, reg *prometheus.Registry) float64 {
 	t.Helper()
 	families, err := reg.Gather()
 	if err != nil {
@@ -34,7 +34,7 @@ func localBytes(t testing.TB, reg *prometheus.Registry) float64 {
 
 // Short-circuit reads return current data while another client writes, the cluster map changes and
 // a node is killed.
-func TestLocalReads(t *testing.T) {
+func TestShortCircuitReads(t *testing.T) {
 	t.Parallel()
 	c := e2e.Up(t, 3, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_STORAGE_CHUNK_SIZE=1048576")
 	reg := prometheus.NewRegistry()
@@ -85,7 +85,7 @@ func TestLocalReads(t *testing.T) {
 		}
 	}
 	check(50)
-	before := localBytes(t, reg)
+	before := shortCircuitBytes(t, reg)
 	if before < 1<<20 {
 		t.Errorf("%.0f bytes of short-circuit reads, want most of about 30 MB", before)
 	}
@@ -93,14 +93,14 @@ func TestLocalReads(t *testing.T) {
 	check(20)
 	c.Start(1)
 	check(50)
-	if after := localBytes(t, reg); after < before+1<<20 {
+	if after := shortCircuitBytes(t, reg); after < before+1<<20 {
 		t.Errorf("%.0f bytes of short-circuit reads after the node failure, %.0f before", after, before)
 	}
 }
 
 // Short-circuit reads resume after a daemon restart, even if the old daemon's lease expired while
 // the client was idle.
-func TestLocalReadsOfNextDaemon(t *testing.T) {
+func TestShortCircuitAfterRestart(t *testing.T) {
 	t.Parallel()
 	c := e2e.Up(t, 1)
 	reg := prometheus.NewRegistry()
@@ -120,8 +120,8 @@ func TestLocalReadsOfNextDaemon(t *testing.T) {
 	defer func() { _ = file.Close() }()
 	await := func(when string) {
 		t.Helper()
-		before, got := localBytes(t, reg), make([]byte, len(want))
-		for deadline := time.Now().Add(time.Minute); localBytes(t, reg) == before; time.Sleep(10 * time.Millisecond) {
+		before, got := shortCircuitBytes(t, reg), make([]byte, len(want))
+		for deadline := time.Now().Add(time.Minute); shortCircuitBytes(t, reg) == before; time.Sleep(10 * time.Millisecond) {
 			if _, err := file.ReadAt(got, 0); err != nil || !bytes.Equal(got, want) {
 				t.Fatalf("%s: %v, equal: %t", when, err, bytes.Equal(got, want))
 			}
@@ -138,7 +138,7 @@ func TestLocalReadsOfNextDaemon(t *testing.T) {
 }
 
 // A large file enters the page cache only when it is read again, by any client.
-func TestFirstReadLeavesNoPages(t *testing.T) {
+func TestFirstReadBypassesPageCache(t *testing.T) {
 	t.Parallel()
 	c, want, got := e2e.Up(t, 1), bytes.Repeat([]byte("page"), 8<<20), bufpool.Get(32<<20)
 	defer got.Release()
@@ -172,7 +172,7 @@ func TestFirstReadLeavesNoPages(t *testing.T) {
 		if _, err := f.ReadAt(got.B, 0); err != nil || !bytes.Equal(got.B, want) {
 			t.Fatalf("ReadAt failed or returned wrong data: %v", err)
 		}
-		return localBytes(t, reg) > 0 // reads use RPC until the short-circuit path is set up
+		return shortCircuitBytes(t, reg) > 0 // reads use RPC until the short-circuit path is set up
 	}
 	before, end := pages(), time.Now().Add(time.Minute)
 	if before > 1000 {

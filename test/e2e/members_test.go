@@ -34,7 +34,7 @@ func TestGrowAndShrink(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	c.Grow(2)
+	c.AddNodes(2)
 	for i := files / 2; i < files; i++ {
 		if err := f.WriteFile(fmt.Sprintf("/%d", i), data(i), 0o644); err != nil {
 			t.Fatal(err)
@@ -61,7 +61,7 @@ func TestGrowAndShrink(t *testing.T) {
 
 // With two replicas, data stays available when a node fails, and the node resyncs on return. Data
 // truncated during the outage must not reappear.
-func TestNodeLostAndBack(t *testing.T) {
+func TestNodeFailureAndResync(t *testing.T) {
 	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=2")
 	f := c.Client()
 	want := bytes.Repeat([]byte("replicated"), 1_000_000)
@@ -71,17 +71,17 @@ func TestNodeLostAndBack(t *testing.T) {
 		}
 	}
 	const left = 3_000_000
-	cut := append(bytes.Clone(want[:left]), make([]byte, len(want)-left)...)
-	down := (leader(t, c) + 1) % 3
+	truncated := append(bytes.Clone(want[:left]), make([]byte, len(want)-left)...)
+	down := (findLeader(t, c) + 1) % 3
 	c.Kill(down)
-	if err := errors.Join(f.WriteFile("/after", want, 0o644), f.Truncate("/cut", left), f.Truncate("/cut", int64(len(cut)))); err != nil {
+	if err := errors.Join(f.WriteFile("/after", want, 0o644), f.Truncate("/cut", left), f.Truncate("/cut", int64(len(truncated)))); err != nil {
 		t.Fatal(err)
 	}
 	c.Run("up", "--dir", c.Dir)
 	c.Run("cluster", "rebalance") // waits for full replication
 	other := (down + 1) % 3
 	c.Kill(other)
-	for name, want := range map[string][]byte{"/before": want, "/after": want, "/cut": cut} {
+	for name, want := range map[string][]byte{"/before": want, "/after": want, "/cut": truncated} {
 		if got, err := f.ReadFile(name); err != nil || !bytes.Equal(got, want) {
 			t.Errorf("%s with another node down: %d bytes, %v", name, len(got), err)
 		}
@@ -90,11 +90,11 @@ func TestNodeLostAndBack(t *testing.T) {
 
 // Without replication, a failed node's data is unavailable, but new files avoid the node once the
 // failure is detected.
-func TestNewFilesWithoutANode(t *testing.T) {
+func TestNewFilesAvoidDownNode(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3)
 	f := c.Client()
-	c.Kill((leader(t, c) + 1) % 3)
+	c.Kill((findLeader(t, c) + 1) % 3)
 	want := bytes.Repeat([]byte("new"), 1_000_000)
 	// An unreplicated file created before the target is also marked down could block on that node.
 	for deadline := time.Now().Add(time.Minute); strings.Count(c.Status(), " down ") < 2; time.Sleep(50 * time.Millisecond) {
@@ -119,7 +119,7 @@ func TestNewFilesWithoutANode(t *testing.T) {
 
 // Corrupt data is never returned: reads fail over to the other replica, and scrub repairs the bad
 // one. A write into a corrupt sector is preserved, whichever replica is affected.
-func TestDamageIsHealed(t *testing.T) {
+func TestCorruptReplicaIsRepaired(t *testing.T) {
 	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_CACHE_CHUNK_CACHE_MB=0")
 	f := c.Client()
 	pattern := []byte("do not change me")
@@ -129,7 +129,7 @@ func TestDamageIsHealed(t *testing.T) {
 	}
 	var holders []int
 	for i := range c.Servers {
-		if sectors(t, c, i, pattern, func(*os.File, int64) {}) > 0 {
+		if forEachSector(t, c, i, pattern, func(*os.File, int64) {}) > 0 {
 			holders = append(holders, i)
 		}
 	}
@@ -137,7 +137,7 @@ func TestDamageIsHealed(t *testing.T) {
 		t.Fatalf("nodes %v hold the file's one chunk", holders)
 	}
 	for i, holder := range holders {
-		sectors(t, c, holder, pattern, func(file *os.File, off int64) {
+		forEachSector(t, c, holder, pattern, func(file *os.File, off int64) {
 			if _, err := file.WriteAt([]byte{pattern[0] ^ 1}, off); err != nil {
 				t.Fatal(err)
 			}
@@ -169,7 +169,7 @@ func TestDamageIsHealed(t *testing.T) {
 
 // forEachSector calls fn with the offset of pattern in each sector of node i's chunk store that
 // contains it, and returns the number of such sectors.
-func sectors(t *testing.T, c *Cluster, i int, pattern []byte, fn func(*os.File, int64)) (n int) {
+func forEachSector(t *testing.T, c *Cluster, i int, pattern []byte, fn func(*os.File, int64)) (n int) {
 	t.Helper()
 	dir := filepath.Join(c.Dir, fmt.Sprintf("node%d", i), "chunks")
 	err := filepath.WalkDir(dir, func(name string, d fs.DirEntry, err error) error {
@@ -205,13 +205,13 @@ func sectors(t *testing.T, c *Cluster, i int, pattern []byte, fn func(*os.File, 
 
 // A wiped node and a lagging node are a majority, but must not form a quorum, because that would
 // lose acknowledged writes. The wiped node can rejoin after its old membership is removed.
-func TestEmptiedNode(t *testing.T) {
+func TestWipedNodeCannotVote(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3)
-	lead := leader(t, c)
-	behind, emptied := (lead+1)%3, (lead+2)%3
+	lead := findLeader(t, c)
+	lagging, wiped := (lead+1)%3, (lead+2)%3
 	c.Run("mkdir", "/before")
-	c.Kill(behind)
+	c.Kill(lagging)
 	var want []string
 	for i := range 5 {
 		want = append(want, fmt.Sprintf("acked%d", i))
@@ -219,24 +219,24 @@ func TestEmptiedNode(t *testing.T) {
 	}
 	want = append(want, "before")
 	c.Kill(lead)
-	c.Kill(emptied)
-	dir := filepath.Join(c.Dir, fmt.Sprintf("node%d", emptied))
+	c.Kill(wiped)
+	dir := filepath.Join(c.Dir, fmt.Sprintf("node%d", wiped))
 	if err := errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o750)); err != nil {
 		t.Fatal(err)
 	}
-	c.Start(emptied)
-	c.Start(behind)
-	wait(t, "several election attempts", func() bool { return strings.Count(c.Log(behind), "starting election") > 3 })
+	c.Start(wiped)
+	c.Start(lagging)
+	waitFor(t, "several election attempts", func() bool { return strings.Count(c.Log(lagging), "starting election") > 3 })
 	c.Start(lead)
 	if got := strings.Fields(c.Run("ls", "/")); !slices.Equal(got, want) {
 		t.Errorf("ls = %q, want the acknowledged entries %q", got, want)
 	}
 
-	wait(t, "the wiped node to exit", func() bool { return c.PID(emptied) == 0 })
-	if log := c.Log(emptied); !strings.Contains(log, "is already a member with a different data directory") {
+	waitFor(t, "the wiped node to exit", func() bool { return c.PID(wiped) == 0 })
+	if log := c.Log(wiped); !strings.Contains(log, "is already a member with a different data directory") {
 		t.Error("the wiped node did not log why it exited")
 	}
-	c.Run("cluster", "remove", "--force", fmt.Sprintf("node%d", emptied))
+	c.Run("cluster", "remove", "--force", fmt.Sprintf("node%d", wiped))
 	c.Run("up", "--dir", c.Dir) // waits until all three are voters
 	c.Kill(lead)
 	if got := strings.Fields(c.Run("ls", "/")); !slices.Equal(got, want) {

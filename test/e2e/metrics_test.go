@@ -52,18 +52,18 @@ func TestExactCounts(t *testing.T) {
 		{`sum(benchfs_chunkstore_read_bytes_total)`, files * size},
 	} {
 		for node := range c.HTTP {
-			await(t, c, node, want.query, want.value)
+			awaitValue(t, c, node, want.query, want.value)
 		}
 	}
 }
 
 // awaitValue polls until query returns want, because pushed metrics arrive with a delay. It fails
 // immediately if the value exceeds want.
-func await(t *testing.T, c *Cluster, node int, query string, want float64) {
+func awaitValue(t *testing.T, c *Cluster, node int, query string, want float64) {
 	t.Helper()
 	var got float64
 	for deadline := time.Now().Add(time.Minute); time.Now().Before(deadline); time.Sleep(100 * time.Millisecond) {
-		if got = ask(t, c, node, query); got == want {
+		if got = queryValue(t, c, node, query); got == want {
 			return
 		}
 		if got > want {
@@ -74,11 +74,11 @@ func await(t *testing.T, c *Cluster, node int, query string, want float64) {
 }
 
 // queryValue returns the first value of an instant query, or 0 if the result is empty.
-func ask(t *testing.T, c *Cluster, node int, query string) float64 {
+func queryValue(t *testing.T, c *Cluster, node int, query string) float64 {
 	t.Helper()
 	var body string
 	var code int
-	wait(t, "the metrics store to replay its WAL", func() bool {
+	waitFor(t, "the metrics store to replay its WAL", func() bool {
 		body, code = c.Get(node, "/api/v1/query?query="+url.QueryEscape(query))
 		return code != http.StatusServiceUnavailable
 	})
@@ -117,22 +117,22 @@ func TestMetricsSurviveKills(t *testing.T) {
 	const all = `sum(last_over_time(e2e_sample[10m]))`
 	const sum = samples * (samples - 1) / 2
 	for node := range c.HTTP {
-		await(t, c, node, all, sum)
+		awaitValue(t, c, node, all, sum)
 	}
-	await(t, c, 0, `sum(benchfs_metrics_forward_writes_total{code="stored"})`, samples) // all replicated
+	awaitValue(t, c, 0, `sum(benchfs_metrics_forward_writes_total{code="stored"})`, samples) // all replicated
 	c.Kill(1)
-	await(t, c, 0, all, sum)
-	await(t, c, 2, all, sum)
+	awaitValue(t, c, 0, all, sum)
+	awaitValue(t, c, 2, all, sum)
 	c.Kill(0)
 	c.Kill(2)
 	c.Run("up", "--dir", c.Dir, "--nodes", "3")
 	for node := range c.HTTP {
-		await(t, c, node, all, sum)
+		awaitValue(t, c, node, all, sum)
 	}
 }
 
 // The web UI's index page and every asset it references are served.
-func TestIndexLeadsOn(t *testing.T) {
+func TestWebUIAssets(t *testing.T) {
 	c := Up(t, 1)
 	page, code := c.Get(0, "/")
 	links := regexp.MustCompile(`(?:href|src)="([^"]+)"`).FindAllStringSubmatch(page, -1)
@@ -140,8 +140,8 @@ func TestIndexLeadsOn(t *testing.T) {
 		t.Fatalf("%d\n%s", code, page)
 	}
 	for _, link := range links {
-		if answer, code := c.Get(0, "/"+link[1]); code != http.StatusOK {
-			t.Errorf("GET %s = %d %s, want 200", link[1], code, answer)
+		if response, code := c.Get(0, "/"+link[1]); code != http.StatusOK {
+			t.Errorf("GET %s = %d %s, want 200", link[1], code, response)
 		}
 	}
 	if _, code := c.Get(0, "/none"); code != http.StatusNotFound {
@@ -154,9 +154,9 @@ func TestNodeWithoutStore(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 2, "BENCHFS_METRICS_PUSH_INTERVAL=500ms")
 	c.env = append(c.env, "BENCHFS_METRICS_STORE=false")
-	c.Grow(1)
-	await(t, c, 2, `count(benchfs_build_info)`, 3)
-	await(t, c, 0, `count(benchfs_build_info{instance="node2"})`, 1)
+	c.AddNodes(1)
+	awaitValue(t, c, 2, `count(benchfs_build_info)`, 3)
+	awaitValue(t, c, 0, `count(benchfs_build_info{instance="node2"})`, 1)
 	if _, err := os.Stat(filepath.Join(c.Dir, "node2", "metrics")); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("the node has a store: %v", err)
 	}
@@ -172,7 +172,7 @@ func TestNodeWithoutStore(t *testing.T) {
 	if code := sample("before"); code != http.StatusNoContent {
 		t.Fatalf("HTTP %d", code)
 	}
-	await(t, c, 2, `sum(benchfs_metrics_forward_writes_total{code="stored"})`, 1) // replicated
+	awaitValue(t, c, 2, `sum(benchfs_metrics_forward_writes_total{code="stored"})`, 1) // replicated
 	c.Kill(slices.Index([]string{"node0", "node1"}, push.Choose("node2", []string{"node0", "node1"}, 1)[0]))
 	code := sample("while_away")
 	for i := 0; code == http.StatusBadGateway && i < 10; i++ { // pooled connections fail one at a time
@@ -181,5 +181,5 @@ func TestNodeWithoutStore(t *testing.T) {
 	if code != http.StatusNoContent {
 		t.Fatalf("HTTP %d", code)
 	}
-	await(t, c, 2, `before + while_away`, 14)
+	awaitValue(t, c, 2, `before + while_away`, 14)
 }

@@ -19,42 +19,42 @@ import (
 
 // runWithTimeout runs a program that may block on the cluster, kills it after one minute, and
 // returns its output.
-func command(name string, args ...string) (string, error) {
+func runWithTimeout(name string, args ...string) (string, error) {
 	out, err := exec.Command("timeout", append([]string{"--kill-after=5", "60", name}, args...)...).CombinedOutput()
 	return string(out), err
 }
 
 // During an outage a soft mount returns EIO and a hard mount blocks. Both recover afterwards.
-func TestMountOutlivesCluster(t *testing.T) {
+func TestMountSurvivesOutage(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
 	c := e2e.Up(t, 1)
-	soft, hard := c.Serve("-o", "timeout=3"), c.Serve("-o", "hard")
+	soft, hard := c.MountForeground("-o", "timeout=3"), c.MountForeground("-o", "hard")
 	file := filepath.Join(soft.Dir, "file")
 	if err := os.WriteFile(file, []byte("before"), 0o644); err != nil {
 		t.Fatal(err)
 	}
-	if out, err := command("df", hard.Dir); err != nil {
+	if out, err := runWithTimeout("df", hard.Dir); err != nil {
 		t.Fatalf("df: %v\n%s", err, out)
 	}
 	c.Kill(0)
-	if out, err := command("cat", file); err == nil || !strings.Contains(out, "Input/output error") {
+	if out, err := runWithTimeout("cat", file); err == nil || !strings.Contains(out, "Input/output error") {
 		t.Errorf("cat without a cluster = %v, %q, want an I/O error", err, out)
 	}
-	if out, err := command("df", hard.Dir); err != nil || !strings.Contains(out, hard.Dir) {
+	if out, err := runWithTimeout("df", hard.Dir); err != nil || !strings.Contains(out, hard.Dir) {
 		t.Errorf("df without a cluster: %v\n%s", err, out)
 	}
-	waits := exec.Command("cat", filepath.Join(hard.Dir, "file"))
+	blocked := exec.Command("cat", filepath.Join(hard.Dir, "file"))
 	var got bytes.Buffer
-	waits.Stdout, waits.Stderr = &got, &got
-	if err := waits.Start(); err != nil {
+	blocked.Stdout, blocked.Stderr = &got, &got
+	if err := blocked.Start(); err != nil {
 		t.Fatal(err)
 	}
 	c.Run("up", "--dir", c.Dir)
-	if err := waits.Wait(); err != nil || got.String() != "before" {
+	if err := blocked.Wait(); err != nil || got.String() != "before" {
 		t.Errorf("cat on the hard mount = %v, %q, want the file's content", err, got.String())
 	}
-	if out, err := command("sh", "-c", `cat "$1" && echo after > "$1" && cat "$1"`, "sh", file); err != nil || out != "beforeafter\n" {
+	if out, err := runWithTimeout("sh", "-c", `cat "$1" && echo after > "$1" && cat "$1"`, "sh", file); err != nil || out != "beforeafter\n" {
 		t.Errorf("soft mount after the restart: %v, %q", err, out)
 	}
 }
@@ -65,15 +65,15 @@ func TestUnmountWithoutCluster(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
 	c := e2e.Up(t, 1)
-	idle, busy := c.Serve("--hard"), c.Serve("--hard")
+	idle, busy := c.MountForeground("--hard"), c.MountForeground("--hard")
 	f, err := os.Create(filepath.Join(busy.Dir, "open"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer f.Close()
 	c.Kill(0)
-	waits := exec.Command("cat", f.Name())
-	if err := waits.Start(); err != nil {
+	blocked := exec.Command("cat", f.Name())
+	if err := blocked.Start(); err != nil {
 		t.Fatal(err)
 	}
 	c.Run("umount", idle.Dir)
@@ -82,24 +82,24 @@ func TestUnmountWithoutCluster(t *testing.T) {
 	}
 	for _, m := range []*e2e.Mount{idle, busy} {
 		select {
-		case <-m.Ended:
+		case <-m.Exited:
 		case <-time.After(time.Minute):
 			t.Fatal("the mount process is still running one minute after the unmount")
 		}
-		if m.Up() {
+		if m.IsMounted() {
 			t.Errorf("%s is still mounted", m.Dir)
 		}
 	}
-	_ = waits.Wait() // must return; the exit status is irrelevant
+	_ = blocked.Wait() // must return; the exit status is irrelevant
 }
 
 // Changes through one mount are visible on another mount that has cached the file.
-func TestMountsAgree(t *testing.T) {
+func TestMountCoherence(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
 	c := e2e.Up(t, 1)
-	here, there := c.Serve().Dir, c.Serve().Dir
-	name := filepath.Join(there, "file")
+	local, remote := c.MountForeground().Dir, c.MountForeground().Dir
+	name := filepath.Join(remote, "file")
 	check := func(after, want string) {
 		t.Helper()
 		if got, err := os.ReadFile(name); string(got) != want {
@@ -112,7 +112,7 @@ func TestMountsAgree(t *testing.T) {
 	if _, err := os.Stat(name); !os.IsNotExist(err) {
 		t.Fatal(err)
 	}
-	f, err := os.Create(filepath.Join(here, "file"))
+	f, err := os.Create(filepath.Join(local, "file"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -135,7 +135,7 @@ func TestMountsAgree(t *testing.T) {
 	}
 	defer open.Close()
 	check("Close", "0123456789")
-	if f, err = os.OpenFile(filepath.Join(here, "file"), os.O_RDWR, 0); err != nil {
+	if f, err = os.OpenFile(filepath.Join(local, "file"), os.O_RDWR, 0); err != nil {
 		t.Fatal(err)
 	}
 	write("abc", 3)
@@ -163,10 +163,10 @@ func TestCloseToOpen(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
 	c := e2e.Up(t, 1)
-	here := c.Serve().Dir
+	local := c.MountForeground().Dir
 	for _, mode := range []string{"auto", "direct", "kernel"} {
-		there := c.Serve("--cache", mode).Dir
-		for i, dirs := range [][2]string{{here, there}, {there, here}, {here, there}, {there, here}} {
+		remote := c.MountForeground("--cache", mode).Dir
+		for i, dirs := range [][2]string{{local, remote}, {remote, local}, {local, remote}, {remote, local}} {
 			want := strings.Repeat(string(rune('a'+i)), 100_000)
 			if err := os.WriteFile(filepath.Join(dirs[0], mode), []byte(want), 0o644); err != nil {
 				t.Fatal(err)
@@ -187,7 +187,7 @@ func TestAppendThroughCache(t *testing.T) {
 	const lines = 200
 	name, done := "", make(chan error)
 	for _, letter := range []string{"a", "b"} {
-		name = filepath.Join(c.Serve("--cache", "kernel").Dir, "log")
+		name = filepath.Join(c.MountForeground("--cache", "kernel").Dir, "log")
 		f, err := os.OpenFile(name, os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o644)
 		if err != nil {
 			t.Fatal(err)
@@ -208,12 +208,12 @@ func TestAppendThroughCache(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	whole := map[string]int{}
+	counts := map[string]int{}
 	for line := range strings.Lines(string(text)) {
-		whole[line]++
+		counts[line]++
 	}
 	for _, letter := range []string{"a", "b"} {
-		if n := whole[strings.Repeat(letter, 100)+"\n"]; n != lines {
+		if n := counts[strings.Repeat(letter, 100)+"\n"]; n != lines {
 			t.Errorf("%d intact lines of %q in %d bytes, want %d", n, letter, len(text), lines)
 		}
 	}
@@ -230,7 +230,7 @@ func TestMountCommand(t *testing.T) {
 		t.Fatal(err)
 	}
 	source := c.Servers[0] + ",localhost:1"
-	if out, err := command(helper, source, dir, "-n", "-o", "rw,ro,_netdev,nosubtype", "-t", "fuse.benchfs"); err != nil {
+	if out, err := runWithTimeout(helper, source, dir, "-n", "-o", "rw,ro,_netdev,nosubtype", "-t", "fuse.benchfs"); err != nil {
 		t.Fatalf("%s: %v\n%s", helper, err, out)
 	}
 	defer c.Run("umount", dir)
@@ -246,7 +246,7 @@ func TestMountCommand(t *testing.T) {
 		{source, dir, "-o", "rw,remount,noatime,user_id=0"}, // a remount passes the options from /proc/mounts
 		{source, dir, "-sf", "-o", "mistake"},               // mount -s -f
 	} {
-		if out, err := command(helper, args...); err != nil {
+		if out, err := runWithTimeout(helper, args...); err != nil {
 			t.Errorf("%s %q: %v\n%s", helper, args, err, out)
 		}
 	}
@@ -277,36 +277,36 @@ func TestMountAsUser(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	as := func(args ...string) (string, error) {
+	runAs := func(args ...string) (string, error) {
 		cmd := c.Command(args...)
 		cmd.Dir = "/"
 		cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: 1001, Gid: 1001}}
 		out, err := cmd.CombinedOutput()
 		return string(out), err
 	}
-	if out, err := as("mount", theirs); err == nil || !strings.Contains(out, "user has no write access to mountpoint") {
+	if out, err := runAs("mount", theirs); err == nil || !strings.Contains(out, "user has no write access to mountpoint") {
 		t.Errorf("mount on another user's directory: %v, %s", err, out)
 	}
-	if out, err := as("mount", ours, "-o", "ro,fsname=a,b"); err == nil || !strings.Contains(out, `unknown mount option "b"`) {
+	if out, err := runAs("mount", ours, "-o", "ro,fsname=a,b"); err == nil || !strings.Contains(out, `unknown mount option "b"`) {
 		t.Errorf("mount with an unknown option: %v, %s", err, out)
 	}
-	if out, err := as("mount", ours, "--fsname", `a,b\c`, "-o", "ro"); err != nil {
+	if out, err := runAs("mount", ours, "--fsname", `a,b\c`, "-o", "ro"); err != nil {
 		t.Fatalf("mount: %v, %s", err, out)
 	}
 	defer c.Try("umount", "--lazy", ours) // in case the unprivileged umount fails
 	if table, err := os.ReadFile("/proc/self/mounts"); err != nil || !strings.Contains(string(table), `a,b\134c `+ours+" fuse.benchfs ro,") {
 		t.Errorf("%v, %s", err, table)
 	}
-	if out, err := as("umount", ours); err != nil {
+	if out, err := runAs("umount", ours); err != nil {
 		t.Errorf("umount: %v, %s", err, out)
 	}
-	if out, err := as("umount", ours); err == nil || !strings.Contains(out, ours+" not found") {
+	if out, err := runAs("umount", ours); err == nil || !strings.Contains(out, ours+" not found") {
 		t.Errorf("second umount: %v, %s", err, out)
 	}
 }
 
 // Reading a corrupt sector returns EIO, not EOF, and the rest of the file stays readable.
-func TestDamageThroughMount(t *testing.T) {
+func TestCorruptionThroughMount(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
 	const sector, bad = 4096, 366 * 4096
@@ -322,15 +322,15 @@ func TestDamageThroughMount(t *testing.T) {
 		t.Fatal(err)
 	}
 	at := fmt.Sprint("seek=", bytes.Index(disk, want[bad:][:sector]))
-	if out, err := command("dd", "if=/dev/zero", "of="+name, "bs=1", "count=8", at, "conv=notrunc,fsync"); err != nil {
+	if out, err := runWithTimeout("dd", "if=/dev/zero", "of="+name, "bs=1", "count=8", at, "conv=notrunc,fsync"); err != nil {
 		t.Fatal(err, out)
 	}
 	for _, cache := range []string{"auto", "direct", "kernel"} {
-		file := filepath.Join(c.Serve("--cache", cache).Dir, "file")
+		file := filepath.Join(c.MountForeground("--cache", cache).Dir, "file")
 		if got, err := os.ReadFile(file); !errors.Is(err, syscall.EIO) || !bytes.Equal(got, want[:bad]) {
 			t.Errorf("%s: %d bytes and %v, want %d and EIO", cache, len(got), err, bad)
 		}
-		if got, err := command("tail", "-c", fmt.Sprint("+", bad+sector+1), file); err != nil || got != string(want[bad+sector:]) {
+		if got, err := runWithTimeout("tail", "-c", fmt.Sprint("+", bad+sector+1), file); err != nil || got != string(want[bad+sector:]) {
 			t.Errorf("%s: read after the corrupt sector: %d bytes, %v", cache, len(got), err)
 		}
 	}
@@ -341,8 +341,8 @@ func TestSyncedWriteFails(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
 	c := e2e.Up(t, 1, "BENCHFS_FAILPOINTS=chunk.flush.before=error(EIO)")
-	file := filepath.Join(c.Serve("-o", "timeout=3").Dir, "file")
-	if out, err := command("dd", "if=/dev/zero", "of="+file, "count=1", "oflag=dsync"); err == nil || !strings.Contains(out, "Input/output error") {
+	file := filepath.Join(c.MountForeground("-o", "timeout=3").Dir, "file")
+	if out, err := runWithTimeout("dd", "if=/dev/zero", "of="+file, "count=1", "oflag=dsync"); err == nil || !strings.Contains(out, "Input/output error") {
 		t.Errorf("%v: %s", err, out)
 	}
 }

@@ -26,7 +26,7 @@ type browser struct {
 }
 
 // openWebUI loads node i's web UI. Any console output fails the test.
-func (c *Cluster) browse(t *testing.T, i int) *browser {
+func (c *Cluster) openWebUI(t *testing.T, i int) *browser {
 	program := ""
 	for _, name := range []string{"chromium", "chromium-browser", "google-chrome"} {
 		if path, err := exec.LookPath(name); err == nil && program == "" {
@@ -70,13 +70,13 @@ func (c *Cluster) browse(t *testing.T, i int) *browser {
 }
 
 // tableRow maps column titles to the cell's raw numeric value if it has one, or else to its text.
-type row map[string]any
+type tableRow map[string]any
 
 // table returns a table's rows in display order and the time at which they were evaluated.
-func (b *browser) table(id string) (rows []row, at int64) {
+func (b *browser) table(id string) (rows []tableRow, at int64) {
 	b.t.Helper()
 	found, err := chromedp.Run(b.ctx, chromedp.Evaluate[struct {
-		Rows []row
+		Rows []tableRow
 		At   int64
 	}](fmt.Sprintf(`(() => {
 		const table = document.getElementById(%q);
@@ -96,38 +96,38 @@ func (b *browser) table(id string) (rows []row, at int64) {
 // await polls ok for up to one minute. On timeout it fails the test and prints the page text.
 func (b *browser) await(what string, ok func() bool) {
 	b.t.Helper()
-	begun := time.Now()
+	started := time.Now()
 	for ; !ok(); time.Sleep(200 * time.Millisecond) {
-		if time.Since(begun) > time.Minute {
+		if time.Since(started) > time.Minute {
 			text, _ := chromedp.Run(b.ctx, chromedp.Evaluate[string](`document.body.innerText`))
 			b.t.Fatalf("timed out waiting for the web UI to show %s:\n%s", what, text)
 		}
 	}
-	b.t.Logf("%s after %v", what, time.Since(begun).Round(100*time.Millisecond))
+	b.t.Logf("%s after %v", what, time.Since(started).Round(100*time.Millisecond))
 }
 
 // queryValueAt evaluates query at the given Unix time. It returns NaN unless there is exactly one
 // result.
-func (c *Cluster) value(query string, at int64) float64 {
+func (c *Cluster) queryValueAt(query string, at int64) float64 {
 	c.t.Helper()
 	body, code := c.Get(0, "/api/v1/query?time="+strconv.FormatInt(at, 10)+"&query="+url.QueryEscape(query))
-	var answer struct {
+	var response struct {
 		Data struct{ Result []struct{ Value [2]any } }
 	}
-	if err := json.Unmarshal([]byte(body), &answer); code != http.StatusOK || err != nil || len(answer.Data.Result) != 1 {
+	if err := json.Unmarshal([]byte(body), &response); code != http.StatusOK || err != nil || len(response.Data.Result) != 1 {
 		return math.NaN()
 	}
-	v, _ := strconv.ParseFloat(answer.Data.Result[0].Value[1].(string), 64)
+	v, _ := strconv.ParseFloat(response.Data.Result[0].Value[1].(string), 64)
 	return v
 }
 
 // TestWebUI checks the web UI of a cluster under load: all tables have rows, values match the query
 // API, a slow disk ranks first, and a node failure is displayed.
-func TestPage(t *testing.T) {
+func TestWebUI(t *testing.T) {
 	t.Parallel()
 	// With three replicas, every write involves every node.
 	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=3", "BENCHFS_METRICS_PUSH_INTERVAL=1s")
-	b := c.browse(t, 0)
+	b := c.openWebUI(t, 0)
 	f := c.Client()
 	ctx, stop := context.WithCancel(t.Context())
 	worked := make(chan struct{})
@@ -160,7 +160,7 @@ func TestPage(t *testing.T) {
 			for _, r := range rows {
 				if r[tt.name] == tt.row {
 					shown, _ := r[tt.column].(float64)
-					return shown > 0 && math.Abs(shown-c.value(tt.query, at)) < 1e-9*shown
+					return shown > 0 && math.Abs(shown-c.queryValueAt(tt.query, at)) < 1e-9*shown
 				}
 			}
 			return false
@@ -183,7 +183,7 @@ func TestPage(t *testing.T) {
 	b.await("the slow peer first", func() bool { rows, _ := b.table("peers"); return len(rows) > 0 && rows[0]["Peer"] == "node2" })
 	b.await("slow requests that waited for other nodes", func() bool {
 		rows, _ := b.table("slow")
-		return slices.ContainsFunc(rows, func(r row) bool {
+		return slices.ContainsFunc(rows, func(r tableRow) bool {
 			waited, _ := r["Network"].(float64)
 			return waited >= 100 && strings.HasPrefix(fmt.Sprint(r["Node"]), "node")
 		})
@@ -200,14 +200,14 @@ func (b *browser) shows(selector, text string) bool {
 }
 
 // Query results that contain HTML are escaped.
-func TestPageQueries(t *testing.T) {
+func TestWebUIEscapesResults(t *testing.T) {
 	c := Up(t, 1)
 	resp, err := http.Post("http://"+c.HTTP[0]+"/api/v1/import/prometheus", "text/plain", strings.NewReader(`page_test{user="<img src=x onerror=alert(1)>"} 7`+"\n"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	resp.Body.Close()
-	b := c.browse(t, 0)
+	b := c.openWebUI(t, 0)
 	if err := chromedp.Do(b.ctx, chromedp.SendKeys("#query input", "page_test\r")); err != nil {
 		t.Fatal(err)
 	}
@@ -230,7 +230,7 @@ func TestStatusOfEveryNode(t *testing.T) {
 		return fmt.Sprint(status)
 	}
 	for i := range c.HTTP {
-		wait(t, fmt.Sprintf("the status of node%d to match the CLI", i), func() bool {
+		waitFor(t, fmt.Sprintf("the status of node%d to match the CLI", i), func() bool {
 			body, code := c.Get(i, "/status/cluster")
 			return code == http.StatusOK && parse(body) == parse(c.Status("--json"))
 		})

@@ -23,8 +23,8 @@ func TestSyncAfterPowerLoss(t *testing.T) {
 	if err := os.WriteFile(boot, []byte("different boot ID\n"), 0o644); err != nil {
 		t.Fatal(err)
 	}
-	const inNewMachine = `mount --bind "$1" /proc/sys/kernel/random/boot_id && shift && exec "$@"`
-	if err := exec.Command("unshare", "--mount", "sh", "-c", inNewMachine, "sh", boot, "true").Run(); err != nil {
+	const withNewBootID = `mount --bind "$1" /proc/sys/kernel/random/boot_id && shift && exec "$@"`
+	if err := exec.Command("unshare", "--mount", "sh", "-c", withNewBootID, "sh", boot, "true").Run(); err != nil {
 		t.Skipf("needs root and a mount namespace: %v", err)
 	}
 	c := Up(t, 2, "BENCHFS_STORAGE_REPLICAS=2")
@@ -66,7 +66,7 @@ func TestSyncAfterPowerLoss(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer other.Close()
-	restart("unshare", "--mount", "sh", "-c", inNewMachine, "sh", boot)
+	restart("unshare", "--mount", "sh", "-c", withNewBootID, "sh", boot)
 	if first, second := other.Sync(), f.Sync(); !errors.Is(first, syscall.EIO) || !errors.Is(second, syscall.EIO) {
 		t.Errorf("fsync of possibly lost data: %v and %v, want EIO for each", first, second)
 	}
@@ -78,7 +78,7 @@ func TestSyncAfterPowerLoss(t *testing.T) {
 }
 
 // No form of sync succeeds while the disk's flush hangs.
-func TestNoFlushNoSuccess(t *testing.T) {
+func TestSyncWaitsForFlush(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1, "BENCHFS_FAILPOINTS=chunk.flush.before=sleep(1h)")
 	fsys, data := c.Client(), []byte("data")

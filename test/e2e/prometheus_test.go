@@ -14,7 +14,7 @@ import (
 
 // findPrometheusTool returns the path of a Prometheus binary in PATH or in bin/, where 'make deps'
 // unpacks it.
-func debians(t *testing.T, name string) string {
+func findPrometheusTool(t *testing.T, name string) string {
 	t.Helper()
 	if path, err := exec.LookPath(name); err == nil {
 		return path
@@ -32,7 +32,7 @@ func debians(t *testing.T, name string) string {
 // An unmodified Prometheus remote-writes to the store across a crash and restart without losing
 // samples. promtool can query the store and accepts the built-in rules.
 func TestStockPrometheus(t *testing.T) {
-	promtool, prometheus := debians(t, "promtool"), debians(t, "prometheus")
+	promtool, prometheus := findPrometheusTool(t, "promtool"), findPrometheusTool(t, "prometheus")
 	c := Up(t, 1, "BENCHFS_METRICS_PUSH_INTERVAL=0s")
 	addr, dir := ports.Addr(t), t.TempDir()
 	config := filepath.Join(dir, "prometheus.yml")
@@ -54,7 +54,7 @@ remote_write: [{url: "http://%s/api/v1/write"}]
 	})
 	sender := &Cluster{HTTP: []string{addr}, t: t}
 	const got = `sum(count_over_time(up[10m]))`
-	for ask(t, c, 0, got) < 5 {
+	for queryValue(t, c, 0, got) < 5 {
 		time.Sleep(100 * time.Millisecond)
 	}
 	c.Kill(0)
@@ -62,14 +62,14 @@ remote_write: [{url: "http://%s/api/v1/write"}]
 	c.Run("up", "--dir", c.Dir)
 	now := time.Now().Unix()
 	all := fmt.Sprintf("sum(count_over_time(up[10m] @ %d))", now)
-	for ask(t, sender, 0, "max(timestamp(up))") <= float64(now) {
+	for queryValue(t, sender, 0, "max(timestamp(up))") <= float64(now) {
 		time.Sleep(100 * time.Millisecond)
 	}
-	want := ask(t, sender, 0, all)
+	want := queryValue(t, sender, 0, all)
 	if want < 10 {
 		t.Fatalf("Prometheus has %v samples", want)
 	}
-	await(t, c, 0, all, want)
+	awaitValue(t, c, 0, all, want)
 
 	for _, args := range [][]string{
 		{"query", "instant", "http://" + c.HTTP[0], all},

@@ -18,20 +18,20 @@ func TestPushSpools(t *testing.T) {
 	t.Parallel()
 	c, dir := Up(t, 1), t.TempDir()
 	push := func(text string, flags ...string) []string {
-		return append([]string{"push", "--spool", dir + "/spool", fileWith(t, t.TempDir(), "text", text)}, flags...)
+		return append([]string{"push", "--spool", dir + "/spool", writeFile(t, t.TempDir(), "text", text)}, flags...)
 	}
-	mute, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
+	unresponsive, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer mute.Close()
+	defer unresponsive.Close()
 	begin := time.Now().UnixMilli()
-	killed := c.Command(push("spooled 1\n", "--label", "job=killed", "--http", mute.Addr().String())...)
+	killed := c.Command(push("spooled 1\n", "--label", "job=killed", "--http", unresponsive.Addr().String())...)
 	if err := killed.Start(); err != nil {
 		t.Fatal(err)
 	}
-	mute.SetDeadline(time.Now().Add(time.Minute))
-	conn, err := mute.Accept()
+	unresponsive.SetDeadline(time.Now().Add(time.Minute))
+	conn, err := unresponsive.Accept()
 	killed.Process.Kill()
 	killed.Wait() // reports the kill signal
 	if err != nil {
@@ -50,8 +50,8 @@ func TestPushSpools(t *testing.T) {
 	if _, errs, code := c.Try(push("spooled 4\n", "--wait", "1m")...); code != 1 || strings.Count(errs, "400 Bad Request") != 1 {
 		t.Errorf("with a bad batch in the spool: exit %d %s", code, errs)
 	}
-	await(t, c, 0, "sum(sum_over_time(spooled[1h]))", 7)
-	await(t, c, 0, fmt.Sprintf(`count(round(timestamp(spooled{job=~"killed|alone"}) * 1000) >= %d <= %d)`, begin, end), 2)
+	awaitValue(t, c, 0, "sum(sum_over_time(spooled[1h]))", 7)
+	awaitValue(t, c, 0, fmt.Sprintf(`count(round(timestamp(spooled{job=~"killed|alone"}) * 1000) >= %d <= %d)`, begin, end), 2)
 	if _, errs, code := c.Try(push("", "--http", "127.0.0.1:1")...); code != 0 || errs != "" {
 		t.Errorf("with an empty spool: exit %d %s", code, errs)
 	}
@@ -59,7 +59,7 @@ func TestPushSpools(t *testing.T) {
 
 // push and query authenticate to metrics.web_addr, and authentication errors do not discard spooled
 // samples.
-func TestPushAndQueryLogIn(t *testing.T) {
+func TestPushAndQueryAuth(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	if out, err := (&Cluster{t: t, bin: Build(t)}).Command("tls", "init", dir+"/tls").CombinedOutput(); err != nil {
@@ -69,7 +69,7 @@ func TestPushAndQueryLogIn(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	rules := fileWith(t, dir, "web.yml", fmt.Sprintf(`
+	rules := writeFile(t, dir, "web.yml", fmt.Sprintf(`
 tls_server_config: {cert_file: tls/node.pem, key_file: tls/node.key}
 basic_auth_users: {grafana: %s}
 bearer_tokens: {agent: %x}
@@ -77,13 +77,13 @@ roles: {agent: write}
 `, hash, sha256.Sum256([]byte("token"))))
 	addr := fmt.Sprintf("localhost:%d", ports.Reserve(t))
 	c := Up(t, 1, "BENCHFS_METRICS_WEB_ADDR="+addr, "BENCHFS_METRICS_WEB_CONFIG="+rules)
-	await(t, c, 0, "vector(1)", 1)
+	awaitValue(t, c, 0, "vector(1)", 1)
 	words := strings.NewReplacer("PUSH", "push --wait 1m --spool "+dir+"/spool", "WEB", "--http "+addr+" --ca-file "+dir+"/tls/ca.pem", "ADDR", addr,
-		"TOKEN", fileWith(t, dir, "token", "token\n"), "PASSWORD", fileWith(t, dir, "password", "right\n"), "TEXT", fileWith(t, dir, "text", "guarded 42\n"))
+		"TOKEN", writeFile(t, dir, "token", "token\n"), "PASSWORD", writeFile(t, dir, "password", "right\n"), "TEXT", writeFile(t, dir, "text", "guarded 42\n"))
 	for _, tt := range []struct {
-		line string
-		code int
-		says string
+		line    string
+		code    int
+		message string
 	}{
 		{"PUSH WEB --token-file PASSWORD TEXT", 1, "401 Unauthorized"},
 		{"PUSH WEB --user grafana --password-file PASSWORD", 1, "403 Forbidden"},
@@ -97,8 +97,8 @@ roles: {agent: write}
 		{"query WEB --user grafana 1", 2, "password-file"},
 		{"query --token-file TOKEN 1", 2, "require --http"},
 	} {
-		if out, errs, code := c.Try(strings.Fields(words.Replace(tt.line))...); code != tt.code || !strings.Contains(out+errs, tt.says) {
-			t.Errorf("%s: exit %d %s%s, want %d and %q", tt.line, code, out, errs, tt.code, tt.says)
+		if out, errs, code := c.Try(strings.Fields(words.Replace(tt.line))...); code != tt.code || !strings.Contains(out+errs, tt.message) {
+			t.Errorf("%s: exit %d %s%s, want %d and %q", tt.line, code, out, errs, tt.code, tt.message)
 		}
 	}
 }

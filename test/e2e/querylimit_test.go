@@ -16,9 +16,9 @@ func TestQueryCannotKillCluster(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 2, "BENCHFS_METRICS_PUSH_INTERVAL=1h") // only queries probe the stores
 	c.env = append(c.env, "BENCHFS_METRICS_STORE=false")
-	c.Grow(1)
+	c.AddNodes(1)
 	for i := range c.HTTP {
-		await(t, c, i, "vector(1)", 1)
+		awaitValue(t, c, i, "vector(1)", 1)
 	}
 	const query, want = "x[1y:1ms]", "too many subquery steps"
 	if _, stderr, code := c.Try("query", query); code == 0 || !strings.Contains(stderr, want) {

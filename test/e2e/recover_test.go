@@ -13,7 +13,7 @@ import (
 )
 
 // wipeNode kills node i and empties its data directory.
-func empty(t *testing.T, c *Cluster, i int) {
+func wipeNode(t *testing.T, c *Cluster, i int) {
 	t.Helper()
 	c.Kill(i)
 	dir := filepath.Join(c.Dir, fmt.Sprintf("node%d", i))
@@ -24,7 +24,7 @@ func empty(t *testing.T, c *Cluster, i int) {
 
 // After a majority loses its disks, 'cluster recover --force' forms a new quorum from the survivor,
 // and the wiped nodes join as new members.
-func TestMajorityLost(t *testing.T) {
+func TestForceQuorum(t *testing.T) {
 	for _, nodes := range []int{2, 3} {
 		t.Run(fmt.Sprint(nodes), func(t *testing.T) {
 			t.Parallel()
@@ -37,9 +37,9 @@ func TestMajorityLost(t *testing.T) {
 				t.Errorf("recover of a cluster that has a leader: exit %d, %s", code, errs)
 			}
 			for i := 1; i < nodes; i++ {
-				empty(t, c, i)
+				wipeNode(t, c, i)
 			}
-			wait(t, "the leader to step down", func() bool {
+			waitFor(t, "the leader to step down", func() bool {
 				_, _, code := c.Try("cluster", "status")
 				return code == 1
 			})
@@ -68,24 +68,24 @@ func TestMajorityLost(t *testing.T) {
 
 // Nodes excluded by a forced quorum return with their data intact. They must adopt the recovered
 // state instead of reviving the old cluster.
-func TestGivenUpNodesComeBack(t *testing.T) {
+func TestRejoinAfterForceQuorum(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3)
 	c.Run("mkdir", "/before")
-	lead := leader(t, c)
-	left := (lead + 1) % 3
-	c.Kill(left)
+	lead := findLeader(t, c)
+	survivor := (lead + 1) % 3
+	c.Kill(survivor)
 	c.Run("mkdir", "/lost") // committed only on the two nodes that will be excluded
 	c.Kill(lead)
 	c.Kill((lead + 2) % 3)
-	c.Start(left)
-	wait(t, "recovery on the surviving node", func() bool {
+	c.Start(survivor)
+	waitFor(t, "recovery on the surviving node", func() bool {
 		_, _, code := c.Try("cluster", "recover", "--force")
 		return code == 0
 	})
 	c.Run("mkdir", "/after")
 	c.Run("up", "--dir", c.Dir)
-	c.Kill(left)
+	c.Kill(survivor)
 	if got := strings.Fields(c.Run("ls", "/")); fmt.Sprint(got) != "[after before]" {
 		t.Errorf("ls = %q, want after and before", got)
 	}

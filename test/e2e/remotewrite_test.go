@@ -37,7 +37,7 @@ func TestRemoteWriteSpecification(t *testing.T) {
 		body           interface{ Marshal() ([]byte, error) }
 		code           int
 		written        string // samples, histograms, exemplars
-		says           string
+		message        string
 	}{
 		{"MUST support io.prometheus.write.v2.Request", v2, "snappy", request(named(7, one...)), 204, "1 0 0", ""},
 		{"may support prometheus.WriteRequest", v1, "snappy", old, 204, "", ""},
@@ -70,9 +70,9 @@ func TestRemoteWriteSpecification(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			resp, says := send(t, c.HTTP[0], tt.kind, tt.encoding, snappy.Encode(nil, plain))
-			if resp.StatusCode != tt.code || !strings.Contains(says, tt.says) || tt.code == 204 && says != "" {
-				t.Errorf("%d %q, want %d %q", resp.StatusCode, says, tt.code, tt.says)
+			resp, message := postRemoteWrite(t, c.HTTP[0], tt.kind, tt.encoding, snappy.Encode(nil, plain))
+			if resp.StatusCode != tt.code || !strings.Contains(message, tt.message) || tt.code == 204 && message != "" {
+				t.Errorf("%d %q, want %d %q", resp.StatusCode, message, tt.code, tt.message)
 			}
 			var written []string
 			for _, what := range []string{"Samples", "Histograms", "Exemplars"} {
@@ -84,7 +84,7 @@ func TestRemoteWriteSpecification(t *testing.T) {
 		})
 	}
 	for query, want := range map[string]float64{`count(last_over_time(spec[1m]))`: 6, `sum(count_over_time(spec[1m]))`: 7} {
-		if got := ask(t, c, 0, query); got != want {
+		if got := queryValue(t, c, 0, query); got != want {
 			t.Errorf("%s = %v, want %v", query, got, want)
 		}
 	}
@@ -94,7 +94,7 @@ func TestRemoteWriteSpecification(t *testing.T) {
 }
 
 // postRemoteWrite sends a remote write request and returns the response and its body.
-func send(t *testing.T, addr, kind, encoding string, body []byte) (*http.Response, string) {
+func postRemoteWrite(t *testing.T, addr, kind, encoding string, body []byte) (*http.Response, string) {
 	t.Helper()
 	req, err := http.NewRequest(http.MethodPost, "http://"+addr+"/api/v1/write", bytes.NewReader(body))
 	if err != nil {
@@ -106,9 +106,9 @@ func send(t *testing.T, addr, kind, encoding string, body []byte) (*http.Respons
 		t.Fatal(err)
 	}
 	defer resp.Body.Close()
-	says, err := io.ReadAll(resp.Body)
+	message, err := io.ReadAll(resp.Body)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return resp, string(says)
+	return resp, string(message)
 }

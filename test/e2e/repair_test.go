@@ -13,7 +13,7 @@ import (
 )
 
 // reloadConfig replaces old with next in every node's configuration and reloads the running nodes.
-func (c *Cluster) reload(old, next string) {
+func (c *Cluster) reloadConfig(old, next string) {
 	c.t.Helper()
 	for i := range c.Servers {
 		name := filepath.Join(c.Dir, fmt.Sprintf("node%d.toml", i))
@@ -26,24 +26,24 @@ func (c *Cluster) reload(old, next string) {
 		}
 		reloads := func() int { return strings.Count(c.Log(i), "configuration reloaded") }
 		if before := reloads(); c.Signal(i, syscall.SIGHUP) {
-			wait(c.t, "the configuration reload", func() bool { return reloads() > before })
+			waitFor(c.t, "the configuration reload", func() bool { return reloads() > before })
 		}
 	}
 }
 
 // A dead node is marked out after the reloaded out_after and its data is re-replicated: first
 // throttled, with an estimate of the remaining time, then at full speed.
-func TestRepairIsLimited(t *testing.T) {
+func TestRepairThrottle(t *testing.T) {
 	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=2")
-	c.reload(`out_after = "10m"`, `out_after = "1s"`)
-	c.reload("repair_mb_per_sec = 0", "repair_mb_per_sec = 2")
+	c.reloadConfig(`out_after = "10m"`, `out_after = "1s"`)
+	c.reloadConfig("repair_mb_per_sec = 0", "repair_mb_per_sec = 2")
 	f := c.Client()
 	data := make([]byte, 60<<20)
 	_, _ = rand.NewChaCha8([32]byte{}).Read(data)
 	if err := f.WriteFile("/f", data, 0o644); err != nil {
 		t.Fatal(err)
 	}
-	c.Kill((leader(t, c) + 1) % 3)
+	c.Kill((findLeader(t, c) + 1) % 3)
 	var s struct {
 		Copying struct {
 			Done  int64 `json:"done_bytes"`
@@ -62,9 +62,9 @@ func TestRepairIsLimited(t *testing.T) {
 	if s.Copying.Done <= 0 || s.Copying.Done >= s.Copying.Total {
 		t.Errorf("implausible repair progress: %+v", s.Copying)
 	}
-	c.reload("repair_mb_per_sec = 2", "repair_mb_per_sec = 0")
+	c.reloadConfig("repair_mb_per_sec = 2", "repair_mb_per_sec = 0")
 	c.Run("cluster", "rebalance")
-	if out, code := c.Get(leader(t, c), "/metrics"); code != 200 || !strings.Contains(out, "benchfs_replica_copied_bytes_total") {
+	if out, code := c.Get(findLeader(t, c), "/metrics"); code != 200 || !strings.Contains(out, "benchfs_replica_copied_bytes_total") {
 		t.Errorf("replication metrics missing: status %d, %d bytes", code, len(out))
 	}
 	if out := c.Status(); strings.Contains(out, " degraded,") {

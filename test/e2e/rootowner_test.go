@@ -36,7 +36,7 @@ func TestBootstrapUserOwnsRoot(t *testing.T) {
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
 	port := strconv.Itoa(ports.Reserve(t))
 	c := &Cluster{Dir: dir + "/cluster", Servers: []string{"127.0.0.1:" + port}, t: t, bin: Build(t)}
-	t.Cleanup(c.end)
+	t.Cleanup(c.cleanup)
 	sh(t, dir, "mkdir dataset; echo x >dataset/a")
 	owner := fmt.Sprintf("%d:%d", os.Geteuid(), os.Getegid())
 	var cred *syscall.Credential

@@ -13,7 +13,7 @@ import (
 type Mount struct {
 	Dir     string
 	Process *os.Process
-	Ended   <-chan struct{} // closed when the process exits
+	Exited  <-chan struct{} // closed when the process exits
 
 	c   *Cluster
 	log bytes.Buffer // safe to read after Exited is closed
@@ -22,7 +22,7 @@ type Mount struct {
 // MountForeground mounts the cluster on a new directory, using a child process, until the test
 // ends. args are passed to 'benchfs mount'. While the cluster is down, access the directory only
 // from another process with a timeout.
-func (c *Cluster) Serve(args ...string) *Mount {
+func (c *Cluster) MountForeground(args ...string) *Mount {
 	c.t.Helper()
 	m := &Mount{Dir: c.t.TempDir(), c: c}
 	cmd := c.Command(append([]string{"mount", m.Dir, "--foreground"}, args...)...)
@@ -31,10 +31,10 @@ func (c *Cluster) Serve(args ...string) *Mount {
 		c.t.Fatal(err)
 	}
 	ended := make(chan struct{})
-	m.Process, m.Ended = cmd.Process, ended
+	m.Process, m.Exited = cmd.Process, ended
 	go func() { defer close(ended); _ = cmd.Wait() }()
-	c.t.Cleanup(m.end)
-	for deadline := time.Now().Add(time.Minute); !m.Up(); time.Sleep(time.Millisecond) {
+	c.t.Cleanup(m.cleanup)
+	for deadline := time.Now().Add(time.Minute); !m.IsMounted(); time.Sleep(time.Millisecond) {
 		select {
 		case <-ended:
 			c.t.Fatalf("benchfs mount: %s\n%s", cmd.ProcessState, m.log.String())
@@ -47,15 +47,15 @@ func (c *Cluster) Serve(args ...string) *Mount {
 	return m
 }
 
-func (m *Mount) end() {
+func (m *Mount) cleanup() {
 	_ = m.Process.Signal(unix.SIGTERM)
 	select {
-	case <-m.Ended:
+	case <-m.Exited:
 	case <-time.After(time.Minute):
 		m.c.t.Error("benchfs mount is still running one minute after SIGTERM")
 		_ = m.Process.Kill()
 		_ = unix.Unmount(m.Dir, unix.MNT_DETACH)
-		<-m.Ended
+		<-m.Exited
 	}
 	if log := m.log.String(); m.c.t.Failed() || strings.Contains(log, "panic") || strings.Contains(log, "DATA RACE") {
 		m.c.t.Errorf("the mount's log:\n%s", log[max(0, len(log)-8000):])
@@ -63,7 +63,7 @@ func (m *Mount) end() {
 }
 
 // IsMounted reports whether Dir is in the mount table.
-func (m *Mount) Up() bool {
+func (m *Mount) IsMounted() bool {
 	table, err := os.ReadFile("/proc/self/mounts")
 	if err != nil {
 		m.c.t.Error(err)

@@ -18,7 +18,7 @@ import (
 )
 
 // writeFile writes text to dir/name and returns the path.
-func fileWith(t *testing.T, dir, name, text string) string {
+func writeFile(t *testing.T, dir, name, text string) string {
 	t.Helper()
 	name = filepath.Join(dir, name)
 	if err := os.WriteFile(name, []byte(text), 0o600); err != nil {
@@ -29,21 +29,21 @@ func fileWith(t *testing.T, dir, name, text string) string {
 
 // Exemplar queries, backfill and deletion span all metrics stores of a cluster, and queries
 // tolerate a hung store.
-func TestStoresActAsOne(t *testing.T) {
+func TestDistributedMetricsStore(t *testing.T) {
 	t.Parallel()
 	c, dir := Up(t, 3, "BENCHFS_METRICS_ADMIN_API=true"), t.TempDir()
 	then := time.Now().Add(-72 * time.Hour).Unix()
 	push := []string{"push", "--http", c.HTTP[0], "--openmetrics"}
-	c.Run(append(push, fileWith(t, dir, "now", "# TYPE jobs counter\njobs_total 7 # {trace=\"abc\"} 1\n# EOF\n"))...)
-	c.Run(append(push, "--old", fileWith(t, dir, "past", fmt.Sprintf("past 1 %d\npast 2 %d\n# EOF\n", then, then-60)))...)
-	copied := func(writes int) {
+	c.Run(append(push, writeFile(t, dir, "now", "# TYPE jobs counter\njobs_total 7 # {trace=\"abc\"} 1\n# EOF\n"))...)
+	c.Run(append(push, "--old", writeFile(t, dir, "past", fmt.Sprintf("past 1 %d\npast 2 %d\n# EOF\n", then, then-60)))...)
+	awaitReplicated := func(writes int) {
 		t.Helper()
-		wait(t, "the writes to be replicated", func() bool {
+		waitFor(t, "the writes to be replicated", func() bool {
 			text, _ := c.Get(0, "/metrics")
 			return strings.Contains(text, fmt.Sprint(`benchfs_metrics_forward_writes_total{code="stored"} `, writes))
 		})
 	}
-	copied(2)
+	awaitReplicated(2)
 	for i := range c.HTTP {
 		if text, _ := c.Get(i, "/api/v1/query_exemplars?query=jobs_total"); strings.Count(text, `"trace":"abc"`) != 1 {
 			t.Errorf("node%d: want exactly one exemplar, got %s", i, text)
@@ -59,14 +59,14 @@ func TestStoresActAsOne(t *testing.T) {
 			t.Errorf("delete: %s, want %d", resp.Status, want)
 		}
 	}
-	await(t, c, 2, "limitk(1, jobs_total)", 7)
+	awaitValue(t, c, 2, "limitk(1, jobs_total)", 7)
 	c.Run(append(push, filepath.Join(dir, "now"))...) // its replication races with the delete
 	remove(http.StatusOK)
-	copied(3)
-	await(t, c, 2, "absent(jobs_total)", 1)
+	awaitReplicated(3)
+	awaitValue(t, c, 2, "absent(jobs_total)", 1)
 
 	c.Signal(0, syscall.SIGSTOP)
-	wait(t, "the replica's result and a warning about the hung store", func() bool {
+	waitFor(t, "the replica's result and a warning about the hung store", func() bool {
 		text, _ := c.Get(1, "/api/v1/query?timeout=30&query=sum_over_time(past[4d])")
 		return strings.Contains(text, `"3"]`) && strings.Contains(text, "does not answer")
 	})
@@ -75,28 +75,28 @@ func TestStoresActAsOne(t *testing.T) {
 
 // A cluster secured by a shared secret forwards metrics to an external receiver with separate
 // credentials, and reloads its rules at run time.
-func TestForwardToTheOutside(t *testing.T) {
+func TestForwardToExternalStore(t *testing.T) {
 	t.Parallel()
 	var writes atomic.Int64
-	outside := httptest.NewTLSServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+	external := httptest.NewTLSServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		if r.Header.Get("Authorization") == "Bearer token" && r.Header.Get("X-Scope-OrgID") == "hpc" {
 			writes.Add(1)
 		}
 	}))
-	defer outside.Close()
+	defer external.Close()
 	dir := t.TempDir()
-	fileWith(t, dir, "ca.pem", string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: outside.Certificate().Raw})))
-	secret := fileWith(t, dir, "secret", "shared secret of the cluster")
-	how := fileWith(t, dir, "forward.yml", "{tls_config: {ca_file: ca.pem}, authorization: {credentials: token}, http_headers: {X-Scope-OrgID: {values: [hpc]}}}")
+	writeFile(t, dir, "ca.pem", string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: external.Certificate().Raw})))
+	secret := writeFile(t, dir, "secret", "shared secret of the cluster")
+	forwardConfig := writeFile(t, dir, "forward.yml", "{tls_config: {ca_file: ca.pem}, authorization: {credentials: token}, http_headers: {X-Scope-OrgID: {values: [hpc]}}}")
 	c := Up(t, 1, "BENCHFS_NETWORK_SECRET_FILE="+secret, "BENCHFS_SECRET_FILE="+secret, "BENCHFS_METRICS_PUSH_INTERVAL=500ms",
-		"BENCHFS_METRICS_FORWARD="+outside.URL, "BENCHFS_METRICS_FORWARD_CONFIG="+how, "BENCHFS_METRICS_RULES="+fileWith(t, dir, "rules.yml", "groups: []"))
-	wait(t, "a write to the external receiver", func() bool { return writes.Load() > 0 })
+		"BENCHFS_METRICS_FORWARD="+external.URL, "BENCHFS_METRICS_FORWARD_CONFIG="+forwardConfig, "BENCHFS_METRICS_RULES="+writeFile(t, dir, "rules.yml", "groups: []"))
+	waitFor(t, "a write to the external receiver", func() bool { return writes.Load() > 0 })
 
-	fileWith(t, dir, "rules.yml", "groups: [{name: own, interval: 1s, rules: [{record: answer, expr: vector(4242)}]}]")
+	writeFile(t, dir, "rules.yml", "groups: [{name: own, interval: 1s, rules: [{record: answer, expr: vector(4242)}]}]")
 	c.Signal(0, syscall.SIGHUP)
-	wait(t, "the result of a new rule", func() bool { return strings.Contains(c.Run("query", "answer"), "4242") })
-	fileWith(t, dir, "secret", "short")
-	wait(t, "a log message about the invalid secret", func() bool {
+	waitFor(t, "the result of a new rule", func() bool { return strings.Contains(c.Run("query", "answer"), "4242") })
+	writeFile(t, dir, "secret", "short")
+	waitFor(t, "a log message about the invalid secret", func() bool {
 		if conn, err := tls.Dial("tcp", c.HTTP[0], nil); err == nil {
 			conn.Close()
 		}

@@ -15,14 +15,14 @@ import (
 
 // TestDurabilityClasses checks both classes against the table in docs/consistency.md: acknowledged
 // operations survive the failure of the client, of all daemons, and of one host.
-func TestWhatSurvives(t *testing.T) {
+func TestDurabilityClasses(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
 	for _, class := range []string{"replicated", "ephemeral"} {
 		t.Run(class, func(t *testing.T) {
 			t.Parallel()
 			c := e2e.Up(t, 3, "BENCHFS_CLUSTER_DURABILITY="+class, "BENCHFS_STORAGE_REPLICAS=2")
-			m := c.Serve()
+			m := c.MountForeground()
 			text := make([]byte, 5<<20)
 			copy(text[4<<20:], class)
 			f, err := os.Create(filepath.Join(m.Dir, "open"))
@@ -36,11 +36,11 @@ func TestWhatSurvives(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			<-m.Ended
+			<-m.Exited
 			if err := unix.Unmount(m.Dir, unix.MNT_DETACH); err != nil {
 				t.Error(err)
 			}
-			whole := func(after string) {
+			checkIntact := func(after string) {
 				t.Helper()
 				fsys := c.Client()
 				for _, name := range []string{"/open", "/closed"} {
@@ -52,15 +52,15 @@ func TestWhatSurvives(t *testing.T) {
 					t.Errorf("after killing %s: ReadDir = %v, %v", after, names, err)
 				}
 			}
-			whole("the client")
+			checkIntact("the client")
 			for i := range c.Servers {
 				c.Kill(i)
 			}
 			c.Run("up", "--dir", c.Dir)
-			whole("all daemons")
+			checkIntact("all daemons")
 			c.Run("cluster", "rebalance") // waits for full replication
 			c.Kill(0)
-			whole("one node")
+			checkIntact("one node")
 		})
 	}
 }
@@ -70,10 +70,10 @@ func TestWhatSurvives(t *testing.T) {
 //
 // The test must not run in parallel: a child forked by another test would close its inherited
 // descriptors and block on the paused mount.
-func TestMountCutOff(t *testing.T) {
+func TestMountSessionExpires(t *testing.T) {
 	e2e.NeedMount(t)
 	c := e2e.Up(t, 1)
-	here, there := c.Serve(), c.Serve()
+	local, remote := c.MountForeground(), c.MountForeground()
 	open := func(m *e2e.Mount, name string) *os.File {
 		t.Helper()
 		f, err := os.OpenFile(filepath.Join(m.Dir, name), os.O_RDWR|os.O_CREATE, 0o644)
@@ -83,31 +83,31 @@ func TestMountCutOff(t *testing.T) {
 		t.Cleanup(func() { _ = f.Close() })
 		return f
 	}
-	ours, gone, theirs := open(here, "f"), open(here, "gone"), open(there, "f")
-	_, err := gone.Write(make([]byte, 64<<20))
-	err = errors.Join(err, os.Remove(gone.Name()), unix.Flock(int(ours.Fd()), unix.LOCK_EX))
+	ours, unlinked, theirs := open(local, "f"), open(local, "gone"), open(remote, "f")
+	_, err := unlinked.Write(make([]byte, 64<<20))
+	err = errors.Join(err, os.Remove(unlinked.Name()), unix.Flock(int(ours.Fd()), unix.LOCK_EX))
 	if err != nil {
 		t.Fatal(err)
 	}
 	if err := unix.Flock(int(theirs.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != unix.EWOULDBLOCK {
 		t.Errorf("flock held by another mount: %v, want EWOULDBLOCK", err)
 	}
-	if err := here.Process.Signal(syscall.SIGSTOP); err != nil {
+	if err := local.Process.Signal(syscall.SIGSTOP); err != nil {
 		t.Fatal(err)
 	}
 	err = unix.Flock(int(theirs.Fd()), unix.LOCK_EX)
 	_, err2 := theirs.WriteString("theirs")
-	for deadline := time.Now().Add(time.Minute); used(t, there.Dir) > 32<<20 && time.Now().Before(deadline); {
+	for deadline := time.Now().Add(time.Minute); usedBytes(t, remote.Dir) > 32<<20 && time.Now().Before(deadline); {
 		time.Sleep(50 * time.Millisecond)
 	}
-	if left := used(t, there.Dir); left > 32<<20 {
+	if left := usedBytes(t, remote.Dir); left > 32<<20 {
 		t.Errorf("%d bytes are in use a minute later", left)
 	}
-	if err := errors.Join(err, err2, here.Process.Signal(syscall.SIGCONT)); err != nil {
+	if err := errors.Join(err, err2, local.Process.Signal(syscall.SIGCONT)); err != nil {
 		t.Fatal(err)
 	}
 	_, writeErr := ours.WriteAt([]byte("ours"), 0)
-	_, readErr := gone.ReadAt(make([]byte, 1), 0)
+	_, readErr := unlinked.ReadAt(make([]byte, 1), 0)
 	if !errors.Is(writeErr, syscall.ESTALE) || !errors.Is(readErr, syscall.ESTALE) {
 		t.Errorf("files of the expired session: %v, %v, want ESTALE", writeErr, readErr)
 	}
@@ -116,7 +116,7 @@ func TestMountCutOff(t *testing.T) {
 	}
 }
 
-func used(t *testing.T, dir string) int64 {
+func usedBytes(t *testing.T, dir string) int64 {
 	t.Helper()
 	var s unix.Statfs_t
 	if err := unix.Statfs(dir, &s); err != nil {

@@ -8,7 +8,7 @@ import (
 )
 
 // An upload or download killed midway is completed by the next 'benchfs sync'.
-func TestSyncGoesOnAfterAKill(t *testing.T) {
+func TestSyncResumesAfterKill(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1)
 	dir := t.TempDir()
@@ -18,7 +18,7 @@ func TestSyncGoesOnAfterAKill(t *testing.T) {
 	want := sh(t, dir+"/src", list)
 	for _, run := range []struct {
 		src, dst string
-		begun    func() bool // reports whether some files have been copied
+		started  func() bool // reports whether some files have been copied
 	}{
 		{dir + "/src", ":/dst", func() bool { out, _, _ := c.Try("ls", "/dst/a"); return strings.Count(out, "\n") > 20 }},
 		{":/dst", dir + "/back", func() bool { names, _ := os.ReadDir(dir + "/back/a"); return len(names) > 20 }},
@@ -27,19 +27,19 @@ func TestSyncGoesOnAfterAKill(t *testing.T) {
 		if err := cmd.Start(); err != nil {
 			t.Fatal(err)
 		}
-		for deadline := time.Now().Add(time.Minute); !run.begun() && time.Now().Before(deadline); {
+		for deadline := time.Now().Add(time.Minute); !run.started() && time.Now().Before(deadline); {
 			time.Sleep(time.Millisecond)
 		}
 		_ = cmd.Process.Kill() // may have exited already
 		_ = cmd.Wait()
 		var s struct{ Files, Copied, Linked int }
-		if parse(t, c.Run("sync", "--json", run.src, run.dst), &s); s.Files != 402 || s.Copied > 390 {
+		if parseJSON(t, c.Run("sync", "--json", run.src, run.dst), &s); s.Files != 402 || s.Copied > 390 {
 			t.Errorf("from %s: %+v", run.src, s)
 		}
 		t.Logf("the second run from %s had %d files to copy", run.src, s.Copied)
 	}
 	if got := sh(t, dir+"/back", list); got != want {
-		t.Errorf("tree differs after the round trip: %s", difference(want, got))
+		t.Errorf("tree differs after the round trip: %s", firstDiff(want, got))
 	}
 }
 

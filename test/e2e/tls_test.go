@@ -14,7 +14,7 @@ import (
 
 // With certificates or a shared secret, authenticated clients work normally and all others are
 // rejected.
-func TestOnlyThoseWhoAreKnown(t *testing.T) {
+func TestClusterAuthentication(t *testing.T) {
 	dir := t.TempDir()
 	certs, other, secret := filepath.Join(dir, "certs"), filepath.Join(dir, "other"), filepath.Join(dir, "secret")
 	for _, d := range []string{certs, other} {
@@ -32,15 +32,15 @@ func TestOnlyThoseWhoAreKnown(t *testing.T) {
 		"certificates": {pem(certs, "node"), pem(certs, "client")},
 		"secret":       {auth.Files{Secret: secret}, auth.Files{Secret: secret}},
 	} {
-		t.Run(name, func(t *testing.T) { onlyThoseWhoAreKnown(t, c.node, c.client, pem(other, "client")) })
+		t.Run(name, func(t *testing.T) { testAuthentication(t, c.node, c.client, pem(other, "client")) })
 	}
 }
 
-func onlyThoseWhoAreKnown(t *testing.T, node, known, stranger auth.Files) {
+func testAuthentication(t *testing.T, node, trusted, untrusted auth.Files) {
 	env := func(prefix string, f auth.Files) []string {
 		return []string{prefix + "TLS_CERT=" + f.Cert, prefix + "TLS_KEY=" + f.Key, prefix + "TLS_CA=" + f.CA, prefix + "SECRET_FILE=" + f.Secret}
 	}
-	c := Up(t, 3, append(env("BENCHFS_NETWORK_", node), env("BENCHFS_", known)...)...)
+	c := Up(t, 3, append(env("BENCHFS_NETWORK_", node), env("BENCHFS_", trusted)...)...)
 	c.Run("put", filepath.Join(c.Dir, "node0.toml"), "/file")
 	if got, want := c.Run("cat", "/file"), readFile(t, filepath.Join(c.Dir, "node0.toml")); got != want {
 		t.Errorf("cat prints %q, want %q", got, want)
@@ -51,14 +51,14 @@ func onlyThoseWhoAreKnown(t *testing.T, node, known, stranger auth.Files) {
 	if out := c.Run("query", "vector(17)"); !strings.Contains(out, "17") {
 		t.Errorf("query:\n%s", out)
 	}
-	for who, f := range map[string]auth.Files{"client without credentials": {Secret: "none"}, "client of another CA": stranger} {
+	for subject, f := range map[string]auth.Files{"client without credentials": {Secret: "none"}, "client of another CA": untrusted} {
 		cmd := c.Command("cluster", "status")
 		if f.Secret == "none" {
 			f = auth.Files{}
 		}
 		cmd.Env = append(cmd.Env, env("BENCHFS_", f)...)
 		if out, err := cmd.CombinedOutput(); err == nil || !strings.Contains(string(out), "BENCHFS_TLS_CERT") {
-			t.Errorf("%s was not rejected with a hint about credentials: %s", who, out)
+			t.Errorf("%s was not rejected with a hint about credentials: %s", subject, out)
 		}
 	}
 	if resp, err := http.Get(fmt.Sprintf("http://%s/metrics", c.HTTP[0])); err == nil {
@@ -67,7 +67,7 @@ func onlyThoseWhoAreKnown(t *testing.T, node, known, stranger auth.Files) {
 			t.Error("/metrics is served without authentication")
 		}
 	}
-	if f, err := client.Dial(t.Context(), client.Config{Servers: c.Servers, Auth: known}); err != nil {
+	if f, err := client.Dial(t.Context(), client.Config{Servers: c.Servers, Auth: trusted}); err != nil {
 		t.Errorf("Dial with valid credentials: %v", err)
 	} else if err := f.Close(); err != nil {
 		t.Error(err)

@@ -52,7 +52,7 @@ func TestTraces(t *testing.T) {
 	}
 	// findTrace returns the span names from the replica's span up to the root, or nil if the trace
 	// is incomplete.
-	way := func() (names []string) {
+	findTrace := func() (names []string) {
 		mu.Lock()
 		defer mu.Unlock()
 		for _, s := range spans {
@@ -69,7 +69,7 @@ func TestTraces(t *testing.T) {
 		}
 		return nil
 	}
-	for end := time.Now().Add(20 * time.Second); way() == nil; time.Sleep(100 * time.Millisecond) {
+	for end := time.Now().Add(20 * time.Second); findTrace() == nil; time.Sleep(100 * time.Millisecond) {
 		if time.Now().After(end) {
 			t.Fatalf("no complete trace among %d spans", len(spans))
 		}

@@ -24,7 +24,7 @@ import (
 )
 
 // External clients authenticate by password, token or certificate and are authorized by role.
-func TestProgramsHaveRoles(t *testing.T) {
+func TestWebRoles(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	for _, args := range [][]string{{"init", dir + "/nodes"}, {"init", dir + "/programs"}, {"issue", dir + "/programs", "backup"}, {"issue", dir + "/programs", "other"}} {
@@ -53,8 +53,8 @@ roles: {ops: admin, agent: write, backup: write}
 	addr, grpcAddr := fmt.Sprintf("localhost:%d", port), fmt.Sprintf("localhost:%d", port+1)
 	c := Up(t, 1, "BENCHFS_METRICS_WEB_ADDR="+addr, "BENCHFS_METRICS_GRPC_ADDR="+grpcAddr, "BENCHFS_METRICS_WEB_CONFIG="+file, "BENCHFS_METRICS_ADMIN_API=true", "BENCHFS_METRICS_PUSH_INTERVAL=500ms")
 
-	plain, known := program(t, dir+"/nodes/ca.pem"), program(t, dir+"/nodes/ca.pem", dir+"/programs/backup.pem", dir+"/programs/backup.key")
-	ask := func(p *http.Client, name, password, path string) int {
+	plain, withCert := newTLSClient(t, dir+"/nodes/ca.pem"), newTLSClient(t, dir+"/nodes/ca.pem", dir+"/programs/backup.pem", dir+"/programs/backup.key")
+	request := func(p *http.Client, name, password, path string) int {
 		method := http.MethodGet
 		if strings.Contains(path, "import") || strings.Contains(path, "admin") {
 			method = http.MethodPost
@@ -74,14 +74,14 @@ roles: {ops: admin, agent: write, backup: write}
 			t.Fatal(err)
 		}
 		defer resp.Body.Close()
-		says, _ := io.ReadAll(resp.Body)
-		if resp.StatusCode == http.StatusForbidden && !strings.Contains(string(says), "web.yml") {
-			t.Errorf("%s: the 403 response for %s does not mention web.yml: %s", name, path, says)
+		message, _ := io.ReadAll(resp.Body)
+		if resp.StatusCode == http.StatusForbidden && !strings.Contains(string(message), "web.yml") {
+			t.Errorf("%s: the 403 response for %s does not mention web.yml: %s", name, path, message)
 		}
 		return resp.StatusCode
 	}
 	for _, tt := range []struct {
-		who            string
+		subject        string
 		client         *http.Client
 		name, password string
 		codes          [4]int
@@ -92,16 +92,16 @@ roles: {ops: admin, agent: write, backup: write}
 		{"an unknown user", plain, "other", "right", [4]int{401, 401, 401, 401}},
 		{"a writer by token", plain, "token", "token", [4]int{403, 403, 204, 403}},
 		{"a wrong token", plain, "token", "wrong", [4]int{401, 401, 401, 401}},
-		{"a writer by certificate", known, "", "", [4]int{403, 403, 204, 403}},
+		{"a writer by certificate", withCert, "", "", [4]int{403, 403, 204, 403}},
 		{"an administrator", plain, "ops", "right", [4]int{200, 200, 204, 200}},
 	} {
 		for i, path := range []string{"/metrics", "/api/v1/query?query=1", "/api/v1/import/prometheus", "/api/v1/admin/tsdb/clean_tombstones"} {
-			if got := ask(tt.client, tt.name, tt.password, path); got != tt.codes[i] {
-				t.Errorf("%s: %s returned %d, want %d", tt.who, path, got, tt.codes[i])
+			if got := request(tt.client, tt.name, tt.password, path); got != tt.codes[i] {
+				t.Errorf("%s: %s returned %d, want %d", tt.subject, path, got, tt.codes[i])
 			}
 		}
 	}
-	if resp, err := program(t, dir+"/nodes/ca.pem", dir+"/programs/other.pem", dir+"/programs/other.key").Get("https://" + addr); err == nil {
+	if resp, err := newTLSClient(t, dir+"/nodes/ca.pem", dir+"/programs/other.pem", dir+"/programs/other.key").Get("https://" + addr); err == nil {
 		resp.Body.Close()
 		t.Error("a certificate with a disallowed SAN was accepted")
 	}
@@ -120,27 +120,27 @@ roles: {ops: admin, agent: write, backup: write}
 	if _, err := m.Query(t.Context(), &pb.QueryRequest{Query: "1"}); grpcstatus.Code(err) != codes.Unauthenticated {
 		t.Errorf("anonymous gRPC query: %v, want Unauthenticated", err)
 	}
-	until := func(code int) {
+	awaitStatus := func(code int) {
 		t.Helper()
-		for deadline := time.Now().Add(20 * time.Second); ask(plain, "grafana", "right", "/metrics") != code; time.Sleep(50 * time.Millisecond) {
+		for deadline := time.Now().Add(20 * time.Second); request(plain, "grafana", "right", "/metrics") != code; time.Sleep(50 * time.Millisecond) {
 			if time.Now().After(deadline) {
 				t.Fatalf("status did not become %d after the configuration changed", code)
 			}
 		}
 	}
 	write(strings.Replace(rules, "roles: {", "roles: {grafana: write, ", 1))
-	until(http.StatusForbidden)
+	awaitStatus(http.StatusForbidden)
 	write(rules)
-	until(http.StatusOK)
+	awaitStatus(http.StatusOK)
 	write("invalid config")
 	time.Sleep(1100 * time.Millisecond) // longer than the reload interval
-	until(http.StatusOK)
-	await(t, c, 0, `count(benchfs_node_certificate_expiry_timestamp_seconds{use="web"} > time() + 86400)`, 1)
+	awaitStatus(http.StatusOK)
+	awaitValue(t, c, 0, `count(benchfs_node_certificate_expiry_timestamp_seconds{use="web"} > time() + 86400)`, 1)
 }
 
 // newTLSClient returns an HTTP client that trusts ca. pair optionally names a client certificate
 // and its key.
-func program(t *testing.T, ca string, pair ...string) *http.Client {
+func newTLSClient(t *testing.T, ca string, pair ...string) *http.Client {
 	t.Helper()
 	cfg := &tls.Config{RootCAs: x509.NewCertPool()}
 	cfg.RootCAs.AppendCertsFromPEM([]byte(readFile(t, ca)))

@@ -24,8 +24,8 @@ import (
 	"github.com/benchfs/benchfs/test/e2e"
 )
 
-// status returns a node's zones.
-func status(t *testing.T, c *e2e.Cluster, node int) (s zones.Status) {
+// fetchZones returns a node's zones.
+func fetchZones(t *testing.T, c *e2e.Cluster, node int) (s zones.Status) {
 	t.Helper()
 	body, code := c.Get(node, "/status/json")
 	if err := json.Unmarshal([]byte(body), &s); code != http.StatusOK || err != nil {
@@ -40,13 +40,13 @@ func TestZones(t *testing.T) {
 	t.Parallel()
 	c := e2e.Up(t, 2, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_STORAGE_CHUNK_SIZE=65536")
 	f := c.Client()
-	const writes, piece = 7, 64 << 10
+	const writes, writeSize = 7, 64 << 10
 	file, err := f.Create("/file")
 	if err != nil {
 		t.Fatal(err)
 	}
 	for range writes {
-		if _, err := file.Write(make([]byte, piece)); err != nil {
+		if _, err := file.Write(make([]byte, writeSize)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -59,7 +59,7 @@ func TestZones(t *testing.T) {
 	// Each write goes to the head of a chain, which forwards it to the other node.
 	var arrived, passed, denied uint64
 	for i := range c.Servers {
-		s := status(t, c, i)
+		s := fetchZones(t, c, i)
 		all := uint64(0)
 		for _, z := range s.ServerZones {
 			all += z.In
@@ -76,21 +76,21 @@ func TestZones(t *testing.T) {
 			}
 		}
 	}
-	if passed < writes*piece || passed >= (writes+1)*piece { // includes RPCs without a payload
-		t.Errorf("%d bytes forwarded, want slightly more than %d", passed, writes*piece)
+	if passed < writes*writeSize || passed >= (writes+1)*writeSize { // includes RPCs without a payload
+		t.Errorf("%d bytes forwarded, want slightly more than %d", passed, writes*writeSize)
 	}
-	if arrived < 2*writes*piece || arrived >= (2*writes+1)*piece {
-		t.Errorf("%d bytes received, want slightly more than %d", arrived, 2*writes*piece)
+	if arrived < 2*writes*writeSize || arrived >= (2*writes+1)*writeSize {
+		t.Errorf("%d bytes received, want slightly more than %d", arrived, 2*writes*writeSize)
 	}
 	if denied == 0 {
 		t.Error("the failed lookup was not counted")
 	}
-	bulk := status(t, c, 0).ServerZones["bulk"]
+	bulk := fetchZones(t, c, 0).ServerZones["bulk"]
 	text, _ := c.Get(0, "/metrics")
 	if want := fmt.Sprintf(`benchfs_server_requests_total{class="ok",zone="bulk"} %d`, bulk.Responses["ok"]); !strings.Contains(text, want+"\n") {
 		t.Errorf("/metrics lacks %s", want)
 	}
-	first := stream(t, c)
+	first := readStream(t, c)
 	if z := first.Status.ServerZones["bulk"]; first.Seq != 1 || z.Requests != bulk.Requests {
 		t.Errorf("first stream message has sequence number %d and %d requests, want 1 and %d", first.Seq, z.Requests, bulk.Requests)
 	}
@@ -99,7 +99,7 @@ func TestZones(t *testing.T) {
 	}
 	c.Run("down", "--dir", c.Dir)
 	c.Run("up", "--dir", c.Dir)
-	if again := status(t, c, 0).ServerZones["bulk"]; again.Requests < bulk.Requests {
+	if again := fetchZones(t, c, 0).ServerZones["bulk"]; again.Requests < bulk.Requests {
 		t.Errorf("%d requests after a restart, %d before", again.Requests, bulk.Requests)
 	}
 	if text, _ := c.Get(0, "/metrics"); !strings.Contains(text, `benchfs_server_bytes_total{direction="in",zone="bulk"} 0`+"\n") {
@@ -111,7 +111,7 @@ func TestZones(t *testing.T) {
 }
 
 // readStream reads two messages from node0's status stream and returns the first.
-func stream(t *testing.T, c *e2e.Cluster) (first zones.Delta) {
+func readStream(t *testing.T, c *e2e.Cluster) (first zones.Delta) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
@@ -151,7 +151,7 @@ func TestFilterZones(t *testing.T) {
 	if err := f.Close(); err != nil {
 		t.Fatal(err)
 	}
-	dir := filepath.Join(c.Serve("--job", "backup").Dir, "two")
+	dir := filepath.Join(c.MountForeground("--job", "backup").Dir, "two")
 	if err := errors.Join(os.MkdirAll(filepath.Join(dir, "below"), 0o755), os.WriteFile(filepath.Join(dir, "below", "file"), make([]byte, 5000), 0o644)); err != nil {
 		t.Fatal(err)
 	}
@@ -160,7 +160,7 @@ func TestFilterZones(t *testing.T) {
 		in, out      uint64
 	}{{"user", "54321", 100_000, 100_000}, {"job", "training", 100_000, 100_000}, {"directory", "/one", 100_000, 100_000}, {"job", "backup", 5000, 0}, {"directory", "/two", 5000, 0}}
 	for end := time.Now().Add(20 * time.Second); ; time.Sleep(100 * time.Millisecond) {
-		s, missing := status(t, c, 0), ""
+		s, missing := fetchZones(t, c, 0), ""
 		for _, w := range want {
 			if z := s.FilterZones[w.filter][w.name]; z.In != w.in || z.Out != w.out || z.Requests == 0 || z.RequestTotal == 0 {
 				missing = fmt.Sprintf("%s %s: %d in, %d out, %v ms, want %+v", w.filter, w.name, z.In, z.Out, z.RequestTotal, w)
@@ -180,7 +180,7 @@ func TestFilterZones(t *testing.T) {
 }
 
 // Connection statistics track a writing client and an idle mount as they connect and disconnect.
-func TestConnectionsOfDataAndMounts(t *testing.T) {
+func TestBulkAndFUSEConnections(t *testing.T) {
 	t.Parallel()
 	c := e2e.Up(t, 1)
 	f, err := client.Dial(t.Context(), client.Config{Servers: c.Servers})
@@ -197,7 +197,7 @@ func TestConnectionsOfDataAndMounts(t *testing.T) {
 	awaitText(t, c, "/status/connections", `"bulk":{"active":0,"accepted":1,`)
 
 	e2e.NeedMount(t)
-	m := c.Serve()
+	m := c.MountForeground()
 	awaitText(t, c, "/status/connections", `"fuse":{"active":1,"accepted":1,`)
 	if err := m.Process.Signal(syscall.SIGTERM); err != nil {
 		t.Fatal(err)
@@ -315,7 +315,7 @@ func TestTooManyConnections(t *testing.T) {
 		defer func() { _ = conn.Close() }()
 		idle = append(idle, conn)
 	}
-	ask := func() int {
+	request := func() int {
 		r, err := (&http.Client{Transport: &http.Transport{DisableKeepAlives: true}}).Get("http://" + c.HTTP[0] + "/healthz")
 		if err != nil {
 			t.Fatal(err)
@@ -323,13 +323,13 @@ func TestTooManyConnections(t *testing.T) {
 		_ = r.Body.Close()
 		return r.StatusCode
 	}
-	if code := ask(); code != http.StatusServiceUnavailable {
+	if code := request(); code != http.StatusServiceUnavailable {
 		t.Errorf("status %d with too many connections", code)
 	}
 	for _, conn := range idle {
 		_ = conn.Close()
 	}
-	for end := time.Now().Add(10 * time.Second); ask() != http.StatusOK; time.Sleep(20 * time.Millisecond) {
+	for end := time.Now().Add(10 * time.Second); request() != http.StatusOK; time.Sleep(20 * time.Millisecond) {
 		if time.Now().After(end) {
 			t.Fatal("still rejected after the idle connections were closed")
 		}

@@ -84,7 +84,7 @@ func TestScripts(t *testing.T) {
 		t.Skip("needs root and python3")
 	}
 	t.Parallel()
-	for backend, root := range map[string]string{"local": t.TempDir(), "mount": e2e.Up(t, 1).Serve("-o", "allow_other,suid").Dir} {
+	for backend, root := range map[string]string{"local": t.TempDir(), "mount": e2e.Up(t, 1).MountForeground("-o", "allow_other,suid").Dir} {
 		for _, s := range scripts {
 			cmd := exec.Command("python3", "-c", prelude+strings.ReplaceAll(s.text, "\t", ""))
 			cmd.Dir = root + "/" + s.name

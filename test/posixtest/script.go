@@ -20,11 +20,13 @@ import (
 //	umask MODE
 //	open PATH FLAGS [MODE]   open flags: r w rw creat excl trunc nofollow dir append
 //	mkdir mkfifo mksock mkchr mkblk mkreg PATH MODE     create PATH MODE
-//	symlink TARGET PATH    link[-follow] OLD NEW    unlink rmdir PATH    rename OLD NEW [noreplace|exchange|FLAGS]
+//	symlink TARGET PATH    link[-follow] OLD NEW    unlink rmdir PATH
+//	rename OLD NEW [noreplace|exchange|FLAGS]
 //	chmod PATH MODE    [l]chown PATH UID GID (- = unchanged)    truncate PATH SIZE
 //	[l]utimes PATH ATIME MTIME (nanoseconds, now, omit)    access PATH [rwx]
-//	[l]setxattr PATH NAME VALUE [create|replace]    [l]getxattr PATH NAME [VALUE]    [l]removexattr PATH NAME
-//	[l]listxattr PATH [NAME...]    setacl PATH access|default ENTRY...    getacl PATH access|default [ENTRY...]
+//	[l]setxattr PATH NAME VALUE [create|replace]    [l]getxattr PATH NAME [VALUE]
+//	[l]removexattr PATH NAME    [l]listxattr PATH [NAME...]
+//	setacl PATH access|default ENTRY...    getacl PATH access|default [ENTRY...]
 //	[l]stat PATH [FIELD=VALUE...]    readlink PATH [TARGET]    ls PATH [NAME...]
 //	mark PATH saves the timestamps   moved PATH [amc] checks that exactly these changed
 //	same PATH PATH     checks that both refer to the same inode

@@ -65,7 +65,7 @@ func BenchmarkMount(b *testing.B) {
 		b.Fatal(err)
 	}
 	b.Cleanup(func() { _ = unix.Unmount(memory, unix.MNT_DETACH) })
-	mount, disk := dirBackend(c.Serve().Dir), dirBackend(b.TempDir())
+	mount, disk := dirBackend(c.MountForeground().Dir), dirBackend(b.TempDir())
 	backends := []struct {
 		name string
 		backend

@@ -89,7 +89,7 @@ func TestPrograms(t *testing.T) {
 	if os.Getenv("BENCHFS_TEST_FULL") != "" {
 		scale = "20"
 	}
-	mount := e2e.Up(t, 1).Serve().Dir
+	mount := e2e.Up(t, 1).MountForeground().Dir
 	for _, p := range programs {
 		t.Run(p.name, func(t *testing.T) {
 			if _, err := exec.LookPath(p.needs); err != nil {
