@@ -68,7 +68,7 @@ func TestDistributedMetricsStore(t *testing.T) {
 	c.Signal(0, syscall.SIGSTOP)
 	waitFor(t, "the replica's result and a warning about the hung store", func() bool {
 		text, _ := c.Get(1, "/api/v1/query?timeout=30&query=sum_over_time(past[4d])")
-		return strings.Contains(text, `"3"]`) && strings.Contains(text, "does not answer")
+		return strings.Contains(text, `"3"]`) && strings.Contains(text, "is not responding")
 	})
 	remove(http.StatusServiceUnavailable)
 }
