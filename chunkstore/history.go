@@ -9,20 +9,20 @@ import (
 // RequestID identifies a client's mutation, which makes retries idempotent. Number is taken from
 // the client's clock in nanoseconds and never decreases, so the numbers of different clients are
 // roughly ordered. Clock skew affects performance but not correctness.
-type Ticket struct {
-	Client uint64 // 0 for internal mutations, which are not deduplicated
-	Number uint64
-	Done   uint64 // the client will not retry requests with lower numbers
+type RequestID struct {
+	Client        uint64 // 0 for internal mutations, which are not deduplicated
+	Number        uint64
+	OldestPending uint64 // the client will not retry requests with lower numbers
 }
 
 // Code implements [codec.Message].
-func (id *Ticket) Code(c *codec.Coder) {
+func (id *RequestID) Code(c *codec.Coder) {
 	codec.Uint(c, &id.Client)
 	codec.Uint(c, &id.Number)
-	delta := id.Number - id.Done // encodes as a short varint
+	delta := id.Number - id.OldestPending // encodes as a short varint
 	codec.Uint(c, &delta)
 	if c.Decoding() { // encoding must not write: it may run concurrently
-		id.Done = id.Number - delta
+		id.OldestPending = id.Number - delta
 	}
 }
 
@@ -55,22 +55,22 @@ const maxHistory = 256
 // History records the client requests recently applied to a chunk, to detect duplicates. It is
 // immutable. A nil History is valid and means that no request has been applied.
 type History struct {
-	Requests []Ticket // in the order applied
-	Floor    uint64   // requests numbered up to Floor may have been evicted
-	replace  bool     // Merge replaces the existing history instead of adding to it
+	Requests []RequestID // in the order applied
+	Floor    uint64      // requests numbered up to Floor may have been evicted
+	replace  bool        // Merge replaces the existing history instead of adding to it
 }
 
 // Code implements [codec.Message]. A replacement is marked by a leading zero RequestID.
 func (h *History) Code(c *codec.Coder) {
 	codec.Uint(c, &h.Floor)
 	if !c.Decoding() && h.replace {
-		marked := slices.Concat([]Ticket{{}}, h.Requests)
+		marked := slices.Concat([]RequestID{{}}, h.Requests)
 		codec.Messages(c, &marked)
 		return
 	}
 	codec.Messages(c, &h.Requests)
 	if c.Decoding() {
-		if h.replace = len(h.Requests) > 0 && h.Requests[0] == (Ticket{}); h.replace {
+		if h.replace = len(h.Requests) > 0 && h.Requests[0] == (RequestID{}); h.replace {
 			h.Requests = h.Requests[1:]
 		}
 	}
@@ -90,7 +90,7 @@ const (
 )
 
 // Lookup returns the state of a request.
-func (h *History) Lookup(id Ticket) RequestState {
+func (h *History) Lookup(id RequestID) RequestState {
 	if h == nil || id.Client == 0 {
 		return NotApplied
 	}
@@ -103,7 +103,7 @@ func (h *History) Lookup(id Ticket) RequestState {
 		case old.Client != id.Client:
 		case old.Number == id.Number:
 			return Applied
-		case id.Number < old.Done:
+		case id.Number < old.OldestPending:
 			state = Expired
 		}
 	}
@@ -151,7 +151,7 @@ func (h *History) Merge(next *History) *History {
 	case next == nil:
 		return h
 	}
-	all := &History{Floor: max(h.Floor, next.Floor), Requests: make([]Ticket, 0, len(h.Requests)+len(next.Requests))}
+	all := &History{Floor: max(h.Floor, next.Floor), Requests: make([]RequestID, 0, len(h.Requests)+len(next.Requests))}
 	for _, id := range h.Requests {
 		if !next.covers(id) {
 			all.Requests = append(all.Requests, id)
@@ -166,13 +166,15 @@ func (h *History) Merge(next *History) *History {
 }
 
 // covers reports whether h contains the request or shows that it will not be retried.
-func (h *History) covers(id Ticket) bool {
-	return slices.ContainsFunc(h.Requests, func(n Ticket) bool { return n.Client == id.Client && (id.Number < n.Done || id.Number == n.Number) })
+func (h *History) covers(id RequestID) bool {
+	return slices.ContainsFunc(h.Requests, func(n RequestID) bool {
+		return n.Client == id.Client && (id.Number < n.OldestPending || id.Number == n.Number)
+	})
 }
 
 // PruneBefore returns h without the requests numbered below start, to save memory on idle chunks.
 func (h *History) PruneBefore(start uint64) *History {
-	if h == nil || !slices.ContainsFunc(h.Requests, func(id Ticket) bool { return id.Number < start }) {
+	if h == nil || !slices.ContainsFunc(h.Requests, func(id RequestID) bool { return id.Number < start }) {
 		return h
 	}
 	recent := &History{Floor: h.Floor}

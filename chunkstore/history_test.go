@@ -9,7 +9,7 @@ import (
 )
 
 func historyOf(client, number, done uint64) *History {
-	return &History{Requests: []Ticket{{client, number, done}}}
+	return &History{Requests: []RequestID{{client, number, done}}}
 }
 
 func TestHistory(t *testing.T) {
@@ -31,11 +31,11 @@ func TestHistory(t *testing.T) {
 		{"new client", 3, 1, NotApplied},
 		{"internal mutation", 0, 1, NotApplied},
 	} {
-		if got := p.Lookup(Ticket{Client: tt.client, Number: tt.number, Done: tt.number}); got != tt.want {
+		if got := p.Lookup(RequestID{Client: tt.client, Number: tt.number, OldestPending: tt.number}); got != tt.want {
 			t.Errorf("%s: %d, want %d", tt.name, got, tt.want)
 		}
 	}
-	if q := p.PruneBefore(20); q.Lookup(Ticket{Client: 2, Number: 5}) != Expired || q.Lookup(Ticket{Client: 1, Number: 20}) != Applied {
+	if q := p.PruneBefore(20); q.Lookup(RequestID{Client: 2, Number: 5}) != Expired || q.Lookup(RequestID{Client: 1, Number: 20}) != Applied {
 		t.Errorf("after PruneBefore: %+v", q)
 	}
 	var q History
@@ -50,10 +50,10 @@ func TestHistoryIsBounded(t *testing.T) {
 	seed := rand.Uint64()
 	r := rand.New(rand.NewPCG(seed, 0))
 	var p *History
-	var all []Ticket
+	var all []RequestID
 	for i := range uint64(3 * maxHistory) {
 		n := 1000 + i + r.Uint64N(50)
-		all = append(all, Ticket{Client: 1 + i, Number: n, Done: n})
+		all = append(all, RequestID{Client: 1 + i, Number: n, OldestPending: n})
 		p = p.Merge(&History{Requests: all[i:]})
 	}
 	known := 0

@@ -113,7 +113,7 @@ func usageGauge(store Store, name, help string, value func(Usage) int64) prometh
 func (s *instrumented) observe(ctx context.Context, op operation, start time.Time, err error) error {
 	elapsed := time.Since(start)
 	s.seconds[op].Observe(int64(elapsed))
-	zones.Spend(ctx, zones.Disk, elapsed)
+	zones.AddPhaseTime(ctx, zones.Disk, elapsed)
 	s.counts[op][outcomeOf(err)].Inc()
 	if err != nil {
 		var corruption *CorruptionError // escapes to the heap, so only declared on error

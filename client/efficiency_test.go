@@ -170,7 +170,7 @@ func (w watchedListener) Accept(ctx context.Context) (transport.Conn, error) {
 	return watchedConn{c, w.copyTracker}, err
 }
 
-func (w watchedConn) Recv(place transport.Place) (head, body []byte, err error) {
+func (w watchedConn) Recv(place transport.BodyAllocator) (head, body []byte, err error) {
 	head, body, err = w.Conn.Recv(place)
 	w.recordInput(body)
 	return head, body, err

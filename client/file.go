@@ -148,7 +148,7 @@ func (f *File) Seek(offset int64, whence int) (int64, error) {
 	if err := f.h.Check(f.ctx); err != nil {
 		return 0, f.wrapError("seek", err)
 	}
-	if base+offset < 0 || f.h.Opened().Mode.IsDir() && base+offset != 0 {
+	if base+offset < 0 || f.h.OpenAttr().Mode.IsDir() && base+offset != 0 {
 		return 0, f.wrapError("seek", syscall.EINVAL)
 	}
 	f.pos = base + offset
@@ -214,11 +214,11 @@ func (f *File) ReadDir(n int) ([]fs.DirEntry, error) {
 	if err := f.h.Check(f.ctx); err != nil {
 		return nil, f.wrapError("readdir", err)
 	}
-	if !f.h.Opened().Mode.IsDir() {
+	if !f.h.OpenAttr().Mode.IsDir() {
 		return nil, f.wrapError("readdir", syscall.ENOTDIR)
 	}
 	if f.dir.after == "" {
-		f.fs.v.HasRead(f.h.Opened())
+		f.fs.v.TouchAtime(f.h.OpenAttr())
 	}
 	list := []fs.DirEntry{}
 	for n <= 0 || len(list) < n {

@@ -55,7 +55,7 @@ func (f *FS) WithContext(ctx context.Context) *FS {
 
 // chargeTo returns a context that accounts requests to the top-level directory of path.
 func (f *FS) chargeTo(path string) context.Context {
-	return volume.Charge(f.ctx, f.cred.UID, volume.TopDir(path+"/"))
+	return volume.WithAccount(f.ctx, f.cred.UID, volume.TopDir(path+"/"))
 }
 
 // parsePath converts name to a path relative to the root inode. Like package os, it rejects empty
@@ -174,7 +174,7 @@ func (f *FS) Readlink(name string) (string, error) {
 	if err != nil {
 		return "", pathError("readlink", name, err)
 	}
-	f.v.HasRead(r.Attr)
+	f.v.TouchAtime(r.Attr)
 	return r.Link, nil
 }
 

@@ -40,7 +40,7 @@ type slowConn struct {
 	toSlowNode bool
 }
 
-func (c slowConn) Recv(place transport.Place) (head, body []byte, err error) {
+func (c slowConn) Recv(place transport.BodyAllocator) (head, body []byte, err error) {
 	head, body, err = c.Conn.Recv(place)
 	if len(body) > 0 && c.toSlowNode && c.slow.Load() {
 		time.Sleep(slowDelay)

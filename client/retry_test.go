@@ -46,7 +46,7 @@ func (c *dropConn) Send(head []byte, body ...[]byte) error {
 	return c.Conn.Send(head, body...)
 }
 
-func (c *dropConn) Recv(place transport.Place) (head, body []byte, err error) {
+func (c *dropConn) Recv(place transport.BodyAllocator) (head, body []byte, err error) {
 	head, body, err = c.Conn.Recv(place)
 	if err == nil && c.dropNext.Load() {
 		close(c.c.lost)

@@ -35,7 +35,7 @@ func (l lossy) Dial(ctx context.Context, addr string) (transport.Conn, error) {
 	return lossyConn{c}, nil
 }
 
-func (c lossyConn) Recv(place transport.Place) (head, body []byte, err error) {
+func (c lossyConn) Recv(place transport.BodyAllocator) (head, body []byte, err error) {
 	head, body, err = c.Conn.Recv(place)
 	if err == nil && rand.IntN(12) == 0 {
 		c.Close()

@@ -19,7 +19,7 @@ var LogLevels = []string{"trace", "debug", "info", "warn", "error"}
 
 // Durabilities are the values of cluster.durability: sync changes on a quorum before acknowledging
 // them, or never sync.
-var Classes = []string{"replicated", "ephemeral"}
+var Durabilities = []string{"replicated", "ephemeral"}
 
 // MetricsDurabilities are the values of metrics.durability: acknowledge samples after fsync, or
 // once they are in the page cache.
@@ -82,8 +82,8 @@ func (c *Config) check() []configError {
 	checkRange("cluster.repair_mb_per_sec", int64(c.Cluster.RepairMBPerSec), 0, 1<<20)
 	checkRange("storage.replicas", int64(c.Storage.Replicas), 1, maxReplicas)
 	checkRange("storage.scrub_mb_per_sec", int64(c.Storage.ScrubMBPerSec), 1, 1<<20)
-	if !slices.Contains(Classes, c.Cluster.Durability) {
-		fail("cluster.durability", "%q is not one of %s", c.Cluster.Durability, strings.Join(Classes, ", "))
+	if !slices.Contains(Durabilities, c.Cluster.Durability) {
+		fail("cluster.durability", "%q is not one of %s", c.Cluster.Durability, strings.Join(Durabilities, ", "))
 	}
 	checkRange("network.timeout_secs", int64(c.Network.TimeoutSecs), 1, 3600)
 	checkRange("network.max_connections", int64(c.Network.MaxConnections), 1, maxCount)
@@ -184,9 +184,9 @@ func (c *Config) checkAddresses(fail func(key, format string, args ...any)) {
 		check("network.advertise_addr", c.Network.AdvertiseAddr, false)
 	}
 	for _, p := range c.Network.Peers {
-		if !discovery.Is(p) {
+		if !discovery.IsSRV(p) {
 			check("network.peers", p, false)
-		} else if err := discovery.Check(p); err != nil {
+		} else if err := discovery.Validate(p); err != nil {
 			fail("network.peers", "%v", err)
 		}
 	}
@@ -199,10 +199,10 @@ func (c *Config) checkAddresses(fail func(key, format string, args ...any)) {
 			fail("dns.domain", "%q is not a domain such as benchfs.example.com (required when dns.addr is set)", c.DNS.Domain)
 		}
 	}
-	if err := c.Network.Trust().Validate(); err != nil {
+	if err := c.Network.CredentialFiles().Validate(); err != nil {
 		fail("network.tls_cert", "%v", err)
 	}
-	if c.Network.Trust().None() && !c.Network.Insecure {
+	if c.Network.CredentialFiles().Empty() && !c.Network.Insecure {
 		for _, l := range [][2]string{{"network.bind_addr", c.Network.BindAddr}, {"metrics.http_addr", c.Metrics.HTTPAddr}} {
 			if key, addr := l[0], l[1]; checkAddr(addr, true) == nil && !isLoopback(addr) {
 				fail(key, "%s would allow unauthenticated remote access: set network.tls_cert, tls_key and tls_ca ('benchfs tls init' creates the files) or secret_file, or set insecure = true", addr)

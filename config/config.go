@@ -90,7 +90,7 @@ type Network struct {
 }
 
 // CredentialFiles returns the paths of the node's credentials.
-func (n Network) Trust() auth.Files {
+func (n Network) CredentialFiles() auth.Files {
 	return auth.Files{Cert: n.TLSCert, Key: n.TLSKey, CA: n.TLSCA, Secret: n.SecretFile}
 }
 
@@ -155,7 +155,7 @@ func Default() *Config {
 	return &Config{
 		Node:    Node{NodeID: host, DataDir: cmp.Or(os.Getenv("STATE_DIRECTORY"), "benchfs-data"), LogLevel: "info", Confine: true},
 		Storage: Storage{ChunkSize: 4 << 20, UseIOUring: true, Weight: 100, Replicas: 1, ScrubInterval: 7 * day, ScrubMBPerSec: 50},
-		Cluster: Cluster{Durability: Classes[0], DownAfter: 3 * second, OutAfter: 600 * second, RootOwner: defaultRootOwner(), RootMode: "0755"},
+		Cluster: Cluster{Durability: Durabilities[0], DownAfter: 3 * second, OutAfter: 600 * second, RootOwner: defaultRootOwner(), RootMode: "0755"},
 		Network: Network{BindAddr: "127.0.0.1:50051", TimeoutSecs: 30, MaxConnections: 4096, Transport: Transports[0], LocalReads: true},
 		Cache:   Cache{MetadataCacheEntries: 1000, ChunkCacheMB: 100, LeaseSecs: 2},
 		Metrics: Metrics{

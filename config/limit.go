@@ -75,7 +75,7 @@ func (c *Cluster) Limits() []Limit {
 var Routes = []string{"rpc", "http", "web", "grpc", "dns"}
 
 // ConnectionLimit returns the maximum number of connections for one of [Routes].
-func (n Network) Connections(route string) int {
+func (n Network) ConnectionLimit(route string) int {
 	for _, text := range slices.Backward(n.RouteConnections) {
 		if name, limit, _ := parseRoute(text); name == route { // already validated
 			return limit

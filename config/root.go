@@ -86,5 +86,5 @@ func lookupOwner(owner string) (uid, gid uint32, err error) {
 // parseID parses a numeric user or group ID. It rejects the value that chown(2) reserves.
 func parseID(text string) (uint32, bool) {
 	id, err := strconv.ParseUint(text, 10, 32)
-	return uint32(id), err == nil && uint32(id) != posix.Keep
+	return uint32(id), err == nil && uint32(id) != posix.KeepID
 }

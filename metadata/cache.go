@@ -22,7 +22,7 @@ type lookupCache struct {
 	seen     *lru.Cache[string, struct{}] // keys that were denied admission once
 	capacity atomic.Int64                 // maximum entries; 0 disables the cache
 	ttl      atomic.Int64                 // nanoseconds
-	counts   zones.CacheCounts
+	counts   zones.CacheCounters
 }
 
 type cacheEntry struct {
@@ -61,14 +61,14 @@ func (s *Service) SetCache(entries int, ttl time.Duration) { s.cache.configure(e
 func (s *Service) CacheLen() int { return s.cache.entries.Len() }
 
 // CacheStats returns the number of lookups by cache status (hit, miss and so on).
-func (s *Service) CacheNumbers() zones.CacheNumbers { return s.cache.counts.Numbers() }
+func (s *Service) CacheStats() zones.CacheStats { return s.cache.counts.Snapshot() }
 
 // CachedLookup serves a lookup that tolerates a reply as old as the cache's TTL. On a miss it calls
 // fetch to query the leader. While the leader is unreachable, it serves expired entries up to one
 // minute old. The reply is shared and must not be modified.
-func (s *Service) Cached(ctx context.Context, r *wire.LookupRequest, fetch func(context.Context) (*wire.LookupReply, error)) (*wire.LookupReply, error) {
+func (s *Service) CachedLookup(ctx context.Context, r *wire.LookupRequest, fetch func(context.Context) (*wire.LookupReply, error)) (*wire.LookupReply, error) {
 	reply, st, err := s.cache.get(ctx, r, fetch)
-	s.cache.counts.Done(st, 1)
+	s.cache.counts.Record(st, 1)
 	return reply, err
 }
 

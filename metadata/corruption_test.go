@@ -41,7 +41,7 @@ func TestCorruptLog(t *testing.T) {
 			if lastWrite := i == len(names)-1 && at > end-200; err == nil && lost > 0 && !lastWrite {
 				t.Fatalf("byte %d of %d of segment %d: %d files silently lost", at, end, i, lost)
 			}
-			if errors.Is(err, ErrDamaged) {
+			if errors.Is(err, ErrCorrupt) {
 				detected++
 			}
 		}
@@ -53,8 +53,8 @@ func TestCorruptLog(t *testing.T) {
 
 // framesEnd returns the offset past the last frame of a log segment.
 func framesEnd(segment []byte) (end int64) {
-	for body := frame.Open(segment, 0, 0); body != nil; body = frame.Open(segment[end:], 0, end) {
-		end += frame.Bytes(len(body))
+	for body := frame.Decode(segment, 0, 0); body != nil; body = frame.Decode(segment[end:], 0, end) {
+		end += frame.Size(len(body))
 	}
 	return end
 }

@@ -32,7 +32,7 @@ func sealEntry(entry []byte, count int, now posix.Time) {
 // parseEntry verifies the checksum of a log entry and returns its header fields and body.
 func parseEntry(entry []byte) (count int, now posix.Time, body []byte, err error) {
 	if len(entry) < headerBytes || binary.LittleEndian.Uint32(entry[checksumOffset:]) != crc32.Checksum(entry[countOffset:], castagnoli) {
-		return 0, 0, nil, fmt.Errorf("log entry: %w", ErrDamaged)
+		return 0, 0, nil, fmt.Errorf("log entry: %w", ErrCorrupt)
 	}
 	count = int(binary.LittleEndian.Uint32(entry[countOffset:]))
 	now = posix.Time(binary.LittleEndian.Uint64(entry[timeOffset:]))

@@ -45,8 +45,8 @@ func TestCorruptEntry(t *testing.T) {
 		bad := append([]byte(nil), good...)
 		bad[i] ^= 0x10
 		m.Apply(&raft.Log{Index: 2, Data: bad})
-		if !errors.Is(failed, ErrDamaged) {
-			t.Fatalf("byte %d changed: %v, want %v", i, failed, ErrDamaged)
+		if !errors.Is(failed, ErrCorrupt) {
+			t.Fatalf("byte %d changed: %v, want %v", i, failed, ErrCorrupt)
 		}
 		if m.Apply(&raft.Log{Index: 3, Data: good}) != nil || m.current.Load().Index() > 1 {
 			t.Fatalf("byte %d changed: the following entry was applied", i)

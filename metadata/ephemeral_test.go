@@ -45,7 +45,7 @@ func TestEphemeral(t *testing.T) {
 	boot = "third"
 	cfg := n.cfg
 	cfg.FS = n.disk
-	if s, err := Open(testContext(t), cfg); !errors.Is(err, ErrDamaged) {
+	if s, err := Open(testContext(t), cfg); !errors.Is(err, ErrCorrupt) {
 		t.Errorf("Open after a power loss = %v, %v, want ErrCorrupt", s, err)
 	}
 }

@@ -29,7 +29,7 @@ const forceQuorumFile = "alone"
 
 // ForceQuorum makes this node the only member at the next [Open], keeping its current log and
 // state. On success it stops the service and returns an error that wraps [ErrRestart].
-func (s *Service) OutliveOthers() error {
+func (s *Service) ForceQuorum() error {
 	reason := "forcing a new quorum from this node's metadata"
 	if err := vfs.WriteFile(s.cfg.FS, filepath.Join(s.cfg.Dir, forceQuorumFile), []byte(reason+"\n"), 0o600); err != nil {
 		return err
@@ -39,7 +39,7 @@ func (s *Service) OutliveOthers() error {
 
 // MarkSuperseded stops the service because a quorum was forced without this node, and returns an
 // error that wraps [ErrRestart]. The service must be reopened with [Config].Superseded set.
-func (s *Service) Outlived() error { return s.requestRestart(supersededReason) }
+func (s *Service) MarkSuperseded() error { return s.requestRestart(supersededReason) }
 
 const supersededReason = "a new quorum was forced without this node"
 
@@ -50,12 +50,12 @@ func (s *Service) requestRestart(reason string) error {
 }
 
 // Supersedes reports whether the cluster ID was derived from old by forcing a quorum.
-func HasOutlived(cluster, old string) bool { return old != "" && strings.HasPrefix(cluster, old+"+") }
+func Supersedes(cluster, old string) bool { return old != "" && strings.HasPrefix(cluster, old+"+") }
 
 // RaftStatus returns the voters and the last log position known to this node, so that an operator
 // can choose the most up-to-date survivor for [Service.ForceQuorum].
-func (s *Service) Remains() (*wire.RemainsReply, error) {
-	r := &wire.RemainsReply{}
+func (s *Service) RaftStatus() (*wire.RaftStatusReply, error) {
+	r := &wire.RaftStatusReply{}
 	for _, m := range s.Members() {
 		if m.Voter {
 			r.Voters = append(r.Voters, m.Node.ID)
@@ -66,7 +66,7 @@ func (s *Service) Remains() (*wire.RemainsReply, error) {
 		return nil, err
 	}
 	if last.Index > 0 {
-		r.Index, r.Term, r.Newest = last.Index, last.Term, last.AppendedAt.UnixNano()
+		r.Index, r.Term, r.LastEntryTime = last.Index, last.Term, last.AppendedAt.UnixNano()
 		return r, nil
 	}
 	all, err := s.store.Snapshots().List()
@@ -100,7 +100,7 @@ type recoveryFSM struct{ *fsm }
 func (m *recoveryFSM) Snapshot() (raft.FSMSnapshot, error) {
 	st := *m.current.Load()
 	st.Cluster += fmt.Sprintf("+%x", time.Now().UnixNano()&0xffffff)
-	st.State.Outlive()
+	st.State.FenceLostHistory()
 	m.current.Store(&st)
 	return m.fsm.Snapshot()
 }

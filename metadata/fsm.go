@@ -27,7 +27,7 @@ type fsm struct {
 	mapChanged  signal                        // broadcast when clusterMap changes
 	logBytes    atomic.Int64                  // log size since the last snapshot, including overhead
 	onApplied   func(entry []byte, results []command.Result)
-	onCommand   func(*command.Header, []state.Touched)
+	onCommand   func(*command.Header, []state.Modification)
 	onLogGrowth func()                     // called after logBytes has increased
 	onEpoch     func(placement.Epoch)      // called before a new cluster map is published
 	onBootstrap func(ephemeral bool) error // called once the durability class is known
@@ -43,7 +43,7 @@ type fsmState struct {
 }
 
 func newFSM() *fsm {
-	m := &fsm{onCommand: func(*command.Header, []state.Touched) {}, onEpoch: func(placement.Epoch) {}}
+	m := &fsm{onCommand: func(*command.Header, []state.Modification) {}, onEpoch: func(placement.Epoch) {}}
 	m.current.Store(&fsmState{State: state.New(placement.Layout{})})
 	m.publishMap()
 	return m
@@ -113,7 +113,7 @@ func (m *fsm) applyEntry(l *raft.Log) ([]command.Result, error) {
 		}
 		e.Now = st.now
 		results = append(results, st.Apply(l.Index, &e))
-		m.onCommand(&e.Header, st.Touched())
+		m.onCommand(&e.Header, st.Modifications())
 	}
 	return results, c.Finish()
 }

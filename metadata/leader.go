@@ -164,7 +164,7 @@ func (s *Service) Term() uint64 {
 // RunAsLeader calls fn once for each term in which this node is the leader. The context passed to
 // fn is canceled when leadership is lost. RunAsLeader returns fn's first error, or nil when ctx
 // ends or the service stops.
-func (s *Service) Lead(ctx context.Context, fn func(ctx context.Context, term uint64) error) error {
+func (s *Service) RunAsLeader(ctx context.Context, fn func(ctx context.Context, term uint64) error) error {
 	for {
 		l, err := s.waitForLeadership(ctx)
 		if err != nil || ctx.Err() != nil {

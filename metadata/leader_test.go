@@ -157,7 +157,7 @@ func TestRunAsLeader(t *testing.T) {
 	terms := make(chan uint64)
 	done := make(chan error)
 	go func() {
-		done <- n.Lead(ctx, func(ctx context.Context, term uint64) error {
+		done <- n.RunAsLeader(ctx, func(ctx context.Context, term uint64) error {
 			terms <- term
 			<-ctx.Done()
 			return nil

@@ -142,7 +142,7 @@ func (s *Service) Apply(ctx context.Context, e *command.Entry) (command.Result, 
 	r, err := s.apply(ctx, e)
 	elapsed := time.Since(start)
 	s.metrics.observeCommand(e.Cmd.Kind(), r.Errno, err, elapsed)
-	zones.Spend(ctx, zones.Metadata, elapsed)
+	zones.AddPhaseTime(ctx, zones.Metadata, elapsed)
 	return r, err
 }
 

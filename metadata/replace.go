@@ -29,7 +29,7 @@ func (s *Service) Replace(ctx context.Context, next *state.State, holders *state
 	if err := s.awaitFuture(ctx, s.raft.Barrier(0)); err != nil { // Restore fails during a configuration change
 		return fmt.Errorf("replace metadata: %w", s.translateRaftError(err))
 	}
-	next.Adopt(current.State, holders)
+	next.AdoptCluster(current.State, holders)
 	image := (&fsmState{State: next, clusterSettings: current.clusterSettings, now: current.now}).snapshot()
 	size, err := image.WriteTo(io.Discard)
 	if err != nil {

@@ -42,10 +42,10 @@ type Config struct {
 	ClusterID string // cluster that Dir belongs to, if already known
 	// HasPeers indicates that the cluster has other members. Open then quarantines corrupt
 	// metadata, to be restored from them, instead of failing.
-	Others bool
+	HasPeers bool
 	// Superseded indicates that a quorum was forced without this node (see [Supersedes]). The
 	// contents of Dir are then treated as corrupt.
-	Outlived bool
+	Superseded bool
 
 	Streams   raft.StreamLayer // connections for Raft; closed with the service
 	Transport Transport        // alternative to Streams
@@ -61,10 +61,10 @@ type Config struct {
 
 	// OnEpoch, if set, is called before a new cluster map takes effect on this node. It must not
 	// block.
-	Follows func(placement.Epoch)
+	OnEpoch func(placement.Epoch)
 	// OnApply, if set, receives the inodes and dentries modified by each command, in log order and
 	// before the result is delivered. It must not block or retain its arguments.
-	Touched func(*command.Header, []state.Touched)
+	OnApply func(*command.Header, []state.Modification)
 
 	// MayWait, if set, is called before a read blocks on other nodes. If it returns an error, the
 	// read fails with that error instead of blocking.
@@ -93,7 +93,7 @@ func (c Config) withDefaults() Config {
 		c.FS = vfs.OS
 	}
 	if c.bootID == nil {
-		c.bootID = vfs.Boot
+		c.bootID = vfs.BootID
 	}
 	if c.Now == nil {
 		c.Now = time.Now
@@ -154,15 +154,15 @@ func Open(_ context.Context, cfg Config) (_ *Service, err error) {
 	s.joinedClusterID.Store(cfg.ClusterID)
 	s.fsm.onFail, s.fsm.onLogGrowth, s.fsm.onApplied = s.fail, s.maybeScheduleSnapshot, s.queue.notifyApplied
 	s.fsm.onBootstrap = s.applyDurability
-	if cfg.Follows != nil {
-		s.fsm.onEpoch = cfg.Follows
+	if cfg.OnEpoch != nil {
+		s.fsm.onEpoch = cfg.OnEpoch
 	}
-	if cfg.Touched != nil {
-		s.fsm.onCommand = cfg.Touched
+	if cfg.OnApply != nil {
+		s.fsm.onCommand = cfg.OnApply
 	}
 	s.cache = newLookupCache(cfg)
 	err = s.openStore()
-	if errors.Is(err, ErrDamaged) && cfg.Others {
+	if errors.Is(err, ErrCorrupt) && cfg.HasPeers {
 		err = s.quarantineStore(err)
 	}
 	if err == nil && s.hadState {
@@ -242,7 +242,7 @@ func (s *Service) newRaft() error {
 		defer close(done)
 		defer func() {
 			if fault := recover(); fault != nil {
-				err = fmt.Errorf("log: %w: %v", ErrDamaged, fault)
+				err = fmt.Errorf("log: %w: %v", ErrCorrupt, fault)
 			}
 		}()
 		s.raft, err = raft.NewRaft(s.raftConfig(), s.fsm, cache, voteDelayStore{s.store, s.lease}, s.store.Snapshots(), s.lease)

@@ -13,14 +13,14 @@ import (
 )
 
 // ErrCorrupt is wrapped by errors that report corrupt or incomplete metadata on this node.
-var ErrDamaged = raftstore.ErrCorrupt
+var ErrCorrupt = raftstore.ErrCorrupt
 
 // logCacheEntries is the number of recent log entries kept in memory for replication.
 const logCacheEntries = 512
 
 func (s *Service) openStore() (err error) {
-	if s.cfg.Outlived {
-		return fmt.Errorf("%w: %s", ErrDamaged, supersededReason)
+	if s.cfg.Superseded {
+		return fmt.Errorf("%w: %s", ErrCorrupt, supersededReason)
 	}
 	s.store, err = raftstore.Open(raftstore.Config{
 		Dir: s.cfg.Dir, FS: s.cfg.FS, Log: s.log,
@@ -55,7 +55,7 @@ func (s *Service) quarantineStore(cause error) error {
 		return errors.Join(cause, err)
 	}
 	s.log.Error("unusable metadata quarantined; restoring from the other members", zap.String("dir", s.quarantineDir()), zap.Error(cause))
-	s.cfg.Outlived = false
+	s.cfg.Superseded = false
 	return s.openStore()
 }
 
@@ -91,7 +91,7 @@ func (s *Service) flushStore() error {
 
 // DiskFull reports whether this node's metadata disk is full. While that is true of the leader,
 // commands that add dentries or extended attributes fail with ENOSPC.
-func (s *Service) Full() bool { return s.store.DiskFull() }
+func (s *Service) DiskFull() bool { return s.store.DiskFull() }
 
 // needsSpace reports whether commands of kind k are rejected on a full disk.
 func needsSpace(k command.Kind) bool {

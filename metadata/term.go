@@ -107,7 +107,7 @@ func (p *PerTerm[T]) Peek() *T {
 // Run calls fn in each term, with a context that ends with the term, until ctx is canceled or fn
 // fails. Calls do not overlap.
 func (p *PerTerm[T]) Run(ctx context.Context, fn func(*T, context.Context) error) error {
-	return p.s.Lead(ctx, func(ctx context.Context, term uint64) error {
+	return p.s.RunAsLeader(ctx, func(ctx context.Context, term uint64) error {
 		value, err := p.Await(ctx)
 		if err != nil || p.s.Term() != term {
 			return nil // the term has already ended

@@ -35,7 +35,7 @@ func recordAppend(z *zones.Zone, sent time.Time, req *raft.AppendEntriesRequest,
 			r.Out += int64(len(e.Data))
 		}
 	}
-	z.Done(r)
+	z.Record(r)
 }
 
 // AppendEntries implements [raft.Transport].

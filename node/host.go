@@ -42,7 +42,7 @@ type Host struct {
 var clock = failpoint.New("node.clock")
 
 // withDefaults fills in the unset fields. The default network uses TLS if creds is not nil.
-func (h Host) withDefaults(creds *auth.Trust, network config.Network) (Host, error) {
+func (h Host) withDefaults(creds *auth.Credentials, network config.Network) (Host, error) {
 	if h.Log == nil {
 		h.Log = zap.NewNop()
 	}
@@ -50,7 +50,7 @@ func (h Host) withDefaults(creds *auth.Trust, network config.Network) (Host, err
 		h.FS = vfs.OS
 	}
 	if h.Transport == nil {
-		cfg := tcp.Config{TLS: creds.Config()}
+		cfg := tcp.Config{TLS: creds.TLSConfig()}
 		if network.Transport == "ucx" {
 			if err := ucx.Open(); err != nil {
 				return h, fmt.Errorf("network.transport: %w", err)
@@ -65,7 +65,7 @@ func (h Host) withDefaults(creds *auth.Trust, network config.Network) (Host, err
 			if err != nil || creds == nil {
 				return l, err
 			}
-			return tls.NewListener(l, creds.Config()), nil
+			return tls.NewListener(l, creds.TLSConfig()), nil
 		}
 	}
 	if h.Now == nil {
@@ -78,28 +78,28 @@ func (h Host) withDefaults(creds *auth.Trust, network config.Network) (Host, err
 type environment struct {
 	Host
 	started     time.Time
-	credentials *auth.Trust // nil without TLS
+	credentials *auth.Credentials // nil without TLS
 	registry    *prometheus.Registry
 	zones       *zones.Set
 	cfg         atomic.Pointer[config.Config]
 }
 
 func newEnvironment(cfg *config.Config, host Host) (*environment, error) {
-	creds, err := auth.Open(cfg.Network.Trust())
+	creds, err := auth.Open(cfg.Network.CredentialFiles())
 	if err != nil {
 		return nil, fmt.Errorf("network: %w", err)
 	}
 	if host, err = host.withDefaults(creds, cfg.Network); err != nil {
 		return nil, err
 	}
-	creds.OnFault(func(err error) {
+	creds.OnReloadError(func(err error) {
 		host.Log.Error("credential reload failed; keeping previous credentials", zap.Error(err))
 	})
 	e := &environment{
 		Host: host, started: time.Now(), credentials: creds,
 		registry: metrics.NewRegistry(cfg.Node.NodeID, version.String()), zones: zones.New(monitor.MaxZones),
 	}
-	e.zones.Log(host.Log)
+	e.zones.SetLogger(host.Log)
 	e.cfg.Store(cfg)
 	return e, nil
 }

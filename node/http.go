@@ -72,7 +72,7 @@ func (e *httpEndpoints) serveExternal(ctx context.Context, route string, l net.L
 		h.ServeHTTP(w, r)
 	})
 	s := &http.Server{Handler: e.access.Guard(external), TLSConfig: e.access.TLS(), Protocols: new(http.Protocols)}
-	zoneshttp.InstrumentServer(e.env.zones, s, route, e.env.config().Network.Connections(route))
+	zoneshttp.InstrumentServer(e.env.zones, s, route, e.env.config().Network.ConnectionLimit(route))
 	s.Protocols.SetHTTP1(true)
 	s.Protocols.SetHTTP2(true)
 	s.Protocols.SetUnencryptedHTTP2(true) // gRPC requires HTTP/2 even without TLS
@@ -89,7 +89,7 @@ func (e *httpEndpoints) serveInternal(ctx context.Context, h http.Handler) error
 	mux.HandleFunc("GET /debug/pprof/", pprof.Index)
 	mux.HandleFunc("GET /debug/pprof/profile", pprof.Profile)
 	s := &http.Server{Handler: mux}
-	zoneshttp.InstrumentServer(e.env.zones, s, "http", e.env.config().Network.Connections("http"))
+	zoneshttp.InstrumentServer(e.env.zones, s, "http", e.env.config().Network.ConnectionLimit("http"))
 	return e.serve(ctx, s, func() error { return s.Serve(e.internal) })
 }
 

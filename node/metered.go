@@ -21,7 +21,7 @@ func (d meteredTransport) DialStream(ctx context.Context, addr string) (net.Conn
 	if err != nil {
 		return nil, err
 	}
-	return d.zones.Dialed("raft", addr).Stream(c), nil
+	return d.zones.TrackOutgoing("raft", addr).WrapConn(c), nil
 }
 
 // Dial implements [transport.Transport].
@@ -30,7 +30,7 @@ func (d meteredTransport) Dial(ctx context.Context, addr string) (transport.Conn
 	if err != nil {
 		return nil, err
 	}
-	return &meteredConn{c, d.zones.Dialed("rpc", addr)}, nil
+	return &meteredConn{c, d.zones.TrackOutgoing("rpc", addr)}, nil
 }
 
 type meteredConn struct {
@@ -43,7 +43,7 @@ func (c *meteredConn) countSent(head []byte, body [][]byte) {
 	for _, b := range body {
 		n += len(b)
 	}
-	c.stats.Moved(0, n, nil)
+	c.stats.RecordIO(0, n, nil)
 }
 
 // Send implements [transport.Conn].
@@ -59,9 +59,9 @@ func (c *meteredConn) Queue(head []byte, body ...[]byte) error {
 }
 
 // Recv implements [transport.Conn].
-func (c *meteredConn) Recv(place transport.Place) (head, body []byte, err error) {
+func (c *meteredConn) Recv(place transport.BodyAllocator) (head, body []byte, err error) {
 	if head, body, err = c.Conn.Recv(place); !errors.Is(err, transport.ErrWoken) {
-		c.stats.Moved(len(head)+len(body), 0, err)
+		c.stats.RecordIO(len(head)+len(body), 0, err)
 	}
 	return head, body, err
 }

@@ -22,7 +22,7 @@ import (
 
 var (
 	// ErrCorrupt is wrapped by errors about on-disk state that needs an operator's attention.
-	ErrDamaged = cluster.ErrCorrupt
+	ErrCorrupt = cluster.ErrCorrupt
 	// ErrInUse is wrapped by the error for a data directory that another process has locked.
 	ErrInUse = cluster.ErrInUse
 	// ErrRestart is returned by [Node.Run] when the node must be reopened to continue.

@@ -46,7 +46,7 @@ func Open(ctx context.Context, cfg *config.Config, host Host) (*Node, error) {
 
 // CheckFiles validates the files and accounts that cfg refers to, without opening a node.
 func CheckFiles(cfg *config.Config) error {
-	_, authErr := auth.Open(cfg.Network.Trust())
+	_, authErr := auth.Open(cfg.Network.CredentialFiles())
 	var webErr error
 	if cfg.Metrics.WebConfig != "" {
 		_, webErr = access.Open(cfg.Metrics.WebConfig, zap.NewNop())
@@ -73,7 +73,7 @@ func (n *Node) open(ctx context.Context, cfg *config.Config) (err error) {
 	// Raft may apply commands before the metadata server exists. There are no leases to recall
 	// until then.
 	var metaServer atomic.Pointer[metaserver.Server]
-	onChange := func(h *command.Header, touched []state.Touched) {
+	onChange := func(h *command.Header, touched []state.Modification) {
 		if s := metaServer.Load(); s != nil {
 			s.OnChange(h, touched)
 		}
@@ -108,7 +108,7 @@ func (n *Node) openStorage(cfg *config.Config) (err error) {
 	return nil
 }
 
-func (n *Node) openMetadata(ctx context.Context, cfg *config.Config, peers *cluster.Peers, onChange func(*command.Header, []state.Touched)) error {
+func (n *Node) openMetadata(ctx context.Context, cfg *config.Config, peers *cluster.Peers, onChange func(*command.Header, []state.Modification)) error {
 	var root state.Root
 	if n.identity.ClusterID() == "" { // a member must still start after the account was deleted
 		var err error
@@ -122,20 +122,20 @@ func (n *Node) openMetadata(ctx context.Context, cfg *config.Config, peers *clus
 		Log: n.env.Log.Named("meta"), Registerer: n.env.registry,
 		Streams: &streamLayer{Listener: n.rpc.listener.Streams(), transport: n.rpc.transport, addr: advertisedAddr(n.identity.Self().Addr)},
 		Layout:  n.env.layout(), Root: root,
-		Touched: onChange, Follows: n.storage.SetEpoch, MayWait: rpc.MayWait,
+		OnApply: onChange, OnEpoch: n.storage.SetEpoch, MayWait: rpc.MayWait,
 		CacheEntries: cfg.Cache.MetadataCacheEntries, CacheTTL: time.Duration(cfg.Cache.CacheTTLSecs) * time.Second,
 		Ephemeral: cfg.Cluster.Durability == "ephemeral", ClusterID: n.identity.ClusterID(),
-		Zones: n.env.zones, Others: hasPeers, Outlived: peers.Superseded(ctx),
+		Zones: n.env.zones, HasPeers: hasPeers, Superseded: peers.Superseded(ctx),
 	})
-	if errors.Is(err, metadata.ErrDamaged) {
-		return fmt.Errorf("%w: %w\n%s", ErrDamaged, err, restoreAdvice)
+	if errors.Is(err, metadata.ErrCorrupt) {
+		return fmt.Errorf("%w: %w\n%s", ErrCorrupt, err, restoreAdvice)
 	} else if err != nil {
 		return err
 	}
 	n.meta = m
 	n.closers.push(m.Close)
 	if n.identity.ClusterID() != "" && !m.HasState() && !hasPeers {
-		return fmt.Errorf("%w: %s belonged to a cluster but its metadata is missing\n%s", ErrDamaged, cfg.Node.DataDir, restoreAdvice)
+		return fmt.Errorf("%w: %s belonged to a cluster but its metadata is missing\n%s", ErrCorrupt, cfg.Node.DataDir, restoreAdvice)
 	}
 	return nil
 }
@@ -180,7 +180,7 @@ func (n *Node) openMonitor(ctx context.Context, cfg *config.Config) (err error) 
 		Self: n.identity.Self(), DataDir: cfg.Node.DataDir,
 		Settings:  func() config.Metrics { return env.config().Metrics },
 		DownAfter: func() time.Duration { return time.Duration(env.config().Cluster.DownAfter) },
-		DNS:       cfg.DNS, MaxDNSConns: cfg.Network.Connections("dns"),
+		DNS:       cfg.DNS, MaxDNSConns: cfg.Network.ConnectionLimit("dns"),
 		Ready: n.member.Ready(), Meta: n.meta, RPC: n.rpc.client,
 		Credentials: env.credentials, Access: n.http.access,
 		Registry: env.registry, Zones: env.zones, FS: env.FS, Now: env.Now, Log: env.Log,
@@ -194,7 +194,7 @@ func (n *Node) openMonitor(ctx context.Context, cfg *config.Config) (err error) 
 		Size: func() (limit, used int64) {
 			return int64(env.config().Cache.MetadataCacheEntries), int64(n.meta.CacheLen())
 		},
-		Numbers: n.meta.CacheNumbers,
+		Stats: n.meta.CacheStats,
 	})
 	return nil
 }

@@ -38,8 +38,8 @@ func openRPC(ctx context.Context, env *environment, closers *closerStack) (*rpcE
 	var tracer trace.Tracer
 	if m := cfg.Metrics; m.Traces != "" {
 		t, shutdown, err := tracing.Open(ctx, tracing.Config{
-			Collector: m.Traces, OneIn: m.TracesOneIn, Service: "benchfsd", Instance: cfg.Node.NodeID,
-			Lost: func(err error) { env.Log.Warn("trace export failed; spans dropped", zap.Error(err)) },
+			Collector: m.Traces, SampleOneIn: m.TracesOneIn, Service: "benchfsd", Instance: cfg.Node.NodeID,
+			OnError: func(err error) { env.Log.Warn("trace export failed; spans dropped", zap.Error(err)) },
 		})
 		if err != nil {
 			return nil, err
@@ -56,7 +56,7 @@ func openRPC(ctx context.Context, env *environment, closers *closerStack) (*rpcE
 	e.server = rpc.NewServer(rpc.ServerConfig{
 		Log:        env.Log.Named("rpc"),
 		Registerer: env.registry, Timeout: timeout, Zones: env.zones, Slow: slow, Tracer: tracer,
-		MaxConns: cfg.Network.Connections("rpc"), BodyBytes: bodyBudget(),
+		MaxConns: cfg.Network.ConnectionLimit("rpc"), BodyBytes: bodyBudget(),
 	})
 	return e, nil
 }

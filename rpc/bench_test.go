@@ -57,7 +57,7 @@ func serveMemory(s *rpc.Server) {
 	worker := wire.ReadChunk
 	worker.ID, worker.Name = 0x7010, "test.worker"
 	rpc.HandleBulk(s, worker, read)
-	rpc.HandleBulk(s, wire.WriteChunk, func(context.Context, *wire.WriteChunkRequest, *bufpool.Buffer) (*wire.ChangeReply, *bufpool.Buffer, error) {
+	rpc.HandleBulk(s, wire.WriteChunk, func(context.Context, *wire.WriteChunkRequest, *bufpool.Buffer) (*wire.MutationReply, *bufpool.Buffer, error) {
 		return nil, nil, nil
 	})
 }
@@ -140,7 +140,7 @@ func BenchmarkRead4MiB(b *testing.B) {
 		b.Fatal(err)
 	}
 	b.Run("tls/callers=4", func(b *testing.B) {
-		benchmarkReadOver(b, tcp.New(tcp.Config{TLS: t.Config()}), large, 4, wire.ReadChunk)
+		benchmarkReadOver(b, tcp.New(tcp.Config{TLS: t.TLSConfig()}), large, 4, wire.ReadChunk)
 	})
 }
 

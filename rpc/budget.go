@@ -61,7 +61,7 @@ func (b *memoryBudget) reserve(ctx context.Context, n int) error {
 //
 // It returns a Transient status if no memory becomes available within one second, or the error of
 // [MayWait].
-func Buffer(ctx context.Context, n int) (*bufpool.Buffer, error) {
+func AllocReply(ctx context.Context, n int) (*bufpool.Buffer, error) {
 	c := callFromContext(ctx)
 	if c == nil {
 		return bufpool.Get(n), nil

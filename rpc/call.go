@@ -186,7 +186,7 @@ func (c *call) execute(s *scratch) (a response) {
 	defer func() {
 		if p := recover(); p != nil {
 			c.sc.s.cfg.Log.Error("RPC handler panicked; returning EIO", zap.String("method", c.m.name), zap.Any("error", p), zap.ByteString("stack", debug.Stack()))
-			a = c.errorResponse(s, wire.Damaged("%s: internal error", c.m.name))
+			a = c.errorResponse(s, wire.IOError("%s: internal error", c.m.name))
 		}
 	}()
 	if c.queued && c.Err() != nil {
@@ -252,14 +252,14 @@ func (c *call) sendResponse(s *scratch, a response, calls int) {
 	zone := c.sc.s.serverZones[0]
 	if c.m.bulk {
 		zone = c.sc.s.serverZones[1]
-		c.sc.conn.CarryBulk()
+		c.sc.conn.MarkBulk()
 	}
-	c.sc.conn.Done(zone, r)
+	c.sc.conn.Record(zone, r)
 	if r.Class != zones.Retry && !c.m.longPoll { // final attempt: include earlier ones
 		elapsed += c.retries.Elapsed
 	}
 	if slow := c.sc.s.cfg.Slow(); slow > 0 && elapsed >= slow {
-		c.sc.s.cfg.Zones.NoteSlow(c.m.name, c.sc.tc.RemoteAddr(), &r, &c.spent, c.retries)
+		c.sc.s.cfg.Zones.RecordSlow(c.m.name, c.sc.tc.RemoteAddr(), &r, &c.spent, c.retries)
 	}
 	// The reader goroutine detects connection errors and flushes the replies that it queues.
 	if c.m.inline || c.eager {

@@ -33,12 +33,12 @@ type clientConn struct {
 	free     chan uint16 // unused call numbers
 	slots    [maxCalls]slot
 
-	alloc     transport.Place // allocBody, bound once to avoid an allocation per frame
-	readToken chan struct{}   // the goroutine that takes the token reads the connection
-	wakeup    chan struct{}   // wakes readLoop
-	pending   atomic.Int32    // calls awaiting a reply
-	parked    atomic.Bool     // readLoop's timer is off, so it needs a wakeup
-	large     atomic.Bool     // the latest call was a large transfer
+	alloc     transport.BodyAllocator // allocBody, bound once to avoid an allocation per frame
+	readToken chan struct{}           // the goroutine that takes the token reads the connection
+	wakeup    chan struct{}           // wakes readLoop
+	pending   atomic.Int32            // calls awaiting a reply
+	parked    atomic.Bool             // readLoop's timer is off, so it needs a wakeup
+	large     atomic.Bool             // the latest call was a large transfer
 
 	terminateOnce sync.Once
 	done          chan struct{} // closed when the connection has terminated
@@ -207,7 +207,7 @@ func (q *request) decodeReply(reply []byte) error {
 		q.reply.Code(&s.Coder)
 	}
 	if err := s.Finish(); err != nil {
-		return wire.Damaged("%s: decode reply: %v", q.name, err)
+		return wire.IOError("%s: decode reply: %v", q.name, err)
 	}
 	if st.Class == wire.OK {
 		return nil

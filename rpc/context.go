@@ -19,7 +19,7 @@ type callContext struct {
 	hop         uint8
 	eager       bool // running on the connection's reader, which must not block
 	conn        *zones.Connection
-	spent       zones.Spent
+	spent       zones.PhaseTimes
 	span        trace.Span // nil when the call is not traced
 	replyBudget *memoryBudget
 	reserved    int64 // bytes reserved from replyBudget
@@ -42,7 +42,7 @@ type retriesKey struct{}
 
 // WithRetries returns a context that marks calls as retries. The server includes the earlier
 // attempts in its slow request log.
-func Again(ctx context.Context, retries zones.Retries) context.Context {
+func WithRetries(ctx context.Context, retries zones.Retries) context.Context {
 	return context.WithValue(ctx, retriesKey{}, retries)
 }
 
@@ -107,7 +107,7 @@ func (c *callContext) Value(key any) any {
 	if key == (callKey{}) {
 		return c
 	}
-	if key == (zones.SpentKey{}) {
+	if key == (zones.PhaseTimesKey{}) {
 		return &c.spent
 	}
 	if key == (zones.ConnectionKey{}) {

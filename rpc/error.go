@@ -43,5 +43,5 @@ func statusOf(err error) (st *wire.Status, known bool) {
 	case errors.As(err, &errno):
 		return &wire.Status{Class: wire.Errno, Errno: errno, Text: err.Error()}, true
 	}
-	return wire.Damaged("%v", err), false
+	return wire.IOError("%v", err), false
 }

@@ -59,7 +59,7 @@ func (c *slowConn) Send(head []byte, body ...[]byte) error {
 	return c.Conn.Send(head, body...)
 }
 
-func (c *slowConn) Recv(place transport.Place) ([]byte, []byte, error) {
+func (c *slowConn) Recv(place transport.BodyAllocator) ([]byte, []byte, error) {
 	stalled := false
 	head, body, err := c.Conn.Recv(func(head []byte, n int) ([]byte, error) {
 		b, err := place(head, n)

@@ -35,7 +35,7 @@ func Eager(m *method) { m.eager = true }
 
 // LongPoll marks a handler that mostly waits for an event. It does not occupy a worker, and its
 // context is canceled as soon as shutdown begins.
-func Waits(m *method) { m.longPoll = true }
+func LongPoll(m *method) { m.longPoll = true }
 
 // Handle registers h as the handler for m. h may retain the request. A nil reply is sent as an
 // empty message.
@@ -92,5 +92,5 @@ func (s *Server) addMethod(m *method, opts []Option) {
 
 // malformedRequest returns the status for a request that cannot be decoded.
 func malformedRequest(method string, err error) error {
-	return wire.Damaged("%s: decode request: %v", method, err)
+	return wire.IOError("%s: decode request: %v", method, err)
 }

@@ -132,7 +132,7 @@ func TestWorkers(t *testing.T) {
 			name string
 			opts []rpc.Option
 			want int64
-		}{{"plain", nil, 3}, {"waits", []rpc.Option{rpc.Waits}, 20}} {
+		}{{"plain", nil, 3}, {"waits", []rpc.Option{rpc.LongPoll}, 20}} {
 			h, b := startBlocked(t, rpc.ServerConfig{Workers: 3}, tt.opts...)
 			var calls sync.WaitGroup
 			for range 20 {
@@ -162,7 +162,7 @@ func TestDrain(t *testing.T) {
 	}{
 		{"call completes", true, nil, time.Second},
 		{"call is canceled", false, nil, 5 * time.Second},
-		{"long poll is canceled immediately", false, []rpc.Option{rpc.Waits}, 0},
+		{"long poll is canceled immediately", false, []rpc.Option{rpc.LongPoll}, 0},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

@@ -12,7 +12,7 @@ import (
 )
 
 // SendPings pings the node at addr as specified by r and returns the round-trip times.
-func Pings(ctx context.Context, c *Client, addr string, r *wire.PingPeerRequest) (*wire.PingPeerReply, error) {
+func SendPings(ctx context.Context, c *Client, addr string, r *wire.PingPeerRequest) (*wire.PingPeerReply, error) {
 	buf := bufpool.Get(r.Bytes)
 	defer buf.Release()
 	clear(buf.B)

@@ -23,8 +23,8 @@ type serverConn struct {
 	ctx     context.Context // parent context of calls
 	pollCtx context.Context // parent context of long polls; canceled when shutdown begins
 
-	alloc transport.Place // allocBody, bound once to avoid an allocation per frame
-	body  requestBody     // body of the frame being received
+	alloc transport.BodyAllocator // allocBody, bound once to avoid an allocation per frame
+	body  requestBody             // body of the frame being received
 
 	inbound, outbound transferTracker
 

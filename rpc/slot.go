@@ -73,7 +73,7 @@ func (s *slot) abandon() bool {
 	return true
 }
 
-var errTooSmall = wire.Damaged("reply body is larger than requested")
+var errTooSmall = wire.IOError("reply body is larger than requested")
 
 // bodyBuffer returns the buffer for an n-byte reply body, or nil to discard the body.
 func (s *slot) bodyBuffer(n int) []byte {

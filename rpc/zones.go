@@ -17,7 +17,7 @@ func classOf(o outcome) zones.Class {
 	case outcomeUnavailable, outcomeUnknown:
 		return zones.Timeout
 	case outcomeBroken:
-		return zones.Broken
+		return zones.ServerError
 	}
 	return zones.ClassOf(syscall.Errno(o))
 }
@@ -58,5 +58,5 @@ func (q *request) recordUpstream(z *zones.Zone, in int, elapsed time.Duration, e
 	if !q.sent.IsZero() && !errors.Is(err, ErrUnavailable) {
 		r.Response = elapsed - q.sent.Sub(q.start)
 	}
-	z.Done(r)
+	z.Record(r)
 }

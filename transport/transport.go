@@ -65,7 +65,7 @@ type Listener interface {
 // BodyAllocator selects the destination of a frame's body based on its head. It returns a buffer of
 // exactly n bytes, owned by the receiver, or nil to discard the body. An error closes the
 // connection. It may block, which applies backpressure to the peer.
-type Place func(head []byte, n int) ([]byte, error)
+type BodyAllocator func(head []byte, n int) ([]byte, error)
 
 // Conn delivers frames reliably and in order. Send may be called concurrently; Recv may not.
 type Conn interface {
@@ -81,7 +81,7 @@ type Conn interface {
 	Ready() bool
 	// Recv returns the next frame. head is valid until the next call. body is the buffer returned
 	// by alloc, or nil if the frame has no body.
-	Recv(alloc Place) (head, body []byte, err error)
+	Recv(alloc BodyAllocator) (head, body []byte, err error)
 	// Wake makes the current or next Recv that waits between frames return ErrWoken. No frame is
 	// lost.
 	Wake()

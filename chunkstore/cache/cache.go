@@ -21,7 +21,7 @@ import (
 // has completed them.
 type Store struct {
 	chunkstore.Store
-	counts zones.CacheCounts
+	counts zones.CacheCounters
 
 	mu     sync.Mutex
 	pages  pageSet
@@ -46,7 +46,7 @@ func New(store chunkstore.Store, maxBytes int64) *Store {
 
 // Stats returns read counts by cache status, and the bytes read from the cache and from the backing
 // store.
-func (s *Store) Numbers() zones.CacheNumbers { return s.counts.Numbers() }
+func (s *Store) Stats() zones.CacheStats { return s.counts.Snapshot() }
 
 // Bytes returns the memory in use.
 func (s *Store) Bytes() int64 {
@@ -91,14 +91,14 @@ func (s *Store) ReadAt(ctx context.Context, id chunkstore.ID, p []byte, off int6
 	s.mu.Lock()
 	if s.pages.limit <= 0 || len(p) == 0 || chunkstore.CheckRange(off, int64(len(p))) != nil || ctx.Err() != nil {
 		s.mu.Unlock()
-		s.counts.Done(zones.Bypass, 0)
+		s.counts.Record(zones.Bypass, 0)
 		return s.Store.ReadAt(ctx, id, p, off)
 	}
 	c := s.acquireChunk(id)
 	if pinned, n, ok := c.pinRange(off, len(p)); ok {
 		s.releaseChunk(id, c)
 		s.mu.Unlock()
-		s.counts.Done(zones.Hit, int64(n))
+		s.counts.Record(zones.Hit, int64(n))
 		pinned.copyTo(p[:n], off)
 		if n < len(p) {
 			return n, io.EOF
@@ -112,7 +112,7 @@ func (s *Store) ReadAt(ctx context.Context, id chunkstore.ID, p []byte, off int6
 	if !mutating && (err == nil || errors.Is(err, io.EOF)) {
 		outcome = s.admit(ctx, id, c, generation, p[:n], off)
 	}
-	s.counts.Done(outcome, int64(n))
+	s.counts.Record(outcome, int64(n))
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.releaseChunk(id, c)

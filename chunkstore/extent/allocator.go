@@ -364,7 +364,7 @@ func (a *allocator) reserve(r run) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.freeAt(r.disk, int(r.count)) != int(r.count) {
-		return fmt.Errorf("%w: sectors %d to %d of %s are missing or belong to two chunks", ErrDamaged,
+		return fmt.Errorf("%w: sectors %d to %d of %s are missing or belong to two chunks", ErrCorruptStore,
 			r.disk%fileSectors, r.disk%fileSectors+uint64(r.count), dataName(int(r.disk/fileSectors)))
 	}
 	a.markUsed(nil, r.disk, int(r.count))

@@ -79,7 +79,7 @@ func (s *Store) flush() error {
 			return err
 		}
 		s.flushed = end
-		s.durableMarker.Note(end)
+		s.durableMarker.Set(end)
 	}
 	s.alloc.release(s.deferred.reclaim())
 	return nil
@@ -95,7 +95,7 @@ func (s *Store) flushWithMark() error {
 	if err := s.journal.file.Sync(); err != nil {
 		return s.journal.fail(err)
 	}
-	s.durableMarker.Keep()
+	s.durableMarker.Sync()
 	return nil
 }
 

@@ -20,7 +20,7 @@ const (
 )
 
 // ErrCorruptStore is wrapped by the error from [Open] if the store's files are corrupt or missing.
-var ErrDamaged = errors.New("corrupt")
+var ErrCorruptStore = errors.New("corrupt")
 
 // dirListing classifies the files in a store's directory.
 type dirListing struct {
@@ -72,12 +72,12 @@ func (s *Store) load() error {
 			return err
 		}
 	}
-	if s.durableMarker, s.flushed, err = vfs.OpenWitness(s.fsys, filepath.Join(s.dir, "witness")); err != nil {
+	if s.durableMarker, s.flushed, err = vfs.OpenDurableMarker(s.fsys, filepath.Join(s.dir, "witness")); err != nil {
 		return err
 	}
 	if !l.format {
 		if l.data > 0 || len(l.checkpoints) > 1 || s.flushed > 0 {
-			return fmt.Errorf("%w: file %s is missing, but there is data", ErrDamaged, formatName)
+			return fmt.Errorf("%w: file %s is missing, but there is data", ErrCorruptStore, formatName)
 		}
 		return s.create()
 	}
@@ -135,7 +135,7 @@ func (s *Store) create() error {
 
 // loadCheckpoint loads the newest intact checkpoint and returns its generation.
 func (s *Store) loadCheckpoint(generations []uint64) (uint64, error) {
-	corruption := fmt.Errorf("%w: no checkpoint can be read", ErrDamaged)
+	corruption := fmt.Errorf("%w: no checkpoint can be read", ErrCorruptStore)
 	for _, g := range slices.Backward(generations) {
 		name := checkpointName(g)
 		size, err := s.readIndex(filepath.Join(s.dir, name))

@@ -52,7 +52,7 @@ func (s *Store) OpenFile(i uint32) (*os.File, error) {
 }
 
 // DropPageCache flushes the data files and evicts them from the kernel's page cache.
-func (s *Store) DropPages() {
+func (s *Store) DropPageCache() {
 	if s.Sync(context.Background()) != nil {
 		return // the page cache may hold the only copy
 	}

@@ -16,7 +16,7 @@ func mountIDOf(fsys vfs.FS, dir string) string {
 		return ""
 	}
 	var st unix.Statx_t
-	boot, err := vfs.Boot()
+	boot, err := vfs.BootID()
 	if err != nil || unix.Statx(unix.AT_FDCWD, dir, 0, unix.STATX_MNT_ID_UNIQUE, &st) != nil || st.Mask&unix.STATX_MNT_ID_UNIQUE == 0 {
 		return ""
 	}

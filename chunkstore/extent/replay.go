@@ -22,7 +22,7 @@ func (s *Store) replay(generation uint64, generations []uint64) error {
 	var last *journalFile
 	for i, g := range generations {
 		if g != generation+uint64(i) {
-			return fmt.Errorf("%s: %w: the file is missing", journalName(generation+uint64(i)), ErrDamaged)
+			return fmt.Errorf("%s: %w: the file is missing", journalName(generation+uint64(i)), ErrCorruptStore)
 		}
 		l, err := s.openJournalFile(g)
 		if err != nil {
@@ -45,7 +45,7 @@ func (s *Store) replay(generation uint64, generations []uint64) error {
 		last, s.journal.file = l, l.file
 	}
 	if last == nil {
-		return fmt.Errorf("%s: %w: the file is missing", journalName(generation), ErrDamaged)
+		return fmt.Errorf("%s: %w: the file is missing", journalName(generation), ErrCorruptStore)
 	}
 	return s.replayActive(last)
 }
@@ -190,7 +190,7 @@ type journalFile struct {
 func (l *journalFile) readHeader(generation uint64) error {
 	payload, size, ok := readFrame(l.content[:min(len(l.content), journalHeaderBytes)], generation)
 	if !ok || size > journalHeaderBytes {
-		return fmt.Errorf("%s: %w at byte 0", l.name, ErrDamaged)
+		return fmt.Errorf("%s: %w at byte 0", l.name, ErrCorruptStore)
 	}
 	return codec.Decode(payload, &l.header)
 }
@@ -238,7 +238,7 @@ func (l *journalFile) provesCorruption(pos uint64, sameMount bool) bool {
 }
 
 func (l *journalFile) corruptionAt(pos uint64) error {
-	return fmt.Errorf("%s: %w at byte %d", l.name, ErrDamaged, l.offset(pos))
+	return fmt.Errorf("%s: %w at byte %d", l.name, ErrCorruptStore, l.offset(pos))
 }
 
 func allZero(b []byte) bool { return len(b) == 0 || b[0] == 0 && bytes.Equal(b[1:], b[:len(b)-1]) }

@@ -51,10 +51,10 @@ type Config struct {
 	Registerer prometheus.Registerer
 	// OnRelocate, if set, is called before the results of [Store.Locate] for a chunk become
 	// invalid. It must not block.
-	Moved func(chunkstore.ID)
+	OnRelocate func(chunkstore.ID)
 	// OnDataLoss, if set, is called before Open rolls back unflushed mutations whose data is
 	// missing. If it returns an error, Open fails.
-	Losing func() error
+	OnDataLoss func() error
 
 	stageSectors int // staging area capacity; overridden by tests
 }
@@ -88,11 +88,11 @@ func (c Config) withDefaults() Config {
 	if c.Registerer == nil {
 		c.Registerer = prometheus.NewRegistry()
 	}
-	if c.Losing == nil {
-		c.Losing = func() error { return nil }
+	if c.OnDataLoss == nil {
+		c.OnDataLoss = func() error { return nil }
 	}
-	if c.Moved == nil {
-		c.Moved = func(chunkstore.ID) {}
+	if c.OnRelocate == nil {
+		c.OnRelocate = func(chunkstore.ID) {}
 	}
 	return c
 }
@@ -120,9 +120,9 @@ type Store struct {
 	chunks   atomic.Int64
 
 	flusher       groupCommit
-	flushed       uint64       // journal position known to be durable; guarded by flusher.running
-	durableMarker *vfs.Witness // persists flushed, to detect a truncated journal
-	written       atomic.Int64 // bytes since the last flush
+	flushed       uint64             // journal position known to be durable; guarded by flusher.running
+	durableMarker *vfs.DurableMarker // persists flushed, to detect a truncated journal
+	written       atomic.Int64       // bytes since the last flush
 
 	maintenanceMu   sync.Mutex // serializes checkpoints, destaging and journal preallocation
 	checkpoints     []uint64   // generations, oldest first
@@ -155,7 +155,7 @@ func Open(cfg Config) (_ *Store, err error) {
 		capacity = min(capacity, cfg.MaxBytes/sectorBytes)
 	}
 	s := &Store{
-		dir: cfg.Dir, fsys: cfg.FS, now: cfg.Now, onRelocate: cfg.Moved, onDataLoss: cfg.Losing, logger: cfg.Log, driver: newDriver(cfg.Driver, cfg.Log), index: newIndex(), capacity: capacity,
+		dir: cfg.Dir, fsys: cfg.FS, now: cfg.Now, onRelocate: cfg.OnRelocate, onDataLoss: cfg.OnDataLoss, logger: cfg.Log, driver: newDriver(cfg.Driver, cfg.Log), index: newIndex(), capacity: capacity,
 		journal: &journal{fsys: cfg.FS, dir: cfg.Dir, mountID: mountIDOf(cfg.FS, cfg.Dir), lowSpace: make(chan struct{}, 1)},
 		alloc:   newAllocator(cfg.FS, cfg.Dir, capacity+min(max(capacity/64, 4<<20/sectorBytes), 256<<20/sectorBytes)),
 		staging: newStagingArea(cfg.stageSectors), router: newWriteRouter(),
@@ -185,7 +185,7 @@ func (s *Store) Usage() chunkstore.Usage {
 
 // FreeBytes returns the space currently available for chunks. It is less than [Store.Usage] implies
 // if other data is filling the file system.
-func (s *Store) Room() int64 {
+func (s *Store) FreeBytes() int64 {
 	spare, err := s.alloc.spareSectors()
 	if err != nil {
 		return 0

@@ -24,11 +24,11 @@ func (s *Server) readChunk(ctx context.Context, r *wire.ReadChunkRequest, _ *buf
 	if r.Len < 0 || r.Len > transport.MaxBody || r.Off < 0 {
 		return nil, nil, wire.Fail(syscall.EINVAL)
 	}
-	buf, err := rpc.Buffer(ctx, r.Len)
+	buf, err := rpc.AllocReply(ctx, r.Len)
 	if err != nil {
 		return nil, nil, err
 	}
-	got, err := t.ReadAt(ctx, &r.Place, buf.B, r.Off)
+	got, err := t.ReadAt(ctx, &r.ChunkAddr, buf.B, r.Off)
 	if err != nil && !errors.Is(err, io.EOF) && !errors.Is(err, chunkstore.ErrNotFound) {
 		buf.Release()
 		return nil, nil, chunkError(err)
@@ -38,7 +38,7 @@ func (s *Server) readChunk(ctx context.Context, r *wire.ReadChunkRequest, _ *buf
 }
 
 // writeChunk handles a client's write at the head of a chain, which stores and replicates it.
-func (s *Server) writeChunk(ctx context.Context, r *wire.WriteChunkRequest, body *bufpool.Buffer) (*wire.ChangeReply, *bufpool.Buffer, error) {
+func (s *Server) writeChunk(ctx context.Context, r *wire.WriteChunkRequest, body *bufpool.Buffer) (*wire.MutationReply, *bufpool.Buffer, error) {
 	t, err := s.findTarget(r.Target)
 	if err != nil {
 		return nil, nil, err
@@ -46,7 +46,7 @@ func (s *Server) writeChunk(ctx context.Context, r *wire.WriteChunkRequest, body
 	if body == nil || r.Off < 0 || r.Off+int64(len(body.B)) > int64(r.Layout.ChunkBytes) {
 		return nil, nil, wire.Fail(syscall.EINVAL)
 	}
-	reply, err := t.changeReply(t.Change(ctx, &r.Place, r.By, wire.ChangeWrite, r.Off, 0, body.B))
+	reply, err := t.changeReply(t.Mutate(ctx, &r.ChunkAddr, r.RequestID, wire.ChangeWrite, r.Off, 0, body.B))
 	return reply, nil, err
 }
 
@@ -64,7 +64,7 @@ func (s *Server) replicate(ctx context.Context, r *wire.ReplicateRequest, body *
 	return reply, nil, t.changeError(err)
 }
 
-func (s *Server) punchChunk(ctx context.Context, r *wire.PunchChunkRequest) (*wire.ChangeReply, error) {
+func (s *Server) punchChunk(ctx context.Context, r *wire.PunchChunkRequest) (*wire.MutationReply, error) {
 	t, err := s.findTarget(r.Target)
 	if err != nil {
 		return nil, err
@@ -72,15 +72,15 @@ func (s *Server) punchChunk(ctx context.Context, r *wire.PunchChunkRequest) (*wi
 	if r.Off < 0 || r.Len < 0 || r.Off+r.Len > int64(r.Layout.ChunkBytes) {
 		return nil, wire.Fail(syscall.EINVAL)
 	}
-	if exists, err := chunkExists(ctx, t, &r.Place); !exists {
-		return &wire.ChangeReply{}, err
+	if exists, err := chunkExists(ctx, t, &r.ChunkAddr); !exists {
+		return &wire.MutationReply{}, err
 	}
-	return t.changeReply(t.Change(ctx, &r.Place, r.By, wire.ChangePunch, r.Off, r.Len, nil))
+	return t.changeReply(t.Mutate(ctx, &r.ChunkAddr, r.RequestID, wire.ChangePunch, r.Off, r.Len, nil))
 }
 
 // chunkExists reports whether the target stores the chunk. It returns an error if the target cannot
 // serve the chunk.
-func chunkExists(ctx context.Context, t *target, at *wire.Place) (bool, error) {
+func chunkExists(ctx context.Context, t *target, at *wire.ChunkAddr) (bool, error) {
 	_, err := t.ReadAt(ctx, at, nil, 0)
 	switch {
 	case errors.Is(err, chunkstore.ErrNotFound):
@@ -93,19 +93,19 @@ func chunkExists(ctx context.Context, t *target, at *wire.Place) (bool, error) {
 
 // copyChunk copies a range of a local chunk to another chunk's chain. The part past the end of the
 // source becomes a hole.
-func (s *Server) copyChunk(ctx context.Context, r *wire.CopyChunkRequest) (*wire.ChangeReply, error) {
-	_, body, err := s.readChunk(ctx, &wire.ReadChunkRequest{Place: r.Place, Off: r.Off, Len: r.Len}, nil)
+func (s *Server) copyChunk(ctx context.Context, r *wire.CopyChunkRequest) (*wire.MutationReply, error) {
+	_, body, err := s.readChunk(ctx, &wire.ReadChunkRequest{ChunkAddr: r.ChunkAddr, Off: r.Off, Len: r.Len}, nil)
 	if err != nil {
 		return nil, err
 	}
 	defer body.Release()
-	to, reply := s.cfg.Meta.Map().Addr(r.To.Target), &wire.ChangeReply{}
+	to, reply := s.cfg.Meta.Map().Addr(r.To.Target), &wire.MutationReply{}
 	if len(body.B) < r.Len {
-		reply, err = rpc.Call(ctx, s.cfg.RPC, to, wire.PunchChunk, &wire.PunchChunkRequest{Place: r.To, By: r.By, Off: r.ToOff, Len: int64(r.Len)})
+		reply, err = rpc.Call(ctx, s.cfg.RPC, to, wire.PunchChunk, &wire.PunchChunkRequest{ChunkAddr: r.To, RequestID: r.RequestID, Off: r.ToOff, Len: int64(r.Len)})
 	}
-	r.By.Number++
-	if err == nil && reply.Newer == 0 && len(body.B) > 0 {
-		w := &wire.WriteChunkRequest{Place: r.To, By: r.By, Off: r.ToOff}
+	r.RequestID.Number++
+	if err == nil && reply.SeqFloor == 0 && len(body.B) > 0 {
+		w := &wire.WriteChunkRequest{ChunkAddr: r.To, RequestID: r.RequestID, Off: r.ToOff}
 		reply, _, err = rpc.CallBulk(ctx, s.cfg.RPC, to, wire.WriteChunk, w, [][]byte{body.B}, nil)
 	}
 	return reply, err
@@ -125,7 +125,7 @@ func (s *Server) chunkMap(ctx context.Context, r *wire.ChunkRange) (*wire.ChunkM
 	if err != nil {
 		return nil, err
 	}
-	if exists, err := chunkExists(ctx, t, &r.Place); !exists {
+	if exists, err := chunkExists(ctx, t, &r.ChunkAddr); !exists {
 		return &wire.ChunkMapReply{}, err
 	}
 	extents, err := t.Store().Extents(ctx, r.Chunk, r.Off, r.Len)
@@ -144,12 +144,12 @@ func (s *Server) listChunks(ctx context.Context, r *wire.ListChunksRequest) (*wi
 	return &wire.ListChunksReply{Chunks: page}, chunkError(err)
 }
 
-func (s *Server) reconcileChunk(ctx context.Context, r *wire.AgreeRequest) (*wire.Empty, error) {
+func (s *Server) reconcileChunk(ctx context.Context, r *wire.ReconcileChunkRequest) (*wire.Empty, error) {
 	t, err := s.findTarget(r.Target)
 	if err != nil {
 		return nil, err
 	}
-	return &wire.Empty{}, t.changeError(t.Agree(ctx, &r.Place))
+	return &wire.Empty{}, t.changeError(t.Reconcile(ctx, &r.ChunkAddr))
 }
 
 func (s *Server) markCommitted(_ context.Context, r *wire.CommittedRequest) (*wire.Empty, error) {
@@ -157,6 +157,6 @@ func (s *Server) markCommitted(_ context.Context, r *wire.CommittedRequest) (*wi
 	if err != nil {
 		return nil, err
 	}
-	t.Committed(r)
+	t.MarkClean(r)
 	return &wire.Empty{}, nil
 }

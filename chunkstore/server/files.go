@@ -56,7 +56,7 @@ func walkFile(ctx context.Context, s chunkstore.Store, ino posix.Ino, from uint6
 
 // truncateFile truncates those chunks of a file for which the target is the chain head. All targets
 // decide by the leader's epoch, so each chunk is truncated by exactly one of them.
-func (s *Server) truncateFile(ctx context.Context, r *wire.TrimFileRequest) (*wire.Empty, error) {
+func (s *Server) truncateFile(ctx context.Context, r *wire.TruncateFileRequest) (*wire.Empty, error) {
 	t, err := s.findTarget(r.Target)
 	if err != nil {
 		return nil, err
@@ -64,7 +64,7 @@ func (s *Server) truncateFile(ctx context.Context, r *wire.TrimFileRequest) (*wi
 	if r.Layout.ChunkBytes == 0 || r.Size < 0 {
 		return nil, wire.Fail(syscall.EINVAL)
 	}
-	m, err := t.KnownMap(ctx, r.Epoch)
+	m, err := t.AwaitMap(ctx, r.Epoch)
 	if err != nil {
 		return nil, err
 	}
@@ -80,7 +80,7 @@ func (s *Server) truncateFile(ctx context.Context, r *wire.TrimFileRequest) (*wi
 		return nil, chunkError(err)
 	}
 	for _, i := range beyond {
-		at := wire.Place{Target: t.ID(), Epoch: r.Epoch, Chunk: i.ID, Layout: r.Layout}
+		at := wire.ChunkAddr{Target: t.ID(), Epoch: r.Epoch, Chunk: i.ID, Layout: r.Layout}
 		chain, ok := m.Locate(r.Layout, r.Ino, i.ID.Index)
 		if chain.Epoch > r.Epoch {
 			return nil, wire.Busy("the chain of chunk %v has changed", i.ID)
@@ -89,7 +89,7 @@ func (s *Server) truncateFile(ctx context.Context, r *wire.TrimFileRequest) (*wi
 			continue
 		}
 		keep := r.Size - int64(i.ID.Index)*size
-		if err := t.Change(ctx, &at, chunkstore.Ticket{}, wire.ChangeTruncate, 0, max(keep, 0), nil); err != nil {
+		if err := t.Mutate(ctx, &at, chunkstore.RequestID{}, wire.ChangeTruncate, 0, max(keep, 0), nil); err != nil {
 			return nil, chunkError(err)
 		}
 	}

@@ -38,12 +38,12 @@ func (s *Server) repairLoop(ctx context.Context, t *target) error {
 		next = time.Now().Add(repairInterval)
 		t.probeDisk(s.storage.cfg.FS)
 		s.repairCorrupt(ctx, t)
-		if err := t.Doubt(ctx, s.layoutOf); err != nil && ctx.Err() == nil {
+		if err := t.RequestReconcile(ctx, s.layoutOf); err != nil && ctx.Err() == nil {
 			s.cfg.Log.Debug("replica reconciliation incomplete; will retry", zap.Error(err))
 		}
 		synced := s.resync(ctx, t)
 		if m := s.cfg.Meta.Map(); synced && m.Epoch != swept {
-			removed, err := t.Sweep(ctx, s.layoutOf, s.isDeleted)
+			removed, err := t.RemoveStrays(ctx, s.layoutOf, s.isDeleted)
 			if err == nil {
 				swept = m.Epoch
 			}
@@ -56,7 +56,7 @@ func (s *Server) repairLoop(ctx context.Context, t *target) error {
 
 // resync updates the lagging replicas in t's chains. It returns true if there were none.
 func (s *Server) resync(ctx context.Context, t *target) bool {
-	done, err := t.Sync(ctx, s.layoutOf)
+	done, err := t.Resync(ctx, s.layoutOf)
 	if err != nil && ctx.Err() == nil {
 		s.cfg.Log.Info("resync incomplete; will retry", zap.Error(err))
 	}
@@ -69,13 +69,13 @@ func (s *Server) resync(ctx context.Context, t *target) bool {
 
 // repairCorrupt requests a resync of the chains in which t has corrupt chunks.
 func (s *Server) repairCorrupt(ctx context.Context, t *target) {
-	chains, err := t.Heal(ctx, s.layoutOf)
+	chains, err := t.PrepareRepair(ctx, s.layoutOf)
 	if err != nil && ctx.Err() == nil {
 		s.cfg.Log.Warn("repair of corrupt chunks incomplete; will retry", zap.Error(err))
 	}
 	if len(chains) > 0 {
 		s.cfg.Log.Warn("restoring corrupt chunks from replicas", zap.Int("chains", len(chains)))
-		s.reportSynced(ctx, &command.Synced{Target: t.ID(), Chains: chains, Again: true})
+		s.reportSynced(ctx, &command.Synced{Target: t.ID(), Chains: chains, Stale: true})
 	}
 }
 
@@ -92,7 +92,7 @@ func (s *Server) layoutOf(ino posix.Ino) (l placement.Layout, known bool) {
 	known, err := metadata.ReadLocal(context.Background(), s.cfg.Meta, func(st *state.State) bool {
 		f, errno := st.Lookup(command.At{Dir: ino}, true, &posix.Cred{}, 0)
 		l = f.Layout
-		return errno == 0 || !st.Unborn(ino)
+		return errno == 0 || !st.MayBePendingCreate(ino)
 	})
 	return l, known && err == nil
 }

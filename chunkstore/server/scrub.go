@@ -76,7 +76,7 @@ func (s *scrubber) recordChunk(corrupt bool) {
 	defer s.mu.Unlock()
 	s.progress.Done++
 	if corrupt {
-		s.progress.Damaged++
+		s.progress.Corrupt++
 	}
 }
 
@@ -106,15 +106,15 @@ func (s *Server) handleScrub(_ context.Context, r *wire.ScrubRequest) (*wire.Scr
 	}
 	for _, t := range *all {
 		reply := t.scrubber.poll(r.Run)
-		repairing, unrecoverable := t.Damaged(s.layoutOf)
+		repairing, unrecoverable := t.CountCorrupt(s.layoutOf)
 		sum.Running = sum.Running || reply.Running
-		sum.Chunks, sum.Done, sum.Damaged = sum.Chunks+reply.Chunks, sum.Done+reply.Done, sum.Damaged+reply.Damaged
-		sum.Healing, sum.Hopeless = sum.Healing+int64(repairing), sum.Hopeless+int64(unrecoverable)
+		sum.Chunks, sum.Done, sum.Corrupt = sum.Chunks+reply.Chunks, sum.Done+reply.Done, sum.Corrupt+reply.Corrupt
+		sum.Repairing, sum.Unrecoverable = sum.Repairing+int64(repairing), sum.Unrecoverable+int64(unrecoverable)
 		sum.Error = cmp.Or(sum.Error, reply.Error)
 	}
 	m := s.cfg.Meta.Map()
 	for _, t := range m.Targets {
-		if _, err := s.findTarget(t.ID); err != nil && t.Node == s.cfg.Self.ID && m.Uses(t.ID) {
+		if _, err := s.findTarget(t.ID); err != nil && t.Node == s.cfg.Self.ID && m.UsesTarget(t.ID) {
 			sum.Error = cmp.Or(sum.Error, fmt.Sprintf("%s:%s is offline", t.Node, t.Path))
 		}
 	}
@@ -138,13 +138,13 @@ func (s *Server) scrubLoop(ctx context.Context, t *target) error {
 		limit := rate.NewLimiter(rate.Limit(cfg.ScrubMBPerSec<<20), 1<<20)
 		t.scrubber.begin(limit, t.disk.Usage().Chunks)
 		r := t.scrubber.end(t.scrubAll(ctx, limit))
-		t.log.Info("scrub complete", zap.Int64("chunks", r.Done), zap.Int64("damaged", r.Damaged), zap.String("error", r.Error))
+		t.log.Info("scrub complete", zap.Int64("chunks", r.Done), zap.Int64("damaged", r.Corrupt), zap.String("error", r.Error))
 	}
 }
 
 func (t *target) scrubAll(ctx context.Context, limit *rate.Limiter) error {
 	for after := (chunkstore.ID{}); ; {
-		page, err := replication.Page(ctx, t.disk, after, scrubPage)
+		page, err := replication.ListPage(ctx, t.disk, after, scrubPage)
 		if err != nil || len(page) == 0 {
 			return err
 		}

@@ -25,7 +25,7 @@ func TestScrubWaitsForAWholePass(t *testing.T) {
 	}
 	s.end(nil)
 	s.begin(rate.NewLimiter(1, 1), 10)
-	if r := s.poll(7); r.Running || r.Done != 1 || r.Damaged != 1 {
+	if r := s.poll(7); r.Running || r.Done != 1 || r.Corrupt != 1 {
 		t.Errorf("final result: %+v", r)
 	}
 }

@@ -65,10 +65,10 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.ChunkMap, s.chunkMap)
 	rpc.Handle(srv, wire.LocateChunk, s.locateChunk)
 	rpc.Handle(srv, wire.FileExtent, s.fileExtent)
-	rpc.Handle(srv, wire.TrimFile, s.truncateFile)
+	rpc.Handle(srv, wire.TruncateFile, s.truncateFile)
 	rpc.Handle(srv, wire.RemoveFiles, s.removeFiles)
 	rpc.Handle(srv, wire.Committed, s.markCommitted)
-	rpc.Handle(srv, wire.AgreeChunk, s.reconcileChunk)
+	rpc.Handle(srv, wire.ReconcileChunk, s.reconcileChunk)
 	rpc.Handle(srv, wire.ListChunks, s.listChunks)
 	rpc.Handle(srv, wire.Scrub, s.handleScrub)
 	rpc.Handle(srv, wire.DropCaches, s.storage.dropCaches)
@@ -85,11 +85,11 @@ func (s *Server) Activate() {
 					return false
 				}
 				entry, _ := s.cfg.Meta.Map().Target(id)
-				return entry.State.Answers()
+				return entry.State.Online()
 			}
 			t.Target = replication.New(replication.Config{
 				ID: id, Store: t.store, Disk: t.disk, Cluster: s.cfg.Meta, Peers: s.cfg.RPC,
-				Lease: lease, Unsure: s.storage.invalidateChunk, Limit: s.resyncLimit,
+				HasLease: lease, OnDirty: s.storage.invalidateChunk, Limit: s.resyncLimit,
 				Log: t.log.Named("replica"), Registerer: t.metrics,
 			})
 			targets = append(targets, t)

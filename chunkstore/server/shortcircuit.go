@@ -24,7 +24,7 @@ func (s *Storage) openSharedState() {
 	if s.cfg.FS != vfs.OS || !s.cfg.ShortCircuit {
 		return
 	}
-	shared, err := shortcircuit.NewBoard()
+	shared, err := shortcircuit.NewSharedState()
 	if err != nil {
 		s.cfg.Log.Warn(shortCircuitUnavailable, zap.Error(err))
 		return
@@ -35,7 +35,7 @@ func (s *Storage) openSharedState() {
 // invalidateChunk invalidates the locations of a chunk that local clients have cached.
 func (s *Storage) invalidateChunk(id chunkstore.ID) {
 	if s.shared != nil {
-		s.shared.Changed(id)
+		s.shared.Invalidate(id)
 	}
 }
 
@@ -43,14 +43,14 @@ func (s *Storage) invalidateChunk(id chunkstore.ID) {
 // before a new map takes effect, and does not block.
 func (s *Storage) SetEpoch(e placement.Epoch) {
 	if s.shared != nil {
-		s.shared.Follow(uint64(e))
+		s.shared.SetEpoch(uint64(e))
 	}
 }
 
 // ExtendLease implements [cluster.Storage]. It permits short-circuit reads until the given time.
 func (s *Storage) ExtendLease(until time.Time) {
 	if s.shared != nil {
-		s.shared.Extend(until)
+		s.shared.ExtendLease(until)
 	}
 }
 
@@ -87,12 +87,12 @@ func (s *Server) locateChunk(ctx context.Context, r *wire.ChunkRange) (*wire.Loc
 	// Read the epoch first. A newer map may arrive during the lookup, and the location must not
 	// be stamped with an epoch that it was not validated under.
 	reply := &wire.LocateChunkReply{MapEpoch: uint64(s.cfg.Meta.Map().Epoch)}
-	err = t.Look(ctx, &r.Place, func() error {
+	err = t.WithCommitted(ctx, &r.ChunkAddr, func() error {
 		stamp := s.storage.shared.Stamp(r.Chunk)
 		reply.Key, reply.Count = stamp.Key, stamp.Count
 		l, err := t.disk.Locate(r.Chunk, r.Off, r.Len)
 		if err == nil {
-			reply.Location, reply.Again = *l, s.storage.shared.Asked(r.Chunk, r.Off)
+			reply.Location, reply.Hot = *l, s.storage.shared.RecordRead(r.Chunk, r.Off)
 		}
 		return err
 	})

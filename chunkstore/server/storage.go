@@ -45,7 +45,7 @@ type StorageConfig struct {
 type Storage struct {
 	cfg        StorageConfig
 	targets    []*target
-	shared     *shortcircuit.Board // nil if short-circuit reads are disabled
+	shared     *shortcircuit.SharedState // nil if short-circuit reads are disabled
 	cacheBytes atomic.Int64
 }
 
@@ -70,7 +70,7 @@ func OpenStorage(cfg StorageConfig) *Storage {
 	for _, t := range s.targets {
 		if err := s.openTarget(t); err != nil {
 			t.fail(err)
-			t.corrupt = errors.Is(err, extent.ErrDamaged) && !errors.As(err, new(syscall.Errno))
+			t.corrupt = errors.Is(err, extent.ErrCorruptStore) && !errors.As(err, new(syscall.Errno))
 		}
 	}
 	return s
@@ -90,13 +90,13 @@ func (s *Storage) openTarget(t *target) error {
 	disk, err := extent.Open(extent.Config{
 		Dir: filepath.Join(t.path, "chunks"), MaxBytes: int64(s.cfg.Settings().MaxStorageGB) << 30 / share,
 		FS: s.cfg.FS, Now: s.cfg.Now, Driver: driver, Log: t.log.Named("chunkstore"), Registerer: metrics,
-		Moved: s.invalidateChunk, Losing: s.cfg.Identity.RecordDataLoss,
+		OnRelocate: s.invalidateChunk, OnDataLoss: s.cfg.Identity.RecordDataLoss,
 	})
 	if err != nil {
 		return fmt.Errorf("open chunk store: %w", err)
 	}
 	t.disk = disk
-	t.free.Store(disk.Room())
+	t.free.Store(disk.FreeBytes())
 	t.cache = cache.New(disk, s.cacheBytes.Load()/share)
 	t.store = chunkstore.Instrument(t.cache, metrics)
 	t.metrics = prometheus.WrapRegistererWith(prometheus.Labels{"dir": t.path}, s.cfg.Registry)
@@ -188,11 +188,11 @@ func (s *Storage) dropCaches(context.Context, *wire.Empty) (*wire.Empty, error) 
 	s.resizeCaches(0)
 	s.resizeCaches(s.cacheBytes.Load())
 	if s.shared != nil {
-		s.shared.Forget()
+		s.shared.InvalidateAll()
 	}
 	for _, t := range s.targets {
 		if t.disk != nil {
-			t.disk.DropPages()
+			t.disk.DropPageCache()
 		}
 	}
 	return &wire.Empty{}, nil
@@ -209,10 +209,10 @@ func (s *Storage) CacheZone() zones.Cache {
 			}
 			return s.cacheBytes.Load(), used
 		},
-		Numbers: func() (sum zones.CacheNumbers) {
+		Stats: func() (sum zones.CacheStats) {
 			for _, t := range s.targets {
 				if t.cache != nil {
-					stats := t.cache.Numbers()
+					stats := t.cache.Stats()
 					sum.Add(&stats)
 				}
 			}

@@ -47,7 +47,7 @@ func (t *target) fail(err error) {
 
 // probeDisk refreshes the free space, and fails the target if its disk was unmounted or replaced.
 func (t *target) probeDisk(fsys vfs.FS) {
-	t.free.Store(t.disk.Room())
+	t.free.Store(t.disk.FreeBytes())
 	b, err := vfs.ReadFile(fsys, markerFile(t.path))
 	var m marker
 	if err == nil {
@@ -65,7 +65,7 @@ func (t *target) probeDisk(fsys vfs.FS) {
 func chunkError(err error) error {
 	switch {
 	case errors.Is(err, chunkstore.ErrCorrupt):
-		return wire.Damaged("%v", err)
+		return wire.IOError("%v", err)
 	case errors.Is(err, chunkstore.ErrFailed):
 		return wire.Busy("%v", err)
 	}
@@ -87,15 +87,15 @@ func (t *target) changeError(err error) error {
 var failBeforeReply = failpoint.New("chunk.change.before-answer")
 
 // changeReply builds the response to a client's mutation.
-func (t *target) changeReply(err error) (*wire.ChangeReply, error) {
+func (t *target) changeReply(err error) (*wire.MutationReply, error) {
 	if err == nil && failBeforeReply.Pass() != nil {
 		return nil, wire.Busy("response dropped by failpoint")
 	}
-	var old *replication.ForgottenError
+	var old *replication.ExpiredRequestError
 	if errors.As(err, &old) {
-		return &wire.ChangeReply{Newer: old.Newer}, nil
+		return &wire.MutationReply{SeqFloor: old.Floor}, nil
 	}
-	return &wire.ChangeReply{}, t.changeError(err)
+	return &wire.MutationReply{}, t.changeError(err)
 }
 
 func (t *target) usage(id placement.TargetID) wire.TargetUsage {

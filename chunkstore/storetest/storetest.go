@@ -293,7 +293,7 @@ func testHistory(t *testing.T, h Harness) {
 	s, ctx, chunk := h.Open(t, 1<<20), t.Context(), id(1, 1)
 	defer func() { must(t, s.Close()) }()
 	request := func(number uint64) chunkstore.Stamp {
-		return chunkstore.Stamp{Version: number, History: &chunkstore.History{Requests: []chunkstore.Ticket{{Client: 7, Number: number, Done: 1}}}}
+		return chunkstore.Stamp{Version: number, History: &chunkstore.History{Requests: []chunkstore.RequestID{{Client: 7, Number: number, OldestPending: 1}}}}
 	}
 	must(t, s.WriteAt(ctx, chunk, request(4), fill(5, 1), 0))
 	// Replacing the history rolls back request 4.
@@ -309,7 +309,7 @@ func testHistory(t *testing.T, h Harness) {
 			if n == 4 {
 				want = chunkstore.NotApplied
 			}
-			if got := info.History.Lookup(chunkstore.Ticket{Client: 7, Number: n}); got != want {
+			if got := info.History.Lookup(chunkstore.RequestID{Client: 7, Number: n}); got != want {
 				t.Errorf("request %d: state %d, want %d", n, got, want)
 			}
 		}

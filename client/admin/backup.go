@@ -21,7 +21,7 @@ func (c *Client) Dump(ctx context.Context, w io.Writer) error {
 	if err != nil {
 		return err
 	}
-	buf := make([]byte, wire.DumpPart)
+	buf := make([]byte, wire.MaxDumpPart)
 	for r := (wire.DumpRequest{}); ; {
 		reply, n, err := transferPart(ctx, c.v, addr, wire.Dump, &r, nil, buf)
 		if err != nil {
@@ -45,7 +45,7 @@ func (c *Client) Load(ctx context.Context, from io.Reader, force bool) error {
 	if err != nil {
 		return err
 	}
-	buf := make([]byte, wire.DumpPart)
+	buf := make([]byte, wire.MaxDumpPart)
 	for r := (wire.LoadRequest{Force: force}); !r.End; {
 		n, err := io.ReadFull(from, buf)
 		if err != nil && err != io.EOF && err != io.ErrUnexpectedEOF {

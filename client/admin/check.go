@@ -46,7 +46,7 @@ func (c *Client) Fsck(ctx context.Context, run RunID, repair bool) (*FsckStatus,
 	if err != nil {
 		return nil, err
 	}
-	s := &FsckStatus{Running: r.Running, Inodes: r.Inodes, Done: r.Done, Chunks: r.Chunks, More: r.More, Error: r.Error}
+	s := &FsckStatus{Running: r.Running, Inodes: r.Inodes, Done: r.Done, Chunks: r.Chunks, More: r.Omitted, Error: r.Error}
 	for _, f := range r.Faults {
 		s.Faults = append(s.Faults, Fault{Kind: f.Kind, Ino: f.Ino, Path: f.Path, Text: f.Text, Repaired: f.Repaired})
 	}
@@ -80,7 +80,7 @@ func (c *Client) Scrub(ctx context.Context, run RunID) ([]ScrubStatus, error) {
 		}
 		all = append(all, ScrubStatus{
 			Node: string(n.ID), Running: r.Running, Chunks: r.Chunks, Done: r.Done,
-			Corrupt: r.Damaged, Repairing: r.Healing, Unrecoverable: r.Hopeless, Error: r.Error,
+			Corrupt: r.Corrupt, Repairing: r.Repairing, Unrecoverable: r.Unrecoverable, Error: r.Error,
 		})
 	}
 	return all, nil

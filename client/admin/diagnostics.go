@@ -81,7 +81,7 @@ func (c *Client) Ping(ctx context.Context, p PingOptions) (elapsed time.Duration
 	}
 	var reply *wire.PingPeerReply
 	if p.From == "" {
-		reply, err = rpc.Pings(ctx, c.v.RPC(), n.Addr, r)
+		reply, err = rpc.SendPings(ctx, c.v.RPC(), n.Addr, r)
 	} else {
 		reply, err = rpc.Call(ctx, c.v.RPC(), n.Addr, wire.PingPeer, r)
 	}

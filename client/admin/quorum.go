@@ -38,13 +38,13 @@ func (c *Client) RaftStatus(ctx context.Context) []RaftStatus {
 }
 
 func (c *Client) queryRaft(ctx context.Context, n Node) RaftStatus {
-	r, err := rpc.Call(ctx, c.v.RPC(), n.Addr, wire.Remains, &wire.RemainsRequest{})
+	r, err := rpc.Call(ctx, c.v.RPC(), n.Addr, wire.RaftStatus, &wire.RaftStatusRequest{})
 	if err != nil {
 		return RaftStatus{Node: n}
 	}
 	s := RaftStatus{Node: n, Term: r.Term, Index: r.Index}
-	if r.Newest > 0 {
-		s.LastEntry = time.Unix(0, r.Newest)
+	if r.LastEntryTime > 0 {
+		s.LastEntry = time.Unix(0, r.LastEntryTime)
 	}
 	for _, id := range r.Voters {
 		s.Voters = append(s.Voters, string(id))
@@ -56,6 +56,6 @@ func (c *Client) queryRaft(ctx context.Context, n Node) RaftStatus {
 // new quorum from the node at addr. Changes missing from that node's log are lost, so choose the
 // first node returned by [Client.RaftStatus].
 func (c *Client) ForceQuorum(ctx context.Context, addr string) error {
-	_, err := rpc.Call(ctx, c.v.RPC(), addr, wire.Remains, &wire.RemainsRequest{Outlive: true})
+	_, err := rpc.Call(ctx, c.v.RPC(), addr, wire.RaftStatus, &wire.RaftStatusRequest{ForceQuorum: true})
 	return err
 }

@@ -108,20 +108,20 @@ func (c *Client) probeNodes(ctx context.Context) *Status {
 		}
 	}
 	r := &wire.ClusterStatusReply{Epoch: m.Epoch, Chains: m.Health()}
-	r.Nodes, r.ClusterID = rpc.Greet(ctx, c.v.RPC(), nodes)
+	r.Nodes, r.ClusterID = rpc.ProbeNodes(ctx, c.v.RPC(), nodes)
 	return newStatus(r.Report())
 }
 
 func newStatus(r *wire.Report) *Status {
 	g := r.Chains
 	s := &Status{
-		ClusterID: r.ID, Durability: r.Class, Leader: r.Leader, Epoch: r.Epoch, Nodes: []Node{},
-		Groups: GroupHealth{Moving: g.Moving, Degraded: g.Short, Unavailable: g.Lost, Resyncing: g.Copying, Stuck: g.Stuck},
-		Resync: Resync{Done: r.Copies.Done, Total: r.Copies.Total, Left: r.Copies.Left},
+		ClusterID: r.ID, Durability: r.Durability, Leader: r.Leader, Epoch: r.Epoch, Nodes: []Node{},
+		Groups: GroupHealth{Moving: g.Moving, Degraded: g.Degraded, Unavailable: g.Lost, Resyncing: g.Copying, Stuck: g.Stuck},
+		Resync: Resync{Done: r.Resync.Done, Total: r.Resync.Total, Left: r.Resync.Left},
 	}
 	for _, n := range r.Nodes {
 		node := Node{
-			ID: n.ID, Addr: n.Addr, HTTPAddr: n.HTTPAddr, State: n.State, Role: n.Role, Problem: n.Trouble,
+			ID: n.ID, Addr: n.Addr, HTTPAddr: n.HTTPAddr, State: n.State, Role: n.Role, Problem: n.Problem,
 			Capacity: n.Capacity, Used: n.Used, Chunks: n.Chunks, Targets: []Target{},
 		}
 		for _, t := range n.Targets {

@@ -48,8 +48,8 @@ func (a *app) execute(ctx context.Context, args []string) error {
 	root.SetIn(a.in)
 	root.SetOut(a.out)
 	root.SetErr(a.errs)
-	if tracing.Wanted() {
-		t, end, err := tracing.Open(ctx, tracing.Config{Service: "benchfs", Lost: func(err error) { fmt.Fprintln(a.errs, "benchfs:", err) }})
+	if tracing.EnabledByEnv() {
+		t, end, err := tracing.Open(ctx, tracing.Config{Service: "benchfs", OnError: func(err error) { fmt.Fprintln(a.errs, "benchfs:", err) }})
 		if err != nil {
 			return err
 		}

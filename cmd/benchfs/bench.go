@@ -49,14 +49,14 @@ func benchWorkerCommand(a *app) *cobra.Command {
 		Short:  "Run a benchmark client process",
 		Hidden: true,
 		Args:   cobra.NoArgs,
-		RunE:   func(cmd *cobra.Command, _ []string) error { return bench.Work(cmd.Context(), a.in, os.Stdout) },
+		RunE:   func(cmd *cobra.Command, _ []string) error { return bench.RunWorker(cmd.Context(), a.in, os.Stdout) },
 	}
 }
 
 func (v *benchmark) addFlags(f *pflag.FlagSet) {
 	c := &v.config
 	v.addCommonFlags(f)
-	f.StringVar(&c.Place.Dir, "target", "", "benchmark the local or mounted `DIR` instead of the cluster")
+	f.StringVar(&c.Location.Dir, "target", "", "benchmark the local or mounted `DIR` instead of the cluster")
 	f.IntVar(&c.Clients, "clients", 2, "number of concurrent client processes")
 	f.IntVar(&c.Stride, "stride", 1, "client i reads the files of client i+`N`, like IOR -Q and mdtest -N")
 	f.StringArrayVar(&c.Launchers, "launch", nil, "start clients through `COMMAND`, such as 'ssh node1' (repeatable, used round-robin)")
@@ -97,9 +97,9 @@ func (v *benchmark) applyFlags() error {
 		c.Limits.Dir = ""
 	}
 	c.Command = []string{program, "bench", "worker"}
-	c.Place.Servers = v.servers
-	if c.Place.Dir != "" {
-		if c.Place.Dir, err = filepath.Abs(c.Place.Dir); err != nil {
+	c.Location.Servers = v.servers
+	if c.Location.Dir != "" {
+		if c.Location.Dir, err = filepath.Abs(c.Location.Dir); err != nil {
 			return err
 		}
 	}
@@ -195,7 +195,7 @@ func (v *benchmark) runAndReport(ctx context.Context, name string, do func(bench
 		err = writeHTMLReport(v.htmlFile, []*bench.Report{r})
 	}
 	if v.results != "" {
-		if _, e := r.Keep(v.results); e != nil {
+		if _, e := r.Save(v.results); e != nil {
 			err = errors.Join(err, fmt.Errorf("save report: %w", e))
 		}
 	}

@@ -42,7 +42,7 @@ func (v *benchmark) publishProgress(ctx context.Context, name string) (phase fun
 	}, []string{"bench", "phase"})
 	reg := prometheus.NewRegistry()
 	reg.MustRegister(operations)
-	p := push.NewPusher(push.PushConfig{
+	p := push.NewPusher(push.Config{
 		Registry: reg, URLs: func() []string { return stores }, Interval: time.Second, Dir: dir,
 		Labels: map[string]string{"job": "benchfs-bench", "instance": time.Now().UTC().Format("20060102T150405.000Z")}, Client: httpClient(t, 10*time.Second),
 	})
@@ -67,7 +67,7 @@ func (v *benchmark) publishProgress(ctx context.Context, name string) (phase fun
 // runWithMetrics runs do. If the benchmark targets a cluster, it publishes progress metrics and
 // attaches node metrics to the report.
 func (v *benchmark) runWithMetrics(ctx context.Context, name string, do func(bench.Config) (*bench.Report, error)) (r *bench.Report, err error) {
-	servers, ok := v.config.Place.Cluster()
+	servers, ok := v.config.Location.Cluster()
 	if !ok {
 		return do(v.config)
 	}

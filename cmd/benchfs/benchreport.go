@@ -31,7 +31,7 @@ func writeHTMLReport(name string, reports []*bench.Report) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
-	return bench.WritePage(f, reports)
+	return bench.WriteHTML(f, reports)
 }
 
 func benchReportCommand(a *app) *cobra.Command {
@@ -109,7 +109,7 @@ repetitions on each side.`,
 			} else {
 				err = bench.WriteDifferences(a.out, found)
 			}
-			for _, text := range bench.Unlike(append(old, now...)) {
+			for _, text := range bench.SettingMismatches(append(old, now...)) {
 				fmt.Fprintln(a.errs, "note:", text)
 			}
 			if missing := bench.Missing(old, now, true); tolerance > 0 && len(missing) > 0 {

@@ -197,7 +197,7 @@ func (v *eventsCmd) formatClusterEvent(n admin.Node, e wire.Event) eventLine {
 
 func (v *eventsCmd) formatConnectionEvent(n admin.Node, e zones.Event) eventLine {
 	at, _ := time.Parse(time.RFC3339Nano, e.Time) // nodes always use this format
-	text := fmt.Sprintf("%s %-7s %s %s", n.ID, e.Kind, e.Route, cmp.Or(e.Who, e.Peer))
+	text := fmt.Sprintf("%s %-7s %s %s", n.ID, e.Kind, e.Route, cmp.Or(e.CertName, e.Peer))
 	if e.Kind == "close" {
 		text += fmt.Sprintf(" after %s, %s in, %s out", time.Duration(e.Secs*1e9).Round(time.Millisecond), humanSize(int64(e.In)), humanSize(int64(e.Out)))
 	}

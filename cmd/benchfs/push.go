@@ -95,14 +95,14 @@ func (v *pushCmd) run(ctx context.Context, files []string) error {
 
 // pushViaSpool appends the input to the spool before contacting the cluster, then drains the spool.
 func (v *pushCmd) pushViaSpool(ctx context.Context, files []string) error {
-	b := push.Backlog{Dir: v.spool, Lost: func(err error) { v.report(fmt.Errorf("dropped metrics spooled in %s: %w", v.spool, err)) }}
+	b := push.SharedSpool{Dir: v.spool, OnDrop: func(err error) { v.report(fmt.Errorf("dropped metrics spooled in %s: %w", v.spool, err)) }}
 	if err := v.readInputs(files, func(text []byte) error { return b.Add(ctx, v.newMessage(text)) }); err != nil {
 		v.report(err) // continue: draining frees space if the disk is full
 	}
 	err := b.Drain(ctx, func(m push.Message) error {
 		// Write access to the spool must not allow arbitrary requests with this user's credentials.
 		if !strings.HasPrefix(m.URL, importPath) {
-			return fmt.Errorf("%w: spool entry is not a metrics import", push.ErrRefused)
+			return fmt.Errorf("%w: spool entry is not a metrics import", push.ErrRejected)
 		}
 		return v.sendBatch(ctx, m)
 	})
@@ -122,9 +122,9 @@ func (v *pushCmd) newMessage(text []byte) push.Message {
 	if v.spool != "" {
 		form.Set("timestamp", strconv.FormatInt(time.Now().UnixMilli(), 10))
 	}
-	m := push.Message{URL: importPath + form.Encode(), Text: "text/plain", Body: text}
+	m := push.Message{URL: importPath + form.Encode(), ContentType: "text/plain", Body: text}
 	if v.openMetrics {
-		m.Text = "application/openmetrics-text"
+		m.ContentType = "application/openmetrics-text"
 	}
 	return m
 }
@@ -204,7 +204,7 @@ func (v *pushCmd) sendBatch(ctx context.Context, m push.Message) error {
 		var err error
 		for _, store := range v.stores {
 			m.URL = store + path
-			if _, err = v.sender.Send(ctx, m); err == nil || errors.Is(err, push.ErrRefused) || errors.As(err, new(*tls.CertificateVerificationError)) {
+			if _, err = v.sender.Send(ctx, m); err == nil || errors.Is(err, push.ErrRejected) || errors.As(err, new(*tls.CertificateVerificationError)) {
 				return err
 			}
 		}

@@ -69,7 +69,7 @@ func TestPush(t *testing.T) {
 func TestPushRejectsForgedSpoolEntry(t *testing.T) {
 	srv := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { t.Errorf("unexpected request for %s", r.URL) }))
 	t.Cleanup(srv.Close)
-	b := push.Backlog{Dir: t.TempDir(), Lost: func(err error) { t.Error(err) }}
+	b := push.SharedSpool{Dir: t.TempDir(), OnDrop: func(err error) { t.Error(err) }}
 	if err := b.Add(t.Context(), push.Message{URL: "/api/v1/admin/tsdb/delete_series?match[]=a"}); err != nil {
 		t.Fatal(err)
 	}

@@ -209,7 +209,7 @@ func getAtMostOnce(ctx context.Context, c *http.Client, urls []string) ([]byte, 
 }
 
 // baseURL converts a node address, with or without a scheme, to a base URL.
-func baseURL(t *auth.Trust, addr string) string {
+func baseURL(t *auth.Credentials, addr string) string {
 	if !strings.Contains(addr, "://") {
 		addr = t.URL(addr)
 	}

@@ -20,7 +20,7 @@ import (
 func (v *upCmd) waitReady(ctx context.Context, c *localcluster.Cluster, started []*localcluster.Node) error {
 	timeoutCtx, cancel := context.WithTimeout(ctx, v.timeout)
 	defer cancel()
-	files := c.Nodes[0].Config.Network.Trust() // node credentials also grant client access
+	files := c.Nodes[0].Config.Network.CredentialFiles() // node credentials also grant client access
 	t, err := auth.Open(files)
 	if err != nil {
 		return err
@@ -60,7 +60,7 @@ var errDaemonExited = errors.New("daemon exited")
 type readinessChecker struct {
 	cluster     *localcluster.Cluster
 	started     []*localcluster.Node // started by this command
-	credentials *auth.Trust
+	credentials *auth.Credentials
 	files       auth.Files
 	http        *http.Client
 	client      *client.FS // connected on first use

@@ -18,11 +18,11 @@ import (
 const year = 365 * 24 * time.Hour
 
 // envCredentials loads the cluster credentials from the environment, once.
-var envCredentials = sync.OnceValues(func() (*auth.Trust, error) { return auth.Open(auth.FromEnv()) })
+var envCredentials = sync.OnceValues(func() (*auth.Credentials, error) { return auth.Open(auth.FromEnv()) })
 
 // httpClient returns a client with a new transport that authenticates to nodes with t.
-func httpClient(t *auth.Trust, timeout time.Duration) *http.Client {
-	return &http.Client{Timeout: timeout, Transport: &http.Transport{TLSClientConfig: t.Config(), Proxy: http.ProxyFromEnvironment, IdleConnTimeout: timeout}}
+func httpClient(t *auth.Credentials, timeout time.Duration) *http.Client {
+	return &http.Client{Timeout: timeout, Transport: &http.Transport{TLSClientConfig: t.TLSConfig(), Proxy: http.ProxyFromEnvironment, IdleConnTimeout: timeout}}
 }
 
 func tlsCommand(a *app) *cobra.Command {

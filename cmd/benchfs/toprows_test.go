@@ -9,7 +9,7 @@ import (
 func TestNodesCountRequestsOnce(t *testing.T) {
 	set := zones.New(10)
 	for _, name := range []string{"rpc", zones.Bulk, zones.Fuse} {
-		set.Zone(zones.Servers, name).Done(zones.Request{})
+		set.Zone(zones.Servers, name).Record(zones.Request{})
 	}
 	got := uint64(0)
 	views[0].collect(&nodeSnapshot{Status: set.Status("node0", "", nil)}, func(_ string, c requestTotals) { got += c.requests })

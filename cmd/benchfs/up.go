@@ -61,7 +61,7 @@ settings that have no flag.`,
 	f.IntVar(&v.nodes, "nodes", 1, "number of nodes")
 	f.IntVar(&v.port, "port", defaultPort, "first `PORT`; each node uses two")
 	f.IntVar(&v.replicas, "replicas", 0, "default replication factor (default 1)")
-	f.StringVar(&v.durability, "durability", "", "durability `CLASS`, fixed at creation: "+strings.Join(config.Classes, " or ")+" (default "+config.Classes[0]+")")
+	f.StringVar(&v.durability, "durability", "", "durability `CLASS`, fixed at creation: "+strings.Join(config.Durabilities, " or ")+" (default "+config.Durabilities[0]+")")
 	f.BoolVar(&v.tls, "tls", false, "generate certificates in DIR/tls and require mutual TLS")
 	f.DurationVar(&v.timeout, "timeout", time.Minute, "how long to wait for the cluster to become ready")
 	_ = cmd.MarkFlagRequired("dir")
@@ -134,8 +134,8 @@ func (v *upCmd) validate() error {
 		return usagef("--port: %d nodes starting at port %d do not fit in the range 1-65535", v.nodes, v.port)
 	case v.replicas < 0 || v.replicas > placement.MaxReplicas:
 		return usagef("--replicas: %d is not between 1 and %d", v.replicas, placement.MaxReplicas)
-	case v.durability != "" && !slices.Contains(config.Classes, v.durability):
-		return usagef("--durability: %q is not %s", v.durability, strings.Join(config.Classes, " or "))
+	case v.durability != "" && !slices.Contains(config.Durabilities, v.durability):
+		return usagef("--durability: %q is not %s", v.durability, strings.Join(config.Durabilities, " or "))
 	}
 	return nil
 }
@@ -224,7 +224,7 @@ func (v *upCmd) openOrCreate(dir string) (*localcluster.Cluster, error) {
 // printSummary prints the node addresses and suggested commands.
 func (v *upCmd) printSummary(c *localcluster.Cluster, started int) error {
 	t := table{}
-	nodeFiles := c.Nodes[0].Config.Network.Trust()
+	nodeFiles := c.Nodes[0].Config.Network.CredentialFiles()
 	credentials, err := auth.Open(nodeFiles)
 	if err != nil {
 		return err

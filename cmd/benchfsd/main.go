@@ -45,7 +45,7 @@ func exitCode(err error) int {
 		return exitOK
 	case !errors.As(err, &fault):
 		return exitUsage
-	case errors.Is(err, node.ErrDamaged):
+	case errors.Is(err, node.ErrCorrupt):
 		return exitCorrupt
 	}
 	return exitFailure

@@ -25,15 +25,15 @@ type Files struct {
 }
 
 // Empty reports whether no credentials are configured.
-func (f Files) None() bool { return f == Files{} }
+func (f Files) Empty() bool { return f == Files{} }
 
 // Validate rejects incomplete or conflicting settings. It does not read the files.
 func (f Files) Validate() error {
 	pem := Files{Cert: f.Cert, Key: f.Key, CA: f.CA}
 	switch {
-	case f.Secret != "" && !pem.None():
+	case f.Secret != "" && !pem.Empty():
 		return errors.New("use either a shared secret or certificates, not both")
-	case !pem.None() && (f.Cert == "" || f.Key == "" || f.CA == ""):
+	case !pem.Empty() && (f.Cert == "" || f.Key == "" || f.CA == ""):
 		return errors.New("certificate, key and CA certificate must be set together")
 	}
 	return nil
@@ -41,7 +41,7 @@ func (f Files) Validate() error {
 
 // Credentials are the loaded, automatically reloaded TLS credentials of a process. A nil
 // *Credentials is valid and disables TLS.
-type Trust struct {
+type Credentials struct {
 	files Files
 
 	mu        sync.Mutex
@@ -59,11 +59,11 @@ type keyMaterial struct {
 
 // Open loads credentials, or returns nil if f is empty. The files are reloaded when they change. If
 // a reload fails, the previous credentials stay in use.
-func Open(f Files) (*Trust, error) {
-	if err := f.Validate(); err != nil || f.None() {
+func Open(f Files) (*Credentials, error) {
+	if err := f.Validate(); err != nil || f.Empty() {
 		return nil, err
 	}
-	t := &Trust{files: f, digest: f.digest(), onError: func(error) {}}
+	t := &Credentials{files: f, digest: f.digest(), onError: func(error) {}}
 	var err error
 	t.keys, err = f.load()
 	return t, err
@@ -100,14 +100,14 @@ func (f Files) digest() [sha256.Size]byte {
 
 // OnReloadError sets a callback that runs once for each invalid version of the files. Call it
 // before the credentials are used.
-func (t *Trust) OnFault(fn func(error)) {
+func (t *Credentials) OnReloadError(fn func(error)) {
 	if t != nil {
 		t.onError = fn
 	}
 }
 
 // current returns the latest valid key material. It checks the files at most once per second.
-func (t *Trust) current() *keyMaterial {
+func (t *Credentials) current() *keyMaterial {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if time.Since(t.lastCheck) < time.Second {
@@ -126,7 +126,7 @@ func (t *Trust) current() *keyMaterial {
 }
 
 // TLSConfig returns a configuration for both clients and servers, or nil if TLS is disabled.
-func (t *Trust) Config() *tls.Config {
+func (t *Credentials) TLSConfig() *tls.Config {
 	if t == nil {
 		return nil
 	}
@@ -148,7 +148,7 @@ func (t *Trust) Config() *tls.Config {
 
 // verify checks that the peer's certificate chains to the CA and permits the given usage. A server
 // certificate must also contain nodeName or the dialed host name.
-func (t *Trust) verify(s tls.ConnectionState, usage x509.ExtKeyUsage) error {
+func (t *Credentials) verify(s tls.ConnectionState, usage x509.ExtKeyUsage) error {
 	if len(s.PeerCertificates) == 0 {
 		return errors.New("peer presented no certificate")
 	}
@@ -165,7 +165,7 @@ func (t *Trust) verify(s tls.ConnectionState, usage x509.ExtKeyUsage) error {
 }
 
 // URL returns the base URL of the HTTP API at addr.
-func (t *Trust) URL(addr string) string {
+func (t *Credentials) URL(addr string) string {
 	if t == nil {
 		return "http://" + addr
 	}
@@ -173,7 +173,7 @@ func (t *Trust) URL(addr string) string {
 }
 
 // Expires returns the certificate's expiry time, or the zero time if no certificate file is used.
-func (t *Trust) Expires() time.Time {
+func (t *Credentials) Expires() time.Time {
 	if t == nil || t.files.Secret != "" {
 		return time.Time{}
 	}

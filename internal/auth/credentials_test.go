@@ -38,7 +38,7 @@ func secret(t *testing.T, text string) Files {
 	return Files{Secret: name}
 }
 
-func open(t *testing.T, f Files) *Trust {
+func open(t *testing.T, f Files) *Credentials {
 	t.Helper()
 	creds, err := Open(f)
 	if err != nil {
@@ -89,16 +89,16 @@ func TestMutualAuthentication(t *testing.T) {
 		client, server *tls.Config
 		ok             bool
 	}{
-		{"client and node", client.Config(), node.Config(), true},
-		{"node and node", node.Config(), node.Config(), true},
-		{"client certificate used as server", client.Config(), client.Config(), false},
-		{"expired client certificate", expired.Config(), node.Config(), false},
-		{"client from another CA", otherCA.Config(), node.Config(), false},
-		{"node from another CA", client.Config(), otherCA.Config(), false},
-		{"no client certificate", &tls.Config{InsecureSkipVerify: true}, node.Config(), false},
-		{"same secret", rightSecret.Config(), open(t, secret(t, "correct horse battery\n")).Config(), true},
-		{"wrong secret", wrongSecret.Config(), rightSecret.Config(), false},
-		{"a secret and a certificate", rightSecret.Config(), node.Config(), false},
+		{"client and node", client.TLSConfig(), node.TLSConfig(), true},
+		{"node and node", node.TLSConfig(), node.TLSConfig(), true},
+		{"client certificate used as server", client.TLSConfig(), client.TLSConfig(), false},
+		{"expired client certificate", expired.TLSConfig(), node.TLSConfig(), false},
+		{"client from another CA", otherCA.TLSConfig(), node.TLSConfig(), false},
+		{"node from another CA", client.TLSConfig(), otherCA.TLSConfig(), false},
+		{"no client certificate", &tls.Config{InsecureSkipVerify: true}, node.TLSConfig(), false},
+		{"same secret", rightSecret.TLSConfig(), open(t, secret(t, "correct horse battery\n")).TLSConfig(), true},
+		{"wrong secret", wrongSecret.TLSConfig(), rightSecret.TLSConfig(), false},
+		{"a secret and a certificate", rightSecret.TLSConfig(), node.TLSConfig(), false},
 	} {
 		if err := handshake(t, c.client, c.server); (err == nil) != c.ok {
 			t.Errorf("%s: %v", c.name, err)
@@ -126,23 +126,23 @@ func TestReload(t *testing.T) {
 	}
 	next := issue(t, Node, nil, time.Hour)
 	client := open(t, next)
-	if err := handshake(t, client.Config(), server.Config()); err == nil {
+	if err := handshake(t, client.TLSConfig(), server.TLSConfig()); err == nil {
 		t.Error("handshake with a certificate from another CA succeeded")
 	}
 	replace(next)
-	if err := handshake(t, client.Config(), server.Config()); err != nil {
+	if err := handshake(t, client.TLSConfig(), server.TLSConfig()); err != nil {
 		t.Errorf("after the files were replaced: %v", err)
 	}
 	broken := secret(t, "no certificate at all").Secret
 	replace(Files{Cert: broken, Key: broken, CA: broken})
-	if err := handshake(t, client.Config(), server.Config()); err != nil {
+	if err := handshake(t, client.TLSConfig(), server.TLSConfig()); err != nil {
 		t.Errorf("handshake after a failed reload: %v", err)
 	}
 }
 
 func TestOpenRejectsInvalidFiles(t *testing.T) {
 	good := issue(t, Node, nil, time.Hour)
-	if creds, err := Open(Files{}); creds != nil || err != nil || creds.Config() != nil || creds.URL("a:1") != "http://a:1" {
+	if creds, err := Open(Files{}); creds != nil || err != nil || creds.TLSConfig() != nil || creds.URL("a:1") != "http://a:1" {
 		t.Errorf("without files: %v, %v", creds, err)
 	}
 	for _, f := range []Files{

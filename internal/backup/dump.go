@@ -22,7 +22,7 @@ type dump struct {
 type partYielder func([]byte) bool
 
 func (yield partYielder) Write(p []byte) (int, error) {
-	for part := range slices.Chunk(p, wire.DumpPart) {
+	for part := range slices.Chunk(p, wire.MaxDumpPart) {
 		if !yield(part) {
 			return 0, errAborted
 		}
@@ -32,7 +32,7 @@ func (yield partYielder) Write(p []byte) (int, error) {
 
 func newDump(s *state.Snapshot) *transfer {
 	next, stop := iter.Pull(func(yield func([]byte) bool) {
-		w := bufio.NewWriterSize(partYielder(yield), wire.DumpPart)
+		w := bufio.NewWriterSize(partYielder(yield), wire.MaxDumpPart)
 		if _, err := s.WriteTo(w); err == nil {
 			_ = w.Flush() // fails only if the transfer was aborted
 		}

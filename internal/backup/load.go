@@ -94,7 +94,7 @@ func (s *Service) loadPart(ctx context.Context, r *wire.LoadRequest, body *bufpo
 
 // restore replaces the cluster's metadata with st, which was decoded from a dump.
 func (s *Service) restore(ctx context.Context, st *state.State, force bool) error {
-	if absent := st.Absent(s.cfg.Meta.Map()); len(absent) > 0 && !force {
+	if absent := st.MissingTargets(s.cfg.Meta.Map()); len(absent) > 0 && !force {
 		var names []string
 		for _, t := range absent {
 			names = append(names, fmt.Sprintf("%s:%s", t.Node, t.Path))

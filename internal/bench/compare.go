@@ -24,7 +24,7 @@ type Difference struct {
 }
 
 // Significant reports whether the difference is statistically significant (p < 0.05).
-func (d Difference) Sure() bool { return d.P < 0.05 }
+func (d Difference) Significant() bool { return d.P < 0.05 }
 
 // sampleSet holds the repetitions of one result across reports.
 type sampleSet struct {
@@ -91,7 +91,7 @@ func Missing(old, now []*Report, shares bool) (names []string) {
 
 // SettingMismatches describes the settings that differ between reports of the same benchmark. It
 // ignores the seed and the number of repetitions.
-func Unlike(reports []*Report) (found []string) {
+func SettingMismatches(reports []*Report) (found []string) {
 	first := map[string]string{}
 	for _, r := range reports {
 		for _, s := range r.Settings {
@@ -114,7 +114,7 @@ func WriteDifferences(w io.Writer, diffs []Difference) error {
 	fmt.Fprintln(t, "result\told\tnew\tchange\tp\trepetitions")
 	for _, d := range diffs {
 		change := fmt.Sprintf("%+.1f%%", d.Change*100)
-		if !d.Sure() {
+		if !d.Significant() {
 			change = "~ " + change
 		}
 		fmt.Fprintf(t, "%s\t%s\t%s %s\t%s\t%.3f\t%d+%d\n", d.Name, formatNumber(d.Old), formatNumber(d.New), d.Unit, change, d.P, d.OldCount, d.NewCount)

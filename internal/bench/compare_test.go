@@ -44,11 +44,11 @@ func TestCompareSaved(t *testing.T) {
 	for _, s := range [][]float64{{100, 102}, {98, 101}} {
 		r := reportOf(s...)
 		r.Time = r.Time.AddDate(0, 0, int(s[0]))
-		if _, err := r.Keep(old); err != nil {
+		if _, err := r.Save(old); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if _, err := reportOf(150, 151, 152, 149).Keep(now); err != nil {
+	if _, err := reportOf(150, 151, 152, 149).Save(now); err != nil {
 		t.Fatal(err)
 	}
 	a, err := Load(old)
@@ -60,7 +60,7 @@ func TestCompareSaved(t *testing.T) {
 		t.Fatal(err)
 	}
 	d := Compare(a, b, false)
-	if len(d) != 1 || d[0].Old != 100.5 || d[0].New != 150.5 || !d[0].Sure() || d[0].OldCount != 4 {
+	if len(d) != 1 || d[0].Old != 100.5 || d[0].New != 150.5 || !d[0].Significant() || d[0].OldCount != 4 {
 		t.Errorf("Compare = %+v", d)
 	}
 	// Shares are unchanged on a machine that is half as fast.
@@ -87,7 +87,7 @@ func TestHTMLReport(t *testing.T) {
 	r.Settings = []Setting{{"dir", "<script>alert(1)</script>"}}
 	r.Series = []Series{{"reads", "MiB/s", [][2]float64{{0, 1}, {10, 4}}}, {"too short", "MiB/s", nil}}
 	var text strings.Builder
-	if err := WritePage(&text, []*Report{r}); err != nil {
+	if err := WriteHTML(&text, []*Report{r}); err != nil {
 		t.Fatal(err)
 	}
 	page := text.String()

@@ -20,7 +20,7 @@ var reportTemplate = template.Must(template.New("report").Funcs(template.FuncMap
 }).Parse(reportHTML))
 
 // WriteHTML writes the reports as a self-contained HTML page with plots.
-func WritePage(w io.Writer, reports []*Report) error { return reportTemplate.Execute(w, reports) }
+func WriteHTML(w io.Writer, reports []*Report) error { return reportTemplate.Execute(w, reports) }
 
 // Plot dimensions. All coordinates are in SVG user units.
 const (

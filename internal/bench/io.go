@@ -100,11 +100,11 @@ func (b IO) Run(ctx context.Context) (*Report, error) {
 // hotLimit returns the name of the limit for cached reads, which depends on the data path.
 func (b IO) hotLimit(w *monitor) string {
 	switch {
-	case b.Data.Random && b.Place.Dir != "":
+	case b.Data.Random && b.Location.Dir != "":
 		return "" // no comparable limit
 	case b.Data.Random:
 		return Pings
-	case b.Place.Dir != "", w.countLocalNodes() == len(w.upNodes()) && len(b.Launchers) == 0:
+	case b.Location.Dir != "", w.countLocalNodes() == len(w.upNodes()) && len(b.Launchers) == 0:
 		return MemoryCopy
 	}
 	return TCP

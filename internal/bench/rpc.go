@@ -21,7 +21,7 @@ func (b RPC) Run(ctx context.Context) (*Report, error) {
 	b.Count = cmp.Or(b.Count, 10_000)
 	b.Depth = cmp.Or(b.Depth, smallDepth)
 	b.Config = b.Config.withDefaults()
-	b.Place, b.Clients = Location{Servers: b.Place.Servers}, -1 // no client processes
+	b.Location, b.Clients = Location{Servers: b.Location.Servers}, -1 // no client processes
 	r, err := b.run(ctx, "rpc", func(*monitor) []string { return []string{TCP, TCP4K} }, func(s *runner) error {
 		if b.To == "" {
 			b.To = s.monitor.Nodes[0].ID

@@ -16,7 +16,7 @@ import (
 
 // Config holds the settings common to all benchmarks.
 type Config struct {
-	Place     Location
+	Location  Location
 	Command   []string // client process; must call [RunWorker] on stdin and stdout
 	Launchers []string // Command prefixes such as "ssh node1", used round-robin; nil runs locally
 	Clients   int      // number of processes; 0 means 2
@@ -83,7 +83,7 @@ func (c Config) run(ctx context.Context, name string, limits func(*monitor) []st
 	c = c.withDefaults()
 	r := &Report{Name: name, Time: time.Now().UTC(), Limits: []Limit{}, Machine: describeMachine()}
 	s := &runner{Config: c, ctx: ctx}
-	if s.monitor, err = openMonitor(ctx, c.Place, c.OnlyFiles); err != nil {
+	if s.monitor, err = openMonitor(ctx, c.Location, c.OnlyFiles); err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, s.monitor.close()) }()
@@ -110,7 +110,7 @@ func (s *runner) runMonitored(body func(*runner) error) (err error) {
 	defer cancel(nil)
 	wg.Go(func() { cancel(s.monitor.watchNodes(ctx)) })
 	s.ctx, s.files = ctx, withContext(ctx, s.monitor.files)
-	if s.clients, err = startClients(ctx, s.Clients, s.Command, s.Launchers, s.Place); err != nil {
+	if s.clients, err = startClients(ctx, s.Clients, s.Command, s.Launchers, s.Location); err != nil {
 		return err
 	}
 	s.clients.progress = s.Progress

@@ -13,7 +13,7 @@ import (
 
 // Save atomically writes the report to a file in dir and returns its path. It creates dir if
 // necessary.
-func (r *Report) Keep(dir string) (string, error) {
+func (r *Report) Save(dir string) (string, error) {
 	text, err := json.MarshalIndent(r, "", "  ")
 	if err != nil {
 		return "", err

@@ -29,7 +29,7 @@ type workerResponse struct {
 
 // RunWorker is the main loop of a client process. It reads requests from in until EOF and writes
 // responses to out.
-func Work(ctx context.Context, in io.Reader, out io.Writer) (err error) {
+func RunWorker(ctx context.Context, in io.Reader, out io.Writer) (err error) {
 	w := worker{in: json.NewDecoder(in), out: json.NewEncoder(out)}
 	defer func() {
 		if w.fsys != nil {

@@ -32,7 +32,7 @@ func (c *Controller) administer(ctx context.Context, r *wire.AdministerRequest) 
 		return nil, wire.Failf(syscall.ENOENT, "node %s has no directory %q", r.Node, r.Dir)
 	}
 	if r.Action != wire.Remove { // the new state would make a dead target appear reachable
-		if i := slices.IndexFunc(m.Targets, func(t placement.Target) bool { return !t.State.Answers() && slices.Contains(ids, t.ID) }); i >= 0 {
+		if i := slices.IndexFunc(m.Targets, func(t placement.Target) bool { return !t.State.Online() && slices.Contains(ids, t.ID) }); i >= 0 {
 			return nil, wire.Failf(syscall.EIO, "%s:%s is %v: restart it, or remove it with 'benchfs cluster remove'", r.Node, m.Targets[i].Path, m.Targets[i].State)
 		}
 	}
@@ -57,7 +57,7 @@ func (c *Controller) checkDrain(ctx context.Context, r *wire.AdministerRequest, 
 			remaining[t.Node] = true
 		}
 	}
-	used, err := metadata.ReadLocal(ctx, c.cfg.Meta, (*state.State).Replicas)
+	used, err := metadata.ReadLocal(ctx, c.cfg.Meta, (*state.State).ReplicationFactors)
 	replicas := int(slices.Max(append(used, 0)))
 	switch {
 	case err != nil:
@@ -79,14 +79,14 @@ func (c *Controller) removeNode(ctx context.Context, r *wire.AdministerRequest, 
 	if len(ids) == len(m.Targets) && r.Dir == "" {
 		return wire.Failf(syscall.EINVAL, "node %s is the last storage node: add another first", r.Node)
 	}
-	used, err := metadata.ReadLocal(ctx, c.cfg.Meta, (*state.State).Replicas)
+	used, err := metadata.ReadLocal(ctx, c.cfg.Meta, (*state.State).ReplicationFactors)
 	if err != nil {
 		return err
 	}
-	if only := m.OnlyCopies(ids, used); only > 0 && !r.Force {
+	if only := m.CountSoleReplicas(ids, used); only > 0 && !r.Force {
 		errno, advice := syscall.EBUSY, "drain it first"
 		if slices.ContainsFunc(m.Targets, func(t placement.Target) bool {
-			return !t.State.Answers() && slices.Contains(ids, t.ID)
+			return !t.State.Online() && slices.Contains(ids, t.ID)
 		}) {
 			errno, advice = syscall.EIO, "restart it" // retrying will not help
 		}
@@ -95,11 +95,11 @@ func (c *Controller) removeNode(ctx context.Context, r *wire.AdministerRequest, 
 	}
 	var unreachable []placement.TargetID
 	for _, t := range m.Targets {
-		if !t.State.Answers() && t.Node != r.Node {
+		if !t.State.Online() && t.Node != r.Node {
 			unreachable = append(unreachable, t.ID)
 		}
 	}
-	if atRisk := m.OnlyCopies(slices.Concat(ids, unreachable), used) - m.OnlyCopies(unreachable, used); atRisk > 0 && !r.Force && r.Dir == "" {
+	if atRisk := m.CountSoleReplicas(slices.Concat(ids, unreachable), used) - m.CountSoleReplicas(unreachable, used); atRisk > 0 && !r.Force && r.Dir == "" {
 		return wire.Failf(syscall.EIO, "node %s may hold the last replica of %d placement groups whose other nodes are unreachable: start those first, or override with --force", r.Node, atRisk)
 	}
 	if r.Node == c.cfg.Self && r.Dir == "" { // the client retries on the new leader

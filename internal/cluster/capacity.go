@@ -83,7 +83,7 @@ func (c *Controller) findFullTarget(d *failureDetector) (full placement.Target) 
 
 // stepDownIfFull transfers leadership if this node's metadata disk is full.
 func (c *Controller) stepDownIfFull(ctx context.Context) error {
-	if !c.cfg.Meta.Full() || len(c.cfg.Meta.Map().Nodes) < 2 || time.Since(c.lastStepDown) < stepDownInterval {
+	if !c.cfg.Meta.DiskFull() || len(c.cfg.Meta.Map().Nodes) < 2 || time.Since(c.lastStepDown) < stepDownInterval {
 		return nil
 	}
 	c.lastStepDown = time.Now()

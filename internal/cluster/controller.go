@@ -87,7 +87,7 @@ func (c *Controller) handleJoin(ctx context.Context, r *wire.JoinRequest) (*wire
 			"mount the right one, choose another node_id, or, if its disk is lost, "+
 			"run 'benchfs cluster remove %[1]s' and restart it", r.Node.ID)
 	}
-	if err := c.cfg.Meta.AddMember(ctx, r.Node, r.Forgot); err != nil {
+	if err := c.cfg.Meta.AddMember(ctx, r.Node, r.MetadataLost); err != nil {
 		return nil, err
 	}
 	sameBoot := known.Boot == r.Node.Boot
@@ -99,7 +99,7 @@ func (c *Controller) handleJoin(ctx context.Context, r *wire.JoinRequest) (*wire
 	})
 	join := &command.Join{Node: r.Node, Dirs: r.Dirs}
 	if ok && !sameBoot {
-		if join.Gone, err = d.deadTargets(m, r.Node.ID); err != nil {
+		if join.Down, err = d.deadTargets(m, r.Node.ID); err != nil {
 			return nil, err
 		}
 	}
@@ -168,17 +168,17 @@ func (c *Controller) updateTargetStates(ctx context.Context, d *failureDetector)
 	m := c.cfg.Meta.Map()
 	for _, t := range m.Targets {
 		h, up := d.health(t.Node)
-		if node, _ := m.Node(t.Node); h.deadBoot == node.Boot && t.State.Answers() {
+		if node, _ := m.Node(t.Node); h.deadBoot == node.Boot && t.State.Online() {
 			restarting = append(restarting, t.ID)
 		}
 		up = up && (!h.reported || h.serves(t.ID))
 		downtime := d.trackDowntime(t.ID, up)
-		if !up && t.State.Answers() { // in one command, so no chain fails over to another dead target
+		if !up && t.State.Online() { // in one command, so no chain fails over to another dead target
 			change[placement.Down] = append(change[placement.Down], t.ID)
 		}
 		switch {
-		case up && !t.State.Answers() && h.reported:
-			change[t.Back()] = append(change[t.Back()], t.ID)
+		case up && !t.State.Online() && h.reported:
+			change[t.OnlineState()] = append(change[t.OnlineState()], t.ID)
 		case !up && t.State == placement.Draining, !up && t.State == placement.Down && downtime > time.Duration(c.cfg.Settings().OutAfter):
 			change[placement.Out] = append(change[placement.Out], t.ID)
 		}

@@ -64,7 +64,7 @@ func OpenIdentity(fsys vfs.FS, dir string, self placement.Node) (_ *Identity, er
 	if _, err := loadIdentity(fsys, dir, self.ID); err != nil {
 		return nil, err
 	}
-	if err := vfs.MakeDir(fsys, dir, 0o750); err != nil {
+	if err := vfs.MkdirAllSync(fsys, dir, 0o750); err != nil {
 		return nil, fmt.Errorf("data directory: %w", err)
 	}
 	i := &Identity{fs: fsys, dir: dir}
@@ -216,7 +216,7 @@ func RandomID() uint64 {
 // newBootID returns an ID for this run of the daemon. Its upper half identifies the machine's boot;
 // see [placement.Node.MachineBoot].
 func (r *identityRecord) newBootID() uint64 {
-	machine, _ := vfs.Boot() // if unknown, all runs count as the same boot
+	machine, _ := vfs.BootID() // if unknown, all runs count as the same boot
 	return uint64(crc32.ChecksumIEEE([]byte(machine))+r.Losses)<<32 | RandomID()&math.MaxUint32
 }
 

@@ -69,7 +69,7 @@ func (m *Member) tryJoin(ctx context.Context) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
-	r := &wire.JoinRequest{Node: m.cfg.Identity.Self(), Forgot: m.lostMetadata, Dirs: m.cfg.Storage.Directories()}
+	r := &wire.JoinRequest{Node: m.cfg.Identity.Self(), MetadataLost: m.lostMetadata, Dirs: m.cfg.Storage.Directories()}
 	reply, err := rpc.Call(ctx, m.cfg.RPC, leader, wire.Join, r)
 	var st *wire.Status
 	if errors.As(err, &st) && st.Class == wire.Errno {
@@ -103,14 +103,14 @@ func (m *Member) findLeader(ctx context.Context) (string, error) {
 	clusterExists := clusterID != "" || m.cfg.Meta.HasState()
 	for i, r := range m.cfg.Peers.helloAll(ctx, peers) {
 		if r != nil && r.ClusterID == clusterID && clusterID != "" {
-			m.cfg.Meta.Moved(r.Node)
+			m.cfg.Meta.OverrideAddress(r.Node)
 		}
 		switch {
 		case r == nil:
 			unreachable = append(unreachable, peers[i])
-		case r.Leader != "" && metadata.HasOutlived(r.ClusterID, clusterID):
+		case r.Leader != "" && metadata.Supersedes(r.ClusterID, clusterID):
 			if !m.lostMetadata {
-				return "", m.cfg.Meta.Outlived()
+				return "", m.cfg.Meta.MarkSuperseded()
 			}
 			return r.Leader, nil
 		case r.ClusterID != "" && clusterID != "" && r.ClusterID != clusterID: // now another cluster's address
@@ -131,7 +131,7 @@ func (m *Member) findLeader(ctx context.Context) (string, error) {
 		return "", errors.New(reason + describeUnreachable(unreachable))
 	case len(unreachable) > 0:
 		return "", errors.New("no peer belongs to a cluster, and bootstrap requires all peers" + describeUnreachable(unreachable))
-	case len(candidates) == 1 && slices.ContainsFunc(m.cfg.Peers.Configured(), discovery.Is): // SRV records may be late
+	case len(candidates) == 1 && slices.ContainsFunc(m.cfg.Peers.Configured(), discovery.IsSRV): // SRV records may be late
 		return "", errors.New("DNS lists no other node; start the first node of a cluster without dns+srv:// in network.peers")
 	}
 	m.candidates.Store(&candidates)

@@ -77,8 +77,8 @@ func NewMember(cfg MemberConfig) *Member {
 // Register installs the cluster RPCs that every node serves.
 func (m *Member) Register(s *rpc.Server) {
 	rpc.Handle(s, wire.Hello, m.handleHello, rpc.Inline)
-	rpc.Handle(s, wire.Remains, m.handleRaftStatus)
-	rpc.Handle(s, wire.ClusterMap, m.handleClusterMap, rpc.Waits)
+	rpc.Handle(s, wire.RaftStatus, m.handleRaftStatus)
+	rpc.Handle(s, wire.ClusterMap, m.handleClusterMap, rpc.LongPoll)
 	rpc.HandleBulk(s, wire.Ping, handlePing)
 	rpc.Handle(s, wire.PingPeer, m.handlePingPeer)
 }
@@ -122,7 +122,7 @@ func (m *Member) Health() (status, problem string) {
 func (m *Member) handleHello(context.Context, *wire.Empty) (*wire.HelloReply, error) {
 	_, leader := m.cfg.Meta.Leader()
 	_, problem := m.Health()
-	r := &wire.HelloReply{Node: m.cfg.Identity.Self(), ClusterID: m.cfg.Meta.ClusterID(), Leader: leader, Trouble: problem, Version: version.String(), TLS: m.cfg.TLS}
+	r := &wire.HelloReply{Node: m.cfg.Identity.Self(), ClusterID: m.cfg.Meta.ClusterID(), Leader: leader, Problem: problem, Version: version.String(), TLS: m.cfg.TLS}
 	if candidates := m.candidates.Load(); candidates != nil {
 		r.Peers = *candidates
 	}
@@ -144,9 +144,9 @@ func (m *Member) handleClusterMap(ctx context.Context, r *wire.ClusterMapRequest
 
 // handleRaftStatus reports this node's Raft log position and, if requested, forces a new quorum
 // from it.
-func (m *Member) handleRaftStatus(_ context.Context, r *wire.RemainsRequest) (*wire.RemainsReply, error) {
-	status, err := m.cfg.Meta.Remains()
-	if err != nil || !r.Outlive {
+func (m *Member) handleRaftStatus(_ context.Context, r *wire.RaftStatusRequest) (*wire.RaftStatusReply, error) {
+	status, err := m.cfg.Meta.RaftStatus()
+	if err != nil || !r.ForceQuorum {
 		return status, err
 	}
 	switch id, _ := m.cfg.Meta.Leader(); {
@@ -155,7 +155,7 @@ func (m *Member) handleRaftStatus(_ context.Context, r *wire.RemainsRequest) (*w
 	case status.Index == 0:
 		return nil, wire.Failf(syscall.ENODATA, "node %s has no metadata", m.cfg.Identity.Self().ID)
 	}
-	if err := m.cfg.Meta.OutliveOthers(); !errors.Is(err, metadata.ErrRestart) {
+	if err := m.cfg.Meta.ForceQuorum(); !errors.Is(err, metadata.ErrRestart) {
 		return nil, err
 	}
 	return status, nil
@@ -171,5 +171,5 @@ func (m *Member) handlePingPeer(ctx context.Context, r *wire.PingPeerRequest) (*
 	if !ok {
 		return nil, wire.Failf(syscall.ENOENT, "the cluster has no node %q", r.Node)
 	}
-	return rpc.Pings(ctx, m.cfg.RPC, peer.Addr, r)
+	return rpc.SendPings(ctx, m.cfg.RPC, peer.Addr, r)
 }

@@ -27,7 +27,7 @@ func (p *Peers) Addrs(ctx context.Context, extra ...placement.Node) (addrs []str
 	all := p.Identity.members()
 	for _, peer := range p.Configured() {
 		found := []string{peer}
-		if discovery.Is(peer) {
+		if discovery.IsSRV(peer) {
 			limit, cancel := context.WithTimeout(ctx, 2*time.Second)
 			if addrs, err := discovery.Resolve(limit, peer); err == nil {
 				found = addrs
@@ -56,7 +56,7 @@ func (p *Peers) Superseded(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, maxBackoff)
 	defer cancel()
 	return slices.ContainsFunc(p.helloAll(ctx, p.Addrs(ctx)), func(r *wire.HelloReply) bool {
-		return r != nil && r.Leader != "" && metadata.HasOutlived(r.ClusterID, p.Identity.ClusterID())
+		return r != nil && r.Leader != "" && metadata.Supersedes(r.ClusterID, p.Identity.ClusterID())
 	})
 }
 

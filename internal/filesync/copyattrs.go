@@ -115,6 +115,6 @@ func xattrNames(fsys FS, name string) ([]string, error) {
 	names, err := fsys.Listxattr(name)
 	return slices.DeleteFunc(names, func(attr string) bool {
 		privileged := strings.HasPrefix(attr, "trusted.") || strings.HasPrefix(attr, "security.")
-		return posix.XattrSpace(attr) != 0 || privileged && os.Geteuid() != 0 || attr == "security.selinux"
+		return posix.CheckXattrNamespace(attr) != 0 || privileged && os.Geteuid() != 0 || attr == "security.selinux"
 	}), err
 }

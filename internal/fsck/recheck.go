@@ -72,11 +72,11 @@ func (c *checker) reportFile(ctx context.Context, ino posix.Ino, faults []chunkF
 
 // readInode returns the current inode, or nil if it does not exist. A pending truncation counts as
 // writing.
-func (c *checker) readInode(ctx context.Context, ino posix.Ino) (*state.Found, error) {
-	var f state.Found
+func (c *checker) readInode(ctx context.Context, ino posix.Ino) (*state.InodeInfo, error) {
+	var f state.InodeInfo
 	err := c.cfg.Meta.Read(ctx, func(s *state.State) (errno syscall.Errno) {
 		f, errno = s.Lookup(command.At{Dir: ino}, true, &posix.Cred{}, 0)
-		if _, truncating := s.Trimming(ino); truncating {
+		if _, truncating := s.PendingTruncation(ino); truncating {
 			f.Attr.Writing = true
 		}
 		return errno
@@ -89,7 +89,7 @@ func (c *checker) readInode(ctx context.Context, ino posix.Ino) (*state.Found, e
 
 // examineFile runs checkFile on fresh listings. After a chain head fails, replicas may differ until
 // the chunk is next accessed, so on a fault it accesses every chunk and checks again.
-func (c *checker) examineFile(ctx context.Context, m *placement.Map, f *state.Found, ino posix.Ino) ([]chunkFault, error) {
+func (c *checker) examineFile(ctx context.Context, m *placement.Map, f *state.InodeInfo, ino posix.Ino) ([]chunkFault, error) {
 	for reconciled := false; ; reconciled = true {
 		var chunks []replica
 		for _, t := range m.Targets {
@@ -115,8 +115,8 @@ func (c *checker) examineFile(ctx context.Context, m *placement.Map, f *state.Fo
 			if !ok || len(chain.Serving) == 0 {
 				continue
 			}
-			at := wire.Place{Target: chain.Serving[0], Epoch: m.Epoch, Chunk: chunk.ID, Layout: f.Layout}
-			if _, err := rpc.Call(ctx, c.cfg.RPC, m.Addr(at.Target), wire.ChunkMap, &wire.ChunkRange{Place: at}); err != nil {
+			at := wire.ChunkAddr{Target: chain.Serving[0], Epoch: m.Epoch, Chunk: chunk.ID, Layout: f.Layout}
+			if _, err := rpc.Call(ctx, c.cfg.RPC, m.Addr(at.Target), wire.ChunkMap, &wire.ChunkRange{ChunkAddr: at}); err != nil {
 				return nil, err
 			}
 		}
@@ -129,12 +129,12 @@ func (c *checker) repairChunks(ctx context.Context, ino posix.Ino, f chunkFault)
 	case faultOrphan:
 		return true, cluster.RemoveChunks(ctx, c.cfg.RPC, c.cfg.Meta.Map(), cluster.NotOut, ino)
 	case faultPastEOF:
-		if err := c.cfg.Meta.Submit(ctx, &command.Mend{Cut: []posix.Ino{ino}}); err != nil {
+		if err := c.cfg.Meta.Submit(ctx, &command.Repair{Truncate: []posix.Ino{ino}}); err != nil {
 			return false, err
 		}
 		return true, c.cfg.FinishTruncate(ctx, ino)
 	case faultReplica:
-		return true, c.cfg.Meta.Submit(ctx, &command.Synced{Target: f.stale, Chains: []command.Duty{f.chain}, Again: true})
+		return true, c.cfg.Meta.Submit(ctx, &command.Synced{Target: f.stale, Chains: []command.ChainRef{f.chain}, Stale: true})
 	}
 	return false, nil
 }

@@ -21,7 +21,7 @@ type replica struct {
 type chunkFault struct {
 	kind, text string
 	stale      placement.TargetID // for faultReplica: the target to resync in chain
-	chain      command.Duty
+	chain      command.ChainRef
 }
 
 // Kinds of chunkFault. The values appear in the output of 'benchfs fsck'.
@@ -34,7 +34,7 @@ const (
 
 // checkFile compares a file with its chunks, which it sorts. f is nil if the inode does not exist.
 // Files that are open for writing or unlinked are skipped.
-func checkFile(m *placement.Map, f *state.Found, chunks []replica) []chunkFault {
+func checkFile(m *placement.Map, f *state.InodeInfo, chunks []replica) []chunkFault {
 	switch {
 	case f == nil && len(chunks) > 0:
 		return []chunkFault{{kind: faultOrphan, text: fmt.Sprintf("%d chunks belong to no file", len(chunks))}}
@@ -63,7 +63,7 @@ func checkFile(m *placement.Map, f *state.Found, chunks []replica) []chunkFault 
 }
 
 // checkChunk compares the serving replicas of one chunk and returns the newest.
-func checkChunk(m *placement.Map, f *state.Found, replicas []replica) (newest chunkstore.Info, faults []chunkFault) {
+func checkChunk(m *placement.Map, f *state.InodeInfo, replicas []replica) (newest chunkstore.Info, faults []chunkFault) {
 	id := replicas[0].ID
 	chain, _ := m.Locate(f.Layout, id.Ino, id.Index)
 	replicas = slices.DeleteFunc(slices.Clone(replicas), func(h replica) bool { return !slices.Contains(chain.Serving, h.target) })
@@ -85,7 +85,7 @@ func checkChunk(m *placement.Map, f *state.Found, replicas []replica) (newest ch
 		}
 		faults = append(faults, chunkFault{
 			kind: faultReplica, text: fmt.Sprintf("target %d has a missing or stale replica of chunk %d", t, id.Index),
-			stale: t, chain: command.Duty{Pool: int(f.Layout.Replicas) - 1, Group: placement.Group(id.Ino, id.Index), Epoch: chain.Epoch},
+			stale: t, chain: command.ChainRef{Pool: int(f.Layout.Replicas) - 1, Group: placement.Group(id.Ino, id.Index), Epoch: chain.Epoch},
 		})
 	}
 	return newest, faults

@@ -17,8 +17,8 @@ func TestCheckFile(t *testing.T) {
 		m.Pools[1][g].Serving = []placement.TargetID{1, 2}
 	}
 	const size = 4 << 20
-	file := func(change func(*posix.Attr)) *state.Found {
-		f := &state.Found{Layout: placement.Layout{ChunkBytes: size, Replicas: 2}}
+	file := func(change func(*posix.Attr)) *state.InodeInfo {
+		f := &state.InodeInfo{Layout: placement.Layout{ChunkBytes: size, Replicas: 2}}
 		f.Attr = posix.Attr{Ino: 5, Mode: syscall.S_IFREG, Nlink: 1, Size: size + 5000, Blocks: (size + 8192) / 512}
 		if change != nil {
 			change(&f.Attr)
@@ -31,7 +31,7 @@ func TestCheckFile(t *testing.T) {
 	a1, a2, b1, b2 := chunk(1, 0, size, 7), chunk(2, 0, size, 7), chunk(1, 1, 5000, 9), chunk(2, 1, 5000, 9)
 	for _, tt := range []struct {
 		name   string
-		file   *state.Found
+		file   *state.InodeInfo
 		chunks []replica
 		want   []string
 	}{

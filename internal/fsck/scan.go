@@ -73,7 +73,7 @@ func checkNamespace(snap *state.Snapshot) (faults []wire.FsckFault) {
 
 // repairNamespace repairs the namespace, and marks the faults as repaired if it is then consistent.
 func (c *checker) repairNamespace(ctx context.Context, faults []wire.FsckFault) error {
-	if err := c.cfg.Meta.Submit(ctx, &command.Mend{Names: true}); err != nil {
+	if err := c.cfg.Meta.Submit(ctx, &command.Repair{Namespace: true}); err != nil {
 		return err
 	}
 	snap, err := c.cfg.Meta.ReadSnapshot(ctx)
@@ -104,7 +104,7 @@ func (c *checker) publishFaults(ctx context.Context, faults []wire.FsckFault, re
 	for i := range faults {
 		faults[i].Path = cmp.Or(faults[i].Path, paths[faults[i].Ino])
 	}
-	c.updateProgress(func(r *wire.FsckReply) { r.Faults, r.More = faults, int64(remaining) })
+	c.updateProgress(func(r *wire.FsckReply) { r.Faults, r.Omitted = faults, int64(remaining) })
 	return nil
 }
 
@@ -160,13 +160,13 @@ func (c *checker) compareChunks(ctx context.Context, snap *state.Snapshot) (susp
 		if err != nil {
 			return nil, err
 		}
-		var file *state.Found
+		var file *state.InodeInfo
 		if ok && f.Attr.Ino == ino {
 			found := f
 			file = &found
 			f, ok = inode()
 		}
-		if snap.Unborn(ino) {
+		if snap.MayBePendingCreate(ino) {
 			continue // data of a pending create
 		}
 		if len(checkFile(m, file, chunks)) > 0 {

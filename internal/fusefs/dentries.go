@@ -39,7 +39,7 @@ func (d *dentryTracker) key(dir posix.Ino, name string) uint64 {
 // track records a dentry and returns its cache timeout: the remaining lease or minTimeout,
 // whichever is longer.
 func (d *dentryTracker) track(dir posix.Ino, name string, l *volume.Lease, minTimeout time.Duration) time.Duration {
-	ttl := min(max(l.Name(), minTimeout), generationTime)
+	ttl := min(max(l.DentryTTL(), minTimeout), generationTime)
 	if ttl == 0 {
 		return 0
 	}
@@ -57,7 +57,7 @@ func (d *dentryTracker) track(dir posix.Ino, name string, l *volume.Lease, minTi
 		return minTimeout
 	}
 	// Check the lease again: a recall that ran before the name was recorded has revoked it.
-	return max(min(l.Name(), generationTime), minTimeout)
+	return max(min(l.DentryTTL(), generationTime), minTimeout)
 }
 
 // size returns the tracker's capacity and its number of entries.

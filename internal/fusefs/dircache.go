@@ -276,7 +276,7 @@ func (c *dirCache) finishFetch(token fetchToken, a *posix.Attr, l *volume.Lease)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	d := c.dirs[a.Ino]
-	if d == nil || !d.renewLease(l, l.Attr()) || token.invalidations != c.invalidations+d.invalidations || d.creates-token.creates > len(d.recent) {
+	if d == nil || !d.renewLease(l, l.AttrTTL()) || token.invalidations != c.invalidations+d.invalidations || d.creates-token.creates > len(d.recent) {
 		return // the response may predate a concurrent mutation
 	}
 	d.attr, d.baseVersion = *a, a.Version
@@ -308,7 +308,7 @@ func (c *dirCache) storeListing(ino posix.Ino, names []posix.Dirent, l *volume.L
 	if d == nil {
 		return
 	}
-	leased := d.renewLease(l, l.Name())
+	leased := d.renewLease(l, l.DentryTTL())
 	if !leased && delegation == 0 {
 		return
 	}

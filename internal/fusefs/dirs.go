@@ -69,7 +69,7 @@ func (f *FS) ReleaseDir(in *fuse.ReleaseIn) {
 // FsyncDir implements fuse.RawFileSystem. It waits for pending creates; all other namespace
 // mutations are durable when acknowledged.
 func (f *FS) FsyncDir(_ <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
-	return f.toStatus("fsyncdir", in.NodeId, f.cfg.Volume.AwaitPromises(posix.Ino(in.NodeId)))
+	return f.toStatus("fsyncdir", in.NodeId, f.cfg.Volume.FlushCreates(posix.Ino(in.NodeId)))
 }
 
 // ReadDir implements fuse.RawFileSystem.
@@ -99,7 +99,7 @@ func (f *FS) readEntries(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if in.Offset == 0 && d.handle != nil && !f.noDirAtime {
-		f.cfg.Volume.HasRead(d.handle.Opened())
+		f.cfg.Volume.TouchAtime(d.handle.OpenAttr())
 	}
 	previous := d.current
 	for pos := in.Offset; ; pos++ {
@@ -110,7 +110,7 @@ func (f *FS) readEntries(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.
 		if e == nil {
 			return fuse.OK
 		}
-		if a != nil && d.current == previous && (a.Writing || lease.Overtaken() || max(lease.Attr(), f.cfg.AttrTimeout) == 0) {
+		if a != nil && d.current == previous && (a.Writing || lease.LocallyModified() || max(lease.AttrTTL(), f.cfg.AttrTimeout) == 0) {
 			a = nil // Omit attributes from an earlier fetch: the kernel assumes they are as fresh as this request.
 		}
 		if !add(fuse.DirEntry{Name: e.Name, Ino: uint64(e.Ino), Mode: uint32(e.Type), Off: pos + 1}, a, lease) {
@@ -153,7 +153,7 @@ func (d *dirStream) fetchPage(ctx context.Context, v *volume.Volume, pos uint64)
 		i--
 	}
 	p := d.pages[i]
-	lease := v.Lease()
+	lease := v.BeginLease()
 	r, err := v.ReadDir(ctx, &wire.ReadDirRequest{Dir: d.ino, After: p.after, Attrs: true, Session: lease.Session})
 	if err != nil {
 		return err

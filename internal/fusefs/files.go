@@ -32,9 +32,9 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 		finish(nil)
 		return f.toStatus("create", in.NodeId, err)
 	}
-	a := h.Opened()
+	a := h.OpenAttr()
 	f.fillEntry(&out.EntryOut, in.NodeId, name, &a, volume.Lease{})
-	if created := h.Made(); created.Ino != 0 {
+	if created := h.CreateAttr(); created.Ino != 0 {
 		finish(&created)
 		out.SetAttrTimeout(pathWalkTimeout) // the kernel checks the mode before open returns
 		f.maybeRequestDelegation(posix.Ino(in.NodeId))
@@ -53,7 +53,7 @@ func (f *FS) Tmpfile(cancel <-chan struct{}, in *fuse.CreateIn, out *fuse.Create
 	if err != nil {
 		return f.toStatus("tmpfile", in.NodeId, err)
 	}
-	a := h.Opened()
+	a := h.OpenAttr()
 	f.fillEntry(&out.EntryOut, in.NodeId, "", &a, volume.Lease{})
 	f.registerHandle(h, int(in.Flags), &out.OpenOut)
 	return fuse.OK
@@ -63,16 +63,16 @@ func (f *FS) Tmpfile(cancel <-chan struct{}, in *fuse.CreateIn, out *fuse.Create
 // holds the directory's delegation and knows that the name is unused.
 func (f *FS) tryAsyncCreate(in *fuse.CreateIn, name string, out *fuse.CreateOut) bool {
 	dir := posix.Ino(in.NodeId)
-	delegation := f.cfg.Volume.Claimed(dir)
+	delegation := f.cfg.Volume.DelegationID(dir)
 	if delegation == 0 || !f.dirCache.isAbsent(dir, name, delegation) {
 		return false
 	}
-	h := f.cfg.Volume.Promise(f.withAccounting(context.Background(), &in.InHeader), f.cred(&in.InHeader), delegation, dir, name, int(in.Flags), posix.Mode(in.Mode), posix.Mode(in.Umask))
+	h := f.cfg.Volume.CreateAsync(f.withAccounting(context.Background(), &in.InHeader), f.cred(&in.InHeader), delegation, dir, name, int(in.Flags), posix.Mode(in.Mode), posix.Mode(in.Umask))
 	if h == nil {
 		return false
 	}
 	f.dirCache.invalidateEntry(dir, name)
-	a := h.Opened()
+	a := h.OpenAttr()
 	f.fillEntry(&out.EntryOut, in.NodeId, name, &a, volume.Lease{})
 	out.SetAttrTimeout(pathWalkTimeout)
 	f.registerHandle(h, int(in.Flags), &out.OpenOut)
@@ -87,7 +87,7 @@ func (f *FS) maybeRequestDelegation(dir posix.Ino) {
 	}
 	go func() { // ends when the RPCs complete or the volume is closed
 		defer f.dirCache.endDelegationRequest(dir)
-		if err := f.cfg.Volume.Claim(context.Background(), dir); err != nil {
+		if err := f.cfg.Volume.AcquireDelegation(context.Background(), dir); err != nil {
 			f.cfg.Log.Debug("directory delegation not granted; creates remain synchronous", zap.Uint64("ino", uint64(dir)), zap.Error(err))
 			return
 		}
@@ -109,7 +109,7 @@ func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fu
 
 // registerHandle assigns a FUSE file handle to h and selects the kernel's caching mode for it.
 func (f *FS) registerHandle(h *volume.Handle, flags int, out *fuse.OpenOut) {
-	a := h.Opened()
+	a := h.OpenAttr()
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.lastHandle++
@@ -121,7 +121,7 @@ func (f *FS) registerHandle(h *volume.Handle, flags int, out *fuse.OpenOut) {
 	directFlags := syscall.O_DIRECT | os.O_APPEND
 	if f.cfg.Cache == Direct || f.cfg.Cache == Auto && (writes || a.Writing) || flags&directFlags != 0 {
 		out.OpenFlags = fuse.FOPEN_DIRECT_IO | fuse.FOPEN_PARALLEL_DIRECT_WRITES
-		f.dataStats.Done(zones.Bypass, 0)
+		f.dataStats.Record(zones.Bypass, 0)
 		return
 	}
 	status := zones.Expired
@@ -132,7 +132,7 @@ func (f *FS) registerHandle(h *volume.Handle, flags int, out *fuse.OpenOut) {
 	case 0:
 		status = zones.Miss
 	}
-	f.dataStats.Done(status, a.Size)
+	f.dataStats.Record(status, a.Size)
 	n.dataVersion = a.Version
 	f.inodes[a.Ino] = n
 }
@@ -192,7 +192,7 @@ func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint3
 	if err := f.killPrivileges(ctx, &in.InHeader, in.Fh, in.WriteFlags&fuse.WRITE_KILL_SUIDGID != 0); err != nil {
 		return 0, f.toStatus("write", in.NodeId, err)
 	}
-	n, err := f.handle(in.Fh).WriteAs(ctx, flag, data, int64(in.Offset))
+	n, err := f.handle(in.Fh).WriteWithFlags(ctx, flag, data, int64(in.Offset))
 	if appends && errors.Is(err, context.Canceled) {
 		err = errAppendInterrupted
 	}
@@ -211,7 +211,7 @@ func (f *FS) killPrivileges(ctx context.Context, h *fuse.InHeader, fh uint64, re
 	if !requested || !f.cfg.Volume.Privileged(posix.Ino(h.NodeId)) {
 		return nil
 	}
-	return f.handle(fh).Disarm(ctx, f.cred(h))
+	return f.handle(fh).KillPrivileges(ctx, f.cred(h))
 }
 
 // Flush implements fuse.RawFileSystem. It releases the owner's fcntl(2) locks. There is no buffered

@@ -73,9 +73,9 @@ type FS struct {
 	fuse.RawFileSystem   // returns ENOSYS for unimplemented operations
 	cfg                  Config
 	server               *fuse.Server
-	noDirAtime           bool               // mounted with nodiratime
-	syncCreates          bool               // mounted with sync or dirsync, which disables async creates
-	metaStats, dataStats *zones.CacheCounts // cache statistics; data is counted at open
+	noDirAtime           bool                 // mounted with nodiratime
+	syncCreates          bool                 // mounted with sync or dirsync, which disables async creates
+	metaStats, dataStats *zones.CacheCounters // cache statistics; data is counted at open
 	rootAttr             lastKnown[posix.Attr]
 	statFS               lastKnown[*wire.StatFSReply]
 
@@ -105,8 +105,8 @@ func New(cfg Config) *FS {
 		RawFileSystem: fuse.NewDefaultRawFileSystem(), cfg: cfg,
 		files: map[uint64]*volume.Handle{}, dirs: map[uint64]*dirStream{}, dentries: newDentryTracker(), inodes: map[posix.Ino]kernelInode{},
 	}
-	f.metaStats = cfg.Volume.AddCache("mount names", f.dentries.size)
-	f.dataStats = cfg.Volume.AddCache("mount data", func() (limit, used int64) { return 0, 0 }) // size unknown
+	f.metaStats = cfg.Volume.RegisterCache("mount names", f.dentries.size)
+	f.dataStats = cfg.Volume.RegisterCache("mount data", func() (limit, used int64) { return 0, 0 }) // size unknown
 	return f
 }
 
@@ -132,9 +132,9 @@ func (f *FS) withAccounting(ctx context.Context, h *fuse.InHeader) context.Conte
 	top := f.inodes[posix.Ino(h.NodeId)].topDir
 	f.mu.Unlock()
 	if f.isSquashed(h) {
-		return volume.Charge(ctx, anonymousID, top)
+		return volume.WithAccount(ctx, anonymousID, top)
 	}
-	return volume.Charge(ctx, h.Uid, top)
+	return volume.WithAccount(ctx, h.Uid, top)
 }
 
 // toStatus converts an error to a FUSE status. It logs EIO and ESTALE, which may need an operator's
@@ -191,7 +191,7 @@ func (f *FS) fillEntry(out *fuse.EntryOut, dir uint64, name string, a *posix.Att
 	f.mu.Unlock()
 	out.NodeId = uint64(a.Ino)
 	out.SetEntryTimeout(f.dentries.track(posix.Ino(dir), name, &l, f.cfg.EntryTimeout))
-	out.SetAttrTimeout(max(l.Attr(), f.cfg.attrTimeout(a)))
+	out.SetAttrTimeout(max(l.AttrTTL(), f.cfg.attrTimeout(a)))
 	f.fillAttr(&out.Attr, a)
 }
 

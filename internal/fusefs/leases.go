@@ -12,7 +12,7 @@ import (
 // attributes.
 func (f *FS) Init(s *fuse.Server) {
 	f.server = s
-	f.cfg.Volume.KeepAnswers(f.invalidate)
+	f.cfg.Volume.EnableLeases(f.invalidate)
 }
 
 // Forget implements fuse.RawFileSystem.

@@ -17,13 +17,13 @@ import (
 
 // Lookup implements fuse.RawFileSystem.
 func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *fuse.EntryOut) fuse.Status {
-	if f.dirCache.isAbsent(posix.Ino(h.NodeId), name, f.cfg.Volume.Claimed(posix.Ino(h.NodeId))) {
-		f.metaStats.Done(zones.Hit, 1)
+	if f.dirCache.isAbsent(posix.Ino(h.NodeId), name, f.cfg.Volume.DelegationID(posix.Ino(h.NodeId))) {
+		f.metaStats.Record(zones.Hit, 1)
 		return fuse.ENOENT
 	}
 	ctx, done := f.callerContext(cancel, h, interruptGrace)
 	defer done()
-	lease := f.cfg.Volume.Lease()
+	lease := f.cfg.Volume.BeginLease()
 	r, err := f.cfg.Volume.Lookup(ctx, &wire.LookupRequest{
 		At: at(h.NodeId, name), NoFollow: true, Cred: *f.cred(h), Session: lease.Session, Lease: true,
 	})
@@ -31,7 +31,7 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 		return f.toStatus("lookup", h.NodeId, err)
 	}
 	lease.Lease = r.Lease
-	f.metaStats.Done(lookupCacheStatus(&lease), 1)
+	f.metaStats.Record(lookupCacheStatus(&lease), 1)
 	if r.Attr.Ino == 0 {
 		if f.dirCache.recordMiss(posix.Ino(h.NodeId)) {
 			f.prefetchNames(ctx, posix.Ino(h.NodeId))
@@ -45,7 +45,7 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 
 // lookupCacheStatus classifies a lookup for the cache statistics. Only leased names are cacheable.
 func lookupCacheStatus(l *volume.Lease) zones.CacheStatus {
-	if l.Name() > 0 {
+	if l.DentryTTL() > 0 {
 		return zones.Miss
 	}
 	return zones.Bypass
@@ -75,7 +75,7 @@ func (f *FS) recordAttrVersion(a *posix.Attr) zones.CacheStatus {
 // prefetchNames loads all names of a small or delegated directory into the dirCache, so that
 // negative lookups need no RPC.
 func (f *FS) prefetchNames(ctx context.Context, dir posix.Ino) {
-	lease, delegation := f.cfg.Volume.Lease(), f.cfg.Volume.Claimed(dir)
+	lease, delegation := f.cfg.Volume.BeginLease(), f.cfg.Volume.DelegationID(dir)
 	var all []posix.Dirent
 	for {
 		req := &wire.ReadDirRequest{Dir: dir, Session: lease.Session}
@@ -96,14 +96,14 @@ func (f *FS) prefetchNames(ctx context.Context, dir posix.Ino) {
 
 // GetAttr implements fuse.RawFileSystem.
 func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) fuse.Status {
-	if a, ok := f.cfg.Volume.Promised(posix.Ino(in.NodeId)); ok {
-		f.metaStats.Done(zones.Hit, 1)
+	if a, ok := f.cfg.Volume.DelegatedAttr(posix.Ino(in.NodeId)); ok {
+		f.metaStats.Record(zones.Hit, 1)
 		out.SetTimeout(f.cfg.attrTimeout(&a))
 		f.fillAttr(&out.Attr, &a)
 		return fuse.OK
 	}
 	if a, ttl := f.dirCache.getAttr(posix.Ino(in.NodeId)); ttl > 0 {
-		f.metaStats.Done(zones.Hit, 1)
+		f.metaStats.Record(zones.Hit, 1)
 		out.SetTimeout(ttl)
 		f.fillAttr(&out.Attr, &a)
 		return fuse.OK
@@ -113,13 +113,13 @@ func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrO
 	ttl := time.Duration(0) // stays 0 if the root's last known attributes are used
 	status := zones.Stale   // likewise
 	get := func(ctx context.Context) (posix.Attr, error) {
-		lease, token := f.cfg.Volume.Lease(), f.dirCache.beginFetch(posix.Ino(in.NodeId))
+		lease, token := f.cfg.Volume.BeginLease(), f.dirCache.beginFetch(posix.Ino(in.NodeId))
 		r, err := f.cfg.Volume.Lookup(ctx, &wire.LookupRequest{At: at(in.NodeId, ""), Session: lease.Session, Lease: true})
 		if err != nil {
 			return posix.Attr{}, err
 		}
 		lease.Lease = r.Lease
-		ttl = lease.Attr()
+		ttl = lease.AttrTTL()
 		f.dirCache.finishFetch(token, &r.Attr, &lease)
 		status = f.recordAttrVersion(&r.Attr)
 		return r.Attr, nil
@@ -134,7 +134,7 @@ func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrO
 	if err != nil {
 		return f.toStatus("getattr", in.NodeId, err)
 	}
-	f.metaStats.Done(status, 1)
+	f.metaStats.Record(status, 1)
 	out.SetTimeout(max(ttl, f.cfg.attrTimeout(&a)))
 	f.fillAttr(&out.Attr, &a)
 	return fuse.OK
@@ -203,7 +203,7 @@ func (f *FS) Readlink(cancel <-chan struct{}, h *fuse.InHeader) ([]byte, fuse.St
 	if err != nil {
 		return nil, f.toStatus("readlink", h.NodeId, err)
 	}
-	f.cfg.Volume.HasRead(r.Attr)
+	f.cfg.Volume.TouchAtime(r.Attr)
 	return []byte(r.Link), fuse.OK
 }
 
@@ -250,7 +250,7 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 	}
 	empty := c.Mask == 0 && in.Valid&fuse.FATTR_SIZE == 0
 	if empty { // chown(-1, -1), which changes ctime
-		c.Mask, c.UID, c.GID = command.SetUID|command.SetGID, posix.Keep, posix.Keep
+		c.Mask, c.UID, c.GID = command.SetUID|command.SetGID, posix.KeepID, posix.KeepID
 	}
 	defer f.dirCache.beginUpdate(posix.Ino(in.NodeId))(nil)
 	cred := f.cred(&in.InHeader)
@@ -265,7 +265,7 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 		res, err = f.cfg.Volume.Mutate(ctx, cred, c)
 	}
 	if empty && errors.Is(err, syscall.EPERM) && f.cfg.Volume.Privileged(posix.Ino(in.NodeId)) {
-		c.Mask = command.SetKill // the kernel also sends an empty setattr before writing to a setuid file
+		c.Mask = command.SetKillPriv // the kernel also sends an empty setattr before writing to a setuid file
 		res, err = f.cfg.Volume.Mutate(ctx, cred, c)
 	}
 	if err != nil {

@@ -41,7 +41,7 @@ func (m *Monitor) healthyNodes() *nameserver.Cluster {
 				continue
 			}
 			targets++
-			if t.State.Answers() {
+			if t.State.Online() {
 				serving++
 				weight += int(max(t.Weight, 1))
 			}

@@ -12,8 +12,8 @@ import (
 func (m *Monitor) registerGauges() {
 	m.cfg.Registry.MustRegister(
 		m.cfg.Zones.Collector(m.describePeer),
-		m.newChainGauge("short", func(h placement.Health) int { return h.Short }),
-		m.newChainGauge("unreachable", func(h placement.Health) int { return h.Lost }),
+		m.newChainGauge("short", func(h placement.Health) int { return h.Degraded }),
+		m.newChainGauge("unreachable", func(h placement.Health) int { return h.Unavailable }),
 		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Name: "benchfs_ucx_connections", Help: "Number of connections upgraded from TCP to UCX.",
 		}, ucx.Connections),

@@ -40,8 +40,8 @@ type Config struct {
 	Ready       <-chan struct{} // closed when the node has joined
 	Meta        *metadata.Service
 	RPC         *rpc.Client
-	Credentials *auth.Trust    // nil without TLS
-	Access      *access.Access // nil without metrics.web_config
+	Credentials *auth.Credentials // nil without TLS
+	Access      *access.Access    // nil without metrics.web_config
 	Registry    *prometheus.Registry
 	Zones       *zones.Set
 	FS          vfs.FS
@@ -91,12 +91,12 @@ func (m *Monitor) newTransport() *http.Transport {
 			if err != nil {
 				return nil, err
 			}
-			return m.cfg.Zones.Dialed("http", addr).Stream(c), nil
+			return m.cfg.Zones.TrackOutgoing("http", addr).WrapConn(c), nil
 		},
 		ResponseHeaderTimeout: time.Minute,
 		IdleConnTimeout:       time.Minute,
 		MaxIdleConnsPerHost:   8,
-		TLSClientConfig:       m.cfg.Credentials.Config(),
+		TLSClientConfig:       m.cfg.Credentials.TLSConfig(),
 	}
 }
 

@@ -32,14 +32,14 @@ type pipeline struct {
 func openPipeline(cfg *Config, base http.RoundTripper) (*pipeline, error) {
 	p, settings := &pipeline{cfg: cfg}, cfg.Settings()
 	client := &http.Client{Transport: base}
-	client.Transport = zoneshttp.InstrumentTransport(p.cfg.Zones, "stores", &push.Watchful{Via: client.Transport})
+	client.Transport = zoneshttp.InstrumentTransport(p.cfg.Zones, "stores", &push.ProbingTransport{Base: client.Transport})
 	p.api = p.newProxy(client.Transport)
 	if settings.Store {
 		if err := p.openStore(settings, client); err != nil {
 			return nil, fmt.Errorf("open metrics store: %w", err)
 		}
 	}
-	p.pusher = push.NewPusher(push.PushConfig{
+	p.pusher = push.NewPusher(push.Config{
 		Registry: p.cfg.Registry, URLs: p.pushURLs, Interval: time.Duration(settings.PushInterval),
 		Labels: map[string]string{"instance": string(p.cfg.Self.ID), "job": "benchfs"},
 		FS:     p.cfg.FS, Now: p.cfg.Now, Dir: filepath.Join(p.cfg.DataDir, "push"), Log: p.cfg.Log.Named("push"), Client: client,
@@ -64,7 +64,7 @@ func (p *pipeline) openStore(settings config.Metrics, client *http.Client) (err 
 		ForwardClient: p.forward, Experimental: settings.Experimental,
 		FS: p.cfg.FS, Now: p.cfg.Now, Dir: filepath.Join(p.cfg.DataDir, "metrics"), Retention: time.Duration(settings.Retention),
 		Log: p.cfg.Log.Named("metrics"), Registerer: p.cfg.Registry, Version: version.String(),
-		Client: client, Peers: p.otherStores, Copies: p.replicaURLs, Forward: settings.Forward, Admin: settings.AdminAPI, Archive: archive,
+		Client: client, Peers: p.otherStores, Replicas: p.replicaURLs, Forward: settings.Forward, Admin: settings.AdminAPI, Archive: archive,
 		Rules: store.RuleConfig{
 			Files: settings.Rules, Alertmanagers: settings.Alertmanagers, Webhooks: settings.Webhooks, Stores: p.ruleStores,
 		},
@@ -126,20 +126,20 @@ func (p *pipeline) storeAddrs() (addrs map[string]string, others []string) {
 // stores remain members.
 func (p *pipeline) pushURLs() []string {
 	addrs, _ := p.storeAddrs()
-	return writeURLs(push.Choose(string(p.cfg.Self.ID), slices.Collect(maps.Keys(addrs)), p.cfg.Settings().Replicas), addrs)
+	return writeURLs(push.ChooseStores(string(p.cfg.Self.ID), slices.Collect(maps.Keys(addrs)), p.cfg.Settings().Replicas), addrs)
 }
 
 // replicaURLs returns the write URLs to which the local store replicates external samples.
 func (p *pipeline) replicaURLs() []string {
 	addrs, others := p.storeAddrs()
-	return writeURLs(push.Choose(string(p.cfg.Self.ID), others, p.cfg.Settings().Replicas-1), addrs)
+	return writeURLs(push.ChooseStores(string(p.cfg.Self.ID), others, p.cfg.Settings().Replicas-1), addrs)
 }
 
 // ruleStores returns the two stores that evaluate rules, for redundancy. "" denotes the local
 // store.
 func (p *pipeline) ruleStores() []string {
 	addrs, _ := p.storeAddrs()
-	chosen := push.Choose("rules", slices.Collect(maps.Keys(addrs)), 2)
+	chosen := push.ChooseStores("rules", slices.Collect(maps.Keys(addrs)), 2)
 	for i, id := range chosen {
 		if chosen[i] = addrs[id]; id == string(p.cfg.Self.ID) {
 			chosen[i] = ""

@@ -46,7 +46,7 @@ type failoverTransport struct {
 func (f *failoverTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	addrs, _ := f.pipeline.storeAddrs()
 	err := errors.New("the cluster has none")
-	for _, id := range push.Choose(string(f.pipeline.cfg.Self.ID), slices.Collect(maps.Keys(addrs)), len(addrs)) {
+	for _, id := range push.ChooseStores(string(f.pipeline.cfg.Self.ID), slices.Collect(maps.Keys(addrs)), len(addrs)) {
 		base, parseErr := url.Parse(addrs[id])
 		if parseErr != nil {
 			return nil, parseErr
@@ -65,7 +65,7 @@ func (f *failoverTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 			return resp, nil
 		}
 		dial := (*net.OpError)(nil)
-		onlyProbed := errors.As(err, &dial) && dial.Op == "dial" && errors.Is(err, push.ErrSilent)
+		onlyProbed := errors.As(err, &dial) && dial.Op == "dial" && errors.Is(err, push.ErrUnresponsive)
 		if connected.Load() && !onlyProbed {
 			return nil, fmt.Errorf("%w: %w", errStoreLost, err)
 		}

@@ -23,8 +23,8 @@ const (
 
 // slowReply lists the slow requests of all nodes.
 type slowReply struct {
-	Requests []zones.Slow `json:"requests"` // slowest first
-	Missing  []string     `json:"missing"`  // nodes that did not respond
+	Requests []zones.SlowRequest `json:"requests"` // slowest first
+	Missing  []string            `json:"missing"`  // nodes that did not respond
 }
 
 // serveSlow merges the slow request logs of all nodes, which a browser may be unable to reach
@@ -33,7 +33,7 @@ func (m *Monitor) serveSlow(w http.ResponseWriter, r *http.Request) {
 	ctx, cancel := context.WithTimeout(r.Context(), slowTimeout)
 	defer cancel()
 	nodes := m.cfg.Meta.Map().Nodes
-	lists, errs := make([][]zones.Slow, len(nodes)), make([]error, len(nodes))
+	lists, errs := make([][]zones.SlowRequest, len(nodes)), make([]error, len(nodes))
 	var wg sync.WaitGroup
 	for i, node := range nodes {
 		if node.ID != m.cfg.Self.ID && !m.describePeer(node.Addr).Up {
@@ -43,19 +43,19 @@ func (m *Monitor) serveSlow(w http.ResponseWriter, r *http.Request) {
 		wg.Go(func() { lists[i], errs[i] = m.fetchSlow(ctx, node.HTTPAddr) })
 	}
 	wg.Wait()
-	all := slowReply{[]zones.Slow{}, []string{}}
+	all := slowReply{[]zones.SlowRequest{}, []string{}}
 	for i, node := range nodes {
 		if all.Requests = append(all.Requests, lists[i]...); errs[i] != nil {
 			all.Missing = append(all.Missing, string(node.ID))
 		}
 	}
-	slices.SortStableFunc(all.Requests, func(a, b zones.Slow) int { return cmp.Compare(b.Total, a.Total) })
+	slices.SortStableFunc(all.Requests, func(a, b zones.SlowRequest) int { return cmp.Compare(b.Total, a.Total) })
 	all.Requests = all.Requests[:min(len(all.Requests), maxSlowRequests)]
 	WriteJSON(w, all)
 }
 
 // fetchSlow returns the slow requests of the node at an HTTP address.
-func (m *Monitor) fetchSlow(ctx context.Context, addr string) ([]zones.Slow, error) {
+func (m *Monitor) fetchSlow(ctx context.Context, addr string) ([]zones.SlowRequest, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, m.cfg.Credentials.URL(addr)+"/status/slow", nil)
 	if err != nil {
 		return nil, err

@@ -29,7 +29,7 @@ func (m *Monitor) clusterStatus(ctx context.Context) *wire.ClusterStatusReply {
 	defer cancel()
 	cmap := m.cfg.Meta.Map()
 	r := &wire.ClusterStatusReply{ClusterID: m.cfg.Meta.ClusterID(), Durability: m.cfg.Meta.Durability(), Epoch: cmap.Epoch, Chains: cmap.Health()}
-	r.Nodes, _ = rpc.Greet(limit, m.cfg.RPC, cmap.Nodes)
+	r.Nodes, _ = rpc.ProbeNodes(limit, m.cfg.RPC, cmap.Nodes)
 	return r
 }
 

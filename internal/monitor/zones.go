@@ -80,7 +80,7 @@ func (m *Monitor) describePeer(addr string) zones.Peer {
 			}
 			targets++
 			p.Weight += int(max(t.Weight, 1))
-			p.Up = p.Up || t.State.Answers()
+			p.Up = p.Up || t.State.Online()
 			if t.State == placement.Draining {
 				draining++
 			}
@@ -91,7 +91,7 @@ func (m *Monitor) describePeer(addr string) zones.Peer {
 }
 
 func (m *Monitor) zonesHandler() http.Handler {
-	api := zoneshttp.API{Set: m.cfg.Zones, Host: string(m.cfg.Self.ID), Version: version.String(), Describe: m.describePeer}
+	api := zoneshttp.API{Set: m.cfg.Zones, Host: string(m.cfg.Self.ID), Version: version.String(), DescribePeer: m.describePeer}
 	return api.Handler()
 }
 

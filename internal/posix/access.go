@@ -20,7 +20,7 @@ func (c *Cred) Owns(a *Attr) bool { return c.UID == 0 || c.UID == a.UID }
 
 // CanAccess reports whether c has the permissions want on an inode. acl is the inode's access ACL,
 // or nil. Root has all permissions, except to execute a file with no execute bit set.
-func (c *Cred) May(a *Attr, acl ACL, want Mode) bool {
+func (c *Cred) CanAccess(a *Attr, acl ACL, want Mode) bool {
 	if c.UID == 0 {
 		return want&X == 0 || a.Mode.IsDir() || a.Mode&0o111 != 0
 	}
@@ -37,6 +37,6 @@ func (c *Cred) May(a *Attr, acl ACL, want Mode) bool {
 }
 
 // StickyDenies reports whether dir's sticky bit prevents c from removing or renaming victim.
-func (c *Cred) Sticky(dir, victim *Attr) bool {
+func (c *Cred) StickyDenies(dir, victim *Attr) bool {
 	return dir.Mode&syscall.S_ISVTX != 0 && c.UID != 0 && c.UID != victim.UID && c.UID != dir.UID
 }

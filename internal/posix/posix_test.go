@@ -43,7 +43,7 @@ func TestUpdateMtime(t *testing.T) {
 		{"mtime set to the future, slow clock", 99, 30, 20, 20, 30},
 	} {
 		a := Attr{Mtime: tt.mtime, Ctime: tt.ctime}
-		if a.Wrote(tt.write); a.Mtime != tt.wantM || a.Ctime != tt.wantC {
+		if a.UpdateMtime(tt.write); a.Mtime != tt.wantM || a.Ctime != tt.wantC {
 			t.Errorf("%s: mtime %d, ctime %d, want %d, %d", tt.name, a.Mtime, a.Ctime, tt.wantM, tt.wantC)
 		}
 	}
@@ -68,7 +68,7 @@ func FuzzACL(f *testing.F) {
 		if access != nil && !access.valid() {
 			t.Errorf("default ACL %v yields invalid access ACL %v", l, access)
 		}
-		(&Cred{UID: 1001, GID: 5}).May(&Attr{Mode: m}, l, R)
+		(&Cred{UID: 1001, GID: 5}).CanAccess(&Attr{Mode: m}, l, R)
 		if !bytes.Equal(l.Bytes()[:4], b[:4]) {
 			t.Error("format version changed in the round trip")
 		}

@@ -6,7 +6,7 @@ import (
 )
 
 // KeepID is the UID or GID -1, which chown(2) leaves unchanged.
-const Keep = ^uint32(0)
+const KeepID = ^uint32(0)
 
 // setgidExec marks a setgid executable. S_ISGID without S_IXGRP historically meant mandatory
 // locking.
@@ -14,7 +14,7 @@ const setgidExec = syscall.S_ISGID | syscall.S_IXGRP
 
 // ModeAfterChmod returns a's mode after c calls chmod(2) with perm, or EPERM. The setgid bit is
 // cleared unless c is root or a member of the file's group.
-func (c *Cred) Chmod(a *Attr, perm Mode) (Mode, syscall.Errno) {
+func (c *Cred) ModeAfterChmod(a *Attr, perm Mode) (Mode, syscall.Errno) {
 	if !c.Owns(a) {
 		return 0, syscall.EPERM
 	}
@@ -27,13 +27,13 @@ func (c *Cred) Chmod(a *Attr, perm Mode) (Mode, syscall.Errno) {
 // CheckChown returns EPERM unless c may change a's owner to uid and its group to gid, either of
 // which may be [KeepID]. Only root may change the owner. The owner may select any group it belongs
 // to.
-func (c *Cred) Chown(a *Attr, uid, gid uint32) syscall.Errno {
+func (c *Cred) CheckChown(a *Attr, uid, gid uint32) syscall.Errno {
 	switch {
 	case c.UID == 0:
 		return 0
-	case uid != Keep && (c.UID != a.UID || uid != a.UID):
+	case uid != KeepID && (c.UID != a.UID || uid != a.UID):
 		return syscall.EPERM
-	case gid != Keep && (c.UID != a.UID || gid != a.GID && !c.InGroup(gid)):
+	case gid != KeepID && (c.UID != a.UID || gid != a.GID && !c.InGroup(gid)):
 		return syscall.EPERM
 	}
 	return 0
@@ -42,7 +42,7 @@ func (c *Cred) Chown(a *Attr, uid, gid uint32) syscall.Errno {
 // ModeAfterChown returns a's mode after c calls chown(2). A non-directory loses its setuid bit,
 // even if c is root. It loses its setgid bit if it is group-executable, or if c is neither root nor
 // in its group.
-func (c *Cred) Disown(a *Attr) Mode {
+func (c *Cred) ModeAfterChown(a *Attr) Mode {
 	if a.Mode.IsDir() {
 		return a.Mode
 	}
@@ -55,11 +55,11 @@ func (c *Cred) Disown(a *Attr) Mode {
 
 // ModeAfterWrite returns a's mode after c writes or truncates the file. It is like
 // [Cred.ModeAfterChown], except that root preserves all bits.
-func (c *Cred) Overwrite(a *Attr) Mode {
+func (c *Cred) ModeAfterWrite(a *Attr) Mode {
 	if c.UID == 0 || !a.Mode.IsRegular() {
 		return a.Mode
 	}
-	return c.Disown(a)
+	return c.ModeAfterChown(a)
 }
 
 // NewOwner returns the owner, group and mode of an inode that c creates in dir with mode m. In a
@@ -79,7 +79,7 @@ func (c *Cred) NewOwner(dir *Attr, m Mode) (uid, gid uint32, mode Mode) {
 // UpdateAtime records a read at time t with Linux's relatime semantics: atime advances on the first
 // read after a change, and otherwise once a day. Reads no later than ctime are ignored, because
 // they may predate a utimensat(2). It reports whether a was modified.
-func (a *Attr) Read(t Time) bool {
+func (a *Attr) UpdateAtime(t Time) bool {
 	if t <= a.Ctime || a.Atime > max(a.Mtime, a.Ctime) && t-a.Atime < Time(24*time.Hour) {
 		return false
 	}
@@ -89,7 +89,7 @@ func (a *Attr) Read(t Time) bool {
 
 // UpdateMtime records a write at time t in mtime and ctime. Neither moves backward, except for an
 // mtime that utimensat(2) has set in the future.
-func (a *Attr) Wrote(t Time) {
+func (a *Attr) UpdateMtime(t Time) {
 	if t > a.Mtime || a.Mtime > a.Ctime {
 		a.Mtime = t
 	}

@@ -6,7 +6,7 @@ import (
 )
 
 // CheckXattrName returns ERANGE if name is empty or longer than XattrNameMax.
-func XattrName(name string) syscall.Errno {
+func CheckXattrName(name string) syscall.Errno {
 	if name == "" || len(name) > XattrNameMax {
 		return syscall.ERANGE
 	}
@@ -15,7 +15,7 @@ func XattrName(name string) syscall.Errno {
 
 // CheckXattrNamespace returns EOPNOTSUPP if name is in an unsupported namespace, and EINVAL if it
 // consists only of a namespace prefix.
-func XattrSpace(name string) syscall.Errno {
+func CheckXattrNamespace(name string) syscall.Errno {
 	if name == XattrACLAccess || name == XattrACLDefault {
 		return 0
 	}
@@ -32,7 +32,7 @@ func XattrSpace(name string) syscall.Errno {
 
 // CheckSetXattr returns EPERM if the namespace rules forbid c to set or remove attribute name on a.
 // If needsAccess is true, the caller must also check write permission.
-func (c *Cred) SetXattr(a *Attr, name string) (_ syscall.Errno, needsAccess bool) {
+func (c *Cred) CheckSetXattr(a *Attr, name string) (_ syscall.Errno, needsAccess bool) {
 	namespace, _, _ := strings.Cut(name, ".")
 	switch {
 	case namespace == "system":
@@ -51,7 +51,7 @@ func (c *Cred) SetXattr(a *Attr, name string) (_ syscall.Errno, needsAccess bool
 
 // CheckGetXattr returns ENODATA if the namespace rules hide attribute name on a from c. If
 // needsAccess is true, the caller must also check read permission.
-func (c *Cred) GetXattr(a *Attr, name string) (_ syscall.Errno, needsAccess bool) {
+func (c *Cred) CheckGetXattr(a *Attr, name string) (_ syscall.Errno, needsAccess bool) {
 	namespace, _, _ := strings.Cut(name, ".")
 	switch {
 	case namespace == "system" || namespace == "security":

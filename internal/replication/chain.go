@@ -32,7 +32,7 @@ func isComplete(version uint64) bool { return version != versionPartial && versi
 //
 // If the head's replica is corrupt, it returns a retryable error: another member will soon become
 // the head.
-func (t *Target) applyAndReplicate(ctx context.Context, at *wire.Place, chain placement.Chain, prev uint64, mut mutation) (err error) {
+func (t *Target) applyAndReplicate(ctx context.Context, at *wire.ChunkAddr, chain placement.Chain, prev uint64, mut mutation) (err error) {
 	defer func() {
 		if errors.Is(err, chunkstore.ErrCorrupt) && len(chain.Serving) > 1 {
 			t.corrupt.add(at.Chunk)
@@ -45,7 +45,7 @@ func (t *Target) applyAndReplicate(ctx context.Context, at *wire.Place, chain pl
 	}
 	version := nextVersion(t.latestVersion(at.Chunk, prev), chain.Epoch)
 	t.markDirty(at.Chunk, version)
-	r := &wire.ReplicateRequest{Place: *at, Stamp: chunkstore.Stamp{Version: version, History: mut.history}, Change: mut.kind, Prev: prev, Off: mut.off, Len: mut.n}
+	r := &wire.ReplicateRequest{ChunkAddr: *at, Stamp: chunkstore.Stamp{Version: version, History: mut.history}, Change: mut.kind, Prev: prev, Off: mut.off, Len: mut.n}
 	r.Epoch = chain.Epoch
 	var stale []placement.TargetID
 	var g errgroup.Group
@@ -92,7 +92,7 @@ func (t *Target) forward(ctx context.Context, chain placement.Chain, r *wire.Rep
 			to.Target = id
 			reply, err := t.sendReplicate(ctx, &to, body)
 			if err == nil {
-				stale[i] = reply.Behind
+				stale[i] = reply.Stale
 			}
 			return err
 		})
@@ -116,7 +116,7 @@ func (t *Target) sendReplicate(ctx context.Context, r *wire.ReplicateRequest, bo
 // Replicate handles a mutation from an upstream member, applying it and forwarding it concurrently.
 // The reply lists the members that could not apply it and need a full copy. body is not retained.
 func (t *Target) Replicate(ctx context.Context, r *wire.ReplicateRequest, body []byte) (*wire.ReplicateReply, error) {
-	chain, err := t.lookupChain(ctx, &r.Place)
+	chain, err := t.lookupChain(ctx, &r.ChunkAddr)
 	if err != nil {
 		return nil, err
 	}
@@ -125,9 +125,9 @@ func (t *Target) Replicate(ctx context.Context, r *wire.ReplicateRequest, body [
 	}
 	reply := &wire.ReplicateReply{}
 	var g errgroup.Group
-	if !r.Alone {
+	if !r.NoForward {
 		g.Go(func() (err error) {
-			reply.Behind, err = t.forward(ctx, chain, r, body)
+			reply.Stale, err = t.forward(ctx, chain, r, body)
 			return err
 		})
 	}
@@ -136,7 +136,7 @@ func (t *Target) Replicate(ctx context.Context, r *wire.ReplicateRequest, body [
 		return nil, err
 	}
 	if !applied {
-		reply.Behind = append(reply.Behind, t.cfg.ID)
+		reply.Stale = append(reply.Stale, t.cfg.ID)
 	}
 	return reply, nil
 }

@@ -42,11 +42,11 @@ func (t *Target) queueNotice(id placement.TargetID, chunk chunkstore.ID, version
 
 // MarkClean handles a commit notice from the head, making the listed versions readable on this
 // target.
-func (t *Target) Committed(r *wire.CommittedRequest) {
+func (t *Target) MarkClean(r *wire.CommittedRequest) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for i, id := range r.Chunks {
-		if t.dirty[id] == r.Upto[i] {
+		if t.dirty[id] == r.Versions[i] {
 			delete(t.dirty, id)
 		}
 	}
@@ -83,7 +83,7 @@ func (t *Target) takeNotices() []*wire.CommittedRequest {
 	for id, chunks := range t.notices {
 		r := &wire.CommittedRequest{Target: id}
 		for c, v := range chunks {
-			r.Chunks, r.Upto = append(r.Chunks, c), append(r.Upto, v)
+			r.Chunks, r.Versions = append(r.Chunks, c), append(r.Versions, v)
 			if len(r.Chunks) == maxNoticeChunks {
 				out = append(out, r)
 				r = &wire.CommittedRequest{Target: id}

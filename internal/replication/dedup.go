@@ -9,17 +9,17 @@ import (
 
 // ExpiredRequestError rejects a request that is older than the chunk's request history, so that it
 // is unknown whether it was already applied.
-type ForgottenError struct {
-	Newer uint64 // requests with higher numbers are not expired
+type ExpiredRequestError struct {
+	Floor uint64 // requests with higher numbers are not expired
 }
 
-func (*ForgottenError) Error() string {
+func (*ExpiredRequestError) Error() string {
 	return "request ID expired: the mutation may already have been applied"
 }
 
 // beginRequest marks a request as in flight. It returns false if it already is; the duplicate must
 // then be retried, by which time the history shows the outcome.
-func (t *Target) beginRequest(reqID chunkstore.Ticket) bool {
+func (t *Target) beginRequest(reqID chunkstore.RequestID) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if _, ok := t.inFlight[reqID]; ok {
@@ -29,7 +29,7 @@ func (t *Target) beginRequest(reqID chunkstore.Ticket) bool {
 	return true
 }
 
-func (t *Target) endRequest(reqID chunkstore.Ticket) {
+func (t *Target) endRequest(reqID chunkstore.RequestID) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	delete(t.inFlight, reqID)
@@ -37,7 +37,7 @@ func (t *Target) endRequest(reqID chunkstore.Ticket) {
 
 // checkDuplicate reports whether the request has already been applied to the chunk. If not, it
 // returns the chunk's current version.
-func (t *Target) checkDuplicate(ctx context.Context, id chunkstore.ID, reqID chunkstore.Ticket) (version uint64, done bool, err error) {
+func (t *Target) checkDuplicate(ctx context.Context, id chunkstore.ID, reqID chunkstore.RequestID) (version uint64, done bool, err error) {
 	info, err := t.cfg.Store.Stat(ctx, id)
 	if err != nil && !errors.Is(err, chunkstore.ErrNotFound) {
 		return 0, false, err
@@ -46,7 +46,7 @@ func (t *Target) checkDuplicate(ctx context.Context, id chunkstore.ID, reqID chu
 	case chunkstore.Applied:
 		return 0, true, nil
 	case chunkstore.Expired:
-		return 0, false, &ForgottenError{Newer: max(info.History.Floor, reqID.Number)}
+		return 0, false, &ExpiredRequestError{Floor: max(info.History.Floor, reqID.Number)}
 	}
 	return info.Version, false, nil
 }

@@ -201,7 +201,7 @@ func (sim *simulation) enabledSteps() map[string]func() {
 		addStep("crashes", alive && sim.faults > 0, func() { sim.faults--; m.crash() })
 		addStep("will fail a write", alive && !m.store.failNext.Load() && sim.faults > 0, func() { sim.faults--; m.store.failNext.Store(true) })
 		addStep("is partitioned from the metadata", alive && !m.partitioned && sim.faults > 0, func() { sim.faults--; m.partitioned = true })
-		addStep("is marked down", (!alive || m.partitioned) && !slices.Contains(chain.Away, m.id), func() { sim.updateChain(func(c *placement.Chain) { markDown(c, m.id) }) })
+		addStep("is marked down", (!alive || m.partitioned) && !slices.Contains(chain.Offline, m.id), func() { sim.updateChain(func(c *placement.Chain) { markDown(c, m.id) }) })
 		addStep("starts", !alive, func() { sim.restart(m) })
 		addStep("rejoins", alive && m.partitioned, func() { sim.rejoin(m) })
 		addStep("gets the map", alive && !m.partitioned && m.known.Epoch < sim.cluster.Epoch, m.refreshMap)
@@ -335,7 +335,7 @@ const maxAttempts = 3
 
 // call sends a request to the member at the given chain position, retries it at the head, and
 // records it in the history.
-func (u *simClient) call(position, in int, do func(*member, *wire.Place) (int, error)) {
+func (u *simClient) call(position, in int, do func(*member, *wire.ChunkAddr) (int, error)) {
 	op := porcupine.Operation{ClientId: u.id, Input: in, Output: -1, Call: -1, Return: math.MaxInt64}
 	for range maxAttempts {
 		chain := u.view.Pools[2][group]
@@ -349,7 +349,7 @@ func (u *simClient) call(position, in int, do func(*member, *wire.Place) (int, e
 		m := u.members[to-1]
 		err := errors.New("node is down")
 		if m.Target != nil {
-			op.Output, err = do(m, &wire.Place{Target: to, Epoch: u.view.Epoch, Chunk: chunk, Layout: layout})
+			op.Output, err = do(m, &wire.ChunkAddr{Target: to, Epoch: u.view.Epoch, Chunk: chunk, Layout: layout})
 		}
 		if err == nil {
 			op.Return = 2*u.clock + 1
@@ -365,14 +365,14 @@ func (u *simClient) call(position, in int, do func(*member, *wire.Place) (int, e
 }
 
 func (u *simClient) write(value int) {
-	reqID := chunkstore.Ticket{Client: uint64(u.id), Number: uint64(value), Done: uint64(value)}
-	u.call(0, value, func(m *member, at *wire.Place) (int, error) {
-		return 0, m.Change(m.ctx, at, reqID, wire.ChangeWrite, 0, 0, []byte{byte(value), byte(value)})
+	reqID := chunkstore.RequestID{Client: uint64(u.id), Number: uint64(value), OldestPending: uint64(value)}
+	u.call(0, value, func(m *member, at *wire.ChunkAddr) (int, error) {
+		return 0, m.Mutate(m.ctx, at, reqID, wire.ChangeWrite, 0, 0, []byte{byte(value), byte(value)})
 	})
 }
 
 func (u *simClient) read(position int) {
-	u.call(position, 0, func(m *member, at *wire.Place) (int, error) {
+	u.call(position, 0, func(m *member, at *wire.ChunkAddr) (int, error) {
 		p := make([]byte, 2)
 		_, err := m.ReadAt(m.ctx, at, p, 0)
 		if errors.Is(err, io.EOF) || errors.Is(err, chunkstore.ErrNotFound) {

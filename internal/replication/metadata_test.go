@@ -40,7 +40,7 @@ func TestSimulationMatchesMetadata(t *testing.T) {
 		label := "in sync"
 		switch {
 		case r.IntN(2) == 0:
-			do(command.Header{}, &command.Synced{Target: id, Chains: []command.Duty{{Pool: 2, Group: group, Epoch: chain.Epoch}}})
+			do(command.Header{}, &command.Synced{Target: id, Chains: []command.ChainRef{{Pool: 2, Group: group, Epoch: chain.Epoch}}})
 			sim.updateChain(func(c *placement.Chain) {
 				markSynced(c, id, c.Epoch)
 				// The metadata also drops a head that is down; the simulation has a separate step
@@ -58,7 +58,7 @@ func TestSimulationMatchesMetadata(t *testing.T) {
 			do(command.Header{}, &command.SetTargets{Targets: []placement.TargetID{id}, State: placement.Up})
 			sim.updateChain(func(c *placement.Chain) { markUp(c, id) })
 		}
-		if got, want := sim.cluster.Pools[2][group], s.Map().Pools[2][group]; !got.Same(want) {
+		if got, want := sim.cluster.Pools[2][group], s.Map().Pools[2][group]; !got.SameMembers(want) {
 			t.Fatalf("target %d is %s: simulation has %+v, metadata has %+v", id, label, got, want)
 		}
 	}

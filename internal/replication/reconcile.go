@@ -11,7 +11,7 @@ import (
 
 // Reconcile makes every member of the chunk's chain match this target's replica. It returns a
 // redirect if this target is not the head.
-func (t *Target) Agree(ctx context.Context, at *wire.Place) error {
+func (t *Target) Reconcile(ctx context.Context, at *wire.ChunkAddr) error {
 	defer t.barrier.begin()()
 	chain, err := t.lookupChain(ctx, at)
 	if err != nil {
@@ -36,7 +36,7 @@ func (t *Target) Agree(ctx context.Context, at *wire.Place) error {
 // RequestReconcile sends a reconcile request to the head for each local chunk that has been dirty
 // since the previous call. Either its mutation did not reach all members, which a new head may not
 // know, or the commit notice was lost. It must be called periodically, from one goroutine.
-func (t *Target) Doubt(ctx context.Context, layouts Layouts) error {
+func (t *Target) RequestReconcile(ctx context.Context, layouts Layouts) error {
 	t.mu.Lock()
 	before := t.prevDirty
 	t.prevDirty = maps.Clone(t.dirty)
@@ -58,8 +58,8 @@ func (t *Target) Doubt(ctx context.Context, layouts Layouts) error {
 			continue
 		}
 		head := chain.Serving[0]
-		r := &wire.AgreeRequest{Place: wire.Place{Target: head, Epoch: chain.Epoch, Chunk: id, Layout: l}}
-		if _, err := rpc.Call(ctx, t.cfg.Peers, m.Addr(head), wire.AgreeChunk, r); err != nil {
+		r := &wire.ReconcileChunkRequest{ChunkAddr: wire.ChunkAddr{Target: head, Epoch: chain.Epoch, Chunk: id, Layout: l}}
+		if _, err := rpc.Call(ctx, t.cfg.Peers, m.Addr(head), wire.ReconcileChunk, r); err != nil {
 			return err
 		}
 	}

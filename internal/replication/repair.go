@@ -25,7 +25,7 @@ const copyBytes = 4 << 20 // bytes per request when copying a full chunk
 // member that is not serving may be deleted first.
 func (t *Target) repairReplica(ctx context.Context, id placement.TargetID, r *wire.ReplicateRequest, serving bool) error {
 	t.cfg.Log.Debug("copying full chunk to stale replica", zap.Uint32("target", uint32(id)), zap.Stringer("chunk", r.Chunk))
-	step := wire.ReplicateRequest{Place: r.Place, Stamp: chunkstore.AtVersion(versionPartial), Alone: true, Prev: anyVersion}
+	step := wire.ReplicateRequest{ChunkAddr: r.ChunkAddr, Stamp: chunkstore.AtVersion(versionPartial), NoForward: true, Prev: anyVersion}
 	step.Target = id
 	if r.Change == wire.ChangeRemove {
 		return t.sendRepairStep(ctx, step, wire.ChangeRemove, 0, 0, nil)
@@ -109,7 +109,7 @@ var errRemoteCorrupt = wire.Busy("remote replica is corrupt")
 func (t *Target) sendRepairStep(ctx context.Context, r wire.ReplicateRequest, kind wire.Change, off, n int64, body []byte) error {
 	r.Change, r.Off, r.Len = kind, off, n
 	reply, err := t.sendReplicate(ctx, &r, body)
-	if err == nil && len(reply.Behind) > 0 {
+	if err == nil && len(reply.Stale) > 0 {
 		return errRemoteCorrupt
 	}
 	return err

@@ -32,9 +32,9 @@ type Layouts func(ino posix.Ino) (l placement.Layout, known bool)
 // Resync updates the syncing members of all chains that this target heads, chunk by chunk, while
 // I/O continues. It returns the commands to propose for the members that are now in sync, even if
 // others failed.
-func (t *Target) Sync(ctx context.Context, layouts Layouts) ([]command.Synced, error) {
+func (t *Target) Resync(ctx context.Context, layouts Layouts) ([]command.Synced, error) {
 	m := t.cfg.Cluster.Map()
-	chains := map[placement.TargetID]map[command.Duty]bool{}
+	chains := map[placement.TargetID]map[command.ChainRef]bool{}
 	for p, pool := range m.Pools {
 		for g, c := range pool {
 			if len(c.Serving) == 0 || c.Serving[0] != t.cfg.ID {
@@ -42,9 +42,9 @@ func (t *Target) Sync(ctx context.Context, layouts Layouts) ([]command.Synced, e
 			}
 			for _, id := range c.Syncing {
 				if chains[id] == nil {
-					chains[id] = map[command.Duty]bool{}
+					chains[id] = map[command.ChainRef]bool{}
 				}
-				chains[id][command.Duty{Pool: p, Group: g, Epoch: c.Epoch}] = true
+				chains[id][command.ChainRef{Pool: p, Group: g, Epoch: c.Epoch}] = true
 			}
 		}
 	}
@@ -84,7 +84,7 @@ type resyncer struct {
 	*Target
 	m         *placement.Map
 	to        placement.TargetID
-	chains    map[command.Duty]bool
+	chains    map[command.ChainRef]bool
 	layouts   Layouts
 	copySlots *semaphore.Weighted // limits concurrent copies; shared by all members
 	copies    *errgroup.Group     // copies in flight to this member
@@ -162,7 +162,7 @@ func (s *resyncer) compareChunks(ctx context.Context) error {
 // walkLocal calls fn for each local chunk. It lists in pages so that fn runs outside Store.Walk.
 func (s *resyncer) walkLocal(ctx context.Context, fn func(chunkstore.Info) error) error {
 	for after := (chunkstore.ID{}); ; {
-		page, err := Page(ctx, s.cfg.Store, after, listPageSize)
+		page, err := ListPage(ctx, s.cfg.Store, after, listPageSize)
 		if err != nil || len(page) == 0 {
 			return err
 		}
@@ -178,16 +178,16 @@ func (s *resyncer) walkLocal(ctx context.Context, fn func(chunkstore.Info) error
 // List is like [ListPage] but first waits for the cluster map of epoch e, so that this target will
 // not remove a listed chunk as a stray under an older map.
 func (t *Target) List(ctx context.Context, e placement.Epoch, after chunkstore.ID, n int) ([]chunkstore.Info, error) {
-	if _, err := t.KnownMap(ctx, e); err != nil {
+	if _, err := t.AwaitMap(ctx, e); err != nil {
 		return nil, err
 	}
-	return Page(ctx, t.cfg.Store, after, n)
+	return ListPage(ctx, t.cfg.Store, after, n)
 }
 
 var errPageFull = errors.New("page is full")
 
 // ListPage returns up to n chunks with IDs greater than after, in order.
-func Page(ctx context.Context, s chunkstore.Store, after chunkstore.ID, n int) ([]chunkstore.Info, error) {
+func ListPage(ctx context.Context, s chunkstore.Store, after chunkstore.ID, n int) ([]chunkstore.Info, error) {
 	page := make([]chunkstore.Info, 0, min(n, listPageSize))
 	err := s.Walk(ctx, after, func(i chunkstore.Info) error {
 		if page = append(page, i); len(page) == n {
@@ -207,13 +207,13 @@ func (s *resyncer) startCopy(ctx context.Context, id chunkstore.ID) error {
 	if !known {
 		// Without the layout the pool is unknown, so none of this group's chains can be reported as
 		// in sync.
-		maps.DeleteFunc(s.chains, func(d command.Duty, _ bool) bool { return d.Group == placement.Group(id.Ino, id.Index) })
+		maps.DeleteFunc(s.chains, func(d command.ChainRef, _ bool) bool { return d.Group == placement.Group(id.Ino, id.Index) })
 	}
 	chain, ok := s.m.Locate(l, id.Ino, id.Index)
 	if !ok {
 		return nil // deleted file; garbage collection removes all replicas
 	}
-	if !s.chains[command.Duty{Pool: int(l.Replicas) - 1, Group: placement.Group(id.Ino, id.Index), Epoch: chain.Epoch}] {
+	if !s.chains[command.ChainRef{Pool: int(l.Replicas) - 1, Group: placement.Group(id.Ino, id.Index), Epoch: chain.Epoch}] {
 		return nil
 	}
 	if err := s.throttle(ctx, id); err != nil {
@@ -236,13 +236,13 @@ func (s *resyncer) copyChunk(ctx context.Context, id chunkstore.ID, l placement.
 		return err
 	}
 	defer unlock()
-	r := &wire.ReplicateRequest{Place: wire.Place{Epoch: chain.Epoch, Chunk: id, Layout: l}}
+	r := &wire.ReplicateRequest{ChunkAddr: wire.ChunkAddr{Epoch: chain.Epoch, Chunk: id, Layout: l}}
 	info, err := s.cfg.Store.Stat(ctx, id)
 	if err == nil && !isComplete(info.Version) {
 		s.markDirty(id, s.latestVersion(id, info.Version)) // a previous head crashed while copying it here
 	}
 	if s.isDirty(id) { // the serving members may differ, so reconcile them all
-		return s.reconcileIfDirtyLocked(ctx, &r.Place, chain)
+		return s.reconcileIfDirtyLocked(ctx, &r.ChunkAddr, chain)
 	}
 	if errors.Is(err, chunkstore.ErrNotFound) {
 		r.Change = wire.ChangeRemove
@@ -261,9 +261,9 @@ func (s *resyncer) copyChunk(ctx context.Context, id chunkstore.ID, l placement.
 
 // RemoveStrays deletes chunks whose chain has moved to other targets, and chunks of deleted files
 // that were garbage collected while this target was marked out.
-func (t *Target) Sweep(ctx context.Context, layouts Layouts, deleted func(posix.Ino) bool) (removed int, err error) {
+func (t *Target) RemoveStrays(ctx context.Context, layouts Layouts, deleted func(posix.Ino) bool) (removed int, err error) {
 	for after := (chunkstore.ID{}); ; {
-		page, err := Page(ctx, t.cfg.Store, after, listPageSize)
+		page, err := ListPage(ctx, t.cfg.Store, after, listPageSize)
 		if err != nil || len(page) == 0 {
 			return removed, err
 		}
@@ -295,7 +295,7 @@ func (t *Target) removeIfStray(ctx context.Context, id chunkstore.ID, layouts La
 	defer unlock()
 	// Recheck under the lock: this node receives the newer map before it accepts a copy of the
 	// chunk.
-	if t.mustKeep(l, id) || !t.cfg.Lease() {
+	if t.mustKeep(l, id) || !t.cfg.HasLease() {
 		return false, nil
 	}
 	return true, t.cfg.Store.Remove(ctx, id)
@@ -304,5 +304,5 @@ func (t *Target) removeIfStray(ctx context.Context, id chunkstore.ID, layouts La
 func (t *Target) mustKeep(l placement.Layout, id chunkstore.ID) bool {
 	m := t.cfg.Cluster.Map()
 	c, ok := m.Locate(l, id.Ino, id.Index)
-	return !ok || m.Answering(&c) == 0 || slices.Contains(slices.Concat(c.Serving, c.Syncing, c.Away), t.cfg.ID)
+	return !ok || m.OnlineReplicas(&c) == 0 || slices.Contains(slices.Concat(c.Serving, c.Syncing, c.Offline), t.cfg.ID)
 }

@@ -35,7 +35,7 @@ func TestResyncWaitsForMetadata(t *testing.T) {
 		}
 		for _, known := range []bool{false, true} {
 			// A deleted file's chunk must not delay the resync.
-			done, err := head.Sync(t.Context(), func(posix.Ino) (placement.Layout, bool) { return placement.Layout{}, known })
+			done, err := head.Resync(t.Context(), func(posix.Ino) (placement.Layout, bool) { return placement.Layout{}, known })
 			if err != nil || (len(done) > 0) != known {
 				t.Errorf("known %v: %+v, %v", known, done, err)
 			}
@@ -78,20 +78,20 @@ func TestCorruptHead(t *testing.T) {
 		publish(func(c *placement.Chain) { markDown(c, 3); markUp(c, 3) })
 
 		head.cfg.Store, head.cfg.Disk = corruptStore{head.store}, corruptStore{head.store}
-		at := &wire.Place{Target: 1, Epoch: sim.cluster.Epoch, Chunk: chunk, Layout: layout}
-		if err := head.Change(ctx, at, chunkstore.Ticket{}, wire.ChangeWrite, 0, 0, []byte("new data")); err == nil {
+		at := &wire.ChunkAddr{Target: 1, Epoch: sim.cluster.Epoch, Chunk: chunk, Layout: layout}
+		if err := head.Mutate(ctx, at, chunkstore.RequestID{}, wire.ChangeWrite, 0, 0, []byte("new data")); err == nil {
 			t.Error("write acknowledged although it failed on the head")
 		}
-		if chains, err := head.Heal(ctx, layouts); err != nil || len(chains) != 1 {
+		if chains, err := head.PrepareRepair(ctx, layouts); err != nil || len(chains) != 1 {
 			t.Errorf("PrepareRepair = %v, %v, want one chain", chains, err)
 		}
-		if done, err := head.Sync(ctx, layouts); err == nil { // the cluster map has not changed yet
+		if done, err := head.Resync(ctx, layouts); err == nil { // the cluster map has not changed yet
 			t.Errorf("corrupt head resynced other members: %v", done)
 		}
 
 		head.cfg.Store, head.cfg.Disk = head.store, head.store
 		publish(func(c *placement.Chain) { moveTarget(1, &c.Serving, &c.Syncing) })
-		if done, err := second.Sync(ctx, layouts); err != nil || len(done) != 2 {
+		if done, err := second.Resync(ctx, layouts); err != nil || len(done) != 2 {
 			t.Errorf("Resync = %v, %v, want two members in sync", done, err)
 		}
 		for _, m := range sim.members {
@@ -112,8 +112,8 @@ func TestOnDirtyAfterFailedWrite(t *testing.T) {
 	}
 	defer s.Close()
 	var dirty []chunkstore.ID
-	target := New(Config{Store: s, Registerer: prometheus.NewRegistry(), Unsure: func(id chunkstore.ID) { dirty = append(dirty, id) }})
-	r := &wire.ReplicateRequest{Place: wire.Place{Chunk: chunkstore.ID{Ino: 2}}, Stamp: chunkstore.AtVersion(7), Change: wire.ChangeWrite, Prev: anyVersion}
+	target := New(Config{Store: s, Registerer: prometheus.NewRegistry(), OnDirty: func(id chunkstore.ID) { dirty = append(dirty, id) }})
+	r := &wire.ReplicateRequest{ChunkAddr: wire.ChunkAddr{Chunk: chunkstore.ID{Ino: 2}}, Stamp: chunkstore.AtVersion(7), Change: wire.ChangeWrite, Prev: anyVersion}
 	if _, err := target.applyReplicated(t.Context(), r, make([]byte, 1<<20)); !errors.Is(err, syscall.ENOSPC) {
 		t.Fatal(err)
 	}

@@ -50,7 +50,7 @@ func (s *corruptSet) all() []chunkstore.ID {
 
 // CountCorrupt counts the corrupt local chunks that have not been repaired yet. A chunk is
 // unrecoverable if this target is its only serving member.
-func (t *Target) Damaged(layouts Layouts) (repairing, unrecoverable int) {
+func (t *Target) CountCorrupt(layouts Layouts) (repairing, unrecoverable int) {
 	m := t.cfg.Cluster.Map()
 	for _, id := range t.corrupt.all() {
 		l, _ := layouts(id.Ino)
@@ -65,7 +65,7 @@ func (t *Target) Damaged(layouts Layouts) (repairing, unrecoverable int) {
 
 // PrepareRepair marks corrupt chunks with a version that makes resync replace them, and returns the
 // chains in which this target must resync. Chunks with no other serving replica are left unchanged.
-func (t *Target) Heal(ctx context.Context, layouts Layouts) (chains []command.Duty, err error) {
+func (t *Target) PrepareRepair(ctx context.Context, layouts Layouts) (chains []command.ChainRef, err error) {
 	m := t.cfg.Cluster.Map()
 	for _, id := range t.corrupt.all() {
 		l, known := layouts(id.Ino)
@@ -84,7 +84,7 @@ func (t *Target) Heal(ctx context.Context, layouts Layouts) (chains []command.Du
 			return chains, err
 		}
 		if corrupt && slices.Contains(chain.Serving, t.cfg.ID) {
-			chains = append(chains, command.Duty{Pool: int(l.Replicas) - 1, Group: placement.Group(id.Ino, id.Index), Epoch: chain.Epoch})
+			chains = append(chains, command.ChainRef{Pool: int(l.Replicas) - 1, Group: placement.Group(id.Ino, id.Index), Epoch: chain.Epoch})
 		}
 	}
 	return chains, nil

@@ -113,8 +113,8 @@ func (sim *simulation) updateChain(fn func(*placement.Chain)) {
 	m.Epoch++
 	m.Pools[2] = slices.Clone(m.Pools[2])
 	c := &m.Pools[2][group]
-	*c = placement.Chain{Epoch: c.Epoch, Serving: slices.Clone(c.Serving), Syncing: slices.Clone(c.Syncing), Away: slices.Clone(c.Away)}
-	if fn(c); !c.Same(sim.cluster.Pools[2][group]) {
+	*c = placement.Chain{Epoch: c.Epoch, Serving: slices.Clone(c.Serving), Syncing: slices.Clone(c.Syncing), Offline: slices.Clone(c.Offline)}
+	if fn(c); !c.SameMembers(sim.cluster.Pools[2][group]) {
 		c.Epoch = m.Epoch
 		sim.cluster = &m
 	}
@@ -134,12 +134,12 @@ func markDown(c *placement.Chain, id placement.TargetID) {
 	} else if slices.Contains(c.Syncing, id) {
 		moveTarget(id, &c.Syncing, &newest)
 	}
-	c.Away = append(newest, c.Away...)
+	c.Offline = append(newest, c.Offline...)
 }
 
 func markUp(c *placement.Chain, id placement.TargetID) {
-	if slices.Contains(c.Away, id) {
-		moveTarget(id, &c.Away, &c.Syncing)
+	if slices.Contains(c.Offline, id) {
+		moveTarget(id, &c.Offline, &c.Syncing)
 	}
 }
 
@@ -230,7 +230,7 @@ func (m *member) start() {
 	}
 	peers := rpc.NewClient(rpc.ClientConfig{Transport: network})
 	m.Target = New(Config{
-		ID: m.id, Store: m.store, Disk: m.store, Cluster: m, Peers: peers, Lease: func() bool { return !m.partitioned },
+		ID: m.id, Store: m.store, Disk: m.store, Cluster: m, Peers: peers, HasLease: func() bool { return !m.partitioned },
 		Limit: rate.NewLimiter(rate.Inf, LimitBurst), Log: zap.NewNop(), Registerer: prometheus.NewRegistry(),
 	})
 	s := rpc.NewServer(rpc.ServerConfig{})
@@ -261,16 +261,16 @@ func (m *member) registerHandlers(s *rpc.Server, t *Target) {
 	rpc.Handle(s, wire.Committed, func(ctx context.Context, r *wire.CommittedRequest) (*wire.Empty, error) {
 		ctx, end := m.withLifetime(ctx)
 		defer end()
-		if err := m.sim.holdMessage(ctx, fmt.Sprintf("notice %x to %d", r.Upto, m.id)); err != nil {
+		if err := m.sim.holdMessage(ctx, fmt.Sprintf("notice %x to %d", r.Versions, m.id)); err != nil {
 			return nil, err
 		}
-		t.Committed(r)
+		t.MarkClean(r)
 		return &wire.Empty{}, nil
 	})
-	rpc.Handle(s, wire.AgreeChunk, func(ctx context.Context, r *wire.AgreeRequest) (*wire.Empty, error) {
+	rpc.Handle(s, wire.ReconcileChunk, func(ctx context.Context, r *wire.ReconcileChunkRequest) (*wire.Empty, error) {
 		ctx, end := m.withLifetime(ctx)
 		defer end()
-		return &wire.Empty{}, t.Agree(ctx, &r.Place)
+		return &wire.Empty{}, t.Reconcile(ctx, &r.ChunkAddr)
 	})
 	rpc.Handle(s, wire.SyncChunks, func(ctx context.Context, _ *wire.SyncChunksRequest) (*wire.SyncChunksReply, error) {
 		return &wire.SyncChunksReply{}, t.Store().Sync(ctx)
@@ -304,8 +304,8 @@ func (m *member) startResync() {
 	m.runs.Go(func() {
 		defer func() { m.syncing = false }()
 		layouts := func(posix.Ino) (placement.Layout, bool) { return layout, true }
-		_ = t.Doubt(ctx, layouts) // retried in the next round
-		done, _ := t.Sync(ctx, layouts)
+		_ = t.RequestReconcile(ctx, layouts) // retried in the next round
+		done, _ := t.Resync(ctx, layouts)
 		for _, s := range done {
 			if m.sim.holdMessage(ctx, fmt.Sprintf("report that %d is in sync", s.Target)) != nil {
 				return

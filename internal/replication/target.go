@@ -51,10 +51,10 @@ type Config struct {
 	Peers   *rpc.Client
 	// HasLease reports whether the node's lease is valid. It must return false before the cluster
 	// can fail over to other members.
-	Lease func() bool
+	HasLease func() bool
 	// OnDirty, if set, is called when a chunk becomes dirty, to invalidate the locations cached by
 	// short-circuit readers. It must not block.
-	Unsure func(chunkstore.ID)
+	OnDirty func(chunkstore.ID)
 	// Limit throttles resync traffic, in bytes per second.
 	Limit      *rate.Limiter
 	Log        *zap.Logger
@@ -80,14 +80,14 @@ type Target struct {
 	notices map[placement.TargetID]map[chunkstore.ID]uint64
 	wake    chan struct{}
 	// inFlight is the set of client requests being processed.
-	inFlight map[chunkstore.Ticket]struct{}
+	inFlight map[chunkstore.RequestID]struct{}
 }
 
 // New returns a Target. The caller must run [Target.Run], or the other members cannot serve reads
 // of newly written data.
 func New(cfg Config) *Target {
-	if cfg.Unsure == nil {
-		cfg.Unsure = func(chunkstore.ID) {}
+	if cfg.OnDirty == nil {
+		cfg.OnDirty = func(chunkstore.ID) {}
 	}
 	return &Target{
 		cfg:      cfg,
@@ -95,7 +95,7 @@ func New(cfg Config) *Target {
 		dirty:    map[chunkstore.ID]uint64{},
 		notices:  map[placement.TargetID]map[chunkstore.ID]uint64{},
 		wake:     make(chan struct{}, 1),
-		inFlight: map[chunkstore.Ticket]struct{}{},
+		inFlight: map[chunkstore.RequestID]struct{}{},
 	}
 }
 
@@ -107,7 +107,7 @@ func (t *Target) Store() chunkstore.Store { return t.cfg.Store }
 
 // AwaitMap returns this node's cluster map once its epoch is at least e. It returns a retryable
 // error if that takes more than two seconds.
-func (t *Target) KnownMap(ctx context.Context, e placement.Epoch) (*placement.Map, error) {
+func (t *Target) AwaitMap(ctx context.Context, e placement.Epoch) (*placement.Map, error) {
 	m := t.cfg.Cluster.Map()
 	if e <= m.Epoch {
 		return m, nil
@@ -123,8 +123,8 @@ func (t *Target) KnownMap(ctx context.Context, e placement.Epoch) (*placement.Ma
 
 // lookupChain returns the chunk's chain. It implements fencing: a request whose epoch predates the
 // chain's last change is redirected.
-func (t *Target) lookupChain(ctx context.Context, p *wire.Place) (placement.Chain, error) {
-	m, err := t.KnownMap(ctx, p.Epoch)
+func (t *Target) lookupChain(ctx context.Context, p *wire.ChunkAddr) (placement.Chain, error) {
+	m, err := t.AwaitMap(ctx, p.Epoch)
 	if err != nil {
 		return placement.Chain{}, err
 	}
@@ -142,8 +142,8 @@ func newRedirect(e placement.Epoch, text string) *wire.Status {
 // ReadAt fills p with committed data from byte offset off of the chunk. It returns io.EOF if the
 // chunk ends within the range. A corrupt chunk is queued for repair. See [Target.WithCommitted] for
 // other errors.
-func (t *Target) ReadAt(ctx context.Context, at *wire.Place, p []byte, off int64) (n int, err error) {
-	err = t.Look(ctx, at, func() (err error) {
+func (t *Target) ReadAt(ctx context.Context, at *wire.ChunkAddr, p []byte, off int64) (n int, err error) {
+	err = t.WithCommitted(ctx, at, func() (err error) {
 		if n, err = t.cfg.Store.ReadAt(ctx, at.Chunk, p, off); errors.Is(err, chunkstore.ErrCorrupt) {
 			t.corrupt.add(at.Chunk)
 		}
@@ -155,7 +155,7 @@ func (t *Target) ReadAt(ctx context.Context, at *wire.Place, p []byte, off int64
 // WithCommitted calls fn while the local replica is safe to expose to readers. It returns a
 // redirect if another member must serve the read, a retryable error if the node's lease has
 // expired, and EIO if the chunk was lost.
-func (t *Target) Look(ctx context.Context, at *wire.Place, fn func() error) error {
+func (t *Target) WithCommitted(ctx context.Context, at *wire.ChunkAddr, fn func() error) error {
 	chain, err := t.lookupChain(ctx, at)
 	if err != nil {
 		return err
@@ -164,15 +164,15 @@ func (t *Target) Look(ctx context.Context, at *wire.Place, fn func() error) erro
 	if position < 0 {
 		return newRedirect(t.cfg.Cluster.Map().Epoch, "this target does not serve the chunk")
 	}
-	if at.Chunk.Ino <= chain.Lost { // otherwise a missing chunk is a hole
+	if at.Chunk.Ino <= chain.LostUpTo { // otherwise a missing chunk is a hole
 		if v, err := t.storedVersion(ctx, at.Chunk); err == nil && (v == 0 || v == versionPartial && position == 0) {
-			return wire.Damaged("chunk %v was lost with its last replica", at.Chunk)
+			return wire.IOError("chunk %v was lost with its last replica", at.Chunk)
 		}
 	}
 	if len(chain.Serving) == 1 && len(chain.Syncing) == 0 {
 		return fn()
 	}
-	if !t.cfg.Lease() {
+	if !t.cfg.HasLease() {
 		return wire.Busy("node lease expired: no contact with the metadata leader")
 	}
 	unlock, err := t.lockClean(ctx, at, chain, position == 0)
@@ -185,7 +185,7 @@ func (t *Target) Look(ctx context.Context, at *wire.Place, fn func() error) erro
 
 // lockClean locks the chunk for reading once it is clean, and returns the unlock function. The head
 // reconciles a dirty chunk; other members redirect the reader to the head.
-func (t *Target) lockClean(ctx context.Context, at *wire.Place, chain placement.Chain, head bool) (func(), error) {
+func (t *Target) lockClean(ctx context.Context, at *wire.ChunkAddr, chain placement.Chain, head bool) (func(), error) {
 	for {
 		unlock, err := t.locks.lockShared(ctx, at.Chunk)
 		if err != nil {
@@ -210,7 +210,7 @@ func (t *Target) lockClean(ctx context.Context, at *wire.Place, chain placement.
 }
 
 // reconcileIfDirty makes all members match the head's replica after an incomplete mutation.
-func (t *Target) reconcileIfDirty(ctx context.Context, at *wire.Place, chain placement.Chain) error {
+func (t *Target) reconcileIfDirty(ctx context.Context, at *wire.ChunkAddr, chain placement.Chain) error {
 	defer t.barrier.begin()()
 	unlock, err := t.locks.lockExclusive(ctx, at.Chunk)
 	if err != nil {
@@ -220,7 +220,7 @@ func (t *Target) reconcileIfDirty(ctx context.Context, at *wire.Place, chain pla
 	return t.reconcileIfDirtyLocked(ctx, at, chain)
 }
 
-func (t *Target) reconcileIfDirtyLocked(ctx context.Context, at *wire.Place, chain placement.Chain) error {
+func (t *Target) reconcileIfDirtyLocked(ctx context.Context, at *wire.ChunkAddr, chain placement.Chain) error {
 	if !t.isDirty(at.Chunk) {
 		return nil
 	}
@@ -242,7 +242,7 @@ func (t *Target) reconcileIfDirtyLocked(ctx context.Context, at *wire.Place, cha
 //
 // Mutate is idempotent if reqID identifies a client. It returns an [ExpiredRequestError] if reqID
 // is too old to check, and a redirect if this target is not the head.
-func (t *Target) Change(ctx context.Context, at *wire.Place, reqID chunkstore.Ticket, kind wire.Change, off, n int64, body []byte) error {
+func (t *Target) Mutate(ctx context.Context, at *wire.ChunkAddr, reqID chunkstore.RequestID, kind wire.Change, off, n int64, body []byte) error {
 	defer t.barrier.begin()()
 	chain, err := t.lookupChain(ctx, at)
 	if err != nil {
@@ -257,7 +257,7 @@ func (t *Target) Change(ctx context.Context, at *wire.Place, reqID chunkstore.Ti
 			return wire.Busy("request is already in progress")
 		}
 		defer t.endRequest(reqID)
-		mut.history = &chunkstore.History{Requests: []chunkstore.Ticket{reqID}}
+		mut.history = &chunkstore.History{Requests: []chunkstore.RequestID{reqID}}
 	}
 	if len(chain.Serving) == 1 && len(chain.Syncing) == 0 {
 		return t.applyUnreplicated(ctx, at.Chunk, chain, reqID, mut)
@@ -280,7 +280,7 @@ func (t *Target) Change(ctx context.Context, at *wire.Place, reqID chunkstore.Ti
 // applyUnreplicated applies a mutation in a single-member chain. It takes no chunk lock, since the
 // store isolates concurrent mutations. The version still increases, so that older replicas are
 // recognized as stale.
-func (t *Target) applyUnreplicated(ctx context.Context, id chunkstore.ID, chain placement.Chain, reqID chunkstore.Ticket, mut mutation) error {
+func (t *Target) applyUnreplicated(ctx context.Context, id chunkstore.ID, chain placement.Chain, reqID chunkstore.RequestID, mut mutation) error {
 	prev, done, err := t.checkDuplicate(ctx, id, reqID)
 	if err != nil || done {
 		return err
@@ -319,7 +319,7 @@ func (t *Target) markDirty(id chunkstore.ID, version uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.dirty[id] = version
-	t.cfg.Unsure(id) // even if the mutation fails here, other members may apply it
+	t.cfg.OnDirty(id) // even if the mutation fails here, other members may apply it
 }
 
 // mutation is a write, punch, truncate or removal of a chunk.

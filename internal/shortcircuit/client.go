@@ -30,17 +30,17 @@ const DirectBytes = 512 << 10
 
 // Errors from short-circuit reads. The caller should fall back to RPC.
 var (
-	ErrOutdated = errors.New("chunk location is stale")
-	ErrGone     = errors.New("local node disconnected")
-	errCorrupt  = errors.New("checksum mismatch")
-	errImpostor = errors.New("socket peer sent invalid shared memory")
+	ErrStale        = errors.New("chunk location is stale")
+	ErrDisconnected = errors.New("local node disconnected")
+	errCorrupt      = errors.New("checksum mismatch")
+	errImpostor     = errors.New("socket peer sent invalid shared memory")
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // Client reads from one local node for the lifetime of that node's process. It is safe for
 // concurrent use.
-type Peer struct {
+type Client struct {
 	conn      int
 	shared    *segment
 	mapping   []byte
@@ -54,12 +54,12 @@ type Peer struct {
 
 // Dial connects to the node with the given instance ID. It fails if the node is not on this host or
 // does not trust this process.
-func Dial(instance uint64) (*Peer, error) {
+func Dial(instance uint64) (*Client, error) {
 	fd, err := unix.Socket(unix.AF_UNIX, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
 		return nil, err
 	}
-	c := &Peer{conn: fd, files: map[fileKey]int{}}
+	c := &Client{conn: fd, files: map[fileKey]int{}}
 	limit := unix.NsecToTimeval(int64(requestTimeout))
 	err = errors.Join(unix.SetsockoptTimeval(fd, unix.SOL_SOCKET, unix.SO_RCVTIMEO, &limit), unix.SetsockoptTimeval(fd, unix.SOL_SOCKET, unix.SO_SNDTIMEO, &limit))
 	if err == nil {
@@ -75,7 +75,7 @@ func Dial(instance uint64) (*Peer, error) {
 	return c, nil
 }
 
-func (c *Peer) mapSharedState() error {
+func (c *Client) mapSharedState() error {
 	fd, err := c.requestFD(sharedStateKey)
 	if err != nil {
 		return err
@@ -98,9 +98,9 @@ func (c *Peer) mapSharedState() error {
 }
 
 // Close waits for reads in progress and releases the descriptors and the shared memory.
-func (c *Peer) Close() { c.closeOnce.Do(c.close) }
+func (c *Client) Close() { c.closeOnce.Do(c.close) }
 
-func (c *Peer) close() {
+func (c *Client) close() {
 	_ = unix.Shutdown(c.conn, unix.SHUT_RDWR) // unblock any pending request
 	c.requestMu.Lock()
 	defer c.requestMu.Unlock()
@@ -118,11 +118,11 @@ func (c *Peer) close() {
 
 // requestFD requests a file descriptor from the node. Any error shuts down the connection, because
 // a late response would be mistaken for the next one.
-func (c *Peer) requestFD(key fileKey) (fd int, err error) {
+func (c *Client) requestFD(key fileKey) (fd int, err error) {
 	defer func() {
 		if err != nil {
 			_ = unix.Shutdown(c.conn, unix.SHUT_RDWR)
-			err = fmt.Errorf("%w: %w", ErrGone, err)
+			err = fmt.Errorf("%w: %w", ErrDisconnected, err)
 		}
 	}()
 	var req [requestBytes]byte
@@ -152,10 +152,10 @@ func (c *Peer) requestFD(key fileKey) (fd int, err error) {
 
 // getFD returns a cached descriptor, fetching it if necessary. c.mu must be read-locked, and is
 // released during a fetch.
-func (c *Peer) getFD(key fileKey) (int, error) {
+func (c *Client) getFD(key fileKey) (int, error) {
 	for {
 		if c.closed {
-			return -1, ErrGone
+			return -1, ErrDisconnected
 		}
 		if fd, ok := c.files[key]; ok {
 			return fd, nil
@@ -170,7 +170,7 @@ func (c *Peer) getFD(key fileKey) (int, error) {
 }
 
 // fetchFD adds a descriptor to the cache. Reads of other files continue during the request.
-func (c *Peer) fetchFD(key fileKey) error {
+func (c *Client) fetchFD(key fileKey) error {
 	c.requestMu.Lock()
 	defer c.requestMu.Unlock()
 	c.mu.RLock()
@@ -206,23 +206,23 @@ func (c *Peer) fetchFD(key fileKey) error {
 // caller must fall back to RPC.
 //
 // If once is set, the data is not expected to be read again, and large runs bypass the page cache.
-func (c *Peer) Read(t placement.TargetID, id chunkstore.ID, stamp Stamp, l *chunkstore.Location, b []byte, off int64, once bool) (int, error) {
+func (c *Client) Read(t placement.TargetID, id chunkstore.ID, stamp Stamp, l *chunkstore.Location, b []byte, off int64, once bool) (int, error) {
 	c.mu.RLock()
 	defer c.mu.RUnlock()
 	if c.closed {
-		return 0, ErrGone
+		return 0, ErrDisconnected
 	}
 	// Check the stamp before and after reading, as with a seqlock. The node changes it before it
 	// reuses the chunk's sectors.
 	if monotonicNanos(time.Now()) >= c.shared.leaseExpiry.Load() || c.shared.Stamp(id) != stamp {
-		return 0, cmp.Or(c.checkAlive(), ErrOutdated)
+		return 0, cmp.Or(c.checkAlive(), ErrStale)
 	}
 	b = b[:max(0, min(int64(len(b)), l.Length-off))]
 	if err := c.readRuns(t, l, b, off, once); err != nil {
 		return 0, err
 	}
 	if c.closed || c.shared.Stamp(id) != stamp {
-		return 0, ErrOutdated
+		return 0, ErrStale
 	}
 	return len(b), c.checkAlive() // a restarted node may have modified the files
 }
@@ -230,7 +230,7 @@ func (c *Peer) Read(t placement.TargetID, id chunkstore.ID, stamp Stamp, l *chun
 // Prefetch starts asynchronous readahead of the chunk's bytes [off, end) into the page cache.
 // Nearby runs are merged, including the gaps, because interleaved writers leave data only roughly
 // in order on disk.
-func (c *Peer) Fetch(t placement.TargetID, l *chunkstore.Location, off, end int64) {
+func (c *Client) Prefetch(t placement.TargetID, l *chunkstore.Location, off, end int64) {
 	c.mu.RLock()
 	defer c.mu.RUnlock()
 	if c.closed {
@@ -262,7 +262,7 @@ func (c *Peer) Fetch(t placement.TargetID, l *chunkstore.Location, off, end int6
 const maxGapSectors = 64
 
 // checkAlive returns ErrDisconnected if the connection has closed, as it does when the node exits.
-func (c *Peer) checkAlive() error {
+func (c *Client) checkAlive() error {
 	fds := []unix.PollFd{{Fd: int32(c.conn), Events: unix.POLLRDHUP}}
 	n, err := unix.Poll(fds, 0)
 	for errors.Is(err, unix.EINTR) {
@@ -271,10 +271,10 @@ func (c *Peer) checkAlive() error {
 	if n == 0 && err == nil {
 		return nil
 	}
-	return ErrGone
+	return ErrDisconnected
 }
 
-func (c *Peer) readRuns(t placement.TargetID, l *chunkstore.Location, b []byte, off int64, once bool) error {
+func (c *Client) readRuns(t placement.TargetID, l *chunkstore.Location, b []byte, off int64, once bool) error {
 	edges := bufpool.Get(2 * sector)
 	defer edges.Release()
 	end, at, sums := off+int64(len(b)), off, 0
@@ -305,7 +305,7 @@ func isAligned(b []byte, off int64) bool {
 
 // readRun reads and verifies the sectors [first, last) of a run. The checksum of chunk sector i is
 // l.Sum(sumBase+i).
-func (c *Peer) readRun(key fileKey, l *chunkstore.Location, r *chunkstore.Run, sumBase int, b []byte, off, first, last int64, edges []byte) error {
+func (c *Client) readRun(key fileKey, l *chunkstore.Location, r *chunkstore.Run, sumBase int, b []byte, off, first, last int64, edges []byte) error {
 	fd, err := -1, error(nil)
 	if r.File != chunkstore.NoFile {
 		if fd, err = c.getFD(key); err != nil {

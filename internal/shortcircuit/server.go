@@ -40,7 +40,7 @@ func socketAddr(instance uint64) *net.UnixAddr {
 // Serve passes descriptors for the shared memory and the data files to local clients until ctx is
 // done. It accepts only root and the node's own user, who could read the files anyway. Serve closes
 // the files that open returns. Connections and requests are counted in set under the route "unix".
-func Serve(ctx context.Context, instance uint64, shared *Board, set *zones.Set, open func(t placement.TargetID, file uint32) (*os.File, error)) error {
+func Serve(ctx context.Context, instance uint64, shared *SharedState, set *zones.Set, open func(t placement.TargetID, file uint32) (*os.File, error)) error {
 	l, err := net.ListenUnix("unix", socketAddr(instance))
 	if err != nil {
 		return fmt.Errorf("listen for short-circuit clients: %w", err)
@@ -69,7 +69,7 @@ func Serve(ctx context.Context, instance uint64, shared *Board, set *zones.Set, 
 			}
 			stats := set.Connect(route, "local", "")
 			defer stats.Close("")
-			serveConn(c, shared, open, func(r zones.Request) { stats.Done(set.Zone(zones.Servers, route), r) })
+			serveConn(c, shared, open, func(r zones.Request) { stats.Record(set.Zone(zones.Servers, route), r) })
 		})
 	}
 }
@@ -88,7 +88,7 @@ func isTrusted(c *net.UnixConn) bool {
 }
 
 // serveConn handles descriptor requests until the client disconnects or a request fails.
-func serveConn(c *net.UnixConn, shared *Board, open func(placement.TargetID, uint32) (*os.File, error), done func(zones.Request)) {
+func serveConn(c *net.UnixConn, shared *SharedState, open func(placement.TargetID, uint32) (*os.File, error), done func(zones.Request)) {
 	var buf [requestBytes]byte
 	for {
 		if _, err := io.ReadFull(c, buf[:]); err != nil {
@@ -99,7 +99,7 @@ func serveConn(c *net.UnixConn, shared *Board, open func(placement.TargetID, uin
 		f, err := shared.file, error(nil)
 		if key != sharedStateKey {
 			if f, err = open(placement.TargetID(key.target), key.file); err != nil {
-				done(zones.Request{In: requestBytes, Class: zones.Client, Elapsed: time.Since(start)})
+				done(zones.Request{In: requestBytes, Class: zones.ClientError, Elapsed: time.Since(start)})
 				return
 			}
 		}

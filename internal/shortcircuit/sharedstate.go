@@ -44,7 +44,7 @@ type segment struct {
 type Stamp struct{ Key, Epoch, Count uint64 }
 
 // SharedState is the node's writable handle on the shared memory.
-type Board struct {
+type SharedState struct {
 	*segment
 	file        *os.File
 	mapping     []byte
@@ -52,12 +52,12 @@ type Board struct {
 }
 
 // NewSharedState creates the shared memory. Reads fail until the first [SharedState.ExtendLease].
-func NewBoard() (*Board, error) {
+func NewSharedState() (*SharedState, error) {
 	fd, err := unix.MemfdCreate("benchfs-shortcircuit", unix.MFD_CLOEXEC|unix.MFD_ALLOW_SEALING)
 	if err != nil {
 		return nil, fmt.Errorf("create shared memory for short-circuit reads: %w", err)
 	}
-	s := &Board{file: os.NewFile(uintptr(fd), "benchfs-shortcircuit")}
+	s := &SharedState{file: os.NewFile(uintptr(fd), "benchfs-shortcircuit")}
 	err = unix.Ftruncate(fd, int64(segmentBytes))
 	if err == nil {
 		s.mapping, err = unix.Mmap(fd, 0, segmentBytes, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
@@ -76,7 +76,7 @@ func NewBoard() (*Board, error) {
 }
 
 // Close releases the memory. Clients keep their mappings, which now show an expired lease.
-func (s *Board) Close() error {
+func (s *SharedState) Close() error {
 	if s.segment != nil {
 		s.leaseExpiry.Store(0)
 	}
@@ -88,29 +88,29 @@ func (s *Board) Close() error {
 }
 
 // Invalidate makes all existing stamps for a chunk stale.
-func (s *Board) Changed(id chunkstore.ID) { s.counters[counterIndex(id)].Add(1) }
+func (s *SharedState) Invalidate(id chunkstore.ID) { s.counters[counterIndex(id)].Add(1) }
 
 var seed = maphash.MakeSeed()
 
 // RecordRead records a read of the chunk at off and reports whether the same read was seen since
 // the chunk last changed. Hash collisions can evict earlier reads.
-func (s *Board) Asked(id chunkstore.ID, off int64) (repeated bool) {
+func (s *SharedState) RecordRead(id chunkstore.ID, off int64) (repeated bool) {
 	h := maphash.Comparable(seed, [4]uint64{uint64(id.Ino), id.Index, uint64(off), s.Stamp(id).Count})
 	return s.recentReads[h%uint64(len(s.recentReads))].Swap(h) == h
 }
 
 // InvalidateAll makes all stamps stale and resets the history of [SharedState.RecordRead].
-func (s *Board) Forget() {
+func (s *SharedState) InvalidateAll() {
 	for i := range s.counters {
 		s.counters[i].Add(1)
 	}
 }
 
 // SetEpoch publishes the cluster map epoch. Stamps from other epochs become stale.
-func (s *Board) Follow(epoch uint64) { s.epoch.Store(epoch) }
+func (s *SharedState) SetEpoch(epoch uint64) { s.epoch.Store(epoch) }
 
 // ExtendLease publishes the expiry time of the node's lease.
-func (s *Board) Extend(until time.Time) { s.leaseExpiry.Store(monotonicNanos(until)) }
+func (s *SharedState) ExtendLease(until time.Time) { s.leaseExpiry.Store(monotonicNanos(until)) }
 
 // Stamp returns the chunk's current stamp. Take it before looking up the location.
 func (s *segment) Stamp(id chunkstore.ID) Stamp {

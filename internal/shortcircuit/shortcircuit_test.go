@@ -25,7 +25,7 @@ import (
 // node is a store that serves short-circuit reads.
 type node struct {
 	*extent.Store
-	shared   *shortcircuit.Board
+	shared   *shortcircuit.SharedState
 	instance uint64
 	blocked  chan chan struct{} // receives a channel per request for slowTarget; closing it lets the node respond
 	stop     func()
@@ -36,11 +36,11 @@ const slowTarget placement.TargetID = 2
 func startNode(t testing.TB) *node {
 	t.Helper()
 	instance := rand.Uint64()
-	b, err := shortcircuit.NewBoard()
+	b, err := shortcircuit.NewSharedState()
 	if err != nil {
 		t.Fatal(err)
 	}
-	s, err := extent.Open(extent.Config{Dir: t.TempDir(), MaxBytes: 1 << 30, Moved: b.Changed})
+	s, err := extent.Open(extent.Config{Dir: t.TempDir(), MaxBytes: 1 << 30, OnRelocate: b.Invalidate})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -65,11 +65,11 @@ func startNode(t testing.TB) *node {
 		n.stop = func() {}
 	}
 	t.Cleanup(func() { n.stop() })
-	b.Extend(time.Now().Add(time.Hour))
+	b.ExtendLease(time.Now().Add(time.Hour))
 	return n
 }
 
-func dial(t testing.TB, instance uint64) *shortcircuit.Peer {
+func dial(t testing.TB, instance uint64) *shortcircuit.Client {
 	t.Helper()
 	for range 100 {
 		if p, err := shortcircuit.Dial(instance); err == nil {
@@ -83,7 +83,7 @@ func dial(t testing.TB, instance uint64) *shortcircuit.Peer {
 }
 
 // read locates a chunk and does a short-circuit read.
-func (n *node) read(t testing.TB, p *shortcircuit.Peer, id chunkstore.ID, b []byte, off int64) int {
+func (n *node) read(t testing.TB, p *shortcircuit.Client, id chunkstore.ID, b []byte, off int64) int {
 	t.Helper()
 	stamp := n.shared.Stamp(id)
 	l, err := n.Locate(id, 0, chunkstore.MaxLength)
@@ -147,10 +147,10 @@ func TestReadRejectsStaleLocation(t *testing.T) {
 		change func()
 		want   error
 	}{
-		{"write", write, shortcircuit.ErrOutdated},
-		{"cluster map", func() { n.shared.Follow(9) }, shortcircuit.ErrOutdated},
-		{"lease", func() { n.shared.Extend(time.Now()) }, shortcircuit.ErrOutdated},
-		{"end", func() { n.stop() }, shortcircuit.ErrGone},
+		{"write", write, shortcircuit.ErrStale},
+		{"cluster map", func() { n.shared.SetEpoch(9) }, shortcircuit.ErrStale},
+		{"lease", func() { n.shared.ExtendLease(time.Now()) }, shortcircuit.ErrStale},
+		{"end", func() { n.stop() }, shortcircuit.ErrDisconnected},
 	} {
 		stamp := n.shared.Stamp(id)
 		l, err := n.Locate(id, 0, 8192)
@@ -181,7 +181,7 @@ func TestHungNode(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	read := func(p *shortcircuit.Peer, of placement.TargetID) error {
+	read := func(p *shortcircuit.Client, of placement.TargetID) error {
 		_, err := p.Read(of, id, stamp, l, make([]byte, 8192), 0, false)
 		return err
 	}
@@ -200,11 +200,11 @@ func TestHungNode(t *testing.T) {
 		late <- err
 	default:
 	}
-	if err := <-late; !errors.Is(err, shortcircuit.ErrGone) {
+	if err := <-late; !errors.Is(err, shortcircuit.ErrDisconnected) {
 		t.Errorf("timed-out read: %v, want a disconnect", err)
 	}
 	close(response)
-	if err := read(p, 1); !errors.Is(err, shortcircuit.ErrGone) {
+	if err := read(p, 1); !errors.Is(err, shortcircuit.ErrDisconnected) {
 		t.Errorf("read after a late response: %v, want a disconnect", err)
 	}
 	if err := read(dial(t, n.instance), 1); err != nil {
@@ -255,7 +255,7 @@ func TestImpostor(t *testing.T) {
 	}
 	stamp := n.shared.Stamp(id)
 	stamp.Key++
-	if _, err := dial(t, n.instance).Read(1, id, stamp, at, make([]byte, 4096), 0, false); !errors.Is(err, shortcircuit.ErrOutdated) {
+	if _, err := dial(t, n.instance).Read(1, id, stamp, at, make([]byte, 4096), 0, false); !errors.Is(err, shortcircuit.ErrStale) {
 		t.Errorf("read with another process's stamp: %v, want a stale location", err)
 	}
 }
@@ -293,9 +293,9 @@ func TestDirectRead(t *testing.T) {
 
 func TestRecordRead(t *testing.T) {
 	b, id := startNode(t).shared, chunkstore.ID{Ino: 7}
-	for _, change := range []func(){func() {}, func() { b.Changed(id) }, b.Forget} {
+	for _, change := range []func(){func() {}, func() { b.Invalidate(id) }, b.InvalidateAll} {
 		change()
-		if first, second := b.Asked(id, 0), b.Asked(id, 0); first || !second {
+		if first, second := b.RecordRead(id, 0), b.RecordRead(id, 0); first || !second {
 			t.Errorf("RecordRead = %t, then %t, want false, then true", first, second)
 		}
 	}

@@ -10,10 +10,10 @@ import (
 // DurableMarker records a log's durable offset in a separate file. It lets recovery distinguish the
 // loss of synced records from a torn final write, which the log alone cannot do. Updates are not
 // synced, so the marker is a lower bound: it may lag or be missing, but is never ahead.
-type Witness struct{ file File }
+type DurableMarker struct{ file File }
 
 // OpenDurableMarker opens or creates a marker. The offset is 0 if the file is new or invalid.
-func OpenWitness(fsys FS, name string) (w *Witness, offset uint64, err error) {
+func OpenDurableMarker(fsys FS, name string) (w *DurableMarker, offset uint64, err error) {
 	f, err := fsys.OpenFile(name, os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {
 		return nil, 0, err
@@ -25,11 +25,11 @@ func OpenWitness(fsys FS, name string) (w *Witness, offset uint64, err error) {
 	if n := binary.LittleEndian.Uint64(b[:]); n == ^binary.LittleEndian.Uint64(b[8:]) {
 		offset = n
 	}
-	return &Witness{f}, offset, nil
+	return &DurableMarker{f}, offset, nil
 }
 
 // Set records an offset that is already durable in the log.
-func (w *Witness) Note(offset uint64) {
+func (w *DurableMarker) Set(offset uint64) {
 	var b [16]byte
 	binary.LittleEndian.PutUint64(b[:], offset)
 	binary.LittleEndian.PutUint64(b[8:], ^offset)
@@ -37,10 +37,10 @@ func (w *Witness) Note(offset uint64) {
 }
 
 // Sync makes the marker durable. Errors are ignored, because a lagging marker is safe.
-func (w *Witness) Keep() { _ = w.file.Sync() }
+func (w *DurableMarker) Sync() { _ = w.file.Sync() }
 
 // Close closes the file. w may be nil.
-func (w *Witness) Close() error {
+func (w *DurableMarker) Close() error {
 	if w == nil {
 		return nil
 	}

@@ -49,7 +49,7 @@ var OS FS = osFS{}
 
 // BootID returns the kernel's boot ID. As long as it is unchanged, unsynced writes to [OS] are
 // still visible.
-func Boot() (string, error) {
+func BootID() (string, error) {
 	id, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
 	return strings.TrimSpace(string(id)), err
 }
@@ -116,7 +116,7 @@ func (f osFile) Size() (int64, error) {
 }
 
 // MkdirAllSync durably creates a directory and any missing parents.
-func MakeDir(fsys FS, name string, perm fs.FileMode) error {
+func MkdirAllSync(fsys FS, name string, perm fs.FileMode) error {
 	name = filepath.Clean(name)
 	var changed []string // directories that gain an entry
 	for dir := filepath.Dir(name); ; dir = filepath.Dir(dir) {

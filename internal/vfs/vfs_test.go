@@ -43,7 +43,7 @@ func TestWriteFileIsAtomic(t *testing.T) {
 func TestMkdirAllSyncIsDurable(t *testing.T) {
 	f := memfs.New()
 	for _, dir := range []string{"/a/b/c", "/a/b/d", "/a/b/c"} {
-		if err := vfs.MakeDir(f, dir, 0o750); err != nil {
+		if err := vfs.MkdirAllSync(f, dir, 0o750); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := f.Crash(0).Stat(dir); err != nil {

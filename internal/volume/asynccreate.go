@@ -66,7 +66,7 @@ type pendingCreate struct {
 // The caller must have verified, under the delegation with the given ID, that name does not exist
 // in dir and that cred may create it. If CreateAsync returns nil, the caller must fall back to
 // Open.
-func (v *Volume) Promise(ctx context.Context, cred *posix.Cred, delegationID uint64, dir posix.Ino, name string, flag int, mode, umask posix.Mode) *Handle {
+func (v *Volume) CreateAsync(ctx context.Context, cred *posix.Cred, delegationID uint64, dir posix.Ino, name string, flag int, mode, umask posix.Mode) *Handle {
 	s := v.leases.holder.Load()
 	if s == nil || !s.delegationsValid() || flag&syscall.O_ACCMODE == os.O_RDONLY || flag&(os.O_APPEND|syscall.O_DSYNC) != 0 {
 		return nil
@@ -92,12 +92,12 @@ func (v *Volume) Promise(ctx context.Context, cred *posix.Cred, delegationID uin
 	d.attr.Size++
 	d.attr.Mtime, d.attr.Ctime = now, now
 	h := &Handle{v: v, s: s, cred: cred, flag: flag, account: acct, writer: true, attr: a, createAttr: a}
-	h.pending = p.add(dir, view.Writable(d.layout), cred, f, a)
+	h.pending = p.add(dir, view.WritableLayout(d.layout), cred, f, a)
 	h.f = v.inodes.get(file{f.Ino, h.pending.Layout}, &a)
 	if !p.sending {
 		p.sending = v.spawn(s.sendCreates)
 	}
-	acct.Done(zones.Request{Elapsed: time.Duration(posix.TimeOf(time.Now()) - now)})
+	acct.Record(zones.Request{Elapsed: time.Duration(posix.TimeOf(time.Now()) - now)})
 	return h
 }
 
@@ -125,7 +125,7 @@ func (p *pendingCreates) add(dir posix.Ino, l placement.Layout, cred *posix.Cred
 
 // DelegatedAttr returns the locally known attributes of a delegated directory or a pending create.
 // It returns false if they must be fetched from the leader.
-func (v *Volume) Promised(ino posix.Ino) (posix.Attr, bool) {
+func (v *Volume) DelegatedAttr(ino posix.Ino) (posix.Attr, bool) {
 	s := v.leases.holder.Load()
 	if s == nil || !s.delegationsValid() {
 		return posix.Attr{}, false
@@ -138,7 +138,7 @@ func (v *Volume) Promised(ino posix.Ino) (posix.Attr, bool) {
 	}
 	for _, b := range p.batches {
 		if i, ok := slices.BinarySearchFunc(b.attrs, ino, func(a posix.Attr, ino posix.Ino) int { return cmp.Compare(a.Ino, ino) }); ok {
-			return b.attrs[i], b.Files[i].Done.End == 0 && !v.inodes.modified(ino)
+			return b.attrs[i], b.Files[i].Report.End == 0 && !v.inodes.modified(ino)
 		}
 	}
 	return posix.Attr{}, false
@@ -229,7 +229,7 @@ func (b *createBatch) affects(at command.At) bool {
 
 // FlushCreates waits for the pending creates in dir, or in all directories if dir is 0. It returns
 // EIO once for creates that have failed.
-func (v *Volume) AwaitPromises(dir posix.Ino) (err error) {
+func (v *Volume) FlushCreates(dir posix.Ino) (err error) {
 	if s := v.session.current.Load(); s != nil && dir == 0 {
 		s.creates.flushAll()
 	} else if s != nil {
@@ -275,8 +275,8 @@ func (p pendingCreate) attachClose(s *session, f *inode) bool {
 	s.creates.mu.Lock()
 	defer s.creates.mu.Unlock()
 	if !p.sent {
-		p.Files[p.i].Done = f.writes.take(f.ino)
-		p.Files[p.i].Done.Close = true
+		p.Files[p.i].Report = f.writes.take(f.ino)
+		p.Files[p.i].Report.Close = true
 	}
 	return !p.sent
 }

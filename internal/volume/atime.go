@@ -21,10 +21,10 @@ type pendingAtimes struct {
 
 // TouchAtime records a read of a file, directory or symbolic link, following relatime rules. a
 // holds recent attributes of the inode.
-func (v *Volume) HasRead(a posix.Attr) {
+func (v *Volume) TouchAtime(a posix.Attr) {
 	now := posix.TimeOf(time.Now())
 	s := v.session.current.Load()
-	if s == nil || v.cfg.NoAtime || !a.Read(now) {
+	if s == nil || v.cfg.NoAtime || !a.UpdateAtime(now) {
 		return
 	}
 	s.creates.touchAtime(a.Ino, now)
@@ -46,7 +46,7 @@ func (h *Handle) touchAtime() {
 	if changes > 0 {
 		a.Atime = a.Mtime
 	}
-	h.v.HasRead(a)
+	h.v.TouchAtime(a)
 }
 
 // applyTo updates a with the inode's unreported access time, if any.
@@ -54,7 +54,7 @@ func (r *pendingAtimes) applyTo(a *posix.Attr) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if t, ok := r.last[a.Ino]; ok {
-		a.Read(t)
+		a.UpdateAtime(t)
 	}
 }
 
@@ -86,7 +86,7 @@ func (s *session) flushAtimes(ctx context.Context) error {
 		if len(files) == 0 {
 			return nil
 		}
-		if _, err := s.mutate(ctx, &posix.Cred{}, &command.Accessed{Files: files}); err != nil {
+		if _, err := s.mutate(ctx, &posix.Cred{}, &command.UpdateAtimes{Files: files}); err != nil {
 			return err
 		}
 		s.atimes.markReported(files)

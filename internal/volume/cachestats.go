@@ -14,29 +14,29 @@ type cacheRegistry struct {
 }
 
 type cacheStats struct {
-	zones.CacheCounts
+	zones.CacheCounters
 	name     string
 	size     func() (capacity, used int64)
-	reported zones.CacheNumbers
+	reported zones.CacheStats
 }
 
 // RegisterCache adds a cache to the cluster's statistics. The caller records hits and misses in the
 // returned counters. size is called periodically from another goroutine.
-func (v *Volume) AddCache(name string, size func() (capacity, used int64)) *zones.CacheCounts {
+func (v *Volume) RegisterCache(name string, size func() (capacity, used int64)) *zones.CacheCounters {
 	c := &cacheStats{name: name, size: size}
 	v.caches.mu.Lock()
 	defer v.caches.mu.Unlock()
 	v.caches.all = append(v.caches.all, c)
-	return &c.CacheCounts
+	return &c.CacheCounters
 }
 
 // take returns the counter deltas since the last report. Call rollback if sending them fails.
-func (c *cacheRegistry) take() (list []wire.CacheUse, rollback func()) {
+func (c *cacheRegistry) take() (list []wire.CacheUsage, rollback func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	before := map[*cacheStats]zones.CacheNumbers{}
+	before := map[*cacheStats]zones.CacheStats{}
 	for _, x := range c.all {
-		now := x.Numbers()
+		now := x.Snapshot()
 		if now == x.reported {
 			continue
 		}
@@ -44,7 +44,7 @@ func (c *cacheRegistry) take() (list []wire.CacheUse, rollback func()) {
 		delta := now
 		delta.Sub(&x.reported)
 		x.reported = now
-		u := wire.CacheUse{Name: x.name, Numbers: delta[:]}
+		u := wire.CacheUsage{Name: x.name, Counters: delta[:]}
 		u.Max, u.Used = x.size()
 		list = append(list, u)
 	}

@@ -74,7 +74,7 @@ func (v *Volume) listChunks(ctx context.Context, view *view, f file, from uint64
 	pages := make([][]chunkstore.Info, len(view.Targets))
 	group, ctx := errgroup.WithContext(ctx)
 	for i, t := range view.Targets {
-		if !view.Needs(t.ID, f.layout.Replicas) {
+		if !view.MustQuery(t.ID, f.layout.Replicas) {
 			continue
 		}
 		group.Go(func() error {

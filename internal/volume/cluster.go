@@ -63,7 +63,7 @@ func (c *cluster) resolveSeeds(ctx context.Context, r *retry) error {
 	var found []string
 	for _, server := range c.seeds {
 		addrs, err := []string{server}, error(nil)
-		for discovery.Is(server) {
+		for discovery.IsSRV(server) {
 			if addrs, err = discovery.Resolve(ctx, server); err == nil {
 				break
 			}

@@ -73,14 +73,14 @@ func (c Config) newTransport() (transport.Transport, error) {
 	if c.Transport != nil {
 		return c.Transport, nil
 	}
-	if c.Auth.None() {
+	if c.Auth.Empty() {
 		c.Auth = auth.FromEnv()
 	}
 	t, err := auth.Open(c.Auth)
 	if err != nil {
 		return nil, fmt.Errorf("load credentials: %w", err)
 	}
-	return tcp.New(tcp.Config{TLS: t.Config(), Upgrade: ucx.Upgrade(c.Log)}), nil
+	return tcp.New(tcp.Config{TLS: t.TLSConfig(), Upgrade: ucx.Upgrade(c.Log)}), nil
 }
 
 // addresses returns the deduplicated servers as host:port. SRV names are left unresolved.
@@ -93,9 +93,9 @@ func (c Config) addresses() ([]string, error) {
 			continue
 		}
 		addr, err := s, error(nil)
-		if !discovery.Is(s) {
+		if !discovery.IsSRV(s) {
 			addr, err = withPort(s)
-		} else if discovery.Check(s) != nil {
+		} else if discovery.Validate(s) != nil {
 			err = fmt.Errorf("server %q: %w", s, ErrAddress)
 		}
 		if err != nil {

@@ -42,7 +42,7 @@ func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copi
 	if h.attr.Ino == to.attr.Ino && off < at+n && at < off+n {
 		return 0, syscall.EINVAL
 	}
-	if err := to.Disarm(ctx, to.cred); err != nil {
+	if err := to.KillPrivileges(ctx, to.cred); err != nil {
 		return 0, err
 	}
 	version := to.f.writes.currentVersion()
@@ -68,14 +68,14 @@ func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copi
 // several chunks. It returns the number of bytes copied.
 func (v *Volume) copyPiece(ctx context.Context, from file, pc piece, to *inode, at int64) (int, error) {
 	for part := range splitRange(to.layout.ChunkBytes, at, pc.hi-pc.lo) {
-		err := v.mutateChunk(ctx, from, pc.index, func(ctx context.Context, addr string, place wire.Place, id chunkstore.Ticket) (*wire.ChangeReply, error) {
+		err := v.mutateChunk(ctx, from, pc.index, func(ctx context.Context, addr string, place wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
 			view, chain, err := v.cluster.locate(to.layout, to.ino, part.index)
 			if err != nil {
 				return nil, err
 			}
 			return rpc.Call(ctx, v.rpc, addr, wire.CopyChunk, &wire.CopyChunkRequest{
-				Place: place, Off: pc.off + int64(part.lo), Len: part.hi - part.lo,
-				To: to.chunkAddr(view, chain.Serving[0], part.index), ToOff: part.off, By: id,
+				ChunkAddr: place, Off: pc.off + int64(part.lo), Len: part.hi - part.lo,
+				To: to.chunkAddr(view, chain.Serving[0], part.index), ToOff: part.off, RequestID: id,
 			})
 		})
 		if v.markDirty(to.file, &to.dirty, part.index); err != nil {

@@ -111,40 +111,40 @@ func (v *Volume) write(ctx context.Context, f file, d *dirtySet, p []byte, off i
 
 // writePiece sends one piece to the chain head, which responds once all replicas have it.
 func (v *Volume) writePiece(ctx context.Context, f file, pc piece, p []byte) error {
-	return v.mutateChunk(ctx, f, pc.index, func(ctx context.Context, addr string, at wire.Place, id chunkstore.Ticket) (*wire.ChangeReply, error) {
-		r, _, err := rpc.CallBulk(ctx, v.rpc, addr, wire.WriteChunk, &wire.WriteChunkRequest{Place: at, By: id, Off: pc.off}, [][]byte{p}, nil)
+	return v.mutateChunk(ctx, f, pc.index, func(ctx context.Context, addr string, at wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
+		r, _, err := rpc.CallBulk(ctx, v.rpc, addr, wire.WriteChunk, &wire.WriteChunkRequest{ChunkAddr: at, RequestID: id, Off: pc.off}, [][]byte{p}, nil)
 		return r, err
 	})
 }
 
 // mutateChunk applies a chunk mutation at most once. fn sends the request to the chain head, and
 // its retries carry the same request ID.
-func (v *Volume) mutateChunk(ctx context.Context, f file, index uint64, fn func(context.Context, string, wire.Place, chunkstore.Ticket) (*wire.ChangeReply, error)) error {
+func (v *Volume) mutateChunk(ctx context.Context, f file, index uint64, fn func(context.Context, string, wire.ChunkAddr, chunkstore.RequestID) (*wire.MutationReply, error)) error {
 	id := v.requestIDs.acquire(0)
 	defer func() { v.requestIDs.release(id) }()
 	sent := false // an earlier attempt may have been applied
-	return v.callHead(ctx, f, index, func(ctx context.Context, addr string, at wire.Place) error {
+	return v.callHead(ctx, f, index, func(ctx context.Context, addr string, at wire.ChunkAddr) error {
 		for {
 			r, err := fn(ctx, addr, at, id)
 			if err != nil {
 				sent = sent || classifyError(err) != classRedirect && !errors.Is(err, rpc.ErrUnavailable)
 				return err
 			}
-			if r.Newer == 0 {
+			if r.SeqFloor == 0 {
 				return nil
 			}
 			if sent {
 				return errOutcomeUnknown
 			}
 			v.requestIDs.release(id)
-			id = v.requestIDs.acquire(r.Newer)
+			id = v.requestIDs.acquire(r.SeqFloor)
 		}
 	})
 }
 
 // callHead calls fn with the head of a chunk's chain, retrying until it succeeds, fails permanently
 // or times out.
-func (v *Volume) callHead(ctx context.Context, f file, index uint64, fn func(ctx context.Context, addr string, at wire.Place) error) error {
+func (v *Volume) callHead(ctx context.Context, f file, index uint64, fn func(ctx context.Context, addr string, at wire.ChunkAddr) error) error {
 	r := newRetry(v.cfg.Timeout)
 	for {
 		view, chain, err := v.cluster.locate(f.layout, f.ino, index)
@@ -164,8 +164,8 @@ func (v *Volume) callHead(ctx context.Context, f file, index uint64, fn func(ctx
 	}
 }
 
-func (f file) chunkAddr(view *view, t placement.TargetID, index uint64) wire.Place {
-	return wire.Place{Target: t, Epoch: view.Epoch, Chunk: chunkstore.ID{Ino: f.ino, Index: index}, Layout: f.layout}
+func (f file) chunkAddr(view *view, t placement.TargetID, index uint64) wire.ChunkAddr {
+	return wire.ChunkAddr{Target: t, Epoch: view.Epoch, Chunk: chunkstore.ID{Ino: f.ino, Index: index}, Layout: f.layout}
 }
 
 // handleChunkError handles a failed chunk request that was routed with the map of epoch used. It

@@ -16,7 +16,7 @@ type lossEpochs [placement.MaxReplicas][placement.Groups]placement.Epoch
 func (l *lossEpochs) update(old, now *view) {
 	for r, pool := range old.Pools {
 		for g, c := range pool[:min(len(pool), len(now.Pools[r]), placement.Groups)] {
-			if now.Pools[r][g].Lost > c.Lost { // the last replica was removed
+			if now.Pools[r][g].LostUpTo > c.LostUpTo { // the last replica was removed
 				l[r][g] = now.Epoch
 			}
 		}
@@ -26,7 +26,7 @@ func (l *lossEpochs) update(old, now *view) {
 		oldNode, _ := old.Node(t.Node)
 		newNode, exists := now.Node(t.Node)
 		after, _ := now.Target(t.ID)
-		sameBoot[t.ID], down[t.ID] = !exists || oldNode.Machine() == newNode.Machine(), after.State == placement.Down
+		sameBoot[t.ID], down[t.ID] = !exists || oldNode.MachineBoot() == newNode.MachineBoot(), after.State == placement.Down
 		rebooted = rebooted || !sameBoot[t.ID]
 	}
 	// No machine rebooted, so all current members, including any added between the two maps, have

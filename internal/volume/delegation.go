@@ -30,13 +30,13 @@ type delegation struct {
 // AcquireDelegation requests a delegation of dir, which enables [Volume.CreateAsync] in it. It may
 // block for several seconds and fails while other clients use the directory. It returns EBUSY if
 // leases are not enabled or a delegation of dir was recently recalled or refused.
-func (v *Volume) Claim(ctx context.Context, dir posix.Ino) error {
+func (v *Volume) AcquireDelegation(ctx context.Context, dir posix.Ino) error {
 	s := v.leases.holder.Load()
 	if s == nil || !s.creates.mayRequestDelegation(dir) {
 		return syscall.EBUSY
 	}
 	epoch, serial := v.cluster.view.Load().Epoch, s.creates.serial.Add(1)
-	res, err := s.mutate(ctx, &posix.Cred{}, &command.Claim{Dir: dir})
+	res, err := s.mutate(ctx, &posix.Cred{}, &command.Delegate{Dir: dir})
 	if err != nil {
 		s.creates.returnDelegation(dir)
 		return err
@@ -65,7 +65,7 @@ func (p *pendingCreates) addDelegation(serial uint64, epoch placement.Epoch, res
 	}
 	p.dirs[res.Attr.Ino] = &delegation{id: serial, layout: res.Layout, attr: res.Attr, attrStale: true}
 	p.next = posix.Ino(res.Offset)
-	p.end, p.epoch = p.next+command.ClaimInos, epoch
+	p.end, p.epoch = p.next+command.InosPerDelegation, epoch
 	return nil
 }
 
@@ -84,7 +84,7 @@ func (p *pendingCreates) returnDelegation(dir posix.Ino) {
 // recordPoll records a successful recall poll that started at the given session age. After a long
 // gap between polls the leader may have revoked the delegations, so all are dropped.
 func (p *pendingCreates) recordPoll(start time.Duration) {
-	if start-time.Duration(p.lastPoll.Load()) > wire.ClaimTime {
+	if start-time.Duration(p.lastPoll.Load()) > wire.DelegationTTL {
 		p.mu.Lock()
 		clear(p.dirs)
 		p.mu.Unlock()
@@ -94,7 +94,7 @@ func (p *pendingCreates) recordPoll(start time.Duration) {
 
 // DelegationID returns the ID of this client's delegation of dir, or 0 if it has none. Each grant
 // has a new ID.
-func (v *Volume) Claimed(dir posix.Ino) uint64 {
+func (v *Volume) DelegationID(dir posix.Ino) uint64 {
 	s := v.leases.holder.Load()
 	if s == nil || !s.delegationsValid() {
 		return 0
@@ -110,7 +110,7 @@ func (v *Volume) Claimed(dir posix.Ino) uint64 {
 // delegationsValid reports whether the session has polled for recalls recently enough to rely on
 // its delegations.
 func (s *session) delegationsValid() bool {
-	return !s.ended.Load() && time.Since(s.opened)-time.Duration(s.creates.lastPoll.Load()) < wire.ClaimTime
+	return !s.ended.Load() && time.Since(s.opened)-time.Duration(s.creates.lastPoll.Load()) < wire.DelegationTTL
 }
 
 // invalidateAttrs marks the cached attributes as stale for every delegated directory that a command
@@ -134,7 +134,7 @@ func (p *pendingCreates) touchAtime(ino posix.Ino, now posix.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if d := p.dirs[ino]; d != nil {
-		d.attr.Read(now)
+		d.attr.UpdateAtime(now)
 	}
 }
 

@@ -78,7 +78,7 @@ func (h *Handle) create(ctx context.Context, at command.At, mode, umask posix.Mo
 		Read:      h.readable(),
 		Write:     h.writable() || h.flag&os.O_TRUNC != 0,
 		Append:    h.flag&os.O_APPEND != 0,
-		Nameless:  h.isTmpfile(),
+		Tmpfile:   h.isTmpfile(),
 	}
 	res, err := h.s.mutateWithAttr(ctx, h.cred, c)
 	if err != nil {
@@ -195,10 +195,10 @@ func (h *Handle) Closed() bool { return h.closed.Load() }
 func (h *Handle) Check(ctx context.Context) error { return h.checkReady(ctx, true) }
 
 // OpenAttr returns the file's attributes at the time it was opened.
-func (h *Handle) Opened() posix.Attr { return h.attr }
+func (h *Handle) OpenAttr() posix.Attr { return h.attr }
 
 // CreateAttr returns the file's initial attributes if this open created it, or else the zero Attr.
-func (h *Handle) Made() posix.Attr { return h.createAttr }
+func (h *Handle) CreateAttr() posix.Attr { return h.createAttr }
 
 // Stat returns the file's current attributes.
 func (h *Handle) Stat(ctx context.Context) (_ posix.Attr, err error) {
@@ -323,12 +323,12 @@ func (h *Handle) readWithinSize(ctx context.Context, p []byte, off int64) (int, 
 // O_APPEND it ignores off and appends, like pwrite(2) on Linux. With O_SYNC or O_DSYNC it syncs
 // before returning.
 func (h *Handle) WriteAt(ctx context.Context, p []byte, off int64) (n int, err error) {
-	return h.WriteAs(ctx, h.flag, p, off)
+	return h.WriteWithFlags(ctx, h.flag, p, off)
 }
 
 // WriteWithFlags is like WriteAt but takes O_APPEND, O_SYNC and O_DSYNC from flag, because fcntl(2)
 // and pwritev2(2) can override the flags given at open.
-func (h *Handle) WriteAs(ctx context.Context, flag int, p []byte, off int64) (n int, err error) {
+func (h *Handle) WriteWithFlags(ctx context.Context, flag int, p []byte, off int64) (n int, err error) {
 	if flag&os.O_APPEND != 0 {
 		_, n, err = h.append(ctx, flag, p)
 		return n, err
@@ -354,7 +354,7 @@ func (h *Handle) WriteAs(ctx context.Context, flag int, p []byte, off int64) (n 
 // exceeded.
 func (h *Handle) beginWrite(ctx context.Context, off int64, n int) (operation, error) {
 	if h.account.overQuota(off+int64(n) > h.f.size.Load()) {
-		h.account.Done(zones.Request{Class: zones.Denied})
+		h.account.Record(zones.Request{Class: zones.Denied})
 		return operation{}, syscall.EDQUOT
 	}
 	return h.v.beginOp(ctx, h.account, n)
@@ -364,7 +364,7 @@ func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64) (int,
 	if err := h.s.ensureLease(ctx); err != nil {
 		return 0, err
 	}
-	if err := h.Disarm(ctx, h.cred); err != nil {
+	if err := h.KillPrivileges(ctx, h.cred); err != nil {
 		return 0, err
 	}
 	version := h.f.writes.currentVersion()
@@ -383,12 +383,12 @@ func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64) (int,
 
 // KillPrivileges clears the file's capabilities and, unless cred is root, its setuid and setgid
 // bits, as a write by cred requires. Writes call it automatically with the opener's credentials.
-func (h *Handle) Disarm(ctx context.Context, cred *posix.Cred) error {
+func (h *Handle) KillPrivileges(ctx context.Context, cred *posix.Cred) error {
 	setid := cred.UID != 0 && h.f.setid.Load()
 	if !setid && !h.f.hasCaps.Load() {
 		return nil
 	}
-	if _, err := h.s.mutate(ctx, cred, &command.SetAttr{At: command.At{Dir: h.attr.Ino}, Mask: command.SetKill, Handle: true}); err != nil {
+	if _, err := h.s.mutate(ctx, cred, &command.SetAttr{At: command.At{Dir: h.attr.Ino}, Mask: command.SetKillPriv, Handle: true}); err != nil {
 		return err
 	}
 	if h.f.hasCaps.Store(false); setid {
@@ -413,7 +413,7 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte) (off int64, n i
 		return 0, 0, err
 	}
 	defer func() { b.end(0, n, err) }()
-	res, err := h.s.mutate(ctx, h.cred, &command.Reserve{Ino: h.attr.Ino, Bytes: int64(len(p))})
+	res, err := h.s.mutate(ctx, h.cred, &command.ReserveAppend{Ino: h.attr.Ino, Bytes: int64(len(p))})
 	if err != nil {
 		return 0, 0, err
 	}
@@ -485,7 +485,7 @@ func (h *Handle) reportWrites(ctx context.Context) error {
 	if w.Mtime == 0 {
 		return nil
 	}
-	res, err := h.s.mutate(ctx, &posix.Cred{}, &command.Report{Files: []command.Written{w}})
+	res, err := h.s.mutate(ctx, &posix.Cred{}, &command.ReportWrites{Files: []command.WriteReport{w}})
 	if err != nil {
 		h.f.writes.restore(w)
 		return err
@@ -503,7 +503,7 @@ func (h *Handle) Close() error {
 		h.v.inodes.put(h.f)
 		return nil
 	}
-	w := command.Written{Ino: h.attr.Ino, Close: true}
+	w := command.WriteReport{Ino: h.attr.Ino, Close: true}
 	if h.f != nil {
 		if h.writer {
 			w = h.f.writes.take(h.attr.Ino)

@@ -76,7 +76,7 @@ func (t *inodeTable) adoptMtime(a *posix.Attr, sentAt posix.Time) {
 }
 
 // takeUnreported returns and resets the unreported writes of all open files.
-func (t *inodeTable) takeUnreported() (all []command.Written) {
+func (t *inodeTable) takeUnreported() (all []command.WriteReport) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, i := range t.open {

@@ -24,7 +24,7 @@ type leases struct {
 // invalidate is called, possibly concurrently, when another client changes a leased inode or the
 // entry name in directory ino. That client's mutation blocks until invalidate returns or the lease
 // expires.
-func (v *Volume) KeepAnswers(invalidate func(ino posix.Ino, name string)) {
+func (v *Volume) EnableLeases(invalidate func(ino posix.Ino, name string)) {
 	v.usage.mount.Store(true)
 	v.spawn(func() {
 		for v.ctx.Err() == nil {
@@ -62,7 +62,7 @@ func (s *session) serveRecalls(invalidate func(posix.Ino, string)) error {
 			after = c.ID
 			s.v.leases.recalls.Add(1)
 			s.v.spawn(func() {
-				if c.Claim {
+				if c.Delegation {
 					s.creates.returnDelegation(c.Ino)
 				} else {
 					invalidate(c.Ino, c.Name)
@@ -87,11 +87,11 @@ type Lease struct {
 
 // LocallyModified reports whether this client has mutated any metadata since the lease began. A
 // client's own mutations cause no recalls.
-func (l *Lease) Overtaken() bool { return l.v.leases.mutations.Load() != l.mutations }
+func (l *Lease) LocallyModified() bool { return l.v.leases.mutations.Load() != l.mutations }
 
 // BeginLease starts a lease. Call it before sending the request, so that the lease expires no later
 // on the client than on the leader.
-func (v *Volume) Lease() Lease {
+func (v *Volume) BeginLease() Lease {
 	l := Lease{v: v, recalls: v.leases.recalls.Load(), mutations: v.leases.mutations.Load(), start: time.Now()}
 	if s := v.leases.holder.Load(); s != nil {
 		l.Session = s.id
@@ -100,10 +100,10 @@ func (v *Volume) Lease() Lease {
 }
 
 // DentryTTL returns the remaining time for which the dentry or listing may be cached.
-func (l *Lease) Name() time.Duration { return l.remaining(l.NameMs) }
+func (l *Lease) DentryTTL() time.Duration { return l.remaining(l.NameMs) }
 
 // AttrTTL returns the remaining time for which the attributes may be cached.
-func (l *Lease) Attr() time.Duration { return l.remaining(l.AttrMs) }
+func (l *Lease) AttrTTL() time.Duration { return l.remaining(l.AttrMs) }
 
 // remaining returns the unexpired part of a lease of ms milliseconds. It returns 0 after any
 // recall, because the recall may have overtaken the response.

@@ -76,7 +76,7 @@ func (p *account) overQuota(grows bool) bool {
 
 // updateLimits installs the limits that the leader returned for the reported zones. It reports
 // whether any has a quota, in which case the leader also needs the growth of open files.
-func (u *usageTracker) updateLimits(limits []wire.Limit, reported []wire.Use) (quota bool) {
+func (u *usageTracker) updateLimits(limits []wire.Limit, reported []wire.Usage) (quota bool) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if len(limits) == 0 && len(u.limits) == 0 {

@@ -97,7 +97,7 @@ func (v *Volume) readPiece(ctx context.Context, f file, pc piece, p []byte) (int
 			next = at + 1
 			target := chain.Serving[at]
 			addr = view.addrs[target]
-			req := wire.ReadChunkRequest{Place: f.chunkAddr(view, target, pc.index), Off: pc.off, Len: len(p)}
+			req := wire.ReadChunkRequest{ChunkAddr: f.chunkAddr(view, target, pc.index), Off: pc.off, Len: len(p)}
 			var n int
 			n, err = v.readHedged(r.nextAttempt(ctx), view, chain.Serving, at, req, p)
 			if err == nil {

@@ -88,7 +88,7 @@ func (a *Readahead) Read(ctx context.Context, p []byte, off int64) (int, error) 
 	if n == 0 && err == nil {
 		n, err = a.readDirect(ctx, p, off)
 	}
-	a.h.v.readaheadStats.Done(status, int64(n))
+	a.h.v.readaheadStats.Record(status, int64(n))
 	a.next = off + int64(n)
 	a.seqBytes += int64(n)
 	a.seqReads++

@@ -20,8 +20,8 @@ const (
 // block count and mtime of a file, usually when it is closed.
 type reportQueue struct {
 	mu       sync.Mutex
-	queue    []command.Written
-	inFlight []command.Written // the batch being sent
+	queue    []command.WriteReport
+	inFlight []command.WriteReport // the batch being sent
 	wake     chan struct{}
 	send     chan struct{} // semaphore: one sender at a time
 }
@@ -30,7 +30,7 @@ func newReportQueue() reportQueue {
 	return reportQueue{wake: make(chan struct{}, 1), send: make(chan struct{}, 1)}
 }
 
-func (r *reportQueue) add(w ...command.Written) {
+func (r *reportQueue) add(w ...command.WriteReport) {
 	r.mu.Lock()
 	r.queue = append(r.queue, w...)
 	r.mu.Unlock()
@@ -40,7 +40,7 @@ func (r *reportQueue) add(w ...command.Written) {
 	}
 }
 
-func (r *reportQueue) take() []command.Written {
+func (r *reportQueue) take() []command.WriteReport {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	n := min(len(r.queue), maxReportFiles)
@@ -103,7 +103,7 @@ func (s *session) flushReports() error {
 			return nil
 		}
 		// Reports are not idempotent, so retry indefinitely with the same sequence number.
-		if _, err := s.mutateWithTimeout(s.ctx, forever, &posix.Cred{}, &command.Report{Files: files}); err != nil {
+		if _, err := s.mutateWithTimeout(s.ctx, forever, &posix.Cred{}, &command.ReportWrites{Files: files}); err != nil {
 			return err
 		}
 	}

@@ -23,7 +23,7 @@ func newRequestIDs() *requestIDs { return &requestIDs{client: rand.Uint64() | 1}
 
 // acquire returns a request ID with a sequence number above floor. The following number is also
 // reserved for the caller, who must release the ID when the request completes or is abandoned.
-func (t *requestIDs) acquire(floor uint64) chunkstore.Ticket {
+func (t *requestIDs) acquire(floor uint64) chunkstore.RequestID {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	now := uint64(time.Now().UnixNano())
@@ -32,10 +32,10 @@ func (t *requestIDs) acquire(floor uint64) chunkstore.Ticket {
 	}
 	t.last = max(t.last+2, now+t.skew+1)
 	t.inFlight = append(t.inFlight, t.last)
-	return chunkstore.Ticket{Client: t.client, Number: t.last, Done: t.inFlight[0]}
+	return chunkstore.RequestID{Client: t.client, Number: t.last, OldestPending: t.inFlight[0]}
 }
 
-func (t *requestIDs) release(used chunkstore.Ticket) {
+func (t *requestIDs) release(used chunkstore.RequestID) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if i, ok := slices.BinarySearch(t.inFlight, used.Number); ok {

@@ -62,7 +62,7 @@ func (r *retry) nextAttempt(ctx context.Context) context.Context {
 	if r.tries++; r.tries == 1 {
 		return ctx
 	}
-	return rpc.Again(ctx, zones.Retries{Count: r.tries - 1, Elapsed: time.Since(r.start)})
+	return rpc.WithRetries(ctx, zones.Retries{Count: r.tries - 1, Elapsed: time.Since(r.start)})
 }
 
 // withAttemptTimeout limits one attempt, so that a hung node cannot consume the whole deadline.

@@ -22,7 +22,7 @@ func TestClassifyError(t *testing.T) {
 		{"errno", wire.Fail(syscall.ENOENT), classFinal},
 		{"not leader", wire.NotLeader("a:1"), classRedirect},
 		{"busy", wire.Busy("full"), classBusy},
-		{"corrupt", wire.Damaged("sector 3"), classFinal},
+		{"corrupt", wire.IOError("sector 3"), classFinal},
 		{"refused", fmt.Errorf("dial: %w", rpc.ErrUnavailable), classUnreachable},
 		{"connection lost", fmt.Errorf("call: %w", rpc.ErrUnknown), classUnreachable},
 		{"context", context.Canceled, classFinal},

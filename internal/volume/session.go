@@ -95,7 +95,7 @@ func (v *Volume) withSession(ctx context.Context, fn func(*session) error) error
 // once. POSIX errors are returned as syscall.Errno. After a context error or ErrUnavailable, the
 // outcome is unknown.
 func (v *Volume) Mutate(ctx context.Context, cred *posix.Cred, cmd command.Command) (res command.Result, err error) {
-	b, err := v.beginOp(ctx, v.accountFor(ctx, cred, command.Files(cmd)[0]), 0)
+	b, err := v.beginOp(ctx, v.accountFor(ctx, cred, command.Paths(cmd)[0]), 0)
 	if err != nil {
 		return res, err
 	}
@@ -140,10 +140,10 @@ func (s *session) mutateWithTimeout(ctx context.Context, timeout time.Duration, 
 	}
 	switch cmd.(type) {
 	case *command.CreateMany:
-	case *command.Report:
+	case *command.ReportWrites:
 		s.creates.flushAll()
 	default:
-		files := command.Files(cmd)
+		files := command.Paths(cmd)
 		s.creates.flush(files...)
 		s.creates.invalidateAttrs(files)
 		defer s.creates.invalidateAttrs(files)
@@ -152,7 +152,7 @@ func (s *session) mutateWithTimeout(ctx context.Context, timeout time.Duration, 
 	seq, acked := s.seqs.take()
 	e := &command.Entry{Header: command.Header{Session: s.id, Seq: seq, Acked: acked, Cred: *cred}, Cmd: cmd}
 	res, err := s.sendEntry(ctx, &r, e)
-	if k := cmd.Kind(); k != command.KindAccessed && k != command.KindLock {
+	if k := cmd.Kind(); k != command.KindUpdateAtimes && k != command.KindLock {
 		s.v.leases.mutations.Add(1)
 	}
 	if opensHandle(cmd) && !isDefinitive(err) {
@@ -248,7 +248,7 @@ func (s *session) undoOpen(e *command.Entry) {
 	res, err := s.sendEntry(s.ctx, &r, e)
 	s.seqs.finish(e.Seq)
 	if err == nil {
-		s.reports.add(command.Written{Ino: res.Attr.Ino, Close: true})
+		s.reports.add(command.WriteReport{Ino: res.Attr.Ino, Close: true})
 	}
 }
 
@@ -288,8 +288,8 @@ func (s *session) checkAlive(ctx context.Context) bool {
 	r := newRetry(s.v.cfg.Timeout)
 	seq, acked := s.seqs.take()
 	defer s.seqs.finish(seq)
-	noop := &command.Entry{Header: command.Header{Session: s.id, Seq: seq, Acked: acked}, Cmd: &command.Report{}}
-	res, err := callLeaderWith(ctx, s.v, &r, wire.Mutate(command.KindReport), noop)
+	noop := &command.Entry{Header: command.Header{Session: s.id, Seq: seq, Acked: acked}, Cmd: &command.ReportWrites{}}
+	res, err := callLeaderWith(ctx, s.v, &r, wire.Mutate(command.KindReportWrites), noop)
 	if IsErrno(err, syscall.ESTALE) || err == nil && res.Errno == syscall.ESTALE {
 		s.markExpired()
 	}
@@ -324,7 +324,7 @@ func (s *session) renewLease(ctx context.Context) (ttl time.Duration, err error)
 		opened, closed := s.readOpens.beginRenewal()
 		usage, rollback := s.v.usage.take()
 		caches, rollbackCaches := s.v.caches.take()
-		req := &wire.KeepAliveRequest{Session: s.id, Term: s.term, Opened: opened, Closed: closed, Uses: usage, Caches: caches}
+		req := &wire.KeepAliveRequest{Session: s.id, Term: s.term, Opened: opened, Closed: closed, Usage: usage, Caches: caches}
 		r, err := CallLeader(ctx, s.v, wire.KeepAlive, req)
 		if err != nil {
 			rollback()

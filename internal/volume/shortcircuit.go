@@ -40,7 +40,7 @@ type shortCircuit struct {
 
 // localNode is the connection state of a node that may be on this machine.
 type localNode struct {
-	peer     *shortcircuit.Peer // nil if the node is remote or not yet connected
+	peer     *shortcircuit.Client // nil if the node is remote or not yet connected
 	lastDial time.Time
 	dialDone chan struct{} // closed when the last dial completes
 }
@@ -61,7 +61,7 @@ type location struct {
 	seqReads  atomic.Int32 // consecutive nearly sequential reads
 
 	prefetched atomic.Int64 // end offset of the prefetched range
-	peer       *shortcircuit.Peer
+	peer       *shortcircuit.Client
 	stamp      shortcircuit.Stamp
 	chunkstore.Location
 
@@ -116,7 +116,7 @@ func (l *location) prefetch(t placement.TargetID, off, n int64) {
 	if done := l.prefetched.Load(); off+n+localPrefetchBytes > done {
 		begin := max(done, off+n) // ranges past the segment are ignored
 		if l.prefetched.CompareAndSwap(done, begin+localPrefetchBytes) {
-			l.peer.Fetch(t, &l.Location, begin, begin+localPrefetchBytes)
+			l.peer.Prefetch(t, &l.Location, begin, begin+localPrefetchBytes)
 		}
 	}
 }
@@ -128,7 +128,7 @@ func newShortCircuit() *shortCircuit {
 
 // peer returns the connection to a node on this machine, or nil. It dials in the background and
 // waits until at most timeout after the dial started.
-func (l *shortCircuit) peer(instance uint64, timeout time.Duration) *shortcircuit.Peer {
+func (l *shortCircuit) peer(instance uint64, timeout time.Duration) *shortcircuit.Client {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	n := l.nodes[instance]
@@ -163,7 +163,7 @@ func (l *shortCircuit) peer(instance uint64, timeout time.Duration) *shortcircui
 }
 
 // dropPeer closes the connection to a daemon that has exited. The next read redials immediately.
-func (l *shortCircuit) dropPeer(instance uint64, peer *shortcircuit.Peer) {
+func (l *shortCircuit) dropPeer(instance uint64, peer *shortcircuit.Client) {
 	l.mu.Lock()
 	if n := l.nodes[instance]; n.peer == peer {
 		n.peer, n.lastDial = nil, time.Time{}
@@ -200,7 +200,7 @@ func (v *Volume) readShortCircuit(ctx context.Context, view *view, t placement.T
 		}
 	}
 	if l.peer == nil && len(p) < largeReadBytes && l.requested.Add(int64(len(p))) <= max(initialRPCBytes, int64(len(p))) {
-		v.locationStats.Done(zones.Scarce, 0)
+		v.locationStats.Record(zones.Scarce, 0)
 		return 0, false
 	}
 	status := zones.Hit
@@ -221,12 +221,12 @@ func (v *Volume) readShortCircuit(ctx context.Context, view *view, t placement.T
 		switch {
 		case err == nil:
 			v.metrics.local.Add(uint64(n))
-			v.locationStats.Done(status, 1)
+			v.locationStats.Record(status, 1)
 			return n, true
-		case errors.Is(err, shortcircuit.ErrGone):
+		case errors.Is(err, shortcircuit.ErrDisconnected):
 			v.shortCircuit.dropPeer(instance, peer)
 			return 0, false
-		case !errors.Is(err, shortcircuit.ErrOutdated) || try > 0:
+		case !errors.Is(err, shortcircuit.ErrStale) || try > 0:
 			v.shortCircuit.locations.Remove(at)
 			return 0, false
 		}
@@ -235,15 +235,15 @@ func (v *Volume) readShortCircuit(ctx context.Context, view *view, t placement.T
 }
 
 // locateSegment fetches and caches the on-disk location of a segment. It returns nil on failure.
-func (v *Volume) locateSegment(ctx context.Context, peer *shortcircuit.Peer, addr string, at segment, req *wire.ReadChunkRequest) *location {
+func (v *Volume) locateSegment(ctx context.Context, peer *shortcircuit.Client, addr string, at segment, req *wire.ReadChunkRequest) *location {
 	r, err := rpc.Call(ctx, v.rpc, addr, wire.LocateChunk, &wire.ChunkRange{
-		Place: req.Place, Off: at.part * maxPiece, Len: maxPiece,
+		ChunkAddr: req.ChunkAddr, Off: at.part * maxPiece, Len: maxPiece,
 	})
 	if err != nil {
 		v.shortCircuit.locations.Remove(at)
 		return nil
 	}
-	l := &location{peer: peer, hot: r.Again, stamp: shortcircuit.Stamp{Key: r.Key, Epoch: r.MapEpoch, Count: r.Count}, Location: r.Location}
+	l := &location{peer: peer, hot: r.Hot, stamp: shortcircuit.Stamp{Key: r.Key, Epoch: r.MapEpoch, Count: r.Count}, Location: r.Location}
 	v.shortCircuit.locations.Add(at, l)
 	return l
 }

@@ -38,10 +38,10 @@ func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error 
 	a, err := h.stat(ctx)
 	grows := mode&unix.FALLOC_FL_KEEP_SIZE == 0 && off+n > a.Size
 	if err == nil && grows { // check quotas first, because write reports are never rejected
-		_, err = h.setAttr(ctx, &command.SetAttr{Mask: command.SetBelow, Size: off + n, Below: h.account.top})
+		_, err = h.setAttr(ctx, &command.SetAttr{Mask: command.CheckQuota, Size: off + n, QuotaDir: h.account.top})
 	}
 	if err == nil {
-		err = h.Disarm(ctx, h.cred)
+		err = h.KillPrivileges(ctx, h.cred)
 	}
 	switch {
 	case err != nil:
@@ -74,8 +74,8 @@ func (v *Volume) checkFreeSpace(ctx context.Context, n int64) error {
 // extendTo grows the file to at least end bytes, retrying if it races with a truncate.
 func (h *Handle) extendTo(ctx context.Context, end int64) error {
 	for {
-		w := command.Written{Ino: h.attr.Ino, End: end, Mtime: posix.TimeOf(time.Now()), Version: h.f.writes.currentVersion()}
-		res, err := h.s.mutate(ctx, &posix.Cred{}, &command.Report{Files: []command.Written{w}})
+		w := command.WriteReport{Ino: h.attr.Ino, End: end, Mtime: posix.TimeOf(time.Now()), Version: h.f.writes.currentVersion()}
+		res, err := h.s.mutate(ctx, &posix.Cred{}, &command.ReportWrites{Files: []command.WriteReport{w}})
 		switch {
 		case err != nil:
 			return err
@@ -97,8 +97,8 @@ func (h *Handle) punchHole(ctx context.Context, off, end int64) error {
 	version, f := h.f.writes.currentVersion(), h.f.file
 	err := h.v.forEachChunk(ctx, f, off, end, func(index uint64, lo, hi int64) error {
 		defer h.v.markDirty(f, &h.f.dirty, index)
-		return h.v.mutateChunk(ctx, f, index, func(ctx context.Context, addr string, at wire.Place, id chunkstore.Ticket) (*wire.ChangeReply, error) {
-			return rpc.Call(ctx, h.v.rpc, addr, wire.PunchChunk, &wire.PunchChunkRequest{Place: at, By: id, Off: lo, Len: hi - lo})
+		return h.v.mutateChunk(ctx, f, index, func(ctx context.Context, addr string, at wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
+			return rpc.Call(ctx, h.v.rpc, addr, wire.PunchChunk, &wire.PunchChunkRequest{ChunkAddr: at, RequestID: id, Off: lo, Len: hi - lo})
 		})
 	})
 	h.f.writes.recordPunch(version)
@@ -166,8 +166,8 @@ func (v *Volume) seekHole(ctx context.Context, f file, off, size int64) (int64, 
 
 // listExtents returns the allocated extents in the range [lo, hi) of a chunk.
 func (v *Volume) listExtents(ctx context.Context, f file, index uint64, lo, hi int64) (found []chunkstore.Extent, _ error) {
-	err := v.callHead(ctx, f, index, func(ctx context.Context, addr string, at wire.Place) error {
-		r, err := rpc.Call(ctx, v.rpc, addr, wire.ChunkMap, &wire.ChunkRange{Place: at, Off: lo, Len: hi - lo})
+	err := v.callHead(ctx, f, index, func(ctx context.Context, addr string, at wire.ChunkAddr) error {
+		r, err := rpc.Call(ctx, v.rpc, addr, wire.ChunkMap, &wire.ChunkRange{ChunkAddr: at, Off: lo, Len: hi - lo})
 		if err == nil {
 			found = r.Extents
 		}

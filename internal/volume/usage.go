@@ -42,7 +42,7 @@ type accountKey struct {
 
 // account holds the usage counters and limits of one user in one top-level directory.
 type account struct {
-	zones.Counts
+	zones.Counters
 	user     string
 	top      string
 	reported []uint64                 // counter values at the last report; guarded by usageTracker.mu
@@ -60,7 +60,7 @@ type accountContextKey struct{}
 // WithAccount returns a context whose requests are accounted to uid and the given top-level
 // directory. It is needed when the request's credentials and path do not identify them, as in calls
 // by inode number.
-func Charge(ctx context.Context, uid uint32, directory string) context.Context {
+func WithAccount(ctx context.Context, uid uint32, directory string) context.Context {
 	return context.WithValue(ctx, accountContextKey{}, accountKey{uid, directory})
 }
 
@@ -116,7 +116,7 @@ func (u *usageTracker) getAccount(key accountKey) *account {
 // identifies the file only by inode number.
 func (p *account) setQuotaDir(cmd command.Command) {
 	if c, ok := cmd.(*command.SetAttr); ok && c.Mask&command.SetSize != 0 && c.At.Path == "" && p.top != "/" {
-		c.Mask, c.Below = c.Mask|command.SetBelow, p.top
+		c.Mask, c.QuotaDir = c.Mask|command.CheckQuota, p.top
 	}
 }
 
@@ -130,7 +130,7 @@ type operation struct {
 func (v *Volume) beginOp(ctx context.Context, p *account, bytes int) (operation, error) {
 	if l := p.limits.Load(); l != nil {
 		if err := throttle(ctx, *l, bytes, v.cfg.Timeout); err != nil {
-			p.Done(zones.Request{Class: zones.Retry})
+			p.Record(zones.Request{Class: zones.Retry})
 			return operation{}, err
 		}
 	}
@@ -139,7 +139,7 @@ func (v *Volume) beginOp(ctx context.Context, p *account, bytes int) (operation,
 
 // end records the request's byte counts, outcome and latency.
 func (b operation) end(read, wrote int, err error) {
-	b.Done(zones.Request{In: int64(wrote), Out: int64(read), Class: classOf(err), Elapsed: time.Since(b.start)})
+	b.Record(zones.Request{In: int64(wrote), Out: int64(read), Class: classOf(err), Elapsed: time.Since(b.start)})
 }
 
 // classOf returns the statistics class of a request that returned err.
@@ -154,9 +154,9 @@ func classOf(err error) zones.Class {
 	case errors.As(err, &errno):
 		return zones.ClassOf(errno)
 	case errors.Is(err, ErrClosed):
-		return zones.Client
+		return zones.ClientError
 	}
-	return zones.Broken
+	return zones.ServerError
 }
 
 // pending reports whether there is unreported usage.
@@ -172,7 +172,7 @@ func (u *usageTracker) pending() bool {
 }
 
 // take returns the usage per zone since the last report. Call rollback if sending it fails.
-func (u *usageTracker) take() (list []wire.Use, rollback func()) {
+func (u *usageTracker) take() (list []wire.Usage, rollback func()) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	before := map[*account][]uint64{}
@@ -181,7 +181,7 @@ func (u *usageTracker) take() (list []wire.Use, rollback func()) {
 		sums[limitKey{zones.Servers, zones.Fuse}] = nil // report idle mounts too
 	}
 	for _, p := range u.accounts {
-		now := p.Numbers()
+		now := p.Snapshot()
 		delta := subCounters(now, p.reported)
 		if zones.RequestsOf(delta) == 0 {
 			continue
@@ -192,7 +192,7 @@ func (u *usageTracker) take() (list []wire.Use, rollback func()) {
 		}
 	}
 	for key, sum := range sums {
-		list = append(list, wire.Use{Filter: key.filter, Name: key.name, Numbers: sum})
+		list = append(list, wire.Usage{Filter: key.filter, Name: key.name, Counters: sum})
 	}
 	return list, func() {
 		u.mu.Lock()

@@ -49,7 +49,7 @@ func TestThrottle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		u := newUsageTracker("")
 		p := u.getAccount(accountKey{uid: 4711})
-		reported := []wire.Use{{Filter: "user", Name: p.user}}
+		reported := []wire.Usage{{Filter: "user", Name: p.user}}
 		u.updateLimits([]wire.Limit{{Filter: "user", Name: p.user, Requests: 5}}, reported)
 		time.Sleep(time.Minute)
 		start, waits := time.Now(), make(chan time.Duration, 10)

@@ -42,8 +42,8 @@ type Volume struct {
 	usage        *usageTracker
 	caches       cacheRegistry
 
-	locationStats, readaheadStats *zones.CacheCounts // cache statistics
-	prefetchBytes                 atomic.Int64       // bytes held in prefetch buffers
+	locationStats, readaheadStats *zones.CacheCounters // cache statistics
+	prefetchBytes                 atomic.Int64         // bytes held in prefetch buffers
 
 	ctx  context.Context // canceled by Close
 	stop context.CancelFunc
@@ -77,8 +77,8 @@ func Dial(ctx context.Context, cfg Config) (*Volume, error) {
 		usage:        newUsageTracker(cfg.Job),
 	}
 	v.dirty.cluster, v.inodes.cluster = v.cluster, v.cluster
-	v.locationStats = v.AddCache("client places", func() (capacity, used int64) { return maxLocations, int64(v.shortCircuit.locations.Len()) })
-	v.readaheadStats = v.AddCache("client data", func() (capacity, used int64) {
+	v.locationStats = v.RegisterCache("client places", func() (capacity, used int64) { return maxLocations, int64(v.shortCircuit.locations.Len()) })
+	v.readaheadStats = v.RegisterCache("client data", func() (capacity, used int64) {
 		return v.inodes.count() * readaheadWindow * readaheadBytes, v.prefetchBytes.Load()
 	})
 	v.ctx, v.stop = context.WithCancel(context.Background())

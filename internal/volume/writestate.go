@@ -128,10 +128,10 @@ func (c *writeState) invalidateBlocks() {
 }
 
 // take returns the unreported state and resets it.
-func (c *writeState) take(ino posix.Ino) command.Written {
+func (c *writeState) take(ino posix.Ino) command.WriteReport {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	w := command.Written{Ino: ino, End: c.end, Mtime: c.mtime, Blocks: c.blocks, Version: c.baseVersion}
+	w := command.WriteReport{Ino: ino, End: c.end, Mtime: c.mtime, Blocks: c.blocks, Version: c.baseVersion}
 	if c.mtime != 0 && (c.blocksUnknown || c.raced) {
 		w.Blocks = -1
 	}
@@ -141,7 +141,7 @@ func (c *writeState) take(ino posix.Ino) command.Written {
 
 // restore puts back the state from a failed report. It may be stale by now, so the next report
 // makes the leader query the targets.
-func (c *writeState) restore(w command.Written) {
+func (c *writeState) restore(w command.WriteReport) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.end, c.mtime = max(c.end, w.End), max(c.mtime, w.Mtime)

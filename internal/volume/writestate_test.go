@@ -45,42 +45,42 @@ func TestWriteState(t *testing.T) {
 		name string
 		attr posix.Attr
 		do   func(*writeState)
-		want command.Written // Mtime is not compared
+		want command.WriteReport // Mtime is not compared
 	}{
-		{"nothing written", fresh, func(*writeState) {}, command.Written{}},
-		{"one write", fresh, func(c *writeState) { c.recordWrite(0, 5, c.currentVersion()) }, command.Written{End: 5, Blocks: 8, Version: 10}},
+		{"nothing written", fresh, func(*writeState) {}, command.WriteReport{}},
+		{"one write", fresh, func(c *writeState) { c.recordWrite(0, 5, c.currentVersion()) }, command.WriteReport{End: 5, Blocks: 8, Version: 10}},
 		{"sectors shared by writes count once", fresh, func(c *writeState) {
 			c.recordWrite(0, 100, c.currentVersion())
 			c.recordWrite(100, 5000, c.currentVersion())
-		}, command.Written{End: 5100, Blocks: 16, Version: 10}},
+		}, command.WriteReport{End: 5100, Blocks: 16, Version: 10}},
 		{"a full file overwritten", posix.Attr{Version: 3, Size: 8192, Blocks: 16}, func(c *writeState) {
 			c.recordWrite(4096, 4096, c.currentVersion())
-		}, command.Written{End: 8192, Version: 3}},
+		}, command.WriteReport{End: 8192, Version: 3}},
 		{"a file with holes", posix.Attr{Version: 3, Size: 8192, Blocks: 8}, func(c *writeState) {
 			c.recordWrite(4096, 10, c.currentVersion())
-		}, command.Written{End: 4106, Blocks: -1, Version: 3}},
+		}, command.WriteReport{End: 4106, Blocks: -1, Version: 3}},
 		{"modified by another client between writes", fresh, func(c *writeState) {
 			c.recordWrite(0, 9000, c.currentVersion())
 			c.observeVersion(12)
 			c.recordWrite(0, 10, c.currentVersion())
-		}, command.Written{End: 9000, Blocks: -1, Version: 12}},
+		}, command.WriteReport{End: 9000, Blocks: -1, Version: 12}},
 		{"truncated by this client", fresh, func(c *writeState) {
 			c.recordWrite(0, 9000, c.currentVersion())
 			c.recordTruncate(0, 12)
 			c.recordWrite(0, 10, c.currentVersion())
-		}, command.Written{End: 10, Blocks: 8, Version: 12}},
+		}, command.WriteReport{End: 10, Blocks: 8, Version: 12}},
 		{"single appender", fresh, func(c *writeState) {
 			c.recordReservation(11, 0, 0)
 			c.recordWrite(0, 10, c.currentVersion())
 			c.recordReservation(12, 10, 10)
 			c.recordWrite(10, 10, c.currentVersion())
-		}, command.Written{End: 20, Blocks: 8, Version: 12}},
+		}, command.WriteReport{End: 20, Blocks: 8, Version: 12}},
 		{"concurrent appenders", fresh, func(c *writeState) {
 			c.recordReservation(11, 0, 0)
 			c.recordWrite(0, 10, c.currentVersion())
 			c.recordReservation(15, 30, 10)
 			c.recordWrite(30, 10, c.currentVersion())
-		}, command.Written{End: 40, Blocks: -1, Version: 15}},
+		}, command.WriteReport{End: 40, Blocks: -1, Version: 15}},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {

@@ -6,7 +6,7 @@ import "github.com/benchfs/benchfs/internal/wal/frame"
 // is the concatenation of the given slices.
 func appendFrame(b []byte, start int64, record [][]byte) []byte {
 	at := len(b)
-	b = append(b, make([]byte, frame.Head)...)
+	b = append(b, make([]byte, frame.HeaderSize)...)
 	for _, part := range record {
 		b = append(b, part...)
 	}
@@ -19,10 +19,10 @@ func appendFrame(b []byte, start int64, record [][]byte) []byte {
 func nextFrame(b []byte, at int64) (n int64, corrupt bool) {
 	n = int64(len(b))
 	for i := int64(frame.Align); i < int64(len(b)); i += frame.Align {
-		if n == int64(len(b)) && frame.Open(b[i:], 0, at+i) != nil {
+		if n == int64(len(b)) && frame.Decode(b[i:], 0, at+i) != nil {
 			n = i
 		}
-		if n < int64(len(b)) && frame.Open(b[i:], at+1, at+i) != nil {
+		if n < int64(len(b)) && frame.Decode(b[i:], at+1, at+i) != nil {
 			return n, true
 		}
 	}

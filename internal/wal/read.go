@@ -22,7 +22,7 @@ type Position struct {
 // position to resume at. record is valid only during the call, and next is the position after it.
 //
 // Torn writes and corrupt records are skipped, and logged with their file and offset.
-func (l *Journal) Read(from Position, fn func(record []byte, next Position) error) (Position, error) {
+func (l *Log) Read(from Position, fn func(record []byte, next Position) error) (Position, error) {
 	for {
 		s, last, ok := l.findSegment(from.Segment)
 		if !ok {
@@ -49,7 +49,7 @@ func (l *Journal) Read(from Position, fn func(record []byte, next Position) erro
 }
 
 // ReadSegment is like [Log.Read], but reads only the records of s.
-func (l *Journal) ReadSegment(s Segment, fn func(record []byte, next Position) error) error {
+func (l *Log) ReadSegment(s Segment, fn func(record []byte, next Position) error) error {
 	from := Position{Segment: s.Number}
 	b, err := l.readRange(from, s.Bytes)
 	if err == nil {
@@ -60,7 +60,7 @@ func (l *Journal) ReadSegment(s Segment, fn func(record []byte, next Position) e
 
 // findSegment returns the first segment at or after number, and whether it is the newest, which may
 // still grow.
-func (l *Journal) findSegment(number uint64) (s Segment, last, ok bool) {
+func (l *Log) findSegment(number uint64) (s Segment, last, ok bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	i := slices.IndexFunc(l.segments, func(s Segment) bool { return s.Number >= number })
@@ -71,7 +71,7 @@ func (l *Journal) findSegment(number uint64) (s Segment, last, ok bool) {
 }
 
 // readRange reads a segment's bytes in [from.Offset, to).
-func (l *Journal) readRange(from Position, to int64) ([]byte, error) {
+func (l *Log) readRange(from Position, to int64) ([]byte, error) {
 	f, err := l.cfg.FS.OpenFile(l.path(from.Segment), os.O_RDONLY, 0)
 	if err != nil {
 		return nil, err
@@ -85,14 +85,14 @@ func (l *Journal) readRange(from Position, to int64) ([]byte, error) {
 }
 
 // scan calls fn for each record in b, which was read at from.
-func (l *Journal) scan(b []byte, from Position, fn func(record []byte, next Position) error) (Position, error) {
+func (l *Log) scan(b []byte, from Position, fn func(record []byte, next Position) error) (Position, error) {
 	for len(b) > 0 {
-		record := frame.Open(b, 0, from.Offset)
+		record := frame.Decode(b, 0, from.Offset)
 		n := int64(0)
 		if record == nil {
 			n = l.skipInvalid(b, from)
 		} else {
-			n = min(frame.Bytes(len(record)), int64(len(b))) // a crash may have truncated the padding
+			n = min(frame.Size(len(record)), int64(len(b))) // a crash may have truncated the padding
 		}
 		next := Position{from.Segment, from.Offset + n}
 		if record != nil {
@@ -106,7 +106,7 @@ func (l *Journal) scan(b []byte, from Position, fn func(record []byte, next Posi
 }
 
 // skipInvalid logs the invalid data at the start of b and returns its length.
-func (l *Journal) skipInvalid(b []byte, at Position) int64 {
+func (l *Log) skipInvalid(b []byte, at Position) int64 {
 	n, corrupt := nextFrame(b, at.Offset)
 	fields := []zap.Field{zap.String("file", l.path(at.Segment)), zap.Int64("offset", at.Offset), zap.Int64("bytes", n)}
 	if corrupt {

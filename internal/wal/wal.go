@@ -34,7 +34,7 @@ type Config struct {
 
 // Log is an open write-ahead log, safe for concurrent use. It consists of numbered segment files. A
 // segment is never appended to after the log is reopened.
-type Journal struct {
+type Log struct {
 	cfg Config
 
 	mu       sync.Mutex
@@ -71,14 +71,14 @@ var (
 const suffix = ".journal"
 
 // Open opens the log in cfg.Dir. It lists the segments but does not read them.
-func Open(cfg Config) (*Journal, error) {
+func Open(cfg Config) (*Log, error) {
 	cfg.SegmentBytes = cmp.Or(cfg.SegmentBytes, 16<<20)
 	cfg.Log = cmp.Or(cfg.Log, zap.NewNop())
 	if cfg.FS == nil {
 		cfg.FS = vfs.OS
 	}
-	l := &Journal{cfg: cfg}
-	mkdir := vfs.MakeDir
+	l := &Log{cfg: cfg}
+	mkdir := vfs.MkdirAllSync
 	if cfg.BestEffort {
 		mkdir = vfs.FS.MkdirAll
 	}
@@ -108,11 +108,11 @@ func Open(cfg Config) (*Journal, error) {
 }
 
 // alreadyDropped reports whether err means that another process dropped the segment.
-func (l *Journal) alreadyDropped(err error) bool {
+func (l *Log) alreadyDropped(err error) bool {
 	return l.cfg.BestEffort && errors.Is(err, os.ErrNotExist)
 }
 
-func (l *Journal) path(n uint64) string {
+func (l *Log) path(n uint64) string {
 	return filepath.Join(l.cfg.Dir, fmt.Sprintf("%016d%s", n, suffix))
 }
 
@@ -122,7 +122,7 @@ func (l *Journal) path(n uint64) string {
 //
 // After a failed write or sync the on-disk state is unknown, so all later calls fail too. The
 // exception is ENOSPC from a write, which may be retried.
-func (l *Journal) Append(record ...[]byte) (segment uint64, err error) {
+func (l *Log) Append(record ...[]byte) (segment uint64, err error) {
 	l.mu.Lock()
 	b := l.pending
 	first := b == nil
@@ -147,7 +147,7 @@ func (l *Journal) Append(record ...[]byte) (segment uint64, err error) {
 }
 
 // write appends records to the active segment. The caller must hold l.writeMu.
-func (l *Journal) write(records [][][]byte) (segment uint64, err error) {
+func (l *Log) write(records [][][]byte) (segment uint64, err error) {
 	if err := l.Err(); err != nil {
 		return 0, err
 	}
@@ -184,7 +184,7 @@ func (l *Journal) write(records [][][]byte) (segment uint64, err error) {
 	return last.Number, nil
 }
 
-func (l *Journal) sync(newSegment bool) error {
+func (l *Log) sync(newSegment bool) error {
 	if err := beforeSync.Pass(); err != nil {
 		return err
 	}
@@ -199,7 +199,7 @@ func (l *Journal) sync(newSegment bool) error {
 	return afterSync.Pass()
 }
 
-func (l *Journal) syncDir() error {
+func (l *Log) syncDir() error {
 	if l.cfg.BestEffort {
 		return nil
 	}
@@ -208,7 +208,7 @@ func (l *Journal) syncDir() error {
 
 // activeSegment returns the segment to append to, starting one if there is none or it is full. The
 // caller must hold l.writeMu.
-func (l *Journal) activeSegment() (Segment, error) {
+func (l *Log) activeSegment() (Segment, error) {
 	if l.file != nil {
 		if last := l.newest(); last.Bytes < l.cfg.SegmentBytes {
 			return last, nil
@@ -218,7 +218,7 @@ func (l *Journal) activeSegment() (Segment, error) {
 }
 
 // newest returns the segment with the highest number, or the zero value.
-func (l *Journal) newest() Segment {
+func (l *Log) newest() Segment {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if len(l.segments) == 0 {
@@ -228,7 +228,7 @@ func (l *Journal) newest() Segment {
 }
 
 // startSegment closes the active segment and creates the next. The caller must hold l.writeMu.
-func (l *Journal) startSegment() (Segment, error) {
+func (l *Log) startSegment() (Segment, error) {
 	if err := l.closeSegment(); err != nil {
 		return Segment{}, err
 	}
@@ -245,7 +245,7 @@ func (l *Journal) startSegment() (Segment, error) {
 }
 
 // closeSegment closes the active segment, if any. The caller must hold l.writeMu.
-func (l *Journal) closeSegment() error {
+func (l *Log) closeSegment() error {
 	f := l.file
 	l.file = nil
 	if f == nil {
@@ -256,7 +256,7 @@ func (l *Journal) closeSegment() error {
 
 // Rotate ensures that the active segment is empty and returns its number, so that later records are
 // separate from earlier ones. The number is never reused, even after Drop or a power loss.
-func (l *Journal) Cut() (segment uint64, err error) {
+func (l *Log) Rotate() (segment uint64, err error) {
 	l.writeMu.Lock()
 	defer l.writeMu.Unlock()
 	if last := l.newest(); l.file != nil && last.Bytes == 0 {
@@ -271,7 +271,7 @@ func (l *Journal) Cut() (segment uint64, err error) {
 
 // Drop durably deletes the segments for which unneeded returns true. It always keeps the newest
 // segment. unneeded must not call methods of the log.
-func (l *Journal) Drop(unneeded func(segment uint64) bool) error {
+func (l *Log) Drop(unneeded func(segment uint64) bool) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	var errs []error
@@ -293,14 +293,14 @@ func (l *Journal) Drop(unneeded func(segment uint64) bool) error {
 }
 
 // Segments returns a copy of the segment list, oldest first.
-func (l *Journal) Segments() []Segment {
+func (l *Log) Segments() []Segment {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return slices.Clone(l.segments)
 }
 
 // Bytes returns the total size of the segments.
-func (l *Journal) Bytes() (n int64) {
+func (l *Log) Bytes() (n int64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, s := range l.segments {
@@ -311,7 +311,7 @@ func (l *Journal) Bytes() (n int64) {
 
 // OldestWithin returns the lowest number n such that the segments from n onward total at most the
 // given size.
-func (l *Journal) Within(bytes int64) (segment uint64) {
+func (l *Log) OldestWithin(bytes int64) (segment uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, s := range slices.Backward(l.segments) {
@@ -323,14 +323,14 @@ func (l *Journal) Within(bytes int64) (segment uint64) {
 }
 
 // Err returns the error that made the log unwritable, or nil.
-func (l *Journal) Err() error {
+func (l *Log) Err() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.err
 }
 
 // Close closes the log. It must not be written to afterwards.
-func (l *Journal) Close() error {
+func (l *Log) Close() error {
 	l.writeMu.Lock()
 	defer l.writeMu.Unlock()
 	return l.closeSegment()

@@ -19,7 +19,7 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs/memfs"
 )
 
-func open(t *testing.T, fsys vfs.FS) (*Journal, *observer.ObservedLogs) {
+func open(t *testing.T, fsys vfs.FS) (*Log, *observer.ObservedLogs) {
 	t.Helper()
 	core, logs := observer.New(zap.WarnLevel)
 	l, err := Open(Config{FS: fsys, Dir: "/j", SegmentBytes: 8 << 10, Log: zap.New(core)})
@@ -31,7 +31,7 @@ func open(t *testing.T, fsys vfs.FS) (*Journal, *observer.ObservedLogs) {
 }
 
 // read returns all records.
-func read(t *testing.T, l *Journal) (all []string) {
+func read(t *testing.T, l *Log) (all []string) {
 	t.Helper()
 	if _, err := l.Read(Position{}, func(r []byte, _ Position) error { all = append(all, string(r)); return nil }); err != nil {
 		t.Fatal(err)
@@ -175,7 +175,7 @@ func TestDropAndRotate(t *testing.T) {
 	}
 	rotate := func() uint64 {
 		t.Helper()
-		n, err := l.Cut()
+		n, err := l.Rotate()
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -244,7 +244,7 @@ func FuzzScan(f *testing.F) {
 	f.Add(first)
 	f.Add(appendFrame(first, int64(len(first)), [][]byte{[]byte("more")}))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		l := &Journal{cfg: Config{Log: zap.NewNop()}}
+		l := &Log{cfg: Config{Log: zap.NewNop()}}
 		end, err := l.scan(b, Position{Segment: 1}, func([]byte, Position) error { return nil })
 		if err != nil || end.Offset != int64(len(b)) {
 			t.Errorf("scan of %d bytes ends at %d, %v", len(b), end.Offset, err)

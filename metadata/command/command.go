@@ -87,7 +87,7 @@ type Result struct {
 	Target placement.TargetID // unused; part of the wire and snapshot formats
 	// TruncatePending indicates that the file's chunks still hold truncated data. The leader
 	// removes it and commits FinishTruncate before responding to the client.
-	Trim bool
+	TruncatePending bool
 }
 
 // Code implements [codec.Message].
@@ -99,7 +99,7 @@ func (r *Result) Code(c *codec.Coder) {
 	codec.Uint(c, &r.Session)
 	codec.Int(c, &r.Offset)
 	codec.Uint(c, &r.Target)
-	c.Bool(&r.Trim)
+	c.Bool(&r.TruncatePending)
 }
 
 // Create implements open(2) with O_CREAT: it creates a regular file or opens the existing one. For
@@ -115,7 +115,7 @@ type Create struct {
 	Read      bool             // requires read permission on an existing file
 	Write     bool             // registers the session as a writer until it reports Close
 	Append    bool             // O_APPEND: every write will use ReserveAppend
-	Nameless  bool             // O_TMPFILE: At is the directory; linkable unless Exclusive
+	Tmpfile   bool             // O_TMPFILE: At is the directory; linkable unless Exclusive
 	Layout    placement.Layout // zero fields inherit from the directory, then the cluster
 }
 
@@ -166,9 +166,9 @@ const (
 	SetMtime
 	SetAtimeNow // use the leader's clock; write permission suffices
 	SetMtimeNow
-	SetKill   // clear setuid, setgid and capabilities, as write(2) does
-	SetLayout // set a directory's default layout; zero fields inherit the cluster's
-	SetBelow  // change nothing; check Size against the user's and QuotaDir's quotas
+	SetKillPriv // clear setuid, setgid and capabilities, as write(2) does
+	SetLayout   // set a directory's default layout; zero fields inherit the cluster's
+	CheckQuota  // change nothing; check Size against the user's and QuotaDir's quotas
 )
 
 // SetAttr implements chmod, chown, truncate and utimensat. Mask selects the fields to apply.
@@ -187,7 +187,7 @@ type SetAttr struct {
 	End    int64 // with Handle and SetSize: end offset of the session's writes so far
 	// QuotaDir is the path of the top-level directory to check with CheckQuota. The client supplies
 	// it because a file's inode does not record its parent.
-	Below string
+	QuotaDir string
 }
 
 // SetXattr sets an extended attribute; Flags are XATTR_CREATE and XATTR_REPLACE.
@@ -218,7 +218,7 @@ type OpenWrite struct {
 }
 
 // WriteReport summarizes a session's writes to one file.
-type Written struct {
+type WriteReport struct {
 	Ino    posix.Ino
 	End    int64      // offset past the highest byte written; 0 if nothing was written
 	Blocks int64      // 512-byte blocks allocated; -1 if the targets must be queried
@@ -237,7 +237,7 @@ type Written struct {
 // Without a session, the command carries values that the leader collected from the targets to
 // reconcile stale sizes. Blocks is then the file's total, and a file whose Version has changed is
 // skipped and queried again later.
-type Report struct{ Files []Written }
+type ReportWrites struct{ Files []WriteReport }
 
 // Access records when an inode was last read.
 type Access struct {
@@ -247,11 +247,11 @@ type Access struct {
 
 // UpdateAtimes sets access times according to [posix.Attr.UpdateAtime]. It does not change inode
 // versions, so it invalidates no caches.
-type Accessed struct{ Files []Access }
+type UpdateAtimes struct{ Files []Access }
 
 // ReserveAppend extends a file by Bytes for one O_APPEND write. Result.Offset is the start of the
 // reserved range.
-type Reserve struct {
+type ReserveAppend struct {
 	Ino   posix.Ino
 	Bytes int64
 	// End is the end of the file's data on the targets. The leader sets it if the recorded size may
@@ -262,13 +262,13 @@ type Reserve struct {
 // Delegate requests an exclusive delegation of a directory. Other sessions that access it wait
 // until the delegation is recalled. Result.Layout is the layout for new files, and Result.Offset is
 // the first of InosPerDelegation inode numbers preallocated for them.
-type Claim struct{ Dir posix.Ino }
+type Delegate struct{ Dir posix.Ino }
 
 // InosPerDelegation is the number of inodes that each Delegate command preallocates.
-const ClaimInos = 1 << 14
+const InosPerDelegation = 1 << 14
 
 // RevokeDelegation ends Session's delegation of Dir, if it still holds it.
-type Disclaim struct {
+type RevokeDelegation struct {
 	Dir     posix.Ino
 	Session uint64
 }
@@ -281,7 +281,7 @@ type NewFile struct {
 	Umask posix.Mode
 	Write bool // registers the session as a writer until it reports Close
 	// Report describes the session's writes if it has already closed the file. It requires Write.
-	Done Written
+	Report WriteReport
 	// Time is when an async create was acknowledged to the application; 0 means now.
 	Time posix.Time
 }
@@ -296,7 +296,7 @@ type CreateMany struct {
 
 // Paths returns the paths that a command resolves, which must be checked against other sessions'
 // delegations.
-func Files(cmd Command) []At {
+func Paths(cmd Command) []At {
 	switch m := cmd.(type) {
 	case *Create:
 		return []At{m.At}
@@ -318,7 +318,7 @@ func Files(cmd Command) []At {
 		return []At{m.At}
 	case *OpenWrite:
 		return []At{m.At}
-	case *Claim:
+	case *Delegate:
 		return []At{{Dir: m.Dir}}
 	case *CreateMany:
 		return []At{{Dir: m.Dir}}
@@ -328,7 +328,7 @@ func Files(cmd Command) []At {
 
 // ReleaseInoRange discards an inode range preallocated to an ended session, after any chunks
 // written to its uncreated inodes have been deleted. First is the range's first number.
-type Swept struct{ First posix.Ino }
+type ReleaseInoRange struct{ First posix.Ino }
 
 // SessionOpen starts a session and returns its ID in Result.Session.
 type SessionOpen struct{ Client string }
@@ -338,14 +338,14 @@ type SessionOpen struct{ Client string }
 type SessionEnd struct{ Sessions []uint64 }
 
 // FinishTruncate records that a file's data past Size has been removed from all targets.
-type Trimmed struct {
+type FinishTruncate struct {
 	Ino  posix.Ino
 	Size int64
 }
 
 // PurgeInodes completes the garbage collection of orphans that are no longer open and whose chunks
 // have been deleted from all targets.
-type Collected struct{ Inos []posix.Ino }
+type PurgeInodes struct{ Inos []posix.Ino }
 
 // Join adds a node and its targets to the cluster map, or records a restart or new addresses.
 // Existing targets of the node that are missing from Dirs are marked down.
@@ -355,11 +355,11 @@ type Join struct {
 	// Down lists additional targets to mark down. A restarted node may hold writes that its peers
 	// lack, so it resyncs from the replicas that stayed online. If there are none, the others
 	// resync from it.
-	Gone []placement.TargetID
+	Down []placement.TargetID
 }
 
 // ChainRef identifies a chain and the epoch of its last change.
-type Duty struct {
+type ChainRef struct {
 	Pool, Group int
 	Epoch       placement.Epoch
 }
@@ -368,8 +368,8 @@ type Duty struct {
 // instead demotes Target to syncing, in the chains that have another serving replica.
 type Synced struct {
 	Target placement.TargetID
-	Chains []Duty
-	Again  bool
+	Chains []ChainRef
+	Stale  bool
 }
 
 // SetTargets changes the state of targets. An empty list only recomputes the placement goals.
@@ -410,34 +410,34 @@ type Kind uint8
 
 // Command kinds. 17 is retired.
 const (
-	KindCreate      Kind = 1
-	KindMkdir       Kind = 2
-	KindSymlink     Kind = 3
-	KindLink        Kind = 4
-	KindUnlink      Kind = 5
-	KindRename      Kind = 6
-	KindSetAttr     Kind = 7
-	KindSetXattr    Kind = 8
-	KindRemoveXattr Kind = 9
-	KindOpenWrite   Kind = 10
-	KindReport      Kind = 11
-	KindReserve     Kind = 12
-	KindSessionOpen Kind = 13
-	KindSessionEnd  Kind = 14
-	KindTrimmed     Kind = 15
-	KindCollected   Kind = 16
-	KindSetTargets  Kind = 18
-	KindSynced      Kind = 19
-	KindMend        Kind = 24
-	KindRemoveNode  Kind = 20
-	KindLock        Kind = 21
-	KindJoin        Kind = 22
-	KindDropTargets Kind = 23
-	KindAccessed    Kind = 25
-	KindClaim       Kind = 26
-	KindDisclaim    Kind = 27
-	KindCreateMany  Kind = 28
-	KindSwept       Kind = 29
+	KindCreate           Kind = 1
+	KindMkdir            Kind = 2
+	KindSymlink          Kind = 3
+	KindLink             Kind = 4
+	KindUnlink           Kind = 5
+	KindRename           Kind = 6
+	KindSetAttr          Kind = 7
+	KindSetXattr         Kind = 8
+	KindRemoveXattr      Kind = 9
+	KindOpenWrite        Kind = 10
+	KindReportWrites     Kind = 11
+	KindReserveAppend    Kind = 12
+	KindSessionOpen      Kind = 13
+	KindSessionEnd       Kind = 14
+	KindFinishTruncate   Kind = 15
+	KindPurgeInodes      Kind = 16
+	KindSetTargets       Kind = 18
+	KindSynced           Kind = 19
+	KindRepair           Kind = 24
+	KindRemoveNode       Kind = 20
+	KindLock             Kind = 21
+	KindJoin             Kind = 22
+	KindDropTargets      Kind = 23
+	KindUpdateAtimes     Kind = 25
+	KindDelegate         Kind = 26
+	KindRevokeDelegation Kind = 27
+	KindCreateMany       Kind = 28
+	KindReleaseInoRange  Kind = 29
 )
 
 type kindInfo struct {
@@ -447,34 +447,34 @@ type kindInfo struct {
 }
 
 var kinds = [...]kindInfo{
-	KindCreate:      {"create", func() Command { return new(Create) }, true},
-	KindMkdir:       {"mkdir", func() Command { return new(Mkdir) }, true},
-	KindSymlink:     {"symlink", func() Command { return new(Symlink) }, true},
-	KindLink:        {"link", func() Command { return new(Link) }, true},
-	KindUnlink:      {"unlink", func() Command { return new(Unlink) }, true},
-	KindRename:      {"rename", func() Command { return new(Rename) }, true},
-	KindSetAttr:     {"setattr", func() Command { return new(SetAttr) }, true},
-	KindSetXattr:    {"setxattr", func() Command { return new(SetXattr) }, true},
-	KindRemoveXattr: {"removexattr", func() Command { return new(RemoveXattr) }, true},
-	KindOpenWrite:   {"openwrite", func() Command { return new(OpenWrite) }, true},
-	KindReport:      {"report", func() Command { return new(Report) }, true},
-	KindReserve:     {"reserve", func() Command { return new(Reserve) }, true},
-	KindSessionOpen: {"sessionopen", func() Command { return new(SessionOpen) }, true},
-	KindSessionEnd:  {"sessionend", func() Command { return new(SessionEnd) }, true},
-	KindTrimmed:     {"trimmed", func() Command { return new(Trimmed) }, false},
-	KindCollected:   {"collected", func() Command { return new(Collected) }, false},
-	KindSetTargets:  {"settargets", func() Command { return new(SetTargets) }, false},
-	KindSynced:      {"synced", func() Command { return new(Synced) }, false},
-	KindMend:        {"mend", func() Command { return new(Mend) }, false},
-	KindRemoveNode:  {"removenode", func() Command { return new(RemoveNode) }, false},
-	KindLock:        {"lock", func() Command { return new(Lock) }, true},
-	KindJoin:        {"join", func() Command { return new(Join) }, false},
-	KindDropTargets: {"droptargets", func() Command { return new(DropTargets) }, false},
-	KindAccessed:    {"accessed", func() Command { return new(Accessed) }, true},
-	KindClaim:       {"claim", func() Command { return new(Claim) }, true},
-	KindDisclaim:    {"disclaim", func() Command { return new(Disclaim) }, false},
-	KindCreateMany:  {"createmany", func() Command { return new(CreateMany) }, true},
-	KindSwept:       {"swept", func() Command { return new(Swept) }, false},
+	KindCreate:           {"create", func() Command { return new(Create) }, true},
+	KindMkdir:            {"mkdir", func() Command { return new(Mkdir) }, true},
+	KindSymlink:          {"symlink", func() Command { return new(Symlink) }, true},
+	KindLink:             {"link", func() Command { return new(Link) }, true},
+	KindUnlink:           {"unlink", func() Command { return new(Unlink) }, true},
+	KindRename:           {"rename", func() Command { return new(Rename) }, true},
+	KindSetAttr:          {"setattr", func() Command { return new(SetAttr) }, true},
+	KindSetXattr:         {"setxattr", func() Command { return new(SetXattr) }, true},
+	KindRemoveXattr:      {"removexattr", func() Command { return new(RemoveXattr) }, true},
+	KindOpenWrite:        {"openwrite", func() Command { return new(OpenWrite) }, true},
+	KindReportWrites:     {"report", func() Command { return new(ReportWrites) }, true},
+	KindReserveAppend:    {"reserve", func() Command { return new(ReserveAppend) }, true},
+	KindSessionOpen:      {"sessionopen", func() Command { return new(SessionOpen) }, true},
+	KindSessionEnd:       {"sessionend", func() Command { return new(SessionEnd) }, true},
+	KindFinishTruncate:   {"trimmed", func() Command { return new(FinishTruncate) }, false},
+	KindPurgeInodes:      {"collected", func() Command { return new(PurgeInodes) }, false},
+	KindSetTargets:       {"settargets", func() Command { return new(SetTargets) }, false},
+	KindSynced:           {"synced", func() Command { return new(Synced) }, false},
+	KindRepair:           {"mend", func() Command { return new(Repair) }, false},
+	KindRemoveNode:       {"removenode", func() Command { return new(RemoveNode) }, false},
+	KindLock:             {"lock", func() Command { return new(Lock) }, true},
+	KindJoin:             {"join", func() Command { return new(Join) }, false},
+	KindDropTargets:      {"droptargets", func() Command { return new(DropTargets) }, false},
+	KindUpdateAtimes:     {"accessed", func() Command { return new(UpdateAtimes) }, true},
+	KindDelegate:         {"claim", func() Command { return new(Delegate) }, true},
+	KindRevokeDelegation: {"disclaim", func() Command { return new(RevokeDelegation) }, false},
+	KindCreateMany:       {"createmany", func() Command { return new(CreateMany) }, true},
+	KindReleaseInoRange:  {"swept", func() Command { return new(ReleaseInoRange) }, false},
 }
 
 // New returns a zero command of kind k, or nil if k is unknown.

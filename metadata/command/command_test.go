@@ -52,7 +52,7 @@ func TestGolden(t *testing.T) {
 		case *SetTargets:
 			c.State = placement.Out
 		case *SetAttr:
-			c.Mask |= SetBelow
+			c.Mask |= CheckQuota
 		}
 		b := codec.Append(nil, &e)
 		fmt.Fprintf(&got, "%s %x\n", k, b)

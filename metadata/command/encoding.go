@@ -3,33 +3,33 @@ package command
 import "github.com/benchfs/benchfs/internal/codec"
 
 // Kind implements [Command].
-func (*Create) Kind() Kind      { return KindCreate }
-func (*Mkdir) Kind() Kind       { return KindMkdir }
-func (*Symlink) Kind() Kind     { return KindSymlink }
-func (*Link) Kind() Kind        { return KindLink }
-func (*Unlink) Kind() Kind      { return KindUnlink }
-func (*Rename) Kind() Kind      { return KindRename }
-func (*SetAttr) Kind() Kind     { return KindSetAttr }
-func (*SetXattr) Kind() Kind    { return KindSetXattr }
-func (*RemoveXattr) Kind() Kind { return KindRemoveXattr }
-func (*OpenWrite) Kind() Kind   { return KindOpenWrite }
-func (*Report) Kind() Kind      { return KindReport }
-func (*Reserve) Kind() Kind     { return KindReserve }
-func (*SessionOpen) Kind() Kind { return KindSessionOpen }
-func (*SessionEnd) Kind() Kind  { return KindSessionEnd }
-func (*Trimmed) Kind() Kind     { return KindTrimmed }
-func (*Collected) Kind() Kind   { return KindCollected }
-func (*SetTargets) Kind() Kind  { return KindSetTargets }
-func (*Synced) Kind() Kind      { return KindSynced }
-func (*RemoveNode) Kind() Kind  { return KindRemoveNode }
-func (*Lock) Kind() Kind        { return KindLock }
-func (*Join) Kind() Kind        { return KindJoin }
-func (*DropTargets) Kind() Kind { return KindDropTargets }
-func (*Accessed) Kind() Kind    { return KindAccessed }
-func (*Claim) Kind() Kind       { return KindClaim }
-func (*Disclaim) Kind() Kind    { return KindDisclaim }
-func (*CreateMany) Kind() Kind  { return KindCreateMany }
-func (*Swept) Kind() Kind       { return KindSwept }
+func (*Create) Kind() Kind           { return KindCreate }
+func (*Mkdir) Kind() Kind            { return KindMkdir }
+func (*Symlink) Kind() Kind          { return KindSymlink }
+func (*Link) Kind() Kind             { return KindLink }
+func (*Unlink) Kind() Kind           { return KindUnlink }
+func (*Rename) Kind() Kind           { return KindRename }
+func (*SetAttr) Kind() Kind          { return KindSetAttr }
+func (*SetXattr) Kind() Kind         { return KindSetXattr }
+func (*RemoveXattr) Kind() Kind      { return KindRemoveXattr }
+func (*OpenWrite) Kind() Kind        { return KindOpenWrite }
+func (*ReportWrites) Kind() Kind     { return KindReportWrites }
+func (*ReserveAppend) Kind() Kind    { return KindReserveAppend }
+func (*SessionOpen) Kind() Kind      { return KindSessionOpen }
+func (*SessionEnd) Kind() Kind       { return KindSessionEnd }
+func (*FinishTruncate) Kind() Kind   { return KindFinishTruncate }
+func (*PurgeInodes) Kind() Kind      { return KindPurgeInodes }
+func (*SetTargets) Kind() Kind       { return KindSetTargets }
+func (*Synced) Kind() Kind           { return KindSynced }
+func (*RemoveNode) Kind() Kind       { return KindRemoveNode }
+func (*Lock) Kind() Kind             { return KindLock }
+func (*Join) Kind() Kind             { return KindJoin }
+func (*DropTargets) Kind() Kind      { return KindDropTargets }
+func (*UpdateAtimes) Kind() Kind     { return KindUpdateAtimes }
+func (*Delegate) Kind() Kind         { return KindDelegate }
+func (*RevokeDelegation) Kind() Kind { return KindRevokeDelegation }
+func (*CreateMany) Kind() Kind       { return KindCreateMany }
+func (*ReleaseInoRange) Kind() Kind  { return KindReleaseInoRange }
 
 // Code implements [codec.Message].
 func (m *Create) Code(c *codec.Coder) {
@@ -42,7 +42,7 @@ func (m *Create) Code(c *codec.Coder) {
 	c.Bool(&m.Truncate)
 	c.Bool(&m.Read)
 	c.Bool(&m.Write)
-	c.Bits(&m.Append, &m.Nameless)
+	c.Bits(&m.Append, &m.Tmpfile)
 	m.Layout.Code(c)
 }
 
@@ -93,8 +93,8 @@ func (m *SetAttr) Code(c *codec.Coder) {
 	m.Layout.Code(c)
 	c.Bool(&m.Handle)
 	codec.Int(c, &m.End)
-	if m.Mask&SetBelow != 0 {
-		c.String(&m.Below)
+	if m.Mask&CheckQuota != 0 {
+		c.String(&m.QuotaDir)
 	}
 }
 
@@ -124,7 +124,7 @@ func (m *OpenWrite) Code(c *codec.Coder) {
 }
 
 // Code implements [codec.Message].
-func (m *Written) Code(c *codec.Coder) {
+func (m *WriteReport) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Ino)
 	codec.Int(c, &m.End)
 	codec.Int(c, &m.Blocks)
@@ -134,7 +134,7 @@ func (m *Written) Code(c *codec.Coder) {
 }
 
 // Code implements [codec.Message].
-func (m *Report) Code(c *codec.Coder) { codec.Messages(c, &m.Files) }
+func (m *ReportWrites) Code(c *codec.Coder) { codec.Messages(c, &m.Files) }
 
 // Code implements [codec.Message].
 func (m *Access) Code(c *codec.Coder) {
@@ -143,10 +143,10 @@ func (m *Access) Code(c *codec.Coder) {
 }
 
 // Code implements [codec.Message].
-func (m *Accessed) Code(c *codec.Coder) { codec.Messages(c, &m.Files) }
+func (m *UpdateAtimes) Code(c *codec.Coder) { codec.Messages(c, &m.Files) }
 
 // Code implements [codec.Message].
-func (m *Reserve) Code(c *codec.Coder) {
+func (m *ReserveAppend) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Ino)
 	codec.Int(c, &m.Bytes)
 	codec.Int(c, &m.End)
@@ -159,26 +159,26 @@ func (m *SessionOpen) Code(c *codec.Coder) { c.String(&m.Client) }
 func (m *SessionEnd) Code(c *codec.Coder) { codec.Slice(c, &m.Sessions, codec.Uint[uint64]) }
 
 // Code implements [codec.Message].
-func (m *Trimmed) Code(c *codec.Coder) {
+func (m *FinishTruncate) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Ino)
 	codec.Int(c, &m.Size)
 }
 
 // Code implements [codec.Message].
-func (m *Collected) Code(c *codec.Coder) { codec.Slice(c, &m.Inos, codec.Uint) }
+func (m *PurgeInodes) Code(c *codec.Coder) { codec.Slice(c, &m.Inos, codec.Uint) }
 
 // Code implements [codec.Message].
 func (m *Join) Code(c *codec.Coder) {
 	m.Node.Code(c)
 	codec.Messages(c, &m.Dirs)
-	codec.Slice(c, &m.Gone, codec.Uint)
+	codec.Slice(c, &m.Down, codec.Uint)
 }
 
 // Code implements [codec.Message].
 func (m *DropTargets) Code(c *codec.Coder) { codec.Slice(c, &m.Targets, codec.Uint) }
 
 // Code implements [codec.Message].
-func (l *Duty) Code(c *codec.Coder) {
+func (l *ChainRef) Code(c *codec.Coder) {
 	codec.Int(c, &l.Pool)
 	codec.Int(c, &l.Group)
 	codec.Uint(c, &l.Epoch)
@@ -188,7 +188,7 @@ func (l *Duty) Code(c *codec.Coder) {
 func (m *Synced) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Target)
 	codec.Messages(c, &m.Chains)
-	c.Bool(&m.Again)
+	c.Bool(&m.Stale)
 }
 
 // Code implements [codec.Message].
@@ -216,10 +216,10 @@ func (m *Lock) Code(c *codec.Coder) {
 }
 
 // Code implements [codec.Message].
-func (m *Claim) Code(c *codec.Coder) { codec.Uint(c, &m.Dir) }
+func (m *Delegate) Code(c *codec.Coder) { codec.Uint(c, &m.Dir) }
 
 // Code implements [codec.Message].
-func (m *Disclaim) Code(c *codec.Coder) {
+func (m *RevokeDelegation) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Dir)
 	codec.Uint(c, &m.Session)
 }
@@ -238,9 +238,9 @@ func (f *NewFile) Code(c *codec.Coder) {
 	codec.Uint(c, &f.Mode)
 	codec.Uint(c, &f.Umask)
 	c.Bool(&f.Write)
-	f.Done.Code(c)
+	f.Report.Code(c)
 	codec.Int(c, &f.Time)
 }
 
 // Code implements [codec.Message].
-func (m *Swept) Code(c *codec.Coder) { codec.Uint(c, &m.First) }
+func (m *ReleaseInoRange) Code(c *codec.Coder) { codec.Uint(c, &m.First) }

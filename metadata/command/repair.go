@@ -6,16 +6,16 @@ import (
 )
 
 // Repair fixes inconsistencies found by fsck.
-type Mend struct {
-	Names bool        // repair dentries and counts; link unattached inodes into /lost+found
-	Cut   []posix.Ino // files whose data past EOF must be removed
+type Repair struct {
+	Namespace bool        // repair dentries and counts; link unattached inodes into /lost+found
+	Truncate  []posix.Ino // files whose data past EOF must be removed
 }
 
 // Kind implements [Command].
-func (*Mend) Kind() Kind { return KindMend }
+func (*Repair) Kind() Kind { return KindRepair }
 
 // Code implements [codec.Message].
-func (m *Mend) Code(c *codec.Coder) {
-	c.Bool(&m.Names)
-	codec.Slice(c, &m.Cut, codec.Uint)
+func (m *Repair) Code(c *codec.Coder) {
+	c.Bool(&m.Namespace)
+	codec.Slice(c, &m.Truncate, codec.Uint)
 }

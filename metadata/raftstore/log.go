@@ -30,9 +30,9 @@ type diskLog struct {
 	segmentBytes int64 // size at which a new segment is started
 
 	writeMu  sync.Mutex
-	segments []*segment   // oldest first, the last one is active; guarded by writeMu
-	buf      []byte       // guarded by writeMu
-	marker   *vfs.Witness // durable end of the active segment; guarded by writeMu
+	segments []*segment         // oldest first, the last one is active; guarded by writeMu
+	buf      []byte             // guarded by writeMu
+	marker   *vfs.DurableMarker // durable end of the active segment; guarded by writeMu
 
 	mu        sync.RWMutex // guards the fields below; writers also hold writeMu
 	first     uint64       // index of the first entry
@@ -59,7 +59,7 @@ func openLog(d *disk, dir string, segmentBytes int64) (_ *diskLog, err error) {
 	}
 	entries = slices.DeleteFunc(entries, func(e fs.DirEntry) bool { return !strings.HasSuffix(e.Name(), segmentSuffix) })
 	var durablePos uint64
-	if l.marker, durablePos, err = vfs.OpenWitness(d.FS, dir+".witness"); err != nil {
+	if l.marker, durablePos, err = vfs.OpenDurableMarker(d.FS, dir+".witness"); err != nil {
 		return nil, err
 	}
 	if name := segmentName(durablePos >> offsetBits); durablePos > 0 && (len(entries) == 0 || entries[len(entries)-1].Name() < name) {
@@ -92,7 +92,7 @@ func (l *diskLog) loadSegment(name string, last bool, durablePos uint64) error {
 	lastWrite := int64(0) // offset of the last write
 	f.end, err = readFrames(b, func(at int64, n int, r *record) {
 		l.indexRecord(r, location{f, at, n})
-		lastWrite = frame.Written(b[at:])
+		lastWrite = frame.WriteOffset(b[at:])
 	})
 	if err != nil {
 		return err
@@ -158,11 +158,11 @@ func (l *diskLog) GetLog(index uint64, log *raft.Log) error {
 		return raft.ErrLogNotFound
 	}
 	p := l.locations[index-l.first]
-	b := make([]byte, frame.Head+p.length)
+	b := make([]byte, frame.HeaderSize+p.length)
 	if _, err := p.file.ReadAt(b, p.offset); err != nil && !errors.Is(err, io.EOF) {
 		return err
 	}
-	body := frame.Open(b, 0, p.offset)
+	body := frame.Decode(b, 0, p.offset)
 	if body == nil {
 		return fmt.Errorf("log file %s: %w at byte %d", p.file.name, ErrCorrupt, p.offset)
 	}
@@ -199,7 +199,7 @@ func (l *diskLog) writeRecords(records []record) error {
 	if err := f.append(l.buf); err != nil {
 		return err
 	}
-	l.marker.Note(f.position())
+	l.marker.Set(f.position())
 	for i := range records {
 		l.indexRecord(&records[i], locations[i])
 	}

@@ -38,8 +38,8 @@ func (r *record) Code(c *codec.Coder) {
 // returns the length of the encoded record.
 func appendFrame(b []byte, start int64, r *record) (_ []byte, n int) {
 	at := len(b)
-	b = codec.Append(append(b, make([]byte, frame.Head)...), r)
-	n = len(b) - at - frame.Head
+	b = codec.Append(append(b, make([]byte, frame.HeaderSize)...), r)
+	n = len(b) - at - frame.HeaderSize
 	return frame.Seal(b, at, start), n
 }
 
@@ -52,16 +52,16 @@ func alignUp(n int64) int64 { return (n + frame.Align - 1) &^ (frame.Align - 1) 
 // synced data was corrupted. That is reported as [ErrCorrupt], because truncating the log there
 // would lose acknowledged entries.
 func readFrames(b []byte, fn func(at int64, n int, r *record)) (end int64, err error) {
-	for body := frame.Open(b, 0, 0); body != nil; body = frame.Open(b[end:], 0, end) {
+	for body := frame.Decode(b, 0, 0); body != nil; body = frame.Decode(b[end:], 0, end) {
 		var r record
 		if err := codec.Decode(body, &r); err != nil {
 			return end, fmt.Errorf("record at byte %d: %w", end, err)
 		}
 		fn(end, len(body), &r)
-		end += frame.Bytes(len(body))
+		end += frame.Size(len(body))
 	}
 	for at := end; at < int64(len(b)); at += frame.Align {
-		if frame.Open(b[at:], end+1, at) != nil {
+		if frame.Decode(b[at:], end+1, at) != nil {
 			return end, fmt.Errorf("%w at byte %d", ErrCorrupt, end)
 		}
 	}

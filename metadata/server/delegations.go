@@ -17,9 +17,9 @@ import (
 // returns when none is left.
 func (l *leader) recallDelegations(ctx context.Context, session uint64, files ...command.At) error {
 	for {
-		var c state.Claim
+		var c state.Delegation
 		conflict, err := metadata.ReadLocal(ctx, l.cfg.Meta, func(s *state.State) (conflict bool) {
-			c, conflict = s.Obstacle(session, files...)
+			c, conflict = s.ConflictingDelegation(session, files...)
 			return conflict
 		})
 		if err != nil || !conflict {
@@ -33,7 +33,7 @@ func (l *leader) recallDelegations(ctx context.Context, session uint64, files ..
 		if err := waitUntil(ctx, r.done, r.until); err != nil {
 			return err
 		}
-		if err := l.term.Submit(ctx, &command.Disclaim{Dir: c.Dir, Session: c.Session}); err != nil {
+		if err := l.term.Submit(ctx, &command.RevokeDelegation{Dir: c.Dir, Session: c.Session}); err != nil {
 			return err
 		}
 	}
@@ -50,7 +50,7 @@ func (l *leader) delegate(ctx context.Context, e *command.Entry, dir posix.Ino) 
 	switch {
 	case err != nil:
 		return nil, err
-	case res.Errno == state.ErrClaimed:
+	case res.Errno == state.ErrDelegated:
 		return nil, syscall.EBUSY
 	case res.Errno != 0:
 		return nil, res.Errno
@@ -62,7 +62,7 @@ func (l *leader) delegate(ctx context.Context, e *command.Entry, dir posix.Ino) 
 }
 
 // recallDelegation queues a recall of a delegation, or returns the one in progress.
-func (l *leaseTable) recallDelegation(c state.Claim, now time.Time) *recall {
+func (l *leaseTable) recallDelegation(c state.Delegation, now time.Time) *recall {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	m := l.mounts[c.Session]
@@ -71,12 +71,12 @@ func (l *leaseTable) recallDelegation(c state.Claim, now time.Time) *recall {
 		l.mounts[c.Session] = m
 	}
 	for _, r := range m.recalls {
-		if r.Claim && r.Ino == c.Dir && now.Before(r.until) {
+		if r.Delegation && r.Ino == c.Dir && now.Before(r.until) {
 			return r
 		}
 	}
 	l.lastRecall++
-	r := &recall{wire.Recall{ID: l.lastRecall, Ino: c.Dir, Claim: true}, now, now.Add(wire.ClaimTime + leaseSlack), make(chan struct{})}
+	r := &recall{wire.Recall{ID: l.lastRecall, Ino: c.Dir, Delegation: true}, now, now.Add(wire.DelegationTTL + leaseSlack), make(chan struct{})}
 	m.send(r)
 	return r
 }

@@ -37,28 +37,28 @@ func newFileData(meta *metadata.Service, client *rpc.Client) *fileData {
 
 // queryFileSize computes a file's size, block count and mtime from its chunks. Only serving
 // replicas count: a stale one may still hold data that has been truncated.
-func (d *fileData) queryFileSize(ctx context.Context, ino posix.Ino, l placement.Layout) (command.Written, error) {
+func (d *fileData) queryFileSize(ctx context.Context, ino posix.Ino, l placement.Layout) (command.WriteReport, error) {
 	if err := rpc.MayWait(ctx); err != nil {
-		return command.Written{}, err
+		return command.WriteReport{}, err
 	}
 	m := d.meta.Map()
 	replies := make([]*wire.FileExtentReply, len(m.Targets))
 	g, ctx := errgroup.WithContext(ctx)
 	for i, t := range m.Targets {
-		if m.Needs(t.ID, l.Replicas) {
+		if m.MustQuery(t.ID, l.Replicas) {
 			g.Go(func() (err error) {
-				replies[i], err = rpc.Call(ctx, d.rpc, m.Addr(t.ID), wire.FileExtent, &wire.FileExtentRequest{Target: t.ID, Ino: ino, Ignore: m.Unserved(t.ID, l.Replicas)})
+				replies[i], err = rpc.Call(ctx, d.rpc, m.Addr(t.ID), wire.FileExtent, &wire.FileExtentRequest{Target: t.ID, Ino: ino, Ignore: m.UnservedGroups(t.ID, l.Replicas)})
 				return err
 			})
 		}
 	}
 	if err := g.Wait(); err != nil {
-		return command.Written{}, wire.Busy("size of inode %d: %v", ino, err)
+		return command.WriteReport{}, wire.Busy("size of inode %d: %v", ino, err)
 	}
 	if d.meta.Map().Epoch != m.Epoch { // chunks may have migrated during the query
-		return command.Written{}, wire.Busy("size of inode %d: the cluster map has changed", ino)
+		return command.WriteReport{}, wire.Busy("size of inode %d: the cluster map has changed", ino)
 	}
-	w := command.Written{Ino: ino}
+	w := command.WriteReport{Ino: ino}
 	for _, r := range replies {
 		if r != nil && r.Chunks > 0 {
 			w.End = max(w.End, int64(r.Last.ID.Index)*int64(l.ChunkBytes)+r.Last.Length)
@@ -79,8 +79,8 @@ func (d *fileData) truncate(ctx context.Context, ino posix.Ino) error {
 	}
 	defer lock.Release(1)
 	before := d.meta.Map()
-	p, err := metadata.ReadLocal(ctx, d.meta, func(s *state.State) (p *state.Trim) {
-		if t, ok := s.Trimming(ino); ok {
+	p, err := metadata.ReadLocal(ctx, d.meta, func(s *state.State) (p *state.Truncation) {
+		if t, ok := s.PendingTruncation(ino); ok {
 			p = &t
 		}
 		return p
@@ -89,9 +89,9 @@ func (d *fileData) truncate(ctx context.Context, ino posix.Ino) error {
 		return err
 	}
 	// Other targets head no chain, and resync when they return.
-	needed := func(m *placement.Map, t placement.Target) bool { return m.Needs(t.ID, p.Layout.Replicas) }
+	needed := func(m *placement.Map, t placement.Target) bool { return m.MustQuery(t.ID, p.Layout.Replicas) }
 	err = cluster.ForEachTarget(d.meta.Map(), needed, func(m *placement.Map, t placement.TargetID) error {
-		_, err := rpc.Call(ctx, d.rpc, m.Addr(t), wire.TrimFile, &wire.TrimFileRequest{Target: t, Epoch: m.Epoch, Ino: ino, Size: p.Size, Layout: p.Layout})
+		_, err := rpc.Call(ctx, d.rpc, m.Addr(t), wire.TruncateFile, &wire.TruncateFileRequest{Target: t, Epoch: m.Epoch, Ino: ino, Size: p.Size, Layout: p.Layout})
 		return err
 	})
 	if err == nil { // sync first: a power failure must not undo a completed truncation
@@ -106,12 +106,12 @@ func (d *fileData) truncate(ctx context.Context, ino posix.Ino) error {
 	if err != nil {
 		return wire.Busy("truncate inode %d: %v", ino, err)
 	}
-	return d.meta.Submit(ctx, &command.Trimmed{Ino: ino, Size: p.Size})
+	return d.meta.Submit(ctx, &command.FinishTruncate{Ino: ino, Size: p.Size})
 }
 
 // finishTruncations completes truncations left pending by a failed request or a former leader.
 func (d *fileData) finishTruncations(ctx context.Context) error {
-	pending, err := metadata.ReadLocal(ctx, d.meta, (*state.State).Trims)
+	pending, err := metadata.ReadLocal(ctx, d.meta, (*state.State).PendingTruncations)
 	for _, t := range pending {
 		err = errors.Join(err, d.truncate(ctx, t.Ino))
 	}

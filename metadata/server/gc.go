@@ -33,7 +33,7 @@ func (c *garbageCollector) collectDeleted(ctx context.Context) error {
 		clear(c.emptied)
 	}
 	garbage, err := metadata.ReadLocal(ctx, c.cfg.Meta, func(s *state.State) []state.Orphan {
-		return s.Garbage(gcBatch, func(ino posix.Ino) bool { return c.emptied[ino] || c.sessions.isOpen(ino, now) })
+		return s.CollectableOrphans(gcBatch, func(ino posix.Ino) bool { return c.emptied[ino] || c.sessions.isOpen(ino, now) })
 	})
 	if err == nil {
 		err = c.term.Check() // the session table does not know of opens in later terms
@@ -43,10 +43,10 @@ func (c *garbageCollector) collectDeleted(ctx context.Context) error {
 	}
 	var done, data []posix.Ino
 	for _, o := range garbage {
-		if o.Data {
+		if o.HasData {
 			data = append(data, o.Ino)
 		}
-		if !o.Data || !down {
+		if !o.HasData || !down {
 			done = append(done, o.Ino)
 		}
 	}
@@ -61,7 +61,7 @@ func (c *garbageCollector) collectDeleted(ctx context.Context) error {
 	if len(done) == 0 {
 		return nil
 	}
-	return c.term.Submit(ctx, &command.Collected{Inos: done})
+	return c.term.Submit(ctx, &command.PurgeInodes{Inos: done})
 }
 
 // collectUncreated removes chunks written for async creates that a dead client never committed.
@@ -69,7 +69,7 @@ func (c *garbageCollector) collectUncreated(ctx context.Context) error {
 	var first posix.Ino
 	var unused []posix.Ino
 	if found, err := metadata.ReadLocal(ctx, c.cfg.Meta, func(s *state.State) (ok bool) {
-		first, unused, ok = s.Strays()
+		first, unused, ok = s.AbandonedInos()
 		return ok
 	}); err != nil || !found {
 		return err
@@ -77,14 +77,14 @@ func (c *garbageCollector) collectUncreated(ctx context.Context) error {
 	if err := c.removeChunks(ctx, unused, false); err != nil {
 		return err
 	}
-	return c.term.Submit(ctx, &command.Swept{First: first})
+	return c.term.Submit(ctx, &command.ReleaseInoRange{First: first})
 }
 
 // removeChunks deletes the chunks of inos from all online targets and, unless skipDown is set, from
 // those that are down.
 func (c *garbageCollector) removeChunks(ctx context.Context, inos []posix.Ino, skipDown bool) error {
 	wanted := func(_ *placement.Map, t placement.Target) bool {
-		return t.State.Answers() || t.State == placement.Down && !skipDown
+		return t.State.Online() || t.State == placement.Down && !skipDown
 	}
 	return cluster.RemoveChunks(ctx, c.cfg.RPC, c.cfg.Meta.Map(), wanted, inos...)
 }

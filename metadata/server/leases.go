@@ -170,7 +170,7 @@ func (p *inodeLeases) addHolder(h holder) {
 
 // recallChanged queues recalls to all other holders of the inodes that a command has modified. It
 // is called in log order.
-func (l *leaseTable) recallChanged(h *command.Header, touched []state.Touched) {
+func (l *leaseTable) recallChanged(h *command.Header, touched []state.Modification) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if h.Session == 0 || len(l.mounts) == 0 {

@@ -51,7 +51,7 @@ func TestRecall(t *testing.T) {
 			t.Fatal("no lease")
 		}
 	}
-	l.recallChanged(&command.Header{Session: 1, Seq: 5}, []state.Touched{{Ino: 8}, {Ino: 7, Name: "new"}})
+	l.recallChanged(&command.Header{Session: 1, Seq: 5}, []state.Modification{{Ino: 8}, {Ino: 7, Name: "new"}})
 	<-notify
 	if list, _ := l.pollRecalls(1, 0); len(list) != 0 {
 		t.Errorf("mount received a recall for its own change: %v", list)
@@ -74,7 +74,7 @@ func TestRecall(t *testing.T) {
 	}
 	l.ackRecall(2, list[0].ID)
 	<-recalls[0].done
-	l.recallChanged(&command.Header{Session: 1, Seq: 6}, []state.Touched{{Ino: 7}})
+	l.recallChanged(&command.Header{Session: 1, Seq: 6}, []state.Modification{{Ino: 7}})
 	recalls = l.outstanding(changeID{1, 6})
 	l.dropSession(2)
 	<-recalls[0].done // completed by the end of the session

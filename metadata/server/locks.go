@@ -25,22 +25,22 @@ type lockQueue struct {
 }
 
 type lockWaiter struct {
-	state.Held
+	state.SessionLock
 	wake  chan struct{}
 	until time.Time // when the position expires; zero during a call
 }
 
 // join returns the existing waiter for a request, or appends a new one.
-func (q *lockQueue) join(want state.Held) *lockWaiter {
+func (q *lockQueue) join(want state.SessionLock) *lockWaiter {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	for _, w := range q.waiters {
-		if w.Held == want {
+		if w.SessionLock == want {
 			w.until = time.Time{}
 			return w
 		}
 	}
-	w := &lockWaiter{Held: want, wake: make(chan struct{}, 1)}
+	w := &lockWaiter{SessionLock: want, wake: make(chan struct{}, 1)}
 	q.waiters = append(q.waiters, w)
 	return w
 }
@@ -54,7 +54,7 @@ func (q *lockQueue) pause(w *lockWaiter) {
 
 // leave removes an owner's waiters on a file and wakes the file's other waiters. It is called when
 // a lock is acquired or released, or a wait is abandoned.
-func (q *lockQueue) leave(h state.Held) {
+func (q *lockQueue) leave(h state.SessionLock) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.waiters = slices.DeleteFunc(q.waiters, func(w *lockWaiter) bool {
@@ -80,7 +80,7 @@ func (q *lockQueue) isNext(s *state.State, w *lockWaiter) bool {
 		if o == w {
 			break
 		}
-		if o.Ino == w.Ino && o.Held.Bars(w.Held) && len(s.Barriers(o.Held)) == 0 {
+		if o.Ino == w.Ino && o.SessionLock.Conflicts(w.SessionLock) && len(s.ConflictingLocks(o.SessionLock)) == 0 {
 			return false
 		}
 	}
@@ -88,25 +88,25 @@ func (q *lockQueue) isNext(s *state.State, w *lockWaiter) bool {
 }
 
 // requestsOf returns the fcntl(2) locks that an owner is waiting for.
-func (q *lockQueue) requestsOf(owner state.Held) (wants []state.Held) {
+func (q *lockQueue) requestsOf(owner state.SessionLock) (wants []state.SessionLock) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	for _, w := range q.waiters {
 		if w.Session == owner.Session && w.Owner == owner.Owner && !w.Flock {
-			wants = append(wants, w.Held)
+			wants = append(wants, w.SessionLock)
 		}
 	}
 	return wants
 }
 
 // wouldDeadlock reports whether waiting for want would close a cycle in the wait-for graph.
-func (q *lockQueue) wouldDeadlock(s *state.State, want state.Held) bool {
+func (q *lockQueue) wouldDeadlock(s *state.State, want state.SessionLock) bool {
 	type owner struct{ session, owner uint64 }
 	requester, seen := owner{want.Session, want.Owner}, map[owner]bool{}
-	for todo := []state.Held{want}; len(todo) > 0; {
+	for todo := []state.SessionLock{want}; len(todo) > 0; {
 		next := todo[0]
 		todo = todo[1:]
-		for _, h := range s.Barriers(next) {
+		for _, h := range s.ConflictingLocks(next) {
 			o := owner{h.Session, h.Owner}
 			if o == requester {
 				return true
@@ -129,14 +129,14 @@ func (l *leader) applyLock(ctx context.Context, e *command.Entry, m *command.Loc
 	if res.Errno != 0 {
 		return nil, res.Errno
 	}
-	l.locks.leave(state.Held{Session: e.Session, Lock: *m})
+	l.locks.leave(state.SessionLock{Session: e.Session, Lock: *m})
 	return &res, nil
 }
 
 func (l *leader) findLock(ctx context.Context, r *wire.LockRequest) (*wire.LockReply, error) {
 	reply := &wire.LockReply{}
 	return reply, l.term.Read(ctx, func(s *state.State) syscall.Errno {
-		if held := s.Barriers(state.Held{Session: r.Session, Lock: r.Lock}); len(held) > 0 {
+		if held := s.ConflictingLocks(state.SessionLock{Session: r.Session, Lock: r.Lock}); len(held) > 0 {
 			reply.Session, reply.Lock = held[0].Session, held[0].Lock
 		}
 		return 0
@@ -146,22 +146,22 @@ func (l *leader) findLock(ctx context.Context, r *wire.LockRequest) (*wire.LockR
 // awaitLock returns when the lock is free and the caller is next in the queue, or after lockWait.
 // It does not acquire the lock.
 func (l *leader) awaitLock(ctx context.Context, r *wire.LockRequest) (*wire.Empty, error) {
-	w := l.locks.join(state.Held{Session: r.Session, Lock: r.Lock})
+	w := l.locks.join(state.SessionLock{Session: r.Session, Lock: r.Lock})
 	poll, timeout := time.NewTicker(lockPollInterval), time.NewTimer(lockWait)
 	defer poll.Stop()
 	defer timeout.Stop()
 	for {
 		free := false
 		err := l.term.Read(ctx, func(s *state.State) syscall.Errno {
-			free = len(s.Barriers(w.Held)) == 0
-			if !free && !w.Flock && l.locks.wouldDeadlock(s, w.Held) {
+			free = len(s.ConflictingLocks(w.SessionLock)) == 0
+			if !free && !w.Flock && l.locks.wouldDeadlock(s, w.SessionLock) {
 				return syscall.EDEADLK
 			}
 			free = free && l.locks.isNext(s, w)
 			return 0
 		})
 		if err != nil {
-			l.locks.leave(w.Held)
+			l.locks.leave(w.SessionLock)
 			return nil, err
 		}
 		if free {
@@ -175,7 +175,7 @@ func (l *leader) awaitLock(ctx context.Context, r *wire.LockRequest) (*wire.Empt
 			l.locks.pause(w)
 			return &wire.Empty{}, nil
 		case <-ctx.Done():
-			l.locks.leave(w.Held)
+			l.locks.leave(w.SessionLock)
 			return nil, ctx.Err()
 		}
 	}

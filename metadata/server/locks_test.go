@@ -16,7 +16,7 @@ func TestLockQueueIsPerFile(t *testing.T) {
 		ino   posix.Ino
 		first bool
 	}{{2, true}, {3, true}, {2, false}} {
-		w := q.join(state.Held{Session: uint64(i + 1), Lock: command.Lock{Ino: x.ino, Type: command.WriteLock}})
+		w := q.join(state.SessionLock{Session: uint64(i + 1), Lock: command.Lock{Ino: x.ino, Type: command.WriteLock}})
 		if got := q.isNext(s, w); got != x.first {
 			t.Errorf("waiter %d is first: %t", i, got)
 		}

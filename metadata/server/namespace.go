@@ -27,7 +27,7 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*command.Result,
 	if m, ok := e.Cmd.(*command.Lock); ok {
 		return l.applyLock(ctx, e, m)
 	}
-	if r, ok := e.Cmd.(*command.Reserve); ok {
+	if r, ok := e.Cmd.(*command.ReserveAppend); ok {
 		if err := l.setDataEnd(ctx, r); err != nil {
 			return nil, err
 		}
@@ -35,12 +35,12 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*command.Result,
 	if err := l.quotas.check(ctx, e); err != nil {
 		return nil, err
 	}
-	if c, ok := e.Cmd.(*command.Claim); ok {
+	if c, ok := e.Cmd.(*command.Delegate); ok {
 		return l.delegate(ctx, e, c.Dir)
 	}
 	res, err := l.cfg.Meta.Apply(ctx, e)
-	for err == nil && res.Errno == state.ErrClaimed {
-		if err = l.recallDelegations(ctx, e.Session, command.Files(e.Cmd)...); err == nil {
+	for err == nil && res.Errno == state.ErrDelegated {
+		if err = l.recallDelegations(ctx, e.Session, command.Paths(e.Cmd)...); err == nil {
 			res, err = l.cfg.Meta.Apply(ctx, e)
 		}
 	}
@@ -53,7 +53,7 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*command.Result,
 	if res.Session != 0 {
 		l.sessions.begin(res.Session, time.Now())
 	}
-	if res.Trim {
+	if res.TruncatePending {
 		if err := l.data.truncate(ctx, res.Attr.Ino); err != nil {
 			return nil, err
 		}
@@ -88,7 +88,7 @@ func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.Looku
 	if err := l.recallDelegations(ctx, r.Session, r.At); err != nil {
 		return nil, err
 	}
-	var found state.Found
+	var found state.InodeInfo
 	var truncating bool
 	err := l.term.Read(ctx, func(s *state.State) (errno syscall.Errno) {
 		if r.Open {
@@ -98,7 +98,7 @@ func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.Looku
 		} else {
 			found, errno = s.Lookup(r.At, r.NoFollow, &r.Cred, r.Access)
 		}
-		_, truncating = s.Trimming(found.Attr.Ino)
+		_, truncating = s.PendingTruncation(found.Attr.Ino)
 		return errno
 	})
 	reply, err := l.leaseLookup(ctx, r, found, err)
@@ -123,7 +123,7 @@ func (l *leader) readDir(ctx context.Context, r *wire.ReadDirRequest) (*wire.Rea
 	if err := l.recallDelegations(ctx, r.Session, command.At{Dir: r.Dir}); err != nil {
 		return nil, err
 	}
-	var page state.Page
+	var page state.DirPage
 	err := l.term.Read(ctx, func(s *state.State) (errno syscall.Errno) {
 		page, errno = s.ReadDir(r.Dir, &r.Cred, r.After, r.Limit, r.Attrs)
 		return errno

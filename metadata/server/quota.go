@@ -27,7 +27,7 @@ type quotas struct {
 	set   atomic.Pointer[limitSet] // nil if there are no limits
 
 	mu   sync.Mutex
-	dirs []state.Top // result of the last scan; replaced, never modified
+	dirs []state.TopDir // result of the last scan; replaced, never modified
 }
 
 type limitSet struct {
@@ -80,15 +80,15 @@ func (q *quotas) find(filter, name string) *config.Limit {
 }
 
 // quota returns the quota of a user or directory. The zero value means unlimited, as for root.
-func (q *quotas) quota(filter, name string) state.Owned {
+func (q *quotas) quota(filter, name string) state.Usage {
 	if x := q.find(filter, name); x != nil && name != "root" {
-		return state.Owned{Files: x.Files, Bytes: x.Bytes}
+		return state.Usage{Files: x.Files, Bytes: x.Bytes}
 	}
-	return state.Owned{}
+	return state.Usage{}
 }
 
 // directoryUsage returns the usage of the directories that have a quota.
-func (q *quotas) directoryUsage() []state.Top {
+func (q *quotas) directoryUsage() []state.TopDir {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return q.dirs
@@ -100,17 +100,17 @@ var writeQuotaGroups = map[string]string{"job": zones.Filters + "@job", "client"
 
 // usageOf returns the usage charged to a quota: the files of a user or directory, or the bytes
 // written by a job or client.
-func (q *quotas) usageOf(filter, name string) (used state.Owned) {
+func (q *quotas) usageOf(filter, name string) (used state.Usage) {
 	if group := writeQuotaGroups[filter]; group != "" {
-		return state.Owned{Bytes: int64(q.zones.Received(group, name))}
+		return state.Usage{Bytes: int64(q.zones.BytesReceived(group, name))}
 	}
 	if filter == "user" && name != "root" {
 		uid := lookupUID(name)
-		used, _ = metadata.ReadLocal(context.Background(), q.meta, func(s *state.State) state.Owned { return s.OwnedBy(uid) }) // fails only at shutdown
+		used, _ = metadata.ReadLocal(context.Background(), q.meta, func(s *state.State) state.Usage { return s.UserUsage(uid) }) // fails only at shutdown
 	}
 	for _, dir := range q.directoryUsage() {
 		if filter == "directory" && dir.Path == name {
-			used = dir.Owned
+			used = dir.Usage
 		}
 	}
 	return used
@@ -121,7 +121,7 @@ func (q *quotas) check(ctx context.Context, e *command.Entry) error {
 	if q.isEmpty() {
 		return nil
 	}
-	var limit state.Owned
+	var limit state.Usage
 	switch e.Cmd.(type) {
 	case *command.Rename, *command.Link: // already charged to the owner
 	default:
@@ -130,13 +130,13 @@ func (q *quotas) check(ctx context.Context, e *command.Entry) error {
 		}
 	}
 	dirs := q.directoryUsage()
-	if limit == (state.Owned{}) && len(dirs) == 0 {
+	if limit == (state.Usage{}) && len(dirs) == 0 {
 		return nil
 	}
 	return q.meta.Read(ctx, func(s *state.State) syscall.Errno {
-		added, below := s.Adds(e)
-		full := func(t state.Top) bool { return t.Ino == below && t.Exceeds(added, q.quota("directory", t.Path)) }
-		if s.OwnedBy(e.Cred.UID).Exceeds(added, limit) || slices.ContainsFunc(dirs, full) {
+		added, below := s.UsageDelta(e)
+		full := func(t state.TopDir) bool { return t.Ino == below && t.Exceeds(added, q.quota("directory", t.Path)) }
+		if s.UserUsage(e.Cred.UID).Exceeds(added, limit) || slices.ContainsFunc(dirs, full) {
 			return syscall.EDQUOT
 		}
 		return 0
@@ -149,10 +149,10 @@ func (q *quotas) check(ctx context.Context, e *command.Entry) error {
 func (q *quotas) scanLoop(ctx context.Context) error {
 	for {
 		start := time.Now()
-		var dirs []state.Top
+		var dirs []state.TopDir
 		if slices.ContainsFunc(q.configured(), func(l config.Limit) bool { return l.Filter == "directory" && l.Bytes+l.Files > 0 }) {
 			if s, err := metadata.ReadLocal(ctx, q.meta, (*state.State).Freeze); err == nil {
-				dirs = s.Tops(func(path string) bool { return q.quota("directory", path) != state.Owned{} })
+				dirs = s.TopDirs(func(path string) bool { return q.quota("directory", path) != state.Usage{} })
 			}
 		}
 		q.mu.Lock()
@@ -180,7 +180,7 @@ type LimitStatus struct {
 
 func (q *quotas) status(ctx context.Context) []LimitStatus {
 	all := []LimitStatus{}
-	add := func(name string, l *config.Limit, used state.Owned) {
+	add := func(name string, l *config.Limit, used state.Usage) {
 		all = append(all, LimitStatus{l.Filter, name, l.Bytes, l.Files, l.ByteRate, l.RequestRate, used.Bytes, used.Files})
 	}
 	for _, l := range q.configured() {
@@ -190,10 +190,10 @@ func (q *quotas) status(ctx context.Context) []LimitStatus {
 	}
 	for _, dir := range q.directoryUsage() {
 		if l := q.find("directory", dir.Path); l != nil && l.Name == "*" {
-			add(dir.Path, l, dir.Owned)
+			add(dir.Path, l, dir.Usage)
 		}
 	}
-	owned, _ := metadata.ReadLocal(ctx, q.meta, (*state.State).Owned) // fails only at shutdown
+	owned, _ := metadata.ReadLocal(ctx, q.meta, (*state.State).UsageByUser) // fails only at shutdown
 	for uid, used := range owned {
 		name := lookupUserName(uid)
 		if l := q.find("user", name); l != nil {
@@ -222,7 +222,7 @@ func lookupUID(name string) uint32 {
 	}
 	uid, err := strconv.ParseUint(name, 10, 32)
 	if err != nil {
-		return posix.Keep // an ID that owns no files
+		return posix.KeepID // an ID that owns no files
 	}
 	return uint32(uid)
 }

@@ -17,12 +17,12 @@ import (
 // hasMounts reports whether any mount may hold leases. Each mount marks its presence with a read
 // lock on the root directory, which is replicated and ends with its session.
 func hasMounts(s *state.State) bool {
-	return len(s.Barriers(state.Held{Lock: command.Lock{Ino: posix.RootIno, Type: command.WriteLock, End: math.MaxInt64}})) > 0
+	return len(s.ConflictingLocks(state.SessionLock{Lock: command.Lock{Ino: posix.RootIno, Type: command.WriteLock, End: math.MaxInt64}})) > 0
 }
 
 // leaseLookup builds the response to a lookup and grants the requested leases. It returns
 // lookupErr, except that a leased ENOENT becomes a successful negative response.
-func (l *leader) leaseLookup(ctx context.Context, r *wire.LookupRequest, found state.Found, lookupErr error) (*wire.LookupReply, error) {
+func (l *leader) leaseLookup(ctx context.Context, r *wire.LookupRequest, found state.InodeInfo, lookupErr error) (*wire.LookupReply, error) {
 	reply := &wire.LookupReply{Attr: found.Attr, Layout: found.Layout, Link: found.Link}
 	if !r.Lease || lookupErr != nil && lookupErr != syscall.ENOENT {
 		return reply, lookupErr
@@ -37,7 +37,7 @@ func (l *leader) leaseLookup(ctx context.Context, r *wire.LookupRequest, found s
 			granted.AttrMs = l.leases.grant(r.Session, &found.Attr, now)
 		}
 		recheck, errno := s.Lookup(r.At, r.NoFollow, &r.Cred, r.Access)
-		_, delegated := s.Obstacle(r.Session, r.At)
+		_, delegated := s.ConflictingDelegation(r.Session, r.At)
 		return recheck == found && (errno == 0) == (lookupErr == nil) && !delegated
 	})
 	if err == nil && same && l.term.Check() == nil {
@@ -65,7 +65,7 @@ func (l *leader) leasePage(ctx context.Context, r *wire.ReadDirRequest, reply *w
 			reply.AttrMs[i] = l.leases.grant(r.Session, &reply.Attrs[i], now)
 		}
 		recheck, errno := s.ReadDir(r.Dir, &r.Cred, r.After, r.Limit, r.Attrs)
-		_, delegated := s.Obstacle(r.Session, command.At{Dir: r.Dir})
+		_, delegated := s.ConflictingDelegation(r.Session, command.At{Dir: r.Dir})
 		return errno == 0 && slices.Equal(recheck.Entries, reply.Entries) && slices.Equal(recheck.Attrs, reply.Attrs) && !delegated
 	})
 	if !same || l.term.Check() != nil {
@@ -87,7 +87,7 @@ func (l *leader) awaitRecalls(ctx context.Context, e *command.Entry) error {
 		return err
 	}
 	switch e.Cmd.(type) {
-	case *command.SessionOpen, *command.SessionEnd, *command.Report, *command.Reserve:
+	case *command.SessionOpen, *command.SessionEnd, *command.ReportWrites, *command.ReserveAppend:
 		return nil // these never modify leased state
 	}
 	for _, r := range recalls {

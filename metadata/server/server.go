@@ -63,8 +63,8 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.StatFS, awaitLeader(s, (*leader).statFS), rpc.Eager)
 	rpc.Handle(srv, wire.KeepAlive, onLeader(s, (*leader).keepAlive), rpc.Inline)
 	rpc.Handle(srv, wire.FindLock, awaitLeader(s, (*leader).findLock), rpc.Eager)
-	rpc.Handle(srv, wire.AwaitLock, awaitLeader(s, (*leader).awaitLock), rpc.Waits)
-	rpc.Handle(srv, wire.Recalls, onLeader(s, (*leader).pollRecalls), rpc.Waits)
+	rpc.Handle(srv, wire.AwaitLock, awaitLeader(s, (*leader).awaitLock), rpc.LongPoll)
+	rpc.Handle(srv, wire.Recalls, onLeader(s, (*leader).pollRecalls), rpc.LongPoll)
 	rpc.Handle(srv, wire.Recalled, onLeader(s, (*leader).ackRecall), rpc.Inline)
 }
 
@@ -103,7 +103,7 @@ func (s *Server) Run(ctx context.Context) error {
 // OnChange starts recalling the leases on the inodes that a command has modified. It must be called
 // in log order, before the command's result is delivered. It does not block or retain its
 // arguments.
-func (s *Server) OnChange(h *command.Header, touched []state.Touched) {
+func (s *Server) OnChange(h *command.Header, touched []state.Modification) {
 	if l := s.leader.Peek(); l != nil { // otherwise no lease has been granted in this term
 		l.leases.recallChanged(h, touched)
 	}
@@ -126,7 +126,7 @@ func (s *Server) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.Looku
 		if err := rpc.MayWait(ctx); err != nil {
 			return nil, err
 		}
-		return s.cfg.Meta.Cached(ctx, r, func(ctx context.Context) (*wire.LookupReply, error) { return s.forwardLookup(ctx, *r) })
+		return s.cfg.Meta.CachedLookup(ctx, r, func(ctx context.Context) (*wire.LookupReply, error) { return s.forwardLookup(ctx, *r) })
 	}
 	l, err := s.leader.Await(ctx)
 	if err != nil {

@@ -14,11 +14,11 @@ import (
 
 // setDataEnd records the end of the file's data in an append reservation, if earlier reservations
 // alone do not determine it.
-func (l *leader) setDataEnd(ctx context.Context, r *command.Reserve) error {
+func (l *leader) setDataEnd(ctx context.Context, r *command.ReserveAppend) error {
 	r.End = 0
 	var layout placement.Layout
 	err := l.term.Read(ctx, func(s *state.State) syscall.Errno {
-		if !s.Overhangs(r.Ino) {
+		if !s.MayHaveDataPastEOF(r.Ino) {
 			return 0
 		}
 		found, errno := s.Lookup(command.At{Dir: r.Ino}, true, &posix.Cred{}, 0)
@@ -44,7 +44,7 @@ func (l *leader) reconcileSize(ctx context.Context, a *posix.Attr, layout placem
 		w.Version = a.Version
 		reconciled := false
 		err = l.term.Read(ctx, func(s *state.State) (errno syscall.Errno) {
-			if *a, reconciled = s.Settled(&w); reconciled {
+			if *a, reconciled = s.ReconciledAttr(&w); reconciled {
 				return 0
 			}
 			// The inode changed while the targets were queried: retry.
@@ -61,7 +61,7 @@ func (l *leader) reconcileSize(ctx context.Context, a *posix.Attr, layout placem
 
 // reconcileInode is reconcileSize for callers that do not have the file's layout.
 func (l *leader) reconcileInode(ctx context.Context, a *posix.Attr) error {
-	var found state.Found
+	var found state.InodeInfo
 	err := l.term.Read(ctx, func(s *state.State) (errno syscall.Errno) {
 		found, errno = s.Lookup(command.At{Dir: a.Ino}, true, &posix.Cred{}, 0)
 		return errno
@@ -78,11 +78,11 @@ func (l *leader) reconcileInode(ctx context.Context, a *posix.Attr) error {
 
 // reconcileAbandoned commits the sizes of files whose writers died without reporting them.
 func (l *leader) reconcileAbandoned(ctx context.Context) error {
-	files, err := metadata.ReadLocal(ctx, l.cfg.Meta, (*state.State).Unsettled)
+	files, err := metadata.ReadLocal(ctx, l.cfg.Meta, (*state.State).StaleFiles)
 	if err != nil || len(files) == 0 {
 		return err
 	}
-	r := &command.Report{}
+	r := &command.ReportWrites{}
 	failed := map[uint8]bool{}
 	for _, f := range files {
 		if failed[f.Layout.Replicas] {

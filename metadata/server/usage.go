@@ -19,51 +19,51 @@ var clientCaches = []string{"client data", "client places", "mount data", "mount
 
 // recordUsage adds the usage in a keep-alive to the zones and returns the client's new limits.
 func (l *leader) recordUsage(ctx context.Context, r *wire.KeepAliveRequest) []wire.Limit {
-	var total zones.Counts
+	var total zones.Counters
 	var limits []wire.Limit
-	for i := range r.Uses {
-		u := &r.Uses[i]
+	for i := range r.Usage {
+		u := &r.Usage[i]
 		if u.Filter == zones.Servers && u.Name == zones.Fuse {
 			z := l.cfg.Zones.Zone(zones.Servers, u.Name)
-			z.Tell(u.Numbers)
+			z.Merge(u.Counters)
 			l.mounts.add(r.Session, z)
 		}
 		if len(u.Name) > posix.NameMax+1 || u.Filter == "client" || !slices.Contains(config.Filters, u.Filter) {
 			continue
 		}
-		if !l.cfg.Zones.Zone(zones.Filters+"@"+u.Filter, u.Name).Tell(u.Numbers) {
+		if !l.cfg.Zones.Zone(zones.Filters+"@"+u.Filter, u.Name).Merge(u.Counters) {
 			continue // counters from an incompatible client version
 		}
 		if u.Filter == "user" {
-			total.Tell(u.Numbers)
+			total.Merge(u.Counters)
 		}
 		limits = l.appendLimit(limits, r.Session, u, u.Name)
 	}
 	for i := range r.Caches {
 		c := &r.Caches[i]
-		if slices.Contains(clientCaches, c.Name) && len(c.Numbers) == len(zones.CacheNumbers{}) {
-			l.cfg.Zones.TellCache(c.Name, r.Session, c.Max, c.Used, (*zones.CacheNumbers)(c.Numbers))
+		if slices.Contains(clientCaches, c.Name) && len(c.Counters) == len(zones.CacheStats{}) {
+			l.cfg.Zones.MergeCache(c.Name, r.Session, c.Max, c.Used, (*zones.CacheStats)(c.Counters))
 		}
 	}
 	if l.quotas.isEmpty() {
 		return nil
 	}
-	name, numbers := zones.ClientOf(ctx), total.Numbers()
+	name, numbers := zones.ClientOf(ctx), total.Snapshot()
 	if limit := l.quotas.find("client", name); limit != nil && limit.Bytes > 0 {
-		l.cfg.Zones.Zone(writeQuotaGroups["client"], name).Tell(numbers)
+		l.cfg.Zones.Zone(writeQuotaGroups["client"], name).Merge(numbers)
 	}
-	return l.appendLimit(limits, r.Session, &wire.Use{Filter: "client", Numbers: numbers}, name)
+	return l.appendLimit(limits, r.Session, &wire.Usage{Filter: "client", Counters: numbers}, name)
 }
 
 // appendLimit appends the session's share of the limit for name, if one is configured.
-func (l *leader) appendLimit(all []wire.Limit, session uint64, u *wire.Use, name string) []wire.Limit {
+func (l *leader) appendLimit(all []wire.Limit, session uint64, u *wire.Usage, name string) []wire.Limit {
 	limit := l.quotas.find(u.Filter, name)
 	if limit == nil {
 		return all
 	}
 	m := wire.Limit{Filter: u.Filter, Name: u.Name, Quota: (limit.Bytes > 0 || limit.Files > 0) && writeQuotaGroups[u.Filter] == ""}
 	m.Full = limit.Bytes > 0 && l.quotas.usageOf(u.Filter, name).Bytes >= limit.Bytes
-	m.Bytes, m.Requests = l.rates.allocate(limit, limitKey{u.Filter, name}, session, u.Numbers, time.Now())
+	m.Bytes, m.Requests = l.rates.allocate(limit, limitKey{u.Filter, name}, session, u.Counters, time.Now())
 	return append(all, m)
 }
 
@@ -78,7 +78,7 @@ func (g *mountGauge) add(session uint64, z *zones.Zone) {
 	defer g.mu.Unlock()
 	if g.zones != nil && g.zones[session] == nil {
 		g.zones[session] = z
-		z.Enter()
+		z.ConnOpened()
 	}
 }
 
@@ -94,7 +94,7 @@ func (g *mountGauge) pruneLoop(ctx context.Context, meta *metadata.Service) {
 		for session, z := range g.zones {
 			if alive, _ := metadata.ReadLocal(ctx, meta, func(s *state.State) bool { return s.HasSession(session) }); !alive {
 				delete(g.zones, session)
-				z.Leave()
+				z.ConnClosed()
 			}
 		}
 		g.mu.Unlock()
@@ -106,7 +106,7 @@ func (g *mountGauge) close() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	for _, z := range g.zones {
-		z.Leave()
+		z.ConnClosed()
 	}
 	g.zones = nil
 }

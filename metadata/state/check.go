@@ -10,26 +10,26 @@ import (
 )
 
 // InconsistencyKind classifies an [Inconsistency].
-type FaultKind string
+type InconsistencyKind string
 
 // Kinds of inconsistency. The first group is structural, and repairing one can expose another. The
 // counts in the second group are meaningful only once the structure is correct.
 const (
-	Dangling FaultKind = "dangling" // dentry with a missing inode or parent, or the wrong type
-	Double   FaultKind = "double"   // extra hard link to a directory
-	Loop     FaultKind = "loop"     // directory that is its own ancestor
-	Lost     FaultKind = "lost"     // inode with a nonzero link count but no dentry
-	Parent   FaultKind = "parent"   // ".." does not point to the parent directory
+	DanglingDentry   InconsistencyKind = "dangling" // dentry with a missing inode or parent, or the wrong type
+	DuplicateDirLink InconsistencyKind = "double"   // extra hard link to a directory
+	DirCycle         InconsistencyKind = "loop"     // directory that is its own ancestor
+	UnattachedInode  InconsistencyKind = "lost"     // inode with a nonzero link count but no dentry
+	WrongParent      InconsistencyKind = "parent"   // ".." does not point to the parent directory
 
-	Links   FaultKind = "links"   // link count differs from the number of links
-	Entries FaultKind = "entries" // directory size differs from the number of entries
+	WrongLinkCount  InconsistencyKind = "links"   // link count differs from the number of links
+	WrongEntryCount InconsistencyKind = "entries" // directory size differs from the number of entries
 )
 
-func (k FaultKind) isCount() bool { return k == Links || k == Entries }
+func (k InconsistencyKind) isCount() bool { return k == WrongLinkCount || k == WrongEntryCount }
 
 // Inconsistency is a violation of a namespace invariant.
-type Fault struct {
-	Kind FaultKind
+type Inconsistency struct {
+	Kind InconsistencyKind
 	Ino  posix.Ino
 	Dir  posix.Ino // directory that contains Name; for WrongParent, the correct parent
 	Name string
@@ -38,7 +38,7 @@ type Fault struct {
 }
 
 // Check scans the whole namespace and returns its inconsistencies in a deterministic order.
-func (s *Snapshot) Check() []Fault { return s.checkNamespace() }
+func (s *Snapshot) Check() []Inconsistency { return s.checkNamespace() }
 
 // checker accumulates reference counts and inconsistencies during a namespace scan.
 type checker struct {
@@ -47,10 +47,10 @@ type checker struct {
 	entries     map[posix.Ino]int64
 	subdirs     map[posix.Ino]uint32
 	dirDentries map[posix.Ino]dentry // the dentry of each directory
-	problems    []Fault
+	problems    []Inconsistency
 }
 
-func (t *tables) checkNamespace() []Fault {
+func (t *tables) checkNamespace() []Inconsistency {
 	c := checker{t, map[posix.Ino]uint32{}, map[posix.Ino]int64{}, map[posix.Ino]uint32{}, map[posix.Ino]dentry{}, nil}
 	t.dentries.Scan(func(d dentry) bool {
 		if d.name != ".." {
@@ -68,7 +68,7 @@ func (t *tables) checkNamespace() []Fault {
 
 func (c *checker) checkDentry(d dentry) {
 	dir, n := c.inodes.get(d.dir), c.inodes.get(d.ino())
-	problem := Fault{Ino: d.ino(), Dir: d.dir, Name: d.name}
+	problem := Inconsistency{Ino: d.ino(), Dir: d.dir, Name: d.name}
 	switch {
 	case dir == nil || !dir.Mode.IsDir():
 		problem.Text = "has no parent directory"
@@ -79,7 +79,7 @@ func (c *checker) checkDentry(d dentry) {
 	}
 	c.entries[d.dir]++
 	if problem.Text != "" {
-		problem.Kind = Dangling
+		problem.Kind = DanglingDentry
 		c.problems = append(c.problems, problem)
 		return
 	}
@@ -92,7 +92,7 @@ func (c *checker) checkDentry(d dentry) {
 		if parent := c.parent(d.ino()); ok && d.dir == parent && first.dir != parent {
 			c.dirDentries[d.ino()], problem.Dir, problem.Name = d, first.dir, first.name
 		}
-		problem.Kind, problem.Text = Double, "is an extra hard link to a directory"
+		problem.Kind, problem.Text = DuplicateDirLink, "is an extra hard link to a directory"
 		c.problems = append(c.problems, problem)
 		return
 	}
@@ -124,36 +124,36 @@ func (c *checker) findCycles() {
 				lowest = d
 			}
 		}
-		c.problems = append(c.problems, Fault{Kind: Loop, Ino: lowest.ino(), Dir: lowest.dir, Name: lowest.name, Text: "is its own ancestor"})
+		c.problems = append(c.problems, Inconsistency{Kind: DirCycle, Ino: lowest.ino(), Dir: lowest.dir, Name: lowest.name, Text: "is its own ancestor"})
 	}
-	slices.SortStableFunc(c.problems, func(a, b Fault) int {
+	slices.SortStableFunc(c.problems, func(a, b Inconsistency) int {
 		return cmp.Or(cmp.Compare(a.Dir, b.Dir), strings.Compare(a.Name, b.Name))
 	})
 }
 
 func (c *checker) checkInode(n *inode) {
 	links, entries := c.links[n.Ino], c.entries[n.Ino]
-	problem := func(f Fault, format string, args ...any) {
+	problem := func(f Inconsistency, format string, args ...any) {
 		f.Ino, f.Text = n.Ino, fmt.Sprintf(format, args...)
 		c.problems = append(c.problems, f)
 	}
 	root := n.Ino == posix.RootIno
 	if links == 0 && !root {
 		if n.Nlink > 0 || entries > 0 {
-			problem(Fault{Kind: Lost}, "has link count %d but no directory entry", n.Nlink)
+			problem(Inconsistency{Kind: UnattachedInode}, "has link count %d but no directory entry", n.Nlink)
 		}
 		return
 	}
 	if n.Mode.IsDir() {
 		if up := c.dirDentries[n.Ino].dir; !root && c.parent(n.Ino) != up {
-			problem(Fault{Kind: Parent, Dir: up}, `".." points to inode %d, should be %d`, c.parent(n.Ino), up)
+			problem(Inconsistency{Kind: WrongParent, Dir: up}, `".." points to inode %d, should be %d`, c.parent(n.Ino), up)
 		}
 		if n.Size != entries {
-			problem(Fault{Kind: Entries, want: entries}, "has entry count %d, should be %d", n.Size, entries)
+			problem(Inconsistency{Kind: WrongEntryCount, want: entries}, "has entry count %d, should be %d", n.Size, entries)
 		}
 		links = 2 + c.subdirs[n.Ino]
 	}
 	if n.Nlink != links {
-		problem(Fault{Kind: Links, want: int64(links)}, "has link count %d, should be %d", n.Nlink, links)
+		problem(Inconsistency{Kind: WrongLinkCount, want: int64(links)}, "has link count %d, should be %d", n.Nlink, links)
 	}
 }

@@ -15,40 +15,40 @@ func TestCheck(t *testing.T) {
 	for _, tt := range []struct {
 		name     string
 		inject   func(m *machine, ino func(path string) posix.Ino)
-		want     []FaultKind
+		want     []InconsistencyKind
 		wantPath string // must exist after the repair
 	}{
 		{"consistent", func(*machine, func(string) posix.Ino) {}, nil, "a/b/file"},
-		{"dangling", func(m *machine, ino func(string) posix.Ino) { m.inodes.remove(ino("a/b/file")) }, []FaultKind{Dangling}, "a/b"},
+		{"dangling", func(m *machine, ino func(string) posix.Ino) { m.inodes.remove(ino("a/b/file")) }, []InconsistencyKind{DanglingDentry}, "a/b"},
 		{"wrong type", func(m *machine, ino func(string) posix.Ino) {
 			m.dentries.Set(dentry{ino("a"), "x", uint64(ino("a/b/file"))})
-		}, []FaultKind{Dangling, Entries}, "a/b/file"},
+		}, []InconsistencyKind{DanglingDentry, WrongEntryCount}, "a/b/file"},
 		{"parent is not a directory", func(m *machine, ino func(string) posix.Ino) {
 			m.dentries.Set(newDentry(ino("a/b/file"), "x", m.inodes.get(ino("a/b/file"))))
-		}, []FaultKind{Dangling}, "a/b/file"},
+		}, []InconsistencyKind{DanglingDentry}, "a/b/file"},
 		{"lost file", func(m *machine, ino func(string) posix.Ino) {
 			m.dentries.Delete(dentry{dir: ino("a/b"), name: "file"})
-		}, []FaultKind{Entries, Lost}, "lost+found/#5"},
+		}, []InconsistencyKind{WrongEntryCount, UnattachedInode}, "lost+found/#5"},
 		{"lost directory", func(m *machine, ino func(string) posix.Ino) {
 			m.dentries.Delete(dentry{dir: ino("a"), name: "b"})
-		}, []FaultKind{Entries, Links, Lost}, "lost+found/#3/file"},
+		}, []InconsistencyKind{WrongEntryCount, WrongLinkCount, UnattachedInode}, "lost+found/#3/file"},
 		{"hard-linked directory", func(m *machine, ino func(string) posix.Ino) {
 			m.dentries.Set(newDentry(posix.RootIno, "0", m.inodes.get(ino("a/b"))))
-		}, []FaultKind{Double, Entries, Links}, "a/b/file"},
+		}, []InconsistencyKind{DuplicateDirLink, WrongEntryCount, WrongLinkCount}, "a/b/file"},
 		{"loop", func(m *machine, ino func(string) posix.Ino) {
 			a, b := ino("a"), ino("a/b")
 			m.dentries.Delete(dentry{dir: posix.RootIno, name: "a"})
 			m.dentries.Set(newDentry(b, "up", m.inodes.get(a)))
 			m.dentries.Set(newDentry(a, "..", m.inodes.get(b)))
-		}, []FaultKind{Loop, Entries, Links, Entries, Links}, "lost+found/#2/b/file"},
+		}, []InconsistencyKind{DirCycle, WrongEntryCount, WrongLinkCount, WrongEntryCount, WrongLinkCount}, "lost+found/#2/b/file"},
 		{"parent", func(m *machine, ino func(string) posix.Ino) {
 			m.dentries.Set(newDentry(ino("a/b"), "..", m.inodes.get(posix.RootIno)))
-		}, []FaultKind{Parent}, "a/b/file"},
+		}, []InconsistencyKind{WrongParent}, "a/b/file"},
 		{"no parent", func(m *machine, ino func(string) posix.Ino) {
 			m.dentries.Delete(dentry{dir: ino("a/b"), name: ".."})
-		}, []FaultKind{Parent}, "a/b/file"},
-		{"links", func(m *machine, ino func(string) posix.Ino) { m.inodes.edit(ino("a/b/file")).Nlink = 0 }, []FaultKind{Links}, "a/b/file"},
-		{"entries", func(m *machine, ino func(string) posix.Ino) { m.inodes.edit(ino("a")).Size = 7 }, []FaultKind{Entries}, "a/b/file"},
+		}, []InconsistencyKind{WrongParent}, "a/b/file"},
+		{"links", func(m *machine, ino func(string) posix.Ino) { m.inodes.edit(ino("a/b/file")).Nlink = 0 }, []InconsistencyKind{WrongLinkCount}, "a/b/file"},
+		{"entries", func(m *machine, ino func(string) posix.Ino) { m.inodes.edit(ino("a")).Size = 7 }, []InconsistencyKind{WrongEntryCount}, "a/b/file"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			m := newMachine()
@@ -70,7 +70,7 @@ func TestCheck(t *testing.T) {
 			}
 			m.State = s
 			exerciseState(&machine{State: must(Read(bytes.NewReader(encode(t, m.Freeze()))))})
-			var got []FaultKind
+			var got []InconsistencyKind
 			problems := m.Freeze().Check()
 			for _, f := range problems {
 				got = append(got, f.Kind)
@@ -78,7 +78,7 @@ func TestCheck(t *testing.T) {
 			if !slices.Equal(got, tt.want) {
 				t.Errorf("found %+v", problems)
 			}
-			m.do(command.Header{}, &command.Mend{Names: true})
+			m.do(command.Header{}, &command.Repair{Namespace: true})
 			if problem := checkInvariants(m.State); problem != "" {
 				t.Errorf("after the repair: %s", problem)
 			}

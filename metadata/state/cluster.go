@@ -27,7 +27,7 @@ func (c *applier) join(m *command.Join) command.Result {
 	}
 	next.Targets = slices.Clone(next.Targets)
 	nodeTargets := c.assignTargets(&next, m)
-	down := slices.Clone(m.Gone)
+	down := slices.Clone(m.Down)
 	for _, t := range next.Targets {
 		if t.Node == m.Node.ID && !slices.Contains(nodeTargets, t.ID) {
 			down = append(down, t.ID)
@@ -40,19 +40,19 @@ func (c *applier) join(m *command.Join) command.Result {
 		switch {
 		case !slices.Contains(down, t.ID):
 		case t.State == placement.Draining && !slices.Contains(nodeTargets, t.ID): // Draining would count as online
-			next.Targets[i].Become(placement.Out)
+			next.Targets[i].SetState(placement.Out)
 		default:
-			next.Targets[i].Become(max(t.State, placement.Down))
+			next.Targets[i].SetState(max(t.State, placement.Down))
 		}
 	}
-	next.Regroup(down)
+	next.UpdateRoles(down)
 	// Bring targets back one at a time. If a chain had no surviving replica, the first one becomes
 	// authoritative and the others resync from it.
 	for i, t := range next.Targets {
 		if slices.Contains(nodeTargets, t.ID) {
-			next.Targets[i].Become(t.Back())
+			next.Targets[i].SetState(t.OnlineState())
 			down = withoutTarget(down, t.ID)
-			next.Regroup(down)
+			next.UpdateRoles(down)
 		}
 	}
 	same := slices.EqualFunc(next.Targets, c.cluster.Targets, func(a, b placement.Target) bool {
@@ -62,7 +62,7 @@ func (c *applier) join(m *command.Join) command.Result {
 		return command.Result{} // no change
 	}
 	if !same {
-		next.Plan()
+		next.PlanRebalance()
 	}
 	c.publishMap(&next)
 	return command.Result{}
@@ -102,20 +102,20 @@ func (c *applier) markSynced(m *command.Synced) command.Result {
 			continue
 		}
 		switch {
-		case m.Again && len(chain.Serving) > 1 && slices.Contains(chain.Serving, m.Target):
+		case m.Stale && len(chain.Serving) > 1 && slices.Contains(chain.Serving, m.Target):
 			chain.Serving, chain.Syncing = withoutTarget(chain.Serving, m.Target), withTarget(chain.Syncing, m.Target)
-		case !m.Again && slices.Contains(chain.Syncing, m.Target):
+		case !m.Stale && slices.Contains(chain.Syncing, m.Target):
 			chain.Serving, chain.Syncing = withTarget(chain.Serving, m.Target), withoutTarget(chain.Syncing, m.Target)
 		}
 	}
-	next.Regroup(nil) // the head may have failed since it sent the command
+	next.UpdateRoles(nil) // the head may have failed since it sent the command
 	c.publishMap(&next)
 	return command.Result{}
 }
 
 // ReplicationFactors returns the replication factors of all pools that may hold data, in ascending
 // order.
-func (s *State) Replicas() (used []uint8) {
+func (s *State) ReplicationFactors() (used []uint8) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	for i, files := range s.countPoolRefs() {
@@ -151,12 +151,12 @@ func (c *applier) publishMap(m *placement.Map) {
 			rebuildPool(m, i)
 		}
 	}
-	m.Step() // after rebuildPool, so that empty pools use none of the limited resync slots
+	m.AdvanceRebalance() // after rebuildPool, so that empty pools use none of the limited resync slots
 	m.Epoch = c.cluster.Epoch + 1
 	for i, pool := range m.Pools {
 		before := c.cluster.Pools[i]
 		for g := range pool {
-			if len(before) != len(pool) || !pool[g].Same(before[g]) {
+			if len(before) != len(pool) || !pool[g].SameMembers(before[g]) {
 				pool[g].Epoch = m.Epoch
 			} else {
 				pool[g].Epoch = before[g].Epoch
@@ -197,17 +197,17 @@ func (c *applier) setTargets(m *command.SetTargets) command.Result {
 			return fail(syscall.ENOENT)
 		}
 		if next.Targets[i].State != m.State {
-			next.Targets[i].Become(m.State)
+			next.Targets[i].SetState(m.State)
 			changed = true
 		}
 	}
 	if m.State == placement.Out && m.Force { // the targets may already be out after a timeout
-		next.Dismiss(m.Targets, c.nextIno-1)
+		next.RemoveFromChains(m.Targets, c.nextIno-1)
 		changed = true
 	}
-	next.Regroup(nil)
+	next.UpdateRoles(nil)
 	if changed && m.State != placement.Down {
-		next.Plan()
+		next.PlanRebalance()
 	}
 	if changed {
 		c.publishMap(&next)
@@ -231,9 +231,9 @@ func removeTargets(m *placement.Map, match func(placement.Target) bool) bool {
 			continue
 		}
 		if t.State == placement.Out {
-			m.Dismiss([]placement.TargetID{t.ID}, 0)
+			m.RemoveFromChains([]placement.TargetID{t.ID}, 0)
 		}
-		if m.Uses(t.ID) {
+		if m.UsesTarget(t.ID) {
 			return false
 		}
 	}

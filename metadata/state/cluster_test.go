@@ -45,7 +45,7 @@ func countRoles(m *machine, pool int, id placement.TargetID) (serving, syncing, 
 		for _, x := range []struct {
 			in    []placement.TargetID
 			count *int
-		}{{c.Serving, &serving}, {c.Syncing, &syncing}, {c.Away, &offline}} {
+		}{{c.Serving, &serving}, {c.Syncing, &syncing}, {c.Offline, &offline}} {
 			if slices.Contains(x.in, id) {
 				*x.count++
 			}
@@ -89,10 +89,10 @@ func TestJoinKeepsDataInPlace(t *testing.T) {
 	if n, _, _ := countRoles(m, 1, b); n != placement.Groups {
 		t.Errorf("new target serves %d groups of the empty 2-replica pool, want all", n)
 	}
-	c.report(command.Written{Ino: f.Ino, End: 1, Close: true, Version: f.Version})
+	c.report(command.WriteReport{Ino: f.Ino, End: 1, Close: true, Version: f.Version})
 	c.must(&command.Unlink{At: root("f")})
 	m.join(t, "c", "")
-	m.do(command.Header{}, &command.Collected{Inos: []posix.Ino{f.Ino}})
+	m.do(command.Header{}, &command.PurgeInodes{Inos: []posix.Ino{f.Ino}})
 	d := m.join(t, "d", "")
 	if n, _, _ := countRoles(m, 0, d); n != placement.Groups/4 {
 		t.Errorf("target of an empty cluster serves %d groups", n)

@@ -26,7 +26,7 @@ func (c *applier) create(m *command.Create) command.Result {
 	if !mode.IsRegular() || m.Exclusive && !m.Read && !m.Write {
 		return c.mknod(m, mode)
 	}
-	if m.Nameless {
+	if m.Tmpfile {
 		return c.createTmpfile(m, mode)
 	}
 	f := followNoSlash
@@ -72,8 +72,8 @@ func (c *applier) createRegular(m *command.Create, p resolvedPath, mode posix.Mo
 		return fail(syscall.EINVAL)
 	}
 	n := c.createInode(p, mode, m.Umask)
-	n.setLayout(c.cluster.Writable(layout))
-	if m.Nameless && !m.Exclusive {
+	n.setLayout(c.cluster.WritableLayout(layout))
+	if m.Tmpfile && !m.Exclusive {
 		n.flags |= linkable
 	}
 	if m.Write {

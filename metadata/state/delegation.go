@@ -9,7 +9,7 @@ import (
 
 // Delegation gives one session exclusive access to a directory's entries and attributes. The holder
 // can predict the result of a create in that directory, so it may create files asynchronously.
-type Claim struct {
+type Delegation struct {
 	Dir     posix.Ino
 	Session uint64
 }
@@ -17,7 +17,7 @@ type Claim struct {
 // ErrDelegated is the result of a command that conflicts with another session's delegation. The
 // command has no effect. Clients never see this error: the server recalls the delegation returned
 // by [State.ConflictingDelegation] and retries.
-const ErrClaimed = syscall.EKEYREJECTED
+const ErrDelegated = syscall.EKEYREJECTED
 
 // inoRange is a range of command.InosPerDelegation inode numbers preallocated to a session. The
 // session may write chunks for these inodes before it creates them.
@@ -28,7 +28,7 @@ type inoRange struct {
 
 // delegate grants a directory delegation and an inode range. The holder sends the command again to
 // get another range.
-func (c *applier) delegate(m *command.Claim) command.Result {
+func (c *applier) delegate(m *command.Delegate) command.Result {
 	n := c.inodes.get(m.Dir)
 	switch {
 	case c.Session == 0:
@@ -40,17 +40,17 @@ func (c *applier) delegate(m *command.Claim) command.Result {
 	case n.flags&hasDefaultACL != 0:
 		return fail(syscall.EOPNOTSUPP) // the client cannot predict attributes inherited from an ACL
 	}
-	c.delegations.Set(Claim{m.Dir, c.Session})
+	c.delegations.Set(Delegation{m.Dir, c.Session})
 	r := c.inodeResult(n)
 	r.Layout, _ = c.resolveLayout(n, r.Layout)
 	r.Offset = int64(c.nextIno)
 	c.inoRanges.Set(inoRange{c.nextIno, c.Session})
-	c.nextIno += command.ClaimInos
+	c.nextIno += command.InosPerDelegation
 	return r
 }
 
-func (c *applier) revokeDelegation(m *command.Disclaim) command.Result {
-	if d, ok := c.delegations.Get(Claim{Dir: m.Dir}); ok && d.Session == m.Session {
+func (c *applier) revokeDelegation(m *command.RevokeDelegation) command.Result {
+	if d, ok := c.delegations.Get(Delegation{Dir: m.Dir}); ok && d.Session == m.Session {
 		c.delegations.Delete(d)
 	}
 	return command.Result{}
@@ -68,21 +68,21 @@ func (c *applier) releaseDelegations(ended map[uint64]bool) {
 // MayBePendingCreate reports whether ino does not exist in this state but may still be created,
 // because it is in a preallocated range or has not been issued yet. Such an inode may already have
 // chunks, which must not be collected.
-func (s *State) Unborn(ino posix.Ino) bool {
+func (s *State) MayBePendingCreate(ino posix.Ino) bool {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	return s.mayBePendingCreate(ino)
 }
 
 // MayBePendingCreate is like [State.MayBePendingCreate].
-func (s *Snapshot) Unborn(ino posix.Ino) bool { return s.mayBePendingCreate(ino) }
+func (s *Snapshot) MayBePendingCreate(ino posix.Ino) bool { return s.mayBePendingCreate(ino) }
 
 func (t *tables) mayBePendingCreate(ino posix.Ino) (pending bool) {
 	if t.inodes.get(ino) != nil || ino >= t.nextIno {
 		return ino >= t.nextIno
 	}
 	t.inoRanges.Descend(inoRange{first: ino}, func(g inoRange) bool {
-		pending = ino < g.first+command.ClaimInos
+		pending = ino < g.first+command.InosPerDelegation
 		return false
 	})
 	return pending
@@ -90,7 +90,7 @@ func (t *tables) mayBePendingCreate(ino posix.Ino) (pending bool) {
 
 // AbandonedInos finds one inode range preallocated to an ended session, and returns its first
 // number and the numbers that have no inode. ok is false if there is no such range.
-func (s *State) Strays() (first posix.Ino, unused []posix.Ino, ok bool) {
+func (s *State) AbandonedInos() (first posix.Ino, unused []posix.Ino, ok bool) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	s.inoRanges.Scan(func(g inoRange) bool {
@@ -100,7 +100,7 @@ func (s *State) Strays() (first posix.Ino, unused []posix.Ino, ok bool) {
 		first, ok = g.first, true
 		return false
 	})
-	for ino := first; ok && ino < first+command.ClaimInos; ino++ {
+	for ino := first; ok && ino < first+command.InosPerDelegation; ino++ {
 		if s.inodes.get(ino) == nil {
 			unused = append(unused, ino)
 		}
@@ -114,7 +114,7 @@ func (c *applier) blockedByDelegation(cmd command.Command) bool {
 	if c.delegations.Len() == 0 {
 		return false
 	}
-	_, blocked := c.conflictingDelegation(c.Session, command.Files(cmd))
+	_, blocked := c.conflictingDelegation(c.Session, command.Paths(cmd))
 	if blocked && c.sess.id != 0 {
 		c.sessions.Set(c.sess)
 	}
@@ -123,19 +123,19 @@ func (c *applier) blockedByDelegation(cmd command.Command) bool {
 
 // ConflictingDelegation returns a delegation that another session holds on a directory along any of
 // the given paths, if there is one.
-func (s *State) Obstacle(session uint64, files ...command.At) (Claim, bool) {
+func (s *State) ConflictingDelegation(session uint64, files ...command.At) (Delegation, bool) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	return s.conflictingDelegation(session, files)
 }
 
-func (t *tables) conflictingDelegation(session uint64, files []command.At) (found Claim, ok bool) {
+func (t *tables) conflictingDelegation(session uint64, files []command.At) (found Delegation, ok bool) {
 	if t.delegations.Len() == 0 {
-		return Claim{}, false
+		return Delegation{}, false
 	}
 	for _, at := range files {
 		_, _ = t.visitPath(at, followAlways, &posix.Cred{}, func(dir posix.Ino) bool {
-			found, ok = t.delegations.Get(Claim{Dir: dir})
+			found, ok = t.delegations.Get(Delegation{Dir: dir})
 			ok = ok && found.Session != session
 			return !ok
 		})
@@ -143,7 +143,7 @@ func (t *tables) conflictingDelegation(session uint64, files []command.At) (foun
 			return found, true
 		}
 	}
-	return Claim{}, false
+	return Delegation{}, false
 }
 
 // createMany applies a batch of creates, stopping at the first failure.
@@ -164,7 +164,7 @@ func (c *applier) createMany(m *command.CreateMany) command.Result {
 }
 
 func (c *applier) createOne(m *command.CreateMany, f *command.NewFile) (*inode, syscall.Errno) {
-	if f.Write && c.Session == 0 || f.Done.End < 0 || f.Ino >= c.nextIno || f.Ino != 0 && c.inodes.get(f.Ino) != nil {
+	if f.Write && c.Session == 0 || f.Report.End < 0 || f.Ino >= c.nextIno || f.Ino != 0 && c.inodes.get(f.Ino) != nil {
 		return nil, syscall.EINVAL
 	}
 	p, e := c.resolveNewFile(command.At{Dir: m.Dir, Path: f.Name})
@@ -180,13 +180,13 @@ func (c *applier) createOne(m *command.CreateMany, f *command.NewFile) (*inode, 
 		c.now = f.Time
 	}
 	n := c.createInodeWithIno(f.Ino, p, syscall.S_IFREG|f.Mode.Perm(), f.Umask)
-	n.setLayout(c.cluster.Writable(layout))
+	n.setLayout(c.cluster.WritableLayout(layout))
 	if f.Write {
 		c.addWriter(n, true)
 	}
-	if f.Done.Close {
-		f.Done.Ino, f.Done.Version = n.Ino, n.Version
-		c.applyWriteReport(n, &f.Done)
+	if f.Report.Close {
+		f.Report.Ino, f.Report.Version = n.Ino, n.Version
+		c.applyWriteReport(n, &f.Report)
 	}
 	return n, 0
 }

@@ -38,22 +38,22 @@ func TestDelegation(t *testing.T) {
 			m.do(command.Header{}, &command.Symlink{At: root("l"), Target: "a/d"})
 			found, _ := m.Lookup(root("a/d"), true, &posix.Cred{}, 0)
 			d := found.Attr.Ino
-			if r := m.do(command.Header{Session: holder}, &command.Claim{Dir: d}); r.Errno != 0 {
+			if r := m.do(command.Header{Session: holder}, &command.Delegate{Dir: d}); r.Errno != 0 {
 				t.Fatal(r.Errno)
 			}
 			cmd := tt.cmd(d)
 			h := command.Header{Session: other, Seq: 1}
-			if r := m.do(h, cmd); (r.Errno == ErrClaimed) != tt.blocked {
+			if r := m.do(h, cmd); (r.Errno == ErrDelegated) != tt.blocked {
 				t.Errorf("another session: %v", r.Errno)
 			}
-			if c, ok := m.Obstacle(other, command.Files(cmd)...); ok != tt.blocked || ok && c != (Claim{d, holder}) {
+			if c, ok := m.ConflictingDelegation(other, command.Paths(cmd)...); ok != tt.blocked || ok && c != (Delegation{d, holder}) {
 				t.Errorf("ConflictingDelegation = %+v, %v", c, ok)
 			}
-			if _, ok := m.Obstacle(holder, command.Files(cmd)...); ok {
+			if _, ok := m.ConflictingDelegation(holder, command.Paths(cmd)...); ok {
 				t.Error("session conflicts with its own delegation")
 			}
-			m.do(command.Header{}, &command.Disclaim{Dir: d, Session: holder})
-			if r := m.do(h, cmd); r.Errno == ErrClaimed {
+			m.do(command.Header{}, &command.RevokeDelegation{Dir: d, Session: holder})
+			if r := m.do(h, cmd); r.Errno == ErrDelegated {
 				t.Error("still blocked after the delegation was revoked")
 			}
 		})
@@ -65,17 +65,17 @@ func TestDelegation(t *testing.T) {
 func TestCreateMany(t *testing.T) {
 	m := newMachine()
 	h := command.Header{Session: m.do(command.Header{}, &command.SessionOpen{}).Session}
-	first := posix.Ino(m.do(h, &command.Claim{Dir: posix.RootIno}).Offset)
+	first := posix.Ino(m.do(h, &command.Delegate{Dir: posix.RootIno}).Offset)
 	later := m.do(command.Header{Session: h.Session}, &command.Create{At: root("later"), Exclusive: true}).Attr.Ino
-	if later < first+command.ClaimInos {
+	if later < first+command.InosPerDelegation {
 		t.Errorf("inode %d was allocated twice", later)
 	}
 	files := []command.NewFile{{Name: "b", Ino: first + 70}, {Name: "a", Ino: first + 1, Write: true}, {Name: "later", Ino: first + 2}, {Name: "c", Ino: first + 3}}
-	r := m.do(h, &command.CreateMany{Dir: posix.RootIno, Layout: m.Default(), Files: files})
+	r := m.do(h, &command.CreateMany{Dir: posix.RootIno, Layout: m.DefaultLayout(), Files: files})
 	if r.Errno != 0 || r.Offset != 2 {
 		t.Errorf("created %d files, %v; want 2", r.Offset, r.Errno)
 	}
-	if r := m.do(h, &command.CreateMany{Dir: posix.RootIno, Layout: m.Default(), Files: files[2:]}); r.Errno != syscall.EEXIST {
+	if r := m.do(h, &command.CreateMany{Dir: posix.RootIno, Layout: m.DefaultLayout(), Files: files[2:]}); r.Errno != syscall.EEXIST {
 		t.Errorf("create of an existing file = %v, want EEXIST", r.Errno)
 	}
 	for name, want := range map[string]posix.Ino{"a": first + 1, "b": first + 70, "later": later, "c": 0} {
@@ -84,19 +84,19 @@ func TestCreateMany(t *testing.T) {
 		}
 	}
 	for _, ino := range []posix.Ino{later, later + 1} {
-		if r := m.do(h, &command.CreateMany{Dir: posix.RootIno, Layout: m.Default(), Files: []command.NewFile{{Name: "x", Ino: ino}}}); r.Errno != syscall.EINVAL {
+		if r := m.do(h, &command.CreateMany{Dir: posix.RootIno, Layout: m.DefaultLayout(), Files: []command.NewFile{{Name: "x", Ino: ino}}}); r.Errno != syscall.EINVAL {
 			t.Errorf("create with inode %d, which was not preallocated = %v, want EINVAL", ino, r.Errno)
 		}
 	}
-	if _, _, ok := m.Strays(); ok {
+	if _, _, ok := m.AbandonedInos(); ok {
 		t.Error("range of a live session reported as abandoned")
 	}
 	m.do(command.Header{}, &command.SessionEnd{Sessions: []uint64{h.Session}})
-	if at, unused, ok := m.Strays(); !ok || at != first || len(unused) != command.ClaimInos-2 || unused[0] != first || unused[1] != first+2 {
+	if at, unused, ok := m.AbandonedInos(); !ok || at != first || len(unused) != command.InosPerDelegation-2 || unused[0] != first || unused[1] != first+2 {
 		t.Errorf("AbandonedInos = %d, %d unused, %v", at, len(unused), ok)
 	}
-	m.do(command.Header{}, &command.Swept{First: first})
-	if _, _, ok := m.Strays(); ok {
+	m.do(command.Header{}, &command.ReleaseInoRange{First: first})
+	if _, _, ok := m.AbandonedInos(); ok {
 		t.Error("range still reported after it was released")
 	}
 	if problem := checkInvariants(m.State); problem != "" {
@@ -108,8 +108,8 @@ func TestCreateMany(t *testing.T) {
 func TestCreateWithReport(t *testing.T) {
 	m := newMachine()
 	h := command.Header{Session: m.do(command.Header{}, &command.SessionOpen{}).Session}
-	f := command.NewFile{Name: "f", Write: true, Time: 5, Done: command.Written{End: 9, Blocks: 8, Mtime: 7, Close: true}}
-	r := m.do(h, &command.CreateMany{Dir: posix.RootIno, Layout: m.Default(), Files: []command.NewFile{f}})
+	f := command.NewFile{Name: "f", Write: true, Time: 5, Report: command.WriteReport{End: 9, Blocks: 8, Mtime: 7, Close: true}}
+	r := m.do(h, &command.CreateMany{Dir: posix.RootIno, Layout: m.DefaultLayout(), Files: []command.NewFile{f}})
 	if a := r.Attr; r.Errno != 0 || a.Size != 9 || a.Blocks != 8 || a.Btime != 5 || a.Mtime != 7 || a.Writing {
 		t.Errorf("%v, %+v", r.Errno, a)
 	}

@@ -119,22 +119,22 @@ func (c *applier) releaseInodeLocks(ino posix.Ino) {
 }
 
 // SessionLock is a held or requested lock together with its session.
-type Held struct {
+type SessionLock struct {
 	Session uint64
 	command.Lock
 }
 
 // ConflictingLocks returns the held locks that prevent want from being granted.
-func (s *State) Barriers(want Held) (found []Held) {
+func (s *State) ConflictingLocks(want SessionLock) (found []SessionLock) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	for _, l := range s.conflictingLocks(&lock{want.Session, want.Lock}) {
-		found = append(found, Held{l.session, l.Lock})
+		found = append(found, SessionLock{l.session, l.Lock})
 	}
 	return found
 }
 
 // Conflicts reports whether holding h would prevent o from being granted.
-func (h Held) Bars(o Held) bool {
+func (h SessionLock) Conflicts(o SessionLock) bool {
 	return (&lock{h.Session, h.Lock}).conflicts(&lock{o.Session, o.Lock})
 }

@@ -99,7 +99,7 @@ func TestPurgeReleasesLocks(t *testing.T) {
 	ino := m.do(h, &command.Create{At: root("f"), Exclusive: true}).Attr.Ino
 	m.do(h, &command.Lock{Ino: ino, Type: command.WriteLock, End: posix.FileSizeMax})
 	m.do(h, &command.Unlink{At: root("f")})
-	m.do(command.Header{}, &command.Collected{Inos: []posix.Ino{ino}})
+	m.do(command.Header{}, &command.PurgeInodes{Inos: []posix.Ino{ino}})
 	if got := formatLocks(m); got != "" {
 		t.Errorf("locks %q remain on a purged inode", got)
 	}

@@ -37,7 +37,7 @@ func (c *applier) checkRemoveEntry(p resolvedPath, asDir bool) syscall.Errno {
 		return e
 	}
 	switch isDir := p.node.Mode.IsDir(); {
-	case c.Cred.Sticky(&p.dir.Attr, &p.node.Attr):
+	case c.Cred.StickyDenies(&p.dir.Attr, &p.node.Attr):
 		return syscall.EPERM
 	case asDir && !isDir:
 		return syscall.ENOTDIR

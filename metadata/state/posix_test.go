@@ -64,6 +64,6 @@ func TestMatchesLocalFS(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer local.Close()
-		posixtest.Differ(t, newCalls(), local)
+		posixtest.Compare(t, newCalls(), local)
 	})
 }

@@ -79,7 +79,7 @@ func randomCommand(t *rapid.T, s *State) command.Command {
 	var kinds []command.Kind
 	command.Kinds(func(k command.Kind, _ bool) { kinds = append(kinds, k) })
 	for range 3 {
-		kinds = append(kinds, command.KindMkdir, command.KindCreate, command.KindCreate, command.KindReport, command.KindReserve, command.KindUnlink, command.KindRename)
+		kinds = append(kinds, command.KindMkdir, command.KindCreate, command.KindCreate, command.KindReportWrites, command.KindReserveAppend, command.KindUnlink, command.KindRename)
 	}
 	if len(s.Sessions()) == 0 {
 		return &command.SessionOpen{}
@@ -96,9 +96,9 @@ func randomCommand(t *rapid.T, s *State) command.Command {
 		return root(rapid.SampledFrom([]string{"a", "b", "c", "d", "a/b", "b/c", "a/b/c"}).Draw(t, "path"))
 	}
 	mode := func() posix.Mode { return rapid.SampledFrom([]posix.Mode{0o755, 0o777, 0o7777, 0}).Draw(t, "mode") }
-	files := func() (fs []command.Written) {
+	files := func() (fs []command.WriteReport) {
 		for range rapid.IntRange(1, 2).Draw(t, "files") {
-			fs = append(fs, command.Written{Ino: ino(), End: num(), Blocks: num(), Mtime: posix.Time(num()), Close: flag(), Version: uint64(max(num()/100, 0))})
+			fs = append(fs, command.WriteReport{Ino: ino(), End: num(), Blocks: num(), Mtime: posix.Time(num()), Close: flag(), Version: uint64(max(num()/100, 0))})
 		}
 		return fs
 	}
@@ -122,33 +122,33 @@ func randomCommand(t *rapid.T, s *State) command.Command {
 		}
 	case command.KindSetXattr:
 		attr := rapid.SampledFrom([]string{"user.a", "trusted.b", posix.XattrACLDefault, posix.XattrACLAccess}).Draw(t, "name")
-		return &command.SetXattr{At: name(), Name: attr, Value: posix.ACL{{Tag: 1, Perm: 7, ID: posix.Keep}, {Tag: 4, Perm: 5, ID: posix.Keep}, {Tag: 16, Perm: 1, ID: posix.Keep}, {Tag: 32, ID: posix.Keep}}.Bytes()}
+		return &command.SetXattr{At: name(), Name: attr, Value: posix.ACL{{Tag: 1, Perm: 7, ID: posix.KeepID}, {Tag: 4, Perm: 5, ID: posix.KeepID}, {Tag: 16, Perm: 1, ID: posix.KeepID}, {Tag: 32, ID: posix.KeepID}}.Bytes()}
 	case command.KindRemoveXattr:
 		return &command.RemoveXattr{At: name(), Name: "user.a"}
 	case command.KindOpenWrite:
 		return &command.OpenWrite{At: name(), Truncate: flag(), Append: flag()}
-	case command.KindReport:
-		return &command.Report{Files: files()}
-	case command.KindReserve:
-		return &command.Reserve{Ino: ino(), Bytes: num(), End: num()}
+	case command.KindReportWrites:
+		return &command.ReportWrites{Files: files()}
+	case command.KindReserveAppend:
+		return &command.ReserveAppend{Ino: ino(), Bytes: num(), End: num()}
 	case command.KindSessionEnd:
 		return &command.SessionEnd{Sessions: []uint64{uint64(rapid.IntRange(1, 99).Draw(t, "ended"))}}
-	case command.KindTrimmed:
-		return &command.Trimmed{Ino: ino(), Size: num()}
-	case command.KindCollected:
-		return &command.Collected{Inos: []posix.Ino{ino(), ino()}}
+	case command.KindFinishTruncate:
+		return &command.FinishTruncate{Ino: ino(), Size: num()}
+	case command.KindPurgeInodes:
+		return &command.PurgeInodes{Inos: []posix.Ino{ino(), ino()}}
 	case command.KindJoin:
 		return joinCommand(placement.Node{ID: placement.NodeID(name().Path)}, 1)
-	case command.KindClaim:
-		return &command.Claim{Dir: ino()}
-	case command.KindDisclaim:
-		return &command.Disclaim{Dir: ino(), Session: s.Sessions()[0].ID}
+	case command.KindDelegate:
+		return &command.Delegate{Dir: ino()}
+	case command.KindRevokeDelegation:
+		return &command.RevokeDelegation{Dir: ino(), Session: s.Sessions()[0].ID}
 	case command.KindCreateMany:
 		file := command.NewFile{Name: name().Path, Mode: mode(), Write: flag()}
 		if flag() {
 			file.Ino = ino()
 		}
-		return &command.CreateMany{Dir: ino(), Layout: s.Default(), Files: []command.NewFile{file, {Name: "d"}}}
+		return &command.CreateMany{Dir: ino(), Layout: s.DefaultLayout(), Files: []command.NewFile{file, {Name: "d"}}}
 	case command.KindSetTargets:
 		return &command.SetTargets{Targets: []placement.TargetID{placement.TargetID(ino())}, State: placement.TargetState(rapid.IntRange(0, 3).Draw(t, "state"))}
 	default:
@@ -167,7 +167,7 @@ func checkInvariants(s *State) string {
 	for _, f := range s.Freeze().Check() {
 		expect(false, "namespace", f)
 	}
-	bytes, usage := int64(0), map[uint32]Owned{}
+	bytes, usage := int64(0), map[uint32]Usage{}
 	var stored [placement.MaxReplicas]int
 	s.inodes.scan(func(n *inode) bool {
 		_, orphan := s.orphans.Get(n.Ino)

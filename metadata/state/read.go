@@ -9,7 +9,7 @@ import (
 )
 
 // InodeInfo is the result of a lookup.
-type Found struct {
+type InodeInfo struct {
 	Attr   posix.Attr
 	Layout placement.Layout // of a regular file, or a directory's default for new files
 	Link   string           // symlink target
@@ -18,7 +18,7 @@ type Found struct {
 // Lookup resolves a path and checks that cred has the access permissions on the result. An empty
 // path refers to inode at.Dir itself, even if it is unlinked. It returns ESTALE if at.Dir does not
 // exist, and otherwise the errors of path resolution.
-func (s *State) Lookup(at command.At, noFollow bool, cred *posix.Cred, access posix.Mode) (Found, syscall.Errno) {
+func (s *State) Lookup(at command.At, noFollow bool, cred *posix.Cred, access posix.Mode) (InodeInfo, syscall.Errno) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	return s.lookup(at, noFollow, cred, access)
@@ -30,25 +30,25 @@ func (s *State) Lookup(at command.At, noFollow bool, cred *posix.Cred, access po
 // referenced indicates that a link or a writer keeps the inode alive. If it is false and no other
 // handle exists, [State.CollectableOrphans] may already have returned the inode. hold must then
 // return false, and Open returns ESTALE.
-func (s *State) Open(at command.At, noFollow bool, cred *posix.Cred, access posix.Mode, hold func(ino posix.Ino, referenced bool) bool) (Found, syscall.Errno) {
+func (s *State) Open(at command.At, noFollow bool, cred *posix.Cred, access posix.Mode, hold func(ino posix.Ino, referenced bool) bool) (InodeInfo, syscall.Errno) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	f, e := s.lookup(at, noFollow, cred, access)
 	if e == 0 && !hold(f.Attr.Ino, f.Attr.Nlink > 0 || s.hasWriter(f.Attr.Ino)) {
-		return Found{}, syscall.ESTALE
+		return InodeInfo{}, syscall.ESTALE
 	}
 	return f, e
 }
 
-func (t *tables) lookup(at command.At, noFollow bool, cred *posix.Cred, access posix.Mode) (Found, syscall.Errno) {
+func (t *tables) lookup(at command.At, noFollow bool, cred *posix.Cred, access posix.Mode) (InodeInfo, syscall.Errno) {
 	n, e := t.findInode(at, noFollow, cred)
 	if e == 0 && access != 0 {
 		e = t.checkAccess(n, cred, access)
 	}
 	if e != 0 {
-		return Found{}, e
+		return InodeInfo{}, e
 	}
-	f := Found{Attr: n.Attr}
+	f := InodeInfo{Attr: n.Attr}
 	switch {
 	case n.Mode.IsRegular(), n.Mode.IsDir():
 		f.Layout = n.layout()
@@ -59,7 +59,7 @@ func (t *tables) lookup(at command.At, noFollow bool, cred *posix.Cred, access p
 }
 
 // DirPage is part of a directory listing, sorted bytewise by name, without "." and "..".
-type Page struct {
+type DirPage struct {
 	Entries []posix.Dirent
 	Attrs   []posix.Attr // parallel to Entries, if requested
 	Parent  posix.Ino    // inode of ".."
@@ -72,27 +72,27 @@ const maxPageEntries = 10_000
 // ReadDir returns up to limit entries of dir whose names are greater than after; a limit of 0
 // selects the maximum. It requires read permission, and search permission as well if attrs is set.
 // It returns ESTALE if dir does not exist.
-func (s *State) ReadDir(dir posix.Ino, cred *posix.Cred, after string, limit int, attrs bool) (Page, syscall.Errno) {
+func (s *State) ReadDir(dir posix.Ino, cred *posix.Cred, after string, limit int, attrs bool) (DirPage, syscall.Errno) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	n := s.inodes.get(dir)
 	if n == nil {
-		return Page{}, syscall.ESTALE
+		return DirPage{}, syscall.ESTALE
 	}
 	if !n.Mode.IsDir() {
-		return Page{}, syscall.ENOTDIR
+		return DirPage{}, syscall.ENOTDIR
 	}
 	want := posix.R
 	if attrs {
 		want |= posix.X
 	}
 	if e := s.checkAccess(n, cred, want); e != 0 {
-		return Page{}, e
+		return DirPage{}, e
 	}
 	if limit <= 0 || limit > maxPageEntries {
 		limit = maxPageEntries
 	}
-	p := Page{Parent: s.parent(dir), End: true}
+	p := DirPage{Parent: s.parent(dir), End: true}
 	s.dentries.Ascend(dentry{dir: dir, name: after}, func(d dentry) bool {
 		if d.dir != dir {
 			return false
@@ -125,7 +125,7 @@ func (s *State) Map() *placement.Map {
 }
 
 // DefaultLayout returns the cluster's default file layout.
-func (s *State) Default() placement.Layout { return s.defaultLayout }
+func (s *State) DefaultLayout() placement.Layout { return s.defaultLayout }
 
 // Inodes returns the number of inodes, including orphans that await garbage collection.
 func (s *State) Inodes() int {

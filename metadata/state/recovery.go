@@ -31,25 +31,25 @@ type Holders [placement.MaxReplicas][placement.Groups][]placement.TargetID
 
 // MissingTargets returns the targets that may hold data of s, a state loaded from a dump, but are
 // not online in the current cluster map. Targets are matched by instance ID.
-func (s *State) Absent(current *placement.Map) []placement.Target {
-	if len(s.Replicas()) == 0 {
+func (s *State) MissingTargets(current *placement.Map) []placement.Target {
+	if len(s.ReplicationFactors()) == 0 {
 		return nil
 	}
 	dumped := s.Map()
 	return slices.DeleteFunc(slices.Clone(dumped.Targets), func(t placement.Target) bool {
-		return !dumped.Uses(t.ID) || slices.ContainsFunc(current.Targets, func(o placement.Target) bool { return o.Instance == t.Instance && o.State.Answers() })
+		return !dumped.UsesTarget(t.ID) || slices.ContainsFunc(current.Targets, func(o placement.Target) bool { return o.Instance == t.Instance && o.State.Online() })
 	})
 }
 
 // AdoptCluster prepares s, a state loaded from a dump, to replace current. It takes the nodes and
 // targets from current and rebuilds each chain from the targets that hold its data. All sessions
 // are ended, so the sizes of their open files will be reconciled from the chunks.
-func (s *State) Adopt(current *State, holders *Holders) {
+func (s *State) AdoptCluster(current *State, holders *Holders) {
 	current.mu.RLock()
 	live, cluster := current.tables, *current.cluster
 	current.mu.RUnlock()
 
-	missing := s.Absent(&cluster)
+	missing := s.MissingTargets(&cluster)
 	end := &command.SessionEnd{}
 	for _, x := range s.Sessions() {
 		end.Sessions = append(end.Sessions, x.ID)
@@ -70,25 +70,25 @@ func (s *State) Adopt(current *State, holders *Holders) {
 				*c = placement.Chain{Serving: ids[:1], Goal: ids[:min(len(ids), i+1)]}
 			}
 			if len(old.Pools[i]) > g {
-				c.Lost = old.Pools[i][g].Lost
+				c.LostUpTo = old.Pools[i][g].LostUpTo
 				present := func(id placement.TargetID) bool {
 					return !slices.ContainsFunc(missing, func(t placement.Target) bool { return t.ID == id })
 				}
 				if !slices.ContainsFunc(old.Pools[i][g].Serving, present) { // other replicas may be incomplete
-					c.Lost = s.nextIno - 1
+					c.LostUpTo = s.nextIno - 1
 				}
 			}
 		}
 	}
 	s.cluster = &placement.Map{Epoch: max(old.Epoch, cluster.Epoch) + epochGap}
-	cluster.Plan()
+	cluster.PlanRebalance()
 	(&applier{State: s}).publishMap(&cluster)
 }
 
 // FenceLostHistory prepares s for use after a forced quorum, when newer states may have been lost.
 // It skips the IDs and versions that those states may have issued, and raises every chain's epoch
 // so that targets reject chunk writes begun under them.
-func (s *State) Outlive() {
+func (s *State) FenceLostHistory() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.nextIno += inoGap

@@ -27,7 +27,7 @@ func TestAdoptCluster(t *testing.T) {
 	holders := &Holders{}
 	holders[0][7] = []placement.TargetID{b}
 	holders[1][9] = []placement.TargetID{b, a}
-	next.Adopt(current.State, holders)
+	next.AdoptCluster(current.State, holders)
 	if problem := checkInvariants(next); problem != "" {
 		t.Error(problem)
 	}

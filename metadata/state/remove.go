@@ -69,14 +69,14 @@ func (c *applier) dropLink(dir, n *inode) {
 
 // Orphan is an inode with no links.
 type Orphan struct {
-	Ino  posix.Ino
-	Data bool // it may have chunks
+	Ino     posix.Ino
+	HasData bool // it may have chunks
 }
 
 // CollectableOrphans returns up to limit orphans that have no writer and for which isOpen returns
 // false. The callback is needed because read handles are not replicated; only the leader tracks
 // them. The caller deletes the orphans' chunks and then commits PurgeInodes.
-func (s *State) Garbage(limit int, isOpen func(posix.Ino) bool) []Orphan {
+func (s *State) CollectableOrphans(limit int, isOpen func(posix.Ino) bool) []Orphan {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	var found []Orphan
@@ -89,7 +89,7 @@ func (s *State) Garbage(limit int, isOpen func(posix.Ino) bool) []Orphan {
 	return found
 }
 
-func (c *applier) purgeInodes(m *command.Collected) command.Result {
+func (c *applier) purgeInodes(m *command.PurgeInodes) command.Result {
 	for _, ino := range m.Inos {
 		if _, ok := c.orphans.Get(ino); ok && !c.hasWriter(ino) {
 			c.purgeInode(c.inodes.get(ino))
@@ -118,6 +118,6 @@ func (c *applier) purgeInode(n *inode) {
 	c.staleSizes.Delete(ino)
 	c.truncations.Delete(truncation{ino: ino})
 	c.releaseInodeLocks(ino)
-	c.delegations.Delete(Claim{Dir: ino})
+	c.delegations.Delete(Delegation{Dir: ino})
 	c.inodes.remove(ino)
 }

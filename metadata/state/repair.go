@@ -13,16 +13,16 @@ import (
 // dentry can leave an inode unattached, and reattaching it changes link counts.
 const maxRepairPasses = 8
 
-func (c *applier) repair(m *command.Mend) command.Result {
+func (c *applier) repair(m *command.Repair) command.Result {
 	for range maxRepairPasses {
-		var problems []Fault
-		if m.Names {
+		var problems []Inconsistency
+		if m.Namespace {
 			problems = c.checkNamespace()
 		}
 		if len(problems) == 0 {
 			break
 		}
-		structural := slices.DeleteFunc(slices.Clone(problems), func(f Fault) bool { return f.Kind.isCount() })
+		structural := slices.DeleteFunc(slices.Clone(problems), func(f Inconsistency) bool { return f.Kind.isCount() })
 		for i := range structural {
 			c.repairDentry(&structural[i])
 		}
@@ -32,7 +32,7 @@ func (c *applier) repair(m *command.Mend) command.Result {
 			}
 		}
 	}
-	for _, ino := range m.Cut {
+	for _, ino := range m.Truncate {
 		if n := c.inodes.edit(ino); n != nil && n.Mode.IsRegular() && !c.hasWriter(ino) {
 			c.truncations.Set(truncation{ino, n.Size})
 			c.touchInode(n)
@@ -41,17 +41,17 @@ func (c *applier) repair(m *command.Mend) command.Result {
 	return command.Result{}
 }
 
-func (c *applier) repairDentry(f *Fault) {
+func (c *applier) repairDentry(f *Inconsistency) {
 	switch f.Kind {
-	case Dangling, Double, Loop:
+	case DanglingDentry, DuplicateDirLink, DirCycle:
 		if dir := c.inodes.edit(f.Dir); dir != nil && dir.Mode.IsDir() {
 			c.removeEntry(dir, f.Name)
 		} else {
 			c.dentries.Delete(dentry{dir: f.Dir, name: f.Name})
 		}
-	case Parent:
+	case WrongParent:
 		c.dentries.Set(newDentry(f.Ino, "..", c.inodes.get(f.Dir)))
-	case Lost:
+	case UnattachedInode:
 		dir := c.ensureLostFound()
 		n := c.inodes.edit(f.Ino)
 		c.setEntry(c.inodes.edit(dir), fmt.Sprintf("#%d", f.Ino), n)
@@ -76,9 +76,9 @@ func (c *applier) ensureLostFound() posix.Ino {
 	return root.Ino
 }
 
-func (c *applier) repairCount(f *Fault) {
+func (c *applier) repairCount(f *Inconsistency) {
 	n := c.inodes.edit(f.Ino)
-	if f.Kind == Entries {
+	if f.Kind == WrongEntryCount {
 		n.Size = f.want
 	} else {
 		n.Nlink = uint32(f.want)

@@ -6,7 +6,7 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-func (c *applier) reportWrites(m *command.Report) command.Result {
+func (c *applier) reportWrites(m *command.ReportWrites) command.Result {
 	r := command.Result{Attr: posix.Attr{Version: c.version}}
 	for i := range m.Files {
 		f := &m.Files[i]
@@ -31,12 +31,12 @@ func (c *applier) reportWrites(m *command.Report) command.Result {
 }
 
 // reconciledAttr returns n's attributes merged with f, the values collected from the targets.
-func (n *inode) reconciledAttr(f *command.Written) posix.Attr {
+func (n *inode) reconciledAttr(f *command.WriteReport) posix.Attr {
 	a := n.Attr
 	a.Size = max(a.Size, f.End)
 	a.Blocks = max(f.Blocks, 0)
 	if f.Mtime != 0 && n.flags&mtimeExplicit == 0 {
-		a.Wrote(f.Mtime)
+		a.UpdateMtime(f.Mtime)
 	}
 	return a
 }
@@ -44,7 +44,7 @@ func (n *inode) reconciledAttr(f *command.Written) posix.Attr {
 // ReconciledAttr returns the up-to-date attributes of a file that is being written, given the
 // values f collected from the targets. It does not modify the state. ok is false if the inode's
 // version no longer equals f.Version; the caller must then query the targets again.
-func (s *State) Settled(f *command.Written) (a posix.Attr, ok bool) {
+func (s *State) ReconciledAttr(f *command.WriteReport) (a posix.Attr, ok bool) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	n := s.inodes.get(f.Ino)
@@ -54,7 +54,7 @@ func (s *State) Settled(f *command.Written) (a posix.Attr, ok bool) {
 	return n.reconciledAttr(f), true
 }
 
-func (c *applier) reconcileSize(n *inode, f *command.Written) {
+func (c *applier) reconcileSize(n *inode, f *command.WriteReport) {
 	c.accountInode(n, -1)
 	n.Attr = n.reconciledAttr(f)
 	c.accountInode(n, 1)
@@ -65,7 +65,7 @@ func (c *applier) reconcileSize(n *inode, f *command.Written) {
 // applyWriteReport merges a writer's report into n. If the report predates a truncation, the size
 // is marked stale instead; if it predates an explicit mtime, that mtime is kept. It returns false
 // if the session does not have n open for writing.
-func (c *applier) applyWriteReport(n *inode, f *command.Written) bool {
+func (c *applier) applyWriteReport(n *inode, f *command.WriteReport) bool {
 	w, ok := c.writers.Get(writer{ino: f.Ino, session: c.Session})
 	if !ok {
 		return false
@@ -82,7 +82,7 @@ func (c *applier) applyWriteReport(n *inode, f *command.Written) bool {
 	}
 	if f.Mtime != 0 && f.Version >= w.mtimeVersion {
 		n.flags &^= mtimeExplicit
-		n.Wrote(f.Mtime)
+		n.UpdateMtime(f.Mtime)
 	}
 	if f.Close {
 		c.closeWriter(w)
@@ -93,7 +93,7 @@ func (c *applier) applyWriteReport(n *inode, f *command.Written) bool {
 
 // StaleFile is a file whose size must be reconciled with the targets, because its writer's session
 // has ended or the reported values are unreliable.
-type Rest struct {
+type StaleFile struct {
 	Ino     posix.Ino
 	Version uint64
 	Layout  placement.Layout
@@ -102,14 +102,14 @@ type Rest struct {
 // StaleFiles returns up to 10,000 files for which the leader must query the targets and commit
 // ReportWrites. Their Attr.Writing remains set until then. Files with a pending truncation are
 // omitted, because the targets still hold their truncated data.
-func (s *State) Unsettled() []Rest {
+func (s *State) StaleFiles() []StaleFile {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	all := make([]Rest, 0, min(s.staleSizes.Len(), maxWorkItems))
+	all := make([]StaleFile, 0, min(s.staleSizes.Len(), maxWorkItems))
 	s.staleSizes.Scan(func(ino posix.Ino) bool {
 		if _, truncating := s.truncations.Get(truncation{ino: ino}); !truncating {
 			n := s.inodes.get(ino)
-			all = append(all, Rest{ino, n.Version, n.layout()})
+			all = append(all, StaleFile{ino, n.Version, n.layout()})
 		}
 		return len(all) < maxWorkItems
 	})

@@ -140,8 +140,8 @@ func (s *State) HasSession(id uint64) bool {
 
 // Writer is a session that has a file open for writing.
 type Writer struct {
-	Session uint64
-	Plain   bool // opened without O_APPEND, so data may extend past the recorded size
+	Session   uint64
+	NonAppend bool // opened without O_APPEND, so data may extend past the recorded size
 }
 
 // Writers returns the sessions that have inode ino open for writing.

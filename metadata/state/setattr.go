@@ -37,7 +37,7 @@ func (c *applier) setAttr(m *command.SetAttr) command.Result {
 		}
 		c.truncate(n, m.Size, c.maxDataEnd(n, end))
 	}
-	if m.Mask&command.SetKill != 0 {
+	if m.Mask&command.SetKillPriv != 0 {
 		c.clearPrivileges(n)
 	}
 	if m.Mask&setOwner != 0 {
@@ -59,8 +59,8 @@ func (c *applier) checkSetAttr(n *inode, m *command.SetAttr) syscall.Errno {
 	e := c.checkModifyData(n, m)
 	if e == 0 && m.Mask&setOwner != 0 {
 		uid, gid := requestedOwner(m)
-		e = c.Cred.Chown(&n.Attr, uid, gid)
-		if e == 0 && c.Cred.Disown(&n.Attr) != n.Mode && !c.Cred.Owns(&n.Attr) {
+		e = c.Cred.CheckChown(&n.Attr, uid, gid)
+		if e == 0 && c.Cred.ModeAfterChown(&n.Attr) != n.Mode && !c.Cred.Owns(&n.Attr) {
 			e = syscall.EPERM
 		}
 	}
@@ -68,7 +68,7 @@ func (c *applier) checkSetAttr(n *inode, m *command.SetAttr) syscall.Errno {
 		if n.Mode.IsSymlink() {
 			return syscall.EOPNOTSUPP
 		}
-		_, e = c.Cred.Chmod(&n.Attr, m.Mode)
+		_, e = c.Cred.ModeAfterChmod(&n.Attr, m.Mode)
 	}
 	if e == 0 && m.Mask&command.SetLayout != 0 {
 		e = c.checkSetLayout(n, m.Layout)
@@ -82,7 +82,7 @@ func (c *applier) checkSetAttr(n *inode, m *command.SetAttr) syscall.Errno {
 // checkModifyData checks SetSize and SetKillPriv, which require write access to a regular file.
 func (c *applier) checkModifyData(n *inode, m *command.SetAttr) syscall.Errno {
 	switch {
-	case m.Mask&(command.SetSize|command.SetKill) == 0:
+	case m.Mask&(command.SetSize|command.SetKillPriv) == 0:
 		return 0
 	case n.Mode.IsDir():
 		return syscall.EISDIR
@@ -127,7 +127,7 @@ func (c *applier) checkSetTimes(n *inode, m *command.SetAttr) syscall.Errno {
 }
 
 func requestedOwner(m *command.SetAttr) (uid, gid uint32) {
-	uid, gid = posix.Keep, posix.Keep
+	uid, gid = posix.KeepID, posix.KeepID
 	if m.Mask&command.SetUID != 0 {
 		uid = m.UID
 	}
@@ -142,30 +142,30 @@ func (c *applier) chown(n *inode, m *command.SetAttr) {
 	c.accountInode(n, -1)
 	defer c.accountInode(n, 1)
 	if !n.Mode.IsDir() {
-		n.Mode = c.Cred.Disown(&n.Attr)
+		n.Mode = c.Cred.ModeAfterChown(&n.Attr)
 		c.dropXattr(n, posix.XattrCapability)
 	}
-	if uid != posix.Keep {
+	if uid != posix.KeepID {
 		n.UID = uid
 	}
-	if gid != posix.Keep {
+	if gid != posix.KeepID {
 		n.GID = gid
 	}
 	c.touchInode(n)
 }
 
 func (c *applier) chmod(n *inode, perm posix.Mode) {
-	n.Mode, _ = c.Cred.Chmod(&n.Attr, perm)
+	n.Mode, _ = c.Cred.ModeAfterChmod(&n.Attr, perm)
 	if n.flags&hasACL != 0 {
 		c.setACL(n, posix.XattrACLAccess, c.acl(n, posix.XattrACLAccess).WithMode(n.Mode))
 	}
 	c.touchInode(n)
 }
 
-func (c *applier) updateAtimes(m *command.Accessed) command.Result {
+func (c *applier) updateAtimes(m *command.UpdateAtimes) command.Result {
 	for _, f := range m.Files {
 		if n := c.inodes.edit(f.Ino); n != nil {
-			n.Read(min(f.Time, c.now))
+			n.UpdateAtime(min(f.Time, c.now))
 		}
 	}
 	return command.Result{}

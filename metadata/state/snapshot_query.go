@@ -14,9 +14,9 @@ func (s *Snapshot) NextIno() posix.Ino { return s.nextIno }
 func (s *Snapshot) Len() int { return s.inodes.count }
 
 // Inodes iterates over all inodes in ascending order. Symlink targets are omitted.
-func (s *Snapshot) Inodes() iter.Seq[Found] {
-	return func(yield func(Found) bool) {
-		s.inodes.scan(func(n *inode) bool { return yield(Found{Attr: n.Attr, Layout: n.layout()}) })
+func (s *Snapshot) Inodes() iter.Seq[InodeInfo] {
+	return func(yield func(InodeInfo) bool) {
+		s.inodes.scan(func(n *inode) bool { return yield(InodeInfo{Attr: n.Attr, Layout: n.layout()}) })
 	}
 }
 

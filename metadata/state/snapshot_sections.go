@@ -30,7 +30,7 @@ var sections = []section{
 	treeSection[truncation]{func(t *tables) *btree.BTreeG[truncation] { return t.truncations }, codeTruncation},
 	treeSection[lock]{func(t *tables) *btree.BTreeG[lock] { return t.locks }, codeLock},
 	directorySection{},
-	treeSection[Claim]{func(t *tables) *btree.BTreeG[Claim] { return t.delegations }, codeDelegation},
+	treeSection[Delegation]{func(t *tables) *btree.BTreeG[Delegation] { return t.delegations }, codeDelegation},
 	treeSection[inoRange]{func(t *tables) *btree.BTreeG[inoRange] { return t.inoRanges }, codeInoRange},
 }
 
@@ -185,7 +185,7 @@ func codeTruncation(c *codec.Coder, t *truncation) {
 	codec.Int(c, &t.size)
 }
 
-func codeDelegation(c *codec.Coder, x *Claim) {
+func codeDelegation(c *codec.Coder, x *Delegation) {
 	codec.Uint(c, &x.Dir)
 	codec.Uint(c, &x.Session)
 }

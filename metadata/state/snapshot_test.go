@@ -26,7 +26,7 @@ func sampleState(t *testing.T) *machine {
 	c.must(&command.Symlink{At: root("dir/link"), Target: "../file"})
 	f := c.must(&command.Create{At: root("file"), Mode: 0o644, Write: true}).Attr
 	c.must(&command.SetXattr{At: root("file"), Name: "user.note", Value: []byte("hello")})
-	c.report(command.Written{Ino: f.Ino, End: 1 << 20, Blocks: 2048, Mtime: 5000, Version: f.Version})
+	c.report(command.WriteReport{Ino: f.Ino, End: 1 << 20, Blocks: 2048, Mtime: 5000, Version: f.Version})
 	c.must(&command.SetAttr{At: root("file"), Mask: command.SetSize, Size: 10})
 	c.must(&command.Create{At: root("gone"), Write: true, Append: true})
 	c.must(&command.Unlink{At: root("gone")})
@@ -149,11 +149,11 @@ func exerciseState(m *machine) {
 		m.do(command.Header{}, &command.Rename{Old: root("dir"), New: command.At{Dir: ino, Path: "y"}})
 		m.do(command.Header{}, &command.SetAttr{At: command.At{Dir: ino}, Mask: command.SetMode | command.SetSize})
 	}
-	m.Trims()
-	m.Unsettled()
+	m.PendingTruncations()
+	m.StaleFiles()
 	m.do(command.Header{}, joinCommand(placement.Node{ID: "x"}, 0))
 	for _, s := range m.Sessions() {
 		m.do(command.Header{Session: s.ID, Seq: 1 << 60, Acked: 1 << 50}, &command.SessionEnd{Sessions: []uint64{s.ID}})
 	}
-	m.do(command.Header{}, &command.Collected{Inos: inos})
+	m.do(command.Header{}, &command.PurgeInodes{Inos: inos})
 }

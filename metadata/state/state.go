@@ -22,12 +22,12 @@ import (
 type State struct {
 	mu sync.RWMutex
 	tables
-	modifications []Touched // made by the last command
+	modifications []Modification // made by the last command
 }
 
 // Modification identifies an inode, and optionally one of its dentries, that a command has changed.
 // It drives the invalidation of client caches.
-type Touched struct {
+type Modification struct {
 	Ino  posix.Ino
 	Name string // entry of directory Ino; empty if only attributes changed
 }
@@ -38,7 +38,7 @@ type tables struct {
 	version       uint64                     // incremented by each command; source of inode versions and session IDs
 	nextIno       posix.Ino                  // lowest number not yet allocated
 	bytes         int64                      // total size of all regular files
-	usage         map[uint32]Owned           // by UID
+	usage         map[uint32]Usage           // by UID
 	poolInodes    [placement.MaxReplicas]int // inodes that may have chunks, by pool
 	defaultLayout placement.Layout
 	nextTarget    placement.TargetID
@@ -55,7 +55,7 @@ type tables struct {
 	truncations *btree.BTreeG[truncation]
 	orphans     *btree.BTreeG[posix.Ino] // inodes with no links
 	locks       *btree.BTreeG[lock]
-	delegations *btree.BTreeG[Claim]
+	delegations *btree.BTreeG[Delegation]
 	inoRanges   *btree.BTreeG[inoRange]
 }
 
@@ -77,7 +77,7 @@ func emptyTables() tables {
 	inoLess := func(a, b posix.Ino) bool { return a < b }
 	return tables{
 		cluster:     &placement.Map{},
-		usage:       map[uint32]Owned{},
+		usage:       map[uint32]Usage{},
 		inodes:      newInodeTable(),
 		dentries:    newTree(dentryLess),
 		symlinks:    newTree(func(a, b symlink) bool { return a.ino < b.ino }),
@@ -89,7 +89,7 @@ func emptyTables() tables {
 		truncations: newTree(func(a, b truncation) bool { return a.ino < b.ino }),
 		orphans:     newTree(inoLess),
 		locks:       newTree(lockLess),
-		delegations: newTree(func(a, b Claim) bool { return a.Dir < b.Dir }),
+		delegations: newTree(func(a, b Delegation) bool { return a.Dir < b.Dir }),
 		inoRanges:   newTree(func(a, b inoRange) bool { return a.first < b.first }),
 	}
 }
@@ -117,7 +117,7 @@ func (s *State) Apply(index uint64, e *command.Entry) command.Result {
 		return r
 	}
 	if c.blockedByDelegation(e.Cmd) {
-		return fail(ErrClaimed)
+		return fail(ErrDelegated)
 	}
 	r := c.dispatch(e.Cmd)
 	c.cacheResult(r)
@@ -126,12 +126,12 @@ func (s *State) Apply(index uint64, e *command.Entry) command.Result {
 
 // Modifications returns the changes made by the last command. Only the goroutine that calls Apply
 // may use it, and the slice is valid until the next Apply.
-func (s *State) Touched() []Touched { return s.modifications }
+func (s *State) Modifications() []Modification { return s.modifications }
 
 // bumpVersion gives n a new version and records the modification.
 func (c *applier) bumpVersion(n *inode) {
 	n.Version = c.version
-	c.modifications = append(c.modifications, Touched{Ino: n.Ino})
+	c.modifications = append(c.modifications, Modification{Ino: n.Ino})
 }
 
 func (c *applier) dispatch(cmd command.Command) command.Result {
@@ -156,15 +156,15 @@ func (c *applier) dispatch(cmd command.Command) command.Result {
 		return c.removeXattr(m)
 	case *command.OpenWrite:
 		return c.openWrite(m)
-	case *command.Report:
+	case *command.ReportWrites:
 		return c.reportWrites(m)
-	case *command.Accessed:
+	case *command.UpdateAtimes:
 		return c.updateAtimes(m)
-	case *command.Reserve:
+	case *command.ReserveAppend:
 		return c.reserveAppend(m)
-	case *command.Trimmed:
+	case *command.FinishTruncate:
 		return c.finishTruncate(m)
-	case *command.Collected:
+	case *command.PurgeInodes:
 		return c.purgeInodes(m)
 	case *command.SessionOpen:
 		return c.openSession(m)
@@ -182,16 +182,16 @@ func (c *applier) dispatch(cmd command.Command) command.Result {
 		return c.removeNode(m)
 	case *command.SetTargets:
 		return c.setTargets(m)
-	case *command.Claim:
+	case *command.Delegate:
 		return c.delegate(m)
-	case *command.Disclaim:
+	case *command.RevokeDelegation:
 		return c.revokeDelegation(m)
 	case *command.CreateMany:
 		return c.createMany(m)
-	case *command.Swept:
+	case *command.ReleaseInoRange:
 		c.inoRanges.Delete(inoRange{first: m.First})
 		return command.Result{}
-	case *command.Mend:
+	case *command.Repair:
 		return c.repair(m)
 	}
 	return fail(syscall.ENOSYS)
@@ -204,7 +204,7 @@ func (c *applier) inodeResult(n *inode) command.Result {
 	r := command.Result{Attr: n.Attr}
 	if n.Mode.IsRegular() {
 		r.Layout = n.layout()
-		_, r.Trim = c.truncations.Get(truncation{ino: n.Ino})
+		_, r.TruncatePending = c.truncations.Get(truncation{ino: n.Ino})
 	}
 	return r
 }

@@ -57,9 +57,9 @@ func (c *client) must(cmd command.Command) command.Result {
 	return r
 }
 
-func (c *client) report(w command.Written) posix.Attr {
+func (c *client) report(w command.WriteReport) posix.Attr {
 	c.t.Helper()
-	return c.must(&command.Report{Files: []command.Written{w}}).Attr
+	return c.must(&command.ReportWrites{Files: []command.WriteReport{w}}).Attr
 }
 
 func (m *machine) stat(t *testing.T, ino posix.Ino) posix.Attr {
@@ -86,7 +86,7 @@ func TestRetryIsIdempotent(t *testing.T) {
 		t.Errorf("retry of a failed command = %v, want %v", again.Errno, failed.Errno)
 	}
 	h.Seq, h.Acked = 3, 2
-	m.do(h, &command.Report{})
+	m.do(h, &command.ReportWrites{})
 	h.Seq = 1
 	if r := m.do(h, &command.Mkdir{At: root("e")}); r.Errno != syscall.ESTALE {
 		t.Errorf("duplicate of an acknowledged command = %v, want ESTALE", r.Errno)
@@ -101,16 +101,16 @@ func TestUnacknowledgedResultsAreBounded(t *testing.T) {
 	h := command.Header{Session: m.do(command.Header{}, &command.SessionOpen{}).Session}
 	for h.Seq < maxCachedResults {
 		h.Seq++
-		if r := m.do(h, &command.Report{}); r.Errno != 0 {
+		if r := m.do(h, &command.ReportWrites{}); r.Errno != 0 {
 			t.Fatalf("seq %d: %v", h.Seq, r.Errno)
 		}
 	}
 	h.Seq++
-	if r := m.do(h, &command.Report{}); r.Errno != syscall.EAGAIN {
+	if r := m.do(h, &command.ReportWrites{}); r.Errno != syscall.EAGAIN {
 		t.Errorf("command over the limit = %v, want EAGAIN", r.Errno)
 	}
 	h.Acked = 1
-	if r := m.do(h, &command.Report{}); r.Errno != 0 {
+	if r := m.do(h, &command.ReportWrites{}); r.Errno != 0 {
 		t.Errorf("after an acknowledgement: %v", r.Errno)
 	}
 }
@@ -152,7 +152,7 @@ func TestRemovedDirectory(t *testing.T) {
 	if p, e := m.ReadDir(d, &posix.Cred{}, "", 9, false); e != 0 || len(p.Entries) != 0 || !p.End || p.Parent != posix.RootIno {
 		t.Errorf("readdir = %+v, %v", p, e)
 	}
-	m.do(command.Header{}, &command.Collected{Inos: []posix.Ino{d}})
+	m.do(command.Header{}, &command.PurgeInodes{Inos: []posix.Ino{d}})
 	if _, e := m.ReadDir(d, &posix.Cred{}, "", 9, false); e != syscall.ESTALE {
 		t.Errorf("readdir of a collected directory: %v", e)
 	}
@@ -262,7 +262,7 @@ func TestConcurrentUse(t *testing.T) {
 				default:
 					m.Lookup(root(fmt.Sprintf("d/%d", n%100)), false, &posix.Cred{}, posix.R)
 					m.ReadDir(posix.RootIno, &posix.Cred{}, "", 100, true)
-					m.Garbage(10, func(posix.Ino) bool { return false })
+					m.CollectableOrphans(10, func(posix.Ino) bool { return false })
 				}
 			}
 		})
@@ -273,10 +273,10 @@ func TestConcurrentUse(t *testing.T) {
 			s := m.Freeze()
 			wg.Go(func() { encode(t, s) })
 		}
-		c.report(command.Written{Ino: f.Ino, End: 1, Close: true})
+		c.report(command.WriteReport{Ino: f.Ino, End: 1, Close: true})
 		if i%2 == 0 {
 			c.must(&command.Unlink{At: root(fmt.Sprintf("d/%d", i))})
-			c.m.do(command.Header{}, &command.Collected{Inos: []posix.Ino{f.Ino}})
+			c.m.do(command.Header{}, &command.PurgeInodes{Inos: []posix.Ino{f.Ino}})
 		}
 	}
 	close(stop)
@@ -305,7 +305,7 @@ func TestOpenOrphan(t *testing.T) {
 	if e := open(true); e != 0 {
 		t.Errorf("open of a file that has a writer: %v", e)
 	}
-	m.do(h, &command.Report{Files: []command.Written{{Ino: at.Dir, Close: true}}})
+	m.do(h, &command.ReportWrites{Files: []command.WriteReport{{Ino: at.Dir, Close: true}}})
 	if e := open(false); e != syscall.ESTALE {
 		t.Errorf("open of an unreferenced orphan: %v, want %v", e, syscall.ESTALE)
 	}

@@ -55,36 +55,36 @@ func (c *applier) maxDataEnd(n *inode, end int64) int64 {
 }
 
 // Truncation describes a file whose data past Size has not been removed from its chunks yet.
-type Trim struct {
+type Truncation struct {
 	Ino    posix.Ino
 	Size   int64
 	Layout placement.Layout
 }
 
 // PendingTruncations returns up to 10,000 truncations that the leader must apply to the targets.
-func (s *State) Trims() []Trim {
+func (s *State) PendingTruncations() []Truncation {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	all := make([]Trim, 0, min(s.truncations.Len(), maxWorkItems))
+	all := make([]Truncation, 0, min(s.truncations.Len(), maxWorkItems))
 	s.truncations.Scan(func(t truncation) bool {
-		all = append(all, Trim{t.ino, t.size, s.inodes.get(t.ino).layout()})
+		all = append(all, Truncation{t.ino, t.size, s.inodes.get(t.ino).layout()})
 		return len(all) < maxWorkItems
 	})
 	return all
 }
 
 // PendingTruncation returns the pending truncation of ino, if it has one.
-func (s *State) Trimming(ino posix.Ino) (_ Trim, ok bool) {
+func (s *State) PendingTruncation(ino posix.Ino) (_ Truncation, ok bool) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	t, ok := s.truncations.Get(truncation{ino: ino})
 	if !ok {
-		return Trim{}, false
+		return Truncation{}, false
 	}
-	return Trim{t.ino, t.size, s.inodes.get(ino).layout()}, true
+	return Truncation{t.ino, t.size, s.inodes.get(ino).layout()}, true
 }
 
-func (c *applier) finishTruncate(m *command.Trimmed) command.Result {
+func (c *applier) finishTruncate(m *command.FinishTruncate) command.Result {
 	if t, ok := c.truncations.Get(truncation{ino: m.Ino}); ok && m.Size <= t.size {
 		c.truncations.Delete(t)
 	}

@@ -9,7 +9,7 @@ import (
 )
 
 // Usage is the resource usage of a user or a directory tree, as counted for quotas.
-type Owned struct {
+type Usage struct {
 	Files int64 // inodes of any type
 	Bytes int64 // logical size of regular files, including holes
 }
@@ -22,7 +22,7 @@ func (t *tables) accountInode(n *inode, sign int64) {
 		u.Bytes += sign * n.Size
 		t.bytes += sign * n.Size
 	}
-	if u == (Owned{}) {
+	if u == (Usage{}) {
 		delete(t.usage, n.UID)
 		return
 	}
@@ -30,14 +30,14 @@ func (t *tables) accountInode(n *inode, sign int64) {
 }
 
 // UserUsage returns a user's usage. It excludes writes that clients have not reported yet.
-func (s *State) OwnedBy(uid uint32) Owned {
+func (s *State) UserUsage(uid uint32) Usage {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	return s.usage[uid]
 }
 
 // UsageByUser returns a copy of all users' usage, keyed by UID.
-func (s *State) Owned() map[uint32]Owned {
+func (s *State) UsageByUser() map[uint32]Usage {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	return maps.Clone(s.usage)
@@ -45,18 +45,18 @@ func (s *State) Owned() map[uint32]Owned {
 
 // Exceeds reports whether adding delta to u would exceed limit. A zero field of limit means
 // unlimited, and a field that does not grow never exceeds its limit.
-func (u Owned) Exceeds(delta, limit Owned) bool {
+func (u Usage) Exceeds(delta, limit Usage) bool {
 	return limit.Files > 0 && delta.Files > 0 && u.Files+delta.Files > limit.Files || limit.Bytes > 0 && delta.Bytes > 0 && u.Bytes+delta.Bytes > limit.Bytes
 }
 
 // UsageDelta estimates the usage that a client command would add, which is zero for a retry of an
 // applied command. top is the top-level directory to charge, or 0 if there is none or the command
 // identifies its file only by inode number.
-func (s *State) Adds(e *command.Entry) (delta Owned, top posix.Ino) {
+func (s *State) UsageDelta(e *command.Entry) (delta Usage, top posix.Ino) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	if _, done := s.results.Get(cachedResult{session: e.Session, seq: e.Seq}); done {
-		return Owned{}, 0
+		return Usage{}, 0
 	}
 	delta, at := s.usageDelta(e)
 	switch e.Cmd.(type) {
@@ -76,18 +76,18 @@ func (t *tables) topDirOfPath(at command.At, noFollow bool, cred *posix.Cred) po
 
 // moveUsage estimates the usage that a rename or link adds to the destination's top-level
 // directory. A subtree is not traversed, so moving one requires only a nominal amount of quota.
-func (t *tables) moveUsage(from, to command.At, cred *posix.Cred) Owned {
+func (t *tables) moveUsage(from, to command.At, cred *posix.Cred) Usage {
 	n, _ := t.findInode(from, true, cred)
 	if n == nil || t.topDirOfPath(from, true, cred) == t.topDirOfPath(to, true, cred) {
-		return Owned{}
+		return Usage{}
 	}
 	if from.Path == "" { // link by inode number, as mounts do: probably within the same tree
-		return Owned{Bytes: 1}
+		return Usage{Bytes: 1}
 	}
 	if old, _ := t.findInode(to, true, cred); old != nil {
-		return Owned{Bytes: n.Size - old.Size}
+		return Usage{Bytes: n.Size - old.Size}
 	}
-	return Owned{Files: 1, Bytes: max(n.Size, 1)}
+	return Usage{Files: 1, Bytes: max(n.Size, 1)}
 }
 
 // topDirOf returns the top-level directory that is or contains dir, or 0.
@@ -106,24 +106,24 @@ func (t *tables) topDirOf(dir posix.Ino) posix.Ino {
 }
 
 // TopDir is a top-level directory (a child of the root) and the usage of its subtree.
-type Top struct {
+type TopDir struct {
 	Ino  posix.Ino
 	Path string
-	Owned
+	Usage
 }
 
 // TopDirs returns the usage of the top-level directories whose path is accepted by wanted. It
 // traverses their subtrees. A file with several hard links in one subtree counts once.
-func (s *Snapshot) Tops(wanted func(path string) bool) (all []Top) {
+func (s *Snapshot) TopDirs(wanted func(path string) bool) (all []TopDir) {
 	s.scanEntries(posix.RootIno, func(d dentry) {
 		if d.mode().IsDir() && wanted("/"+d.name) {
-			all = append(all, Top{d.ino(), "/" + d.name, s.subtreeUsage(d.ino())})
+			all = append(all, TopDir{d.ino(), "/" + d.name, s.subtreeUsage(d.ino())})
 		}
 	})
 	return all
 }
 
-func (t *tables) subtreeUsage(top posix.Ino) (sum Owned) {
+func (t *tables) subtreeUsage(top posix.Ino) (sum Usage) {
 	seen := map[posix.Ino]bool{top: true} // only directories and hard-linked files can recur
 	for todo := []posix.Ino{top}; len(todo) > 0; todo = todo[1:] {
 		t.scanEntries(todo[0], func(d dentry) {
@@ -155,11 +155,11 @@ func (t *tables) scanEntries(dir posix.Ino, fn func(dentry)) {
 }
 
 // usageDelta estimates the usage that a command would add, and returns the path to charge.
-func (t *tables) usageDelta(e *command.Entry) (delta Owned, at command.At) {
+func (t *tables) usageDelta(e *command.Entry) (delta Usage, at command.At) {
 	switch m := e.Cmd.(type) {
 	case *command.Create:
 		at = m.At
-		if n, _ := t.findInode(m.At, m.NoFollow, &e.Cred); n == nil || m.Nameless {
+		if n, _ := t.findInode(m.At, m.NoFollow, &e.Cred); n == nil || m.Tmpfile {
 			delta.Files = 1
 		}
 		if m.Write {
@@ -181,14 +181,14 @@ func (t *tables) usageDelta(e *command.Entry) (delta Owned, at command.At) {
 		if m.Files[0].Time == 0 { // async creates are already acknowledged and cannot be refused
 			delta.Files = int64(len(m.Files))
 		}
-	case *command.Reserve:
+	case *command.ReserveAppend:
 		delta.Bytes = m.Bytes
 	case *command.SetAttr:
-		if n, _ := t.findInode(m.At, m.NoFollow, &e.Cred); n != nil && m.Mask&(command.SetSize|command.SetBelow) != 0 {
+		if n, _ := t.findInode(m.At, m.NoFollow, &e.Cred); n != nil && m.Mask&(command.SetSize|command.CheckQuota) != 0 {
 			delta.Bytes, at = m.Size-n.Size, m.At
 		}
-		if m.Mask&command.SetBelow != 0 {
-			at = command.At{Dir: posix.RootIno, Path: m.Below + "/file"}
+		if m.Mask&command.CheckQuota != 0 {
+			at = command.At{Dir: posix.RootIno, Path: m.QuotaDir + "/file"}
 		}
 	}
 	return delta, at

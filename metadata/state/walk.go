@@ -76,7 +76,7 @@ func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit 
 	for links := 0; ; {
 		name, after, slash := cutComponent(rest)
 		if !visit(cur.Ino) {
-			return resolvedPath{}, ErrClaimed
+			return resolvedPath{}, ErrDelegated
 		}
 		if name == "" {
 			return resolvedPath{node: cur, last: lastRoot}, 0
@@ -153,7 +153,7 @@ func (t *tables) checkAccess(n *inode, cred *posix.Cred, want posix.Mode) syscal
 	if n.flags&hasACL != 0 && cred.UID != 0 {
 		acl = t.acl(n, posix.XattrACLAccess)
 	}
-	if !cred.May(&n.Attr, acl, want) {
+	if !cred.CanAccess(&n.Attr, acl, want) {
 		return syscall.EACCES
 	}
 	return 0

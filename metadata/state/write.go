@@ -80,7 +80,7 @@ func (c *applier) updateWriters(ino posix.Ino, mark func(*writer)) {
 
 // clearPrivileges removes the setuid and setgid bits and file capabilities, as write(2) does.
 func (c *applier) clearPrivileges(n *inode) {
-	mode := c.Cred.Overwrite(&n.Attr)
+	mode := c.Cred.ModeAfterWrite(&n.Attr)
 	if c.dropXattr(n, posix.XattrCapability) || mode != n.Mode {
 		n.Mode = mode
 		c.touchInode(n)
@@ -89,7 +89,7 @@ func (c *applier) clearPrivileges(n *inode) {
 
 // MayHaveDataPastEOF reports whether a file's chunks may extend past its recorded size. That is the
 // case while it has a writer without O_APPEND or its size is stale.
-func (s *State) Overhangs(ino posix.Ino) bool {
+func (s *State) MayHaveDataPastEOF(ino posix.Ino) bool {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	n := s.inodes.get(ino)
@@ -101,7 +101,7 @@ func (s *State) Overhangs(ino posix.Ino) bool {
 	return pastEOF
 }
 
-func (c *applier) reserveAppend(m *command.Reserve) command.Result {
+func (c *applier) reserveAppend(m *command.ReserveAppend) command.Result {
 	n := c.inodes.edit(m.Ino)
 	if n == nil {
 		return fail(syscall.ESTALE)

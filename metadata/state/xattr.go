@@ -22,7 +22,7 @@ func (c *applier) setXattr(m *command.SetXattr) command.Result {
 	if m.Flags&^(xattrCreate|xattrReplace) != 0 {
 		return fail(syscall.EINVAL)
 	}
-	if e := posix.XattrName(m.Name); e != 0 {
+	if e := posix.CheckXattrName(m.Name); e != 0 {
 		return fail(e)
 	}
 	if len(m.Value) > posix.XattrSizeMax {
@@ -48,12 +48,12 @@ func (c *applier) setXattr(m *command.SetXattr) command.Result {
 }
 
 func (c *applier) checkModifyXattr(n *inode, name string) syscall.Errno {
-	e, access := c.Cred.SetXattr(&n.Attr, name)
+	e, access := c.Cred.CheckSetXattr(&n.Attr, name)
 	if e == 0 && access {
 		e = c.checkAccess(n, &c.Cred, posix.W)
 	}
 	if e == 0 {
-		e = posix.XattrSpace(name)
+		e = posix.CheckXattrNamespace(name)
 	}
 	return e
 }
@@ -98,7 +98,7 @@ func (c *applier) dropXattr(n *inode, name string) bool {
 }
 
 func (c *applier) removeXattr(m *command.RemoveXattr) command.Result {
-	if e := posix.XattrName(m.Name); e != 0 {
+	if e := posix.CheckXattrName(m.Name); e != 0 {
 		return fail(e)
 	}
 	n, e := c.findInodeForEdit(m.At, m.NoFollow)
@@ -135,7 +135,7 @@ func (c *applier) removeXattrs(n *inode) {
 // GetXattr returns the value of an extended attribute, or ENODATA if it is not set. The value is
 // shared and must not be modified.
 func (s *State) GetXattr(at command.At, noFollow bool, cred *posix.Cred, name string) ([]byte, syscall.Errno) {
-	if e := posix.XattrName(name); e != 0 {
+	if e := posix.CheckXattrName(name); e != 0 {
 		return nil, e
 	}
 	s.mu.RLock()
@@ -147,12 +147,12 @@ func (s *State) GetXattr(at command.At, noFollow bool, cred *posix.Cred, name st
 	if isACL(name) && n.Mode.IsSymlink() {
 		return nil, syscall.EOPNOTSUPP
 	}
-	e, access := cred.GetXattr(&n.Attr, name)
+	e, access := cred.CheckGetXattr(&n.Attr, name)
 	if e == 0 && access {
 		e = s.checkAccess(n, cred, posix.R)
 	}
 	if e == 0 {
-		e = posix.XattrSpace(name)
+		e = posix.CheckXattrNamespace(name)
 	}
 	if e != 0 {
 		return nil, e
@@ -208,7 +208,7 @@ func (c *applier) applyACLXattr(n *inode, name string, value []byte) syscall.Err
 	}
 	if name == posix.XattrACLAccess && l != nil {
 		perm, equivalent := l.Mode()
-		n.Mode, _ = c.Cred.Chmod(&n.Attr, n.Mode&0o7000|perm)
+		n.Mode, _ = c.Cred.ModeAfterChmod(&n.Attr, n.Mode&0o7000|perm)
 		if equivalent {
 			l = nil
 		}

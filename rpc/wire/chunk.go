@@ -9,25 +9,25 @@ import (
 
 // Chunk methods, served by the node that hosts the target. File data is carried in the frame body.
 var (
-	ReadChunk   = Method[ReadChunkRequest, ReadChunkReply]{ID: 0x0301, Name: "chunk.read", Idempotent: true}
-	WriteChunk  = Method[WriteChunkRequest, ChangeReply]{ID: 0x0302, Name: "chunk.write", Idempotent: true}
-	PunchChunk  = Method[PunchChunkRequest, ChangeReply]{ID: 0x0303, Name: "chunk.punch", Idempotent: true}
-	SyncChunks  = Method[SyncChunksRequest, SyncChunksReply]{ID: 0x0304, Name: "chunk.sync", Idempotent: true}
-	ChunkMap    = Method[ChunkRange, ChunkMapReply]{ID: 0x0305, Name: "chunk.map", Idempotent: true}
-	FileExtent  = Method[FileExtentRequest, FileExtentReply]{ID: 0x0306, Name: "chunk.extent", Idempotent: true}
-	TrimFile    = Method[TrimFileRequest, Empty]{ID: 0x0307, Name: "chunk.trim", Idempotent: true}
-	RemoveFiles = Method[RemoveFilesRequest, Empty]{ID: 0x0308, Name: "chunk.remove", Idempotent: true}
-	Replicate   = Method[ReplicateRequest, ReplicateReply]{ID: 0x0309, Name: "chunk.replicate"}
-	ListChunks  = Method[ListChunksRequest, ListChunksReply]{ID: 0x030b, Name: "chunk.list", Idempotent: true}
-	CopyChunk   = Method[CopyChunkRequest, ChangeReply]{ID: 0x030c, Name: "chunk.copy", Idempotent: true}
-	Scrub       = Method[ScrubRequest, ScrubReply]{ID: 0x030d, Name: "chunk.scrub", Idempotent: true}
-	Committed   = Method[CommittedRequest, Empty]{ID: 0x030a, Name: "chunk.committed", Idempotent: true}
-	LocateChunk = Method[ChunkRange, LocateChunkReply]{ID: 0x030f, Name: "chunk.locate", Idempotent: true}
-	AgreeChunk  = Method[AgreeRequest, Empty]{ID: 0x030e, Name: "chunk.agree", Idempotent: true}
+	ReadChunk      = Method[ReadChunkRequest, ReadChunkReply]{ID: 0x0301, Name: "chunk.read", Idempotent: true}
+	WriteChunk     = Method[WriteChunkRequest, MutationReply]{ID: 0x0302, Name: "chunk.write", Idempotent: true}
+	PunchChunk     = Method[PunchChunkRequest, MutationReply]{ID: 0x0303, Name: "chunk.punch", Idempotent: true}
+	SyncChunks     = Method[SyncChunksRequest, SyncChunksReply]{ID: 0x0304, Name: "chunk.sync", Idempotent: true}
+	ChunkMap       = Method[ChunkRange, ChunkMapReply]{ID: 0x0305, Name: "chunk.map", Idempotent: true}
+	FileExtent     = Method[FileExtentRequest, FileExtentReply]{ID: 0x0306, Name: "chunk.extent", Idempotent: true}
+	TruncateFile   = Method[TruncateFileRequest, Empty]{ID: 0x0307, Name: "chunk.trim", Idempotent: true}
+	RemoveFiles    = Method[RemoveFilesRequest, Empty]{ID: 0x0308, Name: "chunk.remove", Idempotent: true}
+	Replicate      = Method[ReplicateRequest, ReplicateReply]{ID: 0x0309, Name: "chunk.replicate"}
+	ListChunks     = Method[ListChunksRequest, ListChunksReply]{ID: 0x030b, Name: "chunk.list", Idempotent: true}
+	CopyChunk      = Method[CopyChunkRequest, MutationReply]{ID: 0x030c, Name: "chunk.copy", Idempotent: true}
+	Scrub          = Method[ScrubRequest, ScrubReply]{ID: 0x030d, Name: "chunk.scrub", Idempotent: true}
+	Committed      = Method[CommittedRequest, Empty]{ID: 0x030a, Name: "chunk.committed", Idempotent: true}
+	LocateChunk    = Method[ChunkRange, LocateChunkReply]{ID: 0x030f, Name: "chunk.locate", Idempotent: true}
+	ReconcileChunk = Method[ReconcileChunkRequest, Empty]{ID: 0x030e, Name: "chunk.agree", Idempotent: true}
 )
 
 // ChunkAddr identifies one replica of a chunk at a given cluster map epoch.
-type Place struct {
+type ChunkAddr struct {
 	Target placement.TargetID
 	Epoch  placement.Epoch // sender's epoch; a node with a newer chain returns Redirect
 	Chunk  chunkstore.ID
@@ -35,7 +35,7 @@ type Place struct {
 }
 
 // Code implements [codec.Message].
-func (m *Place) Code(c *codec.Coder) {
+func (m *ChunkAddr) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Target)
 	codec.Uint(c, &m.Epoch)
 	m.Chunk.Code(c)
@@ -45,14 +45,14 @@ func (m *Place) Code(c *codec.Coder) {
 // ReadChunkRequest reads Len bytes at offset Off. The data is returned in the reply body, with
 // holes filled with zeros. A read past the end of the chunk is short.
 type ReadChunkRequest struct {
-	Place
+	ChunkAddr
 	Off int64
 	Len int
 }
 
 // Code implements [codec.Message].
 func (m *ReadChunkRequest) Code(c *codec.Coder) {
-	m.Place.Code(c)
+	m.ChunkAddr.Code(c)
 	codec.Int(c, &m.Off)
 	codec.Int(c, &m.Len)
 }
@@ -66,13 +66,13 @@ func (m *ReadChunkReply) Code(c *codec.Coder) { codec.Uint(c, &m.Version) }
 // ChunkRange is a byte range of a chunk. [LocateChunk] returns its location on disk, and [ChunkMap]
 // its written extents (for SEEK_DATA, SEEK_HOLE and FIEMAP).
 type ChunkRange struct {
-	Place
+	ChunkAddr
 	Off, Len int64
 }
 
 // Code implements [codec.Message].
 func (m *ChunkRange) Code(c *codec.Coder) {
-	m.Place.Code(c)
+	m.ChunkAddr.Code(c)
 	codec.Int(c, &m.Off)
 	codec.Int(c, &m.Len)
 }
@@ -82,7 +82,7 @@ func (m *ChunkRange) Code(c *codec.Coder) {
 type LocateChunkReply struct {
 	Key, MapEpoch, Count uint64
 	Location             chunkstore.Location
-	Again                bool // the range was requested recently and is worth caching
+	Hot                  bool // the range was requested recently and is worth caching
 }
 
 // Code implements [codec.Message].
@@ -91,45 +91,45 @@ func (m *LocateChunkReply) Code(c *codec.Coder) {
 	codec.Uint(c, &m.MapEpoch)
 	codec.Uint(c, &m.Count)
 	m.Location.Code(c)
-	c.Bool(&m.Again)
+	c.Bool(&m.Hot)
 }
 
 // MutationReply is the reply to a chunk write, punch or copy.
-type ChangeReply struct {
+type MutationReply struct {
 	// SeqFloor is 0 if the mutation was applied, by this attempt or an earlier one. Otherwise the
 	// request ID is too old to deduplicate: this attempt was not applied, and an earlier one may
 	// have been. Only sequence numbers above SeqFloor are known to be unused.
-	Newer uint64
+	SeqFloor uint64
 }
 
 // Code implements [codec.Message].
-func (m *ChangeReply) Code(c *codec.Coder) { codec.Uint(c, &m.Newer) }
+func (m *MutationReply) Code(c *codec.Coder) { codec.Uint(c, &m.SeqFloor) }
 
 // WriteChunkRequest writes the frame body at byte offset Off.
 type WriteChunkRequest struct {
-	Place
-	By  chunkstore.Ticket
-	Off int64
+	ChunkAddr
+	RequestID chunkstore.RequestID
+	Off       int64
 }
 
 // Code implements [codec.Message].
 func (m *WriteChunkRequest) Code(c *codec.Coder) {
-	m.Place.Code(c)
-	m.By.Code(c)
+	m.ChunkAddr.Code(c)
+	m.RequestID.Code(c)
 	codec.Int(c, &m.Off)
 }
 
 // PunchChunkRequest punches a hole of Len bytes at offset Off.
 type PunchChunkRequest struct {
-	Place
-	By       chunkstore.Ticket
-	Off, Len int64
+	ChunkAddr
+	RequestID chunkstore.RequestID
+	Off, Len  int64
 }
 
 // Code implements [codec.Message].
 func (m *PunchChunkRequest) Code(c *codec.Coder) {
-	m.Place.Code(c)
-	m.By.Code(c)
+	m.ChunkAddr.Code(c)
+	m.RequestID.Code(c)
 	codec.Int(c, &m.Off)
 	codec.Int(c, &m.Len)
 }
@@ -137,22 +137,22 @@ func (m *PunchChunkRequest) Code(c *codec.Coder) {
 // CopyChunkRequest is a server-side copy of Len bytes from offset Off of a local chunk to offset
 // ToOff of chunk To. To.Target is the head of the destination chain.
 type CopyChunkRequest struct {
-	Place
-	Off   int64
-	Len   int
-	To    Place
-	ToOff int64
-	By    chunkstore.Ticket // the copy also uses the next sequence number
+	ChunkAddr
+	Off       int64
+	Len       int
+	To        ChunkAddr
+	ToOff     int64
+	RequestID chunkstore.RequestID // the copy also uses the next sequence number
 }
 
 // Code implements [codec.Message].
 func (m *CopyChunkRequest) Code(c *codec.Coder) {
-	m.Place.Code(c)
+	m.ChunkAddr.Code(c)
 	codec.Int(c, &m.Off)
 	codec.Int(c, &m.Len)
 	m.To.Code(c)
 	codec.Int(c, &m.ToOff)
-	m.By.Code(c)
+	m.RequestID.Code(c)
 }
 
 // SyncChunksRequest makes all writes that the target has acknowledged durable.
@@ -207,7 +207,7 @@ func (m *FileExtentReply) Code(c *codec.Coder) {
 }
 
 // TruncateFileRequest discards a file's data past Size bytes. Only the metadata leader sends it.
-type TrimFileRequest struct {
+type TruncateFileRequest struct {
 	Target placement.TargetID
 	Epoch  placement.Epoch // epoch of the map that determines the chain heads
 	Ino    posix.Ino
@@ -216,7 +216,7 @@ type TrimFileRequest struct {
 }
 
 // Code implements [codec.Message].
-func (m *TrimFileRequest) Code(c *codec.Coder) {
+func (m *TruncateFileRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Target)
 	codec.Uint(c, &m.Epoch)
 	codec.Uint(c, &m.Ino)
@@ -250,23 +250,23 @@ const (
 // ReplicateRequest forwards a mutation to the next replica in a chain. The receiver applies it only
 // if its chunk is at version Prev, and forwards it either way.
 type ReplicateRequest struct {
-	Place            // Epoch is the chain's epoch
+	ChunkAddr        // Epoch is the chain's epoch
 	chunkstore.Stamp // identifies the mutation
 	Change           Change
 	Prev             uint64
 	Off, Len         int64
-	Alone            bool // set when the head repairs a single replica
+	NoForward        bool // set when the head repairs a single replica
 }
 
 // Code implements [codec.Message].
 func (m *ReplicateRequest) Code(c *codec.Coder) {
-	m.Place.Code(c)
+	m.ChunkAddr.Code(c)
 	codec.Uint(c, &m.Change)
 	codec.Uint(c, &m.Prev)
 	m.Stamp.Code(c)
 	codec.Int(c, &m.Off)
 	codec.Int(c, &m.Len)
-	c.Bool(&m.Alone)
+	c.Bool(&m.NoForward)
 	if m.Change > ChangeRemove {
 		c.Fail("invalid change type %d", m.Change)
 	}
@@ -274,32 +274,32 @@ func (m *ReplicateRequest) Code(c *codec.Coder) {
 
 // ReplicateReply lists the replicas that skipped the mutation because they were not at version
 // Prev. The head repairs them by sending the whole chunk.
-type ReplicateReply struct{ Behind []placement.TargetID }
+type ReplicateReply struct{ Stale []placement.TargetID }
 
 // Code implements [codec.Message].
-func (m *ReplicateReply) Code(c *codec.Coder) { codec.Slice(c, &m.Behind, codec.Uint) }
+func (m *ReplicateReply) Code(c *codec.Coder) { codec.Slice(c, &m.Stale, codec.Uint) }
 
 // CommittedRequest notifies a replica that the listed versions have reached the whole chain and may
 // be served to readers.
 type CommittedRequest struct {
-	Target placement.TargetID
-	Chunks []chunkstore.ID
-	Upto   []uint64 // committed version of each element of Chunks
+	Target   placement.TargetID
+	Chunks   []chunkstore.ID
+	Versions []uint64 // committed version of each element of Chunks
 }
 
 // Code implements [codec.Message].
 func (m *CommittedRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Target)
 	codec.Messages(c, &m.Chunks)
-	codec.Slice(c, &m.Upto, codec.Uint)
-	if len(m.Chunks) != len(m.Upto) {
-		c.Fail("%d chunks, %d versions", len(m.Chunks), len(m.Upto))
+	codec.Slice(c, &m.Versions, codec.Uint)
+	if len(m.Chunks) != len(m.Versions) {
+		c.Fail("%d chunks, %d versions", len(m.Chunks), len(m.Versions))
 	}
 }
 
 // ReconcileChunkRequest makes the chain head bring all replicas of a chunk to its own version. It
 // is sent by a replica that has missed the commit notification.
-type AgreeRequest struct{ Place }
+type ReconcileChunkRequest struct{ ChunkAddr }
 
 // ListChunksRequest lists a target's chunks with IDs greater than After, in ID order.
 type ListChunksRequest struct {
@@ -335,12 +335,12 @@ func (m *ScrubRequest) Code(c *codec.Coder) { codec.Uint(c, &m.Run) }
 
 // ScrubReply reports the progress of a scrub pass.
 type ScrubReply struct {
-	Running      bool // in progress or scheduled
-	Chunks, Done int64
-	Damaged      int64  // chunks that failed checksum verification
-	Healing      int64  // chunks being restored from other replicas
-	Hopeless     int64  // corrupt chunks with no other replica
-	Error        string // reason the pass was aborted, if any
+	Running       bool // in progress or scheduled
+	Chunks, Done  int64
+	Corrupt       int64  // chunks that failed checksum verification
+	Repairing     int64  // chunks being restored from other replicas
+	Unrecoverable int64  // corrupt chunks with no other replica
+	Error         string // reason the pass was aborted, if any
 }
 
 // Code implements [codec.Message].
@@ -348,8 +348,8 @@ func (m *ScrubReply) Code(c *codec.Coder) {
 	c.Bool(&m.Running)
 	codec.Int(c, &m.Chunks)
 	codec.Int(c, &m.Done)
-	codec.Int(c, &m.Damaged)
-	codec.Int(c, &m.Healing)
-	codec.Int(c, &m.Hopeless)
+	codec.Int(c, &m.Corrupt)
+	codec.Int(c, &m.Repairing)
+	codec.Int(c, &m.Unrecoverable)
 	c.String(&m.Error)
 }

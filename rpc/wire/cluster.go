@@ -19,7 +19,7 @@ var (
 	Administer    = Method[AdministerRequest, Empty]{ID: 0x0408, Name: "cluster.administer", Idempotent: true}
 	Ping          = Method[PingRequest, Empty]{ID: 0x0406, Name: "cluster.ping", Idempotent: true}
 	DropCaches    = Method[Empty, Empty]{ID: 0x0409, Name: "cluster.drop_caches", Idempotent: true} // file data only
-	Remains       = Method[RemainsRequest, RemainsReply]{ID: 0x040e, Name: "cluster.remains", Idempotent: true}
+	RaftStatus    = Method[RaftStatusRequest, RaftStatusReply]{ID: 0x040e, Name: "cluster.remains", Idempotent: true}
 	PingPeer      = Method[PingPeerRequest, PingPeerReply]{ID: 0x040a, Name: "cluster.ping_peer", Idempotent: true}
 )
 
@@ -52,7 +52,7 @@ type HelloReply struct {
 	ClusterID string
 	Leader    string           // address of the metadata leader, when known
 	Peers     []placement.Node // the node and its configured peers; empty until all have responded
-	Trouble   string           // reason the node is unavailable or degraded
+	Problem   string           // reason the node is unavailable or degraded
 	Version   string           // software version
 	TLS       bool             // connections are encrypted
 }
@@ -63,23 +63,23 @@ func (m *HelloReply) Code(c *codec.Coder) {
 	c.String(&m.ClusterID)
 	c.String(&m.Leader)
 	codec.Messages(c, &m.Peers)
-	c.String(&m.Trouble)
+	c.String(&m.Problem)
 	c.String(&m.Version)
 	c.Bool(&m.TLS)
 }
 
 // JoinRequest adds a node to the cluster. It is sent to the metadata leader.
 type JoinRequest struct {
-	Node   placement.Node
-	Dirs   []placement.Directory
-	Forgot bool // the node was a member but has lost its metadata
+	Node         placement.Node
+	Dirs         []placement.Directory
+	MetadataLost bool // the node was a member but has lost its metadata
 }
 
 // Code implements [codec.Message].
 func (m *JoinRequest) Code(c *codec.Coder) {
 	m.Node.Code(c)
 	codec.Messages(c, &m.Dirs)
-	c.Bool(&m.Forgot)
+	c.Bool(&m.MetadataLost)
 }
 
 // JoinReply identifies the cluster that the node has joined.
@@ -159,7 +159,7 @@ type NodeStatus struct {
 	Node    placement.Node
 	State   string // up, down
 	Role    string // leader, voter, follower; empty if there is no leader
-	Trouble string // reason the node is unavailable or degraded; set if there is no leader
+	Problem string // reason the node is unavailable or degraded; set if there is no leader
 	Targets []TargetStatus
 }
 
@@ -168,7 +168,7 @@ func (m *NodeStatus) Code(c *codec.Coder) {
 	m.Node.Code(c)
 	c.String(&m.State)
 	c.String(&m.Role)
-	c.String(&m.Trouble)
+	c.String(&m.Problem)
 	codec.Messages(c, &m.Targets)
 }
 
@@ -189,10 +189,10 @@ func (m *ClusterStatusReply) Code(c *codec.Coder) {
 	c.String((*string)(&m.Leader))
 	codec.Uint(c, &m.Epoch)
 	codec.Messages(c, &m.Nodes)
-	codec.Int(c, &m.Chains.Moving)
-	codec.Int(c, &m.Chains.Short)
-	codec.Int(c, &m.Chains.Lost)
-	codec.Int(c, &m.Chains.Copying)
+	codec.Int(c, &m.Chains.Misplaced)
+	codec.Int(c, &m.Chains.Degraded)
+	codec.Int(c, &m.Chains.Unavailable)
+	codec.Int(c, &m.Chains.Syncing)
 	codec.Int(c, &m.Chains.Stuck)
 }
 
@@ -278,24 +278,24 @@ func (m *AdministerRequest) Code(c *codec.Coder) {
 }
 
 // RaftStatusRequest queries a node's local Raft state. It is used to recover from a loss of quorum.
-type RemainsRequest struct {
-	Outlive bool // form a new quorum from this node's log, without the other members
+type RaftStatusRequest struct {
+	ForceQuorum bool // form a new quorum from this node's log, without the other members
 }
 
 // Code implements [codec.Message].
-func (m *RemainsRequest) Code(c *codec.Coder) { c.Bool(&m.Outlive) }
+func (m *RaftStatusRequest) Code(c *codec.Coder) { c.Bool(&m.ForceQuorum) }
 
 // RaftStatusReply describes the end of a node's Raft log. It is zero if the node has no metadata.
-type RemainsReply struct {
-	Term, Index uint64
-	Newest      int64              // Unix nanoseconds; 0 if unknown
-	Voters      []placement.NodeID // voters in the node's Raft configuration
+type RaftStatusReply struct {
+	Term, Index   uint64
+	LastEntryTime int64              // Unix nanoseconds; 0 if unknown
+	Voters        []placement.NodeID // voters in the node's Raft configuration
 }
 
 // Code implements [codec.Message].
-func (m *RemainsReply) Code(c *codec.Coder) {
+func (m *RaftStatusReply) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Term)
 	codec.Uint(c, &m.Index)
-	codec.Int(c, &m.Newest)
+	codec.Int(c, &m.LastEntryTime)
 	codec.Slice(c, &m.Voters, func(c *codec.Coder, id *placement.NodeID) { c.String((*string)(id)) })
 }

@@ -9,7 +9,7 @@ var (
 )
 
 // MaxDumpPart is the maximum number of dump bytes transferred in one call.
-const DumpPart = 1 << 20
+const MaxDumpPart = 1 << 20
 
 // DumpRequest reads the part of a dump at byte offset Off. The first request has Dump 0 and takes
 // the snapshot.

@@ -27,7 +27,7 @@ type FsckReply struct {
 	Inodes, Done int64
 	Chunks       int64 // chunk replicas examined
 	Faults       []FsckFault
-	More         int64  // additional faults that were neither listed nor repaired
+	Omitted      int64  // additional faults that were neither listed nor repaired
 	Error        string // reason the check was aborted, if any
 }
 
@@ -38,7 +38,7 @@ func (m *FsckReply) Code(c *codec.Coder) {
 	codec.Int(c, &m.Done)
 	codec.Int(c, &m.Chunks)
 	codec.Messages(c, &m.Faults)
-	codec.Int(c, &m.More)
+	codec.Int(c, &m.Omitted)
 	c.String(&m.Error)
 }
 

@@ -23,19 +23,19 @@ type Recall struct {
 	Ino  posix.Ino
 	Name string // empty to recall only the attributes
 	// Delegation recalls the session's directory delegation because another client needs access.
-	Claim bool
+	Delegation bool
 }
 
 // DelegationTTL is how long a session's delegations stay valid, measured from the time it sent its
 // last successful [Recalls] request.
-const ClaimTime = 3 * time.Second
+const DelegationTTL = 3 * time.Second
 
 // Code implements [codec.Message].
 func (m *Recall) Code(c *codec.Coder) {
 	codec.Uint(c, &m.ID)
 	codec.Uint(c, &m.Ino)
 	c.String(&m.Name)
-	c.Bool(&m.Claim)
+	c.Bool(&m.Delegation)
 }
 
 // RecallsRequest polls for recalls with IDs greater than After.

@@ -180,36 +180,36 @@ type KeepAliveRequest struct {
 	Term    uint64 // term from the previous reply
 	Opened  []posix.Ino
 	Closed  []posix.Ino
-	Uses    []Use // since the last call
-	Caches  []CacheUse
+	Usage   []Usage // since the last call
+	Caches  []CacheUsage
 }
 
 // CacheUsage holds the statistics of one client cache.
-type CacheUse struct {
+type CacheUsage struct {
 	Name      string
 	Max, Used int64
-	Numbers   []uint64 // cache zone counters, flattened by package zones
+	Counters  []uint64 // cache zone counters, flattened by package zones
 }
 
 // Code implements [codec.Message].
-func (m *CacheUse) Code(c *codec.Coder) {
+func (m *CacheUsage) Code(c *codec.Coder) {
 	c.String(&m.Name)
 	codec.Int(c, &m.Max)
 	codec.Int(c, &m.Used)
-	codec.Slice(c, &m.Numbers, codec.Uint[uint64])
+	codec.Slice(c, &m.Counters, codec.Uint[uint64])
 }
 
 // Usage holds a client's I/O accounting for one user, job or directory tree.
-type Use struct {
+type Usage struct {
 	Filter, Name string
-	Numbers      []uint64 // zone counters, flattened by package zones
+	Counters     []uint64 // zone counters, flattened by package zones
 }
 
 // Code implements [codec.Message].
-func (m *Use) Code(c *codec.Coder) {
+func (m *Usage) Code(c *codec.Coder) {
 	c.String(&m.Filter)
 	c.String(&m.Name)
-	codec.Slice(c, &m.Numbers, codec.Uint[uint64])
+	codec.Slice(c, &m.Counters, codec.Uint[uint64])
 }
 
 // Limit holds the rate limits and quota state that a client enforces for a user, job or directory
@@ -237,7 +237,7 @@ func (m *KeepAliveRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Term)
 	codec.Slice(c, &m.Opened, codec.Uint[posix.Ino])
 	codec.Slice(c, &m.Closed, codec.Uint[posix.Ino])
-	codec.Messages(c, &m.Uses)
+	codec.Messages(c, &m.Usage)
 	codec.Messages(c, &m.Caches)
 }
 

@@ -4,27 +4,27 @@ import "time"
 
 // Report is the JSON representation of a [ClusterStatusReply].
 type Report struct {
-	ID     string       `json:"cluster_id"`
-	Class  string       `json:"durability"` // replicated, ephemeral
-	Leader string       `json:"leader"`     // empty if there is no leader
-	Epoch  uint64       `json:"epoch"`
-	Nodes  []NodeReport `json:"nodes"`
-	Chains ChainReport  `json:"placement_groups"`
-	Copies CopyReport   `json:"copying"`
+	ID         string       `json:"cluster_id"`
+	Durability string       `json:"durability"` // replicated, ephemeral
+	Leader     string       `json:"leader"`     // empty if there is no leader
+	Epoch      uint64       `json:"epoch"`
+	Nodes      []NodeReport `json:"nodes"`
+	Chains     ChainReport  `json:"placement_groups"`
+	Resync     ResyncReport `json:"copying"`
 }
 
 // ChainReport counts placement groups that are not clean, across all replication factors.
 type ChainReport struct {
-	Moving int `json:"moving"` // being migrated to other nodes
-	Short  int `json:"short"`  // under-replicated
-	Lost   int `json:"lost"`   // no replica is serving
+	Moving   int `json:"moving"` // being migrated to other nodes
+	Degraded int `json:"short"`  // under-replicated
+	Lost     int `json:"lost"`   // no replica is serving
 
 	Copying int `json:"copying"` // currently transferring data
 	Stuck   int `json:"stuck"`   // moving, but blocked on an unreachable target
 }
 
 // ResyncReport is the progress of re-replication and rebalancing.
-type CopyReport struct {
+type ResyncReport struct {
 	Done  int64 `json:"done_bytes"` // compared, and copied if different
 	Total int64 `json:"total_bytes"`
 	Left  int64 `json:"left_secs"` // estimated time until all placement groups are clean
@@ -37,7 +37,7 @@ type NodeReport struct {
 	HTTPAddr string `json:"http_addr"`
 	State    string `json:"state"` // up, down
 	Role     string `json:"role"`  // leader, voter, follower; empty if there is no leader
-	Trouble  string `json:"trouble,omitempty"`
+	Problem  string `json:"trouble,omitempty"`
 	Capacity int64  `json:"capacity_bytes"`
 	Used     int64  `json:"used_bytes"`
 	Chunks   int64  `json:"chunks"`
@@ -68,29 +68,29 @@ type Event struct {
 
 // Report converts the status to its JSON representation and computes the totals.
 func (m *ClusterStatusReply) Report() *Report {
-	r := &Report{ID: m.ClusterID, Class: m.Durability, Leader: string(m.Leader), Epoch: uint64(m.Epoch), Nodes: []NodeReport{}}
+	r := &Report{ID: m.ClusterID, Durability: m.Durability, Leader: string(m.Leader), Epoch: uint64(m.Epoch), Nodes: []NodeReport{}}
 	r.Chains = ChainReport{
-		Moving: m.Chains.Moving, Short: m.Chains.Short, Lost: m.Chains.Lost,
-		Copying: m.Chains.Copying, Stuck: m.Chains.Stuck,
+		Moving: m.Chains.Misplaced, Degraded: m.Chains.Degraded, Lost: m.Chains.Unavailable,
+		Copying: m.Chains.Syncing, Stuck: m.Chains.Stuck,
 	}
 	for i := range m.Nodes {
 		r.Nodes = append(r.Nodes, m.Nodes[i].report())
 		for _, t := range m.Nodes[i].Targets {
-			r.Copies.Done += t.SyncDone
-			r.Copies.Total += t.SyncTotal
-			r.Copies.Left = max(r.Copies.Left, t.SyncLeft)
+			r.Resync.Done += t.SyncDone
+			r.Resync.Total += t.SyncTotal
+			r.Resync.Left = max(r.Resync.Left, t.SyncLeft)
 		}
 	}
 	if c := r.Chains; c.Copying > 0 {
 		// Extrapolate to the placement groups that are still queued.
-		r.Copies.Left = r.Copies.Left * int64(c.Moving) / int64(c.Copying)
+		r.Resync.Left = r.Resync.Left * int64(c.Moving) / int64(c.Copying)
 	}
 	return r
 }
 
 func (m *NodeStatus) report() NodeReport {
 	r := NodeReport{
-		ID: string(m.Node.ID), Addr: m.Node.Addr, HTTPAddr: m.Node.HTTPAddr, State: m.State, Role: m.Role, Trouble: m.Trouble, Targets: []TargetReport{},
+		ID: string(m.Node.ID), Addr: m.Node.Addr, HTTPAddr: m.Node.HTTPAddr, State: m.State, Role: m.Role, Problem: m.Problem, Targets: []TargetReport{},
 	}
 	for _, t := range m.Targets {
 		r.Capacity += t.TargetUsage.Bytes

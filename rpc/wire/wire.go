@@ -101,7 +101,7 @@ func NotLeader(addr string) *Status {
 }
 
 // IOError returns a Broken status with errno EIO, for corruption and internal errors.
-func Damaged(format string, args ...any) *Status {
+func IOError(format string, args ...any) *Status {
 	return &Status{Class: Broken, Errno: syscall.EIO, Text: fmt.Sprintf(format, args...)}
 }
 

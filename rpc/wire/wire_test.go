@@ -38,11 +38,11 @@ func methods() []method {
 	all := []method{
 		of(wire.Lookup), of(wire.ReadDir), of(wire.Xattr), of(wire.StatFS), of(wire.KeepAlive),
 		of(wire.ReadChunk), of(wire.WriteChunk), of(wire.PunchChunk), of(wire.SyncChunks), of(wire.ChunkMap), of(wire.LocateChunk),
-		of(wire.FileExtent), of(wire.TrimFile), of(wire.RemoveFiles), of(wire.Replicate), of(wire.ListChunks),
-		of(wire.CopyChunk), of(wire.Scrub), of(wire.Committed), of(wire.AgreeChunk),
+		of(wire.FileExtent), of(wire.TruncateFile), of(wire.RemoveFiles), of(wire.Replicate), of(wire.ListChunks),
+		of(wire.CopyChunk), of(wire.Scrub), of(wire.Committed), of(wire.ReconcileChunk),
 		of(wire.ClusterMap), of(wire.Hello), of(wire.Join), of(wire.Heartbeat), of(wire.ClusterStatus), of(wire.Synced),
 		of(wire.Recalls), of(wire.Recalled),
-		of(wire.FindLock), of(wire.AwaitLock), of(wire.Administer), of(wire.Ping), of(wire.DropCaches), of(wire.PingPeer), of(wire.Remains),
+		of(wire.FindLock), of(wire.AwaitLock), of(wire.Administer), of(wire.Ping), of(wire.DropCaches), of(wire.PingPeer), of(wire.RaftStatus),
 		of(wire.Dump), of(wire.Load), of(wire.Fsck),
 	}
 	command.Kinds(func(k command.Kind, client bool) {
@@ -179,7 +179,7 @@ func FuzzMessages(f *testing.F) {
 }
 
 func TestStatus(t *testing.T) {
-	for _, s := range []*wire.Status{{}, wire.Fail(syscall.ENOENT), wire.Busy("full"), wire.NotLeader("a:1"), wire.Damaged("sector %d", 3)} {
+	for _, s := range []*wire.Status{{}, wire.Fail(syscall.ENOENT), wire.Busy("full"), wire.NotLeader("a:1"), wire.IOError("sector %d", 3)} {
 		var got wire.Status
 		if err := codec.Decode(codec.Append(nil, s), &got); err != nil || got != *s {
 			t.Errorf("%+v round-tripped to %+v, %v", s, got, err)

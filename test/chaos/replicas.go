@@ -69,7 +69,7 @@ func compareReplicas(ctx context.Context, c *rpc.Client, server string, files la
 		}
 		var first []byte
 		for i, t := range chain.Serving {
-			data, err := readReplica(ctx, c, &r.Map, t, i == 0, wire.Place{Target: t, Epoch: r.Map.Epoch, Chunk: id, Layout: l})
+			data, err := readReplica(ctx, c, &r.Map, t, i == 0, wire.ChunkAddr{Target: t, Epoch: r.Map.Epoch, Chunk: id, Layout: l})
 			if err != nil {
 				return compared, fmt.Errorf("chunk %v of target %d: %w", id, t, err)
 			}
@@ -104,10 +104,10 @@ func listTarget(ctx context.Context, c *rpc.Client, m *placement.Map, t placemen
 // readReplica reads a chunk from one target. A replica that missed the commit notification
 // redirects reads to the head until the next mutation. In that case readReplica returns nil, and
 // only the version can be compared.
-func readReplica(ctx context.Context, c *rpc.Client, m *placement.Map, t placement.TargetID, head bool, at wire.Place) ([]byte, error) {
+func readReplica(ctx context.Context, c *rpc.Client, m *placement.Map, t placement.TargetID, head bool, at wire.ChunkAddr) ([]byte, error) {
 	for deadline := time.Now().Add(time.Second); ; time.Sleep(5 * time.Millisecond) {
 		buf := make([]byte, at.Layout.ChunkBytes)
-		_, n, err := rpc.CallBulk(ctx, c, m.Addr(t), wire.ReadChunk, &wire.ReadChunkRequest{Place: at, Len: len(buf)}, nil, buf)
+		_, n, err := rpc.CallBulk(ctx, c, m.Addr(t), wire.ReadChunk, &wire.ReadChunkRequest{ChunkAddr: at, Len: len(buf)}, nil, buf)
 		var s *wire.Status
 		switch {
 		case err == nil:

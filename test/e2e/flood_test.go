@@ -116,11 +116,11 @@ func TestFloods(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	chunkAddr := func(i int) wire.Place {
+	chunkAddr := func(i int) wire.ChunkAddr {
 		id := chunkstore.ID{Ino: info.Sys().(*posix.Attr).Ino, Index: uint64(i % 16)}
 		l := placement.Layout{ChunkBytes: 4 << 20, Replicas: 1}
 		chain, _ := m.Map.Locate(l, id.Ino, id.Index)
-		return wire.Place{Target: chain.Serving[0], Epoch: m.Map.Epoch, Chunk: id, Layout: l}
+		return wire.ChunkAddr{Target: chain.Serving[0], Epoch: m.Map.Epoch, Chunk: id, Layout: l}
 	}
 	floods := []struct {
 		name string
@@ -148,7 +148,7 @@ func TestFloods(t *testing.T) {
 				addr, x := startStallingProxy(t, c.Servers[0], 256<<10, 1<<20), newClient()
 				for i := range 8 {
 					g.Go(func() {
-						_, _, _ = rpc.CallBulk(ctx, x, addr, wire.WriteChunk, &wire.WriteChunkRequest{Place: chunkAddr(i)}, [][]byte{data[:4<<20]}, nil)
+						_, _, _ = rpc.CallBulk(ctx, x, addr, wire.WriteChunk, &wire.WriteChunkRequest{ChunkAddr: chunkAddr(i)}, [][]byte{data[:4<<20]}, nil)
 					})
 				}
 			}
@@ -160,7 +160,7 @@ func TestFloods(t *testing.T) {
 				addr, x := startStallingProxy(t, c.Servers[0], 1<<20, 256<<10), newClient()
 				for i := range 100 {
 					g.Go(func() {
-						_, _, _ = rpc.CallBulk(ctx, x, addr, wire.ReadChunk, &wire.ReadChunkRequest{Place: chunkAddr(i), Len: 4 << 20}, nil, make([]byte, 4<<20))
+						_, _, _ = rpc.CallBulk(ctx, x, addr, wire.ReadChunk, &wire.ReadChunkRequest{ChunkAddr: chunkAddr(i), Len: 4 << 20}, nil, make([]byte, 4<<20))
 					})
 				}
 			}

@@ -173,7 +173,7 @@ func TestNodeWithoutStore(t *testing.T) {
 		t.Fatalf("HTTP %d", code)
 	}
 	awaitValue(t, c, 2, `sum(benchfs_metrics_forward_writes_total{code="stored"})`, 1) // replicated
-	c.Kill(slices.Index([]string{"node0", "node1"}, push.Choose("node2", []string{"node0", "node1"}, 1)[0]))
+	c.Kill(slices.Index([]string{"node0", "node1"}, push.ChooseStores("node2", []string{"node0", "node1"}, 1)[0]))
 	code := sample("while_away")
 	for i := 0; code == http.StatusBadGateway && i < 10; i++ { // pooled connections fail one at a time
 		code = sample("while_away")

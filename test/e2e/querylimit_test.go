@@ -31,7 +31,7 @@ func TestQueryCannotKillCluster(t *testing.T) {
 	}
 
 	stores := []string{"node0", "node1"}
-	preferred := slices.Index(stores, push.Choose("node2", stores, 1)[0])
+	preferred := slices.Index(stores, push.ChooseStores("node2", stores, 1)[0])
 	c.Signal(preferred, syscall.SIGSTOP)
 	defer c.Signal(preferred, syscall.SIGCONT)
 	if body, code := c.Get(2, "/api/v1/query?query=1"); code != http.StatusBadGateway {

@@ -59,7 +59,7 @@ func flattenZones(s *zones.Status) map[string]float64 {
 			continue // not exported as a metric
 		}
 		zone := "zone=" + name
-		for class := range zones.Classes {
+		for class := range zones.NumClasses {
 			add(float64(z.Responses[class.String()]), "benchfs_server_requests_total", "class="+class.String(), zone)
 		}
 		add(float64(z.In), "benchfs_server_bytes_total", "direction=in", zone)
@@ -71,7 +71,7 @@ func flattenZones(s *zones.Status) map[string]float64 {
 	}
 	for filter, list := range s.FilterZones {
 		for name, z := range list {
-			for class := range zones.Classes {
+			for class := range zones.NumClasses {
 				add(float64(z.Responses[class.String()]), "benchfs_filter_requests_total", "class="+class.String(), "filter="+filter, "name="+name)
 			}
 			add(float64(z.In), "benchfs_filter_bytes_total", "direction=in", "filter="+filter, "name="+name)
@@ -82,7 +82,7 @@ func flattenZones(s *zones.Status) map[string]float64 {
 	for upstream, peers := range s.UpstreamZones {
 		for _, p := range peers {
 			server := "server=" + p.Server
-			for class := range zones.Classes {
+			for class := range zones.NumClasses {
 				add(float64(p.Responses[class.String()]), "benchfs_upstream_requests_total", "class="+class.String(), server, "upstream="+upstream)
 			}
 			add(float64(p.In), "benchfs_upstream_bytes_total", "direction=in", server, "upstream="+upstream)
@@ -247,10 +247,10 @@ func expectedZones(earlyWrites float64) map[string]fieldBounds {
 	const files, reads = 5, 5 * mixReads
 	writes, none, some := files+earlyWrites, exactly(0), atLeast(0)
 	idle, cold := fieldBounds{"inBytes": none, "outBytes": none, "active": none, "accepted": none, "refused": none}, fieldBounds{"inBytes": none, "outBytes": none, "usedSize": none}
-	for class := range zones.Classes {
+	for class := range zones.NumClasses {
 		idle["responses."+class.String()] = none
 	}
-	for status := range zones.Statuses {
+	for status := range zones.NumCacheStatuses {
 		cold["responses."+status.String()] = none
 	}
 	plain := func(requests float64) fieldBounds { return idle.with(fieldBounds{"responses.ok": exactly(requests)}) }

@@ -263,10 +263,10 @@ func TestSlowRequests(t *testing.T) {
 	if err := c.Client().WriteFile("/file", make([]byte, 1<<20), 0o644); err != nil {
 		t.Fatal(err)
 	}
-	var waited zones.Slow // per-phase maximum over all requests
+	var waited zones.SlowRequest // per-phase maximum over all requests
 	for i := range c.Servers {
 		body, _ := c.Get(i, "/status/slow")
-		var list struct{ Requests []zones.Slow }
+		var list struct{ Requests []zones.SlowRequest }
 		if err := json.Unmarshal([]byte(body), &list); err != nil || len(list.Requests) == 0 {
 			t.Fatalf("%v: %.500s", err, body)
 		}

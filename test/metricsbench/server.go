@@ -52,7 +52,7 @@ func servers() []server {
 
 // setupTLS creates a CA and a node certificate in dir unless they exist. It returns the client
 // credentials and the node's environment variables.
-func setupTLS(dir string) (*auth.Trust, []string, error) {
+func setupTLS(dir string) (*auth.Credentials, []string, error) {
 	files := auth.Files{Cert: filepath.Join(dir, "node.pem"), Key: filepath.Join(dir, "node.key"), CA: filepath.Join(dir, "ca.pem")}
 	if _, err := os.Stat(files.Cert); err != nil {
 		if err := os.MkdirAll(dir, 0o700); err != nil {
@@ -91,7 +91,7 @@ func (s server) start(ctx context.Context, dir string) (*process, error) {
 		return nil, err
 	}
 	args, env := s.args(filepath.Join(dir, dataDir), addr)
-	var creds *auth.Trust
+	var creds *auth.Credentials
 	if s.mutualTLS {
 		var files []string
 		if creds, files, err = setupTLS(filepath.Join(dir, "tls")); err != nil {
@@ -99,7 +99,7 @@ func (s server) start(ctx context.Context, dir string) (*process, error) {
 		}
 		env = append(env, files...)
 	}
-	p := &process{exec.CommandContext(ctx, s.program, args...), creds.URL(addr), &http.Client{Transport: &http.Transport{TLSClientConfig: creds.Config()}}}
+	p := &process{exec.CommandContext(ctx, s.program, args...), creds.URL(addr), &http.Client{Transport: &http.Transport{TLSClientConfig: creds.TLSConfig()}}}
 	p.cmd.Env, p.cmd.Dir, p.cmd.Stderr = append(os.Environ(), env...), dir, os.Stderr
 	if err := p.cmd.Start(); err != nil {
 		return nil, err

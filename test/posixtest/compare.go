@@ -11,7 +11,7 @@ import (
 
 // Compare runs the same random calls on two empty file systems and fails if any result or the final
 // trees differ. The failure message is a script that can be added to the case tables.
-func Differ(t *rapid.T, a, b FS) {
+func Compare(t *rapid.T, a, b FS) {
 	one := script{fs: a, caller: Caller{Umask: 0o022}}
 	two := script{fs: b, caller: Caller{Umask: 0o022}}
 	var done []string

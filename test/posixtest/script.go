@@ -134,7 +134,7 @@ func parseMode(s string) posix.Mode { return posix.Mode(parseInt(s)) }
 
 func parseID(s string) uint32 {
 	if s == "-" {
-		return posix.Keep
+		return posix.KeepID
 	}
 	return uint32(parseInt(s))
 }
@@ -295,7 +295,7 @@ func encodeACL(entries []string) string {
 	var l posix.ACL
 	for _, word := range entries {
 		f := strings.Split(word, ":")
-		e := posix.ACLEntry{ID: posix.Keep}
+		e := posix.ACLEntry{ID: posix.KeepID}
 		e.Tag = map[string]posix.ACLTag{"u": posix.ACLUserObj, "g": posix.ACLGroupObj, "m": posix.ACLMask, "o": posix.ACLOther}[f[0]]
 		if f[1] != "" {
 			e.ID = parseID(f[1])

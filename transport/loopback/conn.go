@@ -57,7 +57,7 @@ func (e *conn) Flush() error { return nil }
 func (e *conn) Ready() bool { return false }
 
 // Recv implements [transport.Conn].
-func (e *conn) Recv(alloc transport.Place) (head, body []byte, err error) {
+func (e *conn) Recv(alloc transport.BodyAllocator) (head, body []byte, err error) {
 	k, err := e.in.get()
 	if err != nil || len(k.body) == 0 {
 		return k.head, nil, err

@@ -44,7 +44,7 @@ func (c *conn) Flush() error { return c.checkSendError(c.w.flush()) }
 func (c *conn) Ready() bool { return c.r.ready() }
 
 // Recv implements [transport.Conn].
-func (c *conn) Recv(alloc transport.Place) (head, body []byte, err error) {
+func (c *conn) Recv(alloc transport.BodyAllocator) (head, body []byte, err error) {
 	head, body, err = c.r.readFrame(alloc)
 	if err != nil && err != transport.ErrWoken {
 		err = c.fail(err)

@@ -51,7 +51,7 @@ func (r *reader) ready() bool {
 }
 
 // readFrame implements Recv of [transport.Conn].
-func (r *reader) readFrame(alloc transport.Place) (head, body []byte, err error) {
+func (r *reader) readFrame(alloc transport.BodyAllocator) (head, body []byte, err error) {
 	r.inLargeFrame = false
 	if r.grace > 0 {
 		r.grace = -1 // each frame gets a new deadline
@@ -88,7 +88,7 @@ func (r *reader) readFrame(alloc transport.Place) (head, body []byte, err error)
 
 // readLargeFrame reads a frame that does not fit in buf. The head buffer grows only as data
 // arrives.
-func (r *reader) readLargeFrame(alloc transport.Place, h, n int) (head, body []byte, err error) {
+func (r *reader) readLargeFrame(alloc transport.BodyAllocator, h, n int) (head, body []byte, err error) {
 	r.inLargeFrame = true
 	var prefix [prefixBytes]byte
 	r.off += copy(prefix[:], r.buf[r.off:])

@@ -21,13 +21,13 @@ const dialTimeout = 2 * time.Second
 var domainPattern = regexp.MustCompile(`^[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?$`)
 
 // IsSRV reports whether server is a dns+srv:// address, to be passed to [Resolve].
-func Is(server string) bool { return strings.HasPrefix(server, scheme) }
+func IsSRV(server string) bool { return strings.HasPrefix(server, scheme) }
 
 // IsDomain reports whether s is a syntactically valid domain name.
 func IsDomain(s string) bool { return len(s) < 254 && domainPattern.MatchString(s) }
 
 // Validate checks the syntax of a dns+srv:// address.
-func Check(server string) error {
+func Validate(server string) error {
 	_, _, err := parse(server)
 	return err
 }

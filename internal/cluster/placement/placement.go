@@ -58,7 +58,7 @@ type Node struct {
 
 // MachineBoot identifies the current boot of the node's machine. If it changes, unflushed writes
 // have been lost.
-func (n Node) Machine() uint32 { return uint32(n.Boot >> 32) }
+func (n Node) MachineBoot() uint32 { return uint32(n.Boot >> 32) }
 
 // Code implements [codec.Message].
 func (n *Node) Code(c *codec.Coder) {
@@ -81,7 +81,7 @@ func (s *GroupSet) Has(g int) bool { return s[g/64]&(1<<(g%64)) != 0 }
 
 // UnservedGroups returns the groups that target id does not serve in the pool with the given
 // replication factor.
-func (m *Map) Unserved(id TargetID, replicas uint8) (s GroupSet) {
+func (m *Map) UnservedGroups(id TargetID, replicas uint8) (s GroupSet) {
 	for g := range m.Pools[replicas-1] {
 		if !slices.Contains(m.Pools[replicas-1][g].Serving, id) {
 			s.Add(g)
@@ -105,7 +105,7 @@ const (
 func (s TargetState) String() string { return [...]string{"up", "down", "draining", "out"}[s&3] }
 
 // Online reports whether a target in this state accepts requests.
-func (s TargetState) Answers() bool { return s == Up || s == Draining }
+func (s TargetState) Online() bool { return s == Up || s == Draining }
 
 // Directory describes a target's storage directory, as reported by its node.
 type Directory struct {
@@ -132,18 +132,18 @@ type Target struct {
 	Node  NodeID
 	State TargetState
 	// WasDraining records that an offline target was draining, so that it resumes when it returns.
-	Drained bool
+	WasDraining bool
 	Directory
 }
 
 // SetState changes the target's state and maintains WasDraining.
-func (t *Target) Become(s TargetState) {
-	t.State, t.Drained = s, !s.Answers() && t.Back() == Draining
+func (t *Target) SetState(s TargetState) {
+	t.State, t.WasDraining = s, !s.Online() && t.OnlineState() == Draining
 }
 
 // OnlineState returns the state that the target has when it is online: Up or Draining.
-func (t *Target) Back() TargetState {
-	if t.Drained || t.State == Draining {
+func (t *Target) OnlineState() TargetState {
+	if t.WasDraining || t.State == Draining {
 		return Draining
 	}
 	return Up
@@ -155,11 +155,11 @@ func (t *Target) Code(c *codec.Coder) {
 	c.String((*string)(&t.Node))
 	const drained = 4
 	state := t.State
-	if t.Drained {
+	if t.WasDraining {
 		state |= drained
 	}
 	if codec.Uint(c, &state); c.Decoding() {
-		t.State, t.Drained = state&^drained, state&drained != 0
+		t.State, t.WasDraining = state&^drained, state&drained != 0
 	}
 	codec.Int(c, &t.Bytes)
 	if t.State > Out {
@@ -172,12 +172,12 @@ type Chain struct {
 	Epoch   Epoch      // last change of the chain; requests with an older epoch are rejected
 	Serving []TargetID // hold every acknowledged write
 	Syncing []TargetID // receive new writes while they resync older data
-	Away    []TargetID // down while others serve; must resync when they return
+	Offline []TargetID // down while others serve; must resync when they return
 	Goal    []TargetID // desired members once rebalancing is complete
 	// LostUpTo is the highest inode that may have lost chunks in this group because the last
 	// up-to-date replica was forcibly removed. For such files a missing chunk is data loss, not a
 	// hole.
-	Lost posix.Ino
+	LostUpTo posix.Ino
 }
 
 // Code implements [codec.Message].
@@ -185,14 +185,14 @@ func (g *Chain) Code(c *codec.Coder) {
 	codec.Uint(c, &g.Epoch)
 	codec.Slice(c, &g.Serving, codec.Uint[TargetID])
 	codec.Slice(c, &g.Syncing, codec.Uint[TargetID])
-	codec.Slice(c, &g.Away, codec.Uint[TargetID])
+	codec.Slice(c, &g.Offline, codec.Uint[TargetID])
 	codec.Slice(c, &g.Goal, codec.Uint[TargetID])
-	codec.Uint(c, &g.Lost)
+	codec.Uint(c, &g.LostUpTo)
 }
 
 // SameMembers reports whether g and o have the same members in the same roles and order.
-func (g Chain) Same(o Chain) bool {
-	return slices.Equal(g.Serving, o.Serving) && slices.Equal(g.Syncing, o.Syncing) && slices.Equal(g.Away, o.Away)
+func (g Chain) SameMembers(o Chain) bool {
+	return slices.Equal(g.Serving, o.Serving) && slices.Equal(g.Syncing, o.Syncing) && slices.Equal(g.Offline, o.Offline)
 }
 
 // Map is one version of the cluster map. It is immutable once published.

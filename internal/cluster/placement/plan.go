@@ -14,13 +14,13 @@ const maxSyncingChains = 96
 
 // PlanRebalance recomputes each chain's Goal from the targets that are neither draining nor out.
 // [Map.AdvanceRebalance] then moves the chains toward their goals.
-func (m *Map) Plan() {
+func (m *Map) PlanRebalance() {
 	eligible := slices.DeleteFunc(slices.Clone(m.Targets), func(t Target) bool { return t.State == Draining || t.State == Out })
 	for i, pool := range m.Pools {
 		old := make([][]TargetID, len(pool))
 		for g, c := range pool {
 			if old[g] = c.Goal; len(old[g]) == 0 {
-				old[g] = slices.Concat(c.Serving, c.Syncing, c.Away)
+				old[g] = slices.Concat(c.Serving, c.Syncing, c.Offline)
 			}
 		}
 		goals := Balance(old, eligible, i+1)
@@ -38,11 +38,11 @@ func (m *Map) Plan() {
 // AdvanceRebalance moves the chains one step toward their goals. A chain whose goal members all
 // serve drops its other members. The remaining chains start to resync their missing members, a
 // limited number at a time, those with the fewest replicas first.
-func (m *Map) Step() {
+func (m *Map) AdvanceRebalance() {
 	var waiting []*Chain
 	busy := 0
 	for c := range m.mutableChains() {
-		if m.Answering(c) > 0 {
+		if m.OnlineReplicas(c) > 0 {
 			c.pruneMembers()
 		}
 		switch {
@@ -50,7 +50,7 @@ func (m *Map) Step() {
 			if next := m.missingMembers(c); len(next) > 0 { // leftover data may differ, so only one target serves
 				c.Serving, c.Syncing = next[:1], next[1:]
 			}
-		case m.Answering(c) == 0: // no source to copy from; must not occupy a resync slot
+		case m.OnlineReplicas(c) == 0: // no source to copy from; must not occupy a resync slot
 		case len(c.Syncing) > 0:
 			busy++
 		case len(m.missingMembers(c)) > 0:
@@ -68,19 +68,19 @@ func (m *Map) Step() {
 //
 // If all serving members of a chain are offline, they all remain in Serving: each has every
 // acknowledged write, and it is unknown which of them will return intact.
-func (m *Map) Regroup(down []TargetID) {
+func (m *Map) UpdateRoles(down []TargetID) {
 	state := map[TargetID]TargetState{}
 	for _, t := range m.Targets {
-		if state[t.ID] = t.State; t.State.Answers() && slices.Contains(down, t.ID) {
+		if state[t.ID] = t.State; t.State.Online() && slices.Contains(down, t.ID) {
 			state[t.ID] = Down
 		}
 	}
-	online := func(id TargetID) bool { return state[id].Answers() }
+	online := func(id TargetID) bool { return state[id].Online() }
 	for c := range m.mutableChains() {
-		c.Syncing, c.Away = partitionTargets(slices.Concat(c.Syncing, c.Away), online)
+		c.Syncing, c.Offline = partitionTargets(slices.Concat(c.Syncing, c.Offline), online)
 		if serving, offline := partitionTargets(c.Serving, online); len(serving) > 0 {
 			c.Serving = serving
-			c.Away, _ = partitionTargets(slices.Concat(offline, c.Away), func(id TargetID) bool { return state[id] != Out })
+			c.Offline, _ = partitionTargets(slices.Concat(offline, c.Offline), func(id TargetID) bool { return state[id] != Out })
 		}
 	}
 }
@@ -88,21 +88,21 @@ func (m *Map) Regroup(down []TargetID) {
 // RemoveFromChains removes targets from all chains. If lostUpTo is 0, they remain in the chains
 // that no other target serves. Otherwise those chains record data loss for inodes up to lostUpTo,
 // and promote a stale replica if they have one.
-func (m *Map) Dismiss(ids []TargetID, lostUpTo posix.Ino) {
+func (m *Map) RemoveFromChains(ids []TargetID, lostUpTo posix.Ino) {
 	keep := func(id TargetID) bool { return !slices.Contains(ids, id) }
 	for c := range m.mutableChains() {
 		c.Syncing, _ = partitionTargets(c.Syncing, keep)
-		c.Away, _ = partitionTargets(c.Away, keep)
+		c.Offline, _ = partitionTargets(c.Offline, keep)
 		switch serving, _ := partitionTargets(c.Serving, keep); {
 		case len(serving) > 0 || len(c.Serving) == 0:
 			c.Serving = serving
 		case lostUpTo == 0:
 		case len(c.Syncing) > 0:
-			c.Serving, c.Syncing, c.Lost = c.Syncing[:1], c.Syncing[1:], lostUpTo
-		case len(c.Away) > 0:
-			c.Serving, c.Away, c.Lost = c.Away[:1], c.Away[1:], lostUpTo
+			c.Serving, c.Syncing, c.LostUpTo = c.Syncing[:1], c.Syncing[1:], lostUpTo
+		case len(c.Offline) > 0:
+			c.Serving, c.Offline, c.LostUpTo = c.Offline[:1], c.Offline[1:], lostUpTo
 		default:
-			c.Serving, c.Lost = nil, lostUpTo
+			c.Serving, c.LostUpTo = nil, lostUpTo
 		}
 	}
 }
@@ -141,7 +141,7 @@ func (c *Chain) pruneMembers() {
 		return
 	}
 	c.Syncing = slices.DeleteFunc(slices.Clone(c.Syncing), stray)
-	c.Away = slices.DeleteFunc(slices.Clone(c.Away), stray)
+	c.Offline = slices.DeleteFunc(slices.Clone(c.Offline), stray)
 	if !slices.ContainsFunc(c.Goal, func(id TargetID) bool { return !slices.Contains(c.Serving, id) }) {
 		c.Serving = slices.Clone(c.Goal)
 	}
@@ -149,7 +149,7 @@ func (c *Chain) pruneMembers() {
 
 // missingMembers returns the goal targets that are up but not yet members of c.
 func (m *Map) missingMembers(c *Chain) []TargetID {
-	members := slices.Concat(c.Serving, c.Syncing, c.Away)
+	members := slices.Concat(c.Serving, c.Syncing, c.Offline)
 	return slices.DeleteFunc(slices.Clone(c.Goal), func(id TargetID) bool {
 		t, _ := m.Target(id)
 		return t.State != Up || slices.Contains(members, id)
@@ -157,10 +157,10 @@ func (m *Map) missingMembers(c *Chain) []TargetID {
 }
 
 // UsesTarget reports whether target id is a member of any chain or of its goal.
-func (m *Map) Uses(id TargetID) bool {
+func (m *Map) UsesTarget(id TargetID) bool {
 	for _, pool := range m.Pools {
 		for _, c := range pool {
-			if slices.Contains(slices.Concat(c.Serving, c.Syncing, c.Away, c.Goal), id) {
+			if slices.Contains(slices.Concat(c.Serving, c.Syncing, c.Offline, c.Goal), id) {
 				return true
 			}
 		}
@@ -170,11 +170,11 @@ func (m *Map) Uses(id TargetID) bool {
 
 // Health counts chains by condition. A chain can be in several categories.
 type Health struct {
-	Moving int // serving members differ from the goal
-	Short  int // fewer online replicas than the goal, but at least one
-	Lost   int // no online replica
+	Misplaced   int // serving members differ from the goal
+	Degraded    int // fewer online replicas than the goal, but at least one
+	Unavailable int // no online replica
 
-	Copying int // a member is resyncing
+	Syncing int // a member is resyncing
 	Stuck   int // misplaced, and blocked until a target returns or is removed
 }
 
@@ -182,21 +182,21 @@ type Health struct {
 func (m *Map) Health() (h Health) {
 	for _, pool := range m.Pools {
 		for _, c := range pool {
-			up := m.Answering(&c)
+			up := m.OnlineReplicas(&c)
 			if !slices.Equal(c.Serving, c.Goal) {
-				h.Moving++
+				h.Misplaced++
 				if up == 0 || len(c.Syncing) == 0 && len(m.missingMembers(&c)) == 0 {
 					h.Stuck++
 				}
 			}
 			if len(c.Syncing) > 0 {
-				h.Copying++
+				h.Syncing++
 			}
 			switch {
 			case up == 0:
-				h.Lost++
+				h.Unavailable++
 			case up < len(c.Goal):
-				h.Short++
+				h.Degraded++
 			}
 		}
 	}
@@ -206,12 +206,12 @@ func (m *Map) Health() (h Health) {
 // WritableLayout returns the layout to use for a new file that requests l. It raises the
 // replication factor if that is necessary for every chain to have an online replica. If no factor
 // achieves that, it returns l.
-func (m *Map) Writable(l Layout) Layout {
-	if !slices.ContainsFunc(m.Targets, func(t Target) bool { return !t.State.Answers() }) {
+func (m *Map) WritableLayout(l Layout) Layout {
+	if !slices.ContainsFunc(m.Targets, func(t Target) bool { return !t.State.Online() }) {
 		return l
 	}
 	for r := l.Replicas; r <= MaxReplicas; r++ {
-		if !slices.ContainsFunc(m.Pools[r-1], func(c Chain) bool { return m.Answering(&c) == 0 }) {
+		if !slices.ContainsFunc(m.Pools[r-1], func(c Chain) bool { return m.OnlineReplicas(&c) == 0 }) {
 			l.Replicas = r
 			break
 		}
@@ -220,9 +220,9 @@ func (m *Map) Writable(l Layout) Layout {
 }
 
 // OnlineReplicas returns the number of c's serving members that are online.
-func (m *Map) Answering(c *Chain) (n int) {
+func (m *Map) OnlineReplicas(c *Chain) (n int) {
 	for _, id := range c.Serving {
-		if t, _ := m.Target(id); t.State.Answers() {
+		if t, _ := m.Target(id); t.State.Online() {
 			n++
 		}
 	}
@@ -232,16 +232,16 @@ func (m *Map) Answering(c *Chain) (n int) {
 // MustQuery reports whether a whole-file operation with the given replication factor must include
 // target id. A target can be skipped only if it is offline and every chain it serves has another
 // online replica.
-func (m *Map) Needs(id TargetID, replicas uint8) bool {
-	if t, _ := m.Target(id); t.State.Answers() {
+func (m *Map) MustQuery(id TargetID, replicas uint8) bool {
+	if t, _ := m.Target(id); t.State.Online() {
 		return true
 	}
-	return slices.ContainsFunc(m.Pools[replicas-1], func(c Chain) bool { return slices.Contains(c.Serving, id) && m.Answering(&c) == 0 })
+	return slices.ContainsFunc(m.Pools[replicas-1], func(c Chain) bool { return slices.Contains(c.Serving, id) && m.OnlineReplicas(&c) == 0 })
 }
 
 // CountSoleReplicas returns the number of chains served only by targets in ids, in the pools with
 // the given replication factors.
-func (m *Map) OnlyCopies(ids []TargetID, replicas []uint8) (n int) {
+func (m *Map) CountSoleReplicas(ids []TargetID, replicas []uint8) (n int) {
 	for _, r := range replicas {
 		for _, c := range m.Pools[r-1] {
 			if len(c.Serving) > 0 && !slices.ContainsFunc(c.Serving, func(id TargetID) bool { return !slices.Contains(ids, id) }) {

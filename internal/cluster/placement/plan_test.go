@@ -8,7 +8,7 @@ import (
 // balancedMap returns a map of n nodes whose chains have reached their goals.
 func balancedMap(n int) *Map {
 	m := &Map{Targets: makeTargets(n, 1)}
-	m.Plan()
+	m.PlanRebalance()
 	for i := range m.Pools {
 		for g := range m.Pools[i] {
 			m.Pools[i][g].Serving = m.Pools[i][g].Goal
@@ -22,7 +22,7 @@ func balancedMap(n int) *Map {
 func (m *Map) converge(t *testing.T) (added int) {
 	t.Helper()
 	for range 1000 {
-		m.Step()
+		m.AdvanceRebalance()
 		busy := false
 		for i := range m.Pools {
 			for g := range m.Pools[i] {
@@ -57,7 +57,7 @@ func (m *Map) checkConverged(t *testing.T, targets int) {
 func TestGrowAndDrain(t *testing.T) {
 	m := balancedMap(4)
 	m.Targets = makeTargets(5, 1)
-	m.Plan()
+	m.PlanRebalance()
 	added := m.converge(t)
 	m.checkConverged(t, 5)
 	// The new target's share is a fifth of all replicas; little more than that may be copied.
@@ -65,7 +65,7 @@ func TestGrowAndDrain(t *testing.T) {
 		t.Errorf("copied %d replicas to add a fifth target, minimum %d", added, ideal)
 	}
 	m.Targets[0].State = Draining
-	m.Plan()
+	m.PlanRebalance()
 	m.converge(t)
 	m.checkConverged(t, 4)
 	for i, pool := range m.Pools {
@@ -90,8 +90,8 @@ func TestReplaceLost(t *testing.T) {
 			}
 		}
 	}
-	m.Plan()
-	m.Step()
+	m.PlanRebalance()
+	m.AdvanceRebalance()
 	for _, c := range m.Pools[2] {
 		if len(c.Serving) == 2 && len(c.Syncing) > 0 && slices.ContainsFunc(m.Pools[1], func(c Chain) bool {
 			return len(c.Serving) == 1 && len(c.Syncing) == 0 && len(m.missingMembers(&c)) > 0
@@ -128,12 +128,12 @@ func TestWritableLayout(t *testing.T) {
 		if dead > 0 {
 			m.Targets[dead].State = Down
 		}
-		if got := m.Writable(l); got.Replicas != want || got.ChunkBytes != 1 {
+		if got := m.WritableLayout(l); got.Replicas != want || got.ChunkBytes != 1 {
 			t.Errorf("%d of 4 targets down: %+v, want %d replicas", dead, got, want)
 		}
 	}
 	m.Targets[0].State, m.Targets[3].State = Down, Down
-	if got := m.Writable(l); got != l {
+	if got := m.WritableLayout(l); got != l {
 		t.Errorf("all targets down: %+v, want the requested layout", got)
 	}
 }
@@ -151,7 +151,7 @@ func TestMustQuery(t *testing.T) {
 			m.Targets[down-1].State = Down
 		}
 		for i, needs := range want {
-			if got := m.Needs(1, uint8(i+1)); got != needs {
+			if got := m.MustQuery(1, uint8(i+1)); got != needs {
 				t.Errorf("%d targets down, %d replicas: MustQuery = %v", down, i+1, got)
 			}
 		}
@@ -163,10 +163,10 @@ func TestMustQuery(t *testing.T) {
 func TestRebalanceSkipsUnavailableChains(t *testing.T) {
 	m := balancedMap(4)
 	m.Targets[0].State, m.Targets[1].State = Out, Out
-	m.Plan()
-	dead := m.Health().Lost
+	m.PlanRebalance()
+	dead := m.Health().Unavailable
 	m.converge(t)
-	if h := m.Health(); dead <= maxSyncingChains || h != (Health{Moving: dead, Lost: dead, Stuck: dead}) {
+	if h := m.Health(); dead <= maxSyncingChains || h != (Health{Misplaced: dead, Unavailable: dead, Stuck: dead}) {
 		t.Errorf("%d chains unavailable; final health %+v", dead, h)
 	}
 }

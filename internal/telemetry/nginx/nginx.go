@@ -87,18 +87,18 @@ func (n *Receiver) Run(ctx context.Context) error {
 }
 
 func (n *Receiver) record(l *logEntry) {
-	n.Set.Zone(zones.Servers, cmp.Or(l.Server, "_")).Done(zones.Request{In: parseCount(l.In), Out: parseCount(l.Out), Class: classOfCode(l.Status), Elapsed: parseSeconds(l.Secs)})
+	n.Set.Zone(zones.Servers, cmp.Or(l.Server, "_")).Record(zones.Request{In: parseCount(l.In), Out: parseCount(l.Out), Class: classOfCode(l.Status), Elapsed: parseSeconds(l.Secs)})
 	statuses, times, sent, received := splitAttempts(l.Statuses), splitAttempts(l.Times), splitAttempts(l.Sent), splitAttempts(l.Received)
 	for i, addr := range splitAttempts(l.Addrs) {
 		elapsed := max(parseSeconds(nth(times, i)), 1) // nginx rounds to milliseconds, and 0 would mean no response.
 		z, status := n.Set.Zone(zones.Upstreams+"@"+l.Upstream, addr), nth(statuses, i)
-		z.Done(zones.Request{In: parseCount(nth(received, i)), Out: parseCount(nth(sent, i)), Class: classOfCode(status), Elapsed: elapsed, Response: elapsed})
+		z.Record(zones.Request{In: parseCount(nth(received, i)), Out: parseCount(nth(sent, i)), Class: classOfCode(status), Elapsed: elapsed, Response: elapsed})
 		z.SetFailing(status == "502" || status == "504")
 	}
 	if status, ok := zones.ParseCacheStatus(l.CacheStatus); ok {
-		stats := zones.CacheNumbers{zones.In: uint64(sumCounts(received)), zones.Out: uint64(max(parseCount(l.Out), 0))}
+		stats := zones.CacheStats{zones.CacheIn: uint64(sumCounts(received)), zones.CacheOut: uint64(max(parseCount(l.Out), 0))}
 		stats[status] = 1
-		n.Set.TellCache(l.Cache, 0, 0, 0, &stats) // the log does not include the cache size
+		n.Set.MergeCache(l.Cache, 0, 0, 0, &stats) // the log does not include the cache size
 	}
 }
 
@@ -144,9 +144,9 @@ func classOfCode(status string) zones.Class {
 	case "3":
 		return zones.Retry
 	case "4":
-		return zones.Client
+		return zones.ClientError
 	}
-	return zones.Broken
+	return zones.ServerError
 }
 
 func vtsDesc(name, help string, labels ...string) *prometheus.Desc {
@@ -181,7 +181,7 @@ func (n *Receiver) Collect(ch chan<- prometheus.Metric) {
 	}
 	traffic := func(z zones.Totals, requests, bytes *prometheus.Desc, labels ...string) {
 		labels = labels[:len(labels):len(labels)]
-		for _, class := range []zones.Class{zones.OK, zones.Retry, zones.Client, zones.Broken} {
+		for _, class := range []zones.Class{zones.OK, zones.Retry, zones.ClientError, zones.ServerError} {
 			count(requests, z.Requests[class], append(labels, class.HTTPClass())...)
 		}
 		count(bytes, z.In, append(labels, "in")...)
@@ -197,9 +197,9 @@ func (n *Receiver) Collect(ch chan<- prometheus.Metric) {
 		}
 	}
 	for name, stats := range n.Set.CacheTotals() {
-		count(vtsCacheBytes, stats[zones.In], name, "in")
-		count(vtsCacheBytes, stats[zones.Out], name, "out")
-		for status := range zones.Statuses {
+		count(vtsCacheBytes, stats[zones.CacheIn], name, "in")
+		count(vtsCacheBytes, stats[zones.CacheOut], name, "out")
+		for status := range zones.NumCacheStatuses {
 			count(vtsCacheRequests, stats[status], name, status.String())
 		}
 	}

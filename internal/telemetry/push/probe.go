@@ -18,13 +18,13 @@ const (
 )
 
 // ErrUnresponsive is returned for requests to a store that fails its liveness probe.
-var ErrSilent = errors.New("metrics store is not responding")
+var ErrUnresponsive = errors.New("metrics store is not responding")
 
 // ProbingTransport is an [http.RoundTripper] that sends liveness probes while a request is in
 // flight, to distinguish a slow request from a hung or dead store. A deadline would not work,
 // because a valid query can take minutes.
-type Watchful struct {
-	Via     http.RoundTripper
+type ProbingTransport struct {
+	Base    http.RoundTripper
 	outages sync.Map // host to outage
 }
 
@@ -32,7 +32,7 @@ type Watchful struct {
 type outage struct{ detected, probed time.Time }
 
 // shouldFailFast reports whether r is addressed to a store that is still unresponsive.
-func (w *Watchful) shouldFailFast(r *http.Request) bool {
+func (w *ProbingTransport) shouldFailFast(r *http.Request) bool {
 	known, _ := w.outages.Load(r.URL.Host)
 	switch s, _ := known.(outage); {
 	case time.Since(s.detected) > time.Minute: // it may be alive but too slow for the short probe
@@ -44,18 +44,18 @@ func (w *Watchful) shouldFailFast(r *http.Request) bool {
 }
 
 // RoundTrip implements [http.RoundTripper].
-func (w *Watchful) RoundTrip(r *http.Request) (*http.Response, error) {
+func (w *ProbingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	if w.shouldFailFast(r) {
 		if r.Body != nil {
 			_ = r.Body.Close() // required of a RoundTripper
 		}
-		return nil, &net.OpError{Op: "dial", Err: ErrSilent} // a dial error signals that nothing was sent
+		return nil, &net.OpError{Op: "dial", Err: ErrUnresponsive} // a dial error signals that nothing was sent
 	}
 	ctx, cancel := context.WithCancelCause(r.Context())
 	var wg sync.WaitGroup
 	wg.Go(func() { cancel(w.monitor(ctx, r.URL)) })
 	stop := func() { cancel(nil); wg.Wait() }
-	resp, err := w.Via.RoundTrip(r.WithContext(ctx))
+	resp, err := w.Base.RoundTrip(r.WithContext(ctx))
 	if err != nil {
 		stop()
 		return nil, err
@@ -65,7 +65,7 @@ func (w *Watchful) RoundTrip(r *http.Request) (*http.Response, error) {
 }
 
 // monitor probes the store until ctx is done or a probe fails.
-func (w *Watchful) monitor(ctx context.Context, u *url.URL) error {
+func (w *ProbingTransport) monitor(ctx context.Context, u *url.URL) error {
 	for {
 		select {
 		case <-ctx.Done():
@@ -74,17 +74,17 @@ func (w *Watchful) monitor(ctx context.Context, u *url.URL) error {
 		}
 		if !w.probe(ctx, u, probeTimeout) && ctx.Err() == nil {
 			w.outages.Store(u.Host, outage{time.Now(), time.Now()})
-			return ErrSilent
+			return ErrUnresponsive
 		}
 	}
 }
 
 // probe reports whether the store sends any response within the timeout.
-func (w *Watchful) probe(ctx context.Context, u *url.URL, timeout time.Duration) bool {
+func (w *ProbingTransport) probe(ctx context.Context, u *url.URL, timeout time.Duration) bool {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	probe := &http.Request{Method: http.MethodHead, URL: &url.URL{Scheme: u.Scheme, Host: u.Host, Path: "/readyz"}, Header: http.Header{}}
-	resp, err := w.Via.RoundTrip(probe.WithContext(ctx))
+	resp, err := w.Base.RoundTrip(probe.WithContext(ctx))
 	if err != nil {
 		return false
 	}

@@ -34,7 +34,7 @@ func TestMain(m *testing.M) {
 	if url := os.Getenv(childURL); url != "" {
 		reg := prometheus.NewRegistry()
 		reg.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "pid"}, func() float64 { return float64(os.Getpid()) }))
-		p := NewPusher(PushConfig{Registry: reg, URLs: func() []string { return []string{url} }, Interval: 10 * time.Millisecond, Dir: os.Getenv(childDir)})
+		p := NewPusher(Config{Registry: reg, URLs: func() []string { return []string{url} }, Interval: 10 * time.Millisecond, Dir: os.Getenv(childDir)})
 		fmt.Fprintln(os.Stderr, p.Run(context.Background()))
 		os.Exit(1)
 	}
@@ -133,7 +133,7 @@ func (r *receiver) waitValues(t *testing.T, name string, n int) []float64 {
 const never = time.Duration(1<<63 - 1)
 
 // start runs a pusher with a gauge that increments on every gather.
-func start(t *testing.T, cfg PushConfig) (p *Pusher, reg *prometheus.Registry, stop func()) {
+func start(t *testing.T, cfg Config) (p *Pusher, reg *prometheus.Registry, stop func()) {
 	t.Helper()
 	reg = prometheus.NewRegistry()
 	n := 0.0
@@ -193,7 +193,7 @@ func batchCount(t *testing.T, reg *prometheus.Registry, code string) int {
 // An outage of one store must not delay the other, and both must eventually receive every batch.
 func TestStoreOutageLosesNothing(t *testing.T) {
 	good, bad := newReceiver(t, 204), newReceiver(t, 503)
-	p, _, stop := start(t, PushConfig{URLs: urlsOf(good, bad)})
+	p, _, stop := start(t, Config{URLs: urlsOf(good, bad)})
 	for range 5 {
 		if err := flush(t, p, time.Millisecond); !errors.Is(err, context.DeadlineExceeded) {
 			t.Fatalf("Flush during outage = %v, want DeadlineExceeded", err)
@@ -222,7 +222,7 @@ func TestLongOutageWithRestart(t *testing.T) {
 	now.Store(time.Now().Add(-time.Hour).UnixMilli())
 	clock := func() time.Time { return time.UnixMilli(now.Add(10_000)) }
 	push180 := func(dir string, r *receiver) (*Pusher, *prometheus.Registry) {
-		p, reg, _ := start(t, PushConfig{URLs: urlsOf(r), Dir: dir, Now: clock})
+		p, reg, _ := start(t, Config{URLs: urlsOf(r), Dir: dir, Now: clock})
 		for range 179 {
 			p.push()
 		}
@@ -257,7 +257,7 @@ func TestLongOutageWithRestart(t *testing.T) {
 
 func TestRejectedBatchIsDroppedAndCounted(t *testing.T) {
 	r := newReceiver(t, 400)
-	p, reg, _ := start(t, PushConfig{URLs: urlsOf(r)})
+	p, reg, _ := start(t, Config{URLs: urlsOf(r)})
 	if err := flush(t, p, 30*time.Second); err != nil {
 		t.Fatal(err)
 	}
@@ -268,7 +268,7 @@ func TestRejectedBatchIsDroppedAndCounted(t *testing.T) {
 
 func TestFullSpoolDropsTheOldest(t *testing.T) {
 	r := newReceiver(t, 503)
-	p, reg, _ := start(t, PushConfig{URLs: urlsOf(r), MaxBytes: 1000})
+	p, reg, _ := start(t, Config{URLs: urlsOf(r), MaxBytes: 1000})
 	for range 20 {
 		flush(t, p, time.Millisecond) // times out: the store is down
 	}
@@ -305,7 +305,7 @@ func TestKilledPusherResumes(t *testing.T) {
 	cmd.Wait() // reports the kill
 	waiting := len(spooled(t, dir))
 	r.setStatus(204)
-	p, reg, _ := start(t, PushConfig{URLs: urlsOf(r), Dir: dir})
+	p, reg, _ := start(t, Config{URLs: urlsOf(r), Dir: dir})
 	if err := flush(t, p, 30*time.Second); err != nil {
 		t.Fatal(err)
 	}
@@ -329,7 +329,7 @@ func spooled(t *testing.T, dir string) []string {
 
 func TestCorruptBatchIsSkipped(t *testing.T) {
 	r, dir := newReceiver(t, 503), t.TempDir()
-	_, _, stop := start(t, PushConfig{URLs: func() []string { return nil }, Dir: dir})
+	_, _, stop := start(t, Config{URLs: func() []string { return nil }, Dir: dir})
 	stop()
 	files := spooled(t, dir)
 	if len(files) != 2 {
@@ -339,7 +339,7 @@ func TestCorruptBatchIsSkipped(t *testing.T) {
 		t.Fatal(err)
 	}
 	r.setStatus(204)
-	p, reg, _ := start(t, PushConfig{URLs: urlsOf(r), Dir: dir})
+	p, reg, _ := start(t, Config{URLs: urlsOf(r), Dir: dir})
 	if err := flush(t, p, 30*time.Second); err != nil {
 		t.Fatal(err)
 	}
@@ -354,11 +354,11 @@ func TestChooseStores(t *testing.T) {
 	moved := 0
 	for i := range 1000 {
 		node := strconv.Itoa(i)
-		chosen := Choose(node, stores, 2)
+		chosen := ChooseStores(node, stores, 2)
 		for _, s := range chosen {
 			load[s]++
 		}
-		if without := Choose(node, stores[:3], 2); !slices.Contains(chosen, "d") && !slices.Equal(chosen, without) {
+		if without := ChooseStores(node, stores[:3], 2); !slices.Contains(chosen, "d") && !slices.Equal(chosen, without) {
 			t.Fatalf("node %s moved from %v to %v when d left", node, chosen, without)
 		} else if !slices.Equal(chosen, without) {
 			moved++
@@ -369,7 +369,7 @@ func TestChooseStores(t *testing.T) {
 			t.Errorf("store %s has %d of 1000 nodes, want about 500", s, load[s])
 		}
 	}
-	if len(Choose("x", stores[:1], 2)) != 1 {
+	if len(ChooseStores("x", stores[:1], 2)) != 1 {
 		t.Error("chose more stores than there are")
 	}
 }
@@ -383,7 +383,7 @@ func TestNewCounterBeginsWithZero(t *testing.T) {
 	late := prometheus.NewCounterVec(prometheus.CounterOpts{Name: "late_total"}, []string{"when"})
 	reg.MustRegister(c, late)
 	c.WithLabelValues("early").Add(3)
-	p := NewPusher(PushConfig{Registry: reg, URLs: func() []string { return []string{r.URL} }, Interval: never, Dir: t.TempDir()})
+	p := NewPusher(Config{Registry: reg, URLs: func() []string { return []string{r.URL} }, Interval: never, Dir: t.TempDir()})
 	ctx, stop := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() { done <- p.Run(ctx) }()
@@ -413,7 +413,7 @@ func TestNewCounterBeginsWithZero(t *testing.T) {
 }
 
 func TestFlushPushesWithExpiredContext(t *testing.T) {
-	p, _, _ := start(t, PushConfig{URLs: urlsOf(newReceiver(t, 503))})
+	p, _, _ := start(t, Config{URLs: urlsOf(newReceiver(t, 503))})
 	for range 40 {
 		flush(t, p, 0) // times out: the store is down
 	}

@@ -20,7 +20,7 @@ import (
 )
 
 // Config configures a [Pusher].
-type PushConfig struct {
+type Config struct {
 	// Registry is the source of metrics. If it is also a Registerer, the pusher registers its own
 	// metrics with it.
 	Registry prometheus.Gatherer
@@ -41,7 +41,7 @@ type PushConfig struct {
 // receives every batch in order. Batches stay in the spool, across restarts, until all stores have
 // acknowledged them, so an outage loses no samples unless the spool fills up.
 type Pusher struct {
-	cfg     PushConfig
+	cfg     Config
 	log     *zap.Logger
 	batches *prometheus.CounterVec
 
@@ -52,7 +52,7 @@ type Pusher struct {
 }
 
 // NewPusher returns a pusher. Call [Pusher.Run] to start it.
-func NewPusher(cfg PushConfig) *Pusher {
+func NewPusher(cfg Config) *Pusher {
 	cfg.Interval = cmp.Or(cfg.Interval, 10*time.Second)
 	cfg.MaxBytes = cmp.Or(cfg.MaxBytes, defaultSpoolBytes)
 	cfg.Log = cmp.Or(cfg.Log, zap.NewNop())

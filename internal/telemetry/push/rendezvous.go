@@ -10,7 +10,7 @@ import (
 // ChooseStores returns up to n stores that node should push to, using rendezvous hashing (Thaler
 // and Ravishankar, 1998). The result is deterministic and spreads nodes evenly. Adding or removing
 // a store affects only the nodes assigned to it.
-func Choose(node string, stores []string, n int) []string {
+func ChooseStores(node string, stores []string, n int) []string {
 	weight := func(store string) uint64 { return xxhash.Sum64String(store + "\xff" + node) }
 	chosen := slices.Clone(stores)
 	slices.SortFunc(chosen, func(a, b string) int {

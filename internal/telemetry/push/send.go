@@ -23,23 +23,23 @@ const ScopeHeader = "X-Benchfs-Scope"
 
 // Scopes of writes and queries.
 const (
-	Alone Scope = ""      // not yet replicated: the store replicates the write
-	First Scope = "first" // replicated by the sender; this store forwards it to external systems
-	Copy  Scope = "copy"  // another store is the primary and handles forwarding
+	ScopeDefault Scope = ""      // not yet replicated: the store replicates the write
+	ScopePrimary Scope = "first" // replicated by the sender; this store forwards it to external systems
+	ScopeReplica Scope = "copy"  // another store is the primary and handles forwarding
 	// ScopeBackfill and ScopeBackfillReplica are like ScopeDefault and ScopeReplica, but accept
 	// samples as old as the retention period.
-	Past     Scope = "past"
-	PastCopy Scope = "past-copy"
-	Local    Scope = "local" // query this store only
+	ScopeBackfill        Scope = "past"
+	ScopeBackfillReplica Scope = "past-copy"
+	ScopeLocal           Scope = "local" // query this store only
 )
 
 // Message is a snappy-compressed remote write request or a text import.
 type Message struct {
-	URL   string
-	Body  []byte
-	V2    bool   // remote write 2.0 rather than 1.0
-	Text  string // media type of a text Body; empty for remote write
-	Scope Scope
+	URL         string
+	Body        []byte
+	V2          bool   // remote write 2.0 rather than 1.0
+	ContentType string // media type of a text Body; empty for remote write
+	Scope       Scope
 }
 
 // Sender posts messages to stores over HTTP.
@@ -55,10 +55,10 @@ const (
 )
 
 // ErrRejected means that the store rejected a message, and resending it will not help.
-var ErrRefused = errors.New("refused")
+var ErrRejected = errors.New("refused")
 
 // ErrDenied is an [ErrRejected] caused by the credentials or the URL rather than by the message.
-var ErrDenied = fmt.Errorf("%w", ErrRefused)
+var ErrDenied = fmt.Errorf("%w", ErrRejected)
 
 // Deliver sends m, retrying with backoff until it is accepted or ctx is done. It returns
 // [ErrRejected] if the content is rejected. [ErrDenied] is retried, since an operator can fix it.
@@ -66,7 +66,7 @@ func (s *Sender) Deliver(ctx context.Context, m Message) error {
 	for backoff := minBackoff; ; backoff = min(2*backoff, maxBackoff) {
 		retryAfter, err := s.Send(ctx, m)
 		denied := errors.Is(err, ErrDenied)
-		if err == nil || errors.Is(err, ErrRefused) && !denied || ctx.Err() != nil {
+		if err == nil || errors.Is(err, ErrRejected) && !denied || ctx.Err() != nil {
 			return err
 		}
 		if backoff == minBackoff && denied {
@@ -99,10 +99,10 @@ func (s *Sender) Send(ctx context.Context, m Message) (time.Duration, error) {
 		req.Header.Set("Content-Type", "application/x-protobuf;proto=io.prometheus.write.v2.Request")
 		req.Header.Set("X-Prometheus-Remote-Write-Version", "2.0.0")
 	}
-	if m.Text != "" {
-		req.Header = http.Header{"Content-Type": {m.Text}, "User-Agent": {"benchfs"}}
+	if m.ContentType != "" {
+		req.Header = http.Header{"Content-Type": {m.ContentType}, "User-Agent": {"benchfs"}}
 	}
-	if m.Scope != Alone {
+	if m.Scope != ScopeDefault {
 		req.Header.Set(ScopeHeader, string(m.Scope))
 	}
 	resp, err := cmp.Or(s.Client, http.DefaultClient).Do(req)
@@ -123,5 +123,5 @@ func (s *Sender) Send(ctx context.Context, m Message) (time.Duration, error) {
 		!resp.ProtoAtLeast(1, 1): // a TLS server responds to plain HTTP with an HTTP/1.0 400
 		return 0, fmt.Errorf("%w: %s: %s", ErrDenied, resp.Status, bytes.TrimSpace(text))
 	}
-	return 0, fmt.Errorf("%w: %s: %s", ErrRefused, resp.Status, bytes.TrimSpace(text))
+	return 0, fmt.Errorf("%w: %s: %s", ErrRejected, resp.Status, bytes.TrimSpace(text))
 }

@@ -72,7 +72,7 @@ func (p *Pusher) sendLoop(ctx context.Context, store string) {
 // scopeFor returns the scope of batches sent to store. The first of stores is the primary.
 func scopeFor(stores []string, store string) Scope {
 	if len(stores) > 0 && stores[0] == store {
-		return First
+		return ScopePrimary
 	}
-	return Copy
+	return ScopeReplica
 }

@@ -20,10 +20,10 @@ import (
 // SharedSpool is a spool for short-lived processes, which may use it concurrently. Messages that
 // one process cannot deliver are delivered by the next. It persists the URL, ContentType and Body
 // of each message.
-type Backlog struct {
+type SharedSpool struct {
 	Dir      string      // required; must not be shared with a Pusher
 	MaxBytes int64       // the oldest messages are dropped above this size; 0 means 128 MiB
-	Lost     func(error) // called when messages are dropped; required
+	OnDrop   func(error) // called when messages are dropped; required
 }
 
 // Adding and draining use separate locks so that a slow store does not block spooling.
@@ -37,16 +37,16 @@ const (
 var ErrBusy = errors.New("another process is using the spool")
 
 // Add appends m to the spool.
-func (b Backlog) Add(ctx context.Context, m Message) error {
+func (b SharedSpool) Add(ctx context.Context, m Message) error {
 	s, lock, err := b.open(ctx)
 	if err != nil {
 		return err
 	}
 	defer lock.Close()
 	defer s.close()
-	_, dropped, err := s.add(snappy.Encode(nil, fmt.Appendf(nil, "%s\n%s\n%s", m.URL, m.Text, m.Body)))
+	_, dropped, err := s.add(snappy.Encode(nil, fmt.Appendf(nil, "%s\n%s\n%s", m.URL, m.ContentType, m.Body)))
 	if dropped > 0 {
-		b.Lost(fmt.Errorf("spool is full: dropped the oldest %d batches", dropped))
+		b.OnDrop(fmt.Errorf("spool is full: dropped the oldest %d batches", dropped))
 	}
 	return err
 }
@@ -54,7 +54,7 @@ func (b Backlog) Add(ctx context.Context, m Message) error {
 // Drain passes the spooled messages to send, oldest first, and removes those that are accepted,
 // corrupt or rejected for their content. It stops at any other error, including [ErrDenied], and
 // returns it.
-func (b Backlog) Drain(ctx context.Context, send func(Message) error) error {
+func (b SharedSpool) Drain(ctx context.Context, send func(Message) error) error {
 	draining, err := b.lock(ctx, drainLock)
 	if err != nil {
 		return err
@@ -72,12 +72,12 @@ func (b Backlog) Drain(ctx context.Context, send func(Message) error) error {
 			return err // an I/O error does not mean that the batch is corrupt
 		}
 		if err == nil {
-			if err = send(m); errors.Is(err, ErrDenied) || err != nil && !errors.Is(err, ErrRefused) {
+			if err = send(m); errors.Is(err, ErrDenied) || err != nil && !errors.Is(err, ErrRejected) {
 				return err
 			}
 		}
 		if err != nil && !errors.Is(err, fs.ErrNotExist) { // a concurrent Add reports its own drops
-			b.Lost(err)
+			b.OnDrop(err)
 		}
 		s.dropOldest(1)
 	}
@@ -94,11 +94,11 @@ func readOldestMessage(ctx context.Context, s *spool) (Message, error) {
 	if err != nil || len(parts) < 3 {
 		return Message{}, errCorrupt
 	}
-	return Message{URL: string(parts[0]), Text: string(parts[1]), Body: parts[2]}, nil
+	return Message{URL: string(parts[0]), ContentType: string(parts[1]), Body: parts[2]}, nil
 }
 
 // open opens the spool and blocks Add in other processes until lock is closed.
-func (b Backlog) open(ctx context.Context) (s *spool, lock *os.File, err error) {
+func (b SharedSpool) open(ctx context.Context) (s *spool, lock *os.File, err error) {
 	if lock, err = b.lock(ctx, addLock); err != nil {
 		return nil, nil, err
 	}
@@ -109,7 +109,7 @@ func (b Backlog) open(ctx context.Context) (s *spool, lock *os.File, err error) 
 }
 
 // lock acquires a file lock, which is held until the file is closed or the process exits.
-func (b Backlog) lock(ctx context.Context, name string) (*os.File, error) {
+func (b SharedSpool) lock(ctx context.Context, name string) (*os.File, error) {
 	if err := os.MkdirAll(b.Dir, 0o750); err != nil {
 		return nil, err
 	}

@@ -14,7 +14,7 @@ import (
 func TestSharedSpoolDropPolicy(t *testing.T) {
 	const each = 24 // on-disk size of a one-letter batch, including 3 bytes of padding
 	lost, sent := 0, ""
-	b := Backlog{Dir: t.TempDir(), MaxBytes: 5 * each, Lost: func(error) { lost++ }}
+	b := SharedSpool{Dir: t.TempDir(), MaxBytes: 5 * each, OnDrop: func(error) { lost++ }}
 	for _, letter := range []byte("abcdef") { // "a" is dropped
 		if err := b.Add(t.Context(), Message{Body: []byte{letter}}); err != nil {
 			t.Fatal(err)
@@ -27,7 +27,7 @@ func TestSharedSpoolDropPolicy(t *testing.T) {
 	for _, stop := range []error{errors.New("unreachable"), ErrDenied, nil, nil} {
 		err := b.Drain(t.Context(), func(m Message) error {
 			sent += string(m.Body)
-			return map[string]error{"c": ErrRefused, "e": stop}[string(m.Body)]
+			return map[string]error{"c": ErrRejected, "e": stop}[string(m.Body)]
 		})
 		if !errors.Is(err, stop) {
 			t.Errorf("Drain = %v, want %v", err, stop)
@@ -39,7 +39,7 @@ func TestSharedSpoolDropPolicy(t *testing.T) {
 }
 
 func TestSharedSpoolConcurrentUse(t *testing.T) {
-	b := Backlog{Dir: t.TempDir(), Lost: func(err error) { t.Error(err) }}
+	b := SharedSpool{Dir: t.TempDir(), OnDrop: func(err error) { t.Error(err) }}
 	var (
 		mu   sync.Mutex
 		got  [4][]byte
@@ -71,7 +71,7 @@ func TestSharedSpoolConcurrentUse(t *testing.T) {
 }
 
 func TestSharedSpoolKeepsUnreadableBatch(t *testing.T) {
-	b := Backlog{Dir: t.TempDir(), Lost: func(err error) { t.Error(err) }}
+	b := SharedSpool{Dir: t.TempDir(), OnDrop: func(err error) { t.Error(err) }}
 	batch := filepath.Join(b.Dir, "0000000000000001.journal")
 	if err := os.Symlink(b.Dir, batch); err != nil { // reading a directory fails even for root
 		t.Fatal(err)

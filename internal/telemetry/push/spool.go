@@ -39,7 +39,7 @@ type spool struct {
 	maxBytes   int64
 
 	mu      sync.Mutex
-	log     *wal.Journal
+	log     *wal.Log
 	pending []wal.Segment     // undelivered batches, oldest first
 	bytes   int64             // total size of pending
 	last    uint64            // highest sequence number used
@@ -97,7 +97,7 @@ func (s *spool) loadCursors() error {
 
 // seal starts an empty segment so that the last batch can be deleted: the log always keeps its
 // newest segment. If this fails, the batch is at worst sent again after a restart.
-func (s *spool) seal() { _, _ = s.log.Cut() }
+func (s *spool) seal() { _, _ = s.log.Rotate() }
 
 func (s *spool) close() {
 	s.mu.Lock()
@@ -114,7 +114,7 @@ func (s *spool) add(batch []byte) (seq uint64, dropped int, err error) {
 	if s.closed {
 		return s.last, 0, errSpoolClosed
 	}
-	size := frame.Bytes(len(batch))
+	size := frame.Size(len(batch))
 	for total := s.bytes + size; total > s.maxBytes && dropped < len(s.pending); dropped++ {
 		total -= s.pending[dropped].Bytes
 	}

@@ -168,7 +168,7 @@ func TestQuerierIsReusable(t *testing.T) {
 func TestNoSilentPartialResults(t *testing.T) {
 	down := []string{"http://127.0.0.1:1", "http://127.0.0.1:2"}
 	for n, want := range []int{200, 200, 503} {
-		s := open(t, Config{Peers: func() []string { return down[:n] }, Copies: func() []string { return down[:1] }})
+		s := open(t, Config{Peers: func() []string { return down[:n] }, Replicas: func() []string { return down[:1] }})
 		now := time.Now().UnixMilli()
 		s.mustWrite(series("a", now, 1))
 		for _, kind := range []prompb.ReadRequest_ResponseType{prompb.ReadRequest_SAMPLES, prompb.ReadRequest_STREAMED_XOR_CHUNKS} {

@@ -85,7 +85,7 @@ func (s *Store) runForwarders() {
 	running := map[string]context.CancelFunc{}
 	var wg sync.WaitGroup
 	for s.closing.Err() == nil {
-		replicas := s.cfg.Copies()
+		replicas := s.cfg.Replicas()
 		all := slices.Concat(replicas, s.cfg.Forward)
 		s.setDestinations(all)
 		for url, stop := range running {
@@ -183,7 +183,7 @@ func (s *Store) awaitReplication(ctx context.Context) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, 3*destinationInterval)
 	defer cancel()
-	for slices.ContainsFunc(s.cfg.Copies(), lagging) {
+	for slices.ContainsFunc(s.cfg.Replicas(), lagging) {
 		select {
 		case <-time.After(s.cfg.pollInterval / 4):
 		case <-ctx.Done():
@@ -255,7 +255,7 @@ func (s *Store) forwardLoop(ctx context.Context, url string, isReplica bool) {
 func (s *Store) buildMessage(record []byte, isReplica bool) (m push.Message, err error) {
 	h, body, err := parseRecord(record)
 	scope, replicate := replicaScopes[h.scope]
-	if err != nil || !replicate && (isReplica || h.scope != push.First) {
+	if err != nil || !replicate && (isReplica || h.scope != push.ScopePrimary) {
 		return m, err
 	}
 	if isReplica {

@@ -35,7 +35,7 @@ func TestForwarding(t *testing.T) {
 	cfg := Config{
 		pollInterval: testPollInterval,
 		Dir:          "/m", FS: memfs.New(), Blocks: t.TempDir(), Forward: []string{proxy.URL + "/api/v1/write"},
-		Copies: func() []string { return []string{replica.url + "/api/v1/write"} },
+		Replicas: func() []string { return []string{replica.url + "/api/v1/write"} },
 	}
 	st, err := Open(cfg)
 	if err != nil {
@@ -53,12 +53,12 @@ func TestForwarding(t *testing.T) {
 		resp.Body.Close()
 		return resp.StatusCode
 	}
-	for name, scope := range map[string]push.Scope{"alone": push.Alone, "first": push.First, "copy": push.Copy} {
+	for name, scope := range map[string]push.Scope{"alone": push.ScopeDefault, "first": push.ScopePrimary, "copy": push.ScopeReplica} {
 		if code := write(name, scope); code != 204 {
 			t.Fatalf("%s: %d", name, code)
 		}
 	}
-	if code := write("batch", push.Alone, series("early", now+7200e3, 1)); code != 400 {
+	if code := write("batch", push.ScopeDefault, series("early", now+7200e3, 1)); code != 400 {
 		t.Errorf("a sample from the future: %d", code)
 	}
 	replica.waitFor(func() bool { return metricNames(replica) == `["alone","batch"]` })
@@ -91,7 +91,7 @@ func TestDeletedSamplesAreNotReplicated(t *testing.T) {
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
-	cfg.Copies = func() []string { return []string{replica.url + "/api/v1/write"} }
+	cfg.Replicas = func() []string { return []string{replica.url + "/api/v1/write"} }
 	open(t, cfg)
 	replica.waitFor(func() bool { return strings.Contains(metricNames(replica), "later") })
 	if got := metricNames(replica); got != `["later"]` {
@@ -106,7 +106,7 @@ func TestOversizedImportIsReplicated(t *testing.T) {
 		text += fmt.Sprintf("a{n=\"%d\"} %[1]d\n", i)
 	}
 	replica := open(t, Config{MaxRequestBytes: len(text)})
-	s := open(t, Config{MaxRequestBytes: len(text), Copies: func() []string { return []string{replica.url + "/api/v1/write"} }})
+	s := open(t, Config{MaxRequestBytes: len(text), Replicas: func() []string { return []string{replica.url + "/api/v1/write"} }})
 	if code, body := s.post("/api/v1/import/prometheus", "text/plain", []byte(text)); code != 204 {
 		t.Fatalf("%d %s", code, body)
 	}

@@ -81,7 +81,7 @@ func (g *grpcAPI) Write(_ context.Context, r *pb.WriteRequest) (*pb.WriteRespons
 	if err != nil {
 		return nil, grpcError(err)
 	}
-	b.scope = push.Alone
+	b.scope = push.ScopeDefault
 	count, err := g.s.ingest(b, r.Request, snappy.Encode(nil, r.Request), true)
 	if statusErr := (*statusError)(nil); err != nil && !errors.As(err, &statusErr) {
 		return nil, status.Error(codes.Unavailable, err.Error()) // server-side failure; retryable

@@ -40,7 +40,7 @@ func (s *Store) handleImport(w http.ResponseWriter, r *http.Request) {
 	defer s.releaseBuffer(b)
 	err = s.readBody(b, w, r, s.cfg.MaxRequestBytes)
 	if r.URL.Query().Get("old") == "true" {
-		b.scope = push.Past
+		b.scope = push.ScopeBackfill
 	}
 	if err == nil {
 		err = s.importText(b, r.Header.Get("Content-Type"), extra, now)

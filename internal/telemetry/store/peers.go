@@ -28,7 +28,7 @@ import (
 )
 
 // isLocal reports whether r comes from a peer. Such requests are not fanned out again.
-func isLocal(r *http.Request) bool { return r.Header.Get(push.ScopeHeader) == string(push.Local) }
+func isLocal(r *http.Request) bool { return r.Header.Get(push.ScopeHeader) == string(push.ScopeLocal) }
 
 // queryable returns a merged view of this store and, unless local is set, its peers. Peer failures
 // become warnings.
@@ -37,7 +37,7 @@ func (s *Store) queryable(local bool) storage.Queryable { return s.fanoutQueryab
 // strictQueryable is for responses that cannot carry warnings. It fails if all replicas of a series
 // may be unreachable.
 func (s *Store) strictQueryable(local bool) storage.Queryable {
-	return s.fanoutQueryable(local, len(s.cfg.Copies()))
+	return s.fanoutQueryable(local, len(s.cfg.Replicas()))
 }
 
 // fanoutQueryable returns a merged view whose Select fails once more than maxFailures peers have
@@ -125,7 +125,7 @@ func (p *peer) readSeries(ctx context.Context, hints *storage.SelectHints, match
 
 // do sends a request and returns the response body if the status is 200. The caller closes it.
 func (p *peer) do(req *http.Request) (io.ReadCloser, error) {
-	req.Header.Set(push.ScopeHeader, string(push.Local))
+	req.Header.Set(push.ScopeHeader, string(push.ScopeLocal))
 	resp, err := p.client.Do(req)
 	if err != nil {
 		return nil, err

@@ -24,7 +24,7 @@ func startPusher(t *testing.T, reg prometheus.Gatherer, dir string, urls ...stri
 	for i := range urls {
 		urls[i] += "/api/v1/write"
 	}
-	p := push.NewPusher(push.PushConfig{
+	p := push.NewPusher(push.Config{
 		Registry: reg, URLs: func() []string { return urls }, Interval: never, Dir: dir,
 		Labels: map[string]string{"instance": "node0", "job": "benchfs"}, Log: zaptest.NewLogger(t),
 	})

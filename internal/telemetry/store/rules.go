@@ -142,9 +142,9 @@ func (a *ruleAppender) Commit() error {
 	}
 	b := writeBuffers.Get().(*writeBuffer)
 	defer a.s.releaseBuffer(b)
-	b.scope = push.Copy // no replication: every evaluator stores its own results
+	b.scope = push.ScopeReplica // no replication: every evaluator stores its own results
 	if all := a.s.cfg.Rules.Stores(); len(all) > 0 && all[0] == "" {
-		b.scope = push.First
+		b.scope = push.ScopePrimary
 	}
 	_, err = a.s.ingest(b, plain, snappy.Encode(nil, plain), false)
 	if statusErr := (*statusError)(nil); errors.As(err, &statusErr) && statusErr.code == http.StatusBadRequest {

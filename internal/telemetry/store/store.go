@@ -56,7 +56,7 @@ type Config struct {
 
 	// Replicas returns the remote write URLs of the stores that replicate writes sent only to this
 	// store. It is polled periodically. nil means none.
-	Copies        func() []string
+	Replicas      func() []string
 	Forward       []string     // external remote write URLs that receive all samples
 	ForwardClient *http.Client // for Forward; nil means http.DefaultClient
 	Archive       string       // S3 block archive, https://HOST/BUCKET/PREFIX; "" means none
@@ -106,8 +106,8 @@ func (c Config) withDefaults() Config {
 	}
 	c.Client = cmp.Or(c.Client, http.DefaultClient)
 	c.Retention = cmp.Or(c.Retention, 15*24*time.Hour)
-	if c.Copies == nil {
-		c.Copies = func() []string { return nil }
+	if c.Replicas == nil {
+		c.Replicas = func() []string { return nil }
 	}
 	if c.Rules.Stores == nil {
 		c.Rules.Stores = func() []string { return []string{""} }
@@ -246,7 +246,7 @@ func newParser() parser.Parser {
 // openStorage opens the TSDB, metadata and WAL, and creates the query engine.
 func (s *Store) openStorage() (err error) {
 	logger := newSlogLogger(s.log)
-	if err := errors.Join(os.MkdirAll(s.cfg.Blocks, 0o750), vfs.MakeDir(s.cfg.FS, s.cfg.Dir, 0o750)); err != nil {
+	if err := errors.Join(os.MkdirAll(s.cfg.Blocks, 0o750), vfs.MkdirAllSync(s.cfg.FS, s.cfg.Dir, 0o750)); err != nil {
 		return err
 	}
 	lock, err := tsdbutil.NewDirLocker(s.cfg.Blocks, "tsdb", logger, nil)

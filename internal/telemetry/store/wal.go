@@ -26,7 +26,7 @@ import (
 // they are compacted into blocks, so each write is logged before it is acknowledged and replayed at
 // the next start.
 type walState struct {
-	wal *wal.Journal
+	wal *wal.Log
 
 	// Each write holds ingestMu for reading from its TSDB append through its WAL append.
 	ingestMu sync.RWMutex
@@ -183,7 +183,7 @@ func (validatingSink) Commit() error { return nil }
 func (s *Store) cutSegment() (segment uint64, err error) {
 	s.ingestMu.Lock()
 	defer s.ingestMu.Unlock()
-	return s.wal.Cut()
+	return s.wal.Rotate()
 }
 
 // writeCheckpoint records that, for the segments before segment, all samples older than before are
@@ -211,7 +211,7 @@ func (s *Store) writeCheckpoint(segment uint64, before int64) error {
 	}
 	s.checkpointed = s.cfg.Now()
 	wanted := s.forwarding.oldestNeededSegment()
-	if first = min(first, max(wanted, s.wal.Within(s.cfg.ForwardBytes))); wanted < first {
+	if first = min(first, max(wanted, s.wal.OldestWithin(s.cfg.ForwardBytes))); wanted < first {
 		s.log.Warn("metrics forward queue full; dropping oldest samples")
 	}
 	return s.wal.Drop(func(n uint64) bool { return n < first })
@@ -221,7 +221,7 @@ func (s *Store) writeCheckpoint(segment uint64, before int64) error {
 func (s *Store) flushHead(ctx context.Context) error {
 	s.ingestMu.Lock()
 	defer s.ingestMu.Unlock()
-	segment, err := s.wal.Cut()
+	segment, err := s.wal.Rotate()
 	if err != nil {
 		return err
 	}

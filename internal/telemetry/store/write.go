@@ -147,7 +147,7 @@ func (s *Store) decodeAndAppend(b *writeBuffer, plain, compressed []byte, v2 boo
 
 // isBackfill reports whether the write is exempt from the out-of-order window.
 func (b *writeBuffer) isBackfill() bool {
-	return b.scope == push.Past || b.scope == push.PastCopy
+	return b.scope == push.ScopeBackfill || b.scope == push.ScopeBackfillReplica
 }
 
 // ingest stores a request. After a backfill it triggers compaction to bound memory usage.
@@ -195,7 +195,7 @@ func (s *Store) readBody(b *writeBuffer, w http.ResponseWriter, r *http.Request,
 		return tooLargeError(limit)
 	}
 	if b.scope = push.Scope(r.Header.Get(push.ScopeHeader)); !slices.Contains(scopes, b.scope) {
-		b.scope = push.Alone
+		b.scope = push.ScopeDefault
 	}
 	conn := http.NewResponseController(w)
 	defer context.AfterFunc(r.Context(), func() { conn.SetReadDeadline(time.Now()) })() // unsupported by test recorders

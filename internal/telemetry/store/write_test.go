@@ -176,7 +176,7 @@ func TestFullBufferIsRetryable(t *testing.T) {
 			t.Errorf("%q: status %d, Retry-After %q, want %d, 1", agent, w.Code, w.Header().Get("Retry-After"), want)
 		}
 	}
-	for _, m := range []push.Message{{URL: s.url + "/api/v1/write", Body: body}, {URL: s.url + "/api/v1/import/prometheus", Text: "text/plain", Body: []byte("a 1\n")}} {
+	for _, m := range []push.Message{{URL: s.url + "/api/v1/write", Body: body}, {URL: s.url + "/api/v1/import/prometheus", ContentType: "text/plain", Body: []byte("a 1\n")}} {
 		if after, err := new(push.Sender).Send(t.Context(), m); after != time.Second || !strings.HasPrefix(err.Error(), "429") {
 			t.Errorf("Send to %s: retry after %v, error %v; want 1s and 429", m.URL, after, err)
 		}

@@ -25,11 +25,11 @@ type Config struct {
 	Collector string // "http://HOST:PORT"; empty means OTEL_EXPORTER_OTLP_ENDPOINT
 	// SampleOneIn samples one in this many root spans. Other spans follow their parent. 0 defers to
 	// OTEL_TRACES_SAMPLER.
-	OneIn    int
-	Service  string // "benchfsd", "benchfs"
-	Instance string // node ID; empty for clients
+	SampleOneIn int
+	Service     string // "benchfsd", "benchfs"
+	Instance    string // node ID; empty for clients
 
-	Lost func(error) // receives export errors; installed process-wide
+	OnError func(error) // receives export errors; installed process-wide
 }
 
 // Open returns a tracer and a function that flushes and stops it. If the collector is unreachable,
@@ -39,7 +39,7 @@ func Open(ctx context.Context, cfg Config) (t api.Tracer, closer func() error, e
 	if cfg.Collector != "" {
 		options = append(options, otlptracehttp.WithEndpointURL(cfg.Collector+"/v1/traces"))
 	}
-	otel.SetErrorHandler(otel.ErrorHandlerFunc(cfg.Lost))
+	otel.SetErrorHandler(otel.ErrorHandlerFunc(cfg.OnError))
 	exporter, err := otlptracehttp.New(ctx, options...)
 	if err != nil {
 		return nil, nil, fmt.Errorf("create trace exporter: %w", err)
@@ -49,8 +49,8 @@ func Open(ctx context.Context, cfg Config) (t api.Tracer, closer func() error, e
 		attrs = append(attrs, attribute.String("service.instance.id", cfg.Instance))
 	}
 	providerOptions := []trace.TracerProviderOption{trace.WithBatcher(exporter), trace.WithResource(resource.NewSchemaless(attrs...))}
-	if cfg.OneIn > 0 {
-		providerOptions = append(providerOptions, trace.WithSampler(trace.ParentBased(trace.TraceIDRatioBased(1/float64(cfg.OneIn)))))
+	if cfg.SampleOneIn > 0 {
+		providerOptions = append(providerOptions, trace.WithSampler(trace.ParentBased(trace.TraceIDRatioBased(1/float64(cfg.SampleOneIn)))))
 	}
 	p := trace.NewTracerProvider(providerOptions...)
 	return p.Tracer("github.com/benchfs/benchfs"), func() error {
@@ -62,6 +62,6 @@ func Open(ctx context.Context, cfg Config) (t api.Tracer, closer func() error, e
 }
 
 // EnabledByEnv reports whether an OTLP endpoint is set in the environment.
-func Wanted() bool {
+func EnabledByEnv() bool {
 	return os.Getenv("OTEL_EXPORTER_OTLP_ENDPOINT") != "" || os.Getenv("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") != ""
 }

@@ -21,54 +21,54 @@ const (
 	Stale                          // expired, but served because the source was unreachable
 	Bypass                         // not cacheable
 	Scarce                         // not cached; fetched but too rarely used to be admitted
-	Statuses
+	NumCacheStatuses
 )
 
-var statusNames = [Statuses]string{"hit", "miss", "expired", "revalidated", "updating", "stale", "bypass", "scarce"}
+var statusNames = [NumCacheStatuses]string{"hit", "miss", "expired", "revalidated", "updating", "stale", "bypass", "scarce"}
 
 // String returns the name used in metric labels and JSON.
 func (s CacheStatus) String() string { return statusNames[s] }
 
 // CacheStats holds request counts indexed by [CacheStatus], followed by the amounts inserted into
 // and served from the cache, in the cache's unit (bytes or entries).
-type CacheNumbers [Statuses + 2]uint64
+type CacheStats [NumCacheStatuses + 2]uint64
 
 // Indexes of the inserted and served amounts in [CacheStats].
 const (
-	In  = Statuses
-	Out = Statuses + 1
+	CacheIn  = NumCacheStatuses
+	CacheOut = NumCacheStatuses + 1
 )
 
 // Add adds o to n element-wise.
-func (n *CacheNumbers) Add(o *CacheNumbers) {
+func (n *CacheStats) Add(o *CacheStats) {
 	for i := range n {
 		n[i] += o[i]
 	}
 }
 
 // Sub subtracts o from n element-wise.
-func (n *CacheNumbers) Sub(o *CacheNumbers) {
+func (n *CacheStats) Sub(o *CacheStats) {
 	for i := range n {
 		n[i] -= o[i]
 	}
 }
 
 // CacheCounters is the atomic form of [CacheStats]. The zero value is ready to use.
-type CacheCounts [Statuses + 2]atomic.Uint64
+type CacheCounters [NumCacheStatuses + 2]atomic.Uint64
 
 // Record counts a lookup of n bytes or entries.
-func (c *CacheCounts) Done(s CacheStatus, n int64) {
+func (c *CacheCounters) Record(s CacheStatus, n int64) {
 	c[s].Add(1)
 	switch s {
 	case Hit, Stale:
-		c[Out].Add(uint64(n))
+		c[CacheOut].Add(uint64(n))
 	case Miss, Expired:
-		c[In].Add(uint64(n))
+		c[CacheIn].Add(uint64(n))
 	}
 }
 
 // Snapshot returns the current values.
-func (c *CacheCounts) Numbers() (n CacheNumbers) {
+func (c *CacheCounters) Snapshot() (n CacheStats) {
 	for i := range c {
 		n[i] = c[i].Load()
 	}
@@ -77,8 +77,8 @@ func (c *CacheCounts) Numbers() (n CacheNumbers) {
 
 // Cache describes a cache in this process. Its functions are called when statistics are read.
 type Cache struct {
-	Size    func() (limit, used int64) // bytes, or entries if the cache does not track bytes
-	Numbers func() CacheNumbers
+	Size  func() (limit, used int64) // bytes, or entries if the cache does not track bytes
+	Stats func() CacheStats
 }
 
 // cacheZone represents a local cache, or the sum of same-named caches in other processes.
@@ -87,8 +87,8 @@ type cacheZone struct {
 	name string
 
 	mu         sync.Mutex
-	adjustment CacheNumbers // merged remote counts, minus the local counts at the last reset
-	restored   CacheNumbers // loaded from disk at startup
+	adjustment CacheStats // merged remote counts, minus the local counts at the last reset
+	restored   CacheStats // loaded from disk at startup
 	sizes      map[uint64]cacheSize
 }
 
@@ -113,7 +113,7 @@ func (s *Set) AddCache(name string, c Cache) {
 
 // MergeCache adds a remote cache's counts since its previous report and records its size. source
 // identifies the reporting process.
-func (s *Set) TellCache(name string, source uint64, limit, used int64, values *CacheNumbers) {
+func (s *Set) MergeCache(name string, source uint64, limit, used int64, values *CacheStats) {
 	z := s.cache(name)
 	if z == nil {
 		return
@@ -150,14 +150,14 @@ func (s *Set) listCaches() []*cacheZone {
 }
 
 // localStats returns the counts of this process.
-func (z *cacheZone) localStats() (n CacheNumbers) {
-	if z.Numbers != nil {
-		n = z.Numbers()
+func (z *cacheZone) localStats() (n CacheStats) {
+	if z.Stats != nil {
+		n = z.Stats()
 	}
 	return n
 }
 
-func (z *cacheZone) stats() CacheNumbers {
+func (z *cacheZone) stats() CacheStats {
 	n := z.sinceStart()
 	z.mu.Lock()
 	defer z.mu.Unlock()
@@ -166,7 +166,7 @@ func (z *cacheZone) stats() CacheNumbers {
 }
 
 // sinceStart excludes restored counts; see [Zone.sinceStart].
-func (z *cacheZone) sinceStart() CacheNumbers {
+func (z *cacheZone) sinceStart() CacheStats {
 	n := z.localStats()
 	z.mu.Lock()
 	defer z.mu.Unlock()
@@ -194,7 +194,7 @@ func (z *cacheZone) reset() {
 	local := z.localStats()
 	z.mu.Lock()
 	defer z.mu.Unlock()
-	z.adjustment, z.restored = CacheNumbers{}, CacheNumbers{}
+	z.adjustment, z.restored = CacheStats{}, CacheStats{}
 	z.adjustment.Sub(&local)
 }
 

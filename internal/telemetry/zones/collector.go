@@ -59,7 +59,7 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	}
 	traffic := func(z *Zone, requests, bytes *prometheus.Desc, labels ...string) {
 		counts := z.sinceStart()
-		for class := range Classes {
+		for class := range NumClasses {
 			since(z, requests, float64(counts.requestsByClass(class)), append(labels[:len(labels):len(labels)], class.String())...)
 		}
 		in, out := counts.bytes()
@@ -96,11 +96,11 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 		gauge(cacheBytes, float64(limit), z.name, "max")
 		gauge(cacheBytes, float64(used), z.name, "used")
 		n := z.sinceStart()
-		for status := range Statuses {
+		for status := range NumCacheStatuses {
 			count(cacheHits, n[status], z.name, status.String())
 		}
-		count(cacheTraffic, n[In], z.name, "in")
-		count(cacheTraffic, n[Out], z.name, "out")
+		count(cacheTraffic, n[CacheIn], z.name, "in")
+		count(cacheTraffic, n[CacheOut], z.name, "out")
 	}
 }
 

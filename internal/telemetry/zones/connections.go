@@ -51,19 +51,19 @@ const (
 func (z *Zone) hasListener() bool { return z.name != Bulk && z.name != Fuse }
 
 // ConnOpened counts an accepted connection, which is active until [Zone.ConnClosed].
-func (z *Zone) Enter() {
+func (z *Zone) ConnOpened() {
 	z.conns.Add(1)
 	z.accepted.Add(1)
 }
 
 // ConnClosed decrements the number of active connections.
-func (z *Zone) Leave() { z.conns.Add(-1) }
+func (z *Zone) ConnClosed() { z.conns.Add(-1) }
 
 // MarkBulk also counts the connection in the [Bulk] zone. It is idempotent.
-func (c *Connection) CarryBulk() {
+func (c *Connection) MarkBulk() {
 	c.bulkOnce.Do(func() {
 		c.bulk = c.set.Zone(Servers, Bulk)
-		c.bulk.Enter()
+		c.bulk.ConnOpened()
 	})
 }
 
@@ -80,22 +80,22 @@ func ClientOf(ctx context.Context) string {
 
 // Event records that a connection was opened, closed or refused.
 type Event struct {
-	Seq    uint64  `json:"seq"`
-	Time   string  `json:"time"`
-	Kind   string  `json:"type"` // open, close, refused
-	ID     uint64  `json:"id,omitempty"`
-	Route  string  `json:"route"`
-	Peer   string  `json:"peer"`
-	Who    string  `json:"certificate,omitempty"`
-	Secs   float64 `json:"duration_secs,omitempty"`
-	In     uint64  `json:"in_bytes,omitempty"`
-	Out    uint64  `json:"out_bytes,omitempty"`
-	Reason string  `json:"reason,omitempty"`
+	Seq      uint64  `json:"seq"`
+	Time     string  `json:"time"`
+	Kind     string  `json:"type"` // open, close, refused
+	ID       uint64  `json:"id,omitempty"`
+	Route    string  `json:"route"`
+	Peer     string  `json:"peer"`
+	CertName string  `json:"certificate,omitempty"`
+	Secs     float64 `json:"duration_secs,omitempty"`
+	In       uint64  `json:"in_bytes,omitempty"`
+	Out      uint64  `json:"out_bytes,omitempty"`
+	Reason   string  `json:"reason,omitempty"`
 }
 
 func (c *connTracker) publish(e Event) {
 	if c.log != nil {
-		c.log.Debug("connection "+e.Kind, zap.Uint64("id", e.ID), zap.String("route", e.Route), zap.String("peer", e.Peer), zap.String("certificate", e.Who),
+		c.log.Debug("connection "+e.Kind, zap.Uint64("id", e.ID), zap.String("route", e.Route), zap.String("peer", e.Peer), zap.String("certificate", e.CertName),
 			zap.Float64("elapsed", e.Secs), zap.Uint64("in", e.In), zap.Uint64("out", e.Out), zap.String("reason", e.Reason))
 	}
 	c.mu.Lock()
@@ -143,7 +143,7 @@ func (s *Set) Subscribe() (events <-chan Event, stop func()) {
 func (s *Set) Connect(route, peer, certName string) *Connection {
 	c := &Connection{set: s, route: route, peer: peer, start: time.Now(), server: s.Zone(Servers, route)}
 	c.Identify(certName)
-	c.server.Enter()
+	c.server.ConnOpened()
 	s.conns.mu.Lock()
 	c.id = s.conns.ids.Add(1)
 	if s.conns.open == nil {
@@ -151,7 +151,7 @@ func (s *Set) Connect(route, peer, certName string) *Connection {
 	}
 	s.conns.open[c.id] = c
 	s.conns.mu.Unlock()
-	s.conns.publish(Event{Kind: "open", ID: c.id, Route: route, Peer: peer, Who: certName})
+	s.conns.publish(Event{Kind: "open", ID: c.id, Route: route, Peer: peer, CertName: certName})
 	return c
 }
 
@@ -173,7 +173,7 @@ func (s *Set) Admit(route, peer string, limit int) *Connection {
 
 // SetLogger logs connection events at debug level, since a busy node produces thousands. Call it
 // before the first connection.
-func (s *Set) Log(log *zap.Logger) { s.conns.log = log }
+func (s *Set) SetLogger(log *zap.Logger) { s.conns.log = log }
 
 // Refuse records a refused connection.
 func (s *Set) Refuse(route, peer, reason string) {
@@ -182,26 +182,26 @@ func (s *Set) Refuse(route, peer, reason string) {
 }
 
 // Record counts a request for the connection, its client zone and route.
-func (c *Connection) Done(route *Zone, r Request) {
+func (c *Connection) Record(route *Zone, r Request) {
 	c.in.Add(uint64(max(r.In, 0)))
 	c.out.Add(uint64(max(r.Out, 0)))
-	route.Done(r)
-	c.client.Done(r)
+	route.Record(r)
+	c.client.Record(r)
 }
 
 // Close records the end of the connection.
 func (c *Connection) Close(reason string) {
-	c.server.Leave()
+	c.server.ConnClosed()
 	c.bulkOnce.Do(func() {}) // prevent a late response from counting a bulk connection
 	if c.bulk != nil {
-		c.bulk.Leave()
+		c.bulk.ConnClosed()
 	}
 	l := &c.set.conns
 	l.mu.Lock()
 	delete(l.open, c.id)
 	l.mu.Unlock()
 	l.publish(Event{
-		Kind: "close", ID: c.id, Route: c.route, Peer: c.peer, Who: *c.certName.Load(), Secs: time.Since(c.start).Seconds(),
+		Kind: "close", ID: c.id, Route: c.route, Peer: c.peer, CertName: *c.certName.Load(), Secs: time.Since(c.start).Seconds(),
 		In: c.in.Load(), Out: c.out.Load(), Reason: reason,
 	})
 }

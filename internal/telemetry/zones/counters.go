@@ -9,7 +9,7 @@ import (
 
 // shard is one CPU's share of a zone's counters.
 type shard struct {
-	requests [Classes]atomic.Uint64
+	requests [NumClasses]atomic.Uint64
 	in, out  atomic.Uint64
 	request  latencyHistogram
 	response latencyHistogram
@@ -18,13 +18,13 @@ type shard struct {
 
 // Counters accumulates request counts, bytes and latencies. It is safe for concurrent use, and the
 // zero value is ready to use.
-type Counts struct{ shards [numShards]shard }
+type Counters struct{ shards [numShards]shard }
 
 // Record counts a completed request.
-func (s *Counts) Done(r Request) { s.record(&r) }
+func (s *Counters) Record(r Request) { s.record(&r) }
 
 // record counts r and returns the shard's new request count for r.Class.
-func (s *Counts) record(r *Request) uint64 {
+func (s *Counters) record(r *Request) uint64 {
 	p := &s.shards[metrics.Shard(numShards)]
 	n := p.requests[r.Class].Add(1)
 	if r.In > 0 {
@@ -42,7 +42,7 @@ func (s *Counts) record(r *Request) uint64 {
 }
 
 // sum adds up one counter across the shards.
-func (s *Counts) sum(field func(*shard) *atomic.Uint64) (n uint64) {
+func (s *Counters) sum(field func(*shard) *atomic.Uint64) (n uint64) {
 	for i := range s.shards {
 		n += field(&s.shards[i]).Load()
 	}
@@ -50,23 +50,23 @@ func (s *Counts) sum(field func(*shard) *atomic.Uint64) (n uint64) {
 }
 
 // Requests returns the total number of requests.
-func (s *Counts) Requests() (n uint64) {
-	for c := range Classes {
+func (s *Counters) Requests() (n uint64) {
+	for c := range NumClasses {
 		n += s.requestsByClass(c)
 	}
 	return n
 }
 
-func (s *Counts) requestsByClass(c Class) uint64 {
+func (s *Counters) requestsByClass(c Class) uint64 {
 	return s.sum(func(p *shard) *atomic.Uint64 { return &p.requests[c] })
 }
 
-func (s *Counts) bytes() (in, out uint64) {
+func (s *Counters) bytes() (in, out uint64) {
 	return s.sum(func(p *shard) *atomic.Uint64 { return &p.in }), s.sum(func(p *shard) *atomic.Uint64 { return &p.out })
 }
 
 // sumLatencies adds up the request or response histogram across the shards.
-func (s *Counts) sumLatencies(field func(*shard) *latencyHistogram) (total time.Duration, counts [numBuckets]uint64) {
+func (s *Counters) sumLatencies(field func(*shard) *latencyHistogram) (total time.Duration, counts [numBuckets]uint64) {
 	for i := range counts {
 		counts[i] = s.sum(func(p *shard) *atomic.Uint64 { return &field(p).counts[i] })
 	}
@@ -90,7 +90,7 @@ func (p *shard) counters() []*atomic.Uint64 {
 }
 
 // Snapshot returns the counter values in the flat layout used on disk and by [Zone.Merge].
-func (s *Counts) Numbers() []uint64 {
+func (s *Counters) Snapshot() []uint64 {
 	var sums []uint64
 	for i := range s.shards {
 		for j, n := range s.shards[i].counters() {
@@ -104,7 +104,7 @@ func (s *Counts) Numbers() []uint64 {
 }
 
 // Merge adds a snapshot to s. It returns false if the snapshot has the wrong length.
-func (s *Counts) Tell(values []uint64) bool {
+func (s *Counters) Merge(values []uint64) bool {
 	all := s.shards[0].counters()
 	if len(all) != len(values) {
 		return false
@@ -117,11 +117,11 @@ func (s *Counts) Tell(values []uint64) bool {
 
 // RequestsOf returns the total number of requests in a [Counters.Snapshot].
 func RequestsOf(values []uint64) (n uint64) {
-	for _, class := range values[:Classes] {
+	for _, class := range values[:NumClasses] {
 		n += class
 	}
 	return n
 }
 
 // BytesOf returns the bytes received plus the bytes sent in a [Counters.Snapshot].
-func BytesOf(values []uint64) uint64 { return values[Classes+2] + values[Classes+3] }
+func BytesOf(values []uint64) uint64 { return values[NumClasses+2] + values[NumClasses+3] }

@@ -8,9 +8,9 @@ import (
 // Delta is a message of /status/stream. The first contains all zones, and later ones contain only
 // the zones that changed.
 type Delta struct {
-	Seq    uint64 `json:"seq"`
-	Status Status `json:"status"`
-	Gone   []Name `json:"gone,omitempty"` // deleted or evicted since the previous message
+	Seq     uint64 `json:"seq"`
+	Status  Status `json:"status"`
+	Removed []Name `json:"gone,omitempty"` // deleted or evicted since the previous message
 }
 
 // Name identifies a zone.

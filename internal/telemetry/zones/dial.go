@@ -20,14 +20,14 @@ type Outgoing struct {
 }
 
 // TrackOutgoing records a new connection to a route on peer. The caller must close the result.
-func (s *Set) Dialed(route, peer string) *Outgoing {
+func (s *Set) TrackOutgoing(route, peer string) *Outgoing {
 	o := &Outgoing{conns: &s.conns, opened: Event{Kind: "open", ID: s.conns.ids.Add(1), Route: "to-" + route, Peer: peer}, start: time.Now()}
 	s.conns.publish(o.opened)
 	return o
 }
 
 // RecordIO counts transferred bytes. The first error becomes the close reason.
-func (o *Outgoing) Moved(in, out int, err error) {
+func (o *Outgoing) RecordIO(in, out int, err error) {
 	o.in.Add(uint64(in))
 	o.out.Add(uint64(out))
 	if err != nil {
@@ -49,7 +49,7 @@ func (o *Outgoing) Close() {
 }
 
 // WrapConn returns a connection that reports its I/O and its closing to o.
-func (o *Outgoing) Stream(c net.Conn) net.Conn { return outgoingConn{passthroughConn{c}, o} }
+func (o *Outgoing) WrapConn(c net.Conn) net.Conn { return outgoingConn{passthroughConn{c}, o} }
 
 type outgoingConn struct {
 	passthroughConn
@@ -59,21 +59,21 @@ type outgoingConn struct {
 // Read implements [net.Conn].
 func (c outgoingConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
-	c.tracker.Moved(n, 0, err)
+	c.tracker.RecordIO(n, 0, err)
 	return n, err
 }
 
 // Write implements [net.Conn].
 func (c outgoingConn) Write(p []byte) (int, error) {
 	n, err := c.Conn.Write(p)
-	c.tracker.Moved(0, n, err)
+	c.tracker.RecordIO(0, n, err)
 	return n, err
 }
 
 // ReadFrom implements [io.ReaderFrom].
 func (c outgoingConn) ReadFrom(r io.Reader) (int64, error) {
 	n, err := c.passthroughConn.ReadFrom(r)
-	c.tracker.Moved(0, int(n), err)
+	c.tracker.RecordIO(0, int(n), err)
 	return n, err
 }
 

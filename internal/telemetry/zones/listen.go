@@ -10,7 +10,7 @@ import (
 
 // WrapListener counts the connections accepted by l under route. Connections beyond limit are
 // closed immediately, which suits protocols that cannot signal overload.
-func (s *Set) Listen(l net.Listener, route string, limit int) net.Listener {
+func (s *Set) WrapListener(l net.Listener, route string, limit int) net.Listener {
 	return &listener{l, s, route, limit}
 }
 
@@ -71,13 +71,13 @@ func (c *conn) Close() error {
 
 // RecordFrom counts a request for route. from is the remote address of a connection accepted
 // through [Set.WrapListener], or the sender of a datagram.
-func (s *Set) Served(from net.Addr, route *Zone, r Request) {
+func (s *Set) RecordFrom(from net.Addr, route *Zone, r Request) {
 	if c, ok := s.byPeer.Load(from.String()); ok && from.Network() == "tcp" {
-		c.(*Connection).Done(route, r)
+		c.(*Connection).Record(route, r)
 		return
 	}
-	route.Done(r)
-	s.Zone(Filters+"@client", host(from.String())).Done(r)
+	route.Record(r)
+	s.Zone(Filters+"@client", host(from.String())).Record(r)
 }
 
 // host returns an address without its port.

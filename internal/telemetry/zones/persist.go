@@ -23,7 +23,7 @@ func (s *Set) Save(fsys vfs.FS, name string) error {
 	for _, g := range s.listGroups("") {
 		for _, z := range g.list() {
 			z.lastUsed() // refresh the timestamp, bounding its error by the save interval
-			all = append(all, savedZone{g.key(), z.name, append(z.Numbers(), z.accepted.Load(), z.refused.Load())})
+			all = append(all, savedZone{g.key(), z.name, append(z.Snapshot(), z.accepted.Load(), z.refused.Load())})
 		}
 	}
 	for _, z := range s.listCaches() {
@@ -56,12 +56,12 @@ func (s *Set) Load(fsys vfs.FS, name string) error {
 	for i := range all {
 		if all[i].group == Caches {
 			if c := s.cache(all[i].name); c != nil && len(all[i].values) == len(c.adjustment) {
-				c.restored = CacheNumbers(all[i].values)
+				c.restored = CacheStats(all[i].values)
 			}
 			continue
 		}
 		z, n := s.Zone(all[i].group, all[i].name), all[i].values
-		if l := len(n) - 2; l > 0 && z.Counts.Tell(n[:l]) {
+		if l := len(n) - 2; l > 0 && z.Counters.Merge(n[:l]) {
 			z.restored.Store(new(n[:l]))
 			z.accepted.Add(n[l])
 			z.refused.Add(n[l+1])

@@ -55,7 +55,7 @@ func (s *Set) Zone(groupName, name string) *Zone {
 }
 
 // BytesReceived returns the inbound bytes of a zone, or 0 if the zone does not exist.
-func (s *Set) Received(groupName, name string) (in uint64) {
+func (s *Set) BytesReceived(groupName, name string) (in uint64) {
 	g := s.group(groupName)
 	g.mu.RLock()
 	defer g.mu.RUnlock()

@@ -8,26 +8,26 @@ import (
 )
 
 // Phase is a component of a request's latency.
-type Part int
+type Phase int
 
 // Phases. The remainder of the latency is CPU time or contention with other requests.
 const (
-	Queue    Part = iota // waiting for a worker
-	Disk                 // chunk store I/O
-	Network              // waiting for other nodes
-	Metadata             // Raft commit and apply
+	Queue    Phase = iota // waiting for a worker
+	Disk                  // chunk store I/O
+	Network               // waiting for other nodes
+	Metadata              // Raft commit and apply
 	numPhases
 )
 
 // PhaseTimes accumulates the nanoseconds that one request spends in each phase.
-type Spent [numPhases]atomic.Int64
+type PhaseTimes [numPhases]atomic.Int64
 
 // PhaseTimesKey is the context key for a request's *[PhaseTimes].
-type SpentKey struct{}
+type PhaseTimesKey struct{}
 
 // AddPhaseTime charges d to a phase of the request in ctx, if there is one.
-func Spend(ctx context.Context, phase Part, d time.Duration) {
-	if s, ok := ctx.Value(SpentKey{}).(*Spent); ok {
+func AddPhaseTime(ctx context.Context, phase Phase, d time.Duration) {
+	if s, ok := ctx.Value(PhaseTimesKey{}).(*PhaseTimes); ok {
 		s[phase].Add(int64(d))
 	}
 }
@@ -39,21 +39,21 @@ const (
 )
 
 // SlowRequest is an entry of the slow request log. Durations are in milliseconds.
-type Slow struct {
-	Node     string  `json:"node"` // serving node
-	Time     string  `json:"time"` // completion time
-	Method   string  `json:"method"`
-	Peer     string  `json:"peer"`
-	Class    string  `json:"class"`
-	In       int64   `json:"in_bytes"`
-	Out      int64   `json:"out_bytes"`
-	Total    float64 `json:"total_ms"`
-	Queue    float64 `json:"queue_ms"`
-	Disk     float64 `json:"disk_ms"`
-	Network  float64 `json:"network_ms"`
-	Metadata float64 `json:"metadata_ms"`
-	Retries  int     `json:"retries"`
-	Retrying float64 `json:"retries_ms"`
+type SlowRequest struct {
+	Node      string  `json:"node"` // serving node
+	Time      string  `json:"time"` // completion time
+	Method    string  `json:"method"`
+	Peer      string  `json:"peer"`
+	Class     string  `json:"class"`
+	In        int64   `json:"in_bytes"`
+	Out       int64   `json:"out_bytes"`
+	Total     float64 `json:"total_ms"`
+	Queue     float64 `json:"queue_ms"`
+	Disk      float64 `json:"disk_ms"`
+	Network   float64 `json:"network_ms"`
+	Metadata  float64 `json:"metadata_ms"`
+	Retries   int     `json:"retries"`
+	RetryTime float64 `json:"retries_ms"`
 }
 
 // Retries describes a client's earlier attempts at the current request.
@@ -65,7 +65,7 @@ type Retries struct {
 // slowLog is a ring of recent slow requests.
 type slowLog struct {
 	mu       sync.Mutex
-	ring     []Slow // ring[next] is the oldest
+	ring     []SlowRequest // ring[next] is the oldest
 	next     int
 	second   int64 // current rate limit window, in Unix seconds
 	inWindow int
@@ -73,7 +73,7 @@ type slowLog struct {
 }
 
 // RecordSlow adds a request to the slow log. Requests above the rate limit are only counted.
-func (s *Set) NoteSlow(method, peer string, r *Request, phases *Spent, retries Retries) {
+func (s *Set) RecordSlow(method, peer string, r *Request, phases *PhaseTimes, retries Retries) {
 	l, now := &s.slow, time.Now()
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -84,10 +84,10 @@ func (s *Set) NoteSlow(method, peer string, r *Request, phases *Spent, retries R
 	if l.inWindow++; l.inWindow > maxSlowPerSecond {
 		return
 	}
-	ms := func(p Part) float64 { return msecs(time.Duration(phases[p].Load())) }
-	x := Slow{
+	ms := func(p Phase) float64 { return msecs(time.Duration(phases[p].Load())) }
+	x := SlowRequest{
 		Time: now.UTC().Format(time.RFC3339Nano), Method: method, Peer: peer, Class: r.Class.String(), In: r.In, Out: r.Out, Total: msecs(retries.Elapsed + r.Elapsed),
-		Queue: ms(Queue), Disk: ms(Disk), Network: ms(Network), Metadata: ms(Metadata), Retries: retries.Count, Retrying: msecs(retries.Elapsed),
+		Queue: ms(Queue), Disk: ms(Disk), Network: ms(Network), Metadata: ms(Metadata), Retries: retries.Count, RetryTime: msecs(retries.Elapsed),
 	}
 	if len(l.ring) < maxSlowRequests {
 		l.ring = append(l.ring, x)
@@ -99,8 +99,8 @@ func (s *Set) NoteSlow(method, peer string, r *Request, phases *Spent, retries R
 
 // SlowReport is the response of /status/slow.
 type SlowReport struct {
-	Total    uint64 `json:"total"`    // slow requests since startup
-	Requests []Slow `json:"requests"` // newest first
+	Total    uint64        `json:"total"`    // slow requests since startup
+	Requests []SlowRequest `json:"requests"` // newest first
 }
 
 // SlowReport returns the most recent slow requests, attributed to node.
@@ -108,7 +108,7 @@ func (s *Set) SlowReport(node string) SlowReport {
 	l := &s.slow
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	r := SlowReport{l.total, make([]Slow, 0, len(l.ring))}
+	r := SlowReport{l.total, make([]SlowRequest, 0, len(l.ring))}
 	for i := range l.ring {
 		r.Requests = append(r.Requests, l.ring[(l.next+len(l.ring)-1-i)%len(l.ring)])
 		r.Requests[i].Node = node

@@ -94,7 +94,7 @@ type cacheStatus struct {
 }
 
 // vtsClass maps each class to the HTTP status class that vts consumers expect.
-var vtsClass = [Classes]string{"2xx", "4xx", "4xx", "3xx", "5xx", "5xx"}
+var vtsClass = [NumClasses]string{"2xx", "4xx", "4xx", "3xx", "5xx", "5xx"}
 
 func msecs(d time.Duration) float64 { return float64(d.Microseconds()) / 1000 }
 
@@ -118,7 +118,7 @@ func (z *Zone) status() zoneStatus {
 	s := zoneStatus{Requests: z.Requests(), Active: z.conns.Load(), Accepted: z.accepted.Load(), Refused: z.refused.Load(), Responses: map[string]uint64{"1xx": 0, "2xx": 0, "3xx": 0, "4xx": 0, "5xx": 0}}
 	s.Handled = s.Accepted
 	s.In, s.Out = z.bytes()
-	for c := range Classes {
+	for c := range NumClasses {
 		n := z.requestsByClass(c)
 		s.Responses[vtsClass[c]] += n
 		s.Responses[c.String()] = n
@@ -161,8 +161,8 @@ func (s *Set) Status(host, version string, describe func(addr string) Peer) Stat
 	for _, z := range s.listCaches() {
 		n, c := z.stats(), cacheStatus{Responses: map[string]uint64{}}
 		c.MaxSize, c.UsedSize = z.size()
-		c.In, c.Out = n[In], n[Out]
-		for status := range Statuses {
+		c.In, c.Out = n[CacheIn], n[CacheOut]
+		for status := range NumCacheStatuses {
 			c.Responses[status.String()] = n[status]
 		}
 		r.CacheZones[z.name] = c

@@ -8,7 +8,7 @@ import (
 // those of [Set.Collector].
 type Totals struct {
 	Kind, Group, Name string
-	Requests          [Classes]uint64
+	Requests          [NumClasses]uint64
 	In, Out           uint64 // bytes
 
 	zone *Zone
@@ -21,7 +21,7 @@ func (s *Set) Totals() []Totals {
 		for _, z := range g.list() {
 			t := Totals{Kind: g.kind, Group: g.name, Name: z.name, zone: z}
 			counts := z.sinceStart()
-			for class := range Classes {
+			for class := range NumClasses {
 				t.Requests[class] = counts.requestsByClass(class)
 			}
 			t.In, t.Out = counts.bytes()
@@ -42,8 +42,8 @@ func (t Totals) ResponseHistogram(d *prometheus.Desc, labels ...string) promethe
 }
 
 // CacheTotals returns the counters of each cache since startup, by cache name.
-func (s *Set) CacheTotals() map[string]CacheNumbers {
-	all := map[string]CacheNumbers{}
+func (s *Set) CacheTotals() map[string]CacheStats {
+	all := map[string]CacheStats{}
 	for _, z := range s.listCaches() {
 		all[z.name] = z.sinceStart()
 	}

@@ -19,16 +19,16 @@ type Class uint8
 
 // Outcome classes.
 const (
-	OK      Class = iota // success
-	Client               // invalid request, such as ENOENT or EEXIST
-	Denied               // permission denied or quota exceeded
-	Retry                // busy or redirected; the client should retry
-	Broken               // server or disk failure
-	Timeout              // no response
-	Classes
+	OK          Class = iota // success
+	ClientError              // invalid request, such as ENOENT or EEXIST
+	Denied                   // permission denied or quota exceeded
+	Retry                    // busy or redirected; the client should retry
+	ServerError              // server or disk failure
+	Timeout                  // no response
+	NumClasses
 )
 
-var classNames = [Classes]string{"ok", "client", "denied", "retry", "broken", "timeout"}
+var classNames = [NumClasses]string{"ok", "client", "denied", "retry", "broken", "timeout"}
 
 // String returns the name used in metric labels and JSON.
 func (c Class) String() string { return classNames[c] }
@@ -41,9 +41,9 @@ func ClassOf(e syscall.Errno) Class {
 	case syscall.EACCES, syscall.EPERM, syscall.EDQUOT:
 		return Denied
 	case syscall.EIO, syscall.ENOSPC:
-		return Broken
+		return ServerError
 	}
-	return Client
+	return ClientError
 }
 
 // Request describes a completed request.
@@ -110,7 +110,7 @@ func (l *sampleRing) average(nowMs int64) time.Duration {
 
 // Zone holds the statistics of one server, peer, user or other named entity.
 type Zone struct {
-	Counts
+	Counters
 	group               *group
 	removed             atomic.Bool              // evicted or deleted from the group
 	restored            atomic.Pointer[[]uint64] // share of the counters that was loaded from disk
@@ -125,7 +125,7 @@ type Zone struct {
 }
 
 // Record counts a request that has just completed.
-func (z *Zone) Done(r Request) {
+func (z *Zone) Record(r Request) {
 	if z.removed.Load() {
 		z = z.group.getOrInsert(z.name, z)
 	}
@@ -145,13 +145,13 @@ func (z *Zone) Done(r Request) {
 
 // Merge adds a [Counters.Snapshot] from another process. It returns false if the snapshot has the
 // wrong length.
-func (z *Zone) Tell(values []uint64) bool {
-	if !z.Counts.Tell(values) {
+func (z *Zone) Merge(values []uint64) bool {
+	if !z.Counters.Merge(values) {
 		return false
 	}
 	now := time.Now().UnixMilli()
 	if n := RequestsOf(values); n > 0 {
-		z.requests.add(time.Duration(values[Classes]/n), now)
+		z.requests.add(time.Duration(values[NumClasses]/n), now)
 	}
 	z.used.Store(now)
 	return true
@@ -167,20 +167,20 @@ func (z *Zone) lastUsed() int64 {
 }
 
 // MeanLatency returns the weighted mean latency over the last minute.
-func (z *Zone) Mean() time.Duration { return z.requests.average(time.Now().UnixMilli()) }
+func (z *Zone) MeanLatency() time.Duration { return z.requests.average(time.Now().UnixMilli()) }
 
 // sinceStart returns the counters without the restored values, for export as metrics. A restored
 // counter would decrease after a crash, and PromQL would treat its whole value as an increase.
-func (z *Zone) sinceStart() *Counts {
+func (z *Zone) sinceStart() *Counters {
 	restored := z.restored.Load()
 	if restored == nil {
-		return &z.Counts
+		return &z.Counters
 	}
-	local, c := z.Numbers(), &Counts{}
+	local, c := z.Snapshot(), &Counters{}
 	for i, n := range *restored {
 		local[i] -= min(n, local[i])
 	}
-	c.Tell(local)
+	c.Merge(local)
 	return c
 }
 

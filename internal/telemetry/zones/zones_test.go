@@ -12,7 +12,7 @@ func TestZoneCounts(t *testing.T) {
 	s := New(10)
 	z := s.Zone(Upstreams+"@chains", "a:1")
 	for i := range 100 {
-		z.Done(Request{In: 10, Out: 1, Class: Class(i % 2), Elapsed: time.Duration(i) * time.Millisecond, Response: time.Millisecond})
+		z.Record(Request{In: 10, Out: 1, Class: Class(i % 2), Elapsed: time.Duration(i) * time.Millisecond, Response: time.Millisecond})
 	}
 	st := s.Status("host", "v", func(string) Peer { return Peer{Node: "n", Up: true} })
 	if p := st.UpstreamZones["chains"]; len(p) != 1 || p[0].Requests != 100 || p[0].In != 1000 || p[0].Out != 100 || p[0].Responses["ok"] != 50 ||
@@ -49,7 +49,7 @@ func TestGroupsAreBounded(t *testing.T) {
 	s := New(3)
 	for i := range 10 {
 		z := s.Zone(Filters+"@user", fmt.Sprint(i))
-		z.Done(Request{})
+		z.Record(Request{})
 		z.used.Store(int64(i)) // simulate the passage of time
 		s.Zone(Filters+"@user", "0").used.Store(1 << 40)
 	}
@@ -62,13 +62,13 @@ func TestGroupsAreBounded(t *testing.T) {
 func TestSaveLoad(t *testing.T) {
 	disk := memfs.New()
 	s := New(10)
-	s.Zone(Servers, "rpc").Done(Request{In: 5, Elapsed: time.Second})
-	s.Zone(Filters+"@user", "1000").Done(Request{Out: 7})
+	s.Zone(Servers, "rpc").Record(Request{In: 5, Elapsed: time.Second})
+	s.Zone(Filters+"@user", "1000").Record(Request{Out: 7})
 	if err := s.Save(disk, "zones"); err != nil {
 		t.Fatal(err)
 	}
 	loaded := New(10)
-	loaded.Zone(Servers, "rpc").Done(Request{In: 1})
+	loaded.Zone(Servers, "rpc").Record(Request{In: 1})
 	if err := loaded.Load(disk, "zones"); err != nil {
 		t.Fatal(err)
 	}
@@ -92,7 +92,7 @@ func TestControl(t *testing.T) {
 	s := New(10)
 	for _, group := range []string{Servers, Upstreams + "@chains", Upstreams + "@metadata", Filters + "@user"} {
 		for _, name := range []string{"a", "b"} {
-			s.Zone(group, name).Done(Request{})
+			s.Zone(group, name).Record(Request{})
 		}
 	}
 	for _, tt := range []struct {
@@ -120,7 +120,7 @@ func BenchmarkRecord(b *testing.B) {
 	z := New(1).Zone(Servers, "rpc")
 	b.RunParallel(func(pb *testing.PB) {
 		for pb.Next() {
-			z.Done(Request{In: 100, Out: 100, Elapsed: 50 * time.Microsecond})
+			z.Record(Request{In: 100, Out: 100, Elapsed: 50 * time.Microsecond})
 		}
 	})
 }

@@ -19,9 +19,9 @@ import (
 type API struct {
 	Set           *zones.Set
 	Host, Version string
-	Describe      func(addr string) zones.Peer
+	DescribePeer  func(addr string) zones.Peer
 	// Authorize reports whether a request may reset or delete zones. Nil allows all requests.
-	MayChange func(*http.Request) bool
+	Authorize func(*http.Request) bool
 }
 
 // Handler returns the handler for the /status/ endpoints.
@@ -36,7 +36,7 @@ func (a *API) Handler() http.Handler {
 	return mux
 }
 
-func (a *API) status() zones.Status { return a.Set.Status(a.Host, a.Version, a.Describe) }
+func (a *API) status() zones.Status { return a.Set.Status(a.Host, a.Version, a.DescribePeer) }
 
 func writeJSON(w http.ResponseWriter, v any) {
 	w.Header().Set("Content-Type", "application/json")
@@ -76,7 +76,7 @@ func (a *API) handleControl(w http.ResponseWriter, r *http.Request) {
 	case r.Method != http.MethodPost:
 		http.Error(w, cmd+" requires POST", http.StatusMethodNotAllowed)
 		return
-	case a.MayChange != nil && !a.MayChange(r):
+	case a.Authorize != nil && !a.Authorize(r):
 		http.Error(w, cmd+" requires administrator privileges", http.StatusForbidden)
 		return
 	}

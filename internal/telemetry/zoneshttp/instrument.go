@@ -37,7 +37,7 @@ func InstrumentServer(s *zones.Set, server *http.Server, route string, limit int
 			if c.hijacked || w.Header().Get("Content-Type") == "text/event-stream" {
 				q.Elapsed = 0 // the lifetime of a stream is not latency
 			}
-			if c.Done(z, q); c.hijacked {
+			if c.Record(z, q); c.hijacked {
 				c.Close("stream ended")
 			}
 		}()
@@ -81,9 +81,9 @@ func classOfStatus(code int) zones.Class {
 	case code == http.StatusGatewayTimeout || code == http.StatusRequestTimeout:
 		return zones.Timeout
 	case code < 500:
-		return zones.Client
+		return zones.ClientError
 	}
-	return zones.Broken
+	return zones.ServerError
 }
 
 type countingReader struct {
@@ -138,7 +138,7 @@ func InstrumentTransport(s *zones.Set, upstream string, next http.RoundTripper) 
 		if err == nil {
 			q.In, q.Class = max(resp.ContentLength, 0), classOfStatus(resp.StatusCode)
 		}
-		s.Zone(zones.Upstreams+"@"+upstream, r.URL.Host).Done(q)
+		s.Zone(zones.Upstreams+"@"+upstream, r.URL.Host).Record(q)
 		return resp, err
 	})
 }

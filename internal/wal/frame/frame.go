@@ -12,8 +12,8 @@ import (
 
 // Sizes in bytes.
 const (
-	Head  = 16
-	Align = 8
+	HeaderSize = 16
+	Align      = 8
 )
 
 // Offsets of the header fields, which are little-endian.
@@ -30,7 +30,7 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 // write that will contain it.
 func Seal(b []byte, at int, writeOffset int64) []byte {
 	f := b[at:]
-	binary.LittleEndian.PutUint32(f[lengthField:], uint32(len(f)-Head))
+	binary.LittleEndian.PutUint32(f[lengthField:], uint32(len(f)-HeaderSize))
 	binary.LittleEndian.PutUint64(f[writeOffsetField:], uint64(writeOffset))
 	binary.LittleEndian.PutUint32(f[checksumField:], crc32.Checksum(f[writeOffsetField:], castagnoli))
 	var zeros [Align]byte
@@ -39,22 +39,22 @@ func Seal(b []byte, at int, writeOffset int64) []byte {
 
 // Decode returns the record of the frame at the start of b, which was read at file offset at. The
 // result aliases b. It is nil unless the frame is valid and its write began at or after earliest.
-func Open(b []byte, earliest, at int64) []byte {
-	if len(b) < Head {
+func Decode(b []byte, earliest, at int64) []byte {
+	if len(b) < HeaderSize {
 		return nil
 	}
 	n := int64(binary.LittleEndian.Uint32(b[lengthField:]))
 	writeOffset := int64(binary.LittleEndian.Uint64(b[writeOffsetField:]))
-	if n == 0 || n > int64(len(b)-Head) || writeOffset < earliest || writeOffset > at ||
-		crc32.Checksum(b[writeOffsetField:Head+n], castagnoli) != binary.LittleEndian.Uint32(b[checksumField:]) {
+	if n == 0 || n > int64(len(b)-HeaderSize) || writeOffset < earliest || writeOffset > at ||
+		crc32.Checksum(b[writeOffsetField:HeaderSize+n], castagnoli) != binary.LittleEndian.Uint32(b[checksumField:]) {
 		return nil
 	}
-	return b[Head : Head+n]
+	return b[HeaderSize : HeaderSize+n]
 }
 
 // WriteOffset returns the file offset of the write that contained the valid frame at the start of
 // b.
-func Written(b []byte) int64 { return int64(binary.LittleEndian.Uint64(b[writeOffsetField:])) }
+func WriteOffset(b []byte) int64 { return int64(binary.LittleEndian.Uint64(b[writeOffsetField:])) }
 
 // Size returns the framed size in bytes of an n-byte record.
-func Bytes(n int) int64 { return int64(Head+n+Align-1) &^ (Align - 1) }
+func Size(n int) int64 { return int64(HeaderSize+n+Align-1) &^ (Align - 1) }

@@ -80,7 +80,7 @@ func (s *Server) Close() error {
 // Run serves queries until ctx is done.
 func (s *Server) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
-	for _, server := range []*dns.Server{{Listener: s.cfg.Zones.Listen(s.tcp, zoneName, s.cfg.MaxConns)}, {PacketConn: s.udp}} {
+	for _, server := range []*dns.Server{{Listener: s.cfg.Zones.WrapListener(s.tcp, zoneName, s.cfg.MaxConns)}, {PacketConn: s.udp}} {
 		server.Handler, server.MsgAcceptFunc = s, s.accept
 		g.Go(func() error {
 			if err := server.ActivateAndServe(); err != nil && ctx.Err() == nil {

@@ -59,10 +59,10 @@ var classes = map[int]zones.Class{dns.RcodeSuccess: zones.OK, dns.RcodeRefused: 
 func (s *stats) recordQuery(w dns.ResponseWriter, r *dns.Msg, code int, q zones.Request) {
 	class, ok := classes[code]
 	if !ok {
-		class = zones.Client
+		class = zones.ClientError
 	}
 	q.Class = class
-	s.zones.Served(w.RemoteAddr(), s.zone, q)
+	s.zones.RecordFrom(w.RemoteAddr(), s.zone, q)
 	kind := "other"
 	if t := r.Question[0].Qtype; slices.Contains(trackedTypes, t) {
 		kind = dns.TypeToString[t]
@@ -154,7 +154,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
 			st.Errors += n
 		}
 	}
-	st.Mean, st.Hits = s.stats.zone.Mean().Seconds()*1000, s.stats.hits.Load()
+	st.Mean, st.Hits = s.stats.zone.MeanLatency().Seconds()*1000, s.stats.hits.Load()
 	st.Names = slices.AppendSeq(st.Names, maps.Values(s.stats.names))
 	s.stats.mu.Unlock()
 	slices.SortFunc(st.Names, func(a, b Name) int { return cmp.Or(cmp.Compare(b.Count, a.Count), cmp.Compare(a.Name, b.Name)) })
