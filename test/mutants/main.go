@@ -4,7 +4,6 @@
 package main
 
 import (
-	"bytes"
 	"encoding/json"
 	"fmt"
 	"os"
@@ -26,6 +25,10 @@ func main() {
 	chosen := slices.DeleteFunc(slices.Clone(mutants), func(m mutant) bool {
 		return len(os.Args) > 1 && !slices.ContainsFunc(os.Args[1:], func(word string) bool { return strings.Contains(m.bug, word) })
 	})
+	if len(chosen) == 0 {
+		fmt.Fprintf(os.Stderr, "mutants: no description matches %q\n", os.Args[1:])
+		os.Exit(1)
+	}
 	found := 0
 	for _, m := range chosen {
 		verdict, err := m.check()
@@ -35,7 +38,7 @@ func main() {
 		if verdict {
 			found++
 		}
-		fmt.Printf("%-55s %-35s detected: %v\n", m.bug, m.test, verdict)
+		fmt.Printf("%-60s %-40s detected: %v\n", m.bug, m.test, verdict)
 	}
 	fmt.Printf("mutants detected: %d/%d\n", found, len(chosen))
 	if found < len(chosen) {
@@ -43,10 +46,14 @@ func main() {
 	}
 }
 
-// check reports whether the test detects the bug. It returns an error if the test also fails on
-// unmodified source.
+// check reports whether the test detects the bug. It returns an error if the test is missing, is
+// skipped, or also fails on unmodified source.
 func (m *mutant) check() (found bool, err error) {
-	if ok, out := m.run(); !ok {
+	passed, out, err := m.run()
+	if err != nil {
+		return false, err
+	}
+	if !passed {
 		return false, fmt.Errorf("%s fails without the bug:\n%s", m.test, out)
 	}
 	dir, err := os.MkdirTemp("", "benchfs-mutant")
@@ -58,11 +65,11 @@ func (m *mutant) check() (found bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	ok, out := m.run("-overlay=" + overlay)
-	if !ok && !bytes.Contains(out, []byte("--- FAIL: "+m.test)) && !bytes.Contains(out, []byte("panic: ")) {
-		return false, fmt.Errorf("the test did not run:\n%s", out)
+	passed, _, err = m.run("-overlay=" + overlay)
+	if err != nil {
+		return false, err
 	}
-	return !ok, nil
+	return !passed, nil
 }
 
 // writeOverlay writes the mutated source and a build overlay to dir and returns the overlay's path.
@@ -90,11 +97,33 @@ func (m *mutant) writeOverlay(dir string) (overlay string, err error) {
 	return overlay, os.WriteFile(overlay, text, 0o644)
 }
 
-func (m *mutant) run(flags ...string) (ok bool, out []byte) {
-	cmd := exec.Command("go", "test", "-tags=netgo,osusergo,failpoints", "-vet=off", "-timeout=2m", "-run=^"+m.test+"$", m.pkg)
-	if len(flags) > 0 { // GOFLAGS also applies to binaries that the test builds
-		cmd.Env = append(os.Environ(), "GOFLAGS="+os.Getenv("GOFLAGS")+" -count=1 "+strings.Join(flags, " "))
+// run runs the mutant's test with extra build flags. It returns an error if the test is skipped,
+// does not exist or does not compile.
+func (m *mutant) run(flags ...string) (passed bool, out []byte, err error) {
+	cmd := exec.Command("go", "test", "-v", "-tags=netgo,osusergo,failpoints", "-vet=off", "-timeout=2m", "-run=^"+m.test+"$", m.pkg)
+	cmd.Env = os.Environ()
+	if strings.HasPrefix(m.test, "TestKernel") {
+		cmd.Env = append(cmd.Env, "BENCHFS_TEST_KERNEL=1")
 	}
-	out, err := cmd.CombinedOutput()
-	return err == nil, out
+	if len(flags) > 0 { // GOFLAGS also applies to binaries that the test builds
+		cmd.Env = append(cmd.Env, "GOFLAGS="+os.Getenv("GOFLAGS")+" -count=1 "+strings.Join(flags, " "))
+	}
+	out, err = cmd.CombinedOutput()
+	passed, err = parseResult(m.test, string(out), err == nil)
+	return passed, out, err
+}
+
+// parseResult interprets the output of "go test -v" for one top-level test. A panic, which includes
+// a timeout, counts as a failure.
+func parseResult(test, out string, exitOK bool) (passed bool, err error) {
+	reported := func(status string) bool { return strings.Contains(out, "--- "+status+": "+test+" (") }
+	switch {
+	case reported("SKIP"):
+		return false, fmt.Errorf("%s was skipped:\n%s", test, out)
+	case exitOK && reported("PASS"):
+		return true, nil
+	case !exitOK && (reported("FAIL") || strings.Contains(out, "panic: ")):
+		return false, nil
+	}
+	return false, fmt.Errorf("%s did not run:\n%s", test, out)
 }

@@ -1,21 +1,83 @@
 package main
 
 import (
+	"os"
+	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 )
 
-// TestMutants plants the bugs whose tests are quick. 'make mutants' plants all.
+// TestMutants checks the mutants whose tests are fast. 'make mutants' checks all of them.
 func TestMutants(t *testing.T) {
 	t.Chdir("../..")
-	for _, m := range mutants {
-		if !slices.Contains([]string{"./vfs", "./placement", "./replica"}, m.pkg) || m.test == "TestExplore" && m.bug != oneOfTheChain {
-			continue
+	// TestExplore is slow, so only one of its mutants runs here.
+	const exploreBug = "a write is acknowledged without being replicated"
+	if !slices.ContainsFunc(mutants, func(m mutant) bool { return m.bug == exploreBug }) {
+		t.Errorf("no mutant has the description %q", exploreBug)
+	}
+	for _, pkg := range []string{"./internal/vfs", "./internal/cluster/placement", "./internal/replication"} {
+		selected := 0
+		for _, m := range mutants {
+			if m.pkg != pkg || m.test == "TestExplore" && m.bug != exploreBug {
+				continue
+			}
+			selected++
+			if found, err := m.check(); err != nil {
+				t.Errorf("%s: %v", m.bug, err)
+			} else if !found {
+				t.Errorf("%s: not detected by %s", m.bug, m.test)
+			}
 		}
-		if found, err := m.check(); err != nil || !found {
-			t.Errorf("%s does not notice that %s: %v", m.test, m.bug, err)
+		if selected == 0 {
+			t.Errorf("no mutant selected in %s", pkg)
 		}
 	}
 }
 
-const oneOfTheChain = "a write is answered before the other copies have it"
+// TestListMatchesSource checks that each mutant's snippet occurs exactly once and its test exists.
+func TestListMatchesSource(t *testing.T) {
+	t.Chdir("../..")
+	dir := t.TempDir()
+	for _, m := range mutants {
+		if _, err := m.writeOverlay(dir); err != nil {
+			t.Errorf("%s: %v", m.bug, err)
+		}
+		if !hasTest(t, m.pkg, m.test) {
+			t.Errorf("%s: %s has no function %s", m.bug, m.pkg, m.test)
+		}
+	}
+}
+
+func hasTest(t *testing.T, pkg, test string) bool {
+	t.Helper()
+	files, err := filepath.Glob(filepath.Join(pkg, "*_test.go"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return slices.ContainsFunc(files, func(file string) bool {
+		source, err := os.ReadFile(file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return strings.Contains(string(source), "\nfunc "+test+"(")
+	})
+}
+
+func TestParseResult(t *testing.T) {
+	for _, c := range []struct {
+		out                     string
+		exitOK, passed, wantErr bool
+	}{
+		{out: "--- PASS: TestA (0.00s)", exitOK: true, passed: true},
+		{out: "--- FAIL: TestA (0.00s)"},
+		{out: "panic: test timed out after 2m0s"},
+		{out: "--- SKIP: TestA (0.00s)", exitOK: true, wantErr: true},
+		{out: "testing: warning: no tests to run\nPASS", exitOK: true, wantErr: true},
+		{out: "FAIL\tpkg [build failed]", wantErr: true},
+	} {
+		if passed, err := parseResult("TestA", c.out, c.exitOK); passed != c.passed || (err != nil) != c.wantErr {
+			t.Errorf("parseResult(%q) = %v, %v; want %v, error: %v", c.out, passed, err, c.passed, c.wantErr)
+		}
+	}
+}
