@@ -39,7 +39,7 @@ func (n *Node) routes() http.Handler {
 type healthReply struct {
 	NodeID  string        `json:"node_id"`
 	Status  string        `json:"status"` // starting, ok, degraded
-	Trouble string        `json:"trouble,omitempty"`
+	Problem string        `json:"problem,omitempty"`
 	Uptime  float64       `json:"uptime_secs"`
 	Cluster string        `json:"cluster_id"`
 	Leader  string        `json:"leader"`
@@ -69,7 +69,7 @@ func (n *Node) serveHealth(w http.ResponseWriter, _ *http.Request) {
 	}
 	health.Cache.Entries = n.meta.CacheLen()
 	health.Cache.BuffersMapped, health.Cache.BuffersInUse = bufpool.Stats()
-	health.Status, health.Trouble = n.member.Health()
+	health.Status, health.Problem = n.member.Health()
 	monitor.WriteJSON(w, health)
 }
 

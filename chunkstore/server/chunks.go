@@ -46,7 +46,7 @@ func (s *Server) writeChunk(ctx context.Context, r *wire.WriteChunkRequest, body
 	if body == nil || r.Off < 0 || r.Off+int64(len(body.B)) > int64(r.Layout.ChunkBytes) {
 		return nil, nil, wire.Fail(syscall.EINVAL)
 	}
-	reply, err := t.changeReply(t.Mutate(ctx, &r.ChunkAddr, r.RequestID, wire.ChangeWrite, r.Off, 0, body.B))
+	reply, err := t.mutationReply(t.Mutate(ctx, &r.ChunkAddr, r.RequestID, wire.ChangeWrite, r.Off, 0, body.B))
 	return reply, nil, err
 }
 
@@ -75,7 +75,7 @@ func (s *Server) punchChunk(ctx context.Context, r *wire.PunchChunkRequest) (*wi
 	if exists, err := chunkExists(ctx, t, &r.ChunkAddr); !exists {
 		return &wire.MutationReply{}, err
 	}
-	return t.changeReply(t.Mutate(ctx, &r.ChunkAddr, r.RequestID, wire.ChangePunch, r.Off, r.Len, nil))
+	return t.mutationReply(t.Mutate(ctx, &r.ChunkAddr, r.RequestID, wire.ChangePunch, r.Off, r.Len, nil))
 }
 
 // chunkExists reports whether the target stores the chunk. It returns an error if the target cannot

@@ -39,7 +39,7 @@ func (s *Server) repairLoop(ctx context.Context, t *target) error {
 		t.probeDisk(s.storage.cfg.FS)
 		s.repairCorrupt(ctx, t)
 		if err := t.RequestReconcile(ctx, s.layoutOf); err != nil && ctx.Err() == nil {
-			s.cfg.Log.Debug("replica reconciliation incomplete; will retry", zap.Error(err))
+			s.cfg.Log.Debug("cannot reconcile uncommitted chunk writes with the chain head; will retry", zap.Error(err))
 		}
 		synced := s.resync(ctx, t)
 		if m := s.cfg.Meta.Map(); synced && m.Epoch != swept {
@@ -83,7 +83,7 @@ func (s *Server) repairCorrupt(ctx context.Context, t *target) {
 func (s *Server) reportSynced(ctx context.Context, report *command.Synced) {
 	_, leader := s.cfg.Meta.Leader()
 	if _, err := rpc.Call(ctx, s.cfg.RPC, leader, wire.Synced, report); err != nil {
-		s.cfg.Log.Debug("cannot report resync state to the leader; will retry", zap.Error(err))
+		s.cfg.Log.Debug("cannot report resynced or corrupt replicas to the leader; will retry", zap.Error(err))
 	}
 }
 

@@ -138,7 +138,7 @@ func (s *Server) scrubLoop(ctx context.Context, t *target) error {
 		limit := rate.NewLimiter(rate.Limit(cfg.ScrubMBPerSec<<20), 1<<20)
 		t.scrubber.begin(limit, t.disk.Usage().Chunks)
 		r := t.scrubber.end(t.scrubAll(ctx, limit))
-		t.log.Info("scrub complete", zap.Int64("chunks", r.Done), zap.Int64("damaged", r.Corrupt), zap.String("error", r.Error))
+		t.log.Info("scrub complete", zap.Int64("chunks", r.Done), zap.Int64("corrupt", r.Corrupt), zap.String("error", r.Error))
 	}
 }
 

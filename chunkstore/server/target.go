@@ -86,8 +86,8 @@ func (t *target) changeError(err error) error {
 // failBeforeReply drops the response to a mutation that all replicas have applied.
 var failBeforeReply = failpoint.New("chunk.change.before-answer")
 
-// changeReply builds the response to a client's mutation.
-func (t *target) changeReply(err error) (*wire.MutationReply, error) {
+// mutationReply builds the response to a client's mutation.
+func (t *target) mutationReply(err error) (*wire.MutationReply, error) {
 	if err == nil && failBeforeReply.Pass() != nil {
 		return nil, wire.Busy("response dropped by failpoint")
 	}

@@ -24,23 +24,23 @@ type Status struct {
 	Epoch      uint64      `json:"epoch"`      // version of the cluster map
 	Nodes      []Node      `json:"nodes"`
 	Groups     GroupHealth `json:"placement_groups"`
-	Resync     Resync      `json:"copying"`
+	Resync     Resync      `json:"resync"`
 }
 
 // GroupHealth counts the placement groups that are not clean, over all replication factors.
 type GroupHealth struct {
-	Moving      int `json:"moving"`  // not yet on their intended targets
-	Degraded    int `json:"short"`   // with fewer live replicas than the replication factor
-	Unavailable int `json:"lost"`    // with no live replica
-	Resyncing   int `json:"copying"` // copying data now
-	Stuck       int `json:"stuck"`   // moving, but blocked by an unreachable target
+	Moving      int `json:"moving"`    // not yet on their intended targets
+	Degraded    int `json:"degraded"`  // with fewer live replicas than the replication factor
+	Unavailable int `json:"lost"`      // with no live replica
+	Resyncing   int `json:"resyncing"` // copying data now
+	Stuck       int `json:"stuck"`     // moving, but blocked by an unreachable target
 }
 
 // Resync is the progress of re-replication and rebalancing.
 type Resync struct {
 	Done  int64 `json:"done_bytes"` // bytes compared, and copied if they differed
 	Total int64 `json:"total_bytes"`
-	Left  int64 `json:"left_secs"` // estimated seconds until all placement groups are clean
+	Left  int64 `json:"remaining_secs"` // estimated seconds until all placement groups are clean
 }
 
 // Node describes a cluster member. Capacity, Used and Chunks are sums over its targets.
@@ -52,7 +52,7 @@ type Node struct {
 	// Role is "leader", "voter" or "follower" (non-voting), or empty if there is no leader.
 	Role string `json:"role"`
 	// Problem explains why the node is not serving. It is set only if there is no leader.
-	Problem  string   `json:"trouble,omitempty"`
+	Problem  string   `json:"problem,omitempty"`
 	Capacity int64    `json:"capacity_bytes"`
 	Used     int64    `json:"used_bytes"`
 	Chunks   int64    `json:"chunks"`
@@ -116,7 +116,7 @@ func newStatus(r *wire.Report) *Status {
 	g := r.Chains
 	s := &Status{
 		ClusterID: r.ID, Durability: r.Durability, Leader: r.Leader, Epoch: r.Epoch, Nodes: []Node{},
-		Groups: GroupHealth{Moving: g.Moving, Degraded: g.Degraded, Unavailable: g.Lost, Resyncing: g.Copying, Stuck: g.Stuck},
+		Groups: GroupHealth{Moving: g.Moving, Degraded: g.Degraded, Unavailable: g.Lost, Resyncing: g.Resyncing, Stuck: g.Stuck},
 		Resync: Resync{Done: r.Resync.Done, Total: r.Resync.Total, Left: r.Resync.Left},
 	}
 	for _, n := range r.Nodes {

@@ -53,7 +53,7 @@ func layoutGetCommand(a *app) *cobra.Command {
 
 func orDefault(n int64) string {
 	if n == 0 {
-		return "as the cluster's"
+		return "default"
 	}
 	return humanSize(n)
 }

@@ -33,8 +33,8 @@ if a corrupt chunk has no healthy replica.`,
 // scrubSummary is the output of scrub --wait --json, summed over all nodes.
 type scrubSummary struct {
 	Chunks        int64 `json:"chunks"`
-	Corrupt       int64 `json:"damaged"`
-	Unrecoverable int64 `json:"without_good_copy"`
+	Corrupt       int64 `json:"corrupt"`
+	Unrecoverable int64 `json:"unrecoverable"`
 }
 
 // scrub starts a scrub on all nodes. If wait is set, it waits and prints the result.

@@ -59,7 +59,7 @@ type Setting struct {
 type Machine struct {
 	Host    string  `json:"host"`
 	Kernel  string  `json:"kernel"`
-	CPUs    int     `json:"processors"`
+	CPUs    int     `json:"cpus"`
 	Load    float64 `json:"load"` // one-minute load average before the run
 	Version string  `json:"version"`
 }

@@ -58,7 +58,7 @@ func (b Suite) Run(ctx context.Context) (*Report, error) {
 	all.Settings = []Setting{
 		{"easy data", fmt.Sprint(b.Size)},
 		{"hard data", fmt.Sprint(b.Size / 4)},
-		{"files of each client", fmt.Sprint(b.Files)},
+		{"files per client", fmt.Sprint(b.Files)},
 		{"clients", fmt.Sprint(b.Clients)},
 		{"repetitions", fmt.Sprint(b.Repeat)},
 		{"warm-up", fmt.Sprint(b.Warmup)},

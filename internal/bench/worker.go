@@ -14,7 +14,7 @@ import (
 // workerRequest is a JSON line from the coordinator to a client. The first sets the location. Each
 // later job is followed by Go once all clients are ready.
 type workerRequest struct {
-	Location *Location `json:"place,omitempty"`
+	Location *Location `json:"location,omitempty"`
 	Job      *Job      `json:"job,omitempty"`
 	Go       bool      `json:"go,omitempty"`
 }

@@ -26,10 +26,10 @@ type chunkFault struct {
 
 // Kinds of chunkFault. The values appear in the output of 'benchfs fsck'.
 const (
-	faultOrphan  = "orphan"  // chunks of a file that does not exist
-	faultPastEOF = "behind"  // data past the end of the file or the chunk size
-	faultMissing = "missing" // a non-sparse file lacks data
-	faultReplica = "copy"    // a replica is missing or stale
+	faultOrphan  = "orphan"   // chunks of a file that does not exist
+	faultPastEOF = "past-eof" // data past the end of the file or the chunk size
+	faultMissing = "missing"  // a non-sparse file lacks data
+	faultReplica = "replica"  // a replica is missing or stale
 )
 
 // checkFile compares a file with its chunks, which it sorts. f is nil if the inode does not exist.

@@ -105,7 +105,7 @@ func New(cfg Config) *FS {
 		RawFileSystem: fuse.NewDefaultRawFileSystem(), cfg: cfg,
 		files: map[uint64]*volume.Handle{}, dirs: map[uint64]*dirStream{}, dentries: newDentryTracker(), inodes: map[posix.Ino]kernelInode{},
 	}
-	f.metaStats = cfg.Volume.RegisterCache("mount names", f.dentries.size)
+	f.metaStats = cfg.Volume.RegisterCache("mount metadata", f.dentries.size)
 	f.dataStats = cfg.Volume.RegisterCache("mount data", func() (limit, used int64) { return 0, 0 }) // size unknown
 	return f
 }

@@ -12,7 +12,7 @@ import (
 func (m *Monitor) registerGauges() {
 	m.cfg.Registry.MustRegister(
 		m.cfg.Zones.Collector(m.describePeer),
-		m.newChainGauge("short", func(h placement.Health) int { return h.Degraded }),
+		m.newChainGauge("degraded", func(h placement.Health) int { return h.Degraded }),
 		m.newChainGauge("unreachable", func(h placement.Health) int { return h.Unavailable }),
 		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Name: "benchfs_ucx_connections", Help: "Number of connections upgraded from TCP to UCX.",
@@ -28,7 +28,7 @@ func (m *Monitor) registerGauges() {
 func (m *Monitor) newChainGauge(state string, count func(placement.Health) int) prometheus.Collector {
 	return prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "benchfs_node_chains", ConstLabels: prometheus.Labels{"state": state},
-		Help: "Number of chains that are under-replicated (short) or have no reachable replica (unreachable).",
+		Help: "Number of chains that are under-replicated (degraded) or have no reachable replica (unreachable).",
 	}, func() float64 { return float64(count(m.cfg.Meta.Map().Health())) })
 }
 

@@ -45,7 +45,7 @@ type failoverTransport struct {
 // RoundTrip implements [http.RoundTripper].
 func (f *failoverTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	addrs, _ := f.pipeline.storeAddrs()
-	err := errors.New("the cluster has none")
+	err := errors.New("no node runs a metrics store")
 	for _, id := range push.ChooseStores(string(f.pipeline.cfg.Self.ID), slices.Collect(maps.Keys(addrs)), len(addrs)) {
 		base, parseErr := url.Parse(addrs[id])
 		if parseErr != nil {

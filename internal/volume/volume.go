@@ -77,7 +77,7 @@ func Dial(ctx context.Context, cfg Config) (*Volume, error) {
 		usage:        newUsageTracker(cfg.Job),
 	}
 	v.dirty.cluster, v.inodes.cluster = v.cluster, v.cluster
-	v.locationStats = v.RegisterCache("client places", func() (capacity, used int64) { return maxLocations, int64(v.shortCircuit.locations.Len()) })
+	v.locationStats = v.RegisterCache("client locations", func() (capacity, used int64) { return maxLocations, int64(v.shortCircuit.locations.Len()) })
 	v.readaheadStats = v.RegisterCache("client data", func() (capacity, used int64) {
 		return v.inodes.count() * readaheadWindow * readaheadBytes, v.prefetchBytes.Load()
 	})

@@ -15,7 +15,7 @@ import (
 )
 
 // clientCaches lists the cache zones that clients may report.
-var clientCaches = []string{"client data", "client places", "mount data", "mount names"}
+var clientCaches = []string{"client data", "client locations", "mount data", "mount metadata"}
 
 // recordUsage adds the usage in a keep-alive to the zones and returns the client's new limits.
 func (l *leader) recordUsage(ctx context.Context, r *wire.KeepAliveRequest) []wire.Limit {

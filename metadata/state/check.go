@@ -15,11 +15,11 @@ type InconsistencyKind string
 // Kinds of inconsistency. The first group is structural, and repairing one can expose another. The
 // counts in the second group are meaningful only once the structure is correct.
 const (
-	DanglingDentry   InconsistencyKind = "dangling" // dentry with a missing inode or parent, or the wrong type
-	DuplicateDirLink InconsistencyKind = "double"   // extra hard link to a directory
-	DirCycle         InconsistencyKind = "loop"     // directory that is its own ancestor
-	UnattachedInode  InconsistencyKind = "lost"     // inode with a nonzero link count but no dentry
-	WrongParent      InconsistencyKind = "parent"   // ".." does not point to the parent directory
+	DanglingDentry   InconsistencyKind = "dangling"  // dentry with a missing inode or parent, or the wrong type
+	DuplicateDirLink InconsistencyKind = "duplicate" // extra hard link to a directory
+	DirCycle         InconsistencyKind = "loop"      // directory that is its own ancestor
+	UnattachedInode  InconsistencyKind = "lost"      // inode with a nonzero link count but no dentry
+	WrongParent      InconsistencyKind = "parent"    // ".." does not point to the parent directory
 
 	WrongLinkCount  InconsistencyKind = "links"   // link count differs from the number of links
 	WrongEntryCount InconsistencyKind = "entries" // directory size differs from the number of entries

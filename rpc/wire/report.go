@@ -10,24 +10,24 @@ type Report struct {
 	Epoch      uint64       `json:"epoch"`
 	Nodes      []NodeReport `json:"nodes"`
 	Chains     ChainReport  `json:"placement_groups"`
-	Resync     ResyncReport `json:"copying"`
+	Resync     ResyncReport `json:"resync"`
 }
 
 // ChainReport counts placement groups that are not clean, across all replication factors.
 type ChainReport struct {
-	Moving   int `json:"moving"` // being migrated to other nodes
-	Degraded int `json:"short"`  // under-replicated
-	Lost     int `json:"lost"`   // no replica is serving
+	Moving   int `json:"moving"`   // being migrated to other nodes
+	Degraded int `json:"degraded"` // under-replicated
+	Lost     int `json:"lost"`     // no replica is serving
 
-	Copying int `json:"copying"` // currently transferring data
-	Stuck   int `json:"stuck"`   // moving, but blocked on an unreachable target
+	Resyncing int `json:"resyncing"` // currently transferring data
+	Stuck     int `json:"stuck"`     // moving, but blocked on an unreachable target
 }
 
 // ResyncReport is the progress of re-replication and rebalancing.
 type ResyncReport struct {
 	Done  int64 `json:"done_bytes"` // compared, and copied if different
 	Total int64 `json:"total_bytes"`
-	Left  int64 `json:"left_secs"` // estimated time until all placement groups are clean
+	Left  int64 `json:"remaining_secs"` // estimated time until all placement groups are clean
 }
 
 // NodeReport is the status of one member.
@@ -37,7 +37,7 @@ type NodeReport struct {
 	HTTPAddr string `json:"http_addr"`
 	State    string `json:"state"` // up, down
 	Role     string `json:"role"`  // leader, voter, follower; empty if there is no leader
-	Problem  string `json:"trouble,omitempty"`
+	Problem  string `json:"problem,omitempty"`
 	Capacity int64  `json:"capacity_bytes"`
 	Used     int64  `json:"used_bytes"`
 	Chunks   int64  `json:"chunks"`
@@ -71,7 +71,7 @@ func (m *ClusterStatusReply) Report() *Report {
 	r := &Report{ID: m.ClusterID, Durability: m.Durability, Leader: string(m.Leader), Epoch: uint64(m.Epoch), Nodes: []NodeReport{}}
 	r.Chains = ChainReport{
 		Moving: m.Chains.Misplaced, Degraded: m.Chains.Degraded, Lost: m.Chains.Unavailable,
-		Copying: m.Chains.Syncing, Stuck: m.Chains.Stuck,
+		Resyncing: m.Chains.Syncing, Stuck: m.Chains.Stuck,
 	}
 	for i := range m.Nodes {
 		r.Nodes = append(r.Nodes, m.Nodes[i].report())
@@ -81,9 +81,9 @@ func (m *ClusterStatusReply) Report() *Report {
 			r.Resync.Left = max(r.Resync.Left, t.SyncLeft)
 		}
 	}
-	if c := r.Chains; c.Copying > 0 {
+	if c := r.Chains; c.Resyncing > 0 {
 		// Extrapolate to the placement groups that are still queued.
-		r.Resync.Left = r.Resync.Left * int64(c.Moving) / int64(c.Copying)
+		r.Resync.Left = r.Resync.Left * int64(c.Moving) / int64(c.Resyncing)
 	}
 	return r
 }

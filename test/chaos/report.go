@@ -16,18 +16,18 @@ type Report struct {
 	Commit     string         `json:"commit,omitempty"`
 	Kernel     string         `json:"kernel"`
 	Simulated  bool           `json:"simulated,omitempty"` // virtual hosts, network and time
-	Netns      bool           `json:"apart,omitempty"`     // see Spec.Netns
+	Netns      bool           `json:"netns,omitempty"`     // see Spec.Netns
 	Replicas   int            `json:"replicas"`
 	Seconds    int            `json:"seconds"` // of fault injection
 	Operations int            `json:"operations"`
 	Unknown    int            `json:"unknown_outcomes"`
 	Histories  int            `json:"histories"`
-	Compared   int            `json:"copies_compared"`
+	Compared   int            `json:"replicas_compared"`
 	Faults     map[string]int `json:"faults"`
-	Killed     int            `json:"killed,omitempty"`          // daemons killed with SIGKILL
-	Corrupt    int64          `json:"damaged_copies,omitempty"`  // corrupt replicas found and repaired
-	FailoverMs []int64        `json:"leader_loss_gap_ms"`        // write outage after each leader kill
-	FinalUsage map[string]int `json:"held_at_the_end,omitempty"` // per metric, the maximum over daemons
+	Killed     int            `json:"killed,omitempty"`           // daemons killed with SIGKILL
+	Corrupt    int64          `json:"corrupt_replicas,omitempty"` // corrupt replicas found and repaired
+	FailoverMs []int64        `json:"failover_ms"`                // write outage after each leader kill
+	FinalUsage map[string]int `json:"final_usage,omitempty"`      // per metric, the maximum over daemons
 	Violations int            `json:"violations"`
 }
 

@@ -59,7 +59,7 @@ func startDaemon(t *testing.T, id string, port int, peers string, env ...string)
 }
 
 type health struct {
-	Status, Trouble string
+	Status, Problem string
 	Cluster         string `json:"cluster_id"`
 }
 
@@ -131,7 +131,7 @@ func TestBootstrapOrder(t *testing.T) {
 				for _, d := range nodes {
 					waitFor(t, d.id+" to attempt discovery", func() bool {
 						h := d.health(t)
-						return h.Status == "ok" || h.Trouble != "looking for the cluster"
+						return h.Status == "ok" || h.Problem != "looking for the cluster"
 					})
 				}
 			}
@@ -172,7 +172,7 @@ func TestStatusWithoutLeader(t *testing.T) {
 		}
 	}
 	c.Run("query", "vector(1)") // fails over to the surviving node
-	if health, _ := c.Get(1, "/healthz"); !strings.Contains(health, `"status":"degraded","trouble":"the cluster has no leader"`) {
+	if health, _ := c.Get(1, "/healthz"); !strings.Contains(health, `"status":"degraded","problem":"the cluster has no leader"`) {
 		t.Errorf("/healthz = %s, want degraded", health)
 	}
 

@@ -175,8 +175,8 @@ func TestFsck(t *testing.T) {
 	})
 	c.Run("load", "--force", dir+"/dump")
 	want := []string{
-		"behind /src/data/long", "dangling /src/names/gone", "entries /src", "entries /src/names", "links /src", "links /src/names/linked", "loop ",
-		"lost ", "lost ", "lost ", "orphan /src/names/gone", "parent ", "parent ", "parent /src/reparented",
+		"dangling /src/names/gone", "entries /src", "entries /src/names", "links /src", "links /src/names/linked", "loop ",
+		"lost ", "lost ", "lost ", "orphan /src/names/gone", "parent ", "parent ", "parent /src/reparented", "past-eof /src/data/long",
 	}
 	if faults, left := runFsck(t, c); !slices.Equal(faults, want) || left != len(want) {
 		t.Errorf("found %q, %d unrepaired; want %q", faults, left, want)
@@ -195,7 +195,7 @@ func TestFsck(t *testing.T) {
 	deleteReplicas(t, c, 0, copied)
 	deleteReplicas(t, c, 0, one)
 	deleteReplicas(t, c, 1, one)
-	want = []string{"copy /src/data/copy", "copy /src/data/copy", "missing /src/one"}
+	want = []string{"missing /src/one", "replica /src/data/copy", "replica /src/data/copy"}
 	if faults, left := runFsck(t, c, "--repair"); !slices.Equal(faults, want) || left != 1 {
 		t.Errorf("after deleting replicas: %q, %d unrepaired; want %q", faults, left, want)
 	}

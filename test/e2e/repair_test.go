@@ -45,13 +45,13 @@ func TestRepairThrottle(t *testing.T) {
 	}
 	c.Kill((findLeader(t, c) + 1) % 3)
 	var s struct {
-		Copying struct {
+		Resync struct {
 			Done  int64 `json:"done_bytes"`
 			Total int64 `json:"total_bytes"`
-			Left  int64 `json:"left_secs"`
+			Left  int64 `json:"remaining_secs"`
 		}
 	}
-	for deadline := time.Now().Add(time.Minute); s.Copying.Left == 0; time.Sleep(50 * time.Millisecond) {
+	for deadline := time.Now().Add(time.Minute); s.Resync.Left == 0; time.Sleep(50 * time.Millisecond) {
 		if err := json.Unmarshal([]byte(c.Status("--json")), &s); err != nil {
 			t.Fatal(err)
 		}
@@ -59,8 +59,8 @@ func TestRepairThrottle(t *testing.T) {
 			t.Fatalf("no repair time estimate one minute after the failure: %+v", s)
 		}
 	}
-	if s.Copying.Done <= 0 || s.Copying.Done >= s.Copying.Total {
-		t.Errorf("implausible repair progress: %+v", s.Copying)
+	if s.Resync.Done <= 0 || s.Resync.Done >= s.Resync.Total {
+		t.Errorf("implausible repair progress: %+v", s.Resync)
 	}
 	c.reloadConfig("repair_mb_per_sec = 2", "repair_mb_per_sec = 0")
 	c.Run("cluster", "rebalance")

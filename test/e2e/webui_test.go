@@ -238,7 +238,7 @@ func TestStatusOfEveryNode(t *testing.T) {
 	c.Kill(1)
 	for deadline := time.Now().Add(time.Minute); ; time.Sleep(50 * time.Millisecond) {
 		body, _ := c.Get(0, "/status/cluster")
-		if strings.Contains(body, `"leader":""`) && strings.Contains(body, `"trouble":"not responding"`) {
+		if strings.Contains(body, `"leader":""`) && strings.Contains(body, `"problem":"not responding"`) {
 			return
 		}
 		if time.Now().After(deadline) {

@@ -166,7 +166,7 @@ func TestFilterZones(t *testing.T) {
 				missing = fmt.Sprintf("%s %s: %d in, %d out, %v ms, want %+v", w.filter, w.name, z.In, z.Out, z.RequestTotal, w)
 			}
 		}
-		names, data := s.CacheZones["mount names"], s.CacheZones["mount data"]
+		names, data := s.CacheZones["mount metadata"], s.CacheZones["mount data"]
 		if names.Responses["miss"] == 0 || names.MaxSize == 0 || data.Responses["bypass"] == 0 || s.ServerZones["fuse"].In != 5000 {
 			missing += fmt.Sprintf("mount zones: %+v, %+v, %d bytes in", names, data, s.ServerZones["fuse"].In)
 		}

@@ -24,7 +24,7 @@ var dataCases = []Case{
 	{"create f 0644; use f r; ftruncate 0", EINVAL, ""},
 	{"use f rw,creat 0644; ftruncate -1", EINVAL, ""},
 	{"truncate missing 0", ENOENT, ""},
-	{"use f rw,creat 0644; write 0 hello; ftruncate 2; read 0 9 he", 0, ""},
+	{"use f rw,creat 0644; write 0 hello; ftruncate 3; read 0 9 hel", 0, ""},
 	{"use f rw,creat 0644; write 0 hello; ftruncate 2; ftruncate 5; read 0 9 he___", 0, ""},
 	{"use f rw,creat 0644; write 0 hello; ftruncate 2; write 4 x; read 0 9 he__x", 0, ""},
 	{"use f rw,creat 0644; write 4194300 <x*8>; ftruncate 4194304; ftruncate 4194308; read 4194300 9 xxxx____", 0, ""},

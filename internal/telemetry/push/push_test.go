@@ -309,8 +309,8 @@ func TestKilledPusherResumes(t *testing.T) {
 	if err := flush(t, p, 30*time.Second); err != nil {
 		t.Fatal(err)
 	}
-	got := r.waitValues(t, "pid", waiting-batchCount(t, reg, "damaged"))
-	if got[0] != float64(cmd.Process.Pid) || batchCount(t, reg, "damaged") > 1 { // the last write may be torn
+	got := r.waitValues(t, "pid", waiting-batchCount(t, reg, "corrupt"))
+	if got[0] != float64(cmd.Process.Pid) || batchCount(t, reg, "corrupt") > 1 { // the last write may be torn
 		t.Errorf("got %d batches of process %v, want %d of %d", len(got), got[0], waiting, cmd.Process.Pid)
 	}
 }
@@ -343,7 +343,7 @@ func TestCorruptBatchIsSkipped(t *testing.T) {
 	if err := flush(t, p, 30*time.Second); err != nil {
 		t.Fatal(err)
 	}
-	if got := batchCount(t, reg, "damaged"); got != 1 || len(r.waitValues(t, "n", 3)) != 3 {
+	if got := batchCount(t, reg, "corrupt"); got != 1 || len(r.waitValues(t, "n", 3)) != 3 {
 		t.Errorf("%d corrupt, %d received, want 1, 3", got, len(r.waitValues(t, "n", 3)))
 	}
 }

@@ -65,9 +65,9 @@ func NewPusher(cfg Config) *Pusher {
 	}
 	p := &Pusher{cfg: cfg, log: cfg.Log, ready: make(chan struct{}), batches: prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "benchfs_metrics_push_batches_total",
-		Help: "Metric batches by outcome: stored, refused (rejected by a store), damaged (corrupt on disk) or dropped (spool full or not writable).",
+		Help: "Metric batches by outcome: stored, refused (rejected by a store), corrupt (unreadable in the spool) or dropped (spool full or not writable).",
 	}, []string{"code"})}
-	for _, code := range []string{"stored", "refused", "damaged", "dropped"} {
+	for _, code := range []string{"stored", "refused", "corrupt", "dropped"} {
 		p.batches.WithLabelValues(code)
 	}
 	if reg, ok := cfg.Registry.(prometheus.Registerer); ok {

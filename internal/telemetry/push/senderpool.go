@@ -49,7 +49,7 @@ func (p *Pusher) sendLoop(ctx context.Context, store string) {
 		if ctx.Err() != nil {
 			return
 		}
-		code := "damaged"
+		code := "corrupt"
 		if err == nil {
 			err = send.Deliver(ctx, Message{URL: store, Body: body, V2: true, Scope: scopeFor(p.cfg.URLs(), store)})
 			code = "refused"

@@ -28,7 +28,7 @@ groups:
         labels: {severity: critical}
         annotations: {summary: '{{ $value }} placement groups have no reachable up-to-date replica: some files are unreadable.'}
       - alert: BenchFSCopiesMissing
-        expr: max(last_over_time(benchfs_node_chains{job="benchfs",state="short"}[1m])) > 0
+        expr: max(last_over_time(benchfs_node_chains{job="benchfs",state="degraded"}[1m])) > 0
         for: 15m
         labels: {severity: warning}
         annotations: {summary: '{{ $value }} placement groups have been degraded (missing replicas) for 15 minutes.'}

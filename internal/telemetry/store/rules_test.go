@@ -34,7 +34,7 @@ func TestBuiltinRules(t *testing.T) {
 		{"BenchFSNodeDown", []string{`benchfs_build_info{job="benchfs",instance="a"} 1x10 _x10 1x20`, `benchfs_build_info{job="benchfs",instance="b"} 1x40`}, 12, 20},
 		{"BenchFSNoLeader", []string{`benchfs_metadata_leader{job="benchfs",instance="a"} 1x10 0x30`, `benchfs_metadata_leader{job="benchfs",instance="b"} 0x20 1x20`}, 12, 20},
 		{"BenchFSDataUnreachable", []string{`benchfs_node_chains{job="benchfs",state="unreachable"} 0x5 3x10 0x25`}, 7, 16},
-		{"BenchFSCopiesMissing", []string{`benchfs_node_chains{job="benchfs",state="short"} 0x5 3x10 0x5 2x20`}, 38, 41},
+		{"BenchFSCopiesMissing", []string{`benchfs_node_chains{job="benchfs",state="degraded"} 0x5 3x10 0x5 2x20`}, 38, 41},
 		{"BenchFSDiskNearlyFull", []string{`benchfs_chunkstore_used_bytes{instance="a",dir="d"} 80x10 86x30`, `benchfs_chunkstore_capacity_bytes{instance="a",dir="d"} 100x40`}, 21, 41},
 		{"BenchFSDiskSlow", []string{bucket("0.5", "0+10x40"), bucket("1", "0+10x5 60+20x35"), bucket("+Inf", "0+10x5 60+20x35")}, 17, 41},
 		{"BenchFSDataCorrupt", []string{`benchfs_chunkstore_corrupt_sectors_total{instance="a",dir="d"} 0x10 1x30`}, 11, 41},

@@ -10,7 +10,7 @@ import (
 type Delta struct {
 	Seq     uint64 `json:"seq"`
 	Status  Status `json:"status"`
-	Removed []Name `json:"gone,omitempty"` // deleted or evicted since the previous message
+	Removed []Name `json:"removed,omitempty"` // deleted or evicted since the previous message
 }
 
 // Name identifies a zone.

@@ -10,11 +10,11 @@ function findProblems({ leader, nodes, placement_groups: groups }, firing) {
   if (!leader) problems.push(['error', 'No metadata leader: metadata writes are unavailable.']);
   if (groups.lost) problems.push(['error', `${plural(groups.lost, 'placement group', 'placement groups')} unavailable: no up-to-date replica is reachable.`]);
   for (const n of nodes) {
-    if (n.state !== 'up') problems.push(['error', `${n.id} is down${n.trouble ? `: ${n.trouble}` : ''}.`]);
-    else if (n.trouble) problems.push(['warn', `${n.id}: ${n.trouble}.`]);
+    if (n.state !== 'up') problems.push(['error', `${n.id} is down${n.problem ? `: ${n.problem}` : ''}.`]);
+    else if (n.problem) problems.push(['warn', `${n.id}: ${n.problem}.`]);
     for (const t of n.targets) if (t.fault) problems.push(['error', `Target ${t.dir} on ${n.id} has failed: ${t.fault}.`]);
   }
-  if (groups.short) problems.push(['warn', `${plural(groups.short, 'placement group is', 'placement groups are')} under-replicated.`]);
+  if (groups.degraded) problems.push(['warn', `${plural(groups.degraded, 'placement group is', 'placement groups are')} under-replicated.`]);
   for (const a of firing) if (a.state === 'firing') problems.push([a.labels.severity === 'critical' ? 'error' : 'warn', a.annotations.summary ?? a.labels.alertname]);
   return problems;
 }
@@ -46,7 +46,7 @@ export function Nodes({ cluster, view, onSelect }) {
       <h2 id="nodes-title">Nodes</h2>
       <ul class="nodes">
         {cluster.nodes.map((n) => (
-          <li key={n.id} class={n.state === 'up' && !n.trouble ? 'node' : 'node unhealthy'}>
+          <li key={n.id} class={n.state === 'up' && !n.problem ? 'node' : 'node unhealthy'}>
             <button type="button" aria-pressed={view.node === n.id} title="Filter by this node" onClick={() => onSelect(view.node === n.id ? '' : n.id)}>
               <strong>{n.id}</strong> <span class={n.state}>{n.state}</span>{n.role === 'leader' && <span class="role">leader</span>}
             </button>
@@ -54,7 +54,7 @@ export function Nodes({ cluster, view, onSelect }) {
           </li>
         ))}
       </ul>
-      <Repair groups={cluster.placement_groups} progress={cluster.copying} />
+      <Repair groups={cluster.placement_groups} progress={cluster.resync} />
     </section>
   );
 }
@@ -73,8 +73,8 @@ function Repair({ groups, progress }) {
   return (
     <div id="repair">
       <p>
-        {plural(groups.moving, 'placement group is', 'placement groups are')} misplaced; {groups.copying} resyncing.
-        {progress.total_bytes > 0 && ` ${bytes(progress.done_bytes)} of ${bytes(progress.total_bytes)} done, about ${seconds(progress.left_secs)} left.`}
+        {plural(groups.moving, 'placement group is', 'placement groups are')} misplaced; {groups.resyncing} resyncing.
+        {progress.total_bytes > 0 && ` ${bytes(progress.done_bytes)} of ${bytes(progress.total_bytes)} done, about ${seconds(progress.remaining_secs)} left.`}
       </p>
       {progress.total_bytes > 0 && <progress aria-label="Resync progress" max={progress.total_bytes} value={progress.done_bytes} />}
     </div>
