@@ -16,7 +16,7 @@ GO     ?= go
 TOOL    = $(GO) tool -modfile=test/tools/go.mod
 LIMIT   = timeout --kill-after=10
 # gotestsum prints one line per package, then the skipped and failed tests.
-TEST    = $(LIMIT) 2400 $(TOOL) gotestsum --format standard-quiet --format-hide-empty-pkg -- -vet=off -count=1
+TEST    = $(LIMIT) 2400 $(TOOL) gotestsum --format standard-quiet -- -vet=off -count=1
 PKGS   ?= ./...
 FUZZ   ?= 30s
 BENCH  ?= .
@@ -38,7 +38,7 @@ build-ucx: ## build with the UCX (RDMA) transport; needs a C compiler and libucx
 	CGO_ENABLED=1 $(GO) build -tags ucx,$(PURE) -o bin/ ./cmd/...
 
 test: deps ## run unit and end-to-end tests and list the skipped ones; PKGS=./config for a subset
-	$(TEST) -parallel 4 -timeout 15m $(PKGS)
+	$(TEST) -parallel 6 -timeout 15m $(PKGS)
 
 test-full: test test-kernel test-ucx ## run test, test-kernel and test-ucx
 
