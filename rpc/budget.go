@@ -55,6 +55,27 @@ func (b *memoryBudget) reserve(ctx context.Context, n int) error {
 	return b.Acquire(ctx, b.weight(n))
 }
 
+// reservation is memory taken from a budget. The zero value holds none.
+type reservation struct {
+	budget *memoryBudget
+	n      int
+}
+
+// tryAcquire makes the empty reservation r hold n bytes of b, if they are available.
+func (r *reservation) tryAcquire(b *memoryBudget, n int) bool {
+	if !b.TryAcquire(b.weight(n)) {
+		return false
+	}
+	*r = reservation{b, n}
+	return true
+}
+
+func (r reservation) release() {
+	if r.budget != nil {
+		r.budget.Release(r.budget.weight(r.n))
+	}
+}
+
 // AllocReply returns an n-byte buffer for the reply body of the call that ctx belongs to. The
 // buffer counts against the server's memory budget until the reply is sent. A handler should call
 // it at most once.

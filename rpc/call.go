@@ -18,6 +18,9 @@ import (
 // maxTimeout caps the timeout that a client can request.
 const maxTimeout = 10 * time.Minute
 
+// callBytes is the memory charged for a call in addition to its request.
+const callBytes = 512
+
 // call is the server-side state of one request.
 type call struct {
 	callContext
@@ -28,8 +31,11 @@ type call struct {
 	retries zones.Retries
 	fields  []byte
 	body    requestBody
-	next    *call // link in the worker pool's queue
-	queued  bool  // the call waited for a worker
+	head    reservation // for fields and the call itself
+	state   callState   // guarded by sc.mu
+	next    *call       // link in the worker pool's queue
+	queued  bool        // the call waited for a worker
+	refusal error       // if set, the result; the handler is not run
 }
 
 // dispatchCall runs a request inline or hands it to a worker. It takes ownership of body.
@@ -46,7 +52,8 @@ func (sc *serverConn) dispatchCall(h header, fields []byte, body requestBody) er
 		}
 		c = sc.newCall(h, c.fields, body)
 	}
-	if err := sc.reserveMemory(&sc.s.hops[h.Hop].heads, len(c.fields)); err != nil {
+	c.head = reservation{&sc.s.hops[h.Hop].heads, callBytes + len(c.fields)}
+	if err := sc.reserveMemory(c.head.budget, c.head.n); err != nil {
 		body.release()
 		return err
 	}
@@ -59,7 +66,11 @@ func (sc *serverConn) dispatchCall(h header, fields []byte, body requestBody) er
 		return sc.refuseCall(h.Call)
 	}
 	if c.m.longPoll {
-		go c.run(func() {})
+		if c.refusal = c.park(); c.refusal != nil {
+			c.run()
+		} else {
+			go c.run()
+		}
 		return nil
 	}
 	sc.s.hops[h.Hop].submit(c)
@@ -78,7 +89,7 @@ func (sc *serverConn) newCall(h header, fields []byte, body requestBody) *call {
 	if h.Timeout == 0 {
 		wait = sc.s.cfg.Timeout()
 	}
-	c.callContext = callContext{parent: sc.ctx, deadline: c.start.Add(wait), hop: h.Hop, conn: sc.conn, replyBudget: &sc.s.replyBudget}
+	c.callContext = callContext{call: c, parent: sc.ctx, deadline: c.start.Add(wait), hop: h.Hop, conn: sc.conn, replyBudget: &sc.s.replyBudget}
 	if c.m.longPoll {
 		c.parent = sc.pollCtx
 	}
@@ -111,26 +122,30 @@ func (sc *serverConn) refuseCall(number uint16) error {
 	return sc.tc.Queue(s.encode(header{Kind: kindRefuse, Call: number}))
 }
 
-// run executes the call, invokes done, and then sends the reply.
-func (c *call) run(done func()) {
+// run executes the call, sends the reply and reports whether the goroutine is still a worker.
+func (c *call) run() (worker bool) {
 	if c.queued {
 		c.spent[zones.Queue].Store(int64(time.Since(c.start)))
 	}
 	s := scratchPool.Get().(*scratch)
 	a := c.execute(s)
 	c.end()
+	calls, parked := c.sc.unregisterCall(c) // The reply lets the client reuse the call number, so free it first.
 	c.release()
-	done()
-	calls := c.sc.unregisterCall(c.number) // The reply lets the client reuse the call number, so free it first.
+	worker = !parked && !c.m.longPoll
+	if worker && c.m.bulk { // a slow receiver must not hold the worker
+		c.sc.s.hops[c.hop].handOff()
+		worker = false
+	}
 	c.sendResponse(s, a, calls)
 	c.sc.finishCall()
+	return worker
 }
 
 // release frees the request body and returns the request's memory budget.
 func (c *call) release() {
 	c.body.release()
-	heads := &c.sc.s.hops[c.hop].heads
-	heads.Release(heads.weight(len(c.fields)))
+	c.head.release()
 }
 
 // registerCall records c as in flight, unless its number is in use or the connection is draining.
@@ -138,29 +153,37 @@ func (c *call) release() {
 func (sc *serverConn) registerCall(c *call) (free, started bool) {
 	sc.mu.Lock()
 	defer sc.mu.Unlock()
+	if missing := int(c.number) + 1 - len(sc.calls); missing > 0 {
+		sc.calls = append(sc.calls, make([]*call, missing)...)
+	}
 	free = sc.calls[c.number] == nil
 	started = free && !sc.draining.Load()
 	if started {
-		sc.calls[c.number] = c
+		sc.calls[c.number], c.state = c, callActive
 		sc.active++
 	}
 	return free, started
 }
 
-// unregisterCall frees a call number and returns the number of active calls.
-func (sc *serverConn) unregisterCall(number uint16) int {
+// unregisterCall frees c's call number. It returns the number of running calls, and whether c was
+// parked.
+func (sc *serverConn) unregisterCall(c *call) (running int, parked bool) {
 	sc.mu.Lock()
 	defer sc.mu.Unlock()
-	sc.calls[number] = nil
-	return sc.active
+	if parked = c.state == callParked; parked {
+		sc.parked--
+		sc.parkedByMethod[c.m]--
+	}
+	sc.calls[c.number], c.state = nil, callDetached
+	return sc.active - sc.parked, parked
 }
 
 // cancelCall cancels a call's context if the call is still in flight.
 func (sc *serverConn) cancelCall(number uint16) {
 	sc.mu.Lock()
 	defer sc.mu.Unlock()
-	if c := sc.calls[number]; c != nil {
-		c.end()
+	if int(number) < len(sc.calls) && sc.calls[number] != nil {
+		sc.calls[number].end()
 	}
 }
 
@@ -189,6 +212,9 @@ func (c *call) execute(s *scratch) (a response) {
 			a = c.errorResponse(s, wire.IOError("%s: internal error", c.m.name))
 		}
 	}()
+	if c.refusal != nil {
+		return c.errorResponse(s, c.refusal)
+	}
 	if c.queued && c.Err() != nil {
 		return c.errorResponse(s, c.Err())
 	}

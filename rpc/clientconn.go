@@ -30,8 +30,8 @@ type clientConn struct {
 	tc       transport.Conn
 	stats    *trafficStats
 	draining atomic.Bool // no new calls are accepted
-	free     chan uint16 // unused call numbers
-	slots    [maxCalls]slot
+	slots    slotTable
+	used     chan struct{} // semaphore: one element for each slot in use
 
 	alloc     transport.BodyAllocator // allocBody, bound once to avoid an allocation per frame
 	readToken chan struct{}           // the goroutine that takes the token reads the connection
@@ -47,18 +47,15 @@ type clientConn struct {
 
 func newClientConn(tc transport.Conn, stats *trafficStats) *clientConn {
 	cc := &clientConn{
-		tc: tc, stats: stats, free: make(chan uint16, maxCalls),
+		tc: tc, stats: stats, used: make(chan struct{}, maxCalls),
 		readToken: make(chan struct{}, 1), wakeup: make(chan struct{}, 1), done: make(chan struct{}),
 	}
 	cc.alloc = cc.allocBody
 	cc.readToken <- struct{}{}
-	for i := range cc.slots {
-		cc.free <- uint16(i)
-	}
 	return cc
 }
 
-func (cc *clientConn) inUse() int { return maxCalls - len(cc.free) }
+func (cc *clientConn) inUse() int { return len(cc.used) }
 
 // call sends q and waits for the reply. The outcome is unknown after any error other than a status,
 // errNotStarted or transport.ErrUnsent.
@@ -67,7 +64,7 @@ func (cc *clientConn) call(ctx context.Context, q *request) (int, error) {
 	if err != nil {
 		return 0, err
 	}
-	s := &cc.slots[number]
+	s := cc.slots.get(number)
 	s.begin(q.in)
 	cc.pending.Add(1)
 	if large := q.isLarge(); large != cc.large.Load() {
@@ -108,15 +105,15 @@ func (cc *clientConn) call(ctx context.Context, q *request) (int, error) {
 // acquireSlot returns a free call number. It blocks while maxCalls calls are in flight.
 func (cc *clientConn) acquireSlot(ctx context.Context, q *request) (uint16, error) {
 	select {
-	case number := <-cc.free:
-		return number, nil
+	case cc.used <- struct{}{}:
+		return cc.slots.acquire(), nil
 	default:
 	}
 	timeout := time.NewTimer(time.Until(q.deadline))
 	defer timeout.Stop()
 	select {
-	case number := <-cc.free:
-		return number, nil
+	case cc.used <- struct{}{}:
+		return cc.slots.acquire(), nil
 	case <-cc.done:
 		return 0, transport.ErrUnsent
 	case <-ctx.Done():
@@ -128,7 +125,8 @@ func (cc *clientConn) acquireSlot(ctx context.Context, q *request) (uint16, erro
 
 // releaseSlot frees a call number. A draining connection closes when its last slot is released.
 func (cc *clientConn) releaseSlot(number uint16) {
-	cc.free <- number
+	cc.slots.release(number)
+	<-cc.used
 	cc.closeIfDrained()
 }
 

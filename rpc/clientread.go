@@ -165,7 +165,7 @@ func (cc *clientConn) handleFrame(head []byte) error {
 
 // completeCall delivers the result of the call with the given number.
 func (cc *clientConn) completeCall(number uint16, reply []byte, err error) error {
-	before := cc.slots[number].finish(reply, err)
+	before := cc.slots.get(number).finish(reply, err)
 	if before == slotIdle {
 		return fmt.Errorf("%w: reply without a pending call", transport.ErrProtocol)
 	}
@@ -184,7 +184,7 @@ func (cc *clientConn) allocBody(head []byte, n int) ([]byte, error) {
 	if err != nil || h.Kind != kindReply {
 		return nil, fmt.Errorf("%w: unexpected %d-byte body in frame of kind %d", transport.ErrProtocol, n, h.Kind)
 	}
-	return cc.slots[h.Call].bodyBuffer(n), nil
+	return cc.slots.get(h.Call).bodyBuffer(n), nil
 }
 
 // terminate closes the connection and fails its calls.
@@ -192,9 +192,7 @@ func (cc *clientConn) terminate(err error) {
 	cc.terminateOnce.Do(func() {
 		cc.err = err
 		cc.close()
-		for i := range cc.slots {
-			cc.slots[i].fail(err)
-		}
+		cc.slots.failAll(err)
 		close(cc.done)
 	})
 }

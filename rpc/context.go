@@ -14,6 +14,7 @@ import (
 // callContext is the context passed to a handler. Most handlers never wait on it, so the underlying
 // context and its timer are created lazily.
 type callContext struct {
+	call        *call
 	parent      context.Context // canceled when the connection closes
 	deadline    time.Time
 	hop         uint8

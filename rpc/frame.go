@@ -26,7 +26,7 @@ const (
 // maxCalls limits the calls in flight on one connection. Call numbers are less than maxCalls and
 // are reused only after the reply arrives. The server therefore never stops reading to limit the
 // number of calls, and sees every cancellation.
-const maxCalls = 256
+const maxCalls = 1 << 14
 
 // header is the common prefix of every frame head.
 type header struct {

@@ -70,7 +70,7 @@ func TestHostileFrames(t *testing.T) {
 		{"empty head", [][]byte{{}}, nil, -1},
 		{"unknown kind", [][]byte{{99}}, nil, -1},
 		{"reply sent to the server", [][]byte{head(hello, reply, 1)}, nil, -1},
-		{"call number beyond the limit", [][]byte{head(hello, call, 256, 0x7001, 0, 0)}, nil, -1},
+		{"call number beyond the limit", [][]byte{head(hello, call, 1<<14, 0x7001, 0, 0)}, nil, -1},
 		{"call number in use", [][]byte{head(hello, call, 1, 0x7003, 0, 0), head(hello, call, 1, 0x7003, 0, 0)}, nil, -1},
 		{"truncated header", [][]byte{{call, 1}}, nil, -1},
 		{"cancel of unknown call", [][]byte{head(nil, cancel, 200), head(hello, call, 1, 0x7001, 0, 0)}, nil, int(wire.OK)},

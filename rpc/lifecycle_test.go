@@ -102,8 +102,8 @@ func TestCancel(t *testing.T) {
 // TestManyCalls exceeds the per-connection call limit. The excess calls must wait at the client.
 func TestManyCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const limit = 256
-		h, b := startBlocked(t, rpc.ServerConfig{Workers: 1000})
+		const limit = 1 << 14
+		h, b := startBlocked(t, rpc.ServerConfig{Workers: 2 * limit})
 		var calls sync.WaitGroup
 		for range limit + 50 {
 			calls.Go(func() {

@@ -29,10 +29,13 @@ type serverConn struct {
 	inbound, outbound transferTracker
 
 	mu       sync.Mutex
-	calls    [maxCalls]*call // cancelable calls, by call number
-	active   int             // calls in flight, excluding inline calls
-	idle     chan struct{}   // closed when active reaches 0; created by the first waiter
-	draining atomic.Bool     // new calls are refused; set with mu held
+	calls    []*call       // cancelable calls, by call number; grows on demand
+	active   int           // calls in flight, excluding inline calls
+	idle     chan struct{} // closed when active reaches 0; created by the first waiter
+	draining atomic.Bool   // new calls are refused; set with mu held
+
+	parked         int // active calls that are parked
+	parkedByMethod map[*method]int
 }
 
 // serveConn serves tc until the client disconnects. Canceling drainCtx starts a graceful shutdown,
@@ -51,7 +54,7 @@ func (s *Server) serveConn(drainCtx, abortCtx context.Context, tc transport.Conn
 		peerName = c.PeerName()
 	}
 	sc := &serverConn{s: s, tc: tc, ctx: ctx, pollCtx: pollCtx, conn: s.cfg.Zones.Connect(controlZone, tc.RemoteAddr(), peerName)}
-	sc.alloc = sc.allocBody
+	sc.alloc, sc.parkedByMethod = sc.allocBody, map[*method]int{}
 	s.peers.Store(sc, nil)
 	defer s.peers.Delete(sc)
 	drained := make(chan struct{})
@@ -158,7 +161,7 @@ func (sc *serverConn) allocBody(head []byte, n int) ([]byte, error) {
 	if err := sc.reserveMemory(&hop.bodies, n); err != nil {
 		return nil, err
 	}
-	sc.body = requestBody{Buffer: bufpool.Get(n), n: n, budget: &hop.bodies}
+	sc.body = requestBody{Buffer: bufpool.Get(n), n: n, memory: reservation{&hop.bodies, n}}
 	sc.inbound.begin(n)
 	return sc.body.B, nil
 }
@@ -181,12 +184,12 @@ func (sc *serverConn) reserveMemory(r *memoryBudget, n int) error {
 type requestBody struct {
 	*bufpool.Buffer
 	n      int
-	budget *memoryBudget
+	memory reservation
 }
 
 func (b requestBody) release() {
 	if b.Buffer != nil {
-		b.budget.Release(b.budget.weight(b.n))
+		b.memory.release()
 		b.Buffer.Release()
 	}
 }

@@ -8,6 +8,51 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+// slotTable holds a connection's slots by call number. It grows with the number of calls in flight.
+type slotTable struct {
+	mu    sync.Mutex
+	slots []*slot
+	free  []uint16
+}
+
+// acquire returns an unused call number.
+func (t *slotTable) acquire() uint16 {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if last := len(t.free) - 1; last >= 0 {
+		number := t.free[last]
+		t.free = t.free[:last]
+		return number
+	}
+	t.slots = append(t.slots, &slot{})
+	return uint16(len(t.slots) - 1)
+}
+
+func (t *slotTable) release(number uint16) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.free = append(t.free, number)
+}
+
+// get returns the slot of a call number. A number that was never used yields an idle slot.
+func (t *slotTable) get(number uint16) *slot {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if int(number) >= len(t.slots) {
+		return &slot{}
+	}
+	return t.slots[number]
+}
+
+// failAll completes the calls in flight with a connection error.
+func (t *slotTable) failAll(err error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, s := range t.slots {
+		s.finish(nil, err)
+	}
+}
+
 // slot passes the reply for one call number from the reader to the caller.
 type slot struct {
 	mu    sync.Mutex
@@ -103,9 +148,6 @@ func (s *slot) finish(reply []byte, err error) slotState {
 	}
 	return before
 }
-
-// fail completes the call in flight, if any, with a connection error.
-func (s *slot) fail(err error) { s.finish(nil, err) }
 
 // takeResult returns the result of a completed call.
 func (s *slot) takeResult() (n int, reply []byte, err error) {

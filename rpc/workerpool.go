@@ -16,7 +16,8 @@ const maxHeadBytes = 64 << 20
 // higher hop, and each hop has its own pool and connections, so nodes that call each other cannot
 // deadlock on these resources.
 type workerPool struct {
-	heads, bodies memoryBudget // request memory
+	heads, bodies             memoryBudget // request memory
+	parkedHeads, parkedBodies memoryBudget // the same for parked calls; never waited for
 
 	mu    sync.Mutex
 	idle  int   // unused worker slots
@@ -25,7 +26,11 @@ type workerPool struct {
 }
 
 func newWorkerPool(cfg ServerConfig, onPressure func()) *workerPool {
-	return &workerPool{heads: newMemoryBudget(maxHeadBytes, onPressure), bodies: newMemoryBudget(cfg.BodyBytes, onPressure), idle: cfg.Workers}
+	return &workerPool{
+		heads: newMemoryBudget(maxHeadBytes, onPressure), bodies: newMemoryBudget(cfg.BodyBytes, onPressure),
+		parkedHeads: newMemoryBudget(maxParkedBytes, nil), parkedBodies: newMemoryBudget(cfg.BodyBytes, nil),
+		idle: cfg.Workers,
+	}
 }
 
 // submit starts a worker for c, or queues c if all workers are busy.
@@ -49,16 +54,15 @@ func (p *workerPool) submit(c *call) {
 // runWorker executes c and then drains the queue.
 func (p *workerPool) runWorker(c *call) {
 	growStack(false)
-	for c != nil && !c.m.bulk {
-		c.run(func() {})
+	for c != nil && c.run() {
 		c = p.dequeue()
 	}
-	if c != nil {
-		c.run(func() { // Hand off the worker slot before sending, so that a slow receiver cannot hold it.
-			if next := p.dequeue(); next != nil {
-				go p.runWorker(next)
-			}
-		})
+}
+
+// handOff passes a worker slot to the oldest queued call, or frees it.
+func (p *workerPool) handOff() {
+	if next := p.dequeue(); next != nil {
+		go p.runWorker(next)
 	}
 }
 

@@ -2,8 +2,10 @@ package volume
 
 import (
 	"context"
+	"sync/atomic"
 	"syscall"
 
+	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -18,6 +20,7 @@ func (h *Handle) Lock(ctx context.Context, l command.Lock, wait bool) error {
 			return err
 		}
 		// Only the wait is cancelable. A signal must not leave it unknown whether the lock is held.
+		h.s.locks.used.Store(true)
 		_, err := h.s.mutate(context.WithoutCancel(ctx), h.cred, &l)
 		if !IsErrno(err, syscall.EBUSY) {
 			return err
@@ -52,3 +55,8 @@ func (h *Handle) FindLock(ctx context.Context, l command.Lock) (_ command.Lock, 
 	}
 	return r.Lock, r.Session == h.s.id, nil
 }
+
+type lockTable struct{ used atomic.Bool }
+
+// mayHoldLocks reports whether s may hold a lock on ino, or on any file if ino is 0.
+func (s *session) mayHoldLocks(ino posix.Ino) bool { return s.locks.used.Load() }

@@ -31,6 +31,7 @@ type session struct {
 	reports   reportQueue
 	atimes    pendingAtimes
 	creates   pendingCreates
+	locks     lockTable
 	ended     atomic.Bool
 	ctx       context.Context // canceled when the session ends
 	cancel    context.CancelFunc

@@ -11,6 +11,7 @@ import (
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -102,11 +103,14 @@ func (l *leader) awaitRecalls(ctx context.Context, e *command.Entry) error {
 }
 
 // waitUntil waits until done is closed or end has passed. It returns a transient error if ctx is
-// canceled first.
+// canceled first, or the error of [rpc.Park].
 func waitUntil(ctx context.Context, done <-chan struct{}, end time.Time) error {
 	remaining := time.Until(end)
 	if remaining <= 0 {
 		return nil
+	}
+	if err := rpc.Park(ctx); err != nil {
+		return err
 	}
 	t := time.NewTimer(remaining)
 	defer t.Stop()

@@ -1,0 +1,72 @@
+package rpc
+
+import (
+	"context"
+
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+const (
+	maxParkedCalls = maxCalls * 3 / 4 // per connection; the other call numbers remain available
+	maxParkedBytes = 512 << 20        // per hop, for the stacks and heads of parked calls
+	stackBytes     = 16 << 10         // typical stack size of a handler
+	// A connection's first parked call of each method is exempt from these limits if its request is
+	// at most this large. No number of other waiters can then keep a client from polling.
+	exemptBytes = 4 << 10
+)
+
+var errTooManyParked = wire.Busy("too many waiting calls")
+
+// callState tells which shared resources a call holds.
+type callState uint8
+
+const (
+	callDetached callState = iota // none: the call is inline, or its handler has returned
+	callActive                    // request memory and, once started, a worker
+	callParked                    // only memory that is set aside for parked calls
+)
+
+// Park must be called by a handler before a wait that may be long. For the rest of the call, the
+// handler holds no worker, and none of the memory that running calls need.
+//
+// If Park fails, the handler must return the error instead of waiting. It is the error of
+// [MayWait], or a Transient status if too many calls are parked. Park is idempotent and safe for
+// concurrent use. It does nothing outside a handler.
+func Park(ctx context.Context) error {
+	c := callFromContext(ctx)
+	switch {
+	case c == nil:
+		return nil
+	case c.eager:
+		return errWouldBlock
+	}
+	return c.call.park()
+}
+
+// park moves an active call to the budgets for parked calls and frees its worker.
+func (c *call) park() error {
+	sc, pool := c.sc, c.sc.s.hops[c.hop]
+	sc.mu.Lock()
+	defer sc.mu.Unlock()
+	if c.state != callActive {
+		return nil
+	}
+	var head, body reservation
+	if sc.parkedByMethod[c.m] > 0 || len(c.fields)+c.body.n > exemptBytes {
+		if sc.parked >= maxParkedCalls ||
+			!head.tryAcquire(&pool.parkedHeads, stackBytes+len(c.fields)) ||
+			!body.tryAcquire(&pool.parkedBodies, c.body.n) {
+			head.release()
+			return errTooManyParked
+		}
+	}
+	c.head.release()
+	c.body.memory.release()
+	c.state, c.head, c.body.memory = callParked, head, body
+	sc.parked++
+	sc.parkedByMethod[c.m]++
+	if !c.m.longPoll {
+		pool.handOff()
+	}
+	return nil
+}
