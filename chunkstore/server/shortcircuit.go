@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"syscall"
@@ -96,6 +97,9 @@ func (s *Server) locateChunk(ctx context.Context, r *wire.ChunkRange) (*wire.Loc
 		}
 		return err
 	})
+	if errors.Is(err, chunkstore.ErrNotFound) {
+		return nil, wire.Fail(syscall.ENOENT) // the client falls back to ReadChunk
+	}
 	if err != nil {
 		return nil, chunkError(fmt.Errorf("locate chunk: %w", err))
 	}

@@ -140,9 +140,9 @@ var systemOptions = map[string]struct{ set, clear uintptr }{
 	"nosuid": {set: unix.MS_NOSUID}, "suid": {clear: unix.MS_NOSUID},
 	"nodev": {set: unix.MS_NODEV}, "dev": {clear: unix.MS_NODEV},
 	"noexec": {set: unix.MS_NOEXEC}, "exec": {clear: unix.MS_NOEXEC},
-	"noatime": {set: unix.MS_NOATIME}, "atime": {clear: unix.MS_NOATIME},
+	"noatime": {set: unix.MS_NOATIME, clear: unix.MS_STRICTATIME}, "atime": {clear: unix.MS_NOATIME},
 	"nodiratime": {set: unix.MS_NODIRATIME}, "diratime": {clear: unix.MS_NODIRATIME},
-	"relatime": {set: unix.MS_RELATIME}, "strictatime": {set: unix.MS_STRICTATIME, clear: unix.MS_RELATIME},
+	"relatime": {set: unix.MS_RELATIME, clear: unix.MS_STRICTATIME}, "strictatime": {set: unix.MS_STRICTATIME, clear: unix.MS_RELATIME | unix.MS_NOATIME},
 	"remount": {set: unix.MS_REMOUNT},
 	"sync":    {set: unix.MS_SYNCHRONOUS}, "async": {clear: unix.MS_SYNCHRONOUS}, "dirsync": {set: unix.MS_DIRSYNC},
 	// Ignored: these are handled by mount(8), systemd or FUSE.

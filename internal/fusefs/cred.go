@@ -1,13 +1,17 @@
 package fusefs
 
 import (
-	"bytes"
+	"context"
 	"os"
 	"strconv"
+	"strings"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
+	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // isSquashed reports whether the request's credentials are mapped to anonymousID.
@@ -23,25 +27,104 @@ func (f *FS) cred(h *fuse.InHeader) *posix.Cred {
 	}
 	c := &posix.Cred{UID: h.Uid, GID: h.Gid}
 	if c.UID != 0 {
-		c.Groups = readGroups(h.Pid)
+		c.Groups = parseIDs(readStatus(h).field("Groups"))
+		f.approve(c, posix.Ino(h.NodeId))
 	}
 	return c
 }
 
-// readGroups returns a thread's supplementary groups, or nil if it has exited or is in another PID
-// namespace.
-func readGroups(pid uint32) []uint32 {
-	status, err := os.ReadFile("/proc/" + strconv.FormatUint(uint64(pid), 10) + "/status")
-	if err != nil {
-		return nil
+// approve adds the kernel's approval for an inode that the request names by number. Mounts use
+// default_permissions, so the kernel sends only requests that it permits. A mount that squashes
+// root does not honor capabilities either.
+func (f *FS) approve(c *posix.Cred, ino posix.Ino) {
+	if c.UID == 0 || f.cfg.Squash != SquashNone {
+		return
 	}
-	_, rest, _ := bytes.Cut(status, []byte("\nGroups:"))
-	line, _, _ := bytes.Cut(rest, []byte("\n"))
-	var gids []uint32
-	for field := range bytes.FieldsSeq(line) {
-		if gid, err := strconv.ParseUint(string(field), 10, 32); err == nil {
-			gids = append(gids, uint32(gid))
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if n := f.inodes[ino]; n.attr.Ino != 0 {
+		posix.Approve(c, &n.attr, !n.ownerUncertain)
+	}
+}
+
+// recordAttr remembers attributes that are sent to the kernel. chowned is set in the response to a
+// chown(2), which the kernel always applies, and serializes with other attribute changes.
+func (f *FS) recordAttr(a *posix.Attr, chowned bool) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	n, known := f.inodes[a.Ino]
+	if !known && a.Ino != posix.RootIno {
+		return
+	}
+	if n.attr.Ino != 0 && !chowned && (n.attr.UID != a.UID || n.attr.GID != a.GID) {
+		n.ownerUncertain = true
+	}
+	n.attr = *a
+	f.inodes[a.Ino] = n
+}
+
+// approveEntries adds approvals for the inodes that an unlink or rename affects, and reports
+// whether there are any. The kernel's check does not count for them, because another client may
+// have rebound the names since. The caller's capabilities are therefore read from /proc.
+func (f *FS) approveEntries(ctx context.Context, h *fuse.InHeader, c *posix.Cred, cmd command.Command) (added bool) {
+	if k := cmd.Kind(); f.cfg.Squash != SquashNone || k != command.KindUnlink && k != command.KindRename {
+		return false
+	}
+	caps, err := strconv.ParseUint(readStatus(h).field("CapEff"), 16, 64)
+	if err != nil || caps&(1<<unix.CAP_FOWNER|1<<unix.CAP_DAC_OVERRIDE) == 0 {
+		return false
+	}
+	for _, entry := range command.Paths(cmd) {
+		r, err := f.cfg.Volume.Lookup(ctx, &wire.LookupRequest{At: entry, NoFollow: true})
+		if err == nil && isMapped(h.Pid, "uid_map", r.Attr.UID) && isMapped(h.Pid, "gid_map", r.Attr.GID) {
+			posix.Approve(c, &r.Attr, caps&(1<<unix.CAP_FOWNER) != 0)
+			added = true
 		}
 	}
-	return gids
+	return added
+}
+
+// isMapped reports whether a thread's user namespace maps id. Its capabilities apply only to files
+// whose owner and group are mapped; see user_namespaces(7).
+func isMapped(pid uint32, idMap string, id uint32) bool {
+	for m := parseIDs(readProc(pid, idMap)); len(m) >= 3; m = m[3:] {
+		if first, count := m[1], m[2]; id >= first && id-first < count {
+			return true
+		}
+	}
+	return false
+}
+
+// threadStatus is the content of /proc/PID/status.
+type threadStatus string
+
+// readStatus returns the caller's status. It is empty if the thread has exited, is in another PID
+// namespace, or acts for another user, as in overlayfs and the NFS server.
+func readStatus(h *fuse.InHeader) threadStatus {
+	s := threadStatus(readProc(h.Pid, "status"))
+	if uids := parseIDs(s.field("Uid")); len(uids) != 4 || uids[3] != h.Uid {
+		return ""
+	}
+	return s
+}
+
+func (s threadStatus) field(name string) string {
+	_, rest, _ := strings.Cut(string(s), "\n"+name+":")
+	line, _, _ := strings.Cut(rest, "\n")
+	return strings.TrimSpace(line)
+}
+
+// readProc returns a file in a thread's /proc directory, or "" if it is unreadable.
+func readProc(pid uint32, name string) string {
+	data, _ := os.ReadFile("/proc/" + strconv.FormatUint(uint64(pid), 10) + "/" + name)
+	return string(data)
+}
+
+func parseIDs(list string) (ids []uint32) {
+	for field := range strings.FieldsSeq(list) {
+		if id, err := strconv.ParseUint(field, 10, 32); err == nil {
+			ids = append(ids, uint32(id))
+		}
+	}
+	return ids
 }

@@ -101,8 +101,10 @@ func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fu
 	defer done()
 	h, err := f.cfg.Volume.Open(ctx, f.cred(&in.InHeader), at(in.NodeId, ""), int(in.Flags)&^os.O_CREATE, 0, 0)
 	if err != nil {
+		f.retries.record(&in.InHeader, err)
 		return f.toStatus("open", in.NodeId, err)
 	}
+	f.retries.finish(&in.InHeader)
 	f.registerHandle(h, int(in.Flags), out)
 	return fuse.OK
 }
@@ -211,7 +213,11 @@ func (f *FS) killPrivileges(ctx context.Context, h *fuse.InHeader, fh uint64, re
 	if !requested || !f.cfg.Volume.Privileged(posix.Ino(h.NodeId)) {
 		return nil
 	}
-	return f.handle(fh).KillPrivileges(ctx, f.cred(h))
+	cred := f.cred(h)
+	if cred.UID == 0 {
+		cred.UID = anonymousID // root without CAP_FSETID
+	}
+	return f.handle(fh).KillPrivileges(ctx, cred)
 }
 
 // Flush implements fuse.RawFileSystem. It releases the owner's fcntl(2) locks. There is no buffered

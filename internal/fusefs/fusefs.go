@@ -81,6 +81,7 @@ type FS struct {
 
 	dirCache   dirCache
 	dentries   dentryTracker
+	retries    staleRetries
 	lockOwners lockOwners
 	interrupts interruptWatcher
 
@@ -97,6 +98,12 @@ type kernelInode struct {
 	dataVersion uint64 // version of the data that may be in the page cache
 	attrVersion uint64 // version of the attributes last sent to the kernel
 	topDir      string // top-level directory for usage accounting; "" for the root
+
+	attr posix.Attr // as last sent to the kernel
+	// ownerUncertain is set once another client has changed the owner or group. The kernel may
+	// discard responses, so it could still be approving operations for the previous owner.
+	ownerUncertain bool
+	capsRemoved    bool // the last mutation removed the file's capabilities
 }
 
 // New returns a file system ready for [FS.Mount].
@@ -156,6 +163,7 @@ func (f *FS) toStatus(op string, ino uint64, err error) fuse.Status {
 }
 
 func (f *FS) fillAttr(out *fuse.Attr, a *posix.Attr) {
+	f.recordAttr(a, false)
 	out.Ino, out.Size, out.Blocks = uint64(a.Ino), uint64(a.Size), uint64(a.Blocks)
 	out.Atime, out.Atimensec = splitTime(a.Atime)
 	out.Mtime, out.Mtimensec = splitTime(a.Mtime)

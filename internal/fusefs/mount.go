@@ -43,6 +43,10 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 		return nil, err
 	}
 	f.noDirAtime = o.Flags&unix.MS_NODIRATIME != 0
+	if o.Flags&unix.MS_STRICTATIME != 0 {
+		f.cfg.Volume.EnableStrictAtime()
+		f.cfg.Cache = Direct // the kernel does not report reads from its page cache
+	}
 	f.syncCreates = o.Flags&(unix.MS_SYNCHRONOUS|unix.MS_DIRSYNC) != 0
 	opts := &fuse.MountOptions{
 		Debug:         o.Debug,
@@ -53,7 +57,7 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 		EnableAcl:     true,
 		EnableLocks:   true,
 		ExtraCapabilities: fuse.CAP_ASYNC_DIO | fuse.CAP_PARALLEL_DIROPS | fuse.CAP_READDIRPLUS_AUTO | fuse.CAP_DIRECT_IO_ALLOW_MMAP |
-			fuse.CAP_DONT_MASK | fuse.CAP_ATOMIC_O_TRUNC | fuse.CAP_HANDLE_KILLPRIV_V2,
+			fuse.CAP_DONT_MASK | fuse.CAP_ATOMIC_O_TRUNC | fuse.CAP_HANDLE_KILLPRIV_V2 | fuse.CAP_EXPORT_SUPPORT,
 		Logger: zap.NewStdLog(f.cfg.Log),
 	}
 	mount := mountAsRoot

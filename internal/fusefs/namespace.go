@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
+	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
@@ -17,12 +18,16 @@ import (
 
 // Lookup implements fuse.RawFileSystem.
 func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *fuse.EntryOut) fuse.Status {
-	if f.dirCache.isAbsent(posix.Ino(h.NodeId), name, f.cfg.Volume.DelegationID(posix.Ino(h.NodeId))) {
+	byHandle := name == "." || name == ".."
+	if !byHandle && f.dirCache.isAbsent(posix.Ino(h.NodeId), name, f.cfg.Volume.DelegationID(posix.Ino(h.NodeId))) {
 		f.metaStats.Record(zones.Hit, 1)
 		return fuse.ENOENT
 	}
 	ctx, done := f.callerContext(cancel, h, interruptGrace)
 	defer done()
+	if byHandle {
+		return f.lookupHandle(ctx, h.NodeId, name, out)
+	}
 	lease := f.cfg.Volume.BeginLease()
 	r, err := f.cfg.Volume.Lookup(ctx, &wire.LookupRequest{
 		At: at(h.NodeId, name), NoFollow: true, Cred: *f.cred(h), Session: lease.Session, Lease: true,
@@ -37,6 +42,9 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 			f.prefetchNames(ctx, posix.Ino(h.NodeId))
 		}
 		out.SetEntryTimeout(f.dentries.track(posix.Ino(h.NodeId), name, &lease, 0)) // node ID 0 creates a negative dentry
+		return fuse.OK
+	}
+	if r.Attr.Mode.IsRegular() && f.retries.isRetrying(h) && f.lookupAndPin(ctx, h, name, out) {
 		return fuse.OK
 	}
 	f.fillEntry(out, h.NodeId, name, &r.Attr, lease)
@@ -131,7 +139,13 @@ func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrO
 	} else {
 		a, err = get(ctx)
 	}
+	if volume.IsErrno(err, syscall.ESTALE) {
+		if last, ok := f.deletedAttr(posix.Ino(in.NodeId)); ok {
+			a, err = last, nil
+		}
+	}
 	if err != nil {
+		f.retries.record(&in.InHeader, err)
 		return f.toStatus("getattr", in.NodeId, err)
 	}
 	f.metaStats.Record(status, 1)
@@ -140,12 +154,41 @@ func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrO
 	return fuse.OK
 }
 
+// Statx implements fuse.RawFileSystem. The kernel uses it instead of GetAttr for the birth time.
+func (f *FS) Statx(cancel <-chan struct{}, in *fuse.StatxIn, out *fuse.StatxOut) fuse.Status {
+	var a fuse.AttrOut
+	if status := f.GetAttr(cancel, &fuse.GetAttrIn{InHeader: in.InHeader}, &a); !status.Ok() {
+		return status
+	}
+	out.AttrValid, out.AttrValidNsec = a.AttrValid, a.AttrValidNsec
+	out.Statx = fuse.Statx{
+		Mask: unix.STATX_BASIC_STATS | unix.STATX_BTIME,
+		Ino:  a.Ino, Size: a.Size, Blocks: a.Blocks, Blksize: a.Blksize,
+		Mode: uint16(a.Mode), Nlink: a.Nlink, Uid: a.Uid, Gid: a.Gid,
+		RdevMajor: unix.Major(uint64(a.Rdev)), RdevMinor: unix.Minor(uint64(a.Rdev)),
+		Atime: fuse.SxTime{Sec: a.Atime, Nsec: a.Atimensec},
+		Mtime: fuse.SxTime{Sec: a.Mtime, Nsec: a.Mtimensec},
+		Ctime: fuse.SxTime{Sec: a.Ctime, Nsec: a.Ctimensec},
+	}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	out.Btime.Sec, out.Btime.Nsec = splitTime(f.inodes[posix.Ino(in.NodeId)].attr.Btime)
+	return fuse.OK
+}
+
 // mutate executes a metadata command and, if out is not nil, fills it with the resulting dentry. It
 // calls finish with the inode's attributes, or with nil on error.
 func (f *FS) mutate(cancel <-chan struct{}, h *fuse.InHeader, name string, c command.Command, out *fuse.EntryOut, finish func(*posix.Attr)) fuse.Status {
 	ctx, done := f.callerContext(cancel, h, mutationGrace)
 	defer done()
-	res, err := f.cfg.Volume.Mutate(ctx, f.cred(h), c)
+	cred := f.cred(h)
+	if r, ok := c.(*command.Rename); ok && r.New.Dir != r.Old.Dir {
+		f.approve(cred, r.New.Dir)
+	}
+	res, err := f.cfg.Volume.Mutate(ctx, cred, c)
+	if (errors.Is(err, syscall.EPERM) || errors.Is(err, syscall.EACCES)) && f.approveEntries(ctx, h, cred, c) {
+		res, err = f.cfg.Volume.Mutate(ctx, cred, c)
+	}
 	if err != nil {
 		finish(nil)
 		return f.toStatus(c.Kind().String(), h.NodeId, err)
@@ -249,11 +292,15 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 		c.Mask &^= command.SetMtime
 	}
 	empty := c.Mask == 0 && in.Valid&fuse.FATTR_SIZE == 0
-	if empty { // chown(-1, -1), which changes ctime
+	cred := f.cred(&in.InHeader)
+	capsRemoved := f.swapCapsRemoved(in.NodeId, false)
+	if empty && capsRemoved && cred.UID == 0 && f.cfg.Volume.Privileged(posix.Ino(in.NodeId)) {
+		c.Mask = command.SetKillPriv // precedes a write by root, which keeps the setuid bit
+	} else if empty { // chown(-1, -1), which changes ctime
+		cred = cred.WithoutApprovals() // the kernel permits it to everyone
 		c.Mask, c.UID, c.GID = command.SetUID|command.SetGID, posix.KeepID, posix.KeepID
 	}
 	defer f.dirCache.beginUpdate(posix.Ino(in.NodeId))(nil)
-	cred := f.cred(&in.InHeader)
 	var res command.Result
 	var err error
 	if in.Valid&fuse.FATTR_SIZE != 0 {
@@ -271,6 +318,7 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 	if err != nil {
 		return f.toStatus("setattr", in.NodeId, err)
 	}
+	f.recordAttr(&res.Attr, in.Valid&(fuse.FATTR_UID|fuse.FATTR_GID) != 0)
 	// No lease applies: the kernel accepts this response even after a concurrent invalidation.
 	out.SetTimeout(f.cfg.attrTimeout(&res.Attr))
 	f.fillAttr(&out.Attr, &res.Attr)
@@ -283,6 +331,7 @@ func (f *FS) GetXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string, des
 	defer done()
 	r, err := f.cfg.Volume.Xattr(ctx, &wire.XattrRequest{At: at(h.NodeId, ""), NoFollow: true, Cred: *f.cred(h), Name: name})
 	if err != nil {
+		f.retries.record(h, err) // the kernel reads the ACL during open
 		return 0, f.toStatus("getxattr", h.NodeId, err)
 	}
 	return copyXattr(dest, r.Value)
@@ -319,7 +368,23 @@ func (f *FS) SetXAttr(cancel <-chan struct{}, in *fuse.SetXAttrIn, name string, 
 
 // RemoveXAttr implements fuse.RawFileSystem.
 func (f *FS) RemoveXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
+	if name == posix.XattrCapability && !f.isSquashed(h) {
+		// The caller has CAP_SETFCAP, or the kernel is removing privileges for a write or chown.
+		h = &fuse.InHeader{NodeId: h.NodeId, Caller: fuse.Caller{Pid: h.Pid}}
+		f.swapCapsRemoved(h.NodeId, true)
+	}
 	return f.mutate(cancel, h, name, &command.RemoveXattr{At: at(h.NodeId, ""), NoFollow: true, Name: name}, nil, f.dirCache.beginUpdate(posix.Ino(h.NodeId)))
+}
+
+// swapCapsRemoved sets an inode's capsRemoved flag and returns the previous value.
+func (f *FS) swapCapsRemoved(ino uint64, removed bool) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	n, known := f.inodes[posix.Ino(ino)]
+	if n.capsRemoved, removed = removed, n.capsRemoved; known {
+		f.inodes[posix.Ino(ino)] = n
+	}
+	return removed
 }
 
 // StatFs implements fuse.RawFileSystem.

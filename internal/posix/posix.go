@@ -67,8 +67,9 @@ func (t Time) Time() time.Time { return time.Unix(0, int64(t)) }
 
 // Cred holds a caller's credentials. UID 0 is the superuser.
 type Cred struct {
-	UID, GID uint32
-	Groups   []uint32 // supplementary groups
+	UID, GID  uint32
+	Groups    []uint32   // supplementary groups
+	approvals []approval // set only by mounts
 }
 
 // Code implements [codec.Message].
@@ -76,6 +77,7 @@ func (c *Cred) Code(k *codec.Coder) {
 	codec.Uint(k, &c.UID)
 	codec.Uint(k, &c.GID)
 	codec.Slice(k, &c.Groups, codec.Uint[uint32])
+	codec.Messages(k, &c.approvals)
 }
 
 // Attr holds an inode's attributes, as returned by stat(2).

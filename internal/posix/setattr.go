@@ -18,7 +18,7 @@ func (c *Cred) ModeAfterChmod(a *Attr, perm Mode) (Mode, syscall.Errno) {
 	if !c.Owns(a) {
 		return 0, syscall.EPERM
 	}
-	if c.UID != 0 && !c.InGroup(a.GID) {
+	if !c.IsCapable(a) && !c.InGroup(a.GID) {
 		perm &^= syscall.S_ISGID
 	}
 	return a.Mode.Type() | perm.Perm(), 0
@@ -29,7 +29,7 @@ func (c *Cred) ModeAfterChmod(a *Attr, perm Mode) (Mode, syscall.Errno) {
 // to.
 func (c *Cred) CheckChown(a *Attr, uid, gid uint32) syscall.Errno {
 	switch {
-	case c.UID == 0:
+	case c.IsCapable(a):
 		return 0
 	case uid != KeepID && (c.UID != a.UID || uid != a.UID):
 		return syscall.EPERM
@@ -78,9 +78,14 @@ func (c *Cred) NewOwner(dir *Attr, m Mode) (uid, gid uint32, mode Mode) {
 
 // UpdateAtime records a read at time t with Linux's relatime semantics: atime advances on the first
 // read after a change, and otherwise once a day. Reads no later than ctime are ignored, because
-// they may predate a utimensat(2). It reports whether a was modified.
-func (a *Attr) UpdateAtime(t Time) bool {
-	if t <= a.Ctime || a.Atime > max(a.Mtime, a.Ctime) && t-a.Atime < Time(24*time.Hour) {
+// they may predate a utimensat(2). If strict is set, every later read counts. It reports whether a
+// was modified.
+func (a *Attr) UpdateAtime(t Time, strict bool) bool {
+	interval := Time(24 * time.Hour)
+	if strict {
+		interval = 1
+	}
+	if t <= a.Ctime || a.Atime > max(a.Mtime, a.Ctime) && t-a.Atime < interval {
 		return false
 	}
 	a.Atime = t

@@ -37,7 +37,7 @@ func (c *Cred) CheckSetXattr(a *Attr, name string) (_ syscall.Errno, needsAccess
 	switch {
 	case namespace == "system":
 		return 0, false // the ACLs have their own rules
-	case (namespace == "trusted" || namespace == "security") && c.UID != 0:
+	case (namespace == "trusted" || namespace == "security") && !c.IsCapable(a):
 		return syscall.EPERM, false
 	case namespace == "trusted" || namespace == "security":
 		return 0, false
@@ -56,7 +56,7 @@ func (c *Cred) CheckGetXattr(a *Attr, name string) (_ syscall.Errno, needsAccess
 	switch {
 	case namespace == "system" || namespace == "security":
 		return 0, false
-	case namespace == "trusted" && c.UID != 0:
+	case namespace == "trusted" && !c.IsCapable(a):
 		return syscall.ENODATA, false
 	case namespace == "trusted":
 		return 0, false

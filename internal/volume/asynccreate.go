@@ -107,7 +107,8 @@ func (p *pendingCreates) add(dir posix.Ino, l placement.Layout, cred *posix.Cred
 		if b.Dir != dir {
 			continue
 		}
-		same := b.Files[len(b.Files)-1].Ino < f.Ino && b.Layout == l && b.cred.UID == cred.UID && b.cred.GID == cred.GID && slices.Equal(b.cred.Groups, cred.Groups)
+		same := b.Files[len(b.Files)-1].Ino < f.Ino && b.Layout == l && b.cred.UID == cred.UID && b.cred.GID == cred.GID &&
+			posix.SameApprovals(b.cred, cred) && slices.Equal(b.cred.Groups, cred.Groups)
 		if same && !b.sent && len(b.Files) < maxBatchFiles {
 			b.Files, b.attrs = append(b.Files, f), append(b.attrs, a)
 			return pendingCreate{b, len(b.Files) - 1}

@@ -15,31 +15,35 @@ import (
 // pendingAtimes holds a session's unreported access times. They are sent to the leader about once a
 // second, and until then are applied to the attributes this client returns.
 type pendingAtimes struct {
-	mu   sync.Mutex
-	last map[posix.Ino]posix.Time
+	mu     sync.Mutex
+	last   map[posix.Ino]posix.Time
+	strict bool
 }
+
+// EnableStrictAtime makes every read update the access time, instead of following relatime rules.
+func (v *Volume) EnableStrictAtime() { v.strictAtime.Store(true) }
 
 // TouchAtime records a read of a file, directory or symbolic link, following relatime rules. a
 // holds recent attributes of the inode.
 func (v *Volume) TouchAtime(a posix.Attr) {
 	now := posix.TimeOf(time.Now())
 	s := v.session.current.Load()
-	if s == nil || v.cfg.NoAtime || !a.UpdateAtime(now) {
+	if s == nil || v.cfg.NoAtime || !a.UpdateAtime(now, v.strictAtime.Load()) {
 		return
 	}
-	s.creates.touchAtime(a.Ino, now)
+	s.creates.touchAtime(a.Ino, now, v.strictAtime.Load())
 	s.atimes.mu.Lock()
 	defer s.atimes.mu.Unlock()
 	if s.atimes.last == nil {
 		s.atimes.last = map[posix.Ino]posix.Time{}
 	}
-	s.atimes.last[a.Ino] = now
+	s.atimes.last[a.Ino], s.atimes.strict = now, v.strictAtime.Load()
 }
 
 // touchAtime calls TouchAtime on the first read, and again after each local modification.
 func (h *Handle) touchAtime() {
 	changes := h.f.changes.Load()
-	if h.flag&syscall.O_NOATIME != 0 || h.lastRead.Swap(changes+1) == changes+1 {
+	if h.flag&syscall.O_NOATIME != 0 || h.lastRead.Swap(changes+1) == changes+1 && !h.v.strictAtime.Load() {
 		return
 	}
 	a := h.attr
@@ -54,7 +58,7 @@ func (r *pendingAtimes) applyTo(a *posix.Attr) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if t, ok := r.last[a.Ino]; ok {
-		a.UpdateAtime(t)
+		a.UpdateAtime(t, r.strict)
 	}
 }
 
@@ -86,7 +90,7 @@ func (s *session) flushAtimes(ctx context.Context) error {
 		if len(files) == 0 {
 			return nil
 		}
-		if _, err := s.mutate(ctx, &posix.Cred{}, &command.UpdateAtimes{Files: files}); err != nil {
+		if _, err := s.mutate(ctx, &posix.Cred{}, &command.UpdateAtimes{Files: files, Strict: s.v.strictAtime.Load()}); err != nil {
 			return err
 		}
 		s.atimes.markReported(files)

@@ -130,11 +130,11 @@ func (p *pendingCreates) invalidateAttrs(files []command.At) {
 }
 
 // touchAtime updates the cached access time of ino if it is a delegated directory.
-func (p *pendingCreates) touchAtime(ino posix.Ino, now posix.Time) {
+func (p *pendingCreates) touchAtime(ino posix.Ino, now posix.Time, strict bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if d := p.dirs[ino]; d != nil {
-		d.attr.UpdateAtime(now)
+		d.attr.UpdateAtime(now, strict)
 	}
 }
 

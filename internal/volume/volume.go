@@ -41,6 +41,7 @@ type Volume struct {
 	requestIDs   *requestIDs
 	usage        *usageTracker
 	caches       cacheRegistry
+	strictAtime  atomic.Bool
 
 	locationStats, readaheadStats *zones.CacheCounters // cache statistics
 	prefetchBytes                 atomic.Int64         // bytes held in prefetch buffers

@@ -148,6 +148,7 @@ type Unlink struct {
 const (
 	RenameNoReplace = 1
 	RenameExchange  = 2
+	RenameWhiteout  = 4 // leave a character device 0:0 at the old name, for overlayfs
 )
 
 // Rename implements renameat2(2).
@@ -247,7 +248,10 @@ type Access struct {
 
 // UpdateAtimes sets access times according to [posix.Attr.UpdateAtime]. It does not change inode
 // versions, so it invalidates no caches.
-type UpdateAtimes struct{ Files []Access }
+type UpdateAtimes struct {
+	Files  []Access
+	Strict bool // strictatime instead of relatime
+}
 
 // ReserveAppend extends a file by Bytes for one O_APPEND write. Result.Offset is the start of the
 // reserved range.

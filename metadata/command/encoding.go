@@ -143,7 +143,10 @@ func (m *Access) Code(c *codec.Coder) {
 }
 
 // Code implements [codec.Message].
-func (m *UpdateAtimes) Code(c *codec.Coder) { codec.Messages(c, &m.Files) }
+func (m *UpdateAtimes) Code(c *codec.Coder) {
+	codec.Messages(c, &m.Files)
+	c.Bool(&m.Strict)
+}
 
 // Code implements [codec.Message].
 func (m *ReserveAppend) Code(c *codec.Coder) {

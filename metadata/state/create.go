@@ -92,7 +92,8 @@ func (c *applier) createdResult(n *inode) command.Result {
 func (c *applier) mknod(m *command.Create, mode posix.Mode) command.Result {
 	p, e := c.resolveNewFile(m.At)
 	device := mode.Type() == syscall.S_IFCHR || mode.Type() == syscall.S_IFBLK
-	if e == 0 && device && c.Cred.UID != 0 {
+	whiteout := mode.Type() == syscall.S_IFCHR && m.Rdev == 0
+	if e == 0 && device && !whiteout && !c.Cred.IsCapable(&p.dir.Attr) {
 		e = syscall.EPERM
 	}
 	if e != 0 {

@@ -10,7 +10,8 @@ import (
 func (c *applier) rename(m *command.Rename) command.Result {
 	exchange := m.Flags&command.RenameExchange != 0
 	noReplace := m.Flags&command.RenameNoReplace != 0
-	if m.Flags&^(command.RenameExchange|command.RenameNoReplace) != 0 || exchange && noReplace {
+	whiteout := m.Flags&command.RenameWhiteout != 0
+	if m.Flags&^(command.RenameExchange|command.RenameNoReplace|command.RenameWhiteout) != 0 || exchange && (noReplace || whiteout) {
 		return fail(syscall.EINVAL)
 	}
 	from, e := c.walkPath(m.Old, followNever, &c.Cred)
@@ -33,7 +34,12 @@ func (c *applier) rename(m *command.Rename) command.Result {
 	if exchange {
 		return c.exchangeEntries(from, to)
 	}
-	return c.moveEntry(from, to)
+	dir := from.dir.Ino // read first: the move may invalidate inode pointers
+	r := c.moveEntry(from, to)
+	if whiteout && r.Errno == 0 {
+		c.createInode(resolvedPath{dir: c.inodes.get(dir), name: from.name}, syscall.S_IFCHR, 0)
+	}
+	return r
 }
 
 // checkRenamePaths checks the conditions of rename(2) that do not depend on permissions.

@@ -29,6 +29,7 @@ func (c *applier) setAttr(m *command.SetAttr) command.Result {
 	if m.Mask == 0 {
 		return c.inodeResult(n)
 	}
+	approved := c.Cred.IsCapable(&n.Attr) // the changes below may void the approval
 	n = c.inodes.edit(n.Ino)
 	if m.Mask&command.SetSize != 0 {
 		end := int64(-1)
@@ -44,7 +45,7 @@ func (c *applier) setAttr(m *command.SetAttr) command.Result {
 		c.chown(n, m)
 	}
 	if m.Mask&command.SetMode != 0 {
-		c.chmod(n, m.Mode)
+		c.chmod(n, m.Mode, approved)
 	}
 	if m.Mask&command.SetLayout != 0 {
 		n.setLayout(m.Layout)
@@ -154,8 +155,11 @@ func (c *applier) chown(n *inode, m *command.SetAttr) {
 	c.touchInode(n)
 }
 
-func (c *applier) chmod(n *inode, perm posix.Mode) {
-	n.Mode, _ = c.Cred.ModeAfterChmod(&n.Attr, perm)
+func (c *applier) chmod(n *inode, perm posix.Mode, approved bool) {
+	if !approved {
+		perm, _ = c.Cred.ModeAfterChmod(&n.Attr, perm)
+	}
+	n.Mode = n.Mode.Type() | perm.Perm()
 	if n.flags&hasACL != 0 {
 		c.setACL(n, posix.XattrACLAccess, c.acl(n, posix.XattrACLAccess).WithMode(n.Mode))
 	}
@@ -165,7 +169,7 @@ func (c *applier) chmod(n *inode, perm posix.Mode) {
 func (c *applier) updateAtimes(m *command.UpdateAtimes) command.Result {
 	for _, f := range m.Files {
 		if n := c.inodes.edit(f.Ino); n != nil {
-			n.UpdateAtime(min(f.Time, c.now))
+			n.UpdateAtime(min(f.Time, c.now), m.Strict)
 		}
 	}
 	return command.Result{}

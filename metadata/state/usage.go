@@ -171,6 +171,9 @@ func (t *tables) usageDelta(e *command.Entry) (delta Usage, at command.At) {
 		delta.Files, at = 1, m.At
 	case *command.Rename:
 		delta, at = t.moveUsage(m.Old, m.New, &e.Cred), m.New
+		if m.Flags&command.RenameWhiteout != 0 {
+			delta.Files++
+		}
 	case *command.Link:
 		delta, at = t.moveUsage(m.Old, m.New, &e.Cred), m.New
 	case *command.CreateMany:

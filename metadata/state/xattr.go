@@ -208,7 +208,10 @@ func (c *applier) applyACLXattr(n *inode, name string, value []byte) syscall.Err
 	}
 	if name == posix.XattrACLAccess && l != nil {
 		perm, equivalent := l.Mode()
-		n.Mode, _ = c.Cred.ModeAfterChmod(&n.Attr, n.Mode&0o7000|perm)
+		n.Mode = n.Mode&^0o777 | perm
+		if c.Cred.UID != 0 && !c.Cred.InGroup(n.GID) {
+			n.Mode &^= syscall.S_ISGID // even with an approval: the kernel leaves this to us
+		}
 		if equivalent {
 			l = nil
 		}

@@ -1,0 +1,212 @@
+package posix
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/benchfs/benchfs/test/e2e"
+)
+
+// mountsPrelude defines the script's directory on each mount. The working directory is on a mount
+// with default options, like other.
+const mountsPrelude = `
+import errno, mmap, sys, threading
+other, cached, strict = sys.argv[1:]
+libc = ctypes.CDLL(None, use_errno=True)
+def check(result):
+    if result < 0:
+        raise OSError(ctypes.get_errno(), "libc")
+    return result
+def attempt(call, *args):
+    try:
+        call(*args)
+        return "ok"
+    except OSError as e:
+        return errno.errorcode[e.errno]
+def continue_in_child(parent=lambda pid: None):
+    if pid := os.fork():
+        parent(pid)
+        os._exit(os.waitstatus_to_exitcode(os.wait()[1]))
+def become_container_root(): # IDs 0 to 9 are the host's 1000 to 1009
+    def map_ids(pid):
+        os.waitpid(pid, os.WUNTRACED)
+        for name in "uid_map", "gid_map":
+            os.write(os.open(f"/proc/{pid}/{name}", os.O_WRONLY), b"0 1000 10")
+        os.kill(pid, 18)
+    continue_in_child(map_ids)
+    become_user()
+    check(libc.unshare(0x10000000))
+    os.kill(os.getpid(), 19)
+def make_capable(name, owner, mode):
+    os.close(make(name))
+    os.chown(name, owner, 0)
+    os.chmod(name, mode)
+    os.setxattr(name, "security.capability", struct.pack("5I", 0x2000001, 1, 0, 0, 0))
+`
+
+// mountScripts need several mounts, or features that the local file system may lack.
+var mountScripts = []struct{ name, text, want string }{
+	{"container root has capabilities over mapped files", `
+		os.mkdir("d")
+		os.chmod("d", 0o1500)
+		os.mkdir("d/sub", 0)
+		make("d/f", 0)
+		for name in ".", "d", "d/f", "d/sub":
+		    os.chown(name, 1001, 1001)
+		become_container_root()
+		make("d/new")
+		os.chown("d/f", 2, 2)
+		os.utime("d/f", (1, 1))
+		os.chmod("d/f", 0o2010)
+		print(open("d/f").read(), mode("d/f"))
+		os.rename("d/sub", "sub")
+		os.unlink("d/f")`, "x 0o2010"},
+	{"container root has no capabilities over other files", `
+		os.chmod(".", 0o1777)
+		make("f", 0o600)
+		become_container_root()
+		make("own")
+		print(attempt(open, "f"), attempt(os.chmod, "f", 0o666), attempt(os.chown, "f", 0, 0), attempt(os.unlink, "f"),
+		    attempt(os.mknod, "disk", 0o60600, 0x801), attempt(os.setxattr, "own", "trusted.a", b""))`, "EACCES EPERM EPERM EPERM EPERM EPERM"},
+	{"stale attributes grant nothing", `
+		os.chmod(".", 0o1777)
+		os.chdir(cached)
+		os.close(make("f", 0o600))
+		os.chown("f", 1000, 1000)
+		f = os.open("f", os.O_RDONLY)
+		os.chown(other + "f", 0, 0)
+		become_container_root()
+		print(attempt(os.fchmod, f, 0o4777), attempt(os.unlink, "f"), attempt(open, "f"))`, "EPERM EPERM EACCES"},
+	{"owner modifies a file with capabilities", `
+		for name in "abcd":
+		    make_capable(name, 1000, 0o755)
+		become_user()
+		os.truncate("a", 0)
+		os.chown("b", -1, 1000)
+		os.posix_fallocate(os.open("c", os.O_RDWR), 0, 10)
+		print(attempt(os.removexattr, "d", "security.capability"), *("security.capability" in os.listxattr(n) for n in "abcd"))`, "EPERM False False False True"},
+	{"fallocate by root keeps setuid", `
+		make_capable("f", 0, 0o4755)
+		os.posix_fallocate(os.open("f", os.O_RDWR), 0, 10)
+		print(mode("f"), "security.capability" in os.listxattr("f"))`, "0o4755 False"},
+	{"file handles of uncached inodes", `
+		def handle(name):
+		    h = ctypes.create_string_buffer(struct.pack("I", 64), 72)
+		    check(libc.name_to_handle_at(-100, name, h, ctypes.byref(ctypes.c_int()), 0))
+		    return h
+		def reopen(h):
+		    return check(libc.open_by_handle_at(os.open(other, os.O_RDONLY), h, os.O_RDONLY))
+		os.makedirs("a/b")
+		make("a/f")
+		os.close(make("gone"))
+		f, d, gone = map(handle, (b"a/f", b"a/b", b"gone"))
+		os.unlink("gone")
+		print(os.read(reopen(f), 9), os.readlink(f"/proc/self/fd/{reopen(d)}") == other + "a/b", attempt(reopen, gone))`, "b'x' True ESTALE"},
+	{"rename leaves a whiteout", `
+		make("a")
+		print(attempt(lambda: check(libc.renameat2(-100, b"a", -100, b"b", 4))), oct(os.stat(other + "a").st_mode), open("b").read())`, "ok 0o20000 x"},
+	{"upper layer of an overlay", `
+		check(libc.unshare(0x20000))
+		check(libc.mount(None, b"/", None, 0x44000, None)) # MS_REC | MS_PRIVATE
+		for name in "lower", "lower/d", "upper", "work", "top":
+		    os.mkdir(name)
+		    os.chmod(name, 0o777)
+		make("lower/f")
+		check(libc.mount(b"overlay", b"top", b"overlay", 0, b"lowerdir=lower,upperdir=upper,workdir=work"))
+		become_user()
+		os.rename("top/f", "top/g")
+		os.rmdir("top/d")
+		os.mkdir("top/d") # replaces a whiteout, with our UID and the mounter's capabilities
+		make("top/f")
+		print(*sorted(os.listdir("top")))`, "d f g"},
+	{"birth time", `
+		os.mkdir("d")
+		created = os.stat("d").st_ctime_ns
+		os.utime("d", (1, 1))
+		buf = ctypes.create_string_buffer(256)
+		check(libc.statx(-100, (other + "d").encode(), 0, 0x800, buf))
+		print(struct.unpack_from("qI", buf, 80) == divmod(created, 10**9))`, "True"},
+	{"strictatime", `
+		make("f")
+		f, times = os.open(strict + "f", os.O_RDONLY), set()
+		for _ in range(4):
+		    os.pread(f, 1, 0)
+		    times.add(os.fstat(f).st_atime_ns)
+		print(len(times))`, "4"},
+	{"fstat of deleted inodes", `
+		os.mkfifo("p")
+		os.mkdir("d")
+		fds = os.open("p", os.O_RDWR), os.open("d", os.O_PATH)
+		os.unlink("p")
+		os.rmdir("d")
+		time.sleep(2) # lets the leader collect them
+		print(*(os.fstat(f).st_nlink for f in fds))`, "0 0"},
+	{"open during repeated replacement", `
+		def replace():
+		    for i in range(200):
+		        os.rename(other + str(i), other + "f")
+		for name in "f", *range(200):
+		    os.mknod(other + str(name))
+		t, results = threading.Thread(target=replace), {"ok"}
+		t.start()
+		while t.is_alive():
+		    results.add(attempt(open, "f"))
+		print(*results)`, "ok"},
+	{"reading a hole", `
+		f = make("f")
+		os.pwrite(f, b"y", 32 << 20)
+		os.fsync(f)
+		print(open(other + "f", "rb").read().replace(b"\0", b""))`, "b'xy'"},
+}
+
+func TestMountScripts(t *testing.T) {
+	e2e.NeedMount(t)
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skip("needs python3")
+	}
+	t.Parallel()
+	c := e2e.Up(t, 1)
+	root := c.Mount()
+	others := []string{c.Mount(), c.Mount("-o", "attr_timeout=600,entry_timeout=600"), c.Mount("-o", "strictatime")}
+	for _, s := range mountScripts {
+		t.Run(s.name, func(t *testing.T) {
+			cmd := exec.Command("python3", "-c", prelude+mountsPrelude+strings.ReplaceAll(s.text, "\t", ""))
+			for _, m := range others {
+				cmd.Args = append(cmd.Args, m+"/"+s.name+"/")
+			}
+			cmd.Dir = filepath.Join(root, s.name)
+			if err := os.Mkdir(cmd.Dir, 0o755); err != nil {
+				t.Fatal(err)
+			}
+			if out, err := cmd.CombinedOutput(); err != nil || strings.TrimSpace(string(out)) != s.want {
+				t.Errorf("%v, want %s:\n%s", err, s.want, out)
+			}
+		})
+	}
+	if strings.Contains(c.Log(0), "locate chunk") {
+		t.Error("the node logged an error for a short-circuit read of a hole")
+	}
+}
+
+func TestGroupsFromAnotherPIDNamespace(t *testing.T) {
+	e2e.NeedMount(t)
+	t.Parallel()
+	dir := t.TempDir()
+	mount := e2e.Up(t, 1).Command("mount", "--foreground", dir)
+	const script = `
+		unshare --pid --fork --kill-child "$@" >/dev/null 2>&1 &
+		trap 'cd /; umount -l "$0"; kill -9 $! 2>/dev/null || true' EXIT
+		until mountpoint -q "$0"; do kill -0 $!; sleep 0.05; done
+		cd "$0"
+		install -d -m 770 -g 2000 shared
+		setpriv --reuid 1000 --regid 1000 --groups 2000 sh -ec 'echo x >shared/f; chgrp 2000 shared/f; cat shared/f'
+		setpriv --reuid 1000 --regid 1000 --groups 2001 cat shared/f 2>/dev/null || echo denied`
+	cmd := exec.Command("sh", append([]string{"-ec", script, dir}, mount.Args...)...)
+	cmd.Env = mount.Env
+	if out, err := cmd.CombinedOutput(); err != nil || string(out) != "x\ndenied\n" {
+		t.Errorf("%v, want x and denied:\n%s", err, out)
+	}
+}
