@@ -130,6 +130,7 @@ func (c *Client) do(ctx context.Context, addr string, q *request) (n int, err er
 		if caller.eager {
 			return 0, errWouldBlock
 		}
+		_ = caller.call.park() // if there is no room, the handler waits on its worker
 		q.hop = caller.hop + 1
 	} else {
 		q.retries, _ = ctx.Value(retriesKey{}).(zones.Retries)

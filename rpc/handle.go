@@ -33,8 +33,8 @@ func Inline(m *method) { m.inline = true }
 // must call [MayWait] before blocking, and must have had no side effects if that fails.
 func Eager(m *method) { m.eager = true }
 
-// LongPoll marks a handler that mostly waits for an event. It does not occupy a worker, and its
-// context is canceled as soon as shutdown begins.
+// LongPoll marks a handler that mostly waits for an event. It starts out parked (see [Park]), and
+// its context is canceled as soon as shutdown begins.
 func LongPoll(m *method) { m.longPoll = true }
 
 // Handle registers h as the handler for m. h may retain the request. A nil reply is sent as an

@@ -8,7 +8,7 @@ import (
 
 const (
 	maxParkedCalls = maxCalls * 3 / 4 // per connection; the other call numbers remain available
-	maxParkedBytes = 512 << 20        // per hop, for the stacks and heads of parked calls
+	minParkedBytes = 32 << 20         // per hop, for the stacks and heads of parked calls
 	stackBytes     = 16 << 10         // typical stack size of a handler
 	// A connection's first parked call of each method is exempt from these limits if its request is
 	// at most this large. No number of other waiters can then keep a client from polling.
@@ -23,11 +23,11 @@ type callState uint8
 const (
 	callDetached callState = iota // none: the call is inline, or its handler has returned
 	callActive                    // request memory and, once started, a worker
-	callParked                    // only memory that is set aside for parked calls
+	callParked                    // no worker, and memory from the budgets for parked calls
 )
 
 // Park must be called by a handler before a wait that may be long. For the rest of the call, the
-// handler holds no worker, and none of the memory that running calls need.
+// handler holds no worker, and its request moves to a separate memory budget.
 //
 // If Park fails, the handler must return the error instead of waiting. It is the error of
 // [MayWait], or a Transient status if too many calls are parked. Park is idempotent and safe for
@@ -52,17 +52,18 @@ func (c *call) park() error {
 		return nil
 	}
 	var head, body reservation
-	if sc.parkedByMethod[c.m] > 0 || len(c.fields)+c.body.n > exemptBytes {
-		if sc.parked >= maxParkedCalls ||
-			!head.tryAcquire(&pool.parkedHeads, stackBytes+len(c.fields)) ||
-			!body.tryAcquire(&pool.parkedBodies, c.body.n) {
-			head.release()
+	if sc.parkedByMethod[c.m] > 0 || len(c.fields) > exemptBytes {
+		if sc.parked >= maxParkedCalls || !head.tryAcquire(&pool.parkedHeads, stackBytes+len(c.fields)) {
 			return errTooManyParked
 		}
 	}
 	c.head.release()
-	c.body.memory.release()
-	c.state, c.head, c.body.memory = callParked, head, body
+	c.state, c.head = callParked, head
+	// A body that does not fit keeps its reservation, which slows down writers without failing them.
+	if body.tryAcquire(&pool.parkedBodies, c.body.n) {
+		c.body.memory.release()
+		c.body.memory = body
+	}
 	sc.parked++
 	sc.parkedByMethod[c.m]++
 	if !c.m.longPoll {

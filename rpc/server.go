@@ -29,9 +29,10 @@ type ServerConfig struct {
 	Registerer prometheus.Registerer // nil disables metrics export
 	Zones      *zones.Set            // connection and call statistics; nil means a private set
 	MaxConns   int                   // further connections are rejected as busy; 0 means 4096
-	Workers    int                   // Workers limits concurrent handlers per hop, excluding Inline and LongPoll. 0 means 128.
+	Workers    int                   // Workers limits concurrent handlers per hop, excluding Inline and parked ones. 0 means 128.
 	// BodyBytes is the memory budget for the request bodies of each hop, and separately for all
-	// reply bodies. A larger body takes the whole budget. 0 means 256 MiB.
+	// reply bodies. A larger body takes the whole budget. The budgets for parked calls scale with
+	// it. 0 means 256 MiB.
 	BodyBytes int64
 	Tracer    trace.Tracer // nil disables tracing
 	// Slow returns the latency threshold of the slow request log. nil or 0 disables the log.

@@ -28,7 +28,7 @@ type workerPool struct {
 func newWorkerPool(cfg ServerConfig, onPressure func()) *workerPool {
 	return &workerPool{
 		heads: newMemoryBudget(maxHeadBytes, onPressure), bodies: newMemoryBudget(cfg.BodyBytes, onPressure),
-		parkedHeads: newMemoryBudget(maxParkedBytes, nil), parkedBodies: newMemoryBudget(cfg.BodyBytes, nil),
+		parkedHeads: newMemoryBudget(max(2*cfg.BodyBytes, minParkedBytes), nil), parkedBodies: newMemoryBudget(cfg.BodyBytes, nil),
 		idle: cfg.Workers,
 	}
 }

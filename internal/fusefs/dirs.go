@@ -68,8 +68,10 @@ func (f *FS) ReleaseDir(in *fuse.ReleaseIn) {
 
 // FsyncDir implements fuse.RawFileSystem. It waits for pending creates; all other namespace
 // mutations are durable when acknowledged.
-func (f *FS) FsyncDir(_ <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
-	return f.toStatus("fsyncdir", in.NodeId, f.cfg.Volume.FlushCreates(posix.Ino(in.NodeId)))
+func (f *FS) FsyncDir(cancel <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
+	ctx, done := f.requestContext(cancel, in.Pid)
+	defer done()
+	return f.toStatus("fsyncdir", in.NodeId, f.cfg.Volume.FlushCreates(ctx, posix.Ino(in.NodeId)))
 }
 
 // ReadDir implements fuse.RawFileSystem.

@@ -147,7 +147,7 @@ func (f *FS) handle(fh uint64) *volume.Handle {
 
 // Read implements fuse.RawFileSystem.
 func (f *FS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadResult, fuse.Status) {
-	ctx, done := f.requestContext(cancel)
+	ctx, done := f.requestContext(cancel, in.Pid)
 	defer done()
 	data := bufpool.Get(min(int(in.Size), len(buf))) // direct I/O into huge pages is faster than into buf
 	n, err := f.handle(in.Fh).ReadAt(ctx, data.B, int64(in.Offset))
@@ -189,7 +189,7 @@ func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint3
 	if appends {
 		grace = mutationGrace
 	}
-	ctx, done := f.interrupts.watch(context.Background(), cancel, grace)
+	ctx, done := f.interrupts.watch(context.Background(), cancel, in.Pid, grace)
 	defer done()
 	if err := f.killPrivileges(ctx, &in.InHeader, in.Fh, in.WriteFlags&fuse.WRITE_KILL_SUIDGID != 0); err != nil {
 		return 0, f.toStatus("write", in.NodeId, err)
@@ -223,12 +223,22 @@ func (f *FS) killPrivileges(ctx context.Context, h *fuse.InHeader, fh uint64, re
 // Flush implements fuse.RawFileSystem. It releases the owner's fcntl(2) locks. There is no buffered
 // data for close(2) to wait for.
 func (f *FS) Flush(_ <-chan struct{}, in *fuse.FlushIn) fuse.Status {
-	return f.toStatus("unlock", in.NodeId, f.releaseLocks(f.handle(in.Fh), lockOwner{in.NodeId, in.LockOwner, false}))
+	h := f.handle(in.Fh)
+	if !h.MayHoldLocks() {
+		return fuse.OK
+	}
+	ctx, done := f.interrupts.watch(context.Background(), signaled, in.Pid, mutationGrace)
+	defer done()
+	err := h.CloseDescriptor(ctx, in.LockOwner)
+	if ctx.Err() != nil {
+		return fuse.OK // the unlock completes in the background
+	}
+	return f.toStatus("unlock", in.NodeId, err)
 }
 
 // Fsync implements fuse.RawFileSystem.
 func (f *FS) Fsync(cancel <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
-	ctx, done := f.requestContext(cancel)
+	ctx, done := f.requestContext(cancel, in.Pid)
 	defer done()
 	return f.toStatus("fsync", in.NodeId, f.handle(in.Fh).Sync(ctx))
 }
@@ -239,9 +249,7 @@ func (f *FS) Release(_ <-chan struct{}, in *fuse.ReleaseIn) {
 	h := f.files[in.Fh]
 	delete(f.files, in.Fh)
 	f.mu.Unlock()
-	for _, owner := range f.lockOwners.byHandle(in.Fh) { // the kernel does not unlock flock(2) and OFD locks
-		_ = f.toStatus("unlock", in.NodeId, f.releaseLocks(h, owner))
-	}
+	h.ReleaseLocks()                              // the kernel does not unlock flock(2) and OFD locks
 	_ = f.toStatus("close", in.NodeId, h.Close()) // RELEASE cannot return an error
 }
 

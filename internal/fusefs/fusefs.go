@@ -82,7 +82,6 @@ type FS struct {
 	dirCache   dirCache
 	dentries   dentryTracker
 	retries    staleRetries
-	lockOwners lockOwners
 	interrupts interruptWatcher
 
 	mu         sync.Mutex
@@ -120,16 +119,16 @@ func New(cfg Config) *FS {
 // String returns the name that go-fuse uses in its messages.
 func (f *FS) String() string { return "benchfs" }
 
-// requestContext returns a context that is cancelled interruptGrace after the kernel interrupts the
-// request by closing cancel.
-func (f *FS) requestContext(cancel <-chan struct{}) (context.Context, context.CancelFunc) {
-	return f.interrupts.watch(context.Background(), cancel, interruptGrace)
+// requestContext returns a context that is canceled if the kernel interrupts the request by closing
+// cancel, and the calling thread is dying.
+func (f *FS) requestContext(cancel <-chan struct{}, tid uint32) (context.Context, context.CancelFunc) {
+	return f.interrupts.watch(context.Background(), cancel, tid, interruptGrace)
 }
 
 // callerContext is like requestContext with the given grace period, and also accounts the request
 // to its caller.
 func (f *FS) callerContext(cancel <-chan struct{}, h *fuse.InHeader, grace time.Duration) (context.Context, context.CancelFunc) {
-	return f.interrupts.watch(f.withAccounting(context.Background(), h), cancel, grace)
+	return f.interrupts.watch(f.withAccounting(context.Background(), h), cancel, h.Pid, grace)
 }
 
 // withAccounting attributes usage under ctx to the caller's UID and the inode's top-level

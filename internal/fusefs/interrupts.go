@@ -4,36 +4,53 @@ import (
 	"context"
 	"sync"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
-// Grace periods for which a request continues after its caller receives a signal. Applications do
-// not expect EINTR from a file system, but must remain interruptible if the cluster hangs. Retrying
-// a namespace mutation after EINTR, as Go programs do, fails if it was already applied, so
-// mutationGrace outlasts a leader failover or the lease of a crashed mount.
+// Grace periods for which a request continues although its caller is dying, so that on a healthy
+// cluster it takes effect before the process has ended.
 const (
 	interruptGrace = time.Second
-	mutationGrace  = 15 * time.Second
+	mutationGrace  = 5 * time.Second
+	// hiddenCallerGrace applies to any signal if the caller is not visible in /proc. It outlasts a
+	// leader failover or the lease of a crashed mount.
+	hiddenCallerGrace = 15 * time.Second
 
-	pollInterval = 20 * time.Millisecond
+	pollInterval = 100 * time.Millisecond
 )
 
-// interruptWatcher cancels interrupted requests. It polls, because a goroutine per request would
-// cost a thread wakeup each time.
+// interruptWatcher cancels the requests of dying processes. Applications do not expect EINTR from a
+// file system, so other signals wait for the request, as on NFS. It polls, because a goroutine per
+// request would cost a thread wakeup each time.
 type interruptWatcher struct {
+	device int // the mount's /dev/fuse descriptor
+
 	mu       sync.Mutex
 	requests map[*watchedRequest]struct{} // nil while no poll is scheduled
 }
 
 type watchedRequest struct {
 	signal <-chan struct{}
-	grace  time.Duration // remaining
+	tid    uint32
+	grace  time.Duration
+	done   <-chan struct{}
 	cancel context.CancelFunc
 }
 
-// watch returns a context that is cancelled once grace has elapsed after signal is closed.
-func (w *interruptWatcher) watch(ctx context.Context, signal <-chan struct{}, grace time.Duration) (context.Context, context.CancelFunc) {
+// signaled stands in for an interrupt where the kernel may send none: an exiting process no longer
+// receives signals.
+var signaled = func() <-chan struct{} {
+	c := make(chan struct{})
+	close(c)
+	return c
+}()
+
+// watch returns a context that is canceled if thread tid is dying, no earlier than grace after
+// signal is closed.
+func (w *interruptWatcher) watch(ctx context.Context, signal <-chan struct{}, tid uint32, grace time.Duration) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancel(ctx)
-	r := &watchedRequest{signal, grace, cancel}
+	r := &watchedRequest{signal, tid, grace, ctx.Done(), cancel}
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.requests == nil {
@@ -59,12 +76,33 @@ func (w *interruptWatcher) poll() {
 	for r := range w.requests {
 		select {
 		case <-r.signal:
-			r.grace -= pollInterval
+			delete(w.requests, r)
+			go w.watchCaller(r)
 		default:
-		}
-		if r.grace < 0 {
-			r.cancel()
 		}
 	}
 	time.AfterFunc(pollInterval, w.poll)
+}
+
+// watchCaller checks the caller of an interrupted request until the request ends. The kernel
+// reports only the first signal, and does not say which it was.
+func (w *interruptWatcher) watchCaller(r *watchedRequest) {
+	start := time.Now()
+	for delay := r.grace; ; delay = interruptGrace {
+		select {
+		case <-r.done:
+			return
+		case <-time.After(delay):
+		}
+		dying, err := isDying(r.tid)
+		if dying || err != nil && time.Since(start) >= hiddenCallerGrace || w.isAborted() {
+			r.cancel()
+		}
+	}
+}
+
+// isAborted reports whether the kernel has dropped the connection, as after umount -f.
+func (w *interruptWatcher) isAborted() bool {
+	n, err := unix.Poll([]unix.PollFd{{Fd: int32(w.device)}}, 0)
+	return err == nil && n > 0
 }

@@ -68,6 +68,7 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 	if err != nil {
 		return nil, err
 	}
+	f.interrupts.device = fd
 	s, err := fuse.NewServer(f, fmt.Sprint("/dev/fd/", fd), opts) // go-fuse adopts the existing mount
 	if err != nil {
 		_ = Unmount(dir, true) // best effort

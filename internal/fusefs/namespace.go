@@ -389,7 +389,7 @@ func (f *FS) swapCapsRemoved(ino uint64, removed bool) bool {
 
 // StatFs implements fuse.RawFileSystem.
 func (f *FS) StatFs(cancel <-chan struct{}, h *fuse.InHeader, out *fuse.StatfsOut) fuse.Status {
-	ctx, done := f.requestContext(cancel)
+	ctx, done := f.requestContext(cancel, h.Pid)
 	defer done()
 	r, err := f.statFS.fetch(ctx, f.cfg.Volume.StatFS)
 	if err != nil {

@@ -8,14 +8,14 @@ import (
 
 // Fallocate implements fuse.RawFileSystem.
 func (f *FS) Fallocate(cancel <-chan struct{}, in *fuse.FallocateIn) fuse.Status {
-	ctx, done := f.requestContext(cancel)
+	ctx, done := f.requestContext(cancel, in.Pid)
 	defer done()
 	return f.toStatus("fallocate", in.NodeId, f.handle(in.Fh).Allocate(ctx, in.Mode, int64(in.Offset), int64(in.Length)))
 }
 
 // Lseek implements fuse.RawFileSystem. The kernel forwards only SEEK_DATA and SEEK_HOLE.
 func (f *FS) Lseek(cancel <-chan struct{}, in *fuse.LseekIn, out *fuse.LseekOut) fuse.Status {
-	ctx, done := f.requestContext(cancel)
+	ctx, done := f.requestContext(cancel, in.Pid)
 	defer done()
 	off, err := f.handle(in.Fh).Seek(ctx, int64(in.Offset), int(in.Whence))
 	out.Offset = uint64(off)
@@ -24,7 +24,7 @@ func (f *FS) Lseek(cancel <-chan struct{}, in *fuse.LseekIn, out *fuse.LseekOut)
 
 // CopyFileRange implements fuse.RawFileSystem.
 func (f *FS) CopyFileRange(cancel <-chan struct{}, in *fuse.CopyFileRangeIn) (uint32, fuse.Status) {
-	ctx, done := f.requestContext(cancel)
+	ctx, done := f.requestContext(cancel, in.Pid)
 	defer done()
 	n := int64(min(in.Len, math.MaxUint32))
 	copied, err := f.handle(in.FhIn).CopyTo(ctx, f.handle(in.FhOut), int64(in.OffIn), int64(in.OffOut), n)

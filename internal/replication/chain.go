@@ -49,7 +49,7 @@ func (t *Target) applyAndReplicate(ctx context.Context, at *wire.ChunkAddr, chai
 	r.Epoch = chain.Epoch
 	var stale []placement.TargetID
 	var g errgroup.Group
-	g.Go(func() error { return mut.apply(ctx, t.cfg.Store, at.Chunk, r.Stamp) })
+	g.Go(func() error { return t.applyLimited(ctx, &mut, at.Chunk, r.Stamp) })
 	g.Go(func() (err error) {
 		stale, err = t.forward(ctx, chain, r, mut.body)
 		return err
@@ -69,6 +69,15 @@ func (t *Target) applyAndReplicate(ctx context.Context, at *wire.ChunkAddr, chai
 	}
 	t.commit(chain, r)
 	return nil
+}
+
+// applyLimited applies mut locally once fewer than maxWrites others are in progress.
+func (t *Target) applyLimited(ctx context.Context, mut *mutation, id chunkstore.ID, stamp chunkstore.Stamp) error {
+	if err := t.writes.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer t.writes.Release(1)
+	return mut.apply(ctx, t.cfg.Store, id, stamp)
 }
 
 // forward sends a mutation to the downstream members and returns those that could not apply it. The
@@ -161,7 +170,7 @@ func (t *Target) applyReplicated(ctx context.Context, r *wire.ReplicateRequest, 
 	if r.Version == versionPartial {
 		stamp.History = local.History.Intersect(r.History)
 	}
-	err = mut.apply(ctx, t.cfg.Store, r.Chunk, stamp)
+	err = t.applyLimited(ctx, &mut, r.Chunk, stamp)
 	if errors.Is(err, chunkstore.ErrCorrupt) {
 		t.corrupt.add(r.Chunk)
 		return false, nil

@@ -7,6 +7,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/rpc"
 )
 
 const exclusiveWeight = 1 << 30
@@ -45,7 +46,7 @@ func (l *chunkLocks) acquire(ctx context.Context, id chunkstore.ID, n int64) (fu
 	}
 	k.refs++
 	l.mu.Unlock()
-	if err := k.sem.Acquire(ctx, n); err != nil {
+	if err := acquireParked(ctx, k.sem, n); err != nil {
 		l.unref(id, k)
 		return nil, err
 	}
@@ -53,6 +54,17 @@ func (l *chunkLocks) acquire(ctx context.Context, id chunkstore.ID, n int64) (fu
 		k.sem.Release(n)
 		l.unref(id, k)
 	}, nil
+}
+
+// acquireParked acquires n units of sem. If it has to wait, it first gives up its RPC worker.
+func acquireParked(ctx context.Context, sem *semaphore.Weighted, n int64) error {
+	if err := ctx.Err(); err != nil || sem.TryAcquire(n) {
+		return err
+	}
+	if err := rpc.Park(ctx); err != nil {
+		return err
+	}
+	return sem.Acquire(ctx, n)
 }
 
 func (l *chunkLocks) unref(id chunkstore.ID, k *chunkLock) {

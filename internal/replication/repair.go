@@ -84,6 +84,10 @@ func (t *Target) copyShape(ctx context.Context, r wire.ReplicateRequest, extents
 
 // copyExtent sends an extent to a member. Its final write carries the stamp last.
 func (t *Target) copyExtent(ctx context.Context, r wire.ReplicateRequest, e chunkstore.Extent, last chunkstore.Stamp) error {
+	if err := acquireParked(ctx, t.copies, 1); err != nil {
+		return err
+	}
+	defer t.copies.Release(1)
 	buf := bufpool.Get(int(min(e.Len, copyBytes)))
 	defer buf.Release()
 	for off, end := e.Off, e.Off+e.Len; off < end; {

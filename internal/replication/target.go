@@ -25,6 +25,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
+	"golang.org/x/sync/semaphore"
 	"golang.org/x/time/rate"
 
 	"github.com/benchfs/benchfs/chunkstore"
@@ -35,6 +36,12 @@ import (
 
 // mapWaitTimeout is how long a request waits for this node to receive the sender's cluster map.
 const mapWaitTimeout = 2 * time.Second
+
+// Limits on the concurrent replicated writes and full chunk copies of a target.
+const (
+	maxWrites = 256
+	maxCopies = 64
+)
 
 // clusterMap is the part of the metadata service that a target needs.
 type clusterMap interface {
@@ -70,6 +77,9 @@ type Target struct {
 	corrupt  corruptSet
 
 	barrier mutationBarrier
+	// Parked handlers are not limited by the RPC workers, so these limit their disk writes and copy
+	// buffers.
+	writes, copies *semaphore.Weighted
 
 	mu sync.Mutex
 	// dirty maps chunks to a version that may not have reached all members.
@@ -91,6 +101,8 @@ func New(cfg Config) *Target {
 	}
 	return &Target{
 		cfg:      cfg,
+		writes:   semaphore.NewWeighted(maxWrites),
+		copies:   semaphore.NewWeighted(maxCopies),
 		progress: newProgressTracker(cfg.Registerer),
 		dirty:    map[chunkstore.ID]uint64{},
 		notices:  map[placement.TargetID]map[chunkstore.ID]uint64{},
@@ -111,6 +123,9 @@ func (t *Target) AwaitMap(ctx context.Context, e placement.Epoch) (*placement.Ma
 	m := t.cfg.Cluster.Map()
 	if e <= m.Epoch {
 		return m, nil
+	}
+	if err := rpc.Park(ctx); err != nil {
+		return nil, err
 	}
 	wait, cancel := context.WithTimeout(ctx, mapWaitTimeout)
 	defer cancel()

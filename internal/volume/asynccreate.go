@@ -193,8 +193,8 @@ func (s *session) commitBatch(b *createBatch) {
 }
 
 // flush commits the pending creates that an operation on files could observe. It reports whether it
-// had to wait.
-func (p *pendingCreates) flush(files ...command.At) bool {
+// had to wait. It stops waiting when ctx is done, and the operation must then fail.
+func (p *pendingCreates) flush(ctx context.Context, files ...command.At) bool {
 	if p.count.Load() == 0 {
 		return false
 	}
@@ -208,7 +208,10 @@ func (p *pendingCreates) flush(files ...command.At) bool {
 	p.mu.Unlock()
 	if last != nil {
 		p.expedite()
-		<-last.done
+		select {
+		case <-last.done:
+		case <-ctx.Done():
+		}
 	}
 	return last != nil
 }
@@ -230,11 +233,14 @@ func (b *createBatch) affects(at command.At) bool {
 
 // FlushCreates waits for the pending creates in dir, or in all directories if dir is 0. It returns
 // EIO once for creates that have failed.
-func (v *Volume) FlushCreates(dir posix.Ino) (err error) {
+func (v *Volume) FlushCreates(ctx context.Context, dir posix.Ino) (err error) {
 	if s := v.session.current.Load(); s != nil && dir == 0 {
-		s.creates.flushAll()
+		s.creates.flushAll(ctx)
 	} else if s != nil {
-		s.creates.flush(command.At{Dir: dir})
+		s.creates.flush(ctx, command.At{Dir: dir})
+	}
+	if err := ctx.Err(); err != nil {
+		return err
 	}
 	for in, cause := range v.createErrors.Range {
 		if dir == 0 || in == dir {
@@ -246,7 +252,7 @@ func (v *Volume) FlushCreates(dir posix.Ino) (err error) {
 }
 
 // flushAll waits for all creates queued so far.
-func (p *pendingCreates) flushAll() { p.flush(command.At{Path: "/"}) }
+func (p *pendingCreates) flushAll(ctx context.Context) { p.flush(ctx, command.At{Path: "/"}) }
 
 // wait waits for the create to complete and returns its error.
 func (p pendingCreate) wait(ctx context.Context, s *session) error {

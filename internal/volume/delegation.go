@@ -78,7 +78,7 @@ func (p *pendingCreates) returnDelegation(dir posix.Ino) {
 	}
 	p.cooldown[dir] = time.Now().Add(delegationCooldown)
 	p.mu.Unlock()
-	p.flush(command.At{Dir: dir})
+	p.flush(context.Background(), command.At{Dir: dir})
 }
 
 // recordPoll records a successful recall poll that started at the given session age. After a long

@@ -142,12 +142,15 @@ func (s *session) mutateWithTimeout(ctx context.Context, timeout time.Duration, 
 	switch cmd.(type) {
 	case *command.CreateMany:
 	case *command.ReportWrites:
-		s.creates.flushAll()
+		s.creates.flushAll(ctx)
 	default:
 		files := command.Paths(cmd)
-		s.creates.flush(files...)
+		s.creates.flush(ctx, files...)
 		s.creates.invalidateAttrs(files)
 		defer s.creates.invalidateAttrs(files)
+	}
+	if err := s.v.checkCanceled(ctx); err != nil {
+		return command.Result{}, err
 	}
 	r := newRetry(timeout)
 	seq, acked := s.seqs.take()
@@ -369,7 +372,7 @@ func (v *Volume) endSession(ctx context.Context) error {
 	if s == nil || s.ended.Load() {
 		return nil
 	}
-	s.creates.flushAll()
+	s.creates.flushAll(s.ctx)
 	err := s.awaitReports(ctx)
 	if err == nil {
 		err = s.flushAtimes(ctx)

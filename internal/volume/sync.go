@@ -186,7 +186,7 @@ func (v *Volume) Sync(ctx context.Context) error {
 	if err := v.flushDirty(ctx, &v.dirty, &v.seenLosses); err != nil {
 		return err
 	}
-	if err := v.FlushCreates(0); err != nil {
+	if err := v.FlushCreates(ctx, 0); err != nil {
 		return err
 	}
 	if s := v.session.current.Load(); s != nil && !s.ended.Load() {

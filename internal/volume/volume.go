@@ -160,6 +160,9 @@ func CallLeader[Req, Resp any, PReq wire.Ptr[Req], PResp wire.Ptr[Resp]](ctx con
 
 // callLeaderWith is CallLeader with retry state supplied by the caller.
 func callLeaderWith[Req, Resp any, PReq wire.Ptr[Req], PResp wire.Ptr[Resp]](ctx context.Context, v *Volume, r *retry, m wire.Method[Req, Resp], req *Req) (*Resp, error) {
+	if err := v.checkCanceled(ctx); err != nil {
+		return nil, err
+	}
 	for {
 		addr := v.cluster.pickLeader()
 		attemptCtx, cancel := withAttemptTimeout(r.nextAttempt(ctx))
@@ -227,12 +230,12 @@ func (v *Volume) Lookup(ctx context.Context, req *wire.LookupRequest) (r *wire.L
 
 // prepareQuery commits the pending creates that a metadata read of at could observe, and returns
 // the session ID to send with it.
-func (v *Volume) prepareQuery(session uint64, at command.At) uint64 {
+func (v *Volume) prepareQuery(ctx context.Context, session uint64, at command.At) uint64 {
 	s := v.session.current.Load()
 	if s == nil {
 		return session
 	}
-	s.creates.flush(at)
+	s.creates.flush(ctx, at)
 	return cmp.Or(session, s.id)
 }
 
@@ -247,7 +250,7 @@ func (v *Volume) Getattr(ctx context.Context, ino posix.Ino) (posix.Attr, error)
 }
 
 func (v *Volume) lookup(ctx context.Context, req *wire.LookupRequest) (*wire.LookupReply, error) {
-	req.Session = v.prepareQuery(req.Session, req.At)
+	req.Session = v.prepareQuery(ctx, req.Session, req.At)
 	sentAt := posix.TimeOf(time.Now())
 	changes := v.leases.dirChanges(req.At)
 	r, err := CallLeader(ctx, v, wire.Lookup, req)
@@ -270,7 +273,7 @@ func (v *Volume) ReadDir(ctx context.Context, req *wire.ReadDirRequest) (r *wire
 		return nil, err
 	}
 	defer func() { b.end(0, 0, err) }()
-	v.prepareQuery(req.Session, command.At{Dir: req.Dir})
+	v.prepareQuery(ctx, req.Session, command.At{Dir: req.Dir})
 	sentAt := posix.TimeOf(time.Now())
 	r, err = CallLeader(ctx, v, wire.ReadDir, req)
 	if err == nil && slices.ContainsFunc(r.Attrs, func(a posix.Attr) bool { return !v.reconcileAttr(ctx, &a, sentAt) }) {
@@ -291,7 +294,7 @@ func (v *Volume) reconcileAttr(ctx context.Context, a *posix.Attr, sentAt posix.
 	if s == nil {
 		return true
 	}
-	if a.Mode.IsDir() && s.creates.flush(command.At{Dir: a.Ino}) {
+	if a.Mode.IsDir() && s.creates.flush(ctx, command.At{Dir: a.Ino}) {
 		return false
 	}
 	if !a.Writing || a.Mtime <= 0 {
@@ -308,7 +311,7 @@ func (v *Volume) Xattr(ctx context.Context, req *wire.XattrRequest) (r *wire.Xat
 		return nil, err
 	}
 	defer func() { b.end(0, 0, err) }()
-	req.Session = v.prepareQuery(req.Session, req.At)
+	req.Session = v.prepareQuery(ctx, req.Session, req.At)
 	return CallLeader(ctx, v, wire.Xattr, req)
 }
 

@@ -49,6 +49,7 @@ func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 // run does the leader's background work until ctx is canceled.
 func (l *leader) run(ctx context.Context) error {
 	var wg sync.WaitGroup
+	wg.Go(func() { l.sweepLockQueue(ctx) })
 	wg.Go(func() { l.mounts.pruneLoop(ctx, l.cfg.Meta) })
 	gc := &garbageCollector{cfg: l.cfg, term: l.term, sessions: l.sessions, emptied: map[posix.Ino]bool{}}
 	cluster.RunJobs(ctx, l.cfg.Log,

@@ -134,6 +134,16 @@ func (s *State) ConflictingLocks(want SessionLock) (found []SessionLock) {
 	return found
 }
 
+// ScanLocks calls fn for each lock on a file. fn must not use s.
+func (s *State) ScanLocks(ino posix.Ino, fn func(SessionLock)) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	s.scanLocks(ino, func(l lock) bool {
+		fn(SessionLock{l.session, l.Lock})
+		return true
+	})
+}
+
 // Conflicts reports whether holding h would prevent o from being granted.
 func (h SessionLock) Conflicts(o SessionLock) bool {
 	return (&lock{h.Session, h.Lock}).conflicts(&lock{o.Session, o.Lock})

@@ -9,8 +9,9 @@ import (
 )
 
 // maxCachedResults limits the unacknowledged results per session. At the limit, commands fail with
-// EAGAIN until the client acknowledges some.
-const maxCachedResults = 4096
+// EAGAIN until the client acknowledges some. Acknowledgments are cumulative, so this is also how
+// many commands can overtake one that is waiting.
+const maxCachedResults = 1 << 17
 
 // checkSession validates the command's session and deduplicates retries. If done is true, the
 // command must not be applied and the returned result is its response.
@@ -35,7 +36,8 @@ func (c *applier) checkSession() (_ command.Result, done bool) {
 		c.sess.acked = c.Acked
 		c.evictAckedResults(&c.sess)
 	}
-	if c.sess.cached >= maxCachedResults {
+	// The oldest commands are always admitted, since nothing can be acknowledged before them.
+	if c.sess.cached >= maxCachedResults && c.Seq-c.sess.acked > maxCachedResults {
 		c.sessions.Set(c.sess)
 		return fail(syscall.EAGAIN), true
 	}

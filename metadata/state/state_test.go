@@ -115,6 +115,18 @@ func TestUnacknowledgedResultsAreBounded(t *testing.T) {
 	}
 }
 
+func TestOvertakenCommandIsAdmitted(t *testing.T) {
+	m := newMachine()
+	h := command.Header{Session: m.do(command.Header{}, &command.SessionOpen{}).Session}
+	for h.Seq = 2; h.Seq < maxCachedResults+2; h.Seq++ {
+		m.do(h, &command.ReportWrites{})
+	}
+	h.Seq = 1
+	if r := m.do(h, &command.ReportWrites{}); r.Errno != 0 {
+		t.Errorf("oldest command: %v", r.Errno)
+	}
+}
+
 func TestEndedSession(t *testing.T) {
 	m := newMachine()
 	c, other := newClient(t, m), newClient(t, m)

@@ -45,7 +45,12 @@ type locker struct {
 
 func startLocker(t *testing.T, file string) *locker {
 	t.Helper()
-	cmd := exec.Command("python3", "-c", lockerScript, file)
+	return startScript(t, lockerScript, file)
+}
+
+func startScript(t *testing.T, script, arg string) *locker {
+	t.Helper()
+	cmd := exec.Command("python3", "-c", script, arg)
 	in, err := cmd.StdinPipe()
 	if err != nil {
 		t.Fatal(err)
@@ -149,6 +154,17 @@ func TestLocks(t *testing.T) {
 		a.call("fcntl w 10 10", "EDEADLK")
 		a.call("reopen u 0 0", "ok") // closing any descriptor releases the process's locks
 		b.expectReply("ok")
+	})
+	t.Run("no deadlock detection for OFD locks", func(t *testing.T) {
+		a, b := startLocker(t, one+"/f"), startLocker(t, two+"/f")
+		a.call("ofd w 0 10", "ok")
+		b.call("ofd w 10 10", "ok")
+		b.send("ofd w 0 10")
+		b.expectBlocked()
+		a.send("ofd w 10 10")
+		a.expectBlocked()
+		b.kill()
+		a.expectReply("ok")
 	})
 	t.Run("flock(1)", func(t *testing.T) {
 		// FUSE RELEASE is asynchronous, so the lock is dropped shortly after the last close.

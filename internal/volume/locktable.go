@@ -1,0 +1,221 @@
+package volume
+
+import (
+	"context"
+	"math"
+	"sync"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+)
+
+// releaseDelay is how long after the close of a descriptor the release of its handle is expected,
+// if the descriptor was the last one. The kernel does not say whether it was.
+const releaseDelay = 250 * time.Millisecond
+
+// lockTable tracks the lock owners of a session that may hold locks. It sends each owner's requests
+// in order, and retries each until its outcome is known, even if the caller has stopped waiting.
+// An unlock therefore neither overtakes a lock request nor is lost in an outage.
+type lockTable struct {
+	mu    sync.Mutex
+	files map[posix.Ino]map[ownerID]*lockOwner
+}
+
+type ownerID struct {
+	id    uint64
+	flock bool
+}
+
+func ownerOf(l command.Lock) ownerID { return ownerID{l.Owner, l.Flock} }
+
+// unlockAll returns the command that releases all of the owner's locks on ino.
+func (o ownerID) unlockAll(ino posix.Ino) command.Lock {
+	return command.Lock{Ino: ino, Type: command.Unlock, Flock: o.flock, End: math.MaxInt64, Owner: o.id}
+}
+
+// lockOwner is an owner with locks or requests on one file. It is guarded by lockTable.mu.
+type lockOwner struct {
+	handle   *Handle       // of the latest attempt to lock
+	held     []lockRange   // ranges that may be locked
+	last     *lockRequest  // latest request, or nil if all have completed
+	closedAt time.Time     // when a descriptor of handle was last closed
+	overdue  bool          // another request has waited in vain for a release since then
+	gone     chan struct{} // closed when the owner leaves the table
+}
+
+type lockRange struct{ start, end int64 } // inclusive
+
+type lockRequest struct {
+	command.Lock
+	abandoned bool // the caller has returned an error; guarded by lockTable.mu
+	done      chan struct{}
+	err       error // valid once done is closed
+}
+
+// record applies l to the held ranges.
+func (o *lockOwner) record(l command.Lock) {
+	held := make([]lockRange, 0, len(o.held)+2)
+	for _, r := range o.held {
+		if r.start < l.Start {
+			held = append(held, lockRange{r.start, min(r.end, l.Start-1)})
+		}
+		if r.end > l.End {
+			held = append(held, lockRange{max(r.start, l.End+1), r.end})
+		}
+	}
+	if l.Type != command.Unlock {
+		held = append(held, lockRange{l.Start, l.End})
+	}
+	o.held = held
+}
+
+func (o *lockOwner) isUnlocking() bool { return o.last != nil && o.last.Type == command.Unlock }
+
+// submit queues l behind the owner's earlier requests in s. It returns nil for an unlock by an
+// owner without locks.
+func (t *lockTable) submit(s *session, h *Handle, l command.Lock) *lockRequest {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.submitLocked(s, h, l)
+}
+
+func (t *lockTable) submitLocked(s *session, h *Handle, l command.Lock) *lockRequest {
+	o := t.files[l.Ino][ownerOf(l)]
+	if o == nil && l.Type == command.Unlock {
+		return nil
+	}
+	if o == nil {
+		o = t.addOwner(l)
+	}
+	if l.Type != command.Unlock {
+		o.handle, o.closedAt = h, time.Time{}
+	}
+	previous, r := o.last, &lockRequest{Lock: l, done: make(chan struct{})}
+	o.last = r
+	send := func() {
+		if previous != nil {
+			<-previous.done
+		}
+		_, r.err = s.mutateWithTimeout(s.ctx, forever, h.cred, &r.Lock)
+		if r.err == context.Canceled {
+			r.err = errSessionEnded
+		}
+		t.complete(s, o, r)
+	}
+	if !s.v.spawn(send) {
+		r.err = ErrClosed
+		close(r.done)
+	}
+	return r
+}
+
+func (t *lockTable) addOwner(l command.Lock) *lockOwner {
+	if t.files == nil {
+		t.files = map[posix.Ino]map[ownerID]*lockOwner{}
+	}
+	if t.files[l.Ino] == nil {
+		t.files[l.Ino] = map[ownerID]*lockOwner{}
+	}
+	o := &lockOwner{gone: make(chan struct{})}
+	t.files[l.Ino][ownerOf(l)] = o
+	return o
+}
+
+// complete records the outcome of r and wakes its caller.
+func (t *lockTable) complete(s *session, o *lockOwner, r *lockRequest) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	defer close(r.done)
+	heldNone, ended := len(o.held) == 0, s.ended.Load()
+	if unlock := r.Type == command.Unlock; r.err == nil || unlock && ended || !unlock && !ended && !isDefinitive(r.err) {
+		o.record(r.Lock)
+	}
+	if o.last != r {
+		return
+	}
+	o.last = nil
+	switch {
+	case len(o.held) == 0:
+		close(o.gone)
+		delete(t.files[r.Ino], ownerOf(r.Lock))
+		if len(t.files[r.Ino]) == 0 {
+			delete(t.files, r.Ino)
+		}
+	case r.abandoned && heldNone: // the owner does not know of this lock
+		t.submitLocked(s, o.handle, ownerOf(r.Lock).unlockAll(r.Ino))
+	}
+}
+
+// await returns the result of r, which may be nil. It gives up when ctx is done or after timeout.
+func (t *lockTable) await(ctx context.Context, r *lockRequest, timeout time.Duration) (err error) {
+	if r == nil {
+		return nil
+	}
+	select {
+	case <-r.done:
+		return r.err
+	case <-ctx.Done():
+		err = ctx.Err()
+	case <-time.After(timeout):
+		err = &unavailableError{context.DeadlineExceeded}
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	select {
+	case <-r.done:
+		return r.err
+	default:
+		r.abandoned = true
+		return err
+	}
+}
+
+// forOwners calls fn, with t.mu held, for each owner of ino.
+func (t *lockTable) forOwners(ino posix.Ino, fn func(ownerID, *lockOwner)) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for id, o := range t.files[ino] {
+		fn(id, o)
+	}
+}
+
+// closingOwners returns the owners whose locks may be about to be released by a close that has
+// already returned. same is the one with l's owner ID: the kernel derives the ID of an open file
+// description from its address, and reuses it at once.
+func (t *lockTable) closingOwners(h *Handle, l command.Lock) (same, others []*lockOwner) {
+	recent := time.Now().Add(-releaseDelay)
+	t.forOwners(l.Ino, func(id ownerID, o *lockOwner) {
+		switch {
+		case id.flock != l.Flock || o.closedAt.IsZero():
+		case !o.isUnlocking() && (o.handle == h || o.closedAt.Before(recent)):
+		case id == ownerOf(l):
+			same = append(same, o)
+		default:
+			others = append(others, o)
+		}
+	})
+	return same, others
+}
+
+// awaitReleases waits until each owner has released its locks or is no longer expected to.
+func (t *lockTable) awaitReleases(ctx context.Context, owners []*lockOwner, timeout time.Duration) error {
+	end := time.Now().Add(releaseDelay)
+	for _, o := range owners {
+		select {
+		case <-o.gone:
+			continue
+		case <-time.After(time.Until(end)):
+		}
+		var unlock *lockRequest
+		t.mu.Lock()
+		if o.overdue = !o.isUnlocking(); !o.overdue {
+			unlock = o.last
+		}
+		t.mu.Unlock()
+		if err := t.await(ctx, unlock, timeout); err != nil {
+			return err
+		}
+	}
+	return nil
+}

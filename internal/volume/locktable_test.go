@@ -1,0 +1,38 @@
+package volume
+
+import (
+	"math"
+	"syscall"
+	"testing"
+
+	"github.com/benchfs/benchfs/metadata/command"
+)
+
+func TestMayHoldLocks(t *testing.T) {
+	var s session
+	for _, step := range []struct {
+		name       string
+		kind       uint8
+		start, end int64
+		err        error
+		want       bool
+	}{
+		{"refused", command.WriteLock, 0, 9, syscall.EBUSY, false},
+		{"granted", command.WriteLock, 0, math.MaxInt64, nil, true},
+		{"middle unlocked", command.Unlock, 5, 5, nil, true},
+		{"end unlocked", command.Unlock, 6, math.MaxInt64, nil, true},
+		{"rest unlocked", command.Unlock, 0, 4, nil, false},
+		{"outcome unknown", command.ReadLock, 0, 0, ErrUnavailable, true},
+	} {
+		l := command.Lock{Ino: 2, Type: step.kind, Start: step.start, End: step.end}
+		o := s.locks.files[l.Ino][ownerOf(l)]
+		if o == nil {
+			o = s.locks.addOwner(l)
+		}
+		o.last = &lockRequest{Lock: l, err: step.err, done: make(chan struct{})}
+		s.locks.complete(&s, o, o.last)
+		if file, all, other := s.mayHoldLocks(2), s.mayHoldLocks(0), s.mayHoldLocks(3); file != step.want || all != step.want || other {
+			t.Errorf("%s: this file %t, any file %t, another file %t", step.name, file, all, other)
+		}
+	}
+}
