@@ -161,6 +161,14 @@ func (s *Service) Term() uint64 {
 	return s.raft.CurrentTerm()
 }
 
+// AppliedIndex returns the index of the last log entry passed to the local state machine.
+func (s *Service) AppliedIndex() uint64 {
+	if !s.raftStarted() {
+		return 0
+	}
+	return s.raft.AppliedIndex()
+}
+
 // RunAsLeader calls fn once for each term in which this node is the leader. The context passed to
 // fn is canceled when leadership is lost. RunAsLeader returns fn's first error, or nil when ctx
 // ends or the service stops.

@@ -150,6 +150,7 @@ func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
 		Log: env.Log, Layout: env.layout, TLS: env.credentials != nil,
 	})
 	n.controller = cluster.NewController(cluster.ControllerConfig{
+		RPC:  n.rpc.client,
 		Self: self.ID, DataDir: cfg.Node.DataDir, Meta: n.meta, Log: env.Log, Layout: env.layout,
 		Settings: func() config.Cluster { return env.config().Cluster },
 	})

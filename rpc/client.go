@@ -33,12 +33,13 @@ type ClientConfig struct {
 // one connection for [Call] and up to two for [CallBulk]. Calls made from a handler use a separate
 // set of connections for each hop.
 type Client struct {
-	cfg     ClientConfig
-	ctx     context.Context // canceled by Close
-	cancel  context.CancelFunc
-	wg      sync.WaitGroup
-	stats   *trafficStats
-	methods atomic.Pointer[map[uint16]*methodStats]
+	cfg      ClientConfig
+	ctx      context.Context // canceled by Close
+	cancel   context.CancelFunc
+	wg       sync.WaitGroup
+	stats    *trafficStats
+	methods  atomic.Pointer[map[uint16]*methodStats]
+	failures peerFailures
 
 	mu    sync.RWMutex
 	pools map[poolKey]*connPool // nil when closed

@@ -40,6 +40,10 @@ type clientConn struct {
 	parked    atomic.Bool             // readLoop's timer is off, so it needs a wakeup
 	large     atomic.Bool             // the latest call was a large transfer
 
+	called  chan struct{} // wakes keepAlive
+	heard   atomic.Bool   // the peer has responded since the last keepalive tick
+	pinging atomic.Bool   // a ping is being sent
+
 	terminateOnce sync.Once
 	done          chan struct{} // closed when the connection has terminated
 	err           error         // cause of termination; valid once done is closed
@@ -49,6 +53,7 @@ func newClientConn(tc transport.Conn, stats *trafficStats) *clientConn {
 	cc := &clientConn{
 		tc: tc, stats: stats, used: make(chan struct{}, maxCalls),
 		readToken: make(chan struct{}, 1), wakeup: make(chan struct{}, 1), done: make(chan struct{}),
+		called: make(chan struct{}, 1),
 	}
 	cc.alloc = cc.allocBody
 	cc.readToken <- struct{}{}
@@ -67,6 +72,10 @@ func (cc *clientConn) call(ctx context.Context, q *request) (int, error) {
 	s := cc.slots.get(number)
 	s.begin(q.in)
 	cc.pending.Add(1)
+	select {
+	case cc.called <- struct{}{}:
+	default:
+	}
 	if large := q.isLarge(); large != cc.large.Load() {
 		cc.large.Store(large)
 		cc.wakeReadLoop() // readLoop receives the replies to large calls

@@ -134,6 +134,7 @@ func (cc *clientConn) readAll() bool {
 func (cc *clientConn) receiveFrame() error {
 	head, body, err := cc.tc.Recv(cc.alloc)
 	if err == nil {
+		cc.heard.Store(true)
 		cc.stats.received.Add(uint64(len(head) + len(body)))
 		err = cc.handleFrame(head)
 	}
@@ -155,6 +156,8 @@ func (cc *clientConn) handleFrame(head []byte) error {
 		return cc.completeCall(h.Call, bytes.Clone(rest), nil)
 	case h.Kind == kindRefuse:
 		return cc.completeCall(h.Call, nil, errNotStarted)
+	case h.Kind == kindPong:
+		return nil
 	case h.Kind == kindDrain:
 		cc.draining.Store(true)
 		cc.closeIfDrained()

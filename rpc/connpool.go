@@ -143,7 +143,14 @@ func (k *lazyConn) dial(ctx context.Context, c *Client, addr string, deadline ti
 		}
 	}
 	k.mu.Unlock()
-	timeout := time.NewTimer(time.Until(deadline))
+	wait, cause := deadTicks*keepaliveTick, errSilent
+	if c.failures.isSilent(addr) {
+		wait = silentDialWait // the dial continues in the background
+	}
+	if left := time.Until(deadline); left < wait {
+		wait, cause = left, context.DeadlineExceeded
+	}
+	timeout := time.NewTimer(wait)
 	defer timeout.Stop()
 	select {
 	case <-d.done:
@@ -151,7 +158,7 @@ func (k *lazyConn) dial(ctx context.Context, c *Client, addr string, deadline ti
 	case <-ctx.Done():
 		return nil, false, ctx.Err()
 	case <-timeout.C:
-		return nil, false, context.DeadlineExceeded
+		return nil, false, cause
 	}
 }
 
@@ -168,7 +175,13 @@ func (c *Client) spawn(f func()) bool {
 
 // connect completes d and then runs the new connection's read loop until it closes.
 func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
-	d.conn, d.err = c.dial(addr)
+	slow := time.AfterFunc(deadTicks*keepaliveTick, func() { c.failures.record(addr, errSilent) })
+	tc, err := c.dial(c.ctx, addr)
+	slow.Stop()
+	c.failures.record(addr, err)
+	if d.err = err; err == nil {
+		d.conn = newClientConn(tc, c.stats)
+	}
 	k.mu.Lock()
 	k.dialing = nil
 	if d.err != nil {
@@ -184,7 +197,8 @@ func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
 	if d.err != nil {
 		return
 	}
-	err := d.conn.readLoop(c.ctx)
+	c.spawn(func() { c.keepAlive(d.conn, addr) })
+	err = d.conn.readLoop(c.ctx)
 	k.conn.CompareAndSwap(d.conn, nil)
 	if !errors.Is(err, transport.ErrClosed) {
 		c.cfg.Log.Warn("RPC connection lost; reconnecting on the next request", zap.String("peer", addr), zap.Error(err))
@@ -192,8 +206,8 @@ func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
 }
 
 // dial connects to addr and waits for the server's welcome frame.
-func (c *Client) dial(addr string) (*clientConn, error) {
-	ctx, cancel := context.WithTimeout(c.ctx, dialTimeout)
+func (c *Client) dial(ctx context.Context, addr string) (transport.Conn, error) {
+	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
 	tc, err := c.cfg.Transport.Dial(ctx, addr)
 	if err != nil {
@@ -211,5 +225,5 @@ func (c *Client) dial(addr string) (*clientConn, error) {
 		tc.Close()
 		return nil, cmp.Or(ctx.Err(), err)
 	}
-	return newClientConn(tc, c.stats), nil
+	return tc, nil
 }

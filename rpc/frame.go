@@ -21,6 +21,8 @@ const (
 	kindRefuse                  // the call was not and will not be started
 	kindCancel                  // the caller stopped waiting; the server still replies
 	kindDrain                   // the server is shutting down; send no new calls
+	kindPing                    // keepalive request from the client
+	kindPong                    // response to kindPing
 )
 
 // maxCalls limits the calls in flight on one connection. Call numbers are less than maxCalls and
@@ -48,7 +50,7 @@ const (
 // Code implements [codec.Message].
 func (h *header) Code(c *codec.Coder) {
 	codec.Uint(c, &h.Kind)
-	if h.Kind < kindCall || h.Kind == kindDrain {
+	if h.Kind < kindCall || h.Kind >= kindDrain {
 		return
 	}
 	codec.Uint(c, &h.Call)

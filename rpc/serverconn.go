@@ -138,6 +138,9 @@ func (sc *serverConn) receiveFrame() error {
 		return sc.dispatchCall(h, fields, body)
 	}
 	body.release()
+	if err == nil && h.Kind == kindPing {
+		return sc.tc.Queue([]byte{byte(kindPong)})
+	}
 	if err == nil && h.Kind == kindCancel {
 		sc.cancelCall(h.Call)
 		return nil

@@ -69,17 +69,18 @@ type ScrubStatus struct {
 // Call it with the same run until no node is Running or Repairing. Run 0 reports progress without
 // starting a scrub. It fails if any node is unreachable.
 func (c *Client) Scrub(ctx context.Context, run RunID) ([]ScrubStatus, error) {
-	if err := c.v.EnsureMap(ctx); err != nil {
+	status, err := c.Status(ctx) // the cached cluster map may predate a membership change
+	if err != nil {
 		return nil, err
 	}
 	var all []ScrubStatus
-	for _, n := range c.v.Map().Nodes {
+	for _, n := range status.Nodes {
 		r, err := rpc.Call(ctx, c.v.RPC(), n.Addr, wire.Scrub, &wire.ScrubRequest{Run: uint64(run)})
 		if err != nil {
 			return nil, fmt.Errorf("node %s: %w", n.ID, err)
 		}
 		all = append(all, ScrubStatus{
-			Node: string(n.ID), Running: r.Running, Chunks: r.Chunks, Done: r.Done,
+			Node: n.ID, Running: r.Running, Chunks: r.Chunks, Done: r.Done,
 			Corrupt: r.Corrupt, Repairing: r.Repairing, Unrecoverable: r.Unrecoverable, Error: r.Error,
 		})
 	}

@@ -51,7 +51,7 @@ type Node struct {
 	State    string `json:"state"` // "up" or "down"
 	// Role is "leader", "voter" or "follower" (non-voting), or empty if there is no leader.
 	Role string `json:"role"`
-	// Problem explains why the node is not serving. It is set only if there is no leader.
+	// Problem explains why the node is down or degraded.
 	Problem  string   `json:"problem,omitempty"`
 	Capacity int64    `json:"capacity_bytes"`
 	Used     int64    `json:"used_bytes"`

@@ -77,6 +77,21 @@ func checkLeader(s *admin.Status) error {
 	return errors.New(text)
 }
 
+// printProblems explains why nodes are down or degraded.
+func (a *app) printProblems(s *admin.Status) error {
+	var text string
+	for _, n := range s.Nodes {
+		if n.Problem != "" {
+			text += fmt.Sprintf("  %s: %s\n", n.ID, n.Problem)
+		}
+	}
+	if text == "" {
+		return nil
+	}
+	_, err := fmt.Fprint(a.out, "\nProblems:\n", text)
+	return err
+}
+
 func (a *app) printStatus(s *admin.Status) error {
 	credentials, err := envCredentials()
 	if err != nil {
@@ -109,7 +124,7 @@ func (a *app) printStatus(s *admin.Status) error {
 		return err // only a leader knows the target states
 	}
 	_, err = fmt.Fprintln(a.out)
-	if err = errors.Join(err, dirs.print(a.out)); err != nil || s.Groups == (admin.GroupHealth{}) {
+	if err = errors.Join(err, dirs.print(a.out), a.printProblems(s)); err != nil || s.Groups == (admin.GroupHealth{}) {
 		return err
 	}
 	_, err = fmt.Fprintf(a.out, "\nPlacement groups: %d migrating, %d degraded, %d unavailable\n",

@@ -2,6 +2,8 @@ package cluster
 
 import (
 	"context"
+	"fmt"
+	"slices"
 	"sync"
 	"syscall"
 	"time"
@@ -22,6 +24,7 @@ type ControllerConfig struct {
 	Self     placement.NodeID
 	DataDir  string // for log messages
 	Meta     *metadata.Service
+	RPC      *rpc.Client
 	Log      *zap.Logger
 	Settings func() config.Cluster   // current settings
 	Layout   func() placement.Layout // default file layout
@@ -87,15 +90,20 @@ func (c *Controller) handleJoin(ctx context.Context, r *wire.JoinRequest) (*wire
 			"mount the right one, choose another node_id, or, if its disk is lost, "+
 			"run 'benchfs cluster remove %[1]s' and restart it", r.Node.ID)
 	}
-	if err := c.cfg.Meta.AddMember(ctx, r.Node, r.MetadataLost); err != nil {
-		return nil, err
-	}
 	sameBoot := known.Boot == r.Node.Boot
+	if !sameBoot { // discard the previous process's reports
+		d.update(r.Node.ID, func(h *nodeHealth) {
+			*h = nodeHealth{deadBoot: known.Boot, last: h.last, expired: h.expired, joinProblem: h.joinProblem}
+		})
+	}
+	if !r.CaughtUp {
+		return c.admitNode(ctx, d, r)
+	}
+	if !slices.ContainsFunc(c.cfg.Meta.Members(), func(m metadata.Member) bool { return m.Node.ID == r.Node.ID }) {
+		return nil, wire.Busy("node %s was removed while it was joining", r.Node.ID)
+	}
 	d.update(r.Node.ID, func(h *nodeHealth) {
-		if !sameBoot {
-			*h = nodeHealth{deadBoot: known.Boot} // discard the previous process's reports
-		}
-		h.last = time.Now()
+		h.last, h.joined, h.expired, h.joinProblem = time.Now(), time.Now(), false, ""
 	})
 	join := &command.Join{Node: r.Node, Dirs: r.Dirs}
 	if ok && !sameBoot {
@@ -109,13 +117,32 @@ func (c *Controller) handleJoin(ctx context.Context, r *wire.JoinRequest) (*wire
 	return &wire.JoinReply{ClusterID: c.cfg.Meta.ClusterID(), Epoch: c.cfg.Meta.Map().Epoch, Term: c.cfg.Meta.Term()}, nil
 }
 
+// admitNode starts replicating the metadata to a joining node, provided that it is reachable. The
+// cluster map does not change, so no request waits for the node yet.
+func (c *Controller) admitNode(ctx context.Context, d *failureDetector, r *wire.JoinRequest) (*wire.JoinReply, error) {
+	if r.Node.ID != c.cfg.Self {
+		probe, cancel := context.WithTimeout(ctx, joinTimeout-time.Second) // leave time to respond
+		defer cancel()
+		if err := c.cfg.RPC.Probe(probe, r.Node.Addr); err != nil {
+			problem := fmt.Sprintf("the leader cannot reach node %s at its advertised address %s", r.Node.ID, r.Node.Addr)
+			d.update(r.Node.ID, func(h *nodeHealth) { h.joinProblem = problem })
+			return nil, wire.Busy("%s: %v", problem, err)
+		}
+	}
+	d.update(r.Node.ID, func(h *nodeHealth) { h.joinProblem = catchingUp })
+	index := c.cfg.Meta.AppliedIndex()
+	if err := c.cfg.Meta.AddMember(ctx, r.Node, r.MetadataLost); err != nil {
+		return nil, err
+	}
+	return &wire.JoinReply{ClusterID: c.cfg.Meta.ClusterID(), Epoch: c.cfg.Meta.Map().Epoch, Term: c.cfg.Meta.Term(), Index: index}, nil
+}
+
 func (c *Controller) handleHeartbeat(_ context.Context, r *wire.HeartbeatRequest) (*wire.HeartbeatReply, error) {
 	d, err := c.detector.Current()
 	if err != nil {
 		return nil, err
 	}
-	d.update(r.Node, func(h *nodeHealth) { h.last, h.reported, h.targets = time.Now(), true, r.Targets })
-	return &wire.HeartbeatReply{Epoch: c.cfg.Meta.Map().Epoch}, nil
+	return d.recordHeartbeat(r, c.cfg.Meta.Map), nil
 }
 
 func (c *Controller) handleSynced(ctx context.Context, r *command.Synced) (*wire.Empty, error) {
@@ -138,7 +165,7 @@ func (c *Controller) handleStatus(context.Context, *wire.Empty) (*wire.ClusterSt
 	}
 	for _, node := range m.Nodes {
 		h, up := d.health(node.ID)
-		s := wire.NodeStatus{Node: node, State: "down", Role: "follower"}
+		s := wire.NodeStatus{Node: node, State: "down", Role: "follower", Problem: h.problem(d.downAfter())}
 		for _, t := range m.Targets {
 			if t.Node == node.ID {
 				s.Targets = append(s.Targets, wire.TargetStatus{TargetUsage: h.usage(t.ID), State: t.State, Directory: t.Directory})
@@ -166,18 +193,19 @@ func (c *Controller) updateTargetStates(ctx context.Context, d *failureDetector)
 	change := map[placement.TargetState][]placement.TargetID{}
 	var restarting []placement.TargetID
 	m := c.cfg.Meta.Map()
+	d.review(m, c.cfg.Self)
 	for _, t := range m.Targets {
-		h, up := d.health(t.Node)
+		h, _ := d.health(t.Node)
 		if node, _ := m.Node(t.Node); h.deadBoot == node.Boot && t.State.Online() {
 			restarting = append(restarting, t.ID)
 		}
-		up = up && (!h.reported || h.serves(t.ID))
+		up := !h.expired && (!h.reported || h.serves(t.ID))
 		downtime := d.trackDowntime(t.ID, up)
 		if !up && t.State.Online() { // in one command, so no chain fails over to another dead target
 			change[placement.Down] = append(change[placement.Down], t.ID)
 		}
 		switch {
-		case up && !t.State.Online() && h.reported:
+		case up && !t.State.Online() && h.reported && h.fault == "":
 			change[t.OnlineState()] = append(change[t.OnlineState()], t.ID)
 		case !up && t.State == placement.Draining, !up && t.State == placement.Down && downtime > time.Duration(c.cfg.Settings().OutAfter):
 			change[placement.Out] = append(change[placement.Out], t.ID)

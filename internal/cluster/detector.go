@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"slices"
 	"sync"
 	"time"
@@ -42,12 +43,32 @@ func (d *failureDetector) update(id placement.NodeID, change func(*nodeHealth)) 
 	d.members[id] = h
 }
 
-// health returns a node's record, and whether it was seen within cluster.down_after.
+// health returns a node's record, and whether its lease was renewed within cluster.down_after.
 func (d *failureDetector) health(id placement.NodeID) (nodeHealth, bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	h := d.members[id]
 	return h, time.Since(h.last) < d.downAfter()
+}
+
+// recordHeartbeat stores a node's report and decides whether to renew its lease.
+func (d *failureDetector) recordHeartbeat(r *wire.HeartbeatRequest, current func() *placement.Map) *wire.HeartbeatReply {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	h, now := d.members[r.Node], time.Now()
+	unreachable := map[placement.NodeID]time.Time{}
+	for _, id := range r.Unreachable {
+		unreachable[id] = cmp.Or(h.unreachable[id], now)
+	}
+	h.heard, h.reported, h.targets, h.unreachable = now, true, r.Targets, unreachable
+	// Read the epoch under the lock, so that it includes a failover that has just completed.
+	h.lagging, h.sentEpoch = r.Epoch < h.sentEpoch, current().Epoch
+	lease := h.fault == "" && !h.failingOver && !h.lagging
+	if lease {
+		h.last, h.joinProblem = now, ""
+	}
+	d.members[r.Node] = h
+	return &wire.HeartbeatReply{Epoch: h.sentEpoch, Lease: lease, Problem: h.problem(d.downAfter())}
 }
 
 // trackDowntime records whether a target is up and returns how long it has been down in this term.
@@ -90,10 +111,51 @@ func (d *failureDetector) deadTargets(m *placement.Map, joining placement.NodeID
 
 // nodeHealth is the leader's record of one node.
 type nodeHealth struct {
-	last     time.Time // last heartbeat or join; initially the start of the term
+	last     time.Time // last lease renewal or join; initially the start of the term
 	reported bool      // a heartbeat has arrived, so targets is valid
 	deadBoot uint64    // boot ID of a process that is known to have exited
 	targets  []wire.TargetUsage
+
+	joined      time.Time
+	joinProblem string                         // why a restarted node has not joined yet
+	heard       time.Time                      // last heartbeat, even if it renewed no lease
+	unreachable map[placement.NodeID]time.Time // when each peer was first reported; immutable
+	sentEpoch   placement.Epoch                // in the last heartbeat response
+	lagging     bool                           // the node had not applied the epoch of the previous response
+
+	// The remaining fields are set by review.
+	expired     bool   // no lease was renewed for cluster.down_after
+	failingOver bool   // the targets are about to be marked down, so no lease may be granted
+	brokenLink  string // a broken link of which the node is either end
+	fault       string // why the node is denied a lease
+	faultSince  time.Time
+	holdUntil   time.Time
+}
+
+// setFault sets or clears the fault. One that has lasted for downAfter is kept for holdDown.
+func (h *nodeHealth) setFault(fault string, downAfter time.Duration) {
+	switch now := time.Now(); {
+	case fault == "" && now.Before(h.holdUntil):
+		return
+	case h.fault == "":
+		h.faultSince = now
+	case fault != "" && now.Sub(h.faultSince) >= downAfter:
+		h.holdUntil = now.Add(holdDown)
+	}
+	h.fault = fault
+}
+
+// problem describes why the node is down or degraded, or returns "".
+func (h *nodeHealth) problem(downAfter time.Duration) string {
+	switch {
+	case h.joinProblem != "":
+		return h.joinProblem
+	case time.Since(h.last) < downAfter:
+		return cmp.Or(h.fault, h.brokenLink)
+	case h.fault != "":
+		return "out of service: " + h.fault
+	}
+	return "the leader receives no heartbeats from it"
 }
 
 // usage returns the last reported usage of a target.

@@ -2,10 +2,12 @@ package cluster
 
 import (
 	"context"
+	"sync"
 	"time"
 
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -25,6 +27,9 @@ const (
 func (m *Member) Run(ctx context.Context) error {
 	tick := time.NewTicker(HeartbeatInterval)
 	defer tick.Stop()
+	var probes sync.WaitGroup
+	defer probes.Wait()
+	var probing sync.Map // addresses with a probe in flight
 	leaderSeen := time.Now()
 	for {
 		if _, leader := m.cfg.Meta.Leader(); leader != "" {
@@ -34,6 +39,14 @@ func (m *Member) Run(ctx context.Context) error {
 		}
 		m.SendHeartbeat(ctx)
 		m.saveMembers()
+		for _, node := range m.unreachablePeers() { // no other traffic may reveal their recovery
+			if _, busy := probing.LoadOrStore(node.Addr, nil); !busy {
+				probes.Go(func() {
+					defer probing.Delete(node.Addr)
+					_ = m.cfg.RPC.Probe(ctx, node.Addr) // the client records a success
+				})
+			}
+		}
 		select {
 		case <-ctx.Done():
 			return nil
@@ -42,7 +55,19 @@ func (m *Member) Run(ctx context.Context) error {
 	}
 }
 
-// SendHeartbeat reports target usage to the leader and, on success, renews the node lease.
+// unreachablePeers returns the members that this node has tried and failed to contact.
+func (m *Member) unreachablePeers() (nodes []placement.Node) {
+	self := m.cfg.Identity.Self().ID
+	for _, node := range m.cfg.Meta.Map().Nodes {
+		if node.ID != self && m.cfg.RPC.Unreachable(node.Addr) {
+			nodes = append(nodes, node)
+		}
+	}
+	return nodes
+}
+
+// SendHeartbeat reports target usage and unreachable peers to the leader, and renews the node lease
+// if the leader grants it.
 func (m *Member) SendHeartbeat(ctx context.Context) {
 	_, leader := m.cfg.Meta.Leader()
 	if leader == "" {
@@ -52,13 +77,23 @@ func (m *Member) SendHeartbeat(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, nodeLease)
 	defer cancel()
 	r := &wire.HeartbeatRequest{Node: m.cfg.Identity.Self().ID, Targets: m.cfg.Storage.TargetUsage(m.cfg.Meta.Map())}
+	r.Epoch = m.cfg.Meta.Map().Epoch
+	for _, node := range m.unreachablePeers() {
+		r.Unreachable = append(r.Unreachable, node.ID)
+	}
 	reply, err := rpc.Call(ctx, m.cfg.RPC, leader, wire.Heartbeat, r)
+	if err == nil {
+		m.problem.Store(&reply.Problem)
+	}
 	if err == nil && reply.Epoch > m.cfg.Meta.Map().Epoch {
 		// A stale local map may still list this node in chains that it has been removed from.
 		_, err = m.cfg.Meta.WaitMap(ctx, reply.Epoch-1)
 	}
 	if err != nil {
 		m.cfg.Log.Debug("heartbeat not delivered", zap.String("peer", leader), zap.Error(err))
+		return
+	}
+	if !reply.Lease {
 		return
 	}
 	m.leaseEnd.Store(int64(sent.Add(nodeLease).Sub(m.started)))

@@ -27,9 +27,19 @@ const (
 	maxBackoff = 500 * time.Millisecond
 )
 
+const (
+	// joinTimeout bounds one join request.
+	joinTimeout = 5 * time.Second
+	// catchingUp is the problem reported for a node between its two join requests.
+	catchingUp = "catching up with the metadata log"
+)
+
 // Join rejoins the node's previous cluster, joins a peer's cluster, or bootstraps a new one. It
 // retries until it succeeds, the leader rejects the node, or ctx is canceled. Joining again
 // registers targets that were initialized in the meantime.
+//
+// On success, the local metadata replica has applied this boot's join, and so every command that
+// was committed before the restart. Fencing relies on no chunk being served earlier.
 func (m *Member) Join(ctx context.Context) error { return m.retry(ctx, m.tryJoin) }
 
 // retry calls try with backoff until it succeeds or returns a permanentError.
@@ -67,14 +77,7 @@ func (m *Member) tryJoin(ctx context.Context) error {
 			return err
 		}
 	}
-	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
-	defer cancel()
-	r := &wire.JoinRequest{Node: m.cfg.Identity.Self(), MetadataLost: m.lostMetadata, Dirs: m.cfg.Storage.Directories()}
-	reply, err := rpc.Call(ctx, m.cfg.RPC, leader, wire.Join, r)
-	var st *wire.Status
-	if errors.As(err, &st) && st.Class == wire.Errno {
-		return &permanentError{fmt.Errorf("the cluster rejected this node: %w", st)}
-	}
+	reply, err := m.sendJoin(ctx, leader, false)
 	if err != nil {
 		return err
 	}
@@ -87,9 +90,58 @@ func (m *Member) tryJoin(ctx context.Context) error {
 	if err := m.cfg.Identity.setClusterID(reply.ClusterID); err != nil {
 		return err
 	}
+	if err := m.catchUp(ctx, reply); err != nil {
+		return err
+	}
+	if reply, err = m.sendJoin(ctx, leader, true); err != nil {
+		return err
+	}
 	// The map that resulted from the join holds the IDs of this node's targets.
-	_, err = m.cfg.Meta.WaitMap(ctx, reply.Epoch-1)
-	return err
+	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
+	defer cancel()
+	joined, err := m.cfg.Meta.WaitMap(ctx, reply.Epoch-1)
+	if err != nil {
+		return err
+	}
+	self := m.cfg.Identity.Self()
+	if node, _ := joined.Node(self.ID); node.Boot != self.Boot {
+		return errors.New("the cluster map does not list this boot of the node")
+	}
+	return nil
+}
+
+func (m *Member) sendJoin(ctx context.Context, leader string, caughtUp bool) (*wire.JoinReply, error) {
+	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
+	defer cancel()
+	r := &wire.JoinRequest{Node: m.cfg.Identity.Self(), MetadataLost: m.lostMetadata, CaughtUp: caughtUp, Dirs: m.cfg.Storage.Directories()}
+	reply, err := rpc.Call(ctx, m.cfg.RPC, leader, wire.Join, r)
+	var st *wire.Status
+	if errors.As(err, &st) && st.Class == wire.Errno {
+		return nil, &permanentError{fmt.Errorf("the cluster rejected this node: %w", st)}
+	}
+	return reply, err
+}
+
+// catchUp waits until the local metadata replica has reached the leader's position. Installing a
+// snapshot can take any time, so it gives up only if no leader is in contact.
+func (m *Member) catchUp(ctx context.Context, to *wire.JoinReply) error {
+	tick := time.NewTicker(5 * time.Millisecond)
+	defer tick.Stop()
+	problem := catchingUp
+	for leaderSeen := time.Now(); m.cfg.Meta.AppliedIndex() < to.Index || m.cfg.Meta.Map().Epoch < to.Epoch; {
+		m.joinError.Store(&problem)
+		if _, leader := m.cfg.Meta.Leader(); leader != "" {
+			leaderSeen = time.Now()
+		} else if time.Since(leaderSeen) > joinTimeout {
+			return errors.New("the leader is not replicating metadata to this node")
+		}
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-tick.C:
+		}
+	}
+	return nil
 }
 
 // findLeader returns the leader's address, querying the peers if Raft does not know it. If no peer

@@ -63,6 +63,7 @@ type Member struct {
 
 	joinError  atomic.Pointer[string]           // why the last attempt to join failed
 	candidates atomic.Pointer[[]placement.Node] // self and peers; nil until all have responded
+	problem    atomic.Pointer[string]           // from the last heartbeat response
 	leaseEnd   atomic.Int64                     // nanoseconds after started
 }
 
@@ -116,6 +117,9 @@ func (m *Member) Health() (status, problem string) {
 	if fault := m.cfg.Storage.Fault(); fault != "" {
 		return "degraded", fault
 	}
+	if problem := m.problem.Load(); problem != nil && *problem != "" {
+		return "degraded", *problem
+	}
 	return "ok", ""
 }
 
@@ -131,7 +135,8 @@ func (m *Member) handleHello(context.Context, *wire.Empty) (*wire.HelloReply, er
 
 func (m *Member) handleClusterMap(ctx context.Context, r *wire.ClusterMapRequest) (*wire.ClusterMapReply, error) {
 	cmap := m.cfg.Meta.Map()
-	if r.After != 0 && cmap.Epoch <= r.After {
+	// Without a leader no newer map will arrive, and the client should ask another node.
+	if id, _ := m.cfg.Meta.Leader(); id != "" && r.After != 0 && cmap.Epoch <= r.After {
 		wait, cancel := context.WithTimeout(ctx, mapWait)
 		defer cancel()
 		if newer, err := m.cfg.Meta.WaitMap(wait, r.After); err == nil {

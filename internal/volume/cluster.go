@@ -178,6 +178,9 @@ func (v *Volume) refreshMap(ctx context.Context, after placement.Epoch, from str
 		}
 		return err
 	}
+	if r.Leader != from {
+		c.invalidateLeader(from, "")
+	}
 	c.updateMap(r)
 	return nil
 }

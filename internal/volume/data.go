@@ -180,7 +180,8 @@ func (v *Volume) handleChunkError(ctx context.Context, r *retry, used placement.
 		return err
 	}
 	v.recordRetry(addr, err)
-	if class == classBusy {
+	// A node that stays busy may be cut off from the cluster and unaware that it was replaced.
+	if class == classBusy && r.backoff < maxBackoff/2 {
 		return r.wait(ctx, err)
 	}
 	if errors.As(err, &s) && s.Epoch > used && v.refreshMap(ctx, s.Epoch-1, addr) == nil {

@@ -19,9 +19,6 @@ func (v *Volume) Seeds() []string { return v.cluster.seeds }
 // Map returns the newest cluster map this client has seen. The result is read-only.
 func (v *Volume) Map() *placement.Map { return &v.cluster.view.Load().Map }
 
-// EnsureMap fetches a cluster map if the client has none yet.
-func (v *Volume) EnsureMap(ctx context.Context) error { return v.refreshMap(ctx, 0, "") }
-
 // FindLeader waits for a metadata leader and returns its address.
 func (v *Volume) FindLeader(ctx context.Context) (addr string, err error) {
 	_, err = CallLeader(ctx, v, wire.ClusterStatus, &wire.Empty{})

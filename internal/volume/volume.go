@@ -95,11 +95,12 @@ func (v *Volume) connect(ctx context.Context) error {
 	if err := v.cluster.resolveSeeds(ctx, &r); err != nil {
 		return err
 	}
-	refused := 0
+	refused := map[string]bool{} // by seed: whether its last attempt was refused
 	for {
 		// Use a short timeout so that a hung seed does not prevent trying the others.
 		attemptCtx, cancel := context.WithTimeout(ctx, 500*time.Millisecond<<min(r.tries, 4))
-		err := v.refreshMap(attemptCtx, 0, "")
+		seed := v.cluster.pickLeader()
+		err := v.refreshMap(attemptCtx, 0, seed)
 		cancel()
 		if err == nil {
 			return nil
@@ -109,10 +110,8 @@ func (v *Volume) connect(ctx context.Context) error {
 			return err
 		}
 		var name *net.DNSError
-		if errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, ErrUntrusted) || errors.As(err, &name) && name.IsNotFound {
-			refused++
-		}
-		if refused == len(v.cluster.seeds) {
+		refused[seed] = errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, ErrUntrusted) || errors.As(err, &name) && name.IsNotFound
+		if !slices.ContainsFunc(v.cluster.seeds, func(s string) bool { return !refused[s] }) {
 			return &unavailableError{err}
 		}
 		if err := r.wait(ctx, err); err != nil {

@@ -68,11 +68,13 @@ func (m *HelloReply) Code(c *codec.Coder) {
 	c.Bool(&m.TLS)
 }
 
-// JoinRequest adds a node to the cluster. It is sent to the metadata leader.
+// JoinRequest adds a node to the cluster. It is sent to the metadata leader twice: first to start
+// the replication of metadata to the node, and then, with CaughtUp, to put its targets in service.
 type JoinRequest struct {
 	Node         placement.Node
 	Dirs         []placement.Directory
 	MetadataLost bool // the node was a member but has lost its metadata
+	CaughtUp     bool // the node has applied the log up to the Index of the first response
 }
 
 // Code implements [codec.Message].
@@ -80,13 +82,15 @@ func (m *JoinRequest) Code(c *codec.Coder) {
 	m.Node.Code(c)
 	codec.Messages(c, &m.Dirs)
 	c.Bool(&m.MetadataLost)
+	c.Bool(&m.CaughtUp)
 }
 
 // JoinReply identifies the cluster that the node has joined.
 type JoinReply struct {
 	ClusterID string
-	Epoch     placement.Epoch // epoch of a map that includes the node and its targets
+	Epoch     placement.Epoch // with CaughtUp, epoch of a map that includes the node and its targets
 	Term      uint64          // Raft term in which the node was added, or a later one
+	Index     uint64          // last log entry that the leader had applied
 }
 
 // Code implements [codec.Message].
@@ -94,6 +98,7 @@ func (m *JoinReply) Code(c *codec.Coder) {
 	c.String(&m.ClusterID)
 	codec.Uint(c, &m.Epoch)
 	codec.Uint(c, &m.Term)
+	codec.Uint(c, &m.Index)
 }
 
 // TargetUsage is a target's usage and health as reported by its node.
@@ -121,21 +126,33 @@ func (m *TargetUsage) Code(c *codec.Coder) {
 
 // HeartbeatRequest reports a node's liveness and target usage to the metadata leader.
 type HeartbeatRequest struct {
-	Node    placement.NodeID
-	Targets []TargetUsage
+	Node        placement.NodeID
+	Targets     []TargetUsage
+	Epoch       placement.Epoch    // of the node's cluster map
+	Unreachable []placement.NodeID // peers that the node has tried and failed to contact
 }
 
 // Code implements [codec.Message].
 func (m *HeartbeatRequest) Code(c *codec.Coder) {
 	c.String((*string)(&m.Node))
 	codec.Messages(c, &m.Targets)
+	codec.Uint(c, &m.Epoch)
+	codec.Slice(c, &m.Unreachable, func(c *codec.Coder, id *placement.NodeID) { c.String((*string)(id)) })
 }
 
-// HeartbeatReply holds the latest cluster map epoch.
-type HeartbeatReply struct{ Epoch placement.Epoch }
+// HeartbeatReply holds the latest cluster map epoch and the leader's view of the node.
+type HeartbeatReply struct {
+	Epoch   placement.Epoch
+	Lease   bool   // the node lease is renewed
+	Problem string // reason the node is degraded or out of service
+}
 
 // Code implements [codec.Message].
-func (m *HeartbeatReply) Code(c *codec.Coder) { codec.Uint(c, &m.Epoch) }
+func (m *HeartbeatReply) Code(c *codec.Coder) {
+	codec.Uint(c, &m.Epoch)
+	c.Bool(&m.Lease)
+	c.String(&m.Problem)
+}
 
 // TargetStatus is the leader's view of a target.
 type TargetStatus struct {
@@ -159,7 +176,7 @@ type NodeStatus struct {
 	Node    placement.Node
 	State   string // up, down
 	Role    string // leader, voter, follower; empty if there is no leader
-	Problem string // reason the node is unavailable or degraded; set if there is no leader
+	Problem string // reason the node is unavailable or degraded
 	Targets []TargetStatus
 }
 

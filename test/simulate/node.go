@@ -158,3 +158,6 @@ func (m *Node) corruptFile(name string, r *rand.Rand, p float64) error {
 	}
 	return err
 }
+
+// Advertise sets network.advertise_addr. The node must be stopped.
+func (m *Node) Advertise(addr string) { m.cfg.Network.AdvertiseAddr = addr }

@@ -1,0 +1,126 @@
+package rpc
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/transport"
+)
+
+// Silence on a connection is counted in ticks rather than elapsed time, so that a client that was
+// itself paused or starved of CPU does not blame the peer.
+const (
+	keepaliveTick = 500 * time.Millisecond
+	pingTicks     = 2 // send a ping frame
+	probeTicks    = 3 // dial a second connection, since backpressure can delay the ping
+	deadTicks     = 6 // close the connection
+
+	// silentDialWait is how long a call waits for a connection to a peer that was found silent.
+	silentDialWait = 100 * time.Millisecond
+)
+
+var errSilent = fmt.Errorf("%w: not responding", transport.ErrTimeout)
+
+// peerFailures records the peers whose last dial or keepalive failed.
+type peerFailures struct {
+	silent sync.Map // address to bool: true for a timeout, false for an explicit error
+}
+
+// record notes the result of an attempt to contact addr.
+func (p *peerFailures) record(addr string, err error) {
+	if err == nil || errors.Is(err, errBusy) {
+		p.silent.Delete(addr)
+		return
+	}
+	var timeout interface{ Timeout() bool }
+	p.silent.Store(addr, errors.Is(err, transport.ErrTimeout) || errors.As(err, &timeout) && timeout.Timeout())
+}
+
+func (p *peerFailures) isSilent(addr string) bool {
+	silent, _ := p.silent.Load(addr)
+	return silent == true
+}
+
+// Unreachable reports whether the last attempt to contact addr failed. It sends nothing; use
+// [Client.Probe] to refresh the result.
+func (c *Client) Unreachable(addr string) bool {
+	_, failed := c.failures.silent.Load(addr)
+	return failed
+}
+
+// Probe checks on a new connection that a server responds at addr, even if only to report that it
+// is busy. It ignores the reconnect backoff and returns within five seconds.
+func (c *Client) Probe(ctx context.Context, addr string) error {
+	tc, err := c.dial(ctx, addr)
+	if err == nil {
+		tc.Close()
+	} else if !errors.Is(err, errBusy) {
+		return err
+	}
+	c.failures.record(addr, nil)
+	return nil
+}
+
+// keepAlive closes cc if its peer stops responding while calls are pending. It returns when the
+// connection has terminated. An idle connection has no timer and sends nothing.
+func (c *Client) keepAlive(cc *clientConn, addr string) {
+	for {
+		select {
+		case <-cc.done:
+			return
+		case <-cc.called:
+		}
+		if c.awaitSilence(cc, addr) {
+			c.failures.record(addr, errSilent)
+			c.cfg.Log.Warn("peer is not responding; closing connection", zap.String("peer", addr))
+			cc.close()
+			return
+		}
+	}
+}
+
+// awaitSilence returns true once the peer is considered dead, or false once cc is idle or closed.
+func (c *Client) awaitSilence(cc *clientConn, addr string) bool {
+	ctx, cancel := context.WithCancel(c.ctx)
+	defer cancel()
+	tick := time.NewTimer(keepaliveTick)
+	defer tick.Stop()
+	cc.heard.Store(false)
+	for ticks := 1; ; ticks++ {
+		select {
+		case <-cc.done:
+			return false
+		case <-tick.C:
+			tick.Reset(keepaliveTick)
+		}
+		switch {
+		case cc.pending.Load() == 0:
+			return false
+		case cc.heard.Swap(false):
+			ticks = 0
+		case ticks == pingTicks:
+			c.spawn(cc.sendPing)
+		case ticks == probeTicks:
+			c.spawn(func() {
+				if c.Probe(ctx, addr) == nil {
+					cc.heard.Store(true)
+				}
+			})
+		case ticks == deadTicks, ticks > probeTicks && c.failures.isSilent(addr):
+			return true
+		}
+	}
+}
+
+// sendPing requests a pong, unless an earlier ping is still blocked by a full socket.
+func (cc *clientConn) sendPing() {
+	if cc.pinging.CompareAndSwap(false, true) {
+		defer cc.pinging.Store(false)
+		_ = cc.sendControl(kindPing, 0) // the reader detects connection errors
+	}
+}
