@@ -119,7 +119,7 @@ func TestCanceledOpensAreReleased(t *testing.T) {
 	})
 }
 
-// TestExpiredSession ends a session the way the leader does when its lease expires. Open files must
+// TestExpiredSession ends a session the way the leader does when its lease expires. Locked files must
 // fail with ESTALE, and new calls must succeed in a new session.
 func TestExpiredSession(t *testing.T) {
 	d := startNode(t)
@@ -129,6 +129,7 @@ func TestExpiredSession(t *testing.T) {
 	must(t, err)
 	w, err := fsys.OpenFile("f", os.O_WRONLY, 0)
 	must(t, err)
+	must(t, volume.Unwrap(w).Lock(t.Context(), command.Lock{Type: command.WriteLock}, false))
 	calls := rpc.NewClient(rpc.ClientConfig{Transport: tcp.New(tcp.Config{})})
 	defer calls.Close()
 	end := &command.Entry{Cmd: &command.SessionEnd{Sessions: []uint64{volume.Unwrap(fsys).SessionID()}}}

@@ -75,6 +75,9 @@ func (c *Config) check() []configError {
 	if d := time.Duration(c.Cluster.DownAfter); d < 3*time.Second || d > time.Hour {
 		fail("cluster.down_after", "%s is not between 3s and 1h", c.Cluster.DownAfter)
 	}
+	if d := time.Duration(c.Cluster.SessionTimeout); d < 5*time.Second || d > 24*time.Hour {
+		fail("cluster.session_timeout", "%s is not between 5s and 24h", c.Cluster.SessionTimeout)
+	}
 	if c.Cluster.OutAfter < 0 {
 		fail("cluster.out_after", "%s is negative", c.Cluster.OutAfter)
 	}

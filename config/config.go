@@ -63,6 +63,8 @@ type Cluster struct {
 	// Failure detection uses the values configured on the metadata leader.
 	DownAfter Duration `toml:"down_after" reload:"live"` // time without a heartbeat
 	OutAfter  Duration `toml:"out_after" reload:"live"`  // time down before being marked out
+	// SessionTimeout is how long an unresponsive client keeps its locks and unlinked open files.
+	SessionTimeout Duration `toml:"session_timeout"`
 	// RepairMBPerSec limits a node's outbound resync traffic, in MiB/s. 0 means unlimited.
 	RepairMBPerSec int `toml:"repair_mb_per_sec" reload:"live"`
 	// Limit lists quotas and rate limits in [ParseLimit] syntax. The metadata leader's value
@@ -155,7 +157,7 @@ func Default() *Config {
 	return &Config{
 		Node:    Node{NodeID: host, DataDir: cmp.Or(os.Getenv("STATE_DIRECTORY"), "benchfs-data"), LogLevel: "info", Confine: true},
 		Storage: Storage{ChunkSize: 4 << 20, UseIOUring: true, Weight: 100, Replicas: 1, ScrubInterval: 7 * day, ScrubMBPerSec: 50},
-		Cluster: Cluster{Durability: Durabilities[0], DownAfter: 3 * second, OutAfter: 600 * second, RootOwner: defaultRootOwner(), RootMode: "0755"},
+		Cluster: Cluster{Durability: Durabilities[0], DownAfter: 3 * second, OutAfter: 600 * second, SessionTimeout: 15 * second, RootOwner: defaultRootOwner(), RootMode: "0755"},
 		Network: Network{BindAddr: "127.0.0.1:50051", TimeoutSecs: 30, MaxConnections: 4096, Transport: Transports[0], LocalReads: true},
 		Cache:   Cache{MetadataCacheEntries: 1000, ChunkCacheMB: 100, LeaseSecs: 2},
 		Metrics: Metrics{

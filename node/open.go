@@ -160,7 +160,8 @@ func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
 	n.metaServer = metaserver.New(metaserver.Config{
 		Meta: n.meta, RPC: client, Zones: env.zones, Log: env.Log,
 		Layout: env.layout, Capacity: n.controller.Capacity,
-		LeaseDuration: func() time.Duration { return time.Duration(env.config().Cache.LeaseSecs) * time.Second },
+		LeaseDuration:  func() time.Duration { return time.Duration(env.config().Cache.LeaseSecs) * time.Second },
+		SessionTimeout: time.Duration(cfg.Cluster.SessionTimeout),
 	})
 	n.metaServer.SetLimits(cfg.Cluster.Limits())
 	n.fsck = fsck.New(fsck.Config{Meta: n.meta, RPC: client, Log: env.Log, FinishTruncate: n.metaServer.FinishTruncate})

@@ -46,7 +46,9 @@ func (s *Server) writeChunk(ctx context.Context, r *wire.WriteChunkRequest, body
 	if body == nil || r.Off < 0 || r.Off+int64(len(body.B)) > int64(r.Layout.ChunkBytes) {
 		return nil, nil, wire.Fail(syscall.EINVAL)
 	}
-	reply, err := t.mutationReply(t.Mutate(ctx, &r.ChunkAddr, r.RequestID, wire.ChangeWrite, r.Off, 0, body.B))
+	reply, err := s.mutateFenced(ctx, t, &r.ChunkAddr, r.RequestID, r.Token, func() error {
+		return t.Mutate(ctx, &r.ChunkAddr, r.RequestID, wire.ChangeWrite, r.Off, 0, body.B)
+	})
 	return reply, nil, err
 }
 
@@ -75,7 +77,9 @@ func (s *Server) punchChunk(ctx context.Context, r *wire.PunchChunkRequest) (*wi
 	if exists, err := chunkExists(ctx, t, &r.ChunkAddr); !exists {
 		return &wire.MutationReply{}, err
 	}
-	return t.mutationReply(t.Mutate(ctx, &r.ChunkAddr, r.RequestID, wire.ChangePunch, r.Off, r.Len, nil))
+	return s.mutateFenced(ctx, t, &r.ChunkAddr, r.RequestID, r.Token, func() error {
+		return t.Mutate(ctx, &r.ChunkAddr, r.RequestID, wire.ChangePunch, r.Off, r.Len, nil)
+	})
 }
 
 // chunkExists reports whether the target stores the chunk. It returns an error if the target cannot
@@ -101,11 +105,11 @@ func (s *Server) copyChunk(ctx context.Context, r *wire.CopyChunkRequest) (*wire
 	defer body.Release()
 	to, reply := s.cfg.Meta.Map().Addr(r.To.Target), &wire.MutationReply{}
 	if len(body.B) < r.Len {
-		reply, err = rpc.Call(ctx, s.cfg.RPC, to, wire.PunchChunk, &wire.PunchChunkRequest{ChunkAddr: r.To, RequestID: r.RequestID, Off: r.ToOff, Len: int64(r.Len)})
+		reply, err = rpc.Call(ctx, s.cfg.RPC, to, wire.PunchChunk, &wire.PunchChunkRequest{ChunkAddr: r.To, RequestID: r.RequestID, Token: r.Token, Off: r.ToOff, Len: int64(r.Len)})
 	}
 	r.RequestID.Number++
 	if err == nil && reply.SeqFloor == 0 && len(body.B) > 0 {
-		w := &wire.WriteChunkRequest{ChunkAddr: r.To, RequestID: r.RequestID, Off: r.ToOff}
+		w := &wire.WriteChunkRequest{ChunkAddr: r.To, RequestID: r.RequestID, Token: r.Token, Off: r.ToOff}
 		reply, _, err = rpc.CallBulk(ctx, s.cfg.RPC, to, wire.WriteChunk, w, [][]byte{body.B}, nil)
 	}
 	return reply, err

@@ -8,30 +8,34 @@ import (
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata"
+	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// fileExtent summarizes a file's chunks on one target, for size reconciliation.
-func (s *Server) fileExtent(ctx context.Context, r *wire.FileExtentRequest) (*wire.FileExtentReply, error) {
+// fileExtent summarizes a file's chunks on one target.
+func (s *Server) fileExtent(ctx context.Context, r *wire.FileChunks) (*wire.FileExtentReply, error) {
 	t, err := s.findTarget(r.Target)
 	if err != nil {
 		return nil, err
 	}
 	reply := &wire.FileExtentReply{}
 	err = walkFile(ctx, t.Store(), r.Ino, 0, func(i chunkstore.Info) error {
-		if i.Length == 0 {
-			return nil // truncated to zero; kept only to deduplicate earlier requests
+		if end := findChunkEnd(r, &i); end > 0 {
+			reply.Add(wire.FileExtentReply{End: end, Bytes: i.Bytes, Mtime: i.Mtime})
 		}
-		if r.Ignore.Has(placement.Group(r.Ino, i.ID.Index)) {
-			return nil
-		}
-		reply.Last = i
-		reply.Bytes += i.Bytes
-		reply.Mtime = max(reply.Mtime, i.Mtime)
-		reply.Chunks++
 		return nil
 	})
 	return reply, chunkError(err)
+}
+
+// findChunkEnd returns the file offset at which a chunk ends, or 0 if r does not select it or it is
+// empty. Truncation keeps empty chunks to deduplicate earlier requests.
+func findChunkEnd(r *wire.FileChunks, i *chunkstore.Info) int64 {
+	if i.Length == 0 || !r.Groups.Has(placement.Group(r.Ino, i.ID.Index)) {
+		return 0
+	}
+	return int64(i.ID.Index)*int64(r.Layout.ChunkBytes) + i.Length
 }
 
 var errEndOfFile = errors.New("another file's chunk")
@@ -54,46 +58,79 @@ func walkFile(ctx context.Context, s chunkstore.Store, ino posix.Ino, from uint6
 	return err
 }
 
-// truncateFile truncates those chunks of a file for which the target is the chain head. All targets
-// decide by the leader's epoch, so each chunk is truncated by exactly one of them.
-func (s *Server) truncateFile(ctx context.Context, r *wire.TruncateFileRequest) (*wire.Empty, error) {
+// fenceFile shuts out a file's obsolete writers, then truncates or summarizes its chunks. A delayed
+// or duplicated request is itself fenced by the first write that follows it.
+func (s *Server) fenceFile(ctx context.Context, r *wire.FenceFileRequest) (*wire.FileExtentReply, error) {
 	t, err := s.findTarget(r.Target)
 	if err != nil {
 		return nil, err
 	}
-	if r.Layout.ChunkBytes == 0 || r.Size < 0 {
+	if !r.Layout.Valid() || r.Size < 0 {
 		return nil, wire.Fail(syscall.EINVAL)
 	}
-	m, err := t.AwaitMap(ctx, r.Epoch)
-	if err != nil {
+	if err := s.enterFence(ctx, t, r.Epoch, r.Ino, r.Token); err != nil {
 		return nil, err
 	}
-	size := int64(r.Layout.ChunkBytes)
-	var beyond []chunkstore.Info
-	err = walkFile(ctx, t.Store(), r.Ino, uint64(r.Size/size), func(i chunkstore.Info) error {
-		if i.Length > 0 && int64(i.ID.Index)*size+i.Length > r.Size {
-			beyond = append(beyond, i)
+	defer s.fences.exit(r.Ino)
+	chunk := int64(r.Layout.ChunkBytes)
+	var beyond []chunkstore.ID
+	err = walkFile(ctx, t.Store(), r.Ino, uint64(r.Size/chunk), func(i chunkstore.Info) error {
+		if findChunkEnd(&r.FileChunks, &i) > r.Size && r.Truncate {
+			beyond = append(beyond, i.ID)
 		}
 		return nil
 	})
+	if err == nil {
+		err = t.ReconcileFile(ctx, &r.FileChunks)
+	}
 	if err != nil {
 		return nil, chunkError(err)
 	}
-	for _, i := range beyond {
-		at := wire.ChunkAddr{Target: t.ID(), Epoch: r.Epoch, Chunk: i.ID, Layout: r.Layout}
-		chain, ok := m.Locate(r.Layout, r.Ino, i.ID.Index)
-		if chain.Epoch > r.Epoch {
-			return nil, wire.Busy("the chain of chunk %v has changed", i.ID)
-		}
-		if !ok || len(chain.Serving) == 0 || chain.Serving[0] != t.ID() {
-			continue
-		}
-		keep := r.Size - int64(i.ID.Index)*size
-		if err := t.Mutate(ctx, &at, chunkstore.RequestID{}, wire.ChangeTruncate, 0, max(keep, 0), nil); err != nil {
-			return nil, chunkError(err)
+	for _, id := range beyond {
+		at := wire.ChunkAddr{Target: t.ID(), Epoch: r.Epoch, Chunk: id, Layout: r.Layout}
+		keep := max(r.Size-int64(id.Index)*chunk, 0)
+		if err := t.Mutate(ctx, &at, chunkstore.RequestID{}, wire.ChangeTruncate, 0, keep, nil); err != nil {
+			return nil, t.changeError(err)
 		}
 	}
-	return &wire.Empty{}, nil
+	if r.Truncate {
+		return &wire.FileExtentReply{}, nil
+	}
+	return s.fileExtent(ctx, &r.FileChunks)
+}
+
+// enterFence is fenceTable.enter once this node has the sender's cluster map, and with it every
+// generation that began before the target became the head.
+func (s *Server) enterFence(ctx context.Context, t *target, e placement.Epoch, ino posix.Ino, token uint64) error {
+	if _, err := t.AwaitMap(ctx, e); err != nil {
+		return err
+	}
+	return s.fences.enter(ctx, ino, token)
+}
+
+// mutateFenced runs a client's mutation unless its token is obsolete. An obsolete retry still
+// succeeds if an earlier attempt was applied, so that the client does not repeat it.
+func (s *Server) mutateFenced(ctx context.Context, t *target, at *wire.ChunkAddr, id chunkstore.RequestID, token uint64, mutate func() error) (*wire.MutationReply, error) {
+	switch err := s.enterFence(ctx, t, at.Epoch, at.Chunk.Ino, token); err {
+	case nil:
+		defer s.fences.exit(at.Chunk.Ino)
+		return t.mutationReply(mutate())
+	case wire.ErrFenced:
+		if applied, err := t.WasApplied(ctx, at, id); applied || err != nil {
+			return t.mutationReply(err)
+		}
+		return nil, err
+	default:
+		return nil, err
+	}
+}
+
+func (s *Server) readMinToken(ino posix.Ino) (token, horizon uint64, err error) {
+	err = s.cfg.Meta.View(context.Background(), metadata.Local, func(st *state.State) error {
+		token, horizon = st.MinToken(ino)
+		return nil
+	})
+	return token, horizon, err
 }
 
 func (s *Server) removeFiles(ctx context.Context, r *wire.RemoveFilesRequest) (*wire.Empty, error) {

@@ -36,12 +36,15 @@ type Server struct {
 	storage     *Storage
 	resyncLimit *rate.Limiter             // outgoing resync bytes of all targets
 	active      atomic.Pointer[[]*target] // nil before Activate
+	fences      fenceTable
 }
 
 // New returns a server for storage, which remains owned by the caller. repairRate is as for
 // [Server.SetRepairRate].
 func New(cfg Config, storage *Storage, repairRate int64) *Server {
-	return &Server{cfg: cfg, storage: storage, resyncLimit: rate.NewLimiter(rateLimit(repairRate), replication.LimitBurst)}
+	s := &Server{cfg: cfg, storage: storage, resyncLimit: rate.NewLimiter(rateLimit(repairRate), replication.LimitBurst)}
+	s.fences.minToken = s.readMinToken
+	return s
 }
 
 // SetRepairRate limits the data sent to resyncing targets. 0 means unlimited.
@@ -65,7 +68,7 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.ChunkMap, s.chunkMap)
 	rpc.Handle(srv, wire.LocateChunk, s.locateChunk)
 	rpc.Handle(srv, wire.FileExtent, s.fileExtent)
-	rpc.Handle(srv, wire.TruncateFile, s.truncateFile)
+	rpc.Handle(srv, wire.FenceFile, s.fenceFile)
 	rpc.Handle(srv, wire.RemoveFiles, s.removeFiles)
 	rpc.Handle(srv, wire.Committed, s.markCommitted)
 	rpc.Handle(srv, wire.ReconcileChunk, s.reconcileChunk)
@@ -102,6 +105,7 @@ func (s *Server) Activate() {
 func (s *Server) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return s.serveShortCircuit(ctx) })
+	g.Go(func() error { return s.fences.evictLoop(ctx) })
 	for _, t := range *s.active.Load() {
 		g.Go(func() error { return t.Run(ctx) })
 		g.Go(func() error { return s.repairLoop(ctx, t) })

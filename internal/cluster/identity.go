@@ -41,7 +41,7 @@ type identityRecord struct {
 	Losses uint32 `json:"losses,omitempty"`
 }
 
-const identityFormat = 1
+const identityFormat = 2
 
 func identityFile(dir string) string { return filepath.Join(dir, "identity.json") }
 
@@ -198,7 +198,7 @@ func loadIdentity(fsys vfs.FS, dir string, id placement.NodeID) (*identityRecord
 		return nil, fmt.Errorf("%w: %s: %w", ErrCorrupt, identityFile(dir), err)
 	}
 	if r.Format != identityFormat {
-		return nil, fmt.Errorf("%s: unsupported format %d (this benchfsd supports %d)", identityFile(dir), r.Format, identityFormat)
+		return nil, fmt.Errorf("%s: unsupported format %d (this benchfsd supports %d): copy the files out with the build that wrote it", identityFile(dir), r.Format, identityFormat)
 	}
 	if r.NodeID != id {
 		return nil, fmt.Errorf("data directory %s belongs to node %q, this one is %q: set node_id or data_dir", dir, r.NodeID, id)

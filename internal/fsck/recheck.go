@@ -70,15 +70,11 @@ func (c *checker) reportFile(ctx context.Context, ino posix.Ino, faults []chunkF
 	return reports, nil
 }
 
-// readInode returns the current inode, or nil if it does not exist. A pending truncation counts as
-// writing.
+// readInode returns the current inode, or nil if it does not exist.
 func (c *checker) readInode(ctx context.Context, ino posix.Ino) (*state.InodeInfo, error) {
 	var f state.InodeInfo
 	err := c.cfg.Meta.Read(ctx, func(s *state.State) (errno syscall.Errno) {
 		f, errno = s.Lookup(command.At{Dir: ino}, true, &posix.Cred{}, 0)
-		if _, truncating := s.PendingTruncation(ino); truncating {
-			f.Attr.Writing = true
-		}
 		return errno
 	})
 	if errors.Is(err, syscall.ESTALE) {

@@ -175,7 +175,7 @@ func (r pooledReadResult) Size() int { return len(r.B) }
 func (r pooledReadResult) Done()     { r.Release() }
 
 // errAppendInterrupted wraps EIO rather than EINTR, which applications would silently retry.
-var errAppendInterrupted = fmt.Errorf("%w: append interrupted; its reserved range may read as zeros", syscall.EIO)
+var errAppendInterrupted = fmt.Errorf("%w: append interrupted; it may have been applied", syscall.EIO)
 
 // Write implements fuse.RawFileSystem. It passes the data to the file's [volume.Handle], which
 // sends it to the chunk servers.
@@ -199,7 +199,7 @@ func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint3
 		err = errAppendInterrupted
 	}
 	// Prefer a short write: the application retries the rest and gets the error then. That does not
-	// work for writeback, which does not retry; for appends, which would leave a hole; or for
+	// work for writeback, which does not retry; for appends, which would be split; or for
 	// synchronous writes, whose flush did not happen.
 	if err != nil && (n == 0 || n == len(data) || writeback || appends || flag&syscall.O_DSYNC != 0) {
 		return 0, f.toStatus("write", in.NodeId, err)

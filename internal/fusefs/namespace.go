@@ -122,7 +122,10 @@ func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrO
 	status := zones.Stale   // likewise
 	get := func(ctx context.Context) (posix.Attr, error) {
 		lease, token := f.cfg.Volume.BeginLease(), f.dirCache.beginFetch(posix.Ino(in.NodeId))
-		r, err := f.cfg.Volume.Lookup(ctx, &wire.LookupRequest{At: at(in.NodeId, ""), Session: lease.Session, Lease: true})
+		r, err := f.cfg.Volume.Lookup(ctx, &wire.LookupRequest{
+			At: at(in.NodeId, ""), Session: lease.Session, Lease: true,
+			AttrOptions: wire.AttrOptions{Exact: in.Flags()&fuse.FUSE_GETATTR_FH != 0}, // for a read or seek
+		})
 		if err != nil {
 			return posix.Attr{}, err
 		}

@@ -87,14 +87,14 @@ type Attr struct {
 	Nlink    uint32
 	UID, GID uint32
 	Rdev     uint32 // device number of a device node
-	// Writing indicates that Size, Blocks and Mtime may be stale, usually because a client has the
-	// file open for writing. The metadata leader reconciles them with the targets before
-	// responding.
+	// Writing indicates that the attributes must not be cached, usually because a client has the
+	// file open for writing.
 	Writing                    bool
 	Size                       int64 // bytes; entry count for a directory, target length for a symlink
 	Blocks                     int64 // allocated, in units of 512 bytes
 	Atime, Mtime, Ctime, Btime Time
-	Version                    uint64 // increases with each change, including size reconciliation; never 0
+	Version                    uint64 // increases with each committed change; never 0
+	Generation                 uint64 // increases when the file shrinks or its writers are fenced
 }
 
 // Code implements [codec.Message].
@@ -112,6 +112,7 @@ func (a *Attr) Code(c *codec.Coder) {
 	codec.Int(c, &a.Ctime)
 	codec.Int(c, &a.Btime)
 	codec.Uint(c, &a.Version)
+	codec.Uint(c, &a.Generation)
 	c.Bool(&a.Writing)
 }
 

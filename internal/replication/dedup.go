@@ -5,6 +5,7 @@ import (
 	"errors"
 
 	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // ExpiredRequestError rejects a request that is older than the chunk's request history, so that it
@@ -49,4 +50,15 @@ func (t *Target) checkDuplicate(ctx context.Context, id chunkstore.ID, reqID chu
 		return 0, false, &ExpiredRequestError{Floor: max(info.History.Floor, reqID.Number)}
 	}
 	return info.Version, false, nil
+}
+
+// WasApplied reports whether all members have applied a request that is not in progress. Its errors
+// are those of [Target.Mutate].
+func (t *Target) WasApplied(ctx context.Context, at *wire.ChunkAddr, reqID chunkstore.RequestID) (bool, error) {
+	// Reconciling proves that this target is still the head, and that no member knows better.
+	if err := t.confirmHead(ctx, at); err != nil {
+		return false, err
+	}
+	_, done, err := t.checkDuplicate(ctx, at.Chunk, reqID)
+	return done, err
 }

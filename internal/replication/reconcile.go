@@ -2,9 +2,13 @@ package replication
 
 import (
 	"context"
+	"errors"
 	"maps"
 	"slices"
+	"syscall"
 
+	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -60,6 +64,36 @@ func (t *Target) RequestReconcile(ctx context.Context, layouts Layouts) error {
 		head := chain.Serving[0]
 		r := &wire.ReconcileChunkRequest{ChunkAddr: wire.ChunkAddr{Target: head, Epoch: chain.Epoch, Chunk: id, Layout: l}}
 		if _, err := rpc.Call(ctx, t.cfg.Peers, m.Addr(head), wire.ReconcileChunk, r); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// confirmHead is Reconcile, except that it leaves an unreplicated chunk alone, because writes to it
+// take no lock.
+func (t *Target) confirmHead(ctx context.Context, at *wire.ChunkAddr) error {
+	chain, err := t.lookupChain(ctx, at)
+	if err != nil || len(chain.Syncing) == 0 && slices.Equal(chain.Serving, []placement.TargetID{t.cfg.ID}) {
+		return err
+	}
+	return t.Reconcile(ctx, at)
+}
+
+// ReconcileFile reconciles the dirty chunks among f, so that a failed write cannot surface on
+// another member later. No mutation of the file may be in progress.
+func (t *Target) ReconcileFile(ctx context.Context, f *wire.FileChunks) error {
+	var dirty []chunkstore.ID
+	t.mu.Lock()
+	for id := range t.dirty {
+		if id.Ino == f.Ino && f.Groups.Has(placement.Group(id.Ino, id.Index)) {
+			dirty = append(dirty, id)
+		}
+	}
+	t.mu.Unlock()
+	for _, id := range dirty {
+		err := t.Reconcile(ctx, &wire.ChunkAddr{Target: f.Target, Epoch: f.Epoch, Chunk: id, Layout: f.Layout})
+		if err != nil && !errors.Is(err, syscall.ENOSPC) { // a full member must not prevent truncation
 			return err
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"math"
 	"os"
 	"slices"
 	"strings"
@@ -91,9 +92,11 @@ func (v *Volume) CreateAsync(ctx context.Context, cred *posix.Cred, delegationID
 	d.changes++
 	d.attr.Size++
 	d.attr.Mtime, d.attr.Ctime = now, now
-	h := &Handle{v: v, s: s, cred: cred, flag: flag, account: acct, writer: true, attr: a, createAttr: a}
+	h := &Handle{v: v, cred: cred, flag: flag, account: acct, attr: a, createAttr: a}
 	h.pending = p.add(dir, view.WritableLayout(d.layout), cred, f, a)
 	h.f = v.inodes.get(file{f.Ino, h.pending.Layout}, &a)
+	res := &command.Result{Attr: a, Layout: h.pending.Layout, Grant: command.InitialGrant(h.pending.Layout)}
+	h.binding.Store(&binding{s, s.writers.add(s, res, math.MaxUint64)})
 	if !p.sending {
 		p.sending = v.spawn(s.sendCreates)
 	}
@@ -176,9 +179,6 @@ func (s *session) commitBatch(b *createBatch) {
 		m := b.CreateMany
 		m.Files = b.Files[first:]
 		res, err := s.mutate(s.ctx, b.cred, &m)
-		for _, f := range m.Files[:res.Offset] {
-			s.v.inodes.observeVersion(f.Ino, res.Attr.Version)
-		}
 		first += int(res.Offset)
 		if err == nil {
 			continue
@@ -273,17 +273,21 @@ func (p pendingCreate) wait(ctx context.Context, s *session) error {
 	}
 }
 
-// attachClose adds the file's write report and close to its create, which saves a separate command.
-// It returns false if there is no unsent create.
-func (p pendingCreate) attachClose(s *session, f *inode) bool {
-	if p.createBatch == nil {
-		return false
-	}
+// attachReport adds the final report of a closed file to its create, which saves a separate command.
+// It returns false if there is no unsent create, or the report queue is responsible for the file.
+func (p pendingCreate) attachReport(w *writer) bool {
+	s := w.s
 	s.creates.mu.Lock()
 	defer s.creates.mu.Unlock()
-	if !p.sent {
-		p.Files[p.i].Report = f.writes.take(f.ino)
-		p.Files[p.i].Report.Close = true
+	s.reports.mu.Lock()
+	defer s.reports.mu.Unlock()
+	w.mu.Lock()
+	inUse := w.handles > 0
+	w.mu.Unlock()
+	if p.sent || inUse || w.everQueued {
+		return false
 	}
-	return !p.sent
+	p.Files[p.i].Report = w.takeReport()
+	s.writers.release(w, 1) // lookups of the file wait for its create
+	return true
 }

@@ -3,11 +3,14 @@ package volume
 import (
 	"context"
 	"errors"
+	"maps"
 	"slices"
+	"syscall"
 
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -53,7 +56,10 @@ func (v *Volume) nextChunks(ctx context.Context, f file, from, last uint64) (ind
 	}
 	for r := newRetry(v.cfg.Timeout); ; {
 		view := v.cluster.view.Load()
-		pages, err := v.listChunks(ctx, view, f, from)
+		pages, err := v.listChunks(ctx, view, f, from, last)
+		if err == nil {
+			err = v.confirmMap(ctx, view)
+		}
 		if err == nil {
 			indexes, next = mergePages(pages, f.ino, last)
 			return indexes, next, nil
@@ -64,21 +70,20 @@ func (v *Volume) nextChunks(ctx context.Context, f file, from, last uint64) (ind
 	}
 }
 
-// listChunks fetches a page of chunks, starting at index from, from every target that may store the
-// file.
-func (v *Volume) listChunks(ctx context.Context, view *view, f file, from uint64) ([][]chunkstore.Info, error) {
+// listChunks fetches a page of chunks, starting at index from, from the heads of the chains up to
+// index last.
+func (v *Volume) listChunks(ctx context.Context, view *view, f file, from, last uint64) ([][]chunkstore.Info, error) {
 	after := chunkstore.ID{Ino: f.ino, Index: from - 1}
 	if from == 0 {
 		after = chunkstore.ID{Ino: f.ino - 1, Index: ^uint64(0)}
 	}
-	pages := make([][]chunkstore.Info, len(view.Targets))
+	span := placement.Span{Ino: f.ino, Layout: f.layout, Off: int64(from) * int64(f.layout.ChunkBytes), End: int64(last)*int64(f.layout.ChunkBytes) + 1}
+	heads := slices.Collect(maps.Keys(view.Heads(span)))
+	pages := make([][]chunkstore.Info, len(heads))
 	group, ctx := errgroup.WithContext(ctx)
-	for i, t := range view.Targets {
-		if !view.MustQuery(t.ID, f.layout.Replicas) {
-			continue
-		}
+	for i, t := range heads {
 		group.Go(func() error {
-			r, err := rpc.Call(ctx, v.rpc, view.addrs[t.ID], wire.ListChunks, &wire.ListChunksRequest{Target: t.ID, After: after, Limit: chunkPageSize})
+			r, err := rpc.Call(ctx, v.rpc, view.addrs[t], wire.ListChunks, &wire.ListChunksRequest{Target: t, After: after, Limit: chunkPageSize})
 			if err == nil {
 				pages[i] = r.Chunks
 			}
@@ -86,6 +91,19 @@ func (v *Volume) listChunks(ctx context.Context, view *view, f file, from uint64
 		})
 	}
 	return pages, group.Wait()
+}
+
+// confirmMap returns a redirect if view is not the leader's cluster map. A listing by a target that
+// has left a chain would make data look like a hole.
+func (v *Volume) confirmMap(ctx context.Context, view *view) error {
+	err := v.withSession(ctx, func(s *session) error {
+		_, err := s.renewLease(ctx) // the response carries the epoch
+		return err
+	})
+	if now := v.cluster.view.Load().Epoch; err == nil && now > view.Epoch {
+		return &wire.Status{Class: wire.Redirect, Errno: syscall.EAGAIN, Epoch: now, Text: "the cluster map has changed"}
+	}
+	return err
 }
 
 // mergePages returns the sorted chunk indexes of ino up to last, limited to the range covered by

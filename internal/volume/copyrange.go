@@ -7,6 +7,7 @@ import (
 
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -42,18 +43,20 @@ func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copi
 	if h.attr.Ino == to.attr.Ino && off < at+n && at < off+n {
 		return 0, syscall.EINVAL
 	}
-	if err := to.KillPrivileges(ctx, to.cred); err != nil {
-		return 0, err
-	}
-	version := to.f.writes.currentVersion()
-	done, err := h.v.forEachPiece(ctx, h.f.file, off, int(n), func(ctx context.Context, pc piece) (int, error) {
-		return h.v.copyPiece(ctx, h.f.file, pc, to.f, at+int64(pc.lo))
+	done := 0
+	err = to.modify(ctx, command.AcquireWrite{End: at + n}, func(m *mutation) error {
+		from, dest := off+int64(done), at+int64(done)
+		got, err := h.v.forEachPiece(ctx, h.f.file, from, int(n)-done, func(ctx context.Context, pc piece) (int, error) {
+			return h.v.copyPiece(ctx, m, h.f.file, pc, to.f, dest+int64(pc.lo))
+		})
+		if done += got; got > 0 {
+			m.record(dest, dest+int64(got), true) // the source may be sparse
+		}
+		return err
 	})
 	if done == 0 {
 		return 0, err
 	}
-	to.f.recordWrite(at, int64(done), version)
-	to.f.writes.invalidateBlocks()           // the source may be sparse
 	last := to.extendTo(ctx, at+int64(done)) // a trailing hole creates no chunk, so set the size
 	if last == nil && to.flag&syscall.O_DSYNC != 0 {
 		last = to.sync(ctx)
@@ -66,16 +69,16 @@ func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copi
 
 // copyPiece copies a piece of one source chunk to offset at of the destination, where it may span
 // several chunks. It returns the number of bytes copied.
-func (v *Volume) copyPiece(ctx context.Context, from file, pc piece, to *inode, at int64) (int, error) {
+func (v *Volume) copyPiece(ctx context.Context, m *mutation, from file, pc piece, to *inode, at int64) (int, error) {
 	for part := range splitRange(to.layout.ChunkBytes, at, pc.hi-pc.lo) {
-		err := v.mutateChunk(ctx, from, pc.index, func(ctx context.Context, addr string, place wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
+		err := v.mutateChunk(ctx, m, from, pc.index, func(ctx context.Context, addr string, place wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
 			view, chain, err := v.cluster.locate(to.layout, to.ino, part.index)
 			if err != nil {
 				return nil, err
 			}
 			return rpc.Call(ctx, v.rpc, addr, wire.CopyChunk, &wire.CopyChunkRequest{
 				ChunkAddr: place, Off: pc.off + int64(part.lo), Len: part.hi - part.lo,
-				To: to.chunkAddr(view, chain.Serving[0], part.index), ToOff: part.off, RequestID: id,
+				To: to.chunkAddr(view, chain.Serving[0], part.index), ToOff: part.off, RequestID: id, Token: m.grant.Generation,
 			})
 		})
 		if v.markDirty(to.file, &to.dirty, part.index); err != nil {

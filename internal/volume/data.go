@@ -89,41 +89,40 @@ func (v *Volume) forEachPiece(ctx context.Context, f file, off int64, n int, fn 
 	return prog.result()
 }
 
-// WriteAt writes p at byte offset off of a regular file and returns the length of the prefix
-// written. The data is visible to all readers on return, and durable after Sync. Unlike
-// [Handle.WriteAt], it does not update the inode's metadata. p is not retained.
-func (v *Volume) WriteAt(ctx context.Context, ino posix.Ino, layout placement.Layout, p []byte, off int64) (int, error) {
-	return v.write(ctx, file{ino, layout}, nil, p, off)
-}
-
-// write implements WriteAt. d is the dirty set of the open file, or nil.
-func (v *Volume) write(ctx context.Context, f file, d *dirtySet, p []byte, off int64) (int, error) {
-	if err := f.checkRange(len(p), off); err != nil {
-		return 0, err
+// write writes p at byte offset off and returns the length of the prefix written. If ordered is set,
+// each piece waits for the previous one, so that a crash cannot leave a hole before written data.
+func (v *Volume) write(ctx context.Context, m *mutation, f *inode, p []byte, off int64, ordered bool) (n int, err error) {
+	defer func() { v.metrics.written.Add(uint64(n)) }()
+	send := func(ctx context.Context, pc piece) (int, error) {
+		defer v.markDirty(f.file, &f.dirty, pc.index)
+		return 0, v.writePiece(ctx, m, pc, p[pc.lo:pc.hi])
 	}
-	n, err := v.forEachPiece(ctx, f, off, len(p), func(ctx context.Context, pc piece) (int, error) {
-		defer v.markDirty(f, d, pc.index)
-		return 0, v.writePiece(ctx, f, pc, p[pc.lo:pc.hi])
-	})
-	v.metrics.written.Add(uint64(n))
-	return n, err
+	if !ordered {
+		return v.forEachPiece(ctx, f.file, off, len(p), send)
+	}
+	for pc := range splitRange(f.layout.ChunkBytes, off, len(p)) {
+		if _, err := send(ctx, pc); err != nil {
+			return pc.lo, err
+		}
+	}
+	return len(p), nil
 }
 
 // writePiece sends one piece to the chain head, which responds once all replicas have it.
-func (v *Volume) writePiece(ctx context.Context, f file, pc piece, p []byte) error {
-	return v.mutateChunk(ctx, f, pc.index, func(ctx context.Context, addr string, at wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
-		r, _, err := rpc.CallBulk(ctx, v.rpc, addr, wire.WriteChunk, &wire.WriteChunkRequest{ChunkAddr: at, RequestID: id, Off: pc.off}, [][]byte{p}, nil)
+func (v *Volume) writePiece(ctx context.Context, m *mutation, pc piece, p []byte) error {
+	return v.mutateChunk(ctx, m, m.w.file, pc.index, func(ctx context.Context, addr string, at wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
+		r, _, err := rpc.CallBulk(ctx, v.rpc, addr, wire.WriteChunk, &wire.WriteChunkRequest{ChunkAddr: at, RequestID: id, Token: m.grant.Generation, Off: pc.off}, [][]byte{p}, nil)
 		return r, err
 	})
 }
 
 // mutateChunk applies a chunk mutation at most once. fn sends the request to the chain head, and
 // its retries carry the same request ID.
-func (v *Volume) mutateChunk(ctx context.Context, f file, index uint64, fn func(context.Context, string, wire.ChunkAddr, chunkstore.RequestID) (*wire.MutationReply, error)) error {
+func (v *Volume) mutateChunk(ctx context.Context, m *mutation, f file, index uint64, fn func(context.Context, string, wire.ChunkAddr, chunkstore.RequestID) (*wire.MutationReply, error)) error {
 	id := v.requestIDs.acquire(0)
 	defer func() { v.requestIDs.release(id) }()
 	sent := false // an earlier attempt may have been applied
-	return v.callHead(ctx, f, index, func(ctx context.Context, addr string, at wire.ChunkAddr) error {
+	err := v.callHead(ctx, f, index, func(ctx context.Context, addr string, at wire.ChunkAddr) error {
 		for {
 			r, err := fn(ctx, addr, at, id)
 			if err != nil {
@@ -140,6 +139,10 @@ func (v *Volume) mutateChunk(ctx context.Context, f file, index uint64, fn func(
 			id = v.requestIDs.acquire(r.SeqFloor)
 		}
 	})
+	if sent || err == nil {
+		m.sent.Store(true)
+	}
+	return err
 }
 
 // callHead calls fn with the head of a chunk's chain, retrying until it succeeds, fails permanently

@@ -2,8 +2,10 @@ package volume
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"os"
+	"sync"
 	"sync/atomic"
 	"syscall"
 
@@ -16,12 +18,13 @@ import (
 )
 
 // Handle is an open file, without a path or file offset. It keeps the inode alive after its last
-// link is removed. Once the session that opened it has expired, its calls return ESTALE. It is safe
-// for concurrent use.
+// link is removed. If its session expires, it is reclaimed in a new one, or returns ESTALE if the
+// file was locked or has been deleted. It is safe for concurrent use.
 type Handle struct {
 	v          *Volume
-	s          *session
-	f          *inode // nil unless the file is regular
+	binding    atomic.Pointer[binding]
+	rebind     sync.Mutex // orders changes of binding against Close
+	f          *inode     // nil unless the file is regular
 	attr       posix.Attr
 	createAttr posix.Attr
 	cred       *posix.Cred
@@ -29,7 +32,6 @@ type Handle struct {
 	account    *account
 
 	pending    pendingCreate // set if the file was created asynchronously
-	writer     bool          // registered with the leader as a writer
 	lastRead   atomic.Uint64 // inode.changes at the last read, plus one
 	seenLosses atomic.Uint64 // data loss events already reported or predating the open
 	closed     atomic.Bool
@@ -45,14 +47,14 @@ func (v *Volume) Open(ctx context.Context, cred *posix.Cred, at command.At, flag
 	}
 	defer func() { b.end(0, 0, err) }()
 	err = v.withSession(ctx, func(s *session) error {
-		h = &Handle{v: v, s: s, cred: cred, flag: flag, account: b.account}
+		h = &Handle{v: v, cred: cred, flag: flag, account: b.account}
 		switch access := flag & syscall.O_ACCMODE; {
 		case flag&os.O_CREATE != 0 || h.isTmpfile():
-			return h.create(ctx, at, mode, umask)
+			return h.create(ctx, s, at, mode, umask)
 		case (access != os.O_RDONLY || flag&os.O_TRUNC != 0) && flag&syscall.O_DIRECTORY == 0:
-			return h.openWrite(ctx, at)
+			return h.openWrite(ctx, s, at)
 		}
-		return h.openRead(ctx, at)
+		return h.openRead(ctx, s, at)
 	})
 	if err != nil {
 		return nil, err
@@ -69,7 +71,7 @@ func (h *Handle) writable() bool { return h.flag&syscall.O_ACCMODE != os.O_RDONL
 // isTmpfile reports whether O_TMPFILE is set. That flag consists of two bits.
 func (h *Handle) isTmpfile() bool { return h.flag&unix.O_TMPFILE == unix.O_TMPFILE }
 
-func (h *Handle) create(ctx context.Context, at command.At, mode, umask posix.Mode) error {
+func (h *Handle) create(ctx context.Context, s *session, at command.At, mode, umask posix.Mode) error {
 	c := &command.Create{
 		At: at, Mode: syscall.S_IFREG | mode.Perm(), Umask: umask,
 		Exclusive: h.flag&os.O_EXCL != 0,
@@ -77,62 +79,56 @@ func (h *Handle) create(ctx context.Context, at command.At, mode, umask posix.Mo
 		Truncate:  h.flag&os.O_TRUNC != 0,
 		Read:      h.readable(),
 		Write:     h.writable() || h.flag&os.O_TRUNC != 0,
-		Append:    h.flag&os.O_APPEND != 0,
 		Tmpfile:   h.isTmpfile(),
 	}
-	res, err := h.s.mutateWithAttr(ctx, h.cred, c)
+	if c.Write {
+		return h.initWriter(ctx, s, c)
+	}
+	res, err := s.mutateWithAttr(ctx, h.cred, c)
 	if err != nil {
 		return err
 	}
 	if res.Created {
 		h.createAttr = res.Attr
 	}
-	if !c.Write {
-		// Create registers only writers, so a reader needs a separate open.
-		if err = h.openRead(ctx, command.At{Dir: res.Attr.Ino}); err == errSessionEnded {
-			err = &unavailableError{err} // prevent a retry: the file has been created
-		}
-		return err
+	// Create registers only writers, so a reader needs a separate open.
+	if err = h.openRead(ctx, s, command.At{Dir: res.Attr.Ino}); err == errSessionEnded {
+		err = &unavailableError{err} // prevent a retry: the file has been created
 	}
-	return h.initWriter(&res, c.Truncate)
+	return err
 }
 
-func (h *Handle) openWrite(ctx context.Context, at command.At) error {
-	c := &command.OpenWrite{
-		At: at, NoFollow: h.flag&syscall.O_NOFOLLOW != 0,
-		Read: h.readable(), Truncate: h.flag&os.O_TRUNC != 0, Append: h.flag&os.O_APPEND != 0,
+func (h *Handle) openWrite(ctx context.Context, s *session, at command.At) error {
+	c := command.OpenWrite{At: at, NoFollow: h.flag&syscall.O_NOFOLLOW != 0, Read: h.readable(), Truncate: h.flag&os.O_TRUNC != 0}
+	err := h.initWriter(ctx, s, new(c))
+	if at.Path != "" || !IsErrno(err, syscall.ESTALE) || err == errSessionEnded {
+		return err
 	}
-	res, err := h.s.mutateWithAttr(ctx, h.cred, c)
-	if at.Path == "" && IsErrno(err, syscall.ESTALE) {
-		// The file may be unlinked and kept alive only by readers. Pin it with a temporary read
-		// handle until the writer is registered; O_CREATE skips the read permission check.
-		reader := &Handle{v: h.v, s: h.s, cred: h.cred, flag: os.O_CREATE}
-		if reader.openRead(ctx, at) != nil {
-			return err
-		}
-		defer reader.Close()
-		c.Held = true
-		res, err = h.s.mutateWithAttr(ctx, h.cred, c)
+	// The file may be unlinked and kept alive only by readers. Pin it until the writer is registered.
+	if _, pinErr := s.openReader(ctx, &wire.LookupRequest{At: at}); pinErr != nil {
+		return err
 	}
+	defer s.readOpens.remove(at.Dir)
+	c.Held = true
+	return h.initWriter(ctx, s, &c)
+}
+
+// initWriter initializes h with a command that registers the session as a writer.
+func (h *Handle) initWriter(ctx context.Context, s *session, cmd command.Command) error {
+	b, res, err := s.openWriter(ctx, h.cred, cmd)
 	if err != nil {
 		return err
 	}
-	return h.initWriter(&res, c.Truncate)
-}
-
-// initWriter initializes h from the result of a command that registered the session as a writer.
-func (h *Handle) initWriter(res *command.Result, truncated bool) error {
-	if !res.Attr.Mode.IsRegular() {
-		return syscall.ENXIO
+	h.binding.Store(b)
+	if h.attr = res.Attr; res.Created {
+		h.createAttr = res.Attr
 	}
-	h.writer = true
-	h.attr = res.Attr
-	h.f = h.v.inodes.get(file{res.Attr.Ino, res.Layout}, &res.Attr)
-	if res.Offset != 0 {
+	h.f = h.v.inodes.get(b.w.file, &res.Attr)
+	if res.HasCaps {
 		h.f.hasCaps.Store(true)
 	}
-	if truncated {
-		h.f.recordTruncate(0, &res.Attr)
+	if h.flag&os.O_TRUNC != 0 {
+		h.f.changes.Add(1)
 	}
 	return nil
 }
@@ -140,10 +136,10 @@ func (h *Handle) initWriter(res *command.Result, truncated bool) error {
 // fmodeExec is Linux's __FMODE_EXEC, the open flag set by execve(2).
 const fmodeExec = 0x20
 
-func (h *Handle) openRead(ctx context.Context, at command.At) error {
+func (h *Handle) openRead(ctx context.Context, s *session, at command.At) error {
 	req := &wire.LookupRequest{
 		At: at, NoFollow: h.flag&syscall.O_NOFOLLOW != 0,
-		Cred: *h.cred, Access: 4, Open: true, Session: h.s.id,
+		Cred: *h.cred, Access: 4,
 	}
 	if h.flag&os.O_CREATE != 0 {
 		req.Access = 0 // the creator may open a new file regardless of its mode
@@ -151,16 +147,12 @@ func (h *Handle) openRead(ctx context.Context, at command.At) error {
 	if h.flag&fmodeExec != 0 {
 		req.Access = posix.X
 	}
-	start := h.s.readOpens.beginOpen()
-	r, err := h.v.lookup(ctx, req)
-	if IsErrno(err, syscall.ESTALE) && !h.s.checkAlive(ctx) {
-		return errSessionEnded
-	}
+	r, err := s.openReader(ctx, req)
 	if err != nil {
 		return err
 	}
 	h.attr = r.Attr
-	h.s.readOpens.add(r.Attr.Ino, start)
+	h.binding.Store(&binding{s: s})
 	if r.Attr.Mode.IsRegular() && h.flag&syscall.O_DIRECTORY == 0 {
 		h.f = h.v.inodes.get(file{r.Attr.Ino, r.Layout}, &r.Attr)
 		return nil
@@ -176,7 +168,7 @@ func (h *Handle) openRead(ctx context.Context, at command.At) error {
 		err = syscall.ENXIO
 	}
 	if err != nil {
-		h.s.readOpens.remove(r.Attr.Ino)
+		s.readOpens.remove(r.Attr.Ino)
 	}
 	return err
 }
@@ -190,7 +182,7 @@ func (h *Handle) Flags() int { return h.flag }
 // Closed reports whether Close has been called.
 func (h *Handle) Closed() bool { return h.closed.Load() }
 
-// Check returns an error if the handle is closed or its session has expired. If the file was
+// Check returns an error if the handle is closed or cannot be reclaimed. If the file was
 // created asynchronously, it waits for the create to commit and returns its error.
 func (h *Handle) Check(ctx context.Context) error { return h.checkReady(ctx, true) }
 
@@ -207,15 +199,17 @@ func (h *Handle) Stat(ctx context.Context) (_ posix.Attr, err error) {
 		return posix.Attr{}, err
 	}
 	defer func() { b.end(0, 0, err) }()
-	return h.stat(ctx)
+	return h.getAttr(ctx, wire.AttrOptions{Exact: true})
 }
 
-// stat is Stat without accounting or rate limiting, for use within other operations.
-func (h *Handle) stat(ctx context.Context) (posix.Attr, error) {
+// stat fetches the file's size for use within other operations, without accounting or rate limiting.
+func (h *Handle) stat(ctx context.Context) (posix.Attr, error) { return h.getAttr(ctx, sizeOnly) }
+
+func (h *Handle) getAttr(ctx context.Context, want wire.AttrOptions) (posix.Attr, error) {
 	if err := h.Check(ctx); err != nil {
 		return posix.Attr{}, err
 	}
-	a, err := h.v.Getattr(ctx, h.attr.Ino)
+	a, err := h.v.getAttr(ctx, h.attr.Ino, want)
 	if err == nil && h.f != nil {
 		h.f.updateAttr(&a)
 	}
@@ -227,17 +221,19 @@ func (h *Handle) checkReady(ctx context.Context, allowed bool) error {
 	if err := h.checkOpen(allowed); err != nil {
 		return err
 	}
-	return h.pending.wait(ctx, h.s)
+	if err := h.pending.wait(ctx, h.binding.Load().s); err != nil {
+		return err
+	}
+	_, err := h.bind(ctx)
+	return err
 }
 
-// checkOpen returns an error if the handle is closed or its session has ended. allowed states
+// checkOpen returns an error if the handle is closed. allowed states
 // whether the access mode permits the operation.
 func (h *Handle) checkOpen(allowed bool) error {
 	switch {
 	case h.closed.Load():
 		return ErrClosed
-	case h.s.ended.Load():
-		return errSessionEnded
 	case !allowed:
 		return syscall.EBADF
 	}
@@ -318,10 +314,10 @@ func (h *Handle) readWithinSize(ctx context.Context, p []byte, off int64) (int, 
 	return n, err
 }
 
-// WriteAt is [Volume.WriteAt] for an open file. The new size and mtime are reported to the metadata
-// leader on Sync or shortly after Close; until then the leader gets them from the targets. With
-// O_APPEND it ignores off and appends, like pwrite(2) on Linux. With O_SYNC or O_DSYNC it syncs
-// before returning.
+// WriteAt writes p at byte offset off and returns the length of the prefix written. The data and the
+// new size are visible to all clients on return, and durable after Sync. With O_APPEND it ignores off
+// and appends, like pwrite(2) on Linux. With O_SYNC or O_DSYNC it syncs before returning. p is not
+// retained.
 func (h *Handle) WriteAt(ctx context.Context, p []byte, off int64) (n int, err error) {
 	return h.WriteWithFlags(ctx, h.flag, p, off)
 }
@@ -344,9 +340,6 @@ func (h *Handle) WriteWithFlags(ctx context.Context, flag int, p []byte, off int
 		return 0, err
 	}
 	defer func() { b.end(0, n, err) }()
-	if h.flag&os.O_APPEND != 0 && off+int64(len(p)) > h.f.size.Load() {
-		flag |= syscall.O_DSYNC // the leader assumes that appenders reserve all growth
-	}
 	return h.write(ctx, flag, p, off) // does not wait for a pending create
 }
 
@@ -360,23 +353,26 @@ func (h *Handle) beginWrite(ctx context.Context, off int64, n int) (operation, e
 	return h.v.beginOp(ctx, h.account, n)
 }
 
-func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64) (int, error) {
-	if err := h.s.ensureLease(ctx); err != nil {
+// maxOrderedBytes is the largest extending write whose pieces are sent in order. It covers all writes
+// through a mount; larger ones need the parallelism.
+const maxOrderedBytes = 1 << 20
+
+func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64) (n int, err error) {
+	if err := h.f.checkRange(len(p), off); err != nil || len(p) == 0 {
 		return 0, err
 	}
-	if err := h.KillPrivileges(ctx, h.cred); err != nil {
-		return 0, err
-	}
-	version := h.f.writes.currentVersion()
-	n, err := h.v.write(ctx, h.f.file, &h.f.dirty, p, off)
-	if n > 0 {
-		h.f.recordWrite(off, int64(n), version)
-	}
-	if err == nil && flag&(syscall.O_SYNC|syscall.O_DSYNC) != 0 {
+	end := off + int64(len(p))
+	err = h.modify(ctx, command.AcquireWrite{End: end}, func(m *mutation) error {
+		at := off + int64(n)
+		done, err := h.v.write(ctx, m, h.f, p[n:], at, end > m.eof && len(p) <= maxOrderedBytes)
+		if n += done; done > 0 {
+			m.record(at, at+int64(done), false)
+			h.f.recordWrite(at + int64(done))
+		}
+		return err
+	})
+	if err == nil && flag&syscall.O_DSYNC != 0 { // O_SYNC includes this bit
 		err = h.sync(ctx)
-	}
-	if err == nil && n > 0 && h.f.mtimeSet.Swap(false) {
-		_ = h.reportWrites(ctx) // on failure, Close reports it
 	}
 	return n, err
 }
@@ -384,11 +380,15 @@ func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64) (int,
 // KillPrivileges clears the file's capabilities and, unless cred is root, its setuid and setgid
 // bits, as a write by cred requires. Writes call it automatically with the opener's credentials.
 func (h *Handle) KillPrivileges(ctx context.Context, cred *posix.Cred) error {
+	return h.withBinding(ctx, func(b *binding) error { return h.killPrivileges(ctx, b.s, cred) })
+}
+
+func (h *Handle) killPrivileges(ctx context.Context, s *session, cred *posix.Cred) error {
 	setid := cred.UID != 0 && h.f.setid.Load()
 	if !setid && !h.f.hasCaps.Load() {
 		return nil
 	}
-	if _, err := h.s.mutate(ctx, cred, &command.SetAttr{At: command.At{Dir: h.attr.Ino}, Mask: command.SetKillPriv, Handle: true}); err != nil {
+	if _, err := s.mutate(ctx, cred, &command.SetAttr{At: command.At{Dir: h.attr.Ino}, Mask: command.SetKillPriv, Handle: true}); err != nil {
 		return err
 	}
 	if h.f.hasCaps.Store(false); setid {
@@ -397,29 +397,44 @@ func (h *Handle) KillPrivileges(ctx context.Context, cred *posix.Cred) error {
 	return nil
 }
 
-// Append reserves a range at end of file, writes p to it and returns its offset. Concurrent appends
-// never overlap. If the write fails, the reserved range remains and reads as zeros.
+// Append writes p at end of file, atomically with respect to other writes and truncation, and returns
+// its offset. If it is refused, the file is unchanged. If this client stalls for seconds in the
+// middle of an append that crosses a chunk boundary, it may return EIO with n bytes appended.
 func (h *Handle) Append(ctx context.Context, p []byte) (off int64, n int, err error) {
 	return h.append(ctx, h.flag, p)
 }
+
+var errAppendTorn = fmt.Errorf("%w: write delegation revoked in the middle of an append", syscall.EIO)
 
 func (h *Handle) append(ctx context.Context, flag int, p []byte) (off int64, n int, err error) {
 	if err := h.checkIO(ctx, h.writable()); err != nil || len(p) == 0 {
 		return 0, 0, err
 	}
-	expected := h.f.size.Load()
-	b, err := h.beginWrite(ctx, expected, len(p))
+	b, err := h.beginWrite(ctx, h.f.size.Load(), len(p))
 	if err != nil {
 		return 0, 0, err
 	}
 	defer func() { b.end(0, n, err) }()
-	res, err := h.s.mutate(ctx, h.cred, &command.ReserveAppend{Ino: h.attr.Ino, Bytes: int64(len(p))})
-	if err != nil {
-		return 0, 0, err
+	err = h.modify(ctx, command.AcquireWrite{Append: int64(len(p))}, func(m *mutation) error {
+		if n == 0 {
+			off = m.eof
+		} else if m.eof != off+int64(n) {
+			return errAppendTorn
+		}
+		done, err := h.v.write(ctx, m, h.f, p[n:], m.eof, true)
+		if err == nil {
+			m.record(m.eof, m.eof+int64(done), false)
+			h.f.recordWrite(m.eof + int64(done))
+		}
+		if err == nil || IsErrno(err, wire.ErrFenced) { // otherwise the abort discards this part
+			n += done
+		}
+		return err
+	})
+	if err == nil && flag&syscall.O_DSYNC != 0 {
+		err = h.sync(ctx)
 	}
-	h.f.writes.recordReservation(res.Attr.Version, res.Offset, expected)
-	n, err = h.write(ctx, flag, p, res.Offset)
-	return res.Offset, n, err
+	return off, n, err
 }
 
 // SetAttr changes the file's attributes. It overwrites c.At. Use Truncate to change the size.
@@ -438,7 +453,11 @@ func (h *Handle) setAttr(ctx context.Context, c *command.SetAttr) (posix.Attr, e
 	}
 	c.At = command.At{Dir: h.attr.Ino}
 	h.account.setQuotaDir(c)
-	res, err := h.s.mutateWithAttr(ctx, h.cred, c)
+	var res command.Result
+	err := h.withBinding(ctx, func(b *binding) (err error) {
+		res, err = b.s.mutateWithAttr(ctx, h.cred, c)
+		return err
+	})
 	return res.Attr, err
 }
 
@@ -450,11 +469,7 @@ func (h *Handle) Truncate(ctx context.Context, size int64) error {
 	if size < 0 || !h.writable() {
 		return syscall.EINVAL
 	}
-	c := &command.SetAttr{Mask: command.SetSize, Size: size, Handle: true, End: h.f.writes.maxWritten()}
-	a, err := h.SetAttr(ctx, c)
-	if err == nil {
-		h.f.recordTruncate(size, &a)
-	}
+	_, err := h.SetAttr(ctx, &command.SetAttr{Mask: command.SetSize, Size: size, Handle: true})
 	return err
 }
 
@@ -476,45 +491,28 @@ func (h *Handle) sync(ctx context.Context) error {
 	if err := h.v.flushDirty(ctx, &h.f.dirty, &h.seenLosses); err != nil {
 		return err
 	}
-	return h.reportWrites(ctx)
-}
-
-// reportWrites sends the unreported size, block count and mtime to the leader.
-func (h *Handle) reportWrites(ctx context.Context) error {
-	w := h.f.writes.take(h.attr.Ino)
-	if w.Mtime == 0 {
+	return h.withBinding(ctx, func(b *binding) error {
+		if w, _ := b.s.writers.find(h.attr.Ino, 0); w != nil {
+			return w.flush(ctx)
+		}
 		return nil
-	}
-	res, err := h.s.mutate(ctx, &posix.Cred{}, &command.ReportWrites{Files: []command.WriteReport{w}})
-	if err != nil {
-		h.f.writes.restore(w)
-		return err
-	}
-	h.f.writes.observeVersion(res.Attr.Version)
-	return nil
+	})
 }
 
 // Close releases the handle without blocking. The leader is notified in the background.
 func (h *Handle) Close() error {
+	h.rebind.Lock()
+	defer h.rebind.Unlock()
 	if h.closed.Swap(true) {
 		return ErrClosed
 	}
-	if h.f != nil && h.pending.attachClose(h.s, h.f) {
-		h.v.inodes.put(h.f)
-		return nil
+	if b := h.binding.Load(); h.pending.createBatch == nil {
+		b.close(h.attr.Ino)
+	} else if b.w.release(1) && !h.pending.attachReport(b.w) {
+		b.s.reports.add(b.w)
 	}
-	w := command.WriteReport{Ino: h.attr.Ino, Close: true}
 	if h.f != nil {
-		if h.writer {
-			w = h.f.writes.take(h.attr.Ino)
-			w.Close = true
-		}
 		h.v.inodes.put(h.f)
-	}
-	if h.writer {
-		h.s.reports.add(w)
-	} else {
-		h.s.readOpens.remove(h.attr.Ino)
 	}
 	return nil
 }

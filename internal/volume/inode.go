@@ -19,15 +19,13 @@ type inodeTable struct {
 // inode is the state shared by all handles of one file.
 type inode struct {
 	file
-	refs     int           // guarded by inodeTable.mu
-	size     atomic.Int64  // cached size; other clients may have changed it
-	writing  atomic.Bool   // cached: some client has the file open for writing
-	changes  atomic.Uint64 // number of data modifications by this client
-	setid    atomic.Bool   // cached: setuid or setgid is set
-	hasCaps  atomic.Bool   // cached: the file has capabilities
-	mtimeSet atomic.Bool   // mtime was set explicitly and stays fixed until a write is reported
-	dirty    dirtySet
-	writes   writeState
+	refs    int           // guarded by inodeTable.mu
+	size    atomic.Int64  // cached size; other clients may have changed it
+	writing atomic.Bool   // cached: some client has the file open for writing
+	changes atomic.Uint64 // number of data modifications by this client
+	setid   atomic.Bool   // cached: setuid or setgid is set
+	hasCaps atomic.Bool   // cached: the file has capabilities
+	dirty   dirtySet
 }
 
 // get returns the inode of f with a new reference, which the caller releases with put. a holds
@@ -38,7 +36,6 @@ func (t *inodeTable) get(f file, a *posix.Attr) *inode {
 	i := t.open[f.ino]
 	if i == nil {
 		i = &inode{file: f, dirty: dirtySet{cluster: t.cluster}}
-		i.writes.init(f, a)
 		if t.open == nil {
 			t.open = map[posix.Ino]*inode{}
 		}
@@ -65,41 +62,6 @@ func (t *inodeTable) count() int64 {
 	return int64(len(t.open))
 }
 
-// adoptMtime calls writeState.adoptMtime if the file is open.
-func (t *inodeTable) adoptMtime(a *posix.Attr, sentAt posix.Time) {
-	t.mu.Lock()
-	i := t.open[a.Ino]
-	t.mu.Unlock()
-	if i != nil {
-		i.writes.adoptMtime(a.Mtime, sentAt)
-	}
-}
-
-// takeUnreported returns and resets the unreported writes of all open files.
-func (t *inodeTable) takeUnreported() (all []command.WriteReport) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	for _, i := range t.open {
-		if i.writes.currentVersion() == 0 {
-			continue // its async create has not committed yet
-		}
-		if w := i.writes.take(i.ino); w.Mtime != 0 {
-			all = append(all, w)
-		}
-	}
-	return all
-}
-
-// observeVersion records an inode version if the file is open.
-func (t *inodeTable) observeVersion(ino posix.Ino, version uint64) {
-	t.mu.Lock()
-	i := t.open[ino]
-	t.mu.Unlock()
-	if i != nil {
-		i.writes.observeVersion(version)
-	}
-}
-
 const setidBits = syscall.S_ISUID | syscall.S_ISGID
 
 // applyCommand updates the cached state that later writes depend on, if cmd changed an open file. a
@@ -113,10 +75,10 @@ func (t *inodeTable) applyCommand(cmd command.Command, a *posix.Attr) {
 	}
 	switch c := cmd.(type) {
 	case *command.SetAttr:
-		i.writes.observeVersion(a.Version)
 		i.setid.Store(a.Mode&setidBits != 0)
-		if c.Mask&(command.SetMtime|command.SetMtimeNow) != 0 {
-			i.mtimeSet.Store(true)
+		if c.Mask&command.SetSize != 0 {
+			i.size.Store(a.Size)
+			i.changes.Add(1)
 		}
 	case *command.SetXattr:
 		if c.Name == posix.XattrCapability {
@@ -142,35 +104,16 @@ func (t *inodeTable) modified(ino posix.Ino) bool {
 	return i != nil && i.changes.Load() > 0
 }
 
-// recordTruncate calls inode.recordTruncate if the file is open.
-func (t *inodeTable) recordTruncate(size int64, a *posix.Attr) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if i := t.open[a.Ino]; i != nil {
-		i.recordTruncate(size, a)
-	}
-}
-
 // updateAttr refreshes the cached state from attributes returned by the leader.
 func (i *inode) updateAttr(a *posix.Attr) {
 	i.size.Store(a.Size)
 	i.writing.Store(a.Writing)
 	i.setid.Store(a.Mode&setidBits != 0)
-	i.writes.observeVersion(a.Version)
 }
 
-// recordWrite records an acknowledged write of n bytes at off. version is the inode version from
-// before the write was sent.
-func (i *inode) recordWrite(off, n int64, version uint64) {
-	storeMax(&i.size, off+n)
-	i.writes.recordWrite(off, n, version)
-	i.changes.Add(1)
-}
-
-// recordTruncate records that this client set the file size. a holds the resulting attributes.
-func (i *inode) recordTruncate(size int64, a *posix.Attr) {
-	i.size.Store(size)
-	i.writes.recordTruncate(size, a.Version)
+// recordWrite records that this client has modified the file, which now has at least end bytes.
+func (i *inode) recordWrite(end int64) {
+	storeMax(&i.size, end)
 	i.changes.Add(1)
 }
 

@@ -18,6 +18,8 @@ type leases struct {
 	mutations atomic.Uint64           // number of mutations by this client
 	holder    atomic.Pointer[session] // session that receives leases, or nil
 	recalls   atomic.Uint64           // number of recalls received
+
+	invalidate atomic.Pointer[func(posix.Ino, string)] // set by EnableLeases
 }
 
 // EnableLeases starts accepting leases on the results of [Volume.Lookup] and [Volume.ReadDir].
@@ -26,11 +28,12 @@ type leases struct {
 // expires.
 func (v *Volume) EnableLeases(invalidate func(ino posix.Ino, name string)) {
 	v.usage.mount.Store(true)
+	v.leases.invalidate.Store(&invalidate)
 	v.spawn(func() {
 		for v.ctx.Err() == nil {
 			s, err := v.ensureSession(v.ctx)
 			if err == nil {
-				err = s.serveRecalls(invalidate)
+				err = s.holdLeases()
 			}
 			v.log.Debug("metadata leases unavailable; will retry", zap.Error(err))
 			select {
@@ -41,39 +44,62 @@ func (v *Volume) EnableLeases(invalidate func(ino posix.Ino, name string)) {
 	})
 }
 
-// serveRecalls long-polls for recalls until the session ends. It first takes a read lock on the
+// holdLeases accepts leases until the session ends. It first takes a read lock on the
 // root directory, from which a new leader learns that leases may be outstanding. The lock never
 // conflicts, because directories cannot be write-locked.
-func (s *session) serveRecalls(invalidate func(posix.Ino, string)) error {
+func (s *session) holdLeases() error {
 	mark := &command.Lock{Ino: posix.RootIno, Type: command.ReadLock, End: math.MaxInt64}
 	if _, err := s.mutateWithTimeout(s.ctx, forever, &posix.Cred{}, mark); err != nil {
 		return err
 	}
 	s.v.leases.holder.Store(s)
 	defer s.v.leases.holder.Store(nil)
-	for after := uint64(0); ; {
+	s.startRecalls()
+	<-s.ctx.Done()
+	return errSessionEnded
+}
+
+// startRecalls must be called before the session obtains a lease or delegation.
+func (s *session) startRecalls() { s.polling.Do(func() { s.v.spawn(s.recallLoop) }) }
+
+// recallLoop long-polls for recalls until the session ends.
+func (s *session) recallLoop() {
+	for after := uint64(0); s.ctx.Err() == nil; {
 		retries, start := newRetry(forever), time.Since(s.opened)
 		r, err := callLeaderWith(s.ctx, s.v, &retries, wire.Recalls, &wire.RecallsRequest{Session: s.id, After: after})
 		if err != nil {
-			return err
+			_ = sleep(s.ctx, sessionTick) // keepAliveLoop detects an expired session
+			continue
 		}
 		s.creates.recordPoll(start)
 		for _, c := range r.Recalls {
-			after = c.ID
-			s.v.leases.recalls.Add(1)
+			if after = c.ID; c.Grant == 0 {
+				s.v.leases.recalls.Add(1)
+			}
 			s.v.spawn(func() {
-				if c.Delegation {
-					s.creates.returnDelegation(c.Ino)
-				} else {
-					invalidate(c.Ino, c.Name)
-				}
-				_, err := CallLeader(s.ctx, s.v, wire.Recalled, &wire.RecalledRequest{Session: s.id, ID: c.ID})
-				if err != nil && s.ctx.Err() == nil {
-					s.v.log.Debug("recall acknowledgment failed; leader will wait for lease expiry", zap.Error(err))
+				if err := s.serveRecall(&c); err != nil && s.ctx.Err() == nil {
+					s.v.log.Debug("recall not acknowledged; the leader will wait for its timeout", zap.Error(err))
 				}
 			})
 		}
 	}
+}
+
+func (s *session) serveRecall(c *wire.Recall) (err error) {
+	switch invalidate := s.v.leases.invalidate.Load(); {
+	case c.Grant != 0:
+		if w, _ := s.writers.find(c.Ino, 0); w != nil {
+			err = w.serveRecall(s.ctx, c)
+		}
+	case c.Delegation:
+		s.creates.returnDelegation(c.Ino)
+	case invalidate != nil:
+		(*invalidate)(c.Ino, c.Name)
+	}
+	if err == nil {
+		_, err = CallLeader(s.ctx, s.v, wire.Recalled, &wire.RecalledRequest{Session: s.id, ID: c.ID})
+	}
+	return err
 }
 
 // Lease determines how long a metadata response may be cached.

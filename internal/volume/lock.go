@@ -51,7 +51,7 @@ func (h *Handle) Lock(ctx context.Context, l command.Lock, wait bool) error {
 }
 
 // lockSession returns the session that holds the handle's locks.
-func (h *Handle) lockSession() *session { return h.s }
+func (h *Handle) lockSession() *session { return h.binding.Load().s }
 
 // setLock makes one attempt to apply l. It returns EAGAIN on conflict.
 func (h *Handle) setLock(ctx context.Context, l command.Lock) error {

@@ -20,7 +20,7 @@ import (
 //
 // The file size is fetched only after a short chunk read, which means a hole or end of file.
 // Missing ranges below that size are then read again, because they may have been written between
-// the two responses.
+// the two responses. They are holes only if the file was not truncated meanwhile.
 func (v *Volume) ReadAt(ctx context.Context, ino posix.Ino, layout placement.Layout, p []byte, off int64) (int, error) {
 	f := file{ino, layout}
 	if off > posix.FileSizeMax-int64(len(p)) && off >= 0 {
@@ -29,13 +29,20 @@ func (v *Volume) ReadAt(ctx context.Context, ino posix.Ino, layout placement.Lay
 	if err := f.checkRange(len(p), off); err != nil || len(p) == 0 {
 		return 0, err
 	}
-	n, gaps, err := v.readChunks(ctx, f, p, off)
-	if len(gaps) > 0 {
-		n, err = v.fillGaps(ctx, f, p, off, gaps, n, err)
+	for {
+		n, gaps, err := v.readChunks(ctx, f, p, off)
+		if len(gaps) > 0 {
+			n, err = v.fillGaps(ctx, f, p, off, gaps, n, err)
+		}
+		if err != errTruncated {
+			v.metrics.read.Add(uint64(n))
+			return n, err
+		}
 	}
-	v.metrics.read.Add(uint64(n))
-	return n, err
 }
+
+// errTruncated restarts a read whose gaps may stem from a concurrent truncation.
+var errTruncated = errors.New("truncated during the read")
 
 // gap is a range of the caller's buffer for which a chunk returned no data.
 type gap struct{ lo, hi int }
@@ -59,13 +66,14 @@ func (v *Volume) readChunks(ctx context.Context, f file, p []byte, off int64) (n
 // fillGaps completes a readChunks result, using the file size to distinguish holes from end of
 // file.
 func (v *Volume) fillGaps(ctx context.Context, f file, p []byte, off int64, gaps []gap, n int, err error) (int, error) {
-	attr, attrErr := v.Getattr(ctx, f.ino)
+	attr, attrErr := v.getSize(ctx, f.ino)
 	if attrErr != nil {
 		return 0, attrErr
 	}
 	if left := max(attr.Size-off, 0); left < int64(len(p)) && left <= int64(n) {
 		n, err = int(left), io.EOF
 	}
+	holes := false
 	for _, g := range gaps {
 		g.hi = min(g.hi, n)
 		if g.lo >= g.hi {
@@ -73,8 +81,20 @@ func (v *Volume) fillGaps(ctx context.Context, f file, p []byte, off int64, gaps
 		}
 		hole := p[g.lo:g.hi]
 		clear(hole)
-		if got, _, e := v.readChunks(ctx, f, hole, off+int64(g.lo)); e != nil {
+		got, missing, e := v.readChunks(ctx, f, hole, off+int64(g.lo))
+		if e != nil {
 			n, err = min(n, g.lo+got), e
+		}
+		for _, m := range missing {
+			clear(hole[m.lo:m.hi]) // a failed attempt may have left data there
+			holes = true
+		}
+	}
+	if holes {
+		if after, err := v.getSize(ctx, f.ino); err != nil {
+			return 0, err
+		} else if after.Generation != attr.Generation {
+			return 0, errTruncated
 		}
 	}
 	return n, err

@@ -10,34 +10,48 @@ import (
 
 // readOpens counts a session's read-only handles per inode and queues updates for the leader. The
 // leader keeps a set rather than counts: the opening lookup adds an inode, and the session renewal
-// after the last close removes it.
+// after the last close removes it. Opens are numbered, so that a close cannot undo a later open.
 type readOpens struct {
 	mu         sync.Mutex
 	count      map[posix.Ino]int
 	opened     map[posix.Ino]struct{} // opens not yet reported
-	closed     map[posix.Ino]struct{} // last closes not yet reported
-	renewalSeq uint64                 // incremented when a renewal starts and ends, so odd during one
+	closed     map[posix.Ino]uint64   // last closes not yet reported, with lastSeq at the time
+	lastSeq    uint64
+	opening    []uint64 // sequence numbers of the opens in flight, ascending
+	renewalSeq uint64   // incremented when a renewal starts and ends, so odd during one
 }
 
 func newReadOpens() readOpens {
-	return readOpens{count: map[posix.Ino]int{}, opened: map[posix.Ino]struct{}{}, closed: map[posix.Ino]struct{}{}}
+	return readOpens{count: map[posix.Ino]int{}, opened: map[posix.Ino]struct{}{}, closed: map[posix.Ino]uint64{}}
 }
 
-// beginOpen must be called before a lookup that opens an inode. Pass its result to add.
-func (h *readOpens) beginOpen() uint64 {
+// readOpen identifies an open in flight.
+type readOpen struct{ seq, renewalSeq uint64 }
+
+// beginOpen must be called before a lookup that opens an inode, and endOpen after it and add.
+func (h *readOpens) beginOpen() readOpen {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.renewalSeq
+	h.lastSeq++
+	h.opening = append(h.opening, h.lastSeq)
+	return readOpen{h.lastSeq, h.renewalSeq}
 }
 
-// add records a handle opened by a lookup. A renewal that overlapped the lookup may have carried an
-// earlier close of the same inode and undone the open, so in that case the open is reported again.
-func (h *readOpens) add(ino posix.Ino, start uint64) {
+func (h *readOpens) endOpen(open readOpen) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	i, _ := slices.BinarySearch(h.opening, open.seq)
+	h.opening = slices.Delete(h.opening, i, i+1)
+}
+
+// add records a handle opened by a lookup. A renewal that overlapped the lookup may have reached a
+// new leader, so in that case the open is reported again.
+func (h *readOpens) add(ino posix.Ino, open readOpen) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.count[ino]++
 	delete(h.closed, ino)
-	if start%2 == 1 || start != h.renewalSeq {
+	if open.renewalSeq%2 == 1 || open.renewalSeq != h.renewalSeq {
 		h.opened[ino] = struct{}{}
 	}
 }
@@ -51,7 +65,7 @@ func (h *readOpens) remove(ino posix.Ino) {
 	}
 	delete(h.count, ino)
 	delete(h.opened, ino)
-	h.closed[ino] = struct{}{}
+	h.closed[ino] = h.lastSeq
 }
 
 // pending reports whether there are updates to send.
@@ -70,15 +84,25 @@ func (h *readOpens) resendAll() {
 	}
 }
 
-// beginRenewal returns the updates to send. It must be paired with endRenewal.
-func (h *readOpens) beginRenewal() (opened, closed []posix.Ino) {
+// beginRenewal returns the updates to send, which account for all opens numbered below seq. It must
+// be paired with endRenewal.
+func (h *readOpens) beginRenewal() (opened, closed []posix.Ino, seq uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.renewalSeq++
-	opened, closed = slices.Collect(maps.Keys(h.opened)), slices.Collect(maps.Keys(h.closed))
+	h.lastSeq++
+	if seq = h.lastSeq; len(h.opening) > 0 {
+		seq = h.opening[0]
+	}
+	for ino, at := range h.closed {
+		if at < seq {
+			closed = append(closed, ino)
+			delete(h.closed, ino)
+		}
+	}
+	opened = slices.Collect(maps.Keys(h.opened))
 	clear(h.opened)
-	clear(h.closed)
-	return opened, closed
+	return opened, closed, seq
 }
 
 // endRenewal completes a renewal. If it failed, the updates that still apply are queued again.
@@ -96,7 +120,7 @@ func (h *readOpens) endRenewal(opened, closed []posix.Ino, ok bool) {
 	}
 	for _, ino := range closed {
 		if h.count[ino] == 0 {
-			h.closed[ino] = struct{}{}
+			h.closed[ino] = h.lastSeq
 		}
 	}
 }

@@ -2,7 +2,9 @@ package volume
 
 import (
 	"context"
+	"errors"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.uber.org/zap"
@@ -16,61 +18,66 @@ const (
 	maxReportFiles = 1024                  // files per command
 )
 
-// reportQueue holds a session's unsent write reports. A write report gives the leader the size,
-// block count and mtime of a file, usually when it is closed.
+// reportQueue holds the writers whose state must be sent to the leader. A single goroutine sends
+// all reports, which keeps those of a file in order.
 type reportQueue struct {
-	mu       sync.Mutex
-	queue    []command.WriteReport
-	inFlight []command.WriteReport // the batch being sent
-	wake     chan struct{}
-	send     chan struct{} // semaphore: one sender at a time
+	wake   chan struct{}
+	urgent chan struct{} // cuts the batching delay short
+	aborts atomic.Int64  // queued aborts that flushAborts has not waited for
+
+	mu      sync.Mutex
+	batches []*reportBatch // not yet sent, oldest first
+	last    *reportBatch   // newest batch, sent or not
+}
+
+type reportBatch struct {
+	writers []*writer
+	done    chan struct{} // closed when the batch is committed
 }
 
 func newReportQueue() reportQueue {
-	return reportQueue{wake: make(chan struct{}, 1), send: make(chan struct{}, 1)}
+	return reportQueue{wake: make(chan struct{}, 1), urgent: make(chan struct{}, 1)}
 }
 
-func (r *reportQueue) add(w ...command.WriteReport) {
-	r.mu.Lock()
-	r.queue = append(r.queue, w...)
-	r.mu.Unlock()
+func signal(c chan<- struct{}) {
 	select {
-	case r.wake <- struct{}{}:
+	case c <- struct{}{}:
 	default:
 	}
 }
 
-func (r *reportQueue) take() []command.WriteReport {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	n := min(len(r.queue), maxReportFiles)
-	w := r.queue[:n:n]
-	if r.queue = r.queue[n:]; len(r.queue) == 0 {
-		r.queue = nil
+// add returns a batch that will report the current or a later state of w.
+func (q *reportQueue) add(w *writer) *reportBatch {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if w.queued == nil {
+		if len(q.batches) == 0 || len(q.last.writers) == maxReportFiles {
+			q.last = &reportBatch{done: make(chan struct{})}
+			q.batches = append(q.batches, q.last)
+		}
+		w.queued, q.last.writers = q.last, append(q.last.writers, w)
+		w.everQueued = true
+		signal(q.wake)
 	}
-	r.inFlight = w
-	return w
+	return w.queued
 }
 
-// adoptMtime is writeState.adoptMtime for the file's queued reports. It returns false if one of
-// them is already in flight.
-func (r *reportQueue) adoptMtime(a *posix.Attr, sentAt posix.Time) bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	for i := range r.inFlight {
-		if r.inFlight[i].Ino == a.Ino && r.inFlight[i].Mtime != 0 {
-			return false
-		}
+// take returns the oldest unsent batch, or nil.
+func (q *reportQueue) take() *reportBatch {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if len(q.batches) == 0 {
+		return nil
 	}
-	for i := range r.queue {
-		if w := &r.queue[i]; w.Ino == a.Ino && w.Mtime != 0 && w.Mtime <= sentAt {
-			w.Mtime = a.Mtime
-		}
+	b := q.batches[0]
+	q.batches = q.batches[1:]
+	for _, w := range b.writers {
+		w.queued = nil
 	}
-	return true
+	return b
 }
 
-// reportLoop sends queued reports after a short batching delay, until the session ends.
+// reportLoop sends queued reports until the session ends.
 func (s *session) reportLoop() {
 	for {
 		select {
@@ -80,48 +87,84 @@ func (s *session) reportLoop() {
 		}
 		select {
 		case <-time.After(reportDelay):
-		case <-s.ctx.Done():
-			return
+		case <-s.reports.urgent:
 		}
-		if err := s.flushReports(); err != nil && s.ctx.Err() == nil {
-			s.v.log.Warn("write report failed; file sizes will be reconciled from the targets", zap.Uint64("session", s.id), zap.Error(err))
-		}
-	}
-}
-
-// flushReports sends all queued reports. It retries until the leader responds or the session ends.
-func (s *session) flushReports() error {
-	select {
-	case s.reports.send <- struct{}{}:
-		defer func() { <-s.reports.send }()
-	case <-s.ctx.Done():
-		return errSessionEnded
-	}
-	for {
-		files := s.reports.take()
-		if len(files) == 0 {
-			return nil
-		}
-		// Reports are not idempotent, so retry indefinitely with the same sequence number.
-		if _, err := s.mutateWithTimeout(s.ctx, forever, &posix.Cred{}, &command.ReportWrites{Files: files}); err != nil {
-			return err
+		for b := s.reports.take(); b != nil; b = s.reports.take() {
+			if err := s.sendReports(b); err != nil && s.ctx.Err() == nil {
+				// The leader recovers the sizes when the session times out.
+				s.v.log.Error("write report rejected; starting a new session", zap.Uint64("session", s.id), zap.Error(err))
+				s.markExpired()
+			}
 		}
 	}
 }
 
-// awaitReports runs flushReports but stops waiting when ctx is done or the timeout expires. The
-// flush then continues in the background.
-func (s *session) awaitReports(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, s.v.cfg.Timeout)
-	defer cancel()
-	done := make(chan error, 1)
-	if !s.v.spawn(func() { done <- s.flushReports() }) {
-		return ErrClosed
+func (s *session) sendReports(b *reportBatch) error {
+	files := make([]command.WriteReport, len(b.writers))
+	for i, w := range b.writers {
+		files[i] = w.takeReport()
 	}
-	select {
-	case err := <-done:
+	// Closes are not idempotent, so retry indefinitely with the same sequence number.
+	res, err := s.mutateWithTimeout(s.ctx, forever, &posix.Cred{}, &command.ReportWrites{Files: files})
+	if err != nil {
 		return err
+	}
+	for i, w := range b.writers {
+		w.finishReport(&files[i], res.Attr.Version)
+	}
+	close(b.done)
+	return nil
+}
+
+// awaitBatch sends b without delay and waits for its commit. After a timeout or cancellation, b is
+// still sent in the background.
+func (s *session) awaitBatch(ctx context.Context, b *reportBatch) error {
+	signal(s.reports.urgent)
+	select {
+	case <-b.done:
+		return nil
 	case <-ctx.Done():
 		return ctx.Err()
+	case <-time.After(s.v.cfg.Timeout):
+		return &unavailableError{errors.New("write report timed out")}
+	case <-s.ctx.Done():
+		if s.v.ctx.Err() != nil {
+			return ErrClosed
+		}
+		return errSessionEnded
 	}
+}
+
+// awaitReports waits until all reports queued so far are committed.
+func (s *session) awaitReports(ctx context.Context) error {
+	s.reports.mu.Lock()
+	last := s.reports.last
+	s.reports.mu.Unlock()
+	if last == nil {
+		return nil
+	}
+	return s.awaitBatch(ctx, last)
+}
+
+// queueUnreported queues a report for every file with unreported writes.
+func (s *session) queueUnreported() {
+	for _, w := range s.writers.all() {
+		if !w.isClean() {
+			s.reports.add(w)
+		}
+	}
+}
+
+// flushAborts waits until the leader knows of failed writes. It precedes lock commands, because
+// such a write could otherwise arrive after those of the lock's next holder.
+func (s *session) flushAborts(ctx context.Context) error {
+	n := s.reports.aborts.Load()
+	if n == 0 {
+		return nil
+	}
+	err := s.awaitReports(ctx)
+	if err == nil {
+		s.reports.aborts.CompareAndSwap(n, 0)
+	}
+	return err
 }

@@ -29,6 +29,8 @@ type session struct {
 	seqs      seqWindow
 	readOpens readOpens
 	reports   reportQueue
+	writers   writerTable
+	polling   sync.Once // starts recallLoop
 	atimes    pendingAtimes
 	creates   pendingCreates
 	locks     lockTable
@@ -103,30 +105,34 @@ func (v *Volume) Mutate(ctx context.Context, cred *posix.Cred, cmd command.Comma
 	defer func() { b.end(0, 0, err) }()
 	b.setQuotaDir(cmd)
 	err = v.withSession(ctx, func(s *session) error {
-		res, err = s.mutateWithAttr(ctx, cred, cmd)
+		if res, err = s.mutateWithAttr(ctx, cred, cmd); err == nil && opensHandle(cmd) {
+			s.closeUnused(res)
+		}
 		return err
 	})
-	if c, ok := cmd.(*command.SetAttr); ok && err == nil && c.Mask&command.SetSize != 0 {
-		v.inodes.recordTruncate(c.Size, &res.Attr)
-	}
 	return res, err
 }
 
 // mutateWithAttr is mutate for callers that return the resulting attributes to the application. It
 // makes them consistent with this client's unreported state.
 func (s *session) mutateWithAttr(ctx context.Context, cred *posix.Cred, cmd command.Command) (command.Result, error) {
-	sentAt := posix.TimeOf(time.Now())
+	start := s.writers.clock.Load()
 	res, err := s.mutate(ctx, cred, cmd)
-	if err == nil {
-		s.v.inodes.applyCommand(cmd, &res.Attr)
+	if err != nil {
+		return res, err
 	}
-	if err == nil && !s.v.reconcileAttr(ctx, &res.Attr, sentAt) {
+	s.v.inodes.applyCommand(cmd, &res.Attr)
+	if c, ok := cmd.(*command.SetAttr); ok && c.Mask&(command.SetMtime|command.SetMtimeNow) != 0 {
+		if w, _ := s.writers.find(res.Attr.Ino, start); w != nil {
+			w.recordSetMtime(&res.Attr)
+		}
+	}
+	if _, ok := s.overlay(ctx, &res.Attr, start); !ok {
 		if a, err := s.v.Getattr(ctx, res.Attr.Ino); err == nil {
 			res.Attr = a
 		}
 	}
-	s.atimes.applyTo(&res.Attr)
-	return res, err
+	return res, nil
 }
 
 func (s *session) mutate(ctx context.Context, cred *posix.Cred, cmd command.Command) (command.Result, error) {
@@ -141,6 +147,10 @@ func (s *session) mutateWithTimeout(ctx context.Context, timeout time.Duration, 
 	}
 	switch cmd.(type) {
 	case *command.CreateMany:
+	case *command.Lock:
+		if err := s.flushAborts(ctx); err != nil {
+			return command.Result{}, err
+		}
 	case *command.ReportWrites:
 		s.creates.flushAll(ctx)
 	default:
@@ -156,7 +166,7 @@ func (s *session) mutateWithTimeout(ctx context.Context, timeout time.Duration, 
 	seq, acked := s.seqs.take()
 	e := &command.Entry{Header: command.Header{Session: s.id, Seq: seq, Acked: acked, Cred: *cred}, Cmd: cmd}
 	res, err := s.sendEntry(ctx, &r, e)
-	if k := cmd.Kind(); k != command.KindUpdateAtimes && k != command.KindLock {
+	if k := cmd.Kind(); k != command.KindUpdateAtimes && k != command.KindLock && k != command.KindAcquireWrite {
 		s.v.leases.mutations.Add(1)
 	}
 	if opensHandle(cmd) && !isDefinitive(err) {
@@ -252,7 +262,16 @@ func (s *session) undoOpen(e *command.Entry) {
 	res, err := s.sendEntry(s.ctx, &r, e)
 	s.seqs.finish(e.Seq)
 	if err == nil {
-		s.reports.add(command.WriteReport{Ino: res.Attr.Ino, Close: true})
+		s.closeUnused(res)
+	}
+}
+
+// closeUnused releases the write handle that an open has registered.
+func (s *session) closeUnused(res command.Result) {
+	if res.Attr.Mode.IsRegular() {
+		s.startRecalls()
+		res.Grant = command.Grant{} // it may be outdated by now
+		(&binding{s, s.writers.add(s, &res, 0)}).close(res.Attr.Ino)
 	}
 }
 
@@ -301,8 +320,7 @@ func (s *session) checkAlive(ctx context.Context) bool {
 }
 
 // ensureLease returns nil if the session lease is valid, renewing it first if it has lapsed after a
-// partition or pause. Writes require this, because the leader would never learn of data written by
-// an expired session.
+// partition or pause. Writes call it to learn of an expiry before they begin.
 func (s *session) ensureLease(ctx context.Context) error {
 	if s.ended.Load() {
 		return errSessionEnded
@@ -325,10 +343,10 @@ func (s *session) renewLease(ctx context.Context) (ttl time.Duration, err error)
 	}
 	for {
 		start := time.Since(s.opened)
-		opened, closed := s.readOpens.beginRenewal()
+		opened, closed, seq := s.readOpens.beginRenewal()
 		usage, rollback := s.v.usage.take()
 		caches, rollbackCaches := s.v.caches.take()
-		req := &wire.KeepAliveRequest{Session: s.id, Term: s.term, Opened: opened, Closed: closed, Usage: usage, Caches: caches}
+		req := &wire.KeepAliveRequest{Session: s.id, Term: s.term, Opened: opened, Closed: closed, OpenSeq: seq, Usage: usage, Caches: caches}
 		r, err := CallLeader(ctx, s.v, wire.KeepAlive, req)
 		if err != nil {
 			rollback()
@@ -345,7 +363,7 @@ func (s *session) renewLease(ctx context.Context) (ttl time.Duration, err error)
 			return 0, errSessionEnded
 		}
 		if s.v.usage.updateLimits(r.Limits, usage) {
-			s.reports.add(s.v.inodes.takeUnreported()...)
+			s.queueUnreported()
 		}
 		s.v.observeEpoch(r.Epoch)
 		ttl = time.Duration(r.TTLMs) * time.Millisecond
@@ -358,10 +376,10 @@ func (s *session) renewLease(ctx context.Context) (ttl time.Duration, err error)
 	}
 }
 
-// markExpired records that the cluster has ended the session, which invalidates its handles.
+// markExpired records that the cluster has ended the session.
 func (s *session) markExpired() {
 	if !s.ended.Swap(true) {
-		s.v.log.Warn("session expired; open files now return ESTALE and locks are released", zap.Uint64("session", s.id))
+		s.v.log.Warn("session expired; its locks are lost, and open files will be reclaimed", zap.Uint64("session", s.id))
 	}
 	s.cancel()
 }
@@ -373,6 +391,7 @@ func (v *Volume) endSession(ctx context.Context) error {
 		return nil
 	}
 	s.creates.flushAll(s.ctx)
+	s.queueUnreported()
 	err := s.awaitReports(ctx)
 	if err == nil {
 		err = s.flushAtimes(ctx)

@@ -44,24 +44,27 @@ func TestWindowAcknowledgesWithoutGaps(t *testing.T) {
 // renewal models a session renewal in three stages: sent, applied, and acknowledged or lost.
 type renewal struct {
 	opened, closed []posix.Ino
+	seq            uint64
 	done           bool
 }
 
 // step advances a renewal by one stage and returns it, or nil once it is complete.
-func (r *renewal) step(h *readOpens, leader map[posix.Ino]bool, acked bool) *renewal {
+func (r *renewal) step(h *readOpens, leader map[posix.Ino]uint64, acked bool) *renewal {
 	switch {
 	case r == nil:
-		opened, closed := h.beginRenewal()
-		return &renewal{opened: opened, closed: closed}
+		opened, closed, seq := h.beginRenewal()
+		return &renewal{opened: opened, closed: closed, seq: seq}
 	case r.done:
 		h.endRenewal(r.opened, r.closed, acked)
 		return nil
 	}
 	for _, ino := range r.closed {
-		delete(leader, ino)
+		if leader[ino] < r.seq {
+			delete(leader, ino)
+		}
 	}
 	for _, ino := range r.opened {
-		leader[ino] = true
+		leader[ino] = max(leader[ino], r.seq)
 	}
 	r.done = true
 	return r
@@ -72,15 +75,16 @@ func (r *renewal) step(h *readOpens, leader map[posix.Ino]bool, acked bool) *ren
 func TestReadOpensConverge(t *testing.T) {
 	type lookup struct {
 		ino   posix.Ino
-		start uint64
+		start readOpen
 	}
 	rapid.Check(t, func(t *rapid.T) {
 		h := newReadOpens()
-		leader, count := map[posix.Ino]bool{}, map[posix.Ino]int{}
+		leader, count := map[posix.Ino]uint64{}, map[posix.Ino]int{}
 		var lookups []lookup // applied by the leader, response still in flight
 		var call *renewal
 		arrive := func() {
 			h.add(lookups[0].ino, lookups[0].start)
+			h.endOpen(lookups[0].start)
 			count[lookups[0].ino]++
 			lookups = lookups[1:]
 		}
@@ -89,7 +93,7 @@ func TestReadOpensConverge(t *testing.T) {
 			switch step := rapid.IntRange(0, 3).Draw(t, "step"); {
 			case step == 0:
 				lookups = append(lookups, lookup{ino, h.beginOpen()})
-				leader[ino] = true
+				leader[ino] = h.lastSeq
 			case step == 1 && len(lookups) > 0:
 				arrive()
 			case step == 2 && count[ino] > 0:
@@ -97,6 +101,11 @@ func TestReadOpensConverge(t *testing.T) {
 				h.remove(ino)
 			case step == 3:
 				call = call.step(&h, leader, rapid.Bool().Draw(t, "acked"))
+			}
+			for ino, n := range count {
+				if n > 0 && leader[ino] == 0 {
+					t.Fatalf("inode %d is open but could be collected", ino)
+				}
 			}
 		}
 		for len(lookups) > 0 {
@@ -106,7 +115,7 @@ func TestReadOpensConverge(t *testing.T) {
 			call = call.step(&h, leader, true)
 		}
 		for ino := range posix.Ino(4) {
-			if leader[ino] != (count[ino] > 0) {
+			if (leader[ino] != 0) != (count[ino] > 0) {
 				t.Fatalf("inode %d: open on leader = %v, client handles = %d", ino, leader[ino], count[ino])
 			}
 		}

@@ -3,7 +3,6 @@ package volume
 import (
 	"context"
 	"syscall"
-	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -40,9 +39,6 @@ func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error 
 	if err == nil && grows { // check quotas first, because write reports are never rejected
 		_, err = h.setAttr(ctx, &command.SetAttr{Mask: command.CheckQuota, Size: off + n, QuotaDir: h.account.top})
 	}
-	if err == nil {
-		err = h.KillPrivileges(ctx, h.cred)
-	}
 	switch {
 	case err != nil:
 		return err
@@ -71,22 +67,22 @@ func (v *Volume) checkFreeSpace(ctx context.Context, n int64) error {
 	return err
 }
 
-// extendTo grows the file to at least end bytes, retrying if it races with a truncate.
+// extendTo grows the file to at least end bytes. It commits the size at once, because size recovery
+// would not find a trailing hole.
 func (h *Handle) extendTo(ctx context.Context, end int64) error {
-	for {
-		w := command.WriteReport{Ino: h.attr.Ino, End: end, Mtime: posix.TimeOf(time.Now()), Version: h.f.writes.currentVersion()}
-		res, err := h.s.mutate(ctx, &posix.Cred{}, &command.ReportWrites{Files: []command.WriteReport{w}})
-		switch {
-		case err != nil:
+	return h.modify(ctx, command.AcquireWrite{}, func(m *mutation) error {
+		m.record(end, end, false)
+		if err := m.w.flush(ctx); err != nil {
 			return err
-		case res.Attr.Ino == 0:
-			return syscall.ESTALE
 		}
-		if h.f.writes.observeVersion(res.Attr.Version); res.Attr.Size >= end {
-			storeMax(&h.f.size, end)
-			return nil
+		if a, err := h.v.getSize(ctx, h.attr.Ino); err != nil {
+			return err
+		} else if a.Size < end { // the report came after a revocation
+			return wire.ErrFenced
 		}
-	}
+		h.f.recordWrite(end)
+		return nil
+	})
 }
 
 // punchHole deallocates the byte range [off, end).
@@ -94,16 +90,19 @@ func (h *Handle) punchHole(ctx context.Context, off, end int64) error {
 	if off >= end {
 		return nil
 	}
-	version, f := h.f.writes.currentVersion(), h.f.file
-	err := h.v.forEachChunk(ctx, f, off, end, func(index uint64, lo, hi int64) error {
-		defer h.v.markDirty(f, &h.f.dirty, index)
-		return h.v.mutateChunk(ctx, f, index, func(ctx context.Context, addr string, at wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
-			return rpc.Call(ctx, h.v.rpc, addr, wire.PunchChunk, &wire.PunchChunkRequest{ChunkAddr: at, RequestID: id, Off: lo, Len: hi - lo})
+	f := h.f.file
+	defer h.f.changes.Add(1)
+	return h.modify(ctx, command.AcquireWrite{End: end}, func(m *mutation) error {
+		defer m.record(0, 0, true)
+		return h.v.forEachChunk(ctx, f, off, end, func(index uint64, lo, hi int64) error {
+			defer h.v.markDirty(f, &h.f.dirty, index)
+			off = int64(index)*int64(f.layout.ChunkBytes) + lo
+			return h.v.mutateChunk(ctx, m, f, index, func(ctx context.Context, addr string, at wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
+				req := &wire.PunchChunkRequest{ChunkAddr: at, RequestID: id, Token: m.grant.Generation, Off: lo, Len: hi - lo}
+				return rpc.Call(ctx, h.v.rpc, addr, wire.PunchChunk, req)
+			})
 		})
 	})
-	h.f.writes.recordPunch(version)
-	h.f.changes.Add(1)
-	return err
 }
 
 // Seek returns the offset of the first data (unix.SEEK_DATA) or hole (unix.SEEK_HOLE) at or after

@@ -238,31 +238,53 @@ func (v *Volume) prepareQuery(ctx context.Context, session uint64, at command.At
 	return cmp.Or(session, s.id)
 }
 
-// Getattr returns an inode's attributes from the leader. It ignores Config.Cached, because reads
-// depend on the current size.
+// Getattr returns an inode's current attributes. It ignores Config.Cached.
 func (v *Volume) Getattr(ctx context.Context, ino posix.Ino) (posix.Attr, error) {
-	r, err := v.lookup(ctx, &wire.LookupRequest{At: command.At{Dir: ino}})
+	return v.getAttr(ctx, ino, wire.AttrOptions{Exact: true})
+}
+
+// sizeOnly requests the attributes that I/O depends on.
+var sizeOnly = wire.AttrOptions{Exact: true, SkipBlocks: true}
+
+func (v *Volume) getSize(ctx context.Context, ino posix.Ino) (posix.Attr, error) {
+	return v.getAttr(ctx, ino, sizeOnly)
+}
+
+func (v *Volume) getAttr(ctx context.Context, ino posix.Ino, want wire.AttrOptions) (posix.Attr, error) {
+	r, err := v.lookup(ctx, &wire.LookupRequest{At: command.At{Dir: ino}, AttrOptions: want})
 	if err != nil {
 		return posix.Attr{}, err
 	}
 	return r.Attr, nil
 }
 
+// lookup returns the leader's attributes, completed by this client's unreported state.
 func (v *Volume) lookup(ctx context.Context, req *wire.LookupRequest) (*wire.LookupReply, error) {
-	req.Session = v.prepareQuery(ctx, req.Session, req.At)
-	sentAt := posix.TimeOf(time.Now())
+	s := v.session.current.Load()
+	if s == nil {
+		return CallLeader(ctx, v, wire.Lookup, req)
+	}
+	s.creates.flush(ctx, req.At)
+	req.Session = cmp.Or(req.Session, s.id)
 	changes := v.leases.dirChanges(req.At)
-	r, err := CallLeader(ctx, v, wire.Lookup, req)
-	if err == nil && !v.reconcileAttr(ctx, &r.Attr, sentAt) {
-		r, err = CallLeader(ctx, v, wire.Lookup, req)
+	for refetched := false; ; {
+		start := s.writers.clock.Load()
+		r, err := CallLeader(ctx, v, wire.Lookup, req)
+		if err != nil {
+			return nil, err
+		}
+		switch countTo, ok := s.overlay(ctx, &r.Attr, start); {
+		case !ok && !refetched:
+			refetched = true
+		case countTo > 0 && !req.SkipBlocks && req.CountBlocksTo == 0:
+			req.CountBlocksTo = countTo
+		default:
+			if req.At.Path == "" {
+				v.leases.refreshDirAttr(changes, &r.Attr)
+			}
+			return r, nil
+		}
 	}
-	if s := v.session.current.Load(); s != nil && err == nil {
-		s.atimes.applyTo(&r.Attr)
-	}
-	if err == nil && req.At.Path == "" {
-		v.leases.refreshDirAttr(changes, &r.Attr)
-	}
-	return r, err
 }
 
 // ReadDir returns one page of directory entries.
@@ -273,34 +295,16 @@ func (v *Volume) ReadDir(ctx context.Context, req *wire.ReadDirRequest) (r *wire
 	}
 	defer func() { b.end(0, 0, err) }()
 	v.prepareQuery(ctx, req.Session, command.At{Dir: req.Dir})
-	sentAt := posix.TimeOf(time.Now())
 	r, err = CallLeader(ctx, v, wire.ReadDir, req)
-	if err == nil && slices.ContainsFunc(r.Attrs, func(a posix.Attr) bool { return !v.reconcileAttr(ctx, &a, sentAt) }) {
+	s := v.session.current.Load()
+	hadPendingCreates := func(a posix.Attr) bool { return a.Mode.IsDir() && s.creates.flush(ctx, command.At{Dir: a.Ino}) }
+	if err == nil && s != nil && slices.ContainsFunc(r.Attrs, hadPendingCreates) {
 		r, err = CallLeader(ctx, v, wire.ReadDir, req)
 	}
 	if err == nil && req.Attrs && (len(r.Attrs) != len(r.Entries) || len(r.AttrMs) != len(r.Entries)) {
 		return nil, fmt.Errorf("read directory %d: %d attributes for %d entries: %w", req.Dir, len(r.Attrs), len(r.Entries), syscall.EIO)
 	}
 	return r, err
-}
-
-// reconcileAttr reconciles attributes from a request sent at sentAt with unreported local state. It
-// makes pending write reports keep the mtime in a, because applications would interpret a different
-// value as a modification. It returns false if a must be fetched again, because a report was in
-// flight or the directory had pending creates.
-func (v *Volume) reconcileAttr(ctx context.Context, a *posix.Attr, sentAt posix.Time) bool {
-	s := v.session.current.Load()
-	if s == nil {
-		return true
-	}
-	if a.Mode.IsDir() && s.creates.flush(ctx, command.At{Dir: a.Ino}) {
-		return false
-	}
-	if !a.Writing || a.Mtime <= 0 {
-		return true
-	}
-	v.inodes.adoptMtime(a, sentAt)
-	return s.reports.adoptMtime(a, sentAt) || s.awaitReports(ctx) != nil
 }
 
 // Xattr returns the value of an extended attribute, or all attribute names if req.Name is empty.

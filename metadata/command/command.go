@@ -80,14 +80,13 @@ type Result struct {
 	Layout  placement.Layout // of a regular file
 	Created bool             // Create: the file did not exist
 	Session uint64           // SessionOpen: the new session's ID
-	// Offset is the write offset for ReserveAppend, the first preallocated inode for Delegate, and
-	// the number of files created for CreateMany. In the response to an open, the leader sets it to
-	// 1 if the file has capabilities.
-	Offset int64
-	Target placement.TargetID // unused; part of the wire and snapshot formats
-	// TruncatePending indicates that the file's chunks still hold truncated data. The leader
-	// removes it and commits FinishTruncate before responding to the client.
-	TruncatePending bool
+	// Offset is the first preallocated inode for Delegate, and the number of files created for
+	// CreateMany.
+	Offset  int64
+	Grant   Grant // a new write delegation, from an open or AcquireWrite
+	HasCaps bool  // with an open or AcquireWrite: the file has capabilities
+	// FencePending indicates that the leader must finish the file's fence before it responds.
+	FencePending bool
 }
 
 // Code implements [codec.Message].
@@ -98,8 +97,8 @@ func (r *Result) Code(c *codec.Coder) {
 	c.Bool(&r.Created)
 	codec.Uint(c, &r.Session)
 	codec.Int(c, &r.Offset)
-	codec.Uint(c, &r.Target)
-	c.Bool(&r.TruncatePending)
+	r.Grant.Code(c)
+	c.Bits(&r.HasCaps, &r.FencePending)
 }
 
 // Create implements open(2) with O_CREAT: it creates a regular file or opens the existing one. For
@@ -114,7 +113,6 @@ type Create struct {
 	Truncate  bool             // O_TRUNC
 	Read      bool             // requires read permission on an existing file
 	Write     bool             // registers the session as a writer until it reports Close
-	Append    bool             // O_APPEND: every write will use ReserveAppend
 	Tmpfile   bool             // O_TMPFILE: At is the directory; linkable unless Exclusive
 	Layout    placement.Layout // zero fields inherit from the directory, then the cluster
 }
@@ -185,7 +183,6 @@ type SetAttr struct {
 	// Handle indicates a change made through an open file. A write handle may truncate and clear
 	// privileges without a permission check; a read handle may set atime to now, as read(2) does.
 	Handle bool
-	End    int64 // with Handle and SetSize: end offset of the session's writes so far
 	// QuotaDir is the path of the top-level directory to check with CheckQuota. The client supplies
 	// it because a file's inode does not record its parent.
 	QuotaDir string
@@ -214,31 +211,8 @@ type OpenWrite struct {
 	NoFollow bool
 	Read     bool
 	Truncate bool
-	Append   bool // O_APPEND: every write will use ReserveAppend
 	Held     bool // the session has a read handle, so the file is intact even if unlinked
 }
-
-// WriteReport summarizes a session's writes to one file.
-type WriteReport struct {
-	Ino    posix.Ino
-	End    int64      // offset past the highest byte written; 0 if nothing was written
-	Blocks int64      // 512-byte blocks allocated; -1 if the targets must be queried
-	Mtime  posix.Time // time of the last write, or 0
-	Close  bool       // releases one of the session's write handles
-	// Version is the inode version that the client knew at its last write, or 0 if unknown. It
-	// orders that write relative to truncate and utimensat. A client that truncates the file itself
-	// lowers End to the new size.
-	Version uint64
-}
-
-// ReportWrites updates the sizes and times of written files and releases write handles. Clients
-// send reports in batches, shortly after close(2) has returned. Until then the inode has
-// Attr.Writing set, and its current size is obtained from the targets.
-//
-// Without a session, the command carries values that the leader collected from the targets to
-// reconcile stale sizes. Blocks is then the file's total, and a file whose Version has changed is
-// skipped and queried again later.
-type ReportWrites struct{ Files []WriteReport }
 
 // Access records when an inode was last read.
 type Access struct {
@@ -251,16 +225,6 @@ type Access struct {
 type UpdateAtimes struct {
 	Files  []Access
 	Strict bool // strictatime instead of relatime
-}
-
-// ReserveAppend extends a file by Bytes for one O_APPEND write. Result.Offset is the start of the
-// reserved range.
-type ReserveAppend struct {
-	Ino   posix.Ino
-	Bytes int64
-	// End is the end of the file's data on the targets. The leader sets it if the recorded size may
-	// be stale, for example because a writer does not use O_APPEND.
-	End int64
 }
 
 // Delegate requests an exclusive delegation of a directory. Other sessions that access it wait
@@ -338,14 +302,8 @@ type ReleaseInoRange struct{ First posix.Ino }
 type SessionOpen struct{ Client string }
 
 // SessionEnd ends sessions and releases their write handles, locks and delegations. Files that they
-// had open keep Attr.Writing set until their sizes are reconciled.
+// held write delegations on are fenced.
 type SessionEnd struct{ Sessions []uint64 }
-
-// FinishTruncate records that a file's data past Size has been removed from all targets.
-type FinishTruncate struct {
-	Ino  posix.Ino
-	Size int64
-}
 
 // PurgeInodes completes the garbage collection of orphans that are no longer open and whose chunks
 // have been deleted from all targets.
@@ -412,7 +370,7 @@ type Lock struct {
 // Kind identifies a command type on disk and on the wire. Values must never be changed or reused.
 type Kind uint8
 
-// Command kinds. 17 is retired.
+// Command kinds. 12 and 17 are retired.
 const (
 	KindCreate           Kind = 1
 	KindMkdir            Kind = 2
@@ -425,10 +383,12 @@ const (
 	KindRemoveXattr      Kind = 9
 	KindOpenWrite        Kind = 10
 	KindReportWrites     Kind = 11
-	KindReserveAppend    Kind = 12
+	KindAcquireWrite     Kind = 30
+	KindRevokeWrites     Kind = 31
+	KindSetBlocks        Kind = 32
 	KindSessionOpen      Kind = 13
 	KindSessionEnd       Kind = 14
-	KindFinishTruncate   Kind = 15
+	KindFinishFence      Kind = 15
 	KindPurgeInodes      Kind = 16
 	KindSetTargets       Kind = 18
 	KindSynced           Kind = 19
@@ -462,10 +422,12 @@ var kinds = [...]kindInfo{
 	KindRemoveXattr:      {"removexattr", func() Command { return new(RemoveXattr) }, true},
 	KindOpenWrite:        {"openwrite", func() Command { return new(OpenWrite) }, true},
 	KindReportWrites:     {"report", func() Command { return new(ReportWrites) }, true},
-	KindReserveAppend:    {"reserve", func() Command { return new(ReserveAppend) }, true},
+	KindAcquireWrite:     {"acquirewrite", func() Command { return new(AcquireWrite) }, true},
+	KindRevokeWrites:     {"revokewrites", func() Command { return new(RevokeWrites) }, false},
+	KindSetBlocks:        {"setblocks", func() Command { return new(SetBlocks) }, false},
+	KindFinishFence:      {"finishfence", func() Command { return new(FinishFence) }, false},
 	KindSessionOpen:      {"sessionopen", func() Command { return new(SessionOpen) }, true},
 	KindSessionEnd:       {"sessionend", func() Command { return new(SessionEnd) }, true},
-	KindFinishTruncate:   {"finishtruncate", func() Command { return new(FinishTruncate) }, false},
 	KindPurgeInodes:      {"purgeinodes", func() Command { return new(PurgeInodes) }, false},
 	KindSetTargets:       {"settargets", func() Command { return new(SetTargets) }, false},
 	KindSynced:           {"synced", func() Command { return new(Synced) }, false},

@@ -13,11 +13,8 @@ func (*SetAttr) Kind() Kind          { return KindSetAttr }
 func (*SetXattr) Kind() Kind         { return KindSetXattr }
 func (*RemoveXattr) Kind() Kind      { return KindRemoveXattr }
 func (*OpenWrite) Kind() Kind        { return KindOpenWrite }
-func (*ReportWrites) Kind() Kind     { return KindReportWrites }
-func (*ReserveAppend) Kind() Kind    { return KindReserveAppend }
 func (*SessionOpen) Kind() Kind      { return KindSessionOpen }
 func (*SessionEnd) Kind() Kind       { return KindSessionEnd }
-func (*FinishTruncate) Kind() Kind   { return KindFinishTruncate }
 func (*PurgeInodes) Kind() Kind      { return KindPurgeInodes }
 func (*SetTargets) Kind() Kind       { return KindSetTargets }
 func (*Synced) Kind() Kind           { return KindSynced }
@@ -42,7 +39,7 @@ func (m *Create) Code(c *codec.Coder) {
 	c.Bool(&m.Truncate)
 	c.Bool(&m.Read)
 	c.Bool(&m.Write)
-	c.Bits(&m.Append, &m.Tmpfile)
+	c.Bool(&m.Tmpfile)
 	m.Layout.Code(c)
 }
 
@@ -92,7 +89,6 @@ func (m *SetAttr) Code(c *codec.Coder) {
 	codec.Int(c, &m.Mtime)
 	m.Layout.Code(c)
 	c.Bool(&m.Handle)
-	codec.Int(c, &m.End)
 	if m.Mask&CheckQuota != 0 {
 		c.String(&m.QuotaDir)
 	}
@@ -120,21 +116,8 @@ func (m *OpenWrite) Code(c *codec.Coder) {
 	c.Bool(&m.NoFollow)
 	c.Bool(&m.Read)
 	c.Bool(&m.Truncate)
-	c.Bits(&m.Append, &m.Held)
+	c.Bool(&m.Held)
 }
-
-// Code implements [codec.Message].
-func (m *WriteReport) Code(c *codec.Coder) {
-	codec.Uint(c, &m.Ino)
-	codec.Int(c, &m.End)
-	codec.Int(c, &m.Blocks)
-	codec.Int(c, &m.Mtime)
-	c.Bool(&m.Close)
-	codec.Uint(c, &m.Version)
-}
-
-// Code implements [codec.Message].
-func (m *ReportWrites) Code(c *codec.Coder) { codec.Messages(c, &m.Files) }
 
 // Code implements [codec.Message].
 func (m *Access) Code(c *codec.Coder) {
@@ -149,23 +132,10 @@ func (m *UpdateAtimes) Code(c *codec.Coder) {
 }
 
 // Code implements [codec.Message].
-func (m *ReserveAppend) Code(c *codec.Coder) {
-	codec.Uint(c, &m.Ino)
-	codec.Int(c, &m.Bytes)
-	codec.Int(c, &m.End)
-}
-
-// Code implements [codec.Message].
 func (m *SessionOpen) Code(c *codec.Coder) { c.String(&m.Client) }
 
 // Code implements [codec.Message].
 func (m *SessionEnd) Code(c *codec.Coder) { codec.Slice(c, &m.Sessions, codec.Uint[uint64]) }
-
-// Code implements [codec.Message].
-func (m *FinishTruncate) Code(c *codec.Coder) {
-	codec.Uint(c, &m.Ino)
-	codec.Int(c, &m.Size)
-}
 
 // Code implements [codec.Message].
 func (m *PurgeInodes) Code(c *codec.Coder) { codec.Slice(c, &m.Inos, codec.Uint) }

@@ -4,11 +4,11 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync"
+	"time"
 
 	"golang.org/x/sync/errgroup"
-	"golang.org/x/sync/semaphore"
 
-	"github.com/benchfs/benchfs/internal/cluster"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata"
@@ -18,102 +18,166 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// fileData performs the operations on a file's chunks that the leader coordinates.
+const (
+	maxParallelFiles = 64              // per listing or background job
+	countTimeout     = 2 * time.Second // st_blocks is not worth waiting for a failover
+)
+
+var errNoReplica = errors.New("its data has no online replica")
+
+// fileData performs the operations on a file's chunks that the leader coordinates. Each contacts
+// only the chains that may hold the file's data.
 type fileData struct {
-	meta *metadata.Service
-	rpc  *rpc.Client
-	// truncating serializes truncations, striped by inode. It spans terms, because a request
-	// from an earlier term may still be truncating.
-	truncating [64]*semaphore.Weighted
+	meta    *metadata.Service
+	rpc     *rpc.Client
+	fencing inodeLocks // avoids duplicate work; safety comes from the fencing tokens
 }
 
-func newFileData(meta *metadata.Service, client *rpc.Client) *fileData {
-	d := &fileData{meta: meta, rpc: client}
-	for i := range d.truncating {
-		d.truncating[i] = semaphore.NewWeighted(1)
-	}
-	return d
-}
-
-// queryFileSize computes a file's size, block count and mtime from its chunks. Only serving
-// replicas count: a stale one may still hold data that has been truncated.
-func (d *fileData) queryFileSize(ctx context.Context, ino posix.Ino, l placement.Layout) (command.WriteReport, error) {
-	if err := rpc.MayWait(ctx); err != nil {
-		return command.WriteReport{}, err
-	}
-	m := d.meta.Map()
-	replies := make([]*wire.FileExtentReply, len(m.Targets))
-	g, ctx := errgroup.WithContext(ctx)
-	for i, t := range m.Targets {
-		if m.MustQuery(t.ID, l.Replicas) {
-			g.Go(func() (err error) {
-				replies[i], err = rpc.Call(ctx, d.rpc, m.Addr(t.ID), wire.FileExtent, &wire.FileExtentRequest{Target: t.ID, Ino: ino, Ignore: m.UnservedGroups(t.ID, l.Replicas)})
-				return err
-			})
-		}
-	}
-	if err := g.Wait(); err != nil {
-		return command.WriteReport{}, wire.Busy("size of inode %d: %v", ino, err)
-	}
-	if d.meta.Map().Epoch != m.Epoch { // chunks may have migrated during the query
-		return command.WriteReport{}, wire.Busy("size of inode %d: the cluster map has changed", ino)
-	}
-	w := command.WriteReport{Ino: ino}
-	for _, r := range replies {
-		if r != nil && r.Chunks > 0 {
-			w.End = max(w.End, int64(r.Last.ID.Index)*int64(l.ChunkBytes)+r.Last.Length)
-			w.Blocks += r.Bytes / 512
-			w.Mtime = max(w.Mtime, r.Mtime)
-		}
-	}
-	w.Blocks /= int64(l.Replicas)
-	return w, nil
-}
-
-// truncate removes a file's data past its new size from the targets, then commits the completion.
-// It does nothing if the truncation is no longer pending, since data may have been written since.
-func (d *fileData) truncate(ctx context.Context, ino posix.Ino) error {
-	lock := d.truncating[ino%posix.Ino(len(d.truncating))]
-	if err := lock.Acquire(ctx, 1); err != nil {
+// finishFence applies a file's pending fence, if any, to its targets and commits the completion. It
+// returns a transient error if a target is unavailable.
+func (d *fileData) finishFence(ctx context.Context, ino posix.Ino) error {
+	if err := rpc.Park(ctx); err != nil {
 		return err
 	}
-	defer lock.Release(1)
-	before := d.meta.Map()
-	p, err := metadata.ReadLocal(ctx, d.meta, func(s *state.State) (p *state.Truncation) {
-		if t, ok := s.PendingTruncation(ino); ok {
-			p = &t
+	unlock, err := d.fencing.lock(ctx, ino, true)
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	for {
+		f, err := metadata.ReadLocal(ctx, d.meta, func(s *state.State) state.FileStatus { return s.FileStatus(ino) })
+		if err != nil || f.Fence == nil {
+			return err
 		}
-		return p
+		done, err := d.fenceTargets(ctx, &f)
+		if err == nil {
+			err = d.meta.Submit(ctx, done)
+		}
+		if err != nil {
+			return wire.Busy("fence inode %d: %v", ino, err)
+		}
+	}
+}
+
+func (d *fileData) fenceTargets(ctx context.Context, f *state.FileStatus) (*command.FinishFence, error) {
+	m, span := d.meta.Map(), *f.Fence
+	ctx, cancel := d.untilFailover(ctx, m, span)
+	defer cancel()
+	found, err := queryHeads(m, span, func(r wire.FileChunks) (*wire.FileExtentReply, error) {
+		req := &wire.FenceFileRequest{FileChunks: r, Token: f.Attr.Generation - 1, Size: f.Attr.Size, Truncate: !f.Recover}
+		return rpc.Call(ctx, d.rpc, m.Addr(r.Target), wire.FenceFile, req)
 	})
-	if err != nil || p == nil {
-		return err
+	if err != nil {
+		return nil, err
 	}
-	// Other targets head no chain, and resync when they return.
-	needed := func(m *placement.Map, t placement.Target) bool { return m.MustQuery(t.ID, p.Layout.Replicas) }
-	err = cluster.ForEachTarget(d.meta.Map(), needed, func(m *placement.Map, t placement.TargetID) error {
-		_, err := rpc.Call(ctx, d.rpc, m.Addr(t), wire.TruncateFile, &wire.TruncateFileRequest{Target: t, Epoch: m.Epoch, Ino: ino, Size: p.Size, Layout: p.Layout})
-		return err
-	})
-	if err == nil { // sync first: a power failure must not undo a completed truncation
-		err = cluster.ForEachTarget(d.meta.Map(), needed, func(m *placement.Map, t placement.TargetID) error {
+	// A power failure must neither undo a truncation nor take the data from under a recovered size.
+	var g errgroup.Group
+	for _, t := range m.Members(span) {
+		g.Go(func() error {
 			_, err := rpc.Call(ctx, d.rpc, m.Addr(t), wire.SyncChunks, &wire.SyncChunksRequest{Target: t})
 			return err
 		})
 	}
-	if err == nil && !slices.Equal(d.meta.Map().Nodes, before.Nodes) {
-		err = errors.New("a node restarted during the truncation")
+	if err := g.Wait(); err != nil {
+		return nil, err
 	}
-	if err != nil {
-		return wire.Busy("truncate inode %d: %v", ino, err)
+	if !slices.Equal(d.meta.Map().Nodes, m.Nodes) {
+		return nil, errors.New("a node restarted")
 	}
-	return d.meta.Submit(ctx, &command.FinishTruncate{Ino: ino, Size: p.Size})
+	return &command.FinishFence{Ino: span.Ino, Generation: f.Attr.Generation, Epoch: m.Epoch, End: found.End, Mtime: found.Mtime}, nil
 }
 
-// finishTruncations completes truncations left pending by a failed request or a former leader.
-func (d *fileData) finishTruncations(ctx context.Context) error {
-	pending, err := metadata.ReadLocal(ctx, d.meta, (*state.State).PendingTruncations)
-	for _, t := range pending {
-		err = errors.Join(err, d.truncate(ctx, t.Ino))
+// untilFailover returns a context that ends when a chain of span changes after m or goes offline, so
+// that calls to a hung node do not run into their timeout.
+func (d *fileData) untilFailover(ctx context.Context, m *placement.Map, span placement.Span) (context.Context, func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	var watcher sync.WaitGroup
+	watcher.Go(func() {
+		defer cancel()
+		for now, err := m, error(nil); err == nil && now.Available(span) && !now.ChangedSince(span, m.Epoch); {
+			now, err = d.meta.WaitMap(ctx, now.Epoch)
+		}
+	})
+	return ctx, func() {
+		cancel()
+		watcher.Wait()
 	}
-	return err
+}
+
+// queryHeads calls the head of each chain of span in parallel and combines the responses.
+func queryHeads(m *placement.Map, span placement.Span, call func(wire.FileChunks) (*wire.FileExtentReply, error)) (sum wire.FileExtentReply, err error) {
+	if !m.Available(span) {
+		return sum, errNoReplica
+	}
+	var mu sync.Mutex
+	var g errgroup.Group
+	for t, groups := range m.Heads(span) {
+		g.Go(func() error {
+			r, err := call(wire.FileChunks{Target: t, Epoch: m.Epoch, Ino: span.Ino, Layout: span.Layout, Groups: groups})
+			if err == nil {
+				mu.Lock()
+				defer mu.Unlock()
+				sum.Add(*r)
+			}
+			return err
+		})
+	}
+	err = g.Wait()
+	return sum, err
+}
+
+// countBlocks returns the space that one replica of span occupies, in units of 512 bytes.
+func (d *fileData) countBlocks(ctx context.Context, span placement.Span) (int64, error) {
+	ctx, cancel := context.WithTimeout(ctx, countTimeout)
+	defer cancel()
+	m := d.meta.Map()
+	sum, err := queryHeads(m, span, func(r wire.FileChunks) (*wire.FileExtentReply, error) {
+		return rpc.Call(ctx, d.rpc, m.Addr(r.Target), wire.FileExtent, &r)
+	})
+	if err == nil && d.meta.Map().ChangedSince(span, m.Epoch) {
+		err = errors.New("chunks migrated during the count")
+	}
+	return sum.Bytes / 512, err
+}
+
+// finishFences completes the fences left pending by ended sessions, failed requests or a former
+// leader.
+func (d *fileData) finishFences(ctx context.Context) error {
+	return d.finishListed(ctx, (*state.State).PendingFences)
+}
+
+// awaitRevocations shuts out the writes of former lock holders, whatever files their locks protect.
+// A fence that fails must not block every lock; opens and new delegations of its file still wait.
+func (d *fileData) awaitRevocations(ctx context.Context) {
+	_ = d.finishListed(ctx, (*state.State).PendingRevocations)
+}
+
+func (d *fileData) finishListed(ctx context.Context, list func(*state.State) []posix.Ino) error {
+	pending, err := metadata.ReadLocal(ctx, d.meta, list)
+	if err != nil || len(pending) == 0 {
+		return err
+	}
+	var g errgroup.Group
+	g.SetLimit(maxParallelFiles)
+	for _, ino := range pending {
+		g.Go(func() error { return d.finishFence(ctx, ino) })
+	}
+	return g.Wait()
+}
+
+// commitBlocks counts and commits the blocks of idle files whose writers could not count them.
+func (d *fileData) commitBlocks(ctx context.Context) error {
+	files, err := metadata.ReadLocal(ctx, d.meta, (*state.State).UncountedFiles)
+	var cmd command.SetBlocks
+	for _, f := range files {
+		r := command.WriteReport{Ino: f.Attr.Ino, Version: f.Attr.Version}
+		if r.Blocks, err = d.countBlocks(ctx, f.Data); err != nil {
+			break
+		}
+		cmd.Files = append(cmd.Files, r)
+	}
+	if len(cmd.Files) == 0 {
+		return err
+	}
+	return errors.Join(err, d.meta.Submit(ctx, &cmd))
 }

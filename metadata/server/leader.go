@@ -22,6 +22,7 @@ type leader struct {
 	sessions *sessionTable
 	leases   *leaseTable
 	locks    lockQueue
+	turns    inodeLocks
 	rates    rateAllocator
 	mounts   *mountGauge
 
@@ -35,7 +36,7 @@ func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 	now := time.Now()
 	l := &leader{
 		term:     term,
-		sessions: newSessionTable(term.Number(), now, len(st.Sessions()) > 0),
+		sessions: newSessionTable(term.Number(), now, s.cfg.SessionTimeout, len(st.Sessions()) > 0),
 		leases:   newLeaseTable(term.Number(), now, s.cfg.LeaseDuration(), hasMounts(st)),
 		mounts:   &mountGauge{zones: map[uint64]*zones.Zone{}},
 		cfg:      &s.cfg,
@@ -52,8 +53,10 @@ func (l *leader) run(ctx context.Context) error {
 	wg.Go(func() { l.sweepLockQueue(ctx) })
 	wg.Go(func() { l.mounts.pruneLoop(ctx, l.cfg.Meta) })
 	gc := &garbageCollector{cfg: l.cfg, term: l.term, sessions: l.sessions, emptied: map[posix.Ino]bool{}}
-	cluster.RunJobs(ctx, l.cfg.Log,
-		l.expireSessions, l.reconcileAbandoned, l.data.finishTruncations, gc.collectDeleted, gc.collectUncreated)
+	// Separate loops, so that a job waiting for a hung target does not delay the others.
+	wg.Go(func() { cluster.RunJobs(ctx, l.cfg.Log, l.data.finishFences, l.data.commitBlocks) })
+	wg.Go(func() { cluster.RunJobs(ctx, l.cfg.Log, gc.collectDeleted, gc.collectUncreated) })
+	cluster.RunJobs(ctx, l.cfg.Log, l.expireSessions)
 	wg.Wait()
 	return nil
 }

@@ -58,9 +58,10 @@ type holder struct {
 
 // mount is the recall queue of one session.
 type mount struct {
-	recalls  []*recall     // unacknowledged, oldest first
-	notify   chan struct{} // closed when a recall is queued
-	lastSeen time.Time     // last poll
+	recalls   []*recall     // unacknowledged, oldest first
+	notify    chan struct{} // closed when a recall is queued
+	lastSeen  time.Time     // last poll
+	delivered uint64        // highest recall ID sent to the client
 }
 
 // changeID is the request ID of a mutation.
@@ -226,7 +227,8 @@ func (l *leaseTable) pollRecalls(session, after uint64) (list []wire.Recall, not
 		m = &mount{notify: make(chan struct{})}
 		l.mounts[session] = m
 	}
-	m.lastSeen = time.Now()
+	m.lastSeen, m.delivered = time.Now(), l.lastRecall
+	l.rotate(m.lastSeen)
 	for _, r := range m.recalls {
 		if r.ID > after {
 			list = append(list, r.Recall)
@@ -250,7 +252,7 @@ func (l *leaseTable) ackRecall(session, id uint64) {
 	}
 	r := m.recalls[i]
 	m.recalls = slices.Delete(m.recalls, i, i+1)
-	if p := l.find(r.Ino, false); p != nil && !p.dir {
+	if p := l.find(r.Ino, false); p != nil && !p.dir && r.Grant == 0 {
 		p.holders = slices.DeleteFunc(p.holders, func(h holder) bool { return h.session == session && h.granted.Before(r.issued) })
 	}
 	close(r.done)

@@ -8,29 +8,22 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/posix"
-	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/state"
-	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// Limits of one ReadDir request.
-const (
-	maxDirEntries         = 4096
-	maxParallelReconciles = 64 // files whose size is queried concurrently
-)
+const maxDirEntries = 4096 // per ReadDir request
 
 // mutate commits a client's command. It responds only after conflicting delegations and leases have
 // been recalled and any truncation has reached the targets.
 func (l *leader) mutate(ctx context.Context, e *command.Entry) (*command.Result, error) {
 	if m, ok := e.Cmd.(*command.Lock); ok {
-		return l.applyLock(ctx, e, m)
-	}
-	if r, ok := e.Cmd.(*command.ReserveAppend); ok {
-		if err := l.setDataEnd(ctx, r); err != nil {
-			return nil, err
+		res, err := l.applyLock(ctx, e, m)
+		if err == nil && m.Type != command.Unlock {
+			l.data.awaitRevocations(ctx)
 		}
+		return res, err
 	}
 	if err := l.quotas.check(ctx, e); err != nil {
 		return nil, err
@@ -38,12 +31,7 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*command.Result,
 	if c, ok := e.Cmd.(*command.Delegate); ok {
 		return l.delegate(ctx, e, c.Dir)
 	}
-	res, err := l.cfg.Meta.Apply(ctx, e)
-	for err == nil && res.Errno == state.ErrDelegated {
-		if err = l.recallDelegations(ctx, e.Session, command.Paths(e.Cmd)...); err == nil {
-			res, err = l.cfg.Meta.Apply(ctx, e)
-		}
-	}
+	res, err := l.applyWithRecalls(ctx, e)
 	if err != nil {
 		return nil, err
 	}
@@ -53,34 +41,24 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*command.Result,
 	if res.Session != 0 {
 		l.sessions.begin(res.Session, time.Now())
 	}
-	if res.TruncatePending {
-		if err := l.data.truncate(ctx, res.Attr.Ino); err != nil {
+	if res.FencePending {
+		if err := l.data.finishFence(ctx, res.Attr.Ino); err != nil {
 			return nil, err
 		}
 	}
 	if _, ends := e.Cmd.(*command.SessionEnd); ends {
 		l.leases.dropSession(e.Session)
+		l.sessions.end(e.Session)
 	}
 	if err := l.awaitRecalls(ctx, e); err != nil {
 		return nil, err
 	}
-	if res.Created {
+	k := e.Cmd.Kind()
+	if res.Created || k == command.KindAcquireWrite {
 		return &res, nil
 	}
-	if k := e.Cmd.Kind(); (k == command.KindCreate || k == command.KindOpenWrite) && l.mayHaveCapabilities(ctx, res.Attr.Ino) {
-		res.Offset = 1
-	}
-	return &res, l.reconcileSize(ctx, &res.Attr, res.Layout)
-}
-
-// mayHaveCapabilities reports whether a file has a security.capability attribute. It errs towards
-// true.
-func (l *leader) mayHaveCapabilities(ctx context.Context, ino posix.Ino) bool {
-	has, err := metadata.ReadLocal(ctx, l.cfg.Meta, func(s *state.State) bool {
-		_, errno := s.GetXattr(command.At{Dir: ino}, true, &posix.Cred{}, posix.XattrCapability)
-		return errno == 0
-	})
-	return has || err != nil
+	opens := k == command.KindCreate || k == command.KindOpenWrite
+	return &res, l.refreshAttr(ctx, e.Session, &res.Attr, wire.AttrOptions{Exact: opens, SkipBlocks: opens})
 }
 
 // lookup resolves a path, and optionally opens the file for reading and grants leases.
@@ -89,31 +67,29 @@ func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.Looku
 		return nil, err
 	}
 	var found state.InodeInfo
-	var truncating bool
 	err := l.term.Read(ctx, func(s *state.State) (errno syscall.Errno) {
 		if r.Open {
 			found, errno = s.Open(r.At, r.NoFollow, &r.Cred, r.Access, func(ino posix.Ino, linked bool) bool {
-				return l.sessions.open(r.Session, ino, linked, time.Now())
+				return l.sessions.open(r.Session, r.OpenSeq, ino, linked, time.Now())
 			})
 		} else {
 			found, errno = s.Lookup(r.At, r.NoFollow, &r.Cred, r.Access)
 		}
-		_, truncating = s.PendingTruncation(found.Attr.Ino)
+		if errno == 0 && r.Exact && found.Attr.Nlink == 0 && !l.isPinned(s, r.Session, found.Attr.Ino) {
+			return syscall.ESTALE
+		}
 		return errno
 	})
 	reply, err := l.leaseLookup(ctx, r, found, err)
 	if err != nil {
 		return nil, err
 	}
-	if truncating {
-		if err := rpc.MayWait(ctx); err != nil {
-			return nil, err
-		}
-		if err := l.data.truncate(ctx, found.Attr.Ino); err != nil {
-			return nil, err
-		}
-	}
-	return reply, l.reconcileSize(ctx, &reply.Attr, reply.Layout)
+	return reply, l.refreshAttr(ctx, r.Session, &reply.Attr, r.AttrOptions)
+}
+
+// isPinned reports whether session can rely on an unlinked inode not being garbage-collected.
+func (l *leader) isPinned(s *state.State, session uint64, ino posix.Ino) bool {
+	return s.FileStatus(ino).HasWriter || s.HasSession(session) && l.sessions.isOpen(ino, time.Now())
 }
 
 func (l *leader) readDir(ctx context.Context, r *wire.ReadDirRequest) (*wire.ReadDirReply, error) {
@@ -136,10 +112,10 @@ func (l *leader) readDir(ctx context.Context, r *wire.ReadDirRequest) (*wire.Rea
 		return nil, err
 	}
 	var g errgroup.Group
-	g.SetLimit(maxParallelReconciles)
+	g.SetLimit(maxParallelFiles)
 	for i := range reply.Attrs {
 		if reply.Attrs[i].Writing {
-			g.Go(func() error { return l.reconcileInode(ctx, &reply.Attrs[i]) })
+			g.Go(func() error { return l.refreshAttr(ctx, 0, &reply.Attrs[i], wire.AttrOptions{}) })
 		}
 	}
 	return reply, g.Wait()

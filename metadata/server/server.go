@@ -28,9 +28,10 @@ type Config struct {
 	Zones *zones.Set // receives the usage that clients report
 	Log   *zap.Logger
 
-	Layout        func() placement.Layout               // default file layout
-	LeaseDuration func() time.Duration                  // 0 disables leases and delegations
-	Capacity      func() (total, free int64, err error) // raw bytes, for statfs
+	Layout         func() placement.Layout               // default file layout
+	LeaseDuration  func() time.Duration                  // 0 disables leases and delegations
+	SessionTimeout time.Duration                         // how long a session lasts without a keep-alive
+	Capacity       func() (total, free int64, err error) // raw bytes, for statfs
 }
 
 // Server is the metadata server of one node. Followers serve cached lookups and redirect all other
@@ -45,7 +46,7 @@ type Server struct {
 // New returns a server without limits. The caller must forward every applied command to
 // [Server.OnChange] before it serves requests.
 func New(cfg Config) *Server {
-	s := &Server{cfg: cfg, quotas: &quotas{meta: cfg.Meta, zones: cfg.Zones}, data: newFileData(cfg.Meta, cfg.RPC)}
+	s := &Server{cfg: cfg, quotas: &quotas{meta: cfg.Meta, zones: cfg.Zones}, data: &fileData{meta: cfg.Meta, rpc: cfg.RPC}}
 	s.leader = metadata.NewPerTerm(cfg.Meta, s.newLeader)
 	return s
 }
@@ -118,7 +119,7 @@ func (s *Server) Limits(ctx context.Context) []LimitStatus { return s.quotas.sta
 // FinishTruncate completes the pending truncation of ino, if there is one. It returns a transient
 // error if a target is unavailable.
 func (s *Server) FinishTruncate(ctx context.Context, ino posix.Ino) error {
-	return s.data.truncate(ctx, ino)
+	return s.data.finishFence(ctx, ino)
 }
 
 func (s *Server) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.LookupReply, error) {

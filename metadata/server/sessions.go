@@ -15,9 +15,6 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// sessionTTL is how long a session keeps its handles and locks without a keep-alive.
-const sessionTTL = 15 * time.Second
-
 func (l *leader) keepAlive(ctx context.Context, r *wire.KeepAliveRequest) (*wire.KeepAliveReply, error) {
 	if known, err := metadata.ReadLocal(ctx, l.cfg.Meta, func(s *state.State) bool { return s.HasSession(r.Session) }); err != nil {
 		return nil, err
@@ -40,7 +37,13 @@ func (l *leader) expireSessions(ctx context.Context) error {
 		return nil
 	}
 	l.cfg.Log.Info("client sessions timed out; releasing their locks and open files", zap.Uint64s("sessions", expired))
-	return l.term.Submit(ctx, &command.SessionEnd{Sessions: expired})
+	if err := l.term.Submit(ctx, &command.SessionEnd{Sessions: expired}); err != nil {
+		return err
+	}
+	for _, id := range expired {
+		l.sessions.end(id)
+	}
+	return nil
 }
 
 // sessionTable holds the unreplicated state of sessions: the last keep-alive, and the inodes open
@@ -50,44 +53,45 @@ type sessionTable struct {
 	mu       sync.Mutex
 	term     uint64
 	since    time.Time // start of the term
+	ttl      time.Duration
 	graceEnd time.Time // until then, any inode may be open
 	lastSeen map[uint64]time.Time
-	readers  map[posix.Ino]map[uint64]struct{}
+	readers  map[posix.Ino]map[uint64]uint64 // sequence number of the latest open, by session
 }
 
 // newSessionTable returns the table for a term. inherited indicates that sessions from earlier
 // terms exist, which requires a grace period.
-func newSessionTable(term uint64, now time.Time, inherited bool) *sessionTable {
+func newSessionTable(term uint64, now time.Time, ttl time.Duration, inherited bool) *sessionTable {
 	s := &sessionTable{
-		term: term, since: now, graceEnd: now,
-		lastSeen: map[uint64]time.Time{}, readers: map[posix.Ino]map[uint64]struct{}{},
+		term: term, ttl: ttl, since: now, graceEnd: now,
+		lastSeen: map[uint64]time.Time{}, readers: map[posix.Ino]map[uint64]uint64{},
 	}
 	if inherited {
-		s.graceEnd = now.Add(sessionTTL)
+		s.graceEnd = now.Add(s.ttl)
 	}
 	return s
 }
 
 // open records that session has ino open for reading. It rejects an unlinked inode that is not
 // already open, because garbage collection may have begun.
-func (s *sessionTable) open(session uint64, ino posix.Ino, linked bool, now time.Time) bool {
+func (s *sessionTable) open(session, seq uint64, ino posix.Ino, linked bool, now time.Time) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !linked && !s.isOpenLocked(ino, now) {
 		return false
 	}
-	s.openLocked(session, ino)
+	s.openLocked(session, seq, ino)
 	return true
 }
 
-func (s *sessionTable) openLocked(session uint64, ino posix.Ino) {
+func (s *sessionTable) openLocked(session, seq uint64, ino posix.Ino) {
 	if session == 0 {
 		return
 	}
 	if s.readers[ino] == nil {
-		s.readers[ino] = map[uint64]struct{}{}
+		s.readers[ino] = map[uint64]uint64{}
 	}
-	s.readers[ino][session] = struct{}{}
+	s.readers[ino][session] = max(s.readers[ino][session], seq)
 }
 
 // isOpen reports whether any session may have ino open for reading.
@@ -114,18 +118,20 @@ func (s *sessionTable) renew(r *wire.KeepAliveRequest, now time.Time) *wire.Keep
 	defer s.mu.Unlock()
 	s.lastSeen[r.Session] = now
 	for _, ino := range r.Closed {
-		delete(s.readers[ino], r.Session)
+		if s.readers[ino][r.Session] < r.OpenSeq { // otherwise it has been reopened since
+			delete(s.readers[ino], r.Session)
+		}
 		if len(s.readers[ino]) == 0 {
 			delete(s.readers, ino)
 		}
 	}
 	for _, ino := range r.Opened {
-		s.openLocked(r.Session, ino)
+		s.openLocked(r.Session, r.OpenSeq, ino)
 	}
-	return &wire.KeepAliveReply{Term: s.term, TTLMs: uint32(sessionTTL.Milliseconds())}
+	return &wire.KeepAliveReply{Term: s.term, TTLMs: uint32(s.ttl.Milliseconds())}
 }
 
-// expired returns the IDs of the sessions in all that have timed out, and drops their open files.
+// expired returns the IDs of the sessions in all that have timed out.
 func (s *sessionTable) expired(all []state.Session, now time.Time) []uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -136,15 +142,17 @@ func (s *sessionTable) expired(all []state.Session, now time.Time) []uint64 {
 		if !ok {
 			last = s.since
 		}
-		if now.Sub(last) > sessionTTL {
+		if now.Sub(last) > s.ttl {
 			ids = append(ids, id)
-			s.dropSession(id)
 		}
 	}
 	return ids
 }
 
-func (s *sessionTable) dropSession(session uint64) {
+// end drops the open files of a session whose end has been committed.
+func (s *sessionTable) end(session uint64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	delete(s.lastSeen, session)
 	for ino, readers := range s.readers {
 		if delete(readers, session); len(readers) == 0 {

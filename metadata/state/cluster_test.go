@@ -89,7 +89,7 @@ func TestJoinKeepsDataInPlace(t *testing.T) {
 	if n, _, _ := countRoles(m, 1, b); n != placement.Groups {
 		t.Errorf("new target serves %d groups of the empty 2-replica pool, want all", n)
 	}
-	c.report(command.WriteReport{Ino: f.Ino, End: 1, Close: true, Version: f.Version})
+	c.report(command.WriteReport{Ino: f.Ino, Modified: true, End: 1, Closes: 1, Version: f.Version})
 	c.must(&command.Unlink{At: root("f")})
 	m.join(t, "c", "")
 	m.do(command.Header{}, &command.PurgeInodes{Inos: []posix.Ino{f.Ino}})

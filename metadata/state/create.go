@@ -44,7 +44,7 @@ func (c *applier) create(m *command.Create) command.Result {
 	case p.node != nil && m.Exclusive:
 		return fail(syscall.EEXIST)
 	case p.node != nil:
-		return c.openExisting(p.node, m.Read, m.Write, m.Append, m.Truncate)
+		return c.openExisting(p.node, m.Read, m.Write, m.Truncate)
 	}
 	return c.createRegular(m, p, mode)
 }
@@ -77,7 +77,7 @@ func (c *applier) createRegular(m *command.Create, p resolvedPath, mode posix.Mo
 		n.flags |= linkable
 	}
 	if m.Write {
-		c.addWriter(n, !m.Append)
+		return c.openWriter(n, true, true)
 	}
 	return c.createdResult(n)
 }
@@ -139,11 +139,11 @@ func (c *applier) openWrite(m *command.OpenWrite) command.Result {
 	if e != 0 {
 		return fail(e)
 	}
-	return c.openExisting(n, m.Read, true, m.Append, m.Truncate)
+	return c.openExisting(n, m.Read, true, m.Truncate)
 }
 
 // openExisting checks access to n, truncates it if requested, and registers the writer.
-func (c *applier) openExisting(n *inode, read, write, appends, truncate bool) command.Result {
+func (c *applier) openExisting(n *inode, read, write, truncate bool) command.Result {
 	var want posix.Mode
 	if read {
 		want |= posix.R
@@ -167,11 +167,16 @@ func (c *applier) openExisting(n *inode, read, write, appends, truncate bool) co
 		return c.inodeResult(n) // the client's kernel handles FIFOs and devices
 	}
 	n = c.inodes.edit(n.Ino)
+	_, fencing := c.fences.Get(fence{ino: n.Ino})
 	if truncate {
-		c.truncate(n, 0, c.maxDataEnd(n, -1))
+		c.truncate(n, 0)
 	}
+	r := c.inodeResult(n)
 	if write {
-		c.addWriter(n, !appends)
+		r = c.openWriter(n, false, !fencing)
 	}
-	return c.inodeResult(n)
+	if truncate {
+		_, r.FencePending = c.fences.Get(fence{ino: n.Ino})
+	}
+	return r
 }

@@ -16,7 +16,7 @@ type Delegation struct {
 
 // ErrDelegated is the result of a command that conflicts with another session's delegation. The
 // command has no effect. Clients never see this error: the server recalls the delegation returned
-// by [State.ConflictingDelegation] and retries.
+// by [State.ConflictingDelegation] or [State.WriteConflict] and retries.
 const ErrDelegated = syscall.EKEYREJECTED
 
 // inoRange is a range of command.InosPerDelegation inode numbers preallocated to a session. The
@@ -111,10 +111,11 @@ func (s *State) AbandonedInos() (first posix.Ino, unused []posix.Ino, ok bool) {
 // blockedByDelegation reports whether cmd conflicts with another session's delegation. The result
 // of such a command is not cached, because it will be retried with the same sequence number.
 func (c *applier) blockedByDelegation(cmd command.Command) bool {
-	if c.delegations.Len() == 0 {
-		return false
+	conflict := c.writeConflict(c.Header, cmd)
+	blocked := conflict.Blocks()
+	if !blocked && c.delegations.Len() > 0 {
+		_, blocked = c.conflictingDelegation(c.Session, command.Paths(cmd))
 	}
-	_, blocked := c.conflictingDelegation(c.Session, command.Paths(cmd))
 	if blocked && c.sess.id != 0 {
 		c.sessions.Set(c.sess)
 	}
@@ -180,13 +181,16 @@ func (c *applier) createOne(m *command.CreateMany, f *command.NewFile) (*inode, 
 		c.now = f.Time
 	}
 	n := c.createInodeWithIno(f.Ino, p, syscall.S_IFREG|f.Mode.Perm(), f.Umask)
-	n.setLayout(c.cluster.WritableLayout(layout))
-	if f.Write {
-		c.addWriter(n, true)
+	if f.Time == 0 { // an async create has already placed its chunks
+		layout = c.cluster.WritableLayout(layout)
 	}
-	if f.Report.Close {
+	n.setLayout(layout)
+	if f.Write {
+		c.openWriter(n, true, true)
+	}
+	if f.Report.Closes > 0 {
 		f.Report.Ino, f.Report.Version = n.Ino, n.Version
-		c.applyWriteReport(n, &f.Report)
+		c.applyWriteReport(&f.Report)
 	}
 	return n, 0
 }

@@ -108,7 +108,7 @@ func TestCreateMany(t *testing.T) {
 func TestCreateWithReport(t *testing.T) {
 	m := newMachine()
 	h := command.Header{Session: m.do(command.Header{}, &command.SessionOpen{}).Session}
-	f := command.NewFile{Name: "f", Write: true, Time: 5, Report: command.WriteReport{End: 9, Blocks: 8, Mtime: 7, Close: true}}
+	f := command.NewFile{Name: "f", Write: true, Time: 5, Report: command.WriteReport{Modified: true, End: 9, Blocks: 8, Mtime: 7, Closes: 1}}
 	r := m.do(h, &command.CreateMany{Dir: posix.RootIno, Layout: m.DefaultLayout(), Files: []command.NewFile{f}})
 	if a := r.Attr; r.Errno != 0 || a.Size != 9 || a.Blocks != 8 || a.Btime != 5 || a.Mtime != 7 || a.Writing {
 		t.Errorf("%v, %+v", r.Errno, a)

@@ -10,20 +10,19 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// inode is the in-memory form of an inode. It is kept at 96 bytes and free of pointers, because
+// inode is the in-memory form of an inode. It is kept at 104 bytes and free of pointers, because
 // there are millions of them.
 type inode struct {
 	posix.Attr
 	chunkBytes uint32 // layout of a file, or a directory's default layout (0 inherits the cluster's)
 	replicas   uint8
 	flags      uint8
+	chunks     uint16 // only this many leading chunks can exist; placement.Groups means any
 }
 
 // Inode flags. The values are stored in snapshots.
 const (
-	hasData       = 1 << iota // chunks may exist
-	sizeStale                 // size, blocks and mtime must be reconciled with the targets
-	mtimeExplicit             // mtime was set explicitly after the last write and must be preserved
+	blocksStale   = 1 << iota // Blocks must be counted on the targets
 	hasXattr                  // extended attributes may exist
 	hasACL                    // has an access ACL
 	hasDefaultACL             // has a default ACL

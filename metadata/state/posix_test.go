@@ -26,7 +26,12 @@ type sessionCaller struct {
 }
 
 func (c sessionCaller) Mutate(cred *posix.Cred, cmd command.Command) syscall.Errno {
-	return c.do(command.Header{Session: c.session, Cred: *cred}, cmd).Errno
+	h := command.Header{Session: c.session, Cred: *cred}
+	r := c.do(h, cmd)
+	if r.Grant.ID != 0 { // there is no leader to recall it
+		c.do(h, &command.ReportWrites{Files: []command.WriteReport{{Ino: r.Attr.Ino, Return: r.Grant.ID}}})
+	}
+	return r.Errno
 }
 
 func (c sessionCaller) Find(at command.At, noFollow bool, cred *posix.Cred, access posix.Mode) (posix.Attr, string, syscall.Errno) {

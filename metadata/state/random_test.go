@@ -79,7 +79,7 @@ func randomCommand(t *rapid.T, s *State) command.Command {
 	var kinds []command.Kind
 	command.Kinds(func(k command.Kind, _ bool) { kinds = append(kinds, k) })
 	for range 3 {
-		kinds = append(kinds, command.KindMkdir, command.KindCreate, command.KindCreate, command.KindReportWrites, command.KindReserveAppend, command.KindUnlink, command.KindRename)
+		kinds = append(kinds, command.KindMkdir, command.KindCreate, command.KindCreate, command.KindReportWrites, command.KindAcquireWrite, command.KindUnlink, command.KindRename)
 	}
 	if len(s.Sessions()) == 0 {
 		return &command.SessionOpen{}
@@ -98,13 +98,13 @@ func randomCommand(t *rapid.T, s *State) command.Command {
 	mode := func() posix.Mode { return rapid.SampledFrom([]posix.Mode{0o755, 0o777, 0o7777, 0}).Draw(t, "mode") }
 	files := func() (fs []command.WriteReport) {
 		for range rapid.IntRange(1, 2).Draw(t, "files") {
-			fs = append(fs, command.WriteReport{Ino: ino(), End: num(), Blocks: num(), Mtime: posix.Time(num()), Close: flag(), Version: uint64(max(num()/100, 0))})
+			fs = append(fs, command.WriteReport{Ino: ino(), Modified: true, End: num(), Blocks: num(), Mtime: posix.Time(num()), Closes: uint32(num() & 1), Return: uint64(num()), Abort: flag() && flag(), Version: uint64(max(num()/100, 0))})
 		}
 		return fs
 	}
 	switch k := rapid.SampledFrom(kinds).Draw(t, "kind"); k {
 	case command.KindCreate:
-		return &command.Create{At: name(), Mode: mode(), Exclusive: flag(), Truncate: flag(), Write: flag(), Append: flag()}
+		return &command.Create{At: name(), Mode: mode(), Exclusive: flag(), Truncate: flag(), Write: flag()}
 	case command.KindMkdir:
 		return &command.Mkdir{At: name(), Mode: mode()}
 	case command.KindSymlink:
@@ -118,7 +118,7 @@ func randomCommand(t *rapid.T, s *State) command.Command {
 	case command.KindSetAttr:
 		return &command.SetAttr{
 			At: name(), NoFollow: flag(), Mask: uint32(rapid.IntRange(0, 1<<10-1).Draw(t, "mask")), Mode: mode(), UID: 1001,
-			Size: num(), End: num(), Handle: flag(), Layout: placement.Layout{Replicas: 2},
+			Size: num(), Handle: flag(), Layout: placement.Layout{Replicas: 2},
 		}
 	case command.KindSetXattr:
 		attr := rapid.SampledFrom([]string{"user.a", "trusted.b", posix.XattrACLDefault, posix.XattrACLAccess}).Draw(t, "name")
@@ -126,15 +126,18 @@ func randomCommand(t *rapid.T, s *State) command.Command {
 	case command.KindRemoveXattr:
 		return &command.RemoveXattr{At: name(), Name: "user.a"}
 	case command.KindOpenWrite:
-		return &command.OpenWrite{At: name(), Truncate: flag(), Append: flag()}
+		return &command.OpenWrite{At: name(), Truncate: flag()}
 	case command.KindReportWrites:
 		return &command.ReportWrites{Files: files()}
-	case command.KindReserveAppend:
-		return &command.ReserveAppend{Ino: ino(), Bytes: num(), End: num()}
+	case command.KindAcquireWrite:
+		return &command.AcquireWrite{Ino: ino(), Append: num(), End: num()}
 	case command.KindSessionEnd:
 		return &command.SessionEnd{Sessions: []uint64{uint64(rapid.IntRange(1, 99).Draw(t, "ended"))}}
-	case command.KindFinishTruncate:
-		return &command.FinishTruncate{Ino: ino(), Size: num()}
+	case command.KindFinishFence:
+		f := ino()
+		return &command.FinishFence{Ino: f, Generation: s.FileStatus(f).Attr.Generation, Epoch: s.Map().Epoch, End: num()}
+	case command.KindRevokeWrites:
+		return &command.RevokeWrites{Ino: ino(), Session: s.Sessions()[0].ID}
 	case command.KindPurgeInodes:
 		return &command.PurgeInodes{Inos: []posix.Ino{ino(), ino()}}
 	case command.KindJoin:
@@ -171,9 +174,9 @@ func checkInvariants(s *State) string {
 	var stored [placement.MaxReplicas]int
 	s.inodes.scan(func(n *inode) bool {
 		_, orphan := s.orphans.Get(n.Ino)
-		_, stale := s.staleSizes.Get(n.Ino)
+		_, stale := s.staleBlocks.Get(n.Ino)
 		expect(orphan == (n.Nlink == 0), "orphan", *n)
-		expect(stale == (n.flags&sizeStale != 0) && n.Writing == (stale || s.hasWriter(n.Ino)), "writing", *n)
+		expect(stale == (n.flags&blocksStale != 0) && n.Writing == (stale || s.hasWriter(n.Ino) || s.fileStatus(n).Fence != nil), "writing", *n)
 		expect(n.Size >= 0 && n.Blocks >= 0 && n.Version <= s.version && n.Ino < s.nextIno, "attributes", *n)
 		h := usage[n.UID]
 		h.Files++
@@ -182,7 +185,7 @@ func checkInvariants(s *State) string {
 			h.Bytes += n.Size
 		}
 		usage[n.UID] = h
-		if n.flags&hasData != 0 {
+		if n.chunks > 0 {
 			stored[n.pool()]++
 		}
 		return true

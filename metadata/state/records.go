@@ -50,8 +50,7 @@ type writer struct {
 	ino          posix.Ino
 	session      uint64
 	handles      uint32
-	nonAppend    bool   // opened without O_APPEND, so data may extend past the recorded size
-	sizeVersion  uint64 // version of the last truncation or reconciliation while open, or 0
+	grant        command.Grant
 	mtimeVersion uint64 // version of the last explicit mtime change while open, or 0
 }
 
@@ -73,10 +72,4 @@ type cachedResult struct {
 
 func cachedResultLess(a, b cachedResult) bool {
 	return a.session < b.session || a.session == b.session && a.seq < b.seq
-}
-
-// truncation is a committed truncate that has not been applied to the chunks yet.
-type truncation struct {
-	ino  posix.Ino
-	size int64 // data past this offset must be removed
 }

@@ -22,6 +22,10 @@ const (
 func (s *State) Deleted(ino posix.Ino) bool {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
+	return s.isDeleted(ino)
+}
+
+func (s *State) isDeleted(ino posix.Ino) bool {
 	return s.inodes.get(ino) == nil && !s.mayBePendingCreate(ino) && s.nextIno-ino < inoGap/2
 }
 

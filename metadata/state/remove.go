@@ -3,6 +3,7 @@ package state
 import (
 	"syscall"
 
+	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata/command"
 )
@@ -67,22 +68,16 @@ func (c *applier) dropLink(dir, n *inode) {
 	}
 }
 
-// Orphan is an inode with no links.
-type Orphan struct {
-	Ino     posix.Ino
-	HasData bool // it may have chunks
-}
-
-// CollectableOrphans returns up to limit orphans that have no writer and for which isOpen returns
-// false. The callback is needed because read handles are not replicated; only the leader tracks
+// CollectableOrphans returns the data of up to limit orphans that have no writer and for which isOpen
+// returns false. The callback is needed because read handles are not replicated; only the leader tracks
 // them. The caller deletes the orphans' chunks and then commits PurgeInodes.
-func (s *State) CollectableOrphans(limit int, isOpen func(posix.Ino) bool) []Orphan {
+func (s *State) CollectableOrphans(limit int, isOpen func(posix.Ino) bool) []placement.Span {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	var found []Orphan
+	var found []placement.Span
 	s.orphans.Scan(func(ino posix.Ino) bool {
 		if !s.hasWriter(ino) && !isOpen(ino) {
-			found = append(found, Orphan{ino, s.inodes.get(ino).flags&hasData != 0})
+			found = append(found, s.inodes.get(ino).dataSpan())
 		}
 		return len(found) < limit
 	})
@@ -102,7 +97,7 @@ func (c *applier) purgeInodes(m *command.PurgeInodes) command.Result {
 func (c *applier) purgeInode(n *inode) {
 	ino := n.Ino
 	c.accountInode(n, -1)
-	if n.flags&hasData != 0 {
+	if n.chunks > 0 {
 		c.poolInodes[n.pool()]--
 	}
 	if n.Mode.IsDir() {
@@ -115,8 +110,8 @@ func (c *applier) purgeInode(n *inode) {
 		c.removeXattrs(n)
 	}
 	c.orphans.Delete(ino)
-	c.staleSizes.Delete(ino)
-	c.truncations.Delete(truncation{ino: ino})
+	c.staleBlocks.Delete(ino)
+	c.fences.Delete(fence{ino: ino})
 	c.releaseInodeLocks(ino)
 	c.delegations.Delete(Delegation{Dir: ino})
 	c.inodes.remove(ino)

@@ -33,9 +33,11 @@ func (c *applier) repair(m *command.Repair) command.Result {
 		}
 	}
 	for _, ino := range m.Truncate {
-		if n := c.inodes.edit(ino); n != nil && n.Mode.IsRegular() && !c.hasWriter(ino) {
-			c.truncations.Set(truncation{ino, n.Size})
-			c.touchInode(n)
+		if n := c.inodes.edit(ino); n != nil && n.Mode.IsRegular() && !n.Writing {
+			c.fences.Set(fence{ino: ino, end: posix.FileSizeMax})
+			c.markHasData(n, posix.FileSizeMax)
+			c.advanceGeneration(n)
+			c.updateWriting(n)
 		}
 	}
 	return command.Result{}
@@ -69,7 +71,10 @@ func (c *applier) ensureLostFound() posix.Ino {
 	d, ok := c.dentries.Get(dentry{dir: root.Ino, name: p.name})
 	switch {
 	case !ok:
-		return c.createInode(p, syscall.S_IFDIR|0o700, 0).Ino
+		owner := &command.SetAttr{Mask: setOwner, UID: root.UID, GID: root.GID} // may not be root
+		n := c.createInode(p, syscall.S_IFDIR|0o700, 0)
+		c.chown(n, owner)
+		return n.Ino
 	case d.mode().IsDir():
 		return d.ino()
 	}

@@ -97,7 +97,7 @@ func (c *applier) endSessions(m *command.SessionEnd) command.Result {
 }
 
 // releaseWriters closes the write handles of ended sessions. Their last writes were never reported,
-// so the files' sizes become stale.
+// so the files are fenced and their sizes recovered.
 func (c *applier) releaseWriters(ended map[uint64]bool) {
 	var closed []writer
 	c.writers.Scan(func(w writer) bool {
@@ -107,10 +107,11 @@ func (c *applier) releaseWriters(ended map[uint64]bool) {
 		return true
 	})
 	for _, w := range closed {
+		c.revokeWrites(&command.RevokeWrites{Ino: w.ino, Session: w.session})
 		c.writers.Delete(w)
 		n := c.inodes.edit(w.ino)
 		c.bumpVersion(n)
-		c.setSizeStale(n, true)
+		c.updateWriting(n)
 	}
 }
 
@@ -138,24 +139,6 @@ func (s *State) HasSession(id uint64) bool {
 	defer s.mu.RUnlock()
 	_, ok := s.sessions.Get(session{id: id})
 	return ok
-}
-
-// Writer is a session that has a file open for writing.
-type Writer struct {
-	Session   uint64
-	NonAppend bool // opened without O_APPEND, so data may extend past the recorded size
-}
-
-// Writers returns the sessions that have inode ino open for writing.
-func (s *State) Writers(ino posix.Ino) []Writer {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	var ws []Writer
-	s.scanWriters(ino, func(w writer) bool {
-		ws = append(ws, Writer{w.session, w.nonAppend})
-		return true
-	})
-	return ws
 }
 
 func (t *tables) scanWriters(ino posix.Ino, fn func(writer) bool) {

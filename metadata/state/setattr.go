@@ -32,11 +32,7 @@ func (c *applier) setAttr(m *command.SetAttr) command.Result {
 	approved := c.Cred.IsCapable(&n.Attr) // the changes below may void the approval
 	n = c.inodes.edit(n.Ino)
 	if m.Mask&command.SetSize != 0 {
-		end := int64(-1)
-		if m.Handle {
-			end = m.End
-		}
-		c.truncate(n, m.Size, c.maxDataEnd(n, end))
+		c.truncate(n, m.Size)
 	}
 	if m.Mask&command.SetKillPriv != 0 {
 		c.clearPrivileges(n)
@@ -52,7 +48,11 @@ func (c *applier) setAttr(m *command.SetAttr) command.Result {
 		c.touchInode(n)
 	}
 	c.utimes(n, m)
-	return c.inodeResult(n)
+	r := c.inodeResult(n)
+	if m.Mask&command.SetSize != 0 {
+		_, r.FencePending = c.fences.Get(fence{ino: n.Ino})
+	}
+	return r
 }
 
 // checkSetAttr validates all changes in m before any is applied, and returns the first error.
@@ -190,7 +190,6 @@ func (c *applier) utimes(n *inode, m *command.SetAttr) {
 		n.Mtime = m.Mtime
 	}
 	if set&(command.SetMtime|command.SetMtimeNow) != 0 && n.Writing {
-		n.flags |= mtimeExplicit
 		c.updateWriters(n.Ino, func(w *writer) { w.mtimeVersion = c.version })
 	}
 	if set != 0 && !(set == command.SetAtimeNow && m.Handle) {

@@ -14,7 +14,7 @@ import (
 // A snapshot is a header followed by checksummed blocks. See docs/formats.md.
 const (
 	snapshotMagic   = "BFSMETA\n"
-	snapshotVersion = 1
+	snapshotVersion = 2
 	blockBytes      = 64 << 10 // a block is flushed once it exceeds this size
 	maxBlockBytes   = 16 << 20 // hard limit; a large record can exceed blockBytes
 )
@@ -38,8 +38,8 @@ func (s *State) Freeze() *Snapshot {
 	t.sessions = s.sessions.Copy()
 	t.results = s.results.Copy()
 	t.writers = s.writers.Copy()
-	t.staleSizes = s.staleSizes.Copy()
-	t.truncations = s.truncations.Copy()
+	t.staleBlocks = s.staleBlocks.Copy()
+	t.fences = s.fences.Copy()
 	t.orphans = s.orphans.Copy()
 	t.locks = s.locks.Copy()
 	t.delegations = s.delegations.Copy()

@@ -27,7 +27,7 @@ var sections = []section{
 	treeSection[session]{func(t *tables) *btree.BTreeG[session] { return t.sessions }, codeSession},
 	treeSection[cachedResult]{func(t *tables) *btree.BTreeG[cachedResult] { return t.results }, codeCachedResult},
 	treeSection[writer]{func(t *tables) *btree.BTreeG[writer] { return t.writers }, codeWriter},
-	treeSection[truncation]{func(t *tables) *btree.BTreeG[truncation] { return t.truncations }, codeTruncation},
+	treeSection[fence]{func(t *tables) *btree.BTreeG[fence] { return t.fences }, codeFence},
 	treeSection[lock]{func(t *tables) *btree.BTreeG[lock] { return t.locks }, codeLock},
 	directorySection{},
 	treeSection[Delegation]{func(t *tables) *btree.BTreeG[Delegation] { return t.delegations }, codeDelegation},
@@ -108,6 +108,7 @@ func codeInode(c *codec.Coder, n *inode) {
 	codec.Uint(c, &n.chunkBytes)
 	codec.Uint(c, &n.replicas)
 	codec.Uint(c, &n.flags)
+	codec.Uint(c, &n.chunks)
 }
 
 // treeSection holds the entries of a B-tree in key order.
@@ -175,14 +176,15 @@ func codeWriter(c *codec.Coder, w *writer) {
 	codec.Uint(c, &w.ino)
 	codec.Uint(c, &w.session)
 	codec.Uint(c, &w.handles)
-	c.Bool(&w.nonAppend)
-	codec.Uint(c, &w.sizeVersion)
+	w.grant.Code(c)
 	codec.Uint(c, &w.mtimeVersion)
 }
 
-func codeTruncation(c *codec.Coder, t *truncation) {
+func codeFence(c *codec.Coder, t *fence) {
 	codec.Uint(c, &t.ino)
-	codec.Int(c, &t.size)
+	codec.Int(c, &t.off)
+	codec.Int(c, &t.end)
+	c.Bits(&t.revoked, &t.recover)
 }
 
 func codeDelegation(c *codec.Coder, x *Delegation) {

@@ -26,9 +26,9 @@ func sampleState(t *testing.T) *machine {
 	c.must(&command.Symlink{At: root("dir/link"), Target: "../file"})
 	f := c.must(&command.Create{At: root("file"), Mode: 0o644, Write: true}).Attr
 	c.must(&command.SetXattr{At: root("file"), Name: "user.note", Value: []byte("hello")})
-	c.report(command.WriteReport{Ino: f.Ino, End: 1 << 20, Blocks: 2048, Mtime: 5000, Version: f.Version})
+	c.report(command.WriteReport{Ino: f.Ino, Modified: true, End: 1 << 20, Blocks: 2048, Mtime: 5000, Return: 1, Version: f.Version})
 	c.must(&command.SetAttr{At: root("file"), Mask: command.SetSize, Size: 10})
-	c.must(&command.Create{At: root("gone"), Write: true, Append: true})
+	c.must(&command.Create{At: root("gone"), Write: true})
 	c.must(&command.Unlink{At: root("gone")})
 	newClient(t, m).do(&command.Mkdir{At: root("dir")})
 	return m
@@ -36,7 +36,7 @@ func sampleState(t *testing.T) *machine {
 
 // TestSnapshotGolden pins the snapshot format for both encoding and decoding.
 func TestSnapshotGolden(t *testing.T) {
-	const file = "testdata/v1.snapshot"
+	const file = "testdata/v2.snapshot"
 	got := encode(t, sampleState(t).Freeze())
 	if *update {
 		if err := os.WriteFile(file, got, 0o644); err != nil {
@@ -118,7 +118,7 @@ func fixChecksums(b []byte) []byte {
 
 // FuzzRead checks that any snapshot accepted by Read round-trips and can be used without a panic.
 func FuzzRead(f *testing.F) {
-	if b, err := os.ReadFile("testdata/v1.snapshot"); err == nil {
+	if b, err := os.ReadFile("testdata/v2.snapshot"); err == nil {
 		f.Add(b)
 	}
 	f.Add(encode(f, New(testLayout).Freeze()))
@@ -149,8 +149,8 @@ func exerciseState(m *machine) {
 		m.do(command.Header{}, &command.Rename{Old: root("dir"), New: command.At{Dir: ino, Path: "y"}})
 		m.do(command.Header{}, &command.SetAttr{At: command.At{Dir: ino}, Mask: command.SetMode | command.SetSize})
 	}
-	m.PendingTruncations()
-	m.StaleFiles()
+	m.PendingFences()
+	m.UncountedFiles()
 	m.do(command.Header{}, joinCommand(placement.Node{ID: "x"}, 0))
 	for _, s := range m.Sessions() {
 		m.do(command.Header{Session: s.ID, Seq: 1 << 60, Acked: 1 << 50}, &command.SessionEnd{Sessions: []uint64{s.ID}})

@@ -28,7 +28,7 @@ func (t *tables) rebuildIndexes() error {
 	})
 	validateTree(&err, t.symlinks, func(l symlink) bool { return l.target != "" && t.inodes.get(l.ino) != nil })
 	validateTree(&err, t.xattrs, func(x xattr) bool { return t.inodes.get(x.ino) != nil })
-	validateTree(&err, t.truncations, func(x truncation) bool { return t.inodes.get(x.ino) != nil })
+	validateTree(&err, t.fences, func(x fence) bool { return t.inodes.get(x.ino) != nil })
 	validateTree(&err, t.writers, func(w writer) bool {
 		_, ok := t.sessions.Get(session{id: w.session})
 		return ok && t.inodes.get(w.ino) != nil
@@ -68,11 +68,11 @@ func validateTree[T any](err *error, tree scanner[T], valid func(T) bool) {
 
 func (t *tables) indexInode(n *inode) error {
 	t.accountInode(n, 1)
-	if n.flags&hasData != 0 {
+	if n.chunks > 0 {
 		t.poolInodes[n.pool()]++
 	}
-	if n.flags&sizeStale != 0 {
-		t.staleSizes.Load(n.Ino)
+	if n.flags&blocksStale != 0 {
+		t.staleBlocks.Load(n.Ino)
 	}
 	if n.Nlink == 0 {
 		t.orphans.Load(n.Ino)

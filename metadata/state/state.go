@@ -51,8 +51,8 @@ type tables struct {
 	sessions    *btree.BTreeG[session]
 	results     *btree.BTreeG[cachedResult]
 	writers     *btree.BTreeG[writer]
-	staleSizes  *btree.BTreeG[posix.Ino] // inodes with sizeStale set
-	truncations *btree.BTreeG[truncation]
+	staleBlocks *btree.BTreeG[posix.Ino] // inodes with blocksStale set
+	fences      *btree.BTreeG[fence]
 	orphans     *btree.BTreeG[posix.Ino] // inodes with no links
 	locks       *btree.BTreeG[lock]
 	delegations *btree.BTreeG[Delegation]
@@ -85,8 +85,8 @@ func emptyTables() tables {
 		sessions:    newTree(func(a, b session) bool { return a.id < b.id }),
 		results:     newTree(cachedResultLess),
 		writers:     newTree(writerLess),
-		staleSizes:  newTree(inoLess),
-		truncations: newTree(func(a, b truncation) bool { return a.ino < b.ino }),
+		staleBlocks: newTree(inoLess),
+		fences:      newTree(func(a, b fence) bool { return a.ino < b.ino }),
 		orphans:     newTree(inoLess),
 		locks:       newTree(lockLess),
 		delegations: newTree(func(a, b Delegation) bool { return a.Dir < b.Dir }),
@@ -160,10 +160,14 @@ func (c *applier) dispatch(cmd command.Command) command.Result {
 		return c.reportWrites(m)
 	case *command.UpdateAtimes:
 		return c.updateAtimes(m)
-	case *command.ReserveAppend:
-		return c.reserveAppend(m)
-	case *command.FinishTruncate:
-		return c.finishTruncate(m)
+	case *command.AcquireWrite:
+		return c.acquireWrite(m)
+	case *command.RevokeWrites:
+		return c.revokeWrites(m)
+	case *command.FinishFence:
+		return c.finishFence(m)
+	case *command.SetBlocks:
+		return c.setBlocks(m)
 	case *command.PurgeInodes:
 		return c.purgeInodes(m)
 	case *command.SessionOpen:
@@ -204,7 +208,6 @@ func (c *applier) inodeResult(n *inode) command.Result {
 	r := command.Result{Attr: n.Attr}
 	if n.Mode.IsRegular() {
 		r.Layout = n.layout()
-		_, r.TruncatePending = c.truncations.Get(truncation{ino: n.Ino})
 	}
 	return r
 }

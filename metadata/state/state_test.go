@@ -59,7 +59,8 @@ func (c *client) must(cmd command.Command) command.Result {
 
 func (c *client) report(w command.WriteReport) posix.Attr {
 	c.t.Helper()
-	return c.must(&command.ReportWrites{Files: []command.WriteReport{w}}).Attr
+	c.must(&command.ReportWrites{Files: []command.WriteReport{w}})
+	return c.m.FileStatus(w.Ino).Attr
 }
 
 func (m *machine) stat(t *testing.T, ino posix.Ino) posix.Attr {
@@ -285,7 +286,7 @@ func TestConcurrentUse(t *testing.T) {
 			s := m.Freeze()
 			wg.Go(func() { encode(t, s) })
 		}
-		c.report(command.WriteReport{Ino: f.Ino, End: 1, Close: true})
+		c.report(command.WriteReport{Ino: f.Ino, Modified: true, End: 1, Closes: 1})
 		if i%2 == 0 {
 			c.must(&command.Unlink{At: root(fmt.Sprintf("d/%d", i))})
 			c.m.do(command.Header{}, &command.PurgeInodes{Inos: []posix.Ino{f.Ino}})
@@ -317,7 +318,7 @@ func TestOpenOrphan(t *testing.T) {
 	if e := open(true); e != 0 {
 		t.Errorf("open of a file that has a writer: %v", e)
 	}
-	m.do(h, &command.ReportWrites{Files: []command.WriteReport{{Ino: at.Dir, Close: true}}})
+	m.do(h, &command.ReportWrites{Files: []command.WriteReport{{Ino: at.Dir, Closes: 1}}})
 	if e := open(false); e != syscall.ESTALE {
 		t.Errorf("open of an unreferenced orphan: %v, want %v", e, syscall.ESTALE)
 	}

@@ -1,6 +1,7 @@
 package state
 
 import (
+	"cmp"
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/posix"
@@ -17,47 +18,81 @@ func (t *tables) hasWriter(ino posix.Ino) bool {
 	return found
 }
 
-// addWriter registers a write handle of the command's session on n.
-func (c *applier) addWriter(n *inode, nonAppend bool) {
+// openWriter registers a write handle of the command's session on n. If no other session has n open
+// for writing and mayGrant is set, the result includes an exclusive delegation.
+func (c *applier) openWriter(n *inode, created, mayGrant bool) command.Result {
 	c.bumpVersion(n)
+	n.Writing = true
 	w, _ := c.writers.Get(writer{ino: n.Ino, session: c.Session})
 	w.ino, w.session = n.Ino, c.Session
 	w.handles++
-	w.nonAppend = w.nonAppend || nonAppend
+	r := c.writerResult(n)
+	switch {
+	case created:
+		w.grant = command.InitialGrant(n.layout())
+		r.Grant, r.Created = w.grant, true
+	case mayGrant && w.grant.ID == 0 && !c.hasOtherWriter(n.Ino):
+		r.Grant = c.renewGrant(n, &w, true, max(n.countChunks(n.Size), 1))
+	}
 	c.writers.Set(w)
-	n.Writing = true
+	return r
 }
 
-// closeWriter releases one of w's handles.
-func (c *applier) closeWriter(w writer) {
-	if w.handles--; w.handles == 0 {
-		c.writers.Delete(w)
-	} else {
-		c.writers.Set(w)
+func (c *applier) writerResult(n *inode) command.Result {
+	r := c.inodeResult(n)
+	if n.flags&hasXattr != 0 {
+		_, r.HasCaps = c.xattrs.Get(xattr{ino: n.Ino, name: posix.XattrCapability})
 	}
+	return r
 }
 
-// markHasData records that n may have chunks.
-func (c *applier) markHasData(n *inode) {
-	if n.flags&hasData == 0 {
-		n.flags |= hasData
-		c.poolInodes[n.pool()]++
-	}
+func (c *applier) hasOtherWriter(ino posix.Ino) (found bool) {
+	c.scanWriters(ino, func(w writer) bool {
+		found = w.session != c.Session
+		return !found
+	})
+	return found
 }
 
-// setSizeStale records whether n must be reconciled with the targets, and updates n.Writing.
-func (c *applier) setSizeStale(n *inode, stale bool) {
-	if stale {
-		c.markHasData(n)
-		n.flags |= sizeStale
-		c.staleSizes.Set(n.Ino)
-	} else if n.flags&sizeStale != 0 {
-		n.flags &^= sizeStale
-		c.staleSizes.Delete(n.Ino)
+// renewGrant gives w a delegation on the first chunks of n that includes the one it already holds.
+func (c *applier) renewGrant(n *inode, w *writer, exclusive bool, chunks int64) command.Grant {
+	w.grant = command.Grant{
+		ID: c.version, Since: cmp.Or(w.grant.Since, c.version), Generation: n.Generation,
+		Limit: max(w.grant.Limit, n.endOfChunks(chunks)), Exclusive: w.grant.Exclusive || exclusive,
+		Size: n.Size, Dense: n.isDense(),
 	}
-	if n.Writing = stale || c.hasWriter(n.Ino); !n.Writing {
-		n.flags &^= mtimeExplicit
+	return w.grant
+}
+
+// limitGrowth is the factor by which a delegation on a file of several chunks exceeds the requested
+// range. A growing file then needs four commits to become unlimited.
+const limitGrowth = 4
+
+func (c *applier) acquireWrite(m *command.AcquireWrite) command.Result {
+	w, ok := c.writers.Get(writer{ino: m.Ino, session: c.Session})
+	if !ok {
+		return fail(syscall.EBADF)
 	}
+	n := c.inodes.get(m.Ino)
+	switch {
+	case m.End < 0 || m.Append < 0:
+		return fail(syscall.EINVAL)
+	case m.Append > posix.FileSizeMax-n.Size:
+		return fail(syscall.EFBIG)
+	}
+	chunks := n.countChunks(max(m.End, n.Size+m.Append, 1))
+	if chunks > 1 {
+		chunks *= limitGrowth
+	}
+	r := c.writerResult(n)
+	r.Grant = c.renewGrant(n, &w, m.Append > 0 || !c.hasOtherWriter(n.Ino), chunks)
+	c.writers.Set(w)
+	return r
+}
+
+func (c *applier) updateWriting(n *inode) {
+	_, fencing := c.fences.Get(fence{ino: n.Ino})
+	n.Writing = fencing || n.flags&blocksStale != 0 || c.hasWriter(n.Ino)
 }
 
 func (c *applier) setSize(n *inode, size int64) {
@@ -87,39 +122,47 @@ func (c *applier) clearPrivileges(n *inode) {
 	}
 }
 
-// MayHaveDataPastEOF reports whether a file's chunks may extend past its recorded size. That is the
-// case while it has a writer without O_APPEND or its size is stale.
-func (s *State) MayHaveDataPastEOF(ino posix.Ino) bool {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	n := s.inodes.get(ino)
-	pastEOF := n != nil && n.flags&sizeStale != 0
-	s.scanWriters(ino, func(w writer) bool {
-		pastEOF = pastEOF || w.nonAppend
-		return !pastEOF
-	})
-	return pastEOF
+func (c *applier) reportWrites(m *command.ReportWrites) command.Result {
+	for i := range m.Files {
+		c.applyWriteReport(&m.Files[i])
+	}
+	return command.Result{Attr: posix.Attr{Version: c.version}}
 }
 
-func (c *applier) reserveAppend(m *command.ReserveAppend) command.Result {
-	n := c.inodes.edit(m.Ino)
-	if n == nil {
-		return fail(syscall.ESTALE)
+func (c *applier) applyWriteReport(f *command.WriteReport) {
+	w, ok := c.writers.Get(writer{ino: f.Ino, session: c.Session})
+	if !ok {
+		return
 	}
-	if _, ok := c.writers.Get(writer{ino: m.Ino, session: c.Session}); !ok {
-		return fail(syscall.EBADF)
+	n := c.inodes.edit(f.Ino)
+	valid := w.grant.ID != 0 && f.Generation == n.Generation
+	if valid && f.Modified {
+		c.mergeWrites(n, &w, f)
 	}
-	off := max(n.Size, m.End)
-	switch {
-	case m.Bytes < 0 || m.End < 0:
-		return fail(syscall.EINVAL)
-	case m.Bytes > posix.FileSizeMax-off:
-		return fail(syscall.EFBIG)
+	if valid && f.Abort {
+		c.revokeGrants(n, len(c.fileStatus(n).Holders) > 1)
 	}
-	c.markHasData(n)
-	c.setSize(n, off+m.Bytes)
+	if valid && f.Abort || f.Return >= w.grant.ID {
+		w.grant = command.Grant{}
+	}
+	if w.handles -= min(f.Closes, w.handles); w.handles > 0 {
+		c.writers.Set(w)
+	} else {
+		c.writers.Delete(w)
+		c.bumpVersion(n)
+	}
+	c.updateWriting(n)
+}
+
+func (c *applier) mergeWrites(n *inode, w *writer, f *command.WriteReport) {
+	c.markHasData(n, f.End)
+	c.setSize(n, max(n.Size, f.End))
+	if f.Blocks > 0 {
+		n.Blocks = f.Blocks
+	}
+	c.setBlocksStale(n, f.Blocks < 0 || f.Blocks == 0 && !n.isDense())
+	if f.Mtime != 0 && f.Version >= w.mtimeVersion {
+		n.UpdateMtime(f.Mtime)
+	}
 	c.bumpVersion(n)
-	r := c.inodeResult(n)
-	r.Offset = off
-	return r
 }

@@ -17,15 +17,15 @@ func TestWriterReports(t *testing.T) {
 		t.Error("not Writing after create")
 	}
 	c.must(&command.OpenWrite{At: root("f")}) // a second handle
-	a := c.report(command.WriteReport{Ino: f.Ino, End: 100, Blocks: 8, Mtime: 5_000_000, Close: true, Version: f.Version})
+	a := c.report(command.WriteReport{Ino: f.Ino, Modified: true, End: 100, Blocks: 8, Mtime: 5_000_000, Closes: 1, Version: f.Version})
 	if a.Size != 100 || a.Blocks != 8 || a.Mtime != 5_000_000 || a.Ctime != a.Mtime || !a.Writing {
 		t.Errorf("after the first report: %+v", a)
 	}
-	a = c.report(command.WriteReport{Ino: f.Ino, End: 50, Blocks: 8, Close: true, Version: f.Version})
+	a = c.report(command.WriteReport{Ino: f.Ino, Modified: true, End: 50, Blocks: 16, Closes: 1, Version: f.Version})
 	if a.Size != 100 || a.Blocks != 16 || a.Writing {
 		t.Errorf("after the last: %+v", a)
 	}
-	if late := c.report(command.WriteReport{Ino: f.Ino, End: 999}); late.Size != 0 || m.stat(t, f.Ino).Size != 100 {
+	if late := c.report(command.WriteReport{Ino: f.Ino, Modified: true, End: 999}); late.Size != 100 {
 		t.Error("report from a non-writer was applied")
 	}
 	if m.Bytes() != 100 {
@@ -33,30 +33,37 @@ func TestWriterReports(t *testing.T) {
 	}
 }
 
-// TestDeadWriter checks that a file's size is reconciled after its writer's session has ended.
+// finishFence completes the pending fence of ino, as if the targets had data up to end.
+func (m *machine) finishFence(ino posix.Ino, end int64) {
+	m.do(command.Header{}, &command.FinishFence{Ino: ino, Generation: m.FileStatus(ino).Attr.Generation, Epoch: m.Map().Epoch, End: end, Mtime: 1 << 40})
+}
+
+// wantBlocked checks that cmd has to wait for a recall or a fence.
+func (c *client) wantBlocked(t *testing.T, cmd command.Command) {
+	t.Helper()
+	if r := c.do(cmd); r.Errno != ErrDelegated {
+		t.Errorf("%T%+v = %v, want ErrDelegated", cmd, cmd, r.Errno)
+	}
+}
+
 func TestDeadWriter(t *testing.T) {
 	m := newMachine()
-	c := newClient(t, m)
-	f := c.must(&command.Create{At: root("f"), Write: true}).Attr.Ino
-	m.do(command.Header{}, &command.SessionEnd{Sessions: []uint64{c.Session}})
-	stale := m.StaleFiles()
-	if len(stale) != 1 || stale[0].Ino != f || stale[0].Layout != testLayout || !m.stat(t, f).Writing {
-		t.Fatalf("StaleFiles = %+v", stale)
+	dead, next := newClient(t, m), newClient(t, m)
+	r := dead.must(&command.Create{At: root("f"), Write: true})
+	f := r.Attr.Ino
+	m.do(command.Header{}, &command.SessionEnd{Sessions: []uint64{dead.Session}})
+	fencing, _ := m.MinToken(f)
+	if st := m.FileStatus(f); !st.Recover || st.Fence.End != r.Grant.Limit || !st.Attr.Writing || fencing <= r.Grant.Generation {
+		t.Fatalf("after the session's end: %+v, token %d", st, fencing)
 	}
-	w := command.WriteReport{Ino: f, End: 70, Blocks: 8, Mtime: 1 << 40, Version: stale[0].Version - 1}
-	m.do(command.Header{}, &command.ReportWrites{Files: []command.WriteReport{w}})
-	if len(m.StaleFiles()) != 1 {
-		t.Error("report with an outdated version was applied")
+	if g := next.must(&command.OpenWrite{At: root("f")}).Grant; g.ID != 0 {
+		t.Errorf("granted before recovery: %+v", g)
 	}
-	if _, ok := m.ReconciledAttr(&w); ok {
-		t.Error("ReconciledAttr accepted an outdated version")
-	}
-	w.Version++
-	a, ok := m.ReconciledAttr(&w)
-	m.do(command.Header{}, &command.ReportWrites{Files: []command.WriteReport{w}})
-	got := m.stat(t, f)
-	if a.Writing, a.Version = false, got.Version; !ok || got != a || got.Size != 70 || got.Mtime != 1<<40 || len(m.StaleFiles()) != 0 {
-		t.Errorf("after reconciliation: %+v, want %+v", got, a)
+	m.do(command.Header{}, &command.FinishFence{Ino: f, Generation: r.Grant.Generation, End: 999})
+	next.wantBlocked(t, &command.AcquireWrite{Ino: f, Append: 1})
+	m.finishFence(f, 70)
+	if r := next.must(&command.AcquireWrite{Ino: f, Append: 1}); r.Grant.Size != 70 || r.Attr.Mtime != 1<<40 || r.Grant.Generation <= fencing {
+		t.Errorf("after recovery: %+v", r)
 	}
 }
 
@@ -71,12 +78,12 @@ func TestOpenUnlinkedFile(t *testing.T) {
 	}
 	m.do(command.Header{}, &command.PurgeInodes{Inos: []posix.Ino{f.Ino}})
 	c.must(&command.OpenWrite{At: command.At{Dir: f.Ino}})
-	c.report(command.WriteReport{Ino: f.Ino, End: 9, Close: true, Version: f.Version})
-	c.report(command.WriteReport{Ino: f.Ino, Close: true})
+	c.report(command.WriteReport{Ino: f.Ino, Modified: true, End: 9, Closes: 1, Version: f.Version})
+	c.report(command.WriteReport{Ino: f.Ino, Closes: 1})
 	if g := m.CollectableOrphans(9, func(ino posix.Ino) bool { return ino == f.Ino }); len(g) != 0 {
 		t.Errorf("collectable while open for reading: %+v", g)
 	}
-	if g := m.CollectableOrphans(9, neverOpen); len(g) != 1 || g[0] != (Orphan{f.Ino, true}) {
+	if g := m.CollectableOrphans(9, neverOpen); len(g) != 1 || g[0] != (placement.Span{Ino: f.Ino, Layout: testLayout, End: int64(testLayout.ChunkBytes)}) {
 		t.Errorf("CollectableOrphans = %+v", g)
 	}
 	if r := c.do(&command.OpenWrite{At: command.At{Dir: f.Ino}}); r.Errno != syscall.ESTALE {
@@ -86,7 +93,7 @@ func TestOpenUnlinkedFile(t *testing.T) {
 		t.Errorf("link to a deleted file: %v", r.Errno)
 	}
 	c.must(&command.OpenWrite{At: command.At{Dir: f.Ino}, Held: true})
-	c.report(command.WriteReport{Ino: f.Ino, Close: true})
+	c.report(command.WriteReport{Ino: f.Ino, Closes: 1})
 	m.do(command.Header{}, &command.PurgeInodes{Inos: []posix.Ino{f.Ino}})
 	if m.Inodes() != 1 || m.Bytes() != 0 || m.poolInodes != [placement.MaxReplicas]int{} {
 		t.Errorf("%d inodes, %d bytes, %d with data", m.Inodes(), m.Bytes(), m.poolInodes)
@@ -103,15 +110,15 @@ func TestTmpfile(t *testing.T) {
 	if r := c.do(&command.Link{Old: f, New: root("f")}); r.Errno != syscall.ENOENT {
 		t.Errorf("link to an O_TMPFILE|O_EXCL file = %v, want ENOENT", r.Errno)
 	}
-	c.report(command.WriteReport{Ino: f.Dir, Close: true})
+	c.report(command.WriteReport{Ino: f.Dir, Closes: 1})
 	f = create(false)
-	c.report(command.WriteReport{Ino: f.Dir, Close: true})
+	c.report(command.WriteReport{Ino: f.Dir, Closes: 1})
 	if r := c.do(&command.Link{Old: f, New: root("f")}); r.Errno != syscall.ENOENT {
 		t.Errorf("link to a closed O_TMPFILE file = %v, want ENOENT", r.Errno)
 	}
 	f = create(false)
 	c.must(&command.Link{Old: f, New: root("f")})
-	c.report(command.WriteReport{Ino: f.Dir, Close: true})
+	c.report(command.WriteReport{Ino: f.Dir, Closes: 1})
 	if g := m.CollectableOrphans(9, func(posix.Ino) bool { return false }); len(g) != 2 || m.stat(t, f.Dir).Nlink != 1 {
 		t.Errorf("CollectableOrphans = %+v", g)
 	}
@@ -124,31 +131,19 @@ func TestTruncate(t *testing.T) {
 	size := func(n int64) *command.SetAttr { return &command.SetAttr{At: root("f"), Mask: command.SetSize, Size: n} }
 	m := newMachine()
 	c := newClient(t, m)
-	f := c.must(&command.Create{At: root("f"), Write: true}).Attr
-	if r := c.must(&command.SetAttr{At: root("f"), Mask: command.SetSize, Size: 1000, Handle: true}); r.TruncatePending {
-		t.Error("truncation pending for a file without data")
+	f := c.must(&command.Create{At: root("f"), Write: true}).Attr.Ino
+	c.wantBlocked(t, size(0))
+	c.report(command.WriteReport{Ino: f, Modified: true, End: 5000, Blocks: 16, Closes: 1})
+	if r := c.must(size(6000)); r.FencePending {
+		t.Error("fence pending after extending the file")
 	}
-	c.report(command.WriteReport{Ino: f.Ino, End: 5000, Blocks: 16, Close: true, Version: f.Version})
-	if r := c.must(size(6000)); r.TruncatePending {
-		t.Error("truncation pending after extending the file")
+	if r := c.must(size(100)); !r.FencePending || r.Attr.Blocks != 8 {
+		t.Errorf("no fence pending after shrinking the file: %+v", r)
 	}
-	if r := c.must(size(100)); !r.TruncatePending || r.Attr.Blocks != 8 {
-		t.Errorf("no truncation pending after shrinking the file: %+v", r)
-	}
-	c.must(size(50))
-	if r := c.must(size(70)); !r.TruncatePending {
-		t.Error("result does not report the earlier pending truncation")
-	}
-	if all, one := m.PendingTruncations(), (Truncation{f.Ino, 50, testLayout}); len(all) != 1 || all[0] != one {
-		t.Errorf("PendingTruncations = %+v, want %+v", all, one)
-	}
-	m.do(command.Header{}, &command.FinishTruncate{Ino: f.Ino, Size: 100})
-	if _, ok := m.PendingTruncation(f.Ino); !ok {
-		t.Error("finishing the truncation to 100 bytes cleared the one to 50")
-	}
-	m.do(command.Header{}, &command.FinishTruncate{Ino: f.Ino, Size: 50})
-	if _, ok := m.PendingTruncation(f.Ino); ok || m.stat(t, f.Ino).Size != 70 {
-		t.Error("truncation did not finish")
+	c.wantBlocked(t, size(6000)) // it would expose the truncated data
+	m.finishFence(f, 5000)
+	if a := m.stat(t, f); a.Size != 100 || a.Writing || len(m.PendingFences()) != 0 {
+		t.Errorf("after the fence: %+v", a)
 	}
 }
 
@@ -156,19 +151,21 @@ func TestTruncate(t *testing.T) {
 func TestTruncateUnderWriter(t *testing.T) {
 	m := newMachine()
 	writer, other := newClient(t, m), newClient(t, m)
-	f := writer.must(&command.Create{At: root("f"), Mode: 0o666, Write: true}).Attr
-	r := other.must(&command.OpenWrite{At: root("f"), Truncate: true})
-	if !r.TruncatePending {
-		t.Error("no truncation pending despite an open writer")
+	f := writer.must(&command.Create{At: root("f"), Mode: 0o666, Write: true}).Attr.Ino
+	open := &command.OpenWrite{At: root("f"), Truncate: true}
+	other.wantBlocked(t, open)
+	m.do(command.Header{}, &command.RevokeWrites{Ino: f, Session: writer.Session})
+	m.finishFence(f, 5000)
+	if !other.must(open).FencePending {
+		t.Error("the recovered data is not truncated")
 	}
-	w := command.WriteReport{Ino: f.Ino, End: 5000, Blocks: 16, Mtime: 1 << 40, Version: f.Version}
-	if a := writer.report(w); a.Size != 0 || a.Blocks != 0 || len(m.StaleFiles()) != 0 {
-		t.Errorf("outdated report was applied, or reconciliation precedes the truncation: %+v", a)
+	m.finishFence(f, 0)
+	g := writer.must(&command.AcquireWrite{Ino: f}).Grant
+	w := command.WriteReport{Ino: f, Modified: true, End: 5000, Blocks: 16}
+	if a := writer.report(w); a.Size != 0 || a.Blocks != 0 {
+		t.Errorf("outdated report was applied: %+v", a)
 	}
-	if m.do(command.Header{}, &command.FinishTruncate{Ino: f.Ino}); len(m.StaleFiles()) != 1 {
-		t.Error("size is not stale after the truncation")
-	}
-	w.Version = r.Attr.Version
+	w.Generation = g.Generation
 	if a := writer.report(w); a.Size != 5000 {
 		t.Errorf("a report of writes after the truncation: %+v", a)
 	}
@@ -179,14 +176,14 @@ func TestTruncateWithHoles(t *testing.T) {
 	m := newMachine()
 	c := newClient(t, m)
 	f := c.must(&command.Create{At: root("f"), Write: true}).Attr
-	c.report(command.WriteReport{Ino: f.Ino, End: 1 << 20, Blocks: 16, Close: true, Version: f.Version})
+	c.report(command.WriteReport{Ino: f.Ino, Modified: true, End: 1 << 20, Blocks: 16, Closes: 1, Version: f.Version})
 	a := c.must(&command.SetAttr{At: root("f"), Mask: command.SetSize, Size: 8192}).Attr
-	m.do(command.Header{}, &command.FinishTruncate{Ino: f.Ino, Size: 8192})
-	stale := m.StaleFiles()
+	m.finishFence(f.Ino, 0)
+	stale := m.UncountedFiles()
 	if len(stale) != 1 || a.Size != 8192 {
-		t.Fatalf("StaleFiles = %+v, attr %+v", stale, a)
+		t.Fatalf("UncountedFiles = %+v, attr %+v", stale, a)
 	}
-	m.do(command.Header{}, &command.ReportWrites{Files: []command.WriteReport{{Ino: f.Ino, End: 4096, Blocks: 8, Mtime: 1 << 40, Version: stale[0].Version}}})
+	m.do(command.Header{}, &command.SetBlocks{Files: []command.WriteReport{{Ino: f.Ino, Blocks: 8, Version: stale[0].Attr.Version}}})
 	if got := m.stat(t, f.Ino); got.Size != 8192 || got.Blocks != 8 || got.Mtime != a.Mtime || got.Writing {
 		t.Errorf("after reconciliation: %+v", got)
 	}
@@ -197,7 +194,7 @@ func TestTimesUnderWriter(t *testing.T) {
 	c := newClient(t, m)
 	f := c.must(&command.Create{At: root("f"), Write: true}).Attr
 	set := c.must(&command.SetAttr{At: root("f"), Mask: command.SetMtime, Mtime: 77}).Attr
-	w := command.WriteReport{Ino: f.Ino, End: 1, Mtime: 1 << 40, Version: f.Version}
+	w := command.WriteReport{Ino: f.Ino, Modified: true, End: 1, Mtime: 1 << 40, Version: f.Version}
 	if a := c.report(w); a.Mtime != 77 {
 		t.Errorf("a write before utimensat has moved mtime to %d", a.Mtime)
 	}
@@ -212,31 +209,35 @@ func TestTimesUnderWriter(t *testing.T) {
 	}
 }
 
-func TestAppend(t *testing.T) {
+func TestSharedAndExclusiveGrants(t *testing.T) {
 	m := newMachine()
 	a, b := newClient(t, m), newClient(t, m)
-	f := a.must(&command.Create{At: root("f"), Mode: 0o666, Write: true, Append: true}).Attr.Ino
-	if r := b.do(&command.ReserveAppend{Ino: f, Bytes: 1}); r.Errno != syscall.EBADF {
-		t.Errorf("reserve without a handle: %v", r.Errno)
-	}
-	b.must(&command.OpenWrite{At: root("f"), Append: true})
-	for i, c := range []*client{a, b, a} {
-		if r := c.must(&command.ReserveAppend{Ino: f, Bytes: 10}); r.Offset != int64(i)*10 || r.Attr.Size != r.Offset+10 {
-			t.Errorf("append %d: %+v", i, r)
-		}
-	}
-	if w := m.Writers(f); len(w) != 2 || w[0].NonAppend || w[1].NonAppend {
-		t.Errorf("writers: %+v", w)
+	r := a.must(&command.Create{At: root("f"), Mode: 0o666, Write: true})
+	f := r.Attr.Ino
+	write, appendOne := &command.AcquireWrite{Ino: f, End: 1}, &command.AcquireWrite{Ino: f, Append: 1}
+	b.wantBlocked(t, write)
+	a.report(command.WriteReport{Ino: f, Modified: true, End: 10, Return: r.Grant.ID})
+	if r := b.do(write); r.Errno != syscall.EBADF {
+		t.Errorf("acquire without a handle: %v", r.Errno)
 	}
 	b.must(&command.OpenWrite{At: root("f")})
-	if w := m.Writers(f); !w[1].NonAppend {
-		t.Errorf("writers: %+v", w)
+	ga, gb := a.must(write).Grant, b.must(write).Grant
+	if ga.Exclusive || gb.Exclusive {
+		t.Errorf("grants of two writers: %+v, %+v", ga, gb)
 	}
-	if r := a.must(&command.ReserveAppend{Ino: f, Bytes: 10, End: 500}); r.Offset != 500 {
-		t.Errorf("append after unreported data: offset %d, want 500", r.Offset)
+	a.report(command.WriteReport{Ino: f, Return: r.Grant.ID}) // refers to the earlier grant
+	b.wantBlocked(t, appendOne)
+	b.wantBlocked(t, &command.SetAttr{At: root("f"), Mask: command.SetMtime})
+	a.report(command.WriteReport{Ino: f, Modified: true, End: 500, Return: ga.ID})
+	if g := b.must(appendOne).Grant; !g.Exclusive || g.Size != 500 || g.Since != gb.ID {
+		t.Errorf("grant for an append: %+v", g)
 	}
-	if r := a.do(&command.ReserveAppend{Ino: f, Bytes: posix.FileSizeMax}); r.Errno != syscall.EFBIG {
+	if r := b.do(&command.AcquireWrite{Ino: f, Append: posix.FileSizeMax}); r.Errno != syscall.EFBIG {
 		t.Errorf("append beyond the largest size: %v", r.Errno)
+	}
+	b.report(command.WriteReport{Ino: f, Modified: true, End: 501, Abort: true})
+	if st := m.FileStatus(f); st.Fence == nil || st.Recover || st.Attr.Size != 501 || len(st.Holders) != 0 {
+		t.Errorf("after a failed append: %+v", st)
 	}
 }
 
@@ -266,24 +267,5 @@ func TestReadSetsAtime(t *testing.T) {
 	after := c.must(&command.SetAttr{At: root("f"), Mask: command.SetAtimeNow, Handle: true}).Attr
 	if after.Atime <= before.Atime || after.Ctime != before.Ctime || after.Mtime != before.Mtime {
 		t.Errorf("before %+v, after %+v", before, after)
-	}
-}
-
-// TestMayHaveDataPastEOF closes a file with an unknown block count. Appends must not trust its size
-// until it is reconciled.
-func TestMayHaveDataPastEOF(t *testing.T) {
-	m := newMachine()
-	h := command.Header{Session: m.do(command.Header{}, &command.SessionOpen{}).Session}
-	ino := m.do(h, &command.Create{At: root("f"), Mode: 0o644, Write: true}).Attr.Ino
-	if !m.MayHaveDataPastEOF(ino) {
-		t.Error("false while open for writing")
-	}
-	m.do(h, &command.ReportWrites{Files: []command.WriteReport{{Ino: ino, End: 9, Blocks: -1, Mtime: 1, Close: true}}})
-	if !m.MayHaveDataPastEOF(ino) {
-		t.Error("false while the size is stale")
-	}
-	m.do(command.Header{}, &command.ReportWrites{Files: []command.WriteReport{{Ino: ino, End: 9, Blocks: 8, Mtime: 1}}})
-	if m.MayHaveDataPastEOF(ino) {
-		t.Error("true after reconciliation")
 	}
 }

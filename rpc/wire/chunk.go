@@ -1,6 +1,8 @@
 package wire
 
 import (
+	"syscall"
+
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/codec"
@@ -14,8 +16,8 @@ var (
 	PunchChunk     = Method[PunchChunkRequest, MutationReply]{ID: 0x0303, Name: "chunk.punch", Idempotent: true}
 	SyncChunks     = Method[SyncChunksRequest, SyncChunksReply]{ID: 0x0304, Name: "chunk.sync", Idempotent: true}
 	ChunkMap       = Method[ChunkRange, ChunkMapReply]{ID: 0x0305, Name: "chunk.map", Idempotent: true}
-	FileExtent     = Method[FileExtentRequest, FileExtentReply]{ID: 0x0306, Name: "chunk.extent", Idempotent: true}
-	TruncateFile   = Method[TruncateFileRequest, Empty]{ID: 0x0307, Name: "chunk.trim", Idempotent: true}
+	FileExtent     = Method[FileChunks, FileExtentReply]{ID: 0x0306, Name: "chunk.extent", Idempotent: true}
+	FenceFile      = Method[FenceFileRequest, FileExtentReply]{ID: 0x0307, Name: "chunk.fence", Idempotent: true}
 	RemoveFiles    = Method[RemoveFilesRequest, Empty]{ID: 0x0308, Name: "chunk.remove", Idempotent: true}
 	Replicate      = Method[ReplicateRequest, ReplicateReply]{ID: 0x0309, Name: "chunk.replicate"}
 	ListChunks     = Method[ListChunksRequest, ListChunksReply]{ID: 0x030b, Name: "chunk.list", Idempotent: true}
@@ -109,6 +111,7 @@ func (m *MutationReply) Code(c *codec.Coder) { codec.Uint(c, &m.SeqFloor) }
 type WriteChunkRequest struct {
 	ChunkAddr
 	RequestID chunkstore.RequestID
+	Token     uint64 // fencing token: the generation of the write delegation
 	Off       int64
 }
 
@@ -116,6 +119,7 @@ type WriteChunkRequest struct {
 func (m *WriteChunkRequest) Code(c *codec.Coder) {
 	m.ChunkAddr.Code(c)
 	m.RequestID.Code(c)
+	codec.Uint(c, &m.Token)
 	codec.Int(c, &m.Off)
 }
 
@@ -123,6 +127,7 @@ func (m *WriteChunkRequest) Code(c *codec.Coder) {
 type PunchChunkRequest struct {
 	ChunkAddr
 	RequestID chunkstore.RequestID
+	Token     uint64 // fencing token: the generation of the write delegation
 	Off, Len  int64
 }
 
@@ -130,6 +135,7 @@ type PunchChunkRequest struct {
 func (m *PunchChunkRequest) Code(c *codec.Coder) {
 	m.ChunkAddr.Code(c)
 	m.RequestID.Code(c)
+	codec.Uint(c, &m.Token)
 	codec.Int(c, &m.Off)
 	codec.Int(c, &m.Len)
 }
@@ -143,6 +149,7 @@ type CopyChunkRequest struct {
 	To        ChunkAddr
 	ToOff     int64
 	RequestID chunkstore.RequestID // the copy also uses the next sequence number
+	Token     uint64               // fencing token: the generation of the write delegation
 }
 
 // Code implements [codec.Message].
@@ -153,6 +160,7 @@ func (m *CopyChunkRequest) Code(c *codec.Coder) {
 	m.To.Code(c)
 	codec.Int(c, &m.ToOff)
 	m.RequestID.Code(c)
+	codec.Uint(c, &m.Token)
 }
 
 // SyncChunksRequest makes all writes that the target has acknowledged durable.
@@ -174,54 +182,65 @@ type ChunkMapReply struct{ Extents []chunkstore.Extent }
 // Code implements [codec.Message].
 func (m *ChunkMapReply) Code(c *codec.Coder) { codec.Messages(c, &m.Extents) }
 
-// FileExtentRequest requests a summary of a file's chunks on one target.
-type FileExtentRequest struct {
+// ErrFenced rejects a mutation whose fencing token is obsolete. No attempt of it has been applied,
+// and none will be.
+const ErrFenced = syscall.EKEYREVOKED
+
+// FileChunks selects the chunks of a file in the placement groups that Target heads at Epoch.
+type FileChunks struct {
 	Target placement.TargetID
+	Epoch  placement.Epoch
 	Ino    posix.Ino
-	Ignore placement.GroupSet // placement groups whose replicas on this target may be stale
+	Layout placement.Layout
+	Groups placement.GroupSet
 }
 
 // Code implements [codec.Message].
-func (m *FileExtentRequest) Code(c *codec.Coder) {
+func (m *FileChunks) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Target)
+	codec.Uint(c, &m.Epoch)
 	codec.Uint(c, &m.Ino)
-	for i := range m.Ignore {
-		codec.Uint(c, &m.Ignore[i])
+	m.Layout.Code(c)
+	for i := range m.Groups {
+		codec.Uint(c, &m.Groups[i])
 	}
 }
 
-// FileExtentReply summarizes a file's chunks on a target. It is zero if there are none.
+// FileExtentReply summarizes chunks of a file. It is zero if there are none.
 type FileExtentReply struct {
-	Last   chunkstore.Info // the chunk with the highest index
-	Bytes  int64           // total allocated bytes
-	Mtime  posix.Time      // latest modification time
-	Chunks int64
+	End   int64      // file offset past the last byte
+	Bytes int64      // total allocated bytes
+	Mtime posix.Time // latest modification time
+}
+
+// Add merges the summary of other chunks into m.
+func (m *FileExtentReply) Add(o FileExtentReply) {
+	m.End, m.Bytes, m.Mtime = max(m.End, o.End), m.Bytes+o.Bytes, max(m.Mtime, o.Mtime)
 }
 
 // Code implements [codec.Message].
 func (m *FileExtentReply) Code(c *codec.Coder) {
-	m.Last.Code(c)
+	codec.Int(c, &m.End)
 	codec.Int(c, &m.Bytes)
 	codec.Int(c, &m.Mtime)
-	codec.Int(c, &m.Chunks)
 }
 
-// TruncateFileRequest discards a file's data past Size bytes. Only the metadata leader sends it.
-type TruncateFileRequest struct {
-	Target placement.TargetID
-	Epoch  placement.Epoch // epoch of the map that determines the chain heads
-	Ino    posix.Ino
-	Size   int64
-	Layout placement.Layout
+// FenceFileRequest makes a target drain and then reject a file's mutations with tokens below Token.
+// It then either discards the data past Size bytes or summarizes the chunks. Only the metadata
+// leader sends it.
+type FenceFileRequest struct {
+	FileChunks
+	Token    uint64
+	Size     int64
+	Truncate bool
 }
 
 // Code implements [codec.Message].
-func (m *TruncateFileRequest) Code(c *codec.Coder) {
-	codec.Uint(c, &m.Target)
-	codec.Uint(c, &m.Epoch)
-	codec.Uint(c, &m.Ino)
+func (m *FenceFileRequest) Code(c *codec.Coder) {
+	m.FileChunks.Code(c)
+	codec.Uint(c, &m.Token)
 	codec.Int(c, &m.Size)
-	m.Layout.Code(c)
+	c.Bool(&m.Truncate)
 }
 
 // RemoveFilesRequest deletes all chunks of deleted files. Only the metadata leader sends it.

@@ -24,6 +24,10 @@ type Recall struct {
 	Name string // empty to recall only the attributes
 	// Delegation recalls the session's directory delegation because another client needs access.
 	Delegation bool
+	// Grant, if nonzero, recalls the write delegation with that ID. The session commits a write report
+	// before it acknowledges. With ReportOnly it may keep the delegation.
+	Grant      uint64
+	ReportOnly bool
 }
 
 // DelegationTTL is how long a session's delegations stay valid, measured from the time it sent its
@@ -35,7 +39,8 @@ func (m *Recall) Code(c *codec.Coder) {
 	codec.Uint(c, &m.ID)
 	codec.Uint(c, &m.Ino)
 	c.String(&m.Name)
-	c.Bool(&m.Delegation)
+	c.Bits(&m.Delegation, &m.ReportOnly)
+	codec.Uint(c, &m.Grant)
 }
 
 // RecallsRequest polls for recalls with IDs greater than After.

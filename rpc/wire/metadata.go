@@ -40,7 +40,18 @@ type LookupRequest struct {
 	Cached   bool       // allow any node to respond from its metadata cache
 	// Lease requests a lease on the result. Session must be polling Recalls, and At must be an
 	// inode or a single name in a directory.
-	Lease bool
+	Lease   bool
+	OpenSeq uint64 // with Open: orders this open against the closes in keep-alives
+	AttrOptions
+}
+
+// AttrOptions selects how the leader obtains the attributes of a file that is being written.
+type AttrOptions struct {
+	// Exact fails the request if the size cannot be recovered or the data may have been collected.
+	// Without it, the last committed attributes are returned.
+	Exact         bool
+	SkipBlocks    bool  // Blocks may be out of date
+	CountBlocksTo int64 // if nonzero, the caller has unreported allocations below this byte offset
 }
 
 // Code implements [codec.Message].
@@ -52,7 +63,9 @@ func (m *LookupRequest) Code(c *codec.Coder) {
 	c.Bool(&m.Open)
 	codec.Uint(c, &m.Session)
 	c.Bool(&m.Cached)
-	c.Bool(&m.Lease)
+	c.Bits(&m.Lease, &m.Exact, &m.SkipBlocks)
+	codec.Uint(c, &m.OpenSeq)
+	codec.Int(c, &m.CountBlocksTo)
 }
 
 // LookupReply describes the resolved inode. Attr.Ino is 0 for a leased negative dentry.
@@ -180,6 +193,7 @@ type KeepAliveRequest struct {
 	Term    uint64 // term from the previous reply
 	Opened  []posix.Ino
 	Closed  []posix.Ino
+	OpenSeq uint64  // Closed applies only to opens numbered below this
 	Usage   []Usage // since the last call
 	Caches  []CacheUsage
 }
@@ -237,6 +251,7 @@ func (m *KeepAliveRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Term)
 	codec.Slice(c, &m.Opened, codec.Uint[posix.Ino])
 	codec.Slice(c, &m.Closed, codec.Uint[posix.Ino])
+	codec.Uint(c, &m.OpenSeq)
 	codec.Messages(c, &m.Usage)
 	codec.Messages(c, &m.Caches)
 }

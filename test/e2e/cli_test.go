@@ -77,6 +77,10 @@ func parseJSON(t *testing.T, doc string, v any) {
 }
 
 func TestFileCommands(t *testing.T) {
+	owner := "12:34"
+	if os.Getuid() != 0 { // only root can give files away
+		owner = fmt.Sprintf("%d:%d", os.Getuid(), os.Getgid())
+	}
 	c := Up(t, 1)
 	dir := t.TempDir()
 	for _, step := range []struct{ args, want string }{ // want is stdout, or ": " followed by the error
@@ -109,7 +113,7 @@ func TestFileCommands(t *testing.T) {
 		{"cat /a/link", ": cannot open '/a/link': No such file or directory"},
 		{"cat /a", ": cannot read '/a': Is a directory"},
 		{"chmod -R u=rwX,go= /a", ""},
-		{"chown 12:34 /a/hard", ""},
+		{"chown " + owner + " /a/hard", ""},
 		{"find /a -name hard -type f -newer 2000-01-01", "/a/hard\n"},
 		{"cp /a/hard /a/copy", ""},
 		{"cp /a /x", ": -r not specified; omitting directory '/a'"},

@@ -21,7 +21,7 @@ func TestDumpAndLoad(t *testing.T) {
 	c := Up(t, 3)
 	dir := t.TempDir()
 	sh(t, dir, `mkdir -p src/a/b; cd src; for i in $(seq 40); do head -c 30000 /dev/urandom >a/$i; done; head -c 9000000 /dev/urandom >large
-		ln a/1 a/b/one; ln -s ../1 a/b/link; truncate -s 9M sparse; echo end >>sparse; chmod 600 a/2; chown 5:6 a/3`)
+		ln a/1 a/b/one; ln -s ../1 a/b/link; truncate -s 9M sparse; echo end >>sparse; chmod 600 a/2; [ "$(id -u)" != 0 ] || chown 5:6 a/3`)
 	c.Run("sync", dir+"/src", ":/src")
 	want := sh(t, dir+"/src", listTreeScript)
 

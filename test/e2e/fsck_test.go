@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/binary"
 	"hash/crc32"
+	"math"
 	"os"
 	"slices"
 	"strings"
@@ -238,9 +239,10 @@ func deleteReplicas(t *testing.T, c *Cluster, node int, ino posix.Ino) {
 func countChunks(t *testing.T, c *Cluster, node int, ino posix.Ino) (n int64) {
 	t.Helper()
 	withTarget(t, c, node, func(ctx context.Context, r *rpc.Client, target placement.TargetID) error {
-		reply, err := rpc.Call(ctx, r, c.Servers[node], wire.FileExtent, &wire.FileExtentRequest{Target: target, Ino: ino})
+		const all = math.MaxUint64
+		reply, err := rpc.Call(ctx, r, c.Servers[node], wire.FileExtent, &wire.FileChunks{Target: target, Ino: ino, Groups: placement.GroupSet{all, all, all, all}})
 		if err == nil {
-			n = reply.Chunks
+			n = reply.End
 		}
 		return err
 	})

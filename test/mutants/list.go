@@ -178,13 +178,13 @@ var mutants = []mutant{
 	},
 	{
 		"a truncation is not flushed", "metadata/server/filedata.go",
-		"if err == nil { // sync first", "if false { //",
+		"range m.Members(span)", "range m.Members(span)[:0]",
 		"./test/chaos", "TestTruncateIsDurable",
 	},
 	{
-		"stale chunks of a rejoined node count toward the file size", "metadata/server/filedata.go",
-		", Ignore: m.UnservedGroups(t.ID, l.Replicas)", "",
-		"./test/chaos", "TestTruncateIsDurable",
+		"targets accept obsolete fencing tokens", "chunkstore/server/fence.go",
+		"case token < f.floor:", "case false:",
+		"./client", "TestLateFenceHasNoEffect",
 	},
 	{
 		"fsync does not wait for a concurrent flush", "internal/volume/sync.go",

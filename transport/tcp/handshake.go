@@ -10,8 +10,8 @@ import (
 
 // Range of supported protocol versions.
 const (
-	minVersion = 2
-	maxVersion = 2
+	minVersion = 3
+	maxVersion = 3
 )
 
 // Services that a client can request.

@@ -79,17 +79,6 @@ func (s *GroupSet) Add(g int) { s[g/64] |= 1 << (g % 64) }
 // Has reports whether a group is in the set.
 func (s *GroupSet) Has(g int) bool { return s[g/64]&(1<<(g%64)) != 0 }
 
-// UnservedGroups returns the groups that target id does not serve in the pool with the given
-// replication factor.
-func (m *Map) UnservedGroups(id TargetID, replicas uint8) (s GroupSet) {
-	for g := range m.Pools[replicas-1] {
-		if !slices.Contains(m.Pools[replicas-1][g].Serving, id) {
-			s.Add(g)
-		}
-	}
-	return s
-}
-
 // TargetState is the availability of a target.
 type TargetState uint8
 

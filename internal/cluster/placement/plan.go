@@ -229,16 +229,6 @@ func (m *Map) OnlineReplicas(c *Chain) (n int) {
 	return n
 }
 
-// MustQuery reports whether a whole-file operation with the given replication factor must include
-// target id. A target can be skipped only if it is offline and every chain it serves has another
-// online replica.
-func (m *Map) MustQuery(id TargetID, replicas uint8) bool {
-	if t, _ := m.Target(id); t.State.Online() {
-		return true
-	}
-	return slices.ContainsFunc(m.Pools[replicas-1], func(c Chain) bool { return slices.Contains(c.Serving, id) && m.OnlineReplicas(&c) == 0 })
-}
-
 // CountSoleReplicas returns the number of chains served only by targets in ids, in the pools with
 // the given replication factors.
 func (m *Map) CountSoleReplicas(ids []TargetID, replicas []uint8) (n int) {

@@ -138,8 +138,8 @@ func TestWritableLayout(t *testing.T) {
 	}
 }
 
-// TestMustQuery checks that a down target is required unless online replicas cover all its chains.
-func TestMustQuery(t *testing.T) {
+// TestAvailable checks that a file needs a down target unless online replicas cover its chains.
+func TestAvailable(t *testing.T) {
 	m := &Map{Targets: makeTargets(3, 1)}
 	for i := range m.Pools {
 		for _, c := range Balance(nil, m.Targets, i+1) {
@@ -151,8 +151,8 @@ func TestMustQuery(t *testing.T) {
 			m.Targets[down-1].State = Down
 		}
 		for i, needs := range want {
-			if got := m.MustQuery(1, uint8(i+1)); got != needs {
-				t.Errorf("%d targets down, %d replicas: MustQuery = %v", down, i+1, got)
+			if got := m.Available(Span{Layout: Layout{ChunkBytes: 1, Replicas: uint8(i + 1)}, End: Groups}); got == (needs && down > 0) {
+				t.Errorf("%d targets down, %d replicas: Available = %v", down, i+1, got)
 			}
 		}
 	}

@@ -1,0 +1,74 @@
+package placement
+
+import (
+	"iter"
+	"slices"
+
+	"github.com/benchfs/benchfs/internal/posix"
+)
+
+// Span is the byte range [Off, End) of a file. It limits an operation on the file to the chains
+// that store that range.
+type Span struct {
+	Ino      posix.Ino
+	Layout   Layout
+	Off, End int64
+}
+
+// Chains yields each placement group that s touches, once, with its chain.
+func (m *Map) Chains(s Span) iter.Seq2[int, *Chain] {
+	return func(yield func(int, *Chain) bool) {
+		if s.Off >= s.End || !s.Layout.Valid() || len(m.Pools[s.Layout.Replicas-1]) != Groups {
+			return
+		}
+		chunk := uint64(s.Layout.ChunkBytes)
+		first, last := uint64(s.Off)/chunk, uint64(s.End-1)/chunk
+		for i := first; i <= min(last, first+Groups-1); i++ {
+			if g := Group(s.Ino, i); !yield(g, &m.Pools[s.Layout.Replicas-1][g]) {
+				return
+			}
+		}
+	}
+}
+
+// Available reports whether every chain of s has an online replica.
+func (m *Map) Available(s Span) bool {
+	for _, c := range m.Chains(s) {
+		if m.OnlineReplicas(c) == 0 {
+			return false
+		}
+	}
+	return true
+}
+
+// ChangedSince reports whether a chain of s has changed after epoch e.
+func (m *Map) ChangedSince(s Span, e Epoch) bool {
+	for _, c := range m.Chains(s) {
+		if c.Epoch > e {
+			return true
+		}
+	}
+	return false
+}
+
+// Heads returns the heads of the chains of s, each with the groups of s that it heads.
+func (m *Map) Heads(s Span) map[TargetID]GroupSet {
+	heads := map[TargetID]GroupSet{}
+	for g, c := range m.Chains(s) {
+		if len(c.Serving) > 0 {
+			set := heads[c.Serving[0]]
+			set.Add(g)
+			heads[c.Serving[0]] = set
+		}
+	}
+	return heads
+}
+
+// Members returns the serving and syncing members of the chains of s, sorted.
+func (m *Map) Members(s Span) (ids []TargetID) {
+	for _, c := range m.Chains(s) {
+		ids = append(append(ids, c.Serving...), c.Syncing...)
+	}
+	slices.Sort(ids)
+	return slices.Compact(ids)
+}

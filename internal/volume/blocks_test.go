@@ -1,0 +1,61 @@
+package volume
+
+import (
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/metadata/command"
+)
+
+// TestSpansMatchBitmap compares the set of ranges with a plain array of sectors.
+func TestSpansMatchBitmap(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		var s spans
+		var used [200]bool
+		for range rapid.IntRange(1, 60).Draw(t, "writes") {
+			lo := rapid.Int64Range(0, 199).Draw(t, "lo")
+			hi := rapid.Int64Range(lo, min(lo+30, 200)).Draw(t, "hi")
+			want := int64(0)
+			for i := lo; i < hi; i++ {
+				if !used[i] {
+					used[i] = true
+					want++
+				}
+			}
+			if got := s.add(lo, hi); got != want {
+				t.Fatalf("add(%d, %d) = %d, want %d", lo, hi, got, want)
+			}
+			for i := range s {
+				if s[i][0] >= s[i][1] || i > 0 && s[i-1][1] >= s[i][0] {
+					t.Fatalf("ranges out of order: %v", s)
+				}
+			}
+		}
+	})
+}
+
+func TestBlockCounter(t *testing.T) {
+	tests := []struct {
+		name   string
+		grant  command.Grant
+		writes [][2]int64
+		want   int64
+	}{
+		{"sectors shared by writes count once", command.Grant{Exclusive: true, Dense: true}, [][2]int64{{0, 100}, {100, 5100}}, 16},
+		{"write after a hole", command.Grant{Exclusive: true, Dense: true, Size: 1}, [][2]int64{{1 << 20, 1<<20 + 1}}, 16},
+		{"file with holes", command.Grant{Exclusive: true, Size: 8192}, [][2]int64{{4096, 4106}}, -1},
+		{"shared overwrite", command.Grant{Dense: true, Size: 8192}, [][2]int64{{4096, 8192}}, 0},
+		{"shared growth", command.Grant{Dense: true, Size: 8192}, [][2]int64{{8192, 8193}}, -1},
+	}
+	for _, tt := range tests {
+		c := newBlockCounter(placement.Layout{ChunkBytes: 1 << 20}, tt.grant)
+		for _, w := range tt.writes {
+			c.add(w[0], w[1], false)
+		}
+		if got := c.total(); got != tt.want {
+			t.Errorf("%s: %d blocks, want %d", tt.name, got, tt.want)
+		}
+	}
+}

@@ -1,0 +1,187 @@
+package volume
+
+import (
+	"context"
+	"errors"
+	"math"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+const allOps = 1 << 30
+
+// mutation is one attempt to modify a file's chunks under a write delegation.
+type mutation struct {
+	w     *writer
+	grant command.Grant
+	eof   int64       // file size at the start; exact for an append
+	sent  atomic.Bool // a request may have been applied
+}
+
+// modify calls fn under a write delegation that satisfies need. If the delegation is revoked
+// meanwhile, it calls fn again with a new one, and fn must resume after the part that it recorded.
+func (h *Handle) modify(ctx context.Context, need command.AcquireWrite, fn func(*mutation) error) error {
+	weight := int64(1)
+	if need.Append > 0 {
+		weight = allOps
+	}
+	if err := h.binding.Load().s.ensureLease(ctx); err != nil && err != errSessionEnded {
+		return err
+	}
+	return h.withBinding(ctx, func(b *binding) error {
+		w := b.w
+		if !w.retain() {
+			return ErrClosed
+		}
+		defer func() {
+			if w.release(0) {
+				b.s.reports.add(w)
+			}
+		}()
+		if err := w.ops.Acquire(ctx, weight); err != nil {
+			return err
+		}
+		defer w.ops.Release(weight)
+		for r := newRetry(h.v.cfg.Timeout); ; {
+			m, err := h.beginMutation(ctx, w, need)
+			if err != nil {
+				return err
+			}
+			err = fn(m)
+			if m.end(err); !IsErrno(err, wire.ErrFenced) {
+				return err
+			}
+			if err := r.followRedirect(ctx, errors.New("write delegation revoked")); err != nil {
+				return err
+			}
+		}
+	})
+}
+
+// beginMutation starts a mutation, acquiring a delegation and clearing privileges as necessary.
+func (h *Handle) beginMutation(ctx context.Context, w *writer, need command.AcquireWrite) (m *mutation, err error) {
+	for m = w.tryBegin(&need, nil); m == nil; {
+		if m, err = h.acquireWrite(ctx, w, need); err != nil {
+			return nil, err
+		}
+	}
+	if err := h.killPrivileges(ctx, w.s, h.cred); err != nil {
+		m.end(nil)
+		return nil, err
+	}
+	return m, nil
+}
+
+// acquireWrite requests a delegation. It returns nil if that turns out not to satisfy need.
+func (h *Handle) acquireWrite(ctx context.Context, w *writer, need command.AcquireWrite) (*mutation, error) {
+	if err := h.pending.wait(ctx, w.s); err != nil {
+		return nil, err
+	}
+	if err := w.finishAbort(ctx); err != nil {
+		return nil, err
+	}
+	select {
+	case w.acquiring <- struct{}{}:
+		defer func() { <-w.acquiring }()
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+	if m := w.tryBegin(&need, nil); m != nil {
+		return m, nil
+	}
+	cmd := &command.AcquireWrite{Ino: w.ino, End: need.End, Append: need.Append}
+	if need.Append > 0 {
+		w.mu.Lock()
+		if w.grant.ID > w.returned { // the leader may not know how far the file has grown
+			cmd.End = w.size + need.Append
+		}
+		w.mu.Unlock()
+		if cmd.End < 0 {
+			return nil, syscall.EFBIG
+		}
+	}
+	res, err := w.s.mutate(ctx, h.cred, cmd)
+	if errors.Is(err, errSessionEnded) {
+		return nil, errSessionEnded // whether it was granted no longer matters
+	} else if err != nil {
+		return nil, err
+	}
+	h.f.setid.Store(res.Attr.Mode&setidBits != 0)
+	h.f.hasCaps.Store(res.HasCaps)
+	return w.tryBegin(&need, &res), nil
+}
+
+// tryBegin starts a mutation if the delegation satisfies need. granted, if not nil, is installed in
+// the same step, so that a recall cannot take it away unused.
+func (w *writer) tryBegin(need *command.AcquireWrite, granted *command.Result) *mutation {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if granted != nil {
+		w.observeLocked(&granted.Attr)
+		w.adoptLocked(granted.Grant)
+	}
+	g := w.grant
+	if g.ID <= w.returned || w.aborted || need.End > g.Limit || need.Append > 0 && (!g.Exclusive || need.Append > g.Limit-w.size) {
+		return nil
+	}
+	w.active++
+	return &mutation{w: w, grant: g, eof: w.size}
+}
+
+// finishAbort returns once the leader knows of a failed mutation, if there was one.
+func (w *writer) finishAbort(ctx context.Context) error {
+	w.mu.Lock()
+	aborted, id := w.aborted, w.grant.ID
+	w.mu.Unlock()
+	if !aborted {
+		return nil
+	}
+	if err := w.drain(ctx, id); err != nil {
+		return err
+	}
+	return w.s.awaitBatch(ctx, w.s.reports.add(w))
+}
+
+// record makes a completed change of the bytes [off, end) visible in the file's attributes. If
+// sparse is set, the range may contain holes.
+func (m *mutation) record(off, end int64, sparse bool) {
+	w := m.w
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if m.grant.Generation != w.grant.Generation {
+		return // size recovery has found it on the targets
+	}
+	w.size, w.end = max(w.size, end), max(w.end, end)
+	w.blocks.add(off, end, sparse)
+	w.lastUsed = time.Now()
+	w.mtime = max(posix.TimeOf(w.lastUsed), w.ctime+1, w.mtime) // in case this clock is slow
+	w.writeVersion, w.unreported, w.cleanAt = w.version, true, math.MaxUint64
+}
+
+// end finishes the mutation. A failed request may have left data past EOF or may still arrive, so
+// the file is then fenced before this client writes to it again.
+func (m *mutation) end(err error) {
+	w := m.w
+	w.mu.Lock()
+	switch {
+	case err == nil || m.grant.Generation != w.grant.Generation:
+	case IsErrno(err, wire.ErrFenced):
+		w.returned = max(w.returned, w.grant.ID)
+	case m.sent.Load():
+		w.aborted = true
+	}
+	if w.active--; w.active == 0 {
+		w.notifyLocked()
+	}
+	abort := w.aborted && w.active == 0
+	w.mu.Unlock()
+	if abort {
+		w.s.reports.add(w)
+		w.s.reports.aborts.Add(1)
+	}
+}

@@ -1,0 +1,132 @@
+package volume
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"syscall"
+
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// binding is a handle's registration in one session.
+type binding struct {
+	s *session
+	w *writer // nil for a read-only handle
+}
+
+var (
+	errLockLost = fmt.Errorf("session expired while it held a lock: %w", syscall.ESTALE)
+	errUnlinked = fmt.Errorf("session expired and the file was deleted: %w", syscall.ESTALE)
+)
+
+// close ends the registration of a handle of ino.
+func (b *binding) close(ino posix.Ino) {
+	if b.w == nil {
+		b.s.readOpens.remove(ino)
+	} else if b.w.release(1) {
+		b.s.reports.add(b.w)
+	}
+}
+
+// bind returns the handle's binding. If its session has expired, bind reopens the file in a new one,
+// unless the file was deleted or the session had locked it.
+func (h *Handle) bind(ctx context.Context) (*binding, error) {
+	for {
+		old := h.binding.Load()
+		switch {
+		case h.closed.Load():
+			return nil, ErrClosed
+		case !old.s.ended.Load():
+			return old, nil
+		case old.s.mayHoldLocks(h.attr.Ino):
+			return nil, errLockLost
+		}
+		var next *binding
+		err := h.v.withSession(ctx, func(s *session) (err error) {
+			next, err = s.reclaim(ctx, h.attr.Ino, old.w != nil)
+			return err
+		})
+		if err != nil {
+			return nil, err
+		}
+		h.rebind.Lock()
+		if h.closed.Load() || !h.binding.CompareAndSwap(old, next) {
+			next.close(h.attr.Ino)
+		}
+		h.rebind.Unlock()
+	}
+}
+
+// reclaim reopens ino. Permissions were checked by the original open.
+func (s *session) reclaim(ctx context.Context, ino posix.Ino, write bool) (*binding, error) {
+	at := command.At{Dir: ino}
+	if write {
+		b, _, err := s.openWriter(ctx, &posix.Cred{}, &command.OpenWrite{At: at})
+		return b, err
+	}
+	r, err := s.openReader(ctx, &wire.LookupRequest{At: at})
+	if err != nil {
+		return nil, err
+	}
+	if r.Attr.Nlink == 0 { // a former leader may have collected its chunks
+		s.readOpens.remove(ino)
+		return nil, errUnlinked
+	}
+	return &binding{s: s}, nil
+}
+
+// withBinding calls fn, and again in a new session if it returns errSessionEnded. A call that began
+// under a lock on any file is not resumed, since another client may hold that lock by now.
+func (h *Handle) withBinding(ctx context.Context, fn func(*binding) error) error {
+	for {
+		b, err := h.bind(ctx)
+		if err != nil {
+			return err
+		}
+		if err = fn(b); err != errSessionEnded {
+			return err
+		}
+		if b.s.mayHoldLocks(0) {
+			return errLockLost
+		}
+	}
+}
+
+// openWriter applies a command that opens a file for writing.
+func (s *session) openWriter(ctx context.Context, cred *posix.Cred, cmd command.Command) (*binding, command.Result, error) {
+	s.startRecalls()
+	start := s.writers.clock.Load()
+	res, err := s.mutate(ctx, cred, cmd)
+	if err != nil {
+		return nil, res, err
+	}
+	if !res.Attr.Mode.IsRegular() {
+		return nil, res, syscall.ENXIO
+	}
+	b := &binding{s, s.writers.add(s, &res, start)}
+	if _, ok := s.overlay(ctx, &res.Attr, start); !ok && !res.Created {
+		if res.Attr, err = s.v.getSize(ctx, res.Attr.Ino); err != nil {
+			b.close(b.w.ino)
+			return nil, res, err
+		}
+	}
+	return b, res, nil
+}
+
+// openReader looks a file up and pins it until readOpens.remove is called.
+func (s *session) openReader(ctx context.Context, req *wire.LookupRequest) (*wire.LookupReply, error) {
+	open := s.readOpens.beginOpen()
+	defer s.readOpens.endOpen(open)
+	req.Open, req.OpenSeq, req.Session, req.AttrOptions = true, open.seq, s.id, sizeOnly
+	r, err := s.v.lookup(ctx, req)
+	if errors.Is(err, syscall.ESTALE) && !s.checkAlive(ctx) {
+		return nil, errSessionEnded
+	}
+	if err == nil {
+		s.readOpens.add(r.Attr.Ino, open)
+	}
+	return r, err
+}

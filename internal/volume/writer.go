@@ -1,0 +1,224 @@
+package volume
+
+import (
+	"context"
+	"math"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/semaphore"
+
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// idleWriterTime is how long a delegation must be unused for another client's stat to end it. Files
+// that are merely kept open then cost no further recalls.
+const idleWriterTime = time.Second
+
+// writer is a session's write delegation on one file, and the attributes that the session owns under
+// it. It lives from the first open for writing until the last close has been committed.
+type writer struct {
+	file
+	s          *session
+	born       uint64              // writerTable.clock at creation
+	refs       int                 // handles whose close is not committed; guarded by writerTable.mu
+	queued     *reportBatch        // guarded by reportQueue.mu
+	everQueued bool                // guarded by reportQueue.mu
+	ops        *semaphore.Weighted // an append takes all of it, other mutations one unit
+	acquiring  chan struct{}       // semaphore: one AcquireWrite at a time
+
+	mu       sync.Mutex
+	grant    command.Grant
+	returned uint64        // grants up to this ID must not be used for new mutations
+	aborted  bool          // a mutation failed, so this generation must not be used again
+	active   int           // mutations in progress
+	changed  chan struct{} // if not nil, closed when active reaches 0 or the grant changes
+	lastUsed time.Time
+	handles  int    // open handles, and calls that are using one
+	closes   uint32 // closed handles not yet reported
+
+	// The result of all completed mutations in the grant's generation.
+	size, end    int64 // known file size; highest offset written
+	blocks       blockCounter
+	mtime        posix.Time // 0 if the times were set explicitly since
+	writeVersion uint64     // version at the last mutation
+	unreported   bool
+	cleanAt      uint64 // first inode version that includes them; math.MaxUint64 until committed
+
+	version uint64     // latest inode version seen
+	ctime   posix.Time // latest ctime seen
+}
+
+// adoptLocked installs g if it is newer than the current grant.
+func (w *writer) adoptLocked(g command.Grant) {
+	if g.ID <= w.grant.ID {
+		return
+	}
+	if g.Generation != w.grant.Generation {
+		w.size, w.end, w.mtime, w.cleanAt, w.unreported, w.aborted = 0, 0, 0, 0, false, false
+	}
+	if g.Since != w.grant.Since {
+		w.blocks = newBlockCounter(w.layout, g)
+	}
+	w.grant, w.size, w.lastUsed = g, max(w.size, g.Size), time.Now()
+	w.notifyLocked()
+}
+
+func (w *writer) observeLocked(a *posix.Attr) {
+	w.version, w.ctime = max(w.version, a.Version), max(w.ctime, a.Ctime)
+}
+
+func (w *writer) notifyLocked() {
+	if w.changed != nil {
+		close(w.changed)
+		w.changed = nil
+	}
+}
+
+// drain waits until no mutation is in progress, or a grant newer than id has arrived.
+func (w *writer) drain(ctx context.Context, id uint64) error {
+	for {
+		w.mu.Lock()
+		if w.active == 0 || w.grant.ID > id {
+			w.mu.Unlock()
+			return nil
+		}
+		if w.changed == nil {
+			w.changed = make(chan struct{})
+		}
+		changed := w.changed
+		w.mu.Unlock()
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}
+
+// serveRecall commits the completed mutations and, if r demands it, returns the delegation. A report
+// alone does not wait for mutations in progress, which may be stuck on a dead node.
+func (w *writer) serveRecall(ctx context.Context, r *wire.Recall) error {
+	w.mu.Lock()
+	unknown := r.Grant > w.grant.ID
+	idle := !unknown && w.active == 0 && time.Since(w.lastUsed) > idleWriterTime
+	w.mu.Unlock()
+	if r.ReportOnly && !idle {
+		return w.flush(ctx)
+	}
+	if unknown { // the grant is on its way: let the mutation that requested it run first
+		select {
+		case w.acquiring <- struct{}{}:
+			<-w.acquiring
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	w.mu.Lock()
+	w.returned = max(w.returned, r.Grant)
+	w.mu.Unlock()
+	if !r.ReportOnly {
+		if err := w.drain(ctx, r.Grant); err != nil {
+			return err
+		}
+	}
+	return w.s.awaitBatch(ctx, w.s.reports.add(w))
+}
+
+// flush returns once the size and times of all completed mutations are committed.
+func (w *writer) flush(ctx context.Context) error {
+	if w.isClean() {
+		return nil
+	}
+	return w.s.awaitBatch(ctx, w.s.reports.add(w))
+}
+
+func (w *writer) isClean() bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.cleanAt != math.MaxUint64
+}
+
+// takeReport returns the state to commit. Reports of one file must be sent one at a time, each
+// followed by finishReport.
+func (w *writer) takeReport() command.WriteReport {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	r := command.WriteReport{Ino: w.ino, Generation: w.grant.Generation, Closes: w.closes}
+	if w.unreported {
+		r.Modified, r.End, r.Blocks, r.Mtime, r.Version = true, w.end, w.blocks.total(), w.mtime, w.writeVersion
+	}
+	if w.handles == 0 {
+		w.returned = max(w.returned, w.grant.ID)
+	} else if r.Closes > 0 {
+		r.Closes-- // the last close would end the delegation under a call that still uses it
+	}
+	if w.active == 0 {
+		r.Return, r.Abort = w.returned, w.aborted
+	}
+	w.unreported, w.closes = false, w.closes-r.Closes
+	return r
+}
+
+// finishReport records that r was committed at the given version.
+func (w *writer) finishReport(r *command.WriteReport, version uint64) {
+	w.mu.Lock()
+	if r.Modified && !w.unreported && r.Generation == w.grant.Generation {
+		w.cleanAt = version
+	}
+	w.mu.Unlock()
+	w.s.writers.release(w, int(r.Closes))
+}
+
+// retain keeps the file open during a call. It returns false if all handles are closed.
+func (w *writer) retain() bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.handles == 0 {
+		return false
+	}
+	w.handles++
+	return true
+}
+
+// release undoes retain, or an open if closes is 1. It reports whether a report is due.
+func (w *writer) release(closes uint32) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.handles--
+	w.closes += closes
+	return closes > 0 || w.handles == 0
+}
+
+// overlay adds the mutations that a does not include yet. It returns false if a predates the current
+// generation. countTo is nonzero if the targets must count the blocks up to that offset.
+func (w *writer) overlay(a *posix.Attr) (countTo int64, ok bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.observeLocked(a)
+	if a.Generation != w.grant.Generation || a.Version >= w.cleanAt {
+		return 0, a.Generation >= w.grant.Generation
+	}
+	a.Size = max(a.Size, w.end)
+	if w.mtime != 0 {
+		a.UpdateMtime(w.mtime)
+	}
+	if blocks := w.blocks.total(); blocks > 0 {
+		a.Blocks = blocks
+	} else if blocks < 0 {
+		countTo = a.Size
+	}
+	return countTo, true
+}
+
+// recordSetMtime keeps earlier writes from overriding an mtime that this client has set.
+func (w *writer) recordSetMtime(a *posix.Attr) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.writeVersion < a.Version {
+		w.mtime = 0
+	}
+	w.observeLocked(a)
+}

@@ -1,0 +1,126 @@
+package state
+
+import (
+	"slices"
+
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+)
+
+// Holder is a session that holds a write delegation.
+type Holder struct {
+	Session uint64
+	command.Grant
+}
+
+// FileStatus describes what may make the committed attributes of a regular file out of date.
+type FileStatus struct {
+	Attr        posix.Attr
+	Data        placement.Span  // where it may have chunks, not counting unreported writes
+	Holders     []Holder        // they may have unreported writes
+	Fence       *placement.Span // range of the pending fence, or nil
+	Recover     bool            // the size is unknown until the fence has finished
+	BlocksStale bool            // only the targets know the block count
+	HasWriter   bool            // open for writing, with or without a delegation
+}
+
+// FileStatus returns the status of ino, or the zero value if it does not exist.
+func (s *State) FileStatus(ino posix.Ino) FileStatus {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	if n := s.inodes.get(ino); n != nil {
+		return s.fileStatus(n)
+	}
+	return FileStatus{}
+}
+
+func (t *tables) fileStatus(n *inode) FileStatus {
+	st := FileStatus{Attr: n.Attr, Data: n.dataSpan(), BlocksStale: n.flags&blocksStale != 0}
+	t.scanWriters(n.Ino, func(w writer) bool {
+		if st.HasWriter = true; w.grant.ID != 0 {
+			st.Holders = append(st.Holders, Holder{w.session, w.grant})
+		}
+		return true
+	})
+	if f, pending := t.fences.Get(fence{ino: n.Ino}); pending {
+		st.Fence, st.Recover = new(n.span(f.off, f.end)), f.recover
+	}
+	return st
+}
+
+// WriteConflict lists the reasons why a command on a regular file would fail with [ErrDelegated].
+type WriteConflict struct {
+	Ino         posix.Ino // 0 if the command cannot conflict with write delegations
+	Holders     []Holder  // they must return their delegations
+	Fence       bool      // the pending fence must finish
+	Unavailable bool      // the data to truncate has no online replica
+}
+
+// Blocks reports whether there is any conflict.
+func (c *WriteConflict) Blocks() bool { return len(c.Holders) > 0 || c.Fence || c.Unavailable }
+
+// WriteConflict returns the current conflicts of e. A retry of an applied command has none.
+func (s *State) WriteConflict(e *command.Entry) WriteConflict {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	c := s.writeConflict(&e.Header, e.Cmd)
+	if c.Ino != 0 && e.Session != 0 {
+		sess, live := s.sessions.Get(session{id: e.Session})
+		_, applied := s.results.Get(cachedResult{session: e.Session, seq: e.Seq})
+		if !live || applied || e.Seq != 0 && e.Seq <= sess.acked {
+			return WriteConflict{}
+		}
+	}
+	return c
+}
+
+func (t *tables) writeConflict(h *command.Header, cmd command.Command) WriteConflict {
+	n, newSize := t.findAffectedFile(&h.Cred, cmd)
+	if n == nil || !n.Mode.IsRegular() {
+		return WriteConflict{}
+	}
+	st := t.fileStatus(n)
+	c := WriteConflict{Ino: n.Ino, Holders: st.Holders}
+	if newSize >= 0 { // even the caller's own writes must be drained and reported
+		c.Fence, c.Unavailable = st.Fence != nil, !t.cluster.Available(n.truncatedSpan(newSize))
+		return c
+	}
+	m, acquires := cmd.(*command.AcquireWrite)
+	c.Fence = acquires && st.Fence != nil
+	c.Holders = slices.DeleteFunc(c.Holders, func(o Holder) bool {
+		return o.Session == h.Session || acquires && m.Append == 0 && !o.Exclusive
+	})
+	return c
+}
+
+// findAffectedFile returns the existing file whose size, times, privileges or delegations cmd would
+// change, or nil. newSize is negative unless cmd sets the size.
+func (t *tables) findAffectedFile(cred *posix.Cred, cmd command.Command) (n *inode, newSize int64) {
+	switch m := cmd.(type) {
+	case *command.AcquireWrite:
+		return t.inodes.get(m.Ino), -1
+	case *command.Create:
+		if m.Truncate && !m.Exclusive {
+			n, _ = t.findInode(m.At, m.NoFollow, cred)
+		}
+		return n, 0
+	case *command.OpenWrite:
+		if m.Truncate {
+			n, _ = t.findInode(m.At, m.NoFollow, cred)
+		}
+		return n, 0
+	case *command.SetAttr:
+		if m.Mask&(command.SetSize|command.SetMode|command.SetMtime|command.SetMtimeNow) != 0 {
+			n, _ = t.findInode(m.At, m.NoFollow, cred)
+		}
+		if m.Mask&command.SetSize != 0 {
+			return n, m.Size
+		}
+	case *command.SetXattr:
+		if m.Name == posix.XattrCapability {
+			n, _ = t.findInode(m.At, m.NoFollow, cred)
+		}
+	}
+	return n, -1
+}

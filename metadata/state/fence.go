@@ -1,0 +1,136 @@
+package state
+
+import (
+	"math"
+	"syscall"
+
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+)
+
+// maxWorkItems bounds the lists of background work returned to the leader in one call.
+const maxWorkItems = 10_000
+
+// fence is a change of a file's generation that the targets have not confirmed yet. No session can
+// write to the file until they have.
+type fence struct {
+	ino      posix.Ino
+	off, end int64 // byte range whose chains must confirm
+	revoked  bool  // obsolete writes may still be in flight
+	recover  bool  // extend the file to the data found, instead of discarding the data past EOF
+}
+
+// advanceGeneration makes all earlier chunk mutations of n obsolete. Generations are even; the odd
+// number below each is the token of the fence that introduces it.
+func (c *applier) advanceGeneration(n *inode) {
+	n.Generation = 2 * c.version
+	c.bumpVersion(n)
+}
+
+// truncate shrinks or extends a file that has no write delegation and no pending fence.
+func (c *applier) truncate(n *inode, size int64) {
+	if size < n.Size {
+		c.advanceGeneration(n)
+		if cut := n.truncatedSpan(size); cut.Off < cut.End {
+			c.fences.Set(fence{ino: n.Ino, off: cut.Off, end: cut.End})
+		}
+		c.setBlocksStale(n, size > 0 && !n.isDense())
+	}
+	c.setSize(n, size)
+	n.Blocks = min(n.Blocks, denseBlocks(size))
+	n.Mtime = c.now
+	c.clearPrivileges(n)
+	c.touchInode(n)
+	c.updateWriting(n)
+}
+
+// truncatedSpan returns the range that may hold data to discard if n is truncated to size.
+func (n *inode) truncatedSpan(size int64) placement.Span {
+	s := n.dataSpan()
+	s.Off, s.End = size, min(s.End, n.Size)
+	return s
+}
+
+// revokeGrants ends all write delegations on n without their holders' cooperation, and fences the
+// range they covered. recover must be set unless all acknowledged writes have been reported.
+func (c *applier) revokeGrants(n *inode, recover bool) {
+	// A grant is withheld from its holder while a fence is pending, so there is then nothing to
+	// recover, and the earlier fence keeps its kind.
+	f, pending := c.fences.Get(fence{ino: n.Ino})
+	if !pending {
+		f = fence{ino: n.Ino, recover: recover}
+	}
+	f.off, f.revoked = 0, true
+	c.updateWriters(n.Ino, func(w *writer) {
+		f.end = max(f.end, w.grant.Limit)
+		w.grant = command.Grant{}
+	})
+	c.fences.Set(f)
+	c.markHasData(n, f.end)
+	c.advanceGeneration(n)
+	c.setBlocksStale(n, recover || !n.isDense())
+	c.updateWriting(n)
+}
+
+func (c *applier) revokeWrites(m *command.RevokeWrites) command.Result {
+	if w, _ := c.writers.Get(writer{ino: m.Ino, session: m.Session}); w.grant.ID != 0 {
+		c.revokeGrants(c.inodes.edit(m.Ino), true)
+	}
+	return command.Result{}
+}
+
+func (c *applier) finishFence(m *command.FinishFence) command.Result {
+	f, pending := c.fences.Get(fence{ino: m.Ino})
+	n := c.inodes.edit(m.Ino)
+	if !pending || n.Generation != m.Generation {
+		return command.Result{}
+	}
+	if c.cluster.ChangedSince(n.span(f.off, f.end), m.Epoch) {
+		return fail(syscall.EAGAIN)
+	}
+	if f.recover {
+		c.setSize(n, max(n.Size, m.End))
+		if m.Mtime > n.Ctime { // otherwise it was reported, or the times were set afterwards
+			n.UpdateMtime(m.Mtime)
+		}
+	}
+	c.fences.Delete(f)
+	c.bumpVersion(n)
+	c.updateWriting(n)
+	return command.Result{}
+}
+
+// PendingFences returns up to 10,000 files whose fence is pending and whose chains are available.
+func (s *State) PendingFences() []posix.Ino { return s.listFences(false) }
+
+// PendingRevocations is like PendingFences, but omits plain truncations.
+func (s *State) PendingRevocations() []posix.Ino { return s.listFences(true) }
+
+func (s *State) listFences(revokedOnly bool) (inos []posix.Ino) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	s.fences.Scan(func(f fence) bool {
+		if (f.revoked || !revokedOnly) && s.cluster.Available(s.inodes.get(f.ino).span(f.off, f.end)) {
+			inos = append(inos, f.ino)
+		}
+		return len(inos) < maxWorkItems
+	})
+	return inos
+}
+
+// MinToken returns the lowest fencing token that may still modify the chunks of ino, according to
+// this replica. It has seen the start of every generation up to horizon.
+func (s *State) MinToken(ino posix.Ino) (token, horizon uint64) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	if n := s.inodes.get(ino); n != nil {
+		token = n.Generation
+		if _, pending := s.fences.Get(fence{ino: ino}); pending {
+			token--
+		}
+	} else if s.isDeleted(ino) {
+		token = math.MaxUint64
+	}
+	return token, 2 * s.version
+}
