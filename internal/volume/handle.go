@@ -329,6 +329,13 @@ func (h *Handle) WriteWithFlags(ctx context.Context, flag int, p []byte, off int
 		_, n, err = h.append(ctx, flag, p)
 		return n, err
 	}
+	return h.writeInOrder(ctx, flag, p, off, nil)
+}
+
+func (h *Handle) writeInOrder(ctx context.Context, flag int, p []byte, off int64, order *writeOrder) (n int, err error) {
+	if err := order.await(stageBegun, off); err != nil {
+		return 0, err
+	}
 	if err := h.checkOpen(h.writable()); err != nil {
 		return 0, err
 	}
@@ -340,7 +347,7 @@ func (h *Handle) WriteWithFlags(ctx context.Context, flag int, p []byte, off int
 		return 0, err
 	}
 	defer func() { b.end(0, n, err) }()
-	return h.write(ctx, flag, p, off) // does not wait for a pending create
+	return h.write(ctx, flag, p, off, order) // does not wait for a pending create
 }
 
 // beginWrite applies rate limits to a write of n bytes at off. It returns EDQUOT if a quota is
@@ -357,17 +364,22 @@ func (h *Handle) beginWrite(ctx context.Context, off int64, n int) (operation, e
 // through a mount; larger ones need the parallelism.
 const maxOrderedBytes = 1 << 20
 
-func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64) (n int, err error) {
+func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64, order *writeOrder) (n int, err error) {
 	if err := h.f.checkRange(len(p), off); err != nil || len(p) == 0 {
 		return 0, err
 	}
 	end := off + int64(len(p))
 	err = h.modify(ctx, command.AcquireWrite{End: end}, func(m *mutation) error {
+		order.advance(stageBegun, end)
 		at := off + int64(n)
 		done, err := h.v.write(ctx, m, h.f, p[n:], at, end > m.eof && len(p) <= maxOrderedBytes)
+		if err := order.await(stageRecorded, off); err != nil {
+			return err
+		}
 		if n += done; done > 0 {
 			m.record(at, at+int64(done), false)
 			h.f.recordWrite(at + int64(done))
+			order.advance(stageRecorded, at+int64(done))
 		}
 		return err
 	})

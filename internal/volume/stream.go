@@ -67,6 +67,7 @@ type stream struct {
 	ctx      context.Context
 	h        *Handle
 	base     int64 // file offset at which the stream starts
+	order    *writeOrder
 	progress *progress
 	slots    chan struct{} // semaphore that limits the buffers in use
 }
@@ -90,7 +91,7 @@ func (h *Handle) WriteFrom(ctx context.Context, r io.Reader, base int64) (n int6
 	if err := h.checkIO(ctx, h.writable()); err != nil {
 		return 0, nil, err
 	}
-	s := &stream{ctx: ctx, h: h, base: base, progress: newProgress(math.MaxInt), slots: make(chan struct{}, copyWindow)}
+	s := &stream{ctx: ctx, h: h, base: base, order: newWriteOrder(base), progress: newProgress(math.MaxInt), slots: make(chan struct{}, copyWindow)}
 	total := 0
 	for readErr == nil && s.progress.precedesFailure(total) {
 		s.slots <- struct{}{}
@@ -153,7 +154,9 @@ func (s *stream) sendBuffer(p *streamBuffer) {
 			return
 		}
 		p.mu.Unlock()
-		if n, err := s.h.WriteAt(s.ctx, p.buf.B[lo:hi], s.base+int64(p.off+lo)); err != nil {
+		off := s.base + int64(p.off+lo)
+		if n, err := s.h.writeInOrder(s.ctx, s.h.flag, p.buf.B[lo:hi], off, s.order); err != nil {
+			s.order.fail(off, err)
 			s.progress.failAt(p.off+lo+n, err)
 		}
 	}
