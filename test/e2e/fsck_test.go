@@ -22,6 +22,7 @@ import (
 
 // inodeRecord and dentryRecord are metadata snapshot records; see docs/formats.md.
 type inodeRecord struct {
+	chunks uint16
 	posix.Attr
 	chunkBytes, replicas, flags uint64
 }
@@ -31,6 +32,7 @@ func (r *inodeRecord) Code(c *codec.Coder) {
 	codec.Uint(c, &r.chunkBytes)
 	codec.Uint(c, &r.replicas)
 	codec.Uint(c, &r.flags)
+	codec.Uint(c, &r.chunks)
 }
 
 type dentryRecord struct {

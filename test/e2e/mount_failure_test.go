@@ -72,7 +72,7 @@ func TestDurabilityClasses(t *testing.T) {
 // descriptors and block on the paused mount.
 func TestMountSessionExpires(t *testing.T) {
 	e2e.NeedMount(t)
-	c := e2e.Up(t, 1)
+	c := e2e.Up(t, 1, "BENCHFS_CLUSTER_SESSION_TIMEOUT=5s")
 	local, remote := c.MountForeground(), c.MountForeground()
 	open := func(m *e2e.Mount, name string) *os.File {
 		t.Helper()
