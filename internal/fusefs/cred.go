@@ -50,6 +50,7 @@ func (f *FS) approve(c *posix.Cred, ino posix.Ino) {
 // recordAttr remembers attributes that are sent to the kernel. chowned is set in the response to a
 // chown(2), which the kernel always applies, and serializes with other attribute changes.
 func (f *FS) recordAttr(a *posix.Attr, chowned bool) {
+	f.twins.truncate(a.Ino, a.Size)
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	n, known := f.inodes[a.Ino]
@@ -58,6 +59,9 @@ func (f *FS) recordAttr(a *posix.Attr, chowned bool) {
 	}
 	if n.attr.Ino != 0 && !chowned && (n.attr.UID != a.UID || n.attr.GID != a.GID) {
 		n.ownerUncertain = true
+	}
+	if n.attr.Ino == 0 || a.Size < n.minSize {
+		n.minSize = a.Size
 	}
 	n.attr = *a
 	f.inodes[a.Ino] = n

@@ -112,12 +112,20 @@ func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fu
 // registerHandle assigns a FUSE file handle to h and selects the kernel's caching mode for it.
 func (f *FS) registerHandle(h *volume.Handle, flags int, out *fuse.OpenOut) {
 	a := h.OpenAttr()
+	if flags&syscall.O_ACCMODE == os.O_RDWR {
+		f.twins.addOpens(a.Ino, 1)
+	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.lastHandle++
 	f.files[f.lastHandle] = h
 	out.Fh = f.lastHandle
 	n := f.inodes[a.Ino]
+	if n.opens++; flags&os.O_TRUNC != 0 {
+		n.minSize = 0
+		n.truncOpens++
+	}
+	f.inodes[a.Ino] = n
 	writes := flags&syscall.O_ACCMODE != os.O_RDONLY
 	// The page cache splits writes at page boundaries, which would break append atomicity.
 	directFlags := syscall.O_DIRECT | os.O_APPEND
@@ -135,7 +143,7 @@ func (f *FS) registerHandle(h *volume.Handle, flags int, out *fuse.OpenOut) {
 		status = zones.Miss
 	}
 	f.dataStats.Record(status, a.Size)
-	n.dataVersion = a.Version
+	n.dataVersion, n.usesPageCache = a.Version, true
 	f.inodes[a.Ino] = n
 }
 
@@ -149,11 +157,18 @@ func (f *FS) handle(fh uint64) *volume.Handle {
 func (f *FS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadResult, fuse.Status) {
 	ctx, done := f.requestContext(cancel, in.Pid)
 	defer done()
+	paged := in.ReadFlags&fuse.READ_LOCKOWNER == 0
+	if paged {
+		f.editInode(posix.Ino(in.NodeId), func(n *kernelInode) { n.usesPageCache = true })
+	}
 	data := bufpool.Get(min(int(in.Size), len(buf))) // direct I/O into huge pages is faster than into buf
 	n, err := f.handle(in.Fh).ReadAt(ctx, data.B, int64(in.Offset))
+	if paged {
+		f.recordPageRead(in, data.B[:n])
+	}
 	// The page cache, whose reads carry no lock owner, treats a short read as EOF. Return the error
 	// instead; it then retries page by page.
-	if err = ignoreEOF(err); n == 0 || err != nil && in.ReadFlags&fuse.READ_LOCKOWNER == 0 {
+	if err = ignoreEOF(err); n == 0 || err != nil && paged {
 		data.Release()
 		if err != nil {
 			return nil, f.toStatus("read", in.NodeId, err) // go-fuse ignores the status if there is a result
@@ -194,7 +209,7 @@ func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint3
 	if err := f.killPrivileges(ctx, &in.InHeader, in.Fh, in.WriteFlags&fuse.WRITE_KILL_SUIDGID != 0); err != nil {
 		return 0, f.toStatus("write", in.NodeId, err)
 	}
-	n, err := f.handle(in.Fh).WriteWithFlags(ctx, flag, data, int64(in.Offset))
+	n, err := f.writeData(ctx, in, data)
 	if appends && errors.Is(err, context.Canceled) {
 		err = errAppendInterrupted
 	}
@@ -205,6 +220,24 @@ func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint3
 		return 0, f.toStatus("write", in.NodeId, err)
 	}
 	return uint32(n), fuse.OK
+}
+
+// writeData performs a writeback, an append or a positioned write.
+func (f *FS) writeData(ctx context.Context, in *fuse.WriteIn, data []byte) (n int, err error) {
+	ino, off := posix.Ino(in.NodeId), int64(in.Offset)
+	if in.WriteFlags&fuse.WRITE_CACHE != 0 {
+		return f.writeBack(ctx, in, data)
+	}
+	f.twins.drop(ino, off, int64(len(data)))
+	if in.Flags&syscall.O_APPEND != 0 {
+		n, err = f.appendData(ctx, in, data)
+	} else {
+		n, err = f.handle(in.Fh).WriteWithFlags(ctx, int(in.Flags), data, off)
+	}
+	if err == nil && in.Flags&syscall.O_DIRECT == 0 { // direct I/O may complete out of order
+		f.raiseMinSize(f.handle(in.Fh), off+int64(n))
+	}
+	return n, err
 }
 
 // killPrivileges clears a file's setuid and setgid privileges if the kernel requests it. It uses
@@ -249,12 +282,22 @@ func (f *FS) Release(_ <-chan struct{}, in *fuse.ReleaseIn) {
 	h := f.files[in.Fh]
 	delete(f.files, in.Fh)
 	f.mu.Unlock()
+	if h.Flags()&syscall.O_ACCMODE == os.O_RDWR {
+		f.twins.addOpens(h.Ino(), -1)
+	}
+	f.editInode(h.Ino(), func(n *kernelInode) {
+		if n.opens--; h.Flags()&os.O_TRUNC != 0 {
+			n.truncOpens--
+		}
+		n.usesPageCache = n.usesPageCache && n.opens > 0
+	})
 	h.ReleaseLocks()                              // the kernel does not unlock flock(2) and OFD locks
 	_ = f.toStatus("close", in.NodeId, h.Close()) // RELEASE cannot return an error
 }
 
 // truncate sets a file's size, through its handle if the request has one.
 func (f *FS) truncate(ctx context.Context, in *fuse.SetAttrIn, cred *posix.Cred) error {
+	f.cfg.Volume.EndAppend(posix.Ino(in.NodeId)) // the kernel holds the inode lock
 	if in.Valid&fuse.FATTR_FH != 0 {
 		if h := f.handle(in.Fh); h != nil {
 			if err := f.killPrivileges(ctx, &in.InHeader, in.Fh, in.Valid&fuse.FATTR_KILL_SUIDGID != 0); err != nil {

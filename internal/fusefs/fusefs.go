@@ -10,7 +10,8 @@
 //	internal/replication  Target.Mutate applies it on every replica
 //	chunkstore/extent     Store.WriteAt writes the sectors and the journal record
 //
-// Request handlers are in files.go and ranges.go (file I/O), namespace.go (names and attributes),
+// Request handlers are in files.go, append.go, writeback.go and ranges.go (file I/O),
+// namespace.go and stale.go (names and attributes), cred.go (permissions),
 // dirs.go and locks.go. leases.go and dentries.go keep the kernel's caches coherent, dircache.go
 // saves RPCs during creates, and interrupts.go handles signals. Mounting is in mount.go and
 // fusermount.go.
@@ -82,6 +83,7 @@ type FS struct {
 	dirCache   dirCache
 	dentries   dentryTracker
 	retries    staleRetries
+	twins      twinTable
 	interrupts interruptWatcher
 
 	mu         sync.Mutex
@@ -103,6 +105,28 @@ type kernelInode struct {
 	// discard responses, so it could still be approving operations for the previous owner.
 	ownerUncertain bool
 	capsRemoved    bool // the last mutation removed the file's capabilities
+
+	warned        bool  // see warnOnce
+	usesPageCache bool  // an open file may have cached pages
+	opens         int   // open files
+	truncOpens    int   // those with O_TRUNC
+	minSize       int64 // lower bound of the size that the kernel has cached, in bytes
+}
+
+func (f *FS) inode(ino posix.Ino) kernelInode {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.inodes[ino]
+}
+
+// editInode calls edit under f.mu if the kernel references ino.
+func (f *FS) editInode(ino posix.Ino, edit func(*kernelInode)) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if n, known := f.inodes[ino]; known {
+		edit(&n)
+		f.inodes[ino] = n
+	}
 }
 
 // New returns a file system ready for [FS.Mount].
@@ -111,6 +135,7 @@ func New(cfg Config) *FS {
 		RawFileSystem: fuse.NewDefaultRawFileSystem(), cfg: cfg,
 		files: map[uint64]*volume.Handle{}, dirs: map[uint64]*dirStream{}, dentries: newDentryTracker(), inodes: map[posix.Ino]kernelInode{},
 	}
+	f.twins.files = map[posix.Ino]*fileTwins{}
 	f.metaStats = cfg.Volume.RegisterCache("mount metadata", f.dentries.size)
 	f.dataStats = cfg.Volume.RegisterCache("mount data", func() (limit, used int64) { return 0, 0 }) // size unknown
 	return f

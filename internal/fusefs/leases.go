@@ -12,6 +12,7 @@ import (
 // attributes.
 func (f *FS) Init(s *fuse.Server) {
 	f.server = s
+	f.cfg.Volume.OnAppend(f.growKernelSize)
 	f.cfg.Volume.EnableLeases(f.invalidate)
 }
 

@@ -4,12 +4,15 @@ import (
 	"math"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
+
+	"github.com/benchfs/benchfs/internal/posix"
 )
 
 // Fallocate implements fuse.RawFileSystem.
 func (f *FS) Fallocate(cancel <-chan struct{}, in *fuse.FallocateIn) fuse.Status {
 	ctx, done := f.requestContext(cancel, in.Pid)
 	defer done()
+	defer f.twins.drop(posix.Ino(in.NodeId), int64(in.Offset), int64(in.Length))
 	return f.toStatus("fallocate", in.NodeId, f.handle(in.Fh).Allocate(ctx, in.Mode, int64(in.Offset), int64(in.Length)))
 }
 

@@ -20,6 +20,7 @@ type leases struct {
 	recalls   atomic.Uint64           // number of recalls received
 
 	invalidate atomic.Pointer[func(posix.Ino, string)] // set by EnableLeases
+	onAppend   func(posix.Ino, int64, byte)            // set by OnAppend; published by invalidate
 }
 
 // EnableLeases starts accepting leases on the results of [Volume.Lookup] and [Volume.ReadDir].
@@ -73,7 +74,7 @@ func (s *session) recallLoop() {
 		}
 		s.creates.recordPoll(start)
 		for _, c := range r.Recalls {
-			if after = c.ID; c.Grant == 0 {
+			if after = c.ID; c.Grant == 0 && c.Size == 0 {
 				s.v.leases.recalls.Add(1)
 			}
 			s.v.spawn(func() {
@@ -90,6 +91,10 @@ func (s *session) serveRecall(c *wire.Recall) (err error) {
 	case c.Grant != 0:
 		if w, _ := s.writers.find(c.Ino, 0); w != nil {
 			err = w.serveRecall(s.ctx, c)
+		}
+	case c.Size != 0:
+		if invalidate != nil && s.v.leases.onAppend != nil {
+			s.v.leases.onAppend(c.Ino, c.Size, c.LastByte)
 		}
 	case c.Delegation:
 		s.creates.returnDelegation(c.Ino)

@@ -97,13 +97,15 @@ func (h *Handle) acquireWrite(ctx context.Context, w *writer, need command.Acqui
 	cmd := &command.AcquireWrite{Ino: w.ino, End: need.End, Append: need.Append}
 	if need.Append > 0 {
 		w.mu.Lock()
+		cmd.Append = w.appendRoomLocked(need.Append)
 		if w.grant.ID > w.returned { // the leader may not know how far the file has grown
-			cmd.End = w.size + need.Append
+			cmd.End = w.size + cmd.Append
 		}
 		w.mu.Unlock()
 		if cmd.End < 0 {
 			return nil, syscall.EFBIG
 		}
+		cmd.End = max(cmd.End, need.End)
 	}
 	res, err := w.s.mutate(ctx, h.cred, cmd)
 	if errors.Is(err, errSessionEnded) {
@@ -126,10 +128,13 @@ func (w *writer) tryBegin(need *command.AcquireWrite, granted *command.Result) *
 		w.adoptLocked(granted.Grant)
 	}
 	g := w.grant
-	if g.ID <= w.returned || w.aborted || need.End > g.Limit || need.Append > 0 && (!g.Exclusive || need.Append > g.Limit-w.size) {
+	if g.ID <= w.returned || w.aborted || need.End > g.Limit || need.Append > 0 && (!g.Exclusive || w.appendRoomLocked(need.Append) > g.Limit-w.size) {
 		return nil
 	}
 	w.active++
+	if need.Append > 0 {
+		w.trackSplitLocked(need.Append)
+	}
 	return &mutation{w: w, grant: g, eof: w.size}
 }
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"math"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/semaphore"
@@ -29,12 +30,15 @@ type writer struct {
 	ops        *semaphore.Weighted // an append takes all of it, other mutations one unit
 	acquiring  chan struct{}       // semaphore: one AcquireWrite at a time
 
+	mayHavePeers atomic.Bool // other sessions may have the file open for writing
+
 	mu       sync.Mutex
 	grant    command.Grant
 	returned uint64        // grants up to this ID must not be used for new mutations
 	aborted  bool          // a mutation failed, so this generation must not be used again
 	active   int           // mutations in progress
 	changed  chan struct{} // if not nil, closed when active reaches 0 or the grant changes
+	split    *splitAppend  // nil unless the last append may continue
 	lastUsed time.Time
 	handles  int    // open handles, and calls that are using one
 	closes   uint32 // closed handles not yet reported
@@ -61,6 +65,9 @@ func (w *writer) adoptLocked(g command.Grant) {
 	}
 	if g.Since != w.grant.Since {
 		w.blocks = newBlockCounter(w.layout, g)
+	}
+	if g.OtherWriters {
+		w.mayHavePeers.Store(true)
 	}
 	w.grant, w.size, w.lastUsed = g, max(w.size, g.Size), time.Now()
 	w.notifyLocked()
@@ -101,6 +108,7 @@ func (w *writer) drain(ctx context.Context, id uint64) error {
 // serveRecall commits the completed mutations and, if r demands it, returns the delegation. A report
 // alone does not wait for mutations in progress, which may be stuck on a dead node.
 func (w *writer) serveRecall(ctx context.Context, r *wire.Recall) error {
+	w.mayHavePeers.Store(true)
 	w.mu.Lock()
 	unknown := r.Grant > w.grant.ID
 	idle := !unknown && w.active == 0 && time.Since(w.lastUsed) > idleWriterTime
@@ -116,9 +124,7 @@ func (w *writer) serveRecall(ctx context.Context, r *wire.Recall) error {
 			return ctx.Err()
 		}
 	}
-	w.mu.Lock()
-	w.returned = max(w.returned, r.Grant)
-	w.mu.Unlock()
+	w.stopMutations(r.Grant, !idle)
 	if !r.ReportOnly {
 		if err := w.drain(ctx, r.Grant); err != nil {
 			return err
@@ -187,7 +193,9 @@ func (w *writer) retain() bool {
 func (w *writer) release(closes uint32) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.handles--
+	if w.handles--; w.handles == 0 {
+		w.endSplitLocked()
+	}
 	w.closes += closes
 	return closes > 0 || w.handles == 0
 }

@@ -16,6 +16,8 @@ type Grant struct {
 	Size       int64  // committed file size in bytes
 	Exclusive  bool   // no other session may write, so the holder knows the end of the file
 	Dense      bool   // the file is known to have no holes
+
+	OtherWriters bool // other sessions have the file open for writing; set only in results
 }
 
 // InitialGrant returns the delegation that the creator of a file receives.
@@ -83,7 +85,7 @@ func (g *Grant) Code(c *codec.Coder) {
 	codec.Uint(c, &g.Generation)
 	codec.Int(c, &g.Limit)
 	codec.Int(c, &g.Size)
-	c.Bits(&g.Exclusive, &g.Dense)
+	c.Bits(&g.Exclusive, &g.Dense, &g.OtherWriters)
 }
 
 // Code implements [codec.Message].

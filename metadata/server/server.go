@@ -66,6 +66,7 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.FindLock, awaitLeader(s, (*leader).findLock), rpc.Eager)
 	rpc.Handle(srv, wire.AwaitLock, awaitLeader(s, (*leader).awaitLock), rpc.LongPoll)
 	rpc.Handle(srv, wire.Recalls, onLeader(s, (*leader).pollRecalls), rpc.LongPoll)
+	rpc.Handle(srv, wire.AnnounceSize, onLeader(s, (*leader).announceSize), rpc.Eager)
 	rpc.Handle(srv, wire.Recalled, onLeader(s, (*leader).ackRecall), rpc.Inline)
 }
 

@@ -49,6 +49,17 @@ func (t *tables) fileStatus(n *inode) FileStatus {
 	return st
 }
 
+// WriterSessions returns up to limit sessions that have ino open for writing.
+func (s *State) WriterSessions(ino posix.Ino, limit int) (sessions []uint64) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	s.scanWriters(ino, func(w writer) bool {
+		sessions = append(sessions, w.session)
+		return len(sessions) < limit
+	})
+	return sessions
+}
+
 // WriteConflict lists the reasons why a command on a regular file would fail with [ErrDelegated].
 type WriteConflict struct {
 	Ino         posix.Ino // 0 if the command cannot conflict with write delegations

@@ -86,6 +86,7 @@ func (c *applier) acquireWrite(m *command.AcquireWrite) command.Result {
 	}
 	r := c.writerResult(n)
 	r.Grant = c.renewGrant(n, &w, m.Append > 0 || !c.hasOtherWriter(n.Ino), chunks)
+	r.Grant.OtherWriters = c.hasOtherWriter(n.Ino)
 	c.writers.Set(w)
 	return r
 }

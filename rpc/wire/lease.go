@@ -14,6 +14,8 @@ var (
 	Recalls = Method[RecallsRequest, RecallsReply]{ID: 0x0108, Name: "meta.recalls", Idempotent: true}
 	// Recalled acknowledges that the session has invalidated the recalled state.
 	Recalled = Method[RecalledRequest, Empty]{ID: 0x0109, Name: "meta.recalled", Idempotent: true}
+	// AnnounceSize tells a file's other writers its size after an append.
+	AnnounceSize = Method[AnnounceSizeRequest, AnnounceSizeReply]{ID: 0x010a, Name: "meta.announce_size", Idempotent: true}
 )
 
 // Recall invalidates an inode's cached attributes and, if Name is set, that dentry of the
@@ -28,6 +30,9 @@ type Recall struct {
 	// before it acknowledges. With ReportOnly it may keep the delegation.
 	Grant      uint64
 	ReportOnly bool
+	// Size, if nonzero, forwards an [AnnounceSizeRequest] instead of recalling anything.
+	Size     int64
+	LastByte byte
 }
 
 // DelegationTTL is how long a session's delegations stay valid, measured from the time it sent its
@@ -41,6 +46,8 @@ func (m *Recall) Code(c *codec.Coder) {
 	c.String(&m.Name)
 	c.Bits(&m.Delegation, &m.ReportOnly)
 	codec.Uint(c, &m.Grant)
+	codec.Int(c, &m.Size)
+	codec.Uint(c, &m.LastByte)
 }
 
 // RecallsRequest polls for recalls with IDs greater than After.
@@ -66,3 +73,25 @@ func (m *RecalledRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Session)
 	codec.Uint(c, &m.ID)
 }
+
+// AnnounceSizeRequest describes the end of a file after an append by Session.
+type AnnounceSizeRequest struct {
+	Session  uint64
+	Ino      posix.Ino
+	Size     int64 // bytes
+	LastByte byte  // a mount can raise the kernel's cached size only by supplying data
+}
+
+// Code implements [codec.Message].
+func (m *AnnounceSizeRequest) Code(c *codec.Coder) {
+	codec.Uint(c, &m.Session)
+	codec.Uint(c, &m.Ino)
+	codec.Int(c, &m.Size)
+	codec.Uint(c, &m.LastByte)
+}
+
+// AnnounceSizeReply reports whether the announcement had any recipient.
+type AnnounceSizeReply struct{ HasPeers bool }
+
+// Code implements [codec.Message].
+func (m *AnnounceSizeReply) Code(c *codec.Coder) { c.Bool(&m.HasPeers) }

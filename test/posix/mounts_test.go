@@ -155,6 +155,61 @@ var mountScripts = []struct{ name, text, want string }{
 		while t.is_alive():
 		    results.add(attempt(open, "f"))
 		print(*results)`, "ok"},
+	{"file offset after appends on two mounts", `
+		fds = [os.open(d + "f", os.O_CREAT | os.O_RDWR | os.O_APPEND) for d in ("", other)]
+		for i in 0, 0, 1, 1, 1, 0, 1:
+		    os.write(fds[i], b"%d" % i)
+		    print(os.lseek(fds[i], 0, os.SEEK_CUR), end=" ")
+		print(mmap.mmap(fds[0], 0)[:])`, "1 2 3 4 5 6 7 b'0011101'"},
+	{"RWF_NOAPPEND is refused", `
+		f = os.open("f", os.O_CREAT | os.O_WRONLY | os.O_APPEND)
+		for shrink in lambda: os.ftruncate(f, 0), lambda: (os.truncate(other + "f", 0), os.fstat(f)):
+		    os.write(f, b"old")
+		    shrink()
+		os.write(f, b"new")
+		print(attempt(os.pwritev, f, [b"!"], 1, 0x20), open("f").read())`, "ENOTSUP new"},
+	{"appends during local truncation", `
+		f = os.open("f", os.O_CREAT | os.O_WRONLY | os.O_APPEND)
+		t = threading.Thread(target=lambda: [open("f", "w").close() for _ in range(30)])
+		t.start()
+		while t.is_alive():
+		    os.write(f, b"x")
+		print(os.write(f, b"x"))`, "1"},
+	{"large appends stay whole", `
+		size, start, slow = 2500000, threading.Barrier(2), []
+		def append(name, letter):
+		    f = os.open(name, os.O_CREAT | os.O_WRONLY | os.O_APPEND)
+		    for _ in range(4):
+		        start.wait()
+		        began = time.monotonic()
+		        os.write(f, letter * size)
+		        slow.append(time.monotonic() - began > 1) # atomicity has a time limit
+		t = threading.Thread(target=append, args=(other + "f", b"b"), daemon=True)
+		t.start()
+		append("f", b"a")
+		t.join()
+		with open("f", "rb") as f:
+		    torn = sum(f.read(size) not in (b"a" * size, b"b" * size) for _ in range(8))
+		print(torn <= 2 * sum(slow))`, "True"},
+	{"two mounts modify one mapped page", `
+		os.pwrite(make("f"), b"......", 0)
+		maps = [mmap.mmap(os.open(d + "f", os.O_RDWR), 0) for d in ("", other)]
+		for a, b in (b"aaa", b"bbb"), (b".A\0", b"B.b"):
+		    maps[0][0::2], maps[1][1::2] = a, b
+		    flushes = [threading.Thread(target=m.flush) for m in maps]
+		    [t.start() for t in flushes], [t.join() for t in flushes]
+		    print(open(strict + "f", "rb").read(), end=" ")`, `b'ababab' b'.BA.\x00b'`},
+	{"mapped store restores zeroed bytes", `
+		f = make("f")
+		os.pwrite(f, b"abcd", 0)
+		m = mmap.mmap(f, 0)
+		punch = lambda: check(libc.fallocate(f, 3, ctypes.c_long(1), ctypes.c_long(2)))
+		for zero in punch, lambda: (os.ftruncate(f, 1), os.ftruncate(f, 4)):
+		    before = m[:]
+		    zero()
+		    m[:] = before
+		    m.flush()
+		    print(open(other + "f").read(), end=" ")`, "abcd abcd"},
 	{"reading a hole", `
 		f = make("f")
 		os.pwrite(f, b"y", 32 << 20)

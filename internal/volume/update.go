@@ -1,0 +1,51 @@
+package volume
+
+import (
+	"context"
+	"errors"
+
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/metadata/command"
+)
+
+var errNotExclusive = errors.New("write delegation is shared")
+
+// Update reads n bytes at byte offset off, lets edit modify them, and writes them back, atomically
+// with respect to other clients. edit may be called repeatedly and must not retain its argument.
+func (h *Handle) Update(ctx context.Context, off int64, n int, edit func([]byte)) (err error) {
+	if err := h.checkIO(ctx, h.writable()); err != nil {
+		return err
+	}
+	b, err := h.beginWrite(ctx, off, n)
+	if err != nil {
+		return err
+	}
+	written := 0
+	defer func() { b.end(0, written, err) }()
+	buf := bufpool.Get(n)
+	defer buf.Release()
+	need := command.AcquireWrite{End: off + int64(n)}
+	update := func(m *mutation) error {
+		if !m.grant.Exclusive {
+			return errNotExclusive
+		}
+		_, gaps, err := h.v.readChunks(ctx, h.f.file, buf.B, off)
+		if err != nil {
+			return err
+		}
+		for _, g := range gaps {
+			clear(buf.B[g.lo:g.hi])
+		}
+		edit(buf.B)
+		if written, err = h.v.write(ctx, m, h.f, buf.B, off, need.End > m.eof); written > 0 {
+			m.record(off, off+int64(written), false)
+			h.f.recordWrite(off + int64(written))
+		}
+		return err
+	}
+	if err = h.modify(ctx, need, update); errors.Is(err, errNotExclusive) {
+		need.Append = 1 // demands exclusivity, but also serializes this client's writes
+		err = h.modify(ctx, need, update)
+	}
+	return err
+}
