@@ -179,6 +179,7 @@ func (m *mutation) end(err error) {
 		w.returned = max(w.returned, w.grant.ID)
 	case m.sent.Load():
 		w.aborted = true
+		w.s.reports.aborts.Add(1)
 	}
 	if w.active--; w.active == 0 {
 		w.notifyLocked()
@@ -187,6 +188,5 @@ func (m *mutation) end(err error) {
 	w.mu.Unlock()
 	if abort {
 		w.s.reports.add(w)
-		w.s.reports.aborts.Add(1)
 	}
 }

@@ -23,7 +23,8 @@ const (
 type reportQueue struct {
 	wake   chan struct{}
 	urgent chan struct{} // cuts the batching delay short
-	aborts atomic.Int64  // queued aborts that flushAborts has not waited for
+
+	aborts, abortsFlushed atomic.Int64 // failed mutations; those that flushAborts has waited for
 
 	mu      sync.Mutex
 	batches []*reportBatch // not yet sent, oldest first
@@ -159,12 +160,14 @@ func (s *session) queueUnreported() {
 // such a write could otherwise arrive after those of the lock's next holder.
 func (s *session) flushAborts(ctx context.Context) error {
 	n := s.reports.aborts.Load()
-	if n == 0 {
+	if n == s.reports.abortsFlushed.Load() {
 		return nil
 	}
-	err := s.awaitReports(ctx)
-	if err == nil {
-		s.reports.aborts.CompareAndSwap(n, 0)
+	for _, w := range s.writers.all() {
+		if err := w.finishAbort(ctx); err != nil {
+			return err
+		}
 	}
-	return err
+	storeMax(&s.reports.abortsFlushed, n)
+	return nil
 }

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/codec"
 	"github.com/benchfs/benchfs/internal/posix"
@@ -241,12 +242,13 @@ func deleteReplicas(t *testing.T, c *Cluster, node int, ino posix.Ino) {
 func countChunks(t *testing.T, c *Cluster, node int, ino posix.Ino) (n int64) {
 	t.Helper()
 	withTarget(t, c, node, func(ctx context.Context, r *rpc.Client, target placement.TargetID) error {
-		const all = math.MaxUint64
-		reply, err := rpc.Call(ctx, r, c.Servers[node], wire.FileExtent, &wire.FileChunks{Target: target, Ino: ino, Groups: placement.GroupSet{all, all, all, all}})
-		if err == nil {
-			n = reply.End
+		for after := (chunkstore.ID{Ino: ino - 1, Index: math.MaxUint64}); ; n++ {
+			page, err := rpc.Call(ctx, r, c.Servers[node], wire.ListChunks, &wire.ListChunksRequest{Target: target, After: after, Limit: 1})
+			if err != nil || len(page.Chunks) == 0 || page.Chunks[0].ID.Ino != ino {
+				return err
+			}
+			after = page.Chunks[0].ID
 		}
-		return err
 	})
 	return n
 }
