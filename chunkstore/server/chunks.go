@@ -24,6 +24,9 @@ func (s *Server) readChunk(ctx context.Context, r *wire.ReadChunkRequest, _ *buf
 	if r.Len < 0 || r.Len > transport.MaxBody || r.Off < 0 {
 		return nil, nil, wire.Fail(syscall.EINVAL)
 	}
+	if err := s.checkLoss(ctx, t, &r.ChunkAddr, r.Off, int64(r.Len)); err != nil {
+		return nil, nil, err
+	}
 	buf, err := rpc.AllocReply(ctx, r.Len)
 	if err != nil {
 		return nil, nil, err
@@ -49,6 +52,9 @@ func (s *Server) writeChunk(ctx context.Context, r *wire.WriteChunkRequest, body
 	reply, err := s.mutateFenced(ctx, t, &r.ChunkAddr, r.RequestID, r.Token, func() error {
 		return t.Mutate(ctx, &r.ChunkAddr, r.RequestID, wire.ChangeWrite, r.Off, 0, body.B)
 	})
+	if err == nil && reply.SeqFloor == 0 {
+		err = s.clearLoss(ctx, t, &r.ChunkAddr, r.Off, int64(len(body.B)))
+	}
 	return reply, nil, err
 }
 
@@ -74,12 +80,20 @@ func (s *Server) punchChunk(ctx context.Context, r *wire.PunchChunkRequest) (*wi
 	if r.Off < 0 || r.Len < 0 || r.Off+r.Len > int64(r.Layout.ChunkBytes) {
 		return nil, wire.Fail(syscall.EINVAL)
 	}
-	if exists, err := chunkExists(ctx, t, &r.ChunkAddr); !exists {
-		return &wire.MutationReply{}, err
+	exists, err := chunkExists(ctx, t, &r.ChunkAddr)
+	if err != nil {
+		return nil, err
 	}
-	return s.mutateFenced(ctx, t, &r.ChunkAddr, r.RequestID, r.Token, func() error {
+	reply, err := s.mutateFenced(ctx, t, &r.ChunkAddr, r.RequestID, r.Token, func() error {
+		if !exists {
+			return nil
+		}
 		return t.Mutate(ctx, &r.ChunkAddr, r.RequestID, wire.ChangePunch, r.Off, r.Len, nil)
 	})
+	if err == nil && reply.SeqFloor == 0 {
+		err = s.clearLoss(ctx, t, &r.ChunkAddr, r.Off, r.Len)
+	}
+	return reply, err
 }
 
 // chunkExists reports whether the target stores the chunk. It returns an error if the target cannot
@@ -127,6 +141,9 @@ func (s *Server) syncChunks(ctx context.Context, r *wire.SyncChunksRequest) (*wi
 func (s *Server) chunkMap(ctx context.Context, r *wire.ChunkRange) (*wire.ChunkMapReply, error) {
 	t, err := s.findTarget(r.Target)
 	if err != nil {
+		return nil, err
+	}
+	if err := s.checkLoss(ctx, t, &r.ChunkAddr, r.Off, r.Len); err != nil {
 		return nil, err
 	}
 	if exists, err := chunkExists(ctx, t, &r.ChunkAddr); !exists {

@@ -73,6 +73,7 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.Committed, s.markCommitted)
 	rpc.Handle(srv, wire.ReconcileChunk, s.reconcileChunk)
 	rpc.Handle(srv, wire.ListChunks, s.listChunks)
+	rpc.Handle(srv, wire.PushChunk, s.pushChunk)
 	rpc.Handle(srv, wire.Scrub, s.handleScrub)
 	rpc.Handle(srv, wire.DropCaches, s.storage.dropCaches)
 }

@@ -38,8 +38,8 @@ func (c *Client) Dump(ctx context.Context, w io.Writer) error {
 }
 
 // Load replaces the cluster's metadata with a snapshot written by [Client.Dump]. The cluster must
-// have no files unless force is set. Every node that holds chunks must be up, because each
-// placement group is assigned to a target that has its chunks.
+// have no files unless force is set. Every node that holds chunks must be up, because any of
+// them may have the newest replica of a chunk.
 func (c *Client) Load(ctx context.Context, from io.Reader, force bool) error {
 	addr, err := c.v.FindLeader(ctx)
 	if err != nil {

@@ -42,15 +42,29 @@ type Fault struct {
 // contents. Call it with the same arguments until Running is false. With repair, faults are
 // repaired where possible. The run restarts after leader failover.
 func (c *Client) Fsck(ctx context.Context, run RunID, repair bool) (*FsckStatus, error) {
-	r, err := volume.CallLeader(ctx, c.v, wire.Fsck, &wire.FsckRequest{Run: uint64(run), Repair: repair})
-	if err != nil {
-		return nil, err
+	return c.pollFsck(ctx, &wire.FsckRequest{Run: uint64(run), Repair: repair})
+}
+
+// AcceptLoss is like [Client.Fsck], but also accepts the loss of all missing data. The affected
+// ranges then read as zeros or as older data instead of failing with EIO. This cannot be undone.
+func (c *Client) AcceptLoss(ctx context.Context, run RunID, repair bool) (*FsckStatus, error) {
+	return c.pollFsck(ctx, &wire.FsckRequest{Run: uint64(run), Repair: repair, AcceptLoss: true})
+}
+
+func (c *Client) pollFsck(ctx context.Context, req *wire.FsckRequest) (*FsckStatus, error) {
+	var faults []Fault
+	for {
+		r, err := volume.CallLeader(ctx, c.v, wire.Fsck, req)
+		if err != nil {
+			return nil, err
+		}
+		for _, f := range r.Faults {
+			faults = append(faults, Fault{Kind: f.Kind, Ino: f.Ino, Path: f.Path, Text: f.Text, Repaired: f.Repaired})
+		}
+		if req.Skip = uint64(len(faults)); !r.Partial {
+			return &FsckStatus{Running: r.Running, Inodes: r.Inodes, Done: r.Done, Chunks: r.Chunks, Faults: faults, More: r.Omitted, Error: r.Error}, nil
+		}
 	}
-	s := &FsckStatus{Running: r.Running, Inodes: r.Inodes, Done: r.Done, Chunks: r.Chunks, More: r.Omitted, Error: r.Error}
-	for _, f := range r.Faults {
-		s.Faults = append(s.Faults, Fault{Kind: f.Kind, Ino: f.Ino, Path: f.Path, Text: f.Text, Repaired: f.Repaired})
-	}
-	return s, nil
 }
 
 // ScrubStatus is the progress or result of a scrub on one node. All counts are chunks.

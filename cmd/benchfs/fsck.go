@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -11,7 +12,7 @@ import (
 )
 
 func fsckCommand(a *app) *cobra.Command {
-	repair := false
+	repair, acceptLoss := false, false
 	cmd := &cobra.Command{
 		Use:   "fsck",
 		Short: "Check metadata and chunks for inconsistencies",
@@ -20,13 +21,17 @@ chunks stored on the nodes. The cluster stays online. File data is not read; use
 'benchfs scrub' to verify checksums.
 
 With --repair, unreachable inodes are linked into /lost+found and orphaned
-chunks are deleted. The exit status is 3 if any inconsistency remains.`,
+chunks are deleted. The exit status is 3 if any inconsistency remains.
+
+Reads of lost data fail until it is overwritten. With --accept-loss, all such
+ranges read as zeros or as older data instead. This cannot be undone.`,
 		Example: `  benchfs fsck
   benchfs fsck --repair`,
 		Args: cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error { return a.fsck(cmd.Context(), repair) },
+		RunE: func(cmd *cobra.Command, _ []string) error { return a.fsck(cmd.Context(), repair, acceptLoss) },
 	}
 	cmd.Flags().BoolVar(&repair, "repair", false, "repair inconsistencies where possible")
+	cmd.Flags().BoolVar(&acceptLoss, "accept-loss", false, "let lost data read as zeros or older data")
 	a.addJSONFlag(cmd)
 	return cmd
 }
@@ -50,15 +55,19 @@ type fsckFault struct {
 }
 
 // runFsck starts a consistency check and waits for its result.
-func (a *app) runFsck(ctx context.Context, repair bool) (*admin.FsckStatus, error) {
+func (a *app) runFsck(ctx context.Context, repair, acceptLoss bool) (*admin.FsckStatus, error) {
 	c, err := a.dialLeader(ctx)
 	if err != nil {
 		return nil, err
 	}
+	poll := admin.New(c).Fsck
+	if acceptLoss {
+		poll = admin.New(c).AcceptLoss
+	}
 	var r *admin.FsckStatus
 	run := admin.NewRunID()
 	err = a.pollProgress(ctx, func() (string, bool, error) {
-		if r, err = admin.New(c).Fsck(ctx, run, repair); err != nil {
+		if r, err = poll(ctx, run, repair); err != nil {
 			return "", false, err
 		}
 		return fmt.Sprintf("%d of %d inodes checked", r.Done, r.Inodes), !r.Running, nil
@@ -69,8 +78,8 @@ func (a *app) runFsck(ctx context.Context, repair bool) (*admin.FsckStatus, erro
 	return r, err
 }
 
-func (a *app) fsck(ctx context.Context, repair bool) error {
-	r, err := a.runFsck(ctx, repair)
+func (a *app) fsck(ctx context.Context, repair, acceptLoss bool) error {
+	r, err := a.runFsck(ctx, repair, acceptLoss)
 	if err != nil {
 		return err
 	}
@@ -94,7 +103,9 @@ func (a *app) fsck(ctx context.Context, repair bool) error {
 func (a *app) printFsckSummary(s *fsckSummary, left int64, repair bool) error {
 	for _, f := range s.Faults {
 		repaired := ""
-		if f.Repaired {
+		if f.Repaired && f.Kind == "missing" {
+			repaired = " (loss accepted)"
+		} else if f.Repaired {
 			repaired = " (repaired)"
 		}
 		if _, err := fmt.Fprintf(a.out, "%s: %s: %s%s\n", f.Kind, a.pathOrInode(f.Path, f.Ino), f.Text, repaired); err != nil {
@@ -102,6 +113,9 @@ func (a *app) printFsckSummary(s *fsckSummary, left int64, repair bool) error {
 		}
 	}
 	_, err := fmt.Fprintf(a.out, "%d inodes and %d chunks checked, %d faults, %d unrepaired\n", s.Inodes, s.Chunks, int64(len(s.Faults))+s.More, left)
+	if slices.ContainsFunc(s.Faults, func(f fsckFault) bool { return f.Kind == "missing" && !f.Repaired }) {
+		fmt.Fprintln(a.errs, "Restore or delete the files with missing data, or run 'benchfs fsck --accept-loss'.")
+	}
 	if left > 0 && !repair {
 		fmt.Fprintln(a.errs, "Run 'benchfs fsck --repair' to attempt a repair.")
 	}

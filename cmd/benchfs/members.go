@@ -154,7 +154,7 @@ cluster status'. The command fails if that would drop the last replica of any
 data; run 'benchfs cluster drain' first.
 
 With --force, such data is lost and the affected files are listed. Reads of the
-lost ranges return an error, or old data if a stale replica exists.
+lost ranges fail until they are overwritten; see 'benchfs fsck --accept-loss'.
 
 After replacing a disk, remove the old target and restart the node to bring the
 empty directory into service.`,
@@ -173,8 +173,9 @@ empty directory into service.`,
 
 // printLostFiles runs fsck after a forced removal and lists the files with missing data.
 func (a *app) printLostFiles(ctx context.Context, removed string) error {
-	r, err := a.runFsck(ctx, false)
-	if err != nil { // the removal itself succeeded
+	r, err := a.runFsck(ctx, false, false)
+	// The removal itself succeeded, and even an incomplete check lists the recorded losses.
+	if err != nil && (r == nil || len(r.Faults) == 0) {
 		_, err = fmt.Fprintf(a.out, "Data stored only on %s is lost. Run 'benchfs fsck' later to list the affected files; the check failed: %v\n", removed, err)
 		return err
 	}
@@ -190,7 +191,7 @@ func (a *app) printLostFiles(ctx context.Context, removed string) error {
 	if r.More > 0 {
 		fmt.Fprintf(&text, ", and up to %d more", r.More)
 	}
-	_, err = fmt.Fprintf(a.out, "%s. Sparse files and files that fell back to a stale replica are not included.\n", &text)
+	_, err = fmt.Fprintf(a.out, "%s.\n", &text)
 	return err
 }
 

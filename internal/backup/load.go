@@ -11,6 +11,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -101,9 +102,14 @@ func (s *Service) restore(ctx context.Context, st *state.State, force bool) erro
 		}
 		return wire.Failf(syscall.ENODEV, "the dump has data on %s, which the cluster lacks: start all nodes first, or accept permanent data loss with --force", strings.Join(names, ", "))
 	}
-	holders, err := s.locateChunks(ctx, st)
+	if inodes, err := metadata.ReadLocal(ctx, s.cfg.Meta, (*state.State).Inodes); err != nil {
+		return err
+	} else if inodes > 1 && !force { // refuse before any chunk is modified
+		return wire.Failf(syscall.ENOTEMPTY, "the cluster already contains files")
+	}
+	holders, err := s.mergeChunks(ctx, st)
 	if err != nil {
-		return fmt.Errorf("locate chunks: %w", err)
+		return fmt.Errorf("merge replicas: %w", err)
 	}
 	if err := s.cfg.Meta.Replace(ctx, st, holders, force); err != nil {
 		return err

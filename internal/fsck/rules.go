@@ -28,7 +28,7 @@ type chunkFault struct {
 const (
 	faultOrphan  = "orphan"   // chunks of a file that does not exist
 	faultPastEOF = "past-eof" // data past the end of the file or the chunk size
-	faultMissing = "missing"  // a non-sparse file lacks data
+	faultMissing = "missing"  // a loss is recorded, or a non-sparse file lacks data
 	faultReplica = "replica"  // a replica is missing or stale
 )
 

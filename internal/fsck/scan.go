@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"iter"
+	"slices"
 	"strings"
 	"time"
 
@@ -18,37 +19,55 @@ import (
 )
 
 const (
-	maxFaults    = 1000 // reported and repaired per check
+	maxFaults    = 1000 // reported and repaired per check, besides recorded losses
 	maxRechecks  = 20   // attempts on a file that keeps changing
 	recheckDelay = 100 * time.Millisecond
 )
 
-// checkAll checks the namespace, then each file against its chunks.
-func (c *checker) checkAll(ctx context.Context, repair bool) error {
+// checkAll runs a check and publishes its result. Recorded losses are all listed, even if the rest of
+// the check fails.
+func (c *checker) checkAll(ctx context.Context, req *wire.FsckRequest) error {
 	snap, err := c.cfg.Meta.ReadSnapshot(ctx)
 	if err != nil {
 		return err
 	}
 	c.updateProgress(func(r *wire.FsckReply) { r.Inodes = int64(snap.Len()) })
-	faults := checkNamespace(snap)
+	lost := listLosses(snap)
+	faults, remaining, err := c.findFaults(ctx, snap, lost, req.Repair)
+	remaining += max(len(faults)-maxFaults, 0)
+	faults = append(faults[:min(len(faults), maxFaults)], lost...)
+	if err == nil && req.AcceptLoss {
+		err = c.acceptLosses(ctx, faults)
+	}
+	return cmp.Or(err, c.publishFaults(ctx, faults, remaining))
+}
+
+// findFaults checks the namespace, then each file that is not in lost against its chunks. remaining
+// is the number of suspects that were not examined.
+func (c *checker) findFaults(ctx context.Context, snap *state.Snapshot, lost []wire.FsckFault, repair bool) (faults []wire.FsckFault, remaining int, err error) {
+	faults = checkNamespace(snap)
 	if len(faults) > 0 && repair {
 		if err := c.repairNamespace(ctx, faults); err != nil {
-			return err
+			return nil, 0, err
 		}
 	}
 	suspects, err := c.compareChunks(ctx, snap)
 	if err != nil {
-		return err
+		return nil, 0, err
 	}
+	suspects = slices.DeleteFunc(suspects, func(ino posix.Ino) bool {
+		_, found := slices.BinarySearchFunc(lost, ino, func(f wire.FsckFault, ino posix.Ino) int { return cmp.Compare(f.Ino, ino) })
+		return found
+	})
 	repair = repair && snap.Len() > 1 // an empty namespace may await a restore: keep its chunks
 	for ; len(suspects) > 0 && len(faults) < maxFaults; suspects = suspects[1:] {
 		found, err := c.recheckFile(ctx, suspects[0], repair)
 		if err != nil {
-			return fmt.Errorf("inode %d: %w", suspects[0], err)
+			return nil, 0, fmt.Errorf("inode %d: %w", suspects[0], err)
 		}
 		faults = append(faults, found...)
 	}
-	return c.publishFaults(ctx, faults, len(suspects))
+	return faults, len(suspects), nil
 }
 
 // checkNamespace returns the inconsistencies within the metadata.
@@ -94,8 +113,6 @@ func (c *checker) publishFaults(ctx context.Context, faults []wire.FsckFault, re
 	if err != nil {
 		return err
 	}
-	remaining += max(len(faults)-maxFaults, 0)
-	faults = faults[:min(len(faults), maxFaults)]
 	inos := map[posix.Ino]bool{}
 	for _, f := range faults {
 		inos[f.Ino] = true

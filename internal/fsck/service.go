@@ -28,17 +28,24 @@ type Config struct {
 
 // Service runs one check at a time on the metadata leader. A check ends with the leader's term; the
 // client's next poll restarts it on the new leader.
-type Service struct{ checker *metadata.PerTerm[checker] }
+type Service struct {
+	meta    *metadata.Service
+	checker *metadata.PerTerm[checker]
+}
 
 // New returns a service. It starts no goroutines.
 func New(cfg Config) *Service {
-	return &Service{metadata.NewPerTerm(cfg.Meta, func(metadata.Term, *state.State) *checker {
-		return &checker{cfg: cfg, start: make(chan bool, 1)}
+	return &Service{cfg.Meta, metadata.NewPerTerm(cfg.Meta, func(metadata.Term, *state.State) *checker {
+		return &checker{cfg: cfg, start: make(chan wire.FsckRequest, 1)}
 	})}
 }
 
-// Register installs the Fsck RPC.
-func (s *Service) Register(srv *rpc.Server) { rpc.Handle(srv, wire.Fsck, s.handleFsck) }
+// Register installs the Fsck RPC and those for the record of lost data.
+func (s *Service) Register(srv *rpc.Server) {
+	rpc.Handle(srv, wire.Fsck, s.handleFsck)
+	rpc.Handle(srv, wire.FindLoss, s.handleFindLoss)
+	rpc.Handle(srv, wire.ClearLoss, s.handleClearLoss)
+}
 
 // Run executes requested checks until ctx is canceled.
 func (s *Service) Run(ctx context.Context) error { return s.checker.Run(ctx, (*checker).run) }
@@ -56,15 +63,30 @@ func (s *Service) handleFsck(_ context.Context, r *wire.FsckRequest) (*wire.Fsck
 			return nil, wire.Failf(syscall.EBUSY, "another check is in progress")
 		}
 		c.runID, c.progress = r.Run, wire.FsckReply{Running: true}
-		c.start <- r.Repair
+		c.start <- *r
 	}
-	return new(c.progress), nil
+	return selectPage(c.progress, r.Skip), nil
+}
+
+// selectPage returns r with as many faults after the first skip as fit in a response.
+func selectPage(r wire.FsckReply, skip uint64) *wire.FsckReply {
+	const pageBytes, faultOverhead = 64 << 10, 32
+	r.Faults = r.Faults[min(skip, uint64(len(r.Faults))):]
+	size := 0
+	for i, f := range r.Faults {
+		if size > pageBytes {
+			r.Faults, r.Partial = r.Faults[:i], true
+			break
+		}
+		size += len(f.Path) + len(f.Text) + faultOverhead
+	}
+	return &r
 }
 
 // checker runs the checks of one term.
 type checker struct {
 	cfg   Config
-	start chan bool // carries the repair flag; empty unless progress.Running
+	start chan wire.FsckRequest // empty unless progress.Running
 
 	mu       sync.Mutex
 	runID    uint64
@@ -82,8 +104,8 @@ func (c *checker) run(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case repair := <-c.start:
-			err := c.checkAll(ctx, repair)
+		case req := <-c.start:
+			err := c.checkAll(ctx, &req)
 			c.updateProgress(func(r *wire.FsckReply) {
 				if r.Running = false; err != nil {
 					r.Error = err.Error()

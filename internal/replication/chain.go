@@ -22,9 +22,9 @@ const (
 	versionCorrupt = 2
 )
 
-// isComplete reports whether a mutation may be applied on top of version. The marker versions do
+// IsComplete reports whether a mutation may be applied on top of version. The marker versions do
 // not qualify: two replicas can share one and still differ.
-func isComplete(version uint64) bool { return version != versionPartial && version != versionCorrupt }
+func IsComplete(version uint64) bool { return version != versionPartial && version != versionCorrupt }
 
 // applyAndReplicate assigns the next version to a mutation and concurrently applies it locally and
 // sends it down the chain. Stale members are then repaired. It runs on the head, with the chunk
@@ -125,6 +125,9 @@ func (t *Target) sendReplicate(ctx context.Context, r *wire.ReplicateRequest, bo
 // Replicate handles a mutation from an upstream member, applying it and forwarding it concurrently.
 // The reply lists the members that could not apply it and need a full copy. body is not retained.
 func (t *Target) Replicate(ctx context.Context, r *wire.ReplicateRequest, body []byte) (*wire.ReplicateReply, error) {
+	if r.Push {
+		return t.applyPushed(ctx, r, body)
+	}
 	chain, err := t.lookupChain(ctx, &r.ChunkAddr)
 	if err != nil {
 		return nil, err
@@ -162,7 +165,7 @@ func (t *Target) applyReplicated(ctx context.Context, r *wire.ReplicateRequest, 
 	if err != nil && !errors.Is(err, chunkstore.ErrNotFound) {
 		return false, err
 	}
-	if (local.Version != r.Prev || !isComplete(local.Version)) && r.Prev != anyVersion {
+	if (local.Version != r.Prev || !IsComplete(local.Version)) && r.Prev != anyVersion {
 		return false, nil
 	}
 	t.markDirty(r.Chunk, r.Version)

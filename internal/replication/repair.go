@@ -25,7 +25,7 @@ const copyBytes = 4 << 20 // bytes per request when copying a full chunk
 // member that is not serving may be deleted first.
 func (t *Target) repairReplica(ctx context.Context, id placement.TargetID, r *wire.ReplicateRequest, serving bool) error {
 	t.cfg.Log.Debug("copying full chunk to stale replica", zap.Uint32("target", uint32(id)), zap.Stringer("chunk", r.Chunk))
-	step := wire.ReplicateRequest{ChunkAddr: r.ChunkAddr, Stamp: chunkstore.AtVersion(versionPartial), NoForward: true, Prev: anyVersion}
+	step := wire.ReplicateRequest{ChunkAddr: r.ChunkAddr, Stamp: chunkstore.AtVersion(versionPartial), NoForward: true, Push: r.Push, Prev: anyVersion}
 	step.Target = id
 	if r.Change == wire.ChangeRemove {
 		return t.sendRepairStep(ctx, step, wire.ChangeRemove, 0, 0, nil)

@@ -138,7 +138,7 @@ func (s *resyncer) compareChunks(ctx context.Context) error {
 			other := remote[0]
 			remote = remote[1:]
 			if other.ID == local.ID {
-				if other.Version == local.Version && isComplete(local.Version) && !s.isDirty(local.ID) {
+				if other.Version == local.Version && IsComplete(local.Version) && !s.isDirty(local.ID) {
 					return nil
 				}
 				return s.startCopy(ctx, local.ID)
@@ -238,7 +238,7 @@ func (s *resyncer) copyChunk(ctx context.Context, id chunkstore.ID, l placement.
 	defer unlock()
 	r := &wire.ReplicateRequest{ChunkAddr: wire.ChunkAddr{Epoch: chain.Epoch, Chunk: id, Layout: l}}
 	info, err := s.cfg.Store.Stat(ctx, id)
-	if err == nil && !isComplete(info.Version) {
+	if err == nil && !IsComplete(info.Version) {
 		s.markDirty(id, s.latestVersion(id, info.Version)) // a previous head crashed while copying it here
 	}
 	if s.isDirty(id) { // the serving members may differ, so reconcile them all

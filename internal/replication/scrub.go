@@ -99,7 +99,7 @@ func (t *Target) markForRepair(ctx context.Context, id chunkstore.ID) (corrupt b
 	}
 	defer unlock()
 	info, err := t.cfg.Store.Stat(ctx, id)
-	if err == nil && !isComplete(info.Version) {
+	if err == nil && !IsComplete(info.Version) {
 		return true, nil
 	}
 	if err == nil {

@@ -168,8 +168,8 @@ func (t *Target) ReadAt(ctx context.Context, at *wire.ChunkAddr, p []byte, off i
 }
 
 // WithCommitted calls fn while the local replica is safe to expose to readers. It returns a
-// redirect if another member must serve the read, a retryable error if the node's lease has
-// expired, and EIO if the chunk was lost.
+// redirect if another member must serve the read, and a retryable error if the node's lease has
+// expired.
 func (t *Target) WithCommitted(ctx context.Context, at *wire.ChunkAddr, fn func() error) error {
 	chain, err := t.lookupChain(ctx, at)
 	if err != nil {
@@ -178,11 +178,6 @@ func (t *Target) WithCommitted(ctx context.Context, at *wire.ChunkAddr, fn func(
 	position := slices.Index(chain.Serving, t.cfg.ID)
 	if position < 0 {
 		return newRedirect(t.cfg.Cluster.Map().Epoch, "this target does not serve the chunk")
-	}
-	if at.Chunk.Ino <= chain.LostUpTo { // otherwise a missing chunk is a hole
-		if v, err := t.storedVersion(ctx, at.Chunk); err == nil && (v == 0 || v == versionPartial && position == 0) {
-			return wire.IOError("chunk %v was lost with its last replica", at.Chunk)
-		}
 	}
 	if len(chain.Serving) == 1 && len(chain.Syncing) == 0 {
 		return fn()

@@ -62,12 +62,25 @@ func (v *Volume) nextChunks(ctx context.Context, f file, from, last uint64) (ind
 		}
 		if err == nil {
 			indexes, next = mergePages(pages, f.ino, last)
-			return indexes, next, nil
+			return v.addLostChunk(ctx, f, indexes, from, next)
 		}
 		if err := v.handleChunkError(ctx, &r, view.Epoch, "", err); err != nil {
 			return nil, 0, err
 		}
 	}
+}
+
+// addLostChunk ends a page of chunks in [from, next) with the first one that has lost data, if any.
+// No target may list that chunk, but it is not a hole.
+func (v *Volume) addLostChunk(ctx context.Context, f file, indexes []uint64, from, next uint64) ([]uint64, uint64, error) {
+	chunk := uint64(f.layout.ChunkBytes)
+	r, err := CallLeader(ctx, v, wire.FindLoss, &wire.FindLossRequest{Ino: f.ino, Off: int64(from * chunk), End: int64(min(next*chunk, posix.FileSizeMax))})
+	if err != nil || !r.Found {
+		return indexes, next, err
+	}
+	lost := uint64(r.Off) / chunk
+	before, _ := slices.BinarySearch(indexes, lost)
+	return append(indexes[:before], lost), lost + 1, nil
 }
 
 // listChunks fetches a page of chunks, starting at index from, from the heads of the chains up to

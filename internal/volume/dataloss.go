@@ -16,7 +16,7 @@ type lossEpochs [placement.MaxReplicas][placement.Groups]placement.Epoch
 func (l *lossEpochs) update(old, now *view) {
 	for r, pool := range old.Pools {
 		for g, c := range pool[:min(len(pool), len(now.Pools[r]), placement.Groups)] {
-			if now.Pools[r][g].LostUpTo > c.LostUpTo { // the last replica was removed
+			if now.Pools[r][g].Losses > c.Losses { // the last replica was removed
 				l[r][g] = now.Epoch
 			}
 		}

@@ -1,6 +1,7 @@
 package volume
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -34,11 +35,32 @@ func (v *Volume) ReadAt(ctx context.Context, ino posix.Ino, layout placement.Lay
 		if len(gaps) > 0 {
 			n, err = v.fillGaps(ctx, f, p, off, gaps, n, err)
 		}
+		if isCorruption(err) {
+			n, err = v.readUpToEOF(ctx, f, p, off, n, err)
+		}
 		if err != errTruncated {
 			v.metrics.read.Add(uint64(n))
 			return n, err
 		}
 	}
+}
+
+// readUpToEOF completes a read that failed with cause after n bytes, if the failure lies past the end
+// of the file. The recorded loss of a file that is being written can extend there.
+func (v *Volume) readUpToEOF(ctx context.Context, f file, p []byte, off int64, n int, cause error) (int, error) {
+	attr, err := v.getSize(ctx, f.ino)
+	left := max(attr.Size-off, 0)
+	if err != nil || left >= int64(len(p)) {
+		return n, cause
+	}
+	if left == 0 {
+		return 0, io.EOF
+	}
+	n, gaps, err := v.readChunks(ctx, f, p[:left], off)
+	if len(gaps) > 0 {
+		n, err = v.fillGaps(ctx, f, p[:left], off, gaps, n, err)
+	}
+	return n, cmp.Or(err, io.EOF)
 }
 
 // errTruncated restarts a read whose gaps may stem from a concurrent truncation.
@@ -127,7 +149,7 @@ func (v *Volume) readPiece(ctx context.Context, f file, pc piece, p []byte) (int
 				return 0, nil
 			}
 			if isCorruption(err) {
-				v.log.Warn("corrupt chunk replica; read fails with EIO unless another replica is intact", zap.Stringer("chunk", req.Chunk), zap.Uint32("target", uint32(target)), zap.Error(err))
+				v.log.Warn("lost or corrupt chunk replica; read fails with EIO unless another replica is intact", zap.Stringer("chunk", req.Chunk), zap.Uint32("target", uint32(target)), zap.Error(err))
 				if corrupt++; corrupt < len(chain.Serving) {
 					continue // another replica may be intact
 				}
@@ -172,7 +194,7 @@ func (v *Volume) readUntilCorruption(ctx context.Context, f file, pc piece, p []
 	mid = max((pc.off+mid)/sector*sector, first) - pc.off
 	n, err := v.readPiece(ctx, f, pc, p[:mid])
 	if err != nil || int64(n) < mid {
-		return n, err
+		return n, cmp.Or(err, cause) // a short chunk does not make the rest a hole
 	}
 	pc.off += mid
 	n, err = v.readPiece(ctx, f, pc, p[mid:])

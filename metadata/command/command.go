@@ -402,6 +402,8 @@ const (
 	KindRevokeDelegation Kind = 27
 	KindCreateMany       Kind = 28
 	KindReleaseInoRange  Kind = 29
+	KindClearLoss        Kind = 33
+	KindAcceptLoss       Kind = 34
 )
 
 type kindInfo struct {
@@ -432,6 +434,8 @@ var kinds = [...]kindInfo{
 	KindSetTargets:       {"settargets", func() Command { return new(SetTargets) }, false},
 	KindSynced:           {"synced", func() Command { return new(Synced) }, false},
 	KindRepair:           {"repair", func() Command { return new(Repair) }, false},
+	KindClearLoss:        {"clearloss", func() Command { return new(ClearLoss) }, false},
+	KindAcceptLoss:       {"acceptloss", func() Command { return new(AcceptLoss) }, false},
 	KindRemoveNode:       {"removenode", func() Command { return new(RemoveNode) }, false},
 	KindLock:             {"lock", func() Command { return new(Lock) }, true},
 	KindJoin:             {"join", func() Command { return new(Join) }, false},

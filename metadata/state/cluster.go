@@ -202,7 +202,7 @@ func (c *applier) setTargets(m *command.SetTargets) command.Result {
 		}
 	}
 	if m.State == placement.Out && m.Force { // the targets may already be out after a timeout
-		next.RemoveFromChains(m.Targets, c.nextIno-1)
+		c.recordLostGroups(next.RemoveFromChains(m.Targets, true))
 		changed = true
 	}
 	next.UpdateRoles(nil)
@@ -231,7 +231,7 @@ func removeTargets(m *placement.Map, match func(placement.Target) bool) bool {
 			continue
 		}
 		if t.State == placement.Out {
-			m.RemoveFromChains([]placement.TargetID{t.ID}, 0)
+			m.RemoveFromChains([]placement.TargetID{t.ID}, false)
 		}
 		if m.UsesTarget(t.ID) {
 			return false

@@ -94,6 +94,8 @@ func (c *applier) finishFence(m *command.FinishFence) command.Result {
 		if m.Mtime > n.Ctime { // otherwise it was reported, or the times were set afterwards
 			n.UpdateMtime(m.Mtime)
 		}
+	} else {
+		c.removeLoss(n, max(f.off, n.Size), f.end)
 	}
 	c.fences.Delete(f)
 	c.bumpVersion(n)

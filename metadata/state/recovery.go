@@ -53,7 +53,6 @@ func (s *State) AdoptCluster(current *State, holders *Holders) {
 	live, cluster := current.tables, *current.cluster
 	current.mu.RUnlock()
 
-	missing := s.MissingTargets(&cluster)
 	end := &command.SessionEnd{}
 	for _, x := range s.Sessions() {
 		end.Sessions = append(end.Sessions, x.ID)
@@ -73,17 +72,10 @@ func (s *State) AdoptCluster(current *State, holders *Holders) {
 			if ids := holders[i][g]; len(ids) > 0 {
 				*c = placement.Chain{Serving: ids[:1], Goal: ids[:min(len(ids), i+1)]}
 			}
-			if len(old.Pools[i]) > g {
-				c.LostUpTo = old.Pools[i][g].LostUpTo
-				present := func(id placement.TargetID) bool {
-					return !slices.ContainsFunc(missing, func(t placement.Target) bool { return t.ID == id })
-				}
-				if !slices.ContainsFunc(old.Pools[i][g].Serving, present) { // other replicas may be incomplete
-					c.LostUpTo = s.nextIno - 1
-				}
-			}
 		}
 	}
+	s.manifest.Clear()
+	s.unlisted.Clear()
 	s.cluster = &placement.Map{Epoch: max(old.Epoch, cluster.Epoch) + epochGap}
 	cluster.PlanRebalance()
 	(&applier{State: s}).publishMap(&cluster)

@@ -44,6 +44,9 @@ func (s *State) Freeze() *Snapshot {
 	t.locks = s.locks.Copy()
 	t.delegations = s.delegations.Copy()
 	t.inoRanges = s.inoRanges.Copy()
+	t.losses = s.losses.Copy()
+	t.manifest = s.manifest.Copy()
+	t.unlisted = s.unlisted.Copy()
 	return &Snapshot{t}
 }
 

@@ -32,6 +32,9 @@ var sections = []section{
 	directorySection{},
 	treeSection[Delegation]{func(t *tables) *btree.BTreeG[Delegation] { return t.delegations }, codeDelegation},
 	treeSection[inoRange]{func(t *tables) *btree.BTreeG[inoRange] { return t.inoRanges }, codeInoRange},
+	treeSection[loss]{func(t *tables) *btree.BTreeG[loss] { return t.losses }, codeLoss},
+	treeSection[ManifestChunk]{func(t *tables) *btree.BTreeG[ManifestChunk] { return t.manifest }, codeManifestChunk},
+	treeSection[loss]{func(t *tables) *btree.BTreeG[loss] { return t.unlisted }, codeLoss},
 }
 
 // globalsSection holds the counters, the default layout and the cluster map.

@@ -33,6 +33,8 @@ func (t *tables) rebuildIndexes() error {
 		_, ok := t.sessions.Get(session{id: w.session})
 		return ok && t.inodes.get(w.ino) != nil
 	})
+	validateTree(&err, t.losses, t.isValidLoss)
+	validateTree(&err, t.unlisted, t.isValidLoss)
 	validateTree(&err, t.locks, func(l lock) bool {
 		_, ok := t.sessions.Get(session{id: l.session})
 		return ok && t.inodes.get(l.Ino) != nil && l.Start >= 0 && l.Start <= l.End

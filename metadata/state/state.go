@@ -57,6 +57,9 @@ type tables struct {
 	locks       *btree.BTreeG[lock]
 	delegations *btree.BTreeG[Delegation]
 	inoRanges   *btree.BTreeG[inoRange]
+	losses      *btree.BTreeG[loss]
+	manifest    *btree.BTreeG[ManifestChunk] // only in dumps
+	unlisted    *btree.BTreeG[loss]          // ranges that the manifest may omit, one per file
 }
 
 // New returns the state of an empty file system whose root directory belongs to UID 0.
@@ -91,6 +94,9 @@ func emptyTables() tables {
 		locks:       newTree(lockLess),
 		delegations: newTree(func(a, b Delegation) bool { return a.Dir < b.Dir }),
 		inoRanges:   newTree(func(a, b inoRange) bool { return a.first < b.first }),
+		losses:      newTree(lossLess),
+		manifest:    newTree(manifestLess),
+		unlisted:    newTree(func(a, b loss) bool { return a.ino < b.ino }),
 	}
 }
 
@@ -195,6 +201,10 @@ func (c *applier) dispatch(cmd command.Command) command.Result {
 	case *command.ReleaseInoRange:
 		c.inoRanges.Delete(inoRange{first: m.First})
 		return command.Result{}
+	case *command.ClearLoss:
+		return c.clearLoss(m)
+	case *command.AcceptLoss:
+		return c.acceptLoss(m)
 	case *command.Repair:
 		return c.repair(m)
 	}

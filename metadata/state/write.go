@@ -92,6 +92,7 @@ func (c *applier) acquireWrite(m *command.AcquireWrite) command.Result {
 }
 
 func (c *applier) updateWriting(n *inode) {
+	c.fenceLossPastEOF(n)
 	_, fencing := c.fences.Get(fence{ino: n.Ino})
 	n.Writing = fencing || n.flags&blocksStale != 0 || c.hasWriter(n.Ino)
 }

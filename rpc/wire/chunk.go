@@ -275,6 +275,7 @@ type ReplicateRequest struct {
 	Prev             uint64
 	Off, Len         int64
 	NoForward        bool // set when the head repairs a single replica
+	Push             bool // a step of PushChunk; Epoch is that of the cluster map
 }
 
 // Code implements [codec.Message].
@@ -285,7 +286,7 @@ func (m *ReplicateRequest) Code(c *codec.Coder) {
 	m.Stamp.Code(c)
 	codec.Int(c, &m.Off)
 	codec.Int(c, &m.Len)
-	c.Bool(&m.NoForward)
+	c.Bits(&m.NoForward, &m.Push)
 	if m.Change > ChangeRemove {
 		c.Fail("invalid change type %d", m.Change)
 	}

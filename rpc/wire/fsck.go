@@ -11,14 +11,18 @@ var Fsck = Method[FsckRequest, FsckReply]{ID: 0x040d, Name: "cluster.fsck", Idem
 // FsckRequest polls the check identified by Run, a random ID chosen by the caller. The first
 // request starts the check. It restarts after a leader failover.
 type FsckRequest struct {
-	Run    uint64
-	Repair bool
+	Run        uint64
+	Repair     bool
+	AcceptLoss bool
+	Skip       uint64 // number of faults already received
 }
 
 // Code implements [codec.Message].
 func (m *FsckRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Run)
 	c.Bool(&m.Repair)
+	c.Bool(&m.AcceptLoss)
+	codec.Uint(c, &m.Skip)
 }
 
 // FsckReply reports the progress and findings of a check.
@@ -27,6 +31,7 @@ type FsckReply struct {
 	Inodes, Done int64
 	Chunks       int64 // chunk replicas examined
 	Faults       []FsckFault
+	Partial      bool   // Faults is one page, and more follow
 	Omitted      int64  // additional faults that were neither listed nor repaired
 	Error        string // reason the check was aborted, if any
 }
@@ -38,6 +43,7 @@ func (m *FsckReply) Code(c *codec.Coder) {
 	codec.Int(c, &m.Done)
 	codec.Int(c, &m.Chunks)
 	codec.Messages(c, &m.Faults)
+	c.Bool(&m.Partial)
 	codec.Int(c, &m.Omitted)
 	c.String(&m.Error)
 }

@@ -73,6 +73,9 @@ func (n *Node) Code(c *codec.Coder) {
 // GroupSet is a set of placement groups.
 type GroupSet [Groups / 64]uint64
 
+// PoolGroups holds a set of placement groups for each pool.
+type PoolGroups [MaxReplicas]GroupSet
+
 // Add adds group g to the set.
 func (s *GroupSet) Add(g int) { s[g/64] |= 1 << (g % 64) }
 
@@ -163,10 +166,9 @@ type Chain struct {
 	Syncing []TargetID // receive new writes while they resync older data
 	Offline []TargetID // down while others serve; must resync when they return
 	Goal    []TargetID // desired members once rebalancing is complete
-	// LostUpTo is the highest inode that may have lost chunks in this group because the last
-	// up-to-date replica was forcibly removed. For such files a missing chunk is data loss, not a
-	// hole.
-	LostUpTo posix.Ino
+	// Losses counts how often the last up-to-date replica was removed. It tells writers that
+	// unsynced data is gone; the metadata records the affected ranges.
+	Losses uint64
 }
 
 // Code implements [codec.Message].
@@ -176,7 +178,7 @@ func (g *Chain) Code(c *codec.Coder) {
 	codec.Slice(c, &g.Syncing, codec.Uint[TargetID])
 	codec.Slice(c, &g.Offline, codec.Uint[TargetID])
 	codec.Slice(c, &g.Goal, codec.Uint[TargetID])
-	codec.Uint(c, &g.LostUpTo)
+	codec.Uint(c, &g.Losses)
 }
 
 // SameMembers reports whether g and o have the same members in the same roles and order.

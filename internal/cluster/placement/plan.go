@@ -4,8 +4,6 @@ import (
 	"cmp"
 	"iter"
 	"slices"
-
-	"github.com/benchfs/benchfs/internal/posix"
 )
 
 // maxSyncingChains limits the number of chains that add a member concurrently, because each one
@@ -85,10 +83,11 @@ func (m *Map) UpdateRoles(down []TargetID) {
 	}
 }
 
-// RemoveFromChains removes targets from all chains. If lostUpTo is 0, they remain in the chains
-// that no other target serves. Otherwise those chains record data loss for inodes up to lostUpTo,
-// and promote a stale replica if they have one.
-func (m *Map) RemoveFromChains(ids []TargetID, lostUpTo posix.Ino) {
+// RemoveFromChains removes targets from all chains. Unless force is set, they remain in the chains
+// that no other target serves. Otherwise those chains promote a stale replica if they have one, and
+// their groups are returned.
+func (m *Map) RemoveFromChains(ids []TargetID, force bool) (lost PoolGroups) {
+	before := m.Pools
 	keep := func(id TargetID) bool { return !slices.Contains(ids, id) }
 	for c := range m.mutableChains() {
 		c.Syncing, _ = partitionTargets(c.Syncing, keep)
@@ -96,15 +95,23 @@ func (m *Map) RemoveFromChains(ids []TargetID, lostUpTo posix.Ino) {
 		switch serving, _ := partitionTargets(c.Serving, keep); {
 		case len(serving) > 0 || len(c.Serving) == 0:
 			c.Serving = serving
-		case lostUpTo == 0:
+		case !force:
 		case len(c.Syncing) > 0:
-			c.Serving, c.Syncing, c.LostUpTo = c.Syncing[:1], c.Syncing[1:], lostUpTo
+			c.Serving, c.Syncing, c.Losses = c.Syncing[:1], c.Syncing[1:], c.Losses+1
 		case len(c.Offline) > 0:
-			c.Serving, c.Offline, c.LostUpTo = c.Offline[:1], c.Offline[1:], lostUpTo
+			c.Serving, c.Offline, c.Losses = c.Offline[:1], c.Offline[1:], c.Losses+1
 		default:
-			c.Serving, c.LostUpTo = nil, lostUpTo
+			c.Serving, c.Losses = nil, c.Losses+1
 		}
 	}
+	for p, pool := range m.Pools {
+		for g := range pool {
+			if pool[g].Losses != before[p][g].Losses {
+				lost[p].Add(g)
+			}
+		}
+	}
+	return lost
 }
 
 // mutableChains copies the pools and yields each chain for modification. The member slices are

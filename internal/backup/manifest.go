@@ -1,0 +1,89 @@
+package backup
+
+import (
+	"context"
+	"math"
+	"slices"
+	"sync"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/internal/cluster"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/replication"
+	"github.com/benchfs/benchfs/metadata/state"
+)
+
+// listTimeout is how long a dump waits for the next page of a target's chunks.
+const listTimeout = 10 * time.Second
+
+// takeSnapshot returns a snapshot of the metadata with a manifest of its files' chunks. Unreachable
+// targets do not prevent a dump; the manifest records what it omits.
+func (s *Service) takeSnapshot(ctx context.Context) (*state.Snapshot, error) {
+	snap, err := s.cfg.Meta.ReadSnapshot(ctx)
+	if err != nil {
+		return nil, err
+	}
+	var mu sync.Mutex
+	listed := map[placement.TargetID]bool{}
+	before := s.cfg.Meta.Map()
+	online := func(_ *placement.Map, t placement.Target) bool { return t.State.Online() }
+	err = cluster.ForEachTarget(before, online, func(m *placement.Map, id placement.TargetID) error {
+		err := s.walkTarget(ctx, m, id, func(i chunkstore.Info) {
+			mu.Lock()
+			defer mu.Unlock()
+			l, _ := snap.Layout(i.ID.Ino)
+			if chain, _ := m.Locate(l, i.ID.Ino, i.ID.Index); slices.Contains(chain.Serving, id) {
+				if !replication.IsComplete(i.Version) {
+					i.Version = math.MaxUint64 // defer to another replica; without one, the chunk is lost
+				}
+				snap.AddToManifest(state.ManifestChunk{Ino: i.ID.Ino, Index: i.ID.Index, Version: i.Version, Length: i.Length})
+			}
+		})
+		mu.Lock()
+		defer mu.Unlock()
+		listed[id] = err == nil
+		return err
+	})
+	if err != nil {
+		s.cfg.Log.Warn("target unreachable during dump; a restore may report holes as lost data", zap.Error(err))
+	}
+	after, err := s.cfg.Meta.ReadSnapshot(ctx)
+	if err != nil {
+		return nil, err
+	}
+	snap.FinishManifest(findListedGroups(before, s.cfg.Meta.Map(), listed), after)
+	return snap, nil
+}
+
+// walkTarget calls fn for each chunk of a target.
+func (s *Service) walkTarget(ctx context.Context, m *placement.Map, id placement.TargetID, fn func(chunkstore.Info)) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	stalled := time.AfterFunc(listTimeout, cancel)
+	defer stalled.Stop()
+	for i, err := range cluster.ListChunks(ctx, s.cfg.RPC, m, id, 1) {
+		if err != nil {
+			return err
+		}
+		fn(i)
+		stalled.Reset(listTimeout)
+	}
+	return nil
+}
+
+// findListedGroups returns the groups that a listed target served before and after the listing.
+func findListedGroups(before, after *placement.Map, listed map[placement.TargetID]bool) (groups placement.PoolGroups) {
+	for p, pool := range before.Pools {
+		for g, c := range pool {
+			now := after.Pools[p][g]
+			complete := func(id placement.TargetID) bool { return listed[id] && slices.Contains(now.Serving, id) }
+			if slices.ContainsFunc(c.Serving, complete) {
+				groups[p].Add(g)
+			}
+		}
+	}
+	return groups
+}

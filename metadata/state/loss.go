@@ -1,0 +1,213 @@
+package state
+
+import (
+	"syscall"
+
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+)
+
+// loss records that the bytes of a file in [off, end) whose chunks belong to groups are lost or
+// possibly stale. One record thus describes a failed target's share of a file of any size. A file's
+// records do not overlap, and each contains a lost byte. See docs/decisions/0013-record-data-loss.md.
+type loss struct {
+	ino      posix.Ino
+	off, end int64
+	groups   placement.GroupSet
+}
+
+func lossLess(a, b loss) bool { return a.ino < b.ino || a.ino == b.ino && a.end < b.end }
+
+func codeLoss(c *codec.Coder, l *loss) {
+	codec.Uint(c, &l.ino)
+	codec.Int(c, &l.off)
+	codec.Int(c, &l.end)
+	for i := range l.groups {
+		codec.Uint(c, &l.groups[i])
+	}
+}
+
+func (t *tables) isValidLoss(l loss) bool {
+	n := t.inodes.get(l.ino)
+	return n != nil && n.layout().Valid() && 0 <= l.off && l.off < l.end
+}
+
+// clip returns the part of l within [off, end), which may be empty.
+func (l loss) clip(off, end int64) loss {
+	l.off, l.end = max(l.off, off), min(l.end, end)
+	return l
+}
+
+// findFirst returns the offset of the first lost byte of l, a record of file n.
+func (l loss) findFirst(n *inode) (off int64, found bool) {
+	if l.off >= l.end {
+		return 0, false
+	}
+	chunk := int64(n.chunkBytes)
+	first := l.off / chunk
+	for i := range min((l.end-1)/chunk-first+1, placement.Groups) {
+		if l.groups.Has(placement.Group(l.ino, uint64(first+i))) {
+			return max(l.off, (first+i)*chunk), true
+		}
+	}
+	return 0, false
+}
+
+// scanLosses calls fn in order for the records that overlap [off, end), until it returns false.
+func (t *tables) scanLosses(ino posix.Ino, off, end int64, fn func(loss) bool) {
+	if off < end && t.losses.Len() > 0 {
+		t.losses.Ascend(loss{ino: ino, end: off + 1}, func(l loss) bool { return l.ino == ino && l.off < end && fn(l) })
+	}
+}
+
+func (t *tables) findLoss(ino posix.Ino, off, end int64) (first int64, found bool) {
+	t.scanLosses(ino, off, end, func(l loss) bool {
+		first, found = l.clip(off, end).findFirst(t.inodes.get(ino))
+		return !found
+	})
+	return first, found
+}
+
+// FindLoss returns the offset of the first lost byte in the range [off, end) of a file.
+func (s *State) FindLoss(ino posix.Ino, off, end int64) (first int64, found bool) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return s.findLoss(ino, off, end)
+}
+
+// insertLoss stores l, which must overlap no record, unless it contains no lost byte.
+func (t *tables) insertLoss(n *inode, l loss) {
+	if _, found := l.findFirst(n); found {
+		t.losses.Set(l)
+	}
+}
+
+// removeLoss removes [off, end) from the records of n and returns the removed parts in order.
+func (t *tables) removeLoss(n *inode, off, end int64) (removed []loss) {
+	t.scanLosses(n.Ino, off, end, func(l loss) bool {
+		removed = append(removed, l)
+		return true
+	})
+	for i, l := range removed {
+		t.losses.Delete(l)
+		t.insertLoss(n, l.clip(0, off))
+		t.insertLoss(n, l.clip(end, posix.FileSizeMax))
+		removed[i] = l.clip(off, end)
+	}
+	return removed
+}
+
+// addLoss merges l into the records of n.
+func (t *tables) addLoss(n *inode, l loss) {
+	for _, old := range t.removeLoss(n, l.off, l.end) {
+		t.insertLoss(n, l.clip(0, old.off))
+		for i := range old.groups {
+			old.groups[i] |= l.groups[i]
+		}
+		t.insertLoss(n, old)
+		l.off = old.end
+	}
+	t.insertLoss(n, l)
+}
+
+// recordLostGroups records the loss of everything that files may have stored in the given groups of
+// each pool, including writes that have not been reported yet.
+func (c *applier) recordLostGroups(lost placement.PoolGroups) {
+	if lost == (placement.PoolGroups{}) {
+		return
+	}
+	var found []loss
+	c.inodes.scan(func(n *inode) bool {
+		if !n.Mode.IsRegular() || !n.layout().Valid() {
+			return true
+		}
+		l := loss{ino: n.Ino, end: n.dataSpan().End, groups: lost[n.pool()]}
+		for _, h := range c.fileStatus(n).Holders {
+			l.end = max(l.end, h.Limit)
+		}
+		if _, affected := l.findFirst(n); affected {
+			found = append(found, l)
+		}
+		return true
+	})
+	for _, l := range found {
+		n := c.inodes.edit(l.ino)
+		c.addLoss(n, l)
+		c.markHasData(n, l.end)
+		c.updateWriting(n)
+	}
+}
+
+// fenceLossPastEOF starts a truncation if n has lost ranges past a size that is final. They cannot
+// just be forgotten: a promoted stale replica may have missed an earlier truncation.
+func (c *applier) fenceLossPastEOF(n *inode) {
+	off, found := c.findLoss(n.Ino, n.Size, posix.FileSizeMax)
+	if !found {
+		return
+	}
+	if st := c.fileStatus(n); st.Fence == nil && len(st.Holders) == 0 {
+		f := fence{ino: n.Ino, off: off}
+		c.scanLosses(n.Ino, off, posix.FileSizeMax, func(l loss) bool {
+			f.end = l.end
+			return true
+		})
+		c.fences.Set(f)
+		c.advanceGeneration(n)
+	}
+}
+
+// findMaxSize returns an upper bound on the size of n, including unreported writes.
+func (t *tables) findMaxSize(n *inode) int64 {
+	if st := t.fileStatus(n); st.Recover || len(st.Holders) > 0 {
+		return posix.FileSizeMax
+	}
+	return n.Size
+}
+
+func (c *applier) clearLoss(m *command.ClearLoss) command.Result {
+	n := c.inodes.get(m.Ino)
+	if n == nil || m.Off < 0 {
+		return command.Result{}
+	}
+	if c.cluster.ChangedSince(n.span(m.Off, m.End), m.Epoch) {
+		return fail(syscall.EAGAIN)
+	}
+	c.removeLoss(n, m.Off, m.End)
+	return command.Result{}
+}
+
+func (c *applier) acceptLoss(m *command.AcceptLoss) command.Result {
+	for _, ino := range m.Inos {
+		if n := c.inodes.edit(ino); n != nil && n.Mode.IsRegular() {
+			c.removeLoss(n, 0, c.findMaxSize(n))
+			c.setBlocksStale(n, true)
+			c.bumpVersion(n)
+			c.updateWriting(n)
+		}
+	}
+	return command.Result{}
+}
+
+// LostFile is a file with lost or possibly stale data.
+type LostFile struct {
+	Ino  posix.Ino
+	Off  int64 // first lost byte; at or past Size if only unreported writes can be affected
+	Size int64
+}
+
+// LostFiles returns the linked files that have lost data, in inode order.
+func (s *Snapshot) LostFiles() (files []LostFile) {
+	var last posix.Ino
+	s.losses.Scan(func(l loss) bool {
+		if n := s.inodes.get(l.ino); l.ino != last && n.Nlink > 0 {
+			if off, found := s.findLoss(l.ino, 0, s.findMaxSize(n)); found {
+				files = append(files, LostFile{l.ino, off, n.Size})
+			}
+		}
+		last = l.ino
+		return true
+	})
+	return files
+}

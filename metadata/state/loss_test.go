@@ -1,0 +1,40 @@
+package state
+
+import (
+	"math/rand/v2"
+	"slices"
+	"testing"
+
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+)
+
+// TestLossRecords compares random additions and removals with a model that has one flag per byte.
+func TestLossRecords(t *testing.T) {
+	const size, chunk = 2000, 3
+	s, r := New(placement.Layout{}), rand.New(rand.NewPCG(1, 2))
+	n := s.inodes.add(2)
+	n.chunkBytes = chunk
+	lost := make([]bool, size)
+	pickRange := func() (off, end int64) {
+		a, b := r.Int64N(size), r.Int64N(size)
+		return min(a, b), max(a, b)
+	}
+	for step := range 3000 {
+		l, add := loss{ino: n.Ino}, r.IntN(3) > 0
+		l.off, l.end = pickRange()
+		l.groups.Add(r.IntN(placement.Groups))
+		if add {
+			s.addLoss(n, l)
+		} else {
+			s.removeLoss(n, l.off, l.end)
+		}
+		for i := l.off; i < l.end; i++ {
+			lost[i] = add && (lost[i] || l.groups.Has(placement.Group(n.Ino, uint64(i/chunk))))
+		}
+		off, end := pickRange()
+		want := int64(slices.Index(lost[off:end], true))
+		if got, found := s.FindLoss(n.Ino, off, end); found != (want >= 0) || found && got != off+want {
+			t.Fatalf("step %d: FindLoss(%d, %d) = %d, %v; want index %d of the range", step, off, end, got, found, want)
+		}
+	}
+}

@@ -1,0 +1,164 @@
+package state
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/posix"
+)
+
+// ManifestChunk describes a chunk at the time of a dump. The manifest lets a restore tell holes from
+// data that has disappeared since. A running cluster's state has no manifest.
+type ManifestChunk struct {
+	Ino     posix.Ino
+	Index   uint64
+	Version uint64
+	Length  int64 // bytes
+}
+
+func manifestLess(a, b ManifestChunk) bool {
+	return a.Ino < b.Ino || a.Ino == b.Ino && a.Index < b.Index
+}
+
+func codeManifestChunk(c *codec.Coder, m *ManifestChunk) {
+	codec.Uint(c, &m.Ino)
+	codec.Uint(c, &m.Index)
+	codec.Uint(c, &m.Version)
+	codec.Int(c, &m.Length)
+}
+
+// Layout returns the layout of a regular file. ok is false if there is no such file.
+func (s *Snapshot) Layout(ino posix.Ino) (l placement.Layout, ok bool) {
+	if n := s.inodes.get(ino); n != nil && n.Mode.IsRegular() {
+		l = n.layout()
+	}
+	return l, l.Valid()
+}
+
+// AddToManifest adds a replica to the manifest, which keeps the oldest version of each chunk: newer
+// ones may be uncommitted. The caller must be the only user of s.
+func (s *Snapshot) AddToManifest(c ManifestChunk) {
+	if old, ok := s.manifest.Get(c); !ok || c.Version < old.Version {
+		s.manifest.Set(c)
+	}
+}
+
+// FinishManifest records where the manifest may be incomplete: outside the listed groups, and in
+// files that were truncated or deleted between s and after, a snapshot that follows the listing.
+func (s *Snapshot) FinishManifest(listed placement.PoolGroups, after *Snapshot) {
+	s.inodes.scan(func(n *inode) bool {
+		if !n.Mode.IsRegular() || !n.layout().Valid() {
+			return true
+		}
+		l, complete := loss{ino: n.Ino, end: min(n.Size, n.dataSpan().End)}, listed[n.pool()]
+		if now := after.inodes.get(n.Ino); now == nil || now.Nlink == 0 || now.Generation != n.Generation {
+			complete = placement.GroupSet{}
+		}
+		for i := range complete {
+			l.groups[i] = ^complete[i]
+		}
+		if _, found := l.findFirst(n); found {
+			s.unlisted.Set(l)
+		}
+		return true
+	})
+}
+
+// FoundChunk describes the replica of a chunk that will be authoritative after a restore.
+type FoundChunk struct {
+	Index    uint64
+	Version  uint64
+	Length   int64 // bytes
+	Served   bool  // a target that served the chunk at the time of the dump has this version
+	Detached bool  // all targets that served the chunk at that time are missing
+	Damaged  bool  // the replica is incomplete, or a newer one could not be read
+}
+
+// VerifyManifest compares the manifest of s, a state loaded from a dump, with the chunks found for
+// each file, and records everything that is missing or possibly stale as lost.
+func (s *State) VerifyManifest(found map[posix.Ino][]FoundChunk) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	var inos []posix.Ino
+	s.inodes.scan(func(n *inode) bool {
+		if n.Mode.IsRegular() && n.layout().Valid() {
+			inos = append(inos, n.Ino)
+		}
+		return true
+	})
+	c := &applier{State: s}
+	for _, ino := range inos {
+		n := s.inodes.edit(ino)
+		chunks := slices.DeleteFunc(found[ino], func(f FoundChunk) bool { return !n.canHaveChunk(f.Index) })
+		c.verifyUnlisted(n, chunks)
+		c.verifyListed(n, chunks)
+	}
+}
+
+func (n *inode) canHaveChunk(index uint64) bool {
+	return index <= uint64(posix.FileSizeMax/int64(n.chunkBytes))
+}
+
+// chunkLoss returns the record for bytes [lo, hi) of a chunk of n.
+func (n *inode) chunkLoss(index uint64, lo, hi int64) loss {
+	start := int64(index) * int64(n.chunkBytes)
+	room := min(int64(n.chunkBytes), posix.FileSizeMax-start)
+	l := loss{ino: n.Ino, off: start + min(lo, room), end: start + min(hi, room)}
+	l.groups.Add(placement.Group(n.Ino, index))
+	return l
+}
+
+// verifyUnlisted handles the ranges that the manifest does not describe. There, any byte without an
+// up-to-date replica is lost, because it cannot be told from a hole.
+func (c *applier) verifyUnlisted(n *inode, found []FoundChunk) {
+	l, ok := c.unlisted.Get(loss{ino: n.Ino})
+	if !ok {
+		return
+	}
+	slices.SortFunc(found, func(a, b FoundChunk) int { return cmp.Compare(a.Index, b.Index) })
+	for _, f := range found {
+		if f.Served {
+			intact := n.chunkLoss(f.Index, 0, f.Length)
+			c.addLoss(n, l.clip(0, intact.off))
+			l.off = intact.end
+		}
+	}
+	c.addLoss(n, l)
+}
+
+func (c *applier) verifyListed(n *inode, found []FoundChunk) {
+	byIndex := make(map[uint64]FoundChunk, len(found))
+	maxSize := c.findMaxSize(n)
+	c.scanManifest(n, func(m ManifestChunk) { // a writer may not have reported the size yet
+		if m.Length > 0 {
+			end := min(n.chunkLoss(m.Index, 0, m.Length).end, maxSize)
+			c.setSize(n, max(n.Size, end))
+			c.markHasData(n, end)
+		}
+	})
+	for _, f := range found {
+		byIndex[f.Index] = f
+		whole := n.chunkLoss(f.Index, 0, int64(n.chunkBytes))
+		c.markHasData(n, whole.end)
+		m, _ := c.manifest.Get(ManifestChunk{Ino: n.Ino, Index: f.Index})
+		// A detached chunk that has changed may have been lost and then partly rewritten.
+		if f.Damaged || f.Version < m.Version || f.Detached && f.Version != m.Version {
+			c.addLoss(n, whole.clip(0, maxSize))
+		}
+	}
+	c.scanManifest(n, func(m ManifestChunk) {
+		c.addLoss(n, n.chunkLoss(m.Index, byIndex[m.Index].Length, m.Length).clip(0, n.Size))
+	})
+}
+
+func (t *tables) scanManifest(n *inode, fn func(ManifestChunk)) {
+	t.manifest.Ascend(ManifestChunk{Ino: n.Ino}, func(m ManifestChunk) bool {
+		ok := m.Ino == n.Ino && n.canHaveChunk(m.Index)
+		if ok {
+			fn(m)
+		}
+		return ok
+	})
+}
