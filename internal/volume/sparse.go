@@ -18,9 +18,9 @@ const (
 	supportedModes = unix.FALLOC_FL_KEEP_SIZE | holeModes
 )
 
-// Allocate implements fallocate(2); mode combines unix.FALLOC_FL_ constants. Zeroed ranges become
-// holes. Plain allocation extends the file and returns ENOSPC if free space is insufficient, but
-// reserves nothing, because every write allocates new space.
+// Allocate implements fallocate(2); mode combines unix.FALLOC_FL_ constants. It reserves space by
+// filling holes with zeros, since a target accepts overwrites even when it is full. Space past the
+// resulting end of file is only checked. After ENOSPC, part of the range may remain allocated.
 func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error {
 	if err := h.checkIO(ctx, h.writable()); err != nil {
 		return err
@@ -39,13 +39,18 @@ func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error 
 	if err == nil && grows { // check quotas first, because write reports are never rejected
 		_, err = h.setAttr(ctx, &command.SetAttr{Mask: command.CheckQuota, Size: off + n, QuotaDir: h.account.top})
 	}
-	switch {
-	case err != nil:
-		return err
-	case hole != 0:
-		err = h.punchHole(ctx, off, min(off+n, a.Size))
-	default:
-		err = h.v.checkFreeSpace(ctx, off+n-max(off, a.Size))
+	reserves, end := hole != unix.FALLOC_FL_PUNCH_HOLE, min(off+n, a.Size)
+	if err == nil && reserves {
+		err = h.v.checkFreeSpace(ctx, max(off+n-max(off, a.Size), n-a.Blocks*512))
+	}
+	if err == nil && hole != 0 {
+		err = h.punchHole(ctx, off, end)
+	}
+	if grows {
+		end = off + n
+	}
+	if err == nil && reserves {
+		err = h.fillHoles(ctx, off, end, a.Size)
 	}
 	if err == nil && grows {
 		err = h.extendTo(ctx, off+n)
@@ -53,6 +58,27 @@ func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error 
 		err = h.extendTo(ctx, 0) // only update the timestamps
 	}
 	return err
+}
+
+// fillBytes is how much fillHoles writes at a time, while other writers wait.
+const fillBytes = 4 << 20
+
+// fillHoles allocates the bytes [off, end) without changing their content. size is a recent file
+// size, below which allocated ranges are skipped.
+func (h *Handle) fillHoles(ctx context.Context, off, end, size int64) (err error) {
+	for off < end {
+		if off < size {
+			if off, err = h.v.seekHole(ctx, h.f.file, off, min(size, end)); err != nil || off >= end {
+				return err
+			}
+		}
+		n := min(fillBytes-off%fillBytes, end-off)
+		if err := h.update(ctx, off, int(n), true, func([]byte) {}); err != nil {
+			return err
+		}
+		off += n
+	}
+	return nil
 }
 
 // checkFreeSpace returns ENOSPC unless n bytes fit at the default replication factor.

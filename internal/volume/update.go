@@ -12,7 +12,12 @@ var errNotExclusive = errors.New("write delegation is shared")
 
 // Update reads n bytes at byte offset off, lets edit modify them, and writes them back, atomically
 // with respect to other clients. edit may be called repeatedly and must not retain its argument.
-func (h *Handle) Update(ctx context.Context, off int64, n int, edit func([]byte)) (err error) {
+func (h *Handle) Update(ctx context.Context, off int64, n int, edit func([]byte)) error {
+	return h.update(ctx, off, n, false, edit)
+}
+
+// update is Update. If serial is set, it also excludes this client's other writes.
+func (h *Handle) update(ctx context.Context, off int64, n int, serial bool, edit func([]byte)) (err error) {
 	if err := h.checkIO(ctx, h.writable()); err != nil {
 		return err
 	}
@@ -29,7 +34,13 @@ func (h *Handle) Update(ctx context.Context, off int64, n int, edit func([]byte)
 		if !m.grant.Exclusive {
 			return errNotExclusive
 		}
-		_, gaps, err := h.v.readChunks(ctx, h.f.file, buf.B, off)
+		stored := min(max(m.eof-off, 0), int64(n))
+		clear(buf.B[stored:])
+		var gaps []gap
+		var err error
+		if stored > 0 {
+			_, gaps, err = h.v.readChunks(ctx, h.f.file, buf.B[:stored], off)
+		}
 		if err != nil {
 			return err
 		}
@@ -43,7 +54,10 @@ func (h *Handle) Update(ctx context.Context, off int64, n int, edit func([]byte)
 		}
 		return err
 	}
-	if err = h.modify(ctx, need, update); errors.Is(err, errNotExclusive) {
+	if !serial {
+		err = h.modify(ctx, need, update)
+	}
+	if serial || errors.Is(err, errNotExclusive) {
 		need.Append = 1 // demands exclusivity, but also serializes this client's writes
 		err = h.modify(ctx, need, update)
 	}

@@ -210,6 +210,14 @@ var mountScripts = []struct{ name, text, want string }{
 		    m[:] = before
 		    m.flush()
 		    print(open(other + "f").read(), end=" ")`, "abcd abcd"},
+	{"fallocate allocates holes and keeps concurrent writes", `
+		f, g, size = make("f"), os.open(other + "f", os.O_RDWR), 12 << 20
+		os.ftruncate(f, size // 2)
+		t = threading.Thread(target=lambda: [os.pwrite(g, b"y", i << 19) for i in range(1, 21)])
+		t.start()
+		os.posix_fallocate(f, 0, size)
+		t.join()
+		print(os.fstat(g).st_blocks * 512 == size, os.lseek(g, 0, os.SEEK_HOLE) == size, size - os.pread(g, size, 0).count(0))`, "True True 21"},
 	{"reading a hole", `
 		f = make("f")
 		os.pwrite(f, b"y", 32 << 20)
