@@ -18,6 +18,10 @@ import (
 // that are merely kept open then cost no further recalls.
 const idleWriterTime = time.Second
 
+// grantWait bounds how long a recall waits for the grant that it has overtaken. The request in
+// flight may be another one, which the leader has queued behind the recall.
+const grantWait = 100 * time.Millisecond
+
 // writer is a session's write delegation on one file, and the attributes that the session owns under
 // it. It lives from the first open for writing until the last close has been committed.
 type writer struct {
@@ -84,11 +88,11 @@ func (w *writer) notifyLocked() {
 	}
 }
 
-// drain waits until no mutation is in progress, or a grant newer than id has arrived.
+// drain waits until no mutation is in progress, or a usable grant newer than id has arrived.
 func (w *writer) drain(ctx context.Context, id uint64) error {
 	for {
 		w.mu.Lock()
-		if w.active == 0 || w.grant.ID > id {
+		if w.active == 0 || w.grant.ID > id && !w.aborted {
 			w.mu.Unlock()
 			return nil
 		}
@@ -120,6 +124,7 @@ func (w *writer) serveRecall(ctx context.Context, r *wire.Recall) error {
 		select {
 		case w.acquiring <- struct{}{}:
 			<-w.acquiring
+		case <-time.After(grantWait):
 		case <-ctx.Done():
 			return ctx.Err()
 		}
