@@ -36,7 +36,7 @@ func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 	now := time.Now()
 	l := &leader{
 		term:     term,
-		sessions: newSessionTable(term.Number(), now, s.cfg.SessionTimeout, len(st.Sessions()) > 0),
+		sessions: newSessionTable(term.Number(), now, s.cfg.SessionTimeout, st.Sessions()),
 		leases:   newLeaseTable(term.Number(), now, s.cfg.LeaseDuration(), hasMounts(st)),
 		mounts:   &mountGauge{zones: map[uint64]*zones.Zone{}},
 		cfg:      &s.cfg,

@@ -47,26 +47,27 @@ func (l *leader) expireSessions(ctx context.Context) error {
 }
 
 // sessionTable holds the unreplicated state of sessions: the last keep-alive, and the inodes open
-// for reading. A new leader starts with an empty table. It gives each session a full TTL to report
-// its open files again, and treats every inode as open during that grace period.
+// for reading. A new leader starts with an empty table. It treats every inode as open for a grace
+// period of one TTL, and beyond that until each session has reported its open files again or ended.
 type sessionTable struct {
 	mu       sync.Mutex
 	term     uint64
 	since    time.Time // start of the term
 	ttl      time.Duration
-	graceEnd time.Time // until then, any inode may be open
+	graceEnd time.Time       // until then, any inode may be open
+	awaited  map[uint64]bool // sessions of earlier terms whose open files are unknown
 	lastSeen map[uint64]time.Time
 	readers  map[posix.Ino]map[uint64]uint64 // sequence number of the latest open, by session
 }
 
-// newSessionTable returns the table for a term. inherited indicates that sessions from earlier
-// terms exist, which requires a grace period.
-func newSessionTable(term uint64, now time.Time, ttl time.Duration, inherited bool) *sessionTable {
+// newSessionTable returns the table for a term. inherited are the sessions of earlier terms.
+func newSessionTable(term uint64, now time.Time, ttl time.Duration, inherited []state.Session) *sessionTable {
 	s := &sessionTable{
-		term: term, ttl: ttl, since: now, graceEnd: now,
+		term: term, ttl: ttl, since: now, graceEnd: now, awaited: map[uint64]bool{},
 		lastSeen: map[uint64]time.Time{}, readers: map[posix.Ino]map[uint64]uint64{},
 	}
-	if inherited {
+	for _, session := range inherited {
+		s.awaited[session.ID] = true
 		s.graceEnd = now.Add(s.ttl)
 	}
 	return s
@@ -102,7 +103,7 @@ func (s *sessionTable) isOpen(ino posix.Ino, now time.Time) bool {
 }
 
 func (s *sessionTable) isOpenLocked(ino posix.Ino, now time.Time) bool {
-	return len(s.readers[ino]) > 0 || now.Before(s.graceEnd)
+	return len(s.readers[ino]) > 0 || now.Before(s.graceEnd) || len(s.awaited) > 0
 }
 
 // begin starts the TTL of a new session.
@@ -117,6 +118,9 @@ func (s *sessionTable) renew(r *wire.KeepAliveRequest, now time.Time) *wire.Keep
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.lastSeen[r.Session] = now
+	if r.Term == s.term { // a client resends its open files when it learns of the term
+		delete(s.awaited, r.Session)
+	}
 	for _, ino := range r.Closed {
 		if s.readers[ino][r.Session] < r.OpenSeq { // otherwise it has been reopened since
 			delete(s.readers[ino], r.Session)
@@ -136,8 +140,13 @@ func (s *sessionTable) expired(all []state.Session, now time.Time) []uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	var ids []uint64
+	awaited := s.awaited
+	s.awaited = map[uint64]bool{} // drop sessions whose end was committed after its request failed
 	for _, session := range all {
 		id := session.ID
+		if awaited[id] {
+			s.awaited[id] = true
+		}
 		last, ok := s.lastSeen[id]
 		if !ok {
 			last = s.since
@@ -154,6 +163,7 @@ func (s *sessionTable) end(session uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.lastSeen, session)
+	delete(s.awaited, session)
 	for ino, readers := range s.readers {
 		if delete(readers, session); len(readers) == 0 {
 			delete(s.readers, ino)

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -12,7 +13,8 @@ import (
 // collection.
 func TestOpenUnlinked(t *testing.T) {
 	now := time.Now()
-	s := newSessionTable(1, now, time.Minute, true)
+	s := newSessionTable(1, now, time.Minute, []state.Session{{ID: 1}})
+	s.renew(&wire.KeepAliveRequest{Session: 1, Term: 1}, now)
 	if !s.open(1, 1, 7, false, now) {
 		t.Error("open rejected during the grace period")
 	}
@@ -28,9 +30,29 @@ func TestOpenUnlinked(t *testing.T) {
 	}
 }
 
+// A session's first renewal in a term keeps it alive but does not list its open files.
+func TestGraceLastsUntilOpensAreKnown(t *testing.T) {
+	start := time.Now()
+	now, all := start.Add(61*time.Second), []state.Session{{ID: 1}}
+	for name, finish := range map[string]func(*sessionTable){
+		"reported": func(s *sessionTable) { s.renew(&wire.KeepAliveRequest{Session: 1, Term: 2}, now) },
+		"ended":    func(s *sessionTable) { s.end(1) },
+		"missing":  func(s *sessionTable) { s.expired(nil, now) },
+	} {
+		s := newSessionTable(2, start, time.Minute, all)
+		s.renew(&wire.KeepAliveRequest{Session: 1, Term: 1}, start.Add(59*time.Second))
+		if len(s.expired(all, now)) > 0 || !s.isOpen(7, now) {
+			t.Fatal("the open files of a live session can be collected")
+		}
+		if finish(s); s.isOpen(7, now) {
+			t.Errorf("%s: the grace period continues", name)
+		}
+	}
+}
+
 func TestCloseCannotUndoReopen(t *testing.T) {
 	now := time.Now()
-	s := newSessionTable(1, now, time.Minute, false)
+	s := newSessionTable(1, now, time.Minute, nil)
 	s.open(1, 1, 7, true, now)
 	s.open(1, 3, 7, true, now)
 	for seq, want := range []bool{true, true, true, true, false} {
