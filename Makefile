@@ -23,7 +23,7 @@ BENCH  ?= .
 MINUTES ?= 10
 
 .NOTPARALLEL:
-.PHONY: help run build build-ucx test test-full test-kernel test-ucx race lint fmt bench bench-check bench-copies bench-disk bench-metrics microbench fuse bench-fuse fuzz proto s3 webui promql chaos machines simulate ledger mutants clean deps
+.PHONY: help run build build-ucx test test-full test-kernel test-ucx race lint fmt bench bench-check bench-copies bench-disk bench-metrics microbench fuse bench-fuse fuzz proto s3 webui promql chaos machines simulate ledger model mutants clean deps
 
 help: ## list these targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 20
@@ -118,6 +118,9 @@ simulate: ## simulate power, disk and network faults in virtual time; takes MINU
 
 ledger: ## summarize the recorded chaos and simulation runs
 	@$(GO) run ./test/ledger test/results/reliability/*.json
+
+model: deps ## model-check delegations, fencing and garbage collection with larger bounds; needs 6 GB
+	BENCHFS_TEST_FULL=1 $(GO) test -count=1 -parallel 1 -timeout 60m -v ./test/model
 
 mutants: ## mutation testing: check that the tests catch each injected bug
 	$(GO) run ./test/mutants
