@@ -38,6 +38,7 @@ build-ucx: ## build with the UCX (RDMA) transport; needs a C compiler and libucx
 	CGO_ENABLED=1 $(GO) build -tags ucx,$(PURE) -o bin/ ./cmd/...
 
 test: deps ## run unit and end-to-end tests and list the skipped ones; PKGS=./config for a subset
+	@$(GO) build -tags $(PURE) ./cmd/... # one test needs a release build; compile it before the others run
 	$(TEST) -parallel 6 -timeout 15m $(PKGS)
 
 test-full: test test-kernel test-ucx ## run test, test-kernel and test-ucx

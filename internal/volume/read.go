@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"sync"
 	"syscall"
@@ -63,6 +64,14 @@ func (v *Volume) readUpToEOF(ctx context.Context, f file, p []byte, off int64, n
 	return n, cmp.Or(err, io.EOF)
 }
 
+// errDataMissing covers the losses that cannot be recorded, such as unsynced data at a power failure.
+var errDataMissing = fmt.Errorf("%w: data is missing from a file without holes; run benchfs fsck", syscall.EIO)
+
+// isDense reports whether a proves that every sector of the file has been written.
+func (f file) isDense(a *posix.Attr) bool {
+	return !a.Writing && f.layout.ChunkBytes%sector == 0 && a.Blocks == countSectors(a.Size)*(sector/512)
+}
+
 // errTruncated restarts a read whose gaps may stem from a concurrent truncation.
 var errTruncated = errors.New("truncated during the read")
 
@@ -95,7 +104,7 @@ func (v *Volume) fillGaps(ctx context.Context, f file, p []byte, off int64, gaps
 	if left := max(attr.Size-off, 0); left < int64(len(p)) && left <= int64(n) {
 		n, err = int(left), io.EOF
 	}
-	holes := false
+	holes, firstAbsent := false, n // offset in p of the first gap that spans a sector boundary
 	for _, g := range gaps {
 		g.hi = min(g.hi, n)
 		if g.lo >= g.hi {
@@ -110,6 +119,10 @@ func (v *Volume) fillGaps(ctx context.Context, f file, p []byte, off int64, gaps
 		for _, m := range missing {
 			clear(hole[m.lo:m.hi]) // a failed attempt may have left data there
 			holes = true
+			lo, hi := g.lo+m.lo, g.lo+m.hi
+			if at := lo + int(-(off+int64(lo))&(sector-1)); at < hi {
+				firstAbsent = min(firstAbsent, lo)
+			}
 		}
 	}
 	if holes {
@@ -117,6 +130,8 @@ func (v *Volume) fillGaps(ctx context.Context, f file, p []byte, off int64, gaps
 			return 0, err
 		} else if after.Generation != attr.Generation {
 			return 0, errTruncated
+		} else if firstAbsent < n && after.Version == attr.Version && f.isDense(&after) {
+			return firstAbsent, errDataMissing
 		}
 	}
 	return n, err

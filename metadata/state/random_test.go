@@ -98,7 +98,7 @@ func randomCommand(t *rapid.T, s *State) command.Command {
 	mode := func() posix.Mode { return rapid.SampledFrom([]posix.Mode{0o755, 0o777, 0o7777, 0}).Draw(t, "mode") }
 	files := func() (fs []command.WriteReport) {
 		for range rapid.IntRange(1, 2).Draw(t, "files") {
-			fs = append(fs, command.WriteReport{Ino: ino(), Modified: true, End: num(), Blocks: num(), Mtime: posix.Time(num()), Closes: uint32(num() & 1), Return: uint64(num()), Abort: flag() && flag(), Version: uint64(max(num()/100, 0))})
+			fs = append(fs, command.WriteReport{Ino: ino(), Modified: true, End: num(), Blocks: num(), Mtime: posix.Time(num()), Closes: uint32(num() & 1), Return: uint64(num()), Abort: num()%4 == 1, Version: uint64(max(num()/100, 0))})
 		}
 		return fs
 	}

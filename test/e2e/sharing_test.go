@@ -172,3 +172,22 @@ func TestDeadNodeAffectsOnlyItsFiles(t *testing.T) {
 		}
 	}
 }
+
+// TestMissingDataIsNotAHole removes a closed file's chunks, as a power failure does if they were not
+// flushed yet.
+func TestMissingDataIsNotAHole(t *testing.T) {
+	t.Parallel()
+	c := Up(t, 1)
+	fsys := c.Client()
+	mustSucceed(t, fsys.WriteFile("/f", []byte("data"), 0o644), fsys.Sync())
+	info, err := fsys.Stat("/f")
+	mustSucceed(t, err)
+	deleteReplicas(t, c, 0, info.Sys().(*client.Attr).Ino)
+	if got, err := fsys.ReadFile("/f"); !errors.Is(err, syscall.EIO) {
+		t.Errorf("read %q, %v, want EIO", got, err)
+	}
+	c.Run("fsck", "--accept-loss")
+	if got, err := fsys.ReadFile("/f"); err != nil || string(got) != "\x00\x00\x00\x00" {
+		t.Errorf("after accepting the loss: read %q, %v", got, err)
+	}
+}

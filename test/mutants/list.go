@@ -162,9 +162,9 @@ var mutants = []mutant{
 		"./test/e2e", "TestTruncatedRaftLog",
 	},
 	{
-		"loading a dump selects the largest replica, not the newest", "internal/backup/locate.go",
-		"h.served && h.newerThan(all[0])", "false",
-		"./test/e2e", "TestLoadSelectsNewestReplicas",
+		"loading a dump selects the oldest replica", "internal/backup/merge.go",
+		"i.Version > r.version", "i.Version < r.version",
+		"./test/e2e", "TestLoadMergesReplicas",
 	},
 	{
 		"a rolled-back write stays in the request history", "chunkstore/history.go",
