@@ -13,12 +13,13 @@ type conn struct {
 	net     *Network
 	in, out *pipe
 	addr    string // remote address
+	dialed  bool   // this side opened the connection
 }
 
 // newConnPair returns both sides of a new connection. n.mu must be held.
 func (n *Network) newConnPair(dialer, listener, addr string) (local, remote *conn) {
 	to, from := newPipe(n, direction{dialer, listener}), newPipe(n, direction{listener, dialer})
-	local = &conn{net: n, in: from, out: to, addr: addr}
+	local = &conn{net: n, in: from, out: to, addr: addr, dialed: true}
 	remote = &conn{net: n, in: to, out: from, addr: dialer}
 	n.conns[local], n.conns[remote] = true, true
 	return local, remote
@@ -33,7 +34,12 @@ func (e *conn) Send(head []byte, body ...[]byte) error {
 	if len(head) > transport.MaxHead || n > transport.MaxBody {
 		return fmt.Errorf("%w: head of %d bytes, body of %d", transport.ErrTooLong, len(head), n)
 	}
-	return e.send(packet{head: slices.Clone(head), body: slices.Concat(body...)})
+	k := packet{head: slices.Clone(head), body: slices.Concat(body...)}
+	if err := e.send(k); err != nil {
+		return err
+	}
+	e.net.maybeDuplicate(e, packet{head: head, body: k.body})
+	return nil
 }
 
 // send applies fault injection to k and enqueues it.

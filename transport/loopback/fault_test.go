@@ -101,3 +101,32 @@ func TestSeed(t *testing.T) {
 		t.Errorf("seed 1 gave %s and %s, seed 2 %s", first, again, other)
 	}
 }
+
+// A stalled frame is late, and a duplicate arrives on a connection of its own.
+func TestStallAndDuplicate(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := loopback.New(loopback.Config{Stall: 1, Duplicate: 1, MaxLate: time.Second})
+		l, err := n.Node("b").Listen(t.Context(), "b:1")
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer l.Close()
+		a, err := n.Node("a").Dial(t.Context(), "b:1")
+		if err != nil {
+			t.Fatal(err)
+		}
+		begin := time.Now()
+		if err := errors.Join(a.Send([]byte("1")), a.Close()); err != nil {
+			t.Fatal(err)
+		}
+		for i := range 2 {
+			b, err := l.Accept(t.Context())
+			if err != nil {
+				t.Fatal(err)
+			}
+			if got := fmt.Sprint(recvHeads(b)); got != "[1]" || time.Since(begin) == 0 {
+				t.Errorf("connection %d received %s after %v, want [1] after a delay", i, got, time.Since(begin))
+			}
+		}
+	})
+}

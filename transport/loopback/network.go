@@ -1,9 +1,10 @@
-// Package loopback is an in-process transport for tests. It injects delays, partitions and
-// connection resets, reproducibly from a seed.
+// Package loopback is an in-process transport for tests. It injects delays, duplicates, partitions
+// and connection resets, reproducibly from a seed.
 package loopback
 
 import (
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"time"
 )
@@ -13,6 +14,14 @@ type Config struct {
 	Seed               uint64
 	MinDelay, MaxDelay time.Duration // uniform per-frame delay; order is preserved
 	Drop               float64       // probability of dropping a frame and closing its connection
+
+	// Stall is the probability that a frame is late. It holds up its connection, so that frames on
+	// other connections overtake it.
+	Stall float64
+	// Duplicate is the probability that a dialer's frame arrives again, late and on a connection of
+	// its own, like a request whose retry has overtaken it. Streams are not affected.
+	Duplicate float64
+	MaxLate   time.Duration // limits the uniform delay of stalled and duplicated frames
 }
 
 // Network connects any number of in-process nodes.
@@ -127,5 +136,40 @@ func (n *Network) pickFault() (delay time.Duration, lost bool) {
 	if delay = n.cfg.MinDelay; n.cfg.MaxDelay > delay {
 		delay += time.Duration(n.rng.Int64N(int64(n.cfg.MaxDelay - delay)))
 	}
+	if late, ok := n.pickLateness(n.cfg.Stall); ok {
+		delay += late
+	}
 	return delay, false
+}
+
+// pickLateness returns a random delay with probability p. n.mu must be held.
+func (n *Network) pickLateness(p float64) (time.Duration, bool) {
+	if p == 0 || n.rng.Float64() >= p {
+		return 0, false
+	}
+	return time.Duration(n.rng.Int64N(int64(n.cfg.MaxLate) + 1)), true
+}
+
+// duplicateLinger is how long the connection of a duplicate stays open after it is due. A server
+// would cancel the request if the connection closed at once.
+const duplicateLinger = time.Second
+
+// maybeDuplicate applies [Config.Duplicate] to a frame sent on e.
+func (n *Network) maybeDuplicate(e *conn, k packet) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	l := n.listeners[e.addr]
+	if !e.dialed || l == nil || !n.conns[e] {
+		return
+	}
+	late, ok := n.pickLateness(n.cfg.Duplicate)
+	if !ok {
+		return
+	}
+	local, remote := n.newConnPair(e.out.dir.from, l.node, e.addr)
+	k.due, k.head = time.Now().Add(late), slices.Clone(k.head)
+	local.out.queue, local.out.bytes = []packet{k}, len(k.head)+len(k.body)
+	l.frames.conns = append(l.frames.conns, remote)
+	n.notifyWaiters()
+	time.AfterFunc(late+duplicateLinger, func() { local.Close() })
 }
