@@ -23,7 +23,7 @@ BENCH  ?= .
 MINUTES ?= 10
 
 .NOTPARALLEL:
-.PHONY: help run build build-ucx test test-full test-kernel test-ucx race lint fmt bench bench-check bench-copies bench-disk bench-metrics microbench fuse bench-fuse fuzz proto s3 webui promql chaos machines simulate ledger model mutants clean deps
+.PHONY: help run build build-ucx test test-full test-kernel test-ucx race lint fmt bench bench-check bench-copies bench-disk bench-metrics microbench fuse bench-fuse fuzz proto s3 webui promql chaos chaos-mounts machines simulate ledger model mutants clean deps
 
 help: ## list these targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 20
@@ -109,9 +109,13 @@ promql: ## run Prometheus' full PromQL test suite against the metrics store
 
 chaos: ## inject process faults under load for MINUTES=10; SEED=1 replays a run, ONLY=killed selects faults
 machines: ## like chaos, on five nodes with network and disk faults; needs root
-chaos machines:
+chaos-mounts: ## like chaos, sharing files through two mounts that are also paused; needs root
+chaos: CAMPAIGN = TestChaos
+chaos-mounts: CAMPAIGN = TestMountChaos
+machines: CAMPAIGN = TestKernelChaos
+chaos chaos-mounts machines:
 	BENCHFS_TEST_KERNEL=1 CHAOS_SECONDS=$$(($(MINUTES) * 60)) CHAOS_ONLY='$(ONLY)' CHAOS_SEED=$(SEED) CHAOS_LEDGER=$(CURDIR)/test/results/reliability CHAOS_COMMIT=$$(git rev-parse --short HEAD) \
-		$(GO) test -vet=off -count=1 -timeout $$(($(MINUTES) * 3 + 15))m -run '^Test$(if $(filter chaos,$@),Chaos,KernelChaos)$$' -v ./test/chaos
+		$(GO) test -vet=off -count=1 -timeout $$(($(MINUTES) * 3 + 15))m -run '^$(CAMPAIGN)$$' -v ./test/chaos
 
 simulate: ## simulate power, disk and network faults in virtual time; takes MINUTES, SEED and ONLY
 	SIMULATE_MINUTES=$(MINUTES) CHAOS_ONLY='$(ONLY)' CHAOS_SEED=$(SEED) CHAOS_LEDGER=$(CURDIR)/test/results/reliability CHAOS_COMMIT=$$(git rev-parse --short HEAD) \

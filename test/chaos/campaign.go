@@ -1,6 +1,7 @@
 // Package chaos runs a cluster under load while a seeded nemesis injects process, network and disk
 // faults. After the cluster heals, a new client reads every object. Each history, including these
-// final reads, must be linearizable, and all replicas must be identical.
+// final reads, must be linearizable, and all replicas must be identical. Other clients share
+// files by appending, truncating, unlinking and locking; see scenarios.go.
 package chaos
 
 import (
@@ -35,13 +36,14 @@ type Spec struct {
 	Duration time.Duration // of fault injection; excludes healing and verification
 	Only     string        // selects the faults whose name contains this string
 	Netns    bool          // per-node network namespaces and disks, with their faults
+	Mounts   bool          // share files through two mounts instead of the library
 }
 
 // Run executes a campaign against real daemons. It fails the test on any consistency violation, or
 // if too few operations or faults occurred for the result to be meaningful.
-func Run(t testing.TB, s Spec) *Report {
+func Run(t testing.TB, s Spec) {
 	t.Helper()
-	report := newReport(s)
+	report := startReport(t, s, false)
 	n := &nemesis{t: t, r: rand.New(rand.NewPCG(s.Seed, 0)), only: s.Only, report: report}
 	env := []string{fmt.Sprintf("BENCHFS_STORAGE_REPLICAS=%d", s.Replicas), "BENCHFS_STORAGE_CHUNK_SIZE=" + strconv.Itoa(chunkBytes)}
 	if s.Netns {
@@ -55,6 +57,10 @@ func Run(t testing.TB, s Spec) *Report {
 	n.l, n.status = l, clients[1]
 
 	n.awaitVoters()
+	l.shared.pace = sharingPace
+	for range 2 {
+		l.shared.hosts = append(l.shared.hosts, n.newHost(s.Mounts))
+	}
 	ctx, stop := context.WithCancel(context.Background())
 	ended := make(chan struct{})
 	go func() { defer close(ended); l.run(ctx, s.Seed, clients) }()
@@ -67,6 +73,7 @@ func Run(t testing.TB, s Spec) *Report {
 	c.Run("cluster", "rebalance") // waits for full replication
 	appendFinalReads(t, l, c.Client())
 	checkHistories(t, l, report)
+	l.shared.verify(t, libraryHost{c.Client()}, report)
 	checkReplicas(t, c, l, report)
 	for _, check := range [][]string{{"scrub", "--wait"}, {"fsck"}} {
 		if out, errs, code := c.Try(check...); code != 0 {
@@ -75,7 +82,6 @@ func Run(t testing.TB, s Spec) *Report {
 	}
 	checkLeaks(t, c, report)
 	report.checkCoverage(t)
-	return report
 }
 
 // awaitProgress fails unless the healed cluster acknowledges new mutations.

@@ -1,7 +1,6 @@
 package chaos
 
 import (
-	"fmt"
 	"math/rand/v2"
 	"os"
 	"strconv"
@@ -14,7 +13,14 @@ import (
 // Process faults must not lose acknowledged writes or expose stale or torn data. 'make chaos' runs
 // a longer campaign and saves its report.
 func TestChaos(t *testing.T) {
-	runDaemonCampaign(t, false)
+	runDaemonCampaign(t, false, false)
+}
+
+// TestMountChaos shares files through two mounts, and also pauses them. 'make chaos-mounts' runs a
+// longer campaign.
+func TestMountChaos(t *testing.T) {
+	e2e.NeedMount(t)
+	runDaemonCampaign(t, false, true)
 }
 
 // TestKernelChaos adds network faults, disk faults and membership changes on five nodes. 'make
@@ -22,24 +28,18 @@ func TestChaos(t *testing.T) {
 func TestKernelChaos(t *testing.T) {
 	e2e.NeedKernelFaults(t)
 	if e2e.RunInNetns(t) {
-		runDaemonCampaign(t, true)
+		runDaemonCampaign(t, true, false)
 	}
 }
 
-func runDaemonCampaign(t *testing.T, netns bool) {
+func runDaemonCampaign(t *testing.T, netns, mounts bool) {
 	s := specFromEnv(t, 8*time.Second, "CHAOS_SECONDS", time.Second)
-	s.Replicas, s.Netns = 1+int(s.Seed%3), netns
+	s.Replicas, s.Netns, s.Mounts = 1+int(s.Seed%3), netns, mounts
 	if netns { // a single replica cannot survive the loss of its disk
 		s.Replicas = 2 + int(s.Seed%2)
 	}
 	t.Logf("CHAOS_SEED=%d, %d replicas", s.Seed, s.Replicas)
-	var report *Report
-	t.Cleanup(func() { // runs after the cluster's cleanup has checked the node logs
-		if report != nil {
-			recordReport(t, report)
-		}
-	})
-	report = Run(t, s)
+	Run(t, s)
 }
 
 // specFromEnv builds a Spec from CHAOS_SEED (random if unset), CHAOS_ONLY, and the named variable,
@@ -53,17 +53,6 @@ func specFromEnv(t *testing.T, fallback time.Duration, variable string, unit tim
 		s.Duration = time.Duration(parseUint(t, text)) * unit
 	}
 	return s
-}
-
-// recordReport logs the report and, if the campaign passed, saves it in CHAOS_LEDGER when set.
-func recordReport(t *testing.T, report *Report) {
-	t.Log(report)
-	if dir := os.Getenv("CHAOS_LEDGER"); dir != "" && !t.Failed() {
-		fmt.Println(report)
-		if err := report.save(dir); err != nil {
-			t.Error(err)
-		}
-	}
 }
 
 func parseUint(t *testing.T, text string) uint64 {

@@ -8,6 +8,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
+	AgentMain()
 	blockdev.Main()
 	sandbox.Enter()
 	m.Run()

@@ -26,6 +26,7 @@ type nemesis struct {
 	status *client.FS
 	only   string // see Spec.Only
 	report *Report
+	mounts []*e2e.Mount // empty unless Spec.Mounts is set
 
 	network *tapswitch.Switch // nil unless Spec.Netns is set
 	disks   []*disk           // one per node if Spec.Netns is set
@@ -55,6 +56,9 @@ func (n *nemesis) run(end time.Time) {
 	if n.network != nil {
 		faults = append(faults, kernelFaults...)
 	}
+	if len(n.mounts) > 0 {
+		faults = append(faults, fault{"client paused", (*nemesis).pauseMount})
+	}
 	faults = slices.DeleteFunc(faults, func(f fault) bool { return !strings.Contains(f.name, n.only) })
 	// On a slow host one ineffective fault can use up a short run, so allow an extra minute for the
 	// first effective one.
@@ -66,10 +70,11 @@ func (n *nemesis) run(end time.Time) {
 			if done() {
 				return
 			}
-			start := time.Now()
+			start, healed := time.Now(), n.l.shared.faults.begin(n.l.now)
 			if effective := faults[i].inject(n); effective {
 				n.report.Faults[faults[i].name]++
 			}
+			healed()
 			n.t.Logf("%6.2fs %s, healed after %v", n.l.now().Seconds(), faults[i].name, time.Since(start).Round(time.Millisecond))
 			n.sleepUpTo(500)
 		}
@@ -176,6 +181,28 @@ func (n *nemesis) pauseNode(i int) bool {
 	n.sleepUpTo(5000)
 	n.c.Signal(i, syscall.SIGCONT)
 	return effective
+}
+
+// newHost returns a new mount or library client.
+func (n *nemesis) newHost(mount bool) host {
+	if !mount {
+		return libraryHost{n.c.Client()}
+	}
+	m := n.c.MountForeground()
+	n.mounts = append(n.mounts, m)
+	return newMountHost(n.t, m.Dir)
+}
+
+// sessionTimeout is the nodes' default session timeout.
+const sessionTimeout = 15 * time.Second
+
+// pauseMount suspends a mount's process, in half of the cases until its session has expired.
+func (n *nemesis) pauseMount() bool {
+	p := n.mounts[n.r.IntN(len(n.mounts))].Process
+	effective := p.Signal(syscall.SIGSTOP) == nil
+	time.Sleep(time.Duration(n.r.IntN(2)) * sessionTimeout)
+	n.sleepUpTo(5000)
+	return p.Signal(syscall.SIGCONT) == nil && effective
 }
 
 // stopLeader shuts the leader down gracefully, which makes it transfer leadership.

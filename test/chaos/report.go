@@ -29,10 +29,38 @@ type Report struct {
 	FailoverMs []int64        `json:"failover_ms"`                // write outage after each leader kill
 	FinalUsage map[string]int `json:"final_usage,omitempty"`      // per metric, the maximum over daemons
 	Violations int            `json:"violations"`
+
+	Mounts       bool           `json:"mounts,omitempty"`            // see Spec.Mounts
+	Rounds       map[string]int `json:"rounds,omitempty"`            // per file sharing scenario
+	SharedOps    int            `json:"shared_operations,omitempty"` // in those rounds
+	SharedErrors int            `json:"shared_errors,omitempty"`     // operations that a fault made fail
+	Findings     map[string]int `json:"findings,omitempty"`          // rounds per violated rule
+	Failed       bool           `json:"failed,omitempty"`            // for any reason, including a crash
 }
 
-func newReport(s Spec) *Report {
-	return &Report{Seed: s.Seed, Commit: commit(), Kernel: kernelVersion(), Netns: s.Netns, Replicas: s.Replicas, Seconds: int(s.Duration.Seconds()), Faults: map[string]int{}}
+// startReport returns a report that is logged when the test ends, and saved in the directory
+// CHAOS_LEDGER if that is set. It is first saved as failed, so that a crash or timeout also counts.
+func startReport(t testing.TB, s Spec, simulated bool) *Report {
+	r := &Report{
+		Seed: s.Seed, Commit: commit(), Kernel: kernelVersion(), Simulated: simulated, Netns: s.Netns, Mounts: s.Mounts,
+		Replicas: s.Replicas, Faults: map[string]int{}, Rounds: map[string]int{}, Findings: map[string]int{}, Failed: true,
+	}
+	name := fmt.Sprintf("%s-%d.json", time.Now().UTC().Format("20060102T150405"), r.Seed)
+	save := func() {
+		if dir := os.Getenv("CHAOS_LEDGER"); dir != "" {
+			if err := r.save(filepath.Join(dir, name)); err != nil {
+				t.Error(err)
+			}
+		}
+	}
+	save()
+	r.Seconds = int(s.Duration.Seconds())
+	t.Cleanup(func() { // runs after the cluster's cleanup has checked the node logs
+		r.Failed = t.Failed()
+		t.Log(r)
+		save()
+	})
+	return r
 }
 
 func (r *Report) addFailover(d time.Duration) { r.FailoverMs = append(r.FailoverMs, d.Milliseconds()) }
@@ -80,16 +108,15 @@ func (r *Report) String() string {
 	if r.Simulated {
 		kind = "simulation"
 	}
-	return fmt.Sprintf("%s seed=%d replicas=%d: %d operations (%d with unknown outcome), %d faults, %d daemons killed, %d replicas compared, %d violations; longest leader failover %d ms",
-		kind, r.Seed, r.Replicas, r.Operations, r.Unknown, faults, r.Killed, r.Compared, r.Violations, worst)
+	return fmt.Sprintf("%s seed=%d replicas=%d: %d operations (%d with unknown outcome), %d on shared files (%d failed), %d faults, %d daemons killed, %d replicas compared, %d violations; longest leader failover %d ms",
+		kind, r.Seed, r.Replicas, r.Operations, r.Unknown, r.SharedOps, r.SharedErrors, faults, r.Killed, r.Compared, r.Violations, worst)
 }
 
-// save writes the report to a new JSON file in dir.
-func (r *Report) save(dir string) error {
+// save writes the report as JSON.
+func (r *Report) save(name string) error {
 	b, err := json.MarshalIndent(r, "", "  ")
 	if err != nil {
 		return err
 	}
-	name := fmt.Sprintf("%s-%d.json", time.Now().UTC().Format("20060102T150405"), r.Seed)
-	return os.WriteFile(filepath.Join(dir, name), append(b, '\n'), 0o644)
+	return os.WriteFile(name, append(b, '\n'), 0o644)
 }

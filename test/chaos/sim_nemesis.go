@@ -47,25 +47,41 @@ var simFaults = []simFault{
 	{"packet loss", func(m *simNemesis) { m.c.ImpairNetwork(0.01, 0) }},
 	{"packet delay", func(m *simNemesis) { m.c.ImpairNetwork(0, time.Duration(m.r.Int64N(int64(time.Second)))) }},
 	{"leader shut down gracefully", func(m *simNemesis) { m.leader().Stop() }},
+	{"node added, or drained and removed", (*simNemesis).changeMembership},
+	{"client isolated", (*simNemesis).isolateClient},
+	{"client isolated during a write", (*simNemesis).isolateWriter},
+	{"client partitioned from one node", (*simNemesis).partitionClient},
+	{"late messages", func(m *simNemesis) { m.c.DisorderNetwork(0.003, 0, 10*time.Second) }},
+	{"duplicated messages", func(m *simNemesis) { m.c.DisorderNetwork(0, 0.05, 10*time.Second) }},
+	{"disk full", (*simNemesis).fillDisk},
+}
+
+// destructiveFaults destroy one replica, so they need at least two.
+var destructiveFaults = []simFault{
 	{"disk wiped", (*simNemesis).wipeDisk},
 	{"disk I/O errors", (*simNemesis).failDisk},
 	{"bit flips in file data", (*simNemesis).corruptData},
-	{"node added, or drained and removed", (*simNemesis).changeMembership},
 }
 
 // run injects every fault type in random order until end, and heals the cluster after each fault.
 func (m *simNemesis) run(end time.Time) {
-	selected := slices.DeleteFunc(slices.Clone(simFaults), func(h simFault) bool { return !strings.Contains(h.name, m.spec.Only) })
+	selected := slices.Clone(simFaults)
+	if m.spec.Replicas > 1 {
+		selected = append(selected, destructiveFaults...)
+	}
+	selected = slices.DeleteFunc(selected, func(h simFault) bool { return !strings.Contains(h.name, m.spec.Only) })
 	for order := m.r.Perm(len(selected)); len(selected) > 0; order = m.r.Perm(len(selected)) {
 		for _, i := range order {
 			if time.Now().After(end) {
 				return
 			}
 			m.t.Logf("%8.2fs %s", m.l.now().Seconds(), selected[i].name)
+			healed := m.l.shared.faults.begin(m.l.now)
 			selected[i].inject(m)
 			m.report.Faults[selected[i].name]++
 			m.sleepUpTo(12 * time.Second)
 			m.heal()
+			healed()
 			m.sleepUpTo(2 * time.Second)
 		}
 	}
@@ -110,11 +126,19 @@ func (m *simNemesis) leader() (leader *simulate.Node) {
 	return leader
 }
 
-func (m *simNemesis) cutPowerOne() { m.randomNode().CutPower(m.r.Uint64()) }
+func (m *simNemesis) cutPowerOne() {
+	if n := m.randomNode(); m.spec.Replicas == 1 {
+		m.cutPower(n)
+	} else {
+		n.CutPower(m.r.Uint64())
+	}
+}
 
-// cutPowerAll cuts the power of all nodes during namespace mutations. It first pauses file I/O and
-// syncs, because only synced data is guaranteed to survive.
-func (m *simNemesis) cutPowerAll() {
+func (m *simNemesis) cutPowerAll() { m.cutPower(m.c.Nodes...) }
+
+// cutPower cuts the power of nodes that hold all replicas of some data. It first pauses block I/O
+// and syncs, because only synced data is guaranteed to survive. The other workloads continue.
+func (m *simNemesis) cutPower(nodes ...*simulate.Node) {
 	m.l.ioPaused.Store(true)
 	defer m.l.ioPaused.Store(false)
 	for m.l.ioInFlight.Load() > 0 {
@@ -127,7 +151,8 @@ func (m *simNemesis) cutPowerAll() {
 	}
 	m.sleepUpTo(time.Second)
 	m.l.powerLost.Store(true)
-	for _, n := range m.c.Nodes {
+	defer m.l.shared.losses.begin(m.l.now)()
+	for _, n := range nodes {
 		n.CutPower(m.r.Uint64())
 	}
 	m.heal()
@@ -145,6 +170,35 @@ func (m *simNemesis) partitionPair() {
 }
 
 func (m *simNemesis) partitionOneWay() { m.c.Net.Cut(m.randomPair()) }
+
+func (m *simNemesis) randomHost() string { return sharingHosts[m.r.IntN(len(sharingHosts))] }
+
+// isolateClient holds back all traffic of a client, often until its session has expired. To the
+// cluster, this is the same as a pause.
+func (m *simNemesis) isolateClient() {
+	m.c.Net.Isolate(m.randomHost())
+	m.sleepUpTo(3 * sessionTimeout)
+}
+
+// isolateWriter delivers a client's write only after its session has expired.
+func (m *simNemesis) isolateWriter() {
+	m.l.shared.trap.Store(&trap{[]string{"lock", "lock", "append", "rotate"}[m.r.IntN(4)], m.c.Net.Isolate})
+	defer m.l.shared.trap.Store(nil)
+	time.Sleep(sessionTimeout + 5*time.Second)
+}
+
+// partitionClient holds back a client's requests to one node, or the responses. If that node is the
+// leader, the client can lose its session while it still reaches the other targets.
+func (m *simNemesis) partitionClient() {
+	ends, i := [2]string{m.randomHost(), m.randomNode().Name}, m.r.IntN(2)
+	m.c.Net.Cut(ends[i], ends[1-i])
+	m.sleepUpTo(3 * sessionTimeout)
+}
+
+func (m *simNemesis) fillDisk() {
+	m.l.diskFull.Store(true)
+	m.randomNode().FillDisk()
+}
 
 // skewClock offsets one node's clock. Healing does not reset it.
 func (m *simNemesis) skewClock() { m.randomNode().Skew.Store(int64(randomSkew(m.r))) }

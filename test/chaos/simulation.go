@@ -4,6 +4,7 @@ import (
 	"context"
 	"math/rand/v2"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/benchfs/benchfs/client"
@@ -14,12 +15,17 @@ import (
 // simulatedPace is the delay between a worker's operations in virtual time.
 const simulatedPace = 50 * time.Millisecond
 
+// sharingHosts names the simulated hosts that run the file sharing scenarios.
+var sharingHosts = []string{"host0", "host1", "host2"}
+
 // Simulate executes a campaign on a simulated cluster, with power loss, partitions, packet loss and
-// clock skew. It must be called inside a testing/synctest bubble.
-func Simulate(t testing.TB, s Spec) *Report {
-	t.Helper()
-	report := newReport(s)
-	report.Simulated = true
+// clock skew.
+func Simulate(t *testing.T, s Spec) {
+	report := startReport(t, s, true)
+	synctest.Test(t, func(t *testing.T) { runSimulation(t, s, report) })
+}
+
+func runSimulation(t testing.TB, s Spec, report *Report) {
 	c := simulate.Up(t, defaultNodes, s.Replicas, chunkBytes)
 	defer c.Down()
 	clients := []*client.FS{c.Client(), c.Client(), c.Client()}
@@ -28,8 +34,13 @@ func Simulate(t testing.TB, s Spec) *Report {
 			_ = f.Close()
 		}
 	}()
-	l := newWorkload(clients[0], false)
-	l.pace = simulatedPace
+	l := newWorkload(clients[0], s.Replicas == 1)
+	l.pace, l.shared.pace = simulatedPace, 3*simulatedPace
+	for _, name := range sharingHosts {
+		f := c.ClientOn(name)
+		defer f.Close()
+		l.shared.hosts = append(l.shared.hosts, trappedHost{libraryHost{f}, name, &l.shared.trap})
+	}
 	m := &simNemesis{t: t, c: c, l: l, r: rand.New(rand.NewPCG(s.Seed, 1)), spec: s, report: report, clients: clients}
 	m.peers = rpc.NewClient(rpc.ClientConfig{Transport: c.Net.Node("watcher")})
 	defer m.peers.Close()
@@ -48,6 +59,7 @@ func Simulate(t testing.TB, s Spec) *Report {
 	defer last.Close()
 	appendFinalReads(t, l, last)
 	checkHistories(t, l, report)
+	l.shared.verify(t, libraryHost{last}, report)
 	m.scrub() // a failed disk may have lost acknowledged data
 	files, err := l.layouts(last)
 	if err == nil {
@@ -58,5 +70,4 @@ func Simulate(t testing.TB, s Spec) *Report {
 	}
 	m.fsck()
 	report.checkCoverage(t)
-	return report
 }

@@ -17,13 +17,9 @@ import (
 // clock faults.
 func TestSimulation(t *testing.T) {
 	s := specFromEnv(t, 2*time.Minute, "SIMULATE_MINUTES", time.Minute)
-	s.Replicas = 2 + int(s.Seed%2)
+	s.Replicas = 1 + int(s.Seed%3)
 	t.Logf("CHAOS_SEED=%d, %d replicas", s.Seed, s.Replicas)
-	var report *Report
-	synctest.Test(t, func(t *testing.T) { report = Simulate(t, s) })
-	if report != nil {
-		recordReport(t, report)
-	}
+	Simulate(t, s)
 }
 
 // Synced data remains durable after rebalancing moves it to another target.

@@ -18,6 +18,7 @@ import (
 const (
 	workers      = 6 // per workload type, spread across the clients
 	defaultPace  = 3 * time.Millisecond
+	sharingPace  = 20 * time.Millisecond
 	timeoutOneIn = 40 // 1 in N calls gets a short deadline, to produce unknown outcomes
 	revisitOneIn = 10 // 1 in N operations targets an older object
 )
@@ -38,6 +39,7 @@ type workload struct {
 	seq          atomic.Uint64 // source of unique values to write
 	dirs         objectPool
 	files        objectPool
+	shared       sharing      // uses its own clients, which the nemesis may pause or partition
 	diskFull     atomic.Bool  // a disk has been filled, so ENOSPC is allowed
 	powerLost    atomic.Bool  // all nodes have lost power, so fsync may return EIO
 	ioPaused     atomic.Bool  // no new block operation may start
@@ -82,6 +84,7 @@ func (c *objectPool) pick(r *rand.Rand) (*object, error) {
 
 func newWorkload(f *client.FS, unreplicated bool) *workload {
 	l := &workload{start: time.Now(), unreplicated: unreplicated, pace: defaultPace}
+	l.shared.now = l.now
 	for _, c := range []*objectPool{&l.dirs, &l.files} {
 		c.lock = make(chan struct{}, 1)
 		c.lock <- struct{}{}
@@ -136,6 +139,7 @@ func (l *workload) longestOutage(from, to time.Duration) (longest time.Duration)
 // run runs the workers until ctx is done and waits for their outstanding operations.
 func (l *workload) run(ctx context.Context, seed uint64, clients []*client.FS) {
 	var g sync.WaitGroup
+	g.Go(func() { l.shared.run(ctx, seed) })
 	for i := range 2 * workers {
 		r := rand.New(rand.NewPCG(seed, uint64(i)))
 		f := clients[i%len(clients)]

@@ -1,4 +1,4 @@
-// Command ledger prints the totals of the chaos campaign reports given as arguments.
+// Command ledger prints the failed runs and the totals of the campaign reports given as arguments.
 package main
 
 import (
@@ -7,6 +7,7 @@ import (
 	"log"
 	"maps"
 	"os"
+	"path/filepath"
 	"slices"
 
 	"github.com/benchfs/benchfs/test/chaos"
@@ -23,6 +24,9 @@ func main() {
 		if err != nil {
 			log.Fatalf("%s: %v", name, err)
 		}
+		if f.Failed {
+			fmt.Printf("failed: %s, commit %s, %d violations\n", filepath.Base(name), f.Commit, f.Violations)
+		}
 		add(sums[f.Simulated], &f)
 	}
 	names := maps.Clone(sums[false])
@@ -37,8 +41,18 @@ func add(sum map[string]int, f *chaos.Report) {
 	for name, n := range map[string]int{
 		"operations": f.Operations, "operations with unknown outcome": f.Unknown, "histories": f.Histories, "replicas compared": f.Compared,
 		"corrupt replicas detected": int(f.Corrupt), "processes killed": f.Killed, "seconds": f.Seconds, "violations": f.Violations,
+		"runs": 1, "operations on shared files": f.SharedOps, "operations on shared files, failed": f.SharedErrors,
 	} {
 		sum[name] += n
+	}
+	if f.Failed {
+		sum["runs, failed"]++
+	}
+	if f.Mounts {
+		sum["seconds, through mounts"] += f.Seconds
+	}
+	for name, n := range f.Findings {
+		sum["violations, "+name] += n
 	}
 	for name, n := range f.Faults {
 		sum["faults"] += n

@@ -93,6 +93,14 @@ func (c *Cluster) ImpairNetwork(drop float64, delay time.Duration) {
 	c.Net.Configure(n)
 }
 
+// DisorderNetwork stalls frames and duplicates requests with the given probabilities. Both arrive
+// up to maxLate late. [Cluster.ImpairNetwork] ends these faults.
+func (c *Cluster) DisorderNetwork(stall, duplicate float64, maxLate time.Duration) {
+	n := defaultNetwork
+	n.Stall, n.Duplicate, n.MaxLate = stall, duplicate, maxLate
+	c.Net.Configure(n)
+}
+
 // Down shuts down all nodes gracefully.
 func (c *Cluster) Down() {
 	for _, m := range c.Nodes {
@@ -103,8 +111,14 @@ func (c *Cluster) Down() {
 // Client returns a client on a new simulated host. The caller must close it.
 func (c *Cluster) Client() *client.FS {
 	c.t.Helper()
+	return c.ClientOn(fmt.Sprintf("client%d", c.clientSeq.Add(1)))
+}
+
+// ClientOn is like [Cluster.Client], but names the host, so that it can be partitioned.
+func (c *Cluster) ClientOn(host string) *client.FS {
+	c.t.Helper()
 	f, err := client.Dial(context.Background(), client.Config{
-		Servers: c.Addrs(), Transport: c.Net.Node(fmt.Sprintf("client%d", c.clientSeq.Add(1))),
+		Servers: c.Addrs(), Transport: c.Net.Node(host),
 	})
 	if err != nil {
 		c.t.Fatal(err)

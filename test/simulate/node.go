@@ -115,8 +115,14 @@ func (m *Node) FailDisk(f faultfs.Fault) {
 	m.faults.Inject(f)
 }
 
+const diskBytes = 1 << 50
+
+// FillDisk makes every allocation on the disk fail with ENOSPC until [Node.Recover].
+func (m *Node) FillDisk() { m.disk.SetLimit(1) }
+
 // Recover starts the node if it is down. After FailDisk, it clears the fault and restarts the node.
 func (m *Node) Recover() {
+	m.disk.SetLimit(diskBytes)
 	if m.diskFailed {
 		m.faults.Heal()
 		m.Stop()

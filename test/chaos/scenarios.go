@@ -1,0 +1,243 @@
+package chaos
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"slices"
+	"syscall"
+	"time"
+)
+
+const (
+	writersPerRound = 3
+	stepsPerWriter  = 8
+	maxRecordWords  = 2000 // all records of a round fit in maxFileBytes
+)
+
+// logRound records the history of a shared log file.
+type logRound struct {
+	*round
+	history logHistory // guarded by round.mu
+}
+
+// runLog appends from several hosts while others tail the file and truncate it, like logrotate's
+// copytruncate.
+func runLog(o *round, r *rand.Rand, truncations int) contentCheck {
+	l := &logRound{round: o}
+	for range writersPerRound {
+		o.startActor(r, os.O_WRONLY|os.O_APPEND, stepsPerWriter, l.appendRecord)
+	}
+	for range 2 {
+		var off int64
+		o.startActor(r, os.O_RDONLY, stepsPerWriter, func(f file, r *rand.Rand) bool { return l.tail(f, r, &off) })
+	}
+	o.startActor(r, os.O_WRONLY, truncations, l.truncate)
+	o.actors.Wait()
+	return func(data []byte, read span) error {
+		l.history.reads = append(l.history.reads, logRead{span: read, bytes: int64(len(data)), fragments: decodeFragments(data, 0)})
+		return l.history.check(o.lostAt())
+	}
+}
+
+func (l *logRound) appendRecord(f file, r *rand.Rand) bool {
+	words := 1 + r.IntN([]int{20, maxRecordWords, maxRecordWords}[r.IntN(3)])
+	a := logAppend{id: l.s.ids.Add(1), bytes: int64(words * wordBytes)}
+	a.span = l.mutate(func() (err error) {
+		a.off, err = f.appendRecord(encodeRecord(a.id, words))
+		return err
+	})
+	a.synced = a.end != forever && r.IntN(4) == 0 && l.ok(f.Sync())
+	l.locked(func() { l.history.appends = append(l.history.appends, a) })
+	return a.end != forever
+}
+
+// tail reads from *off, or sometimes from the start, and advances *off.
+func (l *logRound) tail(f file, r *rand.Rand, off *int64) bool {
+	read := logRead{span: span{start: l.s.now()}}
+	if r.IntN(3) > 0 {
+		read.off = *off
+	}
+	if r.IntN(2) == 0 {
+		var err error
+		if read.minSize, err = f.size(); !l.ok(err) {
+			return false
+		}
+	}
+	data, err := readFrom(f, read.off)
+	if !l.ok(err) {
+		return false
+	}
+	read.end, read.bytes, read.fragments = l.s.now(), int64(len(data)), decodeFragments(data, read.off)
+	*off = read.off + read.bytes
+	l.locked(func() { l.history.reads = append(l.history.reads, read) })
+	return true
+}
+
+func (l *logRound) truncate(f file, r *rand.Rand) bool {
+	l.sleep(r)
+	s := l.mutate(func() error {
+		if r.IntN(2) == 0 {
+			return f.Truncate(0)
+		}
+		other, err := l.pickHost(r).open(l.name, os.O_WRONLY|os.O_TRUNC)
+		if err == nil {
+			l.ok(other.Close())
+		}
+		return err
+	})
+	l.locked(func() { l.history.truncations = append(l.history.truncations, s) })
+	return s.end != forever
+}
+
+// expectContents returns a check that the file equals want.
+func expectContents(want []byte) contentCheck {
+	fragments := decodeFragments(want, 0)
+	return func(data []byte, read span) error {
+		if got := decodeFragments(data, 0); !slices.Equal(got, fragments) {
+			return fmt.Errorf("wrong contents: read %v\n got %v\nwant %v", read, got, fragments)
+		}
+		return nil
+	}
+}
+
+// runResize writes, shrinks and extends a sparse file from several hosts, one call at a time, and
+// compares it with a model. It stops once the contents are uncertain.
+func runResize(o *round, r *rand.Rand) contentCheck {
+	var files []file
+	for range writersPerRound {
+		f, err := o.pickHost(r).open(o.name, os.O_RDWR)
+		if !o.ok(err) {
+			return nil
+		}
+		defer f.Close()
+		files = append(files, f)
+	}
+	var want []byte
+	var steps []string
+	for range 2 * stepsPerWriter {
+		o.sleep(r)
+		i, off := r.IntN(len(files)), r.IntN(3*chunkBytes/wordBytes)*wordBytes
+		p := encodeRecord(o.s.ids.Add(1), 1+r.IntN(maxRecordWords))
+		want = append(want, make([]byte, max(0, off+len(p)-len(want)))...)
+		var err error
+		if r.IntN(3) == 0 {
+			steps = append(steps, fmt.Sprintf("%v: file %d truncates to %d", o.s.now(), i, off))
+			want, err = want[:off], files[i].Truncate(int64(off))
+		} else {
+			steps = append(steps, fmt.Sprintf("%v: file %d writes %v", o.s.now(), i, decodeFragments(p, int64(off))))
+			copy(want[off:], p)
+			_, err = files[i].WriteAt(p, int64(off))
+		}
+		if !o.ok(err) {
+			return nil
+		} else if r.IntN(2) == 0 {
+			continue
+		}
+		start := o.s.now()
+		if data, err := readFrom(files[r.IntN(len(files))], 0); o.ok(err) && o.lostAt() == forever {
+			if err := expectContents(want)(data, span{start, o.s.now()}); err != nil {
+				o.violate(fmt.Errorf("%w\nafter %q", err, steps))
+			}
+		}
+	}
+	for _, f := range files {
+		if !o.ok(f.Sync()) || o.lostAt() != forever {
+			return nil
+		}
+	}
+	return expectContents(want)
+}
+
+// runUnlink keeps reading a file that another host has unlinked or replaced.
+func runUnlink(o *round, r *rand.Rand) contentCheck {
+	name, want := o.name+"-open", encodeRecord(o.s.ids.Add(1), 1+r.IntN(2*chunkBytes/wordBytes))
+	if !o.create(o.pickHost(r), name, want) {
+		return nil
+	}
+	reader, flag := o.pickHost(r), []int{os.O_RDONLY, os.O_RDWR}[r.IntN(2)]
+	f, err := reader.open(name, flag)
+	for n := r.IntN(3); n > 0 && err == nil; n-- { // a close must not overtake the next open
+		o.ok(f.Close())
+		o.sleep(r)
+		f, err = reader.open(name, flag)
+	}
+	if !o.ok(err) {
+		return nil
+	}
+	defer f.Close()
+	if r.IntN(2) == 0 {
+		o.ok(o.pickHost(r).Remove(name))
+	} else {
+		o.ok(o.pickHost(r).Rename(o.name, name))
+	}
+	for range 4 {
+		time.Sleep(time.Duration(r.Int64N(int64(min(50*o.s.pace, 2*time.Second))))) // let the garbage collector run
+		start := o.s.now()
+		if data, err := readFrom(f, 0); o.ok(err) {
+			o.violate(expectContents(want)(data, span{start, o.s.now()}))
+		}
+	}
+	return nil
+}
+
+// lockTimeout exceeds the time for which an unreachable client keeps its locks.
+const lockTimeout = time.Minute
+
+// runLockedUpdates adds IDs to a list by read-modify-write under a lock. Two concurrent holders, a
+// stale read, or a late write of a former holder would each drop an acknowledged ID.
+func runLockedUpdates(o *round, r *rand.Rand) contentCheck {
+	var acked []uint32
+	for range writersPerRound {
+		o.startActor(r, os.O_RDWR, stepsPerWriter/2, func(f file, r *rand.Rand) bool {
+			defer func() { o.ok(f.setLock(false)) }() // a failed attempt may have taken the lock
+			id := o.s.ids.Add(1)
+			if !o.ok(acquireLock(o, f)) || !addToList(o, f, r, id) {
+				return false
+			}
+			o.locked(func() { acked = append(acked, id) })
+			return true
+		})
+	}
+	o.actors.Wait()
+	return func(data []byte, _ span) error { return checkList(data, acked) }
+}
+
+func acquireLock(o *round, f file) error {
+	for end := o.s.now() + lockTimeout; o.s.now() < end; time.Sleep(2 * o.s.pace) {
+		if err := f.setLock(true); !errors.Is(err, syscall.EAGAIN) {
+			return err
+		}
+	}
+	return fmt.Errorf("acquire lock: %w", context.DeadlineExceeded)
+}
+
+// addToList prepends id to the list, which has a fixed size, and reports whether that is durable.
+func addToList(o *round, f file, r *rand.Rand, id uint32) bool {
+	old, err := readFrom(f, 0)
+	if !o.ok(err) {
+		return false
+	}
+	o.sleep(r)
+	list := make([]byte, 4*writersPerRound*stepsPerWriter)
+	binary.LittleEndian.PutUint32(list, id)
+	copy(list[4:], old)
+	_, err = f.WriteAt(list, 0)
+	return o.ok(err) && o.ok(f.Sync())
+}
+
+func checkList(data []byte, acked []uint32) error {
+	var list []uint32
+	for ; len(data) >= 4; data = data[4:] {
+		list = append(list, binary.LittleEndian.Uint32(data))
+	}
+	for _, id := range acked {
+		if !slices.Contains(list, id) {
+			return fmt.Errorf("update under a lock was lost: %d of %v is not in %v", id, acked, list)
+		}
+	}
+	return nil
+}
