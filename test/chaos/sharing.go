@@ -36,6 +36,9 @@ var scenarios = []scenario{
 // faultGrace is how long after a fault has healed its errors may still reach a client.
 const faultGrace = 5 * time.Second
 
+// flushGrace exceeds the interval at which nodes flush in the background.
+const flushGrace = 5 * time.Second
+
 // sharing runs the scenarios concurrently, each in consecutive rounds.
 type sharing struct {
 	hosts []host
@@ -189,7 +192,9 @@ func (o *round) mutate(fn func() error) span {
 }
 
 // lostAt returns the time from which the round's unsynced data may be lost, or forever.
-func (o *round) lostAt() time.Duration { return o.s.losses.firstOverlap(span{o.span.start, forever}) }
+func (o *round) lostAt() time.Duration {
+	return o.s.losses.firstOverlap(span{o.span.start, min(o.span.end, o.s.now()) + flushGrace})
+}
 
 func (o *round) pickHost(r *rand.Rand) host { return o.s.hosts[r.IntN(len(o.s.hosts))] }
 
