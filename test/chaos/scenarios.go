@@ -152,9 +152,12 @@ func runResize(o *round, r *rand.Rand) contentCheck {
 	return expectContents(want)
 }
 
+// openSuffix names the second file of an unlink round.
+const openSuffix = "-open"
+
 // runUnlink keeps reading a file that another host has unlinked or replaced.
 func runUnlink(o *round, r *rand.Rand) contentCheck {
-	name, want := o.name+"-open", encodeRecord(o.s.ids.Add(1), 1+r.IntN(2*chunkBytes/wordBytes))
+	name, want := o.name+openSuffix, encodeRecord(o.s.ids.Add(1), 1+r.IntN(2*chunkBytes/wordBytes))
 	if !o.create(o.pickHost(r), name, want) {
 		return nil
 	}

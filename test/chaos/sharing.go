@@ -117,6 +117,9 @@ func (s *sharing) verify(t testing.TB, last host, report *Report) {
 		if err := o.verify(last); err != nil {
 			o.violate(fmt.Errorf("after healing: %w", err))
 		}
+		if o.lostAt() != forever { // fsck would rightly report the loss of unsynced data
+			_, _ = last.Remove(o.name), last.Remove(o.name+openSuffix)
+		}
 		report.Histories++
 		report.Rounds[o.kind]++
 		report.SharedOps += o.calls

@@ -36,6 +36,9 @@ func runSimulation(t testing.TB, s Spec, report *Report) {
 	}()
 	l := newWorkload(clients[0], s.Replicas == 1)
 	l.pace, l.shared.pace = simulatedPace, 3*simulatedPace
+	if s.Seed%2 == 1 { // spend most of the CPU time on shared files
+		l.pace, l.shared.pace = 4*simulatedPace, 2*simulatedPace
+	}
 	for _, name := range sharingHosts {
 		f := c.ClientOn(name)
 		defer f.Close()
