@@ -6,6 +6,7 @@ import (
 	"maps"
 	"os"
 	"sync"
+	"syscall"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
@@ -123,6 +124,10 @@ func (f *FS) recordPageRead(in *fuse.ReadIn, data []byte) {
 	ino, off := posix.Ino(in.NodeId), int64(in.Offset)
 	if len(data) < int(in.Size) {
 		f.lowerMinSize(ino, off+int64(len(data)))
+		// The kernel pads the pages with zeros, and exposes them if its cached size is larger.
+		if a := f.inode(ino).attr; a.Writing && f.handle(in.Fh).Flags()&syscall.O_ACCMODE == os.O_RDONLY {
+			f.warnOnce(ino, "cached file is being written; reads that race with a size change may see zeros unless mounted with cache=direct")
+		}
 	}
 	if !f.twins.replace(ino, off, int64(in.Size), data, maxTwinBytes) {
 		f.warnOnce(ino, "too many cached pages to track; mmap writeback may overwrite other clients' changes to the same pages")

@@ -33,7 +33,7 @@ func runLog(o *round, r *rand.Rand, truncations int) contentCheck {
 	}
 	for range 2 {
 		var off int64
-		o.startActor(r, os.O_RDONLY, stepsPerWriter, func(f file, r *rand.Rand) bool { return l.tail(f, r, &off) })
+		o.startActor(r, o.s.tailFlag, stepsPerWriter, func(f file, r *rand.Rand) bool { return l.tail(f, r, &off) })
 	}
 	o.startActor(r, os.O_WRONLY, truncations, l.truncate)
 	o.actors.Wait()
