@@ -125,6 +125,9 @@ func (t *Target) sendReplicate(ctx context.Context, r *wire.ReplicateRequest, bo
 // Replicate handles a mutation from an upstream member, applying it and forwarding it concurrently.
 // The reply lists the members that could not apply it and need a full copy. body is not retained.
 func (t *Target) Replicate(ctx context.Context, r *wire.ReplicateRequest, body []byte) (*wire.ReplicateReply, error) {
+	if r.Prev == anyVersion && r.Ticket == 0 {
+		return &wire.ReplicateReply{Ticket: t.issueTicket(r.Chunk)}, nil
+	}
 	if r.Push {
 		return t.applyPushed(ctx, r, body)
 	}
@@ -167,6 +170,9 @@ func (t *Target) applyReplicated(ctx context.Context, r *wire.ReplicateRequest, 
 	}
 	if (local.Version != r.Prev || !IsComplete(local.Version)) && r.Prev != anyVersion {
 		return false, nil
+	}
+	if err := t.checkTicket(r); err != nil {
+		return false, err
 	}
 	t.markDirty(r.Chunk, r.Version)
 	mut, stamp := mutation{kind: r.Change, off: r.Off, n: r.Len, body: body}, r.Stamp

@@ -27,6 +27,9 @@ func (t *Target) repairReplica(ctx context.Context, id placement.TargetID, r *wi
 	t.cfg.Log.Debug("copying full chunk to stale replica", zap.Uint32("target", uint32(id)), zap.Stringer("chunk", r.Chunk))
 	step := wire.ReplicateRequest{ChunkAddr: r.ChunkAddr, Stamp: chunkstore.AtVersion(versionPartial), NoForward: true, Push: r.Push, Prev: anyVersion}
 	step.Target = id
+	if err := t.requestTicket(ctx, &step); err != nil {
+		return err
+	}
 	if r.Change == wire.ChangeRemove {
 		return t.sendRepairStep(ctx, step, wire.ChangeRemove, 0, 0, nil)
 	}
@@ -42,6 +45,9 @@ func (t *Target) repairReplica(ctx context.Context, id placement.TargetID, r *wi
 	err = t.copyShape(ctx, step, extents, info.Length)
 	if errors.Is(err, errRemoteCorrupt) && !serving {
 		if err = t.sendRepairStep(ctx, step, wire.ChangeRemove, 0, 0, nil); err == nil {
+			err = t.requestTicket(ctx, &step)
+		}
+		if err == nil {
 			err = t.copyShape(ctx, step, extents, info.Length)
 		}
 	}

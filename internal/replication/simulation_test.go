@@ -248,6 +248,10 @@ func (m *member) registerHandlers(s *rpc.Server, t *Target) {
 	rpc.HandleBulk(s, wire.Replicate, func(ctx context.Context, r *wire.ReplicateRequest, body *bufpool.Buffer) (*wire.ReplicateReply, *bufpool.Buffer, error) {
 		ctx, end := m.withLifetime(ctx)
 		defer end()
+		if r.Prev == anyVersion && r.Ticket == 0 { // changes no data, so its order does not matter
+			reply, err := t.Replicate(ctx, r, nil)
+			return reply, nil, err
+		}
 		if err := m.sim.holdMessage(ctx, fmt.Sprintf("version %x to %d", r.Version, m.id)); err != nil {
 			return nil, nil, err
 		}

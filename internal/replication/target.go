@@ -91,6 +91,8 @@ type Target struct {
 	wake    chan struct{}
 	// inFlight is the set of client requests being processed.
 	inFlight map[chunkstore.RequestID]struct{}
+	// tickets identifies the full copy that each chunk is receiving, if any.
+	tickets map[chunkstore.ID]uint64
 }
 
 // New returns a Target. The caller must run [Target.Run], or the other members cannot serve reads
@@ -107,6 +109,7 @@ func New(cfg Config) *Target {
 		dirty:    map[chunkstore.ID]uint64{},
 		notices:  map[placement.TargetID]map[chunkstore.ID]uint64{},
 		wake:     make(chan struct{}, 1),
+		tickets:  map[chunkstore.ID]uint64{},
 		inFlight: map[chunkstore.RequestID]struct{}{},
 	}
 }

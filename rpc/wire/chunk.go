@@ -273,6 +273,7 @@ type ReplicateRequest struct {
 	chunkstore.Stamp // identifies the mutation
 	Change           Change
 	Prev             uint64
+	Ticket           uint64 // of a full copy; a step without one only requests it
 	Off, Len         int64
 	NoForward        bool // set when the head repairs a single replica
 	Push             bool // a step of PushChunk; Epoch is that of the cluster map
@@ -283,6 +284,7 @@ func (m *ReplicateRequest) Code(c *codec.Coder) {
 	m.ChunkAddr.Code(c)
 	codec.Uint(c, &m.Change)
 	codec.Uint(c, &m.Prev)
+	codec.Uint(c, &m.Ticket)
 	m.Stamp.Code(c)
 	codec.Int(c, &m.Off)
 	codec.Int(c, &m.Len)
@@ -294,10 +296,16 @@ func (m *ReplicateRequest) Code(c *codec.Coder) {
 
 // ReplicateReply lists the replicas that skipped the mutation because they were not at version
 // Prev. The head repairs them by sending the whole chunk.
-type ReplicateReply struct{ Stale []placement.TargetID }
+type ReplicateReply struct {
+	Stale  []placement.TargetID
+	Ticket uint64 // see ReplicateRequest.Ticket
+}
 
 // Code implements [codec.Message].
-func (m *ReplicateReply) Code(c *codec.Coder) { codec.Slice(c, &m.Stale, codec.Uint) }
+func (m *ReplicateReply) Code(c *codec.Coder) {
+	codec.Slice(c, &m.Stale, codec.Uint)
+	codec.Uint(c, &m.Ticket)
+}
 
 // CommittedRequest notifies a replica that the listed versions have reached the whole chain and may
 // be served to readers.
