@@ -79,26 +79,27 @@ func (r *Report) countOps(l *workload) {
 	}
 }
 
+func (r *Report) countFaults() (total int) {
+	for _, n := range r.Faults {
+		total += n
+	}
+	return total
+}
+
+func (r *Report) minFaults() int { return 1 + r.Seconds/30 }
+
 // checkCoverage fails a campaign that ran too few operations or faults to be meaningful.
 func (r *Report) checkCoverage(t testing.TB) {
-	effective := 0
-	for _, n := range r.Faults {
-		effective += n
-	}
 	if want := r.Seconds * 20; r.Operations < want {
 		t.Errorf("only %d operations; a campaign of %d s needs at least %d", r.Operations, r.Seconds, want)
 	}
-	if want := 1 + r.Seconds/30; effective < want {
+	if effective, want := r.countFaults(), r.minFaults(); effective < want {
 		t.Errorf("only %d faults took effect; a campaign of %d s needs at least %d", effective, r.Seconds, want)
 	}
 }
 
 // String returns a one-line summary.
 func (r *Report) String() string {
-	faults := 0
-	for _, n := range r.Faults {
-		faults += n
-	}
 	gaps := slices.Sorted(slices.Values(r.FailoverMs))
 	worst := int64(0)
 	if len(gaps) > 0 {
@@ -109,7 +110,7 @@ func (r *Report) String() string {
 		kind = "simulation"
 	}
 	return fmt.Sprintf("%s seed=%d replicas=%d: %d operations (%d with unknown outcome), %d on shared files (%d failed), %d faults, %d daemons killed, %d replicas compared, %d violations; longest leader failover %d ms",
-		kind, r.Seed, r.Replicas, r.Operations, r.Unknown, r.SharedOps, r.SharedErrors, faults, r.Killed, r.Compared, r.Violations, worst)
+		kind, r.Seed, r.Replicas, r.Operations, r.Unknown, r.SharedOps, r.SharedErrors, r.countFaults(), r.Killed, r.Compared, r.Violations, worst)
 }
 
 // save writes the report as JSON.

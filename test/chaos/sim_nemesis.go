@@ -72,7 +72,7 @@ func (m *simNemesis) run(end time.Time) {
 	selected = slices.DeleteFunc(selected, func(h simFault) bool { return !strings.Contains(h.name, m.spec.Only) })
 	for order := m.r.Perm(len(selected)); len(selected) > 0; order = m.r.Perm(len(selected)) {
 		for _, i := range order {
-			if time.Now().After(end) {
+			if time.Now().After(end) && m.report.countFaults() >= m.report.minFaults() {
 				return
 			}
 			m.t.Logf("%8.2fs %s", m.l.now().Seconds(), selected[i].name)
@@ -156,6 +156,11 @@ func (m *simNemesis) cutPower(nodes ...*simulate.Node) {
 		n.CutPower(m.r.Uint64())
 	}
 	m.heal()
+	if m.spec.Replicas == 1 {
+		// No chain has changed, so clients learn of the reboot only when they renew their sessions.
+		// Sync would report writes before that as possibly lost.
+		time.Sleep(sessionTimeout / 2)
+	}
 }
 
 func (m *simNemesis) randomPair() (a, b string) {
