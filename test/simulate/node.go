@@ -117,8 +117,11 @@ func (m *Node) FailDisk(f faultfs.Fault) {
 
 const diskBytes = 1 << 50
 
-// FillDisk makes every allocation on the disk fail with ENOSPC until [Node.Recover].
-func (m *Node) FillDisk() { m.disk.SetLimit(1) }
+// FillDisk takes away the disk's free space until [Node.Recover].
+func (m *Node) FillDisk() {
+	free, total, _ := m.disk.Free("") // cannot fail
+	m.disk.SetLimit(total - free)
+}
 
 // Recover starts the node if it is down. After FailDisk, it clears the fault and restarts the node.
 func (m *Node) Recover() {
