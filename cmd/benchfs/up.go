@@ -210,13 +210,15 @@ func (v *upCmd) openOrCreate(dir string) (*localcluster.Cluster, error) {
 		return nil, err
 	}
 	existing := c.Nodes[0].Config
+	hasTLS := existing.Network.TLSCert != ""
 	same := (!v.flagChanged("nodes") || v.nodes == len(c.Nodes)) &&
 		(!v.flagChanged("port") || existing.Network.BindAddr == fmt.Sprintf("127.0.0.1:%d", v.port)) &&
 		(!v.flagChanged("replicas") || v.replicas == existing.Storage.Replicas) &&
+		(!v.flagChanged("tls") || v.tls == hasTLS) &&
 		(!v.flagChanged("durability") || v.durability == existing.Cluster.Durability)
 	if !same {
-		return nil, fmt.Errorf("%s contains a cluster with different settings (%s starting at %s, %s, %s): restart it with only --dir, or choose another directory",
-			dir, pluralize(len(c.Nodes), "node", "nodes"), existing.Network.BindAddr, pluralize(existing.Storage.Replicas, "replica", "replicas"), existing.Cluster.Durability)
+		return nil, fmt.Errorf("%s contains a cluster with different settings (%s starting at %s, %s, %s, --tls=%t): restart it with only --dir, or choose another directory",
+			dir, pluralize(len(c.Nodes), "node", "nodes"), existing.Network.BindAddr, pluralize(existing.Storage.Replicas, "replica", "replicas"), existing.Cluster.Durability, hasTLS)
 	}
 	return c, nil
 }

@@ -331,6 +331,7 @@ func TestUpRejectsBadArguments(t *testing.T) {
 		{"--dir " + fresh + " --port " + port, c.Servers[0] + ": address already in use", 1},
 		{"--dir " + fresh + " --tls --port " + port, c.Servers[0] + ": address already in use", 1},
 		{"--dir " + c.Dir + " --nodes 2", "contains a cluster with different settings", 1},
+		{"--dir " + c.Dir + " --tls", "contains a cluster with different settings", 1},
 		{"--dir " + fresh + " --nodes 0", "--nodes", 2},
 		{"--dir " + fresh + " --nodes 1 --replicas 2", "exceeds the number of nodes", 2},
 		{"", "dir", 2},
