@@ -44,7 +44,9 @@ func TestCorruptEntry(t *testing.T) {
 		m := newTestFSM(t, &failed)
 		bad := append([]byte(nil), good...)
 		bad[i] ^= 0x10
-		m.Apply(&raft.Log{Index: 2, Data: bad})
+		if r := m.Apply(&raft.Log{Index: 2, Data: bad}); r != nil {
+			t.Fatalf("byte %d changed: response %#v looks like success", i, r)
+		}
 		if !errors.Is(failed, ErrCorrupt) {
 			t.Fatalf("byte %d changed: %v, want %v", i, failed, ErrCorrupt)
 		}

@@ -75,8 +75,8 @@ func (m *fsm) ApplyBatch(logs []*raft.Log) []any {
 func (m *fsm) Apply(l *raft.Log) any { return m.ApplyBatch([]*raft.Log{l})[0] }
 
 // applyOrFail applies one entry. An undecodable entry fails the service, because skipping it would
-// make this replica diverge.
-func (m *fsm) applyOrFail(l *raft.Log) []command.Result {
+// make this replica diverge. The response is then an untyped nil.
+func (m *fsm) applyOrFail(l *raft.Log) any {
 	results, err := m.applyEntry(l)
 	if err != nil {
 		m.err = fmt.Errorf("apply log entry %d: %w", l.Index, err)
