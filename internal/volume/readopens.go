@@ -68,6 +68,13 @@ func (h *readOpens) remove(ino posix.Ino) {
 	h.closed[ino] = h.lastSeq
 }
 
+// has reports whether ino has a handle.
+func (h *readOpens) has(ino posix.Ino) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.count[ino] > 0
+}
+
 // pending reports whether there are updates to send.
 func (h *readOpens) pending() bool {
 	h.mu.Lock()

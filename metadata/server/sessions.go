@@ -73,12 +73,12 @@ func newSessionTable(term uint64, now time.Time, ttl time.Duration, inherited []
 	return s
 }
 
-// open records that session has ino open for reading. It rejects an unlinked inode that is not
-// already open, because garbage collection may have begun.
-func (s *sessionTable) open(session, seq uint64, ino posix.Ino, linked bool, now time.Time) bool {
+// open records that session has ino open for reading. Unless the inode is known to be referenced,
+// it must have a reader. The grace period does not count: a former leader may have collected chunks.
+func (s *sessionTable) open(session, seq uint64, ino posix.Ino, referenced bool) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if !linked && !s.isOpenLocked(ino, now) {
+	if !referenced && len(s.readers[ino]) == 0 {
 		return false
 	}
 	s.openLocked(session, seq, ino)
@@ -99,10 +99,6 @@ func (s *sessionTable) openLocked(session, seq uint64, ino posix.Ino) {
 func (s *sessionTable) isOpen(ino posix.Ino, now time.Time) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.isOpenLocked(ino, now)
-}
-
-func (s *sessionTable) isOpenLocked(ino posix.Ino, now time.Time) bool {
 	return len(s.readers[ino]) > 0 || now.Before(s.graceEnd) || len(s.awaited) > 0
 }
 

@@ -15,17 +15,20 @@ func TestOpenUnlinked(t *testing.T) {
 	now := time.Now()
 	s := newSessionTable(1, now, time.Minute, []state.Session{{ID: 1}})
 	s.renew(&wire.KeepAliveRequest{Session: 1, Term: 1}, now)
-	if !s.open(1, 1, 7, false, now) {
+	if s.open(1, 1, 7, false) {
+		t.Error("opened an unlinked inode that a former leader may have collected")
+	}
+	if !s.open(1, 1, 7, true) {
 		t.Error("open rejected during the grace period")
 	}
 	later := now.Add(time.Minute)
-	if !s.open(2, 1, 7, false, later) {
+	if !s.open(2, 1, 7, false) {
 		t.Error("open rejected although session 1 has the inode open")
 	}
-	if s.open(2, 1, 8, false, later) || s.isOpen(8, later) {
+	if s.open(2, 1, 8, false) || s.isOpen(8, later) {
 		t.Error("opened an unlinked inode that no session has open")
 	}
-	if !s.open(2, 1, 8, true, later) || !s.isOpen(8, later) {
+	if !s.open(2, 1, 8, true) || !s.isOpen(8, later) {
 		t.Error("open of a linked inode rejected")
 	}
 }
@@ -53,8 +56,8 @@ func TestGraceLastsUntilOpensAreKnown(t *testing.T) {
 func TestCloseCannotUndoReopen(t *testing.T) {
 	now := time.Now()
 	s := newSessionTable(1, now, time.Minute, nil)
-	s.open(1, 1, 7, true, now)
-	s.open(1, 3, 7, true, now)
+	s.open(1, 1, 7, true)
+	s.open(1, 3, 7, true)
 	for seq, want := range []bool{true, true, true, true, false} {
 		s.renew(&wire.KeepAliveRequest{Session: 1, Closed: []posix.Ino{7}, OpenSeq: uint64(seq)}, now)
 		if got := s.isOpen(7, now); got != want {

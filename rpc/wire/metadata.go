@@ -42,6 +42,7 @@ type LookupRequest struct {
 	// inode or a single name in a directory.
 	Lease   bool
 	OpenSeq uint64 // with Open: orders this open against the closes in keep-alives
+	Held    bool   // with Open: Session already has the inode open for reading
 	AttrOptions
 }
 
@@ -65,6 +66,7 @@ func (m *LookupRequest) Code(c *codec.Coder) {
 	c.Bool(&m.Cached)
 	c.Bits(&m.Lease, &m.Exact, &m.SkipBlocks)
 	codec.Uint(c, &m.OpenSeq)
+	c.Bool(&m.Held)
 	codec.Int(c, &m.CountBlocksTo)
 }
 
