@@ -97,6 +97,7 @@ type FS struct {
 type kernelInode struct {
 	lookups     uint64 // FUSE lookup count; decremented by Forget
 	dataVersion uint64 // version of the data that may be in the page cache
+	lockVersion uint64 // inode version at which a lock last evicted the cached pages
 	attrVersion uint64 // version of the attributes last sent to the kernel
 	topDir      string // top-level directory for usage accounting; "" for the root
 

@@ -61,5 +61,8 @@ func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) fuse.Stat
 		// As on a local file system, any signal ends this wait. The kernel honors SA_RESTART.
 		err = h.WaitLock(ctx, l, !l.Flock && !waitsForOFDLock(in.Pid), cancel)
 	}
+	if err == nil && l.Type != command.Unlock {
+		f.revalidateMapping(ctx, h)
+	}
 	return f.toStatus("setlk", in.NodeId, err)
 }

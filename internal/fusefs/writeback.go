@@ -11,6 +11,7 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/volume"
 )
 
 const (
@@ -117,6 +118,14 @@ func (t *twinTable) find(ino posix.Ino, off, n int64) map[int64][]byte {
 	return found
 }
 
+// hasPages reports whether a file has any twins.
+func (t *twinTable) hasPages(ino posix.Ino) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	file := t.files[ino]
+	return file != nil && len(file.pages) > 0
+}
+
 func pageAt(data []byte, off int64) []byte { return data[off:min(off+pageSize, int64(len(data)))] }
 
 // recordPageRead records the response to a read that fills the page cache.
@@ -131,6 +140,18 @@ func (f *FS) recordPageRead(in *fuse.ReadIn, data []byte) {
 	}
 	if !f.twins.replace(ino, off, int64(in.Size), data, maxTwinBytes) {
 		f.warnOnce(ino, "too many cached pages to track; mmap writeback may overwrite other clients' changes to the same pages")
+	}
+}
+
+// revalidateMapping evicts the pages of a newly locked file that may be mapped writable, unless the
+// file is unchanged. Writeback would miss a store that leaves a byte of a stale page as it is.
+func (f *FS) revalidateMapping(ctx context.Context, h *volume.Handle) {
+	if !f.twins.hasPages(h.Ino()) {
+		return
+	}
+	if a, err := h.Stat(ctx); err != nil || a.Version != f.inode(h.Ino()).lockVersion {
+		f.server.InodeNotify(uint64(h.Ino()), 0, 0)
+		f.editInode(h.Ino(), func(n *kernelInode) { n.lockVersion = a.Version })
 	}
 }
 

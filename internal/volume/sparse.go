@@ -50,7 +50,7 @@ func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error 
 		end = off + n
 	}
 	if err == nil && reserves {
-		err = h.fillHoles(ctx, off, end, a.Size)
+		err = h.fillHoles(ctx, off, end, a.Size, !grows)
 	}
 	if err == nil && grows {
 		err = h.extendTo(ctx, off+n)
@@ -64,8 +64,8 @@ func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error 
 const fillBytes = 4 << 20
 
 // fillHoles allocates the bytes [off, end) without changing their content. size is a recent file
-// size, below which allocated ranges are skipped.
-func (h *Handle) fillHoles(ctx context.Context, off, end, size int64) (err error) {
+// size, below which allocated ranges are skipped. keepSize preserves a concurrent truncation.
+func (h *Handle) fillHoles(ctx context.Context, off, end, size int64, keepSize bool) (err error) {
 	for off < end {
 		if off < size {
 			if off, err = h.v.seekHole(ctx, h.f.file, off, min(size, end)); err != nil || off >= end {
@@ -73,7 +73,7 @@ func (h *Handle) fillHoles(ctx context.Context, off, end, size int64) (err error
 			}
 		}
 		n := min(fillBytes-off%fillBytes, end-off)
-		if err := h.update(ctx, off, int(n), true, func([]byte) {}); err != nil {
+		if err := h.update(ctx, off, int(n), updateOptions{serial: true, keepSize: keepSize}, func([]byte) {}); err != nil {
 			return err
 		}
 		off += n

@@ -13,11 +13,15 @@ var errNotExclusive = errors.New("write delegation is shared")
 // Update reads n bytes at byte offset off, lets edit modify them, and writes them back, atomically
 // with respect to other clients. edit may be called repeatedly and must not retain its argument.
 func (h *Handle) Update(ctx context.Context, off int64, n int, edit func([]byte)) error {
-	return h.update(ctx, off, n, false, edit)
+	return h.update(ctx, off, n, updateOptions{}, edit)
 }
 
-// update is Update. If serial is set, it also excludes this client's other writes.
-func (h *Handle) update(ctx context.Context, off int64, n int, serial bool, edit func([]byte)) (err error) {
+type updateOptions struct {
+	serial   bool // also exclude this client's other writes
+	keepSize bool // write nothing past the end of the file
+}
+
+func (h *Handle) update(ctx context.Context, off int64, n int, opts updateOptions, edit func([]byte)) (err error) {
 	if err := h.checkIO(ctx, h.writable()); err != nil {
 		return err
 	}
@@ -48,16 +52,23 @@ func (h *Handle) update(ctx context.Context, off int64, n int, serial bool, edit
 			clear(buf.B[g.lo:g.hi])
 		}
 		edit(buf.B)
-		if written, err = h.v.write(ctx, m, h.f, buf.B, off, need.End > m.eof); written > 0 {
+		data := buf.B
+		if opts.keepSize {
+			data = data[:stored]
+		}
+		if len(data) == 0 {
+			return nil
+		}
+		if written, err = h.v.write(ctx, m, h.f, data, off, need.End > m.eof); written > 0 {
 			m.record(off, off+int64(written), false)
 			h.f.recordWrite(off + int64(written))
 		}
 		return err
 	}
-	if !serial {
+	if !opts.serial {
 		err = h.modify(ctx, need, update)
 	}
-	if serial || errors.Is(err, errNotExclusive) {
+	if opts.serial || errors.Is(err, errNotExclusive) {
 		need.Append = 1 // demands exclusivity, but also serializes this client's writes
 		err = h.modify(ctx, need, update)
 	}

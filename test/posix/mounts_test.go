@@ -218,6 +218,35 @@ var mountScripts = []struct{ name, text, want string }{
 		os.posix_fallocate(f, 0, size)
 		t.join()
 		print(os.fstat(g).st_blocks * 512 == size, os.lseek(g, 0, os.SEEK_HOLE) == size, size - os.pread(g, size, 0).count(0))`, "True True 21"},
+	{"fallocate with KEEP_SIZE does not undo a truncation", `
+		f, size = make("f"), 64 << 20
+		os.ftruncate(f, size)
+		g = os.open(other + "f", os.O_RDWR)
+		t = threading.Thread(target=lambda: check(libc.fallocate(f, 1, ctypes.c_long(0), ctypes.c_long(size))))
+		t.start()
+		while t.is_alive() and os.lseek(g, 0, os.SEEK_HOLE) < 1 << 20:
+		    pass
+		os.ftruncate(g, 5)
+		t.join()
+		print(os.fstat(g).st_size)`, "5"},
+	{"fallocate fills a hole left by truncation", `
+		f, size = make("f"), 1 << 20
+		for path in "f", other + "f":
+		    size *= 2
+		    os.truncate(path, size)
+		    os.posix_fallocate(f, 0, size)
+		    print(os.lseek(f, 0, os.SEEK_HOLE) == size, end=" ")`, "True True"},
+	{"a lock revalidates a shared mapping", `
+		import fcntl
+		f, g = make("f"), os.open(other + "f", os.O_RDWR)
+		m = mmap.mmap(f, 1)
+		for lock in fcntl.flock, fcntl.flock, fcntl.lockf:
+		    os.pwrite(g, b"1", 0)
+		    lock(f, fcntl.LOCK_EX)
+		    seen, m[:] = m[:], b"2"
+		    m.flush()
+		    lock(f, fcntl.LOCK_UN)
+		    print((seen + os.pread(g, 1, 0)).decode(), end=" ")`, "12 12 12"},
 	{"reading a hole", `
 		f = make("f")
 		os.pwrite(f, b"y", 32 << 20)
