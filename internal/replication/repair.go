@@ -6,10 +6,12 @@ import (
 	"fmt"
 
 	"go.uber.org/zap"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/bufpool"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -123,4 +125,15 @@ func (t *Target) sendRepairStep(ctx context.Context, r wire.ReplicateRequest, ki
 		return errRemoteCorrupt
 	}
 	return err
+}
+
+// acquireParked acquires n units of sem. If it has to wait, it first gives up its RPC worker.
+func acquireParked(ctx context.Context, sem *semaphore.Weighted, n int64) error {
+	if err := ctx.Err(); err != nil || sem.TryAcquire(n) {
+		return err
+	}
+	if err := rpc.Park(ctx); err != nil {
+		return err
+	}
+	return sem.Acquire(ctx, n)
 }

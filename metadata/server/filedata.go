@@ -30,7 +30,7 @@ var errNoReplica = errors.New("its data has no online replica")
 type fileData struct {
 	meta    *metadata.Service
 	rpc     *rpc.Client
-	fencing inodeLocks // avoids duplicate work; safety comes from the fencing tokens
+	fencing rpc.KeyLocks[posix.Ino] // avoids duplicate work; safety comes from the fencing tokens
 }
 
 // finishFence applies a file's pending fence, if any, to its targets and commits the completion. It
@@ -39,7 +39,7 @@ func (d *fileData) finishFence(ctx context.Context, ino posix.Ino) error {
 	if err := rpc.Park(ctx); err != nil {
 		return err
 	}
-	unlock, err := d.fencing.lock(ctx, ino, true)
+	unlock, err := d.fencing.Lock(ctx, ino, true)
 	if err != nil {
 		return err
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/rpc"
 )
 
 // leader is the metadata server's volatile state for one term.
@@ -22,7 +23,7 @@ type leader struct {
 	sessions *sessionTable
 	leases   *leaseTable
 	locks    lockQueue
-	turns    inodeLocks
+	turns    rpc.KeyLocks[posix.Ino]
 	rates    rateAllocator
 	mounts   *mountGauge
 

@@ -41,7 +41,7 @@ func (l *leader) tryApply(ctx context.Context, e *command.Entry) (res command.Re
 		return res, err
 	}
 	if c.Ino != 0 {
-		unlock, err := l.turns.lock(ctx, c.Ino, c.Blocks())
+		unlock, err := l.turns.Lock(ctx, c.Ino, c.Blocks())
 		if err != nil {
 			return res, err
 		}

@@ -1,0 +1,63 @@
+package rpc
+
+import (
+	"context"
+	"sync"
+
+	"golang.org/x/sync/semaphore"
+
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+const exclusiveWeight = 1 << 30
+
+// KeyLocks is a table of FIFO read-write locks, one per key, whose waiters hold no RPC worker. The
+// zero value is ready for use.
+type KeyLocks[K comparable] struct {
+	mu    sync.Mutex
+	locks map[K]*keyLock
+}
+
+type keyLock struct {
+	*semaphore.Weighted
+	refs int // holders and waiters; guarded by KeyLocks.mu
+}
+
+// Lock locks key. It returns the error of [Park], or a transient one if ctx ends during the wait.
+func (t *KeyLocks[K]) Lock(ctx context.Context, key K, exclusive bool) (unlock func(), err error) {
+	weight := int64(1)
+	if exclusive {
+		weight = exclusiveWeight
+	}
+	l := t.addRefs(key, 1)
+	if !l.TryAcquire(weight) {
+		if err = Park(ctx); err == nil && l.Acquire(ctx, weight) != nil {
+			err = wire.Busy("wait for the lock on %v: %v", key, ctx.Err())
+		}
+	}
+	if err != nil {
+		t.addRefs(key, -1)
+		return nil, err
+	}
+	return func() {
+		l.Release(weight)
+		t.addRefs(key, -1)
+	}, nil
+}
+
+func (t *KeyLocks[K]) addRefs(key K, n int) *keyLock {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.locks == nil {
+		t.locks = map[K]*keyLock{}
+	}
+	l := t.locks[key]
+	if l == nil {
+		l = &keyLock{Weighted: semaphore.NewWeighted(exclusiveWeight)}
+		t.locks[key] = l
+	}
+	if l.refs += n; l.refs == 0 {
+		delete(t.locks, key)
+	}
+	return l
+}
