@@ -139,3 +139,24 @@ func TestReclaimAfterExpiry(t *testing.T) {
 		}
 	}
 }
+
+func TestLateReplicationLeavesNoOrphan(t *testing.T) {
+	fsys, calls := startCluster(t, 2)[0].dial(t), newRPC(t)
+	must(t, errors.Join(fsys.WriteFile("f", []byte("data"), 0o644), fsys.Sync()))
+	at, _ := locateFile(t, fsys, "f")
+	m := volume.Unwrap(fsys).Map()
+	chain, _ := m.Locate(at.Layout, at.Chunk.Ino, 0)
+	at.Target, at.Epoch = chain.Serving[1], chain.Epoch
+	isEmpty := func() bool {
+		r, err := rpc.Call(t.Context(), calls, m.Addr(at.Target), wire.ListChunks, &wire.ListChunksRequest{Target: at.Target, Limit: 1})
+		must(t, err)
+		return len(r.Chunks) == 0
+	}
+	must(t, fsys.Remove("f"))
+	waitFor(t, isEmpty)
+	late := &wire.ReplicateRequest{ChunkAddr: at, Stamp: chunkstore.AtVersion(1 << 32)}
+	_, _, err := rpc.CallBulk(t.Context(), calls, m.Addr(at.Target), wire.Replicate, late, [][]byte{[]byte("data")}, nil)
+	if must(t, err); !isEmpty() {
+		t.Error("a duplicate of the first write recreated the chunk")
+	}
+}

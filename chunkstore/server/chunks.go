@@ -1,6 +1,7 @@
 package server
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -69,6 +70,9 @@ func (s *Server) replicate(ctx context.Context, r *wire.ReplicateRequest, body *
 		p = body.B
 	}
 	reply, err := t.Replicate(ctx, r, p)
+	if s.fences.isDeleted(r.Chunk.Ino) { // checked afterwards, in case the removal overtook this request
+		err = cmp.Or(err, t.Store().Remove(context.WithoutCancel(ctx), r.Chunk))
+	}
 	return reply, nil, t.changeError(err)
 }
 

@@ -3,12 +3,20 @@ package server
 import (
 	"context"
 	"maps"
+	"math"
 	"sync"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+const (
+	deletedToken = math.MaxUint64 // fences a deleted file for good
+	// maxDeletedAge bounds how many seconds a deletion is remembered if the metadata never confirms it,
+	// as for inodes that predate a restore.
+	maxDeletedAge = 60
 )
 
 // fenceTable orders the chunk mutations of each file by their fencing tokens: once a token has been
@@ -32,6 +40,7 @@ type fileFence struct {
 	ahead   bool          // the metadata replica may not know floor yet
 	token   uint64        // of the active mutations
 	active  int           // mutations in progress
+	age     int           // evict rounds since the file was deleted
 	drained chan struct{} // if not nil, closed when active reaches 0
 }
 
@@ -100,6 +109,15 @@ func (t *fenceTable) exit(ino posix.Ino) {
 	}
 }
 
+// isDeleted reports whether the chunks of ino have been garbage-collected.
+func (t *fenceTable) isDeleted(ino posix.Ino) bool {
+	s := t.shard(ino)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	known, _, err := t.minToken(ino)
+	return s.files[ino].floor == deletedToken || err == nil && known == deletedToken
+}
+
 // evict drops the idle entries that the metadata replica has caught up with, and those from a
 // history that a forced quorum has discarded.
 func (t *fenceTable) evict() {
@@ -107,8 +125,12 @@ func (t *fenceTable) evict() {
 		s := &t.shards[i]
 		s.mu.Lock()
 		maps.DeleteFunc(s.files, func(ino posix.Ino, f fileFence) bool {
+			if f.floor == deletedToken {
+				f.age++
+				s.files[ino] = f
+			}
 			known, horizon, err := t.minToken(ino)
-			return err == nil && f.active == 0 && (known >= f.floor || horizon > f.floor && known+1 < f.floor)
+			return err == nil && f.active == 0 && (known >= f.floor || f.age > maxDeletedAge || horizon > f.floor && known+1 < f.floor)
 		})
 		s.mu.Unlock()
 	}

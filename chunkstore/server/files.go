@@ -139,6 +139,12 @@ func (s *Server) removeFiles(ctx context.Context, r *wire.RemoveFilesRequest) (*
 		return nil, err
 	}
 	for _, ino := range r.Inos {
+		if r.Fence {
+			if err := s.fences.enter(ctx, ino, deletedToken); err != nil {
+				return nil, err
+			}
+			s.fences.exit(ino)
+		}
 		var ids []chunkstore.ID
 		err := walkFile(ctx, t.Store(), ino, 0, func(i chunkstore.Info) error {
 			ids = append(ids, i.ID)

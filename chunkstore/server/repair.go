@@ -42,7 +42,7 @@ func (s *Server) repairLoop(ctx context.Context, t *target) error {
 			s.cfg.Log.Debug("cannot reconcile uncommitted chunk writes with the chain head; will retry", zap.Error(err))
 		}
 		synced := s.resync(ctx, t)
-		if m := s.cfg.Meta.Map(); synced && m.Epoch != swept {
+		if m := s.cfg.Meta.Map(); synced && m.Epoch != swept && s.cfg.Member.HasLease() {
 			removed, err := t.RemoveStrays(ctx, s.layoutOf, s.isDeleted)
 			if err == nil {
 				swept = m.Epoch

@@ -50,7 +50,7 @@ func (c *garbageCollector) collectDeleted(ctx context.Context) error {
 	var g errgroup.Group
 	for t, inos := range byTarget {
 		g.Go(func() error {
-			_, err := rpc.Call(ctx, c.cfg.RPC, m.Addr(t), wire.RemoveFiles, &wire.RemoveFilesRequest{Target: t, Inos: inos})
+			_, err := rpc.Call(ctx, c.cfg.RPC, m.Addr(t), wire.RemoveFiles, &wire.RemoveFilesRequest{Target: t, Inos: inos, Fence: true})
 			return err
 		})
 	}

@@ -245,12 +245,14 @@ func (m *FenceFileRequest) Code(c *codec.Coder) {
 
 // RemoveFilesRequest deletes all chunks of deleted files. Only the metadata leader sends it.
 type RemoveFilesRequest struct {
+	Fence  bool // also reject delayed writes, which would recreate the chunks
 	Target placement.TargetID
 	Inos   []posix.Ino
 }
 
 // Code implements [codec.Message].
 func (m *RemoveFilesRequest) Code(c *codec.Coder) {
+	c.Bool(&m.Fence)
 	codec.Uint(c, &m.Target)
 	codec.Slice(c, &m.Inos, codec.Uint[posix.Ino])
 }

@@ -42,10 +42,16 @@ func runDaemonCampaign(t *testing.T, netns, mounts bool) {
 	Run(t, s)
 }
 
-// specFromEnv builds a Spec from CHAOS_SEED (random if unset), CHAOS_ONLY, and the named variable,
-// which gives the duration as a multiple of unit.
+// regressionSeed fixes the fault schedule of the short runs in 'make test'. It selects two replicas.
+const regressionSeed = 2002
+
+// specFromEnv builds a Spec from CHAOS_SEED, CHAOS_ONLY, and the named variable, which gives the
+// duration as a multiple of unit. Runs with an explicit duration default to a random seed.
 func specFromEnv(t *testing.T, fallback time.Duration, variable string, unit time.Duration) Spec {
-	s := Spec{Seed: rand.Uint64N(1 << 32), Duration: fallback, Only: os.Getenv("CHAOS_ONLY")}
+	s := Spec{Seed: regressionSeed, Duration: fallback, Only: os.Getenv("CHAOS_ONLY")}
+	if os.Getenv(variable) != "" {
+		s.Seed = rand.Uint64N(1 << 32)
+	}
 	if text := os.Getenv("CHAOS_SEED"); text != "" {
 		s.Seed = parseUint(t, text)
 	}
