@@ -144,7 +144,12 @@ func (v *mountCmd) serveMount(ctx context.Context, dir string, statusPipe *os.Fi
 	case <-ctx.Done():
 		shutdownMount(m, ended, closeVolume, log)
 	}
-	log.Info("unmounted", zap.String("dir", dir))
+	select {
+	case <-ended:
+		log.Info("unmounted", zap.String("dir", dir))
+	default:
+		log.Warn("exiting with the FUSE connection still open", zap.String("dir", dir))
+	}
 	return closeVolume()
 }
 
