@@ -157,6 +157,24 @@ func (c *Cluster) Signal(i int, s syscall.Signal) bool {
 	if err := syscall.Kill(pid, s); err != nil && !errors.Is(err, syscall.ESRCH) {
 		c.t.Fatalf("signal to node%d, pid %d: %v", i, pid, err)
 	}
+	if s == syscall.SIGSTOP {
+		// kill(2) returns before the threads stop, and until then the daemon still answers requests.
+		for deadline := time.Now().Add(5 * time.Second); !isStopped(pid) && time.Now().Before(deadline); {
+			time.Sleep(time.Millisecond)
+		}
+	}
+	return true
+}
+
+// isStopped reports whether every thread of a process has stopped or exited.
+func isStopped(pid int) bool {
+	threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/status", pid))
+	for _, path := range threads {
+		status, _ := os.ReadFile(path) // empty if the thread has exited
+		if _, state, ok := strings.Cut(string(status), "State:\t"); ok && !strings.ContainsAny(state[:1], "TZX") {
+			return false
+		}
+	}
 	return true
 }
 
