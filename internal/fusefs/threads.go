@@ -17,24 +17,18 @@ const nonFatalSignals = (1<<unix.SIGCHLD | 1<<unix.SIGCONT | 1<<unix.SIGURG | 1<
 // isDying reports whether a thread is exiting or has a fatal signal pending. It fails if the thread
 // is not visible in /proc.
 func isDying(tid uint32) (bool, error) {
-	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", tid))
+	data, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", tid))
 	if err != nil {
 		return false, err
 	}
-	var pending, handled uint64
-	exiting := true
-	for line := range strings.Lines(string(status)) {
-		key, value, _ := strings.Cut(line, ":")
-		mask, _ := strconv.ParseUint(strings.TrimSpace(value), 16, 64) // other lines hold no mask
-		switch key {
-		case "SigPnd", "ShdPnd":
-			pending |= mask
-		case "SigBlk", "SigIgn", "SigCgt":
-			handled |= mask
-		case "VmSize": // an exiting thread drops its address space before it closes its files
-			exiting = false
-		}
+	status := threadStatus(data)
+	signals := func(field string) uint64 {
+		mask, _ := strconv.ParseUint(status.field(field), 16, 64) // a missing field is an empty set
+		return mask
 	}
+	pending := signals("SigPnd") | signals("ShdPnd")
+	handled := signals("SigBlk") | signals("SigIgn") | signals("SigCgt")
+	exiting := status.field("VmSize") == "" // a thread drops its address space before it closes its files
 	return exiting || pending&^handled&^nonFatalSignals != 0, nil
 }
 
