@@ -61,7 +61,7 @@ func (s *Service) quarantineStore(cause error) error {
 
 // quarantineDir returns the directory that holds quarantined metadata. It is removed by the next
 // Open that finds valid state.
-func (s *Service) quarantineDir() string { return s.cfg.Dir + ".damaged" }
+func (s *Service) quarantineDir() string { return s.cfg.Dir + ".corrupt" }
 
 // Durability returns the cluster's durability class: "replicated" if a command is acknowledged
 // after a quorum has synced it, or "ephemeral" if it is acknowledged without fsync.

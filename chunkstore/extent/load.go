@@ -72,7 +72,7 @@ func (s *Store) load() error {
 			return err
 		}
 	}
-	if s.durableMarker, s.flushed, err = vfs.OpenDurableMarker(s.fsys, filepath.Join(s.dir, "witness")); err != nil {
+	if s.durableMarker, s.flushed, err = vfs.OpenDurableMarker(s.fsys, filepath.Join(s.dir, "durable")); err != nil {
 		return err
 	}
 	if !l.format {

@@ -84,7 +84,7 @@ func (t *target) changeError(err error) error {
 }
 
 // failBeforeReply drops the response to a mutation that all replicas have applied.
-var failBeforeReply = failpoint.New("chunk.change.before-answer")
+var failBeforeReply = failpoint.New("chunk.change.before-reply")
 
 // mutationReply builds the response to a client's mutation.
 func (t *target) mutationReply(err error) (*wire.MutationReply, error) {

@@ -250,7 +250,7 @@ func TestStartupErrors(t *testing.T) {
 		{"directory of another node", []string{"benchfs.toml", testConfig, identity, `{"format": 2, "node_id": "other", "instance": 1}`}, exitFailure, `belongs to node "other"`},
 		{"directory of something else", []string{"benchfs.toml", testConfig, "benchfs-data/photo.jpg", "x"}, exitFailure, `it contains "photo.jpg"`},
 		{"file for a directory", []string{"benchfs.toml", testConfig, "benchfs-data", "x"}, exitFailure, "not a directory"},
-		{"damaged identity", []string{"benchfs.toml", testConfig, identity, "{"}, exitCorrupt, "corrupt data"},
+		{"corrupt identity", []string{"benchfs.toml", testConfig, identity, "{"}, exitCorrupt, "corrupt data"},
 		{"unknown failpoint", []string{"benchfs.toml", testConfig}, exitUsage, "no such point: no.such.point"},
 	}
 	for _, tt := range tests {

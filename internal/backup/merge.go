@@ -29,7 +29,7 @@ type newestReplica struct {
 	version uint64
 	length  int64
 	targets []placement.TargetID
-	damaged bool // the authoritative target did not get an intact copy
+	corrupt bool // the authoritative target did not get an intact copy
 }
 
 // group holds the chunks found for one placement group.
@@ -126,7 +126,7 @@ func (s *Service) mergeGroup(ctx context.Context, m *placement.Map, g group, to 
 				return fmt.Errorf("copy chunk %v to target %d: %w", id, to, err)
 			}
 		}
-		r.damaged = r.damaged || !copied
+		r.corrupt = r.corrupt || !copied
 	}
 	return nil
 }
@@ -138,7 +138,7 @@ func describeChunks(groups map[groupID]group, dumped, current *placement.Map) ma
 		served := findFormerMembers(id, dumped, current)
 		for chunk, r := range g {
 			found[chunk.Ino] = append(found[chunk.Ino], state.FoundChunk{
-				Index: chunk.Index, Version: r.version, Length: r.length, Damaged: r.damaged, Detached: len(served) == 0,
+				Index: chunk.Index, Version: r.version, Length: r.length, Corrupt: r.corrupt, Detached: len(served) == 0,
 				Served: slices.ContainsFunc(r.targets, func(t placement.TargetID) bool { return served[t] }),
 			})
 		}

@@ -263,7 +263,7 @@ func (m *Member) skipUsedInodes(ctx context.Context) error {
 	return m.cfg.Meta.Replace(ctx, state.NewWithRoot(m.cfg.Layout(), root), &state.Holders{}, false)
 }
 
-var failBeforeRemove = failpoint.New("node.damaged.before-disclaim")
+var failBeforeRemove = failpoint.New("node.corrupt.before-remove")
 
 // RemoveTarget requests that the leader remove the local target with the given path and instance ID
 // from the cluster map. It retries transient errors, and fails if the target holds the only replica

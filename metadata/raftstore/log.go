@@ -59,7 +59,7 @@ func openLog(d *disk, dir string, segmentBytes int64) (_ *diskLog, err error) {
 	}
 	entries = slices.DeleteFunc(entries, func(e fs.DirEntry) bool { return !strings.HasSuffix(e.Name(), segmentSuffix) })
 	var durablePos uint64
-	if l.marker, durablePos, err = vfs.OpenDurableMarker(d.FS, dir+".witness"); err != nil {
+	if l.marker, durablePos, err = vfs.OpenDurableMarker(d.FS, dir+".durable"); err != nil {
 		return nil, err
 	}
 	if name := segmentName(durablePos >> offsetBits); durablePos > 0 && (len(entries) == 0 || entries[len(entries)-1].Name() < name) {

@@ -73,7 +73,7 @@ type FoundChunk struct {
 	Length   int64 // bytes
 	Served   bool  // a target that served the chunk at the time of the dump has this version
 	Detached bool  // all targets that served the chunk at that time are missing
-	Damaged  bool  // the replica is incomplete, or a newer one could not be read
+	Corrupt  bool  // the replica is incomplete, or a newer one could not be read
 }
 
 // VerifyManifest compares the manifest of s, a state loaded from a dump, with the chunks found for
@@ -144,7 +144,7 @@ func (c *applier) verifyListed(n *inode, found []FoundChunk) {
 		c.markHasData(n, whole.end)
 		m, _ := c.manifest.Get(ManifestChunk{Ino: n.Ino, Index: f.Index})
 		// A detached chunk that has changed may have been lost and then partly rewritten.
-		if f.Damaged || f.Version < m.Version || f.Detached && f.Version != m.Version {
+		if f.Corrupt || f.Version < m.Version || f.Detached && f.Version != m.Version {
 			c.addLoss(n, whole.clip(0, maxSize))
 		}
 	}

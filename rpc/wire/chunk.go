@@ -25,7 +25,7 @@ var (
 	Scrub          = Method[ScrubRequest, ScrubReply]{ID: 0x030d, Name: "chunk.scrub", Idempotent: true}
 	Committed      = Method[CommittedRequest, Empty]{ID: 0x030a, Name: "chunk.committed", Idempotent: true}
 	LocateChunk    = Method[ChunkRange, LocateChunkReply]{ID: 0x030f, Name: "chunk.locate", Idempotent: true}
-	ReconcileChunk = Method[ReconcileChunkRequest, Empty]{ID: 0x030e, Name: "chunk.agree", Idempotent: true}
+	ReconcileChunk = Method[ReconcileChunkRequest, Empty]{ID: 0x030e, Name: "chunk.reconcile", Idempotent: true}
 )
 
 // ChunkAddr identifies one replica of a chunk at a given cluster map epoch.

@@ -19,7 +19,7 @@ var (
 	Administer    = Method[AdministerRequest, Empty]{ID: 0x0408, Name: "cluster.administer", Idempotent: true}
 	Ping          = Method[PingRequest, Empty]{ID: 0x0406, Name: "cluster.ping", Idempotent: true}
 	DropCaches    = Method[Empty, Empty]{ID: 0x0409, Name: "cluster.drop_caches", Idempotent: true} // file data only
-	RaftStatus    = Method[RaftStatusRequest, RaftStatusReply]{ID: 0x040e, Name: "cluster.remains", Idempotent: true}
+	RaftStatus    = Method[RaftStatusRequest, RaftStatusReply]{ID: 0x040e, Name: "cluster.raft_status", Idempotent: true}
 	PingPeer      = Method[PingPeerRequest, PingPeerReply]{ID: 0x040a, Name: "cluster.ping_peer", Idempotent: true}
 )
 

@@ -241,7 +241,7 @@ func randomSkew(r *rand.Rand) time.Duration { return time.Duration(1-2*r.IntN(2)
 // crashPoints lists the failpoints between persistence steps.
 var crashPoints = []string{
 	"metadata.log.before-write", "metadata.log.before-sync", "metadata.log.after-sync", "metadata.register.before-save", "metadata.register.after-save",
-	"chunk.data.before-write", "chunk.data.after-write", "chunk.log.before-append", "chunk.log.after-append", "chunk.flush.before", "chunk.flush.after", "chunk.change.before-answer",
+	"chunk.data.before-write", "chunk.data.after-write", "chunk.log.before-append", "chunk.log.after-append", "chunk.flush.before", "chunk.flush.after", "chunk.change.before-reply",
 }
 
 // injectFailpoint makes a node crash or get an I/O error at a random crash point.

@@ -100,7 +100,7 @@ func TestCorruptChunkIndex(t *testing.T) {
 	for _, replicas := range []int{1, 2} {
 		t.Run(fmt.Sprint(replicas), func(t *testing.T) {
 			t.Parallel()
-			c := Up(t, 2, fmt.Sprintf("BENCHFS_STORAGE_REPLICAS=%d", replicas), "BENCHFS_FAILPOINTS=node.damaged.before-disclaim=3*error(EAGAIN)")
+			c := Up(t, 2, fmt.Sprintf("BENCHFS_STORAGE_REPLICAS=%d", replicas), "BENCHFS_FAILPOINTS=node.corrupt.before-remove=3*error(EAGAIN)")
 			f := c.Client()
 			for i := range 8 {
 				if err := f.WriteFile(fmt.Sprint("/", i), []byte("data"), 0o644); err != nil {

@@ -27,7 +27,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: '{{ $value }} placement groups have no reachable up-to-date replica: some files are unreadable.'}
-      - alert: BenchFSCopiesMissing
+      - alert: BenchFSUnderReplicated
         expr: max(last_over_time(benchfs_node_chains{job="benchfs",state="degraded"}[1m])) > 0
         for: 15m
         labels: {severity: warning}
@@ -50,12 +50,12 @@ groups:
         expr: sum by (instance, code) (increase(benchfs_metrics_push_batches_total{code!="stored"}[15m])) > 0
         labels: {severity: warning}
         annotations: {summary: 'Node {{ $labels.instance }} lost metric batches ({{ $labels.code }}): a metrics store was down for too long or rejected them.'}
-      - alert: BenchFSMetricsStoreBehind
+      - alert: BenchFSMetricsStoreLagging
         expr: benchfs_metrics_push_waiting_batches > 30
         for: 5m
         labels: {severity: warning}
         annotations: {summary: '{{ $value }} metric batches are spooled on node {{ $labels.instance }}: a metrics store is down or too slow.'}
-      - alert: BenchFSCertificateEnds
+      - alert: BenchFSCertificateExpiring
         expr: benchfs_node_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations: {summary: 'The {{ $labels.use }} certificate of node {{ $labels.instance }} expires in {{ $value | humanizeDuration }}. Renew it with benchfs tls issue.'}

@@ -34,13 +34,13 @@ func TestBuiltinRules(t *testing.T) {
 		{"BenchFSNodeDown", []string{`benchfs_build_info{job="benchfs",instance="a"} 1x10 _x10 1x20`, `benchfs_build_info{job="benchfs",instance="b"} 1x40`}, 12, 20},
 		{"BenchFSNoLeader", []string{`benchfs_metadata_leader{job="benchfs",instance="a"} 1x10 0x30`, `benchfs_metadata_leader{job="benchfs",instance="b"} 0x20 1x20`}, 12, 20},
 		{"BenchFSDataUnreachable", []string{`benchfs_node_chains{job="benchfs",state="unreachable"} 0x5 3x10 0x25`}, 7, 16},
-		{"BenchFSCopiesMissing", []string{`benchfs_node_chains{job="benchfs",state="degraded"} 0x5 3x10 0x5 2x20`}, 38, 41},
+		{"BenchFSUnderReplicated", []string{`benchfs_node_chains{job="benchfs",state="degraded"} 0x5 3x10 0x5 2x20`}, 38, 41},
 		{"BenchFSDiskNearlyFull", []string{`benchfs_chunkstore_used_bytes{instance="a",dir="d"} 80x10 86x30`, `benchfs_chunkstore_capacity_bytes{instance="a",dir="d"} 100x40`}, 21, 41},
 		{"BenchFSDiskSlow", []string{bucket("0.5", "0+10x40"), bucket("1", "0+10x5 60+20x35"), bucket("+Inf", "0+10x5 60+20x35")}, 17, 41},
 		{"BenchFSDataCorrupt", []string{`benchfs_chunkstore_corrupt_sectors_total{instance="a",dir="d"} 0x10 1x30`}, 11, 41},
 		{"BenchFSMetricsLost", []string{`benchfs_metrics_push_batches_total{instance="a",code="stored"} 0+6x40`, `benchfs_metrics_push_batches_total{instance="a",code="dropped"} 0x5 2x35`}, 6, 19},
-		{"BenchFSMetricsStoreBehind", []string{`benchfs_metrics_push_waiting_batches{instance="a"} 0x5 1+6x19 0x15`}, 16, 25},
-		{"BenchFSCertificateEnds", []string{
+		{"BenchFSMetricsStoreLagging", []string{`benchfs_metrics_push_waiting_batches{instance="a"} 0x5 1+6x19 0x15`}, 16, 25},
+		{"BenchFSCertificateExpiring", []string{
 			fmt.Sprintf(`benchfs_node_certificate_expiry_timestamp_seconds{instance="a",use="web"} %dx40`, time.Now().Add(15*24*time.Hour).Unix()),
 			fmt.Sprintf(`benchfs_node_certificate_expiry_timestamp_seconds{instance="b",use="web"} _x10 %dx30`, time.Now().Add(13*24*time.Hour).Unix()),
 		}, 10, 41},
