@@ -12,6 +12,6 @@
 //
 // Calls are retried across leader failover and node restarts, and a retried mutation is applied at
 // most once. If a call fails with [ErrUnavailable] or a context error, it may or may not have been
-// applied. If the client's session expires, its open files return ESTALE and later calls start a
-// new session.
+// applied. If the client's session expires, it starts a new one and reclaims its open files. Those
+// that it cannot reclaim, such as deleted ones, return ESTALE.
 package client
