@@ -23,10 +23,10 @@ BENCH  ?= .
 MINUTES ?= 10
 
 .NOTPARALLEL:
-.PHONY: help run build build-ucx test test-full test-kernel test-ucx race lint fmt bench bench-check bench-copies bench-disk bench-metrics microbench fuse bench-fuse fuzz proto s3 webui promql chaos chaos-mounts machines simulate ledger model mutants clean deps
+.PHONY: help run build build-ucx test test-full test-kernel test-ucx race lint fmt bench bench-check bench-replication bench-disk bench-metrics microbench fuse bench-fuse fuzz proto s3 webui promql chaos chaos-mounts machines simulate ledger model mutants clean deps
 
 help: ## list these targets
-	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 20
+	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 26
 
 run: build ## start a node, copy a source tree into it, query its metrics and keep serving
 	@test/scripts/demo
@@ -74,8 +74,8 @@ bench-check: build ## fail on a regression against test/results/performance; KEE
 bench-disk: ## benchmark each chunk store I/O driver against a raw file and fio
 	$(GO) test -tags giouring -ldflags=-checklinkname=0 -run '^$$' -bench Disk -benchtime 300ms -timeout 60m ./chunkstore/extent
 
-bench-copies: ## benchmark re-replication, the CPU cost of three replicas, and degraded reads
-	$(GO) test -run '^$$' -bench Copies -benchtime 1x -count 3 -timeout 30m ./test/e2e
+bench-replication: ## benchmark re-replication, the CPU cost of three replicas, and degraded reads
+	$(GO) test -run '^$$' -bench Replication -benchtime 1x -count 3 -timeout 30m ./test/e2e
 
 bench-metrics: build ## benchmark the metrics store against Debian's Prometheus
 	@test/scripts/bench-metrics

@@ -197,5 +197,5 @@ func (s *Server) rejectBusy(tc transport.Conn) {
 func (s *Server) recordRejection(peer string, err error) {
 	reason := s.conns.recordRejection(err)
 	s.cfg.Zones.Refuse(controlZone, peer, reason)
-	s.cfg.Log.Warn("peer refused; closing connection", zap.String("peer", peer), zap.String("reason", reason), zap.Error(err))
+	s.cfg.Log.Warn("rejected a peer; closing its connection", zap.String("peer", peer), zap.String("reason", reason), zap.Error(err))
 }

@@ -42,7 +42,7 @@ func (a *app) memberCommand(use, short string, action memberAction) *cobra.Comma
 	}
 	cmd := &cobra.Command{
 		Use: use, Short: short, Args: args,
-		Example: "  benchfs cluster " + use,
+		Example: "  benchfs cluster " + strings.Replace(use, "NODE[:DIR]", "node2", 1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			var m admin.Member
 			if len(args) > 0 {

@@ -30,7 +30,7 @@ func TestClassifyError(t *testing.T) {
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			if got := classifyError(tt.err); got != tt.want {
-				t.Errorf("judge(%v) = %d, want %d", tt.err, got, tt.want)
+				t.Errorf("classifyError(%v) = %d, want %d", tt.err, got, tt.want)
 			}
 		})
 	}

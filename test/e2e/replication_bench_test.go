@@ -22,9 +22,9 @@ import (
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 )
 
-// BenchmarkCopies measures repair throughput, the CPU cost of replication and degraded read
-// throughput, each relative to a baseline from the same run. Run it with 'make bench-copies'.
-func BenchmarkCopies(b *testing.B) {
+// BenchmarkReplication measures repair throughput, the CPU cost of replication and degraded read
+// throughput, each relative to a baseline from the same run. See 'make bench-replication'.
+func BenchmarkReplication(b *testing.B) {
 	b.Run("repair", benchRepair)
 	b.Run("cpu", benchReplicationCPU)
 	b.Run("reads", benchDegradedReads)
