@@ -1,11 +1,15 @@
 package metadata
 
 import (
+	"errors"
 	"fmt"
 	"io"
+	"net"
+	"slices"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
+	"github.com/hashicorp/raft"
 	"go.uber.org/zap"
 	"go.uber.org/zap/zapcore"
 )
@@ -27,10 +31,11 @@ type raftSink struct{ debug, log *zap.Logger }
 // Accept implements [hclog.SinkAdapter].
 func (s *raftSink) Accept(_ string, level hclog.Level, msg string, args ...any) {
 	to, log := zapcore.DebugLevel, s.debug
-	switch level {
-	case hclog.Error:
+	switch {
+	case slices.ContainsFunc(args, isClosedLocally):
+	case level == hclog.Error:
 		to, log = zapcore.WarnLevel, s.log
-	case hclog.Warn:
+	case level == hclog.Warn:
 		to, log = zapcore.InfoLevel, s.log
 	}
 	entry := log.Check(to, msg)
@@ -42,6 +47,13 @@ func (s *raftSink) Accept(_ string, level hclog.Level, msg string, args ...any) 
 		fields = append(fields, zap.String(fmt.Sprint(args[i]), formatLogValue(args[i+1])))
 	}
 	entry.Write(fields...)
+}
+
+// isClosedLocally reports whether v is the error from a connection that this node has closed, as it
+// does in every clean shutdown.
+func isClosedLocally(v any) bool {
+	err, _ := v.(error)
+	return errors.Is(err, net.ErrClosed) || errors.Is(err, raft.ErrTransportShutdown)
 }
 
 func formatLogValue(v any) string {

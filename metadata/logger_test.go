@@ -1,8 +1,11 @@
 package metadata
 
 import (
+	"fmt"
+	"net"
 	"testing"
 
+	"github.com/hashicorp/raft"
 	"go.uber.org/zap"
 	"go.uber.org/zap/zapcore"
 	"go.uber.org/zap/zaptest/observer"
@@ -35,5 +38,16 @@ func TestRaftLogger(t *testing.T) {
 	}
 	if n := seen.FilterMessage("no heartbeat").Len(); n > 6 { // the loop may span two sampling intervals
 		t.Errorf("%d of 100 identical messages logged", n)
+	}
+}
+
+// A clean shutdown closes the Raft connections, which must not be logged as a failure.
+func TestRaftLoggerIgnoresShutdown(t *testing.T) {
+	core, seen := observer.New(zapcore.InfoLevel)
+	l := newRaftLogger(zap.New(core))
+	l.Error("failed to decode incoming command", "error", raft.ErrTransportShutdown)
+	l.Error("failed to decode incoming command", "error", fmt.Errorf("read: %w", net.ErrClosed))
+	if seen.Len() != 0 {
+		t.Errorf("logged %v", seen.All())
 	}
 }
