@@ -127,7 +127,7 @@ func (a *app) printStatus(s *admin.Status) error {
 	if err = errors.Join(err, dirs.print(a.out), a.printProblems(s)); err != nil || s.Groups == (admin.GroupHealth{}) {
 		return err
 	}
-	_, err = fmt.Fprintf(a.out, "\nPlacement groups: %d migrating, %d degraded, %d unavailable\n",
+	_, err = fmt.Fprintf(a.out, "\nPlacement groups: %d misplaced, %d degraded, %d unavailable\n",
 		s.Groups.Moving, s.Groups.Degraded, s.Groups.Unavailable)
 	if err == nil && s.Resync.Total > 0 {
 		_, err = fmt.Fprintf(a.out, "Resync: %s of %s done, about %v remaining\n", humanSize(s.Resync.Done), humanSize(s.Resync.Total),

@@ -160,7 +160,7 @@ func (w *monitor) describeCluster(ctx context.Context) error {
 	w.Transport = w.joinDistinct(func(n TargetNode) string { return n.Transport })
 	w.Health = fmt.Sprintf("%d of %d nodes up", len(w.upNodes()), len(w.Nodes))
 	if c := s.Groups; c.Moving+c.Degraded+c.Unavailable > 0 {
-		w.Health += fmt.Sprintf("; placement groups: %d moving, %d degraded, %d unavailable", c.Moving, c.Degraded, c.Unavailable)
+		w.Health += fmt.Sprintf("; placement groups: %d misplaced, %d degraded, %d unavailable", c.Moving, c.Degraded, c.Unavailable)
 	}
 	return nil
 }
