@@ -12,8 +12,9 @@
 // Package memstore is an in-memory [Store], and storetest is the conformance suite that every
 // implementation must pass.
 //
-// In this package, history.go deduplicates retried requests, location.go describes on-disk
-// locations for short-circuit reads, and instrument.go adds metrics to a Store.
+// In this package, history.go deduplicates retried requests, written.go supports size recovery,
+// location.go describes on-disk locations for short-circuit reads, and instrument.go adds metrics to
+// a Store.
 package chunkstore
 
 import (

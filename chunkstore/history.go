@@ -52,17 +52,20 @@ func AtVersion(version uint64) Stamp { return Stamp{Version: version} }
 // those that may still be retried are needed.
 const maxHistory = 256
 
-// History records the client requests recently applied to a chunk, to detect duplicates. It is
-// immutable. A nil History is valid and means that no request has been applied.
+// History records the client requests recently applied to a chunk, to detect duplicates, and the
+// extent of all client writes, for size recovery. It is immutable. A nil History is valid and means
+// that no request has been applied.
 type History struct {
 	Requests []RequestID // in the order applied
 	Floor    uint64      // requests numbered up to Floor may have been evicted
-	replace  bool        // Merge replaces the existing history instead of adding to it
+	Written  Written
+	replace  bool // Merge replaces the existing history instead of adding to it
 }
 
 // Code implements [codec.Message]. A replacement is marked by a leading zero RequestID.
 func (h *History) Code(c *codec.Coder) {
 	codec.Uint(c, &h.Floor)
+	h.Written.Code(c)
 	if !c.Decoding() && h.replace {
 		marked := slices.Concat([]RequestID{{}}, h.Requests)
 		codec.Messages(c, &marked)
@@ -116,7 +119,7 @@ func (h *History) AsReplacement() *History {
 	if h == nil {
 		return &History{replace: true}
 	}
-	return &History{Requests: h.Requests, Floor: h.Floor, replace: true}
+	return &History{Requests: h.Requests, Floor: h.Floor, Written: h.Written, replace: true}
 }
 
 // Intersect returns the history for a replica with history h while it is being overwritten by a
@@ -124,7 +127,7 @@ func (h *History) AsReplacement() *History {
 // in the data, so it becomes [Expired].
 func (h *History) Intersect(other *History) *History {
 	h, other = h.AsReplacement(), other.AsReplacement()
-	both := &History{Floor: max(h.Floor, other.Floor), replace: true}
+	both := &History{Floor: max(h.Floor, other.Floor), Written: h.Written, replace: true}
 	for _, id := range h.Requests {
 		if other.covers(id) {
 			both.Requests = append(both.Requests, id)
@@ -145,13 +148,14 @@ func (h *History) Intersect(other *History) *History {
 func (h *History) Merge(next *History) *History {
 	switch {
 	case next != nil && next.replace:
-		return &History{Requests: next.Requests, Floor: next.Floor}
+		return &History{Requests: next.Requests, Floor: next.Floor, Written: next.Written}
 	case h == nil:
 		return next
 	case next == nil:
 		return h
 	}
 	all := &History{Floor: max(h.Floor, next.Floor), Requests: make([]RequestID, 0, len(h.Requests)+len(next.Requests))}
+	all.Written = h.Written.Merge(next.Written)
 	for _, id := range h.Requests {
 		if !next.covers(id) {
 			all.Requests = append(all.Requests, id)
@@ -163,6 +167,14 @@ func (h *History) Merge(next *History) *History {
 		all.Requests = all.Requests[1:]
 	}
 	return all
+}
+
+// Truncate returns the history of a chunk that is now length bytes long.
+func (h *History) Truncate(length int64) *History {
+	if h == nil || !h.Written.exceeds(length) {
+		return h
+	}
+	return &History{Requests: h.Requests, Floor: h.Floor, Written: h.Written.truncate(length)}
 }
 
 // covers reports whether h contains the request or shows that it will not be retried.
@@ -177,7 +189,7 @@ func (h *History) PruneBefore(start uint64) *History {
 	if h == nil || !slices.ContainsFunc(h.Requests, func(id RequestID) bool { return id.Number < start }) {
 		return h
 	}
-	recent := &History{Floor: h.Floor}
+	recent := &History{Floor: h.Floor, Written: h.Written}
 	for _, id := range h.Requests {
 		if id.Number < start {
 			recent.Floor = max(recent.Floor, id.Number)

@@ -110,7 +110,7 @@ func (c *chunk) reset() {
 
 // apply updates the chunk from r and returns the runs that were replaced.
 func (c *chunk) apply(r *record) (freed []run) {
-	c.exists, c.version, c.history, c.mtime, c.length = true, r.Version, c.history.Merge(r.History), r.Mtime, r.Length
+	c.exists, c.version, c.history, c.mtime, c.length = true, r.Version, c.history.Merge(r.History).Truncate(r.Length), r.Mtime, r.Length
 	if r.First == r.End {
 		return nil
 	}
@@ -136,7 +136,7 @@ func (c *chunk) initFromRecord(r *record) {
 		c.apply(r)
 		return
 	}
-	c.exists, c.version, c.history, c.mtime, c.length = true, r.Version, c.history.Merge(r.History), r.Mtime, r.Length
+	c.exists, c.version, c.history, c.mtime, c.length = true, r.Version, c.history.Merge(r.History).Truncate(r.Length), r.Mtime, r.Length
 	c.base, c.sectors, c.runs, c.sums = r.Runs[0].first, uint32(len(r.Sums)), r.Runs, r.Sums
 }
 

@@ -139,7 +139,7 @@ func (c *chunk) ensureSector(i int64) *sector {
 func (s *Store) updateInfo(c *chunk, stamp chunkstore.Stamp) {
 	size := int64(c.sectors.Len()) * sectorBytes
 	s.used += size - c.info.Bytes
-	c.info.Bytes, c.info.Version, c.info.History, c.info.Mtime = size, stamp.Version, c.info.History.Merge(stamp.History), posix.TimeOf(time.Now())
+	c.info.Bytes, c.info.Version, c.info.History, c.info.Mtime = size, stamp.Version, c.info.History.Merge(stamp.History).Truncate(c.info.Length), posix.TimeOf(time.Now())
 }
 
 // Truncate implements [chunkstore.Store].

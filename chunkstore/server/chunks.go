@@ -51,6 +51,9 @@ func (s *Server) writeChunk(ctx context.Context, r *wire.WriteChunkRequest, body
 		return nil, nil, wire.Fail(syscall.EINVAL)
 	}
 	reply, err := s.mutateFenced(ctx, t, &r.ChunkAddr, r.RequestID, r.Token, func() error {
+		if r.OutOfOrder {
+			return t.WriteOutOfOrder(ctx, &r.ChunkAddr, r.RequestID, r.Off, body.B)
+		}
 		return t.Mutate(ctx, &r.ChunkAddr, r.RequestID, wire.ChangeWrite, r.Off, 0, body.B)
 	})
 	if err == nil && reply.SeqFloor == 0 {
@@ -127,7 +130,7 @@ func (s *Server) copyChunk(ctx context.Context, r *wire.CopyChunkRequest) (*wire
 	}
 	r.RequestID.Number++
 	if err == nil && reply.SeqFloor == 0 && len(body.B) > 0 {
-		w := &wire.WriteChunkRequest{ChunkAddr: r.To, RequestID: r.RequestID, Token: r.Token, Off: r.ToOff}
+		w := &wire.WriteChunkRequest{ChunkAddr: r.To, RequestID: r.RequestID, Token: r.Token, Off: r.ToOff, OutOfOrder: true}
 		reply, _, err = rpc.CallBulk(ctx, s.cfg.RPC, to, wire.WriteChunk, w, [][]byte{body.B}, nil)
 	}
 	return reply, err

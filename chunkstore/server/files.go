@@ -96,7 +96,36 @@ func (s *Server) fenceFile(ctx context.Context, r *wire.FenceFileRequest) (*wire
 	if r.Truncate {
 		return &wire.FileExtentReply{}, nil
 	}
-	return s.fileExtent(ctx, &r.FileChunks)
+	reply, err := s.fileExtent(ctx, &r.FileChunks)
+	if err == nil {
+		reply.Written, err = findWritten(ctx, t, &r.FileChunks, r.Size)
+	}
+	return reply, err
+}
+
+// maxOutOfOrder limits the ranges in a response. The leader asks again if it needs more.
+const maxOutOfOrder = 4096
+
+// findWritten describes the writes to a file that is known to have at least size bytes.
+func findWritten(ctx context.Context, t *target, r *wire.FileChunks, size int64) (chunkstore.Written, error) {
+	chunk := int64(r.Layout.ChunkBytes)
+	var found chunkstore.Written
+	err := walkFile(ctx, t.Store(), r.Ino, uint64(size/chunk), func(i chunkstore.Info) error {
+		if findChunkEnd(r, &i) == 0 || i.History == nil {
+			return nil
+		}
+		start, w := int64(i.ID.Index)*chunk, i.History.Written
+		if w.End > 0 {
+			found = chunkstore.Written{End: start + w.End}
+		}
+		for _, e := range w.OutOfOrder {
+			found.OutOfOrder = append(found.OutOfOrder, chunkstore.Extent{Off: start + e.Off, Len: e.Len})
+		}
+		return nil
+	})
+	found = chunkstore.Written{End: size}.Merge(found)
+	found.OutOfOrder = found.OutOfOrder[:min(len(found.OutOfOrder), maxOutOfOrder)]
+	return found, chunkError(err)
 }
 
 // enterFence is fenceTable.enter once this node has the sender's cluster map, and with it every

@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"slices"
 	"syscall"
@@ -46,6 +47,7 @@ func Run(t *testing.T, h Harness) {
 		{"NoStaleReads", testNoStaleReads},
 		{"Cancelled", testCancelled},
 		{"History", testHistory},
+		{"Written", testWritten},
 		{"Reopen", testReopen},
 		{"Corruption", testCorruption},
 	} {
@@ -285,6 +287,37 @@ func testCorruption(t *testing.T, h Harness) {
 	must(t, s.WriteAt(ctx, c, chunkstore.AtVersion(2), fill(sector, 6), 6*sector))
 	copy(want[6*sector:], fill(sector, 6))
 	wantData(t, s, c, want)
+}
+
+// testWritten checks that the record of written ranges follows truncations and survives reopening.
+func testWritten(t *testing.T, h Harness) {
+	s, ctx, chunk := h.Open(t, 1<<20), t.Context(), id(1, 1)
+	defer func() { must(t, s.Close()) }()
+	write := func(off, n int64, outOfOrder bool) {
+		stamp := chunkstore.Stamp{Version: 1, History: &chunkstore.History{Written: chunkstore.NewWritten(off, n, outOfOrder)}}
+		must(t, s.WriteAt(ctx, chunk, stamp, make([]byte, n), off))
+	}
+	expect := func(want string) {
+		t.Helper()
+		if h.Reopen != nil {
+			s = h.Reopen(t, s)
+		}
+		info, err := s.Stat(ctx, chunk)
+		if must(t, err); fmt.Sprint(info.History.Written) != want {
+			t.Errorf("written = %v, want %s", info.History.Written, want)
+		}
+	}
+	write(50, 10, true)
+	write(0, 10, true)
+	write(40, 10, true)
+	expect("{0 [{0 10} {40 20}]}")
+	must(t, s.Truncate(ctx, chunk, chunkstore.AtVersion(2), 45))
+	write(20, 19, false)
+	expect("{39 [{40 5}]}")
+	write(39, 1, true)
+	expect("{45 []}")
+	must(t, s.Truncate(ctx, chunk, chunkstore.AtVersion(3), 5))
+	expect("{5 []}")
 }
 
 // testHistory checks that a chunk's request history survives reopening and is deleted with the

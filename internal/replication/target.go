@@ -256,6 +256,16 @@ func (t *Target) reconcileIfDirtyLocked(ctx context.Context, at *wire.ChunkAddr,
 // Mutate is idempotent if reqID identifies a client. It returns an [ExpiredRequestError] if reqID
 // is too old to check, and a redirect if this target is not the head.
 func (t *Target) Mutate(ctx context.Context, at *wire.ChunkAddr, reqID chunkstore.RequestID, kind wire.Change, off, n int64, body []byte) error {
+	return t.mutate(ctx, at, reqID, mutation{kind: kind, off: off, n: n, body: body})
+}
+
+// WriteOutOfOrder is [Target.Mutate] for a write whose preceding bytes may not be stored yet. See
+// [chunkstore.Written].
+func (t *Target) WriteOutOfOrder(ctx context.Context, at *wire.ChunkAddr, reqID chunkstore.RequestID, off int64, body []byte) error {
+	return t.mutate(ctx, at, reqID, mutation{kind: wire.ChangeWrite, off: off, body: body, outOfOrder: true})
+}
+
+func (t *Target) mutate(ctx context.Context, at *wire.ChunkAddr, reqID chunkstore.RequestID, mut mutation) error {
 	defer t.barrier.begin()()
 	chain, err := t.lookupChain(ctx, at)
 	if err != nil {
@@ -264,13 +274,15 @@ func (t *Target) Mutate(ctx context.Context, at *wire.ChunkAddr, reqID chunkstor
 	if len(chain.Serving) == 0 || chain.Serving[0] != t.cfg.ID {
 		return newRedirect(t.cfg.Cluster.Map().Epoch, "this target is not the head of the chunk's chain")
 	}
-	mut := mutation{kind: kind, off: off, n: n, body: body}
 	if reqID.Client != 0 {
 		if !t.beginRequest(reqID) {
 			return wire.Busy("request is already in progress")
 		}
 		defer t.endRequest(reqID)
 		mut.history = &chunkstore.History{Requests: []chunkstore.RequestID{reqID}}
+		if mut.kind == wire.ChangeWrite {
+			mut.history.Written = chunkstore.NewWritten(mut.off, int64(len(mut.body)), mut.outOfOrder)
+		}
 	}
 	if len(chain.Serving) == 1 && len(chain.Syncing) == 0 {
 		return t.applyUnreplicated(ctx, at.Chunk, chain, reqID, mut)
@@ -341,6 +353,8 @@ type mutation struct {
 	off, n  int64
 	body    []byte
 	history *chunkstore.History // the request ID to record with it
+
+	outOfOrder bool
 }
 
 func (m *mutation) apply(ctx context.Context, s chunkstore.Store, id chunkstore.ID, stamp chunkstore.Stamp) error {

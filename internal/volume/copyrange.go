@@ -45,24 +45,24 @@ func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copi
 	}
 	done := 0
 	err = to.modify(ctx, command.AcquireWrite{End: at + n}, func(m *mutation) error {
-		from, dest := off+int64(done), at+int64(done)
-		got, err := h.v.forEachPiece(ctx, h.f.file, from, int(n)-done, func(ctx context.Context, pc piece) (int, error) {
-			return h.v.copyPiece(ctx, m, h.f.file, pc, to.f, dest+int64(pc.lo))
+		got, err := h.v.forEachPiece(ctx, h.f.file, off, int(n), func(ctx context.Context, pc piece) (int, error) {
+			return h.v.copyPiece(ctx, m, h.f.file, pc, to.f, at+int64(pc.lo))
 		})
-		if done += got; got > 0 {
-			m.record(dest, dest+int64(got), true) // the source may be sparse
+		if got == 0 || IsErrno(err, wire.ErrFenced) {
+			return err
 		}
+		// Size recovery cannot tell the source's holes from gaps, so the copy counts only once committed.
+		m.record(at, at+int64(got), true)
+		if err := to.commitSize(ctx, m, at+int64(got)); err != nil {
+			return err
+		}
+		done = got
 		return err
 	})
-	if done == 0 {
-		return 0, err
-	}
-	last := to.extendTo(ctx, at+int64(done)) // a trailing hole creates no chunk, so set the size
-	if last == nil && to.flag&syscall.O_DSYNC != 0 {
-		last = to.sync(ctx)
-	}
-	if last != nil {
-		return 0, last
+	if done > 0 && to.flag&syscall.O_DSYNC != 0 {
+		if err := to.sync(ctx); err != nil {
+			return 0, err
+		}
 	}
 	return int64(done), err
 }

@@ -89,29 +89,38 @@ func (v *Volume) forEachPiece(ctx context.Context, f file, off int64, n int, fn 
 	return prog.result()
 }
 
-// write writes p at byte offset off and returns the length of the prefix written. If ordered is set,
-// each piece waits for the previous one, so that a crash cannot leave a hole before written data.
-func (v *Volume) write(ctx context.Context, m *mutation, f *inode, p []byte, off int64, ordered bool) (n int, err error) {
+// write writes p at byte offset off and returns the length of the prefix written. Its pieces travel
+// in parallel, so all but the first are out of order: if this client dies, size recovery keeps them
+// only up to the first gap. If outOfOrder is set, that also applies to the first.
+func (v *Volume) write(ctx context.Context, m *mutation, f *inode, p []byte, off int64, outOfOrder bool) (n int, err error) {
 	defer func() { v.metrics.written.Add(uint64(n)) }()
-	send := func(ctx context.Context, pc piece) (int, error) {
+	return v.forEachPiece(ctx, f.file, off, len(p), func(ctx context.Context, pc piece) (int, error) {
 		defer v.markDirty(f.file, &f.dirty, pc.index)
-		return 0, v.writePiece(ctx, m, pc, p[pc.lo:pc.hi])
+		return 0, v.writePiece(ctx, m, pc, p[pc.lo:pc.hi], outOfOrder || pc.lo > 0)
+	})
+}
+
+// writeAtEOF writes p at the end of the file. The first piece is sent after all others, so that size
+// recovery finds either all of p or a gap before its first stored byte.
+func (v *Volume) writeAtEOF(ctx context.Context, m *mutation, f *inode, p []byte) error {
+	var first piece
+	for first = range splitRange(f.layout.ChunkBytes, m.eof, len(p)) {
+		break
 	}
-	if !ordered {
-		return v.forEachPiece(ctx, f.file, off, len(p), send)
-	}
-	for pc := range splitRange(f.layout.ChunkBytes, off, len(p)) {
-		if _, err := send(ctx, pc); err != nil {
-			return pc.lo, err
+	if first.hi < len(p) {
+		if _, err := v.write(ctx, m, f, p[first.hi:], m.eof+int64(first.hi), true); err != nil {
+			return err
 		}
 	}
-	return len(p), nil
+	_, err := v.write(ctx, m, f, p[:first.hi], m.eof, false)
+	return err
 }
 
 // writePiece sends one piece to the chain head, which responds once all replicas have it.
-func (v *Volume) writePiece(ctx context.Context, m *mutation, pc piece, p []byte) error {
+func (v *Volume) writePiece(ctx context.Context, m *mutation, pc piece, p []byte, outOfOrder bool) error {
 	return v.mutateChunk(ctx, m, m.w.file, pc.index, func(ctx context.Context, addr string, at wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
-		r, _, err := rpc.CallBulk(ctx, v.rpc, addr, wire.WriteChunk, &wire.WriteChunkRequest{ChunkAddr: at, RequestID: id, Token: m.grant.Generation, Off: pc.off}, [][]byte{p}, nil)
+		req := &wire.WriteChunkRequest{ChunkAddr: at, RequestID: id, Token: m.grant.Generation, Off: pc.off, OutOfOrder: outOfOrder}
+		r, _, err := rpc.CallBulk(ctx, v.rpc, addr, wire.WriteChunk, req, [][]byte{p}, nil)
 		return r, err
 	})
 }

@@ -2,7 +2,6 @@ package volume
 
 import (
 	"context"
-	"fmt"
 	"io"
 	"os"
 	"sync"
@@ -360,10 +359,6 @@ func (h *Handle) beginWrite(ctx context.Context, off int64, n int) (operation, e
 	return h.v.beginOp(ctx, h.account, n)
 }
 
-// maxOrderedBytes is the largest extending write whose pieces are sent in order. It covers all writes
-// through a mount; larger ones need the parallelism.
-const maxOrderedBytes = 1 << 20
-
 func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64, order *writeOrder) (n int, err error) {
 	if err := h.f.checkRange(len(p), off); err != nil || len(p) == 0 {
 		return 0, err
@@ -372,14 +367,20 @@ func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64, order
 	err = h.modify(ctx, command.AcquireWrite{End: end}, func(m *mutation) error {
 		order.advance(stageBegun, end)
 		at := off + int64(n)
-		done, err := h.v.write(ctx, m, h.f, p[n:], at, end > m.eof && len(p) <= maxOrderedBytes)
+		outOfOrder := !order.isRecorded(off)
+		done, err := h.v.write(ctx, m, h.f, p[n:], at, outOfOrder)
 		if err := order.await(stageRecorded, off); err != nil {
 			return err
+		}
+		if outOfOrder && !order.continues(m.grant.Generation) {
+			if done = 0; err == nil { // size recovery may stop, or have stopped, before this data
+				done, err = h.v.write(ctx, m, h.f, p[n:], at, false)
+			}
 		}
 		if n += done; done > 0 {
 			m.record(at, at+int64(done), false)
 			h.f.recordWrite(at + int64(done))
-			order.advance(stageRecorded, at+int64(done))
+			order.record(at+int64(done), m.grant.Generation)
 		}
 		return err
 	})
@@ -410,13 +411,11 @@ func (h *Handle) killPrivileges(ctx context.Context, s *session, cred *posix.Cre
 }
 
 // Append writes p at end of file, atomically with respect to other writes and truncation, and returns
-// its offset. If it is refused, the file is unchanged. If this client stalls for seconds in the
-// middle of an append that crosses a chunk boundary, it may return EIO with n bytes appended.
+// its offset. If it is refused, the file is unchanged. If it times out or this client dies, p is
+// appended either whole or not at all.
 func (h *Handle) Append(ctx context.Context, p []byte) (off int64, n int, err error) {
 	return h.append(ctx, h.flag, p)
 }
-
-var errAppendTorn = fmt.Errorf("%w: write delegation revoked in the middle of an append", syscall.EIO)
 
 func (h *Handle) append(ctx context.Context, flag int, p []byte) (off int64, n int, err error) {
 	if err := h.checkIO(ctx, h.writable()); err != nil || len(p) == 0 {
@@ -428,20 +427,14 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte) (off int64, n i
 	}
 	defer func() { b.end(0, n, err) }()
 	err = h.modify(ctx, command.AcquireWrite{Append: int64(len(p))}, func(m *mutation) error {
-		if n == 0 {
-			off = m.eof
-		} else if m.eof != off+int64(n) {
-			return errAppendTorn
+		off = m.eof
+		if err := h.v.writeAtEOF(ctx, m, h.f, p); err != nil {
+			return err // the abort or size recovery discards any stored pieces
 		}
-		done, err := h.v.write(ctx, m, h.f, p[n:], m.eof, true)
-		if err == nil {
-			m.record(m.eof, m.eof+int64(done), false)
-			h.f.recordWrite(m.eof + int64(done))
-		}
-		if err == nil || IsErrno(err, wire.ErrFenced) { // otherwise the abort discards this part
-			n += done
-		}
-		return err
+		n = len(p)
+		m.record(off, off+int64(n), false)
+		h.f.recordWrite(off + int64(n))
+		return nil
 	})
 	if err == nil && flag&syscall.O_DSYNC != 0 {
 		err = h.sync(ctx)

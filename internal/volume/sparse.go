@@ -98,17 +98,23 @@ func (v *Volume) checkFreeSpace(ctx context.Context, n int64) error {
 func (h *Handle) extendTo(ctx context.Context, end int64) error {
 	return h.modify(ctx, command.AcquireWrite{}, func(m *mutation) error {
 		m.record(end, end, false)
-		if err := m.w.flush(ctx); err != nil {
-			return err
-		}
-		if a, err := h.v.getSize(ctx, h.attr.Ino); err != nil {
-			return err
-		} else if a.Size < end { // the report came after a revocation
-			return wire.ErrFenced
-		}
-		h.f.recordWrite(end)
-		return nil
+		return h.commitSize(ctx, m, end)
 	})
+}
+
+// commitSize commits what m has recorded up to offset end. It returns [wire.ErrFenced] if a
+// revocation may have preceded the report.
+func (h *Handle) commitSize(ctx context.Context, m *mutation, end int64) error {
+	if err := m.w.flush(ctx); err != nil {
+		return err
+	}
+	if a, err := h.v.getSize(ctx, h.attr.Ino); err != nil {
+		return err
+	} else if a.Generation != m.grant.Generation {
+		return wire.ErrFenced
+	}
+	h.f.recordWrite(end)
+	return nil
 }
 
 // punchHole deallocates the byte range [off, end).

@@ -59,7 +59,7 @@ func (h *Handle) update(ctx context.Context, off int64, n int, opts updateOption
 		if len(data) == 0 {
 			return nil
 		}
-		if written, err = h.v.write(ctx, m, h.f, data, off, need.End > m.eof); written > 0 {
+		if written, err = h.v.write(ctx, m, h.f, data, off, false); written > 0 {
 			m.record(off, off+int64(written), false)
 			h.f.recordWrite(off + int64(written))
 		}

@@ -13,6 +13,8 @@ type writeOrder struct {
 	reached [2]int64 // by stage: all writes below this file offset have reached it
 	err     error    // of the failed write at the lowest offset
 	errAt   int64
+
+	generation uint64 // of the file when the last recorded write was sent
 }
 
 // Stages of a write.
@@ -51,6 +53,34 @@ func (o *writeOrder) advance(stage int, end int64) {
 	defer o.mu.Unlock()
 	o.reached[stage] = max(o.reached[stage], end)
 	o.changed.Broadcast()
+}
+
+// record advances stageRecorded to end, for a write that was sent in the given generation.
+func (o *writeOrder) record(end int64, generation uint64) {
+	if o == nil {
+		return
+	}
+	o.mu.Lock()
+	o.generation = generation
+	o.mu.Unlock()
+	o.advance(stageRecorded, end)
+}
+
+// isRecorded reports whether all writes below off have been recorded.
+func (o *writeOrder) isRecorded(off int64) bool {
+	if o == nil {
+		return true
+	}
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.reached[stageRecorded] >= off
+}
+
+// continues reports whether the last recorded write was sent in the given generation.
+func (o *writeOrder) continues(generation uint64) bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.generation == generation
 }
 
 func (o *writeOrder) fail(off int64, err error) {

@@ -63,7 +63,8 @@ type FinishFence struct {
 	Ino        posix.Ino
 	Generation uint64
 	Epoch      placement.Epoch
-	End        int64      // size recovery only: end of the data found, in bytes
+	End        int64      // size recovery only: the size found, in bytes
+	DataEnd    int64      // size recovery only: end of all data, including that of unfinished writes
 	Mtime      posix.Time // size recovery only: latest modification of a chunk
 }
 
@@ -123,6 +124,7 @@ func (m *FinishFence) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Generation)
 	codec.Uint(c, &m.Epoch)
 	codec.Int(c, &m.End)
+	codec.Int(c, &m.DataEnd)
 	codec.Int(c, &m.Mtime)
 }
 

@@ -63,10 +63,7 @@ func (d *fileData) fenceTargets(ctx context.Context, f *state.FileStatus) (*comm
 	m, span := d.meta.Map(), *f.Fence
 	ctx, cancel := d.untilFailover(ctx, m, span)
 	defer cancel()
-	found, err := queryHeads(m, span, func(r wire.FileChunks) (*wire.FileExtentReply, error) {
-		req := &wire.FenceFileRequest{FileChunks: r, Token: f.Attr.Generation - 1, Size: f.Attr.Size, Truncate: !f.Recover}
-		return rpc.Call(ctx, d.rpc, m.Addr(r.Target), wire.FenceFile, req)
-	})
+	found, err := d.fenceHeads(ctx, m, f)
 	if err != nil {
 		return nil, err
 	}
@@ -84,7 +81,22 @@ func (d *fileData) fenceTargets(ctx context.Context, f *state.FileStatus) (*comm
 	if !slices.Equal(d.meta.Map().Nodes, m.Nodes) {
 		return nil, errors.New("a node restarted")
 	}
-	return &command.FinishFence{Ino: span.Ino, Generation: f.Attr.Generation, Epoch: m.Epoch, End: found.End, Mtime: found.Mtime}, nil
+	return &command.FinishFence{Ino: span.Ino, Generation: f.Attr.Generation, Epoch: m.Epoch, End: found.Written.End, DataEnd: found.End, Mtime: found.Mtime}, nil
+}
+
+// fenceHeads sends a file's pending fence to its chain heads. Their responses to a size recovery are
+// limited in length, so it repeats the request until the data ends or has a gap.
+func (d *fileData) fenceHeads(ctx context.Context, m *placement.Map, f *state.FileStatus) (wire.FileExtentReply, error) {
+	for size := f.Attr.Size; ; {
+		found, err := queryHeads(m, *f.Fence, func(r wire.FileChunks) (*wire.FileExtentReply, error) {
+			req := &wire.FenceFileRequest{FileChunks: r, Token: f.Attr.Generation - 1, Size: size, Truncate: !f.Recover}
+			return rpc.Call(ctx, d.rpc, m.Addr(r.Target), wire.FenceFile, req)
+		})
+		if err != nil || found.Written.End <= size || found.Written.End >= found.End {
+			return found, err
+		}
+		size = found.Written.End
+	}
 }
 
 // untilFailover returns a context that ends when a chain of span changes after m or goes offline, so

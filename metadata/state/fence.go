@@ -98,9 +98,24 @@ func (c *applier) finishFence(m *command.FinishFence) command.Result {
 		c.removeLoss(n, max(f.off, n.Size), f.end)
 	}
 	c.fences.Delete(f)
+	if f.recover && m.DataEnd > n.Size {
+		c.resolveGap(n, m.DataEnd)
+	}
 	c.bumpVersion(n)
 	c.updateWriting(n)
 	return command.Result{}
+}
+
+// resolveGap handles data up to offset end that size recovery found beyond a gap. It belongs to
+// unfinished writes and is truncated, unless a recorded loss can explain the gap.
+func (c *applier) resolveGap(n *inode, end int64) {
+	if _, lost := c.findLoss(n.Ino, n.Size, end); lost {
+		c.addLoss(n, loss{ino: n.Ino, off: n.Size, end: end, groups: allGroups})
+		c.setSize(n, end)
+		return
+	}
+	c.fences.Set(fence{ino: n.Ino, off: n.Size, end: end})
+	c.advanceGeneration(n)
 }
 
 // PendingFences returns up to 10,000 files whose fence is pending and whose chains are available.

@@ -18,6 +18,13 @@ type loss struct {
 	groups   placement.GroupSet
 }
 
+var allGroups = func() (all placement.GroupSet) {
+	for g := range placement.Groups {
+		all.Add(g)
+	}
+	return all
+}()
+
 func lossLess(a, b loss) bool { return a.ino < b.ino || a.ino == b.ino && a.end < b.end }
 
 func codeLoss(c *codec.Coder, l *loss) {

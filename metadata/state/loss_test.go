@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // TestLossRecords compares random additions and removals with a model that has one flag per byte.
@@ -36,5 +37,19 @@ func TestLossRecords(t *testing.T) {
 		if got, found := s.FindLoss(n.Ino, off, end); found != (want >= 0) || found && got != off+want {
 			t.Fatalf("step %d: FindLoss(%d, %d) = %d, %v; want index %d of the range", step, off, end, got, found, want)
 		}
+	}
+}
+
+// Data beyond a gap may be acknowledged if the gap lies in a lost range, so it must not just vanish.
+func TestRecoveryAcrossLoss(t *testing.T) {
+	m := newMachine()
+	dead := newClient(t, m)
+	f := dead.must(&command.Create{At: root("f"), Write: true}).Attr.Ino
+	m.addLoss(m.inodes.get(f), loss{ino: f, off: 10, end: 20, groups: allGroups})
+	m.do(command.Header{}, &command.SessionEnd{Sessions: []uint64{dead.Session}})
+	m.do(command.Header{}, &command.FinishFence{Ino: f, Generation: m.FileStatus(f).Attr.Generation, Epoch: m.Map().Epoch, End: 10, DataEnd: 50})
+	st := m.FileStatus(f)
+	if _, lost := m.FindLoss(f, 49, 50); !lost || st.Attr.Size != 50 || st.Fence != nil {
+		t.Errorf("after recovery: %+v, last byte lost: %v", st, lost)
 	}
 }

@@ -135,7 +135,7 @@ func randomCommand(t *rapid.T, s *State) command.Command {
 		return &command.SessionEnd{Sessions: []uint64{uint64(rapid.IntRange(1, 99).Draw(t, "ended"))}}
 	case command.KindFinishFence:
 		f := ino()
-		return &command.FinishFence{Ino: f, Generation: s.FileStatus(f).Attr.Generation, Epoch: s.Map().Epoch, End: num()}
+		return &command.FinishFence{Ino: f, Generation: s.FileStatus(f).Attr.Generation, Epoch: s.Map().Epoch, End: num(), DataEnd: num()}
 	case command.KindRevokeWrites:
 		return &command.RevokeWrites{Ino: ino(), Session: s.Sessions()[0].ID}
 	case command.KindPurgeInodes:

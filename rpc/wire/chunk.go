@@ -113,6 +113,8 @@ type WriteChunkRequest struct {
 	RequestID chunkstore.RequestID
 	Token     uint64 // fencing token: the generation of the write delegation
 	Off       int64
+
+	OutOfOrder bool // the preceding bytes may not be stored yet; see [chunkstore.Written]
 }
 
 // Code implements [codec.Message].
@@ -121,6 +123,7 @@ func (m *WriteChunkRequest) Code(c *codec.Coder) {
 	m.RequestID.Code(c)
 	codec.Uint(c, &m.Token)
 	codec.Int(c, &m.Off)
+	c.Bool(&m.OutOfOrder)
 }
 
 // PunchChunkRequest punches a hole of Len bytes at offset Off.
@@ -141,7 +144,7 @@ func (m *PunchChunkRequest) Code(c *codec.Coder) {
 }
 
 // CopyChunkRequest is a server-side copy of Len bytes from offset Off of a local chunk to offset
-// ToOff of chunk To. To.Target is the head of the destination chain.
+// ToOff of chunk To. To.Target is the head of the destination chain. The write is out of order.
 type CopyChunkRequest struct {
 	ChunkAddr
 	Off       int64
@@ -211,11 +214,15 @@ type FileExtentReply struct {
 	End   int64      // file offset past the last byte
 	Bytes int64      // total allocated bytes
 	Mtime posix.Time // latest modification time
+	// Written is in file offsets, and may omit the highest out-of-order ranges. Only [FenceFile]
+	// sets it.
+	Written chunkstore.Written
 }
 
 // Add merges the summary of other chunks into m.
 func (m *FileExtentReply) Add(o FileExtentReply) {
 	m.End, m.Bytes, m.Mtime = max(m.End, o.End), m.Bytes+o.Bytes, max(m.Mtime, o.Mtime)
+	m.Written = m.Written.Merge(o.Written)
 }
 
 // Code implements [codec.Message].
@@ -223,11 +230,12 @@ func (m *FileExtentReply) Code(c *codec.Coder) {
 	codec.Int(c, &m.End)
 	codec.Int(c, &m.Bytes)
 	codec.Int(c, &m.Mtime)
+	m.Written.Code(c)
 }
 
 // FenceFileRequest makes a target drain and then reject a file's mutations with tokens below Token.
-// It then either discards the data past Size bytes or summarizes the chunks. Only the metadata
-// leader sends it.
+// It then either discards the data past Size bytes or summarizes the chunks, taking Size as the
+// end of in-order data. Only the metadata leader sends it.
 type FenceFileRequest struct {
 	FileChunks
 	Token    uint64

@@ -64,7 +64,7 @@ func decodeFragments(p []byte, off int64) (all []fragment) {
 	return all
 }
 
-// logAppend is an attempt to append a record. If it failed, any prefix may appear at any time.
+// logAppend is an attempt to append a record. If it failed, the whole record may appear at any time.
 type logAppend struct {
 	span
 	id     uint32
@@ -167,7 +167,7 @@ func (h *logHistory) checkSequence(r logRead) error {
 	var latest time.Duration
 	for i, f := range r.fragments {
 		a, _ := h.findAppend(f.id)
-		if f.from > 0 && (i > 0 || r.off == 0) || f.to < a.bytes && a.end != forever && i < len(r.fragments)-1 {
+		if f.from > 0 && (i > 0 || r.off == 0) || f.to < a.bytes && i < len(r.fragments)-1 {
 			return fmt.Errorf("record is torn: %v", f)
 		}
 		if latest = max(latest, a.start); a.end < latest {

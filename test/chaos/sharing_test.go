@@ -34,7 +34,7 @@ func TestLogChecker(t *testing.T) {
 		{name: "reordered", data: join(b, a), want: "out of order"},
 		{name: "size ahead", data: join(a, b), change: func(h *logHistory) { h.reads[0].minSize = 40 }, want: "size"},
 		{name: "failed append is absent", data: b, change: unknown},
-		{name: "failed append is short", data: join(a[:8], b), change: unknown},
+		{name: "failed append is short", data: join(a[:8], b), change: unknown, want: "torn"},
 		{name: "failed append is late", data: join(b, a), change: unknown},
 		{name: "failed append leaves zeros", data: join(zeros, b), change: unknown, want: "zeros"},
 		{name: "failed append leaves a suffix", data: join(b, a[8:]), change: unknown, want: "torn"},

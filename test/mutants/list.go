@@ -177,6 +177,11 @@ var mutants = []mutant{
 		"./chunkstore/extent", "TestPowerLoss",
 	},
 	{
+		"size recovery covers the gaps of unfinished writes", "metadata/server/filedata.go",
+		"End: found.Written.End,", "End: found.End,",
+		"./test/chaos", "TestStalledWriteLeavesNoGap",
+	},
+	{
 		"a truncation is not flushed", "metadata/server/filedata.go",
 		"range m.Members(span)", "range m.Members(span)[:0]",
 		"./test/chaos", "TestTruncateIsDurable",
