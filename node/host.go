@@ -36,7 +36,9 @@ type Host struct {
 	// Now supplies stored and displayed timestamps; nil means time.Now. Durations always use
 	// the monotonic clock.
 	Now func() time.Time
-	Log *zap.Logger // nil disables logging
+	// BootID changes whenever FS may have lost unsynced writes; empty means the kernel's boot ID.
+	BootID string
+	Log    *zap.Logger // nil disables logging
 }
 
 var clock = failpoint.New("node.clock")
@@ -67,6 +69,9 @@ func (h Host) withDefaults(creds *auth.Credentials, network config.Network) (Hos
 			}
 			return tls.NewListener(l, creds.TLSConfig()), nil
 		}
+	}
+	if h.BootID == "" {
+		h.BootID, _ = vfs.BootID() // if unknown, all runs count as the same boot
 	}
 	if h.Now == nil {
 		h.Now = clock.Now

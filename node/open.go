@@ -90,7 +90,7 @@ func (n *Node) openStorage(cfg *config.Config) (err error) {
 	env, bound := n.env, n.rpc.listener.Addr()
 	addr := cmp.Or(cfg.Network.AdvertiseAddr, advertiseAddr(bound, advertiseHost(bound, cfg.Network.Peers)))
 	host, _, _ := net.SplitHostPort(addr) // validated with the configuration
-	n.identity, err = cluster.OpenIdentity(env.FS, cfg.Node.DataDir, placement.Node{
+	n.identity, err = cluster.OpenIdentity(env.FS, cfg.Node.DataDir, env.BootID, placement.Node{
 		ID: placement.NodeID(cfg.Node.NodeID), NoStore: !cfg.Metrics.Store,
 		Addr: addr, HTTPAddr: advertiseAddr(n.http.internal.Addr().String(), host),
 	})

@@ -93,14 +93,22 @@ func (s *Server) fenceFile(ctx context.Context, r *wire.FenceFileRequest) (*wire
 			return nil, t.changeError(err)
 		}
 	}
-	if r.Truncate {
-		return &wire.FileExtentReply{}, nil
+	return s.describeFenced(ctx, t, r)
+}
+
+// describeFenced collects what the leader needs to know about a file's chunks to finish a fence.
+func (s *Server) describeFenced(ctx context.Context, t *target, r *wire.FenceFileRequest) (reply *wire.FileExtentReply, err error) {
+	reply = &wire.FileExtentReply{}
+	if !r.Truncate {
+		if reply, err = s.fileExtent(ctx, &r.FileChunks); err != nil {
+			return nil, err
+		}
+		if reply.Written, err = findWritten(ctx, t, &r.FileChunks, r.Size); err != nil {
+			return nil, err
+		}
 	}
-	reply, err := s.fileExtent(ctx, &r.FileChunks)
-	if err == nil {
-		reply.Written, err = findWritten(ctx, t, &r.FileChunks, r.Size)
-	}
-	return reply, err
+	reply.Holes, err = findHoles(ctx, t.Store(), r)
+	return reply, chunkError(err)
 }
 
 // maxOutOfOrder limits the ranges in a response. The leader asks again if it needs more.

@@ -6,6 +6,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/command"
@@ -14,52 +15,49 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// findSuspectRange returns the file range of n bytes at off of a chunk if the local metadata replica
-// records a loss in it, and otherwise nil. The replica cannot miss a loss: recording one changes the
-// chain, so a request is either redirected or waits here for that change.
-func (s *Server) findSuspectRange(ctx context.Context, t *target, at *wire.ChunkAddr, off, n int64) (*wire.FindLossRequest, error) {
+// findLoss returns the file range of n bytes at off of a chunk if any of them is lost, and otherwise
+// nil. It consults the leader only if the local metadata replica has a reason to. The replica cannot
+// miss one: a failure changes the chain, so a request is either redirected or waits here for that.
+func (s *Server) findLoss(ctx context.Context, t *target, at *wire.ChunkAddr, off, n int64) (lost *placement.Span, first int64, err error) {
 	if _, err := t.AwaitMap(ctx, at.Epoch); err != nil {
-		return nil, err
+		return nil, 0, err
 	}
 	chunk := int64(at.Layout.ChunkBytes)
 	start := int64(at.Chunk.Index)*chunk + off
-	end := start + min(n, chunk-off, posix.FileSizeMax-start)
-	lost, err := metadata.ReadLocal(ctx, s.cfg.Meta, func(st *state.State) bool {
-		_, found := st.FindLoss(at.Chunk.Ino, start, end)
-		return found
-	})
+	span := placement.Span{Ino: at.Chunk.Ino, Layout: at.Layout, Off: start, End: start + min(n, chunk-off, posix.FileSizeMax-start)}
+	suspect, err := metadata.ReadLocal(ctx, s.cfg.Meta, func(st *state.State) bool { return st.MayBeLost(span) })
 	if err != nil {
-		return nil, wire.Busy("read metadata replica: %v", err)
+		return nil, 0, wire.Busy("read metadata replica: %v", err)
 	}
-	if !lost {
-		return nil, nil
+	if !suspect {
+		return nil, 0, nil
 	}
-	return &wire.FindLossRequest{Ino: at.Chunk.Ino, Off: start, End: end}, nil
+	_, leader := s.cfg.Meta.Leader()
+	reply, err := rpc.Call(ctx, s.cfg.RPC, leader, wire.FindLoss, &wire.FindLossRequest{Ino: span.Ino, Off: span.Off, End: span.End})
+	if err != nil {
+		return nil, 0, wire.Busy("confirm data loss with the metadata leader: %v", err)
+	}
+	if !reply.Found {
+		return nil, 0, nil
+	}
+	return new(span), reply.Off, nil
 }
 
 // checkLoss returns EIO if any of n bytes at off of a chunk is lost. It must precede the read, which
 // could otherwise return what an overwrite has just replaced.
 func (s *Server) checkLoss(ctx context.Context, t *target, at *wire.ChunkAddr, off, n int64) error {
-	suspect, err := s.findSuspectRange(ctx, t, at, off, n)
-	if suspect == nil {
+	lost, first, err := s.findLoss(ctx, t, at, off, n)
+	if lost == nil {
 		return err
 	}
-	_, leader := s.cfg.Meta.Leader() // the local replica may not have seen an overwrite yet
-	reply, err := rpc.Call(ctx, s.cfg.RPC, leader, wire.FindLoss, suspect)
-	if err != nil {
-		return wire.Busy("confirm data loss with the metadata leader: %v", err)
-	}
-	if reply.Found {
-		return wire.IOError("byte %d of inode %d is lost or stale; see 'benchfs fsck'", reply.Off, suspect.Ino)
-	}
-	return nil
+	return wire.IOError("byte %d of inode %d is lost or stale; see 'benchfs fsck'", first, lost.Ino)
 }
 
 // clearLoss makes n bytes at off of a chunk readable again after they were overwritten. It flushes
 // the chain first, so that a power failure cannot expose the previous contents.
 func (s *Server) clearLoss(ctx context.Context, t *target, at *wire.ChunkAddr, off, n int64) error {
-	suspect, err := s.findSuspectRange(ctx, t, at, off, n)
-	if suspect == nil {
+	lost, _, err := s.findLoss(ctx, t, at, off, n)
+	if lost == nil {
 		return err
 	}
 	m := s.cfg.Meta.Map()
@@ -73,7 +71,7 @@ func (s *Server) clearLoss(ctx context.Context, t *target, at *wire.ChunkAddr, o
 	}
 	if err = g.Wait(); err == nil {
 		_, leader := s.cfg.Meta.Leader()
-		cmd := &command.ClearLoss{Ino: suspect.Ino, Off: suspect.Off, End: suspect.End, Epoch: at.Epoch}
+		cmd := &command.ClearLoss{Ino: lost.Ino, Off: lost.Off, End: lost.End, Epoch: at.Epoch}
 		_, err = rpc.Call(ctx, s.cfg.RPC, leader, wire.ClearLoss, cmd)
 	}
 	if err != nil {

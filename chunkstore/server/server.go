@@ -110,6 +110,7 @@ func (s *Server) Run(ctx context.Context) error {
 	for _, t := range *s.active.Load() {
 		g.Go(func() error { return t.Run(ctx) })
 		g.Go(func() error { return s.repairLoop(ctx, t) })
+		g.Go(func() error { return s.flushLoop(ctx, t) })
 		g.Go(func() error { return s.scrubLoop(ctx, t) })
 	}
 	return g.Wait()

@@ -28,6 +28,7 @@ type target struct {
 	log                 *zap.Logger
 	fault               atomic.Pointer[string] // why the target is offline; set until restart
 	free                atomic.Int64           // free bytes at the last probe
+	flushed             atomic.Uint64          // see wire.TargetUsage.Flushed
 	corrupt             bool                   // the disk is readable but the index is corrupt
 
 	store    chunkstore.Store
@@ -99,7 +100,7 @@ func (t *target) mutationReply(err error) (*wire.MutationReply, error) {
 }
 
 func (t *target) usage(id placement.TargetID) wire.TargetUsage {
-	u := wire.TargetUsage{Target: id}
+	u := wire.TargetUsage{Target: id, Flushed: t.flushed.Load()}
 	if t.store != nil {
 		s := t.store.Usage()
 		u.Bytes, u.Used, u.Chunks = s.Used+t.free.Load(), s.Used, s.Chunks

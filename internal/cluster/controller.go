@@ -67,6 +67,7 @@ func (c *Controller) Run(ctx context.Context) error {
 		// Failure detection must not share a loop with a job that can wait for a dead node.
 		var wg sync.WaitGroup
 		wg.Go(func() { RunJobs(ctx, c.cfg.Log, c.stepDownIfFull) })
+		wg.Go(func() { RunJobs(ctx, c.cfg.Log, c.newMarkDurableJob(d)) })
 		detect := func(ctx context.Context) error { return c.updateTargetStates(ctx, d) }
 		RunJobs(ctx, c.cfg.Log, detect, c.newDrainJob(d))
 		wg.Wait()
@@ -225,4 +226,28 @@ func (c *Controller) updateTargetStates(ctx context.Context, d *failureDetector)
 		}
 	}
 	return nil
+}
+
+// markDurableInterval limits how often flushes are committed. Each commit scans all unsynced ranges.
+const markDurableInterval = 2 * time.Second
+
+// newMarkDurableJob returns a job that commits the flushes that nodes report in their heartbeats.
+func (c *Controller) newMarkDurableJob(d *failureDetector) func(context.Context) error {
+	last := time.Now()
+	return func(ctx context.Context) error {
+		if time.Since(last) < markDurableInterval {
+			return nil
+		}
+		last = time.Now()
+		cmd := &command.MarkDurable{}
+		for _, t := range c.cfg.Meta.Map().Targets {
+			h, _ := d.health(t.Node)
+			cmd.Targets = append(cmd.Targets, command.TargetFlush{Target: t.ID, Version: h.usage(t.ID).Flushed})
+		}
+		needed, err := metadata.ReadLocal(ctx, c.cfg.Meta, func(s *state.State) bool { return s.NeedsMarkDurable(cmd) })
+		if err != nil || !needed {
+			return err
+		}
+		return c.cfg.Meta.Submit(ctx, cmd)
+	}
 }

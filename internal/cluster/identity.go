@@ -53,21 +53,24 @@ type Identity struct {
 	lock *os.File // nil on a simulated file system
 	self atomic.Pointer[placement.Node]
 
+	machineBoot string
+
 	mu     sync.Mutex // guards record; held while it is saved
 	record *identityRecord
 }
 
 // OpenIdentity locks the data directory dir, initializing it if necessary. self supplies the node's
-// ID and addresses; Instance and Boot are assigned here. A directory that belongs to another node
-// or program is rejected unchanged. Errors may wrap [ErrInUse] or [ErrCorrupt].
-func OpenIdentity(fsys vfs.FS, dir string, self placement.Node) (_ *Identity, err error) {
+// ID and addresses; Instance and Boot are assigned here. machineBoot identifies the current boot of
+// the machine. A directory that belongs to another node or program is rejected unchanged. Errors may
+// wrap [ErrInUse] or [ErrCorrupt].
+func OpenIdentity(fsys vfs.FS, dir, machineBoot string, self placement.Node) (_ *Identity, err error) {
 	if _, err := loadIdentity(fsys, dir, self.ID); err != nil {
 		return nil, err
 	}
 	if err := vfs.MkdirAllSync(fsys, dir, 0o750); err != nil {
 		return nil, fmt.Errorf("data directory: %w", err)
 	}
-	i := &Identity{fs: fsys, dir: dir}
+	i := &Identity{fs: fsys, dir: dir, machineBoot: machineBoot}
 	if fsys == vfs.OS {
 		if i.lock, err = lockDir(dir); err != nil {
 			return nil, err
@@ -81,7 +84,7 @@ func OpenIdentity(fsys vfs.FS, dir string, self placement.Node) (_ *Identity, er
 	if err != nil {
 		return nil, errors.Join(err, i.Close())
 	}
-	self.Instance, self.Boot = i.record.Instance, i.record.newBootID()
+	self.Instance, self.Boot = i.record.Instance, i.newBootID()
 	i.self.Store(&self)
 	return i, nil
 }
@@ -166,7 +169,7 @@ func (i *Identity) RecordDataLoss() error {
 	defer i.mu.Unlock()
 	i.record.Losses++
 	self := i.Self()
-	self.Boot = i.record.newBootID()
+	self.Boot = i.newBootID()
 	i.self.Store(&self)
 	return i.record.save(i.fs, i.dir)
 }
@@ -215,9 +218,8 @@ func RandomID() uint64 {
 
 // newBootID returns an ID for this run of the daemon. Its upper half identifies the machine's boot;
 // see [placement.Node.MachineBoot].
-func (r *identityRecord) newBootID() uint64 {
-	machine, _ := vfs.BootID() // if unknown, all runs count as the same boot
-	return uint64(crc32.ChecksumIEEE([]byte(machine))+r.Losses)<<32 | RandomID()&math.MaxUint32
+func (i *Identity) newBootID() uint64 {
+	return uint64(crc32.ChecksumIEEE([]byte(i.machineBoot))+i.record.Losses)<<32 | RandomID()&math.MaxUint32
 }
 
 // CheckUnused returns an error if dir, which has no identity, contains files that may belong to

@@ -4,8 +4,8 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"syscall"
 
+	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -13,9 +13,12 @@ import (
 
 func (s *Service) handleFindLoss(ctx context.Context, r *wire.FindLossRequest) (*wire.FindLossReply, error) {
 	reply := &wire.FindLossReply{}
-	return reply, s.meta.Read(ctx, func(st *state.State) syscall.Errno {
+	return reply, s.meta.View(ctx, metadata.Linearizable, func(st *state.State) error {
+		if st.IsVerifying(r.Ino, r.Off, r.End) {
+			return wire.Busy("checking inode %d for data lost in a power failure", r.Ino)
+		}
 		reply.Off, reply.Found = st.FindLoss(r.Ino, r.Off, r.End)
-		return 0
+		return nil
 	})
 }
 

@@ -85,7 +85,7 @@ func (v *Volume) CreateAsync(ctx context.Context, cred *posix.Cred, delegationID
 		return nil
 	}
 	now := max(posix.TimeOf(time.Now()), d.attr.Ctime+1)
-	f := command.NewFile{Name: strings.Clone(name), Ino: p.next, Mode: mode.Perm(), Umask: umask, Write: true, Time: now}
+	f := command.NewFile{Name: strings.Clone(name), Ino: p.next, Mode: mode.Perm(), Umask: umask, Write: true, Time: now, Epoch: view.Epoch}
 	p.next++
 	a := posix.Attr{Ino: f.Ino, Nlink: 1, Writing: true, Atime: now, Mtime: now, Ctime: now, Btime: now}
 	a.UID, a.GID, a.Mode = cred.NewOwner(&d.attr, syscall.S_IFREG|f.Mode&^umask)
@@ -96,7 +96,9 @@ func (v *Volume) CreateAsync(ctx context.Context, cred *posix.Cred, delegationID
 	h.pending = p.add(dir, view.WritableLayout(d.layout), cred, f, a)
 	h.f = v.inodes.get(file{f.Ino, h.pending.Layout}, &a)
 	res := &command.Result{Attr: a, Layout: h.pending.Layout, Grant: command.InitialGrant(h.pending.Layout)}
-	h.binding.Store(&binding{s, s.writers.add(s, res, math.MaxUint64)})
+	w := s.writers.add(s, res, math.MaxUint64)
+	w.createEpoch = view.Epoch
+	h.binding.Store(&binding{s, w})
 	if !p.sending {
 		p.sending = v.spawn(s.sendCreates)
 	}

@@ -47,7 +47,6 @@ type cluster struct {
 	mu     sync.Mutex
 	leader string // empty if unknown
 	next   int    // round-robin position among the candidates while the leader is unknown
-	losses lossEpochs
 
 	fetch chan struct{} // semaphore: one map fetch at a time
 }
@@ -86,8 +85,7 @@ func (c *cluster) updateMap(r *wire.ClusterMapReply) {
 	v := newView(r.Map)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if old := c.view.Load(); old.Epoch < v.Epoch {
-		c.losses.update(old, v)
+	if c.view.Load().Epoch < v.Epoch {
 		c.view.Store(v)
 	}
 	if c.leader == "" {

@@ -52,7 +52,9 @@ func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copi
 			return err
 		}
 		// Size recovery cannot tell the source's holes from gaps, so the copy counts only once committed.
-		m.record(at, at+int64(got), true)
+		if !m.record(at, at+int64(got), true) {
+			return wire.ErrFenced
+		}
 		if err := to.commitSize(ctx, m, at+int64(got)); err != nil {
 			return err
 		}

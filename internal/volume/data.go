@@ -133,6 +133,9 @@ func (v *Volume) mutateChunk(ctx context.Context, m *mutation, f file, index uin
 	sent := false // an earlier attempt may have been applied
 	err := v.callHead(ctx, f, index, func(ctx context.Context, addr string, at wire.ChunkAddr) error {
 		for {
+			if m.lostBeforeCreate() {
+				return wire.ErrFenced
+			}
 			r, err := fn(ctx, addr, at, id)
 			if err != nil {
 				sent = sent || classifyError(err) != classRedirect && !errors.Is(err, rpc.ErrUnavailable)

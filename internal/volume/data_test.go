@@ -105,7 +105,7 @@ func TestDirtySetCoversWrittenGroups(t *testing.T) {
 			t.Errorf("chunk %d dirty = %v, want %v", i, got, want)
 		}
 	}
-	if left, _ := d.take(); left != (groupSets{}) {
+	if left, _ := d.take(); left != (placement.PoolGroups{}) {
 		t.Error("dirty set is not empty after take")
 	}
 	d.merge(set, since)

@@ -377,8 +377,11 @@ func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64, order
 				done, err = h.v.write(ctx, m, h.f, p[n:], at, false)
 			}
 		}
-		if n += done; done > 0 {
-			m.record(at, at+int64(done), false)
+		if done > 0 {
+			if !m.record(at, at+int64(done), false) {
+				return wire.ErrFenced
+			}
+			n += done
 			h.f.recordWrite(at + int64(done))
 			order.record(at+int64(done), m.grant.Generation)
 		}
@@ -493,9 +496,12 @@ func (h *Handle) sync(ctx context.Context) error {
 	if err := h.Check(ctx); err != nil || h.f == nil {
 		return err // metadata is durable before it is acknowledged
 	}
+	w, _ := h.binding.Load().s.writers.find(h.attr.Ino, 0)
+	finish := w.beginSync()
 	if err := h.v.flushDirty(ctx, &h.f.dirty, &h.seenLosses); err != nil {
 		return err
 	}
+	finish()
 	return h.withBinding(ctx, func(b *binding) error {
 		if w, _ := b.s.writers.find(h.attr.Ino, 0); w != nil {
 			return w.flush(ctx)

@@ -8,6 +8,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -19,8 +20,9 @@ const allOps = 1 << 30
 type mutation struct {
 	w     *writer
 	grant command.Grant
-	eof   int64       // file size at the start; exact for an append
-	sent  atomic.Bool // a request may have been applied
+	epoch placement.Epoch // of the cluster map at the start
+	eof   int64           // file size at the start; exact for an append
+	sent  atomic.Bool     // a request may have been applied
 }
 
 // modify calls fn under a write delegation that satisfies need. If the delegation is revoked
@@ -113,6 +115,9 @@ func (h *Handle) acquireWrite(ctx context.Context, w *writer, need command.Acqui
 	} else if err != nil {
 		return nil, err
 	}
+	if res.LostGrant != 0 {
+		return nil, w.abandon(ctx, res.LostGrant)
+	}
 	h.f.setid.Store(res.Attr.Mode&setidBits != 0)
 	h.f.hasCaps.Store(res.HasCaps)
 	return w.tryBegin(&need, &res), nil
@@ -135,7 +140,7 @@ func (w *writer) tryBegin(need *command.AcquireWrite, granted *command.Result) *
 	if need.Append > 0 {
 		w.trackSplitLocked(need.Append)
 	}
-	return &mutation{w: w, grant: g, eof: w.size}
+	return &mutation{w: w, grant: g, epoch: w.s.v.cluster.view.Load().Epoch, eof: w.size}
 }
 
 // finishAbort returns once the leader knows of a failed mutation, if there was one.
@@ -153,19 +158,25 @@ func (w *writer) finishAbort(ctx context.Context) error {
 }
 
 // record makes a completed change of the bytes [off, end) visible in the file's attributes. If
-// sparse is set, the range may contain holes.
-func (m *mutation) record(off, end int64, sparse bool) {
+// sparse is set, the range may contain holes. It returns false if the change must be repeated,
+// because another call has learned of a power failure that may have undone it.
+func (m *mutation) record(off, end int64, sparse bool) bool {
 	w := m.w
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if m.grant.Generation != w.grant.Generation {
-		return // size recovery has found it on the targets
+	if m.grant.ID <= w.abandoned {
+		return false
 	}
+	if m.grant.Generation != w.grant.Generation {
+		return true // size recovery has found it on the targets
+	}
+	w.unsynced.add(off, end, m.epoch)
 	w.size, w.end = max(w.size, end), max(w.end, end)
 	w.blocks.add(off, end, sparse)
 	w.lastUsed = time.Now()
 	w.mtime = max(posix.TimeOf(w.lastUsed), w.ctime+1, w.mtime) // in case this clock is slow
 	w.writeVersion, w.unreported, w.cleanAt = w.version, true, math.MaxUint64
+	return true
 }
 
 // end finishes the mutation. A failed request may have left data past EOF or may still arrive, so

@@ -52,6 +52,10 @@ func (h *Handle) bind(ctx context.Context) (*binding, error) {
 		if err != nil {
 			return nil, err
 		}
+		if err := old.w.checkUnreported(ctx); err != nil {
+			next.close(h.attr.Ino)
+			return nil, err
+		}
 		h.rebind.Lock()
 		if h.closed.Load() || !h.binding.CompareAndSwap(old, next) {
 			next.close(h.attr.Ino)

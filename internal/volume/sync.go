@@ -15,15 +15,12 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// groupSets holds one set of placement groups per replication factor.
-type groupSets [placement.MaxReplicas]placement.GroupSet
-
 // dirtySet tracks acknowledged writes that may not be durable yet. It records placement groups
 // rather than targets, because a group's chain may change before the flush.
 type dirtySet struct {
 	cluster *cluster
 	mu      sync.Mutex
-	set     groupSets
+	set     placement.PoolGroups
 	since   placement.Epoch // cluster map epoch when the oldest write was acknowledged
 
 	flushing chan struct{} // semaphore: one flush at a time; created lazily
@@ -56,7 +53,7 @@ func (d *dirtySet) add(f file, off, n int64) {
 	now := d.cluster.view.Load().Epoch
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.set == (groupSets{}) {
+	if d.set == (placement.PoolGroups{}) {
 		d.since = now
 	}
 	for i := first; i <= last; i++ {
@@ -74,27 +71,36 @@ func (v *Volume) markDirty(f file, d *dirtySet, index uint64) {
 	}
 }
 
-func (d *dirtySet) take() (set groupSets, since placement.Epoch) {
+func (d *dirtySet) take() (set placement.PoolGroups, since placement.Epoch) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	set = d.set
-	d.set = groupSets{}
+	d.set = placement.PoolGroups{}
 	return set, d.since
 }
 
-func (d *dirtySet) merge(set groupSets, since placement.Epoch) {
+func (d *dirtySet) merge(set placement.PoolGroups, since placement.Epoch) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.since = since // older than any write added in the meantime
 	for r := range set {
-		for i, bits := range set[r] {
-			d.set[r][i] |= bits
-		}
+		d.set[r] = d.set[r].Union(set[r])
 	}
 }
 
-// targets returns every target that serves one of the groups.
-func (v *view) targets(set groupSets) []placement.TargetID {
+// mayHaveLostData reports whether any group in set may have lost unsynced data after epoch since.
+func (v *view) mayHaveLostData(set placement.PoolGroups, since placement.Epoch) bool {
+	for r, lost := range v.GroupsLostSince(since) {
+		if !lost.Intersect(set[r]).IsEmpty() {
+			return true
+		}
+	}
+	return false
+}
+
+// targets returns every target that stores one of the groups. A syncing one counts, because it may
+// soon be the only replica.
+func (v *view) targets(set placement.PoolGroups) []placement.TargetID {
 	var ids []placement.TargetID
 	seen := map[placement.TargetID]bool{}
 	for r, chains := range v.Pools {
@@ -102,7 +108,7 @@ func (v *view) targets(set groupSets) []placement.TargetID {
 			if i >= placement.Groups || !set[r].Has(i) {
 				continue
 			}
-			for _, id := range chain.Serving {
+			for _, id := range slices.Concat(chain.Serving, chain.Syncing) {
 				if !seen[id] {
 					seen[id] = true
 					ids = append(ids, id)
@@ -125,12 +131,12 @@ func (v *Volume) flushDirty(ctx context.Context, d *dirtySet, seenLosses *atomic
 		return err
 	}
 	defer unlock()
-	if set, since := d.take(); set != (groupSets{}) {
+	if set, since := d.take(); set != (placement.PoolGroups{}) {
 		if err := v.flushGroups(ctx, r, set); err != nil {
 			d.merge(set, since)
 			return err
 		}
-		if v.cluster.mayHaveLostData(set, since) {
+		if v.cluster.view.Load().mayHaveLostData(set, since) {
 			d.lost.Add(1)
 		}
 	}
@@ -140,7 +146,7 @@ func (v *Volume) flushDirty(ctx context.Context, d *dirtySet, seenLosses *atomic
 	return nil
 }
 
-func (v *Volume) flushGroups(ctx context.Context, r retry, set groupSets) error {
+func (v *Volume) flushGroups(ctx context.Context, r retry, set placement.PoolGroups) error {
 	for {
 		view := v.cluster.view.Load()
 		epoch, err := v.syncTargets(ctx, view, view.targets(set))
@@ -180,17 +186,25 @@ func (v *Volume) syncTargets(ctx context.Context, view *view, ids []placement.Ta
 	return slices.Max(epochs), err
 }
 
-// Sync makes all of this client's writes durable, commits pending creates, and waits until the
-// sizes of closed files have been reported. It returns EIO once for lost writes or failed creates.
+// Sync makes all of this client's writes durable, and commits pending creates and file sizes. It
+// returns EIO once for lost writes or failed creates.
 func (v *Volume) Sync(ctx context.Context) error {
+	s := v.session.current.Load()
+	var flushed []func()
+	if s != nil {
+		for _, w := range s.writers.all() {
+			flushed = append(flushed, w.beginSync())
+		}
+	}
 	if err := v.flushDirty(ctx, &v.dirty, &v.seenLosses); err != nil {
 		return err
 	}
-	if err := v.FlushCreates(ctx, 0); err != nil {
+	for _, finish := range flushed {
+		finish()
+	}
+	if err := v.FlushCreates(ctx, 0); err != nil || s == nil || s.ended.Load() {
 		return err
 	}
-	if s := v.session.current.Load(); s != nil && !s.ended.Load() {
-		return s.awaitReports(ctx)
-	}
-	return nil
+	s.queueUnreported()
+	return s.awaitReports(ctx)
 }

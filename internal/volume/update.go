@@ -6,6 +6,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/bufpool"
 	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 var errNotExclusive = errors.New("write delegation is shared")
@@ -60,7 +61,9 @@ func (h *Handle) update(ctx context.Context, off int64, n int, opts updateOption
 			return nil
 		}
 		if written, err = h.v.write(ctx, m, h.f, data, off, false); written > 0 {
-			m.record(off, off+int64(written), false)
+			if !m.record(off, off+int64(written), false) {
+				return wire.ErrFenced
+			}
 			h.f.recordWrite(off + int64(written))
 		}
 		return err

@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
+	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -34,22 +35,25 @@ type writer struct {
 	ops        *semaphore.Weighted // an append takes all of it, other mutations one unit
 	acquiring  chan struct{}       // semaphore: one AcquireWrite at a time
 
-	mayHavePeers atomic.Bool // other sessions may have the file open for writing
+	createEpoch  placement.Epoch // of the cluster map at an async create, or 0
+	mayHavePeers atomic.Bool     // other sessions may have the file open for writing
 
-	mu       sync.Mutex
-	grant    command.Grant
-	returned uint64        // grants up to this ID must not be used for new mutations
-	aborted  bool          // a mutation failed, so this generation must not be used again
-	active   int           // mutations in progress
-	changed  chan struct{} // if not nil, closed when active reaches 0 or the grant changes
-	split    *splitAppend  // nil unless the last append may continue
-	lastUsed time.Time
-	handles  int    // open handles, and calls that are using one
-	closes   uint32 // closed handles not yet reported
+	mu        sync.Mutex
+	grant     command.Grant
+	returned  uint64        // grants up to this ID must not be used for new mutations
+	abandoned uint64        // mutations under grants up to this ID can no longer be reported
+	aborted   bool          // a mutation failed, so this generation must not be used again
+	active    int           // mutations in progress
+	changed   chan struct{} // if not nil, closed when active reaches 0 or the grant changes
+	split     *splitAppend  // nil unless the last append may continue
+	lastUsed  time.Time
+	handles   int    // open handles, and calls that are using one
+	closes    uint32 // closed handles not yet reported
 
 	// The result of all completed mutations in the grant's generation.
 	size, end    int64 // known file size; highest offset written
 	blocks       blockCounter
+	unsynced     unsyncedWrites
 	mtime        posix.Time // 0 if the times were set explicitly since
 	writeVersion uint64     // version at the last mutation
 	unreported   bool
@@ -66,6 +70,7 @@ func (w *writer) adoptLocked(g command.Grant) {
 	}
 	if g.Generation != w.grant.Generation {
 		w.size, w.end, w.mtime, w.cleanAt, w.unreported, w.aborted = 0, 0, 0, 0, false, false
+		w.unsynced.reset()
 	}
 	if g.Since != w.grant.Since {
 		w.blocks = newBlockCounter(w.layout, g)
@@ -157,7 +162,7 @@ func (w *writer) isClean() bool {
 func (w *writer) takeReport() command.WriteReport {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	r := command.WriteReport{Ino: w.ino, Generation: w.grant.Generation, Closes: w.closes}
+	r := command.WriteReport{Ino: w.ino, Generation: w.grant.Generation, Closes: w.closes, Unsynced: w.unsynced.take(), Abandon: w.abandoned}
 	if w.unreported {
 		r.Modified, r.End, r.Blocks, r.Mtime, r.Version = true, w.end, w.blocks.total(), w.mtime, w.writeVersion
 	}
@@ -178,6 +183,7 @@ func (w *writer) finishReport(r *command.WriteReport, version uint64) {
 	w.mu.Lock()
 	if r.Modified && !w.unreported && r.Generation == w.grant.Generation {
 		w.cleanAt = version
+		w.unsynced.reset()
 	}
 	w.mu.Unlock()
 	w.s.writers.release(w, int(r.Closes))

@@ -87,6 +87,9 @@ type Result struct {
 	HasCaps bool  // with an open or AcquireWrite: the file has capabilities
 	// FencePending indicates that the leader must finish the file's fence before it responds.
 	FencePending bool
+	// LostGrant, if nonzero, refuses an AcquireWrite: a power failure has ended the session's previous
+	// delegation, and it must first send a report with this value in Abandon.
+	LostGrant uint64
 }
 
 // Code implements [codec.Message].
@@ -99,6 +102,7 @@ func (r *Result) Code(c *codec.Coder) {
 	codec.Int(c, &r.Offset)
 	r.Grant.Code(c)
 	c.Bits(&r.HasCaps, &r.FencePending)
+	codec.Uint(c, &r.LostGrant)
 }
 
 // Create implements open(2) with O_CREAT: it creates a regular file or opens the existing one. For
@@ -252,6 +256,8 @@ type NewFile struct {
 	Report WriteReport
 	// Time is when an async create was acknowledged to the application; 0 means now.
 	Time posix.Time
+	// Epoch is that of the cluster map before the first write to an asynchronously created file.
+	Epoch placement.Epoch
 }
 
 // CreateMany exclusively creates files in one directory. It stops at the first failure and returns
@@ -404,6 +410,7 @@ const (
 	KindReleaseInoRange  Kind = 29
 	KindClearLoss        Kind = 33
 	KindAcceptLoss       Kind = 34
+	KindMarkDurable      Kind = 40
 )
 
 type kindInfo struct {
@@ -436,6 +443,7 @@ var kinds = [...]kindInfo{
 	KindRepair:           {"repair", func() Command { return new(Repair) }, false},
 	KindClearLoss:        {"clearloss", func() Command { return new(ClearLoss) }, false},
 	KindAcceptLoss:       {"acceptloss", func() Command { return new(AcceptLoss) }, false},
+	KindMarkDurable:      {"markdurable", func() Command { return new(MarkDurable) }, false},
 	KindRemoveNode:       {"removenode", func() Command { return new(RemoveNode) }, false},
 	KindLock:             {"lock", func() Command { return new(Lock) }, true},
 	KindJoin:             {"join", func() Command { return new(Join) }, false},

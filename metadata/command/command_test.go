@@ -26,6 +26,8 @@ func fillFields(v reflect.Value, n *int) {
 	case reflect.Slice:
 		v.Set(reflect.MakeSlice(v.Type(), 1, 1))
 		fillFields(v.Index(0), n)
+	case reflect.Array:
+		fillFields(v.Index(0), n)
 	case reflect.String:
 		v.SetString(fmt.Sprintf("s%d", *n))
 	case reflect.Bool:

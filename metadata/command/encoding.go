@@ -213,6 +213,7 @@ func (f *NewFile) Code(c *codec.Coder) {
 	c.Bool(&f.Write)
 	f.Report.Code(c)
 	codec.Int(c, &f.Time)
+	codec.Uint(c, &f.Epoch)
 }
 
 // Code implements [codec.Message].

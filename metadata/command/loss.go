@@ -33,3 +33,57 @@ func (*AcceptLoss) Kind() Kind { return KindAcceptLoss }
 
 // Code implements [codec.Message].
 func (m *AcceptLoss) Code(c *codec.Coder) { codec.Slice(c, &m.Inos, codec.Uint) }
+
+// Range is the byte range [Off, End) of a file.
+type Range struct{ Off, End int64 }
+
+// Code implements [codec.Message].
+func (r *Range) Code(c *codec.Coder) {
+	codec.Int(c, &r.Off)
+	codec.Int(c, &r.End)
+}
+
+// HoleQuery selects the part of a file's range whose chunks belong to Groups.
+type HoleQuery struct {
+	Groups placement.GroupSet
+	Range
+}
+
+// Code implements [codec.Message].
+func (q *HoleQuery) Code(c *codec.Coder) {
+	q.Groups.Code(c)
+	q.Range.Code(c)
+}
+
+// Holes lists the ranges of a file in which the chunks that belong to Groups have no data.
+type Holes struct {
+	Groups placement.GroupSet
+	Ranges []Range
+}
+
+// Code implements [codec.Message].
+func (h *Holes) Code(c *codec.Coder) {
+	h.Groups.Code(c)
+	codec.Messages(c, &h.Ranges)
+}
+
+// TargetFlush states that a target has flushed all writes that were reported up to Version.
+type TargetFlush struct {
+	Target  placement.TargetID
+	Version uint64
+}
+
+// Code implements [codec.Message].
+func (f *TargetFlush) Code(c *codec.Coder) {
+	codec.Uint(c, &f.Target)
+	codec.Uint(c, &f.Version)
+}
+
+// MarkDurable stops tracking the written ranges that all their replicas have flushed.
+type MarkDurable struct{ Targets []TargetFlush }
+
+// Kind implements [Command].
+func (*MarkDurable) Kind() Kind { return KindMarkDurable }
+
+// Code implements [codec.Message].
+func (m *MarkDurable) Code(c *codec.Coder) { codec.Messages(c, &m.Targets) }

@@ -34,7 +34,8 @@ type AcquireWrite struct {
 }
 
 // WriteReport carries the state that the holder of a write delegation has accumulated. Everything
-// but Closes is ignored if the delegation has been revoked.
+// but Closes is ignored if the delegation has been revoked; after a power failure, Unsynced and
+// Abandon count too.
 type WriteReport struct {
 	Ino        posix.Ino
 	Generation uint64
@@ -46,6 +47,8 @@ type WriteReport struct {
 	Return     uint64     // returns the delegation if its ID is at most this
 	Abort      bool       // a write failed, and must neither take effect later nor extend the file
 	Closes     uint32     // write handles to release
+	Unsynced   []Range    // covers the writes since the last report, unless they have been synced
+	Abandon    uint64     // no further writes under grants up to this ID will be reported
 }
 
 // ReportWrites applies a batch of write reports. Result.Attr.Version is the command's version.
@@ -66,6 +69,7 @@ type FinishFence struct {
 	End        int64      // size recovery only: the size found, in bytes
 	DataEnd    int64      // size recovery only: end of all data, including that of unfinished writes
 	Mtime      posix.Time // size recovery only: latest modification of a chunk
+	Holes      []Holes    // verification only: where the targets have no data
 }
 
 // SetBlocks records block counts collected from the targets. Only Ino, Version and Blocks are used,
@@ -107,6 +111,8 @@ func (m *WriteReport) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Version)
 	codec.Uint(c, &m.Return)
 	codec.Uint(c, &m.Closes)
+	codec.Messages(c, &m.Unsynced)
+	codec.Uint(c, &m.Abandon)
 }
 
 // Code implements [codec.Message].
@@ -126,6 +132,7 @@ func (m *FinishFence) Code(c *codec.Coder) {
 	codec.Int(c, &m.End)
 	codec.Int(c, &m.DataEnd)
 	codec.Int(c, &m.Mtime)
+	codec.Messages(c, &m.Holes)
 }
 
 // Code implements [codec.Message].

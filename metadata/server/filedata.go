@@ -81,7 +81,7 @@ func (d *fileData) fenceTargets(ctx context.Context, f *state.FileStatus) (*comm
 	if !slices.Equal(d.meta.Map().Nodes, m.Nodes) {
 		return nil, errors.New("a node restarted")
 	}
-	return &command.FinishFence{Ino: span.Ino, Generation: f.Attr.Generation, Epoch: m.Epoch, End: found.Written.End, DataEnd: found.End, Mtime: found.Mtime}, nil
+	return &command.FinishFence{Ino: span.Ino, Generation: f.Attr.Generation, Epoch: m.Epoch, End: found.Written.End, DataEnd: found.End, Mtime: found.Mtime, Holes: found.Holes}, nil
 }
 
 // fenceHeads sends a file's pending fence to its chain heads. Their responses to a size recovery are
@@ -89,7 +89,7 @@ func (d *fileData) fenceTargets(ctx context.Context, f *state.FileStatus) (*comm
 func (d *fileData) fenceHeads(ctx context.Context, m *placement.Map, f *state.FileStatus) (wire.FileExtentReply, error) {
 	for size := f.Attr.Size; ; {
 		found, err := queryHeads(m, *f.Fence, func(r wire.FileChunks) (*wire.FileExtentReply, error) {
-			req := &wire.FenceFileRequest{FileChunks: r, Token: f.Attr.Generation - 1, Size: size, Truncate: !f.Recover}
+			req := &wire.FenceFileRequest{FileChunks: r, Token: f.Attr.Generation - 1, Size: size, Truncate: !f.Recover, Verify: f.Verify}
 			return rpc.Call(ctx, d.rpc, m.Addr(r.Target), wire.FenceFile, req)
 		})
 		if err != nil || found.Written.End <= size || found.Written.End >= found.End {

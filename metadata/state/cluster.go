@@ -64,6 +64,9 @@ func (c *applier) join(m *command.Join) command.Result {
 	if !same {
 		next.PlanRebalance()
 	}
+	if known && m.Node.MachineBoot() != c.cluster.Nodes[i].MachineBoot() {
+		c.handlePowerLoss(next.MarkRebooted(m.Node.ID))
+	}
 	c.publishMap(&next)
 	return command.Result{}
 }
@@ -156,7 +159,7 @@ func (c *applier) publishMap(m *placement.Map) {
 	for i, pool := range m.Pools {
 		before := c.cluster.Pools[i]
 		for g := range pool {
-			if len(before) != len(pool) || !pool[g].SameMembers(before[g]) {
+			if len(before) != len(pool) || !pool[g].SameMembers(before[g]) || pool[g].LossEpoch == m.Epoch {
 				pool[g].Epoch = m.Epoch
 			} else {
 				pool[g].Epoch = before[g].Epoch

@@ -17,12 +17,13 @@ type Holder struct {
 // FileStatus describes what may make the committed attributes of a regular file out of date.
 type FileStatus struct {
 	Attr        posix.Attr
-	Data        placement.Span  // where it may have chunks, not counting unreported writes
-	Holders     []Holder        // they may have unreported writes
-	Fence       *placement.Span // range of the pending fence, or nil
-	Recover     bool            // the size is unknown until the fence has finished
-	BlocksStale bool            // only the targets know the block count
-	HasWriter   bool            // open for writing, with or without a delegation
+	Data        placement.Span    // where it may have chunks, not counting unreported writes
+	Holders     []Holder          // they may have unreported writes
+	Fence       *placement.Span   // range of the pending fence, or nil
+	Recover     bool              // the size is unknown until the fence has finished
+	Verify      command.HoleQuery // where the fence must look for holes
+	BlocksStale bool              // only the targets know the block count
+	HasWriter   bool              // open for writing, with or without a delegation
 }
 
 // FileStatus returns the status of ino, or the zero value if it does not exist.
@@ -45,6 +46,9 @@ func (t *tables) fileStatus(n *inode) FileStatus {
 	})
 	if f, pending := t.fences.Get(fence{ino: n.Ino}); pending {
 		st.Fence, st.Recover = new(n.span(f.off, f.end)), f.recover
+		if !f.verify.IsEmpty() {
+			st.Verify = command.HoleQuery{Groups: f.verify, Range: t.findUnsyncedHull(n.Ino)}
+		}
 	}
 	return st
 }

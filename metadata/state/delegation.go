@@ -188,6 +188,10 @@ func (c *applier) createOne(m *command.CreateMany, f *command.NewFile) (*inode, 
 	if f.Write {
 		c.openWriter(n, true, true)
 	}
+	if lost := c.cluster.LostSince(n.span(0, 1), f.Epoch); f.Epoch != 0 && !lost.IsEmpty() {
+		c.suspectWriters(n, lost)
+		c.startVerification(n, lost)
+	}
 	if f.Report.Closes > 0 {
 		f.Report.Ino, f.Report.Version = n.Ino, n.Version
 		c.applyWriteReport(&f.Report)

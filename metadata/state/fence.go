@@ -19,6 +19,8 @@ type fence struct {
 	off, end int64 // byte range whose chains must confirm
 	revoked  bool  // obsolete writes may still be in flight
 	recover  bool  // extend the file to the data found, instead of discarding the data past EOF
+
+	verify placement.GroupSet // these groups lost power: check the unsynced ranges for holes
 }
 
 // advanceGeneration makes all earlier chunk mutations of n obsolete. Generations are even; the odd
@@ -37,6 +39,7 @@ func (c *applier) truncate(n *inode, size int64) {
 		}
 		c.setBlocksStale(n, size > 0 && !n.isDense())
 	}
+	c.truncateUnsynced(n, size)
 	c.setSize(n, size)
 	n.Blocks = min(n.Blocks, denseBlocks(size))
 	n.Mtime = c.now
@@ -97,9 +100,12 @@ func (c *applier) finishFence(m *command.FinishFence) command.Result {
 	} else {
 		c.removeLoss(n, max(f.off, n.Size), f.end)
 	}
+	if !f.verify.IsEmpty() {
+		c.finishVerification(n, m.Holes)
+	}
 	c.fences.Delete(f)
 	if f.recover && m.DataEnd > n.Size {
-		c.resolveGap(n, m.DataEnd)
+		c.resolveGap(n, m.DataEnd, !f.verify.IsEmpty())
 	}
 	c.bumpVersion(n)
 	c.updateWriting(n)
@@ -107,9 +113,9 @@ func (c *applier) finishFence(m *command.FinishFence) command.Result {
 }
 
 // resolveGap handles data up to offset end that size recovery found beyond a gap. It belongs to
-// unfinished writes and is truncated, unless a recorded loss can explain the gap.
-func (c *applier) resolveGap(n *inode, end int64) {
-	if _, lost := c.findLoss(n.Ino, n.Size, end); lost {
+// unfinished writes and is truncated, unless a recorded loss or a power failure can explain the gap.
+func (c *applier) resolveGap(n *inode, end int64, powerLost bool) {
+	if _, lost := c.findLoss(n.Ino, n.Size, end); lost || powerLost {
 		c.addLoss(n, loss{ino: n.Ino, off: n.Size, end: end, groups: allGroups})
 		c.setSize(n, end)
 		return

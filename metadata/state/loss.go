@@ -31,9 +31,7 @@ func codeLoss(c *codec.Coder, l *loss) {
 	codec.Uint(c, &l.ino)
 	codec.Int(c, &l.off)
 	codec.Int(c, &l.end)
-	for i := range l.groups {
-		codec.Uint(c, &l.groups[i])
-	}
+	l.groups.Code(c)
 }
 
 func (t *tables) isValidLoss(l loss) bool {
@@ -110,9 +108,7 @@ func (t *tables) removeLoss(n *inode, off, end int64) (removed []loss) {
 func (t *tables) addLoss(n *inode, l loss) {
 	for _, old := range t.removeLoss(n, l.off, l.end) {
 		t.insertLoss(n, l.clip(0, old.off))
-		for i := range old.groups {
-			old.groups[i] |= l.groups[i]
-		}
+		old.groups = old.groups.Union(l.groups)
 		t.insertLoss(n, old)
 		l.off = old.end
 	}

@@ -52,6 +52,7 @@ type writer struct {
 	handles      uint32
 	grant        command.Grant
 	mtimeVersion uint64 // version of the last explicit mtime change while open, or 0
+	lost         lostGrant
 }
 
 func writerLess(a, b writer) bool { return a.ino < b.ino || a.ino == b.ino && a.session < b.session }

@@ -45,6 +45,7 @@ func (s *State) Freeze() *Snapshot {
 	t.delegations = s.delegations.Copy()
 	t.inoRanges = s.inoRanges.Copy()
 	t.losses = s.losses.Copy()
+	t.unsynced = s.unsynced.Copy()
 	t.manifest = s.manifest.Copy()
 	t.unlisted = s.unlisted.Copy()
 	return &Snapshot{t}

@@ -35,6 +35,7 @@ var sections = []section{
 	treeSection[loss]{func(t *tables) *btree.BTreeG[loss] { return t.losses }, codeLoss},
 	treeSection[ManifestChunk]{func(t *tables) *btree.BTreeG[ManifestChunk] { return t.manifest }, codeManifestChunk},
 	treeSection[loss]{func(t *tables) *btree.BTreeG[loss] { return t.unlisted }, codeLoss},
+	treeSection[unsynced]{func(t *tables) *btree.BTreeG[unsynced] { return t.unsynced }, codeUnsynced},
 }
 
 // globalsSection holds the counters, the default layout and the cluster map.
@@ -181,6 +182,15 @@ func codeWriter(c *codec.Coder, w *writer) {
 	codec.Uint(c, &w.handles)
 	w.grant.Code(c)
 	codec.Uint(c, &w.mtimeVersion)
+	codec.Uint(c, &w.lost.id)
+	w.lost.groups.Code(c)
+	codec.Int(c, &w.lost.end)
+}
+
+func codeUnsynced(c *codec.Coder, u *unsynced) {
+	codec.Uint(c, &u.ino)
+	codec.Uint(c, &u.version)
+	u.Range.Code(c)
 }
 
 func codeFence(c *codec.Coder, t *fence) {
@@ -188,6 +198,7 @@ func codeFence(c *codec.Coder, t *fence) {
 	codec.Int(c, &t.off)
 	codec.Int(c, &t.end)
 	c.Bits(&t.revoked, &t.recover)
+	t.verify.Code(c)
 }
 
 func codeDelegation(c *codec.Coder, x *Delegation) {

@@ -34,6 +34,9 @@ func (t *tables) rebuildIndexes() error {
 		return ok && t.inodes.get(w.ino) != nil
 	})
 	validateTree(&err, t.losses, t.isValidLoss)
+	validateTree(&err, t.unsynced, func(u unsynced) bool { // the file may have been deleted
+		return t.inodes.get(u.ino) == nil || t.isValidLoss(loss{ino: u.ino, off: u.Off, end: u.End})
+	})
 	validateTree(&err, t.unlisted, t.isValidLoss)
 	validateTree(&err, t.locks, func(l lock) bool {
 		_, ok := t.sessions.Get(session{id: l.session})

@@ -58,6 +58,7 @@ type tables struct {
 	delegations *btree.BTreeG[Delegation]
 	inoRanges   *btree.BTreeG[inoRange]
 	losses      *btree.BTreeG[loss]
+	unsynced    *btree.BTreeG[unsynced]
 	manifest    *btree.BTreeG[ManifestChunk] // only in dumps
 	unlisted    *btree.BTreeG[loss]          // ranges that the manifest may omit, one per file
 }
@@ -95,6 +96,7 @@ func emptyTables() tables {
 		delegations: newTree(func(a, b Delegation) bool { return a.Dir < b.Dir }),
 		inoRanges:   newTree(func(a, b inoRange) bool { return a.first < b.first }),
 		losses:      newTree(lossLess),
+		unsynced:    newTree(unsyncedLess),
 		manifest:    newTree(manifestLess),
 		unlisted:    newTree(func(a, b loss) bool { return a.ino < b.ino }),
 	}
@@ -205,6 +207,8 @@ func (c *applier) dispatch(cmd command.Command) command.Result {
 		return c.clearLoss(m)
 	case *command.AcceptLoss:
 		return c.acceptLoss(m)
+	case *command.MarkDurable:
+		return c.markDurable(m)
 	case *command.Repair:
 		return c.repair(m)
 	}

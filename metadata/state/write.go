@@ -31,7 +31,7 @@ func (c *applier) openWriter(n *inode, created, mayGrant bool) command.Result {
 	case created:
 		w.grant = command.InitialGrant(n.layout())
 		r.Grant, r.Created = w.grant, true
-	case mayGrant && w.grant.ID == 0 && !c.hasOtherWriter(n.Ino):
+	case mayGrant && w.grant.ID == 0 && w.lost.id == 0 && !c.hasOtherWriter(n.Ino):
 		r.Grant = c.renewGrant(n, &w, true, max(n.countChunks(n.Size), 1))
 	}
 	c.writers.Set(w)
@@ -79,6 +79,8 @@ func (c *applier) acquireWrite(m *command.AcquireWrite) command.Result {
 		return fail(syscall.EINVAL)
 	case m.Append > posix.FileSizeMax-n.Size:
 		return fail(syscall.EFBIG)
+	case w.lost.id != 0:
+		return command.Result{LostGrant: w.lost.id}
 	}
 	chunks := n.countChunks(max(m.End, n.Size+m.Append, 1))
 	if chunks > 1 {
@@ -141,6 +143,9 @@ func (c *applier) applyWriteReport(f *command.WriteReport) {
 	if valid && f.Modified {
 		c.mergeWrites(n, &w, f)
 	}
+	if w.lost.id != 0 {
+		c.mergeLostWrites(n, &w, f)
+	}
 	if valid && f.Abort {
 		c.revokeGrants(n, len(c.fileStatus(n).Holders) > 1)
 	}
@@ -157,6 +162,9 @@ func (c *applier) applyWriteReport(f *command.WriteReport) {
 }
 
 func (c *applier) mergeWrites(n *inode, w *writer, f *command.WriteReport) {
+	for _, r := range f.Unsynced {
+		c.addUnsynced(n.Ino, r)
+	}
 	c.markHasData(n, f.End)
 	c.setSize(n, max(n.Size, f.End))
 	if f.Blocks > 0 {

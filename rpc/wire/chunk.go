@@ -7,6 +7,7 @@ import (
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/codec"
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // Chunk methods, served by the node that hosts the target. File data is carried in the frame body.
@@ -204,9 +205,7 @@ func (m *FileChunks) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Epoch)
 	codec.Uint(c, &m.Ino)
 	m.Layout.Code(c)
-	for i := range m.Groups {
-		codec.Uint(c, &m.Groups[i])
-	}
+	m.Groups.Code(c)
 }
 
 // FileExtentReply summarizes chunks of a file. It is zero if there are none.
@@ -217,12 +216,14 @@ type FileExtentReply struct {
 	// Written is in file offsets, and may omit the highest out-of-order ranges. Only [FenceFile]
 	// sets it.
 	Written chunkstore.Written
+	Holes []command.Holes // see FenceFileRequest.Verify
 }
 
 // Add merges the summary of other chunks into m.
 func (m *FileExtentReply) Add(o FileExtentReply) {
 	m.End, m.Bytes, m.Mtime = max(m.End, o.End), m.Bytes+o.Bytes, max(m.Mtime, o.Mtime)
 	m.Written = m.Written.Merge(o.Written)
+	m.Holes = append(m.Holes, o.Holes...)
 }
 
 // Code implements [codec.Message].
@@ -231,6 +232,7 @@ func (m *FileExtentReply) Code(c *codec.Coder) {
 	codec.Int(c, &m.Bytes)
 	codec.Int(c, &m.Mtime)
 	m.Written.Code(c)
+	codec.Messages(c, &m.Holes)
 }
 
 // FenceFileRequest makes a target drain and then reject a file's mutations with tokens below Token.
@@ -241,6 +243,7 @@ type FenceFileRequest struct {
 	Token    uint64
 	Size     int64
 	Truncate bool
+	Verify   command.HoleQuery // also list the holes here
 }
 
 // Code implements [codec.Message].
@@ -249,6 +252,7 @@ func (m *FenceFileRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Token)
 	codec.Int(c, &m.Size)
 	c.Bool(&m.Truncate)
+	m.Verify.Code(c)
 }
 
 // RemoveFilesRequest deletes all chunks of deleted files. Only the metadata leader sends it.

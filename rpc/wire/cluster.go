@@ -107,6 +107,7 @@ type TargetUsage struct {
 	Bytes, Used int64
 	Chunks      int64
 	Fault       string // reason the target has failed; empty if healthy
+	Flushed     uint64 // the writes reported up to this metadata version are on disk
 
 	SyncDone, SyncTotal int64 // resync progress, in bytes compared or copied
 	SyncLeft            int64 // estimated remaining resync time in seconds
@@ -119,6 +120,7 @@ func (m *TargetUsage) Code(c *codec.Coder) {
 	codec.Int(c, &m.Used)
 	codec.Int(c, &m.Chunks)
 	c.String(&m.Fault)
+	codec.Uint(c, &m.Flushed)
 	codec.Int(c, &m.SyncDone)
 	codec.Int(c, &m.SyncTotal)
 	codec.Int(c, &m.SyncLeft)

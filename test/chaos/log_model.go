@@ -128,8 +128,6 @@ func (h *logHistory) checkOrigin(r logRead, offsets map[uint32]int64, lossy bool
 		a, exists := h.findAppend(f.id)
 		off, placed := offsets[f.id]
 		switch {
-		case f.id == 0 && lossy:
-			continue
 		case f.id == 0:
 			return fmt.Errorf("zeros in a file without holes: %v", f)
 		case !exists || f.to > a.bytes || r.precedes(a.span):

@@ -2,6 +2,7 @@ package chaos
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"os"
 	"strings"
@@ -33,6 +34,12 @@ func testPowerCuts(t *testing.T, disk *disk) {
 	cuts := 3
 	if text := os.Getenv("POWER_CUTS"); text != "" {
 		cuts = int(parseUint(t, text))
+	}
+	// Only overwrites are readable whatever survives. Lost growth fails with EIO instead; see
+	// TestUnsyncedDataAtPowerLoss.
+	first := c.Client()
+	if err := errors.Join(first.WriteFile("/unsynced", bytes.Repeat([]byte{0xff}, 1<<20), 0o644), first.Sync(), first.Close()); err != nil {
+		t.Fatal(err)
 	}
 	dirs, seq, synced := 0, uint64(0), [blocksPerFile]uint64{}
 	for cut := 0; cut < cuts; cut++ {
@@ -73,8 +80,8 @@ func testPowerCuts(t *testing.T, disk *disk) {
 		if entries, err := f.ReadDir("/"); err != nil || len(entries) != dirs+2 {
 			t.Errorf("cut %d: %d entries, %v; want %d", cut, len(entries), err, dirs+2)
 		}
-		if _, err := f.ReadFile("/unsynced"); err != nil {
-			t.Errorf("cut %d: unsynced file must remain readable: %v", cut, err)
+		if got, err := f.ReadFile("/unsynced"); err != nil || len(got) != 1<<20 || bytes.IndexByte(got, 0) >= 0 {
+			t.Errorf("cut %d: overwritten file must remain readable, without zeros: %d bytes, %v", cut, len(got), err)
 		}
 		for i, floor := range synced {
 			got := readBlock(t, f, i)

@@ -50,7 +50,7 @@ func (l *logRound) appendRecord(f file, r *rand.Rand) bool {
 		a.off, err = f.appendRecord(encodeRecord(a.id, words))
 		return err
 	})
-	a.synced = a.end != forever && r.IntN(4) == 0 && l.sync(f, a.start)
+	a.synced = a.end != forever && r.IntN(4) == 0 && l.ok(f.Sync())
 	l.locked(func() { l.history.appends = append(l.history.appends, a) })
 	return a.end != forever
 }
@@ -228,9 +228,8 @@ func addToList(o *round, f file, r *rand.Rand, id uint32) bool {
 	list := make([]byte, 4*writersPerRound*stepsPerWriter)
 	binary.LittleEndian.PutUint32(list, id)
 	copy(list[4:], old)
-	start := o.s.now()
 	_, err = f.WriteAt(list, 0)
-	return o.ok(err) && o.sync(f, start)
+	return o.ok(err) && o.ok(f.Sync())
 }
 
 func checkList(data []byte, acked []uint32) error {

@@ -209,12 +209,6 @@ func (o *round) sleep(r *rand.Rand) {
 	time.Sleep(max(0, time.Duration(r.Int64N(int64(4*o.s.pace)))-o.s.pace))
 }
 
-// sync syncs f and reports whether the writes since start are durable. Simulated nodes share this
-// host's boot ID, so clients cannot always detect a power loss between a write and its sync.
-func (o *round) sync(f file, start time.Duration) bool {
-	return o.ok(f.Sync()) && o.s.losses.firstOverlap(span{start, o.s.now()}) == forever
-}
-
 // create creates a durable file.
 func (o *round) create(h host, name string, data []byte) bool {
 	f, err := h.open(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL)
@@ -222,9 +216,8 @@ func (o *round) create(h host, name string, data []byte) bool {
 		return false
 	}
 	defer f.Close()
-	start := o.s.now()
 	_, err = f.WriteAt(data, 0)
-	return o.ok(err) && o.sync(f, start)
+	return o.ok(err) && o.ok(f.Sync())
 }
 
 // startActor calls step n times with the file open on a random host. It reopens the file

@@ -43,8 +43,9 @@ func TestLogChecker(t *testing.T) {
 		{name: "truncation repeated", change: truncate(3, 4), want: "missing"},
 		{name: "failed truncation is late", change: truncate(3, forever)},
 		{name: "failed truncation is absent", data: join(a, b), change: truncate(3, forever)},
-		{name: "unsynced data lost", data: join(a, zeros), lossy: true},
-		{name: "synced data lost", data: join(zeros, b), lossy: true, want: "missing"},
+		{name: "unsynced data lost", data: a, lossy: true},
+		{name: "unsynced data is zeros", data: join(a, zeros), lossy: true, want: "zeros"},
+		{name: "synced data lost", data: b, lossy: true, want: "missing"},
 	} {
 		h := &logHistory{
 			appends: []logAppend{{span{1, 2}, 1, 16, noOffset, true}, {span{5, 6}, 2, 16, noOffset, false}},

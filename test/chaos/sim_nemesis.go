@@ -156,11 +156,6 @@ func (m *simNemesis) cutPower(nodes ...*simulate.Node) {
 		n.CutPower(m.r.Uint64())
 	}
 	m.heal()
-	if m.spec.Replicas == 1 {
-		// No chain has changed, so clients learn of the reboot only when they renew their sessions.
-		// Sync would report writes before that as possibly lost.
-		time.Sleep(sessionTimeout / 2)
-	}
 }
 
 func (m *simNemesis) randomPair() (a, b string) {

@@ -3,6 +3,7 @@ package simulate
 import (
 	"context"
 	"errors"
+	"fmt"
 	"math/rand/v2"
 	"net"
 	"os"
@@ -27,6 +28,7 @@ type Node struct {
 	cfg        *config.Config
 	disk       *memfs.FS
 	faults     *faultfs.FS        // wraps disk; replaced on every start
+	boots      int                // power cuts so far
 	diskFailed bool               // if set, the daemon may exit with an error
 	stop       context.CancelFunc // nil while the node is down
 	done       chan error
@@ -41,7 +43,8 @@ func (m *Node) Start() {
 	m.faults, m.diskFailed = faultfs.New(m.disk), false
 	n, err := node.Open(ctx, m.cfg, node.Host{
 		FS: m.faults, Transport: m.c.Net.Node(m.Name), Log: newLogger(m.c.t).Named(m.Name),
-		Now: func() time.Time { return time.Now().Add(time.Duration(m.Skew.Load())) },
+		BootID: fmt.Sprint("boot", m.boots),
+		Now:    func() time.Time { return time.Now().Add(time.Duration(m.Skew.Load())) },
 		Listen: func(ctx context.Context, addr string) (net.Listener, error) {
 			l, err := m.c.http.Node(m.Name).Listen(ctx, m.Name+":"+addr)
 			if err != nil {
@@ -98,6 +101,7 @@ func (m *Node) CutPower(seed uint64) {
 	m.stop()
 	<-m.done // writes during shutdown go to the discarded disk
 	m.stop, m.disk = nil, after
+	m.boots++
 }
 
 // Wipe cuts the power, replaces the disk with an empty one, and sets the node's peers to the

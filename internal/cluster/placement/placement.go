@@ -82,6 +82,32 @@ func (s *GroupSet) Add(g int) { s[g/64] |= 1 << (g % 64) }
 // Has reports whether a group is in the set.
 func (s *GroupSet) Has(g int) bool { return s[g/64]&(1<<(g%64)) != 0 }
 
+// IsEmpty reports whether the set has no group.
+func (s GroupSet) IsEmpty() bool { return s == GroupSet{} }
+
+// Union returns the groups that are in s or o.
+func (s GroupSet) Union(o GroupSet) GroupSet {
+	for i := range s {
+		s[i] |= o[i]
+	}
+	return s
+}
+
+// Intersect returns the groups that are in both s and o.
+func (s GroupSet) Intersect(o GroupSet) GroupSet {
+	for i := range s {
+		s[i] &= o[i]
+	}
+	return s
+}
+
+// Code implements [codec.Message].
+func (s *GroupSet) Code(c *codec.Coder) {
+	for i := range s {
+		codec.Uint(c, &s[i])
+	}
+}
+
 // TargetState is the availability of a target.
 type TargetState uint8
 
@@ -166,9 +192,9 @@ type Chain struct {
 	Syncing []TargetID // receive new writes while they resync older data
 	Offline []TargetID // down while others serve; must resync when they return
 	Goal    []TargetID // desired members once rebalancing is complete
-	// Losses counts how often the last up-to-date replica was removed. It tells writers that
-	// unsynced data is gone; the metadata records the affected ranges.
-	Losses uint64
+	// LossEpoch is the last epoch at which unsynced data may have been lost, because every up-to-date
+	// replica had lost power or was removed. The metadata records the affected ranges.
+	LossEpoch Epoch
 }
 
 // Code implements [codec.Message].
@@ -178,7 +204,7 @@ func (g *Chain) Code(c *codec.Coder) {
 	codec.Slice(c, &g.Syncing, codec.Uint[TargetID])
 	codec.Slice(c, &g.Offline, codec.Uint[TargetID])
 	codec.Slice(c, &g.Goal, codec.Uint[TargetID])
-	codec.Uint(c, &g.Losses)
+	codec.Uint(c, &g.LossEpoch)
 }
 
 // SameMembers reports whether g and o have the same members in the same roles and order.

@@ -87,7 +87,6 @@ func (m *Map) UpdateRoles(down []TargetID) {
 // that no other target serves. Otherwise those chains promote a stale replica if they have one, and
 // their groups are returned.
 func (m *Map) RemoveFromChains(ids []TargetID, force bool) (lost PoolGroups) {
-	before := m.Pools
 	keep := func(id TargetID) bool { return !slices.Contains(ids, id) }
 	for c := range m.mutableChains() {
 		c.Syncing, _ = partitionTargets(c.Syncing, keep)
@@ -97,16 +96,36 @@ func (m *Map) RemoveFromChains(ids []TargetID, force bool) (lost PoolGroups) {
 			c.Serving = serving
 		case !force:
 		case len(c.Syncing) > 0:
-			c.Serving, c.Syncing, c.Losses = c.Syncing[:1], c.Syncing[1:], c.Losses+1
+			c.Serving, c.Syncing, c.LossEpoch = c.Syncing[:1], c.Syncing[1:], m.Epoch+1
 		case len(c.Offline) > 0:
-			c.Serving, c.Offline, c.Losses = c.Offline[:1], c.Offline[1:], c.Losses+1
+			c.Serving, c.Offline, c.LossEpoch = c.Offline[:1], c.Offline[1:], m.Epoch+1
 		default:
-			c.Serving, c.Losses = nil, c.Losses+1
+			c.Serving, c.LossEpoch = nil, m.Epoch+1
 		}
 	}
+	return m.GroupsLostSince(m.Epoch)
+}
+
+// MarkRebooted records that the targets of a node have lost their unsynced data, and returns the
+// groups that still depend on them. Their chains must already have failed over wherever possible.
+func (m *Map) MarkRebooted(node NodeID) PoolGroups {
+	rebooted := map[TargetID]bool{}
+	for _, t := range m.Targets {
+		rebooted[t.ID] = t.Node == node
+	}
+	for c := range m.mutableChains() {
+		if slices.ContainsFunc(c.Serving, func(id TargetID) bool { return rebooted[id] }) {
+			c.LossEpoch = m.Epoch + 1
+		}
+	}
+	return m.GroupsLostSince(m.Epoch)
+}
+
+// GroupsLostSince returns the groups that may have lost unsynced data after epoch e.
+func (m *Map) GroupsLostSince(e Epoch) (lost PoolGroups) {
 	for p, pool := range m.Pools {
-		for g := range pool {
-			if pool[g].Losses != before[p][g].Losses {
+		for g := range pool[:min(len(pool), Groups)] {
+			if pool[g].LossEpoch > e {
 				lost[p].Add(g)
 			}
 		}

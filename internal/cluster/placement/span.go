@@ -51,6 +51,16 @@ func (m *Map) ChangedSince(s Span, e Epoch) bool {
 	return false
 }
 
+// LostSince returns the groups of s that may have lost unsynced data after epoch e.
+func (m *Map) LostSince(s Span, e Epoch) (lost GroupSet) {
+	for g, c := range m.Chains(s) {
+		if c.LossEpoch > e {
+			lost.Add(g)
+		}
+	}
+	return lost
+}
+
 // Heads returns the heads of the chains of s, each with the groups of s that it heads.
 func (m *Map) Heads(s Span) map[TargetID]GroupSet {
 	heads := map[TargetID]GroupSet{}

@@ -1,0 +1,284 @@
+package state
+
+import (
+	"math"
+	"slices"
+
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+)
+
+// unsynced is a byte range of a file that has been written, but may not be on any disk yet. If its
+// chain loses power, a fence looks for holes in the range and records them as lost. Data that is
+// present is never affected, so a range may be wider than the writes that it stands for. See
+// docs/decisions/0013-record-data-loss.md.
+type unsynced struct {
+	ino     posix.Ino
+	version uint64 // of the command that added it; a flush that starts later makes it durable
+	command.Range
+}
+
+func unsyncedLess(a, b unsynced) bool {
+	if a.ino != b.ino {
+		return a.ino < b.ino
+	}
+	return a.version < b.version || a.version == b.version && a.Off < b.Off
+}
+
+// lostGrant marks a writer whose delegation ended in a power failure. Only that client knows what it
+// had written since its last report, so it gets no new delegation until it has reported that.
+type lostGrant struct {
+	id     uint64 // not below the ID of the revoked grant; 0 if there is none
+	groups placement.GroupSet
+	end    int64 // truncations have discarded everything past this offset
+}
+
+func (c *applier) addUnsynced(ino posix.Ino, r command.Range) {
+	u := unsynced{ino, c.version, r}
+	if r.Off < 0 || r.Off >= r.End {
+		return
+	}
+	if old, replaced := c.unsynced.Set(u); replaced && old.End > u.End {
+		c.unsynced.Set(old)
+	}
+}
+
+func (t *tables) listUnsynced(ino posix.Ino) (all []unsynced) {
+	t.unsynced.Ascend(unsynced{ino: ino}, func(u unsynced) bool {
+		if u.ino == ino {
+			all = append(all, u)
+		}
+		return u.ino == ino
+	})
+	return all
+}
+
+// findUnsyncedHull returns the smallest range that contains all unsynced ranges of ino.
+func (t *tables) findUnsyncedHull(ino posix.Ino) command.Range {
+	hull := command.Range{Off: posix.FileSizeMax}
+	for _, u := range t.listUnsynced(ino) {
+		hull.Off, hull.End = min(hull.Off, u.Off), max(hull.End, u.End)
+	}
+	return hull
+}
+
+// truncateUnsynced discards what is known about writes to n past size.
+func (c *applier) truncateUnsynced(n *inode, size int64) {
+	for _, u := range c.listUnsynced(n.Ino) {
+		if u.End = min(u.End, size); u.Off < u.End {
+			c.unsynced.Set(u)
+		} else {
+			c.unsynced.Delete(u)
+		}
+	}
+	c.updateWriters(n.Ino, func(w *writer) { w.lost.end = min(w.lost.end, size) })
+}
+
+// touches reports whether a byte of n in [off, end) belongs to one of the groups.
+func (n *inode) touches(groups placement.GroupSet, off, end int64) bool {
+	_, found := loss{n.Ino, off, end, groups}.findFirst(n)
+	return found
+}
+
+// handlePowerLoss starts to verify the files that may have had unsynced data in the given groups.
+func (c *applier) handlePowerLoss(lost placement.PoolGroups) {
+	if lost == (placement.PoolGroups{}) {
+		return
+	}
+	var inos []posix.Ino
+	check := func(ino posix.Ino, off, end int64) bool {
+		if n := c.inodes.get(ino); n != nil && n.touches(lost[n.pool()], off, end) {
+			inos = append(inos, ino)
+		}
+		return true
+	}
+	c.unsynced.Scan(func(u unsynced) bool { return check(u.ino, u.Off, u.End) })
+	c.writers.Scan(func(w writer) bool { return check(w.ino, 0, w.grant.Limit) })
+	c.fences.Scan(func(f fence) bool { return !f.recover || check(f.ino, 0, f.end) })
+	slices.Sort(inos)
+	for _, ino := range slices.Compact(inos) {
+		n := c.inodes.edit(ino)
+		c.suspectWriters(n, lost[n.pool()])
+		c.startVerification(n, lost[n.pool()])
+	}
+}
+
+// suspectWriters accounts for the unreported writes to n after a power failure in groups.
+func (c *applier) suspectWriters(n *inode, groups placement.GroupSet) {
+	st := c.fileStatus(n)
+	if st.Recover {
+		c.addUnsynced(n.Ino, command.Range{Off: n.Size, End: st.Fence.End})
+	}
+	c.updateWriters(n.Ino, func(w *writer) {
+		if !st.Recover && !n.touches(groups, 0, w.grant.Limit) {
+			return
+		}
+		// The writer may be dead too, so any hole below the recovered size may be a lost write.
+		c.addUnsynced(n.Ino, command.Range{Off: n.Size, End: w.grant.Limit})
+		if w.lost.id == 0 {
+			w.lost.end = posix.FileSizeMax
+		}
+		w.lost.id, w.lost.groups = c.version, w.lost.groups.Union(groups)
+	})
+}
+
+// startVerification fences n until its unsynced ranges in groups have been checked for holes. Writes
+// must stop meanwhile, because they could hide a hole.
+func (c *applier) startVerification(n *inode, groups placement.GroupSet) {
+	if len(c.fileStatus(n).Holders) > 0 {
+		c.revokeGrants(n, true)
+	}
+	hull := c.findUnsyncedHull(n.Ino)
+	if hull.Off >= hull.End {
+		return
+	}
+	f, pending := c.fences.Get(fence{ino: n.Ino})
+	if !pending {
+		f = fence{ino: n.Ino, off: hull.Off}
+	}
+	f.off, f.end, f.verify = min(f.off, hull.Off), max(f.end, hull.End), f.verify.Union(groups)
+	c.fences.Set(f)
+	c.advanceGeneration(n)
+	c.updateWriting(n)
+}
+
+// mergeLostWrites applies a report on writes under a delegation that ended in a power failure. They
+// were acknowledged, so the file grows to cover them even if they are gone.
+func (c *applier) mergeLostWrites(n *inode, w *writer, f *command.WriteReport) {
+	var end int64
+	for _, r := range f.Unsynced {
+		if r.End = min(r.End, w.lost.end); 0 <= r.Off && r.Off < r.End {
+			c.addUnsynced(n.Ino, r)
+			end = max(end, r.End)
+		}
+	}
+	if end > 0 {
+		c.markHasData(n, end)
+		c.setSize(n, max(n.Size, end))
+		c.setBlocksStale(n, true)
+		c.startVerification(n, w.lost.groups)
+	}
+	if f.Abandon >= w.lost.id {
+		w.lost = lostGrant{}
+	}
+}
+
+// finishVerification records the holes that the targets have found in the unsynced ranges of n.
+func (c *applier) finishVerification(n *inode, found []command.Holes) {
+	for _, u := range c.listUnsynced(n.Ino) {
+		c.unsynced.Delete(u) // the fence has flushed its chains
+		for _, holes := range found {
+			for _, r := range holes.Ranges {
+				l := loss{n.Ino, r.Off, r.End, holes.Groups}.clip(u.Off, min(u.End, n.Size))
+				if _, lost := l.findFirst(n); lost {
+					c.addLoss(n, l)
+					c.setBlocksStale(n, true)
+				}
+			}
+		}
+	}
+}
+
+// IsVerifying reports whether it is not known yet if the range [off, end) of a file has survived a
+// power failure.
+func (s *State) IsVerifying(ino posix.Ino, off, end int64) bool {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return s.isVerifying(ino, off, end)
+}
+
+func (t *tables) isVerifying(ino posix.Ino, off, end int64) bool {
+	f, _ := t.fences.Get(fence{ino: ino})
+	return !f.verify.IsEmpty() && slices.ContainsFunc(t.listUnsynced(ino), func(u unsynced) bool {
+		return t.inodes.get(ino).touches(f.verify, max(off, u.Off), min(end, u.End))
+	})
+}
+
+// MayBeLost reports whether a byte of span is lost, or a later state may say so although the span's
+// chains have not changed. A false result is therefore valid even on a replica that lags.
+func (s *State) MayBeLost(span placement.Span) bool {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	if _, found := s.findLoss(span.Ino, span.Off, span.End); found || s.cluster.LostSince(span, 0).IsEmpty() {
+		return found
+	}
+	n := s.inodes.get(span.Ino)
+	if n == nil {
+		return s.mayBePendingCreate(span.Ino)
+	}
+	suspect := s.isVerifying(n.Ino, span.Off, span.End)
+	s.scanWriters(n.Ino, func(w writer) bool {
+		suspect = suspect || w.lost.id != 0 && n.touches(w.lost.groups, span.Off, span.End)
+		return !suspect
+	})
+	return suspect
+}
+
+// FlushVersion returns the current version if there are unsynced ranges, and otherwise 0. Once a
+// target has flushed after this call, it can report that version in [command.MarkDurable].
+func (s *State) FlushVersion() uint64 {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	if s.unsynced.Len() == 0 {
+		return 0
+	}
+	return s.version
+}
+
+// newDurabilityTest returns a function that reports whether m makes a record unnecessary.
+func (t *tables) newDurabilityTest(m *command.MarkDurable) func(unsynced) bool {
+	flushed := make(map[placement.TargetID]uint64, len(m.Targets))
+	for _, f := range m.Targets {
+		flushed[f.Target] = f.Version
+	}
+	var through [placement.MaxReplicas][placement.Groups]uint64
+	for p, pool := range t.cluster.Pools {
+		for g, chain := range pool {
+			through[p][g] = math.MaxUint64
+			for _, id := range slices.Concat(chain.Serving, chain.Syncing) {
+				through[p][g] = min(through[p][g], flushed[id])
+			}
+		}
+	}
+	return func(u unsynced) bool {
+		n := t.inodes.get(u.ino)
+		if n == nil {
+			return true
+		}
+		for g := range t.cluster.Chains(n.span(u.Off, u.End)) {
+			if through[n.pool()][g] < u.version {
+				return false
+			}
+		}
+		f, _ := t.fences.Get(fence{ino: u.ino})
+		return f.verify.IsEmpty()
+	}
+}
+
+// NeedsMarkDurable reports whether m would change the state.
+func (s *State) NeedsMarkDurable(m *command.MarkDurable) (found bool) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	if s.unsynced.Len() == 0 {
+		return false
+	}
+	isDurable := s.newDurabilityTest(m)
+	s.unsynced.Scan(func(u unsynced) bool {
+		found = isDurable(u)
+		return !found
+	})
+	return found
+}
+
+func (c *applier) markDurable(m *command.MarkDurable) command.Result {
+	isDurable, left := c.newDurabilityTest(m), newTree(unsyncedLess)
+	c.unsynced.Scan(func(u unsynced) bool {
+		if !isDurable(u) {
+			left.Load(u)
+		}
+		return true
+	})
+	c.unsynced = left
+	return command.Result{}
+}

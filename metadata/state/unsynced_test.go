@@ -1,0 +1,90 @@
+package state
+
+import (
+	"testing"
+
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+)
+
+// restart joins a node again with a new daemon, in the given boot of its machine.
+func (m *machine) restart(node string, machineBoot uint64, down ...placement.TargetID) {
+	join := joinCommand(placement.Node{ID: placement.NodeID(node), Boot: machineBoot<<32 | m.version}, 100)
+	join.Down = down
+	m.do(command.Header{}, join)
+}
+
+func TestLossEpoch(t *testing.T) {
+	const a, b = 1, 2
+	for _, tt := range []struct {
+		name   string
+		events func(*machine)
+		want   bool // chains of two replicas may have lost unsynced data
+	}{
+		{"both daemons restart", func(m *machine) { m.restart("a", 0, b); m.restart("b", 0) }, false},
+		{"one loses power", func(m *machine) { m.restart("a", 1) }, false},
+		{"second power loss before resync", func(m *machine) { m.restart("a", 1); m.restart("b", 1) }, true},
+		{"both lose power, one returns", func(m *machine) { m.restart("a", 1, b) }, true},
+		{"only replica left loses power", func(m *machine) { m.setTargets(placement.Down, a); m.restart("b", 1) }, true},
+		{"offline replica loses power", func(m *machine) { m.setTargets(placement.Down, a); m.restart("a", 1) }, false},
+	} {
+		m := newMachine()
+		m.join(t, "a", "")
+		m.join(t, "b", "")
+		m.fillPools(t)
+		before := m.Map().Epoch
+		tt.events(m)
+		if c := m.Map().Pools[1][7]; (c.LossEpoch > before) != tt.want || c.Epoch < c.LossEpoch {
+			t.Errorf("%s: chain = %+v after epoch %d, want loss = %t", tt.name, c, before, tt.want)
+		}
+	}
+}
+
+func TestMarkDurable(t *testing.T) {
+	m := newMachine()
+	target := m.join(t, "a", "")
+	c := newClient(t, m)
+	f := c.must(&command.Create{At: root("f"), Write: true}).Attr
+	early := m.version
+	c.report(command.WriteReport{Ino: f.Ino, Modified: true, End: 9, Closes: 1, Unsynced: []command.Range{{End: 9}}})
+	for _, version := range []uint64{early, m.FlushVersion()} {
+		cmd := &command.MarkDurable{Targets: []command.TargetFlush{{Target: target, Version: version}}}
+		needed := m.NeedsMarkDurable(cmd)
+		if m.do(command.Header{}, cmd); needed != (version > early) || needed != (m.FlushVersion() == 0) {
+			t.Errorf("flush at %d of a report after %d: needed = %t, FlushVersion = %d", version, early, needed, m.FlushVersion())
+		}
+	}
+	if m.restart("a", 1); m.FileStatus(f.Ino).Fence != nil {
+		t.Error("a durable file is verified after a power failure")
+	}
+}
+
+// An async create may be committed only after its data has been lost.
+func TestLossBeforeAsyncCreate(t *testing.T) {
+	for name, lose := range map[string]func(*machine){
+		"power failure": func(m *machine) { m.restart("a", 1) },
+		"forced removal": func(m *machine) {
+			m.join(t, "b", "")
+			m.do(command.Header{}, &command.SetTargets{Targets: []placement.TargetID{1}, State: placement.Out, Force: true})
+		},
+	} {
+		m := newMachine()
+		m.join(t, "a", "")
+		c := newClient(t, m)
+		ino := posix.Ino(c.must(&command.Delegate{Dir: posix.RootIno}).Offset)
+		file := command.NewFile{Name: "f", Ino: ino, Write: true, Time: 1, Epoch: m.Map().Epoch}
+		file.Report = command.WriteReport{Modified: true, End: 9, Closes: 1, Unsynced: []command.Range{{End: 9}}}
+		lose(m)
+		if !m.MayBeLost(placement.Span{Ino: ino, Layout: testLayout, End: 9}) {
+			t.Errorf("%s: a replica without the create trusts the chunk", name)
+		}
+		c.must(&command.CreateMany{Dir: posix.RootIno, Files: []command.NewFile{file}})
+		st := m.FileStatus(ino)
+		holes := []command.Holes{{Groups: st.Verify.Groups, Ranges: []command.Range{{Off: 4, End: st.Verify.End}}}}
+		m.do(command.Header{}, &command.FinishFence{Ino: ino, Generation: st.Attr.Generation, Epoch: m.Map().Epoch, End: 4, Holes: holes})
+		if off, found := m.FindLoss(ino, 0, 9); off != 4 || !found || m.stat(t, ino).Size != 9 {
+			t.Errorf("%s: FindLoss = %d, %t in %+v", name, off, found, m.stat(t, ino))
+		}
+	}
+}

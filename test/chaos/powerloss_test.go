@@ -1,0 +1,168 @@
+package chaos
+
+import (
+	"bytes"
+	"errors"
+	"io"
+	"os"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/client/admin"
+	"github.com/benchfs/benchfs/test/simulate"
+)
+
+// powerLoss is a cluster with a file whose first bytes are synced, open on the host "writer".
+type powerLoss struct {
+	*testing.T
+	c      *simulate.Cluster
+	writer *client.FS
+	file   *client.File
+}
+
+// The synced part ends within a sector, so that what follows leaves no unallocated sector behind.
+var syncedData, unsyncedData = bytes.Repeat([]byte("s"), 100), bytes.Repeat([]byte("u"), 100)
+
+func runPowerLoss(t *testing.T, name string, replicas int, test func(*powerLoss)) {
+	t.Run(name, func(t *testing.T) {
+		t.Parallel()
+		synctest.Test(t, func(t *testing.T) {
+			p := &powerLoss{T: t, c: simulate.Up(t, defaultNodes, replicas, chunkBytes)}
+			defer p.c.Down()
+			time.Sleep(10 * time.Second) // wait until all nodes are voters
+			p.writer = p.c.ClientOn("writer")
+			defer p.writer.Close()
+			var err error
+			p.file, err = p.writer.Create("/f")
+			p.must(err)
+			p.write(syncedData, 0)
+			p.must(p.file.Sync())
+			test(p)
+		})
+	})
+}
+
+func (p *powerLoss) must(err error) {
+	p.Helper()
+	if err != nil {
+		p.Fatal(err)
+	}
+}
+
+func (p *powerLoss) write(data []byte, off int64) {
+	p.Helper()
+	_, err := p.file.WriteAt(data, off)
+	p.must(err)
+}
+
+// commitSize makes the writer report, through a stat by another client.
+func (p *powerLoss) commitSize() {
+	other := p.c.Client()
+	defer other.Close()
+	_, err := other.Stat("/f")
+	p.must(err)
+}
+
+// reboot cuts the power of all nodes, which discards everything that they have not flushed.
+func (p *powerLoss) reboot() {
+	for _, n := range p.c.Nodes {
+		n.CutPower(0)
+	}
+	for _, n := range p.c.Nodes {
+		n.Start()
+	}
+}
+
+// expect reads len(want) bytes at off through a new client, and compares them or the error.
+func (p *powerLoss) expect(off int64, want []byte, wantErr error) {
+	p.Helper()
+	reader := p.c.Client()
+	defer reader.Close()
+	f, err := reader.OpenFile("/f", os.O_RDONLY, 0)
+	p.must(err)
+	defer f.Close()
+	got := make([]byte, len(want))
+	n, err := f.ReadAt(got, off)
+	if !errors.Is(err, wantErr) || errors.Is(err, client.ErrUnavailable) || err == nil && !bytes.Equal(got, want) {
+		p.Errorf("read at %d = %.20q, %v; want %.20q, %v", off, got[:n], err, want, wantErr)
+	}
+}
+
+func (p *powerLoss) expectFsckFaults(want int) {
+	p.Helper()
+	for {
+		r, err := admin.New(p.writer).Fsck(p.Context(), admin.RunID(want+1), false)
+		if p.must(err); !r.Running {
+			if len(r.Faults) != want {
+				p.Errorf("fsck: %+v, want %d faults", r, want)
+			}
+			return
+		}
+		time.Sleep(100 * time.Millisecond)
+	}
+}
+
+// Unsynced data that a power failure destroys never reads as zeros, and intact data stays readable.
+func TestUnsyncedDataAtPowerLoss(t *testing.T) {
+	for name, replicas := range map[string]int{"closed, 1 replica": 1, "closed, 3 replicas": 3} {
+		runPowerLoss(t, name, replicas, func(p *powerLoss) {
+			p.write(unsyncedData, 100)
+			p.must(p.file.Close())
+			p.commitSize()
+			p.reboot()
+			p.expect(0, syncedData, nil)
+			p.expect(100, unsyncedData, syscall.EIO)
+			p.expectFsckFaults(1)
+		})
+	}
+	runPowerLoss(t, "hole filled", 1, func(p *powerLoss) {
+		p.must(p.file.Truncate(4 * chunkBytes))
+		p.write(unsyncedData, 2*chunkBytes)
+		p.commitSize()
+		p.reboot()
+		p.expect(2*chunkBytes, unsyncedData, syscall.EIO)
+		p.expect(chunkBytes, make([]byte, chunkBytes), nil)
+	})
+	runPowerLoss(t, "writer continues", 1, func(p *powerLoss) {
+		p.write(unsyncedData, 100)
+		p.reboot()
+		p.write(syncedData, 200)
+		p.expect(100, unsyncedData, syscall.EIO)
+		p.expect(200, syncedData, nil)
+		p.write(unsyncedData, 100)
+		p.expect(100, unsyncedData, nil)
+		p.expectFsckFaults(0)
+	})
+	runPowerLoss(t, "writer's session expires", 1, func(p *powerLoss) {
+		p.write(unsyncedData, 100)
+		p.c.Net.Isolate("writer")
+		p.reboot()
+		time.Sleep(3 * sessionTimeout)
+		p.c.Net.Heal()
+		if _, err := p.file.WriteAt(syncedData, 200); !errors.Is(err, syscall.ESTALE) {
+			p.Errorf("write after the lost one = %v, want ESTALE", err)
+		}
+		p.expect(0, syncedData, nil)
+		p.expect(100, unsyncedData, io.EOF)
+	})
+	runPowerLoss(t, "truncated before the writer reports", 1, func(p *powerLoss) {
+		p.write(unsyncedData, 100)
+		p.reboot()
+		other := p.c.Client()
+		defer other.Close()
+		p.must(other.Truncate("/f", 0))
+		p.write(syncedData, 200)
+		p.expect(0, make([]byte, 200), nil)
+	})
+	runPowerLoss(t, "flushed by the nodes", 1, func(p *powerLoss) {
+		p.write(unsyncedData, 100)
+		time.Sleep(flushGrace)
+		p.commitSize()
+		p.reboot()
+		p.expect(100, unsyncedData, nil)
+		p.expectFsckFaults(0)
+	})
+}
