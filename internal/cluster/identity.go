@@ -41,7 +41,7 @@ type identityRecord struct {
 	Losses uint32 `json:"losses,omitempty"`
 }
 
-const identityFormat = 2
+const identityFormat = 3
 
 func identityFile(dir string) string { return filepath.Join(dir, "identity.json") }
 

@@ -21,7 +21,7 @@ type dirtySet struct {
 	cluster *cluster
 	mu      sync.Mutex
 	set     placement.PoolGroups
-	since   placement.Epoch // cluster map epoch when the oldest write was acknowledged
+	since   placement.Epoch // the writes in set had all survived at this cluster map epoch
 
 	flushing chan struct{} // semaphore: one flush at a time; created lazily
 	lost     atomic.Uint64 // number of flushes that detected possible data loss
@@ -50,11 +50,12 @@ func (d *dirtySet) add(f file, off, n int64) {
 	chunk := int64(f.layout.ChunkBytes)
 	first, last := uint64(off/chunk), uint64((off+n-1)/chunk)
 	last = min(last, first+placement.Groups-1) // this many chunks cover every group
-	now := d.cluster.view.Load().Epoch
+	now := d.cluster.view.Load()
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.set == (placement.PoolGroups{}) {
-		d.since = now
+	// Skip the failures that have spared the earlier writes, so that this one is not blamed for them.
+	if now.Epoch > d.since && (d.set == (placement.PoolGroups{}) || !now.mayHaveLostData(d.set, d.since)) {
+		d.since = now.Epoch
 	}
 	for i := first; i <= last; i++ {
 		d.set[f.layout.Replicas-1].Add(placement.Group(f.ino, i))

@@ -14,7 +14,7 @@ import (
 
 // newTestWriter returns a writer of a new file. Only commitReports sends its reports.
 func newTestWriter(t *testing.T) *writer {
-	s := &session{v: &Volume{ctx: t.Context()}, ctx: t.Context(), reports: newReportQueue()}
+	s := &session{v: &Volume{ctx: t.Context(), cluster: newCluster(nil)}, ctx: t.Context(), reports: newReportQueue()}
 	s.v.cfg.Timeout = time.Minute
 	layout := placement.Layout{ChunkBytes: 1 << 20}
 	return s.writers.add(s, &command.Result{Layout: layout, Grant: command.InitialGrant(layout)}, 0)

@@ -216,7 +216,7 @@ type FileExtentReply struct {
 	// Written is in file offsets, and may omit the highest out-of-order ranges. Only [FenceFile]
 	// sets it.
 	Written chunkstore.Written
-	Holes []command.Holes // see FenceFileRequest.Verify
+	Holes   []command.Holes // see FenceFileRequest.Verify
 }
 
 // Add merges the summary of other chunks into m.

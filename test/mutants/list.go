@@ -202,6 +202,16 @@ var mutants = []mutant{
 		"./test/chaos", "TestKernelWritebackError",
 	},
 	{
+		"unsynced ranges are not verified after a power failure", "metadata/state/cluster.go",
+		"c.handlePowerLoss(next.MarkRebooted(m.Node.ID))", "next.MarkRebooted(m.Node.ID)",
+		"./test/chaos", "TestUnsyncedDataAtPowerLoss",
+	},
+	{
+		"a writer resumes without reporting what a power failure may have destroyed", "metadata/state/write.go",
+		"case w.lost.id != 0:", "case false:",
+		"./test/chaos", "TestUnsyncedDataAtPowerLoss",
+	},
+	{
 		"the cache keeps a superseded write", "chunkstore/cache/cache.go",
 		"generation == startGen+1", "generation > startGen",
 		"./chunkstore/cache", "TestSupersededWriteIsNotCached",

@@ -10,8 +10,8 @@ import (
 
 // Range of supported protocol versions.
 const (
-	minVersion = 3
-	maxVersion = 3
+	minVersion = 4
+	maxVersion = 4
 )
 
 // Services that a client can request.
