@@ -2,6 +2,9 @@ package extent
 
 import (
 	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
 
 	"golang.org/x/sys/unix"
 
@@ -20,5 +23,30 @@ func mountIDOf(fsys vfs.FS, dir string) string {
 	if err != nil || unix.Statx(unix.AT_FDCWD, dir, 0, unix.STATX_MNT_ID_UNIQUE, &st) != nil || st.Mask&unix.STATX_MNT_ID_UNIQUE == 0 {
 		return ""
 	}
-	return fmt.Sprintf("%s/%d", boot, st.Mnt_id)
+	return fmt.Sprintf("%s/%d@%s", boot, st.Mnt_id, findSuperblockID(&st))
+}
+
+// findSuperblockID identifies the kernel's instance of a file system by the inode number of its
+// sysfs directory. Unlike the mount ID, it is the same in every mount namespace. It returns "" for
+// types that have no such directory.
+func findSuperblockID(st *unix.Statx_t) string {
+	device, err := os.Readlink(fmt.Sprintf("/sys/dev/block/%d:%d", st.Dev_major, st.Dev_minor))
+	if err != nil {
+		return ""
+	}
+	for _, fsType := range []string{"ext4", "xfs", "f2fs"} {
+		var dir unix.Stat_t
+		if unix.Stat(filepath.Join("/sys/fs", fsType, filepath.Base(device)), &dir) == nil {
+			return fmt.Sprint(dir.Ino)
+		}
+	}
+	return ""
+}
+
+// wasRemounted reports whether two results of mountIDOf prove that the file system was unmounted in
+// between. If its disk had failed, that discarded unflushed writes without a trace.
+func wasRemounted(before, now string) bool {
+	_, a, _ := strings.Cut(before, "@")
+	_, b, _ := strings.Cut(now, "@")
+	return a != "" && b != "" && a != b
 }

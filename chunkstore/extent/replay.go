@@ -93,7 +93,8 @@ func (s *Store) replayActive(l *journalFile) error {
 	}); err != nil {
 		return err
 	}
-	if good, err = l.scan(durable, func(r *record) error { return s.verifyRecordData(r, sameMount) }); errors.Is(err, errLost) {
+	if good, err = l.scan(durable, func(r *record) error { return s.verifyRecordData(r, sameMount) }); errors.Is(err, errLost) ||
+		err == nil && wasRemounted(mountID, s.journal.mountID) {
 		err = s.onDataLoss()
 	}
 	if err != nil {

@@ -53,7 +53,7 @@ type Config struct {
 	// invalid. It must not block.
 	OnRelocate func(chunkstore.ID)
 	// OnDataLoss, if set, is called before Open rolls back unflushed mutations whose data is
-	// missing. If it returns an error, Open fails.
+	// missing, or if their records may have vanished in a remount. If it returns an error, Open fails.
 	OnDataLoss func() error
 
 	stageSectors int // staging area capacity; overridden by tests

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -75,6 +76,10 @@ func testPowerCuts(t *testing.T, disk *disk) {
 		c.Run("up", "--dir", c.Dir)
 		if err := <-wrote; err != nil {
 			t.Errorf("cut %d: interrupted write: %v", cut, err)
+		}
+		// The boot ID has not changed, so the nodes must notice the remount.
+		if err := last.Sync(); !errors.Is(err, syscall.EIO) {
+			t.Errorf("cut %d: fsync of writes that preceded the cut = %v, want EIO", cut, err)
 		}
 		f = c.Client()
 		if entries, err := f.ReadDir("/"); err != nil || len(entries) != dirs+2 {
