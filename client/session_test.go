@@ -119,8 +119,8 @@ func TestCanceledOpensAreReleased(t *testing.T) {
 	})
 }
 
-// TestExpiredSession ends a session the way the leader does when its lease expires. Locked files must
-// fail with ESTALE, and new calls must succeed in a new session.
+// TestExpiredSession ends a session the way the leader does when its lease expires. Open files and
+// locks must carry over to a new session.
 func TestExpiredSession(t *testing.T) {
 	d := startNode(t)
 	fsys := d.dial(t)
@@ -136,16 +136,14 @@ func TestExpiredSession(t *testing.T) {
 	_, err = rpc.Call(t.Context(), calls, d.cfg.Network.BindAddr, wire.Mutate(command.KindSessionEnd), end)
 	must(t, err)
 	volume.Unwrap(fsys).ExpireLease()
-	_, writeErr := w.Write([]byte("lost"))
+	_, writeErr := w.Write([]byte("next"))
 	_, readErr := r.Read(make([]byte, 4))
-	for name, err := range map[string]error{"Write": writeErr, "Read": readErr, "Sync": w.Sync()} {
-		if errnoOf(err) != syscall.ESTALE {
-			t.Errorf("%s after session expiry = %v, want ESTALE", name, err)
-		}
+	must(t, errors.Join(writeErr, readErr, w.Sync()))
+	other, err := d.dial(t).Open("f")
+	must(t, err)
+	if err := volume.Unwrap(other).Lock(t.Context(), command.Lock{Type: command.ReadLock}, false); err != syscall.EAGAIN {
+		t.Errorf("conflict with a reclaimed lock = %v, want EAGAIN", err)
 	}
 	must(t, errors.Join(r.Close(), w.Close()))
-	if data, err := fsys.ReadFile("f"); err != nil || string(data) != "data" {
-		t.Errorf("ReadFile in the next session = %q, %v", data, err)
-	}
-	must(t, fsys.WriteFile("g", nil, 0o644))
+	wantContents(t, fsys, "f", "next")
 }

@@ -50,7 +50,7 @@ func (s *Server) writeChunk(ctx context.Context, r *wire.WriteChunkRequest, body
 	if body == nil || r.Off < 0 || r.Off+int64(len(body.B)) > int64(r.Layout.ChunkBytes) {
 		return nil, nil, wire.Fail(syscall.EINVAL)
 	}
-	reply, err := s.mutateFenced(ctx, t, &r.ChunkAddr, r.RequestID, r.Token, func() error {
+	reply, err := s.mutateFenced(ctx, t, &r.ChunkAddr, r.RequestID, r.Token, r.UnderLock, func() error {
 		if r.OutOfOrder {
 			return t.WriteOutOfOrder(ctx, &r.ChunkAddr, r.RequestID, r.Off, body.B)
 		}
@@ -91,7 +91,7 @@ func (s *Server) punchChunk(ctx context.Context, r *wire.PunchChunkRequest) (*wi
 	if err != nil {
 		return nil, err
 	}
-	reply, err := s.mutateFenced(ctx, t, &r.ChunkAddr, r.RequestID, r.Token, func() error {
+	reply, err := s.mutateFenced(ctx, t, &r.ChunkAddr, r.RequestID, r.Token, r.UnderLock, func() error {
 		if !exists {
 			return nil
 		}
@@ -126,11 +126,11 @@ func (s *Server) copyChunk(ctx context.Context, r *wire.CopyChunkRequest) (*wire
 	defer body.Release()
 	to, reply := s.cfg.Meta.Map().Addr(r.To.Target), &wire.MutationReply{}
 	if len(body.B) < r.Len {
-		reply, err = rpc.Call(ctx, s.cfg.RPC, to, wire.PunchChunk, &wire.PunchChunkRequest{ChunkAddr: r.To, RequestID: r.RequestID, Token: r.Token, Off: r.ToOff, Len: int64(r.Len)})
+		reply, err = rpc.Call(ctx, s.cfg.RPC, to, wire.PunchChunk, &wire.PunchChunkRequest{ChunkAddr: r.To, RequestID: r.RequestID, Token: r.Token, UnderLock: r.UnderLock, Off: r.ToOff, Len: int64(r.Len)})
 	}
 	r.RequestID.Number++
 	if err == nil && reply.SeqFloor == 0 && len(body.B) > 0 {
-		w := &wire.WriteChunkRequest{ChunkAddr: r.To, RequestID: r.RequestID, Token: r.Token, Off: r.ToOff, OutOfOrder: true}
+		w := &wire.WriteChunkRequest{ChunkAddr: r.To, RequestID: r.RequestID, Token: r.Token, UnderLock: r.UnderLock, Off: r.ToOff, OutOfOrder: true}
 		reply, _, err = rpc.CallBulk(ctx, s.cfg.RPC, to, wire.WriteChunk, w, [][]byte{body.B}, nil)
 	}
 	return reply, err

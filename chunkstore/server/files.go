@@ -147,10 +147,14 @@ func (s *Server) enterFence(ctx context.Context, t *target, e placement.Epoch, i
 
 // mutateFenced runs a client's mutation unless its token is obsolete. An obsolete retry still
 // succeeds if an earlier attempt was applied, so that the client does not repeat it.
-func (s *Server) mutateFenced(ctx context.Context, t *target, at *wire.ChunkAddr, id chunkstore.RequestID, token uint64, mutate func() error) (*wire.MutationReply, error) {
+func (s *Server) mutateFenced(ctx context.Context, t *target, at *wire.ChunkAddr, id chunkstore.RequestID, token uint64, underLock bool, mutate func() error) (*wire.MutationReply, error) {
 	switch err := s.enterFence(ctx, t, at.Epoch, at.Chunk.Ino, token); err {
 	case nil:
 		defer s.fences.exit(at.Chunk.Ino)
+		// A lock passes on without waiting for offline targets, whose tokens may be out of date.
+		if entry, _ := s.cfg.Meta.Map().Target(at.Target); underLock && (!s.cfg.Member.HasLease() || !entry.State.Online()) {
+			return nil, wire.Busy("node lease expired: no contact with the metadata leader")
+		}
 		return t.mutationReply(mutate())
 	case wire.ErrFenced:
 		if applied, err := t.WasApplied(ctx, at, id); applied || err != nil {

@@ -67,7 +67,8 @@ func (f *FS) tryAsyncCreate(in *fuse.CreateIn, name string, out *fuse.CreateOut)
 	if delegation == 0 || !f.dirCache.isAbsent(dir, name, delegation) {
 		return false
 	}
-	h := f.cfg.Volume.CreateAsync(f.withAccounting(context.Background(), &in.InHeader), f.cred(&in.InHeader), delegation, dir, name, int(in.Flags), posix.Mode(in.Mode), posix.Mode(in.Umask))
+	ctx := f.withAccounting(volume.WithCaller(context.Background(), thread(in.Pid)), &in.InHeader)
+	h := f.cfg.Volume.CreateAsync(ctx, f.cred(&in.InHeader), delegation, dir, name, int(in.Flags), posix.Mode(in.Mode), posix.Mode(in.Umask))
 	if h == nil {
 		return false
 	}

@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/volume"
 )
 
 // Grace periods for which a request continues although its caller is dying, so that on a healthy
@@ -46,10 +48,10 @@ var signaled = func() <-chan struct{} {
 	return c
 }()
 
-// watch returns a context that is canceled if thread tid is dying, no earlier than grace after
-// signal is closed.
+// watch returns a context for a request of thread tid. It is canceled if the thread is dying, no
+// earlier than grace after signal is closed.
 func (w *interruptWatcher) watch(ctx context.Context, signal <-chan struct{}, tid uint32, grace time.Duration) (context.Context, context.CancelFunc) {
-	ctx, cancel := context.WithCancel(ctx)
+	ctx, cancel := context.WithCancel(volume.WithCaller(ctx, thread(tid)))
 	r := &watchedRequest{signal, tid, grace, ctx.Done(), cancel}
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -72,6 +72,9 @@ func (v *Volume) CreateAsync(ctx context.Context, cred *posix.Cred, delegationID
 	if s == nil || !s.delegationsValid() || flag&syscall.O_ACCMODE == os.O_RDONLY || flag&(os.O_APPEND|syscall.O_DSYNC) != 0 {
 		return nil
 	}
+	if !s.hasReclaimed() || v.locks.lost.Load() > 0 {
+		return nil
+	}
 	acct := v.accountFor(ctx, cred, command.At{Dir: dir})
 	if acct.limits.Load() != nil {
 		return nil // the request may have to be throttled or rejected
@@ -92,7 +95,7 @@ func (v *Volume) CreateAsync(ctx context.Context, cred *posix.Cred, delegationID
 	d.changes++
 	d.attr.Size++
 	d.attr.Mtime, d.attr.Ctime = now, now
-	h := &Handle{v: v, cred: cred, flag: flag, account: acct, attr: a, createAttr: a}
+	h := &Handle{v: v, cred: cred, flag: flag, account: acct, opener: callerOf(ctx), attr: a, createAttr: a}
 	h.pending = p.add(dir, view.WritableLayout(d.layout), cred, f, a)
 	h.f = v.inodes.get(file{f.Ino, h.pending.Layout}, &a)
 	res := &command.Result{Attr: a, Layout: h.pending.Layout, Grant: command.InitialGrant(h.pending.Layout)}

@@ -80,7 +80,7 @@ func (v *Volume) copyPiece(ctx context.Context, m *mutation, from file, pc piece
 			}
 			return rpc.Call(ctx, v.rpc, addr, wire.CopyChunk, &wire.CopyChunkRequest{
 				ChunkAddr: place, Off: pc.off + int64(part.lo), Len: part.hi - part.lo,
-				To: to.chunkAddr(view, chain.Serving[0], part.index), ToOff: part.off, RequestID: id, Token: m.grant.Generation,
+				To: to.chunkAddr(view, chain.Serving[0], part.index), ToOff: part.off, RequestID: id, Token: m.grant.Generation, UnderLock: m.isUnderLock(),
 			})
 		})
 		if v.markDirty(to.file, &to.dirty, part.index); err != nil {

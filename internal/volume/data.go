@@ -119,7 +119,7 @@ func (v *Volume) writeAtEOF(ctx context.Context, m *mutation, f *inode, p []byte
 // writePiece sends one piece to the chain head, which responds once all replicas have it.
 func (v *Volume) writePiece(ctx context.Context, m *mutation, pc piece, p []byte, outOfOrder bool) error {
 	return v.mutateChunk(ctx, m, m.w.file, pc.index, func(ctx context.Context, addr string, at wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
-		req := &wire.WriteChunkRequest{ChunkAddr: at, RequestID: id, Token: m.grant.Generation, Off: pc.off, OutOfOrder: outOfOrder}
+		req := &wire.WriteChunkRequest{ChunkAddr: at, RequestID: id, Token: m.grant.Generation, UnderLock: m.isUnderLock(), Off: pc.off, OutOfOrder: outOfOrder}
 		r, _, err := rpc.CallBulk(ctx, v.rpc, addr, wire.WriteChunk, req, [][]byte{p}, nil)
 		return r, err
 	})

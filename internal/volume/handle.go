@@ -18,7 +18,7 @@ import (
 
 // Handle is an open file, without a path or file offset. It keeps the inode alive after its last
 // link is removed. If its session expires, it is reclaimed in a new one, or returns ESTALE if the
-// file was locked or has been deleted. It is safe for concurrent use.
+// file has been deleted. It is safe for concurrent use.
 type Handle struct {
 	v          *Volume
 	binding    atomic.Pointer[binding]
@@ -29,6 +29,7 @@ type Handle struct {
 	cred       *posix.Cred
 	flag       int
 	account    *account
+	opener     Caller
 
 	pending    pendingCreate // set if the file was created asynchronously
 	lastRead   atomic.Uint64 // inode.changes at the last read, plus one
@@ -46,7 +47,12 @@ func (v *Volume) Open(ctx context.Context, cred *posix.Cred, at command.At, flag
 	}
 	defer func() { b.end(0, 0, err) }()
 	err = v.withSession(ctx, func(s *session) error {
-		h = &Handle{v: v, cred: cred, flag: flag, account: b.account}
+		h = &Handle{v: v, cred: cred, flag: flag, account: b.account, opener: callerOf(ctx)}
+		if flag&(os.O_CREATE|os.O_TRUNC) != 0 {
+			if err := s.checkLocks(ctx, nil); err != nil {
+				return err
+			}
+		}
 		switch access := flag & syscall.O_ACCMODE; {
 		case flag&os.O_CREATE != 0 || h.isTmpfile():
 			return h.create(ctx, s, at, mode, umask)
@@ -265,13 +271,17 @@ func (h *Handle) ReadAt(ctx context.Context, p []byte, off int64) (n int, err er
 		return 0, err
 	}
 	defer func() { b.end(n, 0, err) }()
-	for n < len(p) {
-		got, err := h.readWithinSize(ctx, p[n:], off+int64(n))
-		if n += got; err != nil {
-			return n, err
+	for n < len(p) && err == nil {
+		var got int
+		got, err = h.readWithinSize(ctx, p[n:], off+int64(n))
+		n += got
+	}
+	if n > 0 || err == io.EOF {
+		if err := h.validateRead(ctx); err != nil {
+			return 0, err
 		}
 	}
-	return n, nil
+	return n, err
 }
 
 // ReadAll reads a regular file up to the size it had when it was opened. On error it also returns

@@ -8,19 +8,19 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // Lock acquires, converts or releases a file lock; l.Ino is ignored. On conflict it returns EAGAIN
-// or, if wait is set, continues like [Handle.WaitLock]. Locks are released when the session ends.
+// or, if wait is set, continues like [Handle.WaitLock]. If the session expires, the next one reclaims
+// the lock unless a conflicting one has been granted meanwhile; see [Caller] for the consequences.
 //
 // After a context error or ErrUnavailable the request still completes in the background. If that
 // gives the owner its only lock on the file, the lock is released again.
 func (h *Handle) Lock(ctx context.Context, l command.Lock, wait bool) error {
 	l.Ino = h.attr.Ino
-	t := &h.lockSession().locks
+	t := &h.v.locks
 	if l.Type == command.Unlock {
 		return h.setLock(ctx, l)
 	}
@@ -50,9 +50,6 @@ func (h *Handle) Lock(ctx context.Context, l command.Lock, wait bool) error {
 	return h.WaitLock(ctx, l, !l.Flock, nil)
 }
 
-// lockSession returns the session that holds the handle's locks.
-func (h *Handle) lockSession() *session { return h.binding.Load().s }
-
 // setLock makes one attempt to apply l. It returns EAGAIN on conflict.
 func (h *Handle) setLock(ctx context.Context, l command.Lock) error {
 	if l.Type != command.Unlock {
@@ -60,8 +57,7 @@ func (h *Handle) setLock(ctx context.Context, l command.Lock) error {
 			return err
 		}
 	}
-	s := h.lockSession()
-	err := s.locks.await(ctx, s.locks.submit(s, h, l), h.v.cfg.Timeout)
+	err := h.v.locks.await(ctx, h.v.locks.submit(h, l), h.v.cfg.Timeout)
 	if IsErrno(err, syscall.EBUSY) {
 		return syscall.EAGAIN
 	}
@@ -86,7 +82,7 @@ func (h *Handle) WaitLock(ctx context.Context, l command.Lock, process bool, int
 		if err := h.Check(waitCtx); err != nil {
 			return err
 		}
-		r, err := CallLeader(waitCtx, h.v, wire.AwaitLock, &wire.LockRequest{Session: h.lockSession().id, Lock: l, Process: process})
+		r, err := CallLeader(waitCtx, h.v, wire.AwaitLock, &wire.LockRequest{Session: h.binding.Load().s.id, Lock: l, Process: process})
 		if err == nil && !r.Ready {
 			continue
 		}
@@ -107,9 +103,12 @@ func (h *Handle) FindLock(ctx context.Context, l command.Lock) (_ command.Lock, 
 		return command.Lock{}, false, err
 	}
 	l.Ino = h.attr.Ino
-	s := h.lockSession()
-	_, closing := s.locks.closingOwners(h, l)
-	if err := s.locks.awaitReleases(ctx, closing, h.v.cfg.Timeout); err != nil {
+	s := h.binding.Load().s
+	if err := s.awaitReclaim(ctx); err != nil {
+		return command.Lock{}, false, err
+	}
+	_, closing := h.v.locks.closingOwners(h, l)
+	if err := h.v.locks.awaitReleases(ctx, closing, h.v.cfg.Timeout); err != nil {
 		return command.Lock{}, false, err
 	}
 	r, err := CallLeader(ctx, h.v, wire.FindLock, &wire.LockRequest{Session: s.id, Lock: l})
@@ -119,8 +118,13 @@ func (h *Handle) FindLock(ctx context.Context, l command.Lock) (_ command.Lock, 
 	return r.Lock, r.Session == s.id, nil
 }
 
-// MayHoldLocks reports whether any owner of this client may hold a lock on the file.
-func (h *Handle) MayHoldLocks() bool { return h.lockSession().mayHoldLocks(h.attr.Ino) }
+// MayHoldLocks reports whether any owner of this client may hold a lock on the file. Requests in
+// flight count, and so do lost locks until their owners unlock them.
+func (h *Handle) MayHoldLocks() bool {
+	h.v.locks.mu.Lock()
+	defer h.v.locks.mu.Unlock()
+	return h.v.locks.files[h.attr.Ino] != nil
+}
 
 // CloseDescriptor releases the record locks of a process that closes one of the handle's
 // descriptors. If ctx ends first, they are released in the background. For a short time, conflicting
@@ -128,7 +132,7 @@ func (h *Handle) MayHoldLocks() bool { return h.lockSession().mayHoldLocks(h.att
 func (h *Handle) CloseDescriptor(ctx context.Context, owner uint64) error {
 	process := ownerID{id: owner}
 	err := h.setLock(ctx, process.unlockAll(h.attr.Ino))
-	h.lockSession().locks.forOwners(h.attr.Ino, func(id ownerID, o *lockOwner) {
+	h.v.locks.forOwners(h.attr.Ino, func(id ownerID, o *lockOwner) {
 		if o.handle == h || id == process && err != nil {
 			o.closedAt, o.overdue = time.Now(), false
 		}
@@ -138,8 +142,7 @@ func (h *Handle) CloseDescriptor(ctx context.Context, owner uint64) error {
 
 // ReleaseLocks starts to release the locks of the owners that last locked through this handle.
 func (h *Handle) ReleaseLocks() {
-	s := h.lockSession()
-	s.locks.forOwners(h.attr.Ino, func(id ownerID, o *lockOwner) {
+	h.v.locks.forOwners(h.attr.Ino, func(id ownerID, o *lockOwner) {
 		if o.handle != h {
 			return
 		}
@@ -147,14 +150,6 @@ func (h *Handle) ReleaseLocks() {
 			h.v.log.Warn("lock released long after close; a request may have been refused meanwhile", zap.Uint64("ino", uint64(h.attr.Ino)))
 		}
 		o.closedAt = time.Now()
-		s.locks.submitLocked(s, h, id.unlockAll(h.attr.Ino))
+		h.v.locks.submitLocked(h, id.unlockAll(h.attr.Ino))
 	})
-}
-
-// mayHoldLocks reports whether s may hold a lock on ino, or on any file if ino is 0. Requests in
-// flight count, and so do locks that ended with the session, until their owners unlock them.
-func (s *session) mayHoldLocks(ino posix.Ino) bool {
-	s.locks.mu.Lock()
-	defer s.locks.mu.Unlock()
-	return s.locks.files[ino] != nil || ino == 0 && len(s.locks.files) > 0
 }

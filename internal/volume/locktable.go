@@ -3,7 +3,9 @@ package volume
 import (
 	"context"
 	"math"
+	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/posix"
@@ -14,10 +16,13 @@ import (
 // if the descriptor was the last one. The kernel does not say whether it was.
 const releaseDelay = 250 * time.Millisecond
 
-// lockTable tracks the lock owners of a session that may hold locks. It sends each owner's requests
-// in order, and retries each until its outcome is known, even if the caller has stopped waiting.
-// An unlock therefore neither overtakes a lock request nor is lost in an outage.
+// lockTable tracks the lock owners of a client that may hold locks. It sends each owner's requests
+// in order, and retries each until its outcome is known, even if the caller has stopped waiting or
+// the session has expired. An unlock therefore neither overtakes a lock request nor is lost in an
+// outage.
 type lockTable struct {
+	owners, lost atomic.Int64 // number of owners, and of those with lost set; written under mu
+
 	mu    sync.Mutex
 	files map[posix.Ino]map[ownerID]*lockOwner
 }
@@ -42,6 +47,11 @@ type lockOwner struct {
 	closedAt time.Time     // when a descriptor of handle was last closed
 	overdue  bool          // another request has waited in vain for a release since then
 	gone     chan struct{} // closed when the owner leaves the table
+
+	pid      uint32   // of the latest attempt to lock
+	sessions []uint64 // those in which the leader may have recorded its locks
+	since    uint64   // metadata version at which it acquired the first of the held ranges
+	lost     bool     // the held ranges could not be reclaimed
 }
 
 type lockRange struct{ start, end int64 } // inclusive
@@ -70,17 +80,24 @@ func (o *lockOwner) record(l command.Lock) {
 	o.held = held
 }
 
-func (o *lockOwner) isUnlocking() bool { return o.last != nil && o.last.Type == command.Unlock }
-
-// submit queues l behind the owner's earlier requests in s. It returns nil for an unlock by an
-// owner without locks.
-func (t *lockTable) submit(s *session, h *Handle, l command.Lock) *lockRequest {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return t.submitLocked(s, h, l)
+// addSession records that a command is about to be sent in s.
+func (o *lockOwner) addSession(s *session) {
+	if !slices.Contains(o.sessions, s.id) {
+		o.sessions = append(o.sessions, s.id)
+	}
 }
 
-func (t *lockTable) submitLocked(s *session, h *Handle, l command.Lock) *lockRequest {
+func (o *lockOwner) isUnlocking() bool { return o.last != nil && o.last.Type == command.Unlock }
+
+// submit queues l behind the owner's earlier requests. It returns nil for an unlock by an owner
+// without locks.
+func (t *lockTable) submit(h *Handle, l command.Lock) *lockRequest {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.submitLocked(h, l)
+}
+
+func (t *lockTable) submitLocked(h *Handle, l command.Lock) *lockRequest {
 	o := t.files[l.Ino][ownerOf(l)]
 	if o == nil && l.Type == command.Unlock {
 		return nil
@@ -88,8 +105,8 @@ func (t *lockTable) submitLocked(s *session, h *Handle, l command.Lock) *lockReq
 	if o == nil {
 		o = t.addOwner(l)
 	}
-	if l.Type != command.Unlock {
-		o.handle, o.closedAt = h, time.Time{}
+	if l.Type != command.Unlock && !o.lost {
+		o.handle, o.pid, o.closedAt = h, l.PID, time.Time{}
 	}
 	previous, r := o.last, &lockRequest{Lock: l, done: make(chan struct{})}
 	o.last = r
@@ -97,17 +114,43 @@ func (t *lockTable) submitLocked(s *session, h *Handle, l command.Lock) *lockReq
 		if previous != nil {
 			<-previous.done
 		}
-		_, r.err = s.mutateWithTimeout(s.ctx, forever, h.cred, &r.Lock)
-		if r.err == context.Canceled {
-			r.err = errSessionEnded
+		for !t.trySend(h, o, r) {
 		}
-		t.complete(s, o, r)
 	}
-	if !s.v.spawn(send) {
+	if !h.v.spawn(send) {
 		r.err = ErrClosed
 		close(r.done)
 	}
 	return r
+}
+
+// trySend applies r in the current session and reports whether that has completed it. Lock commands
+// are idempotent, so one whose outcome is unknown can be repeated in the next session.
+func (t *lockTable) trySend(h *Handle, o *lockOwner, r *lockRequest) bool {
+	s, err := h.v.awaitSession()
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	switch {
+	case err != nil:
+		r.err = err
+	case s.ended.Load():
+		return false
+	case o.lost && r.Type != command.Unlock:
+		r.err = errLockLost
+	case !o.lost:
+		o.addSession(s)
+		t.mu.Unlock()
+		res, err := s.mutateWithTimeout(s.ctx, forever, h.cred, &r.Lock)
+		t.mu.Lock()
+		if s.ended.Load() || !isDefinitive(err) { // the next session may already be reclaiming
+			return false
+		}
+		if r.err = err; len(o.held) == 0 {
+			o.since = res.Attr.Version
+		}
+	}
+	t.completeLocked(o, r)
+	return true
 }
 
 func (t *lockTable) addOwner(l command.Lock) *lockOwner {
@@ -119,17 +162,20 @@ func (t *lockTable) addOwner(l command.Lock) *lockOwner {
 	}
 	o := &lockOwner{gone: make(chan struct{})}
 	t.files[l.Ino][ownerOf(l)] = o
+	t.owners.Add(1)
 	return o
 }
 
-// complete records the outcome of r and wakes its caller.
-func (t *lockTable) complete(s *session, o *lockOwner, r *lockRequest) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
+// completeLocked records the outcome of r and wakes its caller.
+func (t *lockTable) completeLocked(o *lockOwner, r *lockRequest) {
 	defer close(r.done)
-	heldNone, ended := len(o.held) == 0, s.ended.Load()
-	if unlock := r.Type == command.Unlock; r.err == nil || unlock && ended || !unlock && !ended && !isDefinitive(r.err) {
+	heldNone := len(o.held) == 0
+	if r.err == nil {
 		o.record(r.Lock)
+	}
+	if o.lost && len(o.held) == 0 {
+		o.lost = false
+		t.lost.Add(-1)
 	}
 	if o.last != r {
 		return
@@ -138,12 +184,13 @@ func (t *lockTable) complete(s *session, o *lockOwner, r *lockRequest) {
 	switch {
 	case len(o.held) == 0:
 		close(o.gone)
+		t.owners.Add(-1)
 		delete(t.files[r.Ino], ownerOf(r.Lock))
 		if len(t.files[r.Ino]) == 0 {
 			delete(t.files, r.Ino)
 		}
 	case r.abandoned && heldNone: // the owner does not know of this lock
-		t.submitLocked(s, o.handle, ownerOf(r.Lock).unlockAll(r.Ino))
+		t.submitLocked(o.handle, ownerOf(r.Lock).unlockAll(r.Ino))
 	}
 }
 

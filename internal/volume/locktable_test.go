@@ -5,11 +5,12 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
 func TestMayHoldLocks(t *testing.T) {
-	var s session
+	var s Volume
 	for _, step := range []struct {
 		name       string
 		kind       uint8
@@ -22,7 +23,6 @@ func TestMayHoldLocks(t *testing.T) {
 		{"middle unlocked", command.Unlock, 5, 5, nil, true},
 		{"end unlocked", command.Unlock, 6, math.MaxInt64, nil, true},
 		{"rest unlocked", command.Unlock, 0, 4, nil, false},
-		{"outcome unknown", command.ReadLock, 0, 0, ErrUnavailable, true},
 	} {
 		l := command.Lock{Ino: 2, Type: step.kind, Start: step.start, End: step.end}
 		o := s.locks.files[l.Ino][ownerOf(l)]
@@ -30,9 +30,10 @@ func TestMayHoldLocks(t *testing.T) {
 			o = s.locks.addOwner(l)
 		}
 		o.last = &lockRequest{Lock: l, err: step.err, done: make(chan struct{})}
-		s.locks.complete(&s, o, o.last)
-		if file, all, other := s.mayHoldLocks(2), s.mayHoldLocks(0), s.mayHoldLocks(3); file != step.want || all != step.want || other {
-			t.Errorf("%s: this file %t, any file %t, another file %t", step.name, file, all, other)
+		s.locks.completeLocked(o, o.last)
+		locked, other := &Handle{v: &s, attr: posix.Attr{Ino: 2}}, &Handle{v: &s, attr: posix.Attr{Ino: 3}}
+		if file, all := locked.MayHoldLocks(), s.locks.owners.Load() > 0; file != step.want || all != step.want || other.MayHoldLocks() {
+			t.Errorf("%s: this file %t, any file %t, another file %t", step.name, file, all, other.MayHoldLocks())
 		}
 	}
 }

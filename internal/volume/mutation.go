@@ -25,6 +25,9 @@ type mutation struct {
 	sent  atomic.Bool     // a request may have been applied
 }
 
+// isUnderLock reports whether any lock may protect the mutation.
+func (m *mutation) isUnderLock() bool { return m.w.s.v.locks.owners.Load() > 0 }
+
 // modify calls fn under a write delegation that satisfies need. If the delegation is revoked
 // meanwhile, it calls fn again with a new one, and fn must resume after the part that it recorded.
 func (h *Handle) modify(ctx context.Context, need command.AcquireWrite, fn func(*mutation) error) error {

@@ -17,10 +17,7 @@ type binding struct {
 	w *writer // nil for a read-only handle
 }
 
-var (
-	errLockLost = fmt.Errorf("session expired while it held a lock: %w", syscall.ESTALE)
-	errUnlinked = fmt.Errorf("session expired and the file was deleted: %w", syscall.ESTALE)
-)
+var errUnlinked = fmt.Errorf("session expired and the file was deleted: %w", syscall.ESTALE)
 
 // close ends the registration of a handle of ino.
 func (b *binding) close(ino posix.Ino) {
@@ -32,7 +29,7 @@ func (b *binding) close(ino posix.Ino) {
 }
 
 // bind returns the handle's binding. If its session has expired, bind reopens the file in a new one,
-// unless the file was deleted or the session had locked it.
+// unless the file was deleted.
 func (h *Handle) bind(ctx context.Context) (*binding, error) {
 	for {
 		old := h.binding.Load()
@@ -41,8 +38,6 @@ func (h *Handle) bind(ctx context.Context) (*binding, error) {
 			return nil, ErrClosed
 		case !old.s.ended.Load():
 			return old, nil
-		case old.s.mayHoldLocks(h.attr.Ino):
-			return nil, errLockLost
 		}
 		var next *binding
 		err := h.v.withSession(ctx, func(s *session) (err error) {
@@ -82,19 +77,19 @@ func (s *session) reclaim(ctx context.Context, ino posix.Ino, write bool) (*bind
 	return &binding{s: s}, nil
 }
 
-// withBinding calls fn, and again in a new session if it returns errSessionEnded. A call that began
-// under a lock on any file is not resumed, since another client may hold that lock by now.
+// withBinding calls fn, and again in a new session if it returns errSessionEnded. It fails
+// instead if the caller has lost a lock.
 func (h *Handle) withBinding(ctx context.Context, fn func(*binding) error) error {
 	for {
 		b, err := h.bind(ctx)
+		if err == nil {
+			err = b.s.checkLocks(ctx, h)
+		}
 		if err != nil {
 			return err
 		}
 		if err = fn(b); err != errSessionEnded {
 			return err
-		}
-		if b.s.mayHoldLocks(0) {
-			return errLockLost
 		}
 	}
 }

@@ -19,6 +19,7 @@ import (
 type sessionSlot struct {
 	current atomic.Pointer[session]
 	open    chan struct{} // semaphore: one goroutine opens a session at a time
+	closing atomic.Bool   // the last session is being ended
 }
 
 // session is this client's registration with the metadata service. It owns the open files and
@@ -33,7 +34,7 @@ type session struct {
 	polling   sync.Once // starts recallLoop
 	atimes    pendingAtimes
 	creates   pendingCreates
-	locks     lockTable
+	reclaimed chan struct{} // closed once every lock of earlier sessions is reclaimed or lost
 	ended     atomic.Bool
 	ctx       context.Context // canceled when the session ends
 	cancel    context.CancelFunc
@@ -71,6 +72,8 @@ func (v *Volume) ensureSession(ctx context.Context) (*session, error) {
 	s := &session{v: v, id: res.Session, opened: time.Now(), readOpens: newReadOpens(), reports: newReportQueue(), renewing: make(chan struct{}, 1)}
 	s.lease.Store(int64(initialLease))
 	s.ctx, s.cancel = context.WithCancel(v.ctx)
+	s.reclaimed = make(chan struct{})
+	s.startLockReclaim()
 	v.session.current.Store(s)
 	v.spawn(s.keepAliveLoop)
 	v.spawn(s.reportLoop)
@@ -105,6 +108,9 @@ func (v *Volume) Mutate(ctx context.Context, cred *posix.Cred, cmd command.Comma
 	defer func() { b.end(0, 0, err) }()
 	b.setQuotaDir(cmd)
 	err = v.withSession(ctx, func(s *session) error {
+		if err := s.checkLocks(ctx, nil); err != nil {
+			return err
+		}
 		if res, err = s.mutateWithAttr(ctx, cred, cmd); err == nil && opensHandle(cmd) {
 			s.closeUnused(res)
 		}
@@ -319,13 +325,18 @@ func (s *session) checkAlive(ctx context.Context) bool {
 	return !s.ended.Load()
 }
 
+// hasLease reports whether the session cannot have expired yet.
+func (s *session) hasLease() bool {
+	return !s.ended.Load() && time.Since(s.opened) < time.Duration(s.lease.Load())
+}
+
 // ensureLease returns nil if the session lease is valid, renewing it first if it has lapsed after a
 // partition or pause. Writes call it to learn of an expiry before they begin.
 func (s *session) ensureLease(ctx context.Context) error {
 	if s.ended.Load() {
 		return errSessionEnded
 	}
-	if time.Since(s.opened) < time.Duration(s.lease.Load()) {
+	if s.hasLease() {
 		return nil
 	}
 	_, err := s.renewLease(ctx)
@@ -379,13 +390,17 @@ func (s *session) renewLease(ctx context.Context) (ttl time.Duration, err error)
 // markExpired records that the cluster has ended the session.
 func (s *session) markExpired() {
 	if !s.ended.Swap(true) {
-		s.v.log.Warn("session expired; its locks are lost, and open files will be reclaimed", zap.Uint64("session", s.id))
+		s.v.log.Warn("session expired; reclaiming its open files and locks", zap.Uint64("session", s.id))
+		if s.v.locks.owners.Load() > 0 { // until then, other clients can take the locks
+			s.v.spawn(func() { _, _ = s.v.awaitSession() })
+		}
 	}
 	s.cancel()
 }
 
 // endSession flushes pending creates and reports, and then closes the session.
 func (v *Volume) endSession(ctx context.Context) error {
+	v.session.closing.Store(true)
 	s := v.session.current.Load()
 	if s == nil || s.ended.Load() {
 		return nil

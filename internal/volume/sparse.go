@@ -130,7 +130,7 @@ func (h *Handle) punchHole(ctx context.Context, off, end int64) error {
 			defer h.v.markDirty(f, &h.f.dirty, index)
 			off = int64(index)*int64(f.layout.ChunkBytes) + lo
 			return h.v.mutateChunk(ctx, m, f, index, func(ctx context.Context, addr string, at wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
-				req := &wire.PunchChunkRequest{ChunkAddr: at, RequestID: id, Token: m.grant.Generation, Off: lo, Len: hi - lo}
+				req := &wire.PunchChunkRequest{ChunkAddr: at, RequestID: id, Token: m.grant.Generation, UnderLock: m.isUnderLock(), Off: lo, Len: hi - lo}
 				return rpc.Call(ctx, h.v.rpc, addr, wire.PunchChunk, req)
 			})
 		})

@@ -30,6 +30,7 @@ type Volume struct {
 	rpc          *rpc.Client
 	cluster      *cluster
 	session      sessionSlot
+	locks        lockTable
 	leases       leases
 	inodes       inodeTable
 	dirty        dirtySet

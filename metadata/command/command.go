@@ -308,7 +308,7 @@ type ReleaseInoRange struct{ First posix.Ino }
 type SessionOpen struct{ Client string }
 
 // SessionEnd ends sessions and releases their write handles, locks and delegations. Files that they
-// held write delegations on are fenced.
+// held write delegations on are fenced. Unless a session ends itself, its locks can be reclaimed.
 type SessionEnd struct{ Sessions []uint64 }
 
 // PurgeInodes completes the garbage collection of orphans that are no longer open and whose chunks
@@ -363,7 +363,8 @@ const (
 )
 
 // Lock acquires, converts or releases a byte-range lock, as flock(2) or fcntl(2) does. It never
-// blocks: it fails with EBUSY if another owner holds a conflicting lock.
+// blocks: it fails with EBUSY if another owner holds a conflicting lock. Result.Attr.Version is the
+// version at which it was applied.
 type Lock struct {
 	Ino        posix.Ino
 	Type       uint8
@@ -371,6 +372,15 @@ type Lock struct {
 	Start, End int64  // inclusive; End is posix.FileSizeMax for "to end of file"
 	Owner      uint64 // lock owner ID assigned by the client's kernel
 	PID        uint32 // reported by F_GETLK
+}
+
+// ReclaimLocks moves the locks that an owner held on a file from an expired session to the command's
+// session. It fails with ENOLCK if there are none, as after a conflicting lock has been granted.
+type ReclaimLocks struct {
+	Ino      posix.Ino
+	Flock    bool
+	Owner    uint64
+	Sessions []uint64 // several if the outcome of an earlier reclaim is unknown
 }
 
 // Kind identifies a command type on disk and on the wire. Values must never be changed or reused.
@@ -401,6 +411,7 @@ const (
 	KindRepair           Kind = 24
 	KindRemoveNode       Kind = 20
 	KindLock             Kind = 21
+	KindReclaimLocks     Kind = 35
 	KindJoin             Kind = 22
 	KindDropTargets      Kind = 23
 	KindUpdateAtimes     Kind = 25
@@ -446,6 +457,7 @@ var kinds = [...]kindInfo{
 	KindMarkDurable:      {"markdurable", func() Command { return new(MarkDurable) }, false},
 	KindRemoveNode:       {"removenode", func() Command { return new(RemoveNode) }, false},
 	KindLock:             {"lock", func() Command { return new(Lock) }, true},
+	KindReclaimLocks:     {"reclaimlocks", func() Command { return new(ReclaimLocks) }, true},
 	KindJoin:             {"join", func() Command { return new(Join) }, false},
 	KindDropTargets:      {"droptargets", func() Command { return new(DropTargets) }, false},
 	KindUpdateAtimes:     {"updateatimes", func() Command { return new(UpdateAtimes) }, true},

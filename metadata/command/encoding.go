@@ -20,6 +20,7 @@ func (*SetTargets) Kind() Kind       { return KindSetTargets }
 func (*Synced) Kind() Kind           { return KindSynced }
 func (*RemoveNode) Kind() Kind       { return KindRemoveNode }
 func (*Lock) Kind() Kind             { return KindLock }
+func (*ReclaimLocks) Kind() Kind     { return KindReclaimLocks }
 func (*Join) Kind() Kind             { return KindJoin }
 func (*DropTargets) Kind() Kind      { return KindDropTargets }
 func (*UpdateAtimes) Kind() Kind     { return KindUpdateAtimes }
@@ -186,6 +187,14 @@ func (m *Lock) Code(c *codec.Coder) {
 	codec.Int(c, &m.End)
 	codec.Uint(c, &m.Owner)
 	codec.Uint(c, &m.PID)
+}
+
+// Code implements [codec.Message].
+func (m *ReclaimLocks) Code(c *codec.Coder) {
+	codec.Uint(c, &m.Ino)
+	c.Bool(&m.Flock)
+	codec.Uint(c, &m.Owner)
+	codec.Slice(c, &m.Sessions, codec.Uint[uint64])
 }
 
 // Code implements [codec.Message].

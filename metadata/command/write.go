@@ -70,6 +70,9 @@ type FinishFence struct {
 	DataEnd    int64      // size recovery only: end of all data, including that of unfinished writes
 	Mtime      posix.Time // size recovery only: latest modification of a chunk
 	Holes      []Holes    // verification only: where the targets have no data
+	// TokenOnly leaves the fence pending. It records only that the heads of the online chains have the
+	// fencing token, so that the locks of the revoked sessions can pass on.
+	TokenOnly bool
 }
 
 // SetBlocks records block counts collected from the targets. Only Ino, Version and Blocks are used,
@@ -133,6 +136,7 @@ func (m *FinishFence) Code(c *codec.Coder) {
 	codec.Int(c, &m.DataEnd)
 	codec.Int(c, &m.Mtime)
 	codec.Messages(c, &m.Holes)
+	c.Bool(&m.TokenOnly)
 }
 
 // Code implements [codec.Message].

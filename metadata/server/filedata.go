@@ -61,7 +61,7 @@ func (d *fileData) finishFence(ctx context.Context, ino posix.Ino) error {
 
 func (d *fileData) fenceTargets(ctx context.Context, f *state.FileStatus) (*command.FinishFence, error) {
 	m, span := d.meta.Map(), *f.Fence
-	ctx, cancel := d.untilFailover(ctx, m, span)
+	ctx, cancel := d.untilMapChange(ctx, m, func(now *placement.Map) bool { return !now.Available(span) || now.ChangedSince(span, m.Epoch) })
 	defer cancel()
 	found, err := d.fenceHeads(ctx, m, f)
 	if err != nil {
@@ -99,14 +99,14 @@ func (d *fileData) fenceHeads(ctx context.Context, m *placement.Map, f *state.Fi
 	}
 }
 
-// untilFailover returns a context that ends when a chain of span changes after m or goes offline, so
-// that calls to a hung node do not run into their timeout.
-func (d *fileData) untilFailover(ctx context.Context, m *placement.Map, span placement.Span) (context.Context, func()) {
+// untilMapChange returns a context that ends when m or a later cluster map satisfies changed, so that
+// calls to a hung node end with its failover instead of their timeout.
+func (d *fileData) untilMapChange(ctx context.Context, m *placement.Map, changed func(*placement.Map) bool) (context.Context, func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	var watcher sync.WaitGroup
 	watcher.Go(func() {
 		defer cancel()
-		for now, err := m, error(nil); err == nil && now.Available(span) && !now.ChangedSince(span, m.Epoch); {
+		for now, err := m, error(nil); err == nil && !changed(now); {
 			now, err = d.meta.WaitMap(ctx, now.Epoch)
 		}
 	})
@@ -155,24 +155,68 @@ func (d *fileData) countBlocks(ctx context.Context, span placement.Span) (int64,
 // finishFences completes the fences left pending by ended sessions, failed requests or a former
 // leader.
 func (d *fileData) finishFences(ctx context.Context) error {
-	return d.finishListed(ctx, (*state.State).PendingFences)
+	return d.forListed(ctx, (*state.State).PendingFences, d.finishFence)
 }
 
-// awaitRevocations shuts out the writes of former lock holders, whatever files their locks protect.
-// A fence that fails must not block every lock; opens and new delegations of its file still wait.
-func (d *fileData) awaitRevocations(ctx context.Context) {
-	_ = d.finishListed(ctx, (*state.State).PendingRevocations)
+// deliverToken shuts out the obsolete writers of a file whose fence is pending, and commits that.
+// Unlike finishFence, it skips offline chains: their node leases have expired, so they reject writes
+// under a lock, and they return only through a later log entry. It returns a transient error if an
+// online head is unavailable.
+func (d *fileData) deliverToken(ctx context.Context, ino posix.Ino) error {
+	var m *placement.Map
+	f, err := metadata.ReadLocal(ctx, d.meta, func(s *state.State) state.FileStatus {
+		f := s.FileStatus(ino)
+		m = s.Map() // no older than the fence
+		return f
+	})
+	if err != nil || f.Fence == nil {
+		return err
+	}
+	callCtx, cancel := d.untilMapChange(ctx, m, func(now *placement.Map) bool { return now.Epoch > m.Epoch })
+	defer cancel()
+	var g errgroup.Group
+	for t, groups := range m.Heads(*f.Fence) {
+		if !hasOnlineChain(m, *f.Fence, groups) {
+			continue
+		}
+		g.Go(func() error {
+			noChunks := wire.FileChunks{Target: t, Epoch: m.Epoch, Ino: ino, Layout: f.Fence.Layout}
+			_, err := rpc.Call(callCtx, d.rpc, m.Addr(t), wire.FenceFile, &wire.FenceFileRequest{FileChunks: noChunks, Token: f.Attr.Generation - 1})
+			return err
+		})
+	}
+	if err = g.Wait(); err == nil {
+		err = d.meta.Submit(ctx, &command.FinishFence{Ino: ino, Generation: f.Attr.Generation, TokenOnly: true})
+	}
+	if err != nil {
+		return wire.Busy("fence inode %d: %v", ino, err)
+	}
+	return nil
 }
 
-func (d *fileData) finishListed(ctx context.Context, list func(*state.State) []posix.Ino) error {
-	pending, err := metadata.ReadLocal(ctx, d.meta, list)
-	if err != nil || len(pending) == 0 {
+// hasOnlineChain reports whether one of the given groups of span has an online replica.
+func hasOnlineChain(m *placement.Map, span placement.Span, groups placement.GroupSet) bool {
+	for g, c := range m.Chains(span) {
+		if groups.Has(g) && m.OnlineReplicas(c) > 0 {
+			return true
+		}
+	}
+	return false
+}
+
+// forListed calls fn concurrently for the files that list returns.
+func (d *fileData) forListed(ctx context.Context, list func(*state.State) []posix.Ino, fn func(context.Context, posix.Ino) error) error {
+	inos, err := metadata.ReadLocal(ctx, d.meta, list)
+	if err != nil || len(inos) == 0 {
+		return err
+	}
+	if err := rpc.Park(ctx); err != nil {
 		return err
 	}
 	var g errgroup.Group
 	g.SetLimit(maxParallelFiles)
-	for _, ino := range pending {
-		g.Go(func() error { return d.finishFence(ctx, ino) })
+	for _, ino := range inos {
+		g.Go(func() error { return fn(ctx, ino) })
 	}
 	return g.Wait()
 }

@@ -5,6 +5,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/state"
@@ -17,17 +18,25 @@ const (
 	lockPollInterval = time.Second     // session expiry releases locks without waking waiters
 )
 
-// applyLock commits a lock command and wakes the file's waiters.
+// applyLock commits a lock command and wakes the file's waiters. If a session would give up a lock,
+// its obsolete writes are shut out first.
 func (l *leader) applyLock(ctx context.Context, e *command.Entry, m *command.Lock) (*command.Result, error) {
-	res, err := l.cfg.Meta.Apply(ctx, e)
-	if err != nil {
-		return nil, err
+	want := state.SessionLock{Session: e.Session, Lock: *m}
+	for {
+		fences := func(s *state.State) []posix.Ino { return s.LockFences(want) }
+		if err := l.data.forListed(ctx, fences, l.data.deliverToken); err != nil {
+			return nil, err
+		}
+		switch res, err := l.cfg.Meta.Apply(ctx, e); {
+		case err != nil:
+			return nil, err
+		case res.Errno == 0:
+			l.leaveLockQueue(ctx, want)
+			return &res, nil
+		case res.Errno != state.ErrDelegated:
+			return nil, res.Errno
+		}
 	}
-	if res.Errno != 0 {
-		return nil, res.Errno
-	}
-	l.leaveLockQueue(ctx, state.SessionLock{Session: e.Session, Lock: *m})
-	return &res, nil
 }
 
 func (l *leader) findLock(ctx context.Context, r *wire.LockRequest) (*wire.LockReply, error) {

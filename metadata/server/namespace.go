@@ -19,11 +19,7 @@ const maxDirEntries = 4096 // per ReadDir request
 // been recalled and any truncation has reached the targets.
 func (l *leader) mutate(ctx context.Context, e *command.Entry) (*command.Result, error) {
 	if m, ok := e.Cmd.(*command.Lock); ok {
-		res, err := l.applyLock(ctx, e, m)
-		if err == nil && m.Type != command.Unlock {
-			l.data.awaitRevocations(ctx)
-		}
-		return res, err
+		return l.applyLock(ctx, e, m)
 	}
 	if err := l.quotas.check(ctx, e); err != nil {
 		return nil, err

@@ -88,7 +88,7 @@ func (l *leader) awaitRecalls(ctx context.Context, e *command.Entry) error {
 		return err
 	}
 	switch e.Cmd.(type) {
-	case *command.SessionOpen, *command.SessionEnd, *command.ReportWrites, *command.AcquireWrite:
+	case *command.SessionOpen, *command.SessionEnd, *command.ReportWrites, *command.AcquireWrite, *command.ReclaimLocks:
 		return nil // these never modify leased state
 	}
 	for _, r := range recalls {

@@ -36,7 +36,7 @@ func (l *leader) expireSessions(ctx context.Context) error {
 	if len(expired) == 0 {
 		return nil
 	}
-	l.cfg.Log.Info("client sessions timed out; releasing their locks and open files", zap.Uint64s("sessions", expired))
+	l.cfg.Log.Info("client sessions timed out; closing their files and yielding their locks to other clients", zap.Uint64s("sessions", expired))
 	if err := l.term.Submit(ctx, &command.SessionEnd{Sessions: expired}); err != nil {
 		return err
 	}

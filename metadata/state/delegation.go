@@ -16,7 +16,8 @@ type Delegation struct {
 
 // ErrDelegated is the result of a command that conflicts with another session's delegation. The
 // command has no effect. Clients never see this error: the server recalls the delegation returned
-// by [State.ConflictingDelegation] or [State.WriteConflict] and retries.
+// by [State.ConflictingDelegation] or [State.WriteConflict], or delivers the tokens of
+// [State.LockFences], and retries.
 const ErrDelegated = syscall.EKEYREJECTED
 
 // inoRange is a range of command.InosPerDelegation inode numbers preallocated to a session. The
@@ -115,6 +116,9 @@ func (c *applier) blockedByDelegation(cmd command.Command) bool {
 	blocked := conflict.Blocks()
 	if !blocked && c.delegations.Len() > 0 {
 		_, blocked = c.conflictingDelegation(c.Session, command.Paths(cmd))
+	}
+	if m, ok := cmd.(*command.Lock); ok && !blocked {
+		blocked = len(c.findLockFences(&lock{c.Session, *m})) > 0
 	}
 	if blocked && c.sess.id != 0 {
 		c.sessions.Set(c.sess)

@@ -2,6 +2,7 @@ package state
 
 import (
 	"math"
+	"slices"
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/cluster/placement"
@@ -17,10 +18,40 @@ const maxWorkItems = 10_000
 type fence struct {
 	ino      posix.Ino
 	off, end int64 // byte range whose chains must confirm
-	revoked  bool  // obsolete writes may still be in flight
 	recover  bool  // extend the file to the data found, instead of discarding the data past EOF
 
 	verify placement.GroupSet // these groups lost power: check the unsynced ranges for holes
+	// writers are the sessions whose obsolete writes a target may still accept. Snapshots share the slice.
+	writers []uint64
+}
+
+func (f *fence) addWriter(session uint64) {
+	if !slices.Contains(f.writers, session) {
+		f.writers = append(slices.Clip(f.writers), session)
+	}
+}
+
+// findUnfenced returns the fences whose writers include one of sessions.
+func (t *tables) findUnfenced(sessions map[uint64]bool) (found []fence) {
+	t.fences.Scan(func(f fence) bool {
+		if slices.ContainsFunc(f.writers, func(id uint64) bool { return sessions[id] }) {
+			found = append(found, f)
+		}
+		return true
+	})
+	return found
+}
+
+// listUnfencedSessions returns the writers of all fences.
+func (t *tables) listUnfencedSessions() map[uint64]bool {
+	sessions := map[uint64]bool{}
+	t.fences.Scan(func(f fence) bool {
+		for _, id := range f.writers {
+			sessions[id] = true
+		}
+		return true
+	})
+	return sessions
 }
 
 // advanceGeneration makes all earlier chunk mutations of n obsolete. Generations are even; the odd
@@ -64,8 +95,11 @@ func (c *applier) revokeGrants(n *inode, recover bool) {
 	if !pending {
 		f = fence{ino: n.Ino, recover: recover}
 	}
-	f.off, f.revoked = 0, true
+	f.off = 0
 	c.updateWriters(n.Ino, func(w *writer) {
+		if w.grant.ID != 0 {
+			f.addWriter(w.session)
+		}
 		f.end = max(f.end, w.grant.Limit)
 		w.grant = command.Grant{}
 	})
@@ -87,6 +121,11 @@ func (c *applier) finishFence(m *command.FinishFence) command.Result {
 	f, pending := c.fences.Get(fence{ino: m.Ino})
 	n := c.inodes.edit(m.Ino)
 	if !pending || n.Generation != m.Generation {
+		return command.Result{}
+	}
+	if m.TokenOnly {
+		f.writers = nil
+		c.fences.Set(f)
 		return command.Result{}
 	}
 	if c.cluster.ChangedSince(n.span(f.off, f.end), m.Epoch) {
@@ -125,16 +164,11 @@ func (c *applier) resolveGap(n *inode, end int64, powerLost bool) {
 }
 
 // PendingFences returns up to 10,000 files whose fence is pending and whose chains are available.
-func (s *State) PendingFences() []posix.Ino { return s.listFences(false) }
-
-// PendingRevocations is like PendingFences, but omits plain truncations.
-func (s *State) PendingRevocations() []posix.Ino { return s.listFences(true) }
-
-func (s *State) listFences(revokedOnly bool) (inos []posix.Ino) {
+func (s *State) PendingFences() (inos []posix.Ino) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	s.fences.Scan(func(f fence) bool {
-		if (f.revoked || !revokedOnly) && s.cluster.Available(s.inodes.get(f.ino).span(f.off, f.end)) {
+		if s.cluster.Available(s.inodes.get(f.ino).span(f.off, f.end)) {
 			inos = append(inos, f.ino)
 		}
 		return len(inos) < maxWorkItems

@@ -37,10 +37,14 @@ func (l *lock) sameOwner(o *lock) bool {
 	return l.session == o.session && l.Owner == o.Owner && l.Flock == o.Flock
 }
 
+// owner returns the fields that sameOwner compares, for use as a map key.
+func (l *lock) owner() lock { return lock{l.session, command.Lock{Owner: l.Owner, Flock: l.Flock}} }
+
+func (l *lock) overlaps(o *lock) bool { return l.Start <= o.End && o.Start <= l.End }
+
 // conflicts reports whether holding l prevents o from being granted.
 func (l *lock) conflicts(o *lock) bool {
-	return l.Flock == o.Flock && !l.sameOwner(o) && l.Start <= o.End && o.Start <= l.End &&
-		(l.Type == command.WriteLock || o.Type == command.WriteLock)
+	return l.Flock == o.Flock && !l.sameOwner(o) && l.overlaps(o) && (l.Type == command.WriteLock || o.Type == command.WriteLock)
 }
 
 func (t *tables) scanLocks(ino posix.Ino, fn func(lock) bool) {
@@ -83,9 +87,10 @@ func (c *applier) setLock(m *command.Lock) command.Result {
 		}
 	}
 	if m.Type != command.Unlock {
+		c.dropCourtesyConflicts(&lock{c.Session, *m})
 		c.locks.Set(want)
 	}
-	return command.Result{}
+	return command.Result{Attr: posix.Attr{Version: c.version}}
 }
 
 func (t *tables) conflictingLocks(want *lock) (found []lock) {
@@ -98,9 +103,8 @@ func (t *tables) conflictingLocks(want *lock) (found []lock) {
 	return found
 }
 
-// releaseLocks releases the locks for which match returns true.
-func (c *applier) releaseLocks(match func(lock) bool) {
-	var matched []lock
+// releaseLocks releases and returns the locks for which match returns true.
+func (c *applier) releaseLocks(match func(lock) bool) (matched []lock) {
 	c.locks.Scan(func(l lock) bool {
 		if match(l) {
 			matched = append(matched, l)
@@ -110,11 +114,15 @@ func (c *applier) releaseLocks(match func(lock) bool) {
 	for _, l := range matched {
 		c.locks.Delete(l)
 	}
+	return matched
 }
 
 func (c *applier) releaseInodeLocks(ino posix.Ino) {
 	if c.locks.Len() > 0 {
 		c.releaseLocks(func(l lock) bool { return l.Ino == ino })
+	}
+	for _, l := range c.listCourtesyLocks(ino) {
+		c.courtesy.Delete(l)
 	}
 }
 

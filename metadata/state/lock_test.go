@@ -104,3 +104,98 @@ func TestPurgeReleasesLocks(t *testing.T) {
 		t.Errorf("locks %q remain on a purged inode", got)
 	}
 }
+
+// TestCourtesyLocks expires a session whose owner holds bytes 0-9 for writing and 20-29 for reading.
+func TestCourtesyLocks(t *testing.T) {
+	take := func(kind uint8, at int64) func(*machine, command.Header, posix.Ino) {
+		return func(m *machine, h command.Header, ino posix.Ino) {
+			if e := m.do(h, &command.Lock{Ino: ino, Owner: 1, Type: kind, Start: at, End: at}).Errno; e != 0 {
+				t.Errorf("a courtesy lock blocks byte %d: %v", at, e)
+			}
+			m.do(h, &command.Lock{Ino: ino, Owner: 1, End: posix.FileSizeMax})
+		}
+	}
+	for _, tt := range []struct {
+		name      string
+		meanwhile func(*machine, command.Header, posix.Ino)
+		kept      bool
+	}{
+		{"other range", take(command.WriteLock, 10), true},
+		{"shared range", take(command.ReadLock, 20), true},
+		{"reader", take(command.ReadLock, 9), false},
+		{"writer", take(command.WriteLock, 29), false},
+		{"too old", func(m *machine, h command.Header, _ posix.Ino) {
+			later := m.listCourtesyLocks(posix.RootIno + 1)[0].since + posix.Time(maxCourtesyAge) + 1
+			m.Apply(m.index, &command.Entry{Now: later, Cmd: &command.SessionEnd{Sessions: []uint64{h.Session}}})
+		}, false},
+		{"too many", func(m *machine, h command.Header, ino posix.Ino) {
+			for i := range int64(maxCourtesyLocks - 1) {
+				m.locks.Set(lock{h.Session, command.Lock{Ino: ino, Type: command.ReadLock, Start: 100 + i, End: 100 + i}})
+			}
+			m.do(command.Header{}, &command.SessionEnd{Sessions: []uint64{h.Session}})
+		}, false},
+	} {
+		m := newMachine()
+		open := func() command.Header {
+			return command.Header{Session: m.do(command.Header{}, &command.SessionOpen{}).Session}
+		}
+		old := open()
+		ino := m.do(old, &command.Create{At: root("f"), Exclusive: true}).Attr.Ino
+		m.do(old, &command.Lock{Ino: ino, Owner: 1, Type: command.WriteLock, End: 9})
+		m.do(old, &command.Lock{Ino: ino, Owner: 1, Type: command.ReadLock, Start: 20, End: 29})
+		m.do(old, &command.Lock{Ino: posix.RootIno, Type: command.ReadLock})
+		m.do(command.Header{}, &command.SessionEnd{Sessions: []uint64{old.Session}})
+		if len(m.listCourtesyLocks(posix.RootIno)) > 0 {
+			t.Error("the mount's marker outlives its session")
+		}
+		var b bytes.Buffer
+		_, writeErr := m.Freeze().WriteTo(&b)
+		restored, err := Read(&b)
+		if err != nil || writeErr != nil {
+			t.Fatal(writeErr, err)
+		}
+		m.State = restored
+		tt.meanwhile(m, open(), ino)
+		e := m.do(open(), &command.ReclaimLocks{Ino: ino, Owner: 1, Sessions: []uint64{old.Session}}).Errno
+		if got := formatLocks(m); tt.kept && (e != 0 || got != "1w0-9 1r20-29") || !tt.kept && (e != syscall.ENOLCK || got != "") {
+			t.Errorf("%s: reclaim = %v, locks %q; want kept = %t", tt.name, e, got, tt.kept)
+		}
+	}
+}
+
+// TestLocksWaitForFences checks that only the locks of a session with unfenced writes are held back.
+func TestLocksWaitForFences(t *testing.T) {
+	for _, how := range []string{"revoked", "expired", "closed", "reclaimed"} {
+		m := newMachine()
+		open := func() command.Header {
+			return command.Header{Session: m.do(command.Header{}, &command.SessionOpen{}).Session}
+		}
+		create := func(h command.Header, name string) posix.Ino {
+			return m.do(h, &command.Create{At: root(name), Exclusive: true, Write: name == "data"}).Attr.Ino
+		}
+		h := open()
+		data, l := create(h, "data"), command.Lock{Ino: create(h, "lock"), Type: command.WriteLock}
+		m.do(h, &l)
+		switch end := (&command.SessionEnd{Sessions: []uint64{h.Session}}); how {
+		case "revoked":
+			m.do(command.Header{}, &command.RevokeWrites{Ino: data, Session: h.Session})
+			l.Type = command.ReadLock
+		case "expired":
+			m.do(command.Header{}, end)
+			h = open()
+		case "closed":
+			m.do(h, end)
+			h = open()
+		case "reclaimed":
+			m.do(command.Header{}, end)
+			h, l.Type = open(), command.Unlock
+			m.do(h, &command.ReclaimLocks{Ino: l.Ino, Sessions: end.Sessions})
+		}
+		unrelated := m.do(open(), &command.Lock{Ino: data, Type: command.WriteLock}).Errno
+		before := m.do(h, &l).Errno
+		m.do(command.Header{}, &command.FinishFence{Ino: data, Generation: m.FileStatus(data).Attr.Generation, TokenOnly: true})
+		if after := m.do(h, &l).Errno; unrelated != 0 || before != ErrDelegated || after != 0 || m.FileStatus(data).Fence == nil {
+			t.Errorf("%s: unrelated lock = %v, before the token = %v, after it = %v", how, unrelated, before, after)
+		}
+	}
+}

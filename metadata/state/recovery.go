@@ -61,6 +61,7 @@ func (s *State) AdoptCluster(current *State, holders *Holders) {
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	s.courtesy.Clear() // the dump does not show who has held these locks since
 	s.version = max(s.version, live.version)
 	s.defaultLayout, s.nextTarget = live.defaultLayout, live.nextTarget
 	s.nextIno = max(s.nextIno, live.nextIno) + inoGap

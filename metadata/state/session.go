@@ -91,7 +91,7 @@ func (c *applier) endSessions(m *command.SessionEnd) command.Result {
 	if len(ended) > 0 {
 		c.releaseWriters(ended)
 		c.releaseDelegations(ended)
-		c.releaseLocks(func(l lock) bool { return ended[l.session] })
+		c.endLocks(ended, c.Session == 0)
 	}
 	return command.Result{}
 }

@@ -42,6 +42,7 @@ func (s *State) Freeze() *Snapshot {
 	t.fences = s.fences.Copy()
 	t.orphans = s.orphans.Copy()
 	t.locks = s.locks.Copy()
+	t.courtesy = s.courtesy.Copy()
 	t.delegations = s.delegations.Copy()
 	t.inoRanges = s.inoRanges.Copy()
 	t.losses = s.losses.Copy()

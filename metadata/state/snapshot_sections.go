@@ -36,6 +36,7 @@ var sections = []section{
 	treeSection[ManifestChunk]{func(t *tables) *btree.BTreeG[ManifestChunk] { return t.manifest }, codeManifestChunk},
 	treeSection[loss]{func(t *tables) *btree.BTreeG[loss] { return t.unlisted }, codeLoss},
 	treeSection[unsynced]{func(t *tables) *btree.BTreeG[unsynced] { return t.unsynced }, codeUnsynced},
+	treeSection[courtesyLock]{func(t *tables) *btree.BTreeG[courtesyLock] { return t.courtesy }, codeCourtesyLock},
 }
 
 // globalsSection holds the counters, the default layout and the cluster map.
@@ -197,8 +198,9 @@ func codeFence(c *codec.Coder, t *fence) {
 	codec.Uint(c, &t.ino)
 	codec.Int(c, &t.off)
 	codec.Int(c, &t.end)
-	c.Bits(&t.revoked, &t.recover)
 	t.verify.Code(c)
+	c.Bool(&t.recover)
+	codec.Slice(c, &t.writers, codec.Uint[uint64])
 }
 
 func codeDelegation(c *codec.Coder, x *Delegation) {
@@ -214,4 +216,9 @@ func codeInoRange(c *codec.Coder, x *inoRange) {
 func codeLock(c *codec.Coder, l *lock) {
 	codec.Uint(c, &l.session)
 	l.Lock.Code(c)
+}
+
+func codeCourtesyLock(c *codec.Coder, l *courtesyLock) {
+	codeLock(c, &l.lock)
+	codec.Int(c, &l.since)
 }

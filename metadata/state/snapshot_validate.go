@@ -42,6 +42,7 @@ func (t *tables) rebuildIndexes() error {
 		_, ok := t.sessions.Get(session{id: l.session})
 		return ok && t.inodes.get(l.Ino) != nil && l.Start >= 0 && l.Start <= l.End
 	})
+	validateTree(&err, t.courtesy, func(l courtesyLock) bool { return t.inodes.get(l.Ino) != nil && l.Start >= 0 && l.Start <= l.End })
 	validateTree(&err, t.delegations, func(x Delegation) bool {
 		_, ok := t.sessions.Get(session{id: x.Session})
 		return ok && t.inodes.get(x.Dir) != nil

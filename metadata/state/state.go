@@ -55,6 +55,7 @@ type tables struct {
 	fences      *btree.BTreeG[fence]
 	orphans     *btree.BTreeG[posix.Ino] // inodes with no links
 	locks       *btree.BTreeG[lock]
+	courtesy    *btree.BTreeG[courtesyLock]
 	delegations *btree.BTreeG[Delegation]
 	inoRanges   *btree.BTreeG[inoRange]
 	losses      *btree.BTreeG[loss]
@@ -93,6 +94,7 @@ func emptyTables() tables {
 		fences:      newTree(func(a, b fence) bool { return a.ino < b.ino }),
 		orphans:     newTree(inoLess),
 		locks:       newTree(lockLess),
+		courtesy:    newTree(courtesyLess),
 		delegations: newTree(func(a, b Delegation) bool { return a.Dir < b.Dir }),
 		inoRanges:   newTree(func(a, b inoRange) bool { return a.first < b.first }),
 		losses:      newTree(lossLess),
@@ -188,6 +190,8 @@ func (c *applier) dispatch(cmd command.Command) command.Result {
 		return c.markSynced(m)
 	case *command.Lock:
 		return c.setLock(m)
+	case *command.ReclaimLocks:
+		return c.reclaimLocks(m)
 	case *command.DropTargets:
 		return c.dropTargets(m)
 	case *command.RemoveNode:

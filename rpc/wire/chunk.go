@@ -113,6 +113,7 @@ type WriteChunkRequest struct {
 	ChunkAddr
 	RequestID chunkstore.RequestID
 	Token     uint64 // fencing token: the generation of the write delegation
+	UnderLock bool   // the client holds a file lock, so the head needs its node lease
 	Off       int64
 
 	OutOfOrder bool // the preceding bytes may not be stored yet; see [chunkstore.Written]
@@ -123,6 +124,7 @@ func (m *WriteChunkRequest) Code(c *codec.Coder) {
 	m.ChunkAddr.Code(c)
 	m.RequestID.Code(c)
 	codec.Uint(c, &m.Token)
+	c.Bool(&m.UnderLock)
 	codec.Int(c, &m.Off)
 	c.Bool(&m.OutOfOrder)
 }
@@ -132,6 +134,7 @@ type PunchChunkRequest struct {
 	ChunkAddr
 	RequestID chunkstore.RequestID
 	Token     uint64 // fencing token: the generation of the write delegation
+	UnderLock bool   // the client holds a file lock, so the head needs its node lease
 	Off, Len  int64
 }
 
@@ -140,6 +143,7 @@ func (m *PunchChunkRequest) Code(c *codec.Coder) {
 	m.ChunkAddr.Code(c)
 	m.RequestID.Code(c)
 	codec.Uint(c, &m.Token)
+	c.Bool(&m.UnderLock)
 	codec.Int(c, &m.Off)
 	codec.Int(c, &m.Len)
 }
@@ -154,6 +158,7 @@ type CopyChunkRequest struct {
 	ToOff     int64
 	RequestID chunkstore.RequestID // the copy also uses the next sequence number
 	Token     uint64               // fencing token: the generation of the write delegation
+	UnderLock bool                 // the client holds a file lock, so the head needs its node lease
 }
 
 // Code implements [codec.Message].
@@ -165,6 +170,7 @@ func (m *CopyChunkRequest) Code(c *codec.Coder) {
 	codec.Int(c, &m.ToOff)
 	m.RequestID.Code(c)
 	codec.Uint(c, &m.Token)
+	c.Bool(&m.UnderLock)
 }
 
 // SyncChunksRequest makes all writes that the target has acknowledged durable.

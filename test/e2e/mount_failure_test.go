@@ -111,6 +111,9 @@ func TestMountSessionExpires(t *testing.T) {
 	if !errors.Is(writeErr, syscall.ESTALE) || !errors.Is(readErr, syscall.ESTALE) {
 		t.Errorf("files of the expired session: %v, %v, want ESTALE", writeErr, readErr)
 	}
+	if err := ours.Close(); err != nil {
+		t.Fatal(err)
+	}
 	if got, err := os.ReadFile(ours.Name()); err != nil || string(got) != "theirs" {
 		t.Errorf("read after reopening = %q, %v", got, err)
 	}

@@ -166,7 +166,7 @@ end_idle:
 		lockOwner = c + 1
 	}
 	fi;
-	d_step { /* fileData.awaitRevocations */
+	d_step { /* leader.applyLock */
 		!revoked || !ON(LOCK_WAIT) ->
 		EACH(OPS) { calls[i].superseded = calls[i].superseded || calls[i].locked && !expired[c] }
 		calls[op].locked = true

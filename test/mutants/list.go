@@ -118,7 +118,7 @@ var mutants = []mutant{
 	},
 	{
 		"locks are not released when their session ends", "metadata/state/session.go",
-		"c.releaseLocks(func(l lock) bool { return ended[l.session] })", "",
+		"c.endLocks(ended, c.Session == 0)", "",
 		"./metadata/state", "TestLocks",
 	},
 	{

@@ -1,0 +1,235 @@
+package volume
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"syscall"
+	"time"
+
+	"go.uber.org/zap"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+)
+
+var errLockLost = fmt.Errorf("a file lock was lost when the session expired; unlock or close its file to continue: %w", syscall.ESTALE)
+
+// Caller identifies the process that makes a call. A caller that may rely on a lost lock gets ESTALE
+// from all mutations, and from reads of files that have changed since the lock was acquired, until the
+// lock is released. A call without a Caller relies on all locks.
+type Caller interface {
+	// ReliesOn reports whether the call may be protected by a lock. opener, which may be nil, has
+	// opened the file that the call uses.
+	ReliesOn(l LockOrigin, opener Caller) bool
+}
+
+// LockOrigin describes who took a lock.
+type LockOrigin struct {
+	Flock  bool
+	PID    uint32 // as in command.Lock
+	Opener Caller // of the locked file; may be nil
+}
+
+type callerKey struct{}
+
+// WithCaller attributes the calls under the returned context to c.
+func WithCaller(ctx context.Context, c Caller) context.Context {
+	return context.WithValue(ctx, callerKey{}, c)
+}
+
+func callerOf(ctx context.Context) Caller {
+	c, _ := ctx.Value(callerKey{}).(Caller)
+	return c
+}
+
+// maxParallelReclaims bounds the concurrent ReclaimLocks commands.
+const maxParallelReclaims = 64
+
+// startLockReclaim moves the locks of earlier sessions to s, which must not be in use yet.
+func (s *session) startLockReclaim() {
+	t, claims := &s.v.locks, map[*lockOwner]*command.ReclaimLocks{}
+	t.mu.Lock()
+	for ino, owners := range t.files {
+		for id, o := range owners {
+			if len(o.sessions) > 0 {
+				claims[o] = &command.ReclaimLocks{Ino: ino, Flock: id.flock, Owner: id.id, Sessions: slices.Clone(o.sessions)}
+				o.addSession(s)
+			}
+		}
+	}
+	t.mu.Unlock()
+	reclaimAll := func() {
+		defer close(s.reclaimed)
+		var g errgroup.Group
+		g.SetLimit(maxParallelReclaims)
+		for o, claim := range claims {
+			g.Go(func() error { s.reclaimLocks(o, claim); return nil })
+		}
+		_ = g.Wait()
+	}
+	if len(claims) == 0 || !s.v.spawn(reclaimAll) {
+		close(s.reclaimed)
+	}
+}
+
+func (s *session) reclaimLocks(o *lockOwner, claim *command.ReclaimLocks) {
+	_, err := s.mutateWithTimeout(s.ctx, forever, &posix.Cred{}, claim)
+	s.v.locks.mu.Lock()
+	defer s.v.locks.mu.Unlock()
+	switch {
+	case s.ended.Load() || s.ctx.Err() != nil: // the next session tries again
+	case err == nil:
+		o.sessions = []uint64{s.id}
+	case len(o.held) > 0:
+		o.sessions, o.lost = nil, true
+		s.v.locks.lost.Add(1)
+		s.v.log.Warn("file lock was lost while the session was expired; failing its holder's I/O until it is released",
+			zap.Uint64("ino", uint64(claim.Ino)), zap.Uint32("pid", o.pid))
+	default:
+		o.sessions = nil
+	}
+}
+
+func (s *session) hasReclaimed() bool {
+	select {
+	case <-s.reclaimed:
+		return true
+	default:
+		return false
+	}
+}
+
+// awaitReclaim waits until it is known which locks s holds, or s has ended.
+func (s *session) awaitReclaim(ctx context.Context) error {
+	if s.hasReclaimed() {
+		return nil
+	}
+	select {
+	case <-s.reclaimed:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-time.After(s.v.cfg.Timeout):
+		return &unavailableError{errors.New("lock reclaim timed out")}
+	}
+}
+
+// awaitSession returns a session that has reclaimed its locks. It fails only with ErrClosed.
+func (v *Volume) awaitSession() (*session, error) {
+	for !v.session.closing.Load() {
+		if s, err := v.ensureSession(v.ctx); err == nil {
+			<-s.reclaimed
+			return s, nil
+		}
+		_ = sleep(v.ctx, maxBackoff)
+	}
+	return nil, ErrClosed
+}
+
+// checkLocks returns errLockLost if the caller may rely on a lost lock. h is the file that the call
+// uses, or nil. After a nil error the caller may mutate in s only: if it loses a lock later, s has
+// expired and is fenced.
+func (s *session) checkLocks(ctx context.Context, h *Handle) error {
+	since, err := s.findLostLock(ctx, h)
+	if err == nil && since != noLock {
+		return errLockLost
+	}
+	return err
+}
+
+// findLostLock is like lockTable.findOldest for lost locks, but waits for reclaims and releases.
+func (s *session) findLostLock(ctx context.Context, h *Handle) (since uint64, err error) {
+	t := &s.v.locks
+	if err := s.awaitReclaim(ctx); err != nil || t.lost.Load() == 0 {
+		return noLock, err
+	}
+	since, closing := t.findOldest(ctx, h, true)
+	if len(closing) > 0 {
+		err = t.awaitReleases(ctx, closing, s.v.cfg.Timeout)
+		since, _ = t.findOldest(ctx, h, true)
+	}
+	return since, err
+}
+
+const noLock = math.MaxUint64
+
+// findOldest returns the version at which the oldest lock that the caller may rely on was acquired,
+// or noLock. closing are the owners of such locks that may be about to release them.
+func (t *lockTable) findOldest(ctx context.Context, h *Handle, lostOnly bool) (since uint64, closing []*lockOwner) {
+	type candidate struct {
+		owner           *lockOwner
+		origin          LockOrigin
+		since           uint64
+		viaH, releasing bool
+	}
+	var all []candidate
+	recent := time.Now().Add(-releaseDelay)
+	t.mu.Lock()
+	for _, owners := range t.files {
+		for id, o := range owners {
+			if len(o.held) > 0 && (o.lost || !lostOnly) {
+				origin := LockOrigin{id.flock, o.pid, o.handle.opener}
+				all = append(all, candidate{o, origin, o.since, o.handle == h, o.isUnlocking() || o.closedAt.After(recent)})
+			}
+		}
+	}
+	t.mu.Unlock()
+	var opener Caller
+	if h != nil {
+		opener = h.opener
+	}
+	since = noLock
+	caller, relies := callerOf(ctx), map[LockOrigin]bool{}
+	for _, c := range all {
+		if _, known := relies[c.origin]; !known { // ReliesOn may be slow
+			relies[c.origin] = caller == nil || caller.ReliesOn(c.origin, opener)
+		}
+		if !c.viaH && !relies[c.origin] {
+			continue
+		}
+		if since = min(since, c.since); c.releasing {
+			closing = append(closing, c.owner)
+		}
+	}
+	return since, closing
+}
+
+// validateRead returns errLockLost if a lock that the caller relies on may have been lost before a
+// completed read, and the file has changed since the lock was acquired. Other files, such as the
+// program and its input, stay readable.
+func (h *Handle) validateRead(ctx context.Context) error {
+	t, s := &h.v.locks, h.v.session.current.Load()
+	if t.owners.Load() == 0 {
+		return nil
+	}
+	if s.hasLease() && s.hasReclaimed() && t.lost.Load() == 0 {
+		return nil
+	}
+	if !s.hasLease() { // only lock holders need the leader
+		if since, _ := t.findOldest(ctx, h, false); since == noLock {
+			return nil
+		}
+	}
+	var since uint64
+	err := h.v.withSession(ctx, func(s *session) (err error) {
+		if err = s.ensureLease(ctx); err == nil {
+			since, err = s.findLostLock(ctx, h)
+		}
+		if s.ended.Load() {
+			return errSessionEnded
+		}
+		return err
+	})
+	if err != nil || since == noLock {
+		return err
+	}
+	a, err := h.stat(ctx)
+	if err == nil && a.Version > since {
+		return errLockLost
+	}
+	return err
+}

@@ -1,0 +1,182 @@
+package chaos
+
+import (
+	"errors"
+	"maps"
+	"os"
+	"slices"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/client/admin"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/test/simulate"
+)
+
+// lockClient is a simulated client whose calls end the test if they fail.
+type lockClient struct {
+	*client.FS
+	t *testing.T
+}
+
+func (c lockClient) must(err error) {
+	c.t.Helper()
+	if err != nil {
+		c.t.Fatal(err)
+	}
+}
+
+func (c lockClient) open(name string) libraryFile {
+	c.t.Helper()
+	f, err := c.OpenFile(name, os.O_RDWR|os.O_CREATE, 0o644)
+	c.must(err)
+	return libraryFile{f, lockOwners.Add(1)}
+}
+
+func (c lockClient) lock(name string) libraryFile {
+	c.t.Helper()
+	f := c.open(name)
+	c.must(f.setLock(true))
+	return f
+}
+
+func writeText(f file, text string) error {
+	_, err := f.WriteAt([]byte(text), 0)
+	return err
+}
+
+func readError(f file) error {
+	_, err := f.ReadAt(make([]byte, 1), 0)
+	return err
+}
+
+// Three clients are cut off for ten minutes. One keeps its lock, and two lose theirs.
+func TestLocksAcrossPause(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := simulate.Up(t, 1, 1, chunkBytes)
+		defer c.Down()
+		keeper, loser, reader := lockClient{c.ClientOn("paused"), t}, lockClient{c.ClientOn("paused"), t}, lockClient{c.ClientOn("paused"), t}
+		other := lockClient{c.Client(), t}
+		defer func() { _, _, _, _ = keeper.Close(), loser.Close(), reader.Close(), other.Close() }()
+		other.must(errors.Join(other.WriteFile("input", []byte("x"), 0o644), other.WriteFile("tmp", nil, 0o644), other.Sync()))
+		kept, lost, data := keeper.lock("kept"), loser.lock("lost"), loser.open("data")
+		keeper.must(errors.Join(writeText(kept, "before"), writeText(data, "before")))
+		view := reader.open("data")
+		reader.lock("read")
+
+		c.Net.Isolate("paused")
+		time.Sleep(time.Minute)
+		probe := command.Lock{Flock: true, Type: command.WriteLock, End: posix.FileSizeMax}
+		if l, _, err := volume.Unwrap(other.open("kept").File).FindLock(t.Context(), probe); err != nil || l.Type != command.Unlock {
+			t.Errorf("FindLock = %+v, %v, want no conflict with an expired session", l, err)
+		}
+		taken := other.lock("lost")
+		other.lock("read")
+		other.must(errors.Join(writeText(other.open("data"), "theirs"), taken.setLock(false)))
+		time.Sleep(9 * time.Minute)
+		c.Net.Heal()
+
+		if err := readError(view); !errors.Is(err, syscall.ESTALE) {
+			t.Errorf("first read under a lost lock = %v, want ESTALE", err)
+		}
+		if err := errors.Join(writeText(kept, "after"), readError(kept), kept.Sync(), keeper.Mkdir("dir", 0o755)); err != nil {
+			t.Errorf("I/O under an uncontended lock: %v", err)
+		}
+		if err := other.open("kept").setLock(true); !errors.Is(err, syscall.EAGAIN) {
+			t.Errorf("conflict with a reclaimed lock = %v, want EAGAIN", err)
+		}
+		for call, err := range map[string]error{
+			"write": writeText(data, "late"), "read": readError(data), "truncate": data.Truncate(0), "sync": data.Sync(),
+			"rename": loser.Rename("tmp", "data"), "O_TRUNC": loser.WriteFile("data", nil, 0o644), "relock": lost.setLock(true),
+		} {
+			if !errors.Is(err, syscall.ESTALE) {
+				t.Errorf("%s under a lost lock = %v, want ESTALE", call, err)
+			}
+		}
+		if got, err := other.ReadFile("data"); err != nil || string(got) != "theirs" {
+			t.Errorf("data holds %q, %v", got, err)
+		}
+		input, err := libraryHost{loser.FS}.open("input", os.O_RDONLY)
+		loser.must(err)
+		if err := readError(input); err != nil {
+			t.Errorf("read of an unchanged file: %v", err)
+		}
+		if err := errors.Join(lost.setLock(false), lost.setLock(true), readError(data), writeText(data, "again")); err != nil {
+			t.Errorf("I/O after the lost lock was released: %v", err)
+		}
+	})
+}
+
+// A node that is cut off from the leader does not learn that a lock holder's session has ended.
+// Another node is down, so the fence of a file with data on both cannot complete either.
+func TestLockPassesOverLaggingNode(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := simulate.Up(t, 5, 1, chunkBytes)
+		defer c.Down()
+		time.Sleep(30 * time.Second) // wait until all nodes are voters and have chains
+		first, second := lockClient{c.ClientOn("first"), t}, lockClient{c.Client(), t}
+		defer func() { c.Net.Heal(); _, _ = first.Close(), second.Close() }()
+		status, err := admin.New(second.FS).Status(t.Context())
+		second.must(err)
+		leader := slices.IndexFunc(c.Nodes, func(n *simulate.Node) bool { return n.Name == status.Leader })
+
+		data, lock := first.open("data"), second.open("lock")
+		first.lock("lock")
+		offsets := writeOnEachNode(first, data, c.Addrs())
+		delete(offsets, leader)
+		followers := slices.Sorted(maps.Keys(offsets))
+		lagging, dead := followers[0], followers[1]
+		c.Nodes[dead].Stop()
+		time.Sleep(maxStall)
+
+		for _, n := range c.Nodes {
+			if n != c.Nodes[lagging] {
+				c.Net.Cut(n.Name, c.Nodes[lagging].Name)
+				c.Net.Cut("first", n.Name)
+			}
+		}
+		calls := rpc.NewClient(rpc.ClientConfig{Transport: c.Net.Node("watcher")})
+		defer calls.Close()
+		end := &command.Entry{Cmd: &command.SessionEnd{Sessions: []uint64{volume.Unwrap(first.FS).SessionID()}}}
+		_, err = rpc.Call(t.Context(), calls, c.Addrs()[leader], wire.Mutate(command.KindSessionEnd), end)
+		second.must(err)
+
+		start := time.Now()
+		if second.lock("unrelated"); time.Since(start) > time.Second {
+			t.Errorf("an unrelated lock took %v", time.Since(start))
+		}
+		if second.must(lock.setLock(true)); time.Since(start) > maxStall {
+			t.Errorf("the lock took %v to pass on", time.Since(start))
+		}
+		if _, err := data.WriteAt([]byte("late"), offsets[lagging]); err == nil {
+			t.Error("the former holder wrote after the lock had passed on")
+		}
+	})
+}
+
+// writeOnEachNode writes a byte of f on every node that heads a chain, and returns the offsets by
+// index into addrs.
+func writeOnEachNode(c lockClient, f libraryFile, addrs []string) map[int]int64 {
+	v, offsets := volume.Unwrap(c.FS), map[int]int64{}
+	r, err := v.Lookup(c.t.Context(), &wire.LookupRequest{At: command.At{Dir: volume.Unwrap(f.File).Ino()}})
+	c.must(err)
+	for i := range int64(placement.Groups) {
+		chain, _ := v.Map().Locate(r.Layout, r.Attr.Ino, uint64(i))
+		offsets[slices.Index(addrs, v.Map().Addr(chain.Serving[0]))] = i * chunkBytes
+	}
+	for _, off := range offsets {
+		_, err := f.WriteAt([]byte("x"), off)
+		c.must(err)
+	}
+	return offsets
+}

@@ -1,0 +1,81 @@
+package e2e_test
+
+import (
+	"bufio"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/test/e2e"
+)
+
+// startShell returns a function that runs a command in one long-lived shell and returns its output,
+// or "ok" if it succeeds silently.
+func startShell(t *testing.T, dir string) func(command string) string {
+	cmd := exec.Command("sh")
+	cmd.Env = append(os.Environ(), "LC_ALL=C")
+	in, inErr := cmd.StdinPipe()
+	out, outErr := cmd.StdoutPipe()
+	if err := errors.Join(inErr, outErr, cmd.Start()); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _, _ = in.Close(), cmd.Wait() })
+	lines := bufio.NewReader(out)
+	run := func(command string) string {
+		_, err := io.WriteString(in, command+" && printf ok; printf '\\0'\n")
+		got, readErr := lines.ReadString(0)
+		if err != nil || readErr != nil {
+			t.Fatal(command, err, readErr)
+		}
+		return strings.TrimSuffix(got, "\x00")
+	}
+	run(fmt.Sprintf("exec 2>&1; cd %q", dir))
+	return run
+}
+
+// Three shells share a mount that is paused beyond its session timeout. Only the one whose lock
+// another mount has taken gets errors.
+func TestLostLockStopsItsHolder(t *testing.T) {
+	e2e.NeedMount(t)
+	if _, err := exec.LookPath("flock"); err != nil {
+		t.Skip("needs flock(1)")
+	}
+	c := e2e.Up(t, 1, "BENCHFS_CLUSTER_SESSION_TIMEOUT=5s")
+	local, remote := c.MountForeground(), c.MountForeground()
+	loser, keeper, bystander := startShell(t, local.Dir), startShell(t, local.Dir), startShell(t, local.Dir)
+	other := startShell(t, remote.Dir)
+	expect := func(shell func(string) string, command, want string) {
+		t.Helper()
+		if got := shell(command); !strings.HasSuffix(strings.TrimSpace(got), want) {
+			t.Errorf("%s: %q, want %q", command, got, want)
+		}
+	}
+	expect(loser, "echo old >data && echo late >tmp && exec 9>lost && flock 9", "ok")
+	expect(keeper, "exec 9>kept && flock 9", "ok")
+	lock, err := os.Open(filepath.Join(remote.Dir, "lost"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer lock.Close()
+	err = errors.Join(local.Process.Signal(syscall.SIGSTOP), unix.Flock(int(lock.Fd()), unix.LOCK_EX),
+		os.WriteFile(filepath.Join(remote.Dir, "data"), []byte("theirs"), 0o644), local.Process.Signal(syscall.SIGCONT))
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	for _, command := range []string{"mv tmp data", "cp tmp data", "cat data", "rm data", "touch new"} {
+		expect(loser, command, "Stale file handle")
+	}
+	expect(bystander, "echo x >unrelated && cat data", "theirsok")
+	expect(keeper, "echo x >&9 && echo x >protected", "ok")
+	expect(other, "! flock -n kept true", "ok")
+	expect(loser, "exec 9>&- && cat data && mv tmp data", "theirsok")
+}
