@@ -190,19 +190,36 @@ func runUnlink(o *round, r *rand.Rand) contentCheck {
 // lockTimeout exceeds the time for which an unreachable client keeps its locks.
 const lockTimeout = time.Minute
 
-// runLockedUpdates adds IDs to a list by read-modify-write under a lock. Two concurrent holders, a
-// stale read, or a late write of a former holder would each drop an acknowledged ID.
+// lockSuffix names the lock file of a round that does not lock its data file.
+const lockSuffix = "-lock"
+
+// runLockedUpdates adds IDs to a list by read-modify-write under a lock, which in half of the rounds
+// is on a separate file. Two concurrent holders, a stale read, or a late write of a former holder
+// would each drop an acknowledged ID.
 func runLockedUpdates(o *round, r *rand.Rand) contentCheck {
 	var acked []uint32
+	update := func(lock, data file, r *rand.Rand) bool {
+		defer func() { o.ok(lock.setLock(false)) }() // a failed attempt may have taken the lock
+		id := o.s.ids.Add(1)
+		if !o.ok(acquireLock(o, lock)) || !addToList(o, data, r, id) {
+			return false
+		}
+		o.locked(func() { acked = append(acked, id) })
+		return true
+	}
+	separate := r.IntN(2) == 0
 	for range writersPerRound {
-		o.startActor(r, os.O_RDWR, stepsPerWriter/2, func(f file, r *rand.Rand) bool {
-			defer func() { o.ok(f.setLock(false)) }() // a failed attempt may have taken the lock
-			id := o.s.ids.Add(1)
-			if !o.ok(acquireLock(o, f)) || !addToList(o, f, r, id) {
+		h := o.pickHost(r)
+		o.startActorOn(h, r, os.O_RDWR, stepsPerWriter/2, func(f file, r *rand.Rand) bool {
+			if !separate {
+				return update(f, f, r)
+			}
+			lock, err := h.open(o.name+lockSuffix, os.O_RDWR|os.O_CREATE)
+			if !o.ok(err) {
 				return false
 			}
-			o.locked(func() { acked = append(acked, id) })
-			return true
+			defer lock.Close()
+			return update(lock, f, r)
 		})
 	}
 	o.actors.Wait()

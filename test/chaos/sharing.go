@@ -223,7 +223,10 @@ func (o *round) create(h host, name string, data []byte) bool {
 // startActor calls step n times with the file open on a random host. It reopens the file
 // occasionally, and usually after a failed step.
 func (o *round) startActor(r *rand.Rand, flag, n int, step func(file, *rand.Rand) bool) {
-	h := o.pickHost(r)
+	o.startActorOn(o.pickHost(r), r, flag, n, step)
+}
+
+func (o *round) startActorOn(h host, r *rand.Rand, flag, n int, step func(file, *rand.Rand) bool) {
 	r = rand.New(rand.NewPCG(r.Uint64(), 0))
 	o.actors.Go(func() {
 		for n > 0 {

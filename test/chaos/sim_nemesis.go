@@ -50,6 +50,7 @@ var simFaults = []simFault{
 	{"node added, or drained and removed", (*simNemesis).changeMembership},
 	{"client isolated", (*simNemesis).isolateClient},
 	{"client isolated during a write", (*simNemesis).isolateWriter},
+	{"client paused under a lock", (*simNemesis).pauseLockHolder},
 	{"client partitioned from one node", (*simNemesis).partitionClient},
 	{"late messages", func(m *simNemesis) { m.c.DisorderNetwork(0.003, 0, 10*time.Second) }},
 	{"duplicated messages", func(m *simNemesis) { m.c.DisorderNetwork(0, 0.05, 10*time.Second) }},
@@ -185,6 +186,22 @@ func (m *simNemesis) isolateWriter() {
 	m.l.shared.trap.Store(&trap{[]string{"lock", "lock", "append", "rotate"}[m.r.IntN(4)], m.c.Net.Isolate})
 	defer m.l.shared.trap.Store(nil)
 	time.Sleep(sessionTimeout + 5*time.Second)
+}
+
+// pauseLockHolder lets a lock holder begin its write only after its client has a new session.
+func (m *simNemesis) pauseLockHolder() {
+	resumed := make(chan struct{})
+	m.l.shared.trap.Store(&trap{"lock", func(host string) {
+		defer close(resumed)
+		m.c.Net.Isolate(host)
+		time.Sleep(sessionTimeout + 5*time.Second)
+		m.c.Net.Heal()
+		time.Sleep(3 * time.Second)
+	}})
+	time.Sleep(5 * time.Second)
+	if m.l.shared.trap.Swap(nil) == nil {
+		<-resumed
+	}
 }
 
 // partitionClient holds back a client's requests to one node, or the responses. If that node is the
