@@ -11,14 +11,13 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/benchfs/benchfs/internal/vfs"
-	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // When a majority of voters is permanently lost, an operator can force a new quorum from one
 // member's state. The result is a new cluster whose ID is the old one plus a suffix, so returning
 // members cannot exchange Raft messages with it. They detect that their cluster was superseded,
-// discard their metadata and rejoin.
+// set their metadata aside and rejoin.
 
 // ErrRestart is wrapped by the error that stops the service when a recovery step must be completed
 // by the next [Open].
@@ -82,9 +81,7 @@ func (s *Service) completeForceQuorum() error {
 	if _, err := s.cfg.FS.Stat(marker); errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	m := &recoveryFSM{newFSM()}
-	m.onApplied, m.onLogGrowth = func([]byte, []command.Result) {}, func() {}
-	m.onBootstrap, m.onFail = func(bool) error { return nil }, func(error) {} // Snapshot returns any failure
+	m := &recoveryFSM{newOfflineFSM()} // Snapshot returns any failure
 	self := raft.Server{ID: raft.ServerID(s.cfg.Node.ID), Address: raft.ServerAddress(s.cfg.Node.Addr)}
 	conf := raft.Configuration{Servers: []raft.Server{self}}
 	if err := raft.RecoverCluster(s.raftConfig(), m, s.store, s.store, s.store.Snapshots(), nil, conf); err != nil {

@@ -26,6 +26,7 @@ type Transport interface {
 // therefore be elected within that duration of sending heartbeats that a quorum acknowledged.
 type leaderLease struct {
 	*overrideTransport
+	progress      *followerProgress
 	addr          raft.ServerAddress
 	duration      time.Duration
 	opened        time.Time
@@ -50,10 +51,9 @@ func newLeaderLease(cfg Config, cluster func() string) *leaderLease {
 			Stream: newStreamLayer(cfg.Streams, raft.ServerID(cfg.Node.ID), cluster), Logger: newRaftLogger(cfg.Log), MaxPool: 3, Timeout: 4 * cfg.Heartbeat,
 		})
 	}
-	if cfg.Zones != nil {
-		t = instrumentedTransport{t, cfg.Zones}
-	}
-	return &leaderLease{overrideTransport: &overrideTransport{Transport: t}, addr: raft.ServerAddress(cfg.Node.Addr), duration: cfg.Heartbeat * 3 / 10, opened: time.Now()}
+	progress := &followerProgress{}
+	t = observedTransport{t, cfg.Zones, progress}
+	return &leaderLease{overrideTransport: &overrideTransport{Transport: t}, progress: progress, addr: raft.ServerAddress(cfg.Node.Addr), duration: cfg.Heartbeat * 3 / 10, opened: time.Now()}
 }
 
 // LocalAddr returns the advertised address, which may differ from the listen address.

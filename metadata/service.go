@@ -44,7 +44,7 @@ type Config struct {
 	// metadata, to be restored from them, instead of failing.
 	HasPeers bool
 	// Superseded indicates that a quorum was forced without this node (see [Supersedes]). The
-	// contents of Dir are then treated as corrupt.
+	// contents of Dir are then set aside for [Service.ReportDiscarded].
 	Superseded bool
 
 	Streams   raft.StreamLayer // connections for Raft; closed with the service
@@ -161,7 +161,12 @@ func Open(_ context.Context, cfg Config) (_ *Service, err error) {
 		s.fsm.onCommand = cfg.OnApply
 	}
 	s.cache = newLookupCache(cfg)
-	err = s.openStore()
+	if cfg.Superseded {
+		err = s.setAsideSuperseded()
+	}
+	if err == nil {
+		err = s.openStore()
+	}
 	if errors.Is(err, ErrCorrupt) && cfg.HasPeers {
 		err = s.quarantineStore(err)
 	}
@@ -308,6 +313,11 @@ func (s *Service) Bootstrap(ctx context.Context) error {
 func (s *Service) Admit(cluster string, term uint64) error {
 	if s.raftStarted() {
 		return nil
+	}
+	if Supersedes(cluster, s.cfg.ClusterID) {
+		if err := s.requireReport(); err != nil {
+			return fmt.Errorf("join cluster: %w", err)
+		}
 	}
 	s.joinedClusterID.Store(cluster)
 	if err := s.store.InitTerm(term); err != nil {

@@ -2,7 +2,8 @@ package metadata
 
 import (
 	"errors"
-	"fmt"
+	"io/fs"
+	"path/filepath"
 
 	"github.com/hashicorp/raft"
 	"go.uber.org/zap"
@@ -19,18 +20,16 @@ var ErrCorrupt = raftstore.ErrCorrupt
 const logCacheEntries = 512
 
 func (s *Service) openStore() (err error) {
-	if s.cfg.Superseded {
-		return fmt.Errorf("%w: %s", ErrCorrupt, supersededReason)
-	}
-	s.store, err = raftstore.Open(raftstore.Config{
-		Dir: s.cfg.Dir, FS: s.cfg.FS, Log: s.log,
-		SegmentBytes: s.cfg.segmentBytes, BootID: s.cfg.bootID, OnFail: s.fail,
-	})
+	s.store, err = raftstore.Open(s.storeConfig(s.cfg.Dir))
 	if err != nil {
 		return err
 	}
 	s.hadState, err = raft.HasExistingState(s.store, s.store, s.store.Snapshots())
 	return err
+}
+
+func (s *Service) storeConfig(dir string) raftstore.Config {
+	return raftstore.Config{Dir: dir, FS: s.cfg.FS, Log: s.log, SegmentBytes: s.cfg.segmentBytes, BootID: s.cfg.bootID, OnFail: s.fail}
 }
 
 func (s *Service) closeStore() error {
@@ -46,17 +45,24 @@ func (s *Service) quarantineStore(cause error) error {
 	err := s.closeStore()
 	s.store = nil
 	if err == nil {
-		err = vfs.RemoveAll(s.cfg.FS, s.quarantineDir())
-	}
-	if err == nil {
-		err = s.cfg.FS.Rename(s.cfg.Dir, s.quarantineDir())
+		err = s.moveToQuarantine(s.cfg.Dir)
 	}
 	if err != nil {
 		return errors.Join(cause, err)
 	}
 	s.log.Error("unusable metadata quarantined; restoring from the other members", zap.String("dir", s.quarantineDir()), zap.Error(cause))
-	s.cfg.Superseded = false
 	return s.openStore()
+}
+
+// moveToQuarantine durably replaces the quarantined metadata with dir, if that exists.
+func (s *Service) moveToQuarantine(dir string) error {
+	if err := vfs.RemoveAll(s.cfg.FS, s.quarantineDir()); err != nil {
+		return err
+	}
+	if err := s.cfg.FS.Rename(dir, s.quarantineDir()); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return s.cfg.FS.SyncDir(filepath.Dir(dir))
 }
 
 // quarantineDir returns the directory that holds quarantined metadata. It is removed by the next

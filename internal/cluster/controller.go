@@ -55,6 +55,7 @@ func NewController(cfg ControllerConfig) *Controller {
 // Register installs the cluster RPCs that the leader serves.
 func (c *Controller) Register(s *rpc.Server) {
 	rpc.Handle(s, wire.Join, c.handleJoin)
+	rpc.Handle(s, wire.RecordLoss, c.handleRecordLoss)
 	rpc.Handle(s, wire.Heartbeat, c.handleHeartbeat, rpc.Inline)
 	rpc.Handle(s, wire.Synced, c.handleSynced)
 	rpc.Handle(s, wire.Administer, c.administer)
@@ -116,6 +117,13 @@ func (c *Controller) handleJoin(ctx context.Context, r *wire.JoinRequest) (*wire
 		return nil, err
 	}
 	return &wire.JoinReply{ClusterID: c.cfg.Meta.ClusterID(), Epoch: c.cfg.Meta.Map().Epoch, Term: c.cfg.Meta.Term()}, nil
+}
+
+func (c *Controller) handleRecordLoss(ctx context.Context, r *command.RecordLoss) (*wire.JoinReply, error) {
+	if err := c.cfg.Meta.Submit(ctx, r); err != nil {
+		return nil, err
+	}
+	return &wire.JoinReply{Epoch: c.cfg.Meta.Map().Epoch}, nil
 }
 
 // admitNode starts replicating the metadata to a joining node, provided that it is reachable. The

@@ -16,6 +16,7 @@ import (
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/failpoint"
 	"github.com/benchfs/benchfs/metadata"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -97,9 +98,9 @@ func (m *Member) tryJoin(ctx context.Context) error {
 		return err
 	}
 	// The map that resulted from the join holds the IDs of this node's targets.
-	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
+	wait, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
-	joined, err := m.cfg.Meta.WaitMap(ctx, reply.Epoch-1)
+	joined, err := m.cfg.Meta.WaitMap(wait, reply.Epoch-1)
 	if err != nil {
 		return err
 	}
@@ -107,7 +108,19 @@ func (m *Member) tryJoin(ctx context.Context) error {
 	if node, _ := joined.Node(self.ID); node.Boot != self.Boot {
 		return errors.New("the cluster map does not list this boot of the node")
 	}
-	return nil
+	// Only the join has settled in which chains this node's replicas are authoritative.
+	return m.cfg.Meta.ReportDiscarded(func(cmd *command.RecordLoss) error { return m.recordLoss(ctx, leader, cmd) })
+}
+
+// recordLoss commits cmd and waits until the local replica, which reads consult, has applied it.
+func (m *Member) recordLoss(ctx context.Context, leader string, cmd *command.RecordLoss) error {
+	call, cancel := context.WithTimeout(ctx, time.Minute) // the command may scan all inodes
+	defer cancel()
+	reply, err := rpc.Call(call, m.cfg.RPC, leader, wire.RecordLoss, cmd)
+	if err != nil {
+		return err
+	}
+	return m.catchUp(ctx, reply)
 }
 
 func (m *Member) sendJoin(ctx context.Context, leader string, caughtUp bool) (*wire.JoinReply, error) {

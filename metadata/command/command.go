@@ -421,6 +421,7 @@ const (
 	KindReleaseInoRange  Kind = 29
 	KindClearLoss        Kind = 33
 	KindAcceptLoss       Kind = 34
+	KindRecordLoss       Kind = 38
 	KindMarkDurable      Kind = 40
 )
 
@@ -452,6 +453,7 @@ var kinds = [...]kindInfo{
 	KindSetTargets:       {"settargets", func() Command { return new(SetTargets) }, false},
 	KindSynced:           {"synced", func() Command { return new(Synced) }, false},
 	KindRepair:           {"repair", func() Command { return new(Repair) }, false},
+	KindRecordLoss:       {"recordloss", func() Command { return new(RecordLoss) }, false},
 	KindClearLoss:        {"clearloss", func() Command { return new(ClearLoss) }, false},
 	KindAcceptLoss:       {"acceptloss", func() Command { return new(AcceptLoss) }, false},
 	KindMarkDurable:      {"markdurable", func() Command { return new(MarkDurable) }, false},

@@ -6,6 +6,26 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
+// RecordLoss records the loss of data for which Node has the authoritative replica: all of it in
+// Groups, and that of the files Inos in any group. It advances the cluster map's epoch.
+type RecordLoss struct {
+	Node   placement.NodeID
+	Groups placement.PoolGroups
+	Inos   []posix.Ino
+}
+
+// Kind implements [Command].
+func (*RecordLoss) Kind() Kind { return KindRecordLoss }
+
+// Code implements [codec.Message].
+func (m *RecordLoss) Code(c *codec.Coder) {
+	c.String((*string)(&m.Node))
+	for p := range m.Groups {
+		m.Groups[p].Code(c)
+	}
+	codec.Slice(c, &m.Inos, codec.Uint)
+}
+
 // ClearLoss records that the byte range [Off, End) of a file has been durably overwritten. It fails
 // with EAGAIN if the range's chain has changed after Epoch.
 type ClearLoss struct {

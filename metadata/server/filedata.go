@@ -63,6 +63,11 @@ func (d *fileData) fenceTargets(ctx context.Context, f *state.FileStatus) (*comm
 	m, span := d.meta.Map(), *f.Fence
 	ctx, cancel := d.untilMapChange(ctx, m, func(now *placement.Map) bool { return !now.Available(span) || now.ChangedSince(span, m.Epoch) })
 	defer cancel()
+	if !f.Recover && m.Available(span) {
+		if err := d.meta.AwaitReplication(ctx, m, m.Members(span)); err != nil {
+			return nil, err
+		}
+	}
 	found, err := d.fenceHeads(ctx, m, f)
 	if err != nil {
 		return nil, err

@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"maps"
 	"slices"
 	"time"
 
@@ -47,6 +48,9 @@ func (c *garbageCollector) collectDeleted(ctx context.Context) error {
 		return err
 	}
 	byTarget, waiting := planRemoval(m, garbage)
+	if err := c.cfg.Meta.AwaitReplication(ctx, m, slices.Collect(maps.Keys(byTarget))); err != nil {
+		return err
+	}
 	var g errgroup.Group
 	for t, inos := range byTarget {
 		g.Go(func() error {

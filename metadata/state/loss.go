@@ -123,24 +123,34 @@ func (c *applier) recordLostGroups(lost placement.PoolGroups) {
 	}
 	var found []loss
 	c.inodes.scan(func(n *inode) bool {
-		if !n.Mode.IsRegular() || !n.layout().Valid() {
-			return true
-		}
-		l := loss{ino: n.Ino, end: n.dataSpan().End, groups: lost[n.pool()]}
-		for _, h := range c.fileStatus(n).Holders {
-			l.end = max(l.end, h.Limit)
-		}
-		if _, affected := l.findFirst(n); affected {
+		if l, affected := c.findGroupLoss(n, &lost); affected {
 			found = append(found, l)
 		}
 		return true
 	})
 	for _, l := range found {
-		n := c.inodes.edit(l.ino)
-		c.addLoss(n, l)
-		c.markHasData(n, l.end)
-		c.updateWriting(n)
+		c.recordGroupLoss(l)
 	}
+}
+
+// findGroupLoss returns the record for everything that n may have stored in the lost groups.
+func (t *tables) findGroupLoss(n *inode, lost *placement.PoolGroups) (l loss, affected bool) {
+	if !n.Mode.IsRegular() || !n.layout().Valid() {
+		return l, false
+	}
+	l = loss{ino: n.Ino, end: n.dataSpan().End, groups: lost[n.pool()]}
+	for _, h := range t.fileStatus(n).Holders {
+		l.end = max(l.end, h.Limit)
+	}
+	_, affected = l.findFirst(n)
+	return l, affected
+}
+
+func (c *applier) recordGroupLoss(l loss) {
+	n := c.inodes.edit(l.ino)
+	c.addLoss(n, l)
+	c.markHasData(n, l.end)
+	c.updateWriting(n)
 }
 
 // fenceLossPastEOF starts a truncation if n has lost ranges past a size that is final. They cannot

@@ -207,6 +207,8 @@ func (c *applier) dispatch(cmd command.Command) command.Result {
 	case *command.ReleaseInoRange:
 		c.inoRanges.Delete(inoRange{first: m.First})
 		return command.Result{}
+	case *command.RecordLoss:
+		return c.recordLoss(m)
 	case *command.ClearLoss:
 		return c.clearLoss(m)
 	case *command.AcceptLoss:

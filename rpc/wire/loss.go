@@ -12,6 +12,8 @@ import (
 var (
 	FindLoss  = Method[FindLossRequest, FindLossReply]{ID: 0x0420, Name: "cluster.find_loss", Idempotent: true}
 	ClearLoss = Method[command.ClearLoss, Empty]{ID: 0x0421, Name: "cluster.clear_loss", Idempotent: true}
+	// RecordLoss is sent by a node that has joined but serves no chunks yet.
+	RecordLoss = Method[command.RecordLoss, JoinReply]{ID: 0x0428, Name: "cluster.record_loss", Idempotent: true}
 )
 
 // PushChunk copies a replica to another target, regardless of chains, during a metadata restore.

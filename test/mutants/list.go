@@ -182,6 +182,16 @@ var mutants = []mutant{
 		"./test/chaos", "TestStalledWriteLeavesNoGap",
 	},
 	{
+		"chunks are discarded before their node has logged the command", "metadata/progress.go",
+		"p.matched[id] >= index", "p.matched[id] >= index*0",
+		"./test/chaos", "TestForcedQuorumKeepsSurvivorsData",
+	},
+	{
+		"a node that returns after a forced quorum reports no loss", "metadata/superseded.go",
+		"if err := report(cmd); err != nil", "if err := error(nil); cmd == nil",
+		"./test/chaos", "TestForcedQuorumRecordsDiscardedData",
+	},
+	{
 		"a truncation is not flushed", "metadata/server/filedata.go",
 		"range m.Members(span)", "range m.Members(span)[:0]",
 		"./test/chaos", "TestTruncateIsDurable",

@@ -32,6 +32,8 @@ type Cluster struct {
 	http       *loopback.Network
 	nodeSeq    int
 	clientSeq  atomic.Int32
+
+	raftStopped atomic.Value // string; see StopRaftTo
 }
 
 // Up starts a cluster of n nodes. The caller must stop it with [Cluster.Down].
@@ -100,6 +102,10 @@ func (c *Cluster) DisorderNetwork(stall, duplicate float64, maxLate time.Duratio
 	n.Stall, n.Duplicate, n.MaxLate = stall, duplicate, maxLate
 	c.Net.Configure(n)
 }
+
+// StopRaftTo fails all Raft messages to the node at addr, so that its metadata lags while it still
+// serves RPCs. An empty addr ends the fault.
+func (c *Cluster) StopRaftTo(addr string) { c.raftStopped.Store(addr) }
 
 // Down shuts down all nodes gracefully.
 func (c *Cluster) Down() {

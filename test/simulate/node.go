@@ -13,10 +13,12 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/vfs"
 	"github.com/benchfs/benchfs/internal/vfs/faultfs"
 	"github.com/benchfs/benchfs/internal/vfs/memfs"
 	"github.com/benchfs/benchfs/node"
 	"github.com/benchfs/benchfs/transport"
+	"github.com/benchfs/benchfs/transport/loopback"
 )
 
 // Node is a simulated host. Its disk persists across restarts of the daemon.
@@ -42,7 +44,7 @@ func (m *Node) Start() {
 	ctx, stop := context.WithCancel(context.Background())
 	m.faults, m.diskFailed = faultfs.New(m.disk), false
 	n, err := node.Open(ctx, m.cfg, node.Host{
-		FS: m.faults, Transport: m.c.Net.Node(m.Name), Log: newLogger(m.c.t).Named(m.Name),
+		FS: m.faults, Transport: nodeTransport{m.c.Net.Node(m.Name), m.c}, Log: newLogger(m.c.t).Named(m.Name),
 		BootID: fmt.Sprint("boot", m.boots),
 		Now:    func() time.Time { return time.Now().Add(time.Duration(m.Skew.Load())) },
 		Listen: func(ctx context.Context, addr string) (net.Listener, error) {
@@ -59,6 +61,35 @@ func (m *Node) Start() {
 	}
 	m.stop, m.done = stop, make(chan error, 1)
 	go func() { m.done <- n.Run(ctx) }()
+}
+
+// nodeTransport implements [Cluster.StopRaftTo]. Between nodes, only Raft uses byte streams.
+type nodeTransport struct {
+	*loopback.Transport
+	c *Cluster
+}
+
+// DialStream implements [transport.StreamTransport].
+func (t nodeTransport) DialStream(ctx context.Context, addr string) (net.Conn, error) {
+	conn, err := t.Transport.DialStream(ctx, addr)
+	if err != nil {
+		return nil, err
+	}
+	return raftStream{conn, t.c, addr}, nil
+}
+
+type raftStream struct {
+	net.Conn
+	c    *Cluster
+	addr string
+}
+
+// Write implements [net.Conn].
+func (s raftStream) Write(p []byte) (int, error) {
+	if s.c.raftStopped.Load() == s.addr {
+		return 0, net.ErrClosed
+	}
+	return s.Conn.Write(p)
 }
 
 // streamListener exposes the byte streams of a transport listener and owns that listener.
@@ -110,6 +141,11 @@ func (m *Node) Wipe() {
 	m.CutPower(0)
 	m.disk = memfs.New()
 	m.cfg.Network.Peers = m.c.Addrs()
+}
+
+// LoseMetadata deletes the metadata of a stopped node, but keeps its identity and chunks.
+func (m *Node) LoseMetadata() error {
+	return vfs.RemoveAll(m.disk, filepath.Join(m.cfg.Node.DataDir, "metadata"))
 }
 
 // FailDisk injects f into the disk. f must not add latency, because virtual time does not advance

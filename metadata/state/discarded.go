@@ -1,0 +1,84 @@
+package state
+
+import (
+	"slices"
+
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+)
+
+// maxLossFiles limits the inodes in one RecordLoss command.
+const maxLossFiles = 10_000
+
+// FindDiscarded returns the commands that record which data of s a node may have discarded under old,
+// its last state before a quorum was forced without it.
+func (s *State) FindDiscarded(old *State, node placement.NodeID) (cmds []*command.RecordLoss) {
+	now := s.Freeze()
+	moved, kept := findServedGroups(now.cluster, node), findServedGroups(old.cluster, node)
+	for p := range moved {
+		for i := range moved[p] {
+			moved[p][i] &^= kept[p][i]
+		}
+	}
+	if moved != (placement.PoolGroups{}) {
+		cmds = append(cmds, &command.RecordLoss{Node: node, Groups: moved})
+	}
+	var inos []posix.Ino
+	now.inodes.scan(func(n *inode) bool {
+		if n.Mode.IsRegular() && old.mayHaveDiscarded(n) {
+			inos = append(inos, n.Ino)
+		}
+		return true
+	})
+	for batch := range slices.Chunk(inos, maxLossFiles) {
+		cmds = append(cmds, &command.RecordLoss{Node: node, Inos: batch})
+	}
+	return cmds
+}
+
+// mayHaveDiscarded reports whether t, a superseded state, may have deleted or truncated the file n
+// without the knowledge of n's state.
+func (t *tables) mayHaveDiscarded(n *inode) bool {
+	old := t.inodes.get(n.Ino)
+	if old == nil {
+		return n.Ino < t.nextIno
+	}
+	// A generation from after the forced quorum hides which truncations had been kept.
+	lagging := n.Generation > 2*t.version && n.Generation-2*t.version < versionGap
+	return old.Nlink == 0 || old.Generation != 0 && old.Generation != n.Generation && !lagging
+}
+
+// findServedGroups returns the groups in which a target of node has an authoritative replica.
+func findServedGroups(m *placement.Map, node placement.NodeID) (served placement.PoolGroups) {
+	for _, t := range m.Targets {
+		if t.Node != node {
+			continue
+		}
+		for p, pool := range m.Pools {
+			for g := range pool {
+				if slices.Contains(pool[g].Serving, t.ID) {
+					served[p].Add(g)
+				}
+			}
+		}
+	}
+	return served
+}
+
+func (c *applier) recordLoss(m *command.RecordLoss) command.Result {
+	served, lost := findServedGroups(c.cluster, m.Node), m.Groups
+	for p := range lost {
+		lost[p] = lost[p].Intersect(served[p])
+	}
+	c.recordLostGroups(lost)
+	for _, ino := range m.Inos {
+		if n := c.inodes.get(ino); n != nil {
+			if l, affected := c.findGroupLoss(n, &served); affected {
+				c.recordGroupLoss(l)
+			}
+		}
+	}
+	c.publishMap(new(*c.cluster)) // the node waits for this epoch before it serves reads
+	return command.Result{}
+}

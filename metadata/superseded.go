@@ -1,0 +1,105 @@
+package metadata
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"path/filepath"
+
+	"github.com/hashicorp/raft"
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/internal/vfs"
+	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/metadata/raftstore"
+	"github.com/benchfs/benchfs/metadata/state"
+)
+
+// A node that a forced quorum has excluded may have deleted or truncated chunks on behalf of commands
+// that the new cluster does not have. It keeps its old metadata until it has reported those files.
+
+// supersededDir exists while that report is due. It is empty if the old metadata is lost.
+func (s *Service) supersededDir() string { return s.cfg.Dir + ".superseded" }
+
+// setAsideSuperseded moves the metadata of a superseded cluster out of Dir.
+func (s *Service) setAsideSuperseded() error {
+	s.log.Warn(supersededReason+"; restoring the metadata from the other members", zap.String("old", s.supersededDir()))
+	switch _, err := s.cfg.FS.Stat(s.supersededDir()); {
+	case err == nil: // no chunk has been served since, so the earlier metadata is the relevant one
+		return s.moveToQuarantine(s.cfg.Dir)
+	case !errors.Is(err, fs.ErrNotExist):
+		return err
+	}
+	if err := s.cfg.FS.Rename(s.cfg.Dir, s.supersededDir()); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return s.cfg.FS.SyncDir(filepath.Dir(s.cfg.Dir))
+}
+
+// ReportDiscarded passes to report the data that this node may have discarded in a history that a
+// forced quorum has superseded. It does nothing if there is none, or once a call has succeeded. The
+// local replica must be up to date.
+func (s *Service) ReportDiscarded(report func(*command.RecordLoss) error) error {
+	if _, err := s.cfg.FS.Stat(s.supersededDir()); errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	old, err := s.readSuperseded()
+	if errors.Is(err, ErrCorrupt) {
+		s.log.Error("the metadata from before the forced quorum is unusable; recording all data that only this node stores as possibly lost", zap.Error(err))
+		old = newFSM().current.Load().State // in which this node serves nothing
+	} else if err != nil {
+		return err
+	}
+	for _, cmd := range s.fsm.current.Load().FindDiscarded(old, s.cfg.Node.ID) {
+		if err := report(cmd); err != nil {
+			return err
+		}
+	}
+	return s.moveToQuarantine(s.supersededDir())
+}
+
+// readSuperseded returns the state that results from the whole superseded log, committed or not.
+func (s *Service) readSuperseded() (_ *state.State, err error) {
+	store, err := raftstore.Open(s.storeConfig(s.supersededDir()))
+	if err != nil {
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, store.Close()) }()
+	m, next := newOfflineFSM(), uint64(1)
+	snapshots, err := store.Snapshots().List()
+	if err != nil {
+		return nil, err
+	}
+	if len(snapshots) > 0 {
+		_, r, err := store.Snapshots().Open(snapshots[0].ID)
+		if err != nil {
+			return nil, err
+		}
+		if err := errors.Join(m.Restore(r), r.Close()); err != nil {
+			return nil, fmt.Errorf("%w: %w", ErrCorrupt, err)
+		}
+		next = snapshots[0].Index + 1
+	}
+	last, err := store.LastIndex()
+	for ; err == nil && next <= last; next++ {
+		var entry raft.Log
+		if err = store.GetLog(next, &entry); err == nil {
+			m.Apply(&entry)
+		}
+	}
+	if m.err != nil || m.current.Load().Cluster == "" {
+		return nil, errors.Join(fmt.Errorf("%w or missing log", ErrCorrupt), m.err)
+	}
+	return m.current.Load().State, err
+}
+
+// newOfflineFSM returns an fsm that replays a log outside Raft. Failures are left in its err field.
+func newOfflineFSM() *fsm {
+	m := newFSM()
+	m.onApplied, m.onLogGrowth = func([]byte, []command.Result) {}, func() {}
+	m.onBootstrap, m.onFail = func(bool) error { return nil }, func(error) {}
+	return m
+}
+
+// requireReport makes [Service.ReportDiscarded] run even if the old metadata is missing.
+func (s *Service) requireReport() error { return vfs.MkdirAllSync(s.cfg.FS, s.supersededDir(), 0o700) }
