@@ -13,8 +13,13 @@ import (
 
 // appendData serves a write to a file with O_APPEND. The kernel sends its cached size as the offset
 // and derives the new file offset from it; the response cannot correct that.
-func (f *FS) appendData(ctx context.Context, in *fuse.WriteIn, data []byte) (int, error) {
+func (f *FS) appendData(ctx context.Context, in *fuse.WriteIn, data []byte) (_ int, err error) {
 	ino, assumed := posix.Ino(in.NodeId), int64(in.Offset)
+	finish, err := f.orderAppend(in)
+	if err != nil {
+		return 0, err
+	}
+	defer func() { finish(err != nil) }()
 	// FUSE does not forward RWF_NOAPPEND, but only it explains an offset below the kernel's size.
 	// Refuse it as older kernels do, rather than overwrite data on the strength of an inference.
 	if assumed < f.inode(ino).minSize && in.Flags&syscall.O_DIRECT == 0 {
@@ -22,18 +27,22 @@ func (f *FS) appendData(ctx context.Context, in *fuse.WriteIn, data []byte) (int
 	}
 	off, n, err := f.handle(in.Fh).AppendAndAnnounce(ctx, int(in.Flags), data)
 	if err == nil && n > 0 && off != assumed {
-		f.growKernelSize(ino, off+int64(n), data[n-1])
+		if off < assumed {
+			f.startResync(ino, in.Pid)
+		}
+		f.growKernelSize(ino, off+int64(n))
 		f.warnOnce(ino, "append landed at another offset than the kernel assumed; the file offset is wrong, and very large appends may interleave")
 	}
 	return n, err
 }
 
-// growKernelSize raises the kernel's cached size by storing the file's last byte, the only means
-// that FUSE offers. It skips files in the page cache, where that would expose a stale last page.
-func (f *FS) growKernelSize(ino posix.Ino, size int64, last byte) {
+// growKernelSize raises the kernel's cached size of an open file, so that its next append gets the
+// right offset. It skips files in the page cache, whose eviction can block.
+func (f *FS) growKernelSize(ino posix.Ino, size int64) {
 	if n := f.inode(ino); n.opens > 0 && !n.usesPageCache {
-		f.server.InodeNotifyStoreCache(uint64(ino), size-1, []byte{last})
-		f.server.InodeNotify(uint64(ino), size-1, 1)
+		ctx, cancel := context.WithTimeout(context.Background(), pollInterval) // a reader may just have appeared
+		defer cancel()
+		_ = f.growCachedSize(ctx, ino, growth{size: size, store: &pendingStore{size: size}})
 	}
 }
 

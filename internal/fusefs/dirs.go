@@ -84,7 +84,7 @@ func (f *FS) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirE
 	return f.readEntries(cancel, in, func(e fuse.DirEntry, a *posix.Attr, l volume.Lease) bool {
 		entry := out.AddDirLookupEntry(e)
 		if entry != nil && a != nil {
-			f.fillEntry(entry, in.NodeId, e.Name, a, l)
+			f.fillEntry(entry, &in.InHeader, e.Name, a, l)
 		}
 		return entry != nil
 	})

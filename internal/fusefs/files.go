@@ -33,7 +33,8 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 		return f.toStatus("create", in.NodeId, err)
 	}
 	a := h.OpenAttr()
-	f.fillEntry(&out.EntryOut, in.NodeId, name, &a, volume.Lease{})
+	_ = f.prepareAttr(ctx, in.Pid, &a, false) // the file may exist; if the caller is dying, it is closed
+	f.fillEntry(&out.EntryOut, &in.InHeader, name, &a, volume.Lease{})
 	if created := h.CreateAttr(); created.Ino != 0 {
 		finish(&created)
 		out.SetAttrTimeout(pathWalkTimeout) // the kernel checks the mode before open returns
@@ -54,7 +55,7 @@ func (f *FS) Tmpfile(cancel <-chan struct{}, in *fuse.CreateIn, out *fuse.Create
 		return f.toStatus("tmpfile", in.NodeId, err)
 	}
 	a := h.OpenAttr()
-	f.fillEntry(&out.EntryOut, in.NodeId, "", &a, volume.Lease{})
+	f.fillEntry(&out.EntryOut, &in.InHeader, "", &a, volume.Lease{})
 	f.registerHandle(h, int(in.Flags), &out.OpenOut)
 	return fuse.OK
 }
@@ -74,7 +75,7 @@ func (f *FS) tryAsyncCreate(in *fuse.CreateIn, name string, out *fuse.CreateOut)
 	}
 	f.dirCache.invalidateEntry(dir, name)
 	a := h.OpenAttr()
-	f.fillEntry(&out.EntryOut, in.NodeId, name, &a, volume.Lease{})
+	f.fillEntry(&out.EntryOut, &in.InHeader, name, &a, volume.Lease{})
 	out.SetAttrTimeout(pathWalkTimeout)
 	f.registerHandle(h, int(in.Flags), &out.OpenOut)
 	return true
@@ -123,7 +124,7 @@ func (f *FS) registerHandle(h *volume.Handle, flags int, out *fuse.OpenOut) {
 	out.Fh = f.lastHandle
 	n := f.inodes[a.Ino]
 	if n.opens++; flags&os.O_TRUNC != 0 {
-		n.minSize = 0
+		n.minSize, n.pages.size = 0, 0
 		n.truncOpens++
 	}
 	f.inodes[a.Ino] = n
@@ -144,6 +145,10 @@ func (f *FS) registerHandle(h *volume.Handle, flags int, out *fuse.OpenOut) {
 		status = zones.Miss
 	}
 	f.dataStats.Record(status, a.Size)
+	if !n.usesPageCache {
+		sec, nsec := splitTime(a.Mtime)
+		n.pages.contents = contentStamp{uint64(a.Size), sec, nsec}
+	}
 	n.dataVersion, n.usesPageCache = a.Version, true
 	f.inodes[a.Ino] = n
 }
@@ -159,13 +164,14 @@ func (f *FS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.Rea
 	ctx, done := f.requestContext(cancel, in.Pid)
 	defer done()
 	paged := in.ReadFlags&fuse.READ_LOCKOWNER == 0
-	if paged {
-		f.editInode(posix.Ino(in.NodeId), func(n *kernelInode) { n.usesPageCache = true })
-	}
 	data := bufpool.Get(min(int(in.Size), len(buf))) // direct I/O into huge pages is faster than into buf
-	n, err := f.handle(in.Fh).ReadAt(ctx, data.B, int64(in.Offset))
+	var n int
+	var err error
 	if paged {
+		n, err = f.readPages(ctx, in, data.B)
 		f.recordPageRead(in, data.B[:n])
+	} else {
+		n, err = f.handle(in.Fh).ReadAt(ctx, data.B, int64(in.Offset))
 	}
 	// The page cache, whose reads carry no lock owner, treats a short read as EOF. Return the error
 	// instead; it then retries page by page.
@@ -211,6 +217,9 @@ func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint3
 		return 0, f.toStatus("write", in.NodeId, err)
 	}
 	n, err := f.writeData(ctx, in, data)
+	if err != nil && !writeback {
+		f.editInode(posix.Ino(in.NodeId), func(n *kernelInode) { n.failedWriter = in.Pid })
+	}
 	if appends && errors.Is(err, context.Canceled) {
 		err = errAppendInterrupted
 	}
@@ -225,11 +234,11 @@ func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint3
 
 // writeData performs a writeback, an append or a positioned write.
 func (f *FS) writeData(ctx context.Context, in *fuse.WriteIn, data []byte) (n int, err error) {
-	ino, off := posix.Ino(in.NodeId), int64(in.Offset)
+	off := int64(in.Offset)
 	if in.WriteFlags&fuse.WRITE_CACHE != 0 {
 		return f.writeBack(ctx, in, data)
 	}
-	f.twins.drop(ino, off, int64(len(data)))
+	f.beginWrite(in)
 	if in.Flags&syscall.O_APPEND != 0 {
 		n, err = f.appendData(ctx, in, data)
 	} else {
@@ -237,6 +246,16 @@ func (f *FS) writeData(ctx context.Context, in *fuse.WriteIn, data []byte) (n in
 	}
 	if err == nil && in.Flags&syscall.O_DIRECT == 0 { // direct I/O may complete out of order
 		f.raiseMinSize(f.handle(in.Fh), off+int64(n))
+	}
+	if n == 0 {
+		return 0, err
+	}
+	prepare := func(end int64) error { return f.prepareExtension(ctx, in.NodeId, in.Pid, end) }
+	if in.WriteFlags&fuse.WRITE_LOCKOWNER == 0 {
+		prepare = func(end int64) error { return f.prepareCachedWrite(ctx, in, end) }
+	}
+	if canceled := prepare(off + int64(n)); canceled != nil {
+		return 0, canceled
 	}
 	return n, err
 }
@@ -296,9 +315,18 @@ func (f *FS) Release(_ <-chan struct{}, in *fuse.ReleaseIn) {
 	_ = f.toStatus("close", in.NodeId, h.Close()) // RELEASE cannot return an error
 }
 
+// errRollbackRefused answers the truncation to its cached size with which the kernel follows a failed
+// asynchronous write. That would discard whatever other clients have appended since.
+var errRollbackRefused = fmt.Errorf("%w: not truncating the file after a failed asynchronous write", syscall.EIO)
+
 // truncate sets a file's size, through its handle if the request has one.
 func (f *FS) truncate(ctx context.Context, in *fuse.SetAttrIn, cred *posix.Cred) error {
 	f.cfg.Volume.EndAppend(posix.Ino(in.NodeId)) // the kernel holds the inode lock
+	rollback := false
+	f.editInode(posix.Ino(in.NodeId), func(n *kernelInode) { rollback, n.failedWriter = n.failedWriter == in.Pid, 0 })
+	if rollback && isInAsyncIO(in.Pid) {
+		return errRollbackRefused
+	}
 	if in.Valid&fuse.FATTR_FH != 0 {
 		if h := f.handle(in.Fh); h != nil {
 			if err := f.killPrivileges(ctx, &in.InHeader, in.Fh, in.Valid&fuse.FATTR_KILL_SUIDGID != 0); err != nil {

@@ -10,17 +10,18 @@
 //	internal/replication  Target.Mutate applies it on every replica
 //	chunkstore/extent     Store.WriteAt writes the sectors and the journal record
 //
-// Request handlers are in files.go, append.go, writeback.go and ranges.go (file I/O),
-// namespace.go and stale.go (names and attributes), cred.go (permissions),
-// dirs.go and locks.go. leases.go and dentries.go keep the kernel's caches coherent, dircache.go
-// saves RPCs during creates, and interrupts.go handles signals. Mounting is in mount.go and
-// fusermount.go.
+// Request handlers are in files.go, append.go, appendorder.go, writeback.go and ranges.go (file
+// I/O), namespace.go and stale.go (names and attributes), cred.go (permissions),
+// dirs.go and locks.go. leases.go and dentries.go keep the kernel's metadata coherent, and
+// pagecache.go, shrink.go and kernelsize.go its pages and file sizes. dircache.go saves RPCs during
+// creates, and interrupts.go handles signals. Mounting is in mount.go and fusermount.go.
 package fusefs
 
 import (
 	"context"
 	"errors"
 	"io"
+	"os"
 	"sync"
 	"syscall"
 	"time"
@@ -74,6 +75,8 @@ type FS struct {
 	fuse.RawFileSystem   // returns ENOSYS for unimplemented operations
 	cfg                  Config
 	server               *fuse.Server
+	device               *os.File             // a duplicate of the server's /dev/fuse descriptor
+	dev                  uint64               // st_dev of the mount
 	noDirAtime           bool                 // mounted with nodiratime
 	syncCreates          bool                 // mounted with sync or dirsync, which disables async creates
 	metaStats, dataStats *zones.CacheCounters // cache statistics; data is counted at open
@@ -112,6 +115,9 @@ type kernelInode struct {
 	opens         int   // open files
 	truncOpens    int   // those with O_TRUNC
 	minSize       int64 // lower bound of the size that the kernel has cached, in bytes
+	pages         pageState
+	appends       *appendQueue // nil until the first append
+	failedWriter  uint32       // thread whose write failed since the last truncation
 }
 
 func (f *FS) inode(ino posix.Ino) kernelInode {
@@ -211,7 +217,8 @@ func splitTime(t posix.Time) (sec uint64, nsec uint32) {
 
 // fillEntry fills in a dentry response and increments the inode's lookup count. The kernel may
 // cache it for the lease or the configured timeout, whichever is longer.
-func (f *FS) fillEntry(out *fuse.EntryOut, dir uint64, name string, a *posix.Attr, l volume.Lease) {
+func (f *FS) fillEntry(out *fuse.EntryOut, h *fuse.InHeader, name string, a *posix.Attr, l volume.Lease) {
+	dir := h.NodeId
 	f.mu.Lock()
 	n := f.inodes[a.Ino]
 	n.lookups++ // must precede the lease check; see invalidate
@@ -225,7 +232,15 @@ func (f *FS) fillEntry(out *fuse.EntryOut, dir uint64, name string, a *posix.Att
 	out.NodeId = uint64(a.Ino)
 	out.SetEntryTimeout(f.dentries.track(posix.Ino(dir), name, &l, f.cfg.EntryTimeout))
 	out.SetAttrTimeout(max(l.AttrTTL(), f.cfg.attrTimeout(a)))
-	f.fillAttr(&out.Attr, a)
+	f.fillEntryAttr(out, h.Pid, a)
+}
+
+// fillEntryAttr fills in the attributes of a dentry response. If they resize a cached file, it may
+// leave that to the next getattr.
+func (f *FS) fillEntryAttr(out *fuse.EntryOut, tid uint32, a *posix.Attr) {
+	if f.fillAttr(&out.Attr, a); !f.admitAttr(&out.Attr, tid) {
+		f.cancelAttrs(a.Ino)
+	}
 }
 
 // pathWalkTimeout keeps a directory's attributes valid from its lookup to the permission check in

@@ -40,6 +40,7 @@ func (f *FS) OnUnmount() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	clear(f.inodes) // the kernel sends no FORGET on unmount
+	_ = f.device.Close()
 }
 
 // invalidate handles a lease recall. It returns once the kernel no longer caches the attributes of

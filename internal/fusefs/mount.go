@@ -68,28 +68,40 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 	if err != nil {
 		return nil, err
 	}
-	f.interrupts.device = fd
-	s, err := fuse.NewServer(f, fmt.Sprint("/dev/fd/", fd), opts) // go-fuse adopts the existing mount
+	s, err := f.newServer(fd, dir, opts)
 	if err != nil {
 		_ = Unmount(dir, true) // best effort
 		return nil, err
 	}
-	if err := raiseReadahead(dir); err != nil {
+	if err := raiseReadahead(f.dev); err != nil {
 		f.cfg.Log.Debug("cannot raise kernel readahead; sequential reads will be slower", zap.Error(err))
 	}
 	go s.Serve()
 	return &Mount{s, dir}, nil
 }
 
+// newServer returns a server for the mount on dir, whose /dev/fuse descriptor is fd.
+func (f *FS) newServer(fd int, dir string, opts *fuse.MountOptions) (*fuse.Server, error) {
+	root, err := statCached(unix.AT_FDCWD, dir)
+	if err != nil {
+		return nil, err
+	}
+	dup, err := unix.FcntlInt(uintptr(fd), unix.F_DUPFD_CLOEXEC, 0)
+	if err != nil {
+		return nil, os.NewSyscallError("dup", err)
+	}
+	f.dev, f.device, f.interrupts.device = unix.Mkdev(root.Dev_major, root.Dev_minor), os.NewFile(uintptr(dup), "/dev/fuse"), fd
+	s, err := fuse.NewServer(f, fmt.Sprint("/dev/fd/", fd), opts) // go-fuse adopts the existing mount
+	if err != nil {
+		_ = f.device.Close()
+	}
+	return s, err
+}
+
 // raiseReadahead sets the mount's readahead to 4 MiB, which doubles sequential read throughput over
 // the default of 128 KiB. It requires root.
-func raiseReadahead(dir string) error {
-	var root unix.Statx_t
-	// DONT_SYNC avoids a FUSE request, which would not be served yet.
-	if err := unix.Statx(unix.AT_FDCWD, dir, unix.AT_STATX_DONT_SYNC, 0, &root); err != nil {
-		return os.NewSyscallError("statx", err)
-	}
-	name := fmt.Sprintf("/sys/class/bdi/%d:%d/read_ahead_kb", root.Dev_major, root.Dev_minor)
+func raiseReadahead(dev uint64) error {
+	name := fmt.Sprintf("/sys/class/bdi/%d:%d/read_ahead_kb", unix.Major(dev), unix.Minor(dev))
 	return os.WriteFile(name, []byte("4096"), 0)
 }
 

@@ -26,7 +26,7 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 	ctx, done := f.callerContext(cancel, h, interruptGrace)
 	defer done()
 	if byHandle {
-		return f.lookupHandle(ctx, h.NodeId, name, out)
+		return f.lookupHandle(ctx, h, name, out)
 	}
 	lease := f.cfg.Volume.BeginLease()
 	r, err := f.cfg.Volume.Lookup(ctx, &wire.LookupRequest{
@@ -47,7 +47,7 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 	if r.Attr.Mode.IsRegular() && f.retries.isRetrying(h) && f.lookupAndPin(ctx, h, name, out) {
 		return fuse.OK
 	}
-	f.fillEntry(out, h.NodeId, name, &r.Attr, lease)
+	f.fillEntry(out, h, name, &r.Attr, lease)
 	return fuse.OK
 }
 
@@ -104,6 +104,13 @@ func (f *FS) prefetchNames(ctx context.Context, dir posix.Ino) {
 
 // GetAttr implements fuse.RawFileSystem.
 func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) fuse.Status {
+	if status := f.fetchAttr(cancel, in, out); !status.Ok() {
+		return status
+	}
+	return f.toStatus("getattr", in.NodeId, f.revalidatePages(cancel, in, out))
+}
+
+func (f *FS) fetchAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) fuse.Status {
 	if a, ok := f.cfg.Volume.DelegatedAttr(posix.Ino(in.NodeId)); ok {
 		f.metaStats.Record(zones.Hit, 1)
 		out.SetTimeout(f.cfg.attrTimeout(&a))
@@ -192,12 +199,15 @@ func (f *FS) mutate(cancel <-chan struct{}, h *fuse.InHeader, name string, c com
 	if (errors.Is(err, syscall.EPERM) || errors.Is(err, syscall.EACCES)) && f.approveEntries(ctx, h, cred, c) {
 		res, err = f.cfg.Volume.Mutate(ctx, cred, c)
 	}
+	if err == nil && c.Kind() == command.KindLink {
+		err = f.prepareAttr(ctx, h.Pid, &res.Attr, false)
+	}
 	if err != nil {
 		finish(nil)
 		return f.toStatus(c.Kind().String(), h.NodeId, err)
 	}
 	if finish(&res.Attr); out != nil {
-		f.fillEntry(out, h.NodeId, name, &res.Attr, volume.Lease{})
+		f.fillEntry(out, h, name, &res.Attr, volume.Lease{})
 	}
 	return fuse.OK
 }
@@ -278,6 +288,9 @@ var setAttrBits = [...]struct{ fuse, command uint32 }{
 func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) fuse.Status {
 	ctx, done := f.callerContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
+	if in.Pid != 0 && in.Pid == f.inode(posix.Ino(in.NodeId)).pages.resyncPID {
+		return f.toStatus("setattr", in.NodeId, f.answerResync(ctx, in, out))
+	}
 	c := &command.SetAttr{
 		At: at(in.NodeId, ""), NoFollow: true,
 		Mode: posix.Mode(in.Mode).Perm(), UID: in.Uid, GID: in.Gid,
@@ -317,6 +330,14 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 	if empty && errors.Is(err, syscall.EPERM) && f.cfg.Volume.Privileged(posix.Ino(in.NodeId)) {
 		c.Mask = command.SetKillPriv // the kernel also sends an empty setattr before writing to a setuid file
 		res, err = f.cfg.Volume.Mutate(ctx, cred, c)
+	}
+	truncating := in.Valid&fuse.FATTR_SIZE != 0
+	if truncating && res.Attr.Size != int64(in.Size) {
+		// Another client has resized the file since. Leave that change to the next getattr.
+		res.Attr.Size, res.Attr.Writing = int64(in.Size), true
+	}
+	if err == nil {
+		err = f.prepareAttr(ctx, in.Pid, &res.Attr, truncating)
 	}
 	if err != nil {
 		return f.toStatus("setattr", in.NodeId, err)

@@ -4,6 +4,7 @@ import (
 	"math"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
+	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/posix"
 )
@@ -13,7 +14,11 @@ func (f *FS) Fallocate(cancel <-chan struct{}, in *fuse.FallocateIn) fuse.Status
 	ctx, done := f.requestContext(cancel, in.Pid)
 	defer done()
 	defer f.twins.drop(posix.Ino(in.NodeId), int64(in.Offset), int64(in.Length))
-	return f.toStatus("fallocate", in.NodeId, f.handle(in.Fh).Allocate(ctx, in.Mode, int64(in.Offset), int64(in.Length)))
+	err := f.handle(in.Fh).Allocate(ctx, in.Mode, int64(in.Offset), int64(in.Length))
+	if err == nil && in.Mode&unix.FALLOC_FL_KEEP_SIZE == 0 {
+		err = f.prepareExtension(ctx, in.NodeId, in.Pid, int64(in.Offset+in.Length))
+	}
+	return f.toStatus("fallocate", in.NodeId, err)
 }
 
 // Lseek implements fuse.RawFileSystem. The kernel forwards only SEEK_DATA and SEEK_HOLE.
@@ -32,7 +37,9 @@ func (f *FS) CopyFileRange(cancel <-chan struct{}, in *fuse.CopyFileRangeIn) (ui
 	n := int64(min(in.Len, math.MaxUint32))
 	copied, err := f.handle(in.FhIn).CopyTo(ctx, f.handle(in.FhOut), int64(in.OffIn), int64(in.OffOut), n)
 	if copied > 0 {
-		return uint32(copied), fuse.OK
+		if err = f.prepareExtension(ctx, in.NodeIdOut, in.Pid, int64(in.OffOut)+copied); err == nil {
+			return uint32(copied), fuse.OK
+		}
 	}
 	return 0, f.toStatus("copyfilerange", in.NodeId, err)
 }

@@ -15,7 +15,8 @@ import (
 
 // lookupHandle resolves "." or "..". The kernel asks for them only to decode a file handle whose
 // inode it has evicted. Inode numbers are never reused, so handles need no generation.
-func (f *FS) lookupHandle(ctx context.Context, ino uint64, name string, out *fuse.EntryOut) fuse.Status {
+func (f *FS) lookupHandle(ctx context.Context, h *fuse.InHeader, name string, out *fuse.EntryOut) fuse.Status {
+	ino := h.NodeId
 	if name == "." {
 		name = "" // the inode need not be a directory
 	}
@@ -32,7 +33,7 @@ func (f *FS) lookupHandle(ctx context.Context, ino uint64, name string, out *fus
 	f.inodes[r.Attr.Ino] = n
 	f.mu.Unlock()
 	out.NodeId = uint64(r.Attr.Ino)
-	f.fillAttr(&out.Attr, &r.Attr)
+	f.fillEntryAttr(out, h.Pid, &r.Attr)
 	return fuse.OK
 }
 
@@ -83,6 +84,6 @@ func (f *FS) lookupAndPin(ctx context.Context, h *fuse.InHeader, name string, ou
 	}
 	time.AfterFunc(retryWindow, func() { _ = file.Close() })
 	a := file.OpenAttr()
-	f.fillEntry(out, h.NodeId, name, &a, volume.Lease{})
+	f.fillEntry(out, h, name, &a, volume.Lease{})
 	return true
 }

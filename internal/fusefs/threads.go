@@ -3,6 +3,7 @@ package fusefs
 import (
 	"fmt"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -32,18 +33,94 @@ func isDying(tid uint32) (bool, error) {
 	return exiting || pending&^handled&^nonFatalSignals != 0, nil
 }
 
-// waitsForOFDLock reports whether a thread with a pending lock request is in fcntl(F_OFD_SETLKW),
-// which FUSE does not distinguish from F_SETLKW. It returns false if it may not inspect the thread.
-func waitsForOFDLock(tid uint32) bool {
-	for delay := time.Millisecond; delay < 2*time.Second; delay *= 2 {
-		call, err := os.ReadFile(fmt.Sprintf("/proc/%d/syscall", tid))
-		if err != nil {
-			return false
+// readSyscall returns the number and arguments of the system call in which a thread waits for a
+// response, or nil if it may not inspect the thread.
+func readSyscall(tid uint32) []string {
+	for delay := 50 * time.Microsecond; delay < 2*time.Second; delay *= 2 {
+		call := readProc(tid, "syscall")
+		if call == "" {
+			break
 		}
-		if args := strings.Fields(string(call)); len(args) > 2 { // number, descriptor, command, ...
-			return args[2] == fmt.Sprintf("%#x", unix.F_OFD_SETLKW)
+		if args := strings.Fields(call); len(args) > 2 {
+			return args
 		}
 		time.Sleep(delay) // the thread has not gone to sleep yet
 	}
-	return false
+	return nil
+}
+
+// waitsForOFDLock reports whether a thread with a pending lock request is known to be in
+// fcntl(F_OFD_SETLKW), which FUSE does not distinguish from F_SETLKW.
+func waitsForOFDLock(tid uint32) bool {
+	call := readSyscall(tid) // number, descriptor, command, ...
+	return call != nil && call[2] == fmt.Sprintf("%#x", unix.F_OFD_SETLKW)
+}
+
+// isInRead reports whether a thread with a pending getattr is known to be in a read, which FUSE
+// does not distinguish from a seek.
+func isInRead(tid uint32) bool {
+	call := readSyscall(tid)
+	if call == nil {
+		return false
+	}
+	number, _ := strconv.Atoi(call[0])
+	return slices.Contains([]int{unix.SYS_READ, unix.SYS_PREAD64, unix.SYS_READV, unix.SYS_PREADV, unix.SYS_PREADV2}, number)
+}
+
+// isInAsyncIO reports whether a thread with a pending request is known to be submitting AIO or
+// working for io_uring.
+func isInAsyncIO(tid uint32) bool {
+	if strings.HasPrefix(readProc(tid, "comm"), "iou-") {
+		return true
+	}
+	call := readSyscall(tid)
+	return call != nil && (call[0] == strconv.Itoa(unix.SYS_IO_SUBMIT) || call[0] == strconv.Itoa(unix.SYS_IO_URING_ENTER))
+}
+
+// stallTimeout bounds the wait for a runnable thread to get through a few kernel instructions.
+const stallTimeout = 2 * time.Second
+
+// schedState is what the scheduler knows about a thread.
+type schedState struct {
+	runnable  bool
+	waitsIn   string // the kernel function in which it sleeps, or "0"
+	userTicks string // CPU time in user mode
+}
+
+// readSchedState returns the zero value if the thread is not visible in /proc.
+func readSchedState(tid uint32) (s schedState) {
+	stat := readProc(tid, "stat")
+	fields := strings.Fields(stat[strings.LastIndexByte(stat, ')')+1:]) // from the third on
+	if len(fields) < 12 || fields[0] == "Z" {
+		return schedState{}
+	}
+	if s = (schedState{runnable: fields[0] == "R", userTicks: fields[11]}); !s.runnable {
+		// wchan is 0 if the thread is on a run queue, or if the mount may not trace it.
+		s.waitsIn = readProc(tid, "wchan")
+		s.runnable = s.waitsIn == "0" && fields[0] == "D" && readProc(tid, "syscall") != ""
+	}
+	return s
+}
+
+func (s schedState) waitsForPage() bool {
+	return strings.Contains(s.waitsIn, "folio") || strings.Contains(s.waitsIn, "page")
+}
+
+func (s schedState) mayAwaitResponse() bool {
+	return s.waitsIn == "0" || strings.Contains(s.waitsIn, "request") || strings.Contains(s.waitsIn, "fuse_chan")
+}
+
+// awaitThread waits until a thread sleeps on anything but a page or has run in user mode, or until
+// returned reports that it has made another request. It reports false if it could not tell.
+func awaitThread(tid uint32, returned func() bool) bool {
+	first := readSchedState(tid)
+	start := time.Now()
+	for state, delay := first, 50*time.Microsecond; (state.runnable || state.waitsForPage()) && state.userTicks == first.userTicks && !returned(); delay = min(2*delay, 5*time.Millisecond) {
+		if time.Since(start) > stallTimeout {
+			return false
+		}
+		time.Sleep(delay)
+		state = readSchedState(tid)
+	}
+	return tid != 0 // 0 stands for any thread in another PID namespace
 }

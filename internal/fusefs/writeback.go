@@ -6,7 +6,6 @@ import (
 	"maps"
 	"os"
 	"sync"
-	"syscall"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
@@ -118,6 +117,13 @@ func (t *twinTable) find(ino posix.Ino, off, n int64) map[int64][]byte {
 	return found
 }
 
+// isWritable reports whether a file may be mapped writable.
+func (t *twinTable) isWritable(ino posix.Ino) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.files[ino] != nil
+}
+
 // hasPages reports whether a file has any twins.
 func (t *twinTable) hasPages(ino posix.Ino) bool {
 	t.mu.Lock()
@@ -133,10 +139,6 @@ func (f *FS) recordPageRead(in *fuse.ReadIn, data []byte) {
 	ino, off := posix.Ino(in.NodeId), int64(in.Offset)
 	if len(data) < int(in.Size) {
 		f.lowerMinSize(ino, off+int64(len(data)))
-		// The kernel pads the pages with zeros, and exposes them if its cached size is larger.
-		if a := f.inode(ino).attr; a.Writing && f.handle(in.Fh).Flags()&syscall.O_ACCMODE == os.O_RDONLY {
-			f.warnOnce(ino, "cached file is being written; reads that race with a size change may see zeros unless mounted with cache=direct")
-		}
 	}
 	if !f.twins.replace(ino, off, int64(in.Size), data, maxTwinBytes) {
 		f.warnOnce(ino, "too many cached pages to track; mmap writeback may overwrite other clients' changes to the same pages")
@@ -158,6 +160,9 @@ func (f *FS) revalidateMapping(ctx context.Context, h *volume.Handle) {
 // writeBack writes the modified bytes of mapped pages.
 func (f *FS) writeBack(ctx context.Context, in *fuse.WriteIn, data []byte) (int, error) {
 	ino, off, n := posix.Ino(in.NodeId), int64(in.Offset), int64(len(data))
+	if at := f.takeClip(ino, off, n) - off; at > 0 && at < n && at%pageSize != 0 {
+		clear(pageAt(data, at-at%pageSize)[at%pageSize:]) // stored past the end of the file
+	}
 	twins := f.twins.find(ino, off, n)
 	f.twins.drop(ino, off, n)
 	if len(twins) == 0 {

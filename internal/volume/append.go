@@ -80,9 +80,9 @@ func (v *Volume) EndAppend(ino posix.Ino) {
 	}
 }
 
-// OnAppend sets the function that receives the new size and last byte of a file when another mount
-// has appended to it. It must be called before [Volume.EnableLeases].
-func (v *Volume) OnAppend(fn func(ino posix.Ino, size int64, last byte)) { v.leases.onAppend = fn }
+// OnAppend sets the function that receives the new size of a file when another mount has appended
+// to it. It must be called before [Volume.EnableLeases].
+func (v *Volume) OnAppend(fn func(ino posix.Ino, size int64)) { v.leases.onAppend = fn }
 
 // announceTimeout bounds an announcement, on which only other mounts' file offsets depend.
 const announceTimeout = 5 * time.Second
@@ -94,7 +94,7 @@ func (h *Handle) AppendAndAnnounce(ctx context.Context, flag int, p []byte) (off
 	if b := h.binding.Load(); err == nil && n > 0 && b.w.mayHavePeers.Swap(false) {
 		ctx, cancel := context.WithTimeout(ctx, announceTimeout)
 		defer cancel()
-		req := &wire.AnnounceSizeRequest{Session: b.s.id, Ino: h.attr.Ino, Size: off + int64(n), LastByte: p[n-1]}
+		req := &wire.AnnounceSizeRequest{Session: b.s.id, Ino: h.attr.Ino, Size: off + int64(n)}
 		if r, err := CallLeader(ctx, h.v, wire.AnnounceSize, req); err == nil && r.HasPeers {
 			b.w.mayHavePeers.Store(true)
 		}

@@ -20,7 +20,7 @@ type leases struct {
 	recalls   atomic.Uint64           // number of recalls received
 
 	invalidate atomic.Pointer[func(posix.Ino, string)] // set by EnableLeases
-	onAppend   func(posix.Ino, int64, byte)            // set by OnAppend; published by invalidate
+	onAppend   func(posix.Ino, int64)                  // set by OnAppend; published by invalidate
 }
 
 // EnableLeases starts accepting leases on the results of [Volume.Lookup] and [Volume.ReadDir].
@@ -94,7 +94,7 @@ func (s *session) serveRecall(c *wire.Recall) (err error) {
 		}
 	case c.Size != 0:
 		if invalidate != nil && s.v.leases.onAppend != nil {
-			s.v.leases.onAppend(c.Ino, c.Size, c.LastByte)
+			s.v.leases.onAppend(c.Ino, c.Size)
 		}
 	case c.Delegation:
 		s.creates.returnDelegation(c.Ino)

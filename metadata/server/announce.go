@@ -27,7 +27,7 @@ func (l *leader) announceSize(ctx context.Context, r *wire.AnnounceSizeRequest) 
 	var sent []*recall
 	for _, session := range sessions {
 		if now := time.Now(); session != r.Session && l.leases.isPolling(session, now) {
-			sent = append(sent, l.leases.recallGrant(session, wire.Recall{Ino: r.Ino, Size: r.Size, LastByte: r.LastByte}, now))
+			sent = append(sent, l.leases.recallGrant(session, wire.Recall{Ino: r.Ino, Size: r.Size}, now))
 		}
 	}
 	for _, c := range sent {

@@ -31,8 +31,7 @@ type Recall struct {
 	Grant      uint64
 	ReportOnly bool
 	// Size, if nonzero, forwards an [AnnounceSizeRequest] instead of recalling anything.
-	Size     int64
-	LastByte byte
+	Size int64
 }
 
 // DelegationTTL is how long a session's delegations stay valid, measured from the time it sent its
@@ -47,7 +46,6 @@ func (m *Recall) Code(c *codec.Coder) {
 	c.Bits(&m.Delegation, &m.ReportOnly)
 	codec.Uint(c, &m.Grant)
 	codec.Int(c, &m.Size)
-	codec.Uint(c, &m.LastByte)
 }
 
 // RecallsRequest polls for recalls with IDs greater than After.
@@ -76,10 +74,9 @@ func (m *RecalledRequest) Code(c *codec.Coder) {
 
 // AnnounceSizeRequest describes the end of a file after an append by Session.
 type AnnounceSizeRequest struct {
-	Session  uint64
-	Ino      posix.Ino
-	Size     int64 // bytes
-	LastByte byte  // a mount can raise the kernel's cached size only by supplying data
+	Session uint64
+	Ino     posix.Ino
+	Size    int64 // bytes
 }
 
 // Code implements [codec.Message].
@@ -87,7 +84,6 @@ func (m *AnnounceSizeRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Session)
 	codec.Uint(c, &m.Ino)
 	codec.Int(c, &m.Size)
-	codec.Uint(c, &m.LastByte)
 }
 
 // AnnounceSizeReply reports whether the announcement had any recipient.

@@ -58,11 +58,6 @@ func Run(t testing.TB, s Spec) {
 
 	n.awaitVoters()
 	l.shared.pace = sharingPace
-	// Read-only descriptors may use the page cache, which has a known race with size changes; see
-	// docs/reliability.md. CHAOS_CACHED_TAIL=1 reproduces it.
-	if s.Mounts && os.Getenv("CHAOS_CACHED_TAIL") == "" {
-		l.shared.tailFlag = os.O_RDWR
-	}
 	for range 2 {
 		l.shared.hosts = append(l.shared.hosts, n.newHost(s.Mounts))
 	}

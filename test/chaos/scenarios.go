@@ -28,12 +28,13 @@ type logRound struct {
 // copytruncate.
 func runLog(o *round, r *rand.Rand, truncations int) contentCheck {
 	l := &logRound{round: o}
+	l.startFollower(r)
 	for range writersPerRound {
 		o.startActor(r, os.O_WRONLY|os.O_APPEND, stepsPerWriter, l.appendRecord)
 	}
-	for range 2 {
+	for _, flag := range []int{os.O_RDONLY, os.O_RDWR} { // a mount never caches the latter
 		var off int64
-		o.startActor(r, o.s.tailFlag, stepsPerWriter, func(f file, r *rand.Rand) bool { return l.tail(f, r, &off) })
+		o.startActor(r, flag, stepsPerWriter, func(f file, r *rand.Rand) bool { return l.tail(f, r, &off) })
 	}
 	o.startActor(r, os.O_WRONLY, truncations, l.truncate)
 	o.actors.Wait()
@@ -41,6 +42,23 @@ func runLog(o *round, r *rand.Rand, truncations int) contentCheck {
 		l.history.reads = append(l.history.reads, logRead{span: read, bytes: int64(len(data)), fragments: decodeFragments(data, 0)})
 		return l.history.check(o.lostAt())
 	}
+}
+
+// startFollower tails the log through a descriptor that predates the writers, so that a mount serves
+// it from the page cache.
+func (l *logRound) startFollower(r *rand.Rand) {
+	f, err := l.pickHost(r).open(l.name, os.O_RDONLY)
+	if !l.ok(err) {
+		return
+	}
+	r = rand.New(rand.NewPCG(r.Uint64(), 0))
+	l.actors.Go(func() {
+		var off int64
+		for n := 0; n < stepsPerWriter && l.tail(f, r, &off); n++ {
+			l.sleep(r)
+		}
+		l.ok(f.Close())
+	})
 }
 
 func (l *logRound) appendRecord(f file, r *rand.Rand) bool {

@@ -47,8 +47,6 @@ type sharing struct {
 	ids   atomic.Uint32 // source of record IDs
 	trap  atomic.Pointer[trap]
 
-	tailFlag int // access mode of readers that race with size changes
-
 	faults timeline // when calls may fail
 	losses timeline // when unsynced data may be lost
 

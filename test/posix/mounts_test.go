@@ -40,6 +40,15 @@ def become_container_root(): # IDs 0 to 9 are the host's 1000 to 1009
     become_user()
     check(libc.unshare(0x10000000))
     os.kill(os.getpid(), 19)
+def write_async(fd, buf, flags=0):
+    setup, submit, wait = {"x86_64": (206, 209, 208)}.get(os.uname().machine, (0, 2, 4))
+    aio, event = ctypes.c_ulong(), (ctypes.c_int64 * 4)()
+    check(libc.syscall(setup, 1, ctypes.byref(aio)))
+    address = ctypes.addressof(ctypes.c_char.from_buffer(buf))
+    request = ctypes.create_string_buffer(struct.pack("QIIHhIQQ24x", 0, 0, flags, 1, 0, fd, address, len(buf)))
+    check(libc.syscall(submit, aio, ctypes.c_long(1), ctypes.byref(ctypes.pointer(request))))
+    check(libc.syscall(wait, aio, ctypes.c_long(1), ctypes.c_long(1), event, None))
+    return event[2]
 def make_capable(name, owner, mode):
     os.close(make(name))
     os.chown(name, owner, 0)
@@ -199,6 +208,61 @@ var mountScripts = []struct{ name, text, want string }{
 		    flushes = [threading.Thread(target=m.flush) for m in maps]
 		    [t.start() for t in flushes], [t.join() for t in flushes]
 		    print(open(strict + "f", "rb").read(), end=" ")`, `b'ababab' b'.BA.\x00b'`},
+	{"local growth does not expose the padding of a cached page", `
+		source, (r, w) = make("source"), os.pipe()
+		for i, grow in enumerate((lambda: os.pwrite(f, b"z", 9000), lambda: os.posix_fallocate(f, 9000, 1), lambda: os.copy_file_range(source, f, 1, 0, 9000))):
+		    os.close(make(str(i)))
+		    f, reader = os.open(str(i), os.O_WRONLY), os.open(str(i), os.O_RDONLY)
+		    os.splice(reader, w, 1, 0) # uses the page cache without revalidating it
+		    os.pwrite(os.open(other + str(i), os.O_WRONLY), b"y", 1)
+		    grow()
+		    os.splice(reader, w, 2, 0)
+		    print(os.read(r, 9), end=" ")`, "b'xxy' b'xxy' b'xxy'"},
+	{"a cached reader sees size and mode changes", `
+		os.mknod("f", 0o600)
+		f, g = os.open("f", os.O_RDONLY), os.open(other + "f", os.O_WRONLY)
+		for size in 5, 9000, 4097, 3:
+		    os.ftruncate(g, size)
+		    print(os.lseek(f, 0, os.SEEK_END), len(os.pread(f, 10000, 0)), end=" ")
+		os.pwrite(g, b"more", 3)
+		os.fchmod(g, 0o644)
+		become_user()
+		print(attempt(open, "f"))`, "5 5 9000 9000 4097 4097 3 3 ok"},
+	{"appends recover their offset after another mount truncates a cached file", `
+		os.mknod("f")
+		reader, f = os.open("f", os.O_RDONLY), os.open("f", os.O_WRONLY | os.O_APPEND)
+		os.write(f, b"old")
+		os.truncate(other + "f", 0)
+		size, deadline = 0, time.monotonic() + 60
+		while os.lseek(f, 0, os.SEEK_CUR) != size and time.monotonic() < deadline:
+		    size += os.write(f, b"x")
+		print(os.lseek(f, 0, os.SEEK_CUR) == size)`, "True"},
+	{"stores past the end of a mapped file are discarded", `
+		libc.mmap.restype = ctypes.c_void_p
+		for i, grow in enumerate((lambda: os.ftruncate(f, 9000), lambda: os.pwrite(f, b"z", 9000), lambda: os.posix_fallocate(f, 0, 9000),
+		        lambda: (os.truncate(other + str(i), 9000), os.fstat(f)))):
+		    f = make(str(i))
+		    page = (ctypes.c_char * 4096).from_address(libc.mmap(None, 4096, 3, 1, f, 0))
+		    page[:3] = b"a!!"
+		    grow()
+		    page[2] = b"c"
+		    os.fsync(f)
+		    print(open(other + str(i), "rb").read(3), end=" ")`, `b'a\x00c' b'a\x00c' b'a\x00c' b'a\x00c'`},
+	{"large asynchronous appends stay in order", `
+		size = 8 << 20
+		buf = mmap.mmap(-1, size)
+		buf[:] = b"".join(b"%d" % i * (1 << 20) for i in range(8))
+		f = os.open("f", os.O_CREAT | os.O_WRONLY | os.O_APPEND | os.O_DIRECT)
+		for i in range(6):
+		    if i == 3:
+		        os.ftruncate(f, 0)
+		    print(write_async(f, buf) == size and os.pread(os.open(other + "f", os.O_RDONLY), size + 1, i % 3 * size) == buf[:], end=" ")`, "True True True True True True"},
+	{"a failed asynchronous write keeps other data", `
+		f = os.open("f", os.O_CREAT | os.O_WRONLY | os.O_APPEND)
+		os.write(f, b"x")
+		os.pwrite(os.open(other + "f", os.O_WRONLY), b"y", 1)
+		failed = write_async(f, mmap.mmap(-1, 4096), 0x20) < 0 # RWF_NOAPPEND is refused
+		print(failed, open(other + "f").read())`, "True xy"},
 	{"mapped store restores zeroed bytes", `
 		f = make("f")
 		os.pwrite(f, b"abcd", 0)

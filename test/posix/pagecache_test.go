@@ -1,0 +1,98 @@
+package posix
+
+import (
+	"os"
+	"os/exec"
+	"strings"
+	"testing"
+
+	"github.com/benchfs/benchfs/test/e2e"
+)
+
+// tailScript appends to a log, and optionally truncates it, while several processes follow it
+// through descriptors that predate any writer and therefore use the page cache. It prints every
+// violation.
+const tailScript = `
+import os, random, select, sys, time
+readers, appender, truncater, seconds = sys.argv[1:]
+os.mknod(readers + "log")
+fds = [os.open(readers + "log", os.O_RDONLY) for _ in range(3)]
+stopped, stop = os.pipe()
+def spawn(body, *args):
+    if not os.fork():
+        os.close(stop)
+        random.seed()
+        body(*args)
+        sys.exit()
+def running():
+    return not select.select([stopped], [], [], 0)[0]
+def follow(fd, stats):
+    off = 0
+    while running():
+        size = os.fstat(fd).st_size if stats else 0
+        data = os.pread(fd, 1 << 20, off)
+        if b"\0" in data:
+            sys.exit(f"zeros at {off + data.index(0)} in a read of {len(data)} bytes at {off}")
+        if not truncater and len(data) < min(size - off, 1 << 20):
+            sys.exit(f"read ended at {off + len(data)}, below the size {size}")
+        off = max(0, off + len(data) - random.choice((0, 0, 10, 9000))) if data or not truncater else 0
+def stat():
+    while running():
+        os.stat(readers + "log")
+        time.sleep(0.001)
+def truncate():
+    fd = os.open(truncater + "log", os.O_WRONLY)
+    while running():
+        time.sleep(random.random() / 50)
+        os.ftruncate(fd, 0) if random.randrange(2) else os.close(os.open(truncater + "log", os.O_WRONLY | os.O_TRUNC))
+for i, fd in enumerate(fds):
+    spawn(follow, fd, i == 0)
+spawn(stat)
+if truncater:
+    spawn(truncate)
+fd, end, count = os.open(appender + "log", os.O_WRONLY | os.O_APPEND), time.monotonic() + float(seconds), 0
+while count < 50 or time.monotonic() < end:
+    os.write(fd, b"x" * random.randint(1, random.choice((100, 9000))))
+    time.sleep(random.choice((0, 0, 0.002)))
+    count += 1
+os.close(stop)
+for _ in range(len(fds) + 1 + bool(truncater)):
+    os.wait()
+with open(appender + "log", "rb") as f:
+    if any(os.pread(r, 1 << 30, 0) != f.read() or f.seek(0) for r in fds):
+        sys.exit("a reader disagrees with the final contents")
+print(count, "appends")
+`
+
+// TestCachedTail runs each case for about TAIL_SECONDS.
+func TestCachedTail(t *testing.T) {
+	e2e.NeedMount(t)
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skip("needs python3")
+	}
+	t.Parallel()
+	seconds := os.Getenv("TAIL_SECONDS")
+	if seconds == "" {
+		seconds = "1"
+	}
+	c := e2e.Up(t, 1)
+	mounts := map[string]string{"local": c.Mount(), "remote": c.Mount()}
+	for _, appender := range []string{"local", "remote"} {
+		for _, truncater := range []string{"no", "local", "remote"} {
+			name := appender + " appends, " + truncater + " truncation"
+			t.Run(name, func(t *testing.T) {
+				dirs := map[string]string{"local": mounts["local"] + "/" + name + "/", "remote": mounts["remote"] + "/" + name + "/"}
+				if err := os.Mkdir(dirs["local"], 0o755); err != nil {
+					t.Fatal(err)
+				}
+				var problems strings.Builder
+				cmd := exec.Command("python3", "-c", tailScript, dirs["local"], dirs[appender], dirs[truncater], seconds)
+				cmd.Stderr = &problems
+				out, err := cmd.Output()
+				if t.Logf("%s", out); err != nil || problems.Len() > 0 {
+					t.Errorf("%v:\n%s", err, &problems)
+				}
+			})
+		}
+	}
+}
