@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
 
 	chunkserver "github.com/benchfs/benchfs/chunkstore/server"
@@ -148,7 +149,12 @@ func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
 	n.member = cluster.NewMember(cluster.MemberConfig{
 		Identity: n.identity, Peers: peers, Storage: n.storage, Meta: n.meta, RPC: client,
 		Log: env.Log, Layout: env.layout, TLS: env.credentials != nil,
+		MaxTunnels: max(cfg.Network.ConnectionLimit("rpc")/4, 1),
 	})
+	n.rpc.listener.ServeTunnels(n.member.AdmitTunnel)
+	env.registry.MustRegister(prometheus.NewGaugeFunc(
+		prometheus.GaugeOpts{Name: "benchfs_rpc_tunnels", Help: "Client connections that this node relays to other nodes."},
+		func() float64 { return float64(n.member.CountTunnels()) }))
 	n.controller = cluster.NewController(cluster.ControllerConfig{
 		RPC:  n.rpc.client,
 		Self: self.ID, DataDir: cfg.Node.DataDir, Meta: n.meta, Log: env.Log, Layout: env.layout,

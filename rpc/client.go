@@ -27,6 +27,10 @@ type ClientConfig struct {
 	Registerer prometheus.Registerer // nil disables metrics export
 	Zones      *zones.Set            // per-node call statistics; nil disables them
 	Tracer     trace.Tracer          // nil disables tracing
+	// Members returns the addresses of the cluster's nodes. If it is set and the transport is a
+	// [transport.Tunneler], a member that does not respond is reached through another one.
+	Members func() []string
+	OnRelay func() // if set, called whenever the client adopts a relay; it must not block
 }
 
 // Client sends RPCs to any number of nodes and is safe for concurrent use. For each node it keeps
@@ -40,6 +44,7 @@ type Client struct {
 	stats    *trafficStats
 	methods  atomic.Pointer[map[uint16]*methodStats]
 	failures peerFailures
+	routes   routeTable
 
 	mu    sync.RWMutex
 	pools map[poolKey]*connPool // nil when closed
@@ -51,7 +56,7 @@ func NewClient(cfg ClientConfig) *Client {
 	if cfg.Log == nil {
 		cfg.Log = zap.NewNop()
 	}
-	c := &Client{cfg: cfg, pools: map[poolKey]*connPool{}}
+	c := &Client{cfg: cfg, pools: map[poolKey]*connPool{}, routes: routeTable{routes: map[string]*route{}}}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.stats = newTrafficStats(cfg.Registerer, "benchfs_rpc_client_", "RPCs issued.", "RPC latency observed by the client.")
 	c.methods.Store(&map[uint16]*methodStats{})

@@ -139,6 +139,12 @@ func (cc *clientConn) releaseSlot(number uint16) {
 	cc.closeIfDrained()
 }
 
+// drain closes the connection once its calls have completed. Later calls dial a new one.
+func (cc *clientConn) drain() {
+	cc.draining.Store(true)
+	cc.closeIfDrained()
+}
+
 func (cc *clientConn) closeIfDrained() {
 	if cc.draining.Load() && cc.inUse() == 0 {
 		cc.close()

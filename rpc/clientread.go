@@ -159,8 +159,7 @@ func (cc *clientConn) handleFrame(head []byte) error {
 	case h.Kind == kindPong:
 		return nil
 	case h.Kind == kindDrain:
-		cc.draining.Store(true)
-		cc.closeIfDrained()
+		cc.drain()
 		return nil
 	}
 	return fmt.Errorf("%w: frame of kind %d", transport.ErrProtocol, h.Kind)

@@ -45,6 +45,9 @@ func (c *Client) getConn(ctx context.Context, addr string, q *request) (cc *clie
 		return cc, false, nil
 	}
 	cc, fresh, err = k.dial(ctx, c, addr, q.deadline)
+	if err != nil && c.Unreachable(addr) {
+		c.searchRoute(c.getRoute(addr))
+	}
 	if err != nil && k == &pool.bulk[1] {
 		if cc := pool.bulk[0].current(); cc != nil {
 			return cc, false, nil // fall back to the busy connection
@@ -175,10 +178,7 @@ func (c *Client) spawn(f func()) bool {
 
 // connect completes d and then runs the new connection's read loop until it closes.
 func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
-	slow := time.AfterFunc(deadTicks*keepaliveTick, func() { c.failures.record(addr, errSilent) })
-	tc, err := c.dial(c.ctx, addr)
-	slow.Stop()
-	c.failures.record(addr, err)
+	tc, r, err := c.dialCurrentRoute(addr)
 	if d.err = err; err == nil {
 		d.conn = newClientConn(tc, c.stats)
 	}
@@ -197,7 +197,8 @@ func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
 	if d.err != nil {
 		return
 	}
-	c.spawn(func() { c.keepAlive(d.conn, addr) })
+	defer context.AfterFunc(r.ctx, d.conn.drain)()
+	c.spawn(func() { c.keepAlive(d.conn, r) })
 	err = d.conn.readLoop(c.ctx)
 	k.conn.CompareAndSwap(d.conn, nil)
 	if !errors.Is(err, transport.ErrClosed) {
@@ -205,11 +206,43 @@ func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
 	}
 }
 
-// dial connects to addr and waits for the server's welcome frame.
-func (c *Client) dial(ctx context.Context, addr string) (transport.Conn, error) {
+// dialCurrentRoute connects to addr and records the result. It starts over if the route changes.
+func (c *Client) dialCurrentRoute(addr string) (transport.Conn, *route, error) {
+	for {
+		r := c.getRoute(addr)
+		tc, err := c.dialRoute(r)
+		if err == nil || !r.isReplaced() || c.ctx.Err() != nil {
+			c.failures.record(addr, err)
+			return tc, r, err
+		}
+	}
+}
+
+// dialRoute dials r, and searches for another route for as long as that is slow.
+func (c *Client) dialRoute(r *route) (transport.Conn, error) {
+	ctx, cancel := context.WithCancel(r.ctx)
+	defer cancel()
+	defer time.AfterFunc(slowDial, func() {
+		for ; ctx.Err() == nil; sleep(ctx, silentDialWait) {
+			c.searchRoute(r)
+		}
+	}).Stop()
+	defer time.AfterFunc(deadTicks*keepaliveTick, func() { c.failures.record(r.addr, errSilent) }).Stop()
+	return c.dial(ctx, r.addr, r.relay)
+}
+
+// dial connects to addr, through relay unless that is empty, and waits for the server's welcome
+// frame.
+func (c *Client) dial(ctx context.Context, addr, relay string) (transport.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
-	tc, err := c.cfg.Transport.Dial(ctx, addr)
+	var tc transport.Conn
+	var err error
+	if relay == "" {
+		tc, err = c.cfg.Transport.Dial(ctx, addr)
+	} else {
+		tc, err = c.cfg.Transport.(transport.Tunneler).DialVia(ctx, relay, addr)
+	}
 	if err != nil {
 		return nil, err
 	}

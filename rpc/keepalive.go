@@ -17,7 +17,7 @@ import (
 const (
 	keepaliveTick = 500 * time.Millisecond
 	pingTicks     = 2 // send a ping frame
-	probeTicks    = 3 // dial a second connection, since backpressure can delay the ping
+	probeTicks    = 3 // dial a second connection, since backpressure can delay the ping, and seek a relay
 	deadTicks     = 6 // close the connection
 
 	// silentDialWait is how long a call waits for a connection to a peer that was found silent.
@@ -56,28 +56,43 @@ func (c *Client) Unreachable(addr string) bool {
 // Probe checks on a new connection that a server responds at addr, even if only to report that it
 // is busy. It ignores the reconnect backoff and returns within five seconds.
 func (c *Client) Probe(ctx context.Context, addr string) error {
-	tc, err := c.dial(ctx, addr)
+	return c.probeRoute(ctx, c.getRoute(addr))
+}
+
+// probeRoute is probePath, but also records a success.
+func (c *Client) probeRoute(ctx context.Context, r *route) error {
+	err := c.probePath(ctx, r.addr, r.relay)
+	if err == nil {
+		c.failures.record(r.addr, nil)
+	}
+	return err
+}
+
+// probePath checks that addr responds through relay, or directly if that is empty.
+func (c *Client) probePath(ctx context.Context, addr, relay string) error {
+	tc, err := c.dial(ctx, addr, relay)
 	if err == nil {
 		tc.Close()
 	} else if !errors.Is(err, errBusy) {
 		return err
 	}
-	c.failures.record(addr, nil)
 	return nil
 }
 
 // keepAlive closes cc if its peer stops responding while calls are pending. It returns when the
 // connection has terminated. An idle connection has no timer and sends nothing.
-func (c *Client) keepAlive(cc *clientConn, addr string) {
+func (c *Client) keepAlive(cc *clientConn, r *route) {
 	for {
 		select {
 		case <-cc.done:
 			return
 		case <-cc.called:
 		}
-		if c.awaitSilence(cc, addr) {
-			c.failures.record(addr, errSilent)
-			c.cfg.Log.Warn("peer is not responding; closing connection", zap.String("peer", addr))
+		if c.awaitSilence(cc, r) {
+			if !r.isReplaced() {
+				c.failures.record(r.addr, errSilent)
+			}
+			c.cfg.Log.Warn("peer is not responding; closing connection", zap.String("peer", r.addr))
 			cc.close()
 			return
 		}
@@ -85,7 +100,7 @@ func (c *Client) keepAlive(cc *clientConn, addr string) {
 }
 
 // awaitSilence returns true once the peer is considered dead, or false once cc is idle or closed.
-func (c *Client) awaitSilence(cc *clientConn, addr string) bool {
+func (c *Client) awaitSilence(cc *clientConn, r *route) bool {
 	ctx, cancel := context.WithCancel(c.ctx)
 	defer cancel()
 	tick := time.NewTimer(keepaliveTick)
@@ -105,13 +120,16 @@ func (c *Client) awaitSilence(cc *clientConn, addr string) bool {
 			ticks = 0
 		case ticks == pingTicks:
 			c.spawn(cc.sendPing)
+		case ticks > pingTicks && r.isReplaced():
+			return true
 		case ticks == probeTicks:
+			c.searchRoute(r)
 			c.spawn(func() {
-				if c.Probe(ctx, addr) == nil {
+				if c.probeRoute(ctx, r) == nil {
 					cc.heard.Store(true)
 				}
 			})
-		case ticks == deadTicks, ticks > probeTicks && c.failures.isSilent(addr):
+		case ticks == deadTicks, ticks > probeTicks && c.failures.isSilent(r.addr):
 			return true
 		}
 	}

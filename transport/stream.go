@@ -18,4 +18,7 @@ type StreamListener interface {
 	// Streams returns a listener for byte streams. Streams are refused before the first call and
 	// after that listener is closed. Framed connections are unaffected.
 	Streams() net.Listener
+	// ServeTunnels makes the listener a relay for [Tunneler.DialVia]. Tunnels are refused before
+	// the call, and close with the listener.
+	ServeTunnels(admit TunnelPolicy)
 }

@@ -61,6 +61,7 @@ func (d *failureDetector) recordHeartbeat(r *wire.HeartbeatRequest, current func
 		unreachable[id] = cmp.Or(h.unreachable[id], now)
 	}
 	h.heard, h.reported, h.targets, h.unreachable = now, true, r.Targets, unreachable
+	h.relayed = r.Relayed
 	// Read the epoch under the lock, so that it includes a failover that has just completed.
 	h.lagging, h.sentEpoch = r.Epoch < h.sentEpoch, current().Epoch
 	lease := h.fault == "" && !h.failingOver && !h.lagging
@@ -120,8 +121,9 @@ type nodeHealth struct {
 	joinProblem string                         // why a restarted node has not joined yet
 	heard       time.Time                      // last heartbeat, even if it renewed no lease
 	unreachable map[placement.NodeID]time.Time // when each peer was first reported; immutable
-	sentEpoch   placement.Epoch                // in the last heartbeat response
-	lagging     bool                           // the node had not applied the epoch of the previous response
+	relayed     []wire.RelayedClient
+	sentEpoch   placement.Epoch // in the last heartbeat response
+	lagging     bool            // the node had not applied the epoch of the previous response
 
 	// The remaining fields are set by review.
 	expired     bool   // no lease was renewed for cluster.down_after

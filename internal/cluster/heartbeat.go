@@ -81,6 +81,7 @@ func (m *Member) SendHeartbeat(ctx context.Context) {
 	for _, node := range m.unreachablePeers() {
 		r.Unreachable = append(r.Unreachable, node.ID)
 	}
+	r.Relayed = m.tunnels.listClients()
 	reply, err := rpc.Call(ctx, m.cfg.RPC, leader, wire.Heartbeat, r)
 	if err == nil {
 		m.problem.Store(&reply.Problem)

@@ -41,6 +41,20 @@ func (d *failureDetector) brokenLinks(m *placement.Map) (links []link) {
 	return links
 }
 
+// describeRelays returns a problem for each node that clients reach only through another one. Such
+// a node stays in service. d.mu must be held.
+func (d *failureDetector) describeRelays(m *placement.Map) map[placement.NodeID]string {
+	problems := map[placement.NodeID]string{}
+	for _, node := range m.Nodes {
+		if relay := d.members[node.ID]; time.Since(relay.heard) < d.downAfter() {
+			for _, c := range relay.relayed {
+				problems[c.To] = fmt.Sprintf("a client on %s cannot reach node %s and is relayed by node %s", c.Host, c.To, node.ID)
+			}
+		}
+	}
+	return problems
+}
+
 // review decides which nodes are denied a lease. Such a node times out like one that sends no
 // heartbeats, so its last lease has expired by the time its chains fail over.
 func (d *failureDetector) review(m *placement.Map, leader placement.NodeID) {
@@ -52,7 +66,7 @@ func (d *failureDetector) review(m *placement.Map, leader placement.NodeID) {
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	links, ends := d.brokenLinks(m), map[placement.NodeID]string{}
+	links, ends := d.brokenLinks(m), d.describeRelays(m)
 	for _, l := range links {
 		ends[l.from], ends[l.to] = l.String(), l.String()
 	}

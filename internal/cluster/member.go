@@ -43,14 +43,15 @@ type Storage interface {
 
 // MemberConfig holds the dependencies of a [Member]. All are required.
 type MemberConfig struct {
-	Identity *Identity
-	Peers    *Peers
-	Storage  Storage
-	Meta     *metadata.Service
-	RPC      *rpc.Client
-	Log      *zap.Logger
-	Layout   func() placement.Layout // default file layout
-	TLS      bool                    // reported in Hello responses
+	Identity   *Identity
+	Peers      *Peers
+	Storage    Storage
+	Meta       *metadata.Service
+	RPC        *rpc.Client
+	Log        *zap.Logger
+	Layout     func() placement.Layout // default file layout
+	TLS        bool                    // reported in Hello responses
+	MaxTunnels int                     // limits the client connections that the node relays
 }
 
 // Member is this node's membership in the cluster. Call Join, SendHeartbeat, MarkReady and Run in
@@ -65,12 +66,14 @@ type Member struct {
 	candidates atomic.Pointer[[]placement.Node] // self and peers; nil until all have responded
 	problem    atomic.Pointer[string]           // from the last heartbeat response
 	leaseEnd   atomic.Int64                     // nanoseconds after started
+
+	tunnels tunnelSet
 }
 
 // NewMember returns a member that has not joined yet.
 func NewMember(cfg MemberConfig) *Member {
 	return &Member{
-		cfg: cfg, started: time.Now(), ready: make(chan struct{}),
+		cfg: cfg, started: time.Now(), ready: make(chan struct{}), tunnels: tunnelSet{open: map[*tunnel]struct{}{}},
 		lostMetadata: cfg.Identity.ClusterID() != "" && !cfg.Meta.HasState(),
 	}
 }

@@ -93,12 +93,22 @@ func (c *cluster) updateMap(r *wire.ClusterMapReply) {
 	}
 }
 
+// members returns the addresses of the nodes in the cluster map.
+func (c *cluster) members() (addrs []string) {
+	for _, n := range c.view.Load().Nodes {
+		if n.Addr != "" {
+			addrs = append(addrs, n.Addr)
+		}
+	}
+	return addrs
+}
+
 // candidates returns all known node addresses, seeds first.
 func (c *cluster) candidates() []string {
 	all := slices.Clone(c.seeds)
-	for _, n := range c.view.Load().Nodes {
-		if n.Addr != "" && !slices.Contains(all, n.Addr) {
-			all = append(all, n.Addr)
+	for _, addr := range c.members() {
+		if !slices.Contains(all, addr) {
+			all = append(all, addr)
 		}
 	}
 	return all

@@ -10,7 +10,7 @@ import (
 
 // counters holds the client's metrics, in addition to those of package rpc.
 type counters struct {
-	read, local, written, retries, hedged *metrics.Counter
+	read, local, written, retries, hedged, relays *metrics.Counter
 }
 
 func newCounters(reg prometheus.Registerer) *counters {
@@ -32,6 +32,7 @@ func newCounters(reg prometheus.Registerer) *counters {
 		local:   counter("benchfs_client_local_read_bytes_total", "Bytes of file data read by short-circuit reads from a local node."),
 		written: counter("benchfs_client_write_bytes_total", "Bytes of file data written."),
 		hedged:  counter("benchfs_client_hedged_reads_total", "Hedged reads sent to a second replica because the first was slow."),
+		relays:  counter("benchfs_client_relays_total", "Times that the client began to reach a node through another one, because the direct path was broken."),
 		retries: counter("benchfs_client_retries_total", "Requests retried because a node was busy or unreachable, or redirected the client."),
 	}
 }

@@ -70,7 +70,6 @@ func Dial(ctx context.Context, cfg Config) (*Volume, error) {
 	v := &Volume{
 		cfg:          cfg,
 		log:          cfg.Log.Named("client"),
-		rpc:          rpc.NewClient(rpc.ClientConfig{Transport: network, Timeout: attemptTimeout, Log: cfg.Log, Registerer: cfg.Registerer, Tracer: cfg.Tracer}),
 		cluster:      newCluster(servers),
 		session:      sessionSlot{open: make(chan struct{}, 1)},
 		metrics:      newCounters(cfg.Registerer),
@@ -78,6 +77,10 @@ func Dial(ctx context.Context, cfg Config) (*Volume, error) {
 		requestIDs:   newRequestIDs(),
 		usage:        newUsageTracker(cfg.Job),
 	}
+	v.rpc = rpc.NewClient(rpc.ClientConfig{
+		Transport: network, Timeout: attemptTimeout, Log: cfg.Log, Registerer: cfg.Registerer, Tracer: cfg.Tracer,
+		Members: v.cluster.members, OnRelay: v.metrics.relays.Inc,
+	})
 	v.dirty.cluster, v.inodes.cluster = v.cluster, v.cluster
 	v.locationStats = v.RegisterCache("client locations", func() (capacity, used int64) { return maxLocations, int64(v.shortCircuit.locations.Len()) })
 	v.readaheadStats = v.RegisterCache("client data", func() (capacity, used int64) {

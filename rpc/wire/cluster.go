@@ -132,6 +132,7 @@ type HeartbeatRequest struct {
 	Targets     []TargetUsage
 	Epoch       placement.Epoch    // of the node's cluster map
 	Unreachable []placement.NodeID // peers that the node has tried and failed to contact
+	Relayed     []RelayedClient    // at most one for each destination
 }
 
 // Code implements [codec.Message].
@@ -140,6 +141,19 @@ func (m *HeartbeatRequest) Code(c *codec.Coder) {
 	codec.Messages(c, &m.Targets)
 	codec.Uint(c, &m.Epoch)
 	codec.Slice(c, &m.Unreachable, func(c *codec.Coder, id *placement.NodeID) { c.String((*string)(id)) })
+	codec.Messages(c, &m.Relayed)
+}
+
+// RelayedClient is a client whose connections a node forwards to another node.
+type RelayedClient struct {
+	Host string
+	To   placement.NodeID
+}
+
+// Code implements [codec.Message].
+func (m *RelayedClient) Code(c *codec.Coder) {
+	c.String(&m.Host)
+	c.String((*string)(&m.To))
 }
 
 // HeartbeatReply holds the latest cluster map epoch and the leader's view of the node.

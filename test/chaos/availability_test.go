@@ -37,7 +37,7 @@ func simulateOutage(t *testing.T, test func(*outage)) {
 		o := &outage{Cluster: simulate.Up(t, 3, 3, chunkBytes), t: t}
 		defer o.Down()
 		time.Sleep(5 * time.Second) // wait until all nodes are voters
-		o.fs = o.Client()
+		o.fs = o.ClientOn(clientHost)
 		defer o.fs.Close()
 		defer o.Net.Heal()
 		leader := o.status().Leader

@@ -34,27 +34,39 @@ func (t *Transport) DialStream(ctx context.Context, addr string) (net.Conn, erro
 	return &stream{conn: e}, nil
 }
 
-// dial connects to the frame or stream service at addr. It blocks while either direction is
-// partitioned.
+// dial connects to the frame or stream service at addr.
 func (t *Transport) dial(ctx context.Context, addr string, service func(*Listener) *backlog) (*conn, error) {
+	return t.connect(ctx, addr, func(l *Listener, remote *conn) bool {
+		b := service(l)
+		if b.open {
+			b.conns = append(b.conns, remote)
+		}
+		return b.open
+	})
+}
+
+// connect offers a connection to the listener at addr by calling accept with Network.mu held. It
+// blocks while either direction is partitioned.
+func (t *Transport) connect(ctx context.Context, addr string, accept func(l *Listener, remote *conn) bool) (*conn, error) {
 	n := t.net
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	for {
-		l := n.listeners[addr]
-		if l == nil || !n.partitionedLocked(direction{t.name, l.node}) && !n.partitionedLocked(direction{l.node, t.name}) {
-			if l == nil || !service(l).open {
-				return nil, fmt.Errorf("dial %s: %w", addr, syscall.ECONNREFUSED)
-			}
-			local, remote := n.newConnPair(t.name, l.node, addr)
-			service(l).conns = append(service(l).conns, remote)
-			n.notifyWaiters()
-			return local, nil
-		}
+	l := n.listeners[addr]
+	for ; l != nil && (n.partitionedLocked(direction{t.name, l.node}) || n.partitionedLocked(direction{l.node, t.name})); l = n.listeners[addr] {
 		if err := n.wait(ctx); err != nil {
 			return nil, fmt.Errorf("dial %s: %w", addr, err)
 		}
 	}
+	if l != nil {
+		local, remote := n.newConnPair(t.name, l.node, addr)
+		if accept(l, remote) {
+			n.notifyWaiters()
+			return local, nil
+		}
+		delete(n.conns, local)
+		delete(n.conns, remote)
+	}
+	return nil, fmt.Errorf("dial %s: %w", addr, syscall.ECONNREFUSED)
 }
 
 // wait releases n.mu until the network changes or ctx is done.
@@ -75,6 +87,9 @@ type Listener struct {
 	net             *Network
 	node, addr      string
 	frames, streams backlog
+	admit           transport.TunnelPolicy // guarded by Network.mu
+	ctx             context.Context        // canceled by Close
+	cancel          context.CancelFunc
 }
 
 // backlog holds connections waiting to be accepted. It is guarded by Network.mu.
@@ -96,6 +111,7 @@ func (t *Transport) Listen(_ context.Context, addr string) (transport.Listener, 
 		return nil, fmt.Errorf("listen on %s: %w", addr, syscall.EADDRINUSE)
 	}
 	l := &Listener{net: n, node: t.name, addr: addr, frames: backlog{open: true}}
+	l.ctx, l.cancel = context.WithCancel(context.Background())
 	n.listeners[addr] = l
 	return l, nil
 }
@@ -137,6 +153,7 @@ func (l *Listener) Close() error {
 		delete(l.net.listeners, l.addr)
 	}
 	l.net.mu.Unlock()
+	l.cancel()
 	l.closeBacklog(&l.frames)
 	l.closeBacklog(&l.streams)
 	return nil

@@ -18,6 +18,7 @@ const (
 const (
 	serviceFrames = 'r'
 	serviceStream = 's'
+	serviceTunnel = 't'
 )
 
 // Handshake results.

@@ -8,6 +8,7 @@ import (
 	"net"
 	"os"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/benchfs/benchfs/transport"
@@ -23,7 +24,9 @@ type Listener struct {
 	ln      net.Listener
 	frames  chan acceptResult
 	streams streamListener
-	closed  chan struct{}
+	admit   atomic.Pointer[transport.TunnelPolicy] // nil until ServeTunnels
+	ctx     context.Context                        // canceled by Close
+	cancel  context.CancelFunc
 	wg      sync.WaitGroup
 
 	closeOnce sync.Once
@@ -45,7 +48,8 @@ func (t *Transport) Listen(ctx context.Context, addr string) (transport.Listener
 	if err != nil {
 		return nil, err
 	}
-	l := &Listener{cfg: t.cfg, ln: ln, frames: make(chan acceptResult), closed: make(chan struct{})}
+	l := &Listener{cfg: t.cfg, ln: ln, frames: make(chan acceptResult)}
+	l.ctx, l.cancel = context.WithCancel(context.Background())
 	l.streams = streamListener{l: l, conns: make(chan net.Conn), closed: make(chan struct{})}
 	l.wg.Go(l.acceptLoop)
 	return l, nil
@@ -54,11 +58,11 @@ func (t *Transport) Listen(ctx context.Context, addr string) (transport.Listener
 // Addr returns the bound address, including the assigned port.
 func (l *Listener) Addr() string { return l.ln.Addr().String() }
 
-// Close stops listening and aborts pending handshakes. Accepted connections stay open.
+// Close stops listening and aborts pending handshakes and tunnels. Accepted connections stay open.
 func (l *Listener) Close() error {
 	l.closeOnce.Do(func() {
 		l.mu.Lock()
-		close(l.closed)
+		l.cancel()
 		for _, c := range l.pending {
 			c.Close()
 		}
@@ -77,7 +81,7 @@ func (l *Listener) Accept(ctx context.Context) (transport.Conn, error) {
 			return nil, a.err
 		}
 		return newConn(a.conn, l.cfg.StallTimeout), nil
-	case <-l.closed:
+	case <-l.ctx.Done():
 		return nil, transport.ErrClosed
 	case <-ctx.Done():
 		return nil, ctx.Err()
@@ -94,7 +98,7 @@ func (l *Listener) acceptLoop() {
 		}
 		if err != nil {
 			select {
-			case <-l.closed:
+			case <-l.ctx.Done():
 				return
 			case <-time.After(50 * time.Millisecond):
 				continue
@@ -111,7 +115,7 @@ func (l *Listener) addPending(nc net.Conn) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	select {
-	case <-l.closed:
+	case <-l.ctx.Done():
 		nc.Close()
 		return false
 	default:
@@ -135,16 +139,19 @@ func (l *Listener) removePending(nc net.Conn) {
 	}
 }
 
-// handleConn performs the handshake and passes the connection to the frame or stream listener.
+// handleConn performs the handshake and passes the connection to the requested service.
 func (l *Listener) handleConn(nc *net.TCPConn) {
 	l.cfg.Connections(+1)
 	c := &trackedConn{Conn: nc, checksums: l.cfg.Checksums, upgrade: l.cfg.Upgrade != nil, onClose: l.cfg.Connections}
 	defer l.removePending(nc)
-	service, err := l.handshake(c, nc)
+	service, destination, err := l.handshake(c, nc)
 	switch {
 	case err != nil:
 		c.Close()
 		l.reportRefusal(nc.RemoteAddr().String(), err)
+	case service == serviceTunnel:
+		l.removePending(nc)
+		l.serveTunnel(c, destination)
 	case service == serviceStream:
 		l.streams.deliver(c)
 	case !l.deliver(acceptResult{conn: c}):
@@ -159,18 +166,19 @@ func (l *Listener) deliver(a acceptResult) bool {
 	select {
 	case l.frames <- a:
 		return true
-	case <-l.closed:
+	case <-l.ctx.Done():
 	case <-timeout.C:
 	}
 	return false
 }
 
-func (l *Listener) handshake(c *trackedConn, nc *net.TCPConn) (service byte, err error) {
+// handshake returns the requested service and, for a tunnel, its destination.
+func (l *Listener) handshake(c *trackedConn, nc *net.TCPConn) (service byte, destination string, err error) {
 	if err := setPeerTimeout(nc, l.cfg.StallTimeout); err != nil {
-		return 0, err
+		return 0, "", err
 	}
 	if err := nc.SetDeadline(time.Now().Add(l.cfg.HandshakeTimeout)); err != nil {
-		return 0, err
+		return 0, "", err
 	}
 	if l.cfg.TLS != nil {
 		if err := c.startTLS(context.Background(), tls.Server, l.cfg.TLS); err != nil {
@@ -178,20 +186,25 @@ func (l *Listener) handshake(c *trackedConn, nc *net.TCPConn) (service byte, err
 				reply := newHello(maxVersion, resultTLSRequired, 0, &trackedConn{})
 				_, _ = nc.Write(reply[:]) // best effort
 			}
-			return 0, err
+			return 0, "", err
 		}
 	}
 	if service, err = serverHandshake(c, l.serves); err != nil {
-		return 0, err
+		return 0, "", err
 	}
 	if err := c.upgradeConn(l.cfg); err != nil {
-		return 0, err
+		return 0, "", err
 	}
-	return service, nc.SetDeadline(time.Time{})
+	if service == serviceTunnel {
+		if destination, err = readDestination(c); err != nil {
+			return 0, "", err
+		}
+	}
+	return service, destination, nc.SetDeadline(time.Time{})
 }
 
 func (l *Listener) serves(service byte) bool {
-	return service == serviceFrames || service == serviceStream && l.streams.accepting()
+	return service == serviceFrames || service == serviceStream && l.streams.accepting() || service == serviceTunnel && l.admit.Load() != nil
 }
 
 // reportRefusal reports a failed handshake to Accept.

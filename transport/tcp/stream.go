@@ -39,7 +39,7 @@ func (s *streamListener) deliver(c net.Conn) {
 	case s.conns <- c:
 		return
 	case <-s.closed:
-	case <-s.l.closed:
+	case <-s.l.ctx.Done():
 	case <-time.After(s.l.cfg.HandshakeTimeout):
 	}
 	c.Close()
@@ -51,7 +51,7 @@ func (s *streamListener) Accept() (net.Conn, error) {
 	case c := <-s.conns:
 		return c, nil
 	case <-s.closed:
-	case <-s.l.closed:
+	case <-s.l.ctx.Done():
 	}
 	return nil, net.ErrClosed
 }

@@ -75,38 +75,62 @@ func (t *Transport) DialStream(ctx context.Context, addr string) (net.Conn, erro
 }
 
 // dial connects to addr and completes the handshake for service.
-func (t *Transport) dial(ctx context.Context, addr string, service byte) (_ *trackedConn, err error) {
+func (t *Transport) dial(ctx context.Context, addr string, service byte) (*trackedConn, error) {
 	ctx, cancel := context.WithTimeout(ctx, t.cfg.HandshakeTimeout)
 	defer cancel()
+	nc, err := dialSocket(ctx, addr, t.cfg)
+	if err != nil {
+		return nil, err
+	}
+	t.cfg.Connections(+1)
+	c := &trackedConn{Conn: nc, checksums: t.cfg.Checksums, upgrade: t.cfg.Upgrade != nil && service == serviceFrames, onClose: t.cfg.Connections}
+	if err := completeOrClose(ctx, c, func() error { return t.handshake(ctx, c, addr, service) }); err != nil {
+		return nil, fmt.Errorf("connect to %s: %w", addr, err)
+	}
+	return c, nil
+}
+
+// dialSocket opens a TCP connection with dead peer detection.
+func dialSocket(ctx context.Context, addr string, cfg Config) (net.Conn, error) {
 	nc, err := (&net.Dialer{KeepAliveConfig: net.KeepAliveConfig{Enable: false}}).DialContext(ctx, "tcp", addr)
 	if err != nil {
 		return nil, err // already includes the operation and address
 	}
-	t.cfg.Connections(+1)
-	c := &trackedConn{Conn: nc, checksums: t.cfg.Checksums, upgrade: t.cfg.Upgrade != nil && service == serviceFrames, onClose: t.cfg.Connections}
-	defer func() {
-		if err != nil {
-			c.Close()
-			err = fmt.Errorf("connect to %s: %w", addr, cmp.Or(ctx.Err(), err))
-		}
-	}()
-	if err := setPeerTimeout(nc.(*net.TCPConn), t.cfg.StallTimeout); err != nil {
-		return nil, err
+	if err := setPeerTimeout(nc.(*net.TCPConn), cfg.StallTimeout); err != nil {
+		nc.Close()
+		return nil, fmt.Errorf("connect to %s: %w", addr, err)
 	}
-	defer context.AfterFunc(ctx, func() { nc.SetDeadline(time.Unix(1, 0)) })()
+	return nc, nil
+}
+
+// completeOrClose runs setup, interrupts its I/O on c when ctx is done, and closes c if it fails.
+func completeOrClose(ctx context.Context, c *trackedConn, setup func() error) error {
+	nc := c.Conn // setup may wrap it
+	stop := context.AfterFunc(ctx, func() { nc.SetDeadline(time.Unix(1, 0)) })
+	err := setup()
+	if !stop() || err != nil {
+		c.Close()
+		return cmp.Or(ctx.Err(), err)
+	}
+	return nil
+}
+
+// handshake authenticates the server at addr and requests service.
+func (t *Transport) handshake(ctx context.Context, c *trackedConn, addr string, service byte) error {
 	if t.cfg.TLS != nil {
 		if err := c.startTLS(ctx, tls.Client, clientTLS(t.cfg.TLS, addr)); err != nil {
-			return nil, err
+			return err
 		}
 	}
-	if err = clientHandshake(c, service); err == nil {
+	err := clientHandshake(c, service)
+	if err == nil {
 		err = c.upgradeConn(t.cfg)
 	}
 	// In TLS 1.3, a rejected client certificate is reported only after the handshake.
 	if op := new(net.OpError); errors.As(err, &op) && op.Op == "remote error" {
 		err = fmt.Errorf("%w: server rejected the client certificate: %w", transport.ErrUntrusted, err)
 	}
-	return c, err
+	return err
 }
 
 // clientTLS returns cfg with ServerName defaulting to the host part of addr.

@@ -49,6 +49,8 @@ func Run(t *testing.T, f Fixture) {
 		{"Listener", testListener},
 		{"Garbage", testGarbage},
 		{"Streams", testStreams},
+		{"Tunnels", testTunnels},
+		{"TunnelPolicy", testTunnelPolicy},
 	} {
 		t.Run(tt.name, func(t *testing.T) { tt.test(t, f) })
 	}

@@ -1,0 +1,176 @@
+package rpc
+
+import (
+	"context"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/transport"
+)
+
+const (
+	slowDial       = 500 * time.Millisecond // a dial that takes this long starts a search for a relay
+	searchInterval = time.Second            // minimum time between the starts of two searches
+	searchWidth    = 2                      // relays tried by one search
+	routeGrace     = 250 * time.Millisecond // how much slower than a relay the current route may be
+	recoveryProbes = 3                      // consecutive successes that restore the direct path
+	probeInterval  = time.Second
+)
+
+// route is the path on which connections to a node are dialed.
+type route struct {
+	addr   string
+	relay  string          // empty for the direct path
+	ctx    context.Context // canceled when the route is replaced or the client is closed
+	cancel context.CancelFunc
+}
+
+func (r *route) isReplaced() bool { return r.ctx.Err() != nil }
+
+// routeTable holds the current route to each node that has been dialed.
+type routeTable struct {
+	mu        sync.Mutex
+	routes    map[string]*route
+	searching sync.Map // routes with a search in progress
+}
+
+func (c *Client) newRoute(addr, relay string) *route {
+	r := &route{addr: addr, relay: relay}
+	r.ctx, r.cancel = context.WithCancel(c.ctx)
+	return r
+}
+
+// getRoute returns the current route to addr.
+func (c *Client) getRoute(addr string) *route {
+	t := &c.routes
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.routes[addr] == nil {
+		t.routes[addr] = c.newRoute(addr, "")
+	}
+	return t.routes[addr]
+}
+
+// replaceRoute makes new connections use relay, unless old is no longer the current route.
+// Connections on the old route take no further calls.
+func (c *Client) replaceRoute(old *route, relay string) {
+	t := &c.routes
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if old.isReplaced() || old.relay == relay {
+		return
+	}
+	r := c.newRoute(old.addr, relay)
+	t.routes[r.addr] = r
+	old.cancel()
+	c.failures.record(r.addr, nil)
+	if relay == "" {
+		c.cfg.Log.Info("no longer relaying; connecting to the node directly", zap.String("peer", r.addr))
+		return
+	}
+	c.cfg.Log.Warn("node is unreachable from this host; relaying through another node", zap.String("peer", r.addr), zap.String("relay", relay))
+	if c.cfg.OnRelay != nil {
+		c.cfg.OnRelay()
+	}
+	c.spawn(func() { c.awaitDirectPath(r) })
+}
+
+// searchRoute looks for a working path to a node that does not respond on r. It runs in the
+// background, so that calls to a node that is really dead fail as soon as they would without relays.
+func (c *Client) searchRoute(r *route) {
+	if _, ok := c.cfg.Transport.(transport.Tunneler); !ok || c.cfg.Members == nil || r.isReplaced() {
+		return
+	}
+	if _, busy := c.routes.searching.LoadOrStore(r, nil); busy {
+		return
+	}
+	c.spawn(func() {
+		defer c.routes.searching.Delete(r)
+		start, relays := time.Now(), c.pickRelays(r.addr)
+		if len(relays) == 0 {
+			return // the first cluster map may arrive at any moment
+		}
+		if relay := c.findRelay(r, relays); relay != "" {
+			// The node may just have restarted or resumed, with nothing wrong with the link.
+			ctx, cancel := context.WithTimeout(r.ctx, min(time.Since(start), slowDial)+routeGrace)
+			defer cancel()
+			if c.probePath(ctx, r.addr, r.relay) != nil {
+				c.replaceRoute(r, relay)
+			}
+		}
+		sleep(r.ctx, searchInterval-time.Since(start))
+	})
+}
+
+// findRelay returns the first of relays through which r's node responds, or "".
+func (c *Client) findRelay(r *route, relays []string) string {
+	ctx, cancel := context.WithCancel(r.ctx)
+	defer cancel()
+	results := make(chan string, len(relays))
+	for _, relay := range relays {
+		started := c.spawn(func() {
+			if c.probePath(ctx, r.addr, relay) != nil {
+				relay = ""
+			}
+			results <- relay
+		})
+		if !started {
+			return ""
+		}
+	}
+	for range relays {
+		if relay := <-results; relay != "" {
+			return relay
+		}
+	}
+	return ""
+}
+
+// pickRelays returns random members other than addr, preferring those that this client reaches
+// directly. It returns none if addr is not a member.
+func (c *Client) pickRelays(addr string) []string {
+	members := c.cfg.Members()
+	if !slices.Contains(members, addr) {
+		return nil
+	}
+	var good, bad []string
+	for _, i := range rand.Perm(len(members)) {
+		switch m := members[i]; {
+		case m == addr:
+		case c.Unreachable(m) || c.getRoute(m).relay != "":
+			bad = append(bad, m)
+		default:
+			good = append(good, m)
+		}
+	}
+	all := append(good, bad...)
+	return all[:min(len(all), searchWidth)]
+}
+
+// awaitDirectPath replaces the relayed route r once the direct path works again, or its node has
+// left the cluster.
+func (c *Client) awaitDirectPath(r *route) {
+	for ok := 0; ok < recoveryProbes && slices.Contains(c.cfg.Members(), r.addr); {
+		if sleep(r.ctx, probeInterval); r.isReplaced() {
+			return
+		}
+		if ok++; c.probePath(r.ctx, r.addr, "") != nil {
+			ok = 0
+		}
+	}
+	c.replaceRoute(r, "")
+}
+
+// sleep waits for d or until ctx is done.
+func sleep(ctx context.Context, d time.Duration) {
+	t := time.NewTimer(d)
+	defer t.Stop()
+	select {
+	case <-t.C:
+	case <-ctx.Done():
+	}
+}

@@ -1,0 +1,59 @@
+package loopback
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+
+	"github.com/benchfs/benchfs/transport"
+)
+
+// ServeTunnels implements [transport.StreamListener].
+func (l *Listener) ServeTunnels(admit transport.TunnelPolicy) {
+	l.net.mu.Lock()
+	defer l.net.mu.Unlock()
+	l.admit = admit
+}
+
+// DialVia implements [transport.Tunneler]. Faults apply to both legs of the tunnel.
+func (t *Transport) DialVia(ctx context.Context, relay, addr string) (transport.Conn, error) {
+	var l *Listener
+	var admit transport.TunnelPolicy
+	var inbound *conn
+	local, err := t.connect(ctx, relay, func(at *Listener, remote *conn) bool {
+		l, admit, inbound = at, at.admit, remote
+		return admit != nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	local.addr, local.dialed = addr, false // duplicates must take the second leg
+	closeInbound := func() { local.Close(); inbound.Close() }
+	release, ok := admit(t.name, addr)
+	if !ok {
+		closeInbound()
+		return nil, fmt.Errorf("dial %s via %s: %w", addr, relay, transport.ErrNoTunnel)
+	}
+	outbound, err := t.net.Node(l.node).dial(ctx, addr, func(l *Listener) *backlog { return &l.frames })
+	if err != nil {
+		closeInbound()
+		release()
+		return nil, fmt.Errorf("dial %s via %s: %w", addr, relay, errors.Join(transport.ErrNoTunnel, ctx.Err()))
+	}
+	closeTunnel := sync.OnceFunc(func() { inbound.Close(); outbound.Close(); release() })
+	stop := context.AfterFunc(l.ctx, closeTunnel)
+	go func() { forwardFrames(outbound, inbound); closeTunnel() }()
+	go func() { forwardFrames(inbound, outbound); closeTunnel(); stop() }()
+	return local, nil
+}
+
+// forwardFrames copies frames until either connection closes.
+func forwardFrames(to, from *conn) {
+	for {
+		k, err := from.in.get()
+		if err != nil || to.Send(k.head, k.body) != nil {
+			return
+		}
+	}
+}
