@@ -38,7 +38,9 @@ type Host struct {
 	Now func() time.Time
 	// BootID changes whenever FS may have lost unsynced writes; empty means the kernel's boot ID.
 	BootID string
-	Log    *zap.Logger // nil disables logging
+	// MemoryBytes sizes the RPC memory budgets; 0 means the memory of the machine or cgroup.
+	MemoryBytes uint64
+	Log         *zap.Logger // nil disables logging
 }
 
 var clock = failpoint.New("node.clock")

@@ -56,7 +56,7 @@ func openRPC(ctx context.Context, env *environment, closers *closerStack) (*rpcE
 	e.server = rpc.NewServer(rpc.ServerConfig{
 		Log:        env.Log.Named("rpc"),
 		Registerer: env.registry, Timeout: timeout, Zones: env.zones, Slow: slow, Tracer: tracer,
-		MaxConns: cfg.Network.ConnectionLimit("rpc"), BodyBytes: bodyBudget(),
+		MaxConns: cfg.Network.ConnectionLimit("rpc"), BodyBytes: bodyBudget(env.MemoryBytes),
 	})
 	return e, nil
 }
@@ -65,15 +65,22 @@ func (e *rpcEndpoint) serve(ctx context.Context) error { return e.server.Serve(c
 
 // bodyBudget returns the memory budget, in bytes, for the bodies of one class of requests. It
 // shrinks with the machine's or cgroup's memory, which the other classes and the caches share.
-func bodyBudget() int64 {
+func bodyBudget(memory uint64) int64 {
+	if memory == 0 {
+		var err error
+		if memory, err = readMemoryLimit(); err != nil {
+			return 0 // selects the default
+		}
+	}
+	return int64(min(max(memory/16, 8<<20), 256<<20))
+}
+
+func readMemoryLimit() (uint64, error) {
 	limit, err := memlimit.FromSystem()
 	if group, e := memlimit.FromCgroup(); e == nil && (err != nil || group < limit) {
-		limit, err = group, nil
+		return group, nil
 	}
-	if err != nil {
-		return 0 // selects the default
-	}
-	return int64(min(max(limit/16, 8<<20), 256<<20))
+	return limit, err
 }
 
 // streamLayer carries Raft connections over the RPC port.

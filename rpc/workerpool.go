@@ -18,6 +18,7 @@ const maxHeadBytes = 64 << 20
 type workerPool struct {
 	heads, bodies             memoryBudget // request memory
 	parkedHeads, parkedBodies memoryBudget // the same for parked calls; never waited for
+	window                    forwardWindow
 
 	mu    sync.Mutex
 	idle  int   // unused worker slots
@@ -29,7 +30,8 @@ func newWorkerPool(cfg ServerConfig, onPressure func()) *workerPool {
 	return &workerPool{
 		heads: newMemoryBudget(maxHeadBytes, onPressure), bodies: newMemoryBudget(cfg.BodyBytes, onPressure),
 		parkedHeads: newMemoryBudget(max(2*cfg.BodyBytes, minParkedBytes), nil), parkedBodies: newMemoryBudget(cfg.BodyBytes, nil),
-		idle: cfg.Workers,
+		window: forwardWindow{size: cfg.BodyBytes / 2, paths: map[string]*forwardPath{}},
+		idle:   cfg.Workers,
 	}
 }
 

@@ -28,12 +28,14 @@ func (s *Server) readChunk(ctx context.Context, r *wire.ReadChunkRequest, _ *buf
 	if err := s.checkLoss(ctx, t, &r.ChunkAddr, r.Off, int64(r.Len)); err != nil {
 		return nil, nil, err
 	}
-	buf, err := rpc.AllocReply(ctx, r.Len)
-	if err != nil {
-		return nil, nil, err
-	}
-	got, err := t.ReadAt(ctx, &r.ChunkAddr, buf.B, r.Off)
-	if err != nil && !errors.Is(err, io.EOF) && !errors.Is(err, chunkstore.ErrNotFound) {
+	var buf *bufpool.Buffer
+	got, err := t.ReadAlloc(ctx, &r.ChunkAddr, func() (_ []byte, err error) {
+		if buf, err = rpc.AllocReply(ctx, r.Len); err != nil {
+			return nil, err
+		}
+		return buf.B, nil
+	}, r.Off)
+	if buf == nil || err != nil && !errors.Is(err, io.EOF) && !errors.Is(err, chunkstore.ErrNotFound) {
 		buf.Release()
 		return nil, nil, chunkError(err)
 	}
@@ -50,6 +52,11 @@ func (s *Server) writeChunk(ctx context.Context, r *wire.WriteChunkRequest, body
 	if body == nil || r.Off < 0 || r.Off+int64(len(body.B)) > int64(r.Layout.ChunkBytes) {
 		return nil, nil, wire.Fail(syscall.EINVAL)
 	}
+	release, err := t.AdmitWrite(ctx, &r.ChunkAddr, len(body.B))
+	if err != nil {
+		return nil, nil, err
+	}
+	defer release()
 	reply, err := s.mutateFenced(ctx, t, &r.ChunkAddr, r.RequestID, r.Token, r.UnderLock, func() error {
 		if r.OutOfOrder {
 			return t.WriteOutOfOrder(ctx, &r.ChunkAddr, r.RequestID, r.Off, body.B)
@@ -125,6 +132,11 @@ func (s *Server) copyChunk(ctx context.Context, r *wire.CopyChunkRequest) (*wire
 	}
 	defer body.Release()
 	to, reply := s.cfg.Meta.Map().Addr(r.To.Target), &wire.MutationReply{}
+	release, err := rpc.AdmitForward(ctx, to, r.Len)
+	if err != nil {
+		return nil, err
+	}
+	defer release()
 	if len(body.B) < r.Len {
 		reply, err = rpc.Call(ctx, s.cfg.RPC, to, wire.PunchChunk, &wire.PunchChunkRequest{ChunkAddr: r.To, RequestID: r.RequestID, Token: r.Token, UnderLock: r.UnderLock, Off: r.ToOff, Len: int64(r.Len)})
 	}

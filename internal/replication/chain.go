@@ -80,6 +80,23 @@ func (t *Target) applyLimited(ctx context.Context, mut *mutation, id chunkstore.
 	return mut.apply(ctx, t.cfg.Store, id, stamp)
 }
 
+// AdmitWrite calls [rpc.AdmitForward] for an n-byte write that this target will pass down the chunk's
+// chain. It must precede any wait for a lock, whose holder may be waiting for the same members.
+func (t *Target) AdmitWrite(ctx context.Context, at *wire.ChunkAddr, n int) (release func(), err error) {
+	m, path := t.cfg.Cluster.Map(), ""
+	chain, _ := m.Locate(at.Layout, at.Chunk.Ino, at.Chunk.Index) // the write validates the chain
+	members := slices.Concat(chain.Serving, chain.Syncing)
+	if i := slices.Index(members, t.cfg.ID); i == 0 || i == 1 { // see forward
+		for _, id := range members[i+1:] {
+			path += m.Addr(id) + " "
+		}
+	}
+	if path == "" {
+		return func() {}, nil
+	}
+	return rpc.AdmitForward(ctx, path, n)
+}
+
 // forward sends a mutation to the downstream members and returns those that could not apply it. The
 // head sends to the second member, which fans out to all others, because during rebalancing a chain
 // can be longer than the RPC nesting limit.
@@ -141,6 +158,11 @@ func (t *Target) Replicate(ctx context.Context, r *wire.ReplicateRequest, body [
 	reply := &wire.ReplicateReply{}
 	var g errgroup.Group
 	if !r.NoForward {
+		release, err := t.AdmitWrite(ctx, &r.ChunkAddr, len(body))
+		if err != nil {
+			return nil, err
+		}
+		defer release()
 		g.Go(func() (err error) {
 			reply.Stale, err = t.forward(ctx, chain, r, body)
 			return err

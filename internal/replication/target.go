@@ -160,8 +160,18 @@ func newRedirect(e placement.Epoch, text string) *wire.Status {
 // ReadAt fills p with committed data from byte offset off of the chunk. It returns io.EOF if the
 // chunk ends within the range. A corrupt chunk is queued for repair. See [Target.WithCommitted] for
 // other errors.
-func (t *Target) ReadAt(ctx context.Context, at *wire.ChunkAddr, p []byte, off int64) (n int, err error) {
-	err = t.WithCommitted(ctx, at, func() (err error) {
+func (t *Target) ReadAt(ctx context.Context, at *wire.ChunkAddr, p []byte, off int64) (int, error) {
+	return t.ReadAlloc(ctx, at, func() ([]byte, error) { return p, nil }, off)
+}
+
+// ReadAlloc is [Target.ReadAt] with a buffer from alloc. It calls alloc only once the chunk is
+// readable, so a read that waits for another member holds no memory.
+func (t *Target) ReadAlloc(ctx context.Context, at *wire.ChunkAddr, alloc func() ([]byte, error), off int64) (n int, err error) {
+	err = t.WithCommitted(ctx, at, func() error {
+		p, err := alloc()
+		if err != nil {
+			return err
+		}
 		if n, err = t.cfg.Store.ReadAt(ctx, at.Chunk, p, off); errors.Is(err, chunkstore.ErrCorrupt) {
 			t.corrupt.add(at.Chunk)
 		}

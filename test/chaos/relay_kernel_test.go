@@ -51,7 +51,9 @@ func TestKernelBrokenClientLink(t *testing.T) {
 	const clientPort = 3
 	network.Impair(clientPort, 1-relay, tapswitch.Impairment{Loss: 1})
 	network.Impair(2, clientPort, tapswitch.Impairment{Loss: 1})
-	writeUntil(func(status string) bool { return strings.Count(status, fmt.Sprint("is relayed by node node", relay)) == 2 })
+	writeUntil(func(status string) bool {
+		return strings.Count(status, fmt.Sprint("is relayed by node node", relay)) == 2
+	})
 	network.Heal()
 	writeUntil(func(status string) bool { return !strings.Contains(status, "relayed") })
 }

@@ -44,7 +44,8 @@ func (m *Node) Start() {
 	ctx, stop := context.WithCancel(context.Background())
 	m.faults, m.diskFailed = faultfs.New(m.disk), false
 	n, err := node.Open(ctx, m.cfg, node.Host{
-		FS: m.faults, Transport: nodeTransport{m.c.Net.Node(m.Name), m.c}, Log: newLogger(m.c.t).Named(m.Name),
+		MemoryBytes: 128 << 20, // small enough for tests to exhaust the budgets
+		FS:          m.faults, Transport: nodeTransport{m.c.Net.Node(m.Name), m.c}, Log: newLogger(m.c.t).Named(m.Name),
 		BootID: fmt.Sprint("boot", m.boots),
 		Now:    func() time.Time { return time.Now().Add(time.Duration(m.Skew.Load())) },
 		Listen: func(ctx context.Context, addr string) (net.Listener, error) {

@@ -1,0 +1,142 @@
+package rpc
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+const (
+	// pathShares is the ratio of the window to what one path may always use. A frozen node lies on
+	// several paths, and together with the window they must not fill the budget for request bodies.
+	pathShares = 16
+	// pathStallTime is how long a path may complete no call before its waiters are refused.
+	pathStallTime = 500 * time.Millisecond
+)
+
+// forwardWindow limits the memory of the calls of one hop that depend on other nodes. Calls that are
+// stuck on a frozen node can fill the window, but every other path keeps a share beyond it.
+type forwardWindow struct {
+	size int64
+
+	mu    sync.Mutex
+	used  int64
+	paths map[string]*forwardPath // those with calls in flight
+}
+
+// forwardPath holds the calls that depend on the same nodes.
+type forwardPath struct {
+	calls    int
+	used     int64
+	progress time.Time        // when a call last completed, or the first one was admitted
+	waiters  []*forwardWaiter // FIFO; empty unless calls > 0
+}
+
+type forwardWaiter struct {
+	n        int64
+	admitted chan struct{}
+}
+
+// AdmitForward must be called by a handler that will hold n bytes while it waits for other nodes,
+// before it has any side effects. path identifies those nodes. The handler must call release when it
+// no longer waits for them.
+//
+// If too much memory is held that way, AdmitForward waits for as long as the path makes progress,
+// and otherwise returns a Transient status. It may also return the error of [Park].
+func AdmitForward(ctx context.Context, path string, n int) (release func(), err error) {
+	c := callFromContext(ctx)
+	if c == nil {
+		return func() {}, nil
+	}
+	w := &c.call.sc.s.hops[c.hop].window
+	p, waiter := w.enter(path, int64(n))
+	release = func() { w.leave(path, int64(n)) }
+	if waiter == nil {
+		return release, nil
+	}
+	if err = Park(ctx); err == nil {
+		err = w.await(ctx, p, waiter)
+	}
+	if err != nil && w.abandon(p, waiter) {
+		return nil, err
+	}
+	return release, nil
+}
+
+// enter admits n bytes on path, or queues and returns a waiter.
+func (w *forwardWindow) enter(path string, n int64) (*forwardPath, *forwardWaiter) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	p := w.paths[path]
+	if p == nil {
+		p = &forwardPath{progress: time.Now()}
+		w.paths[path] = p
+	}
+	if len(p.waiters) == 0 && w.tryAdmitLocked(p, n) {
+		return p, nil
+	}
+	waiter := &forwardWaiter{n, make(chan struct{})}
+	p.waiters = append(p.waiters, waiter)
+	return p, waiter
+}
+
+func (w *forwardWindow) tryAdmitLocked(p *forwardPath, n int64) bool {
+	if p.calls > 0 && w.used+n > w.size && p.used+n > w.size/pathShares {
+		return false
+	}
+	p.calls++
+	p.used += n
+	w.used += n
+	return true
+}
+
+// await blocks until waiter is admitted, p has stalled or ctx is done.
+func (w *forwardWindow) await(ctx context.Context, p *forwardPath, waiter *forwardWaiter) error {
+	for {
+		w.mu.Lock()
+		left := pathStallTime - time.Since(p.progress)
+		w.mu.Unlock()
+		if left <= 0 {
+			return wire.Busy("too much data is waiting for an unresponsive node")
+		}
+		select {
+		case <-waiter.admitted:
+			return nil
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(left):
+		}
+	}
+}
+
+// abandon removes waiter from the queue. It returns false if waiter was admitted meanwhile.
+func (w *forwardWindow) abandon(p *forwardPath, waiter *forwardWaiter) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	i := slices.Index(p.waiters, waiter)
+	if i >= 0 {
+		p.waiters = slices.Delete(p.waiters, i, i+1)
+	}
+	return i >= 0
+}
+
+// leave releases n bytes on path and admits the waiters that now fit.
+func (w *forwardWindow) leave(path string, n int64) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	p := w.paths[path]
+	p.calls--
+	p.used -= n
+	w.used -= n
+	p.progress = time.Now()
+	for len(p.waiters) > 0 && w.tryAdmitLocked(p, p.waiters[0].n) {
+		close(p.waiters[0].admitted)
+		p.waiters = p.waiters[1:]
+	}
+	if p.calls == 0 {
+		delete(w.paths, path)
+	}
+}
