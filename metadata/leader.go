@@ -17,10 +17,11 @@ import (
 
 // leadership is the state of one term in which this node is the leader.
 type leadership struct {
-	term   uint64
-	ctx    context.Context // canceled when leadership is lost
-	cancel context.CancelFunc
-	ready  chan struct{} // closed once all entries of earlier terms are applied
+	term     uint64
+	ctx      context.Context // canceled when leadership is lost
+	cancel   context.CancelFunc
+	ready    chan struct{} // closed once all entries of earlier terms are applied
+	resigned chan struct{} // closed if the log has hung; Raft then resolves no proposals
 
 	leaseExpiry  atomic.Int64 // no other leader can exist before this, in ns since lease.opened
 	mu           sync.Mutex
@@ -44,7 +45,7 @@ func (s *Service) watchLeadership() {
 }
 
 func (s *Service) beginLeadership() {
-	l := &leadership{term: s.raft.CurrentTerm(), ready: make(chan struct{})}
+	l := &leadership{term: s.raft.CurrentTerm(), ready: make(chan struct{}), resigned: make(chan struct{})}
 	l.ctx, l.cancel = context.WithCancel(context.Background())
 	s.leadership.Store(l)
 	s.workers.Go(func() {
@@ -136,6 +137,9 @@ func (s *Service) Leader() (placement.NodeID, string) {
 		return "", ""
 	}
 	addr, id := s.raft.LeaderWithID()
+	if id == raft.ServerID(s.cfg.Node.ID) && s.raft.CurrentTerm() == s.lease.resignedTerm.Load() {
+		return "", ""
+	}
 	return placement.NodeID(id), string(addr)
 }
 
@@ -231,7 +235,7 @@ func (s *Service) TransferLeadership(ctx context.Context) error {
 // paused or followers are slow, it waits for a quorum of heartbeat responses.
 func (s *Service) confirmLeadership(ctx context.Context, l *leadership) error {
 	for now := time.Since(s.lease.opened); ; {
-		if s.raft.State() != raft.Leader || s.raft.CurrentTerm() != l.term {
+		if s.raft.State() != raft.Leader || s.raft.CurrentTerm() != l.term || s.lease.resignedTerm.Load() == l.term {
 			return s.notLeader()
 		}
 		if int64(now) < l.leaseExpiry.Load() {

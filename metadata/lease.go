@@ -30,7 +30,8 @@ type leaderLease struct {
 	addr          raft.ServerAddress
 	duration      time.Duration
 	opened        time.Time
-	lastHeartbeat atomic.Int64 // time of the last incoming heartbeat, in ns since opened
+	lastHeartbeat atomic.Int64  // time of the last incoming heartbeat, in ns since opened
+	resignedTerm  atomic.Uint64 // see Service.resign
 
 	renewed signal
 	mu      sync.Mutex
@@ -69,6 +70,9 @@ func (l *leaderLease) SetHeartbeatHandler(handle func(raft.RPC)) {
 
 // AppendEntries implements [raft.Transport].
 func (l *leaderLease) AppendEntries(id raft.ServerID, addr raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+	if req.Term == l.resignedTerm.Load() {
+		return errResigned
+	}
 	sent := time.Now()
 	err := l.overrideTransport.AppendEntries(id, addr, req, resp)
 	heartbeat := req.PrevLogEntry == 0 && len(req.Entries) == 0 && req.LeaderCommitIndex == 0

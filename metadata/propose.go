@@ -147,7 +147,8 @@ func (s *Service) Apply(ctx context.Context, e *command.Entry) (command.Result, 
 }
 
 func (s *Service) apply(ctx context.Context, e *command.Entry) (command.Result, error) {
-	if _, err := s.requireLeader(ctx); err != nil {
+	l, err := s.requireLeader(ctx)
+	if err != nil {
 		return command.Result{}, err
 	}
 	s.replaceMu.RLock()
@@ -161,6 +162,8 @@ func (s *Service) apply(ctx context.Context, e *command.Entry) (command.Result, 
 	}
 	select {
 	case <-b.done:
+	case <-l.resigned:
+		return command.Result{}, ErrUnknownOutcome
 	case <-ctx.Done():
 		return command.Result{}, ErrUnknownOutcome
 	}

@@ -236,7 +236,7 @@ func (s *Service) raftStarted() bool {
 }
 
 func (s *Service) newRaft() error {
-	cache, err := raft.NewLogCache(logCacheEntries, s.store)
+	cache, err := raft.NewLogCache(logCacheEntries, watchedLog{s.store, s})
 	if err != nil {
 		return err
 	}

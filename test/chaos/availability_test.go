@@ -15,6 +15,7 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/client/admin"
+	"github.com/benchfs/benchfs/internal/vfs/faultfs"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/test/simulate"
@@ -167,6 +168,21 @@ func TestBoundedStall(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestHungLeaderDisk(t *testing.T) {
+	simulateOutage(t, func(o *outage) {
+		o.underLoad(maxStall, func() {
+			// Only Raft's main goroutine appends, so the delay blocks nobody on a mutex.
+			o.leader.FailDisk(faultfs.Fault{Op: faultfs.Sync, Name: "metadata/log/", Times: 1, Delay: 25 * time.Second})
+			time.Sleep(maxStall)
+			if o.status().Leader == o.leader.Name {
+				t.Error("the leader has not changed")
+			}
+			time.Sleep(20 * time.Second)
+			o.awaitHealthy()
+		})
+	})
 }
 
 func TestRollingRestartStall(t *testing.T) {
