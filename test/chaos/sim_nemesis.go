@@ -205,7 +205,7 @@ func (m *simNemesis) pauseLockHolder() {
 }
 
 // partitionClient holds back a client's requests to one node, or the responses. If that node is the
-// leader, the client can lose its session while it still reaches the other targets.
+// leader, a client without relays can lose its session while it still reaches the other targets.
 func (m *simNemesis) partitionClient() {
 	ends, i := [2]string{m.randomHost(), m.randomNode().Name}, m.r.IntN(2)
 	m.c.Net.Cut(ends[i], ends[1-i])

@@ -39,8 +39,12 @@ func runSimulation(t testing.TB, s Spec, report *Report) {
 	if s.Seed%2 == 1 { // spend most of the CPU time on shared files
 		l.pace, l.shared.pace = 4*simulatedPace, 2*simulatedPace
 	}
-	for _, name := range sharingHosts {
-		f := c.ClientOn(name)
+	for i, name := range sharingHosts {
+		dial := c.ClientOn
+		if i%2 == 1 { // relays would hide every partition from a single node
+			dial = c.DirectClientOn
+		}
+		f := dial(name)
 		defer f.Close()
 		l.shared.hosts = append(l.shared.hosts, trappedHost{libraryHost{f}, name, &l.shared.trap})
 	}

@@ -17,6 +17,7 @@ import (
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/vfs/memfs"
+	"github.com/benchfs/benchfs/transport"
 	"github.com/benchfs/benchfs/transport/loopback"
 )
 
@@ -123,9 +124,18 @@ func (c *Cluster) Client() *client.FS {
 // ClientOn is like [Cluster.Client], but names the host, so that it can be partitioned.
 func (c *Cluster) ClientOn(host string) *client.FS {
 	c.t.Helper()
-	f, err := client.Dial(context.Background(), client.Config{
-		Servers: c.Addrs(), Transport: c.Net.Node(host),
-	})
+	return c.dial(c.Net.Node(host))
+}
+
+// DirectClientOn is like [Cluster.ClientOn], but the client cannot use relays.
+func (c *Cluster) DirectClientOn(host string) *client.FS {
+	c.t.Helper()
+	return c.dial(struct{ transport.Transport }{c.Net.Node(host)})
+}
+
+func (c *Cluster) dial(network transport.Transport) *client.FS {
+	c.t.Helper()
+	f, err := client.Dial(context.Background(), client.Config{Servers: c.Addrs(), Transport: network})
 	if err != nil {
 		c.t.Fatal(err)
 	}
