@@ -124,7 +124,7 @@ func chunkExists(ctx context.Context, t *target, at *wire.ChunkAddr) (bool, erro
 }
 
 // copyChunk copies a range of a local chunk to another chunk's chain. The part past the end of the
-// source becomes a hole.
+// source becomes a hole, unless the source may have been truncated.
 func (s *Server) copyChunk(ctx context.Context, r *wire.CopyChunkRequest) (*wire.MutationReply, error) {
 	_, body, err := s.readChunk(ctx, &wire.ReadChunkRequest{ChunkAddr: r.ChunkAddr, Off: r.Off, Len: r.Len}, nil)
 	if err != nil {
@@ -138,6 +138,11 @@ func (s *Server) copyChunk(ctx context.Context, r *wire.CopyChunkRequest) (*wire
 	}
 	defer release()
 	if len(body.B) < r.Len {
+		if floor, err := s.fences.readFloor(r.Chunk.Ino); err != nil {
+			return nil, wire.Busy("read fencing token: %v", err)
+		} else if floor > r.Generation {
+			return nil, wire.ErrSourceChanged
+		}
 		reply, err = rpc.Call(ctx, s.cfg.RPC, to, wire.PunchChunk, &wire.PunchChunkRequest{ChunkAddr: r.To, RequestID: r.RequestID, Token: r.Token, UnderLock: r.UnderLock, Off: r.ToOff, Len: int64(r.Len)})
 	}
 	r.RequestID.Number++

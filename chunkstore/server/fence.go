@@ -109,13 +109,19 @@ func (t *fenceTable) exit(ino posix.Ino) {
 	}
 }
 
-// isDeleted reports whether the chunks of ino have been garbage-collected.
-func (t *fenceTable) isDeleted(ino posix.Ino) bool {
+// readFloor returns the highest token of ino that this node knows. After an error it may be too low.
+func (t *fenceTable) readFloor(ino posix.Ino) (uint64, error) {
 	s := t.shard(ino)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	known, _, err := t.minToken(ino)
-	return s.files[ino].floor == deletedToken || err == nil && known == deletedToken
+	return max(s.files[ino].floor, known), err
+}
+
+// isDeleted reports whether the chunks of ino have been garbage-collected.
+func (t *fenceTable) isDeleted(ino posix.Ino) bool {
+	floor, _ := t.readFloor(ino)
+	return floor == deletedToken
 }
 
 // evict drops the idle entries that the metadata replica has caught up with, and those from a

@@ -43,10 +43,28 @@ func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copi
 	if h.attr.Ino == to.attr.Ino && off < at+n && at < off+n {
 		return 0, syscall.EINVAL
 	}
-	done := 0
-	err = to.modify(ctx, command.AcquireWrite{End: at + n}, func(m *mutation) error {
-		got, err := h.v.forEachPiece(ctx, h.f.file, off, int(n), func(ctx context.Context, pc piece) (int, error) {
-			return h.v.copyPiece(ctx, m, h.f.file, pc, to.f, at+int64(pc.lo))
+	done, err := h.copyRange(ctx, to, &a, off, at, n)
+	if done > 0 && to.flag&syscall.O_DSYNC != 0 {
+		if err := to.sync(ctx); err != nil {
+			return 0, err
+		}
+	}
+	return int64(done), err
+}
+
+// copyRange copies up to n bytes, given the attributes of the source. If the source is truncated
+// meanwhile, it returns the prefix that was copied, or starts again if there is none.
+func (h *Handle) copyRange(ctx context.Context, to *Handle, source *posix.Attr, off, at, n int64) (done int, err error) {
+	attempt := func(m *mutation) error {
+		if source == nil { // fetched under the delegation, since an abort changes a file's generation
+			a, err := h.stat(ctx)
+			if err != nil {
+				return err
+			}
+			source = &a
+		}
+		got, err := h.v.forEachPiece(ctx, h.f.file, off, int(max(min(n, source.Size-off), 0)), func(ctx context.Context, pc piece) (int, error) {
+			return h.copyPiece(ctx, m, source.Generation, pc, to.f, at+int64(pc.lo))
 		})
 		if got == 0 || IsErrno(err, wire.ErrFenced) {
 			return err
@@ -60,26 +78,31 @@ func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copi
 		}
 		done = got
 		return err
-	})
-	if done > 0 && to.flag&syscall.O_DSYNC != 0 {
-		if err := to.sync(ctx); err != nil {
+	}
+	for r := newRetry(h.v.cfg.Timeout); ; source = nil {
+		if err = to.modify(ctx, command.AcquireWrite{End: at + n}, attempt); !IsErrno(err, wire.ErrSourceChanged) {
+			return done, err
+		} else if done > 0 {
+			return done, nil
+		}
+		if err := r.followRedirect(ctx, errTruncated); err != nil {
 			return 0, err
 		}
 	}
-	return int64(done), err
 }
 
 // copyPiece copies a piece of one source chunk to offset at of the destination, where it may span
 // several chunks. It returns the number of bytes copied.
-func (v *Volume) copyPiece(ctx context.Context, m *mutation, from file, pc piece, to *inode, at int64) (int, error) {
+func (h *Handle) copyPiece(ctx context.Context, m *mutation, generation uint64, pc piece, to *inode, at int64) (int, error) {
+	v := h.v
 	for part := range splitRange(to.layout.ChunkBytes, at, pc.hi-pc.lo) {
-		err := v.mutateChunk(ctx, m, from, pc.index, func(ctx context.Context, addr string, place wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
+		err := v.mutateChunk(ctx, m, h.f.file, pc.index, func(ctx context.Context, addr string, place wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
 			view, chain, err := v.cluster.locate(to.layout, to.ino, part.index)
 			if err != nil {
 				return nil, err
 			}
 			return rpc.Call(ctx, v.rpc, addr, wire.CopyChunk, &wire.CopyChunkRequest{
-				ChunkAddr: place, Off: pc.off + int64(part.lo), Len: part.hi - part.lo,
+				ChunkAddr: place, Generation: generation, Off: pc.off + int64(part.lo), Len: part.hi - part.lo,
 				To: to.chunkAddr(view, chain.Serving[0], part.index), ToOff: part.off, RequestID: id, Token: m.grant.Generation, UnderLock: m.isUnderLock(),
 			})
 		})

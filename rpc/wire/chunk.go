@@ -159,11 +159,17 @@ type CopyChunkRequest struct {
 	RequestID chunkstore.RequestID // the copy also uses the next sequence number
 	Token     uint64               // fencing token: the generation of the write delegation
 	UnderLock bool                 // the client holds a file lock, so the head needs its node lease
+
+	Generation uint64 // of the source file, when its size was read
 }
+
+// ErrSourceChanged rejects a copy of missing data that a truncation may have removed from the source.
+const ErrSourceChanged = syscall.EKEYEXPIRED
 
 // Code implements [codec.Message].
 func (m *CopyChunkRequest) Code(c *codec.Coder) {
 	m.ChunkAddr.Code(c)
+	codec.Uint(c, &m.Generation)
 	codec.Int(c, &m.Off)
 	codec.Int(c, &m.Len)
 	m.To.Code(c)

@@ -195,6 +195,34 @@ func TestStalledCopyLeavesNoGap(t *testing.T) {
 	})
 }
 
+// Data that a truncation removes from the source during a copy must not be copied as a hole.
+func TestCopyFromTruncatedSource(t *testing.T) {
+	simulateStalledWriter(t, 3, 1, func(s *stalledWriter) {
+		old := repeat('b', 16*chunkBytes)
+		s.must(s.other.WriteFile("source", repeat('a', len(old)), 0o644))
+		s.must(s.other.WriteFile("f", old, 0o644))
+		source, err := s.writer.Open("source")
+		s.must(err)
+		f := s.open(s.writer, 0)
+		status, err := admin.New(s.other).Status(s.t.Context())
+		s.must(err)
+		follower := s.Nodes[slices.IndexFunc(s.Nodes, func(n *simulate.Node) bool { return n.Name != status.Leader })]
+		s.Net.Cut("writer", follower.Name)
+		var copied int64
+		resume := s.start(func() (err error) {
+			copied, err = volume.Unwrap(source).CopyTo(s.t.Context(), volume.Unwrap(f), 0, 0, int64(len(old)))
+			return err
+		})
+		s.must(s.other.Truncate("source", 0))
+		resume()
+		got, err := s.other.ReadFile("f")
+		s.must(err)
+		if len(got) != len(old) || slices.Contains(got, 0) || slices.Contains(got[:copied], 'b') {
+			s.t.Errorf("copied %d bytes; file holds %s", copied, describeRuns(got))
+		}
+	})
+}
+
 // Size recovery keeps every acknowledged write, whatever holes and unfinished writes precede it.
 func TestRecoveryKeepsStridedWrites(t *testing.T) {
 	simulateStalledWriter(t, 3, 2, func(s *stalledWriter) {
