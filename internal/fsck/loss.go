@@ -5,22 +5,10 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
-
-func (s *Service) handleFindLoss(ctx context.Context, r *wire.FindLossRequest) (*wire.FindLossReply, error) {
-	reply := &wire.FindLossReply{}
-	return reply, s.meta.View(ctx, metadata.Linearizable, func(st *state.State) error {
-		if st.IsVerifying(r.Ino, r.Off, r.End) {
-			return wire.Busy("checking inode %d for data lost in a power failure", r.Ino)
-		}
-		reply.Off, reply.Found = st.FindLoss(r.Ino, r.Off, r.End)
-		return nil
-	})
-}
 
 func (s *Service) handleClearLoss(ctx context.Context, r *command.ClearLoss) (*wire.Empty, error) {
 	return &wire.Empty{}, s.meta.Submit(ctx, r)

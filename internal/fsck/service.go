@@ -40,10 +40,9 @@ func New(cfg Config) *Service {
 	})}
 }
 
-// Register installs the Fsck RPC and those for the record of lost data.
+// Register installs the Fsck RPC and the one that clears records of lost data.
 func (s *Service) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.Fsck, s.handleFsck)
-	rpc.Handle(srv, wire.FindLoss, s.handleFindLoss)
 	rpc.Handle(srv, wire.ClearLoss, s.handleClearLoss)
 }
 

@@ -69,6 +69,17 @@ func (w *writer) abandon(ctx context.Context, id uint64) error {
 	return w.s.awaitBatch(ctx, w.s.reports.add(w))
 }
 
+// reportLost is like abandon, but leaves mutations in progress alone, because an append cannot be
+// repeated. The leader then asks again.
+func (w *writer) reportLost(ctx context.Context, id uint64) error {
+	w.mu.Lock()
+	if w.active == 0 {
+		w.returned, w.abandoned = max(w.returned, id), max(w.abandoned, id)
+	}
+	w.mu.Unlock()
+	return w.s.awaitBatch(ctx, w.s.reports.add(w))
+}
+
 // lostBeforeCreate reports whether m uses the initial grant of an async create although the file's
 // first chunk has lost power since. Targets cannot fence a file whose create is not committed.
 func (m *mutation) lostBeforeCreate() bool {

@@ -117,6 +117,9 @@ func (w *writer) drain(ctx context.Context, id uint64) error {
 // serveRecall commits the completed mutations and, if r demands it, returns the delegation. A report
 // alone does not wait for mutations in progress, which may be stuck on a dead node.
 func (w *writer) serveRecall(ctx context.Context, r *wire.Recall) error {
+	if r.Lost {
+		return w.reportLost(ctx, r.Grant)
+	}
 	w.mayHavePeers.Store(true)
 	w.mu.Lock()
 	unknown := r.Grant > w.grant.ID

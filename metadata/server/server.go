@@ -62,6 +62,7 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.ReadDir, awaitLeader(s, (*leader).readDir), rpc.Eager)
 	rpc.Handle(srv, wire.Xattr, awaitLeader(s, (*leader).readXattr), rpc.Eager)
 	rpc.Handle(srv, wire.StatFS, awaitLeader(s, (*leader).statFS), rpc.Eager)
+	rpc.Handle(srv, wire.FindLoss, awaitLeader(s, (*leader).findLoss))
 	rpc.Handle(srv, wire.KeepAlive, onLeader(s, (*leader).keepAlive), rpc.Inline)
 	rpc.Handle(srv, wire.FindLock, awaitLeader(s, (*leader).findLock), rpc.Eager)
 	rpc.Handle(srv, wire.AwaitLock, awaitLeader(s, (*leader).awaitLock), rpc.LongPoll)

@@ -19,6 +19,7 @@ type FileStatus struct {
 	Attr        posix.Attr
 	Data        placement.Span    // where it may have chunks, not counting unreported writes
 	Holders     []Holder          // they may have unreported writes
+	LostWriters []Holder          // their unreported writes may be lost; only the grant's ID is set
 	Fence       *placement.Span   // range of the pending fence, or nil
 	Recover     bool              // the size is unknown until the fence has finished
 	Verify      command.HoleQuery // where the fence must look for holes
@@ -41,6 +42,9 @@ func (t *tables) fileStatus(n *inode) FileStatus {
 	t.scanWriters(n.Ino, func(w writer) bool {
 		if st.HasWriter = true; w.grant.ID != 0 {
 			st.Holders = append(st.Holders, Holder{w.session, w.grant})
+		}
+		if w.lost.id != 0 {
+			st.LostWriters = append(st.LostWriters, Holder{w.session, command.Grant{ID: w.lost.id}})
 		}
 		return true
 	})

@@ -30,6 +30,7 @@ type Recall struct {
 	// before it acknowledges. With ReportOnly it may keep the delegation.
 	Grant      uint64
 	ReportOnly bool
+	Lost       bool // a power failure has already ended the delegation; implies ReportOnly
 	// Size, if nonzero, forwards an [AnnounceSizeRequest] instead of recalling anything.
 	Size int64
 }
@@ -43,7 +44,7 @@ func (m *Recall) Code(c *codec.Coder) {
 	codec.Uint(c, &m.ID)
 	codec.Uint(c, &m.Ino)
 	c.String(&m.Name)
-	c.Bits(&m.Delegation, &m.ReportOnly)
+	c.Bits(&m.Delegation, &m.ReportOnly, &m.Lost)
 	codec.Uint(c, &m.Grant)
 	codec.Int(c, &m.Size)
 }

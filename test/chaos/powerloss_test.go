@@ -126,6 +126,35 @@ func TestUnsyncedDataAtPowerLoss(t *testing.T) {
 		p.expect(2*chunkBytes, unsyncedData, syscall.EIO)
 		p.expect(chunkBytes, make([]byte, chunkBytes), nil)
 	})
+	// Only the idle writer knows that the hole was filled. Later data keeps the read from being short.
+	for _, reader := range []string{"writer", "other"} {
+		runPowerLoss(t, "unreported hole fill, read by "+reader, 1, func(p *powerLoss) {
+			p.write(syncedData, chunkBytes-100)
+			p.must(p.file.Sync())
+			f := p.file
+			if reader != "writer" {
+				other := p.c.Client()
+				defer other.Close()
+				var err error
+				f, err = other.Open("/f")
+				p.must(err)
+			}
+			p.write(unsyncedData, chunkBytes/2)
+			p.reboot()
+			got := make([]byte, len(unsyncedData))
+			if n, err := f.ReadAt(got, chunkBytes/2); !errors.Is(err, syscall.EIO) || errors.Is(err, client.ErrUnavailable) {
+				p.Errorf("read = %.20q, %v; want EIO", got[:n], err)
+			}
+			p.expect(0, syncedData, nil)
+			time.Sleep(10 * time.Second) // fsck needs all nodes
+			p.expectFsckFaults(1)
+		})
+	}
+	runPowerLoss(t, "unreported append", 1, func(p *powerLoss) {
+		p.write(unsyncedData, 100)
+		p.reboot()
+		p.expect(100, unsyncedData, syscall.EIO)
+	})
 	runPowerLoss(t, "writer continues", 1, func(p *powerLoss) {
 		p.write(unsyncedData, 100)
 		p.reboot()
