@@ -27,8 +27,14 @@ var ErrRestart = errors.New("node restart required")
 const forceQuorumFile = "alone"
 
 // ForceQuorum makes this node the only member at the next [Open], keeping its current log and
-// state. On success it stops the service and returns an error that wraps [ErrRestart].
-func (s *Service) ForceQuorum() error {
+// state. If that log may be incomplete, [Service.ReportDiscarded] will report all of the node's data.
+// On success it stops the service and returns an error that wraps [ErrRestart].
+func (s *Service) ForceQuorum(incomplete bool) error {
+	if incomplete {
+		if err := s.requireReport(); err != nil {
+			return err
+		}
+	}
 	reason := "forcing a new quorum from this node's metadata"
 	if err := vfs.WriteFile(s.cfg.FS, filepath.Join(s.cfg.Dir, forceQuorumFile), []byte(reason+"\n"), 0o600); err != nil {
 		return err

@@ -25,7 +25,7 @@ func (s *Server) readChunk(ctx context.Context, r *wire.ReadChunkRequest, _ *buf
 	if r.Len < 0 || r.Len > transport.MaxBody || r.Off < 0 {
 		return nil, nil, wire.Fail(syscall.EINVAL)
 	}
-	if err := s.checkLoss(ctx, t, &r.ChunkAddr, r.Off, int64(r.Len)); err != nil {
+	if err := s.checkReadable(ctx, t, &r.ChunkAddr, r.Off, int64(r.Len)); err != nil {
 		return nil, nil, err
 	}
 	var buf *bufpool.Buffer
@@ -167,7 +167,7 @@ func (s *Server) chunkMap(ctx context.Context, r *wire.ChunkRange) (*wire.ChunkM
 	if err != nil {
 		return nil, err
 	}
-	if err := s.checkLoss(ctx, t, &r.ChunkAddr, r.Off, r.Len); err != nil {
+	if err := s.checkReadable(ctx, t, &r.ChunkAddr, r.Off, r.Len); err != nil {
 		return nil, err
 	}
 	if exists, err := chunkExists(ctx, t, &r.ChunkAddr); !exists {

@@ -151,9 +151,11 @@ func (s *Server) mutateFenced(ctx context.Context, t *target, at *wire.ChunkAddr
 	switch err := s.enterFence(ctx, t, at.Epoch, at.Chunk.Ino, token); err {
 	case nil:
 		defer s.fences.exit(at.Chunk.Ino)
-		// A lock passes on without waiting for offline targets, whose tokens may be out of date.
-		if entry, _ := s.cfg.Meta.Map().Target(at.Target); underLock && (!s.cfg.Member.HasLease() || !entry.State.Online()) {
-			return nil, wire.Busy("node lease expired: no contact with the metadata leader")
+		if underLock { // a lock passes on without waiting for offline targets, whose tokens may be out of date
+			defer s.lockedWrites.begin(at.Chunk)()
+			if entry, _ := s.cfg.Meta.Map().Target(at.Target); !s.cfg.Member.HasLease() || !entry.State.Online() || failAdmitted.Pass() != nil {
+				return nil, wire.Busy("node lease expired: no contact with the metadata leader")
+			}
 		}
 		return t.mutationReply(mutate())
 	case wire.ErrFenced:

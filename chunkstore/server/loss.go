@@ -43,9 +43,13 @@ func (s *Server) findLoss(ctx context.Context, t *target, at *wire.ChunkAddr, of
 	return new(span), reply.Off, nil
 }
 
-// checkLoss returns EIO if any of n bytes at off of a chunk is lost. It must precede the read, which
-// could otherwise return what an overwrite has just replaced.
-func (s *Server) checkLoss(ctx context.Context, t *target, at *wire.ChunkAddr, off, n int64) error {
+// checkReadable returns EIO if any of n bytes at off of a chunk is lost, and a transient error if
+// they cannot be read yet. It must precede the read, which could otherwise return what an overwrite
+// has just replaced.
+func (s *Server) checkReadable(ctx context.Context, t *target, at *wire.ChunkAddr, off, n int64) error {
+	if s.lockedWrites.isStalled(at.Chunk) {
+		return wire.Busy("chunk %s has a stalled write of a lock holder", at.Chunk)
+	}
 	lost, first, err := s.findLoss(ctx, t, at, off, n)
 	if lost == nil {
 		return err

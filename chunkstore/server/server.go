@@ -32,11 +32,12 @@ type Config struct {
 
 // Server serves the chunks of a [Storage]. It redirects requests until [Server.Activate] is called.
 type Server struct {
-	cfg         Config
-	storage     *Storage
-	resyncLimit *rate.Limiter             // outgoing resync bytes of all targets
-	active      atomic.Pointer[[]*target] // nil before Activate
-	fences      fenceTable
+	cfg          Config
+	storage      *Storage
+	resyncLimit  *rate.Limiter             // outgoing resync bytes of all targets
+	active       atomic.Pointer[[]*target] // nil before Activate
+	fences       fenceTable
+	lockedWrites lockedWrites
 }
 
 // New returns a server for storage, which remains owned by the caller. repairRate is as for

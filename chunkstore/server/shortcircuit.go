@@ -88,7 +88,7 @@ func (s *Server) locateChunk(ctx context.Context, r *wire.ChunkRange) (*wire.Loc
 	// Read the epoch first. A newer map may arrive during the lookup, and the location must not
 	// be stamped with an epoch that it was not validated under.
 	reply := &wire.LocateChunkReply{MapEpoch: uint64(s.cfg.Meta.Map().Epoch)}
-	if err := s.checkLoss(ctx, t, &r.ChunkAddr, r.Off, r.Len); err != nil {
+	if err := s.checkReadable(ctx, t, &r.ChunkAddr, r.Off, r.Len); err != nil {
 		return nil, err
 	}
 	err = t.WithCommitted(ctx, &r.ChunkAddr, func() error {

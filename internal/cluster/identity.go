@@ -39,6 +39,9 @@ type identityRecord struct {
 	Members []string `json:"members,omitempty"`
 	// Losses counts the restarts at which unflushed data was found to be lost.
 	Losses uint32 `json:"losses,omitempty"`
+	// Restoring is set from the loss of the metadata until the node has caught up again. Meanwhile its
+	// log may be older than its chunks.
+	Restoring bool `json:"restoring,omitempty"`
 }
 
 const identityFormat = 3
@@ -114,6 +117,22 @@ func (i *Identity) setClusterID(id string) error {
 		return nil
 	}
 	i.record.ClusterID = id
+	return i.record.save(i.fs, i.dir)
+}
+
+func (i *Identity) isRestoring() bool {
+	i.mu.Lock()
+	defer i.mu.Unlock()
+	return i.record.Restoring
+}
+
+func (i *Identity) setRestoring(restoring bool) error {
+	i.mu.Lock()
+	defer i.mu.Unlock()
+	if i.record.Restoring == restoring {
+		return nil
+	}
+	i.record.Restoring = restoring
 	return i.record.save(i.fs, i.dir)
 }
 

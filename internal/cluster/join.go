@@ -66,6 +66,8 @@ func (m *Member) retry(ctx context.Context, try func(context.Context) error) err
 // permanentError is a rejection by the leader that a retry cannot fix.
 type permanentError struct{ error }
 
+var failCaughtUp = failpoint.New("node.join.caught-up")
+
 // tryJoin registers this node with the leader. After a restart, that announces the node's new boot
 // ID and addresses.
 func (m *Member) tryJoin(ctx context.Context) error {
@@ -75,6 +77,11 @@ func (m *Member) tryJoin(ctx context.Context) error {
 	}
 	if leader == m.cfg.Identity.Self().Addr && m.cfg.Identity.ClusterID() == "" {
 		if err := m.skipUsedInodes(ctx); err != nil {
+			return err
+		}
+	}
+	if m.lostMetadata {
+		if err := m.cfg.Identity.setRestoring(true); err != nil {
 			return err
 		}
 	}
@@ -92,6 +99,12 @@ func (m *Member) tryJoin(ctx context.Context) error {
 		return err
 	}
 	if err := m.catchUp(ctx, reply); err != nil {
+		return err
+	}
+	if err := failCaughtUp.Pass(); err != nil {
+		return err
+	}
+	if err := m.cfg.Identity.setRestoring(false); err != nil {
 		return err
 	}
 	if reply, err = m.sendJoin(ctx, leader, true); err != nil {

@@ -163,7 +163,7 @@ func (m *Member) handleRaftStatus(_ context.Context, r *wire.RaftStatusRequest) 
 	case status.Index == 0:
 		return nil, wire.Failf(syscall.ENODATA, "node %s has no metadata", m.cfg.Identity.Self().ID)
 	}
-	if err := m.cfg.Meta.ForceQuorum(); !errors.Is(err, metadata.ErrRestart) {
+	if err := m.cfg.Meta.ForceQuorum(m.cfg.Identity.isRestoring()); !errors.Is(err, metadata.ErrRestart) {
 		return nil, err
 	}
 	return status, nil

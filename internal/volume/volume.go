@@ -277,6 +277,10 @@ func (v *Volume) lookup(ctx context.Context, req *wire.LookupRequest) (*wire.Loo
 		if err != nil {
 			return nil, err
 		}
+		// Under an older map, a target that the cluster has left behind could pass data off as a hole.
+		if r.Epoch > v.cluster.view.Load().Epoch && v.refreshMap(ctx, r.Epoch-1, "") != nil && ctx.Err() == nil {
+			continue
+		}
 		switch countTo, ok := s.overlay(ctx, &r.Attr, start); {
 		case !ok && !refetched:
 			refetched = true

@@ -81,7 +81,10 @@ func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.Looku
 	if err != nil {
 		return nil, err
 	}
-	return reply, l.refreshAttr(ctx, r.Session, &reply.Attr, r.AttrOptions)
+	if err = l.refreshAttr(ctx, r.Session, &reply.Attr, r.AttrOptions); r.Exact {
+		reply.Epoch = l.cfg.Meta.Map().Epoch
+	}
+	return reply, err
 }
 
 // isPinned reports whether session can rely on an unlinked inode not being garbage-collected.

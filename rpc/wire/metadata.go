@@ -75,6 +75,7 @@ type LookupReply struct {
 	Attr   posix.Attr
 	Layout placement.Layout // for a directory, inherited by new files; zero means default
 	Link   string           // symlink target
+	Epoch  placement.Epoch  // of the leader's cluster map, if the request was Exact
 	Lease
 }
 
@@ -98,6 +99,7 @@ func (m *LookupReply) Code(c *codec.Coder) {
 	m.Attr.Code(c)
 	m.Layout.Code(c)
 	c.String(&m.Link)
+	codec.Uint(c, &m.Epoch)
 	m.Lease.Code(c)
 }
 

@@ -34,7 +34,6 @@ type fork struct {
 }
 
 func simulateFork(t *testing.T, replicas int, test func(*fork)) {
-	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		o := &outage{Cluster: simulate.Up(t, 3, replicas, chunkBytes), t: t}
 		defer o.Down()
@@ -152,6 +151,7 @@ func verifyChunks(fsys *client.FS, name string) (last error) {
 
 // A node keeps the chunks that its own metadata needs, because a quorum may be forced from it.
 func TestForcedQuorumKeepsSurvivorsData(t *testing.T) {
+	t.Parallel()
 	simulateFork(t, 3, func(f *fork) {
 		f.StopRaftTo(f.addr)
 		f.discard(3 * time.Second)
@@ -162,6 +162,7 @@ func TestForcedQuorumKeepsSurvivorsData(t *testing.T) {
 
 // Nodes that return after a forced quorum report the revived files whose chunks they have discarded.
 func TestForcedQuorumRecordsDiscardedData(t *testing.T) {
+	t.Parallel()
 	simulateFork(t, 1, func(f *fork) {
 		f.survivor.Stop()
 		f.discard(15 * time.Second)
@@ -172,11 +173,27 @@ func TestForcedQuorumRecordsDiscardedData(t *testing.T) {
 
 // A node that returns without its old metadata cannot vouch for any file.
 func TestForcedQuorumWithoutOldMetadata(t *testing.T) {
+	t.Parallel()
 	simulateFork(t, 1, func(f *fork) {
 		f.survivor.Stop()
 		f.discard(15 * time.Second)
 		f.forceQuorum()
 		f.check(f.Nodes[slices.IndexFunc(f.Nodes, func(n *simulate.Node) bool { return n != f.survivor })].LoseMetadata())
+		f.expectLost("/deleted", "/kept", "/truncated")
+	})
+}
+
+// The log of a survivor that was restoring its metadata may be older than its chunks.
+func TestForcedQuorumFromRestoringNode(t *testing.T) {
+	simulateFork(t, 1, func(f *fork) {
+		f.survivor.Stop()
+		f.check(f.survivor.LoseMetadata())
+		disarm := setFailpoint(f.t, "node.join.caught-up", "error(EAGAIN)")
+		f.survivor.Start()
+		time.Sleep(15 * time.Second)
+		f.Down()
+		disarm()
+		f.forceQuorum()
 		f.expectLost("/deleted", "/kept", "/truncated")
 	})
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/failpoint"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/metadata/command"
@@ -179,4 +180,63 @@ func writeOnEachNode(c lockClient, f libraryFile, addrs []string) map[int]int64 
 		c.must(err)
 	}
 	return offsets
+}
+
+// setFailpoint arms a failpoint in all simulated nodes, so the test must not run in parallel.
+func setFailpoint(t testing.TB, name, action string) (disarm func()) {
+	if !failpoint.Enabled {
+		t.Skip("needs the failpoints tag")
+	}
+	if err := failpoint.Set(name, action); err != nil {
+		t.Fatal(err)
+	}
+	disarm = func() { _ = failpoint.Set(name, "") } // cannot fail: the name is registered
+	t.Cleanup(disarm)
+	return disarm
+}
+
+// A sole replica stalls in a lock holder's write and is marked offline. The data must not change
+// after the lock's next holder has read it.
+func TestStalledWriteOfFormerLockHolder(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := simulate.Up(t, 3, 1, chunkBytes)
+		defer c.Down()
+		time.Sleep(30 * time.Second) // wait until all nodes are voters and have chains
+		first, second := lockClient{c.ClientOn("first"), t}, lockClient{c.Client(), t}
+		defer func() { c.Net.Heal(); _, _ = first.Close(), second.Close() }()
+		status, err := admin.New(second.FS).Status(t.Context())
+		second.must(err)
+		leader := slices.IndexFunc(c.Nodes, func(n *simulate.Node) bool { return n.Name == status.Leader })
+		stalled := (leader + 1) % len(c.Nodes)
+		data := first.open("data")
+		off := writeOnEachNode(first, data, c.Addrs())[stalled]
+		seen, lock := second.open("data"), second.open("lock")
+		first.lock("lock")
+
+		setFailpoint(t, "chunk.change.admitted", "1*sleep(9s)")
+		done := make(chan struct{})
+		go func() { defer close(done); _, _ = data.WriteAt([]byte("y"), off) }() // either outcome is allowed
+		time.Sleep(100 * time.Millisecond)
+		for _, n := range c.Nodes {
+			if n != c.Nodes[stalled] {
+				c.Net.Cut(n.Name, c.Nodes[stalled].Name)
+				c.Net.Cut("first", n.Name)
+			}
+		}
+		calls := rpc.NewClient(rpc.ClientConfig{Transport: c.Net.Node("watcher")})
+		defer calls.Close()
+		end := &command.Entry{Cmd: &command.SessionEnd{Sessions: []uint64{volume.Unwrap(first.FS).SessionID()}}}
+		_, err = rpc.Call(t.Context(), calls, c.Addrs()[leader], wire.Mutate(command.KindSessionEnd), end)
+		second.must(err)
+		second.must(lock.setLock(true))
+		c.Net.Heal()
+
+		var before, after [1]byte
+		_, err = seen.ReadAt(before[:], off)
+		second.must(err)
+		<-done
+		if _, err = seen.ReadAt(after[:], off); err != nil || before != after {
+			t.Errorf("under the lock, %q changed to %q, %v", before, after, err)
+		}
+	})
 }

@@ -222,6 +222,11 @@ var mutants = []mutant{
 		"./test/chaos", "TestUnsyncedDataAtPowerLoss",
 	},
 	{
+		"a read overtakes the stalled write of a former lock holder", "chunkstore/server/loss.go",
+		"if s.lockedWrites.isStalled(at.Chunk) {", "if false {",
+		"./test/chaos", "TestStalledWriteOfFormerLockHolder",
+	},
+	{
 		"the cache keeps a superseded write", "chunkstore/cache/cache.go",
 		"generation == startGen+1", "generation > startGen",
 		"./chunkstore/cache", "TestSupersededWriteIsNotCached",
