@@ -127,6 +127,7 @@ type Service struct {
 
 	leadership  atomic.Pointer[leadership] // nil unless this node is the leader
 	leaderReady signal                     // broadcast when a leadership becomes ready
+	appendStart atomic.Pointer[time.Time]  // of the log append in progress, if any
 	fault       atomic.Pointer[error]
 	failed      chan struct{} // closed when fault is set
 	snapshotDue chan struct{} // holds a token when a snapshot is due

@@ -22,8 +22,18 @@ type watchedLog struct {
 
 // StoreLogs implements [raft.LogStore].
 func (w watchedLog) StoreLogs(logs []*raft.Log) error {
+	start := time.Now()
+	w.s.appendStart.Store(&start)
+	defer w.s.appendStart.Store(nil)
 	defer time.AfterFunc(stallHeartbeats*w.s.cfg.Heartbeat, w.s.resign).Stop()
 	return w.LogStore.StoreLogs(logs)
+}
+
+// IsLogHung reports whether an append to this node's log has been blocked for so long that a leader
+// would resign.
+func (s *Service) IsLogHung() bool {
+	start := s.appendStart.Load()
+	return start != nil && time.Since(*start) >= stallHeartbeats*s.cfg.Heartbeat
 }
 
 // resign ends this node's leadership without the help of Raft's main goroutine, which is blocked. The

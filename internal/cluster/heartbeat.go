@@ -70,7 +70,8 @@ func (m *Member) unreachablePeers() (nodes []placement.Node) {
 // if the leader grants it.
 func (m *Member) SendHeartbeat(ctx context.Context) {
 	_, leader := m.cfg.Meta.Leader()
-	if leader == "" {
+	// Targets depend on the local metadata replica, so they must fail over if it is stuck.
+	if leader == "" || m.cfg.Meta.IsLogHung() && !m.cfg.Meta.IsLeader() {
 		return
 	}
 	sent := time.Now()

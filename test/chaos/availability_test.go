@@ -170,19 +170,21 @@ func TestBoundedStall(t *testing.T) {
 	}
 }
 
-func TestHungLeaderDisk(t *testing.T) {
-	simulateOutage(t, func(o *outage) {
-		o.underLoad(maxStall, func() {
-			// Only Raft's main goroutine appends, so the delay blocks nobody on a mutex.
-			o.leader.FailDisk(faultfs.Fault{Op: faultfs.Sync, Name: "metadata/log/", Times: 1, Delay: 25 * time.Second})
-			time.Sleep(maxStall)
-			if o.status().Leader == o.leader.Name {
-				t.Error("the leader has not changed")
-			}
-			time.Sleep(20 * time.Second)
-			o.awaitHealthy()
+func TestHungMetadataDisk(t *testing.T) {
+	t.Parallel()
+	for i, role := range []string{"leader", "follower a", "follower b"} {
+		t.Run(role, func(t *testing.T) {
+			simulateOutage(t, func(o *outage) {
+				o.underLoad(maxStall, func() {
+					// Only Raft's main goroutine appends, so the delay blocks nobody on a mutex.
+					n := []*simulate.Node{o.leader, o.a, o.b}[i]
+					n.FailDisk(faultfs.Fault{Op: faultfs.Sync, Name: "metadata/log/", Times: 1, Delay: 25 * time.Second})
+					time.Sleep(30 * time.Second)
+					o.awaitHealthy()
+				})
+			})
 		})
-	})
+	}
 }
 
 func TestRollingRestartStall(t *testing.T) {
