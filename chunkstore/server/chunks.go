@@ -143,7 +143,10 @@ func (s *Server) copyChunk(ctx context.Context, r *wire.CopyChunkRequest) (*wire
 		} else if floor > r.Generation {
 			return nil, wire.ErrSourceChanged
 		}
-		reply, err = rpc.Call(ctx, s.cfg.RPC, to, wire.PunchChunk, &wire.PunchChunkRequest{ChunkAddr: r.To, RequestID: r.RequestID, Token: r.Token, UnderLock: r.UnderLock, Off: r.ToOff, Len: int64(r.Len)})
+		n := int64(len(body.B))
+		reply, err = rpc.Call(ctx, s.cfg.RPC, to, wire.PunchChunk, &wire.PunchChunkRequest{
+			ChunkAddr: r.To, RequestID: r.RequestID, Token: r.Token, UnderLock: r.UnderLock, Off: r.ToOff + n, Len: int64(r.Len) - n,
+		})
 	}
 	r.RequestID.Number++
 	if err == nil && reply.SeqFloor == 0 && len(body.B) > 0 {

@@ -2,9 +2,11 @@ package cluster
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"iter"
 	"math"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -62,7 +64,7 @@ func RemoveChunks(ctx context.Context, client *rpc.Client, m *placement.Map, sel
 func ListChunks(ctx context.Context, client *rpc.Client, m *placement.Map, t placement.TargetID, first posix.Ino) iter.Seq2[chunkstore.Info, error] {
 	return func(yield func(chunkstore.Info, error) bool) {
 		for after := (chunkstore.ID{Ino: first - 1, Index: math.MaxUint64}); ; {
-			page, err := rpc.Call(ctx, client, m.Addr(t), wire.ListChunks, &wire.ListChunksRequest{Target: t, After: after, Limit: MaxListChunks})
+			page, err := listPage(ctx, client, m.Addr(t), &wire.ListChunksRequest{Target: t, After: after, Limit: MaxListChunks})
 			if err != nil {
 				yield(chunkstore.Info{}, fmt.Errorf("list the chunks of target %d: %w", t, err))
 				return
@@ -75,6 +77,17 @@ func ListChunks(ctx context.Context, client *rpc.Client, m *placement.Map, t pla
 					return
 				}
 			}
+		}
+	}
+}
+
+// listPage fetches a page of chunks. A node that has just joined redirects until it has activated its
+// targets, so redirects are retried for up to joinTimeout.
+func listPage(ctx context.Context, client *rpc.Client, addr string, r *wire.ListChunksRequest) (*wire.ListChunksReply, error) {
+	for start := time.Now(); ; time.Sleep(minBackoff) {
+		page, err := rpc.Call(ctx, client, addr, wire.ListChunks, r)
+		if st, ok := errors.AsType[*wire.Status](err); !ok || st.Class != wire.Redirect || time.Since(start) > joinTimeout {
+			return page, err
 		}
 	}
 }

@@ -236,11 +236,18 @@ func (f *FS) fillEntry(out *fuse.EntryOut, h *fuse.InHeader, name string, a *pos
 }
 
 // fillEntryAttr fills in the attributes of a dentry response. If they resize a cached file, it may
-// leave that to the next getattr.
+// leave that to the next getattr. The others are needed now: link(2) trusts the cached link count.
 func (f *FS) fillEntryAttr(out *fuse.EntryOut, tid uint32, a *posix.Attr) {
-	if f.fillAttr(&out.Attr, a); !f.admitAttr(&out.Attr, tid) {
-		f.cancelAttrs(a.Ino)
+	if f.fillAttr(&out.Attr, a); f.admitAttr(&out.Attr, tid) {
+		return
 	}
+	if p := f.inode(a.Ino).pages; p.size == p.maxSize {
+		out.Size = uint64(p.size)
+		if out.SetAttrTimeout(0); f.admitAttr(&out.Attr, tid) {
+			return
+		}
+	}
+	f.cancelAttrs(a.Ino)
 }
 
 // pathWalkTimeout keeps a directory's attributes valid from its lookup to the permission check in

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -219,6 +220,33 @@ func TestCopyFromTruncatedSource(t *testing.T) {
 		s.must(err)
 		if len(got) != len(old) || slices.Contains(got, 0) || slices.Contains(got[:copied], 'b') {
 			s.t.Errorf("copied %d bytes; file holds %s", copied, describeRuns(got))
+		}
+	})
+}
+
+// A copy that ends in a hole must not pass through zeros where the source has data.
+func TestCopyPunchesOnlyHoles(t *testing.T) {
+	simulateStalledWriter(t, 3, 1, func(s *stalledWriter) {
+		s.must(s.other.WriteFile("source", repeat('a', 100), 0o644))
+		s.must(s.other.Truncate("source", 200))
+		s.must(s.other.WriteFile("f", repeat('b', 200), 0o644))
+		source, err := s.writer.Open("source")
+		s.must(err)
+		f, reader := s.open(s.writer, 0), s.open(s.other, 0)
+		var calls sync.WaitGroup
+		calls.Go(func() {
+			for range 100 {
+				if _, err := volume.Unwrap(source).CopyTo(s.t.Context(), volume.Unwrap(f), 0, 0, 200); err != nil {
+					s.t.Error(err)
+				}
+			}
+		})
+		defer calls.Wait()
+		for range 300 {
+			got := make([]byte, 100)
+			if _, err := reader.ReadAt(got, 0); err != nil || slices.Contains(got, 0) {
+				s.t.Fatalf("read %s, %v", describeRuns(got), err)
+			}
 		}
 	})
 }

@@ -58,6 +58,15 @@ def make_capable(name, owner, mode):
 
 // mountScripts need several mounts, or features that the local file system may lack.
 var mountScripts = []struct{ name, text, want string }{
+	{"link sees a name that another mount added to a cached file", `
+		with open(other + "g", "wb") as f:
+		    f.write(b"x" * 5000)
+		time.sleep(0.2) # until the close has been reported
+		os.read(os.open("g", os.O_RDONLY), 9000)
+		os.link(other + "g", other + "h")
+		os.unlink("g")
+		os.truncate(other + "h", 20000)
+		print(attempt(os.link, "h", "i"), os.stat("i").st_size)`, "ok 20000"},
 	{"container root has capabilities over mapped files", `
 		os.mkdir("d")
 		os.chmod("d", 0o1500)
