@@ -227,6 +227,16 @@ var mutants = []mutant{
 		"./test/chaos", "TestStalledWriteOfFormerLockHolder",
 	},
 	{
+		"a copy punches a hole where its source has data", "chunkstore/server/chunks.go",
+		"n := int64(len(body.B))", "n := int64(0)",
+		"./test/chaos", "TestCopyPunchesOnlyHoles",
+	},
+	{
+		"a lookup withholds the link count of a cached file", "internal/fusefs/fusefs.go",
+		"p.size == p.maxSize {", "p.size < 0 {",
+		"./test/posix", "TestMountScripts",
+	},
+	{
 		"the cache keeps a superseded write", "chunkstore/cache/cache.go",
 		"generation == startGen+1", "generation > startGen",
 		"./chunkstore/cache", "TestSupersededWriteIsNotCached",
