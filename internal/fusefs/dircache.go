@@ -116,6 +116,13 @@ func (c *dirCache) beginCreate(ino posix.Ino, name string) func(*posix.Attr) {
 	}
 }
 
+// beginLink is like beginCreate for a hard link. It invalidates the directory's attributes, because
+// the version of a file that is being written does not tell whether they already include the link.
+func (c *dirCache) beginLink(ino posix.Ino, name string) func(*posix.Attr) {
+	finish := c.beginCreate(ino, name)
+	return func(*posix.Attr) { finish(nil) }
+}
+
 func (c *dirCache) addName(d *cachedDir, name string) {
 	c.names -= len(d.names)
 	if len(d.names) >= maxNamesPerDir || c.names+len(d.names) >= maxCachedNames {

@@ -231,7 +231,7 @@ func (f *FS) Symlink(cancel <-chan struct{}, h *fuse.InHeader, target, name stri
 
 // Link implements fuse.RawFileSystem.
 func (f *FS) Link(cancel <-chan struct{}, in *fuse.LinkIn, name string, out *fuse.EntryOut) fuse.Status {
-	return f.mutate(cancel, &in.InHeader, name, &command.Link{Old: at(in.Oldnodeid, ""), New: at(in.NodeId, name)}, out, f.dirCache.beginCreate(posix.Ino(in.NodeId), name))
+	return f.mutate(cancel, &in.InHeader, name, &command.Link{Old: at(in.Oldnodeid, ""), New: at(in.NodeId, name)}, out, f.dirCache.beginLink(posix.Ino(in.NodeId), name))
 }
 
 // Unlink implements fuse.RawFileSystem.
