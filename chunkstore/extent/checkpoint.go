@@ -140,7 +140,10 @@ func (s *Store) writeIndex(name string) (size int64, err error) {
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
 	w := checkpointWriter{file: f, frame: checkpointFrame{Total: -1}}
-	cutoff := uint64(time.Now().Add(-historyRetention).UnixNano())
+	var cutoff uint64
+	if time.Since(s.opened) > historyRetention { // until then, they show which writes survived a power failure
+		cutoff = uint64(time.Now().Add(-historyRetention).UnixNano())
+	}
 	total := int64(0)
 	for from := (chunkstore.ID{}); ; {
 		page := s.index.listPage(from, pageChunks)

@@ -102,6 +102,7 @@ type Store struct {
 	dir        string
 	fsys       vfs.FS
 	now        func() time.Time
+	opened     time.Time
 	onRelocate func(chunkstore.ID)
 	onDataLoss func() error
 	journal    *journal
@@ -155,7 +156,7 @@ func Open(cfg Config) (_ *Store, err error) {
 		capacity = min(capacity, cfg.MaxBytes/sectorBytes)
 	}
 	s := &Store{
-		dir: cfg.Dir, fsys: cfg.FS, now: cfg.Now, onRelocate: cfg.OnRelocate, onDataLoss: cfg.OnDataLoss, logger: cfg.Log, driver: newDriver(cfg.Driver, cfg.Log), index: newIndex(), capacity: capacity,
+		dir: cfg.Dir, fsys: cfg.FS, now: cfg.Now, opened: time.Now(), onRelocate: cfg.OnRelocate, onDataLoss: cfg.OnDataLoss, logger: cfg.Log, driver: newDriver(cfg.Driver, cfg.Log), index: newIndex(), capacity: capacity,
 		journal: &journal{fsys: cfg.FS, dir: cfg.Dir, mountID: mountIDOf(cfg.FS, cfg.Dir), lowSpace: make(chan struct{}, 1)},
 		alloc:   newAllocator(cfg.FS, cfg.Dir, capacity+min(max(capacity/64, 4<<20/sectorBytes), 256<<20/sectorBytes)),
 		staging: newStagingArea(cfg.stageSectors), router: newWriteRouter(),

@@ -10,6 +10,7 @@ import (
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/bufpool"
 	"github.com/benchfs/benchfs/internal/cluster"
+	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/transport"
@@ -39,8 +40,22 @@ func (s *Server) readChunk(ctx context.Context, r *wire.ReadChunkRequest, _ *buf
 		buf.Release()
 		return nil, nil, chunkError(err)
 	}
+	generation, err := s.readGeneration(r.Chunk.Ino)
+	if err != nil {
+		buf.Release()
+		return nil, nil, err
+	}
 	buf.B = buf.B[:got]
-	return &wire.ReadChunkReply{}, buf, nil
+	return &wire.ReadChunkReply{Generation: generation}, buf, nil
+}
+
+// readGeneration returns [wire.ReadChunkReply].Generation. It must be called after the read.
+func (s *Server) readGeneration(ino posix.Ino) (uint64, error) {
+	floor, err := s.fences.readFloor(ino)
+	if err != nil {
+		return 0, wire.Busy("read fencing token: %v", err)
+	}
+	return floor, nil
 }
 
 // writeChunk handles a client's write at the head of a chain, which stores and replicates it.
@@ -57,16 +72,18 @@ func (s *Server) writeChunk(ctx context.Context, r *wire.WriteChunkRequest, body
 		return nil, nil, err
 	}
 	defer release()
+	fills := false
 	reply, err := s.mutateFenced(ctx, t, &r.ChunkAddr, r.RequestID, r.Token, r.UnderLock, func() error {
-		if r.OutOfOrder {
-			return t.WriteOutOfOrder(ctx, &r.ChunkAddr, r.RequestID, r.Off, body.B)
-		}
-		return t.Mutate(ctx, &r.ChunkAddr, r.RequestID, wire.ChangeWrite, r.Off, 0, body.B)
+		fills = isSectorHole(ctx, t.Store(), r.Chunk, r.Off, int64(len(body.B)))
+		return t.Write(ctx, r, body.B)
 	})
-	if err == nil && reply.SeqFloor == 0 {
-		err = s.clearLoss(ctx, t, &r.ChunkAddr, r.Off, int64(len(body.B)))
+	if err != nil || reply.SeqFloor != 0 {
+		return reply, nil, err
 	}
-	return reply, nil, err
+	if !fills {
+		reply.Overwrite = r.RequestID.Number
+	}
+	return reply, nil, s.clearLoss(ctx, t, &r.ChunkAddr, r.Off, int64(len(body.B)))
 }
 
 // replicate applies a mutation forwarded by a predecessor in the chain.
@@ -79,6 +96,7 @@ func (s *Server) replicate(ctx context.Context, r *wire.ReplicateRequest, body *
 	if body != nil {
 		p = body.B
 	}
+	s.fences.observe(r.Chunk.Ino, r.Token)
 	reply, err := t.Replicate(ctx, r, p)
 	if s.fences.isDeleted(r.Chunk.Ino) { // checked afterwards, in case the removal overtook this request
 		err = cmp.Or(err, t.Store().Remove(context.WithoutCancel(ctx), r.Chunk))
@@ -104,10 +122,13 @@ func (s *Server) punchChunk(ctx context.Context, r *wire.PunchChunkRequest) (*wi
 		}
 		return t.Mutate(ctx, &r.ChunkAddr, r.RequestID, wire.ChangePunch, r.Off, r.Len, nil)
 	})
-	if err == nil && reply.SeqFloor == 0 {
-		err = s.clearLoss(ctx, t, &r.ChunkAddr, r.Off, r.Len)
+	if err != nil || reply.SeqFloor != 0 {
+		return reply, err
 	}
-	return reply, err
+	if exists {
+		reply.Overwrite = r.RequestID.Number
+	}
+	return reply, s.clearLoss(ctx, t, &r.ChunkAddr, r.Off, r.Len)
 }
 
 // chunkExists reports whether the target stores the chunk. It returns an error if the target cannot
@@ -124,13 +145,16 @@ func chunkExists(ctx context.Context, t *target, at *wire.ChunkAddr) (bool, erro
 }
 
 // copyChunk copies a range of a local chunk to another chunk's chain. The part past the end of the
-// source becomes a hole, unless the source may have been truncated.
+// source becomes a hole.
 func (s *Server) copyChunk(ctx context.Context, r *wire.CopyChunkRequest) (*wire.MutationReply, error) {
-	_, body, err := s.readChunk(ctx, &wire.ReadChunkRequest{ChunkAddr: r.ChunkAddr, Off: r.Off, Len: r.Len}, nil)
+	source, body, err := s.readChunk(ctx, &wire.ReadChunkRequest{ChunkAddr: r.ChunkAddr, Off: r.Off, Len: r.Len}, nil)
 	if err != nil {
 		return nil, err
 	}
 	defer body.Release()
+	if source.Generation > r.Generation {
+		return nil, wire.ErrSourceChanged
+	}
 	to, reply := s.cfg.Meta.Map().Addr(r.To.Target), &wire.MutationReply{}
 	release, err := rpc.AdmitForward(ctx, to, r.Len)
 	if err != nil {
@@ -138,11 +162,6 @@ func (s *Server) copyChunk(ctx context.Context, r *wire.CopyChunkRequest) (*wire
 	}
 	defer release()
 	if len(body.B) < r.Len {
-		if floor, err := s.fences.readFloor(r.Chunk.Ino); err != nil {
-			return nil, wire.Busy("read fencing token: %v", err)
-		} else if floor > r.Generation {
-			return nil, wire.ErrSourceChanged
-		}
 		n := int64(len(body.B))
 		reply, err = rpc.Call(ctx, s.cfg.RPC, to, wire.PunchChunk, &wire.PunchChunkRequest{
 			ChunkAddr: r.To, RequestID: r.RequestID, Token: r.Token, UnderLock: r.UnderLock, Off: r.ToOff + n, Len: int64(r.Len) - n,
@@ -151,7 +170,10 @@ func (s *Server) copyChunk(ctx context.Context, r *wire.CopyChunkRequest) (*wire
 	r.RequestID.Number++
 	if err == nil && reply.SeqFloor == 0 && len(body.B) > 0 {
 		w := &wire.WriteChunkRequest{ChunkAddr: r.To, RequestID: r.RequestID, Token: r.Token, UnderLock: r.UnderLock, Off: r.ToOff, OutOfOrder: true}
-		reply, _, err = rpc.CallBulk(ctx, s.cfg.RPC, to, wire.WriteChunk, w, [][]byte{body.B}, nil)
+		punch := reply.Overwrite
+		if reply, _, err = rpc.CallBulk(ctx, s.cfg.RPC, to, wire.WriteChunk, w, [][]byte{body.B}, nil); err == nil {
+			reply.Overwrite = max(reply.Overwrite, punch)
+		}
 	}
 	return reply, err
 }

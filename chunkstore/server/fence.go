@@ -88,11 +88,15 @@ func (t *fenceTable) tryEnter(ino posix.Ino, token uint64) (drained <-chan struc
 		f.token = token
 		f.active++
 	}
+	s.set(ino, f)
+	return drained, nil
+}
+
+func (s *fenceShard) set(ino posix.Ino, f fileFence) {
 	if s.files == nil {
 		s.files = map[posix.Ino]fileFence{}
 	}
 	s.files[ino] = f
-	return drained, nil
 }
 
 func (t *fenceTable) exit(ino posix.Ino) {
@@ -106,6 +110,22 @@ func (t *fenceTable) exit(ino posix.Ino) {
 	}
 	if s.files[ino] = f; f.active == 0 && !f.ahead {
 		delete(s.files, ino)
+	}
+}
+
+// observe records a token that a chain's head has admitted, so that readFloor includes it on the
+// other members too.
+func (t *fenceTable) observe(ino posix.Ino, token uint64) {
+	if token == 0 {
+		return
+	}
+	s := t.shard(ino)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	known, _, _ := t.minToken(ino) // after an error it is too low, which only costs an entry
+	if f := s.files[ino]; token > max(f.floor, known) {
+		f.floor, f.ahead = token, true
+		s.set(ino, f)
 	}
 }
 

@@ -35,6 +35,21 @@ func (l *laggingTable) mutate(t *testing.T, token uint64, want error) {
 	}
 }
 
+// A member whose metadata replica lags reports the generation of the writes that it has stored.
+func TestMemberLearnsTokenFromHead(t *testing.T) {
+	l := newLaggingTable()
+	l.observe(fencedIno, 10)
+	l.observe(fencedIno, 4)
+	l.evict()
+	if floor, err := l.readFloor(fencedIno); floor != 10 || err != nil {
+		t.Errorf("floor = %d, %v; want 10", floor, err)
+	}
+	l.known, l.horizon = 10, 10
+	if l.evict(); len(l.shard(fencedIno).files) != 0 {
+		t.Error("the entry outlives the lag")
+	}
+}
+
 func TestFenceBridgesReplicaLag(t *testing.T) {
 	l := newLaggingTable()
 	l.mutate(t, 0, nil)

@@ -70,6 +70,7 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.LocateChunk, s.locateChunk)
 	rpc.Handle(srv, wire.FileExtent, s.fileExtent)
 	rpc.Handle(srv, wire.FenceFile, s.fenceFile)
+	rpc.Handle(srv, wire.FindUndone, s.findUndone)
 	rpc.Handle(srv, wire.RemoveFiles, s.removeFiles)
 	rpc.Handle(srv, wire.Committed, s.markCommitted)
 	rpc.Handle(srv, wire.ReconcileChunk, s.reconcileChunk)

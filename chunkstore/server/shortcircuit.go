@@ -106,5 +106,6 @@ func (s *Server) locateChunk(ctx context.Context, r *wire.ChunkRange) (*wire.Loc
 	if err != nil {
 		return nil, chunkError(fmt.Errorf("locate chunk: %w", err))
 	}
-	return reply, nil
+	reply.Generation, err = s.readGeneration(r.Chunk.Ino)
+	return reply, err
 }

@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"errors"
+	"syscall"
 	"time"
 
 	"go.uber.org/zap"
@@ -37,6 +38,39 @@ func (s *Server) flushLoop(ctx context.Context, t *target) error {
 		}
 		t.flushed.Store(version)
 	}
+}
+
+// isSectorHole reports whether n bytes at off of a chunk are whole, unallocated sectors. If a write
+// to them is lost, findHoles can tell.
+func isSectorHole(ctx context.Context, store chunkstore.Store, id chunkstore.ID, off, n int64) bool {
+	if (off|n)%chunkstore.SectorBytes != 0 {
+		return false
+	}
+	extents, err := store.Extents(ctx, id, off, n)
+	return err == nil && len(extents) == 0 || errors.Is(err, chunkstore.ErrNotFound)
+}
+
+// findUndone looks overwrites up in their chunks' request histories. A store loses only a suffix of
+// its mutations, so a request that later ones have pushed out of the history has survived too.
+func (s *Server) findUndone(ctx context.Context, r *wire.FindUndoneRequest) (*wire.FindUndoneReply, error) {
+	t, err := s.findTarget(r.Target)
+	if err != nil {
+		return nil, err
+	}
+	if !r.Layout.Valid() {
+		return nil, wire.Fail(syscall.EINVAL)
+	}
+	reply := &wire.FindUndoneReply{}
+	for _, o := range r.Overwrites {
+		info, err := t.Store().Stat(ctx, chunkstore.ID{Ino: r.Ino, Index: uint64(o.Off / int64(r.Layout.ChunkBytes))})
+		if err != nil && !errors.Is(err, chunkstore.ErrNotFound) {
+			return nil, chunkError(err)
+		}
+		if info.History.Lookup(chunkstore.RequestID{Client: o.Client, Number: o.Number}) == chunkstore.NotApplied {
+			reply.Ranges = append(reply.Ranges, o.Range)
+		}
+	}
+	return reply, nil
 }
 
 // maxHoles bounds a response. The last hole then stands for the rest of the range.

@@ -45,7 +45,7 @@ func (t *Target) applyAndReplicate(ctx context.Context, at *wire.ChunkAddr, chai
 	}
 	version := nextVersion(t.latestVersion(at.Chunk, prev), chain.Epoch)
 	t.markDirty(at.Chunk, version)
-	r := &wire.ReplicateRequest{ChunkAddr: *at, Stamp: chunkstore.Stamp{Version: version, History: mut.history}, Change: mut.kind, Prev: prev, Off: mut.off, Len: mut.n}
+	r := &wire.ReplicateRequest{ChunkAddr: *at, Stamp: chunkstore.Stamp{Version: version, History: mut.history}, Change: mut.kind, Prev: prev, Token: mut.token, Off: mut.off, Len: mut.n}
 	r.Epoch = chain.Epoch
 	var stale []placement.TargetID
 	var g errgroup.Group

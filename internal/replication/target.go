@@ -269,10 +269,9 @@ func (t *Target) Mutate(ctx context.Context, at *wire.ChunkAddr, reqID chunkstor
 	return t.mutate(ctx, at, reqID, mutation{kind: kind, off: off, n: n, body: body})
 }
 
-// WriteOutOfOrder is [Target.Mutate] for a write whose preceding bytes may not be stored yet. See
-// [chunkstore.Written].
-func (t *Target) WriteOutOfOrder(ctx context.Context, at *wire.ChunkAddr, reqID chunkstore.RequestID, off int64, body []byte) error {
-	return t.mutate(ctx, at, reqID, mutation{kind: wire.ChangeWrite, off: off, body: body, outOfOrder: true})
+// Write is [Target.Mutate] for a client's write of body. The caller must have checked its token.
+func (t *Target) Write(ctx context.Context, r *wire.WriteChunkRequest, body []byte) error {
+	return t.mutate(ctx, &r.ChunkAddr, r.RequestID, mutation{kind: wire.ChangeWrite, off: r.Off, body: body, token: r.Token, outOfOrder: r.OutOfOrder})
 }
 
 func (t *Target) mutate(ctx context.Context, at *wire.ChunkAddr, reqID chunkstore.RequestID, mut mutation) error {
@@ -364,6 +363,7 @@ type mutation struct {
 	body    []byte
 	history *chunkstore.History // the request ID to record with it
 
+	token      uint64
 	outOfOrder bool
 }
 

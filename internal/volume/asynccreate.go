@@ -287,9 +287,9 @@ func (p pendingCreate) attachReport(w *writer) bool {
 	s.reports.mu.Lock()
 	defer s.reports.mu.Unlock()
 	w.mu.Lock()
-	inUse := w.handles > 0
+	inUse, tooLarge := w.handles > 0, len(w.unsynced.overwrites) > command.MaxOverwrites/maxBatchFiles
 	w.mu.Unlock()
-	if p.sent || inUse || w.everQueued {
+	if p.sent || inUse || tooLarge || w.everQueued {
 		return false
 	}
 	p.Files[p.i].Report = w.takeReport()

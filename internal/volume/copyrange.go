@@ -96,7 +96,7 @@ func (h *Handle) copyRange(ctx context.Context, to *Handle, source *posix.Attr, 
 func (h *Handle) copyPiece(ctx context.Context, m *mutation, generation uint64, pc piece, to *inode, at int64) (int, error) {
 	v := h.v
 	for part := range splitRange(to.layout.ChunkBytes, at, pc.hi-pc.lo) {
-		err := v.mutateChunk(ctx, m, h.f.file, pc.index, func(ctx context.Context, addr string, place wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
+		err := v.mutateChunk(ctx, m, h.f.file, pc.index, to.rangeOf(part), func(ctx context.Context, addr string, place wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
 			view, chain, err := v.cluster.locate(to.layout, to.ino, part.index)
 			if err != nil {
 				return nil, err

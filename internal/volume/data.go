@@ -12,6 +12,7 @@ import (
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -49,6 +50,12 @@ func splitRange(chunkBytes uint32, off int64, n int) iter.Seq[piece] {
 type file struct {
 	ino    posix.Ino
 	layout placement.Layout
+}
+
+// rangeOf returns the file offsets of a piece.
+func (f file) rangeOf(pc piece) command.Range {
+	off := int64(pc.index)*int64(f.layout.ChunkBytes) + pc.off
+	return command.Range{Off: off, End: off + int64(pc.hi-pc.lo)}
 }
 
 func (f file) checkRange(n int, off int64) error {
@@ -118,7 +125,7 @@ func (v *Volume) writeAtEOF(ctx context.Context, m *mutation, f *inode, p []byte
 
 // writePiece sends one piece to the chain head, which responds once all replicas have it.
 func (v *Volume) writePiece(ctx context.Context, m *mutation, pc piece, p []byte, outOfOrder bool) error {
-	return v.mutateChunk(ctx, m, m.w.file, pc.index, func(ctx context.Context, addr string, at wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
+	return v.mutateChunk(ctx, m, m.w.file, pc.index, m.w.rangeOf(pc), func(ctx context.Context, addr string, at wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
 		req := &wire.WriteChunkRequest{ChunkAddr: at, RequestID: id, Token: m.grant.Generation, UnderLock: m.isUnderLock(), Off: pc.off, OutOfOrder: outOfOrder}
 		r, _, err := rpc.CallBulk(ctx, v.rpc, addr, wire.WriteChunk, req, [][]byte{p}, nil)
 		return r, err
@@ -126,8 +133,8 @@ func (v *Volume) writePiece(ctx context.Context, m *mutation, pc piece, p []byte
 }
 
 // mutateChunk applies a chunk mutation at most once. fn sends the request to the chain head, and
-// its retries carry the same request ID.
-func (v *Volume) mutateChunk(ctx context.Context, m *mutation, f file, index uint64, fn func(context.Context, string, wire.ChunkAddr, chunkstore.RequestID) (*wire.MutationReply, error)) error {
+// its retries carry the same request ID. changed is the range of m's file that the request modifies.
+func (v *Volume) mutateChunk(ctx context.Context, m *mutation, f file, index uint64, changed command.Range, fn func(context.Context, string, wire.ChunkAddr, chunkstore.RequestID) (*wire.MutationReply, error)) error {
 	id := v.requestIDs.acquire(0)
 	defer func() { v.requestIDs.release(id) }()
 	sent := false // an earlier attempt may have been applied
@@ -142,6 +149,7 @@ func (v *Volume) mutateChunk(ctx context.Context, m *mutation, f file, index uin
 				return err
 			}
 			if r.SeqFloor == 0 {
+				m.addOverwrite(command.Overwrite{Range: changed, Client: id.Client, Number: r.Overwrite})
 				return nil
 			}
 			if sent {

@@ -226,8 +226,14 @@ func (h *Handle) checkReady(ctx context.Context, allowed bool) error {
 	if err := h.checkOpen(allowed); err != nil {
 		return err
 	}
-	if err := h.pending.wait(ctx, h.binding.Load().s); err != nil {
+	b := h.binding.Load()
+	if err := h.pending.wait(ctx, b.s); err != nil {
 		return err
+	}
+	if b.w != nil && !b.s.hasLease() && !b.w.isClean() { // only bind can tell if those writes were lost
+		if err := b.s.ensureLease(ctx); err != nil && err != errSessionEnded {
+			return err
+		}
 	}
 	_, err := h.bind(ctx)
 	return err
@@ -256,8 +262,9 @@ func (h *Handle) checkIO(ctx context.Context, allowed bool) error {
 	return nil
 }
 
-// ReadAt is [Volume.ReadAt] for an open file. Reading data below the cached file size needs no
-// metadata RPC.
+// ReadAt reads len(p) bytes at byte offset off, and returns io.EOF if the file ends first. Holes read
+// as zeros. If data is lost or corrupt, it returns the preceding bytes and EIO. Reading data below the
+// cached file size needs no metadata RPC.
 func (h *Handle) ReadAt(ctx context.Context, p []byte, off int64) (n int, err error) {
 	if err := h.checkIO(ctx, h.readable()); err != nil {
 		return 0, err
@@ -291,36 +298,38 @@ func (h *Handle) ReadAll(ctx context.Context) ([]byte, error) {
 		return nil, syscall.EISDIR
 	}
 	data := make([]byte, h.attr.Size)
-	h.touchAtime()
-	b, err := h.v.beginOp(ctx, h.account, len(data))
-	if err != nil {
-		return nil, err
-	}
-	n, err := h.v.ReadAt(ctx, h.f.ino, h.f.layout, data, 0)
-	b.end(n, 0, err)
-	if n == len(data) || err == io.EOF {
+	n, err := h.ReadAt(ctx, data, 0)
+	if err == io.EOF {
 		err = nil
 	}
 	return data[:n], err
 }
 
-// readWithinSize reads up to the cached file size, refreshing it first if off is at or past it.
+// readWithinSize reads up to the cached file size, refreshing it first if off is at or past it, and
+// again if the file has been truncated.
 func (h *Handle) readWithinSize(ctx context.Context, p []byte, off int64) (int, error) {
-	size := h.f.size.Load()
-	if off >= size {
-		a, err := h.stat(ctx)
-		if err != nil {
-			return 0, err
+	size, generation := h.f.size.get()
+	for refresh := off >= size; ; refresh = true {
+		if refresh {
+			a, err := h.stat(ctx)
+			if err != nil {
+				return 0, err
+			}
+			// A target can be ahead of the leader after a forced quorum.
+			if size, generation = a.Size, max(a.Generation, generation); off >= size {
+				return 0, io.EOF
+			}
 		}
-		if size = a.Size; off >= size {
-			return 0, io.EOF
+		n, err := h.v.read(ctx, readSource{h.f.file, generation}, p[:min(int64(len(p)), size-off)], off)
+		stale, isStale := err.(staleSizeError)
+		if !isStale {
+			if err == io.EOF {
+				h.f.size.set(off+int64(n), generation) // truncated concurrently
+			}
+			return n, err
 		}
+		generation = stale.generation
 	}
-	n, err := h.v.ReadAt(ctx, h.f.ino, h.f.layout, p[:min(int64(len(p)), size-off)], off)
-	if err == io.EOF {
-		h.f.size.Store(off + int64(n)) // truncated concurrently
-	}
-	return n, err
 }
 
 // WriteAt writes p at byte offset off and returns the length of the prefix written. The data and the
@@ -362,7 +371,7 @@ func (h *Handle) writeInOrder(ctx context.Context, flag int, p []byte, off int64
 // beginWrite applies rate limits to a write of n bytes at off. It returns EDQUOT if a quota is
 // exceeded.
 func (h *Handle) beginWrite(ctx context.Context, off int64, n int) (operation, error) {
-	if h.account.overQuota(off+int64(n) > h.f.size.Load()) {
+	if h.account.overQuota(off+int64(n) > h.f.size.bytes()) {
 		h.account.Record(zones.Request{Class: zones.Denied})
 		return operation{}, syscall.EDQUOT
 	}
@@ -392,7 +401,7 @@ func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64, order
 				return wire.ErrFenced
 			}
 			n += done
-			h.f.recordWrite(at + int64(done))
+			h.f.recordWrite(m, at+int64(done))
 			order.record(at+int64(done), m.grant.Generation)
 		}
 		return err
@@ -434,7 +443,7 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte) (off int64, n i
 	if err := h.checkIO(ctx, h.writable()); err != nil || len(p) == 0 {
 		return 0, 0, err
 	}
-	b, err := h.beginWrite(ctx, h.f.size.Load(), len(p))
+	b, err := h.beginWrite(ctx, h.f.size.bytes(), len(p))
 	if err != nil {
 		return 0, 0, err
 	}
@@ -446,7 +455,7 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte) (off int64, n i
 		}
 		n = len(p)
 		m.record(off, off+int64(n), false)
-		h.f.recordWrite(off + int64(n))
+		h.f.recordWrite(m, off+int64(n))
 		return nil
 	})
 	if err == nil && flag&syscall.O_DSYNC != 0 {

@@ -122,7 +122,7 @@ func (c *replicaSelector) allowHedge() bool {
 
 // readHedged reads from chain[i]. If that is unusually slow, it also reads from the next replica
 // and returns the first successful response.
-func (v *Volume) readHedged(ctx context.Context, view *view, chain []placement.TargetID, i int, req wire.ReadChunkRequest, p []byte) (int, error) {
+func (v *Volume) readHedged(ctx context.Context, view *view, chain []placement.TargetID, i int, req wire.ReadChunkRequest, p []byte) (readResult, error) {
 	attemptCtx, cancel := withAttemptTimeout(ctx)
 	defer cancel()
 	if len(chain) == 1 {
@@ -138,43 +138,53 @@ func (v *Volume) readHedged(ctx context.Context, view *view, chain []placement.T
 		}
 		v.metrics.hedged.Inc()
 		h.buf = bufpool.Get(len(p))
-		if h.n, h.err = v.readReplica(attemptCtx, view, chain[(i+1)%len(chain)], req, h.buf.B); h.err == nil {
+		if h.result, h.err = v.readReplica(attemptCtx, view, chain[(i+1)%len(chain)], req, h.buf.B); h.err == nil {
 			stop() // cancel the original read
 		}
 	})
-	n, err := v.readReplica(attemptCtx, view, chain[i], req, p)
+	result, err := v.readReplica(attemptCtx, view, chain[i], req, p)
 	if timer.Stop() {
-		return n, err
+		return result, err
 	}
 	if err == nil {
 		stop() // cancel the hedged read
 	}
 	<-h.done
 	if h.buf == nil {
-		return n, err
+		return result, err
 	}
 	defer h.buf.Release()
 	if err != nil && h.err == nil {
-		return copy(p, h.buf.B[:h.n]), nil
+		copy(p, h.buf.B[:h.result.n])
+		return h.result, nil
 	}
-	return n, err
+	return result, err
 }
 
 // hedge holds the result of a hedged read.
 type hedge struct {
-	done chan struct{}
-	buf  *bufpool.Buffer // nil if the read was not sent
-	n    int
-	err  error
+	done   chan struct{}
+	buf    *bufpool.Buffer // nil if the read was not sent
+	result readResult
+	err    error
 }
 
-func (v *Volume) readReplica(ctx context.Context, view *view, t placement.TargetID, req wire.ReadChunkRequest, p []byte) (n int, err error) {
+// readResult describes the data that a replica has returned.
+type readResult struct {
+	n          int
+	generation uint64 // see [wire.ReadChunkReply]
+}
+
+func (v *Volume) readReplica(ctx context.Context, view *view, t placement.TargetID, req wire.ReadChunkRequest, p []byte) (_ readResult, err error) {
 	req.Target = t
 	end := v.replicas.beginRead(t)
 	defer func() { end(err == nil) }()
-	if n, ok := v.readShortCircuit(ctx, view, t, &req, p); ok {
-		return n, nil
+	if result, ok := v.readShortCircuit(ctx, view, t, &req, p); ok {
+		return result, nil
 	}
-	_, n, err = rpc.CallBulk(ctx, v.rpc, view.addrs[t], wire.ReadChunk, &req, nil, p)
-	return n, err
+	reply, n, err := rpc.CallBulk(ctx, v.rpc, view.addrs[t], wire.ReadChunk, &req, nil, p)
+	if err != nil {
+		return readResult{}, err
+	}
+	return readResult{n, reply.Generation}, nil
 }

@@ -19,8 +19,8 @@ type inodeTable struct {
 // inode is the state shared by all handles of one file.
 type inode struct {
 	file
-	refs    int           // guarded by inodeTable.mu
-	size    atomic.Int64  // cached size; other clients may have changed it
+	refs    int // guarded by inodeTable.mu
+	size    cachedSize
 	writing atomic.Bool   // cached: some client has the file open for writing
 	changes atomic.Uint64 // number of data modifications by this client
 	setid   atomic.Bool   // cached: setuid or setgid is set
@@ -77,7 +77,7 @@ func (t *inodeTable) applyCommand(cmd command.Command, a *posix.Attr) {
 	case *command.SetAttr:
 		i.setid.Store(a.Mode&setidBits != 0)
 		if c.Mask&command.SetSize != 0 {
-			i.size.Store(a.Size)
+			i.size.set(a.Size, a.Generation)
 			i.changes.Add(1)
 		}
 	case *command.SetXattr:
@@ -106,15 +106,49 @@ func (t *inodeTable) modified(ino posix.Ino) bool {
 
 // updateAttr refreshes the cached state from attributes returned by the leader.
 func (i *inode) updateAttr(a *posix.Attr) {
-	i.size.Store(a.Size)
+	i.size.set(a.Size, a.Generation)
 	i.writing.Store(a.Writing)
 	i.setid.Store(a.Mode&setidBits != 0)
 }
 
-// recordWrite records that this client has modified the file, which now has at least end bytes.
-func (i *inode) recordWrite(end int64) {
-	storeMax(&i.size, end)
+// recordWrite records that m has modified the file, which now has at least end bytes.
+func (i *inode) recordWrite(m *mutation, end int64) {
+	i.size.extend(end, m.grant.Generation)
 	i.changes.Add(1)
+}
+
+// cachedSize is a size that a file had in some generation. A file shrinks only with a new generation,
+// so the size remains a lower bound until a target reports one.
+type cachedSize struct {
+	mu         sync.Mutex
+	size       int64
+	generation uint64
+}
+
+func (c *cachedSize) get() (size int64, generation uint64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.size, c.generation
+}
+
+func (c *cachedSize) bytes() int64 {
+	size, _ := c.get()
+	return size
+}
+
+func (c *cachedSize) set(size int64, generation uint64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.size, c.generation = size, generation
+}
+
+// extend records that the file had at least size bytes in the given generation.
+func (c *cachedSize) extend(size int64, generation uint64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if generation > c.generation || generation == c.generation && size > c.size {
+		c.size, c.generation = size, generation
+	}
 }
 
 // storeMax atomically sets a to the maximum of a and v.

@@ -23,6 +23,8 @@ type mutation struct {
 	epoch placement.Epoch // of the cluster map at the start
 	eof   int64           // file size at the start; exact for an append
 	sent  atomic.Bool     // a request may have been applied
+
+	overwrites []command.Overwrite // not yet recorded; guarded by w.mu
 }
 
 // isUnderLock reports whether any lock may protect the mutation.
@@ -58,6 +60,7 @@ func (h *Handle) modify(ctx context.Context, need command.AcquireWrite, fn func(
 				return err
 			}
 			err = fn(m)
+			h.limitOverwrites(w)
 			if m.end(err); !IsErrno(err, wire.ErrFenced) {
 				return err
 			}
@@ -173,7 +176,8 @@ func (m *mutation) record(off, end int64, sparse bool) bool {
 	if m.grant.Generation != w.grant.Generation {
 		return true // size recovery has found it on the targets
 	}
-	w.unsynced.add(off, end, m.epoch)
+	w.unsynced.add(off, end, m.overwrites, m.epoch)
+	m.overwrites = nil
 	w.size, w.end = max(w.size, end), max(w.end, end)
 	w.blocks.add(off, end, sparse)
 	w.lastUsed = time.Now()

@@ -16,15 +16,26 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// ReadAt reads len(p) bytes at byte offset off of a regular file. It returns io.EOF if the file
+// readSource is a file together with the generation in which the reader has learned its size.
+type readSource struct {
+	file
+	generation uint64
+}
+
+// staleSizeError ends a read that has found a newer generation. The range may now lie past the end of
+// the file, where targets can hold parts of an unfinished write.
+type staleSizeError struct{ generation uint64 }
+
+func (staleSizeError) Error() string { return "cached file size is out of date" }
+
+// read reads len(p) bytes at byte offset off of a regular file. It returns io.EOF if the file
 // ends first. Holes read as zeros. If data is corrupt on all replicas, it returns the preceding
 // bytes and EIO.
 //
 // The file size is fetched only after a short chunk read, which means a hole or end of file.
 // Missing ranges below that size are then read again, because they may have been written between
 // the two responses. They are holes only if the file was not truncated meanwhile.
-func (v *Volume) ReadAt(ctx context.Context, ino posix.Ino, layout placement.Layout, p []byte, off int64) (int, error) {
-	f := file{ino, layout}
+func (v *Volume) read(ctx context.Context, f readSource, p []byte, off int64) (int, error) {
 	if off > posix.FileSizeMax-int64(len(p)) && off >= 0 {
 		p = p[:max(posix.FileSizeMax-off, 0)]
 	}
@@ -48,7 +59,7 @@ func (v *Volume) ReadAt(ctx context.Context, ino posix.Ino, layout placement.Lay
 
 // readUpToEOF completes a read that failed with cause after n bytes, if the failure lies past the end
 // of the file. The recorded loss of a file that is being written can extend there.
-func (v *Volume) readUpToEOF(ctx context.Context, f file, p []byte, off int64, n int, cause error) (int, error) {
+func (v *Volume) readUpToEOF(ctx context.Context, f readSource, p []byte, off int64, n int, cause error) (int, error) {
 	attr, err := v.getSize(ctx, f.ino)
 	left := max(attr.Size-off, 0)
 	if err != nil || left >= int64(len(p)) {
@@ -80,9 +91,9 @@ type gap struct{ lo, hi int }
 
 // readChunks reads the existing chunk data. n is the length of the prefix before err. The gaps are
 // unordered, and their contents in p are unspecified.
-func (v *Volume) readChunks(ctx context.Context, f file, p []byte, off int64) (n int, gaps []gap, err error) {
+func (v *Volume) readChunks(ctx context.Context, f readSource, p []byte, off int64) (n int, gaps []gap, err error) {
 	var mu sync.Mutex
-	n, err = v.forEachPiece(ctx, f, off, len(p), func(ctx context.Context, pc piece) (int, error) {
+	n, err = v.forEachPiece(ctx, f.file, off, len(p), func(ctx context.Context, pc piece) (int, error) {
 		got, err := v.readPiece(ctx, f, pc, p[pc.lo:pc.hi])
 		if err == nil && pc.lo+got < pc.hi {
 			mu.Lock()
@@ -96,7 +107,7 @@ func (v *Volume) readChunks(ctx context.Context, f file, p []byte, off int64) (n
 
 // fillGaps completes a readChunks result, using the file size to distinguish holes from end of
 // file.
-func (v *Volume) fillGaps(ctx context.Context, f file, p []byte, off int64, gaps []gap, n int, err error) (int, error) {
+func (v *Volume) fillGaps(ctx context.Context, f readSource, p []byte, off int64, gaps []gap, n int, err error) (int, error) {
 	attr, attrErr := v.getSize(ctx, f.ino)
 	if attrErr != nil {
 		return 0, attrErr
@@ -139,7 +150,7 @@ func (v *Volume) fillGaps(ctx context.Context, f file, p []byte, off int64, gaps
 
 // readPiece reads one piece from the least loaded replica, failing over to the others. A short or
 // missing chunk gives a short read with a nil error.
-func (v *Volume) readPiece(ctx context.Context, f file, pc piece, p []byte) (int, error) {
+func (v *Volume) readPiece(ctx context.Context, f readSource, pc piece, p []byte) (int, error) {
 	r := newRetry(v.cfg.Timeout)
 	corrupt := 0
 	next := -1 // chain index of the next replica to try
@@ -155,10 +166,13 @@ func (v *Volume) readPiece(ctx context.Context, f file, pc piece, p []byte) (int
 			target := chain.Serving[at]
 			addr = view.addrs[target]
 			req := wire.ReadChunkRequest{ChunkAddr: f.chunkAddr(view, target, pc.index), Off: pc.off, Len: len(p)}
-			var n int
-			n, err = v.readHedged(r.nextAttempt(ctx), view, chain.Serving, at, req, p)
+			var got readResult
+			got, err = v.readHedged(r.nextAttempt(ctx), view, chain.Serving, at, req, p)
+			if got.n > 0 && got.generation > f.generation {
+				return 0, staleSizeError{got.generation}
+			}
 			if err == nil {
-				return n, nil
+				return got.n, nil
 			}
 			if IsErrno(err, syscall.ENOENT) {
 				return 0, nil
@@ -200,7 +214,7 @@ func isCorruption(err error) bool {
 
 // readUntilCorruption bisects a piece that failed with cause, so that a corrupt sector does not
 // fail the whole read. It returns the number of bytes before the first corrupt sector.
-func (v *Volume) readUntilCorruption(ctx context.Context, f file, pc piece, p []byte, cause error) (int, error) {
+func (v *Volume) readUntilCorruption(ctx context.Context, f readSource, pc piece, p []byte, cause error) (int, error) {
 	first := (pc.off + sector) / sector * sector // start of the second sector
 	if first >= pc.off+int64(len(p)) {
 		return 0, cause

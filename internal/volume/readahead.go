@@ -98,7 +98,7 @@ func (a *Readahead) Read(ctx context.Context, p []byte, off int64) (int, error) 
 // readDirect discards prefetched data and reads from the targets. The read may be short.
 func (a *Readahead) readDirect(ctx context.Context, p []byte, off int64) (int, error) {
 	a.Discard()
-	if size := a.h.f.size.Load(); off < size {
+	if size := a.h.f.size.bytes(); off < size {
 		p = p[:min(int64(len(p)), size-off)]
 	}
 	return a.h.ReadAt(ctx, p, off)
@@ -148,7 +148,7 @@ func (a *Readahead) fillWindow(ctx context.Context, off int64) {
 	if l := len(a.queue); l > 0 {
 		off = a.queue[l-1].off + int64(len(a.queue[l-1].buf.B))
 	}
-	for size := a.h.f.size.Load(); len(a.queue) < readaheadWindow && off < size; {
+	for size := a.h.f.size.bytes(); len(a.queue) < readaheadWindow && off < size; {
 		n := min(readaheadBytes-off%readaheadBytes, size-off)
 		a.queue = append(a.queue, startPrefetch(ctx, a.h, off, int(n)))
 		off += n

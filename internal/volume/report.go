@@ -100,21 +100,38 @@ func (s *session) reportLoop() {
 	}
 }
 
+// sendReports commits the reports of b, in as many commands as their size requires.
 func (s *session) sendReports(b *reportBatch) error {
-	files := make([]command.WriteReport, len(b.writers))
+	var files []command.WriteReport
+	ranges := 0
 	for i, w := range b.writers {
-		files[i] = w.takeReport()
-	}
-	// Closes are not idempotent, so retry indefinitely with the same sequence number.
-	res, err := s.mutateWithTimeout(s.ctx, forever, &posix.Cred{}, &command.ReportWrites{Files: files})
-	if err != nil {
-		return err
-	}
-	for i, w := range b.writers {
-		w.finishReport(&files[i], res.Attr.Version)
+		r := w.takeReport()
+		for ; len(r.Overwrites) > command.MaxOverwrites; r.Overwrites = r.Overwrites[command.MaxOverwrites:] {
+			if _, err := s.commitReports(command.WriteReport{Ino: r.Ino, Generation: r.Generation, Overwrites: r.Overwrites[:command.MaxOverwrites]}); err != nil {
+				return err
+			}
+		}
+		files, ranges = append(files, r), ranges+len(r.Unsynced)+len(r.Overwrites)
+		if ranges < command.MaxOverwrites && i+1 < len(b.writers) {
+			continue
+		}
+		version, err := s.commitReports(files...)
+		if err != nil {
+			return err
+		}
+		for j, w := range b.writers[i+1-len(files) : i+1] {
+			w.finishReport(&files[j], version)
+		}
+		files, ranges = nil, 0
 	}
 	close(b.done)
 	return nil
+}
+
+func (s *session) commitReports(files ...command.WriteReport) (version uint64, err error) {
+	// Closes are not idempotent, so retry indefinitely with the same sequence number.
+	res, err := s.mutateWithTimeout(s.ctx, forever, &posix.Cred{}, &command.ReportWrites{Files: files})
+	return res.Attr.Version, err
 }
 
 // awaitBatch sends b without delay and waits for its commit. After a timeout or cancellation, b is

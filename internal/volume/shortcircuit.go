@@ -63,6 +63,7 @@ type location struct {
 	prefetched atomic.Int64 // end offset of the prefetched range
 	peer       *shortcircuit.Client
 	stamp      shortcircuit.Stamp
+	generation uint64 // see [wire.ReadChunkReply]
 	chunkstore.Location
 
 	call atomic.Pointer[locateCall]
@@ -185,12 +186,12 @@ func (l *shortCircuit) close() {
 }
 
 // readShortCircuit attempts a short-circuit read. If ok is false, the caller must use an RPC.
-func (v *Volume) readShortCircuit(ctx context.Context, view *view, t placement.TargetID, req *wire.ReadChunkRequest, p []byte) (n int, ok bool) {
+func (v *Volume) readShortCircuit(ctx context.Context, view *view, t placement.TargetID, req *wire.ReadChunkRequest, p []byte) (_ readResult, ok bool) {
 	instance := view.instances[t]
 	peer := v.shortCircuit.peer(instance, dialWait)
 	at := segment{t, req.Chunk, req.Off / maxPiece}
 	if peer == nil || (req.Off+int64(len(p))-1)/maxPiece != at.part {
-		return 0, false
+		return readResult{}, false
 	}
 	l, known := v.shortCircuit.locations.Get(at)
 	if !known {
@@ -201,7 +202,7 @@ func (v *Volume) readShortCircuit(ctx context.Context, view *view, t placement.T
 	}
 	if l.peer == nil && len(p) < largeReadBytes && l.requested.Add(int64(len(p))) <= max(initialRPCBytes, int64(len(p))) {
 		v.locationStats.Record(zones.Scarce, 0)
-		return 0, false
+		return readResult{}, false
 	}
 	status := zones.Hit
 	for try := range 2 {
@@ -210,7 +211,7 @@ func (v *Volume) readShortCircuit(ctx context.Context, view *view, t placement.T
 				status = zones.Expired
 			}
 			if l = l.refresh(ctx, func() *location { return v.locateSegment(ctx, peer, view.addrs[t], at, req) }); l == nil {
-				return 0, false
+				return readResult{}, false
 			}
 		}
 		direct := l.useDirectIO(len(p))
@@ -222,16 +223,16 @@ func (v *Volume) readShortCircuit(ctx context.Context, view *view, t placement.T
 		case err == nil:
 			v.metrics.local.Add(uint64(n))
 			v.locationStats.Record(status, 1)
-			return n, true
+			return readResult{n, l.generation}, true
 		case errors.Is(err, shortcircuit.ErrDisconnected):
 			v.shortCircuit.dropPeer(instance, peer)
-			return 0, false
+			return readResult{}, false
 		case !errors.Is(err, shortcircuit.ErrStale) || try > 0:
 			v.shortCircuit.locations.Remove(at)
-			return 0, false
+			return readResult{}, false
 		}
 	}
-	return 0, false
+	return readResult{}, false
 }
 
 // locateSegment fetches and caches the on-disk location of a segment. It returns nil on failure.
@@ -243,7 +244,7 @@ func (v *Volume) locateSegment(ctx context.Context, peer *shortcircuit.Client, a
 		v.shortCircuit.locations.Remove(at)
 		return nil
 	}
-	l := &location{peer: peer, hot: r.Hot, stamp: shortcircuit.Stamp{Key: r.Key, Epoch: r.MapEpoch, Count: r.Count}, Location: r.Location}
+	l := &location{peer: peer, hot: r.Hot, generation: r.Generation, stamp: shortcircuit.Stamp{Key: r.Key, Epoch: r.MapEpoch, Count: r.Count}, Location: r.Location}
 	v.shortCircuit.locations.Add(at, l)
 	return l
 }

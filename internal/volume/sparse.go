@@ -113,7 +113,7 @@ func (h *Handle) commitSize(ctx context.Context, m *mutation, end int64) error {
 	} else if a.Generation != m.grant.Generation {
 		return wire.ErrFenced
 	}
-	h.f.recordWrite(end)
+	h.f.recordWrite(m, end)
 	return nil
 }
 
@@ -125,15 +125,20 @@ func (h *Handle) punchHole(ctx context.Context, off, end int64) error {
 	f := h.f.file
 	defer h.f.changes.Add(1)
 	return h.modify(ctx, command.AcquireWrite{End: end}, func(m *mutation) error {
-		defer m.record(0, 0, true)
-		return h.v.forEachChunk(ctx, f, off, end, func(index uint64, lo, hi int64) error {
+		reached := off
+		err := h.v.forEachChunk(ctx, f, off, end, func(index uint64, lo, hi int64) error {
 			defer h.v.markDirty(f, &h.f.dirty, index)
-			off = int64(index)*int64(f.layout.ChunkBytes) + lo
-			return h.v.mutateChunk(ctx, m, f, index, func(ctx context.Context, addr string, at wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
+			reached = int64(index)*int64(f.layout.ChunkBytes) + lo
+			return h.v.mutateChunk(ctx, m, f, index, command.Range{Off: reached, End: reached + hi - lo}, func(ctx context.Context, addr string, at wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
 				req := &wire.PunchChunkRequest{ChunkAddr: at, RequestID: id, Token: m.grant.Generation, UnderLock: m.isUnderLock(), Off: lo, Len: hi - lo}
 				return rpc.Call(ctx, h.v.rpc, addr, wire.PunchChunk, req)
 			})
 		})
+		if !m.record(0, 0, true) {
+			return wire.ErrFenced
+		}
+		off = reached
+		return err
 	})
 }
 

@@ -28,7 +28,7 @@ func (h *Handle) ReadInto(ctx context.Context, w io.Writer, start int64) (n int6
 		}
 	}()
 	for off := pos; ; {
-		size := h.f.size.Load()
+		size := h.f.size.bytes()
 		for len(queue) < copyWindow && off < size {
 			n := min(copyBytes-off%copyBytes, size-off)
 			queue = append(queue, startPrefetch(ctx, h, off, int(n)))

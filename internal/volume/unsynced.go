@@ -3,42 +3,63 @@ package volume
 import (
 	"context"
 	"fmt"
+	"sync/atomic"
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// unsyncedWrites holds the byte ranges that the leader must check for holes if their chains lose
-// power. They are sent with the next write report. It is guarded by writer.mu.
+// unsyncedWrites holds the writes that the leader must verify if their chains lose power. They are
+// sent with the next write report. It is guarded by writer.mu.
 type unsyncedWrites struct {
-	ranges spans
+	ranges spans           // to be checked for holes
 	since  placement.Epoch // cluster map epoch before the oldest uncommitted write; 0 if there is none
+	end    int64           // highest offset changed since then
 	count  uint64          // of all writes
+
+	overwrites []command.Overwrite // oldest first
+	overwrote  bool                // there has been one since that epoch, even if it is being reported
+	dropped    int                 // number of overwrites that preceded them
 }
 
-func (u *unsyncedWrites) add(off, end int64, epoch placement.Epoch) {
+func (u *unsyncedWrites) add(off, end int64, overwrites []command.Overwrite, epoch placement.Epoch) {
 	if u.count++; u.since == 0 || epoch < u.since {
 		u.since = epoch
 	}
 	if u.ranges.add(off, end); len(u.ranges) > maxSpans {
 		u.ranges = append(u.ranges[:0], [2]int64{u.ranges[0][0], u.ranges[len(u.ranges)-1][1]})
 	}
-}
-
-func (u *unsyncedWrites) take() (all []command.Range) {
-	for _, r := range u.ranges {
-		all = append(all, command.Range{Off: r[0], End: r[1]})
+	u.end, u.overwrites = max(u.end, end), append(u.overwrites, overwrites...)
+	for _, o := range overwrites {
+		u.end, u.overwrote = max(u.end, o.End), true
 	}
-	u.ranges = u.ranges[:0]
-	return all
 }
 
-func (u *unsyncedWrites) reset() { u.ranges, u.since = u.ranges[:0], 0 }
+func (u *unsyncedWrites) take() (ranges []command.Range, overwrites []command.Overwrite) {
+	for _, r := range u.ranges {
+		ranges = append(ranges, command.Range{Off: r[0], End: r[1]})
+	}
+	u.ranges, overwrites = u.ranges[:0], u.overwrites
+	u.dropOverwrites(len(overwrites))
+	return ranges, overwrites
+}
+
+// dropOverwrites forgets the n oldest overwrites, if n is positive.
+func (u *unsyncedWrites) dropOverwrites(n int) {
+	if n > 0 {
+		u.overwrites, u.dropped = append([]command.Overwrite(nil), u.overwrites[n:]...), u.dropped+n
+	}
+}
+
+func (u *unsyncedWrites) reset() {
+	u.dropOverwrites(len(u.overwrites))
+	u.ranges, u.since, u.end, u.overwrote = u.ranges[:0], 0, 0, false
+}
 
 // mayHaveLostLocked reports whether a power failure may have undone unreported writes past off.
 func (w *writer) mayHaveLostLocked(off int64) bool {
-	span := placement.Span{Ino: w.ino, Layout: w.layout, Off: off, End: w.end}
+	span := placement.Span{Ino: w.ino, Layout: w.layout, Off: off, End: w.unsynced.end}
 	return w.unsynced.since != 0 && !w.s.v.cluster.view.Load().LostSince(span, w.unsynced.since).IsEmpty()
 }
 
@@ -50,14 +71,50 @@ func (w *writer) beginSync() (finish func()) {
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	count := w.unsynced.count
+	u := &w.unsynced
+	count, overwrites := u.count, u.dropped+len(u.overwrites)
 	return func() {
 		w.mu.Lock()
 		defer w.mu.Unlock()
-		if w.unsynced.count == count && !w.mayHaveLostLocked(0) {
-			w.unsynced.reset()
+		switch {
+		case w.mayHaveLostLocked(0):
+		case u.count == count:
+			u.reset()
+		default:
+			u.dropOverwrites(overwrites - u.dropped)
 		}
 	}
+}
+
+// addOverwrite notes a completed request of m for [mutation.record], unless o.Number is 0.
+func (m *mutation) addOverwrite(o command.Overwrite) {
+	if o.Number != 0 {
+		m.w.mu.Lock()
+		defer m.w.mu.Unlock()
+		m.overwrites = append(m.overwrites, o)
+	}
+}
+
+// limitOverwrites bounds the memory for a file's unsynced overwrites. A background flush makes them
+// obsolete without involving Raft. If that falls behind, as it does on a dead node, they are reported.
+func (h *Handle) limitOverwrites(w *writer) {
+	w.mu.Lock()
+	n := len(w.unsynced.overwrites)
+	w.mu.Unlock()
+	if n >= 2*command.MaxOverwrites {
+		w.s.reports.add(w)
+	}
+	if n < command.MaxOverwrites || w.flushing.Swap(true) {
+		return
+	}
+	h.v.spawn(func() {
+		defer w.flushing.Store(false)
+		var seenLosses atomic.Uint64 // not the handle's, whose next fsync must still report a loss
+		seenLosses.Store(h.f.dirty.lost.Load())
+		if finish := w.beginSync(); h.v.flushDirty(w.s.ctx, &h.f.dirty, &seenLosses) == nil {
+			finish()
+		}
+	})
 }
 
 // abandon reports the writes under the grants up to id, which a power failure has ended. Mutations in
@@ -92,8 +149,8 @@ func (m *mutation) lostBeforeCreate() bool {
 
 var errUnreportedLost = fmt.Errorf("session expired and its unsynced writes were lost in a power failure: %w", syscall.ESTALE)
 
-// checkUnreported returns an error if w, the writer of an expired session, has lost data that the
-// cluster does not know of. Further writes would leave zeros in its place. w may be nil.
+// checkUnreported returns an error if w, the writer of an expired session, may have lost data that the
+// cluster does not know of. Zeros or old data would silently take its place. w may be nil.
 func (w *writer) checkUnreported(ctx context.Context) error {
 	if w == nil || w.isClean() {
 		return nil
@@ -108,7 +165,11 @@ func (w *writer) checkUnreported(ctx context.Context) error {
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if err == nil && w.mayHaveLostLocked(a.Size) {
+	from := a.Size // the fence has verified everything before it, except for overwrites
+	if w.unsynced.overwrote {
+		from = 0
+	}
+	if err == nil && w.mayHaveLostLocked(from) {
 		return errUnreportedLost
 	}
 	return err

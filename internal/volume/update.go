@@ -3,6 +3,7 @@ package volume
 import (
 	"context"
 	"errors"
+	"math"
 
 	"github.com/benchfs/benchfs/internal/bufpool"
 	"github.com/benchfs/benchfs/metadata/command"
@@ -43,8 +44,8 @@ func (h *Handle) update(ctx context.Context, off int64, n int, opts updateOption
 		clear(buf.B[stored:])
 		var gaps []gap
 		var err error
-		if stored > 0 {
-			_, gaps, err = h.v.readChunks(ctx, h.f.file, buf.B[:stored], off)
+		if stored > 0 { // the delegation keeps the size valid
+			_, gaps, err = h.v.readChunks(ctx, readSource{h.f.file, math.MaxUint64}, buf.B[:stored], off)
 		}
 		if err != nil {
 			return err
@@ -64,7 +65,7 @@ func (h *Handle) update(ctx context.Context, off int64, n int, opts updateOption
 			if !m.record(off, off+int64(written), false) {
 				return wire.ErrFenced
 			}
-			h.f.recordWrite(off + int64(written))
+			h.f.recordWrite(m, off+int64(written))
 		}
 		return err
 	}

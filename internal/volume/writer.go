@@ -36,6 +36,7 @@ type writer struct {
 	acquiring  chan struct{}       // semaphore: one AcquireWrite at a time
 
 	createEpoch  placement.Epoch // of the cluster map at an async create, or 0
+	flushing     atomic.Bool     // see Handle.limitOverwrites
 	mayHavePeers atomic.Bool     // other sessions may have the file open for writing
 
 	mu        sync.Mutex
@@ -165,7 +166,8 @@ func (w *writer) isClean() bool {
 func (w *writer) takeReport() command.WriteReport {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	r := command.WriteReport{Ino: w.ino, Generation: w.grant.Generation, Closes: w.closes, Unsynced: w.unsynced.take(), Abandon: w.abandoned}
+	r := command.WriteReport{Ino: w.ino, Generation: w.grant.Generation, Closes: w.closes, Abandon: w.abandoned}
+	r.Unsynced, r.Overwrites = w.unsynced.take()
 	if w.unreported {
 		r.Modified, r.End, r.Blocks, r.Mtime, r.Version = true, w.end, w.blocks.total(), w.mtime, w.writeVersion
 	}

@@ -63,6 +63,23 @@ func (r *Range) Code(c *codec.Coder) {
 	codec.Int(c, &r.End)
 }
 
+// Overwrite is a change of a range within one chunk whose loss might not leave a hole. A chunk stores
+// its request history atomically with its data, so the change has survived if the history has it.
+type Overwrite struct {
+	Range
+	Client, Number uint64 // of its chunkstore.RequestID
+}
+
+// MaxOverwrites limits the overwrites in one message, so that it fits into a frame.
+const MaxOverwrites = 8192
+
+// Code implements [codec.Message].
+func (o *Overwrite) Code(c *codec.Coder) {
+	o.Range.Code(c)
+	codec.Uint(c, &o.Client)
+	codec.Uint(c, &o.Number)
+}
+
 // HoleQuery selects the part of a file's range whose chunks belong to Groups.
 type HoleQuery struct {
 	Groups placement.GroupSet

@@ -34,21 +34,22 @@ type AcquireWrite struct {
 }
 
 // WriteReport carries the state that the holder of a write delegation has accumulated. Everything
-// but Closes is ignored if the delegation has been revoked; after a power failure, Unsynced and
-// Abandon count too.
+// but Closes is ignored if the delegation has been revoked; after a power failure, Unsynced,
+// Overwrites and Abandon count too.
 type WriteReport struct {
 	Ino        posix.Ino
 	Generation uint64
-	Modified   bool       // End, Blocks and Mtime describe completed writes
-	End        int64      // offset past the highest byte written
-	Blocks     int64      // the file's total, in 512 bytes; 0 if none were allocated, -1 if unknown
-	Mtime      posix.Time // time of the last write; 0 leaves the times unchanged
-	Version    uint64     // inode version known at the last write, to order it against utimensat
-	Return     uint64     // returns the delegation if its ID is at most this
-	Abort      bool       // a write failed, and must neither take effect later nor extend the file
-	Closes     uint32     // write handles to release
-	Unsynced   []Range    // covers the writes since the last report, unless they have been synced
-	Abandon    uint64     // no further writes under grants up to this ID will be reported
+	Modified   bool        // End, Blocks and Mtime describe completed writes
+	End        int64       // offset past the highest byte written
+	Blocks     int64       // the file's total, in 512 bytes; 0 if none were allocated, -1 if unknown
+	Mtime      posix.Time  // time of the last write; 0 leaves the times unchanged
+	Version    uint64      // inode version known at the last write, to order it against utimensat
+	Return     uint64      // returns the delegation if its ID is at most this
+	Abort      bool        // a write failed, and must neither take effect later nor extend the file
+	Closes     uint32      // write handles to release
+	Unsynced   []Range     // covers the writes since the last report, unless they have been synced
+	Overwrites []Overwrite // those of these writes that a search for holes cannot verify
+	Abandon    uint64      // no further writes under grants up to this ID will be reported
 }
 
 // ReportWrites applies a batch of write reports. Result.Attr.Version is the command's version.
@@ -70,6 +71,7 @@ type FinishFence struct {
 	DataEnd    int64      // size recovery only: end of all data, including that of unfinished writes
 	Mtime      posix.Time // size recovery only: latest modification of a chunk
 	Holes      []Holes    // verification only: where the targets have no data
+	Undone     []Range    // verification only: where they lack an overwrite
 	// TokenOnly leaves the fence pending. It records only that the heads of the online chains have the
 	// fencing token, so that the locks of the revoked sessions can pass on.
 	TokenOnly bool
@@ -115,6 +117,7 @@ func (m *WriteReport) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Return)
 	codec.Uint(c, &m.Closes)
 	codec.Messages(c, &m.Unsynced)
+	codec.Messages(c, &m.Overwrites)
 	codec.Uint(c, &m.Abandon)
 }
 
@@ -136,6 +139,7 @@ func (m *FinishFence) Code(c *codec.Coder) {
 	codec.Int(c, &m.DataEnd)
 	codec.Int(c, &m.Mtime)
 	codec.Messages(c, &m.Holes)
+	codec.Messages(c, &m.Undone)
 	c.Bool(&m.TokenOnly)
 }
 

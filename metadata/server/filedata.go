@@ -72,6 +72,10 @@ func (d *fileData) fenceTargets(ctx context.Context, f *state.FileStatus) (*comm
 	if err != nil {
 		return nil, err
 	}
+	undone, err := d.findUndone(ctx, m, f)
+	if err != nil {
+		return nil, err
+	}
 	// A power failure must neither undo a truncation nor take the data from under a recovered size.
 	var g errgroup.Group
 	for _, t := range m.Members(span) {
@@ -86,7 +90,7 @@ func (d *fileData) fenceTargets(ctx context.Context, f *state.FileStatus) (*comm
 	if !slices.Equal(d.meta.Map().Nodes, m.Nodes) {
 		return nil, errors.New("a node restarted")
 	}
-	return &command.FinishFence{Ino: span.Ino, Generation: f.Attr.Generation, Epoch: m.Epoch, End: found.Written.End, DataEnd: found.End, Mtime: found.Mtime, Holes: found.Holes}, nil
+	return &command.FinishFence{Ino: span.Ino, Generation: f.Attr.Generation, Epoch: m.Epoch, End: found.Written.End, DataEnd: found.End, Mtime: found.Mtime, Holes: found.Holes, Undone: undone}, nil
 }
 
 // fenceHeads sends a file's pending fence to its chain heads. Their responses to a size recovery are

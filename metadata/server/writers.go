@@ -157,7 +157,7 @@ func (l *leader) refreshAttr(ctx context.Context, session uint64, a *posix.Attr,
 	if !a.Writing {
 		return nil
 	}
-	f, err := l.recallLostWriters(ctx, a.Ino)
+	f, _, err := l.recallLostWriters(ctx, a.Ino)
 	others := slices.DeleteFunc(f.Holders, func(h state.Holder) bool { return h.Session == session })
 	if err == nil && len(others) > 0 {
 		if err = l.recallWriters(ctx, a.Ino, others, true); err == nil {

@@ -20,7 +20,7 @@ type fence struct {
 	off, end int64 // byte range whose chains must confirm
 	recover  bool  // extend the file to the data found, instead of discarding the data past EOF
 
-	verify placement.GroupSet // these groups lost power: check the unsynced ranges for holes
+	verify placement.GroupSet // these groups lost power: check the unsynced ranges
 	// writers are the sessions whose obsolete writes a target may still accept. Snapshots share the slice.
 	writers []uint64
 }
@@ -140,7 +140,7 @@ func (c *applier) finishFence(m *command.FinishFence) command.Result {
 		c.removeLoss(n, max(f.off, n.Size), f.end)
 	}
 	if !f.verify.IsEmpty() {
-		c.finishVerification(n, m.Holes)
+		c.finishVerification(n, m)
 	}
 	c.fences.Delete(f)
 	if f.recover && m.DataEnd > n.Size {

@@ -191,7 +191,7 @@ func codeWriter(c *codec.Coder, w *writer) {
 func codeUnsynced(c *codec.Coder, u *unsynced) {
 	codec.Uint(c, &u.ino)
 	codec.Uint(c, &u.version)
-	u.Range.Code(c)
+	u.Overwrite.Code(c)
 }
 
 func codeFence(c *codec.Coder, t *fence) {

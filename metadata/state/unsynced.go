@@ -1,6 +1,7 @@
 package state
 
 import (
+	"cmp"
 	"math"
 	"slices"
 
@@ -10,20 +11,17 @@ import (
 )
 
 // unsynced is a byte range of a file that has been written, but may not be on any disk yet. If its
-// chain loses power, a fence looks for holes in the range and records them as lost. Data that is
-// present is never affected, so a range may be wider than the writes that it stands for. See
+// chain loses power, a fence checks it and records what is missing as lost. See
 // docs/decisions/0013-record-data-loss.md.
 type unsynced struct {
 	ino     posix.Ino
 	version uint64 // of the command that added it; a flush that starts later makes it durable
-	command.Range
+	// If Number is 0, only holes count as lost, so the range may be wider than the writes it stands for.
+	command.Overwrite
 }
 
 func unsyncedLess(a, b unsynced) bool {
-	if a.ino != b.ino {
-		return a.ino < b.ino
-	}
-	return a.version < b.version || a.version == b.version && a.Off < b.Off
+	return cmp.Or(cmp.Compare(a.ino, b.ino), cmp.Compare(a.version, b.version), cmp.Compare(a.Off, b.Off), cmp.Compare(a.Number, b.Number)) < 0
 }
 
 // lostGrant marks a writer whose delegation ended in a power failure. Only that client knows what it
@@ -35,8 +33,12 @@ type lostGrant struct {
 }
 
 func (c *applier) addUnsynced(ino posix.Ino, r command.Range) {
-	u := unsynced{ino, c.version, r}
-	if r.Off < 0 || r.Off >= r.End {
+	c.addOverwrite(ino, command.Overwrite{Range: r})
+}
+
+func (c *applier) addOverwrite(ino posix.Ino, o command.Overwrite) {
+	u := unsynced{ino, c.version, o}
+	if o.Off < 0 || o.Off >= o.End {
 		return
 	}
 	if old, replaced := c.unsynced.Set(u); replaced && old.End > u.End {
@@ -51,6 +53,18 @@ func (t *tables) listUnsynced(ino posix.Ino) (all []unsynced) {
 		}
 		return u.ino == ino
 	})
+	return all
+}
+
+// ListOverwrites returns the unsynced overwrites of a file.
+func (s *State) ListOverwrites(ino posix.Ino) (all []command.Overwrite) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	for _, u := range s.listUnsynced(ino) {
+		if u.Number != 0 {
+			all = append(all, u.Overwrite)
+		}
+	}
 	return all
 }
 
@@ -123,7 +137,7 @@ func (c *applier) suspectWriters(n *inode, groups placement.GroupSet) {
 	})
 }
 
-// startVerification fences n until its unsynced ranges in groups have been checked for holes. Writes
+// startVerification fences n until its unsynced ranges in groups have been checked. Writes
 // must stop meanwhile, because they could hide a hole.
 func (c *applier) startVerification(n *inode, groups placement.GroupSet) {
 	if len(c.fileStatus(n).Holders) > 0 {
@@ -153,7 +167,11 @@ func (c *applier) mergeLostWrites(n *inode, w *writer, f *command.WriteReport) {
 			end = max(end, r.End)
 		}
 	}
-	if end > 0 {
+	for _, o := range f.Overwrites {
+		o.End = min(o.End, w.lost.end)
+		c.addOverwrite(n.Ino, o)
+	}
+	if end > 0 || len(f.Overwrites) > 0 {
 		c.markHasData(n, end)
 		c.setSize(n, max(n.Size, end))
 		c.setBlocksStale(n, true)
@@ -164,17 +182,26 @@ func (c *applier) mergeLostWrites(n *inode, w *writer, f *command.WriteReport) {
 	}
 }
 
-// finishVerification records the holes that the targets have found in the unsynced ranges of n.
-func (c *applier) finishVerification(n *inode, found []command.Holes) {
+// finishVerification records the unsynced data of n that the targets have found to be missing.
+func (c *applier) finishVerification(n *inode, m *command.FinishFence) {
+	record := func(l loss) {
+		l = l.clip(0, n.Size)
+		if _, lost := l.findFirst(n); lost {
+			c.addLoss(n, l)
+			c.setBlocksStale(n, true)
+		}
+	}
+	for _, r := range m.Undone {
+		record(loss{n.Ino, r.Off, r.End, allGroups})
+	}
 	for _, u := range c.listUnsynced(n.Ino) {
 		c.unsynced.Delete(u) // the fence has flushed its chains
-		for _, holes := range found {
+		if u.Number != 0 {
+			continue
+		}
+		for _, holes := range m.Holes {
 			for _, r := range holes.Ranges {
-				l := loss{n.Ino, r.Off, r.End, holes.Groups}.clip(u.Off, min(u.End, n.Size))
-				if _, lost := l.findFirst(n); lost {
-					c.addLoss(n, l)
-					c.setBlocksStale(n, true)
-				}
+				record(loss{n.Ino, r.Off, r.End, holes.Groups}.clip(u.Off, u.End))
 			}
 		}
 	}

@@ -143,6 +143,11 @@ func (c *applier) applyWriteReport(f *command.WriteReport) {
 	if valid && f.Modified {
 		c.mergeWrites(n, &w, f)
 	}
+	if valid {
+		for _, o := range f.Overwrites {
+			c.addOverwrite(n.Ino, o)
+		}
+	}
 	if w.lost.id != 0 {
 		c.mergeLostWrites(n, &w, f)
 	}

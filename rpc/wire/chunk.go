@@ -27,6 +27,7 @@ var (
 	Committed      = Method[CommittedRequest, Empty]{ID: 0x030a, Name: "chunk.committed", Idempotent: true}
 	LocateChunk    = Method[ChunkRange, LocateChunkReply]{ID: 0x030f, Name: "chunk.locate", Idempotent: true}
 	ReconcileChunk = Method[ReconcileChunkRequest, Empty]{ID: 0x030e, Name: "chunk.reconcile", Idempotent: true}
+	FindUndone     = Method[FindUndoneRequest, FindUndoneReply]{ID: 0x0310, Name: "chunk.undone", Idempotent: true}
 )
 
 // ChunkAddr identifies one replica of a chunk at a given cluster map epoch.
@@ -60,11 +61,13 @@ func (m *ReadChunkRequest) Code(c *codec.Coder) {
 	codec.Int(c, &m.Len)
 }
 
-// ReadChunkReply holds the version of the chunk that was read.
-type ReadChunkReply struct{ Version uint64 }
+// ReadChunkReply lets a reader tell whether the file size that it has cached applies to the data.
+type ReadChunkReply struct {
+	Generation uint64 // of the file; not below the fencing token of any write that the data reflects
+}
 
 // Code implements [codec.Message].
-func (m *ReadChunkReply) Code(c *codec.Coder) { codec.Uint(c, &m.Version) }
+func (m *ReadChunkReply) Code(c *codec.Coder) { codec.Uint(c, &m.Generation) }
 
 // ChunkRange is a byte range of a chunk. [LocateChunk] returns its location on disk, and [ChunkMap]
 // its written extents (for SEEK_DATA, SEEK_HOLE and FIEMAP).
@@ -85,7 +88,8 @@ func (m *ChunkRange) Code(c *codec.Coder) {
 type LocateChunkReply struct {
 	Key, MapEpoch, Count uint64
 	Location             chunkstore.Location
-	Hot                  bool // the range was requested recently and is worth caching
+	Generation           uint64 // see [ReadChunkReply]
+	Hot                  bool   // the range was requested recently and is worth caching
 }
 
 // Code implements [codec.Message].
@@ -94,6 +98,7 @@ func (m *LocateChunkReply) Code(c *codec.Coder) {
 	codec.Uint(c, &m.MapEpoch)
 	codec.Uint(c, &m.Count)
 	m.Location.Code(c)
+	codec.Uint(c, &m.Generation)
 	c.Bool(&m.Hot)
 }
 
@@ -103,10 +108,16 @@ type MutationReply struct {
 	// request ID is too old to deduplicate: this attempt was not applied, and an earlier one may
 	// have been. Only sequence numbers above SeqFloor are known to be unused.
 	SeqFloor uint64
+	// Overwrite is the request number for a [command.Overwrite]. It is 0 if the mutation changed
+	// nothing, or if losing it would leave a hole in its place.
+	Overwrite uint64
 }
 
 // Code implements [codec.Message].
-func (m *MutationReply) Code(c *codec.Coder) { codec.Uint(c, &m.SeqFloor) }
+func (m *MutationReply) Code(c *codec.Coder) {
+	codec.Uint(c, &m.SeqFloor)
+	codec.Uint(c, &m.Overwrite)
+}
 
 // WriteChunkRequest writes the frame body at byte offset Off.
 type WriteChunkRequest struct {
@@ -163,7 +174,7 @@ type CopyChunkRequest struct {
 	Generation uint64 // of the source file, when its size was read
 }
 
-// ErrSourceChanged rejects a copy of missing data that a truncation may have removed from the source.
+// ErrSourceChanged rejects a copy whose source may have been truncated since its size was read.
 const ErrSourceChanged = syscall.EKEYEXPIRED
 
 // Code implements [codec.Message].
@@ -267,6 +278,25 @@ func (m *FenceFileRequest) Code(c *codec.Coder) {
 	m.Verify.Code(c)
 }
 
+// FindUndoneRequest asks a chain head which overwrites of a fenced file it does not have. Only the
+// metadata leader sends it.
+type FindUndoneRequest struct {
+	FileChunks
+	Overwrites []command.Overwrite
+}
+
+// Code implements [codec.Message].
+func (m *FindUndoneRequest) Code(c *codec.Coder) {
+	m.FileChunks.Code(c)
+	codec.Messages(c, &m.Overwrites)
+}
+
+// FindUndoneReply lists the ranges of the overwrites that were undone.
+type FindUndoneReply struct{ Ranges []command.Range }
+
+// Code implements [codec.Message].
+func (m *FindUndoneReply) Code(c *codec.Coder) { codec.Messages(c, &m.Ranges) }
+
 // RemoveFilesRequest deletes all chunks of deleted files. Only the metadata leader sends it.
 type RemoveFilesRequest struct {
 	Fence  bool // also reject delayed writes, which would recreate the chunks
@@ -299,6 +329,7 @@ type ReplicateRequest struct {
 	chunkstore.Stamp // identifies the mutation
 	Change           Change
 	Prev             uint64
+	Token            uint64 // fencing token of a client's write, for [ReadChunkReply]
 	Ticket           uint64 // of a full copy; a step without one only requests it
 	Off, Len         int64
 	NoForward        bool // set when the head repairs a single replica
@@ -310,6 +341,7 @@ func (m *ReplicateRequest) Code(c *codec.Coder) {
 	m.ChunkAddr.Code(c)
 	codec.Uint(c, &m.Change)
 	codec.Uint(c, &m.Prev)
+	codec.Uint(c, &m.Token)
 	codec.Uint(c, &m.Ticket)
 	m.Stamp.Code(c)
 	codec.Int(c, &m.Off)

@@ -58,7 +58,7 @@ func TestDiskWriteErrors(t *testing.T) {
 
 // A small write is acknowledged from the page cache, writeback fails, and the kernel does not
 // retry. After a restart the daemon must rewrite the data if it is still cached. Otherwise fsync
-// must fail and the previous contents must be intact.
+// and reads must fail, and the previous contents must be intact once the loss is accepted.
 func TestKernelWritebackError(t *testing.T) {
 	disk := mountDisk(t, true)
 	for _, cached := range []bool{true, false} {
@@ -108,6 +108,10 @@ func testWritebackError(t *testing.T, disk *disk, cached bool) {
 	unpin()
 	disk.cutPower(c, 0)
 	c.Run("up", "--dir", c.Dir)
+	if _, err := f.ReadFile("/file"); !errors.Is(err, wantErr) {
+		t.Errorf("ReadFile: %v, want %v", err, wantErr)
+	}
+	c.Run("fsck", "--accept-loss")
 	if got, err := f.ReadFile("/file"); err != nil || !bytes.Equal(got, want) {
 		t.Errorf("ReadFile = %.16q, %v, want %.16q", got, err, want)
 	}

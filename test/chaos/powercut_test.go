@@ -36,13 +36,12 @@ func testPowerCuts(t *testing.T, disk *disk) {
 	if text := os.Getenv("POWER_CUTS"); text != "" {
 		cuts = int(parseUint(t, text))
 	}
-	// Only overwrites are readable whatever survives. Lost growth fails with EIO instead; see
-	// TestUnsyncedDataAtPowerLoss.
+	// With only overwrites to follow, the file has no zeros whatever survives.
 	first := c.Client()
 	if err := errors.Join(first.WriteFile("/unsynced", bytes.Repeat([]byte{0xff}, 1<<20), 0o644), first.Sync(), first.Close()); err != nil {
 		t.Fatal(err)
 	}
-	dirs, seq, synced := 0, uint64(0), [blocksPerFile]uint64{}
+	dirs, seq, blocks := 0, uint64(0), [blocksPerFile]blockWrites{}
 	for cut := 0; cut < cuts; cut++ {
 		f := c.Client()
 		last, err := f.OpenFile("/unsynced", os.O_RDWR|os.O_CREATE, 0o644)
@@ -54,7 +53,7 @@ func testPowerCuts(t *testing.T, disk *disk) {
 				t.Fatal(err)
 			}
 			seq++
-			writeBlock(t, f, seq, dirs%3 == 0, &synced)
+			writeBlock(t, f, seq, dirs%3 == 0, &blocks[seq%blocksPerFile])
 		}
 		done, wrote := make(chan struct{}), make(chan error, 1)
 		// Acknowledged but unsynced data precedes the write that the cut interrupts.
@@ -85,14 +84,21 @@ func testPowerCuts(t *testing.T, disk *disk) {
 		if entries, err := f.ReadDir("/"); err != nil || len(entries) != dirs+2 {
 			t.Errorf("cut %d: %d entries, %v; want %d", cut, len(entries), err, dirs+2)
 		}
+		for i, b := range blocks {
+			if got, err := readBlock(t, f, i); err == nil && got != b.last || err != nil && (b.last == b.synced || !errors.Is(err, syscall.EIO)) {
+				t.Errorf("cut %d: block %d holds write %d, %v; want %+v, or EIO if that was not synced", cut, i, got, err, b)
+			}
+		}
+		c.Run("fsck", "--accept-loss")
 		if got, err := f.ReadFile("/unsynced"); err != nil || len(got) != 1<<20 || bytes.IndexByte(got, 0) >= 0 {
 			t.Errorf("cut %d: overwritten file must remain readable, without zeros: %d bytes, %v", cut, len(got), err)
 		}
-		for i, floor := range synced {
-			got := readBlock(t, f, i)
-			if got < floor || got > seq {
-				t.Errorf("cut %d: block %d holds write %d; the last synced write was %d", cut, i, got, floor)
+		for i, b := range blocks {
+			got, err := readBlock(t, f, i)
+			if err != nil || got < b.synced || got > seq {
+				t.Errorf("cut %d: block %d holds write %d, %v; the last synced write was %d", cut, i, got, err, b.synced)
 			}
+			blocks[i].last = got
 		}
 		// Short-circuit reads hold the nodes' files open, which would block the unmount.
 		if err := f.Close(); err != nil {
@@ -116,30 +122,32 @@ func overwriteUntil(stop <-chan struct{}, f *client.File, data []byte) error {
 	}
 }
 
-// writeBlock writes seq to the next block in round-robin order. If sync is set, it also syncs the
-// file and records seq in synced.
-func writeBlock(t *testing.T, f *client.FS, seq uint64, sync bool, synced *[blocksPerFile]uint64) {
+// blockWrites holds the sequence numbers of a block's last write and last synced write.
+type blockWrites struct{ last, synced uint64 }
+
+// writeBlock writes seq to the next block in round-robin order, and records that in writes. If sync is
+// set, it also syncs the file.
+func writeBlock(t *testing.T, f *client.FS, seq uint64, sync bool, writes *blockWrites) {
 	t.Helper()
 	file, err := f.OpenFile("/file", os.O_RDWR|os.O_CREATE, 0o644)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer file.Close()
-	i := int(seq % blocksPerFile)
-	b := blockAt(1, i)
+	b := blockAt(1, int(seq%blocksPerFile))
 	if _, err := file.WriteAt(b.encode(seq), b.off); err != nil {
 		t.Fatal(err)
 	}
-	if !sync {
+	if writes.last = seq; !sync {
 		return
 	}
 	if err := file.Sync(); err != nil {
 		t.Fatal(err)
 	}
-	synced[i] = seq
+	writes.synced = seq
 }
 
-func readBlock(t *testing.T, f *client.FS, i int) uint64 {
+func readBlock(t *testing.T, f *client.FS, i int) (seq uint64, err error) {
 	t.Helper()
 	file, err := f.Open("/file")
 	if err != nil {
@@ -147,8 +155,8 @@ func readBlock(t *testing.T, f *client.FS, i int) uint64 {
 	}
 	defer file.Close()
 	out, err := blockAt(1, i).execute(t.Context(), volume.Unwrap(file), blockOp{})
-	if err != nil || out.unknown {
-		t.Errorf("block %d: %v, %v", i, out, err)
+	if out.unknown {
+		t.Errorf("block %d: read timed out", i)
 	}
-	return out.value
+	return out.value, err
 }

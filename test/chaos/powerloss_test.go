@@ -10,8 +10,12 @@ import (
 	"testing/synctest"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/client/admin"
+	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/test/simulate"
 )
 
@@ -193,5 +197,99 @@ func TestUnsyncedDataAtPowerLoss(t *testing.T) {
 		p.reboot()
 		p.expect(100, unsyncedData, nil)
 		p.expectFsckFaults(0)
+	})
+}
+
+// An overwrite that a power failure undoes never reads as the previous contents, and its neighbors
+// stay readable.
+func TestOverwriteAtPowerLoss(t *testing.T) {
+	patch := unsyncedData[:10]
+	for name, overwrite := range map[string]func(*powerLoss){
+		"write": func(p *powerLoss) { p.write(patch, 40) },
+		"punch": func(p *powerLoss) {
+			p.must(volume.Unwrap(p.file).Allocate(p.Context(), unix.FALLOC_FL_PUNCH_HOLE|unix.FALLOC_FL_KEEP_SIZE, 40, 10))
+		},
+		"copy": func(p *powerLoss) {
+			h := volume.Unwrap(p.file)
+			_, err := h.CopyTo(p.Context(), h, 0, 40, 10)
+			p.must(err)
+		},
+	} {
+		for state, replicas := range map[string]int{"open": 1, "closed": 3} {
+			runPowerLoss(t, name+", "+state, replicas, func(p *powerLoss) {
+				if overwrite(p); state == "closed" {
+					p.must(p.file.Close())
+					p.commitSize()
+				}
+				p.reboot()
+				p.expect(40, patch, syscall.EIO)
+				p.expect(0, syncedData[:40], nil)
+				p.expect(50, syncedData[50:], nil)
+				time.Sleep(10 * time.Second) // fsck needs all nodes
+				p.expectFsckFaults(1)
+			})
+		}
+	}
+	runPowerLoss(t, "reported, then synced", 1, func(p *powerLoss) {
+		p.write(patch, 40)
+		p.commitSize()
+		p.must(p.file.Sync())
+		p.write(patch, 50)
+		p.reboot()
+		p.expect(40, patch, nil)
+		p.expect(50, patch, syscall.EIO)
+	})
+	runPowerLoss(t, "flushed long ago, but never reported", 1, func(p *powerLoss) {
+		p.write(patch, 40)
+		p.write(patch, 50)
+		time.Sleep(flushGrace)
+		p.reboot()
+		p.expect(40, unsyncedData[:20], nil)
+	})
+	runPowerLoss(t, "hole within a sector", 1, func(p *powerLoss) {
+		p.write(syncedData, 200)
+		p.must(p.file.Sync())
+		p.write(unsyncedData, 100)
+		p.reboot()
+		p.expect(100, unsyncedData, syscall.EIO)
+	})
+	runPowerLoss(t, "writer responds late", 1, func(p *powerLoss) {
+		p.write(patch, 40)
+		p.c.Net.Isolate("writer")
+		p.reboot()
+		defer time.AfterFunc(sessionTimeout-time.Second, p.c.Net.Heal).Stop()
+		p.expect(40, patch, syscall.EIO)
+	})
+	runPowerLoss(t, "writer's session expires", 1, func(p *powerLoss) {
+		p.write(patch, 40)
+		p.c.Net.Isolate("writer")
+		p.reboot()
+		time.Sleep(3 * sessionTimeout)
+		p.c.Net.Heal()
+		if _, err := p.file.ReadAt(make([]byte, 10), 40); !errors.Is(err, syscall.ESTALE) {
+			p.Errorf("read by the writer = %v, want ESTALE", err)
+		}
+	})
+	// One call records more overwrites than fit into a report.
+	runPowerLoss(t, "many", 1, func(p *powerLoss) {
+		const n = command.MaxOverwrites + 100
+		for i := range int64(n) {
+			p.write(patch[:1], i*chunkBytes)
+		}
+		p.must(p.file.Sync())
+		p.must(volume.Unwrap(p.file).Allocate(p.Context(), unix.FALLOC_FL_PUNCH_HOLE|unix.FALLOC_FL_KEEP_SIZE, 0, n*chunkBytes))
+		p.must(p.file.Close())
+		p.commitSize()
+		p.reboot()
+		reader := p.c.Client()
+		defer reader.Close()
+		f, err := reader.Open("/f")
+		p.must(err)
+		for i := int64(0); i < n; i += 41 {
+			got := []byte{0xff}
+			if _, err := f.ReadAt(got, i*chunkBytes); !errors.Is(err, syscall.EIO) && (err != nil || got[0] != 0) || errors.Is(err, client.ErrUnavailable) {
+				p.Fatalf("read of punched chunk %d = %q, %v; want a zero or EIO", i, got, err)
+			}
+		}
 	})
 }

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"io"
 	"os"
 	"slices"
 	"sync"
@@ -150,6 +151,27 @@ func TestStalledAppendIsAtomic(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A reader whose cached size predates a truncation must not see the stored pieces of an unfinished
+// append.
+func TestStaleSizeHidesUnfinishedAppend(t *testing.T) {
+	simulateStalledWriter(t, 3, 3, func(s *stalledWriter) {
+		s.must(s.other.WriteFile("f", repeat('a', 3*chunkBytes), 0o644))
+		reader, err := s.other.Open("f")
+		s.must(err)
+		f := s.open(s.writer, os.O_APPEND|os.O_TRUNC)
+		record := slices.Concat(repeat(stuckByte, chunkBytes), repeat('b', 2*chunkBytes))
+		resume := s.start(func() error { _, err := f.Write(record); return err })
+		got := make([]byte, chunkBytes)
+		if n, err := reader.ReadAt(got, chunkBytes); n != 0 || err != io.EOF {
+			s.t.Errorf("read during the append = %s, %v; want EOF", describeRuns(got[:n]), err)
+		}
+		resume()
+		if _, err := reader.ReadAt(got, chunkBytes); err != nil || !bytes.Equal(got, repeat('b', chunkBytes)) {
+			s.t.Errorf("read after the append = %s, %v", describeRuns(got), err)
+		}
+	})
 }
 
 func TestStalledWriteLeavesNoGap(t *testing.T) {

@@ -222,6 +222,21 @@ var mutants = []mutant{
 		"./test/chaos", "TestUnsyncedDataAtPowerLoss",
 	},
 	{
+		"an undone overwrite is not recorded as lost", "metadata/state/unsynced.go",
+		"range m.Undone {", "range m.Undone[:0] {",
+		"./test/chaos", "TestOverwriteAtPowerLoss",
+	},
+	{
+		"reads after a power failure do not wait for a slow writer's report", "metadata/server/loss.go",
+		"responded = false", "",
+		"./test/chaos", "TestOverwriteAtPowerLoss",
+	},
+	{
+		"a reader trusts a size from before a truncation", "internal/volume/read.go",
+		"got.generation > f.generation", "false",
+		"./test/chaos", "TestStaleSizeHidesUnfinishedAppend",
+	},
+	{
 		"a read overtakes the stalled write of a former lock holder", "chunkstore/server/loss.go",
 		"if s.lockedWrites.isStalled(at.Chunk) {", "if false {",
 		"./test/chaos", "TestStalledWriteOfFormerLockHolder",

@@ -10,8 +10,8 @@ import (
 
 // Range of supported protocol versions.
 const (
-	minVersion = 4
-	maxVersion = 4
+	minVersion = 5
+	maxVersion = 5
 )
 
 // Services that a client can request.

@@ -46,10 +46,10 @@ func TestBadHandshake(t *testing.T) {
 		{"silent", "", transport.ErrTimeout, ""},
 		{"slow", "BNF", transport.ErrTimeout, ""},
 		{"other protocol", "GET / HTTP/1.1\r\n\r\n", transport.ErrProtocol, ""},
-		{"version too new", "BNFS\x07\x09r\x00", transport.ErrProtocol, "BNFS\x04\x01\x00\x00"},
-		{"version too old", "BNFS\x01\x03r\x00", transport.ErrProtocol, "BNFS\x04\x01\x00\x00"},
-		{"unknown service", "BNFS\x04\x04x\x00", transport.ErrProtocol, "BNFS\x04\x02\x00\x00"},
-		{"streams not enabled", "BNFS\x04\x04s\x00", transport.ErrProtocol, "BNFS\x04\x02\x00\x00"},
+		{"version too new", "BNFS\x07\x09r\x00", transport.ErrProtocol, "BNFS\x05\x01\x00\x00"},
+		{"version too old", "BNFS\x01\x03r\x00", transport.ErrProtocol, "BNFS\x05\x01\x00\x00"},
+		{"unknown service", "BNFS\x05\x05x\x00", transport.ErrProtocol, "BNFS\x05\x02\x00\x00"},
+		{"streams not enabled", "BNFS\x05\x05s\x00", transport.ErrProtocol, "BNFS\x05\x02\x00\x00"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
@@ -100,7 +100,7 @@ func TestHandshakeLimit(t *testing.T) {
 	}
 }
 
-var hello = []byte("BNFS\x04\x04r\x01")
+var hello = []byte("BNFS\x05\x05r\x01")
 
 // TestBadFrames sends corrupt, oversized and truncated frames after a valid handshake.
 func TestBadFrames(t *testing.T) {
