@@ -6,12 +6,14 @@ package chaos
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"os"
 	"strconv"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
@@ -121,7 +123,13 @@ func appendFinalReads(t testing.TB, l *workload, f *client.FS) {
 		}
 		defer file.Close()
 		for i, h := range c.hist {
-			final(h, blockOp{}, func() (outcome, error) { return blockAt(c.id, i).execute(ctx, volume.Unwrap(file), blockOp{}) })
+			read := func() (outcome, error) { return blockAt(c.id, i).execute(ctx, volume.Unwrap(file), blockOp{}) }
+			if c.lossy.Load() {
+				if _, err := read(); errors.Is(err, syscall.EIO) {
+					continue
+				}
+			}
+			final(h, blockOp{}, read)
 		}
 	})
 }

@@ -137,20 +137,26 @@ func (m *simNemesis) cutPowerOne() {
 
 func (m *simNemesis) cutPowerAll() { m.cutPower(m.c.Nodes...) }
 
-// cutPower cuts the power of nodes that hold all replicas of some data. It first pauses block I/O
-// and syncs, because only synced data is guaranteed to survive. The other workloads continue.
+// cutPower cuts the power of nodes that hold all replicas of some data. It first pauses block I/O,
+// since a write in progress may be seen and then undone. Half of the time it also syncs; otherwise
+// the last writes must either survive or fail with EIO. The other workloads continue.
 func (m *simNemesis) cutPower(nodes ...*simulate.Node) {
 	m.l.ioPaused.Store(true)
 	defer m.l.ioPaused.Store(false)
 	for m.l.ioInFlight.Load() > 0 {
 		time.Sleep(time.Millisecond)
 	}
-	for _, f := range m.clients {
-		if err := f.Sync(); err != nil {
-			m.t.Errorf("sync: %v", err)
+	if m.r.IntN(2) == 0 {
+		for _, f := range m.clients {
+			// An earlier cut may have lost writes, which the first sync reports.
+			if err := f.Sync(); err != nil && (!m.l.powerLost.Load() || f.Sync() != nil) {
+				m.t.Errorf("sync: %v", err)
+			}
 		}
+		m.sleepUpTo(time.Second)
+	} else {
+		m.l.markRecentFilesLossy()
 	}
-	m.sleepUpTo(time.Second)
 	m.l.powerLost.Store(true)
 	defer m.l.shared.losses.begin(m.l.now)()
 	for _, n := range nodes {

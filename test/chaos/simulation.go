@@ -67,6 +67,9 @@ func runSimulation(t testing.TB, s Spec, report *Report) {
 	appendFinalReads(t, l, last)
 	checkHistories(t, l, report)
 	l.shared.verify(t, libraryHost{last}, report)
+	if err := l.removeLossyFiles(last); err != nil {
+		t.Error(err)
+	}
 	m.scrub() // a failed disk may have lost acknowledged data
 	files, err := l.layouts(last)
 	if err == nil {

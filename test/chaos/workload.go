@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -29,6 +30,9 @@ type object struct {
 	name      string
 	remaining atomic.Int32
 	hist      []*history // one for a directory, one per block for a file
+
+	lastWrite atomic.Int64 // a time.Duration since the start of the workload
+	lossy     atomic.Bool  // a power cut may have destroyed unsynced writes, so reads may fail with EIO
 }
 
 // workload generates the client operations of a campaign and records their results.
@@ -235,13 +239,17 @@ func (l *workload) blockWorker(id int, f *client.FS, r *rand.Rand) func() error 
 		// other replicas may have applied the write
 		case errors.Is(err, syscall.ENOSPC) && l.diskFull.Load() && op.seq != 0:
 			out, err = outcome{unknown: true}, nil
-		case errors.Is(err, syscall.EIO) && l.unreplicated: // the only replica is on a failed disk
+		case errors.Is(err, syscall.EIO) && l.unreplicated, // the only replica is on a failed disk
+			errors.Is(err, syscall.EIO) && c.lossy.Load() && op.seq == 0:
 			out, err = outcome{unknown: true}, nil
 		}
 		if err != nil {
 			return fmt.Errorf("%s, block %d, write %d: %w", c.name, i, op.seq, err)
 		}
 		ended := l.now()
+		if op.seq != 0 {
+			c.lastWrite.Store(int64(ended))
+		}
 		if op.seq != 0 || !out.unknown {
 			c.hist[i].add(id, op, out, start, ended)
 		}
@@ -258,4 +266,24 @@ func (l *workload) sync(ctx context.Context, f *client.File) error {
 		return fmt.Errorf("sync %s: %w", f.Name(), err)
 	}
 	return nil
+}
+
+// markRecentFilesLossy marks the files that may have unflushed writes. Block I/O must be paused.
+func (l *workload) markRecentFilesLossy() {
+	for _, c := range l.files.all {
+		if l.now()-time.Duration(c.lastWrite.Load()) < flushGrace {
+			c.lossy.Store(true)
+		}
+	}
+}
+
+// removeLossyFiles deletes the files whose loss fsck would rightly report.
+func (l *workload) removeLossyFiles(f *client.FS) (err error) {
+	l.files.all = slices.DeleteFunc(l.files.all, func(c *object) bool {
+		if c.lossy.Load() {
+			err = errors.Join(err, f.Remove(c.name))
+		}
+		return c.lossy.Load()
+	})
+	return err
 }
