@@ -22,6 +22,10 @@ func (s *tlsConn) Write(p []byte) (int, error) {
 	return n, err
 }
 
+// Close omits the close_notify alert, which would wait 5 s for a peer that has stopped reading.
+// Frames carry their length, so a truncation is detected without it.
+func (s *tlsConn) Close() error { return s.records.Close() }
+
 // recordBufferBytes is the size of socket reads and writes under TLS.
 const recordBufferBytes = 128 << 10
 
