@@ -282,6 +282,7 @@ func (f *FS) Flush(_ <-chan struct{}, in *fuse.FlushIn) fuse.Status {
 	}
 	ctx, done := f.interrupts.watch(context.Background(), signaled, in.Pid, mutationGrace)
 	defer done()
+	f.flushBeforeUnlock(ctx)
 	err := h.CloseDescriptor(ctx, in.LockOwner)
 	if ctx.Err() != nil {
 		return fuse.OK // the unlock completes in the background

@@ -56,6 +56,9 @@ func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) fuse.Stat
 	}
 	ctx, done := f.requestContext(cancel, in.Pid)
 	defer done()
+	if l.Type == command.Unlock {
+		f.flushBeforeUnlock(ctx)
+	}
 	err := h.Lock(ctx, l, false)
 	if wait && err == syscall.EAGAIN {
 		// As on a local file system, any signal ends this wait. The kernel honors SA_RESTART.

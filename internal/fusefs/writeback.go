@@ -5,6 +5,7 @@ import (
 	"context"
 	"maps"
 	"os"
+	"slices"
 	"sync"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
@@ -122,6 +123,13 @@ func (t *twinTable) isWritable(ino posix.Ino) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.files[ino] != nil
+}
+
+// listFiles returns the files that may be mapped writable.
+func (t *twinTable) listFiles() []posix.Ino {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return slices.Collect(maps.Keys(t.files))
 }
 
 // hasPages reports whether a file has any twins.

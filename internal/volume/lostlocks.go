@@ -29,6 +29,7 @@ type Caller interface {
 
 // LockOrigin describes who took a lock.
 type LockOrigin struct {
+	Ino    posix.Ino
 	Flock  bool
 	PID    uint32 // as in command.Lock
 	Opener Caller // of the locked file; may be nil
@@ -172,7 +173,7 @@ func (t *lockTable) findOldest(ctx context.Context, h *Handle, lostOnly bool) (s
 	for _, owners := range t.files {
 		for id, o := range owners {
 			if len(o.held) > 0 && (o.lost || !lostOnly) {
-				origin := LockOrigin{id.flock, o.pid, o.handle.opener}
+				origin := LockOrigin{o.handle.Ino(), id.flock, o.pid, o.handle.opener}
 				all = append(all, candidate{o, origin, o.since, o.handle == h, o.isUnlocking() || o.closedAt.After(recent)})
 			}
 		}
@@ -198,17 +199,23 @@ func (t *lockTable) findOldest(ctx context.Context, h *Handle, lostOnly bool) (s
 	return since, closing
 }
 
+// MayHaveLostLocks reports whether this client has lost a lock, or cannot tell without the leader.
+func (v *Volume) MayHaveLostLocks() bool {
+	if v.locks.owners.Load() == 0 {
+		return false
+	}
+	s := v.session.current.Load()
+	return !s.hasLease() || !s.hasReclaimed() || v.locks.lost.Load() > 0
+}
+
 // validateRead returns errLockLost if a lock that the caller relies on may have been lost before a
 // completed read, and the file has changed since the lock was acquired. Other files, such as the
 // program and its input, stay readable.
 func (h *Handle) validateRead(ctx context.Context) error {
+	if !h.v.MayHaveLostLocks() {
+		return nil
+	}
 	t, s := &h.v.locks, h.v.session.current.Load()
-	if t.owners.Load() == 0 {
-		return nil
-	}
-	if s.hasLease() && s.hasReclaimed() && t.lost.Load() == 0 {
-		return nil
-	}
 	if !s.hasLease() { // only lock holders need the leader
 		if since, _ := t.findOldest(ctx, h, false); since == noLock {
 			return nil

@@ -59,6 +59,11 @@ func TestLostLockStopsItsHolder(t *testing.T) {
 		}
 	}
 	expect(loser, "echo old >data && echo late >tmp && exec 9>lost && flock 9", "ok")
+	// The subshell exits, so that its child inherits the lock without being a descendant of the loser.
+	signals := t.TempDir()
+	const orphan = `timeout 60 cat %[1]s/go; out=$(touch new 2>&1); exec 9>&-; echo "$out" | timeout 60 tee %[1]s/result`
+	expect(loser, fmt.Sprintf("mkfifo %[1]s/go %[1]s/result && ( ("+orphan+") >/dev/null 2>&1 & )", signals), "ok")
+	expect(bystander, "exec 8<lost", "ok")
 	expect(keeper, "exec 9>kept && flock 9", "ok")
 	lock, err := os.Open(filepath.Join(remote.Dir, "lost"))
 	if err != nil {
@@ -74,8 +79,43 @@ func TestLostLockStopsItsHolder(t *testing.T) {
 	for _, command := range []string{"mv tmp data", "cp tmp data", "cat data", "rm data", "touch new"} {
 		expect(loser, command, "Stale file handle")
 	}
+	expect(bystander, fmt.Sprintf("echo >%[1]s/go && cat %[1]s/result && false", signals), "Stale file handle")
 	expect(bystander, "echo x >unrelated && cat data", "theirsok")
 	expect(keeper, "echo x >&9 && echo x >protected", "ok")
 	expect(other, "! flock -n kept true", "ok")
 	expect(loser, "exec 9>&- && cat data && mv tmp data", "theirsok")
+}
+
+// Stores into a mapping that were made under a lost lock do not reach the file after the unlock.
+func TestLostLockDiscardsMappedPages(t *testing.T) {
+	e2e.NeedMount(t)
+	c := e2e.Up(t, 1, "BENCHFS_CLUSTER_SESSION_TIMEOUT=5s")
+	local, remote := c.MountForeground(), c.MountForeground()
+	must := func(errs ...error) {
+		t.Helper()
+		if err := errors.Join(errs...); err != nil {
+			t.Fatal(err)
+		}
+	}
+	open := func(dir, name string) *os.File {
+		f, err := os.OpenFile(filepath.Join(dir, name), os.O_RDWR|os.O_CREATE, 0o644)
+		must(err)
+		t.Cleanup(func() { _ = f.Close() }) // reports the refused writeback
+		return f
+	}
+	must(os.WriteFile(filepath.Join(local.Dir, "data"), []byte("before"), 0o644))
+	mine, theirs, data := open(local.Dir, "lock"), open(remote.Dir, "lock"), open(local.Dir, "data")
+	mapped, err := unix.Mmap(int(data.Fd()), 0, 6, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	must(err, unix.Flock(int(mine.Fd()), unix.LOCK_EX))
+	defer unix.Munmap(mapped)
+	copy(mapped, "MINE!!")
+	must(local.Process.Signal(syscall.SIGSTOP), unix.Flock(int(theirs.Fd()), unix.LOCK_EX))
+	_, err = open(remote.Dir, "data").WriteString("theirs")
+	must(err, local.Process.Signal(syscall.SIGCONT), unix.Flock(int(mine.Fd()), unix.LOCK_UN))
+	if err := unix.Msync(mapped, unix.MS_SYNC); err == nil {
+		t.Error("msync succeeded although the stores were discarded")
+	}
+	if got, err := os.ReadFile(filepath.Join(remote.Dir, "data")); string(got) != "theirs" {
+		t.Errorf("file holds %q, %v; want the new lock holder's data", got, err)
+	}
 }

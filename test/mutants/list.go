@@ -237,6 +237,16 @@ var mutants = []mutant{
 		"./test/chaos", "TestStaleSizeHidesUnfinishedAppend",
 	},
 	{
+		"an orphan that has inherited a lost lock can write", "internal/fusefs/lockholders.go",
+		"return errno != 0 || order == 0", "return errno != 0 && order == 0",
+		"./test/e2e", "TestLostLockStopsItsHolder",
+	},
+	{
+		"pages modified under a lost lock are written back after the unlock", "internal/fusefs/locks.go",
+		"f.flushBeforeUnlock(ctx)", "",
+		"./test/e2e", "TestLostLockDiscardsMappedPages",
+	},
+	{
 		"a read overtakes the stalled write of a former lock holder", "chunkstore/server/loss.go",
 		"if s.lockedWrites.isStalled(at.Chunk) {", "if false {",
 		"./test/chaos", "TestStalledWriteOfFormerLockHolder",
