@@ -18,6 +18,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 func mustSucceed(t *testing.T, errs ...error) {
@@ -100,7 +101,19 @@ func TestTimesMoveOnlyWithWrites(t *testing.T) {
 	}
 }
 
-var chunkRequests = regexp.MustCompile(`(?m)^benchfs_rpc_requests_total\{.*method="(chunk\.\w+)".*\} (\d+)$`)
+var requestCounter = regexp.MustCompile(`(?m)^benchfs_rpc_requests_total\{.*method="([\w.]+)".*\} (\d+)$`)
+
+// countRPCs returns the requests that the first node has served, for the methods with a prefix.
+func countRPCs(c *Cluster, prefix string) map[string]int {
+	counts := map[string]int{}
+	text, _ := c.Get(0, "/metrics")
+	for _, m := range requestCounter.FindAllStringSubmatch(text, -1) {
+		if n, _ := strconv.Atoi(m[2]); n > 0 && strings.HasPrefix(m[1], prefix) {
+			counts[m[1]] += n
+		}
+	}
+	return counts
+}
 
 // countSmallFileRPCs returns the chunk RPCs of a small file's life on a node with so many targets.
 func countSmallFileRPCs(t *testing.T, targets int) map[string]int {
@@ -114,15 +127,9 @@ func countSmallFileRPCs(t *testing.T, targets int) map[string]int {
 	mustSucceed(t, writeText(f, "one"), writeText(f, "two"))
 	_, err := c.Client().Stat("/f")
 	mustSucceed(t, err, f.Sync(), f.Truncate(1), f.Close(), fsys.WriteFile("/f", []byte("new"), 0o644), fsys.Truncate("/f", 0), fsys.Remove("/f"))
-	counts := map[string]int{}
+	var counts map[string]int
 	waitFor(t, "garbage collection", func() bool {
-		clear(counts)
-		text, _ := c.Get(0, "/metrics")
-		for _, m := range chunkRequests.FindAllStringSubmatch(text, -1) {
-			if n, _ := strconv.Atoi(m[2]); n > 0 {
-				counts[m[1]] += n
-			}
-		}
+		counts = countRPCs(c, "chunk.")
 		return counts["chunk.remove"] > 0
 	})
 	c.Run("fsck") // the truncated chunk must not leak
@@ -136,6 +143,22 @@ func TestCostIsIndependentOfTargets(t *testing.T) {
 		if got := countSmallFileRPCs(t, targets); !maps.Equal(got, want) {
 			t.Errorf("%d targets: %v, want %v", targets, got, want)
 		}
+	}
+}
+
+// A client bounds its list of unsynced overwrites by flushing, not by sending it through Raft.
+func TestOverwritesAreFlushedInBackground(t *testing.T) {
+	t.Parallel()
+	c := Up(t, 1)
+	f, err := c.Client().Create("/f")
+	mustSucceed(t, err)
+	for range command.MaxOverwrites {
+		_, err := f.WriteAt([]byte("x"), 0)
+		mustSucceed(t, err)
+	}
+	waitFor(t, "a flush", func() bool { return countRPCs(c, "chunk.")["chunk.sync"] == 1 })
+	if got := countRPCs(c, "meta.report"); len(got) > 0 {
+		t.Errorf("write reports: %v, want none", got)
 	}
 }
 
