@@ -56,7 +56,7 @@ var benchfsOptions = []mountOption{
 		o.fsConfig.Squash = fusefs.Squash(arg)
 		return oneOf(o.fsConfig.Squash, fusefs.SquashRoot, fusefs.SquashAll)
 	}},
-	{"cache", "MODE", "page cache mode: auto, direct (bypass it) or kernel (cache from open to close)", func(o *mountOptions, arg string) error {
+	{"cache", "MODE", "page cache mode: auto, direct (bypass it) or kernel (cache read-only opens even while a file is written)", func(o *mountOptions, arg string) error {
 		o.fsConfig.Cache = fusefs.Cache(arg)
 		return oneOf(o.fsConfig.Cache, fusefs.Auto, fusefs.Direct, fusefs.Kernel)
 	}},

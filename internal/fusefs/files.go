@@ -111,9 +111,20 @@ func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fu
 	return fuse.OK
 }
 
+// mayCache reports whether a descriptor may use the page cache.
+func (f *FS) mayCache(a *posix.Attr, flags int) bool {
+	// A cached write keeps a page locked until the response, so the mount could not evict its padding
+	// before the size grows. It is also split at page boundaries, which would tear appends.
+	if f.cfg.Cache == Direct || flags&(syscall.O_ACCMODE|syscall.O_DIRECT|os.O_APPEND) != os.O_RDONLY {
+		return false
+	}
+	return f.cfg.Cache == Kernel || !a.Writing
+}
+
 // registerHandle assigns a FUSE file handle to h and selects the kernel's caching mode for it.
 func (f *FS) registerHandle(h *volume.Handle, flags int, out *fuse.OpenOut) {
 	a := h.OpenAttr()
+	cached := f.mayCache(&a, flags)
 	if flags&syscall.O_ACCMODE == os.O_RDWR {
 		f.twins.addOpens(a.Ino, 1)
 	}
@@ -128,10 +139,7 @@ func (f *FS) registerHandle(h *volume.Handle, flags int, out *fuse.OpenOut) {
 		n.truncOpens++
 	}
 	f.inodes[a.Ino] = n
-	writes := flags&syscall.O_ACCMODE != os.O_RDONLY
-	// The page cache splits writes at page boundaries, which would break append atomicity.
-	directFlags := syscall.O_DIRECT | os.O_APPEND
-	if f.cfg.Cache == Direct || f.cfg.Cache == Auto && (writes || a.Writing) || flags&directFlags != 0 {
+	if !cached {
 		out.OpenFlags = fuse.FOPEN_DIRECT_IO | fuse.FOPEN_PARALLEL_DIRECT_WRITES
 		f.dataStats.Record(zones.Bypass, 0)
 		return
@@ -250,12 +258,8 @@ func (f *FS) writeData(ctx context.Context, in *fuse.WriteIn, data []byte) (n in
 	if n == 0 {
 		return 0, err
 	}
-	prepare := func(end int64) error { return f.prepareExtension(ctx, in.NodeId, in.Pid, end) }
-	if in.WriteFlags&fuse.WRITE_LOCKOWNER == 0 {
-		prepare = func(end int64) error { return f.prepareCachedWrite(ctx, in, end) }
-	}
-	if canceled := prepare(off + int64(n)); canceled != nil {
-		return 0, canceled
+	if err := f.prepareExtension(ctx, in.NodeId, in.Pid, off+int64(n)); err != nil {
+		return 0, err
 	}
 	return n, err
 }

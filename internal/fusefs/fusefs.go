@@ -54,7 +54,7 @@ type Cache string
 const (
 	Auto   Cache = "auto"   // cache read-only opens until the file changes; others bypass the cache
 	Direct Cache = "direct" // no caching: every read sees every write
-	Kernel Cache = "kernel" // cache reads and writes, with close-to-open consistency
+	Kernel Cache = "kernel" // cache all read-only opens, with close-to-open consistency
 )
 
 // Squash selects which users are mapped to the anonymous UID and GID 65534, as in NFS.

@@ -200,13 +200,11 @@ func (f *FS) forceAttr(in *fuse.GetAttrIn, out *fuse.AttrOut) {
 // growth describes how the kernel's size is about to reach size.
 type growth struct {
 	size     int64
-	tid      uint32 // the requesting thread
-	evictAll bool   // evict even if no padding would be exposed
-	// lockedFrom, if positive, is the offset of the first page that cannot be evicted before the
-	// response; if negative, none can.
-	lockedFrom int64
-	store      *pendingStore // if not nil, raise the size now
-	responds   bool          // the response will raise or set it
+	tid      uint32        // the requesting thread
+	evictAll bool          // evict even if no padding would be exposed
+	noEvict  bool          // no page can be evicted before the response
+	store    *pendingStore // if not nil, raise the size now
+	responds bool          // the response will raise or set it
 }
 
 // growCachedSize prepares the page cache for a size. It fails only if ctx ends.
@@ -220,7 +218,7 @@ func (f *FS) growCachedSize(ctx context.Context, ino posix.Ino, g growth) error 
 			}
 			before.shrinking = nil
 			n.raiseMaxSize(g.size)
-			evict = n.usesPageCache && g.lockedFrom >= 0 && (g.evictAll || n.pages.exposesPadding(g.size))
+			evict = n.usesPageCache && !g.noEvict && (g.evictAll || n.pages.exposesPadding(g.size))
 			if !evict {
 				n.pages.commitGrowth(g)
 			}
@@ -244,10 +242,8 @@ func (f *FS) growCachedSize(ctx context.Context, ino posix.Ino, g growth) error 
 			if done = p.shrinks == before.shrinks && (p.shrinking == nil || g.size <= p.size); !done {
 				return
 			}
-			if g.lockedFrom == 0 {
-				if p.padFrom = max(p.padFrom, g.size); p.pads == before.pads {
-					p.pads = 0
-				}
+			if p.padFrom = max(p.padFrom, g.size); p.pads == before.pads {
+				p.pads = 0
 			}
 			p.commitGrowth(g)
 		})
@@ -291,7 +287,7 @@ func (f *FS) evictPages(ctx context.Context, ino posix.Ino, g growth, padded boo
 	done := make(chan struct{})
 	go func() { // ends on unmount at the latest
 		defer close(done)
-		f.server.InodeNotify(uint64(ino), 0, g.lockedFrom)
+		f.server.InodeNotify(uint64(ino), 0, 0)
 	}()
 	select {
 	case <-done:
@@ -342,30 +338,13 @@ func (f *FS) prepareExtension(ctx context.Context, node uint64, tid uint32, end 
 	return f.growCachedSize(ctx, posix.Ino(node), growth{size: end, tid: tid, responds: true})
 }
 
-// prepareCachedWrite is like prepareExtension for a write that the kernel has already copied into
-// its pages, and for which it may keep one of them locked.
-func (f *FS) prepareCachedWrite(ctx context.Context, in *fuse.WriteIn, end int64) error {
-	ino, off := posix.Ino(in.NodeId), int64(in.Offset)
-	g := growth{size: end, tid: in.Pid, lockedFrom: -1, responds: true}
-	f.editInode(ino, func(n *kernelInode) {
-		if p := &n.pages; off <= p.padFrom {
-			p.padFrom = max(p.padFrom, end)
-		} else if p.exposesPadding(off - off%pageSize) {
-			g.lockedFrom = off - off%pageSize
-		}
-	})
-	return f.growCachedSize(ctx, ino, g)
-}
-
 // prepareAttr must precede a response whose attributes the kernel applies unconditionally.
 func (f *FS) prepareAttr(ctx context.Context, tid uint32, a *posix.Attr, truncating bool) error {
 	g := growth{size: a.Size, tid: tid, responds: true}
 	// The kernel suspends writeback during a truncation, so evicting a dirty page would deadlock.
-	if truncating && f.twins.isWritable(a.Ino) {
-		g.lockedFrom = -1
-	}
+	g.noEvict = truncating && f.twins.isWritable(a.Ino)
 	f.editInode(a.Ino, func(n *kernelInode) {
-		if g.lockedFrom < 0 {
+		if g.noEvict {
 			n.markClip(a.Size)
 		}
 		if n.usesPageCache {

@@ -14,7 +14,7 @@ import (
 // with default options, like other.
 const mountsPrelude = `
 import errno, mmap, sys, threading
-other, cached, strict = sys.argv[1:]
+other, cached, strict, kernel = sys.argv[1:]
 libc = ctypes.CDLL(None, use_errno=True)
 def check(result):
     if result < 0:
@@ -320,6 +320,13 @@ var mountScripts = []struct{ name, text, want string }{
 		    m.flush()
 		    lock(f, fcntl.LOCK_UN)
 		    print((seen + os.pread(g, 1, 0)).decode(), end=" ")`, "12 12 12"},
+	{"a write with cache=kernel does not hide another mount's data", `
+		f, (r, w) = make(kernel + "f"), os.pipe()
+		os.pread(f, 1, 0)
+		os.pwrite(os.open("f", os.O_WRONLY), b"y", 1)
+		os.pwrite(f, b"z", 2)
+		os.splice(f, w, 3, 0) # uses the page cache without revalidating it
+		print(os.read(r, 9))`, "b'xyz'"},
 	{"reading a hole", `
 		f = make("f")
 		os.pwrite(f, b"y", 32 << 20)
@@ -335,7 +342,7 @@ func TestMountScripts(t *testing.T) {
 	t.Parallel()
 	c := e2e.Up(t, 1)
 	root := c.Mount()
-	others := []string{c.Mount(), c.Mount("-o", "attr_timeout=600,entry_timeout=600"), c.Mount("-o", "strictatime")}
+	others := []string{c.Mount(), c.Mount("-o", "attr_timeout=600,entry_timeout=600"), c.Mount("-o", "strictatime"), c.Mount("-o", "cache=kernel")}
 	for _, s := range mountScripts {
 		t.Run(s.name, func(t *testing.T) {
 			cmd := exec.Command("python3", "-c", prelude+mountsPrelude+strings.ReplaceAll(s.text, "\t", ""))
