@@ -50,7 +50,6 @@ func (f *FS) approve(c *posix.Cred, ino posix.Ino) {
 // recordAttr remembers attributes that are sent to the kernel. chowned is set in the response to a
 // chown(2), which the kernel always applies, and serializes with other attribute changes.
 func (f *FS) recordAttr(a *posix.Attr, chowned bool) {
-	f.twins.truncate(a.Ino, a.Size)
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	n, known := f.inodes[a.Ino]

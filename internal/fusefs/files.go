@@ -332,6 +332,9 @@ func (f *FS) truncate(ctx context.Context, in *fuse.SetAttrIn, cred *posix.Cred)
 	if rollback && isInAsyncIO(in.Pid) {
 		return errRollbackRefused
 	}
+	if err := f.restoreTwin(ctx, posix.Ino(in.NodeId), int64(in.Size)); err != nil {
+		return err
+	}
 	if in.Valid&fuse.FATTR_FH != 0 {
 		if h := f.handle(in.Fh); h != nil {
 			if err := f.killPrivileges(ctx, &in.InHeader, in.Fh, in.Valid&fuse.FATTR_KILL_SUIDGID != 0); err != nil {

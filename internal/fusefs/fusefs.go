@@ -10,8 +10,8 @@
 //	internal/replication  Target.Mutate applies it on every replica
 //	chunkstore/extent     Store.WriteAt writes the sectors and the journal record
 //
-// Request handlers are in files.go, append.go, appendorder.go, writeback.go and ranges.go (file
-// I/O), namespace.go and stale.go (names and attributes), cred.go (permissions),
+// Request handlers are in files.go, append.go, appendorder.go, writeback.go, twins.go and ranges.go
+// (file I/O), namespace.go and stale.go (names and attributes), cred.go (permissions),
 // dirs.go and locks.go. leases.go and dentries.go keep the kernel's metadata coherent, and
 // pagecache.go, shrink.go and kernelsize.go its pages and file sizes. dircache.go saves RPCs during
 // creates, and interrupts.go handles signals. Mounting is in mount.go and fusermount.go.

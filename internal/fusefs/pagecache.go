@@ -324,7 +324,6 @@ func (f *FS) awaitThreads(ino posix.Ino, self uint32) {
 // beginWrite records a write other than a writeback.
 func (f *FS) beginWrite(in *fuse.WriteIn) {
 	ino := posix.Ino(in.NodeId)
-	f.twins.drop(ino, int64(in.Offset), int64(in.Size))
 	f.takeClip(ino, int64(in.Offset), int64(in.Size))
 	f.editInode(ino, func(n *kernelInode) {
 		if r := &n.pages.lastResize; r.tid == in.Pid && r.tid != 0 {

@@ -13,8 +13,11 @@ import (
 func (f *FS) Fallocate(cancel <-chan struct{}, in *fuse.FallocateIn) fuse.Status {
 	ctx, done := f.requestContext(cancel, in.Pid)
 	defer done()
-	defer f.twins.drop(posix.Ino(in.NodeId), int64(in.Offset), int64(in.Length))
 	err := f.handle(in.Fh).Allocate(ctx, in.Mode, int64(in.Offset), int64(in.Length))
+	if err == nil && in.Mode&^unix.FALLOC_FL_KEEP_SIZE != 0 && f.twins.hasPages(posix.Ino(in.NodeId)) {
+		// The kernel would zero parts of pages in place, which would then differ from their twins.
+		f.server.InodeNotify(in.NodeId, int64(in.Offset), int64(in.Length))
+	}
 	if err == nil && in.Mode&unix.FALLOC_FL_KEEP_SIZE == 0 {
 		err = f.prepareExtension(ctx, in.NodeId, in.Pid, int64(in.Offset+in.Length))
 	}

@@ -3,10 +3,8 @@ package fusefs
 import (
 	"bytes"
 	"context"
-	"maps"
-	"os"
-	"slices"
-	"sync"
+	"fmt"
+	"syscall"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
@@ -14,133 +12,7 @@ import (
 	"github.com/benchfs/benchfs/internal/volume"
 )
 
-const (
-	maxTwinBytes = 256 << 20 // per mount
-	twinOverhead = 64        // bytes charged for each page in addition to its data
-)
-
-var pageSize = int64(os.Getpagesize())
-
-// twinTable holds clean copies, or twins, of the cached pages of files that may be mapped writable.
-// The kernel writes back whole pages; a comparison with the twin finds the modified bytes, as in
-// TreadMarks (Keleher et al., 1994). A page without a twin counts as modified throughout, so a twin
-// must be dropped whenever the kernel changes its page by other means.
-type twinTable struct {
-	mu    sync.Mutex
-	files map[posix.Ino]*fileTwins
-	bytes int
-}
-
-type fileTwins struct {
-	opens int              // handles with O_RDWR
-	pages map[int64][]byte // by byte offset; immutable, and without trailing zeros
-}
-
-// addOpens adjusts a file's count of O_RDWR handles, and drops its twins with the last one.
-func (t *twinTable) addOpens(ino posix.Ino, delta int) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	file := t.files[ino]
-	if file == nil {
-		file = &fileTwins{pages: map[int64][]byte{}}
-		t.files[ino] = file
-	}
-	if file.opens += delta; file.opens == 0 {
-		t.dropLocked(file, 0, posix.FileSizeMax)
-		delete(t.files, ino)
-	}
-}
-
-// drop removes the twins of the pages that overlap n bytes at off.
-func (t *twinTable) drop(ino posix.Ino, off, n int64) { t.replace(ino, off, n, nil, 0) }
-
-func (t *twinTable) dropLocked(file *fileTwins, off, n int64) {
-	off, n = off-off%pageSize, n+off%pageSize
-	if n/pageSize > int64(len(file.pages)) {
-		maps.DeleteFunc(file.pages, func(at int64, twin []byte) bool {
-			inside := at >= off && at-off < n
-			if inside {
-				t.bytes -= len(twin) + twinOverhead
-			}
-			return inside
-		})
-		return
-	}
-	for i := int64(0); i < n; i += pageSize {
-		if twin, ok := file.pages[off+i]; ok {
-			t.bytes -= len(twin) + twinOverhead
-			delete(file.pages, off+i)
-		}
-	}
-}
-
-// truncate drops the twin of the page that the kernel partly zeroes if the file shrinks to size.
-// Later pages are evicted, and get new twins when they are read.
-func (t *twinTable) truncate(ino posix.Ino, size int64) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if file := t.files[ino]; file != nil && int64(len(file.pages[size-size%pageSize])) > size%pageSize {
-		t.dropLocked(file, size, 1)
-	}
-}
-
-// replace drops the twins of n bytes at off and copies new ones from data. It returns false if it
-// stopped because the table holds limit bytes.
-func (t *twinTable) replace(ino posix.Ino, off, n int64, data []byte, limit int) bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	file := t.files[ino]
-	if file == nil {
-		return true
-	}
-	t.dropLocked(file, off, n)
-	for i := int64(0); i < int64(len(data)) && off%pageSize == 0; i += pageSize {
-		if t.bytes >= limit {
-			return false
-		}
-		twin := append([]byte(nil), bytes.TrimRight(pageAt(data, i), "\x00")...)
-		file.pages[off+i] = twin
-		t.bytes += len(twin) + twinOverhead
-	}
-	return true
-}
-
-// find returns the twins of n bytes at off, keyed by their distance from off.
-func (t *twinTable) find(ino posix.Ino, off, n int64) map[int64][]byte {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	found := map[int64][]byte{}
-	for i, file := int64(0), t.files[ino]; file != nil && i < n; i += pageSize {
-		if twin, ok := file.pages[off+i]; ok {
-			found[i] = twin
-		}
-	}
-	return found
-}
-
-// isWritable reports whether a file may be mapped writable.
-func (t *twinTable) isWritable(ino posix.Ino) bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return t.files[ino] != nil
-}
-
-// listFiles returns the files that may be mapped writable.
-func (t *twinTable) listFiles() []posix.Ino {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return slices.Collect(maps.Keys(t.files))
-}
-
-// hasPages reports whether a file has any twins.
-func (t *twinTable) hasPages(ino posix.Ino) bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	file := t.files[ino]
-	return file != nil && len(file.pages) > 0
-}
-
-func pageAt(data []byte, off int64) []byte { return data[off:min(off+pageSize, int64(len(data)))] }
+var errPageConflict = fmt.Errorf("%w: another client modified a mapped page, and there was no room for the clean copy that a merge needs", syscall.EIO)
 
 // recordPageRead records the response to a read that fills the page cache.
 func (f *FS) recordPageRead(in *fuse.ReadIn, data []byte) {
@@ -148,9 +20,7 @@ func (f *FS) recordPageRead(in *fuse.ReadIn, data []byte) {
 	if len(data) < int(in.Size) {
 		f.lowerMinSize(ino, off+int64(len(data)))
 	}
-	if !f.twins.replace(ino, off, int64(in.Size), data, maxTwinBytes) {
-		f.warnOnce(ino, "too many cached pages to track; mmap writeback may overwrite other clients' changes to the same pages")
-	}
+	f.twins.record(ino, off, int64(in.Size), data, maxTwinBytes)
 }
 
 // revalidateMapping evicts the pages of a newly locked file that may be mapped writable, unless the
@@ -171,31 +41,75 @@ func (f *FS) writeBack(ctx context.Context, in *fuse.WriteIn, data []byte) (int,
 	if at := f.takeClip(ino, off, n) - off; at > 0 && at < n && at%pageSize != 0 {
 		clear(pageAt(data, at-at%pageSize)[at%pageSize:]) // stored past the end of the file
 	}
-	twins := f.twins.find(ino, off, n)
-	f.twins.drop(ino, off, n)
-	if len(twins) == 0 {
-		return f.handle(in.Fh).WriteWithFlags(ctx, 0, data, off)
-	}
+	results := make([]mergeResult, (n+pageSize-1)/pageSize)
 	err := f.handle(in.Fh).Update(ctx, off, len(data), func(current []byte) {
 		clean := make([]byte, pageSize)
-		for i := int64(0); i < n; i += pageSize {
-			stored, dirty := pageAt(current, i), pageAt(data, i)
-			twin, ok := twins[i]
-			if clear(clean[copy(clean, twin):]); !ok || bytes.HasPrefix(clean, stored) {
-				copy(stored, dirty)
-				continue
-			}
-			f.warnOnce(ino, "mapped page was also modified by another client; writing back only the bytes that changed")
-			for j, b := range dirty {
-				if b != clean[j] {
-					stored[j] = b
-				}
-			}
+		for i := range results {
+			at := int64(i) * pageSize
+			results[i] = f.twins.find(ino, off+at).merge(pageAt(current, at), pageAt(data, at), clean)
 		}
 	})
 	if err != nil {
 		return 0, err
 	}
-	f.twins.replace(ino, off, n, data, maxTwinBytes/2) // leave room for pages not written yet
-	return len(data), nil
+	for i, result := range results {
+		switch at := int64(i) * pageSize; result {
+		case pageReplaced:
+			f.twins.record(ino, off+at, 1, pageAt(data, at), maxTwinBytes/2) // leave room for pages not written yet
+		case pageMerged:
+			f.twins.record(ino, off+at, 1, pageAt(data, at), maxTwinBytes)
+			f.warnOnce(ino, "mapped page was also modified by another client; writing back only the bytes that changed")
+		case pageRefused:
+			err = errPageConflict
+		}
+	}
+	return len(data), err
+}
+
+type mergeResult uint8
+
+const (
+	pageReplaced mergeResult = iota // no other client had modified it
+	pageMerged
+	pageRefused
+)
+
+// merge applies to stored the changes that led from t to dirty. clean is a page of scratch space.
+func (t twin) merge(stored, dirty, clean []byte) mergeResult {
+	if t.sum != 0 {
+		if sumPage(stored) != t.sum && !bytes.Equal(stored, dirty) {
+			return pageRefused
+		}
+		copy(stored, dirty)
+		return pageReplaced
+	}
+	if clear(clean[copy(clean, t.data):]); bytes.HasPrefix(clean, stored) {
+		copy(stored, dirty)
+		return pageReplaced
+	}
+	for i, b := range dirty {
+		if b != clean[i] {
+			stored[i] = b
+		}
+	}
+	return pageMerged
+}
+
+// restoreTwin must precede a truncation to size. The kernel then writes back only a part of the last
+// page, which a checksum of all of it could not verify.
+func (f *FS) restoreTwin(ctx context.Context, ino posix.Ino, size int64) error {
+	sum := f.twins.find(ino, size).sum
+	if sum == 0 || size%pageSize == 0 {
+		return nil
+	}
+	h, err := f.cfg.Volume.Open(ctx, &posix.Cred{}, at(uint64(ino), ""), syscall.O_RDONLY|syscall.O_NOATIME, 0, 0)
+	if err != nil {
+		return err
+	}
+	defer h.Close()
+	page, off := make([]byte, pageSize), size-size%pageSize
+	if _, err = h.ReadAt(ctx, page, off); sumPage(page) == sum {
+		f.twins.record(ino, off, 1, page, 2*maxTwinBytes)
+	}
+	return ignoreEOF(err)
 }

@@ -327,6 +327,32 @@ var mountScripts = []struct{ name, text, want string }{
 		os.pwrite(f, b"z", 2)
 		os.splice(f, w, 3, 0) # uses the page cache without revalidating it
 		print(os.read(r, 9))`, "b'xyz'"},
+	{"writeback after fallocate or truncation keeps another mount's bytes", `
+		for i, call in enumerate((lambda: os.posix_fallocate(f, 0, 4), lambda: check(libc.fallocate(f, 3, ctypes.c_long(3), ctypes.c_long(1))),
+		        lambda: os.ftruncate(f, 3))):
+		    f = make(str(i))
+		    os.pwrite(f, b"....", 0)
+		    m = mmap.mmap(f, 0)
+		    m[2:3] = b"c" if i == 2 else m[2:3]
+		    os.pwrite(os.open(other + str(i), os.O_WRONLY), b"b", 1)
+		    call()
+		    m[:1] = b"a"
+		    m.flush()
+		    print(open(other + str(i)).read(3), end=" ")`, "ab. ab. abc"},
+	{"writeback without a clean copy fails rather than overwrite", `
+		f, size = make("f"), 270 << 20 # more than the mount keeps copies of
+		for off in range(0, size, 1 << 20):
+		    os.pwrite(f, b"." * (1 << 20), off)
+		m, g = mmap.mmap(f, 0), os.open(other + "f", os.O_RDWR)
+		m.find(b"!")
+		shared, own, cut = size - 4096, size - 8192, size - 12288
+		os.pwrite(g, b"b", shared + 1)
+		m[shared] = m[own] = ord("a")
+		print(attempt(m.flush), os.pread(g, 2, shared), os.pread(g, 2, own), end=" ")
+		m[cut] = ord("a")
+		os.ftruncate(f, cut + 2)
+		print(attempt(os.fsync, f), os.pread(g, 9, cut))
+		os.unlink("f")`, "EIO b'.b' b'a.' ok b'a.'"},
 	{"reading a hole", `
 		f = make("f")
 		os.pwrite(f, b"y", 32 << 20)
