@@ -42,7 +42,7 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 	} else {
 		finish(nil)
 	}
-	f.registerHandle(h, int(in.Flags), &out.OpenOut)
+	f.registerHandle(h, int(in.Flags), in.Pid, &out.OpenOut)
 	return fuse.OK
 }
 
@@ -56,7 +56,7 @@ func (f *FS) Tmpfile(cancel <-chan struct{}, in *fuse.CreateIn, out *fuse.Create
 	}
 	a := h.OpenAttr()
 	f.fillEntry(&out.EntryOut, &in.InHeader, "", &a, volume.Lease{})
-	f.registerHandle(h, int(in.Flags), &out.OpenOut)
+	f.registerHandle(h, int(in.Flags), in.Pid, &out.OpenOut)
 	return fuse.OK
 }
 
@@ -77,7 +77,7 @@ func (f *FS) tryAsyncCreate(in *fuse.CreateIn, name string, out *fuse.CreateOut)
 	a := h.OpenAttr()
 	f.fillEntry(&out.EntryOut, &in.InHeader, name, &a, volume.Lease{})
 	out.SetAttrTimeout(pathWalkTimeout)
-	f.registerHandle(h, int(in.Flags), &out.OpenOut)
+	f.registerHandle(h, int(in.Flags), in.Pid, &out.OpenOut)
 	return true
 }
 
@@ -107,24 +107,25 @@ func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fu
 		return f.toStatus("open", in.NodeId, err)
 	}
 	f.retries.finish(&in.InHeader)
-	f.registerHandle(h, int(in.Flags), out)
+	f.registerHandle(h, int(in.Flags), in.Pid, out)
 	return fuse.OK
 }
 
-// mayCache reports whether a descriptor may use the page cache.
-func (f *FS) mayCache(a *posix.Attr, flags int) bool {
+// mayCache reports whether a descriptor that thread tid opens may use the page cache.
+func (f *FS) mayCache(a *posix.Attr, flags int, tid uint32) bool {
 	// A cached write keeps a page locked until the response, so the mount could not evict its padding
 	// before the size grows. It is also split at page boundaries, which would tear appends.
 	if f.cfg.Cache == Direct || flags&(syscall.O_ACCMODE|syscall.O_DIRECT|os.O_APPEND) != os.O_RDONLY {
 		return false
 	}
-	return f.cfg.Cache == Kernel || !a.Writing
+	// Size changes are ordered with cached reads by watching the reader in /proc.
+	return f.cfg.Cache == Kernel || !a.Writing && mayInspect(tid)
 }
 
 // registerHandle assigns a FUSE file handle to h and selects the kernel's caching mode for it.
-func (f *FS) registerHandle(h *volume.Handle, flags int, out *fuse.OpenOut) {
+func (f *FS) registerHandle(h *volume.Handle, flags int, tid uint32, out *fuse.OpenOut) {
 	a := h.OpenAttr()
-	cached := f.mayCache(&a, flags)
+	cached := f.mayCache(&a, flags, tid)
 	if flags&syscall.O_ACCMODE == os.O_RDWR {
 		f.twins.addOpens(a.Ino, 1)
 	}

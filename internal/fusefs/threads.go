@@ -33,6 +33,13 @@ func isDying(tid uint32) (bool, error) {
 	return exiting || pending&^handled&^nonFatalSignals != 0, nil
 }
 
+// mayInspect reports whether the mount can see a thread's descriptors and where it sleeps. The same
+// permission guards the link that it reads.
+func mayInspect(tid uint32) bool {
+	_, err := os.Readlink(fmt.Sprintf("/proc/%d/root", tid))
+	return err == nil
+}
+
 // readSyscall returns the number and arguments of the system call in which a thread waits for a
 // response, or nil if it may not inspect the thread.
 func readSyscall(tid uint32) []string {

@@ -1,0 +1,65 @@
+package posix
+
+import (
+	"os/exec"
+	"strings"
+	"testing"
+
+	"github.com/benchfs/benchfs/test/e2e"
+)
+
+// runPython runs a script like those of mountScripts in dirs[0]. The other directories stand for the
+// other mounts, in the order of mountsPrelude.
+func runPython(t *testing.T, text, want string, dirs ...string) {
+	t.Helper()
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skip("needs python3")
+	}
+	cmd := exec.Command("python3", "-c", prelude+mountsPrelude+strings.ReplaceAll(text, "\t", ""))
+	for i := range 4 {
+		cmd.Args = append(cmd.Args, dirs[min(i+1, len(dirs)-1)]+"/")
+	}
+	cmd.Dir = dirs[0]
+	if out, err := cmd.CombinedOutput(); err != nil || strings.TrimSpace(string(out)) != want {
+		t.Errorf("%v, want %s:\n%s", err, want, out)
+	}
+}
+
+// mountHidden mounts the cluster from a new PID namespace, so that the mount cannot see its callers.
+func mountHidden(t *testing.T, c *e2e.Cluster) string {
+	t.Helper()
+	dir := t.TempDir()
+	mount := c.Command("mount", "--foreground", dir)
+	server := exec.Command("unshare", append([]string{"--pid", "--fork", "--kill-child"}, mount.Args...)...)
+	server.Env = mount.Env
+	if err := server.Start(); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		_ = exec.Command("umount", "-l", dir).Run()
+		_ = server.Process.Kill()
+		_ = server.Wait()
+	})
+	if out, err := exec.Command("timeout", "60", "sh", "-c", `until mountpoint -q "$0"; do sleep 0.05; done`, dir).CombinedOutput(); err != nil {
+		t.Fatalf("wait for the mount: %v\n%s", err, out)
+	}
+	return dir
+}
+
+func TestHiddenCallers(t *testing.T) {
+	e2e.NeedMount(t)
+	t.Parallel()
+	c := e2e.Up(t, 1)
+	hidden, other := mountHidden(t, c), c.Mount()
+	t.Run("reads bypass the page cache", func(t *testing.T) {
+		runPython(t, `
+			os.mknod("f")
+			os.truncate("f", 1)
+			for path in "f", other + "f":
+			    f, resident = os.open(path, os.O_RDONLY), ctypes.create_string_buffer(1)
+			    m = mmap.mmap(f, 1, mmap.MAP_PRIVATE)
+			    os.read(f, 1)
+			    check(libc.mincore(ctypes.byref(ctypes.c_char.from_buffer(m)), 1, resident))
+			    print(resident.raw[0] & 1, end=" ")`, "0 1", hidden, other)
+	})
+}
