@@ -222,12 +222,9 @@ func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint3
 	}
 	ctx, done := f.interrupts.watch(context.Background(), cancel, in.Pid, grace)
 	defer done()
-	if err := f.killPrivileges(ctx, &in.InHeader, in.Fh, in.WriteFlags&fuse.WRITE_KILL_SUIDGID != 0); err != nil {
-		return 0, f.toStatus("write", in.NodeId, err)
-	}
 	n, err := f.writeData(ctx, in, data)
 	if err != nil && !writeback {
-		f.editInode(posix.Ino(in.NodeId), func(n *kernelInode) { n.failedWriter = in.Pid })
+		f.editInode(posix.Ino(in.NodeId), func(n *kernelInode) { n.failedHandle = in.Fh })
 	}
 	if appends && errors.Is(err, context.Canceled) {
 		err = errAppendInterrupted
@@ -243,6 +240,9 @@ func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint3
 
 // writeData performs a writeback, an append or a positioned write.
 func (f *FS) writeData(ctx context.Context, in *fuse.WriteIn, data []byte) (n int, err error) {
+	if err := f.killPrivileges(ctx, &in.InHeader, in.Fh, in.WriteFlags&fuse.WRITE_KILL_SUIDGID != 0); err != nil {
+		return 0, err
+	}
 	off := int64(in.Offset)
 	if in.WriteFlags&fuse.WRITE_CACHE != 0 {
 		return f.writeBack(ctx, in, data)
@@ -323,14 +323,14 @@ func (f *FS) Release(_ <-chan struct{}, in *fuse.ReleaseIn) {
 
 // errRollbackRefused answers the truncation to its cached size with which the kernel follows a failed
 // asynchronous write. That would discard whatever other clients have appended since.
-var errRollbackRefused = fmt.Errorf("%w: not truncating the file after a failed asynchronous write", syscall.EIO)
+var errRollbackRefused = fmt.Errorf("%w: not truncating the file after a failed write that may have been asynchronous", syscall.EIO)
 
 // truncate sets a file's size, through its handle if the request has one.
 func (f *FS) truncate(ctx context.Context, in *fuse.SetAttrIn, cred *posix.Cred) error {
 	f.cfg.Volume.EndAppend(posix.Ino(in.NodeId)) // the kernel holds the inode lock
-	rollback := false
-	f.editInode(posix.Ino(in.NodeId), func(n *kernelInode) { rollback, n.failedWriter = n.failedWriter == in.Pid, 0 })
-	if rollback && isInAsyncIO(in.Pid) {
+	failed := false
+	f.editInode(posix.Ino(in.NodeId), func(n *kernelInode) { failed, n.failedHandle = n.failedHandle == in.Fh, 0 })
+	if in.Valid&fuse.FATTR_FH != 0 && mayBeRollback(in.Pid, failed) {
 		return errRollbackRefused
 	}
 	if err := f.restoreTwin(ctx, posix.Ino(in.NodeId), int64(in.Size)); err != nil {

@@ -117,7 +117,7 @@ type kernelInode struct {
 	minSize       int64 // lower bound of the size that the kernel has cached, in bytes
 	pages         pageState
 	appends       *appendQueue // nil until the first append
-	failedWriter  uint32       // thread whose write failed since the last truncation
+	failedHandle  uint64       // the last one on which a write failed since the last truncation
 }
 
 func (f *FS) inode(ino posix.Ino) kernelInode {

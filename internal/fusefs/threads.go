@@ -74,14 +74,18 @@ func isInRead(tid uint32) bool {
 	return slices.Contains([]int{unix.SYS_READ, unix.SYS_PREAD64, unix.SYS_READV, unix.SYS_PREADV, unix.SYS_PREADV2}, number)
 }
 
-// isInAsyncIO reports whether a thread with a pending request is known to be submitting AIO or
-// working for io_uring.
-func isInAsyncIO(tid uint32) bool {
-	if strings.HasPrefix(readProc(tid, "comm"), "iou-") {
+// mayBeRollback reports whether the truncation of an open file by a thread may be the kernel's
+// reaction to a failed asynchronous write. failed says that the mount has failed a write to that file;
+// the kernel can also fail one without a request.
+func mayBeRollback(tid uint32, failed bool) bool {
+	if failed && strings.HasPrefix(readProc(tid, "comm"), "iou-") { // io_uring workers also serve ftruncate
 		return true
 	}
 	call := readSyscall(tid)
-	return call != nil && (call[0] == strconv.Itoa(unix.SYS_IO_SUBMIT) || call[0] == strconv.Itoa(unix.SYS_IO_URING_ENTER))
+	if call == nil {
+		return failed
+	}
+	return call[0] == strconv.Itoa(unix.SYS_IO_SUBMIT) || failed && call[0] == strconv.Itoa(unix.SYS_IO_URING_ENTER)
 }
 
 // stallTimeout bounds the wait for a runnable thread to get through a few kernel instructions.

@@ -62,4 +62,12 @@ func TestHiddenCallers(t *testing.T) {
 			    check(libc.mincore(ctypes.byref(ctypes.c_char.from_buffer(m)), 1, resident))
 			    print(resident.raw[0] & 1, end=" ")`, "0 1", hidden, other)
 	})
+	t.Run("a failed asynchronous write keeps other data", func(t *testing.T) {
+		runPython(t, `
+			f = os.open("g", os.O_CREAT | os.O_WRONLY | os.O_APPEND)
+			os.write(f, b"x")
+			os.pwrite(os.open(other + "g", os.O_WRONLY), b"y", 1)
+			failed = write_async(f, mmap.mmap(-1, 4096), 0x20) < 0 # RWF_NOAPPEND is refused
+			print(failed, open(other + "g").read(), attempt(os.ftruncate, f, 0))`, "True xy ok", hidden, other)
+	})
 }

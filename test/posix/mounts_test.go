@@ -353,6 +353,11 @@ var mountScripts = []struct{ name, text, want string }{
 		os.ftruncate(f, cut + 2)
 		print(attempt(os.fsync, f), os.pread(g, 9, cut))
 		os.unlink("f")`, "EIO b'.b' b'a.' ok b'a.'"},
+	{"an asynchronous write from a bad buffer keeps other data", `
+		f, buf = make("f"), mmap.mmap(-1, 4096)
+		os.pwrite(os.open(other + "f", os.O_WRONLY), b"y", 1)
+		check(libc.mprotect(ctypes.byref(ctypes.c_char.from_buffer(buf)), 4096, 0))
+		print(errno.errorcode[-write_async(f, buf)], open(other + "f").read())`, "EFAULT xy"},
 	{"reading a hole", `
 		f = make("f")
 		os.pwrite(f, b"y", 32 << 20)
