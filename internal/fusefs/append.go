@@ -11,11 +11,43 @@ import (
 	"github.com/benchfs/benchfs/internal/volume"
 )
 
+// The kernel splits a write into requests of at most 256 pages, and does not mark the last one.
+const (
+	minSplitBytes       = 1<<20 - 16<<10 // of a part of one buffer; allows for partial pages
+	minVectorSplitBytes = 256            // of a part of a writev(2), whose buffers each take a page
+	guessedRestBytes    = 64 << 20       // what may follow a large part of a call of unknown length
+)
+
+// splitCall describes the next part of an append whose length is known.
+type splitCall struct {
+	tid     uint32
+	assumed int64             // the offset that the kernel will send
+	next    volume.AppendPart // Rest includes that part
+}
+
+// placePart determines where a request lies in its call, and reports whether that is exact. It asks
+// /proc only for large or contended appends, whose cost hides that of asking.
+func (c *splitCall) placePart(in *fuse.WriteIn, h *volume.Handle) (_ volume.AppendPart, exact bool) {
+	n := int64(in.Size)
+	if c.next.Rest >= n && c.tid == in.Pid && c.assumed == int64(in.Offset) {
+		return volume.AppendPart{After: c.next.After, Rest: c.next.Rest - n}, true
+	}
+	if n >= minSplitBytes || n >= minVectorSplitBytes && h.IsContended() {
+		if total := readWriteLength(in.Pid); total >= n {
+			return volume.AppendPart{Rest: total - n}, true
+		}
+	}
+	if n >= minSplitBytes {
+		return volume.AppendPart{Rest: guessedRestBytes}, false
+	}
+	return volume.AppendPart{}, false
+}
+
 // appendData serves a write to a file with O_APPEND. The kernel sends its cached size as the offset
 // and derives the new file offset from it; the response cannot correct that.
 func (f *FS) appendData(ctx context.Context, in *fuse.WriteIn, data []byte) (_ int, err error) {
 	ino, assumed := posix.Ino(in.NodeId), int64(in.Offset)
-	finish, err := f.orderAppend(in)
+	call, finish, err := f.orderAppend(in)
 	if err != nil {
 		return 0, err
 	}
@@ -25,13 +57,18 @@ func (f *FS) appendData(ctx context.Context, in *fuse.WriteIn, data []byte) (_ i
 	if assumed < f.inode(ino).minSize && in.Flags&syscall.O_DIRECT == 0 {
 		return 0, syscall.EOPNOTSUPP
 	}
-	off, n, err := f.handle(in.Fh).AppendAndAnnounce(ctx, int(in.Flags), data)
+	h := f.handle(in.Fh)
+	part, exact := call.placePart(in, h)
+	off, n, err := h.AppendAndAnnounce(ctx, int(in.Flags), data, part)
+	if *call = (splitCall{}); err == nil && exact {
+		*call = splitCall{in.Pid, assumed + int64(n), volume.AppendPart{After: off + int64(n), Rest: part.Rest}}
+	}
 	if err == nil && n > 0 && off != assumed {
 		if off < assumed {
 			f.startResync(ino, in.Pid)
 		}
 		f.growKernelSize(ino, off+int64(n))
-		f.warnOnce(ino, "append landed at another offset than the kernel assumed; the file offset is wrong, and very large appends may interleave")
+		f.warnOnce(ino, "append landed at another offset than the kernel assumed; the file offset is wrong, and a large append may have been split")
 	}
 	return n, err
 }

@@ -31,10 +31,12 @@ type appendQueue struct {
 	lastID  uint64 // of the latest request that ran
 	lastEnd int64  // where the kernel assumed that it ends
 	failed  bool   // whether it failed
+
+	call splitCall // owned by the request whose turn it is
 }
 
 // orderAppend waits until it is the turn of an append request. The caller must then call finish.
-func (f *FS) orderAppend(in *fuse.WriteIn) (finish func(failed bool), err error) {
+func (f *FS) orderAppend(in *fuse.WriteIn) (call *splitCall, finish func(failed bool), err error) {
 	q, size := new(appendQueue), int64(0)
 	f.editInode(posix.Ino(in.NodeId), func(n *kernelInode) {
 		if n.appends == nil {
@@ -45,7 +47,8 @@ func (f *FS) orderAppend(in *fuse.WriteIn) (finish func(failed bool), err error)
 			size = max(size, int64(in.Offset))
 		}
 	})
-	return q.enter(in.Unique, int64(in.Offset), int64(in.Size), size)
+	finish, err = q.enter(in.Unique, int64(in.Offset), int64(in.Size), size)
+	return &q.call, finish, err
 }
 
 // enter admits request id, for n bytes at the assumed offset off. A first part starts at the

@@ -7,6 +7,7 @@ import (
 	"strconv"
 	"strings"
 	"time"
+	"unsafe"
 
 	"golang.org/x/sys/unix"
 )
@@ -72,6 +73,47 @@ func isInRead(tid uint32) bool {
 	}
 	number, _ := strconv.Atoi(call[0])
 	return slices.Contains([]int{unix.SYS_READ, unix.SYS_PREAD64, unix.SYS_READV, unix.SYS_PREADV, unix.SYS_PREADV2}, number)
+}
+
+// maxCallBytes is where Linux cuts off a read or write.
+var maxCallBytes = 1<<31 - pageSize
+
+// readWriteLength returns the byte count of the synchronous write in which a thread waits, or 0 if it
+// is unknown.
+func readWriteLength(tid uint32) int64 {
+	call := readSyscall(tid) // number, descriptor, address, count, ...
+	if len(call) < 4 {
+		return 0
+	}
+	number, _ := strconv.Atoi(call[0])
+	address, _ := strconv.ParseUint(call[2], 0, 64)
+	count, _ := strconv.ParseInt(call[3], 0, 64)
+	switch number {
+	case unix.SYS_WRITE, unix.SYS_PWRITE64:
+		return min(count, maxCallBytes)
+	case unix.SYS_WRITEV, unix.SYS_PWRITEV, unix.SYS_PWRITEV2:
+		return sumVector(tid, uintptr(address), count)
+	}
+	return 0
+}
+
+// sumVector adds up the lengths of count iovecs in a thread's memory. It returns 0 on error.
+func sumVector(tid uint32, address uintptr, count int64) (total int64) {
+	const maxBuffers = 1024 // IOV_MAX
+	if count <= 0 || count > maxBuffers {
+		return 0
+	}
+	vector := make([]unix.RemoteIovec, count)
+	size := len(vector) * unix.SizeofIovec
+	local := []unix.Iovec{{Base: (*byte)(unsafe.Pointer(&vector[0]))}}
+	local[0].SetLen(size)
+	if n, err := unix.ProcessVMReadv(int(tid), local, []unix.RemoteIovec{{Base: address, Len: size}}, 0); err != nil || n != size {
+		return 0
+	}
+	for _, buffer := range vector {
+		total += min(max(int64(buffer.Len), 0), maxCallBytes)
+	}
+	return min(total, maxCallBytes)
 }
 
 // mayBeRollback reports whether the truncation of an open file by a thread may be the kernel's

@@ -2,19 +2,25 @@ package volume
 
 import (
 	"context"
+	"fmt"
+	"syscall"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// FUSE splits a write(2) into requests of 256 pages and does not mark the last one. After a request
-// of about that size, a mount therefore defers recalls until a shorter append arrives.
-const (
-	minSplitBytes  = 1<<20 - 16<<10  // allows for partial pages in unaligned buffers
-	splitHeadroom  = 64 << 20        // a delegation cannot be extended while it is being recalled
-	maxRecallDelay = 2 * time.Second // well below the time after which the leader revokes it
-)
+// maxRecallDelay is how long a recall waits for the remaining parts of an append. It is well below the
+// time after which the leader revokes the delegation.
+const maxRecallDelay = 2 * time.Second
+
+var errAppendOvertaken = fmt.Errorf("%w: another client changed the file's size between two parts of an append", syscall.EIO)
+
+// AppendPart places an append within a write(2) that FUSE has split. The zero value is a whole call.
+type AppendPart struct {
+	After int64 // byte offset at which the previous part ended, or 0 if there is none or it is unknown
+	Rest  int64 // bytes that may follow; a delegation cannot be extended while it is being recalled
+}
 
 // splitAppend is an append whose remaining parts may still arrive.
 type splitAppend struct {
@@ -24,17 +30,15 @@ type splitAppend struct {
 
 // appendRoomLocked returns how far past EOF the delegation must reach for an append of n bytes.
 func (w *writer) appendRoomLocked(n int64) int64 {
-	if w.split == nil && w.mayContinue(n) {
-		return n + splitHeadroom
+	if w.split == nil {
+		return n + w.appendRest
 	}
 	return n
 }
 
-func (w *writer) mayContinue(n int64) bool { return n >= minSplitBytes && w.s.v.usage.mount.Load() }
-
-// trackSplitLocked records the start of an append of n bytes.
-func (w *writer) trackSplitLocked(n int64) {
-	if !w.mayContinue(n) {
+// trackSplitLocked records the start of an append.
+func (w *writer) trackSplitLocked() {
+	if w.appendRest == 0 {
 		w.endSplitLocked()
 	} else if w.split == nil {
 		w.split = &splitAppend{done: make(chan struct{})}
@@ -87,10 +91,28 @@ func (v *Volume) OnAppend(fn func(ino posix.Ino, size int64)) { v.leases.onAppen
 // announceTimeout bounds an announcement, on which only other mounts' file offsets depend.
 const announceTimeout = 5 * time.Second
 
+// IsContended reports whether another client may be writing to the file.
+func (h *Handle) IsContended() bool {
+	w := h.binding.Load().w
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return !w.grant.Exclusive || w.grant.ID <= w.returned || w.mayHavePeers.Load()
+}
+
+func (w *writer) setAppendRest(n int64) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.appendRest = n
+}
+
 // AppendAndAnnounce is like Append with the flags of [Handle.WriteWithFlags]. It also announces the
-// new size to other mounts that have the file open for writing.
-func (h *Handle) AppendAndAnnounce(ctx context.Context, flag int, p []byte) (off int64, n int, err error) {
-	off, n, err = h.append(ctx, flag, p)
+// new size to other mounts that have the file open for writing. It fails with EIO if p would not
+// directly follow the previous part. Calls for one file must not overlap.
+func (h *Handle) AppendAndAnnounce(ctx context.Context, flag int, p []byte, part AppendPart) (off int64, n int, err error) {
+	w := h.binding.Load().w
+	w.setAppendRest(part.Rest)
+	defer w.setAppendRest(0)
+	off, n, err = h.append(ctx, flag, p, part.After)
 	if b := h.binding.Load(); err == nil && n > 0 && b.w.mayHavePeers.Swap(false) {
 		ctx, cancel := context.WithTimeout(ctx, announceTimeout)
 		defer cancel()

@@ -344,7 +344,7 @@ func (h *Handle) WriteAt(ctx context.Context, p []byte, off int64) (n int, err e
 // and pwritev2(2) can override the flags given at open.
 func (h *Handle) WriteWithFlags(ctx context.Context, flag int, p []byte, off int64) (n int, err error) {
 	if flag&os.O_APPEND != 0 {
-		_, n, err = h.append(ctx, flag, p)
+		_, n, err = h.append(ctx, flag, p, 0)
 		return n, err
 	}
 	return h.writeInOrder(ctx, flag, p, off, nil)
@@ -436,10 +436,11 @@ func (h *Handle) killPrivileges(ctx context.Context, s *session, cred *posix.Cre
 // its offset. If it is refused, the file is unchanged. If it times out or this client dies, p is
 // appended either whole or not at all.
 func (h *Handle) Append(ctx context.Context, p []byte) (off int64, n int, err error) {
-	return h.append(ctx, h.flag, p)
+	return h.append(ctx, h.flag, p, 0)
 }
 
-func (h *Handle) append(ctx context.Context, flag int, p []byte) (off int64, n int, err error) {
+// append refuses to write anywhere but at offset after, unless that is 0.
+func (h *Handle) append(ctx context.Context, flag int, p []byte, after int64) (off int64, n int, err error) {
 	if err := h.checkIO(ctx, h.writable()); err != nil || len(p) == 0 {
 		return 0, 0, err
 	}
@@ -449,7 +450,9 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte) (off int64, n i
 	}
 	defer func() { b.end(0, n, err) }()
 	err = h.modify(ctx, command.AcquireWrite{Append: int64(len(p))}, func(m *mutation) error {
-		off = m.eof
+		if off = m.eof; after != 0 && off != after {
+			return errAppendOvertaken
+		}
 		if err := h.v.writeAtEOF(ctx, m, h.f, p); err != nil {
 			return err // the abort or size recovery discards any stored pieces
 		}

@@ -144,7 +144,7 @@ func (w *writer) tryBegin(need *command.AcquireWrite, granted *command.Result) *
 	}
 	w.active++
 	if need.Append > 0 {
-		w.trackSplitLocked(need.Append)
+		w.trackSplitLocked()
 	}
 	return &mutation{w: w, grant: g, epoch: w.s.v.cluster.view.Load().Epoch, eof: w.size}
 }

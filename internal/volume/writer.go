@@ -39,17 +39,18 @@ type writer struct {
 	flushing     atomic.Bool     // see Handle.limitOverwrites
 	mayHavePeers atomic.Bool     // other sessions may have the file open for writing
 
-	mu        sync.Mutex
-	grant     command.Grant
-	returned  uint64        // grants up to this ID must not be used for new mutations
-	abandoned uint64        // mutations under grants up to this ID can no longer be reported
-	aborted   bool          // a mutation failed, so this generation must not be used again
-	active    int           // mutations in progress
-	changed   chan struct{} // if not nil, closed when active reaches 0 or the grant changes
-	split     *splitAppend  // nil unless the last append may continue
-	lastUsed  time.Time
-	handles   int    // open handles, and calls that are using one
-	closes    uint32 // closed handles not yet reported
+	mu         sync.Mutex
+	grant      command.Grant
+	returned   uint64        // grants up to this ID must not be used for new mutations
+	abandoned  uint64        // mutations under grants up to this ID can no longer be reported
+	aborted    bool          // a mutation failed, so this generation must not be used again
+	active     int           // mutations in progress
+	changed    chan struct{} // if not nil, closed when active reaches 0 or the grant changes
+	split      *splitAppend  // nil unless the last append may continue
+	appendRest int64         // AppendPart.Rest of the append in progress
+	lastUsed   time.Time
+	handles    int    // open handles, and calls that are using one
+	closes     uint32 // closed handles not yet reported
 
 	// The result of all completed mutations in the grant's generation.
 	size, end    int64 // known file size; highest offset written

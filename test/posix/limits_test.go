@@ -1,6 +1,7 @@
 package posix
 
 import (
+	"fmt"
 	"os/exec"
 	"strings"
 	"testing"
@@ -70,4 +71,34 @@ func TestHiddenCallers(t *testing.T) {
 			failed = write_async(f, mmap.mmap(-1, 4096), 0x20) < 0 # RWF_NOAPPEND is refused
 			print(failed, open(other + "g").read(), attempt(os.ftruncate, f, 0))`, "True xy ok", hidden, other)
 	})
+}
+
+// The second half of the buffer is a mapping on a stopped mount, so the write stalls between its parts.
+func TestOvertakenAppendIsShort(t *testing.T) {
+	e2e.NeedMount(t)
+	t.Parallel()
+	c := e2e.Up(t, 1)
+	source := c.MountForeground()
+	runPython(t, fmt.Sprintf(`
+		import signal
+		server, half = %d, 1 << 20
+		os.mknod("source")
+		os.truncate("source", 2 * half)
+		f, g = (os.open(d + "f", os.O_CREAT | os.O_WRONLY | os.O_APPEND) for d in ("", other))
+		buf = mmap.mmap(os.open(cached + "source", os.O_RDONLY), 0, prot=mmap.PROT_READ)
+		buf.madvise(mmap.MADV_RANDOM)
+		buf[:half]
+		os.kill(server, signal.SIGSTOP)
+		if not os.fork():
+		    print(os.write(f, buf) // half)
+		    sys.exit()
+		try:
+		    deadline = time.monotonic() + 60
+		    while os.fstat(g).st_size < half and time.monotonic() < deadline:
+		        time.sleep(0.01)
+		    os.write(g, b"y")
+		finally:
+		    os.kill(server, signal.SIGCONT)
+		os.wait()
+		print(os.fstat(g).st_size - half)`, source.Process.Pid), "1\n1", c.Mount(), c.Mount(), source.Dir)
 }

@@ -209,6 +209,17 @@ var mountScripts = []struct{ name, text, want string }{
 		with open("f", "rb") as f:
 		    torn = sum(f.read(size) not in (b"a" * size, b"b" * size) for _ in range(8))
 		print(torn <= 2 * sum(slow))`, "True"},
+	{"appends of many small buffers stay whole", `
+		fds, short = [os.open(d + "f", os.O_CREAT | os.O_WRONLY | os.O_APPEND) for d in ("", other)], []
+		def append(f, letter):
+		    for _ in range(20):
+		        short.append(os.writev(f, [letter * 10] * 1000) < 10000)
+		t = threading.Thread(target=append, args=(fds[1], b"b"))
+		t.start()
+		append(fds[0], b"a")
+		t.join()
+		with open("f", "rb") as f:
+		    print(any(short) or all(f.read(10000) in (b"a" * 10000, b"b" * 10000) for _ in range(40)))`, "True"},
 	{"two mounts modify one mapped page", `
 		os.pwrite(make("f"), b"......", 0)
 		maps = [mmap.mmap(os.open(d + "f", os.O_RDWR), 0) for d in ("", other)]
