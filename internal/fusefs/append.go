@@ -2,6 +2,7 @@ package fusefs
 
 import (
 	"context"
+	"slices"
 	"syscall"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
@@ -98,10 +99,15 @@ func (f *FS) lowerMinSize(ino posix.Ino, size int64) {
 	f.editInode(ino, func(n *kernelInode) { n.minSize = min(n.minSize, size) })
 }
 
-// warnOnce logs that a file has hit a limit of FUSE, once while the kernel caches its inode.
+// warnOnce logs that a file has hit a limit of FUSE, once per message while the kernel caches its
+// inode.
 func (f *FS) warnOnce(ino posix.Ino, message string) {
 	first := false
-	f.editInode(ino, func(n *kernelInode) { first, n.warned = !n.warned, true })
+	f.editInode(ino, func(n *kernelInode) {
+		if first = !slices.Contains(n.warned, message); first {
+			n.warned = append(n.warned, message)
+		}
+	})
 	if first {
 		f.cfg.Log.Warn(message, zap.Uint64("ino", uint64(ino)))
 	}

@@ -33,7 +33,11 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 		return f.toStatus("create", in.NodeId, err)
 	}
 	a := h.OpenAttr()
-	_ = f.prepareAttr(ctx, in.Pid, &a, false) // the file may exist; if the caller is dying, it is closed
+	// The file may exist. If the caller is dying, the kernel closes it.
+	if err := f.prepareAttr(ctx, in.Pid, &a, false); errors.Is(err, errGrowthStalled) {
+		finish(nil)
+		return f.toStatus("create", in.NodeId, errors.Join(err, h.Close()))
+	}
 	f.fillEntry(&out.EntryOut, &in.InHeader, name, &a, volume.Lease{})
 	if created := h.CreateAttr(); created.Ino != 0 {
 		finish(&created)

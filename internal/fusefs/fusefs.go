@@ -110,11 +110,11 @@ type kernelInode struct {
 	ownerUncertain bool
 	capsRemoved    bool // the last mutation removed the file's capabilities
 
-	warned        bool  // see warnOnce
-	usesPageCache bool  // an open file may have cached pages
-	opens         int   // open files
-	truncOpens    int   // those with O_TRUNC
-	minSize       int64 // lower bound of the size that the kernel has cached, in bytes
+	warned        []string // see warnOnce
+	usesPageCache bool     // an open file may have cached pages
+	opens         int      // open files
+	truncOpens    int      // those with O_TRUNC
+	minSize       int64    // lower bound of the size that the kernel has cached, in bytes
 	pages         pageState
 	appends       *appendQueue // nil until the first append
 	failedHandle  uint64       // the last one on which a write failed since the last truncation

@@ -2,10 +2,12 @@ package fusefs
 
 import (
 	"context"
+	"fmt"
 	"maps"
 	"runtime"
 	"slices"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
@@ -84,6 +86,9 @@ const (
 	evictTimeout = time.Minute
 )
 
+// errGrowthStalled fails a call whose new size could make a cached read return zeros.
+var errGrowthStalled = fmt.Errorf("%w: the cached pages of a growing file are still in use", syscall.EIO)
+
 func (p *pageState) exposesPadding(size int64) bool { return p.pads > 0 && p.padFrom < size }
 
 func (p *pageState) addThread(tid uint32) {
@@ -157,12 +162,11 @@ func (f *FS) revalidatePages(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fu
 	if !stale && f.admitAttr(&out.Attr, in.Pid) {
 		return nil
 	}
-	if !reading && n.pages.access != (accessStamp{out.Mode, out.Owner}) {
-		f.forceAttr(in, out)
-		return nil
-	}
 	ctx, done := f.requestContext(cancel, in.Pid)
 	defer done()
+	if !reading && n.pages.access != (accessStamp{out.Mode, out.Owner}) {
+		return f.forceAttr(ctx, in, out)
+	}
 	if reading && size < n.pages.maxSize && !isInRead(in.Pid) { // a read shrinks it when it gets there
 		observed, err := f.shrinkKernelSize(ctx, ino, in.Pid, func() (int64, error) {
 			a, err := f.cfg.Volume.Getattr(ctx, ino)
@@ -185,9 +189,11 @@ func (f *FS) revalidatePages(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fu
 
 // forceAttr lets the kernel apply attributes that admitAttr has refused, because a permission check
 // needs them. Having no timeout, they send new readers to revalidatePages.
-func (f *FS) forceAttr(in *fuse.GetAttrIn, out *fuse.AttrOut) {
+func (f *FS) forceAttr(ctx context.Context, in *fuse.GetAttrIn, out *fuse.AttrOut) error {
 	out.SetTimeout(0)
-	f.awaitThreads(posix.Ino(in.NodeId), in.Pid)
+	if err := f.awaitThreads(ctx, posix.Ino(in.NodeId), in.Pid); err != nil {
+		return err
+	}
 	f.editInode(posix.Ino(in.NodeId), func(n *kernelInode) {
 		size := int64(out.Size)
 		n.markClip(size)
@@ -195,6 +201,7 @@ func (f *FS) forceAttr(in *fuse.GetAttrIn, out *fuse.AttrOut) {
 		n.pages.addThread(in.Pid)
 		n.pages.size, n.pages.access = min(n.pages.size, size), accessStamp{out.Mode, out.Owner}
 	})
+	return nil
 }
 
 // growth describes how the kernel's size is about to reach size.
@@ -207,7 +214,7 @@ type growth struct {
 	responds bool          // the response will raise or set it
 }
 
-// growCachedSize prepares the page cache for a size. It fails only if ctx ends.
+// growCachedSize prepares the page cache for a size. If it fails, the size must not grow.
 func (f *FS) growCachedSize(ctx context.Context, ino posix.Ino, g growth) error {
 	for {
 		var before pageState
@@ -294,17 +301,17 @@ func (f *FS) evictPages(ctx context.Context, ino posix.Ino, g growth, padded boo
 	case <-ctx.Done():
 		return ctx.Err()
 	case <-time.After(evictTimeout):
-		f.warnOnce(ino, "cannot evict the pages of a growing file; cached reads may see zeros at its former end")
+		return errGrowthStalled
 	}
 	if padded {
-		f.awaitThreads(ino, g.tid)
+		return f.awaitThreads(ctx, ino, g.tid)
 	}
 	return nil
 }
 
 // awaitThreads waits until the recorded threads other than self are done with the file's pages. A
 // reader that has found a page but not yet read the size is unaffected by an eviction.
-func (f *FS) awaitThreads(ino posix.Ino, self uint32) {
+func (f *FS) awaitThreads(ctx context.Context, ino posix.Ino, self uint32) error {
 	var threads map[uint32]time.Time
 	f.editInode(ino, func(n *kernelInode) { threads = maps.Clone(n.pages.threads) })
 	for tid, since := range threads {
@@ -312,13 +319,19 @@ func (f *FS) awaitThreads(ino posix.Ino, self uint32) {
 			f.editInode(ino, func(n *kernelInode) { again = n.pages.threads[tid] != since })
 			return again
 		}
-		if tid != self && !awaitThread(tid, returned) {
+		if tid == self && tid != 0 {
+			continue
+		}
+		if known, err := awaitThread(ctx, tid, returned); err != nil {
+			return err
+		} else if !known {
 			f.warnOnce(ino, "cannot tell whether a reader of a growing file has finished; it may see zeros unless mounted with cache=direct")
 		}
 	}
 	f.editInode(ino, func(n *kernelInode) {
 		maps.DeleteFunc(n.pages.threads, func(tid uint32, since time.Time) bool { return threads[tid] == since })
 	})
+	return nil
 }
 
 // beginWrite records a write other than a writeback.

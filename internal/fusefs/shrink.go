@@ -2,8 +2,10 @@ package fusefs
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
@@ -17,6 +19,8 @@ const (
 	// responseDelay is the time allowed for a response to be written after its handler returned.
 	responseDelay = 200 * time.Millisecond
 )
+
+var errShrinkStalled = fmt.Errorf("%w: the kernel has not adopted the size of a truncated file; is /bin/sh missing?", syscall.EIO)
 
 // readPages serves a read that fills the page cache. It returns a short count only once the
 // kernel's size is within it. The kernel would lower its size itself, but not if any other response
@@ -74,8 +78,8 @@ func (f *FS) admitPadding(in *fuse.ReadIn, end int64, force bool) bool {
 }
 
 // shrinkKernelSize waits until the kernel's size is at most the file's, which getSize returns, and
-// lowers maxSize accordingly. It reports false if it could not confirm this through a descriptor of
-// thread tid.
+// lowers maxSize accordingly. It reports false if thread tid has no descriptor through which to
+// confirm this.
 func (f *FS) shrinkKernelSize(ctx context.Context, ino posix.Ino, tid uint32, getSize func() (int64, error)) (bool, error) {
 	probe := openSizeProbe(tid, f.dev, ino)
 	if probe == nil {
@@ -119,7 +123,7 @@ func (f *FS) shrinkKernelSize(ctx context.Context, ino posix.Ino, tid uint32, ge
 			return true, nil
 		}
 		if time.Since(start) > shrinkTimeout {
-			return false, nil
+			return false, errShrinkStalled
 		}
 		time.Sleep(delay)
 	}

@@ -1,6 +1,7 @@
 package fusefs
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"slices"
@@ -130,7 +131,7 @@ func mayBeRollback(tid uint32, failed bool) bool {
 	return call[0] == strconv.Itoa(unix.SYS_IO_SUBMIT) || failed && call[0] == strconv.Itoa(unix.SYS_IO_URING_ENTER)
 }
 
-// stallTimeout bounds the wait for a runnable thread to get through a few kernel instructions.
+// stallTimeout is the time allowed for a thread to get through a few kernel instructions.
 const stallTimeout = 2 * time.Second
 
 // schedState is what the scheduler knows about a thread.
@@ -165,15 +166,20 @@ func (s schedState) mayAwaitResponse() bool {
 
 // awaitThread waits until a thread sleeps on anything but a page or has run in user mode, or until
 // returned reports that it has made another request. It reports false if it could not tell.
-func awaitThread(tid uint32, returned func() bool) bool {
+func awaitThread(ctx context.Context, tid uint32, returned func() bool) (bool, error) {
 	first := readSchedState(tid)
 	start := time.Now()
 	for state, delay := first, 50*time.Microsecond; (state.runnable || state.waitsForPage()) && state.userTicks == first.userTicks && !returned(); delay = min(2*delay, 5*time.Millisecond) {
-		if time.Since(start) > stallTimeout {
-			return false
+		switch waited := time.Since(start); {
+		case ctx.Err() != nil:
+			return false, ctx.Err()
+		case waited > evictTimeout:
+			return false, errGrowthStalled
+		case waited > stallTimeout && !state.runnable:
+			return false, nil // the page may be another file's, whose outage must not fail this one
 		}
 		time.Sleep(delay)
 		state = readSchedState(tid)
 	}
-	return tid != 0 // 0 stands for any thread in another PID namespace
+	return tid != 0, nil // 0 stands for any thread in another PID namespace
 }

@@ -102,3 +102,26 @@ func TestOvertakenAppendIsShort(t *testing.T) {
 		os.wait()
 		print(os.fstat(g).st_size - half)`, source.Process.Pid), "1\n1", c.Mount(), c.Mount(), source.Dir)
 }
+
+// Without a shell, a mount cannot lower the kernel's size before it answers a read beyond the end.
+func TestUnconfirmedTruncationFailsRead(t *testing.T) {
+	e2e.NeedMount(t)
+	t.Parallel()
+	c := e2e.Up(t, 1)
+	runPython(t, fmt.Sprintf(`
+		check(libc.unshare(0x20000))
+		check(libc.mount(None, b"/", None, 0x44000, None)) # MS_REC | MS_PRIVATE
+		check(libc.mount(b"/dev/null", b"/bin/sh", None, 0x1000, None)) # MS_BIND
+		program, servers, root = %q, %q, %q
+		server = subprocess.Popen([program, "mount", "--foreground", "--server", servers, root], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+		try:
+		    while not os.path.ismount(root) and server.poll() is None:
+		        time.sleep(0.05)
+		    os.close(make("f"))
+		    os.truncate("f", 9000)
+		    f, (r, w) = os.open(root + "/f", os.O_RDONLY), os.pipe()
+		    os.truncate("f", 5)
+		    print(attempt(os.splice, f, w, 9000), len(os.pread(f, 9000, 0)))
+		finally:
+		    server.kill()`, c.Command().Path, strings.Join(c.Servers, ","), t.TempDir()), "EIO 5", c.Mount())
+}
