@@ -13,8 +13,8 @@
 // Request handlers are in files.go, append.go, appendorder.go, writeback.go, twins.go and ranges.go
 // (file I/O), namespace.go and stale.go (names and attributes), cred.go (permissions),
 // dirs.go and locks.go. leases.go and dentries.go keep the kernel's metadata coherent, and
-// pagecache.go, shrink.go and kernelsize.go its pages and file sizes. dircache.go saves RPCs during
-// creates, and interrupts.go handles signals. Mounting is in mount.go and fusermount.go.
+// pagecache.go, shrink.go, setsize.go and kernelsize.go its pages and file sizes. dircache.go saves
+// RPCs during creates, and interrupts.go handles signals. Mounting is in mount.go and fusermount.go.
 package fusefs
 
 import (

@@ -288,6 +288,7 @@ var setAttrBits = [...]struct{ fuse, command uint32 }{
 func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) fuse.Status {
 	ctx, done := f.callerContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
+	f.endSetter(posix.Ino(in.NodeId), in.Pid)
 	if in.Pid != 0 && in.Pid == f.inode(posix.Ino(in.NodeId)).pages.resyncPID {
 		return f.toStatus("setattr", in.NodeId, f.answerResync(ctx, in, out))
 	}

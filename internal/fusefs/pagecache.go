@@ -34,6 +34,7 @@ type pageState struct {
 
 	lastResize pendingResize
 	stores     []*pendingStore // copied on write
+	setter     *sizeSetter     // nil once its response is known to be applied
 
 	shrinking chan struct{} // non-nil while growth must wait; closed afterwards
 	shrinks   int           // counts the events that may have lowered the size
@@ -109,11 +110,16 @@ func (p *pageState) addReader(tid uint32) {
 // mayZeroUnderReader reports whether it is unsafe for thread tid to apply size. When the size
 // changes, the kernel zeroes the rest of the new last page, even while a reader is copying it.
 func (p *pageState) mayZeroUnderReader(size int64, tid uint32) bool {
+	return size < p.maxSize && size%pageSize != 0 && p.hasOtherReader(tid)
+}
+
+// hasOtherReader reports whether a thread other than tid has recently begun a cached read.
+func (p *pageState) hasOtherReader(tid uint32) bool {
 	other := p.readers[0]
 	if other.tid == tid {
 		other = p.readers[1]
 	}
-	return size < p.maxSize && size%pageSize != 0 && time.Since(other.at) < stallTimeout
+	return time.Since(other.at) < stallTimeout
 }
 
 // raiseMaxSize accounts for a response that may raise the kernel's size.
@@ -241,7 +247,12 @@ func (f *FS) growCachedSize(ctx context.Context, ino posix.Ino, g growth) error 
 		if !evict {
 			break
 		}
-		if err := f.evictPages(ctx, ino, g, before.exposesPadding(g.size) || g.store != nil && g.size > before.size); err != nil {
+		if s := before.setter; s != nil && !g.responds {
+			if err := f.awaitSetter(ctx, ino, s, g.tid); err != nil {
+				return err
+			}
+		}
+		if err := f.evictPages(ctx, ino, g, before.exposesPadding(g.size) || g.size > before.size); err != nil {
 			return err
 		}
 		f.editInode(ino, func(n *kernelInode) {
@@ -322,9 +333,13 @@ func (f *FS) awaitThreads(ctx context.Context, ino posix.Ino, self uint32) error
 		if tid == self && tid != 0 {
 			continue
 		}
-		if known, err := awaitThread(ctx, tid, returned); err != nil {
+		last, err := awaitThread(ctx, tid, returned)
+		switch {
+		case err != nil:
 			return err
-		} else if !known {
+		case last.mayAwaitResponse():
+			delete(threads, tid) // it has yet to take a page, so it stays recorded
+		case last.waitsForPage() || tid == 0: // 0 stands for any thread in another PID namespace
 			f.warnOnce(ino, "cannot tell whether a reader of a growing file has finished; it may see zeros unless mounted with cache=direct")
 		}
 	}
@@ -348,25 +363,6 @@ func (f *FS) beginWrite(in *fuse.WriteIn) {
 // prepareExtension must precede a response that raises the kernel's size to at least end.
 func (f *FS) prepareExtension(ctx context.Context, node uint64, tid uint32, end int64) error {
 	return f.growCachedSize(ctx, posix.Ino(node), growth{size: end, tid: tid, responds: true})
-}
-
-// prepareAttr must precede a response whose attributes the kernel applies unconditionally.
-func (f *FS) prepareAttr(ctx context.Context, tid uint32, a *posix.Attr, truncating bool) error {
-	g := growth{size: a.Size, tid: tid, responds: true}
-	// The kernel suspends writeback during a truncation, so evicting a dirty page would deadlock.
-	g.noEvict = truncating && f.twins.isWritable(a.Ino)
-	f.editInode(a.Ino, func(n *kernelInode) {
-		if g.noEvict {
-			n.markClip(a.Size)
-		}
-		if n.usesPageCache {
-			n.pages.addThread(tid)
-		}
-		n.pages.size = min(n.pages.size, a.Size)
-		n.pages.shrinks++
-		n.pages.access = accessStamp{uint32(a.Mode), fuse.Owner{Uid: a.UID, Gid: a.GID}}
-	})
-	return f.growCachedSize(ctx, a.Ino, g)
 }
 
 // markClip prepares for attributes that enlarge the file without a prior eviction. The kernel then

@@ -235,6 +235,7 @@ func (f *FS) answerResync(ctx context.Context, in *fuse.SetAttrIn, out *fuse.Att
 	if err != nil {
 		return err
 	}
+	err = f.prepareAttr(ctx, in.Pid, &a, false)
 	f.fillAttr(&out.Attr, &a)
-	return f.prepareAttr(ctx, in.Pid, &a, false)
+	return err
 }

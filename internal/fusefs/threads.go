@@ -138,7 +138,7 @@ const stallTimeout = 2 * time.Second
 type schedState struct {
 	runnable  bool
 	waitsIn   string // the kernel function in which it sleeps, or "0"
-	userTicks string // CPU time in user mode
+	userTicks int    // CPU time in user mode
 }
 
 // readSchedState returns the zero value if the thread is not visible in /proc.
@@ -148,7 +148,8 @@ func readSchedState(tid uint32) (s schedState) {
 	if len(fields) < 12 || fields[0] == "Z" {
 		return schedState{}
 	}
-	if s = (schedState{runnable: fields[0] == "R", userTicks: fields[11]}); !s.runnable {
+	s.userTicks, _ = strconv.Atoi(fields[11])
+	if s.runnable = fields[0] == "R"; !s.runnable {
 		// wchan is 0 if the thread is on a run queue, or if the mount may not trace it.
 		s.waitsIn = readProc(tid, "wchan")
 		s.runnable = s.waitsIn == "0" && fields[0] == "D" && readProc(tid, "syscall") != ""
@@ -165,21 +166,24 @@ func (s schedState) mayAwaitResponse() bool {
 }
 
 // awaitThread waits until a thread sleeps on anything but a page or has run in user mode, or until
-// returned reports that it has made another request. It reports false if it could not tell.
-func awaitThread(ctx context.Context, tid uint32, returned func() bool) (bool, error) {
+// returned reports that it has made another request. In the first case, and if it gives up on a page,
+// it returns the thread's state.
+func awaitThread(ctx context.Context, tid uint32, returned func() bool) (schedState, error) {
 	first := readSchedState(tid)
-	start := time.Now()
-	for state, delay := first, 50*time.Microsecond; (state.runnable || state.waitsForPage()) && state.userTicks == first.userTicks && !returned(); delay = min(2*delay, 5*time.Millisecond) {
+	start, state := time.Now(), first
+	for delay := 50 * time.Microsecond; state.runnable || state.waitsForPage(); delay = min(2*delay, 5*time.Millisecond) {
 		switch waited := time.Since(start); {
+		case state.userTicks > first.userTicks+1 || returned(): // a single tick can be due to rounding
+			return schedState{}, nil
 		case ctx.Err() != nil:
-			return false, ctx.Err()
+			return state, ctx.Err()
 		case waited > evictTimeout:
-			return false, errGrowthStalled
+			return state, errGrowthStalled
 		case waited > stallTimeout && !state.runnable:
-			return false, nil // the page may be another file's, whose outage must not fail this one
+			return state, nil // the page may be another file's, whose outage must not fail this one
 		}
 		time.Sleep(delay)
 		state = readSchedState(tid)
 	}
-	return tid != 0, nil // 0 stands for any thread in another PID namespace
+	return state, nil
 }

@@ -3,6 +3,7 @@ package posix
 import (
 	"os"
 	"os/exec"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -14,7 +15,7 @@ import (
 // violation.
 const tailScript = `
 import os, random, select, sys, time
-readers, appender, truncater, seconds = sys.argv[1:]
+readers, appender, truncater, seconds, touches = sys.argv[1:]
 os.mknod(readers + "log")
 fds = [os.open(readers + "log", os.O_RDONLY) for _ in range(3)]
 stopped, stop = os.pipe()
@@ -45,9 +46,12 @@ def truncate():
     while running():
         time.sleep(random.random() / 50)
         os.ftruncate(fd, 0) if random.randrange(2) else os.close(os.open(truncater + "log", os.O_WRONLY | os.O_TRUNC))
+def touch():
+    while running():
+        os.utime(readers + "log")
 for i, fd in enumerate(fds):
     spawn(follow, fd, i == 0)
-spawn(stat)
+spawn(touch if touches == "true" else stat)
 if truncater:
     spawn(truncate)
 fd, end, count = os.open(appender + "log", os.O_WRONLY | os.O_APPEND), time.monotonic() + float(seconds), 0
@@ -77,22 +81,34 @@ func TestCachedTail(t *testing.T) {
 	}
 	c := e2e.Up(t, 1)
 	mounts := map[string]string{"local": c.Mount(), "remote": c.Mount()}
-	for _, appender := range []string{"local", "remote"} {
-		for _, truncater := range []string{"no", "local", "remote"} {
-			name := appender + " appends, " + truncater + " truncation"
-			t.Run(name, func(t *testing.T) {
-				dirs := map[string]string{"local": mounts["local"] + "/" + name + "/", "remote": mounts["remote"] + "/" + name + "/"}
-				if err := os.Mkdir(dirs["local"], 0o755); err != nil {
-					t.Fatal(err)
-				}
-				var problems strings.Builder
-				cmd := exec.Command("python3", "-c", tailScript, dirs["local"], dirs[appender], dirs[truncater], seconds)
-				cmd.Stderr = &problems
-				out, err := cmd.Output()
-				if t.Logf("%s", out); err != nil || problems.Len() > 0 {
-					t.Errorf("%v:\n%s", err, &problems)
-				}
-			})
+	for _, tt := range []struct {
+		appender, truncater string
+		touches             bool // the readers' mount keeps setting the times
+	}{
+		{"local", "no", false},
+		{"local", "local", false},
+		{"local", "remote", false},
+		{"remote", "no", false},
+		{"remote", "local", false},
+		{"remote", "remote", false},
+		{"remote", "no", true},
+	} {
+		name := tt.appender + " appends, " + tt.truncater + " truncation"
+		if tt.touches {
+			name += ", setattr"
 		}
+		t.Run(name, func(t *testing.T) {
+			dirs := map[string]string{"local": mounts["local"] + "/" + name + "/", "remote": mounts["remote"] + "/" + name + "/"}
+			if err := os.Mkdir(dirs["local"], 0o755); err != nil {
+				t.Fatal(err)
+			}
+			var problems strings.Builder
+			cmd := exec.Command("python3", "-c", tailScript, dirs["local"], dirs[tt.appender], dirs[tt.truncater], seconds, strconv.FormatBool(tt.touches))
+			cmd.Stderr = &problems
+			out, err := cmd.Output()
+			if t.Logf("%s", out); err != nil || problems.Len() > 0 {
+				t.Errorf("%v:\n%s", err, &problems)
+			}
+		})
 	}
 }
