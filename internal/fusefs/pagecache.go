@@ -202,7 +202,7 @@ func (f *FS) forceAttr(ctx context.Context, in *fuse.GetAttrIn, out *fuse.AttrOu
 	}
 	f.editInode(posix.Ino(in.NodeId), func(n *kernelInode) {
 		size := int64(out.Size)
-		n.markClip(size)
+		n.markClip(n.pages.maxSize, size)
 		n.raiseMaxSize(size)
 		n.pages.addThread(in.Pid)
 		n.pages.size, n.pages.access = min(n.pages.size, size), accessStamp{out.Mode, out.Owner}
@@ -365,11 +365,21 @@ func (f *FS) prepareExtension(ctx context.Context, node uint64, tid uint32, end 
 	return f.growCachedSize(ctx, posix.Ino(node), growth{size: end, tid: tid, responds: true})
 }
 
-// markClip prepares for attributes that enlarge the file without a prior eviction. The kernel then
-// writes back the former last page up to the new size, before it evicts it.
-func (n *kernelInode) markClip(size int64) {
-	if n.usesPageCache && size > n.pages.maxSize {
-		n.pages.clipAt = n.pages.maxSize
+// prepareAllocation is like prepareExtension for a response upon which the kernel would zero its pages
+// from its cached size on, although they may hold other clients' appends. It raises that size first.
+func (f *FS) prepareAllocation(ctx context.Context, node uint64, tid uint32, end int64) error {
+	g := growth{size: end, tid: tid, responds: true}
+	if n := f.inode(posix.Ino(node)); n.usesPageCache && end > n.pages.size {
+		g.store = &pendingStore{size: end}
+	}
+	return f.growCachedSize(ctx, posix.Ino(node), g)
+}
+
+// markClip prepares for attributes that raise the size from at most old without a prior eviction. The
+// kernel then writes back the former last page up to the new size, before it evicts it.
+func (n *kernelInode) markClip(old, size int64) {
+	if old = min(old, n.pages.maxSize); n.usesPageCache && size > old {
+		n.pages.clipAt = old
 	}
 }
 

@@ -19,7 +19,7 @@ func (f *FS) Fallocate(cancel <-chan struct{}, in *fuse.FallocateIn) fuse.Status
 		f.server.InodeNotify(in.NodeId, int64(in.Offset), int64(in.Length))
 	}
 	if err == nil && in.Mode&unix.FALLOC_FL_KEEP_SIZE == 0 {
-		err = f.prepareExtension(ctx, in.NodeId, in.Pid, int64(in.Offset+in.Length))
+		err = f.prepareAllocation(ctx, in.NodeId, in.Pid, int64(in.Offset+in.Length))
 	}
 	return f.toStatus("fallocate", in.NodeId, err)
 }
@@ -40,7 +40,7 @@ func (f *FS) CopyFileRange(cancel <-chan struct{}, in *fuse.CopyFileRangeIn) (ui
 	n := int64(min(in.Len, math.MaxUint32))
 	copied, err := f.handle(in.FhIn).CopyTo(ctx, f.handle(in.FhOut), int64(in.OffIn), int64(in.OffOut), n)
 	if copied > 0 {
-		if err = f.prepareExtension(ctx, in.NodeIdOut, in.Pid, int64(in.OffOut)+copied); err == nil {
+		if err = f.prepareAllocation(ctx, in.NodeIdOut, in.Pid, int64(in.OffOut)+copied); err == nil {
 			return uint32(copied), fuse.OK
 		}
 	}

@@ -39,11 +39,17 @@ func (f *FS) prepareAttr(ctx context.Context, tid uint32, a *posix.Attr, truncat
 	}
 	// The kernel suspends writeback during a truncation, so evicting a dirty page would deadlock.
 	g := growth{size: a.Size, tid: tid, responds: true, noEvict: truncating && f.twins.isWritable(a.Ino)}
-	risky := false
+	risky, old := false, int64(posix.FileSizeMax)
+	if n := f.inode(a.Ino); g.noEvict && n.usesPageCache && n.minSize < n.pages.maxSize {
+		if probe := openSizeProbe(tid, f.dev, a.Ino); probe != nil {
+			old = probe.readSize()
+			probe.close()
+		}
+	}
 	f.editInode(a.Ino, func(n *kernelInode) {
 		p := &n.pages
 		if g.noEvict {
-			n.markClip(a.Size)
+			n.markClip(old, a.Size)
 			risky = p.exposesPadding(a.Size) && p.hasOtherReader(tid)
 		}
 		if n.usesPageCache {

@@ -38,11 +38,12 @@ func (f *FS) revalidateMapping(ctx context.Context, h *volume.Handle) {
 // writeBack writes the modified bytes of mapped pages.
 func (f *FS) writeBack(ctx context.Context, in *fuse.WriteIn, data []byte) (int, error) {
 	ino, off, n := posix.Ino(in.NodeId), int64(in.Offset), int64(len(data))
-	if at := f.takeClip(ino, off, n) - off; at > 0 && at < n && at%pageSize != 0 {
-		clear(pageAt(data, at-at%pageSize)[at%pageSize:]) // stored past the end of the file
-	}
+	clip := f.takeClip(ino, off, n) - off
 	results := make([]mergeResult, (n+pageSize-1)/pageSize)
 	err := f.handle(in.Fh).Update(ctx, off, len(data), func(current []byte) {
+		if clip > 0 && clip < n && clip%pageSize != 0 { // the rest of that page was past the end of the file
+			copy(pageAt(data, clip-clip%pageSize)[clip%pageSize:], current[clip:])
+		}
 		clean := make([]byte, pageSize)
 		for i := range results {
 			at := int64(i) * pageSize

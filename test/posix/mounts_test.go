@@ -369,6 +369,19 @@ var mountScripts = []struct{ name, text, want string }{
 		os.pwrite(os.open(other + "f", os.O_WRONLY), b"y", 1)
 		check(libc.mprotect(ctypes.byref(ctypes.c_char.from_buffer(buf)), 4096, 0))
 		print(errno.errorcode[-write_async(f, buf)], open(other + "f").read())`, "EFAULT xy"},
+	{"growing a mapped file keeps bytes that another mount has appended", `
+		for i, (shrunk, grow) in enumerate((s, g) for s in (False, True) for g in (os.ftruncate, lambda f, size: os.posix_fallocate(f, 0, size))):
+		    f = make(str(i))
+		    if shrunk:
+		        os.ftruncate(f, 500)
+		        os.ftruncate(f, 1)
+		    m = mmap.mmap(f, 1)
+		    os.pwrite(os.open(other + str(i), os.O_WRONLY), b"y" * 5000, 1)
+		    m[0] = ord("a")
+		    grow(f, 9000)
+		    m[0] = ord("b")
+		    m.flush()
+		    print(open(other + str(i), "rb").read(2), end=" ")`, "b'by' b'by' b'by' b'by'"},
 	{"reading a hole", `
 		f = make("f")
 		os.pwrite(f, b"y", 32 << 20)
