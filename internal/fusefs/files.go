@@ -122,8 +122,8 @@ func (f *FS) mayCache(a *posix.Attr, flags int, tid uint32) bool {
 	if f.cfg.Cache == Direct || flags&(syscall.O_ACCMODE|syscall.O_DIRECT|os.O_APPEND) != os.O_RDONLY {
 		return false
 	}
-	// Size changes are ordered with cached reads by watching the reader in /proc.
-	return f.cfg.Cache == Kernel || !a.Writing && mayInspect(tid)
+	// Size changes are ordered with cached reads by watching the reader in /proc, and with helpers.
+	return f.cfg.Cache == Kernel || !a.Writing && hasShell() && mayInspect(tid)
 }
 
 // registerHandle assigns a FUSE file handle to h and selects the kernel's caching mode for it.

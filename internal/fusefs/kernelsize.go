@@ -6,6 +6,7 @@ import (
 	"math"
 	"os"
 	"os/exec"
+	"sync"
 	"unsafe"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
@@ -88,6 +89,14 @@ func readHelperSize(pid uint32) int64 {
 	return int64(st.Size)
 }
 
+const shell = "/bin/sh"
+
+// hasShell reports whether helpers can be started.
+var hasShell = sync.OnceValue(func() bool {
+	_, err := exec.LookPath(shell)
+	return err == nil
+})
+
 // Shell commands that make the kernel fetch the attributes of a file.
 const (
 	sendGetattr = "test -s"
@@ -98,7 +107,7 @@ const (
 // mount cannot make such a call itself: if it were killed while waiting for its own response, it
 // could never exit. If the process cannot be started, only finish is called.
 func (p *sizeProbe) startHelper(command string, prepare func(pid uint32), finish func()) {
-	cmd := exec.Command("/bin/sh", "-c", "read line; "+command+" /proc/self/fd/3")
+	cmd := exec.Command(shell, "-c", "read line; "+command+" /proc/self/fd/3")
 	cmd.Dir, cmd.Env, cmd.ExtraFiles = "/", []string{"PATH=/usr/bin:/bin"}, []*os.File{p.path}
 	stdin, err := cmd.StdinPipe()
 	if err != nil || cmd.Start() != nil {

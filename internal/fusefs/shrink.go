@@ -109,6 +109,9 @@ func (f *FS) shrinkKernelSize(ctx context.Context, ino posix.Ino, tid uint32, ge
 		switch {
 		case p.mayStillExceed(size, largest, start):
 		case max(cached, p.size) > size:
+			if !hasShell() {
+				return false, errShrinkStalled
+			}
 			// A helper that is still running may be waiting for a page, after applying an older size.
 			if helpers.Load() > 0 && time.Since(helped) < pollInterval {
 				break
