@@ -44,6 +44,28 @@ func (c *splitCall) placePart(in *fuse.WriteIn, h *volume.Handle) (_ volume.Appe
 	return volume.AppendPart{}, false
 }
 
+// restoreAppendFlag adds O_APPEND to a write with RWF_APPEND, which FUSE presents as a write at the
+// kernel's cached size. It asks /proc only if that may not be the end of the file. The caller must
+// call finish before it responds.
+func (f *FS) restoreAppendFlag(in *fuse.WriteIn) (finish func()) {
+	ino, off, h := posix.Ino(in.NodeId), int64(in.Offset), f.handle(in.Fh)
+	n := f.inode(ino)
+	switch {
+	case in.Flags&syscall.O_APPEND != 0 || in.WriteFlags&fuse.WRITE_CACHE != 0:
+	case !n.sawAppendFlag && (off < max(n.minSize, n.pages.size) || off > n.pages.maxSize):
+	case !n.sawAppendFlag && h.OwnsEOF(off):
+		return func() {
+			if h.IsContended() && hasAppendFlag(in.Pid) {
+				f.warnOnce(ino, "another client opened the file during a write with RWF_APPEND, which may have overwritten its data")
+			}
+		}
+	case hasAppendFlag(in.Pid):
+		in.Flags |= syscall.O_APPEND
+		f.editInode(ino, func(n *kernelInode) { n.sawAppendFlag = true }) // later parts may have any offset
+	}
+	return func() {}
+}
+
 // appendData serves a write to a file with O_APPEND. The kernel sends its cached size as the offset
 // and derives the new file offset from it; the response cannot correct that.
 func (f *FS) appendData(ctx context.Context, in *fuse.WriteIn, data []byte) (_ int, err error) {

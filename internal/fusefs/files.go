@@ -215,6 +215,7 @@ var errAppendInterrupted = fmt.Errorf("%w: append interrupted; it may have been 
 // Write implements fuse.RawFileSystem. It passes the data to the file's [volume.Handle], which
 // sends it to the chunk servers.
 func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, fuse.Status) {
+	defer f.restoreAppendFlag(in)()
 	flag := int(in.Flags) // the file's current flags plus those of this call
 	writeback, grace := in.WriteFlags&fuse.WRITE_CACHE != 0, interruptGrace
 	if writeback {

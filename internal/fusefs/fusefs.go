@@ -111,6 +111,7 @@ type kernelInode struct {
 	capsRemoved    bool // the last mutation removed the file's capabilities
 
 	warned        []string // see warnOnce
+	sawAppendFlag bool     // see restoreAppendFlag
 	usesPageCache bool     // an open file may have cached pages
 	opens         int      // open files
 	truncOpens    int      // those with O_TRUNC

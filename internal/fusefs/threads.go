@@ -76,6 +76,16 @@ func isInRead(tid uint32) bool {
 	return slices.Contains([]int{unix.SYS_READ, unix.SYS_PREAD64, unix.SYS_READV, unix.SYS_PREADV, unix.SYS_PREADV2}, number)
 }
 
+// hasAppendFlag reports whether a thread with a pending write is known to have passed RWF_APPEND.
+func hasAppendFlag(tid uint32) bool {
+	call := readSyscall(tid) // number, descriptor, address, count, two for the offset, flags, ...
+	if len(call) < 7 || call[0] != strconv.Itoa(unix.SYS_PWRITEV2) {
+		return false
+	}
+	flags, _ := strconv.ParseUint(call[6], 0, 64)
+	return flags&unix.RWF_APPEND != 0
+}
+
 // maxCallBytes is where Linux cuts off a read or write.
 var maxCallBytes = 1<<31 - pageSize
 

@@ -96,6 +96,18 @@ func (h *Handle) IsContended() bool {
 	w := h.binding.Load().w
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	return w.isContendedLocked()
+}
+
+// OwnsEOF reports whether the file ends at byte offset off, and no other client may be writing to it.
+func (h *Handle) OwnsEOF(off int64) bool {
+	w := h.binding.Load().w
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return !w.isContendedLocked() && w.size == off
+}
+
+func (w *writer) isContendedLocked() bool {
 	return !w.grant.Exclusive || w.grant.ID <= w.returned || w.mayHavePeers.Load()
 }
 

@@ -247,6 +247,11 @@ var mutants = []mutant{
 		"./test/e2e", "TestLostLockDiscardsMappedPages",
 	},
 	{
+		"RWF_APPEND writes at the kernel's cached size", "internal/fusefs/append.go",
+		"in.Flags |= syscall.O_APPEND", "",
+		"./test/posix", "TestMountScripts",
+	},
+	{
 		"a read overtakes the stalled write of a former lock holder", "chunkstore/server/loss.go",
 		"if s.lockedWrites.isStalled(at.Chunk) {", "if false {",
 		"./test/chaos", "TestStalledWriteOfFormerLockHolder",

@@ -179,6 +179,15 @@ var mountScripts = []struct{ name, text, want string }{
 		    os.write(fds[i], b"%d" % i)
 		    print(os.lseek(fds[i], 0, os.SEEK_CUR), end=" ")
 		print(mmap.mmap(fds[0], 0)[:])`, "1 2 3 4 5 6 7 b'0011101'"},
+	{"RWF_APPEND keeps another client's data", `
+		f = os.open("f", os.O_CREAT | os.O_WRONLY)
+		os.pwritev(f, [b"a"], 0, os.RWF_APPEND)
+		for text in b"b", b"c" * (3 << 20):
+		    with open(other + "f", "r+b") as g:
+		        g.seek(0, os.SEEK_END)
+		        g.write(b"-")
+		    os.pwritev(f, [text], 0, os.RWF_APPEND)
+		print(open(other + "f", "rb").read() == b"a-b-" + text)`, "True"},
 	{"RWF_NOAPPEND is refused", `
 		f = os.open("f", os.O_CREAT | os.O_WRONLY | os.O_APPEND)
 		for shrink in lambda: os.ftruncate(f, 0), lambda: (os.truncate(other + "f", 0), os.fstat(f)):
