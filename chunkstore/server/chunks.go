@@ -118,7 +118,7 @@ func (s *Server) punchChunk(ctx context.Context, r *wire.PunchChunkRequest) (*wi
 	}
 	reply, err := s.mutateFenced(ctx, t, &r.ChunkAddr, r.RequestID, r.Token, r.UnderLock, func() error {
 		if !exists {
-			return nil
+			return t.Skip(r.RequestID)
 		}
 		return t.Mutate(ctx, &r.ChunkAddr, r.RequestID, wire.ChangePunch, r.Off, r.Len, nil)
 	})
@@ -144,8 +144,9 @@ func chunkExists(ctx context.Context, t *target, at *wire.ChunkAddr) (bool, erro
 	return false, chunkError(err)
 }
 
-// copyChunk copies a range of a local chunk to another chunk's chain. The part past the end of the
-// source becomes a hole.
+// copyChunk copies a range of a local chunk to another chunk's chain. A range that starts past the end
+// of the source becomes a hole. The copy is a single mutation, so a duplicate is recognized even if
+// the source has changed meanwhile.
 func (s *Server) copyChunk(ctx context.Context, r *wire.CopyChunkRequest) (*wire.MutationReply, error) {
 	source, body, err := s.readChunk(ctx, &wire.ReadChunkRequest{ChunkAddr: r.ChunkAddr, Off: r.Off, Len: r.Len}, nil)
 	if err != nil {
@@ -155,26 +156,21 @@ func (s *Server) copyChunk(ctx context.Context, r *wire.CopyChunkRequest) (*wire
 	if source.Generation > r.Generation {
 		return nil, wire.ErrSourceChanged
 	}
-	to, reply := s.cfg.Meta.Map().Addr(r.To.Target), &wire.MutationReply{}
+	to, got := s.cfg.Meta.Map().Addr(r.To.Target), len(body.B)
 	release, err := rpc.AdmitForward(ctx, to, r.Len)
 	if err != nil {
 		return nil, err
 	}
 	defer release()
-	if len(body.B) < r.Len {
-		n := int64(len(body.B))
-		reply, err = rpc.Call(ctx, s.cfg.RPC, to, wire.PunchChunk, &wire.PunchChunkRequest{
-			ChunkAddr: r.To, RequestID: r.RequestID, Token: r.Token, UnderLock: r.UnderLock, Off: r.ToOff + n, Len: int64(r.Len) - n,
+	if got == 0 {
+		return rpc.Call(ctx, s.cfg.RPC, to, wire.PunchChunk, &wire.PunchChunkRequest{
+			ChunkAddr: r.To, RequestID: r.RequestID, Token: r.Token, UnderLock: r.UnderLock, Off: r.ToOff, Len: int64(r.Len),
 		})
 	}
-	r.RequestID.Number++
-	if err == nil && reply.SeqFloor == 0 && len(body.B) > 0 {
-		w := &wire.WriteChunkRequest{ChunkAddr: r.To, RequestID: r.RequestID, Token: r.Token, UnderLock: r.UnderLock, Off: r.ToOff, OutOfOrder: true}
-		punch := reply.Overwrite
-		if reply, _, err = rpc.CallBulk(ctx, s.cfg.RPC, to, wire.WriteChunk, w, [][]byte{body.B}, nil); err == nil {
-			reply.Overwrite = max(reply.Overwrite, punch)
-		}
-	}
+	body.B = body.B[:r.Len]
+	clear(body.B[got:])
+	w := &wire.WriteChunkRequest{ChunkAddr: r.To, RequestID: r.RequestID, Token: r.Token, UnderLock: r.UnderLock, Off: r.ToOff, OutOfOrder: true}
+	reply, _, err := rpc.CallBulk(ctx, s.cfg.RPC, to, wire.WriteChunk, w, [][]byte{body.B}, nil)
 	return reply, err
 }
 

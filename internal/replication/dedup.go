@@ -36,12 +36,31 @@ func (t *Target) endRequest(reqID chunkstore.RequestID) {
 	delete(t.inFlight, reqID)
 }
 
+// Skip completes a request that has no effect because its chunk does not exist, so that a delayed
+// duplicate has none either. It is remembered only in memory: a restart or a new head changes the
+// chain's epoch, which rejects the duplicate.
+func (t *Target) Skip(reqID chunkstore.RequestID) error {
+	if !t.beginRequest(reqID) {
+		return wire.Busy("request is already in progress")
+	}
+	defer t.endRequest(reqID)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	skipped := t.skipped.Load().Merge(&chunkstore.History{Requests: []chunkstore.RequestID{reqID}})
+	skipped.Floor = 0 // it would fail retries on all chunks of the target
+	t.skipped.Store(skipped)
+	return nil
+}
+
 // checkDuplicate reports whether the request has already been applied to the chunk. If not, it
 // returns the chunk's current version.
 func (t *Target) checkDuplicate(ctx context.Context, id chunkstore.ID, reqID chunkstore.RequestID) (version uint64, done bool, err error) {
 	info, err := t.cfg.Store.Stat(ctx, id)
 	if err != nil && !errors.Is(err, chunkstore.ErrNotFound) {
 		return 0, false, err
+	}
+	if t.skipped.Load().Lookup(reqID) != chunkstore.NotApplied { // Expired: its client no longer waits
+		return 0, true, nil
 	}
 	switch info.History.Lookup(reqID) {
 	case chunkstore.Applied:

@@ -20,6 +20,7 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -77,6 +78,7 @@ type Target struct {
 	corrupt  corruptSet
 
 	barrier mutationBarrier
+	skipped atomic.Pointer[chunkstore.History] // see [Target.Skip]; written under mu
 	// Parked handlers are not limited by the RPC workers, so these limit their disk writes and copy
 	// buffers.
 	writes, copies *semaphore.Weighted

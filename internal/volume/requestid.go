@@ -21,8 +21,8 @@ type requestIDs struct {
 
 func newRequestIDs() *requestIDs { return &requestIDs{client: rand.Uint64() | 1} }
 
-// acquire returns a request ID with a sequence number above floor. The following number is also
-// reserved for the caller, who must release the ID when the request completes or is abandoned.
+// acquire returns a request ID with a sequence number above floor. The caller must release it when
+// the request completes or is abandoned.
 func (t *requestIDs) acquire(floor uint64) chunkstore.RequestID {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -30,7 +30,7 @@ func (t *requestIDs) acquire(floor uint64) chunkstore.RequestID {
 	if floor > now+t.skew {
 		t.skew = floor - now
 	}
-	t.last = max(t.last+2, now+t.skew+1)
+	t.last = max(t.last+1, now+t.skew+1)
 	t.inFlight = append(t.inFlight, t.last)
 	return chunkstore.RequestID{Client: t.client, Number: t.last, OldestPending: t.inFlight[0]}
 }

@@ -167,9 +167,9 @@ type CopyChunkRequest struct {
 	Len       int
 	To        ChunkAddr
 	ToOff     int64
-	RequestID chunkstore.RequestID // the copy also uses the next sequence number
-	Token     uint64               // fencing token: the generation of the write delegation
-	UnderLock bool                 // the client holds a file lock, so the head needs its node lease
+	RequestID chunkstore.RequestID
+	Token     uint64 // fencing token: the generation of the write delegation
+	UnderLock bool   // the client holds a file lock, so the head needs its node lease
 
 	Generation uint64 // of the source file, when its size was read
 }

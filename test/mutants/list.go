@@ -258,7 +258,7 @@ var mutants = []mutant{
 	},
 	{
 		"a copy punches a hole where its source has data", "chunkstore/server/chunks.go",
-		"n := int64(len(body.B))", "n := int64(0)",
+		"if got == 0 {", "if got < r.Len {",
 		"./test/chaos", "TestCopyPunchesOnlyHoles",
 	},
 	{
