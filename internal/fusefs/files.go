@@ -159,8 +159,7 @@ func (f *FS) registerHandle(h *volume.Handle, flags int, tid uint32, out *fuse.O
 	}
 	f.dataStats.Record(status, a.Size)
 	if !n.usesPageCache {
-		sec, nsec := splitTime(a.Mtime)
-		n.pages.contents = contentStamp{uint64(a.Size), sec, nsec}
+		n.pages.contents = contentStamp{a.Size, a.Mtime, a.Ctime}
 	}
 	n.dataVersion, n.usesPageCache = a.Version, true
 	f.inodes[a.Ino] = n

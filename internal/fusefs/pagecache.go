@@ -53,12 +53,16 @@ type recentReader struct {
 	at  time.Time
 }
 
+// contentStamp changes with a file's data. It includes ctime because a writer can restore mtime, as
+// cp -p does.
 type contentStamp struct {
-	size, mtime uint64
-	mtimeNsec   uint32
+	size         int64
+	mtime, ctime posix.Time
 }
 
-func stampContents(a *fuse.Attr) contentStamp { return contentStamp{a.Size, a.Mtime, a.Mtimensec} }
+func stampContents(a *fuse.Attr) contentStamp {
+	return contentStamp{int64(a.Size), posix.TimeOf(a.ModTime()), posix.TimeOf(a.ChangeTime())}
+}
 
 type accessStamp struct {
 	mode  uint32

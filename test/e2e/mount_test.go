@@ -178,6 +178,29 @@ func TestCloseToOpen(t *testing.T) {
 	}
 }
 
+// An open descriptor sees an overwrite that leaves the size and mtime unchanged.
+func TestOverwriteWithSameMtime(t *testing.T) {
+	e2e.NeedMount(t)
+	t.Parallel()
+	c := e2e.Up(t, 1)
+	name, remote := filepath.Join(c.MountForeground().Dir, "f"), c.MountForeground("--cache", "kernel").Dir
+	var f *os.File
+	for _, want := range []string{"old", "new"} {
+		err := errors.Join(os.WriteFile(name, []byte(want), 0o644), os.Chtimes(name, time.Time{}, time.Unix(1, 0)))
+		if err == nil && f == nil {
+			f, err = os.Open(filepath.Join(remote, "f"))
+			defer f.Close()
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		got := make([]byte, len(want))
+		if _, err := f.ReadAt(got, 0); err != nil || string(got) != want {
+			t.Errorf("read %q, %v, want %q", got, err, want)
+		}
+	}
+}
+
 // Appends from two mounts in kernel cache mode are atomic, although the kernel normally splits
 // cached writes at page boundaries.
 func TestAppendThroughCache(t *testing.T) {
