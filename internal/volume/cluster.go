@@ -160,7 +160,10 @@ func (c *cluster) locate(l placement.Layout, ino posix.Ino, index uint64) (*view
 	return v, chain, nil
 }
 
-var errNoTarget = errors.New("no target serves the file's chunks")
+var (
+	errNoTarget = errors.New("no target serves the file's chunks")
+	errStaleMap = errors.New("the current cluster map is not available")
+)
 
 // refreshMap requests a cluster map newer than epoch after from the node at from, or from the
 // presumed leader if from is empty. Concurrent callers wait for the fetch in progress. A nil error

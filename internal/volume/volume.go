@@ -271,6 +271,7 @@ func (v *Volume) lookup(ctx context.Context, req *wire.LookupRequest) (*wire.Loo
 	s.creates.flush(ctx, req.At)
 	req.Session = cmp.Or(req.Session, s.id)
 	changes := v.leases.dirChanges(req.At)
+	retries := newRetry(v.cfg.Timeout)
 	for refetched := false; ; {
 		start := s.writers.clock.Load()
 		r, err := CallLeader(ctx, v, wire.Lookup, req)
@@ -278,8 +279,14 @@ func (v *Volume) lookup(ctx context.Context, req *wire.LookupRequest) (*wire.Loo
 			return nil, err
 		}
 		// Under an older map, a target that the cluster has left behind could pass data off as a hole.
-		if r.Epoch > v.cluster.view.Load().Epoch && v.refreshMap(ctx, r.Epoch-1, "") != nil && ctx.Err() == nil {
-			continue
+		if r.Epoch > v.cluster.view.Load().Epoch {
+			err := v.refreshMap(ctx, r.Epoch-1, "")
+			if r.Epoch > v.cluster.view.Load().Epoch {
+				if err := retries.wait(ctx, cmp.Or(err, errStaleMap)); err != nil {
+					return nil, err
+				}
+				continue
+			}
 		}
 		switch countTo, ok := s.overlay(ctx, &r.Attr, start); {
 		case !ok && !refetched:
