@@ -1,9 +1,11 @@
 package tcp
 
 import (
+	"errors"
 	"fmt"
 	"io"
 	"net"
+	"slices"
 
 	"github.com/benchfs/benchfs/transport"
 )
@@ -30,6 +32,9 @@ const (
 )
 
 const magic = "BNFS"
+
+// errNotServing refuses a valid service while the server starts or stops. The client is not at fault.
+var errNotServing = errors.New("service is not running")
 
 // Feature flags, requested by the client and confirmed by the server.
 const (
@@ -105,9 +110,11 @@ func serverHandshake(c *trackedConn, serves func(service byte) bool) (service by
 	if g[4] > maxVersion || g[5] < minVersion {
 		result = resultBadVersion
 		err = fmt.Errorf("%w: unsupported versions %d to %d", transport.ErrProtocol, g[4], g[5])
-	} else if !serves(g[6]) {
+	} else if !slices.Contains([]byte{serviceFrames, serviceStream, serviceTunnel}, g[6]) {
 		result = resultBadService
 		err = fmt.Errorf("%w: unsupported service %q", transport.ErrProtocol, g[6])
+	} else if !serves(g[6]) {
+		result, err = resultBadService, errNotServing
 	}
 	c.checksums = c.checksums || g[7]&flagChecksums != 0 || needsChecksums(c.Conn)
 	c.upgrade = c.upgrade && g[7]&flagUpgrade != 0

@@ -2,6 +2,7 @@ package tcp
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"io"
 	"net"
@@ -49,7 +50,6 @@ func TestBadHandshake(t *testing.T) {
 		{"version too new", "BNFS\x07\x09r\x00", transport.ErrProtocol, "BNFS\x05\x01\x00\x00"},
 		{"version too old", "BNFS\x01\x03r\x00", transport.ErrProtocol, "BNFS\x05\x01\x00\x00"},
 		{"unknown service", "BNFS\x05\x05x\x00", transport.ErrProtocol, "BNFS\x05\x02\x00\x00"},
-		{"streams not enabled", "BNFS\x05\x05s\x00", transport.ErrProtocol, "BNFS\x05\x02\x00\x00"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
@@ -63,6 +63,22 @@ func TestBadHandshake(t *testing.T) {
 				t.Errorf("client received %q, want %q", got, tt.reply)
 			}
 		})
+	}
+}
+
+// Peers that connect while a node starts are turned away, but not reported as misbehaving.
+func TestServiceNotRunning(t *testing.T) {
+	l := newTestListener(t, Config{})
+	for _, service := range []string{"s", "t"} {
+		c := dialRaw(t, l, []byte("BNFS\x05\x05"+service+"\x00"))
+		if got, _ := io.ReadAll(c); string(got) != "BNFS\x05\x02\x00\x00" {
+			t.Errorf("service %s: client received %q", service, got)
+		}
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
+	defer cancel()
+	if _, err := l.Accept(ctx); !errors.Is(err, context.DeadlineExceeded) {
+		t.Errorf("Accept = %v, want no refusal", err)
 	}
 }
 

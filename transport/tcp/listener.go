@@ -146,6 +146,8 @@ func (l *Listener) handleConn(nc *net.TCPConn) {
 	defer l.removePending(nc)
 	service, destination, err := l.handshake(c, nc)
 	switch {
+	case err == errNotServing:
+		c.Close()
 	case err != nil:
 		c.Close()
 		l.reportRefusal(nc.RemoteAddr().String(), err)
