@@ -57,18 +57,23 @@ func (t *Target) applyAndReplicate(ctx context.Context, at *wire.ChunkAddr, chai
 	if err := g.Wait(); err != nil {
 		return err
 	}
+	var full error
 	for _, id := range stale {
 		// Verify before overwriting: if this replica is corrupt, the member's may be the only
 		// intact one.
 		if err := t.verifyChunk(ctx, t.cfg.Store, at.Chunk, nil); err != nil {
 			return err
 		}
-		if err := t.repairReplica(ctx, id, r, slices.Contains(chain.Serving, id)); err != nil {
+		if err := t.repairReplica(ctx, id, r, slices.Contains(chain.Serving, id)); errors.Is(err, errMemberFull) {
+			full = err // a truncation must still reach the other members
+		} else if err != nil {
 			return err
 		}
 	}
-	t.commit(chain, r)
-	return nil
+	if full == nil {
+		t.commit(chain, r)
+	}
+	return full
 }
 
 // applyLimited applies mut locally once fewer than maxWrites others are in progress.

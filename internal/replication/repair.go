@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"syscall"
 
 	"go.uber.org/zap"
 	"golang.org/x/sync/semaphore"
@@ -16,6 +17,10 @@ import (
 )
 
 const copyBytes = 4 << 20 // bytes per request when copying a full chunk
+
+// errMemberFull means that a member has the chunk's length and holes, but no room for its data. The
+// member keeps its acknowledged data, and the chunk stays dirty.
+var errMemberFull = errors.New("replica is out of date")
 
 // repairReplica copies the entire local chunk to member id, at version r.Version. The caller must
 // hold the chunk's lock.
@@ -62,7 +67,9 @@ func (t *Target) repairReplica(ctx context.Context, id placement.TargetID, r *wi
 		if i == len(extents)-1 {
 			last = final
 		}
-		if err := t.copyExtent(ctx, step, e, last); err != nil {
+		if err := t.copyExtent(ctx, step, e, last); errors.Is(err, syscall.ENOSPC) {
+			return fmt.Errorf("%w: %w", errMemberFull, err)
+		} else if err != nil {
 			return err
 		}
 	}

@@ -303,14 +303,14 @@ func (t *Target) mutate(ctx context.Context, at *wire.ChunkAddr, reqID chunkstor
 		return err
 	}
 	defer unlock()
-	if err := t.reconcileIfDirtyLocked(ctx, at, chain); err != nil {
+	if err := mut.ignoreFull(t.reconcileIfDirtyLocked(ctx, at, chain)); err != nil {
 		return err
 	}
 	prev, done, err := t.checkDuplicate(ctx, at.Chunk, reqID)
 	if err != nil || done {
 		return err
 	}
-	return t.applyAndReplicate(ctx, at, chain, prev, mut)
+	return mut.ignoreFull(t.applyAndReplicate(ctx, at, chain, prev, mut))
 }
 
 // applyUnreplicated applies a mutation in a single-member chain. It takes no chunk lock, since the
@@ -367,6 +367,15 @@ type mutation struct {
 
 	token      uint64
 	outOfOrder bool
+}
+
+// ignoreFull returns err, unless m can do without the data that a full member lacks. A file is blocked
+// until its truncation succeeds, and one follows every append that such a member refuses.
+func (m *mutation) ignoreFull(err error) error {
+	if m.kind == wire.ChangeTruncate && errors.Is(err, errMemberFull) {
+		return nil
+	}
+	return err
 }
 
 func (m *mutation) apply(ctx context.Context, s chunkstore.Store, id chunkstore.ID, stamp chunkstore.Stamp) error {
