@@ -169,7 +169,7 @@ func (s *Server) copyChunk(ctx context.Context, r *wire.CopyChunkRequest) (*wire
 	}
 	body.B = body.B[:r.Len]
 	clear(body.B[got:])
-	w := &wire.WriteChunkRequest{ChunkAddr: r.To, RequestID: r.RequestID, Token: r.Token, UnderLock: r.UnderLock, Off: r.ToOff, OutOfOrder: true}
+	w := &wire.WriteChunkRequest{ChunkAddr: r.To, RequestID: r.RequestID, Token: r.Token, UnderLock: r.UnderLock, Off: r.ToOff, OutOfOrder: true, Copied: true}
 	reply, _, err := rpc.CallBulk(ctx, s.cfg.RPC, to, wire.WriteChunk, w, [][]byte{body.B}, nil)
 	return reply, err
 }

@@ -46,27 +46,28 @@ func (t *Target) Skip(reqID chunkstore.RequestID) error {
 	defer t.endRequest(reqID)
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	skipped := t.skipped.Load().Merge(&chunkstore.History{Requests: []chunkstore.RequestID{reqID}})
-	skipped.Floor = 0 // it would fail retries on all chunks of the target
-	t.skipped.Store(skipped)
+	t.skipped.Store(t.skipped.Load().Merge(&chunkstore.History{Requests: []chunkstore.RequestID{reqID}}))
 	return nil
 }
 
 // checkDuplicate reports whether the request has already been applied to the chunk. If not, it
-// returns the chunk's current version.
-func (t *Target) checkDuplicate(ctx context.Context, id chunkstore.ID, reqID chunkstore.RequestID) (version uint64, done bool, err error) {
+// returns the chunk's current version. skippable says that an earlier attempt may have been skipped.
+func (t *Target) checkDuplicate(ctx context.Context, id chunkstore.ID, reqID chunkstore.RequestID, skippable bool) (version uint64, done bool, err error) {
 	info, err := t.cfg.Store.Stat(ctx, id)
 	if err != nil && !errors.Is(err, chunkstore.ErrNotFound) {
 		return 0, false, err
 	}
-	if t.skipped.Load().Lookup(reqID) != chunkstore.NotApplied { // Expired: its client no longer waits
-		return 0, true, nil
+	histories := [2]*chunkstore.History{info.History}
+	if skippable {
+		histories[1] = t.skipped.Load()
 	}
-	switch info.History.Lookup(reqID) {
-	case chunkstore.Applied:
-		return 0, true, nil
-	case chunkstore.Expired:
-		return 0, false, &ExpiredRequestError{Floor: max(info.History.Floor, reqID.Number)}
+	for _, h := range histories {
+		switch h.Lookup(reqID) {
+		case chunkstore.Applied:
+			return 0, true, nil
+		case chunkstore.Expired:
+			return 0, false, &ExpiredRequestError{Floor: max(h.Floor, reqID.Number)}
+		}
 	}
 	return info.Version, false, nil
 }
@@ -78,6 +79,6 @@ func (t *Target) WasApplied(ctx context.Context, at *wire.ChunkAddr, reqID chunk
 	if err := t.confirmHead(ctx, at); err != nil {
 		return false, err
 	}
-	_, done, err := t.checkDuplicate(ctx, at.Chunk, reqID)
+	_, done, err := t.checkDuplicate(ctx, at.Chunk, reqID, false)
 	return done, err
 }

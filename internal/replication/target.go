@@ -268,12 +268,12 @@ func (t *Target) reconcileIfDirtyLocked(ctx context.Context, at *wire.ChunkAddr,
 // Mutate is idempotent if reqID identifies a client. It returns an [ExpiredRequestError] if reqID
 // is too old to check, and a redirect if this target is not the head.
 func (t *Target) Mutate(ctx context.Context, at *wire.ChunkAddr, reqID chunkstore.RequestID, kind wire.Change, off, n int64, body []byte) error {
-	return t.mutate(ctx, at, reqID, mutation{kind: kind, off: off, n: n, body: body})
+	return t.mutate(ctx, at, reqID, mutation{kind: kind, off: off, n: n, body: body, skippable: kind == wire.ChangePunch})
 }
 
 // Write is [Target.Mutate] for a client's write of body. The caller must have checked its token.
 func (t *Target) Write(ctx context.Context, r *wire.WriteChunkRequest, body []byte) error {
-	return t.mutate(ctx, &r.ChunkAddr, r.RequestID, mutation{kind: wire.ChangeWrite, off: r.Off, body: body, token: r.Token, outOfOrder: r.OutOfOrder})
+	return t.mutate(ctx, &r.ChunkAddr, r.RequestID, mutation{kind: wire.ChangeWrite, off: r.Off, body: body, token: r.Token, outOfOrder: r.OutOfOrder, skippable: r.Copied})
 }
 
 func (t *Target) mutate(ctx context.Context, at *wire.ChunkAddr, reqID chunkstore.RequestID, mut mutation) error {
@@ -306,7 +306,7 @@ func (t *Target) mutate(ctx context.Context, at *wire.ChunkAddr, reqID chunkstor
 	if err := mut.ignoreFull(t.reconcileIfDirtyLocked(ctx, at, chain)); err != nil {
 		return err
 	}
-	prev, done, err := t.checkDuplicate(ctx, at.Chunk, reqID)
+	prev, done, err := t.checkDuplicate(ctx, at.Chunk, reqID, mut.skippable)
 	if err != nil || done {
 		return err
 	}
@@ -317,7 +317,7 @@ func (t *Target) mutate(ctx context.Context, at *wire.ChunkAddr, reqID chunkstor
 // store isolates concurrent mutations. The version still increases, so that older replicas are
 // recognized as stale.
 func (t *Target) applyUnreplicated(ctx context.Context, id chunkstore.ID, chain placement.Chain, reqID chunkstore.RequestID, mut mutation) error {
-	prev, done, err := t.checkDuplicate(ctx, id, reqID)
+	prev, done, err := t.checkDuplicate(ctx, id, reqID, mut.skippable)
 	if err != nil || done {
 		return err
 	}
@@ -367,6 +367,7 @@ type mutation struct {
 
 	token      uint64
 	outOfOrder bool
+	skippable  bool // see [Target.Skip]
 }
 
 // ignoreFull returns err, unless m can do without the data that a full member lacks. A file is blocked

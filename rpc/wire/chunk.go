@@ -128,6 +128,7 @@ type WriteChunkRequest struct {
 	Off       int64
 
 	OutOfOrder bool // the preceding bytes may not be stored yet; see [chunkstore.Written]
+	Copied     bool // sent for a [CopyChunkRequest], of which another attempt may have been a punch
 }
 
 // Code implements [codec.Message].
@@ -137,7 +138,7 @@ func (m *WriteChunkRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Token)
 	c.Bool(&m.UnderLock)
 	codec.Int(c, &m.Off)
-	c.Bool(&m.OutOfOrder)
+	c.Bits(&m.OutOfOrder, &m.Copied)
 }
 
 // PunchChunkRequest punches a hole of Len bytes at offset Off.
