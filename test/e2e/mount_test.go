@@ -188,8 +188,9 @@ func TestOverwriteWithSameMtime(t *testing.T) {
 	for _, want := range []string{"old", "new"} {
 		err := errors.Join(os.WriteFile(name, []byte(want), 0o644), os.Chtimes(name, time.Time{}, time.Unix(1, 0)))
 		if err == nil && f == nil {
-			f, err = os.Open(filepath.Join(remote, "f"))
-			defer f.Close()
+			if f, err = os.Open(filepath.Join(remote, "f")); err == nil {
+				defer f.Close()
+			}
 		}
 		if err != nil {
 			t.Fatal(err)
