@@ -78,7 +78,7 @@ var mutants = []mutant{
 	},
 	{
 		"a stale replica is not repaired", "internal/replication/chain.go",
-		"err := t.repairReplica(ctx, id, r, slices.Contains(chain.Serving, id)); err != nil {", "err := error(nil); err != nil && id > 0 {",
+		"for _, id := range stale {", "for _, id := range stale[:0] {",
 		"./internal/replication", "TestExplore",
 	},
 	{
