@@ -82,7 +82,11 @@ func (f *FS) awaitSetter(ctx context.Context, ino posix.Ino, s *sizeSetter, self
 		if err != nil {
 			return err
 		}
-		if s.tid != 0 && !last.mayAwaitResponse() || time.Since(s.at) > responseDelay {
+		if s.tid != 0 && !last.mayAwaitResponse() {
+			break
+		}
+		if time.Since(s.at) > responseDelay {
+			f.warnOnce(ino, overdueWarning)
 			break
 		}
 		time.Sleep(100 * time.Microsecond)

@@ -20,6 +20,9 @@ const (
 	responseDelay = 200 * time.Millisecond
 )
 
+// overdueWarning is logged when the mount stops waiting for a thread to apply a response.
+const overdueWarning = "cannot tell whether the kernel has applied an earlier size; a cached read may see zeros unless mounted with cache=direct"
+
 var errShrinkStalled = fmt.Errorf("%w: the kernel has not adopted the size of a truncated file; is /bin/sh missing?", syscall.EIO)
 
 // readPages serves a read that fills the page cache. It returns a short count only once the
@@ -106,8 +109,9 @@ func (f *FS) shrinkKernelSize(ctx context.Context, ino posix.Ino, tid uint32, ge
 		if largest = max(largest, cached); size >= p.maxSize {
 			return true, nil
 		}
+		pending, overdue := p.mayStillExceed(size, largest, start)
 		switch {
-		case p.mayStillExceed(size, largest, start):
+		case pending:
 		case max(cached, p.size) > size:
 			if !hasShell() {
 				return false, errShrinkStalled
@@ -123,6 +127,9 @@ func (f *FS) shrinkKernelSize(ctx context.Context, ino posix.Ino, tid uint32, ge
 			}, func() { helpers.Add(-1) })
 			helped, delay = time.Now(), time.Millisecond
 		case f.confirmSize(ino, probe, size):
+			if overdue {
+				f.warnOnce(ino, overdueWarning)
+			}
 			return true, nil
 		}
 		if time.Since(start) > shrinkTimeout {
@@ -152,20 +159,24 @@ func (f *FS) answerHelper(in *fuse.GetAttrIn, out *fuse.AttrOut) (isHelper bool)
 }
 
 // mayStillExceed reports whether something in flight may yet raise the kernel's size above size.
-// The kernel was seen to have the size largest at some time since start.
-func (p *pageState) mayStillExceed(size, largest int64, start time.Time) bool {
+// The kernel was seen to have the size largest at some time since start. overdue means that only the
+// time that has passed speaks against that.
+func (p *pageState) mayStillExceed(size, largest int64, start time.Time) (pending, overdue bool) {
 	for _, s := range p.stores {
 		// A store raises the size first. It may then wait for the page of the very read that asks.
-		if s.size > size && time.Since(start) < stallTimeout && !readSchedState(s.tid.Load()).waitsForPage() {
-			return true
+		if s.size > size && !readSchedState(s.tid.Load()).waitsForPage() {
+			if overdue = time.Since(start) >= stallTimeout; !overdue {
+				return true, false
+			}
 		}
 	}
 	r := p.lastResize
-	if age := time.Since(r.sent); r.size > size && age < stallTimeout {
-		state := readSchedState(r.tid)
-		return state.runnable || (r.tid == 0 || state.mayAwaitResponse()) && largest != r.size && age < responseDelay
+	if r.size <= size || r.sent.IsZero() {
+		return false, overdue
 	}
-	return false
+	age, state, unseen := time.Since(r.sent), readSchedState(r.tid), largest != r.size
+	waiting := r.tid == 0 || state.mayAwaitResponse()
+	return state.runnable && age < stallTimeout || waiting && unseen && age < responseDelay, overdue || unseen && (state.runnable || waiting)
 }
 
 // confirmSize lowers maxSize to size if the kernel's size can no longer exceed it.
