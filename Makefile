@@ -23,7 +23,7 @@ BENCH  ?= .
 MINUTES ?= 10
 
 .NOTPARALLEL:
-.PHONY: help run build build-ucx test test-full test-kernel test-ucx race lint fmt bench bench-check bench-replication bench-disk bench-metrics microbench fuse bench-fuse fuzz proto s3 webui promql chaos chaos-mounts machines simulate ledger model mutants clean deps
+.PHONY: help run build build-ucx test test-full test-kernel test-ucx race lint fmt bench bench-check bench-replication bench-disk bench-metrics bench-peers microbench fuse bench-fuse fuzz proto s3 webui promql chaos chaos-mounts machines simulate ledger model mutants clean deps
 
 help: ## list these targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 26
@@ -79,6 +79,9 @@ bench-replication: ## benchmark re-replication, the CPU cost of three replicas, 
 
 bench-metrics: build ## benchmark the metrics store against Debian's Prometheus
 	@test/scripts/bench-metrics
+
+bench-peers: build ## compare the mount with MooseFS, JuiceFS and the local disk; needs root; ARGS=-help
+	@test/scripts/bench-peers $(ARGS)
 
 microbench: ## run Go benchmarks; BENCH=Sequential PKGS=./rpc for a subset
 	$(GO) test -run '^$$' -bench '$(BENCH)' -benchmem -timeout 60m $(PKGS)

@@ -1,0 +1,157 @@
+// Command peerbench compares a BenchFS mount with other file systems on the same host. The systems
+// take turns at each workload, each time with new servers. Run it with 'make bench-peers';
+// docs/performance.md describes the method.
+package main
+
+import (
+	"errors"
+	"flag"
+	"fmt"
+	"log"
+	"os"
+	"regexp"
+	"runtime"
+	"slices"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/test/sandbox"
+)
+
+// options holds the command-line flags.
+type options struct {
+	systems, rows *regexp.Regexp
+	rounds        int
+	scale         float64
+	dropCaches    bool
+	timeout       time.Duration
+	out           string
+}
+
+func parseFlags() options {
+	o := options{systems: regexp.MustCompile(""), rows: regexp.MustCompile("")}
+	flag.TextVar(o.systems, "systems", o.systems, "run the systems that match this `regexp`, such as 'benchfs|local'")
+	flag.TextVar(o.rows, "rows", o.rows, "measure the rows that match this `regexp`, such as '^small|fsync'")
+	flag.IntVar(&o.rounds, "rounds", 3, "measurements per row and system")
+	flag.Float64Var(&o.scale, "scale", 1, "multiply file sizes and counts by this, and durations by its square root")
+	flag.BoolVar(&o.dropCaches, "drop-caches", false, "also drop all of the host's kernel caches before cold rows")
+	flag.DurationVar(&o.timeout, "timeout", 20*time.Minute, "time limit for one command")
+	flag.StringVar(&o.out, "out", "bin/peers", "`directory` for report.txt, results.json and plot.svg")
+	flag.Parse()
+	if flag.NArg() > 0 || o.rounds < 1 || o.scale <= 0 {
+		flag.Usage()
+		os.Exit(2)
+	}
+	return o
+}
+
+func main() {
+	log.SetFlags(0)
+	if len(os.Args) > 1 && os.Args[1] == "worker" {
+		if err := runWorker(os.Args[2:]); err != nil {
+			log.Fatal(err)
+		}
+		return
+	}
+	o := parseFlags()
+	if err := isolate(); err != nil {
+		log.Fatal(err)
+	}
+	log.SetFlags(log.Ltime)
+	if err := run(o); err != nil {
+		log.Fatal(err)
+	}
+}
+
+// hostIP is the address of the private network's interface. MooseFS refuses a master on the
+// loopback network, and MPI needs another interface too.
+const hostIP = "10.99.0.1"
+
+// isolate continues the program in a private network namespace, where all ports are free, and in
+// the test sandbox, which removes processes, mounts and files however the program ends.
+func isolate() error {
+	const marker = "PEERBENCH_IN_NETNS"
+	if os.Getenv(marker) == "" {
+		runtime.LockOSThread() // only this thread and its child processes enter the namespace
+		if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {
+			return fmt.Errorf("create network namespace (needs root): %w", err)
+		}
+		// Nothing else cleans up, so the sandbox cannot be turned off.
+		if err := errors.Join(os.Setenv(marker, "1"), os.Unsetenv("BENCHFS_TEST_SANDBOX")); err != nil {
+			return err
+		}
+	}
+	sandbox.Enter()
+	unix.Umask(0o022) // the workloads' user must be able to read their input
+	_, err := shell{}.run(`ip link set lo up
+		ip link add eth0 up type veth peer name eth1
+		ip link set eth1 up
+		ip addr add ` + hostIP + `/24 dev eth0`)
+	return err
+}
+
+func run(o options) error {
+	b, err := newBenchmark(o)
+	if err != nil {
+		return err
+	}
+	r := newReport(o)
+	systems, workloads := b.selectSystems(r), b.selectWorkloads(r)
+	if len(systems) == 0 || len(workloads) == 0 {
+		return errors.New("no system or no row to run")
+	}
+	for _, w := range workloads {
+		log.Printf("preparing %s", w.name)
+		if err := b.prepareInput(w); err != nil {
+			return fmt.Errorf("prepare %s: %w", w.name, err)
+		}
+	}
+	for round := range o.rounds {
+		for _, w := range workloads {
+			for i := range systems {
+				s := systems[(i+round)%len(systems)] // no system always runs first
+				log.Printf("round %d of %d: %s on %s", round+1, o.rounds, w.name, s.name)
+				// Saving after every trial keeps the results of an interrupted run.
+				if err := errors.Join(b.runTrial(s, w, r), r.save(o.out)); err != nil {
+					return err
+				}
+			}
+		}
+	}
+	fmt.Printf("\n%s\nThe report, the JSON results and the plot are in %s.\n", r.formatText(), o.out)
+	if slices.ContainsFunc(r.Failures, func(f failure) bool { return isBenchFS(f.System) }) {
+		return errors.New("a workload failed on BenchFS")
+	}
+	return nil
+}
+
+// selectSystems returns the requested systems that are installed, and adds them to the report.
+func (b *benchmark) selectSystems(r *report) (selected []system) {
+	for _, s := range systems {
+		if b.systems.MatchString(s.name) && r.checkPrograms(s.name, shell{}, s.needs) {
+			selected = append(selected, s)
+			r.Systems = append(r.Systems, s.name)
+		}
+	}
+	return selected
+}
+
+// selectWorkloads returns the workloads that have a requested row and whose programs are installed,
+// and adds their rows to the report.
+func (b *benchmark) selectWorkloads(r *report) (selected []workload) {
+	for _, w := range listWorkloads(b.scale) {
+		if !slices.ContainsFunc(w.steps, b.wants) || !r.checkPrograms(w.name+" rows", b.user, w.needs) {
+			continue
+		}
+		selected = append(selected, w)
+		for _, s := range w.steps {
+			if b.wants(s) {
+				r.addRow(s)
+			}
+		}
+	}
+	return selected
+}
+
+func (o options) wants(s step) bool { return s.row != "" && o.rows.MatchString(s.row) }

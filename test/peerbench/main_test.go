@@ -1,0 +1,104 @@
+package main
+
+import (
+	"encoding/json"
+	"encoding/xml"
+	"errors"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/benchfs/benchfs/test/e2e"
+)
+
+// programEnv makes the test binary act as peerbench, which has its own sandbox.
+const programEnv = "PEERBENCH_TEST_PROGRAM"
+
+func TestMain(m *testing.M) {
+	if os.Getenv(programEnv) != "" {
+		main()
+		return
+	}
+	m.Run()
+}
+
+// runProgram runs peerbench at a tiny scale, with path at the front of PATH.
+func runProgram(t *testing.T, path string, args ...string) (r report, dir string, err error) {
+	t.Helper()
+	e2e.NeedMount(t)
+	if out, err := exec.Command("unshare", "--net", "ip", "link", "add", "type", "veth").CombinedOutput(); err != nil {
+		t.Skipf("needs ip, network namespaces and veth devices: %v: %s", err, out)
+	}
+	dir = t.TempDir()
+	cmd := exec.CommandContext(t.Context(), os.Args[0], append(args, "-scale", "0.002", "-rounds", "1", "-out", dir)...)
+	cmd.Env = append(os.Environ(), programEnv+"=1", "PATH="+path+":"+e2e.Build(t)+":"+os.Getenv("PATH"))
+	out, runErr := cmd.CombinedOutput()
+	t.Logf("output:\n%s", out)
+	results, err := os.ReadFile(filepath.Join(dir, "results.json"))
+	if err := errors.Join(err, json.Unmarshal(results, &r)); err != nil {
+		t.Fatal(err)
+	}
+	return r, dir, runErr
+}
+
+func TestBenchFSAndLocalDisk(t *testing.T) {
+	r, dir, err := runProgram(t, t.TempDir(), "-systems", "benchfs-1|local", "-rows", "^(fio_seqwrite|small|epoch|checkpoint|shared)")
+	if err != nil || len(r.Failures) > 0 || len(r.Rows) < 15 {
+		t.Fatalf("error %v, failures %v, %d rows; want at least 15 rows and no failure", err, r.Failures, len(r.Rows))
+	}
+	for _, w := range r.Rows {
+		mount, local := w.Samples["benchfs-1"], w.Samples["local"]
+		if len(mount) != 1 || len(local) != 1 {
+			t.Fatalf("%s: samples %v, want one per system", w.Name, w.Samples)
+		}
+		if s := mount[0]; s.PeakRSSMiB == 0 || w.Name == "small.untar" && s.rpcsPerOp() == 0 {
+			t.Errorf("%s: sample %+v lacks RSS or RPCs", w.Name, s)
+		}
+	}
+	plot, err := os.ReadFile(filepath.Join(dir, "plot.svg"))
+	if err := errors.Join(err, xml.Unmarshal(plot, new(struct{}))); err != nil {
+		t.Errorf("plot: %v", err)
+	}
+}
+
+func TestWrongDataGivesNoFigure(t *testing.T) {
+	path := t.TempDir()
+	const tar = `#!/bin/sh
+		PATH=${PATH#*:} tar "$@"
+		[ "$1" = cf ] || find "$4" -type f -exec truncate -s +1 {} +`
+	// The workloads' user must be able to run it.
+	if err := errors.Join(os.WriteFile(path+"/tar", []byte(tar), 0o755), os.Chmod(path, 0o755), os.Chmod(filepath.Dir(path), 0o755)); err != nil {
+		t.Fatal(err)
+	}
+	r, _, err := runProgram(t, path, "-systems", "benchfs-1", "-rows", "untar")
+	if err == nil || len(r.Rows[0].Samples) > 0 || len(r.Failures) != 1 || !strings.Contains(r.Failures[0].Error, "differ") {
+		t.Errorf("error %v, samples %v, failures %v; want only a failed comparison", err, r.Rows[0].Samples, r.Failures)
+	}
+}
+
+func TestRatios(t *testing.T) {
+	newRow := func(name, unit string, class class, values map[string][]float64) *row {
+		w := &row{name, unit, class, map[string][]sample{}}
+		for system, values := range values {
+			for _, v := range values {
+				w.Samples[system] = append(w.Samples[system], sample{Value: v})
+			}
+		}
+		return w
+	}
+	r := report{
+		Rows: []*row{
+			newRow("rate", "IOPS", standard, map[string][]float64{"benchfs-1": {900, 80, 1}, "moosefs-1": {5}, "juicefs-1": {8, 12}, "local": {99}}),
+			newRow("time", "s", standard, map[string][]float64{"benchfs-1": {4}, "moosefs-1": {2}, "juicefs-1": {3}, "moosefs-3": {1}}),
+			newRow("failed once", "s", standard, map[string][]float64{"benchfs-1": {1}, "moosefs-1": {100}}),
+			newRow("unequal", "s", unequal, map[string][]float64{"benchfs-1": {1}, "moosefs-1": {100}}),
+		},
+		Failures: []failure{{Rows: []string{"failed once"}, System: "benchfs-1"}},
+	}
+	const want = "geometric mean 2.00, lowest 0.50, over 2 of 3 rows" // the ratios are 8 and 0.5
+	if got := r.summarize(peerComparisons[0], standard); got != want {
+		t.Errorf("summary = %q, want %q", got, want)
+	}
+}

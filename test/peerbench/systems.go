@@ -1,0 +1,159 @@
+package main
+
+import (
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/localcluster"
+)
+
+// system is a file system under test. Its commands run as root, with $DATA set to the directory for
+// its state, $MNT to the mount point and $REPLICAS to the replication factor.
+type system struct {
+	name     string
+	replicas int
+	needs    string             // programs
+	start    func(*trial) error // starts the servers, if there are any
+	mount    string             // serves $MNT in the foreground; empty for a bind mount of $DATA
+	setup    string             // runs once, after the first mount
+}
+
+const (
+	benchfsNeeds = "benchfs benchfsd"
+	benchfsMount = `benchfs mount "$MNT" --foreground`
+	moosefsNeeds = "mfsmaster mfschunkserver mfsmount mfssetgoal mfsfileinfo"
+	moosefsMount = `mfsmount "$MNT" -f -H ` + hostIP
+	// Until all chunk servers have registered, MooseFS silently writes fewer replicas.
+	moosefsSetup = `mfssetgoal "$REPLICAS" "$MNT"
+		until rm -f "$MNT/probe"; echo >"$MNT/probe"; test "$(mfsfileinfo "$MNT/probe" | grep -c 'copy [0-9]')" = "$REPLICAS"; do sleep 0.1; done`
+	juicefsMeta = "redis://127.0.0.1/1"
+)
+
+var systems = []system{
+	{name: "local"},
+	{name: "loopback", needs: "go-fuse-loopback", mount: `go-fuse-loopback -q -allow-other "$MNT" "$DATA"`},
+	{name: "benchfs-1", replicas: 1, needs: benchfsNeeds, start: startBenchFS, mount: benchfsMount},
+	{name: "moosefs-1", replicas: 1, needs: moosefsNeeds, start: startMooseFS, mount: moosefsMount, setup: moosefsSetup},
+	{
+		name: "juicefs-1", replicas: 1, needs: "juicefs redis-server", start: startJuiceFS,
+		// The object store is on the local disk already, so a disk cache would only duplicate it.
+		mount: `juicefs mount --foreground --no-usage-report --cache-size 0 ` + juicefsMeta + ` "$MNT"`,
+	},
+	{name: "benchfs-3", replicas: 3, needs: benchfsNeeds, start: startBenchFS, mount: benchfsMount},
+	{name: "moosefs-3", replicas: 3, needs: moosefsNeeds, start: startMooseFS, mount: moosefsMount, setup: moosefsSetup},
+}
+
+// startBenchFS starts one node per replica. Unlike 'benchfs up', it keeps them in this session,
+// because the scheduler divides CPU time between sessions before it divides it between processes.
+func startBenchFS(t *trial) error {
+	template := config.Default()
+	template.Storage.Replicas = t.system.replicas
+	c, err := localcluster.Create(t.data, t.system.replicas, 50051, *template)
+	if err != nil {
+		return err
+	}
+	for _, n := range c.Nodes {
+		if err := t.startServer(`benchfsd "$DATA/`+n.ID()+`.toml"`, n.Config.Network.BindAddr); err != nil {
+			return err
+		}
+		t.metricsAddrs = append(t.metricsAddrs, n.Config.Metrics.HTTPAddr)
+	}
+	_, err = t.root.run(`benchfs up --dir "$DATA"`) // only waits until the nodes are ready
+	return err
+}
+
+// startMooseFS starts a master and one chunk server per replica.
+func startMooseFS(t *trial) error {
+	const common = "WORKING_USER = root\nWORKING_GROUP = root"
+	if err := t.createPeerDir("chunks"); err != nil {
+		return err
+	}
+	if _, err := t.root.run(`cd "$DATA"
+		mkdir master
+		printf 'MFSM NEW' >master/metadata.mfs
+		echo '* / rw,alldirs,admin,maproot=0:0' >exports.cfg
+		echo "` + common + `
+DATA_PATH = $DATA/master
+EXPORTS_FILENAME = $DATA/exports.cfg" >master.cfg`); err != nil {
+		return err
+	}
+	if err := t.startServer(`mfsmaster -f -c "$DATA/master.cfg"`, hostIP+":9421"); err != nil {
+		return err
+	}
+	for i := range t.system.replicas {
+		port := fmt.Sprint(9422 + i)
+		if _, err := t.root.with("PORT=" + port).run(`cd "$DATA"
+			mkdir "$PORT" "chunks/$PORT"
+			echo "$DATA/chunks/$PORT" >"$PORT/hdd.cfg"
+			echo "` + common + `
+DATA_PATH = $DATA/$PORT
+HDD_CONF_FILENAME = $DATA/$PORT/hdd.cfg
+MASTER_HOST = ` + hostIP + `
+CSSERV_LISTEN_PORT = $PORT" >"$PORT.cfg"`); err != nil {
+			return err
+		}
+		if err := t.startServer(`mfschunkserver -f -c "$DATA/`+port+`.cfg"`, hostIP+":"+port); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// startJuiceFS starts Redis for the metadata, and formats a volume with a directory as object
+// store.
+func startJuiceFS(t *trial) error {
+	if err := t.createPeerDir("objects"); err != nil {
+		return err
+	}
+	appendfsync := "everysec"
+	if t.workload.syncPeers {
+		appendfsync = "always"
+	}
+	if err := t.startServer(`redis-server --dir "$DATA" --save "" --appendonly yes --appendfsync `+appendfsync, "127.0.0.1:6379"); err != nil {
+		return err
+	}
+	_, err := t.root.run(`juicefs format --storage file --bucket "$DATA/objects/" ` + juicefsMeta + ` bench`)
+	return err
+}
+
+// createPeerDir creates a peer's directory for file data. If the workload requires it, all writes
+// below it are synchronous, as after 'chattr +S'. The peers have no such option: MooseFS's
+// HDD_FSYNC_BEFORE_CLOSE syncs in the background, after the client's fsync has returned.
+func (t *trial) createPeerDir(name string) error {
+	const syncFlag = 0x8 // FS_SYNC_FL
+	dir := filepath.Join(t.data, name)
+	if err := os.Mkdir(dir, 0o755); err != nil || !t.workload.syncPeers {
+		return err
+	}
+	f, err := os.Open(dir)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	flags, err := unix.IoctlGetUint32(int(f.Fd()), unix.FS_IOC_GETFLAGS)
+	if err != nil {
+		return fmt.Errorf("get flags of %s: %w", dir, err)
+	}
+	return unix.IoctlSetPointerInt(int(f.Fd()), unix.FS_IOC_SETFLAGS, int(flags|syncFlag))
+}
+
+// startServer starts a daemon and waits until it listens on addr.
+func (t *trial) startServer(command, addr string) error {
+	d, err := t.root.start(command, t.logFile)
+	if err != nil {
+		return err
+	}
+	t.servers = append(t.servers, d)
+	return poll(func() error {
+		c, err := net.Dial("tcp", addr)
+		if err != nil {
+			return err
+		}
+		return c.Close()
+	})
+}
