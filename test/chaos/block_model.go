@@ -8,6 +8,8 @@ import (
 	"hash/crc32"
 	"io"
 
+	"github.com/anishathalye/porcupine"
+
 	"github.com/benchfs/benchfs/internal/volume"
 )
 
@@ -26,6 +28,31 @@ var blockModel = newModel(func(s uint64, op blockOp) (uint64, outcome) {
 	}
 	return s, outcome{value: s}
 })
+
+// resolveUnknownWrites rewrites a block's history into an equivalent one without unknown outcomes,
+// each of which would double the checker's search. Values are unique, so a write that no read has
+// returned can be left out, and any other took effect before the first such read ended.
+func (h *history) resolveUnknownWrites() {
+	firstRead := map[uint64]int64{}
+	for _, op := range h.ops {
+		value := op.Output.(outcome).value
+		if end, seen := firstRead[value]; !seen || op.Return < end {
+			firstRead[value] = op.Return
+		}
+	}
+	var resolved []porcupine.Operation
+	for _, op := range h.ops {
+		if op.Output.(outcome).unknown {
+			end, seen := firstRead[op.Input.(blockOp).seq]
+			if !seen {
+				continue
+			}
+			op.Return = max(end, op.Call)
+		}
+		resolved = append(resolved, op)
+	}
+	h.ops = resolved
+}
 
 // block is a byte range of a file. Its contents are self-describing: a checksum, the file ID, the
 // offset, a sequence number, and a pattern derived from the sequence number.

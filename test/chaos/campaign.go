@@ -148,9 +148,14 @@ func checkHistories(t testing.TB, l *workload, report *Report) {
 			}
 		})
 	}
-	all(l.dirs.all, dirModel)
-	all(l.files.all, blockModel)
 	report.countOps(l)
+	all(l.dirs.all, dirModel)
+	for _, c := range l.files.all {
+		for _, h := range c.hist {
+			h.resolveUnknownWrites()
+		}
+	}
+	all(l.files.all, blockModel)
 	report.Violations = int(bad.Load()) + len(l.errs)
 }
 
