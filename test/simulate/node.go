@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/benchfs/benchfs/config"
@@ -164,12 +165,17 @@ func (m *Node) FillDisk() {
 	m.disk.SetLimit(total - free)
 }
 
-// Recover starts the node if it is down. After FailDisk, it clears the fault and restarts the node.
+// Recover starts the node if it is down or has run out of space. After FailDisk, it clears the fault
+// and restarts the node.
 func (m *Node) Recover() {
 	m.disk.SetLimit(diskBytes)
 	if m.diskFailed {
 		m.faults.Heal()
 		m.Stop()
+	} else if m.stop != nil && len(m.done) > 0 { // a daemon exits once its Raft log has no reserve left
+		if err := m.Wait(); !errors.Is(err, syscall.ENOSPC) {
+			m.c.t.Errorf("%s exited with error: %v", m.Name, err)
+		}
 	}
 	m.Start()
 }
