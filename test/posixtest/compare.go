@@ -5,6 +5,7 @@ import (
 	"path"
 	"slices"
 	"strings"
+	"syscall"
 
 	"pgregory.net/rapid"
 )
@@ -22,13 +23,23 @@ func Compare(t *rapid.T, a, b FS) {
 		done = append(done, line)
 		e1, err1 := one.exec(strings.Fields(line))
 		e2, err2 := two.exec(strings.Fields(line))
-		if e1 != e2 || fmt.Sprint(err1) != fmt.Sprint(err2) { // for ls, the error contains the listing
+		if e1 != e2 && !isEitherRenameError(line, e1, e2) || fmt.Sprint(err1) != fmt.Sprint(err2) { // for ls, the error contains the listing
 			t.Fatalf("%s\nresults differ: %v (%d) %v vs. %v (%d) %v", strings.Join(done, "; "), e1, e1, err1, e2, e2, err2)
 		}
 	}
 	if x, y := Tree(a), Tree(b); !slices.Equal(x, y) {
 		t.Fatalf("%s\ntrees differ:\n%s\nvs.\n%s", strings.Join(done, "; "), strings.Join(x, "\n"), strings.Join(y, "\n"))
 	}
+}
+
+// isEitherRenameError reports whether both errors may apply to a rename: it has a trailing slash, and
+// one operand contains the other. POSIX leaves the choice open, and it differs between Linux versions.
+func isEitherRenameError(line string, a, b syscall.Errno) bool {
+	if b == syscall.ENOTDIR {
+		a, b = b, a
+	}
+	return strings.HasPrefix(line, "rename ") && strings.Contains(line+" ", "/ ") &&
+		a == syscall.ENOTDIR && (b == syscall.ENOTEMPTY || b == syscall.EINVAL)
 }
 
 // Tree lists the file system as root, one line per directory entry, without timestamps.
