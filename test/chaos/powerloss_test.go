@@ -80,6 +80,14 @@ func (p *powerLoss) reboot() {
 	}
 }
 
+// rebootAndExpireWriter is like reboot, but the writer stays cut off until its session has expired.
+func (p *powerLoss) rebootAndExpireWriter() {
+	p.c.Net.Isolate("writer")
+	p.reboot()
+	time.Sleep(3 * sessionTimeout)
+	p.c.Net.Heal()
+}
+
 // expect reads len(want) bytes at off through a new client, and compares them or the error.
 func (p *powerLoss) expect(off int64, want []byte, wantErr error) {
 	p.Helper()
@@ -171,10 +179,7 @@ func TestUnsyncedDataAtPowerLoss(t *testing.T) {
 	})
 	runPowerLoss(t, "writer's session expires", 1, func(p *powerLoss) {
 		p.write(unsyncedData, 100)
-		p.c.Net.Isolate("writer")
-		p.reboot()
-		time.Sleep(3 * sessionTimeout)
-		p.c.Net.Heal()
+		p.rebootAndExpireWriter()
 		if _, err := p.file.WriteAt(syncedData, 200); !errors.Is(err, syscall.ESTALE) {
 			p.Errorf("write after the lost one = %v, want ESTALE", err)
 		}
@@ -262,10 +267,7 @@ func TestOverwriteAtPowerLoss(t *testing.T) {
 	})
 	runPowerLoss(t, "writer's session expires", 1, func(p *powerLoss) {
 		p.write(patch, 40)
-		p.c.Net.Isolate("writer")
-		p.reboot()
-		time.Sleep(3 * sessionTimeout)
-		p.c.Net.Heal()
+		p.rebootAndExpireWriter()
 		if _, err := p.file.ReadAt(make([]byte, 10), 40); !errors.Is(err, syscall.ESTALE) {
 			p.Errorf("read by the writer = %v, want ESTALE", err)
 		}
