@@ -272,7 +272,7 @@ func TestOverwriteAtPowerLoss(t *testing.T) {
 			p.Errorf("read by the writer = %v, want ESTALE", err)
 		}
 	})
-	// One call records more overwrites than fit into a report.
+	// One call makes enough overwrites to start a background flush, which may save all of them.
 	runPowerLoss(t, "many", 1, func(p *powerLoss) {
 		const n = command.MaxOverwrites + 100
 		for i := range int64(n) {
