@@ -102,7 +102,8 @@ func (s *Service) DiskFull() bool { return s.store.DiskFull() }
 // needsSpace reports whether commands of kind k are rejected on a full disk.
 func needsSpace(k command.Kind) bool {
 	switch k {
-	case command.KindCreate, command.KindMkdir, command.KindSymlink, command.KindLink, command.KindSetXattr:
+	case command.KindCreate, command.KindMkdir, command.KindSymlink, command.KindLink, command.KindSetXattr,
+		command.KindReserveInos, command.KindDelegate:
 		return true
 	}
 	return false

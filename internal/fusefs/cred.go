@@ -22,14 +22,21 @@ func (f *FS) isSquashed(h *fuse.InHeader) bool {
 // cred returns the caller's credentials. FUSE supplies only the UID and GID, so supplementary
 // groups are read from /proc. That is skipped for root, which does not need them.
 func (f *FS) cred(h *fuse.InHeader) *posix.Cred {
+	c := f.basicCred(h)
+	if c.UID != 0 && !f.isSquashed(h) {
+		c.Groups = parseIDs(readStatus(h).field("Groups"))
+	}
+	return c
+}
+
+// basicCred is like cred without the supplementary groups, which the kernel's approval usually makes
+// unnecessary.
+func (f *FS) basicCred(h *fuse.InHeader) *posix.Cred {
 	if f.isSquashed(h) {
 		return &posix.Cred{UID: anonymousID, GID: anonymousID}
 	}
 	c := &posix.Cred{UID: h.Uid, GID: h.Gid}
-	if c.UID != 0 {
-		c.Groups = parseIDs(readStatus(h).field("Groups"))
-		f.approve(c, posix.Ino(h.NodeId))
-	}
+	f.approve(c, posix.Ino(h.NodeId))
 	return c
 }
 

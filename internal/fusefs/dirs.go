@@ -24,8 +24,7 @@ type dirStream struct {
 	mu      sync.Mutex
 	pages   []pageCursor // sorted by offset
 	current *wire.ReadDirReply
-	lease   volume.Lease // covers current
-	first   uint64       // offset of the first entry of current
+	first   uint64 // offset of the first entry of current
 }
 
 // pageCursor pairs a page's first offset with the name after which the page starts.
@@ -43,7 +42,7 @@ func (f *FS) OpenDir(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut)
 	d := &dirStream{ino: posix.Ino(in.NodeId)}
 	if in.NodeId != fuse.FUSE_ROOT_ID || f.cfg.Squash != SquashNone {
 		var err error
-		if d.handle, err = f.cfg.Volume.Open(ctx, f.cred(&in.InHeader), at(in.NodeId, ""), syscall.O_RDONLY, 0, 0); err != nil {
+		if d.handle, err = f.open(ctx, &in.InHeader, syscall.O_RDONLY); err != nil {
 			return f.toStatus("opendir", in.NodeId, err)
 		}
 	}
@@ -66,33 +65,37 @@ func (f *FS) ReleaseDir(in *fuse.ReleaseIn) {
 	}
 }
 
-// FsyncDir implements fuse.RawFileSystem. It waits for pending creates; all other namespace
-// mutations are durable when acknowledged.
+// FsyncDir implements fuse.RawFileSystem. It waits until the acknowledged mutations are committed.
 func (f *FS) FsyncDir(cancel <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
 	ctx, done := f.requestContext(cancel, in.Pid)
 	defer done()
-	return f.toStatus("fsyncdir", in.NodeId, f.cfg.Volume.FlushCreates(ctx, posix.Ino(in.NodeId)))
+	return f.toStatus("fsyncdir", in.NodeId, f.cfg.Volume.FlushOps(ctx, posix.Ino(in.NodeId)))
 }
 
 // ReadDir implements fuse.RawFileSystem.
 func (f *FS) ReadDir(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
-	return f.readEntries(cancel, in, func(e fuse.DirEntry, _ *posix.Attr, _ volume.Lease) bool { return out.AddDirEntry(e) })
+	return f.readEntries(cancel, in, func(e fuse.DirEntry, _ *posix.Attr) bool { return out.AddDirEntry(e) })
 }
 
 // ReadDirPlus implements fuse.RawFileSystem.
 func (f *FS) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
-	return f.readEntries(cancel, in, func(e fuse.DirEntry, a *posix.Attr, l volume.Lease) bool {
+	return f.readEntries(cancel, in, func(e fuse.DirEntry, fresh *posix.Attr) bool {
 		entry := out.AddDirLookupEntry(e)
-		if entry != nil && a != nil {
-			f.fillEntry(entry, &in.InHeader, e.Name, a, l)
+		if entry == nil {
+			return false
 		}
-		return entry != nil
+		if cached, ok := f.cfg.Volume.CachedEntry(at(in.NodeId, e.Name)); ok && uint64(cached.Attr.Ino) == e.Ino {
+			f.fillEntry(entry, &in.InHeader, e.Name, &cached.Attr, cached.Lease)
+		} else if fresh != nil {
+			f.fillEntry(entry, &in.InHeader, e.Name, fresh, volume.Lease{})
+		}
+		return true
 	})
 }
 
-// readEntries passes the entries from in.Offset on, with their leases, to add until it reports a
-// full buffer.
-func (f *FS) readEntries(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirEntry, *posix.Attr, volume.Lease) bool) fuse.Status {
+// readEntries passes the entries from in.Offset on, to add until it reports a full buffer. It
+// includes attributes only if it has just fetched them: the kernel takes them to be that recent.
+func (f *FS) readEntries(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirEntry, *posix.Attr) bool) fuse.Status {
 	ctx, done := f.callerContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	f.mu.Lock()
@@ -105,46 +108,46 @@ func (f *FS) readEntries(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.
 	}
 	previous := d.current
 	for pos := in.Offset; ; pos++ {
-		e, a, lease, err := d.entryAt(ctx, f.cfg.Volume, pos)
+		e, a, err := d.entryAt(ctx, f.cfg.Volume, pos)
 		if err != nil {
 			return f.toStatus("readdir", in.NodeId, err)
 		}
 		if e == nil {
 			return fuse.OK
 		}
-		if a != nil && d.current == previous && (a.Writing || lease.LocallyModified() || max(lease.AttrTTL(), f.cfg.AttrTimeout) == 0) {
-			a = nil // Omit attributes from an earlier fetch: the kernel assumes they are as fresh as this request.
+		if a != nil && (d.current == previous || a.Writing) {
+			a = nil
 		}
-		if !add(fuse.DirEntry{Name: e.Name, Ino: uint64(e.Ino), Mode: uint32(e.Type), Off: pos + 1}, a, lease) {
+		if !add(fuse.DirEntry{Name: e.Name, Ino: uint64(e.Ino), Mode: uint32(e.Type), Off: pos + 1}, a) {
 			return fuse.OK
 		}
 	}
 }
 
-// entryAt returns the entry at offset pos with its attributes and lease, or nil at the end. "." and
-// ".." have no attributes.
-func (d *dirStream) entryAt(ctx context.Context, v *volume.Volume, pos uint64) (*posix.Dirent, *posix.Attr, volume.Lease, error) {
+// entryAt returns the entry at offset pos and its attributes, if known, or nil at the end.
+func (d *dirStream) entryAt(ctx context.Context, v *volume.Volume, pos uint64) (*posix.Dirent, *posix.Attr, error) {
 	if pos == 0 || d.current == nil {
 		d.pages, d.current = []pageCursor{{first: dotEntries}}, nil // a rewind must see the current contents
 	}
 	for d.current == nil || pos >= dotEntries && (pos < d.first || pos >= d.first+uint64(len(d.current.Entries))) {
 		if d.current != nil && d.current.End && pos >= d.first {
-			return nil, nil, d.lease, nil
+			return nil, nil, nil
 		}
 		if err := d.fetchPage(ctx, v, max(pos, dotEntries)); err != nil {
-			return nil, nil, d.lease, err
+			return nil, nil, err
 		}
 	}
 	switch pos {
 	case 0:
-		return &posix.Dirent{Name: ".", Ino: d.ino, Type: syscall.S_IFDIR}, nil, d.lease, nil
+		return &posix.Dirent{Name: ".", Ino: d.ino, Type: syscall.S_IFDIR}, nil, nil
 	case 1:
-		return &posix.Dirent{Name: "..", Ino: d.current.Parent, Type: syscall.S_IFDIR}, nil, d.lease, nil
+		return &posix.Dirent{Name: "..", Ino: d.current.Parent, Type: syscall.S_IFDIR}, nil, nil
 	}
 	i := pos - d.first
-	lease := d.lease
-	lease.NameMs, lease.AttrMs = d.current.NameMs, d.current.AttrMs[i]
-	return &d.current.Entries[i], &d.current.Attrs[i], lease, nil
+	if len(d.current.Attrs) == 0 {
+		return &d.current.Entries[i], nil, nil
+	}
+	return &d.current.Entries[i], &d.current.Attrs[i], nil
 }
 
 // fetchPage fetches the last known page that starts at or before offset pos. Read permission was
@@ -155,12 +158,11 @@ func (d *dirStream) fetchPage(ctx context.Context, v *volume.Volume, pos uint64)
 		i--
 	}
 	p := d.pages[i]
-	lease := v.BeginLease()
-	r, err := v.ReadDir(ctx, &wire.ReadDirRequest{Dir: d.ino, After: p.after, Attrs: true, Session: lease.Session})
+	r, err := v.ListDir(ctx, d.ino, p.after)
 	if err != nil {
 		return err
 	}
-	d.current, d.lease, d.first = r, lease, p.first
+	d.current, d.first = r, p.first
 	if n := len(r.Entries); n > 0 && i == len(d.pages)-1 {
 		d.pages = append(d.pages, pageCursor{first: p.first + uint64(n), after: r.Entries[n-1].Name})
 	}

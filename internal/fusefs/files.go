@@ -8,7 +8,6 @@ import (
 	"syscall"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
-	"go.uber.org/zap"
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/bufpool"
@@ -20,33 +19,31 @@ import (
 
 // Create implements fuse.RawFileSystem.
 func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out *fuse.CreateOut) fuse.Status {
-	if f.tryAsyncCreate(in, name, out) {
-		return fuse.OK
-	}
 	ctx, done := f.callerContext(cancel, &in.InHeader, mutationGrace)
 	defer done()
-	finish := f.dirCache.beginCreate(posix.Ino(in.NodeId), name)
-	h, err := f.cfg.Volume.Open(ctx, f.cred(&in.InHeader), at(in.NodeId, name), int(in.Flags)|os.O_CREATE|syscall.O_NOFOLLOW,
-		posix.Mode(in.Mode), posix.Mode(in.Umask))
+	var h *volume.Handle
+	var lease volume.Lease
+	var err error
+	flags, mode, umask := int(in.Flags), posix.Mode(in.Mode), posix.Mode(in.Umask)
+	if !f.syncMetadata {
+		h, lease = f.cfg.Volume.CreateAsync(ctx, f.basicCred(&in.InHeader), at(in.NodeId, name), flags, mode, umask)
+	}
+	if h == nil {
+		h, err = f.cfg.Volume.Open(ctx, f.cred(&in.InHeader), at(in.NodeId, name), flags|os.O_CREATE|syscall.O_NOFOLLOW, mode, umask)
+	}
 	if err != nil {
-		finish(nil)
 		return f.toStatus("create", in.NodeId, err)
 	}
 	a := h.OpenAttr()
 	// The file may exist. If the caller is dying, the kernel closes it.
 	if err := f.prepareAttr(ctx, in.Pid, &a, false); errors.Is(err, errGrowthStalled) {
-		finish(nil)
 		return f.toStatus("create", in.NodeId, errors.Join(err, h.Close()))
 	}
-	f.fillEntry(&out.EntryOut, &in.InHeader, name, &a, volume.Lease{})
-	if created := h.CreateAttr(); created.Ino != 0 {
-		finish(&created)
+	f.fillEntry(&out.EntryOut, &in.InHeader, name, &a, lease)
+	if h.HasCreated() {
 		out.SetAttrTimeout(pathWalkTimeout) // the kernel checks the mode before open returns
-		f.maybeRequestDelegation(posix.Ino(in.NodeId))
-	} else {
-		finish(nil)
 	}
-	f.registerHandle(h, int(in.Flags), in.Pid, &out.OpenOut)
+	f.registerHandle(h, flags, in.Pid, &out.OpenOut)
 	return fuse.OK
 }
 
@@ -64,48 +61,11 @@ func (f *FS) Tmpfile(cancel <-chan struct{}, in *fuse.CreateIn, out *fuse.Create
 	return fuse.OK
 }
 
-// tryAsyncCreate creates a file without waiting for the cluster. It returns false unless this mount
-// holds the directory's delegation and knows that the name is unused.
-func (f *FS) tryAsyncCreate(in *fuse.CreateIn, name string, out *fuse.CreateOut) bool {
-	dir := posix.Ino(in.NodeId)
-	delegation := f.cfg.Volume.DelegationID(dir)
-	if delegation == 0 || !f.dirCache.isAbsent(dir, name, delegation) {
-		return false
-	}
-	ctx := f.withAccounting(volume.WithCaller(context.Background(), thread(in.Pid)), &in.InHeader)
-	h := f.cfg.Volume.CreateAsync(ctx, f.cred(&in.InHeader), delegation, dir, name, int(in.Flags), posix.Mode(in.Mode), posix.Mode(in.Umask))
-	if h == nil {
-		return false
-	}
-	f.dirCache.invalidateEntry(dir, name)
-	a := h.OpenAttr()
-	f.fillEntry(&out.EntryOut, &in.InHeader, name, &a, volume.Lease{})
-	out.SetAttrTimeout(pathWalkTimeout)
-	f.registerHandle(h, int(in.Flags), in.Pid, &out.OpenOut)
-	return true
-}
-
-// maybeRequestDelegation requests a delegation in the background once a directory has seen enough
-// creates.
-func (f *FS) maybeRequestDelegation(dir posix.Ino) {
-	if f.syncCreates || f.cfg.Squash != SquashNone || !f.dirCache.beginDelegationRequest(dir) {
-		return
-	}
-	go func() { // ends when the RPCs complete or the volume is closed
-		defer f.dirCache.endDelegationRequest(dir)
-		if err := f.cfg.Volume.AcquireDelegation(context.Background(), dir); err != nil {
-			f.cfg.Log.Debug("directory delegation not granted; creates remain synchronous", zap.Uint64("ino", uint64(dir)), zap.Error(err))
-			return
-		}
-		f.prefetchNames(context.Background(), dir)
-	}()
-}
-
 // Open implements fuse.RawFileSystem.
 func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
 	ctx, done := f.callerContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
-	h, err := f.cfg.Volume.Open(ctx, f.cred(&in.InHeader), at(in.NodeId, ""), int(in.Flags)&^os.O_CREATE, 0, 0)
+	h, err := f.open(ctx, &in.InHeader, int(in.Flags)&^os.O_CREATE)
 	if err != nil {
 		f.retries.record(&in.InHeader, err)
 		return f.toStatus("open", in.NodeId, err)
@@ -113,6 +73,14 @@ func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fu
 	f.retries.finish(&in.InHeader)
 	f.registerHandle(h, int(in.Flags), in.Pid, out)
 	return fuse.OK
+}
+
+// open opens the inode of a request, if possible without an RPC.
+func (f *FS) open(ctx context.Context, in *fuse.InHeader, flags int) (*volume.Handle, error) {
+	if h := f.cfg.Volume.OpenCached(ctx, f.basicCred(in), posix.Ino(in.NodeId), flags); h != nil {
+		return h, nil
+	}
+	return f.cfg.Volume.Open(ctx, f.cred(in), at(in.NodeId, ""), flags, 0, 0)
 }
 
 // mayCache reports whether a descriptor that thread tid opens may use the page cache.
@@ -151,7 +119,7 @@ func (f *FS) registerHandle(h *volume.Handle, flags int, tid uint32, out *fuse.O
 	}
 	status := zones.Expired
 	switch n.dataVersion {
-	case a.Version:
+	case a.DataVersion + 1:
 		out.OpenFlags = fuse.FOPEN_KEEP_CACHE
 		status = zones.Revalidated
 	case 0:
@@ -159,9 +127,9 @@ func (f *FS) registerHandle(h *volume.Handle, flags int, tid uint32, out *fuse.O
 	}
 	f.dataStats.Record(status, a.Size)
 	if !n.usesPageCache {
-		n.pages.contents = contentStamp{a.Size, a.Mtime, a.Ctime}
+		n.pages.contents = stampContents(&a)
 	}
-	n.dataVersion, n.usesPageCache = a.Version, true
+	n.dataVersion, n.usesPageCache = a.DataVersion+1, true
 	f.inodes[a.Ino] = n
 }
 

@@ -13,8 +13,8 @@
 // Request handlers are in files.go, append.go, appendorder.go, writeback.go, twins.go and ranges.go
 // (file I/O), namespace.go and stale.go (names and attributes), cred.go (permissions),
 // dirs.go and locks.go. leases.go and dentries.go keep the kernel's metadata coherent, and
-// pagecache.go, shrink.go, setsize.go and kernelsize.go its pages and file sizes. dircache.go saves
-// RPCs during creates, and interrupts.go handles signals. Mounting is in mount.go and fusermount.go.
+// pagecache.go, shrink.go, setsize.go and kernelsize.go its pages and file sizes. interrupts.go
+// handles signals. Mounting is in mount.go and fusermount.go.
 package fusefs
 
 import (
@@ -78,12 +78,11 @@ type FS struct {
 	device               *os.File             // a duplicate of the server's /dev/fuse descriptor
 	dev                  uint64               // st_dev of the mount
 	noDirAtime           bool                 // mounted with nodiratime
-	syncCreates          bool                 // mounted with sync or dirsync, which disables async creates
+	syncMetadata         bool                 // mutations wait for their commit
 	metaStats, dataStats *zones.CacheCounters // cache statistics; data is counted at open
 	rootAttr             lastKnown[posix.Attr]
 	statFS               lastKnown[*wire.StatFSReply]
 
-	dirCache   dirCache
 	dentries   dentryTracker
 	retries    staleRetries
 	twins      twinTable
@@ -99,7 +98,7 @@ type FS struct {
 // kernelInode tracks an inode that the kernel references.
 type kernelInode struct {
 	lookups     uint64 // FUSE lookup count; decremented by Forget
-	dataVersion uint64 // version of the data that may be in the page cache
+	dataVersion uint64 // one more than the DataVersion of what may be in the page cache, or 0
 	lockVersion uint64 // inode version at which a lock last evicted the cached pages
 	attrVersion uint64 // version of the attributes last sent to the kernel
 	topDir      string // top-level directory for usage accounting; "" for the root

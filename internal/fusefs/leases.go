@@ -53,7 +53,6 @@ func (f *FS) OnUnmount() {
 // Invalidating a dentry needs the directory's lock. A local mutation may hold that lock while
 // itself waiting for this recall; in that case invalidate waits for the dentry to expire.
 func (f *FS) invalidate(ino posix.Ino, name string) {
-	f.dirCache.invalidateEntry(ino, name)
 	for f.server.InodeNotify(uint64(ino), -1, 0) == fuse.ENOENT && f.isReferenced(ino) {
 		time.Sleep(time.Millisecond)
 	}

@@ -18,36 +18,37 @@ import (
 
 // Lookup implements fuse.RawFileSystem.
 func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *fuse.EntryOut) fuse.Status {
-	byHandle := name == "." || name == ".."
-	if !byHandle && f.dirCache.isAbsent(posix.Ino(h.NodeId), name, f.cfg.Volume.DelegationID(posix.Ino(h.NodeId))) {
+	retrying := f.retries.isRetrying(h)
+	// The leader must check the search permission of squashed callers.
+	if e, ok := f.cfg.Volume.CachedEntry(at(h.NodeId, name)); ok && !retrying && !f.isSquashed(h) {
 		f.metaStats.Record(zones.Hit, 1)
-		return fuse.ENOENT
+		return f.answerLookup(out, h, name, &e)
 	}
 	ctx, done := f.callerContext(cancel, h, interruptGrace)
 	defer done()
-	if byHandle {
+	if name == "." || name == ".." {
 		return f.lookupHandle(ctx, h, name, out)
 	}
-	lease := f.cfg.Volume.BeginLease()
-	r, err := f.cfg.Volume.Lookup(ctx, &wire.LookupRequest{
-		At: at(h.NodeId, name), NoFollow: true, Cred: *f.cred(h), Session: lease.Session, Lease: true,
-	})
+	e, err := f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: at(h.NodeId, name), Cred: *f.basicCred(h)})
+	if errors.Is(err, syscall.EACCES) {
+		e, err = f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: at(h.NodeId, name), Cred: *f.cred(h)})
+	}
 	if err != nil {
 		return f.toStatus("lookup", h.NodeId, err)
 	}
-	lease.Lease = r.Lease
-	f.metaStats.Record(lookupCacheStatus(&lease), 1)
-	if r.Attr.Ino == 0 {
-		if f.dirCache.recordMiss(posix.Ino(h.NodeId)) {
-			f.prefetchNames(ctx, posix.Ino(h.NodeId))
-		}
-		out.SetEntryTimeout(f.dentries.track(posix.Ino(h.NodeId), name, &lease, 0)) // node ID 0 creates a negative dentry
+	f.metaStats.Record(lookupCacheStatus(&e.Lease), 1)
+	if e.Attr.Mode.IsRegular() && retrying && f.lookupAndPin(ctx, h, name, out) {
 		return fuse.OK
 	}
-	if r.Attr.Mode.IsRegular() && f.retries.isRetrying(h) && f.lookupAndPin(ctx, h, name, out) {
-		return fuse.OK
+	return f.answerLookup(out, h, name, &e)
+}
+
+func (f *FS) answerLookup(out *fuse.EntryOut, h *fuse.InHeader, name string, e *volume.Entry) fuse.Status {
+	if e.Attr.Ino == 0 {
+		out.SetEntryTimeout(f.dentries.track(posix.Ino(h.NodeId), name, &e.Lease, 0)) // node ID 0 creates a negative dentry
+	} else {
+		f.fillEntry(out, h, name, &e.Attr, e.Lease)
 	}
-	f.fillEntry(out, h, name, &r.Attr, lease)
 	return fuse.OK
 }
 
@@ -80,70 +81,37 @@ func (f *FS) recordAttrVersion(a *posix.Attr) zones.CacheStatus {
 	return zones.Expired
 }
 
-// prefetchNames loads all names of a small or delegated directory into the dirCache, so that
-// negative lookups need no RPC.
-func (f *FS) prefetchNames(ctx context.Context, dir posix.Ino) {
-	lease, delegation := f.cfg.Volume.BeginLease(), f.cfg.Volume.DelegationID(dir)
-	var all []posix.Dirent
-	for {
-		req := &wire.ReadDirRequest{Dir: dir, Session: lease.Session}
-		if len(all) > 0 {
-			req.After = all[len(all)-1].Name
-		}
-		r, err := f.cfg.Volume.ReadDir(ctx, req)
-		if err != nil || !r.End && (delegation == 0 || len(all) > maxNamesPerDir) {
-			return
-		}
-		if all = append(all, r.Entries...); r.End {
-			lease.NameMs, lease.Term = r.NameMs, r.Term
-			f.dirCache.storeListing(dir, all, &lease, delegation)
-			return
-		}
-	}
-}
-
 // GetAttr implements fuse.RawFileSystem.
 func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) fuse.Status {
-	if status := f.fetchAttr(cancel, in, out); !status.Ok() {
-		return status
+	e, ok := f.cfg.Volume.CachedEntry(at(in.NodeId, ""))
+	status := zones.Hit
+	if !ok {
+		var err error
+		if e, status, err = f.fetchAttr(cancel, in); err != nil {
+			f.retries.record(&in.InHeader, err)
+			return f.toStatus("getattr", in.NodeId, err)
+		}
+	} else if in.NodeId == fuse.FUSE_ROOT_ID {
+		f.rootAttr.value.Store(new(e.Attr))
 	}
-	return f.toStatus("getattr", in.NodeId, f.revalidatePages(cancel, in, out))
+	f.metaStats.Record(status, 1)
+	out.SetTimeout(max(e.AttrTTL(), f.cfg.attrTimeout(&e.Attr)))
+	f.fillAttr(&out.Attr, &e.Attr)
+	return f.toStatus("getattr", in.NodeId, f.revalidatePages(cancel, in, out, stampContents(&e.Attr)))
 }
 
-func (f *FS) fetchAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) fuse.Status {
-	if a, ok := f.cfg.Volume.DelegatedAttr(posix.Ino(in.NodeId)); ok {
-		f.metaStats.Record(zones.Hit, 1)
-		out.SetTimeout(f.cfg.attrTimeout(&a))
-		f.fillAttr(&out.Attr, &a)
-		return fuse.OK
-	}
-	if a, ttl := f.dirCache.getAttr(posix.Ino(in.NodeId)); ttl > 0 {
-		f.metaStats.Record(zones.Hit, 1)
-		out.SetTimeout(ttl)
-		f.fillAttr(&out.Attr, &a)
-		return fuse.OK
-	}
+func (f *FS) fetchAttr(cancel <-chan struct{}, in *fuse.GetAttrIn) (e volume.Entry, status zones.CacheStatus, err error) {
 	ctx, done := f.callerContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
-	ttl := time.Duration(0) // stays 0 if the root's last known attributes are used
-	status := zones.Stale   // likewise
-	get := func(ctx context.Context) (posix.Attr, error) {
-		lease, token := f.cfg.Volume.BeginLease(), f.dirCache.beginFetch(posix.Ino(in.NodeId))
-		r, err := f.cfg.Volume.Lookup(ctx, &wire.LookupRequest{
-			At: at(in.NodeId, ""), Session: lease.Session, Lease: true,
-			AttrOptions: wire.AttrOptions{Exact: in.Flags()&fuse.FUSE_GETATTR_FH != 0}, // for a read or seek
-		})
-		if err != nil {
-			return posix.Attr{}, err
+	status = zones.Stale // remains if the last known attributes are used
+	get := func(ctx context.Context) (_ posix.Attr, err error) {
+		exact := in.Flags()&fuse.FUSE_GETATTR_FH != 0 // for a read or seek
+		if e, err = f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: at(in.NodeId, ""), AttrOptions: wire.AttrOptions{Exact: exact}}); err == nil {
+			status = f.recordAttrVersion(&e.Attr)
 		}
-		lease.Lease = r.Lease
-		ttl = lease.AttrTTL()
-		f.dirCache.finishFetch(token, &r.Attr, &lease)
-		status = f.recordAttrVersion(&r.Attr)
-		return r.Attr, nil
+		return e.Attr, err
 	}
 	var a posix.Attr
-	var err error
 	if in.NodeId == fuse.FUSE_ROOT_ID {
 		a, err = f.rootAttr.fetch(ctx, get)
 	} else {
@@ -154,14 +122,8 @@ func (f *FS) fetchAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.Att
 			a, err = last, nil
 		}
 	}
-	if err != nil {
-		f.retries.record(&in.InHeader, err)
-		return f.toStatus("getattr", in.NodeId, err)
-	}
-	f.metaStats.Record(status, 1)
-	out.SetTimeout(max(ttl, f.cfg.attrTimeout(&a)))
-	f.fillAttr(&out.Attr, &a)
-	return fuse.OK
+	e.Attr = a
+	return e, status, err
 }
 
 // Statx implements fuse.RawFileSystem. The kernel uses it instead of GetAttr for the birth time.
@@ -186,11 +148,44 @@ func (f *FS) Statx(cancel <-chan struct{}, in *fuse.StatxIn, out *fuse.StatxOut)
 	return fuse.OK
 }
 
-// mutate executes a metadata command and, if out is not nil, fills it with the resulting dentry. It
-// calls finish with the inode's attributes, or with nil on error.
-func (f *FS) mutate(cancel <-chan struct{}, h *fuse.InHeader, name string, c command.Command, out *fuse.EntryOut, finish func(*posix.Attr)) fuse.Status {
+// mutate executes a metadata command and, if out is not nil, fills it with the resulting dentry.
+func (f *FS) mutate(cancel <-chan struct{}, h *fuse.InHeader, name string, c command.Command, out *fuse.EntryOut) fuse.Status {
 	ctx, done := f.callerContext(cancel, h, mutationGrace)
 	defer done()
+	e, ok := f.tryAsync(ctx, h, c)
+	if !ok {
+		var err error
+		if e.Attr, err = f.commit(ctx, h, c); err != nil {
+			return f.toStatus(c.Kind().String(), h.NodeId, err)
+		}
+	}
+	if out != nil {
+		f.fillEntry(out, h, name, &e.Attr, e.Lease)
+	}
+	return fuse.OK
+}
+
+// tryAsync executes a command without waiting for its commit, if directory delegations allow that.
+func (f *FS) tryAsync(ctx context.Context, h *fuse.InHeader, c command.Command) (volume.Entry, bool) {
+	if f.syncMetadata {
+		return volume.Entry{}, false
+	}
+	cred := f.basicCred(h)
+	switch c := c.(type) {
+	case *command.Mkdir, *command.Symlink, *command.Unlink, *command.SetAttr:
+	case *command.Rename:
+		if f.inode(c.Old.Dir).topDir != f.inode(c.New.Dir).topDir { // it may exceed a quota
+			return volume.Entry{}, false
+		}
+		f.approve(cred, c.New.Dir)
+	default:
+		return volume.Entry{}, false
+	}
+	return f.cfg.Volume.MutateAsync(ctx, cred, c)
+}
+
+// commit executes a command on the leader.
+func (f *FS) commit(ctx context.Context, h *fuse.InHeader, c command.Command) (posix.Attr, error) {
 	cred := f.cred(h)
 	if r, ok := c.(*command.Rename); ok && r.New.Dir != r.Old.Dir {
 		f.approve(cred, r.New.Dir)
@@ -202,65 +197,61 @@ func (f *FS) mutate(cancel <-chan struct{}, h *fuse.InHeader, name string, c com
 	if err == nil && c.Kind() == command.KindLink {
 		err = f.prepareAttr(ctx, h.Pid, &res.Attr, false)
 	}
-	if err != nil {
-		finish(nil)
-		return f.toStatus(c.Kind().String(), h.NodeId, err)
-	}
-	if finish(&res.Attr); out != nil {
-		f.fillEntry(out, h, name, &res.Attr, volume.Lease{})
-	}
-	return fuse.OK
+	return res.Attr, err
 }
 
 // Mknod implements fuse.RawFileSystem.
 func (f *FS) Mknod(cancel <-chan struct{}, in *fuse.MknodIn, name string, out *fuse.EntryOut) fuse.Status {
 	c := &command.Create{At: at(in.NodeId, name), Mode: posix.Mode(in.Mode), Umask: posix.Mode(in.Umask), Rdev: in.Rdev, Exclusive: true}
-	return f.mutate(cancel, &in.InHeader, name, c, out, f.dirCache.beginCreate(posix.Ino(in.NodeId), name))
+	return f.mutate(cancel, &in.InHeader, name, c, out)
 }
 
 // Mkdir implements fuse.RawFileSystem.
 func (f *FS) Mkdir(cancel <-chan struct{}, in *fuse.MkdirIn, name string, out *fuse.EntryOut) fuse.Status {
 	c := &command.Mkdir{At: at(in.NodeId, name), Mode: posix.Mode(in.Mode), Umask: posix.Mode(in.Umask)}
-	return f.mutate(cancel, &in.InHeader, name, c, out, f.dirCache.beginCreate(posix.Ino(in.NodeId), name))
+	return f.mutate(cancel, &in.InHeader, name, c, out)
 }
 
 // Symlink implements fuse.RawFileSystem.
 func (f *FS) Symlink(cancel <-chan struct{}, h *fuse.InHeader, target, name string, out *fuse.EntryOut) fuse.Status {
-	return f.mutate(cancel, h, name, &command.Symlink{At: at(h.NodeId, name), Target: target}, out, f.dirCache.beginCreate(posix.Ino(h.NodeId), name))
+	return f.mutate(cancel, h, name, &command.Symlink{At: at(h.NodeId, name), Target: target}, out)
 }
 
 // Link implements fuse.RawFileSystem.
 func (f *FS) Link(cancel <-chan struct{}, in *fuse.LinkIn, name string, out *fuse.EntryOut) fuse.Status {
-	return f.mutate(cancel, &in.InHeader, name, &command.Link{Old: at(in.Oldnodeid, ""), New: at(in.NodeId, name)}, out, f.dirCache.beginLink(posix.Ino(in.NodeId), name))
+	return f.mutate(cancel, &in.InHeader, name, &command.Link{Old: at(in.Oldnodeid, ""), New: at(in.NodeId, name)}, out)
 }
 
 // Unlink implements fuse.RawFileSystem.
 func (f *FS) Unlink(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
-	return f.mutate(cancel, h, name, &command.Unlink{At: at(h.NodeId, name)}, nil, f.dirCache.beginUpdate(posix.Ino(h.NodeId)))
+	return f.mutate(cancel, h, name, &command.Unlink{At: at(h.NodeId, name)}, nil)
 }
 
 // Rmdir implements fuse.RawFileSystem.
 func (f *FS) Rmdir(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
-	return f.mutate(cancel, h, name, &command.Unlink{At: at(h.NodeId, name), Dir: true}, nil, f.dirCache.beginMove(posix.Ino(h.NodeId), name))
+	return f.mutate(cancel, h, name, &command.Unlink{At: at(h.NodeId, name), Dir: true}, nil)
 }
 
 // Rename implements fuse.RawFileSystem.
 func (f *FS) Rename(cancel <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
 	c := &command.Rename{Old: at(in.NodeId, oldName), New: at(in.Newdir, newName), Flags: in.Flags}
 	f.dentries.rename(posix.Ino(in.NodeId), oldName, posix.Ino(in.Newdir), newName)
-	return f.mutate(cancel, &in.InHeader, oldName, c, nil, f.dirCache.beginMove(posix.Ino(in.Newdir), newName))
+	return f.mutate(cancel, &in.InHeader, oldName, c, nil)
 }
 
 // Readlink implements fuse.RawFileSystem.
 func (f *FS) Readlink(cancel <-chan struct{}, h *fuse.InHeader) ([]byte, fuse.Status) {
-	ctx, done := f.callerContext(cancel, h, interruptGrace)
-	defer done()
-	r, err := f.cfg.Volume.Lookup(ctx, &wire.LookupRequest{At: at(h.NodeId, ""), NoFollow: true, Cred: *f.cred(h)})
-	if err != nil {
-		return nil, f.toStatus("readlink", h.NodeId, err)
+	e, ok := f.cfg.Volume.CachedEntry(at(h.NodeId, ""))
+	if !ok || e.Link == "" {
+		ctx, done := f.callerContext(cancel, h, interruptGrace)
+		defer done()
+		var err error
+		if e, err = f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: at(h.NodeId, "")}); err != nil {
+			return nil, f.toStatus("readlink", h.NodeId, err)
+		}
 	}
-	f.cfg.Volume.TouchAtime(r.Attr)
-	return []byte(r.Link), fuse.OK
+	f.cfg.Volume.TouchAtime(e.Attr)
+	return []byte(e.Link), fuse.OK
 }
 
 // Access implements fuse.RawFileSystem.
@@ -308,30 +299,7 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 	if c.Mask&command.SetMtimeNow != 0 {
 		c.Mask &^= command.SetMtime
 	}
-	empty := c.Mask == 0 && in.Valid&fuse.FATTR_SIZE == 0
-	cred := f.cred(&in.InHeader)
-	capsRemoved := f.swapCapsRemoved(in.NodeId, false)
-	if empty && capsRemoved && cred.UID == 0 && f.cfg.Volume.Privileged(posix.Ino(in.NodeId)) {
-		c.Mask = command.SetKillPriv // precedes a write by root, which keeps the setuid bit
-	} else if empty { // chown(-1, -1), which changes ctime
-		cred = cred.WithoutApprovals() // the kernel permits it to everyone
-		c.Mask, c.UID, c.GID = command.SetUID|command.SetGID, posix.KeepID, posix.KeepID
-	}
-	defer f.dirCache.beginUpdate(posix.Ino(in.NodeId))(nil)
-	var res command.Result
-	var err error
-	if in.Valid&fuse.FATTR_SIZE != 0 {
-		if err = f.truncate(ctx, in, cred); err == nil && c.Mask == 0 {
-			res.Attr, err = f.cfg.Volume.Getattr(ctx, posix.Ino(in.NodeId))
-		}
-	}
-	if err == nil && c.Mask != 0 {
-		res, err = f.cfg.Volume.Mutate(ctx, cred, c)
-	}
-	if empty && errors.Is(err, syscall.EPERM) && f.cfg.Volume.Privileged(posix.Ino(in.NodeId)) {
-		c.Mask = command.SetKillPriv // the kernel also sends an empty setattr before writing to a setuid file
-		res, err = f.cfg.Volume.Mutate(ctx, cred, c)
-	}
+	res, err := f.setAttr(ctx, in, c)
 	truncating := in.Valid&fuse.FATTR_SIZE != 0
 	if truncating && res.Attr.Size != int64(in.Size) {
 		// Another client has resized the file since. Leave that change to the next getattr.
@@ -350,66 +318,37 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 	return fuse.OK
 }
 
-// GetXAttr implements fuse.RawFileSystem.
-func (f *FS) GetXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string, dest []byte) (uint32, fuse.Status) {
-	ctx, done := f.callerContext(cancel, h, interruptGrace)
-	defer done()
-	r, err := f.cfg.Volume.Xattr(ctx, &wire.XattrRequest{At: at(h.NodeId, ""), NoFollow: true, Cred: *f.cred(h), Name: name})
-	if err != nil {
-		f.retries.record(h, err) // the kernel reads the ACL during open
-		return 0, f.toStatus("getxattr", h.NodeId, err)
+// setAttr applies a request's new size, if any, and then its other changes c.
+func (f *FS) setAttr(ctx context.Context, in *fuse.SetAttrIn, c *command.SetAttr) (command.Result, error) {
+	capsRemoved := f.swapCapsRemoved(in.NodeId, false)
+	if in.Valid&fuse.FATTR_SIZE == 0 && c.Mask != 0 {
+		if e, ok := f.tryAsync(ctx, &in.InHeader, c); ok {
+			return command.Result{Attr: e.Attr}, nil
+		}
 	}
-	return copyXattr(dest, r.Value)
-}
-
-// ListXAttr implements fuse.RawFileSystem.
-func (f *FS) ListXAttr(cancel <-chan struct{}, h *fuse.InHeader, dest []byte) (uint32, fuse.Status) {
-	ctx, done := f.callerContext(cancel, h, interruptGrace)
-	defer done()
-	r, err := f.cfg.Volume.Xattr(ctx, &wire.XattrRequest{At: at(h.NodeId, ""), NoFollow: true, Cred: *f.cred(h)})
-	if err != nil {
-		return 0, f.toStatus("listxattr", h.NodeId, err)
+	empty := c.Mask == 0 && in.Valid&fuse.FATTR_SIZE == 0
+	cred := f.cred(&in.InHeader)
+	if empty && capsRemoved && cred.UID == 0 && f.cfg.Volume.Privileged(posix.Ino(in.NodeId)) {
+		c.Mask = command.SetKillPriv // precedes a write by root, which keeps the setuid bit
+	} else if empty { // chown(-1, -1), which changes ctime
+		cred = cred.WithoutApprovals() // the kernel permits it to everyone
+		c.Mask, c.UID, c.GID = command.SetUID|command.SetGID, posix.KeepID, posix.KeepID
 	}
-	var list []byte
-	for _, n := range r.Names {
-		list = append(append(list, n...), 0)
+	var res command.Result
+	var err error
+	if in.Valid&fuse.FATTR_SIZE != 0 {
+		if err = f.truncate(ctx, in, cred); err == nil && c.Mask == 0 {
+			res.Attr, err = f.cfg.Volume.Getattr(ctx, posix.Ino(in.NodeId))
+		}
 	}
-	return copyXattr(dest, list)
-}
-
-// copyXattr copies value to dest, or returns the required size and ERANGE.
-func copyXattr(dest, value []byte) (uint32, fuse.Status) {
-	if len(value) > len(dest) {
-		return uint32(len(value)), fuse.ERANGE
+	if err == nil && c.Mask != 0 {
+		res, err = f.cfg.Volume.Mutate(ctx, cred, c)
 	}
-	return uint32(copy(dest, value)), fuse.OK
-}
-
-// SetXAttr implements fuse.RawFileSystem.
-func (f *FS) SetXAttr(cancel <-chan struct{}, in *fuse.SetXAttrIn, name string, value []byte) fuse.Status {
-	c := &command.SetXattr{At: at(in.NodeId, ""), NoFollow: true, Name: name, Value: value, Flags: in.Flags}
-	return f.mutate(cancel, &in.InHeader, name, c, nil, f.dirCache.beginUpdate(posix.Ino(in.NodeId)))
-}
-
-// RemoveXAttr implements fuse.RawFileSystem.
-func (f *FS) RemoveXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
-	if name == posix.XattrCapability && !f.isSquashed(h) {
-		// The caller has CAP_SETFCAP, or the kernel is removing privileges for a write or chown.
-		h = &fuse.InHeader{NodeId: h.NodeId, Caller: fuse.Caller{Pid: h.Pid}}
-		f.swapCapsRemoved(h.NodeId, true)
+	if empty && errors.Is(err, syscall.EPERM) && f.cfg.Volume.Privileged(posix.Ino(in.NodeId)) {
+		c.Mask = command.SetKillPriv // the kernel also sends an empty setattr before writing to a setuid file
+		res, err = f.cfg.Volume.Mutate(ctx, cred, c)
 	}
-	return f.mutate(cancel, h, name, &command.RemoveXattr{At: at(h.NodeId, ""), NoFollow: true, Name: name}, nil, f.dirCache.beginUpdate(posix.Ino(h.NodeId)))
-}
-
-// swapCapsRemoved sets an inode's capsRemoved flag and returns the previous value.
-func (f *FS) swapCapsRemoved(ino uint64, removed bool) bool {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	n, known := f.inodes[posix.Ino(ino)]
-	if n.capsRemoved, removed = removed, n.capsRemoved; known {
-		f.inodes[posix.Ino(ino)] = n
-	}
-	return removed
+	return res, err
 }
 
 // StatFs implements fuse.RawFileSystem.

@@ -53,15 +53,20 @@ type recentReader struct {
 	at  time.Time
 }
 
-// contentStamp changes with a file's data. It includes ctime because a writer can restore mtime, as
-// cp -p does.
+// contentStamp changes with a file's data. A writer can restore mtime, as cp -p does, so it includes the
+// data version and, since that lacks unreported writes, the ctime of a file that is being written.
 type contentStamp struct {
 	size         int64
 	mtime, ctime posix.Time
+	version      uint64
 }
 
-func stampContents(a *fuse.Attr) contentStamp {
-	return contentStamp{int64(a.Size), posix.TimeOf(a.ModTime()), posix.TimeOf(a.ChangeTime())}
+func stampContents(a *posix.Attr) contentStamp {
+	s := contentStamp{size: a.Size, mtime: a.Mtime, version: a.DataVersion}
+	if a.Writing {
+		s.ctime = a.Ctime
+	}
+	return s
 }
 
 type accessStamp struct {
@@ -158,8 +163,8 @@ func (f *FS) cancelAttrs(ino posix.Ino) { f.server.InodeNotify(uint64(ino), -1, 
 
 // revalidatePages updates the kernel's pages and size for the response to a getattr. A reader
 // cannot rely on the response itself, which any concurrent one may cancel.
-func (f *FS) revalidatePages(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) error {
-	ino, size, contents := posix.Ino(in.NodeId), int64(out.Size), stampContents(&out.Attr)
+func (f *FS) revalidatePages(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut, contents contentStamp) error {
+	ino, size := posix.Ino(in.NodeId), int64(out.Size)
 	if f.answerHelper(in, out) {
 		return nil
 	}

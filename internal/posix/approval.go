@@ -1,8 +1,6 @@
 package posix
 
 import (
-	"slices"
-
 	"github.com/benchfs/benchfs/internal/codec"
 )
 
@@ -19,9 +17,6 @@ type approval struct {
 // Approve records in c that the kernel has permitted access to the inode with attributes a and, if
 // owner is set, also an operation that requires ownership or a capability.
 func Approve(c *Cred, a *Attr, owner bool) { c.approvals = append(c.approvals, newApproval(a, owner)) }
-
-// SameApprovals reports whether a and b have the same approvals.
-func SameApprovals(a, b *Cred) bool { return slices.Equal(a.approvals, b.approvals) }
 
 func newApproval(a *Attr, owner bool) approval {
 	return approval{Ino: a.Ino, Mode: a.Mode, UID: a.UID, GID: a.GID, Owner: owner}
@@ -45,6 +40,12 @@ func (c *Cred) isApproved(a *Attr, owner bool) bool {
 		}
 	}
 	return false
+}
+
+// SurelyHasAccess is like [Cred.CanAccess] for callers that know neither the inode's ACL nor c's
+// supplementary groups. It returns false if the result may depend on them.
+func (c *Cred) SurelyHasAccess(a *Attr, want Mode) bool {
+	return (c.UID == 0 || c.UID == a.UID || c.isApproved(a, false)) && c.CanAccess(a, nil, want)
 }
 
 // IsCapable reports whether c is root, or has an approval for a privileged operation on a.

@@ -90,11 +90,24 @@ type Attr struct {
 	// Writing indicates that the attributes must not be cached, usually because a client has the
 	// file open for writing.
 	Writing                    bool
+	HasXattrs                  bool  // extended attributes or ACLs may exist
 	Size                       int64 // bytes; entry count for a directory, target length for a symlink
 	Blocks                     int64 // allocated, in units of 512 bytes
 	Atime, Mtime, Ctime, Btime Time
 	Version                    uint64 // increases with each committed change; never 0
 	Generation                 uint64 // increases when the file shrinks or its writers are fenced
+	DataVersion                uint64 // Version of the last committed change to the contents, or 0
+	// Parent is the directory that holds the only link of a non-directory. It is 0 if that is not known,
+	// as after a hard link.
+	Parent Ino
+}
+
+// Scope returns the directory whose delegation covers the inode, or 0 if none can.
+func (a *Attr) Scope() Ino {
+	if a.Mode.IsDir() {
+		return a.Ino
+	}
+	return a.Parent
 }
 
 // Code implements [codec.Message].
@@ -113,7 +126,9 @@ func (a *Attr) Code(c *codec.Coder) {
 	codec.Int(c, &a.Btime)
 	codec.Uint(c, &a.Version)
 	codec.Uint(c, &a.Generation)
-	c.Bool(&a.Writing)
+	codec.Uint(c, &a.DataVersion)
+	codec.Uint(c, &a.Parent)
+	c.Bits(&a.Writing, &a.HasXattrs)
 }
 
 // Dirent is one entry of a directory.

@@ -13,10 +13,16 @@ func CheckXattrName(name string) syscall.Errno {
 	return 0
 }
 
+// IsACLXattr reports whether name holds an access or default ACL.
+func IsACLXattr(name string) bool { return name == XattrACLAccess || name == XattrACLDefault }
+
+// IsTrustedXattr reports whether only privileged callers can see name.
+func IsTrustedXattr(name string) bool { return strings.HasPrefix(name, "trusted.") }
+
 // CheckXattrNamespace returns EOPNOTSUPP if name is in an unsupported namespace, and EINVAL if it
 // consists only of a namespace prefix.
 func CheckXattrNamespace(name string) syscall.Errno {
-	if name == XattrACLAccess || name == XattrACLDefault {
+	if IsACLXattr(name) {
 		return 0
 	}
 	for _, namespace := range []string{"user.", "trusted.", "security."} {

@@ -31,7 +31,7 @@ func (v *Volume) TouchAtime(a posix.Attr) {
 	if s == nil || v.cfg.NoAtime || !a.UpdateAtime(now, v.strictAtime.Load()) {
 		return
 	}
-	s.creates.touchAtime(a.Ino, now, v.strictAtime.Load())
+	s.cache.TouchAtime(a.Ino, now, v.strictAtime.Load())
 	s.atimes.mu.Lock()
 	defer s.atimes.mu.Unlock()
 	if s.atimes.last == nil {

@@ -9,7 +9,6 @@ import (
 
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/posix"
-	"github.com/benchfs/benchfs/metadata/command"
 )
 
 func TestSplitRange(t *testing.T) {
@@ -115,21 +114,5 @@ func TestDirtySetCoversWrittenGroups(t *testing.T) {
 		if !all[1].Has(i) {
 			t.Fatalf("group %d not dirty after a write over all chunks", i)
 		}
-	}
-}
-
-// Creates that alternate between directories share one batch per directory, until a different user
-// creates a file there.
-func TestInterleavedCreatesShareBatches(t *testing.T) {
-	var p pendingCreates
-	for i, user := range []uint32{0, 0, 0, 0, 1, 0, 0} {
-		p.add(posix.Ino(i%2), placement.Layout{}, &posix.Cred{UID: user}, command.NewFile{Ino: posix.Ino(i)}, posix.Attr{})
-	}
-	var sizes []int
-	for _, b := range p.batches {
-		sizes = append(sizes, len(b.Files))
-	}
-	if want := []int{2, 3, 1, 1}; !slices.Equal(sizes, want) {
-		t.Errorf("batches of %v files, want %v", sizes, want)
 	}
 }

@@ -3,162 +3,121 @@ package volume
 import (
 	"context"
 	"maps"
-	"slices"
-	"strings"
+	"sync"
 	"syscall"
 	"time"
 
-	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"go.uber.org/zap"
+
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/metadata/command"
-	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// delegationCooldown is how long the client waits before requesting a delegation again after it was
-// recalled or refused.
-const delegationCooldown = 10 * time.Second
+const (
+	// A mount requests delegations from the minStreak-th mutation on, if none was streakGap after the last.
+	minStreak = 4
+	streakGap = time.Second
 
-// delegation is a session's exclusive right to a directory.
-type delegation struct {
-	id        uint64
-	layout    placement.Layout // layout of new files
-	attr      posix.Attr       // directory attributes, including pending creates
-	changes   uint64           // number of local modifications
-	attrStale bool             // attr may not reflect the latest modification
+	idleDelegationTime = 5 * time.Second // an unused delegation is returned, so that nobody has to recall it
+
+	// A directory is not requested again for some time, which doubles while it stays contended.
+	refusalBackoff       = 100 * time.Millisecond
+	recallBackoff        = time.Second
+	maxDelegationBackoff = time.Minute
+)
+
+// delegationPolicy decides when a session requests directory delegations.
+type delegationPolicy struct {
+	mu       sync.Mutex
+	streak   int
+	last     time.Time // of the latest mutation
+	backoffs map[posix.Ino]backoff
 }
 
-// AcquireDelegation requests a delegation of dir, which enables [Volume.CreateAsync] in it. It may
-// block for several seconds and fails while other clients use the directory. It returns EBUSY if
-// leases are not enabled or a delegation of dir was recently recalled or refused.
-func (v *Volume) AcquireDelegation(ctx context.Context, dir posix.Ino) error {
-	s := v.leases.holder.Load()
-	if s == nil || !s.creates.mayRequestDelegation(dir) {
-		return syscall.EBUSY
-	}
-	epoch, serial := v.cluster.view.Load().Epoch, s.creates.serial.Add(1)
-	res, err := s.mutate(ctx, &posix.Cred{}, &command.Delegate{Dir: dir})
-	if err != nil {
-		s.creates.returnDelegation(dir)
-		return err
-	}
-	return s.creates.addDelegation(serial, epoch, &res)
+type backoff struct {
+	delay time.Duration
+	until time.Time
 }
 
-func (p *pendingCreates) mayRequestDelegation(dir posix.Ino) bool {
+func (p *delegationPolicy) countMutation() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	now := time.Now()
-	maps.DeleteFunc(p.cooldown, func(_ posix.Ino, until time.Time) bool { return now.After(until) })
-	_, coolingDown := p.cooldown[dir]
-	return !coolingDown
+	if now.Sub(p.last) > streakGap {
+		p.streak = 0
+	}
+	p.streak, p.last = p.streak+1, now
 }
 
-// addDelegation records a granted delegation, unless it was recalled while the grant was in flight.
-func (p *pendingCreates) addDelegation(serial uint64, epoch placement.Epoch, res *command.Result) error {
+func (p *delegationPolicy) wants(dir posix.Ino) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if _, coolingDown := p.cooldown[res.Attr.Ino]; coolingDown {
-		return syscall.EBUSY
-	}
-	if p.dirs == nil {
-		p.dirs = map[posix.Ino]*delegation{}
-	}
-	p.dirs[res.Attr.Ino] = &delegation{id: serial, layout: res.Layout, attr: res.Attr, attrStale: true}
-	p.next = posix.Ino(res.Offset)
-	p.end, p.epoch = p.next+command.InosPerDelegation, epoch
-	return nil
+	now := time.Now()
+	return p.streak >= minStreak && now.After(p.backoffs[dir].until) && now.After(p.backoffs[0].until)
 }
 
-// returnDelegation drops the delegation of dir and waits for its pending creates to complete.
-func (p *pendingCreates) returnDelegation(dir posix.Ino) {
-	p.mu.Lock()
-	delete(p.dirs, dir)
-	if p.cooldown == nil {
-		p.cooldown = map[posix.Ino]time.Time{}
-	}
-	p.cooldown[dir] = time.Now().Add(delegationCooldown)
-	p.mu.Unlock()
-	p.flush(context.Background(), command.At{Dir: dir})
-}
-
-// recordPoll records a successful recall poll that started at the given session age. After a long
-// gap between polls the leader may have revoked the delegations, so all are dropped.
-func (p *pendingCreates) recordPoll(start time.Duration) {
-	if start-time.Duration(p.lastPoll.Load()) > wire.DelegationTTL {
-		p.mu.Lock()
-		clear(p.dirs)
-		p.mu.Unlock()
-	}
-	p.lastPoll.Store(int64(start))
-}
-
-// DelegationID returns the ID of this client's delegation of dir, or 0 if it has none. Each grant
-// has a new ID.
-func (v *Volume) DelegationID(dir posix.Ino) uint64 {
-	s := v.leases.holder.Load()
-	if s == nil || !s.delegationsValid() {
-		return 0
-	}
-	s.creates.mu.Lock()
-	defer s.creates.mu.Unlock()
-	if d := s.creates.dirs[dir]; d != nil {
-		return d.id
-	}
-	return 0
-}
-
-// delegationsValid reports whether the session has polled for recalls recently enough to rely on
-// its delegations.
-func (s *session) delegationsValid() bool {
-	return !s.ended.Load() && time.Since(s.opened)-time.Duration(s.creates.lastPoll.Load()) < wire.DelegationTTL
-}
-
-// invalidateAttrs marks the cached attributes as stale for every delegated directory that a command
-// on files may modify. It is called both before and after the command.
-func (p *pendingCreates) invalidateAttrs(files []command.At) {
-	if p.serial.Load() == 0 {
-		return // no delegation was ever requested
-	}
+// backOff suspends the requests for dir, or for all directories if that is 0.
+func (p *delegationPolicy) backOff(dir posix.Ino, atLeast time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for dir, d := range p.dirs {
-		if slices.ContainsFunc(files, func(at command.At) bool { return at.Dir == dir || strings.Contains(at.Path, "/") }) {
-			d.changes++
-			d.attrStale = true
-		}
+	if p.backoffs == nil {
+		p.backoffs = map[posix.Ino]backoff{}
 	}
+	delay := min(max(2*p.backoffs[dir].delay, atLeast), maxDelegationBackoff)
+	p.backoffs[dir] = backoff{delay, time.Now().Add(delay)}
 }
 
-// touchAtime updates the cached access time of ino if it is a delegated directory.
-func (p *pendingCreates) touchAtime(ino posix.Ino, now posix.Time, strict bool) {
+// prune forgets the directories that have not been contended lately.
+func (p *delegationPolicy) prune() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if d := p.dirs[ino]; d != nil {
-		d.attr.UpdateAtime(now, strict)
+	now := time.Now()
+	maps.DeleteFunc(p.backoffs, func(_ posix.Ino, b backoff) bool { return now.Sub(b.until) > b.delay+streakGap })
+}
+
+// acquireDelegation requests the delegation of dir, unless that is unlikely to pay off.
+func (s *session) acquireDelegation(ctx context.Context, dir posix.Ino) bool {
+	if !s.policy.wants(dir) || s.cache.Delegations() >= metacache.MaxDelegations {
+		return false
+	}
+	ticket := s.cache.Begin()
+	res, err := s.mutate(ctx, &posix.Cred{}, &command.Delegate{Dir: dir})
+	if err == nil && s.cache.AddDelegation(ticket, &res) {
+		return true
+	}
+	s.v.log.Debug("directory delegation not granted; mutations remain synchronous", zap.Uint64("ino", uint64(dir)), zap.Error(err))
+	if err == nil {
+		s.returnDelegation(dir)
+	}
+	if IsErrno(err, syscall.EOPNOTSUPP) {
+		dir = 0
+	}
+	s.policy.backOff(dir, refusalBackoff)
+	return false
+}
+
+// returnDelegation stops using the delegation of dir, and gives it back after the queued operations.
+func (s *session) returnDelegation(dir posix.Ino) pendingOp {
+	s.reports.mu.Lock()
+	defer s.reports.mu.Unlock()
+	s.cache.EndDelegation(dir)
+	return s.reports.addOpLocked(command.Op{Cmd: &command.ReturnDelegation{Dir: dir}}, dir)
+}
+
+// returnDelegations gives back the delegations that end has ended in the cache.
+func (s *session) returnDelegations(end func() []posix.Ino) {
+	s.reports.mu.Lock()
+	defer s.reports.mu.Unlock()
+	s.queueReturnsLocked(end())
+}
+
+func (s *session) queueReturnsLocked(dirs []posix.Ino) {
+	for _, dir := range dirs {
+		s.reports.addOpLocked(command.Op{Cmd: &command.ReturnDelegation{Dir: dir}}, dir)
 	}
 }
 
-// dirChanges returns the modification count of a delegated directory, or 0 for other inodes. Call
-// it before a lookup and pass the result to refreshDirAttr.
-func (l *leases) dirChanges(at command.At) (changes uint64) {
-	if s := l.holder.Load(); s != nil {
-		s.creates.mu.Lock()
-		defer s.creates.mu.Unlock()
-		if d := s.creates.dirs[at.Dir]; d != nil {
-			return d.changes
-		}
-	}
-	return 0
-}
-
-// refreshDirAttr caches the attributes of a delegated directory, unless the directory was modified
-// locally during the lookup.
-func (l *leases) refreshDirAttr(changes uint64, a *posix.Attr) {
-	if s := l.holder.Load(); s != nil {
-		s.creates.mu.Lock()
-		defer s.creates.mu.Unlock()
-		if d := s.creates.dirs[a.Ino]; d != nil && d.changes == changes {
-			d.attr, d.attrStale = *a, false
-		}
-	}
+func (s *session) returnIdleDelegations(idle time.Duration) {
+	s.returnDelegations(func() []posix.Ino { return s.cache.EndIdleDelegations(idle) })
 }

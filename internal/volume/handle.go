@@ -20,18 +20,18 @@ import (
 // link is removed. If its session expires, it is reclaimed in a new one, or returns ESTALE if the
 // file has been deleted. It is safe for concurrent use.
 type Handle struct {
-	v          *Volume
-	binding    atomic.Pointer[binding]
-	rebind     sync.Mutex // orders changes of binding against Close
-	f          *inode     // nil unless the file is regular
-	attr       posix.Attr
-	createAttr posix.Attr
-	cred       *posix.Cred
-	flag       int
-	account    *account
-	opener     Caller
+	v       *Volume
+	binding atomic.Pointer[binding]
+	rebind  sync.Mutex // orders changes of binding against Close
+	f       *inode     // nil unless the file is regular
+	attr    posix.Attr
+	created bool
+	cred    *posix.Cred
+	flag    int
+	account *account
+	opener  Caller
 
-	pending    pendingCreate // set if the file was created asynchronously
+	pending    pendingOp     // set if the file was created asynchronously
 	lastRead   atomic.Uint64 // inode.changes at the last read, plus one
 	seenLosses atomic.Uint64 // data loss events already reported or predating the open
 	closed     atomic.Bool
@@ -93,9 +93,7 @@ func (h *Handle) create(ctx context.Context, s *session, at command.At, mode, um
 	if err != nil {
 		return err
 	}
-	if res.Created {
-		h.createAttr = res.Attr
-	}
+	h.created = res.Created
 	// Create registers only writers, so a reader needs a separate open.
 	if err = h.openRead(ctx, s, command.At{Dir: res.Attr.Ino}); err == errSessionEnded {
 		err = &unavailableError{err} // prevent a retry: the file has been created
@@ -125,15 +123,16 @@ func (h *Handle) initWriter(ctx context.Context, s *session, cmd command.Command
 		return err
 	}
 	h.binding.Store(b)
-	if h.attr = res.Attr; res.Created {
-		h.createAttr = res.Attr
-	}
+	h.attr, h.created = res.Attr, res.Created
 	h.f = h.v.inodes.get(b.w.file, &res.Attr)
 	if res.HasCaps {
 		h.f.hasCaps.Store(true)
 	}
 	if h.flag&os.O_TRUNC != 0 {
 		h.f.changes.Add(1)
+	} else if !res.Created && h.v.findCachingSession() == s && s.lingering.recordOpen(b.w) {
+		// The next open needs a lease. Without one, it only costs an RPC.
+		_, _, _ = h.v.lookup(ctx, &wire.LookupRequest{At: command.At{Dir: h.attr.Ino}, Lease: true, AttrOptions: sizeOnly})
 	}
 	return nil
 }
@@ -194,8 +193,8 @@ func (h *Handle) Check(ctx context.Context) error { return h.checkReady(ctx, tru
 // OpenAttr returns the file's attributes at the time it was opened.
 func (h *Handle) OpenAttr() posix.Attr { return h.attr }
 
-// CreateAttr returns the file's initial attributes if this open created it, or else the zero Attr.
-func (h *Handle) CreateAttr() posix.Attr { return h.createAttr }
+// HasCreated reports whether this open created the file.
+func (h *Handle) HasCreated() bool { return h.created }
 
 // Stat returns the file's current attributes.
 func (h *Handle) Stat(ctx context.Context) (_ posix.Attr, err error) {
@@ -209,6 +208,15 @@ func (h *Handle) Stat(ctx context.Context) (_ posix.Attr, err error) {
 
 // stat fetches the file's size for use within other operations, without accounting or rate limiting.
 func (h *Handle) stat(ctx context.Context) (posix.Attr, error) { return h.getAttr(ctx, sizeOnly) }
+
+// statSince is like stat, but uses cached attributes unless they predate the given generation.
+func (h *Handle) statSince(ctx context.Context, generation uint64) (posix.Attr, error) {
+	if e, ok := h.v.CachedEntry(command.At{Dir: h.attr.Ino}); ok && e.Attr.Generation >= generation {
+		h.f.updateAttr(&e.Attr)
+		return e.Attr, nil
+	}
+	return h.stat(ctx)
+}
 
 func (h *Handle) getAttr(ctx context.Context, want wire.AttrOptions) (posix.Attr, error) {
 	if err := h.Check(ctx); err != nil {
@@ -278,6 +286,9 @@ func (h *Handle) ReadAt(ctx context.Context, p []byte, off int64) (n int, err er
 		return 0, err
 	}
 	defer func() { b.end(n, 0, err) }()
+	if off == 0 {
+		n = h.readSmallFile(ctx, p)
+	}
 	for n < len(p) && err == nil {
 		var got int
 		got, err = h.readWithinSize(ctx, p[n:], off+int64(n))
@@ -311,7 +322,7 @@ func (h *Handle) readWithinSize(ctx context.Context, p []byte, off int64) (int, 
 	size, generation := h.f.size.get()
 	for refresh := off >= size; ; refresh = true {
 		if refresh {
-			a, err := h.stat(ctx)
+			a, err := h.statSince(ctx, generation)
 			if err != nil {
 				return 0, err
 			}
@@ -515,8 +526,11 @@ func (h *Handle) Sync(ctx context.Context) (err error) {
 }
 
 func (h *Handle) sync(ctx context.Context) error {
-	if err := h.Check(ctx); err != nil || h.f == nil {
-		return err // metadata is durable before it is acknowledged
+	if err := h.Check(ctx); err != nil {
+		return err
+	}
+	if err := h.v.FlushOps(ctx, h.attr.Ino); err != nil || h.f == nil {
+		return err
 	}
 	w, _ := h.binding.Load().s.writers.find(h.attr.Ino, 0)
 	finish := w.beginSync()
@@ -539,11 +553,7 @@ func (h *Handle) Close() error {
 	if h.closed.Swap(true) {
 		return ErrClosed
 	}
-	if b := h.binding.Load(); h.pending.createBatch == nil {
-		b.close(h.attr.Ino)
-	} else if b.w.release(1) && !h.pending.attachReport(b.w) {
-		b.s.reports.add(b.w)
-	}
+	h.binding.Load().close(h.attr.Ino)
 	if h.f != nil {
 		h.v.inodes.put(h.f)
 	}

@@ -95,14 +95,7 @@ func (s *session) reclaimLocks(o *lockOwner, claim *command.ReclaimLocks) {
 	}
 }
 
-func (s *session) hasReclaimed() bool {
-	select {
-	case <-s.reclaimed:
-		return true
-	default:
-		return false
-	}
-}
+func (s *session) hasReclaimed() bool { return isClosed(s.reclaimed) }
 
 // awaitReclaim waits until it is known which locks s holds, or s has ended.
 func (s *session) awaitReclaim(ctx context.Context) error {

@@ -56,6 +56,16 @@ func (h *readOpens) add(ino posix.Ino, open readOpen) {
 	}
 }
 
+// addLocal records a handle that was opened without an RPC. The next renewal reports it.
+func (h *readOpens) addLocal(ino posix.Ino) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.count[ino]++; h.count[ino] == 1 {
+		h.opened[ino] = struct{}{}
+	}
+	delete(h.closed, ino)
+}
+
 // remove records that a handle was closed.
 func (h *readOpens) remove(ino posix.Ino) {
 	h.mu.Lock()

@@ -15,15 +15,18 @@ import (
 type binding struct {
 	s *session
 	w *writer // nil for a read-only handle
+	// borrowed means that the leader does not count this handle, which retains w instead.
+	borrowed bool
 }
 
 var errUnlinked = fmt.Errorf("session expired and the file was deleted: %w", syscall.ESTALE)
 
 // close ends the registration of a handle of ino.
 func (b *binding) close(ino posix.Ino) {
-	if b.w == nil {
+	switch {
+	case b.w == nil:
 		b.s.readOpens.remove(ino)
-	} else if b.w.release(1) {
+	case b.borrowed && (b.w.release(0) || !b.w.isClean()), !b.borrowed && b.w.release(1):
 		b.s.reports.add(b.w)
 	}
 }
@@ -105,8 +108,9 @@ func (s *session) openWriter(ctx context.Context, cred *posix.Cred, cmd command.
 	if !res.Attr.Mode.IsRegular() {
 		return nil, res, syscall.ENXIO
 	}
-	b := &binding{s, s.writers.add(s, &res, start)}
-	if _, ok := s.overlay(ctx, &res.Attr, start); !ok && !res.Created {
+	b := &binding{s: s, w: s.writers.add(s, &res, start)}
+	s.cache.Invalidate(b.w.ino, "") // the close of an earlier writer may have been applied to newer attributes
+	if _, ok := s.overlay(&res.Attr, start); !ok && !res.Created {
 		if res.Attr, err = s.v.getSize(ctx, res.Attr.Ino); err != nil {
 			b.close(b.w.ino)
 			return nil, res, err
@@ -121,7 +125,7 @@ func (s *session) openReader(ctx context.Context, req *wire.LookupRequest) (*wir
 	defer s.readOpens.endOpen(open)
 	req.Open, req.OpenSeq, req.Session, req.AttrOptions = true, open.seq, s.id, sizeOnly
 	req.Held = req.At.Path == "" && s.readOpens.has(req.At.Dir)
-	r, err := s.v.lookup(ctx, req)
+	r, _, err := s.v.lookup(ctx, req)
 	if errors.Is(err, syscall.ESTALE) && !s.checkAlive(ctx) {
 		return nil, errSessionEnded
 	}

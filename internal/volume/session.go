@@ -1,6 +1,7 @@
 package volume
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"sync"
@@ -11,6 +12,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -25,24 +27,34 @@ type sessionSlot struct {
 // session is this client's registration with the metadata service. It owns the open files and
 // assigns the sequence numbers with which the leader deduplicates retried mutations.
 type session struct {
-	v         *Volume
-	id        uint64
-	seqs      seqWindow
-	readOpens readOpens
-	reports   reportQueue
-	writers   writerTable
-	polling   sync.Once // starts recallLoop
-	atimes    pendingAtimes
-	creates   pendingCreates
+	v            *Volume
+	id           uint64
+	seqs         seqWindow
+	readOpens    readOpens
+	reports      commitQueue
+	writers      writerTable
+	polling      sync.Once // starts recallLoop
+	atimes       pendingAtimes
+	commitsEnded chan struct{} // closed when commitLoop has returned
+
+	// Only mounts use these.
+	cache     *metacache.Cache
+	horizon   atomic.Uint64 // see [wire.KeepAliveRequest]
+	policy    delegationPolicy
+	inos      inoPool
+	lingering lingerTable
+	small     smallFiles
+
 	reclaimed chan struct{} // closed once every lock of earlier sessions is reclaimed or lost
 	ended     atomic.Bool
 	ctx       context.Context // canceled when the session ends
 	cancel    context.CancelFunc
 
-	opened   time.Time
-	lease    atomic.Int64  // lease expiry, in nanoseconds since opened
-	renewing chan struct{} // semaphore: one renewal at a time
-	term     uint64        // Raft term at the last renewal; guarded by renewing
+	opened      time.Time
+	lease       atomic.Int64  // lease expiry, in nanoseconds since opened
+	renewing    chan struct{} // semaphore: one renewal at a time
+	term        uint64        // Raft term at the last renewal; guarded by renewing
+	sentHorizon atomic.Uint64 // as of the last renewal
 }
 
 // errSessionEnded is returned by calls on the files of an expired or closed session.
@@ -69,14 +81,16 @@ func (v *Volume) ensureSession(ctx context.Context) (*session, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &session{v: v, id: res.Session, opened: time.Now(), readOpens: newReadOpens(), reports: newReportQueue(), renewing: make(chan struct{}, 1)}
+	s := &session{v: v, id: res.Session, opened: time.Now(), readOpens: newReadOpens(), reports: newCommitQueue(), renewing: make(chan struct{}, 1)}
 	s.lease.Store(int64(initialLease))
 	s.ctx, s.cancel = context.WithCancel(v.ctx)
-	s.reclaimed = make(chan struct{})
+	s.reclaimed, s.commitsEnded, s.cache = make(chan struct{}), make(chan struct{}), metacache.New()
 	s.startLockReclaim()
 	v.session.current.Store(s)
 	v.spawn(s.keepAliveLoop)
-	v.spawn(s.reportLoop)
+	if !v.spawn(s.commitLoop) {
+		close(s.commitsEnded)
+	}
 	v.spawn(s.atimeLoop)
 	return s, nil
 }
@@ -133,7 +147,7 @@ func (s *session) mutateWithAttr(ctx context.Context, cred *posix.Cred, cmd comm
 			w.recordSetMtime(&res.Attr)
 		}
 	}
-	if _, ok := s.overlay(ctx, &res.Attr, start); !ok {
+	if _, ok := s.overlay(&res.Attr, start); !ok {
 		if a, err := s.v.Getattr(ctx, res.Attr.Ino); err == nil {
 			res.Attr = a
 		}
@@ -151,36 +165,51 @@ func (s *session) mutateWithTimeout(ctx context.Context, timeout time.Duration, 
 	if s.ended.Load() {
 		return command.Result{}, errSessionEnded
 	}
-	switch cmd.(type) {
-	case *command.CreateMany:
-	case *command.Lock:
-		if err := s.flushAborts(ctx); err != nil {
-			return command.Result{}, err
-		}
-	case *command.ReportWrites:
-		s.creates.flushAll(ctx)
-	default:
-		files := command.Paths(cmd)
-		s.creates.flush(ctx, files...)
-		s.creates.invalidateAttrs(files)
-		defer s.creates.invalidateAttrs(files)
-	}
-	if err := s.v.checkCanceled(ctx); err != nil {
+	if err := s.orderCommand(ctx, timeout, cmd); err != nil {
 		return command.Result{}, err
+	}
+	if k := cmd.Kind(); k == command.KindUnlink || k == command.KindRename {
+		defer s.cache.BeginRemoval()()
 	}
 	r := newRetry(timeout)
 	seq, acked := s.seqs.take()
 	e := &command.Entry{Header: command.Header{Session: s.id, Seq: seq, Acked: acked, Cred: *cred}, Cmd: cmd}
 	res, err := s.sendEntry(ctx, &r, e)
-	if k := cmd.Kind(); k != command.KindUpdateAtimes && k != command.KindLock && k != command.KindAcquireWrite {
-		s.v.leases.mutations.Add(1)
+	isCached := s.v.leases.invalidate.Load() != nil && changesNamespace(cmd)
+	if isCached {
+		s.invalidate(cmd, &res)
 	}
-	if opensHandle(cmd) && !isDefinitive(err) {
-		s.v.spawn(func() { s.undoOpen(e) })
+	if !isDefinitive(err) && (isCached || opensHandle(cmd)) {
+		resume := s.cache.Suspend()
+		s.v.spawn(func() {
+			defer resume()
+			s.settle(e)
+		})
 		return res, err
 	}
 	s.seqs.finish(seq)
 	return res, err
+}
+
+func changesNamespace(cmd command.Command) bool {
+	return cmd.Kind() != command.KindBatch && cmd.Kind() != command.KindDelegate && command.Paths(cmd) != nil
+}
+
+// orderCommand waits for the commits that must precede cmd. Queued operations are committed in the order
+// in which they were acknowledged, also relative to synchronous ones.
+func (s *session) orderCommand(ctx context.Context, timeout time.Duration, cmd command.Command) (err error) {
+	switch c := cmd.(type) {
+	case *command.Batch, *command.ReportWrites, *command.ReserveInos:
+	case *command.Delegate:
+		err = s.flushOps(ctx, c.Dir, timeout)
+	case *command.Lock:
+		if err = s.flushAborts(ctx); err == nil {
+			err = s.flushOps(ctx, 0, timeout)
+		}
+	default:
+		err = s.flushOps(ctx, 0, timeout)
+	}
+	return cmp.Or(err, s.v.checkCanceled(ctx))
 }
 
 // sendEntry retries e until the leader responds, ctx is done or r times out.
@@ -261,15 +290,16 @@ func opensHandle(cmd command.Command) bool {
 	return false
 }
 
-// undoOpen retries an abandoned open until its outcome is known, and closes the file if it
-// succeeded.
-func (s *session) undoOpen(e *command.Entry) {
+// settle waits until an abandoned command can no longer take effect, by sending a no-op under its
+// sequence number. If the command was an open and has been applied, it closes the file.
+func (s *session) settle(e *command.Entry) {
 	r := newRetry(forever)
-	res, err := s.sendEntry(s.ctx, &r, e)
+	res, err := s.sendEntry(s.ctx, &r, &command.Entry{Header: e.Header, Cmd: &command.ReportWrites{}})
 	s.seqs.finish(e.Seq)
-	if err == nil {
+	if err == nil && opensHandle(e.Cmd) {
 		s.closeUnused(res)
 	}
+	s.returnDelegations(s.cache.Reset)
 }
 
 // closeUnused releases the write handle that an open has registered.
@@ -277,7 +307,7 @@ func (s *session) closeUnused(res command.Result) {
 	if res.Attr.Mode.IsRegular() {
 		s.startRecalls()
 		res.Grant = command.Grant{} // it may be outdated by now
-		(&binding{s, s.writers.add(s, &res, 0)}).close(res.Attr.Ino)
+		(&binding{s: s, w: s.writers.add(s, &res, 0)}).close(res.Attr.Ino)
 	}
 }
 
@@ -292,7 +322,7 @@ func (s *session) keepAliveLoop() {
 	defer t.Stop()
 	due := time.Now().Add(sessionTick) // Delay the first renewal: the initial lease covers it, and many clients exit sooner.
 	for {
-		if now := time.Now(); now.After(due) || s.readOpens.pending() || s.v.usage.pending() {
+		if now := time.Now(); now.After(due) || s.readOpens.pending() || s.v.usage.pending() || s.owesHorizon() {
 			ttl, err := s.renewLease(s.ctx)
 			switch {
 			case s.ctx.Err() != nil:
@@ -309,6 +339,11 @@ func (s *session) keepAliveLoop() {
 			return
 		}
 	}
+}
+
+// owesHorizon reports whether garbage collection may be waiting for this session.
+func (s *session) owesHorizon() bool {
+	return s.v.leases.holder.Load() == s && s.horizon.Load() != s.sentHorizon.Load()
 }
 
 // checkAlive sends a no-op command to check that the session still exists, because ESTALE can refer
@@ -353,11 +388,11 @@ func (s *session) renewLease(ctx context.Context) (ttl time.Duration, err error)
 		return 0, ctx.Err()
 	}
 	for {
-		start := time.Since(s.opened)
+		start, horizon := time.Since(s.opened), s.horizon.Load() // read before the opens
 		opened, closed, seq := s.readOpens.beginRenewal()
 		usage, rollback := s.v.usage.take()
 		caches, rollbackCaches := s.v.caches.take()
-		req := &wire.KeepAliveRequest{Session: s.id, Term: s.term, Opened: opened, Closed: closed, OpenSeq: seq, Usage: usage, Caches: caches}
+		req := &wire.KeepAliveRequest{Session: s.id, Term: s.term, Opened: opened, Closed: closed, OpenSeq: seq, Usage: usage, Caches: caches, Horizon: horizon}
 		r, err := CallLeader(ctx, s.v, wire.KeepAlive, req)
 		if err != nil {
 			rollback()
@@ -380,6 +415,7 @@ func (s *session) renewLease(ctx context.Context) (ttl time.Duration, err error)
 		ttl = time.Duration(r.TTLMs) * time.Millisecond
 		s.lease.Store(int64(start + ttl))
 		if r.Term == s.term {
+			s.sentHorizon.Store(horizon)
 			return ttl, nil
 		}
 		s.term = r.Term
@@ -398,16 +434,19 @@ func (s *session) markExpired() {
 	s.cancel()
 }
 
-// endSession flushes pending creates and reports, and then closes the session.
+// endSession commits queued operations and reports, and then closes the session.
 func (v *Volume) endSession(ctx context.Context) error {
 	v.session.closing.Store(true)
 	s := v.session.current.Load()
 	if s == nil || s.ended.Load() {
 		return nil
 	}
-	s.creates.flushAll(s.ctx)
+	s.lingering.release(func(*writer) bool { return true })
 	s.queueUnreported()
-	err := s.awaitReports(ctx)
+	err := s.flushOps(s.ctx, 0, v.cfg.Timeout) // they have been acknowledged, so ctx is too short
+	if err == nil {
+		err = s.awaitReports(ctx)
+	}
 	if err == nil {
 		err = s.flushAtimes(ctx)
 	}

@@ -187,8 +187,8 @@ func (v *Volume) syncTargets(ctx context.Context, view *view, ids []placement.Ta
 	return slices.Max(epochs), err
 }
 
-// Sync makes all of this client's writes durable, and commits pending creates and file sizes. It
-// returns EIO once for lost writes or failed creates.
+// Sync makes all of this client's writes durable, and commits queued operations and file sizes. It
+// returns EIO once for lost writes or operations.
 func (v *Volume) Sync(ctx context.Context) error {
 	s := v.session.current.Load()
 	var flushed []func()
@@ -203,7 +203,7 @@ func (v *Volume) Sync(ctx context.Context) error {
 	for _, finish := range flushed {
 		finish()
 	}
-	if err := v.FlushCreates(ctx, 0); err != nil || s == nil || s.ended.Load() {
+	if err := v.FlushOps(ctx, 0); err != nil || s == nil || s.ended.Load() {
 		return err
 	}
 	s.queueUnreported()

@@ -1,10 +1,8 @@
 package volume
 
 import (
-	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"net"
 	"slices"
 	"sync"
@@ -14,9 +12,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
-	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -35,7 +31,7 @@ type Volume struct {
 	inodes       inodeTable
 	dirty        dirtySet
 	seenLosses   atomic.Uint64 // data loss events already reported by Sync
-	createErrors sync.Map      // directory inode to unreported async create error
+	asyncErrors  sync.Map      // inode to the error of a lost operation, until fsync has reported it
 	metrics      *counters
 	replicas     replicaSelector
 	shortCircuit *shortCircuit
@@ -128,7 +124,7 @@ func (v *Volume) connect(ctx context.Context) error {
 // lease.
 const closeTimeout = 5 * time.Second
 
-// Close flushes pending creates and reports, ends the session and disconnects. It does not sync.
+// Close commits queued operations and reports, ends the session and disconnects. It does not sync.
 func (v *Volume) Close() error {
 	ctx, cancel := context.WithTimeout(v.ctx, min(closeTimeout, v.cfg.Timeout))
 	err := v.endSession(ctx)
@@ -208,129 +204,6 @@ func (v *Volume) handleLeaderError(ctx context.Context, r *retry, addr string, e
 		v.cluster.invalidateLeader(addr, "")
 	}
 	return r.wait(ctx, err)
-}
-
-// Lookup resolves req.At and returns the inode's attributes. Use Open to keep an inode alive after
-// it is unlinked.
-func (v *Volume) Lookup(ctx context.Context, req *wire.LookupRequest) (r *wire.LookupReply, err error) {
-	b, err := v.beginOp(ctx, v.accountFor(ctx, &req.Cred, req.At), 0)
-	if err != nil {
-		return nil, err
-	}
-	defer func() { b.end(0, 0, err) }()
-	if v.cfg.Cached && !req.Open {
-		cachedReq := *req
-		cachedReq.Cached = true
-		attemptCtx, cancel := withAttemptTimeout(ctx)
-		resp, err := rpc.Call(attemptCtx, v.rpc, v.cluster.seeds[0], wire.Lookup, &cachedReq)
-		cancel()
-		if err == nil || classifyError(err) == classFinal {
-			return resp, err
-		}
-	}
-	return v.lookup(ctx, req)
-}
-
-// prepareQuery commits the pending creates that a metadata read of at could observe, and returns
-// the session ID to send with it.
-func (v *Volume) prepareQuery(ctx context.Context, session uint64, at command.At) uint64 {
-	s := v.session.current.Load()
-	if s == nil {
-		return session
-	}
-	s.creates.flush(ctx, at)
-	return cmp.Or(session, s.id)
-}
-
-// Getattr returns an inode's current attributes. It ignores Config.Cached.
-func (v *Volume) Getattr(ctx context.Context, ino posix.Ino) (posix.Attr, error) {
-	return v.getAttr(ctx, ino, wire.AttrOptions{Exact: true})
-}
-
-// sizeOnly requests the attributes that I/O depends on.
-var sizeOnly = wire.AttrOptions{Exact: true, SkipBlocks: true}
-
-func (v *Volume) getSize(ctx context.Context, ino posix.Ino) (posix.Attr, error) {
-	return v.getAttr(ctx, ino, sizeOnly)
-}
-
-func (v *Volume) getAttr(ctx context.Context, ino posix.Ino, want wire.AttrOptions) (posix.Attr, error) {
-	r, err := v.lookup(ctx, &wire.LookupRequest{At: command.At{Dir: ino}, AttrOptions: want})
-	if err != nil {
-		return posix.Attr{}, err
-	}
-	return r.Attr, nil
-}
-
-// lookup returns the leader's attributes, completed by this client's unreported state.
-func (v *Volume) lookup(ctx context.Context, req *wire.LookupRequest) (*wire.LookupReply, error) {
-	s := v.session.current.Load()
-	if s == nil {
-		return CallLeader(ctx, v, wire.Lookup, req)
-	}
-	s.creates.flush(ctx, req.At)
-	req.Session = cmp.Or(req.Session, s.id)
-	changes := v.leases.dirChanges(req.At)
-	retries := newRetry(v.cfg.Timeout)
-	for refetched := false; ; {
-		start := s.writers.clock.Load()
-		r, err := CallLeader(ctx, v, wire.Lookup, req)
-		if err != nil {
-			return nil, err
-		}
-		// Under an older map, a target that the cluster has left behind could pass data off as a hole.
-		if r.Epoch > v.cluster.view.Load().Epoch {
-			err := v.refreshMap(ctx, r.Epoch-1, "")
-			if r.Epoch > v.cluster.view.Load().Epoch {
-				if err := retries.wait(ctx, cmp.Or(err, errStaleMap)); err != nil {
-					return nil, err
-				}
-				continue
-			}
-		}
-		switch countTo, ok := s.overlay(ctx, &r.Attr, start); {
-		case !ok && !refetched:
-			refetched = true
-		case countTo > 0 && !req.SkipBlocks && req.CountBlocksTo == 0:
-			req.CountBlocksTo = countTo
-		default:
-			if req.At.Path == "" {
-				v.leases.refreshDirAttr(changes, &r.Attr)
-			}
-			return r, nil
-		}
-	}
-}
-
-// ReadDir returns one page of directory entries.
-func (v *Volume) ReadDir(ctx context.Context, req *wire.ReadDirRequest) (r *wire.ReadDirReply, err error) {
-	b, err := v.beginOp(ctx, v.accountFor(ctx, &req.Cred, command.At{Dir: req.Dir}), 0)
-	if err != nil {
-		return nil, err
-	}
-	defer func() { b.end(0, 0, err) }()
-	v.prepareQuery(ctx, req.Session, command.At{Dir: req.Dir})
-	r, err = CallLeader(ctx, v, wire.ReadDir, req)
-	s := v.session.current.Load()
-	hadPendingCreates := func(a posix.Attr) bool { return a.Mode.IsDir() && s.creates.flush(ctx, command.At{Dir: a.Ino}) }
-	if err == nil && s != nil && slices.ContainsFunc(r.Attrs, hadPendingCreates) {
-		r, err = CallLeader(ctx, v, wire.ReadDir, req)
-	}
-	if err == nil && req.Attrs && (len(r.Attrs) != len(r.Entries) || len(r.AttrMs) != len(r.Entries)) {
-		return nil, fmt.Errorf("read directory %d: %d attributes for %d entries: %w", req.Dir, len(r.Attrs), len(r.Entries), syscall.EIO)
-	}
-	return r, err
-}
-
-// Xattr returns the value of an extended attribute, or all attribute names if req.Name is empty.
-func (v *Volume) Xattr(ctx context.Context, req *wire.XattrRequest) (r *wire.XattrReply, err error) {
-	b, err := v.beginOp(ctx, v.accountFor(ctx, &req.Cred, req.At), 0)
-	if err != nil {
-		return nil, err
-	}
-	defer func() { b.end(0, 0, err) }()
-	req.Session = v.prepareQuery(ctx, req.Session, req.At)
-	return CallLeader(ctx, v, wire.Xattr, req)
 }
 
 // StatFS returns the capacity and utilization of the file system.

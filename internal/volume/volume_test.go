@@ -12,6 +12,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/transport/loopback"
@@ -54,9 +55,9 @@ func TestLookupWithoutCurrentMap(t *testing.T) {
 					t.Fatal(err)
 				}
 				defer v.Close()
-				v.session.current.Store(&session{v: v})
+				v.session.current.Store(&session{v: v, cache: metacache.New()})
 				defer v.session.current.Store(nil)
-				if _, err := v.lookup(ctx, &wire.LookupRequest{}); !errors.Is(err, ErrUnavailable) {
+				if _, _, err := v.lookup(ctx, &wire.LookupRequest{}); !errors.Is(err, ErrUnavailable) {
 					t.Errorf("lookup returned %v after %d attempts, want ErrUnavailable", err, lookups.Load())
 				}
 			})

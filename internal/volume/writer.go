@@ -27,13 +27,12 @@ const grantWait = 100 * time.Millisecond
 // it. It lives from the first open for writing until the last close has been committed.
 type writer struct {
 	file
-	s          *session
-	born       uint64              // writerTable.clock at creation
-	refs       int                 // handles whose close is not committed; guarded by writerTable.mu
-	queued     *reportBatch        // guarded by reportQueue.mu
-	everQueued bool                // guarded by reportQueue.mu
-	ops        *semaphore.Weighted // an append takes all of it, other mutations one unit
-	acquiring  chan struct{}       // semaphore: one AcquireWrite at a time
+	s         *session
+	born      uint64              // writerTable.clock at creation
+	refs      int                 // handles whose close is not committed; guarded by writerTable.mu
+	queued    *batch              // guarded by commitQueue.mu
+	ops       *semaphore.Weighted // an append takes all of it, other mutations one unit
+	acquiring chan struct{}       // semaphore: one AcquireWrite at a time
 
 	createEpoch  placement.Epoch // of the cluster map at an async create, or 0
 	flushing     atomic.Bool     // see Handle.limitOverwrites
@@ -192,7 +191,23 @@ func (w *writer) finishReport(r *command.WriteReport, version uint64) {
 		w.unsynced.reset()
 	}
 	w.mu.Unlock()
-	w.s.writers.release(w, int(r.Closes))
+	if r.Abort || r.Abandon != 0 { // the generation may have changed
+		w.s.cache.Invalidate(w.ino, "")
+	}
+	w.s.writers.release(w, int(r.Closes), version)
+}
+
+// applyClose turns cached attributes into those that the file has after its last close was committed at
+// the given version. It returns false if they cannot be predicted.
+func (w *writer) applyClose(a *posix.Attr, version uint64) bool {
+	countTo, _ := w.overlay(a)
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if countTo > 0 || !w.grant.Exclusive || a.Generation != w.grant.Generation || a.Version >= version || w.cleanAt == math.MaxUint64 {
+		return false
+	}
+	a.Writing, a.Version, a.DataVersion = false, version, max(a.DataVersion, w.cleanAt)
+	return true
 }
 
 // retain keeps the file open during a call. It returns false if all handles are closed.
@@ -246,4 +261,23 @@ func (w *writer) recordSetMtime(a *posix.Attr) {
 		w.mtime = 0
 	}
 	w.observeLocked(a)
+}
+
+// nextChangeTime returns now, or a later time if a write has used that. w may be nil.
+func (w *writer) nextChangeTime(now posix.Time) posix.Time {
+	if w == nil {
+		return now
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return max(now, w.mtime+1)
+}
+
+// recordAsyncSetAttr is like recordSetMtime for a change that is queued ahead of the next report.
+func (w *writer) recordAsyncSetAttr(c *command.SetAttr, t posix.Time) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.ctime = max(w.ctime, t); c.Mask&(command.SetMtime|command.SetMtimeNow) != 0 {
+		w.mtime = 0
+	}
 }

@@ -8,13 +8,14 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // newTestWriter returns a writer of a new file. Only commitReports sends its reports.
 func newTestWriter(t *testing.T) *writer {
-	s := &session{v: &Volume{ctx: t.Context(), cluster: newCluster(nil)}, ctx: t.Context(), reports: newReportQueue()}
+	s := &session{v: &Volume{ctx: t.Context(), cluster: newCluster(nil)}, ctx: t.Context(), reports: newCommitQueue(), cache: metacache.New()}
 	s.v.cfg.Timeout = time.Minute
 	layout := placement.Layout{ChunkBytes: 1 << 20}
 	return s.writers.add(s, &command.Result{Layout: layout, Grant: command.InitialGrant(layout)}, 0)
@@ -24,11 +25,11 @@ func newTestWriter(t *testing.T) *writer {
 func commitReports(w *writer) (last command.WriteReport) {
 	for {
 		synctest.Wait()
-		b := w.s.reports.take()
+		b, reports := w.s.reports.take()
 		if b == nil {
 			return last
 		}
-		last = w.takeReport()
+		last = reports[0]
 		w.finishReport(&last, 1)
 		close(b.done)
 	}

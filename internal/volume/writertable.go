@@ -1,7 +1,6 @@
 package volume
 
 import (
-	"context"
 	"maps"
 	"slices"
 	"sync"
@@ -51,13 +50,14 @@ func (t *writerTable) add(s *session, res *command.Result, start uint64) *writer
 	return w
 }
 
-// release drops the references of handles whose close has been committed.
-func (t *writerTable) release(w *writer, closes int) {
+// release drops the references of handles whose close has been committed at the given version.
+func (t *writerTable) release(w *writer, closes int, version uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if w.refs -= closes; w.refs == 0 && closes > 0 {
 		delete(t.open, w.ino)
 		t.removedAt[w.ino%posix.Ino(len(t.removedAt))] = t.clock.Add(1)
+		w.s.cache.Update(w.ino, func(a *posix.Attr) bool { return w.applyClose(a, version) })
 	}
 }
 
@@ -82,11 +82,8 @@ func (t *writerTable) all() []*writer {
 
 // overlay applies the session's unreported state to attributes requested at writers.clock start. If
 // it returns false, or countTo is nonzero and blocks matter, they must be fetched once more.
-func (s *session) overlay(ctx context.Context, a *posix.Attr, start uint64) (countTo int64, ok bool) {
+func (s *session) overlay(a *posix.Attr, start uint64) (countTo int64, ok bool) {
 	defer s.atimes.applyTo(a)
-	if a.Mode.IsDir() {
-		return 0, !s.creates.flush(ctx, command.At{Dir: a.Ino})
-	}
 	if !a.Writing {
 		return 0, true
 	}

@@ -80,8 +80,8 @@ type Result struct {
 	Layout  placement.Layout // of a regular file
 	Created bool             // Create: the file did not exist
 	Session uint64           // SessionOpen: the new session's ID
-	// Offset is the first preallocated inode for Delegate, and the number of files created for
-	// CreateMany.
+	// Offset is the first inode number for ReserveInos, and the number of files or operations that
+	// succeeded for CreateMany and Batch.
 	Offset  int64
 	Grant   Grant // a new write delegation, from an open or AcquireWrite
 	HasCaps bool  // with an open or AcquireWrite: the file has capabilities
@@ -90,6 +90,8 @@ type Result struct {
 	// LostGrant, if nonzero, refuses an AcquireWrite: a power failure has ended the session's previous
 	// delegation, and it must first send a report with this value in Abandon.
 	LostGrant uint64
+	// Affected holds the inodes that Unlink or Rename has moved or removed, or zeros.
+	Affected [2]posix.Ino
 }
 
 // Code implements [codec.Message].
@@ -103,6 +105,8 @@ func (r *Result) Code(c *codec.Coder) {
 	r.Grant.Code(c)
 	c.Bits(&r.HasCaps, &r.FencePending)
 	codec.Uint(c, &r.LostGrant)
+	codec.Uint(c, &r.Affected[0])
+	codec.Uint(c, &r.Affected[1])
 }
 
 // Create implements open(2) with O_CREAT: it creates a regular file or opens the existing one. For
@@ -231,33 +235,11 @@ type UpdateAtimes struct {
 	Strict bool // strictatime instead of relatime
 }
 
-// Delegate requests an exclusive delegation of a directory. Other sessions that access it wait
-// until the delegation is recalled. Result.Layout is the layout for new files, and Result.Offset is
-// the first of InosPerDelegation inode numbers preallocated for them.
-type Delegate struct{ Dir posix.Ino }
-
-// InosPerDelegation is the number of inodes that each Delegate command preallocates.
-const InosPerDelegation = 1 << 14
-
-// RevokeDelegation ends Session's delegation of Dir, if it still holds it.
-type RevokeDelegation struct {
-	Dir     posix.Ino
-	Session uint64
-}
-
-// NewFile describes a regular file in a [CreateMany] batch.
+// NewFile describes an empty regular file in a [CreateMany] batch.
 type NewFile struct {
 	Name  string
-	Ino   posix.Ino // preallocated by Delegate; 0 allocates a new number
 	Mode  posix.Mode
 	Umask posix.Mode
-	Write bool // registers the session as a writer until it reports Close
-	// Report describes the session's writes if it has already closed the file. It requires Write.
-	Report WriteReport
-	// Time is when an async create was acknowledged to the application; 0 means now.
-	Time posix.Time
-	// Epoch is that of the cluster map before the first write to an asynchronously created file.
-	Epoch placement.Epoch
 }
 
 // CreateMany exclusively creates files in one directory. It stops at the first failure and returns
@@ -296,13 +278,11 @@ func Paths(cmd Command) []At {
 		return []At{{Dir: m.Dir}}
 	case *CreateMany:
 		return []At{{Dir: m.Dir}}
+	case *Batch:
+		return m.listCreateDirs()
 	}
 	return nil
 }
-
-// ReleaseInoRange discards an inode range preallocated to an ended session, after any chunks
-// written to its uncreated inodes have been deleted. First is the range's first number.
-type ReleaseInoRange struct{ First posix.Ino }
 
 // SessionOpen starts a session and returns its ID in Result.Session.
 type SessionOpen struct{ Client string }
@@ -374,6 +354,10 @@ type Lock struct {
 	PID        uint32 // reported by F_GETLK
 }
 
+// MountOwner is the owner of the read lock on the root directory with which a mount registers. From
+// it, a new leader learns which sessions may have leases.
+const MountOwner = 1<<64 - 1
+
 // ReclaimLocks moves the locks that an owner held on a file from an expired session to the command's
 // session. It fails with ENOLCK if there are none, as after a conflicting lock has been granted.
 type ReclaimLocks struct {
@@ -423,6 +407,9 @@ const (
 	KindAcceptLoss       Kind = 34
 	KindRecordLoss       Kind = 38
 	KindMarkDurable      Kind = 40
+	KindBatch            Kind = 41
+	KindReserveInos      Kind = 42
+	KindReturnDelegation Kind = 43
 )
 
 type kindInfo struct {
@@ -465,6 +452,9 @@ var kinds = [...]kindInfo{
 	KindUpdateAtimes:     {"updateatimes", func() Command { return new(UpdateAtimes) }, true},
 	KindDelegate:         {"delegate", func() Command { return new(Delegate) }, true},
 	KindRevokeDelegation: {"revokedelegation", func() Command { return new(RevokeDelegation) }, false},
+	KindBatch:            {"batch", func() Command { return new(Batch) }, true},
+	KindReserveInos:      {"reserveinos", func() Command { return new(ReserveInos) }, true},
+	KindReturnDelegation: {"returndelegation", func() Command { return new(ReturnDelegation) }, false},
 	KindCreateMany:       {"createmany", func() Command { return new(CreateMany) }, true},
 	KindReleaseInoRange:  {"releaseinorange", func() Command { return new(ReleaseInoRange) }, false},
 }

@@ -21,7 +21,9 @@ func fillFields(v reflect.Value, n *int) {
 	switch v.Kind() {
 	case reflect.Struct:
 		for i := range v.NumField() {
-			fillFields(v.Field(i), n)
+			if v.Field(i).CanSet() {
+				fillFields(v.Field(i), n)
+			}
 		}
 	case reflect.Slice:
 		v.Set(reflect.MakeSlice(v.Type(), 1, 1))
@@ -30,6 +32,9 @@ func fillFields(v reflect.Value, n *int) {
 		fillFields(v.Index(0), n)
 	case reflect.String:
 		v.SetString(fmt.Sprintf("s%d", *n))
+	case reflect.Interface: // the command of an Op
+		v.Set(reflect.ValueOf(new(Unlink)))
+		fillFields(v.Elem().Elem(), n)
 	case reflect.Bool:
 		v.SetBool(true)
 	case reflect.Uint8, reflect.Uint16, reflect.Uint32, reflect.Uint64, reflect.Uintptr:

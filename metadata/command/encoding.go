@@ -3,31 +3,28 @@ package command
 import "github.com/benchfs/benchfs/internal/codec"
 
 // Kind implements [Command].
-func (*Create) Kind() Kind           { return KindCreate }
-func (*Mkdir) Kind() Kind            { return KindMkdir }
-func (*Symlink) Kind() Kind          { return KindSymlink }
-func (*Link) Kind() Kind             { return KindLink }
-func (*Unlink) Kind() Kind           { return KindUnlink }
-func (*Rename) Kind() Kind           { return KindRename }
-func (*SetAttr) Kind() Kind          { return KindSetAttr }
-func (*SetXattr) Kind() Kind         { return KindSetXattr }
-func (*RemoveXattr) Kind() Kind      { return KindRemoveXattr }
-func (*OpenWrite) Kind() Kind        { return KindOpenWrite }
-func (*SessionOpen) Kind() Kind      { return KindSessionOpen }
-func (*SessionEnd) Kind() Kind       { return KindSessionEnd }
-func (*PurgeInodes) Kind() Kind      { return KindPurgeInodes }
-func (*SetTargets) Kind() Kind       { return KindSetTargets }
-func (*Synced) Kind() Kind           { return KindSynced }
-func (*RemoveNode) Kind() Kind       { return KindRemoveNode }
-func (*Lock) Kind() Kind             { return KindLock }
-func (*ReclaimLocks) Kind() Kind     { return KindReclaimLocks }
-func (*Join) Kind() Kind             { return KindJoin }
-func (*DropTargets) Kind() Kind      { return KindDropTargets }
-func (*UpdateAtimes) Kind() Kind     { return KindUpdateAtimes }
-func (*Delegate) Kind() Kind         { return KindDelegate }
-func (*RevokeDelegation) Kind() Kind { return KindRevokeDelegation }
-func (*CreateMany) Kind() Kind       { return KindCreateMany }
-func (*ReleaseInoRange) Kind() Kind  { return KindReleaseInoRange }
+func (*Create) Kind() Kind       { return KindCreate }
+func (*Mkdir) Kind() Kind        { return KindMkdir }
+func (*Symlink) Kind() Kind      { return KindSymlink }
+func (*Link) Kind() Kind         { return KindLink }
+func (*Unlink) Kind() Kind       { return KindUnlink }
+func (*Rename) Kind() Kind       { return KindRename }
+func (*SetAttr) Kind() Kind      { return KindSetAttr }
+func (*SetXattr) Kind() Kind     { return KindSetXattr }
+func (*RemoveXattr) Kind() Kind  { return KindRemoveXattr }
+func (*OpenWrite) Kind() Kind    { return KindOpenWrite }
+func (*SessionOpen) Kind() Kind  { return KindSessionOpen }
+func (*SessionEnd) Kind() Kind   { return KindSessionEnd }
+func (*PurgeInodes) Kind() Kind  { return KindPurgeInodes }
+func (*SetTargets) Kind() Kind   { return KindSetTargets }
+func (*Synced) Kind() Kind       { return KindSynced }
+func (*RemoveNode) Kind() Kind   { return KindRemoveNode }
+func (*Lock) Kind() Kind         { return KindLock }
+func (*ReclaimLocks) Kind() Kind { return KindReclaimLocks }
+func (*Join) Kind() Kind         { return KindJoin }
+func (*DropTargets) Kind() Kind  { return KindDropTargets }
+func (*UpdateAtimes) Kind() Kind { return KindUpdateAtimes }
+func (*CreateMany) Kind() Kind   { return KindCreateMany }
 
 // Code implements [codec.Message].
 func (m *Create) Code(c *codec.Coder) {
@@ -198,15 +195,6 @@ func (m *ReclaimLocks) Code(c *codec.Coder) {
 }
 
 // Code implements [codec.Message].
-func (m *Delegate) Code(c *codec.Coder) { codec.Uint(c, &m.Dir) }
-
-// Code implements [codec.Message].
-func (m *RevokeDelegation) Code(c *codec.Coder) {
-	codec.Uint(c, &m.Dir)
-	codec.Uint(c, &m.Session)
-}
-
-// Code implements [codec.Message].
 func (m *CreateMany) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Dir)
 	m.Layout.Code(c)
@@ -216,14 +204,6 @@ func (m *CreateMany) Code(c *codec.Coder) {
 // Code implements [codec.Message].
 func (f *NewFile) Code(c *codec.Coder) {
 	c.String(&f.Name)
-	codec.Uint(c, &f.Ino)
 	codec.Uint(c, &f.Mode)
 	codec.Uint(c, &f.Umask)
-	c.Bool(&f.Write)
-	f.Report.Code(c)
-	codec.Int(c, &f.Time)
-	codec.Uint(c, &f.Epoch)
 }
-
-// Code implements [codec.Message].
-func (m *ReleaseInoRange) Code(c *codec.Coder) { codec.Uint(c, &m.First) }

@@ -1,9 +1,13 @@
 package server
 
 import (
+	"cmp"
 	"context"
+	"slices"
 	"syscall"
 	"time"
+
+	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata"
@@ -13,38 +17,64 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// recallDelegations revokes other sessions' directory delegations that cover the given files, and
+const (
+	// maxReturnTime is how long a mount that keeps polling may take to commit its queued operations.
+	maxReturnTime = 15 * time.Second
+	// quietTime must have passed since another session modified a directory before it is delegated.
+	quietTime = 500 * time.Millisecond
+	// maxDelegateWait bounds the wait for other sessions' leases. The requester can do without.
+	maxDelegateWait = 20 * time.Millisecond
+)
+
+// recallDelegations ends other sessions' directory delegations that cover the given files, and
 // returns when none is left.
 func (l *leader) recallDelegations(ctx context.Context, session uint64, files ...command.At) error {
 	for {
-		var c state.Delegation
-		conflict, err := metadata.ReadLocal(ctx, l.cfg.Meta, func(s *state.State) (conflict bool) {
-			c, conflict = s.ConflictingDelegation(session, files...)
-			return conflict
+		found, err := metadata.ReadLocal(ctx, l.cfg.Meta, func(s *state.State) []state.Delegation {
+			return s.ConflictingDelegations(session, files...)
 		})
-		if err != nil || !conflict {
+		if err != nil || len(found) == 0 {
 			return err
 		}
 		if err := rpc.MayWait(ctx); err != nil {
 			return err
 		}
-		// An unresponsive mount stops using its delegation before the recall expires.
-		r := l.leases.recallDelegation(c, time.Now())
-		if err := waitUntil(ctx, r.done, r.until); err != nil {
-			return err
+		recalls := make([]*recall, len(found))
+		for i, d := range found {
+			recalls[i] = l.leases.recallDelegation(d, time.Now())
 		}
-		if err := l.term.Submit(ctx, &command.RevokeDelegation{Dir: c.Dir, Session: c.Session}); err != nil {
-			return err
+		for i, d := range found {
+			if err := l.awaitReturn(ctx, d, recalls[i]); err != nil {
+				return err
+			}
 		}
 	}
 }
 
-// delegate grants a session an exclusive directory delegation, and waits for other sessions' leases
-// on the directory to end. It returns EBUSY instead of recalling an existing delegation.
+// awaitReturn waits until the holder of d has returned it. It revokes d if the holder stops polling,
+// and thus using it.
+func (l *leader) awaitReturn(ctx context.Context, d state.Delegation, r *recall) error {
+	for !r.isAcknowledged() {
+		end := l.leases.findDeadline(d.Session, r)
+		if !time.Now().Before(end) {
+			l.cfg.Log.Info("mount did not return a directory delegation; revoking it", zap.Uint64("ino", uint64(d.Dir)), zap.Uint64("session", d.Session))
+			return l.term.Submit(ctx, &command.RevokeDelegation{Dir: d.Dir, ID: d.ID})
+		}
+		if err := waitUntil(ctx, r.done, end); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// delegate grants a session a directory delegation. It returns EBUSY if others use the directory.
 func (l *leader) delegate(ctx context.Context, e *command.Entry, dir posix.Ino) (*command.Result, error) {
 	// Async creates are acknowledged before the leader could check them against a file quota.
-	if l.cfg.LeaseDuration() == 0 || l.quotas.limitsFiles() {
+	if l.leases.ttl == 0 || l.quotas.limitsFiles() {
 		return nil, syscall.EOPNOTSUPP
+	}
+	if err := l.clearLeases(ctx, e.Session, dir); err != nil {
+		return nil, err
 	}
 	res, err := l.cfg.Meta.Apply(ctx, e)
 	switch {
@@ -55,42 +85,89 @@ func (l *leader) delegate(ctx context.Context, e *command.Entry, dir posix.Ino) 
 	case res.Errno != 0:
 		return nil, res.Errno
 	}
-	if err := waitUntil(ctx, nil, l.leases.lastExpiry(dir, e.Session)); err != nil {
+	// No lease is granted from now on. If an earlier one remains, the session does not use the
+	// delegation, and returns it when it is recalled.
+	if err := l.clearLeases(ctx, e.Session, dir); err != nil {
 		return nil, err
 	}
-	return &res, l.awaitRecalls(ctx, e)
+	return &res, l.term.Read(ctx, func(s *state.State) syscall.Errno {
+		if s.FindCacheRight(e.Session, &res.Attr) != state.CacheDelegated { // the result of a retry can be old
+			return syscall.EBUSY
+		}
+		return 0
+	})
+}
+
+// clearLeases returns nil once only session caches dir and its files, and that cache is current.
+func (l *leader) clearLeases(ctx context.Context, session uint64, dir posix.Ino) error {
+	now := time.Now()
+	recalls, ok := l.leases.recallDirectory(session, dir, now)
+	for _, r := range recalls {
+		if err := waitUntil(ctx, r.done, now.Add(maxDelegateWait)); err != nil {
+			return err
+		}
+		ok = ok && r.isAcknowledged()
+	}
+	if !ok {
+		return syscall.EBUSY
+	}
+	return nil
+}
+
+// recallDirectory returns the recalls that must complete before dir is delegated to session, or false
+// if it is contended.
+func (l *leaseTable) recallDirectory(session uint64, dir posix.Ino, now time.Time) (recalls []*recall, ok bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	p, own := cmp.Or(l.inodes[dir], &inodeLeases{}), l.mounts[session]
+	lastOther := p.changed
+	if p.lastWriter == session {
+		lastOther = p.since
+	}
+	if own == nil || now.Before(l.graceEnd) || now.Sub(lastOther) < quietTime {
+		return nil, false
+	}
+	for _, r := range own.recalls {
+		if r.ID > own.received && r.IsInvalidation() {
+			recalls = append(recalls, r)
+		}
+	}
+	for _, h := range slices.Concat(p.holders, p.guests, p.formers) {
+		if m := l.mounts[h.session]; m != nil && m != own && now.Before(h.until) && now.Before(l.expiry(m)) {
+			recalls = append(recalls, l.queueOnce(m, wire.Recall{Ino: dir, All: true}, now, h.granted))
+		}
+	}
+	return recalls, true
 }
 
 // recallDelegation queues a recall of a delegation, or returns the one in progress.
-func (l *leaseTable) recallDelegation(c state.Delegation, now time.Time) *recall {
+func (l *leaseTable) recallDelegation(d state.Delegation, now time.Time) *recall {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	m := l.mounts[c.Session]
-	if m == nil { // the mount has not polled in this term
-		m = &mount{notify: make(chan struct{}), lastSeen: now}
-		l.mounts[c.Session] = m
-	}
+	return l.queueOnce(l.findMount(d.Session, now), wire.Recall{Ino: d.Dir, Delegation: true}, now, time.Time{})
+}
+
+// queueOnce returns an equal recall that was issued after the given time and is still outstanding, or
+// else queues a new one. The caller holds mu.
+func (l *leaseTable) queueOnce(m *mount, want wire.Recall, now, after time.Time) *recall {
 	for _, r := range m.recalls {
-		if r.Delegation && r.Ino == c.Dir && now.Before(r.until) {
+		if want.ID = r.ID; r.Recall == want && r.issued.After(after) && now.Before(r.until) {
 			return r
 		}
 	}
-	l.lastRecall++
-	r := &recall{wire.Recall{ID: l.lastRecall, Ino: c.Dir, Delegation: true}, now, now.Add(wire.DelegationTTL + leaseSlack), make(chan struct{})}
-	m.send(r)
-	return r
+	return l.queue(m, want, now, now.Add(l.ttl+maxReturnTime))
 }
 
-// lastExpiry returns when the last lease on ino held by another session expires.
-func (l *leaseTable) lastExpiry(ino posix.Ino, session uint64) (end time.Time) {
+// findDeadline returns when r may be given up, unless session polls again.
+func (l *leaseTable) findDeadline(session uint64, r *recall) time.Time {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if p := l.find(ino, false); p != nil {
-		for _, h := range p.holders {
-			if h.session != session && h.until.After(end) {
-				end = h.until
-			}
-		}
+	m := l.mounts[session]
+	if m == nil {
+		return r.issued
 	}
-	return end
+	if end := l.expiry(m); end.Before(r.until) {
+		return end
+	}
+	return r.until
 }

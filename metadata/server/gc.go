@@ -39,7 +39,10 @@ func (c *garbageCollector) collectDeleted(ctx context.Context) error {
 		clear(c.emptied)
 	}
 	garbage, err := metadata.ReadLocal(ctx, c.cfg.Meta, func(s *state.State) []placement.Span {
-		return s.CollectableOrphans(gcBatch, func(ino posix.Ino) bool { return c.emptied[ino] || c.sessions.isOpen(ino, now) })
+		horizon := c.sessions.findHorizon(s, 0)
+		return s.CollectableOrphans(gcBatch, func(a *posix.Attr) bool {
+			return c.emptied[a.Ino] || a.Version > horizon || c.sessions.isOpen(a.Ino, now)
+		})
 	})
 	if err == nil {
 		err = c.term.Check() // the session table does not know of opens in later terms

@@ -38,7 +38,7 @@ func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 	l := &leader{
 		term:     term,
 		sessions: newSessionTable(term.Number(), now, s.cfg.SessionTimeout, st.Sessions()),
-		leases:   newLeaseTable(term.Number(), now, s.cfg.LeaseDuration(), hasMounts(st)),
+		leases:   newLeaseTable(term.Number(), st.Version(), now, s.cfg.LeaseDuration(), len(listMounts(st)) > 0),
 		mounts:   &mountGauge{zones: map[uint64]*zones.Zone{}},
 		cfg:      &s.cfg,
 		quotas:   s.quotas,

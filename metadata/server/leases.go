@@ -1,6 +1,7 @@
 package server
 
 import (
+	"maps"
 	"slices"
 	"sync"
 	"syscall"
@@ -15,11 +16,12 @@ import (
 
 const (
 	minLease        = 100 * time.Millisecond // inodes that change more often are not worth the recalls
-	leaseSlack      = time.Second            // margin for delayed responses and clock drift
-	maxLeasedInodes = 1 << 19                // per generation of the table
+	maxLease        = time.Minute
+	leaseSlack      = time.Second // margin for delayed responses and clock drift
+	maxLeasedInodes = 1 << 19
 
-	recallWait   = time.Second      // maximum long poll; each poll renews the mount's delegations
-	mountTimeout = 12 * time.Second // a mount that has not polled for this long gets no leases
+	maxRecallWait = time.Second      // of a long poll
+	mountTimeout  = 12 * time.Second // a mount that has not polled for this long gets no leases
 )
 
 // failFullLease grants full leases on recently modified inodes, so that tests need not wait.
@@ -29,26 +31,31 @@ var failFullLease = failpoint.New("node.lease.young")
 // of an inode is invalidated before another client's change to it is acknowledged. A directory's
 // lease covers its attributes and all its entries. metadata/DESIGN.md has the coherence argument.
 type leaseTable struct {
-	duration time.Duration // maximum lease; 0 disables leases
+	ttl      time.Duration // how long a poll keeps a mount's leases and delegations valid; 0 disables them
 	graceEnd time.Time     // when all leases from earlier terms have expired
 
 	mu         sync.Mutex // guards the fields below
 	lastRecall uint64
-	// Two generations of inodes that mounts have leased or modified. Access promotes an inode
-	// to current; one that stays in previous for a whole rotation has no valid lease.
-	current, previous map[posix.Ino]*inodeLeases
-	rotated           time.Time
-	mounts            map[uint64]*mount // by session
-	waits             map[changeID][]*recall
+	version    uint64                     // of the last command whose recalls are queued
+	inodes     map[posix.Ino]*inodeLeases // those that mounts have leased or recently modified
+	swept      time.Time
+	mounts     map[uint64]*mount // by session
+	waits      map[changeID][]*recall
 }
 
 // inodeLeases is the lease state of one inode.
 type inodeLeases struct {
 	dir        bool
-	holders    []holder
+	holders    holders
 	lastWriter uint64    // session that made the most recent change
-	since      time.Time // when lastWriter became the only writer
+	changed    time.Time // when it did
+	since      time.Time // last change by any other session
+
+	guests  holders // of a directory: they lease files in it
+	formers holders // of a directory: their kernels cache it and its files from a former delegation
 }
+
+type holders []holder
 
 type holder struct {
 	session uint64
@@ -56,12 +63,25 @@ type holder struct {
 	until   time.Time
 }
 
+func (all *holders) add(h holder) {
+	all.drop(func(o holder) bool {
+		if o.session == h.session && o.until.After(h.until) {
+			h.until = o.until
+		}
+		return o.session == h.session || o.until.Before(h.granted)
+	})
+	*all = append(*all, h)
+}
+
+func (all *holders) drop(match func(holder) bool) { *all = slices.DeleteFunc(*all, match) }
+
 // mount is the recall queue of one session.
 type mount struct {
 	recalls   []*recall     // unacknowledged, oldest first
 	notify    chan struct{} // closed when a recall is queued
 	lastSeen  time.Time     // last poll
 	delivered uint64        // highest recall ID sent to the client
+	received  uint64        // highest recall ID that the client's own cache reflects
 }
 
 // changeID is the request ID of a mutation.
@@ -74,18 +94,27 @@ type recall struct {
 	done   chan struct{}
 }
 
-// newLeaseTable returns the table for a term. inherited indicates that mounts may hold leases from
-// earlier terms, which requires a grace period.
-func newLeaseTable(term uint64, now time.Time, duration time.Duration, inherited bool) *leaseTable {
+func (r *recall) isAcknowledged() bool {
+	select {
+	case <-r.done:
+		return true
+	default:
+		return false
+	}
+}
+
+// newLeaseTable returns the table for a term that starts at the given version. inherited indicates
+// that mounts may hold leases from earlier terms, which requires a grace period.
+func newLeaseTable(term, version uint64, now time.Time, ttl time.Duration, inherited bool) *leaseTable {
 	l := &leaseTable{
-		duration: duration, graceEnd: now, rotated: now,
+		ttl: ttl, graceEnd: now, swept: now, version: version,
 		lastRecall: term << 32, // recall IDs increase across terms
-		current:    map[posix.Ino]*inodeLeases{},
+		inodes:     map[posix.Ino]*inodeLeases{},
 		mounts:     map[uint64]*mount{},
 		waits:      map[changeID][]*recall{},
 	}
 	if inherited {
-		l.graceEnd = now.Add(duration + leaseSlack)
+		l.graceEnd = now.Add(ttl + leaseSlack)
 	}
 	return l
 }
@@ -93,53 +122,66 @@ func newLeaseTable(term uint64, now time.Time, duration time.Duration, inherited
 // find returns an inode's entry, or nil. With add, it creates one unless the table is full. The
 // caller holds mu.
 func (l *leaseTable) find(ino posix.Ino, add bool) *inodeLeases {
-	p := l.current[ino]
-	if p != nil {
-		return p
-	}
-	if p = l.previous[ino]; p == nil && add && len(l.current) < maxLeasedInodes {
+	p := l.inodes[ino]
+	if p == nil && add && len(l.inodes) < maxLeasedInodes {
 		p = &inodeLeases{}
-	}
-	if p != nil {
-		l.current[ino] = p
+		l.inodes[ino] = p
 	}
 	return p
 }
 
-// rotate drops expired state, once per lease period. The caller holds mu.
-func (l *leaseTable) rotate(now time.Time) {
-	if now.Sub(l.rotated) <= l.duration+leaseSlack {
+// findMount returns a session's queue. A new one counts as just polled, because the session may have
+// polled the previous leader. The caller holds mu.
+func (l *leaseTable) findMount(session uint64, now time.Time) *mount {
+	m := l.mounts[session]
+	if m == nil {
+		m = &mount{notify: make(chan struct{}), lastSeen: now}
+		l.mounts[session] = m
+	}
+	return m
+}
+
+// expiry returns when m stops using its leases and delegations unless it polls again.
+func (l *leaseTable) expiry(m *mount) time.Time { return m.lastSeen.Add(l.ttl + leaseSlack) }
+
+// sweep drops expired state, once per lease period. The caller holds mu.
+func (l *leaseTable) sweep(now time.Time) {
+	if now.Sub(l.swept) <= l.ttl+leaseSlack {
 		return
 	}
-	l.current, l.previous, l.rotated = map[posix.Ino]*inodeLeases{}, l.current, now
+	expired := func(h holder) bool { return now.After(h.until) }
+	maps.DeleteFunc(l.inodes, func(_ posix.Ino, p *inodeLeases) bool {
+		p.holders.drop(expired)
+		p.guests.drop(expired)
+		p.formers.drop(expired)
+		return len(p.holders)+len(p.guests)+len(p.formers) == 0 && p.changed.Before(l.swept)
+	})
+	l.swept = now
 	for session, m := range l.mounts {
 		m.recalls = slices.DeleteFunc(m.recalls, func(r *recall) bool { return now.After(r.until) })
-		if now.Sub(m.lastSeen) > mountTimeout+l.duration+leaseSlack {
+		if now.After(l.expiry(m).Add(mountTimeout)) {
 			delete(l.mounts, session)
 		}
 	}
-	for id, recalls := range l.waits {
-		if now.After(recalls[0].until) {
-			delete(l.waits, id)
-		}
-	}
+	maps.DeleteFunc(l.waits, func(_ changeID, recalls []*recall) bool {
+		return !slices.ContainsFunc(recalls, func(r *recall) bool { return now.Before(r.until) })
+	})
 }
 
 // grant leases an inode to a session and returns the duration in milliseconds, or 0. The duration
 // is at most the time since another session last modified the inode, so contended inodes cause few
 // and short recalls.
 //
-// The caller must reread the inode afterwards and discard the lease if it differs from a: only
-// changes applied after the grant trigger a recall.
-func (l *leaseTable) grant(session uint64, a *posix.Attr, now time.Time) uint32 {
+// The caller must reread the inode and the right afterwards, and discard the lease if they differ:
+// only changes applied after the grant trigger a recall.
+func (l *leaseTable) grant(session uint64, a *posix.Attr, right state.CacheRight, now time.Time) uint32 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	m := l.mounts[session]
 	setID := a.Mode.IsRegular() && a.Mode&(syscall.S_ISUID|syscall.S_ISGID) != 0 // the mount's own writes clear these bits
-	if m == nil || now.Sub(m.lastSeen) > mountTimeout || a.Writing || setID {
+	if m == nil || now.Sub(m.lastSeen) > mountTimeout || right == state.CacheNone || setID || l.ttl == 0 {
 		return 0
 	}
-	l.rotate(now)
 	p := l.find(a.Ino, true)
 	if p == nil {
 		return 0
@@ -148,59 +190,106 @@ func (l *leaseTable) grant(session uint64, a *posix.Attr, now time.Time) uint32 
 	if p.lastWriter == session {
 		idle = now.Sub(p.since)
 	}
-	if failFullLease.Pass() != nil {
-		idle = l.duration
+	if right == state.CacheDelegated || failFullLease.Pass() != nil {
+		idle = maxLease
 	}
-	if idle = min(idle, l.duration); idle < minLease {
+	if len(l.inodes) > maxLeasedInodes/2 { // keep a scan of many files from filling the table for long
+		idle = min(idle, l.ttl)
+	}
+	if idle = min(idle, maxLease); idle < minLease {
 		return 0
 	}
+	h := holder{session, now, now.Add(idle + leaseSlack)}
+	if a.Parent != 0 {
+		dir := l.find(a.Parent, true)
+		if dir == nil {
+			return 0
+		}
+		dir.guests.add(h)
+	}
 	p.dir = a.Mode.IsDir()
-	p.addHolder(holder{session, now, now.Add(idle + leaseSlack)})
+	p.holders.add(h)
 	return uint32(idle.Milliseconds())
 }
 
-func (p *inodeLeases) addHolder(h holder) {
-	p.holders = slices.DeleteFunc(p.holders, func(o holder) bool {
-		if o.session == h.session && o.until.After(h.until) {
-			h.until = o.until
-		}
-		return o.session == h.session || o.until.Before(h.granted)
-	})
-	p.holders = append(p.holders, h)
-}
-
-// recallChanged queues recalls to all other holders of the inodes that a command has modified. It
-// is called in log order.
+// recallChanged queues recalls to all other sessions that may cache the inodes that a command has
+// modified. It is called in log order.
 func (l *leaseTable) recallChanged(h *command.Header, touched []state.Modification) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if h.Session == 0 || len(l.mounts) == 0 {
-		return // internal commands affect only files that are open for writing or deleted
-	}
-	now := time.Now()
+	now, isMount := time.Now(), l.mounts[h.Session] != nil
 	for _, t := range touched {
-		p := l.find(t.Ino, l.mounts[h.Session] != nil)
-		if p == nil {
+		if l.version = t.Version; t.Returned {
+			l.addFormer(t.Ino, t.Holder, now)
 			continue
 		}
-		for _, to := range p.holders {
-			if m := l.mounts[to.session]; m != nil && to.session != h.Session && now.Before(to.until) {
-				l.lastRecall++
-				r := &recall{wire.Recall{ID: l.lastRecall, Ino: t.Ino, Name: t.Name}, now, to.until, make(chan struct{})}
-				l.waits[changeID{h.Session, h.Seq}] = append(l.waits[changeID{h.Session, h.Seq}], r)
-				m.send(r)
+		to := l.recordChange(h.Session, &t, isMount, now)
+		for _, o := range to {
+			m := l.mounts[o.session]
+			if m == nil || o.session == h.Session || now.After(o.until) {
+				continue
 			}
-		}
-		if p.lastWriter != h.Session {
-			p.lastWriter, p.since = h.Session, now
+			until := l.expiry(m)
+			if o.until.Before(until) {
+				until = o.until
+			}
+			r := l.queue(m, wire.Recall{Ino: t.Ino, Name: t.Name}, now, until)
+			if id := (changeID{h.Session, h.Seq}); h.Session != 0 { // the leader's own commands do not wait
+				l.waits[id] = append(l.waits[id], r)
+			}
 		}
 	}
 }
 
-func (m *mount) send(r *recall) {
+// recordChange notes that session has made a modification, and returns those who may have cached the
+// inode. The caller holds mu.
+func (l *leaseTable) recordChange(session uint64, t *state.Modification, isMount bool, now time.Time) (to holders) {
+	if t.Holder != 0 {
+		to.add(holder{t.Holder, now, now.Add(maxLease)})
+	}
+	if dir := l.inodes[t.Parent]; dir != nil {
+		to = append(to, dir.formers...)
+	}
+	p := l.find(t.Ino, isMount)
+	if p == nil {
+		return to
+	}
+	if session != 0 {
+		if p.lastWriter == 0 {
+			p.since = now.Add(-l.ttl)
+		} else if p.lastWriter != session {
+			p.since = p.changed
+		}
+		p.lastWriter, p.changed = session, now
+	}
+	if len(to)+len(p.formers) == 0 {
+		return p.holders
+	}
+	for _, h := range slices.Concat(p.formers, p.holders) {
+		to.add(h)
+	}
+	return to
+}
+
+// addFormer turns an ended delegation into a lease that lasts until the holder's kernel has dropped
+// what it cached. It ignores the table's limit. The caller holds mu.
+func (l *leaseTable) addFormer(dir posix.Ino, session uint64, now time.Time) {
+	if l.inodes[dir] == nil {
+		l.inodes[dir] = &inodeLeases{}
+	}
+	l.inodes[dir].dir = true
+	l.inodes[dir].formers.add(holder{session, now, now.Add(l.ttl + leaseSlack)})
+}
+
+// queue sends a recall to m. The caller holds mu.
+func (l *leaseTable) queue(m *mount, what wire.Recall, now, until time.Time) *recall {
+	l.lastRecall++
+	what.ID = l.lastRecall
+	r := &recall{what, now, until, make(chan struct{})}
 	m.recalls = append(m.recalls, r)
 	close(m.notify)
 	m.notify = make(chan struct{})
+	return r
 }
 
 // outstanding returns the recalls that a mutation must wait for.
@@ -219,22 +308,20 @@ func (l *leaseTable) finishChange(id changeID) {
 
 // pollRecalls marks a mount as alive. It returns the mount's recalls with IDs greater than after,
 // and a channel that is closed when another is queued.
-func (l *leaseTable) pollRecalls(session, after uint64) (list []wire.Recall, notify <-chan struct{}) {
+func (l *leaseTable) pollRecalls(session, after uint64) (_ *wire.RecallsReply, notify <-chan struct{}) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	m := l.mounts[session]
-	if m == nil {
-		m = &mount{notify: make(chan struct{})}
-		l.mounts[session] = m
-	}
-	m.lastSeen, m.delivered = time.Now(), l.lastRecall
-	l.rotate(m.lastSeen)
+	now := time.Now()
+	m := l.findMount(session, now)
+	m.lastSeen, m.delivered, m.received = now, l.lastRecall, max(m.received, after)
+	l.sweep(now)
+	reply := &wire.RecallsReply{TTLMs: uint32(l.ttl.Milliseconds()), Version: l.version}
 	for _, r := range m.recalls {
 		if r.ID > after {
-			list = append(list, r.Recall)
+			reply.Recalls = append(reply.Recalls, r.Recall)
 		}
 	}
-	return list, m.notify
+	return reply, m.notify
 }
 
 // ackRecall completes a recall. For a file this also ends the lease, unless it was granted again in
@@ -252,8 +339,13 @@ func (l *leaseTable) ackRecall(session, id uint64) {
 	}
 	r := m.recalls[i]
 	m.recalls = slices.Delete(m.recalls, i, i+1)
-	if p := l.find(r.Ino, false); p != nil && !p.dir && r.Grant == 0 {
-		p.holders = slices.DeleteFunc(p.holders, func(h holder) bool { return h.session == session && h.granted.Before(r.issued) })
+	ended := func(h holder) bool { return h.session == session && h.granted.Before(r.issued) }
+	if p := l.inodes[r.Ino]; p != nil && r.All {
+		p.holders.drop(ended)
+		p.guests.drop(ended)
+		p.formers.drop(ended)
+	} else if p != nil && !p.dir && r.IsInvalidation() {
+		p.holders.drop(ended)
 	}
 	close(r.done)
 }

@@ -54,11 +54,7 @@ func (l *leader) recallLostWriters(ctx context.Context, ino posix.Ino) (f state.
 		if err := waitUntil(ctx, r.done, r.until); err != nil {
 			return f, false, err
 		}
-		select {
-		case <-r.done:
-		default:
-			responded = false
-		}
+		responded = responded && r.isAcknowledged()
 	}
 	f, err = l.readStatus(ctx, ino)
 	return f, responded, err

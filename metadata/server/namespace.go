@@ -81,7 +81,7 @@ func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.Looku
 	if err != nil {
 		return nil, err
 	}
-	if err = l.refreshAttr(ctx, r.Session, &reply.Attr, r.AttrOptions); r.Exact {
+	if err = l.refreshAttr(ctx, r.Session, &reply.Attr, r.AttrOptions); r.Exact || r.Lease {
 		reply.Epoch = l.cfg.Meta.Map().Epoch
 	}
 	return reply, err
@@ -99,18 +99,16 @@ func (l *leader) readDir(ctx context.Context, r *wire.ReadDirRequest) (*wire.Rea
 	if err := l.recallDelegations(ctx, r.Session, command.At{Dir: r.Dir}); err != nil {
 		return nil, err
 	}
-	var page state.DirPage
-	err := l.term.Read(ctx, func(s *state.State) (errno syscall.Errno) {
-		page, errno = s.ReadDir(r.Dir, &r.Cred, r.After, r.Limit, r.Attrs)
-		return errno
-	})
+	page, err := l.readPage(ctx, r)
 	if err != nil {
 		return nil, err
 	}
 	reply := &wire.ReadDirReply{Entries: page.Entries, Attrs: page.Attrs, Parent: page.Parent, End: page.End}
-	if err := l.leasePage(ctx, r, reply); err != nil {
-		return nil, err
+	if r.Session != 0 {
+		reply.Layouts = page.Layouts
+		return reply, l.leasePage(ctx, r, reply)
 	}
+	reply.AttrMs = make([]uint32, len(reply.Attrs))
 	var g errgroup.Group
 	g.SetLimit(maxParallelFiles)
 	for i := range reply.Attrs {
@@ -119,6 +117,28 @@ func (l *leader) readDir(ctx context.Context, r *wire.ReadDirRequest) (*wire.Rea
 		}
 	}
 	return reply, g.Wait()
+}
+
+// readPage lists a directory. For a caller without a session, it first recalls the delegations of the
+// subdirectories whose attributes it returns.
+func (l *leader) readPage(ctx context.Context, r *wire.ReadDirRequest) (page state.DirPage, err error) {
+	var delegated []command.At
+	read := func(s *state.State) (errno syscall.Errno) {
+		page, errno = s.ReadDir(r.Dir, &r.Cred, r.After, r.Limit, r.Attrs)
+		for i := range page.Attrs {
+			if a := &page.Attrs[i]; r.Session == 0 && a.Mode.IsDir() && s.FindCacheRight(0, a) == state.CacheNone {
+				delegated = append(delegated, command.At{Dir: a.Ino})
+			}
+		}
+		return errno
+	}
+	if err = l.term.Read(ctx, read); err != nil || delegated == nil {
+		return page, err
+	}
+	if err = l.recallDelegations(ctx, 0, delegated...); err == nil {
+		err = l.term.Read(ctx, read)
+	}
+	return page, err
 }
 
 func (l *leader) readXattr(ctx context.Context, r *wire.XattrRequest) (*wire.XattrReply, error) {

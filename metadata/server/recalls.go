@@ -2,7 +2,6 @@ package server
 
 import (
 	"context"
-	"math"
 	"slices"
 	"syscall"
 	"time"
@@ -15,10 +14,23 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// hasMounts reports whether any mount may hold leases. Each mount marks its presence with a read
-// lock on the root directory, which is replicated and ends with its session.
-func hasMounts(s *state.State) bool {
-	return len(s.ConflictingLocks(state.SessionLock{Lock: command.Lock{Ino: posix.RootIno, Type: command.WriteLock, End: math.MaxInt64}})) > 0
+// listMounts returns the sessions that may hold leases; see [command.MountOwner].
+func listMounts(s *state.State) (sessions []uint64) {
+	s.ScanLocks(posix.RootIno, func(l state.SessionLock) {
+		if l.Owner == command.MountOwner {
+			sessions = append(sessions, l.Session)
+		}
+	})
+	return sessions
+}
+
+// lease grants a lease on a if the session may cache it, and returns its duration in milliseconds.
+func (l *leader) lease(s *state.State, session uint64, a *posix.Attr) uint32 {
+	ms := l.leases.grant(session, a, s.FindCacheRight(session, a), time.Now())
+	if ms > 0 && s.FindCacheRight(session, a) == state.CacheNone {
+		return 0
+	}
+	return ms
 }
 
 // leaseLookup builds the response to a lookup and grants the requested leases. It returns
@@ -30,16 +42,14 @@ func (l *leader) leaseLookup(ctx context.Context, r *wire.LookupRequest, found s
 	}
 	var granted wire.Lease
 	same, err := metadata.ReadLocal(ctx, l.cfg.Meta, func(s *state.State) bool {
-		now := time.Now()
 		if dir, errno := s.Lookup(command.At{Dir: r.At.Dir}, true, &posix.Cred{}, 0); r.At.Path != "" && errno == 0 {
-			granted.NameMs = l.leases.grant(r.Session, &dir.Attr, now)
+			granted.NameMs = l.lease(s, r.Session, &dir.Attr)
 		}
 		if lookupErr == nil {
-			granted.AttrMs = l.leases.grant(r.Session, &found.Attr, now)
+			granted.AttrMs = l.lease(s, r.Session, &found.Attr)
 		}
 		recheck, errno := s.Lookup(r.At, r.NoFollow, &r.Cred, r.Access)
-		_, delegated := s.ConflictingDelegation(r.Session, r.At)
-		return recheck == found && (errno == 0) == (lookupErr == nil) && !delegated
+		return recheck == found && (errno == 0) == (lookupErr == nil)
 	})
 	if err == nil && same && l.term.Check() == nil {
 		reply.Lease = granted
@@ -51,29 +61,40 @@ func (l *leader) leaseLookup(ctx context.Context, r *wire.LookupRequest, found s
 	return reply, nil
 }
 
-// leasePage grants leases on a directory and on the entries in a ReadDir response.
+// leasePage grants leases on a directory and on the entries in a ReadDir response. It marks the
+// attributes that would need a recall, since most listings do not use them.
 func (l *leader) leasePage(ctx context.Context, r *wire.ReadDirRequest, reply *wire.ReadDirReply) error {
 	reply.AttrMs = make([]uint32, len(reply.Attrs))
-	if r.Session == 0 {
-		return nil
-	}
 	same, err := metadata.ReadLocal(ctx, l.cfg.Meta, func(s *state.State) bool {
-		now := time.Now()
 		if dir, e := s.Lookup(command.At{Dir: r.Dir}, true, &posix.Cred{}, 0); e == 0 {
-			reply.NameMs = l.leases.grant(r.Session, &dir.Attr, now)
+			reply.NameMs = l.lease(s, r.Session, &dir.Attr)
 		}
 		for i := range reply.Attrs {
-			reply.AttrMs[i] = l.leases.grant(r.Session, &reply.Attrs[i], now)
+			reply.AttrMs[i] = l.lease(s, r.Session, &reply.Attrs[i])
 		}
 		recheck, errno := s.ReadDir(r.Dir, &r.Cred, r.After, r.Limit, r.Attrs)
-		_, delegated := s.ConflictingDelegation(r.Session, command.At{Dir: r.Dir})
-		return errno == 0 && slices.Equal(recheck.Entries, reply.Entries) && slices.Equal(recheck.Attrs, reply.Attrs) && !delegated
+		if errno != 0 || !slices.Equal(recheck.Entries, reply.Entries) || recheck.End != reply.End || recheck.Parent != reply.Parent {
+			return false
+		}
+		for i := range reply.Attrs {
+			a := &reply.Attrs[i]
+			if recheck.Attrs[i] != *a {
+				reply.AttrMs[i] = 0
+			}
+			if reply.AttrMs[i] == 0 && s.FindCacheRight(r.Session, a) == state.CacheNone {
+				a.Writing = true
+			}
+		}
+		return true
 	})
 	if !same || l.term.Check() != nil {
 		reply.NameMs = 0
 		clear(reply.AttrMs)
+		for i := range reply.Attrs {
+			reply.Attrs[i].Writing = reply.Attrs[i].Writing || reply.Attrs[i].Mode.IsDir() // it may be delegated
+		}
 	}
-	reply.Term = l.term.Number()
+	reply.Term, reply.Epoch = l.term.Number(), l.cfg.Meta.Map().Epoch
 	return err
 }
 
@@ -88,7 +109,7 @@ func (l *leader) awaitRecalls(ctx context.Context, e *command.Entry) error {
 		return err
 	}
 	switch e.Cmd.(type) {
-	case *command.SessionOpen, *command.SessionEnd, *command.ReportWrites, *command.AcquireWrite, *command.ReclaimLocks:
+	case *command.SessionOpen, *command.SessionEnd, *command.ReportWrites, *command.AcquireWrite, *command.ReclaimLocks, *command.ReserveInos:
 		return nil // these never modify leased state
 	}
 	for _, r := range recalls {
@@ -98,6 +119,9 @@ func (l *leader) awaitRecalls(ctx context.Context, e *command.Entry) error {
 	}
 	if len(recalls) > 0 {
 		l.leases.finishChange(id)
+	}
+	if e.Cmd.Kind() == command.KindBatch {
+		return nil // earlier leaders have granted no leases on what a delegation covers
 	}
 	return waitUntil(ctx, nil, l.leases.graceEnd)
 }
@@ -128,22 +152,23 @@ func (l *leader) pollRecalls(ctx context.Context, r *wire.RecallsRequest) (*wire
 	if known, err := metadata.ReadLocal(ctx, l.cfg.Meta, func(s *state.State) bool { return s.HasSession(r.Session) }); err != nil || !known {
 		return nil, wire.Fail(syscall.ESTALE)
 	}
-	end := time.NewTimer(recallWait)
-	defer end.Stop()
-	for {
-		list, notify := l.leases.pollRecalls(r.Session, r.After)
-		if len(list) > 0 {
-			return &wire.RecallsReply{Recalls: list}, nil
-		}
+	wait := maxRecallWait
+	if l.leases.ttl > 0 {
+		wait = min(wait, l.leases.ttl/3) // the next response is then due well before this one expires
+	}
+	reply, notify := l.leases.pollRecalls(r.Session, r.After)
+	if len(reply.Recalls) == 0 && r.Term == l.term.Number() { // otherwise the mount cannot cache until it gets a response
 		select {
 		case <-notify:
-		case <-end.C:
-			// An empty response renews delegations, so confirm that no later term has begun.
-			return nil, l.term.Read(ctx, func(*state.State) syscall.Errno { return 0 })
+		case <-time.After(wait):
 		case <-ctx.Done():
 			return nil, ctx.Err()
 		}
+		reply, _ = l.leases.pollRecalls(r.Session, r.After)
 	}
+	reply.Term = l.term.Number()
+	// The response renews leases and delegations, so confirm that no later term has begun.
+	return reply, l.term.Read(ctx, func(*state.State) syscall.Errno { return 0 })
 }
 
 func (l *leader) ackRecall(_ context.Context, r *wire.RecalledRequest) (*wire.Empty, error) {

@@ -57,6 +57,7 @@ type sessionTable struct {
 	graceEnd time.Time       // until then, any inode may be open
 	awaited  map[uint64]bool // sessions of earlier terms whose open files are unknown
 	lastSeen map[uint64]time.Time
+	horizons map[uint64]uint64               // by session; see [wire.KeepAliveRequest]
 	readers  map[posix.Ino]map[uint64]uint64 // sequence number of the latest open, by session
 }
 
@@ -64,7 +65,7 @@ type sessionTable struct {
 func newSessionTable(term uint64, now time.Time, ttl time.Duration, inherited []state.Session) *sessionTable {
 	s := &sessionTable{
 		term: term, ttl: ttl, since: now, graceEnd: now, awaited: map[uint64]bool{},
-		lastSeen: map[uint64]time.Time{}, readers: map[posix.Ino]map[uint64]uint64{},
+		lastSeen: map[uint64]time.Time{}, horizons: map[uint64]uint64{}, readers: map[posix.Ino]map[uint64]uint64{},
 	}
 	for _, session := range inherited {
 		s.awaited[session.ID] = true
@@ -102,6 +103,21 @@ func (s *sessionTable) isOpen(ino posix.Ino, now time.Time) bool {
 	return len(s.readers[ino]) > 0 || now.Before(s.graceEnd) || len(s.awaited) > 0
 }
 
+// findHorizon returns a version up to which the table knows of the opens of all mounts but except. If
+// a file could not be opened under a lease at that version, isOpen is exact for it.
+func (s *sessionTable) findHorizon(st *state.State, except uint64) uint64 {
+	horizon := st.Version() // read first: a mount that registers later has no earlier leases
+	mounts := listMounts(st)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, session := range mounts {
+		if session != except {
+			horizon = min(horizon, s.horizons[session])
+		}
+	}
+	return horizon
+}
+
 // begin starts the TTL of a new session.
 func (s *sessionTable) begin(session uint64, now time.Time) {
 	s.mu.Lock()
@@ -116,6 +132,7 @@ func (s *sessionTable) renew(r *wire.KeepAliveRequest, now time.Time) *wire.Keep
 	s.lastSeen[r.Session] = now
 	if r.Term == s.term { // a client resends its open files when it learns of the term
 		delete(s.awaited, r.Session)
+		s.horizons[r.Session] = max(s.horizons[r.Session], r.Horizon)
 	}
 	for _, ino := range r.Closed {
 		if s.readers[ino][r.Session] < r.OpenSeq { // otherwise it has been reopened since
@@ -159,6 +176,7 @@ func (s *sessionTable) end(session uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.lastSeen, session)
+	delete(s.horizons, session)
 	delete(s.awaited, session)
 	for ino, readers := range s.readers {
 		if delete(readers, session); len(readers) == 0 {

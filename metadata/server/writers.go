@@ -102,9 +102,7 @@ func (l *leader) recallWriters(ctx context.Context, ino posix.Ino, holders []sta
 		}
 	}
 	for i, r := range recalls {
-		select {
-		case <-r.done:
-		default:
+		if !r.isAcknowledged() {
 			if err := l.revokeWrites(ctx, ino, holders[i].Session); err != nil {
 				return err
 			}
@@ -124,11 +122,7 @@ func (l *leader) revokeWrites(ctx context.Context, ino posix.Ino, session uint64
 func (l *leaseTable) recallGrant(session uint64, want wire.Recall, now time.Time) *recall {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	m := l.mounts[session]
-	if m == nil { // the client has not polled in this term
-		m = &mount{notify: make(chan struct{}), lastSeen: now}
-		l.mounts[session] = m
-	}
+	m := l.findMount(session, now)
 	until := now.Add(writeRecallTimeout)
 	if now.Sub(m.lastSeen) > writeRecallTimeout {
 		until = now // it has stopped polling: do not wait again for each of its files
@@ -144,11 +138,7 @@ func (l *leaseTable) recallGrant(session uint64, want wire.Recall, now time.Time
 			until = r.until
 		}
 	}
-	l.lastRecall++
-	want.ID = l.lastRecall
-	r := &recall{want, now, until, make(chan struct{})}
-	m.send(r)
-	return r
+	return l.queue(m, want, now, until)
 }
 
 // refreshAttr brings the attributes of a file that is being written up to date, apart from the

@@ -49,7 +49,7 @@ func heapBytes() uint64 {
 	return m.HeapAlloc
 }
 
-// TestBytesPerFile checks that an empty file uses at most 200 bytes of heap.
+// TestBytesPerFile checks that an empty file uses at most 216 bytes of heap.
 func TestBytesPerFile(t *testing.T) {
 	const files = 64_000
 	before := heapBytes()
@@ -57,8 +57,8 @@ func TestBytesPerFile(t *testing.T) {
 	populate(t, m, files)
 	perFile := float64(heapBytes()-before) / files
 	t.Logf("%.0f bytes of heap per empty file", perFile)
-	if perFile > 200 {
-		t.Errorf("%.0f bytes per file, want at most 200", perFile)
+	if perFile > 216 {
+		t.Errorf("%.0f bytes per file, want at most 216", perFile)
 	}
 	runtime.KeepAlive(m)
 }

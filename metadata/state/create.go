@@ -72,7 +72,10 @@ func (c *applier) createRegular(m *command.Create, p resolvedPath, mode posix.Mo
 		return fail(syscall.EINVAL)
 	}
 	n := c.createInode(p, mode, m.Umask)
-	n.setLayout(c.cluster.WritableLayout(layout))
+	if c.op == nil { // an async create has already placed its chunks
+		layout = c.cluster.WritableLayout(layout)
+	}
+	n.setLayout(layout)
 	if m.Tmpfile && !m.Exclusive {
 		n.flags |= linkable
 	}
@@ -177,6 +180,25 @@ func (c *applier) openExisting(n *inode, read, write, truncate bool) command.Res
 	}
 	if truncate {
 		_, r.FencePending = c.fences.Get(fence{ino: n.Ino})
+	}
+	return r
+}
+
+// createMany creates empty files, stopping at the first failure.
+func (c *applier) createMany(m *command.CreateMany) (r command.Result) {
+	for i, f := range m.Files {
+		p, e := c.resolveNewFile(command.At{Dir: m.Dir, Path: f.Name})
+		next := fail(e)
+		if e == 0 {
+			next = c.createRegular(&command.Create{Umask: f.Umask, Layout: m.Layout}, p, syscall.S_IFREG|f.Mode.Perm())
+		}
+		if next.Errno != 0 && i > 0 {
+			break
+		} else if next.Errno != 0 {
+			return next
+		}
+		r = next
+		r.Offset = int64(i + 1)
 	}
 	return r
 }

@@ -7,28 +7,31 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// Delegation gives one session exclusive access to a directory's entries and attributes. The holder
-// can predict the result of a create in that directory, so it may create files asynchronously.
+// Delegation gives one session exclusive access to a directory's entries and attributes, and to the
+// attributes of the files whose only link is in it. The holder can predict the results of mutations
+// there, so it acknowledges them at once and commits them later in a [command.Batch].
 type Delegation struct {
 	Dir     posix.Ino
 	Session uint64
+	ID      uint64 // version at which it was granted
+	// Revoked delegations block nobody. Until another session modifies what one covered, it still admits
+	// the operations that an unresponsive holder had queued.
+	Revoked bool
 }
 
 // ErrDelegated is the result of a command that conflicts with another session's delegation. The
 // command has no effect. Clients never see this error: the server recalls the delegation returned
-// by [State.ConflictingDelegation] or [State.WriteConflict], or delivers the tokens of
+// by [State.ConflictingDelegations] or [State.WriteConflict], or delivers the tokens of
 // [State.LockFences], and retries.
 const ErrDelegated = syscall.EKEYREJECTED
 
-// inoRange is a range of command.InosPerDelegation inode numbers preallocated to a session. The
+// inoRange is a range of command.InosPerRange inode numbers preallocated to a session. The
 // session may write chunks for these inodes before it creates them.
 type inoRange struct {
 	first   posix.Ino
 	session uint64
 }
 
-// delegate grants a directory delegation and an inode range. The holder sends the command again to
-// get another range.
 func (c *applier) delegate(m *command.Delegate) command.Result {
 	n := c.inodes.get(m.Dir)
 	switch {
@@ -38,23 +41,93 @@ func (c *applier) delegate(m *command.Delegate) command.Result {
 		return fail(syscall.ESTALE)
 	case !n.Mode.IsDir():
 		return fail(syscall.ENOTDIR)
-	case n.flags&hasDefaultACL != 0:
-		return fail(syscall.EOPNOTSUPP) // the client cannot predict attributes inherited from an ACL
 	}
-	c.delegations.Set(Delegation{m.Dir, c.Session})
+	c.delegations.Set(Delegation{Dir: m.Dir, Session: c.Session, ID: c.version})
 	r := c.inodeResult(n)
 	r.Layout, _ = c.resolveLayout(n, r.Layout)
-	r.Offset = int64(c.nextIno)
-	c.inoRanges.Set(inoRange{c.nextIno, c.Session})
-	c.nextIno += command.InosPerDelegation
 	return r
 }
 
+func (c *applier) reserveInos() command.Result {
+	if c.Session == 0 {
+		return fail(syscall.EINVAL)
+	}
+	first := c.nextIno
+	c.inoRanges.Set(inoRange{first, c.Session})
+	c.nextIno += command.InosPerRange
+	return command.Result{Offset: int64(first)}
+}
+
 func (c *applier) revokeDelegation(m *command.RevokeDelegation) command.Result {
-	if d, ok := c.delegations.Get(Delegation{Dir: m.Dir}); ok && d.Session == m.Session {
-		c.delegations.Delete(d)
+	if d, ok := c.delegations.Get(Delegation{Dir: m.Dir}); ok && d.ID == m.ID {
+		c.endDelegation(d.Dir)
+		d.Revoked = true
+		c.delegations.Set(d)
 	}
 	return command.Result{}
+}
+
+func (c *applier) endDelegation(dir posix.Ino) {
+	if d, ok := c.delegations.Delete(Delegation{Dir: dir}); ok && !d.Revoked {
+		c.modifications = append(c.modifications, Modification{Ino: dir, Version: c.version, Holder: d.Session, Returned: true})
+	}
+}
+
+// disturbDelegation accounts for a change of n, and returns [Modification].Holder.
+func (c *applier) disturbDelegation(n *inode) (holder uint64) {
+	d, ok := c.delegations.Get(Delegation{Dir: n.Scope()})
+	switch {
+	case !ok || d.Session == c.Session:
+	case !d.Revoked:
+		return d.Session
+	case c.Session != 0:
+		c.delegations.Delete(d)
+	}
+	return 0
+}
+
+// findHolder returns the session whose delegation covers an inode, or 0.
+func (t *tables) findHolder(a *posix.Attr) uint64 {
+	if d, _ := t.delegations.Get(Delegation{Dir: a.Scope()}); !d.Revoked {
+		return d.Session
+	}
+	return 0
+}
+
+// CacheRight says whether a session may cache an inode's attributes under a lease.
+type CacheRight uint8
+
+// Cache rights.
+const (
+	CacheNone      CacheRight = iota // another client or the leader knows newer attributes
+	CacheShared                      // other sessions may read and modify the inode
+	CacheDelegated                   // the session's directory delegation covers it
+)
+
+// FindCacheRight returns the right of session to cache a. A sole writer may, because it can add its
+// unreported writes.
+func (s *State) FindCacheRight(session uint64, a *posix.Attr) CacheRight {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	if n := s.inodes.get(a.Ino); a.Writing && (n == nil || !s.isSoleWriter(session, n)) {
+		return CacheNone
+	}
+	switch s.findHolder(a) {
+	case 0:
+		return CacheShared
+	case session:
+		return CacheDelegated
+	}
+	return CacheNone
+}
+
+func (t *tables) isSoleWriter(session uint64, n *inode) (sole bool) {
+	t.scanWriters(n.Ino, func(w writer) bool {
+		sole = w.session == session && w.lost.id == 0
+		return sole
+	})
+	_, fencing := t.fences.Get(fence{ino: n.Ino})
+	return sole && !fencing && n.flags&blocksStale == 0
 }
 
 // releaseDelegations drops the delegations of ended sessions.
@@ -83,7 +156,7 @@ func (t *tables) mayBePendingCreate(ino posix.Ino) (pending bool) {
 		return ino >= t.nextIno
 	}
 	t.inoRanges.Descend(inoRange{first: ino}, func(g inoRange) bool {
-		pending = ino < g.first+command.InosPerDelegation
+		pending = ino < g.first+command.InosPerRange
 		return false
 	})
 	return pending
@@ -101,7 +174,7 @@ func (s *State) AbandonedInos() (first posix.Ino, unused []posix.Ino, ok bool) {
 		first, ok = g.first, true
 		return false
 	})
-	for ino := first; ok && ino < first+command.InosPerDelegation; ino++ {
+	for ino := first; ok && ino < first+command.InosPerRange; ino++ {
 		if s.inodes.get(ino) == nil {
 			unused = append(unused, ino)
 		}
@@ -115,7 +188,7 @@ func (c *applier) blockedByDelegation(cmd command.Command) bool {
 	conflict := c.writeConflict(c.Header, cmd)
 	blocked := conflict.Blocks()
 	if !blocked && c.delegations.Len() > 0 {
-		_, blocked = c.conflictingDelegation(c.Session, command.Paths(cmd))
+		blocked = len(c.conflictingDelegations(c.Session, command.Paths(cmd))) > 0
 	}
 	if m, ok := cmd.(*command.Lock); ok && !blocked {
 		blocked = len(c.findLockFences(&lock{c.Session, *m})) > 0
@@ -126,79 +199,26 @@ func (c *applier) blockedByDelegation(cmd command.Command) bool {
 	return blocked
 }
 
-// ConflictingDelegation returns a delegation that another session holds on a directory along any of
-// the given paths, if there is one.
-func (s *State) ConflictingDelegation(session uint64, files ...command.At) (Delegation, bool) {
+// ConflictingDelegations returns, for each path, the first delegation of another session that covers
+// an inode along it.
+func (s *State) ConflictingDelegations(session uint64, files ...command.At) []Delegation {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	return s.conflictingDelegation(session, files)
+	return s.conflictingDelegations(session, files)
 }
 
-func (t *tables) conflictingDelegation(session uint64, files []command.At) (found Delegation, ok bool) {
+func (t *tables) conflictingDelegations(session uint64, files []command.At) (found []Delegation) {
 	if t.delegations.Len() == 0 {
-		return Delegation{}, false
+		return nil
 	}
 	for _, at := range files {
-		_, _ = t.visitPath(at, followAlways, &posix.Cred{}, func(dir posix.Ino) bool {
-			found, ok = t.delegations.Get(Delegation{Dir: dir})
-			ok = ok && found.Session != session
+		_, _ = t.visitPath(at, followAlways, &posix.Cred{}, func(n *inode) bool {
+			d, ok := t.delegations.Get(Delegation{Dir: n.Scope()})
+			if ok = ok && !d.Revoked && d.Session != session; ok {
+				found = append(found, d)
+			}
 			return !ok
 		})
-		if ok {
-			return found, true
-		}
 	}
-	return Delegation{}, false
-}
-
-// createMany applies a batch of creates, stopping at the first failure.
-func (c *applier) createMany(m *command.CreateMany) command.Result {
-	var r command.Result
-	for i := range m.Files {
-		n, e := c.createOne(m, &m.Files[i])
-		if e != 0 && i == 0 {
-			return fail(e)
-		}
-		if e != 0 {
-			break
-		}
-		r = c.createdResult(n)
-		r.Offset = int64(i + 1)
-	}
-	return r
-}
-
-func (c *applier) createOne(m *command.CreateMany, f *command.NewFile) (*inode, syscall.Errno) {
-	if f.Write && c.Session == 0 || f.Report.End < 0 || f.Ino >= c.nextIno || f.Ino != 0 && c.inodes.get(f.Ino) != nil {
-		return nil, syscall.EINVAL
-	}
-	p, e := c.resolveNewFile(command.At{Dir: m.Dir, Path: f.Name})
-	if e != 0 {
-		return nil, e
-	}
-	layout, ok := c.resolveLayout(p.dir, m.Layout)
-	if !ok {
-		return nil, syscall.EINVAL
-	}
-	defer func(now posix.Time) { c.now = now }(c.now)
-	if f.Time != 0 {
-		c.now = f.Time
-	}
-	n := c.createInodeWithIno(f.Ino, p, syscall.S_IFREG|f.Mode.Perm(), f.Umask)
-	if f.Time == 0 { // an async create has already placed its chunks
-		layout = c.cluster.WritableLayout(layout)
-	}
-	n.setLayout(layout)
-	if f.Write {
-		c.openWriter(n, true, true)
-	}
-	if lost := c.cluster.LostSince(n.span(0, 1), f.Epoch); f.Epoch != 0 && !lost.IsEmpty() {
-		c.suspectWriters(n, lost)
-		c.startVerification(n, lost)
-	}
-	if f.Report.Closes > 0 {
-		f.Report.Ino, f.Report.Version = n.Ino, n.Version
-		c.applyWriteReport(&f.Report)
-	}
-	return n, 0
+	return found
 }

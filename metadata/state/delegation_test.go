@@ -46,13 +46,13 @@ func TestDelegation(t *testing.T) {
 			if r := m.do(h, cmd); (r.Errno == ErrDelegated) != tt.blocked {
 				t.Errorf("another session: %v", r.Errno)
 			}
-			if c, ok := m.ConflictingDelegation(other, command.Paths(cmd)...); ok != tt.blocked || ok && c != (Delegation{d, holder}) {
-				t.Errorf("ConflictingDelegation = %+v, %v", c, ok)
+			if c := m.ConflictingDelegations(other, command.Paths(cmd)...); (c != nil) != tt.blocked || c != nil && (c[0].Dir != d || c[0].Session != holder) {
+				t.Errorf("ConflictingDelegations = %+v", c)
 			}
-			if _, ok := m.ConflictingDelegation(holder, command.Paths(cmd)...); ok {
+			if m.ConflictingDelegations(holder, command.Paths(cmd)...) != nil {
 				t.Error("session conflicts with its own delegation")
 			}
-			m.do(command.Header{}, &command.RevokeDelegation{Dir: d, Session: holder})
+			m.do(command.Header{}, &command.RevokeDelegation{Dir: d, ID: m.ConflictingDelegations(0, command.At{Dir: d})[0].ID})
 			if r := m.do(h, cmd); r.Errno == ErrDelegated {
 				t.Error("still blocked after the delegation was revoked")
 			}
@@ -60,39 +60,43 @@ func TestDelegation(t *testing.T) {
 	}
 }
 
-// TestCreateMany creates files with preallocated inode numbers in arbitrary order, and checks that
-// the batch stops at an existing name.
-func TestCreateMany(t *testing.T) {
+func newCreateOp(dir posix.Ino, name string, ino posix.Ino) command.Op {
+	return command.Op{Cmd: &command.Create{At: command.At{Dir: dir, Path: name}, Exclusive: true, Write: true}, Ino: ino, Time: 5}
+}
+
+// TestBatchCreates creates files with reserved inode numbers in arbitrary order, and checks that the
+// batch stops at an existing name.
+func TestBatchCreates(t *testing.T) {
 	m := newMachine()
 	h := command.Header{Session: m.do(command.Header{}, &command.SessionOpen{}).Session}
-	first := posix.Ino(m.do(h, &command.Delegate{Dir: posix.RootIno}).Offset)
-	later := m.do(command.Header{Session: h.Session}, &command.Create{At: root("later"), Exclusive: true}).Attr.Ino
-	if later < first+command.InosPerDelegation {
+	first := posix.Ino(m.do(h, &command.ReserveInos{}).Offset)
+	later := m.do(h, &command.Create{At: root("later"), Exclusive: true}).Attr.Ino
+	if later < first+command.InosPerRange {
 		t.Errorf("inode %d was allocated twice", later)
 	}
-	files := []command.NewFile{{Name: "b", Ino: first + 70}, {Name: "a", Ino: first + 1, Write: true}, {Name: "later", Ino: first + 2}, {Name: "c", Ino: first + 3}}
-	r := m.do(h, &command.CreateMany{Dir: posix.RootIno, Layout: m.DefaultLayout(), Files: files})
-	if r.Errno != 0 || r.Offset != 2 {
+	const dir = posix.RootIno
+	ops := []command.Op{newCreateOp(dir, "b", first+70), newCreateOp(dir, "a", first+1), newCreateOp(dir, "later", first+2), newCreateOp(dir, "c", first+3)}
+	if r := m.do(h, &command.Batch{Ops: ops}); r.Errno != 0 || r.Offset != 2 {
 		t.Errorf("created %d files, %v; want 2", r.Offset, r.Errno)
 	}
-	if r := m.do(h, &command.CreateMany{Dir: posix.RootIno, Layout: m.DefaultLayout(), Files: files[2:]}); r.Errno != syscall.EEXIST {
+	if r := m.do(h, &command.Batch{Ops: ops[2:]}); r.Errno != syscall.EEXIST {
 		t.Errorf("create of an existing file = %v, want EEXIST", r.Errno)
 	}
 	for name, want := range map[string]posix.Ino{"a": first + 1, "b": first + 70, "later": later, "c": 0} {
-		if f, _ := m.Lookup(root(name), true, &posix.Cred{}, 0); f.Attr.Ino != want || f.Attr.Writing != (name == "a") {
+		if f, _ := m.Lookup(root(name), true, &posix.Cred{}, 0); f.Attr.Ino != want || f.Attr.Writing != (name < "c") {
 			t.Errorf("%s is inode %d, want %d; being written: %v", name, f.Attr.Ino, want, f.Attr.Writing)
 		}
 	}
-	for _, ino := range []posix.Ino{later, later + 1} {
-		if r := m.do(h, &command.CreateMany{Dir: posix.RootIno, Layout: m.DefaultLayout(), Files: []command.NewFile{{Name: "x", Ino: ino}}}); r.Errno != syscall.EINVAL {
-			t.Errorf("create with inode %d, which was not preallocated = %v, want EINVAL", ino, r.Errno)
+	for _, ino := range []posix.Ino{0, first + 1, later, later + 1} {
+		if r := m.do(h, &command.Batch{Ops: []command.Op{newCreateOp(dir, "x", ino)}}); r.Errno != syscall.EINVAL {
+			t.Errorf("create with inode %d, which is not available = %v, want EINVAL", ino, r.Errno)
 		}
 	}
 	if _, _, ok := m.AbandonedInos(); ok {
 		t.Error("range of a live session reported as abandoned")
 	}
 	m.do(command.Header{}, &command.SessionEnd{Sessions: []uint64{h.Session}})
-	if at, unused, ok := m.AbandonedInos(); !ok || at != first || len(unused) != command.InosPerDelegation-2 || unused[0] != first || unused[1] != first+2 {
+	if at, unused, ok := m.AbandonedInos(); !ok || at != first || len(unused) != command.InosPerRange-2 || unused[0] != first || unused[1] != first+2 {
 		t.Errorf("AbandonedInos = %d, %d unused, %v", at, len(unused), ok)
 	}
 	m.do(command.Header{}, &command.ReleaseInoRange{First: first})
@@ -104,16 +108,50 @@ func TestCreateMany(t *testing.T) {
 	}
 }
 
-// TestCreateWithReport creates a file that the client has already written and closed.
-func TestCreateWithReport(t *testing.T) {
+// A delegation covers the files whose only link is in the directory, even when they are named by number.
+func TestDelegationCoversFiles(t *testing.T) {
 	m := newMachine()
-	h := command.Header{Session: m.do(command.Header{}, &command.SessionOpen{}).Session}
-	f := command.NewFile{Name: "f", Write: true, Time: 5, Report: command.WriteReport{Modified: true, End: 9, Blocks: 8, Mtime: 7, Closes: 1}}
-	r := m.do(h, &command.CreateMany{Dir: posix.RootIno, Layout: m.DefaultLayout(), Files: []command.NewFile{f}})
-	if a := r.Attr; r.Errno != 0 || a.Size != 9 || a.Blocks != 8 || a.Btime != 5 || a.Mtime != 7 || a.Writing {
-		t.Errorf("%v, %+v", r.Errno, a)
+	holder, other := newClient(t, m), newClient(t, m)
+	dir := holder.must(&command.Mkdir{At: root("d"), Mode: 0o755}).Attr.Ino
+	inos := map[string]posix.Ino{}
+	for _, name := range []string{"d/plain", "d/linked", "d/left", "entered"} {
+		inos[name] = holder.must(&command.Create{At: root(name), Exclusive: true}).Attr.Ino
 	}
-	if problem := checkInvariants(m.State); problem != "" {
-		t.Error(problem)
+	holder.must(&command.Link{Old: root("d/linked"), New: root("link")})
+	holder.must(&command.Rename{Old: root("d/left"), New: root("left")})
+	holder.must(&command.Rename{Old: root("entered"), New: root("d/entered")})
+	holder.must(&command.Delegate{Dir: dir})
+	for name, covered := range map[string]bool{"d/plain": true, "entered": true, "d/linked": false, "d/left": false} {
+		r := other.do(&command.SetAttr{At: command.At{Dir: inos[name]}, Mask: command.SetMode})
+		if (r.Errno == ErrDelegated) != covered {
+			t.Errorf("chmod of the former %s by another session = %v", name, r.Errno)
+		}
+	}
+}
+
+// The operations of a revoked holder are accepted late, unless they could undo another session's work.
+func TestLateOperations(t *testing.T) {
+	for _, disturbed := range []bool{false, true} {
+		m := newMachine()
+		holder, other := newClient(t, m), newClient(t, m)
+		file := holder.must(&command.Create{At: root("f"), Exclusive: true}).Attr.Ino
+		holder.must(&command.Delegate{Dir: posix.RootIno})
+		ino := posix.Ino(holder.must(&command.ReserveInos{}).Offset)
+		m.do(command.Header{}, &command.RevokeDelegation{Dir: posix.RootIno, ID: m.ConflictingDelegations(0, root(""))[0].ID})
+		var want syscall.Errno
+		if disturbed {
+			other.must(&command.OpenWrite{At: root("f")})
+			want = syscall.EBUSY
+		}
+		holder.must(&command.Batch{Ops: []command.Op{newCreateOp(posix.RootIno, "new", ino)}})
+		for _, cmd := range []command.Command{
+			&command.SetAttr{At: command.At{Dir: file}, Mask: command.SetMode},
+			&command.Rename{Old: root("new"), New: root("f")},
+			&command.Unlink{At: root("f")},
+		} {
+			if r := holder.do(&command.Batch{Ops: []command.Op{{Cmd: cmd, Time: 6}}}); r.Errno != want {
+				t.Errorf("disturbed=%t: late %v = %v, want %v", disturbed, cmd.Kind(), r.Errno, want)
+			}
+		}
 	}
 }

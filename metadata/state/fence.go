@@ -57,7 +57,7 @@ func (t *tables) listUnfencedSessions() map[uint64]bool {
 // advanceGeneration makes all earlier chunk mutations of n obsolete. Generations are even; the odd
 // number below each is the token of the fence that introduces it.
 func (c *applier) advanceGeneration(n *inode) {
-	n.Generation = 2 * c.version
+	n.Generation, n.DataVersion = 2*c.version, c.version
 	c.bumpVersion(n)
 }
 
@@ -73,7 +73,7 @@ func (c *applier) truncate(n *inode, size int64) {
 	c.truncateUnsynced(n, size)
 	c.setSize(n, size)
 	n.Blocks = min(n.Blocks, denseBlocks(size))
-	n.Mtime = c.now
+	n.Mtime, n.DataVersion = c.now, c.version
 	c.clearPrivileges(n)
 	c.touchInode(n)
 	c.updateWriting(n)
@@ -146,6 +146,7 @@ func (c *applier) finishFence(m *command.FinishFence) command.Result {
 	if f.recover && m.DataEnd > n.Size {
 		c.resolveGap(n, m.DataEnd, !f.verify.IsEmpty())
 	}
+	n.DataVersion = c.version
 	c.bumpVersion(n)
 	c.updateWriting(n)
 	return command.Result{}

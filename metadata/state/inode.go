@@ -10,7 +10,7 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// inode is the in-memory form of an inode. It is kept at 104 bytes and free of pointers, because
+// inode is the in-memory form of an inode. It is kept at 120 bytes and free of pointers, because
 // there are millions of them.
 type inode struct {
 	posix.Attr
@@ -23,7 +23,6 @@ type inode struct {
 // Inode flags. The values are stored in snapshots.
 const (
 	blocksStale   = 1 << iota // Blocks must be counted on the targets
-	hasXattr                  // extended attributes may exist
 	hasACL                    // has an access ACL
 	hasDefaultACL             // has a default ACL
 	linkable                  // O_TMPFILE inode that may still be linked

@@ -61,8 +61,15 @@ func (c *applier) touchDir(dir *inode, name string) {
 	c.modifications[len(c.modifications)-1].Name = name
 }
 
-// setEntry adds or replaces the entry name in dir so that it points to n.
+// setEntry adds or replaces the entry name in dir so that it points to n, which must be
+// writable and already count that link.
 func (c *applier) setEntry(dir *inode, name string, n *inode) {
+	if n.Parent != 0 && n.Parent != dir.Ino {
+		c.bumpVersion(n) // for the caches that know it through its former directory
+	}
+	if n.Parent = 0; n.Nlink == 1 && !n.Mode.IsDir() {
+		n.Parent = dir.Ino
+	}
 	if _, replaced := c.dentries.Set(newDentry(dir.Ino, strings.Clone(name), n)); !replaced {
 		dir.Size++
 	}
@@ -77,13 +84,10 @@ func (c *applier) removeEntry(dir *inode, name string) {
 
 // createInode allocates an inode and links it at p. If p has no name, the inode is an orphan.
 func (c *applier) createInode(p resolvedPath, mode, umask posix.Mode) *inode {
-	return c.createInodeWithIno(0, p, mode, umask)
-}
-
-// createInodeWithIno is like createInode, but uses the preallocated number ino unless it is 0.
-func (c *applier) createInodeWithIno(ino posix.Ino, p resolvedPath, mode, umask posix.Mode) *inode {
-	if ino == 0 {
-		ino = c.nextIno
+	ino := c.nextIno
+	if c.op != nil {
+		ino = c.op.Ino
+	} else {
 		c.nextIno++
 	}
 	parent := p.dir.Ino // read first: add invalidates p's inode pointers
@@ -122,7 +126,11 @@ func (c *applier) mkdir(m *command.Mkdir) command.Result {
 		return fail(e)
 	}
 	mode := syscall.S_IFDIR | m.Mode&0o1777
-	return c.inodeResult(c.createInode(p, mode, m.Umask))
+	n := c.createInode(p, mode, m.Umask)
+	if c.op != nil {
+		c.delegations.Set(Delegation{Dir: n.Ino, Session: c.Session, ID: c.version})
+	}
+	return c.inodeResult(n)
 }
 
 func (c *applier) symlink(m *command.Symlink) command.Result {

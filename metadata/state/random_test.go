@@ -145,13 +145,15 @@ func randomCommand(t *rapid.T, s *State) command.Command {
 	case command.KindDelegate:
 		return &command.Delegate{Dir: ino()}
 	case command.KindRevokeDelegation:
-		return &command.RevokeDelegation{Dir: ino(), Session: s.Sessions()[0].ID}
+		return &command.RevokeDelegation{Dir: ino(), ID: s.Version() - uint64(rapid.IntRange(0, 3).Draw(t, "age"))}
 	case command.KindCreateMany:
-		file := command.NewFile{Name: name().Path, Mode: mode(), Write: flag()}
-		if flag() {
-			file.Ino = ino()
+		return &command.CreateMany{Dir: ino(), Layout: s.DefaultLayout(), Files: []command.NewFile{{Name: name().Path, Mode: mode()}, {Name: "d"}}}
+	case command.KindBatch:
+		cmds := []command.Command{
+			&command.Create{At: name(), Mode: mode(), Exclusive: true, Write: flag()}, &command.Mkdir{At: name(), Mode: mode()},
+			&command.Unlink{At: name(), Dir: flag()}, &command.Rename{Old: name(), New: name()}, &command.ReturnDelegation{Dir: ino()},
 		}
-		return &command.CreateMany{Dir: ino(), Layout: s.DefaultLayout(), Files: []command.NewFile{file, {Name: "d"}}}
+		return &command.Batch{Ops: []command.Op{{Cmd: rapid.SampledFrom(cmds).Draw(t, "op"), Ino: ino(), Time: 1}}}
 	case command.KindSetTargets:
 		return &command.SetTargets{Targets: []placement.TargetID{placement.TargetID(ino())}, State: placement.TargetState(rapid.IntRange(0, 3).Draw(t, "state"))}
 	default:

@@ -61,9 +61,10 @@ func (t *tables) lookup(at command.At, noFollow bool, cred *posix.Cred, access p
 // DirPage is part of a directory listing, sorted bytewise by name, without "." and "..".
 type DirPage struct {
 	Entries []posix.Dirent
-	Attrs   []posix.Attr // parallel to Entries, if requested
-	Parent  posix.Ino    // inode of ".."
-	End     bool         // no entries follow
+	Attrs   []posix.Attr       // parallel to Entries, if requested
+	Layouts []placement.Layout // parallel to Attrs
+	Parent  posix.Ino          // inode of ".."
+	End     bool               // no entries follow
 }
 
 // maxPageEntries is the maximum number of entries that ReadDir returns.
@@ -107,10 +108,11 @@ func (s *State) ReadDir(dir posix.Ino, cred *posix.Cred, after string, limit int
 		p.Entries = append(p.Entries, posix.Dirent{Name: d.name, Ino: d.ino(), Type: d.mode()})
 		if attrs {
 			a := posix.Attr{Ino: d.ino(), Mode: d.mode()} // fallback for a dangling dentry; see Check
+			var layout placement.Layout
 			if n := s.inodes.get(d.ino()); n != nil {
-				a = n.Attr
+				a, layout = n.Attr, n.layout()
 			}
-			p.Attrs = append(p.Attrs, a)
+			p.Attrs, p.Layouts = append(p.Attrs, a), append(p.Layouts, layout)
 		}
 		return true
 	})
@@ -146,4 +148,11 @@ func (s *State) Index() uint64 {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	return s.index
+}
+
+// Version returns the version of the last command applied.
+func (s *State) Version() uint64 {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return s.version
 }

@@ -25,7 +25,7 @@ func (c *applier) unlink(m *command.Unlink) command.Result {
 	dir, n := c.inodes.edit(p.dir.Ino), c.inodes.edit(p.node.Ino)
 	c.removeEntry(dir, p.name)
 	c.dropLink(dir, n)
-	return command.Result{}
+	return command.Result{Affected: [2]posix.Ino{n.Ino}}
 }
 
 // checkUnlinkPath checks that the last path component is valid for unlink(2), or for rmdir(2) if
@@ -60,8 +60,9 @@ func (c *applier) dropLink(dir, n *inode) {
 	if n.Mode.IsDir() {
 		dir.Nlink--
 		n.Nlink = 0
+		c.endDelegation(n.Ino)
 	} else {
-		n.Nlink--
+		n.Nlink, n.Parent = n.Nlink-1, 0
 	}
 	if n.Nlink == 0 {
 		c.orphans.Set(n.Ino)
@@ -71,13 +72,13 @@ func (c *applier) dropLink(dir, n *inode) {
 // CollectableOrphans returns the data of up to limit orphans that have no writer and for which isOpen
 // returns false. The callback is needed because read handles are not replicated; only the leader tracks
 // them. The caller deletes the orphans' chunks and then commits PurgeInodes.
-func (s *State) CollectableOrphans(limit int, isOpen func(posix.Ino) bool) []placement.Span {
+func (s *State) CollectableOrphans(limit int, isOpen func(*posix.Attr) bool) []placement.Span {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	var found []placement.Span
 	s.orphans.Scan(func(ino posix.Ino) bool {
-		if !s.hasWriter(ino) && !isOpen(ino) {
-			found = append(found, s.inodes.get(ino).dataSpan())
+		if n := s.inodes.get(ino); !s.hasWriter(ino) && !isOpen(&n.Attr) {
+			found = append(found, n.dataSpan())
 		}
 		return len(found) < limit
 	})
@@ -106,7 +107,7 @@ func (c *applier) purgeInode(n *inode) {
 	if n.Mode.IsSymlink() {
 		c.symlinks.Delete(symlink{ino: ino})
 	}
-	if n.flags&hasXattr != 0 {
+	if n.HasXattrs {
 		c.removeXattrs(n)
 	}
 	c.orphans.Delete(ino)
@@ -114,6 +115,5 @@ func (c *applier) purgeInode(n *inode) {
 	c.fences.Delete(fence{ino: ino})
 	c.removeLoss(n, 0, posix.FileSizeMax)
 	c.releaseInodeLocks(ino)
-	c.delegations.Delete(Delegation{Dir: ino})
 	c.inodes.remove(ino)
 }

@@ -125,11 +125,13 @@ func (c *applier) moveEntry(from, to resolvedPath) command.Result {
 	n, src, dst := c.inodes.edit(from.node.Ino), c.inodes.edit(from.dir.Ino), c.inodes.edit(to.dir.Ino)
 	c.removeEntry(src, from.name)
 	c.setEntry(dst, to.name, n)
+	r := command.Result{Affected: [2]posix.Ino{n.Ino}}
 	if to.node != nil {
+		r.Affected[1] = to.node.Ino
 		c.dropLink(dst, c.inodes.edit(to.node.Ino))
 	}
 	c.reparentInode(n, src, dst)
-	return command.Result{}
+	return r
 }
 
 func (c *applier) exchangeEntries(from, to resolvedPath) command.Result {
@@ -139,7 +141,7 @@ func (c *applier) exchangeEntries(from, to resolvedPath) command.Result {
 	c.setEntry(dst, to.name, a)
 	c.reparentInode(a, src, dst)
 	c.reparentInode(b, dst, src)
-	return command.Result{}
+	return command.Result{Affected: [2]posix.Ino{a.Ino, b.Ino}}
 }
 
 // reparentInode updates n's ctime after a move from src to dst. For a directory it also updates

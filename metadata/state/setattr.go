@@ -59,7 +59,7 @@ func (c *applier) setAttr(m *command.SetAttr) command.Result {
 func (c *applier) checkSetAttr(n *inode, m *command.SetAttr) syscall.Errno {
 	e := c.checkModifyData(n, m)
 	if e == 0 && m.Mask&setOwner != 0 {
-		uid, gid := requestedOwner(m)
+		uid, gid := m.RequestedOwner()
 		e = c.Cred.CheckChown(&n.Attr, uid, gid)
 		if e == 0 && c.Cred.ModeAfterChown(&n.Attr) != n.Mode && !c.Cred.Owns(&n.Attr) {
 			e = syscall.EPERM
@@ -127,31 +127,14 @@ func (c *applier) checkSetTimes(n *inode, m *command.SetAttr) syscall.Errno {
 	return syscall.EPERM
 }
 
-func requestedOwner(m *command.SetAttr) (uid, gid uint32) {
-	uid, gid = posix.KeepID, posix.KeepID
-	if m.Mask&command.SetUID != 0 {
-		uid = m.UID
-	}
-	if m.Mask&command.SetGID != 0 {
-		gid = m.GID
-	}
-	return uid, gid
-}
-
 func (c *applier) chown(n *inode, m *command.SetAttr) {
-	uid, gid := requestedOwner(m)
 	c.accountInode(n, -1)
 	defer c.accountInode(n, 1)
 	if !n.Mode.IsDir() {
 		n.Mode = c.Cred.ModeAfterChown(&n.Attr)
 		c.dropXattr(n, posix.XattrCapability)
 	}
-	if uid != posix.KeepID {
-		n.UID = uid
-	}
-	if gid != posix.KeepID {
-		n.GID = gid
-	}
+	m.ApplyOwner(&n.Attr)
 	c.touchInode(n)
 }
 
@@ -177,19 +160,9 @@ func (c *applier) updateAtimes(m *command.UpdateAtimes) command.Result {
 
 func (c *applier) utimes(n *inode, m *command.SetAttr) {
 	set := m.Mask & setTimes
-	switch {
-	case set&command.SetAtimeNow != 0:
-		n.Atime = c.now
-	case set&command.SetAtime != 0:
-		n.Atime = m.Atime
-	}
-	switch {
-	case set&command.SetMtimeNow != 0:
-		n.Mtime = c.now
-	case set&command.SetMtime != 0:
-		n.Mtime = m.Mtime
-	}
-	if set&(command.SetMtime|command.SetMtimeNow) != 0 && n.Writing {
+	m.ApplyTimes(&n.Attr, c.now)
+	// The sender of a batch is the only writer, and orders its own reports.
+	if set&(command.SetMtime|command.SetMtimeNow) != 0 && n.Writing && c.op == nil {
 		c.updateWriters(n.Ino, func(w *writer) { w.mtimeVersion = c.version })
 	}
 	if set != 0 && !(set == command.SetAtimeNow && m.Handle) {

@@ -206,6 +206,8 @@ func codeFence(c *codec.Coder, t *fence) {
 func codeDelegation(c *codec.Coder, x *Delegation) {
 	codec.Uint(c, &x.Dir)
 	codec.Uint(c, &x.Session)
+	codec.Uint(c, &x.ID)
+	c.Bool(&x.Revoked)
 }
 
 func codeInoRange(c *codec.Coder, x *inoRange) {

@@ -30,6 +30,13 @@ type State struct {
 type Modification struct {
 	Ino  posix.Ino
 	Name string // entry of directory Ino; empty if only attributes changed
+
+	Version uint64    // of the command
+	Parent  posix.Ino // see [posix.Attr]
+	// Holder is another session than the command's, whose directory delegation covers the inode.
+	Holder uint64
+	// Returned means that nothing has changed, but Holder's delegation of directory Ino has ended.
+	Returned bool
 }
 
 // tables holds the data of a State or Snapshot. The trees are shared between them, copy-on-write.
@@ -110,7 +117,8 @@ type applier struct {
 	*State
 	*command.Header
 	now  posix.Time
-	sess session // working copy of the command's session
+	sess session     // working copy of the command's session
+	op   *command.Op // the operation of a batch that is being applied, or nil
 }
 
 // Apply executes a command and returns its result. index is the index of its log entry, which
@@ -141,10 +149,11 @@ func (s *State) Modifications() []Modification { return s.modifications }
 // bumpVersion gives n a new version and records the modification.
 func (c *applier) bumpVersion(n *inode) {
 	n.Version = c.version
-	c.modifications = append(c.modifications, Modification{Ino: n.Ino})
+	c.modifications = append(c.modifications, Modification{Ino: n.Ino, Version: c.version, Parent: n.Parent, Holder: c.disturbDelegation(n)})
 }
 
-func (c *applier) dispatch(cmd command.Command) command.Result {
+// dispatchNamespace applies the commands that correspond to system calls on names and attributes.
+func (c *applier) dispatchNamespace(cmd command.Command) command.Result {
 	switch m := cmd.(type) {
 	case *command.Create:
 		return c.create(m)
@@ -164,6 +173,14 @@ func (c *applier) dispatch(cmd command.Command) command.Result {
 		return c.setXattr(m)
 	case *command.RemoveXattr:
 		return c.removeXattr(m)
+	case *command.CreateMany:
+		return c.createMany(m)
+	}
+	return fail(syscall.ENOSYS)
+}
+
+func (c *applier) dispatch(cmd command.Command) command.Result {
+	switch m := cmd.(type) {
 	case *command.OpenWrite:
 		return c.openWrite(m)
 	case *command.ReportWrites:
@@ -202,8 +219,10 @@ func (c *applier) dispatch(cmd command.Command) command.Result {
 		return c.delegate(m)
 	case *command.RevokeDelegation:
 		return c.revokeDelegation(m)
-	case *command.CreateMany:
-		return c.createMany(m)
+	case *command.Batch:
+		return c.applyBatch(m)
+	case *command.ReserveInos:
+		return c.reserveInos()
 	case *command.ReleaseInoRange:
 		c.inoRanges.Delete(inoRange{first: m.First})
 		return command.Result{}
@@ -218,7 +237,7 @@ func (c *applier) dispatch(cmd command.Command) command.Result {
 	case *command.Repair:
 		return c.repair(m)
 	}
-	return fail(syscall.ENOSYS)
+	return c.dispatchNamespace(cmd)
 }
 
 func fail(e syscall.Errno) command.Result { return command.Result{Errno: e} }

@@ -72,14 +72,16 @@ func TestLossBeforeAsyncCreate(t *testing.T) {
 		m := newMachine()
 		m.join(t, "a", "")
 		c := newClient(t, m)
-		ino := posix.Ino(c.must(&command.Delegate{Dir: posix.RootIno}).Offset)
-		file := command.NewFile{Name: "f", Ino: ino, Write: true, Time: 1, Epoch: m.Map().Epoch}
-		file.Report = command.WriteReport{Modified: true, End: 9, Closes: 1, Unsynced: []command.Range{{End: 9}}}
+		c.must(&command.Delegate{Dir: posix.RootIno})
+		ino := posix.Ino(c.must(&command.ReserveInos{}).Offset)
+		create := newCreateOp(posix.RootIno, "f", ino)
+		create.Epoch = m.Map().Epoch
 		lose(m)
 		if !m.MayBeLost(placement.Span{Ino: ino, Layout: testLayout, End: 9}) {
 			t.Errorf("%s: a replica without the create trusts the chunk", name)
 		}
-		c.must(&command.CreateMany{Dir: posix.RootIno, Files: []command.NewFile{file}})
+		c.must(&command.Batch{Ops: []command.Op{create}})
+		c.must(&command.ReportWrites{Files: []command.WriteReport{{Ino: ino, Modified: true, End: 9, Closes: 1, Unsynced: []command.Range{{End: 9}}}}})
 		st := m.FileStatus(ino)
 		holes := []command.Holes{{Groups: st.Verify.Groups, Ranges: []command.Range{{Off: 4, End: st.Verify.End}}}}
 		m.do(command.Header{}, &command.FinishFence{Ino: ino, Generation: st.Attr.Generation, Epoch: m.Map().Epoch, End: 4, Holes: holes})

@@ -181,9 +181,7 @@ func (t *tables) usageDelta(e *command.Entry) (delta Usage, at command.At) {
 			break
 		}
 		at = command.At{Dir: m.Dir, Path: m.Files[0].Name}
-		if m.Files[0].Time == 0 { // async creates are already acknowledged and cannot be refused
-			delta.Files = int64(len(m.Files))
-		}
+		delta.Files = int64(len(m.Files))
 	case *command.SetAttr:
 		if n, _ := t.findInode(m.At, m.NoFollow, &e.Cred); n != nil && m.Mask&(command.SetSize|command.CheckQuota) != 0 {
 			delta.Bytes, at = m.Size-n.Size, m.At

@@ -52,12 +52,12 @@ func followUnless(noFollow bool) followMode {
 
 // walkPath resolves a path as openat(2) does. A missing last component is not an error.
 func (t *tables) walkPath(at command.At, f followMode, cred *posix.Cred) (resolvedPath, syscall.Errno) {
-	return t.visitPath(at, f, cred, func(posix.Ino) bool { return true })
+	return t.visitPath(at, f, cred, func(*inode) bool { return true })
 }
 
 // visitPath is like walkPath, but calls visit for each directory it traverses and for the final
 // inode. If visit rejects a traversed directory, the walk fails with ErrDelegated.
-func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit func(posix.Ino) bool) (resolvedPath, syscall.Errno) {
+func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit func(*inode) bool) (resolvedPath, syscall.Errno) {
 	cur := t.inodes.get(at.Dir)
 	rest := at.Path
 	switch {
@@ -68,14 +68,14 @@ func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit 
 	case cur == nil:
 		return resolvedPath{}, syscall.ESTALE
 	case rest == "":
-		visit(cur.Ino)
+		visit(cur)
 		return resolvedPath{node: cur, last: lastNone}, 0
 	case strings.IndexByte(rest, 0) >= 0:
 		return resolvedPath{}, syscall.EINVAL
 	}
 	for links := 0; ; {
 		name, after, slash := cutComponent(rest)
-		if !visit(cur.Ino) {
+		if !visit(cur) {
 			return resolvedPath{}, ErrDelegated
 		}
 		if name == "" {
@@ -100,7 +100,7 @@ func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit 
 		}
 		if final {
 			if p.node != nil {
-				visit(p.node.Ino)
+				visit(p.node)
 			}
 			p.slash = slash
 			return p, 0

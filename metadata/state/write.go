@@ -40,7 +40,7 @@ func (c *applier) openWriter(n *inode, created, mayGrant bool) command.Result {
 
 func (c *applier) writerResult(n *inode) command.Result {
 	r := c.inodeResult(n)
-	if n.flags&hasXattr != 0 {
+	if n.HasXattrs {
 		_, r.HasCaps = c.xattrs.Get(xattr{ino: n.Ino, name: posix.XattrCapability})
 	}
 	return r
@@ -179,5 +179,6 @@ func (c *applier) mergeWrites(n *inode, w *writer, f *command.WriteReport) {
 	if f.Mtime != 0 && f.Version >= w.mtimeVersion {
 		n.UpdateMtime(f.Mtime)
 	}
+	n.DataVersion = c.version
 	c.bumpVersion(n)
 }

@@ -72,7 +72,7 @@ func TestOpenUnlinkedFile(t *testing.T) {
 	c := newClient(t, m)
 	f := c.must(&command.Create{At: root("f"), Write: true}).Attr
 	c.must(&command.Unlink{At: root("f")})
-	neverOpen := func(posix.Ino) bool { return false }
+	neverOpen := func(*posix.Attr) bool { return false }
 	if g := m.CollectableOrphans(9, neverOpen); len(g) != 0 || m.stat(t, f.Ino).Nlink != 0 {
 		t.Errorf("collectable while open for writing: %+v", g)
 	}
@@ -80,7 +80,7 @@ func TestOpenUnlinkedFile(t *testing.T) {
 	c.must(&command.OpenWrite{At: command.At{Dir: f.Ino}})
 	c.report(command.WriteReport{Ino: f.Ino, Modified: true, End: 9, Closes: 1, Version: f.Version})
 	c.report(command.WriteReport{Ino: f.Ino, Closes: 1})
-	if g := m.CollectableOrphans(9, func(ino posix.Ino) bool { return ino == f.Ino }); len(g) != 0 {
+	if g := m.CollectableOrphans(9, func(a *posix.Attr) bool { return a.Ino == f.Ino }); len(g) != 0 {
 		t.Errorf("collectable while open for reading: %+v", g)
 	}
 	if g := m.CollectableOrphans(9, neverOpen); len(g) != 1 || g[0] != (placement.Span{Ino: f.Ino, Layout: testLayout, End: int64(testLayout.ChunkBytes)}) {
@@ -119,7 +119,7 @@ func TestTmpfile(t *testing.T) {
 	f = create(false)
 	c.must(&command.Link{Old: f, New: root("f")})
 	c.report(command.WriteReport{Ino: f.Dir, Closes: 1})
-	if g := m.CollectableOrphans(9, func(posix.Ino) bool { return false }); len(g) != 2 || m.stat(t, f.Dir).Nlink != 1 {
+	if g := m.CollectableOrphans(9, func(*posix.Attr) bool { return false }); len(g) != 2 || m.stat(t, f.Dir).Nlink != 1 {
 		t.Errorf("CollectableOrphans = %+v", g)
 	}
 	if r := c.do(&command.Create{At: root("f"), Tmpfile: true, Write: true}); r.Errno != syscall.ENOTDIR {

@@ -16,8 +16,6 @@ const (
 	maxXattrBytes = 1 << 20 // per inode, names and values; every replica keeps them in memory
 )
 
-func isACL(name string) bool { return name == posix.XattrACLAccess || name == posix.XattrACLDefault }
-
 func (c *applier) setXattr(m *command.SetXattr) command.Result {
 	if m.Flags&^(xattrCreate|xattrReplace) != 0 {
 		return fail(syscall.EINVAL)
@@ -35,7 +33,7 @@ func (c *applier) setXattr(m *command.SetXattr) command.Result {
 	if e != 0 {
 		return fail(e)
 	}
-	if isACL(m.Name) {
+	if posix.IsACLXattr(m.Name) {
 		e = c.applyACLXattr(n, m.Name, m.Value)
 	} else {
 		e = c.storeXattr(n, m)
@@ -85,12 +83,12 @@ func (c *applier) storeXattr(n *inode, m *command.SetXattr) syscall.Errno {
 
 func (c *applier) putXattr(n *inode, name string, value []byte) {
 	c.xattrs.Set(xattr{n.Ino, strings.Clone(name), value})
-	n.flags |= hasXattr
+	n.HasXattrs = true
 }
 
 // dropXattr removes an attribute and reports whether it existed.
 func (c *applier) dropXattr(n *inode, name string) bool {
-	if n.flags&hasXattr == 0 {
+	if !n.HasXattrs {
 		return false
 	}
 	_, ok := c.xattrs.Delete(xattr{ino: n.Ino, name: name})
@@ -105,7 +103,7 @@ func (c *applier) removeXattr(m *command.RemoveXattr) command.Result {
 	if e == 0 {
 		e = c.checkModifyXattr(n, m.Name)
 	}
-	if e == 0 && isACL(m.Name) {
+	if e == 0 && posix.IsACLXattr(m.Name) {
 		e = c.applyACLXattr(n, m.Name, nil)
 	} else if e == 0 && !c.dropXattr(n, m.Name) {
 		e = syscall.ENODATA
@@ -144,7 +142,7 @@ func (s *State) GetXattr(at command.At, noFollow bool, cred *posix.Cred, name st
 	if e != 0 {
 		return nil, e
 	}
-	if isACL(name) && n.Mode.IsSymlink() {
+	if posix.IsACLXattr(name) && n.Mode.IsSymlink() {
 		return nil, syscall.EOPNOTSUPP
 	}
 	e, access := cred.CheckGetXattr(&n.Attr, name)
@@ -173,7 +171,7 @@ func (s *State) ListXattr(at command.At, noFollow bool, cred *posix.Cred) ([]str
 	}
 	var names []string
 	s.scanXattrs(n.Ino, func(x xattr) bool {
-		if cred.UID == 0 || !strings.HasPrefix(x.name, "trusted.") {
+		if cred.UID == 0 || !posix.IsTrustedXattr(x.name) {
 			names = append(names, x.name)
 		}
 		return true

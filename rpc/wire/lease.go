@@ -1,8 +1,6 @@
 package wire
 
 import (
-	"time"
-
 	"github.com/benchfs/benchfs/internal/codec"
 	"github.com/benchfs/benchfs/internal/posix"
 )
@@ -10,7 +8,7 @@ import (
 // Methods for recalling leases and directory delegations from mounts.
 var (
 	// Recalls long-polls for a session's pending recalls. It returns an empty list if none arrives
-	// within a few seconds.
+	// within a second.
 	Recalls = Method[RecallsRequest, RecallsReply]{ID: 0x0108, Name: "meta.recalls", Idempotent: true}
 	// Recalled acknowledges that the session has invalidated the recalled state.
 	Recalled = Method[RecalledRequest, Empty]{ID: 0x0109, Name: "meta.recalled", Idempotent: true}
@@ -26,6 +24,9 @@ type Recall struct {
 	Name string // empty to recall only the attributes
 	// Delegation recalls the session's directory delegation because another client needs access.
 	Delegation bool
+	// All recalls the leases on directory Ino, all its entries and the files in it, so that it can be
+	// delegated.
+	All bool
 	// Grant, if nonzero, recalls the write delegation with that ID. The session commits a write report
 	// before it acknowledges. With ReportOnly it may keep the delegation.
 	Grant      uint64
@@ -35,34 +36,47 @@ type Recall struct {
 	Size int64
 }
 
-// DelegationTTL is how long a session's delegations stay valid, measured from the time it sent its
-// last successful [Recalls] request.
-const DelegationTTL = 3 * time.Second
+// IsInvalidation reports whether m only concerns the cached attributes of Ino, or the dentry Name.
+func (m *Recall) IsInvalidation() bool { return m.Grant == 0 && m.Size == 0 && !m.Delegation && !m.All }
 
 // Code implements [codec.Message].
 func (m *Recall) Code(c *codec.Coder) {
 	codec.Uint(c, &m.ID)
 	codec.Uint(c, &m.Ino)
 	c.String(&m.Name)
-	c.Bits(&m.Delegation, &m.ReportOnly, &m.Lost)
+	c.Bits(&m.Delegation, &m.ReportOnly, &m.Lost, &m.All)
 	codec.Uint(c, &m.Grant)
 	codec.Int(c, &m.Size)
 }
 
-// RecallsRequest polls for recalls with IDs greater than After.
-type RecallsRequest struct{ Session, After uint64 }
+// RecallsRequest polls for recalls with IDs greater than After. It does not wait unless Term is the
+// leader's.
+type RecallsRequest struct{ Session, After, Term uint64 }
 
 // Code implements [codec.Message].
 func (m *RecallsRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Session)
 	codec.Uint(c, &m.After)
+	codec.Uint(c, &m.Term)
 }
 
-// RecallsReply lists recalls in ascending ID order.
-type RecallsReply struct{ Recalls []Recall }
+// RecallsReply lists recalls in ascending ID order. Once the client has stopped using what they recall,
+// it may rely on its other leases and delegations for TTLMs milliseconds from the time it sent the
+// request. It must drop them all if the previous period has ended before this reply, or Term changes.
+type RecallsReply struct {
+	Recalls []Recall
+	TTLMs   uint32
+	Term    uint64
+	Version uint64 // this reply and earlier ones hold the recalls of all commands up to this version
+}
 
 // Code implements [codec.Message].
-func (m *RecallsReply) Code(c *codec.Coder) { codec.Messages(c, &m.Recalls) }
+func (m *RecallsReply) Code(c *codec.Coder) {
+	codec.Messages(c, &m.Recalls)
+	codec.Uint(c, &m.TTLMs)
+	codec.Uint(c, &m.Term)
+	codec.Uint(c, &m.Version)
+}
 
 // RecalledRequest acknowledges one recall.
 type RecalledRequest struct{ Session, ID uint64 }

@@ -75,12 +75,12 @@ type LookupReply struct {
 	Attr   posix.Attr
 	Layout placement.Layout // for a directory, inherited by new files; zero means default
 	Link   string           // symlink target
-	Epoch  placement.Epoch  // of the leader's cluster map, if the request was Exact
+	Epoch  placement.Epoch  // of the leader's cluster map, if the request was Exact or for a lease
 	Lease
 }
 
 // Lease allows a session to cache a reply. Durations are in milliseconds from the time the request
-// was sent. The leader recalls the lease before it acknowledges a conflicting mutation.
+// was sent, and apply only while a [RecallsReply] does. The leader recalls the lease before it acknowledges a conflicting mutation.
 type Lease struct {
 	NameMs uint32 // validity of the dentry, positive or negative
 	AttrMs uint32 // validity of the attributes
@@ -132,6 +132,10 @@ type ReadDirReply struct {
 	NameMs  uint32       // as in Lease, for all names
 	AttrMs  []uint32     // as in Lease, for each of Attrs
 	Term    uint64       // as in Lease
+
+	// These are set only if the request has a session. Attrs with Writing set are then out of date.
+	Layouts []placement.Layout // parallel to Attrs
+	Epoch   placement.Epoch    // of the leader's cluster map
 }
 
 // Code implements [codec.Message].
@@ -143,6 +147,8 @@ func (m *ReadDirReply) Code(c *codec.Coder) {
 	codec.Uint(c, &m.NameMs)
 	codec.Slice(c, &m.AttrMs, codec.Uint[uint32])
 	codec.Uint(c, &m.Term)
+	codec.Messages(c, &m.Layouts)
+	codec.Uint(c, &m.Epoch)
 }
 
 // XattrRequest reads an extended attribute, or lists all attribute names if Name is empty.
@@ -200,6 +206,9 @@ type KeepAliveRequest struct {
 	OpenSeq uint64  // Closed applies only to opens numbered below this
 	Usage   []Usage // since the last call
 	Caches  []CacheUsage
+	// Horizon is a [RecallsReply].Version. A mount opens leased files without an RPC; those that it still
+	// could open at that version are reported by now.
+	Horizon uint64
 }
 
 // CacheUsage holds the statistics of one client cache.
@@ -258,6 +267,7 @@ func (m *KeepAliveRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.OpenSeq)
 	codec.Messages(c, &m.Usage)
 	codec.Messages(c, &m.Caches)
+	codec.Uint(c, &m.Horizon)
 }
 
 // KeepAliveReply confirms a session renewal. If the leader's Term has changed, the client

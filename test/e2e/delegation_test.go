@@ -34,7 +34,7 @@ func countCreateBatches(t *testing.T, c *e2e.Cluster) int {
 	t.Helper()
 	text, _ := c.Get(0, "/metrics")
 	n := 0
-	for _, m := range regexp.MustCompile(`(?m)^benchfs_rpc_requests_total{code="ok",method="meta.createmany"} (\d+)$`).FindAllStringSubmatch(text, -1) {
+	for _, m := range regexp.MustCompile(`(?m)^benchfs_rpc_requests_total{code="ok",method="meta.batch"} (\d+)$`).FindAllStringSubmatch(text, -1) {
 		n, _ = strconv.Atoi(m[1])
 	}
 	return n

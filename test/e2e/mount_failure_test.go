@@ -22,7 +22,7 @@ func TestDurabilityClasses(t *testing.T) {
 		t.Run(class, func(t *testing.T) {
 			t.Parallel()
 			c := e2e.Up(t, 3, "BENCHFS_CLUSTER_DURABILITY="+class, "BENCHFS_STORAGE_REPLICAS=2")
-			m := c.MountForeground()
+			m := c.MountForeground("-o", "dirsync")
 			text := make([]byte, 5<<20)
 			copy(text[4<<20:], class)
 			f, err := os.Create(filepath.Join(m.Dir, "open"))

@@ -18,20 +18,22 @@
 #define GRACE_TERM 6     /* only a renewal that names the current term counts as that report */
 #define RESEND 7         /* a client reports all open files to a new leader */
 #define TERM_CHECK 8     /* a deposed leader does not collect */
+#define HORIZON 9        /* an unlinked file is kept until a renewal has followed the recall of its lease */
+#define HORIZON_FIRST 10 /* a renewal reads the horizon before it lists the opens */
 
 byte removed;
 #define ON(safeguard) (removed != safeguard)
 
 /* The leader. pin is the number of the session's latest open, or 0. */
 byte term = 1, pin;
-bool linked = true, unreported, collected, deposedSeesGarbage;
+bool linked = true, unreported, collected, deposedSeesGarbage, pastHorizon;
 
 /* The client. opening and renewing are the requests in flight. */
 byte count, closedAt, lastSeq, opening, renewing, knownTerm = 1;
-bool opened, overlapped;
+bool opened, overlapped, leased = true, openedLocally;
 
 /* reply is the term of the leader that has responded. */
-typedef Request { bool lookup, opened, closed; byte seq, term, reply }
+typedef Request { bool lookup, opened, closed, horizon; byte seq, term, reply }
 Request net[OPS + 1];
 
 inline record(n) { pin = (n > pin || !ON(OPEN_MAXIMUM) -> n : pin) }
@@ -48,6 +50,7 @@ end:
 		pin = (net[r].closed && (pin < net[r].seq || !ON(CLOSE_SEQUENCE)) -> 0 : pin);
 		if :: net[r].opened -> record(net[r].seq) :: else fi;
 		unreported = unreported && net[r].term != term && ON(GRACE_TERM);
+		pastHorizon = pastHorizon || net[r].horizon && (net[r].term == term || !ON(GRACE_TERM));
 		net[r].reply = (renewing == r -> term : 0)
 	}
 	od
@@ -66,6 +69,14 @@ end:
 		net[opening].reply = 0; opening = 0; overlapped = false
 	}
 	:: d_step { opening -> net[opening].reply = 0; opening = 0; overlapped = false } /* failure */
+	:: d_step { /* addLocal, once */
+		leased && !openedLocally ->
+		opened = opened || !count; count++; closedAt = 0; openedLocally = true
+	}
+	:: d_step { /* recallLoop */
+		leased && !linked -> leased = false;
+		if :: renewing && !ON(HORIZON_FIRST) -> net[renewing].horizon = true :: else fi
+	}
 	:: d_step { /* remove */
 		count -> count--;
 		if :: !count -> opened = false; closedAt = lastSeq :: else fi
@@ -75,6 +86,7 @@ end:
 		lastSeq++; renewing = lastSeq; overlapped = opening != 0;
 		net[renewing].seq = (opening && ON(OPEN_IN_FLIGHT) -> opening : lastSeq);
 		net[renewing].term = knownTerm; net[renewing].opened = opened; opened = false;
+		net[renewing].horizon = !leased;
 		if
 		:: closedAt && closedAt < net[renewing].seq -> net[renewing].closed = true; closedAt = 0
 		:: else
@@ -100,11 +112,11 @@ end:
 	do
 	:: d_step { linked -> linked = false }
 	:: d_step { /* collectDeleted; the chunks may disappear at any time from here on */
-		!linked && (!pin && !unreported || deposedSeesGarbage) -> collected = true
+		!linked && (!pin && !unreported && (pastHorizon || !ON(HORIZON) || !ON(GRACE) && term > 1) || deposedSeesGarbage) -> collected = true
 	}
 	:: d_step {
 		term <= FAULTS ->
-		deposedSeesGarbage = !pin && !ON(TERM_CHECK); term++; pin = 0; unreported = ON(GRACE)
+		deposedSeesGarbage = !pin && !ON(TERM_CHECK); term++; pin = 0; pastHorizon = false; unreported = ON(GRACE)
 	}
 	od
 }

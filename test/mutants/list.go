@@ -7,6 +7,21 @@ var mutants = []mutant{
 		"./metadata", "TestPowerLossOfOneNode",
 	},
 	{
+		"garbage collection ignores opens that a mount has not reported yet", "metadata/server/gc.go",
+		"a.Version > horizon", "a.Version > horizon+1<<40",
+		"./test/e2e", "TestLocalOpenPinsFile",
+	},
+	{
+		"a late unlink removes a file that another client has modified", "metadata/state/batch.go",
+		"} else if !undisturbed {", "} else if !undisturbed && !valid {",
+		"./test/e2e", "TestQueuedCallsOfPausedMount",
+	},
+	{
+		"a prefetched file is used after it has changed", "internal/volume/smallfiles.go",
+		"now.Attr.DataVersion != f.attr.DataVersion", "false",
+		"./test/e2e", "TestSmallFilePrefetch",
+	},
+	{
 		"the directory is not synced after creating a log segment", "metadata/raftstore/segment.go",
 		"if !f.dirSynced {", "if false {",
 		"./metadata", "TestPowerLossBetweenSegments",
@@ -123,7 +138,7 @@ var mutants = []mutant{
 	},
 	{
 		"a metadata change does not wait for lease recalls", "metadata/server/leases.go",
-		"= append(l.waits[changeID{h.Session, h.Seq}], r)", "= nil",
+		"= append(l.waits[id], r)", "= append(l.waits[id], r)[:0]",
 		"./metadata/server", "TestRecall",
 	},
 	{
@@ -228,7 +243,7 @@ var mutants = []mutant{
 	},
 	{
 		"reads after a power failure do not wait for a slow writer's report", "metadata/server/loss.go",
-		"responded = false", "",
+		"responded = responded && r.isAcknowledged()", "",
 		"./test/chaos", "TestOverwriteAtPowerLoss",
 	},
 	{

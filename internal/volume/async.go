@@ -1,0 +1,174 @@
+package volume
+
+import (
+	"context"
+	"math"
+	"os"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/volume/metacache"
+	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// MutateAsync acknowledges a Mkdir, Symlink, Unlink, Rename or SetAttr without waiting for its commit,
+// and returns the inode that it has created or modified. It may acquire directory delegations. If it
+// returns false, nothing has changed and the caller must use [Volume.Mutate]. cred need not have the
+// supplementary groups. cmd and its strings are retained.
+func (v *Volume) MutateAsync(ctx context.Context, cred *posix.Cred, cmd command.Command) (Entry, bool) {
+	lease := v.beginLease()
+	r, ok := v.applyAsync(ctx, cred, cmd)
+	if !ok {
+		return Entry{}, false
+	}
+	if _, ok := r.s.overlay(&r.Attr, r.writerClock); !ok { // the file has just been closed
+		if a, err := v.Getattr(ctx, r.Attr.Ino); err == nil {
+			r.Attr = a
+		}
+	}
+	return lease.newEntry(r.Inode, r.TTL), true
+}
+
+// CreateAsync is like [Volume.MutateAsync] for a [Volume.Open] that creates a regular file. It returns
+// nil if the caller must use Open.
+func (v *Volume) CreateAsync(ctx context.Context, cred *posix.Cred, at command.At, flag int, mode, umask posix.Mode) (*Handle, Lease) {
+	if flag&syscall.O_ACCMODE == os.O_RDONLY || flag&syscall.O_DSYNC != 0 {
+		return nil, Lease{}
+	}
+	lease := v.beginLease()
+	r, ok := v.applyAsync(ctx, cred, &command.Create{At: at, Mode: syscall.S_IFREG | mode.Perm(), Umask: umask, Exclusive: true, Write: true})
+	if !ok {
+		return nil, Lease{}
+	}
+	h := &Handle{v: v, cred: cred, flag: flag, account: r.account, opener: callerOf(ctx), attr: r.Attr, created: true, pending: r.pending}
+	h.f = v.inodes.get(r.writer.file, &r.Attr)
+	h.binding.Store(&binding{s: r.s, w: r.writer})
+	return h, lease.newEntry(r.Inode, r.TTL).Lease
+}
+
+// asyncResult describes an operation that has been queued.
+type asyncResult struct {
+	metacache.Outcome
+	s           *session
+	account     *account
+	pending     pendingOp
+	writer      *writer // of a new regular file
+	writerClock uint64  // writerTable.clock before the attributes were read
+}
+
+func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.Command) (r asyncResult, ok bool) {
+	s := v.findCachingSession()
+	acct := v.accountFor(ctx, cred, command.Paths(cmd)[0])
+	if s == nil || acct.limits.Load() != nil || v.MayHaveLostLocks() { // it may have to be delayed or refused
+		return r, false
+	}
+	accounted := operation{acct, time.Now()}
+	s.policy.countMutation()
+	op := command.Op{Cmd: cmd, Cred: *cred}
+	for tried := map[command.At]bool{}; ; {
+		if r = s.queueOp(ctx, op); r.Touched != nil {
+			r.s, r.account = s, acct
+			accounted.end(0, 0, nil)
+			return r, true
+		}
+		need := r.Unknown
+		if r.Missing != 0 {
+			need = command.At{Dir: r.Missing, Path: "."}
+		}
+		if need.Dir == 0 || tried[need] || !s.obtain(ctx, &r.Outcome) {
+			return r, false
+		}
+		tried[need] = true
+	}
+}
+
+// obtain fetches what the cache lacks for an operation, if that is likely to pay off.
+func (s *session) obtain(ctx context.Context, lack *metacache.Outcome) bool {
+	if lack.Missing != 0 {
+		return s.acquireDelegation(ctx, lack.Missing)
+	}
+	if s.cache.Delegations() == 0 && !s.policy.wants(0) {
+		return false
+	}
+	_, _, err := s.v.lookup(ctx, &wire.LookupRequest{At: lack.Unknown, NoFollow: true, Lease: true})
+	return err == nil
+}
+
+// queueOp applies op to the cache and queues it, if the cache can predict the result.
+func (s *session) queueOp(ctx context.Context, op command.Op) (r asyncResult) {
+	switch op.Cmd.(type) {
+	case *command.Mkdir:
+		if s.cache.Delegations() >= metacache.MaxDelegations {
+			s.returnIdleDelegations(maxCommitLag)
+		}
+		op.Ino = s.inos.take(ctx, s)
+	case *command.Create, *command.Symlink:
+		op.Ino = s.inos.take(ctx, s)
+	}
+	view, q := s.v.cluster.view.Load(), &s.reports
+	op.Time, op.Epoch = posix.TimeOf(time.Now()), view.Epoch
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.isFullLocked() || s.ctx.Err() != nil {
+		return r
+	}
+	var w *writer
+	set, _ := op.Cmd.(*command.SetAttr)
+	if r.writerClock = s.writers.clock.Load(); set != nil {
+		w, _ = s.writers.find(set.At.Dir, 0)
+		op.Time = w.nextChangeTime(op.Time)
+	}
+	if r.Outcome = s.cache.Apply(&op, view.WritableLayout); r.Touched == nil {
+		s.inos.putBack(op.Ino)
+		return r
+	}
+	if w != nil {
+		w.recordAsyncSetAttr(set, op.Time)
+	}
+	if op.Cmd.Kind() == command.KindCreate {
+		r.writer = s.writers.add(s, &command.Result{Attr: r.Attr, Layout: r.Layout, Grant: command.InitialGrant(r.Layout)}, math.MaxUint64)
+		r.writer.createEpoch = view.Epoch
+	}
+	r.pending = q.addOpLocked(op, r.Touched...)
+	return r
+}
+
+// inoPool holds the inode numbers that the leader has reserved for a session.
+type inoPool struct {
+	mu        sync.Mutex
+	next, end posix.Ino
+	refilling bool
+}
+
+// take returns an unused number, or 0 if there is none. It reserves numbers only for a session that has
+// a delegation.
+func (p *inoPool) take(ctx context.Context, s *session) posix.Ino {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.next == p.end && !p.refilling && s.cache.Delegations() > 0 {
+		p.refilling = true
+		p.mu.Unlock()
+		res, err := s.mutate(ctx, &posix.Cred{}, &command.ReserveInos{})
+		p.mu.Lock()
+		if p.refilling = false; err == nil {
+			p.next, p.end = posix.Ino(res.Offset), posix.Ino(res.Offset)+command.InosPerRange
+		}
+	}
+	if p.next == p.end {
+		return 0
+	}
+	p.next++
+	return p.next - 1
+}
+
+// putBack undoes the latest take. Other numbers stay unused.
+func (p *inoPool) putBack(ino posix.Ino) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if ino != 0 && ino+1 == p.next {
+		p.next--
+	}
+}

@@ -1,0 +1,142 @@
+package volume
+
+import (
+	"context"
+	"syscall"
+
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/volume/metacache"
+	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// Entry is a dentry or an inode, as a mount passes it to the kernel.
+type Entry struct {
+	Attr posix.Attr // Ino is 0 for a name that does not exist
+	Link string     // symlink target; may be empty in a cached entry
+	Lease
+}
+
+// CachedEntry returns an inode or a single name in a directory without an RPC, and without checking
+// permissions. It returns false if the caller must use [Volume.FetchEntry].
+func (v *Volume) CachedEntry(at command.At) (Entry, bool) {
+	s := v.findCachingSession()
+	if s == nil {
+		return Entry{}, false
+	}
+	lease, start := v.beginLease(), s.writers.clock.Load()
+	in, ttl, ok := s.cache.Lookup(at.Dir, at.Path)
+	if !ok {
+		return Entry{}, false
+	}
+	countTo, ok := s.overlay(&in.Attr, start)
+	return lease.newEntry(in, ttl), ok && countTo == 0
+}
+
+// FetchEntry is like [Volume.Lookup] for an inode or a single name, and caches the result. After several
+// lookups in one directory it lists that, in order to save the rest.
+func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Entry, err error) {
+	b, err := v.beginOp(ctx, v.accountFor(ctx, &req.Cred, req.At), 0)
+	if err != nil {
+		return Entry{}, err
+	}
+	s, lease := v.findCachingSession(), v.beginLease()
+	if req.NoFollow = true; s != nil {
+		req.Session, req.Lease = s.id, true
+	}
+	r, ttl, err := v.lookup(ctx, req)
+	if b.end(0, 0, err); err != nil {
+		return Entry{}, err
+	}
+	if dir := r.Attr.Parent; s != nil && (ttl.Attr > 0 || r.Attr.Ino == 0) {
+		if req.At.Path != "" {
+			dir = req.At.Dir
+		}
+		s.statAhead(ctx, dir)
+	}
+	return lease.newEntry(metacache.Inode{Attr: r.Attr, Link: r.Link}, ttl), nil
+}
+
+func (s *session) statAhead(ctx context.Context, dir posix.Ino) {
+	more, attrs := s.cache.CountMiss(dir)
+	for after := ""; more; {
+		r, err := s.fetchPage(ctx, &wire.ReadDirRequest{Dir: dir, After: after, Attrs: attrs})
+		if more = err == nil && !r.End && r.NameMs > 0 && len(r.Entries) > 0; more {
+			after = r.Entries[len(r.Entries)-1].Name
+		}
+	}
+}
+
+// ListDir returns the entries of an open directory whose names sort after the given one, or a page of
+// them. The result is read-only. It has attributes only if it has come from the leader, and those with
+// Writing set are out of date.
+func (v *Volume) ListDir(ctx context.Context, dir posix.Ino, after string) (*wire.ReadDirReply, error) {
+	req := &wire.ReadDirRequest{Dir: dir, After: after, Attrs: true}
+	s := v.findCachingSession()
+	if s == nil {
+		return v.ReadDir(ctx, req)
+	}
+	if r := s.cache.List(dir, after); r != nil {
+		return r, nil
+	}
+	return s.fetchPage(ctx, req)
+}
+
+func (s *session) fetchPage(ctx context.Context, req *wire.ReadDirRequest) (*wire.ReadDirReply, error) {
+	ticket, pending, err := s.prepareQuery(ctx, req.Dir)
+	if req.Session = s.id; err != nil {
+		return nil, err
+	}
+	r, err := s.v.ReadDir(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	for i := range r.Attrs {
+		if a := &r.Attrs[i]; a.Mode.IsDir() && pending.find(a.Ino) != nil {
+			a.Writing, r.AttrMs[i] = true, 0
+		}
+	}
+	if s.v.catchUp(ctx, r.Epoch) == nil {
+		s.cache.PutPage(ticket, req, r)
+	}
+	for i := range r.Attrs {
+		s.atimes.applyTo(&r.Attrs[i])
+	}
+	return r, nil
+}
+
+// CachedXattr is like [Volume.Xattr] for an inode, without an RPC. It returns false if the caller must use
+// that. cred need not have the supplementary groups.
+func (v *Volume) CachedXattr(cred *posix.Cred, ino posix.Ino, name string) (value []byte, _ syscall.Errno, ok bool) {
+	s := v.findCachingSession()
+	if s == nil {
+		return nil, 0, false
+	}
+	a, value, ok := s.cache.Xattr(ino, name)
+	if name == "" || !ok { // only an empty list is known
+		return nil, 0, ok && !a.HasXattrs
+	}
+	errno, needsAccess := cred.CheckGetXattr(&a, name)
+	switch {
+	case errno != 0, needsAccess && !cred.SurelyHasAccess(&a, posix.R):
+	case posix.CheckXattrName(name) != 0, posix.CheckXattrNamespace(name) != 0, a.Mode.IsSymlink() && posix.IsACLXattr(name):
+	case value == nil:
+		return nil, syscall.ENODATA, true
+	default:
+		return value, 0, true
+	}
+	return nil, 0, false
+}
+
+// invalidate drops from the cache what a command of this session may have changed. The leader sends no
+// recall for that.
+func (s *session) invalidate(cmd command.Command, res *command.Result) {
+	for _, at := range command.Paths(cmd) {
+		s.cache.Invalidate(at.Dir, at.Path)
+	}
+	for _, ino := range [...]posix.Ino{res.Attr.Ino, res.Affected[0], res.Affected[1]} {
+		if ino != 0 {
+			s.cache.Invalidate(ino, "")
+		}
+	}
+}

@@ -1,0 +1,125 @@
+package volume
+
+import (
+	"context"
+	"os"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/volume/metacache"
+	"github.com/benchfs/benchfs/metadata/command"
+)
+
+// OpenCached is like [Volume.Open] for an inode, without an RPC. It returns nil if the caller must use
+// that. cred need not have the supplementary groups.
+func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino, flag int) *Handle {
+	s := v.findCachingSession()
+	h := &Handle{v: v, cred: cred, flag: flag, account: v.accountFor(ctx, cred, command.At{Dir: ino}), opener: callerOf(ctx)}
+	if s == nil || flag&os.O_TRUNC != 0 || h.account.limits.Load() != nil {
+		return nil
+	}
+	accounted, start := operation{h.account, time.Now()}, s.writers.clock.Load()
+	b := &binding{s: s}
+	if h.writable() {
+		if b.w, _ = s.writers.find(ino, 0); b.w == nil || !b.w.retain() {
+			return nil
+		}
+		b.borrowed = true
+	}
+	var in metacache.Inode
+	ok := s.cache.Open(ino, func(cached *metacache.Inode) bool {
+		if in = *cached; !h.mayOpen(&in.Attr) {
+			return false
+		}
+		if b.w == nil {
+			s.readOpens.addLocal(ino)
+		}
+		return true
+	})
+	if !ok && b.w == nil {
+		return nil
+	}
+	if _, current := s.overlay(&in.Attr, start); !ok || !current {
+		b.close(ino)
+		return nil
+	}
+	h.attr = in.Attr
+	h.binding.Store(b)
+	if in.Attr.Mode.IsRegular() {
+		h.f = v.inodes.get(file{ino, in.Layout}, &in.Attr)
+		h.seenLosses.Store(h.f.dirty.lost.Load())
+	}
+	if b.w != nil {
+		s.lingering.recordOpen(b.w)
+	}
+	accounted.end(0, 0, nil)
+	return h
+}
+
+// mayOpen reports whether the leader would certainly open an inode with these attributes.
+func (h *Handle) mayOpen(a *posix.Attr) bool {
+	var want posix.Mode
+	switch {
+	case h.flag&fmodeExec != 0:
+		want = posix.X
+	case h.readable():
+		want = posix.R
+	}
+	if h.writable() {
+		if want |= posix.W; a.HasXattrs { // it may have capabilities
+			return false
+		}
+	}
+	isPlain := a.Mode.IsRegular() && h.flag&syscall.O_DIRECTORY == 0 || a.Mode.IsDir() && !h.writable()
+	return isPlain && h.cred.SurelyHasAccess(a, want)
+}
+
+// lingerTime is how long a file that is opened for writing repeatedly stays open on the leader.
+const lingerTime = 500 * time.Millisecond
+
+// lingerTable keeps such files open, so that [Volume.OpenCached] can open them again.
+type lingerTable struct {
+	mu     sync.Mutex
+	recent [256]recentOpen // by hash of the inode
+	timers map[*writer]*time.Timer
+}
+
+type recentOpen struct {
+	ino posix.Ino
+	at  time.Time
+}
+
+// recordOpen must be called while the new handle of w is open. It reports whether w has begun to linger.
+func (t *lingerTable) recordOpen(w *writer) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	last, now := &t.recent[w.ino%posix.Ino(len(t.recent))], time.Now()
+	repeated := last.ino == w.ino && now.Sub(last.at) < lingerTime
+	*last = recentOpen{w.ino, now}
+	if timer := t.timers[w]; timer != nil {
+		timer.Reset(lingerTime)
+	} else if repeated && w.retain() {
+		if t.timers == nil {
+			t.timers = map[*writer]*time.Timer{}
+		}
+		t.timers[w] = time.AfterFunc(lingerTime, func() { t.release(func(other *writer) bool { return other == w }) })
+		return true
+	}
+	return false
+}
+
+// release stops keeping the matching files open.
+func (t *lingerTable) release(match func(*writer) bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for w, timer := range t.timers {
+		if match(w) {
+			timer.Stop()
+			if delete(t.timers, w); w.release(0) {
+				w.s.reports.add(w)
+			}
+		}
+	}
+}

@@ -1,0 +1,173 @@
+package volume
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"syscall"
+
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/volume/metacache"
+	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// Lookup resolves req.At and returns the inode's attributes. Use Open to keep an inode alive after
+// it is unlinked.
+func (v *Volume) Lookup(ctx context.Context, req *wire.LookupRequest) (r *wire.LookupReply, err error) {
+	b, err := v.beginOp(ctx, v.accountFor(ctx, &req.Cred, req.At), 0)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { b.end(0, 0, err) }()
+	if v.cfg.Cached && !req.Open {
+		cachedReq := *req
+		cachedReq.Cached = true
+		attemptCtx, cancel := withAttemptTimeout(ctx)
+		resp, err := rpc.Call(attemptCtx, v.rpc, v.cluster.seeds[0], wire.Lookup, &cachedReq)
+		cancel()
+		if err == nil || classifyError(err) == classFinal {
+			return resp, err
+		}
+	}
+	r, _, err = v.lookup(ctx, req)
+	return r, err
+}
+
+// Getattr returns an inode's current attributes from the leader. It ignores Config.Cached.
+func (v *Volume) Getattr(ctx context.Context, ino posix.Ino) (posix.Attr, error) {
+	return v.getAttr(ctx, ino, wire.AttrOptions{Exact: true})
+}
+
+// sizeOnly requests the attributes that I/O depends on.
+var sizeOnly = wire.AttrOptions{Exact: true, SkipBlocks: true}
+
+func (v *Volume) getSize(ctx context.Context, ino posix.Ino) (posix.Attr, error) {
+	return v.getAttr(ctx, ino, sizeOnly)
+}
+
+func (v *Volume) getAttr(ctx context.Context, ino posix.Ino, want wire.AttrOptions) (posix.Attr, error) {
+	r, _, err := v.lookup(ctx, &wire.LookupRequest{At: command.At{Dir: ino}, AttrOptions: want})
+	if err != nil {
+		return posix.Attr{}, err
+	}
+	return r.Attr, nil
+}
+
+// lookup returns the leader's attributes, completed by this client's unreported state. If req asks for a
+// lease, it caches them.
+func (v *Volume) lookup(ctx context.Context, req *wire.LookupRequest) (r *wire.LookupReply, ttl metacache.TTLs, err error) {
+	s := v.session.current.Load()
+	if s == nil {
+		r, err = CallLeader(ctx, v, wire.Lookup, req)
+		return r, ttl, err
+	}
+	req.Session = cmp.Or(req.Session, s.id)
+	retries := newRetry(v.cfg.Timeout)
+	for refetched, flush := false, req.At.Dir; ; {
+		ticket, pending, err := s.prepareQuery(ctx, flush)
+		start := s.writers.clock.Load()
+		if err == nil {
+			r, err = CallLeader(ctx, v, wire.Lookup, req)
+		}
+		if err != nil {
+			return nil, ttl, err
+		}
+		if err := v.catchUp(ctx, r.Epoch); err != nil {
+			if err := retries.wait(ctx, err); err != nil {
+				return nil, ttl, err
+			}
+			continue
+		}
+		if ino := r.Attr.Ino; ino != 0 && ino != flush && pending.find(ino) != nil { // a modified subdirectory
+			in, _, ok := s.cache.Lookup(ino, "")
+			if !ok && flush != 0 {
+				flush = 0
+				continue
+			}
+			if r.AttrMs = 0; ok {
+				r.Attr = in.Attr
+			}
+		}
+		if req.Lease && req.Session == s.id {
+			ttl = s.cache.PutLookup(ticket, req.At, r)
+		}
+		switch countTo, ok := s.overlay(&r.Attr, start); {
+		case !ok && !refetched:
+			refetched = true
+		case countTo > 0 && !req.SkipBlocks && req.CountBlocksTo == 0:
+			req.CountBlocksTo = countTo
+		default:
+			return r, ttl, nil
+		}
+	}
+}
+
+// prepareQuery commits the queued operations that a read of ino or its entries has to observe. It
+// returns the others, which the response may lack.
+func (s *session) prepareQuery(ctx context.Context, ino posix.Ino) (metacache.Ticket, backlog, error) {
+	ticket := s.cache.Begin()
+	if err := s.flushOps(ctx, ino, s.v.cfg.Timeout); err != nil && err != errSessionEnded {
+		return ticket, backlog{}, err
+	}
+	return ticket, s.reports.backlog(), nil
+}
+
+// catchUp fetches the cluster map of a response. Under an older one, a target that the cluster has left
+// behind could pass data off as a hole.
+func (v *Volume) catchUp(ctx context.Context, epoch placement.Epoch) error {
+	if epoch <= v.cluster.view.Load().Epoch {
+		return nil
+	}
+	if err := v.refreshMap(ctx, epoch-1, ""); epoch > v.cluster.view.Load().Epoch {
+		return cmp.Or(err, errStaleMap)
+	}
+	return nil
+}
+
+// ReadDir returns one page of directory entries from the leader.
+func (v *Volume) ReadDir(ctx context.Context, req *wire.ReadDirRequest) (r *wire.ReadDirReply, err error) {
+	b, err := v.beginOp(ctx, v.accountFor(ctx, &req.Cred, command.At{Dir: req.Dir}), 0)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { b.end(0, 0, err) }()
+	r, err = CallLeader(ctx, v, wire.ReadDir, req)
+	if err != nil {
+		return nil, err
+	}
+	if n := len(r.Attrs); req.Attrs && n != len(r.Entries) || len(r.AttrMs) != n || req.Session != 0 && len(r.Layouts) != n {
+		return nil, fmt.Errorf("read directory %d: %d attributes for %d entries: %w", req.Dir, len(r.Attrs), len(r.Entries), syscall.EIO)
+	}
+	return r, nil
+}
+
+// Xattr returns the value of an extended attribute, or all attribute names if req.Name is empty. The
+// result is read-only.
+func (v *Volume) Xattr(ctx context.Context, req *wire.XattrRequest) (r *wire.XattrReply, err error) {
+	b, err := v.beginOp(ctx, v.accountFor(ctx, &req.Cred, req.At), 0)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { b.end(0, 0, err) }()
+	s := v.session.current.Load()
+	if s == nil {
+		return CallLeader(ctx, v, wire.Xattr, req)
+	}
+	ticket, _, err := s.prepareQuery(ctx, req.At.Dir)
+	if req.Session = s.id; err != nil {
+		return nil, err
+	}
+	r, err = CallLeader(ctx, v, wire.Xattr, req)
+	if req.At.Path != "" || req.Name == "" {
+		return r, err
+	}
+	if err == nil {
+		s.cache.PutXattr(ticket, req.At.Dir, req.Name, append([]byte{}, r.Value...))
+	} else if IsErrno(err, syscall.ENODATA) && !posix.IsTrustedXattr(req.Name) { // those are hidden from some
+		s.cache.PutXattr(ticket, req.At.Dir, req.Name, nil)
+	}
+	return r, err
+}

@@ -1,0 +1,223 @@
+package metacache
+
+import (
+	"slices"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"pgregory.net/rapid"
+
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+const (
+	testTerm = 1
+	leaseMs  = 60_000
+)
+
+func newRenewed() *Cache {
+	c := New()
+	c.Renew(time.Now(), time.Hour, testTerm)
+	return c
+}
+
+// leader serves a cache from a real state machine.
+type leader struct {
+	*state.State
+	cache   *Cache
+	session uint64
+	nextIno posix.Ino
+	inos    []posix.Ino
+}
+
+func (l *leader) apply(cmd command.Command) command.Result {
+	return l.Apply(1, &command.Entry{Header: command.Header{Session: l.session}, Cmd: cmd})
+}
+
+func (l *leader) fetch(at command.At) {
+	ticket := l.cache.Begin()
+	f, errno := l.Lookup(at, true, &posix.Cred{}, 0)
+	r := &wire.LookupReply{Attr: f.Attr, Layout: f.Layout, Link: f.Link, Lease: wire.Lease{Term: testTerm}}
+	if errno == 0 {
+		r.AttrMs = leaseMs
+	}
+	if at.Path != "" && (errno == 0 || errno == syscall.ENOENT) {
+		r.NameMs = leaseMs
+	}
+	l.cache.PutLookup(ticket, at, r)
+}
+
+func (l *leader) list(dir posix.Ino, after string) {
+	ticket := l.cache.Begin()
+	if p, errno := l.ReadDir(dir, &posix.Cred{}, after, 2, true); errno == 0 {
+		l.cache.PutPage(ticket, &wire.ReadDirRequest{Dir: dir, After: after}, &wire.ReadDirReply{
+			Entries: p.Entries, Attrs: p.Attrs, Layouts: p.Layouts, Parent: p.Parent, End: p.End,
+			NameMs: leaseMs, AttrMs: slices.Repeat([]uint32{leaseMs}, len(p.Attrs)), Term: testTerm,
+		})
+	}
+}
+
+var names = []string{"a", "b", "c"}
+
+func (l *leader) drawCommand(t *rapid.T) command.Command {
+	ino := func() posix.Ino { return rapid.SampledFrom(l.inos).Draw(t, "ino") }
+	at := func() command.At {
+		at := command.At{Dir: ino(), Path: rapid.SampledFrom(names).Draw(t, "name")}
+		l.fetch(command.At{Dir: at.Dir})
+		if rapid.IntRange(0, 3).Draw(t, "lookup") > 0 {
+			l.fetch(at)
+		}
+		return at
+	}
+	mode := rapid.SampledFrom([]posix.Mode{0o777, 0o700, 0o1777, 0o2775, 0o500}).Draw(t, "mode")
+	switch rapid.IntRange(0, 6).Draw(t, "kind") {
+	case 0:
+		return &command.Create{At: at(), Mode: syscall.S_IFREG | mode, Umask: 0o22, Exclusive: true, Write: true}
+	case 1:
+		return &command.Mkdir{At: at(), Mode: mode, Umask: 0o2}
+	case 2:
+		return &command.Symlink{At: at(), Target: "target"}
+	case 3:
+		return &command.Unlink{At: at(), Dir: rapid.Bool().Draw(t, "dir")}
+	case 4:
+		return &command.Rename{Old: at(), New: at(), Flags: rapid.Uint32Range(0, 2).Draw(t, "flags")}
+	case 5:
+		return &command.Link{Old: command.At{Dir: ino()}, New: at()}
+	}
+	mask := rapid.Uint32Range(0, 255).Draw(t, "mask") &^ command.SetSize
+	return &command.SetAttr{At: command.At{Dir: ino()}, NoFollow: true, Mask: mask, Mode: mode, UID: 1, GID: 1, Atime: 3, Mtime: 4}
+}
+
+// mutate applies a command as a mount does, and reports whether the cache has predicted it.
+func (l *leader) mutate(t *rapid.T) (predicted bool) {
+	op := command.Op{Cmd: l.drawCommand(t), Cred: posix.Cred{UID: rapid.Uint32Range(0, 1).Draw(t, "uid")}, Time: 1, Ino: l.nextIno}
+	for {
+		r := l.cache.Apply(&op, func(l placement.Layout) placement.Layout { return l })
+		if r.Touched != nil {
+			if res := l.apply(&command.Batch{Ops: []command.Op{op}}); res.Errno != 0 {
+				t.Fatalf("the leader refused the predicted %#v: %v", op.Cmd, res.Errno)
+			}
+			if r.Attr.Ino == l.nextIno {
+				l.inos, l.nextIno = append(l.inos, l.nextIno), l.nextIno+1
+			}
+			return true
+		}
+		if r.Missing == 0 {
+			break
+		}
+		ticket := l.cache.Begin()
+		if res := l.apply(&command.Delegate{Dir: r.Missing}); res.Errno != 0 {
+			break
+		} else if !l.cache.AddDelegation(ticket, &res) {
+			t.Fatalf("delegation of %d not accepted", r.Missing)
+		}
+	}
+	l.Apply(1, &command.Entry{Header: command.Header{Session: l.session, Cred: op.Cred}, Cmd: op.Cmd})
+	for _, m := range l.Modifications() {
+		if m.Returned {
+			l.cache.EndDelegation(m.Ino)
+		}
+		l.cache.Invalidate(m.Ino, m.Name)
+	}
+	return false
+}
+
+// check compares everything that the cache knows with the state.
+func (l *leader) check(t *rapid.T) {
+	for _, ino := range l.inos {
+		for _, name := range append([]string{""}, names...) {
+			got, _, ok := l.cache.Lookup(ino, name)
+			want, _ := l.Lookup(command.At{Dir: ino, Path: name}, true, &posix.Cred{}, 0)
+			got.Attr.Version = want.Attr.Version
+			if ok && (got.Attr != want.Attr || got.Link != "" && got.Link != want.Link || got.Attr.Mode.IsRegular() && got.Layout != want.Layout) {
+				t.Fatalf("inode %d, entry %q:\n got %+v\nwant %+v", ino, name, got, want)
+			}
+		}
+		want, _ := l.ReadDir(ino, &posix.Cred{}, "", 0, false)
+		if got := l.cache.List(ino, ""); got != nil && (!slices.Equal(got.Entries, want.Entries) || got.Parent != want.Parent) {
+			t.Fatalf("listing of %d = %+v, want %+v", ino, got, want)
+		}
+	}
+}
+
+// Whatever the cache predicts succeeds on the leader, with the same result.
+func TestAgainstStateMachine(t *testing.T) {
+	predicted := 0
+	rapid.Check(t, func(t *rapid.T) {
+		l := &leader{State: state.New(placement.Layout{ChunkBytes: 1 << 20, Replicas: 1}), cache: newRenewed(), inos: []posix.Ino{posix.RootIno}}
+		l.session = l.apply(&command.SessionOpen{}).Session
+		l.nextIno = posix.Ino(l.apply(&command.ReserveInos{}).Offset)
+		for range 200 {
+			switch dir := rapid.SampledFrom(l.inos).Draw(t, "dir"); rapid.IntRange(0, 9).Draw(t, "action") {
+			case 8:
+				l.list(dir, rapid.SampledFrom([]string{"", "b"}).Draw(t, "after"))
+			case 9:
+				l.cache.EndDelegation(dir)
+				l.apply(&command.Batch{Ops: []command.Op{{Cmd: &command.ReturnDelegation{Dir: dir}}}})
+			default:
+				if l.mutate(t) {
+					predicted++
+				}
+			}
+			l.check(t)
+		}
+	})
+	if predicted < 100 {
+		t.Errorf("only %d operations were predicted", predicted)
+	}
+}
+
+// Each event, whether it overtakes a response or follows it, makes the cached result unusable.
+func TestLeaseEnds(t *testing.T) {
+	const dir, file = 7, 8
+	for name, event := range map[string]func(*Cache){
+		"recall of the name": func(c *Cache) { c.Invalidate(dir, "f") },
+		"recall of the file": func(c *Cache) { c.Invalidate(file, "") },
+		"recall of all":      func(c *Cache) { c.DropDirectory(dir) },
+		"new term":           func(c *Cache) { c.Renew(time.Now(), time.Hour, testTerm+1) },
+		"unknown outcome":    func(c *Cache) { c.Suspend() },
+		"expiry":             func(*Cache) { time.Sleep(leaseMs * time.Millisecond) },
+		"late poll": func(c *Cache) {
+			c.Renew(time.Now(), time.Second, testTerm)
+			sent := time.Now()
+			time.Sleep(time.Second)
+			c.Renew(sent, time.Hour, testTerm)
+		},
+	} {
+		for _, overtakes := range []bool{false, true} {
+			synctest.Test(t, func(t *testing.T) {
+				c := newRenewed()
+				ticket := c.Begin()
+				if overtakes {
+					event(c)
+				}
+				c.PutLookup(ticket, command.At{Dir: dir, Path: "f"}, &wire.LookupReply{
+					Attr: posix.Attr{Ino: file, Nlink: 1, Parent: dir}, Lease: wire.Lease{NameMs: leaseMs, AttrMs: leaseMs, Term: testTerm},
+				})
+				if _, _, ok := c.Lookup(dir, "f"); ok == overtakes {
+					t.Errorf("%s: overtakes=%t, cached=%t", name, overtakes, ok)
+				}
+				event(c)
+				if _, _, ok := c.Lookup(dir, "f"); ok {
+					t.Errorf("%s: still cached", name)
+				}
+			})
+		}
+	}
+}
+
+func TestSizeIsBounded(t *testing.T) {
+	c := newRenewed()
+	for ino := range posix.Ino(2 * MaxInodes) {
+		c.PutLookup(c.Begin(), command.At{Dir: ino + 1}, &wire.LookupReply{Attr: posix.Attr{Ino: ino + 1, Nlink: 1}, Lease: wire.Lease{AttrMs: leaseMs, Term: testTerm}})
+	}
+	if n := c.Len(); n > MaxInodes || n < MaxInodes/2 {
+		t.Errorf("%d inodes are cached, want up to %d", n, MaxInodes)
+	}
+}

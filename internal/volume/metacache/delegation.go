@@ -1,0 +1,125 @@
+package metacache
+
+import (
+	"syscall"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+)
+
+// MaxDelegations bounds the directories that are delegated at a time.
+const MaxDelegations = 8192
+
+type delegation struct {
+	layout   placement.Layout // of new files
+	lastUsed time.Duration
+	ended    bool
+}
+
+// AddDelegation records the result of a [command.Delegate]. It returns false if the delegation cannot
+// be used, because a recall or another change has overtaken it.
+func (c *Cache) AddDelegation(t Ticket, res *command.Result) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	now, dir := c.now(), res.Attr.Ino
+	if c.delegations[dir] != nil {
+		return true
+	}
+	if !c.isCurrent(t, dir, dir) {
+		return false
+	}
+	c.delegations[dir] = &delegation{layout: res.Layout, lastUsed: now}
+	n := c.find(dir, now)
+	if n == nil {
+		n = c.add(dir, true)
+	}
+	n.Attr, n.hasAttr, n.hasMode, n.owner = res.Attr, true, true, c.delegations[dir]
+	return true
+}
+
+// EndDelegation stops using the delegation of dir, or one that is being granted.
+func (c *Cache) EndDelegation(dir posix.Ino) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.endDelegation(dir)
+}
+
+func (c *Cache) endDelegation(dir posix.Ino) {
+	*c.changedAt.of(dir) = c.tick()
+	if d := c.delegations[dir]; d != nil {
+		d.ended = true
+		delete(c.delegations, dir)
+	}
+}
+
+// EndIdleDelegations ends the delegations that have seen no mutation for the given time, and returns
+// their directories.
+func (c *Cache) EndIdleDelegations(idle time.Duration) (ended []posix.Ino) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	now := c.now()
+	for dir, d := range c.delegations {
+		if now-d.lastUsed > idle {
+			c.endDelegation(dir)
+			ended = append(ended, dir)
+		}
+	}
+	return ended
+}
+
+// Delegations returns the number of delegated directories.
+func (c *Cache) Delegations() int {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return len(c.delegations)
+}
+
+// Outcome is the result of [Cache.Apply].
+type Outcome struct {
+	Inode               // that the operation has created or modified
+	TTL     TTLs        // of a new inode
+	Touched []posix.Ino // all inodes that it has changed; nil if it was not applied
+
+	// One of these is set if another attempt may succeed.
+	Missing posix.Ino  // a directory that must be delegated
+	Unknown command.At // an inode or entry that must be looked up
+}
+
+// Apply performs op on the cache, if it is certain to succeed on the leader with the same result. The
+// caller must then commit it, after all earlier ones. Apply raises op.Time above the times that it
+// replaces, and sets the layout of a new file to what place makes of the directory's.
+func (c *Cache) Apply(op *command.Op, place func(placement.Layout) placement.Layout) Outcome {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	p := &prediction{Cache: c, op: op, now: c.now()}
+	c.makeRoom(p.now)
+	switch m := op.Cmd.(type) {
+	case *command.Create:
+		if m.Mode.IsRegular() && m.Mode&setidBits == 0 && m.Write && p.create(m.At, m.Mode&^(m.Umask&0o777)) {
+			m.Layout = place(p.subject.owner.layout)
+			p.subject.Layout, p.subject.Attr.Writing = m.Layout, true
+		}
+	case *command.Mkdir:
+		if len(c.delegations) < MaxDelegations && p.create(m.At, syscall.S_IFDIR|m.Mode&0o1777&^(m.Umask&0o777)) {
+			d := &delegation{layout: p.subject.owner.layout, lastUsed: p.now}
+			c.delegations[op.Ino], p.subject.owner = d, d
+			p.subject.dir.complete, p.subject.dir.parent = true, m.At.Dir
+		}
+	case *command.Symlink:
+		if m.Target != "" && len(m.Target) < posix.PathMax && p.create(m.At, syscall.S_IFLNK|0o777) {
+			p.subject.Link, p.subject.Attr.Size = m.Target, int64(len(m.Target))
+		}
+	case *command.Unlink:
+		p.unlink(m)
+	case *command.Rename:
+		p.rename(m)
+	case *command.SetAttr:
+		p.setAttr(m)
+	}
+	if p.subject != nil {
+		p.Inode, p.TTL.Attr = p.subject.Inode, c.lend(p.subject, p.now)
+	}
+	return p.Outcome
+}

@@ -1,0 +1,130 @@
+package metacache
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// directory holds the known entries of a directory.
+type directory struct {
+	entries  map[string]entry
+	unknown  int            // entries that are unknownEntry
+	complete bool           // names that are not in entries do not exist
+	listedTo string         // if not complete, this holds for the names up to here
+	parent   posix.Ino      // 0 if it is not known
+	sorted   []posix.Dirent // immutable copy of entries, or nil
+	misses   int            // lookups sent to the leader since the last listing
+}
+
+// entry is a dentry. The zero value means that the name does not exist.
+type entry struct {
+	ino  posix.Ino
+	kind posix.Mode
+}
+
+// unknownEntry marks a name that may have changed.
+var unknownEntry = entry{ino: ^posix.Ino(0)}
+
+func newEntry(a *posix.Attr) entry { return entry{a.Ino, a.Mode.Type()} }
+
+// findEntry returns the inode of a name, or 0 if it does not exist. n may be nil.
+func (n *node) findEntry(name string) (_ posix.Ino, known bool) {
+	if n == nil || n.dir == nil || len(name) > posix.NameMax || name == "." || name == ".." {
+		return 0, false
+	}
+	e, ok := n.dir.entries[name]
+	return e.ino, e != unknownEntry && (ok || n.dir.isListed(name))
+}
+
+func (d *directory) isListed(name string) bool { return d.complete || name <= d.listedTo }
+
+func (c *Cache) setEntry(d *directory, name string, e entry) {
+	old, existed := d.entries[name]
+	if existed && old == e {
+		return
+	}
+	if old == unknownEntry {
+		d.unknown--
+	}
+	c.names -= len(d.entries)
+	if listed := d.isListed(name); listed && e == (entry{}) || !listed && e == unknownEntry {
+		delete(d.entries, name) // which says the same
+	} else {
+		if d.entries == nil {
+			d.entries = map[string]entry{}
+		}
+		if d.entries[strings.Clone(name)] = e; e == unknownEntry {
+			d.unknown++
+		}
+	}
+	c.names += len(d.entries)
+	d.sorted = nil
+}
+
+// List returns the entries of a directory whose names sort after the given one, without attributes. It
+// returns nil on a miss, or if a new listing would save many lookups. The result is read-only.
+func (c *Cache) List(dir posix.Ino, after string) *wire.ReadDirReply {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	now := c.now()
+	n := c.find(dir, now)
+	if n == nil || n.dir == nil || !n.dir.complete || n.dir.unknown > 0 || n.dir.parent == 0 {
+		return nil
+	}
+	d, uncached := n.dir, 0
+	for _, e := range d.entries {
+		if e.ino != 0 && c.findAttr(e.ino, now) == nil {
+			if uncached++; uncached >= d.missLimit() {
+				return nil
+			}
+		}
+	}
+	c.sortEntries(d)
+	first, found := slices.BinarySearchFunc(d.sorted, after, func(e posix.Dirent, name string) int { return strings.Compare(e.Name, name) })
+	if found {
+		first++
+	}
+	return &wire.ReadDirReply{Entries: d.sorted[first:], Parent: d.parent, End: true}
+}
+
+func (c *Cache) sortEntries(d *directory) {
+	if d.sorted != nil {
+		return
+	}
+	for name, e := range d.entries {
+		if e.ino != 0 {
+			d.sorted = append(d.sorted, posix.Dirent{Name: name, Ino: e.ino, Type: e.kind})
+		}
+	}
+	slices.SortFunc(d.sorted, func(a, b posix.Dirent) int { return strings.Compare(a.Name, b.Name) })
+	for i, e := range d.sorted {
+		if n := c.nodes[e.Ino]; n != nil {
+			n.index = int32(i)
+		}
+	}
+}
+
+// entriesPerLookup is how many entries a listing returns for about the cost of one lookup.
+const entriesPerLookup = 32
+
+func (d *directory) missLimit() int { return 2 + len(d.entries)/entriesPerLookup }
+
+// CountMiss records a lookup in dir that a listing would have saved. It reports when these have cost
+// as much as a listing, and whether that should include attributes.
+func (c *Cache) CountMiss(dir posix.Ino) (list, attrs bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	n := c.findMode(dir, c.now())
+	if n == nil || n.dir == nil {
+		return false, false
+	}
+	if n.dir.misses++; int64(n.dir.misses) < 3+n.Attr.Size/entriesPerLookup {
+		return false, false
+	}
+	n.dir.misses = 0
+	attrs = n.Attr.Size <= MaxInodes/2
+	return attrs || n.isOwned() && !n.dir.complete && n.Attr.Size <= maxNames/2, attrs
+}

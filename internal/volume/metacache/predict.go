@@ -1,0 +1,207 @@
+package metacache
+
+import (
+	"syscall"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+)
+
+// setidBits make the result of an operation depend on the caller's groups, and on later writes.
+const setidBits = syscall.S_ISUID | syscall.S_ISGID
+
+// prediction applies one operation to the cache. It mirrors package metadata/state for the plain,
+// successful cases, and leaves all others to the leader.
+type prediction struct {
+	*Cache
+	Outcome
+	op      *command.Op
+	now     time.Duration
+	subject *node // created or modified
+}
+
+// require returns a node with attributes, or nil.
+func (p *prediction) require(ino posix.Ino) *node {
+	n := p.findAttr(ino, p.now)
+	if n == nil && ino != 0 {
+		p.Unknown = command.At{Dir: ino}
+	}
+	return n
+}
+
+// findWritable returns a delegated directory whose entries the caller may modify, or nil, and the inode
+// of one of them.
+func (p *prediction) findWritable(at command.At) (dir *node, ino posix.Ino) {
+	if p.delegations[at.Dir] == nil {
+		p.Missing = at.Dir
+		return nil, 0
+	}
+	if dir = p.require(at.Dir); dir == nil || at.Path == "" || !p.op.Cred.SurelyHasAccess(&dir.Attr, posix.W|posix.X) {
+		return nil, 0
+	}
+	ino, known := dir.findEntry(at.Path)
+	if !known {
+		p.Unknown = at
+		return nil, 0
+	}
+	return dir, ino
+}
+
+// findRemovable returns an inode in dir whose link the caller may remove, or nil.
+func (p *prediction) findRemovable(dir *node, ino posix.Ino) *node {
+	if n := p.require(ino); n != nil && !p.op.Cred.StickyDenies(&dir.Attr, &n.Attr) {
+		return n
+	}
+	return nil
+}
+
+// begin reports whether delegations cover all the nodes that are not nil. If so, it updates their
+// ctime, and the operation must then be completed.
+func (p *prediction) begin(nodes ...*node) bool {
+	for _, n := range nodes {
+		if n != nil && n.scope == 0 {
+			return false
+		}
+	}
+	for _, n := range nodes {
+		if n != nil && p.delegations[n.scope] == nil {
+			p.Missing = n.scope
+			return false
+		} else if n != nil {
+			p.op.Time = max(p.op.Time, n.Attr.Ctime+1)
+		}
+	}
+	for _, n := range nodes {
+		if n != nil {
+			p.touch(n)
+		}
+	}
+	return true
+}
+
+func (p *prediction) touch(n *node) {
+	n.Attr.Ctime, n.owner = p.op.Time, p.delegations[n.scope]
+	n.owner.lastUsed = p.now
+	*p.changedAt.of(n.Attr.Ino) = p.tick()
+	if p.Touched = append(p.Touched, n.Attr.Ino); n.dir == nil {
+		n.until = 0 // the leader may know the lease under another directory
+		*p.changedAt.of(n.scope) = p.clock
+		p.Touched = append(p.Touched, n.scope) // a lookup of its name must wait too
+	}
+}
+
+// link sets or, if n is nil, removes an entry of dir. old is the inode that it had, or nil.
+func (p *prediction) link(dir *node, name string, old, n *node) {
+	var e entry
+	if old != nil {
+		dir.Attr.Size--
+		dir.Attr.Nlink -= old.countParentLinks()
+	}
+	if n != nil {
+		e = newEntry(&n.Attr)
+		dir.Attr.Size++
+		dir.Attr.Nlink += n.countParentLinks()
+	}
+	dir.Attr.Mtime = p.op.Time
+	p.setEntry(dir.dir, name, e)
+}
+
+// countParentLinks returns what n adds to the link count of its directory.
+func (n *node) countParentLinks() uint32 {
+	if n.dir != nil {
+		return 1
+	}
+	return 0
+}
+
+func (p *prediction) create(at command.At, mode posix.Mode) bool {
+	dir, old := p.findWritable(at)
+	if dir == nil || old != 0 || dir.Attr.HasXattrs { // it may have a default ACL
+		return false
+	}
+	if p.op.Ino == 0 || !p.begin(dir) {
+		return false
+	}
+	n, t := p.add(p.op.Ino, mode.IsDir()), p.op.Time
+	n.Attr = posix.Attr{Ino: p.op.Ino, Nlink: 1 + n.countParentLinks(), Atime: t, Mtime: t, Ctime: t, Btime: t}
+	n.Attr.UID, n.Attr.GID, n.Attr.Mode = p.op.Cred.NewOwner(&dir.Attr, mode)
+	if !mode.IsDir() {
+		n.Attr.Parent, n.scope = at.Dir, at.Dir
+	}
+	n.hasAttr, n.hasMode, n.owner = true, true, dir.owner
+	p.link(dir, at.Path, nil, n)
+	p.subject, p.Touched, p.TTL.Name = n, append(p.Touched, n.Attr.Ino), p.lend(dir, p.now)
+	return true
+}
+
+func (p *prediction) unlink(m *command.Unlink) {
+	dir, ino := p.findWritable(m.At)
+	if dir == nil {
+		return
+	}
+	n := p.findRemovable(dir, ino)
+	if n == nil || m.Dir != (n.dir != nil) || m.Dir && n.Attr.Size > 0 || !p.begin(dir, n) {
+		return
+	}
+	p.link(dir, m.At.Path, n, nil)
+	p.remove(n)
+}
+
+func (p *prediction) remove(n *node) {
+	if n.dir != nil {
+		p.endDelegation(n.Attr.Ino)
+		p.names -= len(n.dir.entries)
+	}
+	delete(p.nodes, n.Attr.Ino)
+}
+
+func (p *prediction) rename(m *command.Rename) {
+	from, ino := p.findWritable(m.Old)
+	to, replaced := p.findWritable(m.New)
+	if from == nil || to == nil || ino == replaced || m.Flags != 0 && (m.Flags != command.RenameNoReplace || replaced != 0) {
+		return
+	}
+	n, victim := p.findRemovable(from, ino), p.findRemovable(to, replaced)
+	switch {
+	case n == nil, replaced != 0 && (victim == nil || victim.dir != nil):
+	case n.dir != nil && (from != to || victim != nil): // only the leader can rule out a cycle
+	case p.begin(from, to, n, victim):
+		p.link(from, m.Old.Path, n, nil)
+		p.link(to, m.New.Path, victim, n)
+		if victim != nil {
+			p.remove(victim)
+		}
+		if n.dir == nil {
+			n.Attr.Parent, n.scope, n.owner = m.New.Dir, m.New.Dir, to.owner
+		}
+	}
+}
+
+func (p *prediction) setAttr(m *command.SetAttr) {
+	n := p.require(m.At.Dir)
+	if n == nil || m.At.Path != "" || !isPlainChange(&p.op.Cred, &n.Attr, m) || !p.begin(n) {
+		return
+	}
+	a := &n.Attr
+	m.ApplyOwner(a)
+	if m.Mask&command.SetMode != 0 {
+		a.Mode = a.Mode.Type() | m.Mode.Perm()
+	}
+	m.ApplyTimes(a, p.op.Time)
+	p.subject = n
+}
+
+// isPlainChange reports whether cred may apply m, and that has no side effect on ACLs, capabilities or
+// the setuid and setgid bits.
+func isPlainChange(cred *posix.Cred, a *posix.Attr, m *command.SetAttr) bool {
+	switch uid, gid := m.RequestedOwner(); {
+	case m.Mask == 0 || m.Mask&^command.AsyncAttrs != 0 || m.Handle || !cred.Owns(a):
+		return false
+	case m.Mask&(command.SetMode|command.SetUID|command.SetGID) == 0:
+		return true
+	case a.HasXattrs || cred.CheckChown(a, uid, gid) != 0 || a.Mode.IsSymlink() && m.Mask&command.SetMode != 0:
+		return false
+	}
+	return (a.Mode|m.Mode)&setidBits == 0 || a.Mode.IsDir() && cred.IsCapable(a)
+}

@@ -1,0 +1,74 @@
+package metacache
+
+import (
+	"iter"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/posix"
+)
+
+const (
+	scanGap  = 250 * time.Millisecond // between the reads of one scan
+	maxSkips = 8                      // other inodes between two files of a scan
+)
+
+// RecordRead notes that a file is being read from its start. If that continues a scan of its directory,
+// by name like grep -r or by inode number like cp -r, it returns up to limit files that will follow.
+func (c *Cache) RecordRead(ino posix.Ino, limit int) (next []Inode) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	now := c.now()
+	n := c.findAttr(ino, now)
+	if n == nil || n.scope == 0 {
+		return nil
+	}
+	n.readAt = now
+	byName := func(distance int) posix.Ino {
+		if dir, i := c.nodes[n.scope], int(n.index)+distance; dir != nil && dir.dir != nil && 0 <= i && i < len(dir.dir.sorted) {
+			return dir.dir.sorted[i].Ino
+		}
+		return 0
+	}
+	byNumber := func(distance int) posix.Ino { return ino + posix.Ino(distance) }
+	for _, order := range []func(int) posix.Ino{byName, byNumber} {
+		if order(0) != ino || !continuesScan(c.neighbors(n, order, -1, now), now) {
+			continue
+		}
+		for o := range c.neighbors(n, order, 1, now) {
+			if next = append(next, o.Inode); len(next) == limit {
+				break
+			}
+		}
+		break
+	}
+	return next
+}
+
+// continuesScan reports whether the two preceding files have just been read. One could be chance.
+func continuesScan(preceding iter.Seq[*node], now time.Duration) bool {
+	count := 0
+	for n := range preceding {
+		if n.readAt == 0 || now-n.readAt > scanGap {
+			return false
+		}
+		if count++; count == 2 {
+			return true
+		}
+	}
+	return false
+}
+
+// neighbors yields the nonempty files of n's directory that follow or, if step is -1, precede it.
+func (c *Cache) neighbors(n *node, order func(distance int) posix.Ino, step int, now time.Duration) iter.Seq[*node] {
+	return func(yield func(*node) bool) {
+		for distance, skipped := step, 0; skipped < maxSkips; distance += step {
+			o := c.findAttr(order(distance), now)
+			if skipped++; o == nil || o.scope != n.scope || !o.Attr.Mode.IsRegular() || o.Attr.Size == 0 {
+				continue
+			}
+			if skipped = 0; !yield(o) {
+				return
+			}
+		}
+	}
+}

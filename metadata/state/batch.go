@@ -1,0 +1,91 @@
+package state
+
+import (
+	"syscall"
+
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+)
+
+// applyBatch applies operations that a mount has already acknowledged, up to the first that fails.
+func (c *applier) applyBatch(m *command.Batch) command.Result {
+	if c.Session == 0 {
+		return fail(syscall.EINVAL)
+	}
+	for i := range m.Ops {
+		op := &m.Ops[i]
+		each := applier{State: c.State, Header: &command.Header{Session: c.Session, Cred: op.Cred}, now: op.Time, op: op}
+		if e := each.applyOp(); e != 0 && i == 0 {
+			return fail(e)
+		} else if e != 0 {
+			return command.Result{Offset: int64(i)}
+		}
+	}
+	return command.Result{Offset: int64(len(m.Ops))}
+}
+
+func (c *applier) applyOp() syscall.Errno {
+	if m, ok := c.op.Cmd.(*command.ReturnDelegation); ok {
+		if c.holds(m.Dir) {
+			c.endDelegation(m.Dir)
+		}
+		return 0
+	}
+	if e := c.checkOp(); e != 0 {
+		return e
+	}
+	r := c.dispatchNamespace(c.op.Cmd)
+	if r.Created && r.Attr.Writing { // its first chunk may have been written before now
+		n := c.inodes.edit(r.Attr.Ino)
+		if lost := c.cluster.LostSince(n.span(0, 1), c.op.Epoch); c.op.Epoch != 0 && !lost.IsEmpty() {
+			c.suspectWriters(n, lost)
+			c.startVerification(n, lost)
+		}
+	}
+	return r.Errno
+}
+
+// checkOp refuses an operation that could undo another client's work. That is possible only if the
+// session has lost its delegation. New names are always accepted, since they replace nothing.
+func (c *applier) checkOp() syscall.Errno {
+	valid, undisturbed := true, true
+	switch m := c.op.Cmd.(type) {
+	case *command.Create:
+		valid = m.Exclusive && !m.Tmpfile && c.isReserved(c.op.Ino)
+	case *command.Mkdir, *command.Symlink:
+		valid = c.isReserved(c.op.Ino)
+	case *command.Unlink:
+		n, _ := c.findInode(m.At, true, &posix.Cred{})
+		undisturbed = c.holds(m.At.Dir) && (n == nil || c.holds(n.Scope()))
+	case *command.Rename:
+		valid = m.Flags&^command.RenameNoReplace == 0
+		undisturbed = c.holds(m.Old.Dir) && c.holds(m.New.Dir)
+	case *command.SetAttr:
+		valid = m.At.Path == "" && m.Mask&^command.AsyncAttrs == 0
+		n := c.inodes.get(m.At.Dir)
+		undisturbed = n == nil || c.holds(n.Scope()) || n.Ctime <= c.now && !c.hasOtherWriter(n.Ino)
+	default:
+		valid = false
+	}
+	if !valid {
+		return syscall.EINVAL
+	} else if !undisturbed {
+		return syscall.EBUSY
+	}
+	return 0
+}
+
+// holds reports whether the session has a delegation of dir, which may be revoked.
+func (c *applier) holds(dir posix.Ino) bool {
+	d, _ := c.delegations.Get(Delegation{Dir: dir})
+	return d.Session == c.Session
+}
+
+// isReserved reports whether the session may create an inode with the number ino.
+func (c *applier) isReserved(ino posix.Ino) (reserved bool) {
+	c.inoRanges.Descend(inoRange{first: ino}, func(r inoRange) bool {
+		reserved = r.session == c.Session && ino < r.first+command.InosPerRange
+		return false
+	})
+	return reserved && c.inodes.get(ino) == nil
+}

@@ -1,0 +1,198 @@
+package e2e
+
+import (
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+)
+
+// runAsUser runs a shell script in dir, as an ordinary user even if the test runs as root.
+func runAsUser(t *testing.T, dir, script string) string {
+	t.Helper()
+	d, err := os.Open(dir) // the user may be unable to reach it by name
+	mustSucceed(t, err)
+	defer d.Close()
+	cmd := exec.Command("bash", "-ec", "cd /proc/self/fd/3; exec 3<&-; "+script)
+	if cmd.ExtraFiles = []*os.File{d}; os.Geteuid() == 0 {
+		cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: 4000, Gid: 4000}}
+	}
+	out, err := cmd.CombinedOutput()
+	if err != nil {
+		t.Fatalf("%s: %v\n%s", script, err, out)
+	}
+	return string(out)
+}
+
+// mountScratch returns a mount of a cluster whose root every user may write to.
+func mountScratch(t *testing.T, c *Cluster, args ...string) *Mount {
+	t.Helper()
+	m := c.MountForeground(args...)
+	mustSucceed(t, os.Chmod(m.Dir, 0o777))
+	return m
+}
+
+// checkRPCs runs a script of n operations, and fails if they cost more than limit RPCs each. It leaves
+// out those that are sent at a fixed rate, so that the speed of the host does not matter.
+func checkRPCs(t *testing.T, c *Cluster, dir, script string, n int, limit float64) {
+	t.Helper()
+	before := countRPCs(c, "")
+	runAsUser(t, dir, script+"; sync .")
+	counts, total := countRPCs(c, ""), 0
+	for method := range counts {
+		counts[method] -= before[method]
+		if counts[method] == 0 || method == "meta.recalls" || method == "meta.keepalive" || !strings.HasPrefix(method, "meta.") && !strings.HasPrefix(method, "chunk.") {
+			delete(counts, method)
+		}
+		total += counts[method]
+	}
+	t.Logf("%s: %.3f RPCs per operation: %v", script, float64(total)/float64(n), counts)
+	if float64(total) > limit*float64(n) {
+		t.Errorf("want at most %g", limit)
+	}
+}
+
+// TestRPCsOfEverydayWork counts the requests of a client that is alone with a source tree.
+func TestRPCsOfEverydayWork(t *testing.T) {
+	NeedMount(t)
+	const dirs, files = 40, 1200
+	src := t.TempDir()
+	for i := range files {
+		name := filepath.Join(src, "tree", fmt.Sprint(i%dirs%5), fmt.Sprint(i%dirs), fmt.Sprint("f", i))
+		mustSucceed(t, os.MkdirAll(filepath.Dir(name), 0o755), os.WriteFile(name, []byte(strings.Repeat("line\n", 1+i*7%6000)), 0o644))
+	}
+	c := Up(t, 1)
+	dir := mountScratch(t, c).Dir
+	mustSucceed(t, exec.Command("tar", "cf", dir+"/tree.tar", "-C", src, "tree").Run())
+	runAsUser(t, dir, "until cat tree.tar >/dev/null; [ $((++i)) = 2 ]; do sleep 0.1; done") // caches the archive
+
+	checkRPCs(t, c, dir, "tar xf tree.tar", files, 3)
+	mustSucceed(t, exec.Command("diff", "-r", src+"/tree", c.MountForeground().Dir+"/tree").Run())
+
+	dir = c.MountForeground().Dir // has nothing cached
+	runAsUser(t, dir, "grep -rq line tree; ! grep -r absent tree")
+	checkRPCs(t, c, dir, "! grep -r absent tree", files, 0.1)
+	runAsUser(t, dir, "chmod -R g+w tree; mv tree moved")
+	reads := countRPCs(c, "chunk.")
+	runAsUser(t, dir, "! grep -r absent moved")
+	if now := countRPCs(c, "chunk."); now["chunk.read"]-reads["chunk.read"] > files/2 { // the kernel may evict some
+		t.Errorf("a change of metadata has invalidated cached pages: RPCs went from %v to %v", reads, now)
+	}
+	checkRPCs(t, c, dir, "for ((i = 0; i < 2000; i++)); do : <>moved/0/0/f0; done", 2000, 0.05)
+
+	c = Up(t, 1) // without other mounts' leases
+	m := mountScratch(t, c)
+	mustSucceed(t, exec.Command("tar", "cf", m.Dir+"/tree.tar", "-C", src, "tree").Run())
+	runAsUser(t, m.Dir, "tar xf tree.tar")
+	c.Run("umount", m.Dir)
+	<-m.Exited
+	time.Sleep(time.Second) // what has just been modified is not leased
+	checkRPCs(t, c, c.MountForeground().Dir, "rm -rf tree", files, 0.2)
+	if out := c.Run("ls", "/"); strings.TrimSpace(out) != "tree.tar" {
+		t.Errorf("left after rm -rf: %s", out)
+	}
+}
+
+// Symbolic links, ACLs and extended attributes are served locally, until another client changes them.
+func TestCachedLinksAndXattrs(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1, "BENCHFS_FAILPOINTS=node.lease.young=error(EAGAIN)")
+	a, b := c.MountForeground().Dir, c.MountForeground().Dir
+	mustSucceed(t, os.WriteFile(b+"/f", nil, 0o644), os.Symlink("f", b+"/link"), syscall.Setxattr(b+"/f", "user.k", []byte("old"), 0))
+	read := func(want string) {
+		t.Helper()
+		value := make([]byte, 8)
+		n, err := syscall.Getxattr(a+"/link", "user.k", value)
+		if _, missing := syscall.Getxattr(a+"/link", "system.posix_acl_access", value[n:n]); err != nil || string(value[:n]) != want || missing != syscall.ENODATA {
+			t.Fatalf("got %q, %v and %v, want %q", value, err, missing, want)
+		}
+	}
+	mustSucceed(t, exec.Command("sync", b+"/f").Run())
+	before := countRPCs(c, "meta.")
+	for range 1000 {
+		read("old")
+	}
+	if now := countRPCs(c, "meta."); now["meta.lookup"]+now["meta.xattr"]-before["meta.lookup"]-before["meta.xattr"] > 200 {
+		t.Errorf("RPCs went from %v to %v", before, now)
+	}
+	mustSucceed(t, syscall.Setxattr(b+"/f", "user.k", []byte("new"), 0))
+	read("new")
+}
+
+// A file that was opened without an RPC outlives its last link, even if the mount is paused before it
+// can report the open.
+func TestLocalOpenPinsFile(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1, "BENCHFS_FAILPOINTS=node.lease.young=error(EAGAIN)", "BENCHFS_CLUSTER_SESSION_TIMEOUT=60s")
+	fsys, m := c.Client(), c.MountForeground()
+	mustSucceed(t, fsys.WriteFile("/f", []byte("data"), 0o644), fsys.Sync())
+	var f *os.File
+	for try, local := 0, false; !local; try++ {
+		_, err := os.Stat(m.Dir + "/f")
+		before := countRPCs(c, "meta.lookup")["meta.lookup"]
+		mustSucceed(t, err)
+		f, err = os.Open(m.Dir + "/f")
+		mustSucceed(t, err, m.Process.Signal(syscall.SIGSTOP))
+		if local = countRPCs(c, "meta.lookup")["meta.lookup"] == before; !local {
+			mustSucceed(t, m.Process.Signal(syscall.SIGCONT), f.Close())
+			if time.Sleep(time.Second); try == 10 {
+				t.Fatal("every open needs an RPC")
+			}
+		}
+	}
+	defer f.Close()
+	err := fsys.Remove("/f")
+	time.Sleep(3 * time.Second) // garbage collection runs every second
+	mustSucceed(t, m.Process.Signal(syscall.SIGCONT), err)
+	time.Sleep(3 * time.Second)
+	if data, err := io.ReadAll(f); err != nil || string(data) != "data" {
+		t.Errorf("read %q, %v", data, err)
+	}
+}
+
+// A scan of a directory prefetches the next files, but does not return what another client has changed since.
+func TestSmallFilePrefetch(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1, "BENCHFS_FAILPOINTS=node.lease.young=error(EAGAIN)")
+	const files = 40
+	fsys, name := c.Client(), func(i int) string { return fmt.Sprintf("/%02d", i) }
+	for i := range files {
+		mustSucceed(t, fsys.WriteFile(name(i), []byte("old"), 0o644))
+	}
+	mustSucceed(t, fsys.Sync())
+	dir, reads := c.MountForeground().Dir, 0
+	read := func(want string) {
+		t.Helper()
+		if data, err := os.ReadFile(dir + name(reads)); err != nil || string(data) != want {
+			t.Fatalf("%s has %q, %v, want %q", name(reads), data, err, want)
+		}
+		reads++
+	}
+	for countRPCs(c, "chunk.read")["chunk.read"] < reads+4 {
+		if _, err := os.ReadDir(dir); err != nil || reads > files/2 {
+			t.Fatalf("nothing was prefetched after %d files, %v", reads, err)
+		}
+		read("old")
+		read("old")
+		read("old")
+	}
+	for i := reads; i < reads+2; i++ {
+		f, err := fsys.OpenFile(name(i), os.O_WRONLY, 0)
+		mustSucceed(t, err, writeText(f, "new"))
+		defer f.Close()
+		if i == reads {
+			mustSucceed(t, f.Close(), fsys.Sync())
+		}
+	}
+	read("new")
+	read("new")
+	read("old")
+}
