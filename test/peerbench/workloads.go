@@ -230,6 +230,7 @@ func parseAfter(label string, ops int) parser {
 }
 
 // newSmallFiles uses the source of the Go runtime, about 1,200 files. An operation is one file.
+// syncfs(2) does not reach a FUSE server, so mutations end with an fsync of the directory.
 func newSmallFiles(s scale) workload {
 	files := new(int)
 	input := func(b *benchmark) error {
@@ -260,11 +261,11 @@ func newSmallFiles(s scale) workload {
 	return workload{name: "small", input: input, steps: []step{
 		newStep("untar", 1, step{
 			required: true, before: warmInput,
-			run: `mkdir "$A/tar"; tar xf tree.tar -C "$A/tar"; sync -f "$A/tar"`,
+			run: `mkdir "$A/tar"; tar xf tree.tar -C "$A/tar"; sync -f "$A/tar"; sync "$A/tar"`,
 		}),
 		newStep("cp_r", 1, step{
 			required: true, before: warmInput,
-			run: `cp -r tree "$A/cp"; sync -f "$A/cp"`,
+			run: `cp -r tree "$A/cp"; sync -f "$A/cp"; sync "$A/cp"`,
 		}),
 		newStep("grep_cold", 1, step{required: true, cold: true, run: grep, check: checkGrep}),
 		newStep("grep_warm", 1, step{run: grep, check: checkGrep}),
@@ -272,7 +273,7 @@ func newSmallFiles(s scale) workload {
 			cold: true, run: `find "$A/tar" ` + find + ` >out`, check: `diff <(sort out) <(find tree ` + find + ` | sort)`,
 		}),
 		{run: `diff -rq tree "$A/tar"; diff -rq tree "$A/cp"`},
-		newStep("rm_rf_both", 2, step{run: `rm -rf "$A/tar" "$A/cp"`, check: `test -z "$(ls -A "$A")"`}),
+		newStep("rm_rf_both", 2, step{run: `rm -rf "$A/tar" "$A/cp"; sync "$A"`, check: `test -z "$(ls -A "$A")"`}),
 	}}
 }
 
