@@ -182,6 +182,9 @@ var errAppendInterrupted = fmt.Errorf("%w: append interrupted; it may have been 
 // Write implements fuse.RawFileSystem. It passes the data to the file's [volume.Handle], which
 // sends it to the chunk servers.
 func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, fuse.Status) {
+	if status := f.prepareWrite(cancel, &in.InHeader, in.Fh); !status.Ok() {
+		return 0, status
+	}
 	defer f.restoreAppendFlag(in)()
 	flag := int(in.Flags) // the file's current flags plus those of this call
 	writeback, grace := in.WriteFlags&fuse.WRITE_CACHE != 0, interruptGrace
@@ -208,6 +211,17 @@ func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint3
 		return 0, f.toStatus("write", in.NodeId, err)
 	}
 	return uint32(n), fuse.OK
+}
+
+// prepareWrite must precede a modification through a file handle.
+func (f *FS) prepareWrite(cancel <-chan struct{}, in *fuse.InHeader, fh uint64) fuse.Status {
+	h := f.handle(fh)
+	if h == nil || !h.MustPrepareWrite() {
+		return fuse.OK
+	}
+	ctx, done := f.requestContext(cancel, in.Pid)
+	defer done()
+	return f.toStatus("open for writing", in.NodeId, h.PrepareWrite(ctx))
 }
 
 // writeData performs a writeback, an append or a positioned write.

@@ -277,6 +277,11 @@ var setAttrBits = [...]struct{ fuse, command uint32 }{
 
 // SetAttr implements fuse.RawFileSystem.
 func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) fuse.Status {
+	if in.Valid&fuse.FATTR_FH != 0 {
+		if status := f.prepareWrite(cancel, &in.InHeader, in.Fh); !status.Ok() {
+			return status
+		}
+	}
 	ctx, done := f.callerContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	f.endSetter(posix.Ino(in.NodeId), in.Pid)

@@ -11,6 +11,9 @@ import (
 
 // Fallocate implements fuse.RawFileSystem.
 func (f *FS) Fallocate(cancel <-chan struct{}, in *fuse.FallocateIn) fuse.Status {
+	if status := f.prepareWrite(cancel, &in.InHeader, in.Fh); !status.Ok() {
+		return status
+	}
 	ctx, done := f.requestContext(cancel, in.Pid)
 	defer done()
 	err := f.handle(in.Fh).Allocate(ctx, in.Mode, int64(in.Offset), int64(in.Length))
@@ -35,6 +38,9 @@ func (f *FS) Lseek(cancel <-chan struct{}, in *fuse.LseekIn, out *fuse.LseekOut)
 
 // CopyFileRange implements fuse.RawFileSystem.
 func (f *FS) CopyFileRange(cancel <-chan struct{}, in *fuse.CopyFileRangeIn) (uint32, fuse.Status) {
+	if status := f.prepareWrite(cancel, &in.InHeader, in.FhOut); !status.Ok() {
+		return 0, status
+	}
 	ctx, done := f.requestContext(cancel, in.Pid)
 	defer done()
 	n := int64(min(in.Len, math.MaxUint32))

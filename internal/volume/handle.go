@@ -130,9 +130,8 @@ func (h *Handle) initWriter(ctx context.Context, s *session, cmd command.Command
 	}
 	if h.flag&os.O_TRUNC != 0 {
 		h.f.changes.Add(1)
-	} else if !res.Created && h.v.findCachingSession() == s && s.lingering.recordOpen(b.w) {
-		// The next open needs a lease. Without one, it only costs an RPC.
-		_, _, _ = h.v.lookup(ctx, &wire.LookupRequest{At: command.At{Dir: h.attr.Ino}, Lease: true, AttrOptions: sizeOnly})
+	} else if !res.Created {
+		s.linger(ctx, b.w)
 	}
 	return nil
 }

@@ -10,10 +10,14 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // OpenCached is like [Volume.Open] for an inode, without an RPC. It returns nil if the caller must use
 // that. cred need not have the supplementary groups.
+//
+// Many programs open files with O_RDWR only to read them. Such a handle therefore starts as a reader, and
+// the caller must call [Handle.PrepareWrite] before each modification.
 func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino, flag int) *Handle {
 	s := v.findCachingSession()
 	h := &Handle{v: v, cred: cred, flag: flag, account: v.accountFor(ctx, cred, command.At{Dir: ino}), opener: callerOf(ctx)}
@@ -22,11 +26,10 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 	}
 	accounted, start := operation{h.account, time.Now()}, s.writers.clock.Load()
 	b := &binding{s: s}
-	if h.writable() {
-		if b.w, _ = s.writers.find(ino, 0); b.w == nil || !b.w.retain() {
-			return nil
-		}
-		b.borrowed = true
+	if w, _ := s.writers.find(ino, 0); h.writable() && w != nil && w.retain() {
+		b.w, b.borrowed = w, true
+	} else if h.writable() && flag&(syscall.O_ACCMODE|os.O_APPEND) != os.O_RDWR {
+		return nil
 	}
 	var in metacache.Inode
 	ok := s.cache.Open(ino, func(cached *metacache.Inode) bool {
@@ -56,6 +59,45 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 	}
 	accounted.end(0, 0, nil)
 	return h
+}
+
+// MustPrepareWrite reports whether [Handle.PrepareWrite] has anything to do.
+func (h *Handle) MustPrepareWrite() bool { return h.writable() && h.binding.Load().w == nil }
+
+// PrepareWrite registers a writable handle from [Volume.OpenCached] as a writer, if it is not one yet.
+func (h *Handle) PrepareWrite(ctx context.Context) error {
+	if !h.MustPrepareWrite() {
+		return nil
+	}
+	return h.withBinding(ctx, func(old *binding) error {
+		if old.w != nil {
+			return nil
+		}
+		// The open has checked the permissions, and keeps the file alive.
+		next, res, err := old.s.openWriter(ctx, &posix.Cred{}, &command.OpenWrite{At: command.At{Dir: h.attr.Ino}, Held: true})
+		if err != nil {
+			return err
+		}
+		h.f.updateAttr(&res.Attr)
+		h.f.hasCaps.Store(res.HasCaps)
+		old.s.linger(ctx, next.w)
+		h.rebind.Lock()
+		defer h.rebind.Unlock()
+		if h.closed.Load() || !h.binding.CompareAndSwap(old, next) {
+			next.close(h.attr.Ino)
+			return errSessionEnded // makes withBinding look again
+		}
+		old.close(h.attr.Ino)
+		return nil
+	})
+}
+
+// linger keeps a file open on the leader if it has been opened for writing a moment ago too.
+func (s *session) linger(ctx context.Context, w *writer) {
+	if s.v.findCachingSession() == s && s.lingering.recordOpen(w) {
+		// The next open needs a lease. Without one, it only costs an RPC.
+		_, _, _ = s.v.lookup(ctx, &wire.LookupRequest{At: command.At{Dir: w.ino}, Lease: true, AttrOptions: sizeOnly})
+	}
 }
 
 // mayOpen reports whether the leader would certainly open an inode with these attributes.

@@ -256,7 +256,7 @@ func (l *leaseTable) recordChange(session uint64, t *state.Modification, isMount
 	}
 	if session != 0 {
 		if p.lastWriter == 0 {
-			p.since = now.Add(-l.ttl)
+			p.since = now.Add(-quietTime)
 		} else if p.lastWriter != session {
 			p.since = p.changed
 		}

@@ -84,6 +84,7 @@ func TestRPCsOfEverydayWork(t *testing.T) {
 		t.Errorf("a change of metadata has invalidated cached pages: RPCs went from %v to %v", reads, now)
 	}
 	checkRPCs(t, c, dir, "for ((i = 0; i < 2000; i++)); do : <>moved/0/0/f0; done", 2000, 0.05)
+	checkRPCs(t, c, dir, "for f in moved/*/*/f*; do : <>$f; done", files, 0.1)
 
 	c = Up(t, 1) // without other mounts' leases
 	m := mountScratch(t, c)
