@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"slices"
 	"syscall"
 
 	"github.com/benchfs/benchfs/chunkstore"
@@ -64,7 +65,11 @@ func (s *Server) writeChunk(ctx context.Context, r *wire.WriteChunkRequest, body
 	if err != nil {
 		return nil, nil, err
 	}
-	if body == nil || r.Off < 0 || r.Off+int64(len(body.B)) > int64(r.Layout.ChunkBytes) {
+	var extents []chunkstore.Extent
+	if body != nil {
+		extents = r.ListExtents(len(body.B))
+	}
+	if extents == nil {
 		return nil, nil, wire.Fail(syscall.EINVAL)
 	}
 	release, err := t.AdmitWrite(ctx, &r.ChunkAddr, len(body.B))
@@ -72,18 +77,24 @@ func (s *Server) writeChunk(ctx context.Context, r *wire.WriteChunkRequest, body
 		return nil, nil, err
 	}
 	defer release()
-	fills := false
-	reply, err := s.mutateFenced(ctx, t, &r.ChunkAddr, r.RequestID, r.Token, r.UnderLock, func() error {
-		fills = isSectorHole(ctx, t.Store(), r.Chunk, r.Off, int64(len(body.B)))
-		return t.Write(ctx, r, body.B)
+	fills, synced := false, false
+	reply, err := s.mutateFenced(ctx, t, &r.ChunkAddr, r.RequestID, r.Token, r.UnderLock, func() (err error) {
+		fills = !slices.ContainsFunc(extents, func(e chunkstore.Extent) bool { return !isSectorHole(ctx, t.Store(), r.Chunk, e.Off, e.Len) })
+		synced, err = t.Write(ctx, r, body.B)
+		return err
 	})
 	if err != nil || reply.SeqFloor != 0 {
 		return reply, nil, err
 	}
-	if !fills {
+	if reply.Synced = synced; !fills {
 		reply.Overwrite = r.RequestID.Number
 	}
-	return reply, nil, s.clearLoss(ctx, t, &r.ChunkAddr, r.Off, int64(len(body.B)))
+	for _, e := range extents {
+		if err := s.clearLoss(ctx, t, &r.ChunkAddr, e.Off, e.Len); err != nil {
+			return nil, nil, err
+		}
+	}
+	return reply, nil, nil
 }
 
 // replicate applies a mutation forwarded by a predecessor in the chain.

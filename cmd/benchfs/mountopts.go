@@ -60,6 +60,10 @@ var benchfsOptions = []mountOption{
 		o.fsConfig.Cache = fusefs.Cache(arg)
 		return oneOf(o.fsConfig.Cache, fusefs.Auto, fusefs.Direct, fusefs.Kernel)
 	}},
+	{"write_through", "", "do not buffer writes or metadata changes, so that they survive a crash of the mount (implied by -o sync)", func(o *mountOptions, _ string) error {
+		o.fsConfig.WriteThrough = true
+		return nil
+	}},
 	{"entry_timeout", "SECONDS", "cache directory entries this long without revalidation (default 0)", func(o *mountOptions, arg string) (err error) {
 		o.fsConfig.EntryTimeout, err = parseSeconds(arg)
 		return err

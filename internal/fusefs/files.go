@@ -180,7 +180,7 @@ func (r pooledReadResult) Done()     { r.Release() }
 var errAppendInterrupted = fmt.Errorf("%w: append interrupted; it may have been applied", syscall.EIO)
 
 // Write implements fuse.RawFileSystem. It passes the data to the file's [volume.Handle], which
-// sends it to the chunk servers.
+// buffers it or sends it to the chunk servers.
 func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, fuse.Status) {
 	if status := f.prepareWrite(cancel, &in.InHeader, in.Fh); !status.Ok() {
 		return 0, status
@@ -264,21 +264,28 @@ func (f *FS) killPrivileges(ctx context.Context, h *fuse.InHeader, fh uint64, re
 	return f.handle(fh).KillPrivileges(ctx, cred)
 }
 
-// Flush implements fuse.RawFileSystem. It releases the owner's fcntl(2) locks. There is no buffered
-// data for close(2) to wait for.
+var errFlushInterrupted = fmt.Errorf("%w: close interrupted; buffered writes are flushed in the background", syscall.EIO)
+
+// Flush implements fuse.RawFileSystem. It flushes buffered writes and releases the owner's fcntl(2)
+// locks.
 func (f *FS) Flush(_ <-chan struct{}, in *fuse.FlushIn) fuse.Status {
 	h := f.handle(in.Fh)
-	if !h.MayHoldLocks() {
+	if !h.NeedsFlush() && !h.MayHoldLocks() {
 		return fuse.OK
 	}
 	ctx, done := f.interrupts.watch(context.Background(), signaled, in.Pid, mutationGrace)
 	defer done()
-	f.flushBeforeUnlock(ctx)
-	err := h.CloseDescriptor(ctx, in.LockOwner)
-	if ctx.Err() != nil {
-		return fuse.OK // the unlock completes in the background
+	err := h.Flush(ctx)
+	if h.MayHoldLocks() {
+		f.flushBeforeUnlock(ctx)
+		if unlockErr := h.CloseDescriptor(ctx, in.LockOwner); err == nil && ctx.Err() == nil {
+			err = unlockErr // otherwise the unlock completes in the background
+		}
 	}
-	return f.toStatus("unlock", in.NodeId, err)
+	if errors.Is(err, context.Canceled) {
+		err = errFlushInterrupted
+	}
+	return f.toStatus("flush", in.NodeId, err)
 }
 
 // Fsync implements fuse.RawFileSystem.

@@ -5,7 +5,7 @@
 // A write(2) reaches the disk through these packages:
 //
 //	internal/fusefs       FS.Write looks up the open file's handle
-//	internal/volume       splits the data into chunks and sends each to its chain's head
+//	internal/volume       buffers the data, splits it into chunks and sends each to its chain's head
 //	chunkstore/server     receives the RPC on that node
 //	internal/replication  Target.Mutate applies it on every replica
 //	chunkstore/extent     Store.WriteAt writes the sectors and the journal record
@@ -44,6 +44,7 @@ type Config struct {
 	// without a lease. Other clients' changes may be invisible for that long.
 	EntryTimeout, AttrTimeout time.Duration
 	Squash                    Squash
+	WriteThrough              bool // store each write and metadata change on the nodes before it returns
 	Log                       *zap.Logger
 }
 

@@ -47,7 +47,10 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 		f.cfg.Volume.EnableStrictAtime()
 		f.cfg.Cache = Direct // the kernel does not report reads from its page cache
 	}
-	f.syncMetadata = o.Flags&(unix.MS_SYNCHRONOUS|unix.MS_DIRSYNC) != 0 || f.cfg.Squash != SquashNone
+	if f.cfg.WriteThrough = f.cfg.WriteThrough || o.Flags&unix.MS_SYNCHRONOUS != 0; !f.cfg.WriteThrough {
+		f.cfg.Volume.EnableWriteBack()
+	}
+	f.syncMetadata = f.cfg.WriteThrough || o.Flags&unix.MS_DIRSYNC != 0 || f.cfg.Squash != SquashNone
 	opts := &fuse.MountOptions{
 		Debug:         o.Debug,
 		MaxWrite:      maxRequestBytes,

@@ -43,10 +43,10 @@ func (t *Target) applyAndReplicate(ctx context.Context, at *wire.ChunkAddr, chai
 		// The real version is lost, so a new one could collide with another replica's.
 		return wire.Busy("head replica is corrupt; waiting for failover")
 	}
-	version := nextVersion(t.latestVersion(at.Chunk, prev), chain.Epoch)
+	version := nextVersion(t.latestVersion(at.Chunk, prev), chain.Epoch) + mut.extraVersions()
 	t.markDirty(at.Chunk, version)
 	r := &wire.ReplicateRequest{ChunkAddr: *at, Stamp: chunkstore.Stamp{Version: version, History: mut.history}, Change: mut.kind, Prev: prev, Token: mut.token, Off: mut.off, Len: mut.n}
-	r.Epoch = chain.Epoch
+	r.Epoch, r.Extents, r.Sync = chain.Epoch, mut.extents, mut.sync
 	var stale []placement.TargetID
 	var g errgroup.Group
 	g.Go(func() error { return t.applyLimited(ctx, &mut, at.Chunk, r.Stamp) })
@@ -56,6 +56,9 @@ func (t *Target) applyAndReplicate(ctx context.Context, at *wire.ChunkAddr, chai
 	})
 	if err := g.Wait(); err != nil {
 		return err
+	}
+	if len(stale) == 0 && mut.onApplied != nil {
+		mut.onApplied()
 	}
 	var full error
 	for _, id := range stale {
@@ -202,7 +205,7 @@ func (t *Target) applyReplicated(ctx context.Context, r *wire.ReplicateRequest, 
 		return false, err
 	}
 	t.markDirty(r.Chunk, r.Version)
-	mut, stamp := mutation{kind: r.Change, off: r.Off, n: r.Len, body: body}, r.Stamp
+	mut, stamp := mutation{kind: r.Change, off: r.Off, n: r.Len, extents: r.Extents, body: body, sync: r.Sync}, r.Stamp
 	if r.Version == versionPartial {
 		stamp.History = local.History.Intersect(r.History)
 	}

@@ -272,8 +272,12 @@ func (t *Target) Mutate(ctx context.Context, at *wire.ChunkAddr, reqID chunkstor
 }
 
 // Write is [Target.Mutate] for a client's write of body. The caller must have checked its token.
-func (t *Target) Write(ctx context.Context, r *wire.WriteChunkRequest, body []byte) error {
-	return t.mutate(ctx, &r.ChunkAddr, r.RequestID, mutation{kind: wire.ChangeWrite, off: r.Off, body: body, token: r.Token, outOfOrder: r.OutOfOrder, skippable: r.Copied})
+// synced is false, despite r.Sync, for a duplicate or if a member had to be repaired.
+func (t *Target) Write(ctx context.Context, r *wire.WriteChunkRequest, body []byte) (synced bool, err error) {
+	mut := mutation{kind: wire.ChangeWrite, off: r.Off, extents: r.Extents, body: body, sync: r.Sync, token: r.Token, outOfOrder: r.OutOfOrder, skippable: r.Copied}
+	mut.onApplied = func() { synced = r.Sync }
+	err = t.mutate(ctx, &r.ChunkAddr, r.RequestID, mut)
+	return synced && err == nil, err
 }
 
 func (t *Target) mutate(ctx context.Context, at *wire.ChunkAddr, reqID chunkstore.RequestID, mut mutation) error {
@@ -292,7 +296,7 @@ func (t *Target) mutate(ctx context.Context, at *wire.ChunkAddr, reqID chunkstor
 		defer t.endRequest(reqID)
 		mut.history = &chunkstore.History{Requests: []chunkstore.RequestID{reqID}}
 		if mut.kind == wire.ChangeWrite {
-			mut.history.Written = chunkstore.NewWritten(mut.off, int64(len(mut.body)), mut.outOfOrder)
+			mut.history.Written = mut.describeWrite()
 		}
 	}
 	if len(chain.Serving) == 1 && len(chain.Syncing) == 0 {
@@ -321,7 +325,11 @@ func (t *Target) applyUnreplicated(ctx context.Context, id chunkstore.ID, chain 
 	if err != nil || done {
 		return err
 	}
-	return mut.apply(ctx, t.cfg.Store, id, chunkstore.Stamp{Version: nextVersion(prev, chain.Epoch), History: mut.history})
+	version := nextVersion(prev, chain.Epoch) + mut.extraVersions()
+	if err = mut.apply(ctx, t.cfg.Store, id, chunkstore.Stamp{Version: version, History: mut.history}); err == nil && mut.onApplied != nil {
+		mut.onApplied()
+	}
+	return err
 }
 
 func (t *Target) storedVersion(ctx context.Context, id chunkstore.ID) (uint64, error) {
@@ -362,12 +370,52 @@ func (t *Target) markDirty(id chunkstore.ID, version uint64) {
 type mutation struct {
 	kind    wire.Change
 	off, n  int64
+	extents []chunkstore.Extent // see [wire.WriteChunkRequest]
 	body    []byte
 	history *chunkstore.History // the request ID to record with it
 
 	token      uint64
 	outOfOrder bool
 	skippable  bool // see [Target.Skip]
+	sync       bool
+	onApplied  func() // if not nil, called if every member has applied this very mutation
+}
+
+// extraVersions returns the versions that m takes besides its own. Each extent of a scattered write
+// has one, so that replicas that fail between two extents do not share a version with others.
+func (m *mutation) extraVersions() uint64 { return uint64(max(len(m.extents), 1) - 1) }
+
+// describeWrite returns what size recovery may conclude from m. It never crosses a hole in data that
+// is out of order, so the first extent then suffices.
+func (m *mutation) describeWrite() chunkstore.Written {
+	e := chunkstore.Extent{Off: m.off, Len: int64(len(m.body))}
+	if n := len(m.extents); n > 0 && m.outOfOrder {
+		e = m.extents[0]
+	} else if n > 0 {
+		e = m.extents[n-1]
+	}
+	return chunkstore.NewWritten(e.Off, e.Len, m.outOfOrder)
+}
+
+// write stores m's body. Only the last extent carries the request ID, so a retry repeats all of them.
+func (m *mutation) write(ctx context.Context, s chunkstore.Store, id chunkstore.ID, stamp chunkstore.Stamp) error {
+	body, off := m.body, m.off
+	for i, e := range m.extents {
+		if e.Len < 0 || e.Len > int64(len(body)) {
+			return syscall.EINVAL
+		}
+		if off = e.Off; i == len(m.extents)-1 {
+			break
+		}
+		if err := s.WriteAt(ctx, id, chunkstore.AtVersion(stamp.Version-m.extraVersions()+uint64(i)), body[:e.Len], off); err != nil {
+			return err
+		}
+		body = body[e.Len:]
+	}
+	if err := s.WriteAt(ctx, id, stamp, body, off); err != nil || !m.sync {
+		return err
+	}
+	return s.Sync(ctx)
 }
 
 // ignoreFull returns err, unless m can do without the data that a full member lacks. A file is blocked
@@ -382,7 +430,7 @@ func (m *mutation) ignoreFull(err error) error {
 func (m *mutation) apply(ctx context.Context, s chunkstore.Store, id chunkstore.ID, stamp chunkstore.Stamp) error {
 	switch m.kind {
 	case wire.ChangeWrite:
-		return s.WriteAt(ctx, id, stamp, m.body, m.off)
+		return m.write(ctx, s, id, stamp)
 	case wire.ChangePunch:
 		return s.Punch(ctx, id, stamp, m.off, m.n)
 	case wire.ChangeTruncate:

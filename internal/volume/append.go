@@ -104,7 +104,7 @@ func (h *Handle) OwnsEOF(off int64) bool {
 	w := h.binding.Load().w
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return !w.isContendedLocked() && w.size == off
+	return !w.isContendedLocked() && w.eofLocked() == off
 }
 
 func (w *writer) isContendedLocked() bool {

@@ -36,7 +36,7 @@ func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copi
 		return 0, err
 	}
 	defer func() { b.end(int(copied), int(copied), err) }()
-	a, err := h.stat(ctx)
+	a, err := h.statFlushed(ctx)
 	if n = min(n, a.Size-off, maxCopyBytes); err != nil || n <= 0 {
 		return 0, err
 	}
@@ -57,7 +57,7 @@ func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copi
 func (h *Handle) copyRange(ctx context.Context, to *Handle, source *posix.Attr, off, at, n int64) (done int, err error) {
 	attempt := func(m *mutation) error {
 		if source == nil { // fetched under the delegation, since an abort changes a file's generation
-			a, err := h.stat(ctx)
+			a, err := h.statFlushed(ctx)
 			if err != nil {
 				return err
 			}
@@ -96,7 +96,7 @@ func (h *Handle) copyRange(ctx context.Context, to *Handle, source *posix.Attr, 
 func (h *Handle) copyPiece(ctx context.Context, m *mutation, generation uint64, pc piece, to *inode, at int64) (int, error) {
 	v := h.v
 	for part := range splitRange(to.layout.ChunkBytes, at, pc.hi-pc.lo) {
-		err := v.mutateChunk(ctx, m, h.f.file, pc.index, to.rangeOf(part), func(ctx context.Context, addr string, place wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
+		err := v.mutateChunk(ctx, m, h.f.file, pc.index, []command.Range{to.rangeOf(part)}, func(ctx context.Context, addr string, place wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
 			view, chain, err := v.cluster.locate(to.layout, to.ino, part.index)
 			if err != nil {
 				return nil, err

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"iter"
 	"syscall"
+	"time"
 
 	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
@@ -102,8 +103,8 @@ func (v *Volume) forEachPiece(ctx context.Context, f file, off int64, n int, fn 
 func (v *Volume) write(ctx context.Context, m *mutation, f *inode, p []byte, off int64, outOfOrder bool) (n int, err error) {
 	defer func() { v.metrics.written.Add(uint64(n)) }()
 	return v.forEachPiece(ctx, f.file, off, len(p), func(ctx context.Context, pc piece) (int, error) {
-		defer v.markDirty(f.file, &f.dirty, pc.index)
-		return 0, v.writePiece(ctx, m, pc, p[pc.lo:pc.hi], outOfOrder || pc.lo > 0)
+		w := chunkWrite{index: pc.index, ranges: []command.Range{f.rangeOf(pc)}, body: [][]byte{p[pc.lo:pc.hi]}}
+		return 0, v.writeChunk(ctx, m, f, w, outOfOrder || pc.lo > 0)
 	})
 }
 
@@ -123,22 +124,48 @@ func (v *Volume) writeAtEOF(ctx context.Context, m *mutation, f *inode, p []byte
 	return err
 }
 
-// writePiece sends one piece to the chain head, which responds once all replicas have it.
-func (v *Volume) writePiece(ctx context.Context, m *mutation, pc piece, p []byte, outOfOrder bool) error {
-	return v.mutateChunk(ctx, m, m.w.file, pc.index, m.w.rangeOf(pc), func(ctx context.Context, addr string, at wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
-		req := &wire.WriteChunkRequest{ChunkAddr: at, RequestID: id, Token: m.grant.Generation, UnderLock: m.isUnderLock(), Off: pc.off, OutOfOrder: outOfOrder}
-		r, _, err := rpc.CallBulk(ctx, v.rpc, addr, wire.WriteChunk, req, [][]byte{p}, nil)
+// chunkWrite is the data of one write request.
+type chunkWrite struct {
+	index  uint64          // chunk index
+	ranges []command.Range // file offsets, ascending
+	body   [][]byte
+}
+
+// writeChunk sends w to the chain head, which responds once all replicas have it.
+func (v *Volume) writeChunk(ctx context.Context, m *mutation, f *inode, w chunkWrite, outOfOrder bool) error {
+	start := int64(w.index) * int64(f.layout.ChunkBytes)
+	var extents []chunkstore.Extent
+	if len(w.ranges) > 1 {
+		for _, r := range w.ranges {
+			extents = append(extents, chunkstore.Extent{Off: r.Off - start, Len: r.End - r.Off})
+		}
+	}
+	synced := false
+	err := v.mutateChunk(ctx, m, f.file, w.index, w.ranges, func(ctx context.Context, addr string, at wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
+		r, _, err := rpc.CallBulk(ctx, v.rpc, addr, wire.WriteChunk, &wire.WriteChunkRequest{
+			ChunkAddr: at, RequestID: id, Token: m.grant.Generation, UnderLock: m.isUnderLock(),
+			Off: w.ranges[0].Off - start, Extents: extents, Sync: m.sync, OutOfOrder: outOfOrder,
+		}, w.body, nil)
+		synced = err == nil && r.Synced
 		return r, err
 	})
+	if !synced {
+		v.markDirty(f.file, &f.dirty, w.index)
+	}
+	return err
 }
 
 // mutateChunk applies a chunk mutation at most once. fn sends the request to the chain head, and
-// its retries carry the same request ID. changed is the range of m's file that the request modifies.
-func (v *Volume) mutateChunk(ctx context.Context, m *mutation, f file, index uint64, changed command.Range, fn func(context.Context, string, wire.ChunkAddr, chunkstore.RequestID) (*wire.MutationReply, error)) error {
+// its retries carry the same request ID. changed are the ranges of m's file that the request modifies.
+func (v *Volume) mutateChunk(ctx context.Context, m *mutation, f file, index uint64, changed []command.Range, fn func(context.Context, string, wire.ChunkAddr, chunkstore.RequestID) (*wire.MutationReply, error)) error {
 	id := v.requestIDs.acquire(0)
 	defer func() { v.requestIDs.release(id) }()
 	sent := false // an earlier attempt may have been applied
-	err := v.callHead(ctx, f, index, func(ctx context.Context, addr string, at wire.ChunkAddr) error {
+	timeout := v.cfg.Timeout
+	if m.patient {
+		timeout = forever
+	}
+	err := v.callHead(ctx, f, index, timeout, func(ctx context.Context, addr string, at wire.ChunkAddr) error {
 		for {
 			if m.lostBeforeCreate() {
 				return wire.ErrFenced
@@ -149,7 +176,9 @@ func (v *Volume) mutateChunk(ctx context.Context, m *mutation, f file, index uin
 				return err
 			}
 			if r.SeqFloor == 0 {
-				m.addOverwrite(command.Overwrite{Range: changed, Client: id.Client, Number: r.Overwrite})
+				for _, c := range changed {
+					m.addOverwrite(command.Overwrite{Range: c, Client: id.Client, Number: r.Overwrite})
+				}
 				return nil
 			}
 			if sent {
@@ -167,8 +196,8 @@ func (v *Volume) mutateChunk(ctx context.Context, m *mutation, f file, index uin
 
 // callHead calls fn with the head of a chunk's chain, retrying until it succeeds, fails permanently
 // or times out.
-func (v *Volume) callHead(ctx context.Context, f file, index uint64, fn func(ctx context.Context, addr string, at wire.ChunkAddr) error) error {
-	r := newRetry(v.cfg.Timeout)
+func (v *Volume) callHead(ctx context.Context, f file, index uint64, timeout time.Duration, fn func(ctx context.Context, addr string, at wire.ChunkAddr) error) error {
+	r := newRetry(timeout)
 	for {
 		view, chain, err := v.cluster.locate(f.layout, f.ino, index)
 		addr := ""

@@ -34,6 +34,7 @@ type Handle struct {
 	pending    pendingOp     // set if the file was created asynchronously
 	lastRead   atomic.Uint64 // inode.changes at the last read, plus one
 	seenLosses atomic.Uint64 // data loss events already reported or predating the open
+	flushErrs  flushErrorCursors
 	closed     atomic.Bool
 }
 
@@ -66,6 +67,7 @@ func (v *Volume) Open(ctx context.Context, cred *posix.Cred, at command.At, flag
 	}
 	if h.f != nil {
 		h.seenLosses.Store(h.f.dirty.lost.Load())
+		h.flushErrs.skipReported(h.f)
 	}
 	return h, nil
 }
@@ -273,6 +275,7 @@ func (h *Handle) checkIO(ctx context.Context, allowed bool) error {
 // as zeros. If data is lost or corrupt, it returns the preceding bytes and EIO. Reading data below the
 // cached file size needs no metadata RPC.
 func (h *Handle) ReadAt(ctx context.Context, p []byte, off int64) (n int, err error) {
+	h.binding.Load().s.noticeExpiry(ctx)
 	if err := h.checkIO(ctx, h.readable()); err != nil {
 		return 0, err
 	}
@@ -393,7 +396,20 @@ func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64, order
 		return 0, err
 	}
 	end := off + int64(len(p))
-	err = h.modify(ctx, command.AcquireWrite{End: end}, func(m *mutation) error {
+	buffer, err := h.prepareBuffering(ctx, flag, func(m *mutation) bool {
+		if order == nil && h.bufferWrite(ctx, m, p, off, false) {
+			n = len(p)
+		}
+		return n > 0
+	})
+	if err != nil {
+		return 0, err
+	}
+	err = h.bufferOrModify(ctx, command.AcquireWrite{End: end}, buffer, func(m *mutation) error {
+		m.sync = flag&syscall.O_DSYNC != 0
+		if err := h.takeWriteError(); err != nil {
+			return err
+		}
 		order.advance(stageBegun, end)
 		at := off + int64(n)
 		outOfOrder := !order.isRecorded(off)
@@ -451,15 +467,31 @@ func (h *Handle) Append(ctx context.Context, p []byte) (off int64, n int, err er
 
 // append refuses to write anywhere but at offset after, unless that is 0.
 func (h *Handle) append(ctx context.Context, flag int, p []byte, after int64) (off int64, n int, err error) {
-	if err := h.checkIO(ctx, h.writable()); err != nil || len(p) == 0 {
+	if err := h.checkOpen(h.writable()); err != nil || len(p) == 0 { // does not wait for a pending create
 		return 0, 0, err
+	}
+	if h.f == nil {
+		return 0, 0, syscall.EISDIR
 	}
 	b, err := h.beginWrite(ctx, h.f.size.bytes(), len(p))
 	if err != nil {
 		return 0, 0, err
 	}
 	defer func() { b.end(0, n, err) }()
-	err = h.modify(ctx, command.AcquireWrite{Append: int64(len(p))}, func(m *mutation) error {
+	buffer, err := h.prepareBuffering(ctx, flag, func(m *mutation) bool {
+		if (after == 0 || m.eof == after) && h.bufferWrite(ctx, m, p, m.eof, true) {
+			off, n = m.eof, len(p)
+		}
+		return n > 0
+	})
+	if err != nil {
+		return 0, 0, err
+	}
+	err = h.bufferOrModify(ctx, command.AcquireWrite{Append: int64(len(p))}, buffer, func(m *mutation) error {
+		if err := h.takeWriteError(); err != nil {
+			return err
+		}
+		m.sync = flag&syscall.O_DSYNC != 0
 		if off = m.eof; after != 0 && off != after {
 			return errAppendOvertaken
 		}
@@ -514,7 +546,7 @@ func (h *Handle) Truncate(ctx context.Context, size int64) error {
 }
 
 // Sync makes this client's writes to the file durable and reports its size to the metadata leader.
-// It returns EIO once per handle if unsynced data may have been lost.
+// It returns an error once per handle if buffered or unsynced data may have been lost.
 func (h *Handle) Sync(ctx context.Context) (err error) {
 	b, err := h.v.beginOp(ctx, h.account, 0)
 	if err != nil {
@@ -531,18 +563,25 @@ func (h *Handle) sync(ctx context.Context) error {
 	if err := h.v.FlushOps(ctx, h.attr.Ino); err != nil || h.f == nil {
 		return err
 	}
+	if err := h.v.buffers.find(h.attr.Ino).flushForSync(ctx); err != nil {
+		return err
+	}
 	w, _ := h.binding.Load().s.writers.find(h.attr.Ino, 0)
 	finish := w.beginSync()
 	if err := h.v.flushDirty(ctx, &h.f.dirty, &h.seenLosses); err != nil {
 		return err
 	}
 	finish()
-	return h.withBinding(ctx, func(b *binding) error {
+	err := h.withBinding(ctx, func(b *binding) error {
 		if w, _ := b.s.writers.find(h.attr.Ino, 0); w != nil {
-			return w.flush(ctx)
+			return w.commitGrowth(ctx)
 		}
 		return nil
 	})
+	if err != nil {
+		return err
+	}
+	return h.takeSyncError()
 }
 
 // Close releases the handle without blocking. The leader is notified in the background.

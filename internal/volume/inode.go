@@ -26,6 +26,9 @@ type inode struct {
 	setid   atomic.Bool   // cached: setuid or setgid is set
 	hasCaps atomic.Bool   // cached: the file has capabilities
 	dirty   dirtySet
+
+	flushErr atomic.Pointer[flushError] // the latest
+	failing  atomic.Bool                // no write has succeeded since then, so none is buffered
 }
 
 // get returns the inode of f with a new reference, which the caller releases with put. a holds
@@ -45,6 +48,17 @@ func (t *inodeTable) get(f file, a *posix.Attr) *inode {
 	i.refs++
 	i.updateAttr(a)
 	return i
+}
+
+// retain adds a reference to i. It returns false if the last one is already gone.
+func (t *inodeTable) retain(i *inode) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if i.refs == 0 {
+		return false
+	}
+	i.refs++
+	return true
 }
 
 func (t *inodeTable) put(i *inode) {
@@ -115,6 +129,7 @@ func (i *inode) updateAttr(a *posix.Attr) {
 func (i *inode) recordWrite(m *mutation, end int64) {
 	i.size.extend(end, m.grant.Generation)
 	i.changes.Add(1)
+	i.failing.Store(false)
 }
 
 // cachedSize is a size that a file had in some generation. A file shrinks only with a new generation,

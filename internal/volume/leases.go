@@ -103,6 +103,7 @@ func (s *session) recallLoop() {
 			req.Term = 0 // the period has been partly spent, so renew it at once
 		}
 		s.horizon.Store(r.Version)
+		s.polls.record(sent)
 	}
 }
 

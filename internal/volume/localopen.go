@@ -53,6 +53,7 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 	if in.Attr.Mode.IsRegular() {
 		h.f = v.inodes.get(file{ino, in.Layout}, &in.Attr)
 		h.seenLosses.Store(h.f.dirty.lost.Load())
+		h.flushErrs.skipReported(h.f)
 	}
 	if b.w != nil {
 		s.lingering.recordOpen(b.w)

@@ -22,7 +22,10 @@ func (h *Handle) Lock(ctx context.Context, l command.Lock, wait bool) error {
 	l.Ino = h.attr.Ino
 	t := &h.v.locks
 	if l.Type == command.Unlock {
-		return h.setLock(ctx, l)
+		if err := h.setLock(ctx, l); err != nil {
+			return err
+		}
+		return h.peekFlushError()
 	}
 	same, others := t.closingOwners(h, l)
 	if err := t.awaitReleases(ctx, same, h.v.cfg.Timeout); err != nil {

@@ -21,7 +21,8 @@ const releaseDelay = 250 * time.Millisecond
 // the session has expired. An unlock therefore neither overtakes a lock request nor is lost in an
 // outage.
 type lockTable struct {
-	owners, lost atomic.Int64 // number of owners, and of those with lost set; written under mu
+	owners, lost atomic.Int64  // number of owners, and of those with lost set; written under mu
+	lostIn       atomic.Uint64 // latest session that could not reclaim a lock; written under mu
 
 	mu    sync.Mutex
 	files map[posix.Ino]map[ownerID]*lockOwner
@@ -113,6 +114,12 @@ func (t *lockTable) submitLocked(h *Handle, l command.Lock) *lockRequest {
 	send := func() {
 		if previous != nil {
 			<-previous.done
+		}
+		t.mu.Lock()
+		releases := l.Type != command.WriteLock && len(o.held) > 0
+		t.mu.Unlock()
+		if releases { // it may protect any file; failures are reported through their handles
+			_ = h.v.buffers.flushAll(h.v.ctx)
 		}
 		for !t.trySend(h, o, r) {
 		}

@@ -88,6 +88,7 @@ func (s *session) reclaimLocks(o *lockOwner, claim *command.ReclaimLocks) {
 	case len(o.held) > 0:
 		o.sessions, o.lost = nil, true
 		s.v.locks.lost.Add(1)
+		s.v.locks.lostIn.Store(s.id)
 		s.v.log.Warn("file lock was lost while the session was expired; failing its holder's I/O until it is released",
 			zap.Uint64("ino", uint64(claim.Ino)), zap.Uint32("pid", o.pid))
 	default:

@@ -6,10 +6,8 @@ import (
 	"math"
 	"sync/atomic"
 	"syscall"
-	"time"
 
 	"github.com/benchfs/benchfs/internal/cluster/placement"
-	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -24,6 +22,9 @@ type mutation struct {
 	eof   int64           // file size at the start; exact for an append
 	sent  atomic.Bool     // a request may have been applied
 
+	sync    bool // ask the targets to flush each write
+	patient bool // retry until the context ends, instead of for Config.Timeout
+
 	overwrites []command.Overwrite // not yet recorded; guarded by w.mu
 }
 
@@ -32,7 +33,14 @@ func (m *mutation) isUnderLock() bool { return m.w.s.v.locks.owners.Load() > 0 }
 
 // modify calls fn under a write delegation that satisfies need. If the delegation is revoked
 // meanwhile, it calls fn again with a new one, and fn must resume after the part that it recorded.
+// Writes that were buffered earlier are flushed first.
 func (h *Handle) modify(ctx context.Context, need command.AcquireWrite, fn func(*mutation) error) error {
+	return h.bufferOrModify(ctx, need, nil, fn)
+}
+
+// bufferOrModify is like modify, but first calls buffer, unless it is nil, and is done if that
+// returns true.
+func (h *Handle) bufferOrModify(ctx context.Context, need command.AcquireWrite, buffer func(*mutation) bool, fn func(*mutation) error) error {
 	weight := int64(1)
 	if need.Append > 0 {
 		weight = allOps
@@ -54,21 +62,41 @@ func (h *Handle) modify(ctx context.Context, need command.AcquireWrite, fn func(
 			return err
 		}
 		defer w.ops.Release(weight)
-		for r := newRetry(h.v.cfg.Timeout); ; {
-			m, err := h.beginMutation(ctx, w, need)
-			if err != nil {
-				return err
-			}
-			err = fn(m)
-			h.limitOverwrites(w)
-			if m.end(err); !IsErrno(err, wire.ErrFenced) {
-				return err
-			}
-			if err := r.followRedirect(ctx, errors.New("write delegation revoked")); err != nil {
+		return h.runMutation(ctx, w, need, buffer, fn)
+	})
+}
+
+var errRevoked = errors.New("write delegation revoked")
+
+func (h *Handle) runMutation(ctx context.Context, w *writer, need command.AcquireWrite, buffer func(*mutation) bool, fn func(*mutation) error) error {
+	for r := newRetry(h.v.cfg.Timeout); ; buffer = nil {
+		pending := h.v.buffers.find(w.ino)
+		if buffer == nil { // not within a mutation, for which the flush may have to wait
+			if err := pending.flush(ctx); err != nil {
 				return err
 			}
 		}
-	})
+		m, err := h.beginMutation(ctx, w, need)
+		if err != nil {
+			return err
+		}
+		if buffer != nil {
+			if done := buffer(m); done || pending != nil {
+				if m.end(nil); done {
+					return nil
+				}
+				continue
+			}
+		}
+		err = fn(m)
+		h.limitOverwrites(w)
+		if m.end(err); !IsErrno(err, wire.ErrFenced) {
+			return err
+		}
+		if err := r.followRedirect(ctx, errRevoked); err != nil {
+			return err
+		}
+	}
 }
 
 // beginMutation starts a mutation, acquiring a delegation and clearing privileges as necessary.
@@ -102,12 +130,12 @@ func (h *Handle) acquireWrite(ctx context.Context, w *writer, need command.Acqui
 	if m := w.tryBegin(&need, nil); m != nil {
 		return m, nil
 	}
-	cmd := &command.AcquireWrite{Ino: w.ino, End: need.End, Append: need.Append}
+	cmd := &command.AcquireWrite{Ino: w.ino, End: need.End, Append: need.Append, Resume: need.Resume}
 	if need.Append > 0 {
 		w.mu.Lock()
 		cmd.Append = w.appendRoomLocked(need.Append)
 		if w.grant.ID > w.returned { // the leader may not know how far the file has grown
-			cmd.End = w.size + cmd.Append
+			cmd.End = w.eofLocked() + cmd.Append
 		}
 		w.mu.Unlock()
 		if cmd.End < 0 {
@@ -137,16 +165,18 @@ func (w *writer) tryBegin(need *command.AcquireWrite, granted *command.Result) *
 	if granted != nil {
 		w.observeLocked(&granted.Attr)
 		w.adoptLocked(granted.Grant)
+	} else if need.Resume != 0 {
+		return nil // only the leader can tell
 	}
-	g := w.grant
-	if g.ID <= w.returned || w.aborted || need.End > g.Limit || need.Append > 0 && (!g.Exclusive || w.appendRoomLocked(need.Append) > g.Limit-w.size) {
+	g, eof := w.grant, w.eofLocked()
+	if g.ID <= w.returned || w.aborted || need.End > g.Limit || need.Append > 0 && (!g.Exclusive || w.appendRoomLocked(need.Append) > g.Limit-eof) {
 		return nil
 	}
 	w.active++
 	if need.Append > 0 {
 		w.trackSplitLocked()
 	}
-	return &mutation{w: w, grant: g, epoch: w.s.v.cluster.view.Load().Epoch, eof: w.size}
+	return &mutation{w: w, grant: g, epoch: w.s.v.cluster.view.Load().Epoch, eof: eof}
 }
 
 // finishAbort returns once the leader knows of a failed mutation, if there was one.
@@ -170,6 +200,16 @@ func (m *mutation) record(off, end int64, sparse bool) bool {
 	w := m.w
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	ok := m.recordLocked(off, end, sparse)
+	if ok && m.grant.Generation == w.grant.Generation {
+		w.touchLocked()
+	}
+	return ok
+}
+
+// recordLocked is like record, but leaves the times alone.
+func (m *mutation) recordLocked(off, end int64, sparse bool) bool {
+	w := m.w
 	if m.grant.ID <= w.abandoned {
 		return false
 	}
@@ -180,9 +220,7 @@ func (m *mutation) record(off, end int64, sparse bool) bool {
 	m.overwrites = nil
 	w.size, w.end = max(w.size, end), max(w.end, end)
 	w.blocks.add(off, end, sparse)
-	w.lastUsed = time.Now()
-	w.mtime = max(posix.TimeOf(w.lastUsed), w.ctime+1, w.mtime) // in case this clock is slow
-	w.writeVersion, w.unreported, w.cleanAt = w.version, true, math.MaxUint64
+	w.unreported, w.cleanAt = true, math.MaxUint64
 	return true
 }
 

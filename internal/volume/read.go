@@ -43,7 +43,7 @@ func (v *Volume) read(ctx context.Context, f readSource, p []byte, off int64) (i
 		return 0, err
 	}
 	for {
-		n, gaps, err := v.readChunks(ctx, f, p, off)
+		n, gaps, err := v.readFlushed(ctx, f, p, off)
 		if len(gaps) > 0 {
 			n, err = v.fillGaps(ctx, f, p, off, gaps, n, err)
 		}
@@ -68,7 +68,7 @@ func (v *Volume) readUpToEOF(ctx context.Context, f readSource, p []byte, off in
 	if left == 0 {
 		return 0, io.EOF
 	}
-	n, gaps, err := v.readChunks(ctx, f, p[:left], off)
+	n, gaps, err := v.readFlushed(ctx, f, p[:left], off)
 	if len(gaps) > 0 {
 		n, err = v.fillGaps(ctx, f, p[:left], off, gaps, n, err)
 	}
@@ -88,6 +88,17 @@ var errTruncated = errors.New("truncated during the read")
 
 // gap is a range of the caller's buffer for which a chunk returned no data.
 type gap struct{ lo, hi int }
+
+// readFlushed is readChunks after a flush of the buffered writes to that range. It must follow the
+// query of the size, which includes them.
+func (v *Volume) readFlushed(ctx context.Context, f readSource, p []byte, off int64) (int, []gap, error) {
+	if b := v.buffers.find(f.ino); b.overlaps(off, off+int64(len(p))) {
+		if err := b.flush(ctx); err != nil {
+			return 0, nil, err
+		}
+	}
+	return v.readChunks(ctx, f, p, off)
+}
 
 // readChunks reads the existing chunk data. n is the length of the prefix before err. The gaps are
 // unordered, and their contents in p are unspecified.
@@ -123,7 +134,7 @@ func (v *Volume) fillGaps(ctx context.Context, f readSource, p []byte, off int64
 		}
 		hole := p[g.lo:g.hi]
 		clear(hole)
-		got, missing, e := v.readChunks(ctx, f, hole, off+int64(g.lo))
+		got, missing, e := v.readFlushed(ctx, f, hole, off+int64(g.lo))
 		if e != nil {
 			n, err = min(n, g.lo+got), e
 		}
@@ -139,7 +150,7 @@ func (v *Volume) fillGaps(ctx context.Context, f readSource, p []byte, off int64
 	if holes {
 		if after, err := v.getSize(ctx, f.ino); err != nil {
 			return 0, err
-		} else if after.Generation != attr.Generation {
+		} else if after.Generation != attr.Generation || after.Size < attr.Size { // the latter if a flush failed
 			return 0, errTruncated
 		} else if firstAbsent < n && after.Version == attr.Version && f.isDense(&after) {
 			return firstAbsent, errDataMissing

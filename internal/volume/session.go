@@ -36,6 +36,7 @@ type session struct {
 	polling      sync.Once // starts recallLoop
 	atimes       pendingAtimes
 	commitsEnded chan struct{} // closed when commitLoop has returned
+	probedLease  atomic.Int64  // see noticeExpiry
 
 	// Only mounts use these.
 	cache     *metacache.Cache
@@ -44,6 +45,7 @@ type session struct {
 	inos      inoPool
 	lingering lingerTable
 	small     smallFiles
+	polls     pollClock
 
 	reclaimed chan struct{} // closed once every lock of earlier sessions is reclaimed or lost
 	ended     atomic.Bool

@@ -34,7 +34,7 @@ func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error 
 	case off > posix.FileSizeMax-n:
 		return syscall.EFBIG
 	}
-	a, err := h.stat(ctx)
+	a, err := h.statFlushed(ctx)
 	grows := mode&unix.FALLOC_FL_KEEP_SIZE == 0 && off+n > a.Size
 	if err == nil && grows { // check quotas first, because write reports are never rejected
 		_, err = h.setAttr(ctx, &command.SetAttr{Mask: command.CheckQuota, Size: off + n, QuotaDir: h.account.top})
@@ -129,7 +129,7 @@ func (h *Handle) punchHole(ctx context.Context, off, end int64) error {
 		err := h.v.forEachChunk(ctx, f, off, end, func(index uint64, lo, hi int64) error {
 			defer h.v.markDirty(f, &h.f.dirty, index)
 			reached = int64(index)*int64(f.layout.ChunkBytes) + lo
-			return h.v.mutateChunk(ctx, m, f, index, command.Range{Off: reached, End: reached + hi - lo}, func(ctx context.Context, addr string, at wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
+			return h.v.mutateChunk(ctx, m, f, index, []command.Range{{Off: reached, End: reached + hi - lo}}, func(ctx context.Context, addr string, at wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
 				req := &wire.PunchChunkRequest{ChunkAddr: at, RequestID: id, Token: m.grant.Generation, UnderLock: m.isUnderLock(), Off: lo, Len: hi - lo}
 				return rpc.Call(ctx, h.v.rpc, addr, wire.PunchChunk, req)
 			})
@@ -148,7 +148,7 @@ func (h *Handle) Seek(ctx context.Context, off int64, whence int) (int64, error)
 	if err := h.checkIO(ctx, true); err != nil {
 		return 0, err
 	}
-	a, err := h.stat(ctx)
+	a, err := h.statFlushed(ctx)
 	switch {
 	case err != nil:
 		return 0, err
@@ -202,7 +202,7 @@ func (v *Volume) seekHole(ctx context.Context, f file, off, size int64) (int64, 
 
 // listExtents returns the allocated extents in the range [lo, hi) of a chunk.
 func (v *Volume) listExtents(ctx context.Context, f file, index uint64, lo, hi int64) (found []chunkstore.Extent, _ error) {
-	err := v.callHead(ctx, f, index, func(ctx context.Context, addr string, at wire.ChunkAddr) error {
+	err := v.callHead(ctx, f, index, v.cfg.Timeout, func(ctx context.Context, addr string, at wire.ChunkAddr) error {
 		r, err := rpc.Call(ctx, v.rpc, addr, wire.ChunkMap, &wire.ChunkRange{ChunkAddr: at, Off: lo, Len: hi - lo})
 		if err == nil {
 			found = r.Extents

@@ -72,6 +72,12 @@ func (v *Volume) markDirty(f file, d *dirtySet, index uint64) {
 	}
 }
 
+func (d *dirtySet) isEmpty() bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.set == placement.PoolGroups{}
+}
+
 func (d *dirtySet) take() (set placement.PoolGroups, since placement.Epoch) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -190,6 +196,9 @@ func (v *Volume) syncTargets(ctx context.Context, view *view, ids []placement.Ta
 // Sync makes all of this client's writes durable, and commits queued operations and file sizes. It
 // returns EIO once for lost writes or operations.
 func (v *Volume) Sync(ctx context.Context) error {
+	if err := v.buffers.flushAll(ctx); err != nil {
+		return err
+	}
 	s := v.session.current.Load()
 	var flushed []func()
 	if s != nil {

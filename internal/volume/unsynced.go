@@ -165,8 +165,8 @@ func (w *writer) checkUnreported(ctx context.Context) error {
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	from := a.Size // the fence has verified everything before it, except for overwrites
-	if w.unsynced.overwrote {
+	from := a.Size                                   // the fence has verified everything before it, except for overwrites
+	if w.unsynced.overwrote || w.buffered > w.size { // buffered writes count toward a.Size
 		from = 0
 	}
 	if err == nil && w.mayHaveLostLocked(from) {

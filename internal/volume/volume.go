@@ -29,6 +29,7 @@ type Volume struct {
 	locks        lockTable
 	leases       leases
 	inodes       inodeTable
+	buffers      bufferTable
 	dirty        dirtySet
 	seenLosses   atomic.Uint64 // data loss events already reported by Sync
 	asyncErrors  sync.Map      // inode to the error of a lost operation, until fsync has reported it
@@ -124,8 +125,10 @@ func (v *Volume) connect(ctx context.Context) error {
 // lease.
 const closeTimeout = 5 * time.Second
 
-// Close commits queued operations and reports, ends the session and disconnects. It does not sync.
+// Close flushes buffered writes, commits queued operations and reports, ends the session and
+// disconnects. It does not sync.
 func (v *Volume) Close() error {
+	flushErr := v.closeBuffers()
 	ctx, cancel := context.WithTimeout(v.ctx, min(closeTimeout, v.cfg.Timeout))
 	err := v.endSession(ctx)
 	cancel()
@@ -133,7 +136,7 @@ func (v *Volume) Close() error {
 	v.closed = true
 	v.mu.Unlock()
 	v.stop()
-	err = errors.Join(err, v.rpc.Close())
+	err = errors.Join(flushErr, err, v.rpc.Close())
 	v.loops.Wait()
 	v.shortCircuit.close()
 	return err

@@ -50,9 +50,12 @@ type writer struct {
 	lastUsed   time.Time
 	handles    int    // open handles, and calls that are using one
 	closes     uint32 // closed handles not yet reported
+	right      bufferRight
+	buffered   int64 // highest offset written to the buffer under this grant
 
 	// The result of all completed mutations in the grant's generation.
 	size, end    int64 // known file size; highest offset written
+	committed    int64 // file size known to the leader
 	blocks       blockCounter
 	unsynced     unsyncedWrites
 	mtime        posix.Time // 0 if the times were set explicitly since
@@ -71,16 +74,28 @@ func (w *writer) adoptLocked(g command.Grant) {
 	}
 	if g.Generation != w.grant.Generation {
 		w.size, w.end, w.mtime, w.cleanAt, w.unreported, w.aborted = 0, 0, 0, 0, false, false
+		w.committed = 0
 		w.unsynced.reset()
 	}
 	if g.Since != w.grant.Since {
-		w.blocks = newBlockCounter(w.layout, g)
+		w.blocks, w.buffered = newBlockCounter(w.layout, g), 0
+		w.right.reset(g)
 	}
+	w.committed = max(w.committed, g.Size)
 	if g.OtherWriters {
 		w.mayHavePeers.Store(true)
 	}
 	w.grant, w.size, w.lastUsed = g, max(w.size, g.Size), time.Now()
 	w.notifyLocked()
+}
+
+// eofLocked returns the file size including buffered writes.
+func (w *writer) eofLocked() int64 { return max(w.size, w.buffered) }
+
+// touchLocked sets the times for a write that completes now.
+func (w *writer) touchLocked() {
+	w.lastUsed, w.writeVersion = time.Now(), w.version
+	w.mtime = max(posix.TimeOf(w.lastUsed), w.ctime+1, w.mtime) // in case this clock is slow
 }
 
 func (w *writer) observeLocked(a *posix.Attr) {
@@ -116,12 +131,16 @@ func (w *writer) drain(ctx context.Context, id uint64) error {
 }
 
 // serveRecall commits the completed mutations and, if r demands it, returns the delegation. A report
-// alone does not wait for mutations in progress, which may be stuck on a dead node.
+// alone waits for buffered writes, but not for those in progress, which may be stuck on a dead node.
 func (w *writer) serveRecall(ctx context.Context, r *wire.Recall) error {
+	defer w.suspendBuffering()()
 	if r.Lost {
 		return w.reportLost(ctx, r.Grant)
 	}
 	w.mayHavePeers.Store(true)
+	if err := w.flushForRecall(ctx, r.ReportOnly); err != nil {
+		return err
+	}
 	w.mu.Lock()
 	unknown := r.Grant > w.grant.ID
 	idle := !unknown && w.active == 0 && time.Since(w.lastUsed) > idleWriterTime
@@ -155,6 +174,18 @@ func (w *writer) flush(ctx context.Context) error {
 	return w.s.awaitBatch(ctx, w.s.reports.add(w))
 }
 
+// commitGrowth is like flush, but does nothing if only the times have changed. If this client dies,
+// size recovery takes them from the chunks.
+func (w *writer) commitGrowth(ctx context.Context) error {
+	w.mu.Lock()
+	lazy := w.end <= w.committed && !w.mayHaveLostLocked(0)
+	w.mu.Unlock()
+	if lazy {
+		return nil
+	}
+	return w.flush(ctx)
+}
+
 func (w *writer) isClean() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -186,6 +217,9 @@ func (w *writer) takeReport() command.WriteReport {
 // finishReport records that r was committed at the given version.
 func (w *writer) finishReport(r *command.WriteReport, version uint64) {
 	w.mu.Lock()
+	if r.Generation == w.grant.Generation {
+		w.committed = max(w.committed, r.End)
+	}
 	if r.Modified && !w.unreported && r.Generation == w.grant.Generation {
 		w.cleanAt = version
 		w.unsynced.reset()
@@ -232,12 +266,14 @@ func (w *writer) release(closes uint32) bool {
 	return closes > 0 || w.handles == 0
 }
 
-// overlay adds the mutations that a does not include yet. It returns false if a predates the current
-// generation. countTo is nonzero if the targets must count the blocks up to that offset.
+// overlay adds the mutations and buffered writes that a does not include yet. It returns false if a
+// predates the current generation. countTo is nonzero if the targets must count the blocks up to that
+// offset.
 func (w *writer) overlay(a *posix.Attr) (countTo int64, ok bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.observeLocked(a)
+	defer w.overlayBufferLocked(a)
 	if a.Generation != w.grant.Generation || a.Version >= w.cleanAt {
 		return 0, a.Generation >= w.grant.Generation
 	}

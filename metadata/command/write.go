@@ -1,6 +1,8 @@
 package command
 
 import (
+	"syscall"
+
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/codec"
 	"github.com/benchfs/benchfs/internal/posix"
@@ -31,7 +33,13 @@ type AcquireWrite struct {
 	Ino    posix.Ino
 	End    int64 // byte offset that the delegation must cover
 	Append int64 // if positive, it must be exclusive and also cover this many bytes past EOF
+	// Resume, if nonzero, is Grant.Since of a revoked delegation. The command then fails with
+	// [ErrModified] unless that was the last one under which the file's data may have changed.
+	Resume uint64
 }
+
+// ErrModified refuses an [AcquireWrite] with Resume.
+const ErrModified = syscall.ENOKEY
 
 // WriteReport carries the state that the holder of a write delegation has accumulated. Everything
 // but Closes is ignored if the delegation has been revoked; after a power failure, Unsynced,
@@ -103,6 +111,7 @@ func (m *AcquireWrite) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Ino)
 	codec.Int(c, &m.End)
 	codec.Int(c, &m.Append)
+	codec.Uint(c, &m.Resume)
 }
 
 // Code implements [codec.Message].

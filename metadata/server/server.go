@@ -67,6 +67,8 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.FindLock, awaitLeader(s, (*leader).findLock), rpc.Eager)
 	rpc.Handle(srv, wire.AwaitLock, awaitLeader(s, (*leader).awaitLock), rpc.LongPoll)
 	rpc.Handle(srv, wire.Recalls, onLeader(s, (*leader).pollRecalls), rpc.LongPoll)
+	rpc.Handle(srv, wire.Sharing, onLeader(s, (*leader).describeSharing), rpc.Eager)
+	rpc.Handle(srv, wire.Flushing, onLeader(s, (*leader).noteFlushing), rpc.Inline)
 	rpc.Handle(srv, wire.AnnounceSize, onLeader(s, (*leader).announceSize), rpc.Eager)
 	rpc.Handle(srv, wire.Recalled, onLeader(s, (*leader).ackRecall), rpc.Inline)
 }

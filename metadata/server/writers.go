@@ -77,7 +77,7 @@ func (l *leader) resolveConflicts(ctx context.Context, e *command.Entry) error {
 				err = waitUntil(ctx, nil, time.Now().Add(time.Millisecond+time.Since(start)/8))
 			}
 			if recalled = c.Holders; err == nil {
-				err = l.recallWriters(ctx, c.Ino, c.Holders, false)
+				err = l.recallWriters(ctx, c.Ino, c.Holders, false, nil)
 			}
 		}
 		if err != nil {
@@ -87,8 +87,9 @@ func (l *leader) resolveConflicts(ctx context.Context, e *command.Entry) error {
 }
 
 // recallWriters makes holders commit their completed writes and, unless reportOnly is set, return
-// their delegations. If one does not respond in time, the file's delegations are revoked.
-func (l *leader) recallWriters(ctx context.Context, ino posix.Ino, holders []state.Holder, reportOnly bool) error {
+// their delegations. If one does not respond in time, the file's delegations are revoked. isStuck
+// is as for awaitWriter.
+func (l *leader) recallWriters(ctx context.Context, ino posix.Ino, holders []state.Holder, reportOnly bool, isStuck func() bool) error {
 	if err := rpc.Park(ctx); err != nil {
 		return err
 	}
@@ -96,16 +97,17 @@ func (l *leader) recallWriters(ctx context.Context, ino posix.Ino, holders []sta
 	for i, h := range holders {
 		recalls[i] = l.leases.recallGrant(h.Session, wire.Recall{Ino: ino, Grant: h.ID, ReportOnly: reportOnly}, time.Now())
 	}
-	for _, r := range recalls {
-		if err := waitUntil(ctx, r.done, r.until); err != nil {
+	var silent []uint64
+	for i, r := range recalls {
+		if responsive, err := l.awaitWriter(ctx, r, isStuck); err != nil {
 			return err
+		} else if !responsive {
+			silent = append(silent, holders[i].Session)
 		}
 	}
-	for i, r := range recalls {
-		if !r.isAcknowledged() {
-			if err := l.revokeWrites(ctx, ino, holders[i].Session); err != nil {
-				return err
-			}
+	for _, session := range silent {
+		if err := l.revokeWrites(ctx, ino, session); err != nil {
+			return err
 		}
 	}
 	return nil
@@ -150,7 +152,10 @@ func (l *leader) refreshAttr(ctx context.Context, session uint64, a *posix.Attr,
 	f, _, err := l.recallLostWriters(ctx, a.Ino)
 	others := slices.DeleteFunc(f.Holders, func(h state.Holder) bool { return h.Session == session })
 	if err == nil && len(others) > 0 {
-		if err = l.recallWriters(ctx, a.Ino, others, true); err == nil {
+		writable := f.Data
+		writable.End = max(writable.End, others[0].Limit)
+		isStuck := func() bool { return !want.Exact && !l.cfg.Meta.Map().Available(writable) }
+		if err = l.recallWriters(ctx, a.Ino, others, true, isStuck); err == nil {
 			f, err = l.readStatus(ctx, a.Ino)
 		}
 	}

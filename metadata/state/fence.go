@@ -31,6 +31,18 @@ func (f *fence) addWriter(session uint64) {
 	}
 }
 
+// revocation is a revoked exclusive delegation after which a file's data has not been modified. Its
+// holder may therefore still flush the writes that it had buffered.
+type revocation struct {
+	ino   posix.Ino
+	since uint64 // see [command.Grant]
+}
+
+func (t *tables) mayResume(ino posix.Ino, since uint64) bool {
+	r, _ := t.revocations.Get(revocation{ino: ino})
+	return r.since == since
+}
+
 // findUnfenced returns the fences whose writers include one of sessions.
 func (t *tables) findUnfenced(sessions map[uint64]bool) (found []fence) {
 	t.fences.Scan(func(f fence) bool {
@@ -70,6 +82,7 @@ func (c *applier) truncate(n *inode, size int64) {
 		}
 		c.setBlocksStale(n, size > 0 && !n.isDense())
 	}
+	c.revocations.Delete(revocation{ino: n.Ino})
 	c.truncateUnsynced(n, size)
 	c.setSize(n, size)
 	n.Blocks = min(n.Blocks, denseBlocks(size))
@@ -99,6 +112,10 @@ func (c *applier) revokeGrants(n *inode, recover bool) {
 	c.updateWriters(n.Ino, func(w *writer) {
 		if w.grant.ID != 0 {
 			f.addWriter(w.session)
+			c.revocations.Delete(revocation{ino: n.Ino})
+		}
+		if w.grant.Exclusive {
+			c.revocations.Set(revocation{n.Ino, w.grant.Since})
 		}
 		f.end = max(f.end, w.grant.Limit)
 		w.grant = command.Grant{}

@@ -113,6 +113,7 @@ func (c *applier) purgeInode(n *inode) {
 	c.orphans.Delete(ino)
 	c.staleBlocks.Delete(ino)
 	c.fences.Delete(fence{ino: ino})
+	c.revocations.Delete(revocation{ino: ino})
 	c.removeLoss(n, 0, posix.FileSizeMax)
 	c.releaseInodeLocks(ino)
 	c.inodes.remove(ino)

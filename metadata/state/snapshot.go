@@ -40,6 +40,7 @@ func (s *State) Freeze() *Snapshot {
 	t.writers = s.writers.Copy()
 	t.staleBlocks = s.staleBlocks.Copy()
 	t.fences = s.fences.Copy()
+	t.revocations = s.revocations.Copy()
 	t.orphans = s.orphans.Copy()
 	t.locks = s.locks.Copy()
 	t.courtesy = s.courtesy.Copy()

@@ -37,6 +37,7 @@ var sections = []section{
 	treeSection[loss]{func(t *tables) *btree.BTreeG[loss] { return t.unlisted }, codeLoss},
 	treeSection[unsynced]{func(t *tables) *btree.BTreeG[unsynced] { return t.unsynced }, codeUnsynced},
 	treeSection[courtesyLock]{func(t *tables) *btree.BTreeG[courtesyLock] { return t.courtesy }, codeCourtesyLock},
+	treeSection[revocation]{func(t *tables) *btree.BTreeG[revocation] { return t.revocations }, codeRevocation},
 }
 
 // globalsSection holds the counters, the default layout and the cluster map.
@@ -140,6 +141,11 @@ func (s treeSection[T]) read(t *tables, c *codec.Coder) {
 		return
 	}
 	tree.Load(v)
+}
+
+func codeRevocation(c *codec.Coder, r *revocation) {
+	codec.Uint(c, &r.ino)
+	codec.Uint(c, &r.since)
 }
 
 func codeDentry(c *codec.Coder, d *dentry) {

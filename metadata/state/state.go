@@ -60,6 +60,7 @@ type tables struct {
 	writers     *btree.BTreeG[writer]
 	staleBlocks *btree.BTreeG[posix.Ino] // inodes with blocksStale set
 	fences      *btree.BTreeG[fence]
+	revocations *btree.BTreeG[revocation]
 	orphans     *btree.BTreeG[posix.Ino] // inodes with no links
 	locks       *btree.BTreeG[lock]
 	courtesy    *btree.BTreeG[courtesyLock]
@@ -99,6 +100,7 @@ func emptyTables() tables {
 		writers:     newTree(writerLess),
 		staleBlocks: newTree(inoLess),
 		fences:      newTree(func(a, b fence) bool { return a.ino < b.ino }),
+		revocations: newTree(func(a, b revocation) bool { return a.ino < b.ino }),
 		orphans:     newTree(inoLess),
 		locks:       newTree(lockLess),
 		courtesy:    newTree(courtesyLess),

@@ -81,6 +81,8 @@ func (c *applier) acquireWrite(m *command.AcquireWrite) command.Result {
 		return fail(syscall.EFBIG)
 	case w.lost.id != 0:
 		return command.Result{LostGrant: w.lost.id}
+	case m.Resume != 0 && m.Resume != w.grant.Since && !c.mayResume(n.Ino, m.Resume):
+		return fail(command.ErrModified)
 	}
 	chunks := n.countChunks(max(m.End, n.Size+m.Append, 1))
 	if chunks > 1 {
@@ -170,6 +172,7 @@ func (c *applier) mergeWrites(n *inode, w *writer, f *command.WriteReport) {
 	for _, r := range f.Unsynced {
 		c.addUnsynced(n.Ino, r)
 	}
+	c.revocations.Delete(revocation{ino: n.Ino})
 	c.markHasData(n, f.End)
 	c.setSize(n, max(n.Size, f.End))
 	if f.Blocks > 0 {

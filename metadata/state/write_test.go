@@ -269,3 +269,38 @@ func TestReadSetsAtime(t *testing.T) {
 		t.Errorf("before %+v, after %+v", before, after)
 	}
 }
+
+func TestResumeAfterRevocation(t *testing.T) {
+	revoke := func(m *machine, c *client, f posix.Ino) {
+		m.do(command.Header{}, &command.RevokeWrites{Ino: f, Session: c.Session})
+		m.finishFence(f, 0)
+	}
+	for _, tt := range []struct {
+		name  string
+		other func(m *machine, c *client, f posix.Ino, g command.Grant)
+		want  syscall.Errno
+	}{
+		{"opened", func(_ *machine, c *client, f posix.Ino, g command.Grant) {
+			c.report(command.WriteReport{Ino: f, Generation: g.Generation, Return: g.ID})
+		}, 0},
+		{"written", func(_ *machine, c *client, f posix.Ino, g command.Grant) {
+			c.report(command.WriteReport{Ino: f, Generation: g.Generation, Return: g.ID, Modified: true, End: 1})
+		}, command.ErrModified},
+		{"truncated", func(_ *machine, c *client, f posix.Ino, g command.Grant) {
+			c.report(command.WriteReport{Ino: f, Generation: g.Generation, Return: g.ID})
+			c.must(&command.SetAttr{At: root("f"), Mask: command.SetSize})
+		}, command.ErrModified},
+		{"revoked too", func(m *machine, c *client, f posix.Ino, _ command.Grant) { revoke(m, c, f) }, command.ErrModified},
+	} {
+		m := newMachine()
+		paused, other := newClient(t, m), newClient(t, m)
+		r := paused.must(&command.Create{At: root("f"), Mode: 0o644, Write: true})
+		f := r.Attr.Ino
+		revoke(m, paused, f)
+		other.must(&command.OpenWrite{At: root("f")})
+		tt.other(m, other, f, other.must(&command.AcquireWrite{Ino: f, Append: 1}).Grant)
+		if got := paused.do(&command.AcquireWrite{Ino: f, Append: 1, Resume: r.Grant.Since}).Errno; got != tt.want {
+			t.Errorf("%s by another client: resume = %v, want %v", tt.name, got, tt.want)
+		}
+	}
+}

@@ -111,12 +111,14 @@ type MutationReply struct {
 	// Overwrite is the request number for a [command.Overwrite]. It is 0 if the mutation changed
 	// nothing, or if losing it would leave a hole in its place.
 	Overwrite uint64
+	Synced    bool // all members have honored WriteChunkRequest.Sync; otherwise use [SyncChunks]
 }
 
 // Code implements [codec.Message].
 func (m *MutationReply) Code(c *codec.Coder) {
 	codec.Uint(c, &m.SeqFloor)
 	codec.Uint(c, &m.Overwrite)
+	c.Bool(&m.Synced)
 }
 
 // WriteChunkRequest writes the frame body at byte offset Off.
@@ -126,7 +128,11 @@ type WriteChunkRequest struct {
 	Token     uint64 // fencing token: the generation of the write delegation
 	UnderLock bool   // the client holds a file lock, so the head needs its node lease
 	Off       int64
+	// Extents, if not empty, replaces Off: the body is scattered over these ascending ranges. A
+	// failure may leave any prefix of them written.
+	Extents []chunkstore.Extent
 
+	Sync       bool // each member flushes its target before it responds
 	OutOfOrder bool // the preceding bytes may not be stored yet; see [chunkstore.Written]
 	Copied     bool // sent for a [CopyChunkRequest], of which another attempt may have been a punch
 }
@@ -138,7 +144,29 @@ func (m *WriteChunkRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Token)
 	c.Bool(&m.UnderLock)
 	codec.Int(c, &m.Off)
-	c.Bits(&m.OutOfOrder, &m.Copied)
+	codec.Messages(c, &m.Extents)
+	c.Bits(&m.OutOfOrder, &m.Copied, &m.Sync)
+}
+
+// MaxWriteExtents limits WriteChunkRequest.Extents.
+const MaxWriteExtents = 256
+
+// ListExtents returns the ranges that a body of n bytes is written to, or nil if they are invalid.
+func (m *WriteChunkRequest) ListExtents(n int) []chunkstore.Extent {
+	all, pos, left := m.Extents, int64(0), int64(n)
+	if len(all) == 0 {
+		all = []chunkstore.Extent{{Off: m.Off, Len: left}}
+	}
+	for _, e := range all {
+		if e.Off < pos || e.Len < 0 || e.Len > left || e.Off > int64(m.Layout.ChunkBytes)-e.Len {
+			return nil
+		}
+		pos, left = e.Off+e.Len, left-e.Len
+	}
+	if left > 0 || len(all) > MaxWriteExtents {
+		return nil
+	}
+	return all
 }
 
 // PunchChunkRequest punches a hole of Len bytes at offset Off.
@@ -335,6 +363,9 @@ type ReplicateRequest struct {
 	Off, Len         int64
 	NoForward        bool // set when the head repairs a single replica
 	Push             bool // a step of PushChunk; Epoch is that of the cluster map
+
+	Extents []chunkstore.Extent // as in [WriteChunkRequest]
+	Sync    bool                // likewise
 }
 
 // Code implements [codec.Message].
@@ -347,7 +378,8 @@ func (m *ReplicateRequest) Code(c *codec.Coder) {
 	m.Stamp.Code(c)
 	codec.Int(c, &m.Off)
 	codec.Int(c, &m.Len)
-	c.Bits(&m.NoForward, &m.Push)
+	codec.Messages(c, &m.Extents)
+	c.Bits(&m.NoForward, &m.Push, &m.Sync)
 	if m.Change > ChangeRemove {
 		c.Fail("invalid change type %d", m.Change)
 	}

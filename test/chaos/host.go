@@ -32,6 +32,8 @@ type file interface {
 	appendRecord(p []byte) (off int64, err error)
 	// setLock acquires or releases an exclusive lock. It returns EAGAIN on conflict.
 	setLock(locked bool) error
+	// onFlush calls fn with the result of the next Sync or Close, if the host buffers writes.
+	onFlush(fn func(error))
 }
 
 const noOffset = -1
@@ -89,3 +91,5 @@ func (f libraryFile) setLock(locked bool) error {
 	}
 	return volume.Unwrap(f.File).Lock(context.Background(), l, false)
 }
+
+func (libraryFile) onFlush(func(error)) {}

@@ -67,10 +67,11 @@ func decodeFragments(p []byte, off int64) (all []fragment) {
 // logAppend is an attempt to append a record. If it failed, the whole record may appear at any time.
 type logAppend struct {
 	span
-	id     uint32
-	bytes  int64
-	off    int64 // as reported to the writer, or noOffset
-	synced bool
+	id        uint32
+	bytes     int64
+	off       int64 // as reported to the writer, or noOffset
+	synced    bool
+	discarded bool // a mount may have dropped it from its buffer, after reporting a size that included it
 }
 
 // logRead is a successful read from off to the end of the file.
@@ -159,7 +160,8 @@ func (h *logHistory) checkPresence(r logRead, offsets map[uint32]int64, lossy bo
 
 // checkSequence verifies that a read without a concurrent truncation has whole records in order.
 func (h *logHistory) checkSequence(r logRead) error {
-	if r.off+r.bytes < r.minSize {
+	mayShrink := slices.ContainsFunc(h.appends, func(a logAppend) bool { return a.discarded && a.overlaps(r.span) })
+	if r.off+r.bytes < r.minSize && !mayShrink {
 		return fmt.Errorf("size was visible before the data: %d bytes", r.minSize)
 	}
 	var latest time.Duration

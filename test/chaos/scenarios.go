@@ -68,9 +68,29 @@ func (l *logRound) appendRecord(f file, r *rand.Rand) bool {
 		a.off, err = f.appendRecord(encodeRecord(a.id, words))
 		return err
 	})
-	a.synced = a.end != forever && r.IntN(4) == 0 && l.ok(f.Sync())
-	l.locked(func() { l.history.appends = append(l.history.appends, a) })
-	return a.end != forever
+	var i int
+	l.locked(func() { i, l.history.appends = len(l.history.appends), append(l.history.appends, a) })
+	if a.end == forever {
+		return false
+	}
+	f.onFlush(func(err error) { l.recordFlush(i, err) })
+	if r.IntN(4) == 0 && l.ok(f.Sync()) {
+		l.locked(func() { l.history.appends[i].synced = true })
+	}
+	return true
+}
+
+// recordFlush records the result of the fsync or close that followed append i on a mount. The record
+// may be missing only if that failed, and late only if it was stranded.
+func (l *logRound) recordFlush(i int, err error) {
+	l.locked(func() {
+		switch a := &l.history.appends[i]; {
+		case err != nil:
+			a.end, a.discarded = forever, true
+		case l.mayBeStranded(a.start):
+			a.end = l.s.now()
+		}
+	})
 }
 
 // tail reads from *off, or sometimes from the start, and advances *off.
@@ -155,19 +175,36 @@ func runResize(o *round, r *rand.Rand) contentCheck {
 		} else if r.IntN(2) == 0 {
 			continue
 		}
-		start := o.s.now()
-		if data, err := readFrom(files[r.IntN(len(files))], 0); o.ok(err) && o.lostAt() == forever {
-			if err := expectContents(want)(data, span{start, o.s.now()}); err != nil {
-				o.violate(fmt.Errorf("%w\nafter %q", err, steps))
+		reader := files[r.IntN(len(files))]
+		err = o.compare(reader, want)
+		if _, buffers := reader.(mountFile); err != nil && buffers && o.mayBeStranded(o.span.start) {
+			if !o.syncAll(files) {
+				return nil
 			}
+			err = o.compare(reader, want)
+		}
+		if err != nil {
+			o.violate(fmt.Errorf("%w\nafter %q", err, steps))
 		}
 	}
-	for _, f := range files {
-		if !o.ok(f.Sync()) || o.lostAt() != forever {
-			return nil
-		}
+	if !o.syncAll(files) {
+		return nil
 	}
 	return expectContents(want)
+}
+
+// compare returns an error if f can be read and differs from want.
+func (o *round) compare(f file, want []byte) error {
+	start := o.s.now()
+	if data, err := readFrom(f, 0); o.ok(err) && o.lostAt() == forever {
+		return expectContents(want)(data, span{start, o.s.now()})
+	}
+	return nil
+}
+
+// syncAll reports whether all writes through files are durable.
+func (o *round) syncAll(files []file) bool {
+	return !slices.ContainsFunc(files, func(f file) bool { return !o.ok(f.Sync()) || o.lostAt() != forever })
 }
 
 // openSuffix names the second file of an unlink round.

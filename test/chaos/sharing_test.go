@@ -48,7 +48,7 @@ func TestLogChecker(t *testing.T) {
 		{name: "synced data lost", data: b, lossy: true, want: "missing"},
 	} {
 		h := &logHistory{
-			appends: []logAppend{{span{1, 2}, 1, 16, noOffset, true}, {span{5, 6}, 2, 16, noOffset, false}},
+			appends: []logAppend{{span{1, 2}, 1, 16, noOffset, true, false}, {span{5, 6}, 2, 16, noOffset, false, false}},
 			reads:   []logRead{{span: span{8, 9}, bytes: int64(len(tt.data)), fragments: decodeFragments(tt.data, 0)}},
 		}
 		if tt.change != nil {

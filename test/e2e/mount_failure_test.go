@@ -31,7 +31,7 @@ func TestDurabilityClasses(t *testing.T) {
 			}
 			defer f.Close()
 			_, err = f.Write(text)
-			err = errors.Join(err, os.WriteFile(filepath.Join(m.Dir, "closed"), text, 0o600), os.Mkdir(filepath.Join(m.Dir, "a"), 0o700),
+			err = errors.Join(err, flushFile(f), os.WriteFile(filepath.Join(m.Dir, "closed"), text, 0o600), os.Mkdir(filepath.Join(m.Dir, "a"), 0o700),
 				os.Rename(filepath.Join(m.Dir, "a"), filepath.Join(m.Dir, "b")), m.Process.Kill())
 			if err != nil {
 				t.Fatal(err)
@@ -117,6 +117,15 @@ func TestMountSessionExpires(t *testing.T) {
 	if got, err := os.ReadFile(ours.Name()); err != nil || string(got) != "theirs" {
 		t.Errorf("read after reopening = %q, %v", got, err)
 	}
+}
+
+// flushFile stores a file's buffered writes without syncing or closing it.
+func flushFile(f *os.File) error {
+	fd, err := unix.FcntlInt(f.Fd(), unix.F_DUPFD_CLOEXEC, 0)
+	if err != nil {
+		return err
+	}
+	return unix.Close(fd)
 }
 
 func usedBytes(t *testing.T, dir string) int64 {

@@ -1,0 +1,186 @@
+package volume
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+const (
+	// sharingBackoff is how long a file that other clients use is written through.
+	sharingBackoff = time.Second
+	// probeTimeout bounds the requests to the leader without which I/O can proceed.
+	probeTimeout = time.Second
+	// flushingInterval is how often the leader hears of a flush that delays a recall, and
+	// maxRecallFlush for how long. After that it may revoke the delegation.
+	flushingInterval = 500 * time.Millisecond
+	maxRecallFlush   = 30 * time.Second
+	// maxPollGap is less than the time for which the leader waits for a recall.
+	maxPollGap = 3 * time.Second
+)
+
+// bufferScope says which writes may be buffered without hiding them from other clients.
+type bufferScope uint8
+
+const (
+	bufferNothing bufferScope = iota
+	bufferGrowth              // writes at or past EOF, where readers recall the delegation
+	bufferAll                 // no other client has the file open
+)
+
+// bufferRight is a writer's permission to buffer under its exclusive delegation. Every recall ends
+// it. It is guarded by writer.mu.
+type bufferRight struct {
+	scope     bufferScope
+	asOf      time.Time // the delegation was not revoked before this
+	recalls   uint64    // received so far
+	recalling int       // being served
+	recalled  time.Time // start of the last one
+	pausedTo  time.Time // no write is buffered until then
+	askedAt   time.Time // start of the last request to the leader
+}
+
+// reset starts the right that comes with a new delegation.
+func (r *bufferRight) reset(g command.Grant) {
+	r.scope, r.asOf = bufferNothing, time.Now()
+	if g.Exclusive && !g.OtherWriters {
+		r.scope = bufferGrowth
+	}
+}
+
+// pollClock tells whether a session has received all recalls early enough to prevent a revocation.
+type pollClock struct {
+	mu      sync.Mutex
+	last    time.Time // start of the last successful poll
+	resumed time.Time // end of the last gap between polls
+}
+
+// record notes a successful poll that began at start.
+func (c *pollClock) record(start time.Time) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !c.last.IsZero() && time.Since(c.last) >= maxPollGap {
+		c.resumed = time.Now()
+	}
+	c.last = start
+}
+
+// isPollingSince reports whether s has polled for recalls without a gap since t.
+func (s *session) isPollingSince(t time.Time) bool {
+	c := &s.polls
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	last := c.last
+	if last.IsZero() {
+		last = s.opened
+	}
+	return !s.ended.Load() && time.Since(last) < maxPollGap && t.After(c.resumed)
+}
+
+// mayBufferLocked reports whether a write at off may be buffered.
+func (w *writer) mayBufferLocked(off int64) bool {
+	r := &w.right
+	scope, asOf := r.scope, r.asOf
+	if w.createEpoch != 0 && r.recalls == 0 && w.grant.Since == command.InitialGrant(w.layout).Since {
+		scope = bufferAll // nobody has looked at the file since its async create
+	} else if r.askedAt.Before(asOf) {
+		asOf = asOf.Add(-attemptTimeout) // the response with the grant may have been under way that long
+	}
+	return (scope == bufferAll || scope == bufferGrowth && off >= w.eofLocked()) && w.isUndisturbedLocked() && w.s.isPollingSince(asOf)
+}
+
+func (w *writer) isUndisturbedLocked() bool {
+	return w.grant.Exclusive && w.grant.ID > w.returned && !w.aborted && w.right.recalling == 0 && time.Now().After(w.right.pausedTo)
+}
+
+// requestBufferRight asks the leader for the right to buffer a write at off, if that is necessary and
+// may succeed.
+func (w *writer) requestBufferRight(ctx context.Context, off int64) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	r := &w.right
+	if w.mayBufferLocked(off) {
+		return
+	}
+	start, recalls := time.Now(), r.recalls
+	if !w.isUndisturbedLocked() || start.Sub(r.askedAt) < sharingBackoff || !w.s.isPollingSince(start) {
+		return
+	}
+	r.scope, r.askedAt = bufferNothing, start
+	w.mu.Unlock()
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	reply, err := CallLeader(ctx, w.s.v, wire.Sharing, &wire.WriterRequest{Session: w.s.id, Ino: w.ino})
+	cancel()
+	w.mu.Lock()
+	if err != nil || r.recalls != recalls || reply.Since != w.grant.Since || reply.Writers {
+		return
+	}
+	w.mayHavePeers.Store(false)
+	if r.scope, r.asOf = bufferAll, start; reply.Readers {
+		r.scope = bufferGrowth
+	}
+}
+
+// suspendBuffering ends the right to buffer at the start of a recall. The caller must call finish at
+// its end. While recalls are frequent, a buffer would only delay them.
+func (w *writer) suspendBuffering() (finish func()) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	r, now := &w.right, time.Now()
+	if now.Sub(r.recalled) < sharingBackoff {
+		r.pausedTo = now.Add(sharingBackoff)
+	}
+	r.recalls++
+	r.recalling++
+	r.recalled = now
+	return func() {
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		r.recalling--
+		r.scope = bufferNothing
+	}
+}
+
+// flushForRecall flushes the file's buffer, and keeps the leader from revoking the delegation
+// meanwhile. A stranded buffer cannot hold up the return of a delegation, because its request for a new
+// one queues behind the command that waits for this recall.
+func (w *writer) flushForRecall(ctx context.Context, reportOnly bool) error {
+	b := w.s.v.buffers.find(w.ino)
+	last := b.seal(false)
+	if last == nil {
+		return nil
+	}
+	for start := time.Now(); reportOnly || !b.isStranded(); {
+		select {
+		case <-last.done:
+			return nil
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(flushingInterval):
+		}
+		if time.Since(start) > maxRecallFlush {
+			return errors.New("buffered writes are stuck")
+		}
+		callCtx, cancel := context.WithTimeout(ctx, probeTimeout)
+		_, _ = CallLeader(callCtx, w.s.v, wire.Flushing, &wire.WriterRequest{Session: w.s.id, Ino: w.ino}) // repeated anyway
+		cancel()
+	}
+	return nil
+}
+
+// noticeExpiry tries to renew a lapsed session before a read, once per lapse. If the session has
+// expired, the file must be reopened, since another client may be buffering overwrites by now.
+func (s *session) noticeExpiry(ctx context.Context) {
+	lease := s.lease.Load()
+	if s.hasLease() || s.probedLease.Load() == lease {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	_ = s.ensureLease(ctx) // reads do not depend on the leader
+	s.probedLease.Store(lease)
+}

@@ -1,0 +1,168 @@
+package volume
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+const (
+	// pageBytes is the unit in which buffers take memory. A single size keeps bufpool from fragmenting.
+	pageBytes = 16 << 10
+	// A batch is sent when it has streamBatchBytes that continue the file, or else when it is full.
+	// Scattered writes wait longer, so that more of them merge or share a request.
+	streamBatchBytes = 4 << 20
+	maxBatchBytes    = 16 << 20
+	maxBatchSpans    = 2048
+)
+
+// writeBatch is a set of buffered writes that are sent and recorded together. It is guarded by
+// writeBuffer.mu, and immutable once sealed.
+type writeBatch struct {
+	pages     map[int64]*bufpool.Buffer // by file offset / pageBytes
+	spans     spans                     // the valid bytes
+	base, end int64                     // file size before and after it
+	appends   bool                      // it has an append, which must not be torn
+	skips     bool                      // a write began past the end of the file; excludes appends
+	sync      bool                      // an fsync is waiting for it alone
+	done      chan struct{}             // closed when it has been recorded or discarded
+}
+
+func newWriteBatch(eof int64) *writeBatch {
+	return &writeBatch{pages: map[int64]*bufpool.Buffer{}, base: eof, end: eof, done: make(chan struct{})}
+}
+
+func (b *writeBatch) bytes() int64 { return int64(len(b.pages)) * pageBytes }
+
+// accepts reports whether a write at off can join b. No order of requests would let size recovery
+// both cross holes and keep appends whole.
+func (b *writeBatch) accepts(off int64, appends bool) bool {
+	return !(appends && b.skips || off > b.end && b.appends)
+}
+
+// add copies p to file offset off, and returns the bytes of memory that this took.
+func (b *writeBatch) add(p []byte, off int64, appends bool) int64 {
+	before := b.bytes()
+	b.spans.add(off, off+int64(len(p)))
+	b.appends, b.skips, b.end = b.appends || appends, b.skips || off > b.end, max(b.end, off+int64(len(p)))
+	for len(p) > 0 {
+		page := b.pages[off/pageBytes]
+		if page == nil {
+			page = bufpool.Get(pageBytes)
+			b.pages[off/pageBytes] = page
+		}
+		n := copy(page.B[off%pageBytes:], p)
+		p, off = p[n:], off+int64(n)
+	}
+	return b.bytes() - before
+}
+
+func (b *writeBatch) release() {
+	for _, page := range b.pages {
+		page.Release()
+	}
+}
+
+// isStream reports whether b only continues the file.
+func (b *writeBatch) isStream() bool { return len(b.spans) == 1 && b.spans[0][0] == b.base }
+
+func (b *writeBatch) isDue() bool {
+	return b.isStream() && b.end-b.base >= streamBatchBytes || b.bytes() >= maxBatchBytes || len(b.spans) >= maxBatchSpans
+}
+
+// findSpan returns the index of the first span that ends after off.
+func (b *writeBatch) findSpan(off int64) int {
+	i, _ := slices.BinarySearchFunc(b.spans, off, func(s [2]int64, off int64) int {
+		if s[1] <= off {
+			return -1
+		}
+		return 1
+	})
+	return i
+}
+
+func (b *writeBatch) overlaps(off, end int64) bool {
+	i := b.findSpan(off)
+	return i < len(b.spans) && b.spans[i][0] < end
+}
+
+// split returns the requests for b in ascending order. Those from index grows on extend the file.
+func (b *writeBatch) split(f file) (all []chunkWrite, grows int) {
+	var size int
+	for _, s := range b.spans {
+		for pc := range splitRange(f.layout.ChunkBytes, s[0], int(s[1]-s[0])) {
+			last, r := len(all)-1, f.rangeOf(pc)
+			if size += pc.hi - pc.lo; last < 0 || all[last].index != pc.index || size > maxPiece || len(all[last].ranges) == wire.MaxWriteExtents {
+				all, last, size = append(all, chunkWrite{index: pc.index}), last+1, pc.hi-pc.lo
+			}
+			all[last].ranges, all[last].body = append(all[last].ranges, r), b.appendData(all[last].body, r)
+		}
+	}
+	for grows < len(all) && all[grows].ranges[len(all[grows].ranges)-1].End <= b.base {
+		grows++
+	}
+	return all, grows
+}
+
+func (b *writeBatch) appendData(body [][]byte, r command.Range) [][]byte {
+	for off := r.Off; off < r.End; {
+		p := b.pages[off/pageBytes].B[off%pageBytes:]
+		p = p[:min(int64(len(p)), r.End-off)]
+		body, off = append(body, p), off+int64(len(p))
+	}
+	return body
+}
+
+// send stores b so that size recovery finds no gap and no part of an append. Of the requests that
+// extend the file, only one is in order, and none if b overtakes an earlier batch. That one is sent
+// last if recovery could otherwise stop within an append, or has holes to cross.
+func (b *writeBatch) send(ctx context.Context, m *mutation, f *inode, overtakes bool) error {
+	all, grows := b.split(f.file)
+	write := func(ctx context.Context, i int, outOfOrder bool) error {
+		return m.w.s.v.writeChunk(ctx, m, f, all[i], outOfOrder)
+	}
+	if len(all) == 1 {
+		m.sync = b.sync
+		return write(ctx, 0, overtakes)
+	}
+	inOrder, deferred := grows, b.appends
+	if b.end > b.base && b.spans[len(b.spans)-1][0] > b.base {
+		inOrder, deferred = len(all)-1, true
+	}
+	deferred = deferred && len(all)-grows > 1
+	group, groupCtx := errgroup.WithContext(ctx)
+	group.SetLimit(maxPieces)
+	for i := range all {
+		if i == inOrder && deferred || groupCtx.Err() != nil {
+			continue
+		}
+		// A failure does not cancel the others, whose outcome would then be unknown.
+		group.Go(func() error { return write(ctx, i, overtakes || i >= grows && i != inOrder) })
+	}
+	if err := group.Wait(); err != nil || ctx.Err() != nil {
+		return cmp.Or(err, ctx.Err())
+	}
+	if deferred {
+		return write(ctx, inOrder, false)
+	}
+	return nil
+}
+
+// record adds b, which m has stored, to the state that its writer reports. See [mutation.record].
+func (b *writeBatch) record(m *mutation) bool {
+	m.w.mu.Lock()
+	defer m.w.mu.Unlock()
+	for _, s := range b.spans {
+		if !m.recordLocked(s[0], s[1], false) {
+			return false
+		}
+		m.w.s.v.metrics.written.Add(uint64(s[1] - s[0]))
+	}
+	return true
+}
