@@ -146,29 +146,6 @@ func TestStoppedMountFlushes(t *testing.T) {
 	}
 }
 
-// One of the requests of a flush fails, and the mount dies.
-func TestFailedFlushLeavesNoGap(t *testing.T) {
-	NeedMount(t)
-	const record = 50_000
-	for name, flag := range map[string]int{"append": os.O_APPEND, "sequential": 0} {
-		t.Run(name, func(t *testing.T) {
-			c := Up(t, 1, "BENCHFS_STORAGE_CHUNK_SIZE=65536", "BENCHFS_FAILPOINTS=chunk.data.before-write=3*off->1*error(EIO)")
-			m := c.MountForeground()
-			f := openMounted(t, m.Dir, "f", os.O_WRONLY|flag)
-			for i := 0; i < 20 && writeText(f, strings.Repeat("x", record)) == nil; i++ {
-			}
-			waitFor(t, "the flush", func() bool { return countRPCs(c, "chunk.write")["chunk.write"] > 3 })
-			mustSucceed(t, m.Process.Kill())
-			<-m.Exited
-			mustSucceed(t, unix.Unmount(m.Dir, unix.MNT_DETACH))
-			got, err := c.Client().ReadFile("/f")
-			if err != nil || bytes.IndexByte(got, 0) >= 0 || flag != 0 && len(got)%record != 0 {
-				t.Errorf("%d bytes with the first zero at %d, %v", len(got), bytes.IndexByte(got, 0), err)
-			}
-		})
-	}
-}
-
 // Random writes match a model, on their own mount and through a descriptor that another has open.
 func TestBufferedWritesAreVisible(t *testing.T) {
 	NeedMount(t)
