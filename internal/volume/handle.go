@@ -397,17 +397,18 @@ func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64, order
 	}
 	end := off + int64(len(p))
 	buffer, err := h.prepareBuffering(ctx, flag, func(m *mutation) bool {
-		if order == nil && h.bufferWrite(ctx, m, p, off, false) {
-			n = len(p)
+		if order != nil || n > 0 || !h.bufferWrite(ctx, m, p, off, false) {
+			return false
 		}
-		return n > 0
+		n = len(p)
+		return true
 	})
 	if err != nil {
 		return 0, err
 	}
 	err = h.bufferOrModify(ctx, command.AcquireWrite{End: end}, buffer, func(m *mutation) error {
 		m.sync = flag&syscall.O_DSYNC != 0
-		if err := h.takeWriteError(); err != nil {
+		if err := h.takeWriteError(); err != nil { // of the flush that preceded this mutation
 			return err
 		}
 		order.advance(stageBegun, end)

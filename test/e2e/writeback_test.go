@@ -102,7 +102,7 @@ func TestWriteBackCosts(t *testing.T) {
 func TestKilledMountKeepsFlushedWrites(t *testing.T) {
 	NeedMount(t)
 	c := Up(t, 1)
-	back, through := c.MountForeground(), c.MountForeground("-o", "write_through")
+	back, through, synchronous := c.MountForeground(), c.MountForeground("-o", "write_through"), c.MountForeground("-o", "sync")
 	write := func(m *Mount, name string, flag int) *os.File {
 		f := openMounted(t, m.Dir, name, os.O_WRONLY|flag)
 		mustSucceed(t, writeText(f, name))
@@ -118,13 +118,14 @@ func TestKilledMountKeepsFlushedWrites(t *testing.T) {
 	write(back, "dsync", syscall.O_DSYNC)
 	write(back, "direct", syscall.O_DIRECT)
 	write(through, "through", 0)
-	for _, m := range []*Mount{back, through} {
+	write(synchronous, "sync", 0)
+	for _, m := range []*Mount{back, through, synchronous} {
 		mustSucceed(t, m.Process.Kill())
 		<-m.Exited
 		mustSucceed(t, unix.Unmount(m.Dir, unix.MNT_DETACH))
 	}
 	fsys := c.Client()
-	for _, name := range []string{"aged", "closed", "synced", "unlocked", "dsync", "direct", "through"} {
+	for _, name := range []string{"aged", "closed", "synced", "unlocked", "dsync", "direct", "through", "sync"} {
 		if got, err := fsys.ReadFile("/" + name); err != nil || string(got) != name {
 			t.Errorf("%s holds %q, %v", name, got, err)
 		}
