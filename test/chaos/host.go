@@ -32,8 +32,6 @@ type file interface {
 	appendRecord(p []byte) (off int64, err error)
 	// setLock acquires or releases an exclusive lock. It returns EAGAIN on conflict.
 	setLock(locked bool) error
-	// onFlush calls fn with the result of the next Sync or Close, if the host buffers writes.
-	onFlush(fn func(error))
 }
 
 const noOffset = -1
@@ -65,6 +63,11 @@ type libraryFile struct {
 	owner uint64
 }
 
+// Close also flushes, in case the client buffers writes.
+func (f libraryFile) Close() error {
+	return errors.Join(volume.Unwrap(f.File).Flush(context.Background()), f.File.Close())
+}
+
 func (f libraryFile) size() (int64, error) {
 	info, err := f.Stat()
 	if err != nil {
@@ -91,5 +94,3 @@ func (f libraryFile) setLock(locked bool) error {
 	}
 	return volume.Unwrap(f.File).Lock(context.Background(), l, false)
 }
-
-func (libraryFile) onFlush(func(error)) {}

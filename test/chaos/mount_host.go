@@ -121,7 +121,7 @@ func (h mountHost) run(c Syscall) error {
 
 func (h mountHost) open(name string, flag int) (file, error) {
 	r, err := h.call(Syscall{Op: "open", Name: h.dir + name, Arg: flag})
-	return mountFile{h, r.N, new([]func(error))}, err
+	return mountFile{h, r.N}, err
 }
 
 func (h mountHost) Remove(name string) error { return h.run(Syscall{Op: "unlink", Name: h.dir + name}) }
@@ -131,9 +131,8 @@ func (h mountHost) Rename(from, to string) error {
 }
 
 type mountFile struct {
-	h       mountHost
-	fd      int
-	waiters *[]func(error) // see onFlush
+	h  mountHost
+	fd int
 }
 
 // ReadAt continues after a short read, which may precede an error rather than the end of the file.
@@ -171,19 +170,8 @@ func (f mountFile) Truncate(size int64) error {
 	return f.h.run(Syscall{Op: "ftruncate", FD: f.fd, Off: size})
 }
 
-func (f mountFile) Sync() error  { return f.flush("fsync") }
-func (f mountFile) Close() error { return f.flush("close") }
-
-func (f mountFile) onFlush(fn func(error)) { *f.waiters = append(*f.waiters, fn) }
-
-func (f mountFile) flush(op string) error {
-	err := f.h.run(Syscall{Op: op, FD: f.fd})
-	for _, fn := range *f.waiters {
-		fn(err)
-	}
-	*f.waiters = nil
-	return err
-}
+func (f mountFile) Sync() error  { return f.h.run(Syscall{Op: "fsync", FD: f.fd}) }
+func (f mountFile) Close() error { return f.h.run(Syscall{Op: "close", FD: f.fd}) }
 
 func (f mountFile) size() (int64, error) {
 	r, err := f.h.call(Syscall{Op: "fstat", FD: f.fd})

@@ -190,7 +190,7 @@ func (n *nemesis) newHost(mount bool) host {
 	}
 	m := n.c.MountForeground()
 	n.mounts = append(n.mounts, m)
-	return newMountHost(n.t, m.Dir)
+	return bufferingHost{newMountHost(n.t, m.Dir)}
 }
 
 // sessionTimeout is the nodes' default session timeout.

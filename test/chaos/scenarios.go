@@ -73,7 +73,9 @@ func (l *logRound) appendRecord(f file, r *rand.Rand) bool {
 	if a.end == forever {
 		return false
 	}
-	f.onFlush(func(err error) { l.recordFlush(i, err) })
+	if b, ok := f.(*bufferedFile); ok {
+		b.onFlush(func(err error) { l.recordFlush(i, err) })
+	}
 	if r.IntN(4) == 0 && l.ok(f.Sync()) {
 		l.locked(func() { l.history.appends[i].synced = true })
 	}
@@ -177,7 +179,7 @@ func runResize(o *round, r *rand.Rand) contentCheck {
 		}
 		reader := files[r.IntN(len(files))]
 		err = o.compare(reader, want)
-		if _, buffers := reader.(mountFile); err != nil && buffers && o.mayBeStranded(o.span.start) {
+		if _, buffers := reader.(*bufferedFile); err != nil && buffers && o.mayBeStranded(o.span.start) {
 			if !o.syncAll(files) {
 				return nil
 			}

@@ -195,14 +195,16 @@ func (o *round) mutate(fn func() error) span {
 	return span{start, o.s.now()}
 }
 
-// minRevocationAge is how long after buffering a write a mount can lose its delegation at the earliest.
+// minRevocationAge is how long after buffering a write a mount can lose its delegation at the earliest,
+// except in a power failure.
 const minRevocationAge = time.Second
 
 // mayBeStranded reports whether a fault may have revoked the delegation of a write that was buffered
 // at time t. Other clients then do not see it until it is flushed.
 func (o *round) mayBeStranded(t time.Duration) bool {
 	now := o.s.now()
-	return now-t >= minRevocationAge && o.s.faults.firstOverlap(span{t - faultGrace, now}) != forever
+	recent := span{t - faultGrace, now}
+	return now-t >= minRevocationAge && o.s.faults.firstOverlap(recent) != forever || o.s.losses.firstOverlap(recent) != forever
 }
 
 // lostAt returns the time from which the round's unsynced data may be lost, or forever.

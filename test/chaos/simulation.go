@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/test/simulate"
 )
@@ -46,7 +47,12 @@ func runSimulation(t testing.TB, s Spec, report *Report) {
 		}
 		f := dial(name)
 		defer f.Close()
-		l.shared.hosts = append(l.shared.hosts, trappedHost{libraryHost{f}, name, &l.shared.trap})
+		var h host = trappedHost{libraryHost{f}, name, &l.shared.trap}
+		if s.Seed%4 == 3 { // behave like mounts
+			volume.Unwrap(f).EnableWriteBack()
+			h = bufferingHost{h}
+		}
+		l.shared.hosts = append(l.shared.hosts, h)
 	}
 	m := &simNemesis{t: t, c: c, l: l, r: rand.New(rand.NewPCG(s.Seed, 1)), spec: s, report: report, clients: clients}
 	m.peers = rpc.NewClient(rpc.ClientConfig{Transport: c.Net.Node("watcher")})
