@@ -218,3 +218,42 @@ func (v *Volume) Sync(ctx context.Context) error {
 	s.queueUnreported()
 	return s.awaitReports(ctx)
 }
+
+// Sync makes this client's writes to the file durable and reports its size to the metadata leader.
+// It returns an error once per handle if buffered or unsynced data may have been lost.
+func (h *Handle) Sync(ctx context.Context) (err error) {
+	b, err := h.v.beginOp(ctx, h.account, 0)
+	if err != nil {
+		return err
+	}
+	defer func() { b.end(0, 0, err) }()
+	return h.sync(ctx)
+}
+
+func (h *Handle) sync(ctx context.Context) error {
+	if err := h.Check(ctx); err != nil {
+		return err
+	}
+	if err := h.v.FlushOps(ctx, h.attr.Ino); err != nil || h.f == nil {
+		return err
+	}
+	if err := h.v.buffers.find(h.attr.Ino).flushForSync(ctx); err != nil {
+		return err
+	}
+	w, _ := h.binding.Load().s.writers.find(h.attr.Ino, 0)
+	finish := w.beginSync()
+	if err := h.v.flushDirty(ctx, &h.f.dirty, &h.seenLosses); err != nil {
+		return err
+	}
+	finish()
+	err := h.withBinding(ctx, func(b *binding) error {
+		if w, _ := b.s.writers.find(h.attr.Ino, 0); w != nil {
+			return w.commitGrowth(ctx)
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	return h.takeSyncError()
+}

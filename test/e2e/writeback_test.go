@@ -183,6 +183,23 @@ func TestBufferedWritesAreVisible(t *testing.T) {
 	c.Run("fsck")
 }
 
+// The leader has not heard yet of a reader that opened the file under a lease.
+func TestLocalOpenSeesOverwrite(t *testing.T) {
+	NeedMount(t)
+	c := Up(t, 1, "BENCHFS_FAILPOINTS=node.lease.young=error(EIO)")
+	local, remote, got := c.Mount(), c.Mount("-o", "cache=direct"), make([]byte, 3)
+	for i := range 10 {
+		name := fmt.Sprint(i)
+		mustSucceed(t, c.Client().WriteFile("/"+name, []byte("old"), 0o644))
+		reader, err := os.Open(filepath.Join(remote, name))
+		mustSucceed(t, err, writeAt(openMounted(t, local, name, os.O_WRONLY), []byte("new"), 0))
+		if _, err := reader.ReadAt(got, 0); err != nil || string(got) != "new" {
+			t.Errorf("read = %q, %v", got, err)
+		}
+		mustSucceed(t, reader.Close())
+	}
+}
+
 func TestBufferedWritesKeepTheirTimes(t *testing.T) {
 	NeedMount(t)
 	c := Up(t, 1)
