@@ -4,7 +4,7 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// Layout returns the chunk size and replication factor of a file, or those that new files in a
+// Layout returns the layout of a file, or the one that new files in a
 // directory inherit. Zero fields in a directory's layout mean the cluster default.
 func (f *FS) Layout(name string) (Layout, error) {
 	r, err := f.lookup(name, false)

@@ -23,8 +23,13 @@ type Time = posix.Time
 // Cred is a POSIX identity: a UID, a GID and supplementary Groups.
 type Cred = posix.Cred
 
-// Layout is the chunk size (ChunkBytes) and replication factor (Replicas) of a file.
+// Layout is the chunk size (ChunkBytes), replication factor (Replicas) and placement of a file. With
+// LocalFirst, the first replica of each chunk is on the host that creates the file, if that host has a
+// node with enough space. The file's Pinned.Width is then not zero; [FS.SetLayout] ignores Pinned.
 type Layout = placement.Layout
+
+// Stripe is the set of placement groups that a local-first file is pinned to.
+type Stripe = placement.Stripe
 
 // MaxReplicas is the highest replication factor of a [Layout].
 const MaxReplicas = placement.MaxReplicas

@@ -9,7 +9,6 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/chunkstore"
-	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/state"
@@ -83,7 +82,7 @@ func findHoles(ctx context.Context, store chunkstore.Store, r *wire.FenceFileReq
 	if holes.Groups.IsEmpty() || pos < 0 || pos >= end {
 		return nil, nil
 	}
-	isSelected := func(index int64) bool { return holes.Groups.Has(placement.Group(r.Ino, uint64(index))) }
+	isSelected := func(index int64) bool { return holes.Groups.Has(r.Layout.Group(r.Ino, uint64(index))) }
 	addHole := func(next int64) {
 		for i := pos / chunk; pos < next && i <= (next-1)/chunk; i++ { // ends within placement.Groups steps
 			if isSelected(i) {

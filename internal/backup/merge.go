@@ -82,7 +82,7 @@ func (s *Service) locateChunks(ctx context.Context, m *placement.Map, snap *stat
 			}
 			mu.Lock()
 			defer mu.Unlock()
-			id := groupID{int(l.Replicas) - 1, placement.Group(i.ID.Ino, i.ID.Index)}
+			id := groupID{int(l.Replicas) - 1, l.Group(i.ID.Ino, i.ID.Index)}
 			if groups[id] == nil {
 				groups[id] = group{}
 			}

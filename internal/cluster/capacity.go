@@ -7,6 +7,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -16,6 +17,8 @@ const (
 	drainFullAfter = 5 * time.Second
 	// stepDownInterval limits leadership transfers, since the other nodes may be full too.
 	stepDownInterval = 30 * time.Second
+	// A target is nearly full from the first percentage of used space until it falls below the second.
+	nearFullPercent, nearFullClearPercent = 85, 80
 )
 
 // Capacity returns the total and free bytes of all healthy targets, before replication. It returns
@@ -35,6 +38,35 @@ func (c *Controller) Capacity() (total, free int64, err error) {
 		}
 	}
 	return total, free, nil
+}
+
+// updateNearFull publishes which targets are nearly full. Local-first files fill the targets
+// unevenly, and one full target would fail the writes to all striped files.
+func (c *Controller) updateNearFull(ctx context.Context, d *failureDetector) error {
+	var ids []placement.TargetID
+	changed := false
+	for _, t := range c.cfg.Meta.Map().Targets {
+		h, _ := d.health(t.Node)
+		nearFull := isNearFull(h.usage(t.ID), t.NearFull)
+		if changed = changed || nearFull != t.NearFull; nearFull {
+			ids = append(ids, t.ID)
+		}
+	}
+	if !changed {
+		return nil
+	}
+	c.cfg.Log.Info("the set of nearly full targets has changed", zap.Any("targets", ids))
+	return c.cfg.Meta.Submit(ctx, &command.SetNearFull{Targets: ids})
+}
+
+func isNearFull(u wire.TargetUsage, was bool) bool {
+	switch {
+	case u.Bytes == 0: // not reported
+		return was
+	case was:
+		return u.Used >= u.Bytes/100*nearFullClearPercent
+	}
+	return u.Used >= u.Bytes/100*nearFullPercent
 }
 
 // newDrainJob returns a job that drains a target that stays full. The target keeps serving

@@ -70,7 +70,8 @@ func (c *Controller) Run(ctx context.Context) error {
 		wg.Go(func() { RunJobs(ctx, c.cfg.Log, c.stepDownIfFull) })
 		wg.Go(func() { RunJobs(ctx, c.cfg.Log, c.newMarkDurableJob(d)) })
 		detect := func(ctx context.Context) error { return c.updateTargetStates(ctx, d) }
-		RunJobs(ctx, c.cfg.Log, detect, c.newDrainJob(d))
+		nearFull := func(ctx context.Context) error { return c.updateNearFull(ctx, d) }
+		RunJobs(ctx, c.cfg.Log, detect, c.newDrainJob(d), nearFull)
 		wg.Wait()
 		return nil
 	})

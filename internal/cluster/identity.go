@@ -63,7 +63,7 @@ type Identity struct {
 }
 
 // OpenIdentity locks the data directory dir, initializing it if necessary. self supplies the node's
-// ID and addresses; Instance and Boot are assigned here. machineBoot identifies the current boot of
+// ID and addresses; the rest is assigned here. machineBoot identifies the current boot of
 // the machine. A directory that belongs to another node or program is rejected unchanged. Errors may
 // wrap [ErrInUse] or [ErrCorrupt].
 func OpenIdentity(fsys vfs.FS, dir, machineBoot string, self placement.Node) (_ *Identity, err error) {
@@ -87,7 +87,7 @@ func OpenIdentity(fsys vfs.FS, dir, machineBoot string, self placement.Node) (_ 
 	if err != nil {
 		return nil, errors.Join(err, i.Close())
 	}
-	self.Instance, self.Boot = i.record.Instance, i.newBootID()
+	self.Instance, self.Boot, self.Host = i.record.Instance, i.newBootID(), placement.HostOf(machineBoot)
 	i.self.Store(&self)
 	return i, nil
 }

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
@@ -23,6 +24,9 @@ const (
 	listPageSize        = 4096 // chunks per listing page
 	maxConcurrentCopies = 8    // concurrent chunk copies, across all members
 	maxResyncMembers    = 4    // members resynced concurrently
+
+	// A resync checks this often, and this many times, for the metadata of pending creates.
+	pendingInterval, pendingChecks = 100 * time.Millisecond, 20
 )
 
 // Layouts returns a file's layout, or the zero layout for a deleted file. known is false if the
@@ -88,6 +92,7 @@ type resyncer struct {
 	layouts   Layouts
 	copySlots *semaphore.Weighted // limits concurrent copies; shared by all members
 	copies    *errgroup.Group     // copies in flight to this member
+	pending   []chunkstore.ID     // chunks that differ and whose file is not known yet
 }
 
 // run makes the member's chunks match the local ones and flushes them.
@@ -95,6 +100,9 @@ func (s *resyncer) run(ctx context.Context) error {
 	var group context.Context
 	s.copies, group = errgroup.WithContext(ctx)
 	err := s.compareChunks(group)
+	if err == nil {
+		err = s.copyPending(group)
+	}
 	if e := s.copies.Wait(); e != nil {
 		err = e // the root cause: it cancelled the comparison
 	}
@@ -159,6 +167,29 @@ func (s *resyncer) compareChunks(ctx context.Context) error {
 	return err
 }
 
+// copyPending copies the chunks of pending creates once their files are known. Without its layout, a
+// chunk may belong to any chain, so none can be reported as in sync while one remains.
+func (s *resyncer) copyPending(ctx context.Context) error {
+	for i := 0; i < pendingChecks && len(s.pending) > 0; i++ {
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(pendingInterval):
+		}
+		ids := s.pending
+		s.pending = nil
+		for _, id := range ids {
+			if err := s.startCopy(ctx, id); err != nil {
+				return err
+			}
+		}
+	}
+	if len(s.pending) > 0 {
+		clear(s.chains)
+	}
+	return nil
+}
+
 // walkLocal calls fn for each local chunk. It lists in pages so that fn runs outside Store.Walk.
 func (s *resyncer) walkLocal(ctx context.Context, fn func(chunkstore.Info) error) error {
 	for after := (chunkstore.ID{}); ; {
@@ -205,15 +236,14 @@ func ListPage(ctx context.Context, s chunkstore.Store, after chunkstore.ID, n in
 func (s *resyncer) startCopy(ctx context.Context, id chunkstore.ID) error {
 	l, known := s.layouts(id.Ino)
 	if !known {
-		// Without the layout the pool is unknown, so none of this group's chains can be reported as
-		// in sync.
-		maps.DeleteFunc(s.chains, func(d command.ChainRef, _ bool) bool { return d.Group == placement.Group(id.Ino, id.Index) })
+		s.pending = append(s.pending, id)
+		return nil
 	}
 	chain, ok := s.m.Locate(l, id.Ino, id.Index)
 	if !ok {
 		return nil // deleted file; garbage collection removes all replicas
 	}
-	if !s.chains[command.ChainRef{Pool: int(l.Replicas) - 1, Group: placement.Group(id.Ino, id.Index), Epoch: chain.Epoch}] {
+	if !s.chains[command.ChainRef{Pool: int(l.Replicas) - 1, Group: l.Group(id.Ino, id.Index), Epoch: chain.Epoch}] {
 		return nil
 	}
 	if err := s.throttle(ctx, id); err != nil {

@@ -43,6 +43,31 @@ func TestResyncWaitsForMetadata(t *testing.T) {
 	})
 }
 
+// A create that is committed during a resync does not cost another pass.
+func TestResyncCopiesPendingCreate(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		sim := newSimulation(0)
+		defer sim.shutdown()
+		sim.clients.Go(sim.deliverAll)
+		head := sim.members[0]
+		if err := head.store.WriteAt(t.Context(), chunk, chunkstore.AtVersion(1<<32), []byte("ok"), 0); err != nil {
+			t.Fatal(err)
+		}
+		sim.updateChain(func(c *placement.Chain) { markDown(c, 3); markUp(c, 3) })
+		for _, m := range sim.members {
+			m.refreshMap()
+		}
+		lookups := 0
+		done, err := head.Resync(t.Context(), func(posix.Ino) (placement.Layout, bool) {
+			lookups++
+			return layout, lookups > 3
+		})
+		if data, _ := sim.members[2].replica(); err != nil || len(done) != 1 || string(data) != "ok" {
+			t.Errorf("Resync = %+v, %v; the member has %q", done, err, data)
+		}
+	})
+}
+
 // corruptStore fails every read and write with ErrCorrupt.
 type corruptStore struct{ chunkstore.Store }
 

@@ -11,7 +11,6 @@ import (
 
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/bufpool"
-	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
@@ -84,7 +83,7 @@ func (t *Target) PrepareRepair(ctx context.Context, layouts Layouts) (chains []c
 			return chains, err
 		}
 		if corrupt && slices.Contains(chain.Serving, t.cfg.ID) {
-			chains = append(chains, command.ChainRef{Pool: int(l.Replicas) - 1, Group: placement.Group(id.Ino, id.Index), Epoch: chain.Epoch})
+			chains = append(chains, command.ChainRef{Pool: int(l.Replicas) - 1, Group: l.Group(id.Ino, id.Index), Epoch: chain.Epoch})
 		}
 	}
 	return chains, nil

@@ -27,7 +27,7 @@ import (
 var (
 	layout = placement.Layout{ChunkBytes: 4096, Replicas: 3}
 	chunk  = chunkstore.ID{Ino: 2}
-	group  = placement.Group(chunk.Ino, chunk.Index)
+	group  = placement.Layout{}.Group(chunk.Ino, chunk.Index)
 )
 
 // simulation is a chain of three targets and its clients. Each message is held until the test

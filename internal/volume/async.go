@@ -8,6 +8,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/metadata/command"
@@ -121,7 +122,8 @@ func (s *session) queueOp(ctx context.Context, op command.Op) (r asyncResult) {
 		w, _ = s.writers.find(set.At.Dir, 0)
 		op.Time = w.nextChangeTime(op.Time)
 	}
-	if r.Outcome = s.cache.Apply(&op, view.WritableLayout); r.Touched == nil {
+	place := func(dir placement.Layout) placement.Layout { return view.chooseLayout(dir, op.Ino) }
+	if r.Outcome = s.cache.Apply(&op, place); r.Touched == nil {
 		s.inos.putBack(op.Ino)
 		return r
 	}

@@ -14,6 +14,7 @@ import (
 	"github.com/benchfs/benchfs/internal/cluster/discovery"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/vfs"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -37,6 +38,18 @@ func newView(m placement.Map) *view {
 		}
 	}
 	return v
+}
+
+// localHost returns the host that this process runs on.
+var localHost = sync.OnceValue(func() placement.HostID {
+	id, _ := vfs.BootID() // if it is unknown, no node counts as local
+	return placement.HostOf(id)
+})
+
+// chooseLayout returns the layout of file ino, which this client creates asynchronously in a directory
+// with the complete layout dir.
+func (v *view) chooseLayout(dir placement.Layout, ino posix.Ino) placement.Layout {
+	return v.ChooseLayout(dir, localHost(), uint64(ino))
 }
 
 // cluster tracks the newest known cluster map and the metadata leader.

@@ -100,7 +100,7 @@ func TestDirtySetCoversWrittenGroups(t *testing.T) {
 	d.add(f, 2500, 1501) // chunks 2, 3 and 4
 	set, since := d.take()
 	for i := range uint64(placement.Groups) {
-		if got, want := set[1].Has(placement.Group(f.ino, i)), i >= 2 && i <= 4; got != want {
+		if got, want := set[1].Has(f.layout.Group(f.ino, i)), i >= 2 && i <= 4; got != want {
 			t.Errorf("chunk %d dirty = %v, want %v", i, got, want)
 		}
 	}

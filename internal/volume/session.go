@@ -78,7 +78,7 @@ func (v *Volume) ensureSession(ctx context.Context) (*session, error) {
 	if s := v.session.current.Load(); s != nil && !s.ended.Load() {
 		return s, nil // another goroutine opened it
 	}
-	e := &command.Entry{Cmd: &command.SessionOpen{Client: clientName()}}
+	e := &command.Entry{Cmd: &command.SessionOpen{Client: clientName(), Host: localHost()}}
 	res, err := CallLeader(ctx, v, wire.Mutate(command.KindSessionOpen), e)
 	if err != nil {
 		return nil, err

@@ -58,7 +58,7 @@ func (d *dirtySet) add(f file, off, n int64) {
 		d.since = now.Epoch
 	}
 	for i := first; i <= last; i++ {
-		d.set[f.layout.Replicas-1].Add(placement.Group(f.ino, i))
+		d.set[f.layout.Replicas-1].Add(f.layout.Group(f.ino, i))
 	}
 }
 

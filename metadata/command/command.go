@@ -285,7 +285,10 @@ func Paths(cmd Command) []At {
 }
 
 // SessionOpen starts a session and returns its ID in Result.Session.
-type SessionOpen struct{ Client string }
+type SessionOpen struct {
+	Client string
+	Host   placement.HostID // where its local-first files go
+}
 
 // SessionEnd ends sessions and releases their write handles, locks and delegations. Files that they
 // held write delegations on are fenced. Unless a session ends itself, its locks can be reclaimed.
@@ -326,6 +329,9 @@ type SetTargets struct {
 	State   placement.TargetState
 	Force   bool // with Out: also remove sole replicas, accepting data loss
 }
+
+// SetNearFull marks the given targets as nearly full, and all others as not.
+type SetNearFull struct{ Targets []placement.TargetID }
 
 // DropTargets removes targets from the cluster map. It fails with EBUSY if a chain uses one of
 // them.
@@ -398,6 +404,7 @@ const (
 	KindReclaimLocks     Kind = 35
 	KindJoin             Kind = 22
 	KindDropTargets      Kind = 23
+	KindSetNearFull      Kind = 36
 	KindUpdateAtimes     Kind = 25
 	KindDelegate         Kind = 26
 	KindRevokeDelegation Kind = 27
@@ -449,6 +456,7 @@ var kinds = [...]kindInfo{
 	KindReclaimLocks:     {"reclaimlocks", func() Command { return new(ReclaimLocks) }, true},
 	KindJoin:             {"join", func() Command { return new(Join) }, false},
 	KindDropTargets:      {"droptargets", func() Command { return new(DropTargets) }, false},
+	KindSetNearFull:      {"setnearfull", func() Command { return new(SetNearFull) }, false},
 	KindUpdateAtimes:     {"updateatimes", func() Command { return new(UpdateAtimes) }, true},
 	KindDelegate:         {"delegate", func() Command { return new(Delegate) }, true},
 	KindRevokeDelegation: {"revokedelegation", func() Command { return new(RevokeDelegation) }, false},

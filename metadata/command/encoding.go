@@ -23,6 +23,7 @@ func (*Lock) Kind() Kind         { return KindLock }
 func (*ReclaimLocks) Kind() Kind { return KindReclaimLocks }
 func (*Join) Kind() Kind         { return KindJoin }
 func (*DropTargets) Kind() Kind  { return KindDropTargets }
+func (*SetNearFull) Kind() Kind  { return KindSetNearFull }
 func (*UpdateAtimes) Kind() Kind { return KindUpdateAtimes }
 func (*CreateMany) Kind() Kind   { return KindCreateMany }
 
@@ -130,7 +131,10 @@ func (m *UpdateAtimes) Code(c *codec.Coder) {
 }
 
 // Code implements [codec.Message].
-func (m *SessionOpen) Code(c *codec.Coder) { c.String(&m.Client) }
+func (m *SessionOpen) Code(c *codec.Coder) {
+	c.String(&m.Client)
+	codec.Uint(c, &m.Host)
+}
 
 // Code implements [codec.Message].
 func (m *SessionEnd) Code(c *codec.Coder) { codec.Slice(c, &m.Sessions, codec.Uint[uint64]) }
@@ -144,6 +148,9 @@ func (m *Join) Code(c *codec.Coder) {
 	codec.Messages(c, &m.Dirs)
 	codec.Slice(c, &m.Down, codec.Uint)
 }
+
+// Code implements [codec.Message].
+func (m *SetNearFull) Code(c *codec.Coder) { codec.Slice(c, &m.Targets, codec.Uint) }
 
 // Code implements [codec.Message].
 func (m *DropTargets) Code(c *codec.Coder) { codec.Slice(c, &m.Targets, codec.Uint) }

@@ -20,20 +20,20 @@ func (n *inode) span(off, end int64) placement.Span {
 // dataSpan returns the range in which n may have chunks, not counting unreported writes.
 func (n *inode) dataSpan() placement.Span { return n.span(0, n.endOfChunks(int64(n.chunks))) }
 
-// countChunks returns the number of chunks in the first end bytes, at most placement.Groups.
+// countChunks returns the number of chunks in the first end bytes, at most anyChunks.
 func (n *inode) countChunks(end int64) int64 {
 	if end <= 0 {
 		return 0
 	}
-	return min((end-1)/int64(max(n.chunkBytes, 1))+1, placement.Groups)
+	return min((end-1)/max(n.chunkBytes(), 1)+1, anyChunks)
 }
 
-// endOfChunks is the inverse of countChunks. A range that covers every group is unlimited.
+// endOfChunks is the inverse of countChunks.
 func (n *inode) endOfChunks(chunks int64) int64 {
-	if chunks >= placement.Groups {
+	if chunks >= anyChunks {
 		return posix.FileSizeMax
 	}
-	return chunks * int64(n.chunkBytes)
+	return chunks * n.chunkBytes()
 }
 
 // markHasData records that n may have chunks in its first end bytes.
@@ -41,7 +41,7 @@ func (c *applier) markHasData(n *inode, end int64) {
 	if n.chunks == 0 && end > 0 {
 		c.poolInodes[n.pool()]++
 	}
-	n.chunks = max(n.chunks, uint16(n.countChunks(end)))
+	n.chunks = max(n.chunks, uint8(n.countChunks(end)))
 }
 
 func (c *applier) setBlocksStale(n *inode, stale bool) {

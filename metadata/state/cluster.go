@@ -218,6 +218,18 @@ func (c *applier) setTargets(m *command.SetTargets) command.Result {
 	return command.Result{}
 }
 
+func (c *applier) setNearFull(m *command.SetNearFull) command.Result {
+	next := *c.cluster
+	next.Targets = slices.Clone(next.Targets)
+	for i, t := range next.Targets {
+		next.Targets[i].NearFull = slices.Contains(m.Targets, t.ID)
+	}
+	if !slices.Equal(next.Targets, c.cluster.Targets) {
+		c.publishMap(&next)
+	}
+	return command.Result{}
+}
+
 func withTarget(ids []placement.TargetID, id placement.TargetID) []placement.TargetID {
 	return append(slices.Clone(ids), id)
 }

@@ -72,10 +72,7 @@ func (c *applier) createRegular(m *command.Create, p resolvedPath, mode posix.Mo
 		return fail(syscall.EINVAL)
 	}
 	n := c.createInode(p, mode, m.Umask)
-	if c.op == nil { // an async create has already placed its chunks
-		layout = c.cluster.WritableLayout(layout)
-	}
-	n.setLayout(layout)
+	c.placeFile(n, layout)
 	if m.Tmpfile && !m.Exclusive {
 		n.flags |= linkable
 	}
@@ -108,12 +105,20 @@ func (c *applier) mknod(m *command.Create, mode posix.Mode) command.Result {
 	}
 	n := c.createInode(p, mode, m.Umask)
 	if mode.IsRegular() {
-		n.setLayout(layout)
+		c.placeFile(n, layout)
 	}
 	if device {
 		n.Rdev = m.Rdev
 	}
 	return c.createdResult(n)
+}
+
+// placeFile sets the layout of a new regular file, given the complete layout l that it requests.
+func (c *applier) placeFile(n *inode, l placement.Layout) {
+	if c.op == nil { // an async create has already placed its chunks
+		l = c.cluster.ChooseLayout(l, c.sess.host, uint64(n.Ino))
+	}
+	n.setLayout(l)
 }
 
 // resolveLayout fills the zero fields of l from dir's layout and then from the cluster default. ok
@@ -126,6 +131,7 @@ func (t *tables) resolveLayout(dir *inode, l placement.Layout) (_ placement.Layo
 		if l.Replicas == 0 {
 			l.Replicas = from.Replicas
 		}
+		l.LocalFirst = l.LocalFirst || from.LocalFirst
 	}
 	return l, l.Valid()
 }

@@ -1,6 +1,7 @@
 package state
 
 import (
+	"math"
 	"math/bits"
 	"slices"
 
@@ -14,11 +15,18 @@ import (
 // there are millions of them.
 type inode struct {
 	posix.Attr
-	chunkBytes uint32 // layout of a file, or a directory's default layout (0 inherits the cluster's)
-	replicas   uint8
-	flags      uint8
-	chunks     uint16 // only this many leading chunks can exist; placement.Groups means any
+	// These hold the layout of a file, or a directory's default layout; see setLayout.
+	sizes                 uint32
+	firstGroup, groupStep uint8
+
+	flags  uint8
+	chunks uint8 // only this many leading chunks can exist, unless it is anyChunks
 }
+
+const anyChunks = math.MaxUint8
+
+// inode.sizes holds the chunk size, the replication factor, and the width of the pinned stripe less one.
+const replicasShift, widthShift = 28, 30
 
 // Inode flags. The values are stored in snapshots.
 const (
@@ -26,16 +34,32 @@ const (
 	hasACL                    // has an access ACL
 	hasDefaultACL             // has a default ACL
 	linkable                  // O_TMPFILE inode that may still be linked
+	localFirst                // placement.Layout.LocalFirst
 )
 
 // pool returns a regular file's index into placement.Map.Pools.
-func (n *inode) pool() int { return max(int(n.replicas), 1) - 1 }
+func (n *inode) pool() int { return max(int(n.replicas()), 1) - 1 }
+
+func (n *inode) chunkBytes() int64 { return int64(n.sizes & (1<<replicasShift - 1)) }
+
+func (n *inode) replicas() uint8 { return uint8(n.sizes >> replicasShift & 3) }
 
 func (n *inode) layout() placement.Layout {
-	return placement.Layout{ChunkBytes: n.chunkBytes, Replicas: n.replicas}
+	l := placement.Layout{ChunkBytes: uint32(n.chunkBytes()), Replicas: n.replicas(), LocalFirst: n.flags&localFirst != 0}
+	if n.groupStep != 0 {
+		l.Pinned = placement.Stripe{First: n.firstGroup, Step: n.groupStep, Width: uint8(n.sizes>>widthShift) + 1}
+	}
+	return l
 }
 
-func (n *inode) setLayout(l placement.Layout) { n.chunkBytes, n.replicas = l.ChunkBytes, l.Replicas }
+// setLayout stores l, whose fields must be within their limits.
+func (n *inode) setLayout(l placement.Layout) {
+	n.sizes = l.ChunkBytes | uint32(l.Replicas)<<replicasShift | uint32(max(l.Pinned.Width, 1)-1)<<widthShift
+	n.firstGroup, n.groupStep = l.Pinned.First, l.Pinned.Step
+	if n.flags &^= localFirst; l.LocalFirst {
+		n.flags |= localFirst
+	}
+}
 
 // pageBits gives 64 inodes per page, so that a page's bitmap fits in one word.
 const pageBits = 6

@@ -50,10 +50,10 @@ func (l loss) findFirst(n *inode) (off int64, found bool) {
 	if l.off >= l.end {
 		return 0, false
 	}
-	chunk := int64(n.chunkBytes)
+	chunk := n.chunkBytes()
 	first := l.off / chunk
 	for i := range min((l.end-1)/chunk-first+1, placement.Groups) {
-		if l.groups.Has(placement.Group(l.ino, uint64(first+i))) {
+		if l.groups.Has(n.layout().Group(l.ino, uint64(first+i))) {
 			return max(l.off, (first+i)*chunk), true
 		}
 	}

@@ -14,7 +14,7 @@ func TestLossRecords(t *testing.T) {
 	const size, chunk = 2000, 3
 	s, r := New(placement.Layout{}), rand.New(rand.NewPCG(1, 2))
 	n := s.inodes.add(2)
-	n.chunkBytes = chunk
+	n.setLayout(placement.Layout{ChunkBytes: chunk})
 	lost := make([]bool, size)
 	pickRange := func() (off, end int64) {
 		a, b := r.Int64N(size), r.Int64N(size)
@@ -30,7 +30,7 @@ func TestLossRecords(t *testing.T) {
 			s.removeLoss(n, l.off, l.end)
 		}
 		for i := l.off; i < l.end; i++ {
-			lost[i] = add && (lost[i] || l.groups.Has(placement.Group(n.Ino, uint64(i/chunk))))
+			lost[i] = add && (lost[i] || l.groups.Has(n.layout().Group(n.Ino, uint64(i/chunk))))
 		}
 		off, end := pickRange()
 		want := int64(slices.Index(lost[off:end], true))

@@ -98,15 +98,15 @@ func (s *State) VerifyManifest(found map[posix.Ino][]FoundChunk) {
 }
 
 func (n *inode) canHaveChunk(index uint64) bool {
-	return index <= uint64(posix.FileSizeMax/int64(n.chunkBytes))
+	return index <= uint64(posix.FileSizeMax/n.chunkBytes())
 }
 
 // chunkLoss returns the record for bytes [lo, hi) of a chunk of n.
 func (n *inode) chunkLoss(index uint64, lo, hi int64) loss {
-	start := int64(index) * int64(n.chunkBytes)
-	room := min(int64(n.chunkBytes), posix.FileSizeMax-start)
+	start := int64(index) * n.chunkBytes()
+	room := min(n.chunkBytes(), posix.FileSizeMax-start)
 	l := loss{ino: n.Ino, off: start + min(lo, room), end: start + min(hi, room)}
-	l.groups.Add(placement.Group(n.Ino, index))
+	l.groups.Add(n.layout().Group(n.Ino, index))
 	return l
 }
 
@@ -140,7 +140,7 @@ func (c *applier) verifyListed(n *inode, found []FoundChunk) {
 	})
 	for _, f := range found {
 		byIndex[f.Index] = f
-		whole := n.chunkLoss(f.Index, 0, int64(n.chunkBytes))
+		whole := n.chunkLoss(f.Index, 0, n.chunkBytes())
 		c.markHasData(n, whole.end)
 		m, _ := c.manifest.Get(ManifestChunk{Ino: n.Ino, Index: f.Index})
 		// A detached chunk that has changed may have been lost and then partly rewritten.

@@ -3,6 +3,7 @@ package state
 import (
 	"github.com/tidwall/btree"
 
+	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata/command"
 )
@@ -61,6 +62,7 @@ func writerLess(a, b writer) bool { return a.ino < b.ino || a.ino == b.ino && a.
 type session struct {
 	id     uint64
 	client string
+	host   placement.HostID
 	acked  uint64 // results up to this sequence number have been evicted
 	cached int    // number of cached results
 }

@@ -71,7 +71,7 @@ func (c *applier) cacheResult(r command.Result) {
 }
 
 func (c *applier) openSession(m *command.SessionOpen) command.Result {
-	c.sessions.Set(session{id: c.version, client: m.Client})
+	c.sessions.Set(session{id: c.version, client: m.Client, host: m.Host})
 	return command.Result{Session: c.version}
 }
 

@@ -44,7 +44,9 @@ func (c *applier) setAttr(m *command.SetAttr) command.Result {
 		c.chmod(n, m.Mode, approved)
 	}
 	if m.Mask&command.SetLayout != 0 {
-		n.setLayout(m.Layout)
+		l := m.Layout
+		l.Pinned = placement.Stripe{} // chosen for each file
+		n.setLayout(l)
 		c.touchInode(n)
 	}
 	c.utimes(n, m)

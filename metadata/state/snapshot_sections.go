@@ -111,9 +111,13 @@ func (inodeSection) read(t *tables, c *codec.Coder) {
 
 func codeInode(c *codec.Coder, n *inode) {
 	n.Attr.Code(c)
-	codec.Uint(c, &n.chunkBytes)
-	codec.Uint(c, &n.replicas)
-	codec.Uint(c, &n.flags)
+	layout := n.layout()
+	layout.Code(c)
+	if codec.Uint(c, &n.flags); c.Decoding() {
+		if n.setLayout(layout); n.layout() != layout {
+			c.Fail("inode %d has an invalid layout", n.Ino)
+		}
+	}
 	codec.Uint(c, &n.chunks)
 }
 
@@ -171,6 +175,7 @@ func codeXattr(c *codec.Coder, x *xattr) {
 func codeSession(c *codec.Coder, s *session) {
 	codec.Uint(c, &s.id)
 	c.String(&s.client)
+	codec.Uint(c, &s.host)
 	codec.Uint(c, &s.acked)
 }
 

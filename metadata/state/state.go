@@ -211,6 +211,8 @@ func (c *applier) dispatch(cmd command.Command) command.Result {
 		return c.setLock(m)
 	case *command.ReclaimLocks:
 		return c.reclaimLocks(m)
+	case *command.SetNearFull:
+		return c.setNearFull(m)
 	case *command.DropTargets:
 		return c.dropTargets(m)
 	case *command.RemoveNode:

@@ -200,7 +200,7 @@ func TestGroupGolden(t *testing.T) {
 		index uint64
 		want  int
 	}{{1, 0, 158}, {1, 1, 159}, {1, 98, 0}, {2, 0, 60}, {3, 0, 218}, {3, 256, 218}, {1 << 40, 0, 0x4a}, {3, 1<<64 - 1, 217}} {
-		if got := Group(tt.ino, tt.index); got != tt.want {
+		if got := (Layout{}).Group(tt.ino, tt.index); got != tt.want {
 			t.Errorf("Group(%d, %d) = %d, want %d", tt.ino, tt.index, got, tt.want)
 		}
 	}

@@ -29,23 +29,6 @@ const MaxReplicas = 3
 // MaxChunkBytes is the maximum chunk size.
 const MaxChunkBytes = 128 << 20
 
-// Layout is a file's chunk size and replication factor. It is fixed when the file is created.
-type Layout struct {
-	ChunkBytes uint32 // bytes per chunk
-	Replicas   uint8  // 1 to MaxReplicas
-}
-
-// Code implements [codec.Message].
-func (l *Layout) Code(c *codec.Coder) {
-	codec.Uint(c, &l.ChunkBytes)
-	codec.Uint(c, &l.Replicas)
-}
-
-// Valid reports whether l is complete and within its limits.
-func (l Layout) Valid() bool {
-	return l.ChunkBytes > 0 && l.ChunkBytes <= MaxChunkBytes && l.Replicas > 0 && l.Replicas <= MaxReplicas
-}
-
 // Node is a member of the cluster.
 type Node struct {
 	ID       NodeID
@@ -53,7 +36,8 @@ type Node struct {
 	HTTPAddr string // metrics and health
 	Boot     uint64 // changes with each start of the daemon; see MachineBoot
 	Instance uint64 // random ID of the data directory; changes if it is wiped
-	NoStore  bool   // the node runs no metrics store
+	Host     HostID
+	NoStore  bool // the node runs no metrics store
 }
 
 // MachineBoot identifies the current boot of the node's machine. If it changes, unflushed writes
@@ -67,6 +51,7 @@ func (n *Node) Code(c *codec.Coder) {
 	c.String(&n.HTTPAddr)
 	codec.Uint(c, &n.Boot)
 	codec.Uint(c, &n.Instance)
+	codec.Uint(c, &n.Host)
 	c.Bool(&n.NoStore)
 }
 
@@ -151,6 +136,8 @@ type Target struct {
 	State TargetState
 	// WasDraining records that an offline target was draining, so that it resumes when it returns.
 	WasDraining bool
+	// NearFull keeps new local-first files off the target.
+	NearFull bool
 	Directory
 }
 
@@ -171,13 +158,16 @@ func (t *Target) OnlineState() TargetState {
 func (t *Target) Code(c *codec.Coder) {
 	codec.Uint(c, &t.ID)
 	c.String((*string)(&t.Node))
-	const drained = 4
+	const drained, nearFull = 4, 8
 	state := t.State
 	if t.WasDraining {
 		state |= drained
 	}
+	if t.NearFull {
+		state |= nearFull
+	}
 	if codec.Uint(c, &state); c.Decoding() {
-		t.State, t.WasDraining = state&^drained, state&drained != 0
+		t.State, t.WasDraining, t.NearFull = state&^(drained|nearFull), state&drained != 0, state&nearFull != 0
 	}
 	codec.Int(c, &t.Bytes)
 	if t.State > Out {
@@ -259,14 +249,6 @@ func (m *Map) Addr(id TargetID) string {
 	return n.Addr
 }
 
-// Group returns the placement group of chunk index of file ino. A file's chunks are striped
-// round-robin over the groups, starting at a hash of the inode number, so that adjacent chunks go
-// to different targets. This function is part of the on-disk format and must never change.
-func Group(ino posix.Ino, index uint64) int {
-	h := uint64(ino) * 0x9e3779b97f4a7c15 // Fibonacci hashing: 2^64 divided by the golden ratio
-	return int((h>>56 + index) % Groups)
-}
-
 // Locate returns the chain that stores chunk index of file ino. ok is false if the replication
 // factor is invalid or the cluster has no targets yet.
 func (m *Map) Locate(l Layout, ino posix.Ino, index uint64) (chain Chain, ok bool) {
@@ -277,5 +259,5 @@ func (m *Map) Locate(l Layout, ino posix.Ino, index uint64) (chain Chain, ok boo
 	if len(pool) != Groups {
 		return Chain{}, false
 	}
-	return pool[Group(ino, index)], true
+	return pool[l.Group(ino, index)], true
 }

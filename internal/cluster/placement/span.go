@@ -23,8 +23,8 @@ func (m *Map) Chains(s Span) iter.Seq2[int, *Chain] {
 		}
 		chunk := uint64(s.Layout.ChunkBytes)
 		first, last := uint64(s.Off)/chunk, uint64(s.End-1)/chunk
-		for i := first; i <= min(last, first+Groups-1); i++ {
-			if g := Group(s.Ino, i); !yield(g, &m.Pools[s.Layout.Replicas-1][g]) {
+		for i := first; i <= min(last, first+s.Layout.StripeWidth()-1); i++ {
+			if g := s.Layout.Group(s.Ino, i); !yield(g, &m.Pools[s.Layout.Replicas-1][g]) {
 				return
 			}
 		}
