@@ -1,6 +1,7 @@
 package replication
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -48,17 +49,25 @@ func (t *Target) applyAndReplicate(ctx context.Context, at *wire.ChunkAddr, chai
 	r := &wire.ReplicateRequest{ChunkAddr: *at, Stamp: chunkstore.Stamp{Version: version, History: mut.history}, Change: mut.kind, Prev: prev, Token: mut.token, Off: mut.off, Len: mut.n}
 	r.Epoch, r.Extents, r.Sync = chain.Epoch, mut.extents, mut.sync
 	var stale []placement.TargetID
-	var g errgroup.Group
-	g.Go(func() error { return t.applyLimited(ctx, &mut, at.Chunk, r.Stamp) })
-	g.Go(func() (err error) {
+	r.Pipelined = mut.pipelined.isFollower()
+	err = overlap(mut.isQuick(), func() error {
+		err := t.applyLimited(ctx, &mut, at.Chunk, r.Stamp)
+		if err == nil {
+			mut.pipelined.admitNext()
+		}
+		return err
+	}, func() (err error) {
 		stale, err = t.forward(ctx, chain, r, mut.body)
 		return err
 	})
-	if err := g.Wait(); err != nil {
+	if err != nil {
 		return err
 	}
 	if len(stale) == 0 && mut.onApplied != nil {
 		mut.onApplied()
+	}
+	if len(stale) > 0 && !mut.pipelined.close() {
+		return wire.Busy("stale replica, with other writes in progress") // the retry reconciles the chunk
 	}
 	var full error
 	for _, id := range stale {
@@ -79,6 +88,25 @@ func (t *Target) applyAndReplicate(ctx context.Context, at *wire.ChunkAddr, chai
 	return full
 }
 
+// maxQuickBytes is the largest write that takes less time than waking another thread for it.
+const maxQuickBytes = 32 << 10
+
+// isQuick reports whether m is normally applied without waiting for the disk.
+func (m *mutation) isQuick() bool { return len(m.body) <= maxQuickBytes && !m.sync }
+
+// overlap applies a mutation and forwards it, concurrently unless the first is quick. It does both
+// even if one fails, and prefers the local error.
+func overlap(quick bool, apply, forward func() error) error {
+	applied := make(chan error, 1)
+	if quick {
+		applied <- apply()
+	} else {
+		go func() { applied <- apply() }()
+	}
+	err := forward()
+	return cmp.Or(<-applied, err)
+}
+
 // applyLimited applies mut locally once fewer than maxWrites others are in progress.
 func (t *Target) applyLimited(ctx context.Context, mut *mutation, id chunkstore.ID, stamp chunkstore.Stamp) error {
 	if err := t.writes.Acquire(ctx, 1); err != nil {
@@ -94,7 +122,7 @@ func (t *Target) AdmitWrite(ctx context.Context, at *wire.ChunkAddr, n int) (rel
 	m, path := t.cfg.Cluster.Map(), ""
 	chain, _ := m.Locate(at.Layout, at.Chunk.Ino, at.Chunk.Index) // the write validates the chain
 	members := slices.Concat(chain.Serving, chain.Syncing)
-	if i := slices.Index(members, t.cfg.ID); i == 0 || i == 1 { // see forward
+	if i := slices.Index(members, t.cfg.ID); i == 0 || i == 1 { // see listDownstream
 		for _, id := range members[i+1:] {
 			path += m.Addr(id) + " "
 		}
@@ -105,29 +133,40 @@ func (t *Target) AdmitWrite(ctx context.Context, at *wire.ChunkAddr, n int) (rel
 	return rpc.AdmitForward(ctx, path, n)
 }
 
-// forward sends a mutation to the downstream members and returns those that could not apply it. The
-// head sends to the second member, which fans out to all others, because during rebalancing a chain
-// can be longer than the RPC nesting limit.
-func (t *Target) forward(ctx context.Context, chain placement.Chain, r *wire.ReplicateRequest, body []byte) ([]placement.TargetID, error) {
+// listDownstream returns the members that this target forwards to. The head sends to the second
+// member, which fans out to all others, because during rebalancing a chain can be longer than the RPC
+// nesting limit.
+func (t *Target) listDownstream(chain placement.Chain) []placement.TargetID {
 	members := slices.Concat(chain.Serving, chain.Syncing)
 	switch slices.Index(members, t.cfg.ID) {
 	case 0:
-		members = members[1:min(2, len(members))]
+		return members[1:min(2, len(members))]
 	case 1:
-		members = members[2:]
-	default:
-		return nil, nil
+		return members[2:]
+	}
+	return nil
+}
+
+// forward sends a mutation to the downstream members and returns those that could not apply it.
+func (t *Target) forward(ctx context.Context, chain placement.Chain, r *wire.ReplicateRequest, body []byte) ([]placement.TargetID, error) {
+	members := t.listDownstream(chain)
+	send := func(id placement.TargetID) ([]placement.TargetID, error) {
+		to := *r
+		to.Target = id
+		reply, err := t.sendReplicate(ctx, &to, body)
+		if err != nil {
+			return nil, err
+		}
+		return reply.Stale, nil
+	}
+	if len(members) == 1 {
+		return send(members[0])
 	}
 	stale := make([][]placement.TargetID, len(members))
 	var g errgroup.Group
 	for i, id := range members {
-		g.Go(func() error {
-			to := *r
-			to.Target = id
-			reply, err := t.sendReplicate(ctx, &to, body)
-			if err == nil {
-				stale[i] = reply.Stale
-			}
+		g.Go(func() (err error) {
+			stale[i], err = send(id)
 			return err
 		})
 	}
@@ -163,21 +202,26 @@ func (t *Target) Replicate(ctx context.Context, r *wire.ReplicateRequest, body [
 	if slices.Index(chain.Serving, t.cfg.ID) == 0 || r.Epoch != chain.Epoch {
 		return nil, newRedirect(t.cfg.Cluster.Map().Epoch, "the chunk's chain has changed")
 	}
-	reply := &wire.ReplicateReply{}
-	var g errgroup.Group
-	if !r.NoForward {
-		release, err := t.AdmitWrite(ctx, &r.ChunkAddr, len(body))
-		if err != nil {
+	reply, applied := &wire.ReplicateReply{}, false
+	apply := func() (err error) {
+		applied, err = t.applyReplicated(ctx, r, body)
+		return err
+	}
+	if r.NoForward || len(t.listDownstream(chain)) == 0 {
+		err = apply()
+	} else {
+		var release func()
+		if release, err = t.AdmitWrite(ctx, &r.ChunkAddr, len(body)); err != nil {
 			return nil, err
 		}
 		defer release()
-		g.Go(func() (err error) {
+		mut := newMutation(r, body)
+		err = overlap(mut.isQuick(), apply, func() (err error) {
 			reply.Stale, err = t.forward(ctx, chain, r, body)
 			return err
 		})
 	}
-	applied, err := t.applyReplicated(ctx, r, body)
-	if err = errors.Join(err, g.Wait()); err != nil {
+	if err != nil {
 		return nil, err
 	}
 	if !applied {
@@ -186,9 +230,19 @@ func (t *Target) Replicate(ctx context.Context, r *wire.ReplicateRequest, body [
 	return reply, nil
 }
 
+func newMutation(r *wire.ReplicateRequest, body []byte) mutation {
+	return mutation{kind: r.Change, off: r.Off, n: r.Len, extents: r.Extents, body: body, sync: r.Sync}
+}
+
 // applyReplicated applies a mutation from upstream. It returns false if the local replica is
 // corrupt or is not at the mutation's base version.
 func (t *Target) applyReplicated(ctx context.Context, r *wire.ReplicateRequest, body []byte) (applied bool, err error) {
+	if r.Pipelined {
+		if err := t.awaitPredecessor(ctx, r); err != nil {
+			return false, err
+		}
+	}
+	defer t.changes.notify(r.Chunk)
 	unlock, err := t.locks.lockExclusive(ctx, r.Chunk)
 	if err != nil {
 		return false, err
@@ -205,7 +259,7 @@ func (t *Target) applyReplicated(ctx context.Context, r *wire.ReplicateRequest, 
 		return false, err
 	}
 	t.markDirty(r.Chunk, r.Version)
-	mut, stamp := mutation{kind: r.Change, off: r.Off, n: r.Len, extents: r.Extents, body: body, sync: r.Sync}, r.Stamp
+	mut, stamp := newMutation(r, body), r.Stamp
 	if r.Version == versionPartial {
 		stamp.History = local.History.Intersect(r.History)
 	}

@@ -14,15 +14,17 @@ import (
 )
 
 const (
-	noticeDelay     = 2 * time.Millisecond // batching delay; until then, members redirect reads to the head
-	maxNoticeChunks = 4096                 // chunks per commit notice
+	noticeDelay     = 20 * time.Millisecond // batching delay; until then, members redirect reads to the head
+	maxNoticeChunks = 4096                  // chunks per commit notice
 )
 
 // commit marks a chunk clean once all members have a mutation, and queues commit notices for them.
 func (t *Target) commit(chain placement.Chain, r *wire.ReplicateRequest) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	delete(t.dirty, r.Chunk)
+	if t.dirty[r.Chunk] == r.Version { // otherwise a later write of the pipeline is in progress
+		delete(t.dirty, r.Chunk)
+	}
 	for _, id := range slices.Concat(chain.Serving[1:], chain.Syncing) {
 		t.queueNotice(id, r.Chunk, r.Version)
 	}
@@ -33,7 +35,7 @@ func (t *Target) queueNotice(id placement.TargetID, chunk chunkstore.ID, version
 	if t.notices[id] == nil {
 		t.notices[id] = map[chunkstore.ID]uint64{}
 	}
-	t.notices[id][chunk] = version
+	t.notices[id][chunk] = max(t.notices[id][chunk], version) // pipelined writes may commit out of order
 	select {
 	case t.wake <- struct{}{}:
 	default:

@@ -76,6 +76,13 @@ func TestExplore(t *testing.T) {
 // seedSchedules are schedule prefixes that each exercise one protocol rule and that random search
 // is slow to find.
 var seedSchedules = [][]string{
+	{ // a pipelined write fails after its predecessor has committed
+		"a's 1 to 1", "b's 2 to 1", "version 100000000 to 2", "version 100000000 to 3", "3 will fail a write",
+		"version 100000001 to 2", "version 100000001 to 3", "c's 0 to 1",
+	},
+	{ // the head crashes when its second pipelined write has overtaken the first
+		"a's 1 to 1", "b's 2 to 1", "version 100000001 to 2", "1 crashes",
+	},
 	{ // a client with a stale map reads from a replaced target
 		"c's 0 to 1", "3 is partitioned from the metadata", "3 is marked down", "1 gets the map", "2 gets the map",
 		"b's 2 to 1", "b's 2 to 1", "version 200000000 to 2", "c's 0 to 3",
@@ -265,6 +272,10 @@ func (m *member) replica() (data []byte, version uint64) {
 func (sim *simulation) recoverAndCheck(r *rand.Rand) error {
 	sim.faults = 0
 	for round := 0; ; round++ {
+		if len(sim.enabledSteps()) == 0 { // a pipelined write may be waiting for one that failed
+			time.Sleep(predecessorTimeout)
+			sim.waitIdle()
+		}
 		enabled := sim.enabledSteps()
 		if len(enabled) == 0 {
 			break

@@ -5,11 +5,12 @@
 // drives its background work. A Target calls its local [chunkstore.Store] and, over RPC, the other
 // members of each chain. A write takes these steps:
 //
-//	target.go  Mutate checks that this target is the head and locks the chunk (lock.go)
-//	dedup.go   checkDuplicate acknowledges a retry without applying it again
-//	chain.go   applyAndReplicate writes locally and forwards to the members' Replicate
-//	repair.go  repairReplica sends a full copy to any member with the wrong version
-//	commit.go  commit marks the chunk clean and notifies the members
+//	target.go    Mutate checks that this target is the head
+//	pipeline.go  replicateWrite locks the chunk (lock.go), or joins the writes that hold the lock
+//	dedup.go     checkDuplicate acknowledges a retry without applying it again
+//	chain.go     applyAndReplicate writes locally and forwards to the members' Replicate
+//	repair.go    repairReplica sends a full copy to any member with the wrong version
+//	commit.go    commit marks the chunk clean and notifies the members
 //
 // Recovery is in reconcile.go (interrupted mutations), resync.go (new and returning members) and
 // scrub.go (corruption). DESIGN.md describes the protocol and its safety argument.
@@ -77,6 +78,9 @@ type Target struct {
 	locks    chunkLocks
 	corrupt  corruptSet
 
+	pipelines pipelineTable
+	changes   chunkSignals // of replicas, for pipelined writes that arrive out of order
+
 	barrier mutationBarrier
 	skipped atomic.Pointer[chunkstore.History] // see [Target.Skip]; written under mu
 	// Parked handlers are not limited by the RPC workers, so these limit their disk writes and copy
@@ -113,6 +117,9 @@ func New(cfg Config) *Target {
 		wake:     make(chan struct{}, 1),
 		tickets:  map[chunkstore.ID]uint64{},
 		inFlight: map[chunkstore.RequestID]struct{}{},
+
+		pipelines: pipelineTable{byChunk: map[chunkstore.ID]*pipeline{}},
+		changes:   chunkSignals{byChunk: map[chunkstore.ID]chan struct{}{}},
 	}
 }
 
@@ -302,13 +309,23 @@ func (t *Target) mutate(ctx context.Context, at *wire.ChunkAddr, reqID chunkstor
 	if len(chain.Serving) == 1 && len(chain.Syncing) == 0 {
 		return t.applyUnreplicated(ctx, at.Chunk, chain, reqID, mut)
 	}
+	if mut.kind == wire.ChangeWrite && len(chain.Syncing) == 0 { // a syncing member often needs a repair
+		return t.replicateWrite(ctx, at, chain, reqID, mut)
+	}
 	unlock, err := t.locks.lockExclusive(ctx, at.Chunk)
 	if err != nil {
 		return err
 	}
 	defer unlock()
-	if err := mut.ignoreFull(t.reconcileIfDirtyLocked(ctx, at, chain)); err != nil {
-		return err
+	return t.replicateLocked(ctx, at, chain, reqID, mut)
+}
+
+// replicateLocked applies a mutation on all members, unless it is a duplicate. The chunk must be locked.
+func (t *Target) replicateLocked(ctx context.Context, at *wire.ChunkAddr, chain placement.Chain, reqID chunkstore.RequestID, mut mutation) error {
+	if !mut.pipelined.isFollower() { // otherwise the chunk is dirty with writes in progress
+		if err := mut.ignoreFull(t.reconcileIfDirtyLocked(ctx, at, chain)); err != nil {
+			return err
+		}
 	}
 	prev, done, err := t.checkDuplicate(ctx, at.Chunk, reqID, mut.skippable)
 	if err != nil || done {
@@ -374,6 +391,7 @@ type mutation struct {
 	body    []byte
 	history *chunkstore.History // the request ID to record with it
 
+	pipelined  *pipelinedWrite // set for a replicated write on the head
 	token      uint64
 	outOfOrder bool
 	skippable  bool // see [Target.Skip]

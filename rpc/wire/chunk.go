@@ -361,6 +361,7 @@ type ReplicateRequest struct {
 	Token            uint64 // fencing token of a client's write, for [ReadChunkReply]
 	Ticket           uint64 // of a full copy; a step without one only requests it
 	Off, Len         int64
+	Pipelined        bool // the mutation that leads to Prev may arrive later
 	NoForward        bool // set when the head repairs a single replica
 	Push             bool // a step of PushChunk; Epoch is that of the cluster map
 
@@ -379,7 +380,7 @@ func (m *ReplicateRequest) Code(c *codec.Coder) {
 	codec.Int(c, &m.Off)
 	codec.Int(c, &m.Len)
 	codec.Messages(c, &m.Extents)
-	c.Bits(&m.NoForward, &m.Push, &m.Sync)
+	c.Bits(&m.NoForward, &m.Push, &m.Sync, &m.Pipelined)
 	if m.Change > ChangeRemove {
 		c.Fail("invalid change type %d", m.Change)
 	}

@@ -72,6 +72,11 @@ var mutants = []mutant{
 		"./internal/replication", "TestExplore",
 	},
 	{
+		"a commit exposes a later pipelined write", "internal/replication/commit.go",
+		"if t.dirty[r.Chunk] == r.Version {", "if true {",
+		"./internal/replication", "TestPipelineStaysDirty",
+	},
+	{
 		"a retried write is applied twice", "internal/replication/dedup.go",
 		"return 0, true, nil", "break",
 		"./client", "TestRetriedWriteAppliesOnce",

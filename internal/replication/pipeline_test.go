@@ -1,0 +1,83 @@
+package replication
+
+import (
+	"maps"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+// startTwoWrites sends two writes to the head, and returns a function that takes further steps.
+func startTwoWrites(t *testing.T, sim *simulation) (step func(...string)) {
+	step = func(labels ...string) {
+		t.Helper()
+		for _, label := range labels {
+			enabled := sim.enabledSteps()
+			if enabled[label] == nil {
+				t.Fatalf("step %q is not among %q", label, slices.Sorted(maps.Keys(enabled)))
+			}
+			enabled[label]()
+			sim.waitIdle()
+			sim.clock++
+		}
+	}
+	sim.startClient("a", func(c *simClient) { c.write(1) })
+	sim.startClient("b", func(c *simClient) { c.write(2) })
+	sim.waitIdle()
+	step("a's 1 to 1", "b's 2 to 1")
+	return step
+}
+
+func expectReplicas(t *testing.T, sim *simulation, value byte, version uint64) {
+	t.Helper()
+	for _, m := range sim.members {
+		if data, v := m.replica(); data[0] != value || v != version {
+			t.Errorf("member %d has %v at version %x, want %d at %x", m.id, data, v, value, version)
+		}
+	}
+}
+
+// A write does not wait for the previous one to reach the members, which restore the order.
+func TestPipelinedWritesOvertake(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		sim := newSimulation(0)
+		defer sim.shutdown()
+		step := startTwoWrites(t, sim)
+		step("version 100000001 to 2", "version 100000000 to 2", "version 100000001 to 3", "version 100000000 to 3")
+		expectReplicas(t, sim, 2, 1<<32+1)
+		if len(sim.history) != 2 || sim.members[0].isDirty(chunk) {
+			t.Errorf("the writes are not committed: %+v", sim.history)
+		}
+	})
+}
+
+// The first write's commit must not expose the second, which only the head has.
+func TestPipelineStaysDirty(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		sim := newSimulation(1)
+		defer sim.shutdown()
+		step := startTwoWrites(t, sim)
+		step("version 100000000 to 2", "version 100000000 to 3", "2 crashes")
+		if !sim.members[0].isDirty(chunk) {
+			t.Error("the chunk is clean although its last write has failed")
+		}
+	})
+}
+
+// A write whose predecessor is delayed for too long is retried, and applied once.
+func TestPipelinedWriteWithoutPredecessor(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		sim := newSimulation(0)
+		defer sim.shutdown()
+		step := startTwoWrites(t, sim)
+		step("version 100000001 to 2")
+		time.Sleep(2 * predecessorTimeout)
+		if len(sim.history) > 0 {
+			t.Fatalf("a write was acknowledged: %+v", sim.history)
+		}
+		sim.clients.Go(sim.deliverAll)
+		time.Sleep(time.Second)
+		expectReplicas(t, sim, 2, 1<<32+2) // one version for the reconciliation, none for the retry
+	})
+}
