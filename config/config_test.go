@@ -150,7 +150,7 @@ func TestPrecedence(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if c.Storage.ChunkSize != 7 || c.Storage.Replicas != 2 || c.Cache.ChunkCacheMB != 100 || c.Storage.UseIOUring || c.Node.NodeID != "f" ||
+	if c.Storage.ChunkSize != 7 || c.Storage.Replicas != 2 || c.Cache.ChunkCacheMB != 32 || c.Storage.UseIOUring || c.Node.NodeID != "f" ||
 		!slices.Equal(c.Network.Peers, []string{"a:1", "b:2"}) || time.Duration(c.Metrics.Retention) != 14*24*time.Hour {
 		t.Errorf("Load = %s", c.TOML())
 	}

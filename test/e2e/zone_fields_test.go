@@ -285,7 +285,7 @@ func expectedZones(earlyWrites float64) map[string]fieldBounds {
 		"upstream chains":   peerTraffic.with(fieldBounds{"responses.ok": atLeast(writes), "outBytes": {writes * mixSize, (writes + 1) * (mixSize + overhead)}}),
 		"cache metadata":    cold.with(fieldBounds{"maxSize": exactly(2 * 1000)}),
 		"cache chunks": cold.with(fieldBounds{ // reads may go to one replica or both
-			"maxSize": exactly(2 * 100 << 20), "usedSize": {files * mixSize, 4 * files * mixSize},
+			"maxSize": exactly(2 * 32 << 20), "usedSize": {files * mixSize, 4 * files * mixSize},
 			"responses.miss": {files, 2 * files}, "inBytes": {files * mixSize, 2 * files * mixSize},
 			"responses.hit": {reads - 2*files, reads - files}, "outBytes": {(reads - 2*files) * mixSize, (reads - files) * mixSize},
 		}),
