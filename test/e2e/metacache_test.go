@@ -71,7 +71,7 @@ func TestRPCsOfEverydayWork(t *testing.T) {
 	mustSucceed(t, exec.Command("tar", "cf", dir+"/tree.tar", "-C", src, "tree").Run())
 	runAsUser(t, dir, "until cat tree.tar >/dev/null; [ $((++i)) = 2 ]; do sleep 0.1; done") // caches the archive
 
-	checkRPCs(t, c, dir, "tar xf tree.tar", files, 3)
+	checkRPCs(t, c, dir, "tar xf tree.tar", files, 1.5)
 	mustSucceed(t, exec.Command("diff", "-r", src+"/tree", c.MountForeground().Dir+"/tree").Run())
 
 	dir = c.MountForeground().Dir // has nothing cached

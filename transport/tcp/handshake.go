@@ -12,8 +12,8 @@ import (
 
 // Range of supported protocol versions.
 const (
-	minVersion = 5
-	maxVersion = 5
+	minVersion = 6
+	maxVersion = 6
 )
 
 // Services that a client can request.
