@@ -21,7 +21,9 @@ import (
 	"context"
 	"errors"
 	"io"
+	"math/rand/v2"
 	"os"
+	"runtime"
 	"sync"
 	"syscall"
 	"time"
@@ -151,6 +153,15 @@ func New(cfg Config) *FS {
 
 // String returns the name that go-fuse uses in its messages.
 func (f *FS) String() string { return "benchfs" }
+
+// yield reschedules the calling handler now and then. The goroutines that read /dev/fuse never do so
+// otherwise. Go's runtime then takes each for a CPU hog, and its monitor thread wakes every 20 µs to take
+// their Ps away, which costs more than serving cached requests.
+func yield() {
+	if rand.IntN(4) == 0 {
+		runtime.Gosched()
+	}
+}
 
 // requestContext returns a context that is canceled if the kernel interrupts the request by closing
 // cancel, and the calling thread is dying.

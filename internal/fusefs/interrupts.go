@@ -51,6 +51,7 @@ var signaled = func() <-chan struct{} {
 // watch returns a context for a request of thread tid. It is canceled if the thread is dying, no
 // earlier than grace after signal is closed.
 func (w *interruptWatcher) watch(ctx context.Context, signal <-chan struct{}, tid uint32, grace time.Duration) (context.Context, context.CancelFunc) {
+	yield()
 	ctx, cancel := context.WithCancel(volume.WithCaller(ctx, thread(tid)))
 	r := &watchedRequest{signal, tid, grace, ctx.Done(), cancel}
 	w.mu.Lock()

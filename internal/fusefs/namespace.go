@@ -18,6 +18,7 @@ import (
 
 // Lookup implements fuse.RawFileSystem.
 func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *fuse.EntryOut) fuse.Status {
+	yield()
 	retrying := f.retries.isRetrying(h)
 	// The leader must check the search permission of squashed callers.
 	if e, ok := f.cfg.Volume.CachedEntry(at(h.NodeId, name)); ok && !retrying && !f.isSquashed(h) {
