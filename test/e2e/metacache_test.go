@@ -197,3 +197,61 @@ func TestSmallFilePrefetch(t *testing.T) {
 	read("new")
 	read("old")
 }
+
+// A file that was opened without an RPC can be read to its end right after its unlink, before the mount
+// has reported the open.
+func TestLocalOpenOfUnlinkedFile(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1, "BENCHFS_FAILPOINTS=node.lease.young=error(EAGAIN)")
+	dir, fsys := c.MountForeground().Dir, c.Client()
+	for i := range 12 {
+		name := fmt.Sprint("/", i)
+		mustSucceed(t, fsys.WriteFile(name, []byte("data"), 0o644), fsys.Sync())
+		f, err := os.OpenFile(dir+name, []int{os.O_RDONLY, os.O_RDWR}[i%2], 0)
+		mustSucceed(t, err)
+		if i%4 < 2 {
+			mustSucceed(t, os.Remove(dir+name))
+		} else {
+			mustSucceed(t, fsys.Remove(name))
+		}
+		if data, err := io.ReadAll(f); err != nil || string(data) != "data" {
+			t.Errorf("file %d: read %q, %v", i, data, err)
+		}
+		mustSucceed(t, f.Close())
+	}
+}
+
+// The kernel keeps a renamed file's dentry and attributes. They must be recalled, although the mount has
+// no lease on the new directory.
+func TestRenameIntoUnleasedDirectory(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1)
+	fsys, dir := c.Client(), c.MountForeground().Dir
+	for i := range 6 {
+		from, to := fmt.Sprint("/from", i), fmt.Sprint("/to", i)
+		mustSucceed(t, os.Mkdir(dir+from, 0o755), fsys.Mkdir(to, 0o755))
+		for j := range 8 { // acquires the delegation
+			mustSucceed(t, os.WriteFile(fmt.Sprint(dir, from, "/", j), []byte("old"), 0o644))
+		}
+		mustSucceed(t, exec.Command("sync", dir+from+"/7").Run())
+		time.Sleep(50 * time.Millisecond) // the close is reported
+		f, err := os.Open(dir + from + "/7")
+		mustSucceed(t, err)
+		_, err = f.Stat()
+		mustSucceed(t, err, fsys.Mkdir(to+"/busy", 0o755), syscall.Rename(dir+from+"/7", dir+to+"/f"))
+		if i%2 == 0 {
+			mustSucceed(t, fsys.Rename(to+"/f", to+"/g"))
+			if _, err := os.Lstat(dir + to + "/f"); !os.IsNotExist(err) {
+				t.Errorf("lstat of a name that another client has removed: %v", err)
+			}
+		} else {
+			mustSucceed(t, fsys.WriteFile(to+"/f", []byte("longer"), 0o644))
+			if data, err := io.ReadAll(f); err != nil || string(data) != "longer" {
+				t.Errorf("read %q, %v after another client's write", data, err)
+			}
+		}
+		mustSucceed(t, f.Close())
+	}
+}
