@@ -247,3 +247,43 @@ func TestQueuedCallsOfPausedMount(t *testing.T) {
 		})
 	}
 }
+
+// A busy mount that is stopped by a signal commits every call that it has acknowledged.
+func TestStoppedMountCommits(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1)
+	m := c.MountForeground()
+	d, err := os.Open(m.Dir)
+	mustSucceed(t, err, os.Symlink("x", m.Dir+"/0"), m.Process.Signal(syscall.SIGTERM))
+	defer d.Close()
+	last := 0
+	for fd := int(d.Fd()); syscall.Renameat(fd, fmt.Sprint(last), fd, fmt.Sprint(last+1)) == nil; {
+		last++
+	}
+	<-m.Exited
+	if got := strings.TrimSpace(c.Run("ls", "/")); got != fmt.Sprint(last) && got != fmt.Sprint(last+1) {
+		t.Errorf("the link is named %s after %d renames", got, last)
+	}
+}
+
+// A mount that has only delegations to return does not wait for a dead cluster after its unmount.
+func TestUnmountWithIdleDelegation(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1)
+	m := c.MountForeground("--hard")
+	for i := 0; countRPCs(c, "meta.batch")["meta.batch"] == 0; i++ {
+		mustSucceed(t, os.Mkdir(fmt.Sprint(m.Dir, "/", i), 0o755))
+	}
+	mustSucceed(t, exec.Command("sync", m.Dir).Run())
+	c.Kill(0)
+	time.Sleep(7 * time.Second) // the return is queued by now
+	c.Run("umount", m.Dir)
+	select {
+	case <-m.Exited:
+	case <-time.After(20 * time.Second):
+		t.Error("the mount process is still running")
+		mustSucceed(t, m.Process.Kill())
+	}
+}
