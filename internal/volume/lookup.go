@@ -65,6 +65,7 @@ func (v *Volume) lookup(ctx context.Context, req *wire.LookupRequest) (r *wire.L
 		return r, ttl, err
 	}
 	req.Session = cmp.Or(req.Session, s.id)
+	req.Held = req.Session == s.id && req.At.Path == "" && s.readOpens.has(req.At.Dir)
 	retries := newRetry(v.cfg.Timeout)
 	for refetched, flush := false, req.At.Dir; ; {
 		ticket, pending, err := s.prepareQuery(ctx, flush)

@@ -124,7 +124,6 @@ func (s *session) openReader(ctx context.Context, req *wire.LookupRequest) (*wir
 	open := s.readOpens.beginOpen()
 	defer s.readOpens.endOpen(open)
 	req.Open, req.OpenSeq, req.Session, req.AttrOptions = true, open.seq, s.id, sizeOnly
-	req.Held = req.At.Path == "" && s.readOpens.has(req.At.Dir)
 	r, _, err := s.v.lookup(ctx, req)
 	if errors.Is(err, syscall.ESTALE) && !s.checkAlive(ctx) {
 		return nil, errSessionEnded

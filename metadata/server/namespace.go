@@ -64,15 +64,15 @@ func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.Looku
 	}
 	var found state.InodeInfo
 	err := l.term.Read(ctx, func(s *state.State) (errno syscall.Errno) {
+		held := r.Held && s.HasSession(r.Session) // the session may not have reported that yet
 		if r.Open {
-			held := r.Held && s.HasSession(r.Session) // a new leader may not know of it yet
 			found, errno = s.Open(r.At, r.NoFollow, &r.Cred, r.Access, func(ino posix.Ino, linked bool) bool {
 				return l.sessions.open(r.Session, r.OpenSeq, ino, linked || held)
 			})
 		} else {
 			found, errno = s.Lookup(r.At, r.NoFollow, &r.Cred, r.Access)
 		}
-		if errno == 0 && r.Exact && found.Attr.Nlink == 0 && !l.isPinned(s, r.Session, found.Attr.Ino) {
+		if errno == 0 && r.Exact && found.Attr.Nlink == 0 && !held && !l.isPinned(s, r.Session, found.Attr.Ino) {
 			return syscall.ESTALE
 		}
 		return errno

@@ -42,7 +42,7 @@ type LookupRequest struct {
 	// inode or a single name in a directory.
 	Lease   bool
 	OpenSeq uint64 // with Open: orders this open against the closes in keep-alives
-	Held    bool   // with Open: Session already has the inode open for reading
+	Held    bool   // Session already has the inode open for reading
 	AttrOptions
 }
 
