@@ -173,6 +173,9 @@ func (s *session) mutateWithTimeout(ctx context.Context, timeout time.Duration, 
 	if k := cmd.Kind(); k == command.KindUnlink || k == command.KindRename {
 		defer s.cache.BeginRemoval()()
 	}
+	if c, ok := cmd.(*command.Rename); ok {
+		s.cache.BeginMove(c.Old.Dir, c.New.Dir)
+	}
 	r := newRetry(timeout)
 	seq, acked := s.seqs.take()
 	e := &command.Entry{Header: command.Header{Session: s.id, Seq: seq, Acked: acked, Cred: *cred}, Cmd: cmd}

@@ -52,7 +52,7 @@ type inodeLeases struct {
 	since      time.Time // last change by any other session
 
 	guests  holders // of a directory: they lease files in it
-	formers holders // of a directory: their kernels cache it and its files from a former delegation
+	formers holders // of a directory: their kernels cache it and its files from a former delegation or a rename
 }
 
 type holders []holder
@@ -222,6 +222,11 @@ func (l *leaseTable) recallChanged(h *command.Header, touched []state.Modificati
 		if l.version = t.Version; t.Returned {
 			l.addFormer(t.Ino, t.Holder, now)
 			continue
+		} else if t.Entered {
+			if isMount { // its kernel keeps the timeouts of the dentry and the attributes
+				l.addFormer(t.Ino, h.Session, now)
+			}
+			continue
 		}
 		to := l.recordChange(h.Session, &t, isMount, now)
 		for _, o := range to {
@@ -271,8 +276,8 @@ func (l *leaseTable) recordChange(session uint64, t *state.Modification, isMount
 	return to
 }
 
-// addFormer turns an ended delegation into a lease that lasts until the holder's kernel has dropped
-// what it cached. It ignores the table's limit. The caller holds mu.
+// addFormer leases dir and its files to session until its kernel has dropped what it has cached so
+// far. It ignores the table's limit. The caller holds mu.
 func (l *leaseTable) addFormer(dir posix.Ino, session uint64, now time.Time) {
 	if l.inodes[dir] == nil {
 		l.inodes[dir] = &inodeLeases{}

@@ -147,8 +147,11 @@ func (c *applier) exchangeEntries(from, to resolvedPath) command.Result {
 // reparentInode updates n's ctime after a move from src to dst. For a directory it also updates
 // ".." and the parents' link counts.
 func (c *applier) reparentInode(n, src, dst *inode) {
-	c.touchInode(n)
-	if n.Mode.IsDir() && src != dst {
+	if c.touchInode(n); src == dst {
+		return
+	}
+	c.modifications = append(c.modifications, Modification{Ino: dst.Ino, Version: c.version, Entered: true})
+	if n.Mode.IsDir() {
 		src.Nlink--
 		dst.Nlink++
 		c.dentries.Set(newDentry(n.Ino, "..", dst))

@@ -37,6 +37,8 @@ type Modification struct {
 	Holder uint64
 	// Returned means that nothing has changed, but Holder's delegation of directory Ino has ended.
 	Returned bool
+	// Entered only says that a rename has moved an entry from elsewhere into directory Ino.
+	Entered bool
 }
 
 // tables holds the data of a State or Snapshot. The trees are shared between them, copy-on-write.

@@ -260,6 +260,18 @@ func (c *Cache) DropDirectory(dir posix.Ino) time.Time {
 	return c.start.Add(*c.kernelUntil.of(dir))
 }
 
+// BeginMove must precede a rename between two directories, since the kernel keeps the TTLs of what moves.
+func (c *Cache) BeginMove(from, to posix.Ino) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.shareTTLs(from, to)
+}
+
+func (c *Cache) shareTTLs(dir, other posix.Ino) {
+	a, b := c.kernelUntil.of(dir), c.kernelUntil.of(other)
+	*a, *b = max(*a, *b), max(*a, *b)
+}
+
 // Len returns the number of cached inodes.
 func (c *Cache) Len() int {
 	c.mu.Lock()
