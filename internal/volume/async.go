@@ -113,7 +113,7 @@ func (s *session) queueOp(ctx context.Context, op command.Op) (r asyncResult) {
 	op.Time, op.Epoch = posix.TimeOf(time.Now()), view.Epoch
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.isFullLocked() || s.ctx.Err() != nil {
+	if q.isFullLocked() || s.ctx.Err() != nil || s.v.session.closing.Load() {
 		return r
 	}
 	var w *writer

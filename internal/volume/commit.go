@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -117,6 +118,16 @@ func (q *commitQueue) isFullLocked() bool {
 	return q.open != nil && len(q.open.ops) >= maxQueuedOps || q.sending != nil && time.Since(q.sending.takenAt) > maxCommitLag
 }
 
+// hasMutations reports whether any uncommitted operation does more than return a delegation.
+func (q *commitQueue) hasMutations() bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	mutates := func(op command.Op) bool { return op.Cmd.Kind() != command.KindReturnDelegation }
+	return slices.ContainsFunc([]*batch{q.open, q.sending}, func(b *batch) bool {
+		return b != nil && !isClosed(b.applied) && slices.ContainsFunc(b.ops, mutates)
+	})
+}
+
 // wait waits for the operation to complete and returns its error. If the session has ended, the outcome
 // is unknown and it returns nil.
 func (p pendingOp) wait(ctx context.Context, s *session) error {
@@ -174,8 +185,8 @@ func (s *session) flushOps(ctx context.Context, ino posix.Ino, timeout time.Dura
 }
 
 // FlushOps waits until all mutations that have been acknowledged are committed. It returns EIO once if
-// one in directory dir has failed, or in any directory if dir is 0.
-func (v *Volume) FlushOps(ctx context.Context, dir posix.Ino) (err error) {
+// one that affects the file or directory ino has failed, or any if ino is 0.
+func (v *Volume) FlushOps(ctx context.Context, ino posix.Ino) (err error) {
 	if s := v.session.current.Load(); s != nil {
 		if err := s.flushOps(ctx, 0, v.cfg.Timeout); err == errSessionEnded {
 			<-s.commitsEnded // it records the errors
@@ -184,9 +195,9 @@ func (v *Volume) FlushOps(ctx context.Context, dir posix.Ino) (err error) {
 		}
 	}
 	for in, cause := range v.asyncErrors.Range {
-		if dir == 0 || in == dir {
+		if ino == 0 || in == ino {
 			v.asyncErrors.Delete(in)
-			err = fmt.Errorf("%w: a change in directory inode %d was lost: %w", syscall.EIO, in, cause.(error))
+			err = fmt.Errorf("%w: a change of inode %d was lost: %w", syscall.EIO, in, cause.(error))
 		}
 	}
 	return err
@@ -368,6 +379,9 @@ func (s *session) recordLostOps(ops []command.Op, cause error) {
 	for i := range ops {
 		for _, at := range command.Paths(ops[i].Cmd) {
 			lost[at.Dir]++
+		}
+		if ops[i].Cmd.Kind() == command.KindCreate { // the file may have been opened again
+			s.v.asyncErrors.Store(ops[i].Ino, cause)
 		}
 	}
 	for ino, n := range lost {

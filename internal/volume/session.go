@@ -440,7 +440,7 @@ func (s *session) markExpired() {
 }
 
 // endSession commits queued operations and reports, and then closes the session.
-func (v *Volume) endSession(ctx context.Context) error {
+func (v *Volume) endSession() (err error) {
 	v.session.closing.Store(true)
 	s := v.session.current.Load()
 	if s == nil || s.ended.Load() {
@@ -448,7 +448,11 @@ func (v *Volume) endSession(ctx context.Context) error {
 	}
 	s.lingering.release(func(*writer) bool { return true })
 	s.queueUnreported()
-	err := s.flushOps(s.ctx, 0, v.cfg.Timeout) // they have been acknowledged, so ctx is too short
+	if s.reports.hasMutations() { // they have been acknowledged, so closeTimeout is too short
+		err = s.flushOps(s.ctx, 0, v.cfg.Timeout)
+	}
+	ctx, cancel := context.WithTimeout(v.ctx, min(closeTimeout, v.cfg.Timeout))
+	defer cancel()
 	if err == nil {
 		err = s.awaitReports(ctx)
 	}

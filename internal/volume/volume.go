@@ -129,9 +129,7 @@ const closeTimeout = 5 * time.Second
 // disconnects. It does not sync.
 func (v *Volume) Close() error {
 	flushErr := v.closeBuffers()
-	ctx, cancel := context.WithTimeout(v.ctx, min(closeTimeout, v.cfg.Timeout))
-	err := v.endSession(ctx)
-	cancel()
+	err := v.endSession()
 	v.mu.Lock()
 	v.closed = true
 	v.mu.Unlock()
