@@ -110,14 +110,6 @@ func (v *Volume) Privileged(ino posix.Ino) bool {
 	return i != nil && i.writing.Load() && (i.setid.Load() || i.hasCaps.Load())
 }
 
-// modified reports whether a file is open and this client has modified its data.
-func (t *inodeTable) modified(ino posix.Ino) bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	i := t.open[ino]
-	return i != nil && i.changes.Load() > 0
-}
-
 // updateAttr refreshes the cached state from attributes returned by the leader.
 func (i *inode) updateAttr(a *posix.Attr) {
 	i.size.set(a.Size, a.Generation)
