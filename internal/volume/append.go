@@ -36,13 +36,22 @@ func (w *writer) appendRoomLocked(n int64) int64 {
 	return n
 }
 
-// trackSplitLocked records the start of an append.
+// trackSplitLocked records the start of an attempt to append. The last part may take several, so only
+// finishPart ends a split append.
 func (w *writer) trackSplitLocked() {
-	if w.appendRest == 0 {
-		w.endSplitLocked()
-	} else if w.split == nil {
+	if w.appendRest > 0 && w.split == nil {
 		w.split = &splitAppend{done: make(chan struct{})}
 	}
+}
+
+// finishPart follows the append that setAppendRest has announced.
+func (w *writer) finishPart() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.appendRest == 0 {
+		w.endSplitLocked()
+	}
+	w.appendRest = 0
 }
 
 func (w *writer) endSplitLocked() {
@@ -123,8 +132,8 @@ func (w *writer) setAppendRest(n int64) {
 func (h *Handle) AppendAndAnnounce(ctx context.Context, flag int, p []byte, part AppendPart) (off int64, n int, err error) {
 	w := h.binding.Load().w
 	w.setAppendRest(part.Rest)
-	defer w.setAppendRest(0)
 	off, n, err = h.append(ctx, flag, p, part.After)
+	w.finishPart()
 	if b := h.binding.Load(); err == nil && n > 0 && b.w.mayHavePeers.Swap(false) {
 		ctx, cancel := context.WithTimeout(ctx, announceTimeout)
 		defer cancel()

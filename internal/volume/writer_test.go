@@ -73,3 +73,26 @@ func TestRecallDoesNotWaitForQueuedAcquire(t *testing.T) {
 		}
 	})
 }
+
+// The last part of a split append makes a second attempt if it has to wait for the buffer. A recall must
+// not get in between.
+func TestRecallWaitsForLastPart(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w, need := newTestWriter(t), &command.AcquireWrite{Append: 1}
+		w.setAppendRest(1)
+		w.tryBegin(need, nil).end(nil)
+		w.finishPart()
+		w.tryBegin(need, nil).end(nil)
+		go w.stopMutations(w.grant.ID, true)
+		synctest.Wait()
+		if m := w.tryBegin(need, nil); m == nil {
+			t.Error("the delegation was returned in the middle of an append")
+		} else {
+			m.end(nil)
+		}
+		w.finishPart()
+		if synctest.Wait(); w.tryBegin(need, nil) != nil {
+			t.Error("the delegation was not returned after the append")
+		}
+	})
+}
