@@ -100,14 +100,13 @@ func (s *session) obtain(ctx context.Context, lack *metacache.Outcome) bool {
 
 // queueOp applies op to the cache and queues it, if the cache can predict the result.
 func (s *session) queueOp(ctx context.Context, op command.Op) (r asyncResult) {
-	switch op.Cmd.(type) {
-	case *command.Mkdir:
-		if s.cache.Delegations() >= metacache.MaxDelegations {
-			s.returnIdleDelegations(maxCommitLag)
-		}
-		op.Ino = s.inos.take(ctx, s)
-	case *command.Create, *command.Symlink:
-		op.Ino = s.inos.take(ctx, s)
+	kind := op.Cmd.Kind()
+	if kind == command.KindMkdir && s.cache.Delegations() >= metacache.MaxDelegations {
+		s.returnIdleDelegations(maxCommitLag)
+	}
+	creates := kind == command.KindCreate || kind == command.KindMkdir || kind == command.KindSymlink
+	if creates {
+		s.inos.refill(ctx, s)
 	}
 	view, q := s.v.cluster.view.Load(), &s.reports
 	op.Time, op.Epoch = posix.TimeOf(time.Now()), view.Epoch
@@ -115,6 +114,9 @@ func (s *session) queueOp(ctx context.Context, op command.Op) (r asyncResult) {
 	defer q.mu.Unlock()
 	if q.isFullLocked() || s.ctx.Err() != nil || s.v.session.closing.Load() {
 		return r
+	}
+	if creates { // under q.mu, because the numbers must be committed in ascending order
+		op.Ino = s.inos.take()
 	}
 	var w *writer
 	set, _ := op.Cmd.(*command.SetAttr)
@@ -130,7 +132,7 @@ func (s *session) queueOp(ctx context.Context, op command.Op) (r asyncResult) {
 	if w != nil {
 		w.recordAsyncSetAttr(set, op.Time)
 	}
-	if op.Cmd.Kind() == command.KindCreate {
+	if kind == command.KindCreate {
 		r.writer = s.writers.add(s, &command.Result{Attr: r.Attr, Layout: r.Layout, Grant: command.InitialGrant(r.Layout)}, math.MaxUint64)
 		r.writer.createEpoch = view.Epoch
 	}
@@ -145,9 +147,8 @@ type inoPool struct {
 	refilling bool
 }
 
-// take returns an unused number, or 0 if there is none. It reserves numbers only for a session that has
-// a delegation.
-func (p *inoPool) take(ctx context.Context, s *session) posix.Ino {
+// refill reserves numbers if there are none left and the session has a delegation.
+func (p *inoPool) refill(ctx context.Context, s *session) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.next == p.end && !p.refilling && s.cache.Delegations() > 0 {
@@ -159,6 +160,12 @@ func (p *inoPool) take(ctx context.Context, s *session) posix.Ino {
 			p.next, p.end = posix.Ino(res.Offset), posix.Ino(res.Offset)+command.InosPerRange
 		}
 	}
+}
+
+// take returns the lowest unused number, or 0 if there is none.
+func (p *inoPool) take() posix.Ino {
+	p.mu.Lock()
+	defer p.mu.Unlock()
 	if p.next == p.end {
 		return 0
 	}

@@ -41,7 +41,7 @@ type Op struct {
 	Cmd   Command
 	Cred  posix.Cred
 	Time  posix.Time      // when it was acknowledged
-	Ino   posix.Ino       // of the inode that it creates, from [ReserveInos]
+	Ino   posix.Ino       // of the inode that it creates, from [ReserveInos], in ascending order
 	Epoch placement.Epoch // of the cluster map before the first write to a new file
 }
 

@@ -35,6 +35,10 @@ func (c *applier) applyOp() syscall.Errno {
 		return e
 	}
 	r := c.dispatchNamespace(c.op.Cmd)
+	if used, ok := c.findUnused(c.op.Ino); ok && r.Errno == 0 && r.Attr.Ino == c.op.Ino {
+		used.next = c.op.Ino + 1
+		c.inoRanges.Set(used)
+	}
 	if r.Created && r.Attr.Writing { // its first chunk may have been written before now
 		n := c.inodes.edit(r.Attr.Ino)
 		if lost := c.cluster.LostSince(n.span(0, 1), c.op.Epoch); c.op.Epoch != 0 && !lost.IsEmpty() {
@@ -82,10 +86,7 @@ func (c *applier) holds(dir posix.Ino) bool {
 }
 
 // isReserved reports whether the session may create an inode with the number ino.
-func (c *applier) isReserved(ino posix.Ino) (reserved bool) {
-	c.inoRanges.Descend(inoRange{first: ino}, func(r inoRange) bool {
-		reserved = r.session == c.Session && ino < r.first+command.InosPerRange
-		return false
-	})
-	return reserved && c.inodes.get(ino) == nil
+func (c *applier) isReserved(ino posix.Ino) bool {
+	r, ok := c.findUnused(ino)
+	return ok && r.session == c.Session && c.inodes.get(ino) == nil
 }

@@ -30,6 +30,16 @@ const ErrDelegated = syscall.EKEYREJECTED
 type inoRange struct {
 	first   posix.Ino
 	session uint64
+	next    posix.Ino // the numbers below it have been used or skipped
+}
+
+// findUnused returns the range in which ino is still to be created.
+func (t *tables) findUnused(ino posix.Ino) (found inoRange, ok bool) {
+	t.inoRanges.Descend(inoRange{first: ino}, func(r inoRange) bool {
+		found, ok = r, r.next <= ino && ino < r.first+command.InosPerRange
+		return false
+	})
+	return found, ok
 }
 
 func (c *applier) delegate(m *command.Delegate) command.Result {
@@ -53,7 +63,7 @@ func (c *applier) reserveInos() command.Result {
 		return fail(syscall.EINVAL)
 	}
 	first := c.nextIno
-	c.inoRanges.Set(inoRange{first, c.Session})
+	c.inoRanges.Set(inoRange{first, c.Session, first})
 	c.nextIno += command.InosPerRange
 	return command.Result{Offset: int64(first)}
 }
@@ -151,14 +161,11 @@ func (s *State) MayBePendingCreate(ino posix.Ino) bool {
 // MayBePendingCreate is like [State.MayBePendingCreate].
 func (s *Snapshot) MayBePendingCreate(ino posix.Ino) bool { return s.mayBePendingCreate(ino) }
 
-func (t *tables) mayBePendingCreate(ino posix.Ino) (pending bool) {
+func (t *tables) mayBePendingCreate(ino posix.Ino) bool {
 	if t.inodes.get(ino) != nil || ino >= t.nextIno {
 		return ino >= t.nextIno
 	}
-	t.inoRanges.Descend(inoRange{first: ino}, func(g inoRange) bool {
-		pending = ino < g.first+command.InosPerRange
-		return false
-	})
+	_, pending := t.findUnused(ino)
 	return pending
 }
 

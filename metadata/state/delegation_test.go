@@ -64,7 +64,7 @@ func newCreateOp(dir posix.Ino, name string, ino posix.Ino) command.Op {
 	return command.Op{Cmd: &command.Create{At: command.At{Dir: dir, Path: name}, Exclusive: true, Write: true}, Ino: ino, Time: 5}
 }
 
-// TestBatchCreates creates files with reserved inode numbers in arbitrary order, and checks that the
+// TestBatchCreates creates files with reserved inode numbers in ascending order, and checks that the
 // batch stops at an existing name.
 func TestBatchCreates(t *testing.T) {
 	m := newMachine()
@@ -75,7 +75,7 @@ func TestBatchCreates(t *testing.T) {
 		t.Errorf("inode %d was allocated twice", later)
 	}
 	const dir = posix.RootIno
-	ops := []command.Op{newCreateOp(dir, "b", first+70), newCreateOp(dir, "a", first+1), newCreateOp(dir, "later", first+2), newCreateOp(dir, "c", first+3)}
+	ops := []command.Op{newCreateOp(dir, "a", first+1), newCreateOp(dir, "b", first+70), newCreateOp(dir, "later", first+71), newCreateOp(dir, "c", first+72)}
 	if r := m.do(h, &command.Batch{Ops: ops}); r.Errno != 0 || r.Offset != 2 {
 		t.Errorf("created %d files, %v; want 2", r.Offset, r.Errno)
 	}
@@ -87,7 +87,10 @@ func TestBatchCreates(t *testing.T) {
 			t.Errorf("%s is inode %d, want %d; being written: %v", name, f.Attr.Ino, want, f.Attr.Writing)
 		}
 	}
-	for _, ino := range []posix.Ino{0, first + 1, later, later + 1} {
+	if m.MayBePendingCreate(first+2) || !m.MayBePendingCreate(first+71) {
+		t.Error("only the numbers after the last create may be pending")
+	}
+	for _, ino := range []posix.Ino{0, first + 1, first + 2, later, later + 1} {
 		if r := m.do(h, &command.Batch{Ops: []command.Op{newCreateOp(dir, "x", ino)}}); r.Errno != syscall.EINVAL {
 			t.Errorf("create with inode %d, which is not available = %v, want EINVAL", ino, r.Errno)
 		}

@@ -224,6 +224,7 @@ func codeDelegation(c *codec.Coder, x *Delegation) {
 func codeInoRange(c *codec.Coder, x *inoRange) {
 	codec.Uint(c, &x.first)
 	codec.Uint(c, &x.session)
+	codec.Uint(c, &x.next)
 }
 
 func codeLock(c *codec.Coder, l *lock) {

@@ -180,3 +180,26 @@ func TestDrainSurvivesOutage(t *testing.T) {
 	c.Run("cluster", "undrain", name)
 	awaitState("up")
 }
+
+// Inodes that a live mount has created and deleted are not mistaken for pending creates, which would hold
+// up the resync.
+func TestMarkedOutNodeReturnsUnderMount(t *testing.T) {
+	t.Parallel()
+	NeedMount(t)
+	c := Up(t, 3, "BENCHFS_CLUSTER_OUT_AFTER=3s", "BENCHFS_STORAGE_REPLICAS=3")
+	f, dir := c.Client(), c.Mount()
+	sh(t, dir, "for i in $(seq 50); do echo data >$i; done; sync .")
+	victim := (findLeader(t, c) + 1) % 3
+	c.Signal(victim, syscall.SIGSTOP)
+	awaitOut(t, c)
+	sh(t, dir, "rm *")
+	waitFor(t, "the inodes to be collected", func() bool {
+		var s syscall.Statfs_t
+		return syscall.Statfs(dir, &s) == nil && s.Files-s.Ffree == 1
+	})
+	c.Signal(victim, syscall.SIGCONT)
+	waitFor(t, "the node to resync", func() bool {
+		n := nodeStatus(t, f, victim)
+		return n.Targets[0].State == "up" && n.Chunks == 0 && clusterStatus(t, f).Groups.Moving == 0
+	})
+}
