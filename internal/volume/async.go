@@ -137,6 +137,7 @@ func (s *session) queueOp(ctx context.Context, op command.Op) (r asyncResult) {
 		r.writer.createEpoch = view.Epoch
 	}
 	r.pending = q.addOpLocked(op, r.Touched...)
+	r.pending.s = s
 	return r
 }
 

@@ -98,6 +98,7 @@ func (q *commitQueue) add(w *writer) *batch {
 type pendingOp struct {
 	*batch
 	index int
+	s     *session // that has queued it; set only for wait
 }
 
 func (q *commitQueue) addOpLocked(op command.Op, touched ...posix.Ino) pendingOp {
@@ -111,7 +112,7 @@ func (q *commitQueue) addOpLocked(op command.Op, touched ...posix.Ino) pendingOp
 	if b.ops = append(b.ops, op); len(b.ops) == maxQueuedOps/2 {
 		signal(q.urgent)
 	}
-	return pendingOp{b, len(b.ops) - 1}
+	return pendingOp{batch: b, index: len(b.ops) - 1}
 }
 
 func (q *commitQueue) isFullLocked() bool {
@@ -130,11 +131,11 @@ func (q *commitQueue) hasMutations() bool {
 
 // wait waits for the operation to complete and returns its error. If the session has ended, the outcome
 // is unknown and it returns nil.
-func (p pendingOp) wait(ctx context.Context, s *session) error {
+func (p pendingOp) wait(ctx context.Context) error {
 	if p.batch == nil {
 		return nil
 	}
-	if err := s.await(ctx, p.applied, s.v.cfg.Timeout); err == errSessionEnded {
+	if err := p.s.await(ctx, p.applied, p.s.v.cfg.Timeout); err == errSessionEnded {
 		return nil
 	} else if err != nil {
 		return err

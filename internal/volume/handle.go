@@ -236,7 +236,7 @@ func (h *Handle) checkReady(ctx context.Context, allowed bool) error {
 		return err
 	}
 	b := h.binding.Load()
-	if err := h.pending.wait(ctx, b.s); err != nil {
+	if err := h.pending.wait(ctx); err != nil {
 		return err
 	}
 	if b.w != nil && !b.s.hasLease() && !b.w.isClean() { // only bind can tell if those writes were lost

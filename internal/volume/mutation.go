@@ -115,7 +115,7 @@ func (h *Handle) beginMutation(ctx context.Context, w *writer, need command.Acqu
 
 // acquireWrite requests a delegation. It returns nil if that turns out not to satisfy need.
 func (h *Handle) acquireWrite(ctx context.Context, w *writer, need command.AcquireWrite) (*mutation, error) {
-	if err := h.pending.wait(ctx, w.s); err != nil {
+	if err := h.pending.wait(ctx); err != nil {
 		return nil, err
 	}
 	if err := w.finishAbort(ctx); err != nil {

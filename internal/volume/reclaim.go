@@ -42,16 +42,8 @@ func (h *Handle) bind(ctx context.Context) (*binding, error) {
 		case !old.s.ended.Load():
 			return old, nil
 		}
-		var next *binding
-		err := h.v.withSession(ctx, func(s *session) (err error) {
-			next, err = s.reclaim(ctx, h.attr.Ino, old.w != nil)
-			return err
-		})
+		next, err := h.reopen(ctx, old.w)
 		if err != nil {
-			return nil, err
-		}
-		if err := old.w.checkUnreported(ctx); err != nil {
-			next.close(h.attr.Ino)
 			return nil, err
 		}
 		h.rebind.Lock()
@@ -60,6 +52,23 @@ func (h *Handle) bind(ctx context.Context) (*binding, error) {
 		}
 		h.rebind.Unlock()
 	}
+}
+
+// reopen returns a new binding in the current session. old is the file's writer in an expired one, or nil
+// for a reader.
+func (h *Handle) reopen(ctx context.Context, old *writer) (next *binding, err error) {
+	err = h.v.withSession(ctx, func(s *session) (err error) {
+		next, err = s.reclaim(ctx, h.attr.Ino, old != nil)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	if err := old.checkUnreported(ctx); err != nil {
+		next.close(h.attr.Ino)
+		return nil, err
+	}
+	return next, nil
 }
 
 // reclaim reopens ino. Permissions were checked by the original open.

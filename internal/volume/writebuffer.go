@@ -298,19 +298,18 @@ func (b *writeBuffer) resume() (*mutation, error) {
 	h, w, end := b.h, b.w, b.endLocked()
 	b.mu.Unlock()
 	if w.s.ended.Load() {
-		next, err := h.bind(b.ctx)
+		next, err := h.reopen(b.ctx, w) // h may be closed
 		if err != nil {
 			return nil, err
 		}
+		defer next.close(w.ino)
 		if err := next.s.awaitReclaim(b.ctx); err != nil {
 			return nil, err
 		}
 		if b.v.locks.lostIn.Load() > b.session {
 			return nil, errLockLost
 		}
-		if !next.w.retain() {
-			return nil, ErrClosed
-		}
+		next.w.retain()
 		w.release(0)
 		b.mu.Lock()
 		w, b.w = next.w, next.w

@@ -149,3 +149,18 @@ func TestSyncedFlushAtPowerLoss(t *testing.T) {
 		})
 	}
 }
+
+// A buffer outlives both its session and the handle that wrote last, whose process may have been killed.
+func TestFlushAfterCloseAndExpiry(t *testing.T) {
+	simulateStalledWriter(t, 1, 1, func(s *stalledWriter) {
+		enableWriteBack(s.writer)
+		f := s.open(s.writer, 0)
+		s.writeAt(f, []byte("kept"), 0)
+		s.Net.Isolate("writer")
+		s.must(volume.Unwrap(f).Close())
+		time.Sleep(2 * sessionTimeout)
+		s.Net.Heal()
+		time.Sleep(15 * time.Second)
+		s.expect([]byte("kept"))
+	})
+}
