@@ -130,6 +130,9 @@ func (h *Handle) bufferWrite(ctx context.Context, m *mutation, p []byte, off int
 	if !w.mayBufferLocked(off) || w.grant.Since != m.grant.Since || h.f.failing.Load() || !t.enabled.Load() {
 		return false
 	}
+	if appends && off != w.eofLocked() { // a stranded buffer has resumed since m began
+		return false
+	}
 	b := t.find(w.ino)
 	if b == nil {
 		if b = h.v.installBufferLocked(h, w); b == nil {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -18,7 +19,7 @@ func newTestWriter(t *testing.T) *writer {
 	s := &session{v: &Volume{ctx: t.Context(), cluster: newCluster(nil)}, ctx: t.Context(), reports: newCommitQueue(), cache: metacache.New()}
 	s.v.cfg.Timeout = time.Minute
 	layout := placement.Layout{ChunkBytes: 1 << 20}
-	return s.writers.add(s, &command.Result{Layout: layout, Grant: command.InitialGrant(layout)}, 0)
+	return s.writers.add(s, &command.Result{Attr: posix.Attr{Ino: 2}, Layout: layout, Grant: command.InitialGrant(layout)}, 0)
 }
 
 // commitReports commits reports until all other goroutines are idle, and returns the last one.
@@ -95,4 +96,43 @@ func TestRecallWaitsForLastPart(t *testing.T) {
 			t.Error("the delegation was not returned after the append")
 		}
 	})
+}
+
+// A stranded buffer that resumes moves the end of the file under an append that has already begun.
+func TestAppendIsNotBufferedBelowEOF(t *testing.T) {
+	w := newTestWriter(t)
+	v := w.s.v
+	v.EnableWriteBack()
+	w.s.opened, w.right.scope = time.Now(), bufferAll
+	h, m := &Handle{v: v, f: v.inodes.get(w.file, &posix.Attr{})}, w.tryBegin(&command.AcquireWrite{Append: 1}, nil)
+	w.buffered = 10
+	if h.bufferWrite(t.Context(), m, []byte("x"), m.eof, true) {
+		t.Errorf("appended at offset %d of %d", m.eof, w.buffered)
+	}
+}
+
+// Cached attributes that are read while a close is being applied to them still get the writer's size.
+func TestCachedSizeDuringClose(t *testing.T) {
+	w := newTestWriter(t)
+	s, m := w.s, w.tryBegin(&command.AcquireWrite{End: 10}, nil)
+	s.cache.Renew(time.Now(), time.Hour, 1)
+	r := &wire.LookupReply{Attr: posix.Attr{Ino: w.ino, Nlink: 1, Writing: true}}
+	r.AttrMs, r.Term = 60_000, 1
+	s.cache.PutLookup(s.cache.Begin(), command.At{Dir: w.ino}, r)
+	m.record(0, 10, false)
+	m.end(nil)
+	w.release(1)
+	var a posix.Attr
+	var start uint64
+	if !s.cache.Open(w.ino, func(in *metacache.Inode) bool {
+		go w.finishReport(new(w.takeReport()), 1)
+		time.Sleep(50 * time.Millisecond) // until it waits for the cache
+		start, a = s.writers.clock.Load(), in.Attr
+		return true
+	}) {
+		t.Fatal("not cached")
+	}
+	if _, ok := s.overlay(&a, start); ok && a.Size != 10 {
+		t.Errorf("size = %d, want 10", a.Size)
+	}
 }

@@ -56,8 +56,8 @@ func (t *writerTable) release(w *writer, closes int, version uint64) {
 	defer t.mu.Unlock()
 	if w.refs -= closes; w.refs == 0 && closes > 0 {
 		delete(t.open, w.ino)
-		t.removedAt[w.ino%posix.Ino(len(t.removedAt))] = t.clock.Add(1)
 		w.s.cache.Update(w.ino, func(a *posix.Attr) bool { return w.applyClose(a, version) })
+		t.removedAt[w.ino%posix.Ino(len(t.removedAt))] = t.clock.Add(1) // last: the clock and the cache are read without mu
 	}
 }
 
