@@ -6,6 +6,9 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // startTwoWrites sends two writes to the head, and returns a function that takes further steps.
@@ -80,4 +83,51 @@ func TestPipelinedWriteWithoutPredecessor(t *testing.T) {
 		time.Sleep(time.Second)
 		expectReplicas(t, sim, 2, 1<<32+2) // one version for the reconciliation, none for the retry
 	})
+}
+
+// scatter writes value to both bytes of the chunk, as two extents, and retries until it succeeds.
+func (u *simClient) scatter(value byte) (synced bool) {
+	r := &wire.WriteChunkRequest{
+		ChunkAddr: wire.ChunkAddr{Target: 1, Epoch: 1, Chunk: chunk, Layout: layout},
+		RequestID: chunkstore.RequestID{Client: uint64(u.id), Number: 1, OldestPending: 1},
+		Extents:   []chunkstore.Extent{{Off: 0, Len: 1}, {Off: 1, Len: 1}}, Sync: true,
+	}
+	for head := u.members[0]; u.ctx.Err() == nil; time.Sleep(time.Millisecond) {
+		if synced, err := head.Write(head.ctx, r, []byte{value, value}); err == nil {
+			return synced
+		}
+	}
+	return false
+}
+
+// Scattered writes take several versions each, also in a pipeline. They count as synced only if no member
+// has failed them.
+func TestPipelinedScatter(t *testing.T) {
+	for failing := range 4 { // a member, or none
+		synctest.Test(t, func(t *testing.T) {
+			sim := newSimulation(0)
+			defer sim.shutdown()
+			synced := make(chan bool, 2)
+			for value := range byte(2) {
+				sim.startClient("", func(c *simClient) { synced <- c.scatter(1 + value) })
+				sim.waitIdle()
+				if value == 0 && failing > 0 {
+					sim.members[failing-1].store.failNext.Store(true)
+				}
+			}
+			sim.enabledSteps()["version 100000003 to 2"]() // overtakes
+			sim.waitIdle()
+			sim.clients.Go(sim.deliverAll)
+			if a, b := <-synced, <-synced; failing != 1 && (a || b) != (failing == 0) || failing == 0 && a != b {
+				t.Errorf("member %d fails: synced = %t, %t", failing, a, b)
+			}
+			_, version := sim.members[0].replica()
+			expectReplicas(t, sim, 2, version)
+			for _, m := range sim.members {
+				if data, _ := m.replica(); data[1] != 2 {
+					t.Errorf("member %d fails: member %d has %v", failing, m.id, data)
+				}
+			}
+		})
+	}
 }
