@@ -25,13 +25,13 @@ import (
 type inodeRecord struct {
 	chunks uint16
 	posix.Attr
-	chunkBytes, replicas, flags uint64
+	layout placement.Layout
+	flags  uint64
 }
 
 func (r *inodeRecord) Code(c *codec.Coder) {
 	r.Attr.Code(c)
-	codec.Uint(c, &r.chunkBytes)
-	codec.Uint(c, &r.replicas)
+	r.layout.Code(c)
 	codec.Uint(c, &r.flags)
 	codec.Uint(c, &r.chunks)
 }
