@@ -44,7 +44,7 @@ func (t *Target) applyAndReplicate(ctx context.Context, at *wire.ChunkAddr, chai
 		// The real version is lost, so a new one could collide with another replica's.
 		return wire.Busy("head replica is corrupt; waiting for failover")
 	}
-	version := nextVersion(t.latestVersion(at.Chunk, prev), chain.Epoch) + mut.extraVersions()
+	version := t.assignVersion(at, chain.Epoch, prev, &mut)
 	t.markDirty(at.Chunk, version)
 	r := &wire.ReplicateRequest{ChunkAddr: *at, Stamp: chunkstore.Stamp{Version: version, History: mut.history}, Change: mut.kind, Prev: prev, Token: mut.token, Off: mut.off, Len: mut.n}
 	r.Epoch, r.Extents, r.Sync = chain.Epoch, mut.extents, mut.sync
@@ -255,8 +255,14 @@ func (t *Target) applyReplicated(ctx context.Context, r *wire.ReplicateRequest, 
 	if (local.Version != r.Prev || !IsComplete(local.Version)) && r.Prev != anyVersion {
 		return false, nil
 	}
+	if r.Prev == 0 && r.Change != wire.ChangeRemove && r.Version <= t.lastRemoval(&r.ChunkAddr) {
+		return false, nil // it may have been rolled back; if not, the head repairs this replica
+	}
 	if err := t.checkTicket(r); err != nil {
 		return false, err
+	}
+	if r.Change == wire.ChangeRemove {
+		t.recordRemoval(&r.ChunkAddr, r.Version)
 	}
 	t.markDirty(r.Chunk, r.Version)
 	mut, stamp := newMutation(r, body), r.Stamp

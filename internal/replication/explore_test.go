@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"hash/maphash"
 	"io"
 	"maps"
 	"math"
@@ -18,6 +17,7 @@ import (
 	"time"
 
 	"github.com/anishathalye/porcupine"
+	"github.com/cespare/xxhash/v2"
 
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
@@ -40,17 +40,18 @@ var register = porcupine.Model{
 // and reads, two faults, and the resulting cluster map changes. Every history must be linearizable,
 // and the replicas must converge.
 //
-// It runs for a few seconds by default. Set CHAIN_EXPLORE=10m to run longer, or until the state
-// space is exhausted.
+// By default it runs for a few seconds, with a fixed seed. CHAIN_EXPLORE=10m runs longer, with a
+// random one.
 func TestExplore(t *testing.T) {
-	limit := 4 * time.Second
+	limit, seed := 4*time.Second, uint64(1)
 	if text := os.Getenv("CHAIN_EXPLORE"); text != "" {
 		var err error
 		if limit, err = time.ParseDuration(text); err != nil {
 			t.Fatal(err)
 		}
+		seed = rand.Uint64()
 	}
-	e := explorer{seen: map[uint64]bool{}, rand: rand.New(rand.NewPCG(1, 1)), todo: [][]string{nil}}
+	e := explorer{seen: map[uint64]bool{}, rand: rand.New(rand.NewPCG(seed, 1)), todo: [][]string{nil}}
 	for _, steps := range seedSchedules {
 		synctest.Test(t, func(t *testing.T) {
 			if taken := e.run(t, steps); taken < len(steps) {
@@ -110,6 +111,11 @@ var seedSchedules = [][]string{
 	{ // a member requests reconciliation of such a mutation, whose version must not be reused
 		"a's 1 to 1", "version 100000000 to 2", "version 100000000 to 3", "1 will fail a write", "b's 2 to 1", "version 100000001 to 2", "version 100000001 to 3",
 		"2 resyncs", "2 resyncs", "version 100000002 to 2",
+	},
+	{ // the head rolls back a chunk's first write, and the notice of that arrives after the next write
+		"1 will fail a write", "a's 1 to 1", "version 100000000 to 2", "version 100000000 to 3", "1 will fail a write", "c's 0 to 1",
+		"version 100000001 to 2", "version 100000001 to 3", "version 100000001 to 3", "version 100000001 to 2", "b's 2 to 1",
+		"version 100000002 to 2", "version 100000002 to 3", "notice [100000001] to 2", "notice [100000001] to 3", "c's 0 to 3",
 	},
 }
 
@@ -175,7 +181,7 @@ func (e *explorer) chooseStep(names []string, prioritySeed uint64) int {
 	if e.rand.IntN(8) == 0 {
 		return e.rand.IntN(len(names))
 	}
-	priority := func(name string) uint64 { return maphash.String(seed, fmt.Sprint(prioritySeed, name)) }
+	priority := func(name string) uint64 { return xxhash.Sum64String(fmt.Sprint(prioritySeed, name)) }
 	best := 0
 	for i := range names {
 		if priority(names[i]) > priority(names[best]) {
@@ -254,10 +260,8 @@ func (sim *simulation) hash() uint64 {
 	for _, op := range sim.history {
 		fmt.Fprint(&s, op)
 	}
-	return maphash.String(seed, s.String())
+	return xxhash.Sum64String(s.String())
 }
-
-var seed = maphash.MakeSeed()
 
 // replica returns the member's stored data and version.
 func (m *member) replica() (data []byte, version uint64) {

@@ -38,6 +38,7 @@ func (t *Target) repairReplica(ctx context.Context, id placement.TargetID, r *wi
 		return err
 	}
 	if r.Change == wire.ChangeRemove {
+		step.Version = r.Version
 		return t.sendRepairStep(ctx, step, wire.ChangeRemove, 0, 0, nil)
 	}
 	info, err := t.cfg.Store.Stat(ctx, r.Chunk)

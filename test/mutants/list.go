@@ -127,6 +127,16 @@ var mutants = []mutant{
 		"./internal/replication", "TestExplore",
 	},
 	{
+		"versions are reused after a chunk's first write was rolled back", "internal/replication/rollback.go",
+		"max(t.removals[locateChain(at)], version)", "0",
+		"./internal/replication", "TestRollbackOfFirstWrite",
+	},
+	{
+		"a delayed first write restores a chunk that was rolled back", "internal/replication/chain.go",
+		"r.Version <= t.lastRemoval(&r.ChunkAddr)", "false",
+		"./internal/replication", "TestRollbackOfFirstWrite",
+	},
+	{
 		"scrub reads only the start of each chunk", "internal/replication/scrub.go",
 		"case errors.Is(err, io.EOF), errors.Is(err, chunkstore.ErrNotFound):", "case err == nil, errors.Is(err, io.EOF), errors.Is(err, chunkstore.ErrNotFound):",
 		"./internal/replication", "TestScrub",
