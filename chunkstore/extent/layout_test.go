@@ -94,3 +94,26 @@ func TestFilesShrink(t *testing.T) {
 	}
 	must(t, s.Close())
 }
+
+// TestSmallSyncedWritesSkipDataFiles checks that such writes need only a flush of the journal.
+func TestSmallSyncedWritesSkipDataFiles(t *testing.T) {
+	cfg := Config{Dir: "store", FS: memfs.New(), MaxBytes: 64 << 20}
+	s := open(t, cfg)
+	want := bytes.Repeat([]byte("abc"), 3*sectorBytes)
+	for off := 0; off < len(want); off += sectorBytes {
+		must(t, s.Sync(t.Context()))
+		must(t, s.WriteAt(t.Context(), chunkID(0), chunkstore.AtVersion(1), want[off:off+sectorBytes], int64(off)))
+	}
+	for _, r := range s.index.get(chunkID(0)).runs {
+		if !r.staged() {
+			t.Errorf("run %v is in a data file", r)
+		}
+	}
+	must(t, s.Close())
+	s = open(t, cfg)
+	got := make([]byte, len(want))
+	if _, err := s.ReadAt(t.Context(), chunkID(0), got, 0); err != nil || !bytes.Equal(got, want) {
+		t.Errorf("wrong data after a restart: %v", err)
+	}
+	must(t, s.Close())
+}

@@ -23,13 +23,13 @@ type mutation struct {
 	reserved int64 // sectors the chunk will gain, already counted in Store.used
 }
 
-// storeSectors writes the sectors [first, end) of buf and adds them to the mutation. An incomplete
-// last sector is staged instead, unless the staging area is full. The caller must commit or abort
+// storeSectors writes the sectors [first, end) of buf and adds them to the mutation. With stageLast,
+// the last sector is staged instead, unless the staging area is full. The caller must commit or abort
 // the mutation.
-func (s *Store) storeSectors(ctx context.Context, mut *mutation, buf *ioBuffer, first, end uint32, complete bool) error {
+func (s *Store) storeSectors(ctx context.Context, mut *mutation, buf *ioBuffer, first, end uint32, stageLast bool) error {
 	var last run
 	staged := false
-	if !complete {
+	if stageLast {
 		last, staged = s.staging.put(mut.ID, end-1, buf.sector(end-1), false)
 	}
 	written := end

@@ -124,6 +124,7 @@ type Store struct {
 	flushed       uint64             // journal position known to be durable; guarded by flusher.running
 	durableMarker *vfs.DurableMarker // persists flushed, to detect a truncated journal
 	written       atomic.Int64       // bytes since the last flush
+	justSynced    atomic.Bool        // there has been no write since the last Sync
 
 	maintenanceMu   sync.Mutex // serializes checkpoints, destaging and journal preallocation
 	checkpoints     []uint64   // generations, oldest first
@@ -176,6 +177,7 @@ func (s *Store) Sync(ctx context.Context) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
+	defer s.justSynced.Store(true)
 	return s.flusher.do(ctx, s.flush)
 }
 

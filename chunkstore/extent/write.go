@@ -42,13 +42,23 @@ func (s *Store) writeLocked(ctx context.Context, mut *mutation, p []byte, off in
 	end := off + int64(len(p))
 	err := s.fillBounceBuffer(mut, &buf, p, off)
 	if err == nil {
-		err = s.storeSectors(ctx, mut, &buf, mut.First, mut.End, end%sectorBytes == 0 || abutsExistingData(mut, end))
+		err = s.storeSectors(ctx, mut, &buf, mut.First, mut.End, s.shouldStage(mut, end))
 	}
 	if err != nil {
 		s.abort(mut)
 		return err
 	}
 	return s.commit(mut, func(length int64) int64 { return max(length, end) })
+}
+
+// shouldStage reports whether to stage the last sector of a write that ends at byte offset end.
+func (s *Store) shouldStage(mut *mutation, end int64) bool {
+	// A write after a Sync is likely to be synced too. If all of it is in the journal, no data file
+	// has to be flushed.
+	if s.justSynced.Load() && s.justSynced.Swap(false) && mut.End-mut.First == 1 {
+		return true
+	}
+	return end%sectorBytes != 0 && !abutsExistingData(mut, end)
 }
 
 // abutsExistingData reports whether a write of several sectors ends in a sector that already holds
@@ -179,7 +189,7 @@ func (s *Store) zeroPartialSector(ctx context.Context, mut *mutation, i, off, en
 		return err
 	}
 	clear(buf.bounce.B[max(0, off-start):min(sectorBytes, end-start)])
-	return s.storeSectors(ctx, mut, &buf, first, first+1, false)
+	return s.storeSectors(ctx, mut, &buf, first, first+1, true)
 }
 
 // Remove implements [chunkstore.Store].
