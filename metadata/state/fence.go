@@ -20,6 +20,8 @@ type fence struct {
 	off, end int64 // byte range whose chains must confirm
 	recover  bool  // extend the file to the data found, instead of discarding the data past EOF
 
+	mtimeAsOf posix.Time // the earliest of the revoked writers'; recovery dates only later writes
+
 	verify placement.GroupSet // these groups lost power: check the unsynced ranges
 	// writers are the sessions whose obsolete writes a target may still accept. Snapshots share the slice.
 	writers []uint64
@@ -106,12 +108,13 @@ func (c *applier) revokeGrants(n *inode, recover bool) {
 	// recover, and the earlier fence keeps its kind.
 	f, pending := c.fences.Get(fence{ino: n.Ino})
 	if !pending {
-		f = fence{ino: n.Ino, recover: recover}
+		f = fence{ino: n.Ino, recover: recover, mtimeAsOf: n.Ctime}
 	}
 	f.off = 0
 	c.updateWriters(n.Ino, func(w *writer) {
 		if w.grant.ID != 0 {
 			f.addWriter(w.session)
+			f.mtimeAsOf = min(f.mtimeAsOf, w.mtimeAsOf)
 			c.revocations.Delete(revocation{ino: n.Ino})
 		}
 		if w.grant.Exclusive {
@@ -150,7 +153,7 @@ func (c *applier) finishFence(m *command.FinishFence) command.Result {
 	}
 	if f.recover {
 		c.setSize(n, max(n.Size, m.End))
-		if m.Mtime > n.Ctime { // otherwise it was reported, or the times were set afterwards
+		if m.Mtime > f.mtimeAsOf { // otherwise it was reported, or the times were set afterwards
 			n.UpdateMtime(m.Mtime)
 		}
 	} else {

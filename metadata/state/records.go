@@ -53,7 +53,10 @@ type writer struct {
 	handles      uint32
 	grant        command.Grant
 	mtimeVersion uint64 // version of the last explicit mtime change while open, or 0
-	lost         lostGrant
+	// mtimeAsOf is the file's ctime when the delegation began or the mtime was last set or reported.
+	// The ctime itself cannot date the mtime, since a rename or chmod advances it too.
+	mtimeAsOf posix.Time
+	lost      lostGrant
 }
 
 func writerLess(a, b writer) bool { return a.ino < b.ino || a.ino == b.ino && a.session < b.session }

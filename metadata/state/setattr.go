@@ -163,11 +163,25 @@ func (c *applier) updateAtimes(m *command.UpdateAtimes) command.Result {
 func (c *applier) utimes(n *inode, m *command.SetAttr) {
 	set := m.Mask & setTimes
 	m.ApplyTimes(&n.Attr, c.now)
-	// The sender of a batch is the only writer, and orders its own reports.
-	if set&(command.SetMtime|command.SetMtimeNow) != 0 && n.Writing && c.op == nil {
-		c.updateWriters(n.Ino, func(w *writer) { w.mtimeVersion = c.version })
-	}
 	if set != 0 && !(set == command.SetAtimeNow && m.Handle) {
 		c.touchInode(n)
+	}
+	if set&(command.SetMtime|command.SetMtimeNow) != 0 && n.Writing {
+		c.protectMtime(n)
+	}
+}
+
+// protectMtime keeps earlier writes from overriding the mtime that n has just been given, when they
+// are reported or recovered.
+func (c *applier) protectMtime(n *inode) {
+	c.updateWriters(n.Ino, func(w *writer) {
+		w.mtimeAsOf = n.Ctime
+		if c.op == nil { // the sender of a batch is the only writer, and orders its own reports
+			w.mtimeVersion = c.version
+		}
+	})
+	if f, pending := c.fences.Get(fence{ino: n.Ino}); pending {
+		f.mtimeAsOf = n.Ctime
+		c.fences.Set(f)
 	}
 }

@@ -194,6 +194,7 @@ func codeWriter(c *codec.Coder, w *writer) {
 	codec.Uint(c, &w.handles)
 	w.grant.Code(c)
 	codec.Uint(c, &w.mtimeVersion)
+	codec.Int(c, &w.mtimeAsOf)
 	codec.Uint(c, &w.lost.id)
 	w.lost.groups.Code(c)
 	codec.Int(c, &w.lost.end)
@@ -211,6 +212,7 @@ func codeFence(c *codec.Coder, t *fence) {
 	codec.Int(c, &t.end)
 	t.verify.Code(c)
 	c.Bool(&t.recover)
+	codec.Int(c, &t.mtimeAsOf)
 	codec.Slice(c, &t.writers, codec.Uint[uint64])
 }
 

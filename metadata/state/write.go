@@ -29,7 +29,7 @@ func (c *applier) openWriter(n *inode, created, mayGrant bool) command.Result {
 	r := c.writerResult(n)
 	switch {
 	case created:
-		w.grant = command.InitialGrant(n.layout())
+		w.grant, w.mtimeAsOf = command.InitialGrant(n.layout()), n.Ctime
 		r.Grant, r.Created = w.grant, true
 	case mayGrant && w.grant.ID == 0 && w.lost.id == 0 && !c.hasOtherWriter(n.Ino):
 		r.Grant = c.renewGrant(n, &w, true, max(n.countChunks(n.Size), 1))
@@ -56,6 +56,9 @@ func (c *applier) hasOtherWriter(ino posix.Ino) (found bool) {
 
 // renewGrant gives w a delegation on the first chunks of n that includes the one it already holds.
 func (c *applier) renewGrant(n *inode, w *writer, exclusive bool, chunks int64) command.Grant {
+	if w.grant.ID == 0 {
+		w.mtimeAsOf = n.Ctime
+	}
 	w.grant = command.Grant{
 		ID: c.version, Since: cmp.Or(w.grant.Since, c.version), Generation: n.Generation,
 		Limit: max(w.grant.Limit, n.endOfChunks(chunks)), Exclusive: w.grant.Exclusive || exclusive,
@@ -181,6 +184,7 @@ func (c *applier) mergeWrites(n *inode, w *writer, f *command.WriteReport) {
 	c.setBlocksStale(n, f.Blocks < 0 || f.Blocks == 0 && !n.isDense())
 	if f.Mtime != 0 && f.Version >= w.mtimeVersion {
 		n.UpdateMtime(f.Mtime)
+		w.mtimeAsOf = n.Ctime
 	}
 	n.DataVersion = c.version
 	c.bumpVersion(n)

@@ -67,6 +67,46 @@ func TestDeadWriter(t *testing.T) {
 	}
 }
 
+func TestRecoveredMtime(t *testing.T) {
+	const past = posix.Time(5)
+	setMtime := &command.SetAttr{At: root("f"), Mask: command.SetMtime, Mtime: past}
+	chmod := &command.SetAttr{At: root("f"), Mask: command.SetMode, Mode: 0o600}
+	for _, tt := range []struct {
+		name          string
+		before, after command.Command // the writer's death, and both after its write
+		wantPast      bool
+	}{
+		{name: "chmod", before: chmod},
+		{name: "rename", before: &command.Rename{Old: root("f"), New: root("g")}},
+		{name: "link", before: &command.Link{Old: root("f"), New: root("g")}},
+		{name: "chmod during recovery", after: chmod},
+		{name: "utimensat", before: setMtime, wantPast: true},
+		{name: "utimensat during recovery", after: setMtime, wantPast: true},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			m := newMachine()
+			dead, other := newClient(t, m), newClient(t, m)
+			f := dead.must(&command.Create{At: root("f"), Write: true}).Attr.Ino
+			want := dead.must(setMtime).Attr.Ctime + 1
+			finish := &command.FinishFence{Ino: f, End: 1, Mtime: want}
+			if tt.before != nil {
+				dead.must(tt.before)
+			}
+			m.do(command.Header{}, &command.SessionEnd{Sessions: []uint64{dead.Session}})
+			if tt.after != nil {
+				other.must(tt.after)
+			}
+			finish.Generation = m.stat(t, f).Generation
+			if m.do(command.Header{}, finish); tt.wantPast {
+				want = past
+			}
+			if a := m.stat(t, f); a.Mtime != want || a.Size != 1 {
+				t.Errorf("mtime %d, size %d; want %d, 1", a.Mtime, a.Size, want)
+			}
+		})
+	}
+}
+
 func TestOpenUnlinkedFile(t *testing.T) {
 	m := newMachine()
 	c := newClient(t, m)

@@ -132,6 +132,21 @@ func TestKilledMountKeepsFlushedWrites(t *testing.T) {
 	}
 }
 
+// An fsync after an overwrite commits nothing, so the mtime depends on size recovery.
+func TestKilledMountKeepsMtimeOfSyncedOverwrite(t *testing.T) {
+	NeedMount(t)
+	c := Up(t, 1)
+	m, fsys, past := c.MountForeground(), c.Client(), time.Unix(1000, 0)
+	mustSucceed(t, fsys.WriteFile("/f", []byte("old"), 0o644), fsys.Chtimes("/f", past, past))
+	f := openMounted(t, m.Dir, "f", os.O_WRONLY)
+	mustSucceed(t, writeText(f, "new"), f.Sync(), f.Chmod(0o600), f.Sync(), m.Process.Kill())
+	<-m.Exited
+	mustSucceed(t, unix.Unmount(m.Dir, unix.MNT_DETACH))
+	if info, err := fsys.Stat("/f"); err != nil || !info.ModTime().After(past) {
+		t.Errorf("Stat = %v, %v; want the mtime of the overwrite", info, err)
+	}
+}
+
 func TestStoppedMountFlushes(t *testing.T) {
 	NeedMount(t)
 	c := Up(t, 1)
