@@ -45,6 +45,9 @@ func (q *quotas) setLimits(all []config.Limit) {
 	set := map[limitKey]config.Limit{}
 	for _, x := range all {
 		set[limitKey{x.Filter, x.Name}] = x
+		if uid, err := strconv.ParseUint(x.Name, 10, 32); err == nil && x.Filter == "user" {
+			set[limitKey{x.Filter, lookupUserName(uint32(uid))}] = x // usage is accounted by name
+		}
 	}
 	q.set.Store(&limitSet{all, set})
 }
