@@ -15,7 +15,8 @@ func (c *applier) applyBatch(m *command.Batch) command.Result {
 	for i := range m.Ops {
 		op := &m.Ops[i]
 		each := applier{State: c.State, Header: &command.Header{Session: c.Session, Cred: op.Cred}, now: op.Time, op: op}
-		if e := each.applyOp(); e != 0 && i == 0 {
+		if e := each.applyOp(); e != 0 && i == 0 { // final: a later one is sent again, to learn its error
+			each.skipIno()
 			return fail(e)
 		} else if e != 0 {
 			return command.Result{Offset: int64(i)}
@@ -47,6 +48,15 @@ func (c *applier) applyOp() syscall.Errno {
 		}
 	}
 	return r.Errno
+}
+
+// skipIno gives up the inode number of a failed operation. While its create seems pending, any chunk
+// that has been written for it can be neither collected nor resynced.
+func (c *applier) skipIno() {
+	if r, ok := c.findUnused(c.op.Ino); ok && r.session == c.Session {
+		r.next = c.op.Ino + 1
+		c.inoRanges.Set(r)
+	}
 }
 
 // checkOp refuses an operation that could undo another client's work. That is possible only if the

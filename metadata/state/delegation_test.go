@@ -87,8 +87,8 @@ func TestBatchCreates(t *testing.T) {
 			t.Errorf("%s is inode %d, want %d; being written: %v", name, f.Attr.Ino, want, f.Attr.Writing)
 		}
 	}
-	if m.MayBePendingCreate(first+2) || !m.MayBePendingCreate(first+71) {
-		t.Error("only the numbers after the last create may be pending")
+	if m.MayBePendingCreate(first+2) || m.MayBePendingCreate(first+71) || !m.MayBePendingCreate(first+72) {
+		t.Error("only the numbers after the last create, even a failed one, may be pending")
 	}
 	for _, ino := range []posix.Ino{0, first + 1, first + 2, later, later + 1} {
 		if r := m.do(h, &command.Batch{Ops: []command.Op{newCreateOp(dir, "x", ino)}}); r.Errno != syscall.EINVAL {
