@@ -37,7 +37,8 @@ type Modification struct {
 	Holder uint64
 	// Returned means that nothing has changed, but Holder's delegation of directory Ino has ended.
 	Returned bool
-	// Entered only says that a rename has moved an entry from elsewhere into directory Ino.
+	// Entered only says that a rename has moved an entry from elsewhere into directory Ino, or that
+	// file Ino has left its directory's scope for its own.
 	Entered bool
 }
 
