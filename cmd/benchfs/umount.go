@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"path/filepath"
@@ -17,13 +18,16 @@ func umountCommand(a *app) *cobra.Command {
 		Use:     "umount MOUNTPOINT...",
 		Aliases: []string{"unmount"},
 		Short:   "Unmount the file system",
-		Long: `Unmount the file system. This works even if the cluster is unreachable or the
-mount process has exited.`,
+		Long: `Wait until the mount has committed all changes, and unmount it. The exit status
+is 1 if changes were lost, or could not be committed within the mount's timeout.
+
+The file system is unmounted even then, and even if the cluster is unreachable
+or the mount process has exited. With --lazy, nothing is waited for or reported.`,
 		Example: `  benchfs umount /mnt`,
 		Args:    cobra.MinimumNArgs(1),
-		RunE: func(_ *cobra.Command, args []string) error {
+		RunE: func(cmd *cobra.Command, args []string) error {
 			for _, dir := range args {
-				if err := umount(dir, lazy); err != nil {
+				if err := umount(cmd.Context(), dir, lazy); err != nil {
 					a.report(err)
 				}
 			}
@@ -36,10 +40,20 @@ mount process has exited.`,
 
 func notMountedError(dir string) error { return fmt.Errorf("nothing is mounted on %s", dir) }
 
-func umount(dir string, lazy bool) error {
+func umount(ctx context.Context, dir string, lazy bool) error {
 	dir, err := filepath.Abs(dir)
 	if err != nil {
 		return err
+	}
+	var drainErr error
+	if !lazy {
+		drained := make(chan error, 1)
+		go func() { drained <- fusefs.Drain(dir) }() // only the exit of this process interrupts it
+		select {
+		case drainErr = <-drained:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
 	}
 	err = fusefs.Unmount(dir, lazy)
 	switch {
@@ -49,6 +63,8 @@ func umount(dir string, lazy bool) error {
 		return notMountedError(dir)
 	case err != nil:
 		return fmt.Errorf("unmount %s: %w", dir, err)
+	case drainErr != nil:
+		return hintedError{fmt.Errorf("unmounted %s, but: %w", dir, drainErr), "See the mount's log for details."}
 	}
 	return nil
 }

@@ -361,7 +361,14 @@ func (f *FS) setAttr(ctx context.Context, in *fuse.SetAttrIn, c *command.SetAttr
 func (f *FS) StatFs(cancel <-chan struct{}, h *fuse.InHeader, out *fuse.StatfsOut) fuse.Status {
 	ctx, done := f.requestContext(cancel, h.Pid)
 	defer done()
-	r, err := f.statFS.fetch(ctx, f.cfg.Volume.StatFS)
+	r, err := f.statFS.fetch(ctx, func(ctx context.Context) (*wire.StatFSReply, error) {
+		if h.NodeId == fuse.FUSE_ROOT_ID { // the last request of umount(8); the unmount itself sends none
+			if err := f.cfg.Volume.DrainMetadata(ctx); err != nil {
+				return nil, err
+			}
+		}
+		return f.cfg.Volume.StatFS(ctx)
+	})
 	if err != nil {
 		return f.toStatus("statfs", h.NodeId, err)
 	}

@@ -5,8 +5,38 @@ import (
 	"os"
 	"os/exec"
 
+	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/sys/unix"
 )
+
+// drainXattr is a virtual attribute of the root directory. Reading it drains the volume, and its value
+// is the error message, if any. For the system namespace the kernel checks no permissions, which
+// would need the cluster.
+const drainXattr = "system.benchfs.drain"
+
+// Drain waits until the mount on dir, which another process serves, has committed all completed calls.
+// It returns an error if that fails or some were lost, but nil if it cannot reach such a process.
+func Drain(dir string) error {
+	message := make([]byte, 4096)
+	for {
+		switch n, err := unix.Lgetxattr(dir, drainXattr, message); {
+		case err == unix.EINTR:
+		case err != nil || n == 0:
+			return nil
+		default:
+			return errors.New(string(message[:n]))
+		}
+	}
+}
+
+func (f *FS) answerDrain(cancel <-chan struct{}, h *fuse.InHeader, dest []byte) (uint32, fuse.Status) {
+	ctx, done := f.requestContext(cancel, h.Pid)
+	defer done()
+	if err := f.cfg.Volume.Drain(ctx); err != nil {
+		return copyXattr(dest, []byte(err.Error()))
+	}
+	return 0, fuse.OK
+}
 
 // Unmount unmounts dir, which another process may be serving, without sending it any request. It
 // fails with EBUSY if files are open. With detach it does a lazy unmount instead, and open files

@@ -10,6 +10,9 @@ import (
 
 // GetXAttr implements fuse.RawFileSystem.
 func (f *FS) GetXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string, dest []byte) (uint32, fuse.Status) {
+	if h.NodeId == fuse.FUSE_ROOT_ID && name == drainXattr {
+		return f.answerDrain(cancel, h, dest)
+	}
 	if value, errno, ok := f.cfg.Volume.CachedXattr(f.basicCred(h), posix.Ino(h.NodeId), name); ok && errno != 0 {
 		return 0, fuse.Status(errno)
 	} else if ok && name != "" {

@@ -20,6 +20,9 @@ import (
 // returns false, nothing has changed and the caller must use [Volume.Mutate]. cred need not have the
 // supplementary groups. cmd and its strings are retained.
 func (v *Volume) MutateAsync(ctx context.Context, cred *posix.Cred, cmd command.Command) (Entry, bool) {
+	if v.buffers.flushForSetMtime(ctx, cmd) != nil {
+		return Entry{}, false
+	}
 	lease := v.beginLease()
 	r, ok := v.applyAsync(ctx, cred, cmd)
 	if !ok {

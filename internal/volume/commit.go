@@ -12,6 +12,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/failpoint"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata/command"
 )
@@ -27,6 +28,8 @@ const (
 
 	maxCommandBytes = 128 << 10 // estimated size of a batch of operations
 )
+
+var beforeCommit = failpoint.New("mount.queue.before-commit")
 
 // commitQueue holds what a session has yet to send to the leader: the operations that it has
 // acknowledged under directory delegations, and the writers whose state is to be reported. A single
@@ -266,6 +269,7 @@ func (s *session) commitLoop() {
 		case <-s.reports.urgent:
 		case <-s.ctx.Done():
 		}
+		_ = beforeCommit.Pass() // only delays
 		if err := s.commitNext(); err != nil && s.ctx.Err() == nil {
 			// The leader recovers the sizes when the session times out.
 			s.v.log.Error("write report rejected; starting a new session", zap.Uint64("session", s.id), zap.Error(err))

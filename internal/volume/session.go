@@ -123,6 +123,9 @@ func (v *Volume) Mutate(ctx context.Context, cred *posix.Cred, cmd command.Comma
 	}
 	defer func() { b.end(0, 0, err) }()
 	b.setQuotaDir(cmd)
+	if err := v.buffers.flushForSetMtime(ctx, cmd); err != nil {
+		return res, err
+	}
 	err = v.withSession(ctx, func(s *session) error {
 		if err := s.checkLocks(ctx, nil); err != nil {
 			return err

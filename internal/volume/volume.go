@@ -126,7 +126,7 @@ func (v *Volume) connect(ctx context.Context) error {
 const closeTimeout = 5 * time.Second
 
 // Close flushes buffered writes, commits queued operations and reports, ends the session and
-// disconnects. It does not sync.
+// disconnects. It does not sync. Its error includes the losses that no call has reported.
 func (v *Volume) Close() error {
 	flushErr := v.closeBuffers()
 	err := v.endSession()
@@ -137,7 +137,7 @@ func (v *Volume) Close() error {
 	err = errors.Join(flushErr, err, v.rpc.Close())
 	v.loops.Wait()
 	v.shortCircuit.close()
-	return err
+	return errors.Join(v.checkUnreportedLosses(), err)
 }
 
 // spawn runs fn in a goroutine that Close waits for. It returns false if the volume is closed.

@@ -12,6 +12,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/failpoint"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -25,6 +26,9 @@ var (
 	errOvertaken    = fmt.Errorf("%w: the write delegation was revoked, and another client has modified the file since", syscall.EIO)
 	errFlushTimeout = &unavailableError{errors.New("flush timed out")}
 )
+
+// failAging keeps writes buffered beyond maxBufferAge, so that tests need not race with the timer.
+var failAging = failpoint.New("mount.buffer.age")
 
 // writeBuffer holds a file's buffered writes and keeps the file open. It leaves the bufferTable for
 // good once it is empty. Methods that do not require a lock accept a nil buffer.
@@ -76,7 +80,7 @@ func (b *writeBuffer) addLocked(h *Handle, w *writer, p []byte, off int64, appen
 	}
 	if b.sealed == len(b.batches) {
 		b.batches = append(b.batches, newWriteBatch(w.eofLocked()))
-		b.age = time.AfterFunc(maxBufferAge, func() { b.seal(false) })
+		b.age = time.AfterFunc(maxBufferAge, b.sealAged)
 	}
 	open := b.batches[b.sealed]
 	added := open.add(p, off, appends)
@@ -144,6 +148,12 @@ func (b *writeBuffer) seal(sync bool) *writeBatch {
 	return b.batches[len(b.batches)-1]
 }
 
+func (b *writeBuffer) sealAged() {
+	if failAging.Pass() == nil {
+		b.seal(false)
+	}
+}
+
 func (b *writeBuffer) sealLocked() {
 	if b.sealed == len(b.batches) {
 		return
@@ -165,21 +175,40 @@ func (b *writeBuffer) flushForSync(ctx context.Context) error {
 }
 
 // await waits for a sealed batch, which may be nil. Requests are retried for as long as no call is
-// waiting; after Config.Timeout, the buffer is discarded so that the call can fail.
+// waiting; if the flush stalls, the buffer is discarded so that the call can fail.
 func (b *writeBuffer) await(ctx context.Context, batch *writeBatch) error {
-	if batch == nil {
+	for {
+		if err := b.watch(ctx, batch); err != errFlushTimeout {
+			return err
+		}
+		b.cancel(errFlushTimeout)
+	}
+}
+
+// watch is like await, but returns errFlushTimeout if no batch completes within Config.Timeout.
+func (b *writeBuffer) watch(ctx context.Context, batch *writeBatch) error {
+	for batch != nil && !isClosed(batch.done) {
+		select {
+		case <-batch.done:
+		case <-cmp.Or(b.findOldest(), batch).done:
+		case <-time.After(b.v.cfg.Timeout):
+			return errFlushTimeout
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-b.v.ctx.Done():
+			return ErrClosed
+		}
+	}
+	return nil
+}
+
+func (b *writeBuffer) findOldest() *writeBatch {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if len(b.batches) == 0 {
 		return nil
 	}
-	timeout := time.AfterFunc(b.v.cfg.Timeout, func() { b.cancel(errFlushTimeout) })
-	defer timeout.Stop()
-	select {
-	case <-batch.done:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	case <-b.v.ctx.Done():
-		return ErrClosed
-	}
+	return b.batches[0]
 }
 
 // run flushes batches as they are sealed, until the buffer is empty.

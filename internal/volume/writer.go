@@ -135,7 +135,10 @@ func (w *writer) drain(ctx context.Context, id uint64) error {
 func (w *writer) serveRecall(ctx context.Context, r *wire.Recall) error {
 	defer w.suspendBuffering()()
 	if r.Lost {
-		return w.reportLost(ctx, r.Grant)
+		if err := w.reportLost(ctx, r.Grant); err != nil {
+			return err
+		}
+		return w.flushForRecall(ctx, true) // resumes under a new delegation, which the leader recalls next
 	}
 	w.mayHavePeers.Store(true)
 	if err := w.flushForRecall(ctx, r.ReportOnly); err != nil {

@@ -51,7 +51,7 @@ func (l *leader) noteFlushing(_ context.Context, r *wire.WriterRequest) (*wire.E
 	defer l.leases.mu.Unlock()
 	if m := l.leases.mounts[r.Session]; m != nil {
 		for _, c := range m.recalls {
-			if c.Ino == r.Ino && c.Grant != 0 {
+			if c.Ino == r.Ino && c.Grant != 0 && !c.Lost { // a lost writer's recall revokes nothing when it times out
 				c.until = time.Now().Add(writeRecallTimeout)
 			}
 		}

@@ -11,7 +11,10 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/failpoint"
+	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/metadata/command"
 )
 
 // enableWriteBack makes a client buffer writes like a mount.
@@ -162,5 +165,49 @@ func TestFlushAfterCloseAndExpiry(t *testing.T) {
 		s.Net.Heal()
 		time.Sleep(15 * time.Second)
 		s.expect([]byte("kept"))
+	})
+}
+
+// A reader sees the writes that were still buffered when the nodes lost power. The test does not run in
+// parallel, because failpoints are global.
+func TestBufferedWritesAtPowerLoss(t *testing.T) {
+	if err := failpoint.Set("mount.buffer.age", "error(EAGAIN)"); err != nil {
+		t.Skip(err)
+	}
+	t.Cleanup(func() { _ = failpoint.Set("mount.buffer.age", "") })
+	runPowerLoss(t, "append", 1, func(p *powerLoss) {
+		enableWriteBack(p.writer)
+		p.write(unsyncedData, 100)
+		p.reboot()
+		time.Sleep(10 * time.Second)
+		p.expect(0, slices.Concat(syncedData, unsyncedData), nil)
+	})
+}
+
+func TestRevocationKeepsMtimeSetAfterWrite(t *testing.T) {
+	simulateStalledWriter(t, 1, 1, func(s *stalledWriter) {
+		enableWriteBack(s.writer)
+		f, past := s.open(s.writer, 0), time.Unix(1000, 0)
+		s.writeAt(f, []byte("kept"), 0)
+		set := &command.SetAttr{At: command.At{Dir: volume.Unwrap(f).Ino()}, Mask: command.SetMtime, Mtime: posix.TimeOf(past)}
+		_, err := volume.Unwrap(s.writer).Mutate(s.t.Context(), &posix.Cred{}, set)
+		s.must(err)
+		s.revoke()
+		s.Net.Heal()
+		s.must(f.Sync())
+		s.expect([]byte("kept"))
+		if info, err := s.other.Stat("f"); err != nil || !info.ModTime().Equal(past) {
+			t.Errorf("Stat = %v, %v; want mtime %v", info, err, past)
+		}
+	})
+}
+
+func TestCloseWaitsForSlowFlush(t *testing.T) {
+	simulateStalledWriter(t, 1, 1, func(s *stalledWriter) {
+		enableWriteBack(s.writer)
+		s.writeAt(s.open(s.writer, 0), []byte{stuckByte}, 0)
+		time.AfterFunc(12*time.Second, func() { s.link.released.Store(true) })
+		s.must(volume.Unwrap(s.writer).Close())
+		s.expect([]byte{stuckByte})
 	})
 }

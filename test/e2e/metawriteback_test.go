@@ -13,6 +13,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 // describeTree returns a line for each file under root. With exact, that includes the times that differ
@@ -285,5 +287,73 @@ func TestUnmountWithIdleDelegation(t *testing.T) {
 	case <-time.After(20 * time.Second):
 		t.Error("the mount process is still running")
 		mustSucceed(t, m.Process.Kill())
+	}
+}
+
+// Once an unmount has returned, nothing depends on the mount's process any more. This test and the next
+// do not run in parallel, because a forked child could keep the mount busy.
+func TestUnmountCommits(t *testing.T) {
+	NeedMount(t)
+	c := Up(t, 1)
+	t.Setenv("BENCHFS_FAILPOINTS", "mount.queue.before-commit=sleep(500ms)")
+	for name, umount := range map[string]func(dir string) *exec.Cmd{
+		"benchfs": func(dir string) *exec.Cmd { return c.Command("umount", dir) },
+		"system":  func(dir string) *exec.Cmd { return exec.Command("umount", dir) },
+	} {
+		m, last := c.MountForeground(), ""
+		mustSucceed(t, os.Mkdir(m.Dir+"/"+name, 0o755))
+		for i := range 20 {
+			last = fmt.Sprint("/", name, "/", i)
+			mustSucceed(t, os.WriteFile(m.Dir+last, []byte(name), 0o644))
+		}
+		mustSucceed(t, umount(m.Dir).Run())
+		_ = m.Process.Kill() // it may have exited
+		<-m.Exited
+		if got, err := c.Client().ReadFile(last); err != nil || string(got) != name {
+			t.Errorf("%s holds %q, %v", last, got, err)
+		}
+	}
+}
+
+func TestUnmountReportsLostCalls(t *testing.T) {
+	NeedMount(t)
+	c := Up(t, 1, "BENCHFS_CLUSTER_SESSION_TIMEOUT=60s")
+	m := c.MountForeground()
+	name := pauseWithQueuedUnlink(t, c, m)
+	mustSucceed(t, c.Client().WriteFile(name, []byte("valuable"), 0o644), m.Process.Signal(syscall.SIGCONT))
+	if _, errs, code := c.Try("umount", m.Dir); code != 1 || !strings.Contains(errs, "changes were lost") {
+		t.Errorf("benchfs umount: exit %d, %q", code, errs)
+	}
+	if m.IsMounted() {
+		t.Fatal("still mounted")
+	}
+	if <-m.Exited; m.Status != 1 {
+		t.Errorf("benchfs mount: exit %d, want 1", m.Status)
+	}
+}
+
+// The kernel keeps the attributes that it has cached under a delegation, even if the file is unlinked.
+func TestUnlinkedFileOfReturnedDelegation(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1)
+	m, other := c.MountForeground(), c.Client()
+	for round := range 5 {
+		dir := fmt.Sprint("/", round)
+		mustSucceed(t, os.Mkdir(m.Dir+dir, 0o755))
+		for i := range 10 {
+			mustSucceed(t, os.WriteFile(fmt.Sprint(m.Dir, dir, "/", i), nil, 0o644))
+		}
+		mustSucceed(t, exec.Command("sync", m.Dir).Run())
+		time.Sleep(100 * time.Millisecond) // attributes are cached only once the close is committed
+		ours := openMounted(t, m.Dir+dir, "9", os.O_RDONLY)
+		_, err := ours.Stat()
+		mustSucceed(t, err)
+		theirs, err := other.Open(dir + "/9")
+		mustSucceed(t, err, os.Remove(ours.Name()), theirs.Chmod(0o600), theirs.Close())
+		var st unix.Statx_t // without the ctime, which the unlink has invalidated
+		if err := unix.Statx(int(ours.Fd()), "", unix.AT_EMPTY_PATH, unix.STATX_MODE, &st); err != nil || st.Mode&0o777 != 0o600 {
+			t.Errorf("mode = %o, %v; want 600", st.Mode, err)
+		}
 	}
 }

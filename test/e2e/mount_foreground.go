@@ -14,6 +14,7 @@ type Mount struct {
 	Dir     string
 	Process *os.Process
 	Exited  <-chan struct{} // closed when the process exits
+	Status  int             // its exit code, once Exited is closed
 
 	c   *Cluster
 	log bytes.Buffer // safe to read after Exited is closed
@@ -32,7 +33,11 @@ func (c *Cluster) MountForeground(args ...string) *Mount {
 	}
 	ended := make(chan struct{})
 	m.Process, m.Exited = cmd.Process, ended
-	go func() { defer close(ended); _ = cmd.Wait() }()
+	go func() {
+		defer close(ended)
+		_ = cmd.Wait()
+		m.Status = cmd.ProcessState.ExitCode()
+	}()
 	c.t.Cleanup(m.cleanup)
 	for deadline := time.Now().Add(time.Minute); !m.IsMounted(); time.Sleep(time.Millisecond) {
 		select {

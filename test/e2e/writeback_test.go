@@ -279,6 +279,7 @@ func TestPausedMountWithBufferedWrites(t *testing.T) {
 		t.Run(fault, func(t *testing.T) {
 			timeout := map[bool]string{true: "60s", false: "5s"}[fault == "revoked"]
 			c := Up(t, 1, "BENCHFS_CLUSTER_SESSION_TIMEOUT="+timeout)
+			t.Setenv("BENCHFS_FAILPOINTS", "mount.buffer.age=error(EAGAIN)")
 			m, other := c.MountForeground(), c.Client()
 			lock := openMounted(t, m.Dir, "lock", os.O_RDWR)
 			if fault == "lost lock" {
@@ -290,6 +291,7 @@ func TestPausedMountWithBufferedWrites(t *testing.T) {
 			remoteLock := openMounted(t, c.Mount(), "lock", os.O_RDWR)
 			mustSucceed(t, writeText(kept, "mine"), writeText(taken, "mine"), m.Process.Signal(syscall.SIGSTOP))
 			defer func() { _ = m.Process.Signal(syscall.SIGCONT) }()
+			mustSucceed(t, unix.Waitid(unix.P_PID, m.Process.Pid, &unix.Siginfo{}, unix.WSTOPPED, nil)) // the signal is asynchronous
 			seen, err := other.ReadFile("/kept")
 			mustSucceed(t, err, other.WriteFile("/taken", []byte("theirs"), 0o644))
 			if fault != "revoked" {
@@ -298,7 +300,7 @@ func TestPausedMountWithBufferedWrites(t *testing.T) {
 			}
 			mustSucceed(t, m.Process.Signal(syscall.SIGCONT))
 			if len(seen) > 0 {
-				t.Skip("the buffer aged before the pause")
+				t.Fatalf("%q was flushed before the pause", seen)
 			}
 			want, keptErr, takenErr := "mine", kept.Close(), taken.Close()
 			if fault == "lost lock" {
