@@ -40,6 +40,9 @@ func (t *Target) applyAndReplicate(ctx context.Context, at *wire.ChunkAddr, chai
 			err = wire.Busy("head replica: %v", err)
 		}
 	}()
+	if err := t.recheckEpoch(at, chain.Epoch); err != nil {
+		return err // the next version might be one that the new head assigns too
+	}
 	if prev == versionCorrupt && len(chain.Serving) > 1 {
 		// The real version is lost, so a new one could collide with another replica's.
 		return wire.Busy("head replica is corrupt; waiting for failover")
@@ -248,6 +251,9 @@ func (t *Target) applyReplicated(ctx context.Context, r *wire.ReplicateRequest, 
 		return false, err
 	}
 	defer unlock()
+	if err := t.recheckEpoch(&r.ChunkAddr, r.Epoch); err != nil {
+		return false, err
+	}
 	local, err := t.cfg.Store.Stat(ctx, r.Chunk)
 	if err != nil && !errors.Is(err, chunkstore.ErrNotFound) {
 		return false, err

@@ -165,6 +165,16 @@ func (t *Target) lookupChain(ctx context.Context, p *wire.ChunkAddr) (placement.
 	return chain, nil
 }
 
+// recheckEpoch repeats the fencing of [Target.lookupChain] once the chunk is locked. While a request
+// waited for the lock, this target may have changed its role and applied mutations of a later epoch.
+func (t *Target) recheckEpoch(at *wire.ChunkAddr, e placement.Epoch) error {
+	m := t.cfg.Cluster.Map()
+	if chain, ok := m.Locate(at.Layout, at.Chunk.Ino, at.Chunk.Index); ok && chain.Epoch > e {
+		return newRedirect(m.Epoch, "the chunk's chain has changed")
+	}
+	return nil
+}
+
 func newRedirect(e placement.Epoch, text string) *wire.Status {
 	return &wire.Status{Class: wire.Redirect, Errno: syscall.EAGAIN, Epoch: e, Text: text}
 }

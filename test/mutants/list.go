@@ -137,6 +137,11 @@ var mutants = []mutant{
 		"./internal/replication", "TestRollbackOfFirstWrite",
 	},
 	{
+		"a deposed head continues its successor's versions", "internal/replication/chain.go",
+		"t.recheckEpoch(at, chain.Epoch)", "error(nil)",
+		"./internal/replication", "TestDeposedHeadAssignsNoVersion",
+	},
+	{
 		"scrub reads only the start of each chunk", "internal/replication/scrub.go",
 		"case errors.Is(err, io.EOF), errors.Is(err, chunkstore.ErrNotFound):", "case err == nil, errors.Is(err, io.EOF), errors.Is(err, chunkstore.ErrNotFound):",
 		"./internal/replication", "TestScrub",
