@@ -1,6 +1,8 @@
 package zones
 
 import (
+	"time"
+
 	"github.com/prometheus/client_golang/prometheus"
 )
 
@@ -77,6 +79,9 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 				gauge(serverConns, float64(z.accepted.Load()), z.name, "accepted")
 				gauge(serverConns, float64(z.refused.Load()), z.name, "refused")
 			case Filters:
+				if z.isDormant() {
+					continue
+				}
 				traffic(z, filterRequests, filterBytes, g.name, z.name)
 				ch <- z.histogramMetric(requestLatency, filterSeconds, g.name, z.name)
 			case Upstreams:
@@ -102,6 +107,16 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 		count(cacheTraffic, n[CacheIn], z.name, "in")
 		count(cacheTraffic, n[CacheOut], z.name, "out")
 	}
+}
+
+// dormantAfter is how long an unused filter zone is still exported.
+const dormantAfter = time.Hour
+
+// isDormant reports whether a zone has had no requests lately, or none since it was restored. Jobs and
+// directories come and go, and each would otherwise keep 34 series alive in the metrics stores until
+// it is evicted.
+func (z *Zone) isDormant() bool {
+	return time.Since(time.UnixMilli(z.lastUsed())) > dormantAfter || z.restored.Load() != nil && z.sinceStart().Requests() == 0
 }
 
 // histogramMetric exports the request or response latencies as a classic histogram.

@@ -3,7 +3,10 @@ package zones
 import (
 	"fmt"
 	"testing"
+	"testing/synctest"
 	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/benchfs/benchfs/internal/vfs/memfs"
 )
@@ -86,6 +89,42 @@ func TestSaveLoad(t *testing.T) {
 	if err := New(10).Load(disk, "zones"); err == nil {
 		t.Error("Load accepted a corrupt file")
 	}
+}
+
+func TestDormantFiltersAreNotExported(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, disk := New(10), memfs.New()
+		expect := func(when string, want int) {
+			t.Helper()
+			metrics, got := make(chan prometheus.Metric, 100), 0
+			s.Collector(nil).Collect(metrics)
+			for len(metrics) > 0 {
+				if (<-metrics).Desc() == filterSeconds {
+					got++
+				}
+			}
+			if got != want {
+				t.Errorf("%s: %d zones are exported, want %d", when, got, want)
+			}
+		}
+		use := func(job string) { s.Zone(Filters+"@job", job).Record(Request{}) }
+		use("1")
+		use("2")
+		expect("after use", 2)
+		time.Sleep(dormantAfter + time.Second)
+		use("2")
+		expect("after one was idle", 1)
+		if err := s.Save(disk, "/zones"); err != nil {
+			t.Fatal(err)
+		}
+		s = New(10)
+		if err := s.Load(disk, "/zones"); err != nil {
+			t.Fatal(err)
+		}
+		expect("after a restart", 0)
+		use("1")
+		expect("after one was used again", 1)
+	})
 }
 
 func TestControl(t *testing.T) {
