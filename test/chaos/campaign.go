@@ -1,7 +1,8 @@
 // Package chaos runs a cluster under load while a seeded nemesis injects process, network and disk
 // faults. After the cluster heals, a new client reads every object. Each history, including these
 // final reads, must be linearizable, and all replicas must be identical. Other clients share
-// files by appending, truncating, unlinking and locking; see scenarios.go.
+// files by appending, truncating, unlinking and locking; see scenarios.go. Mounts also work alone
+// in directory trees; see tree.go.
 package chaos
 
 import (
@@ -59,6 +60,9 @@ func Run(t testing.TB, s Spec) {
 	n.l, n.status = l, clients[1]
 
 	n.awaitVoters()
+	if err := clients[0].MkdirAll(parentDir, 0o755); err != nil {
+		t.Fatal(err)
+	}
 	l.shared.pace = sharingPace
 	for range 2 {
 		l.shared.hosts = append(l.shared.hosts, n.newHost(s.Mounts))

@@ -1,6 +1,9 @@
 package chaos
 
 import (
+	"fmt"
+	"os"
+	"path/filepath"
 	"regexp"
 	"strconv"
 	"testing"
@@ -24,13 +27,29 @@ func checkLeaks(t testing.TB, c *e2e.Cluster, report *Report) {
 			}
 			if report.FinalUsage[name] = max(report.FinalUsage[name], usage); usage > limit {
 				t.Errorf("node%d: %s = %d one minute after the campaign, want at most %d", i, name, usage, limit)
+				saveProfiles(t, c, i, report.Seed)
 			}
 		}
 	}
 	t.Logf("final resource usage: %v", report.FinalUsage)
 }
 
+// saveProfiles saves a daemon's heap and goroutine profiles, for 'go tool pprof'.
+func saveProfiles(t testing.TB, c *e2e.Cluster, node int, seed uint64) {
+	for _, kind := range []string{"heap", "goroutine"} {
+		profile, _ := c.Get(node, "/debug/pprof/"+kind)
+		// The test's temporary directory is removed when it ends.
+		name := filepath.Join(e2e.Build(t), fmt.Sprintf("chaos-%d-node%d-%s.pprof", seed, node, kind))
+		if err := os.WriteFile(name, []byte(profile), 0o644); err != nil {
+			t.Error(err)
+		} else {
+			t.Logf("saved %s", name)
+		}
+	}
+}
+
 func readGauge(t testing.TB, c *e2e.Cluster, node int, name string) int {
+	c.Get(node, "/debug/pprof/heap?gc=1") // garbage, such as a journal read at startup, is not a leak
 	text, _ := c.Get(node, "/metrics")
 	m := regexp.MustCompile(`(?m)^` + name + `\S* (\S+)$`).FindStringSubmatch(text)
 	if m == nil {

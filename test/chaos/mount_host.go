@@ -20,6 +20,7 @@ func AgentMain() {
 	if os.Getenv(agentVariable) == "" {
 		return
 	}
+	syscall.Umask(0)
 	if err := rpc.RegisterName("Agent", agent{}); err != nil {
 		panic(err)
 	}
@@ -44,12 +45,13 @@ type Syscall struct {
 type SyscallResult struct {
 	N     int
 	Data  []byte
+	Tree  map[string]TreeEntry
 	Errno syscall.Errno
 }
 
 type agent struct{}
 
-// Call executes one system call.
+// Call executes one system call, or reads a tree.
 func (agent) Call(c Syscall, r *SyscallResult) (err error) {
 	switch c.Op {
 	case "open":
@@ -58,6 +60,16 @@ func (agent) Call(c Syscall, r *SyscallResult) (err error) {
 		err = syscall.Unlink(c.Name)
 	case "rename":
 		err = syscall.Rename(c.Name, c.To)
+	case "mkdir":
+		err = syscall.Mkdir(c.Name, uint32(c.Arg))
+	case "rmdir":
+		err = syscall.Rmdir(c.Name)
+	case "symlink":
+		err = syscall.Symlink(c.To, c.Name)
+	case "chmod":
+		err = syscall.Chmod(c.Name, uint32(c.Arg))
+	case "readtree":
+		r.Tree, err = readTree(os.DirFS("/"), c.Name[1:])
 	case "pread":
 		r.Data = make([]byte, c.Arg)
 		r.N, err = syscall.Pread(c.FD, r.Data, c.Off)

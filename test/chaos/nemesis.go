@@ -190,6 +190,8 @@ func (n *nemesis) newHost(mount bool) host {
 	}
 	m := n.c.MountForeground()
 	n.mounts = append(n.mounts, m)
+	// A separate agent is not affected by the locks that the other scenarios lose.
+	n.l.shared.mounts = append(n.l.shared.mounts, newMountHost(n.t, m.Dir))
 	return bufferingHost{newMountHost(n.t, m.Dir)}
 }
 

@@ -41,11 +41,12 @@ const flushGrace = 5 * time.Second
 
 // sharing runs the scenarios concurrently, each in consecutive rounds.
 type sharing struct {
-	hosts []host
-	now   func() time.Duration
-	pace  time.Duration // mean delay between an actor's operations
-	ids   atomic.Uint32 // source of record IDs
-	trap  atomic.Pointer[trap]
+	hosts  []host
+	mounts []mountHost // for treeScenario; empty if the hosts are not mounts
+	now    func() time.Duration
+	pace   time.Duration // mean delay between an actor's operations
+	ids    atomic.Uint32 // source of record IDs
+	trap   atomic.Pointer[trap]
 
 	faults timeline // when calls may fail
 	losses timeline // when unsynced data may be lost
@@ -86,7 +87,11 @@ func (l *timeline) firstOverlap(s span) time.Duration {
 // run runs rounds until ctx is done and waits for the last ones.
 func (s *sharing) run(ctx context.Context, seed uint64) {
 	var g sync.WaitGroup
-	for i, sc := range scenarios {
+	all := scenarios
+	if len(s.mounts) > 0 {
+		all = append(slices.Clone(all), treeScenario)
+	}
+	for i, sc := range all {
 		r := rand.New(rand.NewPCG(seed, uint64(100+i)))
 		g.Go(func() {
 			for ctx.Err() == nil {
@@ -112,11 +117,16 @@ func (s *sharing) runRound(sc scenario, r *rand.Rand) {
 
 // verify reads every file again through a new client of the healed cluster, and reports the
 // violations of all rounds.
-func (s *sharing) verify(t testing.TB, last host, report *Report) {
+func (s *sharing) verify(t testing.TB, last libraryHost, report *Report) {
 	for _, o := range s.rounds {
 		// Reads of lost unsynced data may fail.
 		if err := o.verify(last); err != nil && (o.lostAt() == forever || !errors.Is(err, syscall.EIO)) {
 			o.violate(fmt.Errorf("after healing: %w", err))
+		}
+		if o.finalCheck != nil {
+			if err := o.finalCheck(last); err != nil {
+				o.violate(fmt.Errorf("after healing: %w", err))
+			}
 		}
 		if o.lostAt() != forever { // fsck would rightly report the loss of unsynced data
 			_, _ = last.Remove(o.name), last.Remove(o.name+openSuffix)
@@ -146,6 +156,7 @@ type round struct {
 	kind, name string
 	span       span
 	check      contentCheck
+	finalCheck func(libraryHost) error // of other files, after healing; may be nil
 	actors     sync.WaitGroup
 
 	mu        sync.Mutex

@@ -24,6 +24,10 @@ const (
 	revisitOneIn = 10 // 1 in N operations targets an older object
 )
 
+// parentDir holds the workload's directories. Each top-level directory has its own metrics, so thousands
+// of them would make the daemons' memory grow with the length of a campaign.
+const parentDir = "/dirs"
+
 // object is a directory or file that receives a bounded number of operations.
 type object struct {
 	id        uint64
@@ -94,9 +98,9 @@ func newWorkload(f *client.FS, unreplicated bool) *workload {
 		c.lock <- struct{}{}
 	}
 	l.dirs.create = func(id uint64) (*object, error) {
-		c := &object{id: id, name: fmt.Sprintf("/dir%d", id)}
+		c := &object{id: id, name: fmt.Sprintf("%s/dir%d", parentDir, id)}
 		c.hist = []*history{{name: c.name}}
-		return c, f.Mkdir(c.name, 0o755)
+		return c, f.MkdirAll(c.name, 0o755)
 	}
 	l.files.create = func(id uint64) (*object, error) {
 		c := &object{id: id, name: fmt.Sprintf("/file%d", id)}
