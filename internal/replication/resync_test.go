@@ -137,7 +137,7 @@ func TestOnDirtyAfterFailedWrite(t *testing.T) {
 	}
 	defer s.Close()
 	var dirty []chunkstore.ID
-	target := New(Config{Store: s, Registerer: prometheus.NewRegistry(), OnDirty: func(id chunkstore.ID) { dirty = append(dirty, id) }})
+	target := New(Config{Store: s, Cluster: &member{known: &placement.Map{}}, Registerer: prometheus.NewRegistry(), OnDirty: func(id chunkstore.ID) { dirty = append(dirty, id) }})
 	r := &wire.ReplicateRequest{ChunkAddr: wire.ChunkAddr{Chunk: chunkstore.ID{Ino: 2}}, Stamp: chunkstore.AtVersion(7), Change: wire.ChangeWrite, Prev: anyVersion}
 	if _, err := target.applyReplicated(t.Context(), r, make([]byte, 1<<20)); !errors.Is(err, syscall.ENOSPC) {
 		t.Fatal(err)
