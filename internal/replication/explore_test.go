@@ -117,6 +117,10 @@ var seedSchedules = [][]string{
 		"version 100000001 to 2", "version 100000001 to 3", "version 100000001 to 3", "version 100000001 to 2", "b's 2 to 1",
 		"version 100000002 to 2", "version 100000002 to 3", "notice [100000001] to 2", "notice [100000001] to 3", "c's 0 to 3",
 	},
+	{ // the old head leads again while requests wait for the lock on its substitute
+		"a's 1 to 1", "b's 2 to 1", "version 100000001 to 2", "1 crashes", "1 starts", "3 gets the map", "2 gets the map", "2 resyncs",
+		"version 0 to 1", "1 resyncs", "c's 0 to 1", "c's 0 to 2", "report that 1 is in sync", "2 gets the map", "1 gets the map",
+	},
 }
 
 // explorer tracks visited states and unexplored schedules.
