@@ -244,6 +244,10 @@ func (t *Target) applyReplicated(ctx context.Context, r *wire.ReplicateRequest, 
 		if err := t.awaitPredecessor(ctx, r); err != nil {
 			return false, err
 		}
+		// If this target has become the head, the holder of its lock may be waiting for the sender's.
+		if err := t.recheckEpoch(&r.ChunkAddr, r.Epoch); err != nil {
+			return false, err
+		}
 	}
 	defer t.changes.notify(r.Chunk)
 	unlock, err := t.locks.lockExclusive(ctx, r.Chunk)

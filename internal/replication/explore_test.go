@@ -121,6 +121,10 @@ var seedSchedules = [][]string{
 		"a's 1 to 1", "b's 2 to 1", "version 100000001 to 2", "1 crashes", "1 starts", "3 gets the map", "2 gets the map", "2 resyncs",
 		"version 0 to 1", "1 resyncs", "c's 0 to 1", "c's 0 to 2", "report that 1 is in sync", "2 gets the map", "1 gets the map",
 	},
+	{ // the old head's pipelined write waits on the new head, whose own write waits for the old head's lock
+		"b's 2 to 1", "1 is partitioned from the metadata", "1 is marked down", "a's 1 to 1", "version 100000001 to 2", "1 rejoins",
+		"2 gets the map", "3 gets the map", "version 100000000 to 2", "b's 2 to 2", "version 300000000 to 3", "version 300000000 to 1",
+	},
 }
 
 // explorer tracks visited states and unexplored schedules.
