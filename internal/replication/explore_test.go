@@ -112,10 +112,10 @@ var seedSchedules = [][]string{
 		"a's 1 to 1", "version 100000000 to 2", "version 100000000 to 3", "1 will fail a write", "b's 2 to 1", "version 100000001 to 2", "version 100000001 to 3",
 		"2 resyncs", "2 resyncs", "version 100000002 to 2",
 	},
-	{ // the head rolls back a chunk's first write, and the notice of that arrives after the next write
+	{ // the head rolls back a chunk's first write, and its notices are still in flight during the next write
 		"1 will fail a write", "a's 1 to 1", "version 100000000 to 2", "version 100000000 to 3", "1 will fail a write", "c's 0 to 1",
 		"version 100000001 to 2", "version 100000001 to 3", "version 100000001 to 3", "version 100000001 to 2", "b's 2 to 1",
-		"version 100000002 to 2", "version 100000002 to 3", "notice [100000001] to 2", "notice [100000001] to 3", "c's 0 to 3",
+		"version 100000002 to 2", "version 100000002 to 3",
 	},
 	{ // the old head leads again while requests wait for the lock on its substitute
 		"a's 1 to 1", "b's 2 to 1", "version 100000001 to 2", "1 crashes", "1 starts", "3 gets the map", "2 gets the map", "2 resyncs",
