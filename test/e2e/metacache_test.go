@@ -77,14 +77,15 @@ func TestRPCsOfEverydayWork(t *testing.T) {
 	dir = c.MountForeground().Dir // has nothing cached
 	runAsUser(t, dir, "grep -rq line tree; ! grep -r absent tree")
 	checkRPCs(t, c, dir, "! grep -r absent tree", files, 0.1)
-	runAsUser(t, dir, "chmod -R g+w tree; mv tree moved")
+	checkRPCs(t, c, dir, "for ((i = 0; i < 2000; i++)); do : <>tree/0/0/f0; done", 2000, 0.05)
+	checkRPCs(t, c, dir, "for f in tree/*/*/f*; do : <>$f; done", files, 0.1)
+	// This comes last, because its delegations are returned after a fixed time, which costs RPCs.
+	runAsUser(t, dir, "! grep -r absent tree; chmod -R g+w tree; mv tree moved") // writable opens evict pages
 	reads := countRPCs(c, "chunk.")
 	runAsUser(t, dir, "! grep -r absent moved")
 	if now := countRPCs(c, "chunk."); now["chunk.read"]-reads["chunk.read"] > files/2 { // the kernel may evict some
 		t.Errorf("a change of metadata has invalidated cached pages: RPCs went from %v to %v", reads, now)
 	}
-	checkRPCs(t, c, dir, "for ((i = 0; i < 2000; i++)); do : <>moved/0/0/f0; done", 2000, 0.05)
-	checkRPCs(t, c, dir, "for f in moved/*/*/f*; do : <>$f; done", files, 0.1)
 
 	c = Up(t, 1) // without other mounts' leases
 	m := mountScratch(t, c)
