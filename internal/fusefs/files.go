@@ -41,7 +41,7 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 	}
 	f.fillEntry(&out.EntryOut, &in.InHeader, name, &a, lease)
 	if h.HasCreated() {
-		out.SetAttrTimeout(pathWalkTimeout) // the kernel checks the mode before open returns
+		out.SetAttrTimeout(f.lendAttr(&a, &volume.Lease{}, pathWalkTimeout)) // the kernel checks the mode before open returns
 	}
 	f.registerHandle(h, flags, in.Pid, &out.OpenOut)
 	return fuse.OK
@@ -71,6 +71,11 @@ func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fu
 		return f.toStatus("open", in.NodeId, err)
 	}
 	f.retries.finish(&in.InHeader)
+	if a := h.OpenAttr(); in.Flags&syscall.O_TRUNC == 0 {
+		if err := f.confirmGrowth(ctx, a.Ino, a.Size); err != nil {
+			return f.toStatus("open", in.NodeId, errors.Join(err, h.Close()))
+		}
+	}
 	f.registerHandle(h, int(in.Flags), in.Pid, out)
 	return fuse.OK
 }
@@ -114,6 +119,9 @@ func (f *FS) registerHandle(h *volume.Handle, flags int, tid uint32, out *fuse.O
 	f.inodes[a.Ino] = n
 	if !cached {
 		out.OpenFlags = fuse.FOPEN_DIRECT_IO | fuse.FOPEN_PARALLEL_DIRECT_WRITES
+		if n.dataVersion == a.DataVersion+1 && !a.Writing {
+			out.OpenFlags |= fuse.FOPEN_KEEP_CACHE // a write or mmap through this descriptor evicts pages itself
+		}
 		f.dataStats.Record(zones.Bypass, 0)
 		return
 	}

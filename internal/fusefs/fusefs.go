@@ -13,8 +13,8 @@
 // Request handlers are in files.go, append.go, appendorder.go, writeback.go, twins.go and ranges.go
 // (file I/O), namespace.go and stale.go (names and attributes), cred.go (permissions),
 // dirs.go and locks.go. leases.go and dentries.go keep the kernel's metadata coherent, and
-// pagecache.go, shrink.go, setsize.go and kernelsize.go its pages and file sizes. interrupts.go
-// handles signals. Mounting is in mount.go and fusermount.go.
+// pagecache.go, shrink.go, setsize.go, kernelsize.go and confirmsize.go its pages and file sizes.
+// interrupts.go handles signals. Mounting is in mount.go and fusermount.go.
 package fusefs
 
 import (
@@ -78,6 +78,7 @@ type FS struct {
 	fuse.RawFileSystem   // returns ENOSYS for unimplemented operations
 	cfg                  Config
 	server               *fuse.Server
+	started              time.Time
 	device               *os.File             // a duplicate of the server's /dev/fuse descriptor
 	dev                  uint64               // st_dev of the mount
 	noDirAtime           bool                 // mounted with nodiratime
@@ -107,6 +108,9 @@ type kernelInode struct {
 	topDir      string // top-level directory for usage accounting; "" for the root
 
 	attr posix.Attr // as last sent to the kernel
+	// lentUntil is when the kernel will have stopped using attributes without asking, counted from
+	// FS.started. It changes with each response that has a timeout.
+	lentUntil time.Duration
 	// ownerUncertain is set once another client has changed the owner or group. The kernel may
 	// discard responses, so it could still be approving operations for the previous owner.
 	ownerUncertain bool
@@ -142,7 +146,7 @@ func (f *FS) editInode(ino posix.Ino, edit func(*kernelInode)) {
 // New returns a file system ready for [FS.Mount].
 func New(cfg Config) *FS {
 	f := &FS{
-		RawFileSystem: fuse.NewDefaultRawFileSystem(), cfg: cfg,
+		RawFileSystem: fuse.NewDefaultRawFileSystem(), cfg: cfg, started: time.Now(),
 		files: map[uint64]*volume.Handle{}, dirs: map[uint64]*dirStream{}, dentries: newDentryTracker(), inodes: map[posix.Ino]kernelInode{},
 	}
 	f.twins.files = map[posix.Ino]*fileTwins{}
@@ -243,7 +247,7 @@ func (f *FS) fillEntry(out *fuse.EntryOut, h *fuse.InHeader, name string, a *pos
 	f.mu.Unlock()
 	out.NodeId = uint64(a.Ino)
 	out.SetEntryTimeout(f.dentries.track(posix.Ino(dir), name, &l, f.cfg.EntryTimeout))
-	out.SetAttrTimeout(max(l.AttrTTL(), f.cfg.attrTimeout(a)))
+	out.SetAttrTimeout(f.lendAttr(a, &l, f.cfg.attrTimeout(a)))
 	f.fillEntryAttr(out, h.Pid, a)
 }
 

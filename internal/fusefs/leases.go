@@ -6,6 +6,7 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/volume"
 )
 
 // Init implements fuse.RawFileSystem. It enables leases, which let the kernel cache dentries and
@@ -43,6 +44,28 @@ func (f *FS) OnUnmount() {
 	_ = f.device.Close()
 }
 
+// lendAttr returns how long the kernel may cache attributes: for the lease or minTimeout, whichever is
+// longer. It must precede fillAttr.
+//
+// An invalidation makes the kernel discard the responses in flight, and the waiting calls then go on with
+// the previous attributes. Changed ones therefore get no timeout, so that they need no invalidation.
+func (f *FS) lendAttr(a *posix.Attr, l *volume.Lease, minTimeout time.Duration) (ttl time.Duration) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	n, known := f.inodes[a.Ino]
+	old := &n.attr
+	changed := old.Mode != a.Mode || old.UID != a.UID || old.GID != a.GID || a.Mode.IsRegular() && (old.Size != a.Size || old.Ctime != a.Ctime)
+	if old.Ino != 0 && changed {
+		return 0
+	}
+	// The lease is checked under the lock: a recall that comes too late to void it sees lentUntil.
+	if ttl = max(l.AttrTTL(), minTimeout); ttl > 0 && (known || a.Ino == posix.RootIno) {
+		n.lentUntil = max(n.lentUntil+1, time.Since(f.started)+ttl+expirySlack)
+		f.inodes[a.Ino] = n
+	}
+	return ttl
+}
+
 // invalidate handles a lease recall. It returns once the kernel no longer caches the attributes of
 // ino nor, if name is set, that dentry in the directory ino.
 //
@@ -53,8 +76,15 @@ func (f *FS) OnUnmount() {
 // Invalidating a dentry needs the directory's lock. A local mutation may hold that lock while
 // itself waiting for this recall; in that case invalidate waits for the dentry to expire.
 func (f *FS) invalidate(ino posix.Ino, name string) {
-	for f.server.InodeNotify(uint64(ino), -1, 0) == fuse.ENOENT && f.isReferenced(ino) {
-		time.Sleep(time.Millisecond)
+	if until := f.inode(ino).lentUntil; time.Since(f.started) < until {
+		for f.server.InodeNotify(uint64(ino), -1, 0) == fuse.ENOENT && f.isReferenced(ino) {
+			time.Sleep(time.Millisecond)
+		}
+		f.editInode(ino, func(n *kernelInode) {
+			if n.lentUntil == until {
+				n.lentUntil = 0
+			}
+		})
 	}
 	if ttl := time.Until(f.dentries.expiry(ino, name)); name != "" && ttl > 0 {
 		f.invalidateDentry(ino, name, ttl)

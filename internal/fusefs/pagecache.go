@@ -45,12 +45,32 @@ type pageState struct {
 	// threads holds those that may be copying from a page, or zeroing one for attributes that they
 	// received, and since when.
 	threads map[uint32]time.Time
-	readers [2]recentReader // the last two different threads that began a cached read
+	readers recentThreads // that began a cached read
+
+	updaters recentThreads // whose responses make the kernel discard the attributes in flight
+	grown    bool          // attributes that the kernel may have discarded have raised the size
 }
 
-type recentReader struct {
+// recentThreads holds the last two different threads that did something.
+type recentThreads [2]struct {
 	tid uint32
 	at  time.Time
+}
+
+func (r *recentThreads) add(tid uint32) {
+	if r[0].tid != tid {
+		r[1] = r[0]
+	}
+	r[0].tid, r[0].at = tid, time.Now()
+}
+
+// hasOther reports whether a thread other than tid may still be at it.
+func (r *recentThreads) hasOther(tid uint32) bool {
+	other := r[0]
+	if other.tid == tid {
+		other = r[1]
+	}
+	return time.Since(other.at) < stallTimeout
 }
 
 // contentStamp changes with a file's data. A writer can restore mtime, as cp -p does, so it includes the
@@ -110,25 +130,14 @@ func (p *pageState) addThread(tid uint32) {
 
 // addReader records that thread tid is about to copy from cached pages.
 func (p *pageState) addReader(tid uint32) {
-	if p.addThread(tid); p.readers[0].tid != tid {
-		p.readers[1] = p.readers[0]
-	}
-	p.readers[0] = recentReader{tid, time.Now()}
+	p.addThread(tid)
+	p.readers.add(tid)
 }
 
 // mayZeroUnderReader reports whether it is unsafe for thread tid to apply size. When the size
 // changes, the kernel zeroes the rest of the new last page, even while a reader is copying it.
 func (p *pageState) mayZeroUnderReader(size int64, tid uint32) bool {
-	return size < p.maxSize && size%pageSize != 0 && p.hasOtherReader(tid)
-}
-
-// hasOtherReader reports whether a thread other than tid has recently begun a cached read.
-func (p *pageState) hasOtherReader(tid uint32) bool {
-	other := p.readers[0]
-	if other.tid == tid {
-		other = p.readers[1]
-	}
-	return time.Since(other.at) < stallTimeout
+	return size < p.maxSize && size%pageSize != 0 && p.readers.hasOther(tid)
 }
 
 // raiseMaxSize accounts for a response that may raise the kernel's size.
@@ -152,6 +161,8 @@ func (f *FS) admitAttr(a *fuse.Attr, tid uint32) bool {
 			p.addThread(tid)
 		}
 		n.raiseMaxSize(size)
+		p.updaters.add(tid)
+		p.grown = p.grown || size > max(p.size, n.minSize)
 		p.size, p.access = size, accessStamp{a.Mode, a.Owner}
 	})
 	return admitted
@@ -169,7 +180,10 @@ func (f *FS) revalidatePages(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fu
 		return nil
 	}
 	n := f.inode(ino)
-	reading := n.usesPageCache && in.Flags()&fuse.FUSE_GETATTR_FH != 0 // or seeking
+	reading := in.Flags()&fuse.FUSE_GETATTR_FH != 0 // or seeking
+	if reading && !n.usesPageCache {
+		return f.prepareSeek(cancel, in, out)
+	}
 	if reading {
 		defer f.editInode(ino, func(n *kernelInode) { n.pages.addReader(in.Pid) })
 	}
@@ -183,10 +197,7 @@ func (f *FS) revalidatePages(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fu
 		return f.forceAttr(ctx, in, out)
 	}
 	if reading && size < n.pages.maxSize && !isInRead(in.Pid) { // a read shrinks it when it gets there
-		observed, err := f.shrinkKernelSize(ctx, ino, in.Pid, func() (int64, error) {
-			a, err := f.cfg.Volume.Getattr(ctx, ino)
-			return a.Size, err
-		})
+		observed, err := f.shrinkToFileSize(ctx, ino, in.Pid)
 		if err != nil || !observed && size < n.pages.size && f.admitAttr(&out.Attr, in.Pid) {
 			return err
 		}
@@ -363,6 +374,7 @@ func (f *FS) beginWrite(in *fuse.WriteIn) {
 	ino := posix.Ino(in.NodeId)
 	f.takeClip(ino, int64(in.Offset), int64(in.Size))
 	f.editInode(ino, func(n *kernelInode) {
+		n.pages.updaters.add(in.Pid)
 		if r := &n.pages.lastResize; r.tid == in.Pid && r.tid != 0 {
 			r.sent = time.Time{} // the thread has applied it
 		}

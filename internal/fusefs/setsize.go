@@ -50,7 +50,7 @@ func (f *FS) prepareAttr(ctx context.Context, tid uint32, a *posix.Attr, truncat
 		p := &n.pages
 		if g.noEvict {
 			n.markClip(old, a.Size)
-			risky = p.exposesPadding(a.Size) && p.hasOtherReader(tid)
+			risky = p.exposesPadding(a.Size) && p.readers.hasOther(tid)
 		}
 		if n.usesPageCache {
 			p.addThread(tid)

@@ -139,6 +139,14 @@ func (f *FS) shrinkKernelSize(ctx context.Context, ino posix.Ino, tid uint32, ge
 	}
 }
 
+// shrinkToFileSize is shrinkKernelSize with the size that the leader reports.
+func (f *FS) shrinkToFileSize(ctx context.Context, ino posix.Ino, tid uint32) (bool, error) {
+	return f.shrinkKernelSize(ctx, ino, tid, func() (int64, error) {
+		a, err := f.cfg.Volume.Getattr(ctx, ino)
+		return a.Size, err
+	})
+}
+
 // answerHelper reports whether a getattr comes from the helper of shrinkKernelSize, and then
 // substitutes the size that it is to apply. For a read, that size is at a page boundary or in a page
 // that is still locked, so the kernel zeroes nothing under a reader.

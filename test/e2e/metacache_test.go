@@ -80,7 +80,7 @@ func TestRPCsOfEverydayWork(t *testing.T) {
 	checkRPCs(t, c, dir, "for ((i = 0; i < 2000; i++)); do : <>tree/0/0/f0; done", 2000, 0.05)
 	checkRPCs(t, c, dir, "for f in tree/*/*/f*; do : <>$f; done", files, 0.1)
 	// This comes last, because its delegations are returned after a fixed time, which costs RPCs.
-	runAsUser(t, dir, "! grep -r absent tree; chmod -R g+w tree; mv tree moved") // writable opens evict pages
+	runAsUser(t, dir, "chmod -R g+w tree; mv tree moved")
 	reads := countRPCs(c, "chunk.")
 	runAsUser(t, dir, "! grep -r absent moved")
 	if now := countRPCs(c, "chunk."); now["chunk.read"]-reads["chunk.read"] > files/2 { // the kernel may evict some

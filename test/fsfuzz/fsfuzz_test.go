@@ -35,6 +35,26 @@ func TestFuzz(t *testing.T) {
 	fuzz(t, c, envUint(t, "BENCHFS_FSFUZZ_OPS", 0), func() {})
 }
 
+// The first mount has just returned the directory's delegation, so the other's write reports invalidate
+// the file while its attributes are on their way to the kernel.
+func TestMapAfterInvalidations(t *testing.T) {
+	e2e.NeedMount(t)
+	c := e2e.Up(t, 1, eagerLeases)
+	w := &runner{mounts: [2]string{c.Mount("--cache", "direct"), c.Mount()}}
+	for range 20 {
+		if _, err := w.run([]op{
+			{Kind: "append", Mount: 0, Name: 1, Len: 20_000, Fill: 'a'},
+			{Kind: "append", Mount: 1, Name: 2, Len: 8_000, Fill: 'b'},
+			{Kind: "zero", Mount: 1, Name: 1, Off: 200_000, Len: 30_000},
+			{Kind: "list", Mount: 0},
+			{Kind: "write", Mount: 1, Name: 2, Off: 240_000, Len: 60_000, Fill: 'c'},
+			{Kind: "mmap", Mount: 0, Name: 2, Off: 110_000, Len: 60_000, Fill: 'd'},
+		}); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
 // TestFuzzRestarts kills and restarts the node before each sequence. It runs a tenth of
 // BENCHFS_FSFUZZ_OPS operations.
 func TestFuzzRestarts(t *testing.T) {

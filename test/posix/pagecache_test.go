@@ -112,3 +112,53 @@ func TestCachedTail(t *testing.T) {
 		})
 	}
 }
+
+// resizeScript resizes a file through one mount and checks the size that the other mount's kernel then
+// uses, while that mount has reasons to discard attribute responses.
+const resizeScript = `
+import ctypes, os, random, select, sys, time
+local, remote, disturbance = "f", sys.argv[1] + "f", os.path.basename(os.getcwd())
+libc = ctypes.CDLL(None)
+os.mknod(local)
+stopped, stop = os.pipe()
+if not os.fork():
+    os.close(stop)
+    fd = os.open(local, os.O_WRONLY)
+    while not select.select([stopped], [], [], 0)[0]:
+        {"stat": lambda: os.stat(local), "write": lambda: os.pwrite(fd, b"x", 0), "remote utime": lambda: os.utime(remote)}[disturbance]()
+    sys.exit()
+held, old, end = os.open(local, os.O_RDWR), 0, time.monotonic() + 1
+while time.monotonic() < end:
+    size = random.randrange(1, 64) * 4096
+    os.truncate(remote, size)
+    if random.randrange(2):
+        if (got := os.lseek(held, 0, os.SEEK_END)) != size:
+            sys.exit(f"SEEK_END is {got} after a resize from {old} to {size}")
+    else:
+        fd = os.open(local, os.O_RDWR)
+        st = ctypes.create_string_buffer(256)
+        libc.statx(fd, b"", 0x5000, 0x200, st) # the size that a page fault would use: AT_STATX_DONT_SYNC
+        if (got := int.from_bytes(st[40:48], sys.byteorder)) < size:
+            sys.exit(f"a mapping ends at {got} after a resize from {old} to {size}")
+        os.close(fd)
+    old = size
+os.close(stop)
+os.wait()
+`
+
+// The kernel discards an attribute response if anything else has updated the inode meanwhile, and does not
+// ask again before it seeks or maps the file.
+func TestSizeSurvivesDiscardedAttributes(t *testing.T) {
+	e2e.NeedMount(t)
+	t.Parallel()
+	c := e2e.Up(t, 1, "BENCHFS_FAILPOINTS=node.lease.young=error(EAGAIN)")
+	local, remote := c.Mount(), c.Mount()
+	for _, disturbance := range []string{"stat", "write", "remote utime"} {
+		t.Run(disturbance, func(t *testing.T) {
+			if err := os.Mkdir(local+"/"+disturbance, 0o755); err != nil {
+				t.Fatal(err)
+			}
+			runPython(t, resizeScript, "", local+"/"+disturbance, remote+"/"+disturbance)
+		})
+	}
+}
