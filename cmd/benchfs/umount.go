@@ -22,12 +22,15 @@ func umountCommand(a *app) *cobra.Command {
 is 1 if changes were lost, or could not be committed within the mount's timeout.
 
 The file system is unmounted even then, and even if the cluster is unreachable
-or the mount process has exited. With --lazy, nothing is waited for or reported.`,
+or the mount process has exited; the latter prints a warning. With --lazy,
+nothing is waited for or reported.`,
 		Example: `  benchfs umount /mnt`,
 		Args:    cobra.MinimumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			for _, dir := range args {
-				if err := umount(cmd.Context(), dir, lazy); err != nil {
+				if err := umount(cmd.Context(), dir, lazy); errors.Is(err, fusefs.ErrDisconnected) {
+					fmt.Fprintf(a.errs, "benchfs: warning: unmounted %s, but %v\n", dir, fusefs.ErrDisconnected)
+				} else if err != nil {
 					a.report(err)
 				}
 			}

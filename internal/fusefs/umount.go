@@ -14,13 +14,19 @@ import (
 // would need the cluster.
 const drainXattr = "system.benchfs.drain"
 
+// ErrDisconnected means that the process of a mount has exited without unmounting.
+var ErrDisconnected = errors.New("the mount process had exited; changes that were not synced may be lost")
+
 // Drain waits until the mount on dir, which another process serves, has committed all completed calls.
-// It returns an error if that fails or some were lost, but nil if it cannot reach such a process.
+// It returns an error if that fails or some were lost, [ErrDisconnected] if the process has exited, and nil
+// if dir is not such a mount.
 func Drain(dir string) error {
 	message := make([]byte, 4096)
 	for {
 		switch n, err := unix.Lgetxattr(dir, drainXattr, message); {
 		case err == unix.EINTR:
+		case err == unix.ENOTCONN || err == unix.ECONNABORTED:
+			return ErrDisconnected
 		case err != nil || n == 0:
 			return nil
 		default:

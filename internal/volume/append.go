@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -132,15 +133,78 @@ func (w *writer) setAppendRest(n int64) {
 func (h *Handle) AppendAndAnnounce(ctx context.Context, flag int, p []byte, part AppendPart) (off int64, n int, err error) {
 	w := h.binding.Load().w
 	w.setAppendRest(part.Rest)
-	off, n, err = h.append(ctx, flag, p, part.After)
-	w.finishPart()
-	if b := h.binding.Load(); err == nil && n > 0 && b.w.mayHavePeers.Swap(false) {
-		ctx, cancel := context.WithTimeout(ctx, announceTimeout)
-		defer cancel()
-		req := &wire.AnnounceSizeRequest{Session: b.s.id, Ino: h.attr.Ino, Size: off + int64(n)}
-		if r, err := CallLeader(ctx, h.v, wire.AnnounceSize, req); err == nil && r.HasPeers {
-			b.w.mayHavePeers.Store(true)
+	defer w.finishPart()
+	return h.append(ctx, flag, p, part, true)
+}
+
+// announceSize follows an append. If it fails, the leader ends the turn by recalling the delegation.
+func (h *Handle) announceSize(ctx context.Context, size int64, turn uint64) {
+	ctx, cancel := context.WithTimeout(ctx, announceTimeout)
+	defer cancel()
+	b := h.binding.Load()
+	req := &wire.AnnounceSizeRequest{Session: b.s.id, Ino: h.attr.Ino, Size: size, Turn: turn}
+	if r, err := CallLeader(ctx, h.v, wire.AnnounceSize, req); err == nil && r.HasPeers {
+		b.w.mayHavePeers.Store(true)
+	}
+}
+
+const (
+	// A client shares a file's end for contestTime after a recall, and until it has had maxStreak turns
+	// in a row. An exclusive delegation is cheaper while nobody else appends.
+	contestTime = time.Second
+	maxStreak   = 16
+)
+
+// beginSharedAppend starts an append in a turn from the leader. It returns nil if the caller should
+// acquire an exclusive delegation instead.
+func (h *Handle) beginSharedAppend(ctx context.Context, w *writer, need command.AcquireWrite) (*mutation, error) {
+	for range 3 {
+		grant, worthwhile := w.findAppendGrant()
+		if !worthwhile {
+			break
+		}
+		if grant == 0 {
+			if m, err := h.acquireWrite(ctx, w, need); m != nil || err != nil {
+				return m, err
+			}
+			if grant, _ = w.findAppendGrant(); grant == 0 {
+				continue
+			}
+		}
+		r, err := CallLeader(ctx, h.v, wire.BeginAppend, &wire.BeginAppendRequest{Session: w.s.id, Ino: w.ino, Grant: grant})
+		if err != nil {
+			return nil, err
+		}
+		if m := w.tryBeginTurn(grant, r, need.Append); m != nil {
+			return m, nil
 		}
 	}
-	return off, n, err
+	return nil, nil
+}
+
+// findAppendGrant returns the ID of the usable grant, or 0, and whether appends should take turns.
+func (w *writer) findAppendGrant() (id uint64, worthwhile bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.grant.ID > w.returned && !w.aborted {
+		return w.grant.ID, w.grant.AppendOnly && w.streak < maxStreak
+	}
+	w.streak = 0
+	return 0, time.Since(w.contested) < contestTime
+}
+
+// tryBeginTurn starts an append of n bytes in a turn that was requested under grant. If that is not
+// possible, it gives up the grant, whose return also ends the turn.
+func (w *writer) tryBeginTurn(grant uint64, r *wire.BeginAppendReply, n int64) *mutation {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if r.Turn == 0 || w.grant.ID != grant || grant <= w.returned || w.aborted || n > w.grant.Limit-r.Offset {
+		w.returned = max(w.returned, grant)
+		return nil
+	}
+	if w.streak++; r.Offset != w.size {
+		w.streak = 0
+	}
+	w.active++
+	return &mutation{w: w, grant: w.grant, epoch: w.s.v.cluster.view.Load().Epoch, eof: r.Offset, turn: r.Turn}
 }

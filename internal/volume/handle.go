@@ -357,7 +357,7 @@ func (h *Handle) WriteAt(ctx context.Context, p []byte, off int64) (n int, err e
 // and pwritev2(2) can override the flags given at open.
 func (h *Handle) WriteWithFlags(ctx context.Context, flag int, p []byte, off int64) (n int, err error) {
 	if flag&os.O_APPEND != 0 {
-		_, n, err = h.append(ctx, flag, p, 0)
+		_, n, err = h.append(ctx, flag, p, AppendPart{}, false)
 		return n, err
 	}
 	return h.writeInOrder(ctx, flag, p, off, nil)
@@ -463,11 +463,13 @@ func (h *Handle) killPrivileges(ctx context.Context, s *session, cred *posix.Cre
 // its offset. If it is refused, the file is unchanged. If it times out or this client dies, p is
 // appended either whole or not at all.
 func (h *Handle) Append(ctx context.Context, p []byte) (off int64, n int, err error) {
-	return h.append(ctx, h.flag, p, 0)
+	return h.append(ctx, h.flag, p, AppendPart{}, false)
 }
 
-// append refuses to write anywhere but at offset after, unless that is 0.
-func (h *Handle) append(ctx context.Context, flag int, p []byte, after int64) (off int64, n int, err error) {
+// append refuses to write anywhere but at offset part.After, unless that is 0. With announce, it tells the
+// file's other writers the new size.
+func (h *Handle) append(ctx context.Context, flag int, p []byte, part AppendPart, announce bool) (off int64, n int, err error) {
+	after, turn := part.After, uint64(0)
 	if err := h.checkOpen(h.writable()); err != nil || len(p) == 0 { // does not wait for a pending create
 		return 0, 0, err
 	}
@@ -488,7 +490,7 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte, after int64) (o
 	if err != nil {
 		return 0, 0, err
 	}
-	err = h.bufferOrModify(ctx, command.AcquireWrite{Append: int64(len(p))}, buffer, func(m *mutation) error {
+	err = h.bufferOrModify(ctx, command.AcquireWrite{Append: int64(len(p)), Share: part == AppendPart{}}, buffer, func(m *mutation) error {
 		if err := h.takeWriteError(); err != nil {
 			return err
 		}
@@ -499,11 +501,14 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte, after int64) (o
 		if err := h.v.writeAtEOF(ctx, m, h.f, p); err != nil {
 			return err // the abort or size recovery discards any stored pieces
 		}
-		n = len(p)
+		n, turn = len(p), m.turn
 		m.record(off, off+int64(n), false)
 		h.f.recordWrite(m, off+int64(n))
 		return nil
 	})
+	if err == nil && (announce && h.binding.Load().w.mayHavePeers.Swap(false) || turn != 0) {
+		h.announceSize(ctx, off+int64(n), turn)
+	}
 	if err == nil && flag&syscall.O_DSYNC != 0 {
 		err = h.sync(ctx)
 	}

@@ -3,6 +3,7 @@ package volume
 import (
 	"context"
 	"math"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -85,12 +86,13 @@ func (s *session) recallLoop() {
 			_ = sleep(s.ctx, sessionTick) // keepAliveLoop detects an expired session
 			continue
 		}
+		acks := newAckBatch(len(r.Recalls))
 		for _, c := range r.Recalls {
 			req.After = c.ID
 			finish := s.beginRecall(&c)
 			s.v.spawn(func() {
 				err := finish(s.ctx)
-				if err == nil {
+				if err == nil && !acks.add(c.ID) {
 					_, err = CallLeader(s.ctx, s.v, wire.Recalled, &wire.RecalledRequest{Session: s.id, ID: c.ID})
 				}
 				if err != nil && s.ctx.Err() == nil {
@@ -104,7 +106,51 @@ func (s *session) recallLoop() {
 		}
 		s.horizon.Store(r.Version)
 		s.polls.record(sent)
+		req.Acks = acks.collect()
 	}
+}
+
+// maxAckDelay is how long the next poll waits for the recalls that it could acknowledge.
+const maxAckDelay = time.Millisecond
+
+// ackBatch gathers the recalls of one poll that complete promptly, which saves an RPC for each.
+type ackBatch struct {
+	mu        sync.Mutex
+	ids       []uint64
+	collected bool
+	full      chan struct{}
+}
+
+func newAckBatch(recalls int) *ackBatch {
+	return &ackBatch{ids: make([]uint64, 0, recalls), full: make(chan struct{})}
+}
+
+// add returns false if it is too late.
+func (b *ackBatch) add(id uint64) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.collected {
+		return false
+	}
+	if b.ids = append(b.ids, id); len(b.ids) == cap(b.ids) {
+		close(b.full)
+	}
+	return true
+}
+
+func (b *ackBatch) collect() []uint64 {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if len(b.ids) < cap(b.ids) {
+		b.mu.Unlock()
+		select {
+		case <-b.full:
+		case <-time.After(maxAckDelay):
+		}
+		b.mu.Lock()
+	}
+	b.collected = true
+	return b.ids
 }
 
 // beginRecall applies a recall to the cache, without blocking. The result does the rest.

@@ -20,6 +20,7 @@ type mutation struct {
 	grant command.Grant
 	epoch placement.Epoch // of the cluster map at the start
 	eof   int64           // file size at the start; exact for an append
+	turn  uint64          // of an append under an append-only delegation
 	sent  atomic.Bool     // a request may have been applied
 
 	sync    bool // ask the targets to flush each write
@@ -101,10 +102,14 @@ func (h *Handle) runMutation(ctx context.Context, w *writer, need command.Acquir
 
 // beginMutation starts a mutation, acquiring a delegation and clearing privileges as necessary.
 func (h *Handle) beginMutation(ctx context.Context, w *writer, need command.AcquireWrite) (m *mutation, err error) {
-	for m = w.tryBegin(&need, nil); m == nil; {
-		if m, err = h.acquireWrite(ctx, w, need); err != nil {
-			return nil, err
-		}
+	if m = w.tryBegin(&need, nil); m == nil && need.Share {
+		m, err = h.beginSharedAppend(ctx, w, need)
+	}
+	for need.Share = false; m == nil && err == nil; {
+		m, err = h.acquireWrite(ctx, w, need)
+	}
+	if err != nil {
+		return nil, err
 	}
 	if err := h.killPrivileges(ctx, w.s, h.cred); err != nil {
 		m.end(nil)
@@ -130,7 +135,7 @@ func (h *Handle) acquireWrite(ctx context.Context, w *writer, need command.Acqui
 	if m := w.tryBegin(&need, nil); m != nil {
 		return m, nil
 	}
-	cmd := &command.AcquireWrite{Ino: w.ino, End: need.End, Append: need.Append, Resume: need.Resume}
+	cmd := &command.AcquireWrite{Ino: w.ino, End: need.End, Append: need.Append, Resume: need.Resume, Share: need.Share}
 	if need.Append > 0 {
 		w.mu.Lock()
 		cmd.Append = w.appendRoomLocked(need.Append)
@@ -169,7 +174,7 @@ func (w *writer) tryBegin(need *command.AcquireWrite, granted *command.Result) *
 		return nil // only the leader can tell
 	}
 	g, eof := w.grant, w.eofLocked()
-	if g.ID <= w.returned || w.aborted || need.End > g.Limit || need.Append > 0 && (!g.Exclusive || w.appendRoomLocked(need.Append) > g.Limit-eof) {
+	if g.ID <= w.returned || w.aborted || g.AppendOnly || need.End > g.Limit || need.Append > 0 && (!g.Exclusive || w.appendRoomLocked(need.Append) > g.Limit-eof) {
 		return nil
 	}
 	w.active++

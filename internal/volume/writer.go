@@ -48,8 +48,10 @@ type writer struct {
 	split      *splitAppend  // nil unless the last append may continue
 	appendRest int64         // AppendPart.Rest of the append in progress
 	lastUsed   time.Time
-	handles    int    // open handles, and calls that are using one
-	closes     uint32 // closed handles not yet reported
+	contested  time.Time // when the delegation was last recalled
+	streak     int       // turns in a row between which nobody else has appended
+	handles    int       // open handles, and calls that are using one
+	closes     uint32    // closed handles not yet reported
 	right      bufferRight
 	buffered   int64 // highest offset written to the buffer under this grant
 
@@ -145,6 +147,9 @@ func (w *writer) serveRecall(ctx context.Context, r *wire.Recall) error {
 		return err
 	}
 	w.mu.Lock()
+	if !r.ReportOnly {
+		w.contested = time.Now()
+	}
 	unknown := r.Grant > w.grant.ID
 	idle := !unknown && w.active == 0 && time.Since(w.lastUsed) > idleWriterTime
 	w.mu.Unlock()

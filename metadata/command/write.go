@@ -17,6 +17,7 @@ type Grant struct {
 	Limit      int64  // writes must end at or before this byte offset
 	Size       int64  // committed file size in bytes
 	Exclusive  bool   // no other session may write, so the holder knows the end of the file
+	AppendOnly bool   // shared with other such grants only; the leader assigns the offsets
 	Dense      bool   // the file is known to have no holes
 
 	OtherWriters bool // other sessions have the file open for writing; set only in results
@@ -33,6 +34,9 @@ type AcquireWrite struct {
 	Ino    posix.Ino
 	End    int64 // byte offset that the delegation must cover
 	Append int64 // if positive, it must be exclusive and also cover this many bytes past EOF
+	// Share asks for an append-only delegation instead of an exclusive one, if the file has other writers.
+	// The session must first return the one that it has.
+	Share bool
 	// Resume, if nonzero, is Grant.Since of a revoked delegation. The command then fails with
 	// [ErrModified] unless that was the last one under which the file's data may have changed.
 	Resume uint64
@@ -103,7 +107,7 @@ func (g *Grant) Code(c *codec.Coder) {
 	codec.Uint(c, &g.Generation)
 	codec.Int(c, &g.Limit)
 	codec.Int(c, &g.Size)
-	c.Bits(&g.Exclusive, &g.Dense, &g.OtherWriters)
+	c.Bits(&g.Exclusive, &g.Dense, &g.OtherWriters, &g.AppendOnly)
 }
 
 // Code implements [codec.Message].
@@ -112,6 +116,7 @@ func (m *AcquireWrite) Code(c *codec.Coder) {
 	codec.Int(c, &m.End)
 	codec.Int(c, &m.Append)
 	codec.Uint(c, &m.Resume)
+	c.Bool(&m.Share)
 }
 
 // Code implements [codec.Message].

@@ -13,8 +13,12 @@ import (
 // maxAnnouncedWriters bounds the cost of an append. Files with more writers get no announcements.
 const maxAnnouncedWriters = 8
 
-// announceSize forwards a file's new size to its other writers and waits until they have seen it.
+// announceSize ends the turn of an append, if it had one. It forwards the new size to the file's other
+// writers and waits until they have seen it.
 func (l *leader) announceSize(ctx context.Context, r *wire.AnnounceSizeRequest) (*wire.AnnounceSizeReply, error) {
+	if q, ok := l.appends.files.Get(r.Ino); ok {
+		q.endTurn(r.Turn, r.Size)
+	}
 	sessions, err := metadata.ReadLocal(ctx, l.cfg.Meta, func(s *state.State) []uint64 {
 		return s.WriterSessions(r.Ino, maxAnnouncedWriters+1)
 	})

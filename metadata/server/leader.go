@@ -24,6 +24,7 @@ type leader struct {
 	leases   *leaseTable
 	locks    lockQueue
 	turns    rpc.KeyLocks[posix.Ino]
+	appends  *appendTable
 	rates    rateAllocator
 	mounts   *mountGauge
 
@@ -39,6 +40,7 @@ func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 		term:     term,
 		sessions: newSessionTable(term.Number(), now, s.cfg.SessionTimeout, st.Sessions()),
 		leases:   newLeaseTable(term.Number(), st.Version(), now, s.cfg.LeaseDuration(), len(listMounts(st)) > 0),
+		appends:  newAppendTable(),
 		mounts:   &mountGauge{zones: map[uint64]*zones.Zone{}},
 		cfg:      &s.cfg,
 		quotas:   s.quotas,

@@ -51,6 +51,9 @@ type inodeLeases struct {
 	changed    time.Time // when it did
 	since      time.Time // last change by any other session
 
+	creator uint64 // session, if the creation was seen
+	created time.Time
+
 	guests  holders // of a directory: they lease files in it
 	formers holders // of a directory: their kernels cache it and its files from a former delegation or a rename
 }
@@ -252,10 +255,17 @@ func (l *leaseTable) recordChange(session uint64, t *state.Modification, isMount
 	if t.Holder != 0 {
 		to.add(holder{t.Holder, now, now.Add(maxLease)})
 	}
-	if dir := l.inodes[t.Parent]; dir != nil {
-		to = append(to, dir.formers...)
-	}
 	p := l.find(t.Ino, isMount)
+	if p != nil && t.Created {
+		p.creator, p.created = session, now
+	}
+	if dir := l.inodes[t.Parent]; dir != nil {
+		for _, h := range dir.formers {
+			if p == nil || h.session == p.creator || !h.granted.Before(p.created) { // a later file needs its own lease
+				to = append(to, h)
+			}
+		}
+	}
 	if p == nil {
 		return to
 	}

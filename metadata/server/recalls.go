@@ -149,6 +149,9 @@ func waitUntil(ctx context.Context, done <-chan struct{}, end time.Time) error {
 
 // pollRecalls is a mount's long poll for recalls.
 func (l *leader) pollRecalls(ctx context.Context, r *wire.RecallsRequest) (*wire.RecallsReply, error) {
+	for _, id := range r.Acks {
+		l.leases.ackRecall(r.Session, id)
+	}
 	if known, err := metadata.ReadLocal(ctx, l.cfg.Meta, func(s *state.State) bool { return s.HasSession(r.Session) }); err != nil || !known {
 		return nil, wire.Fail(syscall.ESTALE)
 	}

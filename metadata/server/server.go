@@ -70,6 +70,7 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.Sharing, onLeader(s, (*leader).describeSharing), rpc.Eager)
 	rpc.Handle(srv, wire.Flushing, onLeader(s, (*leader).noteFlushing), rpc.Inline)
 	rpc.Handle(srv, wire.AnnounceSize, onLeader(s, (*leader).announceSize), rpc.Eager)
+	rpc.Handle(srv, wire.BeginAppend, onLeader(s, (*leader).beginAppend), rpc.Eager)
 	rpc.Handle(srv, wire.Recalled, onLeader(s, (*leader).ackRecall), rpc.Inline)
 }
 

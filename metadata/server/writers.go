@@ -49,6 +49,10 @@ func (l *leader) tryApply(ctx context.Context, e *command.Entry) (res command.Re
 		if err := l.resolveConflicts(ctx, e); err != nil {
 			return res, err
 		}
+		if m, ok := e.Cmd.(*command.AcquireWrite); ok && m.Share {
+			admit := l.appends.findOrAdd(c.Ino).join(e.Session)
+			defer func() { admit(res.Grant.ID) }()
+		}
 	}
 	return l.cfg.Meta.Apply(ctx, e)
 }

@@ -108,7 +108,10 @@ func (t *tables) writeConflict(h *command.Header, cmd command.Command) WriteConf
 	m, acquires := cmd.(*command.AcquireWrite)
 	c.Fence = acquires && st.Fence != nil
 	c.Holders = slices.DeleteFunc(c.Holders, func(o Holder) bool {
-		return o.Session == h.Session || acquires && m.Append == 0 && !o.Exclusive
+		if acquires && m.Share {
+			return o.Session != h.Session && o.AppendOnly
+		}
+		return o.Session == h.Session || acquires && m.Append == 0 && !o.Exclusive && !o.AppendOnly
 	})
 	return c
 }

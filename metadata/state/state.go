@@ -34,7 +34,8 @@ type Modification struct {
 	Version uint64    // of the command
 	Parent  posix.Ino // see [posix.Attr]
 	// Holder is another session than the command's, whose directory delegation covers the inode.
-	Holder uint64
+	Holder  uint64
+	Created bool // the inode is new
 	// Returned means that nothing has changed, but Holder's delegation of directory Ino has ended.
 	Returned bool
 	// Entered only says that a rename has moved an entry from elsewhere into directory Ino, or that
@@ -153,8 +154,9 @@ func (s *State) Modifications() []Modification { return s.modifications }
 
 // bumpVersion gives n a new version and records the modification.
 func (c *applier) bumpVersion(n *inode) {
+	created := n.Version == 0
 	n.Version = c.version
-	c.modifications = append(c.modifications, Modification{Ino: n.Ino, Version: c.version, Parent: n.Parent, Holder: c.disturbDelegation(n)})
+	c.modifications = append(c.modifications, Modification{Ino: n.Ino, Version: c.version, Parent: n.Parent, Holder: c.disturbDelegation(n), Created: created})
 }
 
 // dispatchNamespace applies the commands that correspond to system calls on names and attributes.

@@ -92,8 +92,11 @@ func (c *applier) acquireWrite(m *command.AcquireWrite) command.Result {
 		chunks *= limitGrowth
 	}
 	r := c.writerResult(n)
-	r.Grant = c.renewGrant(n, &w, m.Append > 0 || !c.hasOtherWriter(n.Ino), chunks)
-	r.Grant.OtherWriters = c.hasOtherWriter(n.Ino)
+	others := c.hasOtherWriter(n.Ino)
+	c.renewGrant(n, &w, !others || m.Append > 0 && !m.Share, chunks)
+	w.grant.AppendOnly = others && m.Share
+	r.Grant = w.grant
+	r.Grant.OtherWriters = others
 	c.writers.Set(w)
 	return r
 }
@@ -174,6 +177,9 @@ func (c *applier) applyWriteReport(f *command.WriteReport) {
 func (c *applier) mergeWrites(n *inode, w *writer, f *command.WriteReport) {
 	for _, r := range f.Unsynced {
 		c.addUnsynced(n.Ino, r)
+	}
+	if w.grant.AppendOnly { // the new size also covers appends that others have not reported
+		c.addUnsynced(n.Ino, command.Range{Off: n.Size, End: f.End})
 	}
 	c.revocations.Delete(revocation{ino: n.Ino})
 	c.markHasData(n, f.End)

@@ -14,6 +14,8 @@ var (
 	Recalled = Method[RecalledRequest, Empty]{ID: 0x0109, Name: "meta.recalled", Idempotent: true}
 	// AnnounceSize tells a file's other writers its size after an append.
 	AnnounceSize = Method[AnnounceSizeRequest, AnnounceSizeReply]{ID: 0x010a, Name: "meta.announce_size", Idempotent: true}
+	// BeginAppend waits for a session's turn to append under an append-only delegation. AnnounceSize ends it.
+	BeginAppend = Method[BeginAppendRequest, BeginAppendReply]{ID: 0x010b, Name: "meta.begin_append", Idempotent: true}
 )
 
 // Recall invalidates an inode's cached attributes and, if Name is set, that dentry of the
@@ -51,13 +53,17 @@ func (m *Recall) Code(c *codec.Coder) {
 
 // RecallsRequest polls for recalls with IDs greater than After. It does not wait unless Term is the
 // leader's.
-type RecallsRequest struct{ Session, After, Term uint64 }
+type RecallsRequest struct {
+	Session, After, Term uint64
+	Acks                 []uint64 // completed recalls, in place of a [RecalledRequest] each
+}
 
 // Code implements [codec.Message].
 func (m *RecallsRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Session)
 	codec.Uint(c, &m.After)
 	codec.Uint(c, &m.Term)
+	codec.Slice(c, &m.Acks, codec.Uint)
 }
 
 // RecallsReply lists recalls in ascending ID order. Once the client has stopped using what they recall,
@@ -87,11 +93,38 @@ func (m *RecalledRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.ID)
 }
 
+// BeginAppendRequest names a file and the session's delegation on it.
+type BeginAppendRequest struct {
+	Session uint64
+	Ino     posix.Ino
+	Grant   uint64
+}
+
+// Code implements [codec.Message].
+func (m *BeginAppendRequest) Code(c *codec.Coder) {
+	codec.Uint(c, &m.Session)
+	codec.Uint(c, &m.Ino)
+	codec.Uint(c, &m.Grant)
+}
+
+// BeginAppendReply permits one append, under the delegation of the request.
+type BeginAppendReply struct {
+	Turn   uint64 // 0 if the session must acquire a new delegation instead
+	Offset int64  // end of the file in bytes
+}
+
+// Code implements [codec.Message].
+func (m *BeginAppendReply) Code(c *codec.Coder) {
+	codec.Uint(c, &m.Turn)
+	codec.Int(c, &m.Offset)
+}
+
 // AnnounceSizeRequest describes the end of a file after an append by Session.
 type AnnounceSizeRequest struct {
 	Session uint64
 	Ino     posix.Ino
-	Size    int64 // bytes
+	Size    int64  // bytes
+	Turn    uint64 // of the append, if it had one
 }
 
 // Code implements [codec.Message].
@@ -99,6 +132,7 @@ func (m *AnnounceSizeRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Session)
 	codec.Uint(c, &m.Ino)
 	codec.Int(c, &m.Size)
+	codec.Uint(c, &m.Turn)
 }
 
 // AnnounceSizeReply reports whether the announcement had any recipient.

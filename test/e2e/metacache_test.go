@@ -256,3 +256,35 @@ func TestRenameIntoUnleasedDirectory(t *testing.T) {
 		mustSucceed(t, f.Close())
 	}
 }
+
+// Two mounts that append alternately get the right offsets without a commit for each line.
+func TestRPCsOfAlternatingAppends(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	const lines = 200
+	c := Up(t, 1)
+	var files [2]*os.File
+	for i := range files {
+		var err error
+		files[i], err = os.OpenFile(c.Mount()+"/log", os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o644)
+		mustSucceed(t, err)
+		defer files[i].Close()
+	}
+	var want []byte
+	before := countRPCs(c, "meta.")
+	for i := range lines {
+		line := fmt.Appendln(nil, "line", i)
+		want = append(want, line...)
+		_, err := files[i%2].Write(line)
+		if off, _ := files[i%2].Seek(0, io.SeekCurrent); err != nil || off != int64(len(want)) {
+			t.Fatalf("line %d ends at %d, %v; want %d", i, off, err, len(want))
+		}
+	}
+	after := countRPCs(c, "meta.")
+	if commits := after["meta.acquirewrite"] + after["meta.report"] - before["meta.acquirewrite"] - before["meta.report"]; commits > lines/2 {
+		t.Errorf("%d commits for %d lines", commits, lines)
+	}
+	if got, err := c.Client().ReadFile("/log"); err != nil || string(got) != string(want) {
+		t.Errorf("the log holds %q, %v", got, err)
+	}
+}

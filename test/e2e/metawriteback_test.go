@@ -315,6 +315,18 @@ func TestUnmountCommits(t *testing.T) {
 	}
 }
 
+func TestUnmountWarnsOfDeadMount(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1)
+	m := c.MountForeground()
+	mustSucceed(t, m.Process.Kill())
+	<-m.Exited
+	if _, errs, code := c.Try("umount", m.Dir); code != 0 || !strings.Contains(errs, "may be lost") || m.IsMounted() {
+		t.Errorf("benchfs umount: exit %d, %q", code, errs)
+	}
+}
+
 func TestUnmountReportsLostCalls(t *testing.T) {
 	NeedMount(t)
 	c := Up(t, 1, "BENCHFS_CLUSTER_SESSION_TIMEOUT=60s")

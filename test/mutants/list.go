@@ -22,6 +22,21 @@ var mutants = []mutant{
 		"./test/e2e", "TestSmallFilePrefetch",
 	},
 	{
+		"a new leader assigns append offsets beside delegations that it does not know", "metadata/server/appends.go",
+		"member != h.ID && member != joiningGrant", "member == 0 && false",
+		"./test/chaos", "TestAppendTurns",
+	},
+	{
+		"a turn to append begins during another", "metadata/server/appends.go",
+		"if a.busy != nil {", "if false {",
+		"./test/chaos", "TestAppendTurns",
+	},
+	{
+		"a positioned write leaves append-only delegations alone", "metadata/state/conflict.go",
+		"!o.Exclusive && !o.AppendOnly", "!o.Exclusive",
+		"./test/chaos", "TestAppendTurns",
+	},
+	{
 		"the directory is not synced after creating a log segment", "metadata/raftstore/segment.go",
 		"if !f.dirSynced {", "if false {",
 		"./metadata", "TestPowerLossBetweenSegments",

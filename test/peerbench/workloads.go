@@ -182,10 +182,17 @@ func newIOR(s scale) workload {
 			run: command + " -" + access[:1], parse: parseAfter(access, ranks*transfers),
 		}
 	}
+	// One cached pass takes 0.1 s, so any background work would decide the row.
+	const warmPasses = 20
+	warm := newStep("ior_easy.read_warm", fmt.Sprint(easy, " -i ", warmPasses), "read", blockMiB)
+	warm.parse = func(out string, elapsed time.Duration) (float64, int, error) {
+		meanSeconds, ops, err := parseAfter(`read(?: +[0-9.]+){8}`, warmPasses*ranks*blockMiB)(out, elapsed)
+		return float64(ranks*blockMiB) / meanSeconds, ops, err
+	}
 	return workload{name: "ior", needs: "mpirun ior", bytes: ranks * (blockMiB*mib + segments*record), steps: []step{
 		newStep("ior_easy.write", easy, "write", blockMiB),
 		newStep("ior_easy.read_cold", easy, "read", blockMiB),
-		newStep("ior_easy.read_warm", easy, "read", blockMiB),
+		warm,
 		newStep("ior_hard.write", hard, "write", segments),
 		newStep("ior_hard.read_cold", hard, "read", segments),
 		{run: easy + " -r -R; " + hard + " -r -R"},

@@ -12,8 +12,8 @@ import (
 
 // Range of supported protocol versions.
 const (
-	minVersion = 6
-	maxVersion = 6
+	minVersion = 7
+	maxVersion = 7
 )
 
 // Services that a client can request.
