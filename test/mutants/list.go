@@ -24,7 +24,7 @@ var mutants = []mutant{
 	{
 		"a new leader assigns append offsets beside delegations that it does not know", "metadata/server/appends.go",
 		"member != h.ID && member != joiningGrant", "member == 0 && false",
-		"./test/chaos", "TestAppendTurns",
+		"./metadata/server", "TestAppendQueue",
 	},
 	{
 		"a turn to append begins during another", "metadata/server/appends.go",
