@@ -254,6 +254,7 @@ func (f *FS) fillEntry(out *fuse.EntryOut, h *fuse.InHeader, name string, a *pos
 // fillEntryAttr fills in the attributes of a dentry response. If they resize a cached file, it may
 // leave that to the next getattr. The others are needed now: link(2) trusts the cached link count.
 func (f *FS) fillEntryAttr(out *fuse.EntryOut, tid uint32, a *posix.Attr) {
+	f.dropStaleACL(a)
 	if f.fillAttr(&out.Attr, a); f.admitAttr(&out.Attr, tid) {
 		return
 	}

@@ -1,6 +1,7 @@
 package fusefs
 
 import (
+	"math"
 	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
@@ -64,6 +65,17 @@ func (f *FS) lendAttr(a *posix.Attr, l *volume.Lease, minTimeout time.Duration) 
 		f.inodes[a.Ino] = n
 	}
 	return ttl
+}
+
+// aclLoan is the lentUntil of an inode whose ACL the kernel has read. It caches that without a timeout.
+const aclLoan = math.MaxInt64 / 2
+
+// dropStaleACL must precede fillAttr in a dentry response. Without a lease, the ACL may have changed
+// unnoticed, and the kernel keeps its copy if it finds the inode under a new name.
+func (f *FS) dropStaleACL(a *posix.Attr) {
+	if n := f.inode(a.Ino); n.lentUntil >= aclLoan && n.attr.Ctime != a.Ctime && (n.attr.HasXattrs || a.HasXattrs) {
+		f.cancelAttrs(a.Ino)
+	}
 }
 
 // invalidate handles a lease recall. It returns once the kernel no longer caches the attributes of

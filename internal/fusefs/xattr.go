@@ -13,6 +13,9 @@ func (f *FS) GetXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string, des
 	if h.NodeId == fuse.FUSE_ROOT_ID && name == drainXattr {
 		return f.answerDrain(cancel, h, dest)
 	}
+	if posix.IsACLXattr(name) {
+		f.editInode(posix.Ino(h.NodeId), func(n *kernelInode) { n.lentUntil = max(n.lentUntil+1, aclLoan) })
+	}
 	if value, errno, ok := f.cfg.Volume.CachedXattr(f.basicCred(h), posix.Ino(h.NodeId), name); ok && errno != 0 {
 		return 0, fuse.Status(errno)
 	} else if ok && name != "" {

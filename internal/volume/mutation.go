@@ -241,6 +241,11 @@ func (m *mutation) end(err error) {
 	case m.sent.Load():
 		w.aborted = true
 		w.s.reports.aborts.Add(1)
+		if m.turn != 0 && m.eof > w.size { // the abort discards all that its report does not cover
+			w.size, w.end, w.unreported, w.cleanAt = m.eof, m.eof, true, math.MaxUint64
+			w.blocks.unknown = true
+			w.touchLocked()
+		}
 	}
 	if w.active--; w.active == 0 {
 		w.notifyLocked()

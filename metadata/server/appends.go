@@ -131,6 +131,8 @@ func (l *leader) beginAppend(ctx context.Context, r *wire.BeginAppendRequest) (*
 		return nil, err
 	}
 	defer unlock()
+	var recalled uint64 // the grant last recalled, and since when
+	var since time.Time
 	for q := l.appends.findOrAdd(r.Ino); ; {
 		a, err := metadata.ReadLocal(ctx, l.cfg.Meta, func(s *state.State) appendAttempt {
 			q.mu.Lock()
@@ -140,10 +142,18 @@ func (l *leader) beginAppend(ctx context.Context, r *wire.BeginAppendRequest) (*
 		if err != nil || a.reply != nil {
 			return a.reply, err
 		}
-		if t := a.busy; t != nil && time.Since(t.began) < maxTurnTime {
+		switch t, h := a.busy, a.blockers[0]; {
+		case t != nil && time.Since(t.began) < maxTurnTime:
 			err = waitUntil(ctx, t.ended, t.began.Add(maxTurnTime))
-		} else if err = l.recallWriters(ctx, r.Ino, a.blockers, false, nil); err == nil {
-			err = waitUntil(ctx, nil, time.Now().Add(time.Millisecond)) // the recall may have to be repeated
+		case h.ID != recalled:
+			recalled, since = h.ID, time.Now()
+			err = l.recallWriters(ctx, r.Ino, a.blockers, false, nil)
+		case time.Since(since) > writeRecallTimeout: // it acknowledges recalls without returning the grant
+			err = l.revokeWrites(ctx, r.Ino, h.Session)
+		default:
+			if err = waitUntil(ctx, nil, time.Now().Add(time.Millisecond+time.Since(since)/8)); err == nil {
+				err = l.recallWriters(ctx, r.Ino, a.blockers, false, nil)
+			}
 		}
 		if err != nil {
 			return nil, err

@@ -160,7 +160,8 @@ func (c *applier) applyWriteReport(f *command.WriteReport) {
 		c.mergeLostWrites(n, &w, f)
 	}
 	if valid && f.Abort {
-		c.revokeGrants(n, len(c.fileStatus(n).Holders) > 1)
+		// An appender that fails in its turn knows the size, and its report includes the others' appends.
+		c.revokeGrants(n, !w.grant.AppendOnly && len(c.fileStatus(n).Holders) > 1)
 	}
 	if valid && f.Abort || f.Return >= w.grant.ID {
 		w.grant = command.Grant{}

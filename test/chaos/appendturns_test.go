@@ -2,9 +2,11 @@ package chaos
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"os"
 	"slices"
+	"syscall"
 	"testing"
 	"time"
 
@@ -97,4 +99,35 @@ func TestAppendTurns(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) { simulateSharedLog(t, test) })
 	}
+}
+
+// Only one replica is full, so a chain's head may have stored what is refused.
+func TestRefusedTurnLeavesNothing(t *testing.T) {
+	simulateStalledWriter(t, 3, 3, func(s *stalledWriter) {
+		logs := make([]*sharedLog, 8) // on different chains
+		for i := range logs {
+			logs[i] = &sharedLog{stalledWriter: s}
+			for j, fsys := range []*client.FS{s.writer, s.other} {
+				var err error
+				logs[i].files[j], err = fsys.OpenFile(fmt.Sprint(i), os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o644)
+				s.must(err)
+			}
+			logs[i].alternate()
+		}
+		s.Nodes[0].FillDisk()
+		filler := s.open(s.writer, os.O_APPEND)
+		for _, n := range []int{chunkBytes, 4096} { // use up the preallocated space
+			for i, err := 0, error(nil); err == nil && i < 100_000; i++ {
+				_, err = filler.Write(repeat('f', n))
+			}
+		}
+		for i, l := range logs {
+			if _, err := l.files[0].Write(repeat('b', chunkBytes/2)); !errors.Is(err, syscall.ENOSPC) {
+				s.t.Fatalf("append: %v, want ENOSPC", err)
+			}
+			if got, err := s.other.ReadFile(fmt.Sprint(i)); err != nil || !bytes.Equal(got, l.want) {
+				s.t.Errorf("file %d has %d bytes, %v; want %d", i, len(got), err, len(l.want))
+			}
+		}
+	})
 }

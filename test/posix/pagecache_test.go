@@ -162,3 +162,41 @@ func TestSizeSurvivesDiscardedAttributes(t *testing.T) {
 		})
 	}
 }
+
+// aclScript revokes a user's ACL entry from another mount, after the kernel's attributes have expired.
+const aclScript = `
+import os, struct, sys, time
+remote, name = sys.argv[1], "system.posix_acl_access"
+def acl(rights):
+    entries = [(1, 7, -1), (2, rights, 1234), (4, 5, -1), (16, 7, -1), (32, 0, -1)]
+    return struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *e) for e in entries)
+def may_search(path):
+    if not os.fork():
+        os.setgroups([]), os.setgid(1234), os.setuid(1234)
+        os._exit(os.path.exists(path + "/secret"))
+    return os.wait()[1] != 0
+os.chmod(remote, 0o755)
+os.mkdir(remote + "d"), os.mknod(remote + "d/secret"), os.mknod(remote + "f")
+os.setxattr(remote + "d", name, acl(5)), os.setxattr(remote + "f", name, acl(4))
+fd = os.open("f", os.O_RDONLY)
+before = may_search("d"), os.getxattr(fd, name) == acl(4)
+time.sleep(2.5)
+os.setxattr(remote + "d", name, acl(0)), os.setxattr(remote + "f", name, acl(0))
+os.rename(remote + "d", remote + "e")
+print(*before, may_search("e"), os.path.exists("f") and os.getxattr(fd, name) == acl(4))
+`
+
+func TestRevokedACL(t *testing.T) {
+	e2e.NeedMount(t)
+	t.Parallel()
+	for name, settings := range map[string][]string{
+		"leased":   {"BENCHFS_CACHE_LEASE_SECS=1", "BENCHFS_FAILPOINTS=node.lease.young=error(EAGAIN)"},
+		"unleased": {"BENCHFS_CACHE_LEASE_SECS=0"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			c := e2e.Up(t, 1, settings...)
+			runPython(t, aclScript, "True True False False", c.Mount("-o", "allow_other"), c.Mount())
+		})
+	}
+}
