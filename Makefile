@@ -23,7 +23,7 @@ BENCH  ?= .
 MINUTES ?= 10
 
 .NOTPARALLEL:
-.PHONY: help run build build-ucx test test-full test-kernel test-ucx race lint fmt bench bench-check bench-replication bench-disk bench-metrics bench-peers microbench fuse bench-fuse fuzz proto s3 webui promql chaos chaos-mounts machines simulate ledger model mutants clean deps
+.PHONY: help run build build-ucx test test-full test-kernel test-ucx race lint fmt bench bench-check bench-replication bench-disk bench-metrics bench-peers bench-stage microbench fuse bench-fuse fuzz proto s3 webui promql chaos chaos-mounts machines simulate ledger model mutants clean deps
 
 help: ## list these targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 26
@@ -83,6 +83,9 @@ bench-metrics: build ## benchmark the metrics store against Debian's Prometheus
 bench-peers: build ## compare the mount with MooseFS, JuiceFS and the local disk; needs root; ARGS=-help
 	@test/scripts/bench-peers $(ARGS)
 
+bench-stage: build ## compare stage-in with Debian's rclone copy into a mount; SCALE=10 for a tenth of the data
+	@test/scripts/bench-stage $(SCALE)
+
 microbench: ## run Go benchmarks; BENCH=Sequential PKGS=./rpc for a subset
 	$(GO) test -run '^$$' -bench '$(BENCH)' -benchmem -timeout 60m $(PKGS)
 
@@ -100,9 +103,9 @@ proto: ## regenerate the gRPC code; needs Debian's protobuf-compiler
 	$(GO) build -modfile=test/tools/go.mod -o bin/protoc/ google.golang.org/protobuf/cmd/protoc-gen-go google.golang.org/grpc/cmd/protoc-gen-go-grpc
 	PATH=$(CURDIR)/bin/protoc:$$PATH protoc --go_out=. --go_opt=paths=source_relative --go-grpc_out=. --go-grpc_opt=paths=source_relative rpc/metricspb/metrics.proto
 
-s3: ## test metrics archiving against an S3 server: minio from PATH, or versitygw built from source
+s3: ## test staging and metrics archiving against an S3 server: minio from PATH, or versitygw built from source
 	command -v minio || GOBIN=$(CURDIR)/bin $(GO) install github.com/versity/versitygw/cmd/versitygw@v1.8.0
-	PATH=$(CURDIR)/bin:$$PATH $(GO) test -count=1 -run Archive -v ./test/e2e ./internal/telemetry/store
+	PATH=$(CURDIR)/bin:$$PATH $(GO) test -count=1 -run 'Archive|StageS3' -v ./test/e2e ./internal/telemetry/store
 
 webui: ## rebuild the web UI bundle (requires npm)
 	@test/scripts/webui

@@ -14,6 +14,22 @@ import (
 // second, and only on a terminal. total runs concurrently and returns the expected number of bytes,
 // or 0 if unknown. If total is nil, done counts files instead of bytes.
 func (a *app) startProgress(ctx context.Context, label string, done *atomic.Int64, total func(context.Context) int64) (stop func()) {
+	return a.delayProgress(ctx, func(ctx context.Context) {
+		var expected *atomic.Int64
+		if total != nil {
+			expected = new(atomic.Int64)
+			go func() { expected.Store(total(ctx)) }()
+		}
+		a.drawProgress(ctx, label, done, expected)
+	})
+}
+
+// startGrowingProgress is like startProgress for a total that changes.
+func (a *app) startGrowingProgress(ctx context.Context, label string, done, total *atomic.Int64) (stop func()) {
+	return a.delayProgress(ctx, func(ctx context.Context) { a.drawProgress(ctx, label, done, total) })
+}
+
+func (a *app) delayProgress(ctx context.Context, draw func(context.Context)) (stop func()) {
 	if !isTerminal(a.errs) {
 		return func() {}
 	}
@@ -24,7 +40,7 @@ func (a *app) startProgress(ctx context.Context, label string, done *atomic.Int6
 		select {
 		case <-ctx.Done():
 		case <-time.After(time.Second):
-			a.drawProgress(ctx, label, done, total)
+			draw(ctx)
 		}
 	}()
 	return func() {
@@ -33,7 +49,7 @@ func (a *app) startProgress(ctx context.Context, label string, done *atomic.Int6
 	}
 }
 
-func (a *app) drawProgress(ctx context.Context, label string, done *atomic.Int64, total func(context.Context) int64) {
+func (a *app) drawProgress(ctx context.Context, label string, done, total *atomic.Int64) {
 	bar := progressbar.NewOptions64(-1,
 		progressbar.OptionSetWriter(a.errs),
 		progressbar.OptionSetDescription(label),
@@ -44,10 +60,7 @@ func (a *app) drawProgress(ctx context.Context, label string, done *atomic.Int64
 		progressbar.OptionSetWidth(20),
 		progressbar.OptionSetSpinnerChangeInterval(0), // disable background redraws
 	)
-	totalCh, limit := make(chan int64, 1), int64(math.MaxInt64)
-	if total != nil {
-		go func() { totalCh <- total(ctx) }()
-	}
+	limit := int64(math.MaxInt64)
 	tick := time.NewTicker(100 * time.Millisecond)
 	defer tick.Stop()
 	for {
@@ -58,13 +71,12 @@ func (a *app) drawProgress(ctx context.Context, label string, done *atomic.Int64
 			a.progressShown = false
 			_ = bar.Clear()
 			return
-		case n := <-totalCh:
-			if n > 0 {
-				limit = n
-				bar.ChangeMax64(n)
-			}
 		case <-tick.C:
 			a.mu.Lock()
+			if total != nil && total.Load() > 0 && total.Load() != limit {
+				limit = total.Load()
+				bar.ChangeMax64(limit)
+			}
 			a.progressShown = true
 			_ = bar.Set64(min(done.Load(), limit-1)) // reaching the total would finish the bar
 			a.mu.Unlock()

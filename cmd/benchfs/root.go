@@ -37,7 +37,7 @@ Exit status: 0 success, 1 failure, 2 invalid usage, 3 data corruption.`,
 		&cobra.Group{ID: "cluster", Title: "Administration Commands:"},
 		&cobra.Group{ID: "metrics", Title: "Monitoring and Benchmark Commands:"},
 	)
-	addToGroup(root, "files", lsCommand(a), treeCommand(a), catCommand(a), putCommand(a), getCommand(a), cpCommand(a), syncCommand(a),
+	addToGroup(root, "files", lsCommand(a), treeCommand(a), catCommand(a), putCommand(a), getCommand(a), cpCommand(a), syncCommand(a), stageCommand(a),
 		mvCommand(a), rmCommand(a), mkdirCommand(a), rmdirCommand(a), lnCommand(a), readlinkCommand(a), statCommand(a),
 		touchCommand(a), truncateCommand(a), chmodCommand(a), chownCommand(a), dfCommand(a), duCommand(a), findCommand(a))
 	addToGroup(root, "mount", mountCommand(a), umountCommand(a))

@@ -144,7 +144,7 @@ func (c *Copier) copyDir(ctx context.Context, src, dst string, info fs.FileInfo)
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
-	if kept := preservedMode(info); created && kept != mode {
+	if kept := PreservedMode(info); created && kept != mode {
 		if err = c.To.Chmod(dst, kept); err != nil {
 			return err
 		}
@@ -206,7 +206,7 @@ func (c *Copier) copyFileWith(ctx context.Context, src, dst string, info fs.File
 		return err
 	}
 	defer in.Close()
-	mode := preservedMode(info)
+	mode := PreservedMode(info)
 	out, err := create(dst, mode)
 	if c.Force && errors.Is(err, fs.ErrPermission) && c.To.Remove(dst) == nil {
 		out, err = create(dst, mode)
@@ -220,9 +220,9 @@ func (c *Copier) copyFileWith(ctx context.Context, src, dst string, info fs.File
 	return out.Commit(mode, info.ModTime())
 }
 
-// preservedMode returns the mode for a copy. It drops setuid and setgid unless the copy will have
+// PreservedMode returns the mode for a copy. It drops setuid and setgid unless the copy will have
 // the same owner or group, respectively, as the source.
-func preservedMode(info fs.FileInfo) fs.FileMode {
+func PreservedMode(info fs.FileInfo) fs.FileMode {
 	mode, a := info.Mode(), Attr(info)
 	if int(a.UID) != os.Geteuid() {
 		mode &^= fs.ModeSetuid
@@ -246,7 +246,7 @@ func (c *Copier) copyData(ctx context.Context, in, out File, info fs.FileInfo) e
 		c.Bytes.Add(n)
 		return err
 	}
-	sparse := isSparse(info)
+	sparse := IsSparse(info)
 	g, groupCtx := errgroup.WithContext(ctx)
 	for off := int64(0); off < size && groupCtx.Err() == nil; {
 		start, end := off, size
@@ -269,8 +269,8 @@ func (c *Copier) copyData(ctx context.Context, in, out File, info fs.FileInfo) e
 	return out.Truncate(size)
 }
 
-// isSparse reports whether a file has holes.
-func isSparse(info fs.FileInfo) bool { return Attr(info).Blocks*512 < info.Size() }
+// IsSparse reports whether a file has holes.
+func IsSparse(info fs.FileInfo) bool { return Attr(info).Blocks*512 < info.Size() }
 
 // getBuffer returns a segment buffer. The caller must return it to c.buffers.
 func (c *Copier) getBuffer() *[segmentBytes]byte {
@@ -292,7 +292,7 @@ func (c *Copier) copySegment(ctx context.Context, in io.ReaderAt, out io.WriterA
 		return err
 	}
 	if sparse {
-		err = writeSparse(out, buf[:got], off)
+		err = WriteSparse(out, buf[:got], off)
 	} else if _, err = out.WriteAt(buf[:got], off); err != nil {
 		return err
 	}
@@ -306,8 +306,8 @@ const minHoleBytes = 64 << 10
 
 var zeros [minHoleBytes]byte
 
-// writeSparse writes p at off, skipping all-zero blocks.
-func writeSparse(out io.WriterAt, p []byte, off int64) error {
+// WriteSparse writes p at off, skipping all-zero blocks.
+func WriteSparse(out io.WriterAt, p []byte, off int64) error {
 	start := 0 // start of the unwritten data
 	for at := 0; at < len(p); at += minHoleBytes {
 		end := min(at+minHoleBytes, len(p))

@@ -62,7 +62,7 @@ func (s *Syncer) copyPermissions(src, dst string, info, dstInfo fs.FileInfo, own
 	}
 	mode := info.Mode() & modeBits
 	if os.Geteuid() != 0 {
-		mode = preservedMode(info)
+		mode = PreservedMode(info)
 	}
 	if !ownerChanged && !changed && mode == dstInfo.Mode()&modeBits {
 		return nil

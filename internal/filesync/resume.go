@@ -43,7 +43,7 @@ func (s *Syncer) partOpener(ctx context.Context, info fs.FileInfo) func(string, 
 			return nil, err
 		}
 		dstInfo, err := f.Stat()
-		if err == nil && isSparse(info) && dstInfo.Size() > 0 { // holes are skipped, so stale data would survive there
+		if err == nil && IsSparse(info) && dstInfo.Size() > 0 { // holes are skipped, so stale data would survive there
 			err = f.Truncate(0)
 		}
 		if err != nil {

@@ -1,0 +1,139 @@
+package stage
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"github.com/minio/minio-go/v7"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/benchfs/benchfs/client"
+)
+
+// filesPerTask is the number of files of a batch that are copied at a time.
+const filesPerTask = 16
+
+// executor runs tasks in this process.
+type executor struct {
+	fs    *client.FS
+	steps atomic.Int64
+
+	mu      sync.Mutex
+	clients map[[2]string]*minio.Core // by endpoint and region
+}
+
+// NewExecutor returns a worker that runs tasks in this process, with its user and its AWS
+// credentials. It does not close fsys.
+func NewExecutor(fsys *client.FS) Worker { return &executor{fs: fsys} }
+
+// Do implements [Worker].
+func (x *executor) Do(ctx context.Context, t Task) (Result, error) {
+	if t.Op == opPing {
+		return Result{Steps: x.steps.Load()}, nil
+	}
+	external, err := x.openExternal(t.Route, false)
+	if err != nil {
+		return Result{}, err
+	}
+	defer external.close()
+	src, dst := orient(t.Route, external, x.openCluster(ctx, t.Route))
+	outcomes := make([]outcome, len(t.Pieces))
+	var g errgroup.Group
+	g.SetLimit(filesPerTask)
+	for i, p := range t.Pieces {
+		g.Go(func() (err error) {
+			if t.Op == opProbe {
+				return external.probe(ctx, p.File)
+			}
+			if outcomes[i], err = runPiece(ctx, t, src, dst, p); err != nil {
+				outcomes[i].Error = describeError(err)
+			}
+			x.steps.Add(1)
+			return ctx.Err()
+		})
+	}
+	return Result{Outcomes: outcomes}, g.Wait()
+}
+
+func runPiece(ctx context.Context, t Task, src, dst store, p piece) (o outcome, err error) {
+	if err := ctx.Err(); err != nil {
+		return o, err
+	}
+	switch dstTree, _ := dst.(*tree); {
+	case t.Op == opCopyFile:
+		return dst.copyFile(ctx, src, p)
+	case t.Op == opCopyRange:
+		return dst.copyRange(ctx, src, p)
+	case t.Op == opSumSource:
+		o.Sum, err = sumSource(ctx, src, &p.File, p.Span, t.Route.isS3())
+	case t.Op == opSumDest && dstTree != nil:
+		o.Sum, err = dstTree.sumFile(ctx, string(p.Temp), p.Span)
+	default:
+		err = fmt.Errorf("unknown task %q; run the same version of benchfs on all nodes", t.Op)
+	}
+	return o, err
+}
+
+// describeError omits the path, which may be a temporary one and which the coordinator adds.
+func describeError(err error) string {
+	if e, ok := errors.AsType[*fs.PathError](err); ok {
+		return strings.TrimSuffix(e.Op, "at") + ": " + e.Err.Error()
+	} else if e, ok := errors.AsType[*os.LinkError](err); ok {
+		return strings.TrimSuffix(e.Op, "at") + ": " + e.Err.Error()
+	}
+	return err.Error()
+}
+
+func orient(r route, external, cluster store) (src, dst store) {
+	if r.Out {
+		return cluster, external
+	}
+	return external, cluster
+}
+
+func (x *executor) openCluster(ctx context.Context, r route) *tree {
+	return &tree{fs: clusterFS{ctx, x.fs, string(r.Path)}, withS3: r.isS3(), steps: &x.steps}
+}
+
+// openExternal opens the directory or bucket of r. The caller must close it.
+func (x *executor) openExternal(r route, create bool) (store, error) {
+	if r.isS3() {
+		return x.openBucket(r)
+	}
+	if create {
+		if err := os.MkdirAll(string(r.External), 0o777); err != nil {
+			return nil, err
+		}
+	}
+	root, err := os.OpenRoot(string(r.External) + "/.") // fails on a FIFO instead of blocking
+	if e, ok := errors.AsType[*fs.PathError](err); ok {
+		return nil, e.Err // the caller names the directory
+	} else if err != nil {
+		return nil, err
+	}
+	return &tree{fs: localFS{root}, steps: &x.steps}, nil
+}
+
+func (x *executor) openBucket(r route) (store, error) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	key := [2]string{r.Endpoint, r.Region}
+	if x.clients[key] == nil {
+		s3, err := newS3Client(r)
+		if err != nil {
+			return nil, err
+		}
+		if x.clients == nil {
+			x.clients = map[[2]string]*minio.Core{}
+		}
+		x.clients[key] = s3
+	}
+	name, prefix, _ := strings.Cut(strings.TrimPrefix(string(r.External), s3Scheme)+"/", "/")
+	return &bucket{s3: x.clients[key], name: name, prefix: prefix, steps: &x.steps}, nil
+}

@@ -1,0 +1,62 @@
+package stage
+
+import (
+	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"testing"
+)
+
+func TestParse(t *testing.T) {
+	t.Chdir("/")
+	for _, tt := range []struct{ arg, external, path string }{
+		{"/data/", "/data", "/"},
+		{"data:/a/b/", "/data", "/a/b"},
+		{"/data:/../a", "/data", "/a"},
+		{"/run-12:30", "/run-12:30", "/"},
+		{"/odd:/name:/", "/odd:/name", "/"},
+		{"s3://bucket", "s3://bucket", "/"},
+		{"s3://bucket/a/:/train", "s3://bucket/a", "/train"},
+		{arg: ""},
+		{arg: ":/train"},
+		{arg: "s3://"},
+		{arg: "s3:///key"},
+		{arg: "gs://bucket"},
+	} {
+		got, err := ParseOut(tt.arg)
+		if tt.external == "" {
+			if err == nil {
+				t.Errorf("ParseOut(%q) = %+v, want an error", tt.arg, got)
+			}
+			continue
+		}
+		if want := (Spec{Out: true, Path: tt.path, External: tt.external}); err != nil || got != want {
+			t.Errorf("ParseOut(%q) = %#v, %v, want %#v", tt.arg, got, err, want)
+		}
+		if again, err := ParseOut(got.String()); err != nil || again != got {
+			t.Errorf("ParseOut(%q) = %#v, %v, want %#v", got.String(), again, err, got)
+		}
+	}
+}
+
+func TestCheck(t *testing.T) {
+	dir := filepath.Join(t.TempDir(), "a", "b")
+	if err := Check(t.Context(), Spec{Path: "/", External: dir}); !errors.Is(err, fs.ErrNotExist) {
+		t.Errorf("missing source: %v", err)
+	}
+	for _, out := range []bool{true, false} {
+		if err := Check(t.Context(), Spec{Out: out, Path: "/", External: dir}); err != nil {
+			t.Error(err)
+		}
+		if err := Check(t.Context(), Spec{Out: out, Path: "/", External: os.DevNull}); err == nil {
+			t.Errorf("out=%v: accepted a device", out)
+		}
+	}
+	if left, err := os.ReadDir(dir); err != nil || len(left) > 0 {
+		t.Errorf("the destination holds %v, %v", left, err)
+	}
+	if err := Check(t.Context(), Spec{Out: true, Path: "/", External: "/proc"}); err == nil {
+		t.Error("accepted a destination that is not writable")
+	}
+}
