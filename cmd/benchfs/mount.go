@@ -127,6 +127,11 @@ func (v *mountCmd) serveMount(ctx context.Context, dir string, statusPipe *os.Fi
 	closeVolume := sync.OnceValue(vol.Close)
 	v.fsConfig.Volume, v.fsConfig.Log = vol, log.Named("fuse")
 	v.fuseOptions.Source = cmp.Or(v.fuseOptions.Source, strings.Join(v.servers, ","), os.Getenv("BENCHFS_SERVER"), "benchfs")
+	stopProfile, err := v.startProfile(dir, vol, log)
+	if err != nil {
+		return errors.Join(err, closeVolume())
+	}
+	defer stopProfile()
 	m, err := fusefs.New(v.fsConfig).Mount(ctx, dir, v.fuseOptions)
 	if err != nil {
 		return errors.Join(fmt.Errorf("mount on %s: %w", dir, err), closeVolume())

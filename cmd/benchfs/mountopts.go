@@ -24,6 +24,7 @@ type mountOptions struct {
 	timeout     time.Duration // per request
 	log         string        // log file path
 	job         string
+	profile     string     // I/O profile path
 	sloppy      bool       // ignore unknown options
 	credentials auth.Files // the zero value selects the credentials in the environment
 }
@@ -88,6 +89,7 @@ var benchfsOptions = []mountOption{
 		o.job = arg
 		return nil
 	}},
+	fileOption("profile", "record I/O statistics in FILE, for 'benchfs report'", func(o *mountOptions) *string { return &o.profile }),
 	{"fsname", "TEXT", "source shown by df and in /proc/mounts (default: the server list)", func(o *mountOptions, arg string) error {
 		o.fuseOptions.Source = arg
 		return nil

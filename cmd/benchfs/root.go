@@ -43,7 +43,7 @@ Exit status: 0 success, 1 failure, 2 invalid usage, 3 data corruption.`,
 	addToGroup(root, "mount", mountCommand(a), umountCommand(a))
 	addToGroup(root, "cluster", upCommand(a), downCommand(a), clusterCommand(a), layoutCommand(a),
 		scrubCommand(a), fsckCommand(a), dumpCommand(a), loadCommand(a), tlsCommand(a))
-	addToGroup(root, "metrics", topCommand(a), eventsCommand(a), queryCommand(a), pushCommand(a), benchCommand(a))
+	addToGroup(root, "metrics", topCommand(a), reportCommand(a), eventsCommand(a), queryCommand(a), pushCommand(a), benchCommand(a))
 	root.AddCommand(versionCommand(a))
 	for _, c := range root.Commands() {
 		if c.GroupID == "files" {

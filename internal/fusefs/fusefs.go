@@ -31,6 +31,7 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/ioprofile"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/internal/volume"
@@ -48,6 +49,7 @@ type Config struct {
 	Squash                    Squash
 	WriteThrough              bool // store each write and metadata change on the nodes before it returns
 	Log                       *zap.Logger
+	Profile                   *ioprofile.Recorder // nil unless requests are recorded
 }
 
 // Cache selects whether file data goes through the kernel's page cache.
@@ -235,6 +237,7 @@ func splitTime(t posix.Time) (sec uint64, nsec uint32) {
 // cache it for the lease or the configured timeout, whichever is longer.
 func (f *FS) fillEntry(out *fuse.EntryOut, h *fuse.InHeader, name string, a *posix.Attr, l volume.Lease) {
 	dir := h.NodeId
+	f.cfg.Profile.RecordName(dir, name, uint64(a.Ino), a.Mode.IsDir())
 	f.mu.Lock()
 	n := f.inodes[a.Ino]
 	n.lookups++ // must precede the lease check; see invalidate

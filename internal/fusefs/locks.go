@@ -61,8 +61,10 @@ func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) fuse.Stat
 	}
 	err := h.Lock(ctx, l, false)
 	if wait && err == syscall.EAGAIN {
+		endWait := f.cfg.Profile.RecordLockWait(in.NodeId)
 		// As on a local file system, any signal ends this wait. The kernel honors SA_RESTART.
 		err = h.WaitLock(ctx, l, !l.Flock && !waitsForOFDLock(in.Pid), cancel)
+		endWait()
 	}
 	if err == nil && l.Type != command.Unlock {
 		f.revalidateMapping(ctx, h)

@@ -94,7 +94,11 @@ func (f *FS) newServer(fd int, dir string, opts *fuse.MountOptions) (*fuse.Serve
 		return nil, os.NewSyscallError("dup", err)
 	}
 	f.dev, f.device, f.interrupts.device = unix.Mkdev(root.Dev_major, root.Dev_minor), os.NewFile(uintptr(dup), "/dev/fuse"), fd
-	s, err := fuse.NewServer(f, fmt.Sprint("/dev/fd/", fd), opts) // go-fuse adopts the existing mount
+	var served fuse.RawFileSystem = f
+	if f.cfg.Profile != nil {
+		served = f.cfg.Profile.Wrap(f, drainXattr)
+	}
+	s, err := fuse.NewServer(served, fmt.Sprint("/dev/fd/", fd), opts) // go-fuse adopts the existing mount
 	if err != nil {
 		_ = f.device.Close()
 	}

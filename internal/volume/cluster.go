@@ -58,6 +58,7 @@ type cluster struct {
 	view  atomic.Pointer[view]
 
 	mu     sync.Mutex
+	id     string // cluster ID
 	leader string // empty if unknown
 	next   int    // round-robin position among the candidates while the leader is unknown
 
@@ -100,6 +101,7 @@ func (c *cluster) updateMap(r *wire.ClusterMapReply) {
 	defer c.mu.Unlock()
 	if c.view.Load().Epoch < v.Epoch {
 		c.view.Store(v)
+		c.id = r.ClusterID
 	}
 	if c.leader == "" {
 		c.leader = r.Leader

@@ -1,9 +1,11 @@
 package volume
 
 import (
+	"cmp"
 	"context"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/auth"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -18,6 +20,16 @@ func (v *Volume) Seeds() []string { return v.cluster.seeds }
 
 // Map returns the newest cluster map this client has seen. The result is read-only.
 func (v *Volume) Map() *placement.Map { return &v.cluster.view.Load().Map }
+
+// ClusterID returns the ID of the cluster that [Volume.Map] describes.
+func (v *Volume) ClusterID() string {
+	v.cluster.mu.Lock()
+	defer v.cluster.mu.Unlock()
+	return v.cluster.id
+}
+
+// AuthFiles returns this client's credential files, which also give access to the nodes' HTTP API.
+func (v *Volume) AuthFiles() auth.Files { return cmp.Or(v.cfg.Auth, auth.FromEnv()) }
 
 // FindLeader waits for a metadata leader and returns its address.
 func (v *Volume) FindLeader(ctx context.Context) (addr string, err error) {

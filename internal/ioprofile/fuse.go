@@ -1,0 +1,292 @@
+package ioprofile
+
+import (
+	"syscall"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+	"golang.org/x/sys/unix"
+)
+
+// op is a kind of request.
+type op int
+
+const (
+	// on file data
+	opRead op = iota
+	opWrite
+	opCopy
+	opFsync
+	opClose // flushes buffered writes
+	opFallocate
+
+	// on any inode
+	opOpen
+	opGetAttr
+	opSetAttr
+	opAccess
+	opXattr
+	opReadlink
+	opSeek
+	opLock
+	opStatFS
+
+	// on a directory
+	opLookup
+	opCreate
+	opMkdir
+	opLink
+	opRename
+	opUnlink
+	opRmdir
+	opOpenDir
+	opReadDir
+	opFsyncDir
+	numOps
+)
+
+var opNames = [numOps]string{
+	opRead: "read", opWrite: "write", opCopy: "copy_file_range", opFsync: "fsync", opClose: "close", opFallocate: "fallocate",
+	opOpen: "open", opGetAttr: "getattr", opSetAttr: "setattr", opAccess: "access", opXattr: "xattr", opReadlink: "readlink",
+	opSeek: "lseek", opLock: "lock", opStatFS: "statfs", opLookup: "lookup", opCreate: "create", opMkdir: "mkdir", opLink: "link",
+	opRename: "rename", opUnlink: "unlink", opRmdir: "rmdir", opOpenDir: "opendir", opReadDir: "readdir", opFsyncDir: "fsyncdir",
+}
+
+func (o op) isData() bool  { return o < opOpen }
+func (o op) isOnDir() bool { return o >= opLookup }
+
+// Wrap returns a file system that records the requests that fs serves, except for those that no
+// caller waits for. It saves the final profile after a request for the root's attribute drainXattr,
+// so that the file is complete when 'benchfs umount' returns.
+func (r *Recorder) Wrap(fs fuse.RawFileSystem, drainXattr string) fuse.RawFileSystem {
+	return &recordingFS{fs, r, drainXattr}
+}
+
+type recordingFS struct {
+	fuse.RawFileSystem
+	r          *Recorder
+	drainXattr string
+}
+
+func (f *recordingFS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadResult, fuse.Status) {
+	q := f.r.beginTransfer(opRead, in.NodeId, in.Offset, int(in.Size))
+	result, status := f.RawFileSystem.Read(cancel, in, buf)
+	if result == nil {
+		return nil, f.r.end(q, 0, status)
+	}
+	return result, f.r.end(q, result.Size(), status)
+}
+
+func (f *recordingFS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, fuse.Status) {
+	var q request
+	switch {
+	case in.WriteFlags&fuse.WRITE_CACHE != 0: // mmap writeback; the kernel chooses its size and handle
+		q = f.r.begin(opWrite, in.NodeId)
+	case in.Flags&syscall.O_DSYNC != 0:
+		q = f.r.beginSync(opWrite, in.NodeId, len(data))
+	default:
+		q = f.r.beginTransfer(opWrite, in.NodeId, in.Offset, len(data))
+	}
+	n, status := f.RawFileSystem.Write(cancel, in, data)
+	return n, f.r.end(q, int(n), status)
+}
+
+func (f *recordingFS) CopyFileRange(cancel <-chan struct{}, in *fuse.CopyFileRangeIn) (uint32, fuse.Status) {
+	q := f.r.begin(opCopy, in.NodeIdOut)
+	n, status := f.RawFileSystem.CopyFileRange(cancel, in)
+	return n, f.r.end(q, int(n), status)
+}
+
+func (f *recordingFS) Fsync(cancel <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
+	q := f.r.beginSync(opFsync, in.NodeId, 0)
+	return f.r.end(q, 0, f.RawFileSystem.Fsync(cancel, in))
+}
+
+func (f *recordingFS) FsyncDir(cancel <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
+	q := f.r.beginSync(opFsyncDir, in.NodeId, 0)
+	return f.r.end(q, 0, f.RawFileSystem.FsyncDir(cancel, in))
+}
+
+func (f *recordingFS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out *fuse.CreateOut) fuse.Status {
+	q := f.r.begin(opCreate, in.NodeId)
+	status := f.RawFileSystem.Create(cancel, in, name, out)
+	if status.Ok() {
+		f.r.countOpens(out.NodeId, 1)
+	}
+	return f.r.end(q, 0, status)
+}
+
+func (f *recordingFS) Tmpfile(cancel <-chan struct{}, in *fuse.CreateIn, out *fuse.CreateOut) fuse.Status {
+	q := f.r.begin(opCreate, in.NodeId)
+	status := f.RawFileSystem.Tmpfile(cancel, in, out)
+	if status.Ok() {
+		f.r.countOpens(out.NodeId, 1)
+	}
+	return f.r.end(q, 0, status)
+}
+
+func (f *recordingFS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
+	q := f.r.begin(opOpen, in.NodeId)
+	status := f.RawFileSystem.Open(cancel, in, out)
+	if status.Ok() {
+		f.r.countOpens(in.NodeId, 1)
+	}
+	return f.r.end(q, 0, status)
+}
+
+func (f *recordingFS) Release(cancel <-chan struct{}, in *fuse.ReleaseIn) {
+	f.r.countOpens(in.NodeId, -1)
+	f.RawFileSystem.Release(cancel, in)
+}
+
+func (f *recordingFS) Rename(cancel <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
+	q := f.r.begin(opRename, in.NodeId)
+	status := f.RawFileSystem.Rename(cancel, in, oldName, newName)
+	if status.Ok() {
+		f.r.rename(dentry{in.NodeId, oldName}, dentry{in.Newdir, newName}, in.Flags&unix.RENAME_EXCHANGE != 0)
+	}
+	return f.r.end(q, 0, status)
+}
+
+func (f *recordingFS) SetLk(cancel <-chan struct{}, in *fuse.LkIn) fuse.Status {
+	if in.Lk.Typ != syscall.F_UNLCK {
+		f.r.recordAttempt(in.NodeId, in.Pid)
+	}
+	q := f.r.begin(opLock, in.NodeId)
+	status := f.r.end(q, 0, f.RawFileSystem.SetLk(cancel, in))
+	if status == fuse.EAGAIN {
+		f.r.recordRefusal(in.NodeId, in.Pid)
+	}
+	return status
+}
+
+func (f *recordingFS) GetXAttr(cancel <-chan struct{}, in *fuse.InHeader, name string, dest []byte) (uint32, fuse.Status) {
+	if in.NodeId == fuse.FUSE_ROOT_ID && name == f.drainXattr {
+		defer f.r.saveOrWarn(true)
+		return f.RawFileSystem.GetXAttr(cancel, in, name, dest)
+	}
+	q := f.r.begin(opXattr, in.NodeId)
+	n, status := f.RawFileSystem.GetXAttr(cancel, in, name, dest)
+	return n, f.r.end(q, 0, status)
+}
+
+func (f *recordingFS) ListXAttr(cancel <-chan struct{}, in *fuse.InHeader, dest []byte) (uint32, fuse.Status) {
+	q := f.r.begin(opXattr, in.NodeId)
+	n, status := f.RawFileSystem.ListXAttr(cancel, in, dest)
+	return n, f.r.end(q, 0, status)
+}
+
+func (f *recordingFS) Readlink(cancel <-chan struct{}, in *fuse.InHeader) ([]byte, fuse.Status) {
+	q := f.r.begin(opReadlink, in.NodeId)
+	target, status := f.RawFileSystem.Readlink(cancel, in)
+	return target, f.r.end(q, 0, status)
+}
+
+func (f *recordingFS) Lookup(cancel <-chan struct{}, in *fuse.InHeader, name string, out *fuse.EntryOut) fuse.Status {
+	q := f.r.begin(opLookup, in.NodeId)
+	return f.r.end(q, 0, f.RawFileSystem.Lookup(cancel, in, name, out))
+}
+
+func (f *recordingFS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) fuse.Status {
+	q := f.r.begin(opGetAttr, in.NodeId)
+	return f.r.end(q, 0, f.RawFileSystem.GetAttr(cancel, in, out))
+}
+
+func (f *recordingFS) Statx(cancel <-chan struct{}, in *fuse.StatxIn, out *fuse.StatxOut) fuse.Status {
+	q := f.r.begin(opGetAttr, in.NodeId)
+	return f.r.end(q, 0, f.RawFileSystem.Statx(cancel, in, out))
+}
+
+func (f *recordingFS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) fuse.Status {
+	q := f.r.begin(opSetAttr, in.NodeId)
+	return f.r.end(q, 0, f.RawFileSystem.SetAttr(cancel, in, out))
+}
+
+func (f *recordingFS) Access(cancel <-chan struct{}, in *fuse.AccessIn) fuse.Status {
+	q := f.r.begin(opAccess, in.NodeId)
+	return f.r.end(q, 0, f.RawFileSystem.Access(cancel, in))
+}
+
+func (f *recordingFS) StatFs(cancel <-chan struct{}, in *fuse.InHeader, out *fuse.StatfsOut) fuse.Status {
+	q := f.r.begin(opStatFS, in.NodeId)
+	return f.r.end(q, 0, f.RawFileSystem.StatFs(cancel, in, out))
+}
+
+func (f *recordingFS) Mknod(cancel <-chan struct{}, in *fuse.MknodIn, name string, out *fuse.EntryOut) fuse.Status {
+	q := f.r.begin(opCreate, in.NodeId)
+	return f.r.end(q, 0, f.RawFileSystem.Mknod(cancel, in, name, out))
+}
+
+func (f *recordingFS) Mkdir(cancel <-chan struct{}, in *fuse.MkdirIn, name string, out *fuse.EntryOut) fuse.Status {
+	q := f.r.begin(opMkdir, in.NodeId)
+	return f.r.end(q, 0, f.RawFileSystem.Mkdir(cancel, in, name, out))
+}
+
+func (f *recordingFS) Symlink(cancel <-chan struct{}, in *fuse.InHeader, target, name string, out *fuse.EntryOut) fuse.Status {
+	q := f.r.begin(opLink, in.NodeId)
+	return f.r.end(q, 0, f.RawFileSystem.Symlink(cancel, in, target, name, out))
+}
+
+func (f *recordingFS) Link(cancel <-chan struct{}, in *fuse.LinkIn, name string, out *fuse.EntryOut) fuse.Status {
+	q := f.r.begin(opLink, in.NodeId)
+	return f.r.end(q, 0, f.RawFileSystem.Link(cancel, in, name, out))
+}
+
+func (f *recordingFS) Unlink(cancel <-chan struct{}, in *fuse.InHeader, name string) fuse.Status {
+	q := f.r.begin(opUnlink, in.NodeId)
+	return f.r.end(q, 0, f.RawFileSystem.Unlink(cancel, in, name))
+}
+
+func (f *recordingFS) Rmdir(cancel <-chan struct{}, in *fuse.InHeader, name string) fuse.Status {
+	q := f.r.begin(opRmdir, in.NodeId)
+	return f.r.end(q, 0, f.RawFileSystem.Rmdir(cancel, in, name))
+}
+
+func (f *recordingFS) OpenDir(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
+	q := f.r.begin(opOpenDir, in.NodeId)
+	return f.r.end(q, 0, f.RawFileSystem.OpenDir(cancel, in, out))
+}
+
+func (f *recordingFS) ReadDir(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
+	q := f.r.begin(opReadDir, in.NodeId)
+	return f.r.end(q, 0, f.RawFileSystem.ReadDir(cancel, in, out))
+}
+
+func (f *recordingFS) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
+	q := f.r.begin(opReadDir, in.NodeId)
+	return f.r.end(q, 0, f.RawFileSystem.ReadDirPlus(cancel, in, out))
+}
+
+func (f *recordingFS) SetXAttr(cancel <-chan struct{}, in *fuse.SetXAttrIn, name string, value []byte) fuse.Status {
+	q := f.r.begin(opXattr, in.NodeId)
+	return f.r.end(q, 0, f.RawFileSystem.SetXAttr(cancel, in, name, value))
+}
+
+func (f *recordingFS) RemoveXAttr(cancel <-chan struct{}, in *fuse.InHeader, name string) fuse.Status {
+	q := f.r.begin(opXattr, in.NodeId)
+	return f.r.end(q, 0, f.RawFileSystem.RemoveXAttr(cancel, in, name))
+}
+
+func (f *recordingFS) Flush(cancel <-chan struct{}, in *fuse.FlushIn) fuse.Status {
+	q := f.r.begin(opClose, in.NodeId)
+	return f.r.end(q, 0, f.RawFileSystem.Flush(cancel, in))
+}
+
+func (f *recordingFS) Fallocate(cancel <-chan struct{}, in *fuse.FallocateIn) fuse.Status {
+	q := f.r.begin(opFallocate, in.NodeId)
+	return f.r.end(q, 0, f.RawFileSystem.Fallocate(cancel, in))
+}
+
+func (f *recordingFS) Lseek(cancel <-chan struct{}, in *fuse.LseekIn, out *fuse.LseekOut) fuse.Status {
+	q := f.r.begin(opSeek, in.NodeId)
+	return f.r.end(q, 0, f.RawFileSystem.Lseek(cancel, in, out))
+}
+
+func (f *recordingFS) GetLk(cancel <-chan struct{}, in *fuse.LkIn, out *fuse.LkOut) fuse.Status {
+	q := f.r.begin(opLock, in.NodeId)
+	return f.r.end(q, 0, f.RawFileSystem.GetLk(cancel, in, out))
+}
+
+func (f *recordingFS) SetLkw(cancel <-chan struct{}, in *fuse.LkIn) fuse.Status {
+	q := f.r.begin(opLock, in.NodeId)
+	return f.r.end(q, 0, f.RawFileSystem.SetLkw(cancel, in))
+}

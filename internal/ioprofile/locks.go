@@ -1,0 +1,60 @@
+package ioprofile
+
+import "time"
+
+const (
+	// maxPollInterval is the longest pause after which another request for a refused lock shows
+	// that the caller has been waiting for it. SQLite and most lock file libraries poll like this.
+	maxPollInterval = 2 * time.Second
+	maxRefusals     = 1024
+)
+
+// refusal is a nonblocking lock request that has failed with EAGAIN.
+type refusal struct {
+	ino uint64
+	at  time.Duration
+}
+
+// RecordLockWait notes that a blocking lock request on ino has met a conflict. The caller must call
+// end when the wait is over. A request's duration alone would not tell contention from a slow leader.
+func (r *Recorder) RecordLockWait(ino uint64) (end func()) {
+	if r == nil {
+		return func() {}
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	start := r.now()
+	r.patternWaiting[LockWaits].start(start)
+	r.patterns[LockWaits].Count++
+	return func() {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		now := r.now()
+		r.patternWaiting[LockWaits].stop(now)
+		r.charge(r.findInode(ino), Usage{}, LockWaits, now-start)
+	}
+}
+
+// recordAttempt precedes a nonblocking lock request by thread tid. If the thread is polling, it has
+// been waiting since its last attempt.
+func (r *Recorder) recordAttempt(ino uint64, tid uint32) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	now := r.now()
+	if last, ok := r.refusals[tid]; ok && last.ino == ino && now-last.at <= maxPollInterval {
+		r.waiting.cover(last.at, now)
+		r.patternWaiting[LockWaits].cover(last.at, now)
+		r.charge(r.findInode(ino), Usage{Time: now - last.at}, LockWaits, now-last.at)
+	}
+	delete(r.refusals, tid)
+}
+
+func (r *Recorder) recordRefusal(ino uint64, tid uint32) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if len(r.refusals) >= maxRefusals { // left by threads that gave up
+		clear(r.refusals)
+	}
+	r.refusals[tid] = refusal{ino, r.now()}
+	r.patterns[LockWaits].Count++
+}

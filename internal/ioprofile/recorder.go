@@ -1,0 +1,242 @@
+package ioprofile
+
+import (
+	"cmp"
+	"os"
+	"slices"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+	"go.uber.org/zap"
+)
+
+// Config configures a [Recorder].
+type Config struct {
+	File    string // where to save the profile; must not be on the mount
+	Cluster string // cluster ID
+	Log     *zap.Logger
+}
+
+// Recorder accumulates a mount's profile. It is safe for concurrent use. The methods whose names
+// start with Record do nothing on a nil Recorder.
+type Recorder struct {
+	cfg   Config
+	host  string
+	epoch time.Time // the origin of all times that are stored as durations
+
+	saving sync.Mutex // held while the file is written; taken before mu
+	failed bool       // the last save failed
+
+	mu                    sync.Mutex
+	started, changed      bool          // a request has begun: ever; since the last snapshot
+	first, last           time.Duration // when the first request began and the last one ended
+	waiting, dataWaiting  stopwatch
+	patternWaiting        [NumPatterns]stopwatch
+	total                 Usage
+	patterns              [NumPatterns]PatternStats
+	ops                   [numOps]OpStats
+	readSizes, writeSizes [len(SizeLimits) + 1]SizeStats
+	timeline              timeline
+	names                 *nameCache
+	files, dirs           table
+	refusals              map[uint32]refusal // by thread
+}
+
+// New returns a Recorder with an empty profile. It does not touch the file.
+func New(cfg Config) *Recorder {
+	host, _ := os.Hostname() // the report then uses the name of the file
+	return &Recorder{
+		cfg: cfg, host: host, epoch: time.Now(), timeline: timeline{step: minStep}, names: newNameCache(),
+		files: table{records: map[uint64]*record{}}, dirs: table{records: map[uint64]*record{}}, refusals: map[uint32]refusal{},
+	}
+}
+
+// now must be called under r.mu, so that stopwatches see times in order.
+func (r *Recorder) now() time.Duration { return time.Since(r.epoch) }
+
+// findInode returns the inode with the given number, without a name if it is not known.
+func (r *Recorder) findInode(ino uint64) *inode {
+	if f := r.files.records[ino]; f != nil {
+		return f.inode
+	}
+	if d := r.dirs.records[ino]; d != nil {
+		return d.inode
+	}
+	if n, ok := r.names.byIno.Get(ino); ok {
+		return n
+	}
+	return &inode{ino: ino, isDir: ino == fuse.FUSE_ROOT_ID}
+}
+
+// RecordName notes that the kernel has been given inode ino for a name in directory dir.
+func (r *Recorder) RecordName(dir uint64, name string, ino uint64, isDir bool) {
+	if r == nil || name == "." || name == ".." {
+		return
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	parent, n := r.findInode(dir), r.findInode(ino)
+	parent.isDir, n.isDir = true, isDir
+	r.names.link(n, parent, cmp.Or(name, "(O_TMPFILE)"))
+}
+
+func (r *Recorder) rename(from, to dentry, exchange bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	moved, replaced := r.names.byName[from], r.names.byName[to]
+	if moved != nil {
+		r.names.link(moved, r.findInode(to.dir), to.name)
+	}
+	if replaced != nil && exchange {
+		r.names.link(replaced, r.findInode(from.dir), from.name)
+	}
+}
+
+// countOpens changes the number of open files of an inode.
+func (r *Recorder) countOpens(ino uint64, delta int) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	f := r.files.get(r.findInode(ino))
+	f.opens = max(f.opens+delta, 0) // the record may have been pruned since the open
+}
+
+// request is a request that is being served.
+type request struct {
+	op      op
+	ino     uint64
+	pattern Pattern
+	start   time.Duration
+	synced  int64 // bytes that a small sync persists
+}
+
+// begin must be followed by end.
+func (r *Recorder) begin(op op, ino uint64) request {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.beginLocked(request{op: op, ino: ino, pattern: noPattern})
+}
+
+func (r *Recorder) beginLocked(q request) request {
+	q.start = r.now()
+	if !r.started {
+		r.started, r.first = true, q.start
+	}
+	r.changed = true
+	r.waiting.start(q.start)
+	if q.op.isData() {
+		r.dataWaiting.start(q.start)
+	}
+	if q.pattern != noPattern {
+		r.patternWaiting[q.pattern].start(q.start)
+	}
+	return q
+}
+
+// beginTransfer is begin for a read or write. Only runs of tiny requests match a pattern: no buffer
+// would save the only request for a small file, or the one for the tail of a large file.
+func (r *Recorder) beginTransfer(op op, ino, off uint64, size int) request {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	q, f := request{op: op, ino: ino, pattern: noPattern}, r.files.get(r.findInode(ino))
+	wasTiny, pattern := &f.tinyRead, TinyReads
+	if op == opWrite {
+		wasTiny, pattern = &f.tinyWrite, TinyWrites
+	}
+	if size < TinyBytes && *wasTiny && off != 0 {
+		q.pattern = pattern
+	}
+	*wasTiny = size < TinyBytes
+	return r.beginLocked(q)
+}
+
+// beginSync is begin for an fsync, or for a synchronous write of size bytes.
+func (r *Recorder) beginSync(op op, ino uint64, size int) request {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	q := request{op: op, ino: ino, pattern: noPattern, synced: int64(size)}
+	if op == opFsync {
+		f := r.files.get(r.findInode(ino))
+		q.synced, f.unsynced = f.unsynced, 0
+	}
+	if q.synced < SmallSyncBytes {
+		q.pattern = SmallSyncs
+	}
+	return r.beginLocked(q)
+}
+
+// end records a request that has transferred size bytes, and returns status.
+func (r *Recorder) end(q request, size int, status fuse.Status) fuse.Status {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	now := r.now()
+	r.last, r.changed = now, true
+	r.waiting.stop(now)
+	u, sample := Usage{Requests: 1, Time: now - q.start}, r.timeline.at(now-r.first)
+	switch q.op {
+	case opRead:
+		u.ReadBytes = int64(size)
+		countSize(r.readSizes[:], u.ReadBytes)
+	case opWrite:
+		u.WriteBytes = int64(size)
+		countSize(r.writeSizes[:], u.WriteBytes)
+	case opCopy:
+		u.WriteBytes = int64(size)
+	}
+	if q.op.isData() {
+		r.dataWaiting.stop(now)
+		sample.ReadBytes += u.ReadBytes
+		sample.WriteBytes += u.WriteBytes
+	} else {
+		sample.Metadata++
+	}
+	if q.pattern != noPattern {
+		r.patternWaiting[q.pattern].stop(now)
+		r.patterns[q.pattern].Count++
+		r.patterns[q.pattern].Bytes += max(q.synced, int64(size))
+	}
+	r.total.Add(u)
+	r.ops[q.op].count(u.Time, status)
+	n := r.findInode(q.ino)
+	n.isDir = n.isDir || q.op.isOnDir()
+	r.charge(n, u, q.pattern, u.Time)
+	return status
+}
+
+// charge adds usage to an inode and, if that is a file, to its directory.
+func (r *Recorder) charge(n *inode, u Usage, p Pattern, patternTime time.Duration) {
+	add := func(to *record) {
+		to.Add(u)
+		to.unsynced += u.WriteBytes
+		if p != noPattern {
+			to.patternTime[p] += patternTime
+		}
+	}
+	if n.isDir {
+		add(r.dirs.get(n))
+		return
+	}
+	add(r.files.get(n))
+	if n.parent != nil {
+		add(r.dirs.get(n.parent))
+	}
+}
+
+func countSize(classes []SizeStats, size int64) {
+	if size > 0 { // a read at the end of the file says nothing about the caller's buffer
+		i, _ := slices.BinarySearch(SizeLimits[:], size+1)
+		classes[i].Count++
+		classes[i].Bytes += size
+	}
+}
+
+func (s *OpStats) count(elapsed time.Duration, status fuse.Status) {
+	s.Count++
+	s.Time += elapsed
+	s.Max = max(s.Max, elapsed)
+	switch syscall.Errno(status) {
+	case syscall.EIO, syscall.ENOSPC, syscall.EDQUOT, syscall.ENOLCK:
+		s.Failed++
+	}
+}

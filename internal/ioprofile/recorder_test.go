@@ -1,0 +1,239 @@
+package ioprofile
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+	"go.uber.org/zap"
+	"go.uber.org/zap/zaptest/observer"
+)
+
+const root = fuse.FUSE_ROOT_ID
+
+// transfer records a read or write that takes d.
+func transfer(r *Recorder, op op, ino uint64, off, size int, d time.Duration) {
+	q := r.beginTransfer(op, ino, uint64(off), size)
+	time.Sleep(d)
+	r.end(q, size, fuse.OK)
+}
+
+func listPaths(entries []Entry) (paths []string) {
+	for _, e := range entries {
+		paths = append(paths, e.Path)
+	}
+	slices.Sort(paths)
+	return paths
+}
+
+func TestPatterns(t *testing.T) {
+	fsync := func(r *Recorder) { r.end(r.beginSync(opFsync, 2, 0), 0, fuse.OK) }
+	for _, tt := range []struct {
+		name string
+		step func(r *Recorder, i int) // runs ten times
+		want [NumPatterns]int64
+	}{
+		{"tiny writes", func(r *Recorder, i int) { transfer(r, opWrite, 2, i*10, 10, 0) }, [NumPatterns]int64{TinyWrites: 9}},
+		{"tiny reads", func(r *Recorder, i int) { transfer(r, opRead, 2, i*10, 10, 0) }, [NumPatterns]int64{TinyReads: 9}},
+		{"pages", func(r *Recorder, i int) { transfer(r, opWrite, 2, i*4096, 4096, 0) }, [NumPatterns]int64{}},
+		{"small files", func(r *Recorder, i int) { transfer(r, opWrite, uint64(2+i), 0, 10, 0) }, [NumPatterns]int64{}},
+		{"small file reread", func(r *Recorder, _ int) { transfer(r, opRead, 2, 0, 10, 0) }, [NumPatterns]int64{}},
+		{"unaligned buffer, split by the kernel", func(r *Recorder, i int) {
+			transfer(r, opWrite, 2, i<<20, 1<<20-32, 0)
+			transfer(r, opWrite, 2, (i+1)<<20-32, 32, 0)
+		}, [NumPatterns]int64{}},
+		{"fsync per checkpoint", func(r *Recorder, i int) { transfer(r, opWrite, 2, i<<20, 1<<20, 0); fsync(r) }, [NumPatterns]int64{}},
+		{"fsync per record, beside a large file", func(r *Recorder, i int) {
+			transfer(r, opWrite, 3, i<<20, 1<<20, 0)
+			transfer(r, opWrite, 2, i<<19, 1<<19, 0)
+			fsync(r)
+		}, [NumPatterns]int64{SmallSyncs: 10}},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			r := New(Config{})
+			for i := range 10 {
+				tt.step(r, i)
+			}
+			for p, got := range r.takeSnapshot().Patterns {
+				if got.Count != tt.want[p] {
+					t.Errorf("pattern %d matched %d requests, want %d", p, got.Count, tt.want[p])
+				}
+			}
+		})
+	}
+}
+
+func TestConcurrentRequestsWaitOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := New(Config{})
+		var callers sync.WaitGroup
+		for i := range 3 {
+			callers.Go(func() {
+				time.Sleep(time.Duration(i) * time.Second)
+				transfer(r, opRead, 2, 0, 1<<20, 2*time.Second)
+			})
+		}
+		callers.Wait()
+		time.Sleep(time.Minute)
+		r.begin(opLookup, root) // hangs
+		time.Sleep(time.Second)
+		p := r.takeSnapshot()
+		if p.Total.Time != 6*time.Second || p.DataWaiting != 4*time.Second || p.Waiting != 5*time.Second+roundTrip {
+			t.Errorf("time %v, waiting for data %v and in all %v; want 6s, 4s and 5s plus a round trip", p.Total.Time, p.DataWaiting, p.Waiting)
+		}
+	})
+}
+
+func TestPollingCountsAsWaiting(t *testing.T) {
+	for pause, want := range map[time.Duration]time.Duration{time.Second: 3 * time.Second, time.Minute: 0} {
+		synctest.Test(t, func(t *testing.T) {
+			r := New(Config{})
+			for range 3 {
+				r.recordAttempt(2, 100)
+				r.recordRefusal(2, 100)
+				time.Sleep(pause)
+			}
+			r.recordAttempt(2, 100) // granted
+			time.Sleep(pause)
+			r.recordAttempt(2, 100)
+			if got := r.takeSnapshot().Patterns[LockWaits].Waiting; got != want {
+				t.Errorf("attempts every %v count as waiting for %v, want %v", pause, got, want)
+			}
+		})
+	}
+}
+
+func TestTimelineKeepsTotals(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := New(Config{})
+		time.Sleep(time.Hour) // an idle mount uses up no resolution
+		for range 1000 {
+			transfer(r, opWrite, 2, 0, 5000, time.Minute)
+		}
+		p := r.takeSnapshot()
+		var sum int64
+		for i, s := range p.Timeline {
+			sum += s.WriteBytes
+			if want := min(int64(time.Duration(i+1)*p.Step/time.Minute), 1000) * 5000; sum != want {
+				t.Fatalf("%d bytes up to sample %d, want %d", sum, i, want)
+			}
+		}
+		if n := len(p.Timeline); n < maxSamples/2 || n > maxSamples || sum != 5e6 {
+			t.Errorf("%d samples with %d bytes", n, sum)
+		}
+	})
+}
+
+func TestPaths(t *testing.T) {
+	r := New(Config{})
+	r.RecordName(root, "tmp", 2, true)
+	for i, name := range []string{"part", "a", "b", "esc\x1b\xff", ""} {
+		r.RecordName(2, name, uint64(10+i), false)
+		transfer(r, opWrite, uint64(10+i), 0, 1, 0)
+	}
+	r.RecordName(2, "..", root, true)
+	r.rename(dentry{2, "part"}, dentry{root, "model"}, false)
+	r.rename(dentry{2, "a"}, dentry{2, "b"}, true)
+	r.rename(dentry{2, "a"}, dentry{2, "was b"}, false)
+	r.rename(dentry{root, "tmp"}, dentry{root, "out"}, false)
+	transfer(r, opWrite, 99, 0, 1, 0)
+	want := []string{`"/out/esc\x1b\xff"`, "(inode 99)", "/model", "/out/(O_TMPFILE)", "/out/b", "/out/was b"}
+	if got := listPaths(r.takeSnapshot().Files); !slices.Equal(got, want) {
+		t.Errorf("paths %q, want %q", got, want)
+	}
+
+	r.RecordName(2, "sub", 3, true)
+	r.RecordName(3, "out", 2, true) // another client has swapped the two
+	if got := r.findInode(11).formatPath(); len(got) > maxPathBytes+3 || !strings.HasSuffix(got, "/sub/out/b") {
+		t.Errorf("path in a cycle: %q", got)
+	}
+}
+
+func TestManyFilesUseBoundedMemory(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := New(Config{File: filepath.Join(t.TempDir(), "profile")})
+		r.RecordName(root, "data", 2, true)
+		r.RecordName(root, "early", 3, false)
+		transfer(r, opWrite, 3, 0, 1<<20, time.Second)
+		r.RecordName(root, "open and idle", 4, false)
+		r.countOpens(4, 1)
+		const files = 2 * maxNames
+		for i := range uint64(files) {
+			r.RecordName(2, fmt.Sprint(i), 10+i, false)
+			r.end(r.beginTransfer(opRead, 10+i, 0, 5000), 5000, fuse.OK)
+			r.recordRefusal(10+i, uint32(i))
+		}
+		transfer(r, opWrite, 4, 0, 1<<20, time.Second)
+		if len(r.files.records) > maxRecords || len(r.names.byName) > maxNames || len(r.refusals) > maxRefusals {
+			t.Errorf("%d records, %d names, %d refusals", len(r.files.records), len(r.names.byName), len(r.refusals))
+		}
+		if err := r.Save(); err != nil {
+			t.Fatal(err)
+		}
+		p := loadProfile(t, r.cfg.File)
+		if paths := listPaths(p.Files); len(paths) > 3*savedEntries || !slices.Contains(paths, "/early") || !slices.Contains(paths, "/open and idle") || !p.Pruned {
+			t.Errorf("pruned: %v, files: %q", p.Pruned, paths)
+		}
+		if !slices.ContainsFunc(p.Dirs, func(e Entry) bool { return e.Path == "/data" && e.ReadBytes == files*5000 }) {
+			t.Errorf("directories: %+v", p.Dirs)
+		}
+	})
+}
+
+func loadProfile(t *testing.T, name string) *Profile {
+	t.Helper()
+	data, err := os.ReadFile(name)
+	if err != nil {
+		t.Fatal(err)
+	}
+	p, err := Parse(data)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return p
+}
+
+func TestRunOutlastsSaveErrors(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		core, logs := observer.New(zap.WarnLevel)
+		dir := filepath.Join(t.TempDir(), "missing")
+		r := New(Config{File: filepath.Join(dir, "profile"), Log: zap.New(core)})
+		ctx, cancel := context.WithCancel(t.Context())
+		go r.Run(ctx)
+		r.end(r.begin(opWrite, 2), 0, fuse.Status(syscall.ENOSPC))
+		r.end(r.begin(opLookup, root), 0, fuse.ENOENT)
+		time.Sleep(time.Minute + time.Second)
+		if err := os.Mkdir(dir, 0o700); err != nil || logs.Len() != 1 {
+			t.Errorf("%d warnings, want 1; %v", logs.Len(), err)
+		}
+		time.Sleep(saveInterval)
+		if p := loadProfile(t, r.cfg.File); p.Final || p.Ops["write"].Failed != 1 || p.Ops["lookup"].Failed != 0 {
+			t.Errorf("profile of a running mount: %+v", p)
+		}
+		cancel()
+		synctest.Wait()
+		if entries, _ := os.ReadDir(dir); !loadProfile(t, r.cfg.File).Final || len(entries) != 1 {
+			t.Errorf("no final profile, or other files: %v", entries)
+		}
+	})
+}
+
+// BenchmarkRecord measures what recording adds to a request.
+func BenchmarkRecord(b *testing.B) {
+	r := New(Config{})
+	r.RecordName(root, "file", 2, false)
+	fs, in, data := r.Wrap(fuse.NewDefaultRawFileSystem(), ""), &fuse.WriteIn{InHeader: fuse.InHeader{NodeId: 2}, Offset: 1}, make([]byte, 64)
+	b.ReportAllocs()
+	for b.Loop() {
+		fs.Write(nil, in, data)
+	}
+}

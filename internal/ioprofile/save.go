@@ -1,0 +1,139 @@
+package ioprofile
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"go.uber.org/zap"
+)
+
+// saveInterval limits what a killed mount's profile lacks.
+const saveInterval = 3 * time.Second
+
+// Run keeps the file up to date until ctx is done, and then saves the final profile. It logs errors:
+// a full disk must not stop the mount.
+func (r *Recorder) Run(ctx context.Context) {
+	tick := time.NewTicker(saveInterval)
+	defer tick.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			r.saveOrWarn(true)
+			return
+		case <-tick.C:
+			if r.needsSave() {
+				r.saveOrWarn(false)
+			}
+		}
+	}
+}
+
+func (r *Recorder) needsSave() bool {
+	r.saving.Lock()
+	defer r.saving.Unlock()
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.failed || r.changed || r.waiting.pending > 0
+}
+
+// Save replaces the file with the current profile, which only its owner may read.
+func (r *Recorder) Save() error {
+	r.saving.Lock()
+	defer r.saving.Unlock()
+	return r.save(false)
+}
+
+func (r *Recorder) saveOrWarn(final bool) {
+	r.saving.Lock()
+	defer r.saving.Unlock()
+	err := r.save(final)
+	if err != nil && (final || !r.failed) {
+		r.cfg.Log.Warn("cannot save the I/O profile; keeping its previous version", zap.Error(err))
+	}
+	r.failed = err != nil
+}
+
+func (r *Recorder) save(final bool) error {
+	p := r.takeSnapshot()
+	p.Final = final
+	data, err := json.Marshal(p)
+	if err == nil {
+		err = replaceFile(r.cfg.File, data)
+	}
+	if err != nil {
+		return fmt.Errorf("save profile %s: %w", r.cfg.File, err)
+	}
+	return nil
+}
+
+// replaceFile replaces a file atomically. It does not sync, which would disturb the job's I/O.
+func replaceFile(name string, data []byte) error {
+	if info, err := os.Lstat(name); err == nil && !info.Mode().IsRegular() {
+		return errors.New("not a regular file") // such as /dev/stdout
+	}
+	f, err := os.CreateTemp(filepath.Dir(name), ".benchfs-profile-")
+	if err != nil {
+		return err
+	}
+	_, err = f.Write(data)
+	if err = errors.Join(err, f.Close()); err == nil {
+		err = os.Rename(f.Name(), name)
+	}
+	if err != nil {
+		return errors.Join(err, os.Remove(f.Name()))
+	}
+	return nil
+}
+
+func (r *Recorder) takeSnapshot() *Profile {
+	r.mu.Lock()
+	p, files, dirs := r.copyCounters(), r.files.copyRecords(), r.dirs.copyRecords()
+	r.changed = false
+	r.mu.Unlock()
+	p.Files, p.Dirs = r.listEntries(selectBusiest(files)), r.listEntries(selectBusiest(dirs))
+	return p
+}
+
+// copyCounters returns a profile without entries. r.mu must be held.
+func (r *Recorder) copyCounters() *Profile {
+	now := r.now()
+	p := &Profile{
+		Format: format, Host: r.host, Cluster: r.cfg.Cluster,
+		Waiting: r.waiting.read(now), DataWaiting: r.dataWaiting.read(now),
+		Total: r.total, Patterns: r.patterns, Ops: map[string]OpStats{}, ReadSizes: r.readSizes, WriteSizes: r.writeSizes,
+		Step: r.timeline.step, Timeline: slices.Clone(r.timeline.samples[:r.timeline.used]),
+		Pruned: r.files.pruned || r.dirs.pruned,
+	}
+	if r.started {
+		p.Start, p.End = r.epoch.Add(r.first), r.epoch.Add(r.last)
+	}
+	if r.waiting.pending > 0 {
+		p.End = r.epoch.Add(now)
+	}
+	for i := range p.Patterns {
+		p.Patterns[i].Waiting = r.patternWaiting[i].read(now)
+		p.Waiting = max(p.Waiting, p.Patterns[i].Waiting) // other requests hide part of a poller's wait
+	}
+	for op, stats := range r.ops {
+		if stats.Count > 0 {
+			p.Ops[opNames[op]] = stats
+		}
+	}
+	return p
+}
+
+func (r *Recorder) listEntries(records []*record) []Entry {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	entries := make([]Entry, len(records))
+	for i, rec := range records {
+		entries[i] = Entry{Printable(rec.inode.formatPath()), rec.Usage, rec.patternTime}
+	}
+	return entries
+}

@@ -1,0 +1,98 @@
+package ioprofile
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"time"
+)
+
+const (
+	keptRecords = 1024            // busiest records that survive pruning, plus as many of open files
+	maxRecords  = 3 * keptRecords // per table
+	// A profile has the first savedEntries by time and by bytes, and a tenth as many for each pattern.
+	savedEntries = 100
+)
+
+// record is the usage of one file or directory.
+type record struct {
+	inode *inode
+	Usage
+	patternTime [NumPatterns]time.Duration
+
+	opens               int
+	unsynced            int64 // bytes written since the last fsync
+	tinyRead, tinyWrite bool  // whether the last one was under TinyBytes
+}
+
+// weigh returns the time that callers have spent on the record's requests.
+func (r *record) weigh() int64 { return int64(r.Time) + r.Requests*int64(roundTrip) }
+
+// table holds the records of the busiest inodes.
+type table struct {
+	records map[uint64]*record
+	pruned  bool
+}
+
+// get returns the record of n, which it adds if necessary.
+func (t *table) get(n *inode) *record {
+	r := t.records[n.ino]
+	if r == nil {
+		if len(t.records) >= maxRecords {
+			t.prune()
+		}
+		r = &record{inode: n}
+		t.records[n.ino] = r
+	}
+	return r
+}
+
+// prune makes room for many records at once, which spreads the cost of sorting. Open files stay
+// because the kernel will not look up their names again.
+func (t *table) prune() {
+	all := slices.Collect(maps.Values(t.records))
+	sortRecords(all, (*record).weigh)
+	open := 0
+	for _, r := range all[keptRecords:] {
+		if r.opens > 0 && open < keptRecords {
+			open++
+		} else {
+			delete(t.records, r.inode.ino)
+		}
+	}
+	t.pruned = true
+}
+
+// sortRecords sorts by decreasing key.
+func sortRecords(all []*record, key func(*record) int64) {
+	slices.SortFunc(all, func(a, b *record) int { return cmp.Compare(key(b), key(a)) })
+}
+
+// copyRecords returns a copy of every record, so that they can be sorted without the lock.
+func (t *table) copyRecords() []*record {
+	copies, all := make([]record, 0, len(t.records)), make([]*record, 0, len(t.records))
+	for _, r := range t.records {
+		copies = append(copies, *r)
+		all = append(all, &copies[len(copies)-1])
+	}
+	return all
+}
+
+// selectBusiest returns the records that are worth saving. It reorders all.
+func selectBusiest(all []*record) []*record {
+	selected := map[*record]bool{}
+	take := func(n int, key func(*record) int64) {
+		sortRecords(all, key)
+		for _, r := range all[:min(n, len(all))] {
+			if key(r) > 0 {
+				selected[r] = true
+			}
+		}
+	}
+	take(savedEntries, (*record).weigh)
+	take(savedEntries, func(r *record) int64 { return r.ReadBytes + r.WriteBytes })
+	for p := range NumPatterns {
+		take(savedEntries/10, func(r *record) int64 { return int64(r.patternTime[p]) })
+	}
+	return slices.Collect(maps.Keys(selected))
+}

@@ -1,0 +1,98 @@
+package jobreport
+
+import (
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+)
+
+// chart is a plot of rates over time. Positions are percentages of its width and height, so that it can
+// stretch without distorting its labels.
+type chart struct {
+	Areas          []area
+	XTicks, YTicks []tick
+	Columns        []string // a tooltip for each interval
+}
+
+type series struct {
+	name   string // also its CSS class
+	values []float64
+}
+
+type area struct{ Class, Path string }
+
+type tick struct {
+	Share float64 // of the axis
+	Label string
+}
+
+// newChart plots series of equal length. base is the ratio between units of the values: 1000 or 1024.
+func newChart(step Seconds, base float64, format func(float64) string, all ...series) chart {
+	var c chart
+	peak := 1.0
+	for _, s := range all {
+		peak = max(peak, slices.Max(s.values))
+	}
+	unit := math.Pow(base, math.Floor(math.Log(peak/4)/math.Log(base)))
+	spacing := roundUp(peak/4/max(unit, 1)) * max(unit, 1)
+	if spacing == 1000*unit {
+		spacing = base * unit
+	}
+	lines := math.Ceil(peak / spacing)
+	for i := range int(lines) + 1 {
+		c.YTicks = append(c.YTicks, tick{float64(i) / lines, format(float64(i) * spacing)})
+	}
+	for _, s := range all {
+		c.Areas = append(c.Areas, area{s.name, drawSteps(s.values, lines*spacing)})
+	}
+	for i := range all[0].values {
+		text := "at " + (Seconds(i) * step).String()
+		for _, s := range all {
+			text += fmt.Sprintf("\n%s: %s", s.name, format(s.values[i]))
+		}
+		c.Columns = append(c.Columns, text)
+	}
+	c.XTicks = listTimeTicks(step * Seconds(len(c.Columns)))
+	return c
+}
+
+func listTimeTicks(duration Seconds) (ticks []tick) {
+	wanted := float64(duration) / 8
+	spacing := Seconds(roundUp(wanted))
+	switch {
+	case wanted > 1800:
+		spacing = Seconds(3600 * roundUp(max(wanted/3600, 1)))
+	case wanted > 20:
+		spacing = Seconds(60 * roundUp(max(wanted/60, 1)))
+	}
+	for at := Seconds(0); at <= duration; at += spacing {
+		ticks = append(ticks, tick{float64(at / duration), at.String()})
+	}
+	return ticks
+}
+
+// roundUp returns the smallest of 1, 2 or 5 times a power of ten that is at least v, which is positive.
+func roundUp(v float64) float64 {
+	power := math.Pow10(int(math.Floor(math.Log10(v))))
+	for _, factor := range []float64{1, 2, 5} {
+		if factor*power >= v {
+			return factor * power
+		}
+	}
+	return 10 * power
+}
+
+// drawSteps returns an SVG path that outlines values in a box of 100 by 100, whose height stands for top.
+// It is empty if all are zero.
+func drawSteps(values []float64, top float64) string {
+	if slices.Max(values) <= 0 {
+		return ""
+	}
+	var b strings.Builder
+	b.WriteString("M0 100")
+	for i, v := range values {
+		fmt.Fprintf(&b, "V%.1fH%.2f", 100-100*divide(v, top), 100*float64(i+1)/float64(len(values)))
+	}
+	return b.String() + "V100"
+}

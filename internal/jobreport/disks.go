@@ -1,0 +1,75 @@
+package jobreport
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+)
+
+// Disk describes a target's operations since its daemon started, including those of other clients.
+type Disk struct {
+	Node  string  `json:"node"`
+	Dir   string  `json:"dir"`
+	Read  DiskOps `json:"read"`
+	Write DiskOps `json:"write"`
+	Sync  DiskOps `json:"sync"`
+	// Slow says how the disk compares with the others. It is empty unless it is much slower.
+	Slow string `json:"slow,omitempty"`
+
+	delay Seconds // how much sooner a typical disk would have completed its operations
+}
+
+// DiskOps describes one kind of a disk's operations. Percentiles are accurate to a factor of two.
+type DiskOps struct {
+	Count int64   `json:"count"`
+	Bytes int64   `json:"bytes"` // for Sync, those written
+	Time  Seconds `json:"time_secs"`
+	P25   Seconds `json:"p25_secs"`
+	P50   Seconds `json:"p50_secs"`
+	P99   Seconds `json:"p99_secs"`
+}
+
+// A disk is slow if three in four of its operations take minSlowLatency, and slowFactor times the
+// median of a typical disk. Percentiles ignore the occasional stalls of a busy host, unlike means.
+const (
+	slowFactor     = 4
+	minSlowLatency = Seconds(0.005)
+	minDiskOps     = 10 // fewer say nothing about a disk
+)
+
+// markSlowDisks compares the disks with each other, and sorts the slow ones first.
+func markSlowDisks(disks []Disk) {
+	compareDisks(disks, "write", func(d *Disk) DiskOps { return d.Write })
+	compareDisks(disks, "read", func(d *Disk) DiskOps { return d.Read })
+	compareDisks(disks, "sync", func(d *Disk) DiskOps { return d.Sync })
+	slices.SortFunc(disks, func(a, b Disk) int {
+		return cmp.Or(cmp.Compare(b.delay, a.delay), cmp.Compare(a.Node, b.Node), cmp.Compare(a.Dir, b.Dir))
+	})
+}
+
+func compareDisks(disks []Disk, op string, get func(*Disk) DiskOps) {
+	var active []*Disk
+	for i := range disks {
+		if get(&disks[i]).Count >= minDiskOps {
+			active = append(active, &disks[i])
+		}
+	}
+	if len(active) < 2 {
+		return
+	}
+	slices.SortFunc(active, func(a, b *Disk) int { return cmp.Compare(get(b).P50, get(a).P50) })
+	typical := get(active[len(active)/2])
+	for _, d := range active {
+		ops := get(d)
+		larger := float64(ops.Bytes/ops.Count) / float64(max(typical.Bytes/typical.Count, 1))
+		expected := typical.P50 * Seconds(max(larger, 1)) // larger operations may take longer
+		if ops.P25 < max(slowFactor*expected, minSlowLatency) {
+			continue
+		}
+		d.delay += ops.Time * (1 - expected/ops.P50)
+		if d.Slow != "" {
+			d.Slow += " "
+		}
+		d.Slow += fmt.Sprintf("Its median %s took %s, against %s on a typical disk.", op, ops.P50, typical.P50)
+	}
+}

@@ -1,0 +1,101 @@
+package jobreport
+
+import (
+	_ "embed"
+	"fmt"
+	"html/template"
+	"io"
+	"slices"
+	"strings"
+	"sync"
+)
+
+//go:embed report.html
+var pageSource string
+
+// pageTemplate is parsed on first use, so that other commands do not start more slowly.
+var pageTemplate = sync.OnceValue(func() *template.Template {
+	return template.Must(template.New("report").Funcs(template.FuncMap{
+		"bytes": formatBytes, "count": formatCount, "percent": formatPercent, "byteRate": formatByteRate, "countRate": formatCountRate,
+		"plural": func(n int, noun string) string { return formatPlural(int64(n), noun) },
+		"peak":   slices.Max[[]float64],
+		"mean":   func(total Seconds, n int64) Seconds { return Seconds(divide(float64(total), float64(n))) },
+		"ratio":  func(a, b Seconds) float64 { return divide(float64(a), float64(b)) },
+		"width":  func(share float64) string { return fmt.Sprintf("%.1f%%", 100*share) },
+	}).Parse(pageSource))
+})
+
+// maxRows limits the tables of nodes and disks, which start with those that matter.
+const maxRows = 32
+
+// page is a report, laid out for the template.
+type page struct {
+	*Report
+	Throughput, MetadataRate chart
+	NodeRows                 []nodeRow
+	DiskRows                 []Disk
+	SizeRows                 []sizeRow
+}
+
+// Status returns the command's outcome, or "" if it is unknown.
+func (p page) Status() string {
+	if p.ExitCode == nil {
+		return ""
+	}
+	return fmt.Sprint("exit status ", *p.ExitCode)
+}
+
+// Failed reports whether the command is known to have failed.
+func (p page) Failed() bool { return p.ExitCode != nil && *p.ExitCode != 0 }
+
+type nodeRow struct {
+	Node
+	Read, Write string // SVG paths
+}
+
+type sizeRow struct {
+	SizeClass
+	Label                 string
+	ReadShare, WriteShare float64 // of the largest count in the table
+}
+
+// WriteHTML writes the report as a page that needs no other file, no network and no JavaScript.
+func (r *Report) WriteHTML(w io.Writer) error {
+	t := r.Timeline
+	return pageTemplate().Execute(w, page{
+		Report:       r,
+		Throughput:   newChart(t.Step, 1024, formatByteRate, series{"write", t.Write}, series{"read", t.Read}),
+		MetadataRate: newChart(t.Step, 1000, formatCountRate, series{"metadata", t.Metadata}),
+		NodeRows:     layoutNodes(r.Nodes[:min(len(r.Nodes), maxRows)]),
+		DiskRows:     r.Disks[:min(len(r.Disks), maxRows)],
+		SizeRows:     layoutSizes(r.Sizes),
+	})
+}
+
+// layoutNodes draws the nodes' throughput on a common scale.
+func layoutNodes(nodes []Node) (rows []nodeRow) {
+	top := 0.0
+	for _, n := range nodes {
+		top = max(top, slices.Max(n.timeline.Read), slices.Max(n.timeline.Write))
+	}
+	for _, n := range nodes {
+		rows = append(rows, nodeRow{n, drawSteps(n.timeline.Read, top), drawSteps(n.timeline.Write, top)})
+	}
+	return rows
+}
+
+func layoutSizes(classes []SizeClass) (rows []sizeRow) {
+	top, from := 0.0, ""
+	for _, c := range classes {
+		top = max(top, float64(c.Reads), float64(c.Writes))
+	}
+	for _, c := range classes {
+		label := "≥ " + from
+		if c.Below != 0 {
+			from = strings.Replace(formatBytes(c.Below), ".0", "", 1)
+			label = "< " + from
+		}
+		rows = append(rows, sizeRow{c, label, divide(float64(c.Reads), top), divide(float64(c.Writes), top)})
+	}
+	return rows
+}

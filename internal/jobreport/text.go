@@ -1,0 +1,69 @@
+package jobreport
+
+import (
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"unicode/utf8"
+)
+
+const textWidth = 80 // columns
+
+// WriteText writes a summary of a few lines, plus a few for each finding.
+func (r *Report) WriteText(w io.Writer) error {
+	var b strings.Builder
+	fmt.Fprintf(&b, "I/O report: %s on %s\n", r.Duration, formatPlural(int64(len(r.Nodes)), "node"))
+	row := func(label, format string, args ...any) {
+		fmt.Fprintf(&b, "  %-10s %s\n", label, fmt.Sprintf(format, args...))
+	}
+	row("read", "%s, peak %s (without page cache hits)", formatBytes(r.ReadBytes), formatByteRate(slices.Max(r.Timeline.Read)))
+	row("written", "%s, peak %s", formatBytes(r.WriteBytes), formatByteRate(slices.Max(r.Timeline.Write)))
+	row("metadata", "%s, peak %s", formatPlural(r.Metadata, "request"), formatCountRate(slices.Max(r.Timeline.Metadata)))
+	n := r.Nodes[0]
+	row("waiting", "up to %s (%s of the job), on %s", n.Waiting, formatPercent(n.Share), n.Name)
+	if len(r.Files) > 0 {
+		f := r.Files[0]
+		row("busiest", "%s (%s, %s)", f.Path, formatPlural(f.Requests, "request"), formatBytes(f.ReadBytes+f.WriteBytes))
+	}
+	if n.Straggler != "" {
+		writeWrapped(&b, "  straggler  ", n.Name+" "+n.Straggler)
+	}
+	if len(r.Findings) == 0 {
+		b.WriteString("No problems found.\n")
+	}
+	for i, f := range r.Findings {
+		fmt.Fprintf(&b, "%d. %s: %s (%s of the job)\n", i+1, f.Title, f.Cost, formatPercent(f.Share))
+		for _, where := range f.Where {
+			fmt.Fprintf(&b, "   %s\n", where)
+		}
+		writeWrapped(&b, "   ", f.Evidence)
+		writeWrapped(&b, "   Advice: ", f.Advice)
+	}
+	for _, note := range r.Notes {
+		writeWrapped(&b, "Note: ", note)
+	}
+	_, err := io.WriteString(w, b.String())
+	return err
+}
+
+// writeWrapped writes a paragraph whose lines are indented to the end of prefix.
+func writeWrapped(b *strings.Builder, prefix, text string) {
+	b.WriteString(prefix)
+	column := len(prefix)
+	for i, word := range strings.Fields(text) {
+		width := utf8.RuneCountInString(word)
+		switch {
+		case i == 0:
+		case column+1+width > textWidth:
+			b.WriteString("\n" + strings.Repeat(" ", len(prefix)))
+			column = len(prefix)
+		default:
+			b.WriteByte(' ')
+			column++
+		}
+		b.WriteString(word)
+		column += width
+	}
+	b.WriteByte('\n')
+}
