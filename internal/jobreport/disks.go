@@ -29,10 +29,14 @@ type DiskOps struct {
 	P99   Seconds `json:"p99_secs"`
 }
 
+func (o DiskOps) mean() Seconds { return o.Time / Seconds(o.Count) }
+
 // A disk is slow if three in four of its operations take minSlowLatency, and slowFactor times the
 // median of a typical disk. Percentiles ignore the occasional stalls of a busy host, unlike means.
+// The means must differ too, because many tiny writes lower a disk's median but not its mean size.
 const (
 	slowFactor     = 4
+	slowMeanFactor = 2
 	minSlowLatency = Seconds(0.005)
 	minDiskOps     = 10 // fewer say nothing about a disk
 )
@@ -61,9 +65,9 @@ func compareDisks(disks []Disk, op string, get func(*Disk) DiskOps) {
 	typical := get(active[len(active)/2])
 	for _, d := range active {
 		ops := get(d)
-		larger := float64(ops.Bytes/ops.Count) / float64(max(typical.Bytes/typical.Count, 1))
-		expected := typical.P50 * Seconds(max(larger, 1)) // larger operations may take longer
-		if ops.P25 < max(slowFactor*expected, minSlowLatency) {
+		larger := Seconds(max(float64(ops.Bytes/ops.Count)/float64(max(typical.Bytes/typical.Count, 1)), 1))
+		expected := typical.P50 * larger // larger operations may take longer
+		if ops.P25 < max(slowFactor*expected, minSlowLatency) || ops.mean() < slowMeanFactor*typical.mean()*larger {
 			continue
 		}
 		d.delay += ops.Time * (1 - expected/ops.P50)

@@ -7,7 +7,7 @@ import (
 	"github.com/benchfs/benchfs/internal/ioprofile"
 )
 
-const maxEntries = 15 // files and directories in a report
+const maxEntries = 10 // files and directories in a report
 
 // Entry describes the requests for a file, or for a directory and the files directly in it.
 type Entry struct {

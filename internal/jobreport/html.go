@@ -56,7 +56,7 @@ type nodeRow struct {
 type sizeRow struct {
 	SizeClass
 	Label                 string
-	ReadShare, WriteShare float64 // of the largest count in the table
+	ReadShare, WriteShare float64 // of all reads and writes
 }
 
 // WriteHTML writes the report as a page that needs no other file, no network and no JavaScript.
@@ -85,9 +85,9 @@ func layoutNodes(nodes []Node) (rows []nodeRow) {
 }
 
 func layoutSizes(classes []SizeClass) (rows []sizeRow) {
-	top, from := 0.0, ""
+	reads, writes, from := 0.0, 0.0, ""
 	for _, c := range classes {
-		top = max(top, float64(c.Reads), float64(c.Writes))
+		reads, writes = reads+float64(c.Reads), writes+float64(c.Writes)
 	}
 	for _, c := range classes {
 		label := "≥ " + from
@@ -95,7 +95,7 @@ func layoutSizes(classes []SizeClass) (rows []sizeRow) {
 			from = strings.Replace(formatBytes(c.Below), ".0", "", 1)
 			label = "< " + from
 		}
-		rows = append(rows, sizeRow{c, label, divide(float64(c.Reads), top), divide(float64(c.Writes), top)})
+		rows = append(rows, sizeRow{c, label, divide(float64(c.Reads), reads), divide(float64(c.Writes), writes)})
 	}
 	return rows
 }

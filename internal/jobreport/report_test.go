@@ -99,6 +99,7 @@ func TestSlowDisks(t *testing.T) {
 		{"slow", ops(100, 4096, 0.02, 0.03), fast, true},
 		{"slow with small requests", ops(100, 10, 0.02, 0.03), fast, true},
 		{"larger requests", ops(100, 4<<20, 0.02, 0.03), fast, false},
+		{"the other also has a log", ops(30, 4<<20, 0.01, 0.01), DiskOps{Count: 200, Bytes: 30 * 4 << 20, Time: 0.32, P25: 1e-4, P50: 1e-4}, false},
 		{"stalls", ops(100, 4096, 0.001, 0.1), fast, false},
 		{"few requests", ops(3, 4096, 1, 1), fast, false},
 		{"slower, but fast", ops(100, 4096, 0.001, 0.001), ops(100, 4096, 1e-5, 1e-5), false},
