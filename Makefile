@@ -23,7 +23,7 @@ BENCH  ?= .
 MINUTES ?= 10
 
 .NOTPARALLEL:
-.PHONY: help run build build-ucx test test-full test-kernel test-ucx race lint fmt bench bench-check bench-replication bench-disk bench-metrics bench-peers bench-stage microbench fuse bench-fuse fuzz proto s3 webui promql chaos chaos-mounts machines simulate ledger model mutants clean deps
+.PHONY: help run build build-ucx test test-full test-kernel test-ucx test-slurm race lint fmt bench bench-check bench-replication bench-disk bench-metrics bench-peers bench-stage microbench fuse bench-fuse fuzz proto s3 webui promql chaos chaos-mounts machines simulate ledger model mutants clean deps
 
 help: ## list these targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 26
@@ -45,6 +45,11 @@ test-full: test test-kernel test-ucx ## run test, test-kernel and test-ucx
 
 test-kernel: deps ## inject power cuts, disk errors and partitions through loop and tap devices; needs root
 	BENCHFS_TEST_KERNEL=1 $(TEST) -timeout 15m -run '^TestKernel' ./test/chaos
+
+test-slurm: deps ## run jobs as ordinary users on real Slurm, sshd and S3 servers in a network namespace; needs root
+	@test/scripts/unpack-slurm
+	command -v minio || PATH=$(CURDIR)/bin:$$PATH command -v versitygw || GOBIN=$(CURDIR)/bin $(GO) install github.com/versity/versitygw/cmd/versitygw@v1.8.0
+	BENCHFS_TEST_SLURM=$(CURDIR)/bin/slurm PATH=$(CURDIR)/bin:$$PATH $(GO) test -vet=off -count=1 -timeout 20m -v ./test/slurm
 
 race: deps ## run the tests under the race detector; needs a C compiler; PKGS=./rpc/... for a subset
 	CGO_ENABLED=1 $(GO) test -race -timeout 30m $(PKGS)

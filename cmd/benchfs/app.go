@@ -29,6 +29,7 @@ type app struct {
 	umask          fs.FileMode
 	servers        []string      // nil means $BENCHFS_SERVER or localhost
 	clusterTimeout time.Duration // --timeout: bounds the wait for a connection and a leader
+	waitForPorts   bool          // retry refused connections until clusterTimeout
 	json           bool
 
 	promptInput *bufio.Reader // buffers in; created by the first prompt
@@ -57,7 +58,7 @@ func (a *app) execute(ctx context.Context, args []string) error {
 		a.tracer = t
 	}
 	started := false
-	onStart(root, func() { started = true })
+	onStart(root, func() { started, a.waitForPorts = true, root.PersistentFlags().Changed("timeout") })
 	cmd, err := root.ExecuteContextC(ctx)
 	if a.cluster != nil {
 		if e := a.cluster.Close(); e != nil {
@@ -148,7 +149,12 @@ func (a *app) dialLeader(ctx context.Context) (*client.FS, error) {
 func (a *app) connect(ctx context.Context, servers []string) (*client.FS, error) {
 	timeoutCtx, cancel := context.WithTimeout(ctx, a.clusterTimeout)
 	defer cancel()
-	c, err := client.Dial(timeoutCtx, client.Config{Servers: servers, Umask: new(posix.Mode), Tracer: a.tracer})
+	cfg := client.Config{Servers: servers, Umask: new(posix.Mode), Tracer: a.tracer}
+	c, err := client.Dial(timeoutCtx, cfg)
+	for a.waitForPorts && errors.Is(err, client.ErrUnavailable) && !errors.Is(err, client.ErrUntrusted) && timeoutCtx.Err() == nil {
+		time.Sleep(50 * time.Millisecond)
+		c, err = client.Dial(timeoutCtx, cfg)
+	}
 	switch {
 	case timeoutCtx.Err() != nil && ctx.Err() == nil && err != nil:
 		err = hintedError{fmt.Errorf("no node responded within %v", a.clusterTimeout), "Check --server or BENCHFS_SERVER, or increase --timeout."}

@@ -14,16 +14,23 @@ import (
 const stopTimeout = 15 * time.Second
 
 func downCommand(a *app) *cobra.Command {
-	dir := ""
+	dir, hosts := "", hostFlags{}
 	cmd := &cobra.Command{
 		Use:   "down --dir DIR",
-		Short: "Stop a local cluster",
-		Long: `Stop the local cluster in DIR. Its data is preserved; restart it with 'benchfs
-up --dir DIR'.`,
-		Example: `  benchfs down --dir /tmp/cluster`,
-		Args:    cobra.NoArgs,
-		RunE:    func(*cobra.Command, []string) error { return a.down(dir) },
+		Short: "Stop a cluster that 'benchfs up' started",
+		Long: `Stop the cluster in DIR, on this machine or on --hosts. Its data is preserved;
+restart it with 'benchfs up' and the same --dir and --hosts.`,
+		Example: `  benchfs down --dir /tmp/cluster
+  benchfs down --hosts 'cn[1-8]' --dir /nvme/benchfs`,
+		Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if hosts.isRemote() {
+				return a.downHosts(cmd.Context(), &hosts, dir)
+			}
+			return a.down(dir)
+		},
 	}
+	hosts.add(cmd)
 	cmd.Flags().StringVar(&dir, "dir", "", "`DIR` holding the cluster's data and configuration (required)")
 	_ = cmd.MarkFlagRequired("dir")
 	return cmd

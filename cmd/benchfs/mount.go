@@ -20,14 +20,16 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/cmd/internal/supervised"
 	"github.com/benchfs/benchfs/internal/fusefs"
+	"github.com/benchfs/benchfs/internal/launch"
 	"github.com/benchfs/benchfs/internal/volume"
 )
 
 type mountCmd struct {
 	*app
 	mountOptions
-	foreground, fake bool
+	foreground, fake, supervised bool
 }
 
 func mountCommand(a *app) *cobra.Command {
@@ -52,6 +54,8 @@ To use mount(8) or /etc/fstab, link /sbin/mount.fuse.benchfs to this program:
 	v.addFlags(cmd.Flags())
 	cmd.Flags().BoolVar(&v.foreground, "foreground", false, "run in the foreground")
 	cmd.Flags().BoolVar(&v.fake, "fake", false, "validate the options and mount point without mounting")
+	cmd.Flags().BoolVar(&v.supervised, "supervised", false, "report readiness on descriptor 3, ignore signals and unmount at the end of standard input")
+	_ = cmd.Flags().MarkHidden("supervised") // for 'benchfs run'
 	return cmd
 }
 
@@ -71,6 +75,10 @@ func (v *mountCmd) run(ctx context.Context, dir string) error {
 		return err
 	}
 	statusPipe := openStatusPipe()
+	if v.supervised {
+		syscall.CloseOnExec(3)
+		ctx, statusPipe = supervised.Context(), os.NewFile(3, "report")
+	}
 	if statusPipe == nil && !v.foreground {
 		return daemonize(ctx)
 	}
@@ -197,7 +205,7 @@ func shutdownMount(m *fusefs.Mount, ended <-chan struct{}, closeVolume func() er
 // child writes mountedMessage on success and an error message otherwise.
 const (
 	statusPipeEnv  = "BENCHFS_MOUNT_REPORT"
-	mountedMessage = "mounted"
+	mountedMessage = launch.MountedMessage
 )
 
 // openStatusPipe returns the pipe to the parent, or nil if daemonize did not start this process.

@@ -30,7 +30,7 @@ Exit status: 0 success, 1 failure, 2 invalid usage, 3 data corruption.`,
 	root.SetVersionTemplate(versionText())
 	root.PersistentFlags().StringSliceVar(&a.servers, "server", nil,
 		"comma-separated node `ADDRESSES` or dns+srv://NAME (default $BENCHFS_SERVER or 127.0.0.1:50051)")
-	root.PersistentFlags().DurationVar(&a.clusterTimeout, "timeout", 10*time.Second, "how long to wait for the cluster to be reachable and have a leader")
+	root.PersistentFlags().DurationVar(&a.clusterTimeout, "timeout", 10*time.Second, "how long to wait for the cluster to be reachable and have a leader; if given, also while its ports are closed")
 	root.AddGroup(
 		&cobra.Group{ID: "mount", Title: "Mount Commands:"},
 		&cobra.Group{ID: "files", Title: "File Commands:"},
@@ -41,10 +41,10 @@ Exit status: 0 success, 1 failure, 2 invalid usage, 3 data corruption.`,
 		mvCommand(a), rmCommand(a), mkdirCommand(a), rmdirCommand(a), lnCommand(a), readlinkCommand(a), statCommand(a),
 		touchCommand(a), truncateCommand(a), chmodCommand(a), chownCommand(a), dfCommand(a), duCommand(a), findCommand(a))
 	addToGroup(root, "mount", mountCommand(a), umountCommand(a))
-	addToGroup(root, "cluster", upCommand(a), downCommand(a), clusterCommand(a), layoutCommand(a),
+	addToGroup(root, "cluster", runCommand(a), upCommand(a), downCommand(a), clusterCommand(a), layoutCommand(a),
 		scrubCommand(a), fsckCommand(a), dumpCommand(a), loadCommand(a), tlsCommand(a))
 	addToGroup(root, "metrics", topCommand(a), reportCommand(a), eventsCommand(a), queryCommand(a), pushCommand(a), benchCommand(a))
-	root.AddCommand(versionCommand(a))
+	root.AddCommand(versionCommand(a), agentCommand())
 	for _, c := range root.Commands() {
 		if c.GroupID == "files" {
 			c.ValidArgsFunction = a.completeArgs

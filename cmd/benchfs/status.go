@@ -20,7 +20,7 @@ func clusterCommand(a *app) *cobra.Command {
 		Args:  cobra.NoArgs,
 		RunE:  func(*cobra.Command, []string) error { return usagef("missing subcommand") },
 	}
-	cmd.AddCommand(statusCommand(a))
+	cmd.AddCommand(statusCommand(a), waitCommand(a))
 	cmd.AddCommand(memberCommands(a)...)
 	return cmd
 }

@@ -9,7 +9,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -18,7 +17,6 @@ import (
 
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/auth"
-	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/localcluster"
 )
 
@@ -26,6 +24,7 @@ const defaultPort = 50051
 
 type upCmd struct {
 	*app
+	hostFlags
 	dir                   string
 	nodes, port, replicas int
 	durability            string
@@ -38,7 +37,7 @@ func upCommand(a *app) *cobra.Command {
 	v := &upCmd{app: a}
 	cmd := &cobra.Command{
 		Use:   "up --dir DIR",
-		Short: "Create or restart a local cluster",
+		Short: "Create or restart a cluster, locally or over ssh",
 		Long: `Start a cluster as background processes on this host and wait until it is ready.
 If DIR already contains a cluster, restart its stopped nodes with their existing
 data.
@@ -46,9 +45,15 @@ data.
 Node i (counting from 0) listens on PORT+2i for RPC, and on PORT+2i+1 for HTTP
 and the web UI. Its configuration is DIR/node<i>.toml; its data, log and PID
 file are in DIR/node<i>. Use BENCHFS_<SECTION>_<KEY> environment variables for
-settings that have no flag.`,
+settings that have no flag.
+
+With --hosts, start one node on each host over ssh instead. It stores its data
+in DIR/<host> there, and listens on PORT if that is given and otherwise on a
+free port. Clients need the shared secret in DIR/secret. Settings apply only
+when a node is created.`,
 		Example: `  benchfs up --nodes 3 --dir /tmp/cluster
   benchfs up --nodes 1 --dir /tmp/other --port 51000
+  benchfs up --hosts 'cn[1-8]' --dir /nvme/benchfs --replicas 2
   benchfs down --dir /tmp/cluster`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -64,6 +69,9 @@ settings that have no flag.`,
 	f.StringVar(&v.durability, "durability", "", "durability `CLASS`, fixed at creation: "+strings.Join(config.Durabilities, " or ")+" (default "+config.Durabilities[0]+")")
 	f.BoolVar(&v.tls, "tls", false, "generate certificates in DIR/tls and require mutual TLS")
 	f.DurationVar(&v.timeout, "timeout", time.Minute, "how long to wait for the cluster to become ready")
+	v.hostFlags.add(cmd)
+	cmd.MarkFlagsMutuallyExclusive("hosts", "nodes")
+	cmd.MarkFlagsMutuallyExclusive("hosts", "tls")
 	_ = cmd.MarkFlagRequired("dir")
 	return cmd
 }
@@ -71,6 +79,9 @@ settings that have no flag.`,
 func (v *upCmd) run(ctx context.Context) error {
 	if err := v.validate(); err != nil {
 		return err
+	}
+	if v.isRemote() {
+		return v.upHosts(ctx)
 	}
 	program, err := findDaemon()
 	if err != nil {
@@ -132,12 +143,11 @@ func (v *upCmd) validate() error {
 		return usagef("--nodes must be at least 1, got %d", v.nodes)
 	case v.port < 1 || v.port+2*v.nodes-1 > 65535:
 		return usagef("--port: %d nodes starting at port %d do not fit in the range 1-65535", v.nodes, v.port)
-	case v.replicas < 0 || v.replicas > placement.MaxReplicas:
-		return usagef("--replicas: %d is not between 1 and %d", v.replicas, placement.MaxReplicas)
-	case v.durability != "" && !slices.Contains(config.Durabilities, v.durability):
-		return usagef("--durability: %q is not %s", v.durability, strings.Join(config.Durabilities, " or "))
+	case v.device != "" && !v.isRemote():
+		return usagef("--interface needs --hosts")
 	}
-	return nil
+	_, err := formatSettings(v.replicas, v.durability)
+	return err
 }
 
 // findDaemon locates benchfsd in the directory of this executable or in $PATH.

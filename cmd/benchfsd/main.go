@@ -2,6 +2,7 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -14,6 +15,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/cmd/internal/heap"
+	"github.com/benchfs/benchfs/cmd/internal/supervised"
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/failpoint"
 	"github.com/benchfs/benchfs/internal/version"
@@ -57,7 +59,7 @@ type nodeError struct{ error }
 func (e *nodeError) Unwrap() error { return e.error }
 
 func rootCommand() *cobra.Command {
-	var check, show bool
+	var check, show, isSupervised bool
 	c := &cobra.Command{
 		Use:   "benchfsd [CONFIG.toml]",
 		Short: "Run a BenchFS node",
@@ -103,16 +105,17 @@ configuration, 3 data corruption.`,
 			if names := failpoint.Unknown(); len(names) > 0 {
 				return fmt.Errorf("BENCHFS_FAILPOINTS: no such point: %s", strings.Join(names, ", "))
 			}
-			return runDaemon(path, cfg)
+			return runDaemon(path, cfg, isSupervised)
 		},
 	}
 	c.Flags().BoolVar(&check, "check-config", false, "validate the configuration and exit")
 	c.Flags().BoolVar(&show, "print-config", false, "print the effective configuration and exit")
+	c.Flags().BoolVar(&isSupervised, "supervised", false, "ignore SIGINT and SIGTERM, and stop at the end of standard input")
 	c.SetVersionTemplate("benchfsd {{.Version}}\n")
 	return c
 }
 
-func runDaemon(path string, cfg *config.Config) error {
+func runDaemon(path string, cfg *config.Config, isSupervised bool) error {
 	log, level := newLogger(os.Stderr, cfg.Node.LogLevel)
 	defer log.Sync() // ignore the error: stderr may not support fsync
 	d := &daemon{
@@ -120,7 +123,11 @@ func runDaemon(path string, cfg *config.Config) error {
 		stop: make(chan os.Signal, 2), reload: make(chan os.Signal, 1),
 	}
 	heap.TuneGC()
-	signal.Notify(d.stop, syscall.SIGINT, syscall.SIGTERM)
+	if isSupervised {
+		context.AfterFunc(supervised.Context(), func() { d.stop <- syscall.SIGTERM })
+	} else {
+		signal.Notify(d.stop, syscall.SIGINT, syscall.SIGTERM)
+	}
 	signal.Notify(d.reload, syscall.SIGHUP)
 	for {
 		err := d.run()

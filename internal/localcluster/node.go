@@ -35,7 +35,18 @@ var filteredEnv = []string{
 }
 
 func openNode(dir string, i int) (*Node, error) {
-	data := filepath.Join(dir, fmt.Sprintf("node%d", i))
+	return OpenNode(filepath.Join(dir, fmt.Sprintf("node%d", i)))
+}
+
+// CreateNode saves cfg next to its data directory and returns the node, which retains cfg.
+func CreateNode(cfg *config.Config) (*Node, error) {
+	n := &Node{Config: cfg, configFile: cfg.Node.DataDir + ".toml"}
+	return n, n.saveConfig()
+}
+
+// OpenNode loads the node whose data directory is data. The error wraps [fs.ErrNotExist] if it has
+// not been created.
+func OpenNode(data string) (*Node, error) {
 	n := &Node{configFile: data + ".toml"}
 	var err error
 	if n.Config, err = config.Load(n.configFile, nil); err != nil {
@@ -49,6 +60,9 @@ func openNode(dir string, i int) (*Node, error) {
 
 // ID returns the node's name.
 func (n *Node) ID() string { return n.Config.Node.NodeID }
+
+// ConfigFile returns the path of the daemon's configuration.
+func (n *Node) ConfigFile() string { return n.configFile }
 
 // LogFile returns the path of the daemon's log.
 func (n *Node) LogFile() string { return filepath.Join(n.Config.Node.DataDir, "benchfsd.log") }
@@ -224,9 +238,12 @@ func (n *Node) waitForExit(timeout time.Duration) bool {
 }
 
 // LogTail returns the last lines of the daemon's log.
-func (n *Node) LogTail(lines int) string {
+func (n *Node) LogTail(lines int) string { return ReadTail(n.LogFile(), lines) }
+
+// ReadTail returns the last lines of a file, or the reason why it cannot be read.
+func ReadTail(name string, lines int) string {
 	const maxBytes = 16 << 10
-	f, err := os.Open(n.LogFile())
+	f, err := os.Open(name)
 	if err != nil {
 		return err.Error()
 	}

@@ -27,7 +27,7 @@ var layers = [][]string{
 	{"client", "internal/cluster"},
 	{"metadata/server", "chunkstore/server", "internal/jobreport", "internal/fusefs", "internal/bench", "internal/filesync", "internal/localcluster"},
 	{"internal/fsck", "internal/backup", "internal/monitor", "internal/stage"},
-	{"node"},
+	{"node", "internal/launch"},
 	{"cmd"},
 }
 

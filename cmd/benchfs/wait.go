@@ -1,0 +1,42 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/benchfs/benchfs/internal/launch"
+)
+
+func waitCommand(a *app) *cobra.Command {
+	nodes := 1
+	cmd := &cobra.Command{
+		Use:   "wait",
+		Short: "Wait until a number of nodes are up",
+		Long: `Wait until the cluster has a leader and --nodes nodes are up. The daemons need
+not have been started yet. The exit status is 1 if --timeout expires first.`,
+		Example: `  benchfs cluster wait --nodes 16 --timeout 2m && benchfs mount /mnt`,
+		Args:    cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if nodes < 1 {
+				return usagef("--nodes must be at least 1, got %d", nodes)
+			}
+			deadline := time.Now().Add(a.clusterTimeout)
+			a.waitForPorts = true
+			c, err := a.dial(cmd.Context())
+			if err != nil {
+				return err
+			}
+			ctx, cancel := context.WithDeadline(cmd.Context(), deadline)
+			defer cancel()
+			if err = launch.WaitReady(ctx, c, nodes, false); errors.Is(err, context.DeadlineExceeded) {
+				err = hintedError{err, "See 'benchfs cluster status', or increase --timeout."}
+			}
+			return err
+		},
+	}
+	cmd.Flags().IntVar(&nodes, "nodes", nodes, "number of nodes to wait for")
+	return cmd
+}

@@ -1,0 +1,112 @@
+// Package launch starts a cluster on the nodes of an allocation and runs a job on it.
+//
+// The calling process is the coordinator. It starts one agent per node through srun, ssh or exec and
+// sends it a plan on standard input. From then on it controls the agent over HTTPS, authenticated by
+// the cluster's secret. The agent owns the node's daemon and mount. See decision 19.
+package launch
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// Allocation is a set of nodes and the means to start a process on each.
+type Allocation struct {
+	Nodes []string
+	// Interface names the network interface for the cluster's traffic. If it is empty, nodes are
+	// addressed by name.
+	Interface string
+
+	slurm bool
+	ssh   []string // the ssh command, if it is used
+}
+
+// Local returns an allocation of count nodes on this machine. They listen on loopback only.
+func Local(count int) Allocation {
+	var a Allocation
+	for i := range count {
+		a.Nodes = append(a.Nodes, fmt.Sprint("node", i))
+	}
+	return a
+}
+
+// SSH returns an allocation of hosts that are reached with command, such as {"ssh", "-p", "2222"}.
+func SSH(hosts, command []string) Allocation { return Allocation{Nodes: hosts, ssh: command} }
+
+// Detect returns the Slurm allocation that this process runs in, or else this machine.
+func Detect() (Allocation, error) {
+	if os.Getenv("SLURM_JOB_ID") == "" {
+		return Local(1), nil
+	}
+	if tasks, _ := strconv.Atoi(os.Getenv("SLURM_STEP_NUM_TASKS")); tasks > 1 {
+		return Allocation{}, fmt.Errorf("each of this step's %d tasks would start its own cluster: use 'benchfs run -- srun COMMAND', not 'srun benchfs run'", tasks)
+	}
+	nodes, err := expandHosts(os.Getenv("SLURM_JOB_NODELIST"))
+	if err != nil {
+		return Allocation{}, fmt.Errorf("SLURM_JOB_NODELIST: %w", err)
+	}
+	return Allocation{Nodes: nodes, slurm: true}, nil
+}
+
+func (a Allocation) isLocal() bool { return !a.slurm && a.ssh == nil }
+
+// agentCommand returns the command that runs program's agent on node.
+func (a Allocation) agentCommand(node, program string) *exec.Cmd {
+	switch {
+	case a.slurm:
+		// One step per node, because srun may abort a whole step when one of its nodes fails.
+		cmd := exec.Command("srun", "--job-name=benchfs", "--nodelist="+node, "--nodes=1", "--ntasks=1", "--overlap",
+			"--gres=none", "--cpu-bind=none", "--mpi=none", "--export=ALL", "--chdir=/", program, "agent")
+		cmd.Env = slices.DeleteFunc(os.Environ(), isStepOption)
+		return cmd
+	case a.ssh != nil:
+		args := slices.Concat(a.ssh[1:], []string{"-T", "-o", "BatchMode=yes", node, "exec " + quote(program) + " agent"})
+		return exec.Command(a.ssh[0], args...)
+	}
+	return exec.Command(program, "agent")
+}
+
+// isStepOption reports whether srun could take an environment entry for an option. The job's task
+// counts, GPUs and output settings are meant for its command, not for the agents.
+func isStepOption(entry string) bool {
+	name, _, _ := strings.Cut(entry, "=")
+	needed := []string{"SLURM_JOB_ID", "SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_CLUSTER_NAME", "SLURM_WORKING_CLUSTER", "SLURM_JWT"}
+	return (strings.HasPrefix(name, "SLURM_") || strings.HasPrefix(name, "SRUN_")) && !slices.Contains(needed, name)
+}
+
+// formatCommand returns a shell command that runs 'program run args' on the same nodes.
+func (a Allocation) formatCommand(program string, args []string) string {
+	nodes, words := strings.Join(a.Nodes, ","), []string{program, "run"}
+	if a.Interface != "" {
+		words = append(words, "--interface", a.Interface)
+	}
+	switch {
+	case a.slurm:
+		return quote("sbatch", fmt.Sprint("--nodes=", len(a.Nodes)), "--nodelist="+nodes, "--wrap", "exec "+quote(append(words, args...)...))
+	case a.ssh == nil:
+		words = append(words, "--nodes", strconv.Itoa(len(a.Nodes)))
+	case slices.Equal(a.ssh, []string{"ssh"}):
+		words = append(words, "--hosts", nodes)
+	default:
+		words = append(words, "--hosts", nodes, "--ssh", strings.Join(a.ssh, " "))
+	}
+	return quote(append(words, args...)...)
+}
+
+var plainWord = regexp.MustCompile(`^[A-Za-z0-9_@%+=:,./-]+$`)
+
+// quote joins words so that a POSIX shell splits them again.
+func quote(words ...string) string {
+	quoted := slices.Clone(words)
+	for i, w := range words {
+		if !plainWord.MatchString(w) {
+			quoted[i] = "'" + strings.ReplaceAll(w, "'", `'\''`) + "'"
+		}
+	}
+	return strings.Join(quoted, " ")
+}

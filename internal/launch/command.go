@@ -1,0 +1,90 @@
+package launch
+
+import (
+	"errors"
+	"io/fs"
+	"os"
+	"os/exec"
+	"runtime"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// Exit codes of a command that did not run or was killed, as in a shell.
+const (
+	exitNotExecutable = 126
+	exitNotFound      = 127
+	exitSignalBase    = 128
+)
+
+// runCommand runs cmd on this process's standard streams and returns its exit code. It forwards
+// signals. After the first that asks for termination, it calls onStop and kills the command once
+// grace has passed; left is the part of grace that then remains.
+func runCommand(cmd *exec.Cmd, signals <-chan os.Signal, grace time.Duration, onStop func()) (code int, left time.Duration, err error) {
+	runtime.LockOSThread() // Pdeathsig is sent when the parent thread exits
+	defer runtime.UnlockOSThread()
+	// With a terminal, the command must stay in this process group to read from it, and receives
+	// Ctrl-C directly. Otherwise a group of its own lets signals reach its children.
+	terminal, foreground := inspectTerminal()
+	cmd.Stdin, cmd.Stdout, cmd.Stderr = os.Stdin, os.Stdout, os.Stderr
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: !terminal, Pdeathsig: syscall.SIGTERM}
+	if err := cmd.Start(); errors.Is(err, exec.ErrNotFound) || errors.Is(err, fs.ErrNotExist) {
+		return exitNotFound, 0, err
+	} else if err != nil {
+		return exitNotExecutable, 0, err
+	}
+	send := func(s os.Signal) {
+		if terminal {
+			_ = cmd.Process.Signal(s) // it may have exited
+		} else {
+			_ = syscall.Kill(-cmd.Process.Pid, s.(syscall.Signal))
+		}
+	}
+	exited := make(chan error, 1)
+	go func() { exited <- cmd.Wait() }()
+	var deadline time.Time
+	var expired <-chan time.Time
+	for {
+		select {
+		case s := <-signals:
+			if s == syscall.SIGINT && foreground {
+				continue // the command decides what Ctrl-C means
+			}
+			if isStopSignal(s) && expired == nil {
+				deadline, expired = time.Now().Add(grace), time.After(grace)
+				onStop()
+			}
+			send(s)
+		case <-expired:
+			send(syscall.SIGKILL)
+		case err := <-exited:
+			if cmd.ProcessState == nil {
+				return 1, 0, err
+			}
+			return exitCode(cmd.ProcessState), max(0, time.Until(deadline)), nil
+		}
+	}
+}
+
+func isStopSignal(s os.Signal) bool { return s != syscall.SIGUSR1 && s != syscall.SIGUSR2 }
+
+func exitCode(p *os.ProcessState) int {
+	if status := p.Sys().(syscall.WaitStatus); status.Signaled() {
+		return exitSignalBase + int(status.Signal())
+	}
+	return p.ExitCode()
+}
+
+// inspectTerminal reports whether this process has a controlling terminal, and whether it is in that
+// terminal's foreground process group.
+func inspectTerminal() (terminal, foreground bool) {
+	tty, err := os.Open("/dev/tty")
+	if err != nil {
+		return false, false
+	}
+	defer tty.Close()
+	group, err := unix.IoctlGetUint32(int(tty.Fd()), unix.TIOCGPGRP)
+	return true, err == nil && int(group) == syscall.Getpgrp()
+}

@@ -1,0 +1,109 @@
+package launch
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"regexp"
+	"strconv"
+	"strings"
+)
+
+// maxHosts catches a mistyped range before it starts that many processes.
+const maxHosts = 1024
+
+// hostPattern matches names that are safe as a node ID, a directory name and an argument of ssh.
+var hostPattern = regexp.MustCompile(`^[A-Za-z0-9_][A-Za-z0-9._-]{0,63}$`)
+
+// ParseHosts returns the hosts in arg, in order and without duplicates. arg is a host list in Slurm's
+// syntax, such as "cn[01-16,20],gpu1", or the path of a file with one such list per line. Text after
+// the first word of a line, such as MPI's "slots=4", is ignored, and so are # comments.
+func ParseHosts(arg string) ([]string, error) {
+	if info, err := os.Stat(arg); !strings.Contains(arg, "/") && (err != nil || info.IsDir()) {
+		return expandHosts(arg)
+	}
+	text, err := os.ReadFile(arg)
+	if err != nil {
+		return nil, err
+	}
+	var lists []string
+	for line := range strings.Lines(string(text)) {
+		line, _, _ = strings.Cut(line, "#")
+		if words := strings.Fields(line); len(words) > 0 {
+			lists = append(lists, words[0])
+		}
+	}
+	hosts, err := expandHosts(lists...)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", arg, err)
+	}
+	return hosts, nil
+}
+
+func expandHosts(lists ...string) (hosts []string, _ error) {
+	seen := map[string]bool{}
+	add := func(host string) error {
+		switch {
+		case !hostPattern.MatchString(host):
+			return fmt.Errorf("%q is not a host name", host)
+		case seen[host]:
+		case len(hosts) == maxHosts:
+			return fmt.Errorf("more than %d hosts", maxHosts)
+		default:
+			seen[host], hosts = true, append(hosts, host)
+		}
+		return nil
+	}
+	for _, list := range lists {
+		for _, pattern := range splitOutsideBrackets(list) {
+			if err := expandRanges(pattern, add); err != nil {
+				return nil, err
+			}
+		}
+	}
+	if len(hosts) == 0 {
+		return nil, errors.New("no hosts listed")
+	}
+	return hosts, nil
+}
+
+func splitOutsideBrackets(list string) []string {
+	var parts []string
+	start, inside := 0, false
+	for i, c := range list {
+		switch {
+		case c == '[' || c == ']':
+			inside = c == '['
+		case c == ',' && !inside:
+			parts, start = append(parts, list[start:i]), i+1
+		}
+	}
+	return append(parts, list[start:])
+}
+
+// expandRanges calls add for each name that pattern stands for. Numbers are padded to the width of
+// their range's lower bound.
+func expandRanges(pattern string, add func(string) error) error {
+	prefix, rest, opened := strings.Cut(pattern, "[")
+	ranges, suffix, closed := strings.Cut(rest, "]")
+	if !opened || !closed {
+		return add(pattern)
+	}
+	for r := range strings.SplitSeq(ranges, ",") {
+		from, to, isRange := strings.Cut(r, "-")
+		if !isRange {
+			to = from
+		}
+		low, lowErr := strconv.ParseUint(from, 10, 32)
+		high, highErr := strconv.ParseUint(to, 10, 32)
+		if lowErr != nil || highErr != nil || low > high {
+			return fmt.Errorf("%q in %q is not a number or an ascending range", r, pattern)
+		}
+		for n := low; n <= high; n++ {
+			if err := expandRanges(fmt.Sprintf("%s%0*d%s", prefix, len(from), n, suffix), add); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}

@@ -1,0 +1,310 @@
+package e2e
+
+import (
+	"bytes"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/benchfs/benchfs/test/ports"
+)
+
+// localJob runs 'benchfs run' in a directory with in/a, and checks that the test leaves no process,
+// mount or data behind.
+type localJob struct {
+	t   *testing.T
+	dir string
+	cmd *exec.Cmd
+}
+
+func newLocalJob(t *testing.T) *localJob {
+	t.Parallel()
+	j := &localJob{t: t, dir: t.TempDir()}
+	sh := exec.Command("sh", "-c", "mkdir in scratch && echo input >in/a")
+	if sh.Dir = j.dir; sh.Run() != nil {
+		t.Fatal("cannot create the input")
+	}
+	t.Cleanup(func() {
+		j.await("all processes to exit", func() bool { return len(j.findProcesses("")) == 0 })
+		if mounts, _ := os.ReadFile("/proc/self/mounts"); bytes.Contains(mounts, []byte(j.dir)) {
+			t.Errorf("a mount is left:\n%s", mounts)
+		}
+		if left, _ := filepath.Glob(j.dir + "/scratch/*"); len(left) > 0 {
+			t.Errorf("data is left: %s", left)
+		}
+		if t.Failed() {
+			t.Logf("output:\n%s", j.read("log"))
+		}
+	})
+	return j
+}
+
+// start runs a shell command in the background, with its output in the file log.
+func (j *localJob) start(line string) {
+	j.cmd = exec.Command("sh", "-c", "exec >log 2>&1 "+line)
+	j.cmd.Dir, j.cmd.SysProcAttr = j.dir, &syscall.SysProcAttr{Setsid: true}
+	j.cmd.Env = append(os.Environ(), "PATH="+Build(j.t)+":"+os.Getenv("PATH"), "TMPDIR="+j.dir+"/scratch", "SLURM_JOB_ID=")
+	if err := j.cmd.Start(); err != nil {
+		j.t.Fatal(err)
+	}
+}
+
+func (j *localJob) wait(wantCode int) string {
+	j.t.Helper()
+	defer time.AfterFunc(commandTimeout, func() { _ = j.cmd.Process.Kill() }).Stop()
+	if _ = j.cmd.Wait(); j.cmd.ProcessState.ExitCode() != wantCode {
+		j.t.Fatalf("%s: %s, want exit status %d", j.cmd.Args[2], j.cmd.ProcessState, wantCode)
+	}
+	return j.read("log")
+}
+
+func (j *localJob) run(wantCode int, line string) string {
+	j.t.Helper()
+	j.start(line)
+	return j.wait(wantCode)
+}
+
+func (j *localJob) read(name string) string {
+	text, _ := os.ReadFile(filepath.Join(j.dir, name)) // callers compare it
+	return string(text)
+}
+
+func (j *localJob) expect(name, want string) {
+	j.t.Helper()
+	if got := j.read(name); !strings.Contains(got, want) {
+		j.t.Errorf("%s = %.200q, want it to contain %q", name, got, want)
+	}
+}
+
+func (j *localJob) await(what string, done func() bool) {
+	j.t.Helper()
+	for end := time.Now().Add(2 * time.Minute); !done(); time.Sleep(20 * time.Millisecond) {
+		if time.Now().After(end) {
+			j.t.Errorf("timed out waiting for %s", what)
+			return
+		}
+	}
+}
+
+func (j *localJob) awaitOutput(text string) {
+	j.t.Helper()
+	j.await(text, func() bool { return strings.Contains(j.read("log"), text) })
+}
+
+// findProcesses returns the job's processes whose command line contains text.
+func (j *localJob) findProcesses(text string) (pids []int) {
+	all, _ := filepath.Glob("/proc/[1-9]*")
+	for _, dir := range all {
+		env, _ := os.ReadFile(dir + "/environ")
+		line, _ := os.ReadFile(dir + "/cmdline")
+		if bytes.Contains(env, []byte("TMPDIR="+j.dir)) && bytes.Contains(line, []byte(text)) {
+			pid, _ := strconv.Atoi(filepath.Base(dir))
+			pids = append(pids, pid)
+		}
+	}
+	return pids
+}
+
+func (j *localJob) signal(text string, s syscall.Signal) {
+	for _, pid := range j.findProcesses(text) {
+		_ = syscall.Kill(pid, s) // it may have exited
+	}
+}
+
+func (j *localJob) findResumeCommand() string {
+	j.t.Helper()
+	m := regexp.MustCompile(`To resume:\n(.*)`).FindStringSubmatch(j.read("log"))
+	if m == nil {
+		j.t.Fatal("no resume command was printed")
+	}
+	return m[1]
+}
+
+func TestRunStagesAndReports(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.run(7, `benchfs run --nodes 3 --replicas 2 --mount fs --stage-in in --stage-in in:/again --stage-out out:/results --report job.html -- sh -ec '
+		mkdir fs/results
+		cat fs/a "$BENCHFS_MOUNT/again/a" >fs/results/both
+		benchfs cluster status >fs/results/status
+		benchfs layout get /a >fs/results/layout
+		stat -c %a "$BENCHFS_SECRET_FILE" "${BENCHFS_SECRET_FILE%/*}" >fs/results/modes
+		BENCHFS_SECRET_FILE= benchfs ls / || exit 7'`)
+	j.expect("out/both", "input\ninput\n")
+	j.expect("out/status", "ephemeral")
+	j.expect("out/status", "node2")
+	j.expect("out/layout", "replicas 2")
+	j.expect("out/modes", "600\n700\n")
+	j.expect("job.html", "results/both")
+}
+
+// A scheduler signals every process of a job, and the command's children may outlive the command.
+func TestRunStagesOutAfterSIGTERM(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.start(`benchfs run --mount fs --stage-out out --grace 1m -- sh -c '
+		(trap "trap \"\" TERM; sleep 1; echo saved >fs/checkpoint; exit" TERM; echo started; while :; do sleep 0.1; done) & wait'`)
+	j.awaitOutput("started")
+	j.signal("", syscall.SIGTERM)
+	j.wait(128 + int(syscall.SIGTERM))
+	j.expect("out/checkpoint", "saved")
+}
+
+func TestRunKillsCommandAfterGrace(t *testing.T) {
+	j := newLocalJob(t)
+	j.start(`benchfs run --stage-in in --stage-out out --grace 100ms -- sh -c 'trap "" INT; echo started; sleep 600'`)
+	j.awaitOutput("started")
+	_ = j.cmd.Process.Signal(syscall.SIGINT)
+	j.wait(128 + int(syscall.SIGKILL))
+	j.expect("out/a", "input")
+}
+
+func TestRunCoordinatorKilled(t *testing.T) {
+	NeedMount(t)
+	for name, flags := range map[string]string{"agents clean up": "", "an agent stages out": "--stage-out out"} {
+		t.Run(name, func(t *testing.T) {
+			j := newLocalJob(t)
+			j.start(`benchfs run --nodes 2 --mount fs ` + flags + ` -- sh -c 'echo result >fs/r; echo started; exec sleep 600'`)
+			j.awaitOutput("started")
+			_ = j.cmd.Process.Kill()
+			j.wait(-1)
+			if flags != "" {
+				j.awaitOutput("done, 1 file")
+				j.expect("out/r", "result")
+			}
+		})
+	}
+}
+
+func TestRunResumesStageOut(t *testing.T) {
+	j := newLocalJob(t)
+	j.run(1, `benchfs run --nodes 3 --stage-in in --stage-out "it's out" -- sh -c 'rmdir it*out && touch "$0"' "it's out"`)
+	if err := os.Remove(j.dir + "/it's out"); err != nil {
+		t.Fatal(err)
+	}
+	j.run(0, j.findResumeCommand())
+	j.expect("it's out/a", "input")
+}
+
+// node0 bootstraps the cluster, so it is the leader. Its mount must fail over.
+func TestRunSurvivesDaemonCrash(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.start(`benchfs run --nodes 3 --replicas 2 --mount fs --stage-in in --stage-out out -- sh -c '
+		echo started; until grep -q unexpectedly log; do sleep 0.1; done; cp fs/a fs/b'`)
+	j.awaitOutput("started")
+	j.signal("node0/data.toml", syscall.SIGKILL)
+	j.wait(0)
+	j.expect("log", "node0: daemon ended unexpectedly (signal: killed)")
+	j.expect("out/b", "input")
+}
+
+// One node does not return, and the others have new addresses.
+func TestRunResumesAfterAllWereKilled(t *testing.T) {
+	j := newLocalJob(t)
+	j.start(`benchfs run --nodes 3 --replicas 2 --stage-in in --stage-out out --grace 10m -- sh -c 'trap "" TERM; echo started; sleep 600'`)
+	j.awaitOutput("started")
+	_ = j.cmd.Process.Signal(syscall.SIGTERM)
+	j.awaitOutput("To resume")
+	j.signal("", syscall.SIGSTOP)
+	j.signal("", syscall.SIGKILL)
+	j.wait(-1)
+	j.await("all processes to exit", func() bool { return len(j.findProcesses("")) == 0 })
+	lost, _ := filepath.Glob(j.dir + "/scratch/*/node2")
+	if len(lost) != 1 || os.RemoveAll(lost[0]) != nil {
+		t.Fatalf("cannot remove the data of node2: %q", lost)
+	}
+	j.run(0, strings.Replace(j.findResumeCommand(), "--nodes 3", "--nodes 2", 1))
+	j.expect("out/a", "input")
+}
+
+func TestRunFailsBeforeTheCommand(t *testing.T) {
+	for _, tt := range []struct {
+		name, line string
+		code       int
+		want       string
+	}{
+		{"daemon fails", "env BENCHFS_METRICS_WEB_ADDR=127.0.0.1:0 BENCHFS_METRICS_WEB_CONFIG=/missing.yml benchfs run", 1, `node0 did not start(?s:.*)benchfsd.log:(?s:.*)missing.yml`},
+		{"ssh fails", "benchfs run --hosts cn1 --ssh false", 1, "cn1 did not start: false: exit status 1"},
+		{"mount point in use", "benchfs run --mount in", 1, "node0 did not start: mount point .* is not empty"},
+		{"nothing to resume", "benchfs run --resume scratch/gone", 1, "no data to resume"},
+		{"missing source", "benchfs run --stage-in missing", 1, "missing"},
+		{"too few nodes", "benchfs run --replicas 2", 1, "exceeds the number of nodes"},
+		{"managed setting", "env BENCHFS_NODE_DATA_DIR=/x benchfs run", 1, "BENCHFS_NODE_DATA_DIR cannot be applied"},
+		{"empty host list", "benchfs run --hosts ''", 2, "not a host name"},
+		{"unknown command", "benchfs run -- no-such-program", 127, "not found"},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			j := newLocalJob(t)
+			if out := j.run(tt.code, tt.line+" -- echo RAN"); !regexp.MustCompile(tt.want).MatchString(out) || strings.Contains(out, "RAN") {
+				t.Errorf("want %q and no command run", tt.want)
+			}
+		})
+	}
+}
+
+// The example must compute the same with a restart from its checkpoint as on a local directory.
+func TestRunPyTorchExample(t *testing.T) {
+	NeedMount(t)
+	python := ""
+	for _, p := range []string{"python3", "/usr/bin/python3"} {
+		if exec.Command(p, "-c", "import importlib.util as u; exit(not u.find_spec('torch'))").Run() == nil {
+			python = p
+		}
+	}
+	if python == "" {
+		t.Skip("needs PyTorch: apt-get install python3-torch")
+	}
+	script, err := filepath.Abs("../../examples/pytorch/train.py")
+	if err != nil {
+		t.Fatal(err)
+	}
+	j, train := newLocalJob(t), python+" "+script
+	losses := func(out string) string {
+		return strings.Join(regexp.MustCompile(`epoch .*\n`).FindAllString(out, -1), "")
+	}
+	j.run(0, train+" --generate in/samples")
+	want := losses(j.run(0, "env BENCHFS_MOUNT=in "+train+" --epochs 3"))
+	job := "benchfs run --mount fs --stage-in in/samples:/samples --stage-out out:/checkpoints "
+	got := losses(j.run(0, job+train+" --epochs 2"))
+	got += losses(j.run(0, job+"--stage-in out:/checkpoints "+train+" --epochs 3"))
+	if got != want || strings.Count(want, "\n") != 3 {
+		t.Errorf("two jobs printed\n%swant\n%s", got, want)
+	}
+}
+
+func TestWaitForCluster(t *testing.T) {
+	t.Parallel()
+	port := ports.Reserve(t)
+	c := &Cluster{Dir: t.TempDir(), t: t, bin: Build(t), Servers: []string{fmt.Sprint("127.0.0.1:", port)}}
+	t.Cleanup(c.cleanup)
+	waiters := []*exec.Cmd{c.Command("ls", "--timeout", "2m", "/"), c.Command("cluster", "wait", "--timeout", "2m")}
+	for _, w := range waiters {
+		if err := w.Start(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	// This also gives the waiters time to find the port closed.
+	if _, errs, code := c.Try("ls", "--timeout", "1s", "/"); code != 1 || !strings.Contains(errs, "within 1s") {
+		t.Errorf("ls --timeout 1s: exit %d, %s", code, errs)
+	}
+	if _, errs, code := c.Try("ls", "/"); code != 1 || !strings.Contains(errs, "refused") {
+		t.Errorf("ls: exit %d, %s", code, errs)
+	}
+	c.Run("up", "--dir", c.Dir, "--port", strconv.Itoa(port))
+	for _, w := range waiters {
+		if err := w.Wait(); err != nil {
+			t.Errorf("%s: %v", w.Args[1:], err)
+		}
+	}
+	if _, errs, code := c.Try("cluster", "wait", "--nodes", "2", "--timeout", "3s"); code != 1 || !strings.Contains(errs, "1 of 2 nodes") {
+		t.Errorf("cluster wait --nodes 2: exit %d, %s", code, errs)
+	}
+}
