@@ -292,7 +292,7 @@ func (t *tree) copyRange(ctx context.Context, src source, p piece) (outcome, err
 		_ = sum.add(off, b)
 		return writeSegment(f, off, b, p.File.Sparse)
 	})
-	if err == nil {
+	if isHole := p.File.Sparse && sum.empty; err == nil && !isHole { // nothing is written to a hole
 		err = t.verify(ctx, f, p.Span, sum)
 	}
 	if err == nil {
