@@ -147,12 +147,14 @@ func (c clusterFS) open(name string, flag int, perm fs.FileMode) (file, error) {
 
 func (c clusterFS) Lstat(name string) (fs.FileInfo, error)    { return c.fs.Lstat(c.join(name)) }
 func (c clusterFS) Mkdir(name string, perm fs.FileMode) error { return c.fs.Mkdir(c.join(name), perm) }
+
 func (c clusterFS) Chmod(name string, mode fs.FileMode) error { return c.fs.Chmod(c.join(name), mode) }
 func (c clusterFS) Remove(name string) error                  { return c.fs.Remove(c.join(name)) }
 func (c clusterFS) Rename(from, to string) error              { return c.fs.Rename(c.join(from), c.join(to)) }
-func (c clusterFS) Symlink(target, name string) error         { return c.fs.Symlink(target, c.join(name)) }
-func (c clusterFS) Readlink(name string) (string, error)      { return c.fs.Readlink(c.join(name)) }
-func (c clusterFS) Close() error                              { return nil }
+
+func (c clusterFS) Symlink(target, name string) error    { return c.fs.Symlink(target, c.join(name)) }
+func (c clusterFS) Readlink(name string) (string, error) { return c.fs.Readlink(c.join(name)) }
+func (c clusterFS) Close() error                         { return nil }
 
 func (c clusterFS) setLinkTime(name string, mtime posix.Time) error {
 	return c.fs.Lchtimes(c.join(name), time.Time{}, mtime.Time())

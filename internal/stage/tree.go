@@ -55,11 +55,12 @@ func (t *tree) checkAccess(ctx context.Context, write bool) error {
 }
 
 // placeMarker guards against a path that names a different directory on each node, such as /tmp.
-// It creates a file in a destination, and identifies a source by the mtime of its top.
+// It creates a file in a destination, and identifies a source by the ctime of its top, which a copy
+// cannot preserve.
 func (t *tree) placeMarker(ctx context.Context, write bool) (entry, func(), error) {
 	if !write {
 		e, err := t.stat(ctx, entry{Path: "."})
-		return e, func() {}, err
+		return entry{Path: e.Path, Version: fmt.Sprint(int64(e.ctime))}, func() {}, err
 	}
 	name := newTempPath(entry{Path: "."})
 	f, err := t.fs.withContext(ctx).open(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
@@ -72,7 +73,7 @@ func (t *tree) placeMarker(ctx context.Context, write bool) (entry, func(), erro
 
 func (t *tree) probe(ctx context.Context, marker entry) error {
 	e, err := t.stat(ctx, marker)
-	if errors.Is(err, fs.ErrNotExist) || err == nil && marker.Version != "" && e.Version != marker.Version {
+	if errors.Is(err, fs.ErrNotExist) || err == nil && marker.Version != "" && fmt.Sprint(int64(e.ctime)) != marker.Version {
 		return errors.New("the directory is not shared with this node")
 	}
 	return err

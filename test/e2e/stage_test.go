@@ -281,7 +281,9 @@ func (w *remoteWorker) Do(ctx context.Context, task stage.Task) (result stage.Re
 func TestStageSurvivesLostWorkers(t *testing.T) {
 	t.Parallel()
 	c, dir := Up(t, 3), t.TempDir()
-	sh(t, dir, stageFixture+`mkdir elsewhere; cd src; echo odd >"$(printf '\377')"; truncate -s 300M holes; head -c 900 /dev/urandom | split -b 3 - many/x`)
+	sh(t, dir, "mkdir elsewhere; touch -d 2020-01-01 elsewhere")
+	sh(t, dir, stageFixture+`cd src; echo odd >"$(printf '\377')"; truncate -s 300M holes; head -c 900 /dev/urandom | split -b 3 - many/x
+		touch -r ../elsewhere .`)
 	encode := func(s string) string { return base64.StdEncoding.EncodeToString([]byte(s)) }
 	for _, spec := range []stage.Spec{{Path: "/", External: dir + "/src"}, {Out: true, Path: "/", External: dir + "/out"}} {
 		healthy, failing, unshared := newRemoteWorker(c), newRemoteWorker(c), newRemoteWorker(c)
