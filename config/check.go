@@ -17,9 +17,9 @@ import (
 // LogLevels are the values of node.log_level, most verbose first.
 var LogLevels = []string{"trace", "debug", "info", "warn", "error"}
 
-// Durabilities are the values of cluster.durability: sync changes on a quorum before acknowledging
-// them, or never sync.
-var Durabilities = []string{"replicated", "ephemeral"}
+// Durabilities are the values of cluster.durability: sync metadata changes on a quorum before
+// acknowledging them, or never sync. Neither implies a replication factor.
+var Durabilities = []string{"persistent", "ephemeral"}
 
 // MetricsDurabilities are the values of metrics.durability: acknowledge samples after fsync, or
 // once they are in the page cache.
@@ -106,6 +106,9 @@ func (c *Config) check() []configError {
 	checkRange("cache.lease_secs", int64(c.Cache.LeaseSecs), 0, 60)
 	c.checkTransport(fail)
 	c.checkAddresses(fail)
+	if c.hidesHTTP() && c.Metrics.Store && len(c.Network.Peers) > 0 {
+		fail("metrics.http_addr", "other hosts cannot reach %s, so queries would miss metrics: remove the key to use the host of network.bind_addr", c.Metrics.HTTPAddr)
+	}
 	c.checkMetrics(fail, checkRange)
 	return problems
 }
@@ -207,7 +210,7 @@ func (c *Config) checkAddresses(fail func(key, format string, args ...any)) {
 	}
 	if c.Network.CredentialFiles().Empty() && !c.Network.Insecure {
 		for _, l := range [][2]string{{"network.bind_addr", c.Network.BindAddr}, {"metrics.http_addr", c.Metrics.HTTPAddr}} {
-			if key, addr := l[0], l[1]; checkAddr(addr, true) == nil && !isLoopback(addr) {
+			if key, addr := l[0], l[1]; isPublic(addr) {
 				fail(key, "%s would allow unauthenticated remote access: set network.tls_cert, tls_key and tls_ca ('benchfs tls init' creates the files) or secret_file, or set insecure = true", addr)
 			}
 		}
@@ -262,6 +265,15 @@ func isLoopback(addr string) bool {
 	host, _, _ := net.SplitHostPort(addr)
 	ip := net.ParseIP(host)
 	return host == "localhost" || ip != nil && ip.IsLoopback()
+}
+
+// isPublic reports whether addr is a valid listen address that other hosts may reach.
+func isPublic(addr string) bool { return checkAddr(addr, true) == nil && !isLoopback(addr) }
+
+// hidesHTTP reports whether the node was told to serve RPCs to other hosts, but HTTP only to its own.
+func (c *Config) hidesHTTP() bool {
+	_, explicit := c.origins["metrics.http_addr"]
+	return explicit && isPublic(c.Network.BindAddr) && isLoopback(c.Metrics.HTTPAddr)
 }
 
 // addrsConflict reports whether a and b cannot both be bound.

@@ -16,7 +16,17 @@ import (
 // DefaultFile is read from the working directory if no path is given.
 const DefaultFile = "benchfs.toml"
 
-// Config is the daemon's configuration. Fields tagged reload:"live" can change without a restart.
+// Config is the daemon's configuration.
+//
+// Every key has an effect tag, which says when and where it applies:
+//
+//	live, restart  on reload, or when the node starts; followed by one of
+//	  node         each node may have its own value
+//	  cluster      the value must be the same on all nodes
+//	bootstrap      once, on the node that creates the cluster
+//
+// A key with a needs tag has no effect unless one of the keys listed there is enabled. The warnings
+// about settings that do not take effect are derived from these tags.
 type Config struct {
 	Node    Node    `toml:"node"`
 	Storage Storage `toml:"storage"`
@@ -27,68 +37,70 @@ type Config struct {
 	DNS     DNS     `toml:"dns"`
 
 	origins map[string]origin // where each explicitly set key came from, by section.key
+	notes   []string          // warnings found while loading
+	pending []string          // changed keys that a reload could not apply
 }
 
 // Node is the [node] section: identity, data directory and logging.
 type Node struct {
-	NodeID   string `toml:"node_id"`
-	DataDir  string `toml:"data_dir"`
-	LogLevel string `toml:"log_level" reload:"live"`
-	Domain   string `toml:"domain"`  // failure domain, such as a rack
-	Confine  bool   `toml:"confine"` // sandbox file access with Landlock, if available
+	NodeID   string `toml:"node_id" effect:"restart,node"`
+	DataDir  string `toml:"data_dir" effect:"restart,node"`
+	LogLevel string `toml:"log_level" effect:"live,node"`
+	Domain   string `toml:"domain" effect:"restart,node"`  // failure domain, such as a rack
+	Confine  bool   `toml:"confine" effect:"restart,node"` // sandbox file access with Landlock, if available
 }
 
 // Storage is the [storage] section: this node's targets and the default file layout.
 type Storage struct {
-	ChunkSize    int64 `toml:"chunk_size"` // bytes
-	UseIOUring   bool  `toml:"use_iouring"`
-	MaxStorageGB int64 `toml:"max_storage_gb"` // GiB; 0 means the whole disk
+	ChunkSize    int64 `toml:"chunk_size" effect:"bootstrap"` // bytes
+	UseIOUring   bool  `toml:"use_iouring" effect:"restart,node"`
+	MaxStorageGB int64 `toml:"max_storage_gb" effect:"restart,node"` // GiB; 0 means the whole disk
 	// Dirs lists the targets, one directory per disk. Relative paths are resolved against the data
 	// directory, which is also the default target.
-	Dirs     []string `toml:"dirs"`
-	Weight   int      `toml:"weight"` // placement weight in percent, scaled by capacity
-	Replicas int      `toml:"replicas"`
+	Dirs     []string `toml:"dirs" effect:"restart,node"`
+	Weight   int      `toml:"weight" effect:"restart,node"` // placement weight in percent, scaled by capacity
+	Replicas int      `toml:"replicas" effect:"bootstrap"`
 	// ScrubInterval is the time between full scrubs. 0 disables periodic scrubbing.
-	ScrubInterval Duration `toml:"scrub_interval" reload:"live"`
-	ScrubMBPerSec int      `toml:"scrub_mb_per_sec" reload:"live"` // MiB/s
+	ScrubInterval Duration `toml:"scrub_interval" effect:"live,node"`
+	ScrubMBPerSec int      `toml:"scrub_mb_per_sec" effect:"live,node" needs:"storage.scrub_interval"` // MiB/s
 }
 
 // Cluster is the [cluster] section: durability, failure handling and limits.
 type Cluster struct {
 	// RootOwner and RootMode apply once, when this node bootstraps a cluster; see [Cluster.Root].
-	RootOwner string `toml:"root_owner"`
-	RootMode  string `toml:"root_mode"`
+	RootOwner string `toml:"root_owner" effect:"bootstrap"`
+	RootMode  string `toml:"root_mode" effect:"bootstrap"`
 
-	Durability string `toml:"durability"` // one of Durabilities; fixed at bootstrap
+	Durability string `toml:"durability" effect:"bootstrap"` // one of Durabilities; fixed at bootstrap
 	// Failure detection uses the values configured on the metadata leader.
-	DownAfter Duration `toml:"down_after" reload:"live"` // time without a heartbeat
-	OutAfter  Duration `toml:"out_after" reload:"live"`  // time down before being marked out
+	DownAfter Duration `toml:"down_after" effect:"live,cluster"` // time without a heartbeat
+	OutAfter  Duration `toml:"out_after" effect:"live,cluster"`  // time down before being marked out
 	// SessionTimeout is how long an unresponsive client keeps its locks and unlinked open files.
-	SessionTimeout Duration `toml:"session_timeout"`
+	SessionTimeout Duration `toml:"session_timeout" effect:"restart,cluster"`
 	// RepairMBPerSec limits a node's outbound resync traffic, in MiB/s. 0 means unlimited.
-	RepairMBPerSec int `toml:"repair_mb_per_sec" reload:"live"`
+	RepairMBPerSec int `toml:"repair_mb_per_sec" effect:"live,node"`
 	// Limit lists quotas and rate limits in [ParseLimit] syntax. The metadata leader's value
 	// applies.
-	Limit []string `toml:"limit" reload:"live"`
+	Limit []string `toml:"limit" effect:"live,cluster"`
 }
 
 // Network is the [network] section: addresses, transport and authentication.
 type Network struct {
-	BindAddr         string   `toml:"bind_addr"`
-	AdvertiseAddr    string   `toml:"advertise_addr"` // defaults to BindAddr, with the host name in place of a wildcard
-	Peers            []string `toml:"peers"`
-	TimeoutSecs      int      `toml:"timeout_secs" reload:"live"`
-	MaxConnections   int      `toml:"max_connections"`   // per listener
-	RouteConnections []string `toml:"route_connections"` // per-route overrides, such as "web=100"
-	Transport        string   `toml:"transport"`         // one of Transports
-	LocalReads       bool     `toml:"local_reads"`       // allow short-circuit reads
+	BindAddr         string   `toml:"bind_addr" effect:"restart,node"`
+	AdvertiseAddr    string   `toml:"advertise_addr" effect:"restart,node"` // defaults to BindAddr, with the host name in place of a wildcard
+	Peers            []string `toml:"peers" effect:"restart,node"`
+	TimeoutSecs      int      `toml:"timeout_secs" effect:"restart,node"`
+	MaxConnections   int      `toml:"max_connections" effect:"restart,node"`   // per listener
+	RouteConnections []string `toml:"route_connections" effect:"restart,node"` // per-route overrides, such as "web=100"
+	Transport        string   `toml:"transport" effect:"restart,node"`         // one of Transports
+	LocalReads       bool     `toml:"local_reads" effect:"restart,node"`       // allow short-circuit reads
 	// Credentials: either a certificate, key and CA, or a shared secret. The files are reloaded
 	// when they change.
-	TLSCert    string `toml:"tls_cert"`
-	TLSKey     string `toml:"tls_key"`
-	TLSCA      string `toml:"tls_ca"`
-	SecretFile string `toml:"secret_file"`
-	Insecure   bool   `toml:"insecure"` // allow unauthenticated remote access
+	TLSCert    string `toml:"tls_cert" effect:"restart,node"`
+	TLSKey     string `toml:"tls_key" effect:"restart,node"`
+	TLSCA      string `toml:"tls_ca" effect:"restart,node"`
+	SecretFile string `toml:"secret_file" effect:"restart,node"`
+	Insecure   bool   `toml:"insecure" effect:"restart,node"` // allow unauthenticated remote access
 }
 
 // CredentialFiles returns the paths of the node's credentials.
@@ -98,56 +110,56 @@ func (n Network) CredentialFiles() auth.Files {
 
 // Cache is the [cache] section: cache sizes and lifetimes.
 type Cache struct {
-	MetadataCacheEntries int `toml:"metadata_cache_entries" reload:"live"`
-	ChunkCacheMB         int `toml:"chunk_cache_mb" reload:"live"` // MiB
-	CacheTTLSecs         int `toml:"cache_ttl_secs" reload:"live"` // 0 revalidates every lookup
-	LeaseSecs            int `toml:"lease_secs"`                   // 0 disables mount leases
+	MetadataCacheEntries int `toml:"metadata_cache_entries" effect:"live,node"`
+	ChunkCacheMB         int `toml:"chunk_cache_mb" effect:"live,node"`                                      // MiB
+	CacheTTLSecs         int `toml:"cache_ttl_secs" effect:"live,node" needs:"cache.metadata_cache_entries"` // 0 revalidates every lookup
+	LeaseSecs            int `toml:"lease_secs" effect:"restart,cluster"`                                    // 0 disables mount leases
 }
 
 // Metrics is the [metrics] section: HTTP endpoints, the metrics store, tracing and alerting.
 type Metrics struct {
-	HTTPAddr string `toml:"http_addr"`
+	HTTPAddr string `toml:"http_addr" effect:"restart,node"`
 	// WebAddr serves clients that have no cluster credentials. WebConfig is its access control
 	// file, which is reloaded when it changes.
-	WebAddr       string   `toml:"web_addr"`
-	WebConfig     string   `toml:"web_config"`
-	GRPCAddr      string   `toml:"grpc_addr"`
-	AdminAPI      bool     `toml:"admin_api"` // allow deletion and snapshots over HTTP
-	Store         bool     `toml:"store"`     // run a metrics store on this node
-	Retention     Duration `toml:"retention" reload:"live"`
-	MaxStorageGB  int64    `toml:"max_storage_gb"` // GiB; 0 means unlimited
-	PushInterval  Duration `toml:"push_interval"`  // 0 disables pushing
-	Replicas      int      `toml:"replicas" reload:"live"`
-	SlowRequest   Duration `toml:"slow_request" reload:"live"` // slow log threshold; 0 disables it
-	Traces        string   `toml:"traces"`                     // URL of an OTLP/HTTP collector
-	TracesOneIn   int      `toml:"traces_one_in"`              // sample one in this many requests
-	Forward       []string `toml:"forward"`
-	ForwardConfig string   `toml:"forward_config"` // HTTP client settings for Forward
-	Experimental  bool     `toml:"experimental"`   // enable experimental Prometheus features
-	Archive       string   `toml:"archive"`        // S3 bucket URL for block uploads
+	WebAddr       string   `toml:"web_addr" effect:"restart,node"`
+	WebConfig     string   `toml:"web_config" effect:"restart,node" needs:"metrics.web_addr,metrics.grpc_addr"`
+	GRPCAddr      string   `toml:"grpc_addr" effect:"restart,node"`
+	AdminAPI      bool     `toml:"admin_api" effect:"restart,node" needs:"metrics.store"` // allow deletion and snapshots over HTTP
+	Store         bool     `toml:"store" effect:"restart,node"`                           // run a metrics store on this node
+	Retention     Duration `toml:"retention" effect:"live,node" needs:"metrics.store"`
+	MaxStorageGB  int64    `toml:"max_storage_gb" effect:"restart,node" needs:"metrics.store"` // GiB; 0 means unlimited
+	PushInterval  Duration `toml:"push_interval" effect:"restart,node"`                        // 0 disables pushing
+	Replicas      int      `toml:"replicas" effect:"live,node"`
+	SlowRequest   Duration `toml:"slow_request" effect:"live,node"`                            // slow log threshold; 0 disables it
+	Traces        string   `toml:"traces" effect:"restart,node"`                               // URL of an OTLP/HTTP collector
+	TracesOneIn   int      `toml:"traces_one_in" effect:"restart,node" needs:"metrics.traces"` // sample one in this many requests
+	Forward       []string `toml:"forward" effect:"restart,cluster" needs:"metrics.store"`
+	ForwardConfig string   `toml:"forward_config" effect:"restart,node" needs:"metrics.forward"` // HTTP client settings for Forward
+	Experimental  bool     `toml:"experimental" effect:"restart,node" needs:"metrics.store"`     // enable experimental Prometheus features
+	Archive       string   `toml:"archive" effect:"restart,node" needs:"metrics.store"`          // S3 bucket URL for block uploads
 	// Rules lists glob patterns of rule files. Alerts are sent to Alertmanagers and Webhooks.
-	Rules         []string `toml:"rules"`
-	Alertmanagers []string `toml:"alertmanagers"`
-	Webhooks      []string `toml:"webhooks"`
+	Rules         []string `toml:"rules" effect:"restart,cluster" needs:"metrics.store"`
+	Alertmanagers []string `toml:"alertmanagers" effect:"restart,cluster" needs:"metrics.store"`
+	Webhooks      []string `toml:"webhooks" effect:"restart,cluster" needs:"metrics.store"`
 	// NginxAddr is the syslog listen address for nginx access logs.
-	NginxAddr string `toml:"nginx.syslog_addr"`
+	NginxAddr string `toml:"nginx.syslog_addr" effect:"restart,node"`
 	// Ingestion settings.
-	Durability      string   `toml:"durability"`   // one of MetricsDurabilities
-	OutOfOrder      Duration `toml:"out_of_order"` // out-of-order window; 0 disables it
-	Future          Duration `toml:"future"`       // maximum timestamp ahead of the clock
-	MaxRequestBytes int64    `toml:"max_request_bytes"`
-	BufferSamples   int64    `toml:"buffer_samples"` // maximum unacknowledged samples
+	Durability      string   `toml:"durability" effect:"restart,node" needs:"metrics.store"`   // one of MetricsDurabilities
+	OutOfOrder      Duration `toml:"out_of_order" effect:"restart,node" needs:"metrics.store"` // out-of-order window; 0 disables it
+	Future          Duration `toml:"future" effect:"restart,node" needs:"metrics.store"`       // maximum timestamp ahead of the clock
+	MaxRequestBytes int64    `toml:"max_request_bytes" effect:"restart,cluster" needs:"metrics.store"`
+	BufferSamples   int64    `toml:"buffer_samples" effect:"restart,node" needs:"metrics.store"` // maximum unacknowledged samples
 	// Query limits.
-	QueryTimeout     Duration `toml:"query_timeout"`
-	MaxQueries       int      `toml:"max_queries"` // concurrent queries
-	MaxQuerySamples  int64    `toml:"max_query_samples"`
-	MaxResponseBytes int64    `toml:"max_response_bytes"`
+	QueryTimeout     Duration `toml:"query_timeout" effect:"restart,node" needs:"metrics.store"`
+	MaxQueries       int      `toml:"max_queries" effect:"restart,node" needs:"metrics.store"` // concurrent queries
+	MaxQuerySamples  int64    `toml:"max_query_samples" effect:"restart,node" needs:"metrics.store"`
+	MaxResponseBytes int64    `toml:"max_response_bytes" effect:"restart,node" needs:"metrics.store"`
 }
 
 // DNS is the [dns] section: the built-in authoritative name server.
 type DNS struct {
-	Addr   string `toml:"addr"` // empty disables the server
-	Domain string `toml:"domain"`
+	Addr   string `toml:"addr" effect:"restart,node"` // empty disables the server
+	Domain string `toml:"domain" effect:"restart,node" needs:"dns.addr"`
 }
 
 // Default returns the default configuration. The node ID is the host name. The data directory is
@@ -157,7 +169,7 @@ func Default() *Config {
 	return &Config{
 		Node:    Node{NodeID: host, DataDir: cmp.Or(os.Getenv("STATE_DIRECTORY"), "benchfs-data"), LogLevel: "info", Confine: true},
 		Storage: Storage{ChunkSize: 4 << 20, UseIOUring: true, Weight: 100, Replicas: 1, ScrubInterval: 7 * day, ScrubMBPerSec: 50},
-		Cluster: Cluster{Durability: Durabilities[0], DownAfter: 3 * second, OutAfter: 600 * second, SessionTimeout: 15 * second, RootOwner: defaultRootOwner(), RootMode: "0755"},
+		Cluster: Cluster{Durability: Durabilities[0], DownAfter: 3 * second, OutAfter: 600 * second, SessionTimeout: 15 * second, RootOwner: defaultRootOwner()},
 		Network: Network{BindAddr: "127.0.0.1:50051", TimeoutSecs: 30, MaxConnections: 4096, Transport: Transports[0], LocalReads: true},
 		Cache:   Cache{MetadataCacheEntries: 1000, ChunkCacheMB: 32, LeaseSecs: 2},
 		Metrics: Metrics{
@@ -171,9 +183,19 @@ func Default() *Config {
 // key is one setting.
 type key struct {
 	section, name string
-	live          bool
+	when, scope   string        // from the effect tag
+	needs         []string      // from the needs tag
 	value         reflect.Value // addressable
 }
+
+// Words of the effect tag.
+const (
+	onReload     = "live"
+	onRestart    = "restart"
+	onBootstrap  = "bootstrap"
+	scopeNode    = "node"
+	scopeCluster = "cluster"
+)
 
 func (k key) path() string { return k.section + "." + k.name }
 
@@ -193,22 +215,24 @@ func (c *Config) keys() []key {
 		section := sections.Field(i)
 		for j := range section.NumField() {
 			tag := section.Type().Field(j).Tag
-			keys = append(keys, key{name, tag.Get("toml"), tag.Get("reload") == "live", section.Field(j)})
+			when, scope, _ := strings.Cut(tag.Get("effect"), ",")
+			needs := strings.FieldsFunc(tag.Get("needs"), func(r rune) bool { return r == ',' })
+			keys = append(keys, key{name, tag.Get("toml"), when, scope, needs, section.Field(j)})
 		}
 	}
 	return keys
 }
 
 // Diff returns the changed keys, split into those that can be reloaded and those that need a
-// restart.
+// restart. It omits the keys that apply only at bootstrap; see [Config.CheckCluster].
 func Diff(old, new *Config) (live, restart []string) {
 	oldKeys := old.keys()
 	for i, k := range new.keys() {
 		switch {
 		case k.text() == oldKeys[i].text():
-		case k.live:
+		case k.when == onReload:
 			live = append(live, k.path())
-		default:
+		case k.when == onRestart:
 			restart = append(restart, k.path())
 		}
 	}
@@ -232,12 +256,14 @@ func (c *Config) TOML() string {
 	return b.String()
 }
 
-// Reloaded returns a copy of c with the live-reloadable settings taken from next.
+// Reloaded returns a copy of next in which the keys that need a restart keep their values from c.
+// Its warnings name those that differ.
 func (c *Config) Reloaded(next *Config) *Config {
-	merged := *c
-	from := next.keys()
+	merged := *next
+	_, merged.pending = Diff(c, next)
+	from := c.keys()
 	for i, k := range merged.keys() {
-		if k.live {
+		if k.when == onRestart {
 			k.value.Set(from[i].value)
 		}
 	}

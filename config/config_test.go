@@ -196,9 +196,9 @@ func TestDiff(t *testing.T) {
 	if live, restart := config.Diff(a, b); live != nil || restart != nil {
 		t.Errorf("Diff of equals = %v, %v", live, restart)
 	}
-	b.Node.LogLevel, b.Cache.CacheTTLSecs, b.Storage.ChunkSize, b.Network.Peers = "debug", 5, 1, []string{"a:1"}
+	b.Node.LogLevel, b.Cache.CacheTTLSecs, b.Storage.Weight, b.Network.Peers = "debug", 5, 1, []string{"a:1"}
 	live, restart := config.Diff(a, b)
-	if strings.Join(live, " ") != "node.log_level cache.cache_ttl_secs" || strings.Join(restart, " ") != "storage.chunk_size network.peers" {
+	if strings.Join(live, " ") != "node.log_level cache.cache_ttl_secs" || strings.Join(restart, " ") != "storage.weight network.peers" {
 		t.Errorf("Diff = %v, %v", live, restart)
 	}
 }

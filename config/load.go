@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io/fs"
 	"maps"
+	"net"
 	"os"
 	"regexp"
 	"slices"
@@ -54,6 +55,8 @@ func Load(path string, env []string) (*Config, error) {
 	}
 	problems := c.readFile(cmp.Or(path, DefaultFile), doc)
 	problems = append(problems, c.readEnv(env)...)
+	c.deriveDefaults()
+	c.noteStrayEnv(env)
 	seen := map[string]bool{}
 	for _, f := range problems {
 		seen[f.key] = true
@@ -64,6 +67,20 @@ func Load(path string, env []string) (*Config, error) {
 		return nil, joinErrors(problems)
 	}
 	return c, nil
+}
+
+// deriveDefaults fills in the values that depend on other keys.
+func (c *Config) deriveDefaults() {
+	if c.Cluster.Durability == "replicated" { // the former name, which suggested replicas of file data
+		c.Cluster.Durability = Durabilities[0]
+	}
+	// Other nodes push metrics to this address, so it must be as reachable as the RPC port.
+	_, explicit := c.origins["metrics.http_addr"]
+	if n := c.Network; !explicit && isPublic(n.BindAddr) && (n.Insecure || !n.CredentialFiles().Empty()) {
+		host, _, _ := net.SplitHostPort(n.BindAddr)
+		_, port, _ := net.SplitHostPort(c.Metrics.HTTPAddr)
+		c.Metrics.HTTPAddr = net.JoinHostPort(host, port)
+	}
 }
 
 func joinErrors(problems []configError) error {
@@ -204,16 +221,21 @@ var platformEnvVar = regexp.MustCompile(`^BENCHFS_[A-Z]+_(SERVICE|PORT)(_|$)`)
 
 func (c *Config) readEnv(env []string) []configError {
 	var problems []configError
-	known := c.keys()
+	known, defaults := c.keys(), Default().keys()
+	inFile := *c
 	for _, pair := range env {
 		name, value, _ := strings.Cut(pair, "=")
 		at := origin{name: name}
 		i := slices.IndexFunc(known, func(k key) bool { return k.envVar() == name })
 		if i >= 0 {
-			c.origins[known[i].path()] = at
+			path, before := known[i].path(), inFile.keys()[i].text()
 			if err := known[i].setText(value); err != nil {
-				problems = append(problems, configError{at, known[i].path(), err.Error()})
+				problems = append(problems, configError{at, path, err.Error()})
 			}
+			if o := c.origins[path]; o.line > 0 && before != defaults[i].text() && before != known[i].text() {
+				c.notes = append(c.notes, configError{o, path, "has no effect: " + name + " overrides it"}.Error())
+			}
+			c.origins[path] = at
 			continue
 		}
 		suffix, ok := strings.CutPrefix(name, "BENCHFS_")

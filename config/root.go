@@ -1,6 +1,7 @@
 package config
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"os/user"
@@ -34,7 +35,8 @@ func (c *Cluster) checkRoot(fail func(key, format string, args ...any)) {
 
 // Root resolves the owner and permission bits of a new cluster's root directory. An empty RootOwner
 // means the effective user and group of this process; a user without a group means that user's
-// primary group. It returns an error if a name is unknown on this machine.
+// primary group. An empty RootMode means 0755. It returns an error if a name is unknown on this
+// machine.
 func (c *Cluster) Root() (uid, gid uint32, mode posix.Mode, err error) {
 	if uid, gid, err = lookupOwner(c.RootOwner); err != nil {
 		return 0, 0, 0, fmt.Errorf(`cluster.root_owner: %w (use a numeric "uid:gid" for accounts that are not local)`, err)
@@ -46,7 +48,7 @@ func (c *Cluster) Root() (uid, gid uint32, mode posix.Mode, err error) {
 }
 
 func parseMode(text string) (posix.Mode, error) {
-	mode, err := strconv.ParseUint(text, 8, 12)
+	mode, err := strconv.ParseUint(cmp.Or(text, "0755"), 8, 12)
 	if err != nil || mode == 0 {
 		return 0, fmt.Errorf("%q is not an octal mode between 0001 and 7777", text)
 	}

@@ -121,7 +121,7 @@ func (s *Service) registerMetrics(reg prometheus.Registerer) {
 		o := prometheus.GaugeOpts{Name: "benchfs_cluster_info", Help: "1 for the cluster's durability class, otherwise 0.", ConstLabels: prometheus.Labels{"durability": name}}
 		return prometheus.NewGaugeFunc(o, func() float64 { return boolToFloat(s.Durability() == name) })
 	}
-	reg.MustRegister(class("replicated"), class("ephemeral"), s.metrics.commands, s.metrics.seconds, s.metrics.batch, s.metrics.snapshot,
+	reg.MustRegister(class("persistent"), class("ephemeral"), s.metrics.commands, s.metrics.seconds, s.metrics.batch, s.metrics.snapshot,
 		gauge("cache_entries", "Entries in the lookup cache.", func() float64 { return float64(s.CacheLen()) }),
 		gauge("raft_term", "Current Raft term.", func() float64 { return float64(s.raft.CurrentTerm()) }),
 		gauge("raft_index", "Index of the last entry in this node's Raft log.", func() float64 { return float64(s.raft.LastIndex()) }),

@@ -1,6 +1,7 @@
 package metadata
 
 import (
+	"cmp"
 	"errors"
 	"io/fs"
 	"path/filepath"
@@ -8,6 +9,7 @@ import (
 	"github.com/hashicorp/raft"
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/vfs"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/raftstore"
@@ -69,13 +71,19 @@ func (s *Service) moveToQuarantine(dir string) error {
 // Open that finds valid state.
 func (s *Service) quarantineDir() string { return s.cfg.Dir + ".corrupt" }
 
-// Durability returns the cluster's durability class: "replicated" if a command is acknowledged
+// Durability returns the cluster's durability class: "persistent" if a command is acknowledged
 // after a quorum has synced it, or "ephemeral" if it is acknowledged without fsync.
 func (s *Service) Durability() string {
 	if s.fsm.current.Load().Ephemeral {
 		return "ephemeral"
 	}
-	return "replicated"
+	return "persistent"
+}
+
+// DefaultLayout returns the cluster's default file layout, or the configured one before the node has
+// received the metadata.
+func (s *Service) DefaultLayout() placement.Layout {
+	return cmp.Or(s.fsm.current.Load().clusterSettings.Layout, s.cfg.Layout)
 }
 
 // applyDurability configures the store once the cluster's durability class is known.

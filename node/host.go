@@ -114,7 +114,7 @@ func newEnvironment(cfg *config.Config, host Host) (*environment, error) {
 // config returns the current configuration, which must not be modified.
 func (e *environment) config() *config.Config { return e.cfg.Load() }
 
-// layout returns the configured default file layout.
+// layout returns the default file layout of a cluster that this node bootstraps.
 func (e *environment) layout() placement.Layout {
 	cfg := e.config()
 	return placement.Layout{ChunkBytes: uint32(cfg.Storage.ChunkSize), Replicas: uint8(cfg.Storage.Replicas)}

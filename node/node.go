@@ -39,6 +39,7 @@ type Node struct {
 	storage     *chunkserver.Storage
 	meta        *metadata.Service
 	member      *cluster.Member
+	settings    *cluster.SettingsChecker
 	controller  *cluster.Controller
 	chunkServer *chunkserver.Server
 	metaServer  *metaserver.Server
@@ -68,7 +69,7 @@ func (n *Node) Run(ctx context.Context) error {
 		})
 	}
 
-	err := runAll(ctx, n.meta.Wait, n.controller.Run, n.metaServer.Run, n.fsck.Run, n.monitor.Run, n.joinAndServe)
+	err := runAll(ctx, n.meta.Wait, n.controller.Run, n.metaServer.Run, n.fsck.Run, n.monitor.Run, n.settings.Run, n.joinAndServe)
 	stopServing()
 	return errors.Join(err, servers.Wait(), n.closers.close())
 }
@@ -86,6 +87,7 @@ func (n *Node) joinAndServe(ctx context.Context) error {
 		return err
 	}
 	n.chunkServer.Activate()
+	n.settings.Check(ctx)
 	n.member.SendHeartbeat(ctx) // acquires the node lease
 	n.member.MarkReady()
 	self := n.identity.Self()
@@ -101,6 +103,7 @@ func (n *Node) Reload(cfg *config.Config) error {
 	n.metaServer.SetLimits(cfg.Cluster.Limits())
 	n.storage.SetCacheSize(int64(cfg.Cache.ChunkCacheMB) << 20)
 	n.chunkServer.SetRepairRate(int64(cfg.Cluster.RepairMBPerSec) << 20)
+	n.chunkServer.RescheduleScrubs()
 	n.meta.SetCache(cfg.Cache.MetadataCacheEntries, time.Duration(cfg.Cache.CacheTTLSecs)*time.Second)
 	n.monitor.Reload()
 	return nil

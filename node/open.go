@@ -146,9 +146,10 @@ const restoreAdvice = "no other member is known to hold a replica: add one to ne
 // createServers creates the components that serve RPCs and registers their handlers.
 func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
 	env, self, client := n.env, n.identity.Self(), n.rpc.client
+	n.settings = cluster.NewSettingsChecker(self, env.config, n.meta, env.Log)
 	n.member = cluster.NewMember(cluster.MemberConfig{
 		Identity: n.identity, Peers: peers, Storage: n.storage, Meta: n.meta, RPC: client,
-		Log: env.Log, Layout: env.layout, TLS: env.credentials != nil,
+		Log: env.Log, Settings: n.settings, Now: env.Now, Layout: n.meta.DefaultLayout, TLS: env.credentials != nil,
 		MaxTunnels: max(cfg.Network.ConnectionLimit("rpc")/4, 1),
 	})
 	n.rpc.listener.ServeTunnels(n.member.AdmitTunnel)
@@ -157,7 +158,7 @@ func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
 		func() float64 { return float64(n.member.CountTunnels()) }))
 	n.controller = cluster.NewController(cluster.ControllerConfig{
 		RPC:  n.rpc.client,
-		Self: self.ID, DataDir: cfg.Node.DataDir, Meta: n.meta, Log: env.Log, Layout: env.layout,
+		Self: self.ID, DataDir: cfg.Node.DataDir, Meta: n.meta, Log: env.Log, Layout: n.meta.DefaultLayout,
 		Settings: func() config.Cluster { return env.config().Cluster },
 	})
 	n.chunkServer = chunkserver.New(chunkserver.Config{
@@ -165,7 +166,7 @@ func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
 	}, n.storage, int64(cfg.Cluster.RepairMBPerSec)<<20)
 	n.metaServer = metaserver.New(metaserver.Config{
 		Meta: n.meta, RPC: client, Zones: env.zones, Log: env.Log,
-		Layout: env.layout, Capacity: n.controller.Capacity,
+		Layout: n.meta.DefaultLayout, Capacity: n.controller.Capacity,
 		LeaseDuration:  func() time.Duration { return time.Duration(env.config().Cache.LeaseSecs) * time.Second },
 		SessionTimeout: time.Duration(cfg.Cluster.SessionTimeout),
 	})

@@ -37,14 +37,15 @@ func (n *Node) routes() http.Handler {
 }
 
 type healthReply struct {
-	NodeID  string        `json:"node_id"`
-	Status  string        `json:"status"` // starting, ok, degraded
-	Problem string        `json:"problem,omitempty"`
-	Uptime  float64       `json:"uptime_secs"`
-	Cluster string        `json:"cluster_id"`
-	Leader  string        `json:"leader"`
-	Cache   cacheHealth   `json:"cache"`
-	Storage storageHealth `json:"storage"`
+	NodeID   string        `json:"node_id"`
+	Status   string        `json:"status"` // starting, ok, degraded
+	Problem  string        `json:"problem,omitempty"`
+	Warnings []string      `json:"warnings,omitempty"` // settings that are not in effect
+	Uptime   float64       `json:"uptime_secs"`
+	Cluster  string        `json:"cluster_id"`
+	Leader   string        `json:"leader"`
+	Cache    cacheHealth   `json:"cache"`
+	Storage  storageHealth `json:"storage"`
 }
 
 type cacheHealth struct {
@@ -64,7 +65,7 @@ func (n *Node) serveHealth(w http.ResponseWriter, _ *http.Request) {
 	u := n.storage.Usage()
 	health := healthReply{
 		NodeID: string(n.identity.Self().ID), Uptime: time.Since(n.env.started).Seconds(),
-		Cluster: n.meta.ClusterID(), Leader: string(leader),
+		Cluster: n.meta.ClusterID(), Leader: string(leader), Warnings: n.settings.Warnings(),
 		Storage: storageHealth{Capacity: u.Capacity, Used: u.Used, Chunks: u.Chunks},
 	}
 	health.Cache.Entries = n.meta.CacheLen()

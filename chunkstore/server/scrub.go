@@ -21,7 +21,8 @@ const scrubPage = 1024 // chunks listed per batch
 // scrubber tracks the scrub passes of one target. Clients identify their requests by a run ID; only
 // a pass that starts after a request satisfies it.
 type scrubber struct {
-	wake chan struct{}
+	wake   chan struct{}
+	reload chan struct{} // the settings have changed
 
 	mu       sync.Mutex
 	limit    *rate.Limiter // of the current pass; nil when idle
@@ -123,22 +124,47 @@ func (s *Server) handleScrub(_ context.Context, r *wire.ScrubRequest) (*wire.Scr
 
 // scrubLoop scrubs the target periodically and on request, until ctx is canceled.
 func (s *Server) scrubLoop(ctx context.Context, t *target) error {
-	for {
-		cfg := s.storage.cfg.Settings()
+	for last := time.Now(); ; {
 		var due <-chan time.Time
-		if cfg.ScrubInterval > 0 {
-			due = time.After(time.Duration(cfg.ScrubInterval))
+		if interval := time.Duration(s.storage.cfg.Settings().ScrubInterval); interval > 0 {
+			due = time.After(interval - time.Since(last))
 		}
 		select {
 		case <-ctx.Done():
 			return nil
+		case <-t.scrubber.reload:
+			continue
 		case <-t.scrubber.wake:
 		case <-due:
 		}
-		limit := rate.NewLimiter(rate.Limit(cfg.ScrubMBPerSec<<20), 1<<20)
+		limit := rate.NewLimiter(s.scrubRate(), 1<<20)
 		t.scrubber.begin(limit, t.disk.Usage().Chunks)
 		r := t.scrubber.end(t.scrubAll(ctx, limit))
 		t.log.Info("scrub complete", zap.Int64("chunks", r.Done), zap.Int64("corrupt", r.Corrupt), zap.String("error", r.Error))
+		last = time.Now()
+	}
+}
+
+func (s *Server) scrubRate() rate.Limit {
+	return rate.Limit(s.storage.cfg.Settings().ScrubMBPerSec << 20)
+}
+
+// RescheduleScrubs applies the current scrub interval, and the current rate to a pass in progress.
+func (s *Server) RescheduleScrubs() {
+	for _, t := range s.storage.targets {
+		t.scrubber.reschedule(s.scrubRate())
+	}
+}
+
+func (s *scrubber) reschedule(bytesPerSec rate.Limit) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.limit != nil && s.limit.Limit() != rate.Inf {
+		s.limit.SetLimit(bytesPerSec)
+	}
+	select {
+	case s.reload <- struct{}{}:
+	default:
 	}
 }
 

@@ -64,7 +64,7 @@ func OpenStorage(cfg StorageConfig) *Storage {
 			path = filepath.Join(cfg.DataDir, path)
 		}
 		t := &target{path: path, log: cfg.Log.With(zap.String("dir", path))}
-		t.scrubber.wake = make(chan struct{}, 1)
+		t.scrubber.wake, t.scrubber.reload = make(chan struct{}, 1), make(chan struct{}, 1)
 		s.targets = append(s.targets, t)
 	}
 	for _, t := range s.targets {

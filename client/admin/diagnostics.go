@@ -61,6 +61,26 @@ func (c *Client) Probe(ctx context.Context, node string) (Daemon, error) {
 	return d, nil
 }
 
+// Inspection is a node's own account of its configuration and clock.
+type Inspection struct {
+	Node string
+	// Settings holds the active values by section.key. Lists and URLs are replaced by a checksum.
+	Settings map[string]string
+	// ClockOffset is how far the node's clock is ahead of this host's, give or take ClockError.
+	ClockOffset, ClockError time.Duration
+}
+
+// Inspect queries the node at an RPC address directly, without retrying.
+func (c *Client) Inspect(ctx context.Context, addr string) (Inspection, error) {
+	start := time.Now()
+	r, err := rpc.Call(ctx, c.v.RPC(), addr, wire.Inspect, &wire.Empty{})
+	if err != nil {
+		return Inspection{}, fmt.Errorf("inspect the node at %s: %w", addr, err)
+	}
+	half := time.Since(start) / 2
+	return Inspection{Node: r.Node, Settings: r.Settings, ClockOffset: time.Unix(0, r.Now).Sub(start.Add(half)), ClockError: half}, nil
+}
+
 // PingOptions describes a series of pings.
 type PingOptions struct {
 	From, To string // node IDs; an empty From means this client

@@ -18,13 +18,22 @@ const (
 
 // Status describes a cluster. Its JSON encoding is the output of "benchfs cluster status --json".
 type Status struct {
-	ClusterID  string      `json:"cluster_id"`
-	Durability string      `json:"durability"` // "replicated" or "ephemeral"
-	Leader     string      `json:"leader"`     // node ID; empty if there is no leader
-	Epoch      uint64      `json:"epoch"`      // version of the cluster map
-	Nodes      []Node      `json:"nodes"`
-	Groups     GroupHealth `json:"placement_groups"`
-	Resync     Resync      `json:"resync"`
+	ClusterID   string      `json:"cluster_id"`
+	Durability  string      `json:"durability"` // "persistent" or "ephemeral"
+	Leader      string      `json:"leader"`     // node ID; empty if there is no leader
+	Epoch       uint64      `json:"epoch"`      // version of the cluster map
+	Nodes       []Node      `json:"nodes"`
+	Groups      GroupHealth `json:"placement_groups"`
+	Resync      Resync      `json:"resync"`
+	Replication Replication `json:"replication,omitzero"` // zero if there is no leader
+}
+
+// Replication tells how many replicas files have on separate nodes when all nodes are up. That is less
+// than their replication factor if there are too few nodes.
+type Replication struct {
+	Default int      `json:"default"` // for new files in the root directory
+	Files   [3]int64 `json:"files"`   // files with data that have 1, 2 and 3 replicas
+	Summary string   `json:"summary"`
 }
 
 // GroupHealth counts the placement groups that are not clean, over all replication factors.
@@ -52,7 +61,9 @@ type Node struct {
 	// Role is "leader", "voter" or "follower" (non-voting), or empty if there is no leader.
 	Role string `json:"role"`
 	// Problem explains why the node is down or degraded.
-	Problem  string   `json:"problem,omitempty"`
+	Problem string `json:"problem,omitempty"`
+	// Warnings describes the node's settings that are not in effect or differ from another node's.
+	Warnings []string `json:"warnings,omitempty"`
 	Capacity int64    `json:"capacity_bytes"`
 	Used     int64    `json:"used_bytes"`
 	Chunks   int64    `json:"chunks"`
@@ -116,12 +127,13 @@ func newStatus(r *wire.Report) *Status {
 	g := r.Chains
 	s := &Status{
 		ClusterID: r.ID, Durability: r.Durability, Leader: r.Leader, Epoch: r.Epoch, Nodes: []Node{},
-		Groups: GroupHealth{Moving: g.Moving, Degraded: g.Degraded, Unavailable: g.Lost, Resyncing: g.Resyncing, Stuck: g.Stuck},
-		Resync: Resync{Done: r.Resync.Done, Total: r.Resync.Total, Left: r.Resync.Left},
+		Groups:      GroupHealth{Moving: g.Moving, Degraded: g.Degraded, Unavailable: g.Lost, Resyncing: g.Resyncing, Stuck: g.Stuck},
+		Resync:      Resync{Done: r.Resync.Done, Total: r.Resync.Total, Left: r.Resync.Left},
+		Replication: Replication(r.Replication),
 	}
 	for _, n := range r.Nodes {
 		node := Node{
-			ID: n.ID, Addr: n.Addr, HTTPAddr: n.HTTPAddr, State: n.State, Role: n.Role, Problem: n.Problem,
+			ID: n.ID, Addr: n.Addr, HTTPAddr: n.HTTPAddr, State: n.State, Role: n.Role, Problem: n.Problem, Warnings: n.Warnings,
 			Capacity: n.Capacity, Used: n.Used, Chunks: n.Chunks, Targets: []Target{},
 		}
 		for _, t := range n.Targets {

@@ -17,6 +17,7 @@ import (
 	"go.opentelemetry.io/otel/trace"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/filesync"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/telemetry/tracing"
@@ -100,6 +101,13 @@ func (a *app) report(err error) {
 	a.code = max(a.code, exitCode(err))
 }
 
+// warn prints warnings, which do not affect the exit code.
+func (a *app) warn(warnings ...string) {
+	for _, w := range warnings {
+		fmt.Fprintln(a.errs, "benchfs: warning:", w)
+	}
+}
+
 // withFS wraps a command so that a.files is connected before it runs.
 func (a *app) withFS(run func(ctx context.Context, args []string) error) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, args []string) error {
@@ -127,6 +135,7 @@ func (a *app) dial(ctx context.Context) (*client.FS, error) {
 	if a.cluster != nil {
 		return a.cluster, nil
 	}
+	a.warn(config.CheckClientEnv(os.Environ())...)
 	c, err := a.connect(ctx, a.servers)
 	a.cluster = c
 	return c, err

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -77,7 +79,7 @@ func checkLeader(s *admin.Status) error {
 	return errors.New(text)
 }
 
-// printProblems explains why nodes are down or degraded.
+// printProblems explains why nodes are down or degraded, and which settings are not in effect.
 func (a *app) printProblems(s *admin.Status) error {
 	var text string
 	for _, n := range s.Nodes {
@@ -85,11 +87,28 @@ func (a *app) printProblems(s *admin.Status) error {
 			text += fmt.Sprintf("  %s: %s\n", n.ID, n.Problem)
 		}
 	}
-	if text == "" {
-		return nil
+	if text != "" {
+		text = "\nProblems:\n" + text
 	}
-	_, err := fmt.Fprint(a.out, "\nProblems:\n", text)
+	if warnings := listWarnings(s); len(warnings) > 0 {
+		text += "\nWarnings:\n  " + strings.Join(warnings, "\n  ") + "\n"
+	}
+	_, err := fmt.Fprint(a.out, text)
 	return err
+}
+
+// listWarnings returns each distinct warning once, after the names of the nodes that report it.
+func listWarnings(s *admin.Status) (lines []string) {
+	nodes := map[string][]string{}
+	for _, n := range s.Nodes {
+		for _, w := range n.Warnings {
+			nodes[w] = append(nodes[w], n.ID)
+		}
+	}
+	for _, w := range slices.Sorted(maps.Keys(nodes)) {
+		lines = append(lines, strings.Join(nodes[w], ", ")+": "+w)
+	}
+	return lines
 }
 
 func (a *app) printStatus(s *admin.Status) error {
@@ -97,7 +116,7 @@ func (a *app) printStatus(s *admin.Status) error {
 	if err != nil {
 		return err
 	}
-	heading := fmt.Sprintf("Cluster %s, %s, epoch %d, led by %s", s.ClusterID, s.Durability, s.Epoch, s.Leader)
+	heading := fmt.Sprintf("Cluster %s, %s, epoch %d, led by %s\nReplicas: %s", s.ClusterID, s.Durability, s.Epoch, s.Leader, s.Replication.Summary)
 	if s.Leader == "" {
 		heading = fmt.Sprintf("Cluster %s, epoch %d, no leader", s.ClusterID, s.Epoch)
 	}

@@ -45,7 +45,8 @@ data.
 Node i (counting from 0) listens on PORT+2i for RPC, and on PORT+2i+1 for HTTP
 and the web UI. Its configuration is DIR/node<i>.toml; its data, log and PID
 file are in DIR/node<i>. Use BENCHFS_<SECTION>_<KEY> environment variables for
-settings that have no flag.
+settings that have no flag. They are saved when the cluster is created. Later they
+apply only to the nodes that are started, and cannot change credentials.
 
 With --hosts, start one node on each host over ssh instead. It stores its data
 in DIR/<host> there, and listens on PORT if that is given and otherwise on a
@@ -122,6 +123,9 @@ func (v *upCmd) addNodes(ctx context.Context) error {
 
 // startNodes starts the stopped nodes. If the cluster does not become ready, it stops them again.
 func (v *upCmd) startNodes(ctx context.Context, c *localcluster.Cluster, program string) error {
+	if err := checkCredentialEnv(c); err != nil {
+		return err
+	}
 	started, err := c.Start(program)
 	if err == nil {
 		err = v.waitReady(ctx, c, started)
@@ -134,6 +138,8 @@ func (v *upCmd) startNodes(ctx context.Context, c *localcluster.Cluster, program
 		}
 		return err
 	}
+	v.warn(localcluster.CheckEnv()...)
+	v.warn(findUnapplied(ctx, c, started)...)
 	return v.printSummary(c, len(started))
 }
 
@@ -191,30 +197,7 @@ func lockCluster(dir string, create bool) (_ string, unlock func(), err error) {
 func (v *upCmd) openOrCreate(dir string) (*localcluster.Cluster, error) {
 	c, err := localcluster.Open(dir)
 	if errors.Is(err, fs.ErrNotExist) {
-		template, err := config.Load(os.DevNull, os.Environ()) // the defaults and the environment
-		if err != nil {
-			return nil, usageError{err}
-		}
-		template.Storage.Replicas = cmp.Or(v.replicas, template.Storage.Replicas)
-		template.Cluster.Durability = cmp.Or(v.durability, template.Cluster.Durability)
-		if template.Storage.Replicas > v.nodes {
-			return nil, usagef("replication factor %d exceeds the number of nodes (%d)", template.Storage.Replicas, v.nodes)
-		}
-		if v.tls {
-			files, err := initTLS(filepath.Join(dir, "tls"), nil, 2*year)
-			if err != nil {
-				return nil, err
-			}
-			template.Network.TLSCert, template.Network.TLSKey, template.Network.TLSCA = files.node.Cert, files.node.Key, files.node.CA
-		}
-		c, err := localcluster.Create(dir, v.nodes, v.port, *template)
-		if errors.Is(err, syscall.EADDRINUSE) {
-			err = fmt.Errorf("%w; choose other ports with --port", err)
-		}
-		if err != nil && v.tls {
-			err = errors.Join(err, os.RemoveAll(filepath.Join(dir, "tls"))) // leave dir empty for a retry
-		}
-		return c, err
+		return v.create(dir)
 	}
 	if err != nil {
 		return nil, err
@@ -231,6 +214,37 @@ func (v *upCmd) openOrCreate(dir string) (*localcluster.Cluster, error) {
 			dir, pluralize(len(c.Nodes), "node", "nodes"), existing.Network.BindAddr, pluralize(existing.Storage.Replicas, "replica", "replicas"), existing.Cluster.Durability, hasTLS)
 	}
 	return c, nil
+}
+
+// create configures a new cluster from the flags and the environment.
+func (v *upCmd) create(dir string) (*localcluster.Cluster, error) {
+	template, err := config.Load(os.DevNull, os.Environ()) // the defaults and the environment
+	if err != nil {
+		return nil, usageError{err}
+	}
+	if err := v.checkFlagsAgainstEnv(template); err != nil {
+		return nil, err
+	}
+	template.Storage.Replicas = cmp.Or(v.replicas, template.Storage.Replicas)
+	template.Cluster.Durability = cmp.Or(v.durability, template.Cluster.Durability)
+	if template.Storage.Replicas > v.nodes {
+		return nil, usagef("replication factor %d exceeds the number of nodes (%d)", template.Storage.Replicas, v.nodes)
+	}
+	if v.tls {
+		files, err := initTLS(filepath.Join(dir, "tls"), nil, 2*year)
+		if err != nil {
+			return nil, err
+		}
+		template.Network.TLSCert, template.Network.TLSKey, template.Network.TLSCA = files.node.Cert, files.node.Key, files.node.CA
+	}
+	c, err := localcluster.Create(dir, v.nodes, v.port, *template)
+	if errors.Is(err, syscall.EADDRINUSE) {
+		err = fmt.Errorf("%w; choose other ports with --port", err)
+	}
+	if err != nil && v.tls {
+		err = errors.Join(err, os.RemoveAll(filepath.Join(dir, "tls"))) // leave dir empty for a retry
+	}
+	return c, err
 }
 
 // printSummary prints the node addresses and suggested commands.

@@ -28,12 +28,16 @@ var systemDirs = []string{"/etc", "/usr", "/nix/store", "/var/lib/ca-certificate
 // applySandbox irreversibly restricts file system access with Landlock, so that a compromised
 // daemon cannot reach unrelated data. All writable directories must already exist.
 func applySandbox(path string, cfg *config.Config, log *zap.Logger) {
-	if !cfg.Node.Confine || cfg.Network.Transport == "ucx" { // UCX opens unpredictable devices and files
-		log.Info("file system sandbox disabled: node.confine is off or the transport is ucx")
+	if !cfg.Node.Confine {
+		log.Info("file system sandbox disabled: node.confine is off")
+		return
+	}
+	if cfg.Network.Transport == "ucx" { // UCX opens unpredictable devices and files
+		log.Warn("file system sandbox disabled: node.confine has no effect with the ucx transport")
 		return
 	}
 	if v, err := ll.LandlockGetABIVersion(); err != nil || v < 2 { // ABI 1 forbids cross-directory renames
-		log.Info("file system sandbox disabled: kernel lacks Landlock ABI 2 or later", zap.Int("version", v))
+		log.Warn("file system sandbox disabled: kernel lacks Landlock ABI 2 or later", zap.Int("version", v))
 		return
 	}
 	writes, reads := writableDirs(cfg), readableDirs(path, cfg)

@@ -99,8 +99,14 @@ configuration, 3 data corruption.`,
 				if err := node.CheckFiles(cfg); err != nil {
 					return err
 				}
+				for _, w := range cfg.Warnings() {
+					fmt.Fprintln(os.Stderr, "benchfsd: warning:", w)
+				}
 				fmt.Println("configuration ok")
 				return nil
+			}
+			if !failpoint.Enabled && os.Getenv("BENCHFS_FAILPOINTS") != "" {
+				fmt.Fprintln(os.Stderr, "benchfsd: warning: BENCHFS_FAILPOINTS has no effect without the failpoints build tag")
 			}
 			if names := failpoint.Unknown(); len(names) > 0 {
 				return fmt.Errorf("BENCHFS_FAILPOINTS: no such point: %s", strings.Join(names, ", "))

@@ -181,7 +181,7 @@ func TestLifecycle(t *testing.T) {
 		p.waitForState(t, "RELOADING=1\nMONOTONIC_USEC=")
 		p.waitForState(t, "READY=1")
 	}
-	change(strings.Replace(testConfig, "[network]", "log_level = 'debug'\n[storage]\nchunk_size = 1\n[network]", 1))
+	change(strings.Replace(testConfig, "[network]", "log_level = 'debug'\n[storage]\nweight = 1\n[network]", 1))
 	change("[node]\nlog_level = 'loud'\n")
 
 	p.signal(t, syscall.SIGTERM)
@@ -192,7 +192,7 @@ func TestLifecycle(t *testing.T) {
 	}
 	for _, want := range []string{
 		`"msg":"configuration reloaded","changed":["node.log_level"]`,
-		`"msg":"some configuration changes require a restart","keys":["storage.chunk_size"]`,
+		`"msg":"some configuration changes require a restart","keys":["storage.weight"]`,
 		`"msg":"configuration reload failed; keeping previous configuration","error":"benchfs.toml:2: node.log_level: \"loud\" is not one of`,
 		`"msg":"stopped"`,
 	} {

@@ -25,7 +25,7 @@ type Target struct {
 	Dir        string       `json:"dir,omitempty"`
 	Source     string       `json:"source,omitempty"` // mount source of Dir
 	Cluster    string       `json:"cluster,omitempty"`
-	Class      string       `json:"class,omitempty"` // durability class: replicated or ephemeral
+	Class      string       `json:"class,omitempty"` // durability class: persistent or ephemeral
 	Transport  string       `json:"transport,omitempty"`
 	ChunkBytes uint32       `json:"chunk_bytes,omitempty"`
 	Replicas   uint8        `json:"replicas,omitempty"`

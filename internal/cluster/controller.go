@@ -117,7 +117,21 @@ func (c *Controller) handleJoin(ctx context.Context, r *wire.JoinRequest) (*wire
 	if err := c.cfg.Meta.Submit(ctx, join); err != nil {
 		return nil, err
 	}
+	if hasNewWeight(m, r) { // a join plans a rebalance only for new targets and failure domains
+		if err := c.cfg.Meta.Submit(ctx, &command.SetTargets{State: placement.Up}); err != nil {
+			return nil, err
+		}
+	}
 	return &wire.JoinReply{ClusterID: c.cfg.Meta.ClusterID(), Epoch: c.cfg.Meta.Map().Epoch, Term: c.cfg.Meta.Term()}, nil
+}
+
+// hasNewWeight reports whether r changes the weight of a target in m.
+func hasNewWeight(m *placement.Map, r *wire.JoinRequest) bool {
+	return slices.ContainsFunc(r.Dirs, func(d placement.Directory) bool {
+		id, known := FindTarget(m, r.Node.ID, d.Instance)
+		t, _ := m.Target(id)
+		return known && t.Weight != d.Weight
+	})
 }
 
 func (c *Controller) handleRecordLoss(ctx context.Context, r *command.RecordLoss) (*wire.JoinReply, error) {
@@ -152,7 +166,7 @@ func (c *Controller) handleHeartbeat(_ context.Context, r *wire.HeartbeatRequest
 	if err != nil {
 		return nil, err
 	}
-	return d.recordHeartbeat(r, c.cfg.Meta.Map), nil
+	return d.recordHeartbeat(r, c.cfg.Self, c.cfg.Meta.Map), nil
 }
 
 func (c *Controller) handleSynced(ctx context.Context, r *command.Synced) (*wire.Empty, error) {
@@ -162,24 +176,34 @@ func (c *Controller) handleSynced(ctx context.Context, r *command.Synced) (*wire
 	return &wire.Empty{}, c.cfg.Meta.Submit(ctx, r)
 }
 
-func (c *Controller) handleStatus(context.Context, *wire.Empty) (*wire.ClusterStatusReply, error) {
+func (c *Controller) handleStatus(ctx context.Context, _ *wire.Empty) (*wire.ClusterStatusReply, error) {
 	d, err := c.detector.Current()
 	if err != nil {
 		return nil, err
 	}
 	m := c.cfg.Meta.Map()
 	reply := &wire.ClusterStatusReply{ClusterID: c.cfg.Meta.ClusterID(), Durability: c.cfg.Meta.Durability(), Leader: c.cfg.Self, Epoch: m.Epoch, Chains: m.Health()}
+	err = c.cfg.Meta.View(ctx, metadata.Local, func(s *state.State) error {
+		reply.DefaultReplicas, reply.Files = s.RootLayout().Replicas, s.CountFiles()
+		return nil
+	})
+	if err != nil {
+		return nil, err
+	}
 	voters := map[placement.NodeID]bool{}
 	for _, member := range c.cfg.Meta.Members() {
 		voters[member.Node.ID] = member.Voter
 	}
 	for _, node := range m.Nodes {
 		h, up := d.health(node.ID)
-		s := wire.NodeStatus{Node: node, State: "down", Role: "follower", Problem: h.problem(d.downAfter())}
+		s := wire.NodeStatus{Node: node, State: "down", Role: "follower", Problem: h.problem(d.downAfter()), Warnings: h.warnings}
 		for _, t := range m.Targets {
 			if t.Node == node.ID {
 				s.Targets = append(s.Targets, wire.TargetStatus{TargetUsage: h.usage(t.ID), State: t.State, Directory: t.Directory})
 			}
+		}
+		if slices.ContainsFunc(s.Targets, func(t wire.TargetStatus) bool { return t.State == placement.Up || t.State == placement.Down }) {
+			reply.StorageNodes++
 		}
 		if up {
 			s.State = "up"

@@ -52,7 +52,7 @@ func (d *failureDetector) health(id placement.NodeID) (nodeHealth, bool) {
 }
 
 // recordHeartbeat stores a node's report and decides whether to renew its lease.
-func (d *failureDetector) recordHeartbeat(r *wire.HeartbeatRequest, current func() *placement.Map) *wire.HeartbeatReply {
+func (d *failureDetector) recordHeartbeat(r *wire.HeartbeatRequest, leader placement.NodeID, current func() *placement.Map) *wire.HeartbeatReply {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	h, now := d.members[r.Node], time.Now()
@@ -68,8 +68,12 @@ func (d *failureDetector) recordHeartbeat(r *wire.HeartbeatRequest, current func
 	if lease {
 		h.last, h.joinProblem = now, ""
 	}
+	h.settings = r.Shared
+	d.members[r.Node] = h // the node may be compared with itself
+	conflicts := d.findConflicts(r.Shared, leader, current())
+	h.warnings = slices.Concat(r.Warnings, conflicts)
 	d.members[r.Node] = h
-	return &wire.HeartbeatReply{Epoch: h.sentEpoch, Lease: lease, Problem: h.problem(d.downAfter())}
+	return &wire.HeartbeatReply{Epoch: h.sentEpoch, Lease: lease, Problem: h.problem(d.downAfter()), Conflicts: conflicts}
 }
 
 // trackDowntime records whether a target is up and returns how long it has been down in this term.
@@ -116,6 +120,8 @@ type nodeHealth struct {
 	reported bool      // a heartbeat has arrived, so targets is valid
 	deadBoot uint64    // boot ID of a process that is known to have exited
 	targets  []wire.TargetUsage
+	settings wire.Settings // those that must be the same on all nodes
+	warnings []string      // about its settings
 
 	joined      time.Time
 	joinProblem string                         // why a restarted node has not joined yet

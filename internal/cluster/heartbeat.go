@@ -83,8 +83,11 @@ func (m *Member) SendHeartbeat(ctx context.Context) {
 		r.Unreachable = append(r.Unreachable, node.ID)
 	}
 	r.Relayed = m.tunnels.listClients()
+	settings := m.cfg.Settings.latest.Load()
+	r.Shared, r.Warnings = settings.shared, settings.warnings
 	reply, err := rpc.Call(ctx, m.cfg.RPC, leader, wire.Heartbeat, r)
 	if err == nil {
+		m.cfg.Settings.conflicts.Store(&reply.Conflicts)
 		m.problem.Store(&reply.Problem)
 	}
 	if err == nil && reply.Epoch > m.cfg.Meta.Map().Epoch {

@@ -42,7 +42,7 @@ func TestLaggingNodeIsFailedOver(t *testing.T) {
 		run := func(applied placement.Epoch, duration time.Duration, wantExpired bool) {
 			t.Helper()
 			for range duration / HeartbeatInterval {
-				if d.recordHeartbeat(&wire.HeartbeatRequest{Node: "a", Epoch: applied}, func() *placement.Map { return m }).Lease {
+				if d.recordHeartbeat(&wire.HeartbeatRequest{Node: "a", Epoch: applied}, "a", func() *placement.Map { return m }).Lease {
 					leaseEnd = time.Now().Add(nodeLease)
 				}
 				if d.review(m, "leader"); d.members["a"].expired && time.Now().Before(leaseEnd) {

@@ -49,6 +49,8 @@ type MemberConfig struct {
 	Meta       *metadata.Service
 	RPC        *rpc.Client
 	Log        *zap.Logger
+	Settings   *SettingsChecker
+	Now        func() time.Time
 	Layout     func() placement.Layout // default file layout
 	TLS        bool                    // reported in Hello responses
 	MaxTunnels int                     // limits the client connections that the node relays
@@ -81,6 +83,7 @@ func NewMember(cfg MemberConfig) *Member {
 // Register installs the cluster RPCs that every node serves.
 func (m *Member) Register(s *rpc.Server) {
 	rpc.Handle(s, wire.Hello, m.handleHello, rpc.Inline)
+	rpc.Handle(s, wire.Inspect, m.handleInspect)
 	rpc.Handle(s, wire.RaftStatus, m.handleRaftStatus)
 	rpc.Handle(s, wire.ClusterMap, m.handleClusterMap, rpc.LongPoll)
 	rpc.HandleBulk(s, wire.Ping, handlePing)
@@ -134,6 +137,10 @@ func (m *Member) handleHello(context.Context, *wire.Empty) (*wire.HelloReply, er
 		r.Peers = *candidates
 	}
 	return r, nil
+}
+
+func (m *Member) handleInspect(context.Context, *wire.Empty) (*wire.InspectReply, error) {
+	return &wire.InspectReply{Node: string(m.cfg.Identity.Self().ID), Settings: m.cfg.Settings.config().Settings(), Now: m.cfg.Now().UnixNano()}, nil
 }
 
 func (m *Member) handleClusterMap(ctx context.Context, r *wire.ClusterMapRequest) (*wire.ClusterMapReply, error) {

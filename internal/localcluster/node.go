@@ -34,6 +34,27 @@ var filteredEnv = []string{
 	"BENCHFS_NETWORK_PEERS", "BENCHFS_METRICS_HTTP_ADDR", "NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC",
 }
 
+// daemonEnv returns the environment of the daemons that this process starts.
+func daemonEnv() []string {
+	return slices.DeleteFunc(os.Environ(), func(v string) bool {
+		name, _, _ := strings.Cut(v, "=")
+		return slices.Contains(filteredEnv, name)
+	})
+}
+
+// CheckEnv returns a warning for each setting in the environment that a local cluster ignores.
+func CheckEnv() (warnings []string) {
+	for _, name := range filteredEnv {
+		if strings.HasPrefix(name, "BENCHFS_") && os.Getenv(name) != "" {
+			warnings = append(warnings, name+" has no effect: a local cluster's names and addresses follow from --dir and --port")
+		}
+	}
+	return warnings
+}
+
+// LoadWithEnv returns the configuration that the node would have if this process started it.
+func (n *Node) LoadWithEnv() (*config.Config, error) { return config.Load(n.configFile, daemonEnv()) }
+
 func openNode(dir string, i int) (*Node, error) {
 	return OpenNode(filepath.Join(dir, fmt.Sprintf("node%d", i)))
 }
@@ -170,11 +191,7 @@ func (n *Node) start(program string) error {
 	cmd.Dir = n.Config.Node.DataDir
 	cmd.Stdout, cmd.Stderr = log, log
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
-	for _, v := range os.Environ() {
-		if name, _, _ := strings.Cut(v, "="); !slices.Contains(filteredEnv, name) {
-			cmd.Env = append(cmd.Env, v)
-		}
-	}
+	cmd.Env = daemonEnv()
 	if err := cmd.Start(); err != nil {
 		return fmt.Errorf("start %s: %w", n.ID(), err)
 	}

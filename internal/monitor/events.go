@@ -97,7 +97,7 @@ func (e *eventLog) addMapChanges(now time.Time, before, after *placement.Map) {
 	}
 	old, current := before.Health(), after.Health()
 	e.addTransition(now, old.Unavailable, current.Unavailable, "error", "placement groups are unavailable: no up-to-date replica is reachable", "all placement groups are available again")
-	e.addTransition(now, old.Degraded, current.Degraded, "warn", "placement groups are under-replicated", "all placement groups are fully replicated")
+	e.addTransition(now, old.Degraded, current.Degraded, "warn", "placement groups are under-replicated", "no placement group is degraded")
 	e.addTransition(now, old.Misplaced, current.Misplaced, "info", "placement groups are misplaced: not served by their intended targets", "all placement groups are on their intended targets")
 }
 
@@ -108,7 +108,7 @@ func describeState(s placement.TargetState) (level, text string) {
 	case placement.Draining:
 		return "info", "is draining"
 	case placement.Out:
-		return "warn", "is marked out; its data is re-replicated from other targets"
+		return "warn", "is marked out; data that has other replicas is restored from them"
 	}
 	return "info", "is up"
 }

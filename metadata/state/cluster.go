@@ -129,6 +129,16 @@ func (s *State) ReplicationFactors() (used []uint8) {
 	return used
 }
 
+// CountFiles returns the number of files that have data, by replication factor.
+func (s *State) CountFiles() (files [placement.MaxReplicas]int64) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	for i, n := range s.poolInodes {
+		files[i] = int64(n)
+	}
+	return files
+}
+
 // countPoolRefs counts the inodes, writers and delegations that may have data in each pool.
 func (s *State) countPoolRefs() [placement.MaxReplicas]int {
 	used := s.poolInodes

@@ -24,6 +24,14 @@ func NewWithRoot(defaultLayout placement.Layout, r Root) *State {
 	return s
 }
 
+// RootLayout returns the layout that new files in the root directory request.
+func (s *State) RootLayout() placement.Layout {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	l, _ := s.resolveLayout(s.inodes.get(posix.RootIno), placement.Layout{})
+	return l
+}
+
 // Root returns the current owner and mode of the root directory.
 func (s *State) Root() Root {
 	s.mu.RLock()

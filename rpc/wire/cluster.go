@@ -133,6 +133,8 @@ type HeartbeatRequest struct {
 	Epoch       placement.Epoch    // of the node's cluster map
 	Unreachable []placement.NodeID // peers that the node has tried and failed to contact
 	Relayed     []RelayedClient    // at most one for each destination
+	Shared      Settings           // those that must be the same on all nodes
+	Warnings    []string           // settings that are not in effect
 }
 
 // Code implements [codec.Message].
@@ -142,6 +144,8 @@ func (m *HeartbeatRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Epoch)
 	codec.Slice(c, &m.Unreachable, func(c *codec.Coder, id *placement.NodeID) { c.String((*string)(id)) })
 	codec.Messages(c, &m.Relayed)
+	m.Shared.Code(c)
+	codec.Slice(c, &m.Warnings, (*codec.Coder).String)
 }
 
 // RelayedClient is a client whose connections a node forwards to another node.
@@ -158,9 +162,10 @@ func (m *RelayedClient) Code(c *codec.Coder) {
 
 // HeartbeatReply holds the latest cluster map epoch and the leader's view of the node.
 type HeartbeatReply struct {
-	Epoch   placement.Epoch
-	Lease   bool   // the node lease is renewed
-	Problem string // reason the node is degraded or out of service
+	Epoch     placement.Epoch
+	Lease     bool     // the node lease is renewed
+	Problem   string   // reason the node is degraded or out of service
+	Conflicts []string // shared settings that differ from another node's
 }
 
 // Code implements [codec.Message].
@@ -168,6 +173,7 @@ func (m *HeartbeatReply) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Epoch)
 	c.Bool(&m.Lease)
 	c.String(&m.Problem)
+	codec.Slice(c, &m.Conflicts, (*codec.Coder).String)
 }
 
 // TargetStatus is the leader's view of a target.
@@ -189,11 +195,12 @@ func (m *TargetStatus) Code(c *codec.Coder) {
 
 // NodeStatus is the leader's view of a member.
 type NodeStatus struct {
-	Node    placement.Node
-	State   string // up, down
-	Role    string // leader, voter, follower; empty if there is no leader
-	Problem string // reason the node is unavailable or degraded
-	Targets []TargetStatus
+	Node     placement.Node
+	State    string // up, down
+	Role     string // leader, voter, follower; empty if there is no leader
+	Problem  string // reason the node is unavailable or degraded
+	Targets  []TargetStatus
+	Warnings []string // settings that are not in effect
 }
 
 // Code implements [codec.Message].
@@ -203,16 +210,21 @@ func (m *NodeStatus) Code(c *codec.Coder) {
 	c.String(&m.Role)
 	c.String(&m.Problem)
 	codec.Messages(c, &m.Targets)
+	codec.Slice(c, &m.Warnings, (*codec.Coder).String)
 }
 
 // ClusterStatusReply describes the whole cluster.
 type ClusterStatusReply struct {
 	ClusterID  string
-	Durability string // replicated, ephemeral
+	Durability string // persistent, ephemeral
 	Leader     placement.NodeID
 	Epoch      placement.Epoch
 	Nodes      []NodeStatus
 	Chains     placement.Health
+
+	DefaultReplicas uint8                        // of new files in the root directory; 0 without a leader
+	StorageNodes    int                          // nodes that have a target which is neither draining nor out
+	Files           [placement.MaxReplicas]int64 // files with data, by replication factor
 }
 
 // Code implements [codec.Message].
@@ -227,6 +239,11 @@ func (m *ClusterStatusReply) Code(c *codec.Coder) {
 	codec.Int(c, &m.Chains.Unavailable)
 	codec.Int(c, &m.Chains.Syncing)
 	codec.Int(c, &m.Chains.Stuck)
+	codec.Uint(c, &m.DefaultReplicas)
+	codec.Int(c, &m.StorageNodes)
+	for i := range m.Files {
+		codec.Int(c, &m.Files[i])
+	}
 }
 
 // PingRequest measures the round trip to a node. The server discards the body.

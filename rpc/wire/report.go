@@ -1,16 +1,28 @@
 package wire
 
-import "time"
+import (
+	"fmt"
+	"time"
+)
 
 // Report is the JSON representation of a [ClusterStatusReply].
 type Report struct {
-	ID         string       `json:"cluster_id"`
-	Durability string       `json:"durability"` // replicated, ephemeral
-	Leader     string       `json:"leader"`     // empty if there is no leader
-	Epoch      uint64       `json:"epoch"`
-	Nodes      []NodeReport `json:"nodes"`
-	Chains     ChainReport  `json:"placement_groups"`
-	Resync     ResyncReport `json:"resync"`
+	ID          string            `json:"cluster_id"`
+	Durability  string            `json:"durability"` // persistent, ephemeral
+	Leader      string            `json:"leader"`     // empty if there is no leader
+	Epoch       uint64            `json:"epoch"`
+	Nodes       []NodeReport      `json:"nodes"`
+	Chains      ChainReport       `json:"placement_groups"`
+	Resync      ResyncReport      `json:"resync"`
+	Replication ReplicationReport `json:"replication,omitzero"` // absent if there is no leader
+}
+
+// ReplicationReport tells how many replicas files have on separate nodes when all nodes are up. That is
+// less than their replication factor if there are too few nodes.
+type ReplicationReport struct {
+	Default int      `json:"default"` // for new files in the root directory
+	Files   [3]int64 `json:"files"`   // files with data that have 1, 2 and 3 replicas
+	Summary string   `json:"summary"`
 }
 
 // ChainReport counts placement groups that are not clean, across all replication factors.
@@ -32,15 +44,16 @@ type ResyncReport struct {
 
 // NodeReport is the status of one member.
 type NodeReport struct {
-	ID       string `json:"id"`
-	Addr     string `json:"addr"`
-	HTTPAddr string `json:"http_addr"`
-	State    string `json:"state"` // up, down
-	Role     string `json:"role"`  // leader, voter, follower; empty if there is no leader
-	Problem  string `json:"problem,omitempty"`
-	Capacity int64  `json:"capacity_bytes"`
-	Used     int64  `json:"used_bytes"`
-	Chunks   int64  `json:"chunks"`
+	ID       string   `json:"id"`
+	Addr     string   `json:"addr"`
+	HTTPAddr string   `json:"http_addr"`
+	State    string   `json:"state"` // up, down
+	Role     string   `json:"role"`  // leader, voter, follower; empty if there is no leader
+	Problem  string   `json:"problem,omitempty"`
+	Warnings []string `json:"warnings,omitempty"`
+	Capacity int64    `json:"capacity_bytes"`
+	Used     int64    `json:"used_bytes"`
+	Chunks   int64    `json:"chunks"`
 
 	Targets []TargetReport `json:"targets"`
 }
@@ -85,12 +98,42 @@ func (m *ClusterStatusReply) Report() *Report {
 		// Extrapolate to the placement groups that are still queued.
 		r.Resync.Left = r.Resync.Left * int64(c.Moving) / int64(c.Resyncing)
 	}
+	if m.DefaultReplicas > 0 {
+		r.Replication = m.reportReplication()
+	}
 	return r
+}
+
+func (m *ClusterStatusReply) reportReplication() ReplicationReport {
+	nodes := max(m.StorageNodes, 1)
+	r := ReplicationReport{Default: min(int(m.DefaultReplicas), nodes)}
+	for i, files := range m.Files {
+		r.Files[min(i, nodes-1)] += files
+	}
+	r.Summary = "new files get " + describeReplicas(r.Default)
+	if r.Default < int(m.DefaultReplicas) {
+		r.Summary += fmt.Sprintf(", because there are too few nodes for %d", m.DefaultReplicas)
+	}
+	for i, files := range r.Files {
+		if files == 1 {
+			r.Summary += "; 1 file has " + describeReplicas(i+1)
+		} else if files > 0 {
+			r.Summary += fmt.Sprintf("; %d files have %s", files, describeReplicas(i+1))
+		}
+	}
+	return r
+}
+
+func describeReplicas(n int) string {
+	if n == 1 {
+		return "1 replica (no redundancy)"
+	}
+	return fmt.Sprint(n, " replicas")
 }
 
 func (m *NodeStatus) report() NodeReport {
 	r := NodeReport{
-		ID: string(m.Node.ID), Addr: m.Node.Addr, HTTPAddr: m.Node.HTTPAddr, State: m.State, Role: m.Role, Problem: m.Problem, Targets: []TargetReport{},
+		ID: string(m.Node.ID), Addr: m.Node.Addr, HTTPAddr: m.Node.HTTPAddr, State: m.State, Role: m.Role, Problem: m.Problem, Warnings: m.Warnings, Targets: []TargetReport{},
 	}
 	for _, t := range m.Targets {
 		r.Capacity += t.TargetUsage.Bytes

@@ -18,7 +18,7 @@ import (
 func TestDurabilityClasses(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
-	for _, class := range []string{"replicated", "ephemeral"} {
+	for _, class := range []string{"persistent", "ephemeral"} {
 		t.Run(class, func(t *testing.T) {
 			t.Parallel()
 			c := e2e.Up(t, 3, "BENCHFS_CLUSTER_DURABILITY="+class, "BENCHFS_STORAGE_REPLICAS=2")

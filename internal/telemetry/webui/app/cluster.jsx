@@ -12,6 +12,7 @@ function findProblems({ leader, nodes, placement_groups: groups }, firing) {
   for (const n of nodes) {
     if (n.state !== 'up') problems.push(['error', `${n.id} is down${n.problem ? `: ${n.problem}` : ''}.`]);
     else if (n.problem) problems.push(['warn', `${n.id}: ${n.problem}.`]);
+    for (const w of n.warnings ?? []) problems.push(['warn', `${n.id}: ${w}.`]);
     for (const t of n.targets) if (t.fault) problems.push(['error', `Target ${t.dir} on ${n.id} has failed: ${t.fault}.`]);
   }
   if (groups.degraded) problems.push(['warn', `${plural(groups.degraded, 'placement group is', 'placement groups are')} under-replicated.`]);
@@ -33,7 +34,7 @@ export function Health({ cluster, error }) {
       {!problems.length && !error && <p class="good">Cluster is healthy.</p>}
       <p class="description">
         {nodes.filter((n) => n.state === 'up').length} of {plural(nodes.length, 'node', 'nodes')} up{cluster.leader && `, leader ${cluster.leader}`} · {bytes(sum('used_bytes'))} of {bytes(sum('capacity_bytes'))} used
-        · cluster {cluster.cluster_id}{cluster.durability && `, ${cluster.durability}`}
+        · cluster {cluster.cluster_id}{cluster.durability && `, ${cluster.durability}`}{cluster.replication && ` · ${cluster.replication.summary}`}
       </p>
     </div>
   );

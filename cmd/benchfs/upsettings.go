@@ -1,0 +1,85 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/benchfs/benchfs/client/admin"
+	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/auth"
+	"github.com/benchfs/benchfs/internal/localcluster"
+)
+
+// checkFlagsAgainstEnv rejects contradictions between the flags for a new cluster and env, the
+// configuration from the environment. The daemons inherit the environment, which would win.
+func (v *upCmd) checkFlagsAgainstEnv(env *config.Config) error {
+	isSet := func(name string) bool { return os.Getenv(name) != "" }
+	hasCredentials := !env.Network.CredentialFiles().Empty()
+	switch {
+	case v.replicas != 0 && isSet("BENCHFS_STORAGE_REPLICAS") && v.replicas != env.Storage.Replicas:
+		return usagef("--replicas contradicts BENCHFS_STORAGE_REPLICAS")
+	case v.durability != "" && isSet("BENCHFS_CLUSTER_DURABILITY") && v.durability != env.Cluster.Durability:
+		return usagef("--durability contradicts BENCHFS_CLUSTER_DURABILITY")
+	case v.tls && hasCredentials:
+		return usagef("--tls contradicts the credentials in BENCHFS_NETWORK_* variables")
+	case !v.tls && !hasCredentials && !auth.FromEnv().Empty():
+		return usagef("the credentials in the environment are for clients, so the cluster would accept everyone: " +
+			"use --tls, also set BENCHFS_NETWORK_SECRET_FILE, or unset them")
+	}
+	return nil
+}
+
+// checkCredentialEnv rejects credentials in the environment that c's files do not have. Running nodes
+// would ignore them, and the others would drop them at their next start.
+func checkCredentialEnv(c *localcluster.Cluster) error {
+	for _, n := range c.Nodes {
+		cfg, err := n.LoadWithEnv()
+		if err != nil {
+			return usageError{err}
+		}
+		saved := n.Config.Network.CredentialFiles()
+		if cfg.Network.CredentialFiles() != saved || saved.Empty() && !auth.FromEnv().Empty() {
+			return usagef("the credentials in the environment do not apply to the existing cluster: unset them, or run "+
+				"'benchfs down' and set them in the [network] section of %s/node*.toml", c.Dir)
+		}
+	}
+	return nil
+}
+
+// findUnapplied returns warnings about the settings that are not in effect in a ready cluster.
+func findUnapplied(ctx context.Context, c *localcluster.Cluster, started []*localcluster.Node) []string {
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+	defer cancel()
+	w := readinessChecker{cluster: c, files: c.Nodes[0].Config.Network.CredentialFiles(), http: &http.Client{}}
+	defer w.close()
+	s, err := w.status(ctx)
+	if err != nil {
+		return []string{"cannot verify the settings: " + err.Error()}
+	}
+	warnings := listWarnings(s)
+	for _, n := range c.Nodes {
+		if slices.Contains(started, n) {
+			continue
+		}
+		if keys, err := findChangedKeys(ctx, admin.New(w.client), n); err != nil {
+			warnings = append(warnings, "cannot verify the settings: "+err.Error())
+		} else if len(keys) > 0 {
+			warnings = append(warnings, fmt.Sprintf("%s is already running with other values of %s; run 'benchfs down' first to change them", n.ID(), strings.Join(keys, ", ")))
+		}
+	}
+	return warnings
+}
+
+func findChangedKeys(ctx context.Context, c *admin.Client, n *localcluster.Node) ([]string, error) {
+	want, err := n.LoadWithEnv()
+	if err != nil {
+		return nil, err
+	}
+	running, err := c.Inspect(ctx, n.Config.Network.BindAddr)
+	return want.FindChanged(running.Settings), err
+}
