@@ -54,7 +54,7 @@ func (h Host) withDefaults(creds *auth.Credentials, network config.Network) (Hos
 		h.FS = vfs.OS
 	}
 	if h.Transport == nil {
-		cfg := tcp.Config{TLS: creds.TLSConfig()}
+		cfg := tcp.Config{TLS: creds.TLSConfig(), IsNode: creds.IsNode}
 		if network.Transport == "ucx" {
 			if err := ucx.Open(); err != nil {
 				return h, fmt.Errorf("network.transport: %w", err)

@@ -82,6 +82,9 @@ func (sc *serverConn) newCall(h header, fields []byte, body requestBody) *call {
 	if c.m == nil {
 		c.m = sc.s.unknown
 	}
+	if sc.isClient && c.m.nodesOnly {
+		c.m = sc.s.forbidden
+	}
 	if h.Hop >= maxHops {
 		c.m = sc.s.nested
 	}

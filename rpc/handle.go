@@ -15,7 +15,7 @@ type method struct {
 	name             string
 	bulk             bool
 	inline, longPoll bool
-	eager            bool
+	eager, nodesOnly bool
 	stats            *methodStats
 	// handle decodes the request, calls the handler and returns the reply. It takes ownership of
 	// fields.
@@ -36,6 +36,9 @@ func Eager(m *method) { m.eager = true }
 // LongPoll marks a handler that mostly waits for an event. It starts out parked (see [Park]), and
 // its context is canceled as soon as shutdown begins.
 func LongPoll(m *method) { m.longPoll = true }
+
+// NodesOnly refuses the method, with EPERM, to peers that have a client certificate.
+func NodesOnly(m *method) { m.nodesOnly = true }
 
 // Handle registers h as the handler for m. h may retain the request. A nil reply is sent as an
 // empty message.

@@ -85,6 +85,7 @@ type Server struct {
 	stallScanMu sync.Mutex // held while scanning for stalled connections
 
 	unknown, nested *method // reject unknown methods and calls over the hop limit
+	forbidden       *method // rejects a client's call of a method for nodes
 }
 
 // controlZone is the server zone for connections and for calls without file data.
@@ -100,6 +101,7 @@ func NewServer(cfg ServerConfig) *Server {
 		s.hops[i] = newWorkerPool(s.cfg, s.closeStalledConns)
 	}
 	s.unknown = s.failingMethod("unknown", &wire.Status{Class: wire.Errno, Errno: syscall.ENOSYS, Text: "unknown method"})
+	s.forbidden = s.failingMethod("forbidden", &wire.Status{Class: wire.Errno, Errno: syscall.EPERM, Text: "a node certificate is required, not a client certificate"})
 	s.nested = s.failingMethod("nested", &wire.Status{Class: wire.Broken, Errno: syscall.ELOOP, Text: "hop limit exceeded: forwarding loop between nodes"})
 	return s
 }

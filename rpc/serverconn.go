@@ -17,11 +17,12 @@ const lingerTimeout = time.Second
 
 // serverConn is the server side of a connection.
 type serverConn struct {
-	s       *Server
-	tc      transport.Conn
-	conn    *zones.Connection
-	ctx     context.Context // parent context of calls
-	pollCtx context.Context // parent context of long polls; canceled when shutdown begins
+	s        *Server
+	tc       transport.Conn
+	conn     *zones.Connection
+	ctx      context.Context // parent context of calls
+	pollCtx  context.Context // parent context of long polls; canceled when shutdown begins
+	isClient bool            // the peer may not call [NodesOnly] methods
 
 	alloc transport.BodyAllocator // allocBody, bound once to avoid an allocation per frame
 	body  requestBody             // body of the frame being received
@@ -54,6 +55,9 @@ func (s *Server) serveConn(drainCtx, abortCtx context.Context, tc transport.Conn
 		peerName = c.PeerName()
 	}
 	sc := &serverConn{s: s, tc: tc, ctx: ctx, pollCtx: pollCtx, conn: s.cfg.Zones.Connect(controlZone, tc.RemoteAddr(), peerName)}
+	if c, ok := tc.(interface{ IsClient() bool }); ok {
+		sc.isClient = c.IsClient()
+	}
 	sc.alloc, sc.parkedByMethod = sc.allocBody, map[*method]int{}
 	s.peers.Store(sc, nil)
 	defer s.peers.Delete(sc)

@@ -3,6 +3,8 @@
 package auth
 
 import (
+	"bytes"
+	"cmp"
 	"crypto/sha256"
 	"crypto/tls"
 	"crypto/x509"
@@ -149,19 +151,39 @@ func (t *Credentials) TLSConfig() *tls.Config {
 // verify checks that the peer's certificate chains to the CA and permits the given usage. A server
 // certificate must also contain nodeName or the dialed host name.
 func (t *Credentials) verify(s tls.ConnectionState, usage x509.ExtKeyUsage) error {
-	if len(s.PeerCertificates) == 0 {
+	err := t.verifyChain(s.PeerCertificates, usage)
+	if err == nil && usage == x509.ExtKeyUsageServerAuth && s.PeerCertificates[0].VerifyHostname(nodeName) != nil {
+		err = s.PeerCertificates[0].VerifyHostname(s.ServerName)
+	}
+	return err
+}
+
+func (t *Credentials) verifyChain(chain []*x509.Certificate, usage x509.ExtKeyUsage) error {
+	if len(chain) == 0 {
 		return errors.New("peer presented no certificate")
 	}
 	intermediates := x509.NewCertPool()
-	for _, c := range s.PeerCertificates[1:] {
+	for _, c := range chain[1:] {
 		intermediates.AddCert(c)
 	}
-	peer := s.PeerCertificates[0]
-	_, err := peer.Verify(x509.VerifyOptions{Roots: t.current().roots, Intermediates: intermediates, KeyUsages: []x509.ExtKeyUsage{usage}})
-	if err == nil && usage == x509.ExtKeyUsageServerAuth && peer.VerifyHostname(nodeName) != nil {
-		err = peer.VerifyHostname(s.ServerName)
-	}
+	_, err := chain[0].Verify(x509.VerifyOptions{Roots: t.current().roots, Intermediates: intermediates, KeyUsages: []x509.ExtKeyUsage{usage}})
 	return err
+}
+
+// IsNode reports whether the peer of a connection has a node certificate, which is one that permits
+// server authentication.
+func (t *Credentials) IsNode(s tls.ConnectionState) bool {
+	return t.verifyChain(s.PeerCertificates, x509.ExtKeyUsageServerAuth) == nil
+}
+
+// CheckNode returns the reason why peers with the same CA would not accept these credentials from a
+// node, or nil.
+func (t *Credentials) CheckNode() error {
+	chain, err := x509.ParseCertificates(bytes.Join(t.current().leaf.Certificate, nil))
+	if err != nil {
+		return err
+	}
+	return cmp.Or(t.verifyChain(chain, x509.ExtKeyUsageServerAuth), t.verifyChain(chain, x509.ExtKeyUsageClientAuth))
 }
 
 // URL returns the base URL of the HTTP API at addr.

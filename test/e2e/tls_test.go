@@ -1,15 +1,23 @@
 package e2e
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"net/http"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
+	"time"
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/auth"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/transport/tcp"
 )
 
 // With certificates or a shared secret, authenticated clients work normally and all others are
@@ -81,4 +89,49 @@ func readFile(t *testing.T, name string) string {
 		t.Fatal(err)
 	}
 	return string(b)
+}
+
+func TestClientCertificateCannotPoseAsNode(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	(&Cluster{t: t, bin: Build(t)}).Run("tls", "init", dir)
+	env := func(prefix, name string) []string {
+		return []string{prefix + "TLS_CERT=" + dir + "/" + name + ".pem", prefix + "TLS_KEY=" + dir + "/" + name + ".key", prefix + "TLS_CA=" + dir + "/ca.pem"}
+	}
+	c := Up(t, 1, append(env("BENCHFS_NETWORK_", "node"), env("BENCHFS_", "client")...)...)
+
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	guest := exec.CommandContext(ctx, filepath.Join(c.bin, "benchfsd"))
+	guest.Dir = t.TempDir()
+	guest.Env = append(env("BENCHFS_NETWORK_", "client"), "BENCHFS_NETWORK_PEERS="+c.Servers[0],
+		"BENCHFS_NETWORK_BIND_ADDR=127.0.0.1:0", "BENCHFS_METRICS_HTTP_ADDR=127.0.0.1:0")
+	if out, _ := guest.CombinedOutput(); guest.ProcessState.ExitCode() != 1 || !strings.Contains(string(out), "a node certificate is required") {
+		t.Errorf("a daemon with a client certificate: %v\n%s", guest.ProcessState, out)
+	}
+
+	for name, allowed := range map[string]bool{"client": false, "node": true} {
+		creds, err := auth.Open(auth.Files{Cert: dir + "/" + name + ".pem", Key: dir + "/" + name + ".key", CA: dir + "/ca.pem"})
+		if err != nil {
+			t.Fatal(err)
+		}
+		network := tcp.New(tcp.Config{TLS: creds.TLSConfig()})
+		stream, err := network.DialStream(ctx, c.Servers[0])
+		if (err == nil) != allowed {
+			t.Errorf("Raft connection as %s: %v", name, err)
+		}
+		if err == nil {
+			_ = stream.Close()
+		}
+		calls := rpc.NewClient(rpc.ClientConfig{Transport: network})
+		defer calls.Close()
+		_, beat := rpc.Call(ctx, calls, c.Servers[0], wire.Heartbeat, &wire.HeartbeatRequest{Node: "other"})
+		_, remove := rpc.Call(ctx, calls, c.Servers[0], wire.RemoveFiles, &wire.RemoveFilesRequest{})
+		_, _, replicate := rpc.CallBulk(ctx, calls, c.Servers[0], wire.Replicate, &wire.ReplicateRequest{}, [][]byte{[]byte("data")}, nil)
+		for _, err := range []error{beat, remove, replicate} {
+			if errors.Is(err, syscall.EPERM) == allowed {
+				t.Errorf("request between nodes as %s: %v", name, err)
+			}
+		}
+	}
 }

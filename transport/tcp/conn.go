@@ -80,5 +80,8 @@ func (c *conn) Close() error {
 	return c.nc.Close()
 }
 
+// IsClient reports whether the peer has authenticated, but not as a node; see [Config].IsNode.
+func (c *conn) IsClient() bool { return c.nc.isClient }
+
 // RemoteAddr implements [transport.Conn].
 func (c *conn) RemoteAddr() string { return c.nc.RemoteAddr().String() }

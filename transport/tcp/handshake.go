@@ -113,6 +113,9 @@ func serverHandshake(c *trackedConn, serves func(service byte) bool) (service by
 	} else if !slices.Contains([]byte{serviceFrames, serviceStream, serviceTunnel}, g[6]) {
 		result = resultBadService
 		err = fmt.Errorf("%w: unsupported service %q", transport.ErrProtocol, g[6])
+	} else if g[6] == serviceStream && c.isClient {
+		result = resultBadService
+		err = fmt.Errorf("%w: byte streams require a node certificate", transport.ErrUntrusted)
 	} else if !serves(g[6]) {
 		result, err = resultBadService, errNotServing
 	}

@@ -190,6 +190,7 @@ func (l *Listener) handshake(c *trackedConn, nc *net.TCPConn) (service byte, des
 			}
 			return 0, "", err
 		}
+		c.isClient = l.cfg.IsNode != nil && !l.cfg.IsNode(c.Conn.(*tlsConn).ConnectionState())
 	}
 	if service, err = serverHandshake(c, l.serves); err != nil {
 		return 0, "", err

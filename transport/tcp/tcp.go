@@ -20,6 +20,9 @@ type Config struct {
 	// TLS is used for both inbound and outbound connections, with the minimum version raised to
 	// 1.3. nil means plain TCP.
 	TLS *tls.Config
+	// IsNode, if set, tells nodes from clients on inbound TLS connections. Clients are refused byte
+	// streams, and their framed connections report them through an IsClient method.
+	IsNode func(tls.ConnectionState) bool
 	// HandshakeTimeout limits connection setup. 0 means 5 s.
 	HandshakeTimeout time.Duration
 	// StallTimeout is how long a peer may pause within a frame, or stop reading, before it is
@@ -148,6 +151,7 @@ type trackedConn struct {
 	net.Conn
 	checksums bool // bodies carry checksums
 	upgrade   bool // both sides support Config.Upgrade
+	isClient  bool // the peer has authenticated, but not as a node
 	closed    atomic.Bool
 	onClose   func(delta int)
 }
