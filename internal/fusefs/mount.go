@@ -2,6 +2,7 @@ package fusefs
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -63,11 +64,7 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 			fuse.CAP_DONT_MASK | fuse.CAP_ATOMIC_O_TRUNC | fuse.CAP_HANDLE_KILLPRIV_V2 | fuse.CAP_EXPORT_SUPPORT,
 		Logger: zap.NewStdLog(f.cfg.Log),
 	}
-	mount := mountAsRoot
-	if os.Geteuid() != 0 {
-		mount = mountUnprivileged
-	}
-	fd, err := mount(dir, o)
+	fd, err := mountDevice(dir, o)
 	if err != nil {
 		return nil, err
 	}
@@ -110,6 +107,29 @@ func (f *FS) newServer(fd int, dir string, opts *fuse.MountOptions) (*fuse.Serve
 func raiseReadahead(dev uint64) error {
 	name := fmt.Sprintf("/sys/class/bdi/%d:%d/read_ahead_kb", unix.Major(dev), unix.Minor(dev))
 	return os.WriteFile(name, []byte("4096"), 0)
+}
+
+// Probe reports whether this process can mount, by mounting and unmounting a temporary directory.
+func Probe() error {
+	dir, err := os.MkdirTemp("", "benchfs-probe-")
+	if err != nil {
+		return err
+	}
+	defer os.Remove(dir)
+	fd, err := mountDevice(dir, Options{Source: subtype})
+	if err != nil {
+		return err
+	}
+	// Without its device, the mount fails all requests instead of waiting for a server.
+	return errors.Join(unix.Close(fd), Unmount(dir, true))
+}
+
+// mountDevice mounts on dir and returns the /dev/fuse descriptor.
+func mountDevice(dir string, o Options) (int, error) {
+	if os.Geteuid() != 0 {
+		return mountUnprivileged(dir, o)
+	}
+	return mountAsRoot(dir, o)
 }
 
 // mountAsRoot mounts on dir with mount(2) and returns the /dev/fuse descriptor.
