@@ -107,7 +107,7 @@ func (c *Config) compareWithCluster(key string, s ClusterState) (applied bool, a
 	switch key {
 	case "storage.replicas":
 		want := uint8(c.Storage.Replicas)
-		return want == s.Default.Replicas || want == s.RootLayout.Replicas, s.Default.Replicas, fmt.Sprintf("run 'benchfs layout set --replicas %d /'", want)
+		return want == s.Default.Replicas || want == s.RootLayout.Replicas, s.Default.Replicas, fmt.Sprintf("run 'benchfs layout set -R --replicas %d /'", want)
 	case "storage.chunk_size":
 		want := uint32(c.Storage.ChunkSize)
 		return want == s.Default.ChunkBytes || want == s.RootLayout.ChunkBytes, s.Default.ChunkBytes, fmt.Sprintf("run 'benchfs layout set --chunk-size %d /'", want)

@@ -42,6 +42,9 @@ func (s *Server) readChunk(ctx context.Context, r *wire.ReadChunkRequest, _ *buf
 		return nil, nil, chunkError(err)
 	}
 	generation, err := s.readGeneration(r.Chunk.Ino)
+	if err == nil && got < r.Len {
+		err = s.confirmAbsence(ctx, t, &r.ChunkAddr)
+	}
 	if err != nil {
 		buf.Release()
 		return nil, nil, err
@@ -203,11 +206,11 @@ func (s *Server) chunkMap(ctx context.Context, r *wire.ChunkRange) (*wire.ChunkM
 		return nil, err
 	}
 	if exists, err := chunkExists(ctx, t, &r.ChunkAddr); !exists {
-		return &wire.ChunkMapReply{}, err
+		return &wire.ChunkMapReply{}, cmp.Or(err, s.confirmAbsence(ctx, t, &r.ChunkAddr))
 	}
 	extents, err := t.Store().Extents(ctx, r.Chunk, r.Off, r.Len)
 	if errors.Is(err, chunkstore.ErrNotFound) {
-		err = nil
+		err = s.confirmAbsence(ctx, t, &r.ChunkAddr)
 	}
 	return &wire.ChunkMapReply{Extents: extents}, chunkError(err)
 }

@@ -148,6 +148,9 @@ func (s *Server) enterFence(ctx context.Context, t *target, e placement.Epoch, i
 // mutateFenced runs a client's mutation unless its token is obsolete. An obsolete retry still
 // succeeds if an earlier attempt was applied, so that the client does not repeat it.
 func (s *Server) mutateFenced(ctx context.Context, t *target, at *wire.ChunkAddr, id chunkstore.RequestID, token uint64, underLock bool, mutate func() error) (*wire.MutationReply, error) {
+	if err := s.checkLayout(ctx, t, at); err != nil {
+		return nil, err
+	}
 	switch err := s.enterFence(ctx, t, at.Epoch, at.Chunk.Ino, token); err {
 	case nil:
 		defer s.fences.exit(at.Chunk.Ino)

@@ -43,7 +43,7 @@ func (s *Server) repairLoop(ctx context.Context, t *target) error {
 		}
 		synced := s.resync(ctx, t)
 		if m := s.cfg.Meta.Map(); synced && m.Epoch != swept && s.cfg.Member.HasLease() {
-			removed, err := t.RemoveStrays(ctx, s.layoutOf, s.isDeleted)
+			removed, err := t.RemoveStrays(ctx, s.settledLayoutOf, s.isDeleted)
 			if err == nil {
 				swept = m.Epoch
 			}

@@ -76,6 +76,7 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.ReconcileChunk, s.reconcileChunk, rpc.NodesOnly)
 	rpc.Handle(srv, wire.ListChunks, s.listChunks)
 	rpc.Handle(srv, wire.PushChunk, s.pushChunk, rpc.NodesOnly)
+	rpc.Handle(srv, wire.AwaitEpoch, s.awaitEpoch, rpc.NodesOnly)
 	rpc.Handle(srv, wire.Scrub, s.handleScrub)
 	rpc.Handle(srv, wire.DropCaches, s.storage.dropCaches)
 }

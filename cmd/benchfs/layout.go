@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"fmt"
 
 	"github.com/spf13/cobra"
@@ -78,44 +79,85 @@ func orDefault(n int64) string {
 	return humanSize(n)
 }
 
+type layoutSetCmd struct {
+	*app
+	chunk, policy string
+	replicas      int
+	recursive     bool
+}
+
 func layoutSetCommand(a *app) *cobra.Command {
-	chunk, replicas, policy := "", 0, striped
+	v := &layoutSetCmd{app: a}
 	cmd := &cobra.Command{
-		Use:   "set DIRECTORY",
-		Short: "Set the default layout for new files in a directory",
-		Long: `Set the chunk size, replication factor and placement for new files in DIRECTORY.
-New subdirectories inherit the layout. Existing files are not changed. An omitted
-setting reverts to the cluster default.
+		Use:   "set PATH",
+		Short: "Set a directory's default layout, or the replicas of existing files",
+		Long: `Set the chunk size, replication factor and placement for new files in a directory.
+New subdirectories inherit the layout. An omitted setting reverts to the cluster
+default.
+
+For a file, or with -R for everything under a directory, change only the
+replication factor. Existing files keep their inodes, attributes and contents, and
+remain usable. Files that are open for writing are reported and left unchanged.
+After an interruption, run the command again.
 
 A striped file is spread over all nodes. A local-first file has the first replica
 of each chunk on the host that created it. It is striped instead if that host has
 no node in service, or if its disks are nearly full.`,
-		Example: "  benchfs layout set --replicas 3 /results\n  benchfs layout set --placement local-first /checkpoints",
-		Args:    cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			l := placement.Layout{Replicas: uint8(replicas), LocalFirst: policy == localFirst}
-			if policy != striped && policy != localFirst {
-				return usagef("--placement: %q is not %s or %s", policy, striped, localFirst)
-			}
-			if replicas < 0 || replicas > placement.MaxReplicas {
-				return usagef("--replicas: %d is not between 1 and %d", replicas, placement.MaxReplicas)
-			}
-			if chunk != "" {
-				n, err := parseSize(chunk)
-				if err != nil || n < 1 || n > 128<<20 {
-					return usagef("--chunk-size: %s is not between 1 byte and 128 MiB", chunk)
-				}
-				l.ChunkBytes = uint32(n)
-			}
-			c, err := a.dialLeader(cmd.Context())
-			if err != nil {
-				return err
-			}
-			return c.WithContext(cmd.Context()).SetLayout(args[0], l)
-		},
+		Example: `  benchfs layout set --replicas 3 /results
+  benchfs layout set -R --replicas 2 /dataset
+  benchfs layout set --placement local-first /checkpoints`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error { return v.run(cmd.Context(), args[0]) },
 	}
-	cmd.Flags().StringVar(&chunk, "chunk-size", "", "chunk `SIZE`, such as 4MiB")
-	cmd.Flags().IntVar(&replicas, "replicas", 0, "replication factor")
-	cmd.Flags().StringVar(&policy, "placement", striped, "placement `POLICY`: striped or local-first")
+	cmd.Flags().StringVar(&v.chunk, "chunk-size", "", "chunk `SIZE`, such as 4MiB")
+	cmd.Flags().IntVar(&v.replicas, "replicas", 0, "replication factor")
+	cmd.Flags().StringVar(&v.policy, "placement", striped, "placement `POLICY`: striped or local-first")
+	cmd.Flags().BoolVarP(&v.recursive, "recursive", "R", false, "change the replication factor of existing files and subdirectories")
+	cmd.MarkFlagsMutuallyExclusive("recursive", "chunk-size")
+	cmd.MarkFlagsMutuallyExclusive("recursive", "placement")
 	return cmd
+}
+
+func (v *layoutSetCmd) parseLayout() (placement.Layout, error) {
+	l := placement.Layout{Replicas: uint8(v.replicas), LocalFirst: v.policy == localFirst}
+	if v.policy != striped && v.policy != localFirst {
+		return l, usagef("--placement: %q is not %s or %s", v.policy, striped, localFirst)
+	}
+	if v.replicas < 0 || v.replicas > placement.MaxReplicas {
+		return l, usagef("--replicas: %d is not between 1 and %d", v.replicas, placement.MaxReplicas)
+	}
+	if v.chunk != "" {
+		n, err := parseSize(v.chunk)
+		if err != nil || n < 1 || n > 128<<20 {
+			return l, usagef("--chunk-size: %s is not between 1 byte and 128 MiB", v.chunk)
+		}
+		l.ChunkBytes = uint32(n)
+	}
+	return l, nil
+}
+
+func (v *layoutSetCmd) run(ctx context.Context, name string) error {
+	l, err := v.parseLayout()
+	if err != nil {
+		return err
+	}
+	c, err := v.dialLeader(ctx)
+	if err != nil {
+		return err
+	}
+	c = c.WithContext(ctx)
+	info, err := c.Stat(name)
+	if err != nil {
+		return err
+	}
+	if s, err := v.status(ctx); err == nil && len(s.Nodes) < v.replicas {
+		v.warn(fmt.Sprintf("%d replicas need as many nodes, but the cluster has %d", v.replicas, len(s.Nodes)))
+	}
+	if info.IsDir() && !v.recursive {
+		return c.SetLayout(name, l)
+	}
+	if l.Replicas == 0 || l.ChunkBytes != 0 || l.LocalFirst {
+		return usagef("only the replication factor of existing files can be changed: give --replicas alone")
+	}
+	return (&replicasCmd{app: v.app, fsys: c, replicas: v.replicas}).run(ctx, name, info)
 }

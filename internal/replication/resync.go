@@ -323,9 +323,9 @@ func (t *Target) removeIfStray(ctx context.Context, id chunkstore.ID, layouts La
 		return false, err
 	}
 	defer unlock()
-	// Recheck under the lock: this node receives the newer map before it accepts a copy of the
-	// chunk.
-	if t.mustKeep(l, id) || !t.cfg.HasLease() {
+	// Recheck under the lock: this node receives the newer map or layout before it accepts a copy of
+	// the chunk.
+	if l, _ = layouts(id.Ino); t.mustKeep(l, id) || !t.cfg.HasLease() {
 		return false, nil
 	}
 	return true, t.cfg.Store.Remove(ctx, id)

@@ -86,6 +86,7 @@ type Target struct {
 	// Parked handlers are not limited by the RPC workers, so these limit their disk writes and copy
 	// buffers.
 	writes, copies *semaphore.Weighted
+	pushes         *semaphore.Weighted // see [Target.DrainPushes]
 
 	mu sync.Mutex
 	// dirty maps chunks to a version that may not have reached all members.
@@ -113,6 +114,7 @@ func New(cfg Config) *Target {
 		cfg:      cfg,
 		writes:   semaphore.NewWeighted(maxWrites),
 		copies:   semaphore.NewWeighted(maxCopies),
+		pushes:   semaphore.NewWeighted(allPushes),
 		progress: newProgressTracker(cfg.Registerer),
 		dirty:    map[chunkstore.ID]uint64{},
 		notices:  map[placement.TargetID]map[chunkstore.ID]uint64{},
@@ -174,6 +176,9 @@ func (t *Target) recheckEpoch(at *wire.ChunkAddr, e placement.Epoch) error {
 	}
 	return nil
 }
+
+// CheckEpoch returns a redirect if the chunk's chain has changed since the request was sent.
+func (t *Target) CheckEpoch(at *wire.ChunkAddr) error { return t.recheckEpoch(at, at.Epoch) }
 
 func newRedirect(e placement.Epoch, text string) *wire.Status {
 	return &wire.Status{Class: wire.Redirect, Errno: syscall.EAGAIN, Epoch: e, Text: text}

@@ -56,7 +56,14 @@ func (v *Volume) nextChunks(ctx context.Context, f file, from, last uint64) (ind
 	}
 	for r := newRetry(v.cfg.Timeout); ; {
 		view := v.cluster.view.Load()
+		f = f.current()
 		pages, err := v.listChunks(ctx, view, f, from, last)
+		// A listing carries no layout for the target to check. A later change of it fails confirmMap.
+		if changed, layoutErr := v.refreshLayout(ctx, f); changed {
+			continue
+		} else if err == nil {
+			err = layoutErr
+		}
 		if err == nil {
 			err = v.confirmMap(ctx, view)
 		}

@@ -96,17 +96,23 @@ func (h *Handle) copyRange(ctx context.Context, to *Handle, source *posix.Attr, 
 func (h *Handle) copyPiece(ctx context.Context, m *mutation, generation uint64, pc piece, to *inode, at int64) (int, error) {
 	v := h.v
 	for part := range splitRange(to.layout.ChunkBytes, at, pc.hi-pc.lo) {
+		dest := to.file
 		err := v.mutateChunk(ctx, m, h.f.file, pc.index, []command.Range{to.rangeOf(part)}, func(ctx context.Context, addr string, place wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
-			view, chain, err := v.cluster.locate(to.layout, to.ino, part.index)
+			dest = dest.current()
+			view, chain, err := v.cluster.locate(dest.layout, dest.ino, part.index)
 			if err != nil {
 				return nil, err
 			}
-			return rpc.Call(ctx, v.rpc, addr, wire.CopyChunk, &wire.CopyChunkRequest{
+			r, err := rpc.Call(ctx, v.rpc, addr, wire.CopyChunk, &wire.CopyChunkRequest{
 				ChunkAddr: place, Generation: generation, Off: pc.off + int64(part.lo), Len: part.hi - part.lo,
-				To: to.chunkAddr(view, chain.Serving[0], part.index), ToOff: part.off, RequestID: id, Token: m.grant.Generation, UnderLock: m.isUnderLock(),
+				To: dest.chunkAddr(view, chain.Serving[0], part.index), ToOff: part.off, RequestID: id, Token: m.grant.Generation, UnderLock: m.isUnderLock(),
 			})
+			if err != nil {
+				v.suspectLayout(ctx, dest, view, &chain, err)
+			}
+			return r, err
 		})
-		if v.markDirty(to.file, &to.dirty, part.index); err != nil {
+		if v.markDirty(dest, &to.dirty, part.index); err != nil {
 			return part.lo, err
 		}
 	}

@@ -50,7 +50,8 @@ func splitRange(chunkBytes uint32, off int64, n int) iter.Seq[piece] {
 // file holds the properties that determine the placement of a file's chunks.
 type file struct {
 	ino    posix.Ino
-	layout placement.Layout
+	layout placement.Layout // at the time of the open; see current
+	update *layoutUpdate
 }
 
 // rangeOf returns the file offsets of a piece.
@@ -140,17 +141,17 @@ func (v *Volume) writeChunk(ctx context.Context, m *mutation, f *inode, w chunkW
 			extents = append(extents, chunkstore.Extent{Off: r.Off - start, Len: r.End - r.Off})
 		}
 	}
-	synced := false
+	synced, used := false, f.file
 	err := v.mutateChunk(ctx, m, f.file, w.index, w.ranges, func(ctx context.Context, addr string, at wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
 		r, _, err := rpc.CallBulk(ctx, v.rpc, addr, wire.WriteChunk, &wire.WriteChunkRequest{
 			ChunkAddr: at, RequestID: id, Token: m.grant.Generation, UnderLock: m.isUnderLock(),
 			Off: w.ranges[0].Off - start, Extents: extents, Sync: m.sync, OutOfOrder: outOfOrder,
 		}, w.body, nil)
-		synced = err == nil && r.Synced
+		synced, used.layout = err == nil && r.Synced, at.Layout
 		return r, err
 	})
 	if !synced {
-		v.markDirty(f.file, &f.dirty, w.index)
+		v.markDirty(used, &f.dirty, w.index)
 	}
 	return err
 }
@@ -199,6 +200,7 @@ func (v *Volume) mutateChunk(ctx context.Context, m *mutation, f file, index uin
 func (v *Volume) callHead(ctx context.Context, f file, index uint64, timeout time.Duration, fn func(ctx context.Context, addr string, at wire.ChunkAddr) error) error {
 	r := newRetry(timeout)
 	for {
+		f = f.current()
 		view, chain, err := v.cluster.locate(f.layout, f.ino, index)
 		addr := ""
 		if err == nil {
@@ -210,6 +212,7 @@ func (v *Volume) callHead(ctx context.Context, f file, index uint64, timeout tim
 		if err == nil {
 			return nil
 		}
+		v.suspectLayout(ctx, f, view, &chain, err)
 		if err := v.handleChunkError(ctx, &r, view.Epoch, addr, err); err != nil {
 			return err
 		}

@@ -159,7 +159,7 @@ func (h *Handle) openRead(ctx context.Context, s *session, at command.At) error 
 	h.attr = r.Attr
 	h.binding.Store(&binding{s: s})
 	if r.Attr.Mode.IsRegular() && h.flag&syscall.O_DIRECTORY == 0 {
-		h.f = h.v.inodes.get(file{r.Attr.Ino, r.Layout}, &r.Attr)
+		h.f = h.v.inodes.get(file{ino: r.Attr.Ino, layout: r.Layout}, &r.Attr)
 		return nil
 	}
 	switch {

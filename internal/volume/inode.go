@@ -26,6 +26,7 @@ type inode struct {
 	setid   atomic.Bool   // cached: setuid or setgid is set
 	hasCaps atomic.Bool   // cached: the file has capabilities
 	dirty   dirtySet
+	learned layoutUpdate // file.update points here
 
 	flushErr atomic.Pointer[flushError] // the latest
 	failing  atomic.Bool                // no write has succeeded since then, so none is buffered
@@ -39,6 +40,7 @@ func (t *inodeTable) get(f file, a *posix.Attr) *inode {
 	i := t.open[f.ino]
 	if i == nil {
 		i = &inode{file: f, dirty: dirtySet{cluster: t.cluster}}
+		i.update = &i.learned
 		if t.open == nil {
 			t.open = map[posix.Ino]*inode{}
 		}

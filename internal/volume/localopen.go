@@ -51,7 +51,7 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 	h.attr = in.Attr
 	h.binding.Store(b)
 	if in.Attr.Mode.IsRegular() {
-		h.f = v.inodes.get(file{ino, in.Layout}, &in.Attr)
+		h.f = v.inodes.get(file{ino: ino, layout: in.Layout}, &in.Attr)
 		h.seenLosses.Store(h.f.dirty.lost.Load())
 		h.flushErrs.skipReported(h.f)
 	}

@@ -166,6 +166,7 @@ func (v *Volume) readPiece(ctx context.Context, f readSource, pc piece, p []byte
 	corrupt := 0
 	next := -1 // chain index of the next replica to try
 	for try := 0; ; try++ {
+		f.file = f.current()
 		view, chain, err := v.cluster.locate(f.layout, f.ino, pc.index)
 		addr := ""
 		if err == nil {
@@ -206,6 +207,7 @@ func (v *Volume) readPiece(ctx context.Context, f readSource, pc piece, p []byte
 				corrupt = 0 // a corrupt head will soon be replaced
 			}
 		}
+		v.suspectLayout(ctx, f.file, view, &chain, err)
 		if err := v.handleChunkError(ctx, &r, view.Epoch, addr, err); err != nil {
 			return 0, err
 		}

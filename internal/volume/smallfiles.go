@@ -78,7 +78,7 @@ func (t *smallFiles) advance(s *session, ino posix.Ino, next []metacache.Inode) 
 			if t.files == nil {
 				t.files = map[posix.Ino]*smallFile{}
 			}
-			if s.v.spawn(func() { f.read(s, file{a.Ino, in.Layout}) }) {
+			if s.v.spawn(func() { f.read(s, file{a.Ino, in.Layout, new(layoutUpdate)}) }) {
 				t.files[a.Ino] = f
 			}
 		}

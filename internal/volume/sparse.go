@@ -127,9 +127,11 @@ func (h *Handle) punchHole(ctx context.Context, off, end int64) error {
 	return h.modify(ctx, command.AcquireWrite{End: end}, func(m *mutation) error {
 		reached := off
 		err := h.v.forEachChunk(ctx, f, off, end, func(index uint64, lo, hi int64) error {
-			defer h.v.markDirty(f, &h.f.dirty, index)
+			used := f
+			defer func() { h.v.markDirty(used, &h.f.dirty, index) }()
 			reached = int64(index)*int64(f.layout.ChunkBytes) + lo
 			return h.v.mutateChunk(ctx, m, f, index, []command.Range{{Off: reached, End: reached + hi - lo}}, func(ctx context.Context, addr string, at wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
+				used.layout = at.Layout
 				req := &wire.PunchChunkRequest{ChunkAddr: at, RequestID: id, Token: m.grant.Generation, UnderLock: m.isUnderLock(), Off: lo, Len: hi - lo}
 				return rpc.Call(ctx, h.v.rpc, addr, wire.PunchChunk, req)
 			})

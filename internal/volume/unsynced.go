@@ -1,6 +1,7 @@
 package volume
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"sync/atomic"
@@ -60,6 +61,7 @@ func (u *unsyncedWrites) reset() {
 // mayHaveLostLocked reports whether a power failure may have undone unreported writes past off.
 func (w *writer) mayHaveLostLocked(off int64) bool {
 	span := placement.Span{Ino: w.ino, Layout: w.layout, Off: off, End: w.unsynced.end}
+	span.Layout.Replicas = cmp.Or(w.replicas, w.layout.Replicas)
 	return w.unsynced.since != 0 && !w.s.v.cluster.view.Load().LostSince(span, w.unsynced.since).IsEmpty()
 }
 

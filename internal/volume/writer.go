@@ -40,6 +40,7 @@ type writer struct {
 
 	mu         sync.Mutex
 	grant      command.Grant
+	replicas   uint8         // from the latest open; a conversion may have followed the previous close
 	returned   uint64        // grants up to this ID must not be used for new mutations
 	abandoned  uint64        // mutations under grants up to this ID can no longer be reported
 	aborted    bool          // a mutation failed, so this generation must not be used again

@@ -32,7 +32,7 @@ func (t *writerTable) add(s *session, res *command.Result, start uint64) *writer
 	w, outdated := t.findLocked(res.Attr.Ino, start)
 	if w == nil {
 		w = &writer{
-			file: file{res.Attr.Ino, res.Layout}, s: s, born: t.clock.Load(),
+			file: file{ino: res.Attr.Ino, layout: res.Layout}, s: s, born: t.clock.Load(),
 			ops: semaphore.NewWeighted(allOps), acquiring: make(chan struct{}, 1),
 		}
 		if t.open == nil {
@@ -44,6 +44,7 @@ func (t *writerTable) add(s *session, res *command.Result, start uint64) *writer
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.handles++
+	w.replicas = res.Layout.Replicas
 	if w.observeLocked(&res.Attr); !outdated {
 		w.adoptLocked(res.Grant)
 	}

@@ -417,6 +417,8 @@ const (
 	KindBatch            Kind = 41
 	KindReserveInos      Kind = 42
 	KindReturnDelegation Kind = 43
+	KindBeginConversion  Kind = 44
+	KindCommitConversion Kind = 45
 )
 
 type kindInfo struct {
@@ -465,6 +467,8 @@ var kinds = [...]kindInfo{
 	KindReturnDelegation: {"returndelegation", func() Command { return new(ReturnDelegation) }, false},
 	KindCreateMany:       {"createmany", func() Command { return new(CreateMany) }, true},
 	KindReleaseInoRange:  {"releaseinorange", func() Command { return new(ReleaseInoRange) }, false},
+	KindBeginConversion:  {"beginconversion", func() Command { return new(BeginConversion) }, false},
+	KindCommitConversion: {"commitconversion", func() Command { return new(CommitConversion) }, false},
 }
 
 // New returns a zero command of kind k, or nil if k is unknown.

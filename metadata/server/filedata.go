@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -31,6 +32,9 @@ type fileData struct {
 	meta    *metadata.Service
 	rpc     *rpc.Client
 	fencing rpc.KeyLocks[posix.Ino] // avoids duplicate work; safety comes from the fencing tokens
+
+	confirming rpc.KeyLocks[placement.Epoch]
+	confirmed  atomic.Uint64 // an epoch that awaitEpoch has confirmed
 }
 
 // finishFence applies a file's pending fence, if any, to its targets and commits the completion. It
@@ -60,6 +64,11 @@ func (d *fileData) finishFence(ctx context.Context, ino posix.Ino) error {
 }
 
 func (d *fileData) fenceTargets(ctx context.Context, f *state.FileStatus) (*command.FinishFence, error) {
+	if f.AwaitsEpoch {
+		if err := d.awaitCurrentEpoch(ctx); err != nil {
+			return nil, err
+		}
+	}
 	m, span := d.meta.Map(), *f.Fence
 	ctx, cancel := d.untilMapChange(ctx, m, func(now *placement.Map) bool { return !now.Available(span) || now.ChangedSince(span, m.Epoch) })
 	defer cancel()
@@ -77,20 +86,25 @@ func (d *fileData) fenceTargets(ctx context.Context, f *state.FileStatus) (*comm
 		return nil, err
 	}
 	// A power failure must neither undo a truncation nor take the data from under a recovered size.
-	var g errgroup.Group
-	for _, t := range m.Members(span) {
-		g.Go(func() error {
-			_, err := rpc.Call(ctx, d.rpc, m.Addr(t), wire.SyncChunks, &wire.SyncChunksRequest{Target: t})
-			return err
-		})
-	}
-	if err := g.Wait(); err != nil {
+	if err := d.syncTargets(ctx, m, m.Members(span)); err != nil {
 		return nil, err
 	}
 	if !slices.Equal(d.meta.Map().Nodes, m.Nodes) {
 		return nil, errors.New("a node restarted")
 	}
 	return &command.FinishFence{Ino: span.Ino, Generation: f.Attr.Generation, Epoch: m.Epoch, End: found.Written.End, DataEnd: found.End, Mtime: found.Mtime, Holes: found.Holes, Undone: undone}, nil
+}
+
+// syncTargets flushes targets in parallel.
+func (d *fileData) syncTargets(ctx context.Context, m *placement.Map, targets []placement.TargetID) error {
+	var g errgroup.Group
+	for _, t := range targets {
+		g.Go(func() error {
+			_, err := rpc.Call(ctx, d.rpc, m.Addr(t), wire.SyncChunks, &wire.SyncChunksRequest{Target: t})
+			return err
+		})
+	}
+	return g.Wait()
 }
 
 // fenceHeads sends a file's pending fence to its chain heads. Their responses to a size recovery are

@@ -19,13 +19,14 @@ import (
 // ended. It therefore reads and proposes through term, and checks term before it acknowledges
 // anything that depends on the tables below. See DESIGN.md.
 type leader struct {
-	term     metadata.Term
-	sessions *sessionTable
-	leases   *leaseTable
-	locks    lockQueue
-	turns    rpc.KeyLocks[posix.Ino]
-	rates    rateAllocator
-	mounts   *mountGauge
+	term      metadata.Term
+	sessions  *sessionTable
+	leases    *leaseTable
+	locks     lockQueue
+	turns     rpc.KeyLocks[posix.Ino]
+	rates     rateAllocator
+	mounts    *mountGauge
+	converter *converter
 
 	// Shared by all terms.
 	cfg    *Config
@@ -36,13 +37,14 @@ type leader struct {
 func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 	now := time.Now()
 	l := &leader{
-		term:     term,
-		sessions: newSessionTable(term.Number(), now, s.cfg.SessionTimeout, st.Sessions()),
-		leases:   newLeaseTable(term.Number(), st.Version(), now, s.cfg.LeaseDuration(), len(listMounts(st)) > 0),
-		mounts:   &mountGauge{zones: map[uint64]*zones.Zone{}},
-		cfg:      &s.cfg,
-		quotas:   s.quotas,
-		data:     s.data,
+		term:      term,
+		sessions:  newSessionTable(term.Number(), now, s.cfg.SessionTimeout, st.Sessions()),
+		leases:    newLeaseTable(term.Number(), st.Version(), now, s.cfg.LeaseDuration(), len(listMounts(st)) > 0),
+		mounts:    &mountGauge{zones: map[uint64]*zones.Zone{}},
+		converter: &converter{term: term, data: s.data, queue: make(chan *conversion, 1)},
+		cfg:       &s.cfg,
+		quotas:    s.quotas,
+		data:      s.data,
 	}
 	context.AfterFunc(term.Context(), l.mounts.close)
 	return l
@@ -53,6 +55,7 @@ func (l *leader) run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	wg.Go(func() { l.sweepLockQueue(ctx) })
 	wg.Go(func() { l.mounts.pruneLoop(ctx, l.cfg.Meta) })
+	wg.Go(func() { l.converter.run(ctx) })
 	gc := &garbageCollector{cfg: l.cfg, term: l.term, sessions: l.sessions, emptied: map[posix.Ino]bool{}}
 	// Separate loops, so that a job waiting for a hung target does not delay the others.
 	wg.Go(func() { cluster.RunJobs(ctx, l.cfg.Log, l.data.finishFences, l.data.commitBlocks) })

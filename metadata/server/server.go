@@ -63,6 +63,8 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.Xattr, awaitLeader(s, (*leader).readXattr), rpc.Eager)
 	rpc.Handle(srv, wire.StatFS, awaitLeader(s, (*leader).statFS), rpc.Eager)
 	rpc.Handle(srv, wire.FindLoss, awaitLeader(s, (*leader).findLoss))
+	rpc.Handle(srv, wire.Convert, awaitLeader(s, (*leader).convert), rpc.LongPoll)
+	rpc.Handle(srv, wire.Replicas, awaitLeader(s, (*leader).readReplicas))
 	rpc.Handle(srv, wire.KeepAlive, onLeader(s, (*leader).keepAlive), rpc.Inline)
 	rpc.Handle(srv, wire.FindLock, awaitLeader(s, (*leader).findLock), rpc.Eager)
 	rpc.Handle(srv, wire.AwaitLock, awaitLeader(s, (*leader).awaitLock), rpc.LongPoll)

@@ -16,15 +16,17 @@ type Holder struct {
 
 // FileStatus describes what may make the committed attributes of a regular file out of date.
 type FileStatus struct {
-	Attr        posix.Attr
-	Data        placement.Span    // where it may have chunks, not counting unreported writes
-	Holders     []Holder          // they may have unreported writes
-	LostWriters []Holder          // their unreported writes may be lost; only the grant's ID is set
-	Fence       *placement.Span   // range of the pending fence, or nil
-	Recover     bool              // the size is unknown until the fence has finished
-	Verify      command.HoleQuery // where the fence must look for holes
-	BlocksStale bool              // only the targets know the block count
-	HasWriter   bool              // open for writing, with or without a delegation
+	Attr         posix.Attr
+	Data         placement.Span    // where it may have chunks, not counting unreported writes
+	Holders      []Holder          // they may have unreported writes
+	LostWriters  []Holder          // their unreported writes may be lost; only the grant's ID is set
+	Fence        *placement.Span   // range of the pending fence, or nil
+	Recover      bool              // the size is unknown until the fence has finished
+	Verify       command.HoleQuery // where the fence must look for holes
+	BlocksStale  bool              // only the targets know the block count
+	HasWriter    bool              // open for writing, with or without a delegation
+	ConvertingTo uint8             // the replication factor that its chunks are being copied for, or 0
+	AwaitsEpoch  bool              // the fence needs all online targets to have the current cluster map
 }
 
 // FileStatus returns the status of ino, or the zero value if it does not exist.
@@ -39,6 +41,7 @@ func (s *State) FileStatus(ino posix.Ino) FileStatus {
 
 func (t *tables) fileStatus(n *inode) FileStatus {
 	st := FileStatus{Attr: n.Attr, Data: n.dataSpan(), BlocksStale: n.flags&blocksStale != 0}
+	st.ConvertingTo, st.AwaitsEpoch = n.convertingTo(), n.flags&awaitsEpoch != 0
 	t.scanWriters(n.Ino, func(w writer) bool {
 		if st.HasWriter = true; w.grant.ID != 0 {
 			st.Holders = append(st.Holders, Holder{w.session, w.grant})

@@ -176,6 +176,10 @@ func (c *applier) openExisting(n *inode, read, write, truncate bool) command.Res
 		return c.inodeResult(n) // the client's kernel handles FIFOs and devices
 	}
 	n = c.inodes.edit(n.Ino)
+	if write && n.convertingTo() != 0 { // writers have priority
+		c.endConversion(n, 0)
+		c.publishMap(new(*c.cluster))
+	}
 	_, fencing := c.fences.Get(fence{ino: n.Ino})
 	if truncate {
 		c.truncate(n, 0)

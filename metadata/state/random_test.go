@@ -156,6 +156,11 @@ func randomCommand(t *rapid.T, s *State) command.Command {
 		return &command.Batch{Ops: []command.Op{{Cmd: rapid.SampledFrom(cmds).Draw(t, "op"), Ino: ino(), Time: 1}}}
 	case command.KindSetTargets:
 		return &command.SetTargets{Targets: []placement.TargetID{placement.TargetID(ino())}, State: placement.TargetState(rapid.IntRange(0, 3).Draw(t, "state"))}
+	case command.KindBeginConversion:
+		return &command.BeginConversion{Inos: []posix.Ino{2, 3, ino()}, Replicas: uint8(num() & 3)}
+	case command.KindCommitConversion:
+		f := s.FileStatus(posix.Ino(2 + num()&1))
+		return &command.CommitConversion{Files: []command.CopiedFile{{Ino: f.Attr.Ino, DataVersion: f.Attr.DataVersion}}, Replicas: f.ConvertingTo, Epoch: s.Map().Epoch}
 	default:
 		return command.New(k)
 	}
@@ -180,6 +185,7 @@ func checkInvariants(s *State) string {
 		expect(orphan == (n.Nlink == 0), "orphan", *n)
 		expect(stale == (n.flags&blocksStale != 0) && n.Writing == (stale || s.hasWriter(n.Ino) || s.fileStatus(n).Fence != nil), "writing", *n)
 		expect(n.Size >= 0 && n.Blocks >= 0 && n.Version <= s.version && n.Ino < s.nextIno, "attributes", *n)
+		expect((n.convertingTo() == 0 || !s.hasWriter(n.Ino)) && (n.flags&awaitsEpoch == 0 || s.fileStatus(n).Fence != nil), "conversion", *n)
 		h := usage[n.UID]
 		h.Files++
 		if n.Mode.IsRegular() {

@@ -206,22 +206,10 @@ func (c *applier) dispatch(cmd command.Command) command.Result {
 		return c.openSession(m)
 	case *command.SessionEnd:
 		return c.endSessions(m)
-	case *command.Join:
-		return c.join(m)
-	case *command.Synced:
-		return c.markSynced(m)
 	case *command.Lock:
 		return c.setLock(m)
 	case *command.ReclaimLocks:
 		return c.reclaimLocks(m)
-	case *command.SetNearFull:
-		return c.setNearFull(m)
-	case *command.DropTargets:
-		return c.dropTargets(m)
-	case *command.RemoveNode:
-		return c.removeNode(m)
-	case *command.SetTargets:
-		return c.setTargets(m)
 	case *command.Delegate:
 		return c.delegate(m)
 	case *command.RevokeDelegation:
@@ -243,6 +231,29 @@ func (c *applier) dispatch(cmd command.Command) command.Result {
 		return c.markDurable(m)
 	case *command.Repair:
 		return c.repair(m)
+	}
+	return c.dispatchCluster(cmd)
+}
+
+// dispatchCluster applies the commands that change the cluster map.
+func (c *applier) dispatchCluster(cmd command.Command) command.Result {
+	switch m := cmd.(type) {
+	case *command.Join:
+		return c.join(m)
+	case *command.Synced:
+		return c.markSynced(m)
+	case *command.SetNearFull:
+		return c.setNearFull(m)
+	case *command.DropTargets:
+		return c.dropTargets(m)
+	case *command.RemoveNode:
+		return c.removeNode(m)
+	case *command.SetTargets:
+		return c.setTargets(m)
+	case *command.BeginConversion:
+		return c.beginConversion(m)
+	case *command.CommitConversion:
+		return c.commitConversion(m)
 	}
 	return c.dispatchNamespace(cmd)
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// Layout determines where a file's chunks are stored. It is fixed when the file is created.
+// Layout determines where a file's chunks are stored. Only Replicas can change once the file exists.
 type Layout struct {
 	ChunkBytes uint32 // bytes per chunk
 	Replicas   uint8  // 1 to MaxReplicas
