@@ -47,7 +47,7 @@ func (f *FS) OnUnmount() {
 // lendAttr returns how long the kernel may cache attributes: for the lease or minTimeout, whichever is
 // longer. It must precede fillAttr.
 //
-// An invalidation makes the kernel discard the responses in flight, and the waiting calls then go on with
+// An invalidation makes the kernel discard the responses in flight, and the waiting calls then continue with
 // the previous attributes. Changed ones therefore get no timeout, so that they need no invalidation.
 func (f *FS) lendAttr(a *posix.Attr, l *volume.Lease, minTimeout time.Duration) (ttl time.Duration) {
 	f.mu.Lock()
