@@ -225,6 +225,19 @@ func TestRunResumesAfterAllWereKilled(t *testing.T) {
 	j.expect("out/a", "input")
 }
 
+func TestRunReplacesStaleMount(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.start(`benchfs run --scratch killed --mount fs -- sh -c 'benchfs run --mount fs true; echo started; exec sleep 600'`)
+	j.awaitOutput("started")
+	j.expect("log", "already mounted")
+	j.signal("", syscall.SIGSTOP)
+	j.signal("", syscall.SIGKILL)
+	j.wait(-1)
+	j.await("a stale mount", func() bool { return syscall.Statfs(j.dir+"/fs", new(syscall.Statfs_t)) == syscall.ENOTCONN })
+	j.run(0, `benchfs run --mount fs -o noexec --interface lo -- grep "$PWD/fs fuse.benchfs .*noexec" /proc/self/mounts`)
+}
+
 func TestRunFailsBeforeTheCommand(t *testing.T) {
 	for _, tt := range []struct {
 		name, line string
@@ -236,6 +249,7 @@ func TestRunFailsBeforeTheCommand(t *testing.T) {
 		{"mount point in use", "benchfs run --mount in", 1, "node0 did not start: mount point .* is not empty"},
 		{"nothing to resume", "benchfs run --resume scratch/gone", 1, "no data to resume"},
 		{"missing source", "benchfs run --stage-in missing", 1, "missing"},
+		{"unknown interface", "benchfs run --interface nope0", 1, "interface nope0"},
 		{"too few nodes", "benchfs run --replicas 2", 1, "exceeds the number of nodes"},
 		{"managed setting", "env BENCHFS_NODE_DATA_DIR=/x benchfs run", 1, "BENCHFS_NODE_DATA_DIR cannot be applied"},
 		{"empty host list", "benchfs run --hosts ''", 2, "not a host name"},
