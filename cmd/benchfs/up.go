@@ -9,7 +9,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -18,7 +17,6 @@ import (
 
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/auth"
-	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/localcluster"
 )
 
@@ -26,6 +24,7 @@ const defaultPort = 50051
 
 type upCmd struct {
 	*app
+	hostFlags
 	dir                   string
 	nodes, port, replicas int
 	durability            string
@@ -38,7 +37,7 @@ func upCommand(a *app) *cobra.Command {
 	v := &upCmd{app: a}
 	cmd := &cobra.Command{
 		Use:   "up --dir DIR",
-		Short: "Create or restart a local cluster",
+		Short: "Create or restart a cluster, locally or over ssh",
 		Long: `Start a cluster as background processes on this host and wait until it is ready.
 If DIR already contains a cluster, restart its stopped nodes with their existing
 data.
@@ -46,9 +45,16 @@ data.
 Node i (counting from 0) listens on PORT+2i for RPC, and on PORT+2i+1 for HTTP
 and the web UI. Its configuration is DIR/node<i>.toml; its data, log and PID
 file are in DIR/node<i>. Use BENCHFS_<SECTION>_<KEY> environment variables for
-settings that have no flag.`,
+settings that have no flag. They are saved when the cluster is created. Later they
+apply only to the nodes that are started, and cannot change credentials.
+
+With --hosts, start one node on each host over ssh instead. It stores its data
+in DIR/<host> there, and listens on PORT if that is given and otherwise on a
+free port. Clients need the shared secret in DIR/secret. Settings apply only
+when a node is created.`,
 		Example: `  benchfs up --nodes 3 --dir /tmp/cluster
   benchfs up --nodes 1 --dir /tmp/other --port 51000
+  benchfs up --hosts 'cn[1-8]' --dir /nvme/benchfs --replicas 2
   benchfs down --dir /tmp/cluster`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -64,6 +70,9 @@ settings that have no flag.`,
 	f.StringVar(&v.durability, "durability", "", "durability `CLASS`, fixed at creation: "+strings.Join(config.Durabilities, " or ")+" (default "+config.Durabilities[0]+")")
 	f.BoolVar(&v.tls, "tls", false, "generate certificates in DIR/tls and require mutual TLS")
 	f.DurationVar(&v.timeout, "timeout", time.Minute, "how long to wait for the cluster to become ready")
+	v.hostFlags.add(cmd)
+	cmd.MarkFlagsMutuallyExclusive("hosts", "nodes")
+	cmd.MarkFlagsMutuallyExclusive("hosts", "tls")
 	_ = cmd.MarkFlagRequired("dir")
 	return cmd
 }
@@ -71,6 +80,9 @@ settings that have no flag.`,
 func (v *upCmd) run(ctx context.Context) error {
 	if err := v.validate(); err != nil {
 		return err
+	}
+	if v.isRemote() {
+		return v.upHosts(ctx)
 	}
 	program, err := findDaemon()
 	if err != nil {
@@ -111,6 +123,9 @@ func (v *upCmd) addNodes(ctx context.Context) error {
 
 // startNodes starts the stopped nodes. If the cluster does not become ready, it stops them again.
 func (v *upCmd) startNodes(ctx context.Context, c *localcluster.Cluster, program string) error {
+	if err := checkCredentialEnv(c); err != nil {
+		return err
+	}
 	started, err := c.Start(program)
 	if err == nil {
 		err = v.waitReady(ctx, c, started)
@@ -123,6 +138,8 @@ func (v *upCmd) startNodes(ctx context.Context, c *localcluster.Cluster, program
 		}
 		return err
 	}
+	v.warn(localcluster.CheckEnv()...)
+	v.warn(findUnapplied(ctx, c, started)...)
 	return v.printSummary(c, len(started))
 }
 
@@ -132,12 +149,11 @@ func (v *upCmd) validate() error {
 		return usagef("--nodes must be at least 1, got %d", v.nodes)
 	case v.port < 1 || v.port+2*v.nodes-1 > 65535:
 		return usagef("--port: %d nodes starting at port %d do not fit in the range 1-65535", v.nodes, v.port)
-	case v.replicas < 0 || v.replicas > placement.MaxReplicas:
-		return usagef("--replicas: %d is not between 1 and %d", v.replicas, placement.MaxReplicas)
-	case v.durability != "" && !slices.Contains(config.Durabilities, v.durability):
-		return usagef("--durability: %q is not %s", v.durability, strings.Join(config.Durabilities, " or "))
+	case v.device != "" && !v.isRemote():
+		return usagef("--interface needs --hosts")
 	}
-	return nil
+	_, err := formatSettings(v.replicas, v.durability)
+	return err
 }
 
 // findDaemon locates benchfsd in the directory of this executable or in $PATH.
@@ -181,30 +197,7 @@ func lockCluster(dir string, create bool) (_ string, unlock func(), err error) {
 func (v *upCmd) openOrCreate(dir string) (*localcluster.Cluster, error) {
 	c, err := localcluster.Open(dir)
 	if errors.Is(err, fs.ErrNotExist) {
-		template, err := config.Load(os.DevNull, os.Environ()) // the defaults and the environment
-		if err != nil {
-			return nil, usageError{err}
-		}
-		template.Storage.Replicas = cmp.Or(v.replicas, template.Storage.Replicas)
-		template.Cluster.Durability = cmp.Or(v.durability, template.Cluster.Durability)
-		if template.Storage.Replicas > v.nodes {
-			return nil, usagef("replication factor %d exceeds the number of nodes (%d)", template.Storage.Replicas, v.nodes)
-		}
-		if v.tls {
-			files, err := initTLS(filepath.Join(dir, "tls"), nil, 2*year)
-			if err != nil {
-				return nil, err
-			}
-			template.Network.TLSCert, template.Network.TLSKey, template.Network.TLSCA = files.node.Cert, files.node.Key, files.node.CA
-		}
-		c, err := localcluster.Create(dir, v.nodes, v.port, *template)
-		if errors.Is(err, syscall.EADDRINUSE) {
-			err = fmt.Errorf("%w; choose other ports with --port", err)
-		}
-		if err != nil && v.tls {
-			err = errors.Join(err, os.RemoveAll(filepath.Join(dir, "tls"))) // leave dir empty for a retry
-		}
-		return c, err
+		return v.create(dir)
 	}
 	if err != nil {
 		return nil, err
@@ -221,6 +214,37 @@ func (v *upCmd) openOrCreate(dir string) (*localcluster.Cluster, error) {
 			dir, pluralize(len(c.Nodes), "node", "nodes"), existing.Network.BindAddr, pluralize(existing.Storage.Replicas, "replica", "replicas"), existing.Cluster.Durability, hasTLS)
 	}
 	return c, nil
+}
+
+// create configures a new cluster from the flags and the environment.
+func (v *upCmd) create(dir string) (*localcluster.Cluster, error) {
+	template, err := config.Load(os.DevNull, os.Environ()) // the defaults and the environment
+	if err != nil {
+		return nil, usageError{err}
+	}
+	if err := v.checkFlagsAgainstEnv(template); err != nil {
+		return nil, err
+	}
+	template.Storage.Replicas = cmp.Or(v.replicas, template.Storage.Replicas)
+	template.Cluster.Durability = cmp.Or(v.durability, template.Cluster.Durability)
+	if template.Storage.Replicas > v.nodes {
+		return nil, usagef("replication factor %d exceeds the number of nodes (%d)", template.Storage.Replicas, v.nodes)
+	}
+	if v.tls {
+		files, err := initTLS(filepath.Join(dir, "tls"), nil, 2*year)
+		if err != nil {
+			return nil, err
+		}
+		template.Network.TLSCert, template.Network.TLSKey, template.Network.TLSCA = files.node.Cert, files.node.Key, files.node.CA
+	}
+	c, err := localcluster.Create(dir, v.nodes, v.port, *template)
+	if errors.Is(err, syscall.EADDRINUSE) {
+		err = fmt.Errorf("%w; choose other ports with --port", err)
+	}
+	if err != nil && v.tls {
+		err = errors.Join(err, os.RemoveAll(filepath.Join(dir, "tls"))) // leave dir empty for a retry
+	}
+	return c, err
 }
 
 // printSummary prints the node addresses and suggested commands.

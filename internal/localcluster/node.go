@@ -34,8 +34,40 @@ var filteredEnv = []string{
 	"BENCHFS_NETWORK_PEERS", "BENCHFS_METRICS_HTTP_ADDR", "NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC",
 }
 
+// daemonEnv returns the environment of the daemons that this process starts.
+func daemonEnv() []string {
+	return slices.DeleteFunc(os.Environ(), func(v string) bool {
+		name, _, _ := strings.Cut(v, "=")
+		return slices.Contains(filteredEnv, name)
+	})
+}
+
+// CheckEnv returns a warning for each setting in the environment that a local cluster ignores.
+func CheckEnv() (warnings []string) {
+	for _, name := range filteredEnv {
+		if strings.HasPrefix(name, "BENCHFS_") && os.Getenv(name) != "" {
+			warnings = append(warnings, name+" has no effect: a local cluster's names and addresses follow from --dir and --port")
+		}
+	}
+	return warnings
+}
+
+// LoadWithEnv returns the configuration that the node would have if this process started it.
+func (n *Node) LoadWithEnv() (*config.Config, error) { return config.Load(n.configFile, daemonEnv()) }
+
 func openNode(dir string, i int) (*Node, error) {
-	data := filepath.Join(dir, fmt.Sprintf("node%d", i))
+	return OpenNode(filepath.Join(dir, fmt.Sprintf("node%d", i)))
+}
+
+// CreateNode saves cfg next to its data directory and returns the node, which retains cfg.
+func CreateNode(cfg *config.Config) (*Node, error) {
+	n := &Node{Config: cfg, configFile: cfg.Node.DataDir + ".toml"}
+	return n, n.saveConfig()
+}
+
+// OpenNode loads the node whose data directory is data. The error wraps [fs.ErrNotExist] if it has
+// not been created.
+func OpenNode(data string) (*Node, error) {
 	n := &Node{configFile: data + ".toml"}
 	var err error
 	if n.Config, err = config.Load(n.configFile, nil); err != nil {
@@ -49,6 +81,9 @@ func openNode(dir string, i int) (*Node, error) {
 
 // ID returns the node's name.
 func (n *Node) ID() string { return n.Config.Node.NodeID }
+
+// ConfigFile returns the path of the daemon's configuration.
+func (n *Node) ConfigFile() string { return n.configFile }
 
 // LogFile returns the path of the daemon's log.
 func (n *Node) LogFile() string { return filepath.Join(n.Config.Node.DataDir, "benchfsd.log") }
@@ -156,11 +191,7 @@ func (n *Node) start(program string) error {
 	cmd.Dir = n.Config.Node.DataDir
 	cmd.Stdout, cmd.Stderr = log, log
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
-	for _, v := range os.Environ() {
-		if name, _, _ := strings.Cut(v, "="); !slices.Contains(filteredEnv, name) {
-			cmd.Env = append(cmd.Env, v)
-		}
-	}
+	cmd.Env = daemonEnv()
 	if err := cmd.Start(); err != nil {
 		return fmt.Errorf("start %s: %w", n.ID(), err)
 	}
@@ -224,9 +255,12 @@ func (n *Node) waitForExit(timeout time.Duration) bool {
 }
 
 // LogTail returns the last lines of the daemon's log.
-func (n *Node) LogTail(lines int) string {
+func (n *Node) LogTail(lines int) string { return ReadTail(n.LogFile(), lines) }
+
+// ReadTail returns the last lines of a file, or the reason why it cannot be read.
+func ReadTail(name string, lines int) string {
 	const maxBytes = 16 << 10
-	f, err := os.Open(n.LogFile())
+	f, err := os.Open(name)
 	if err != nil {
 		return err.Error()
 	}

@@ -18,16 +18,16 @@ const module = "github.com/benchfs/benchfs/"
 var layers = [][]string{
 	{"internal/codec", "internal/bufpool", "internal/bytesize", "internal/vfs", "internal/failpoint", "internal/version", "internal/auth", "rpc/metricspb"},
 	{"internal/wal", "internal/posix", "transport"},
-	{"internal/telemetry"},
+	{"internal/telemetry", "internal/ioprofile"},
 	{"internal/cluster/placement", "internal/cluster/discovery"},
 	{"config", "metadata/command", "chunkstore"},
 	{"rpc/wire", "metadata/state", "metadata/raftstore", "internal/shortcircuit"},
 	{"rpc", "metadata"},
 	{"internal/replication", "internal/volume"},
 	{"client", "internal/cluster"},
-	{"metadata/server", "chunkstore/server", "internal/fusefs", "internal/bench", "internal/filesync", "internal/localcluster"},
-	{"internal/fsck", "internal/backup", "internal/monitor"},
-	{"node"},
+	{"metadata/server", "chunkstore/server", "internal/jobreport", "internal/fusefs", "internal/bench", "internal/filesync", "internal/localcluster"},
+	{"internal/doctor", "internal/fsck", "internal/backup", "internal/monitor", "internal/stage"},
+	{"node", "internal/launch"},
 	{"cmd"},
 }
 
