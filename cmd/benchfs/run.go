@@ -41,9 +41,9 @@ finish, the nodes keep the data and a command to resume it is printed.
 
 COMMAND gets BENCHFS_MOUNT, BENCHFS_SERVER and BENCHFS_SECRET_FILE. The exit
 status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
-		Example: `  benchfs run --mount /tmp/fs --stage-in ~/data --stage-out ~/results -- srun python train.py
-  benchfs run --hosts 'cn[1-8]' --scratch /nvme --replicas 2 --mount /tmp/fs -- mpirun ./solver
-  benchfs run --mount /tmp/fs --report job.html -- bash`,
+		Example: `  benchfs run --mount /tmp/$USER-fs --stage-in ~/data --stage-out ~/results -- srun python train.py
+  benchfs run --hosts 'cn[1-8]' --scratch /nvme --replicas 2 --mount /tmp/$USER-fs -- mpirun ./solver
+  benchfs run --mount /tmp/$USER-fs --report job.html -- bash`,
 		RunE: func(cmd *cobra.Command, args []string) error { return v.run(cmd.Context(), args) },
 	}
 	f := cmd.Flags()

@@ -3,7 +3,7 @@
 
     python3 train.py --generate ~/samples
     mkdir ~/checkpoints
-    benchfs run --mount /tmp/fs --stage-in ~/samples:/samples \\
+    benchfs run --mount /tmp/$USER-fs --stage-in ~/samples:/samples \\
         --stage-in ~/checkpoints:/checkpoints --stage-out ~/checkpoints:/checkpoints \\
         -- python3 train.py --epochs 4
 

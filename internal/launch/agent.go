@@ -166,6 +166,7 @@ func (a *agent) routes(dir *nodeDir, credentials *auth.Credentials) http.Handler
 	})
 	methodStage.handle(mux, a.stage)
 	methodArm.handle(mux, func(_ context.Context, t *takeover) (none, error) {
+		t.checkProbes()
 		a.mu.Lock()
 		defer a.mu.Unlock()
 		a.takeover = t

@@ -63,8 +63,23 @@ func runCommand(cmd *exec.Cmd, signals <-chan os.Signal, grace time.Duration, on
 			if cmd.ProcessState == nil {
 				return 1, 0, err
 			}
+			if expired != nil && !terminal {
+				killGroupAt(cmd.Process.Pid, deadline)
+			}
 			return exitCode(cmd.ProcessState), max(0, time.Until(deadline)), nil
 		}
+	}
+}
+
+// killGroupAt waits for the rest of a process group, such as the children of a shell, and kills those
+// that remain at the deadline.
+func killGroupAt(group int, deadline time.Time) {
+	for syscall.Kill(-group, 0) == nil {
+		if time.Now().After(deadline) {
+			_ = syscall.Kill(-group, syscall.SIGKILL) // they may have exited
+			return
+		}
+		time.Sleep(10 * time.Millisecond)
 	}
 }
 

@@ -174,6 +174,7 @@ func (j *Job) setUp(ctx context.Context, g *group, p plan, resume string) error 
 		for _, n := range g.nodes {
 			t.Agents = append(t.Agents, n.hello)
 		}
+		defer t.placeProbes()()
 		if err := broadcast(g, methodArm, t); err != nil {
 			return err
 		}
@@ -220,6 +221,9 @@ func watchSignals(ctx context.Context, signals <-chan os.Signal, log *log.Logger
 func (j *Job) finish(ctx context.Context, g *group, record jobreport.Job, grace time.Duration, resume string) (err error) {
 	record.Profiles, err = g.unmount(grace)
 	stageErr := g.stageOut(ctx, j.StageOut)
+	if len(j.StageOut) > 0 && err != nil { // the copies may lack what a mount was still committing
+		err, stageErr = nil, errors.Join(err, stageErr)
+	}
 	if j.Report != "" {
 		err = errors.Join(err, j.writeReport(ctx, g, record))
 	}

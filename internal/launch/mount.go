@@ -49,6 +49,10 @@ func (m *mount) start(ctx context.Context, r mountRequest, servers []string) err
 	if err := prepareMountPoint(r.Dir); err != nil {
 		return err
 	}
+	var err error
+	if r.Dir, err = filepath.EvalSymlinks(r.Dir); err != nil { // draining and unmounting follow no link
+		return err
+	}
 	status, statusEnd, err := os.Pipe()
 	if err != nil {
 		return err
@@ -95,6 +99,9 @@ func prepareMountPoint(dir string) error {
 	}
 	if info.Type == unix.FUSE_SUPER_MAGIC && self.Dev != parent.Dev {
 		return fmt.Errorf("%s is already mounted; give each job its own mount point", dir)
+	}
+	if self.Uid != 0 && int(self.Uid) != os.Geteuid() && os.Geteuid() != 0 {
+		return fmt.Errorf("mount point %s belongs to another user; choose one of your own", dir)
 	}
 	entries, err := os.ReadDir(dir)
 	if err == nil && len(entries) > 0 {

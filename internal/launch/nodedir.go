@@ -17,6 +17,7 @@ const (
 	dataName     = "data"
 	mountLogName = "mount.log"
 	profileName  = "profile.json"
+	jobMarkName  = "job" // tells a job's data from that of 'benchfs up', which must never be removed
 )
 
 // secretPrefix starts the name of a job's secret in the cluster's directory. Each run has its own.
@@ -36,6 +37,9 @@ func openNodeDir(p plan) (*nodeDir, error) {
 	if _, err := os.Stat(filepath.Join(d.path, dataName, "identity.json")); p.Mode == modeResume && err != nil {
 		return nil, fmt.Errorf("no data to resume: %w", err)
 	}
+	if _, err := os.Stat(filepath.Join(d.path, jobMarkName)); p.Mode == modeResume && err != nil {
+		return nil, fmt.Errorf("%s was not created by 'benchfs run'; restart it with 'benchfs up'", p.Dir)
+	}
 	err := makePrivateDir(p.Dir)
 	if err == nil {
 		err = os.MkdirAll(d.path, 0o700)
@@ -46,7 +50,10 @@ func openNodeDir(p plan) (*nodeDir, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := saveSecret(p.SecretFile, p.Secret); err != nil {
+	if err = saveSecret(p.SecretFile, p.Secret); err == nil && p.Mode == modeJob {
+		err = os.WriteFile(filepath.Join(d.path, jobMarkName), nil, 0o600)
+	}
+	if err != nil {
 		return nil, errors.Join(err, d.close())
 	}
 	return d, nil
@@ -81,8 +88,8 @@ func makePrivateDir(dir string) error {
 	if err != nil {
 		return err
 	}
-	if !info.IsDir() || int(info.Sys().(*syscall.Stat_t).Uid) != os.Geteuid() || info.Mode()&0o002 != 0 {
-		return fmt.Errorf("%s must be a directory that you own and that is not world-writable", dir)
+	if !info.IsDir() || int(info.Sys().(*syscall.Stat_t).Uid) != os.Geteuid() || info.Mode()&0o022 != 0 {
+		return fmt.Errorf("%s must be a directory that you own and that others cannot write to", dir)
 	}
 	return nil
 }

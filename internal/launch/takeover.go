@@ -2,10 +2,13 @@ package launch
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"io"
 	"log"
 	"os"
+	"path/filepath"
+	"slices"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/auth"
@@ -21,6 +24,39 @@ type takeover struct {
 	Grace    time.Duration
 	LogFile  string // the coordinator's standard error, if that is a file
 	Resume   string // instructions for the user
+	// Probes are temporary files beside the destinations. An agent that lacks one would stage out to its
+	// own disk, where nobody looks.
+	Probes []string
+
+	seesOtherFiles bool
+}
+
+// placeProbes creates the probes. The result removes them.
+func (t *takeover) placeProbes() (remove func()) {
+	for _, spec := range t.StageOut {
+		if !filepath.IsAbs(spec.External) { // S3
+			continue
+		}
+		dir := spec.External
+		for _, err := os.Stat(dir); err != nil && dir != "/"; _, err = os.Stat(dir) {
+			dir = filepath.Dir(dir)
+		}
+		name := filepath.Join(dir, ".benchfs-probe-"+rand.Text())
+		_ = os.WriteFile(name, nil, 0o600) // without it, agents keep the data
+		t.Probes = append(t.Probes, name)
+	}
+	return func() {
+		for _, name := range t.Probes {
+			_ = os.Remove(name)
+		}
+	}
+}
+
+func (t *takeover) checkProbes() {
+	t.seesOtherFiles = slices.ContainsFunc(t.Probes, func(name string) bool {
+		_, err := os.Lstat(name)
+		return err != nil
+	})
 }
 
 // run finishes the job. If it cannot, the agents keep their data.
@@ -40,13 +76,16 @@ func (t *takeover) run(secretFile string, credentials *auth.Credentials) {
 		return // the coordinator is alive, and has only lost this node
 	}
 	g.log.Printf("'benchfs run' was killed; %s continues with stage-out. If it does not finish, %s", t.Agents[0].Node, t.Resume)
-	if _, unmountErr := g.unmount(t.Grace); err != nil || unmountErr != nil {
+	_, unmountErr := g.unmount(t.Grace)
+	if err != nil || unmountErr != nil {
 		g.log.Print(errors.Join(err, unmountErr))
 	}
-	if err = g.connect(context.Background()); err == nil {
+	if t.seesOtherFiles {
+		err = errors.New("cannot stage out: this node does not share the destination with the launching host")
+	} else if err = g.connect(context.Background()); err == nil {
 		err = g.stageOut(context.Background(), t.StageOut)
 	}
-	if err = errors.Join(err, g.stop(err != nil)); err != nil {
+	if err = errors.Join(err, g.stop(err != nil || unmountErr != nil)); err != nil {
 		g.log.Print(err)
 	}
 }

@@ -166,6 +166,35 @@ func TestRunKillsCommandAfterGrace(t *testing.T) {
 	j.expect("out/a", "input")
 }
 
+func TestRunKillsChildrenAfterGrace(t *testing.T) {
+	j := newLocalJob(t) // checks that no process remains
+	j.start(`benchfs run --grace 100ms -- sh -c '(trap "" TERM; echo started; exec sleep 600) & wait'`)
+	j.awaitOutput("started")
+	_ = j.cmd.Process.Signal(syscall.SIGTERM)
+	j.wait(128 + int(syscall.SIGTERM))
+}
+
+func TestRunKeepsDataIfMountDies(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.start(`sh -c 'mkdir real; ln -s real fs; exec "$@"' - benchfs run --mount fs --stage-in in --stage-out out -- sh -c '
+		echo started; until grep -q unexpectedly log; do sleep 0.1; done'`)
+	j.awaitOutput("started")
+	j.signal("--supervised\x00--server", syscall.SIGKILL)
+	j.wait(1)
+	j.run(0, j.findResumeCommand())
+	j.expect("out/a", "input")
+}
+
+func TestRunResumesOnlyJobs(t *testing.T) {
+	j := newLocalJob(t)
+	data := j.dir + "/service/node0/data"
+	mustSucceed(t, os.MkdirAll(data, 0o700), os.WriteFile(data+"/identity.json", []byte("{}"), 0o600))
+	j.run(1, "benchfs run --resume service --stage-out out")
+	j.expect("log", "not created by 'benchfs run'")
+	j.expect("service/node0/data/identity.json", "{}")
+}
+
 func TestRunCoordinatorKilled(t *testing.T) {
 	NeedMount(t)
 	for name, flags := range map[string]string{"agents clean up": "", "an agent stages out": "--stage-out out"} {
