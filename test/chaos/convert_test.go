@@ -26,7 +26,6 @@ const counterChunks = 4
 // counterFile has a counter at the start of each chunk, which one writer increments.
 type counterFile struct {
 	name           string
-	ino            client.Ino
 	started, acked [counterChunks]atomic.Uint64
 }
 
