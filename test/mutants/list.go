@@ -243,7 +243,7 @@ var mutants = []mutant{
 	},
 	{
 		"a truncation is not flushed", "metadata/server/filedata.go",
-		"range m.Members(span)", "range m.Members(span)[:0]",
+		"d.syncTargets(ctx, m, m.Members(span))", "d.syncTargets(ctx, m, nil)",
 		"./test/chaos", "TestTruncateIsDurable",
 	},
 	{
