@@ -63,6 +63,10 @@ func runCommand(cmd *exec.Cmd, signals <-chan os.Signal, grace time.Duration, on
 			if cmd.ProcessState == nil {
 				return 1, 0, err
 			}
+			// A scheduler signals all processes, and may reach the command before this one.
+			if expired == nil && exitCode(cmd.ProcessState) == exitSignalBase+int(syscall.SIGTERM) {
+				deadline, expired = time.Now().Add(grace), time.After(grace)
+			}
 			if expired != nil && !terminal {
 				killGroupAt(cmd.Process.Pid, deadline)
 			}

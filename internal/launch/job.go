@@ -25,7 +25,6 @@ import (
 	"github.com/benchfs/benchfs/internal/auth"
 	"github.com/benchfs/benchfs/internal/jobreport"
 	"github.com/benchfs/benchfs/internal/stage"
-	"github.com/benchfs/benchfs/internal/vfs"
 )
 
 // Job is a command with a cluster of its own. Paths are absolute, and the same on all nodes.
@@ -112,10 +111,8 @@ func (j *Job) prepare(ctx context.Context) (p plan, err error) {
 			return p, err
 		}
 	}
-	if j.Report != "" {
-		if err := unix.Access(filepath.Dir(j.Report), unix.W_OK); err != nil {
-			return p, fmt.Errorf("write report %s: %w", j.Report, err)
-		}
+	if err := j.checkReport(); err != nil {
+		return p, fmt.Errorf("write report %s: %w", j.Report, err)
 	}
 	id := strings.ToLower(rand.Text()[:10])
 	p.Dir = filepath.Join(j.Scratch, "benchfs-"+strings.TrimPrefix(os.Getenv("SLURM_JOB_ID")+"-"+id, "-"))
@@ -235,6 +232,21 @@ func (j *Job) finish(ctx context.Context, g *group, record jobreport.Job, grace 
 	return err
 }
 
+// checkReport finds out before the job whether its report can be written afterwards.
+func (j *Job) checkReport() error {
+	switch info, err := os.Stat(j.Report); {
+	case j.Report == "":
+		return nil
+	case strings.HasPrefix(j.Report, j.Mount+"/"):
+		return errors.New("it is inside the mount, which ends with the job")
+	case err != nil:
+		return unix.Access(filepath.Dir(j.Report), unix.W_OK)
+	case info.IsDir():
+		return unix.EISDIR
+	}
+	return unix.Access(j.Report, unix.W_OK)
+}
+
 func (j *Job) writeReport(ctx context.Context, g *group, record jobreport.Job) error {
 	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
 	defer cancel()
@@ -244,7 +256,7 @@ func (j *Job) writeReport(ctx context.Context, g *group, record jobreport.Job) e
 		err = r.WriteHTML(&page)
 	}
 	if err == nil {
-		err = errors.Join(vfs.WriteFile(vfs.OS, j.Report, page.Bytes(), 0o666), r.WriteText(j.Log))
+		err = errors.Join(os.WriteFile(j.Report, page.Bytes(), 0o666), r.WriteText(j.Log))
 	}
 	if err != nil {
 		return fmt.Errorf("write report %s: %v", j.Report, err)
