@@ -64,7 +64,7 @@ func (s scale) of(n int) int { return int(math.Ceil(float64(n) * float64(s))) }
 func listWorkloads(factor float64) []workload {
 	s := scale(factor)
 	return []workload{
-		newFio(s), newFioSync(s), newIOR(s),
+		newFio(s), newFioSync(s), newIOR(s), newIORToDisk(s),
 		newMdtest("mdtest_easy", s, "-u -z 0 -b 1", 0), newMdtest("mdtest_hard", s, "-w 3901 -e 3901", 3901),
 		newSmallFiles(s), newEpoch(s), newCheckpoint(s), newPython(), newSharedDir(s), newSharedFile(s),
 	}
@@ -197,6 +197,19 @@ func newIOR(s scale) workload {
 		newStep("ior_hard.read_cold", hard, "read", segments),
 		{run: easy + " -r -R; " + hard + " -r -R"},
 	}}
+}
+
+// newIORToDisk is ior_easy.write, timed until the data is on the disk. A peer that returns from fsync
+// earlier can otherwise be faster than the disk.
+func newIORToDisk(s scale) workload {
+	totalMiB := ranks * s.of(512)
+	easy := fmt.Sprintf(mpirun+`ior -a POSIX -C -e -k -G 1 -o "$A/easy" -F -t 1m -b %dm`, totalMiB/ranks)
+	return workload{name: "ior_to_disk", needs: "mpirun ior", bytes: totalMiB * mib, steps: []step{{
+		row: "ior_easy.write_to_disk", unit: "MiB/s", class: application, run: easy + " -w; sync -f .", check: easy + " -r -R",
+		parse: func(_ string, elapsed time.Duration) (float64, int, error) {
+			return float64(totalMiB) / elapsed.Seconds(), totalMiB, nil
+		},
+	}}}
 }
 
 func newMdtest(name string, s scale, args string, fileBytes int) workload {
