@@ -41,6 +41,7 @@ type Config struct {
 
 	// Auth holds the credentials for a cluster that requires authentication. The zero value means
 	// the files named by BENCHFS_TLS_CERT, BENCHFS_TLS_KEY and BENCHFS_TLS_CA, or by
-	// BENCHFS_SECRET_FILE.
+	// BENCHFS_SECRET_FILE, or else those of the cluster that this user has started at one of Servers.
+	// A restricted credential overrides Cred, and may make a subdirectory appear as the root.
 	Auth AuthFiles
 }

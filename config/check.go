@@ -208,6 +208,9 @@ func (c *Config) checkAddresses(fail func(key, format string, args ...any)) {
 	if err := c.Network.CredentialFiles().Validate(); err != nil {
 		fail("network.tls_cert", "%v", err)
 	}
+	if !slices.Contains(Encryptions, c.Network.Encrypt) {
+		fail("network.encrypt", "%q is not one of %s", c.Network.Encrypt, strings.Join(Encryptions, ", "))
+	}
 	if c.Network.CredentialFiles().Empty() && !c.Network.Insecure {
 		for _, l := range [][2]string{{"network.bind_addr", c.Network.BindAddr}, {"metrics.http_addr", c.Metrics.HTTPAddr}} {
 			if key, addr := l[0], l[1]; isPublic(addr) {

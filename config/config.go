@@ -100,8 +100,13 @@ type Network struct {
 	TLSKey     string `toml:"tls_key" effect:"restart,node"`
 	TLSCA      string `toml:"tls_ca" effect:"restart,node"`
 	SecretFile string `toml:"secret_file" effect:"restart,node"`
-	Insecure   bool   `toml:"insecure" effect:"restart,node"` // allow unauthenticated remote access
+	Insecure   bool   `toml:"insecure" effect:"restart,node"`                                             // allow unauthenticated remote access
+	Encrypt    string `toml:"encrypt" effect:"restart,node" needs:"network.tls_cert,network.secret_file"` // one of Encryptions
 }
+
+// Encryptions lists the values of network.encrypt; the first is the default. They select the RPC
+// connections that stay encrypted after authentication: those between hosts, all, or none.
+var Encryptions = []string{"remote", "always", "never"}
 
 // CredentialFiles returns the paths of the node's credentials.
 func (n Network) CredentialFiles() auth.Files {
@@ -119,6 +124,8 @@ type Cache struct {
 // Metrics is the [metrics] section: HTTP endpoints, the metrics store, tracing and alerting.
 type Metrics struct {
 	HTTPAddr string `toml:"http_addr" effect:"restart,node"`
+	// LocalHTTP admits plain HTTP over loopback although there are credentials.
+	LocalHTTP bool `toml:"local_http" effect:"restart,node" needs:"network.tls_cert,network.secret_file"`
 	// WebAddr serves clients that have no cluster credentials. WebConfig is its access control
 	// file, which is reloaded when it changes.
 	WebAddr       string   `toml:"web_addr" effect:"restart,node"`
@@ -170,7 +177,7 @@ func Default() *Config {
 		Node:    Node{NodeID: host, DataDir: cmp.Or(os.Getenv("STATE_DIRECTORY"), "benchfs-data"), LogLevel: "info", Confine: true},
 		Storage: Storage{ChunkSize: 4 << 20, UseIOUring: true, Weight: 100, Replicas: 1, ScrubInterval: 7 * day, ScrubMBPerSec: 50},
 		Cluster: Cluster{Durability: Durabilities[0], DownAfter: 3 * second, OutAfter: 600 * second, SessionTimeout: 15 * second, RootOwner: defaultRootOwner()},
-		Network: Network{BindAddr: "127.0.0.1:50051", TimeoutSecs: 30, MaxConnections: 4096, Transport: Transports[0], LocalReads: true},
+		Network: Network{BindAddr: "127.0.0.1:50051", TimeoutSecs: 30, MaxConnections: 4096, Transport: Transports[0], LocalReads: true, Encrypt: Encryptions[0]},
 		Cache:   Cache{MetadataCacheEntries: 1000, ChunkCacheMB: 32, LeaseSecs: 2},
 		Metrics: Metrics{
 			HTTPAddr: "127.0.0.1:9180", Store: true, Retention: 15 * day, PushInterval: 10 * second, Replicas: 2, SlowRequest: second / 10, TracesOneIn: 1000,

@@ -2,7 +2,6 @@ package node
 
 import (
 	"context"
-	"crypto/tls"
 	"fmt"
 	"net"
 	"sync/atomic"
@@ -13,6 +12,7 @@ import (
 
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/auth"
+	"github.com/benchfs/benchfs/internal/authz"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/failpoint"
 	"github.com/benchfs/benchfs/internal/monitor"
@@ -54,7 +54,7 @@ func (h Host) withDefaults(creds *auth.Credentials, network config.Network) (Hos
 		h.FS = vfs.OS
 	}
 	if h.Transport == nil {
-		cfg := tcp.Config{TLS: creds.TLSConfig(), IsNode: creds.IsNode}
+		cfg := tcp.Config{Credentials: creds, Encryption: tcp.Encryption(network.Encrypt)}
 		if network.Transport == "ucx" {
 			if err := ucx.Open(); err != nil {
 				return h, fmt.Errorf("network.transport: %w", err)
@@ -65,11 +65,7 @@ func (h Host) withDefaults(creds *auth.Credentials, network config.Network) (Hos
 	}
 	if h.Listen == nil {
 		h.Listen = func(ctx context.Context, addr string) (net.Listener, error) {
-			l, err := (&net.ListenConfig{}).Listen(ctx, "tcp", addr)
-			if err != nil || creds == nil {
-				return l, err
-			}
-			return tls.NewListener(l, creds.TLSConfig()), nil
+			return (&net.ListenConfig{}).Listen(ctx, "tcp", addr)
 		}
 	}
 	if h.BootID == "" {
@@ -86,6 +82,7 @@ type environment struct {
 	Host
 	started     time.Time
 	credentials *auth.Credentials // nil without TLS
+	audit       *authz.AuditLog
 	registry    *prometheus.Registry
 	zones       *zones.Set
 	cfg         atomic.Pointer[config.Config]
@@ -106,6 +103,7 @@ func newEnvironment(cfg *config.Config, host Host) (*environment, error) {
 		Host: host, started: time.Now(), credentials: creds,
 		registry: metrics.NewRegistry(cfg.Node.NodeID, version.String()), zones: zones.New(monitor.MaxZones),
 	}
+	e.audit = authz.NewAuditLog(host.FS, cfg.Node.DataDir, cfg.Node.NodeID, host.Now, host.Log.Named("audit"))
 	e.zones.SetLogger(host.Log)
 	e.cfg.Store(cfg)
 	return e, nil

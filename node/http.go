@@ -11,9 +11,12 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/auth"
+	"github.com/benchfs/benchfs/internal/authz"
 	"github.com/benchfs/benchfs/internal/telemetry/access"
 	"github.com/benchfs/benchfs/internal/telemetry/push"
 	"github.com/benchfs/benchfs/internal/telemetry/zoneshttp"
+	"github.com/benchfs/benchfs/transport"
 )
 
 // httpEndpoints holds the node's HTTP listeners.
@@ -31,6 +34,9 @@ func openHTTP(ctx context.Context, env *environment, closers *closerStack) (_ *h
 		return nil, fmt.Errorf("listen on metrics.http_addr: %w", err)
 	}
 	closers.push(func() error { return closeListener(e.internal) })
+	if env.credentials != nil {
+		e.internal = authz.ListenHTTP(e.internal, env.credentials, cfg.Metrics.LocalHTTP)
+	}
 	if cfg.Metrics.WebConfig != "" {
 		if e.access, err = access.Open(cfg.Metrics.WebConfig, env.Log.Named("web")); err != nil {
 			return nil, fmt.Errorf("metrics.web_config: %w", err)
@@ -69,7 +75,7 @@ func closeListener(l net.Listener) error {
 func (e *httpEndpoints) serveExternal(ctx context.Context, route string, l net.Listener, h http.Handler) error {
 	external := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		r.Header.Del(push.ScopeHeader) // reserved for requests between stores
-		h.ServeHTTP(w, r)
+		e.env.audit.ServeHTTP(transport.Peer{Addr: r.RemoteAddr, Identity: &auth.Identity{Name: access.ClientName(r)}}, h, w, r)
 	})
 	s := &http.Server{Handler: e.access.Guard(external), TLSConfig: e.access.TLS(), Protocols: new(http.Protocols)}
 	zoneshttp.InstrumentServer(e.env.zones, s, route, e.env.config().Network.ConnectionLimit(route))
@@ -88,8 +94,9 @@ func (e *httpEndpoints) serveInternal(ctx context.Context, h http.Handler) error
 	mux.Handle("/", h)
 	mux.HandleFunc("GET /debug/pprof/", pprof.Index)
 	mux.HandleFunc("GET /debug/pprof/profile", pprof.Profile)
-	s := &http.Server{Handler: mux}
+	s := &http.Server{Handler: authz.GuardHTTP(e.env.credentials, e.env.audit, mux)}
 	zoneshttp.InstrumentServer(e.env.zones, s, "http", e.env.config().Network.ConnectionLimit("http"))
+	authz.IdentifyClients(s)
 	return e.serve(ctx, s, func() error { return s.Serve(e.internal) })
 }
 

@@ -13,6 +13,7 @@ import (
 
 	chunkserver "github.com/benchfs/benchfs/chunkstore/server"
 	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/authz"
 	"github.com/benchfs/benchfs/internal/cluster"
 	"github.com/benchfs/benchfs/internal/fsck"
 	"github.com/benchfs/benchfs/internal/monitor"
@@ -45,6 +46,7 @@ type Node struct {
 	metaServer  *metaserver.Server
 	fsck        *fsck.Service
 	monitor     *monitor.Monitor
+	revocations *authz.Revocations
 
 	closers closerStack
 }
@@ -69,7 +71,7 @@ func (n *Node) Run(ctx context.Context) error {
 		})
 	}
 
-	err := runAll(ctx, n.meta.Wait, n.controller.Run, n.metaServer.Run, n.fsck.Run, n.monitor.Run, n.settings.Run, n.joinAndServe)
+	err := runAll(ctx, n.meta.Wait, n.controller.Run, n.metaServer.Run, n.fsck.Run, n.monitor.Run, n.settings.Run, n.revocations.Run, n.joinAndServe)
 	stopServing()
 	return errors.Join(err, servers.Wait(), n.closers.close())
 }

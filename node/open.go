@@ -16,6 +16,7 @@ import (
 	chunkserver "github.com/benchfs/benchfs/chunkstore/server"
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/auth"
+	"github.com/benchfs/benchfs/internal/authz"
 	"github.com/benchfs/benchfs/internal/backup"
 	"github.com/benchfs/benchfs/internal/cluster"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
@@ -23,6 +24,7 @@ import (
 	"github.com/benchfs/benchfs/internal/monitor"
 	"github.com/benchfs/benchfs/internal/telemetry/access"
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
+	"github.com/benchfs/benchfs/internal/vfs"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/command"
 	metaserver "github.com/benchfs/benchfs/metadata/server"
@@ -53,7 +55,8 @@ func CheckFiles(cfg *config.Config) error {
 		_, webErr = access.Open(cfg.Metrics.WebConfig, zap.NewNop())
 	}
 	_, _, _, rootErr := cfg.Cluster.Root()
-	return errors.Join(authErr, monitor.CheckFiles(cfg.Metrics), webErr, rootErr)
+	dirErr := cluster.CheckDataDir(vfs.OS, cfg.Node.DataDir, placement.NodeID(cfg.Node.NodeID))
+	return errors.Join(authErr, monitor.CheckFiles(cfg.Metrics), webErr, rootErr, dirErr)
 }
 
 // open creates the components in dependency order.
@@ -84,6 +87,9 @@ func (n *Node) open(ctx context.Context, cfg *config.Config) (err error) {
 	}
 	n.createServers(cfg, peers)
 	metaServer.Store(n.metaServer)
+	if err := n.revocations.Load(); err != nil {
+		return err
+	}
 	return n.openMonitor(ctx, cfg)
 }
 
@@ -149,7 +155,7 @@ func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
 	n.settings = cluster.NewSettingsChecker(self, env.config, n.meta, env.Log)
 	n.member = cluster.NewMember(cluster.MemberConfig{
 		Identity: n.identity, Peers: peers, Storage: n.storage, Meta: n.meta, RPC: client,
-		Log: env.Log, Settings: n.settings, Now: env.Now, Layout: n.meta.DefaultLayout, TLS: env.credentials != nil,
+		Log: env.Log, Settings: n.settings, Now: env.Now, Layout: n.meta.DefaultLayout,
 		MaxTunnels: max(cfg.Network.ConnectionLimit("rpc")/4, 1),
 	})
 	n.rpc.listener.ServeTunnels(n.member.AdmitTunnel)
@@ -181,6 +187,11 @@ func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
 	n.metaServer.Register(n.rpc.server)
 	n.fsck.Register(n.rpc.server)
 	backups.Register(n.rpc.server)
+	n.revocations = &authz.Revocations{
+		Meta: n.meta, Credentials: env.credentials, FS: env.FS, File: filepath.Join(cfg.Node.DataDir, "revoked"), Log: env.Log,
+	}
+	n.revocations.Register(n.rpc.server)
+	env.audit.Register(n.rpc.server)
 }
 
 func (n *Node) openMonitor(ctx context.Context, cfg *config.Config) (err error) {

@@ -11,6 +11,7 @@ import (
 	"go.opentelemetry.io/otel/trace"
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/authz"
 	"github.com/benchfs/benchfs/internal/telemetry/tracing"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/transport"
@@ -55,7 +56,7 @@ func openRPC(ctx context.Context, env *environment, closers *closerStack) (*rpcE
 	slow := func() time.Duration { return time.Duration(env.config().Metrics.SlowRequest) }
 	e.server = rpc.NewServer(rpc.ServerConfig{
 		Log:        env.Log.Named("rpc"),
-		Registerer: env.registry, Timeout: timeout, Zones: env.zones, Slow: slow, Tracer: tracer,
+		Registerer: env.registry, Timeout: timeout, Zones: env.zones, Slow: slow, Tracer: tracer, Rules: authz.RPCRules(env.audit),
 		MaxConns: cfg.Network.ConnectionLimit("rpc"), BodyBytes: bodyBudget(env.MemoryBytes),
 	})
 	return e, nil

@@ -82,9 +82,6 @@ func (sc *serverConn) newCall(h header, fields []byte, body requestBody) *call {
 	if c.m == nil {
 		c.m = sc.s.unknown
 	}
-	if sc.isClient && c.m.nodesOnly {
-		c.m = sc.s.forbidden
-	}
 	if h.Hop >= maxHops {
 		c.m = sc.s.nested
 	}
@@ -215,6 +212,10 @@ func (c *call) execute(s *scratch) (a response) {
 			a = c.errorResponse(s, wire.IOError("%s: internal error", c.m.name))
 		}
 	}()
+	if peer := c.sc.peer; !peer.Identity.Has(c.m.rule.Role) {
+		c.refusal = forbidden(c.m, peer.Identity)
+		c.sc.s.cfg.Log.Warn("request not permitted for the client's role; returning EPERM", zap.String("peer", peer.Addr), zap.Error(c.refusal))
+	}
 	if c.refusal != nil {
 		return c.errorResponse(s, c.refusal)
 	}

@@ -15,7 +15,8 @@ type method struct {
 	name             string
 	bulk             bool
 	inline, longPoll bool
-	eager, nodesOnly bool
+	eager            bool
+	rule             Rule
 	stats            *methodStats
 	// handle decodes the request, calls the handler and returns the reply. It takes ownership of
 	// fields.
@@ -37,9 +38,6 @@ func Eager(m *method) { m.eager = true }
 // its context is canceled as soon as shutdown begins.
 func LongPoll(m *method) { m.longPoll = true }
 
-// NodesOnly refuses the method, with EPERM, to peers that have a client certificate.
-func NodesOnly(m *method) { m.nodesOnly = true }
-
 // Handle registers h as the handler for m. h may retain the request. A nil reply is sent as an
 // empty message.
 //
@@ -50,12 +48,15 @@ func NodesOnly(m *method) { m.nodesOnly = true }
 func Handle[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](s *Server, m wire.Method[Req, Resp],
 	h func(ctx context.Context, req *Req) (*Resp, error), opts ...Option,
 ) {
-	s.addMethod(&method{id: m.ID, name: m.Name, handle: func(ctx context.Context, fields []byte, _ *bufpool.Buffer) (codec.Message, *bufpool.Buffer, error) {
+	rule := s.cfg.Rules(m.Name)
+	s.addMethod(&method{id: m.ID, name: m.Name, rule: rule, handle: func(ctx context.Context, fields []byte, _ *bufpool.Buffer) (codec.Message, *bufpool.Buffer, error) {
 		req := new(Req)
 		if err := decode(fields, PQ(req)); err != nil {
 			return nil, nil, malformedRequest(m.Name, err)
 		}
+		endAudit := rule.beginAudit(ctx, req)
 		resp, err := h(ctx, req)
+		endAudit(err)
 		if resp == nil && err == nil {
 			resp = new(Resp)
 		}
@@ -69,12 +70,15 @@ func Handle[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](s *Server, m wir
 func HandleBulk[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](s *Server, m wire.Method[Req, Resp],
 	h func(ctx context.Context, req *Req, body *bufpool.Buffer) (*Resp, *bufpool.Buffer, error), opts ...Option,
 ) {
-	s.addMethod(&method{id: m.ID, name: m.Name, bulk: true, handle: func(ctx context.Context, fields []byte, body *bufpool.Buffer) (codec.Message, *bufpool.Buffer, error) {
+	rule := s.cfg.Rules(m.Name)
+	s.addMethod(&method{id: m.ID, name: m.Name, rule: rule, bulk: true, handle: func(ctx context.Context, fields []byte, body *bufpool.Buffer) (codec.Message, *bufpool.Buffer, error) {
 		req := new(Req)
 		if err := decode(fields, PQ(req)); err != nil {
 			return nil, nil, malformedRequest(m.Name, err)
 		}
+		endAudit := rule.beginAudit(ctx, req)
 		resp, out, err := h(ctx, req, body)
+		endAudit(err)
 		if resp == nil && err == nil {
 			resp = new(Resp)
 		}

@@ -39,6 +39,8 @@ type ServerConfig struct {
 	Slow func() time.Duration
 	// Timeout returns the timeout for calls that specify none. nil means 30 s.
 	Timeout func() time.Duration
+	// Rules returns the access rule of a method, by name. nil admits everyone who can connect.
+	Rules func(method string) Rule
 }
 
 func (c ServerConfig) withDefaults() ServerConfig {
@@ -55,6 +57,9 @@ func (c ServerConfig) withDefaults() ServerConfig {
 	c.MaxConns = cmp.Or(c.MaxConns, 4096)
 	c.Workers = cmp.Or(c.Workers, 128)
 	c.BodyBytes = cmp.Or(c.BodyBytes, 256<<20)
+	if c.Rules == nil {
+		c.Rules = func(string) Rule { return Rule{} }
+	}
 	if c.Slow == nil {
 		c.Slow = func() time.Duration { return 0 }
 	}
@@ -85,7 +90,6 @@ type Server struct {
 	stallScanMu sync.Mutex // held while scanning for stalled connections
 
 	unknown, nested *method // reject unknown methods and calls over the hop limit
-	forbidden       *method // rejects a client's call of a method for nodes
 }
 
 // controlZone is the server zone for connections and for calls without file data.
@@ -101,7 +105,6 @@ func NewServer(cfg ServerConfig) *Server {
 		s.hops[i] = newWorkerPool(s.cfg, s.closeStalledConns)
 	}
 	s.unknown = s.failingMethod("unknown", &wire.Status{Class: wire.Errno, Errno: syscall.ENOSYS, Text: "unknown method"})
-	s.forbidden = s.failingMethod("forbidden", &wire.Status{Class: wire.Errno, Errno: syscall.EPERM, Text: "a node certificate is required, not a client certificate"})
 	s.nested = s.failingMethod("nested", &wire.Status{Class: wire.Broken, Errno: syscall.ELOOP, Text: "hop limit exceeded: forwarding loop between nodes"})
 	return s
 }

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/auth"
 	"github.com/benchfs/benchfs/internal/bufpool"
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/transport"
@@ -17,12 +18,12 @@ const lingerTimeout = time.Second
 
 // serverConn is the server side of a connection.
 type serverConn struct {
-	s        *Server
-	tc       transport.Conn
-	conn     *zones.Connection
-	ctx      context.Context // parent context of calls
-	pollCtx  context.Context // parent context of long polls; canceled when shutdown begins
-	isClient bool            // the peer may not call [NodesOnly] methods
+	s       *Server
+	tc      transport.Conn
+	conn    *zones.Connection
+	ctx     context.Context // parent context of calls
+	pollCtx context.Context // parent context of long polls; canceled when shutdown begins
+	peer    transport.Peer
 
 	alloc transport.BodyAllocator // allocBody, bound once to avoid an allocation per frame
 	body  requestBody             // body of the frame being received
@@ -50,14 +51,11 @@ func (s *Server) serveConn(drainCtx, abortCtx context.Context, tc transport.Conn
 	defer cancel()
 	pollCtx, cancelPolls := context.WithCancel(ctx)
 	defer cancelPolls()
-	peerName := ""
-	if c, ok := tc.(interface{ PeerName() string }); ok {
-		peerName = c.PeerName()
+	peer, peerName := transport.PeerOf(tc), ""
+	if !peer.Identity.Has(auth.Node) { // nodes can share a certificate, so their addresses tell more
+		peerName = peer.Identity.Name
 	}
-	sc := &serverConn{s: s, tc: tc, ctx: ctx, pollCtx: pollCtx, conn: s.cfg.Zones.Connect(controlZone, tc.RemoteAddr(), peerName)}
-	if c, ok := tc.(interface{ IsClient() bool }); ok {
-		sc.isClient = c.IsClient()
-	}
+	sc := &serverConn{s: s, tc: tc, peer: peer, ctx: ctx, pollCtx: pollCtx, conn: s.cfg.Zones.Connect(controlZone, tc.RemoteAddr(), peerName)}
 	sc.alloc, sc.parkedByMethod = sc.allocBody, map[*method]int{}
 	s.peers.Store(sc, nil)
 	defer s.peers.Delete(sc)

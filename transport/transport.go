@@ -7,6 +7,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+
+	"github.com/benchfs/benchfs/internal/auth"
 )
 
 // Frame size limits in bytes. A larger frame is rejected before any memory is allocated for it.
@@ -46,6 +48,21 @@ func (r *Refusal) Error() string { return "refused " + r.Peer + ": " + r.Err.Err
 
 // Unwrap returns the handshake error.
 func (r *Refusal) Unwrap() error { return r.Err }
+
+// Peer describes the client on an accepted connection.
+type Peer struct {
+	Addr      string
+	Identity  *auth.Identity // nil if the listener does not authenticate
+	Encrypted bool
+}
+
+// PeerOf returns the client on an accepted connection. A Conn that authenticates has a Peer method.
+func PeerOf(c Conn) Peer {
+	if c, ok := c.(interface{ Peer() Peer }); ok {
+		return c.Peer()
+	}
+	return Peer{Addr: c.RemoteAddr()}
+}
 
 // Transport dials and listens for framed connections.
 type Transport interface {

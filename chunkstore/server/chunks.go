@@ -20,6 +20,9 @@ import (
 // readChunk reads a range of a chunk. The response is short, or empty, if the chunk ends early or
 // does not exist.
 func (s *Server) readChunk(ctx context.Context, r *wire.ReadChunkRequest, _ *bufpool.Buffer) (*wire.ReadChunkReply, *bufpool.Buffer, error) {
+	if err := s.authorizeRead(ctx, r.Chunk.Ino); err != nil {
+		return nil, nil, err
+	}
 	t, err := s.findTarget(r.Target)
 	if err != nil {
 		return nil, nil, err
@@ -64,6 +67,9 @@ func (s *Server) readGeneration(ino posix.Ino) (uint64, error) {
 
 // writeChunk handles a client's write at the head of a chain, which stores and replicates it.
 func (s *Server) writeChunk(ctx context.Context, r *wire.WriteChunkRequest, body *bufpool.Buffer) (*wire.MutationReply, *bufpool.Buffer, error) {
+	if err := s.authorizeWrite(ctx, &r.ChunkAddr, r.RequestID); err != nil {
+		return nil, nil, err
+	}
 	t, err := s.findTarget(r.Target)
 	if err != nil {
 		return nil, nil, err
@@ -119,6 +125,9 @@ func (s *Server) replicate(ctx context.Context, r *wire.ReplicateRequest, body *
 }
 
 func (s *Server) punchChunk(ctx context.Context, r *wire.PunchChunkRequest) (*wire.MutationReply, error) {
+	if err := s.authorizeWrite(ctx, &r.ChunkAddr, r.RequestID); err != nil {
+		return nil, err
+	}
 	t, err := s.findTarget(r.Target)
 	if err != nil {
 		return nil, err
@@ -162,6 +171,9 @@ func chunkExists(ctx context.Context, t *target, at *wire.ChunkAddr) (bool, erro
 // of the source becomes a hole. The copy is a single mutation, so a duplicate is recognized even if
 // the source has changed meanwhile.
 func (s *Server) copyChunk(ctx context.Context, r *wire.CopyChunkRequest) (*wire.MutationReply, error) {
+	if err := s.authorizeWrite(ctx, &r.To, r.RequestID); err != nil {
+		return nil, err
+	}
 	source, body, err := s.readChunk(ctx, &wire.ReadChunkRequest{ChunkAddr: r.ChunkAddr, Off: r.Off, Len: r.Len}, nil)
 	if err != nil {
 		return nil, err
@@ -198,6 +210,9 @@ func (s *Server) syncChunks(ctx context.Context, r *wire.SyncChunksRequest) (*wi
 }
 
 func (s *Server) chunkMap(ctx context.Context, r *wire.ChunkRange) (*wire.ChunkMapReply, error) {
+	if err := s.authorizeRead(ctx, r.Chunk.Ino); err != nil {
+		return nil, err
+	}
 	t, err := s.findTarget(r.Target)
 	if err != nil {
 		return nil, err
@@ -216,11 +231,17 @@ func (s *Server) chunkMap(ctx context.Context, r *wire.ChunkRange) (*wire.ChunkM
 }
 
 func (s *Server) listChunks(ctx context.Context, r *wire.ListChunksRequest) (*wire.ListChunksReply, error) {
+	if err := s.authorizeRead(ctx, r.Only); err != nil {
+		return nil, err
+	}
 	t, err := s.findTarget(r.Target)
 	if err != nil {
 		return nil, err
 	}
 	page, err := t.List(ctx, r.Epoch, r.After, min(max(r.Limit, 1), cluster.MaxListChunks))
+	if r.Only != 0 {
+		page = slices.DeleteFunc(page, func(c chunkstore.Info) bool { return c.ID.Ino != r.Only })
+	}
 	return &wire.ListChunksReply{Chunks: page}, chunkError(err)
 }
 

@@ -6,7 +6,9 @@ import (
 	"context"
 	"sync/atomic"
 	"syscall"
+	"time"
 
+	lru "github.com/hashicorp/golang-lru/v2"
 	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/time/rate"
@@ -38,6 +40,8 @@ type Server struct {
 	active       atomic.Pointer[[]*target] // nil before Activate
 	fences       fenceTable
 	lockedWrites lockedWrites
+
+	authorizations *lru.Cache[wire.AuthorizeDataRequest, time.Time] // when each was requested
 }
 
 // New returns a server for storage, which remains owned by the caller. repairRate is as for
@@ -45,6 +49,7 @@ type Server struct {
 func New(cfg Config, storage *Storage, repairRate int64) *Server {
 	s := &Server{cfg: cfg, storage: storage, resyncLimit: rate.NewLimiter(rateLimit(repairRate), replication.LimitBurst)}
 	s.fences.minToken = s.readMinToken
+	s.authorizations, _ = lru.New[wire.AuthorizeDataRequest, time.Time](maxAuthorizations) // fails only for a size below 1
 	return s
 }
 
@@ -62,21 +67,21 @@ func rateLimit(bytesPerSec int64) rate.Limit {
 func (s *Server) Register(srv *rpc.Server) {
 	rpc.HandleBulk(srv, wire.ReadChunk, s.readChunk)
 	rpc.HandleBulk(srv, wire.WriteChunk, s.writeChunk)
-	rpc.HandleBulk(srv, wire.Replicate, s.replicate, rpc.NodesOnly)
+	rpc.HandleBulk(srv, wire.Replicate, s.replicate)
 	rpc.Handle(srv, wire.PunchChunk, s.punchChunk)
 	rpc.Handle(srv, wire.CopyChunk, s.copyChunk)
 	rpc.Handle(srv, wire.SyncChunks, s.syncChunks)
 	rpc.Handle(srv, wire.ChunkMap, s.chunkMap)
 	rpc.Handle(srv, wire.LocateChunk, s.locateChunk)
 	rpc.Handle(srv, wire.FileExtent, s.fileExtent)
-	rpc.Handle(srv, wire.FenceFile, s.fenceFile, rpc.NodesOnly)
-	rpc.Handle(srv, wire.FindUndone, s.findUndone, rpc.NodesOnly)
-	rpc.Handle(srv, wire.RemoveFiles, s.removeFiles, rpc.NodesOnly)
-	rpc.Handle(srv, wire.Committed, s.markCommitted, rpc.NodesOnly)
-	rpc.Handle(srv, wire.ReconcileChunk, s.reconcileChunk, rpc.NodesOnly)
+	rpc.Handle(srv, wire.FenceFile, s.fenceFile)
+	rpc.Handle(srv, wire.FindUndone, s.findUndone)
+	rpc.Handle(srv, wire.RemoveFiles, s.removeFiles)
+	rpc.Handle(srv, wire.Committed, s.markCommitted)
+	rpc.Handle(srv, wire.ReconcileChunk, s.reconcileChunk)
 	rpc.Handle(srv, wire.ListChunks, s.listChunks)
-	rpc.Handle(srv, wire.PushChunk, s.pushChunk, rpc.NodesOnly)
-	rpc.Handle(srv, wire.AwaitEpoch, s.awaitEpoch, rpc.NodesOnly)
+	rpc.Handle(srv, wire.PushChunk, s.pushChunk)
+	rpc.Handle(srv, wire.AwaitEpoch, s.awaitEpoch)
 	rpc.Handle(srv, wire.Scrub, s.handleScrub)
 	rpc.Handle(srv, wire.DropCaches, s.storage.dropCaches)
 }

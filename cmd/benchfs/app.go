@@ -18,6 +18,7 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/auth"
 	"github.com/benchfs/benchfs/internal/filesync"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/telemetry/tracing"
@@ -170,7 +171,11 @@ func (a *app) connect(ctx context.Context, servers []string) (*client.FS, error)
 	case errors.Is(err, client.ErrAddress):
 		err = usageError{err}
 	case errors.Is(err, client.ErrUntrusted):
-		err = hintedError{err, "Provide credentials in BENCHFS_TLS_CERT, BENCHFS_TLS_KEY and BENCHFS_TLS_CA, or in BENCHFS_SECRET_FILE. See 'benchfs tls --help'."}
+		hint := "The cluster is private. Provide credentials in BENCHFS_TLS_CERT, BENCHFS_TLS_KEY and BENCHFS_TLS_CA, or in BENCHFS_SECRET_FILE. Its owner can issue some with 'benchfs tls issue'."
+		if f := a.findCredentials(); f != auth.FromEnv() {
+			hint = "Used " + f.Secret + f.Cert + ", from the cluster that you have started at this address. If another one runs there now, forget it with 'benchfs down', or set BENCHFS_TLS_CERT or BENCHFS_SECRET_FILE."
+		}
+		err = hintedError{err, hint}
 	case errors.Is(err, syscall.ECONNREFUSED):
 		err = hintedError{err, "Is a cluster running? Start one with 'benchfs up', or specify its address with --server."}
 	}

@@ -23,7 +23,7 @@ func (v *benchmark) publishProgress(ctx context.Context, name string) (phase fun
 	if err != nil {
 		return nil, nil, err
 	}
-	t, err := envCredentials()
+	t, err := v.openCredentials()
 	if err != nil {
 		return nil, nil, err
 	}
@@ -109,7 +109,7 @@ func (v *benchmark) queryNodeSeries(ctx context.Context, r *bench.Report) (found
 	step := max(end.Sub(r.Time)/100, time.Second)
 	for _, s := range nodeSeries {
 		form := url.Values{"query": {s.promql}, "start": {formatUnixTime(r.Time)}, "end": {formatUnixTime(end)}, "step": {fmt.Sprint(step.Seconds())}}
-		body, err := getFromNodes(ctx, addrs, "/api/v1/query_range?"+form.Encode())
+		body, err := v.getFromNodes(ctx, addrs, "/api/v1/query_range?"+form.Encode())
 		if err != nil {
 			continue
 		}

@@ -46,6 +46,9 @@ Exit status: 0 no check failed, 1 a check failed or, with --strict, warned.`,
 }
 
 func (v *doctorCmd) run(ctx context.Context, file string) error {
+	if len(v.checks) == 0 {
+		return usagef("--check is empty")
+	}
 	for _, name := range v.checks {
 		if !slices.Contains(doctor.Checks, name) {
 			return usagef("--check: %q is not one of %s", name, strings.Join(doctor.Checks, ", "))
@@ -53,7 +56,8 @@ func (v *doctorCmd) run(ctx context.Context, file string) error {
 	}
 	findings, counts := []doctor.Finding{}, map[doctor.Status]int{}
 	selected := func(check string) bool { return slices.Contains(v.checks, check) }
-	err := doctor.Run(ctx, doctor.Options{ConfigFile: file, Servers: v.servers, Timeout: v.clusterTimeout}, selected, func(f doctor.Finding) {
+	daemon, _ := findDaemon() // a client need not have it
+	err := doctor.Run(ctx, doctor.Options{ConfigFile: file, Servers: v.servers, Timeout: v.clusterTimeout, Daemon: daemon}, selected, func(f doctor.Finding) {
 		findings = append(findings, f)
 		if counts[f.Status]++; v.json {
 			return

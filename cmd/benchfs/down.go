@@ -7,6 +7,7 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/benchfs/benchfs/internal/auth"
 	"github.com/benchfs/benchfs/internal/localcluster"
 )
 
@@ -65,7 +66,9 @@ func (a *app) down(dir string) error {
 			return nil
 		})
 	}
-	err = g.Wait()
+	if err = g.Wait(); err == nil {
+		err = auth.Unregister(c.Addrs(), findOwnerCredentials(c))
+	}
 	t := table{}
 	for i, n := range c.Nodes {
 		t.add(n.ID(), results[i])

@@ -60,10 +60,10 @@ func (v *eventsCmd) run(ctx context.Context) error {
 	var last time.Time // latest cluster event, according to the first reachable node
 	for _, n := range s.Nodes {
 		var reply struct{ Events []zones.Event }
-		err := getJSON(ctx, n, "/status/connections", &reply)
+		err := v.getJSON(ctx, n, "/status/connections", &reply)
 		var cluster []wire.Event
 		if err == nil && up == nil {
-			err = getJSON(ctx, n, "/status/events", &cluster)
+			err = v.getJSON(ctx, n, "/status/events", &cluster)
 		}
 		if err != nil {
 			v.report(fmt.Errorf("node %s: %w", n.ID, err))
@@ -98,10 +98,10 @@ func (v *eventsCmd) run(ctx context.Context) error {
 // statusTimeout bounds a request to a node's status endpoints.
 const statusTimeout = 5 * time.Second
 
-func getJSON(ctx context.Context, n admin.Node, path string, to any) error {
+func (a *app) getJSON(ctx context.Context, n admin.Node, path string, to any) error {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
-	body, err := getFromNodes(ctx, []string{n.HTTPAddr}, path)
+	body, err := a.getFromNodes(ctx, []string{n.HTTPAddr}, path)
 	if err != nil {
 		return err
 	}
@@ -128,7 +128,7 @@ func (v *eventsCmd) pollClusterEvents(ctx context.Context, nodes []admin.Node, l
 	at := 0
 	return repeatEverySecond(ctx, func() error {
 		var all []wire.Event
-		if getJSON(ctx, nodes[at], "/status/events", &all) != nil {
+		if v.getJSON(ctx, nodes[at], "/status/events", &all) != nil {
 			at = (at + 1) % len(nodes)
 			return nil
 		}
@@ -145,7 +145,7 @@ func (v *eventsCmd) pollClusterEvents(ctx context.Context, nodes []admin.Node, l
 // streamConnectionEvents prints a node's connection events until the stream ends. An unreachable
 // node is not an error, since the outage appears as a cluster event.
 func (v *eventsCmd) streamConnectionEvents(ctx context.Context, n admin.Node) error {
-	t, err := envCredentials()
+	t, err := v.openCredentials()
 	if err != nil {
 		return err
 	}

@@ -81,7 +81,7 @@ func (v *upCmd) upHosts(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	_, err = fmt.Fprintf(v.out, "The cluster is ready, %s. To use it here or on its nodes:\n  export BENCHFS_SERVER=%s BENCHFS_SECRET_FILE=%s\n",
+	_, err = fmt.Fprintf(v.out, "The cluster is ready, %s. To use it here or on its nodes:\n  export BENCHFS_SERVER=%s\nOther hosts also need BENCHFS_SECRET_FILE, with a copy of %s.\n",
 		pluralize(len(servers), "node", "nodes"), strings.Join(servers, ","), s.SecretFile())
 	return err
 }

@@ -14,6 +14,8 @@ import (
 	"unicode"
 
 	"github.com/spf13/cobra"
+
+	"github.com/benchfs/benchfs/internal/auth"
 )
 
 // httpAuth holds the credentials of an external client of metrics.web_addr. Secrets are read from
@@ -32,9 +34,9 @@ func (l *httpAuth) addFlags(cmd *cobra.Command) {
 
 // newClient returns an HTTP client and the base URL for addr. If no authentication flag is set, the
 // client uses the cluster credentials.
-func (l httpAuth) newClient(addr string, timeout time.Duration) (c *http.Client, base string, err error) {
+func (l httpAuth) newClient(a *app, addr string, timeout time.Duration) (c *http.Client, base string, err error) {
 	if l == (httpAuth{}) {
-		t, err := envCredentials()
+		t, err := auth.Open(findHTTPCredentials(a, addr))
 		if err != nil {
 			return nil, "", err
 		}
@@ -60,6 +62,15 @@ func (l httpAuth) newClient(addr string, timeout time.Duration) (c *http.Client,
 	// a redirect would leak the credentials
 	noRedirect := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 	return &http.Client{Timeout: timeout, Transport: t, CheckRedirect: noRedirect}, base, nil
+}
+
+// findHTTPCredentials returns the cluster credentials to present at addr, or to any node if it is empty. An
+// address that the user names may belong to another program than the selected cluster.
+func findHTTPCredentials(a *app, addr string) auth.Files {
+	if addr == "" {
+		return a.findCredentials()
+	}
+	return auth.Find([]string{strings.TrimSuffix(strings.TrimPrefix(addr, "https://"), "/")})
 }
 
 // secureURL returns the URL for addr, defaulting to HTTPS. Plain HTTP is allowed only on loopback.

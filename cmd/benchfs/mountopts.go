@@ -53,6 +53,10 @@ var benchfsOptions = []mountOption{
 		o.fuseOptions.AllowOther = true
 		return nil
 	}},
+	{"subdir", "PATH", "mount this directory of the file system instead of its root", func(o *mountOptions, arg string) error {
+		o.fsConfig.Subdir = arg
+		return nil
+	}},
 	{"squash", "USERS", "map USERS (root or all) to the user nobody", func(o *mountOptions, arg string) error {
 		o.fsConfig.Squash = fusefs.Squash(arg)
 		return oneOf(o.fsConfig.Squash, fusefs.SquashRoot, fusefs.SquashAll)

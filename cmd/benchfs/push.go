@@ -78,7 +78,7 @@ func (v *pushCmd) run(ctx context.Context, files []string) error {
 			return usagef("invalid --label %s: expected name=value", l)
 		}
 	}
-	c, base, err := v.auth.newClient(v.http, time.Minute)
+	c, base, err := v.auth.newClient(v.app, v.http, time.Minute)
 	if err != nil {
 		return err
 	}
@@ -224,7 +224,7 @@ func (v *pushCmd) findStores(ctx context.Context) error {
 	if v.stores != nil {
 		return nil
 	}
-	t, err := envCredentials()
+	t, err := v.openCredentials()
 	if err != nil {
 		return err
 	}

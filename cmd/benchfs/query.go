@@ -94,7 +94,7 @@ func (v *queryCmd) run(ctx context.Context, promql string) error {
 
 // sendQuery requests path from the --http server or, by default, from a cluster node.
 func (v *queryCmd) sendQuery(ctx context.Context, path string) ([]byte, error) {
-	c, base, err := v.auth.newClient(v.http, httpTimeout)
+	c, base, err := v.auth.newClient(v.app, v.http, httpTimeout)
 	if err != nil {
 		return nil, err
 	}
@@ -105,7 +105,7 @@ func (v *queryCmd) sendQuery(ctx context.Context, path string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	return getFromNodes(ctx, addrs, path)
+	return v.getFromNodes(ctx, addrs, path)
 }
 
 func (v *queryCmd) parseRange() (span, step time.Duration, err error) {
@@ -161,8 +161,8 @@ func (a *app) httpAddrs(ctx context.Context) ([]string, error) {
 }
 
 // getFromNodes is getAtMostOnce for node addresses, using the cluster credentials.
-func getFromNodes(ctx context.Context, addrs []string, path string) ([]byte, error) {
-	t, err := envCredentials()
+func (a *app) getFromNodes(ctx context.Context, addrs []string, path string) ([]byte, error) {
+	t, err := a.openCredentials()
 	if err != nil {
 		return nil, err
 	}

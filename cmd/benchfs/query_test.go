@@ -124,7 +124,7 @@ func TestQueryIsNotRetried(t *testing.T) {
 
 func TestQuerySkipsUnreachableNode(t *testing.T) {
 	addr, _ := startFakeStore(t, http.StatusOK, "result")
-	body, err := getFromNodes(t.Context(), []string{"127.0.0.1:0", addr}, "/query")
+	body, err := new(app).getFromNodes(t.Context(), []string{"127.0.0.1:0", addr}, "/query")
 	if err != nil || string(body) != "result" {
 		t.Errorf("getFromNodes = %q, %v, want the second node's response", body, err)
 	}

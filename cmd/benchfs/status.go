@@ -22,7 +22,7 @@ func clusterCommand(a *app) *cobra.Command {
 		Args:  cobra.NoArgs,
 		RunE:  func(*cobra.Command, []string) error { return usagef("missing subcommand") },
 	}
-	cmd.AddCommand(statusCommand(a), waitCommand(a))
+	cmd.AddCommand(statusCommand(a), waitCommand(a), auditCommand(a))
 	cmd.AddCommand(memberCommands(a)...)
 	return cmd
 }
@@ -42,7 +42,7 @@ func statusCommand(a *app) *cobra.Command {
 			if a.json {
 				err = printJSON(a.out, s)
 			} else {
-				err = a.printStatus(s)
+				err = a.printStatus(cmd.Context(), s)
 			}
 			return errors.Join(err, checkLeader(s))
 		},
@@ -111,11 +111,23 @@ func listWarnings(s *admin.Status) (lines []string) {
 	return lines
 }
 
-func (a *app) printStatus(s *admin.Status) error {
-	credentials, err := envCredentials()
-	if err != nil {
-		return err
+// findWebScheme returns the URL scheme with which a browser on this host reaches the nodes.
+func (a *app) findWebScheme(ctx context.Context, s *admin.Status) string {
+	if a.findCredentials().Empty() {
+		return "http://"
 	}
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	if i := slices.IndexFunc(s.Nodes, func(n admin.Node) bool { return n.ID == s.Leader }); i >= 0 && strings.HasPrefix(s.Nodes[i].HTTPAddr, "127.") {
+		if leader, err := admin.New(a.cluster).Inspect(ctx, s.Nodes[i].Addr); err == nil && leader.Settings["metrics.local_http"] == "true" {
+			return "http://"
+		}
+	}
+	return "https://"
+}
+
+func (a *app) printStatus(ctx context.Context, s *admin.Status) (err error) {
+	scheme := a.findWebScheme(ctx, s)
 	heading := fmt.Sprintf("Cluster %s, %s, epoch %d, led by %s\nReplicas: %s", s.ClusterID, s.Durability, s.Epoch, s.Leader, s.Replication.Summary)
 	if s.Leader == "" {
 		heading = fmt.Sprintf("Cluster %s, epoch %d, no leader", s.ClusterID, s.Epoch)
@@ -126,7 +138,7 @@ func (a *app) printStatus(s *admin.Status) error {
 	t := table{align: "-----rr"}
 	t.add("Node", "State", "Role", "Address", "HTTP", "Used", "Size")
 	for _, n := range s.Nodes {
-		t.add(n.ID, n.State, n.Role, n.Addr, credentials.URL(n.HTTPAddr), humanSize(n.Used), humanSize(n.Capacity))
+		t.add(n.ID, n.State, n.Role, n.Addr, scheme+n.HTTPAddr, humanSize(n.Used), humanSize(n.Capacity))
 	}
 	dirs := table{align: "-r--rr"}
 	dirs.add("Directory", "Target", "State", "Domain", "Used", "Size")

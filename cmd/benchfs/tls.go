@@ -7,18 +7,26 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
-	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/benchfs/benchfs/internal/auth"
+	"github.com/benchfs/benchfs/internal/volume"
 )
 
 const year = 365 * 24 * time.Hour
 
-// envCredentials loads the cluster credentials from the environment, once.
-var envCredentials = sync.OnceValues(func() (*auth.Credentials, error) { return auth.Open(auth.FromEnv()) })
+// findCredentials returns the credential files for the selected cluster.
+func (a *app) findCredentials() auth.Files {
+	if a.cluster != nil { // it has resolved SRV names
+		return volume.Unwrap(a.cluster).AuthFiles()
+	}
+	return volume.Config{Servers: a.servers}.WithDefaults().Auth
+}
+
+// openCredentials loads those, or returns nil if there are none.
+func (a *app) openCredentials() (*auth.Credentials, error) { return auth.Open(a.findCredentials()) }
 
 // httpClient returns a client with a new transport that authenticates to nodes with t.
 func httpClient(t *auth.Credentials, timeout time.Duration) *http.Client {
@@ -28,16 +36,16 @@ func httpClient(t *auth.Credentials, timeout time.Duration) *http.Client {
 func tlsCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "tls",
-		Short: "Generate TLS certificates for nodes and clients",
+		Short: "Issue and revoke the certificates of nodes and clients",
 		Long: `Generate certificates for mutual TLS between nodes and clients.
 
 Configure nodes with network.tls_cert, tls_key and tls_ca, and clients with
 BENCHFS_TLS_CERT, BENCHFS_TLS_KEY and BENCHFS_TLS_CA.`,
 		Example: `  benchfs tls init certs --host node1.example.com --host 10.0.0.1
-  benchfs tls issue certs alice
-  benchfs tls issue certs node2 --node --host node2.example.com`,
+  benchfs tls issue certs alice --user alice
+  benchfs tls revoke certs/alice.pem`,
 	}
-	cmd.AddCommand(tlsInitCommand(a), tlsIssueCommand(a))
+	cmd.AddCommand(tlsInitCommand(a), tlsIssueCommand(a), tlsRevokeCommand(a), tlsRevokedCommand(a))
 	return cmd
 }
 
@@ -48,8 +56,8 @@ func tlsInitCommand(a *app) *cobra.Command {
 		Use:   "init DIR",
 		Short: "Create a CA, a node certificate and a client certificate",
 		Long: `Create a certificate authority (ca.pem, ca.key), a node certificate (node.pem,
-node.key) and a client certificate (client.pem, client.key) in DIR. All nodes
-can share the node certificate.
+node.key) and an administrator's certificate (client.pem, client.key) in DIR.
+All nodes can share the node certificate.
 
 Anyone with ca.key can issue certificates, so store it outside the cluster.`,
 		Example: `  benchfs tls init certs --host node1.example.com,node2.example.com`,
@@ -66,41 +74,10 @@ Anyone with ca.key can issue certificates, so store it outside the cluster.`,
   tls_ca = %q
 For clients:
   %s
-`, files.node.Cert, files.node.Key, files.node.CA, files.exportCommand())
+`, files.node.Cert, files.node.Key, files.node.CA, formatExport(files.client))
 			return err
 		},
 	}
-	addCertFlags(cmd, &hosts, &valid)
-	return cmd
-}
-
-func tlsIssueCommand(a *app) *cobra.Command {
-	var hosts []string
-	var valid time.Duration
-	var node bool
-	cmd := &cobra.Command{
-		Use:   "issue DIR NAME",
-		Short: "Issue an additional client or node certificate",
-		Long: `Issue a certificate signed by the CA in DIR, and write it to DIR/NAME.pem and
-DIR/NAME.key.`,
-		Example: "  benchfs tls issue certs alice --valid 720h",
-		Args:    cobra.ExactArgs(2),
-		RunE: func(_ *cobra.Command, args []string) error {
-			if filepath.Base(args[1]) != args[1] || args[1] == "ca" {
-				return usagef("invalid certificate name %q", args[1])
-			}
-			authority, err := auth.LoadAuthority(args[0])
-			if err != nil {
-				return err
-			}
-			role := auth.Client
-			if node {
-				role = auth.Node
-			}
-			return authority.Issue(args[0], args[1], role, hosts, valid)
-		},
-	}
-	cmd.Flags().BoolVar(&node, "node", false, "issue a node certificate instead of a client certificate")
 	addCertFlags(cmd, &hosts, &valid)
 	return cmd
 }
@@ -114,15 +91,19 @@ func addCertFlags(cmd *cobra.Command, hosts *[]string, valid *time.Duration) {
 type tlsFiles struct{ node, client auth.Files }
 
 func tlsFilesIn(dir string) tlsFiles {
-	files := func(name string) auth.Files {
-		return auth.Files{Cert: filepath.Join(dir, name+".pem"), Key: filepath.Join(dir, name+".key"), CA: filepath.Join(dir, "ca.pem")}
-	}
-	return tlsFiles{files("node"), files("client")}
+	return tlsFiles{certificateIn(dir, "node"), certificateIn(dir, "client")}
 }
 
-// exportCommand returns a shell command that exports the client credentials.
-func (f tlsFiles) exportCommand() string {
-	return fmt.Sprintf("export BENCHFS_TLS_CERT=%s BENCHFS_TLS_KEY=%s BENCHFS_TLS_CA=%s", f.client.Cert, f.client.Key, f.client.CA)
+func certificateIn(dir, name string) auth.Files {
+	return auth.Files{Cert: filepath.Join(dir, name+".pem"), Key: filepath.Join(dir, name+".key"), CA: filepath.Join(dir, "ca.pem")}
+}
+
+// formatExport returns a shell command that makes clients use f.
+func formatExport(f auth.Files) string {
+	if f.Secret != "" {
+		return "export BENCHFS_SECRET_FILE=" + f.Secret
+	}
+	return fmt.Sprintf("export BENCHFS_TLS_CERT=%s BENCHFS_TLS_KEY=%s BENCHFS_TLS_CA=%s", f.Cert, f.Key, f.CA)
 }
 
 // initTLS creates a CA and certificates in dir. The node certificate always covers localhost.
@@ -141,7 +122,8 @@ func initTLS(dir string, hosts []string, valid time.Duration) (tlsFiles, error) 
 		return tlsFiles{}, err
 	}
 	hosts = append(hosts, "localhost", "127.0.0.1", "::1")
-	if err := errors.Join(authority.Issue(dir, "node", auth.Node, hosts, valid), authority.Issue(dir, "client", auth.Client, nil, valid)); err != nil {
+	node, client := auth.Identity{Name: "node", Role: auth.Node}, auth.Identity{Name: "client", Role: auth.Admin}
+	if err := errors.Join(authority.Issue(dir, node, hosts, valid), authority.Issue(dir, client, nil, valid)); err != nil {
 		return tlsFiles{}, err
 	}
 	return tlsFilesIn(dir), nil

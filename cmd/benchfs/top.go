@@ -208,8 +208,8 @@ func (v *topCmd) sampleNodes(ctx context.Context) ([]nodeSnapshot, error) {
 			continue
 		}
 		wg.Go(func() {
-			if r.err = getJSON(ctx, n, "/status/json", &r.Status); r.err == nil && views[v.view].from == fromMetrics {
-				r.metrics, r.err = scrapeMetrics(ctx, n.HTTPAddr)
+			if r.err = v.getJSON(ctx, n, "/status/json", &r.Status); r.err == nil && views[v.view].from == fromMetrics {
+				r.metrics, r.err = v.scrapeMetrics(ctx, n.HTTPAddr)
 			}
 		})
 	}

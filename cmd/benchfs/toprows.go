@@ -102,8 +102,8 @@ func zoneTotals(requests, in, out uint64, msecs float64, responses map[string]ui
 	return requestTotals{requests, in, out, responses["denied"] + responses["broken"] + responses["timeout"], msecs}
 }
 
-func scrapeMetrics(ctx context.Context, addr string) (map[string]*dto.MetricFamily, error) {
-	body, err := getFromNodes(ctx, []string{addr}, "/metrics")
+func (a *app) scrapeMetrics(ctx context.Context, addr string) (map[string]*dto.MetricFamily, error) {
+	body, err := a.getFromNodes(ctx, []string{addr}, "/metrics")
 	if err != nil {
 		return nil, err
 	}

@@ -28,7 +28,7 @@ type upCmd struct {
 	dir                   string
 	nodes, port, replicas int
 	durability            string
-	tls                   bool
+	tls, insecure         bool
 	timeout               time.Duration
 	flagChanged           func(flag string) bool
 }
@@ -48,10 +48,13 @@ file are in DIR/node<i>. Use BENCHFS_<SECTION>_<KEY> environment variables for
 settings that have no flag. They are saved when the cluster is created. Later they
 apply only to the nodes that are started, and cannot change credentials.
 
+The cluster is private: it requires the secret in DIR/secret, which your own
+commands find by themselves. Admit other users with 'benchfs tls issue DIR', or
+everyone with --insecure.
+
 With --hosts, start one node on each host over ssh instead. It stores its data
 in DIR/<host> there, and listens on PORT if that is given and otherwise on a
-free port. Clients need the shared secret in DIR/secret. Settings apply only
-when a node is created.`,
+free port. Settings apply only when a node is created.`,
 		Example: `  benchfs up --nodes 3 --dir /tmp/cluster
   benchfs up --nodes 1 --dir /tmp/other --port 51000
   benchfs up --hosts 'cn[1-8]' --dir /nvme/benchfs --replicas 2
@@ -68,11 +71,12 @@ when a node is created.`,
 	f.IntVar(&v.port, "port", defaultPort, "first `PORT`; each node uses two")
 	f.IntVar(&v.replicas, "replicas", 0, "default replication factor (default 1)")
 	f.StringVar(&v.durability, "durability", "", "durability `CLASS`, fixed at creation: "+strings.Join(config.Durabilities, " or ")+" (default "+config.Durabilities[0]+")")
-	f.BoolVar(&v.tls, "tls", false, "generate certificates in DIR/tls and require mutual TLS")
+	f.BoolVar(&v.tls, "tls", false, "use a CA in DIR/tls instead of a shared secret, and also encrypt local connections")
+	f.BoolVar(&v.insecure, "insecure", false, "create no credentials: every user of this host gets full access")
 	f.DurationVar(&v.timeout, "timeout", time.Minute, "how long to wait for the cluster to become ready")
 	v.hostFlags.add(cmd)
 	cmd.MarkFlagsMutuallyExclusive("hosts", "nodes")
-	cmd.MarkFlagsMutuallyExclusive("hosts", "tls")
+	cmd.MarkFlagsMutuallyExclusive("hosts", "tls", "insecure")
 	_ = cmd.MarkFlagRequired("dir")
 	return cmd
 }
@@ -126,6 +130,10 @@ func (v *upCmd) startNodes(ctx context.Context, c *localcluster.Cluster, program
 	if err := checkCredentialEnv(c); err != nil {
 		return err
 	}
+	own := findOwnerCredentials(c)
+	if err := auth.Register(c.Addrs(), own); err != nil {
+		v.warn(fmt.Sprintf("%v; your commands will need: %s", err, formatExport(own)))
+	}
 	started, err := c.Start(program)
 	if err == nil {
 		err = v.waitReady(ctx, c, started)
@@ -141,6 +149,20 @@ func (v *upCmd) startNodes(ctx context.Context, c *localcluster.Cluster, program
 	v.warn(localcluster.CheckEnv()...)
 	v.warn(findUnapplied(ctx, c, started)...)
 	return v.printSummary(c, len(started))
+}
+
+// findOwnerCredentials returns the credentials for the commands of c's owner.
+func findOwnerCredentials(c *localcluster.Cluster) auth.Files {
+	node := c.Nodes[0].Config.Network.CredentialFiles()
+	if generated := tlsFilesIn(filepath.Join(c.Dir, "tls")); node == generated.node {
+		return generated.client
+	}
+	for _, name := range []*string{&node.Cert, &node.Key, &node.CA, &node.Secret} {
+		if *name != "" && !filepath.IsAbs(*name) { // relative to the daemon's working directory
+			*name = filepath.Join(c.Nodes[0].Config.Node.DataDir, *name)
+		}
+	}
+	return node
 }
 
 func (v *upCmd) validate() error {
@@ -186,6 +208,11 @@ func lockCluster(dir string, create bool) (_ string, unlock func(), err error) {
 	if dir, err = filepath.EvalSymlinks(dir); err != nil {
 		return "", nil, err
 	}
+	if create {
+		if err := localcluster.ProtectDir(dir); err != nil {
+			return "", nil, err
+		}
+	}
 	lock, err := localcluster.Lock(dir)
 	if err != nil {
 		return "", nil, err
@@ -203,15 +230,16 @@ func (v *upCmd) openOrCreate(dir string) (*localcluster.Cluster, error) {
 		return nil, err
 	}
 	existing := c.Nodes[0].Config
-	hasTLS := existing.Network.TLSCert != ""
+	hasTLS, isOpen := existing.Network.TLSCert != "", existing.Network.CredentialFiles().Empty()
 	same := (!v.flagChanged("nodes") || v.nodes == len(c.Nodes)) &&
 		(!v.flagChanged("port") || existing.Network.BindAddr == fmt.Sprintf("127.0.0.1:%d", v.port)) &&
 		(!v.flagChanged("replicas") || v.replicas == existing.Storage.Replicas) &&
 		(!v.flagChanged("tls") || v.tls == hasTLS) &&
+		(!v.flagChanged("insecure") || v.insecure == isOpen) &&
 		(!v.flagChanged("durability") || v.durability == existing.Cluster.Durability)
 	if !same {
-		return nil, fmt.Errorf("%s contains a cluster with different settings (%s starting at %s, %s, %s, --tls=%t): restart it with only --dir, or choose another directory",
-			dir, pluralize(len(c.Nodes), "node", "nodes"), existing.Network.BindAddr, pluralize(existing.Storage.Replicas, "replica", "replicas"), existing.Cluster.Durability, hasTLS)
+		return nil, fmt.Errorf("%s contains a cluster with different settings (%s starting at %s, %s, %s, --tls=%t, --insecure=%t): restart it with only --dir, or choose another directory",
+			dir, pluralize(len(c.Nodes), "node", "nodes"), existing.Network.BindAddr, pluralize(existing.Storage.Replicas, "replica", "replicas"), existing.Cluster.Durability, hasTLS, isOpen)
 	}
 	return c, nil
 }
@@ -230,21 +258,31 @@ func (v *upCmd) create(dir string) (*localcluster.Cluster, error) {
 	if template.Storage.Replicas > v.nodes {
 		return nil, usagef("replication factor %d exceeds the number of nodes (%d)", template.Storage.Replicas, v.nodes)
 	}
-	if v.tls {
-		files, err := initTLS(filepath.Join(dir, "tls"), nil, 2*year)
-		if err != nil {
-			return nil, err
-		}
-		template.Network.TLSCert, template.Network.TLSKey, template.Network.TLSCA = files.node.Cert, files.node.Key, files.node.CA
+	var c *localcluster.Cluster
+	if err = v.createCredentials(dir, template); err == nil {
+		c, err = localcluster.Create(dir, v.nodes, v.port, *template)
 	}
-	c, err := localcluster.Create(dir, v.nodes, v.port, *template)
 	if errors.Is(err, syscall.EADDRINUSE) {
 		err = fmt.Errorf("%w; choose other ports with --port", err)
 	}
-	if err != nil && v.tls {
-		err = errors.Join(err, os.RemoveAll(filepath.Join(dir, "tls"))) // leave dir empty for a retry
+	if err != nil { // leave dir empty for a retry
+		err = errors.Join(err, os.RemoveAll(filepath.Join(dir, "tls")), os.RemoveAll(filepath.Join(dir, auth.SecretName)))
 	}
 	return c, err
+}
+
+// createCredentials generates credentials in dir and adds them to cfg, unless it has some or should not.
+func (v *upCmd) createCredentials(dir string, cfg *config.Config) error {
+	n := &cfg.Network
+	if v.tls {
+		files, err := initTLS(filepath.Join(dir, "tls"), nil, 2*year)
+		n.TLSCert, n.TLSKey, n.TLSCA, n.Encrypt = files.node.Cert, files.node.Key, files.node.CA, "always"
+		return err
+	}
+	if v.insecure || !n.CredentialFiles().Empty() {
+		return nil
+	}
+	return localcluster.MakePrivate(dir, cfg)
 }
 
 // printSummary prints the node addresses and suggested commands.
@@ -258,7 +296,11 @@ func (v *upCmd) printSummary(c *localcluster.Cluster, started int) error {
 	var addrs []string
 	for _, n := range c.Nodes {
 		addrs = append(addrs, n.Config.Network.BindAddr)
-		t.add(n.ID(), n.Config.Network.BindAddr, credentials.URL(n.Config.Metrics.HTTPAddr), n.LogFile())
+		ui := credentials.URL(n.Config.Metrics.HTTPAddr)
+		if n.Config.Metrics.LocalHTTP {
+			ui = "http://" + n.Config.Metrics.HTTPAddr
+		}
+		t.add(n.ID(), n.Config.Network.BindAddr, ui, n.LogFile())
 	}
 	if err := t.print(v.out); err != nil {
 		return err
@@ -273,9 +315,6 @@ func (v *upCmd) printSummary(c *localcluster.Cluster, started int) error {
 	}
 	if addrs[0] != fmt.Sprintf("127.0.0.1:%d", defaultPort) {
 		try = append([]string{"export BENCHFS_SERVER=" + strings.Join(addrs, ",")}, try...)
-	}
-	if files := tlsFilesIn(filepath.Join(c.Dir, "tls")); nodeFiles == files.node {
-		try = append([]string{files.exportCommand()}, try...)
 	}
 	_, err = fmt.Fprintf(v.out, "\nThe cluster is ready, %s. Try:\n  %s\n", state, strings.Join(try, "\n  "))
 	return err

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"net/http"
@@ -25,11 +26,11 @@ func (v *upCmd) checkFlagsAgainstEnv(env *config.Config) error {
 		return usagef("--replicas contradicts BENCHFS_STORAGE_REPLICAS")
 	case v.durability != "" && isSet("BENCHFS_CLUSTER_DURABILITY") && v.durability != env.Cluster.Durability:
 		return usagef("--durability contradicts BENCHFS_CLUSTER_DURABILITY")
-	case v.tls && hasCredentials:
-		return usagef("--tls contradicts the credentials in BENCHFS_NETWORK_* variables")
+	case (v.tls || v.insecure) && hasCredentials:
+		return usagef("--tls or --insecure contradicts the credentials in BENCHFS_NETWORK_* variables")
 	case !v.tls && !hasCredentials && !auth.FromEnv().Empty():
-		return usagef("the credentials in the environment are for clients, so the cluster would accept everyone: " +
-			"use --tls, also set BENCHFS_NETWORK_SECRET_FILE, or unset them")
+		return usagef("the credentials in the environment are for clients, and the new cluster would not use them: " +
+			"unset them, or also set BENCHFS_NETWORK_SECRET_FILE")
 	}
 	return nil
 }
@@ -43,12 +44,24 @@ func checkCredentialEnv(c *localcluster.Cluster) error {
 			return usageError{err}
 		}
 		saved := n.Config.Network.CredentialFiles()
-		if cfg.Network.CredentialFiles() != saved || saved.Empty() && !auth.FromEnv().Empty() {
+		if cfg.Network.CredentialFiles() != saved || isForeignCredential(saved) {
 			return usagef("the credentials in the environment do not apply to the existing cluster: unset them, or run "+
 				"'benchfs down' and set them in the [network] section of %s/node*.toml", c.Dir)
 		}
 	}
 	return nil
+}
+
+// isForeignCredential reports whether the client credentials in the environment cannot be for a cluster with
+// the given ones. A certificate could have been issued with its secret.
+func isForeignCredential(node auth.Files) bool {
+	env := auth.FromEnv()
+	if env.Secret == "" || node.Secret == "" {
+		return node.Empty() && !env.Empty()
+	}
+	theirs, _ := os.ReadFile(env.Secret) // a missing file differs too
+	ours, _ := os.ReadFile(node.Secret)
+	return !bytes.Equal(bytes.TrimSpace(theirs), bytes.TrimSpace(ours))
 }
 
 // findUnapplied returns warnings about the settings that are not in effect in a ready cluster.
@@ -81,5 +94,6 @@ func findChangedKeys(ctx context.Context, c *admin.Client, n *localcluster.Node)
 		return nil, err
 	}
 	running, err := c.Inspect(ctx, n.Config.Network.BindAddr)
-	return want.FindChanged(running.Settings), err
+	// 'cluster add' extends the peers, which members need only when they start.
+	return slices.DeleteFunc(want.FindChanged(running.Settings), func(key string) bool { return key == "network.peers" }), err
 }

@@ -15,10 +15,13 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"io/fs"
 	"math/big"
 	"net"
+	"net/url"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 )
@@ -28,14 +31,8 @@ const (
 	minSecretBytes = 16 // bytes
 )
 
-// Role determines the extended key usage of a certificate.
-type Role int
-
-// Roles.
-const (
-	Client Role = iota // client authentication
-	Node               // client and server authentication
-)
+// SecretName is the name of the shared secret in the directory of a cluster.
+const SecretName = "secret"
 
 // Authority is a certificate authority (CA).
 type Authority struct {
@@ -62,8 +59,16 @@ func NewAuthority(dir string) (*Authority, error) {
 	return &Authority{c, key}, writeKeyPair(dir, "ca", der, key)
 }
 
-// LoadAuthority loads the CA that [NewAuthority] created in dir.
+// LoadAuthority loads the CA that [NewAuthority] created in dir. If dir has a shared secret instead, it
+// returns the CA that is derived from that, and writes its certificate to ca.pem.
 func LoadAuthority(dir string) (*Authority, error) {
+	if _, err := os.Stat(filepath.Join(dir, "ca.key")); errors.Is(err, fs.ErrNotExist) {
+		a, err := deriveAuthority(filepath.Join(dir, SecretName))
+		if err != nil {
+			return nil, err
+		}
+		return a, os.WriteFile(filepath.Join(dir, "ca.pem"), pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: a.cert.Raw}), 0o644)
+	}
 	pair, err := tls.LoadX509KeyPair(filepath.Join(dir, "ca.pem"), filepath.Join(dir, "ca.key"))
 	if err != nil {
 		return nil, err
@@ -71,24 +76,64 @@ func LoadAuthority(dir string) (*Authority, error) {
 	return &Authority{pair.Leaf, pair.PrivateKey.(crypto.Signer)}, nil
 }
 
-// Issue signs a certificate and writes NAME.pem and NAME.key to dir. hosts are additional subject
+// Issue signs a certificate for id and writes NAME.pem and NAME.key to dir. hosts are additional subject
 // alternative names, for third-party clients such as browsers. BenchFS itself needs none.
-func (a *Authority) Issue(dir, name string, r Role, hosts []string, validity time.Duration) error {
+func (a *Authority) Issue(dir string, id Identity, hosts []string, validity time.Duration) error {
+	if err := id.Validate(); err != nil {
+		return err
+	}
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return err
 	}
-	der, err := a.sign(name, r, hosts, time.Now().Add(validity), key)
+	der, err := a.sign(id, hosts, time.Now().Add(validity), key)
 	if err != nil {
 		return err
 	}
-	return writeKeyPair(dir, name, der, key)
+	return writeKeyPair(dir, id.Name, der, key)
 }
 
-func (a *Authority) sign(name string, r Role, hosts []string, notAfter time.Time, key crypto.Signer) ([]byte, error) {
+// ReadCertificate returns the identity in a PEM certificate file. It fails unless a node with the same CA
+// as t would accept that from a client, revocation aside.
+func (t *Credentials) ReadCertificate(file string) (*Identity, error) {
+	text, err := os.ReadFile(file)
+	if err != nil {
+		return nil, err
+	}
+	var der []byte
+	for block, rest := pem.Decode(text); block != nil && block.Type == "CERTIFICATE"; block, rest = pem.Decode(rest) {
+		der = append(der, block.Bytes...)
+	}
+	chain, err := x509.ParseCertificates(der)
+	switch {
+	case err != nil:
+	case len(chain) == 0:
+		err = errors.New("no PEM certificate found")
+	case chain[0].IsCA:
+		err = errors.New("this is the certificate of a CA, not of a client or node")
+	default:
+		err = t.verifyChain(chain, x509.ExtKeyUsageClientAuth)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", file, err)
+	}
+	return readOwnIdentity(chain[0])
+}
+
+func readOwnIdentity(c *x509.Certificate) (*Identity, error) {
+	return readIdentity(c, slices.Contains(c.ExtKeyUsage, x509.ExtKeyUsageServerAuth))
+}
+
+func (a *Authority) sign(id Identity, hosts []string, notAfter time.Time, key crypto.Signer) ([]byte, error) {
+	name := id.Name
+	uri, err := url.Parse(id.String())
+	if err != nil {
+		return nil, err
+	}
 	c := newTemplate(name, notAfter)
+	c.URIs = []*url.URL{uri}
 	c.KeyUsage, c.ExtKeyUsage = x509.KeyUsageDigitalSignature, []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
-	if r == Node {
+	if id.Role == Node {
 		c.ExtKeyUsage = append(c.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
 		c.DNSNames = []string{nodeName}
 	} else if len(hosts) == 0 && !strings.ContainsFunc(name, func(r rune) bool { return r <= ' ' || r > '~' }) {
@@ -131,9 +176,19 @@ func writeKeyPair(dir, name string, der []byte, key crypto.Signer) error {
 	return create(".pem", "CERTIFICATE", der, 0o644)
 }
 
-// deriveFromSecret derives a CA deterministically from a shared secret (HKDF-SHA256, Ed25519) and
-// issues a fresh certificate with it. Peers authenticate each other only if they share the secret.
-func deriveFromSecret(file string) (*keyMaterial, error) {
+// CreateSecret writes a new shared secret to a file that only this user can read. It fails if the file
+// exists.
+func CreateSecret(file string) error {
+	f, err := os.OpenFile(file, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+	if err != nil {
+		return err
+	}
+	_, err = f.WriteString(rand.Text() + rand.Text() + "\n")
+	return errors.Join(err, f.Sync(), f.Close())
+}
+
+// deriveAuthority derives a CA deterministically from a shared secret (HKDF-SHA256, Ed25519).
+func deriveAuthority(file string) (*Authority, error) {
 	secret, err := os.ReadFile(file)
 	if err != nil {
 		return nil, err
@@ -154,18 +209,27 @@ func deriveFromSecret(file string) (*keyMaterial, error) {
 	if err != nil {
 		return nil, err
 	}
-	if c, err = x509.ParseCertificate(der); err != nil {
+	c, err = x509.ParseCertificate(der)
+	return &Authority{c, key}, err
+}
+
+// deriveFromSecret issues a fresh node certificate with the CA of a shared secret.
+func deriveFromSecret(file string) (*keyMaterial, error) {
+	a, err := deriveAuthority(file)
+	if err != nil {
 		return nil, err
 	}
 	_, leafKey, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
 		return nil, err
 	}
-	a := &Authority{c, key}
-	if der, err = a.sign("member", Node, nil, c.NotAfter, leafKey); err != nil {
+	host, _ := os.Hostname() // the name is only informative
+	der, err := a.sign(Identity{Name: fmt.Sprintf("uid %d on %s", os.Getuid(), host), Role: Node}, nil, a.cert.NotAfter, leafKey)
+	if err != nil {
 		return nil, err
 	}
+	leaf, err := x509.ParseCertificate(der)
 	roots := x509.NewCertPool()
-	roots.AddCert(c)
-	return &keyMaterial{tls.Certificate{Certificate: [][]byte{der}, PrivateKey: leafKey}, roots}, nil
+	roots.AddCert(a.cert)
+	return &keyMaterial{tls.Certificate{Certificate: [][]byte{der}, PrivateKey: leafKey, Leaf: leaf}, roots}, err
 }

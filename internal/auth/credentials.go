@@ -1,5 +1,6 @@
 // Package auth provides mutual TLS for cluster connections. Peers authenticate with a certificate
-// signed by the cluster's CA, or with one derived from a shared secret.
+// signed by the cluster's CA, or with one derived from a shared secret. A certificate also states its
+// holder's role and restrictions.
 package auth
 
 import (
@@ -44,7 +45,8 @@ func (f Files) Validate() error {
 // Credentials are the loaded, automatically reloaded TLS credentials of a process. A nil
 // *Credentials is valid and disables TLS.
 type Credentials struct {
-	files Files
+	files   Files
+	revoked revocations
 
 	mu        sync.Mutex
 	lastCheck time.Time
@@ -149,13 +151,16 @@ func (t *Credentials) TLSConfig() *tls.Config {
 }
 
 // verify checks that the peer's certificate chains to the CA and permits the given usage. A server
-// certificate must also contain nodeName or the dialed host name.
+// certificate must also contain nodeName or the dialed host name, and not be revoked.
 func (t *Credentials) verify(s tls.ConnectionState, usage x509.ExtKeyUsage) error {
 	err := t.verifyChain(s.PeerCertificates, usage)
-	if err == nil && usage == x509.ExtKeyUsageServerAuth && s.PeerCertificates[0].VerifyHostname(nodeName) != nil {
+	if err != nil || usage != x509.ExtKeyUsageServerAuth {
+		return err
+	}
+	if s.PeerCertificates[0].VerifyHostname(nodeName) != nil {
 		err = s.PeerCertificates[0].VerifyHostname(s.ServerName)
 	}
-	return err
+	return cmp.Or(err, t.revoked.check(s.PeerCertificates[0]))
 }
 
 func (t *Credentials) verifyChain(chain []*x509.Certificate, usage x509.ExtKeyUsage) error {
@@ -170,10 +175,21 @@ func (t *Credentials) verifyChain(chain []*x509.Certificate, usage x509.ExtKeyUs
 	return err
 }
 
-// IsNode reports whether the peer of a connection has a node certificate, which is one that permits
-// server authentication.
-func (t *Credentials) IsNode(s tls.ConnectionState) bool {
-	return t.verifyChain(s.PeerCertificates, x509.ExtKeyUsageServerAuth) == nil
+// Identify returns the identity of the client on a connection that uses [Credentials.TLSConfig]. It fails
+// with [ErrRevoked], or if the role is malformed.
+func (t *Credentials) Identify(s tls.ConnectionState) (*Identity, error) {
+	if err := t.revoked.check(s.PeerCertificates[0]); err != nil {
+		return nil, err
+	}
+	return readIdentity(s.PeerCertificates[0], t.verifyChain(s.PeerCertificates, x509.ExtKeyUsageServerAuth) == nil)
+}
+
+// Identity returns this process's own identity, or nil without credentials.
+func (t *Credentials) Identity() (*Identity, error) {
+	if t == nil {
+		return nil, nil
+	}
+	return readOwnIdentity(t.current().leaf.Leaf)
 }
 
 // CheckNode returns the reason why peers with the same CA would not accept these credentials from a

@@ -24,7 +24,7 @@ func issue(t *testing.T, r Role, hosts []string, validity time.Duration) Files {
 
 func (a *Authority) issue(t *testing.T, dir, name string, r Role, hosts []string, validity time.Duration) Files {
 	t.Helper()
-	if err := a.Issue(dir, name, r, hosts, validity); err != nil {
+	if err := a.Issue(dir, Identity{Name: name, Role: r}, hosts, validity); err != nil {
 		t.Fatal(err)
 	}
 	return Files{Cert: filepath.Join(dir, name+".pem"), Key: filepath.Join(dir, name+".key"), CA: filepath.Join(dir, "ca.pem")}
@@ -80,8 +80,8 @@ func TestMutualAuthentication(t *testing.T) {
 		t.Fatal(err)
 	}
 	node := open(t, a.issue(t, dir, "node", Node, nil, time.Hour))
-	client := open(t, a.issue(t, dir, "client", Client, nil, time.Hour))
-	expired := open(t, a.issue(t, dir, "old", Client, nil, -time.Minute))
+	client := open(t, a.issue(t, dir, "client", Host, nil, time.Hour))
+	expired := open(t, a.issue(t, dir, "old", Host, nil, -time.Minute))
 	otherCA := open(t, issue(t, Node, []string{"127.0.0.1"}, time.Hour))
 	rightSecret, wrongSecret := open(t, secret(t, "correct horse battery")), open(t, secret(t, "correct horse batteries\n"))
 	for _, c := range []struct {

@@ -54,10 +54,10 @@ func NewController(cfg ControllerConfig) *Controller {
 
 // Register installs the cluster RPCs that the leader serves.
 func (c *Controller) Register(s *rpc.Server) {
-	rpc.Handle(s, wire.Join, c.handleJoin, rpc.NodesOnly)
-	rpc.Handle(s, wire.RecordLoss, c.handleRecordLoss, rpc.NodesOnly)
-	rpc.Handle(s, wire.Heartbeat, c.handleHeartbeat, rpc.Inline, rpc.NodesOnly)
-	rpc.Handle(s, wire.Synced, c.handleSynced, rpc.NodesOnly)
+	rpc.Handle(s, wire.Join, c.handleJoin)
+	rpc.Handle(s, wire.RecordLoss, c.handleRecordLoss)
+	rpc.Handle(s, wire.Heartbeat, c.handleHeartbeat, rpc.Inline)
+	rpc.Handle(s, wire.Synced, c.handleSynced)
 	rpc.Handle(s, wire.Administer, c.administer)
 	rpc.Handle(s, wire.ClusterStatus, c.handleStatus)
 }

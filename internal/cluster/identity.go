@@ -44,7 +44,7 @@ type identityRecord struct {
 	Restoring bool `json:"restoring,omitempty"`
 }
 
-const identityFormat = 6
+const identityFormat = 7
 
 func identityFile(dir string) string { return filepath.Join(dir, "identity.json") }
 
@@ -70,7 +70,7 @@ func OpenIdentity(fsys vfs.FS, dir, machineBoot string, self placement.Node) (_ 
 	if _, err := loadIdentity(fsys, dir, self.ID); err != nil {
 		return nil, err
 	}
-	if err := vfs.MkdirAllSync(fsys, dir, 0o750); err != nil {
+	if err := vfs.MkdirAllSync(fsys, dir, 0o700); err != nil {
 		return nil, fmt.Errorf("data directory: %w", err)
 	}
 	i := &Identity{fs: fsys, dir: dir, machineBoot: machineBoot}
@@ -228,6 +228,14 @@ func loadIdentity(fsys vfs.FS, dir string, id placement.NodeID) (*identityRecord
 	return r, nil
 }
 
+// CheckDataDir returns the reason why [OpenIdentity] would refuse dir, if this user can tell.
+func CheckDataDir(fsys vfs.FS, dir string, id placement.NodeID) error {
+	if _, err := loadIdentity(fsys, dir, id); !errors.Is(err, fs.ErrPermission) {
+		return err
+	}
+	return nil
+}
+
 // RandomID returns a random non-zero number.
 func RandomID() uint64 {
 	var r [8]byte
@@ -252,7 +260,9 @@ func CheckUnused(fsys vfs.FS, dir string) error {
 	}
 	for _, e := range entries {
 		// Chunks are allowed: their metadata may be about to be restored from a dump.
-		if !slices.Contains([]string{"lock", "lost+found", "benchfsd.log", "benchfsd.pid", "target.json", "chunks", "metrics", "push", "zones", "zones.nginx"}, e.Name()) {
+		if !slices.Contains([]string{
+			"lock", "lost+found", "benchfsd.log", "benchfsd.pid", "target.json", "chunks", "metrics", "push", "zones", "zones.nginx", "audit.log", "audit.log.1", "revoked",
+		}, e.Name()) {
 			return fmt.Errorf("data directory %s is not empty and is not a BenchFS data directory (it contains %q)", dir, e.Name())
 		}
 	}

@@ -52,7 +52,6 @@ type MemberConfig struct {
 	Settings   *SettingsChecker
 	Now        func() time.Time
 	Layout     func() placement.Layout // default file layout
-	TLS        bool                    // reported in Hello responses
 	MaxTunnels int                     // limits the client connections that the node relays
 }
 
@@ -129,10 +128,10 @@ func (m *Member) Health() (status, problem string) {
 	return "ok", ""
 }
 
-func (m *Member) handleHello(context.Context, *wire.Empty) (*wire.HelloReply, error) {
+func (m *Member) handleHello(ctx context.Context, _ *wire.Empty) (*wire.HelloReply, error) {
 	_, leader := m.cfg.Meta.Leader()
 	_, problem := m.Health()
-	r := &wire.HelloReply{Node: m.cfg.Identity.Self(), ClusterID: m.cfg.Meta.ClusterID(), Leader: leader, Problem: problem, Version: version.String(), TLS: m.cfg.TLS}
+	r := &wire.HelloReply{Node: m.cfg.Identity.Self(), ClusterID: m.cfg.Meta.ClusterID(), Leader: leader, Problem: problem, Version: version.String(), TLS: rpc.PeerOf(ctx).Encrypted}
 	if candidates := m.candidates.Load(); candidates != nil {
 		r.Peers = *candidates
 	}

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/exec"
 	"strings"
 	"time"
 
@@ -43,6 +44,7 @@ type Options struct {
 	ConfigFile string        // a node's; empty means config.DefaultFile if it exists, else the defaults
 	Servers    []string      // nil means BENCHFS_SERVER, else the addresses in the configuration
 	Timeout    time.Duration // of each wait for the cluster
+	Daemon     string        // path of benchfsd; empty if it is not installed
 }
 
 // examination is the state of one run.
@@ -88,13 +90,24 @@ func (e *examination) add(s Status, advice, format string, args ...any) {
 
 func (e *examination) pass(format string, args ...any) { e.add(OK, "", format, args...) }
 
+// checkWithDaemon has benchfsd check the files that a well-formed configuration refers to.
+func (e *examination) checkWithDaemon(ctx context.Context, file string) {
+	if e.Daemon == "" {
+		e.add(Warning, "Install benchfsd next to benchfs.", "%s is well-formed, but only benchfsd can check the files that it names", file)
+	} else if out, err := exec.CommandContext(ctx, e.Daemon, "--check-config", file).CombinedOutput(); err != nil {
+		e.add(Failed, "Correct it and run the checks again.", "%s", cmp.Or(strings.TrimSpace(string(out)), err.Error()))
+	} else {
+		e.pass("%s is valid", file)
+	}
+}
+
 // certificateNotice is how long before its expiry a certificate causes a warning.
 const certificateNotice = 30 * 24 * time.Hour
 
-func (e *examination) checkConfig(context.Context) {
+func (e *examination) checkConfig(ctx context.Context) {
 	warnings := config.CheckClientEnv(os.Environ())
 	if e.hasFile { // otherwise this may be a client's environment
-		e.pass("%s is valid", cmp.Or(e.ConfigFile, config.DefaultFile))
+		e.checkWithDaemon(ctx, cmp.Or(e.ConfigFile, config.DefaultFile))
 		warnings = append(warnings, e.cfg.Warnings()...)
 	} else {
 		e.pass("no configuration file; checking for a node with the default settings")
@@ -106,7 +119,7 @@ func (e *examination) checkConfig(context.Context) {
 	if err == nil && creds != nil {
 		err = creds.CheckNode()
 	}
-	const issue = "Issue a node certificate with 'benchfs tls issue DIR NAME --node'."
+	const issue = "Issue a node certificate with 'benchfs tls issue DIR NAME --role node'."
 	switch {
 	case errors.Is(err, os.ErrNotExist), errors.Is(err, os.ErrPermission):
 		e.add(Failed, "Copy the files to this host, and make them readable for the node's user.", "node credentials: %v", err)

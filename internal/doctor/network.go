@@ -15,7 +15,6 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/client/admin"
-	"github.com/benchfs/benchfs/internal/auth"
 )
 
 // remote is the connection to the cluster.
@@ -46,7 +45,7 @@ func (e *examination) connect(ctx context.Context) *remote {
 	}
 	ctx, cancel := context.WithTimeout(ctx, e.Timeout)
 	defer cancel()
-	r.fs, r.err = client.Dial(ctx, client.Config{Servers: r.servers, Auth: cmp.Or(e.cfg.Network.CredentialFiles(), auth.FromEnv())})
+	r.fs, r.err = client.Dial(ctx, client.Config{Servers: r.servers, Auth: e.cfg.Network.CredentialFiles()})
 	if r.err == nil {
 		r.status, r.err = admin.New(r.fs).StatusNow(ctx)
 	}

@@ -60,7 +60,7 @@ func (f *FS) recordAttr(a *posix.Attr, chowned bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	n, known := f.inodes[a.Ino]
-	if !known && a.Ino != posix.RootIno {
+	if !known && a.Ino != f.root {
 		return
 	}
 	if n.attr.Ino != 0 && !chowned && (n.attr.UID != a.UID || n.attr.GID != a.GID) {

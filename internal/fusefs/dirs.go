@@ -33,14 +33,14 @@ type pageCursor struct {
 	after string
 }
 
-// OpenDir implements fuse.RawFileSystem. Unless credentials are squashed, opening the root needs no
-// RPC: it always exists, and the kernel has checked permissions. df opens it and must not hang on
+// OpenDir implements fuse.RawFileSystem. Unless credentials are squashed or restricted, opening the root
+// needs no RPC: it always exists, and the kernel has checked permissions. df opens it and must not hang on
 // an unreachable cluster.
 func (f *FS) OpenDir(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
 	ctx, done := f.callerContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	d := &dirStream{ino: posix.Ino(in.NodeId)}
-	if in.NodeId != fuse.FUSE_ROOT_ID || f.cfg.Squash != SquashNone {
+	if !f.isRoot(in.NodeId) || f.cfg.Squash != SquashNone || f.cfg.Volume.Identity().IsRestricted() {
 		var err error
 		if d.handle, err = f.open(ctx, &in.InHeader, syscall.O_RDONLY); err != nil {
 			return f.toStatus("opendir", in.NodeId, err)
@@ -158,7 +158,11 @@ func (d *dirStream) fetchPage(ctx context.Context, v *volume.Volume, pos uint64)
 		i--
 	}
 	p := d.pages[i]
-	r, err := v.ListDir(ctx, d.ino, p.after)
+	opener := &posix.Cred{}
+	if d.handle != nil {
+		opener = d.handle.Cred()
+	}
+	r, err := v.ListDir(ctx, opener, d.ino, p.after)
 	if err != nil {
 		return err
 	}

@@ -334,7 +334,7 @@ func (f *FS) truncate(ctx context.Context, in *fuse.SetAttrIn, cred *posix.Cred)
 	if in.Valid&fuse.FATTR_FH != 0 && mayBeRollback(in.Pid, failed) {
 		return errRollbackRefused
 	}
-	if err := f.restoreTwin(ctx, posix.Ino(in.NodeId), int64(in.Size)); err != nil {
+	if err := f.restoreTwin(ctx, cred, posix.Ino(in.NodeId), int64(in.Size)); err != nil {
 		return err
 	}
 	if in.Valid&fuse.FATTR_FH != 0 {

@@ -1,6 +1,7 @@
 // Package fusefs exposes a BenchFS volume through FUSE. It is started by "benchfs mount" and
 // translates kernel requests into calls on a [volume.Volume], which implements the file system
-// semantics. FUSE node IDs are inode numbers, and the caller's credentials are passed through.
+// semantics. FUSE node IDs are inode numbers, except for the root of a subdirectory mount. The caller's
+// credentials are passed through.
 //
 // A write(2) reaches the disk through these packages:
 //
@@ -14,7 +15,7 @@
 // (file I/O), namespace.go and stale.go (names and attributes), cred.go (permissions),
 // dirs.go and locks.go. leases.go and dentries.go keep the kernel's metadata coherent, and
 // pagecache.go, shrink.go, setsize.go, kernelsize.go and confirmsize.go its pages and file sizes.
-// interrupts.go handles signals. Mounting is in mount.go and fusermount.go.
+// interrupts.go handles signals. Mounting is in mount.go, subdir.go and fusermount.go.
 package fusefs
 
 import (
@@ -31,6 +32,7 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/auth"
 	"github.com/benchfs/benchfs/internal/ioprofile"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
@@ -42,6 +44,7 @@ import (
 // Config configures an [FS].
 type Config struct {
 	Volume *volume.Volume
+	Subdir string // the directory to mount; empty for the root
 	Cache  Cache
 	// EntryTimeout and AttrTimeout are how long the kernel may cache dentries and attributes
 	// without a lease. Other clients' changes may be invisible for that long.
@@ -73,7 +76,7 @@ const (
 )
 
 // anonymousID is the UID and GID of squashed requests.
-const anonymousID = 65534
+const anonymousID = auth.Nobody
 
 // FS serves the kernel's requests. It implements fuse.RawFileSystem.
 type FS struct {
@@ -81,6 +84,7 @@ type FS struct {
 	cfg                  Config
 	server               *fuse.Server
 	started              time.Time
+	root                 posix.Ino            // of the mounted directory
 	device               *os.File             // a duplicate of the server's /dev/fuse descriptor
 	dev                  uint64               // st_dev of the mount
 	noDirAtime           bool                 // mounted with nodiratime
@@ -237,13 +241,13 @@ func splitTime(t posix.Time) (sec uint64, nsec uint32) {
 // cache it for the lease or the configured timeout, whichever is longer.
 func (f *FS) fillEntry(out *fuse.EntryOut, h *fuse.InHeader, name string, a *posix.Attr, l volume.Lease) {
 	dir := h.NodeId
-	f.cfg.Profile.RecordName(dir, name, uint64(a.Ino), a.Mode.IsDir())
+	f.cfg.Profile.RecordName(f.nodeID(posix.Ino(dir)), name, uint64(a.Ino), a.Mode.IsDir())
 	f.mu.Lock()
 	n := f.inodes[a.Ino]
 	n.lookups++ // must precede the lease check; see invalidate
 	n.attrVersion = a.Version
 	n.topDir = f.inodes[posix.Ino(dir)].topDir
-	if dir == fuse.FUSE_ROOT_ID && a.Mode.IsDir() {
+	if posix.Ino(dir) == posix.RootIno && a.Mode.IsDir() {
 		n.topDir = name
 	}
 	f.inodes[a.Ino] = n

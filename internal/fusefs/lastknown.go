@@ -54,7 +54,7 @@ func (l *lastKnown[T]) fetch(ctx context.Context, get func(context.Context) (T, 
 func (f *FS) primeLastKnown(ctx context.Context) error {
 	_, err := f.statFS.fetch(ctx, f.cfg.Volume.StatFS)
 	if err == nil {
-		_, err = f.rootAttr.fetch(ctx, func(ctx context.Context) (posix.Attr, error) { return f.cfg.Volume.Getattr(ctx, posix.RootIno) })
+		_, err = f.rootAttr.fetch(ctx, func(ctx context.Context) (posix.Attr, error) { return f.cfg.Volume.Getattr(ctx, f.root) })
 	}
 	return err
 }

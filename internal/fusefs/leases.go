@@ -60,7 +60,7 @@ func (f *FS) lendAttr(a *posix.Attr, l *volume.Lease, minTimeout time.Duration) 
 		return 0
 	}
 	// The lease is checked under the lock: a recall that comes too late to void it sees lentUntil.
-	if ttl = max(l.AttrTTL(), minTimeout); ttl > 0 && (known || a.Ino == posix.RootIno) {
+	if ttl = max(l.AttrTTL(), minTimeout); ttl > 0 && (known || a.Ino == f.root) {
 		n.lentUntil = max(n.lentUntil+1, time.Since(f.started)+ttl+expirySlack)
 		f.inodes[a.Ino] = n
 	}
@@ -89,7 +89,7 @@ func (f *FS) dropStaleACL(a *posix.Attr) {
 // itself waiting for this recall; in that case invalidate waits for the dentry to expire.
 func (f *FS) invalidate(ino posix.Ino, name string) {
 	if until := f.inode(ino).lentUntil; time.Since(f.started) < until {
-		for f.server.InodeNotify(uint64(ino), -1, 0) == fuse.ENOENT && f.isReferenced(ino) {
+		for f.server.InodeNotify(f.nodeID(ino), -1, 0) == fuse.ENOENT && f.isReferenced(ino) {
 			time.Sleep(time.Millisecond)
 		}
 		f.editInode(ino, func(n *kernelInode) {
@@ -107,7 +107,7 @@ func (f *FS) invalidateDentry(dir posix.Ino, name string, ttl time.Duration) {
 	done := make(chan struct{})
 	go func() { // ends on unmount at the latest
 		defer close(done)
-		f.server.EntryNotify(uint64(dir), name)
+		f.server.EntryNotify(f.nodeID(dir), name)
 	}()
 	select {
 	case <-done:

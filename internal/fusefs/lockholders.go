@@ -108,7 +108,7 @@ func (f *FS) flushBeforeUnlock(ctx context.Context) {
 	go func() { // ends on unmount at the latest
 		defer close(done)
 		for _, ino := range f.twins.listFiles() {
-			f.server.InodeNotify(uint64(ino), 0, 0)
+			f.server.InodeNotify(f.nodeID(ino), 0, 0)
 		}
 	}()
 	select {

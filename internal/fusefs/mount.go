@@ -1,6 +1,7 @@
 package fusefs
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -10,6 +11,8 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"go.uber.org/zap"
 	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/posix"
 )
 
 // Options are the kernel-level mount options.
@@ -40,6 +43,16 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := f.findRoot(ctx); err != nil {
+		return nil, err
+	}
+	id := f.cfg.Volume.Identity()
+	if id != nil && id.ReadOnly {
+		o.Flags |= unix.MS_RDONLY
+	}
+	if id != nil && id.RootSquash { // so that the caches, which other users have filled, are closed to root too
+		f.cfg.Squash = cmp.Or(f.cfg.Squash, SquashRoot)
+	}
 	if err := f.primeLastKnown(ctx); err != nil {
 		return nil, err
 	}
@@ -51,7 +64,7 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 	if f.cfg.WriteThrough = f.cfg.WriteThrough || o.Flags&unix.MS_SYNCHRONOUS != 0; !f.cfg.WriteThrough {
 		f.cfg.Volume.EnableWriteBack()
 	}
-	f.syncMetadata = f.cfg.WriteThrough || o.Flags&unix.MS_DIRSYNC != 0 || f.cfg.Squash != SquashNone
+	f.syncMetadata = f.cfg.WriteThrough || o.Flags&unix.MS_DIRSYNC != 0 || f.cfg.Squash != SquashNone || id.IsRestricted()
 	opts := &fuse.MountOptions{
 		Debug:         o.Debug,
 		MaxWrite:      maxRequestBytes,
@@ -92,8 +105,11 @@ func (f *FS) newServer(fd int, dir string, opts *fuse.MountOptions) (*fuse.Serve
 	}
 	f.dev, f.device, f.interrupts.device = unix.Mkdev(root.Dev_major, root.Dev_minor), os.NewFile(uintptr(dup), "/dev/fuse"), fd
 	var served fuse.RawFileSystem = f
+	if f.root != posix.RootIno {
+		served = subdirFS{f}
+	}
 	if f.cfg.Profile != nil {
-		served = f.cfg.Profile.Wrap(f, drainXattr)
+		served = f.cfg.Profile.Wrap(served, drainXattr)
 	}
 	s, err := fuse.NewServer(served, fmt.Sprint("/dev/fd/", fd), opts) // go-fuse adopts the existing mount
 	if err != nil {

@@ -92,7 +92,7 @@ func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrO
 			f.retries.record(&in.InHeader, err)
 			return f.toStatus("getattr", in.NodeId, err)
 		}
-	} else if in.NodeId == fuse.FUSE_ROOT_ID {
+	} else if f.isRoot(in.NodeId) {
 		f.rootAttr.value.Store(new(e.Attr))
 	}
 	f.metaStats.Record(status, 1)
@@ -113,7 +113,7 @@ func (f *FS) fetchAttr(cancel <-chan struct{}, in *fuse.GetAttrIn) (e volume.Ent
 		return e.Attr, err
 	}
 	var a posix.Attr
-	if in.NodeId == fuse.FUSE_ROOT_ID {
+	if f.isRoot(in.NodeId) {
 		a, err = f.rootAttr.fetch(ctx, get)
 	} else {
 		a, err = get(ctx)
@@ -362,7 +362,7 @@ func (f *FS) StatFs(cancel <-chan struct{}, h *fuse.InHeader, out *fuse.StatfsOu
 	ctx, done := f.requestContext(cancel, h.Pid)
 	defer done()
 	r, err := f.statFS.fetch(ctx, func(ctx context.Context) (*wire.StatFSReply, error) {
-		if h.NodeId == fuse.FUSE_ROOT_ID { // the last request of umount(8); the unmount itself sends none
+		if f.isRoot(h.NodeId) { // the last request of umount(8); the unmount itself sends none
 			if err := f.cfg.Volume.DrainMetadata(ctx); err != nil {
 				return nil, err
 			}

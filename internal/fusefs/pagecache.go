@@ -170,7 +170,7 @@ func (f *FS) admitAttr(a *fuse.Attr, tid uint32) bool {
 
 // cancelAttrs makes the kernel ignore the attributes in all pending lookup and getattr responses
 // for ino, except to fill in the result of stat(2). Evicting pages has the same effect.
-func (f *FS) cancelAttrs(ino posix.Ino) { f.server.InodeNotify(uint64(ino), -1, 0) }
+func (f *FS) cancelAttrs(ino posix.Ino) { f.server.InodeNotify(f.nodeID(ino), -1, 0) }
 
 // revalidatePages updates the kernel's pages and size for the response to a getattr. A reader
 // cannot rely on the response itself, which any concurrent one may cancel.
@@ -325,7 +325,7 @@ func (f *FS) evictPages(ctx context.Context, ino posix.Ino, g growth, padded boo
 	done := make(chan struct{})
 	go func() { // ends on unmount at the latest
 		defer close(done)
-		f.server.InodeNotify(uint64(ino), 0, 0)
+		f.server.InodeNotify(f.nodeID(ino), 0, 0)
 	}()
 	select {
 	case <-done:

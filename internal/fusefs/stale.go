@@ -17,7 +17,7 @@ import (
 // inode it has evicted. Inode numbers are never reused, so handles need no generation.
 func (f *FS) lookupHandle(ctx context.Context, h *fuse.InHeader, name string, out *fuse.EntryOut) fuse.Status {
 	ino := h.NodeId
-	if name == "." {
+	if name == "." || f.isRoot(ino) {
 		name = "" // the inode need not be a directory
 	}
 	r, err := f.cfg.Volume.Lookup(ctx, &wire.LookupRequest{At: at(ino, name), NoFollow: true})
@@ -32,7 +32,7 @@ func (f *FS) lookupHandle(ctx context.Context, h *fuse.InHeader, name string, ou
 	n.lookups++
 	f.inodes[r.Attr.Ino] = n
 	f.mu.Unlock()
-	out.NodeId = uint64(r.Attr.Ino)
+	out.NodeId = f.nodeID(r.Attr.Ino)
 	f.fillEntryAttr(out, h.Pid, &r.Attr)
 	return fuse.OK
 }
@@ -78,7 +78,7 @@ func (s *staleRetries) isRetrying(h *fuse.InHeader) bool {
 
 // lookupAndPin looks up a name and holds its file open for retryWindow. It reports success.
 func (f *FS) lookupAndPin(ctx context.Context, h *fuse.InHeader, name string, out *fuse.EntryOut) bool {
-	file, err := f.cfg.Volume.Open(ctx, &posix.Cred{}, at(h.NodeId, name), syscall.O_RDONLY|syscall.O_NOFOLLOW, 0, 0)
+	file, err := f.cfg.Volume.Open(ctx, f.cfg.Volume.OnBehalfOf(f.cred(h)), at(h.NodeId, name), syscall.O_RDONLY|syscall.O_NOFOLLOW, 0, 0)
 	if err != nil {
 		return false
 	}

@@ -98,12 +98,12 @@ func (t twin) merge(stored, dirty, clean []byte) mergeResult {
 
 // restoreTwin must precede a truncation to size. The kernel then writes back only a part of the last
 // page, which a checksum of all of it could not verify.
-func (f *FS) restoreTwin(ctx context.Context, ino posix.Ino, size int64) error {
+func (f *FS) restoreTwin(ctx context.Context, caller *posix.Cred, ino posix.Ino, size int64) error {
 	sum := f.twins.find(ino, size).sum
 	if sum == 0 || size%pageSize == 0 {
 		return nil
 	}
-	h, err := f.cfg.Volume.Open(ctx, &posix.Cred{}, at(uint64(ino), ""), syscall.O_RDONLY|syscall.O_NOATIME, 0, 0)
+	h, err := f.cfg.Volume.Open(ctx, f.cfg.Volume.OnBehalfOf(caller), at(uint64(ino), ""), syscall.O_RDONLY|syscall.O_NOATIME, 0, 0)
 	if err != nil {
 		return err
 	}

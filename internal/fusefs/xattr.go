@@ -10,7 +10,7 @@ import (
 
 // GetXAttr implements fuse.RawFileSystem.
 func (f *FS) GetXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string, dest []byte) (uint32, fuse.Status) {
-	if h.NodeId == fuse.FUSE_ROOT_ID && name == drainXattr {
+	if f.isRoot(h.NodeId) && name == drainXattr {
 		return f.answerDrain(cancel, h, dest)
 	}
 	if posix.IsACLXattr(name) {

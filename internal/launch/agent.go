@@ -182,7 +182,13 @@ func (a *agent) routes(dir *nodeDir, credentials *auth.Credentials) http.Handler
 		return none{}, errors.Join(a.mount.stop(), a.closeClient())
 	})
 	methodStop.handle(mux, func(_ context.Context, r stopRequest) (stopResponse, error) { return a.stop(dir, r) })
-	return mux
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if id, err := credentials.Identify(*r.TLS); err != nil || !id.Has(auth.Node) { // the secret can issue lesser certificates
+			http.Error(w, "only the holder of the secret may control a node", http.StatusForbidden)
+			return
+		}
+		mux.ServeHTTP(w, r)
+	})
 }
 
 func (a *agent) serveHold(w http.ResponseWriter, r *http.Request) {

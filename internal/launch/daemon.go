@@ -43,6 +43,7 @@ type daemon struct {
 
 	mu       sync.Mutex
 	reserved []net.Listener
+	peers    []string
 	child    *child             // a job's daemon
 	service  *localcluster.Node // a service's daemon, once it is configured
 	started  bool               // whether this process started service
@@ -202,6 +203,9 @@ func (d *daemon) spawn(peers []string) (n *localcluster.Node, running func() boo
 		}
 	}
 	d.releasePorts()
+	// Only a convenience for shells outside the job: its commands have the secret in their environment.
+	d.peers = peers
+	_ = auth.Register(peers, auth.Files{Secret: d.plan.SecretFile})
 	if d.plan.Mode == modeService {
 		started, err := (&localcluster.Cluster{Nodes: []*localcluster.Node{n}}).Start(d.program)
 		d.service, d.started = n, len(started) > 0
@@ -243,6 +247,7 @@ func (d *daemon) configure(peers []string) (*localcluster.Node, error) {
 func (d *daemon) detach() *child {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	_ = auth.Unregister(d.peers, auth.Files{Secret: d.plan.SecretFile}) // otherwise the next registration prunes them
 	if d.program = ""; d.child == nil || !d.child.running() {
 		return nil
 	}

@@ -2,7 +2,6 @@ package launch
 
 import (
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"io"
@@ -28,7 +27,7 @@ type Service struct {
 }
 
 // SecretFile returns the path of the cluster's secret, on this host and on the nodes.
-func (s *Service) SecretFile() string { return filepath.Join(s.Dir, "secret") }
+func (s *Service) SecretFile() string { return filepath.Join(s.Dir, auth.SecretName) }
 
 // Up starts the daemons that are not running, waits until the cluster is ready and returns the
 // nodes' addresses. On failure it stops the daemons that it has started.
@@ -41,7 +40,7 @@ func (s *Service) Up(ctx context.Context) (servers []string, err error) {
 		return nil, err
 	}
 	if _, err := os.Stat(s.SecretFile()); errors.Is(err, fs.ErrNotExist) {
-		if err := saveSecret(s.SecretFile(), rand.Text()+rand.Text()); err != nil {
+		if err := auth.CreateSecret(s.SecretFile()); err != nil {
 			return nil, err
 		}
 	}
@@ -54,6 +53,9 @@ func (s *Service) Up(ctx context.Context) (servers []string, err error) {
 	if err := g.start(ctx, s.Allocation, s.Program, p, s.Timeout); err != nil {
 		g.disconnect()
 		return nil, errors.Join(err, broadcast(g, methodStop, stopRequest{Abort: true}))
+	}
+	if err := auth.Register(g.listServers(), auth.Files{Secret: p.SecretFile}); err != nil {
+		fmt.Fprintln(s.Log, "benchfs: warning: your commands will need BENCHFS_SECRET_FILE:", err)
 	}
 	return g.listServers(), nil
 }

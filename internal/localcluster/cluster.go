@@ -11,8 +11,10 @@ import (
 	"path/filepath"
 	"slices"
 	"strconv"
+	"syscall"
 
 	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/auth"
 	"github.com/benchfs/benchfs/internal/vfs"
 )
 
@@ -78,6 +80,39 @@ func Create(dir string, count, port int, template config.Config) (*Cluster, erro
 		}
 	}
 	return c, nil
+}
+
+// ProtectDir makes sure that no other user can replace the configuration or the secret in dir. It removes
+// their write permission if dir is this user's.
+func ProtectDir(dir string) error {
+	info, err := os.Stat(dir)
+	if err != nil {
+		return err
+	}
+	switch owner, shared := int(info.Sys().(*syscall.Stat_t).Uid), info.Mode().Perm()&0o022 != 0; {
+	case owner != os.Geteuid():
+		return fmt.Errorf("%s belongs to uid %d, who could take over the cluster: choose a directory of your own, or a new one", dir, owner)
+	case shared && info.Mode()&fs.ModeSticky != 0: // such as /tmp
+		return fmt.Errorf("%s is shared with other users: choose a new directory in it", dir)
+	case shared:
+		return os.Chmod(dir, info.Mode()&^0o022)
+	}
+	return nil
+}
+
+// MakePrivate creates a shared secret in dir, and makes template require it. The owner's browser and curl
+// keep their access over loopback.
+func MakePrivate(dir string, template *config.Config) error {
+	template.Network.SecretFile, template.Metrics.LocalHTTP = filepath.Join(dir, auth.SecretName), true
+	return auth.CreateSecret(template.Network.SecretFile)
+}
+
+// Addrs returns the RPC and HTTP addresses of all nodes.
+func (c *Cluster) Addrs() (addrs []string) {
+	for _, n := range c.Nodes {
+		addrs = append(addrs, n.Config.Network.BindAddr, n.Config.Metrics.HTTPAddr)
+	}
+	return addrs
 }
 
 // Grow configures count additional nodes on the next ports. Call Start to run them.

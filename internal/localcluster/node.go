@@ -179,7 +179,7 @@ func (n *Node) waitForPorts() error {
 
 // start runs the daemon in a new session, detached from this process and its terminal.
 func (n *Node) start(program string) error {
-	if err := os.MkdirAll(n.Config.Node.DataDir, 0o750); err != nil {
+	if err := os.MkdirAll(n.Config.Node.DataDir, 0o700); err != nil {
 		return err
 	}
 	log, err := os.OpenFile(n.LogFile(), os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o640)

@@ -69,14 +69,23 @@ func (s *session) statAhead(ctx context.Context, dir posix.Ino) {
 
 // ListDir returns the entries of an open directory whose names sort after the given one, or a page of
 // them. The result is read-only. It has attributes only if it has come from the leader, and those with
-// Writing set are out of date.
-func (v *Volume) ListDir(ctx context.Context, dir posix.Ino, after string) (*wire.ReadDirReply, error) {
-	req := &wire.ReadDirRequest{Dir: dir, After: after, Attrs: true}
+// Writing set are out of date. opener is the user who has opened the directory.
+func (v *Volume) ListDir(ctx context.Context, opener *posix.Cred, dir posix.Ino, after string) (*wire.ReadDirReply, error) {
+	req := &wire.ReadDirRequest{Dir: dir, Cred: *v.OnBehalfOf(opener), After: after, Attrs: true}
+	r, err := v.listPage(ctx, req)
+	if IsErrno(err, syscall.EACCES) { // with a restricted credential, attributes need search permission
+		req.Attrs = false
+		return v.listPage(ctx, req)
+	}
+	return r, err
+}
+
+func (v *Volume) listPage(ctx context.Context, req *wire.ReadDirRequest) (*wire.ReadDirReply, error) {
 	s := v.findCachingSession()
 	if s == nil {
 		return v.ReadDir(ctx, req)
 	}
-	if r := s.cache.List(dir, after); r != nil {
+	if r := s.cache.List(req.Dir, req.After); r != nil {
 		return r, nil
 	}
 	return s.fetchPage(ctx, req)

@@ -100,10 +100,14 @@ func (v *Volume) listChunks(ctx context.Context, view *view, f file, from, last 
 	span := placement.Span{Ino: f.ino, Layout: f.layout, Off: int64(from) * int64(f.layout.ChunkBytes), End: int64(last)*int64(f.layout.ChunkBytes) + 1}
 	heads := slices.Collect(maps.Keys(view.Heads(span)))
 	pages := make([][]chunkstore.Info, len(heads))
+	var only posix.Ino
+	if v.identity.IsRestricted() { // for others, the next file's chunks save a request
+		only = f.ino
+	}
 	group, ctx := errgroup.WithContext(ctx)
 	for i, t := range heads {
 		group.Go(func() error {
-			r, err := rpc.Call(ctx, v.rpc, view.addrs[t], wire.ListChunks, &wire.ListChunksRequest{Target: t, After: after, Limit: chunkPageSize})
+			r, err := rpc.Call(ctx, v.rpc, view.addrs[t], wire.ListChunks, &wire.ListChunksRequest{Target: t, After: after, Limit: chunkPageSize, Only: only})
 			if err == nil {
 				pages[i] = r.Chunks
 			}

@@ -56,6 +56,10 @@ func (c Config) WithDefaults() Config {
 		c.Servers = strings.Split(cmp.Or(os.Getenv("BENCHFS_SERVER"), defaultServer), ",")
 	}
 	c.Timeout = cmp.Or(c.Timeout, 30*time.Second)
+	if c.Auth.Empty() {
+		addrs, _ := c.addresses() // Dial reports malformed ones
+		c.Auth = auth.Find(addrs)
+	}
 	if c.Cred == nil {
 		c.Cred = processCred()
 	}
@@ -69,18 +73,20 @@ func (c Config) WithDefaults() Config {
 }
 
 // newTransport returns the configured transport, or TCP with the configured credentials.
-func (c Config) newTransport() (transport.Transport, error) {
+// It also returns the identity in those.
+func (c Config) newTransport() (_ transport.Transport, id *auth.Identity, _ error) {
 	if c.Transport != nil {
-		return c.Transport, nil
-	}
-	if c.Auth.Empty() {
-		c.Auth = auth.FromEnv()
+		return c.Transport, nil, nil
 	}
 	t, err := auth.Open(c.Auth)
-	if err != nil {
-		return nil, fmt.Errorf("load credentials: %w", err)
+	if err == nil {
+		id, err = t.Identity()
 	}
-	return tcp.New(tcp.Config{TLS: t.TLSConfig(), Upgrade: ucx.Upgrade(c.Log)}), nil
+	if err != nil {
+		return nil, nil, fmt.Errorf("load credentials: %w", err)
+	}
+	// The nodes decide which connections are encrypted.
+	return tcp.New(tcp.Config{Credentials: t, Encryption: tcp.EncryptNever, Upgrade: ucx.Upgrade(c.Log)}), id, nil
 }
 
 // addresses returns the deduplicated servers as host:port. SRV names are left unresolved.

@@ -181,6 +181,9 @@ func (h *Handle) openRead(ctx context.Context, s *session, at command.At) error 
 // Ino returns the inode number.
 func (h *Handle) Ino() posix.Ino { return h.attr.Ino }
 
+// Cred returns the user who opened the file. The result is read-only.
+func (h *Handle) Cred() *posix.Cred { return h.cred }
+
 // Flags returns the flags the file was opened with.
 func (h *Handle) Flags() int { return h.flag }
 

@@ -21,7 +21,8 @@ import (
 func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino, flag int) *Handle {
 	s := v.findCachingSession()
 	h := &Handle{v: v, cred: cred, flag: flag, account: v.accountFor(ctx, cred, command.At{Dir: ino}), opener: callerOf(ctx)}
-	if s == nil || flag&os.O_TRUNC != 0 || h.account.limits.Load() != nil {
+	// The leader must know of a restricted client's open file before that can be unlinked.
+	if s == nil || v.identity.IsRestricted() || flag&os.O_TRUNC != 0 || h.account.limits.Load() != nil {
 		return nil
 	}
 	accounted, start := operation{h.account, time.Now()}, s.writers.clock.Load()

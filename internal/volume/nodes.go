@@ -1,12 +1,12 @@
 package volume
 
 import (
-	"cmp"
 	"context"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/auth"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -29,7 +29,19 @@ func (v *Volume) ClusterID() string {
 }
 
 // AuthFiles returns this client's credential files, which also give access to the nodes' HTTP API.
-func (v *Volume) AuthFiles() auth.Files { return cmp.Or(v.cfg.Auth, auth.FromEnv()) }
+func (v *Volume) AuthFiles() auth.Files { return v.cfg.Auth }
+
+// Identity returns the role and restrictions of this client's credential, or nil if it has none.
+func (v *Volume) Identity() *auth.Identity { return v.identity }
+
+// OnBehalfOf returns the user for a request that continues work which caller has been permitted. That is
+// root, so that a later chmod does not interfere, unless the servers would squash it.
+func (v *Volume) OnBehalfOf(caller *posix.Cred) *posix.Cred {
+	if v.identity != nil && v.identity.RootSquash {
+		return caller
+	}
+	return &posix.Cred{}
+}
 
 // FindLeader waits for a metadata leader and returns its address.
 func (v *Volume) FindLeader(ctx context.Context) (addr string, err error) {
@@ -40,7 +52,7 @@ func (v *Volume) FindLeader(ctx context.Context) (addr string, err error) {
 // CanShortCircuit reports whether short-circuit reads from n are possible. It may block for up to a
 // second.
 func (v *Volume) CanShortCircuit(n placement.Node) bool {
-	return v.shortCircuit.peer(n.Instance, time.Second) != nil
+	return !v.identity.IsRestricted() && v.shortCircuit.peer(n.Instance, time.Second) != nil
 }
 
 // RetryNode repeats call, an RPC to one specific node, with backoff while that node is busy or

@@ -75,7 +75,7 @@ func (h *Handle) reopen(ctx context.Context, old *writer) (next *binding, err er
 func (s *session) reclaim(ctx context.Context, ino posix.Ino, write bool) (*binding, error) {
 	at := command.At{Dir: ino}
 	if write {
-		b, _, err := s.openWriter(ctx, &posix.Cred{}, &command.OpenWrite{At: at})
+		b, _, err := s.openWriter(ctx, &posix.Cred{}, &command.OpenWrite{At: at, Reclaim: true})
 		return b, err
 	}
 	r, err := s.openReader(ctx, &wire.LookupRequest{At: at})

@@ -187,6 +187,9 @@ func (l *shortCircuit) close() {
 
 // readShortCircuit attempts a short-circuit read. If ok is false, the caller must use an RPC.
 func (v *Volume) readShortCircuit(ctx context.Context, view *view, t placement.TargetID, req *wire.ReadChunkRequest, p []byte) (_ readResult, ok bool) {
+	if v.identity.IsRestricted() { // a data file holds the chunks of all users
+		return readResult{}, false
+	}
 	instance := view.instances[t]
 	peer := v.shortCircuit.peer(instance, dialWait)
 	at := segment{t, req.Chunk, req.Off / maxPiece}

@@ -87,6 +87,9 @@ func (v *Volume) accountFor(ctx context.Context, cred *posix.Cred, at command.At
 	if !known && at.Dir == posix.RootIno {
 		key.top = TopDir(at.Path)
 	}
+	if v.identity != nil && v.identity.Dir != "" {
+		key.top = TopDir(v.identity.Dir + "/")
+	}
 	return v.usage.getAccount(key)
 }
 

@@ -12,6 +12,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/auth"
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -22,6 +23,7 @@ import (
 // EIO. It is safe for concurrent use.
 type Volume struct {
 	cfg          Config
+	identity     *auth.Identity // nil without credentials
 	log          *zap.Logger
 	rpc          *rpc.Client
 	cluster      *cluster
@@ -60,14 +62,22 @@ func Dial(ctx context.Context, cfg Config) (*Volume, error) {
 	if err != nil {
 		return nil, err
 	}
-	network, err := cfg.newTransport()
+	members, retries := newCluster(servers), newRetry(cfg.Timeout)
+	if err := members.resolveSeeds(ctx, &retries); err != nil {
+		return nil, err
+	}
+	if cfg.Auth.Empty() {
+		cfg.Auth = auth.Find(members.seeds)
+	}
+	network, identity, err := cfg.newTransport()
 	if err != nil {
 		return nil, err
 	}
 	v := &Volume{
 		cfg:          cfg,
+		identity:     identity,
 		log:          cfg.Log.Named("client"),
-		cluster:      newCluster(servers),
+		cluster:      members,
 		session:      sessionSlot{open: make(chan struct{}, 1)},
 		metrics:      newCounters(cfg.Registerer),
 		shortCircuit: newShortCircuit(),
@@ -84,18 +94,14 @@ func Dial(ctx context.Context, cfg Config) (*Volume, error) {
 		return v.inodes.count() * readaheadWindow * readaheadBytes, v.prefetchBytes.Load()
 	})
 	v.ctx, v.stop = context.WithCancel(context.Background())
-	if err := v.connect(ctx); err != nil {
+	if err := v.connect(ctx, retries); err != nil {
 		return nil, errors.Join(err, v.Close())
 	}
 	return v, nil
 }
 
 // connect fetches the first cluster map.
-func (v *Volume) connect(ctx context.Context) error {
-	r := newRetry(v.cfg.Timeout)
-	if err := v.cluster.resolveSeeds(ctx, &r); err != nil {
-		return err
-	}
+func (v *Volume) connect(ctx context.Context, r retry) error {
 	refused := map[string]bool{} // by seed: whether its last attempt was refused
 	for {
 		// Use a short timeout so that a hung seed does not prevent trying the others.

@@ -22,12 +22,14 @@ type Command interface {
 type At struct {
 	Dir  posix.Ino
 	Path string
+	Root posix.Ino // if nonzero, the directory that counts as the root, as after chroot(2)
 }
 
 // Code implements [codec.Message].
 func (a *At) Code(c *codec.Coder) {
 	codec.Uint(c, &a.Dir)
 	c.String(&a.Path)
+	codec.Uint(c, &a.Root)
 }
 
 // Header identifies the caller and makes retries idempotent. A client numbers the commands of a
@@ -220,6 +222,9 @@ type OpenWrite struct {
 	Read     bool
 	Truncate bool
 	Held     bool // the session has a read handle, so the file is intact even if unlinked
+	// Reclaim replaces a handle of an expired session. A restricted client may then open a file that it
+	// owns whatever the mode, as it could when it created it.
+	Reclaim bool
 }
 
 // Access records when an inode was last read.
@@ -288,6 +293,7 @@ func Paths(cmd Command) []At {
 type SessionOpen struct {
 	Client string
 	Host   placement.HostID // where its local-first files go
+	Owner  string           // the restricted credential that may use it; set by the leader
 }
 
 // SessionEnd ends sessions and releases their write handles, locks and delegations. Files that they
@@ -378,47 +384,48 @@ type Kind uint8
 
 // Command kinds. 12 and 17 are retired.
 const (
-	KindCreate           Kind = 1
-	KindMkdir            Kind = 2
-	KindSymlink          Kind = 3
-	KindLink             Kind = 4
-	KindUnlink           Kind = 5
-	KindRename           Kind = 6
-	KindSetAttr          Kind = 7
-	KindSetXattr         Kind = 8
-	KindRemoveXattr      Kind = 9
-	KindOpenWrite        Kind = 10
-	KindReportWrites     Kind = 11
-	KindAcquireWrite     Kind = 30
-	KindRevokeWrites     Kind = 31
-	KindSetBlocks        Kind = 32
-	KindSessionOpen      Kind = 13
-	KindSessionEnd       Kind = 14
-	KindFinishFence      Kind = 15
-	KindPurgeInodes      Kind = 16
-	KindSetTargets       Kind = 18
-	KindSynced           Kind = 19
-	KindRepair           Kind = 24
-	KindRemoveNode       Kind = 20
-	KindLock             Kind = 21
-	KindReclaimLocks     Kind = 35
-	KindJoin             Kind = 22
-	KindDropTargets      Kind = 23
-	KindSetNearFull      Kind = 36
-	KindUpdateAtimes     Kind = 25
-	KindDelegate         Kind = 26
-	KindRevokeDelegation Kind = 27
-	KindCreateMany       Kind = 28
-	KindReleaseInoRange  Kind = 29
-	KindClearLoss        Kind = 33
-	KindAcceptLoss       Kind = 34
-	KindRecordLoss       Kind = 38
-	KindMarkDurable      Kind = 40
-	KindBatch            Kind = 41
-	KindReserveInos      Kind = 42
-	KindReturnDelegation Kind = 43
-	KindBeginConversion  Kind = 44
-	KindCommitConversion Kind = 45
+	KindCreate            Kind = 1
+	KindMkdir             Kind = 2
+	KindSymlink           Kind = 3
+	KindLink              Kind = 4
+	KindUnlink            Kind = 5
+	KindRename            Kind = 6
+	KindSetAttr           Kind = 7
+	KindSetXattr          Kind = 8
+	KindRemoveXattr       Kind = 9
+	KindOpenWrite         Kind = 10
+	KindReportWrites      Kind = 11
+	KindAcquireWrite      Kind = 30
+	KindRevokeWrites      Kind = 31
+	KindSetBlocks         Kind = 32
+	KindSessionOpen       Kind = 13
+	KindSessionEnd        Kind = 14
+	KindFinishFence       Kind = 15
+	KindPurgeInodes       Kind = 16
+	KindSetTargets        Kind = 18
+	KindSynced            Kind = 19
+	KindRepair            Kind = 24
+	KindRemoveNode        Kind = 20
+	KindLock              Kind = 21
+	KindReclaimLocks      Kind = 35
+	KindJoin              Kind = 22
+	KindDropTargets       Kind = 23
+	KindSetNearFull       Kind = 36
+	KindUpdateAtimes      Kind = 25
+	KindDelegate          Kind = 26
+	KindRevokeDelegation  Kind = 27
+	KindCreateMany        Kind = 28
+	KindReleaseInoRange   Kind = 29
+	KindClearLoss         Kind = 33
+	KindAcceptLoss        Kind = 34
+	KindRecordLoss        Kind = 38
+	KindMarkDurable       Kind = 40
+	KindBatch             Kind = 41
+	KindReserveInos       Kind = 42
+	KindReturnDelegation  Kind = 43
+	KindBeginConversion   Kind = 44
+	KindCommitConversion  Kind = 45
+	KindRevokeCertificate Kind = 46
 )
 
 type kindInfo struct {
@@ -428,47 +435,48 @@ type kindInfo struct {
 }
 
 var kinds = [...]kindInfo{
-	KindCreate:           {"create", func() Command { return new(Create) }, true},
-	KindMkdir:            {"mkdir", func() Command { return new(Mkdir) }, true},
-	KindSymlink:          {"symlink", func() Command { return new(Symlink) }, true},
-	KindLink:             {"link", func() Command { return new(Link) }, true},
-	KindUnlink:           {"unlink", func() Command { return new(Unlink) }, true},
-	KindRename:           {"rename", func() Command { return new(Rename) }, true},
-	KindSetAttr:          {"setattr", func() Command { return new(SetAttr) }, true},
-	KindSetXattr:         {"setxattr", func() Command { return new(SetXattr) }, true},
-	KindRemoveXattr:      {"removexattr", func() Command { return new(RemoveXattr) }, true},
-	KindOpenWrite:        {"openwrite", func() Command { return new(OpenWrite) }, true},
-	KindReportWrites:     {"report", func() Command { return new(ReportWrites) }, true},
-	KindAcquireWrite:     {"acquirewrite", func() Command { return new(AcquireWrite) }, true},
-	KindRevokeWrites:     {"revokewrites", func() Command { return new(RevokeWrites) }, false},
-	KindSetBlocks:        {"setblocks", func() Command { return new(SetBlocks) }, false},
-	KindFinishFence:      {"finishfence", func() Command { return new(FinishFence) }, false},
-	KindSessionOpen:      {"sessionopen", func() Command { return new(SessionOpen) }, true},
-	KindSessionEnd:       {"sessionend", func() Command { return new(SessionEnd) }, true},
-	KindPurgeInodes:      {"purgeinodes", func() Command { return new(PurgeInodes) }, false},
-	KindSetTargets:       {"settargets", func() Command { return new(SetTargets) }, false},
-	KindSynced:           {"synced", func() Command { return new(Synced) }, false},
-	KindRepair:           {"repair", func() Command { return new(Repair) }, false},
-	KindRecordLoss:       {"recordloss", func() Command { return new(RecordLoss) }, false},
-	KindClearLoss:        {"clearloss", func() Command { return new(ClearLoss) }, false},
-	KindAcceptLoss:       {"acceptloss", func() Command { return new(AcceptLoss) }, false},
-	KindMarkDurable:      {"markdurable", func() Command { return new(MarkDurable) }, false},
-	KindRemoveNode:       {"removenode", func() Command { return new(RemoveNode) }, false},
-	KindLock:             {"lock", func() Command { return new(Lock) }, true},
-	KindReclaimLocks:     {"reclaimlocks", func() Command { return new(ReclaimLocks) }, true},
-	KindJoin:             {"join", func() Command { return new(Join) }, false},
-	KindDropTargets:      {"droptargets", func() Command { return new(DropTargets) }, false},
-	KindSetNearFull:      {"setnearfull", func() Command { return new(SetNearFull) }, false},
-	KindUpdateAtimes:     {"updateatimes", func() Command { return new(UpdateAtimes) }, true},
-	KindDelegate:         {"delegate", func() Command { return new(Delegate) }, true},
-	KindRevokeDelegation: {"revokedelegation", func() Command { return new(RevokeDelegation) }, false},
-	KindBatch:            {"batch", func() Command { return new(Batch) }, true},
-	KindReserveInos:      {"reserveinos", func() Command { return new(ReserveInos) }, true},
-	KindReturnDelegation: {"returndelegation", func() Command { return new(ReturnDelegation) }, false},
-	KindCreateMany:       {"createmany", func() Command { return new(CreateMany) }, true},
-	KindReleaseInoRange:  {"releaseinorange", func() Command { return new(ReleaseInoRange) }, false},
-	KindBeginConversion:  {"beginconversion", func() Command { return new(BeginConversion) }, false},
-	KindCommitConversion: {"commitconversion", func() Command { return new(CommitConversion) }, false},
+	KindCreate:            {"create", func() Command { return new(Create) }, true},
+	KindMkdir:             {"mkdir", func() Command { return new(Mkdir) }, true},
+	KindSymlink:           {"symlink", func() Command { return new(Symlink) }, true},
+	KindLink:              {"link", func() Command { return new(Link) }, true},
+	KindUnlink:            {"unlink", func() Command { return new(Unlink) }, true},
+	KindRename:            {"rename", func() Command { return new(Rename) }, true},
+	KindSetAttr:           {"setattr", func() Command { return new(SetAttr) }, true},
+	KindSetXattr:          {"setxattr", func() Command { return new(SetXattr) }, true},
+	KindRemoveXattr:       {"removexattr", func() Command { return new(RemoveXattr) }, true},
+	KindOpenWrite:         {"openwrite", func() Command { return new(OpenWrite) }, true},
+	KindReportWrites:      {"report", func() Command { return new(ReportWrites) }, true},
+	KindAcquireWrite:      {"acquirewrite", func() Command { return new(AcquireWrite) }, true},
+	KindRevokeWrites:      {"revokewrites", func() Command { return new(RevokeWrites) }, false},
+	KindSetBlocks:         {"setblocks", func() Command { return new(SetBlocks) }, false},
+	KindFinishFence:       {"finishfence", func() Command { return new(FinishFence) }, false},
+	KindSessionOpen:       {"sessionopen", func() Command { return new(SessionOpen) }, true},
+	KindSessionEnd:        {"sessionend", func() Command { return new(SessionEnd) }, true},
+	KindPurgeInodes:       {"purgeinodes", func() Command { return new(PurgeInodes) }, false},
+	KindSetTargets:        {"settargets", func() Command { return new(SetTargets) }, false},
+	KindSynced:            {"synced", func() Command { return new(Synced) }, false},
+	KindRepair:            {"repair", func() Command { return new(Repair) }, false},
+	KindRecordLoss:        {"recordloss", func() Command { return new(RecordLoss) }, false},
+	KindClearLoss:         {"clearloss", func() Command { return new(ClearLoss) }, false},
+	KindAcceptLoss:        {"acceptloss", func() Command { return new(AcceptLoss) }, false},
+	KindMarkDurable:       {"markdurable", func() Command { return new(MarkDurable) }, false},
+	KindRemoveNode:        {"removenode", func() Command { return new(RemoveNode) }, false},
+	KindLock:              {"lock", func() Command { return new(Lock) }, true},
+	KindReclaimLocks:      {"reclaimlocks", func() Command { return new(ReclaimLocks) }, true},
+	KindJoin:              {"join", func() Command { return new(Join) }, false},
+	KindDropTargets:       {"droptargets", func() Command { return new(DropTargets) }, false},
+	KindSetNearFull:       {"setnearfull", func() Command { return new(SetNearFull) }, false},
+	KindUpdateAtimes:      {"updateatimes", func() Command { return new(UpdateAtimes) }, true},
+	KindDelegate:          {"delegate", func() Command { return new(Delegate) }, true},
+	KindRevokeDelegation:  {"revokedelegation", func() Command { return new(RevokeDelegation) }, false},
+	KindBatch:             {"batch", func() Command { return new(Batch) }, true},
+	KindReserveInos:       {"reserveinos", func() Command { return new(ReserveInos) }, true},
+	KindReturnDelegation:  {"returndelegation", func() Command { return new(ReturnDelegation) }, false},
+	KindCreateMany:        {"createmany", func() Command { return new(CreateMany) }, true},
+	KindReleaseInoRange:   {"releaseinorange", func() Command { return new(ReleaseInoRange) }, false},
+	KindBeginConversion:   {"beginconversion", func() Command { return new(BeginConversion) }, false},
+	KindCommitConversion:  {"commitconversion", func() Command { return new(CommitConversion) }, false},
+	KindRevokeCertificate: {"revokecertificate", func() Command { return new(RevokeCertificate) }, false},
 }
 
 // New returns a zero command of kind k, or nil if k is unknown.

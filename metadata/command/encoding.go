@@ -115,7 +115,7 @@ func (m *OpenWrite) Code(c *codec.Coder) {
 	c.Bool(&m.NoFollow)
 	c.Bool(&m.Read)
 	c.Bool(&m.Truncate)
-	c.Bool(&m.Held)
+	c.Bits(&m.Held, &m.Reclaim)
 }
 
 // Code implements [codec.Message].
@@ -134,6 +134,7 @@ func (m *UpdateAtimes) Code(c *codec.Coder) {
 func (m *SessionOpen) Code(c *codec.Coder) {
 	c.String(&m.Client)
 	codec.Uint(c, &m.Host)
+	c.String(&m.Owner)
 }
 
 // Code implements [codec.Message].

@@ -44,6 +44,7 @@ func (l *leader) findLock(ctx context.Context, r *wire.LockRequest) (*wire.LockR
 	return reply, l.term.Read(ctx, func(s *state.State) syscall.Errno {
 		if held := s.ConflictingLocks(state.SessionLock{Session: r.Session, Lock: r.Lock}); len(held) > 0 {
 			reply.Session, reply.Lock = held[0].Session, held[0].Lock
+			reply.Lock.Owner = 0 // a client that knows it can reclaim the lock after its session has expired
 		}
 		return 0
 	})

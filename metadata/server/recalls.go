@@ -25,7 +25,10 @@ func listMounts(s *state.State) (sessions []uint64) {
 }
 
 // lease grants a lease on a if the session may cache it, and returns its duration in milliseconds.
-func (l *leader) lease(s *state.State, session uint64, a *posix.Attr) uint32 {
+func (l *leader) lease(ctx context.Context, s *state.State, session uint64, a *posix.Attr) uint32 {
+	if id := rpc.PeerOf(ctx).Identity; id.IsRestricted() && a.Mode.IsDir() && !l.newScope(s, id).mayList(a.Ino) {
+		return 0 // the recalls would reveal its entries
+	}
 	ms := l.leases.grant(session, a, s.FindCacheRight(session, a), time.Now())
 	if ms > 0 && s.FindCacheRight(session, a) == state.CacheNone {
 		return 0
@@ -43,10 +46,10 @@ func (l *leader) leaseLookup(ctx context.Context, r *wire.LookupRequest, found s
 	var granted wire.Lease
 	same, err := metadata.ReadLocal(ctx, l.cfg.Meta, func(s *state.State) bool {
 		if dir, errno := s.Lookup(command.At{Dir: r.At.Dir}, true, &posix.Cred{}, 0); r.At.Path != "" && errno == 0 {
-			granted.NameMs = l.lease(s, r.Session, &dir.Attr)
+			granted.NameMs = l.lease(ctx, s, r.Session, &dir.Attr)
 		}
 		if lookupErr == nil {
-			granted.AttrMs = l.lease(s, r.Session, &found.Attr)
+			granted.AttrMs = l.lease(ctx, s, r.Session, &found.Attr)
 		}
 		recheck, errno := s.Lookup(r.At, r.NoFollow, &r.Cred, r.Access)
 		return recheck == found && (errno == 0) == (lookupErr == nil)
@@ -67,10 +70,10 @@ func (l *leader) leasePage(ctx context.Context, r *wire.ReadDirRequest, reply *w
 	reply.AttrMs = make([]uint32, len(reply.Attrs))
 	same, err := metadata.ReadLocal(ctx, l.cfg.Meta, func(s *state.State) bool {
 		if dir, e := s.Lookup(command.At{Dir: r.Dir}, true, &posix.Cred{}, 0); e == 0 {
-			reply.NameMs = l.lease(s, r.Session, &dir.Attr)
+			reply.NameMs = l.lease(ctx, s, r.Session, &dir.Attr)
 		}
 		for i := range reply.Attrs {
-			reply.AttrMs[i] = l.lease(s, r.Session, &reply.Attrs[i])
+			reply.AttrMs[i] = l.lease(ctx, s, r.Session, &reply.Attrs[i])
 		}
 		recheck, errno := s.ReadDir(r.Dir, &r.Cred, r.After, r.Limit, r.Attrs)
 		if errno != 0 || !slices.Equal(recheck.Entries, reply.Entries) || recheck.End != reply.End || recheck.Parent != reply.Parent {
@@ -168,6 +171,9 @@ func (l *leader) pollRecalls(ctx context.Context, r *wire.RecallsRequest) (*wire
 			return nil, ctx.Err()
 		}
 		reply, _ = l.leases.pollRecalls(r.Session, r.After)
+	}
+	if err := l.hideNames(ctx, reply.Recalls); err != nil {
+		return nil, err
 	}
 	reply.Term = l.term.Number()
 	// The response renews leases and delegations, so confirm that no later term has begun.

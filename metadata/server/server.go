@@ -5,6 +5,7 @@ package server
 
 import (
 	"context"
+	"syscall"
 	"time"
 
 	"go.uber.org/zap"
@@ -54,9 +55,15 @@ func New(cfg Config) *Server {
 // Register installs the metadata RPCs.
 func (s *Server) Register(srv *rpc.Server) {
 	command.Kinds(func(k command.Kind, client bool) {
-		if client {
-			rpc.Handle(srv, wire.Mutate(k), onLeader(s, (*leader).mutate))
+		if !client {
+			return
 		}
+		rpc.Handle(srv, wire.Mutate(k), onLeader(s, func(l *leader, ctx context.Context, e *command.Entry) (*command.Result, error) {
+			if e.Cmd.Kind() != k { // the caller's role was checked for k
+				return nil, wire.Failf(syscall.EINVAL, "command %s sent as %s", e.Cmd.Kind(), k)
+			}
+			return l.mutate(ctx, e)
+		}))
 	})
 	rpc.Handle(srv, wire.Lookup, s.lookup, rpc.Eager)
 	rpc.Handle(srv, wire.ReadDir, awaitLeader(s, (*leader).readDir), rpc.Eager)
@@ -65,6 +72,7 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.FindLoss, awaitLeader(s, (*leader).findLoss))
 	rpc.Handle(srv, wire.Convert, awaitLeader(s, (*leader).convert), rpc.LongPoll)
 	rpc.Handle(srv, wire.Replicas, awaitLeader(s, (*leader).readReplicas))
+	rpc.Handle(srv, wire.AuthorizeData, awaitLeader(s, (*leader).authorizeData), rpc.Eager)
 	rpc.Handle(srv, wire.KeepAlive, onLeader(s, (*leader).keepAlive), rpc.Inline)
 	rpc.Handle(srv, wire.FindLock, awaitLeader(s, (*leader).findLock), rpc.Eager)
 	rpc.Handle(srv, wire.AwaitLock, awaitLeader(s, (*leader).awaitLock), rpc.LongPoll)
@@ -78,10 +86,14 @@ func (s *Server) Register(srv *rpc.Server) {
 
 type leaderHandler[Req, Resp any] = func(*leader, context.Context, *Req) (*Resp, error)
 
-// onLeader binds each request to the term in which it arrives, or redirects it. It never waits.
+// onLeader binds each request to the term in which it arrives, or redirects it, and applies the
+// restrictions of the caller's credential. It does not wait for a new leader.
 func onLeader[Req, Resp any](s *Server, handle leaderHandler[Req, Resp]) func(context.Context, *Req) (*Resp, error) {
 	return func(ctx context.Context, r *Req) (*Resp, error) {
 		l, err := s.leader.Current()
+		if err == nil {
+			err = l.restrictRequest(ctx, r)
+		}
 		if err != nil {
 			return nil, err
 		}
@@ -93,6 +105,9 @@ func onLeader[Req, Resp any](s *Server, handle leaderHandler[Req, Resp]) func(co
 func awaitLeader[Req, Resp any](s *Server, handle leaderHandler[Req, Resp]) func(context.Context, *Req) (*Resp, error) {
 	return func(ctx context.Context, r *Req) (*Resp, error) {
 		l, err := s.leader.Await(ctx)
+		if err == nil {
+			err = l.restrictRequest(ctx, r)
+		}
 		if err != nil {
 			return nil, err
 		}
@@ -130,17 +145,13 @@ func (s *Server) FinishTruncate(ctx context.Context, ino posix.Ino) error {
 }
 
 func (s *Server) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.LookupReply, error) {
-	if r.Cached {
+	if r.Cached && !rpc.PeerOf(ctx).Identity.IsRestricted() {
 		if err := rpc.MayWait(ctx); err != nil {
 			return nil, err
 		}
 		return s.cfg.Meta.CachedLookup(ctx, r, func(ctx context.Context) (*wire.LookupReply, error) { return s.forwardLookup(ctx, *r) })
 	}
-	l, err := s.leader.Await(ctx)
-	if err != nil {
-		return nil, err
-	}
-	return l.lookup(ctx, r)
+	return awaitLeader(s, (*leader).lookup)(ctx, r)
 }
 
 // forwardLookup resolves a miss in the lookup cache at the leader, which may be this node.

@@ -2,6 +2,8 @@ package server
 
 import (
 	"context"
+	"maps"
+	"slices"
 	"sync"
 	"syscall"
 	"time"
@@ -101,6 +103,13 @@ func (s *sessionTable) isOpen(ino posix.Ino, now time.Time) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return len(s.readers[ino]) > 0 || now.Before(s.graceEnd) || len(s.awaited) > 0
+}
+
+// listReaders returns the sessions that are known to have ino open for reading.
+func (s *sessionTable) listReaders(ino posix.Ino) []uint64 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.Collect(maps.Keys(s.readers[ino]))
 }
 
 // findHorizon returns a version up to which the table knows of the opens of all mounts but except. If

@@ -67,17 +67,27 @@ func (c *applier) setEntry(dir *inode, name string, n *inode) {
 	if n.Parent != 0 && n.Parent != dir.Ino {
 		c.bumpVersion(n) // for the caches that know it through its former directory
 	}
-	if n.Parent = 0; n.Nlink == 1 && !n.Mode.IsDir() {
-		n.Parent = dir.Ino
-	}
-	if _, replaced := c.dentries.Set(newDentry(dir.Ino, strings.Clone(name), n)); !replaced {
+	if old, replaced := c.dentries.Set(newDentry(dir.Ino, strings.Clone(name), n)); replaced {
+		c.removeHardLink(old)
+	} else {
 		dir.Size++
+	}
+	switch first := n.Parent; {
+	case n.Mode.IsDir():
+	case n.Nlink == 1:
+		n.Parent = dir.Ino
+	default:
+		if n.Parent = 0; first != 0 {
+			c.addHardLink(n.Ino, first)
+		}
+		c.addHardLink(n.Ino, dir.Ino)
 	}
 	c.touchDir(dir, name)
 }
 
 func (c *applier) removeEntry(dir *inode, name string) {
-	c.dentries.Delete(dentry{dir: dir.Ino, name: name})
+	old, _ := c.dentries.Delete(dentry{dir: dir.Ino, name: name})
+	c.removeHardLink(old)
 	dir.Size--
 	c.touchDir(dir, name)
 }

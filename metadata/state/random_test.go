@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"maps"
+	"slices"
 	"testing"
 
 	"pgregory.net/rapid"
@@ -207,6 +208,9 @@ func checkInvariants(s *State) string {
 	})
 	expect(len(cached) == 0, "results of ended sessions", cached)
 	expect(bytes == s.bytes && stored == s.poolInodes, "sums", []any{bytes, s.bytes, stored, s.poolInodes})
+	links := s.hardLinks.Items()
+	s.rebuildHardLinks()
+	expect(slices.Equal(links, s.hardLinks.Items()), "hard links", links)
 	expect(maps.Equal(usage, s.usage), "usage by user", []any{usage, s.usage})
 	return problem
 }

@@ -66,6 +66,7 @@ type session struct {
 	id     uint64
 	client string
 	host   placement.HostID
+	owner  string // see [command.SessionOpen]
 	acked  uint64 // results up to this sequence number have been evicted
 	cached int    // number of cached results
 }

@@ -50,7 +50,7 @@ func (s *State) MissingTargets(current *placement.Map) []placement.Target {
 // are ended, so the sizes of their open files will be reconciled from the chunks.
 func (s *State) AdoptCluster(current *State, holders *Holders) {
 	current.mu.RLock()
-	live, cluster := current.tables, *current.cluster
+	live, cluster, revoked := current.tables, *current.cluster, current.revokedCerts.Items()
 	current.mu.RUnlock()
 
 	end := &command.SessionEnd{}
@@ -63,6 +63,9 @@ func (s *State) AdoptCluster(current *State, holders *Holders) {
 	defer s.mu.Unlock()
 	s.courtesy.Clear() // the dump does not show who has held these locks since
 	s.version = max(s.version, live.version)
+	for _, r := range revoked { // an old dump must not make a certificate valid again
+		s.revokedCerts.Set(r)
+	}
 	s.defaultLayout, s.nextTarget = live.defaultLayout, live.nextTarget
 	s.nextIno = max(s.nextIno, live.nextIno) + inoGap
 	old := s.cluster

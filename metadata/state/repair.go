@@ -32,6 +32,9 @@ func (c *applier) repair(m *command.Repair) command.Result {
 			}
 		}
 	}
+	if m.Namespace {
+		c.rebuildHardLinks()
+	}
 	for _, ino := range m.Truncate {
 		if n := c.inodes.edit(ino); n != nil && n.Mode.IsRegular() && !n.Writing {
 			c.fences.Set(fence{ino: ino, end: posix.FileSizeMax})

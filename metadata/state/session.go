@@ -71,7 +71,7 @@ func (c *applier) cacheResult(r command.Result) {
 }
 
 func (c *applier) openSession(m *command.SessionOpen) command.Result {
-	c.sessions.Set(session{id: c.version, client: m.Client, host: m.Host})
+	c.sessions.Set(session{id: c.version, client: m.Client, host: m.Host, owner: m.Owner})
 	return command.Result{Session: c.version}
 }
 
@@ -138,6 +138,22 @@ func (s *State) HasSession(id uint64) bool {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	_, ok := s.sessions.Get(session{id: id})
+	return ok
+}
+
+// SessionOwner returns the owner of a session, as in [command.SessionOpen], and whether it is open.
+func (s *State) SessionOwner(id uint64) (owner string, ok bool) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	x, ok := s.sessions.Get(session{id: id})
+	return x.owner, ok
+}
+
+// HasResult reports whether a session's command with sequence number seq would be treated as a retry.
+func (s *State) HasResult(session, seq uint64) bool {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	_, ok := s.results.Get(cachedResult{session: session, seq: seq})
 	return ok
 }
 

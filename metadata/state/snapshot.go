@@ -14,7 +14,7 @@ import (
 // A snapshot is a header followed by checksummed blocks. See docs/formats.md.
 const (
 	snapshotMagic   = "BFSMETA\n"
-	snapshotVersion = 5
+	snapshotVersion = 6
 	blockBytes      = 64 << 10 // a block is flushed once it exceeds this size
 	maxBlockBytes   = 16 << 20 // hard limit; a large record can exceed blockBytes
 )
@@ -30,7 +30,7 @@ func (s *State) Freeze() *Snapshot {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	t := s.tables
-	t.usage = nil // derived from the inodes
+	t.usage, t.hardLinks = nil, nil // derived from the inodes and dentries
 	t.inodes = s.inodes.clone()
 	t.dentries = s.dentries.Copy()
 	t.symlinks = s.symlinks.Copy()
@@ -50,6 +50,7 @@ func (s *State) Freeze() *Snapshot {
 	t.unsynced = s.unsynced.Copy()
 	t.manifest = s.manifest.Copy()
 	t.unlisted = s.unlisted.Copy()
+	t.revokedCerts = s.revokedCerts.Copy()
 	return &Snapshot{t}
 }
 

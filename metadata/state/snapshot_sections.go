@@ -38,6 +38,10 @@ var sections = []section{
 	treeSection[unsynced]{func(t *tables) *btree.BTreeG[unsynced] { return t.unsynced }, codeUnsynced},
 	treeSection[courtesyLock]{func(t *tables) *btree.BTreeG[courtesyLock] { return t.courtesy }, codeCourtesyLock},
 	treeSection[revocation]{func(t *tables) *btree.BTreeG[revocation] { return t.revocations }, codeRevocation},
+	treeSection[command.RevokeCertificate]{
+		func(t *tables) *btree.BTreeG[command.RevokeCertificate] { return t.revokedCerts },
+		func(c *codec.Coder, r *command.RevokeCertificate) { r.Code(c) },
+	},
 }
 
 // globalsSection holds the counters, the default layout and the cluster map.
@@ -176,6 +180,7 @@ func codeSession(c *codec.Coder, s *session) {
 	codec.Uint(c, &s.id)
 	c.String(&s.client)
 	codec.Uint(c, &s.host)
+	c.String(&s.owner)
 	codec.Uint(c, &s.acked)
 }
 

@@ -21,6 +21,7 @@ func (t *tables) rebuildIndexes() error {
 			return fmt.Errorf("%w: pool of %d chains", codec.ErrMalformed, len(p))
 		}
 	}
+	t.rebuildHardLinks()
 	var err error
 	t.inodes.scan(func(n *inode) bool {
 		err = t.indexInode(n)

@@ -74,6 +74,9 @@ type tables struct {
 	unsynced    *btree.BTreeG[unsynced]
 	manifest    *btree.BTreeG[ManifestChunk] // only in dumps
 	unlisted    *btree.BTreeG[loss]          // ranges that the manifest may omit, one per file
+
+	hardLinks    *btree.BTreeG[hardLink]
+	revokedCerts *btree.BTreeG[command.RevokeCertificate]
 }
 
 // New returns the state of an empty file system whose root directory belongs to UID 0.
@@ -114,6 +117,9 @@ func emptyTables() tables {
 		unsynced:    newTree(unsyncedLess),
 		manifest:    newTree(manifestLess),
 		unlisted:    newTree(func(a, b loss) bool { return a.ino < b.ino }),
+
+		hardLinks:    newTree(hardLinkLess),
+		revokedCerts: newTree(func(a, b command.RevokeCertificate) bool { return a.Serial < b.Serial }),
 	}
 }
 
@@ -256,6 +262,8 @@ func (c *applier) dispatchCluster(cmd command.Command) command.Result {
 		return c.beginConversion(m)
 	case *command.CommitConversion:
 		return c.commitConversion(m)
+	case *command.RevokeCertificate:
+		return c.revokeCertificate(m)
 	}
 	return c.dispatchNamespace(cmd)
 }

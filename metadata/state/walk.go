@@ -1,6 +1,7 @@
 package state
 
 import (
+	"cmp"
 	"strings"
 	"syscall"
 
@@ -58,13 +59,15 @@ func (t *tables) walkPath(at command.At, f followMode, cred *posix.Cred) (resolv
 // visitPath is like walkPath, but calls visit for each directory it traverses and for the final
 // inode. If visit rejects a traversed directory, the walk fails with ErrDelegated.
 func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit func(*inode) bool) (resolvedPath, syscall.Errno) {
-	cur := t.inodes.get(at.Dir)
+	cur, root := t.inodes.get(at.Dir), cmp.Or(at.Root, posix.RootIno)
 	rest := at.Path
 	switch {
 	case len(rest) >= posix.PathMax:
 		return resolvedPath{}, syscall.ENAMETOOLONG
+	case at.Root != 0 && !t.isConfined(at):
+		return resolvedPath{}, syscall.ESTALE
 	case strings.HasPrefix(rest, "/"):
-		cur = t.inodes.get(posix.RootIno)
+		cur = t.inodes.get(root)
 	case cur == nil:
 		return resolvedPath{}, syscall.ESTALE
 	case rest == "":
@@ -85,6 +88,9 @@ func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit 
 		if e != 0 {
 			return resolvedPath{}, e
 		}
+		if p.last == lastDotDot && cur.Ino == root {
+			p.node = cur
+		}
 		final := after == ""
 		if n := p.node; n != nil && n.Mode.IsSymlink() && (!final || f.follows(slash)) {
 			if links++; links > posix.SymlinkMax {
@@ -94,7 +100,7 @@ func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit 
 				rest += "/" + after
 			}
 			if rest[0] == '/' {
-				cur = t.inodes.get(posix.RootIno)
+				cur = t.inodes.get(root)
 			}
 			continue
 		}
@@ -110,6 +116,12 @@ func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit 
 		}
 		rest = after
 	}
+}
+
+// isConfined reports whether at.Root exists, and ".." cannot lead out of it because the walk starts below it.
+func (t *tables) isConfined(at command.At) bool {
+	root, start := t.inodes.get(at.Root), t.inodes.get(at.Dir)
+	return root != nil && start != nil && (!start.Mode.IsDir() || t.inSubtree(start, root))
 }
 
 // cutComponent splits off the first component of path. slash reports whether a slash followed it.

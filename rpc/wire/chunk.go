@@ -429,6 +429,7 @@ type ListChunksRequest struct {
 	// Epoch, if nonzero, is the minimum cluster map epoch the node must have. With an older map,
 	// the node might later delete chunks that it has listed.
 	Epoch placement.Epoch
+	Only  posix.Ino // if nonzero, omit other files; restricted clients must set it
 }
 
 // Code implements [codec.Message].
@@ -437,6 +438,7 @@ func (m *ListChunksRequest) Code(c *codec.Coder) {
 	m.After.Code(c)
 	codec.Int(c, &m.Limit)
 	codec.Uint(c, &m.Epoch)
+	codec.Uint(c, &m.Only)
 }
 
 // ListChunksReply is one page of a chunk listing. An empty page ends the listing.

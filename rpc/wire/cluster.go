@@ -54,7 +54,7 @@ type HelloReply struct {
 	Peers     []placement.Node // the node and its configured peers; empty until all have responded
 	Problem   string           // reason the node is unavailable or degraded
 	Version   string           // software version
-	TLS       bool             // connections are encrypted
+	TLS       bool             // this connection is encrypted
 }
 
 // Code implements [codec.Message].

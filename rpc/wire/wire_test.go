@@ -44,7 +44,7 @@ func methods() []method {
 		of(wire.Recalls), of(wire.Recalled), of(wire.AnnounceSize), of(wire.BeginAppend), of(wire.Sharing), of(wire.Flushing),
 		of(wire.FindLock), of(wire.AwaitLock), of(wire.Administer), of(wire.Ping), of(wire.DropCaches), of(wire.PingPeer), of(wire.RaftStatus),
 		of(wire.Dump), of(wire.Load), of(wire.Fsck), of(wire.FindLoss), of(wire.ClearLoss), of(wire.RecordLoss), of(wire.PushChunk), of(wire.Inspect),
-		of(wire.Convert), of(wire.Replicas), of(wire.AwaitEpoch),
+		of(wire.Convert), of(wire.Replicas), of(wire.AwaitEpoch), of(wire.AuthorizeData), of(wire.Revoke), of(wire.ListRevoked), of(wire.ReadAudit),
 	}
 	command.Kinds(func(k command.Kind, client bool) {
 		if client {

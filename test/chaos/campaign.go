@@ -22,9 +22,7 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/volume"
-	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/test/e2e"
-	"github.com/benchfs/benchfs/transport/tcp"
 )
 
 const (
@@ -166,8 +164,7 @@ func checkHistories(t testing.TB, l *workload, report *Report) {
 func checkReplicas(t testing.TB, c *e2e.Cluster, l *workload, report *Report) {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
 	defer cancel()
-	peers := rpc.NewClient(rpc.ClientConfig{Transport: tcp.New(tcp.Config{})})
-	defer peers.Close()
+	peers := c.RPC()
 	files, err := l.layouts(c.Client())
 	if err == nil {
 		report.Compared, err = awaitReplicasEqual(ctx, peers, c.Servers[0], files)

@@ -18,7 +18,10 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/auth"
+	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/test/ports"
+	"github.com/benchfs/benchfs/transport/tcp"
 )
 
 // commandTimeout limits each CLI invocation.
@@ -129,6 +132,23 @@ func (c *Cluster) Client() *client.FS {
 	}
 	c.t.Cleanup(func() { _ = f.Close() }) // a test may have killed the cluster
 	return f
+}
+
+// Transport returns a transport with the credentials of the cluster's owner.
+func (c *Cluster) Transport() *tcp.Transport {
+	c.t.Helper()
+	credentials, err := auth.Open(auth.Find(c.Servers))
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	return tcp.New(tcp.Config{Credentials: credentials, Encryption: tcp.EncryptNever})
+}
+
+// RPC returns an RPC client that uses [Cluster.Transport]. It is closed when the test ends.
+func (c *Cluster) RPC() *rpc.Client {
+	calls := rpc.NewClient(rpc.ClientConfig{Transport: c.Transport()})
+	c.t.Cleanup(func() { _ = calls.Close() })
+	return calls
 }
 
 // Get sends an HTTP GET for path to node i.

@@ -122,7 +122,7 @@ func TestDNS(t *testing.T) {
 	if _, errs, code := c.Try("ls", "--server", "dns+srv://"+addr+"/nothing."+domain); code != 1 || !strings.Contains(errs, "no such host") {
 		t.Errorf("nonexistent SRV name: exit %d, %s", code, errs)
 	}
-	late := startDaemon(t, "late", ports.Reserve(t), service)
+	late := startDaemon(t, "late", ports.Reserve(t), service, "BENCHFS_NETWORK_SECRET_FILE="+c.Dir+"/secret", "BENCHFS_METRICS_LOCAL_HTTP=true")
 	for end := time.Now().Add(time.Minute); late.health(t).Status != "ok"; time.Sleep(100 * time.Millisecond) {
 		if time.Now().After(end) {
 			t.Fatalf("the node did not join through SRV discovery: %+v", late.health(t))

@@ -62,6 +62,8 @@ func TestDoctorFindsHostFaults(t *testing.T) {
 	for _, d := range []diagnosis{
 		{"echo 'storage.replicas = 9' >benchfs.toml; $DOCTOR", "config", doctor.Failed, "benchfs.toml:1"},
 		{"echo 'dns.domain = \"a.b\"' >c.toml; $DOCTOR c.toml", "config", doctor.Warning, "dns.addr"},
+		{"echo 'node.data_dir = \".\"' >c.toml; $DOCTOR c.toml", "config", doctor.Failed, "not empty"},
+		{"echo 'metrics.web_config = \"none.yml\"' >c.toml; $DOCTOR c.toml", "config", doctor.Failed, "none.yml"},
 		{"BENCHFS_NETWORK_SECRET_FILE=none $DOCTOR", "config", doctor.Failed, "Copy the files"},
 		{"echo short >s; BENCHFS_NETWORK_SECRET_FILE=s $DOCTOR", "config", doctor.Failed, "Create a secret"},
 		{fmt.Sprintf(certs, "client", "9000h"), "config", doctor.Failed, "Issue a node certificate"},
@@ -124,7 +126,7 @@ func TestDoctorFindsClusterFaults(t *testing.T) {
 	diagnosis{run + " --strict", "clocks", doctor.OK, "node node2 agrees"}.verify(t)
 	diagnosis{"BENCHFS_NODE_NODE_ID=other " + run, "ports", doctor.Failed, "change network.bind_addr"}.verify(t)
 	diagnosis{"BENCHFS_CACHE_LEASE_SECS=9 " + run, "cluster", doctor.Warning, "other values of cache.lease_secs"}.verify(t)
-	diagnosis{"echo sixteen bytes at least >s; BENCHFS_SECRET_FILE=s " + run, "cluster", doctor.Failed, "credentials"}.verify(t)
+	diagnosis{"echo sixteen bytes at least >s; BENCHFS_NETWORK_SECRET_FILE=s " + run, "cluster", doctor.Failed, "credentials"}.verify(t)
 	if os.Getuid() == 0 {
 		diagnosis{"BENCHFS_NODE_DATA_DIR=" + c.Mount() + " $DOCTOR", "disks", doctor.Warning, "local disk"}.verify(t)
 	}

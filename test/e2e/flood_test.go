@@ -18,7 +18,6 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
-	"github.com/benchfs/benchfs/transport/tcp"
 )
 
 const floodMemory = 512 << 20
@@ -108,7 +107,7 @@ func TestFloods(t *testing.T) {
 	}
 	ctx := context.Background()
 	newClient := func() *rpc.Client {
-		x := rpc.NewClient(rpc.ClientConfig{Transport: tcp.New(tcp.Config{})})
+		x := rpc.NewClient(rpc.ClientConfig{Transport: c.Transport()})
 		t.Cleanup(func() { _ = x.Close() })
 		return x
 	}
@@ -133,7 +132,7 @@ func TestFloods(t *testing.T) {
 				if i%2 == 0 {
 					conn, err = net.Dial("tcp", c.Servers[0])
 				} else {
-					conn, err = tcp.New(tcp.Config{}).Dial(ctx, c.Servers[0])
+					conn, err = c.Transport().Dial(ctx, c.Servers[0])
 				}
 				if err != nil {
 					continue // over the connection limit

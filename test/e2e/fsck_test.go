@@ -18,7 +18,6 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
-	"github.com/benchfs/benchfs/transport/tcp"
 )
 
 // inodeRecord and dentryRecord are metadata snapshot records; see docs/formats.md.
@@ -218,7 +217,7 @@ func withTarget(t *testing.T, c *Cluster, node int, fn func(ctx context.Context,
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
-	r := rpc.NewClient(rpc.ClientConfig{Transport: tcp.New(tcp.Config{})})
+	r := rpc.NewClient(rpc.ClientConfig{Transport: c.Transport()})
 	defer r.Close()
 	m, err := rpc.Call(ctx, r, c.Servers[node], wire.ClusterMap, &wire.ClusterMapRequest{})
 	if err != nil {

@@ -9,8 +9,6 @@ import (
 	"strings"
 	"testing"
 	"time"
-
-	"github.com/benchfs/benchfs/transport/tcp"
 )
 
 // A node disconnects peers that send garbage or nothing to its RPC port, and keeps serving others.
@@ -45,7 +43,7 @@ func TestGarbageOnRPCPort(t *testing.T) {
 	}
 	t.Run("random frames", func(t *testing.T) {
 		for n := range 200 {
-			conn, err := tcp.New(tcp.Config{}).Dial(context.Background(), c.Servers[0])
+			conn, err := c.Transport().Dial(context.Background(), c.Servers[0])
 			if err != nil {
 				t.Fatal(err)
 			}

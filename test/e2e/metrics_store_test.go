@@ -118,7 +118,7 @@ func TestStalledSenders(t *testing.T) {
 		}
 		defer conn.Close()
 		_ = conn.SetDeadline(time.Now().Add(time.Minute))
-		fmt.Fprintf(conn, "POST /api/v1/%s HTTP/1.1\r\nHost: node\r\nContent-Type: %s\r\nContent-Length: 100\r\n\r\nab", tt.path, tt.contentType)
+		fmt.Fprintf(conn, "POST /api/v1/%s HTTP/1.1\r\nHost: localhost\r\nContent-Type: %s\r\nContent-Length: 100\r\n\r\nab", tt.path, tt.contentType)
 		defer func() { // deferred so that the timeouts run concurrently
 			if got, err := io.ReadAll(conn); err != nil || !strings.HasPrefix(string(got), "HTTP/1.1 "+tt.want) {
 				t.Errorf("%v: %q, %v", tt, got, err)

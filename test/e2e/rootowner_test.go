@@ -3,10 +3,13 @@ package e2e
 import (
 	"fmt"
 	"os"
+	"path/filepath"
 	"strconv"
 	"syscall"
 	"testing"
 
+	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/auth"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/test/ports"
 )
@@ -16,6 +19,11 @@ func checkRootOwner(t *testing.T, c *Cluster, when, want string) {
 	t.Helper()
 	fsys := c.Client()
 	defer fsys.Close()
+	checkRootOwnerOf(t, fsys, when, want)
+}
+
+func checkRootOwnerOf(t *testing.T, fsys *client.FS, when, want string) {
+	t.Helper()
 	info, err := fsys.Stat("/")
 	if err != nil {
 		t.Fatal(err)
@@ -55,7 +63,7 @@ func TestBootstrapUserOwnsRoot(t *testing.T) {
 			t.Fatalf("benchfs %s: %v\n%s", args[0], err, out)
 		}
 	}
-	checkRootOwner(t, c, "after bootstrap", owner+" 755")
+	checkRootOwnerOf(t, dialAs(t, c, auth.Files{Secret: filepath.Join(c.Dir, auth.SecretName)}), "after bootstrap", owner+" 755")
 }
 
 // TestRootOwnerAppliesOnce checks that the settings matter only when a cluster is bootstrapped.

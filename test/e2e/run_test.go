@@ -136,7 +136,7 @@ func TestRunStagesAndReports(t *testing.T) {
 		benchfs cluster status >fs/results/status
 		benchfs layout get /a >fs/results/layout
 		stat -c %a "$BENCHFS_SECRET_FILE" "${BENCHFS_SECRET_FILE%/*}" >fs/results/modes
-		BENCHFS_SECRET_FILE= benchfs ls / || exit 7'`)
+		BENCHFS_SECRET_FILE= benchfs ls / && exit 7'`) // the owner needs no variable
 	j.expect("out/both", "input\ninput\n")
 	j.expect("out/status", "ephemeral")
 	j.expect("out/status", "node2")
@@ -154,6 +154,13 @@ func TestRunStagesOutAfterSIGTERM(t *testing.T) {
 	j.awaitOutput("started")
 	j.signal("", syscall.SIGTERM)
 	j.wait(128 + int(syscall.SIGTERM))
+	j.expect("out/checkpoint", "saved")
+}
+
+func TestRunWaitsIfSIGTERMReachesTheCommandFirst(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.run(128+int(syscall.SIGTERM), `benchfs run --mount fs --stage-out out --grace 1m -- sh -c '(sleep 1; echo saved >fs/checkpoint) & kill $$'`)
 	j.expect("out/checkpoint", "saved")
 }
 
@@ -276,6 +283,8 @@ func TestRunFailsBeforeTheCommand(t *testing.T) {
 		{"daemon fails", "env BENCHFS_METRICS_WEB_ADDR=127.0.0.1:0 BENCHFS_METRICS_WEB_CONFIG=/missing.yml benchfs run", 1, `node0 did not start(?s:.*)benchfsd.log:(?s:.*)missing.yml`},
 		{"ssh fails", "benchfs run --hosts cn1 --ssh false", 1, "cn1 did not start: false: exit status 1"},
 		{"mount point in use", "benchfs run --mount in", 1, "node0 did not start: mount point .* is not empty"},
+		{"report is a directory", "benchfs run --mount fs --report in", 1, "(?i)is a directory"},
+		{"report in the mount", "benchfs run --mount fs --report fs/job.html", 1, "inside the mount"},
 		{"nothing to resume", "benchfs run --resume scratch/gone", 1, "no data to resume"},
 		{"missing source", "benchfs run --stage-in missing", 1, "missing"},
 		{"unknown interface", "benchfs run --interface nope0", 1, "interface nope0"},

@@ -116,8 +116,8 @@ func TestUpReportsIgnoredEnvironment(t *testing.T) {
 		{"BENCHFS_CACHE_LEASE_SECS=9", c.Dir, "node0 is already running with other values of cache.lease_secs", 0},
 		{"BENCHFS_NODE_NODE_ID=other", c.Dir, "BENCHFS_NODE_NODE_ID has no effect", 0},
 		{"BENCHFS_JOB=unrelated", c.Dir, "", 0},
-		{"BENCHFS_SECRET_FILE=" + secret, fresh, "the cluster would accept everyone", 2},
-		{"BENCHFS_NETWORK_SECRET_FILE=" + secret, fresh + " --tls", "--tls contradicts", 2},
+		{"BENCHFS_SECRET_FILE=" + secret, fresh, "the new cluster would not use them", 2},
+		{"BENCHFS_NETWORK_SECRET_FILE=" + secret, fresh + " --tls", "--tls or --insecure contradicts", 2},
 		{"BENCHFS_STORAGE_REPLICAS=2", fresh + " --replicas 1", "--replicas contradicts", 2},
 		{"BENCHFS_CLUSTER_DURABILITY=ephemeral", fresh + " --durability persistent", "--durability contradicts", 2},
 	} {

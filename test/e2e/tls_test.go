@@ -59,6 +59,9 @@ func testAuthentication(t *testing.T, node, trusted, untrusted auth.Files) {
 	if out := c.Run("query", "vector(17)"); !strings.Contains(out, "17") {
 		t.Errorf("query:\n%s", out)
 	}
+	if err := auth.Register(c.Servers, auth.Files{}); err != nil { // the owner would find the nodes' own
+		t.Fatal(err)
+	}
 	for subject, f := range map[string]auth.Files{"client without credentials": {Secret: "none"}, "client of another CA": untrusted} {
 		cmd := c.Command("cluster", "status")
 		if f.Secret == "none" {
@@ -106,7 +109,7 @@ func TestClientCertificateCannotPoseAsNode(t *testing.T) {
 	guest.Dir = t.TempDir()
 	guest.Env = append(env("BENCHFS_NETWORK_", "client"), "BENCHFS_NETWORK_PEERS="+c.Servers[0],
 		"BENCHFS_NETWORK_BIND_ADDR=127.0.0.1:0", "BENCHFS_METRICS_HTTP_ADDR=127.0.0.1:0")
-	if out, _ := guest.CombinedOutput(); guest.ProcessState.ExitCode() != 1 || !strings.Contains(string(out), "a node certificate is required") {
+	if out, _ := guest.CombinedOutput(); guest.ProcessState.ExitCode() != 1 || !strings.Contains(string(out), "requires a credential with the role node") {
 		t.Errorf("a daemon with a client certificate: %v\n%s", guest.ProcessState, out)
 	}
 

@@ -26,7 +26,7 @@ var layers = [][]string{
 	{"internal/replication", "internal/volume"},
 	{"client", "internal/cluster"},
 	{"metadata/server", "chunkstore/server", "internal/jobreport", "internal/fusefs", "internal/bench", "internal/filesync", "internal/localcluster"},
-	{"internal/doctor", "internal/fsck", "internal/backup", "internal/monitor", "internal/stage"},
+	{"internal/authz", "internal/doctor", "internal/fsck", "internal/backup", "internal/monitor", "internal/stage"},
 	{"node", "internal/launch"},
 	{"cmd"},
 }

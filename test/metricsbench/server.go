@@ -62,7 +62,7 @@ func setupTLS(dir string) (*auth.Credentials, []string, error) {
 		if err != nil {
 			return nil, nil, err
 		}
-		if err := authority.Issue(dir, "node", auth.Node, []string{"127.0.0.1"}, 24*time.Hour); err != nil {
+		if err := authority.Issue(dir, auth.Identity{Name: "node", Role: auth.Node}, []string{"127.0.0.1"}, 24*time.Hour); err != nil {
 			return nil, nil, err
 		}
 	}

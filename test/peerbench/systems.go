@@ -53,6 +53,9 @@ var systems = []system{
 func startBenchFS(t *trial) error {
 	template := config.Default()
 	template.Storage.Replicas = t.system.replicas
+	if err := localcluster.MakePrivate(t.data, template); err != nil { // as 'benchfs up' does
+		return err
+	}
 	c, err := localcluster.Create(t.data, t.system.replicas, 50051, *template)
 	if err != nil {
 		return err

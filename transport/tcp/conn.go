@@ -80,8 +80,11 @@ func (c *conn) Close() error {
 	return c.nc.Close()
 }
 
-// IsClient reports whether the peer has authenticated, but not as a node; see [Config].IsNode.
-func (c *conn) IsClient() bool { return c.nc.isClient }
+// Peer supports [transport.PeerOf].
+func (c *conn) Peer() transport.Peer {
+	_, encrypted := c.nc.Conn.(*tlsConn)
+	return transport.Peer{Addr: c.RemoteAddr(), Identity: c.nc.identity, Encrypted: encrypted}
+}
 
 // RemoteAddr implements [transport.Conn].
 func (c *conn) RemoteAddr() string { return c.nc.RemoteAddr().String() }

@@ -4,16 +4,16 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"slices"
 
+	"github.com/benchfs/benchfs/internal/auth"
 	"github.com/benchfs/benchfs/transport"
 )
 
 // Range of supported protocol versions.
 const (
-	minVersion = 7
-	maxVersion = 7
+	minVersion = 8
+	maxVersion = 8
 )
 
 // Services that a client can request.
@@ -25,10 +25,11 @@ const (
 
 // Handshake results.
 const (
-	resultOK          = 0
-	resultBadVersion  = 1 // no common protocol version
-	resultBadService  = 2 // the service is not offered
-	resultTLSRequired = 3 // sent in plaintext
+	resultOK             = 0
+	resultBadVersion     = 1 // no common protocol version
+	resultBadService     = 2 // the service is not offered
+	resultTLSRequired    = 3 // sent in plaintext
+	resultBadCertificate = 4 // revoked, or with an invalid role
 )
 
 const magic = "BNFS"
@@ -40,6 +41,7 @@ var errNotServing = errors.New("service is not running")
 const (
 	flagChecksums = 1 << iota // body checksums
 	flagUpgrade               // switch to a faster transport (UCX)
+	flagPlaintext             // stop using TLS; the client's hello is followed by a pathDigest
 )
 
 // helloMessage is the first message in each direction: the magic followed by four bytes. The client
@@ -54,16 +56,17 @@ func newHello(a, b, c byte, from *trackedConn) helloMessage {
 	if from.upgrade {
 		g[7] |= flagUpgrade
 	}
+	if from.plaintext {
+		g[7] |= flagPlaintext
+	}
 	return g
 }
 
 // needsChecksums reports whether bodies on c need a CRC. Local connections only copy memory, and
 // TLS has its own integrity check.
-func needsChecksums(c net.Conn) bool {
-	local, ok1 := c.LocalAddr().(*net.TCPAddr)
-	remote, ok2 := c.RemoteAddr().(*net.TCPAddr)
-	_, secure := c.(*tlsConn)
-	return !secure && !(ok1 && ok2 && (remote.IP.IsLoopback() || remote.IP.Equal(local.IP)))
+func needsChecksums(c *trackedConn) bool {
+	_, secure := c.Conn.(*tlsConn)
+	return (!secure || c.plaintext) && !isLocal(c)
 }
 
 func readHello(r io.Reader) (g helloMessage, err error) {
@@ -78,9 +81,14 @@ func readHello(r io.Reader) (g helloMessage, err error) {
 
 // clientHandshake requests a service and negotiates the version and features.
 func clientHandshake(c *trackedConn, service byte) error {
-	c.checksums = c.checksums || needsChecksums(c.Conn)
+	c.checksums = c.checksums || !c.plaintext && needsChecksums(c) // the server decides on plaintext
 	g := newHello(minVersion, maxVersion, service, c)
-	if _, err := c.Write(g[:]); err != nil {
+	request := g[:]
+	if c.plaintext {
+		path := digestPath(c.LocalAddr(), c.RemoteAddr())
+		request = slices.Concat(request, path[:])
+	}
+	if _, err := c.Write(request); err != nil {
 		return err
 	}
 	g, err := readHello(c)
@@ -91,12 +99,17 @@ func clientHandshake(c *trackedConn, service byte) error {
 		return fmt.Errorf("server uses protocol version %d, this build supports %d to %d", g[4], minVersion, maxVersion)
 	case g[5] == resultTLSRequired:
 		return fmt.Errorf("%w: server requires TLS", transport.ErrUntrusted)
+	case g[5] == resultBadCertificate:
+		return fmt.Errorf("%w: the client certificate has been revoked, or has no valid role", transport.ErrUntrusted)
 	case g[5] == resultBadService:
 		return fmt.Errorf("server does not offer service %q", service)
 	case g[5] != resultOK || g[4] < minVersion || g[4] > maxVersion:
 		return fmt.Errorf("%w: invalid handshake % x", transport.ErrProtocol, g)
 	}
 	c.checksums, c.upgrade = g[7]&flagChecksums != 0, c.upgrade && g[7]&flagUpgrade != 0
+	if c.plaintext && g[7]&flagPlaintext != 0 {
+		return c.stopTLS(true)
+	}
 	return nil
 }
 
@@ -106,6 +119,13 @@ func serverHandshake(c *trackedConn, serves func(service byte) bool) (service by
 	if err != nil {
 		return 0, err
 	}
+	var path pathDigest
+	if g[7]&flagPlaintext != 0 {
+		if _, err := io.ReadFull(c, path[:]); err != nil {
+			return 0, err
+		}
+	}
+	c.plaintext = c.plaintext && path == digestPath(c.RemoteAddr(), c.LocalAddr())
 	result := byte(resultOK)
 	if g[4] > maxVersion || g[5] < minVersion {
 		result = resultBadVersion
@@ -113,17 +133,20 @@ func serverHandshake(c *trackedConn, serves func(service byte) bool) (service by
 	} else if !slices.Contains([]byte{serviceFrames, serviceStream, serviceTunnel}, g[6]) {
 		result = resultBadService
 		err = fmt.Errorf("%w: unsupported service %q", transport.ErrProtocol, g[6])
-	} else if g[6] == serviceStream && c.isClient {
+	} else if g[6] == serviceStream && !c.identity.Has(auth.Node) {
 		result = resultBadService
 		err = fmt.Errorf("%w: byte streams require a node certificate", transport.ErrUntrusted)
 	} else if !serves(g[6]) {
 		result, err = resultBadService, errNotServing
 	}
-	c.checksums = c.checksums || g[7]&flagChecksums != 0 || needsChecksums(c.Conn)
+	c.checksums = c.checksums || g[7]&flagChecksums != 0 || needsChecksums(c)
 	c.upgrade = c.upgrade && g[7]&flagUpgrade != 0
 	reply := newHello(min(maxVersion, max(g[5], minVersion)), result, 0, c)
 	if _, werr := c.Write(reply[:]); err == nil {
 		err = werr
+	}
+	if err == nil && c.plaintext {
+		err = c.stopTLS(false)
 	}
 	return g[6], err
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"fmt"
 	"io"
 	"net"
 	"os"
@@ -190,8 +191,11 @@ func (l *Listener) handshake(c *trackedConn, nc *net.TCPConn) (service byte, des
 			}
 			return 0, "", err
 		}
-		c.isClient = l.cfg.IsNode != nil && !l.cfg.IsNode(c.Conn.(*tlsConn).ConnectionState())
+		if err := l.identify(c, nc); err != nil {
+			return 0, "", err
+		}
 	}
+	c.plaintext = l.cfg.Encryption.permitsPlaintext(c.Conn)
 	if service, err = serverHandshake(c, l.serves); err != nil {
 		return 0, "", err
 	}
@@ -204,6 +208,22 @@ func (l *Listener) handshake(c *trackedConn, nc *net.TCPConn) (service byte, des
 		}
 	}
 	return service, destination, nc.SetDeadline(time.Time{})
+}
+
+// identify determines who the client on a TLS connection is.
+func (l *Listener) identify(c *trackedConn, nc *net.TCPConn) (err error) {
+	if l.cfg.Credentials == nil {
+		return nil
+	}
+	state := c.Conn.(*tlsConn).ConnectionState()
+	if c.identity, err = l.cfg.Credentials.Identify(state); err != nil {
+		reply := newHello(maxVersion, resultBadCertificate, 0, &trackedConn{})
+		_, _ = c.Read(make([]byte, 64)) // unread data would turn the close into a reset
+		_, _ = c.Write(reply[:])
+		return fmt.Errorf("%w: %q: %w", transport.ErrUntrusted, state.PeerCertificates[0].Subject.CommonName, err)
+	}
+	c.unwatch = l.cfg.Credentials.Watch(state, func() { nc.Close() })
+	return nil
 }
 
 func (l *Listener) serves(service byte) bool {

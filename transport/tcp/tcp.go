@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/auth"
 	"github.com/benchfs/benchfs/transport"
 )
 
@@ -20,9 +21,10 @@ type Config struct {
 	// TLS is used for both inbound and outbound connections, with the minimum version raised to
 	// 1.3. nil means plain TCP.
 	TLS *tls.Config
-	// IsNode, if set, tells nodes from clients on inbound TLS connections. Clients are refused byte
-	// streams, and their framed connections report them through an IsClient method.
-	IsNode func(tls.ConnectionState) bool
+	// Credentials, if not nil, take the place of TLS. Inbound connections then have an identity, and all
+	// are closed when the peer's certificate expires or is revoked. Only nodes may open byte streams.
+	Credentials *auth.Credentials
+	Encryption  Encryption
 	// HandshakeTimeout limits connection setup. 0 means 5 s.
 	HandshakeTimeout time.Duration
 	// StallTimeout is how long a peer may pause within a frame, or stop reading, before it is
@@ -45,6 +47,9 @@ func (c Config) withDefaults() Config {
 	c.StallTimeout = cmp.Or(c.StallTimeout, 15*time.Second)
 	if c.Connections == nil {
 		c.Connections = func(int) {}
+	}
+	if c.Credentials != nil {
+		c.TLS = c.Credentials.TLSConfig()
 	}
 	if c.TLS != nil {
 		c.TLS = c.TLS.Clone()
@@ -120,11 +125,15 @@ func completeOrClose(ctx context.Context, c *trackedConn, setup func() error) er
 
 // handshake authenticates the server at addr and requests service.
 func (t *Transport) handshake(ctx context.Context, c *trackedConn, addr string, service byte) error {
-	if t.cfg.TLS != nil {
+	if nc := c.Conn; t.cfg.TLS != nil {
 		if err := c.startTLS(ctx, tls.Client, clientTLS(t.cfg.TLS, addr)); err != nil {
 			return err
 		}
+		if t.cfg.Credentials != nil {
+			c.unwatch = t.cfg.Credentials.Watch(c.Conn.(*tlsConn).ConnectionState(), func() { nc.Close() })
+		}
 	}
+	c.plaintext = t.cfg.Encryption.permitsPlaintext(c.Conn)
 	err := clientHandshake(c, service)
 	if err == nil {
 		err = c.upgradeConn(t.cfg)
@@ -149,9 +158,11 @@ func clientTLS(cfg *tls.Config, addr string) *tls.Config {
 // trackedConn holds a connection's negotiated features and reports its close exactly once.
 type trackedConn struct {
 	net.Conn
-	checksums bool // bodies carry checksums
-	upgrade   bool // both sides support Config.Upgrade
-	isClient  bool // the peer has authenticated, but not as a node
+	checksums bool           // bodies carry checksums
+	upgrade   bool           // both sides support Config.Upgrade
+	plaintext bool           // both sides stop using TLS after the handshake
+	identity  *auth.Identity // of an inbound connection's client
+	unwatch   func()         // ends the watch on its certificate; may be nil
 	closed    atomic.Bool
 	onClose   func(delta int)
 }
@@ -183,6 +194,9 @@ func (c *trackedConn) startTLS(ctx context.Context, wrap func(net.Conn, *tls.Con
 func (c *trackedConn) Close() error {
 	if !c.closed.Swap(true) {
 		c.onClose(-1)
+		if c.unwatch != nil {
+			c.unwatch()
+		}
 	}
 	return c.Conn.Close()
 }

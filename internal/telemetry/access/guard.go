@@ -1,6 +1,7 @@
 package access
 
 import (
+	"context"
 	"crypto/sha256"
 	"crypto/subtle"
 	"encoding/hex"
@@ -42,8 +43,16 @@ func (a *Access) Guard(next http.Handler) http.Handler {
 			http.Error(w, fmt.Sprintf("%q has the role %s, but the request requires %s; see roles in %s", name, has, needs, filepath.Base(a.path)), http.StatusForbidden)
 			return
 		}
-		next.ServeHTTP(w, r)
+		next.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), nameKey{}, name)))
 	})
+}
+
+type nameKey struct{}
+
+// ClientName returns the name under which [Access.Guard] has admitted r, or "".
+func ClientName(r *http.Request) string {
+	name, _ := r.Context().Value(nameKey{}).(string)
+	return name
 }
 
 func (r *policy) role(name string) Role {

@@ -2,9 +2,11 @@ package zoneshttp
 
 import (
 	"context"
+	"crypto/x509"
 	"io"
 	"net"
 	"net/http"
+	"slices"
 	"sync"
 	"time"
 
@@ -26,7 +28,8 @@ func InstrumentServer(s *zones.Set, server *http.Server, route string, limit int
 			http.Error(w, "too many connections", http.StatusServiceUnavailable)
 			return
 		}
-		if r.TLS != nil && len(r.TLS.PeerCertificates) > 0 {
+		// Nodes can share a certificate, so their addresses tell more.
+		if r.TLS != nil && len(r.TLS.PeerCertificates) > 0 && !slices.Contains(r.TLS.PeerCertificates[0].ExtKeyUsage, x509.ExtKeyUsageServerAuth) {
 			c.identifyOnce.Do(func() { c.Identify(r.TLS.PeerCertificates[0].Subject.CommonName) })
 		}
 		start, body := time.Now(), &countingReader{ReadCloser: r.Body}

@@ -1,0 +1,80 @@
+package admin
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/benchfs/benchfs/internal/auth"
+	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// Certificate identifies a certificate.
+type Certificate struct {
+	Serial string `json:"serial"` // hexadecimal
+	Name   string `json:"name"`   // only for display; may be empty
+}
+
+// Revoke makes the cluster reject a certificate for good. Each node closes that certificate's connections
+// when its metadata replica has the change. It returns EBUSY for the caller's or the leader's own.
+func (c *Client) Revoke(ctx context.Context, cert Certificate) error {
+	_, err := volume.CallLeader(ctx, c.v, wire.Revoke, new(command.RevokeCertificate(cert)))
+	return err
+}
+
+// ListRevoked returns the revoked certificates, sorted by serial number.
+func (c *Client) ListRevoked(ctx context.Context) ([]Certificate, error) {
+	r, err := volume.CallLeader(ctx, c.v, wire.ListRevoked, &wire.Empty{})
+	if err != nil {
+		return nil, err
+	}
+	all := make([]Certificate, len(r.Certificates))
+	for i, cert := range r.Certificates {
+		all[i] = Certificate(cert)
+	}
+	return all, nil
+}
+
+// AuditEntry records one administrative action.
+type AuditEntry = auth.AuditEntry
+
+// maxAuditBytes exceeds the size of a node's audit log.
+const maxAuditBytes = 9 << 20
+
+// ReadAudit merges the audit logs of all nodes, oldest first. If some nodes do not respond, it returns
+// the entries of the others with an error.
+func (c *Client) ReadAudit(ctx context.Context) (all []AuditEntry, err error) {
+	var mu sync.Mutex
+	var g errgroup.Group
+	g.SetLimit(8)
+	for _, n := range c.v.Map().Nodes {
+		g.Go(func() error {
+			text := make([]byte, maxAuditBytes)
+			_, size, callErr := rpc.CallBulk(ctx, c.v.RPC(), n.Addr, wire.ReadAudit, &wire.Empty{}, nil, text)
+			mu.Lock()
+			defer mu.Unlock()
+			if callErr != nil {
+				err = errors.Join(err, fmt.Errorf("read the audit log of node %s: %w", n.ID, callErr))
+				return nil
+			}
+			for line := range bytes.Lines(text[:size]) {
+				if e := (AuditEntry{}); json.Unmarshal(line, &e) == nil { // a crash can leave a partial line
+					all = append(all, e)
+				}
+			}
+			return nil
+		})
+	}
+	_ = g.Wait() // the errors are in err
+	slices.SortStableFunc(all, func(a, b AuditEntry) int { return a.Time.Compare(b.Time) })
+	return all, err
+}

@@ -1,0 +1,69 @@
+package auth
+
+import (
+	"os"
+	"path/filepath"
+	"reflect"
+	"testing"
+	"time"
+)
+
+func TestIdentitySurvivesCertificate(t *testing.T) {
+	dir := t.TempDir()
+	a, err := NewAuthority(dir)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, want := range []Identity{
+		{Name: "alice", Role: User, UID: 1000, Groups: []uint32{200, 100}, Dir: "/a b/é&ro=0#?", ReadOnly: true},
+		{Name: "login", Role: Host, RootSquash: true},
+		{Name: "node", Role: Node},
+	} {
+		if err := a.Issue(dir, want, nil, time.Hour); err != nil {
+			t.Fatal(err)
+		}
+		name := filepath.Join(dir, want.Name)
+		credentials, err := Open(Files{Cert: name + ".pem", Key: name + ".key", CA: filepath.Join(dir, "ca.pem")})
+		if err != nil {
+			t.Fatal(err)
+		}
+		got, err := credentials.ReadCertificate(name + ".pem")
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got.Serial = ""; !reflect.DeepEqual(*got, want) {
+			t.Errorf("identity = %#v, want %#v", *got, want)
+		}
+	}
+}
+
+func TestParseIdentityRejects(t *testing.T) {
+	for _, uri := range []string{
+		"benchfs:", "benchfs:anonymous", "benchfs:root", "benchfs:host?future=1", "benchfs:host?ro=yes", "benchfs:host?dir=",
+		"benchfs:host?dir=a", "benchfs:host?dir=/a/..", "benchfs:host?uid=1", "benchfs:host?ro=1;squash=1", "benchfs:admin?ro=1",
+		"benchfs:user", "benchfs:user?uid=0&gid=1", "benchfs:user?uid=1", "benchfs:user?uid=4294967296&gid=1",
+	} {
+		if id, err := ParseIdentity(uri); err == nil {
+			t.Errorf("ParseIdentity(%q) = %#v", uri, id)
+		}
+	}
+}
+
+func TestRegistry(t *testing.T) {
+	addrs := []string{filepath.Base(filepath.Dir(t.TempDir())) + ".invalid:1"}
+	first, second := Files{Secret: filepath.Join(t.TempDir(), SecretName)}, Files{Secret: filepath.Join(t.TempDir(), SecretName)}
+	check := func(when string, err error, want Files) {
+		t.Helper()
+		if got := Find(addrs); err != nil || got != want {
+			t.Fatalf("%s: %v; found %+v, want %+v", when, err, got, want)
+		}
+	}
+	check("create", CreateSecret(first.Secret), Files{})
+	check("create", CreateSecret(second.Secret), Files{})
+	check("register", Register(addrs, first), first)
+	check("reuse the address", Register(addrs, second), second)
+	check("stop the former cluster", Unregister(addrs, first), second)
+	check("stop", Unregister(addrs, second), Files{})
+	check("restart", Register(addrs, second), second)
+	check("delete the cluster", os.Remove(second.Secret), Files{})
+}

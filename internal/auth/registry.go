@@ -1,0 +1,138 @@
+package auth
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+)
+
+// The registry tells a user's commands which credential files belong to a server. It holds only
+// their paths, in one file per address. Like tmux's sockets it is in /tmp, because $HOME, $TMPDIR and
+// $XDG_RUNTIME_DIR differ or are missing under sudo, cron and batch schedulers.
+func registryDir(uid int) string { return fmt.Sprint("/tmp/benchfs-", uid) }
+
+// checkRegistry returns an error unless only uid can have written its registry.
+func checkRegistry(uid int) error {
+	info, err := os.Lstat(registryDir(uid))
+	if err == nil && (!info.IsDir() || info.Mode().Perm()&0o077 != 0 || int(info.Sys().(*syscall.Stat_t).Uid) != uid) {
+		return fmt.Errorf("%s is not a private directory of this user", registryDir(uid))
+	}
+	return err
+}
+
+// entryPath returns the registry file of a server. Each network namespace has its own loopback addresses.
+func entryPath(uid int, addr string) string {
+	if port, ok := strings.CutPrefix(addr, "localhost:"); ok {
+		addr = "127.0.0.1:" + port
+	}
+	if host, _, _ := net.SplitHostPort(addr); net.ParseIP(host).IsLoopback() {
+		namespace, _ := os.Readlink("/proc/self/ns/net") // without /proc, all count as one
+		addr += "@" + strings.Trim(namespace, "net:[]")
+	}
+	return filepath.Join(registryDir(uid), url.PathEscape(addr))
+}
+
+// readEntry returns the files that an entry names, or none if they have been deleted.
+func readEntry(name string) (f Files) {
+	text, err := os.ReadFile(name)
+	if err == nil {
+		err = json.Unmarshal(text, &f)
+	}
+	if err == nil {
+		_, err = os.Stat(f.Secret + f.Cert) // one of them is empty
+	}
+	if errors.Is(err, fs.ErrNotExist) {
+		return Files{}
+	}
+	return f
+}
+
+// Register makes [Find] return f, which must have absolute paths, for the given HOST:PORT addresses.
+// If f is empty, it removes their entries.
+func Register(addrs []string, f Files) error {
+	uid := os.Geteuid()
+	dir := registryDir(uid)
+	if f.Empty() && checkRegistry(uid) != nil {
+		return nil // Find ignores it
+	}
+	if err := os.Mkdir(dir, 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
+		return err
+	}
+	if err := checkRegistry(uid); err != nil {
+		return err
+	}
+	pruneRegistry(dir)
+	for _, addr := range addrs {
+		if err := writeEntry(entryPath(uid, addr), f); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Unregister undoes [Register], except for the addresses that another cluster has since taken.
+func Unregister(addrs []string, f Files) error {
+	isTaken := func(addr string) bool { return readEntry(entryPath(os.Geteuid(), addr)) != f }
+	return Register(slices.DeleteFunc(slices.Clone(addrs), isTaken), Files{})
+}
+
+const tempPrefix = ".new"
+
+// pruneRegistry removes the entries of deleted clusters. Failures only leave a few bytes behind.
+func pruneRegistry(dir string) {
+	entries, _ := os.ReadDir(dir)
+	for _, e := range entries {
+		if name := filepath.Join(dir, e.Name()); !strings.HasPrefix(e.Name(), tempPrefix) && readEntry(name).Empty() {
+			_ = os.Remove(name)
+		}
+	}
+}
+
+func writeEntry(name string, f Files) error {
+	if f.Empty() {
+		if err := os.Remove(name); !errors.Is(err, fs.ErrNotExist) {
+			return err
+		}
+		return nil
+	}
+	temp, err := os.CreateTemp(filepath.Dir(name), tempPrefix)
+	if err != nil {
+		return err
+	}
+	if err = errors.Join(json.NewEncoder(temp).Encode(f), temp.Close()); err == nil {
+		err = os.Rename(temp.Name(), name)
+	}
+	if err != nil {
+		return errors.Join(err, os.Remove(temp.Name()))
+	}
+	return nil
+}
+
+// Find returns a client's credentials for a cluster: those of [FromEnv], or else those that this user has
+// registered for one of the HOST:PORT addresses. Under sudo, the invoking user's count too.
+func Find(addrs []string) Files {
+	if f := FromEnv(); !f.Empty() {
+		return f
+	}
+	users := []int{os.Geteuid()}
+	if uid, err := strconv.Atoi(os.Getenv("SUDO_UID")); err == nil && users[0] == 0 {
+		users = append(users, uid)
+	}
+	for _, uid := range slices.DeleteFunc(users, func(uid int) bool { return checkRegistry(uid) != nil }) {
+		for _, addr := range addrs {
+			if f := readEntry(entryPath(uid, addr)); !f.Empty() {
+				return f
+			}
+		}
+	}
+	return Files{}
+}

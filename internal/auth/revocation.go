@@ -1,0 +1,68 @@
+package auth
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"sync"
+	"time"
+)
+
+// ErrRevoked rejects a certificate on the list of [Credentials.SetRevoked].
+var ErrRevoked = errors.New("the certificate has been revoked")
+
+// revocations holds the revoked certificates, and the connections to close if there are more.
+type revocations struct {
+	mu       sync.Mutex
+	serials  map[string]bool
+	watchers map[*time.Timer]string // serial number by the timer that closes the connection
+}
+
+func (r *revocations) check(c *x509.Certificate) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.serials[formatSerial(c)] {
+		return ErrRevoked
+	}
+	return nil
+}
+
+// SetRevoked replaces the serial numbers of the revoked certificates.
+func (t *Credentials) SetRevoked(serials []string) {
+	r := &t.revoked
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.serials = map[string]bool{}
+	for _, s := range serials {
+		r.serials[s] = true
+	}
+	for timer, serial := range r.watchers {
+		if r.serials[serial] {
+			timer.Reset(0)
+			delete(r.watchers, timer)
+		}
+	}
+}
+
+// Watch calls disconnect in a new goroutine when the certificate of a connection's peer expires or is
+// revoked, unless stop has been called by then.
+func (t *Credentials) Watch(s tls.ConnectionState, disconnect func()) (stop func()) {
+	r, c := &t.revoked, s.PeerCertificates[0]
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	serial, left := formatSerial(c), time.Until(c.NotAfter)
+	if r.serials[serial] {
+		left = 0
+	}
+	timer := time.AfterFunc(left, disconnect)
+	if r.watchers == nil {
+		r.watchers = map[*time.Timer]string{}
+	}
+	r.watchers[timer] = serial
+	return func() {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		timer.Stop()
+		delete(r.watchers, timer)
+	}
+}

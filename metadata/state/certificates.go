@@ -1,0 +1,18 @@
+package state
+
+import "github.com/benchfs/benchfs/metadata/command"
+
+func (c *applier) revokeCertificate(m *command.RevokeCertificate) command.Result {
+	if _, known := c.revokedCerts.Get(*m); !known {
+		c.revokedCerts.Set(*m)
+		c.publishMap(new(*c.cluster))
+	}
+	return command.Result{}
+}
+
+// RevokedCertificates returns the revocation list, sorted by serial number.
+func (s *State) RevokedCertificates() []command.RevokeCertificate {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return s.revokedCerts.Items()
+}
