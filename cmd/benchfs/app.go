@@ -160,10 +160,18 @@ func (a *app) connect(ctx context.Context, servers []string) (*client.FS, error)
 	timeoutCtx, cancel := context.WithTimeout(ctx, a.clusterTimeout)
 	defer cancel()
 	cfg := client.Config{Servers: servers, Umask: new(posix.Mode), Tracer: a.tracer}
-	c, err := client.Dial(timeoutCtx, cfg)
-	for a.waitForPorts && errors.Is(err, client.ErrUnavailable) && !errors.Is(err, client.ErrUntrusted) && timeoutCtx.Err() == nil {
-		time.Sleep(50 * time.Millisecond)
+	var c *client.FS
+	var err error
+	for ; ; time.Sleep(50 * time.Millisecond) {
+		used := a.findCredentials()
 		c, err = client.Dial(timeoutCtx, cfg)
+		retry := a.waitForPorts && errors.Is(err, client.ErrUnavailable)
+		if errors.Is(err, client.ErrUntrusted) {
+			retry = a.findCredentials() != used // 'benchfs up' has created them meanwhile
+		}
+		if !retry || timeoutCtx.Err() != nil {
+			break
+		}
 	}
 	switch {
 	case timeoutCtx.Err() != nil && ctx.Err() == nil && err != nil:

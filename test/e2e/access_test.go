@@ -342,3 +342,22 @@ func TestRevocationAndAudit(t *testing.T) {
 		got = rest
 	}
 }
+
+// A command that waits for a cluster can look for credentials before 'benchfs up' has created them.
+func TestWaitingCommandFindsNewCredentials(t *testing.T) {
+	t.Parallel()
+	c := Up(t, 1)
+	own := auth.Find(c.Servers)
+	mustSucceed(t, auth.Unregister(c.Servers, own))
+	c.Signal(0, syscall.SIGSTOP)
+	var errs strings.Builder
+	waiter := c.Command("cluster", "wait", "--timeout", "2m")
+	waiter.Stderr = &errs
+	mustSucceed(t, waiter.Start())
+	c.Try("ls", "--timeout", "1s", "/") // gives the waiter time to connect
+	mustSucceed(t, auth.Register(c.Servers, own))
+	c.Signal(0, syscall.SIGCONT)
+	if err := waiter.Wait(); err != nil {
+		t.Errorf("%v: %s", err, &errs)
+	}
+}
