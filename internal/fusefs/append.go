@@ -77,7 +77,7 @@ func (f *FS) appendData(ctx context.Context, in *fuse.WriteIn, data []byte) (_ i
 	defer func() { finish(err != nil) }()
 	// FUSE does not forward RWF_NOAPPEND, but only it explains an offset below the kernel's size.
 	// Refuse it as older kernels do, rather than overwrite data on the strength of an inference.
-	if assumed < f.inode(ino).minSize && in.Flags&syscall.O_DIRECT == 0 {
+	if assumed < f.inode(ino).minSize && in.Flags&syscall.O_DIRECT == 0 && mayHaveNoAppendFlag(in.Pid) {
 		return 0, syscall.EOPNOTSUPP
 	}
 	h := f.handle(in.Fh)

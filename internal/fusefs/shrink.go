@@ -155,6 +155,7 @@ func (f *FS) answerHelper(in *fuse.GetAttrIn, out *fuse.AttrOut) (isHelper bool)
 		p := &n.pages
 		if isHelper = in.Pid != 0 && in.Pid == p.helper.tid; isHelper {
 			out.Size, p.size = uint64(p.helper.size), p.helper.size
+			n.minSize = min(n.minSize, p.size)
 			out.SetTimeout(0)
 			p.addThread(in.Pid)
 		}

@@ -78,12 +78,30 @@ func isInRead(tid uint32) bool {
 
 // hasAppendFlag reports whether a thread with a pending write is known to have passed RWF_APPEND.
 func hasAppendFlag(tid uint32) bool {
-	call := readSyscall(tid) // number, descriptor, address, count, two for the offset, flags, ...
-	if len(call) < 7 || call[0] != strconv.Itoa(unix.SYS_PWRITEV2) {
-		return false
-	}
-	flags, _ := strconv.ParseUint(call[6], 0, 64)
+	flags, _ := readWriteFlags(tid)
 	return flags&unix.RWF_APPEND != 0
+}
+
+// mayHaveNoAppendFlag reports whether a thread with a pending write may have passed RWF_NOAPPEND.
+func mayHaveNoAppendFlag(tid uint32) bool {
+	flags, known := readWriteFlags(tid)
+	return !known || flags&unix.RWF_NOAPPEND != 0
+}
+
+// readWriteFlags returns the RWF_ flags of the synchronous write in which a thread waits.
+func readWriteFlags(tid uint32) (flags uint64, known bool) {
+	call := readSyscall(tid) // number, descriptor, address, count, two for the offset, flags, ...
+	if len(call) < 7 {
+		return 0, false
+	}
+	switch number, _ := strconv.Atoi(call[0]); number {
+	case unix.SYS_WRITE, unix.SYS_PWRITE64, unix.SYS_WRITEV, unix.SYS_PWRITEV:
+		return 0, true
+	case unix.SYS_PWRITEV2:
+		flags, err := strconv.ParseUint(call[6], 0, 64)
+		return flags, err == nil
+	}
+	return 0, false
 }
 
 // maxCallBytes is where Linux cuts off a read or write.
