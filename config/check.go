@@ -132,6 +132,9 @@ func (c *Config) checkMetrics(fail func(key, format string, args ...any), checkR
 	}
 	checkRange("metrics.max_request_bytes", c.Metrics.MaxRequestBytes, 64<<10, 1<<30)
 	checkRange("metrics.buffer_samples", c.Metrics.BufferSamples, 1, maxCount)
+	if c.Metrics.MemoryMB != 0 {
+		checkRange("metrics.memory_mb", c.Metrics.MemoryMB, 64, maxCount)
+	}
 	checkRange("metrics.max_queries", int64(c.Metrics.MaxQueries), 1, 10_000)
 	checkRange("metrics.max_query_samples", c.Metrics.MaxQuerySamples, 1, maxCount)
 	checkRange("metrics.max_response_bytes", c.Metrics.MaxResponseBytes, 64<<10, maxCount)

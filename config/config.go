@@ -135,6 +135,7 @@ type Metrics struct {
 	Store         bool     `toml:"store" effect:"restart,node"`                           // run a metrics store on this node
 	Retention     Duration `toml:"retention" effect:"live,node" needs:"metrics.store"`
 	MaxStorageGB  int64    `toml:"max_storage_gb" effect:"restart,node" needs:"metrics.store"` // GiB; 0 means unlimited
+	MemoryMB      int64    `toml:"memory_mb" effect:"restart,node" needs:"metrics.store"`      // MiB; 0 derives it from the machine
 	PushInterval  Duration `toml:"push_interval" effect:"restart,node"`                        // 0 disables pushing
 	Replicas      int      `toml:"replicas" effect:"live,node"`
 	SlowRequest   Duration `toml:"slow_request" effect:"live,node"`                            // slow log threshold; 0 disables it

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net"
+	"os/exec"
 	"sync/atomic"
 	"time"
 
@@ -38,12 +39,18 @@ type Host struct {
 	Now func() time.Time
 	// BootID changes whenever FS may have lost unsynced writes; empty means the kernel's boot ID.
 	BootID string
-	// MemoryBytes sizes the RPC memory budgets; 0 means the memory of the machine or cgroup.
+	// StoreCommand returns a command that runs the metrics store; see package storeproc. nil means
+	// that the node has no store.
+	StoreCommand func() *exec.Cmd
+	// MemoryBytes sizes the RPC memory budgets and the metrics store; 0 means the memory of the machine or cgroup.
 	MemoryBytes uint64
 	Log         *zap.Logger // nil disables logging
 }
 
 var clock = failpoint.New("node.clock")
+
+// Now is the default clock of a node, which a failpoint can skew.
+func Now() time.Time { return clock.Now() }
 
 // withDefaults fills in the unset fields. The default network uses TLS if creds is not nil.
 func (h Host) withDefaults(creds *auth.Credentials, network config.Network) (Host, error) {
@@ -71,8 +78,11 @@ func (h Host) withDefaults(creds *auth.Credentials, network config.Network) (Hos
 	if h.BootID == "" {
 		h.BootID, _ = vfs.BootID() // if unknown, all runs count as the same boot
 	}
+	if h.MemoryBytes == 0 {
+		h.MemoryBytes, _ = readMemoryLimit() // if unknown, components use their defaults
+	}
 	if h.Now == nil {
-		h.Now = clock.Now
+		h.Now = Now
 	}
 	return h, nil
 }

@@ -22,6 +22,7 @@ import (
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/fsck"
 	"github.com/benchfs/benchfs/internal/monitor"
+	"github.com/benchfs/benchfs/internal/monitor/storeproc"
 	"github.com/benchfs/benchfs/internal/telemetry/access"
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/internal/vfs"
@@ -56,7 +57,7 @@ func CheckFiles(cfg *config.Config) error {
 	}
 	_, _, _, rootErr := cfg.Cluster.Root()
 	dirErr := cluster.CheckDataDir(vfs.OS, cfg.Node.DataDir, placement.NodeID(cfg.Node.NodeID))
-	return errors.Join(authErr, monitor.CheckFiles(cfg.Metrics), webErr, rootErr, dirErr)
+	return errors.Join(authErr, storeproc.CheckFiles(cfg.Metrics), webErr, rootErr, dirErr)
 }
 
 // open creates the components in dependency order.
@@ -98,7 +99,7 @@ func (n *Node) openStorage(cfg *config.Config) (err error) {
 	addr := cmp.Or(cfg.Network.AdvertiseAddr, advertiseAddr(bound, advertiseHost(bound, cfg.Network.Peers)))
 	host, _, _ := net.SplitHostPort(addr) // validated with the configuration
 	n.identity, err = cluster.OpenIdentity(env.FS, cfg.Node.DataDir, env.BootID, placement.Node{
-		ID: placement.NodeID(cfg.Node.NodeID), NoStore: !cfg.Metrics.Store,
+		ID: placement.NodeID(cfg.Node.NodeID), NoStore: !cfg.Metrics.Store || env.StoreCommand == nil,
 		Addr: addr, HTTPAddr: advertiseAddr(n.http.internal.Addr().String(), host),
 	})
 	if err != nil {
@@ -201,7 +202,8 @@ func (n *Node) openMonitor(ctx context.Context, cfg *config.Config) (err error) 
 		Settings:  func() config.Metrics { return env.config().Metrics },
 		DownAfter: func() time.Duration { return time.Duration(env.config().Cluster.DownAfter) },
 		DNS:       cfg.DNS, MaxDNSConns: cfg.Network.ConnectionLimit("dns"),
-		Ready: n.member.Ready(), Meta: n.meta, RPC: n.rpc.client,
+		StoreCommand: env.StoreCommand, MemoryBytes: int64(env.MemoryBytes), Confine: cfg.Node.Confine,
+		Ready: n.member.Ready(), Meta: n.meta, RPC: n.rpc.client, CredentialFiles: cfg.Network.CredentialFiles(),
 		Credentials: env.credentials, Access: n.http.access,
 		Registry: env.registry, Zones: env.zones, FS: env.FS, Now: env.Now, Log: env.Log,
 	})

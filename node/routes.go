@@ -40,7 +40,8 @@ type healthReply struct {
 	NodeID   string        `json:"node_id"`
 	Status   string        `json:"status"` // starting, ok, degraded
 	Problem  string        `json:"problem,omitempty"`
-	Warnings []string      `json:"warnings,omitempty"` // settings that are not in effect
+	Warnings []string      `json:"warnings,omitempty"`        // settings that are not in effect
+	Metrics  string        `json:"metrics_problem,omitempty"` // of this node's metrics store; does not affect Status
 	Uptime   float64       `json:"uptime_secs"`
 	Cluster  string        `json:"cluster_id"`
 	Leader   string        `json:"leader"`
@@ -70,6 +71,9 @@ func (n *Node) serveHealth(w http.ResponseWriter, _ *http.Request) {
 	}
 	health.Cache.Entries = n.meta.CacheLen()
 	health.Cache.BuffersMapped, health.Cache.BuffersInUse = bufpool.Stats()
+	if err := n.monitor.StoreErr(); err != nil {
+		health.Metrics = err.Error()
+	}
 	health.Status, health.Problem = n.member.Health()
 	monitor.WriteJSON(w, health)
 }

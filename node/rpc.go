@@ -68,10 +68,7 @@ func (e *rpcEndpoint) serve(ctx context.Context) error { return e.server.Serve(c
 // shrinks with the machine's or cgroup's memory, which the other classes and the caches share.
 func bodyBudget(memory uint64) int64 {
 	if memory == 0 {
-		var err error
-		if memory, err = readMemoryLimit(); err != nil {
-			return 0 // selects the default
-		}
+		return 0 // selects the default
 	}
 	return int64(min(max(memory/16, 8<<20), 256<<20))
 }

@@ -1,6 +1,8 @@
 package main
 
 import (
+	"debug/elf"
+	"io"
 	"os"
 	"path/filepath"
 	"slices"
@@ -14,10 +16,10 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/access"
 )
 
-// Landlock access rights. Execute is omitted because the daemon runs no subprocesses.
+// Landlock access rights.
 const (
 	readAccess  = ll.AccessFSReadFile | ll.AccessFSReadDir
-	writeAccess = readAccess | ll.AccessFSWriteFile | ll.AccessFSTruncate | ll.AccessFSMakeReg | ll.AccessFSMakeDir | ll.AccessFSRemoveFile | ll.AccessFSRemoveDir |
+	writeAccess = ll.AccessFSWriteFile | ll.AccessFSTruncate | ll.AccessFSMakeReg | ll.AccessFSMakeDir | ll.AccessFSRemoveFile | ll.AccessFSRemoveDir |
 		ll.AccessFSRefer
 )
 
@@ -42,7 +44,8 @@ func applySandbox(path string, cfg *config.Config, log *zap.Logger) {
 	}
 	writes, reads := writableDirs(cfg), readableDirs(path, cfg)
 	err := landlock.V5.BestEffort().RestrictPaths(
-		landlock.PathAccess(writeAccess, writes...),
+		landlock.PathAccess(readAccess|writeAccess, writes...),
+		landlock.PathAccess(ll.AccessFSReadFile|ll.AccessFSExecute, listExecutables()...),
 		landlock.PathAccess(readAccess, slices.Concat(systemDirs, reads)...).IgnoreIfMissing(),
 	)
 	if err != nil {
@@ -50,6 +53,29 @@ func applySandbox(path string, cfg *config.Config, log *zap.Logger) {
 		return
 	}
 	log.Info("file system sandbox enabled", zap.Strings("writes", writes), zap.Strings("reads", reads))
+}
+
+// listExecutables returns the files that the kernel executes to start the metrics store: this binary
+// and its dynamic linker, if any.
+func listExecutables() []string {
+	files := []string{ownBinary}
+	binary, err := elf.Open(ownBinary)
+	if err != nil {
+		return files
+	}
+	defer binary.Close()
+	for _, p := range binary.Progs {
+		if p.Type == elf.PT_INTERP {
+			path, _ := io.ReadAll(p.Open()) // an incomplete path makes the sandbox setup fail
+			files = append(files, strings.TrimRight(string(path), "\x00"))
+		}
+	}
+	return files
+}
+
+// restrictWrites narrows the sandbox that the metrics store has inherited, so that it can modify only dir.
+func restrictWrites(dir string) error {
+	return landlock.MustConfig(landlock.AccessFSSet(writeAccess | ll.AccessFSExecute)).BestEffort().RestrictPaths(landlock.PathAccess(writeAccess, dir))
 }
 
 // writableDirs returns the data directory, the targets, and any directory symlinks directly inside

@@ -33,6 +33,9 @@ const (
 func main() { os.Exit(run()) }
 
 func run() int {
+	if len(os.Args) == 2 && os.Args[1] == storeFlag {
+		return runStore()
+	}
 	err := rootCommand().Execute()
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "benchfsd:", strings.ReplaceAll(err.Error(), "\n", "\nbenchfsd: "))

@@ -4,6 +4,8 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
+	"maps"
+	"slices"
 	"sync"
 	"time"
 )
@@ -42,6 +44,16 @@ func (t *Credentials) SetRevoked(serials []string) {
 			delete(r.watchers, timer)
 		}
 	}
+}
+
+// Revoked returns the sorted serial numbers of the revoked certificates. t may be nil.
+func (t *Credentials) Revoked() []string {
+	if t == nil {
+		return nil
+	}
+	t.revoked.mu.Lock()
+	defer t.revoked.mu.Unlock()
+	return slices.Sorted(maps.Keys(t.revoked.serials))
 }
 
 // Watch calls disconnect in a new goroutine when the certificate of a connection's peer expires or is

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"net"
 	"net/http"
+	"os/exec"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -21,7 +22,7 @@ import (
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/telemetry/access"
 	"github.com/benchfs/benchfs/internal/telemetry/nginx"
-	"github.com/benchfs/benchfs/internal/telemetry/store"
+	"github.com/benchfs/benchfs/internal/telemetry/push"
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/internal/vfs"
 	"github.com/benchfs/benchfs/metadata"
@@ -36,6 +37,11 @@ type Config struct {
 	DownAfter   func() time.Duration  // current cluster.down_after
 	DNS         config.DNS
 	MaxDNSConns int
+
+	StoreCommand    func() *exec.Cmd // starts the metrics store; nil only if Self.NoStore is set
+	MemoryBytes     int64            // of the machine or cgroup; 0 if unknown
+	Confine         bool             // node.confine
+	CredentialFiles auth.Files       // of Credentials
 
 	Ready       <-chan struct{} // closed when the node has joined
 	Meta        *metadata.Service
@@ -59,7 +65,7 @@ type Monitor struct {
 	nginx     *nginx.Receiver    // nil if disabled
 }
 
-// Open opens the metrics store, binds the optional listeners and loads the saved statistics.
+// Open checks the configuration, binds the optional listeners and loads the saved statistics.
 func Open(ctx context.Context, cfg Config) (_ *Monitor, err error) {
 	m := &Monitor{cfg: cfg}
 	m.transport = m.newTransport()
@@ -77,27 +83,18 @@ func Open(ctx context.Context, cfg Config) (_ *Monitor, err error) {
 	return m, nil
 }
 
-// CheckFiles validates the rule files and the forwarding configuration that cfg refers to.
-func CheckFiles(cfg config.Metrics) error {
-	_, rulesErr := store.RuleConfig{Files: cfg.Rules}.Check()
-	_, forwardErr := newForwardClient(cfg.ForwardConfig)
-	return errors.Join(rulesErr, forwardErr)
-}
-
+// newTransport returns a transport whose connections appear in the zone statistics.
 func (m *Monitor) newTransport() *http.Transport {
-	return &http.Transport{
-		DialContext: func(ctx context.Context, network, addr string) (net.Conn, error) {
-			c, err := (&net.Dialer{Timeout: 2 * time.Second}).DialContext(ctx, network, addr) // bounds a query's wait for a dead node
-			if err != nil {
-				return nil, err
-			}
-			return m.cfg.Zones.TrackOutgoing("http", addr).WrapConn(c), nil
-		},
-		ResponseHeaderTimeout: time.Minute,
-		IdleConnTimeout:       time.Minute,
-		MaxIdleConnsPerHost:   8,
-		TLSClientConfig:       m.cfg.Credentials.TLSConfig(),
+	t := push.NewTransport(m.cfg.Credentials.TLSConfig())
+	dial := t.DialContext
+	t.DialContext = func(ctx context.Context, network, addr string) (net.Conn, error) {
+		c, err := dial(ctx, network, addr)
+		if err != nil {
+			return nil, err
+		}
+		return m.cfg.Zones.TrackOutgoing("http", addr).WrapConn(c), nil
 	}
+	return t
 }
 
 // Register installs the metrics and status endpoints.
@@ -116,11 +113,12 @@ func (m *Monitor) Register(mux *http.ServeMux) {
 }
 
 // GRPC returns the gRPC handler of the local metrics store, which must be enabled.
-func (m *Monitor) GRPC() http.Handler { return m.pipeline.store.GRPC() }
+func (m *Monitor) GRPC() http.Handler { return m.pipeline.grpc }
 
-// Servers returns the serve loops of the enabled listeners. Each runs until its context is
-// canceled.
+// Servers returns the serve loops of the metrics store and the enabled listeners. Each runs until its
+// context is canceled.
 func (m *Monitor) Servers() (servers []func(context.Context) error) {
+	servers = append(servers, m.pipeline.store.Run)
 	if m.dns != nil {
 		servers = append(servers, m.dns.Run)
 	}
@@ -131,29 +129,25 @@ func (m *Monitor) Servers() (servers []func(context.Context) error) {
 }
 
 // Run pushes metrics, saves statistics and records events until ctx is canceled. The node's HTTP
-// server must outlast it, to receive the final push.
+// server and [Monitor.Servers] must outlast it, to receive the final push.
 func (m *Monitor) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	if m.cfg.Settings().PushInterval != 0 {
-		g.Go(func() error { return m.pipeline.pusher.Run(ctx) })
+		g.Go(func() error { return m.pipeline.runPusher(ctx) })
 	}
 	g.Go(func() error { return m.saveZonesLoop(ctx) })
 	g.Go(func() error { return m.recordEvents(ctx) })
 	return g.Wait()
 }
 
-// Reload applies the current retention and rereads the rule files. Failures are logged.
-func (m *Monitor) Reload() {
-	s := m.pipeline.store
-	if s == nil {
-		return
-	}
-	if err := errors.Join(s.SetRetention(time.Duration(m.cfg.Settings().Retention)), s.ReloadRules()); err != nil {
-		m.cfg.Log.Error("metrics store reload failed; keeping previous settings", zap.Error(err))
-	}
-}
+// Reload makes the metrics store apply the current retention and reread the rule files, in the
+// background. Failures are logged.
+func (m *Monitor) Reload() { m.pipeline.store.Reload() }
 
-// Close closes the listeners and the metrics store.
+// StoreErr returns why this node's metrics store is unavailable. It returns nil if there is none.
+func (m *Monitor) StoreErr() error { return m.pipeline.store.Err() }
+
+// Close closes the listeners.
 func (m *Monitor) Close() error {
 	defer m.transport.CloseIdleConnections()
 	var errs []error
@@ -163,5 +157,5 @@ func (m *Monitor) Close() error {
 	if m.nginx != nil {
 		errs = append(errs, m.nginx.Close())
 	}
-	return errors.Join(append(errs, m.pipeline.close())...)
+	return errors.Join(errs...)
 }

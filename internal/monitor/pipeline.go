@@ -1,110 +1,87 @@
 package monitor
 
 import (
-	"fmt"
+	"context"
 	"maps"
 	"net/http"
-	"os"
 	"path/filepath"
+	"runtime/debug"
 	"slices"
-	"strings"
 	"time"
 
-	httpconfig "github.com/prometheus/common/config"
+	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/monitor/storeproc"
 	"github.com/benchfs/benchfs/internal/telemetry/push"
 	"github.com/benchfs/benchfs/internal/telemetry/store"
 	"github.com/benchfs/benchfs/internal/telemetry/zoneshttp"
-	"github.com/benchfs/benchfs/internal/version"
 )
 
-// pipeline is this node's part of the distributed metrics store: the push agent, and either a local
-// store or a proxy to another node's.
+// pipeline is this node's part of the distributed metrics store: the push agent, and a proxy to either
+// its own store process or another node's.
 type pipeline struct {
-	cfg     *Config
-	pusher  *push.Pusher
-	api     http.Handler // the store's API, or the proxy
-	store   *store.Store // nil if metrics.store is off
-	forward *http.Client // the store's client for external systems
+	cfg       *Config
+	pusher    *push.Pusher
+	store     *storeproc.Supervisor
+	api, grpc http.Handler
 }
 
 func openPipeline(cfg *Config, base http.RoundTripper) (*pipeline, error) {
 	p, settings := &pipeline{cfg: cfg}, cfg.Settings()
-	client := &http.Client{Transport: base}
-	client.Transport = zoneshttp.InstrumentTransport(p.cfg.Zones, "stores", &push.ProbingTransport{Base: client.Transport})
-	p.api = p.newProxy(client.Transport)
-	if settings.Store {
-		if err := p.openStore(settings, client); err != nil {
-			return nil, fmt.Errorf("open metrics store: %w", err)
+	if !cfg.Self.NoStore {
+		if err := storeproc.CheckFiles(settings); err != nil {
+			return nil, err
 		}
 	}
+	memory := chooseStoreMemory(settings.MemoryMB<<20, cfg.MemoryBytes, debug.SetMemoryLimit(-1))
+	p.store = storeproc.NewSupervisor(storeproc.Config{
+		Command: cfg.StoreCommand, Wanted: p.runsStore, Registry: cfg.Registry, Log: cfg.Log.Named("metrics"),
+		Spec: func() storeproc.Spec {
+			return storeproc.Spec{
+				NodeID: string(cfg.Self.ID), Dir: filepath.Join(cfg.DataDir, "metrics"), Confine: cfg.Confine, MemoryBytes: memory,
+				Settings: cfg.Settings(), Credentials: cfg.CredentialFiles, Revoked: cfg.Credentials.Revoked(),
+				Topology: p.topology(), LogLevel: cfg.Log.Level(),
+			}
+		},
+	})
+	client := &http.Client{Transport: zoneshttp.InstrumentTransport(cfg.Zones, "stores", &push.ProbingTransport{Base: base})}
+	p.api, p.grpc = newProxy(&failoverTransport{p, client.Transport}), newProxy(p.store.GRPC())
 	p.pusher = push.NewPusher(push.Config{
-		Registry: p.cfg.Registry, URLs: p.pushURLs, Interval: time.Duration(settings.PushInterval),
-		Labels: map[string]string{"instance": string(p.cfg.Self.ID), "job": "benchfs"},
-		FS:     p.cfg.FS, Now: p.cfg.Now, Dir: filepath.Join(p.cfg.DataDir, "push"), Log: p.cfg.Log.Named("push"), Client: client,
+		Registry: cfg.Registry, URLs: p.pushURLs, Interval: time.Duration(settings.PushInterval),
+		Labels: map[string]string{"instance": string(cfg.Self.ID), "job": "benchfs"},
+		FS:     cfg.FS, Now: cfg.Now, Dir: filepath.Join(cfg.DataDir, "push"), Log: cfg.Log.Named("push"), Client: client,
 	})
 	return p, nil
 }
 
-func (p *pipeline) openStore(settings config.Metrics, client *http.Client) (err error) {
-	archive := settings.Archive
-	if archive != "" {
-		archive = strings.TrimRight(archive, "/") + "/" + string(p.cfg.Self.ID)
+// chooseStoreMemory returns the memory limit of the store's process. All values are in bytes.
+func chooseStoreMemory(configured, machine, goLimit int64) int64 {
+	if configured != 0 {
+		return configured
 	}
-	outOfOrder := time.Duration(settings.OutOfOrder)
-	if outOfOrder == 0 {
-		outOfOrder = -1 // 0 selects the store's default
+	return max(min(machine/8, 4<<30, goLimit), 256<<20)
+}
+
+// runPusher pushes until ctx is canceled. An unusable spool must not stop the node.
+func (p *pipeline) runPusher(ctx context.Context) error {
+	for ctx.Err() == nil {
+		if err := p.pusher.Run(ctx); err != nil {
+			p.cfg.Log.Error("cannot push metrics; retrying in a minute (file service is not affected)", zap.Error(err))
+		}
+		select {
+		case <-time.After(time.Minute):
+		case <-ctx.Done():
+		}
 	}
-	p.forward, err = newForwardClient(settings.ForwardConfig)
-	if err != nil {
-		return err
-	}
-	p.store, err = store.Open(store.Config{
-		ForwardClient: p.forward, Experimental: settings.Experimental,
-		FS: p.cfg.FS, Now: p.cfg.Now, Dir: filepath.Join(p.cfg.DataDir, "metrics"), Retention: time.Duration(settings.Retention),
-		Log: p.cfg.Log.Named("metrics"), Registerer: p.cfg.Registry, Version: version.String(),
-		Client: client, Peers: p.otherStores, Replicas: p.replicaURLs, Forward: settings.Forward, Admin: settings.AdminAPI, Archive: archive,
-		Rules: store.RuleConfig{
-			Files: settings.Rules, Alertmanagers: settings.Alertmanagers, Webhooks: settings.Webhooks, Stores: p.ruleStores,
-		},
-		MaxBytes: settings.MaxStorageGB << 30, Durability: store.Durability(settings.Durability),
-		OutOfOrder: outOfOrder, Future: time.Duration(settings.Future),
-		MaxRequestBytes: int(settings.MaxRequestBytes), BufferSamples: int(settings.BufferSamples),
-		QueryTimeout: time.Duration(settings.QueryTimeout), MaxQueries: settings.MaxQueries,
-		MaxSamples: int(settings.MaxQuerySamples), MaxResponseBytes: int(settings.MaxResponseBytes),
-	})
-	if err != nil {
-		return err
-	}
-	p.api = p.store.Handler()
 	return nil
 }
 
-func (p *pipeline) close() error {
-	if p.store == nil {
-		return nil
-	}
-	defer p.forward.CloseIdleConnections()
-	return p.store.Close()
-}
+// runsStore reports whether this node should run a store process.
+func (p *pipeline) runsStore() bool { return !p.cfg.Self.NoStore }
 
-// newForwardClient returns the HTTP client for forwarding samples, configured from file unless that
-// is empty.
-func newForwardClient(file string) (*http.Client, error) {
-	if file == "" {
-		return http.DefaultClient, nil
-	}
-	text, err := os.ReadFile(file)
-	if err != nil {
-		return nil, fmt.Errorf("metrics.forward_config: %w", err)
-	}
-	c, err := httpconfig.LoadHTTPConfig(string(text))
-	if err != nil {
-		return nil, fmt.Errorf("metrics.forward_config: %s: %w", file, err)
-	}
-	c.SetDirectory(filepath.Dir(file))
-	return httpconfig.NewClientFromConfig(*c, "forward")
+// topology returns the other stores, as this node's store sees them. Equal maps give equal results.
+func (p *pipeline) topology() store.Topology {
+	return store.Topology{Peers: p.otherStores(), Replicas: p.replicaURLs(), RuleStores: p.ruleStores()}
 }
 
 // storeAddrs returns the base URLs of all stores by node ID, and the IDs other than this node's.

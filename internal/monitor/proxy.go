@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log"
 	"maps"
 	"net"
 	"net/http"
@@ -11,17 +12,25 @@ import (
 	"net/http/httputil"
 	"net/url"
 	"slices"
+	"sync"
 	"sync/atomic"
 
 	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
 
-// newProxy returns a handler that forwards store API requests, preferring the stores that this node
-// pushes to.
-func (p *pipeline) newProxy(via http.RoundTripper) http.Handler {
-	return &httputil.ReverseProxy{
-		Rewrite:   func(r *httputil.ProxyRequest) { r.Out.Header.Del("Authorization") }, // meant for this node only
-		Transport: &failoverTransport{p, via},
+// maxProxied limits the requests of clients that a proxy forwards at once, because each takes a file
+// descriptor and buffers from the daemon. Requests of nodes are exempt.
+const maxProxied = 512
+
+// newProxy returns a handler that streams requests to a store. via chooses the store.
+func newProxy(via http.RoundTripper) http.Handler {
+	proxy := &httputil.ReverseProxy{
+		Rewrite: func(r *httputil.ProxyRequest) {
+			r.Out.URL.RawQuery = r.In.URL.RawQuery // let the store report a malformed one
+			r.Out.Header.Del("Authorization")      // meant for this node only
+			r.Out.Header.Del("Expect")
+		},
+		Transport: via, BufferPool: copyBuffers{}, ErrorLog: log.New(io.Discard, "", 0),
 		ErrorHandler: func(w http.ResponseWriter, _ *http.Request, err error) {
 			if errors.Is(err, errStoreLost) {
 				http.Error(w, err.Error(), http.StatusBadGateway) // 503 would invite a retry
@@ -31,7 +40,29 @@ func (p *pipeline) newProxy(via http.RoundTripper) http.Handler {
 			http.Error(w, "no metrics store is reachable: "+err.Error(), http.StatusServiceUnavailable)
 		},
 	}
+	var active atomic.Int32
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Header.Get(push.ScopeHeader) == "" {
+			defer active.Add(-1)
+			if active.Add(1) > maxProxied {
+				w.Header().Set("Retry-After", "1")
+				http.Error(w, "too many concurrent metrics requests", http.StatusServiceUnavailable)
+				return
+			}
+		}
+		proxy.ServeHTTP(w, r)
+	})
 }
+
+// copyBuffers implements [httputil.BufferPool].
+type copyBuffers struct{}
+
+const copyBufferBytes = 32 << 10
+
+var copyBufferPool = sync.Pool{New: func() any { return new([copyBufferBytes]byte) }}
+
+func (copyBuffers) Get() []byte  { return copyBufferPool.Get().(*[copyBufferBytes]byte)[:] }
+func (copyBuffers) Put(b []byte) { copyBufferPool.Put((*[copyBufferBytes]byte)(b)) }
 
 var errStoreLost = errors.New("metrics store failed during the request; not retried on other stores")
 
@@ -43,32 +74,41 @@ type failoverTransport struct {
 }
 
 // RoundTrip implements [http.RoundTripper].
-func (f *failoverTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+func (f *failoverTransport) RoundTrip(r *http.Request) (resp *http.Response, err error) {
+	if f.pipeline.runsStore() {
+		return tryStore(f.pipeline.store, &url.URL{}, r)
+	}
 	addrs, _ := f.pipeline.storeAddrs()
-	err := errors.New("no node runs a metrics store")
+	err = errors.New("no node runs a metrics store")
 	for _, id := range push.ChooseStores(string(f.pipeline.cfg.Self.ID), slices.Collect(maps.Keys(addrs)), len(addrs)) {
 		base, parseErr := url.Parse(addrs[id])
 		if parseErr != nil {
 			return nil, parseErr
 		}
-		// A dial error alone does not prove that nothing was sent: net/http redials when a reused
-		// connection breaks.
-		var connected atomic.Bool
-		trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { connected.Store(true) }}
-		req := r.Clone(httptrace.WithClientTrace(r.Context(), trace))
-		req.URL.Scheme, req.URL.Host, req.Host = base.Scheme, base.Host, base.Host
-		if r.Body != nil {
-			req.Body = io.NopCloser(r.Body) // keep it open for the next attempt
-		}
-		var resp *http.Response
-		if resp, err = f.via.RoundTrip(req); err == nil {
-			return resp, nil
-		}
-		dial := (*net.OpError)(nil)
-		onlyProbed := errors.As(err, &dial) && dial.Op == "dial" && errors.Is(err, push.ErrUnresponsive)
-		if connected.Load() && !onlyProbed {
-			return nil, fmt.Errorf("%w: %w", errStoreLost, err)
+		if resp, err = tryStore(f.via, base, r); err == nil || errors.Is(err, errStoreLost) {
+			break
 		}
 	}
-	return nil, err
+	return resp, err
+}
+
+// tryStore sends r to the store at base. If that may have received it, the error wraps errStoreLost.
+// Otherwise r can be sent again.
+func tryStore(via http.RoundTripper, base *url.URL, r *http.Request) (*http.Response, error) {
+	// A dial error alone does not prove that nothing was sent: net/http redials when a reused
+	// connection breaks.
+	var connected atomic.Bool
+	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { connected.Store(true) }}
+	req := r.Clone(httptrace.WithClientTrace(r.Context(), trace))
+	req.URL.Scheme, req.URL.Host, req.Host = base.Scheme, base.Host, base.Host
+	if r.Body != nil {
+		req.Body = io.NopCloser(r.Body) // keep it open for the next attempt
+	}
+	resp, err := via.RoundTrip(req)
+	dial := (*net.OpError)(nil)
+	onlyProbed := errors.As(err, &dial) && dial.Op == "dial" && errors.Is(err, push.ErrUnresponsive)
+	if err != nil && connected.Load() && !onlyProbed {
+		return nil, fmt.Errorf("%w: %w", errStoreLost, err)
+	}
+	return resp, err
 }

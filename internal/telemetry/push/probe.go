@@ -2,6 +2,7 @@ package push
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"io"
 	"net"
@@ -16,6 +17,17 @@ const (
 	probeTimeout   = 3 * time.Second        // for a probe's response
 	reprobeTimeout = 250 * time.Millisecond // timeout if the store was already unresponsive
 )
+
+// NewTransport returns a transport for the HTTP ports of other nodes. tlsConfig may be nil.
+func NewTransport(tlsConfig *tls.Config) *http.Transport {
+	return &http.Transport{
+		DialContext:           (&net.Dialer{Timeout: 2 * time.Second}).DialContext, // bounds a query's wait for a dead node
+		ResponseHeaderTimeout: time.Minute,
+		IdleConnTimeout:       time.Minute,
+		MaxIdleConnsPerHost:   8,
+		TLSClientConfig:       tlsConfig,
+	}
+}
 
 // ErrUnresponsive is returned for requests to a store that fails its liveness probe.
 var ErrUnresponsive = errors.New("metrics store is not responding")

@@ -75,7 +75,7 @@ func (s *Store) sendAlerts(_ context.Context, _ string, alerts ...*rules.Alert) 
 func (s *Store) isWebhookSender() bool {
 	ctx, cancel := context.WithTimeout(s.closing, 5*time.Second)
 	defer cancel()
-	for _, addr := range s.cfg.Rules.Stores() {
+	for _, addr := range s.cfg.Topology().RuleStores {
 		if addr == "" {
 			return true
 		}

@@ -108,8 +108,8 @@ func (s *testStore) call(method, path, query string) string {
 // own.
 func TestQueriesMergePeers(t *testing.T) {
 	var a, b *testStore
-	a = open(t, Config{Peers: func() []string { return []string{b.url} }})
-	b = open(t, Config{Peers: func() []string { return []string{a.url, "http://127.0.0.1:1"} }})
+	a = open(t, Config{Topology: func() Topology { return Topology{Peers: []string{b.url}} }})
+	b = open(t, Config{Topology: func() Topology { return Topology{Peers: []string{a.url, "http://127.0.0.1:1"}} }})
 	begin := time.Now().Add(-time.Minute).UnixMilli()
 	for i := range int64(60) {
 		for store, s := range []*testStore{a, b} {
@@ -145,7 +145,7 @@ func TestQueriesMergePeers(t *testing.T) {
 
 // Rules reuse a querier after consuming a result. That must work while a peer is down.
 func TestQuerierIsReusable(t *testing.T) {
-	s := open(t, Config{Peers: func() []string { return []string{"http://127.0.0.1:1"} }})
+	s := open(t, Config{Topology: func() Topology { return Topology{Peers: []string{"http://127.0.0.1:1"}} }})
 	now := time.Now().UnixMilli()
 	if code, body := s.write1(&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{series("here", now, 1)}}); code != 204 {
 		t.Fatalf("%d %s", code, body)
@@ -168,7 +168,7 @@ func TestQuerierIsReusable(t *testing.T) {
 func TestNoSilentPartialResults(t *testing.T) {
 	down := []string{"http://127.0.0.1:1", "http://127.0.0.1:2"}
 	for n, want := range []int{200, 200, 503} {
-		s := open(t, Config{Peers: func() []string { return down[:n] }, Replicas: func() []string { return down[:1] }})
+		s := open(t, Config{Topology: func() Topology { return Topology{Peers: down[:n], Replicas: down[:1]} }})
 		now := time.Now().UnixMilli()
 		s.mustWrite(series("a", now, 1))
 		for _, kind := range []prompb.ReadRequest_ResponseType{prompb.ReadRequest_SAMPLES, prompb.ReadRequest_STREAMED_XOR_CHUNKS} {

@@ -120,8 +120,8 @@ func (s *Store) metadata(r *http.Request) (*apiResult, error) {
 	known := s.families.find(metric)
 	found := map[string][]family{}
 	rep := &apiResult{data: found}
-	if s.cfg.Peers != nil && !isLocal(r) {
-		for _, addr := range s.cfg.Peers() {
+	if !isLocal(r) {
+		for _, addr := range s.cfg.Topology().Peers {
 			p := &peer{client: s.cfg.Client, addr: addr}
 			rep.warnings.Merge(p.asWarning(p.mergeFamilies(r.Context(), metric, known)))
 		}

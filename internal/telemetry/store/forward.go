@@ -85,7 +85,7 @@ func (s *Store) runForwarders() {
 	running := map[string]context.CancelFunc{}
 	var wg sync.WaitGroup
 	for s.closing.Err() == nil {
-		replicas := s.cfg.Replicas()
+		replicas := s.cfg.Topology().Replicas
 		all := slices.Concat(replicas, s.cfg.Forward)
 		s.setDestinations(all)
 		for url, stop := range running {
@@ -183,7 +183,7 @@ func (s *Store) awaitReplication(ctx context.Context) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, 3*destinationInterval)
 	defer cancel()
-	for slices.ContainsFunc(s.cfg.Replicas(), lagging) {
+	for slices.ContainsFunc(s.cfg.Topology().Replicas, lagging) {
 		select {
 		case <-time.After(s.cfg.pollInterval / 4):
 		case <-ctx.Done():

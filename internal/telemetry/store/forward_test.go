@@ -35,7 +35,7 @@ func TestForwarding(t *testing.T) {
 	cfg := Config{
 		pollInterval: testPollInterval,
 		Dir:          "/m", FS: memfs.New(), Blocks: t.TempDir(), Forward: []string{proxy.URL + "/api/v1/write"},
-		Replicas: func() []string { return []string{replica.url + "/api/v1/write"} },
+		Topology: func() Topology { return Topology{Replicas: []string{replica.url + "/api/v1/write"}} },
 	}
 	st, err := Open(cfg)
 	if err != nil {
@@ -91,7 +91,7 @@ func TestDeletedSamplesAreNotReplicated(t *testing.T) {
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
-	cfg.Replicas = func() []string { return []string{replica.url + "/api/v1/write"} }
+	cfg.Topology = func() Topology { return Topology{Replicas: []string{replica.url + "/api/v1/write"}} }
 	open(t, cfg)
 	replica.waitFor(func() bool { return strings.Contains(metricNames(replica), "later") })
 	if got := metricNames(replica); got != `["later"]` {
@@ -106,7 +106,7 @@ func TestOversizedImportIsReplicated(t *testing.T) {
 		text += fmt.Sprintf("a{n=\"%d\"} %[1]d\n", i)
 	}
 	replica := open(t, Config{MaxRequestBytes: len(text)})
-	s := open(t, Config{MaxRequestBytes: len(text), Replicas: func() []string { return []string{replica.url + "/api/v1/write"} }})
+	s := open(t, Config{MaxRequestBytes: len(text), Topology: func() Topology { return Topology{Replicas: []string{replica.url + "/api/v1/write"}} }})
 	if code, body := s.post("/api/v1/import/prometheus", "text/plain", []byte(text)); code != 204 {
 		t.Fatalf("%d %s", code, body)
 	}

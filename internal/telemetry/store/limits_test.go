@@ -72,7 +72,7 @@ func TestSubqueryLimitInRules(t *testing.T) {
 	if err := os.WriteFile(file, []byte("groups: [{name: a, rules: [{record: r, expr: 'rate(x[1y:1ms])'}]}]"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	s := open(t, Config{Rules: RuleConfig{Files: []string{file}, Stores: func() []string { return nil }}})
+	s := open(t, Config{Rules: RuleConfig{Files: []string{file}}, Topology: func() Topology { return Topology{} }})
 	for _, g := range s.rules.RuleGroups() {
 		if g.File() == file {
 			g.Eval(t.Context(), time.Now())

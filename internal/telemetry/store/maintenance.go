@@ -12,7 +12,7 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs"
 )
 
-// The TSDB panics when it cannot write a chunk, so a full disk could crash the daemon. Operations
+// The TSDB panics when it cannot write a chunk, so a full disk could crash the store. Operations
 // that may write chunks are therefore skipped while space is low and run under recoverPanic, which
 // takes the store offline.
 
@@ -155,6 +155,6 @@ func (s *Store) recoverPanic() {
 	if p := recover(); p != nil {
 		err := fmt.Errorf("metrics store failed: %v", p)
 		s.panicErr.Store(&err)
-		s.log.Error("metrics store panicked; offline until the node restarts", zap.Error(err), zap.Stack("stack"))
+		s.log.Error("metrics store panicked", zap.Error(err), zap.Stack("stack"))
 	}
 }

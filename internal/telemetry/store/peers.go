@@ -37,13 +37,13 @@ func (s *Store) queryable(local bool) storage.Queryable { return s.fanoutQueryab
 // strictQueryable is for responses that cannot carry warnings. It fails if all replicas of a series
 // may be unreachable.
 func (s *Store) strictQueryable(local bool) storage.Queryable {
-	return s.fanoutQueryable(local, len(s.cfg.Replicas()))
+	return s.fanoutQueryable(local, len(s.cfg.Topology().Replicas))
 }
 
 // fanoutQueryable returns a merged view whose Select fails once more than maxFailures peers have
 // failed.
 func (s *Store) fanoutQueryable(local bool, maxFailures int) storage.Queryable {
-	if s.cfg.Peers == nil || local {
+	if local || len(s.cfg.Topology().Peers) == 0 {
 		return s.db
 	}
 	return storage.QueryableFunc(func(from, to int64) (storage.Querier, error) {
@@ -54,7 +54,7 @@ func (s *Store) fanoutQueryable(local bool, maxFailures int) storage.Queryable {
 		all := []storage.Querier{local}
 		spare := new(atomic.Int64)
 		spare.Store(int64(maxFailures))
-		for _, addr := range s.cfg.Peers() {
+		for _, addr := range s.cfg.Topology().Peers {
 			all = append(all, &peer{client: s.cfg.Client, addr: addr, from: from, to: to, failureBudget: spare})
 		}
 		return storage.NewMergeQuerier(all, nil, storage.ChainedSeriesMerge), nil
@@ -261,10 +261,10 @@ func redactURL(addr string) string {
 // callPeers forwards r to all peers, unless it came from one. It returns the successful results and
 // the joined errors.
 func callPeers[T any](s *Store, r *http.Request) (all []T, err error) {
-	if s.cfg.Peers == nil || isLocal(r) {
+	if isLocal(r) {
 		return nil, nil
 	}
-	for _, addr := range s.cfg.Peers() {
+	for _, addr := range s.cfg.Topology().Peers {
 		var data T
 		if e := (&peer{client: s.cfg.Client, addr: addr}).call(r.Context(), http.MethodPost, r.URL.Path, r.Form, &data); e != nil {
 			err = errors.Join(err, fmt.Errorf("query store %s: %w", addr, e))

@@ -28,10 +28,6 @@ type RuleConfig struct {
 	Files         []string // globs of Prometheus rule files, in addition to the built-in rules
 	Alertmanagers []string // base URLs
 	Webhooks      []string // URLs that receive alerts in Alertmanager's webhook format
-
-	// Stores returns the base URLs of the stores that evaluate rules, with "" for this store. All
-	// of them evaluate at the same timestamps and get the same results. nil means this store only.
-	Stores func() []string
 }
 
 // builtinRulesName is the file name under which the built-in rules are reported.
@@ -96,7 +92,7 @@ func (s *Store) ReloadRules() error {
 
 func (s *Store) loadRules(files []string) error {
 	return s.rules.Update(time.Minute, files, labels.EmptyLabels(), "", func(ctx context.Context, g *rules.Group, t time.Time) {
-		if slices.Contains(s.cfg.Rules.Stores(), "") {
+		if slices.Contains(s.cfg.Topology().RuleStores, "") {
 			rules.DefaultEvalIterationFunc(ctx, g, t)
 		}
 	})
@@ -143,7 +139,7 @@ func (a *ruleAppender) Commit() error {
 	b := writeBuffers.Get().(*writeBuffer)
 	defer a.s.releaseBuffer(b)
 	b.scope = push.ScopeReplica // no replication: every evaluator stores its own results
-	if all := a.s.cfg.Rules.Stores(); len(all) > 0 && all[0] == "" {
+	if all := a.s.cfg.Topology().RuleStores; len(all) > 0 && all[0] == "" {
 		b.scope = push.ScopePrimary
 	}
 	_, err = a.s.ingest(b, plain, snappy.Encode(nil, plain), false)

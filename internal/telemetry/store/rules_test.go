@@ -46,7 +46,7 @@ func TestBuiltinRules(t *testing.T) {
 		}, 10, 41},
 	} {
 		t.Run(tt.alert, func(t *testing.T) {
-			s := open(t, Config{Rules: RuleConfig{Stores: func() []string { return nil }}}) // no background evaluation
+			s := open(t, Config{Topology: func() Topology { return Topology{} }}) // no background evaluation
 			begin := time.Now().Add(-2 * time.Hour).Truncate(time.Minute)
 			for _, text := range tt.series {
 				s.mustWrite(s.parseSeries(text, begin))
@@ -163,7 +163,7 @@ groups:
 		len(groups.Groups) != 1 || len(groups.Groups[0].Rules) != 1 || groups.Groups[0].Rules[0].Health != "ok" {
 		t.Errorf("rules: %v %+v", err, groups)
 	}
-	far := open(t, Config{Rules: RuleConfig{Stores: func() []string { return []string{"http://127.0.0.1:1", s.url} }}})
+	far := open(t, Config{Topology: func() Topology { return Topology{RuleStores: []string{"http://127.0.0.1:1", s.url}} }})
 	if a := far.get("alerts", nil); !strings.Contains(a, "High") {
 		t.Errorf("alerts from a store that evaluates no rules: %s", a)
 	}
@@ -172,8 +172,8 @@ groups:
 // Of two rule evaluators, only the first reachable one calls webhooks.
 func TestSingleWebhookSender(t *testing.T) {
 	t.Parallel()
-	first := open(t, Config{Rules: RuleConfig{Stores: func() []string { return []string{"", "http://127.0.0.1:1"} }}})
-	second := open(t, Config{Rules: RuleConfig{Stores: func() []string { return []string{first.url, ""} }}})
+	first := open(t, Config{Topology: func() Topology { return Topology{RuleStores: []string{"", "http://127.0.0.1:1"}} }})
+	second := open(t, Config{Topology: func() Topology { return Topology{RuleStores: []string{first.url, ""}} }})
 	if !first.isWebhookSender() || second.isWebhookSender() {
 		t.Errorf("isWebhookSender = %v and %v, want true and false", first.isWebhookSender(), second.isWebhookSender())
 	}

@@ -115,7 +115,7 @@ func (s *Store) alerts(r *http.Request) (*apiResult, error) {
 // proxyToEvaluator forwards r to a store that evaluates rules. It returns nil, nil if r should be
 // served locally.
 func (s *Store) proxyToEvaluator(r *http.Request, path string) (*apiResult, error) {
-	stores := s.cfg.Rules.Stores()
+	stores := s.cfg.Topology().RuleStores
 	if slices.Contains(stores, "") || isLocal(r) {
 		return nil, nil
 	}

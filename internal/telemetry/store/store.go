@@ -49,14 +49,12 @@ type Config struct {
 	Registerer prometheus.Registerer // nil means none
 	Version    string                // shown by status/buildinfo
 
-	// Peers returns the base URLs, such as http://10.0.0.2:9180, of the stores that queries fan out
-	// to. It is called for every query. nil means none.
-	Peers  func() []string
-	Client *http.Client // for peers and replicas; nil means http.DefaultClient
+	// MemoryBytes is the memory at which the store's process is killed; 0 means that there is no limit.
+	MemoryBytes int64
 
-	// Replicas returns the remote write URLs of the stores that replicate writes sent only to this
-	// store. It is polled periodically. nil means none.
-	Replicas      func() []string
+	Topology func() Topology // called for every query; nil means that there are no other stores
+	Client   *http.Client    // for peers and replicas; nil means http.DefaultClient
+
 	Forward       []string     // external remote write URLs that receive all samples
 	ForwardClient *http.Client // for Forward; nil means http.DefaultClient
 	Archive       string       // S3 block archive, https://HOST/BUCKET/PREFIX; "" means none
@@ -106,11 +104,8 @@ func (c Config) withDefaults() Config {
 	}
 	c.Client = cmp.Or(c.Client, http.DefaultClient)
 	c.Retention = cmp.Or(c.Retention, 15*24*time.Hour)
-	if c.Replicas == nil {
-		c.Replicas = func() []string { return nil }
-	}
-	if c.Rules.Stores == nil {
-		c.Rules.Stores = func() []string { return []string{""} }
+	if c.Topology == nil {
+		c.Topology = standalone
 	}
 	c.ForwardBytes = cmp.Or(c.ForwardBytes, 1<<30)
 	c.MinFreeBytes = cmp.Or(c.MinFreeBytes, 128<<20)
@@ -215,7 +210,7 @@ func Open(cfg Config) (*Store, error) {
 			err = s.initRules(files)
 		}
 		if err != nil && !errors.Is(err, errClosed) {
-			s.log.Error("metrics store startup failed; unavailable until the node restarts", zap.Error(err))
+			s.log.Error("metrics store startup failed", zap.Error(err))
 		} else if err == nil {
 			s.active.Go(s.maintenanceLoop)
 			s.active.Go(s.runRules)
