@@ -37,7 +37,10 @@ func newProxy(via http.RoundTripper) http.Handler {
 				return
 			}
 			w.Header().Set("Retry-After", "1")
-			http.Error(w, "no metrics store is reachable: "+err.Error(), http.StatusServiceUnavailable)
+			if !errors.Is(err, errBodyIncomplete) {
+				err = fmt.Errorf("no metrics store is reachable: %w", err)
+			}
+			http.Error(w, err.Error(), http.StatusServiceUnavailable)
 		},
 	}
 	var active atomic.Int32
@@ -64,7 +67,24 @@ var copyBufferPool = sync.Pool{New: func() any { return new([copyBufferBytes]byt
 func (copyBuffers) Get() []byte  { return copyBufferPool.Get().(*[copyBufferBytes]byte)[:] }
 func (copyBuffers) Put(b []byte) { copyBufferPool.Put((*[copyBufferBytes]byte)(b)) }
 
-var errStoreLost = errors.New("metrics store failed during the request; not retried on other stores")
+var (
+	errStoreLost      = errors.New("metrics store failed during the request; not retried on other stores")
+	errBodyIncomplete = errors.New("cannot read the request body")
+)
+
+// clientBody records a failure to read a request, so that it is not blamed on the store.
+type clientBody struct {
+	reader io.Reader
+	err    atomic.Pointer[error]
+}
+
+func (b *clientBody) Read(p []byte) (int, error) {
+	n, err := b.reader.Read(p)
+	if err != nil && err != io.EOF {
+		b.err.Store(new(err))
+	}
+	return n, err
+}
 
 // failoverTransport sends a request to the first reachable store. It never fails over once a store
 // may have received the request, because a query that crashed one store would crash the next.
@@ -85,15 +105,15 @@ func (f *failoverTransport) RoundTrip(r *http.Request) (resp *http.Response, err
 		if parseErr != nil {
 			return nil, parseErr
 		}
-		if resp, err = tryStore(f.via, base, r); err == nil || errors.Is(err, errStoreLost) {
+		if resp, err = tryStore(f.via, base, r); err == nil || errors.Is(err, errStoreLost) || errors.Is(err, errBodyIncomplete) {
 			break
 		}
 	}
 	return resp, err
 }
 
-// tryStore sends r to the store at base. If that may have received it, the error wraps errStoreLost.
-// Otherwise r can be sent again.
+// tryStore sends r to the store at base. If that may have received it, the error wraps errStoreLost or
+// errBodyIncomplete. Otherwise r can be sent again.
 func tryStore(via http.RoundTripper, base *url.URL, r *http.Request) (*http.Response, error) {
 	// A dial error alone does not prove that nothing was sent: net/http redials when a reused
 	// connection breaks.
@@ -101,10 +121,14 @@ func tryStore(via http.RoundTripper, base *url.URL, r *http.Request) (*http.Resp
 	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { connected.Store(true) }}
 	req := r.Clone(httptrace.WithClientTrace(r.Context(), trace))
 	req.URL.Scheme, req.URL.Host, req.Host = base.Scheme, base.Host, base.Host
+	body := &clientBody{reader: r.Body}
 	if r.Body != nil {
-		req.Body = io.NopCloser(r.Body) // keep it open for the next attempt
+		req.Body = io.NopCloser(body) // keep it open for the next attempt
 	}
 	resp, err := via.RoundTrip(req)
+	if readErr := body.err.Load(); err != nil && readErr != nil {
+		return nil, fmt.Errorf("%w: %w", errBodyIncomplete, *readErr)
+	}
 	dial := (*net.OpError)(nil)
 	onlyProbed := errors.As(err, &dial) && dial.Op == "dial" && errors.Is(err, push.ErrUnresponsive)
 	if err != nil && connected.Load() && !onlyProbed {

@@ -104,13 +104,12 @@ func TestForwardToExternalStore(t *testing.T) {
 	})
 }
 
-// A client that stalls in the request body is disconnected. For remote write the status is
-// retryable.
+// A client that stalls in the request body is disconnected with a retryable status.
 func TestStalledSenders(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1, "BENCHFS_NETWORK_TIMEOUT_SECS=3")
 	for _, tt := range []struct{ path, contentType, want string }{
-		{"write", "application/x-protobuf", "503"}, {"write", "text/plain", "415"}, {"query", "application/x-www-form-urlencoded", "400"},
+		{"write", "application/x-protobuf", "503"}, {"write", "text/plain", "503"}, {"query", "application/x-www-form-urlencoded", "503"},
 	} {
 		conn, err := net.Dial("tcp", c.HTTP[0])
 		if err != nil {
