@@ -204,7 +204,7 @@ func (n *Node) openMonitor(ctx context.Context, cfg *config.Config) (err error) 
 		DNS:       cfg.DNS, MaxDNSConns: cfg.Network.ConnectionLimit("dns"),
 		StoreCommand: env.StoreCommand, MemoryBytes: int64(env.MemoryBytes), Confine: cfg.Node.Confine,
 		Ready: n.member.Ready(), Meta: n.meta, RPC: n.rpc.client, CredentialFiles: cfg.Network.CredentialFiles(),
-		Credentials: env.credentials, Access: n.http.access,
+		Credentials: env.credentials, Access: n.http.access, Liveness: n.controller.Liveness,
 		Registry: env.registry, Zones: env.zones, FS: env.FS, Now: env.Now, Log: env.Log,
 	})
 	if err != nil {

@@ -45,6 +45,7 @@ type Config struct {
 
 	Ready       <-chan struct{} // closed when the node has joined
 	Meta        *metadata.Service
+	Liveness    func() (map[placement.NodeID]bool, error) // fails unless this node is the leader
 	RPC         *rpc.Client
 	Credentials *auth.Credentials // nil without TLS
 	Access      *access.Access    // nil without metrics.web_config
@@ -134,6 +135,7 @@ func (m *Monitor) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	if m.cfg.Settings().PushInterval != 0 {
 		g.Go(func() error { return m.pipeline.runPusher(ctx) })
+		g.Go(func() error { return m.reportLiveness(ctx) })
 	}
 	g.Go(func() error { return m.saveZonesLoop(ctx) })
 	g.Go(func() error { return m.recordEvents(ctx) })
