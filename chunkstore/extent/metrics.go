@@ -11,7 +11,7 @@ func newMetrics() *metrics {
 		flushes: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name:    "benchfs_chunkstore_flush_seconds",
 			Help:    "Latency of flushing data files and journal to disk.",
-			Buckets: prometheus.ExponentialBuckets(50e-6, 2, 16),
+			Buckets: prometheus.ExponentialBuckets(1.0/(1<<14), 2, 18), // to 8 s; 0.5 is the threshold of an alert
 		}),
 	}
 }

@@ -103,7 +103,7 @@ func zoneTotals(requests, in, out uint64, msecs float64, responses map[string]ui
 }
 
 func (a *app) scrapeMetrics(ctx context.Context, addr string) (map[string]*dto.MetricFamily, error) {
-	body, err := a.getFromNodes(ctx, []string{addr}, "/metrics")
+	body, err := a.getFromNodes(ctx, []string{addr}, "/metrics?all=true")
 	if err != nil {
 		return nil, err
 	}

@@ -36,6 +36,7 @@ type action struct {
 	kill  bool
 	sleep time.Duration
 	shift time.Duration
+	limit time.Duration
 	err   syscall.Errno
 }
 
@@ -77,6 +78,15 @@ func (p *Point) Now() time.Time {
 		return time.Now().Add(a.shift)
 	}
 	return time.Now()
+}
+
+// Limit returns d, or less if that is set by an action such as "limit(2s)". It lets tests shorten waits
+// that users cannot configure.
+func (p *Point) Limit(d time.Duration) time.Duration {
+	if a := p.action.Load(); Enabled && a != nil && a.limit > 0 {
+		return min(d, a.limit)
+	}
+	return d
 }
 
 // shouldFire counts a hit and reports whether the action applies to it.
@@ -167,12 +177,14 @@ func parse(text string) (*action, error) {
 		a.sleep, err = time.ParseDuration(arg)
 	case "shift":
 		a.shift, err = time.ParseDuration(arg)
+	case "limit":
+		a.limit, err = time.ParseDuration(arg)
 	case "error":
 		if a.err = errnos[arg]; a.err == 0 {
 			err = fmt.Errorf("errno %q is not one of EIO, ENOSPC, EROFS, EAGAIN", arg)
 		}
 	default:
-		err = fmt.Errorf("action %q is not kill, sleep(DURATION), shift(DURATION) or error(ERRNO)", text)
+		err = fmt.Errorf("action %q is not kill, sleep(DURATION), shift(DURATION), limit(DURATION) or error(ERRNO)", text)
 	}
 	return a, err
 }

@@ -57,7 +57,7 @@ func (r *Report) addDisks(ctx context.Context, fsys *client.FS, mounts []mount) 
 	scrapes.SetLimit(maxScrapes)
 	for i, n := range nodes {
 		scrapes.Go(func() error {
-			disks[i], errs[i] = scrapeDisks(ctx, web, credentials.URL(n.HTTPAddr)+"/metrics", n.ID)
+			disks[i], errs[i] = scrapeDisks(ctx, web, credentials.URL(n.HTTPAddr)+"/metrics?all=true", n.ID)
 			return errs[i]
 		})
 	}

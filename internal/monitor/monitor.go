@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promhttp"
 	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
 
@@ -100,7 +99,7 @@ func (m *Monitor) newTransport() *http.Transport {
 
 // Register installs the metrics and status endpoints.
 func (m *Monitor) Register(mux *http.ServeMux) {
-	mux.Handle("GET /metrics", promhttp.HandlerFor(m.cfg.Registry, promhttp.HandlerOpts{EnableOpenMetrics: true}))
+	mux.Handle("GET /metrics", m.pipeline.metricsHandler())
 	mux.Handle("/api/v1/", m.pipeline.api)
 	mux.Handle("/federate", m.pipeline.api)
 	csrf := http.NewCrossOriginProtection() // for endpoints that can delete data

@@ -12,6 +12,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/monitor/storeproc"
+	"github.com/benchfs/benchfs/internal/telemetry/metrics"
 	"github.com/benchfs/benchfs/internal/telemetry/push"
 	"github.com/benchfs/benchfs/internal/telemetry/store"
 	"github.com/benchfs/benchfs/internal/telemetry/zoneshttp"
@@ -22,6 +23,7 @@ import (
 type pipeline struct {
 	cfg       *Config
 	pusher    *push.Pusher
+	series    metrics.Selector // shared by the pusher and /metrics
 	store     *storeproc.Supervisor
 	api, grpc http.Handler
 }
@@ -47,7 +49,7 @@ func openPipeline(cfg *Config, base http.RoundTripper) (*pipeline, error) {
 	client := &http.Client{Transport: zoneshttp.InstrumentTransport(cfg.Zones, "stores", &push.ProbingTransport{Base: base})}
 	p.api, p.grpc = newProxy(&failoverTransport{p, client.Transport}), newProxy(p.store.GRPC())
 	p.pusher = push.NewPusher(push.Config{
-		Registry: cfg.Registry, URLs: p.pushURLs, Interval: time.Duration(settings.PushInterval),
+		Registry: cfg.Registry, Select: p.series.Select, URLs: p.pushURLs, Interval: time.Duration(settings.PushInterval),
 		Labels: map[string]string{"instance": string(cfg.Self.ID), "job": "benchfs"},
 		FS:     cfg.FS, Now: cfg.Now, Dir: filepath.Join(cfg.DataDir, "push"), Log: cfg.Log.Named("push"), Client: client,
 	})

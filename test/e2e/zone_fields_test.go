@@ -19,6 +19,7 @@ import (
 
 	"github.com/coder/websocket"
 	"github.com/coder/websocket/wsjson"
+	dto "github.com/prometheus/client_model/go"
 	"github.com/prometheus/common/expfmt"
 	"github.com/prometheus/common/model"
 
@@ -37,10 +38,11 @@ func (c *Cluster) zones(node int) (s zones.Status) {
 	return s
 }
 
-// flattenZones returns every value of a node's zones, keyed by metric name and labels.
+// flattenZones returns every value of a node's zones, keyed by metric name and labels. Like the
+// metrics, it adds up the peers of an upstream.
 func flattenZones(s *zones.Status) map[string]float64 {
 	all := map[string]float64{}
-	add := func(v float64, name string, labels ...string) { all[name+"{"+strings.Join(labels, ",")+"}"] = v }
+	add := func(v float64, name string, labels ...string) { all[name+"{"+strings.Join(labels, ",")+"}"] += v }
 	times := func(name string, sum float64, counters []uint64, labels ...string) {
 		n := uint64(0)
 		for i, c := range counters {
@@ -81,19 +83,13 @@ func flattenZones(s *zones.Status) map[string]float64 {
 	}
 	for upstream, peers := range s.UpstreamZones {
 		for _, p := range peers {
-			server := "server=" + p.Server
 			for class := range zones.NumClasses {
-				add(float64(p.Responses[class.String()]), "benchfs_upstream_requests_total", "class="+class.String(), server, "upstream="+upstream)
+				add(float64(p.Responses[class.String()]), "benchfs_upstream_requests_total", "class="+class.String(), "upstream="+upstream)
 			}
-			add(float64(p.In), "benchfs_upstream_bytes_total", "direction=in", server, "upstream="+upstream)
-			add(float64(p.Out), "benchfs_upstream_bytes_total", "direction=out", server, "upstream="+upstream)
-			times("benchfs_upstream_response_seconds", p.RequestTotal, p.RequestBuckets.Counters, server, "type=request", "upstream="+upstream)
-			times("benchfs_upstream_response_seconds", p.ResponseTotal, p.ResponseBuckets.Counters, server, "type=response", "upstream="+upstream)
-			up := 0.0
-			if p.Up {
-				up = 1
-			}
-			add(up, "benchfs_upstream_server_up", server, "upstream="+upstream)
+			add(float64(p.In), "benchfs_upstream_bytes_total", "direction=in", "upstream="+upstream)
+			add(float64(p.Out), "benchfs_upstream_bytes_total", "direction=out", "upstream="+upstream)
+			times("benchfs_upstream_response_seconds", p.RequestTotal, p.RequestBuckets.Counters, "type=request", "upstream="+upstream)
+			times("benchfs_upstream_response_seconds", p.ResponseTotal, p.ResponseBuckets.Counters, "type=response", "upstream="+upstream)
 		}
 	}
 	for name, z := range s.CacheZones {
@@ -109,35 +105,43 @@ func flattenZones(s *zones.Status) map[string]float64 {
 	return all
 }
 
-// scrapeZones returns a node's zone metrics, keyed like the result of flattenZones.
-func (c *Cluster) scrapeZones(node int) map[string]float64 {
+// scrapeFamilies returns all metrics of a node, including the idle ones.
+func (c *Cluster) scrapeFamilies(node int) map[string]*dto.MetricFamily {
 	c.t.Helper()
-	body, _ := c.Get(node, "/metrics")
+	body, _ := c.Get(node, "/metrics?all=true")
 	parser := expfmt.NewTextParser(model.UTF8Validation)
 	families, err := parser.TextToMetricFamilies(strings.NewReader(body))
 	if err != nil {
 		c.t.Fatal(err)
 	}
+	return families
+}
+
+// scrapeZones returns a node's zone metrics, keyed like the result of flattenZones.
+func (c *Cluster) scrapeZones(node int) map[string]float64 {
+	c.t.Helper()
 	all := map[string]float64{}
-	for name, family := range families {
-		if kind, _, _ := strings.Cut(strings.TrimPrefix(name, "benchfs_"), "_"); kind != "server" && kind != "filter" && kind != "upstream" && kind != "cache" {
+	for name, family := range c.scrapeFamilies(node) {
+		if kind, _, _ := strings.Cut(strings.TrimPrefix(name, "benchfs_"), "_"); kind != "server" && kind != "filter" && kind != "upstream" && kind != "cache" || name == "benchfs_upstream_server_up" {
 			continue
 		}
 		for _, m := range family.Metric {
 			var labels []string
 			for _, l := range m.Label {
-				labels = append(labels, l.GetName()+"="+l.GetValue())
+				if l.GetName() != "server" {
+					labels = append(labels, l.GetName()+"="+l.GetValue())
+				}
 			}
 			key := "{" + strings.Join(labels, ",") + "}"
 			if m.Histogram != nil {
-				all[name+"_count"+key] = float64(m.Histogram.GetSampleCount())
-				all[name+"_sum"+key] = m.Histogram.GetSampleSum()
+				all[name+"_count"+key] += float64(m.Histogram.GetSampleCount())
+				all[name+"_sum"+key] += m.Histogram.GetSampleSum()
 				for _, b := range m.Histogram.Bucket {
-					all[fmt.Sprint(name, "_bucket ", b.GetUpperBound())+key] = float64(b.GetCumulativeCount())
+					all[fmt.Sprint(name, "_bucket ", b.GetUpperBound())+key] += float64(b.GetCumulativeCount())
 				}
 				continue
 			}
-			all[name+key] = m.Counter.GetValue() + m.Gauge.GetValue()
+			all[name+key] += m.Counter.GetValue() + m.Gauge.GetValue()
 		}
 	}
 	return all
@@ -338,11 +342,13 @@ func TestZonesUnderFaults(t *testing.T) {
 	c.Kill(dead)
 	writeFileSet(t, f, "/3/") // the first write blocks until the node is marked down
 	awaitOut(t, c)
-	m, peer := c.scrapeZones(at), "server="+c.Servers[dead]+",upstream=metadata}"
-	if up, known := m["benchfs_upstream_server_up{"+peer]; !known || up != 0 || m["benchfs_upstream_requests_total{class=timeout,"+peer] == 0 {
-		t.Errorf("dead peer: up = %v, want 0 and at least one timed-out request", up)
-	}
-	if got := m["benchfs_server_requests_total{class=ok,zone=bulk}"]; got < fileSetSize {
+	waitFor(t, "the dead peer to be down, with a timed-out request", func() bool {
+		time.Sleep(100 * time.Millisecond)
+		text, _ := c.Get(at, "/metrics")
+		peer := `server="` + c.Servers[dead] + `",upstream="metadata"} `
+		return strings.Contains(text, "benchfs_upstream_server_up{"+peer+"0\n") && strings.Contains(text, `benchfs_upstream_requests_total{class="timeout",`+peer)
+	})
+	if got := c.scrapeZones(at)["benchfs_server_requests_total{class=ok,zone=bulk}"]; got < fileSetSize {
 		t.Errorf("%v of %d writes are counted after the zones were deleted", got, fileSetSize)
 	}
 	local, _ := c.Get(at, "/status/slow")

@@ -80,6 +80,10 @@ func (e *encoder) addHistogram(name string, m *dto.Metric, h *dto.Histogram) {
 	if h.Schema != nil && h.SampleCountFloat == nil {
 		s := e.newSeries(name, m, "")
 		s.Histograms = []writev2.Histogram{e.nativeHistogram(m, h)}
+		if start := toMillis(createdAt); e.isNew(m, start) {
+			empty := &dto.Histogram{Schema: h.Schema, ZeroThreshold: h.ZeroThreshold, CreatedTimestamp: createdAt}
+			s.Histograms = slices.Insert(s.Histograms, 0, e.nativeHistogram(&dto.Metric{TimestampMs: &start}, empty))
+		}
 		e.series = append(e.series, s)
 	}
 }
@@ -107,8 +111,7 @@ func (e *encoder) add(name string, m *dto.Metric, label string, v float64, creat
 	s := e.newSeries(name, m, label)
 	start := toMillis(createdAt)
 	s.Samples = []writev2.Sample{{Value: v, Timestamp: e.timestamp(m), StartTimestamp: start}}
-	if e.last > 0 && start > e.last && start < e.timestamp(m) {
-		// rate() needs two samples. An initial zero makes it available one push earlier.
+	if e.isNew(m, start) {
 		s.Samples = append([]writev2.Sample{{Timestamp: start}}, s.Samples...)
 	}
 	if ex != nil {
@@ -119,6 +122,12 @@ func (e *encoder) add(name string, m *dto.Metric, label string, v float64, creat
 		s.Exemplars = []writev2.Exemplar{out}
 	}
 	e.series = append(e.series, s)
+}
+
+// isNew reports whether m, created at start, did not exist at the previous request. It then gets an
+// initial zero, without which rate() would miss its first value.
+func (e *encoder) isNew(m *dto.Metric, start int64) bool {
+	return e.last > 0 && start > e.last && start < e.timestamp(m)
 }
 
 func (e *encoder) newSeries(name string, m *dto.Metric, label string) writev2.TimeSeries {

@@ -14,6 +14,7 @@ import (
 
 	"github.com/golang/snappy"
 	"github.com/prometheus/client_golang/prometheus"
+	dto "github.com/prometheus/client_model/go"
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/vfs"
@@ -24,6 +25,9 @@ type Config struct {
 	// Registry is the source of metrics. If it is also a Registerer, the pusher registers its own
 	// metrics with it.
 	Registry prometheus.Gatherer
+	// Select, if set, withholds the idle series from a push; see [metrics.Selector]. When one becomes
+	// active, its preceding samples are sent as well, so that rate() sees the first change.
+	Select func(all []*dto.MetricFamily) (active, idle []*dto.MetricFamily)
 	// URLs returns the stores' remote write endpoints, such as http://127.0.0.1:9180/api/v1/write.
 	// It is called before each push.
 	URLs     func() []string
@@ -48,6 +52,7 @@ type Pusher struct {
 	mu    sync.Mutex // held while gathering
 	spool *spool     // nil until Run
 	last  int64      // timestamp of the last batch, in Unix milliseconds
+	idle  idleSeries
 	ready chan struct{}
 }
 
@@ -162,7 +167,13 @@ func (p *Pusher) pushLocked() uint64 {
 		p.log.Warn("some metrics could not be gathered; pushing the rest", zap.Error(err))
 	}
 	last := p.last
-	body, err := encode(families, p.cfg.Labels, last, p.nextTimestamp())
+	now := p.nextTimestamp()
+	if p.cfg.Select != nil {
+		active, idle := p.cfg.Select(families)
+		families = append(p.idle.listWithheld(active, p.cfg.Interval, now), active...)
+		p.idle = p.idle.next(idle, now)
+	}
+	body, err := encode(families, p.cfg.Labels, last, now)
 	if err != nil {
 		p.log.Error("cannot encode metrics; skipping this push", zap.Error(err))
 		return 0

@@ -1,6 +1,8 @@
 package zones
 
 import (
+	"slices"
+	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -14,7 +16,7 @@ var (
 	upstreamRequests = newDesc("upstream_requests_total", "Requests to other nodes, by outcome class.", "upstream", "server", "class")
 	upstreamBytes    = newDesc("upstream_bytes_total", "Bytes received from and sent to other nodes.", "upstream", "server", "direction")
 	upstreamSeconds  = newDesc("upstream_response_seconds", "Upstream latency: type request includes queueing, type response starts when the request is sent.", "upstream", "server", "type")
-	upstreamUp       = newDesc("upstream_server_up", "Whether the upstream node is up (1) or not (0).", "upstream", "server")
+	upstreamUp       = newDesc("upstream_server_up", "Whether the upstream node is up (1) or not (0). Only for peers that were slow or down lately.", "upstream", "server")
 	serverRequests   = newDesc("server_requests_total", "Requests served, by outcome class.", "zone", "class")
 	serverBytes      = newDesc("server_bytes_total", "Request and response bytes.", "zone", "direction")
 	serverSeconds    = newDesc("server_request_seconds", "Latency of requests served.", "zone")
@@ -30,12 +32,15 @@ var (
 
 // Collector exports the zones as Prometheus metrics. describe returns the state of an upstream.
 func (s *Set) Collector(describe func(addr string) Peer) prometheus.Collector {
-	return &collector{s, describe}
+	return &collector{Set: s, describe: describe, rollups: map[*group]*rollup{}}
 }
 
 type collector struct {
 	*Set
 	describe func(string) Peer
+
+	collecting sync.Mutex // guards rollups
+	rollups    map[*group]*rollup
 }
 
 // Describe implements [prometheus.Collector].
@@ -50,83 +55,129 @@ func (c *collector) Describe(ch chan<- *prometheus.Desc) {
 
 // Collect implements [prometheus.Collector].
 func (c *collector) Collect(ch chan<- prometheus.Metric) {
-	count := func(d *prometheus.Desc, n uint64, labels ...string) {
-		ch <- prometheus.MustNewConstMetric(d, prometheus.CounterValue, float64(n), labels...)
-	}
-	since := func(z *Zone, d *prometheus.Desc, v float64, labels ...string) {
-		ch <- prometheus.MustNewConstMetricWithCreatedTimestamp(d, prometheus.CounterValue, v, z.created, labels...)
-	}
-	gauge := func(d *prometheus.Desc, v float64, labels ...string) {
-		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v, labels...)
-	}
-	traffic := func(z *Zone, requests, bytes *prometheus.Desc, labels ...string) {
-		counts := z.sinceStart()
-		for class := range NumClasses {
-			since(z, requests, float64(counts.requestsByClass(class)), append(labels[:len(labels):len(labels)], class.String())...)
-		}
-		in, out := counts.bytes()
-		since(z, bytes, float64(in), append(labels[:len(labels):len(labels)], "in")...)
-		since(z, bytes, float64(out), append(labels[:len(labels):len(labels)], "out")...)
-	}
+	c.collecting.Lock()
+	defer c.collecting.Unlock()
 	for _, g := range c.listGroups("") {
-		count(droppedZones, g.dropped.Load(), g.key())
-		for _, z := range g.list() {
-			switch g.kind {
-			case Servers:
-				traffic(z, serverRequests, serverBytes, z.name)
-				ch <- z.histogramMetric(requestLatency, serverSeconds, z.name)
-				gauge(serverConns, float64(z.conns.Load()), z.name, "active")
-				gauge(serverConns, float64(z.accepted.Load()), z.name, "accepted")
-				gauge(serverConns, float64(z.refused.Load()), z.name, "refused")
-			case Filters:
-				if z.isDormant() {
-					continue
-				}
-				traffic(z, filterRequests, filterBytes, g.name, z.name)
-				ch <- z.histogramMetric(requestLatency, filterSeconds, g.name, z.name)
-			case Upstreams:
-				traffic(z, upstreamRequests, upstreamBytes, g.name, z.name)
-				ch <- z.histogramMetric(requestLatency, upstreamSeconds, g.name, z.name, "request")
-				ch <- z.histogramMetric(responseLatency, upstreamSeconds, g.name, z.name, "response")
-				up := 0.0
-				if c.describe(z.name).Up {
-					up = 1
-				}
-				gauge(upstreamUp, up, g.name, z.name)
-			}
+		ch <- prometheus.MustNewConstMetric(droppedZones, prometheus.CounterValue, float64(g.dropped.Load()), g.key())
+		switch g.kind {
+		case Servers:
+			collectServers(ch, g)
+		case Filters:
+			c.collectFilters(ch, g)
+		case Upstreams:
+			c.collectUpstreams(ch, g)
 		}
 	}
 	for _, z := range c.listCaches() {
 		limit, used := z.size()
-		gauge(cacheBytes, float64(limit), z.name, "max")
-		gauge(cacheBytes, float64(used), z.name, "used")
+		ch <- newGauge(cacheBytes, float64(limit), z.name, "max")
+		ch <- newGauge(cacheBytes, float64(used), z.name, "used")
 		n := z.sinceStart()
 		for status := range NumCacheStatuses {
-			count(cacheHits, n[status], z.name, status.String())
+			ch <- prometheus.MustNewConstMetric(cacheHits, prometheus.CounterValue, float64(n[status]), z.name, status.String())
 		}
-		count(cacheTraffic, n[CacheIn], z.name, "in")
-		count(cacheTraffic, n[CacheOut], z.name, "out")
+		ch <- prometheus.MustNewConstMetric(cacheTraffic, prometheus.CounterValue, float64(n[CacheIn]), z.name, "in")
+		ch <- prometheus.MustNewConstMetric(cacheTraffic, prometheus.CounterValue, float64(n[CacheOut]), z.name, "out")
 	}
+}
+
+func collectServers(ch chan<- prometheus.Metric, g namedGroup) {
+	for _, z := range g.list() {
+		n := z.sinceStart()
+		n.collectTraffic(ch, z.created, serverRequests, serverBytes, z.name)
+		ch <- n.newHistogram(requestLatency, z.created, serverSeconds, z.name)
+		ch <- newGauge(serverConns, float64(z.conns.Load()), z.name, "active")
+		ch <- newGauge(serverConns, float64(z.accepted.Load()), z.name, "accepted")
+		ch <- newGauge(serverConns, float64(z.refused.Load()), z.name, "refused")
+	}
+}
+
+func (c *collector) collectFilters(ch chan<- prometheus.Metric, g namedGroup) {
+	collect := func(name string, created time.Time, n *Counters) {
+		n.collectTraffic(ch, created, filterRequests, filterBytes, g.name, name)
+		ch <- n.newHistogram(requestLatency, created, filterSeconds, g.name, name)
+	}
+	if g.name == "client" { // every node is a client of the leader and of the stores
+		all, r := g.list(), c.rollupOf(g)
+		few := len(slices.DeleteFunc(slices.Clone(all), (*Zone).isDormant)) <= fewClients
+		r.update(all, len(all), func(z *Zone, v interval) bool {
+			return z.name != Others && (few && !z.isDormant() || v.isBusyClient())
+		})
+		r.each(collect)
+		return
+	}
+	for _, z := range g.list() {
+		if !z.isDormant() {
+			collect(z.name, z.created, z.sinceStart())
+		}
+	}
+}
+
+func (c *collector) collectUpstreams(ch chan<- prometheus.Metric, g namedGroup) {
+	isDown := func(addr string) bool { p := c.describe(addr); return p.Node != "" && !p.Up }
+	r := c.rollupOf(g)
+	r.update(g.list(), maxNamedPeers, func(z *Zone, v interval) bool { return v.isSlowPeer() || v.own[Timeout] > 0 && isDown(z.name) })
+	r.each(func(name string, created time.Time, n *Counters) {
+		n.collectTraffic(ch, created, upstreamRequests, upstreamBytes, g.name, name)
+		ch <- n.newHistogram(requestLatency, created, upstreamSeconds, g.name, name, "request")
+		ch <- n.newHistogram(responseLatency, created, upstreamSeconds, g.name, name, "response")
+		if name != Others {
+			up := 1.0
+			if isDown(name) {
+				up = 0
+			}
+			ch <- newGauge(upstreamUp, up, g.name, name)
+		}
+	})
+}
+
+func (c *collector) rollupOf(g namedGroup) *rollup {
+	if c.rollups[g.group] == nil {
+		c.rollups[g.group] = &rollup{last: c.started}
+	}
+	return c.rollups[g.group]
+}
+
+func newGauge(d *prometheus.Desc, v float64, labels ...string) prometheus.Metric {
+	return prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v, labels...)
+}
+
+// collectTraffic exports the requests by class and the bytes by direction.
+func (s *Counters) collectTraffic(ch chan<- prometheus.Metric, created time.Time, requests, bytes *prometheus.Desc, labels ...string) {
+	count := func(d *prometheus.Desc, n uint64, last string) {
+		ch <- prometheus.MustNewConstMetricWithCreatedTimestamp(d, prometheus.CounterValue, float64(n), created, append(slices.Clip(labels), last)...)
+	}
+	for class := range NumClasses {
+		count(requests, s.requestsByClass(class), class.String())
+	}
+	in, out := s.bytes()
+	count(bytes, in, "in")
+	count(bytes, out, "out")
 }
 
 // dormantAfter is how long an unused filter zone is still exported.
 const dormantAfter = time.Hour
 
 // isDormant reports whether a zone has had no requests lately, or none since it was restored. Jobs and
-// directories come and go, and each would otherwise keep 34 series alive in the metrics stores until
+// directories come and go, and each would otherwise keep its series alive in the metrics stores until
 // it is evicted.
 func (z *Zone) isDormant() bool {
 	return time.Since(time.UnixMilli(z.lastUsed())) > dormantAfter || z.restored.Load() != nil && z.sinceStart().Requests() == 0
 }
 
-// histogramMetric exports the request or response latencies as a classic histogram.
+// histogramMetric is [Counters.newHistogram] for a whole zone.
 func (z *Zone) histogramMetric(field func(*shard) *latencyHistogram, d *prometheus.Desc, labels ...string) prometheus.Metric {
-	sum, counts := z.sinceStart().sumLatencies(field)
+	return z.sinceStart().newHistogram(field, z.created, d, labels...)
+}
+
+// newHistogram exports the request or response latencies as a classic histogram.
+func (s *Counters) newHistogram(field func(*shard) *latencyHistogram, created time.Time, d *prometheus.Desc, labels ...string) prometheus.Metric {
+	sum, counts := s.sumLatencies(field)
 	total, cumulative := uint64(0), map[float64]uint64{}
 	for i, n := range counts {
 		if total += n; i < numBuckets-1 {
 			cumulative[bucketBound(i).Seconds()] = total
 		}
 	}
-	return prometheus.MustNewConstHistogramWithCreatedTimestamp(d, total, sum.Seconds(), cumulative, z.created, labels...)
+	return prometheus.MustNewConstHistogramWithCreatedTimestamp(d, total, sum.Seconds(), cumulative, created, labels...)
 }
