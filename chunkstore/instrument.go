@@ -75,7 +75,7 @@ type instrumented struct {
 	seconds [numOperations]*metrics.Histogram
 }
 
-// Instrument wraps store to record operation counts, latencies, payload bytes and usage in reg.
+// Instrument wraps store to record operation counts, latencies, payload bytes and chunks in reg.
 func Instrument(store Store, reg prometheus.Registerer) Store {
 	counters := func(name, help string, labels ...string) *metrics.CounterVec {
 		c := metrics.NewCounterVec(prometheus.Opts{Name: "benchfs_chunkstore_" + name, Help: help}, labels...)
@@ -98,15 +98,9 @@ func Instrument(store Store, reg prometheus.Registerer) Store {
 			s.counts[op][code] = counts.With(name, outcome)
 		}
 	}
-	reg.MustRegister(seconds, usageGauge(store, "used_bytes", "Bytes allocated by chunks.", func(u Usage) int64 { return u.Used }),
-		usageGauge(store, "capacity_bytes", "Total capacity for chunks in bytes.", func(u Usage) int64 { return u.Capacity }),
-		usageGauge(store, "chunks", "Chunks stored.", func(u Usage) int64 { return u.Chunks }))
+	reg.MustRegister(seconds, prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "benchfs_chunkstore_chunks", Help: "Chunks stored."},
+		func() float64 { return float64(store.Usage().Chunks) }))
 	return s
-}
-
-func usageGauge(store Store, name, help string, value func(Usage) int64) prometheus.Collector {
-	return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "benchfs_chunkstore_" + name, Help: help},
-		func() float64 { return float64(value(store.Usage())) })
 }
 
 // observe records an operation that began at start, and returns err.

@@ -56,7 +56,7 @@ func TestInstrumentCountsPayload(t *testing.T) {
 		t.Errorf("Walk = %v, want %v", err, errStop)
 	}
 	want := map[string]float64{
-		"write_bytes_total": 150, "read_bytes_total": 7, "used_bytes": 4096, "capacity_bytes": 8192, "chunks": 1,
+		"write_bytes_total": 150, "read_bytes_total": 7, "chunks": 1,
 		"operations_total ok write": 2, "operations_total no_space write": 1, "operations_total ok read": 1,
 		"operations_total not_found read": 1, "operations_total ok sync": 1, "operations_total ok walk": 1,
 	}

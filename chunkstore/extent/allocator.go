@@ -148,8 +148,10 @@ func (a *allocator) grow(seen int64) error {
 // spareSectors returns the file system's free space in sectors, less a reserve for the index.
 func (a *allocator) spareSectors() (int64, error) {
 	free, total, err := a.fsys.Free(a.dir)
-	return (free - min(total/16, 256<<20)) / sectorBytes, err
+	return countSpareSectors(free, total), err
 }
+
+func countSpareSectors(free, total int64) int64 { return (free - min(total/16, 256<<20)) / sectorBytes }
 
 // growableFile returns the first data file below full size, creating one if necessary. growing must
 // be held.

@@ -186,14 +186,20 @@ func (s *Store) Usage() chunkstore.Usage {
 	return chunkstore.Usage{Capacity: s.capacity * sectorBytes, Used: s.used.Load() * sectorBytes, Chunks: s.chunks.Load()}
 }
 
-// FreeBytes returns the space currently available for chunks. It is less than [Store.Usage] implies
-// if other data is filling the file system.
-func (s *Store) FreeBytes() int64 {
-	spare, err := s.alloc.spareSectors()
-	if err != nil {
-		return 0
+// Space describes the file system of a store, in bytes.
+type Space struct {
+	Size      int64 // of the file system
+	Allocated int64 // by the data files, whether or not chunks use it
+	Spare     int64 // by which the data files can grow, unless others take it first
+}
+
+// Space measures the file system. If that fails, it reports no spare space.
+func (s *Store) Space() Space {
+	space := Space{Allocated: s.alloc.totalSectors() * sectorBytes}
+	if free, total, err := s.fsys.Free(s.dir); err == nil {
+		space.Size, space.Spare = total, max(countSpareSectors(free, total), 0)*sectorBytes
 	}
-	return max(min(s.capacity, s.alloc.totalSectors()+max(spare, 0))-s.used.Load(), 0) * sectorBytes
+	return space
 }
 
 // Close flushes the store and closes its files. No other call may be in progress or follow.

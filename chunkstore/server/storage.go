@@ -95,10 +95,11 @@ func (s *Storage) openTarget(t *target) error {
 	if err != nil {
 		return fmt.Errorf("open chunk store: %w", err)
 	}
-	t.disk = disk
-	t.free.Store(disk.FreeBytes())
+	t.disk, t.device = disk, findDevice(s.cfg.FS, t.path)
+	t.space.Store(new(disk.Space()))
 	t.cache = cache.New(disk, s.cacheBytes.Load()/share)
 	t.store = chunkstore.Instrument(t.cache, metrics)
+	metrics.MustRegister(spaceCollector{t})
 	t.metrics = prometheus.WrapRegistererWith(prometheus.Labels{"dir": t.path}, s.cfg.Registry)
 	if err := t.metrics.Register(metrics); err != nil {
 		return err
@@ -152,8 +153,11 @@ func (s *Storage) TargetUsage(m *placement.Map) (all []wire.TargetUsage) {
 func (s *Storage) Usage() (sum chunkstore.Usage) {
 	for _, t := range s.targets {
 		if t.store != nil {
-			u := t.store.Usage()
-			sum.Capacity, sum.Used, sum.Chunks = sum.Capacity+u.Capacity, sum.Used+u.Used, sum.Chunks+u.Chunks
+			sum.Chunks += t.store.Usage().Chunks
+		}
+		if t.isHealthy() {
+			u := t.measureSpace()
+			sum.Capacity, sum.Used = sum.Capacity+u.Capacity, sum.Used+u.Used
 		}
 	}
 	return sum

@@ -26,10 +26,12 @@ type target struct {
 	path                string
 	instance            uint64
 	log                 *zap.Logger
-	fault               atomic.Pointer[string] // why the target is offline; set until restart
-	free                atomic.Int64           // free bytes at the last probe
-	flushed             atomic.Uint64          // see wire.TargetUsage.Flushed
-	corrupt             bool                   // the disk is readable but the index is corrupt
+	fault               atomic.Pointer[string]       // why the target is offline; set until restart
+	space               atomic.Pointer[extent.Space] // at the last probe
+	device              uint64                       // see wire.TargetUsage.Device
+	sharers             atomic.Int64                 // targets of the cluster on the same file system; 0 if unknown
+	flushed             atomic.Uint64                // see wire.TargetUsage.Flushed
+	corrupt             bool                         // the disk is readable but the index is corrupt
 
 	store    chunkstore.Store
 	cache    *cache.Store  // wrapped by store
@@ -48,7 +50,7 @@ func (t *target) fail(err error) {
 
 // probeDisk refreshes the free space, and fails the target if its disk was unmounted or replaced.
 func (t *target) probeDisk(fsys vfs.FS) {
-	t.free.Store(t.disk.FreeBytes())
+	t.space.Store(new(t.disk.Space()))
 	b, err := vfs.ReadFile(fsys, markerFile(t.path))
 	var m marker
 	if err == nil {
@@ -102,8 +104,8 @@ func (t *target) mutationReply(err error) (*wire.MutationReply, error) {
 func (t *target) usage(id placement.TargetID) wire.TargetUsage {
 	u := wire.TargetUsage{Target: id, Flushed: t.flushed.Load()}
 	if t.store != nil {
-		s := t.store.Usage()
-		u.Bytes, u.Used, u.Chunks = s.Used+t.free.Load(), s.Used, s.Chunks
+		s := t.measureSpace()
+		u.Bytes, u.Used, u.Chunks, u.Device = s.Capacity, s.Used, s.Chunks, t.device
 	}
 	if t.Target != nil {
 		p := t.Progress()

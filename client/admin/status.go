@@ -52,7 +52,8 @@ type Resync struct {
 	Left  int64 `json:"remaining_secs"` // estimated seconds until all placement groups are clean
 }
 
-// Node describes a cluster member. Capacity, Used and Chunks are sums over its targets.
+// Node describes a cluster member. Capacity, Used and Chunks are sums over its targets; a failed
+// target adds no space.
 type Node struct {
 	ID       string `json:"id"`
 	Addr     string `json:"addr"` // RPC address

@@ -40,6 +40,28 @@ func (c *Controller) Capacity() (total, free int64, err error) {
 	return total, free, nil
 }
 
+// countSharers returns for each target in r how many healthy targets are on its file system, which
+// may belong to several nodes of a host. d.mu must be held.
+func (d *failureDetector) countSharers(r *wire.HeartbeatRequest, m *placement.Map) []uint32 {
+	self, _ := m.Node(r.Node)
+	byDevice := map[uint64]uint32{}
+	for _, node := range m.Nodes {
+		if node.ID != self.ID && (self.Host == 0 || node.Host != self.Host) {
+			continue
+		}
+		for _, t := range d.members[node.ID].targets {
+			if t.Device != 0 && t.Fault == "" {
+				byDevice[t.Device]++
+			}
+		}
+	}
+	counts := make([]uint32, len(r.Targets))
+	for i, t := range r.Targets {
+		counts[i] = max(byDevice[t.Device], 1)
+	}
+	return counts
+}
+
 // updateNearFull publishes which targets are nearly full. Local-first files fill the targets
 // unevenly, and one full target would fail the writes to all striped files.
 func (c *Controller) updateNearFull(ctx context.Context, d *failureDetector) error {

@@ -73,7 +73,9 @@ func (d *failureDetector) recordHeartbeat(r *wire.HeartbeatRequest, leader place
 	conflicts := d.findConflicts(r.Shared, leader, current())
 	h.warnings = slices.Concat(r.Warnings, conflicts)
 	d.members[r.Node] = h
-	return &wire.HeartbeatReply{Epoch: h.sentEpoch, Lease: lease, Problem: h.problem(d.downAfter()), Conflicts: conflicts}
+	return &wire.HeartbeatReply{
+		Epoch: h.sentEpoch, Lease: lease, Problem: h.problem(d.downAfter()), Conflicts: conflicts, Sharers: d.countSharers(r, current()),
+	}
 }
 
 // trackDowntime records whether a target is up and returns how long it has been down in this term.

@@ -89,6 +89,9 @@ func (m *Member) SendHeartbeat(ctx context.Context) {
 	if err == nil {
 		m.cfg.Settings.conflicts.Store(&reply.Conflicts)
 		m.problem.Store(&reply.Problem)
+		for i, n := range reply.Sharers[:min(len(reply.Sharers), len(r.Targets))] {
+			m.cfg.Storage.SetSharers(m.cfg.Meta.Map(), r.Targets[i].Target, int(n))
+		}
 	}
 	if err == nil && reply.Epoch > m.cfg.Meta.Map().Epoch {
 		// A stale local map may still list this node in chains that it has been removed from.

@@ -33,7 +33,9 @@ type Storage interface {
 	Directories() []placement.Directory
 	// TargetUsage reports on the local targets that appear in the map.
 	TargetUsage(*placement.Map) []wire.TargetUsage
-	// Usage returns the sum over all targets.
+	// SetSharers tells a local target that n targets, including itself, are on its file system.
+	SetSharers(m *placement.Map, target placement.TargetID, n int)
+	// Usage returns the chunks of all targets, and the space of those that have not failed.
 	Usage() chunkstore.Usage
 	// Fault describes the first failed target, or returns "". It must not block.
 	Fault() string

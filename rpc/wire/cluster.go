@@ -104,8 +104,9 @@ func (m *JoinReply) Code(c *codec.Coder) {
 // TargetUsage is a target's usage and health as reported by its node.
 type TargetUsage struct {
 	Target      placement.TargetID
-	Bytes, Used int64
+	Bytes, Used int64 // Bytes is Used plus the free space
 	Chunks      int64
+	Device      uint64 // identifies the file system among those of the host; 0 if unknown
 	Fault       string // reason the target has failed; empty if healthy
 	Flushed     uint64 // the writes reported up to this metadata version are on disk
 
@@ -124,6 +125,7 @@ func (m *TargetUsage) Code(c *codec.Coder) {
 	codec.Int(c, &m.SyncDone)
 	codec.Int(c, &m.SyncTotal)
 	codec.Int(c, &m.SyncLeft)
+	codec.Uint(c, &m.Device)
 }
 
 // HeartbeatRequest reports a node's liveness and target usage to the metadata leader.
@@ -166,6 +168,7 @@ type HeartbeatReply struct {
 	Lease     bool     // the node lease is renewed
 	Problem   string   // reason the node is degraded or out of service
 	Conflicts []string // shared settings that differ from another node's
+	Sharers   []uint32 // for each target in the request, the number of targets on its file system
 }
 
 // Code implements [codec.Message].
@@ -174,6 +177,7 @@ func (m *HeartbeatReply) Code(c *codec.Coder) {
 	c.Bool(&m.Lease)
 	c.String(&m.Problem)
 	codec.Slice(c, &m.Conflicts, (*codec.Coder).String)
+	codec.Slice(c, &m.Sharers, codec.Uint[uint32])
 }
 
 // TargetStatus is the leader's view of a target.

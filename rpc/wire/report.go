@@ -136,8 +136,10 @@ func (m *NodeStatus) report() NodeReport {
 		ID: string(m.Node.ID), Addr: m.Node.Addr, HTTPAddr: m.Node.HTTPAddr, State: m.State, Role: m.Role, Problem: m.Problem, Warnings: m.Warnings, Targets: []TargetReport{},
 	}
 	for _, t := range m.Targets {
-		r.Capacity += t.TargetUsage.Bytes
-		r.Used += t.Used
+		if t.Fault == "" {
+			r.Capacity += t.TargetUsage.Bytes
+			r.Used += t.Used
+		}
 		r.Chunks += t.Chunks
 		r.Targets = append(r.Targets, TargetReport{
 			ID: uint32(t.Target), Dir: t.Path, Domain: t.Domain, State: t.State.String(), Fault: t.Fault, Weight: t.Weight,
