@@ -25,7 +25,7 @@ var RouteRoles = func() map[string]auth.Role {
 		auth.Host: {
 			"/", "/federate", "GET /federate", "POST /api/v1/read",
 			"POST /api/v1/write", "POST /api/v1/import/prometheus", "POST /api/v1/otlp/v1/metrics",
-			"GET /status/json", "GET /status/stream", "GET /status/connections", "GET /status/control", "GET /status/limits",
+			"GET /status/json", "GET /status/stream", "GET /status/connections", "GET /status/control", "GET /status/limits", "GET /status/rules",
 			"GET /status/slow", "GET /status/slow/all", "GET /status/cluster", "GET /status/events", "GET /status/dns", "GET /status/nginx",
 		},
 		auth.Admin: {"/status/", "/api/v1/", "/api/v1/admin/", "POST /status/control", "GET /debug/pprof/", "GET /debug/pprof/profile"},

@@ -6,7 +6,15 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 	dto "github.com/prometheus/client_model/go"
+
+	"github.com/benchfs/benchfs/internal/telemetry/store"
 )
+
+// serveRules responds with the built-in rule file, for use with an external store.
+func serveRules(w http.ResponseWriter, _ *http.Request) {
+	w.Header().Set("Content-Type", "application/yaml")
+	_, _ = w.Write(store.BuiltinRules()) // fails only if the client has disconnected
+}
 
 // metricsHandler serves the series that the node pushes or, with all=true, also the idle ones.
 func (p *pipeline) metricsHandler() http.Handler {

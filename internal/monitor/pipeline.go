@@ -114,11 +114,11 @@ func (p *pipeline) replicaURLs() []string {
 	return writeURLs(push.ChooseStores(string(p.cfg.Self.ID), others, p.cfg.Settings().Replicas-1), addrs)
 }
 
-// ruleStores returns the two stores that evaluate rules, for redundancy. "" denotes the local
-// store.
+// ruleStores returns the stores that evaluate rules. There are three, so that one is left to report
+// that two nodes are down and the quorum is lost. "" denotes the local store.
 func (p *pipeline) ruleStores() []string {
 	addrs, _ := p.storeAddrs()
-	chosen := push.ChooseStores("rules", slices.Collect(maps.Keys(addrs)), 2)
+	chosen := push.ChooseStores("rules", slices.Collect(maps.Keys(addrs)), 3)
 	for i, id := range chosen {
 		if chosen[i] = addrs[id]; id == string(p.cfg.Self.ID) {
 			chosen[i] = ""

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net/http"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"time"
 
@@ -20,6 +21,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/failpoint"
 	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
 
@@ -34,14 +36,33 @@ type RuleConfig struct {
 const builtinRulesName = "benchfs"
 
 //go:embed rules.yml
-var builtinRules []byte
+var builtinRules string
+
+// failRuleDurations shortens the windows of the built-in rules, and their other durations five times more.
+var failRuleDurations = failpoint.New("metrics.rules.durations")
+
+// BuiltinRules returns the rules that every cluster evaluates, as a Prometheus rule file.
+func BuiltinRules() []byte {
+	if !failpoint.Enabled {
+		return []byte(builtinRules)
+	}
+	durations := regexp.MustCompile(`(\[|for: |interval: )(\d+[smh])`)
+	return []byte(durations.ReplaceAllStringFunc(builtinRules, func(text string) string {
+		match := durations.FindStringSubmatch(text)
+		d, _ := time.ParseDuration(match[2]) // the pattern admits only valid ones
+		if match[1] == "[" {
+			return match[1] + model.Duration(failRuleDurations.Limit(d)).String()
+		}
+		return match[1] + model.Duration(failRuleDurations.Limit(5*d)/5).String()
+	}))
+}
 
 // ruleLoader loads the built-in rules and rule files.
 type ruleLoader struct{ log *zap.Logger }
 
 func (l ruleLoader) Load(name string, ignoreUnknown bool, scheme model.ValidationScheme) (*rulefmt.RuleGroups, []error) {
 	if name == builtinRulesName {
-		return rulefmt.Parse(builtinRules, ignoreUnknown, scheme, newParser(), newSlogLogger(l.log))
+		return rulefmt.Parse(BuiltinRules(), ignoreUnknown, scheme, newParser(), newSlogLogger(l.log))
 	}
 	return rulefmt.ParseFile(name, ignoreUnknown, scheme, newParser(), newSlogLogger(l.log))
 }

@@ -1,4 +1,5 @@
-# Rules that every BenchFS cluster evaluates.
+# Rules that every BenchFS cluster evaluates. Any node serves this file at /status/rules.
+# TestBuiltinAlerts in test/e2e causes the fault of every rule; add a new rule there too.
 groups:
   - name: benchfs
     interval: 15s
@@ -11,37 +12,39 @@ groups:
         expr: sum by (instance) (rate(benchfs_chunkstore_write_bytes_total[1m]))
 
       - alert: BenchFSNodeDown
-        expr: |
-          max by (instance) (last_over_time(benchfs_build_info{job="benchfs"}[1h]))
-            unless max by (instance) (last_over_time(benchfs_build_info{job="benchfs"}[1m]))
+        expr: up{job="benchfs"} == 0
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: 'Node {{ $labels.instance }} has stopped reporting metrics: it is down or unreachable.'}
+        annotations: {summary: 'Node {{ $labels.instance }} is down or unreachable.'}
       - alert: BenchFSNoLeader
-        expr: sum(last_over_time(benchfs_metadata_leader{job="benchfs"}[1m])) == 0
+        expr: benchfs_cluster_has_leader{job="benchfs"} == 0
         for: 30s
         labels: {severity: critical}
         annotations: {summary: 'The metadata service has no Raft leader: metadata writes are blocked.'}
       - alert: BenchFSDataUnreachable
-        expr: max(last_over_time(benchfs_node_chains{job="benchfs",state="unreachable"}[1m])) > 0
+        # The last report of a node that is down is out of date.
+        expr: max(benchfs_node_chains{job="benchfs",state="unreachable"} unless on (instance) up{job="benchfs"} == 0) > 0
         for: 1m
         labels: {severity: critical}
         annotations: {summary: '{{ $value }} placement groups have no reachable up-to-date replica: some files are unreadable.'}
       - alert: BenchFSUnderReplicated
-        expr: max(last_over_time(benchfs_node_chains{job="benchfs",state="degraded"}[1m])) > 0
+        expr: max(benchfs_node_chains{job="benchfs",state="degraded"} unless on (instance) up{job="benchfs"} == 0) > 0
         for: 15m
         labels: {severity: warning}
         annotations: {summary: '{{ $value }} placement groups have been degraded (missing replicas) for 15 minutes.'}
       - alert: BenchFSDiskNearlyFull
-        expr: benchfs_chunkstore_used_bytes / benchfs_chunkstore_capacity_bytes > 0.85
+        # The second condition is for a disk that others have filled, on which little is used.
+        expr: |
+          benchfs_chunkstore_used_bytes / benchfs_chunkstore_capacity_bytes > 0.85
+            or 1 - benchfs_chunkstore_free_bytes / benchfs_chunkstore_limit_bytes > 0.95
         for: 10m
         labels: {severity: warning}
         annotations: {summary: '{{ $labels.dir }} on node {{ $labels.instance }} is {{ $value | humanizePercentage }} full.'}
       - alert: BenchFSDiskSlow
-        expr: histogram_quantile(0.9, sum by (instance, le) (rate(benchfs_chunkstore_flush_seconds_bucket[5m]))) > 0.5
+        expr: histogram_quantile(0.9, sum by (instance, dir, le) (rate(benchfs_chunkstore_flush_seconds_bucket[5m]))) > 0.5
         for: 10m
         labels: {severity: warning}
-        annotations: {summary: 'p90 disk flush latency on node {{ $labels.instance }} is {{ $value | humanizeDuration }}.'}
+        annotations: {summary: 'p90 flush latency of {{ $labels.dir }} on node {{ $labels.instance }} is {{ $value | humanizeDuration }}.'}
       - alert: BenchFSDataCorrupt
         expr: increase(benchfs_chunkstore_corrupt_sectors_total[1h]) > 0
         labels: {severity: warning}
@@ -55,6 +58,15 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: '{{ $value }} metric batches are spooled on node {{ $labels.instance }}: a metrics store is down or too slow.'}
+      - alert: BenchFSMetricsStoreDown
+        expr: benchfs_metrics_store_up == 0 unless on (instance) up{job="benchfs"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: 'The metrics store of node {{ $labels.instance }} is not running. See /healthz of the node for the reason.'}
+      - alert: BenchFSMetricsStoreRestarting
+        expr: increase(benchfs_metrics_store_restarts_total[15m]) > 0
+        labels: {severity: warning}
+        annotations: {summary: 'The metrics store of node {{ $labels.instance }} was restarted ({{ $labels.reason }}). File service is not affected.'}
       - alert: BenchFSCertificateExpiring
         expr: benchfs_node_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}

@@ -30,9 +30,12 @@ func TestBuiltinRules(t *testing.T) {
 		series      []string
 		first, last int // first and last minute of firing; -1 means never
 	}{
-		{"", []string{`benchfs_build_info{job="benchfs",instance="a"} 1x40`, `benchfs_metadata_leader{job="benchfs",instance="a"} 1x40`}, -1, -1},
-		{"BenchFSNodeDown", []string{`benchfs_build_info{job="benchfs",instance="a"} 1x10 _x10 1x20`, `benchfs_build_info{job="benchfs",instance="b"} 1x40`}, 12, 20},
-		{"BenchFSNoLeader", []string{`benchfs_metadata_leader{job="benchfs",instance="a"} 1x10 0x30`, `benchfs_metadata_leader{job="benchfs",instance="b"} 0x20 1x20`}, 12, 20},
+		{"", []string{`up{job="benchfs",instance="a"} 1x40`, `up{job="other",instance="b"} 0x40`, `benchfs_cluster_has_leader{job="benchfs"} 1x40`}, -1, -1},
+		{"BenchFSNodeDown", []string{`up{job="benchfs",instance="a"} 1x10 0x9 1x20`, `up{job="benchfs",instance="b"} 1x40`}, 12, 20},
+		{"BenchFSNodeDown", []string{ // what a node said before it died raises no other alert
+			`up{job="benchfs",instance="a"} 1x10 0x30`, `benchfs_node_chains{job="benchfs",instance="a",state="unreachable"} 0x9 3`,
+		}, 12, 41},
+		{"BenchFSNoLeader", []string{`benchfs_cluster_has_leader{job="benchfs"} 1x10 0x9 1x20`}, 12, 20},
 		{"BenchFSDataUnreachable", []string{`benchfs_node_chains{job="benchfs",state="unreachable"} 0x5 3x10 0x25`}, 7, 16},
 		{"BenchFSUnderReplicated", []string{`benchfs_node_chains{job="benchfs",state="degraded"} 0x5 3x10 0x5 2x20`}, 38, 41},
 		{"BenchFSDiskNearlyFull", []string{`benchfs_chunkstore_used_bytes{instance="a",dir="d"} 80x10 86x30`, `benchfs_chunkstore_capacity_bytes{instance="a",dir="d"} 100x40`}, 21, 41},
@@ -40,6 +43,8 @@ func TestBuiltinRules(t *testing.T) {
 		{"BenchFSDataCorrupt", []string{`benchfs_chunkstore_corrupt_sectors_total{instance="a",dir="d"} 0x10 1x30`}, 11, 41},
 		{"BenchFSMetricsLost", []string{`benchfs_metrics_push_batches_total{instance="a",code="stored"} 0+6x40`, `benchfs_metrics_push_batches_total{instance="a",code="dropped"} 0x5 2x35`}, 6, 19},
 		{"BenchFSMetricsStoreLagging", []string{`benchfs_metrics_push_waiting_batches{instance="a"} 0x5 1+6x19 0x15`}, 16, 25},
+		{"BenchFSMetricsStoreDown", []string{`benchfs_metrics_store_up{instance="a"} 1x5 0x9 1x25`}, 11, 15},
+		{"BenchFSMetricsStoreRestarting", []string{`benchfs_metrics_store_restarts_total{instance="a",reason="crash"} 0x5 1x35`}, 6, 19},
 		{"BenchFSCertificateExpiring", []string{
 			fmt.Sprintf(`benchfs_node_certificate_expiry_timestamp_seconds{instance="a",use="web"} %dx40`, time.Now().Add(15*24*time.Hour).Unix()),
 			fmt.Sprintf(`benchfs_node_certificate_expiry_timestamp_seconds{instance="b",use="web"} _x10 %dx30`, time.Now().Add(13*24*time.Hour).Unix()),
