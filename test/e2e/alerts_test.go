@@ -12,7 +12,6 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"syscall"
 	"testing"
@@ -223,14 +222,7 @@ func testBrokenStoreAlerts(r *ruleTest) {
 	r.poll("both stores", func() bool { return c.queryBy(0, "", "sum(benchfs_metrics_store_up)")[""] == "2" })
 	journal := filepath.Join(c.Dir, "node1", "metrics", "journal")
 	r.check(os.Rename(journal, journal+".away"), os.WriteFile(journal, nil, 0o600))
-	stats, _ := filepath.Glob("/proc/[0-9]*/stat") // the pattern is valid
-	for _, name := range stats {
-		stat, _ := os.ReadFile(name) // empty if the process has exited
-		if fields := strings.Fields(string(stat)); len(fields) > 3 && fields[3] == strconv.Itoa(c.PID(1)) {
-			child, _ := strconv.Atoi(fields[0])
-			r.check(syscall.Kill(child, syscall.SIGKILL))
-		}
-	}
+	signalStore(r.T, c.awaitStoreProcess(1, 0), syscall.SIGKILL)
 	r.awaitFiring("BenchFSMetricsStoreRestarting", "node1")
 	r.awaitFiring("BenchFSMetricsStoreDown", "node1")
 	r.check(os.Remove(journal), os.Rename(journal+".away", journal))
