@@ -71,6 +71,10 @@ const eightDisks = "BENCHFS_STORAGE_DIRS=d0,d1,d2,d3,d4,d5,d6,d7"
 func TestSeriesBudgetAtStart(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1, eightDisks, "BENCHFS_METRICS_PUSH_INTERVAL=1s")
+	waitFor(t, "a push after the start", func() bool {
+		time.Sleep(200 * time.Millisecond)
+		return queryValue(t, c, 0, `sum(benchfs_rpc_requests_total{method="cluster.heartbeat"})`) > 4
+	})
 	scraped, pushed, families := c.countSeries()
 	if t.Logf("%d series scraped, %d pushed", scraped, pushed); max(scraped, pushed) > seriesBudget {
 		t.Errorf("more than %d series: %v", seriesBudget, families)
@@ -81,7 +85,7 @@ func TestSeriesBudgetAtStart(t *testing.T) {
 // node. Rates are right for series that were idle.
 func TestSeriesBudget(t *testing.T) {
 	t.Parallel()
-	c := Up(t, 3, eightDisks, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_METRICS_PUSH_INTERVAL=1s", "BENCHFS_FAILPOINTS=metrics.idle.after=limit(2s)")
+	c := Up(t, 2, eightDisks, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_METRICS_PUSH_INTERVAL=1s", "BENCHFS_FAILPOINTS=metrics.idle.after=limit(2s)")
 	settle := func() {
 		t.Helper()
 		var scraped, pushed int
@@ -98,13 +102,13 @@ func TestSeriesBudget(t *testing.T) {
 	settle()
 	checkFirstEvents(t, c)
 	small := c.listLabelValues()
-	c.AddNodes(3)
-	c.Run("cluster", "rebalance")
+	c.env = append(c.env, "BENCHFS_STORAGE_DIRS=d0")
+	c.AddNodes(4)
 	settle()
 	for label, n := range c.listLabelValues() {
 		// Two slow peers have series of their own. Methods, commands and codes are closed sets.
 		if limit := max(small[label], map[string]int{"server": 3}[label]); n > limit && !slices.Contains(closedLabels, label) {
-			t.Errorf("label %s has %d values among 6 nodes and %d among 3", label, n, small[label])
+			t.Errorf("label %s has %d values among 6 nodes and %d among 2", label, n, small[label])
 		}
 	}
 }

@@ -102,7 +102,7 @@ func TestZones(t *testing.T) {
 	if again := fetchZones(t, c, 0).ServerZones["bulk"]; again.Requests < bulk.Requests {
 		t.Errorf("%d requests after a restart, %d before", again.Requests, bulk.Requests)
 	}
-	if text, _ := c.Get(0, "/metrics?all=true"); !strings.Contains(text, `benchfs_server_bytes_total{direction="in",zone="bulk"} 0`+"\n") {
+	if text, _ := c.Get(0, "/metrics"); !strings.Contains(text, `benchfs_server_bytes_total{direction="in",zone="bulk"} 0`+"\n") {
 		t.Error("Prometheus counters must restart at 0; restored values could decrease after a crash")
 	}
 	if _, code := c.Get(0, "/status/control?cmd=reset"); code != http.StatusMethodNotAllowed {

@@ -48,7 +48,7 @@ type activity struct {
 }
 
 // Select splits all metrics of a node into the active ones, which are to be exported, and the idle
-// ones: histograms without a recent observation, and counters with several labels that are still
+// ones: histograms without a recent observation, and most counters with several labels that are still
 // zero. Histograms lose some classic buckets, and most internals of the metrics store are in
 // neither result. The results share memory with all, which is not modified.
 func (s *Selector) Select(all []*dto.MetricFamily) (active, idle []*dto.MetricFamily) {
@@ -59,7 +59,7 @@ func (s *Selector) Select(all []*dto.MetricFamily) (active, idle []*dto.MetricFa
 	isActive := func(name string, m *dto.Metric) bool {
 		count := m.GetHistogram().GetSampleCount()
 		if count == 0 {
-			return m.Histogram == nil && (m.Counter == nil || len(m.Label) < 2 || m.Counter.GetValue() != 0)
+			return m.Histogram == nil && !isUnusedCounter(name, m)
 		}
 		key := SeriesKey(name, m)
 		a := previous[key]
@@ -88,6 +88,13 @@ func (s *Selector) Select(all []*dto.MetricFamily) (active, idle []*dto.MetricFa
 		active, idle = appendFamily(active, f, kept), appendFamily(idle, f, omitted)
 	}
 	return active, idle
+}
+
+// isUnusedCounter reports whether m is one of many combinations of labels, and still zero. Those of
+// server and cache zones are few, and error rates and hit ratios need their zeros.
+func isUnusedCounter(family string, m *dto.Metric) bool {
+	return m.Counter != nil && m.Counter.GetValue() == 0 && len(m.Label) > 1 &&
+		!strings.HasPrefix(family, "benchfs_server_") && !strings.HasPrefix(family, "benchfs_cache_")
 }
 
 // SeriesKey identifies a metric of the named family.
