@@ -94,6 +94,9 @@ func findChangedKeys(ctx context.Context, c *admin.Client, n *localcluster.Node)
 		return nil, err
 	}
 	running, err := c.Inspect(ctx, n.Config.Network.BindAddr)
-	// 'cluster add' extends the peers, which members need only when they start.
-	return slices.DeleteFunc(want.FindChanged(running.Settings), func(key string) bool { return key == "network.peers" }), err
+	// 'cluster add' appends peers, which members need only when they start.
+	for len(want.Network.Peers) > 0 && slices.Contains(want.FindChanged(running.Settings), "network.peers") {
+		want.Network.Peers = want.Network.Peers[:len(want.Network.Peers)-1]
+	}
+	return want.FindChanged(running.Settings), err
 }

@@ -103,6 +103,20 @@ func TestChangedWeightMovesData(t *testing.T) {
 	checkFileSet(t, c, "/")
 }
 
+// Peers that 'cluster add' has appended need no restart, unlike any other change of them.
+func TestUpReportsChangedPeers(t *testing.T) {
+	t.Parallel()
+	c := Up(t, 2)
+	c.AddNodes(1)
+	if _, errs, _ := c.Try("up", "--dir", c.Dir); strings.Contains(errs, "network.peers") {
+		t.Errorf("up after cluster add: %s", errs)
+	}
+	c.env = []string{"BENCHFS_NETWORK_PEERS=" + c.Servers[1]}
+	if _, errs, _ := c.Try("up", "--dir", c.Dir); !strings.Contains(errs, "node0 is already running with other values of network.peers") {
+		t.Errorf("up with other peers: %q", errs)
+	}
+}
+
 func TestUpReportsIgnoredEnvironment(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1)
