@@ -121,6 +121,14 @@ var errGrowthStalled = fmt.Errorf("%w: the cached pages of a growing file are st
 
 func (p *pageState) exposesPadding(size int64) bool { return p.pads > 0 && p.padFrom < size }
 
+// addPadding records that a cached page may hold zeros from offset off on.
+func (p *pageState) addPadding(off int64) {
+	if p.pads == 0 || off < p.padFrom {
+		p.padFrom = off
+	}
+	p.pads++
+}
+
 func (p *pageState) addThread(tid uint32) {
 	if p.threads == nil || len(p.threads) >= maxTrackedThreads {
 		p.threads = map[uint32]time.Time{}

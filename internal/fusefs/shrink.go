@@ -68,10 +68,7 @@ func (f *FS) admitPadding(in *fuse.ReadIn, end int64, force bool) bool {
 			p.maxSize, p.size = end, min(p.size, end)
 			p.shrinks++
 		}
-		if p.pads == 0 || end < p.padFrom {
-			p.padFrom = end
-		}
-		p.pads++
+		p.addPadding(end)
 		p.addReader(in.Pid)
 	})
 	if risky {
@@ -93,8 +90,12 @@ func (f *FS) shrinkKernelSize(ctx context.Context, ino posix.Ino, tid uint32, ge
 	if err != nil {
 		return false, err
 	}
-	defer resume()
 	var start, helped time.Time
+	defer func() {
+		if resume(); !helped.IsZero() {
+			f.cancelAttrs(ino) // the file may have grown past the size that a helper has yet to apply
+		}
+	}()
 	var helpers atomic.Int32
 	var largest int64 // that the kernel was seen to have
 	for delay := time.Millisecond; ; delay = min(2*delay, pollInterval) {
@@ -149,13 +150,17 @@ func (f *FS) shrinkToFileSize(ctx context.Context, ino posix.Ino, tid uint32) (b
 
 // answerHelper reports whether a getattr comes from the helper of shrinkKernelSize, and then
 // substitutes the size that it is to apply. For a read, that size is at a page boundary or in a page
-// that is still locked, so the kernel zeroes nothing under a reader.
+// that is still locked, so the kernel zeroes nothing under a reader. It does zero the rest of that page
+// afterwards, even if the read has meanwhile found more data, so that counts as padding.
 func (f *FS) answerHelper(in *fuse.GetAttrIn, out *fuse.AttrOut) (isHelper bool) {
 	f.editInode(posix.Ino(in.NodeId), func(n *kernelInode) {
 		p := &n.pages
 		if isHelper = in.Pid != 0 && in.Pid == p.helper.tid; isHelper {
 			out.Size, p.size = uint64(p.helper.size), p.helper.size
 			n.minSize = min(n.minSize, p.size)
+			if p.size%pageSize != 0 {
+				p.addPadding(p.size)
+			}
 			out.SetTimeout(0)
 			p.addThread(in.Pid)
 		}
