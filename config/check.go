@@ -136,8 +136,14 @@ func (c *Config) checkMetrics(fail func(key, format string, args ...any), checkR
 		checkRange("metrics.memory_mb", c.Metrics.MemoryMB, 64, maxCount)
 	}
 	checkRange("metrics.max_queries", int64(c.Metrics.MaxQueries), 1, 10_000)
-	checkRange("metrics.max_query_samples", c.Metrics.MaxQuerySamples, 1, maxCount)
-	checkRange("metrics.max_response_bytes", c.Metrics.MaxResponseBytes, 64<<10, maxCount)
+	checkRange("metrics.max_query_samples", c.Metrics.MaxQuerySamples, 0, maxCount)
+	if c.Metrics.MaxResponseBytes != 0 {
+		checkRange("metrics.max_response_bytes", c.Metrics.MaxResponseBytes, 64<<10, maxCount)
+	}
+	checkRange("metrics.max_query_bytes", int64(c.Metrics.MaxQueryBytes), 4<<10, 1<<20)
+	checkRange("metrics.max_series", c.Metrics.MaxSeries, 0, maxCount)
+	checkRange("metrics.max_labels", int64(c.Metrics.MaxLabels), 1, 1024)
+	checkRange("metrics.max_label_bytes", int64(c.Metrics.MaxLabelBytes), 64, 128<<10)
 	if p := time.Duration(c.Metrics.PushInterval); p != 0 && (p < 10*time.Millisecond || p > time.Hour) {
 		fail("metrics.push_interval", "%s is neither 0s (never) nor between 10ms and 1h", c.Metrics.PushInterval)
 	}

@@ -134,7 +134,7 @@ type Metrics struct {
 	AdminAPI      bool     `toml:"admin_api" effect:"restart,node" needs:"metrics.store"` // allow deletion and snapshots over HTTP
 	Store         bool     `toml:"store" effect:"restart,node"`                           // run a metrics store on this node
 	Retention     Duration `toml:"retention" effect:"live,node" needs:"metrics.store"`
-	MaxStorageGB  int64    `toml:"max_storage_gb" effect:"restart,node" needs:"metrics.store"` // GiB; 0 means unlimited
+	MaxStorageGB  int64    `toml:"max_storage_gb" effect:"restart,node" needs:"metrics.store"` // GiB; 0 means 5 % of the file system
 	MemoryMB      int64    `toml:"memory_mb" effect:"restart,node" needs:"metrics.store"`      // MiB; 0 derives it from the machine
 	PushInterval  Duration `toml:"push_interval" effect:"restart,node"`                        // 0 disables pushing
 	Replicas      int      `toml:"replicas" effect:"live,node"`
@@ -157,7 +157,12 @@ type Metrics struct {
 	Future          Duration `toml:"future" effect:"restart,node" needs:"metrics.store"`       // maximum timestamp ahead of the clock
 	MaxRequestBytes int64    `toml:"max_request_bytes" effect:"restart,cluster" needs:"metrics.store"`
 	BufferSamples   int64    `toml:"buffer_samples" effect:"restart,node" needs:"metrics.store"` // maximum unacknowledged samples
-	// Query limits.
+	// Limits on the series of senders outside the cluster.
+	MaxSeries     int64 `toml:"max_series" effect:"restart,node" needs:"metrics.store"` // active; 0 derives it from MemoryMB
+	MaxLabels     int   `toml:"max_labels" effect:"restart,node" needs:"metrics.store"`
+	MaxLabelBytes int   `toml:"max_label_bytes" effect:"restart,node" needs:"metrics.store"` // per name or value
+	// Query limits. For samples and responses, 0 derives the limit from MemoryMB.
+	MaxQueryBytes    int      `toml:"max_query_bytes" effect:"restart,node" needs:"metrics.store"`
 	QueryTimeout     Duration `toml:"query_timeout" effect:"restart,node" needs:"metrics.store"`
 	MaxQueries       int      `toml:"max_queries" effect:"restart,node" needs:"metrics.store"` // concurrent queries
 	MaxQuerySamples  int64    `toml:"max_query_samples" effect:"restart,node" needs:"metrics.store"`
@@ -183,7 +188,7 @@ func Default() *Config {
 		Metrics: Metrics{
 			HTTPAddr: "127.0.0.1:9180", Store: true, Retention: 15 * day, PushInterval: 10 * second, Replicas: 2, SlowRequest: second / 10, TracesOneIn: 1000,
 			Durability: MetricsDurabilities[0], OutOfOrder: day, Future: 600 * second, MaxRequestBytes: 10 << 20, BufferSamples: 100_000,
-			QueryTimeout: 120 * second, MaxQueries: 20, MaxQuerySamples: 50_000_000, MaxResponseBytes: 256 << 20,
+			QueryTimeout: 120 * second, MaxQueries: 20, MaxQueryBytes: 16 << 10, MaxLabels: 64, MaxLabelBytes: 4096,
 		},
 	}
 }

@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"net/http"
+	"net/url"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/bufpool"
@@ -29,6 +30,8 @@ func (n *Node) routes() http.Handler {
 	mux.Handle("/", webui.Handler())
 	mux.HandleFunc("GET /healthz", n.serveHealth)
 	mux.HandleFunc("GET /readyz", n.serveReady)
+	mux.HandleFunc("GET /-/healthy", serveAlive)
+	mux.Handle("GET /-/ready", probeQueries(mux))
 	mux.HandleFunc("GET /status/limits", func(w http.ResponseWriter, r *http.Request) {
 		monitor.WriteJSON(w, n.metaServer.Limits(r.Context()))
 	})
@@ -86,3 +89,31 @@ func (n *Node) serveReady(w http.ResponseWriter, _ *http.Request) {
 	}
 	_, _ = w.Write([]byte("ready\n")) // fails only if the client has disconnected
 }
+
+// serveAlive is Prometheus' liveness probe. A failed metrics store does not fail it, because
+// restarting the node would not help and would interrupt file service.
+func serveAlive(w http.ResponseWriter, _ *http.Request) {
+	_, _ = w.Write([]byte("healthy\n")) // fails only if the client has disconnected
+}
+
+// probeQueries returns Prometheus' readiness probe, which succeeds if the metrics API in api responds.
+func probeQueries(api http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		ctx, cancel := context.WithTimeout(r.Context(), 10*time.Second)
+		defer cancel()
+		probe := &http.Request{Method: http.MethodGet, URL: &url.URL{Path: "/api/v1/status/buildinfo"}, Header: http.Header{}, Body: http.NoBody}
+		status := statusRecorder(http.StatusOK)
+		if api.ServeHTTP(&status, probe.WithContext(ctx)); status != http.StatusOK {
+			http.Error(w, "not ready: no metrics store answers queries", http.StatusServiceUnavailable)
+			return
+		}
+		_, _ = w.Write([]byte("ready\n")) // fails only if the client has disconnected
+	})
+}
+
+// statusRecorder is an [http.ResponseWriter] that keeps only the status.
+type statusRecorder int
+
+func (*statusRecorder) Header() http.Header         { return http.Header{} }
+func (*statusRecorder) Write(p []byte) (int, error) { return len(p), nil }
+func (s *statusRecorder) WriteHeader(code int)      { *s = statusRecorder(code) }

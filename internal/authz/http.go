@@ -21,7 +21,7 @@ import (
 var RouteRoles = func() map[string]auth.Role {
 	roles := map[string]auth.Role{}
 	for role, patterns := range map[auth.Role][]string{
-		auth.Anonymous: {"GET /healthz", "GET /readyz", "GET /metrics"},
+		auth.Anonymous: {"GET /healthz", "GET /readyz", "GET /-/healthy", "GET /-/ready", "GET /metrics"},
 		auth.Host: {
 			"/", "/federate", "GET /federate", "POST /api/v1/read",
 			"POST /api/v1/write", "POST /api/v1/import/prometheus", "POST /api/v1/otlp/v1/metrics",

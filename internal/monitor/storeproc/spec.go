@@ -55,7 +55,8 @@ func (s *Spec) storeConfig() store.Config {
 		OutOfOrder: outOfOrder, Future: time.Duration(settings.Future),
 		MaxRequestBytes: int(settings.MaxRequestBytes), BufferSamples: int(settings.BufferSamples),
 		QueryTimeout: time.Duration(settings.QueryTimeout), MaxQueries: settings.MaxQueries,
-		MaxSamples: int(settings.MaxQuerySamples), MaxResponseBytes: int(settings.MaxResponseBytes),
+		MaxSamples: int(settings.MaxQuerySamples), MaxResponseBytes: int(settings.MaxResponseBytes), MaxQueryBytes: settings.MaxQueryBytes,
+		MaxSeries: int(settings.MaxSeries), MaxLabels: settings.MaxLabels, MaxLabelBytes: settings.MaxLabelBytes,
 	}
 }
 

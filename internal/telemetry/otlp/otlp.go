@@ -10,27 +10,32 @@ import (
 
 	"github.com/prometheus/otlptranslator"
 	writev2 "github.com/prometheus/prometheus/prompb/io/prometheus/write/v2"
-	collectorpb "go.opentelemetry.io/proto/otlp/collector/metrics/v1"
 	metricspb "go.opentelemetry.io/proto/otlp/metrics/v1"
-	"google.golang.org/protobuf/proto"
 )
-
-// maxMessageDepth bounds the decoder's recursion: three messages per level of a map attribute, plus
-// the enclosing messages.
-const maxMessageDepth = 3*maxDepth + 16
 
 const cumulativeTemporality = metricspb.AggregationTemporality_AGGREGATION_TEMPORALITY_CUMULATIVE
 
+// Converter converts requests. The zero value takes the protobuf encoding and has no memory limit.
+type Converter struct {
+	JSON bool // the JSON encoding instead
+
+	// Reserve is told of memory that the conversion needs, which can be far more than the size of the
+	// request. Its error ends the conversion.
+	Reserve func(bytes int) error
+}
+
 // Convert converts an encoded ExportMetricsServiceRequest. Metrics that Prometheus cannot represent
 // are dropped: the request then holds the rest, and the error describes the first one dropped. A
-// nil request means that body is malformed. body is not retained.
-func Convert(body []byte) (*writev2.Request, error) {
-	var req collectorpb.ExportMetricsServiceRequest
-	opts := proto.UnmarshalOptions{DiscardUnknown: true, RecursionLimit: maxMessageDepth}
-	if err := opts.Unmarshal(body, &req); err != nil {
+// nil request means that body is malformed or that Reserve failed. body is not retained.
+func (o Converter) Convert(body []byte) (*writev2.Request, error) {
+	if o.Reserve == nil {
+		o.Reserve = func(int) error { return nil }
+	}
+	req, err := o.decode(body)
+	if err != nil {
 		return nil, err
 	}
-	c := converter{symbols: writev2.NewSymbolTable()}
+	c := conversion{symbols: writev2.NewSymbolTable(), reserve: o.Reserve}
 	for _, resource := range req.ResourceMetrics {
 		if err := c.convertResource(resource); err != nil {
 			return nil, err
@@ -39,7 +44,9 @@ func Convert(body []byte) (*writev2.Request, error) {
 	return &writev2.Request{Symbols: c.symbols.Symbols(), Timeseries: c.series}, c.dropErr
 }
 
-type converter struct {
+// conversion is the state of one call of Convert.
+type conversion struct {
+	reserve func(bytes int) error
 	symbols writev2.SymbolsTable
 	series  []writev2.TimeSeries
 	dropErr error // reason for the first dropped metric
@@ -50,13 +57,13 @@ type converter struct {
 	meta   writev2.Metadata
 }
 
-func (c *converter) dropMetric(name, reason string) {
+func (c *conversion) dropMetric(name, reason string) {
 	if c.dropErr == nil {
 		c.dropErr = fmt.Errorf("metric %q: %s", name, reason)
 	}
 }
 
-func (c *converter) convertResource(r *metricspb.ResourceMetrics) error {
+func (c *conversion) convertResource(r *metricspb.ResourceMetrics) error {
 	attributes, err := convertAttributes(r.Resource.GetAttributes())
 	if err != nil {
 		return err
@@ -82,7 +89,7 @@ func (c *converter) convertResource(r *metricspb.ResourceMetrics) error {
 }
 
 // addTargetInfo adds the target_info series, which carries the remaining resource attributes.
-func (c *converter) addTargetInfo(attributes map[string]string) error {
+func (c *conversion) addTargetInfo(attributes map[string]string) error {
 	for _, name := range []string{"service.name", "service.namespace", "service.instance.id"} {
 		delete(attributes, name)
 	}
@@ -93,7 +100,7 @@ func (c *converter) addTargetInfo(attributes map[string]string) error {
 	return c.addSample("", attributes, writev2.Sample{Value: 1, Timestamp: c.latest})
 }
 
-func (c *converter) convertMetric(m *metricspb.Metric) (err error) {
+func (c *conversion) convertMetric(m *metricspb.Metric) (err error) {
 	// An unspecified temporality is treated as cumulative.
 	temporality := cmp.Or(m.GetSum().GetAggregationTemporality(), m.GetHistogram().GetAggregationTemporality(),
 		m.GetExponentialHistogram().GetAggregationTemporality(), cumulativeTemporality)
@@ -142,7 +149,7 @@ func metricTypes(m *metricspb.Metric) (otlptranslator.MetricType, writev2.Metada
 }
 
 // addSample adds a single-sample series, named after the current metric plus suffix.
-func (c *converter) addSample(suffix string, attributes map[string]string, s writev2.Sample) error {
+func (c *conversion) addSample(suffix string, attributes map[string]string, s writev2.Sample) error {
 	series, err := c.newSeries(suffix, attributes)
 	if err != nil {
 		return err
@@ -155,7 +162,10 @@ func (c *converter) addSample(suffix string, attributes map[string]string, s wri
 
 // newSeries returns an empty series labeled with attributes. As in Prometheus, the values of
 // attributes that map to the same label name are joined with semicolons.
-func (c *converter) newSeries(suffix string, attributes map[string]string) (writev2.TimeSeries, error) {
+func (c *conversion) newSeries(suffix string, attributes map[string]string) (writev2.TimeSeries, error) {
+	if err := c.reserve(seriesBytes + len(c.name) + labelBytes*len(attributes)); err != nil {
+		return writev2.TimeSeries{}, err
+	}
 	all, namer := map[string]string{}, otlptranslator.LabelNamer{}
 	for _, key := range slices.Sorted(maps.Keys(attributes)) {
 		name, err := namer.Build(key)

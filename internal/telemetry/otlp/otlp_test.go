@@ -26,7 +26,7 @@ func TestConvertMatchesPrometheus(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	req, err := Convert(body)
+	req, err := (Converter{}).Convert(body)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -73,7 +73,7 @@ func TestDeltaIsDropped(t *testing.T) {
 	delta := metric("d", slices.Concat([]byte{0x3a, byte(len(point) + 2)}, point, []byte{0x10, 1})...)
 	gauge := metric("g", slices.Concat([]byte{0x2a, byte(len(point))}, point)...)
 	scope := slices.Concat([]byte{0x12, byte(len(delta) + len(gauge))}, delta, gauge)
-	req, err := Convert(slices.Concat([]byte{0x0a, byte(len(scope))}, scope))
+	req, err := (Converter{}).Convert(slices.Concat([]byte{0x0a, byte(len(scope))}, scope))
 	if err == nil || !strings.Contains(err.Error(), `metric "d": only cumulative`) {
 		t.Errorf("Convert: %v, want an error that names d", err)
 	}
@@ -95,7 +95,7 @@ func TestAttributeDepthLimit(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if req, err := Convert(body); (req != nil) != (depth <= maxDepth) {
+		if req, err := (Converter{}).Convert(body); (req != nil) != (depth <= maxDepth) {
 			t.Errorf("depth %d: Convert = %v, %v", depth, req, err)
 		}
 	}
@@ -108,7 +108,7 @@ func FuzzConvert(f *testing.F) {
 	}
 	f.Add(body)
 	f.Fuzz(func(t *testing.T, body []byte) {
-		if req, _ := Convert(body); req != nil {
+		if req, _ := (Converter{}).Convert(body); req != nil {
 			if _, err := req.Marshal(); err != nil {
 				t.Error(err)
 			}

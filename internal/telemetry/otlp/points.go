@@ -64,7 +64,7 @@ func (p point) attributesWith(name string, v float64) map[string]string {
 	return attributes
 }
 
-func (c *converter) convertNumber(p point, dp *metricspb.NumberDataPoint) error {
+func (c *conversion) convertNumber(p point, dp *metricspb.NumberDataPoint) error {
 	v := dp.GetAsDouble()
 	if i, ok := dp.Value.(*metricspb.NumberDataPoint_AsInt); ok {
 		v = float64(i.AsInt)
@@ -73,7 +73,7 @@ func (c *converter) convertNumber(p point, dp *metricspb.NumberDataPoint) error 
 }
 
 // convertHistogram produces the series of a classic histogram.
-func (c *converter) convertHistogram(p point, dp *metricspb.HistogramDataPoint) error {
+func (c *conversion) convertHistogram(p point, dp *metricspb.HistogramDataPoint) error {
 	var cumulative uint64
 	for i, bound := range dp.ExplicitBounds {
 		if i < len(dp.BucketCounts) {
@@ -89,7 +89,7 @@ func (c *converter) convertHistogram(p point, dp *metricspb.HistogramDataPoint) 
 	return c.addTotals(p, dp.Count, dp.Sum)
 }
 
-func (c *converter) convertSummary(p point, dp *metricspb.SummaryDataPoint) error {
+func (c *conversion) convertSummary(p point, dp *metricspb.SummaryDataPoint) error {
 	for _, q := range dp.QuantileValues {
 		if err := c.addSample("", p.attributesWith("quantile", q.Quantile), p.sample(q.Value)); err != nil {
 			return err
@@ -99,7 +99,7 @@ func (c *converter) convertSummary(p point, dp *metricspb.SummaryDataPoint) erro
 }
 
 // addTotals adds the _count series and, unless sum is nil, the _sum series.
-func (c *converter) addTotals(p point, count uint64, sum *float64) error {
+func (c *conversion) addTotals(p point, count uint64, sum *float64) error {
 	if sum != nil {
 		if err := c.addSample("_sum", p.attributes, p.sample(*sum)); err != nil {
 			return err
@@ -109,7 +109,7 @@ func (c *converter) addTotals(p point, count uint64, sum *float64) error {
 }
 
 // convertExponential produces a native histogram.
-func (c *converter) convertExponential(p point, dp *metricspb.ExponentialHistogramDataPoint) error {
+func (c *conversion) convertExponential(p point, dp *metricspb.ExponentialHistogramDataPoint) error {
 	if dp.Scale < histogram.ExponentialSchemaMin {
 		c.dropMetric(c.name, "buckets are too coarse for a native histogram")
 		return nil

@@ -26,7 +26,10 @@ const (
 	ScopeDefault Scope = ""      // not yet replicated: the store replicates the write
 	ScopePrimary Scope = "first" // replicated by the sender; this store forwards it to external systems
 	ScopeReplica Scope = "copy"  // another store is the primary and handles forwarding
-	// ScopeBackfill and ScopeBackfillReplica are like ScopeDefault and ScopeReplica, but accept
+	// ScopeExternalReplica is the replica of a write with ScopeDefault. Unlike ScopePrimary and
+	// ScopeReplica, it cannot use the room that a store reserves for the cluster's own series.
+	ScopeExternalReplica Scope = "external-copy"
+	// ScopeBackfill and ScopeBackfillReplica are like ScopeDefault and its replica, but accept
 	// samples as old as the retention period.
 	ScopeBackfill        Scope = "past"
 	ScopeBackfillReplica Scope = "past-copy"

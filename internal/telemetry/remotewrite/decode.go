@@ -24,7 +24,31 @@ func (r *Request) countElement() error {
 	if r.budget--; r.budget < 0 {
 		return errTooManyElements
 	}
-	return nil
+	return r.countMemory(elementBytes)
+}
+
+// Estimates of the memory that it takes to decode and store a request, in bytes.
+const (
+	elementBytes = 128
+	symbolBytes  = 32
+	bucketFactor = 16 // per byte of an encoded histogram or exemplar
+
+	reserveStep = 256 << 10
+)
+
+// countMemory passes memory to r.Reserve, in large steps.
+func (r *Request) countMemory(bytes int) error {
+	if r.unreserved += bytes; r.unreserved < reserveStep || r.Reserve == nil {
+		return nil
+	}
+	bytes, r.unreserved = r.unreserved, 0
+	return r.Reserve(bytes)
+}
+
+// addEncoded appends a histogram or an exemplar to list.
+func (r *Request) addEncoded(list *[][]byte, b []byte) error {
+	*list = append(*list, b)
+	return r.countMemory(3*elementBytes + bucketFactor*len(b))
 }
 
 // Decode1 decodes a prometheus.WriteRequest. body must not change while r is in use.
@@ -54,7 +78,7 @@ func (r *Request) Decode2(body []byte) error {
 			return protobuf.ErrWireType
 		case f.Num == 4:
 			r.symbols = append(r.symbols, f.Text())
-			return nil
+			return r.countMemory(symbolBytes)
 		}
 		return r.decodeSeries2(f.Bytes)
 	})
@@ -87,13 +111,14 @@ func (r *Request) decodeSeries1(ts protobuf.Field) error {
 			}
 			s.labels = append(s.labels, b[off:end]...)
 		case f.Num == 2:
-			if err := r.decodeSample(f.Bytes); err != nil {
-				return err
-			}
+			err = r.decodeSample(f.Bytes)
 		case f.Num == 3:
-			r.exemplars = append(r.exemplars, f.Bytes)
+			err = r.addEncoded(&r.exemplars, f.Bytes)
 		default:
-			r.histograms = append(r.histograms, f.Bytes)
+			err = r.addEncoded(&r.histograms, f.Bytes)
+		}
+		if err != nil {
+			return err
 		}
 		off = end
 	}
@@ -116,11 +141,9 @@ func (r *Request) decodeSeries2(b []byte) error {
 		case f.Num == 2:
 			return r.decodeSample(f.Bytes)
 		case f.Num == 3:
-			r.histograms = append(r.histograms, f.Bytes)
-			return nil
+			return r.addEncoded(&r.histograms, f.Bytes)
 		case f.Num == 4:
-			r.exemplars = append(r.exemplars, f.Bytes)
-			return nil
+			return r.addEncoded(&r.exemplars, f.Bytes)
 		}
 		return s.decodeMetadata(f.Bytes)
 	})

@@ -18,12 +18,33 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/internal/protobuf"
 )
 
+// Limits on encoded sizes. In version 2.0, a few bytes can refer to long strings many times.
+const (
+	MaxSeriesBytes    = 256 << 10 // labels of one series
+	maxHistogramBytes = 64 << 10
+	maxExemplarBytes  = 4 << 10
+)
+
+// ErrTooLarge means that the labels of a series, a histogram or an exemplar exceed a fixed limit.
+var ErrTooLarge = errors.New("too large")
+
+var (
+	errSeriesTooLarge    = fmt.Errorf("%w: the labels of a series may have %d bytes", ErrTooLarge, MaxSeriesBytes)
+	errHistogramTooLarge = fmt.Errorf("%w: a histogram may have %d bytes", ErrTooLarge, maxHistogramBytes)
+	errExemplarTooLarge  = fmt.Errorf("%w: an exemplar may have %d bytes", ErrTooLarge, maxExemplarBytes)
+)
+
 // Request is a decoded request. The zero value is ready to use; decoding into a used Request reuses
 // its buffers.
 type Request struct {
 	Series   []Series
 	Samples  []Sample // of all series, concatenated
 	Families []Family // 1.0 only; 2.0 attaches metadata to each series
+
+	// Reserve, unless nil, is told during decoding of the memory that the request needs. Its error
+	// ends the decoding.
+	Reserve    func(bytes int) error
+	unreserved int
 
 	histograms, exemplars [][]byte // of all series, still encoded
 	symbols               []string // 2.0 only; alias the body
@@ -57,7 +78,7 @@ type Family struct {
 // Reset clears the request and keeps its buffers.
 func (r *Request) Reset() {
 	*r = Request{
-		Series: r.Series[:0], Samples: r.Samples[:0], Families: r.Families[:0],
+		Series: r.Series[:0], Samples: r.Samples[:0], Families: r.Families[:0], Reserve: r.Reserve,
 		histograms: r.histograms[:0], exemplars: r.exemplars[:0], symbols: r.symbols[:0], scratch: r.scratch[:0],
 	}
 }
@@ -86,7 +107,9 @@ func (r *Request) Identity(s *Series) []byte {
 // EncodedLabels returns the labels of s in the 1.0 wire format. The result is valid until the next
 // method call on r.
 func (r *Request) EncodedLabels(s *Series) ([]byte, error) {
-	if !r.v2 {
+	if len(s.labels) > MaxSeriesBytes {
+		return nil, errSeriesTooLarge
+	} else if !r.v2 {
 		return s.labels, nil
 	}
 	r.scratch = r.scratch[:0]
@@ -101,6 +124,9 @@ func (r *Request) EncodedLabels(s *Series) ([]byte, error) {
 		}
 		refs = refs2
 		size := 2 + protowire.SizeBytes(len(name)) + protowire.SizeBytes(len(value))
+		if len(r.scratch)+size > MaxSeriesBytes {
+			return nil, errSeriesTooLarge
+		}
 		r.scratch = binary.AppendUvarint(append(r.scratch, 0x0a), uint64(size))
 		r.scratch = append(binary.AppendUvarint(append(r.scratch, 0x0a), uint64(len(name))), name...)
 		r.scratch = append(binary.AppendUvarint(append(r.scratch, 0x12), uint64(len(value))), value...)
@@ -171,15 +197,30 @@ func (r *Request) Histograms() int { return len(r.histograms) }
 
 // Histogram decodes native histogram i. The result does not alias the body.
 func (r *Request) Histogram(i int32) (h writev2.Histogram, err error) {
+	if len(r.histograms[i]) > maxHistogramBytes {
+		return h, errHistogramTooLarge
+	}
 	return h, h.Unmarshal(r.histograms[i]) // the 2.0 message is a superset of 1.0
 }
 
 // Exemplar decodes exemplar i. The result does not alias the body.
 func (r *Request) Exemplar(i int32, b *labels.ScratchBuilder) (exemplar.Exemplar, error) {
+	if len(r.exemplars[i]) > maxExemplarBytes {
+		return exemplar.Exemplar{}, errExemplarTooLarge
+	}
 	if r.v2 {
 		var e writev2.Exemplar
 		if err := e.Unmarshal(r.exemplars[i]); err != nil {
 			return exemplar.Exemplar{}, err
+		}
+		size := 0
+		for _, ref := range e.LabelsRefs {
+			if int(ref) < len(r.symbols) {
+				size += len(r.symbols[ref])
+			}
+		}
+		if size > maxExemplarBytes {
+			return exemplar.Exemplar{}, errExemplarTooLarge
 		}
 		return e.ToExemplar(b, r.symbols)
 	}

@@ -94,13 +94,16 @@ func (s *Store) snapshot(r *http.Request) (*apiResult, error) {
 			return nil, badParam("skip_head", err)
 		}
 	}
+	if err := s.checkSnapshotRoom(); err != nil {
+		return nil, err
+	}
 	if !withoutHead {
 		if err := s.compactAll(); err != nil { // TSDB snapshots omit the out-of-order head
 			return nil, err
 		}
 	}
 	name := s.cfg.Now().UTC().Format("20060102T150405.000000000Z")
-	dir := filepath.Join(s.cfg.Blocks, "snapshots", name)
+	dir := filepath.Join(s.cfg.Blocks, snapshotsDir, name)
 	if err := os.MkdirAll(dir, 0o750); err != nil {
 		return nil, err
 	}

@@ -1,6 +1,7 @@
 package store
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -14,6 +15,8 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/benchfs/benchfs/internal/telemetry/admission"
 )
 
 // apiFunc handles one JSON API endpoint. Parameters come from the URL or a POST form.
@@ -53,11 +56,15 @@ const statusClientClosed = 499
 
 // classifyError maps an engine or TSDB error to an API error.
 func classifyError(err error) *apiError {
+	var limit *admission.Error
 	var known *apiError
 	var canceled promql.ErrQueryCanceled
 	var timeout promql.ErrQueryTimeout
 	var broken promql.ErrStorage
 	switch {
+	case errors.As(err, &limit):
+		class := map[int]string{http.StatusBadRequest: "bad_data", http.StatusTooManyRequests: "unavailable"}[limit.Status]
+		return &apiError{limit.Status, cmp.Or(class, "execution"), limit}
 	case errors.As(err, &known):
 		return known
 	case errors.As(err, &canceled), errors.Is(err, context.Canceled):
@@ -70,38 +77,47 @@ func classifyError(err error) *apiError {
 	return &apiError{http.StatusUnprocessableEntity, "execution", err}
 }
 
-// jsonHandler adapts an apiFunc to HTTP and enforces MaxResponseBytes.
+// jsonHandler adapts an apiFunc to HTTP.
 func (s *Store) jsonHandler(a apiFunc) http.Handler {
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { a.serve(w, r, s.cfg.MaxResponseBytes) })
+	return compressResponses(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		err := s.parseForm(w, r)
+		var body []byte
+		if err == nil {
+			body, err = s.encodeResponse(a, r)
+		}
+		if err = admission.Explain(r.Context(), err); err != nil {
+			writeError(w, err)
+			return
+		}
+		w.Header().Set("Content-Type", "application/json")
+		w.Write(body) // fails only if the client disconnected
+	}))
 }
 
-func (a apiFunc) serve(w http.ResponseWriter, r *http.Request, limit int) {
-	w.Header().Set("Content-Type", "application/json")
-	if err := r.ParseForm(); err != nil {
-		writeError(w, badData(fmt.Errorf("parse form: %w", err)))
-		return
-	}
+// encodeResponse runs a and enforces MaxResponseBytes.
+func (s *Store) encodeResponse(a apiFunc, r *http.Request) ([]byte, error) {
 	rep, err := a(r)
 	if err != nil {
-		writeError(w, err)
-		return
+		return nil, err
 	}
 	if rep.close != nil {
 		defer rep.close()
 	}
-	body, err := rep.encode(r.FormValue("query"), limit)
-	if err == nil && len(body) > limit {
-		writeError(w, &apiError{http.StatusUnprocessableEntity, "execution", fmt.Errorf("response exceeds %d bytes; select fewer series or use a larger step", limit)})
-		return
-	} else if err != nil {
-		writeError(w, &apiError{http.StatusInternalServerError, "internal", err})
-		return
+	body, err := rep.encode(r.FormValue("query"), s.cfg.MaxResponseBytes)
+	if err != nil {
+		return nil, &apiError{http.StatusInternalServerError, "internal", err}
+	} else if len(body) > s.cfg.MaxResponseBytes {
+		return nil, s.rejectResponse()
 	}
-	w.Write(body) // fails only if the client disconnected
+	return body, admission.Expect(r.Context(), int64(cap(body))) // the client may read slowly
 }
 
 func writeError(w http.ResponseWriter, err error) {
 	e := classifyError(err)
+	w.Header().Set("Content-Type", "application/json")
+	if e.code == http.StatusTooManyRequests {
+		w.Header().Set("Retry-After", "1")
+	}
 	body, err := json.Marshal(map[string]string{"status": "error", "errorType": e.class, "error": e.err.Error()})
 	if err != nil {
 		body = nil // unreachable: strings always encode
@@ -214,6 +230,9 @@ func limitParam(r *http.Request) (int, error) {
 
 // parseSelectors parses the match[] parameters.
 func (s *Store) parseSelectors(r *http.Request) ([][]*labels.Matcher, error) {
+	if err := s.gate.CheckText(r.Context(), r.Form["match[]"]...); err != nil {
+		return nil, err
+	}
 	sets, err := s.parser.ParseMetricSelectors(r.Form["match[]"])
 	if err != nil {
 		return nil, badParam("match[]", err)

@@ -122,7 +122,7 @@ func TestQueriesMergePeers(t *testing.T) {
 			}
 		}
 	}
-	a.families.add([]remotewrite.Family{{Name: "only_a", Help: "Of a."}})
+	a.families.add([]remotewrite.Family{{Name: "only_a", Help: "Of a."}}, false)
 	for name, s := range map[string]*testStore{"a": a, "b": b} {
 		if got := s.get("metadata", url.Values{"metric": {"only_a"}}); !strings.Contains(got, "Of a.") {
 			t.Errorf("store %s: metadata %s", name, got)

@@ -18,11 +18,15 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 
+	"github.com/benchfs/benchfs/internal/telemetry/admission"
 	"github.com/benchfs/benchfs/internal/telemetry/remotewrite"
 )
 
 // writeStats counts the stored and rejected items of a write.
-type writeStats struct{ samples, histograms, exemplars, rejected int }
+type writeStats struct {
+	samples, histograms, exemplars, rejected int
+	limited                                  bool // a series was not admitted
+}
 
 // appendRequest appends a decoded request to the TSDB and its compressed form to the WAL. It
 // returns once the write has the configured durability. Valid samples are stored even if others are
@@ -34,15 +38,21 @@ func (s *Store) appendRequest(b *writeBuffer, compressed []byte, v2 bool) (count
 		}
 	}()
 	defer s.recoverPanic()
-	if err := errors.Join(s.Err(), s.checkFreeSpace()); err != nil {
+	if err := cmp.Or(s.Err(), s.checkDiskRoom(b.sender)); err != nil {
 		return writeStats{}, err
 	}
-	s.hashSeries(b)
+	if !s.hashSeries(b, s.budget.writes) {
+		return writeStats{}, s.rejectLargeWrite()
+	}
+	if err := s.makeRoom(b.sender); err != nil {
+		return writeStats{}, err
+	}
 	s.ingestMu.RLock()
 	defer s.ingestMu.RUnlock()
 	a := appender{sink: validatingSink{}, oldest: math.MinInt64, latest: s.cfg.Now().Add(s.cfg.Future).UnixMilli(), persisted: math.MinInt64}
+	a.table, a.sender, a.rejections = s.activeSeries, b.sender, &s.rejections
 	if s.replayed {
-		a.sink, a.oldest = s.newSink(), s.minValidTime()
+		a.sink, a.oldest, a.head = s.newSink(), s.minValidTime(), &s.head
 	}
 	if b.isBackfill() { // retention would delete older samples immediately
 		a.oldest = s.cfg.Now().Add(-time.Duration(s.retention.Load())).UnixMilli()
@@ -53,8 +63,12 @@ func (s *Store) appendRequest(b *writeBuffer, compressed []byte, v2 bool) (count
 	if err := s.commitRequest(b, &a); err != nil {
 		return writeStats{}, err
 	}
-	if a.stats == (writeStats{rejected: a.stats.rejected}) && a.firstErr != nil {
+	if a.stats.samples+a.stats.histograms+a.stats.exemplars == 0 && a.firstErr != nil {
 		return a.stats, a.rejectionError()
+	}
+	if s.replayed {
+		s.head.noteSamples(a.stats.samples + a.stats.histograms)
+		s.head.grown.Add(int64(len(compressed))) // for the WAL's budget
 	}
 	segment, err := s.wal.Append(recordHeader{v2, b.scope, a.rejected}.encode(), compressed)
 	if err != nil {
@@ -74,12 +88,21 @@ func (s *Store) minValidTime() int64 {
 	return newest - s.cfg.OutOfOrder.Milliseconds()
 }
 
-// hashSeries computes the reference cache key of each series in b.
-func (s *Store) hashSeries(b *writeBuffer) {
+// hashSeries computes the reference cache key of each series in b. It gives up and returns false
+// once their labels and metadata exceed limit bytes, as shared symbols let them do.
+func (s *Store) hashSeries(b *writeBuffer, limit int64) bool {
 	b.series = b.series[:0]
 	for i := range b.request.Series {
-		b.series = append(b.series, refEntry{key: s.refs.key(b.request.Identity(&b.request.Series[i]))})
+		identity := b.request.Identity(&b.request.Series[i])
+		if limit -= int64(len(identity)); identity == nil {
+			limit -= remotewrite.MaxSeriesBytes / 64 // may have been expanded up to the limit
+		}
+		if limit < 0 {
+			return false
+		}
+		b.series = append(b.series, refEntry{key: s.refs.key(identity)})
 	}
+	return true
 }
 
 // commitRequest appends and commits the request in b. hashSeries must have been called.
@@ -90,7 +113,9 @@ func (s *Store) commitRequest(b *writeBuffer, a *appender) error {
 		return fmt.Errorf("store samples: %w", err)
 	}
 	s.refs.update(b.series)
-	s.families.add(append(b.request.Families, a.metadata...))
+	for range s.families.add(append(b.request.Families, a.metadata...), a.sender == admission.Node) {
+		s.rejections.Count("metadata")
+	}
 	return nil
 }
 
@@ -149,6 +174,12 @@ type appender struct {
 	request *remotewrite.Request
 	builder labels.ScratchBuilder
 
+	// The table and the counter are nil for records from the WAL, which are never refused.
+	table      *admission.SeriesTable
+	rejections *admission.Rejections
+	sender     admission.Sender
+	head       *headUsage // nil unless the sink is the TSDB
+
 	// Times in milliseconds.
 	oldest, latest int64 // samples outside this range are rejected
 	persisted      int64 // earlier samples are already in blocks
@@ -166,6 +197,8 @@ type appender struct {
 	key     refKey
 	ref     storage.SeriesRef // 0 if unknown
 	labels  labels.Labels     // decoded lazily; empty until needed
+	checked bool              // by the table
+	refusal error             // the table's answer
 
 	metadata []remotewrite.Family // metadata of series that missed the cache
 	stats    writeStats
@@ -178,8 +211,11 @@ func (a *appender) appendAll(b *writeBuffer) {
 	from := remotewrite.Series{}
 	for i, to := range b.request.Series {
 		a.current, a.key, a.ref, a.labels = &b.request.Series[i], b.series[i].key, b.series[i].ref, labels.EmptyLabels()
+		a.checked, a.refusal = false, nil
 		a.appendSeries(from, to)
-		b.series[i].ref = a.ref
+		if entry := &b.series[i]; entry.ref != a.ref {
+			entry.ref, entry.fresh = a.ref, true
+		}
 		from = to
 	}
 }
@@ -194,7 +230,7 @@ func (a *appender) appendSeries(from, to remotewrite.Series) {
 			a.countRejected(err, n)
 			return
 		}
-		a.collectMetadata()
+		defer a.collectMetadata()
 	}
 	exemplars := a.decodeExemplars(from.Exemplars, to.Exemplars)
 	if n == 0 {
@@ -286,10 +322,22 @@ func (a *appender) tryAppend(start, t int64, v float64, h *histogram.Histogram, 
 		}
 		a.last[a.key] = t
 	}
+	if a.ref == 0 {
+		if err := a.admitSeries(h, fh); err != nil {
+			return err
+		}
+	}
+	if (h != nil || fh != nil) && a.head != nil {
+		a.head.noteHistogram(histogramBytes(h, fh))
+	}
 	opts := storage.AOptions{Exemplars: ex}
 	ref, err := a.sink.Append(a.ref, a.labels, start, t, v, h, fh, opts)
 	if errors.Is(err, tsdb.ErrInvalidSample) && a.labels.IsEmpty() { // stale cached reference
 		if err := a.decodeLabels(); err != nil {
+			return err
+		}
+		a.ref = 0
+		if err := a.admitSeries(h, fh); err != nil {
 			return err
 		}
 		ref, err = a.sink.Append(0, a.labels, start, t, v, h, fh, opts)
@@ -298,6 +346,18 @@ func (a *appender) tryAppend(start, t int64, v float64, h *histogram.Histogram, 
 		a.ref = ref
 	}
 	return err
+}
+
+// admitSeries asks the table once whether the current series may be stored. Cached series need not
+// ask, because the cache is cleared whenever the table expires entries.
+func (a *appender) admitSeries(h *histogram.Histogram, fh *histogram.FloatHistogram) error {
+	if a.table != nil && !a.checked {
+		a.checked, a.refusal = true, a.table.Admit(a.labels, histogramCopies*histogramBytes(h, fh), a.sender)
+		if a.refusal != nil && !a.stats.limited {
+			a.stats.limited, a.firstErr = true, nil // report the limit rather than an earlier error
+		}
+	}
+	return a.refusal
 }
 
 // recordAppendError counts the rejections in err and reports whether they affect only exemplars.
@@ -328,7 +388,7 @@ func (a *appender) decodeLabels() error {
 // collectMetadata records the metadata of the current series.
 func (a *appender) collectMetadata() {
 	f, err := a.request.Metadata(a.current)
-	if err != nil || f.Type == model.MetricTypeUnknown && f.Help == "" {
+	if err != nil || a.refusal != nil || f.Type == model.MetricTypeUnknown && f.Help == "" {
 		return
 	}
 	f.Name = familyName(a.labels.Get(model.MetricNameLabel), f.Type)
@@ -351,7 +411,19 @@ func familyName(series string, t model.MetricType) string {
 	return series
 }
 
+// maxExemplarSeriesBytes limits the labels of a series with exemplars, which outlive the series.
+const maxExemplarSeriesBytes = 2048
+
+var errExemplarSeries = fmt.Errorf("exemplar: %w: the labels of its series may have %d bytes", remotewrite.ErrTooLarge, maxExemplarSeriesBytes)
+
 func (a *appender) decodeExemplars(from, to int32) []exemplar.Exemplar {
+	if from == to {
+		return nil
+	}
+	if encoded, _ := a.request.EncodedLabels(a.current); len(encoded) > maxExemplarSeriesBytes {
+		a.rejectSamples(errExemplarSeries, int(to-from))
+		return nil
+	}
 	var all []exemplar.Exemplar
 	for i := from; i < to; i++ {
 		e, err := a.request.Exemplar(i, &a.builder)
@@ -371,7 +443,7 @@ func (a *appender) rejectSamples(err error, n int) {
 		if encoded, bad := a.request.EncodedLabels(a.current); bad == nil && ls.IsEmpty() {
 			ls, _ = remotewrite.Labels(encoded, &a.builder)
 		}
-		err = fmt.Errorf("series %s: %w", ls, err)
+		err = fmt.Errorf("series %.500s: %w", ls, err)
 	}
 	a.countRejected(err, n)
 }
@@ -379,6 +451,9 @@ func (a *appender) rejectSamples(err error, n int) {
 func (a *appender) countRejected(err error, n int) {
 	if a.firstErr == nil {
 		a.firstErr = err
+	}
+	if a.rejections != nil && errors.Is(err, remotewrite.ErrTooLarge) {
+		a.rejections.Count("item_bytes")
 	}
 	a.stats.rejected += n
 }

@@ -29,7 +29,9 @@ type families struct {
 
 	mu     sync.RWMutex
 	byName map[string][]family
-	dirty  bool // modified since the last save
+	own    map[string]bool // families of the cluster's nodes
+	room   int64           // bytes left
+	dirty  bool            // modified since the last save
 }
 
 // family is one description of a metric family. Senders may disagree.
@@ -41,12 +43,20 @@ type family struct {
 
 // Limits on stored metadata. Each family keeps its newest descriptions.
 const (
-	maxFamilies     = 100_000
-	maxDescriptions = 4
+	maxDescriptions     = 4
+	maxDescriptionBytes = 16 << 10
 )
 
-func openFamilies(fsys vfs.FS, path string) (*families, error) {
-	f := &families{fs: fsys, path: path, byName: map[string][]family{}}
+// estimateBytes returns the memory of a family's descriptions.
+func estimateBytes(name string, all ...family) (bytes int64) {
+	for _, f := range all {
+		bytes += int64(160 + len(name) + len(f.Help) + len(f.Unit))
+	}
+	return bytes
+}
+
+func openFamilies(fsys vfs.FS, path string, maxBytes int64) (*families, error) {
+	f := &families{fs: fsys, path: path, byName: map[string][]family{}, own: map[string]bool{}, room: maxBytes}
 	b, err := vfs.ReadFile(fsys, path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return f, nil
@@ -56,37 +66,69 @@ func openFamilies(fsys vfs.FS, path string) (*families, error) {
 	if err := json.Unmarshal(b, &f.byName); err != nil {
 		return nil, fmt.Errorf("read %s: %w", path, err)
 	}
+	for name, all := range f.byName {
+		f.room -= estimateBytes(name, all...)
+	}
+	f.evictLocked()
 	return f, nil
 }
 
-// add records new descriptions. It copies their strings.
-func (f *families) add(incoming []remotewrite.Family) {
+// add records new descriptions and copies their strings. own says that they come from a node. It
+// returns the number of descriptions that were too large and of families that had to make room.
+func (f *families) add(incoming []remotewrite.Family, own bool) (dropped int) {
 	f.mu.RLock()
 	unseen := slices.DeleteFunc(slices.Clone(incoming), func(t remotewrite.Family) bool {
-		return slices.Contains(f.byName[t.Name], family{t.Type, t.Help, t.Unit})
+		return slices.Contains(f.byName[t.Name], family{t.Type, t.Help, t.Unit}) && (!own || f.own[t.Name])
 	})
 	f.mu.RUnlock()
 	if len(unseen) == 0 {
-		return
+		return 0
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, t := range unseen {
-		f.addLocked(strings.Clone(t.Name), family{t.Type, strings.Clone(t.Help), strings.Clone(t.Unit)})
+		if len(t.Name)+len(t.Help)+len(t.Unit) > maxDescriptionBytes {
+			dropped++
+			continue
+		}
+		name := strings.Clone(t.Name)
+		if own {
+			f.own[name] = true
+		}
+		f.addLocked(name, family{t.Type, strings.Clone(t.Help), strings.Clone(t.Unit)})
+		dropped += f.evictLocked()
 	}
+	return dropped
 }
 
 // addLocked adds one description. The caller holds f.mu.
 func (f *families) addLocked(name string, desc family) {
 	known := f.byName[name]
-	if slices.Contains(known, desc) || known == nil && len(f.byName) >= maxFamilies {
+	if slices.Contains(known, desc) {
 		return
 	}
 	if len(known) == maxDescriptions {
+		f.room += estimateBytes(name, known[0])
 		known = slices.Clone(known[1:]) // readers may hold the old slice
 	}
 	f.byName[name] = append(slices.Clip(known), desc)
+	f.room -= estimateBytes(name, desc)
 	f.dirty = true
+}
+
+// evictLocked drops random external families until the rest fit. Rejecting new ones instead would
+// make a flood permanent, whereas active senders repeat their metadata. The caller holds f.mu.
+func (f *families) evictLocked() (evicted int) {
+	for name, all := range f.byName {
+		if f.room >= 0 {
+			break
+		} else if !f.own[name] {
+			delete(f.byName, name)
+			f.room += estimateBytes(name, all...)
+			evicted++
+		}
+	}
+	return evicted
 }
 
 // save writes the file if the metadata has changed.

@@ -3,7 +3,7 @@ package store
 import (
 	"bytes"
 	"cmp"
-	"fmt"
+	"context"
 	"net/http"
 	"slices"
 
@@ -14,18 +14,16 @@ import (
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
+
+	"github.com/benchfs/benchfs/internal/telemetry/admission"
 )
 
 // handleFederate serves the latest sample of each selected series in an exposition format. Native
 // histograms are omitted; they are available through remote read.
 func (s *Store) handleFederate(w http.ResponseWriter, r *http.Request) {
-	if err := r.ParseForm(); err != nil {
-		http.Error(w, err.Error(), http.StatusBadRequest)
-		return
-	}
 	selectors, err := s.parseSelectors(r)
 	if err != nil {
-		http.Error(w, err.Error(), http.StatusBadRequest)
+		http.Error(w, err.Error(), classifyError(err).code)
 		return
 	}
 	now := s.cfg.Now()
@@ -39,8 +37,8 @@ func (s *Store) handleFederate(w http.ResponseWriter, r *http.Request) {
 	for i, selector := range selectors {
 		sets[i] = q.Select(r.Context(), true, nil, selector...)
 	}
-	families, err := latestSamples(storage.NewMergeSeriesSet(sets, 0, storage.ChainedSeriesMerge))
-	if err != nil {
+	families, err := latestSamples(r.Context(), storage.NewMergeSeriesSet(sets, 0, storage.ChainedSeriesMerge))
+	if err = admission.Explain(r.Context(), err); err != nil {
 		http.Error(w, err.Error(), classifyError(err).code)
 		return
 	}
@@ -49,7 +47,7 @@ func (s *Store) handleFederate(w http.ResponseWriter, r *http.Request) {
 	enc := expfmt.NewEncoder(&body, format)
 	for _, f := range families {
 		if err = enc.Encode(f); err == nil && body.Len() > s.cfg.MaxResponseBytes {
-			err = fmt.Errorf("response exceeds %d bytes; select fewer series", s.cfg.MaxResponseBytes)
+			err = s.rejectResponse()
 		}
 		if err != nil {
 			http.Error(w, err.Error(), http.StatusUnprocessableEntity)
@@ -61,7 +59,7 @@ func (s *Store) handleFederate(w http.ResponseWriter, r *http.Request) {
 }
 
 // latestSamples returns the last sample of each non-stale series, grouped by metric name.
-func latestSamples(set storage.SeriesSet) ([]*dto.MetricFamily, error) {
+func latestSamples(ctx context.Context, set storage.SeriesSet) ([]*dto.MetricFamily, error) {
 	byName := map[string]*dto.MetricFamily{}
 	var it chunkenc.Iterator
 	for set.Next() {
@@ -80,6 +78,9 @@ func latestSamples(set storage.SeriesSet) ([]*dto.MetricFamily, error) {
 		if last != chunkenc.ValFloat || value.IsStaleNaN(v) {
 			continue
 		}
+		if err := admission.Charge(ctx, estimateMessageBytes(set.At().Labels())); err != nil {
+			return nil, err
+		}
 		name := set.At().Labels().Get(model.MetricNameLabel)
 		if byName[name] == nil {
 			byName[name] = &dto.MetricFamily{Name: &name, Type: dto.MetricType_UNTYPED.Enum()}
@@ -92,6 +93,11 @@ func latestSamples(set storage.SeriesSet) ([]*dto.MetricFamily, error) {
 	}
 	slices.SortFunc(all, func(a, b *dto.MetricFamily) int { return cmp.Compare(a.GetName(), b.GetName()) })
 	return all, set.Err()
+}
+
+// estimateMessageBytes returns the memory of a series as a protobuf message and in its encoding.
+func estimateMessageBytes(ls labels.Labels) int64 {
+	return messageBytes*int64(1+ls.Len()) + 3*int64(ls.ByteSize())
 }
 
 // untypedMetric converts a sample. A missing instance label is emitted as empty so that the scraper

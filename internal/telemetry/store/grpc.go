@@ -7,6 +7,7 @@ import (
 	"net/url"
 	"strconv"
 	"strings"
+	"sync/atomic"
 
 	"github.com/golang/snappy"
 	"github.com/prometheus/prometheus/model/histogram"
@@ -19,6 +20,7 @@ import (
 	"google.golang.org/grpc/reflection"
 	"google.golang.org/grpc/status"
 
+	"github.com/benchfs/benchfs/internal/telemetry/admission"
 	"github.com/benchfs/benchfs/internal/telemetry/push"
 	pb "github.com/benchfs/benchfs/rpc/metricspb"
 )
@@ -32,7 +34,24 @@ func (s *Store) GRPC() http.Handler {
 	mux := http.NewServeMux()
 	mux.Handle("/", s.afterReplay(g))
 	mux.Handle(pb.Metrics_Write_FullMethodName, g)
-	return s.trackRequests(mux)
+	return s.trackRequests(s.limitBodies(mux))
+}
+
+// limitBodies limits the memory of concurrent requests. gRPC buffers a whole message before it calls
+// a handler.
+func (s *Store) limitBodies(next http.Handler) http.Handler {
+	var all atomic.Int64
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		var own atomic.Int64
+		defer func() { all.Add(-own.Load()) }() // gRPC has stopped reading by then
+		r.Body = admission.MeterBody(r.Body, func(n int) error {
+			if own.Add(int64(n)); all.Add(int64(n)) > max(s.budget.writes/2, 2*int64(s.cfg.MaxRequestBytes)) {
+				return s.rejectWrite("writes", http.StatusServiceUnavailable, "too many concurrent requests; see metrics.memory_mb")
+			}
+			return nil
+		})
+		next.ServeHTTP(w, r)
+	})
 }
 
 // grpcHealth reports whether the store accepts writes.
@@ -62,6 +81,9 @@ func grpcError(err error) error {
 			code = codes.Unavailable
 		}
 		return status.Error(code, err.Error())
+	}
+	if classifyError(err).code == http.StatusTooManyRequests {
+		code = codes.ResourceExhausted
 	}
 	switch classifyError(err).class {
 	case "bad_data", "execution":
@@ -108,31 +130,62 @@ func (f form) withLimit(n uint32) form {
 
 // callAPI runs an HTTP API handler and passes its result to use. The result is valid only during
 // that call.
-func callAPI[T any](ctx context.Context, do apiFunc, f form, use func(data T, rep *apiResult)) error {
-	rep, err := do((&http.Request{Form: url.Values(f)}).WithContext(ctx))
+func callAPI[T any](ctx context.Context, s *Store, do apiFunc, f form, use func(data T, rep *apiResult)) error {
+	ctx, leave, err := s.gate.Enter(ctx, admission.Client)
 	if err != nil {
 		return grpcError(err)
 	}
+	defer leave()
+	rep, err := do((&http.Request{Form: url.Values(f)}).WithContext(ctx))
+	if err != nil {
+		return grpcError(admission.Explain(ctx, err))
+	}
 	if rep.close != nil {
 		defer rep.close()
+	}
+	if err := admission.Explain(ctx, admission.Charge(ctx, estimateProtoBytes(rep.data))); err != nil {
+		return grpcError(err)
 	}
 	data, _ := rep.data.(T) // nil means an empty result
 	use(data, rep)
 	return nil
 }
 
+// estimateProtoBytes returns the memory of a result as a response message.
+func estimateProtoBytes(data any) (bytes int64) {
+	if result, ok := data.(queryData); ok {
+		data = result.value
+	}
+	switch all := data.(type) {
+	case seriesList:
+		for _, ls := range all {
+			bytes += estimateMessageBytes(ls)
+		}
+	case promql.Vector:
+		for _, one := range all {
+			bytes += estimateMessageBytes(one.Metric) + 10*histogramBytes(nil, one.H)
+		}
+	case promql.Matrix:
+		bytes = int64(all.TotalSamples()) * messageBytes
+		for _, one := range all {
+			bytes += estimateMessageBytes(one.Metric)
+		}
+	}
+	return bytes
+}
+
 func (g *grpcAPI) Query(ctx context.Context, r *pb.QueryRequest) (*pb.QueryResponse, error) {
-	return runGRPCQuery(ctx, g.s.query, r.Query, form{"query": {r.Query}}.withTime("time", r.Time).withLimit(r.Limit))
+	return g.runQuery(ctx, g.s.query, r.Query, form{"query": {r.Query}}.withTime("time", r.Time).withLimit(r.Limit))
 }
 
 func (g *grpcAPI) QueryRange(ctx context.Context, r *pb.QueryRangeRequest) (*pb.QueryResponse, error) {
 	f := form{"query": {r.Query}, "start": {formatTime(r.Start)}, "end": {formatTime(r.End)}, "step": {formatTime(r.Step)}}
-	return runGRPCQuery(ctx, g.s.queryRange, r.Query, f.withLimit(r.Limit))
+	return g.runQuery(ctx, g.s.queryRange, r.Query, f.withLimit(r.Limit))
 }
 
-func runGRPCQuery(ctx context.Context, do apiFunc, query string, f form) (*pb.QueryResponse, error) {
+func (g *grpcAPI) runQuery(ctx context.Context, do apiFunc, query string, f form) (*pb.QueryResponse, error) {
 	out := &pb.QueryResponse{}
-	return out, callAPI(ctx, do, f, func(data queryData, rep *apiResult) {
+	return out, callAPI(ctx, g.s, do, f, func(data queryData, rep *apiResult) {
 		out.Warnings, out.Infos = rep.warnings.AsStrings(query, 10, 10)
 		switch v := data.value.(type) {
 		case promql.Vector:
@@ -187,7 +240,7 @@ func sampleProto(t int64, v float64, h *histogram.FloatHistogram) *pb.Sample {
 func (g *grpcAPI) Series(ctx context.Context, r *pb.SeriesRequest) (*pb.SeriesResponse, error) {
 	out := &pb.SeriesResponse{}
 	f := form{"match[]": r.Match}.withTime("start", r.Start).withTime("end", r.End).withLimit(r.Limit)
-	return out, callAPI(ctx, g.s.series, f, func(found seriesList, rep *apiResult) {
+	return out, callAPI(ctx, g.s, g.s.series, f, func(found seriesList, rep *apiResult) {
 		out.Warnings, _ = rep.warnings.AsStrings("", 10, 0)
 		for _, ls := range found {
 			out.Series = append(out.Series, &pb.Series{Labels: labelMap(ls)})
@@ -202,7 +255,7 @@ func (g *grpcAPI) LabelValues(ctx context.Context, r *pb.LabelValuesRequest) (*p
 		return g.s.labelValues(hr)
 	}
 	f := form{"match[]": r.Match}.withTime("start", r.Start).withTime("end", r.End).withLimit(r.Limit)
-	return out, callAPI(ctx, values, f, func(found []string, rep *apiResult) {
+	return out, callAPI(ctx, g.s, values, f, func(found []string, rep *apiResult) {
 		out.Warnings, _ = rep.warnings.AsStrings("", 10, 0)
 		for _, v := range found {
 			out.Values = append(out.Values, strings.Clone(v))
@@ -217,7 +270,7 @@ func (g *grpcAPI) Stats(context.Context, *pb.StatsRequest) (*pb.StatsResponse, e
 
 func (g *grpcAPI) BuildInfo(ctx context.Context, _ *pb.BuildInfoRequest) (*pb.BuildInfoResponse, error) {
 	out := &pb.BuildInfoResponse{}
-	return out, callAPI(ctx, g.s.buildInfo, nil, func(info map[string]string, _ *apiResult) {
+	return out, callAPI(ctx, g.s, g.s.buildInfo, nil, func(info map[string]string, _ *apiResult) {
 		out.Version, out.Revision, out.GoVersion = info["version"], info["revision"], info["goVersion"]
 	})
 }

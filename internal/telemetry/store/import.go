@@ -2,6 +2,7 @@ package store
 
 import (
 	"errors"
+	"fmt"
 	"io"
 	"net/http"
 	"slices"
@@ -16,6 +17,7 @@ import (
 	writev2 "github.com/prometheus/prometheus/prompb/io/prometheus/write/v2"
 
 	"github.com/benchfs/benchfs/internal/telemetry/push"
+	"github.com/benchfs/benchfs/internal/telemetry/remotewrite"
 )
 
 // handleImport ingests the Prometheus or OpenMetrics text format. The timestamp parameter
@@ -29,16 +31,13 @@ func (s *Store) handleImport(w http.ResponseWriter, r *http.Request) {
 			err = statusErrorf(http.StatusBadRequest, "invalid timestamp %q: want Unix milliseconds", p)
 		}
 	}
-	if enc := r.Header.Get("Content-Encoding"); enc != "" && enc != "identity" {
-		err = statusErrorf(http.StatusUnsupportedMediaType, "unsupported content encoding %q: send uncompressed text", enc)
-	}
 	if err != nil {
 		respondToWrite(w, r, err)
 		return
 	}
 	b := writeBuffers.Get().(*writeBuffer)
 	defer s.releaseBuffer(b)
-	err = s.readBody(b, w, r, s.cfg.MaxRequestBytes)
+	err = s.readEncodedBody(b, w, r)
 	if r.URL.Query().Get("old") == "true" {
 		b.scope = push.ScopeBackfill
 	}
@@ -67,8 +66,12 @@ func (s *Store) importText(b *writeBuffer, contentType string, extra []labels.La
 		return statusErrorf(http.StatusUnsupportedMediaType, "%v", err)
 	}
 	t := textConverter{parser: p, extra: extra, now: now, symbols: writev2.NewSymbolTable()}
+	t.reserve = func(n int) error { return s.reserveMemory(b, n) }
+	if err := t.reserve(textFactor * len(b.body)); err != nil {
+		return err
+	}
 	if err := t.parseAll(); err != nil {
-		return statusErrorf(http.StatusBadRequest, "parse: %v; nothing was stored", err)
+		return badRequest("parse", fmt.Errorf("%w; nothing was stored", err))
 	}
 	plain, err := (&writev2.Request{Symbols: t.symbols.Symbols(), Timeseries: t.series}).OptimizedMarshal(nil)
 	if err != nil {
@@ -78,9 +81,17 @@ func (s *Store) importText(b *writeBuffer, contentType string, extra []labels.La
 	return err
 }
 
+// Estimates of the memory that a conversion needs, in bytes.
+const (
+	textFactor      = 4 // per byte of text: its symbols, and the request with and without compression
+	textSeriesBytes = 320
+	textLabelBytes  = 32
+)
+
 // textConverter converts the exposition format to remote write series.
 type textConverter struct {
 	parser  textparse.Parser
+	reserve func(bytes int) error
 	extra   []labels.Label
 	now     int64 // milliseconds
 	symbols writev2.SymbolsTable
@@ -108,8 +119,14 @@ func (t *textConverter) parseAll() error {
 			name, unit := t.parser.Unit()
 			t.metadataFor(name).UnitRef = t.symbols.Symbolize(string(unit))
 		case textparse.EntrySeries:
-			_, at, v := t.parser.Series()
+			text, at, v := t.parser.Series()
+			if len(text) > remotewrite.MaxSeriesBytes { // the labels package panics at 16 MiB
+				return fmt.Errorf("series of %d bytes exceeds the limit of %d", len(text), remotewrite.MaxSeriesBytes)
+			}
 			t.addSample(writev2.Sample{Value: v, Timestamp: t.timestamp(at)}) // start times arrive as _created series
+			if err := t.reserve(textSeriesBytes + textLabelBytes*len(t.series[len(t.series)-1].LabelsRefs)/2); err != nil {
+				return err
+			}
 		case textparse.EntryHistogram:
 			return errors.New("native histograms require remote write")
 		}

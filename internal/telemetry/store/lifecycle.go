@@ -48,6 +48,16 @@ func (g *lifecycle) Ready(ctx context.Context) error {
 	}
 }
 
+// isReady reports whether Ready would return nil at once.
+func (g *lifecycle) isReady() bool {
+	select {
+	case <-g.opened:
+		return g.openErr == nil
+	default:
+		return false
+	}
+}
+
 // beginRequest registers a request. On success the caller must call g.active.Done.
 func (g *lifecycle) beginRequest() error {
 	if err := g.panicErr.Load(); err != nil {

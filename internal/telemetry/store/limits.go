@@ -5,84 +5,150 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
+	"net/http"
 	"time"
 
-	"github.com/prometheus/prometheus/promql"
-	"github.com/prometheus/prometheus/promql/parser"
-	"github.com/prometheus/prometheus/storage"
+	"github.com/klauspost/compress/gzhttp"
+
+	"github.com/benchfs/benchfs/internal/telemetry/admission"
 )
 
-const (
-	// maxSubquerySteps limits the total steps of all subqueries in a query. It allows a year at
-	// one-minute resolution or a week at one-second resolution.
-	maxSubquerySteps = 1_000_000
+// maxSubquerySteps limits the total steps of all subqueries in a query. It allows a year at
+// one-minute resolution or a week at one-second resolution.
+const maxSubquerySteps = 1_000_000
 
-	// defaultSubqueryStep is the resolution of a subquery that specifies none, as in x[1h:].
-	defaultSubqueryStep = time.Minute
-)
-
-// limitedEngine is a promql.QueryEngine that rejects oversized subqueries before evaluation.
-//
-// The Prometheus engine allocates statistics for every subquery step up front, even if no series
-// match, and MaxSamples does not cover that memory. x[1y:1ms] would allocate hundreds of gigabytes,
-// and Go cannot recover from running out of memory.
-type limitedEngine struct {
-	engine   *promql.Engine
-	maxSteps float64
+// budget divides the store's memory, in bytes. The head, writes, queries and compaction are limited
+// separately, and rarely reach their limits together.
+type budget struct {
+	externalSeries, ruleSeries, allSeries int64 // active series
+	head                                  int64 // series and samples; more are flushed to blocks
+	headStep                              int64 // growth between two checks of the head
+	write, writes                         int64 // one request, and concurrent ones
+	query, queries, rules                 int64
+	merge, blocks                         int64 // merging blocks, and keeping them open
+	metadata, exemplars                   int64
 }
 
-// NewInstantQuery implements promql.QueryEngine.
-func (e limitedEngine) NewInstantQuery(ctx context.Context, q storage.Queryable, opts promql.QueryOpts, text string, at time.Time) (promql.Query, error) {
-	return e.admitQuery(e.engine.NewInstantQuery(ctx, q, opts, text, at))
-}
-
-// NewRangeQuery implements promql.QueryEngine.
-func (e limitedEngine) NewRangeQuery(ctx context.Context, q storage.Queryable, opts promql.QueryOpts, text string, start, end time.Time, step time.Duration) (promql.Query, error) {
-	return e.admitQuery(e.engine.NewRangeQuery(ctx, q, opts, text, start, end, step))
-}
-
-// admitQuery checks a prepared query, in which duration expressions are already resolved.
-func (e limitedEngine) admitQuery(q promql.Query, err error) (promql.Query, error) {
-	if err != nil {
-		return nil, err
+func newBudget(memory int64) budget {
+	m := cmp.Or(memory, 4<<30)
+	return budget{
+		externalSeries: m / 6, ruleSeries: m / 48, allSeries: m / 4, head: m / 3, headStep: m / 64,
+		write: m / 3, writes: m / 8, query: m / 6, queries: m / 5, rules: m / 8,
+		merge: m / 5, blocks: m / 8, metadata: m / 64, exemplars: m / 32,
 	}
-	steps := countSubquerySteps(q)
-	if steps <= e.maxSteps {
-		return q, nil
-	}
-	q.Close()
-	if math.IsInf(steps, 1) {
-		return nil, errors.New("invalid subquery: use a step of at least 1ms and a range below 292y")
-	}
-	return nil, fmt.Errorf("too many subquery steps (%.0f, limit %.0f): "+
-		"use a larger step or a shorter range in [range:step], or a shorter query range", steps, e.maxSteps)
 }
 
-// countSubquerySteps returns an upper bound on the steps of all subqueries in q, or +Inf if one has
-// an unusable range or step. Floating point avoids overflow.
-func countSubquerySteps(q promql.Query) float64 {
-	stmt := q.Statement().(*parser.EvalStmt)
-	return countStepsUnder(stmt.Expr, float64(stmt.End.UnixMilli()-stmt.Start.UnixMilli()))
+// withLimitDefaults sets the limits that are not configured.
+func (c Config) withLimitDefaults() Config {
+	b := newBudget(c.MemoryBytes)
+	c.MaxSeries = cmp.Or(c.MaxSeries, int(b.externalSeries/1024))
+	c.MaxLabels = cmp.Or(c.MaxLabels, 64)
+	c.MaxLabelBytes = cmp.Or(c.MaxLabelBytes, 4096)
+	c.MaxExemplars = cmp.Or(c.MaxExemplars, min(10_000, b.exemplars/(3*maxExemplarSeriesBytes)))
+	c.MaxQueryBytes = cmp.Or(c.MaxQueryBytes, 16<<10)
+	c.MaxSamples = cmp.Or(c.MaxSamples, int(b.query/32))
+	c.MaxResponseBytes = cmp.Or(c.MaxResponseBytes, int(b.query/3))
+	c.activeWindow = cmp.Or(c.activeWindow, 10*time.Minute)
+	return c
 }
 
-// countStepsUnder counts the subquery steps of a node that is evaluated over span milliseconds. The
-// engine evaluates a subquery once, over its parent's span plus its own range, so nested ranges add
-// up rather than multiply. Offsets shift the span without changing its length.
-func countStepsUnder(node parser.Node, span float64) (steps float64) {
-	switch n := node.(type) {
-	case *parser.StepInvariantExpr: // evaluated at a single timestamp
-		span = 0
-	case *parser.SubqueryExpr:
-		step := cmp.Or(n.Step, defaultSubqueryStep).Milliseconds()
-		if step <= 0 || n.Range < 0 {
-			return math.Inf(1)
+// initLimits sets up admission control.
+func (s *Store) initLimits() {
+	c, b := s.cfg, newBudget(s.cfg.MemoryBytes)
+	s.budget, s.rejections = b, admission.NewRejections()
+	s.registry.MustRegister(s.rejections)
+	s.refs = newRefCache(int(b.allSeries / 1024))
+	s.activeSeries = admission.NewSeriesTable(admission.SeriesLimits{
+		Series: c.MaxSeries, Labels: c.MaxLabels, LabelBytes: c.MaxLabelBytes,
+		ExternalBytes: b.externalSeries, RuleBytes: b.ruleSeries, TotalBytes: b.allSeries,
+	}, s.rejections)
+	s.gate = admission.NewGate(admission.QueryLimits{
+		Concurrent: c.MaxQueries, Timeout: c.QueryTimeout, TextBytes: c.MaxQueryBytes,
+		QueryBytes: b.query, SharedBytes: b.queries, RuleBytes: b.rules,
+	}, s.rejections)
+	s.cfg.Client = admission.ChargeResponses(c.Client)
+}
+
+// rejectWrite counts an exceeded limit and returns the error for the write.
+func (s *Store) rejectWrite(reason string, code int, format string, args ...any) error {
+	s.rejections.Count(reason)
+	return statusErrorf(code, format, args...)
+}
+
+// rejectResponse counts and returns the error for a response above MaxResponseBytes.
+func (s *Store) rejectResponse() error {
+	return s.rejections.Reject("response_bytes", http.StatusUnprocessableEntity,
+		"response exceeds %d bytes; select fewer series or use a larger step, or raise metrics.max_response_bytes", s.cfg.MaxResponseBytes)
+}
+
+// parseForm parses the parameters of r, which may hold a query in percent-encoding and little else.
+func (s *Store) parseForm(w http.ResponseWriter, r *http.Request) error {
+	if r.Form != nil {
+		return nil
+	}
+	limit := 3*s.cfg.MaxQueryBytes + 4096
+	if len(r.URL.RawQuery) > limit {
+		return s.gate.RejectLength()
+	}
+	r.Body = http.MaxBytesReader(w, r.Body, int64(limit))
+	err := r.ParseForm()
+	if _, ok := errors.AsType[*http.MaxBytesError](err); ok {
+		return s.gate.RejectLength()
+	} else if err != nil {
+		return badData(fmt.Errorf("parse form: %w", err))
+	}
+	return nil
+}
+
+// admitQuery runs next once WAL replay has finished and the query limits allow it.
+func (s *Store) admitQuery(next http.Handler) http.Handler {
+	return s.afterReplay(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		lane := admission.Client
+		if isLocal(r) {
+			lane = admission.Peer
 		}
-		span += float64(n.Range.Milliseconds())
-		steps = math.Ceil(span / float64(step))
-	}
-	for child := range parser.ChildrenIter(node) {
-		steps += countStepsUnder(child, span)
-	}
-	return steps
+		if r.URL.Path != readPath { // has no form
+			if err := s.parseForm(w, r); err != nil {
+				writeError(w, err)
+				return
+			}
+		}
+		ctx, leave, err := s.gate.Enter(r.Context(), lane)
+		if err != nil {
+			writeError(w, err)
+			return
+		}
+		defer leave()
+		if deadline, ok := ctx.Deadline(); ok { // a client that stops reading must give up its slot
+			_ = http.NewResponseController(w).SetWriteDeadline(deadline.Add(errorWriteTime)) // unsupported by test recorders
+		}
+		next.ServeHTTP(w, r.WithContext(ctx))
+	}))
 }
+
+// errorWriteTime is how long after the end of a query its response may still be written.
+const errorWriteTime = 10 * time.Second
+
+// abortWritesAfter makes writes to w fail soon after ctx ends, unless stop is called first. A
+// streaming response holds the TSDB's readers, which delay compaction.
+func abortWritesAfter(ctx context.Context, w http.ResponseWriter) (stop func()) {
+	done := make(chan struct{})
+	cancel := context.AfterFunc(ctx, func() {
+		defer close(done)
+		_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(errorWriteTime)) // unsupported by test recorders
+	})
+	return func() {
+		if !cancel() {
+			<-done // w must not be used after its handler returns
+		}
+	}
+}
+
+// compressResponses compresses large responses if the client accepts gzip.
+var compressResponses = func() func(http.Handler) http.HandlerFunc {
+	wrap, err := gzhttp.NewWrapper(gzhttp.CompressionLevel(1), gzhttp.EnableZstd(false)) // the least CPU and memory
+	if err != nil {
+		panic(err)
+	}
+	return wrap
+}()

@@ -8,25 +8,11 @@ import (
 
 	"github.com/prometheus/prometheus/tsdb"
 	"go.uber.org/zap"
-
-	"github.com/benchfs/benchfs/internal/vfs"
 )
 
 // The TSDB panics when it cannot write a chunk, so a full disk could crash the store. Operations
 // that may write chunks are therefore skipped while space is low and run under recoverPanic, which
 // takes the store offline.
-
-// checkFreeSpace returns an error if less than MinFreeBytes are free.
-func (s *Store) checkFreeSpace() error {
-	free, _, err := s.cfg.FS.Free(s.cfg.Dir)
-	if blocks, _, e := vfs.OS.Free(s.cfg.Blocks); err == nil {
-		free, err = min(free, blocks), e
-	}
-	if err == nil && free < s.cfg.MinFreeBytes {
-		err = fmt.Errorf("metrics store disk has %d bytes left, below the minimum of %d", free, s.cfg.MinFreeBytes)
-	}
-	return err
-}
 
 // waitForFreeSpace blocks until checkFreeSpace succeeds. Even WAL replay may write chunks.
 func (s *Store) waitForFreeSpace() error {
@@ -48,7 +34,8 @@ func (s *Store) waitForFreeSpace() error {
 // maintenanceLoop replaces the TSDB's background work: it memory-maps full chunks and runs
 // compaction until the store closes.
 func (s *Store) maintenanceLoop() {
-	lowSpace := false
+	lowSpace, expired := false, time.Now()
+	s.checkBlockMemory()
 	for {
 		select {
 		case <-time.After(s.cfg.maintenanceInterval):
@@ -58,6 +45,10 @@ func (s *Store) maintenanceLoop() {
 			}
 		case <-s.closing.Done():
 			return
+		}
+		if time.Since(expired) >= s.cfg.activeWindow {
+			s.expireSeries()
+			expired = time.Now()
 		}
 		if err := s.checkFreeSpace(); err != nil {
 			if !lowSpace {
@@ -77,6 +68,8 @@ func (s *Store) runMaintenance() {
 	if err := s.compact(); err != nil && !errors.Is(err, context.Canceled) {
 		s.log.Warn("metrics compaction failed; will retry", zap.Error(err))
 	}
+	s.measureDisk()
+	s.checkBlockMemory()
 }
 
 // compact writes the old part of the head to blocks, checkpoints the WAL and merges blocks.
@@ -88,7 +81,7 @@ func (s *Store) compact() error {
 	if !compactable() {
 		// Out-of-order samples are normally flushed along with the head, which may not become
 		// compactable for a long time if ingestion stops or the clock has jumped.
-		if s.cfg.Now().Sub(s.checkpointed).Abs() > 2*s.cfg.blockDuration {
+		if s.cfg.Now().Sub(s.checkpointed).Abs() > 2*s.cfg.blockDuration || s.isWALFull() {
 			return s.flushHead(s.closing)
 		}
 		return s.db.Compact(s.closing)
@@ -116,7 +109,7 @@ func (s *Store) compact() error {
 func (s *Store) flushOutOfOrder() error {
 	s.ingestMu.Lock()
 	defer s.ingestMu.Unlock()
-	return s.db.CompactOOOHead(s.closing)
+	return s.compactOutOfOrder(s.closing)
 }
 
 // compactAll runs compact and then flushes out-of-order samples unconditionally.

@@ -46,7 +46,8 @@ func (s *Store) queryRange(r *http.Request) (*apiResult, error) {
 		return nil, badParam("step", err)
 	}
 	if (end.UnixMilli()-start.UnixMilli())/step.Milliseconds() > maxPoints { // Sub saturates at 292 years
-		return nil, badData(errors.New("exceeded maximum resolution of 11,000 points per timeseries. Try decreasing the query resolution (?step=XX)"))
+		return nil, s.rejections.Reject("steps", http.StatusBadRequest,
+			"exceeded maximum resolution of 11,000 points per timeseries. Try decreasing the query resolution (?step=XX)")
 	}
 	return s.runQuery(r, func(ctx context.Context, opts promql.QueryOpts) (promql.Query, error) {
 		if r.FormValue("stats") != "" { // statistics of a split query cannot be merged
@@ -79,7 +80,7 @@ func (s *Store) runQuery(r *http.Request, prepare func(context.Context, promql.Q
 		}
 	}
 	q, err := prepare(ctx, promql.NewPrometheusQueryOpts(r.FormValue("stats") == "all", lookback))
-	if ctx.Err() != nil && errors.Is(err, ctx.Err()) { // ended while waiting for a query slot
+	if ctx.Err() != nil && errors.Is(err, ctx.Err()) { // ended while waiting for memory
 		return nil, err
 	} else if err != nil {
 		return nil, badParam("query", err)
@@ -120,20 +121,4 @@ func (d *queryData) truncate(limit int) bool {
 		}
 	}
 	return false
-}
-
-// querySlots limits the number of concurrent queries. It implements promql.QueryTracker.
-type querySlots chan struct{}
-
-func (q querySlots) GetMaxConcurrent() int { return cap(q) }
-func (q querySlots) Delete(int)            { <-q }
-func (q querySlots) Close() error          { return nil }
-
-func (q querySlots) Insert(ctx context.Context, _ string) (int, error) {
-	select {
-	case q <- struct{}{}:
-		return 0, nil
-	case <-ctx.Done():
-		return 0, ctx.Err()
-	}
 }

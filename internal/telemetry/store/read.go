@@ -1,8 +1,8 @@
 package store
 
 import (
+	"context"
 	"encoding/binary"
-	"errors"
 	"hash/crc32"
 	"net/http"
 	"slices"
@@ -13,11 +13,18 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
+
+	"github.com/benchfs/benchfs/internal/telemetry/admission"
 )
 
 const (
+	readPath = "/api/v1/read"
+
 	frameBytes    = 1 << 20  // chunk bytes after which a series continues in a new frame
 	maxFrameBytes = 64 << 20 // largest frame accepted from a peer
+
+	// readRequestFactor limits a request, in multiples of MaxQueryBytes. info() builds long matchers.
+	readRequestFactor = 8
 )
 
 // handleRead serves Prometheus remote read, as streamed chunks if the client accepts them and as
@@ -29,16 +36,25 @@ func (s *Store) handleRead(w http.ResponseWriter, r *http.Request) {
 		respondToWrite(w, r, err)
 		return
 	}
+	if len(b.plain) > readRequestFactor*s.cfg.MaxQueryBytes {
+		http.Error(w, s.gate.RejectLength().Error(), http.StatusBadRequest)
+		return
+	}
+	defer abortWritesAfter(r.Context(), w)()
 	var req prompb.ReadRequest
 	if err := req.Unmarshal(b.plain); err != nil {
 		http.Error(w, err.Error(), http.StatusBadRequest)
+		return
+	}
+	if err := s.checkMatchers(r.Context(), &req); err != nil {
+		http.Error(w, err.Error(), classifyError(err).code)
 		return
 	}
 	respond := s.readSamples
 	if slices.Contains(req.AcceptedResponseTypes, prompb.ReadRequest_STREAMED_XOR_CHUNKS) {
 		respond = s.readChunks
 	}
-	if err := respond(w, r, &req); err != nil {
+	if err := admission.Explain(r.Context(), respond(w, r, &req)); err != nil {
 		http.Error(w, err.Error(), classifyError(err).code) // mid-stream, the client sees an invalid frame
 	}
 }
@@ -48,6 +64,18 @@ type selection struct {
 	*prompb.Query
 	hints    *storage.SelectHints
 	matchers []*labels.Matcher
+}
+
+func (s *Store) checkMatchers(ctx context.Context, req *prompb.ReadRequest) error {
+	var patterns []string
+	for _, q := range req.Queries {
+		for _, m := range q.Matchers {
+			if m.Type == prompb.LabelMatcher_RE || m.Type == prompb.LabelMatcher_NRE {
+				patterns = append(patterns, m.Value)
+			}
+		}
+	}
+	return s.gate.CheckRegexps(ctx, patterns)
 }
 
 func newSelection(q *prompb.Query) (*selection, error) {
@@ -153,7 +181,7 @@ func (s *Store) readSamples(w http.ResponseWriter, r *http.Request, req *prompb.
 		if err != nil {
 			return err
 		}
-		result, err := collectSamples(querier.Select(r.Context(), true, q.hints, q.matchers...), &left)
+		result, err := s.collectSamples(r.Context(), querier.Select(r.Context(), true, q.hints, q.matchers...), &left)
 		querier.Close()
 		if err != nil {
 			return err
@@ -171,16 +199,20 @@ func (s *Store) readSamples(w http.ResponseWriter, r *http.Request, req *prompb.
 }
 
 // collectSamples reads set, decrementing *left per sample. It fails when that budget runs out.
-func collectSamples(set storage.SeriesSet, left *int) (*prompb.QueryResult, error) {
+func (s *Store) collectSamples(ctx context.Context, set storage.SeriesSet, left *int) (*prompb.QueryResult, error) {
 	result := &prompb.QueryResult{}
 	var it chunkenc.Iterator
 	for set.Next() {
 		series := &prompb.TimeSeries{Labels: prompb.FromLabels(set.At().Labels(), nil)}
+		if err := admission.Charge(ctx, estimateMessageBytes(set.At().Labels())); err != nil {
+			return nil, err
+		}
 		it = set.At().Iterator(it)
 		for kind := it.Next(); kind != chunkenc.ValNone; kind = it.Next() {
 			if *left--; *left < 0 {
-				return nil, badData(errors.New("sample limit exceeded; narrow the query or request streamed chunks"))
+				return nil, s.rejections.Reject("samples", http.StatusBadRequest, "sample limit exceeded; narrow the query, request streamed chunks or raise metrics.max_query_samples")
 			}
+			bytes := int64(messageBytes)
 			switch kind {
 			case chunkenc.ValFloat:
 				t, v := it.At()
@@ -188,9 +220,14 @@ func collectSamples(set storage.SeriesSet, left *int) (*prompb.QueryResult, erro
 			case chunkenc.ValHistogram:
 				t, h := it.AtHistogram(nil)
 				series.Histograms = append(series.Histograms, prompb.FromIntHistogram(t, h))
+				bytes += 3 * histogramBytes(h, nil)
 			case chunkenc.ValFloatHistogram:
 				t, h := it.AtFloatHistogram(nil)
 				series.Histograms = append(series.Histograms, prompb.FromFloatHistogram(t, h))
+				bytes += 3 * histogramBytes(nil, h)
+			}
+			if err := admission.Charge(ctx, bytes); err != nil {
+				return nil, err
 			}
 		}
 		if it.Err() != nil {

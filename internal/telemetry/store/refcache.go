@@ -7,9 +7,6 @@ import (
 	"github.com/prometheus/prometheus/storage"
 )
 
-// maxRefs limits the entries in each cache generation, to about 50 MB.
-const maxRefs = 1 << 20
-
 // refCache maps encoded labels to TSDB series references, so that labels are decoded, validated and
 // looked up only once.
 //
@@ -42,7 +39,15 @@ func (r *refCache) key(encoded []byte) refKey {
 type refEntry struct {
 	key   refKey
 	ref   storage.SeriesRef // 0 means unknown
-	fresh bool              // not yet in the young generation
+	fresh bool              // not yet in the young generation with this reference
+}
+
+// clear removes all entries.
+func (r *refCache) clear() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	clear(r.young)
+	r.old = nil
 }
 
 // lookup fills in the cached references.

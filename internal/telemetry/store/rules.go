@@ -16,12 +16,14 @@ import (
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/rulefmt"
+	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/rules"
 	"github.com/prometheus/prometheus/storage"
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/failpoint"
+	"github.com/benchfs/benchfs/internal/telemetry/admission"
 	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
 
@@ -94,12 +96,23 @@ func (c RuleConfig) Check() ([]string, error) {
 }
 
 func (s *Store) initRules(files []string) error {
+	current := storage.QueryableFunc(func(from, to int64) (storage.Querier, error) { return s.queryable(false).Querier(from, to) }) // peers change
 	s.rules = rules.NewManager(&rules.ManagerOptions{
-		QueryFunc: rules.EngineQueryFunc(s.engine, s.queryable(false)), Queryable: s.queryable(false), Appendable: ruleStorage{s},
+		QueryFunc: s.evaluateRule, Queryable: current, Appendable: ruleStorage{s},
 		NotifyFunc: s.sendAlerts, Context: s.closing, Logger: newSlogLogger(s.log), Registerer: s.registry, GroupLoader: ruleLoader{s.log}, Parser: s.parser,
 		OutageTolerance: time.Hour, ForGracePeriod: 10 * time.Minute, ResendDelay: time.Minute,
 	})
 	return s.loadRules(files)
+}
+
+// evaluateRule implements [rules.QueryFunc]. Rules neither queue nor share memory with clients.
+func (s *Store) evaluateRule(ctx context.Context, query string, at time.Time) (promql.Vector, error) {
+	ctx, leave, err := s.gate.Enter(ctx, admission.Rule)
+	if err != nil {
+		return nil, err
+	}
+	defer leave()
+	return rules.EngineQueryFunc(s.engine, s.queryable(false))(ctx, query, at)
 }
 
 // ReloadRules reloads the rule files. On error the previous rules stay in effect.
@@ -128,13 +141,21 @@ func (s *Store) runRules() {
 // ruleStorage stores the results of rules.
 type ruleStorage struct{ s *Store }
 
-func (r ruleStorage) Appender(context.Context) storage.Appender { return &ruleAppender{s: r.s} }
+func (r ruleStorage) Appender(ctx context.Context) storage.Appender {
+	a := &ruleAppender{s: r.s}
+	origin, _ := ctx.Value(promql.QueryOrigin{}).(map[string]any)
+	if group, _ := origin["ruleGroup"].(map[string]string); group["file"] == builtinRulesName {
+		a.sender = admission.BuiltinRule
+	}
+	return a
+}
 
 // ruleAppender buffers the results of one rule. It implements only the storage.Appender methods
 // that the rule manager calls.
 type ruleAppender struct {
 	storage.Appender
-	s *Store
+	s      *Store
+	sender admission.Sender
 	collector
 }
 
@@ -159,12 +180,13 @@ func (a *ruleAppender) Commit() error {
 	}
 	b := writeBuffers.Get().(*writeBuffer)
 	defer a.s.releaseBuffer(b)
+	b.sender = a.sender
 	b.scope = push.ScopeReplica // no replication: every evaluator stores its own results
 	if all := a.s.cfg.Topology().RuleStores; len(all) > 0 && all[0] == "" {
 		b.scope = push.ScopePrimary
 	}
-	_, err = a.s.ingest(b, plain, snappy.Encode(nil, plain), false)
-	if statusErr := (*statusError)(nil); errors.As(err, &statusErr) && statusErr.code == http.StatusBadRequest {
+	count, err := a.s.ingest(b, plain, snappy.Encode(nil, plain), false)
+	if statusErr := (*statusError)(nil); errors.As(err, &statusErr) && statusErr.code == http.StatusBadRequest && !count.limited {
 		a.s.log.Debug("rule results rejected; assuming they are duplicates", zap.Error(err))
 		return nil // already stored
 	}

@@ -1,6 +1,7 @@
 package store
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,6 +12,14 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/benchfs/benchfs/internal/telemetry/admission"
+)
+
+// Estimates of the memory of a response, in bytes and without strings.
+const (
+	listItemBytes = 64
+	messageBytes  = 160 // a label or a sample as a protobuf message
 )
 
 // lookup is a query for series or labels rather than samples.
@@ -91,7 +100,11 @@ func (l *lookup) collectStrings(ctx context.Context, fetch func(context.Context,
 	rep, found := l.newResult(), []string{}
 	for _, selector := range l.selectors {
 		names, warnings, err := fetch(ctx, &storage.LabelHints{Limit: l.limitHint()}, selector...)
-		if err != nil {
+		bytes := 0
+		for _, name := range names {
+			bytes += listItemBytes + len(name)
+		}
+		if err = cmp.Or(err, admission.Charge(ctx, int64(bytes))); err != nil {
 			rep.close()
 			return nil, err
 		}
@@ -149,10 +162,11 @@ func (l *lookup) collectSeries(ctx context.Context, rep *apiResult) (found serie
 			rep.warnings.Add(errTruncated)
 			break
 		}
-		found = append(found, set.At().Labels())
-		if len(found)%128 == 0 && ctx.Err() != nil {
-			return nil, ctx.Err()
+		ls := set.At().Labels()
+		if err := admission.Charge(ctx, listItemBytes+2*int64(ls.ByteSize())); err != nil { // also checks for cancellation
+			return nil, err
 		}
+		found = append(found, ls)
 	}
 	rep.warnings.Merge(set.Warnings())
 	return found, set.Err()

@@ -11,17 +11,22 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/storage"
+
+	"github.com/benchfs/benchfs/internal/telemetry/admission"
 )
 
 // splitSteps is the minimum number of steps per part that makes splitting worthwhile.
 const splitSteps = 30
+
+// maxParts limits the parts of a query, each of which holds all selected series in memory.
+const maxParts = 8
 
 // splitQuery runs a range query as consecutive time ranges, one per CPU, because the engine is
 // single-threaded per query. Steps are independent, so the result is unchanged.
 type splitQuery struct {
 	promql.Query // the first part; provides the remaining methods
 	parts        []promql.Query
-	maxSamples   int // limit on the merged result; the engine limits each part
+	engine       admission.Engine // limits the samples of each part, but not of the merged result
 }
 
 // newRangeQuery returns a range query, split if it is long.
@@ -31,14 +36,14 @@ func (s *Store) newRangeQuery(ctx context.Context, q storage.Queryable, opts pro
 		return nil, err
 	}
 	steps := int(end.Sub(start)/step) + 1
-	n := min(runtime.GOMAXPROCS(0), steps/s.cfg.splitSteps)
+	n := min(runtime.GOMAXPROCS(0), maxParts, steps/s.cfg.splitSteps)
 	// Every part evaluates each subquery again; together they must stay within the step limit.
-	n = min(n, s.cfg.maxSubquerySteps/max(1, int(countSubquerySteps(whole))))
+	n = min(n, s.cfg.maxSubquerySteps/max(1, int(admission.CountSubquerySteps(whole))))
 	if n < 2 || dependsOnRange(text) {
 		return whole, nil
 	}
 	whole.Close()
-	all := &splitQuery{maxSamples: s.cfg.MaxSamples}
+	all := &splitQuery{engine: s.engine}
 	for i := range n {
 		from, to := i*steps/n, (i+1)*steps/n-1
 		part, err := s.engine.NewRangeQuery(ctx, q, opts, text, start.Add(time.Duration(from)*step), start.Add(time.Duration(to)*step), step)
@@ -94,8 +99,8 @@ func (q *splitQuery) Exec(ctx context.Context) *promql.Result {
 			whole = concatMatrices(whole, part)
 		}
 	}
-	if all.Value = whole; all.Err == nil && whole.TotalSamples() > q.maxSamples {
-		all.Err = promql.ErrTooManySamples("query execution")
+	if all.Value = whole; all.Err == nil && whole.TotalSamples() > q.engine.MaxSamples {
+		all.Err = q.engine.RejectSamples()
 	}
 	return all
 }

@@ -103,11 +103,14 @@ func (s *Store) tsdbStatus(r *http.Request) (*apiResult, error) {
 }
 
 func (s *Store) parseQueryParam(r *http.Request) (parser.Expr, error) {
+	if err := s.gate.CheckText(r.Context(), r.FormValue("query")); err != nil {
+		return nil, err
+	}
 	expr, err := s.parser.ParseExpr(r.FormValue("query"))
 	if err != nil {
 		return nil, badParam("query", err)
 	}
-	return expr, nil
+	return expr, s.gate.CheckTree(r.Context(), expr)
 }
 
 // formatQuery pretty-prints a query.

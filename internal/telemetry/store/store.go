@@ -27,6 +27,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/tsdbutil"
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/telemetry/admission"
 	"github.com/benchfs/benchfs/internal/vfs"
 	"github.com/benchfs/benchfs/internal/wal"
 )
@@ -62,34 +63,41 @@ type Config struct {
 	Rules RuleConfig
 
 	Retention time.Duration // how long samples are kept; 0 means 15 days
-	MaxBytes  int64         // size-based retention of blocks; 0 means unlimited
+	MaxBytes  int64         // disk use; the oldest blocks are deleted first; 0 means 5 % of the file system
 
-	ForwardBytes int64 // WAL retained for lagging destinations; 0 means 1 GiB
-	MinFreeBytes int64 // free disk space required to accept writes; 0 means 128 MiB
+	ForwardBytes int64 // WAL retained for lagging destinations; 0 means MaxBytes/8, at most 1 GiB
+	MinFreeBytes int64 // free disk space required to accept any write; 0 means 1 %, from 128 MiB to 2 GiB
 
 	Durability      Durability    // "" means Fsync
 	OutOfOrder      time.Duration // out-of-order window; 0 means 24 h, negative disables it
 	Future          time.Duration // how far a sample may be ahead of the clock; 0 means 10 min
 	MaxRequestBytes int           // per write, decompressed; 0 means 10 MiB
 	BufferSamples   int           // limit on samples in unacknowledged writes; 0 means 100,000
-	MaxExemplars    int64         // kept in memory; 0 means 10,000
+	MaxExemplars    int64         // kept in memory; 0 derives it from MemoryBytes
+
+	// Limits on the series of senders outside the cluster.
+	MaxSeries     int // active; 0 derives it from MemoryBytes
+	MaxLabels     int // per series; 0 means 64
+	MaxLabelBytes int // per name or value; 0 means 4 KiB
 
 	Admin bool // enables the deletion and snapshot endpoints
 	// Experimental enables the experimental Prometheus features that change results or formats:
 	// start timestamps and delayed name removal.
 	Experimental bool
 
-	MaxSamples   int           // samples a query may hold in memory; 0 means 50 million
+	MaxSamples   int           // samples a query may hold in memory; 0 derives it from MemoryBytes
 	QueryTimeout time.Duration // 0 means 2 min
 	MaxQueries   int           // concurrent queries; 0 means 20
 
-	MaxResponseBytes int // per JSON or federation response; 0 means 256 MiB
+	MaxQueryBytes    int // length of a query; 0 means 16 KiB
+	MaxResponseBytes int // per JSON or federation response; 0 derives it from MemoryBytes
 
 	blockDuration       time.Duration // time span of a new block; 0 means 2 h
 	maintenanceInterval time.Duration // 0 means 1 min
 	flushOnCloseBytes   int64         // WAL size; 0 means 8 MiB, about one second of replay
 	splitSteps          int           // at least 2: the engine special-cases one-step ranges
 	maxSubquerySteps    int           // 0 means maxSubquerySteps
+	activeWindow        time.Duration // a series is active for one to two of these after a sample; 0 means 10 min
 	pollInterval        time.Duration // of the forwarders and the archive; 0 means 1 s
 }
 
@@ -107,25 +115,20 @@ func (c Config) withDefaults() Config {
 	if c.Topology == nil {
 		c.Topology = standalone
 	}
-	c.ForwardBytes = cmp.Or(c.ForwardBytes, 1<<30)
-	c.MinFreeBytes = cmp.Or(c.MinFreeBytes, 128<<20)
 	c.Durability = cmp.Or(c.Durability, Fsync)
 	c.OutOfOrder = max(cmp.Or(c.OutOfOrder, 24*time.Hour), 0)
 	c.Future = cmp.Or(c.Future, 10*time.Minute)
 	c.MaxRequestBytes = cmp.Or(c.MaxRequestBytes, 10<<20)
 	c.BufferSamples = cmp.Or(c.BufferSamples, 100_000)
-	c.MaxExemplars = cmp.Or(c.MaxExemplars, 10_000)
-	c.MaxSamples = cmp.Or(c.MaxSamples, 50_000_000)
 	c.QueryTimeout = cmp.Or(c.QueryTimeout, 2*time.Minute)
 	c.MaxQueries = cmp.Or(c.MaxQueries, 20)
-	c.MaxResponseBytes = cmp.Or(c.MaxResponseBytes, 256<<20)
 	c.maintenanceInterval = cmp.Or(c.maintenanceInterval, time.Minute)
 	c.flushOnCloseBytes = cmp.Or(c.flushOnCloseBytes, 8<<20)
 	c.maxSubquerySteps = cmp.Or(c.maxSubquerySteps, maxSubquerySteps)
 	c.pollInterval = cmp.Or(c.pollInterval, time.Second)
 	c.splitSteps = cmp.Or(c.splitSteps, splitSteps)
 	c.blockDuration = cmp.Or(c.blockDuration, time.Duration(tsdb.DefaultBlockDuration)*time.Millisecond)
-	return c
+	return c.withLimitDefaults()
 }
 
 // Validate reports all invalid fields.
@@ -154,11 +157,18 @@ type Store struct {
 	log       *zap.Logger
 	parser    parser.Parser
 	refs      *refCache
-	buffered  atomic.Int64 // samples in unacknowledged writes
-	memory    atomic.Int64 // bytes of request bodies in memory
+	buffered  atomic.Int64                     // samples in unacknowledged writes
+	memory    [admission.Node + 1]atomic.Int64 // bytes that requests have reserved, by sender
 	started   time.Time
 	retention atomic.Int64         // a time.Duration
 	registry  *prometheus.Registry // TSDB and engine metrics
+
+	budget       budget
+	rejections   admission.Rejections
+	activeSeries *admission.SeriesTable
+	gate         *admission.Gate
+	head         headUsage
+	disk         diskUsage
 
 	lifecycle
 	walState
@@ -166,7 +176,7 @@ type Store struct {
 	archive    *archive // nil means none
 	db         *tsdb.DB
 	families   *families
-	engine     limitedEngine
+	engine     admission.Engine
 	rules      *rules.Manager // set before opened is closed
 	closers    []func() error
 }
@@ -186,10 +196,11 @@ func Open(cfg Config) (*Store, error) {
 	}
 	cfg = cfg.withDefaults()
 	s := &Store{
-		cfg: cfg, log: cfg.Log, refs: newRefCache(maxRefs), started: cfg.Now(), lifecycle: newLifecycle(), walState: walState{newest: map[uint64]int64{}, backfilled: make(chan struct{}, 1)}, forwarding: newForwarding(),
+		cfg: cfg, log: cfg.Log, started: cfg.Now(), lifecycle: newLifecycle(), walState: walState{newest: map[uint64]int64{}, backfilled: make(chan struct{}, 1)}, forwarding: newForwarding(),
 		registry: prometheus.NewRegistry(), parser: newParser(),
 	}
 	s.retention.Store(int64(cfg.Retention))
+	s.initLimits()
 	files, err := cfg.Rules.Check()
 	if err != nil {
 		return nil, err
@@ -255,6 +266,9 @@ func (s *Store) openStorage() (err error) {
 	if err := os.RemoveAll(filepath.Join(s.cfg.Blocks, "chunks_head")); err != nil { // rebuilt by replay
 		return err
 	}
+	if err := s.initDiskLimits(); err != nil {
+		return err
+	}
 	if s.db, err = tsdb.Open(s.cfg.Blocks, logger, s.registry, s.tsdbOptions(), nil); err != nil {
 		return fmt.Errorf("open TSDB in %s: %w", s.cfg.Blocks, err)
 	}
@@ -263,11 +277,11 @@ func (s *Store) openStorage() (err error) {
 		return s.db.Close()
 	})
 	s.db.DisableCompactions() // maintenanceLoop compacts
-	if s.families, err = openFamilies(s.cfg.FS, filepath.Join(s.cfg.Dir, "families.json")); err != nil {
+	if s.families, err = openFamilies(s.cfg.FS, filepath.Join(s.cfg.Dir, "families.json"), s.budget.metadata); err != nil {
 		return fmt.Errorf("open metadata: %w", err)
 	}
 	if s.wal, err = wal.Open(wal.Config{
-		FS: s.cfg.FS, Dir: filepath.Join(s.cfg.Dir, "journal"), NoSync: s.cfg.Durability == Write, Log: s.log,
+		FS: s.cfg.FS, Dir: filepath.Join(s.cfg.Dir, walDir), NoSync: s.cfg.Durability == Write, Log: s.log,
 	}); err != nil {
 		return fmt.Errorf("open WAL: %w", err)
 	}
@@ -278,12 +292,12 @@ func (s *Store) openStorage() (err error) {
 	s.registry.MustRegister(s.forwarding.writes)
 	engine := promql.NewEngine(promql.EngineOpts{
 		Logger: logger, Reg: s.registry, MaxSamples: s.cfg.MaxSamples, Timeout: s.cfg.QueryTimeout, LookbackDelta: lookback,
-		ActiveQueryTracker: make(querySlots, s.cfg.MaxQueries), Parser: s.parser,
-		NoStepSubqueryIntervalFn: func(int64) int64 { return defaultSubqueryStep.Milliseconds() },
+		Parser:                   s.parser,
+		NoStepSubqueryIntervalFn: func(int64) int64 { return admission.DefaultSubqueryStep.Milliseconds() },
 		EnableAtModifier:         true, EnableNegativeOffset: true,
 		EnableDelayedNameRemoval: s.cfg.Experimental, UseStartTimestamps: s.cfg.Experimental,
 	})
-	s.engine = limitedEngine{engine, float64(s.cfg.maxSubquerySteps)}
+	s.engine = admission.Engine{Engine: engine, Gate: s.gate, MaxSamples: s.cfg.MaxSamples, MaxSteps: s.cfg.maxSubquerySteps}
 	s.closers = append(s.closers, engine.Close)
 	if reg := s.cfg.Registerer; reg != nil {
 		s.closers = append(s.closers, func() error { reg.Unregister(s.registry); return nil })
@@ -321,17 +335,17 @@ func (c Config) outOfOrderWindow() int64 {
 func (s *Store) tsdbOptions() *tsdb.Options {
 	c, o := s.cfg, tsdb.DefaultOptions()
 	o.RetentionDuration, o.BlocksToDelete = 0, s.expiredBlocks
-	o.MaxBytes = c.MaxBytes
+	o.SeriesLifecycleCallback, o.NewCompactorFunc = &s.head, s.newCompactor
 	o.MinBlockDuration = c.blockDuration.Milliseconds()
 	o.MaxBlockDuration = max(o.MinBlockDuration, min(31*24*time.Hour, c.Retention/10).Milliseconds())
 	o.OutOfOrderTimeWindow = anyAge.Milliseconds()
 	o.WALSegmentSize = -1 // disabled; the store has its own WAL
 	o.NoLockfile = true
 	o.EnableExemplarStorage, o.MaxExemplars = true, c.MaxExemplars
-	o.MaxBlockChunkSegmentSize = 64 << 20              // preallocated; the default 512 MiB may not fit
-	o.StripeSize = 1 << 11                             // lock stripes; the default 1 << 14 costs 3 MB
-	o.BlockReloadInterval = 100 * 365 * 24 * time.Hour // maintenanceLoop reloads
-	o.CompactionDelay = anyAge                         // keeps Compact off the head; see flushOutOfOrder
+	o.MaxBlockChunkSegmentSize = min(max(c.MaxBytes/32, 1<<20), 64<<20) // preallocated; the default 512 MiB may not fit
+	o.StripeSize = 1 << 11                                              // lock stripes; the default 1 << 14 costs 3 MB
+	o.BlockReloadInterval = 100 * 365 * 24 * time.Hour                  // maintenanceLoop reloads
+	o.CompactionDelay = anyAge                                          // keeps Compact off the head; see flushOutOfOrder
 	if c.Experimental {
 		o.EnableSTStorage, o.EnableHistogramSTEncoding, o.FloatChunkEncoding = true, true, chunkenc.EncXOR2
 	}
@@ -346,11 +360,9 @@ func (s *Store) SetRetention(d time.Duration) error {
 	if err := s.Ready(s.closing); err != nil {
 		return err
 	}
-	keep := config.TSDBRetentionConfig{}
-	setInt(&keep.Size, s.cfg.MaxBytes)
 	s.retention.Store(int64(d))
 	return s.db.ApplyConfig(&config.Config{StorageConfig: config.StorageConfig{
-		TSDBConfig:      &config.TSDBConfig{OutOfOrderTimeWindow: s.cfg.outOfOrderWindow(), Retention: &keep},
+		TSDBConfig:      &config.TSDBConfig{OutOfOrderTimeWindow: s.cfg.outOfOrderWindow()},
 		ExemplarsConfig: &config.ExemplarsConfig{MaxExemplars: s.cfg.MaxExemplars},
 	}})
 }
@@ -358,10 +370,7 @@ func (s *Store) SetRetention(d time.Duration) error {
 // expiredBlocks returns the blocks to delete. The TSDB's default measures age against the newest
 // block only, so one future sample would expire all other blocks.
 func (s *Store) expiredBlocks(blocks []*tsdb.Block) map[ulid.ULID]struct{} {
-	expired := map[ulid.ULID]struct{}{}
-	if s.db != nil { // nil during tsdb.Open
-		expired = tsdb.DefaultBlocksToDelete(s.db)(blocks)
-	}
+	expired := s.findExcessBlocks(blocks)
 	newest := s.cfg.Now().UnixMilli()
 	if len(blocks) > 0 {
 		newest = min(newest, slices.MaxFunc(blocks, func(a, b *tsdb.Block) int { return cmp.Compare(a.MaxTime(), b.MaxTime()) }).MaxTime())
@@ -374,17 +383,14 @@ func (s *Store) expiredBlocks(blocks []*tsdb.Block) map[ulid.ULID]struct{} {
 	return expired
 }
 
-// setInt assigns to an integer type without importing the indirect dependency that defines it.
-func setInt[T ~int64](p *T, v int64) { *p = T(v) }
-
 // Handler returns the HTTP API: paths that begin with /api/v1/, and /federate.
 func (s *Store) Handler() http.Handler {
 	mux := http.NewServeMux()
 	mux.HandleFunc("POST /api/v1/write", s.handleWrite)
 	mux.HandleFunc("POST /api/v1/import/prometheus", s.handleImport)
 	mux.HandleFunc("POST /api/v1/otlp/v1/metrics", s.handleOTLP)
-	mux.Handle("POST /api/v1/read", s.afterReplay(http.HandlerFunc(s.handleRead)))
-	mux.Handle("GET /federate", s.afterReplay(http.HandlerFunc(s.handleFederate)))
+	mux.Handle("POST "+readPath, s.admitQuery(http.HandlerFunc(s.handleRead)))
+	mux.Handle("GET /federate", s.admitQuery(compressResponses(http.HandlerFunc(s.handleFederate))))
 	for path, handler := range map[string]apiFunc{
 		"query":               s.query,
 		"query_range":         s.queryRange,
@@ -395,11 +401,13 @@ func (s *Store) Handler() http.Handler {
 		"labels":              s.labelNames,
 		"label/{name}/values": s.labelValues,
 		"metadata":            s.metadata,
-		"rules":               s.ruleGroups,
-		"alerts":              s.alerts,
-		"status/buildinfo":    s.buildInfo,
-		"status/runtimeinfo":  s.runtimeInfo,
 		"status/tsdb":         s.tsdbStatus,
+	} {
+		mux.Handle("GET /api/v1/"+path, s.admitQuery(s.jsonHandler(handler)))
+		mux.Handle("POST /api/v1/"+path, s.admitQuery(s.jsonHandler(handler)))
+	}
+	for path, handler := range map[string]apiFunc{ // cheap, and needed most when queries pile up
+		"rules": s.ruleGroups, "alerts": s.alerts, "status/buildinfo": s.buildInfo, "status/runtimeinfo": s.runtimeInfo,
 	} {
 		mux.Handle("GET /api/v1/"+path, s.afterReplay(s.jsonHandler(handler)))
 		mux.Handle("POST /api/v1/"+path, s.afterReplay(s.jsonHandler(handler)))

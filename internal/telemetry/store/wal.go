@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"math"
 	"path/filepath"
 	"sync"
@@ -15,7 +16,6 @@ import (
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
-	"github.com/prometheus/prometheus/tsdb"
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/vfs"
@@ -88,6 +88,12 @@ func (s *Store) replayWAL() (err error) {
 	if r.lost > 0 {
 		s.log.Warn("samples accepted during WAL replay conflict with stored samples; dropping them", zap.Int("samples", r.lost), zap.Error(r.firstErr))
 	}
+	if err := s.restoreActiveSeries(); err != nil {
+		return err
+	}
+	s.refs.clear() // the cached series have not been admitted
+	s.disk.firstSegment.Store(r.checkpoint.First)
+	s.measureDisk()
 	s.db.Head().SetOutOfOrderTimeWindow(s.cfg.outOfOrderWindow(), nil)
 	s.replayed, s.checkpointed = true, s.cfg.Now()
 	return nil
@@ -112,7 +118,7 @@ type replayRecord struct {
 // replayFrom applies the records from at onwards and returns the end position. Decoding runs
 // concurrently with appending.
 func (r *replayer) replayFrom(at wal.Position) (end wal.Position, err error) {
-	s, read := r.store, make(chan replayRecord, 8)
+	s, read := r.store, make(chan replayRecord)
 	go func() {
 		defer close(read)
 		end, err = s.wal.Read(at, func(record []byte, next wal.Position) error {
@@ -121,7 +127,7 @@ func (r *replayer) replayFrom(at wal.Position) (end wal.Position, err error) {
 				s.log.Error("invalid metrics WAL record; skipping it during replay", zap.Error(err))
 				return nil
 			}
-			s.hashSeries(o.writeBuffer)
+			s.hashSeries(o.writeBuffer, math.MaxInt64)
 			read <- o
 			return s.closing.Err()
 		})
@@ -141,11 +147,8 @@ func (r *replayer) replayFrom(at wal.Position) (end wal.Position, err error) {
 
 func (r *replayer) applyRecord(o replayRecord) error {
 	s := r.store
-	if r.segment != o.segment {
-		r.segment = o.segment
-		s.db.ForceHeadMMap() // bounds heap usage
-	}
-	a := appender{sink: s.newSink(), oldest: math.MinInt64, latest: math.MaxInt64, persisted: math.MinInt64, skip: o.rejected}
+	r.segment = o.segment
+	a := appender{sink: &replaySink{sampleSink: s.newSink(), replayer: r}, head: &s.head, oldest: math.MinInt64, latest: math.MaxInt64, persisted: math.MinInt64, skip: o.rejected}
 	if o.segment < r.checkpoint.Segment {
 		a.persisted = r.checkpoint.Before
 	}
@@ -158,6 +161,23 @@ func (r *replayer) applyRecord(o replayRecord) error {
 		r.firstErr = cmp.Or(r.firstErr, a.firstErr)
 	}
 	return nil
+}
+
+// flushHead compacts the replayed samples into blocks, so that neither this replay nor the next
+// holds them in memory. Segments are deleted later, when the forwarders' positions are known.
+func (r *replayer) flushHead() error {
+	s := r.store
+	if err := errors.Join(s.waitForFreeSpace(), s.closing.Err()); err != nil {
+		return err
+	}
+	if err := s.compactWholeHead(s.closing); err != nil {
+		return err
+	}
+	s.newestMu.Lock()
+	maps.DeleteFunc(s.newest, func(segment uint64, _ int64) bool { return segment < r.segment })
+	s.newestMu.Unlock()
+	r.checkpoint.First = r.segment
+	return s.saveCheckpoint(r.checkpoint)
 }
 
 // validatingSink replaces the TSDB during replay. It validates samples and discards them.
@@ -189,9 +209,6 @@ func (s *Store) cutSegment() (segment uint64, err error) {
 // writeCheckpoint records that, for the segments before segment, all samples older than before are
 // in blocks. It then deletes the segments that neither replay nor forwarding needs.
 func (s *Store) writeCheckpoint(segment uint64, before int64) error {
-	if err := s.families.save(); err != nil {
-		return fmt.Errorf("store metadata: %w", err)
-	}
 	s.newestMu.Lock()
 	first := segment
 	for n, newest := range s.newest {
@@ -202,19 +219,28 @@ func (s *Store) writeCheckpoint(segment uint64, before int64) error {
 		}
 	}
 	s.newestMu.Unlock()
-	b, err := json.Marshal(checkpoint{first, segment, before})
-	if err != nil {
+	if err := s.saveCheckpoint(checkpoint{first, segment, before}); err != nil {
 		return err
 	}
-	if err := vfs.WriteFile(s.cfg.FS, s.checkpointFile(), b, 0o640); err != nil {
-		return err
-	}
+	s.noteCheckpoint(first)
 	s.checkpointed = s.cfg.Now()
 	wanted := s.forwarding.oldestNeededSegment()
 	if first = min(first, max(wanted, s.wal.OldestWithin(s.cfg.ForwardBytes))); wanted < first {
 		s.log.Warn("metrics forward queue full; dropping oldest samples")
 	}
 	return s.wal.Drop(func(n uint64) bool { return n < first })
+}
+
+// saveCheckpoint saves c, after the metadata that replay will no longer restore.
+func (s *Store) saveCheckpoint(c checkpoint) error {
+	if err := s.families.save(); err != nil {
+		return fmt.Errorf("store metadata: %w", err)
+	}
+	b, err := json.Marshal(c)
+	if err != nil {
+		return err
+	}
+	return vfs.WriteFile(s.cfg.FS, s.checkpointFile(), b, 0o640)
 }
 
 // flushHead compacts the entire head into blocks, blocking writes. The caller holds s.compactMu.
@@ -225,14 +251,7 @@ func (s *Store) flushHead(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	head, length := s.db.Head(), s.cfg.blockDuration.Milliseconds()
-	for last := head.MaxTime(); head.MinTime() <= last; {
-		end := min(alignDown(head.MinTime(), length)+length-1, last)
-		if err := s.db.CompactHead(tsdb.NewRangeHead(head, head.MinTime(), end)); err != nil {
-			return err
-		}
-	}
-	if err := s.db.CompactOOOHead(ctx); err != nil {
+	if err := s.compactWholeHead(ctx); err != nil {
 		return err
 	}
 	return s.writeCheckpoint(segment, math.MaxInt64)

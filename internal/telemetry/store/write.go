@@ -16,6 +16,7 @@ import (
 
 	"github.com/golang/snappy"
 
+	"github.com/benchfs/benchfs/internal/telemetry/admission"
 	"github.com/benchfs/benchfs/internal/telemetry/push"
 	"github.com/benchfs/benchfs/internal/telemetry/remotewrite"
 )
@@ -38,28 +39,39 @@ type writeBuffer struct {
 	request     remotewrite.Request
 	series      []refEntry
 	scope       push.Scope
-	reserved    int // bytes charged to the store's memory budget
+	sender      admission.Sender // must not change while memory is reserved
+	reserved    int64            // bytes charged to the store's memory budget
 }
 
 var writeBuffers = sync.Pool{New: func() any { return new(writeBuffer) }}
 
-// maxBodies is the memory budget for request bodies, in multiples of MaxRequestBytes.
-const maxBodies = 16
+// maxPooledBytes is the largest reservation whose buffers are reused.
+const maxPooledBytes = 32 << 20
 
-// reserveMemory charges n bytes to the shared budget until releaseBuffer, even if it fails.
+// reserveMemory charges n bytes to the budget of b's sender until releaseBuffer, even if it fails.
+// One request may exceed that budget while the others are small.
 func (s *Store) reserveMemory(b *writeBuffer, n int) error {
-	b.reserved += n
-	if s.memory.Add(int64(n)) > maxBodies*int64(s.cfg.MaxRequestBytes) {
-		return statusErrorf(http.StatusServiceUnavailable, "too many concurrent writes")
+	b.reserved += int64(n)
+	all := s.memory[b.sender].Add(int64(n))
+	if b.reserved > s.budget.write {
+		return s.rejectLargeWrite()
+	} else if all > s.budget.writes && all-b.reserved > s.budget.writes/4 {
+		return s.rejectWrite("writes", http.StatusServiceUnavailable, "too many concurrent writes; see metrics.memory_mb")
 	}
 	return nil
 }
 
+func (s *Store) rejectLargeWrite() error {
+	return s.rejectWrite("request_bytes", http.StatusRequestEntityTooLarge, "request needs too much memory when decoded; send smaller batches or raise metrics.memory_mb")
+}
+
 // releaseBuffer releases b's reservation and returns b to the pool.
 func (s *Store) releaseBuffer(b *writeBuffer) {
-	s.memory.Add(-int64(b.reserved))
-	b.reserved = 0
-	writeBuffers.Put(b)
+	s.memory[b.sender].Add(-b.reserved)
+	if b.reserved <= maxPooledBytes {
+		b.reserved, b.sender, b.request.Reserve = 0, admission.External, nil
+		writeBuffers.Put(b)
+	}
 }
 
 // handleWrite serves remote write 1.0 and 2.0.
@@ -132,14 +144,17 @@ func detectProtocol(h http.Header) (v2 bool, err error) {
 // decodeAndAppend stores a request, given both decompressed and compressed, unless the ingest
 // buffer is full.
 func (s *Store) decodeAndAppend(b *writeBuffer, plain, compressed []byte, v2 bool) (writeStats, error) {
+	b.request.Reserve = func(n int) error { return s.reserveMemory(b, n) }
 	if err := b.decode(plain, v2); err != nil {
-		return writeStats{}, statusErrorf(http.StatusBadRequest, "decode: %v", err)
+		return writeStats{}, badRequest("decode", err)
 	} else if len(plain) > 0 && b.request.Empty() { // 1.0 and 2.0 share no field numbers
 		return writeStats{}, statusErrorf(http.StatusBadRequest, "body does not match the protobuf message in Content-Type")
 	}
 	n := int64(len(b.request.Samples) + b.request.Histograms())
 	defer s.buffered.Add(-n)
-	if all := s.buffered.Add(n); all > int64(s.cfg.BufferSamples) && all > n { // a lone write may exceed the limit
+	// A lone write may exceed the limit, and a flood must not hold up the cluster's own samples.
+	if all := s.buffered.Add(n); all > int64(s.cfg.BufferSamples) && all > n && b.sender == admission.External {
+		s.rejections.Count("writes")
 		return writeStats{}, errBufferFull
 	}
 	return s.appendRequest(b, compressed, v2)
@@ -173,7 +188,7 @@ func (s *Store) readSnappyBody(b *writeBuffer, w http.ResponseWriter, r *http.Re
 	}
 	n, _ := binary.Uvarint(b.body) // decompressed length
 	if n > uint64(limit) {
-		return tooLargeError(limit)
+		return s.rejectLargeBody(limit)
 	}
 	err := s.reserveMemory(b, int(n))
 	if err != nil {
@@ -185,34 +200,44 @@ func (s *Store) readSnappyBody(b *writeBuffer, w http.ResponseWriter, r *http.Re
 	return nil
 }
 
-func tooLargeError(limit int) error {
-	return statusErrorf(http.StatusRequestEntityTooLarge, "request exceeds %d bytes", limit)
+func (s *Store) rejectLargeBody(limit int) error {
+	return s.rejectWrite("request_bytes", http.StatusRequestEntityTooLarge, "request exceeds %d bytes; see metrics.max_request_bytes", limit)
 }
 
 // readBody reads at most limit bytes into b.body. The HTTP server enforces the read timeout.
-func (s *Store) readBody(b *writeBuffer, w http.ResponseWriter, r *http.Request, limit int) error {
+func (s *Store) readBody(b *writeBuffer, w http.ResponseWriter, r *http.Request, limit int) (err error) {
 	if r.ContentLength > int64(limit) {
-		return tooLargeError(limit)
+		return s.rejectLargeBody(limit)
 	}
 	if b.scope = push.Scope(r.Header.Get(push.ScopeHeader)); !slices.Contains(scopes, b.scope) {
 		b.scope = push.ScopeDefault
 	}
+	if b.scope == push.ScopePrimary || b.scope == push.ScopeReplica || isLocal(r) {
+		b.sender = admission.Node // the daemon removes the header from the requests of others
+	}
 	conn := http.NewResponseController(w)
 	defer context.AfterFunc(r.Context(), func() { conn.SetReadDeadline(time.Now()) })() // unsupported by test recorders
-	b.body = b.body[:0]
-	for body := http.MaxBytesReader(w, r.Body, int64(limit)); ; {
-		b.body = append(b.body, 0)[:len(b.body)] // grow if full
-		n, err := body.Read(b.body[len(b.body):cap(b.body)])
-		b.body = b.body[:len(b.body)+n]
-		if errors.Is(err, io.EOF) {
-			return nil
-		} else if large := (*http.MaxBytesError)(nil); errors.As(err, &large) {
-			return tooLargeError(limit)
-		} else if err != nil {
-			return fmt.Errorf("read body: %w", err) // retryable
+	if b.body, err = s.readAll(b, b.body, r.Body, limit); err != nil {
+		return fmt.Errorf("read body: %w", err) // retryable unless it has a status
+	}
+	return nil
+}
+
+// readAll reads at most limit bytes into buf, which it overwrites, and charges them to b.
+func (s *Store) readAll(b *writeBuffer, buf []byte, r io.Reader, limit int) ([]byte, error) {
+	for buf = buf[:0]; ; {
+		buf = append(buf, 0)[:len(buf)] // grow if full
+		n, err := r.Read(buf[len(buf):cap(buf)])
+		if buf = buf[:len(buf)+n]; len(buf) > limit {
+			return buf, s.rejectLargeBody(limit)
 		}
 		if err := s.reserveMemory(b, n); err != nil {
-			return err
+			return buf, err
+		}
+		if errors.Is(err, io.EOF) {
+			return buf, nil
+		} else if err != nil {
+			return buf, err
 		}
 	}
 }

@@ -253,8 +253,8 @@ func TestOTLP(t *testing.T) {
 	if code, response := s.post("/api/v1/otlp/v1/metrics", "application/x-protobuf", body[:100]); code != 400 {
 		t.Errorf("truncated request: %d %q, want 400", code, response)
 	}
-	if code, response := s.post("/api/v1/otlp/v1/metrics", "application/json", []byte("{}")); code != 415 {
-		t.Errorf("JSON: %d %q, want 415", code, response)
+	if code, response := s.post("/api/v1/otlp/v1/metrics", "text/plain", []byte("{}")); code != 415 {
+		t.Errorf("text: %d %q, want 415", code, response)
 	}
 }
 
@@ -267,7 +267,7 @@ func TestCloseAbortsStalledSender(t *testing.T) {
 	}
 	defer conn.Close()
 	fmt.Fprintf(conn, "POST /api/v1/write HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\nhalf")
-	s.waitFor(func() bool { return s.memory.Load() == 4 })
+	s.waitFor(func() bool { return s.memory[0].Load() == 4 })
 	done := make(chan error, 1)
 	go func() { done <- s.Close() }()
 	select {

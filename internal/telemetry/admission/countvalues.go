@@ -1,0 +1,85 @@
+package admission
+
+import (
+	"context"
+	"math"
+	"slices"
+	"sync"
+
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/prometheus/prometheus/util/annotations"
+)
+
+// count_values makes a series of each distinct value, so the size of its result depends on the
+// samples. Assuming the worst would reject most range queries. Instead its operand is passed through
+// a function that counts the values, which the engine evaluates for all steps before it aggregates.
+
+// meterFunction is that function. Queries cannot call it, because the parser does not know it.
+var meterFunction = &parser.Function{
+	Name: "benchfs_meter", ArgTypes: []parser.ValueType{parser.ValueTypeVector, parser.ValueTypeString}, ReturnType: parser.ValueTypeVector,
+}
+
+// meters maps the second argument of each running call to its func(promql.Vector). The engine passes
+// no context to functions.
+var meters sync.Map
+
+func init() {
+	promql.FunctionCalls[meterFunction.Name] = func(in []promql.Vector, _ promql.Matrix, args parser.Expressions, h *promql.EvalNodeHelper) (promql.Vector, annotations.Annotations) {
+		if meter, ok := meters.Load(args[1]); ok {
+			meter.(func(promql.Vector))(in[0])
+		}
+		return append(h.Out, in[0]...), nil
+	}
+}
+
+// valueCounter counts the result series of one count_values.
+type valueCounter struct {
+	seen    map[[2]uint64]struct{} // group and value
+	assumed float64                // at least len(seen); the query has reserved memory for as many
+	longest float64                // bytes of a histogram as a label value
+	scratch []byte
+}
+
+// meterCountValues inserts the meters into the query. The caller must call remove after evaluation.
+func (q *query) meterCountValues(ctx context.Context) (remove func()) {
+	var keys []parser.Expr
+	for n, c := range q.estimator.counted {
+		key, grouping := &parser.StringLiteral{}, slices.Sorted(slices.Values(n.Grouping))
+		n.Expr = &parser.Call{Func: meterFunction, Args: parser.Expressions{n.Expr, key}, PosRange: n.Expr.PositionRange()}
+		c.seen, keys = map[[2]uint64]struct{}{}, append(keys, key)
+		meters.Store(key, func(v promql.Vector) {
+			if c.countValues(v, grouping, n.Without) {
+				_ = q.reserveEstimate(ctx) // a failure cancels the query
+			}
+		})
+	}
+	return func() {
+		for _, key := range keys {
+			meters.Delete(key)
+		}
+	}
+}
+
+// countValues counts the samples of one step and reports whether the assumptions have changed.
+func (c *valueCounter) countValues(v promql.Vector, sortedGrouping []string, without bool) (changed bool) {
+	for _, s := range v {
+		key := [2]uint64{1: math.Float64bits(s.F)}
+		if without {
+			key[0], c.scratch = s.Metric.HashWithoutLabels(c.scratch, sortedGrouping...)
+		} else {
+			key[0], c.scratch = s.Metric.HashForLabels(c.scratch, sortedGrouping...)
+		}
+		if s.H != nil {
+			key[1] = uint64(len(c.seen)) // taken as distinct
+			if length := 8 * float64(s.H.Size()); length > c.longest {
+				c.longest, changed = length, true
+			}
+		}
+		c.seen[key] = struct{}{}
+	}
+	if n := float64(len(c.seen)); n > c.assumed {
+		c.assumed, changed = 1.25*n, true
+	}
+	return changed
+}

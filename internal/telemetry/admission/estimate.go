@@ -1,0 +1,260 @@
+package admission
+
+import (
+	"strings"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql/parser"
+)
+
+// Sizes in the Prometheus engine.
+const (
+	pointBytes  = 16
+	resultBytes = 320 // of a series in an intermediate result, without labels and points
+
+	// preallocatedPoints is the most points that an operator allocates for a series in advance. They
+	// do not count as samples until they are used.
+	preallocatedPoints = 5000
+
+	floatTextBytes = 32 // a number as a label value
+	assumedScrape  = 10 // seconds between samples
+
+	// hugeAmount bounds all estimates, so that they neither overflow nor become NaN.
+	hugeAmount = 1 << 50
+)
+
+// estimator bounds the memory of a query from its syntax tree and the series that it selects.
+type estimator struct {
+	stmt *parser.EvalStmt
+
+	// Selectors are identified by their first matcher.
+	selected map[*labels.Matcher]*selection
+	unused   map[*labels.Matcher]bool // selected by the engine, but never read
+	pending  int                      // selectors that are not yet expanded
+
+	longest float64                        // bytes of the largest selected label set
+	values  map[string]map[string]struct{} // selected values of the labels in by clauses
+	counted map[*parser.AggregateExpr]*valueCounter
+
+	// State of one estimate.
+	generated map[string]float64 // longest value of each label that the query writes
+	points    float64            // that the engine counts as samples
+}
+
+// selection is the size of the result of a selector.
+type selection struct{ series, labelBytes float64 }
+
+// shape bounds the result of a node.
+type shape struct {
+	series     float64
+	labelBytes float64 // per series
+	bytes      float64 // of the result, without the points that the engine counts
+	peak       float64 // the same, at any time during its evaluation
+}
+
+func newEstimator(stmt *parser.EvalStmt) *estimator {
+	e := &estimator{
+		stmt: stmt, selected: map[*labels.Matcher]*selection{}, unused: map[*labels.Matcher]bool{},
+		values: map[string]map[string]struct{}{}, counted: map[*parser.AggregateExpr]*valueCounter{},
+	}
+	parser.Inspect(stmt.Expr, func(node parser.Node, _ []parser.Node) error {
+		switch n := node.(type) {
+		case *parser.Call:
+			if n.Func.Name != "info" || len(n.Args) < 2 {
+				break
+			}
+			if filter, ok := n.Args[1].(*parser.VectorSelector); ok && len(filter.LabelMatchers) > 0 {
+				e.unused[filter.LabelMatchers[0]] = true
+			}
+		case *parser.VectorSelector:
+			if len(n.LabelMatchers) > 0 && !e.unused[n.LabelMatchers[0]] {
+				e.selected[n.LabelMatchers[0]] = &selection{}
+			}
+		case *parser.AggregateExpr:
+			if n.Op == parser.COUNT_VALUES {
+				e.counted[n] = &valueCounter{}
+			}
+			for _, name := range n.Grouping {
+				if !n.Without {
+					e.values[name] = map[string]struct{}{}
+				}
+			}
+		}
+		return nil
+	})
+	e.pending = len(e.selected)
+	return e
+}
+
+// maxTrackedValues bounds the memory of estimator.values. A label with more values may have any
+// number of them.
+const maxTrackedValues = 1024
+
+func (e *estimator) observeSeries(s *selection, ls labels.Labels) {
+	s.series++
+	s.labelBytes += float64(ls.ByteSize())
+	e.longest = max(e.longest, float64(ls.ByteSize()))
+	if len(e.values) == 0 {
+		return
+	}
+	ls.Range(func(l labels.Label) {
+		if seen := e.values[l.Name]; seen != nil && len(seen) < maxTrackedValues {
+			seen[l.Value] = struct{}{}
+		}
+	})
+}
+
+// estimate returns the bytes that only this estimate limits, and the bytes of the samples that the
+// engine limits itself.
+func (e *estimator) estimate() (charged, expected int64) {
+	e.generated, e.points = map[string]float64{}, 0
+	peak := e.estimateNode(e.stmt.Expr, newTimeline(e.stmt)).peak
+	root := e.stmt.Expr
+	for paren, ok := root.(*parser.ParenExpr); ok; paren, ok = root.(*parser.ParenExpr) {
+		root = paren.Expr
+	}
+	if raw, ok := root.(*parser.MatrixSelector); ok {
+		e.points += e.estimateNode(raw, timeline{0, 1}).series * raw.Range.Seconds() / assumedScrape
+	}
+	return int64(min(peak, hugeAmount)), int64(min(e.points*pointBytes, hugeAmount))
+}
+
+func (e *estimator) estimateNode(node parser.Node, t timeline) shape {
+	var args []shape
+	var held, peak float64
+	for child := range parser.ChildrenIter(node) {
+		arg := e.estimateNode(child, t.enter(node))
+		args, peak, held = append(args, arg), max(peak, held+arg.peak), held+arg.bytes
+	}
+	out, preallocates := shape{series: 1}, true
+	switch n := node.(type) {
+	case *parser.StringLiteral:
+		return shape{}
+	case *parser.ParenExpr, *parser.MatrixSelector, *parser.UnaryExpr:
+		return args[0]
+	case *parser.SubqueryExpr: // keeps statistics for each step
+		args[0].peak += 2 * pointBytes * t.enter(node).steps()
+		return args[0]
+	case *parser.StepInvariantExpr:
+		out, preallocates = args[0], false
+	case *parser.VectorSelector:
+		out, preallocates = e.estimateSelector(n), n.Smoothed // the engine does not count smoothed points
+	case *parser.AggregateExpr:
+		out, preallocates = e.estimateAggregation(n, args[0])
+	case *parser.BinaryExpr:
+		out = e.estimateBinary(n, args[0], args[1])
+	case *parser.Call:
+		out, preallocates = e.estimateCall(n, args)
+	}
+	out.series, out.labelBytes = min(out.series, hugeAmount), min(out.labelBytes, hugeAmount)
+	ahead := 0.0
+	if preallocates {
+		ahead = min(t.steps(), preallocatedPoints)
+	}
+	e.points += out.series * (t.steps() - ahead)
+	out.bytes = out.series * (resultBytes + out.labelBytes + ahead*pointBytes)
+	out.peak = max(peak, held+out.bytes)
+	return out
+}
+
+func (e *estimator) estimateSelector(n *parser.VectorSelector) shape {
+	if len(n.LabelMatchers) == 0 || e.unused[n.LabelMatchers[0]] {
+		return shape{}
+	}
+	s := e.selected[n.LabelMatchers[0]]
+	return shape{series: s.series, labelBytes: s.labelBytes / max(s.series, 1)}
+}
+
+func (e *estimator) estimateAggregation(n *parser.AggregateExpr, in shape) (out shape, preallocates bool) {
+	switch {
+	case n.Op == parser.COUNT_VALUES:
+		c := e.counted[n]
+		in.series = c.assumed
+		return e.addLabel(in, stringValue(n.Param), max(c.longest, floatTextBytes)), true
+	case n.Op == parser.TOPK, n.Op == parser.BOTTOMK, n.Op == parser.LIMITK, n.Op == parser.LIMIT_RATIO:
+		return in, false // usually far fewer series
+	case n.Without:
+		return in, true
+	}
+	groups := 1.0
+	for _, name := range n.Grouping {
+		values := float64(len(e.values[name]) + 1) // or no value
+		if _, written := e.generated[name]; written || values > maxTrackedValues {
+			values = in.series
+		}
+		groups = min(groups*values, in.series)
+	}
+	in.series = groups
+	return in, true
+}
+
+func (e *estimator) estimateBinary(n *parser.BinaryExpr, left, right shape) shape {
+	m := n.VectorMatching
+	if m == nil { // one side is a scalar
+		return shape{series: max(left.series, right.series), labelBytes: max(left.labelBytes, right.labelBytes)}
+	}
+	out := left
+	if n.Op == parser.LOR || m.FillValues.LHS != nil || m.FillValues.RHS != nil {
+		out.series = left.series + right.series
+		out.labelBytes = (left.series*left.labelBytes + right.series*right.labelBytes) / max(out.series, 1)
+	} else if m.Card == parser.CardOneToMany {
+		out = right
+	}
+	for _, name := range m.Include {
+		out.labelBytes += float64(len(name)) + e.longestValue(name)
+	}
+	return out
+}
+
+func (e *estimator) estimateCall(n *parser.Call, args []shape) (out shape, preallocates bool) {
+	out, preallocates = shape{series: 1}, true
+	for i := range n.Args {
+		if kind := n.Func.ArgTypes[min(i, len(n.Func.ArgTypes)-1)]; kind == parser.ValueTypeVector || kind == parser.ValueTypeMatrix {
+			out, preallocates = args[i], kind == parser.ValueTypeVector
+			break
+		}
+	}
+	text := func(i int) string { return stringValue(n.Args[i]) }
+	switch n.Func.Name {
+	case "scalar":
+		return shape{series: 1}, true
+	case "absent", "absent_over_time":
+		return e.estimateAbsent(n.Args[0]), true
+	case "label_replace":
+		return e.addLabel(out, text(1), float64(len(text(2)))+float64(strings.Count(text(2), "$"))*e.longestValue(text(3))), false
+	case "label_join":
+		length := 0.0
+		for i := 3; i < len(n.Args); i++ {
+			length += float64(len(text(2))) + e.longestValue(text(i))
+		}
+		return e.addLabel(out, text(1), length), false
+	case "histogram_quantiles":
+		out.series *= float64(len(n.Args) - 2)
+		return e.addLabel(out, text(1), floatTextBytes), true
+	}
+	return out, preallocates
+}
+
+// estimateAbsent returns the shape of absent(arg), which takes its labels from arg's matchers.
+func (e *estimator) estimateAbsent(arg parser.Expr) shape {
+	out := shape{series: 1}
+	if matrix, ok := arg.(*parser.MatrixSelector); ok {
+		arg = matrix.VectorSelector
+	}
+	if selector, ok := arg.(*parser.VectorSelector); ok {
+		for _, m := range selector.LabelMatchers {
+			out = e.addLabel(out, m.Name, float64(len(m.Value)))
+		}
+	}
+	return out
+}
+
+// longestValue bounds the length of a label's value in the nodes estimated so far.
+func (e *estimator) longestValue(name string) float64 { return max(e.longest, e.generated[name]) }
+
+// addLabel returns the shape after a label of the given length is added to each series.
+func (e *estimator) addLabel(s shape, name string, length float64) shape {
+	e.generated[name] = min(max(e.generated[name], length), hugeAmount)
+	s.labelBytes += float64(len(name)) + length
+	return s
+}

@@ -1,0 +1,292 @@
+package admission
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net/http"
+	"runtime/metrics"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+// QueryLimits configures a [Gate].
+type QueryLimits struct {
+	Concurrent int // client queries that run at once; queueFactor times as many may wait
+	Timeout    time.Duration
+	TextBytes  int // length of a query
+
+	QueryBytes  int64 // memory of one query
+	SharedBytes int64 // memory of all client queries
+	RuleBytes   int64 // memory of all rules
+}
+
+// Lane is a class of queries with its own resources.
+type Lane uint8
+
+// Lanes of a [Gate].
+const (
+	Client Lane = iota
+	// Peer is the part of a query that another store has admitted. It takes no slot, because two
+	// stores would wait for each other, and rules would wait for clients.
+	Peer
+	Rule
+)
+
+const (
+	queueFactor = 10
+	queueWait   = 30 * time.Second // for a slot
+	memoryWait  = 5 * time.Second  // for other queries to release memory, which may be waiting too
+	hurryAfter  = 10 * time.Second // see Gate.Hurry
+
+	watchInterval = 20 * time.Millisecond
+
+	// grainBytes is the unit in which a query takes memory from its pool. The first grain is free,
+	// so that small queries are answered while the pool is empty.
+	grainBytes = 256 << 10
+)
+
+// Gate limits the number and the memory of concurrent queries.
+type Gate struct {
+	limits        QueryLimits
+	rejections    Rejections
+	slots         chan struct{}
+	admitted      atomic.Int64 // client queries that run or wait
+	hurrying      atomic.Int64
+	shared, rules *pool
+}
+
+// NewGate returns a gate without queries.
+func NewGate(limits QueryLimits, rejections Rejections) *Gate {
+	return &Gate{
+		limits: limits, rejections: rejections, slots: make(chan struct{}, limits.Concurrent),
+		shared: newPool(limits.SharedBytes), rules: newPool(limits.RuleBytes),
+	}
+}
+
+// Enter waits until a query may run. It returns the context to run it in, which [Charge] and
+// [Expect] take and which is canceled when a limit is exceeded; see [Explain]. Unless Enter fails,
+// with an [*Error] or ctx.Err(), the caller must call leave.
+func (g *Gate) Enter(ctx context.Context, lane Lane) (_ context.Context, leave func(), err error) {
+	a := &account{gate: g, pool: g.shared, limit: g.limits.QueryBytes}
+	switch lane {
+	case Client:
+		if err := g.takeSlot(ctx); err != nil {
+			return nil, nil, err
+		}
+	case Rule:
+		a.pool, a.limit = g.rules, g.limits.RuleBytes
+	case Peer:
+	}
+	ctx, a.cancel = context.WithCancelCause(context.WithValue(ctx, accountKey{}, a))
+	if lane != Client {
+		return ctx, a.close, nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, g.limits.Timeout)
+	go g.watchQuery(ctx, a)
+	return ctx, func() {
+		if errors.Is(ctx.Err(), context.DeadlineExceeded) {
+			g.rejections.Count("query_timeout")
+		}
+		cancel()
+		a.close()
+		<-g.slots
+		g.admitted.Add(-1)
+	}, nil
+}
+
+func (g *Gate) takeSlot(ctx context.Context) (err error) {
+	if g.admitted.Add(1) <= int64(g.limits.Concurrent)*(1+queueFactor) {
+		select {
+		case g.slots <- struct{}{}:
+			return nil
+		case <-ctx.Done():
+			err = ctx.Err()
+		case <-time.After(queueWait):
+		}
+	}
+	g.admitted.Add(-1)
+	if err != nil {
+		return err
+	}
+	return g.rejections.Reject("queries", http.StatusTooManyRequests, "too many concurrent queries; retry later or raise metrics.max_queries")
+}
+
+// Hurry cancels long client queries until done is called. The TSDB cannot free memory that a query
+// may still read.
+func (g *Gate) Hurry() (done func()) {
+	g.hurrying.Add(1)
+	return func() { g.hurrying.Add(-1) }
+}
+
+// watchQuery cancels a query if the process runs short of memory in spite of the estimates.
+func (g *Gate) watchQuery(ctx context.Context, a *account) {
+	tick, start := time.NewTicker(watchInterval), time.Now()
+	defer tick.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick.C:
+		}
+		if isHeapFull() || g.hurrying.Load() > 0 && time.Since(start) > hurryAfter {
+			a.cancel(g.rejectBusy())
+			return
+		}
+	}
+}
+
+func (g *Gate) rejectBusy() error {
+	return g.rejections.Reject("memory", http.StatusTooManyRequests, "the store has no memory for this query now; retry later or raise metrics.memory_mb")
+}
+
+// isHeapFull reports whether the garbage collector is about to miss GOMEMLIMIT.
+func isHeapFull() bool {
+	s := []metrics.Sample{{Name: "/gc/gomemlimit:bytes"}, {Name: "/gc/heap/live:bytes"}, {Name: "/memory/classes/heap/objects:bytes"}}
+	metrics.Read(s)
+	limit, live, withGarbage := s[0].Value.Uint64(), s[1].Value.Uint64(), s[2].Value.Uint64()
+	return live > limit/8*7 || withGarbage > limit
+}
+
+// account is the memory of one query, in bytes.
+type account struct {
+	gate   *Gate
+	pool   *pool
+	limit  int64
+	cancel context.CancelCauseFunc
+
+	mu                      sync.Mutex
+	charged, expected, held int64
+}
+
+type accountKey struct{}
+
+// Charge reserves memory for the rest of the query that ctx belongs to, if any. If the query needs
+// too much, or other queries do not release enough in time, it cancels the query and fails.
+func Charge(ctx context.Context, bytes int64) error { return reserve(ctx, bytes, 0) }
+
+// Expect is like [Charge] for an upper bound on memory that is limited by other means. It reserves
+// no more than a query may have.
+func Expect(ctx context.Context, bytes int64) error { return reserve(ctx, 0, bytes) }
+
+func reserve(ctx context.Context, charged, expected int64) error {
+	a, ok := ctx.Value(accountKey{}).(*account)
+	if !ok {
+		return nil
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if ctx.Err() != nil {
+		return context.Cause(ctx)
+	}
+	a.charged, a.expected = a.charged+charged, min(a.expected+expected, a.limit)
+	missing := min(a.charged+a.expected, a.limit)/grainBytes*grainBytes - a.held
+	switch {
+	case a.charged > a.limit:
+		a.cancel(a.gate.rejections.Reject("query_memory", http.StatusUnprocessableEntity,
+			"query needs more than %d MiB of memory; select fewer series, use a larger step or build shorter labels, or raise metrics.memory_mb", a.limit>>20))
+	case missing <= 0:
+	case a.pool.take(ctx, missing):
+		a.held += missing
+	case ctx.Err() == nil:
+		a.cancel(a.gate.rejectBusy())
+	}
+	return context.Cause(ctx)
+}
+
+func (a *account) close() {
+	a.cancel(nil)
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.pool.give(a.held)
+	a.held = 0
+}
+
+// Explain returns the [*Error] that canceled the query of ctx, if any, and otherwise err. The result
+// of such a query may be incomplete even if err is nil.
+func Explain(ctx context.Context, err error) error {
+	if limit, ok := errors.AsType[*Error](context.Cause(ctx)); ok {
+		return limit
+	}
+	return err
+}
+
+// pool is an amount of memory. Unlike with a fair semaphore, small requests pass large ones.
+type pool struct {
+	mu    sync.Mutex
+	free  int64
+	freed chan struct{} // closed and replaced when free grows
+}
+
+func newPool(bytes int64) *pool { return &pool{free: bytes, freed: make(chan struct{})} }
+
+func (p *pool) take(ctx context.Context, bytes int64) bool {
+	for timeout := time.After(memoryWait); ; {
+		p.mu.Lock()
+		ok, freed := bytes <= p.free, p.freed
+		if ok {
+			p.free -= bytes
+		}
+		p.mu.Unlock()
+		if ok {
+			return true
+		}
+		select {
+		case <-freed:
+		case <-timeout:
+			return false
+		case <-ctx.Done():
+			return false
+		}
+	}
+}
+
+func (p *pool) give(bytes int64) {
+	if bytes == 0 {
+		return
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.free += bytes
+	close(p.freed)
+	p.freed = make(chan struct{})
+}
+
+// ChargeResponses returns a copy of c that charges each response body to the query of its request.
+func ChargeResponses(c *http.Client) *http.Client {
+	charging := *c
+	charging.Transport = chargingTransport{c.Transport}
+	return &charging
+}
+
+type chargingTransport struct{ base http.RoundTripper }
+
+func (t chargingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+	if t.base == nil {
+		t.base = http.DefaultTransport
+	}
+	resp, err := t.base.RoundTrip(r)
+	if ctx := r.Context(); err == nil && ctx.Value(accountKey{}) != nil {
+		resp.Body = MeterBody(resp.Body, func(n int) error { return Charge(ctx, 2*int64(n)) }) // larger when decoded
+	}
+	return resp, err
+}
+
+// MeterBody returns a body that passes the length of every read to charge, and fails if that does.
+func MeterBody(body io.ReadCloser, charge func(bytes int) error) io.ReadCloser {
+	return meteredBody{body, charge}
+}
+
+type meteredBody struct {
+	io.ReadCloser
+	charge func(int) error
+}
+
+func (b meteredBody) Read(p []byte) (int, error) {
+	n, err := b.ReadCloser.Read(p)
+	if err := b.charge(n); err != nil {
+		return 0, err
+	}
+	return n, err
+}

@@ -1,0 +1,120 @@
+package admission
+
+import (
+	"context"
+	"slices"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/util/annotations"
+)
+
+const (
+	selectedBytes = 256 // of a selected series, without its labels
+	windowBytes   = 64  // of a sample in the buffers of a range selector
+	windowBatch   = 4096
+)
+
+// meteredQuerier expands selectors at once, so that the size of a query is known before evaluation.
+type meteredQuerier struct {
+	storage.Querier
+	query *query
+}
+
+// Select implements [storage.Querier].
+func (m meteredQuerier) Select(ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher) storage.SeriesSet {
+	e := m.query.estimator
+	matchers = slices.Clone(matchers) // the TSDB sorts them, and the first one identifies the selector
+	if len(matchers) == 0 || e.unused[matchers[0]] {
+		return m.Querier.Select(ctx, sorted, hints, matchers...)
+	}
+	found := e.selected[matchers[0]] // nil for the selectors that info() builds
+	set, list := m.Querier.Select(ctx, sorted, hints, matchers...), &seriesList{}
+	// A series has at most one sample per millisecond, so short windows need no meter.
+	longWindow := hints != nil && hints.Range > int64(m.query.engine.MaxSamples/4)
+	for set.Next() {
+		s := set.At()
+		ls := s.Labels()
+		if err := Charge(ctx, selectedBytes+int64(ls.ByteSize())); err != nil {
+			return storage.ErrSeriesSet(err)
+		}
+		if found != nil {
+			e.observeSeries(found, ls)
+		}
+		if longWindow {
+			s = &meteredSeries{s, ctx, m.query}
+		}
+		list.rest = append(list.rest, s)
+	}
+	list.err, list.warnings = set.Err(), set.Warnings()
+	if found != nil {
+		e.pending--
+		if err := m.query.reserveEstimate(ctx); err != nil {
+			return storage.ErrSeriesSet(err)
+		}
+	}
+	return list
+}
+
+// seriesList is an expanded [storage.SeriesSet].
+type seriesList struct {
+	current  storage.Series
+	rest     []storage.Series
+	err      error
+	warnings annotations.Annotations
+}
+
+func (l *seriesList) Next() bool {
+	if len(l.rest) == 0 {
+		return false
+	}
+	l.current, l.rest = l.rest[0], l.rest[1:]
+	return true
+}
+
+func (l *seriesList) At() storage.Series                { return l.current }
+func (l *seriesList) Err() error                        { return l.err }
+func (l *seriesList) Warnings() annotations.Annotations { return l.warnings }
+
+// meteredSeries charges the samples of a long window. The engine buffers a whole window before it
+// counts the samples or checks for cancellation.
+type meteredSeries struct {
+	storage.Series
+	ctx   context.Context
+	query *query
+}
+
+func (s *meteredSeries) Iterator(reuse chunkenc.Iterator) chunkenc.Iterator {
+	if it, ok := reuse.(*meteredIterator); ok {
+		reuse = it.Iterator
+	}
+	return &meteredIterator{Iterator: s.Series.Iterator(reuse), series: s}
+}
+
+type meteredIterator struct {
+	chunkenc.Iterator
+	series  *meteredSeries
+	samples int
+	err     error
+}
+
+func (it *meteredIterator) Next() chunkenc.ValueType {
+	if it.samples++; it.samples%windowBatch == 0 {
+		q := it.series.query
+		growth := max(it.samples-q.longestWindow, 0) // the series share one buffer
+		q.longestWindow += growth
+		it.err = Charge(it.series.ctx, int64(growth)*windowBytes)
+	}
+	if it.err != nil {
+		return chunkenc.ValNone
+	}
+	return it.Iterator.Next()
+}
+
+func (it *meteredIterator) Err() error {
+	if it.err != nil {
+		return it.err
+	}
+	return it.Iterator.Err()
+}
