@@ -297,10 +297,14 @@ func (f *FS) growCachedSize(ctx context.Context, ino posix.Ino, g growth) error 
 			break
 		}
 	}
-	if g.store != nil {
-		f.runStore(ino, g.store)
+	if g.store == nil {
+		return nil
 	}
-	return nil
+	if f.runStore(ino, g.store); !g.responds {
+		return nil
+	}
+	// A read may have lowered the size again while the store waited for its page.
+	return f.growCachedSize(ctx, ino, growth{size: g.size, tid: g.tid, responds: true})
 }
 
 func (f *FS) runStore(ino posix.Ino, s *pendingStore) {
@@ -321,8 +325,7 @@ func (p *pageState) commitGrowth(g growth) {
 	if g.store != nil {
 		g.store.shrinks = p.shrinks
 		p.stores = append(slices.Clip(p.stores), g.store)
-	}
-	if g.responds {
+	} else if g.responds {
 		p.lastResize = pendingResize{g.size, g.tid, time.Now()}
 	}
 }

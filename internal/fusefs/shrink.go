@@ -110,7 +110,7 @@ func (f *FS) shrinkKernelSize(ctx context.Context, ino posix.Ino, tid uint32, ge
 		if largest = max(largest, cached); size >= p.maxSize {
 			return true, nil
 		}
-		pending, overdue := p.mayStillExceed(size, largest, start)
+		pending, overdue := p.mayStillExceed(size, largest, start, tid)
 		switch {
 		case pending:
 		case max(cached, p.size) > size:
@@ -174,8 +174,8 @@ func (f *FS) answerHelper(in *fuse.GetAttrIn, out *fuse.AttrOut) (isHelper bool)
 
 // mayStillExceed reports whether something in flight may yet raise the kernel's size above size.
 // The kernel was seen to have the size largest at some time since start. overdue means that only the
-// time that has passed speaks against that.
-func (p *pageState) mayStillExceed(size, largest int64, start time.Time) (pending, overdue bool) {
+// time that has passed speaks against that. Thread self is waiting for the answer.
+func (p *pageState) mayStillExceed(size, largest int64, start time.Time, self uint32) (pending, overdue bool) {
 	for _, s := range p.stores {
 		// A store raises the size first. It may then wait for the page of the very read that asks.
 		if s.size > size && !readSchedState(s.tid.Load()).waitsForPage() {
@@ -185,12 +185,13 @@ func (p *pageState) mayStillExceed(size, largest int64, start time.Time) (pendin
 		}
 	}
 	r := p.lastResize
-	if r.size <= size || r.sent.IsZero() {
+	if r.size <= size || r.sent.IsZero() || r.tid == self && self != 0 {
 		return false, overdue
 	}
 	age, state, unseen := time.Since(r.sent), readSchedState(r.tid), largest != r.size
 	waiting := r.tid == 0 || state.mayAwaitResponse()
-	return state.runnable && age < stallTimeout || waiting && unseen && age < responseDelay, overdue || unseen && (state.runnable || waiting)
+	// Having seen the size does not prove that the response was applied, because a store can set it too.
+	return state.runnable && age < stallTimeout || waiting && age < responseDelay, overdue || unseen && (state.runnable || waiting)
 }
 
 // confirmSize lowers maxSize to size if the kernel's size can no longer exceed it.
