@@ -25,8 +25,9 @@ import (
 type pageState struct {
 	size    int64 // the kernel's size has reached this, so attributes up to it do not raise it
 	maxSize int64 // upper bound of the kernel's size, including responses that are in flight
-	padFrom int64 // lower bound of the padding in cached pages, if pads > 0
-	pads    int   // short reads since the cache was last free of padding
+	padFrom int64 // lower bound of the padding in cached pages, if padded
+	padded  bool  // a page that is cached or still in use may hold padding
+	pads    int   // counts the additions of padding; never reset, so that equal counts mean no addition
 	clipAt  int64 // if not 0, a dirty page may hold bytes stored past this former end of file
 
 	contents contentStamp // no cached page is older than this
@@ -119,12 +120,12 @@ const (
 // errGrowthStalled fails a call whose new size could make a cached read return zeros.
 var errGrowthStalled = fmt.Errorf("%w: the cached pages of a growing file are still in use", syscall.EIO)
 
-func (p *pageState) exposesPadding(size int64) bool { return p.pads > 0 && p.padFrom < size }
+func (p *pageState) exposesPadding(size int64) bool { return p.padded && p.padFrom < size }
 
 // addPadding records that a cached page may hold zeros from offset off on.
 func (p *pageState) addPadding(off int64) {
-	if p.pads == 0 || off < p.padFrom {
-		p.padFrom = off
+	if !p.padded || off < p.padFrom {
+		p.padded, p.padFrom = true, off
 	}
 	p.pads++
 }
@@ -152,7 +153,7 @@ func (p *pageState) mayZeroUnderReader(size int64, tid uint32) bool {
 func (n *kernelInode) raiseMaxSize(size int64) {
 	n.pages.maxSize = max(n.pages.maxSize, size)
 	if !n.usesPageCache && n.pages.exposesPadding(size) {
-		n.dataVersion, n.pages.pads = 0, 0 // the next open drops the pages
+		n.dataVersion, n.pages.padded = 0, false // the next open drops the pages
 	}
 }
 
@@ -280,7 +281,8 @@ func (f *FS) growCachedSize(ctx context.Context, ino posix.Ino, g growth) error 
 				return err
 			}
 		}
-		if err := f.evictPages(ctx, ino, g, before.exposesPadding(g.size) || g.size > before.size); err != nil {
+		await := before.exposesPadding(g.size) || g.size > before.size
+		if err := f.evictPages(ctx, ino, g, await); err != nil {
 			return err
 		}
 		f.editInode(ino, func(n *kernelInode) {
@@ -288,8 +290,8 @@ func (f *FS) growCachedSize(ctx context.Context, ino posix.Ino, g growth) error 
 			if done = p.shrinks == before.shrinks && (p.shrinking == nil || g.size <= p.size); !done {
 				return
 			}
-			if p.padFrom = max(p.padFrom, g.size); p.pads == before.pads {
-				p.pads = 0
+			if p.padFrom = max(p.padFrom, g.size); await && p.pads == before.pads {
+				p.padded = false
 			}
 			p.commitGrowth(g)
 		})
