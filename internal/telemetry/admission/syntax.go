@@ -55,7 +55,7 @@ func (g *Gate) RejectLength() error {
 	return g.rejections.Reject("query_bytes", http.StatusBadRequest, "query exceeds %d bytes; see metrics.max_query_bytes", g.limits.TextBytes)
 }
 
-// appendPatterns appends the regular expressions of the label matchers in text. The parser goes on
+// appendPatterns appends the regular expressions of the label matchers in text. The parser continues
 // after some errors, so this does too.
 func appendPatterns(patterns []string, text string) []string {
 	lexer, isPattern := parser.Lex(text), false

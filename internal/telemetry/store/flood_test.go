@@ -155,7 +155,7 @@ func TestRoomReturnsAfterFlood(t *testing.T) {
 	if err := s.flushHead(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	if code, _ := s.writeAs(push.ScopeDefault, series("stranger", now+2, 1)); code != 400 {
+	if code, _ := s.writeAs(push.ScopeDefault, series("newcomer", now+2, 1)); code != 400 {
 		t.Errorf("new series after a flush: %d, want 400", code)
 	}
 	s.mustWrite(series("steady", now+2, 1))
