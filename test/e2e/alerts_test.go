@@ -38,6 +38,7 @@ var ruleScenarios = []struct {
 	{"full disk", testFullDiskAlert, []string{"BenchFSDiskNearlyFull"}},
 	{"slow disk", testSlowDiskRules, []string{"BenchFSDiskSlow", "instance_method:benchfs_rpc_request_seconds:p99_5m"}},
 	{"corruption", testCorruptionAlerts, []string{"BenchFSDataCorrupt", "BenchFSMetricsLost"}},
+	{"rejected samples", testRejectedSamplesAlert, []string{"BenchFSSamplesRejected"}},
 	{"certificate", testCertificateAlert, []string{"BenchFSCertificateExpiring"}},
 	{"throughput", testThroughputRules, []string{"instance:benchfs_chunkstore_read_bytes:rate1m", "instance:benchfs_chunkstore_write_bytes:rate1m"}},
 }
@@ -281,6 +282,17 @@ func testCorruptionAlerts(r *ruleTest) {
 	})
 	r.awaitClear("BenchFSDataCorrupt")
 	r.awaitClear("BenchFSMetricsLost")
+}
+
+func testRejectedSamplesAlert(r *ruleTest) {
+	c := r.up(1, "")
+	text := fmt.Sprintf("oversized{label=%q} 1\n", strings.Repeat("x", 5000))
+	r.awaitFiring("BenchFSSamplesRejected", "node0", func() {
+		resp, err := http.Post("http://"+c.HTTP[0]+"/api/v1/import/prometheus", "text/plain", strings.NewReader(text))
+		r.check(err)
+		r.check(resp.Body.Close())
+	})
+	r.awaitClear("BenchFSSamplesRejected")
 }
 
 func testCertificateAlert(r *ruleTest) {

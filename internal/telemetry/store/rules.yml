@@ -67,6 +67,10 @@ groups:
         expr: increase(benchfs_metrics_store_restarts_total[15m]) > 0
         labels: {severity: warning}
         annotations: {summary: 'The metrics store of node {{ $labels.instance }} was restarted ({{ $labels.reason }}). File service is not affected.'}
+      - alert: BenchFSSamplesRejected
+        expr: increase(benchfs_metrics_rejected_total{reason=~"series|series_bytes|labels|label_bytes|item_bytes|request_bytes|disk"}[15m]) > 0
+        labels: {severity: warning}
+        annotations: {summary: 'The metrics store of node {{ $labels.instance }} rejected samples that exceed a limit ({{ $labels.reason }}).'}
       - alert: BenchFSCertificateExpiring
         expr: benchfs_node_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
