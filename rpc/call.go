@@ -289,7 +289,7 @@ func (c *call) sendResponse(s *scratch, a response, calls int) {
 		elapsed += c.retries.Elapsed
 	}
 	if slow := c.sc.s.cfg.Slow(); slow > 0 && elapsed >= slow {
-		c.sc.s.cfg.Zones.RecordSlow(c.m.name, c.sc.tc.RemoteAddr(), &r, &c.spent, c.retries)
+		c.sc.s.cfg.Zones.RecordSlow(c.m.name, c.sc.tc.RemoteAddr(), &r, &c.spent, c.retries, c.findOrigin)
 	}
 	// The reader goroutine detects connection errors and flushes the replies that it queues.
 	if c.m.inline || c.eager {

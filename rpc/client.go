@@ -27,6 +27,7 @@ type ClientConfig struct {
 	Registerer prometheus.Registerer // nil disables metrics export
 	Zones      *zones.Set            // per-node call statistics; nil disables them
 	Tracer     trace.Tracer          // nil disables tracing
+	Job        string                // named in the servers' slow request logs; may be empty
 	// Members returns the addresses of the cluster's nodes. If it is set and the transport is a
 	// [transport.Tunneler], a member that does not respond is reached through another one.
 	Members func() []string

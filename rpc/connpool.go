@@ -180,6 +180,7 @@ func (c *Client) spawn(f func()) bool {
 func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
 	tc, r, err := c.dialCurrentRoute(addr)
 	if d.err = err; err == nil {
+		c.announceJob(tc)
 		d.conn = newClientConn(tc, c.stats)
 	}
 	k.mu.Lock()

@@ -23,6 +23,7 @@ const (
 	kindDrain                   // the server is shutting down; send no new calls
 	kindPing                    // keepalive request from the client
 	kindPong                    // response to kindPing
+	kindJob                     // the rest of the head is the name of the client's job
 )
 
 // maxCalls limits the calls in flight on one connection. Call numbers are less than maxCalls and

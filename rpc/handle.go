@@ -18,8 +18,9 @@ type method struct {
 	eager            bool
 	rule             Rule
 	stats            *methodStats
-	// handle decodes the request, calls the handler and returns the reply. It takes ownership of
-	// fields.
+	subject          func(fields []byte) wire.Subject // may be nil
+	// handle decodes the request, calls the handler and returns the reply. It may retain fields,
+	// but must not modify them.
 	handle func(ctx context.Context, fields []byte, body *bufpool.Buffer) (codec.Message, *bufpool.Buffer, error)
 }
 
@@ -49,7 +50,7 @@ func Handle[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](s *Server, m wir
 	h func(ctx context.Context, req *Req) (*Resp, error), opts ...Option,
 ) {
 	rule := s.cfg.Rules(m.Name)
-	s.addMethod(&method{id: m.ID, name: m.Name, rule: rule, handle: func(ctx context.Context, fields []byte, _ *bufpool.Buffer) (codec.Message, *bufpool.Buffer, error) {
+	s.addMethod(&method{id: m.ID, name: m.Name, rule: rule, subject: decodeSubject[Req, PQ], handle: func(ctx context.Context, fields []byte, _ *bufpool.Buffer) (codec.Message, *bufpool.Buffer, error) {
 		req := new(Req)
 		if err := decode(fields, PQ(req)); err != nil {
 			return nil, nil, malformedRequest(m.Name, err)
@@ -71,7 +72,7 @@ func HandleBulk[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](s *Server, m
 	h func(ctx context.Context, req *Req, body *bufpool.Buffer) (*Resp, *bufpool.Buffer, error), opts ...Option,
 ) {
 	rule := s.cfg.Rules(m.Name)
-	s.addMethod(&method{id: m.ID, name: m.Name, rule: rule, bulk: true, handle: func(ctx context.Context, fields []byte, body *bufpool.Buffer) (codec.Message, *bufpool.Buffer, error) {
+	s.addMethod(&method{id: m.ID, name: m.Name, rule: rule, bulk: true, subject: decodeSubject[Req, PQ], handle: func(ctx context.Context, fields []byte, body *bufpool.Buffer) (codec.Message, *bufpool.Buffer, error) {
 		req := new(Req)
 		if err := decode(fields, PQ(req)); err != nil {
 			return nil, nil, malformedRequest(m.Name, err)

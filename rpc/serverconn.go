@@ -24,6 +24,7 @@ type serverConn struct {
 	ctx     context.Context // parent context of calls
 	pollCtx context.Context // parent context of long polls; canceled when shutdown begins
 	peer    transport.Peer
+	job     atomic.Pointer[string] // nil unless the client has named one
 
 	alloc transport.BodyAllocator // allocBody, bound once to avoid an allocation per frame
 	body  requestBody             // body of the frame being received
@@ -142,6 +143,11 @@ func (sc *serverConn) receiveFrame() error {
 	body.release()
 	if err == nil && h.Kind == kindPing {
 		return sc.tc.Queue([]byte{byte(kindPong)})
+	}
+	if err == nil && h.Kind == kindJob {
+		job := string(fields[:min(len(fields), maxJobBytes)])
+		sc.job.Store(&job)
+		return nil
 	}
 	if err == nil && h.Kind == kindCancel {
 		sc.cancelCall(h.Call)

@@ -22,10 +22,31 @@ type Status struct {
 	Durability  string      `json:"durability"` // "persistent" or "ephemeral"
 	Leader      string      `json:"leader"`     // node ID; empty if there is no leader
 	Epoch       uint64      `json:"epoch"`      // version of the cluster map
+	Health      Health      `json:"health"`
 	Nodes       []Node      `json:"nodes"`
 	Groups      GroupHealth `json:"placement_groups"`
 	Resync      Resync      `json:"resync"`
 	Replication Replication `json:"replication,omitzero"` // zero if there is no leader
+}
+
+// Health is the state of a cluster in one sentence.
+type Health struct {
+	Level   string `json:"level"` // "ok", "warn", or "error" if requests fail or block
+	Summary string `json:"summary"`
+}
+
+// Outage describes the effect of a node's offline targets. Without a leader, at most Since is set.
+type Outage struct {
+	Since       time.Time `json:"since,omitzero"`     // when the first target was marked down
+	Groups      int       `json:"groups"`             // placement groups of the replication factors in use
+	Unavailable int       `json:"unavailable_groups"` // those that have no other up-to-date replica
+	Degraded    int       `json:"degraded_groups"`    // those that lack a replica, but have another one
+	// Repair is "scheduled", "running", "done", "unneeded", "no_source" (no replica to copy from) or
+	// "no_spare" (no target to copy to).
+	Repair        string `json:"repair"`
+	RepairIn      int64  `json:"repair_in_secs,omitempty"` // until a scheduled repair starts
+	DataSummary   string `json:"data_summary"`
+	RepairSummary string `json:"repair_summary"`
 }
 
 // Replication tells how many replicas files have on separate nodes when all nodes are up. That is less
@@ -69,6 +90,7 @@ type Node struct {
 	Used     int64    `json:"used_bytes"`
 	Chunks   int64    `json:"chunks"`
 	Targets  []Target `json:"targets"`
+	Outage   Outage   `json:"outage,omitzero"` // zero if all targets are online
 }
 
 // Target describes one storage directory of a node.
@@ -127,7 +149,7 @@ func (c *Client) probeNodes(ctx context.Context) *Status {
 func newStatus(r *wire.Report) *Status {
 	g := r.Chains
 	s := &Status{
-		ClusterID: r.ID, Durability: r.Durability, Leader: r.Leader, Epoch: r.Epoch, Nodes: []Node{},
+		ClusterID: r.ID, Durability: r.Durability, Leader: r.Leader, Epoch: r.Epoch, Health: Health(r.Health), Nodes: []Node{},
 		Groups:      GroupHealth{Moving: g.Moving, Degraded: g.Degraded, Unavailable: g.Lost, Resyncing: g.Resyncing, Stuck: g.Stuck},
 		Resync:      Resync{Done: r.Resync.Done, Total: r.Resync.Total, Left: r.Resync.Left},
 		Replication: Replication(r.Replication),
@@ -135,7 +157,7 @@ func newStatus(r *wire.Report) *Status {
 	for _, n := range r.Nodes {
 		node := Node{
 			ID: n.ID, Addr: n.Addr, HTTPAddr: n.HTTPAddr, State: n.State, Role: n.Role, Problem: n.Problem, Warnings: n.Warnings,
-			Capacity: n.Capacity, Used: n.Used, Chunks: n.Chunks, Targets: []Target{},
+			Capacity: n.Capacity, Used: n.Used, Chunks: n.Chunks, Targets: []Target{}, Outage: Outage(n.Outage),
 		}
 		for _, t := range n.Targets {
 			node.Targets = append(node.Targets, Target{

@@ -90,11 +90,35 @@ func (a *app) printProblems(s *admin.Status) error {
 	if text != "" {
 		text = "\nProblems:\n" + text
 	}
+	for _, n := range s.Nodes {
+		text += formatOutage(n)
+	}
 	if warnings := listWarnings(s); len(warnings) > 0 {
 		text += "\nWarnings:\n  " + strings.Join(warnings, "\n  ") + "\n"
 	}
 	_, err := fmt.Fprint(a.out, text)
 	return err
+}
+
+// formatOutage describes the effect of a node's offline targets, if it has any.
+func formatOutage(n admin.Node) string {
+	o := n.Outage
+	if o.Repair == "" {
+		return ""
+	}
+	text := fmt.Sprintf("\nOutage of %s:\n", n.ID)
+	if !o.Since.IsZero() {
+		text += fmt.Sprintf("  Since:  %s (%v ago)\n", o.Since.Local().Format(time.DateTime), max(time.Since(o.Since), 0).Truncate(time.Second))
+	}
+	return text + fmt.Sprintf("  Data:   %s\n  Repair: %s\n", o.DataSummary, o.RepairSummary)
+}
+
+// formatReported formats a size, unless the target has not reported its capacity to this leader.
+func formatReported(bytes, capacity int64) string {
+	if capacity == 0 {
+		return "-"
+	}
+	return humanSize(bytes)
 }
 
 // listWarnings returns each distinct warning once, after the names of the nodes that report it.
@@ -132,13 +156,13 @@ func (a *app) printStatus(ctx context.Context, s *admin.Status) (err error) {
 	if s.Leader == "" {
 		heading = fmt.Sprintf("Cluster %s, epoch %d, no leader", s.ClusterID, s.Epoch)
 	}
-	if _, err := fmt.Fprintf(a.out, "%s\n\n", heading); err != nil {
+	if _, err := fmt.Fprintf(a.out, "%s\nHealth: %s\n\n", heading, s.Health.Summary); err != nil {
 		return err
 	}
 	t := table{align: "-----rr"}
 	t.add("Node", "State", "Role", "Address", "HTTP", "Used", "Size")
 	for _, n := range s.Nodes {
-		t.add(n.ID, n.State, n.Role, n.Addr, scheme+n.HTTPAddr, humanSize(n.Used), humanSize(n.Capacity))
+		t.add(n.ID, n.State, n.Role, n.Addr, scheme+n.HTTPAddr, formatReported(n.Used, n.Capacity), formatReported(n.Capacity, n.Capacity))
 	}
 	dirs := table{align: "-r--rr"}
 	dirs.add("Directory", "Target", "State", "Domain", "Used", "Size")
@@ -148,7 +172,7 @@ func (a *app) printStatus(ctx context.Context, s *admin.Status) (err error) {
 			if d.Fault != "" {
 				state += ": " + d.Fault
 			}
-			dirs.add(n.ID+":"+d.Dir, strconv.Itoa(int(d.ID)), state, d.Domain, humanSize(d.Used), humanSize(d.Capacity))
+			dirs.add(n.ID+":"+d.Dir, strconv.Itoa(int(d.ID)), state, d.Domain, formatReported(d.Used, d.Capacity), formatReported(d.Capacity, d.Capacity))
 		}
 	}
 	if err := t.print(a.out); err != nil || s.Leader == "" {

@@ -16,6 +16,7 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/term"
 
+	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
 
@@ -27,7 +28,8 @@ type topCmd struct {
 	view       int
 	sortColumn int // counted from the right
 	ascending  bool
-	node       string // if set, show only this node
+	node       string       // if set, show only this node
+	health     admin.Health // at the latest sample
 }
 
 func topCommand(a *app) *cobra.Command {
@@ -36,9 +38,10 @@ func topCommand(a *app) *cobra.Command {
 		Use:     "top [TABLE]",
 		Aliases: []string{"stats"},
 		Short:   "Show live request rates, throughput and latency",
-		Long: `Show live cluster activity, sorted by total request time. TABLE is one of nodes
-(the default), peers (node-to-node requests), clients, users, jobs, directories,
-caches, methods or disks. 'benchfs stats' is short for 'benchfs top --once'.
+		Long: `Show the cluster's health and its live activity, sorted by total request time.
+TABLE is one of nodes (the default), peers (node-to-node requests), clients,
+users, jobs, directories, caches, methods or disks.
+'benchfs stats' is short for 'benchfs top --once'.
 
 Keys:
   1-9, Tab  select a table
@@ -88,6 +91,9 @@ func (v *topCmd) run(ctx context.Context) error {
 		rows := v.computeRows(before, now)
 		if v.json {
 			return printJSON(v.out, rows)
+		}
+		if _, err := fmt.Fprintf(v.out, "Health: %s\n\n", v.health.Summary); err != nil {
+			return err
 		}
 		return v.formatTable(rows).print(v.out)
 	}
@@ -158,6 +164,9 @@ func (v *topCmd) handleKey(k byte, now []nodeSnapshot) {
 	}
 }
 
+// healthStyles highlights the health line: bold for a warning, and also reversed for an error.
+var healthStyles = map[string]string{"warn": "\x1b[1m", "error": "\x1b[1;7m"}
+
 func (v *topCmd) drawScreen(rows []topRow) {
 	width, height := 80, 24
 	if f, ok := v.out.(*os.File); ok {
@@ -165,7 +174,12 @@ func (v *topCmd) drawScreen(rows []topRow) {
 			width, height = w, h
 		}
 	}
+	clip := func(line string) string {
+		runes := []rune(line)
+		return string(runes[:min(len(runes), width)])
+	}
 	var b strings.Builder
+	fmt.Fprintf(&b, "\x1b[K%s%s\x1b[0m\r\n", healthStyles[v.health.Level], clip(v.health.Summary))
 	for i, name := range viewNames() {
 		if i == v.view {
 			name = "\x1b[7m" + name + "\x1b[0m"
@@ -176,11 +190,10 @@ func (v *topCmd) drawScreen(rows []topRow) {
 	var text strings.Builder
 	_ = v.formatTable(rows).print(&text) // strings.Builder cannot fail
 	for i, line := range strings.Split(strings.TrimRight(text.String(), "\n"), "\n") {
-		if i >= height-4 {
+		if i >= height-5 {
 			break
 		}
-		runes := []rune(line)
-		b.WriteString(string(runes[:min(len(runes), width)]) + "\x1b[K\r\n")
+		b.WriteString(clip(line) + "\x1b[K\r\n")
 	}
 	fmt.Fprint(v.out, "\x1b[H"+b.String()+"\x1b[J")
 }
@@ -198,6 +211,7 @@ func (v *topCmd) sampleNodes(ctx context.Context) ([]nodeSnapshot, error) {
 	if err != nil {
 		return nil, err
 	}
+	v.health = s.Health
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	all := make([]nodeSnapshot, len(s.Nodes))

@@ -30,6 +30,8 @@ type topRow struct {
 	Out      float64 `json:"out_bytes_per_sec"`
 	Mean     float64 `json:"mean_ms"`
 	Busy     float64 `json:"busy_ms_per_sec"` // sum of request durations
+
+	Unreachable bool `json:"unreachable,omitempty"` // the rates are unknown
 }
 
 var columns = []string{"NAME", "REQ/S", "FAILED/S", "IN/S", "OUT/S", "MEAN", "TIME/S"}
@@ -174,7 +176,7 @@ func (v *topCmd) computeRows(before, now []nodeSnapshot) []topRow {
 		switch {
 		case v.node != "" && s.HostName != v.node && views[v.view].from != fromLeader:
 		case s.err != nil && v.view == 0:
-			all[s.HostName+" (unreachable)"] = topRow{}
+			all[s.HostName+" (unreachable)"] = topRow{Unreachable: true}
 		case s.err == nil && i >= 0:
 			v.addRates(all, &before[i], &s)
 		}
@@ -209,8 +211,16 @@ func (v *topCmd) formatTable(rows []topRow) *table {
 	t := &table{align: "lrrrrrr"}
 	t.add(columns...)
 	for _, r := range rows {
+		if r.Unreachable {
+			t.add(v.printable(r.Name), "-", "-", "-", "-", "-", "-")
+			continue
+		}
+		mean := "-"
+		if r.Requests > 0 {
+			mean = time.Duration(r.Mean * 1e6).Round(time.Microsecond).String()
+		}
 		t.add(v.printable(r.Name), fmt.Sprintf("%.0f", r.Requests), fmt.Sprintf("%.0f", r.Failed), humanSize(int64(r.In)), humanSize(int64(r.Out)),
-			fmt.Sprint(time.Duration(r.Mean*1e6).Round(time.Microsecond)), fmt.Sprint(time.Duration(r.Busy*1e6).Round(10*time.Microsecond)))
+			mean, fmt.Sprint(time.Duration(r.Busy*1e6).Round(10*time.Microsecond)))
 	}
 	return t
 }

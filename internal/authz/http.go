@@ -11,6 +11,7 @@ import (
 	"github.com/felixge/httpsnoop"
 
 	"github.com/benchfs/benchfs/internal/auth"
+	"github.com/benchfs/benchfs/internal/telemetry/access"
 	"github.com/benchfs/benchfs/internal/telemetry/push"
 	"github.com/benchfs/benchfs/transport"
 )
@@ -86,6 +87,9 @@ func GuardHTTP(credentials *auth.Credentials, log *AuditLog, next http.Handler) 
 		}
 		if !peer.Identity.Has(auth.Node) {
 			r.Header.Del(push.ScopeHeader)
+		}
+		if peer.Identity.Has(auth.Host) { // it can list any directory as root
+			r = access.AllowNames(r)
 		}
 		log.ServeHTTP(peer, next, w, r)
 	})

@@ -183,7 +183,11 @@ func (c *Controller) handleStatus(ctx context.Context, _ *wire.Empty) (*wire.Clu
 	}
 	m := c.cfg.Meta.Map()
 	reply := &wire.ClusterStatusReply{ClusterID: c.cfg.Meta.ClusterID(), Durability: c.cfg.Meta.Durability(), Leader: c.cfg.Self, Epoch: m.Epoch, Chains: m.Health()}
+	var factors []uint8
 	err = c.cfg.Meta.View(ctx, metadata.Local, func(s *state.State) error {
+		if slices.ContainsFunc(m.Targets, func(t placement.Target) bool { return !t.State.Online() }) {
+			factors = s.ReplicationFactors() // scans all open files
+		}
 		reply.DefaultReplicas, reply.Files = s.RootLayout().Replicas, s.CountFiles()
 		return nil
 	})
@@ -199,12 +203,13 @@ func (c *Controller) handleStatus(ctx context.Context, _ *wire.Empty) (*wire.Clu
 		s := wire.NodeStatus{Node: node, State: "down", Role: "follower", Problem: h.problem(d.downAfter()), Warnings: h.warnings}
 		for _, t := range m.Targets {
 			if t.Node == node.ID {
-				s.Targets = append(s.Targets, wire.TargetStatus{TargetUsage: h.usage(t.ID), State: t.State, Directory: t.Directory})
+				s.Targets = append(s.Targets, wire.TargetStatus{TargetUsage: h.usage(t.ID), State: t.State, Directory: t.Directory, NearFull: t.NearFull})
 			}
 		}
 		if slices.ContainsFunc(s.Targets, func(t wire.TargetStatus) bool { return t.State == placement.Up || t.State == placement.Down }) {
 			reply.StorageNodes++
 		}
+		s.Outage = c.describeOutage(d, m, node.ID, factors)
 		if up {
 			s.State = "up"
 		}

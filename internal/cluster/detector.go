@@ -96,6 +96,16 @@ func (d *failureDetector) trackDowntime(id placement.TargetID, up bool) time.Dur
 	return time.Since(since)
 }
 
+// getDowntime returns how long a target has been down in this term.
+func (d *failureDetector) getDowntime(id placement.TargetID) time.Duration {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if since, down := d.downSince[id]; down {
+		return time.Since(since)
+	}
+	return 0
+}
+
 // deadTargets returns the other nodes' targets that are known to be dead, so that a restarting node
 // does not wait to resync from them. It returns a transient error while a new leader lacks the
 // heartbeats to decide.

@@ -108,6 +108,7 @@ func (m *Monitor) Register(mux *http.ServeMux) {
 	mux.HandleFunc("GET /status/cluster", m.serveCluster)
 	mux.HandleFunc("GET /status/events", m.serveEvents)
 	mux.HandleFunc("GET /status/rules", serveRules)
+	mux.HandleFunc("GET /status/slow", m.serveLocalSlow)
 	mux.HandleFunc("GET /status/slow/all", m.serveSlow)
 	mux.HandleFunc("GET /status/dns", m.serveDNSStats)
 	mux.HandleFunc("GET /status/nginx", m.serveNginxStats)

@@ -8,23 +8,91 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"os/user"
+	"path"
 	"slices"
 	"sync"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/telemetry/access"
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
+	"github.com/benchfs/benchfs/metadata"
+	"github.com/benchfs/benchfs/metadata/state"
 )
 
 const (
 	slowTimeout          = 2 * time.Second // bounds the wait for a hung node not yet marked down
 	maxSlowRequests      = 1024            // in the merged list
-	maxSlowResponseBytes = 1 << 20         // per node
+	maxSlowResponseBytes = 4 << 20         // per node
+	maxScannedDentries   = 1 << 20         // per request, to find the names of files
 )
 
 // slowReply lists the slow requests of all nodes.
 type slowReply struct {
 	Requests []zones.SlowRequest `json:"requests"` // slowest first
 	Missing  []string            `json:"missing"`  // nodes that did not respond
+	Redacted bool                `json:"redacted"` // users, jobs and files are withheld
+}
+
+// serveLocalSlow responds with this node's slow request log.
+func (m *Monitor) serveLocalSlow(w http.ResponseWriter, r *http.Request) {
+	report := m.cfg.Zones.SlowReport(string(m.cfg.Self.ID))
+	if report.Redacted = redactOrigins(r, report.Requests); !report.Redacted {
+		resolveUsers(report.Requests)
+		m.resolveFiles(r.Context(), report.Requests)
+	}
+	WriteJSON(w, report)
+}
+
+// redactOrigins clears the origins in list if the client of r may not see them, and reports that.
+func redactOrigins(r *http.Request, list []zones.SlowRequest) bool {
+	if access.MaySeeNames(r) {
+		return false
+	}
+	for i := range list {
+		list[i].Origin = zones.Origin{}
+	}
+	return true
+}
+
+// resolveUsers replaces the UIDs that this host knows with their names.
+func resolveUsers(list []zones.SlowRequest) {
+	names := map[string]string{"": ""}
+	for i := range list {
+		uid := list[i].User
+		if _, ok := names[uid]; !ok {
+			names[uid] = uid
+			if u, err := user.LookupId(uid); err == nil {
+				names[uid] = u.Username
+			}
+		}
+		list[i].User = names[uid]
+	}
+}
+
+// resolveFiles replaces inode numbers with their current paths, where those can be found.
+func (m *Monitor) resolveFiles(ctx context.Context, list []zones.SlowRequest) {
+	var inos []posix.Ino
+	for _, r := range list {
+		if r.Inode != 0 {
+			inos = append(inos, posix.Ino(r.Inode))
+		}
+	}
+	if len(inos) == 0 {
+		return
+	}
+	snapshot, err := metadata.ReadLocal(ctx, m.cfg.Meta, (*state.State).Freeze)
+	if err != nil {
+		return // the inode numbers remain
+	}
+	paths := snapshot.FindPaths(inos, maxScannedDentries)
+	for i := range list {
+		r := &list[i]
+		if dir, ok := paths[posix.Ino(r.Inode)]; ok {
+			r.File, r.Inode = path.Join(dir, r.File), 0
+		}
+	}
 }
 
 // serveSlow merges the slow request logs of all nodes, which a browser may be unable to reach
@@ -43,7 +111,7 @@ func (m *Monitor) serveSlow(w http.ResponseWriter, r *http.Request) {
 		wg.Go(func() { lists[i], errs[i] = m.fetchSlow(ctx, node.HTTPAddr) })
 	}
 	wg.Wait()
-	all := slowReply{[]zones.SlowRequest{}, []string{}}
+	all := slowReply{Requests: []zones.SlowRequest{}, Missing: []string{}}
 	for i, node := range nodes {
 		if all.Requests = append(all.Requests, lists[i]...); errs[i] != nil {
 			all.Missing = append(all.Missing, string(node.ID))
@@ -51,6 +119,7 @@ func (m *Monitor) serveSlow(w http.ResponseWriter, r *http.Request) {
 	}
 	slices.SortStableFunc(all.Requests, func(a, b zones.SlowRequest) int { return cmp.Compare(b.Total, a.Total) })
 	all.Requests = all.Requests[:min(len(all.Requests), maxSlowRequests)]
+	all.Redacted = redactOrigins(r, all.Requests)
 	WriteJSON(w, all)
 }
 

@@ -7,6 +7,7 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/cluster"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -30,6 +31,11 @@ func (m *Monitor) clusterStatus(ctx context.Context) *wire.ClusterStatusReply {
 	cmap := m.cfg.Meta.Map()
 	r := &wire.ClusterStatusReply{ClusterID: m.cfg.Meta.ClusterID(), Durability: m.cfg.Meta.Durability(), Epoch: cmap.Epoch, Chains: cmap.Health()}
 	r.Nodes, _ = rpc.ProbeNodes(limit, m.cfg.RPC, cmap.Nodes)
+	for i := range r.Nodes {
+		if n := &r.Nodes[i]; n.State != "up" {
+			n.Outage.Since = cluster.FindDownSince(cmap, n.Node.ID)
+		}
+	}
 	return r
 }
 

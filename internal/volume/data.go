@@ -145,7 +145,7 @@ func (v *Volume) writeChunk(ctx context.Context, m *mutation, f *inode, w chunkW
 	err := v.mutateChunk(ctx, m, f.file, w.index, w.ranges, func(ctx context.Context, addr string, at wire.ChunkAddr, id chunkstore.RequestID) (*wire.MutationReply, error) {
 		r, _, err := rpc.CallBulk(ctx, v.rpc, addr, wire.WriteChunk, &wire.WriteChunkRequest{
 			ChunkAddr: at, RequestID: id, Token: m.grant.Generation, UnderLock: m.isUnderLock(),
-			Off: w.ranges[0].Off - start, Extents: extents, Sync: m.sync, OutOfOrder: outOfOrder,
+			Off: w.ranges[0].Off - start, Extents: extents, Sync: m.sync, OutOfOrder: outOfOrder, User: wire.User(f.lastWriter.Load()),
 		}, w.body, nil)
 		synced, used.layout = err == nil && r.Synced, at.Layout
 		return r, err

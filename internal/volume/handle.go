@@ -336,7 +336,7 @@ func (h *Handle) readWithinSize(ctx context.Context, p []byte, off int64) (int, 
 				return 0, io.EOF
 			}
 		}
-		n, err := h.v.read(ctx, readSource{h.f.file, generation}, p[:min(int64(len(p)), size-off)], off)
+		n, err := h.v.read(ctx, readSource{h.f.file, generation, h.account.id}, p[:min(int64(len(p)), size-off)], off)
 		stale, isStale := err.(staleSizeError)
 		if !isStale {
 			if err == io.EOF {
@@ -390,6 +390,9 @@ func (h *Handle) beginWrite(ctx context.Context, off int64, n int) (operation, e
 	if h.account.overQuota(off+int64(n) > h.f.size.bytes()) {
 		h.account.Record(zones.Request{Class: zones.Denied})
 		return operation{}, syscall.EDQUOT
+	}
+	if user := uint32(h.account.id); h.f.lastWriter.Load() != user { // keeps the cache line shared
+		h.f.lastWriter.Store(user)
 	}
 	return h.v.beginOp(ctx, h.account, n)
 }

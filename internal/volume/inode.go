@@ -26,6 +26,11 @@ type inode struct {
 	setid   atomic.Bool   // cached: setuid or setgid is set
 	hasCaps atomic.Bool   // cached: the file has capabilities
 	dirty   dirtySet
+
+	// lastWriter is the wire.User of the latest write. The slow request log names it, because
+	// write-back has no caller of its own.
+	lastWriter atomic.Uint32
+
 	learned layoutUpdate // file.update points here
 
 	flushErr atomic.Pointer[flushError] // the latest

@@ -20,6 +20,7 @@ import (
 type readSource struct {
 	file
 	generation uint64
+	user       wire.User // for the slow request log
 }
 
 // staleSizeError ends a read that has found a newer generation. The range may now lie past the end of
@@ -177,7 +178,7 @@ func (v *Volume) readPiece(ctx context.Context, f readSource, pc piece, p []byte
 			next = at + 1
 			target := chain.Serving[at]
 			addr = view.addrs[target]
-			req := wire.ReadChunkRequest{ChunkAddr: f.chunkAddr(view, target, pc.index), Off: pc.off, Len: len(p)}
+			req := wire.ReadChunkRequest{ChunkAddr: f.chunkAddr(view, target, pc.index), Off: pc.off, Len: len(p), User: f.user}
 			var got readResult
 			got, err = v.readHedged(r.nextAttempt(ctx), view, chain.Serving, at, req, p)
 			if got.n > 0 && got.generation > f.generation {

@@ -90,7 +90,7 @@ func (t *smallFiles) advance(s *session, ino posix.Ino, next []metacache.Inode) 
 func (f *smallFile) read(s *session, from file) {
 	defer close(f.done)
 	data := make([]byte, f.attr.Size)
-	if _, gaps, err := s.v.readChunks(s.ctx, readSource{from, f.attr.Generation}, data, 0); err == nil && len(gaps) == 0 {
+	if _, gaps, err := s.v.readChunks(s.ctx, readSource{file: from, generation: f.attr.Generation}, data, 0); err == nil && len(gaps) == 0 {
 		f.data = data
 	}
 }

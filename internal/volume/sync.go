@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -178,11 +179,12 @@ func (v *Volume) flushGroups(ctx context.Context, r retry, set placement.PoolGro
 
 // syncTargets flushes the targets in parallel and returns the highest epoch that they report.
 func (v *Volume) syncTargets(ctx context.Context, view *view, ids []placement.TargetID) (placement.Epoch, error) {
+	caller, _ := ctx.Value(fsyncKey{}).(fsyncCaller)
 	group, ctx := errgroup.WithContext(ctx)
 	epochs := make([]placement.Epoch, len(ids)+1)
 	for i, id := range ids {
 		group.Go(func() error {
-			r, err := rpc.Call(ctx, v.rpc, view.addrs[id], wire.SyncChunks, &wire.SyncChunksRequest{Target: id})
+			r, err := rpc.Call(ctx, v.rpc, view.addrs[id], wire.SyncChunks, &wire.SyncChunksRequest{Target: id, User: caller.user, Ino: caller.ino})
 			if err == nil {
 				epochs[i] = r.Epoch
 			}
@@ -227,7 +229,16 @@ func (h *Handle) Sync(ctx context.Context) (err error) {
 		return err
 	}
 	defer func() { b.end(0, 0, err) }()
-	return h.sync(ctx)
+	return h.sync(context.WithValue(ctx, fsyncKey{}, fsyncCaller{h.account.id, h.attr.Ino}))
+}
+
+// fsyncKey is the context key for an fsyncCaller.
+type fsyncKey struct{}
+
+// fsyncCaller names the cause of a flush, for the slow request log.
+type fsyncCaller struct {
+	user wire.User
+	ino  posix.Ino
 }
 
 func (h *Handle) sync(ctx context.Context) error {

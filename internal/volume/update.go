@@ -45,7 +45,7 @@ func (h *Handle) update(ctx context.Context, off int64, n int, opts updateOption
 		var gaps []gap
 		var err error
 		if stored > 0 { // the delegation keeps the size valid
-			_, gaps, err = h.v.readChunks(ctx, readSource{h.f.file, math.MaxUint64}, buf.B[:stored], off)
+			_, gaps, err = h.v.readChunks(ctx, readSource{h.f.file, math.MaxUint64, h.account.id}, buf.B[:stored], off)
 		}
 		if err != nil {
 			return err

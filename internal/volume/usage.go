@@ -43,6 +43,7 @@ type accountKey struct {
 // account holds the usage counters and limits of one user in one top-level directory.
 type account struct {
 	zones.Counters
+	id       wire.User
 	user     string
 	top      string
 	reported []uint64                 // counter values at the last report; guarded by usageTracker.mu
@@ -108,7 +109,7 @@ func (u *usageTracker) getAccount(key accountKey) *account {
 	defer u.mu.Unlock()
 	if p = u.accounts[key]; p == nil {
 		key.top = strings.Clone(key.top)
-		p = &account{user: name, top: "/" + key.top}
+		p = &account{id: wire.UserOf(key.uid), user: name, top: "/" + key.top}
 		u.accounts[key] = p
 		u.bindLimits(p)
 	}

@@ -86,7 +86,7 @@ func Dial(ctx context.Context, cfg Config) (*Volume, error) {
 	}
 	v.rpc = rpc.NewClient(rpc.ClientConfig{
 		Transport: network, Timeout: attemptTimeout, Log: cfg.Log, Registerer: cfg.Registerer, Tracer: cfg.Tracer,
-		Members: v.cluster.members, OnRelay: v.metrics.relays.Inc,
+		Members: v.cluster.members, OnRelay: v.metrics.relays.Inc, Job: v.usage.job,
 	})
 	v.dirty.cluster, v.inodes.cluster = v.cluster, v.cluster
 	v.locationStats = v.RegisterCache("client locations", func() (capacity, used int64) { return maxLocations, int64(v.shortCircuit.locations.Len()) })

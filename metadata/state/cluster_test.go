@@ -226,3 +226,28 @@ func TestSimultaneousFailure(t *testing.T) {
 		}
 	}
 }
+
+// The time at which a target went down outlasts its marking out and a snapshot, but not its return.
+func TestDownSince(t *testing.T) {
+	m := newMachine()
+	m.join(t, "a", "a:1")
+	id := m.join(t, "b", "b:1")
+	for _, step := range []struct {
+		state     placement.TargetState
+		now, want uint32
+	}{{placement.Down, 100, 100}, {placement.Out, 700, 100}, {placement.Up, 800, 0}, {placement.Down, 900, 900}} {
+		m.index++
+		m.Apply(m.index, &command.Entry{Now: posix.Time(step.now) * 1e9, Cmd: &command.SetTargets{Targets: []placement.TargetID{id}, State: step.state}})
+		var snapshot bytes.Buffer
+		if _, err := m.Freeze().WriteTo(&snapshot); err != nil {
+			t.Fatal(err)
+		}
+		restored, err := Read(&snapshot)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := restored.Map().Targets; got[0].DownSince != 0 || got[1].DownSince != step.want {
+			t.Errorf("%v at %d: targets %+v, want only the second one down since %d", step.state, step.now, got, step.want)
+		}
+	}
+}

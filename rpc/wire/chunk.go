@@ -50,8 +50,9 @@ func (m *ChunkAddr) Code(c *codec.Coder) {
 // holes filled with zeros. A read past the end of the chunk is short.
 type ReadChunkRequest struct {
 	ChunkAddr
-	Off int64
-	Len int
+	Off  int64
+	Len  int
+	User User
 }
 
 // Code implements [codec.Message].
@@ -59,6 +60,7 @@ func (m *ReadChunkRequest) Code(c *codec.Coder) {
 	m.ChunkAddr.Code(c)
 	codec.Int(c, &m.Off)
 	codec.Int(c, &m.Len)
+	codec.Uint(c, &m.User)
 }
 
 // ReadChunkReply lets a reader tell whether the file size that it has cached applies to the data.
@@ -135,6 +137,7 @@ type WriteChunkRequest struct {
 	Sync       bool // each member flushes its target before it responds
 	OutOfOrder bool // the preceding bytes may not be stored yet; see [chunkstore.Written]
 	Copied     bool // sent for a [CopyChunkRequest], of which another attempt may have been a punch
+	User       User
 }
 
 // Code implements [codec.Message].
@@ -146,6 +149,7 @@ func (m *WriteChunkRequest) Code(c *codec.Coder) {
 	codec.Int(c, &m.Off)
 	codec.Messages(c, &m.Extents)
 	c.Bits(&m.OutOfOrder, &m.Copied, &m.Sync)
+	codec.Uint(c, &m.User)
 }
 
 // MaxWriteExtents limits WriteChunkRequest.Extents.
@@ -220,10 +224,18 @@ func (m *CopyChunkRequest) Code(c *codec.Coder) {
 }
 
 // SyncChunksRequest makes all writes that the target has acknowledged durable.
-type SyncChunksRequest struct{ Target placement.TargetID }
+type SyncChunksRequest struct {
+	Target placement.TargetID
+	User   User      // who has called fsync
+	Ino    posix.Ino // on which file; only for the slow request log, and may be 0
+}
 
 // Code implements [codec.Message].
-func (m *SyncChunksRequest) Code(c *codec.Coder) { codec.Uint(c, &m.Target) }
+func (m *SyncChunksRequest) Code(c *codec.Coder) {
+	codec.Uint(c, &m.Target)
+	codec.Uint(c, &m.User)
+	codec.Uint(c, &m.Ino)
+}
 
 // SyncChunksReply holds the node's latest epoch. The client uses that map to detect targets that
 // have restarted.

@@ -185,6 +185,7 @@ type TargetStatus struct {
 	TargetUsage
 	State placement.TargetState
 	placement.Directory
+	NearFull bool
 }
 
 // Code implements [codec.Message].
@@ -192,6 +193,7 @@ func (m *TargetStatus) Code(c *codec.Coder) {
 	m.TargetUsage.Code(c)
 	codec.Uint(c, &m.State)
 	m.Directory.Code(c)
+	c.Bool(&m.NearFull)
 	if m.State > placement.Out {
 		c.Fail("invalid target state %d", m.State)
 	}
@@ -205,6 +207,7 @@ type NodeStatus struct {
 	Problem  string // reason the node is unavailable or degraded
 	Targets  []TargetStatus
 	Warnings []string // settings that are not in effect
+	Outage   Outage
 }
 
 // Code implements [codec.Message].
@@ -215,6 +218,7 @@ func (m *NodeStatus) Code(c *codec.Coder) {
 	c.String(&m.Problem)
 	codec.Messages(c, &m.Targets)
 	codec.Slice(c, &m.Warnings, (*codec.Coder).String)
+	m.Outage.Code(c)
 }
 
 // ClusterStatusReply describes the whole cluster.

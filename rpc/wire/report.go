@@ -11,6 +11,7 @@ type Report struct {
 	Durability  string            `json:"durability"` // persistent, ephemeral
 	Leader      string            `json:"leader"`     // empty if there is no leader
 	Epoch       uint64            `json:"epoch"`
+	Health      HealthReport      `json:"health"`
 	Nodes       []NodeReport      `json:"nodes"`
 	Chains      ChainReport       `json:"placement_groups"`
 	Resync      ResyncReport      `json:"resync"`
@@ -56,6 +57,7 @@ type NodeReport struct {
 	Chunks   int64    `json:"chunks"`
 
 	Targets []TargetReport `json:"targets"`
+	Outage  OutageReport   `json:"outage,omitzero"`
 }
 
 // TargetReport is the status of one target.
@@ -82,6 +84,7 @@ type Event struct {
 // Report converts the status to its JSON representation and computes the totals.
 func (m *ClusterStatusReply) Report() *Report {
 	r := &Report{ID: m.ClusterID, Durability: m.Durability, Leader: string(m.Leader), Epoch: uint64(m.Epoch), Nodes: []NodeReport{}}
+	r.Health = m.reportHealth()
 	r.Chains = ChainReport{
 		Moving: m.Chains.Misplaced, Degraded: m.Chains.Degraded, Lost: m.Chains.Unavailable,
 		Resyncing: m.Chains.Syncing, Stuck: m.Chains.Stuck,
@@ -134,6 +137,7 @@ func describeReplicas(n int) string {
 func (m *NodeStatus) report() NodeReport {
 	r := NodeReport{
 		ID: string(m.Node.ID), Addr: m.Node.Addr, HTTPAddr: m.Node.HTTPAddr, State: m.State, Role: m.Role, Problem: m.Problem, Warnings: m.Warnings, Targets: []TargetReport{},
+		Outage: m.Outage.report(),
 	}
 	for _, t := range m.Targets {
 		if t.Fault == "" {

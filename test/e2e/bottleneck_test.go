@@ -59,6 +59,7 @@ func TestBottlenecksRankFirst(t *testing.T) {
 		}
 	})
 	b := c.openWebUI(t, 0)
+	b.open("page=activity&over=60")
 	b.await("the usual directory", func() bool {
 		rows, _ := b.table("directories")
 		return len(rows) > 0 && rows[0]["Directory"] == "/usual"
@@ -83,6 +84,7 @@ func TestBottlenecksRankFirst(t *testing.T) {
 	await(started, "the hot directory first in benchfs top", func() bool { return c.topRow("directories") == "/hot" })
 	await(started, "the hot directory first in the web UI", row("directories", "Directory", "/hot"))
 
+	b.click("nav", "Details")
 	slowPeer, slowDisk := (findLeader(t, c)+1)%3, (findLeader(t, c)+2)%3
 	node := fmt.Sprint("node", slowPeer)
 	stutter, stopStutter := context.WithCancel(ctx)

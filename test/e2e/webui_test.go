@@ -3,11 +3,14 @@ package e2e
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"math"
 	"net/http"
 	"net/url"
+	"os"
 	"os/exec"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strconv"
@@ -20,12 +23,16 @@ import (
 
 // browser is a headless browser that displays a node's web UI.
 type browser struct {
-	t   *testing.T
-	c   *Cluster
-	ctx context.Context
+	t    *testing.T
+	c    *Cluster
+	ctx  context.Context
+	base string // URL of the web UI
 }
 
-// openWebUI loads node i's web UI. Any console output fails the test.
+var storeRefusal = regexp.MustCompile(`status of (429|50\d)`)
+
+// openWebUI loads node i's web UI. Console output fails the test, except for the error responses
+// of a metrics store that is down or busy, which the page reports.
 func (c *Cluster) openWebUI(t *testing.T, i int) *browser {
 	program := ""
 	for _, name := range []string{"chromium", "chromium-browser", "google-chrome"} {
@@ -51,7 +58,7 @@ func (c *Cluster) openWebUI(t *testing.T, i int) *browser {
 		}
 		t.Log(err)
 	}
-	b := &browser{t, c, ctx}
+	b := &browser{t, c, ctx, "http://" + c.HTTP[i] + "/"}
 	console, ended := chromedp.Console(ctx), make(chan struct{})
 	go func() {
 		defer close(ended)
@@ -59,14 +66,60 @@ func (c *Cluster) openWebUI(t *testing.T, i int) *browser {
 			if err != nil {
 				return
 			}
-			t.Errorf("console: %s %s %s", m.Type, m, m.URL)
+			if !strings.Contains(m.URL, "/api/v1/") || !storeRefusal.MatchString(m.String()) {
+				t.Errorf("console: %s %s %s", m.Type, m, m.URL)
+			}
 		}
 	}()
 	t.Cleanup(func() { stop(); <-ended })
-	if err := chromedp.Do(ctx, chromedp.EmulateViewport(1400, 1000), chromedp.Navigate("http://"+c.HTTP[i]+"/")); err != nil {
-		t.Fatal(err)
-	}
+	mustSucceed(t, chromedp.Do(ctx, chromedp.EmulateViewport(1400, 1000)))
+	b.open("")
 	return b
+}
+
+// open loads the page with the given URL parameters.
+func (b *browser) open(params string) {
+	b.t.Helper()
+	mustSucceed(b.t, chromedp.Do(b.ctx, chromedp.Navigate(b.base+"?"+params)))
+}
+
+// evaluate returns the value of a JavaScript expression, or of the promise that it yields.
+func evaluate[T any](b *browser, expression string) T {
+	b.t.Helper()
+	v, err := chromedp.Run(b.ctx, chromedp.Evaluate[T](expression, chromedp.EvalAwaitPromise))
+	mustSucceed(b.t, err)
+	return v
+}
+
+// click follows the first link within selector whose text starts with prefix.
+func (b *browser) click(selector, prefix string) {
+	b.t.Helper()
+	b.await("a link to "+prefix, func() bool {
+		return evaluate[bool](b, fmt.Sprintf(`[...document.querySelectorAll(%q)].some((a) => a.textContent.startsWith(%q) && !a.click())`, selector+" a", prefix))
+	})
+}
+
+// awaitText waits until the element that selector matches shows all parts.
+func (b *browser) awaitText(selector string, parts ...string) {
+	b.t.Helper()
+	b.await(fmt.Sprintf("%q in %s", parts, selector), func() bool {
+		return !slices.ContainsFunc(parts, func(text string) bool { return !b.shows(selector, text) })
+	})
+}
+
+// awaitPlots waits until at least n plots have data.
+func (b *browser) awaitPlots(n int) {
+	b.t.Helper()
+	b.await(fmt.Sprint(n, " plots"), func() bool { return evaluate[int](b, `document.querySelectorAll('#plots canvas').length`) >= n })
+}
+
+// capture saves a screenshot if BENCHFS_TEST_SCREENSHOTS names a directory.
+func (b *browser) capture(name string) {
+	b.t.Helper()
+	if dir := os.Getenv("BENCHFS_TEST_SCREENSHOTS"); dir != "" {
+		png, err := chromedp.Run(b.ctx, chromedp.FullScreenshot(100))
+		mustSucceed(b.t, errors.Join(err, os.WriteFile(filepath.Join(dir, name+".png"), png, 0o644)))
+	}
 }
 
 // tableRow maps column titles to the cell's raw numeric value if it has one, or else to its text.
@@ -141,13 +194,16 @@ func TestWebUI(t *testing.T) {
 	}()
 	t.Cleanup(func() { stop(); <-worked })
 
-	for _, id := range []string{"peers", "disks", "clients", "users", "directories", "methods", "servers", "caches", "connections", "events"} {
-		b.await("rows of "+id, func() bool { rows, _ := b.table(id); return len(rows) > 0 })
+	b.awaitPlots(3)
+	for _, tt := range []struct{ page, tables string }{
+		{"events", "events"}, {"nodes", "nodes targets disks"}, {"activity", "users directories"}, {"details", "peers disks clients methods servers caches connections"},
+	} {
+		b.open("over=60&page=" + tt.page)
+		for id := range strings.FieldsSeq(tt.tables) {
+			b.await("rows of "+id, func() bool { rows, _ := b.table(id); return len(rows) > 0 })
+		}
+		b.capture(tt.page)
 	}
-	b.await("three plots", func() bool {
-		n, err := chromedp.Run(b.ctx, chromedp.Evaluate[int](`document.querySelectorAll('#plots canvas').length`))
-		return err == nil && n == 3
-	})
 	for _, tt := range []struct{ table, name, row, column, query string }{
 		{"servers", "Server", "bulk", "Req/s", `sum(rate(benchfs_server_requests_total{zone="bulk"}[1m]))`},
 		{"servers", "Server", "rpc", "Time", `sum(rate(benchfs_server_request_seconds_sum{zone="rpc"}[1m]))`},
@@ -169,9 +225,14 @@ func TestWebUI(t *testing.T) {
 
 	c.env = append(c.env, "BENCHFS_FAILPOINTS=chunk.data.before-write=sleep(100ms)")
 	c.Kill(2)
-	b.await("that node2 is down", func() bool { return b.shows(".health", "node2 is down") && b.shows("#events", "node2") })
-	b.await("that its slow requests are missing", func() bool { return b.shows("#slow", "No response from node2") })
+	b.click("nav", "Overview")
+	b.awaitText(".health", "node2 is down")
+	b.awaitText("#events", "of node2 is down")
+	b.awaitText(`.incident[data-node="node2"]`, "impossible without a spare target")
+	b.click("nav", "Slow requests")
+	b.awaitText("#slow", "No response from node2")
 	c.Start(2)
+	b.click("nav", "Details")
 	b.await("the slow disk first", func() bool {
 		rows, _ := b.table("disks")
 		if len(rows) != 3 {
@@ -180,7 +241,9 @@ func TestWebUI(t *testing.T) {
 		slow, _ := rows[0]["p99"].(float64)
 		return rows[0]["Node"] == "node2" && slow >= 0.1
 	})
-	b.await("the slow peer first", func() bool { rows, _ := b.table("peers"); return len(rows) > 0 && rows[0]["Peer"] == "node2" })
+	// Every chain waits for node2, so the metrics may count it among the "others". 'top' has all peers.
+	b.await("the slow peer first in 'top'", func() bool { return strings.HasPrefix(c.topRow("peers"), "node2 ") })
+	b.click("nav", "Slow requests")
 	b.await("slow requests that waited for other nodes", func() bool {
 		rows, _ := b.table("slow")
 		return slices.ContainsFunc(rows, func(r tableRow) bool {
@@ -192,22 +255,37 @@ func TestWebUI(t *testing.T) {
 
 func (b *browser) shows(selector, text string) bool {
 	b.t.Helper()
-	found, err := chromedp.Run(b.ctx, chromedp.Evaluate[string](fmt.Sprintf(`document.querySelector(%q)?.innerText ?? ''`, selector)))
-	if err != nil {
-		b.t.Fatal(err)
-	}
-	return strings.Contains(found, text)
+	return strings.Contains(evaluate[string](b, fmt.Sprintf(`document.querySelector(%q)?.innerText ?? ''`, selector)), text)
 }
 
-// Query results that contain HTML are escaped.
-func TestWebUIEscapesResults(t *testing.T) {
+// importMetrics stores samples in the Prometheus text format, as soon as the store accepts them.
+func (c *Cluster) importMetrics(t *testing.T, text string) {
+	t.Helper()
+	waitFor(t, "the import to succeed", func() bool {
+		resp, err := http.Post("http://"+c.HTTP[0]+"/api/v1/import/prometheus", "text/plain", strings.NewReader(text))
+		mustSucceed(t, err)
+		resp.Body.Close()
+		return resp.StatusCode < http.StatusMultipleChoices
+	})
+}
+
+// A warning of the query engine appears on the page and flags its plot. Query results that contain
+// HTML are escaped.
+func TestWebUIShowsWarningsAndEscapesResults(t *testing.T) {
+	t.Parallel()
 	c := Up(t, 1)
-	resp, err := http.Post("http://"+c.HTTP[0]+"/api/v1/import/prometheus", "text/plain", strings.NewReader(`page_test{user="<img src=x onerror=alert(1)>"} 7`+"\n"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	resp.Body.Close()
 	b := c.openWebUI(t, 0)
+	var text strings.Builder
+	for i := range int64(4) {
+		fmt.Fprintf(&text, "benchfs_server_request_seconds_bucket{zone=\"bulk\",instance=\"x\",le=\"malformed\"} %d %d\n", i, time.Now().UnixMilli()-60_000+10_000*i)
+	}
+	c.importMetrics(t, text.String())
+	b.awaitText("#notices", "Some answers may be incomplete", "malformed")
+	b.awaitText("#plots", "may be incomplete")
+	b.capture("warning")
+
+	c.importMetrics(t, `page_test{user="<img src=x onerror=alert(1)>"} 7`+"\n")
+	b.open("page=query")
 	if err := chromedp.Do(b.ctx, chromedp.SendKeys("#query input", "page_test\r")); err != nil {
 		t.Fatal(err)
 	}

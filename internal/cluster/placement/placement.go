@@ -138,6 +138,8 @@ type Target struct {
 	WasDraining bool
 	// NearFull keeps new local-first files off the target.
 	NearFull bool
+	// DownSince is the Unix time at which an offline target was marked down or out.
+	DownSince uint32
 	Directory
 }
 
@@ -158,7 +160,7 @@ func (t *Target) OnlineState() TargetState {
 func (t *Target) Code(c *codec.Coder) {
 	codec.Uint(c, &t.ID)
 	c.String((*string)(&t.Node))
-	const drained, nearFull = 4, 8
+	const drained, nearFull, stamped = 4, 8, 16
 	state := t.State
 	if t.WasDraining {
 		state |= drained
@@ -166,10 +168,18 @@ func (t *Target) Code(c *codec.Coder) {
 	if t.NearFull {
 		state |= nearFull
 	}
+	if t.DownSince != 0 {
+		state |= stamped
+	}
 	if codec.Uint(c, &state); c.Decoding() {
-		t.State, t.WasDraining, t.NearFull = state&^(drained|nearFull), state&drained != 0, state&nearFull != 0
+		t.State, t.WasDraining, t.NearFull = state&^(drained|nearFull|stamped), state&drained != 0, state&nearFull != 0
 	}
 	codec.Int(c, &t.Bytes)
+	if state&stamped != 0 {
+		if codec.Uint(c, &t.DownSince); t.DownSince == 0 {
+			c.Fail("target %d is down since time 0", t.ID)
+		}
+	}
 	if t.State > Out {
 		c.Fail("invalid target state %d", t.State)
 	}

@@ -43,6 +43,9 @@ func (a *Access) Guard(next http.Handler) http.Handler {
 			http.Error(w, fmt.Sprintf("%q has the role %s, but the request requires %s; see roles in %s", name, has, needs, filepath.Base(a.path)), http.StatusForbidden)
 			return
 		}
+		if current.role(name) == Admin {
+			r = AllowNames(r)
+		}
 		next.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), nameKey{}, name)))
 	})
 }

@@ -54,6 +54,16 @@ type SlowRequest struct {
 	Metadata  float64 `json:"metadata_ms"`
 	Retries   int     `json:"retries"`
 	RetryTime float64 `json:"retries_ms"`
+	Origin
+}
+
+// Origin names the user, job and file of a request, as far as they are known. In the log, User is a
+// UID and File is relative to Inode; they are resolved when the log is served.
+type Origin struct {
+	User  string `json:"user,omitempty"`
+	Job   string `json:"job,omitempty"`
+	File  string `json:"file,omitempty"`
+	Inode uint64 `json:"inode,omitempty"`
 }
 
 // Retries describes a client's earlier attempts at the current request.
@@ -72,8 +82,9 @@ type slowLog struct {
 	total    uint64
 }
 
-// RecordSlow adds a request to the slow log. Requests above the rate limit are only counted.
-func (s *Set) RecordSlow(method, peer string, r *Request, phases *PhaseTimes, retries Retries) {
+// RecordSlow adds a request to the slow log. Requests above the rate limit are only counted, and
+// origin is not called for them.
+func (s *Set) RecordSlow(method, peer string, r *Request, phases *PhaseTimes, retries Retries, origin func() Origin) {
 	l, now := &s.slow, time.Now()
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -88,6 +99,7 @@ func (s *Set) RecordSlow(method, peer string, r *Request, phases *PhaseTimes, re
 	x := SlowRequest{
 		Time: now.UTC().Format(time.RFC3339Nano), Method: method, Peer: peer, Class: r.Class.String(), In: r.In, Out: r.Out, Total: msecs(retries.Elapsed + r.Elapsed),
 		Queue: ms(Queue), Disk: ms(Disk), Network: ms(Network), Metadata: ms(Metadata), Retries: retries.Count, RetryTime: msecs(retries.Elapsed),
+		Origin: origin(),
 	}
 	if len(l.ring) < maxSlowRequests {
 		l.ring = append(l.ring, x)
@@ -101,6 +113,7 @@ func (s *Set) RecordSlow(method, peer string, r *Request, phases *PhaseTimes, re
 type SlowReport struct {
 	Total    uint64        `json:"total"`    // slow requests since startup
 	Requests []SlowRequest `json:"requests"` // newest first
+	Redacted bool          `json:"redacted"` // the origins are withheld
 }
 
 // SlowReport returns the most recent slow requests, attributed to node.
@@ -108,7 +121,7 @@ func (s *Set) SlowReport(node string) SlowReport {
 	l := &s.slow
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	r := SlowReport{l.total, make([]SlowRequest, 0, len(l.ring))}
+	r := SlowReport{Total: l.total, Requests: make([]SlowRequest, 0, len(l.ring))}
 	for i := range l.ring {
 		r.Requests = append(r.Requests, l.ring[(l.next+len(l.ring)-1-i)%len(l.ring)])
 		r.Requests[i].Node = node

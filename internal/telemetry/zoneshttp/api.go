@@ -30,7 +30,6 @@ func (a *API) Handler() http.Handler {
 	mux.HandleFunc("GET /status/json", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, a.status()) })
 	mux.HandleFunc("GET /status/stream", a.handleStream)
 	mux.HandleFunc("GET /status/connections", a.handleConnections)
-	mux.HandleFunc("GET /status/slow", a.handleSlow)
 	mux.HandleFunc("GET /status/control", a.handleControl)
 	mux.HandleFunc("POST /status/control", a.handleControl)
 	return mux
@@ -82,11 +81,6 @@ func (a *API) handleControl(w http.ResponseWriter, r *http.Request) {
 	}
 	n := a.Set.Control(cmd, group, zone, time.Duration(idle))
 	writeJSON(w, map[string]any{"processingReturn": true, "processingCommandString": cmd, "processingGroupString": group, "processingZoneString": zone, "processingCounts": n})
-}
-
-// handleSlow serves the slow request log.
-func (a *API) handleSlow(w http.ResponseWriter, _ *http.Request) {
-	writeJSON(w, a.Set.SlowReport(a.Host))
 }
 
 // handleConnections serves the open connections and the events following ?after=N. With "Accept:

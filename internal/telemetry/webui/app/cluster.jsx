@@ -1,85 +1,32 @@
-import { alerts, status, usePoll } from './api.js';
-import { bytes, timeOfDay, count, percent, seconds } from './format.js';
+// Tables from the status endpoints.
+import { status, usePoll } from './api.js';
+import { bytes, count, moment, percent, seconds } from './format.js';
+import { isOnline } from './health.jsx';
 import { Table } from './table.jsx';
+import { contains, useView } from './view.jsx';
 
-const plural = (n, one, many) => `${n} ${n === 1 ? one : many}`;
+const nodeColumn = { key: 'node', title: 'Node', link: (r) => ({ page: 'node', name: r.node }) };
+const timeColumn = { key: 'time', title: 'Time', format: moment, class: 'time' };
+const usageColumns = [{ key: 'used', title: 'Used', format: bytes }, { key: 'size', title: 'Size', format: bytes }, { key: 'full', title: 'Full', format: percent }];
 
-// findProblems returns the cluster's health problems as [level, message] pairs.
-function findProblems({ leader, nodes, placement_groups: groups }, firing) {
-  const problems = [];
-  if (!leader) problems.push(['error', 'No metadata leader: metadata writes are unavailable.']);
-  if (groups.lost) problems.push(['error', `${plural(groups.lost, 'placement group', 'placement groups')} unavailable: no up-to-date replica is reachable.`]);
-  for (const n of nodes) {
-    if (n.state !== 'up') problems.push(['error', `${n.id} is down${n.problem ? `: ${n.problem}` : ''}.`]);
-    else if (n.problem) problems.push(['warn', `${n.id}: ${n.problem}.`]);
-    for (const w of n.warnings ?? []) problems.push(['warn', `${n.id}: ${w}.`]);
-    for (const t of n.targets) if (t.fault) problems.push(['error', `Target ${t.dir} on ${n.id} has failed: ${t.fault}.`]);
-  }
-  if (groups.degraded) problems.push(['warn', `${plural(groups.degraded, 'placement group is', 'placement groups are')} under-replicated.`]);
-  for (const a of firing) if (a.state === 'firing') problems.push([a.labels.severity === 'critical' ? 'error' : 'warn', a.annotations.summary ?? a.labels.alertname]);
-  return problems;
+// usageOf returns the cells of usageColumns. What an offline disk has last reported may be outdated.
+const usageOf = ({ used_bytes: used, capacity_bytes: size }, online) => (online && size > 0 ? { used, size, full: used / size } : {});
+
+export function Nodes() {
+  const { cluster } = useView();
+  const rows = cluster.nodes.map((n) => ({ ...n, ...usageOf(n, n.state === 'up'), key: n.id, node: n.id, level: n.state === 'up' ? '' : 'error' }));
+  const columns = [nodeColumn, { key: 'state', title: 'State' }, { key: 'role', title: 'Role' }, { key: 'addr', title: 'Address' }, ...usageColumns];
+  return <Table id="nodes" title="Nodes" description={`Cluster ${cluster.cluster_id}, epoch ${cluster.epoch}.`} columns={columns} rows={rows} sort="state" ascending collapsedRows={20} />;
 }
 
-export function Health({ cluster, error }) {
-  const { value: firing = [] } = usePoll('alerts', alerts, 10);
-  if (!cluster) return <p class="health" role="status">{error ?? 'Loading cluster status…'}</p>;
-  const problems = findProblems(cluster, firing);
-  document.title = problems.length ? `(${problems.length}) BenchFS` : 'BenchFS'; // visible on a background tab
-  const { nodes } = cluster;
-  const sum = (key) => nodes.reduce((all, n) => all + n[key], 0);
-  return (
-    <div class="health" role="status">
-      {error && <p class="error">This node is unreachable: {error}. The data below is stale.</p>}
-      {problems.map(([level, text]) => <p key={text} class={level}>{text}</p>)}
-      {!problems.length && !error && <p class="good">Cluster is healthy.</p>}
-      <p class="description">
-        {nodes.filter((n) => n.state === 'up').length} of {plural(nodes.length, 'node', 'nodes')} up{cluster.leader && `, leader ${cluster.leader}`} · {bytes(sum('used_bytes'))} of {bytes(sum('capacity_bytes'))} used
-        · cluster {cluster.cluster_id}{cluster.durability && `, ${cluster.durability}`}{cluster.replication && ` · ${cluster.replication.summary}`}
-      </p>
-    </div>
-  );
-}
-
-// Nodes lists the nodes and their targets. Selecting a node filters the view.
-export function Nodes({ cluster, view, onSelect }) {
-  return (
-    <section id="nodes" class="card" aria-labelledby="nodes-title">
-      <h2 id="nodes-title">Nodes</h2>
-      <ul class="nodes">
-        {cluster.nodes.map((n) => (
-          <li key={n.id} class={n.state === 'up' && !n.problem ? 'node' : 'node unhealthy'}>
-            <button type="button" aria-pressed={view.node === n.id} title="Filter by this node" onClick={() => onSelect(view.node === n.id ? '' : n.id)}>
-              <strong>{n.id}</strong> <span class={n.state}>{n.state}</span>{n.role === 'leader' && <span class="role">leader</span>}
-            </button>
-            {n.targets.map((t) => <Target key={t.id} {...t} />)}
-          </li>
-        ))}
-      </ul>
-      <Repair groups={cluster.placement_groups} progress={cluster.resync} />
-    </section>
-  );
-}
-
-const Target = ({ dir, state, used_bytes: used, capacity_bytes: size }) => (
-  <div class="disk">
-    <meter min={0} max={size || 1} low={size * 0.85} high={size * 0.95} optimum={0} value={used} aria-label={`${dir}: ${percent(used / (size || 1))} full`} />
-    <span class="dir" title={dir}>{dir}</span>
-    <span class="size">{state !== 'up' && <em class="warn">{state} </em>}{bytes(used)} of {bytes(size)}</span>
-  </div>
-);
-
-// Repair shows the progress of re-replication and rebalancing.
-function Repair({ groups, progress }) {
-  if (!groups.moving && !progress.total_bytes) return <p id="repair" class="description">No repair or rebalance in progress.</p>;
-  return (
-    <div id="repair">
-      <p>
-        {plural(groups.moving, 'placement group is', 'placement groups are')} misplaced; {groups.resyncing} resyncing.
-        {progress.total_bytes > 0 && ` ${bytes(progress.done_bytes)} of ${bytes(progress.total_bytes)} done, about ${seconds(progress.remaining_secs)} left.`}
-      </p>
-      {progress.total_bytes > 0 && <progress aria-label="Resync progress" max={progress.total_bytes} value={progress.done_bytes} />}
-    </div>
-  );
+// Targets lists the disks of nodes.
+export function Targets({ nodes }) {
+  const rows = nodes.flatMap((n) => n.targets.map((t) => ({ ...t, ...usageOf(t, isOnline(t)), key: t.id, node: n.id, level: isOnline(t) ? '' : 'error' })));
+  const columns = [
+    nodeColumn, { key: 'dir', title: 'Target', class: 'path', link: (r) => ({ page: 'disk', name: r.node, dir: r.dir }) }, { key: 'state', title: 'State' },
+    { key: 'domain', title: 'Domain', hideIfZero: true }, ...usageColumns,
+  ];
+  return <Table id="targets" title="Disks" columns={columns} rows={rows} sort="state" ascending empty="None reported." />;
 }
 
 export function Connections() {
@@ -97,34 +44,48 @@ export function Connections() {
   );
 }
 
-// SlowRequests shows the latency breakdown of individual requests, which averages hide.
-export function SlowRequests() {
+// directoryOf returns the top-level directory that a file is accounted to.
+const directoryOf = (file) => (file?.startsWith('/') ? /^(\/[^/]+)\//.exec(file)?.[1] ?? '/' : undefined);
+
+// SlowRequests shows the latency breakdown of individual requests, which averages hide. only is a
+// [field, value] pair that selects some.
+export function SlowRequests({ only, ...rest }) {
+  const { time } = useView();
   const { value, error } = usePoll('slow', status('slow/all'), 5);
-  const rows = value?.requests.map((r, i) => ({ ...r, key: `${r.time} ${i}`, time: Date.parse(r.time) }));
-  const durationColumn = (key, title, hint, options) => ({ key: `${key}_ms`, title, hint, format: (ms) => (ms ? seconds(ms / 1000) : ''), ...options });
+  const rows = value?.requests
+    .map((r, i) => ({ ...r, key: `${r.time} ${i}`, time: Date.parse(r.time), directory: !r.inode && directoryOf(r.file), file: r.inode ? [`inode ${r.inode}`, r.file].filter(Boolean).join('/') : r.file }))
+    .filter((r) => contains(time, r.time) && (!only || r[only[0]] === only[1]));
+  const duration = (key, title, hint, options) => ({ key: `${key}_ms`, title, hint, format: (ms) => (ms ? seconds(ms / 1000) : ''), hideIfZero: true, ...options });
+  const name = (key, title, page = key) => ({ key, title, hideIfZero: true, link: (r) => r[page] && { page, name: r[page] } });
   const columns = [
-    { key: 'time', title: 'Time', format: timeOfDay }, { key: 'node', title: 'Node' }, { key: 'method', title: 'Method' }, durationColumn('total', 'Latency', 'From the first attempt to the response', { bar: true }),
-    durationColumn('queue', 'Queue', 'Time waiting for a worker'), durationColumn('disk', 'Disk', 'Time in disk I/O'), durationColumn('network', 'Network', 'Time waiting for other nodes, summed over parallel requests'),
-    durationColumn('metadata', 'Raft', 'Time to commit and apply metadata changes'),
-    durationColumn('retries', 'Retries', 'Time the client spent on earlier attempts'),
+    timeColumn, name('user', 'User'), name('job', 'Job'), { ...name('file', 'File', 'directory'), class: 'path' }, nodeColumn, { key: 'method', title: 'Method' },
+    duration('total', 'Latency', 'From the first attempt to the response', { bar: true }),
+    duration('queue', 'Queue', 'Time waiting for a worker'), duration('disk', 'Disk', 'Time in disk I/O'), duration('network', 'Network', 'Time waiting for other nodes, summed over parallel requests'),
+    duration('metadata', 'Raft', 'Time to commit and apply metadata changes'), duration('retries', 'Retries', 'Time the client spent on earlier attempts'),
     { key: 'peer', title: 'Peer' },
   ];
-  return (
-    <Table id="slow" title="Slow requests" columns={columns} rows={rows} sort="total_ms" error={error} empty="None."
-      description={`Recent slow requests on all nodes, with their latency breakdown.${value?.missing.length ? ` No response from ${value.missing.join(', ')}.` : ''}`} />
-  );
+  const description = [
+    'Each node keeps its last 256.',
+    value?.redacted && 'Users, jobs and files are hidden: they require the admin role.',
+    value?.missing.length && `No response from ${value.missing.join(', ')}.`,
+  ].filter(Boolean).join(' ');
+  const empty = value?.redacted && only && only[0] !== 'node' ? 'Hidden.' : 'None in this time range.';
+  return <Table id="slow" title="Slow requests" description={description} columns={columns} rows={rows} sort="total_ms" error={error} empty={empty} {...rest} />;
 }
 
-export function Events() {
+// Events lists the events that mention node, or all. A fixed time range excludes the others.
+export function Events({ node, ...rest }) {
+  const { time, cluster } = useView();
   const { value, error } = usePoll('events', status('events'), 3);
   const { value: conns } = usePoll('refused', status('connections'), 15);
   const refused = conns?.events.filter((e) => e.type === 'refused') ?? [];
+  const members = new Set(cluster?.nodes.map((n) => n.id));
   const rows = value && [
-    ...value.map((e) => ({ ...e, key: e.seq, time: Date.parse(e.time) })),
+    ...value.map((e) => ({ ...e, key: e.seq, time: Date.parse(e.time), node: e.text.split(' ').find((word) => members.has(word)) })),
     ...refused.map((e) => ({ key: `c${e.seq}`, time: Date.parse(e.time), level: 'warn', text: `${e.peer} was refused by ${e.route}: ${e.reason}` })),
-  ];
+  ].filter((e) => (!node || e.node === node) && (!time.end || contains(time, e.time))).reverse();
   return (
-    <Table id="events" title="Events" description="Cluster events observed by this node since it started." sort="time" rows={rows} error={error} empty="None yet."
-      columns={[{ key: 'time', title: 'Time', format: timeOfDay }, { key: 'text', title: 'Event' }]} />
+    <Table id="events" title="Events" description="As seen by the node that serves this page, since it started." sort="time" rows={rows} error={error} empty="None."
+      columns={[timeColumn, { key: 'text', title: 'Event', class: 'text' }, ...(node ? [] : [{ ...nodeColumn, hideIfZero: true }])]} {...rest} />
   );
 }

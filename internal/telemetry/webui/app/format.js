@@ -1,5 +1,5 @@
 // Number and time formatting. Missing numbers are rendered as an empty string.
-const missing = (v) => v === undefined || v === null || Number.isNaN(v);
+const missing = (v) => v === undefined || v === null || !Number.isFinite(v);
 
 function scaled(v, base, units) {
   let i = 0;
@@ -13,6 +13,7 @@ function scaled(v, base, units) {
 
 export const bytes = (v) => (missing(v) ? '' : scaled(v, 1024, [' B', ' KiB', ' MiB', ' GiB', ' TiB', ' PiB']));
 export const byteRate = (v) => (missing(v) ? '' : `${bytes(v)}/s`);
+export const plural = (n, one, many = `${one}s`) => `${n} ${n === 1 ? one : many}`;
 export const count = (v) => (missing(v) ? '' : scaled(v, 1000, ['', ' k', ' M', ' G', ' T']));
 export const percent = (v) => (missing(v) ? '' : `${(100 * v).toFixed(v > 0 && v < 0.1 ? 1 : 0)} %`);
 
@@ -32,9 +33,14 @@ const timeFormatter = (options) => {
   const format = new Intl.DateTimeFormat([], { hourCycle: 'h23', ...options });
   return (time) => format.format(time);
 };
-export const timeOfDay = timeFormatter({ hour: '2-digit', minute: '2-digit', second: '2-digit' });
+const timeOfDay = timeFormatter({ hour: '2-digit', minute: '2-digit', second: '2-digit' });
+const dayAndTime = timeFormatter({ month: 'short', day: 'numeric', hour: '2-digit', minute: '2-digit', second: '2-digit' });
+
+// moment formats a time in milliseconds, with the date unless that is today.
+export const moment = (time) => (new Date(time).toDateString() === new Date().toDateString() ? timeOfDay : dayAndTime)(time);
+export const ago = (time) => `${seconds(Math.max(1, Math.round((Date.now() - time) / 1000)))} ago`;
 const minute = timeFormatter({ hour: '2-digit', minute: '2-digit' });
-const hour = timeFormatter({ weekday: 'short', hour: '2-digit', minute: '2-digit' });
+const hour = timeFormatter({ month: 'short', day: 'numeric', hour: '2-digit', minute: '2-digit' });
 
 // timeTick formats a tick on a time axis that spans `seconds`.
-export const timeTick = (time, seconds) => (seconds < 86400 ? minute : hour)(time * 1000);
+export const timeTick = (time, seconds) => (seconds < 600 ? timeOfDay : seconds < 86400 ? minute : hour)(time * 1000);

@@ -1,17 +1,20 @@
 import uPlot from 'uplot';
 import 'uplot/dist/uPlot.min.css';
 import { useEffect, useRef, useState } from 'preact/hooks';
-import { byteRate, timeOfDay, timeTick } from './format.js';
+import { combine, intervalOf, range, stepOf } from './api.js';
+import { byteRate, bytes, moment, timeTick } from './format.js';
+import { flagOf, useMetrics } from './notices.jsx';
+import { useView } from './view.jsx';
 
 const dark = matchMedia('(prefers-color-scheme: dark)');
 const maxSeries = 12; // more lines are not distinguishable
 const powers = Array.from({ length: 60 }, (_, i) => 2 ** i); // tick increments for byte axes
 
-// seriesName builds a legend entry from labels. aliases maps label values to display names.
-const seriesName = (labels, aliases = {}) => {
+// seriesName builds a legend entry from labels.
+const seriesName = (labels) => {
   const { __name__: name = '', ...rest } = labels;
   const values = Object.entries(rest);
-  return name + (name && values.length ? '{' : '') + values.map(([k, v]) => (name ? `${k}="${v}"` : aliases[v] ?? v)).join(name ? ', ' : ' ') + (name && values.length ? '}' : '') || 'value';
+  return name + (name && values.length ? '{' : '') + values.map(([k, v]) => (name ? `${k}="${v}"` : v)).join(name ? ', ' : ' ') + (name && values.length ? '}' : '') || 'value';
 };
 
 // align converts a range result to uPlot's format: the timestamps, then one array per series with
@@ -37,10 +40,25 @@ function resolveColor(element, name) {
 
 const last = (s) => s.values?.at(-1)?.[1];
 
+// zoom makes the selected part of a chart the time range.
+function zoom(u, { setTime }) {
+  const { left, width } = u.select;
+  if (!width) return;
+  const from = Math.floor(u.posToVal(left, 'x'));
+  const end = Math.max(Math.ceil(u.posToVal(left + width, 'x')), from + 10);
+  u.setSelect({ width: 0, height: 0 }, false);
+  setTime({ seconds: end - from, end });
+}
+
+// latest returns the value at the end of a line. An older one would make a dead node look busy.
+const latest = (line) => line.slice(-3).findLast((y) => y !== null);
+
 // Plot draws the result of a range query. The legend shows the latest values, or those under the
-// cursor, rendered by format.
-export function Plot({ title, response, format, error, names: aliases }) {
+// cursor, rendered by format. Dragging selects a time range.
+export function Plot({ title, response, format, error, flag }) {
   const container = useRef();
+  const view = useRef();
+  view.current = useView();
   const [theme, setTheme] = useState(dark.matches);
   useEffect(() => {
     const change = () => setTheme(dark.matches);
@@ -48,23 +66,26 @@ export function Plot({ title, response, format, error, names: aliases }) {
     return () => dark.removeEventListener('change', change);
   }, []);
   const shown = response && { ...response, result: response.result.length > maxSeries ? [...response.result].sort((a, b) => (last(b) || 0) - (last(a) || 0)).slice(0, maxSeries) : response.result };
-  const names = shown ? shown.result.map((s) => seriesName(s.metric, aliases)) : [];
+  const names = shown ? shown.result.map((s) => seriesName(s.metric)) : [];
   const chart = useRef();
   useEffect(() => {
     if (!names.length) return undefined;
     const color = (name) => resolveColor(container.current, name);
     const axis = { stroke: color('--muted'), grid: { stroke: color('--line'), width: 1 }, ticks: { show: false } };
     const value = (u, v, i, at) => {
-      const x = at === null ? u.data[i].findLast((y) => y !== null) : v;
+      const x = at === null ? latest(u.data[i]) : v;
       return x === null || x === undefined ? '–' : format(x);
     };
-    const size = () => ({ width: container.current.clientWidth, height: 150 });
+    const size = () => ({ width: container.current.clientWidth, height: 180 });
     chart.current = new uPlot({
       ...size(),
-      series: [{ value: (_, t) => (t === null ? '' : timeOfDay(t * 1000)) }, ...names.map((label, i) => ({ label, stroke: color(`--series-${(i % 6) + 1}`), dash: i < 6 ? undefined : [4, 3], width: 2, value }))],
+      padding: [10, 16, 0, 0],
+      cursor: { y: false, drag: { setScale: false, dist: 5 } },
+      hooks: { setSelect: [(u) => zoom(u, view.current)] },
+      series: [{ value: (_, t) => (t === null ? '' : moment(t * 1000)) }, ...names.map((label, i) => ({ label, stroke: color(`--series-${(i % 6) + 1}`), dash: i < 6 ? undefined : [4, 3], width: 2, points: { show: false }, value }))],
       axes: [
-        { ...axis, size: 26, values: (_, ticks) => ticks.map((t) => timeTick(t, response.end - response.start)) },
-        { ...axis, size: 74, values: (_, ticks) => ticks.map(format), ...(format === byteRate && { incrs: powers }) },
+        { ...axis, size: 26, space: 90, values: (u, ticks) => ticks.map((t) => timeTick(t, u.scales.x.max - u.scales.x.min)) },
+        { ...axis, size: 78, space: 24, values: (_, ticks) => ticks.map(format), ...([byteRate, bytes].includes(format) && { incrs: powers }) },
       ],
       scales: { y: { range: (_, low, high) => [Math.min(0, low), high > 0 ? high * 1.05 : 1] } },
     }, align(shown), container.current);
@@ -79,11 +100,21 @@ export function Plot({ title, response, format, error, names: aliases }) {
   useEffect(() => { chart.current?.setData(align(shown)); }, [response]);
   return (
     <figure class="card">
-      <figcaption>{title}</figcaption>
+      <figcaption>{title}{flag}</figcaption>
       {error && <p class="problem" role="status">{error}</p>}
-      <div ref={container} class="plot" role="img" aria-label={`${title}: ${shown?.result.map((s, i) => `${names[i]} ${format(Number(last(s)))}`).join(', ') || 'no data'}`} />
-      {!names.length && <p class="empty">{response ? 'No data.' : 'Loading…'}</p>}
+      <div ref={container} class="plot" role="img" aria-label={`${title}: ${shown?.result.map((s, i) => `${names[i]} ${format(Number(last(s))) || 'unknown'}`).join(', ') || 'no data'}`} />
+      {!names.length && <p class="empty">{response ? 'No data in this time range.' : error || flag ? 'Unknown.' : 'Loading…'}</p>}
       {response?.result.length > maxSeries && <p class="description">Top {maxSeries} of {response.result.length} series.</p>}
     </figure>
   );
+}
+
+// History plots queries over the time range. lines receives the window for rates, and returns the
+// queries by the name of their line, or one query that labels its own lines.
+export function History({ lines, ...plot }) {
+  const { time } = useView();
+  const queries = lines(`[${Math.max(60, 2 * stepOf(time.seconds))}s]`);
+  const query = typeof queries === 'string' ? queries : combine('line', queries);
+  const state = useMetrics(`${query}\n${time.seconds} ${time.end}`, range(query, time), Math.max(5, intervalOf(time)));
+  return <Plot {...plot} response={state.value} flag={flagOf(state)} />;
 }

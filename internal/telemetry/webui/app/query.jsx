@@ -1,8 +1,9 @@
-import { useState } from 'preact/hooks';
-import { instant, range, usePoll } from './api.js';
+import { useEffect, useState } from 'preact/hooks';
+import { instant, intervalOf, range, usePoll } from './api.js';
 import { count } from './format.js';
 import { Plot } from './plot.jsx';
 import { Table } from './table.jsx';
+import { useView } from './view.jsx';
 
 // toRows converts an instant query result to table rows and their label names.
 function toRows({ resultType, result }) {
@@ -19,15 +20,14 @@ const examples = [
 ];
 
 // Query is the PromQL console.
-export function Query({ query, setQuery, seconds }) {
+export function Query() {
+  const { params: { query = '' }, time, go } = useView();
+  const setQuery = (next) => go({ page: 'query', query: next });
   const [text, setText] = useState(query);
+  useEffect(() => setText(query), [query]);
   const submit = (e) => {
     e.preventDefault();
     setQuery(text.trim());
-  };
-  const show = (example) => {
-    setText(example);
-    setQuery(example);
   };
   return (
     <section id="query" class="card" aria-labelledby="query-title">
@@ -37,23 +37,24 @@ export function Query({ query, setQuery, seconds }) {
           placeholder={examples[0][1]} />
         <button type="submit">Run</button>
       </form>
-      <p class="examples">Examples: {examples.map(([name, example]) => <button key={name} type="button" onClick={() => show(example)}>{name}</button>)}</p>
-      {query && <QueryResult key={query} query={query} seconds={seconds} />}
+      <p class="examples">Examples: {examples.map(([name, example]) => <button key={name} type="button" onClick={() => setQuery(example)}>{name}</button>)}</p>
+      {query && <QueryResult key={query} query={query} time={time} />}
     </section>
   );
 }
 
-function QueryResult({ query, seconds }) {
-  const now = usePoll(query, instant(query), 5);
-  const history = usePoll(`${query}\n${seconds}`, range(query, seconds), 10);
+function QueryResult({ query, time }) {
+  const now = usePoll(`${time.end}`, instant(query, time), Math.max(5, intervalOf(time)));
+  const history = usePoll(`${time.seconds} ${time.end}`, range(query, time), Math.max(10, intervalOf(time)));
+  const warnings = new Set([now, history].flatMap((r) => r.value?.warnings ?? []));
   if (now.error && !now.value) return <p class="problem" role="alert">{now.error}</p>;
   const { labels, rows } = now.value ? toRows(now.value) : { labels: [] };
   const columns = [...labels.map((key) => ({ key, title: key === '__name__' ? 'name' : key })), { key: 'value', title: 'Value', format: count, bar: true }];
   return (
     <>
-      {now.value?.warnings.map((w) => <p key={w} class="problem">{w}</p>)}
+      {[...warnings].map((w) => <p key={w} class="notice">{w}</p>)}
       <Plot title={query} response={history.value} error={history.error} format={count} />
-      <Table id="result" title="Current values" columns={columns} rows={rows} sort="value" empty="No series match." />
+      <Table id="result" title={time.end ? 'Values at the end of the range' : 'Current values'} error={now.error} columns={columns} rows={rows} sort="value" empty="No series match." />
     </>
   );
 }

@@ -1,6 +1,5 @@
 import { useState } from 'preact/hooks';
-
-const collapsedRows = 8;
+import { Link } from './view.jsx';
 
 const compare = (a, b) => {
   if (typeof a === 'number' || typeof b === 'number') return (Number.isFinite(a) ? a : -1) - (Number.isFinite(b) ? b : -1);
@@ -9,24 +8,25 @@ const compare = (a, b) => {
 
 // Table is a sortable table, initially in descending order of the column `sort`. Each column has a
 // key and a title, and numeric ones have a format function. `bar` draws each value relative to the
-// column's maximum. `hideIfZero` hides a column that has only zeros.
-export function Table({ id, title, description, columns: allColumns, rows, sort, empty, error }) {
-  const [by, setBy] = useState({ key: sort, descending: true });
+// column's maximum. `hideIfZero` hides a column that has only zeros. `link` returns the page
+// that a row's cell leads to.
+export function Table({ id, title, description, columns: allColumns, rows, sort, ascending, empty, error, flag, collapsedRows = 10 }) {
+  const [by, setBy] = useState({ key: sort, descending: !ascending });
   const [all, setAll] = useState(false);
   const columns = allColumns.filter((c) => !c.hideIfZero || c.key === by.key || rows?.some((r) => r[c.key]));
   const sorted = [...(rows ?? [])].sort((a, b) => (by.descending ? compare(b[by.key], a[by.key]) : compare(a[by.key], b[by.key])));
   const toggleSort = (c) => setBy({ key: c.key, descending: by.key === c.key ? !by.descending : Boolean(c.format) });
   return (
     <section id={id} class="card" aria-labelledby={`${id}-title`}>
-      <h2 id={`${id}-title`}>{title}</h2>
-      <p class="description">{description}</p>
+      <h2 id={`${id}-title`}>{title}{flag}</h2>
+      {description && <p class="description">{description}</p>}
       {error && <p class="problem" role="status">{error}</p>}
       <div class="scroll" tabIndex={0} role="region" aria-labelledby={`${id}-title`}>
         <table>
           <thead>
             <tr>
               {columns.map((c) => (
-                <th key={c.key} scope="col" class={c.format && 'number'} aria-sort={by.key === c.key ? (by.descending ? 'descending' : 'ascending') : undefined}>
+                <th key={c.key} scope="col" class={c.class ?? (c.format && 'number')} aria-sort={by.key === c.key ? (by.descending ? 'descending' : 'ascending') : undefined}>
                   <button type="button" title={c.hint} onClick={() => toggleSort(c)}>{c.title}</button>
                 </th>
               ))}
@@ -34,7 +34,7 @@ export function Table({ id, title, description, columns: allColumns, rows, sort,
           </thead>
           <tbody>
             {(all ? sorted : sorted.slice(0, collapsedRows)).map((row) => <Row key={row.key} row={row} columns={columns} rows={sorted} />)}
-            {sorted.length === 0 && <tr><td class="empty" colSpan={columns.length}>{rows ? empty : 'Loading…'}</td></tr>}
+            {sorted.length === 0 && <tr><td class="empty" colSpan={columns.length}>{rows ? empty : error || flag ? 'Unknown.' : 'Loading…'}</td></tr>}
           </tbody>
         </table>
       </div>
@@ -48,10 +48,10 @@ function Row({ row, columns, rows }) {
     <tr class={row.level}>
       {columns.map((c) => {
         const v = row[c.key];
-        if (!c.format) return <td key={c.key}>{v}</td>;
+        if (!c.format) return <td key={c.key} class={c.class}>{v && c.link?.(row) ? <Link to={c.link(row)}>{v}</Link> : v}</td>;
         const max = c.bar && Math.max(...rows.map((r) => r[c.key] || 0));
         return (
-          <td key={c.key} class="number">
+          <td key={c.key} class={c.class ?? 'number'}>
             {max > 0 && <span class="bar" style={{ width: `${(100 * (v || 0)) / max}%` }} />}
             <data value={v ?? ''}>{c.format(v)}</data>
           </td>

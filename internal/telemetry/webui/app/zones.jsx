@@ -1,6 +1,8 @@
-import { instant, usePoll } from './api.js';
+import { combine, equals, instant, intervalOf } from './api.js';
 import { byteRate, count, percent, seconds, timeRate } from './format.js';
+import { flagOf, useMetrics } from './notices.jsx';
 import { Table } from './table.jsx';
+import { useView } from './view.jsx';
 
 const time = { key: 'time', title: 'Time', format: timeRate, bar: true, hint: 'Total request time per second' };
 const mean = { key: 'mean', title: 'Mean', format: seconds, hint: 'Mean latency', derive: (r) => r.time / r.rate };
@@ -12,7 +14,7 @@ const traffic = [{ key: 'in', title: 'In', format: byteRate }, { key: 'out', tit
 // queryBuilder builds PromQL that groups by labels, for the selected node and time window.
 function queryBuilder({ node, over }, labels) {
   const by = labels.join(', ');
-  const selector = (name, ...match) => `${name}{${[...match, ...(node && node !== 'each' ? [`instance=${JSON.stringify(node)}`] : [])].join(', ')}}`;
+  const selector = (name, ...match) => `${name}{${[...match, ...(node && node !== 'each' ? [equals('instance', node)] : [])].join(', ')}}`;
   const perSecond = (name, ...match) => `sum by (${by}) (rate(${selector(name, ...match)}[${over}s]))`;
   return {
     perSecond,
@@ -38,6 +40,7 @@ const cacheStatuses = {
 // applications.
 const usageTable = (filter, name, title, description) => ({
   id: title.toLowerCase(), title, description, labels: { name }, clusterWide: true,
+  links: { name: (r) => ({ page: filter, name: r.name }) },
   columns: [time, rate('Req/s'), mean, failed, { key: 'out', title: 'Read', format: byteRate }, { key: 'in', title: 'Write', format: byteRate }],
   queries: (q) => ({ time: q.perSecond('benchfs_filter_request_seconds_sum', `filter="${filter}"`), ...q.requests('filter', `filter="${filter}"`) }),
 });
@@ -45,7 +48,8 @@ const usageTable = (filter, name, title, description) => ({
 // Each table defines the labels that identify a row, its columns, and one query per column.
 const tables = [
   {
-    id: 'peers', title: 'Peers', description: 'Node-to-node requests for metadata, replication and metrics.', labels: { server: 'Peer', upstream: 'Service' },
+    id: 'peers', title: 'Peers', description: 'Node-to-node requests for metadata, replication and metrics. Peers that are neither slow nor down are added up as "others".', labels: { server: 'Peer', upstream: 'Service' },
+    links: { server: (r) => r.member && { page: 'node', name: r.server } },
     columns: [time, rate('Req/s'), mean, p99, failed, ...traffic, { key: 'down', title: 'Down', format: (v) => (v ? 'yes' : ''), hideIfZero: true }],
     queries: (q) => ({
       time: q.perSecond('benchfs_upstream_response_seconds_sum', 'type="request"'),
@@ -56,6 +60,7 @@ const tables = [
   },
   {
     id: 'disks', title: 'Disks', description: 'Chunk store I/O per target.', labels: { instance: 'Node', dir: 'Target' },
+    links: { dir: (r) => ({ page: 'disk', name: r.instance, dir: r.dir }) },
     columns: [
       time, rate('IOPS'), mean, p99, { key: 'read', title: 'Read', format: byteRate }, { key: 'write', title: 'Write', format: byteRate },
       { key: 'full', title: 'Used', format: percent }, { key: 'corrupt', title: 'Corrupt', format: count, hint: 'Corrupt sectors detected since the node started', hideIfZero: true },
@@ -69,7 +74,7 @@ const tables = [
     }),
   },
   {
-    id: 'clients', title: 'Clients', description: 'Requests by client address or certificate name.', labels: { name: 'Client' },
+    id: 'clients', title: 'Clients', description: 'Requests by client address or certificate name. Quiet ones are added up as "others".', labels: { name: 'Client' },
     columns: [time, rate('Req/s'), mean, failed, ...traffic],
     queries: (q) => ({ time: q.perSecond('benchfs_filter_request_seconds_sum', 'filter="client"'), ...q.requests('filter', 'filter="client"') }),
   },
@@ -118,26 +123,29 @@ function toRows(response, table, labels, names) {
   for (const [key, row] of rows) if (!Object.values(row).some((v) => typeof v === 'number' && v > 0)) rows.delete(key);
   for (const row of rows.values()) {
     for (const c of table.columns) if (c.derive) row[c.key] = c.derive(row);
-    if (row.server) row.server = names[row.server] ?? row.server;
+    if (names[row.server]) Object.assign(row, { server: names[row.server], member: true });
   }
   return [...rows.values()];
 }
 
-function Zones({ table, view: selected, names }) {
-  const view = table.clusterWide ? { ...selected, node: '' } : selected;
+// Zones renders one of the tables, averaged over the time range. node is a node's name, or "each" for
+// separate rows. With latest, a range that ends now is shortened to a minute.
+export function Zones({ id, node: selected, latest, ...rest }) {
+  const { time: whole, cluster } = useView();
+  const span = latest && !whole.end ? { seconds: 60 } : { ...whole, seconds: Math.max(whole.seconds, 60) };
+  const table = tables.find((t) => t.id === id);
+  const node = table.clusterWide ? '' : selected;
   const labels = Object.keys(table.labels);
-  if (view.node === 'each' && !labels.includes('instance')) labels.unshift('instance');
-  const queries = Object.entries(table.queries(queryBuilder(view, labels)));
-  const query = queries.map(([column, q]) => `label_replace(${q}, "column", "${column}", "", "")`).join(' or ');
-  const { value, error } = usePoll(query, instant(query), 2);
-  const columns = [...labels.map((key) => ({ key, title: table.labels[key] ?? 'Node' })), ...table.columns];
+  if (node === 'each' && !labels.includes('instance')) labels.unshift('instance');
+  const query = combine('column', table.queries(queryBuilder({ node, over: span.seconds }, labels)));
+  const state = useMetrics(`${query}\n${span.end}`, instant(query, span), intervalOf(span));
+  const names = Object.fromEntries((cluster?.nodes ?? []).flatMap((n) => [[n.addr, n.id], [n.http_addr, n.id]]));
+  const links = { instance: (r) => ({ page: 'node', name: r.instance }), ...table.links };
+  const columns = [...labels.map((key) => ({ key, title: table.labels[key] ?? 'Node', link: links[key] })), ...table.columns];
   return (
-    <div data-time={value?.time}>
-      <Table {...table} columns={columns} rows={value && toRows(value, table, labels, names)} sort={table.sort ?? 'time'} error={error}
-        empty="No activity in this window. Nodes push metrics every few seconds." />
+    <div data-time={state.value?.time}>
+      <Table {...table} columns={columns} rows={state.value && toRows(state.value, table, labels, names)} sort={table.sort ?? 'time'} flag={flagOf(state)}
+        empty="No activity in this time range." {...rest} />
     </div>
   );
 }
-
-// ZoneTables renders the tables listed in ids. The names prop maps addresses to node IDs.
-export const ZoneTables = ({ ids, ...rest }) => ids.map((id) => <Zones key={id} table={tables.find((t) => t.id === id)} {...rest} />);

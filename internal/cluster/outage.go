@@ -1,0 +1,55 @@
+package cluster
+
+import (
+	"time"
+
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// FindDownSince returns the Unix time at which the first of a node's targets went offline, or 0.
+func FindDownSince(m *placement.Map, node placement.NodeID) (since uint32) {
+	for _, t := range m.Targets {
+		if t.Node == node && t.DownSince != 0 && (since == 0 || t.DownSince < since) {
+			since = t.DownSince
+		}
+	}
+	return since
+}
+
+// describeOutage returns the effect of a node's offline targets and the state of their repair. factors
+// are the replication factors in use, in ascending order.
+func (c *Controller) describeOutage(d *failureDetector, m *placement.Map, node placement.NodeID, factors []uint8) wire.Outage {
+	up, down, out := 0, false, false
+	var downtime time.Duration
+	for _, t := range m.Targets {
+		switch {
+		case t.State == placement.Up:
+			up++
+		case t.Node == node && t.State == placement.Down:
+			down, downtime = true, max(downtime, d.getDowntime(t.ID))
+		case t.Node == node && t.State == placement.Out:
+			out = true
+		}
+	}
+	if !down && !out {
+		return wire.Outage{}
+	}
+	o := wire.Outage{Since: FindDownSince(m, node), Groups: len(factors) * placement.Groups, Impact: m.MeasureImpact(node)}
+	switch {
+	case o.Repairable > 0 && down:
+		wait := max(time.Duration(c.cfg.Settings().OutAfter)-downtime, 0)
+		o.Repair, o.RepairIn = wire.RepairScheduled, uint32((wait+time.Second-1)/time.Second)
+	case o.Repairable > 0:
+		o.Repair = wire.RepairRunning
+	case o.Unavailable > 0:
+		o.Repair = wire.RepairNoSource
+	case o.Degraded > 0, len(factors) > 0 && up < int(factors[len(factors)-1]):
+		o.Repair = wire.RepairNoSpare
+	case down || len(factors) == 0:
+		o.Repair = wire.RepairUnneeded
+	default:
+		o.Repair = wire.RepairDone
+	}
+	return o
+}

@@ -1,0 +1,45 @@
+package state
+
+import (
+	"github.com/benchfs/benchfs/internal/posix"
+)
+
+// FindPaths is like [Snapshot.Paths], but reads only the directories above inos, and at most limit
+// dentries. It omits the inodes that it has not found by then, and files that have had hard links.
+func (s *Snapshot) FindPaths(inos []posix.Ino, limit int) map[posix.Ino]string {
+	wanted := map[posix.Ino]bool{}
+	missing := map[posix.Ino]int{} // by directory
+	for _, ino := range inos {
+		for n := s.inodes.get(ino); n != nil && n.Ino != posix.RootIno && !wanted[n.Ino]; {
+			dir := n.Parent
+			if n.Mode.IsDir() {
+				dir = s.parent(n.Ino)
+			}
+			wanted[n.Ino] = true
+			missing[dir]++
+			n = s.inodes.get(dir)
+		}
+	}
+	names := map[posix.Ino]dentry{}
+	left := len(missing)
+	for dir, count := range missing {
+		share := limit / left // so that a huge directory does not hide the names in others
+		limit, left = limit-share, left-1
+		s.dentries.Ascend(dentry{dir: dir}, func(d dentry) bool {
+			if d.dir == dir && d.name != ".." && wanted[d.ino()] {
+				names[d.ino()] = d
+				count--
+			}
+			share--
+			return d.dir == dir && count > 0 && share > 0
+		})
+		limit += max(share, 0)
+	}
+	paths := map[posix.Ino]string{}
+	for _, ino := range inos {
+		if path, ok := buildPath(names, ino); ok {
+			paths[ino] = path
+		}
+	}
+	return paths
+}
