@@ -160,6 +160,9 @@ func (c *Config) checkMetrics(fail func(key, format string, args ...any), checkR
 	if path, ok := parseHTTPURL(c.Metrics.Traces); c.Metrics.Traces != "" && (!ok || path != "") {
 		fail("metrics.traces", "%q is not a URL such as http://127.0.0.1:4318", c.Metrics.Traces)
 	}
+	if _, err := c.Metrics.ParseNginxCaches(); err != nil {
+		fail("metrics.nginx.cache_paths", "%v", err)
+	}
 	checkRange("metrics.traces_one_in", int64(c.Metrics.TracesOneIn), 1, maxCount)
 	if path, ok := parseHTTPURL(c.Metrics.Archive); c.Metrics.Archive != "" && (!ok || strings.Trim(path, "/") == "") {
 		fail("metrics.archive", "%q is not a bucket URL such as https://s3.example.com/metrics", c.Metrics.Archive)

@@ -150,7 +150,8 @@ type Metrics struct {
 	Alertmanagers []string `toml:"alertmanagers" effect:"restart,cluster" needs:"metrics.store"`
 	Webhooks      []string `toml:"webhooks" effect:"restart,cluster" needs:"metrics.store"`
 	// NginxAddr is the syslog listen address for nginx access logs.
-	NginxAddr string `toml:"nginx.syslog_addr" effect:"restart,node"`
+	NginxAddr   string   `toml:"nginx.syslog_addr" effect:"restart,node"`
+	NginxCaches []string `toml:"nginx.cache_paths" effect:"restart,node" needs:"metrics.nginx.syslog_addr"` // see [Metrics.ParseNginxCaches]
 	// Ingestion settings.
 	Durability      string   `toml:"durability" effect:"restart,node" needs:"metrics.store"`   // one of MetricsDurabilities
 	OutOfOrder      Duration `toml:"out_of_order" effect:"restart,node" needs:"metrics.store"` // out-of-order window; 0 disables it

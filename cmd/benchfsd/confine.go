@@ -130,6 +130,10 @@ func readableDirs(path string, cfg *config.Config) (dirs []string) {
 			dirs = append(dirs, filepath.Dir(real))
 		}
 	}
+	caches, _ := m.ParseNginxCaches() // already validated
+	for _, c := range caches {
+		dirs = append(dirs, c.Dir)
+	}
 	slices.Sort(dirs)
 	return slices.Compact(dirs)
 }

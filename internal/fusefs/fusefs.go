@@ -157,7 +157,7 @@ func New(cfg Config) *FS {
 	}
 	f.twins.files = map[posix.Ino]*fileTwins{}
 	f.metaStats = cfg.Volume.RegisterCache("mount metadata", f.dentries.size)
-	f.dataStats = cfg.Volume.RegisterCache("mount data", func() (limit, used int64) { return 0, 0 }) // size unknown
+	f.dataStats = cfg.Volume.RegisterCache("mount data", func() (limit, used int64) { return zones.UnknownSize, zones.UnknownSize })
 	return f
 }
 

@@ -3,6 +3,7 @@ package monitor
 import (
 	"context"
 	"fmt"
+	"math"
 	"net/http"
 	"path/filepath"
 	"slices"
@@ -66,7 +67,7 @@ func (m *Monitor) saveZonesLoop(ctx context.Context) error {
 func (m *Monitor) describePeer(addr string) zones.Peer {
 	cmap := m.cfg.Meta.Map()
 	downAfter := m.cfg.DownAfter()
-	p := zones.Peer{MaxFails: int(downAfter / cluster.HeartbeatInterval), FailTimeout: downAfter.Seconds()}
+	p := zones.Peer{MaxFails: int(downAfter / cluster.HeartbeatInterval), FailTimeout: int(math.Ceil(downAfter.Seconds()))}
 	for _, node := range cmap.Nodes {
 		if node.Addr != addr && node.HTTPAddr != addr {
 			continue
@@ -100,7 +101,12 @@ func (m *Monitor) openNginx(ctx context.Context) (err error) {
 	if m.cfg.Settings().NginxAddr == "" {
 		return nil
 	}
-	if m.nginx, err = nginx.Listen(ctx, m.cfg.Settings().NginxAddr, MaxZones); err != nil {
+	cfg := nginx.Config{Addr: m.cfg.Settings().NginxAddr, MaxZones: MaxZones, Log: m.cfg.Log.Named("nginx")}
+	caches, _ := m.cfg.Settings().ParseNginxCaches() // already validated
+	for _, c := range caches {
+		cfg.Caches = append(cfg.Caches, nginx.Cache(c))
+	}
+	if m.nginx, err = nginx.Listen(ctx, cfg); err != nil {
 		return fmt.Errorf("listen on metrics.nginx.syslog_addr: %w", err)
 	}
 	m.cfg.Registry.MustRegister(m.nginx)
@@ -112,5 +118,5 @@ func (m *Monitor) serveNginxStats(w http.ResponseWriter, _ *http.Request) {
 		http.Error(w, "the nginx log receiver is disabled on this node: set syslog_addr in [metrics.nginx]", http.StatusNotFound)
 		return
 	}
-	WriteJSON(w, m.nginx.Set.Status("nginx", version.String(), nil))
+	WriteJSON(w, m.nginx.Status(version.String()))
 }

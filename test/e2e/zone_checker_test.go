@@ -80,7 +80,7 @@ func (a *zoneChecker) checkNode(c *Cluster, s *zones.Status) {
 		for _, p := range peers {
 			a.beginZone("upstream "+upstream, p)
 			a.checkRequests()
-			a.checkWithin("responseMsecCounter", p.ResponseTotal, bounds{0, p.RequestTotal})
+			a.checkWithin("responseMsecCounterExact", p.ResponseTotal, bounds{0, p.RequestTotal})
 			a.checkLatencies("response", bounds{float64(p.Responses["ok"]), float64(p.Requests)})
 			addrs := c.Servers
 			if upstream == "stores" {
@@ -189,8 +189,8 @@ func (a *zoneChecker) checkRequests() {
 // with count and with the clock.
 func (a *zoneChecker) checkLatencies(kind string, count bounds) {
 	age := float64(time.Since(a.started).Milliseconds())
-	ends, counters := a.takeList(kind+"Buckets.msecs"), a.takeList(kind+"Buckets.counters")
-	when, samples := a.takeList(kind+"Msecs.times"), a.takeList(kind+"Msecs.msecs")
+	ends, counters := a.takeList(kind+"BucketsExact.msecs"), a.takeList(kind+"BucketsExact.counters")
+	when, samples := a.takeList(kind+"Msecs.times"), a.takeList(kind+"Msecs.msecsExact")
 	if len(ends) != 24 || len(counters) != 24 || len(when) != len(samples) {
 		a.errorf("%s has %d buckets with %d counters, %d samples with %d times", kind, len(ends), len(counters), len(samples), len(when))
 		return
@@ -210,7 +210,8 @@ func (a *zoneChecker) checkLatencies(kind string, count bounds) {
 		from = to
 	}
 	a.checkWithin(kind+"Buckets.counters", n, count)
-	a.checkWithin(kind+"MsecCounter", takeField[float64](a, kind+"MsecCounter"), sum)
+	a.checkWithin(kind+"MsecCounter", a.takeMsecs(kind+"MsecCounter"), sum)
+	a.checkWholeLists(kind, ends, counters, samples)
 	a.checkWithin("the number of "+kind+"Msecs", float64(len(samples)), bounds{min(n, 1), min(n, 64)})
 	mean := exactly(0)
 	for i, took := range samples {
@@ -223,7 +224,35 @@ func (a *zoneChecker) checkLatencies(kind string, count bounds) {
 			mean[0] = slices.Min(samples)
 		}
 	}
-	a.checkWithin(kind+"Msec", takeField[float64](a, kind+"Msec"), mean)
+	if _, ok := a.unchecked[kind+"Msec"]; ok || mean[0] > 0 { // an idle zone has no mean
+		a.checkWithin(kind+"Msec", a.takeMsecs(kind+"Msec"), mean)
+	}
+}
+
+// takeMsecs returns the exact value of a field, and checks the one in whole milliseconds.
+func (a *zoneChecker) takeMsecs(field string) float64 {
+	exact := takeField[float64](a, field+"Exact")
+	a.checkEqual(field, math.Floor(exact))
+	return exact
+}
+
+// checkWholeLists compares the samples and buckets in whole milliseconds with the exact ones.
+func (a *zoneChecker) checkWholeLists(kind string, ends, counters, samples []float64) {
+	want, below := map[string][]float64{"Msecs.msecs": nil}, 0.0
+	for _, took := range samples {
+		want["Msecs.msecs"] = append(want["Msecs.msecs"], math.Floor(took))
+	}
+	for i, end := range ends[:len(ends)-1] {
+		if below += counters[i]; end >= 1 {
+			want["Buckets.msecs"] = append(want["Buckets.msecs"], math.Floor(end))
+			want["Buckets.counters"] = append(want["Buckets.counters"], below)
+		}
+	}
+	for field, list := range want {
+		if got := a.takeList(kind + field); !slices.Equal(got, list) {
+			a.errorf("%s%s is %v, want %v", kind, field, got, list)
+		}
+	}
 }
 
 // accumulate adds the zone's unchecked fields to the totals for compare.

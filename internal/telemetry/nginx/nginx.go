@@ -11,19 +11,30 @@ import (
 	"net"
 	"strconv"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
+	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 )
+
+// Config configures a [Receiver].
+type Config struct {
+	Addr     string // UDP address to listen on
+	MaxZones int    // per group
+	Caches   []Cache
+	Log      *zap.Logger
+}
 
 // Receiver is a syslog listener for nginx access logs. docs/zones.md defines the log format.
 type Receiver struct {
 	Set       *zones.Set
 	conn      net.PacketConn
 	malformed atomic.Uint64 // messages that could not be parsed
+	backends  backendTable
+	caches    []*cacheMeter
 }
 
 // logEntry is one access log line. The upstream fields are lists if nginx tried several servers.
@@ -33,7 +44,8 @@ type logEntry struct {
 	In          string `json:"in"`
 	Out         string `json:"out"`
 	Secs        string `json:"secs"`
-	Upstream    string `json:"upstream"`
+	Upstream    string `json:"upstream"` // of the last location, and only if it uses proxy_pass
+	Groups      string `json:"groups"`   // optional: the upstream of each location, separated by spaces
 	Addrs       string `json:"upstream_addr"`
 	Statuses    string `json:"upstream_status"`
 	Times       string `json:"upstream_response_time"`
@@ -43,15 +55,19 @@ type logEntry struct {
 	CacheStatus string `json:"cache_status"`
 }
 
-// Listen binds the UDP address addr. limit is the maximum number of zones per group. Call
-// [Receiver.Run] to process messages.
-func Listen(ctx context.Context, addr string, limit int) (*Receiver, error) {
-	c, err := (&net.ListenConfig{}).ListenPacket(ctx, "udp", addr)
+// Listen binds the socket. Call [Receiver.Run] to process messages.
+func Listen(ctx context.Context, cfg Config) (*Receiver, error) {
+	c, err := (&net.ListenConfig{}).ListenPacket(ctx, "udp", cfg.Addr)
 	if err != nil {
 		return nil, err
 	}
 	_ = c.(*net.UDPConn).SetReadBuffer(8 << 20) // absorb bursts; the kernel may cap the size
-	return &Receiver{Set: zones.New(limit), conn: c}, nil
+	n := &Receiver{Set: zones.New(cfg.MaxZones), conn: c}
+	for _, cache := range cfg.Caches {
+		n.caches = append(n.caches, &cacheMeter{Cache: cache, log: cfg.Log})
+		n.Set.AddCache(cache.Zone, zones.Cache{})
+	}
+	return n, nil
 }
 
 // Addr returns the listening address.
@@ -65,8 +81,15 @@ func (n *Receiver) Close() error {
 	return nil
 }
 
-// Run processes messages until ctx is done.
+// Run processes messages and measures the caches until ctx is done.
 func (n *Receiver) Run(ctx context.Context) error {
+	ctx, cancel := context.WithCancel(ctx)
+	var meters sync.WaitGroup
+	defer meters.Wait()
+	defer cancel()
+	for _, c := range n.caches {
+		meters.Go(func() { c.run(ctx) })
+	}
 	defer context.AfterFunc(ctx, func() { _ = n.conn.Close() })()
 	b := make([]byte, 64<<10)
 	for {
@@ -88,34 +111,16 @@ func (n *Receiver) Run(ctx context.Context) error {
 
 func (n *Receiver) record(l *logEntry) {
 	n.Set.Zone(zones.Servers, cmp.Or(l.Server, "_")).Record(zones.Request{In: parseCount(l.In), Out: parseCount(l.Out), Class: classOfCode(l.Status), Elapsed: parseSeconds(l.Secs)})
-	statuses, times, sent, received := splitAttempts(l.Statuses), splitAttempts(l.Times), splitAttempts(l.Sent), splitAttempts(l.Received)
-	for i, addr := range splitAttempts(l.Addrs) {
-		elapsed := max(parseSeconds(nth(times, i)), 1) // nginx rounds to milliseconds, and 0 would mean no response.
-		z, status := n.Set.Zone(zones.Upstreams+"@"+l.Upstream, addr), nth(statuses, i)
-		z.Record(zones.Request{In: parseCount(nth(received, i)), Out: parseCount(nth(sent, i)), Class: classOfCode(status), Elapsed: elapsed, Response: elapsed})
-		z.SetFailing(status == "502" || status == "504")
+	var fetched int64
+	for _, a := range l.attempts() {
+		n.Set.Zone(zones.Upstreams+"@"+n.backends.observe(a), a.addr).Record(a.Request)
+		fetched += max(a.In, 0)
 	}
 	if status, ok := zones.ParseCacheStatus(l.CacheStatus); ok {
-		stats := zones.CacheStats{zones.CacheIn: uint64(sumCounts(received)), zones.CacheOut: uint64(max(parseCount(l.Out), 0))}
+		stats := zones.CacheStats{zones.CacheIn: uint64(fetched), zones.CacheOut: uint64(max(parseCount(l.Out), 0))}
 		stats[status] = 1
-		n.Set.MergeCache(l.Cache, 0, 0, 0, &stats) // the log does not include the cache size
+		n.Set.MergeCache(l.Cache, 0, zones.UnknownSize, zones.UnknownSize, &stats)
 	}
-}
-
-func sumCounts(list []string) (n int64) {
-	for _, s := range list {
-		n += max(parseCount(s), 0)
-	}
-	return n
-}
-
-// splitAttempts splits an upstream list. nginx separates servers with commas and groups with
-// colons.
-func splitAttempts(list string) []string {
-	if list == "" {
-		return nil
-	}
-	return strings.Split(strings.ReplaceAll(list, " : ", ", "), ", ")
 }
 
 func nth(list []string, i int) string {
@@ -147,61 +152,4 @@ func classOfCode(status string) zones.Class {
 		return zones.ClientError
 	}
 	return zones.ServerError
-}
-
-func vtsDesc(name, help string, labels ...string) *prometheus.Desc {
-	return prometheus.NewDesc("nginx_vts_"+name, help, labels, nil)
-}
-
-var (
-	vtsServerRequests   = vtsDesc("server_requests_total", "Requests by HTTP status class.", "host", "code")
-	vtsServerBytes      = vtsDesc("server_bytes_total", "Request and response bytes.", "host", "direction")
-	vtsServerSeconds    = vtsDesc("server_request_duration_seconds", "Request latency.", "host")
-	vtsUpstreamRequests = vtsDesc("upstream_requests_total", "Upstream requests by HTTP status class.", "upstream", "backend", "code")
-	vtsUpstreamBytes    = vtsDesc("upstream_bytes_total", "Bytes received from and sent to upstream servers.", "upstream", "backend", "direction")
-	vtsUpstreamSeconds  = vtsDesc("upstream_response_duration_seconds", "Upstream response time.", "upstream", "backend")
-	vtsCacheRequests    = vtsDesc("cache_requests_total", "Cache lookups by status.", "cache_zone", "status")
-	vtsCacheBytes       = vtsDesc("cache_bytes_total", "Bytes fetched from upstreams (in) and sent to clients (out) for requests that used the cache.", "cache_zone", "direction")
-	vtsMalformed        = vtsDesc("strange_messages_total", "Syslog messages that did not match the access log format in docs/zones.md.")
-)
-
-// Describe implements [prometheus.Collector].
-func (n *Receiver) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range []*prometheus.Desc{
-		vtsServerRequests, vtsServerBytes, vtsServerSeconds, vtsUpstreamRequests, vtsUpstreamBytes, vtsUpstreamSeconds, vtsCacheRequests, vtsCacheBytes, vtsMalformed,
-	} {
-		ch <- d
-	}
-}
-
-// Collect implements [prometheus.Collector].
-func (n *Receiver) Collect(ch chan<- prometheus.Metric) {
-	count := func(d *prometheus.Desc, n uint64, labels ...string) {
-		ch <- prometheus.MustNewConstMetric(d, prometheus.CounterValue, float64(n), labels...)
-	}
-	traffic := func(z zones.Totals, requests, bytes *prometheus.Desc, labels ...string) {
-		labels = labels[:len(labels):len(labels)]
-		for _, class := range []zones.Class{zones.OK, zones.Retry, zones.ClientError, zones.ServerError} {
-			count(requests, z.Requests[class], append(labels, class.HTTPClass())...)
-		}
-		count(bytes, z.In, append(labels, "in")...)
-		count(bytes, z.Out, append(labels, "out")...)
-	}
-	for _, z := range n.Set.Totals() {
-		if z.Kind == zones.Servers {
-			traffic(z, vtsServerRequests, vtsServerBytes, z.Name)
-			ch <- z.RequestHistogram(vtsServerSeconds, z.Name)
-		} else {
-			traffic(z, vtsUpstreamRequests, vtsUpstreamBytes, z.Group, z.Name)
-			ch <- z.ResponseHistogram(vtsUpstreamSeconds, z.Group, z.Name)
-		}
-	}
-	for name, stats := range n.Set.CacheTotals() {
-		count(vtsCacheBytes, stats[zones.CacheIn], name, "in")
-		count(vtsCacheBytes, stats[zones.CacheOut], name, "out")
-		for status := range zones.NumCacheStatuses {
-			count(vtsCacheRequests, stats[status], name, status.String())
-		}
-	}
-	count(vtsMalformed, n.malformed.Load())
 }

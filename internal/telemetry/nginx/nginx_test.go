@@ -1,7 +1,6 @@
 package nginx
 
 import (
-	"context"
 	"fmt"
 	"io"
 	"net"
@@ -18,12 +17,22 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/testutil"
+	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
+	"github.com/benchfs/benchfs/test/ports"
 )
 
-// TestNginx runs a real nginx as a caching proxy and compares the zones with the requests sent.
-func TestNginx(t *testing.T) {
+// site is a real nginx that logs to a receiver.
+type site struct {
+	*Receiver
+	t   *testing.T
+	url string
+}
+
+// startNginx runs nginx with the log format of docs/zones.md, the cache "files", the given upstream
+// blocks, and the server "shop" with the given locations.
+func startNginx(t *testing.T, upstreams, locations string) *site {
 	program, err := exec.LookPath("nginx")
 	if err != nil {
 		program, err = exec.LookPath("../../../bin/nginx")
@@ -31,46 +40,21 @@ func TestNginx(t *testing.T) {
 	if err != nil {
 		t.Skip("nginx is not installed; run test/scripts/deps")
 	}
-	n, err := Listen(t.Context(), "127.0.0.1:0", 10)
+	dir, addr := t.TempDir(), ports.Addr(t)
+	n := startReceiver(t, Cache{Zone: "files", Dir: dir + "/cache", MaxBytes: 1 << 20})
+	doc, err := os.ReadFile("../../../docs/zones.md")
 	if err != nil {
 		t.Fatal(err)
 	}
-	ctx, stop := context.WithCancel(t.Context())
-	done := make(chan error, 1)
-	go func() { done <- n.Run(ctx) }()
-	defer func() {
-		if stop(); <-done != nil {
-			t.Error("Run returned an error")
-		}
-	}()
-	backend := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Path == "/none" {
-			http.NotFound(w, r)
-			return
-		}
-		w.Header().Set("Cache-Control", "max-age=600")
-		fmt.Fprint(w, strings.Repeat("x", 1000))
-	}))
-	defer backend.Close()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	addr := l.Addr().String()
-	_ = l.Close()
-	dir := t.TempDir()
 	conf := fmt.Sprintf(`daemon off; master_process off; pid %[1]s/pid; error_log stderr;
 events {}
 http {
-	log_format benchfs escape=json '{"server":"$server_name","status":"$status","in":"$request_length","out":"$bytes_sent","secs":"$request_time",'
-		'"upstream":"$proxy_host","upstream_addr":"$upstream_addr","upstream_status":"$upstream_status","upstream_response_time":"$upstream_response_time",'
-		'"upstream_sent":"$upstream_bytes_sent","upstream_received":"$upstream_bytes_received","cache":"files","cache_status":"$upstream_cache_status"}';
-	access_log syslog:server=%[2]s benchfs;
+	%[2]s %[3]s
+	access_log syslog:server=%[4]s benchfs;
 	client_body_temp_path %[1]s/a; proxy_temp_path %[1]s/b; fastcgi_temp_path %[1]s/c; uwsgi_temp_path %[1]s/d; scgi_temp_path %[1]s/e;
 	proxy_cache_path %[1]s/cache keys_zone=files:1m;
-	upstream app { server %[3]s; }
-	server { listen %[4]s; server_name shop; location / { proxy_pass http://app; proxy_cache files; } }
-}`, dir, n.Addr(), backend.Listener.Addr(), addr)
+	server { listen %[5]s; server_name shop; %[6]s }
+}`, dir, regexp.MustCompile(`(?s)map "".*?}';`).Find(doc), upstreams, n.Addr(), addr, locations)
 	if err := os.WriteFile(filepath.Join(dir, "nginx.conf"), []byte(conf), 0o644); err != nil {
 		t.Fatal(err)
 	}
@@ -79,24 +63,67 @@ http {
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
-	defer func() { _ = cmd.Process.Kill(); _ = cmd.Wait() }()
-	for deadline := time.Now().Add(30 * time.Second); ; time.Sleep(10 * time.Millisecond) {
-		if c, err := net.Dial("tcp", addr); err == nil {
-			_ = c.Close()
-			break
-		} else if time.Now().After(deadline) {
-			t.Fatal(err)
-		}
+	t.Cleanup(func() { _ = cmd.Process.Kill(); _ = cmd.Wait() })
+	waitFor(t, "nginx to listen", func() bool {
+		c, err := net.Dial("tcp", addr)
+		return err == nil && c.Close() == nil
+	})
+	return &site{n, t, "http://" + addr}
+}
+
+func startReceiver(t *testing.T, caches ...Cache) *Receiver {
+	n, err := Listen(t.Context(), Config{Addr: "127.0.0.1:0", MaxZones: 10, Caches: caches, Log: zap.NewNop()})
+	if err != nil {
+		t.Fatal(err)
 	}
-	get := func(path string) {
-		resp, err := http.Get("http://" + addr + path)
-		if err != nil {
+	done := make(chan error, 1)
+	go func() { done <- n.Run(t.Context()) }()
+	t.Cleanup(func() {
+		if err := <-done; err != nil {
 			t.Error(err)
-			return
 		}
-		_, _ = io.Copy(io.Discard, resp.Body)
-		_ = resp.Body.Close()
+	})
+	return n
+}
+
+func waitFor(t *testing.T, what string, ok func() bool) {
+	t.Helper()
+	for deadline := time.Now().Add(2 * time.Minute); !ok(); time.Sleep(10 * time.Millisecond) {
+		if time.Now().After(deadline) {
+			t.Fatalf("timed out waiting for %s", what)
+		}
 	}
+}
+
+func (s *site) get(path string) {
+	resp, err := http.Get(s.url + path)
+	if err != nil {
+		s.t.Error(err)
+		return
+	}
+	_, _ = io.Copy(io.Discard, resp.Body)
+	_ = resp.Body.Close()
+}
+
+func servePage(w http.ResponseWriter, r *http.Request) {
+	switch r.URL.Path {
+	case "/none":
+		http.NotFound(w, r)
+	case "/gateway":
+		w.WriteHeader(http.StatusBadGateway)
+	default:
+		w.Header().Set("Cache-Control", "max-age=600")
+		fmt.Fprint(w, strings.Repeat("x", 1000))
+	}
+}
+
+// TestNginx runs a real nginx as a caching proxy and compares the zones with the requests sent.
+func TestNginx(t *testing.T) {
+	t.Parallel()
+	backend := httptest.NewServer(http.HandlerFunc(servePage))
+	defer backend.Close()
+	s := startNginx(t, fmt.Sprintf("upstream app { server %s; }", backend.Listener.Addr()), "location / { proxy_pass http://app; proxy_cache files; }")
+	n, get := s.Receiver, s.get
 	get("/page")
 	get("/none")
 	var load sync.WaitGroup
@@ -122,7 +149,6 @@ nginx_vts_cache_requests_total{cache_zone="files",status="expired"} 0
 nginx_vts_cache_requests_total{cache_zone="files",status="hit"} 200
 nginx_vts_cache_requests_total{cache_zone="files",status="miss"} 2
 nginx_vts_cache_requests_total{cache_zone="files",status="revalidated"} 0
-nginx_vts_cache_requests_total{cache_zone="files",status="scarce"} 0
 nginx_vts_cache_requests_total{cache_zone="files",status="stale"} 0
 nginx_vts_cache_requests_total{cache_zone="files",status="updating"} 0
 # HELP nginx_vts_server_requests_total Requests by HTTP status class.
@@ -149,7 +175,9 @@ nginx_vts_upstream_requests_total{backend=%[1]q,code="5xx",upstream="app"} 0
 	if z := n.Set.Status("", "", nil).ServerZones["shop"]; z.In < 202*20 || z.Out < 201*1000 {
 		t.Errorf("%d bytes in, %d out", z.In, z.Out)
 	}
-	t.Run("under wrk", func(t *testing.T) { testUnderLoad(t, n, "http://"+addr+"/page") })
+	s.await(map[string]float64{"cache_hits_total files hit files": 200, "cache_size_bytes files max files": 1 << 20})
+	waitFor(t, "the cached page to be measured", func() bool { return s.gather()["cache_size_bytes files used files"] > 1000 })
+	t.Run("under wrk", func(t *testing.T) { testUnderLoad(t, n, s.url+"/page") })
 }
 
 // testUnderLoad saturates nginx with wrk. Syslog may drop lines, but every line received must be

@@ -98,6 +98,15 @@ type cacheSize struct {
 	at          time.Time
 }
 
+// UnknownSize is reported as the limit and usage of a cache that cannot be measured.
+const UnknownSize = -1
+
+// cacheAmount is a size in JSON, which omits [UnknownSize].
+type cacheAmount int64
+
+// IsZero is called by the omitzero option.
+func (n cacheAmount) IsZero() bool { return n == UnknownSize }
+
 // cacheSizeTTL is how long a remote size report stays valid.
 const cacheSizeTTL = 15 * time.Second
 
@@ -180,12 +189,16 @@ func (z *cacheZone) size() (limit, used int64) {
 	}
 	z.mu.Lock()
 	defer z.mu.Unlock()
+	unknown := false
 	for source, c := range z.sizes {
 		if time.Since(c.at) > cacheSizeTTL {
 			delete(z.sizes, source)
 			continue
 		}
-		limit, used = limit+c.limit, used+c.used
+		limit, used, unknown = limit+c.limit, used+c.used, unknown || c.used == UnknownSize
+	}
+	if unknown {
+		return UnknownSize, UnknownSize
 	}
 	return limit, used
 }

@@ -69,9 +69,10 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 		}
 	}
 	for _, z := range c.listCaches() {
-		limit, used := z.size()
-		ch <- newGauge(cacheBytes, float64(limit), z.name, "max")
-		ch <- newGauge(cacheBytes, float64(used), z.name, "used")
+		if limit, used := z.size(); used != UnknownSize {
+			ch <- newGauge(cacheBytes, float64(limit), z.name, "max")
+			ch <- newGauge(cacheBytes, float64(used), z.name, "used")
+		}
 		n := z.sinceStart()
 		for status := range NumCacheStatuses {
 			ch <- prometheus.MustNewConstMetric(cacheHits, prometheus.CounterValue, float64(n[status]), z.name, status.String())

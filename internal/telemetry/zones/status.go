@@ -5,7 +5,8 @@ import (
 )
 
 // JSON keys follow nginx-module-vts, for compatibility with its dashboards. Times are in
-// milliseconds.
+// milliseconds. Its readers decode them as integers, so each has a twin with fractions, whose key
+// ends in "Exact".
 
 // Status is the JSON representation of a [Set].
 type Status struct {
@@ -41,56 +42,83 @@ type sharedZone struct {
 
 type latencySamples struct {
 	Times []int64   `json:"times"` // Unix milliseconds
-	Msecs []float64 `json:"msecs"`
+	Whole []int64   `json:"msecs"`
+	Msecs []float64 `json:"msecsExact"`
 }
 
+// histogram counts each request in one bucket.
 type histogram struct {
 	Msecs    []float64 `json:"msecs"` // upper bounds; the last bucket includes overflow
 	Counters []uint64  `json:"counters"`
 }
 
+// wholeHistogram has cumulative counters, and no bucket for overflow.
+type wholeHistogram struct {
+	Msecs    []int64  `json:"msecs"` // upper bounds
+	Counters []uint64 `json:"counters"`
+}
+
+// RequestTimings describes the distribution of [Request.Elapsed].
+type RequestTimings struct {
+	RequestTotal        float64        `json:"requestMsecCounterExact"`
+	WholeRequestTotal   int64          `json:"requestMsecCounter"`
+	Request             *float64       `json:"requestMsecExact,omitempty"` // weighted mean over the last minute; nil if idle
+	WholeRequest        *int64         `json:"requestMsec,omitempty"`
+	RequestTimes        latencySamples `json:"requestMsecs"`
+	RequestBuckets      histogram      `json:"requestBucketsExact"`
+	WholeRequestBuckets wholeHistogram `json:"requestBuckets"`
+}
+
+// ResponseTimings is like [RequestTimings], for [Request.Response].
+type ResponseTimings struct {
+	ResponseTotal        float64        `json:"responseMsecCounterExact"`
+	WholeResponseTotal   int64          `json:"responseMsecCounter"`
+	Response             *float64       `json:"responseMsecExact,omitempty"`
+	WholeResponse        *int64         `json:"responseMsec,omitempty"`
+	ResponseTimes        latencySamples `json:"responseMsecs"`
+	ResponseBuckets      histogram      `json:"responseBucketsExact"`
+	WholeResponseBuckets wholeHistogram `json:"responseBuckets"`
+}
+
+// Traffic holds the counters of a zone or cache.
+type Traffic struct {
+	In        uint64            `json:"inBytes"`
+	Out       uint64            `json:"outBytes"`
+	Responses map[string]uint64 `json:"responses"`
+}
+
 type zoneStatus struct {
-	Requests       uint64            `json:"requestCounter"`
-	In             uint64            `json:"inBytes"`
-	Out            uint64            `json:"outBytes"`
-	Responses      map[string]uint64 `json:"responses"`
-	RequestTotal   float64           `json:"requestMsecCounter"`
-	Request        float64           `json:"requestMsec"` // weighted mean over the last minute
-	RequestTimes   latencySamples    `json:"requestMsecs"`
-	RequestBuckets histogram         `json:"requestBuckets"`
-	Active         int64             `json:"active"` // connections
-	Accepted       uint64            `json:"accepted"`
-	Handled        uint64            `json:"handled"` // equals Accepted, which excludes refused connections
-	Refused        uint64            `json:"refused"`
+	Requests uint64 `json:"requestCounter"`
+	Traffic
+	RequestTimings
+	Active   int64  `json:"active"` // connections
+	Accepted uint64 `json:"accepted"`
+	Handled  uint64 `json:"handled"` // equals Accepted, which excludes refused connections
+	Refused  uint64 `json:"refused"`
 }
 
 type peerStatus struct {
 	Server string `json:"server"`
 	zoneStatus
-	ResponseTotal   float64        `json:"responseMsecCounter"`
-	Response        float64        `json:"responseMsec"`
-	ResponseTimes   latencySamples `json:"responseMsecs"`
-	ResponseBuckets histogram      `json:"responseBuckets"`
+	ResponseTimings
 	Peer
 }
 
 // Peer is the configuration and health of an upstream node.
 type Peer struct {
-	Node        string  `json:"node,omitempty"`
-	Weight      int     `json:"weight"`
-	MaxFails    int     `json:"maxFails"`    // consecutive missed heartbeats
-	FailTimeout float64 `json:"failTimeout"` // seconds without a heartbeat before it is down
-	Backup      bool    `json:"backup"`      // Raft non-voter, promoted when a voter is lost
-	Down        bool    `json:"down"`        // administratively down
-	Up          bool    `json:"up"`          // observed health
+	Node        string `json:"node,omitempty"`
+	Weight      int    `json:"weight"`
+	MaxFails    int    `json:"maxFails"`    // consecutive missed heartbeats
+	FailTimeout int    `json:"failTimeout"` // seconds without a heartbeat before it is down
+	Backup      bool   `json:"backup"`      // Raft non-voter, promoted when a voter is lost
+	Down        bool   `json:"down"`        // administratively down
+	Up          bool   `json:"up"`          // observed health
 }
 
 type cacheStatus struct {
-	MaxSize   int64             `json:"maxSize"`
-	UsedSize  int64             `json:"usedSize"`
-	In        uint64            `json:"inBytes"`
-	Out       uint64            `json:"outBytes"`
-	Responses map[string]uint64 `json:"responses"`
+	MaxSize  cacheAmount `json:"maxSize,omitzero"`
+	UsedSize cacheAmount `json:"usedSize,omitzero"`
+	Traffic
 }
 
 // vtsClass maps each class to the HTTP status class that vts consumers expect.
@@ -98,32 +126,56 @@ var vtsClass = [NumClasses]string{"2xx", "4xx", "4xx", "3xx", "5xx", "5xx"}
 
 func msecs(d time.Duration) float64 { return float64(d.Microseconds()) / 1000 }
 
-// latencyStatus summarizes the request or response latencies. last holds the matching samples.
-func (z *Zone) latencyStatus(field func(*shard) *latencyHistogram, last *sampleRing) (total, mean float64, newest latencySamples, b histogram) {
+// timings summarizes the request or response latencies. last holds the matching samples.
+func (z *Zone) timings(field func(*shard) *latencyHistogram, last *sampleRing) RequestTimings {
 	sum, counts := z.sumLatencies(field)
 	now := time.Now().UnixMilli()
-	newest = latencySamples{Times: []int64{}, Msecs: []float64{}}
+	t := RequestTimings{RequestTotal: msecs(sum)}
+	if mean, ok := last.average(now); ok {
+		t.Request, t.WholeRequest = new(msecs(mean)), new(mean.Milliseconds())
+	}
+	newest := latencySamples{Times: []int64{}, Whole: []int64{}, Msecs: []float64{}}
 	last.each(now, func(age int64, d time.Duration) {
 		newest.Times = append(newest.Times, now-age)
+		newest.Whole = append(newest.Whole, d.Milliseconds())
 		newest.Msecs = append(newest.Msecs, msecs(d))
 	})
-	for i, n := range counts {
-		b.Msecs = append(b.Msecs, float64(bucketBound(i))/1e6)
-		b.Counters = append(b.Counters, n)
+	t.RequestTimes, t.RequestBuckets.Counters = newest, counts[:]
+	for i := range counts {
+		t.RequestBuckets.Msecs = append(t.RequestBuckets.Msecs, msecs(bucketBound(i)))
 	}
-	return msecs(sum), msecs(last.average(now)), newest, b
+	t.truncateTotals()
+	return t
+}
+
+// truncateTotals derives the total and the histogram in whole milliseconds from the exact ones.
+func (t *RequestTimings) truncateTotals() {
+	var whole wholeHistogram
+	var below uint64
+	for i, n := range t.RequestBuckets.Counters[:numBuckets-1] {
+		if below += n; bucketBound(i) >= time.Millisecond {
+			whole.Msecs, whole.Counters = append(whole.Msecs, bucketBound(i).Milliseconds()), append(whole.Counters, below)
+		}
+	}
+	t.WholeRequestTotal, t.WholeRequestBuckets = int64(t.RequestTotal), whole
+}
+
+func (z *Zone) responseTimings() ResponseTimings {
+	t := z.timings(responseLatency, &z.responses)
+	return ResponseTimings{t.RequestTotal, t.WholeRequestTotal, t.Request, t.WholeRequest, t.RequestTimes, t.RequestBuckets, t.WholeRequestBuckets}
 }
 
 func (z *Zone) status() zoneStatus {
-	s := zoneStatus{Requests: z.Requests(), Active: z.conns.Load(), Accepted: z.accepted.Load(), Refused: z.refused.Load(), Responses: map[string]uint64{"1xx": 0, "2xx": 0, "3xx": 0, "4xx": 0, "5xx": 0}}
+	s := zoneStatus{Requests: z.Requests(), Active: z.conns.Load(), Accepted: z.accepted.Load(), Refused: z.refused.Load()}
 	s.Handled = s.Accepted
 	s.In, s.Out = z.bytes()
+	s.Responses = map[string]uint64{"1xx": 0, "2xx": 0, "3xx": 0, "4xx": 0, "5xx": 0}
 	for c := range NumClasses {
 		n := z.requestsByClass(c)
 		s.Responses[vtsClass[c]] += n
 		s.Responses[c.String()] = n
 	}
-	s.RequestTotal, s.Request, s.RequestTimes, s.RequestBuckets = z.latencyStatus(requestLatency, &z.requests)
+	s.RequestTimings = z.timings(requestLatency, &z.requests)
 	return s
 }
 
@@ -148,8 +200,7 @@ func (s *Set) Status(host, version string, describe func(addr string) Peer) Stat
 				}
 				r.FilterZones[g.name][z.name] = z.status()
 			case Upstreams:
-				p := peerStatus{Server: z.name, zoneStatus: z.status(), Peer: Peer{Up: !z.failing.Load()}}
-				p.ResponseTotal, p.Response, p.ResponseTimes, p.ResponseBuckets = z.latencyStatus(responseLatency, &z.responses)
+				p := peerStatus{Server: z.name, zoneStatus: z.status(), ResponseTimings: z.responseTimings()}
 				if describe != nil {
 					p.Peer = describe(z.name)
 				}
@@ -159,8 +210,9 @@ func (s *Set) Status(host, version string, describe func(addr string) Peer) Stat
 	}
 	r.ServerZones[Sum] = sumZones(r.ServerZones, r.Connections)
 	for _, z := range s.listCaches() {
-		n, c := z.stats(), cacheStatus{Responses: map[string]uint64{}}
-		c.MaxSize, c.UsedSize = z.size()
+		n, c := z.stats(), cacheStatus{Traffic: Traffic{Responses: map[string]uint64{}}}
+		limit, used := z.size()
+		c.MaxSize, c.UsedSize = cacheAmount(limit), cacheAmount(used)
 		c.In, c.Out = n[CacheIn], n[CacheOut]
 		for status := range NumCacheStatuses {
 			c.Responses[status.String()] = n[status]

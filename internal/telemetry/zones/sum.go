@@ -43,5 +43,6 @@ func sumZones(all map[string]zoneStatus, conns connectionCounts) zoneStatus {
 		}
 	}
 	s.RequestTotal = math.Round(s.RequestTotal*1000) / 1000 // make the result independent of map order
+	s.truncateTotals()
 	return s
 }

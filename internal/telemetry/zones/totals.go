@@ -1,6 +1,8 @@
 package zones
 
 import (
+	"time"
+
 	"github.com/prometheus/client_golang/prometheus"
 )
 
@@ -39,6 +41,12 @@ func (t Totals) RequestHistogram(d *prometheus.Desc, labels ...string) prometheu
 // ResponseHistogram returns the distribution of [Request.Response], in seconds.
 func (t Totals) ResponseHistogram(d *prometheus.Desc, labels ...string) prometheus.Metric {
 	return t.zone.histogramMetric(responseLatency, d, labels...)
+}
+
+// MeanResponse returns the weighted mean of [Request.Response] over the last minute, and whether
+// there was a response in that time.
+func (t Totals) MeanResponse() (time.Duration, bool) {
+	return t.zone.responses.average(time.Now().UnixMilli())
 }
 
 // CacheTotals returns the counters of each cache since startup, by cache name.

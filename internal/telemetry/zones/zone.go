@@ -96,8 +96,9 @@ func (l *sampleRing) each(nowMs int64, fn func(age int64, d time.Duration)) {
 	}
 }
 
-// average returns the linearly weighted moving average of the last minute's samples.
-func (l *sampleRing) average(nowMs int64) time.Duration {
+// average returns the linearly weighted moving average of the last minute's samples, and whether
+// there are any.
+func (l *sampleRing) average(nowMs int64) (time.Duration, bool) {
 	var sum, weights, weight time.Duration
 	l.each(nowMs, func(age int64, d time.Duration) {
 		if weight++; age < 60_000 {
@@ -105,7 +106,7 @@ func (l *sampleRing) average(nowMs int64) time.Duration {
 			weights += weight
 		}
 	})
-	return sum / max(weights, 1)
+	return sum / max(weights, 1), weights > 0
 }
 
 // Zone holds the statistics of one server, peer, user or other named entity.
@@ -115,7 +116,6 @@ type Zone struct {
 	removed             atomic.Bool              // evicted or deleted from the group
 	restored            atomic.Pointer[[]uint64] // share of the counters that was loaded from disk
 	touched             atomic.Bool              // a request was recorded since used was set
-	failing             atomic.Bool              // see SetFailing
 	name                string
 	created             time.Time
 	requests, responses sampleRing   // sampled latencies
@@ -167,7 +167,10 @@ func (z *Zone) lastUsed() int64 {
 }
 
 // MeanLatency returns the weighted mean latency over the last minute.
-func (z *Zone) MeanLatency() time.Duration { return z.requests.average(time.Now().UnixMilli()) }
+func (z *Zone) MeanLatency() time.Duration {
+	mean, _ := z.requests.average(time.Now().UnixMilli())
+	return mean
+}
 
 // sinceStart returns the counters without the restored values, for export as metrics. A restored
 // counter would decrease after a crash, and PromQL would treat its whole value as an increase.
@@ -212,7 +215,3 @@ func (k *savedZone) Code(c *codec.Coder) {
 	c.String(&k.name)
 	codec.Slice(c, &k.values, codec.Uint[uint64])
 }
-
-// SetFailing records whether the last request to an upstream failed. [Set.Status] reports such an
-// upstream as not up, unless it is given a better source of health information.
-func (z *Zone) SetFailing(failing bool) { z.failing.Store(failing) }

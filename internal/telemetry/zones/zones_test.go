@@ -19,11 +19,11 @@ func TestZoneCounts(t *testing.T) {
 	}
 	st := s.Status("host", "v", func(string) Peer { return Peer{Node: "n", Up: true} })
 	if p := st.UpstreamZones["chains"]; len(p) != 1 || p[0].Requests != 100 || p[0].In != 1000 || p[0].Out != 100 || p[0].Responses["ok"] != 50 ||
-		p[0].Responses["4xx"] != 50 || p[0].RequestTotal != 4950 || p[0].ResponseTotal != 100 || p[0].Response != 1 || !p[0].Up {
+		p[0].Responses["4xx"] != 50 || p[0].RequestTotal != 4950 || p[0].ResponseTotal != 100 || *p[0].Response != 1 {
 		t.Errorf("%+v", p)
 	}
 	// The last 64 samples range from 36 to 99 ms, and newer ones have more weight.
-	if mean := st.UpstreamZones["chains"][0].Request; mean < 70 || mean > 85 {
+	if mean := *st.UpstreamZones["chains"][0].Request; mean < 70 || mean > 85 {
 		t.Errorf("weighted mean %v ms", mean)
 	}
 	sum := uint64(0)
