@@ -23,7 +23,7 @@ BENCH  ?= .
 MINUTES ?= 10
 
 .NOTPARALLEL:
-.PHONY: help run build build-ucx test test-full test-kernel test-ucx test-slurm race lint fmt bench bench-check bench-replication bench-disk bench-metrics bench-peers bench-stage microbench fuse bench-fuse fuzz proto s3 webui promql chaos chaos-mounts machines simulate ledger model mutants clean deps
+.PHONY: help run build build-ucx test test-full test-kernel test-ucx test-slurm race lint fmt bench bench-check bench-replication bench-disk bench-metrics bench-isolation bench-peers bench-stage microbench fuse bench-fuse fuzz proto s3 webui promql chaos chaos-mounts machines simulate ledger model mutants clean deps
 
 help: ## list these targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 26
@@ -82,8 +82,11 @@ bench-disk: ## benchmark each chunk store I/O driver against a raw file and fio
 bench-replication: ## benchmark re-replication, the CPU cost of three replicas, and degraded reads
 	$(GO) test -run '^$$' -bench Replication -benchtime 1x -count 3 -timeout 30m ./test/e2e
 
-bench-metrics: build ## benchmark the metrics store against Debian's Prometheus
-	@test/scripts/bench-metrics
+bench-metrics: build ## benchmark the metrics store against Debian's Prometheus and VictoriaMetrics; ARGS=-ingest for a short run
+	@test/scripts/bench-metrics $(ARGS)
+
+bench-isolation: deps ## compare fio on a mount with and without MINUTES=10 of attacks on the metrics store; needs root
+	TMPDIR=$${TMPDIR:-/var/tmp} BENCHFS_ISOLATION_MINUTES=$(MINUTES) $(GO) test -vet=off -v -run '^$$' -bench '^BenchmarkIsolation$$' -benchtime 1x -timeout 0 ./test/e2e
 
 bench-peers: build ## compare the mount with MooseFS, JuiceFS and the local disk; needs root; ARGS=-help
 	@test/scripts/bench-peers $(ARGS)

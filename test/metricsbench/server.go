@@ -13,39 +13,49 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strconv"
-	"strings"
 	"syscall"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/auth"
+	"github.com/benchfs/benchfs/test/proctree"
 )
 
 // server describes a program that accepts remote write and serves PromQL queries.
 type server struct {
 	name, program string
+	durability    string // where a sample is when it is acknowledged
 	metrics       string // subdirectory of the data directory that holds only metrics
 	versions      []bool // remote write versions to test: false is 1.0, true is 2.0
 	mutualTLS     bool
 	args          func(dir, addr string) (args, env []string)
 }
 
-func servers() []server {
-	benchfsd := func(dir, addr string) (args, env []string) {
-		return nil, []string{
-			"BENCHFS_NODE_NODE_ID=bench", "BENCHFS_NODE_DATA_DIR=" + dir, "BENCHFS_NODE_LOG_LEVEL=error", "BENCHFS_NETWORK_BIND_ADDR=127.0.0.1:0",
-			"BENCHFS_METRICS_HTTP_ADDR=" + addr, "BENCHFS_METRICS_PUSH_INTERVAL=0s",
+// The servers whose ingest rates are compared.
+const ours, rival = "benchfsd", "victoria-metrics"
+
+// servers returns the servers, configured to accept the given number of series.
+func servers(series int) []server {
+	benchfsd := func(durability string) func(dir, addr string) (args, env []string) {
+		return func(dir, addr string) (args, env []string) {
+			return nil, []string{
+				"BENCHFS_NODE_NODE_ID=bench", "BENCHFS_NODE_DATA_DIR=" + dir, "BENCHFS_NODE_LOG_LEVEL=error", "BENCHFS_NETWORK_BIND_ADDR=127.0.0.1:0",
+				"BENCHFS_METRICS_HTTP_ADDR=" + addr, "BENCHFS_METRICS_PUSH_INTERVAL=0s", "BENCHFS_METRICS_DURABILITY=" + durability,
+				fmt.Sprint("BENCHFS_METRICS_MEMORY_MB=", 2048+series/64), // the series limit follows from it
+			}
 		}
 	}
 	return []server{
-		{"benchfsd", "benchfsd", "metrics", []bool{false, true}, false, benchfsd},
-		{"benchfsd with mutual TLS", "benchfsd", "metrics", []bool{false, true}, true, benchfsd},
-		{"prometheus", "prometheus", "", []bool{false}, false, func(dir, addr string) (args, env []string) {
+		{ours, "benchfsd", "on disk (fsync)", "metrics", []bool{false, true}, false, benchfsd("fsync")},
+		{"benchfsd with mutual TLS", "benchfsd", "on disk (fsync)", "metrics", []bool{false, true}, true, benchfsd("fsync")},
+		{"benchfsd without fsync", "benchfsd", "in the page cache", "metrics", []bool{false}, false, benchfsd("write")},
+		{"prometheus", "prometheus", "in the page cache", "", []bool{false}, false, func(dir, addr string) (args, env []string) {
 			return []string{
 				"--config.file=/dev/null", "--storage.tsdb.path=" + dir, "--web.listen-address=" + addr, "--web.enable-remote-write-receiver", "--log.level=error",
 			}, nil
 		}},
-		{"victoria-metrics", "victoria-metrics", "", []bool{false}, false, func(dir, addr string) (args, env []string) {
-			return []string{"-storageDataPath=" + dir, "-httpListenAddr=" + addr, "-loggerLevel=ERROR", "-search.latencyOffset=0s"}, nil
+		{rival, "victoria-metrics", "in process memory", "", []bool{false}, false, func(dir, addr string) (args, env []string) {
+			// With its response cache, repeated queries would not be evaluated.
+			return []string{"-storageDataPath=" + dir, "-httpListenAddr=" + addr, "-loggerLevel=ERROR", "-search.latencyOffset=0s", "-search.disableCache"}, nil
 		}},
 	}
 }
@@ -160,27 +170,17 @@ func (p *process) queryRange(ctx context.Context, query string, from, to int64) 
 	return nil
 }
 
-// cpu returns the CPU time used by the server.
+// cpu returns the CPU time used by the server and its child processes.
 func (p *process) cpu() time.Duration {
-	fields := strings.Fields(p.readProcFile("stat"))
-	user, _ := strconv.Atoi(fields[13])
-	system, _ := strconv.Atoi(fields[14])
-	return time.Duration(user+system) * time.Second / 100 // USER_HZ is 100
+	return time.Duration(proctree.CPUSeconds(proctree.List(p.cmd.Process.Pid)) * float64(time.Second))
 }
 
-// memory returns the resident memory in bytes.
-func (p *process) memory() int64 {
-	_, rest, _ := strings.Cut(p.readProcFile("status"), "VmRSS:")
-	kB, _ := strconv.ParseInt(strings.Fields(rest)[0], 10, 64)
-	return kB << 10
-}
-
-func (p *process) readProcFile(name string) string {
-	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/%s", p.cmd.Process.Pid, name))
-	if err != nil {
-		panic(err) // the server exited unexpectedly
+// memory returns the resident bytes of the server and its child processes.
+func (p *process) memory() (bytes int64) {
+	for _, stat := range proctree.List(p.cmd.Process.Pid) {
+		bytes += int64(stat.ResidentMemory())
 	}
-	return string(b)
+	return bytes
 }
 
 // diskUsage returns the bytes allocated under dir.

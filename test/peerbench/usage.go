@@ -11,9 +11,12 @@ import (
 	"github.com/prometheus/common/expfmt"
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/procfs"
+
+	"github.com/benchfs/benchfs/test/proctree"
 )
 
-// sample is one measurement of a row. CPU and RSS cover servers and mounts, but not the workload.
+// sample is one measurement of a row. CPU and RSS cover servers, mounts and their child processes,
+// but not the workload.
 type sample struct {
 	Value      float64            `json:"value"`
 	Ops        int                `json:"ops"`
@@ -57,22 +60,20 @@ func (t *trial) readUsage() (usage, error) {
 			return u, fmt.Errorf("scrape %s: %w", addr, err)
 		}
 	}
-	all, err := procfs.AllProcs()
-	if err != nil {
-		return u, err
+	var processes []procfs.ProcStat // JuiceFS serves its mount from a child process, and benchfsd its metrics
+	for _, d := range slices.Concat(t.servers, t.mounts) {
+		processes = append(processes, proctree.List(d.process.Pid)...)
 	}
-	daemons := slices.Concat(t.servers, t.mounts)
-	for _, p := range all {
-		// Go by process group, because JuiceFS serves its mount from a child process.
-		stat, err := p.Stat()
-		if err != nil || !slices.ContainsFunc(daemons, func(d *daemon) bool { return d.process.Pid == stat.PGRP }) {
-			continue
+	u.cpuSeconds = proctree.CPUSeconds(processes)
+	for _, stat := range processes {
+		p, err := procfs.NewProc(stat.PID)
+		if err != nil {
+			return u, err
 		}
 		status, err := p.NewStatus()
 		if err != nil {
 			return u, err
 		}
-		u.cpuSeconds += stat.CPUTime()
 		u.peakRSSMiB += float64(status.VmHWM) / mib
 		if err := os.WriteFile(fmt.Sprintf("/proc/%d/clear_refs", p.PID), []byte("5"), 0); err != nil {
 			return u, fmt.Errorf("reset peak RSS: %w", err)
