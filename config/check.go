@@ -106,7 +106,7 @@ func (c *Config) check() []configError {
 	checkRange("cache.lease_secs", int64(c.Cache.LeaseSecs), 0, 60)
 	c.checkTransport(fail)
 	c.checkAddresses(fail)
-	if c.hidesHTTP() && c.Metrics.Store && len(c.Network.Peers) > 0 {
+	if c.hidesHTTP() && c.Metrics.AllowsStore() && len(c.Network.Peers) > 0 {
 		fail("metrics.http_addr", "other hosts cannot reach %s, so queries would miss metrics: remove the key to use the host of network.bind_addr", c.Metrics.HTTPAddr)
 	}
 	c.checkMetrics(fail, checkRange)
@@ -160,6 +160,9 @@ func (c *Config) checkMetrics(fail func(key, format string, args ...any), checkR
 	if path, ok := parseHTTPURL(c.Metrics.Traces); c.Metrics.Traces != "" && (!ok || path != "") {
 		fail("metrics.traces", "%q is not a URL such as http://127.0.0.1:4318", c.Metrics.Traces)
 	}
+	if path, ok := parseHTTPURL(c.Metrics.External); c.Metrics.External != "" && (!ok || strings.Contains(path, "/api/v1") || strings.ContainsAny(c.Metrics.External, "@?#")) {
+		fail("metrics.external", "must be a base URL such as https://metrics.example.com:8428, without /api/v1 or parameters; put credentials in metrics.forward_config")
+	}
 	if _, err := c.Metrics.ParseNginxCaches(); err != nil {
 		fail("metrics.nginx.cache_paths", "%v", err)
 	}
@@ -194,8 +197,8 @@ func (c *Config) checkAddresses(fail func(key, format string, args ...any)) {
 	}
 	if c.Metrics.GRPCAddr != "" {
 		check("metrics.grpc_addr", c.Metrics.GRPCAddr, true)
-		if !c.Metrics.Store {
-			fail("metrics.grpc_addr", "requires metrics.store = true")
+		if !c.Metrics.AllowsStore() {
+			fail("metrics.grpc_addr", "requires metrics.store = true, and no metrics.external")
 		}
 	}
 	if c.Network.AdvertiseAddr != "" {

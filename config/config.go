@@ -142,9 +142,11 @@ type Metrics struct {
 	Traces        string   `toml:"traces" effect:"restart,node"`                               // URL of an OTLP/HTTP collector
 	TracesOneIn   int      `toml:"traces_one_in" effect:"restart,node" needs:"metrics.traces"` // sample one in this many requests
 	Forward       []string `toml:"forward" effect:"restart,cluster" needs:"metrics.store"`
-	ForwardConfig string   `toml:"forward_config" effect:"restart,node" needs:"metrics.forward"` // HTTP client settings for Forward
-	Experimental  bool     `toml:"experimental" effect:"restart,node" needs:"metrics.store"`     // enable experimental Prometheus features
-	Archive       string   `toml:"archive" effect:"restart,node" needs:"metrics.store"`          // S3 bucket URL for block uploads
+	ForwardConfig string   `toml:"forward_config" effect:"restart,node" needs:"metrics.forward,metrics.external"` // HTTP client settings for those
+	Experimental  bool     `toml:"experimental" effect:"restart,node" needs:"metrics.store"`                      // enable experimental Prometheus features
+	Archive       string   `toml:"archive" effect:"restart,node" needs:"metrics.store"`                           // S3 bucket URL for block uploads
+	// External is the base URL of a VictoriaMetrics or Prometheus server that replaces all stores.
+	External string `toml:"external" effect:"restart,cluster"`
 	// Rules lists glob patterns of rule files. Alerts are sent to Alertmanagers and Webhooks.
 	Rules         []string `toml:"rules" effect:"restart,cluster" needs:"metrics.store"`
 	Alertmanagers []string `toml:"alertmanagers" effect:"restart,cluster" needs:"metrics.store"`
@@ -169,6 +171,9 @@ type Metrics struct {
 	MaxQuerySamples  int64    `toml:"max_query_samples" effect:"restart,node" needs:"metrics.store"`
 	MaxResponseBytes int64    `toml:"max_response_bytes" effect:"restart,node" needs:"metrics.store"`
 }
+
+// AllowsStore reports whether the node may run a metrics store.
+func (m Metrics) AllowsStore() bool { return m.Store && m.External == "" }
 
 // DNS is the [dns] section: the built-in authoritative name server.
 type DNS struct {

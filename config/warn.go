@@ -23,7 +23,11 @@ func (c *Config) Warnings() []string {
 	}
 	keys, defaults := c.keys(), Default().keys()
 	for i, k := range keys {
-		if k.text() != defaults[i].text() && !k.isApplicable(keys) {
+		switch {
+		case k.text() == defaults[i].text():
+		case c.Metrics.External != "" && (slices.Equal(k.needs, []string{"metrics.store"}) || k.path() == "metrics.replicas"):
+			warn(k.path(), "has no effect: metrics.external replaces the built-in stores")
+		case !k.isApplicable(keys):
 			warn(k.path(), "has no effect unless %s is enabled", strings.Join(k.needs, " or "))
 		}
 	}

@@ -99,7 +99,7 @@ func (n *Node) openStorage(cfg *config.Config) (err error) {
 	addr := cmp.Or(cfg.Network.AdvertiseAddr, advertiseAddr(bound, advertiseHost(bound, cfg.Network.Peers)))
 	host, _, _ := net.SplitHostPort(addr) // validated with the configuration
 	n.identity, err = cluster.OpenIdentity(env.FS, cfg.Node.DataDir, env.BootID, placement.Node{
-		ID: placement.NodeID(cfg.Node.NodeID), NoStore: !cfg.Metrics.Store || env.StoreCommand == nil,
+		ID: placement.NodeID(cfg.Node.NodeID), NoStore: !cfg.Metrics.AllowsStore() || env.StoreCommand == nil,
 		Addr: addr, HTTPAddr: advertiseAddr(n.http.internal.Addr().String(), host),
 	})
 	if err != nil {

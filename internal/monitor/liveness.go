@@ -125,6 +125,9 @@ func (r *livenessReporter) fetchMaps(ctx context.Context, nodes []placement.Node
 func (p *pipeline) livenessURLs() []string {
 	addrs, _ := p.storeAddrs()
 	urls := p.pushURLs()
+	if p.external != nil {
+		return urls
+	}
 	for _, url := range writeURLs(slices.Collect(maps.Keys(addrs)), addrs) {
 		if !slices.Contains(urls, url) {
 			urls = append(urls, url)

@@ -12,6 +12,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/monitor/storeproc"
+	"github.com/benchfs/benchfs/internal/telemetry/external"
 	"github.com/benchfs/benchfs/internal/telemetry/metrics"
 	"github.com/benchfs/benchfs/internal/telemetry/push"
 	"github.com/benchfs/benchfs/internal/telemetry/store"
@@ -19,12 +20,13 @@ import (
 )
 
 // pipeline is this node's part of the distributed metrics store: the push agent, and a proxy to either
-// its own store process or another node's.
+// its own store process, another node's or an external store.
 type pipeline struct {
 	cfg       *Config
 	pusher    *push.Pusher
 	series    metrics.Selector // shared by the pusher and /metrics
 	store     *storeproc.Supervisor
+	external  *external.Store // nil without metrics.external
 	api, grpc http.Handler
 }
 
@@ -48,8 +50,18 @@ func openPipeline(cfg *Config, base http.RoundTripper) (*pipeline, error) {
 	})
 	client := &http.Client{Transport: zoneshttp.InstrumentTransport(cfg.Zones, "stores", &push.ProbingTransport{Base: base})}
 	p.api, p.grpc = newProxy(&failoverTransport{p, client.Transport}), newProxy(p.store.GRPC())
+	if settings.External != "" {
+		var err error
+		if client, err = storeproc.NewForwardClient(settings.ForwardConfig); err != nil {
+			return nil, err
+		}
+		if p.external, err = external.New(settings.External, client); err != nil {
+			return nil, err
+		}
+		p.api = limitRequests(p.external)
+	}
 	p.pusher = push.NewPusher(push.Config{
-		Registry: cfg.Registry, Select: p.series.Select, URLs: p.pushURLs, Interval: time.Duration(settings.PushInterval),
+		Registry: cfg.Registry, Select: p.series.Select, URLs: p.pushURLs, Interval: time.Duration(settings.PushInterval), V1: p.external != nil,
 		Labels: map[string]string{"instance": string(cfg.Self.ID), "job": "benchfs"},
 		FS:     cfg.FS, Now: cfg.Now, Dir: filepath.Join(cfg.DataDir, "push"), Log: cfg.Log.Named("push"), Client: client,
 	})
@@ -104,6 +116,9 @@ func (p *pipeline) storeAddrs() (addrs map[string]string, others []string) {
 // pushURLs returns the write URLs for this node's own series. The choice is stable while those
 // stores remain members.
 func (p *pipeline) pushURLs() []string {
+	if p.external != nil {
+		return []string{p.external.WriteURL()}
+	}
 	addrs, _ := p.storeAddrs()
 	return writeURLs(push.ChooseStores(string(p.cfg.Self.ID), slices.Collect(maps.Keys(addrs)), p.cfg.Settings().Replicas), addrs)
 }

@@ -43,6 +43,11 @@ func newProxy(via http.RoundTripper) http.Handler {
 			http.Error(w, err.Error(), http.StatusServiceUnavailable)
 		},
 	}
+	return limitRequests(proxy)
+}
+
+// limitRequests enforces maxProxied.
+func limitRequests(proxy http.Handler) http.Handler {
 	var active atomic.Int32
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Header.Get(push.ScopeHeader) == "" {

@@ -127,7 +127,7 @@ func (c *child) openStore(spec *Spec) (err error) {
 		return err
 	}
 	cfg := spec.storeConfig()
-	if cfg.ForwardClient, err = newForwardClient(spec.Settings.ForwardConfig); err != nil {
+	if cfg.ForwardClient, err = NewForwardClient(spec.Settings.ForwardConfig); err != nil {
 		return err
 	}
 	cfg.Now, cfg.Log, cfg.Registerer = c.Now, c.Log, c.registry

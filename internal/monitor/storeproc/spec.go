@@ -63,13 +63,13 @@ func (s *Spec) storeConfig() store.Config {
 // CheckFiles validates the rule files and the forwarding configuration that cfg refers to.
 func CheckFiles(cfg config.Metrics) error {
 	_, rulesErr := store.RuleConfig{Files: cfg.Rules}.Check()
-	_, forwardErr := newForwardClient(cfg.ForwardConfig)
+	_, forwardErr := NewForwardClient(cfg.ForwardConfig)
 	return errors.Join(rulesErr, forwardErr)
 }
 
-// newForwardClient returns the HTTP client for forwarding samples, configured from file unless that
-// is empty.
-func newForwardClient(file string) (*http.Client, error) {
+// NewForwardClient returns the HTTP client for external systems, configured from file unless that
+// is empty. It has no cluster credentials.
+func NewForwardClient(file string) (*http.Client, error) {
 	if file == "" {
 		return http.DefaultClient, nil
 	}

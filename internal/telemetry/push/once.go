@@ -26,8 +26,12 @@ func (p *Pusher) SendOnce(ctx context.Context, urls []string, series []prompb.Ti
 	body, sender := snappy.Encode(nil, plain), Sender{Client: p.cfg.Client, Log: p.log}
 	var wg sync.WaitGroup
 	for _, url := range urls {
+		scope := scopeFor(urls, url)
+		if p.cfg.V1 {
+			scope = ScopeDefault
+		}
 		wg.Go(func() {
-			if _, err := sender.Send(ctx, Message{URL: url, Body: body, Scope: scopeFor(urls, url)}); err != nil {
+			if _, err := sender.Send(ctx, Message{URL: url, Body: body, Scope: scope}); err != nil {
 				p.log.Debug("samples not delivered", zap.String("addr", url), zap.Error(err))
 			}
 		})

@@ -30,7 +30,9 @@ type Config struct {
 	Select func(all []*dto.MetricFamily) (active, idle []*dto.MetricFamily)
 	// URLs returns the stores' remote write endpoints, such as http://127.0.0.1:9180/api/v1/write.
 	// It is called before each push.
-	URLs     func() []string
+	URLs func() []string
+	// V1 selects remote write 1.0 without native histograms, for stores other than our own.
+	V1       bool
 	Interval time.Duration     // 0 means 10 s
 	Labels   map[string]string // default labels, such as instance and job
 	Dir      string            // spool directory, used exclusively; required

@@ -2,10 +2,14 @@ package push
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"sync"
 
+	"github.com/golang/snappy"
 	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/internal/telemetry/remotewrite"
 )
 
 // senderPool runs one sender goroutine per store.
@@ -51,7 +55,7 @@ func (p *Pusher) sendLoop(ctx context.Context, store string) {
 		}
 		code := "corrupt"
 		if err == nil {
-			err = send.Deliver(ctx, Message{URL: store, Body: body, V2: true, Scope: scopeFor(p.cfg.URLs(), store)})
+			err = p.deliver(ctx, &send, store, body)
 			code = "refused"
 		}
 		switch {
@@ -67,6 +71,26 @@ func (p *Pusher) sendLoop(ctx context.Context, store string) {
 			log.Warn("cannot save spool cursors; some metrics may be resent after a restart", zap.Error(err))
 		}
 	}
+}
+
+// deliver sends a spooled batch. The spool always holds version 2.0, so that it stays valid when the
+// kind of store changes.
+func (p *Pusher) deliver(ctx context.Context, send *Sender, store string, body []byte) error {
+	if !p.cfg.V1 {
+		return send.Deliver(ctx, Message{URL: store, Body: body, V2: true, Scope: scopeFor(p.cfg.URLs(), store)})
+	}
+	var batch remotewrite.Batch
+	plain, err := snappy.Decode(nil, body)
+	if err == nil {
+		err = batch.AddRequest(plain)
+	}
+	if err != nil {
+		return err
+	}
+	for _, part := range batch.Bodies() {
+		err = errors.Join(err, send.Deliver(ctx, Message{URL: store, Body: part}))
+	}
+	return err
 }
 
 // scopeFor returns the scope of batches sent to store. The first of stores is the primary.

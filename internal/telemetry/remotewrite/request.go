@@ -4,7 +4,6 @@
 package remotewrite
 
 import (
-	"encoding/binary"
 	"errors"
 	"fmt"
 
@@ -127,9 +126,7 @@ func (r *Request) EncodedLabels(s *Series) ([]byte, error) {
 		if len(r.scratch)+size > MaxSeriesBytes {
 			return nil, errSeriesTooLarge
 		}
-		r.scratch = binary.AppendUvarint(append(r.scratch, 0x0a), uint64(size))
-		r.scratch = append(binary.AppendUvarint(append(r.scratch, 0x0a), uint64(len(name))), name...)
-		r.scratch = append(binary.AppendUvarint(append(r.scratch, 0x12), uint64(len(value))), value...)
+		r.scratch = appendLabel(r.scratch, name, value)
 	}
 	return r.scratch, nil
 }

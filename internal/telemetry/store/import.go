@@ -6,7 +6,6 @@ import (
 	"io"
 	"net/http"
 	"slices"
-	"strconv"
 	"strings"
 
 	"github.com/golang/snappy"
@@ -24,15 +23,9 @@ import (
 // (milliseconds, default now) applies to samples without one. Each extra_label=name=value is added
 // to series that lack the label. old=true backfills samples of any age within retention.
 func (s *Store) handleImport(w http.ResponseWriter, r *http.Request) {
-	extra, err := extraLabels(r.URL.Query()["extra_label"])
-	now := s.cfg.Now().UnixMilli()
-	if p := r.URL.Query().Get("timestamp"); p != "" && err == nil {
-		if now, err = strconv.ParseInt(p, 10, 64); err != nil {
-			err = statusErrorf(http.StatusBadRequest, "invalid timestamp %q: want Unix milliseconds", p)
-		}
-	}
+	extra, now, err := remotewrite.ParseImportParams(r.URL.Query(), s.cfg.Now())
 	if err != nil {
-		respondToWrite(w, r, err)
+		respondToWrite(w, r, statusErrorf(http.StatusBadRequest, "%v", err))
 		return
 	}
 	b := writeBuffers.Get().(*writeBuffer)
@@ -45,18 +38,6 @@ func (s *Store) handleImport(w http.ResponseWriter, r *http.Request) {
 		err = s.importText(b, r.Header.Get("Content-Type"), extra, now)
 	}
 	respondToWrite(w, r, err)
-}
-
-func extraLabels(params []string) ([]labels.Label, error) {
-	var extra []labels.Label
-	for _, p := range params {
-		name, value, ok := strings.Cut(p, "=")
-		if !ok || !model.UTF8Validation.IsValidLabelName(name) {
-			return nil, statusErrorf(http.StatusBadRequest, "extra_label %q is not name=value", p)
-		}
-		extra = append(extra, labels.Label{Name: name, Value: value})
-	}
-	return extra, nil
 }
 
 // importText converts the text in b.body to a remote write request and ingests it.

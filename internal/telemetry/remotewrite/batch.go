@@ -1,0 +1,116 @@
+package remotewrite
+
+import (
+	"encoding/binary"
+	"errors"
+	"math"
+
+	"github.com/golang/snappy"
+	"github.com/prometheus/prometheus/model/labels"
+	"google.golang.org/protobuf/encoding/protowire"
+)
+
+// Sizes before compression. Version 1.0 repeats every label in every series, so a small input can
+// expand enormously.
+const (
+	batchBodyBytes = 4 << 20 // a body is finished when it reaches this size
+	maxBatchBytes  = 64 << 20
+	// MaxLabelBytes limits the labels of one series in a [Batch].
+	MaxLabelBytes = 64 << 10
+)
+
+// ErrBatchTooLarge means that a series or a whole [Batch] exceeds its size limit.
+var ErrBatchTooLarge = errors.New("too large for remote write 1.0: send smaller batches or shorter labels")
+
+// Batch builds remote write 1.0 requests with float samples, which every receiver supports. The zero
+// value is empty. After an error, the batch must be discarded.
+type Batch struct {
+	Samples           int // added so far
+	SkippedHistograms int // native histograms
+
+	bodies        [][]byte
+	plain, series []byte
+	total         int
+}
+
+// Add adds a sample.
+func (b *Batch) Add(ls labels.Labels, s Sample) error {
+	b.series = b.series[:0]
+	ls.Range(func(l labels.Label) { b.addLabel(l.Name, l.Value) })
+	return b.finishSeries(s)
+}
+
+// AddRequest adds the float samples of an uncompressed 2.0 request, without exemplars and metadata.
+func (b *Batch) AddRequest(body []byte) error {
+	var r Request
+	if err := r.Decode2(body); err != nil {
+		return err
+	} else if len(body) > 0 && r.Empty() {
+		return errors.New("not a remote write 2.0 request")
+	}
+	b.SkippedHistograms += r.Histograms()
+	var from int32
+	for _, s := range r.Series {
+		samples := r.Samples[from:s.Samples]
+		if from = s.Samples; len(samples) == 0 {
+			continue
+		}
+		b.series = b.series[:0]
+		for refs := s.labels; len(refs) > 0 && len(b.series) <= MaxLabelBytes; {
+			name, rest, err := r.nextSymbol(refs)
+			if err != nil {
+				return err
+			}
+			var value string
+			if value, refs, err = r.nextSymbol(rest); err != nil {
+				return err
+			}
+			b.addLabel(name, value)
+		}
+		if err := b.finishSeries(samples...); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (b *Batch) addLabel(name, value string) { b.series = appendLabel(b.series, name, value) }
+
+// finishSeries adds the series whose labels are in b.series.
+func (b *Batch) finishSeries(samples ...Sample) error {
+	if len(b.series) > MaxLabelBytes {
+		return ErrBatchTooLarge
+	}
+	for _, s := range samples {
+		b.series = append(b.series, 0x12, byte(10+protowire.SizeVarint(uint64(s.Time))), 0x09)
+		b.series = binary.LittleEndian.AppendUint64(b.series, math.Float64bits(s.Value))
+		b.series = binary.AppendUvarint(append(b.series, 0x10), uint64(s.Time))
+	}
+	if b.total += len(b.series); b.total > maxBatchBytes {
+		return ErrBatchTooLarge
+	}
+	b.Samples += len(samples)
+	if b.plain = protowire.AppendBytes(append(b.plain, 0x0a), b.series); len(b.plain) >= batchBodyBytes {
+		b.finishBody()
+	}
+	return nil
+}
+
+func (b *Batch) finishBody() {
+	if len(b.plain) > 0 {
+		b.bodies, b.plain = append(b.bodies, snappy.Encode(nil, b.plain)), b.plain[:0]
+	}
+}
+
+// Bodies returns the compressed requests, to be sent in order.
+func (b *Batch) Bodies() [][]byte {
+	b.finishBody()
+	return b.bodies
+}
+
+// appendLabel appends a Label field of a 1.0 TimeSeries message.
+func appendLabel(b []byte, name, value string) []byte {
+	size := 2 + protowire.SizeBytes(len(name)) + protowire.SizeBytes(len(value))
+	b = binary.AppendUvarint(append(b, 0x0a), uint64(size))
+	return protowire.AppendString(append(protowire.AppendString(append(b, 0x0a), name), 0x12), value)
+}

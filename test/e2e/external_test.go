@@ -1,0 +1,124 @@
+package e2e
+
+import (
+	"crypto/tls"
+	"encoding/pem"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/benchfs/benchfs/internal/telemetry/push"
+	"github.com/benchfs/benchfs/test/ports"
+)
+
+// externalServer is a real metrics server behind a TLS proxy that checks the credentials.
+type externalServer struct {
+	env  []string    // selects it as metrics.external
+	down atomic.Bool // the proxy refuses writes
+}
+
+// startExternal starts a server with its deletion API enabled. It serves under the path /prefix.
+func startExternal(t *testing.T, program string) *externalServer {
+	addr, dir := ports.Addr(t), t.TempDir()
+	cmd := exec.Command(findPrometheusTool(t, program), map[string][]string{
+		"prometheus": {
+			"--config.file=/dev/null", "--storage.tsdb.path=" + dir + "/data", "--web.listen-address=" + addr, "--log.level=error",
+			"--web.enable-remote-write-receiver", "--web.enable-admin-api", "--web.route-prefix=/prefix",
+		},
+		"victoria-metrics": {"-storageDataPath=" + dir + "/data", "-httpListenAddr=" + addr, "-loggerLevel=ERROR", "-search.latencyOffset=1s", "-search.disableCache", "-http.pathPrefix=/prefix"},
+	}[program]...)
+	cmd.Stderr = t.Output()
+	if err := cmd.Start(); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = cmd.Process.Kill(); _ = cmd.Wait() })
+	waitFor(t, program+" to start", func() bool {
+		resp, err := http.Get("http://" + addr + "/prefix/api/v1/query?query=1")
+		return err == nil && resp.Body.Close() == nil && resp.StatusCode == http.StatusOK
+	})
+
+	s, proxy := &externalServer{}, httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: addr})
+	front := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if len(r.TLS.PeerCertificates) > 0 || r.Header.Get("Authorization") != "Bearer token" || r.Header.Get("Cookie")+r.Header.Get(push.ScopeHeader) != "" {
+			t.Errorf("%s has %d certificates and the headers %v", r.URL, len(r.TLS.PeerCertificates), r.Header)
+		}
+		if s.down.Load() && strings.HasSuffix(r.URL.Path, "/write") {
+			w.WriteHeader(http.StatusServiceUnavailable)
+			return
+		}
+		proxy.ServeHTTP(w, r)
+	}))
+	front.TLS = &tls.Config{ClientAuth: tls.RequestClientCert}
+	front.StartTLS()
+	t.Cleanup(front.Close)
+	writeFile(t, dir, "ca.pem", string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: front.Certificate().Raw})))
+	s.env = []string{
+		"BENCHFS_METRICS_EXTERNAL=" + front.URL + "/prefix",
+		"BENCHFS_METRICS_FORWARD_CONFIG=" + writeFile(t, dir, "forward.yml", "{tls_config: {ca_file: ca.pem}, authorization: {credentials: token}}"),
+	}
+	return s
+}
+
+func TestExternalStore(t *testing.T) {
+	t.Parallel()
+	for _, program := range []string{"prometheus", "victoria-metrics"} {
+		t.Run(program, func(t *testing.T) {
+			t.Parallel()
+			testExternalStore(t, startExternal(t, program))
+		})
+	}
+}
+
+func testExternalStore(t *testing.T, s *externalServer) {
+	s.down.Store(true)
+	c := Up(t, 2, append(s.env, "BENCHFS_METRICS_PUSH_INTERVAL=1s", "BENCHFS_METRICS_RETENTION=30d")...)
+	c.Run("put", filepath.Join(c.Dir, "node0.toml"), "/file")
+	waitFor(t, "batches to be spooled", func() bool {
+		body, _ := c.Get(1, "/metrics")
+		return regexp.MustCompile(`push_waiting_batches ([2-9]|\d\d)`).MatchString(body)
+	})
+	s.down.Store(false)
+	awaitValue(t, c, 0, `count(max_over_time(benchfs_metrics_push_waiting_batches{instance="node1"}[1h]) > 0)`, 1)
+	awaitValue(t, c, 1, `count(count by (instance) (benchfs_build_info))`, 2)
+	awaitValue(t, c, 0, `sum(up{job="benchfs"})`, 2)
+	awaitValue(t, c, 1, `count(histogram_quantile(0.5, sum by (le) (benchfs_rpc_request_seconds_bucket)) > 0)`, 1)
+
+	c.Run("push", "--label", "job=backup", writeFile(t, t.TempDir(), "text", "# TYPE answer gauge\nanswer 4242\n"))
+	awaitValue(t, c, 1, `answer{job="backup"}`, 4242)
+	for _, path := range []string{
+		"admin/tsdb/delete_series", "label/..%2Fadmin%2Ftsdb%2Fdelete_series/values", "admin/tsdb/snapshot", "import", "export",
+	} {
+		resp, err := http.Post("http://"+c.HTTP[0]+"/api/v1/"+path+"?match[]=answer", "", nil)
+		if err != nil || resp.Body.Close() != nil || resp.StatusCode/100 != 4 {
+			t.Errorf("POST %s: %v, %v", path, resp, err)
+		}
+	}
+	if out := c.Run("query", "answer"); !strings.Contains(out, "4242") {
+		t.Errorf("query:\n%s", out)
+	}
+	waitFor(t, "the label values", func() bool {
+		body, _ := c.Get(1, "/api/v1/label/job/values")
+		return strings.Contains(body, `"backup"`)
+	})
+	for i := range c.Servers {
+		if body, _ := c.Get(i, "/metrics"); strings.Contains(body, `push_batches_total{code="refused"}`) && !strings.Contains(body, `push_batches_total{code="refused"} 0`) {
+			t.Errorf("batches of node%d were refused", i)
+		}
+		dir := filepath.Join(c.Dir, fmt.Sprint("node", i))
+		if _, err := os.Stat(filepath.Join(dir, "push")); err != nil {
+			t.Error(err)
+		} else if _, err := os.Stat(filepath.Join(dir, "metrics", "journal")); err == nil {
+			t.Errorf("node%d runs a store", i)
+		}
+	}
+	awaitWarning(t, c, 0, "metrics.retention: has no effect: metrics.external")
+}
