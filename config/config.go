@@ -137,7 +137,7 @@ type Metrics struct {
 	MaxStorageGB  int64    `toml:"max_storage_gb" effect:"restart,node" needs:"metrics.store"` // GiB; 0 means 5 % of the file system
 	MemoryMB      int64    `toml:"memory_mb" effect:"restart,node" needs:"metrics.store"`      // MiB; 0 derives it from the machine
 	PushInterval  Duration `toml:"push_interval" effect:"restart,node"`                        // 0 disables pushing
-	Replicas      int      `toml:"replicas" effect:"live,node"`
+	Replicas      int      `toml:"replicas" effect:"live,cluster"`
 	SlowRequest   Duration `toml:"slow_request" effect:"live,node"`                            // slow log threshold; 0 disables it
 	Traces        string   `toml:"traces" effect:"restart,node"`                               // URL of an OTLP/HTTP collector
 	TracesOneIn   int      `toml:"traces_one_in" effect:"restart,node" needs:"metrics.traces"` // sample one in this many requests
@@ -172,6 +172,14 @@ type Metrics struct {
 	MaxResponseBytes int64    `toml:"max_response_bytes" effect:"restart,node" needs:"metrics.store"`
 }
 
+// CountStores returns the number of nodes that are to run a metrics store.
+func (m Metrics) CountStores() int {
+	if m.External != "" {
+		return 0
+	}
+	return m.Replicas
+}
+
 // AllowsStore reports whether the node may run a metrics store.
 func (m Metrics) AllowsStore() bool { return m.Store && m.External == "" }
 
@@ -192,7 +200,7 @@ func Default() *Config {
 		Network: Network{BindAddr: "127.0.0.1:50051", TimeoutSecs: 30, MaxConnections: 4096, Transport: Transports[0], LocalReads: true, Encrypt: Encryptions[0]},
 		Cache:   Cache{MetadataCacheEntries: 1000, ChunkCacheMB: 32, LeaseSecs: 2},
 		Metrics: Metrics{
-			HTTPAddr: "127.0.0.1:9180", Store: true, Retention: 15 * day, PushInterval: 10 * second, Replicas: 2, SlowRequest: second / 10, TracesOneIn: 1000,
+			HTTPAddr: "127.0.0.1:9180", Store: true, Retention: 15 * day, PushInterval: 10 * second, Replicas: 3, SlowRequest: second / 10, TracesOneIn: 1000,
 			Durability: MetricsDurabilities[0], OutOfOrder: day, Future: 600 * second, MaxRequestBytes: 10 << 20, BufferSamples: 100_000,
 			QueryTimeout: 120 * second, MaxQueries: 20, MaxQueryBytes: 16 << 10, MaxLabels: 64, MaxLabelBytes: 4096,
 		},

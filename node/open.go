@@ -31,6 +31,7 @@ import (
 	metaserver "github.com/benchfs/benchfs/metadata/server"
 	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // Open binds the ports, locks the data directory and opens the on-disk state, but serves no
@@ -99,7 +100,7 @@ func (n *Node) openStorage(cfg *config.Config) (err error) {
 	addr := cmp.Or(cfg.Network.AdvertiseAddr, advertiseAddr(bound, advertiseHost(bound, cfg.Network.Peers)))
 	host, _, _ := net.SplitHostPort(addr) // validated with the configuration
 	n.identity, err = cluster.OpenIdentity(env.FS, cfg.Node.DataDir, env.BootID, placement.Node{
-		ID: placement.NodeID(cfg.Node.NodeID), NoStore: !cfg.Metrics.AllowsStore() || env.StoreCommand == nil,
+		ID: placement.NodeID(cfg.Node.NodeID), NoStore: !cfg.Metrics.AllowsStore() || env.StoreCommand == nil, PinStore: cfg.Metrics.GRPCAddr != "",
 		Addr: addr, HTTPAddr: advertiseAddr(n.http.internal.Addr().String(), host),
 	})
 	if err != nil {
@@ -158,6 +159,7 @@ func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
 		Identity: n.identity, Peers: peers, Storage: n.storage, Meta: n.meta, RPC: client,
 		Log: env.Log, Settings: n.settings, Now: env.Now, Layout: n.meta.DefaultLayout,
 		MaxTunnels: max(cfg.Network.ConnectionLimit("rpc")/4, 1),
+		Store:      func() wire.StoreReport { return n.monitor.StoreReport() },
 	})
 	n.rpc.listener.ServeTunnels(n.member.AdmitTunnel)
 	env.registry.MustRegister(prometheus.NewGaugeFunc(
@@ -166,7 +168,8 @@ func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
 	n.controller = cluster.NewController(cluster.ControllerConfig{
 		RPC:  n.rpc.client,
 		Self: self.ID, DataDir: cfg.Node.DataDir, Meta: n.meta, Log: env.Log, Layout: n.meta.DefaultLayout,
-		Settings: func() config.Cluster { return env.config().Cluster },
+		Settings:      func() config.Cluster { return env.config().Cluster },
+		StoreReplicas: func() int { return env.config().Metrics.CountStores() },
 	})
 	n.chunkServer = chunkserver.New(chunkserver.Config{
 		Self: self, Member: n.member, Meta: n.meta, RPC: client, Zones: env.zones, Log: env.Log,

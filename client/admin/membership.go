@@ -16,7 +16,7 @@ type Member struct {
 
 // Drain starts moving all data off m, which keeps serving in the meantime. Unless force is set, it
 // fails if too few nodes would remain for the replication factor. The move is complete when
-// [GroupHealth.Moving] is zero.
+// [GroupHealth.Moving] is zero and the node's [MetricsStore] is not leaving.
 func (c *Client) Drain(ctx context.Context, m Member, force bool) error {
 	return c.sendAction(ctx, wire.Drain, m, force)
 }
@@ -27,7 +27,8 @@ func (c *Client) Undrain(ctx context.Context, m Member) error {
 }
 
 // Remove removes m from the cluster. It returns ENOENT if there is no such member, and EBUSY while
-// m holds the only replica of any data (EIO if m is down). With force, that data is lost instead.
+// m holds the only replica of any data (EIO if m is down), or is up and holds the only one of the
+// metrics. With force, that data is lost instead.
 func (c *Client) Remove(ctx context.Context, m Member, force bool) error {
 	return c.sendAction(ctx, wire.Remove, m, force)
 }

@@ -91,6 +91,16 @@ type Node struct {
 	Chunks   int64    `json:"chunks"`
 	Targets  []Target `json:"targets"`
 	Outage   Outage   `json:"outage,omitzero"` // zero if all targets are online
+	// MetricsStore is zero unless the node holds a replica of the cluster's metrics.
+	MetricsStore MetricsStore `json:"metrics_store,omitzero"`
+}
+
+// MetricsStore describes a replica of the cluster's metrics.
+type MetricsStore struct {
+	State   string `json:"state"`        // "complete", "incomplete" or "leaving"
+	Done    int64  `json:"done_windows"` // time windows copied to an incomplete store, or from a leaving one
+	Total   int64  `json:"total_windows"`
+	Problem string `json:"problem,omitempty"` // why it does not run, or why copying has stalled
 }
 
 // Target describes one storage directory of a node.
@@ -158,6 +168,7 @@ func newStatus(r *wire.Report) *Status {
 		node := Node{
 			ID: n.ID, Addr: n.Addr, HTTPAddr: n.HTTPAddr, State: n.State, Role: n.Role, Problem: n.Problem, Warnings: n.Warnings,
 			Capacity: n.Capacity, Used: n.Used, Chunks: n.Chunks, Targets: []Target{}, Outage: Outage(n.Outage),
+			MetricsStore: MetricsStore(n.Store),
 		}
 		for _, t := range n.Targets {
 			node.Targets = append(node.Targets, Target{

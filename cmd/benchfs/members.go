@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -51,7 +52,10 @@ func (a *app) memberCommand(use, short string, action memberAction) *cobra.Comma
 			if err := a.administer(cmd.Context(), action, m, force); err != nil || !wait {
 				return err
 			}
-			return a.waitForMigration(cmd.Context())
+			if err := a.waitForMigration(cmd.Context()); err != nil || action != actionDrain {
+				return err
+			}
+			return a.waitForHandover(cmd.Context(), m.Node)
 		},
 	}
 	cmd.Flags().BoolVar(&wait, "wait", true, "wait for data migration to finish")
@@ -105,6 +109,38 @@ func (a *app) waitForMigration(ctx context.Context) error {
 		}
 		return fmt.Sprintf("%d of %d placement groups migrated", total-left, total), left == 0, nil
 	})
+}
+
+// waitForHandover waits until the other metrics stores have copied the one on node, if that is
+// leaving. It fails if a problem stalls the copy for longer than --timeout.
+func (a *app) waitForHandover(ctx context.Context, node string) error {
+	var last admin.MetricsStore
+	lastProgress := time.Now()
+	return a.pollProgress(ctx, func() (string, bool, error) {
+		s, err := admin.New(a.cluster).Status(ctx)
+		if err != nil {
+			return "", false, fmt.Errorf("get cluster status: %w", err)
+		}
+		i := slices.IndexFunc(s.Nodes, func(n admin.Node) bool { return n.ID == node && n.MetricsStore.State == "leaving" })
+		if i < 0 {
+			return "", true, nil
+		}
+		store := s.Nodes[i].MetricsStore
+		if store.Problem == "" || store.Total == last.Total && store.Done > last.Done {
+			lastProgress, last = time.Now(), store
+		} else if time.Since(lastProgress) > a.clusterTimeout {
+			return "", false, hintedError{
+				fmt.Errorf("the files have left node %s, but its metrics have not: %s", node, store.Problem),
+				"The handover resumes when this is fixed. To continue without it, run 'benchfs cluster remove " + node + "'.",
+			}
+		}
+		return fmt.Sprintf("%d of %d time windows of metrics handed over", store.Done, store.Total), false, nil
+	})
+}
+
+// isCopyingMetrics reports whether a node is about to have a complete metrics store.
+func isCopyingMetrics(n admin.Node) bool {
+	return n.State == "up" && n.MetricsStore.State == "incomplete" && n.MetricsStore.Problem == ""
 }
 
 // unavailableTargets lists the unavailable targets as "NODE:DIR (state)".
@@ -199,18 +235,21 @@ func (a *app) printLostFiles(ctx context.Context, removed string) error {
 // and retries.
 func (a *app) removeMember(ctx context.Context, member string, force bool) error {
 	m := parseMember(member)
-	for deadline := time.Now().Add(time.Minute); ; {
+	for deadline, settled := time.Now().Add(time.Minute), false; ; {
 		err := a.administer(ctx, actionRemove, m, force)
 		if !errors.Is(err, syscall.EBUSY) || time.Now().After(deadline) || a.cluster == nil {
 			return err
 		}
 		s, e := admin.New(a.cluster).Status(ctx)
-		if e != nil || s.Groups.Moving == 0 {
+		if e != nil || settled {
 			return err
 		}
+		// Try once more even then: a copy may have finished since the refusal.
+		settled = s.Groups.Moving == 0 && !slices.ContainsFunc(s.Nodes, isCopyingMetrics)
 		if e := a.waitForMigration(ctx); e != nil {
 			return e
 		}
+		time.Sleep(100 * time.Millisecond)
 	}
 }
 
@@ -240,6 +279,9 @@ func replaceCommand(a *app) *cobra.Command {
 			err = a.administer(ctx, actionDrain, m, false)
 			if err == nil {
 				err = a.waitForMigration(ctx)
+			}
+			if err == nil {
+				err = a.waitForHandover(ctx, m.Node)
 			}
 			if err != nil && !errors.Is(err, syscall.EIO) { // a dead node cannot be drained
 				return err

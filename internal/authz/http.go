@@ -41,6 +41,9 @@ var RouteRoles = func() map[string]auth.Role {
 	} {
 		roles["GET /api/v1/"+path], roles["POST /api/v1/"+path] = auth.Host, auth.Host
 	}
+	for _, path := range []string{"status", "windows", "digest", "chunks"} {
+		roles["GET /api/v1/history/"+path] = auth.Node
+	}
 	for _, path := range []string{"delete_series", "clean_tombstones", "snapshot"} {
 		roles["POST /api/v1/admin/tsdb/"+path], roles["PUT /api/v1/admin/tsdb/"+path] = auth.Admin, auth.Admin
 	}

@@ -70,6 +70,15 @@ func (c *Controller) checkDrain(ctx context.Context, r *wire.AdministerRequest, 
 	return nil
 }
 
+// checkHistory rejects a removal that would lose metrics which a drain can save.
+func (c *Controller) checkHistory(r *wire.AdministerRequest) error {
+	d, err := c.detector.Current()
+	if err == nil && r.Dir == "" && !r.Force && newStorePlanner(c.cfg.Meta.Map(), d.health).holdsOnlyHistory(r.Node) {
+		return wire.Failf(syscall.EBUSY, "node %s holds the only complete replica of the metrics: drain it first, or lose them with --force", r.Node)
+	}
+	return err
+}
+
 // removeNode removes a node, or one of its targets, from the cluster. Unless the removal is forced,
 // all of its data must have replicas elsewhere.
 func (c *Controller) removeNode(ctx context.Context, r *wire.AdministerRequest, ids []placement.TargetID) error {
@@ -101,6 +110,9 @@ func (c *Controller) removeNode(ctx context.Context, r *wire.AdministerRequest, 
 	}
 	if atRisk := m.CountSoleReplicas(slices.Concat(ids, unreachable), used) - m.CountSoleReplicas(unreachable, used); atRisk > 0 && !r.Force && r.Dir == "" {
 		return wire.Failf(syscall.EIO, "node %s may hold the last replica of %d placement groups whose other nodes are unreachable: start those first, or override with --force", r.Node, atRisk)
+	}
+	if err := c.checkHistory(r); err != nil {
+		return err
 	}
 	if r.Node == c.cfg.Self && r.Dir == "" { // the client retries on the new leader
 		if err := c.cfg.Meta.TransferLeadership(ctx); err != nil {

@@ -28,6 +28,8 @@ type ControllerConfig struct {
 	Log      *zap.Logger
 	Settings func() config.Cluster   // current settings
 	Layout   func() placement.Layout // default file layout
+
+	StoreReplicas func() int // current number of metrics stores; 0 with an external one
 }
 
 // Controller maintains the cluster map while this node is the metadata leader. On other nodes its
@@ -69,6 +71,7 @@ func (c *Controller) Run(ctx context.Context) error {
 		var wg sync.WaitGroup
 		wg.Go(func() { RunJobs(ctx, c.cfg.Log, c.stepDownIfFull) })
 		wg.Go(func() { RunJobs(ctx, c.cfg.Log, c.newMarkDurableJob(d)) })
+		wg.Go(func() { RunJobs(ctx, c.cfg.Log, func(ctx context.Context) error { return c.updateStores(ctx, d) }) })
 		detect := func(ctx context.Context) error { return c.updateTargetStates(ctx, d) }
 		nearFull := func(ctx context.Context) error { return c.updateNearFull(ctx, d) }
 		RunJobs(ctx, c.cfg.Log, detect, c.newDrainJob(d), nearFull)
@@ -198,9 +201,10 @@ func (c *Controller) handleStatus(ctx context.Context, _ *wire.Empty) (*wire.Clu
 	for _, member := range c.cfg.Meta.Members() {
 		voters[member.Node.ID] = member.Voter
 	}
+	stores := newStorePlanner(m, d.health)
 	for _, node := range m.Nodes {
 		h, up := d.health(node.ID)
-		s := wire.NodeStatus{Node: node, State: "down", Role: "follower", Problem: h.problem(d.downAfter()), Warnings: h.warnings}
+		s := wire.NodeStatus{Node: node, State: "down", Role: "follower", Problem: h.problem(d.downAfter()), Warnings: h.warnings, Store: stores.describe(node.ID)}
 		for _, t := range m.Targets {
 			if t.Node == node.ID {
 				s.Targets = append(s.Targets, wire.TargetStatus{TargetUsage: h.usage(t.ID), State: t.State, Directory: t.Directory, NearFull: t.NearFull})

@@ -61,7 +61,7 @@ func (d *failureDetector) recordHeartbeat(r *wire.HeartbeatRequest, leader place
 		unreachable[id] = cmp.Or(h.unreachable[id], now)
 	}
 	h.heard, h.reported, h.targets, h.unreachable = now, true, r.Targets, unreachable
-	h.relayed = r.Relayed
+	h.relayed, h.store = r.Relayed, r.Store
 	// Read the epoch under the lock, so that it includes a failover that has just completed.
 	h.lagging, h.sentEpoch = r.Epoch < h.sentEpoch, current().Epoch
 	lease := h.fault == "" && !h.failingOver && !h.lagging
@@ -134,6 +134,7 @@ type nodeHealth struct {
 	targets  []wire.TargetUsage
 	settings wire.Settings // those that must be the same on all nodes
 	warnings []string      // about its settings
+	store    wire.StoreReport
 
 	joined      time.Time
 	joinProblem string                         // why a restarted node has not joined yet

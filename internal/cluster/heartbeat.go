@@ -82,7 +82,7 @@ func (m *Member) SendHeartbeat(ctx context.Context) {
 	for _, node := range m.unreachablePeers() {
 		r.Unreachable = append(r.Unreachable, node.ID)
 	}
-	r.Relayed = m.tunnels.listClients()
+	r.Relayed, r.Store = m.tunnels.listClients(), m.cfg.Store()
 	settings := m.cfg.Settings.latest.Load()
 	r.Shared, r.Warnings = settings.shared, settings.warnings
 	reply, err := rpc.Call(ctx, m.cfg.RPC, leader, wire.Heartbeat, r)

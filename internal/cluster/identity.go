@@ -44,7 +44,7 @@ type identityRecord struct {
 	Restoring bool `json:"restoring,omitempty"`
 }
 
-const identityFormat = 7
+const identityFormat = 8
 
 func identityFile(dir string) string { return filepath.Join(dir, "identity.json") }
 

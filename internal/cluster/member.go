@@ -55,6 +55,7 @@ type MemberConfig struct {
 	Now        func() time.Time
 	Layout     func() placement.Layout // default file layout
 	MaxTunnels int                     // limits the client connections that the node relays
+	Store      func() wire.StoreReport // must not block
 }
 
 // Member is this node's membership in the cluster. Call Join, SendHeartbeat, MarkReady and Run in

@@ -77,7 +77,7 @@ func (r *livenessReporter) report(ctx context.Context, at time.Time) {
 			series = append(series, newSeries("up", id, ms, math.Float64frombits(value.StaleNaN)))
 		}
 	}
-	r.pipeline.pusher.SendOnce(ctx, r.pipeline.livenessURLs(), series)
+	r.pipeline.pusher.SendOnce(ctx, r.pipeline.pushURLs(), series)
 }
 
 // pollMembers returns which nodes respond. It returns nil if another node is the reporter. Each node
@@ -119,21 +119,6 @@ func (r *livenessReporter) fetchMaps(ctx context.Context, nodes []placement.Node
 	}
 	wg.Wait()
 	return replies
-}
-
-// livenessURLs returns the write URLs of all stores. A subset might be among the nodes that are down.
-func (p *pipeline) livenessURLs() []string {
-	addrs, _ := p.storeAddrs()
-	urls := p.pushURLs()
-	if p.external != nil {
-		return urls
-	}
-	for _, url := range writeURLs(slices.Collect(maps.Keys(addrs)), addrs) {
-		if !slices.Contains(urls, url) {
-			urls = append(urls, url)
-		}
-	}
-	return urls
 }
 
 // newSeries returns a series with one sample. node is empty for a series of the whole cluster.

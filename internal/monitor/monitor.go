@@ -26,6 +26,7 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // Config holds the settings and dependencies of a [Monitor].
@@ -121,6 +122,9 @@ func (m *Monitor) GRPC() http.Handler { return m.pipeline.grpc }
 // context is canceled.
 func (m *Monitor) Servers() (servers []func(context.Context) error) {
 	servers = append(servers, m.pipeline.store.Run)
+	if m.cfg.StoreCommand != nil && m.pipeline.external == nil {
+		servers = append(servers, m.pipeline.replica.run)
+	}
 	if m.dns != nil {
 		servers = append(servers, m.dns.Run)
 	}
@@ -149,6 +153,9 @@ func (m *Monitor) Reload() { m.pipeline.store.Reload() }
 
 // StoreErr returns why this node's metrics store is unavailable. It returns nil if there is none.
 func (m *Monitor) StoreErr() error { return m.pipeline.store.Err() }
+
+// StoreReport returns what the leader needs to know about this node's metrics store. It does not block.
+func (m *Monitor) StoreReport() wire.StoreReport { return *m.pipeline.replica.report.Load() }
 
 // Close closes the listeners.
 func (m *Monitor) Close() error {

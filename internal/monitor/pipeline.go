@@ -2,11 +2,9 @@ package monitor
 
 import (
 	"context"
-	"maps"
 	"net/http"
 	"path/filepath"
 	"runtime/debug"
-	"slices"
 	"time"
 
 	"go.uber.org/zap"
@@ -15,7 +13,6 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/external"
 	"github.com/benchfs/benchfs/internal/telemetry/metrics"
 	"github.com/benchfs/benchfs/internal/telemetry/push"
-	"github.com/benchfs/benchfs/internal/telemetry/store"
 	"github.com/benchfs/benchfs/internal/telemetry/zoneshttp"
 )
 
@@ -27,11 +24,12 @@ type pipeline struct {
 	series    metrics.Selector // shared by the pusher and /metrics
 	store     *storeproc.Supervisor
 	external  *external.Store // nil without metrics.external
+	replica   *replica
 	api, grpc http.Handler
 }
 
 func openPipeline(cfg *Config, base http.RoundTripper) (*pipeline, error) {
-	p, settings := &pipeline{cfg: cfg}, cfg.Settings()
+	p, settings := &pipeline{cfg: cfg, replica: newReplica(cfg)}, cfg.Settings()
 	if !cfg.Self.NoStore {
 		if err := storeproc.CheckFiles(settings); err != nil {
 			return nil, err
@@ -42,14 +40,15 @@ func openPipeline(cfg *Config, base http.RoundTripper) (*pipeline, error) {
 		Command: cfg.StoreCommand, Wanted: p.runsStore, Registry: cfg.Registry, Log: cfg.Log.Named("metrics"),
 		Spec: func() storeproc.Spec {
 			return storeproc.Spec{
-				NodeID: string(cfg.Self.ID), Dir: filepath.Join(cfg.DataDir, "metrics"), Confine: cfg.Confine, MemoryBytes: memory,
+				NodeID: string(cfg.Self.ID), Dir: p.replica.dir, Confine: cfg.Confine, MemoryBytes: memory,
 				Settings: cfg.Settings(), Credentials: cfg.CredentialFiles, Revoked: cfg.Credentials.Revoked(),
 				Topology: p.topology(), LogLevel: cfg.Log.Level(),
 			}
 		},
 	})
+	p.replica.supervisor = p.store
 	client := &http.Client{Transport: zoneshttp.InstrumentTransport(cfg.Zones, "stores", &push.ProbingTransport{Base: base})}
-	p.api, p.grpc = newProxy(&failoverTransport{p, client.Transport}), newProxy(p.store.GRPC())
+	p.api, p.grpc = newProxy(&failoverTransport{p, client.Transport}), newProxy(localTransport{p, p.store.GRPC()})
 	if settings.External != "" {
 		var err error
 		if client, err = storeproc.NewForwardClient(settings.ForwardConfig); err != nil {
@@ -91,69 +90,4 @@ func (p *pipeline) runPusher(ctx context.Context) error {
 }
 
 // runsStore reports whether this node should run a store process.
-func (p *pipeline) runsStore() bool { return !p.cfg.Self.NoStore }
-
-// topology returns the other stores, as this node's store sees them. Equal maps give equal results.
-func (p *pipeline) topology() store.Topology {
-	return store.Topology{Peers: p.otherStores(), Replicas: p.replicaURLs(), RuleStores: p.ruleStores()}
-}
-
-// storeAddrs returns the base URLs of all stores by node ID, and the IDs other than this node's.
-func (p *pipeline) storeAddrs() (addrs map[string]string, others []string) {
-	addrs = map[string]string{}
-	for _, m := range p.cfg.Meta.Map().Nodes {
-		if m.NoStore {
-			continue
-		}
-		addrs[string(m.ID)] = p.cfg.Credentials.URL(m.HTTPAddr)
-		if m.ID != p.cfg.Self.ID {
-			others = append(others, string(m.ID))
-		}
-	}
-	return addrs, others
-}
-
-// pushURLs returns the write URLs for this node's own series. The choice is stable while those
-// stores remain members.
-func (p *pipeline) pushURLs() []string {
-	if p.external != nil {
-		return []string{p.external.WriteURL()}
-	}
-	addrs, _ := p.storeAddrs()
-	return writeURLs(push.ChooseStores(string(p.cfg.Self.ID), slices.Collect(maps.Keys(addrs)), p.cfg.Settings().Replicas), addrs)
-}
-
-// replicaURLs returns the write URLs to which the local store replicates external samples.
-func (p *pipeline) replicaURLs() []string {
-	addrs, others := p.storeAddrs()
-	return writeURLs(push.ChooseStores(string(p.cfg.Self.ID), others, p.cfg.Settings().Replicas-1), addrs)
-}
-
-// ruleStores returns the stores that evaluate rules. There are three, so that one is left to report
-// that two nodes are down and the quorum is lost. "" denotes the local store.
-func (p *pipeline) ruleStores() []string {
-	addrs, _ := p.storeAddrs()
-	chosen := push.ChooseStores("rules", slices.Collect(maps.Keys(addrs)), 3)
-	for i, id := range chosen {
-		if chosen[i] = addrs[id]; id == string(p.cfg.Self.ID) {
-			chosen[i] = ""
-		}
-	}
-	return chosen
-}
-
-// otherStores returns the remote stores that a query fans out to.
-func (p *pipeline) otherStores() (all []string) {
-	addrs, others := p.storeAddrs()
-	for _, id := range others {
-		all = append(all, addrs[id])
-	}
-	return all
-}
-
-func writeURLs(ids []string, addrs map[string]string) (urls []string) {
-	for _, id := range ids {
-		urls = append(urls, addrs[id]+"/api/v1/write")
-	}
-	return urls
-}
+func (p *pipeline) runsStore() bool { return p.replica.runsStore() }

@@ -1,11 +1,11 @@
 package monitor
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
 	"log"
-	"maps"
 	"net"
 	"net/http"
 	"net/http/httptrace"
@@ -14,6 +14,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
@@ -98,23 +99,72 @@ type failoverTransport struct {
 	via      http.RoundTripper
 }
 
+// triedHeader lists the nodes whose stores a proxied request need not try. A node whose store is down
+// passes the request on, so that the sender does not have to keep the body.
+const triedHeader = "X-Benchfs-Tried"
+
 // RoundTrip implements [http.RoundTripper].
 func (f *failoverTransport) RoundTrip(r *http.Request) (resp *http.Response, err error) {
-	if f.pipeline.runsStore() {
-		return tryStore(f.pipeline.store, &url.URL{}, r)
+	p := f.pipeline
+	if scope := push.Scope(r.Header.Get(push.ScopeHeader)); scope != push.ScopeDefault && scope != push.ScopeBackfill {
+		return tryStore(localTransport{p, p.store}, &url.URL{}, r) // meant for this very store
 	}
-	addrs, _ := f.pipeline.storeAddrs()
-	err = errors.New("no node runs a metrics store")
-	for _, id := range push.ChooseStores(string(f.pipeline.cfg.Self.ID), slices.Collect(maps.Keys(addrs)), len(addrs)) {
-		base, parseErr := url.Parse(addrs[id])
+	tried := slices.Clone(r.Header.Values(triedHeader))
+	proxied := len(tried) > 0
+	await(r.Context(), formationWait, func() bool { return len(p.routeRequest(proxied)) > 0 || !p.expectsStore() })
+	if proxied || !p.runsStore() {
+		tried = append(tried, string(p.cfg.Self.ID))
+	} else {
+		tried = append(tried, "-") // the next node may send it back
+	}
+	err = errors.New("no node runs a metrics store, or none is ready")
+	for _, s := range p.routeRequest(proxied) {
+		via := f.via
+		if s.url == "" {
+			via = p.store
+		} else if slices.Contains(tried, string(s.Node)) {
+			continue
+		}
+		base, parseErr := url.Parse(s.url)
 		if parseErr != nil {
 			return nil, parseErr
 		}
-		if resp, err = tryStore(f.via, base, r); err == nil || errors.Is(err, errStoreLost) || errors.Is(err, errBodyIncomplete) {
+		r.Header[triedHeader] = tried // r is the proxy's copy
+		if resp, err = tryStore(via, base, r); err == nil || errors.Is(err, errStoreLost) || errors.Is(err, errBodyIncomplete) {
 			break
 		}
+		tried = append(tried, string(s.Node))
 	}
 	return resp, err
+}
+
+// formationWait is how long a request waits for the leader to choose a store.
+const formationWait = 10 * time.Second
+
+// await polls until done returns true, ctx is canceled or the timeout expires.
+func await(ctx context.Context, timeout time.Duration, done func() bool) {
+	for deadline := time.Now().Add(timeout); !done() && ctx.Err() == nil && time.Now().Before(deadline); {
+		time.Sleep(20 * time.Millisecond)
+	}
+}
+
+// localTransport sends requests to this node's store, which the sender may know of before this node does.
+type localTransport struct {
+	pipeline *pipeline
+	via      http.RoundTripper
+}
+
+// RoundTrip implements [http.RoundTripper].
+func (l localTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+	p, timeout := l.pipeline, time.Second
+	m := p.cfg.Meta.Map()
+	if _, isMember := m.Stores.Member(p.cfg.Self.ID); isMember || p.cfg.Self.PinStore || !p.replica.hasJoined(m) {
+		timeout = formationWait
+	}
+	if await(r.Context(), timeout, p.runsStore); !p.runsStore() {
+		return nil, &net.OpError{Op: "dial", Err: fmt.Errorf("node %s is not a metrics store", p.cfg.Self.ID)}
+	}
+	return l.via.RoundTrip(r)
 }
 
 // tryStore sends r to the store at base. If that may have received it, the error wraps errStoreLost or

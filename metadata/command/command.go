@@ -339,6 +339,13 @@ type SetTargets struct {
 // SetNearFull marks the given targets as nearly full, and all others as not.
 type SetNearFull struct{ Targets []placement.TargetID }
 
+// SetStores replaces the list of metrics stores. It fails with ESTALE unless the current list has
+// the version After.
+type SetStores struct {
+	After  uint64
+	Stores placement.Stores
+}
+
 // DropTargets removes targets from the cluster map. It fails with EBUSY if a chain uses one of
 // them.
 type DropTargets struct{ Targets []placement.TargetID }
@@ -426,6 +433,7 @@ const (
 	KindBeginConversion   Kind = 44
 	KindCommitConversion  Kind = 45
 	KindRevokeCertificate Kind = 46
+	KindSetStores         Kind = 47
 )
 
 type kindInfo struct {
@@ -477,6 +485,7 @@ var kinds = [...]kindInfo{
 	KindBeginConversion:   {"beginconversion", func() Command { return new(BeginConversion) }, false},
 	KindCommitConversion:  {"commitconversion", func() Command { return new(CommitConversion) }, false},
 	KindRevokeCertificate: {"revokecertificate", func() Command { return new(RevokeCertificate) }, false},
+	KindSetStores:         {"setstores", func() Command { return new(SetStores) }, false},
 }
 
 // New returns a zero command of kind k, or nil if k is unknown.

@@ -24,6 +24,7 @@ func (*ReclaimLocks) Kind() Kind { return KindReclaimLocks }
 func (*Join) Kind() Kind         { return KindJoin }
 func (*DropTargets) Kind() Kind  { return KindDropTargets }
 func (*SetNearFull) Kind() Kind  { return KindSetNearFull }
+func (*SetStores) Kind() Kind    { return KindSetStores }
 func (*UpdateAtimes) Kind() Kind { return KindUpdateAtimes }
 func (*CreateMany) Kind() Kind   { return KindCreateMany }
 
@@ -152,6 +153,12 @@ func (m *Join) Code(c *codec.Coder) {
 
 // Code implements [codec.Message].
 func (m *SetNearFull) Code(c *codec.Coder) { codec.Slice(c, &m.Targets, codec.Uint) }
+
+// Code implements [codec.Message].
+func (m *SetStores) Code(c *codec.Coder) {
+	codec.Uint(c, &m.After)
+	m.Stores.Code(c)
+}
 
 // Code implements [codec.Message].
 func (m *DropTargets) Code(c *codec.Coder) { codec.Slice(c, &m.Targets, codec.Uint) }

@@ -241,6 +241,16 @@ func (c *applier) setNearFull(m *command.SetNearFull) command.Result {
 	return command.Result{}
 }
 
+func (c *applier) setStores(m *command.SetStores) command.Result {
+	if m.After != c.cluster.Stores.Version {
+		return fail(syscall.ESTALE)
+	}
+	next := *c.cluster
+	next.Stores = m.Stores
+	c.publishMap(&next)
+	return command.Result{}
+}
+
 func withTarget(ids []placement.TargetID, id placement.TargetID) []placement.TargetID {
 	return append(slices.Clone(ids), id)
 }

@@ -252,6 +252,8 @@ func (c *applier) dispatchCluster(cmd command.Command) command.Result {
 		return c.markSynced(m)
 	case *command.SetNearFull:
 		return c.setNearFull(m)
+	case *command.SetStores:
+		return c.setStores(m)
 	case *command.DropTargets:
 		return c.dropTargets(m)
 	case *command.RemoveNode:

@@ -137,6 +137,7 @@ type HeartbeatRequest struct {
 	Relayed     []RelayedClient    // at most one for each destination
 	Shared      Settings           // those that must be the same on all nodes
 	Warnings    []string           // settings that are not in effect
+	Store       StoreReport
 }
 
 // Code implements [codec.Message].
@@ -148,6 +149,7 @@ func (m *HeartbeatRequest) Code(c *codec.Coder) {
 	codec.Messages(c, &m.Relayed)
 	m.Shared.Code(c)
 	codec.Slice(c, &m.Warnings, (*codec.Coder).String)
+	m.Store.Code(c)
 }
 
 // RelayedClient is a client whose connections a node forwards to another node.
@@ -208,6 +210,7 @@ type NodeStatus struct {
 	Targets  []TargetStatus
 	Warnings []string // settings that are not in effect
 	Outage   Outage
+	Store    StoreStatus
 }
 
 // Code implements [codec.Message].
@@ -219,6 +222,7 @@ func (m *NodeStatus) Code(c *codec.Coder) {
 	codec.Messages(c, &m.Targets)
 	codec.Slice(c, &m.Warnings, (*codec.Coder).String)
 	m.Outage.Code(c)
+	m.Store.Code(c)
 }
 
 // ClusterStatusReply describes the whole cluster.

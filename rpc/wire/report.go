@@ -58,6 +58,7 @@ type NodeReport struct {
 
 	Targets []TargetReport `json:"targets"`
 	Outage  OutageReport   `json:"outage,omitzero"`
+	Store   StoreStatus    `json:"metrics_store,omitzero"`
 }
 
 // TargetReport is the status of one target.
@@ -138,6 +139,7 @@ func (m *NodeStatus) report() NodeReport {
 	r := NodeReport{
 		ID: string(m.Node.ID), Addr: m.Node.Addr, HTTPAddr: m.Node.HTTPAddr, State: m.State, Role: m.Role, Problem: m.Problem, Warnings: m.Warnings, Targets: []TargetReport{},
 		Outage: m.Outage.report(),
+		Store:  m.Store,
 	}
 	for _, t := range m.Targets {
 		if t.Fault == "" {

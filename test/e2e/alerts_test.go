@@ -188,7 +188,8 @@ func (r *ruleTest) check(errs ...error) {
 }
 
 func testDeadNodeAlerts(r *ruleTest) {
-	c := r.up(3, "", "BENCHFS_STORAGE_REPLICAS=1")
+	c := r.up(3, "", "BENCHFS_STORAGE_REPLICAS=1", "BENCHFS_METRICS_REPLICAS=3")
+	c.awaitStores(3)
 	c.Run("put", filepath.Join(c.Dir, "node0.toml"), "/file")
 	c.Kill(2)
 	r.awaitFiring("BenchFSNodeDown", "node2")
@@ -207,6 +208,7 @@ func testDeadNodeAlerts(r *ruleTest) {
 
 func testDeadReplicaAlerts(r *ruleTest) {
 	c := r.up(3, "", "BENCHFS_STORAGE_REPLICAS=3", "BENCHFS_METRICS_REPLICAS=3")
+	c.awaitStores(3)
 	c.Run("put", filepath.Join(c.Dir, "node0.toml"), "/file")
 	c.Kill(2)
 	r.awaitFiring("BenchFSUnderReplicated", "")

@@ -151,6 +151,7 @@ func TestBootstrapOrder(t *testing.T) {
 func TestStatusWithoutLeader(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 2)
+	c.awaitStores(2)
 	c.Kill(0)
 	out, errs, code := c.Try("cluster", "status")
 	if code != 1 || !strings.Contains(out, ", no leader") || !strings.Contains(errs, "node0 "+c.Servers[0]+": not responding") {

@@ -47,7 +47,8 @@ func (c *Cluster) awaitUp(node int, want map[string]string) {
 // The series up follows the members through a change of leader, a loss of quorum and a removal.
 func TestUpSeries(t *testing.T) {
 	t.Parallel()
-	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=3", "BENCHFS_METRICS_PUSH_INTERVAL=1s")
+	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=3", "BENCHFS_METRICS_REPLICAS=3", "BENCHFS_METRICS_PUSH_INTERVAL=1s")
+	c.awaitStores(3)
 	want := map[string]string{"node0": "1", "node1": "1", "node2": "1"}
 	c.awaitUp(0, want)
 

@@ -31,15 +31,16 @@ func writeFile(t *testing.T, dir, name, text string) string {
 // tolerate a hung store.
 func TestDistributedMetricsStore(t *testing.T) {
 	t.Parallel()
-	c, dir := Up(t, 3, "BENCHFS_METRICS_ADMIN_API=true"), t.TempDir()
+	c, dir := Up(t, 3, "BENCHFS_METRICS_ADMIN_API=true", "BENCHFS_METRICS_REPLICAS=2"), t.TempDir()
 	then := time.Now().Add(-72 * time.Hour).Unix()
-	push := []string{"push", "--http", c.HTTP[0], "--openmetrics"}
+	stores := c.awaitStores(2)
+	push := []string{"push", "--http", c.HTTP[stores[0]], "--openmetrics"}
 	c.Run(append(push, writeFile(t, dir, "now", "# TYPE jobs counter\njobs_total 7 # {trace=\"abc\"} 1\n# EOF\n"))...)
 	c.Run(append(push, "--old", writeFile(t, dir, "past", fmt.Sprintf("past 1 %d\npast 2 %d\n# EOF\n", then, then-60)))...)
 	awaitReplicated := func(writes int) {
 		t.Helper()
 		waitFor(t, "the writes to be replicated", func() bool {
-			text, _ := c.Get(0, "/metrics")
+			text, _ := c.Get(stores[0], "/metrics")
 			return strings.Contains(text, fmt.Sprint(`benchfs_metrics_forward_writes_total{code="stored"} `, writes))
 		})
 	}
@@ -51,7 +52,7 @@ func TestDistributedMetricsStore(t *testing.T) {
 	}
 	remove := func(want int) {
 		t.Helper()
-		resp, err := http.Post("http://"+c.HTTP[1]+"/api/v1/admin/tsdb/delete_series?match[]=jobs_total", "", nil)
+		resp, err := http.Post("http://"+c.HTTP[stores[1]]+"/api/v1/admin/tsdb/delete_series?match[]=jobs_total", "", nil)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -65,9 +66,9 @@ func TestDistributedMetricsStore(t *testing.T) {
 	awaitReplicated(3)
 	awaitValue(t, c, 2, "absent(jobs_total)", 1)
 
-	c.Signal(0, syscall.SIGSTOP)
+	c.Signal(stores[0], syscall.SIGSTOP)
 	waitFor(t, "the replica's result and a warning about the hung store", func() bool {
-		text, _ := c.Get(1, "/api/v1/query?timeout=30&query=sum_over_time(past[4d])")
+		text, _ := c.Get(stores[1], "/api/v1/query?timeout=30&query=sum_over_time(past[4d])")
 		return strings.Contains(text, `"3"]`) && strings.Contains(text, "is not responding")
 	})
 	remove(http.StatusServiceUnavailable)

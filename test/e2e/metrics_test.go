@@ -80,7 +80,7 @@ func queryValue(t *testing.T, c *Cluster, node int, query string) float64 {
 	var code int
 	waitFor(t, "the metrics store to replay its WAL", func() bool {
 		body, code = c.Get(node, "/api/v1/query?query="+url.QueryEscape(query))
-		return code != http.StatusServiceUnavailable
+		return code != http.StatusServiceUnavailable && code != http.StatusBadGateway // a connection to a killed store
 	})
 	var reply struct {
 		Data struct{ Result []struct{ Value [2]any } }
@@ -103,6 +103,7 @@ func queryValue(t *testing.T, c *Cluster, node int, query string) float64 {
 func TestMetricsSurviveKills(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3, "BENCHFS_METRICS_PUSH_INTERVAL=500ms")
+	stores := c.awaitStores(2)
 	const samples = 150
 	for i := range samples {
 		text := fmt.Sprintf("e2e_sample{n=\"%d\"} %d\n", i, i)
@@ -120,11 +121,11 @@ func TestMetricsSurviveKills(t *testing.T) {
 		awaitValue(t, c, node, all, sum)
 	}
 	awaitValue(t, c, 0, `sum(benchfs_metrics_forward_writes_total{code="stored"})`, samples) // all replicated
-	c.Kill(1)
-	awaitValue(t, c, 0, all, sum)
-	awaitValue(t, c, 2, all, sum)
-	c.Kill(0)
-	c.Kill(2)
+	c.Kill(stores[0])
+	awaitValue(t, c, stores[1], all, sum)
+	awaitValue(t, c, otherThan(stores...), all, sum)
+	c.Kill(stores[1])
+	c.Kill(otherThan(stores...))
 	c.Run("up", "--dir", c.Dir, "--nodes", "3")
 	for node := range c.HTTP {
 		awaitValue(t, c, node, all, sum)
@@ -155,6 +156,7 @@ func TestNodeWithoutStore(t *testing.T) {
 	c := Up(t, 2, "BENCHFS_METRICS_PUSH_INTERVAL=500ms")
 	c.env = append(c.env, "BENCHFS_METRICS_STORE=false")
 	c.AddNodes(1)
+	c.awaitStores(2)
 	awaitValue(t, c, 2, `count(benchfs_build_info)`, 3)
 	awaitValue(t, c, 0, `count(benchfs_build_info{instance="node2"})`, 1)
 	if _, err := os.Stat(filepath.Join(c.Dir, "node2", "metrics")); !errors.Is(err, fs.ErrNotExist) {

@@ -17,6 +17,7 @@ func TestQueryCannotKillCluster(t *testing.T) {
 	c := Up(t, 2, "BENCHFS_METRICS_PUSH_INTERVAL=1h") // only queries probe the stores
 	c.env = append(c.env, "BENCHFS_METRICS_STORE=false")
 	c.AddNodes(1)
+	c.awaitStores(2)
 	for i := range c.HTTP {
 		awaitValue(t, c, i, "vector(1)", 1)
 	}

@@ -12,8 +12,8 @@ import (
 
 // Range of supported protocol versions.
 const (
-	minVersion = 8
-	maxVersion = 8
+	minVersion = 9
+	maxVersion = 9
 )
 
 // Services that a client can request.

@@ -37,7 +37,8 @@ type Node struct {
 	Boot     uint64 // changes with each start of the daemon; see MachineBoot
 	Instance uint64 // random ID of the data directory; changes if it is wiped
 	Host     HostID
-	NoStore  bool // the node runs no metrics store
+	NoStore  bool // the node must not be chosen as a metrics store
+	PinStore bool // the node needs a metrics store of its own
 }
 
 // MachineBoot identifies the current boot of the node's machine. If it changes, unflushed writes
@@ -53,6 +54,7 @@ func (n *Node) Code(c *codec.Coder) {
 	codec.Uint(c, &n.Instance)
 	codec.Uint(c, &n.Host)
 	c.Bool(&n.NoStore)
+	c.Bool(&n.PinStore)
 }
 
 // GroupSet is a set of placement groups.
@@ -219,7 +221,8 @@ type Map struct {
 	Targets []Target // sorted by ID
 	// Pools[r-1] holds one chain per group for replication factor r. It is nil until a target
 	// exists.
-	Pools [MaxReplicas][]Chain
+	Pools  [MaxReplicas][]Chain
+	Stores Stores
 }
 
 // Code implements [codec.Message].
@@ -230,6 +233,7 @@ func (m *Map) Code(c *codec.Coder) {
 	for i := range m.Pools {
 		codec.Messages(c, &m.Pools[i])
 	}
+	m.Stores.Code(c)
 }
 
 // Node returns the node with the given id.

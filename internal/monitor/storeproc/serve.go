@@ -107,6 +107,9 @@ func (c *child) serveSpec(w http.ResponseWriter, r *http.Request) {
 			c.fail(err)
 			return
 		}
+	} else if c.store.Load() == nil { // success would invite requests
+		http.Error(w, "the store could not be opened", http.StatusInternalServerError)
+		return
 	}
 	if c.credentials != nil {
 		c.credentials.SetRevoked(spec.Revoked)

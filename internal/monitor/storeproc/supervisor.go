@@ -178,6 +178,9 @@ func (s *Supervisor) forwardReloads(ctx context.Context, p *process) {
 	}
 }
 
+// IsRunning reports whether there is a child, even one that is no longer wanted.
+func (s *Supervisor) IsRunning() bool { return s.loadState().process != nil }
+
 // Err returns why a store that is wanted is not open, or nil. It wraps [ErrUnavailable].
 func (s *Supervisor) Err() error {
 	switch st := s.loadState(); {

@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net/http"
+	"slices"
 	"sync"
 	"time"
 
@@ -29,7 +30,7 @@ type Config struct {
 	// active, its preceding samples are sent as well, so that rate() sees the first change.
 	Select func(all []*dto.MetricFamily) (active, idle []*dto.MetricFamily)
 	// URLs returns the stores' remote write endpoints, such as http://127.0.0.1:9180/api/v1/write.
-	// It is called before each push.
+	// It is called several times a second.
 	URLs func() []string
 	// V1 selects remote write 1.0 without native histograms, for stores other than our own.
 	V1       bool
@@ -108,7 +109,8 @@ func (p *Pusher) Run(ctx context.Context) error {
 	p.spool = spool
 	senders := senderPool{pusher: p, running: map[string]func(){}}
 	defer senders.stop()
-	senders.setStores(p.cfg.URLs())
+	stores := p.cfg.URLs()
+	senders.setStores(stores)
 	p.mu.Lock() // orders any Flush after the first push
 	close(p.ready)
 	p.pushLocked()
@@ -116,12 +118,18 @@ func (p *Pusher) Run(ctx context.Context) error {
 
 	timer := time.NewTimer(rand.N(p.cfg.Interval)) // jitter, to desynchronize nodes started together
 	defer timer.Stop()
+	refresh := time.NewTicker(min(p.cfg.Interval, 250*time.Millisecond))
+	defer refresh.Stop()
 	for {
 		select {
 		case <-timer.C:
 			timer.Reset(p.cfg.Interval)
-			senders.setStores(p.cfg.URLs())
 			p.push()
+		case <-refresh.C:
+			if current := p.cfg.URLs(); !slices.Equal(current, stores) {
+				stores = current
+				senders.setStores(stores)
+			}
 		case <-ctx.Done():
 			drainCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 3*time.Second)
 			defer cancel()

@@ -23,12 +23,15 @@ func (s *Store) requireAdmin(do apiFunc) apiFunc {
 // deleted samples would still appear in query results.
 func (s *Store) onAllStores(do apiFunc) apiFunc {
 	return func(r *http.Request) (*apiResult, error) {
+		if s.cfg.Topology().Unjoined {
+			return nil, &apiError{http.StatusServiceUnavailable, "unavailable", errors.New("this node has not joined the cluster yet")}
+		}
 		rep, err := do(r)
 		if err != nil {
 			return nil, err
 		}
-		if _, err := callPeers[any](s, r); err != nil {
-			return nil, &apiError{http.StatusServiceUnavailable, "unavailable", fmt.Errorf("request did not complete on all stores; retry it: %w", err)}
+		if _, c := callPeersForAllTime[any](s, r); len(c.unreachable) > 0 {
+			return nil, &apiError{http.StatusServiceUnavailable, "unavailable", fmt.Errorf("request did not complete on all stores; retry it: %w", errors.Join(c.unreachable...))}
 		}
 		return rep, nil
 	}
@@ -68,6 +71,7 @@ func (s *Store) deleteSeries(r *http.Request) (*apiResult, error) {
 	}
 	s.compactMu.Lock()
 	defer s.compactMu.Unlock()
+	defer s.noteDeletion()
 	if err := s.flushHead(r.Context()); err != nil { // WAL replay would restore unflushed samples
 		return nil, err
 	}

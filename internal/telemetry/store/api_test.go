@@ -107,9 +107,9 @@ func (s *testStore) call(method, path, query string) string {
 // TestQueriesMergePeers uses two stores, each with a gap in a shared series and one series of its
 // own.
 func TestQueriesMergePeers(t *testing.T) {
-	var a, b *testStore
-	a = open(t, Config{Topology: func() Topology { return Topology{Peers: []string{b.url}} }})
-	b = open(t, Config{Topology: func() Topology { return Topology{Peers: []string{a.url, "http://127.0.0.1:1"}} }})
+	first := openMember(t, Config{}, Topology{})
+	a, b := first.testStore, openMember(t, Config{}, Topology{Peers: []string{first.url, "http://127.0.0.1:1"}}).testStore
+	first.topology.Store(&Topology{Peers: []string{b.url}})
 	begin := time.Now().Add(-time.Minute).UnixMilli()
 	for i := range int64(60) {
 		for store, s := range []*testStore{a, b} {
@@ -163,12 +163,12 @@ func TestQuerierIsReusable(t *testing.T) {
 	}
 }
 
-// Remote read and federation cannot carry warnings, so they must fail when all replicas of a series
-// may be down.
+// Remote read and federation cannot carry warnings, so they must fail when a peer is down and this store
+// is not a current replica.
 func TestNoSilentPartialResults(t *testing.T) {
 	down := []string{"http://127.0.0.1:1", "http://127.0.0.1:2"}
 	for n, want := range []int{200, 200, 503} {
-		s := open(t, Config{Topology: func() Topology { return Topology{Peers: down[:n], Replicas: down[:1]} }})
+		s := open(t, Config{Topology: func() Topology { return Topology{Peers: down[:min(n, 1)], Current: n < 2} }})
 		now := time.Now().UnixMilli()
 		s.mustWrite(series("a", now, 1))
 		for _, kind := range []prompb.ReadRequest_ResponseType{prompb.ReadRequest_SAMPLES, prompb.ReadRequest_STREAMED_XOR_CHUNKS} {

@@ -49,6 +49,9 @@ func (s *Store) appendRequest(b *writeBuffer, compressed []byte, v2 bool) (count
 	}
 	s.ingestMu.RLock()
 	defer s.ingestMu.RUnlock()
+	if s.cfg.Topology().ReadOnly { // under the lock, for serveInventory
+		return writeStats{}, errReadOnly
+	}
 	a := appender{sink: validatingSink{}, oldest: math.MinInt64, latest: s.cfg.Now().Add(s.cfg.Future).UnixMilli(), persisted: math.MinInt64}
 	a.table, a.sender, a.rejections = s.activeSeries, b.sender, &s.rejections
 	if s.replayed {
@@ -81,7 +84,7 @@ func (s *Store) appendRequest(b *writeBuffer, compressed []byte, v2 bool) (count
 // minValidTime returns the oldest acceptable timestamp in milliseconds. The window never ends later
 // than now, so a sample from a skewed clock cannot move it forward.
 func (s *Store) minValidTime() int64 {
-	newest := min(s.db.Head().MaxTime(), s.cfg.Now().UnixMilli())
+	newest := min(s.db.Head().MaxTime(), s.trustedNow())
 	if s.cfg.OutOfOrder == 0 || newest < 0 {
 		return math.MinInt64 // the TSDB enforces ordering, or is empty
 	}
@@ -109,6 +112,7 @@ func (s *Store) hashSeries(b *writeBuffer, limit int64) bool {
 func (s *Store) commitRequest(b *writeBuffer, a *appender) error {
 	s.refs.lookup(b.series)
 	a.appendAll(b)
+	s.digests.noteWrite(a.earliest)
 	if err := a.sink.Commit(); err != nil {
 		return fmt.Errorf("store samples: %w", err)
 	}
@@ -184,6 +188,7 @@ type appender struct {
 	oldest, latest int64 // samples outside this range are rejected
 	persisted      int64 // earlier samples are already in blocks
 	newest         int64 // newest accepted sample
+	earliest       int64 // oldest accepted sample
 
 	// last holds the newest timestamp of each series; nil if out-of-order samples are allowed. The
 	// TSDB would silently drop samples that are out of order within one request.
@@ -207,7 +212,7 @@ type appender struct {
 
 // appendAll appends the request in b and records the series references in b.series.
 func (a *appender) appendAll(b *writeBuffer) {
-	a.request, a.newest = &b.request, math.MinInt64
+	a.request, a.newest, a.earliest = &b.request, math.MinInt64, math.MaxInt64
 	from := remotewrite.Series{}
 	for i, to := range b.request.Series {
 		a.current, a.key, a.ref, a.labels = &b.request.Series[i], b.series[i].key, b.series[i].ref, labels.EmptyLabels()
@@ -305,7 +310,7 @@ func (a *appender) appendSample(start, t int64, v float64, h *histogram.Histogra
 		a.rejected = append(a.rejected, a.ordinal)
 		return false
 	}
-	a.newest = max(a.newest, t)
+	a.newest, a.earliest = max(a.newest, t), min(a.earliest, t)
 	a.stats.exemplars += len(ex)
 	return true
 }

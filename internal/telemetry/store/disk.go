@@ -201,7 +201,7 @@ func (s *Store) newCompactor(ctx context.Context, r prometheus.Registerer, l *sl
 		MaxBlockChunkSegmentSize: o.MaxBlockChunkSegmentSize, EnableOverlappingCompaction: o.EnableOverlappingCompaction,
 		PD: o.PostingsDecoderFactory, FloatChunkEncoding: func() chunkenc.Encoding { return o.FloatChunkEncoding },
 	})
-	return boundedCompactor{c, s}, err
+	return &sparseCompactor{Compactor: boundedCompactor{c, s}}, err
 }
 
 // Plan implements [tsdb.Compactor].

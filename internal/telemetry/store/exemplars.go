@@ -39,15 +39,11 @@ func (s *Store) queryExemplars(r *http.Request) (*apiResult, error) {
 	if err != nil {
 		return nil, err
 	}
-	others, err := callPeers[[]peerExemplars](s, r)
+	others, coverage := callPeers[[]peerExemplars](s, r, start.UnixMilli(), end.UnixMilli())
 	for _, remote := range slices.Concat(others...) {
 		found = append(found, remote.result())
 	}
-	rep := &apiResult{data: mergeExemplars(found)}
-	if err != nil {
-		rep.warnings.Add(err)
-	}
-	return rep, nil
+	return &apiResult{data: mergeExemplars(found), warnings: coverage.warnings()}, nil
 }
 
 // peerExemplars is one series in a peer's query_exemplars response.

@@ -1,15 +1,11 @@
 package store
 
 import (
-	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
-	"io"
-	"io/fs"
 	"maps"
 	"net/http"
-	"net/url"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -55,22 +51,30 @@ func estimateBytes(name string, all ...family) (bytes int64) {
 	return bytes
 }
 
-func openFamilies(fsys vfs.FS, path string, maxBytes int64) (*families, error) {
-	f := &families{fs: fsys, path: path, byName: map[string][]family{}, own: map[string]bool{}, room: maxBytes}
-	b, err := vfs.ReadFile(fsys, path)
-	if errors.Is(err, fs.ErrNotExist) {
-		return f, nil
-	} else if err != nil {
-		return nil, err
-	}
-	if err := json.Unmarshal(b, &f.byName); err != nil {
-		return nil, fmt.Errorf("read %s: %w", path, err)
-	}
-	for name, all := range f.byName {
-		f.room -= estimateBytes(name, all...)
+func (s *Store) openFamilies() error {
+	path := filepath.Join(s.cfg.Dir, "families.json")
+	saved, _, err := loadJSON[map[string][]family](s, path)
+	f := &families{fs: s.cfg.FS, path: path, byName: map[string][]family{}, own: map[string]bool{}, room: s.budget.metadata}
+	for name, all := range saved {
+		f.byName[name], f.room = all, f.room-estimateBytes(name, all...)
 	}
 	f.evictLocked()
-	return f, nil
+	s.families = f
+	return err
+}
+
+// merge adds the families of a peer that are unknown here, and saves them.
+func (f *families) merge(theirs map[string][]family) error {
+	f.mu.Lock()
+	for name, all := range theirs {
+		if f.byName[name] == nil && estimateBytes(name, all...) <= f.room {
+			for _, desc := range all {
+				f.addLocked(name, desc)
+			}
+		}
+	}
+	f.mu.Unlock()
+	return f.save()
 }
 
 // add records new descriptions and copies their strings. own says that they come from a node. It
@@ -162,12 +166,11 @@ func (s *Store) metadata(r *http.Request) (*apiResult, error) {
 	known := s.families.find(metric)
 	found := map[string][]family{}
 	rep := &apiResult{data: found}
-	if !isLocal(r) {
-		for _, addr := range s.cfg.Topology().Peers {
-			p := &peer{client: s.cfg.Client, addr: addr}
-			rep.warnings.Merge(p.asWarning(p.mergeFamilies(r.Context(), metric, known)))
-		}
+	others, coverage := callPeersForAllTime[map[string][]family](s, r)
+	for _, theirs := range others {
+		addDescriptions(known, theirs)
 	}
+	rep.warnings = coverage.warnings()
 	for name, all := range known {
 		if limit >= 0 && len(found) >= limit {
 			break
@@ -194,27 +197,13 @@ func (f *families) find(name string) map[string][]family {
 	return found
 }
 
-// mergeFamilies adds the peer's metadata to known. An empty name selects all families.
-func (p *peer) mergeFamilies(ctx context.Context, name string, known map[string][]family) error {
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, p.addr+"/api/v1/metadata?"+url.Values{"metric": {name}}.Encode(), nil)
-	if err != nil {
-		return err
-	}
-	body, err := p.do(req)
-	if err != nil {
-		return err
-	}
-	defer body.Close()
-	var response struct{ Data map[string][]family }
-	if err := json.NewDecoder(io.LimitReader(body, maxPeerResponseBytes)).Decode(&response); err != nil {
-		return err
-	}
-	for name, all := range response.Data {
+// addDescriptions adds those of a peer to known.
+func addDescriptions(known, theirs map[string][]family) {
+	for name, all := range theirs {
 		for _, desc := range all {
 			if !slices.Contains(known[name], desc) {
 				known[name] = append(slices.Clip(known[name]), desc)
 			}
 		}
 	}
-	return nil
 }

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
 	"math"
 	"path/filepath"
 	"slices"
@@ -60,24 +61,17 @@ func (s *Store) forwardFile() string { return filepath.Join(s.cfg.Dir, "forward.
 func (s *Store) replicatedFile() string { return filepath.Join(s.cfg.Dir, "copied.json") }
 
 func (s *Store) loadForwardState() error {
-	var replicated uint64
-	err := errors.Join(s.readJSON(s.forwardFile(), &s.forwarding.positions), s.readJSON(s.replicatedFile(), &replicated))
-	s.forwarding.replicated.Store(replicated)
-	return err
-}
-
-// readJSON decodes a file into v. A missing file is not an error.
-func (s *Store) readJSON(name string, v any) error {
-	b, err := vfs.ReadFile(s.cfg.FS, name)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil
-	} else if err != nil {
+	positions, _, err := loadJSON[map[string]wal.Position](s, s.forwardFile())
+	if err != nil {
 		return err
 	}
-	if err := json.Unmarshal(b, v); err != nil {
-		return fmt.Errorf("read %s: %w", name, err)
+	maps.Copy(s.forwarding.positions, positions)
+	replicated, corrupt, err := loadJSON[uint64](s, s.replicatedFile())
+	s.forwarding.replicated.Store(replicated)
+	if all := s.wal.Segments(); corrupt && err == nil && len(all) > 0 {
+		return s.markReplicated(all[len(all)-1].Number) // the peers copy what they lack
 	}
-	return nil
+	return err
 }
 
 // runForwarders runs one forwarder per destination until the store closes.
@@ -85,7 +79,12 @@ func (s *Store) runForwarders() {
 	running := map[string]context.CancelFunc{}
 	var wg sync.WaitGroup
 	for s.closing.Err() == nil {
-		replicas := s.cfg.Topology().Replicas
+		t := s.cfg.Topology()
+		if t.Unjoined { // keep the replicas' positions
+			s.awaitTopology(t)
+			continue
+		}
+		replicas := t.Replicas
 		all := slices.Concat(replicas, s.cfg.Forward)
 		s.setDestinations(all)
 		for url, stop := range running {
@@ -101,16 +100,26 @@ func (s *Store) runForwarders() {
 				wg.Go(func() { s.forwardLoop(ctx, url, slices.Contains(replicas, url)) })
 			}
 		}
-		select {
-		case <-time.After(destinationInterval):
-		case <-s.closing.Done():
-		}
+		s.awaitTopology(t)
 	}
 	for _, stop := range running {
 		stop()
 	}
 	wg.Wait()
 	s.saveForwardState()
+}
+
+// awaitTopology waits until the list of stores is no longer that of t, for at most destinationInterval.
+func (s *Store) awaitTopology(t Topology) {
+	for start := time.Now(); s.closing.Err() == nil && time.Since(start) < destinationInterval; {
+		select {
+		case <-time.After(s.cfg.pollInterval / 4):
+		case <-s.closing.Done():
+		}
+		if s.cfg.Topology().Version != t.Version {
+			return
+		}
+	}
 }
 
 // setDestinations sets the destinations for which the WAL is retained.
@@ -171,16 +180,7 @@ func (s *Store) awaitReplication(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	lagging := func(url string) (pending bool) {
-		s.forwarding.mu.Lock()
-		at := s.forwarding.positions[redactURL(url)]
-		s.forwarding.mu.Unlock()
-		_, err := s.wal.Read(at, func(_ []byte, end wal.Position) error {
-			pending = end.Segment < next
-			return fs.SkipAll
-		})
-		return pending || err != nil && !errors.Is(err, fs.SkipAll) // unreadable records may be sent later
-	}
+	lagging := func(url string) bool { return s.isLagging(url, next) }
 	ctx, cancel := context.WithTimeout(ctx, 3*destinationInterval)
 	defer cancel()
 	for slices.ContainsFunc(s.cfg.Topology().Replicas, lagging) {
@@ -191,6 +191,18 @@ func (s *Store) awaitReplication(ctx context.Context) error {
 		}
 	}
 	return s.markReplicated(next)
+}
+
+// isLagging reports whether a destination has yet to receive a record from before segment.
+func (s *Store) isLagging(url string, segment uint64) (pending bool) {
+	s.forwarding.mu.Lock()
+	at := s.forwarding.positions[redactURL(url)]
+	s.forwarding.mu.Unlock()
+	_, err := s.wal.Read(at, func(_ []byte, end wal.Position) error {
+		pending = end.Segment < segment
+		return fs.SkipAll
+	})
+	return pending || err != nil && !errors.Is(err, fs.SkipAll) // unreadable records may be sent later
 }
 
 // markReplicated durably excludes the segments before segment from replication.

@@ -157,10 +157,10 @@ func (s *Store) makeRoom(from admission.Sender) error {
 // compactWholeHead moves all samples to blocks. Nothing may be appended meanwhile.
 func (s *Store) compactWholeHead(ctx context.Context) error {
 	defer s.gate.Hurry()()
-	head, length := s.db.Head(), s.cfg.blockDuration.Milliseconds()
+	head := s.db.Head()
 	for last := head.MaxTime(); head.MinTime() <= last; {
-		end := min(alignDown(head.MinTime(), length)+length-1, last)
-		if err := s.db.CompactHead(tsdb.NewRangeHead(head, head.MinTime(), end)); err != nil {
+		first, end := s.nextHeadBlock(last)
+		if err := s.db.CompactHead(tsdb.NewRangeHead(head, first, end)); err != nil {
 			return err
 		}
 	}
@@ -174,6 +174,7 @@ func (s *Store) compactOutOfOrder(ctx context.Context) error {
 	if err := s.db.CompactOOOHead(ctx); err != nil {
 		return err
 	}
+	s.digests.earliest.Store(math.MaxInt64)
 	c := s.readHeadCounters()
 	s.head.lateFloats.Store(c.lateFloats)
 	s.head.lateHistograms.Store(c.lateHistograms)

@@ -67,6 +67,7 @@ func (s *Store) runMaintenance() {
 	s.db.ForceHeadMMap()
 	if err := s.compact(); err != nil && !errors.Is(err, context.Canceled) {
 		s.log.Warn("metrics compaction failed; will retry", zap.Error(err))
+		s.syncer.suspect.Store(true)
 	}
 	s.measureDisk()
 	s.checkBlockMemory()
@@ -91,9 +92,10 @@ func (s *Store) compact() error {
 		return err
 	}
 	for compactable() && err == nil { // Compact would also flush out-of-order samples, racing with writes
-		end := alignDown(head.MinTime(), length) + length - 1
-		head.WaitForAppendersOverlapping(end)
-		err = errors.Join(s.db.CompactHead(tsdb.NewRangeHeadWithIsolationDisabled(head, head.MinTime(), end)), s.closing.Err())
+		limit := alignDown(head.MaxTime()-length/2, length) - 1 // later samples may still arrive in order
+		head.WaitForAppendersOverlapping(limit)
+		first, last := s.nextHeadBlock(limit)
+		err = errors.Join(s.db.CompactHead(tsdb.NewRangeHeadWithIsolationDisabled(head, first, last)), s.closing.Err())
 	}
 	if err == nil {
 		err = s.flushOutOfOrder()

@@ -9,6 +9,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"math"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -16,7 +17,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/prometheus/config"
 	"github.com/prometheus/prometheus/promql"
@@ -172,6 +172,9 @@ type Store struct {
 
 	lifecycle
 	walState
+	history    history
+	syncer     syncer
+	digests    digestCache
 	forwarding *forwarding
 	archive    *archive // nil means none
 	db         *tsdb.DB
@@ -201,6 +204,8 @@ func Open(cfg Config) (*Store, error) {
 	}
 	s.retention.Store(int64(cfg.Retention))
 	s.initLimits()
+	s.syncer.store = s
+	s.digests.earliest.Store(math.MaxInt64)
 	files, err := cfg.Rules.Check()
 	if err != nil {
 		return nil, err
@@ -225,6 +230,7 @@ func Open(cfg Config) (*Store, error) {
 		} else if err == nil {
 			s.active.Go(s.maintenanceLoop)
 			s.active.Go(s.runRules)
+			s.active.Go(s.syncer.run)
 			if s.archive != nil {
 				s.active.Go(s.archiveLoop)
 			}
@@ -269,6 +275,9 @@ func (s *Store) openStorage() (err error) {
 	if err := s.initDiskLimits(); err != nil {
 		return err
 	}
+	if err := s.prepareBlocks(); err != nil {
+		return err
+	}
 	if s.db, err = tsdb.Open(s.cfg.Blocks, logger, s.registry, s.tsdbOptions(), nil); err != nil {
 		return fmt.Errorf("open TSDB in %s: %w", s.cfg.Blocks, err)
 	}
@@ -277,7 +286,7 @@ func (s *Store) openStorage() (err error) {
 		return s.db.Close()
 	})
 	s.db.DisableCompactions() // maintenanceLoop compacts
-	if s.families, err = openFamilies(s.cfg.FS, filepath.Join(s.cfg.Dir, "families.json"), s.budget.metadata); err != nil {
+	if err := s.openFamilies(); err != nil {
 		return fmt.Errorf("open metadata: %w", err)
 	}
 	if s.wal, err = wal.Open(wal.Config{
@@ -332,6 +341,9 @@ func (c Config) outOfOrderWindow() int64 {
 	return anyAge.Milliseconds()
 }
 
+// chunkSegmentBytes is preallocated for each new block; the default of 512 MiB may not fit.
+func (c Config) chunkSegmentBytes() int64 { return min(max(c.MaxBytes/32, 1<<20), 64<<20) }
+
 func (s *Store) tsdbOptions() *tsdb.Options {
 	c, o := s.cfg, tsdb.DefaultOptions()
 	o.RetentionDuration, o.BlocksToDelete = 0, s.expiredBlocks
@@ -342,10 +354,10 @@ func (s *Store) tsdbOptions() *tsdb.Options {
 	o.WALSegmentSize = -1 // disabled; the store has its own WAL
 	o.NoLockfile = true
 	o.EnableExemplarStorage, o.MaxExemplars = true, c.MaxExemplars
-	o.MaxBlockChunkSegmentSize = min(max(c.MaxBytes/32, 1<<20), 64<<20) // preallocated; the default 512 MiB may not fit
-	o.StripeSize = 1 << 11                                              // lock stripes; the default 1 << 14 costs 3 MB
-	o.BlockReloadInterval = 100 * 365 * 24 * time.Hour                  // maintenanceLoop reloads
-	o.CompactionDelay = anyAge                                          // keeps Compact off the head; see flushOutOfOrder
+	o.MaxBlockChunkSegmentSize = c.chunkSegmentBytes()
+	o.StripeSize = 1 << 11                             // lock stripes; the default 1 << 14 costs 3 MB
+	o.BlockReloadInterval = 100 * 365 * 24 * time.Hour // maintenanceLoop reloads
+	o.CompactionDelay = anyAge                         // keeps Compact off the head; see flushOutOfOrder
 	if c.Experimental {
 		o.EnableSTStorage, o.EnableHistogramSTEncoding, o.FloatChunkEncoding = true, true, chunkenc.EncXOR2
 	}
@@ -365,22 +377,6 @@ func (s *Store) SetRetention(d time.Duration) error {
 		TSDBConfig:      &config.TSDBConfig{OutOfOrderTimeWindow: s.cfg.outOfOrderWindow()},
 		ExemplarsConfig: &config.ExemplarsConfig{MaxExemplars: s.cfg.MaxExemplars},
 	}})
-}
-
-// expiredBlocks returns the blocks to delete. The TSDB's default measures age against the newest
-// block only, so one future sample would expire all other blocks.
-func (s *Store) expiredBlocks(blocks []*tsdb.Block) map[ulid.ULID]struct{} {
-	expired := s.findExcessBlocks(blocks)
-	newest := s.cfg.Now().UnixMilli()
-	if len(blocks) > 0 {
-		newest = min(newest, slices.MaxFunc(blocks, func(a, b *tsdb.Block) int { return cmp.Compare(a.MaxTime(), b.MaxTime()) }).MaxTime())
-	}
-	for _, b := range blocks {
-		if newest-b.MaxTime() >= time.Duration(s.retention.Load()).Milliseconds() {
-			expired[b.Meta().ULID] = struct{}{}
-		}
-	}
-	return expired
 }
 
 // Handler returns the HTTP API: paths that begin with /api/v1/, and /federate.
@@ -418,7 +414,8 @@ func (s *Store) Handler() http.Handler {
 		mux.Handle("POST /api/v1/admin/tsdb/"+path, s.afterReplay(s.jsonHandler(s.requireAdmin(handler))))
 		mux.Handle("PUT /api/v1/admin/tsdb/"+path, s.afterReplay(s.jsonHandler(s.requireAdmin(handler))))
 	}
-	return s.trackRequests(mux)
+	s.registerHistory(mux)
+	return s.trackRequests(s.announceGap(mux))
 }
 
 // Close cancels requests in flight, waits for them and closes the store. It is idempotent.

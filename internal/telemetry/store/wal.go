@@ -50,6 +50,17 @@ type checkpoint struct {
 
 func (s *Store) checkpointFile() string { return filepath.Join(s.cfg.Dir, "horizon.json") }
 
+// loadCheckpoint reads the checkpoint. If that is corrupt, replay starts at the last deletion, because
+// earlier records may hold deleted samples.
+func (s *Store) loadCheckpoint() (checkpoint, error) {
+	saved, corrupt, err := loadJSON[checkpoint](s, s.checkpointFile())
+	if !corrupt || err != nil {
+		return saved, err
+	}
+	saved.First = s.forwarding.replicated.Load()
+	return saved, s.saveCheckpoint(saved)
+}
+
 // noteSampleTime records that segment contains a sample with timestamp t.
 func (i *walState) noteSampleTime(segment uint64, t int64) {
 	i.newestMu.Lock()
@@ -71,8 +82,8 @@ func (s *Store) replayWAL() (err error) {
 	if err := s.waitForFreeSpace(); err != nil {
 		return err
 	}
-	var saved checkpoint
-	if err := s.readJSON(s.checkpointFile(), &saved); err != nil {
+	saved, err := s.loadCheckpoint()
+	if err != nil {
 		return err
 	}
 	r := replayer{store: s, checkpoint: saved}

@@ -1,0 +1,201 @@
+package store
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"net/http"
+	"net/url"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/util/annotations"
+)
+
+// gapHeader carries a store's gap, if it has one, in its responses to peers.
+const gapHeader = "X-Benchfs-Gap"
+
+// announceGap sets gapHeader.
+func (s *Store) announceGap(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if isLocal(r) {
+			if gap := s.gap(); !gap.isEmpty() {
+				w.Header().Set(gapHeader, fmt.Sprint(gap.From, gap.To))
+			}
+		}
+		next.ServeHTTP(w, r)
+	})
+}
+
+func parseGap(h http.Header) (gap span) {
+	_, _ = fmt.Sscan(h.Get(gapHeader), &gap.From, &gap.To) // absent means empty
+	return gap
+}
+
+// coverage tells why a merged answer may be partial.
+type coverage struct {
+	unreachable []error
+	missing     error // no store that has answered has all samples
+	current     bool  // this store is not known to have missed writes
+}
+
+func (c coverage) warnings() (all annotations.Annotations) {
+	for _, err := range append(c.unreachable, c.missing) {
+		if err != nil {
+			all.Add(err)
+		}
+	}
+	return all
+}
+
+// strictError is for responses that cannot carry warnings. An unreachable peer is tolerated if this
+// store is a current replica of it.
+func (c coverage) strictError() error {
+	if c.missing == nil && (c.current || len(c.unreachable) == 0) {
+		return nil
+	}
+	return &apiError{http.StatusServiceUnavailable, "unavailable", fmt.Errorf("the result would be partial: %w", errors.Join(append(c.unreachable, c.missing)...))}
+}
+
+// fanout sends the requests for one answer to all peers.
+type fanout struct {
+	store    *Store
+	topology Topology
+	from, to int64    // milliseconds, inclusive
+	failed   sync.Map // peer's address to error; it is not asked again
+}
+
+func (s *Store) newFanout(from, to int64) *fanout {
+	return &fanout{store: s, topology: s.cfg.Topology(), from: from, to: to}
+}
+
+// askPeers calls ask for all peers concurrently, and returns the successful results.
+func askPeers[T any](f *fanout, ask func(*peer) (T, error)) (answers []T, c coverage) {
+	var mu sync.Mutex
+	var wg sync.WaitGroup
+	gap := f.store.gap().intersect(closedSpan(f.from, f.to))
+	for _, addr := range f.topology.Peers {
+		wg.Go(func() {
+			var answer T
+			p := &peer{client: f.store.cfg.Client, addr: addr, from: f.from, to: f.to}
+			known, _ := f.failed.Load(addr)
+			err, _ := known.(error)
+			if err == nil {
+				answer, err = ask(p)
+			}
+			mu.Lock()
+			defer mu.Unlock()
+			if err != nil {
+				f.failed.Store(addr, err)
+				c.unreachable = append(c.unreachable, fmt.Errorf("query store %s: %w", addr, err))
+				return
+			}
+			answers, gap = append(answers, answer), gap.intersect(p.gap)
+		})
+	}
+	wg.Wait()
+	c.current = f.topology.Current
+	if f.topology.Unjoined {
+		c.missing = errors.New("this node has not joined the cluster yet; other stores may have more samples")
+	} else if !gap.isEmpty() {
+		c.missing = describeGap(gap)
+	}
+	return answers, c
+}
+
+func describeGap(gap span) error {
+	format := func(ms int64) string { return time.UnixMilli(ms).UTC().Format(time.RFC3339) }
+	const reason = "no reachable store has a complete copy of them"
+	if gap.From <= 1 {
+		return fmt.Errorf("samples before %s may be missing: %s", format(gap.To), reason)
+	}
+	return fmt.Errorf("samples from %s to %s may be missing: %s", format(gap.From), format(gap.To), reason)
+}
+
+// callPeers forwards r to all peers, unless it came from one. from and to are the times that it
+// concerns, in milliseconds.
+func callPeers[T any](s *Store, r *http.Request, from, to int64) ([]T, coverage) {
+	if isLocal(r) {
+		return nil, coverage{}
+	}
+	return askPeers(s.newFanout(from, to), func(p *peer) (data T, err error) {
+		err = p.call(r.Context(), http.MethodPost, r.URL.Path, r.Form, &data)
+		return data, err
+	})
+}
+
+// callPeersForAllTime is callPeers for requests without a time range.
+func callPeersForAllTime[T any](s *Store, r *http.Request) ([]T, coverage) {
+	return callPeers[T](s, r, math.MinInt64, math.MaxInt64)
+}
+
+// queryable returns a merged view of this store and, unless local is set, its peers. Partial results
+// have warnings.
+func (s *Store) queryable(local bool) storage.Queryable { return s.fanoutQueryable(local, false) }
+
+// strictQueryable is for responses that cannot carry warnings. Its Select fails instead.
+func (s *Store) strictQueryable(local bool) storage.Queryable { return s.fanoutQueryable(local, true) }
+
+func (s *Store) fanoutQueryable(local, strict bool) storage.Queryable {
+	if t := s.cfg.Topology(); local || len(t.Peers) == 0 && !t.Unjoined && s.gap().isEmpty() {
+		return s.db
+	}
+	return storage.QueryableFunc(func(from, to int64) (storage.Querier, error) {
+		q, err := s.db.Querier(from, to)
+		if err != nil {
+			return nil, err
+		}
+		return &fanoutQuerier{q, s.newFanout(from, to), strict}, nil
+	})
+}
+
+// fanoutQuerier merges a local querier with the peers.
+type fanoutQuerier struct {
+	storage.Querier
+	fanout *fanout
+	strict bool
+}
+
+// Select implements [storage.Querier].
+func (q *fanoutQuerier) Select(ctx context.Context, _ bool, hints *storage.SelectHints, matchers ...*labels.Matcher) storage.SeriesSet {
+	sets, c := askPeers(q.fanout, func(p *peer) (storage.SeriesSet, error) {
+		all, err := p.readSeries(ctx, hints, matchers) // buffered: a merge cannot recover from a stream that fails
+		return storage.NewSeriesSetFromChunkSeriesSet(&chunkSeriesList{all: all}), err
+	})
+	if err := c.strictError(); q.strict && err != nil {
+		return storage.ErrSeriesSet(err)
+	}
+	sets = append(sets, q.Querier.Select(ctx, true, hints, matchers...), storage.NewSeriesSetFromChunkSeriesSet(&chunkSeriesList{warnings: c.warnings()}))
+	return storage.NewMergeSeriesSet(sets, 0, storage.ChainedSeriesMerge)
+}
+
+// LabelNames implements [storage.Querier].
+func (q *fanoutQuerier) LabelNames(ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher) ([]string, annotations.Annotations, error) {
+	local, _, err := q.Querier.LabelNames(ctx, hints, matchers...)
+	if err != nil {
+		return nil, nil, err
+	}
+	return q.mergeStrings(local, func(p *peer) ([]string, error) { return p.fetchStrings(ctx, "labels", hints, matchers) })
+}
+
+// LabelValues implements [storage.Querier].
+func (q *fanoutQuerier) LabelValues(ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher) ([]string, annotations.Annotations, error) {
+	local, _, err := q.Querier.LabelValues(ctx, name, hints, matchers...)
+	if err != nil {
+		return nil, nil, err
+	}
+	return q.mergeStrings(local, func(p *peer) ([]string, error) {
+		return p.fetchStrings(ctx, "label/"+url.PathEscape(name)+"/values", hints, matchers)
+	})
+}
+
+func (q *fanoutQuerier) mergeStrings(local []string, fetch func(*peer) ([]string, error)) ([]string, annotations.Annotations, error) {
+	found, c := askPeers(q.fanout, fetch)
+	all := slices.Concat(append(found, local)...)
+	slices.Sort(all)
+	return slices.Compact(all), c.warnings(), nil
+}
