@@ -437,3 +437,20 @@ func TestConcurrentMaintenance(t *testing.T) {
 	}
 	must(t, s.Close())
 }
+
+// While a staged sector is overwritten, both its old and its new slot can be selected for one batch.
+func TestDestageSectorListedTwice(t *testing.T) {
+	s := open(t, Config{Dir: "store", MaxBytes: 1 << 20, stageSectors: 16, FS: memfs.New()})
+	must(t, s.WriteAt(t.Context(), chunkstore.ID{}, chunkstore.Stamp{}, []byte("staged"), 0))
+	staged := destageCandidate{run: s.index.get(chunkstore.ID{}).runs[0]}
+	if !staged.run.staged() {
+		t.Fatal("the write was not staged")
+	}
+	replaced := staged
+	replaced.run.disk++
+	must(t, s.destageBatch([]destageCandidate{staged, replaced}))
+	if s.index.get(chunkstore.ID{}).runs[0].staged() {
+		t.Error("the sector is still staged")
+	}
+	must(t, s.Close())
+}

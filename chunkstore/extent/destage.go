@@ -3,6 +3,7 @@ package extent
 import (
 	"context"
 
+	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/bufpool"
 )
 
@@ -33,14 +34,22 @@ func (s *Store) destageBatch(list []destageCandidate) error {
 			s.locks.unlock(mut.rangeLock, mut.First, mut.End)
 		}
 	}()
+	type sector struct {
+		id    chunkstore.ID
+		index uint32
+	}
+	held := make(map[sector]bool, len(list))
 	for _, c := range list {
+		if held[sector{c.id, c.run.first}] { // an overwrite in progress has both its slots listed
+			continue
+		}
 		mut := mutation{rangeLock: s.locks.lock(s.index, c.id, c.run.first, c.run.end())}
 		mut.record = record{Kind: kindUpdate, ID: c.id, First: c.run.first, End: c.run.end()}
 		if !s.snapshotStaged(&mut, c.run, buf.sector(uint32(len(mutations)))) {
 			s.locks.unlock(mut.rangeLock, mut.First, mut.End)
 			continue
 		}
-		mutations = append(mutations, mut)
+		mutations, held[sector{c.id, c.run.first}] = append(mutations, mut), true
 	}
 	if len(mutations) == 0 {
 		return nil
