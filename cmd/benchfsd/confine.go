@@ -75,7 +75,7 @@ func listExecutables() []string {
 
 // restrictWrites narrows the sandbox that the metrics store has inherited, so that it can modify only dir.
 func restrictWrites(dir string) error {
-	return landlock.MustConfig(landlock.AccessFSSet(writeAccess | ll.AccessFSExecute)).BestEffort().RestrictPaths(landlock.PathAccess(writeAccess, dir))
+	return landlock.Config{HandledAccessFS: writeAccess | ll.AccessFSExecute}.BestEffort().RestrictPaths(landlock.PathAccess(writeAccess, dir))
 }
 
 // writableDirs returns the data directory, the targets, and any directory symlinks directly inside

@@ -100,12 +100,12 @@ func (p *storePlanner) markComplete(before []placement.Store) {
 	}
 }
 
-// isHandedOver reports whether the remaining stores have copied a leaving one. Those that are down
+// isHandedOver reports whether the remaining stores have copied a leaving one. Those that have failed
 // will copy from the others when they return.
 func (p *storePlanner) isHandedOver(leaving placement.Store, members []placement.Store) bool {
 	copies := 0
 	for _, s := range members {
-		if s.Leaving || !p.nodes[s.Node].up {
+		if s.Leaving || !p.nodes[s.Node].isWorking() {
 			continue
 		}
 		if !p.hasCopied(s.Node, leaving.Node) {
@@ -183,8 +183,12 @@ func (p *storePlanner) rank(n storeNode, chosen []placement.NodeID) (rank []int)
 	return rank
 }
 
-// holdsOnlyHistory reports whether a node is up and runs the only complete store that is.
+// holdsOnlyHistory reports whether a node is up and runs the only complete store that is, or one
+// with writes that the others lack.
 func (p *storePlanner) holdsOnlyHistory(id placement.NodeID) bool {
+	if n := p.nodes[id]; n.up && n.report.Unreplicated {
+		return true
+	}
 	s, _ := p.Member(id)
 	return s.Complete && p.nodes[id].up && !slices.ContainsFunc(p.Members, func(s placement.Store) bool {
 		return s.Node != id && s.Complete && p.nodes[s.Node].isWorking()
@@ -200,6 +204,8 @@ func (p *storePlanner) describe(id placement.NodeID) wire.StoreStatus {
 		return wire.StoreStatus{}
 	case s.Leaving || n.retired:
 		return p.describeHandover(id)
+	case s.Complete && n.report.Unreplicated:
+		return wire.StoreStatus{State: wire.StoreComplete, Problem: "no other store is taking its writes"}
 	case s.Complete:
 		return wire.StoreStatus{State: wire.StoreComplete, Problem: n.report.Problem}
 	}
@@ -210,7 +216,7 @@ func (p *storePlanner) describeHandover(id placement.NodeID) wire.StoreStatus {
 	status, successors := wire.StoreStatus{State: wire.StoreLeaving}, 0
 	for _, s := range p.Members {
 		n := p.nodes[s.Node]
-		if s.Leaving || !n.isEligible() || !n.up {
+		if s.Leaving || !n.isEligible() || !n.isWorking() {
 			continue
 		}
 		successors++

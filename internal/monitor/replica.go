@@ -175,7 +175,7 @@ func (r *replica) pollStore(ctx context.Context, m *placement.Map) wire.StoreRep
 	} else if !status.Ready {
 		return wire.StoreReport{Problem: "the metrics store is replaying its WAL, or waiting for disk space to do so"}
 	}
-	report := wire.StoreReport{Version: status.Version, Done: status.Done, Total: status.Total, Problem: status.Problem}
+	report := wire.StoreReport{Version: status.Version, Done: status.Done, Total: status.Total, Problem: status.Problem, Unreplicated: status.Unreplicated}
 	for _, s := range m.Stores.Members {
 		if n, ok := m.Node(s.Node); ok && slices.Contains(status.Copied, r.cfg.Credentials.URL(n.HTTPAddr)) {
 			report.Copied = append(report.Copied, s.Node)

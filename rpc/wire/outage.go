@@ -134,7 +134,7 @@ func (m *NodeStatus) awaitsFailover() bool {
 
 // listFaults returns one clause for each kind of fault.
 func (m *ClusterStatusReply) listFaults() (clauses []string) {
-	var down, failed, impaired, full []string
+	var down, failed, impaired, full, stores []string
 	for _, n := range m.Nodes {
 		name := string(n.Node.ID)
 		if name == "" {
@@ -150,6 +150,8 @@ func (m *ClusterStatusReply) listFaults() (clauses []string) {
 			impaired = append(impaired, name)
 		case slices.ContainsFunc(n.Targets, func(t TargetStatus) bool { return t.NearFull }):
 			full = append(full, name)
+		case n.Store.Problem != "":
+			stores = append(stores, name)
 		}
 	}
 	add := func(names []string, one, many string) {
@@ -166,6 +168,9 @@ func (m *ClusterStatusReply) listFaults() (clauses []string) {
 	add(failed, "has an offline target", "have offline targets")
 	add(impaired, "reports a problem", "report problems")
 	add(full, "is nearly full", "are nearly full")
+	if len(down) == 0 { // stores also report that they cannot copy from a node that is down
+		add(stores, "reports a problem with the metrics store", "report problems with the metrics store")
+	}
 	return clauses
 }
 

@@ -13,6 +13,8 @@ type StoreReport struct {
 	Problem     string             // why it does not run, or cannot copy
 	Failed      bool               // it has not responded for some time
 	Unclaimed   bool               // the node has metrics that the cluster map does not know about
+	// Unreplicated means that it has acknowledged writes which no other store is taking.
+	Unreplicated bool
 }
 
 // Code implements [codec.Message].
@@ -24,6 +26,7 @@ func (m *StoreReport) Code(c *codec.Coder) {
 	c.String(&m.Problem)
 	c.Bool(&m.Failed)
 	c.Bool(&m.Unclaimed)
+	c.Bool(&m.Unreplicated)
 }
 
 // States of a metrics store.

@@ -159,6 +159,8 @@ func listRoutes(t *testing.T) (patterns []string) {
 		for _, name := range names {
 			if strings.HasSuffix(name, "_test.go") || filepath.Base(name) == "grpc.go" { // that has its own port and roles
 				continue
+			} else if strings.Contains(name, "/external/") { // replaces some of the store's routes
+				continue
 			}
 			file, err := parser.ParseFile(token.NewFileSet(), name, nil, 0)
 			mustSucceed(t, err)

@@ -114,6 +114,27 @@ func TestMetricsHistorySurvives(t *testing.T) {
 	c.awaitHistory(last[0], "1104", "query store")
 }
 
+// A store is not removed while the other one, which is over its disk budget, refuses its writes.
+func TestUnreplicatedStoreIsNotRemoved(t *testing.T) {
+	t.Parallel()
+	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_METRICS_REPLICAS=2", "BENCHFS_METRICS_MAX_STORAGE_GB=1")
+	stores := c.awaitStores(2)
+	if err := os.Truncate(writeFile(t, filepath.Join(c.Dir, fmt.Sprint("node", stores[1]), "metrics"), "ballast", ""), 2<<30); err != nil {
+		t.Fatal(err)
+	}
+	old := c.awaitStoreProcess(stores[1], 0)
+	signalStore(t, old, syscall.SIGKILL) // the next one measures its disk use
+	c.awaitStoreProcess(stores[1], old)
+	c.post(stores[0], "/api/v1/import/prometheus", "precious 1\n", http.StatusNoContent)
+	waitFor(t, "the leader to hear of the stalled replication", func() bool {
+		return strings.Contains(c.Status("--json"), "no other store is taking")
+	})
+	if _, stderr, code := c.Try("cluster", "remove", fmt.Sprint("node", stores[0])); code == 0 || !strings.Contains(stderr, "only complete replica") {
+		t.Errorf("cluster remove: exit %d, %s", code, stderr)
+	}
+	c.awaitHistory(stores[1], "1", "")
+}
+
 // A single replica cannot be removed by accident, and its loss shows in every answer.
 func TestLastMetricsStore(t *testing.T) {
 	t.Parallel()

@@ -102,7 +102,7 @@ func queryValue(t *testing.T, c *Cluster, node int, query string) float64 {
 // killed and after all nodes are killed and restarted.
 func TestMetricsSurviveKills(t *testing.T) {
 	t.Parallel()
-	c := Up(t, 3, "BENCHFS_METRICS_PUSH_INTERVAL=500ms")
+	c := Up(t, 3, "BENCHFS_METRICS_PUSH_INTERVAL=500ms", "BENCHFS_METRICS_REPLICAS=2")
 	stores := c.awaitStores(2)
 	const samples = 150
 	for i := range samples {

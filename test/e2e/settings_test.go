@@ -111,8 +111,8 @@ func TestUpReportsChangedPeers(t *testing.T) {
 	if _, errs, _ := c.Try("up", "--dir", c.Dir); strings.Contains(errs, "network.peers") {
 		t.Errorf("up after cluster add: %s", errs)
 	}
-	c.env = []string{"BENCHFS_NETWORK_PEERS=" + c.Servers[1]}
-	if _, errs, _ := c.Try("up", "--dir", c.Dir); !strings.Contains(errs, "node0 is already running with other values of network.peers") {
+	editConfig(t, c, 1, `peers = ["`+c.Servers[0], `peers = ["`+c.Servers[2])
+	if _, errs, _ := c.Try("up", "--dir", c.Dir); !strings.Contains(errs, "node1 is already running with other values of network.peers") {
 		t.Errorf("up with other peers: %q", errs)
 	}
 }

@@ -103,7 +103,7 @@ func (s *Store) checkDiskRoom(from admission.Sender) error {
 		minFree = s.disk.externalMinFree
 		if used := s.disk.files.Load() + s.wal.Bytes(); used > s.cfg.MaxBytes {
 			return s.rejectWrite("disk", http.StatusServiceUnavailable,
-				"metrics store uses %d of %d bytes on disk; remove snapshots or raise metrics.max_storage_gb", used, s.cfg.MaxBytes)
+				"metrics store uses %d of %d bytes on disk; remove snapshots/ or corrupt/ from its directory, or raise metrics.max_storage_gb", used, s.cfg.MaxBytes)
 		}
 	}
 	if err := s.requireFreeSpace(minFree); err != nil {

@@ -32,7 +32,8 @@ import (
 // The WAL is retained until every destination has received it. Positions are saved periodically, so
 // a crash may cause duplicates; writes are idempotent.
 type forwarding struct {
-	writes *prometheus.CounterVec
+	writes  *prometheus.CounterVec
+	sending sync.Map // URL to the time.Time at which the delivery in progress began
 
 	mu        sync.Mutex
 	positions map[string]wal.Position // next record to send, by redacted URL
@@ -172,6 +173,16 @@ func (f *forwarding) oldestNeededSegment() uint64 {
 	return first
 }
 
+// isReplicationStalled reports whether this store has acknowledged writes that every replica has
+// failed to take for a second.
+func (s *Store) isReplicationStalled() bool {
+	replicas := s.cfg.Topology().Replicas
+	return len(replicas) > 0 && allMatch(replicas, func(url string) bool {
+		since, ok := s.forwarding.sending.Load(url)
+		return ok && time.Since(since.(time.Time)) > time.Second
+	})
+}
+
 // awaitReplication waits, with a timeout, until the replicas have received all earlier writes.
 // After it succeeds those writes are never replicated again, even after a crash or to a new
 // replica.
@@ -238,7 +249,9 @@ func (s *Store) forwardLoop(ctx context.Context, url string, isReplica bool) {
 			} else if m.Body != nil && (!isReplica || next.Segment >= f.replicated.Load()) {
 				m.URL = url
 				code := "stored"
-				if err := s.deliverMessage(ctx, &send, m); ctx.Err() != nil {
+				f.sending.Store(url, time.Now())
+				err := s.deliverMessage(ctx, &send, m)
+				if f.sending.Delete(url); ctx.Err() != nil {
 					return ctx.Err()
 				} else if err != nil {
 					code = "refused"

@@ -24,6 +24,8 @@ type SyncStatus struct {
 	Copied      []string // peers whose samples have all been copied since that Topology took effect
 	Done, Total int64    // windows of the current copy
 	Problem     string   // why the last copy failed
+
+	Unreplicated bool // the replicas are not taking this store's writes
 }
 
 // syncInterval is how often a store compares its history with its peers', unless the topology changes.
@@ -47,8 +49,10 @@ type syncer struct {
 
 func (y *syncer) status() SyncStatus {
 	y.mu.Lock()
-	defer y.mu.Unlock()
-	return y.current
+	status := y.current
+	y.mu.Unlock()
+	status.Unreplicated = y.store.isReplicationStalled()
+	return status
 }
 
 func (y *syncer) updateStatus(change func(*SyncStatus)) {
