@@ -108,8 +108,11 @@ func TestStoreHang(t *testing.T) {
 	importSample(t, c, "acknowledged 1")
 	store := c.awaitStoreProcess(0, 0)
 	signalStore(t, store, syscall.SIGSTOP)
+	waitFor(t, "the store to stop", func() bool { return isStopped(store) })
+	if body, code := c.Get(0, "/api/v1/query?query=1"); code != http.StatusBadGateway && code != http.StatusServiceUnavailable {
+		t.Errorf("query of a hung store: %d %s, want 502 or 503", code, body)
+	}
 	checkFileService(t, c, "while the store hangs")
-	awaitBody(t, c, "/api/v1/query?query=1", "not responding")
 	awaitBody(t, c, "/metrics", "benchfs_metrics_store_up 0")
 	store = c.awaitStoreProcess(0, store)
 	awaitValue(t, c, 0, "acknowledged", 1)
