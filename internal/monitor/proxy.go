@@ -19,10 +19,6 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/push"
 )
 
-// maxProxied limits the requests of clients that a proxy forwards at once, because each takes a file
-// descriptor and buffers from the daemon. Requests of nodes are exempt.
-const maxProxied = 512
-
 // newProxy returns a handler that streams requests to a store. via chooses the store.
 func newProxy(via http.RoundTripper) http.Handler {
 	proxy := &httputil.ReverseProxy{
@@ -45,22 +41,6 @@ func newProxy(via http.RoundTripper) http.Handler {
 		},
 	}
 	return limitRequests(proxy)
-}
-
-// limitRequests enforces maxProxied.
-func limitRequests(proxy http.Handler) http.Handler {
-	var active atomic.Int32
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.Header.Get(push.ScopeHeader) == "" {
-			defer active.Add(-1)
-			if active.Add(1) > maxProxied {
-				w.Header().Set("Retry-After", "1")
-				http.Error(w, "too many concurrent metrics requests", http.StatusServiceUnavailable)
-				return
-			}
-		}
-		proxy.ServeHTTP(w, r)
-	})
 }
 
 // copyBuffers implements [httputil.BufferPool].

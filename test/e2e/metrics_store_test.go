@@ -105,6 +105,25 @@ func TestForwardToExternalStore(t *testing.T) {
 	})
 }
 
+// Clients that stall in their requests cannot take all of a node's room for requests.
+func TestStalledSendersAreEvicted(t *testing.T) {
+	t.Parallel()
+	c := Up(t, 1, "BENCHFS_NETWORK_TIMEOUT_SECS=3600")
+	awaitValue(t, c, 0, "vector(1)", 1)
+	for range 600 {
+		conn, err := net.Dial("tcp", c.HTTP[0])
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer conn.Close()
+		fmt.Fprint(conn, "POST /api/v1/write HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100\r\n\r\nab")
+	}
+	time.Sleep(2 * time.Second) // until the node has read them
+	awaitValue(t, c, 0, "vector(2)", 2)
+	importSample(t, c, "patient 3")
+	awaitValue(t, c, 0, "patient", 3)
+}
+
 // A client that stalls in the request body is disconnected with a retryable status.
 func TestStalledSenders(t *testing.T) {
 	t.Parallel()
