@@ -111,14 +111,19 @@ func (p *process) run(ctx context.Context, cmd *exec.Cmd, inherited *os.File, sp
 	return context.Cause(running)
 }
 
-// watchMemory returns an error once a process has more than limit bytes of private resident memory, and
-// nil when ctx is canceled. Mapped blocks do not count, because the kernel can evict them.
+// watchMemory returns an error once a process has more than limit bytes of private resident memory, or
+// if that cannot be measured, and nil when ctx is canceled. Mapped blocks do not count, because the kernel can evict them.
 func watchMemory(ctx context.Context, pid int, limit int64) error {
 	for {
-		var size, resident, shared int64 // pages
-		text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/statm", pid))
-		_, _ = fmt.Sscan(string(text), &size, &resident, &shared) // all 0 if the process has exited
-		used := (resident - shared) * int64(os.Getpagesize())
+		used, err := readPrivateBytes(pid)
+		if err != nil {
+			if !sleep(ctx, healthInterval) { // it has merely exited
+				return nil
+			}
+			if used, err = readPrivateBytes(pid); err != nil {
+				return fmt.Errorf("cannot enforce metrics.memory_mb: %w", err)
+			}
+		}
 		if used > limit {
 			return fmt.Errorf("%w (%d of %d MiB)", errMemoryLimit, used>>20, limit>>20)
 		}
@@ -127,6 +132,15 @@ func watchMemory(ctx context.Context, pid int, limit int64) error {
 			return nil
 		}
 	}
+}
+
+func readPrivateBytes(pid int) (int64, error) {
+	var size, resident, shared int64 // pages
+	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/statm", pid))
+	if err == nil {
+		_, err = fmt.Sscan(string(text), &size, &resident, &shared)
+	}
+	return (resident - shared) * int64(os.Getpagesize()), err
 }
 
 // watchHealth returns an error if the child hangs, and nil when ctx is canceled. It counts failed checks
