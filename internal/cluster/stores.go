@@ -184,12 +184,12 @@ func (p *storePlanner) rank(n storeNode, chosen []placement.NodeID) (rank []int)
 }
 
 // holdsOnlyHistory reports whether a node is up and runs the only complete store that is, or one
-// with writes that the others lack.
+// with samples that the others are not taking.
 func (p *storePlanner) holdsOnlyHistory(id placement.NodeID) bool {
-	if n := p.nodes[id]; n.up && n.report.Unreplicated {
+	s, _ := p.Member(id)
+	if n := p.nodes[id]; n.up && (n.report.Unreplicated || s.Leaving && p.describeHandover(id).Problem != "") {
 		return true
 	}
-	s, _ := p.Member(id)
 	return s.Complete && p.nodes[id].up && !slices.ContainsFunc(p.Members, func(s placement.Store) bool {
 		return s.Node != id && s.Complete && p.nodes[s.Node].isWorking()
 	})

@@ -18,6 +18,11 @@ type Position struct {
 	Offset  int64
 }
 
+// Before reports whether p precedes q.
+func (p Position) Before(q Position) bool {
+	return p.Segment < q.Segment || p.Segment == q.Segment && p.Offset < q.Offset
+}
+
 // Read calls fn for each record starting at from, until the log ends or fn fails, and returns the
 // position to resume at. record is valid only during the call, and next is the position after it.
 //

@@ -57,7 +57,7 @@ type Segment struct {
 type batch struct {
 	records [][][]byte
 	done    chan struct{}
-	segment uint64 // segment and err are set before done is closed
+	ends    []Position // of the records; ends and err are set before done is closed
 	err     error
 }
 
@@ -117,12 +117,12 @@ func (l *Log) path(n uint64) string {
 }
 
 // Append writes the concatenation of the given slices as one record, waits until it is durable, and
-// returns its segment number. The slices are not retained. Concurrent callers share one write and
-// sync (group commit).
+// returns the position after it. The slices are not retained. Concurrent callers share one write
+// and sync (group commit).
 //
 // After a failed write or sync the on-disk state is unknown, so all later calls fail too. The
 // exception is ENOSPC from a write, which may be retried.
-func (l *Log) Append(record ...[]byte) (segment uint64, err error) {
+func (l *Log) Append(record ...[]byte) (end Position, err error) {
 	l.mu.Lock()
 	b := l.pending
 	first := b == nil
@@ -130,47 +130,55 @@ func (l *Log) Append(record ...[]byte) (segment uint64, err error) {
 		b = &batch{done: make(chan struct{})}
 		l.pending = b
 	}
+	i := len(b.records)
 	b.records = append(b.records, record)
 	l.mu.Unlock()
-	if !first {
-		<-b.done
-		return b.segment, b.err
+	if first {
+		l.commit(b)
 	}
+	if <-b.done; b.err != nil {
+		return Position{}, b.err
+	}
+	return b.ends[i], nil
+}
+
+// commit writes the pending batch b.
+func (l *Log) commit(b *batch) {
 	l.writeMu.Lock() // other callers join the batch while this one waits
 	defer l.writeMu.Unlock()
 	l.mu.Lock()
 	l.pending = nil
 	l.mu.Unlock()
-	b.segment, b.err = l.write(b.records)
+	b.ends, b.err = l.write(b.records)
 	close(b.done)
-	return b.segment, b.err
 }
 
 // write appends records to the active segment. The caller must hold l.writeMu.
-func (l *Log) write(records [][][]byte) (segment uint64, err error) {
+func (l *Log) write(records [][][]byte) (ends []Position, err error) {
 	if err := l.Err(); err != nil {
-		return 0, err
+		return nil, err
 	}
 	last, err := l.activeSegment()
 	if err != nil {
-		return 0, err
+		return nil, err
 	}
 	b := l.buf[:0]
 	for _, r := range records {
 		b = appendFrame(b, last.Bytes, r)
+		ends = append(ends, Position{last.Number, last.Bytes + int64(len(b))})
 	}
 	if cap(b) <= 4<<20 {
 		l.buf = b
 	}
 	if l.cfg.BestEffort {
 		if _, err := l.file.WriteAt(b, last.Bytes); err != nil {
-			return 0, errors.Join(err, l.closeSegment())
+			return nil, errors.Join(err, l.closeSegment())
 		}
 	} else if err = beforeWrite.Pass(); err == nil {
 		_, err = l.file.WriteAt(b, last.Bytes)
 	}
 	if errors.Is(err, syscall.ENOSPC) {
-		return 0, err // the next write overwrites any partial data
+		return nil, err // the next write overwrites any partial data
 	} else if err == nil && !l.cfg.NoSync && !l.cfg.BestEffort {
 		err = l.sync(last.Bytes == 0)
 	}
@@ -178,10 +186,10 @@ func (l *Log) write(records [][][]byte) (segment uint64, err error) {
 	defer l.mu.Unlock()
 	if err != nil {
 		l.err = fmt.Errorf("append to write-ahead log: %w", err)
-		return 0, l.err
+		return nil, l.err
 	}
 	l.segments[len(l.segments)-1].Bytes += int64(len(b))
-	return last.Number, nil
+	return ends, nil
 }
 
 func (l *Log) sync(newSegment bool) error {

@@ -167,11 +167,11 @@ func TestDropAndRotate(t *testing.T) {
 	l, _ := open(t, disk)
 	write := func(r string) uint64 {
 		t.Helper()
-		n, err := l.Append([]byte(r))
+		end, err := l.Append([]byte(r))
 		if err != nil {
 			t.Fatal(err)
 		}
-		return n
+		return end.Segment
 	}
 	rotate := func() uint64 {
 		t.Helper()

@@ -13,7 +13,7 @@ type StoreReport struct {
 	Problem     string             // why it does not run, or cannot copy
 	Failed      bool               // it has not responded for some time
 	Unclaimed   bool               // the node has metrics that the cluster map does not know about
-	// Unreplicated means that it has acknowledged writes which no other store is taking.
+	// Unreplicated means that it has writes which no other store is taking.
 	Unreplicated bool
 }
 

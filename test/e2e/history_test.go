@@ -93,11 +93,12 @@ func TestMetricsHistorySurvives(t *testing.T) {
 		return err == nil && len(entries) == 0
 	})
 
+	c.post(first[1], "/api/v1/import/prometheus", "precious{n=\"dying\"} 10000\n", http.StatusNoContent)
 	c.Kill(first[1])
-	c.awaitHistory(client, "1104", "query store")
+	c.awaitHistory(client, "11104", "query store")
 	c.Run("cluster", "remove", "--force", fmt.Sprint("node", first[1]))
 	last := c.awaitStores(2)
-	c.awaitHistory(client, "1104", "")
+	c.awaitHistory(client, "11104", "")
 
 	// A wiped store gets the history back, and then holds the only replica.
 	c.Kill(last[0])
@@ -111,10 +112,10 @@ func TestMetricsHistorySurvives(t *testing.T) {
 		return strings.Contains(string(text), `"Known":true,"Gap":{"From":0,"To":0}`)
 	})
 	c.Signal(last[1], syscall.SIGSTOP)
-	c.awaitHistory(last[0], "1104", "query store")
+	c.awaitHistory(last[0], "11104", "query store")
 }
 
-// A store is not removed while the other one, which is over its disk budget, refuses its writes.
+// While the other store is over its disk budget, a store acknowledges no writes and is not removed.
 func TestUnreplicatedStoreIsNotRemoved(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_METRICS_REPLICAS=2", "BENCHFS_METRICS_MAX_STORAGE_GB=1")
@@ -125,10 +126,13 @@ func TestUnreplicatedStoreIsNotRemoved(t *testing.T) {
 	old := c.awaitStoreProcess(stores[1], 0)
 	signalStore(t, old, syscall.SIGKILL) // the next one measures its disk use
 	c.awaitStoreProcess(stores[1], old)
-	c.post(stores[0], "/api/v1/import/prometheus", "precious 1\n", http.StatusNoContent)
+	c.post(stores[0], "/api/v1/import/prometheus", "precious 1\n", http.StatusServiceUnavailable)
 	waitFor(t, "the leader to hear of the stalled replication", func() bool {
 		return strings.Contains(c.Status("--json"), "no other store is taking")
 	})
+	if status := c.Status(); !strings.Contains(status, "with the metrics store") {
+		t.Errorf("the status does not name the problem:\n%s", status)
+	}
 	if _, stderr, code := c.Try("cluster", "remove", fmt.Sprint("node", stores[0])); code == 0 || !strings.Contains(stderr, "only complete replica") {
 		t.Errorf("cluster remove: exit %d, %s", code, stderr)
 	}
@@ -169,11 +173,11 @@ func TestLastMetricsStore(t *testing.T) {
 	}
 }
 
-// While a node's store process cannot run, the other store takes its requests.
+// While a node's store process cannot run, the other stores take its requests.
 func TestStoreProcessFailover(t *testing.T) {
 	t.Parallel()
-	c := Up(t, 3, "BENCHFS_METRICS_REPLICAS=2")
-	stores := c.awaitStores(2)
+	c := Up(t, 4)
+	stores := c.awaitStores(3)
 	dir := filepath.Join(c.Dir, fmt.Sprint("node", stores[0]), "metrics")
 	if err := os.Rename(filepath.Join(dir, "journal"), filepath.Join(dir, "away")); err != nil {
 		t.Fatal(err)
@@ -187,5 +191,5 @@ func TestStoreProcessFailover(t *testing.T) {
 	for i := range c.HTTP {
 		c.post(i, "/api/v1/import/prometheus", fmt.Sprintf("precious{n=\"%d\"} 1\n", i), http.StatusNoContent)
 	}
-	c.awaitHistory(stores[0], "3", "query store")
+	c.awaitHistory(stores[0], "4", "query store")
 }

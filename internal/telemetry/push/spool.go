@@ -119,12 +119,13 @@ func (s *spool) add(batch []byte) (seq uint64, dropped int, err error) {
 		total -= s.pending[dropped].Bytes
 	}
 	s.dropOldest(dropped)
-	seq, err = s.log.Append(batch)
+	end, err := s.log.Append(batch)
 	s.seal()
 	if err != nil {
 		s.dropOldest(0) // delete the partially written segment
 		return s.last, dropped, err
 	}
+	seq = end.Segment
 	s.pending = append(s.pending, wal.Segment{Number: seq, Bytes: size})
 	s.bytes += size
 	s.last = seq

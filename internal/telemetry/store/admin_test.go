@@ -66,7 +66,7 @@ func (u *unreadableFS) OpenFile(name string, flag int, perm fs.FileMode) (vfs.Fi
 // peer.
 func TestDeleteRequiresReadableWAL(t *testing.T) {
 	disk := &unreadableFS{FS: vfs.OS}
-	s := open(t, Config{Admin: true, FS: disk, Topology: func() Topology { return Topology{Replicas: []string{"http://127.0.0.1:1/api/v1/write"}} }})
+	s := open(t, Config{Admin: true, FS: disk, replicaTimeout: time.Millisecond, Topology: func() Topology { return Topology{Replicas: []string{"http://127.0.0.1:1/api/v1/write"}} }})
 	if err := s.Ready(t.Context()); err != nil {
 		t.Fatal(err)
 	}

@@ -20,12 +20,14 @@ import (
 
 	"github.com/benchfs/benchfs/internal/telemetry/admission"
 	"github.com/benchfs/benchfs/internal/telemetry/remotewrite"
+	"github.com/benchfs/benchfs/internal/wal"
 )
 
 // writeStats counts the stored and rejected items of a write.
 type writeStats struct {
 	samples, histograms, exemplars, rejected int
-	limited                                  bool // a series was not admitted
+	limited                                  bool         // a series was not admitted
+	end                                      wal.Position // of the write's WAL record; zero if it has none
 }
 
 // appendRequest appends a decoded request to the TSDB and its compressed form to the WAL. It
@@ -73,11 +75,10 @@ func (s *Store) appendRequest(b *writeBuffer, compressed []byte, v2 bool) (count
 		s.head.noteSamples(a.stats.samples + a.stats.histograms)
 		s.head.grown.Add(int64(len(compressed))) // for the WAL's budget
 	}
-	segment, err := s.wal.Append(recordHeader{v2, b.scope, a.rejected}.encode(), compressed)
-	if err != nil {
+	if a.stats.end, err = s.wal.Append(recordHeader{v2, b.scope, a.rejected}.encode(), compressed); err != nil {
 		return writeStats{}, err // retryable, so it takes precedence over rejections
 	}
-	s.noteSampleTime(segment, a.newest)
+	s.noteSampleTime(a.stats.end.Segment, a.newest)
 	return a.stats, a.rejectionError()
 }
 

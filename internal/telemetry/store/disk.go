@@ -21,6 +21,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/index"
+	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/telemetry/admission"
 	"github.com/benchfs/benchfs/internal/vfs"
@@ -33,6 +34,7 @@ import (
 const (
 	walDir       = "journal"
 	snapshotsDir = "snapshots"
+	corruptDir   = "corrupt"
 )
 
 // diskUsage is the store's use of its file system, in bytes.
@@ -81,6 +83,22 @@ func (s *Store) measureDisk() {
 	s.disk.pinned.Store(pinned)
 }
 
+func (s *Store) diskBytes() int64 { return s.disk.files.Load() + s.wal.Bytes() }
+
+// evictCorruptBlocks deletes quarantined blocks, oldest first, while the store exceeds its disk budget.
+func (s *Store) evictCorruptBlocks() {
+	dir := filepath.Join(s.cfg.Blocks, corruptDir)
+	entries, _ := os.ReadDir(dir) // usually missing; ULIDs sort by age
+	for _, e := range entries {
+		if s.diskBytes() <= s.cfg.MaxBytes {
+			return
+		}
+		name := filepath.Join(dir, e.Name())
+		s.log.Warn("metrics store is over its disk budget; deleting a corrupt block", zap.String("dir", name), zap.Error(os.RemoveAll(name)))
+		s.measureDisk()
+	}
+}
+
 // checkFreeSpace returns an error if less than MinFreeBytes are free.
 func (s *Store) checkFreeSpace() error { return s.requireFreeSpace(s.cfg.MinFreeBytes) }
 
@@ -101,9 +119,9 @@ func (s *Store) checkDiskRoom(from admission.Sender) error {
 	minFree := s.cfg.MinFreeBytes
 	if from == admission.External {
 		minFree = s.disk.externalMinFree
-		if used := s.disk.files.Load() + s.wal.Bytes(); used > s.cfg.MaxBytes {
+		if used := s.diskBytes(); used > s.cfg.MaxBytes {
 			return s.rejectWrite("disk", http.StatusServiceUnavailable,
-				"metrics store uses %d of %d bytes on disk; remove snapshots/ or corrupt/ from its directory, or raise metrics.max_storage_gb", used, s.cfg.MaxBytes)
+				"metrics store uses %d of %d bytes on disk; remove snapshots/ from its directory, or raise metrics.max_storage_gb", used, s.cfg.MaxBytes)
 		}
 	}
 	if err := s.requireFreeSpace(minFree); err != nil {

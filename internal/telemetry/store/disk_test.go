@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"strings"
 	"sync/atomic"
 	"syscall"
@@ -131,6 +132,22 @@ func TestFullDiskRejectsOnlyWrites(t *testing.T) {
 	}
 	disk.SetLimit(1 << 40)
 	s.mustWrite(series("a", now+1, 1))
+}
+
+func TestCorruptBlocksAreEvicted(t *testing.T) {
+	s := open(t, Config{Dir: t.TempDir(), MaxBytes: 100 << 20, maintenanceInterval: never})
+	dir := filepath.Join(s.cfg.Blocks, corruptDir)
+	for _, name := range []string{"1", "2"} {
+		file := filepath.Join(dir, name, "index")
+		if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o700), os.WriteFile(file, nil, 0o600), os.Truncate(file, 60<<20)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	s.runMaintenance()
+	if left, _ := os.ReadDir(dir); len(left) != 1 || left[0].Name() != "2" {
+		t.Errorf("corrupt blocks left: %v, want the newer", left)
+	}
+	s.mustWrite(series("a", time.Now().UnixMilli(), 1))
 }
 
 // TestClockJump writes one sample while the clock is a year ahead. Afterwards the store must still

@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"maps"
 	"math"
+	"net/http"
 	"path/filepath"
 	"slices"
 	"sync"
@@ -15,6 +16,7 @@ import (
 	"time"
 
 	"github.com/golang/snappy"
+	lru "github.com/hashicorp/golang-lru/v2"
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/histogram"
@@ -33,7 +35,10 @@ import (
 // a crash may cause duplicates; writes are idempotent.
 type forwarding struct {
 	writes  *prometheus.CounterVec
-	sending sync.Map // URL to the time.Time at which the delivery in progress began
+	sending sync.Map                    // URL to the time.Time at which the delivery in progress began
+	refused *lru.Cache[delivery, error] // recent ones, for the writes that wait
+
+	appended, advanced signal // a write waits for a replica; a position has changed
 
 	mu        sync.Mutex
 	positions map[string]wal.Position // next record to send, by redacted URL
@@ -44,11 +49,18 @@ type forwarding struct {
 	replicated atomic.Uint64
 }
 
+// delivery identifies a WAL record on its way to a destination.
+type delivery struct {
+	url string
+	end wal.Position
+}
+
 func newForwarding() *forwarding {
 	f := &forwarding{positions: map[string]wal.Position{}, writes: prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "benchfs_metrics_forward_writes_total",
 		Help: "Writes forwarded to replica stores and external endpoints by outcome: stored or refused.",
 	}, []string{"code"})}
+	f.refused, _ = lru.New[delivery, error](4096) // fails only for a size of 0
 	f.writes.WithLabelValues("stored")
 	f.writes.WithLabelValues("refused")
 	return f
@@ -173,14 +185,59 @@ func (f *forwarding) oldestNeededSegment() uint64 {
 	return first
 }
 
-// isReplicationStalled reports whether this store has acknowledged writes that every replica has
-// failed to take for a second.
-func (s *Store) isReplicationStalled() bool {
+// isReplicationStalled reports whether every replica has failed to take a write for the duration d.
+func (s *Store) isReplicationStalled(d time.Duration) bool {
 	replicas := s.cfg.Topology().Replicas
 	return len(replicas) > 0 && allMatch(replicas, func(url string) bool {
 		since, ok := s.forwarding.sending.Load(url)
-		return ok && time.Since(since.(time.Time)) > time.Second
+		return ok && time.Since(since.(time.Time)) > d
 	})
+}
+
+var errUnreplicated = &statusError{http.StatusServiceUnavailable, "no second metrics store is taking writes; see 'benchfs cluster status'"}
+
+// awaitReplica waits until a replica has stored the WAL record that ends at end, so that the loss of
+// this store cannot lose it. The error is errUnreplicated after a timeout, and has status 400 if all
+// replicas have rejected it.
+func (s *Store) awaitReplica(end wal.Position) error {
+	f := s.forwarding
+	f.appended.notify()
+	ctx, cancel := context.WithTimeout(s.closing, s.cfg.replicaTimeout)
+	defer cancel()
+	for {
+		advanced := f.advanced.next()
+		if done, err := f.checkDelivery(s.cfg.Topology().Replicas, end); done {
+			return err
+		}
+		select {
+		case <-advanced:
+		case <-time.After(s.cfg.pollInterval): // the replicas may change
+		case <-ctx.Done():
+			return errUnreplicated
+		}
+	}
+}
+
+// checkDelivery reports whether one of urls has stored a record, or all have rejected it.
+func (f *forwarding) checkDelivery(urls []string, end wal.Position) (done bool, err error) {
+	done = true
+	for _, url := range urls {
+		if f.position(url).Before(end) {
+			done = false
+		} else if refusal, ok := f.refused.Peek(delivery{url, end}); ok {
+			err = statusErrorf(http.StatusBadRequest, "stored by only one metrics store; another has %v", refusal)
+		} else {
+			return true, nil
+		}
+	}
+	return done, err
+}
+
+// position returns the position of the next record for a destination.
+func (f *forwarding) position(url string) wal.Position {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.positions[redactURL(url)]
 }
 
 // awaitReplication waits, with a timeout, until the replicas have received all earlier writes.
@@ -206,10 +263,7 @@ func (s *Store) awaitReplication(ctx context.Context) error {
 
 // isLagging reports whether a destination has yet to receive a record from before segment.
 func (s *Store) isLagging(url string, segment uint64) (pending bool) {
-	s.forwarding.mu.Lock()
-	at := s.forwarding.positions[redactURL(url)]
-	s.forwarding.mu.Unlock()
-	_, err := s.wal.Read(at, func(_ []byte, end wal.Position) error {
+	_, err := s.wal.Read(s.forwarding.position(url), func(_ []byte, end wal.Position) error {
 		pending = end.Segment < segment
 		return fs.SkipAll
 	})
@@ -237,11 +291,9 @@ func (s *Store) forwardLoop(ctx context.Context, url string, isReplica bool) {
 	if isReplica {
 		send.Client = s.cfg.Client
 	}
-	name := redactURL(url)
-	f.mu.Lock()
-	at := f.positions[name]
-	f.mu.Unlock()
+	name, at := redactURL(url), f.position(url)
 	for {
+		appended := f.appended.next()
 		next, err := s.wal.Read(at, func(record []byte, next wal.Position) error {
 			m, err := s.buildMessage(record, isReplica)
 			if err != nil {
@@ -255,23 +307,45 @@ func (s *Store) forwardLoop(ctx context.Context, url string, isReplica bool) {
 					return ctx.Err()
 				} else if err != nil {
 					code = "refused"
+					f.refused.Add(delivery{url, next}, err)
 					send.Log.Warn("destination rejected forwarded metrics; dropping the batch", zap.Error(err))
 				}
 				f.writes.WithLabelValues(code).Inc()
 			}
 			f.mu.Lock()
-			defer f.mu.Unlock()
 			f.positions[name], f.dirty = next, true
+			f.mu.Unlock()
+			f.advanced.notify()
 			return nil
 		})
 		if at = next; err != nil && ctx.Err() == nil {
 			s.log.Warn("reading the metrics WAL for forwarding failed; retrying", zap.Error(err))
 		}
 		select {
+		case <-appended:
 		case <-time.After(s.cfg.pollInterval):
 		case <-ctx.Done():
 			return
 		}
+	}
+}
+
+// signal wakes all goroutines that wait for an event. The zero value is ready for use.
+type signal struct{ waiting atomic.Pointer[chan struct{}] }
+
+// next returns a channel that the next call of notify closes.
+func (s *signal) next() <-chan struct{} {
+	for {
+		if c := s.waiting.Load(); c != nil {
+			return *c
+		}
+		s.waiting.CompareAndSwap(nil, new(make(chan struct{})))
+	}
+}
+
+func (s *signal) notify() {
+	if c := s.waiting.Swap(nil); c != nil {
+		close(*c)
 	}
 }
 

@@ -73,6 +73,43 @@ func TestForwarding(t *testing.T) {
 	}
 }
 
+// A write is acknowledged only once a second store has it.
+func TestWriteAwaitsReplica(t *testing.T) {
+	t.Parallel()
+	const dead = "http://127.0.0.1:1"
+	strict, lenient := open(t, Config{Future: time.Second}), open(t, Config{})
+	for i, tt := range []struct {
+		replicas []string
+		code     int
+		text     string
+	}{
+		{[]string{dead, lenient.url}, 204, ""},
+		{[]string{strict.url, lenient.url}, 204, ""},
+		{[]string{strict.url}, 400, "only one metrics store"},
+		{[]string{dead}, 503, "no second metrics store"},
+		{[]string{dead, strict.url}, 503, "no second metrics store"},
+	} {
+		var topology Topology
+		for _, url := range tt.replicas {
+			topology.Replicas = append(topology.Replicas, url+"/api/v1/write")
+		}
+		cfg := Config{replicaTimeout: time.Minute}
+		if tt.code == 503 {
+			cfg.replicaTimeout = 200 * time.Millisecond
+		}
+		s, name := openMember(t, cfg, topology), fmt.Sprint("a", i)
+		for n := range int64(2) {
+			code, text := s.write1(&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{series(name, time.Now().UnixMilli()+300e3+n, 1)}})
+			if code != tt.code || !strings.Contains(text, tt.text) {
+				t.Errorf("replicas %v: %d %s, want %d", tt.replicas, code, text, tt.code)
+			}
+		}
+		if got := strings.Contains(metricNames(lenient), name); got != (tt.code == 204) {
+			t.Errorf("replicas %v: the replica has the write: %v", tt.replicas, got)
+		}
+	}
+}
+
 func metricNames(s *testStore) string { return s.get("label/__name__/values", url.Values{}) }
 
 // The WAL retains deleted samples while an external endpoint is down. A new replica must not

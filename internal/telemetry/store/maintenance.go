@@ -70,6 +70,7 @@ func (s *Store) runMaintenance() {
 		s.syncer.suspect.Store(true)
 	}
 	s.measureDisk()
+	s.evictCorruptBlocks()
 	s.checkBlockMemory()
 }
 

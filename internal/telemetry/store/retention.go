@@ -1,10 +1,12 @@
 package store
 
 import (
+	"fmt"
 	"math"
 	"time"
 
 	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/tsdb"
 )
 
@@ -50,6 +52,43 @@ func (s *Store) expiredUpTo() int64 {
 	s.history.mu.Lock()
 	defer s.history.mu.Unlock()
 	return max(byAge, s.history.evictedUpTo)
+}
+
+// historyLimits determine how much history a store keeps.
+type historyLimits struct {
+	Retention time.Duration
+	MaxBytes  int64
+}
+
+func (s *Store) historyLimits() historyLimits {
+	return historyLimits{time.Duration(s.retention.Load()), s.cfg.MaxBytes}
+}
+
+// covers reports whether a store with limits l keeps about as much as one with other. Default budgets
+// differ slightly between similar disks.
+func (l historyLimits) covers(other historyLimits) bool {
+	return l.Retention >= other.Retention && l.MaxBytes >= other.MaxBytes/8*7
+}
+
+// checkKept returns an error if this store has discarded windows of a peer only because its own limits
+// are lower.
+func (s *Store) checkKept(peer inventory) error {
+	ours, theirs := s.historyLimits(), peer.Limits
+	s.history.mu.Lock()
+	evicted := s.history.evictedUpTo
+	s.history.mu.Unlock()
+	expired := s.trustedNow() - ours.Retention.Milliseconds()
+	for _, start := range peer.Windows {
+		switch w := s.windowAt(start); {
+		case w.To <= peer.Clock-theirs.Retention.Milliseconds():
+			return nil
+		case start < expired && ours.Retention < theirs.Retention:
+			return fmt.Errorf("the oldest samples would be lost; raise metrics.retention to %s", model.Duration(theirs.Retention))
+		case start < evicted && !ours.covers(historyLimits{MaxBytes: theirs.MaxBytes}):
+			return fmt.Errorf("the oldest samples would be lost; raise metrics.max_storage_gb to %d", (theirs.MaxBytes+1<<30-1)>>30)
+		}
+	}
+	return nil
 }
 
 // expiredBlocks returns the blocks to delete. The TSDB's default measures age against the newest

@@ -111,9 +111,9 @@ func writeBlockMeta(dir string, meta *tsdb.BlockMeta) error {
 	return vfs.WriteFile(vfs.OS, filepath.Join(dir, metaFile), b, 0o640)
 }
 
-// quarantine moves a block to the directory "corrupt".
+// quarantine moves a block to corruptDir.
 func (s *Store) quarantine(dir string, lost span, cause error) error {
-	aside := filepath.Join(s.cfg.Blocks, "corrupt", filepath.Base(dir))
+	aside := filepath.Join(s.cfg.Blocks, corruptDir, filepath.Base(dir))
 	s.log.Error("corrupt metrics block; moving it aside and copying its samples from another store, if there is one", zap.String("dir", aside), zap.Error(cause))
 	if err := errors.Join(s.addGap(lost), os.MkdirAll(filepath.Dir(aside), 0o750), os.RemoveAll(aside)); err != nil {
 		return err

@@ -99,6 +99,7 @@ type Config struct {
 	maxSubquerySteps    int           // 0 means maxSubquerySteps
 	activeWindow        time.Duration // a series is active for one to two of these after a sample; 0 means 10 min
 	pollInterval        time.Duration // of the forwarders and the archive; 0 means 1 s
+	replicaTimeout      time.Duration // for which a write waits for a replica; 0 means 15 s
 }
 
 func (c Config) withDefaults() Config {
@@ -126,6 +127,7 @@ func (c Config) withDefaults() Config {
 	c.flushOnCloseBytes = cmp.Or(c.flushOnCloseBytes, 8<<20)
 	c.maxSubquerySteps = cmp.Or(c.maxSubquerySteps, maxSubquerySteps)
 	c.pollInterval = cmp.Or(c.pollInterval, time.Second)
+	c.replicaTimeout = cmp.Or(c.replicaTimeout, 15*time.Second) // two retries at the longest backoff
 	c.splitSteps = cmp.Or(c.splitSteps, splitSteps)
 	c.blockDuration = cmp.Or(c.blockDuration, time.Duration(tsdb.DefaultBlockDuration)*time.Millisecond)
 	return c.withLimitDefaults()

@@ -51,7 +51,7 @@ func (y *syncer) status() SyncStatus {
 	y.mu.Lock()
 	status := y.current
 	y.mu.Unlock()
-	status.Unreplicated = y.store.isReplicationStalled()
+	status.Unreplicated = y.store.isReplicationStalled(time.Second)
 	return status
 }
 
@@ -131,8 +131,8 @@ func (y *syncer) syncPeers(ctx context.Context) (err error) {
 // after a crash it merely finds fewer differences.
 func (y *syncer) syncPeer(ctx context.Context, t Topology, p *peer) error {
 	s := y.store
-	var before, after inventory
-	if err := p.call(ctx, http.MethodGet, "/api/v1/history/windows", nil, &before); err != nil {
+	before, err := p.fetchInventory(ctx)
+	if err != nil {
 		return err
 	} else if before.Version < t.Version { // it may still take writes that it does not replicate
 		return errors.New("it has an older cluster map")
@@ -158,12 +158,36 @@ func (y *syncer) syncPeer(ctx context.Context, t Topology, p *peer) error {
 	} else if err := s.families.merge(known); err != nil {
 		return err
 	}
-	if err := p.call(ctx, http.MethodGet, "/api/v1/history/windows", nil, &after); err != nil { // it may have lost a block
+	after, err := p.fetchInventory(ctx) // it may have lost a block
+	if err != nil {
 		return err
 	} else if s.cfg.Topology().Version != t.Version {
 		return errTopologyChanging
+	} else if err := y.checkHandover(ctx, t, after); err != nil {
+		return err
 	}
 	return s.narrowGap(before.Gap.extend(after.Gap), t.Behind)
+}
+
+func (p *peer) fetchInventory(ctx context.Context) (all inventory, err error) {
+	err = p.call(ctx, http.MethodGet, "/api/v1/history/windows", nil, &all)
+	return all, err
+}
+
+// checkHandover returns an error if a peer is leaving, and no remaining store has room for its history.
+// The peer then keeps it.
+func (y *syncer) checkHandover(ctx context.Context, t Topology, from inventory) error {
+	if !from.Leaving {
+		return nil
+	}
+	err := y.store.checkKept(from)
+	if err == nil || slices.ContainsFunc(t.Peers, func(addr string) bool {
+		other, err := (&peer{client: y.store.cfg.Client, addr: addr}).fetchInventory(ctx)
+		return err == nil && !other.Leaving && other.Limits.covers(from.Limits) // the leader awaits its copy too
+	}) {
+		return nil
+	}
+	return err
 }
 
 func (y *syncer) syncWindow(ctx context.Context, p *peer, w span) error {

@@ -115,6 +115,30 @@ func TestNewStoreCopiesHistory(t *testing.T) {
 	}
 }
 
+// A leaving store is not reported as copied while no remaining one has room for its history.
+func TestHandoverNeedsRoom(t *testing.T) {
+	t.Parallel()
+	const day = 24 * time.Hour
+	roomy := Config{Retention: 30 * day, MaxBytes: 1 << 30}
+	old, now := openMember(t, roomy, Topology{Version: 1}), time.Now()
+	for _, age := range []time.Duration{20 * time.Hour, 10 * time.Hour, 0} {
+		old.mustWrite(series("a", now.Add(-age).UnixMilli(), 1))
+	}
+	old.topology.Store(&Topology{Version: 1, ReadOnly: true})
+	for setting, cfg := range map[string]Config{
+		"metrics.retention to 30d":    {Retention: 15 * time.Hour, MaxBytes: 1 << 30},
+		"metrics.max_storage_gb to 1": {Retention: 30 * day, MaxBytes: 800},
+	} {
+		s := openMember(t, cfg, Topology{Version: 1, Behind: 1, Peers: []string{old.url}})
+		s.waitFor(func() bool { return s.syncer.status().Problem != "" || len(s.syncer.status().Copied) > 0 })
+		if got := s.syncer.status(); !strings.Contains(got.Problem, setting) || len(got.Copied) > 0 {
+			t.Errorf("status %+v, want a problem that names %s", got, setting)
+		}
+		s.topology.Store(&Topology{Version: 1, Behind: 1, Peers: []string{old.url, openMember(t, roomy, Topology{Version: 1}).url}})
+		s.waitFor(func() bool { return slices.Contains(s.syncer.status().Copied, old.url) })
+	}
+}
+
 // Two stores have the same number of samples, but each lacks one. Both are in blocks, whose digests are cached.
 func TestStoresRepairEachOther(t *testing.T) {
 	t.Parallel()

@@ -28,6 +28,9 @@ type inventory struct {
 	Windows []int64 // start of each window that may have samples, newest first
 	Gap     span
 	Clock   int64 // the retention clock
+
+	Leaving bool
+	Limits  historyLimits
 }
 
 // digest identifies the series and timestamps in a window. Values do not count, because stores may
@@ -85,7 +88,7 @@ func (s *Store) serveInventory(r *http.Request) (*apiResult, error) {
 		}
 	}
 	windows, err := s.listWindows(r.Context())
-	return &apiResult{data: inventory{t.Version, windows, s.gap(), s.trustedNow()}}, err
+	return &apiResult{data: inventory{t.Version, windows, s.gap(), s.trustedNow(), t.ReadOnly, s.historyLimits()}}, err
 }
 
 // headSpan returns the times that the head may have samples for.

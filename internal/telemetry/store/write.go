@@ -19,6 +19,7 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/admission"
 	"github.com/benchfs/benchfs/internal/telemetry/push"
 	"github.com/benchfs/benchfs/internal/telemetry/remotewrite"
+	"github.com/benchfs/benchfs/internal/wal"
 )
 
 // statusError is a write error with an HTTP status.
@@ -165,10 +166,15 @@ func (b *writeBuffer) isBackfill() bool {
 	return b.scope == push.ScopeBackfill || b.scope == push.ScopeBackfillReplica
 }
 
-// ingest stores a request. After a backfill it triggers compaction to bound memory usage.
+// ingest stores a request, and waits until a replica has it if the sender has not replicated it. After
+// a backfill it triggers compaction to bound memory usage. It may reset b.
 func (s *Store) ingest(b *writeBuffer, plain, compressed []byte, v2 bool) (writeStats, error) {
 	if b.isBackfill() && s.cfg.OutOfOrder == 0 {
 		return writeStats{}, statusErrorf(http.StatusBadRequest, "backfill requires out-of-order ingestion; see metrics.out_of_order")
+	}
+	_, replicate := replicaScopes[b.scope]
+	if replicate = replicate && len(s.cfg.Topology().Replicas) > 0; replicate && s.isReplicationStalled(s.cfg.replicaTimeout) {
+		return writeStats{}, errUnreplicated // retries would only fill the WAL
 	}
 	count, err := s.decodeAndAppend(b, plain, compressed, v2)
 	if b.isBackfill() {
@@ -176,6 +182,16 @@ func (s *Store) ingest(b *writeBuffer, plain, compressed []byte, v2 bool) (write
 		case s.backfilled <- struct{}{}: // asynchronous: compaction may exceed the client's timeout
 		default:
 		}
+	}
+	if !replicate || count.end == (wal.Position{}) {
+		return count, err
+	}
+	// Stores that wait for each other must have memory left for each other's writes.
+	used := *b
+	*b = writeBuffer{}
+	s.releaseBuffer(&used)
+	if replicaErr := s.awaitReplica(count.end); err == nil || replicaErr == errUnreplicated {
+		err = replicaErr
 	}
 	return count, err
 }
