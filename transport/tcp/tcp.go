@@ -34,8 +34,8 @@ type Config struct {
 	// default.
 	Checksums bool
 	// Upgrade, if set on both sides, moves framed connections to a faster transport. Both sides
-	// call it with the stall timeout, and both return nc to stay on TCP. Upgraded connections carry
-	// no body checksums.
+	// call it with the stall timeout, and both return nc to stay on TCP. An upgraded connection must
+	// detect corruption itself, because its frames carry no body checksums.
 	Upgrade func(nc net.Conn, stall time.Duration) (net.Conn, error)
 	// Connections, if set, is called with +1 when a connection or stream opens and -1 when it
 	// closes.

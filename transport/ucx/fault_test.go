@@ -54,7 +54,29 @@ func allocBody(_ []byte, n int) ([]byte, error) { return make([]byte, n), nil }
 
 func listen(t *testing.T, stall time.Duration) transport.Listener {
 	t.Helper()
-	l, err := tcp.New(tcp.Config{StallTimeout: stall, Upgrade: Upgrade(zaptest.NewLogger(t))}).Listen(t.Context(), "127.0.0.1:0")
+	return listenWith(t, tcp.Config{StallTimeout: stall, Upgrade: Upgrade(zaptest.NewLogger(t))})
+}
+
+// recordUpgrades returns an upgrade function that also reports its first stream.
+func recordUpgrades(t *testing.T) (upgrade func(net.Conn, time.Duration) (net.Conn, error), first <-chan *stream) {
+	inner, upgraded := Upgrade(zaptest.NewLogger(t)), make(chan *stream, 1)
+	return func(nc net.Conn, stall time.Duration) (net.Conn, error) {
+		c, err := inner(nc, stall)
+		s, ok := c.(*stream)
+		if !ok {
+			return nil, errors.Join(err, errors.New("connection fell back to TCP"))
+		}
+		select {
+		case upgraded <- s:
+		default:
+		}
+		return s, nil
+	}, upgraded
+}
+
+func listenWith(t *testing.T, cfg tcp.Config) transport.Listener {
+	t.Helper()
+	l, err := tcp.New(cfg).Listen(t.Context(), "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -75,14 +97,18 @@ func accept(t *testing.T, l transport.Listener) transport.Conn {
 }
 
 // TestPeerDies kills or freezes a peer during large transfers in both directions. Send and Recv
-// must release their buffers and return, and other peers must be unaffected.
+// must return, all staging memory must be freed, and other peers must be unaffected.
 func TestPeerDies(t *testing.T) {
 	for _, tt := range []struct {
 		name   string
 		signal syscall.Signal
-	}{{"killed", syscall.SIGKILL}, {"frozen", syscall.SIGSTOP}} {
-		t.Run(tt.name, func(t *testing.T) {
-			l := listen(t, 500*time.Millisecond)
+		memory memory
+	}{{"frozen", syscall.SIGSTOP, heap}, {"frozen", syscall.SIGSTOP, pool}, {"killed", syscall.SIGKILL, heap}, {"killed", syscall.SIGKILL, pool}} {
+		t.Run(tt.name+"/"+string(tt.memory), func(t *testing.T) {
+			t.Parallel()
+			out, in := tt.memory.alloc(t, large), tt.memory.alloc(t, large)
+			upgrade, upgraded := recordUpgrades(t)
+			l := listenWith(t, tcp.Config{StallTimeout: time.Hour, Upgrade: upgrade})
 			spawn := func() (*exec.Cmd, transport.Conn) {
 				cmd := exec.Command(os.Args[0])
 				cmd.Env = append(os.Environ(), "UCX_TEST_PEER="+l.Addr())
@@ -97,25 +123,34 @@ func TestPeerDies(t *testing.T) {
 			}
 			cmd, c := spawn()
 			_, healthy := spawn()
+			for range 2 {
+				if err := c.Send(nil, out); err != nil {
+					t.Fatal(err)
+				}
+				if _, _, err := c.Recv(allocBody); err != nil {
+					t.Fatal(err)
+				}
+			}
+			if s := <-upgraded; tt.signal == syscall.SIGSTOP { // only a timeout detects this
+				s.w.mu.Lock()
+				s.stall = 200 * time.Millisecond
+				s.w.mu.Unlock()
+			}
 			sent, received := make(chan error, 1), make(chan error, 1)
-			moved := make(chan struct{}, 1000)
 			go func() {
 				var err error
 				for err == nil {
-					err = c.Send(nil, make([]byte, large))
+					err = c.Send(nil, out)
 				}
 				sent <- err
 			}()
 			go func() {
 				var err error
 				for err == nil {
-					_, _, err = c.Recv(allocBody)
-					moved <- struct{}{}
+					_, _, err = c.Recv(func([]byte, int) ([]byte, error) { return in, nil })
 				}
 				received <- err
 			}()
-			<-moved
-			<-moved
 			begin := time.Now()
 			if err := cmd.Process.Signal(tt.signal); err != nil {
 				t.Fatal(err)
@@ -126,6 +161,8 @@ func TestPeerDies(t *testing.T) {
 					t.Fatalf("Recv from the healthy peer: %v", err)
 				}
 			}
+			healthy.Close()
+			waitUnstaged(t)
 		})
 	}
 }
@@ -169,7 +206,9 @@ func TestBadFrames(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			l := listen(t, 300*time.Millisecond)
 			raw := dialRaw(t, l)
-			go func() { _, _ = raw.Write([]byte(tt.bytes)) }() // A rendezvous write blocks until it is read.
+			if _, err := raw.Write([]byte(tt.bytes)); err != nil {
+				t.Fatal(err)
+			}
 			if _, _, err := accept(t, l).Recv(allocBody); !errors.Is(err, tt.want) {
 				t.Errorf("Recv = %v, want %v", err, tt.want)
 			}

@@ -8,14 +8,18 @@ import (
 	"fmt"
 	"io"
 	"net"
-	"slices"
 	"time"
 
 	"github.com/benchfs/benchfs/transport"
 )
 
+// offerVersion identifies the format of the offer and of all messages. Peers that differ in it stay
+// on TCP. Every version must keep the size of the offer's fixed part and its length field.
+const offerVersion = "BNFSUCX2"
+
 // streamAddr identifies one side of a stream.
 type streamAddr struct {
+	version        string
 	stream, worker uint64
 	address        []byte // UCX worker address; empty if UCX failed to initialize
 }
@@ -23,15 +27,17 @@ type streamAddr struct {
 // maxAddress bounds the size of a worker address, with a wide margin for hosts with many devices.
 const maxAddress = 64 << 10
 
-// exchangeAddrs exchanges stream addresses over the TCP connection.
+// exchangeAddrs exchanges offers over the TCP connection.
 func exchangeAddrs(nc net.Conn, local streamAddr) (remote streamAddr, err error) {
-	b := binary.LittleEndian.AppendUint64(nil, local.stream)
-	b = binary.LittleEndian.AppendUint64(b, local.worker)
-	b = binary.LittleEndian.AppendUint32(b, uint32(len(local.address)))
-	if _, err := nc.Write(append(b, local.address...)); err != nil {
+	var rest []byte
+	if len(local.address) > 0 {
+		rest = binary.LittleEndian.AppendUint64(append(rest, local.address...), local.stream)
+	}
+	b := binary.LittleEndian.AppendUint64([]byte(local.version), local.worker)
+	b = binary.LittleEndian.AppendUint32(b, uint32(len(rest)))
+	if _, err := nc.Write(append(b, rest...)); err != nil {
 		return remote, err
 	}
-	b = b[:20]
 	if _, err := io.ReadFull(nc, b); err != nil {
 		return remote, err
 	}
@@ -39,9 +45,15 @@ func exchangeAddrs(nc net.Conn, local streamAddr) (remote streamAddr, err error)
 	if n > maxAddress {
 		return remote, fmt.Errorf("%w: UCX address too long: %d bytes", transport.ErrProtocol, n)
 	}
-	remote = streamAddr{binary.LittleEndian.Uint64(b), binary.LittleEndian.Uint64(b[8:]), make([]byte, n)}
-	_, err = io.ReadFull(nc, remote.address)
-	return remote, err
+	rest = make([]byte, n)
+	if _, err := io.ReadFull(nc, rest); err != nil {
+		return remote, err
+	}
+	remote = streamAddr{version: string(b[:8]), worker: binary.LittleEndian.Uint64(b[8:])}
+	if n > 8 {
+		remote.address, remote.stream = rest[:n-8], binary.LittleEndian.Uint64(rest[n-8:])
+	}
+	return remote, nil
 }
 
 // handshakeTimeout limits the first message exchange over UCX.
@@ -49,6 +61,9 @@ const handshakeTimeout = 2 * time.Second
 
 // connect attaches the stream to the remote worker and verifies the path with a one-byte exchange.
 func (s *stream) connect(remote streamAddr) error {
+	if remote.version != offerVersion {
+		return fmt.Errorf("peer offers UCX version %q, this build %q; run the same build on both", remote.version, offerVersion)
+	}
 	if len(remote.address) == 0 {
 		return errors.New("peer could not initialize UCX")
 	}
@@ -66,84 +81,51 @@ func (s *stream) connect(remote streamAddr) error {
 	return s.SetDeadline(time.Time{})
 }
 
-// watchRemoteClose waits on the TCP connection for the peer's close notification or a disconnect.
+// watchRemoteClose follows the TCP connection until it ends. It carries only the peer's close
+// notification.
 func (s *stream) watchRemoteClose() {
-	defer close(s.remoteDone)
 	var b [8]byte
-	if _, err := io.ReadFull(s.nc, b[:]); err != nil {
+	_, err := io.ReadFull(s.nc, b[:])
+	s.w.mu.Lock()
+	s.remoteClosed = true
+	if err != nil {
 		s.fail(errPeerLost)
-		return
+	} else {
+		s.last = binary.LittleEndian.Uint64(b[:])
+		s.decline(s.last) // the peer aborted these sends
 	}
+	s.changed.Broadcast()
+	s.w.mu.Unlock()
+
+	_, _ = s.nc.Read(b[:]) // returns when the peer no longer waits for its messages to be fetched
 	s.w.mu.Lock()
 	defer s.w.mu.Unlock()
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.last = binary.LittleEndian.Uint64(b[:])
-	s.inbox = slices.DeleteFunc(s.inbox, func(m message) bool {
-		if m.seq < s.last {
-			return false
-		}
-		s.w.freeMessage(m) // the peer aborted this send
-		return true
-	})
-	s.changed.Broadcast()
+	s.decline(0)
 }
 
-// deliver queues an incoming message. If it returns false, the caller must free the message. s.w.mu
-// must be held.
-func (s *stream) deliver(m message) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.err != nil || m.seq >= s.last || m.seq < s.next {
-		return false
+// fail terminates the stream locally, unless it has already terminated. s.w.mu must be held.
+func (s *stream) fail(err error) {
+	if s.err == nil {
+		s.err = err
+		s.decline(0)
 	}
-	at := len(s.inbox)
-	for at > 0 && s.inbox[at-1].seq > m.seq {
-		at--
-	}
-	s.inbox = slices.Insert(s.inbox, at, m)
-	if m.seq == s.next {
-		s.changed.Broadcast()
-	}
-	return true
 }
 
-// handleAck records the total eager bytes that the peer has consumed, which opens the send window.
-func (s *stream) handleAck(bytes uint64) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.acked = bytes
-	s.changed.Broadcast()
-}
-
-// fail terminates the stream locally. It returns false if the stream had already terminated.
-func (s *stream) fail(err error) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.err != nil {
-		return false
-	}
-	s.err = err
-	close(s.done)
-	s.changed.Broadcast()
-	return true
-}
-
-// shutdown terminates the stream and notifies the peer, which can still read every message that was
-// sent completely.
+// shutdown terminates the stream and notifies the peer, which can still read everything that Write
+// has reported as written.
 func (s *stream) shutdown(err error) {
-	if !s.fail(err) {
-		return
-	}
-	s.mu.Lock()
-	last := s.seq
-	s.mu.Unlock()
-	_ = s.nc.SetWriteDeadline(time.Now().Add(closeTimeout))
-	// Best effort: otherwise the peer detects the TCP disconnect.
-	_, _ = s.nc.Write(binary.LittleEndian.AppendUint64(nil, last))
+	s.w.mu.Lock()
+	s.fail(err)
+	last := s.written
+	s.w.mu.Unlock()
+	s.notifyOnce.Do(func() {
+		_ = s.nc.SetWriteDeadline(time.Now().Add(closeTimeout))
+		// Best effort: otherwise the peer detects the TCP disconnect.
+		_, _ = s.nc.Write(binary.LittleEndian.AppendUint64(nil, last))
+	})
 }
 
-// Close implements [net.Conn].
+// Close implements [net.Conn]. Data that is still in flight is delivered in the background.
 func (s *stream) Close() error {
 	s.shutdown(net.ErrClosed)
 	s.closeOnce.Do(func() {
@@ -153,35 +135,39 @@ func (s *stream) Close() error {
 	return nil
 }
 
-// linger keeps the worker alive until the peer has closed too, or closeTimeout expires. Stopping
-// the worker destroys its endpoints and would drop undelivered messages.
+// linger gives the peer the stall timeout to fetch outstanding messages, and closeTimeout to close
+// its side. Stopping the worker earlier would drop undelivered messages.
 func (s *stream) linger() {
-	s.detach()
-	select {
-	case <-s.remoteDone:
-	case <-time.After(closeTimeout):
-	}
+	s.w.mu.Lock()
+	s.sleep(s.stall, func() bool { return s.sends == 0 || s.remoteClosed })
+	s.sleep(closeTimeout, func() bool { return s.remoteClosed })
+	s.w.mu.Unlock()
 	_ = s.nc.Close() // nothing is left to send
-	s.release()
+	s.discard()
 }
 
-// detach waits for reads and writes to return, unregisters the stream and frees its messages.
-func (s *stream) detach() {
+// discard ends the stream's transfers, frees its memory and drops its reference to the worker. It
+// leaves the TCP connection alone.
+func (s *stream) discard() {
+	defer s.release()
+	s.w.mu.Lock()
 	s.fail(net.ErrClosed)
-	s.readMu.Lock()
+	s.settle(func() bool { return s.sends == 0 && s.fetches == 0 })
+	s.w.mu.Unlock()
+
+	s.readMu.Lock() // Read and Write use buffers without holding s.w.mu
 	defer s.readMu.Unlock()
 	s.writeMu.Lock()
 	defer s.writeMu.Unlock()
 	s.w.mu.Lock()
-	s.mu.Lock()
+	defer s.w.mu.Unlock()
 	delete(s.w.streams, s.id)
-	for _, m := range append(s.inbox, s.held) {
-		s.w.freeMessage(m)
+	for _, m := range s.inbox {
+		if m != nil {
+			s.w.freeMessage(m)
+		}
 	}
-	s.inbox = nil
-	s.mu.Unlock()
-	s.w.mu.Unlock()
-	s.buf.Release()
+	clear(s.inbox[:])
 }
 
 // LocalAddr implements [net.Conn].
@@ -200,8 +186,8 @@ func (s *stream) SetReadDeadline(t time.Time) error { return s.setDeadlines(t, o
 func (s *stream) SetWriteDeadline(t time.Time) error { return s.setDeadlines(t, opWrite) }
 
 func (s *stream) setDeadlines(t time.Time, kinds ...int) error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+	s.w.mu.Lock()
+	defer s.w.mu.Unlock()
 	for _, k := range kinds {
 		s.deadlines[k] = t
 	}

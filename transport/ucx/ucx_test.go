@@ -39,8 +39,10 @@ func TestTransport(t *testing.T) {
 func TestTCPFallback(t *testing.T) {
 	plain := tcp.New(tcp.Config{})
 	unreachable := tcp.New(tcp.Config{Upgrade: func(nc net.Conn, _ time.Duration) (net.Conn, error) { return nc, ucx.Decline(nc) }})
+	newer := tcp.New(tcp.Config{Upgrade: func(nc net.Conn, _ time.Duration) (net.Conn, error) { return nc, ucx.OfferOtherVersion(nc) }})
 	for name, tt := range map[string]struct{ server, client *tcp.Transport }{
 		"server without": {plain, start(t)}, "client without": {start(t), plain}, "server unreachable": {unreachable, start(t)}, "client unreachable": {start(t), unreachable},
+		"other version": {start(t), newer},
 	} {
 		t.Run(name, func(t *testing.T) {
 			l, err := tt.server.Listen(t.Context(), "127.0.0.1:0")

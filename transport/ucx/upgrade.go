@@ -50,6 +50,9 @@ type sharedWorker struct {
 }
 
 func (s *sharedWorker) acquire() (*worker, error) {
+	if err := registry.failure.Load(); err != nil {
+		return nil, *err
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.refs == 0 {
@@ -77,13 +80,13 @@ func (s *sharedWorker) release() {
 // in the handshake.
 func (l *upgrader) upgrade(nc net.Conn, stall time.Duration) (net.Conn, error) {
 	var s *stream
-	var local streamAddr
+	local := streamAddr{version: offerVersion}
 	shared := &l.workers[l.next.Add(1)%uint32(len(l.workers))]
 	w, cause := shared.acquire()
 	connect := func(streamAddr) error { return cause }
 	if cause == nil {
 		s = newStream(w, nc, stall, shared.release)
-		local, connect = streamAddr{s.id, w.instance, w.address}, s.connect
+		local, connect = streamAddr{offerVersion, s.id, w.instance, w.address}, s.connect
 	}
 	cause, err := negotiate(nc, local, connect)
 	if err == nil && cause == nil {
@@ -92,8 +95,7 @@ func (l *upgrader) upgrade(nc net.Conn, stall time.Duration) (net.Conn, error) {
 		return s, nil
 	}
 	if s != nil {
-		s.detach()
-		s.release()
+		go s.discard()
 	}
 	if err == nil {
 		l.log.Warn("UCX connection failed; falling back to TCP", zap.Stringer("peer", nc.RemoteAddr()), zap.Error(cause))

@@ -12,10 +12,6 @@
 enum { AM_DATA, AM_ACK };
 
 typedef struct {
-	uint64_t stream, seq;
-} header;
-
-typedef struct {
 	worker *w;
 	uint64_t id;
 	header head; // must stay valid until the send completes
@@ -46,11 +42,11 @@ static ucs_log_func_rc_t print_log(const char *file, unsigned line, const char *
 // any thread starts.
 __attribute__((constructor)) static void set_defaults(void) {
 	setenv("UCX_TLS", "^sm", 0); // shared memory cannot detect peer failure and is slow to start
-	// Disable the registration cache, because Go maps and unmaps memory without UCX noticing. The
-	// buffer pool is registered permanently instead.
+	// Every transfer comes with a memory handle, so UCP needs no registration cache. The InfiniBand
+	// transport keeps its own, because UCX before 1.14 drops the handle of an RDMA read. Its entries
+	// cannot go stale: UCX sees only the buffer pool, which is never unmapped.
 	setenv("UCX_RCACHE_ENABLE", "n", 0);
-	setenv("UCX_IB_REG_METHODS", "direct", 0);
-	ucs_global_opts_set_value("WARN_UNUSED_ENV_VARS", "n"); // UCX_IB_* is unused without InfiniBand
+	ucs_global_opts_set_value("WARN_UNUSED_ENV_VARS", "n"); // UCX_TCP_* is unused without TCP
 	// Larger segments reduce system calls over TCP. The sizes must match on all nodes.
 	setenv("UCX_TCP_TX_SEG_SIZE", "512K", 0);
 	setenv("UCX_TCP_RX_SEG_SIZE", "512K", 0);
@@ -87,11 +83,11 @@ static ucs_status_t on_data(void *arg, const void *head, size_t head_len, void *
 		return UCS_OK; // ignore malformed messages
 	memcpy(&h, head, sizeof h);
 	if (param->recv_attr & UCP_AM_RECV_ATTR_FLAG_RNDV) {
-		push_event(arg, (event){.kind = EVENT_RENDEZVOUS, .id = h.stream, .seq = h.seq, .data = data, .len = len});
+		push_event(arg, (event){.kind = EVENT_RENDEZVOUS, .head = h, .data = data, .len = len});
 		return UCS_INPROGRESS;
 	}
 	int keep = len > 0 && (param->recv_attr & UCP_AM_RECV_ATTR_FLAG_DATA);
-	push_event(arg, (event){.kind = EVENT_EAGER, .id = h.stream, .seq = h.seq, .data = keep ? data : NULL, .len = keep ? len : 0});
+	push_event(arg, (event){.kind = EVENT_EAGER, .head = h, .data = keep ? data : NULL, .len = keep ? len : 0});
 	return keep ? UCS_INPROGRESS : UCS_OK;
 }
 
@@ -99,7 +95,7 @@ static ucs_status_t on_ack(void *arg, const void *head, size_t head_len, void *d
 	header h;
 	if (head_len == sizeof h) {
 		memcpy(&h, head, sizeof h);
-		push_event(arg, (event){.kind = EVENT_ACK, .id = h.stream, .seq = h.seq});
+		push_event(arg, (event){.kind = EVENT_ACK, .head = h});
 	}
 	return UCS_OK;
 }
@@ -212,23 +208,34 @@ static ucs_status_t request_status(ucs_status_ptr_t request, operation *o) {
 	return UCS_PTR_STATUS(request);
 }
 
-static operation *new_operation(worker *w, uint64_t id, ucp_mem_h mem, ucp_request_param_t *params) {
+static operation *new_operation(worker *w, uint64_t id, ucp_request_param_t *params) {
 	operation *o = malloc(sizeof *o);
 	if (!o)
 		abort();
 	*o = (operation){.w = w, .id = id};
 	*params = (ucp_request_param_t){.op_attr_mask = UCP_OP_ATTR_FIELD_CALLBACK | UCP_OP_ATTR_FIELD_USER_DATA, .user_data = o};
-	if (mem) {
-		params->op_attr_mask |= UCP_OP_ATTR_FIELD_MEMH;
-		params->memh = mem;
-	}
 	return o;
 }
 
-ucs_status_t worker_send(endpoint *e, uint64_t stream, uint64_t seq, const void *p, size_t n, int rendezvous, ucp_mem_h mem, uint64_t op) {
+// set_memory passes mem to UCX as the registration of a transfer's buffer, and counts the transfer.
+static void set_memory(worker *w, const void *p, size_t n, ucp_mem_h mem, ucp_request_param_t *params) {
+	w->transfers++;
+	ucp_mem_attr_t attr = {.field_mask = UCP_MEM_ATTR_FIELD_ADDRESS | UCP_MEM_ATTR_FIELD_LENGTH};
+	if (!mem || ucp_mem_query(mem, &attr) != UCS_OK)
+		return;
+	uintptr_t at = (uintptr_t)p, start = (uintptr_t)attr.address;
+	if (at < start || at + n > start + attr.length)
+		return;
+	params->op_attr_mask |= UCP_OP_ATTR_FIELD_MEMH;
+	params->memh = mem;
+	w->registered++;
+}
+
+ucs_status_t worker_send(endpoint *e, header head, const void *p, size_t n, int rendezvous, ucp_mem_h mem, uint64_t op) {
 	ucp_request_param_t params;
-	operation *o = new_operation(e->w, op, mem, &params);
-	o->head = (header){stream, seq};
+	operation *o = new_operation(e->w, op, &params);
+	o->head = head;
+	set_memory(e->w, p, n, mem, &params);
 	params.op_attr_mask |= UCP_OP_ATTR_FIELD_FLAGS;
 	params.flags = rendezvous ? UCP_AM_SEND_FLAG_RNDV : UCP_AM_SEND_FLAG_EAGER;
 	params.cb.send = on_sent;
@@ -237,15 +244,15 @@ ucs_status_t worker_send(endpoint *e, uint64_t stream, uint64_t seq, const void 
 
 ucs_status_t worker_flush(endpoint *e, uint64_t op) {
 	ucp_request_param_t params;
-	operation *o = new_operation(e->w, op, NULL, &params);
+	operation *o = new_operation(e->w, op, &params);
 	params.cb.send = on_sent;
 	return request_status(ucp_ep_flush_nbx(e->ep, &params), o);
 }
 
-ucs_status_t worker_ack(endpoint *e, uint64_t stream, uint64_t bytes) {
+ucs_status_t worker_ack(endpoint *e, header head) {
 	ucp_request_param_t params;
-	operation *o = new_operation(e->w, 0, NULL, &params);
-	o->head = (header){stream, bytes};
+	operation *o = new_operation(e->w, 0, &params);
+	o->head = head;
 	params.cb.send = on_sent;
 	ucs_status_t st = request_status(ucp_am_send_nbx(e->ep, AM_ACK, &o->head, sizeof o->head, NULL, 0, &params), o);
 	return st == UCS_INPROGRESS ? UCS_OK : st;
@@ -253,7 +260,8 @@ ucs_status_t worker_ack(endpoint *e, uint64_t stream, uint64_t bytes) {
 
 ucs_status_t worker_fetch(worker *w, void *data, void *p, size_t n, ucp_mem_h mem, uint64_t op) {
 	ucp_request_param_t params;
-	operation *o = new_operation(w, op, mem, &params);
+	operation *o = new_operation(w, op, &params);
+	set_memory(w, p, n, mem, &params);
 	params.cb.recv_am = on_fetched;
 	return request_status(ucp_am_recv_data_nbx(w->ucp, data, p, n, &params), o);
 }

@@ -19,8 +19,6 @@ import (
 	"unsafe"
 
 	"golang.org/x/sys/unix"
-
-	"github.com/benchfs/benchfs/internal/bufpool"
 )
 
 // status is a UCX status code as a Go error.
@@ -49,11 +47,12 @@ type worker struct {
 	events   *os.File // event descriptor; readable when progress is needed
 	wg       sync.WaitGroup
 
-	mu       sync.Mutex // guards the fields below and serializes calls into UCX
+	mu       sync.Mutex // guards the fields below and the streams' state; serializes calls into UCX
 	c        *C.worker
-	batch    []C.event // events being handled
-	lastID   uint64    // last operation or endpoint ID assigned
-	ops      map[uint64]chan error
+	batch    []C.event              // events being handled
+	lastID   uint64                 // last operation or endpoint ID assigned
+	ops      map[uint64]func(error) // completion callbacks
+	staging  stagingPool
 	streams  map[uint64]*stream
 	peers    map[uint64]*peer // by instance
 	stopping bool
@@ -74,7 +73,7 @@ func newWorker() (_ *worker, err error) {
 	if err != nil {
 		return nil, err
 	}
-	w := &worker{instance: rand.Uint64(), ops: map[uint64]chan error{}, streams: map[uint64]*stream{}, peers: map[uint64]*peer{}}
+	w := &worker{instance: rand.Uint64(), ops: map[uint64]func(error){}, streams: map[uint64]*stream{}, peers: map[uint64]*peer{}}
 	var fd C.int
 	if err := statusError(C.worker_open(ctx, &w.c, &fd)); err != nil {
 		return nil, err
@@ -161,18 +160,21 @@ func (w *worker) handleEvent(e *C.event) {
 	id := uint64(e.id)
 	switch e.kind {
 	case C.EVENT_EAGER, C.EVENT_RENDEZVOUS:
-		m := message{data: e.data, len: int(e.len), seq: uint64(e.seq), rendezvous: e.kind == C.EVENT_RENDEZVOUS}
-		if s := w.streams[id]; s == nil || !s.deliver(m) {
+		m := &message{header: decodeHeader(e.head), data: e.data, len: int(e.len), waiting: e.kind == C.EVENT_RENDEZVOUS}
+		if !m.waiting {
+			m.rest, m.arrived = unsafe.Slice((*byte)(m.data), m.len), true
+		}
+		if s := w.streams[m.stream]; s == nil || !s.deliver(m) {
 			w.freeMessage(m)
 		}
 	case C.EVENT_ACK:
-		if s := w.streams[id]; s != nil {
-			s.handleAck(uint64(e.seq))
+		if s := w.streams[uint64(e.head.stream)]; s != nil {
+			s.handleAck(uint64(e.head.consumed))
 		}
 	case C.EVENT_DONE:
 		if done := w.ops[id]; done != nil {
 			delete(w.ops, id)
-			done <- statusError(C.ucs_status_t(e.status))
+			done(statusError(C.ucs_status_t(e.status)))
 		}
 	case C.EVENT_ERROR:
 		for _, p := range w.peers {
@@ -217,19 +219,18 @@ func (w *worker) disconnectPeer(p *peer) {
 
 // stop flushes outstanding messages for up to one second and destroys the worker.
 func (w *worker) stop() {
-	var flushed []chan error
 	w.mu.Lock()
+	peers := len(w.peers)
+	flushed := make(chan struct{}, peers)
 	for _, p := range w.peers {
-		if done, err := w.startOp(func(op C.uint64_t) C.ucs_status_t { return C.worker_flush(p.ep, op) }); err == nil && done != nil {
-			flushed = append(flushed, done)
-		}
+		w.startOp(func(op C.uint64_t) C.ucs_status_t { return C.worker_flush(p.ep, op) }, func(error) { flushed <- struct{}{} })
 	}
 	w.mu.Unlock()
 	timeout := time.NewTimer(time.Second)
 	defer timeout.Stop()
-	for _, done := range flushed {
+	for range peers {
 		select {
-		case <-done:
+		case <-flushed:
 		case <-timeout.C:
 			timeout.Reset(0)
 		}
@@ -243,89 +244,103 @@ func (w *worker) stop() {
 	w.mu.Unlock()
 	w.wg.Wait()
 	C.worker_close(w.c)
+	w.staging.close()
 	w.events.Close()
 }
 
-// startOp starts an operation. done receives its result, and is nil if it completed immediately.
-// w.mu must be held.
-func (w *worker) startOp(start func(op C.uint64_t) C.ucs_status_t) (done chan error, err error) {
+// startOp starts an operation. done is called with w.mu held, possibly before startOp returns, once
+// UCX no longer references the operation's buffer. w.mu must be held.
+func (w *worker) startOp(start func(op C.uint64_t) C.ucs_status_t, done func(error)) {
 	w.lastID++
+	queued := w.c.n
 	st := start(C.uint64_t(w.lastID))
-	if st != C.UCS_INPROGRESS {
-		return nil, statusError(st)
+	if queued == 0 && w.c.n > 0 {
+		C.ucp_worker_signal(w.c.ucp) // a callback ran inline, which does not wake progressLoop
 	}
-	done = make(chan error, 1)
-	w.ops[w.lastID] = done
-	return done, nil
+	if st == C.UCS_INPROGRESS {
+		w.ops[w.lastID] = done
+	} else {
+		done(statusError(st))
+	}
 }
 
-// send transmits b as message seq of a remote stream. With rendezvous, the data is transferred once
-// the receiver supplies a buffer.
-func (p *peer) send(stream, seq uint64, b []byte, rendezvous bool) (done chan error, err error) {
-	var rndv C.int
-	if rendezvous {
-		rndv = 1
+// header precedes the data of each message.
+type header struct {
+	stream   uint64 // the receiver's stream ID
+	seq      uint64
+	consumed uint64 // messages that the sender has consumed in the opposite direction
+	checksum uint32
+	bulk     bool // part of a Write of at least bulkBytes
+}
+
+const flagBulk = 1
+
+func (h header) encode() C.header {
+	c := C.header{stream: C.uint64_t(h.stream), seq: C.uint64_t(h.seq), consumed: C.uint64_t(h.consumed), checksum: C.uint32_t(h.checksum)}
+	if h.bulk {
+		c.flags = flagBulk
 	}
-	p.w.mu.Lock()
-	defer p.w.mu.Unlock()
+	return c
+}
+
+func decodeHeader(c C.header) header {
+	return header{uint64(c.stream), uint64(c.seq), uint64(c.consumed), uint32(c.checksum), c.flags&flagBulk != 0}
+}
+
+// send starts transmitting b, which is registered as mem. Above maxEagerBytes, the data moves only
+// once the receiver fetches it. p.w.mu must be held.
+func (p *peer) send(h header, b []byte, mem memoryHandle, done func(error)) {
 	if p.ep == nil {
-		return nil, errPeerLost
+		done(errPeerLost)
+		return
 	}
-	return p.w.startOp(func(op C.uint64_t) C.ucs_status_t {
-		m := memoryHandle(b)
-		return C.worker_send(p.ep, C.uint64_t(stream), C.uint64_t(seq), unsafe.Pointer(&b[0]), C.size_t(len(b)), rndv, m, op)
-	})
+	var rendezvous C.int
+	if len(b) > maxEagerBytes {
+		rendezvous = 1
+	}
+	p.w.startOp(func(op C.uint64_t) C.ucs_status_t {
+		return C.worker_send(p.ep, h.encode(), unsafe.Pointer(&b[0]), C.size_t(len(b)), rendezvous, mem, op)
+	}, done)
 }
 
-// sendAck reports the total eager bytes consumed from a stream. p.w.mu must be held.
-func (p *peer) sendAck(stream, bytes uint64) {
+// sendAck reports the number of messages consumed from a stream. p.w.mu must be held.
+func (p *peer) sendAck(stream, consumed uint64) {
 	if p.ep != nil {
 		// Errors are reported through the endpoint's error handler.
-		C.worker_ack(p.ep, C.uint64_t(stream), C.uint64_t(bytes))
+		C.worker_ack(p.ep, header{stream: stream, consumed: consumed}.encode())
 	}
 }
 
-// fetch starts receiving rendezvous message m into b, which must have the same length.
-func (w *worker) fetch(m message, b []byte) (done chan error, err error) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.startOp(func(op C.uint64_t) C.ucs_status_t {
-		mem := memoryHandle(b)
-		return C.worker_fetch(w.c, m.data, unsafe.Pointer(&b[0]), C.size_t(len(b)), mem, op)
-	})
+// fetch starts receiving waiting message m into b, which has the same length and is registered as
+// mem. w.mu must be held.
+func (w *worker) fetch(m *message, b []byte, mem memoryHandle, done func(error)) {
+	data := m.data
+	m.data, m.waiting, m.rest = nil, false, b // UCX frees the descriptor
+	w.startOp(func(op C.uint64_t) C.ucs_status_t {
+		return C.worker_fetch(w.c, data, unsafe.Pointer(&b[0]), C.size_t(len(b)), mem, op)
+	}, done)
 }
 
-// freeMessage releases m. For a rendezvous message, this declines the transfer and unblocks the
-// sender. w.mu must be held.
-func (w *worker) freeMessage(m message) {
+// freeMessage releases the memory of m, which must not have a fetch in flight. If m is waiting,
+// this declines the transfer and completes the peer's send. w.mu must be held.
+func (w *worker) freeMessage(m *message) {
 	if m.data != nil {
 		C.worker_release(w.c, m.data)
 	}
+	w.staging.put(m.staged)
+	m.data, m.waiting, m.rest, m.staged = nil, false, nil, nil
 }
 
-// memoryHandle returns the registration handle of the buffer pool region containing b. It returns
-// nil for other memory, which UCX registers per operation.
-func memoryHandle(b []byte) C.ucp_mem_h {
-	at := uintptr(unsafe.Pointer(&b[0]))
-	ctx, _ := ucpContext()
-	mapped.Lock()
-	defer mapped.Unlock()
-	for i, r := range bufpool.Regions() {
-		if i == len(mapped.regions) {
-			var m C.ucp_mem_h
-			if statusError(C.context_map(ctx, unsafe.Pointer(&r[0]), C.size_t(len(r)), &m)) != nil {
-				return nil
-			}
-			mapped.regions = append(mapped.regions, m)
-		}
-		if at-uintptr(unsafe.Pointer(&r[0])) < uintptr(len(r)) {
-			return mapped.regions[i]
-		}
+// memoryHandle is UCX's registration of a range of memory.
+type memoryHandle = C.ucp_mem_h
+
+// registerMemory registers b for the life of the process.
+func registerMemory(b []byte) (memoryHandle, error) {
+	ctx, err := ucpContext()
+	if err != nil {
+		return nil, err
 	}
-	return nil
-}
-
-var mapped struct {
-	sync.Mutex
-	regions []C.ucp_mem_h // parallel to bufpool.Regions
+	var mem memoryHandle
+	err = statusError(C.context_map(ctx, unsafe.Pointer(&b[0]), C.size_t(len(b)), &mem))
+	return mem, err
 }
