@@ -98,10 +98,10 @@ func (c *collector) collectFilters(ch chan<- prometheus.Metric, g namedGroup) {
 		n.collectTraffic(ch, created, filterRequests, filterBytes, g.name, name)
 		ch <- n.newHistogram(requestLatency, created, filterSeconds, g.name, name)
 	}
-	if g.name == "client" { // every node is a client of the leader and of the stores
+	if g.name == "client" || g.name == "writer" { // these have a zone per host
 		all, r := g.list(), c.rollupOf(g)
 		few := len(slices.DeleteFunc(slices.Clone(all), (*Zone).isDormant)) <= fewClients
-		r.update(all, len(all), func(z *Zone, v interval) bool {
+		r.update(all, maxNamedClients, func(z *Zone, v interval) bool {
 			return z.name != Others && (few && !z.isDormant() || v.isBusyClient())
 		})
 		r.each(collect)
@@ -134,7 +134,7 @@ func (c *collector) collectUpstreams(ch chan<- prometheus.Metric, g namedGroup) 
 
 func (c *collector) rollupOf(g namedGroup) *rollup {
 	if c.rollups[g.group] == nil {
-		c.rollups[g.group] = &rollup{last: c.started}
+		c.rollups[g.group] = &rollup{last: c.started, named: map[*Zone]*subtotal{}}
 	}
 	return c.rollups[g.group]
 }

@@ -1,6 +1,8 @@
 package zones
 
 import (
+	"cmp"
+	"maps"
 	"slices"
 	"time"
 )
@@ -12,9 +14,13 @@ const Others = "others"
 const (
 	// keepNamed is how long a zone keeps its own series after it last qualified for them.
 	keepNamed = 5 * time.Minute
+	// minNamed is how long a zone's series are safe from being replaced. It bounds their churn.
+	minNamed = time.Minute
 	// maxNamedPeers bounds the peers of a group with their own series. Otherwise a cluster would have
 	// a series for every pair of nodes.
 	maxNamedPeers = 2
+	// maxNamedClients does the same for clients, since each client of a large job uses every node.
+	maxNamedClients = 10
 	// fewClients is the number of clients up to which all have their own series.
 	fewClients = 4
 )
@@ -76,46 +82,62 @@ func (v interval) isBusyClient() bool {
 }
 
 // isSlowPeer reports whether requests spent a tenth of the interval waiting for a peer, whose mean
-// latency is at least 10 ms and four times that of the other peers.
+// latency is at least 10 ms and 1.5 times that of the other peers. The factor must be below two: among
+// three replicas, half of the writes sent to a healthy peer are forwarded to the slow one.
 func (v interval) isSlowPeer() bool {
 	requests, waited := RequestsOf(v.own), v.own.requestTime()
 	mean := waited / time.Duration(max(requests, 1))
 	usual := (v.total.requestTime() - waited) / time.Duration(max(RequestsOf(v.total)-requests, 1))
-	return waited >= max(v.elapsed, 2*time.Second)/10 && mean >= max(10*time.Millisecond, 4*usual)
+	return waited >= max(v.elapsed, 2*time.Second)/10 && mean >= max(10*time.Millisecond, usual*3/2)
 }
 
-// update accounts for the traffic since the previous update. A zone for which qualifies returns true
-// gets its own total, unless limit zones already have one.
+// update accounts for the traffic since the previous update. Up to limit zones for which qualifies
+// returns true get their own totals, those with the most request time first.
 func (r *rollup) update(zones []*Zone, limit int, qualifies func(*Zone, interval) bool) {
-	now, previous, named := time.Now(), r.seen, map[*Zone]*subtotal{}
-	v, deltas := interval{elapsed: now.Sub(r.last)}, make([]counts, len(zones))
+	now, previous := time.Now(), r.seen
+	v, deltas := interval{elapsed: now.Sub(r.last)}, make(map[*Zone]counts, len(zones))
 	r.last, r.seen = now, make(map[*Zone]counts, len(zones))
-	for i, z := range zones {
+	for _, z := range zones {
 		r.seen[z] = z.sinceStart().Snapshot()
-		deltas[i] = r.seen[z].since(previous[z])
-		v.total = v.total.add(deltas[i])
-		if t := r.named[z]; t != nil && now.Before(t.until) {
-			named[z] = t
-		}
+		deltas[z] = r.seen[z].since(previous[z])
+		v.total = v.total.add(deltas[z])
 	}
-	r.named = named
+	maps.DeleteFunc(r.named, func(z *Zone, t *subtotal) bool { return deltas[z] == nil || !now.Before(t.until) })
+	slices.SortStableFunc(zones, func(a, b *Zone) int { return cmp.Compare(deltas[b].requestTime(), deltas[a].requestTime()) })
 	created := now.Add(-time.Millisecond) // before the push, which then sends an initial zero
 	for i, z := range zones {
-		if v.own = deltas[i]; (named[z] != nil || len(named) < limit) && qualifies(z, v) {
-			if named[z] == nil {
-				named[z] = &subtotal{created: created}
+		if v.own = deltas[z]; qualifies(z, v) {
+			if r.named[z] == nil && (len(r.named) < limit || r.evictCheaper(zones[i+1:], deltas, v.own.requestTime()/2)) {
+				r.named[z] = &subtotal{created: created}
 			}
-			named[z].until = now.Add(keepNamed)
+			if t := r.named[z]; t != nil {
+				t.until = now.Add(keepNamed)
+			}
 		}
-		t := named[z]
+		t := r.named[z]
 		if t == nil {
 			if r.others == nil {
 				r.others = &subtotal{created: created}
 			}
 			t = r.others
 		}
-		t.counts = t.counts.add(deltas[i])
+		t.counts = t.counts.add(v.own)
 	}
+}
+
+// evictCheaper ends the total of the last of zones that has less than the given request time, and
+// reports whether there was one. Otherwise a peer that has recovered could hide a slow one.
+func (r *rollup) evictCheaper(zones []*Zone, deltas map[*Zone]counts, than time.Duration) bool {
+	for _, z := range slices.Backward(zones) {
+		if deltas[z].requestTime() >= than {
+			break
+		}
+		if t := r.named[z]; t != nil && r.last.Sub(t.created) >= minNamed {
+			delete(r.named, z)
+			return true
+		}
+	}
+	return false
 }
 
 // each calls fn for every total.

@@ -42,7 +42,8 @@ func TestPeersAndClientsAreRolledUp(t *testing.T) {
 	}{
 		{"slow peer", Upstreams + "@chains", "benchfs_upstream_requests_total", Request{Elapsed: time.Second}, 5, 1, 1},
 		{"dead peers", Upstreams + "@chains", "benchfs_upstream_requests_total", Request{Class: Timeout}, 1, 10, maxNamedPeers},
-		{"busy clients", Filters + "@client", "benchfs_filter_requests_total", Request{In: 10 << 20}, 1, 10, 10},
+		{"busy clients", Filters + "@client", "benchfs_filter_requests_total", Request{In: 10 << 20}, 1, 50, maxNamedClients},
+		{"busy writers", Filters + "@writer", "benchfs_filter_requests_total", Request{In: 10 << 20}, 1, 50, maxNamedClients},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -84,4 +85,30 @@ func TestPeersAndClientsAreRolledUp(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A peer with a slow disk gets series although the chains through other peers wait for it too, and
+// although peers that were slow earlier hold all series.
+func TestSlowPeerIsNamed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, reg := New(10), prometheus.NewRegistry()
+		reg.MustRegister(s.Collector(func(addr string) Peer { return Peer{Node: addr, Up: true} }))
+		step := func(elapsed time.Duration, meanMs map[string]time.Duration, want ...string) {
+			t.Helper()
+			for peer, ms := range meanMs {
+				for range 1000 {
+					s.Zone(Upstreams+"@chains", peer).Record(Request{Elapsed: ms * time.Millisecond})
+				}
+			}
+			time.Sleep(elapsed)
+			if got := slices.Sorted(maps.Keys(gatherRequests(t, reg, "benchfs_upstream_requests_total"))); !slices.Equal(got, append(want, Others)) {
+				t.Fatalf("latencies %v: series for %v, want %v and %s", meanMs, got, want, Others)
+			}
+		}
+		step(time.Second, map[string]time.Duration{"a": 50, "b": 60})
+		step(time.Second, map[string]time.Duration{"a": 51, "b": 101}, "b")
+		step(time.Second, map[string]time.Duration{"a": 70, "b": 1, "c": 100, "d": 1}, "b", "c")
+		step(time.Second, map[string]time.Duration{"b": 1, "c": 2, "d": 100}, "b", "c")
+		step(minNamed, map[string]time.Duration{"b": 1, "c": 2, "d": 100}, "c", "d")
+	})
 }
