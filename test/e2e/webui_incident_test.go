@@ -130,6 +130,17 @@ func followRepair(b *browser) {
 	b.awaitText(".health", "node2 is down; all data is available, with reduced redundancy; repair starts in ")
 	b.awaitText(incident, "Since", "placement groups lack a replica", "starts in ")
 	b.capture("scheduled")
+	b.click(incident, "node2")
+	b.awaitText(".heading", "Node node2", "down")
+	b.awaitText(incident, "Since", "starts in ")
+	b.awaitPlots(6)
+	b.awaitText("#plots", "down")
+	b.awaitText("#slow", "Unknown.")
+	b.await("no current value of the dead node", func() bool {
+		return evaluate[bool](b, `!!document.querySelector('.plot[aria-label="Used space: used unknown"]')`)
+	})
+	b.capture("dead")
+	b.click("nav", "Overview")
 	since := readStatus(t, c).Nodes[2].Outage.Since
 	if since.Before(killed.Add(-time.Second)) || since.After(time.Now()) {
 		t.Errorf("killed at %v, but down since %v", killed, since)

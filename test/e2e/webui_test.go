@@ -241,7 +241,7 @@ func TestWebUI(t *testing.T) {
 		slow, _ := rows[0]["p99"].(float64)
 		return rows[0]["Node"] == "node2" && slow >= 0.1
 	})
-	// Every chain waits for node2, so the metrics may count it among the "others". 'top' has all peers.
+	b.await("the slow peer first", func() bool { rows, _ := b.table("peers"); return len(rows) > 0 && rows[0]["Peer"] == "node2" })
 	b.await("the slow peer first in 'top'", func() bool { return strings.HasPrefix(c.topRow("peers"), "node2 ") })
 	b.click("nav", "Slow requests")
 	b.await("slow requests that waited for other nodes", func() bool {

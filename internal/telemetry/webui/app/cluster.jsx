@@ -69,7 +69,8 @@ export function SlowRequests({ only, ...rest }) {
     value?.redacted && 'Users, jobs and files are hidden: they require the admin role.',
     value?.missing.length && `No response from ${value.missing.join(', ')}.`,
   ].filter(Boolean).join(' ');
-  const empty = value?.redacted && only && only[0] !== 'node' ? 'Hidden.' : 'None in this time range.';
+  const unknown = only && (only[0] === 'node' ? value?.missing.includes(only[1]) && 'Unknown.' : value?.redacted && 'Hidden.');
+  const empty = unknown || 'None in this time range.';
   return <Table id="slow" title="Slow requests" description={description} columns={columns} rows={rows} sort="total_ms" error={error} empty={empty} {...rest} />;
 }
 

@@ -43,4 +43,4 @@ const minute = timeFormatter({ hour: '2-digit', minute: '2-digit' });
 const hour = timeFormatter({ month: 'short', day: 'numeric', hour: '2-digit', minute: '2-digit' });
 
 // timeTick formats a tick on a time axis that spans `seconds`.
-export const timeTick = (time, seconds) => (seconds < 600 ? timeOfDay : seconds < 86400 ? minute : hour)(time * 1000);
+export const timeTick = (time, seconds) => (seconds < 240 ? timeOfDay : seconds < 86400 ? minute : hour)(time * 1000);

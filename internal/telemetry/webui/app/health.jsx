@@ -19,12 +19,13 @@ export function Health({ error }) {
       </div>
     );
   }
+  // The replication summary states the intended replicas, which would contradict an outage.
   return (
     <div class={`health ${health.level}`} role="status">
       <p>{health.summary}</p>
       <p class="description">
         Now: {nodes.filter((n) => n.state === 'up').length} of {plural(nodes.length, 'node')} up{leader && <>, led by <NodeLink id={leader} /></>}
-        {cluster.replication && ` · ${cluster.replication.summary}`}{cluster.durability === 'ephemeral' && ' · ephemeral'}
+        {cluster.replication && !nodes.some((n) => n.outage) && ` · ${cluster.replication.summary}`}{cluster.durability === 'ephemeral' && ' · ephemeral'}
       </p>
     </div>
   );

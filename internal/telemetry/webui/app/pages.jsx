@@ -3,7 +3,7 @@ import { Connections, Events, Nodes, SlowRequests, Targets } from './cluster.jsx
 import { byteRate, bytes, count, percent, seconds } from './format.js';
 import { Alerts, Capacity, Facts, Incident, NodeLink, NodeTiles, Resync, Usage, hasFault, isOnline } from './health.jsx';
 import { flagOf, useMetrics } from './notices.jsx';
-import { History } from './plot.jsx';
+import { DownSince, History } from './plot.jsx';
 import { Query } from './query.jsx';
 import { Link, Select, describeRange, useView } from './view.jsx';
 import { Zones } from './zones.jsx';
@@ -15,7 +15,12 @@ const rate = (name, match, over, by = '') => `sum by (${by}) (rate(benchfs_${nam
 const p99 = (name, match, over, by = '') => `histogram_quantile(0.99, ${rate(`${name}_bucket`, match, over, by ? `${by}, le` : 'le')})`;
 const mean = (name, match, over) => `${rate(`${name}_sum`, match, over)} / ${rate(`${name}_count`, match, over)}`;
 
-const Plots = ({ children }) => <section id="plots" class="plots" aria-label="History">{children}</section>;
+// Plots holds the plots of a page. node is set if all are about that node.
+const Plots = ({ node, children }) => (
+  <DownSince.Provider value={node?.state === 'down' && Date.parse(node.outage?.since) / 1000}>
+    <section id="plots" class="plots" aria-label="History">{children}</section>
+  </DownSince.Provider>
+);
 
 // Throughput plots the bytes of filter or server zones.
 const Throughput = ({ title, kind, match }) => (
@@ -93,10 +98,10 @@ function Node({ name }) {
         {cluster && !node && <p class="description">Not a member of the cluster.</p>}
       </Heading>
       {node && hasFault(node) && <Incident node={node} />}
-      <Plots>
+      <Plots node={node}>
         <Throughput title="Data served" kind="server" match={`zone="bulk", ${match}`} />
         <ServerPlots match={match} />
-        <History title="Availability" format={upOrDown} lines={() => ({ state: `min(up{job="benchfs", ${match}})` })} />
+        <History title="Availability" format={upOrDown} whileDown={0} lines={() => ({ state: `min(up{job="benchfs", ${match}})` })} />
         <DiskThroughput match={match} />
         <UsedSpace match={match} />
       </Plots>
@@ -122,7 +127,7 @@ function Disk({ name, dir }) {
     <>
       <Heading kind="Disk" name={dir}><Facts facts={[['Node', <NodeLink id={name} />], ...facts]} /></Heading>
       {disk && (!isOnline(disk) || disk.fault) && <Incident node={node} />}
-      <Plots>
+      <Plots node={node}>
         <DiskThroughput match={match} />
         <History title="Operations per second (IOPS)" format={count} lines={(w) => `${rate('chunkstore_operation_seconds_count', match, w, 'op')} > 0`} />
         <History title="Latency" format={seconds} lines={(w) => ({ mean: mean('chunkstore_operation_seconds', match, w), p99: p99('chunkstore_operation_seconds', match, w) })} />

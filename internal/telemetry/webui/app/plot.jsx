@@ -1,6 +1,7 @@
 import uPlot from 'uplot';
 import 'uplot/dist/uPlot.min.css';
-import { useEffect, useRef, useState } from 'preact/hooks';
+import { createContext } from 'preact';
+import { useContext, useEffect, useMemo, useRef, useState } from 'preact/hooks';
 import { combine, intervalOf, range, stepOf } from './api.js';
 import { byteRate, bytes, moment, timeTick } from './format.js';
 import { flagOf, useMetrics } from './notices.jsx';
@@ -50,6 +51,10 @@ function zoom(u, { setTime }) {
   setTime({ seconds: end - from, end });
 }
 
+// tickSpace returns the minimum pixels between time ticks. Labels without seconds or a date are
+// narrower, but must be a minute apart.
+const tickSpace = (u, axis, min, max, width) => (max - min < 240 || max - min >= 86400 ? 90 : Math.max(45, (width * 59) / (max - min)));
+
 // latest returns the value at the end of a line. An older one would make a dead node look busy.
 const latest = (line) => line.slice(-3).findLast((y) => y !== null);
 
@@ -84,7 +89,7 @@ export function Plot({ title, response, format, error, flag }) {
       hooks: { setSelect: [(u) => zoom(u, view.current)] },
       series: [{ value: (_, t) => (t === null ? '' : moment(t * 1000)) }, ...names.map((label, i) => ({ label, stroke: color(`--series-${(i % 6) + 1}`), dash: i < 6 ? undefined : [4, 3], width: 2, points: { show: false }, value }))],
       axes: [
-        { ...axis, size: 26, space: 90, values: (u, ticks) => ticks.map((t) => timeTick(t, u.scales.x.max - u.scales.x.min)) },
+        { ...axis, size: 26, space: tickSpace, values: (u, ticks) => ticks.map((t) => timeTick(t, u.scales.x.max - u.scales.x.min)) },
         { ...axis, size: 78, space: 24, values: (_, ticks) => ticks.map(format), ...([byteRate, bytes].includes(format) && { incrs: powers }) },
       ],
       scales: { y: { range: (_, low, high) => [Math.min(0, low), high > 0 ? high * 1.05 : 1] } },
@@ -109,12 +114,24 @@ export function Plot({ title, response, format, error, flag }) {
   );
 }
 
+// DownSince provides the start of the outage of the plotted node, in Unix seconds.
+export const DownSince = createContext();
+
+// overrideAfter replaces the values after a time. Rate windows, the lookback and VictoriaMetrics'
+// latency offset all continue the lines of a dead node.
+const overrideAfter = (response, time, value) => ({
+  ...response, result: response.result.map((s) => ({ ...s, values: s.values?.map(([t, v]) => [t, t > time ? value : v]) })),
+});
+
 // History plots queries over the time range. lines receives the window for rates, and returns the
-// queries by the name of their line, or one query that labels its own lines.
-export function History({ lines, ...plot }) {
+// queries by the name of their line, or one query that labels its own lines. whileDown is the value
+// during an outage.
+export function History({ lines, whileDown = NaN, ...plot }) {
   const { time } = useView();
   const queries = lines(`[${Math.max(60, 2 * stepOf(time.seconds))}s]`);
   const query = typeof queries === 'string' ? queries : combine('line', queries);
   const state = useMetrics(`${query}\n${time.seconds} ${time.end}`, range(query, time), Math.max(5, intervalOf(time)));
-  return <Plot {...plot} response={state.value} flag={flagOf(state)} />;
+  const since = useContext(DownSince);
+  const response = useMemo(() => (since && state.value ? overrideAfter(state.value, since, whileDown) : state.value), [state.value, since]);
+  return <Plot {...plot} response={response} flag={flagOf(state)} />;
 }

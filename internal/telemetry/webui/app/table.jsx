@@ -9,12 +9,12 @@ const compare = (a, b) => {
 // Table is a sortable table, initially in descending order of the column `sort`. Each column has a
 // key and a title, and numeric ones have a format function. `bar` draws each value relative to the
 // column's maximum. `hideIfZero` hides a column that has only zeros. `link` returns the page
-// that a row's cell leads to.
+// that a row's cell leads to. Rows with `last` follow the others in any order.
 export function Table({ id, title, description, columns: allColumns, rows, sort, ascending, empty, error, flag, collapsedRows = 10 }) {
   const [by, setBy] = useState({ key: sort, descending: !ascending });
   const [all, setAll] = useState(false);
   const columns = allColumns.filter((c) => !c.hideIfZero || c.key === by.key || rows?.some((r) => r[c.key]));
-  const sorted = [...(rows ?? [])].sort((a, b) => (by.descending ? compare(b[by.key], a[by.key]) : compare(a[by.key], b[by.key])));
+  const sorted = [...(rows ?? [])].sort((a, b) => !b.last - !a.last || (by.descending ? compare(b[by.key], a[by.key]) : compare(a[by.key], b[by.key])));
   const toggleSort = (c) => setBy({ key: c.key, descending: by.key === c.key ? !by.descending : Boolean(c.format) });
   return (
     <section id={id} class="card" aria-labelledby={`${id}-title`}>

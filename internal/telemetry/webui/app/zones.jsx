@@ -74,7 +74,7 @@ const tables = [
     }),
   },
   {
-    id: 'clients', title: 'Clients', description: 'Requests by client address or certificate name. Quiet ones are added up as "others".', labels: { name: 'Client' },
+    id: 'clients', title: 'Clients', description: 'Requests by client address or certificate name. All but the busiest are added up as "others".', labels: { name: 'Client' },
     columns: [time, rate('Req/s'), mean, failed, ...traffic],
     queries: (q) => ({ time: q.perSecond('benchfs_filter_request_seconds_sum', 'filter="client"'), ...q.requests('filter', 'filter="client"') }),
   },
@@ -123,6 +123,7 @@ function toRows(response, table, labels, names) {
   for (const [key, row] of rows) if (!Object.values(row).some((v) => typeof v === 'number' && v > 0)) rows.delete(key);
   for (const row of rows.values()) {
     for (const c of table.columns) if (c.derive) row[c.key] = c.derive(row);
+    row.last = row.server === 'others' || (table.id === 'clients' && row.name === 'others'); // a sum of many would outrank any one
     if (names[row.server]) Object.assign(row, { server: names[row.server], member: true });
   }
   return [...rows.values()];
