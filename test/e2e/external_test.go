@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"context"
 	"crypto/tls"
 	"encoding/pem"
 	"fmt"
@@ -12,9 +13,13 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/telemetry/push"
 	"github.com/benchfs/benchfs/test/ports"
@@ -109,6 +114,19 @@ func testExternalStore(t *testing.T, s *externalServer) {
 		body, _ := c.Get(1, "/api/v1/label/job/values")
 		return strings.Contains(body, `"backup"`)
 	})
+	stop := keepJobBusy(t, c)
+	t.Run("web UI", func(t *testing.T) { checkExternalWebUI(c.openWebUI(t, 1)) })
+	waitFor(t, "the job in 'top'", func() bool {
+		return strings.Contains(c.Run("top", "jobs", "--once", "--every", "300ms"), "train-7")
+	})
+	stop()
+	t.Run("job report", func(t *testing.T) {
+		NeedMount(t)
+		r, _ := c.profileJob(t, func(a, _ string) error { return os.WriteFile(a+"/result", []byte("42"), 0o644) })
+		if r.WriteBytes != 2 || len(r.Disks) != 2 || len(r.Notes) != 0 {
+			t.Errorf("traffic %+v, disks %+v, notes %q", r.Traffic, r.Disks, r.Notes)
+		}
+	})
 	for i := range c.Servers {
 		if body, _ := c.Get(i, "/metrics"); strings.Contains(body, `push_batches_total{code="refused"}`) && !strings.Contains(body, `push_batches_total{code="refused"} 0`) {
 			t.Errorf("batches of node%d were refused", i)
@@ -121,4 +139,69 @@ func testExternalStore(t *testing.T, s *externalServer) {
 		}
 	}
 	awaitWarning(t, c, 0, "metrics.retention: has no effect: metrics.external")
+
+	// A drain has no history to hand over, and the node's series remain.
+	c.Run("cluster", "drain", "node1")
+	c.Run("cluster", "remove", "node1")
+	awaitValue(t, c, 0, `count(last_over_time(benchfs_build_info{instance="node1"}[1h]))`, 1)
+	waitFor(t, "the end of node1's series up", func() bool {
+		time.Sleep(100 * time.Millisecond)
+		return queryValue(t, c, 0, `count(up{job="benchfs"})`) == 1
+	})
+}
+
+// keepJobBusy writes and reads files as the job of dialJob, until stop is called.
+func keepJobBusy(t *testing.T, c *Cluster) (stop func()) {
+	f := dialJob(t, c)
+	ctx, cancel := context.WithCancel(t.Context())
+	var worker errgroup.Group
+	worker.Go(func() (err error) {
+		for i := 0; ctx.Err() == nil && err == nil; i++ {
+			name := fmt.Sprint("/data/", i%20)
+			if err = f.WriteFile(name, make([]byte, 10_000), 0o644); err == nil {
+				_, err = f.ReadFile(name)
+			}
+			time.Sleep(20 * time.Millisecond)
+		}
+		return err
+	})
+	stop = func() { cancel(); mustSucceed(t, worker.Wait()) }
+	t.Cleanup(stop)
+	return stop
+}
+
+// checkExternalWebUI checks that the store answers the queries of every kind of page.
+func checkExternalWebUI(b *browser) {
+	// A plot without data would be refreshed only after 5 s.
+	awaitValue(b.t, b.c, 0, `count(sum(rate(benchfs_filter_bytes_total{name="train-7"}[1m] offset 2s)) > 0)`, 1)
+	dir := url.QueryEscape(readStatus(b.t, b.c).Nodes[0].Targets[0].Dir)
+	for _, tt := range []struct {
+		page   string
+		plots  int
+		tables map[string]string // a column that must have a positive number, by table
+	}{
+		{"nodes", 3, map[string]string{"disks": "Used"}},
+		{"node&name=node0", 6, nil},
+		{"disk&name=node0&dir=" + dir, 5, nil},
+		{"job&name=train-7", 3, nil},
+		{"activity", 0, map[string]string{"jobs": "Write", "users": "Mean", "directories": "Read"}},
+		{"details", 0, map[string]string{"peers": "p99", "disks": "p99", "clients": "Time", "methods": "p99", "servers": "p99", "caches": "Hit rate"}},
+		{"query&query=benchfs_build_info", 0, map[string]string{"result": "Value"}},
+		{"", 3, map[string]string{"jobs": "Time"}},
+	} {
+		b.open("over=60&page=" + tt.page)
+		b.awaitPlots(tt.plots)
+		for id, column := range tt.tables {
+			b.await(column+" in "+id, func() bool {
+				rows, _ := b.table(id)
+				return slices.ContainsFunc(rows, func(r tableRow) bool { v, _ := r[column].(float64); return v > 0 })
+			})
+		}
+		b.await("no errors, and values in all plots", func() bool {
+			return evaluate[bool](b, `!document.querySelector('.notice, .flag, .problem, .plot[aria-label$="no data"]')`)
+		})
+		name, _, _ := strings.Cut(tt.page, "&")
+		b.capture(strings.ReplaceAll(b.t.Name(), "/", "-") + "-" + name)
+	}
+	b.awaitText("#alerts", "evaluates no alerting rules")
 }

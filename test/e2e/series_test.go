@@ -1,9 +1,11 @@
 package e2e
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"math"
+	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -103,12 +105,14 @@ func TestSeriesBudget(t *testing.T) {
 	checkFirstEvents(t, c)
 	small := c.listLabelValues()
 	c.env = append(c.env, "BENCHFS_STORAGE_DIRS=d0")
-	c.AddNodes(4)
+	nodes, err := strconv.Atoi(cmp.Or(os.Getenv("BENCHFS_TEST_NODES"), "6"))
+	mustSucceed(t, err)
+	c.AddNodes(nodes - 2)
 	settle()
 	for label, n := range c.listLabelValues() {
 		// Two slow peers have series of their own. Methods, commands and codes are closed sets.
 		if limit := max(small[label], map[string]int{"server": 3}[label]); n > limit && !slices.Contains(closedLabels, label) {
-			t.Errorf("label %s has %d values among 6 nodes and %d among 2", label, n, small[label])
+			t.Errorf("label %s has %d values among %d nodes and %d among 2", label, n, nodes, small[label])
 		}
 	}
 }
