@@ -40,7 +40,7 @@ func TestServiceUnitIsValid(t *testing.T) {
 	if err := os.WriteFile(here, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if out := run(t, "systemd-analyze", "verify", here); strings.Contains(out, here) {
+	if out := run(t, "systemd-analyze", "verify", "--man=no", here); strings.Contains(out, here) {
 		t.Error(out)
 	}
 }
