@@ -21,9 +21,14 @@ PKGS   ?= ./...
 FUZZ   ?= 30s
 BENCH  ?= .
 MINUTES ?= 10
+# nfpm has too many dependencies for test/tools/go.mod.
+NFPM   ?= $(or $(shell command -v nfpm),$(GO) run github.com/goreleaser/nfpm/v2/cmd/nfpm@v2.48.0)
+# -trimpath makes releases reproducible, but shares no build cache. DIST_FLAGS= is faster for a trial.
+DIST_FLAGS ?= -trimpath
+DIST    = GO='$(GO)' NFPM='$(NFPM)' BUILD_FLAGS='-tags=$(PURE) $(DIST_FLAGS)' packaging/build
 
 .NOTPARALLEL:
-.PHONY: help run build build-ucx test test-full test-kernel test-ucx test-slurm race lint fmt bench bench-check bench-replication bench-disk bench-metrics bench-isolation bench-peers bench-stage microbench fuse bench-fuse fuzz proto s3 webui promql chaos chaos-mounts machines simulate ledger model mutants clean deps
+.PHONY: help run build build-ucx dist test test-dist test-full test-kernel test-ucx test-slurm race lint fmt bench bench-check bench-replication bench-disk bench-metrics bench-isolation bench-peers bench-stage microbench fuse bench-fuse fuzz proto s3 webui promql chaos chaos-mounts machines simulate ledger model mutants clean deps
 
 help: ## list these targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 26
@@ -36,6 +41,9 @@ build: ## build bin/benchfs and bin/benchfsd
 
 build-ucx: ## build with the UCX (RDMA) transport; needs a C compiler and libucx-dev
 	CGO_ENABLED=1 $(GO) build -tags ucx,$(PURE) -o bin/ ./cmd/...
+
+dist: ## build a static tarball, a deb and an rpm in dist/; takes VERSION=1.2.0 and GOARCH=arm64
+	$(DIST) dist
 
 test: deps ## run unit and end-to-end tests and list the skipped ones; PKGS=./config for a subset
 	@$(GO) build -tags $(PURE) ./cmd/... # one test needs a release build; compile it before the others run
@@ -50,6 +58,11 @@ test-slurm: deps ## run jobs as ordinary users on real Slurm, sshd and S3 server
 	@test/scripts/unpack-slurm
 	command -v minio || PATH=$(CURDIR)/bin:$$PATH command -v versitygw || GOBIN=$(CURDIR)/bin $(GO) install github.com/versity/versitygw/cmd/versitygw@v1.8.0
 	BENCHFS_TEST_SLURM=$(CURDIR)/bin/slurm PATH=$(CURDIR)/bin:$$PATH $(GO) test -vet=off -count=1 -timeout 20m -v ./test/slurm
+
+test-dist: dist ## install, boot, upgrade and remove each package in a clean Debian root; needs root and mmdebstrap
+	VERSION=0.0.0-old $(DIST) bin/dist-old
+	@test/scripts/clean-root bin/clean-root.tar
+	@test/scripts/test-dist bin/clean-root.tar bin/dist-old dist
 
 race: deps ## run the tests under the race detector; needs a C compiler; PKGS=./rpc/... for a subset
 	CGO_ENABLED=1 $(GO) test -race -timeout 30m $(PKGS)
@@ -148,4 +161,4 @@ deps: # install the Debian packages that tests need
 	@test/scripts/deps
 
 clean: ## remove build output, keeping data
-	rm -rf bin
+	rm -rf bin dist

@@ -41,7 +41,8 @@ func mountCommand(a *app) *cobra.Command {
 ready. A background process serves it until 'benchfs umount', umount(8) or
 SIGTERM. Users other than root need fusermount3 and access to /dev/fuse.
 
-To use mount(8) or /etc/fstab, link /sbin/mount.fuse.benchfs to this program:
+mount(8) and /etc/fstab need /sbin/mount.fuse.benchfs, a link to this program
+that the deb and rpm packages install:
 
   mount -t fuse.benchfs SERVER[,SERVER] MOUNTPOINT -o OPTION,...`,
 		Example: `  benchfs mount /mnt

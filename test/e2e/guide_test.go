@@ -25,7 +25,7 @@ var guideTools = map[string]string{
 	"scp": `cat "$1" | nsenter --target "$(cat "$HOSTS/${2%%:*}.pid")" --mount sh -c "umask 077; cat >${2#*:}"`,
 	"systemctl": `unit() { sed -n "s/^$1=//p" /etc/systemd/system/benchfsd.service; }
 		case "$*" in
-		daemon-reload | "enable benchfsd") ;;
+		"enable benchfsd") ;;
 		"start --no-block benchfsd")
 			cd "$(unit WorkingDirectory)"
 			export BENCHFS_METRICS_PUSH_INTERVAL=500ms # only shortens the test
@@ -35,6 +35,12 @@ var guideTools = map[string]string{
 		*) echo "unexpected: systemctl $*" >&2; exit 1 ;;
 		esac`,
 }
+
+// guideInstall installs the binaries under test and the service. "make test-dist" covers the packages.
+const guideInstall = `install bin/benchfsd bin/benchfs /usr/local/bin/
+	install -D -m 644 systemd/benchfsd.service /etc/systemd/system/benchfsd.service
+	systemd-sysusers "$PWD/systemd/sysusers.conf"
+	systemd-tmpfiles --create "$PWD/systemd/tmpfiles.conf"`
 
 // guideLab is a set of hosts, each with its own network, host name, /etc, /usr, /var/lib and /mnt.
 type guideLab struct {
@@ -61,6 +67,7 @@ func newGuideLab(t *testing.T) *guideLab {
 	}
 	for i, host := range guideHosts {
 		l.boot(i, host)
+		l.run(host, guideInstall)
 	}
 	return l
 }
@@ -123,7 +130,7 @@ func (l *guideLab) follow(heading string) {
 		l.t.Fatalf("the guide has no commands under %q", heading)
 	}
 	for _, step := range steps {
-		hosts := map[string][]string{"every host": guideHosts, "every node": guideHosts[:3], "node1": guideHosts[:1], "the client": guideHosts[3:]}[step[1]]
+		hosts := map[string][]string{"every node": guideHosts[:3], "node1": guideHosts[:1], "the client": guideHosts[3:]}[step[1]]
 		if hosts == nil {
 			l.t.Fatalf("this block does not say where it runs:\n%s", step[0])
 		}
@@ -149,7 +156,6 @@ func TestMultiHostGuide(t *testing.T) {
 		return
 	}
 	l := newGuideLab(t)
-	l.follow("Install")
 	l.follow("Create a cluster")
 
 	const client = "export BENCHFS_SERVER=10.0.0.1,10.0.0.2,10.0.0.3 BENCHFS_SECRET_FILE=/etc/benchfs/secret; "

@@ -28,7 +28,7 @@ var layers = [][]string{
 	{"metadata/server", "chunkstore/server", "internal/jobreport", "internal/fusefs", "internal/bench", "internal/filesync", "internal/localcluster"},
 	{"internal/authz", "internal/doctor", "internal/fsck", "internal/backup", "internal/monitor", "internal/stage"},
 	{"node", "internal/launch"},
-	{"cmd"},
+	{"cmd", "packaging"},
 }
 
 const root = "../.."
