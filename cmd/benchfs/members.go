@@ -131,7 +131,7 @@ func (a *app) waitForHandover(ctx context.Context, node string) error {
 		} else if time.Since(lastProgress) > a.clusterTimeout {
 			return "", false, hintedError{
 				fmt.Errorf("the files have left node %s, but its metrics have not: %s", node, store.Problem),
-				"The handover resumes when this is fixed. To continue without it, run 'benchfs cluster remove " + node + "'.",
+				"The handover resumes when this is fixed. To continue without it, run 'benchfs cluster remove --force " + node + "'.",
 			}
 		}
 		return fmt.Sprintf("%d of %d time windows of metrics handed over", store.Done, store.Total), false, nil

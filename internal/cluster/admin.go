@@ -74,7 +74,7 @@ func (c *Controller) checkDrain(ctx context.Context, r *wire.AdministerRequest, 
 func (c *Controller) checkHistory(r *wire.AdministerRequest) error {
 	d, err := c.detector.Current()
 	if err == nil && r.Dir == "" && !r.Force && newStorePlanner(c.cfg.Meta.Map(), d.health).holdsOnlyHistory(r.Node) {
-		return wire.Failf(syscall.EBUSY, "node %s holds the only complete replica of the metrics: drain it first, or lose them with --force", r.Node)
+		return wire.Failf(syscall.EBUSY, "node %s holds the only complete replica of the metrics: wait for 'benchfs cluster drain' to hand them over, or lose them with --force", r.Node)
 	}
 	return err
 }

@@ -64,12 +64,6 @@ func (s *Store) historyLimits() historyLimits {
 	return historyLimits{time.Duration(s.retention.Load()), s.cfg.MaxBytes}
 }
 
-// covers reports whether a store with limits l keeps about as much as one with other. Default budgets
-// differ slightly between similar disks.
-func (l historyLimits) covers(other historyLimits) bool {
-	return l.Retention >= other.Retention && l.MaxBytes >= other.MaxBytes/8*7
-}
-
 // checkKept returns an error if this store has discarded windows of a peer only because its own limits
 // are lower.
 func (s *Store) checkKept(peer inventory) error {
@@ -84,7 +78,7 @@ func (s *Store) checkKept(peer inventory) error {
 			return nil
 		case start < expired && ours.Retention < theirs.Retention:
 			return fmt.Errorf("the oldest samples would be lost; raise metrics.retention to %s", model.Duration(theirs.Retention))
-		case start < evicted && !ours.covers(historyLimits{MaxBytes: theirs.MaxBytes}):
+		case start < evicted && ours.MaxBytes < theirs.MaxBytes/8*7: // the defaults of similar disks differ slightly
 			return fmt.Errorf("the oldest samples would be lost; raise metrics.max_storage_gb to %d", (theirs.MaxBytes+1<<30-1)>>30)
 		}
 	}

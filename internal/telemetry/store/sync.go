@@ -163,7 +163,7 @@ func (y *syncer) syncPeer(ctx context.Context, t Topology, p *peer) error {
 		return err
 	} else if s.cfg.Topology().Version != t.Version {
 		return errTopologyChanging
-	} else if err := y.checkHandover(ctx, t, after); err != nil {
+	} else if err := y.checkHandover(ctx, t, p.addr, after); err != nil {
 		return err
 	}
 	return s.narrowGap(before.Gap.extend(after.Gap), t.Behind)
@@ -174,16 +174,17 @@ func (p *peer) fetchInventory(ctx context.Context) (all inventory, err error) {
 	return all, err
 }
 
-// checkHandover returns an error if a peer is leaving, and no remaining store has room for its history.
-// The peer then keeps it.
-func (y *syncer) checkHandover(ctx context.Context, t Topology, from inventory) error {
+// checkHandover returns an error if the peer at addr is leaving, and neither this store nor another has
+// kept all of its history. The peer then keeps it.
+func (y *syncer) checkHandover(ctx context.Context, t Topology, addr string, from inventory) error {
 	if !from.Leaving {
 		return nil
 	}
 	err := y.store.checkKept(from)
-	if err == nil || slices.ContainsFunc(t.Peers, func(addr string) bool {
-		other, err := (&peer{client: y.store.cfg.Client, addr: addr}).fetchInventory(ctx)
-		return err == nil && !other.Leaving && other.Limits.covers(from.Limits) // the leader awaits its copy too
+	if err == nil || slices.ContainsFunc(t.Peers, func(other string) bool {
+		var status SyncStatus
+		err := (&peer{client: y.store.cfg.Client, addr: other}).call(ctx, http.MethodGet, "/api/v1/history/status", nil, &status)
+		return err == nil && status.Version == t.Version && slices.Contains(status.Copied, addr)
 	}) {
 		return nil
 	}

@@ -134,7 +134,14 @@ func TestHandoverNeedsRoom(t *testing.T) {
 		if got := s.syncer.status(); !strings.Contains(got.Problem, setting) || len(got.Copied) > 0 {
 			t.Errorf("status %+v, want a problem that names %s", got, setting)
 		}
-		s.topology.Store(&Topology{Version: 1, Behind: 1, Peers: []string{old.url, openMember(t, roomy, Topology{Version: 1}).url}})
+		other := openMember(t, roomy, Topology{Version: 1})
+		topology := Topology{Version: 1, Behind: 1, Peers: []string{old.url, other.url}}
+		s.topology.Store(&topology)
+		s.waitFor(func() bool { return len(s.syncer.status().Copied) > 0 })
+		if err := s.syncer.syncPeer(t.Context(), topology, &peer{client: s.cfg.Client, addr: old.url}); err == nil {
+			t.Error("the handover relies on a store that has room, but has copied nothing")
+		}
+		other.topology.Store(&Topology{Version: 1, Peers: []string{old.url}})
 		s.waitFor(func() bool { return slices.Contains(s.syncer.status().Copied, old.url) })
 	}
 }
