@@ -84,12 +84,14 @@ func (g *Gate) Enter(ctx context.Context, lane Lane) (_ context.Context, leave f
 		return ctx, a.close, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, g.limits.Timeout)
-	go g.watchQuery(ctx, a)
+	var watcher sync.WaitGroup
+	watcher.Go(func() { g.watchQuery(ctx, a) })
 	return ctx, func() {
 		if errors.Is(ctx.Err(), context.DeadlineExceeded) {
 			g.rejections.Count("query_timeout")
 		}
 		cancel()
+		watcher.Wait()
 		a.close()
 		<-g.slots
 		g.admitted.Add(-1)
@@ -120,7 +122,8 @@ func (g *Gate) Hurry() (done func()) {
 	return func() { g.hurrying.Add(-1) }
 }
 
-// watchQuery cancels a query if the process runs short of memory in spite of the estimates.
+// watchQuery cancels a query if the process runs short of memory in spite of the estimates, and aborts
+// its response if the client delays other queries.
 func (g *Gate) watchQuery(ctx context.Context, a *account) {
 	tick, start := time.NewTicker(watchInterval), time.Now()
 	defer tick.Stop()
@@ -132,6 +135,11 @@ func (g *Gate) watchQuery(ctx context.Context, a *account) {
 		}
 		if isHeapFull() || g.hurrying.Load() > 0 && time.Since(start) > hurryAfter {
 			a.cancel(g.rejectBusy())
+			return
+		}
+		contended := g.admitted.Load() > int64(g.limits.Concurrent) || g.shared.waiting.Load() > 0
+		if contended && a.response.Load().chargeDelay(watchInterval) {
+			g.rejections.Count("slow_client")
 			return
 		}
 	}
@@ -155,6 +163,8 @@ type account struct {
 	pool   *pool
 	limit  int64
 	cancel context.CancelCauseFunc
+
+	response atomic.Pointer[response] // nil without an HTTP client
 
 	mu                      sync.Mutex
 	charged, expected, held int64
@@ -217,11 +227,15 @@ type pool struct {
 	mu    sync.Mutex
 	free  int64
 	freed chan struct{} // closed and replaced when free grows
+
+	waiting atomic.Int64 // calls of take
 }
 
 func newPool(bytes int64) *pool { return &pool{free: bytes, freed: make(chan struct{})} }
 
 func (p *pool) take(ctx context.Context, bytes int64) bool {
+	p.waiting.Add(1)
+	defer p.waiting.Add(-1)
 	for timeout := time.After(memoryWait); ; {
 		p.mu.Lock()
 		ok, freed := bytes <= p.free, p.freed

@@ -107,11 +107,9 @@ func (s *Store) admitQuery(next http.Handler) http.Handler {
 		if isLocal(r) {
 			lane = admission.Peer
 		}
-		if r.URL.Path != readPath { // has no form
-			if err := s.parseForm(w, r); err != nil {
-				writeError(w, err)
-				return
-			}
+		if err := s.parseForm(w, r); err != nil {
+			writeError(w, err)
+			return
 		}
 		ctx, leave, err := s.gate.Enter(r.Context(), lane)
 		if err != nil {
@@ -122,7 +120,7 @@ func (s *Store) admitQuery(next http.Handler) http.Handler {
 		if deadline, ok := ctx.Deadline(); ok { // a client that stops reading must give up its slot
 			_ = http.NewResponseController(w).SetWriteDeadline(deadline.Add(errorWriteTime)) // unsupported by test recorders
 		}
-		next.ServeHTTP(w, r.WithContext(ctx))
+		next.ServeHTTP(admission.Respond(ctx, w), r.WithContext(ctx))
 	}))
 }
 

@@ -1,6 +1,8 @@
 package store
 
 import (
+	"fmt"
+	"net"
 	"net/http"
 	"net/url"
 	"os"
@@ -9,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus/testutil"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -53,6 +56,32 @@ func TestSubqueryLimit(t *testing.T) {
 		if code != want || !strings.Contains(body, tt.wantErr) {
 			t.Errorf("%s: got %d %s, want %d %s", tt.name, code, body, want, tt.wantErr)
 		}
+	}
+}
+
+// A client that stalls in its request or in the response does not keep other queries waiting.
+func TestStalledClientsYield(t *testing.T) {
+	t.Parallel()
+	s := open(t, Config{MaxQueries: 1, QueryTimeout: time.Hour})
+	send := func(request string) net.Conn {
+		conn, err := net.Dial("tcp", strings.TrimPrefix(s.url, "http://"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { conn.Close() })
+		fmt.Fprint(conn, request)
+		return conn
+	}
+	send("POST /api/v1/read HTTP/1.1\r\nHost: a\r\nContent-Length: 100\r\n\r\nab")
+	large := url.Values{"query": {"vector(pi())[900000s:1s]"}} // 30 MB, more than the sockets buffer
+	if _, err := send("GET /api/v1/query?" + large.Encode() + " HTTP/1.1\r\nHost: a\r\n\r\n").Read(make([]byte, 1)); err != nil {
+		t.Fatal(err)
+	}
+	if got := s.value("vector(1)"); got != "1" {
+		t.Errorf("vector(1) = %s", got)
+	}
+	if got := testutil.ToFloat64(s.rejections.WithLabelValues("slow_client")); got != 1 {
+		t.Errorf("%v responses aborted, want 1", got)
 	}
 }
 

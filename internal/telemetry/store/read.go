@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"hash/crc32"
 	"net/http"
+	"net/url"
 	"slices"
 
 	"github.com/golang/snappy"
@@ -18,8 +19,6 @@ import (
 )
 
 const (
-	readPath = "/api/v1/read"
-
 	frameBytes    = 1 << 20  // chunk bytes after which a series continues in a new frame
 	maxFrameBytes = 64 << 20 // largest frame accepted from a peer
 
@@ -30,23 +29,33 @@ const (
 // handleRead serves Prometheus remote read, as streamed chunks if the client accepts them and as
 // samples otherwise.
 func (s *Store) handleRead(w http.ResponseWriter, r *http.Request) {
-	b := writeBuffers.Get().(*writeBuffer)
-	defer s.releaseBuffer(b)
-	if err := s.readSnappyBody(b, w, r); err != nil {
+	req, err := s.receiveRead(w, r) // first, because a client may stall
+	if err != nil {
 		respondToWrite(w, r, err)
 		return
 	}
-	if len(b.plain) > readRequestFactor*s.cfg.MaxQueryBytes {
-		http.Error(w, s.gate.RejectLength().Error(), http.StatusBadRequest)
-		return
+	r.Form = url.Values{}
+	s.admitQuery(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { s.serveRead(w, r, req) })).ServeHTTP(w, r)
+}
+
+func (s *Store) receiveRead(w http.ResponseWriter, r *http.Request) (*prompb.ReadRequest, error) {
+	b := writeBuffers.Get().(*writeBuffer)
+	defer s.releaseBuffer(b)
+	if err := s.readSnappyBody(b, w, r); err != nil {
+		return nil, err
+	} else if len(b.plain) > readRequestFactor*s.cfg.MaxQueryBytes {
+		return nil, statusErrorf(http.StatusBadRequest, "%v", s.gate.RejectLength())
 	}
-	defer abortWritesAfter(r.Context(), w)()
 	var req prompb.ReadRequest
 	if err := req.Unmarshal(b.plain); err != nil {
-		http.Error(w, err.Error(), http.StatusBadRequest)
-		return
+		return nil, statusErrorf(http.StatusBadRequest, "%v", err)
 	}
-	if err := s.checkMatchers(r.Context(), &req); err != nil {
+	return &req, nil
+}
+
+func (s *Store) serveRead(w http.ResponseWriter, r *http.Request, req *prompb.ReadRequest) {
+	defer abortWritesAfter(r.Context(), w)()
+	if err := s.checkMatchers(r.Context(), req); err != nil {
 		http.Error(w, err.Error(), classifyError(err).code)
 		return
 	}
@@ -54,7 +63,7 @@ func (s *Store) handleRead(w http.ResponseWriter, r *http.Request) {
 	if slices.Contains(req.AcceptedResponseTypes, prompb.ReadRequest_STREAMED_XOR_CHUNKS) {
 		respond = s.readChunks
 	}
-	if err := admission.Explain(r.Context(), respond(w, r, &req)); err != nil {
+	if err := admission.Explain(r.Context(), respond(w, r, req)); err != nil {
 		http.Error(w, err.Error(), classifyError(err).code) // mid-stream, the client sees an invalid frame
 	}
 }

@@ -387,7 +387,7 @@ func (s *Store) Handler() http.Handler {
 	mux.HandleFunc("POST /api/v1/write", s.handleWrite)
 	mux.HandleFunc("POST /api/v1/import/prometheus", s.handleImport)
 	mux.HandleFunc("POST /api/v1/otlp/v1/metrics", s.handleOTLP)
-	mux.Handle("POST /api/v1/read", s.admitQuery(http.HandlerFunc(s.handleRead)))
+	mux.HandleFunc("POST /api/v1/read", s.handleRead)
 	mux.Handle("GET /federate", s.admitQuery(compressResponses(http.HandlerFunc(s.handleFederate))))
 	for path, handler := range map[string]apiFunc{
 		"query":               s.query,

@@ -1,0 +1,63 @@
+package admission
+
+import (
+	"context"
+	"net/http"
+	"sync"
+	"time"
+)
+
+// maxClientDelay is how long in all a query may wait for its client to read while other queries wait
+// for its slot or its memory.
+const maxClientDelay = 2 * time.Second
+
+// Respond returns the writer for the response of the query that ctx belongs to. Its writes fail once
+// the client has delayed other queries for too long.
+func Respond(ctx context.Context, w http.ResponseWriter) http.ResponseWriter {
+	a, ok := ctx.Value(accountKey{}).(*account)
+	if !ok {
+		return w
+	}
+	r := &response{ResponseWriter: w}
+	a.response.Store(r)
+	return r
+}
+
+// response tracks the time that a query spends writing to its client.
+type response struct {
+	http.ResponseWriter
+
+	mu      sync.Mutex
+	writing bool
+	delay   time.Duration
+}
+
+func (r *response) Write(p []byte) (int, error) {
+	r.setWriting(true)
+	defer r.setWriting(false)
+	return r.ResponseWriter.Write(p)
+}
+
+func (r *response) setWriting(writing bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.writing = writing
+}
+
+// Unwrap is for [http.ResponseController].
+func (r *response) Unwrap() http.ResponseWriter { return r.ResponseWriter }
+
+// chargeDelay blames the client for d if a write is in progress, and reports whether it has aborted
+// that write. r may be nil.
+func (r *response) chargeDelay(d time.Duration) (aborted bool) {
+	if r == nil {
+		return false
+	}
+	r.mu.Lock() // keeps the handler from returning
+	defer r.mu.Unlock()
+	if !r.writing {
+		return false
+	}
+	r.delay += d
+	return r.delay > maxClientDelay && http.NewResponseController(r.ResponseWriter).SetWriteDeadline(time.Now()) == nil
+}
