@@ -42,7 +42,7 @@ func BenchmarkIsolation(b *testing.B) {
 
 	var quiet, hostile fioResult
 	for round := range int(rounds) {
-		node.awaitIdle()
+		node.awaitIdle(b)
 		q := runFio(b, dir, phase/3)
 		h := func() fioResult {
 			ctx, stop := context.WithCancel(b.Context())
@@ -160,7 +160,7 @@ func (w *nodeWatcher) watchAndKill(ctx context.Context, delay time.Duration) {
 
 // awaitIdle waits until the store is running and has finished its replay and abandoned queries, which
 // would slow down the quiet phase and so flatter the ratio.
-func (w *nodeWatcher) awaitIdle() {
+func (w *nodeWatcher) awaitIdle(b *testing.B) {
 	for range 60 {
 		_, before := w.sample()
 		time.Sleep(time.Second)
@@ -168,5 +168,5 @@ func (w *nodeWatcher) awaitIdle() {
 			return
 		}
 	}
-	fmt.Println("warning: the store is not idle after a minute; the next quiet phase may be too slow")
+	b.Fatal("the store is still busy a minute after the last request")
 }

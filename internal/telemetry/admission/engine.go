@@ -129,6 +129,9 @@ type query struct {
 
 // Exec implements [promql.Query].
 func (q *query) Exec(ctx context.Context) *promql.Result {
+	ctx, cancel := context.WithTimeout(ctx, q.engine.Gate.limits.Timeout) // rules have none yet
+	defer cancel()
+	defer q.interruptAfter(ctx)()
 	defer q.meterCountValues(ctx)()
 	if err := q.reserveEstimate(ctx); err != nil {
 		return &promql.Result{Err: err}

@@ -59,6 +59,20 @@ func TestSubqueryLimit(t *testing.T) {
 	}
 }
 
+// Each query would spend hours on its only series.
+func TestTimeoutInterruptsOneSeries(t *testing.T) {
+	t.Parallel()
+	s := open(t, Config{})
+	for _, request := range []string{
+		"query?query=max_over_time(mad_over_time(vector(time())[2d:1s])[2d:1s])",
+		"query_range?start=0&end=11000&step=1&query=mad_over_time(vector(time())[5d:1s])",
+	} {
+		if code, body := s.post("/api/v1/"+request+"&timeout=1s", "text/plain", nil); code != http.StatusServiceUnavailable || !strings.Contains(body, "timeout") {
+			t.Errorf("%s: %d %s, want a timeout", request, code, body)
+		}
+	}
+}
+
 // A client that stalls in its request or in the response does not keep other queries waiting.
 func TestStalledClientsYield(t *testing.T) {
 	t.Parallel()
