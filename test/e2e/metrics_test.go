@@ -153,18 +153,18 @@ func TestWebUIAssets(t *testing.T) {
 // A node without a metrics store forwards its samples and queries to other nodes, with failover.
 func TestNodeWithoutStore(t *testing.T) {
 	t.Parallel()
-	c := Up(t, 2, "BENCHFS_METRICS_PUSH_INTERVAL=500ms")
+	c := Up(t, 3, "BENCHFS_METRICS_PUSH_INTERVAL=500ms")
 	c.env = append(c.env, "BENCHFS_METRICS_STORE=false")
 	c.AddNodes(1)
-	c.awaitStores(2)
-	awaitValue(t, c, 2, `count(benchfs_build_info)`, 3)
-	awaitValue(t, c, 0, `count(benchfs_build_info{instance="node2"})`, 1)
-	if _, err := os.Stat(filepath.Join(c.Dir, "node2", "metrics")); !errors.Is(err, fs.ErrNotExist) {
+	c.awaitStores(3)
+	awaitValue(t, c, 3, `count(benchfs_build_info)`, 4)
+	awaitValue(t, c, 0, `count(benchfs_build_info{instance="node3"})`, 1)
+	if _, err := os.Stat(filepath.Join(c.Dir, "node3", "metrics")); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("the node has a store: %v", err)
 	}
 	sample := func(name string) int {
 		t.Helper()
-		resp, err := http.Post("http://"+c.HTTP[2]+"/api/v1/import/prometheus", "text/plain", strings.NewReader(name+" 7\n"))
+		resp, err := http.Post("http://"+c.HTTP[3]+"/api/v1/import/prometheus", "text/plain", strings.NewReader(name+" 7\n"))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -174,8 +174,9 @@ func TestNodeWithoutStore(t *testing.T) {
 	if code := sample("before"); code != http.StatusNoContent {
 		t.Fatalf("HTTP %d", code)
 	}
-	awaitValue(t, c, 2, `sum(benchfs_metrics_forward_writes_total{code="stored"})`, 1) // replicated
-	c.Kill(slices.Index([]string{"node0", "node1"}, push.ChooseStores("node2", []string{"node0", "node1"}, 1)[0]))
+	awaitValue(t, c, 3, `sum(benchfs_metrics_forward_writes_total{code="stored"})`, 2) // replicated
+	stores := []string{"node0", "node1", "node2"}
+	c.Kill(slices.Index(stores, push.ChooseStores("node3", stores, 1)[0]))
 	code := sample("while_away")
 	for i := 0; code == http.StatusBadGateway && i < 10; i++ { // pooled connections fail one at a time
 		code = sample("while_away")
@@ -183,5 +184,5 @@ func TestNodeWithoutStore(t *testing.T) {
 	if code != http.StatusNoContent {
 		t.Fatalf("HTTP %d", code)
 	}
-	awaitValue(t, c, 2, `before + while_away`, 14)
+	awaitValue(t, c, 3, `before + while_away`, 14)
 }

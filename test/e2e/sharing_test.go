@@ -122,6 +122,7 @@ func countSmallFileRPCs(t *testing.T, targets int) map[string]int {
 		dirs[i] = fmt.Sprint(root, "/", i)
 	}
 	c := Up(t, 1, "BENCHFS_STORAGE_DIRS="+strings.Join(dirs, ","))
+	c.awaitStores(1) // choosing the store changes the cluster map, and a sync that sees a change is repeated
 	fsys := c.Client()
 	f := openLog(t, fsys, "/f")
 	mustSucceed(t, writeText(f, "one"), writeText(f, "two"))
