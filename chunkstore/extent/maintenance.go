@@ -12,9 +12,12 @@ import (
 
 const (
 	flushInterval   = time.Second // bounds the unsynced writes lost on power failure
-	flushBytes      = 256 << 20   // bounds the unflushed data that recovery must verify
 	shrinkAfter     = 60          // idle ticks before free space is returned to the file system
 	maxJournalBytes = 128 << 20   // journal size that triggers a checkpoint; see needsCheckpoint
+
+	// flushBytes bounds the unflushed data that recovery must verify. Some disks accept no writes during
+	// a flush, so it is also about what a mount can buffer: writers then keep working meanwhile.
+	flushBytes = 64 << 20
 )
 
 // flushLoop flushes periodically and after heavy writing, until the store is closed or fails.

@@ -76,6 +76,9 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 		if r = s.queueOp(ctx, op); r.Touched != nil {
 			r.s, r.account = s, acct
 			accounted.end(0, 0, nil)
+			if c, ok := cmd.(*command.Unlink); ok {
+				s.acquireAhead(c)
+			}
 			return r, true
 		}
 		need := r.Unknown

@@ -19,6 +19,9 @@ const (
 	minStreak = 4
 	streakGap = time.Second
 
+	// A recursive removal requests this many subdirectories ahead, instead of waiting for a commit in each.
+	removalWindow = 16
+
 	idleDelegationTime = 5 * time.Second // an unused delegation is returned, so that nobody has to recall it
 
 	// A directory is not requested again for some time, which doubles while it stays contended.
@@ -32,6 +35,7 @@ type delegationPolicy struct {
 	mu       sync.Mutex
 	streak   int
 	last     time.Time // of the latest mutation
+	removing bool      // the streak includes an rmdir
 	backoffs map[posix.Ino]backoff
 }
 
@@ -45,9 +49,17 @@ func (p *delegationPolicy) countMutation() {
 	defer p.mu.Unlock()
 	now := time.Now()
 	if now.Sub(p.last) > streakGap {
-		p.streak = 0
+		p.streak, p.removing = 0, false
 	}
 	p.streak, p.last = p.streak+1, now
+}
+
+// countUnlink reports whether the streak looks like a recursive removal.
+func (p *delegationPolicy) countUnlink(isDir bool) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.removing = p.removing || isDir
+	return p.removing
 }
 
 func (p *delegationPolicy) wants(dir posix.Ino) bool {
@@ -76,11 +88,33 @@ func (p *delegationPolicy) prune() {
 	maps.DeleteFunc(p.backoffs, func(_ posix.Ino, b backoff) bool { return now.Sub(b.until) > b.delay+streakGap })
 }
 
-// acquireDelegation requests the delegation of dir, unless that is unlikely to pay off.
+// acquireAhead requests, in the background, the delegations that a recursive removal needs after c.
+func (s *session) acquireAhead(c *command.Unlink) {
+	if !s.policy.countUnlink(c.Dir) {
+		return
+	}
+	for _, dir := range s.cache.RecordRemoval(c.At.Dir, c.Dir, removalWindow) {
+		s.v.spawn(func() { s.acquireDelegation(s.ctx, dir) })
+	}
+}
+
+// acquireDelegation requests the delegation of dir, unless that is unlikely to pay off. If a request is
+// in progress, it waits for that one and returns true.
 func (s *session) acquireDelegation(ctx context.Context, dir posix.Ino) bool {
 	if !s.policy.wants(dir) || s.cache.Delegations() >= metacache.MaxDelegations {
 		return false
 	}
+	done := make(chan struct{})
+	if other, found := s.delegating.LoadOrStore(dir, done); found {
+		select {
+		case <-other.(chan struct{}):
+			return true
+		case <-ctx.Done():
+			return false
+		}
+	}
+	defer close(done)
+	defer s.delegating.Delete(dir)
 	ticket := s.cache.Begin()
 	res, err := s.mutate(ctx, &posix.Cred{}, &command.Delegate{Dir: dir})
 	if err == nil && s.cache.AddDelegation(ticket, &res) {

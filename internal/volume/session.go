@@ -39,13 +39,14 @@ type session struct {
 	probedLease  atomic.Int64  // see noticeExpiry
 
 	// Only mounts use these.
-	cache     *metacache.Cache
-	horizon   atomic.Uint64 // see [wire.KeepAliveRequest]
-	policy    delegationPolicy
-	inos      inoPool
-	lingering lingerTable
-	small     smallFiles
-	polls     pollClock
+	cache      *metacache.Cache
+	horizon    atomic.Uint64 // see [wire.KeepAliveRequest]
+	policy     delegationPolicy
+	delegating sync.Map // by directory, a channel that is closed when the request for its delegation ends
+	inos       inoPool
+	lingering  lingerTable
+	small      smallFiles
+	polls      pollClock
 
 	reclaimed chan struct{} // closed once every lock of earlier sessions is reclaimed or lost
 	ended     atomic.Bool

@@ -18,8 +18,8 @@ import (
 )
 
 const (
-	maxBufferAge       = time.Second // after which a batch is sent
-	maxBatchesInFlight = 4           // per file
+	maxBufferAge       = time.Second                     // after which a batch is sent
+	maxBatchesInFlight = maxFileBytes / streamBatchBytes // per file
 )
 
 var (

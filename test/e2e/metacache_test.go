@@ -100,6 +100,39 @@ func TestRPCsOfEverydayWork(t *testing.T) {
 	}
 }
 
+// A recursive removal requests delegations ahead, but only inside the tree, and others can still use them.
+func TestRemovalRequestsDelegationsAhead(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1, "BENCHFS_FAILPOINTS=node.lease.young=error(EAGAIN)")
+	fsys := c.Client()
+	for i := range 40 {
+		mustSucceed(t, fsys.MkdirAll(fmt.Sprintf("/top/%02d/%02d", i/10*10, i), 0o755), fsys.MkdirAll(fmt.Sprintf("/wide/%02d", i), 0o755))
+	}
+	dir := c.MountForeground().Dir
+	time.Sleep(time.Second) // what another session has just modified is not delegated
+	requests := func() int { return countRPCs(c, "meta.delegate")["meta.delegate"] }
+
+	mustSucceed(t, exec.Command("rm", "-r", dir+"/top/00").Run())
+	if n := requests(); n > 12 {
+		t.Errorf("%d requests to remove 11 directories from a twelfth", n)
+	}
+
+	before := requests()
+	_, err := os.ReadDir(dir + "/wide")
+	for i := range 8 {
+		mustSucceed(t, err, syscall.Rmdir(fmt.Sprintf("%s/wide/%02d", dir, i)))
+	}
+	waitFor(t, "requests for directories that the mount has not reached", func() bool { return requests()-before > 16 })
+	mustSucceed(t, fsys.WriteFile("/wide/10/f", nil, 0o644))
+	if err := syscall.Rmdir(dir + "/wide/10"); err != syscall.ENOTEMPTY {
+		t.Errorf("rmdir after another client's create: %v", err)
+	}
+	if n := requests() - before; n > 30 {
+		t.Errorf("%d requests after 8 removals", n)
+	}
+}
+
 // Symbolic links, ACLs and extended attributes are served locally, until another client changes them.
 func TestCachedLinksAndXattrs(t *testing.T) {
 	NeedMount(t)

@@ -16,6 +16,9 @@ type delegation struct {
 	layout   placement.Layout // of new files
 	lastUsed time.Duration
 	ended    bool
+
+	scanned bool        // subdirs has been filled
+	subdirs []posix.Ino // that [Cache.RecordRemoval] has yet to return, by name
 }
 
 // AddDelegation records the result of a [command.Delegate]. It returns false if the delegation cannot
@@ -74,6 +77,35 @@ func (c *Cache) Delegations() int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return len(c.delegations)
+}
+
+// RecordRemoval notes that a recursive removal has unlinked an entry of dir, and returns the
+// subdirectories that it will probably need next: up to window at first, then one for each that is
+// gone. It returns none unless dir has been listed, because the top of the tree has siblings too.
+func (c *Cache) RecordRemoval(dir posix.Ino, wasDir bool, window int) (next []posix.Ino) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	d, n := c.delegations[dir], c.find(dir, c.now())
+	switch {
+	case d == nil || n == nil || n.dir == nil || !n.dir.complete || d.scanned && !wasDir:
+		return nil
+	case d.scanned:
+		window = 1
+	default:
+		d.scanned = true
+		c.sortEntries(n.dir)
+		for _, e := range n.dir.sorted {
+			if e.Type.IsDir() {
+				d.subdirs = append(d.subdirs, e.Ino)
+			}
+		}
+	}
+	for ; len(next) < window && len(d.subdirs) > 0; d.subdirs = d.subdirs[1:] {
+		if ino := d.subdirs[0]; c.delegations[ino] == nil && c.nodes[ino] != nil {
+			next = append(next, ino)
+		}
+	}
+	return next
 }
 
 // Outcome is the result of [Cache.Apply].
