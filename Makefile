@@ -5,7 +5,8 @@ export CGO_ENABLED ?= 0
 # Tests and linters also get failpoints; the build targets override that.
 PURE = netgo,osusergo
 TEST_TAGS = $(PURE),failpoints
-export GOFLAGS += -tags=$(TEST_TAGS)
+# -trimpath makes builds reproducible, so all checkouts and 'make dist' share the build cache too.
+export GOFLAGS += -tags=$(TEST_TAGS) -trimpath
 
 # Skip version stamping where git cannot read the checkout, such as another user's.
 ifneq ($(shell git rev-parse HEAD >/dev/null 2>&1 && echo yes),yes)
@@ -23,9 +24,7 @@ BENCH  ?= .
 MINUTES ?= 10
 # nfpm has too many dependencies for test/tools/go.mod.
 NFPM   ?= $(or $(shell command -v nfpm),$(GO) run github.com/goreleaser/nfpm/v2/cmd/nfpm@v2.48.0)
-# -trimpath makes releases reproducible, but shares no build cache. DIST_FLAGS= is faster for a trial.
-DIST_FLAGS ?= -trimpath
-DIST    = GO='$(GO)' NFPM='$(NFPM)' BUILD_FLAGS='-tags=$(PURE) $(DIST_FLAGS)' packaging/build
+DIST    = GO='$(GO)' NFPM='$(NFPM)' BUILD_FLAGS='-tags=$(PURE)' packaging/build
 
 .NOTPARALLEL:
 .PHONY: help run build build-ucx dist test test-dist test-full test-kernel test-ucx test-slurm race lint fmt bench bench-check bench-replication bench-disk bench-metrics bench-isolation bench-peers bench-stage microbench fuse bench-fuse fuzz proto s3 webui promql chaos chaos-mounts machines simulate ledger model mutants clean deps

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
-	gobuild "go/build"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -19,7 +18,9 @@ import (
 // are killed and restarted.
 func TestTreeSurvivesKillOfAll(t *testing.T) {
 	t.Parallel()
-	src := filepath.Join(gobuild.Default.GOROOT, "src")
+	root, err := exec.Command("go", "env", "GOROOT").Output() // -trimpath leaves it out of the binary
+	mustSucceed(t, err)
+	src := filepath.Join(strings.TrimSpace(string(root)), "src")
 	for _, nodes := range []int{1, 3} {
 		t.Run(strconv.Itoa(nodes), func(t *testing.T) {
 			t.Parallel()

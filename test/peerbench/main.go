@@ -111,6 +111,9 @@ func run(o options) error {
 		for _, w := range workloads {
 			for i := range systems {
 				s := systems[(i+round)%len(systems)] // no system always runs first
+				if w.onlyLocal && s.name != "local" {
+					continue
+				}
 				log.Printf("round %d of %d: %s on %s", round+1, o.rounds, w.name, s.name)
 				// Saving after every trial keeps the results of an interrupted run.
 				if err := errors.Join(b.runTrial(s, w, r), r.save(o.out)); err != nil {

@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -13,6 +14,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/bench"
 )
 
 const (
@@ -45,6 +48,7 @@ func runWorker(args []string) error {
 		"epoch":        func() error { return w.readEpoch(n[0], uint64(n[1])) },
 		"save":         func() error { return inParallel(processes, func(rank int) error { return w.saveShard(rank, n[0]) }) },
 		"restore":      func() error { return inParallel(processes, func(rank int) error { return w.restoreShard(rank, n[0]) }) },
+		"disk-limit":   func() error { return w.printDiskLimit(n[0]) },
 		"create":       func() error { return w.createFiles(n[0]) },
 		"create-stat":  func() error { return w.createAndStat(n[0]) },
 		"write-read":   func() error { return w.writeAndRead(n[0]) },
@@ -99,6 +103,15 @@ func verifyFile(name string, want, buf []byte) error {
 		return fmt.Errorf("%s: wrong data (%d bytes, want %d)", name, n, len(want))
 	}
 	return nil
+}
+
+// printDiskLimit prints the best rate of direct writes and a final fdatasync, in MiB/s.
+func (w worker) printDiskLimit(totalMiB int) error {
+	found, err := bench.Limits{Dir: w.dirs[0], Bytes: int64(totalMiB) * mib}.Measure(context.Background(), bench.DiskWrite)
+	if err == nil {
+		fmt.Printf("limit %.0f\n", found[0].Value)
+	}
+	return err
 }
 
 // checkBlocks verifies fio's file. Every block must hold the byte value of one job, and the last

@@ -25,6 +25,7 @@ type workload struct {
 	input     func(*benchmark) error // creates input files, once
 	twoMounts bool
 	syncPeers bool // the peers must have written data to disk when fsync returns
+	onlyLocal bool // it measures the hardware, so it runs only on the local disk
 	steps     []step
 }
 
@@ -64,7 +65,7 @@ func (s scale) of(n int) int { return int(math.Ceil(float64(n) * float64(s))) }
 func listWorkloads(factor float64) []workload {
 	s := scale(factor)
 	return []workload{
-		newFio(s), newFioSync(s), newIOR(s), newIORToDisk(s),
+		newFio(s), newFioSync(s), newDiskLimit(s), newIOR(s), newIORToDisk(s),
 		newMdtest("mdtest_easy", s, "-u -z 0 -b 1", 0), newMdtest("mdtest_hard", s, "-w 3901 -e 3901", 3901),
 		newSmallFiles(s), newEpoch(s), newCheckpoint(s), newPython(), newSharedDir(s), newSharedFile(s),
 	}
@@ -197,6 +198,15 @@ func newIOR(s scale) workload {
 		newStep("ior_hard.read_cold", hard, "read", segments),
 		{run: easy + " -r -R; " + hard + " -r -R"},
 	}}
+}
+
+// newDiskLimit is the most that the disk allows for ior_easy.write, if fsync waits for it.
+func newDiskLimit(s scale) workload {
+	totalMiB := ranks * s.of(512)
+	return workload{name: "disk_limit", onlyLocal: true, bytes: totalMiB * mib, steps: []step{{
+		row: "ior_easy.write.disk_limit", unit: "MiB/s", class: unequal,
+		run: fmt.Sprint("./peerbench worker disk-limit ", totalMiB), parse: parseAfter("limit", totalMiB),
+	}}}
 }
 
 // newIORToDisk is ior_easy.write, timed until the data is on the disk. A peer that returns from fsync
