@@ -24,7 +24,7 @@ type dentryTracker struct {
 	seed              maphash.Seed
 	current, previous map[uint64]time.Time // two generations of expiry times, by name hash
 	rotated           time.Time
-	contended         map[posix.Ino]time.Time // directories with dentry caching suspended, and until when
+	contended         map[posix.Ino]time.Time // directories with dentry caching suspended, and until when; 0 is all
 }
 
 func newDentryTracker() dentryTracker { return dentryTracker{seed: maphash.MakeSeed()} }
@@ -48,7 +48,7 @@ func (d *dentryTracker) track(dir posix.Ino, name string, l *volume.Lease, minTi
 	if now.Sub(d.rotated) > generationTime {
 		d.current, d.previous, d.rotated = map[uint64]time.Time{}, d.current, now
 	}
-	tracked := len(d.current) < maxDentries && now.After(d.contended[dir])
+	tracked := len(d.current) < maxDentries && now.After(d.contended[dir]) && now.After(d.contended[0])
 	if tracked {
 		d.current[d.key(dir, name)] = now.Add(ttl + expirySlack)
 	}
@@ -97,7 +97,8 @@ func (d *dentryTracker) rename(fromDir posix.Ino, from string, toDir posix.Ino, 
 }
 
 // markContended suspends dentry caching in a directory where several mounts modify the same names.
-// Their invalidations would otherwise block each other.
+// Their invalidations would otherwise block each other. A second such directory suspends it everywhere,
+// because mounts that walk one tree would stall again in each.
 func (d *dentryTracker) markContended(dir posix.Ino) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -110,5 +111,7 @@ func (d *dentryTracker) markContended(dir posix.Ino) {
 	if d.contended == nil {
 		d.contended = map[posix.Ino]time.Time{}
 	}
-	d.contended[dir] = now.Add(contentionBackoff)
+	if d.contended[dir] = now.Add(contentionBackoff); len(d.contended) > 1 {
+		d.contended[0] = d.contended[dir]
+	}
 }

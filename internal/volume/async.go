@@ -76,8 +76,8 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 		if r = s.queueOp(ctx, op); r.Touched != nil {
 			r.s, r.account = s, acct
 			accounted.end(0, 0, nil)
-			if c, ok := cmd.(*command.Unlink); ok {
-				s.acquireAhead(c)
+			if c, ok := cmd.(*command.Unlink); ok && c.Dir {
+				s.acquireAhead(c.At.Dir)
 			}
 			return r, true
 		}

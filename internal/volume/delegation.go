@@ -19,9 +19,6 @@ const (
 	minStreak = 4
 	streakGap = time.Second
 
-	// A recursive removal requests this many subdirectories ahead, instead of waiting for a commit in each.
-	removalWindow = 16
-
 	idleDelegationTime = 5 * time.Second // an unused delegation is returned, so that nobody has to recall it
 
 	// A directory is not requested again for some time, which doubles while it stays contended.
@@ -35,7 +32,6 @@ type delegationPolicy struct {
 	mu       sync.Mutex
 	streak   int
 	last     time.Time // of the latest mutation
-	removing bool      // the streak includes an rmdir
 	backoffs map[posix.Ino]backoff
 }
 
@@ -49,17 +45,9 @@ func (p *delegationPolicy) countMutation() {
 	defer p.mu.Unlock()
 	now := time.Now()
 	if now.Sub(p.last) > streakGap {
-		p.streak, p.removing = 0, false
+		p.streak = 0
 	}
 	p.streak, p.last = p.streak+1, now
-}
-
-// countUnlink reports whether the streak looks like a recursive removal.
-func (p *delegationPolicy) countUnlink(isDir bool) bool {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.removing = p.removing || isDir
-	return p.removing
 }
 
 func (p *delegationPolicy) wants(dir posix.Ino) bool {
@@ -88,12 +76,10 @@ func (p *delegationPolicy) prune() {
 	maps.DeleteFunc(p.backoffs, func(_ posix.Ino, b backoff) bool { return now.Sub(b.until) > b.delay+streakGap })
 }
 
-// acquireAhead requests, in the background, the delegations that a recursive removal needs after c.
-func (s *session) acquireAhead(c *command.Unlink) {
-	if !s.policy.countUnlink(c.Dir) {
-		return
-	}
-	for _, dir := range s.cache.RecordRemoval(c.At.Dir, c.Dir, removalWindow) {
+// acquireAhead follows an rmdir in parent. It requests delegations in the background, so that a
+// recursive removal does not wait for a commit in each subdirectory.
+func (s *session) acquireAhead(parent posix.Ino) {
+	for _, dir := range s.cache.RecordRmdir(parent) {
 		s.v.spawn(func() { s.acquireDelegation(s.ctx, dir) })
 	}
 }

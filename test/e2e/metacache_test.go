@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"os"
@@ -10,6 +11,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 )
 
 // runAsUser runs a shell script in dir, as an ordinary user even if the test runs as root.
@@ -100,7 +103,7 @@ func TestRPCsOfEverydayWork(t *testing.T) {
 	}
 }
 
-// A recursive removal requests delegations ahead, but only inside the tree, and others can still use them.
+// Removing subdirectories requests a few more ahead if their parent has been listed. Others can still use them.
 func TestRemovalRequestsDelegationsAhead(t *testing.T) {
 	NeedMount(t)
 	t.Parallel()
@@ -123,13 +126,35 @@ func TestRemovalRequestsDelegationsAhead(t *testing.T) {
 	for i := range 8 {
 		mustSucceed(t, err, syscall.Rmdir(fmt.Sprintf("%s/wide/%02d", dir, i)))
 	}
-	waitFor(t, "requests for directories that the mount has not reached", func() bool { return requests()-before > 16 })
+	waitFor(t, "requests for directories that the mount has not reached", func() bool { return requests()-before > 12 })
 	mustSucceed(t, fsys.WriteFile("/wide/10/f", nil, 0o644))
 	if err := syscall.Rmdir(dir + "/wide/10"); err != syscall.ENOTEMPTY {
 		t.Errorf("rmdir after another client's create: %v", err)
 	}
 	if n := requests() - before; n > 30 {
 		t.Errorf("%d requests after 8 removals", n)
+	}
+}
+
+// Two mounts that remove the same names wait for each other's dentries to expire, but not in every directory.
+func TestTwoMountsRemoveOneTree(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1, "BENCHFS_FAILPOINTS=node.lease.young=error(EAGAIN)")
+	fsys := c.Client()
+	for i := range 80 {
+		dir := fmt.Sprintf("/tree/%02d/%d", i/4, i)
+		mustSucceed(t, fsys.MkdirAll(dir, 0o755), fsys.WriteFile(dir+"/a", nil, 0o644), fsys.WriteFile(dir+"/b", nil, 0o644))
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute) // a stall in each would take several
+	defer cancel()
+	var removals errgroup.Group
+	for _, m := range []string{c.MountForeground().Dir, c.MountForeground().Dir} {
+		removals.Go(exec.CommandContext(ctx, "rm", "-rf", m+"/tree").Run)
+	}
+	mustSucceed(t, removals.Wait())
+	if out := c.Run("ls", "/"); out != "" {
+		t.Errorf("left after rm -rf: %s", out)
 	}
 }
 

@@ -12,13 +12,16 @@ import (
 // MaxDelegations bounds the directories that are delegated at a time.
 const MaxDelegations = 8192
 
+// maxRemovalAhead bounds how far [Cache.RecordRmdir] gets ahead, in subdirectories.
+const maxRemovalAhead = 16
+
 type delegation struct {
 	layout   placement.Layout // of new files
 	lastUsed time.Duration
 	ended    bool
 
-	scanned bool        // subdirs has been filled
-	subdirs []posix.Ino // that [Cache.RecordRemoval] has yet to return, by name
+	rmdirs  int         // calls of [Cache.RecordRmdir]
+	subdirs []posix.Ino // that it has yet to return, by name
 }
 
 // AddDelegation records the result of a [command.Delegate]. It returns false if the delegation cannot
@@ -79,20 +82,17 @@ func (c *Cache) Delegations() int {
 	return len(c.delegations)
 }
 
-// RecordRemoval notes that a recursive removal has unlinked an entry of dir, and returns the
-// subdirectories that it will probably need next: up to window at first, then one for each that is
-// gone. It returns none unless dir has been listed, because the top of the tree has siblings too.
-func (c *Cache) RecordRemoval(dir posix.Ino, wasDir bool, window int) (next []posix.Ino) {
+// RecordRmdir notes that a subdirectory of dir has been removed, and returns those that a recursive
+// removal would need soon. Like readahead it starts small, so that a wrong guess costs little. It returns
+// none unless dir has been listed, because the top of a tree has siblings too.
+func (c *Cache) RecordRmdir(dir posix.Ino) (next []posix.Ino) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	d, n := c.delegations[dir], c.find(dir, c.now())
-	switch {
-	case d == nil || n == nil || n.dir == nil || !n.dir.complete || d.scanned && !wasDir:
+	if d == nil || n == nil || n.dir == nil || !n.dir.complete {
 		return nil
-	case d.scanned:
-		window = 1
-	default:
-		d.scanned = true
+	}
+	if d.rmdirs++; d.rmdirs == 1 {
 		c.sortEntries(n.dir)
 		for _, e := range n.dir.sorted {
 			if e.Type.IsDir() {
@@ -100,11 +100,17 @@ func (c *Cache) RecordRemoval(dir posix.Ino, wasDir bool, window int) (next []po
 			}
 		}
 	}
-	for ; len(next) < window && len(d.subdirs) > 0; d.subdirs = d.subdirs[1:] {
-		if ino := d.subdirs[0]; c.delegations[ino] == nil && c.nodes[ino] != nil {
+	count := 1 // replaces the one that is gone
+	if d.rmdirs <= maxRemovalAhead/2 {
+		count += 2
+	}
+	count = min(count, len(d.subdirs))
+	for _, ino := range d.subdirs[:count] {
+		if c.delegations[ino] == nil && c.nodes[ino] != nil {
 			next = append(next, ino)
 		}
 	}
+	d.subdirs = d.subdirs[count:]
 	return next
 }
 
