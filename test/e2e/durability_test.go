@@ -14,13 +14,16 @@ import (
 	"time"
 )
 
-// A source tree of thousands of files and over 100 MB is intact both before and after all daemons
-// are killed and restarted.
+// A source tree is intact both before and after all daemons are killed and restarted. It has over a
+// thousand files; with BENCHFS_TEST_FULL=1, ten times as many and over 100 MB.
 func TestTreeSurvivesKillOfAll(t *testing.T) {
 	t.Parallel()
 	root, err := exec.Command("go", "env", "GOROOT").Output() // -trimpath leaves it out of the binary
 	mustSucceed(t, err)
 	src := filepath.Join(strings.TrimSpace(string(root)), "src")
+	if os.Getenv("BENCHFS_TEST_FULL") == "" {
+		src = filepath.Join(src, "runtime")
+	}
 	for _, nodes := range []int{1, 3} {
 		t.Run(strconv.Itoa(nodes), func(t *testing.T) {
 			t.Parallel()

@@ -2,6 +2,7 @@ package e2e_test
 
 import (
 	"bytes"
+	"errors"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
@@ -179,7 +180,11 @@ func TestFirstReadBypassesPageCache(t *testing.T) {
 		t.Skip("needs a file system on which direct I/O bypasses the page cache")
 	}
 	for !read() && time.Now().Before(end) {
-		t.Log("read was served over RPC; retrying")
+		t.Log("read was served over RPC; retrying with a file that nobody has read")
+		fsys := c.Client()
+		if err := errors.Join(fsys.Remove("/file"), fsys.WriteFile("/file", want, 0o644)); err != nil {
+			t.Fatal(err)
+		}
 	}
 	if pages() > before {
 		t.Errorf("%d pages after one read, %d before", pages(), before)

@@ -190,6 +190,7 @@ func TestWebUI(t *testing.T) {
 			name := fmt.Sprintf("/%d", i%100)
 			_ = f.WriteFile(name, make([]byte, 100_000), 0o644) // may fail while a node is down
 			_, _ = f.ReadFile(name)
+			time.Sleep(20 * time.Millisecond) // leaves CPU time to the browser and the metrics stores
 		}
 	}()
 	t.Cleanup(func() { stop(); <-worked })
