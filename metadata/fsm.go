@@ -12,6 +12,7 @@ import (
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/codec"
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/version"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/state"
 )
@@ -32,6 +33,7 @@ type fsm struct {
 	onEpoch     func(placement.Epoch)      // called before a new cluster map is published
 	onBootstrap func(ephemeral bool) error // called once the durability class is known
 	onFail      func(error)
+	features    version.Features
 	err         error // set when an entry cannot be applied; permanent
 }
 
@@ -44,6 +46,7 @@ type fsmState struct {
 
 func newFSM() *fsm {
 	m := &fsm{onCommand: func(*command.Header, []state.Modification) {}, onEpoch: func(placement.Epoch) {}}
+	m.features = version.Supported()
 	m.current.Store(&fsmState{State: state.New(placement.Layout{})})
 	m.publishMap()
 	return m
@@ -78,6 +81,9 @@ func (m *fsm) Apply(l *raft.Log) any { return m.ApplyBatch([]*raft.Log{l})[0] }
 // make this replica diverge. The response is then an untyped nil.
 func (m *fsm) applyOrFail(l *raft.Log) any {
 	results, err := m.applyEntry(l)
+	if err == nil {
+		err = m.features.Check(m.current.Load().Map().FeatureVersion) // before any entry that needs it
+	}
 	if err != nil {
 		m.err = fmt.Errorf("apply log entry %d: %w", l.Index, err)
 		m.onFail(m.err)
@@ -190,6 +196,9 @@ func (m *fsm) Restore(from io.ReadCloser) error {
 	err := c.Finish()
 	if err == nil {
 		next.State, err = state.Read(r)
+	}
+	if err == nil {
+		err = m.features.Check(next.Map().FeatureVersion)
 	}
 	if err != nil {
 		return fmt.Errorf("read snapshot: %w", err)

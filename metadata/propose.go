@@ -151,6 +151,9 @@ func (s *Service) apply(ctx context.Context, e *command.Entry) (command.Result, 
 	if err != nil {
 		return command.Result{}, err
 	}
+	if err := s.Map().RequireFeature(e.Cmd.Kind().Feature()); err != nil { // older replicas could not apply it
+		return command.Result{}, wire.Failf(syscall.EOPNOTSUPP, "%v", err)
+	}
 	s.replaceMu.RLock()
 	defer s.replaceMu.RUnlock()
 	if needsSpace(e.Cmd.Kind()) && s.store.DiskFull() {

@@ -26,6 +26,9 @@ func (s *Service) Replace(ctx context.Context, next *state.State, holders *state
 	if current.Inodes() > 1 && !force {
 		return &wire.Status{Class: wire.Errno, Errno: syscall.ENOTEMPTY, Text: "the cluster already contains files"}
 	}
+	if err := current.Map().RequireFeature(next.Map().FeatureVersion); err != nil {
+		return wire.Failf(syscall.EOPNOTSUPP, "%v", err)
+	}
 	if err := s.awaitFuture(ctx, s.raft.Barrier(0)); err != nil { // Restore fails during a configuration change
 		return fmt.Errorf("replace metadata: %w", s.translateRaftError(err))
 	}

@@ -17,6 +17,7 @@ import (
 	"github.com/benchfs/benchfs/internal/cluster"
 	"github.com/benchfs/benchfs/internal/fsck"
 	"github.com/benchfs/benchfs/internal/monitor"
+	"github.com/benchfs/benchfs/internal/version"
 	"github.com/benchfs/benchfs/metadata"
 	metaserver "github.com/benchfs/benchfs/metadata/server"
 )
@@ -81,6 +82,9 @@ func (n *Node) joinAndServe(ctx context.Context) error {
 	err := n.member.Join(ctx)
 	if err == nil && n.chunkServer.ReinitializeTargets(ctx) {
 		err = n.member.Join(ctx)
+	}
+	if err == nil { // the version may have risen while the join was being committed
+		err = version.Supported().Check(n.meta.Map().FeatureVersion)
 	}
 	if err != nil {
 		if ctx.Err() != nil {

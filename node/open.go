@@ -25,6 +25,7 @@ import (
 	"github.com/benchfs/benchfs/internal/monitor/storeproc"
 	"github.com/benchfs/benchfs/internal/telemetry/access"
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
+	"github.com/benchfs/benchfs/internal/version"
 	"github.com/benchfs/benchfs/internal/vfs"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/command"
@@ -101,7 +102,7 @@ func (n *Node) openStorage(cfg *config.Config) (err error) {
 	host, _, _ := net.SplitHostPort(addr) // validated with the configuration
 	n.identity, err = cluster.OpenIdentity(env.FS, cfg.Node.DataDir, env.BootID, placement.Node{
 		ID: placement.NodeID(cfg.Node.NodeID), NoStore: !cfg.Metrics.AllowsStore() || env.StoreCommand == nil, PinStore: cfg.Metrics.GRPCAddr != "",
-		Addr: addr, HTTPAddr: advertiseAddr(n.http.internal.Addr().String(), host),
+		Addr: addr, HTTPAddr: advertiseAddr(n.http.internal.Addr().String(), host), Features: version.Supported(),
 	})
 	if err != nil {
 		return err

@@ -35,6 +35,8 @@ var (
 	ErrTimeout = errors.New("peer timed out")
 	// ErrUntrusted means that TLS authentication failed on either side.
 	ErrUntrusted = errors.New("no trusted certificate")
+	// ErrVersion means that the two sides have no protocol version in common.
+	ErrVersion = errors.New("incompatible protocol version")
 )
 
 // Refusal is returned by Accept when a peer fails the handshake. The listener remains usable.

@@ -27,6 +27,9 @@ type Status struct {
 	Groups      GroupHealth `json:"placement_groups"`
 	Resync      Resync      `json:"resync"`
 	Replication Replication `json:"replication,omitzero"` // zero if there is no leader
+
+	// FeatureVersion is the highest one that all nodes have supported at some time.
+	FeatureVersion uint32 `json:"feature_version"`
 }
 
 // Health is the state of a cluster in one sentence.
@@ -93,6 +96,9 @@ type Node struct {
 	Outage   Outage   `json:"outage,omitzero"` // zero if all targets are online
 	// MetricsStore is zero unless the node holds a replica of the cluster's metrics.
 	MetricsStore MetricsStore `json:"metrics_store,omitzero"`
+
+	// MaxFeatureVersion is the highest one that the node supported when it last joined.
+	MaxFeatureVersion uint32 `json:"max_feature_version"`
 }
 
 // MetricsStore describes a replica of the cluster's metrics.
@@ -151,7 +157,7 @@ func (c *Client) probeNodes(ctx context.Context) *Status {
 			nodes = append(nodes, placement.Node{Addr: addr})
 		}
 	}
-	r := &wire.ClusterStatusReply{Epoch: m.Epoch, Chains: m.Health()}
+	r := &wire.ClusterStatusReply{Epoch: m.Epoch, Chains: m.Health(), FeatureVersion: m.FeatureVersion}
 	r.Nodes, r.ClusterID = rpc.ProbeNodes(ctx, c.v.RPC(), nodes)
 	return newStatus(r.Report())
 }
@@ -162,13 +168,13 @@ func newStatus(r *wire.Report) *Status {
 		ClusterID: r.ID, Durability: r.Durability, Leader: r.Leader, Epoch: r.Epoch, Health: Health(r.Health), Nodes: []Node{},
 		Groups:      GroupHealth{Moving: g.Moving, Degraded: g.Degraded, Unavailable: g.Lost, Resyncing: g.Resyncing, Stuck: g.Stuck},
 		Resync:      Resync{Done: r.Resync.Done, Total: r.Resync.Total, Left: r.Resync.Left},
-		Replication: Replication(r.Replication),
+		Replication: Replication(r.Replication), FeatureVersion: r.FeatureVersion,
 	}
 	for _, n := range r.Nodes {
 		node := Node{
 			ID: n.ID, Addr: n.Addr, HTTPAddr: n.HTTPAddr, State: n.State, Role: n.Role, Problem: n.Problem, Warnings: n.Warnings,
 			Capacity: n.Capacity, Used: n.Used, Chunks: n.Chunks, Targets: []Target{}, Outage: Outage(n.Outage),
-			MetricsStore: MetricsStore(n.Store),
+			MetricsStore: MetricsStore(n.Store), MaxFeatureVersion: n.MaxFeatureVersion,
 		}
 		for _, t := range n.Targets {
 			node.Targets = append(node.Targets, Target{

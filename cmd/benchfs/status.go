@@ -113,6 +113,24 @@ func formatOutage(n admin.Node) string {
 	return text + fmt.Sprintf("  Data:   %s\n  Repair: %s\n", o.DataSummary, o.RepairSummary)
 }
 
+// formatFeatureVersion returns the active version and, during an upgrade, the nodes that hold it back.
+func formatFeatureVersion(s *admin.Status) string {
+	newest := s.FeatureVersion
+	for _, n := range s.Nodes {
+		newest = max(newest, n.MaxFeatureVersion)
+	}
+	var behind []string
+	for _, n := range s.Nodes {
+		if n.MaxFeatureVersion < newest {
+			behind = append(behind, n.ID)
+		}
+	}
+	if newest == s.FeatureVersion || len(behind) == 0 {
+		return fmt.Sprint(s.FeatureVersion)
+	}
+	return fmt.Sprintf("%d; %d needs an upgrade of %s", s.FeatureVersion, newest, strings.Join(behind, ", "))
+}
+
 // formatReported formats a size, unless the target has not reported its capacity to this leader.
 func formatReported(bytes, capacity int64) string {
 	if capacity == 0 {
@@ -156,7 +174,7 @@ func (a *app) printStatus(ctx context.Context, s *admin.Status) (err error) {
 	if s.Leader == "" {
 		heading = fmt.Sprintf("Cluster %s, epoch %d, no leader", s.ClusterID, s.Epoch)
 	}
-	if _, err := fmt.Fprintf(a.out, "%s\nHealth: %s\n\n", heading, s.Health.Summary); err != nil {
+	if _, err := fmt.Fprintf(a.out, "%s\nHealth: %s\nFeature version: %s\n\n", heading, s.Health.Summary, formatFeatureVersion(s)); err != nil {
 		return err
 	}
 	t := table{align: "-----rr"}

@@ -90,6 +90,9 @@ func (c *Controller) handleJoin(ctx context.Context, r *wire.JoinRequest) (*wire
 	if _, bootstrapped := m.Node(c.cfg.Self); !bootstrapped && r.Node.ID != c.cfg.Self {
 		return nil, wire.Busy("node %s is bootstrapping the cluster", c.cfg.Self)
 	}
+	if err := r.Node.Features.Check(m.FeatureVersion); err != nil {
+		return nil, wire.Failf(syscall.EPROTONOSUPPORT, "%v", err)
+	}
 	known, ok := m.Node(r.Node.ID)
 	if ok && known.Instance != r.Node.Instance {
 		return nil, wire.Failf(syscall.EEXIST, "node %[1]s is already a member with a different data directory: "+
@@ -186,6 +189,7 @@ func (c *Controller) handleStatus(ctx context.Context, _ *wire.Empty) (*wire.Clu
 	}
 	m := c.cfg.Meta.Map()
 	reply := &wire.ClusterStatusReply{ClusterID: c.cfg.Meta.ClusterID(), Durability: c.cfg.Meta.Durability(), Leader: c.cfg.Self, Epoch: m.Epoch, Chains: m.Health()}
+	reply.FeatureVersion = m.FeatureVersion
 	var factors []uint8
 	err = c.cfg.Meta.View(ctx, metadata.Local, func(s *state.State) error {
 		if slices.ContainsFunc(m.Targets, func(t placement.Target) bool { return !t.State.Online() }) {

@@ -16,6 +16,7 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/transport"
 )
 
 // Volume is an inode-level connection to a cluster, for callers that manage paths and credentials
@@ -117,7 +118,8 @@ func (v *Volume) connect(ctx context.Context, r retry) error {
 			return err
 		}
 		var name *net.DNSError
-		refused[seed] = errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, ErrUntrusted) || errors.As(err, &name) && name.IsNotFound
+		refused[seed] = errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, ErrUntrusted) || errors.Is(err, transport.ErrVersion) ||
+			errors.As(err, &name) && name.IsNotFound
 		if !slices.ContainsFunc(v.cluster.seeds, func(s string) bool { return !refused[s] }) {
 			return &unavailableError{err}
 		}

@@ -166,6 +166,7 @@ func (c *applier) publishMap(m *placement.Map) {
 	}
 	m.AdvanceRebalance() // after rebuildPool, so that empty pools use none of the limited resync slots
 	m.Epoch = c.cluster.Epoch + 1
+	m.RaiseFeatureVersion()
 	m.StampDowntime(int64(c.now / 1e9))
 	for i, pool := range m.Pools {
 		before := c.cluster.Pools[i]

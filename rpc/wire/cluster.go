@@ -5,6 +5,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/version"
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
@@ -234,6 +235,8 @@ type ClusterStatusReply struct {
 	Nodes      []NodeStatus
 	Chains     placement.Health
 
+	FeatureVersion version.Feature
+
 	DefaultReplicas uint8                        // of new files in the root directory; 0 without a leader
 	StorageNodes    int                          // nodes that have a target which is neither draining nor out
 	Files           [placement.MaxReplicas]int64 // files with data, by replication factor
@@ -246,6 +249,7 @@ func (m *ClusterStatusReply) Code(c *codec.Coder) {
 	c.String((*string)(&m.Leader))
 	codec.Uint(c, &m.Epoch)
 	codec.Messages(c, &m.Nodes)
+	codec.Uint(c, &m.FeatureVersion)
 	codec.Int(c, &m.Chains.Misplaced)
 	codec.Int(c, &m.Chains.Degraded)
 	codec.Int(c, &m.Chains.Unavailable)

@@ -16,6 +16,9 @@ type Report struct {
 	Chains      ChainReport       `json:"placement_groups"`
 	Resync      ResyncReport      `json:"resync"`
 	Replication ReplicationReport `json:"replication,omitzero"` // absent if there is no leader
+
+	// FeatureVersion is the highest one that all nodes have supported at some time.
+	FeatureVersion uint32 `json:"feature_version"`
 }
 
 // ReplicationReport tells how many replicas files have on separate nodes when all nodes are up. That is
@@ -59,6 +62,9 @@ type NodeReport struct {
 	Targets []TargetReport `json:"targets"`
 	Outage  OutageReport   `json:"outage,omitzero"`
 	Store   StoreStatus    `json:"metrics_store,omitzero"`
+
+	// MaxFeatureVersion is the highest one that the node supported when it last joined.
+	MaxFeatureVersion uint32 `json:"max_feature_version"`
 }
 
 // TargetReport is the status of one target.
@@ -85,7 +91,7 @@ type Event struct {
 // Report converts the status to its JSON representation and computes the totals.
 func (m *ClusterStatusReply) Report() *Report {
 	r := &Report{ID: m.ClusterID, Durability: m.Durability, Leader: string(m.Leader), Epoch: uint64(m.Epoch), Nodes: []NodeReport{}}
-	r.Health = m.reportHealth()
+	r.Health, r.FeatureVersion = m.reportHealth(), uint32(m.FeatureVersion)
 	r.Chains = ChainReport{
 		Moving: m.Chains.Misplaced, Degraded: m.Chains.Degraded, Lost: m.Chains.Unavailable,
 		Resyncing: m.Chains.Syncing, Stuck: m.Chains.Stuck,
@@ -139,7 +145,7 @@ func (m *NodeStatus) report() NodeReport {
 	r := NodeReport{
 		ID: string(m.Node.ID), Addr: m.Node.Addr, HTTPAddr: m.Node.HTTPAddr, State: m.State, Role: m.Role, Problem: m.Problem, Warnings: m.Warnings, Targets: []TargetReport{},
 		Outage: m.Outage.report(),
-		Store:  m.Store,
+		Store:  m.Store, MaxFeatureVersion: uint32(m.Node.Features.Max),
 	}
 	for _, t := range m.Targets {
 		if t.Fault == "" {

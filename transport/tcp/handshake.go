@@ -10,7 +10,7 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// Range of supported protocol versions.
+// Range of supported protocol versions. A release must accept the highest version of the previous one.
 const (
 	minVersion = 9
 	maxVersion = 9
@@ -96,7 +96,7 @@ func clientHandshake(c *trackedConn, service byte) error {
 	case err != nil:
 		return err
 	case g[5] == resultBadVersion:
-		return fmt.Errorf("server uses protocol version %d, this build supports %d to %d", g[4], minVersion, maxVersion)
+		return describeMismatch(g[4])
 	case g[5] == resultTLSRequired:
 		return fmt.Errorf("%w: server requires TLS", transport.ErrUntrusted)
 	case g[5] == resultBadCertificate:
@@ -111,6 +111,15 @@ func clientHandshake(c *trackedConn, service byte) error {
 		return c.stopTLS(true)
 	}
 	return nil
+}
+
+// describeMismatch explains the refusal by a server whose closest version is theirs.
+func describeMismatch(theirs byte) error {
+	advice := "upgrade the server, or use its release of this program"
+	if theirs > maxVersion {
+		advice = "upgrade this program"
+	}
+	return fmt.Errorf("%w: the server has %d, and this build supports %d to %d; %s", transport.ErrVersion, theirs, minVersion, maxVersion, advice)
 }
 
 // serverHandshake reads the client's hello, responds to it and returns the requested service.

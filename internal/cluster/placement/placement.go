@@ -8,6 +8,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/codec"
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/version"
 )
 
 // NodeID identifies a daemon. It is the node_id of its configuration.
@@ -39,6 +40,8 @@ type Node struct {
 	Host     HostID
 	NoStore  bool // the node must not be chosen as a metrics store
 	PinStore bool // the node needs a metrics store of its own
+
+	Features version.Features // that its build supports
 }
 
 // MachineBoot identifies the current boot of the node's machine. If it changes, unflushed writes
@@ -55,6 +58,8 @@ func (n *Node) Code(c *codec.Coder) {
 	codec.Uint(c, &n.Host)
 	c.Bool(&n.NoStore)
 	c.Bool(&n.PinStore)
+	codec.Uint(c, &n.Features.Min)
+	codec.Uint(c, &n.Features.Max)
 }
 
 // GroupSet is a set of placement groups.
@@ -223,6 +228,8 @@ type Map struct {
 	// exists.
 	Pools  [MaxReplicas][]Chain
 	Stores Stores
+	// FeatureVersion is active in the cluster. It is 0 until the first node has joined.
+	FeatureVersion version.Feature
 }
 
 // Code implements [codec.Message].
@@ -234,6 +241,7 @@ func (m *Map) Code(c *codec.Coder) {
 		codec.Messages(c, &m.Pools[i])
 	}
 	m.Stores.Code(c)
+	codec.Uint(c, &m.FeatureVersion)
 }
 
 // Node returns the node with the given id.
