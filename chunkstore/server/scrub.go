@@ -11,7 +11,6 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/time/rate"
 
-	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/replication"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -57,8 +56,8 @@ func (s *scrubber) poll(run uint64) wire.ScrubReply {
 	return wire.ScrubReply{Running: true}
 }
 
-// begin starts a pass. It is unthrottled if any run is waiting for it.
-func (s *scrubber) begin(limit *rate.Limiter, chunks int64) {
+// begin starts a pass. It is requested, and unthrottled, if any run is waiting for it.
+func (s *scrubber) begin(limit *rate.Limiter, chunks int64) (requested bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	select {
@@ -70,15 +69,14 @@ func (s *scrubber) begin(limit *rate.Limiter, chunks int64) {
 		limit.SetLimit(rate.Inf)
 	}
 	s.limit, s.progress = limit, wire.ScrubReply{Running: true, Chunks: chunks}
+	return len(s.runs) > 0
 }
 
-func (s *scrubber) recordChunk(corrupt bool) {
+func (s *scrubber) recordChunks(done, corrupt int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.progress.Done++
-	if corrupt {
-		s.progress.Corrupt++
-	}
+	s.progress.Done += done
+	s.progress.Corrupt += corrupt
 }
 
 // end finishes the pass and saves the result for its runs.
@@ -124,9 +122,12 @@ func (s *Server) handleScrub(_ context.Context, r *wire.ScrubRequest) (*wire.Scr
 
 // scrubLoop scrubs the target periodically and on request, until ctx is canceled.
 func (s *Server) scrubLoop(ctx context.Context, t *target) error {
-	for last := time.Now(); ; {
+	state := s.storage.loadScrubState(t)
+	for last := time.Now().Add(state.Last.Sub(s.storage.cfg.Now())); ; { // on the monotonic clock
 		var due <-chan time.Time
-		if interval := time.Duration(s.storage.cfg.Settings().ScrubInterval); interval > 0 {
+		if interval := time.Duration(s.storage.cfg.Settings().ScrubInterval); interval > 0 && state.Done > 0 {
+			due = time.After(0)
+		} else if interval > 0 {
 			due = time.After(interval - time.Since(last))
 		}
 		select {
@@ -138,10 +139,18 @@ func (s *Server) scrubLoop(ctx context.Context, t *target) error {
 		case <-due:
 		}
 		limit := rate.NewLimiter(s.scrubRate(), 1<<20)
-		t.scrubber.begin(limit, t.disk.Usage().Chunks)
-		r := t.scrubber.end(t.scrubAll(ctx, limit))
+		if requested := t.scrubber.begin(limit, t.disk.Usage().Chunks); requested {
+			state = scrubState{Last: state.Last} // a request needs a whole pass
+		}
+		err := s.scrubRemaining(ctx, t, &state, limit)
+		if ctx.Err() != nil {
+			s.storage.saveScrubState(t, &state)
+			return nil
+		}
+		last, state = time.Now(), scrubState{Last: s.storage.cfg.Now()}
+		s.storage.saveScrubState(t, &state)
+		r := t.scrubber.end(err)
 		t.log.Info("scrub complete", zap.Int64("chunks", r.Done), zap.Int64("corrupt", r.Corrupt), zap.String("error", r.Error))
-		last = time.Now()
 	}
 }
 
@@ -168,9 +177,19 @@ func (s *scrubber) reschedule(bytesPerSec rate.Limit) {
 	}
 }
 
-func (t *target) scrubAll(ctx context.Context, limit *rate.Limiter) error {
-	for after := (chunkstore.ID{}); ; {
-		page, err := replication.ListPage(ctx, t.disk, after, scrubPage)
+// scrubRemaining verifies the chunks that the pass has not reached yet, and advances state.
+func (s *Server) scrubRemaining(ctx context.Context, t *target, state *scrubState, limit *rate.Limiter) error {
+	if state.Done > 0 {
+		t.log.Info("resuming scrub", zap.Int64("chunks", state.Done))
+		t.scrubber.recordChunks(state.Done, int64(len(state.Corrupt)))
+	}
+	for _, id := range state.Corrupt {
+		if _, err := t.Scrub(ctx, id, limit); err != nil {
+			return err
+		}
+	}
+	for saved := time.Now(); ; {
+		page, err := replication.ListPage(ctx, t.disk, state.After, scrubPage)
 		if err != nil || len(page) == 0 {
 			return err
 		}
@@ -179,8 +198,16 @@ func (t *target) scrubAll(ctx context.Context, limit *rate.Limiter) error {
 			if err != nil {
 				return err
 			}
-			t.scrubber.recordChunk(corrupt)
+			state.After, state.Done = i.ID, state.Done+1
+			if !corrupt {
+				t.scrubber.recordChunks(1, 0)
+			} else if t.scrubber.recordChunks(1, 1); len(state.Corrupt) < maxSavedCorrupt {
+				state.Corrupt = append(state.Corrupt, i.ID)
+			}
+			if time.Since(saved) >= scrubSaveInterval {
+				s.storage.saveScrubState(t, state)
+				saved = time.Now()
+			}
 		}
-		after = page[len(page)-1].ID
 	}
 }

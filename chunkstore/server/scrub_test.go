@@ -19,7 +19,7 @@ func TestScrubWaitsForAWholePass(t *testing.T) {
 		t.Errorf("after that pass: %+v, %d wakeups pending", r, len(s.wake))
 	}
 	s.begin(rate.NewLimiter(1, 1), 10)
-	s.recordChunk(true)
+	s.recordChunks(1, 1)
 	if r := s.poll(7); !r.Running || r.Done != 1 || len(s.wake) != 0 {
 		t.Errorf("during the requested pass: %+v", r)
 	}
