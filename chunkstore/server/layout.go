@@ -3,7 +3,6 @@ package server
 import (
 	"context"
 
-	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
@@ -50,15 +49,6 @@ func (s *Server) confirmAbsence(ctx context.Context, t *target, at *wire.ChunkAd
 		return err
 	}
 	return t.CheckEpoch(at)
-}
-
-// settledLayoutOf is layoutOf, but knows no layout during a conversion, so that its copies are kept.
-func (s *Server) settledLayoutOf(ino posix.Ino) (l placement.Layout, known bool) {
-	f, err := metadata.ReadLocal(context.Background(), s.cfg.Meta, func(st *state.State) state.FileStatus { return st.FileStatus(ino) })
-	if err != nil || !f.Attr.Mode.IsRegular() || f.ConvertingTo != 0 {
-		return l, false
-	}
-	return f.Data.Layout, true
 }
 
 func (s *Server) awaitEpoch(ctx context.Context, r *wire.AwaitEpochRequest) (*wire.Empty, error) {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/replication"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/state"
@@ -38,12 +39,12 @@ func (s *Server) repairLoop(ctx context.Context, t *target) error {
 		next = time.Now().Add(repairInterval)
 		t.probeDisk(s.storage.cfg.FS)
 		s.repairCorrupt(ctx, t)
-		if err := t.RequestReconcile(ctx, s.layoutOf); err != nil && ctx.Err() == nil {
+		if err := t.RequestReconcile(ctx); err != nil && ctx.Err() == nil {
 			s.cfg.Log.Debug("cannot reconcile uncommitted chunk writes with the chain head; will retry", zap.Error(err))
 		}
 		synced := s.resync(ctx, t)
 		if m := s.cfg.Meta.Map(); synced && m.Epoch != swept && s.cfg.Member.HasLease() {
-			removed, err := t.RemoveStrays(ctx, s.settledLayoutOf, s.isDeleted)
+			removed, err := t.RemoveStrays(ctx)
 			if err == nil {
 				swept = m.Epoch
 			}
@@ -56,7 +57,7 @@ func (s *Server) repairLoop(ctx context.Context, t *target) error {
 
 // resync updates the lagging replicas in t's chains. It returns true if there were none.
 func (s *Server) resync(ctx context.Context, t *target) bool {
-	done, err := t.Resync(ctx, s.layoutOf)
+	done, err := t.Resync(ctx)
 	if err != nil && ctx.Err() == nil {
 		s.cfg.Log.Info("resync incomplete; will retry", zap.Error(err))
 	}
@@ -69,7 +70,7 @@ func (s *Server) resync(ctx context.Context, t *target) bool {
 
 // repairCorrupt requests a resync of the chains in which t has corrupt chunks.
 func (s *Server) repairCorrupt(ctx context.Context, t *target) {
-	chains, err := t.PrepareRepair(ctx, s.layoutOf)
+	chains, err := t.PrepareRepair(ctx)
 	if err != nil && ctx.Err() == nil {
 		s.cfg.Log.Warn("repair of corrupt chunks incomplete; will retry", zap.Error(err))
 	}
@@ -87,17 +88,24 @@ func (s *Server) reportSynced(ctx context.Context, report *command.Synced) {
 	}
 }
 
-// layoutOf implements [replication.Layouts] from the local metadata replica.
-func (s *Server) layoutOf(ino posix.Ino) (l placement.Layout, known bool) {
-	known, err := metadata.ReadLocal(context.Background(), s.cfg.Meta, func(st *state.State) bool {
-		f, errno := st.Lookup(command.At{Dir: ino}, true, &posix.Cred{}, 0)
-		l = f.Layout
-		return errno == 0 || !st.MayBePendingCreate(ino)
+// lookupFiles implements [replication.Config].LookupFiles from the local metadata replica.
+func (s *Server) lookupFiles(ctx context.Context, inos []posix.Ino) ([]replication.File, error) {
+	return metadata.ReadLocal(ctx, s.cfg.Meta, func(st *state.State) []replication.File {
+		files := make([]replication.File, len(inos))
+		for i, ino := range inos {
+			files[i] = describeFile(st, ino)
+		}
+		return files
 	})
-	return l, known && err == nil
 }
 
-func (s *Server) isDeleted(ino posix.Ino) bool {
-	gone, err := metadata.ReadLocal(context.Background(), s.cfg.Meta, func(st *state.State) bool { return st.Deleted(ino) })
-	return gone && err == nil
+// describeFile reads in the order of an inode's life, because the state may advance in between.
+func describeFile(st *state.State, ino posix.Ino) replication.File {
+	if st.MayBePendingCreate(ino) {
+		return replication.File{Pending: true}
+	}
+	if f := st.FileStatus(ino); f.Attr.Mode.IsRegular() {
+		return replication.File{Layout: f.Data.Layout, Converting: f.ConvertingTo != 0, Unlinked: f.Attr.Nlink == 0}
+	}
+	return replication.File{Deleted: st.Deleted(ino)}
 }

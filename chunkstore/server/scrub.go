@@ -97,7 +97,7 @@ func (s *scrubber) end(err error) wire.ScrubReply {
 }
 
 // handleScrub starts or polls a scrub of all local targets and sums their progress.
-func (s *Server) handleScrub(_ context.Context, r *wire.ScrubRequest) (*wire.ScrubReply, error) {
+func (s *Server) handleScrub(ctx context.Context, r *wire.ScrubRequest) (*wire.ScrubReply, error) {
 	sum := &wire.ScrubReply{}
 	all := s.active.Load()
 	if all == nil {
@@ -105,7 +105,7 @@ func (s *Server) handleScrub(_ context.Context, r *wire.ScrubRequest) (*wire.Scr
 	}
 	for _, t := range *all {
 		reply := t.scrubber.poll(r.Run)
-		repairing, unrecoverable := t.CountCorrupt(s.layoutOf)
+		repairing, unrecoverable := t.CountCorrupt(ctx)
 		sum.Running = sum.Running || reply.Running
 		sum.Chunks, sum.Done, sum.Corrupt = sum.Chunks+reply.Chunks, sum.Done+reply.Done, sum.Corrupt+reply.Corrupt
 		sum.Repairing, sum.Unrecoverable = sum.Repairing+int64(repairing), sum.Unrecoverable+int64(unrecoverable)

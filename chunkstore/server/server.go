@@ -100,7 +100,7 @@ func (s *Server) Activate() {
 				return entry.State.Online()
 			}
 			t.Target = replication.New(replication.Config{
-				ID: id, Store: t.store, Disk: t.disk, Cluster: s.cfg.Meta, Peers: s.cfg.RPC,
+				ID: id, Store: t.store, Disk: t.disk, Cluster: s.cfg.Meta, Peers: s.cfg.RPC, LookupFiles: s.lookupFiles,
 				HasLease: lease, OnDirty: s.storage.invalidateChunk, Limit: s.resyncLimit,
 				Log: t.log.Named("replica"), Registerer: t.metrics,
 			})

@@ -40,20 +40,27 @@ func (t *Target) Reconcile(ctx context.Context, at *wire.ChunkAddr) error {
 // RequestReconcile sends a reconcile request to the head for each local chunk that has been dirty
 // since the previous call. Either its mutation did not reach all members, which a new head may not
 // know, or the commit notice was lost. It must be called periodically, from one goroutine.
-func (t *Target) RequestReconcile(ctx context.Context, layouts Layouts) error {
+func (t *Target) RequestReconcile(ctx context.Context) error {
 	t.mu.Lock()
 	before := t.prevDirty
 	t.prevDirty = maps.Clone(t.dirty)
 	t.mu.Unlock()
-	m := t.cfg.Cluster.Map()
+	var stuck []chunkstore.ID
 	for id, version := range t.prevDirty {
-		if before[id] != version {
+		if before[id] == version {
+			stuck = append(stuck, id)
+		}
+	}
+	m := t.cfg.Cluster.Map()
+	files, err := t.lookupOwners(ctx, stuck)
+	if err != nil {
+		return err
+	}
+	for _, id := range stuck {
+		if files[id.Ino].Pending {
 			continue
 		}
-		l, known := layouts(id.Ino)
-		if !known {
-			continue
-		}
+		l := files[id.Ino].Layout
 		chain, _ := m.Locate(l, id.Ino, id.Index)
 		if !slices.Contains(slices.Concat(chain.Serving, chain.Syncing), t.cfg.ID) {
 			t.mu.Lock()

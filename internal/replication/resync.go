@@ -14,7 +14,6 @@ import (
 
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
-	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -29,14 +28,10 @@ const (
 	pendingInterval, pendingChecks = 100 * time.Millisecond, 20
 )
 
-// Layouts returns a file's layout, or the zero layout for a deleted file. known is false if the
-// file may yet be created: data can arrive before its metadata.
-type Layouts func(ino posix.Ino) (l placement.Layout, known bool)
-
 // Resync updates the syncing members of all chains that this target heads, chunk by chunk, while
 // I/O continues. It returns the commands to propose for the members that are now in sync, even if
 // others failed.
-func (t *Target) Resync(ctx context.Context, layouts Layouts) ([]command.Synced, error) {
+func (t *Target) Resync(ctx context.Context) ([]command.Synced, error) {
 	m := t.cfg.Cluster.Map()
 	chains := map[placement.TargetID]map[command.ChainRef]bool{}
 	for p, pool := range m.Pools {
@@ -67,7 +62,7 @@ func (t *Target) Resync(ctx context.Context, layouts Layouts) ([]command.Synced,
 	copySlots := semaphore.NewWeighted(maxConcurrentCopies)
 	for id, d := range chains {
 		members.Go(func() error {
-			s := resyncer{Target: t, m: m, to: id, chains: d, layouts: layouts, copySlots: copySlots}
+			s := resyncer{Target: t, m: m, to: id, chains: d, copySlots: copySlots}
 			err := s.run(ctx)
 			mu.Lock()
 			defer mu.Unlock()
@@ -89,7 +84,6 @@ type resyncer struct {
 	m         *placement.Map
 	to        placement.TargetID
 	chains    map[command.ChainRef]bool
-	layouts   Layouts
 	copySlots *semaphore.Weighted // limits concurrent copies; shared by all members
 	copies    *errgroup.Group     // copies in flight to this member
 	pending   []chunkstore.ID     // chunks that differ and whose file is not known yet
@@ -234,7 +228,11 @@ func ListPage(ctx context.Context, s chunkstore.Store, after chunkstore.ID, n in
 
 // startCopy starts copying a chunk to the member if it belongs to a chain being resynced.
 func (s *resyncer) startCopy(ctx context.Context, id chunkstore.ID) error {
-	l, known := s.layouts(id.Ino)
+	files, err := s.lookupOwners(ctx, []chunkstore.ID{id})
+	if err != nil {
+		return err
+	}
+	l, known := files[id.Ino].Layout, !files[id.Ino].Pending
 	if !known {
 		s.pending = append(s.pending, id)
 		return nil
@@ -291,14 +289,23 @@ func (s *resyncer) copyChunk(ctx context.Context, id chunkstore.ID, l placement.
 
 // RemoveStrays deletes chunks whose chain has moved to other targets, and chunks of deleted files
 // that were garbage collected while this target was marked out.
-func (t *Target) RemoveStrays(ctx context.Context, layouts Layouts, deleted func(posix.Ino) bool) (removed int, err error) {
+func (t *Target) RemoveStrays(ctx context.Context) (removed int, err error) {
 	for after := (chunkstore.ID{}); ; {
 		page, err := ListPage(ctx, t.cfg.Store, after, listPageSize)
 		if err != nil || len(page) == 0 {
 			return removed, err
 		}
+		var ids []chunkstore.ID
 		for _, i := range page {
-			stray, err := t.removeIfStray(ctx, i.ID, layouts, deleted)
+			ids = append(ids, i.ID)
+		}
+		epoch := t.cfg.Cluster.Map().Epoch
+		files, err := t.lookupOwners(ctx, ids)
+		if err != nil {
+			return removed, err
+		}
+		for _, id := range ids {
+			stray, err := t.removeIfStray(ctx, id, files[id.Ino], epoch)
 			if err != nil {
 				return removed, err
 			}
@@ -310,12 +317,13 @@ func (t *Target) RemoveStrays(ctx context.Context, layouts Layouts, deleted func
 	}
 }
 
-func (t *Target) removeIfStray(ctx context.Context, id chunkstore.ID, layouts Layouts, deleted func(posix.Ino) bool) (stray bool, err error) {
-	l, _ := layouts(id.Ino)
-	if !l.Valid() && deleted(id.Ino) {
+// removeIfStray removes a chunk of file f, as looked up under the cluster map of epoch e, if this
+// target does not need it.
+func (t *Target) removeIfStray(ctx context.Context, id chunkstore.ID, f File, e placement.Epoch) (stray bool, err error) {
+	if f.Deleted {
 		return true, t.cfg.Store.Remove(ctx, id)
 	}
-	if t.mustKeep(l, id) {
+	if f.Converting || t.mustKeep(f.Layout, id) {
 		return false, nil
 	}
 	unlock, err := t.locks.lockExclusive(ctx, id)
@@ -323,10 +331,10 @@ func (t *Target) removeIfStray(ctx context.Context, id chunkstore.ID, layouts La
 		return false, err
 	}
 	defer unlock()
-	// Recheck under the lock: this node receives the newer map or layout before it accepts a copy of
-	// the chunk.
-	if l, _ = layouts(id.Ino); t.mustKeep(l, id) || !t.cfg.HasLease() {
-		return false, nil
+	// Check under the lock: this node receives a newer map before it accepts a copy of the chunk,
+	// whether for a chain or for a conversion.
+	if t.cfg.Cluster.Map().Epoch != e || !t.cfg.HasLease() {
+		return false, errors.New("the cluster map has changed")
 	}
 	return true, t.cfg.Store.Remove(ctx, id)
 }

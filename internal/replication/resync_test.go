@@ -35,7 +35,8 @@ func TestResyncWaitsForMetadata(t *testing.T) {
 		}
 		for _, known := range []bool{false, true} {
 			// A deleted file's chunk must not delay the resync.
-			done, err := head.Resync(t.Context(), func(posix.Ino) (placement.Layout, bool) { return placement.Layout{}, known })
+			sim.files = func(posix.Ino) File { return File{Pending: !known, Deleted: known} }
+			done, err := head.Resync(t.Context())
 			if err != nil || (len(done) > 0) != known {
 				t.Errorf("known %v: %+v, %v", known, done, err)
 			}
@@ -58,10 +59,13 @@ func TestResyncCopiesPendingCreate(t *testing.T) {
 			m.refreshMap()
 		}
 		lookups := 0
-		done, err := head.Resync(t.Context(), func(posix.Ino) (placement.Layout, bool) {
-			lookups++
-			return layout, lookups > 3
-		})
+		sim.files = func(posix.Ino) File {
+			if lookups++; lookups <= 3 {
+				return File{Pending: true}
+			}
+			return File{Layout: layout}
+		}
+		done, err := head.Resync(t.Context())
 		if data, _ := sim.members[2].replica(); err != nil || len(done) != 1 || string(data) != "ok" {
 			t.Errorf("Resync = %+v, %v; the member has %q", done, err, data)
 		}
@@ -87,7 +91,6 @@ func TestCorruptHead(t *testing.T) {
 		defer sim.shutdown()
 		ctx := t.Context()
 		sim.clients.Go(sim.deliverAll)
-		layouts := func(posix.Ino) (placement.Layout, bool) { return layout, true }
 		publish := func(fn func(*placement.Chain)) {
 			sim.updateChain(fn)
 			for _, m := range sim.members {
@@ -107,16 +110,16 @@ func TestCorruptHead(t *testing.T) {
 		if err := head.Mutate(ctx, at, chunkstore.RequestID{}, wire.ChangeWrite, 0, 0, []byte("new data")); err == nil {
 			t.Error("write acknowledged although it failed on the head")
 		}
-		if chains, err := head.PrepareRepair(ctx, layouts); err != nil || len(chains) != 1 {
+		if chains, err := head.PrepareRepair(ctx); err != nil || len(chains) != 1 {
 			t.Errorf("PrepareRepair = %v, %v, want one chain", chains, err)
 		}
-		if done, err := head.Resync(ctx, layouts); err == nil { // the cluster map has not changed yet
+		if done, err := head.Resync(ctx); err == nil { // the cluster map has not changed yet
 			t.Errorf("corrupt head resynced other members: %v", done)
 		}
 
 		head.cfg.Store, head.cfg.Disk = head.store, head.store
 		publish(func(c *placement.Chain) { moveTarget(1, &c.Serving, &c.Syncing) })
-		if done, err := second.Resync(ctx, layouts); err != nil || len(done) != 2 {
+		if done, err := second.Resync(ctx); err != nil || len(done) != 2 {
 			t.Errorf("Resync = %v, %v, want two members in sync", done, err)
 		}
 		for _, m := range sim.members {

@@ -49,11 +49,14 @@ func (s *corruptSet) all() []chunkstore.ID {
 
 // CountCorrupt counts the corrupt local chunks that have not been repaired yet. A chunk is
 // unrecoverable if this target is its only serving member.
-func (t *Target) CountCorrupt(layouts Layouts) (repairing, unrecoverable int) {
-	m := t.cfg.Cluster.Map()
-	for _, id := range t.corrupt.all() {
-		l, _ := layouts(id.Ino)
-		if chain, _ := m.Locate(l, id.Ino, id.Index); len(chain.Serving) == 1 && chain.Serving[0] == t.cfg.ID {
+func (t *Target) CountCorrupt(ctx context.Context) (repairing, unrecoverable int) {
+	m, ids := t.cfg.Cluster.Map(), t.corrupt.all()
+	files, err := t.lookupOwners(ctx, ids)
+	if err != nil {
+		return len(ids), 0 // callers wait for repairs, and so ask again
+	}
+	for _, id := range ids {
+		if chain, _ := m.Locate(files[id.Ino].Layout, id.Ino, id.Index); len(chain.Serving) == 1 && chain.Serving[0] == t.cfg.ID {
 			unrecoverable++
 		} else {
 			repairing++
@@ -64,13 +67,17 @@ func (t *Target) CountCorrupt(layouts Layouts) (repairing, unrecoverable int) {
 
 // PrepareRepair marks corrupt chunks with a version that makes resync replace them, and returns the
 // chains in which this target must resync. Chunks with no other serving replica are left unchanged.
-func (t *Target) PrepareRepair(ctx context.Context, layouts Layouts) (chains []command.ChainRef, err error) {
-	m := t.cfg.Cluster.Map()
-	for _, id := range t.corrupt.all() {
-		l, known := layouts(id.Ino)
+func (t *Target) PrepareRepair(ctx context.Context) (chains []command.ChainRef, err error) {
+	m, ids := t.cfg.Cluster.Map(), t.corrupt.all()
+	files, err := t.lookupOwners(ctx, ids)
+	if err != nil {
+		return nil, err
+	}
+	for _, id := range ids {
+		l := files[id.Ino].Layout
 		chain, _ := m.Locate(l, id.Ino, id.Index)
 		switch {
-		case !known:
+		case files[id.Ino].Pending:
 			continue
 		case !slices.Contains(slices.Concat(chain.Serving, chain.Syncing), t.cfg.ID):
 			t.corrupt.remove(id) // garbage collection or RemoveStrays will delete it

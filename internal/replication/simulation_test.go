@@ -35,9 +35,10 @@ var (
 type simulation struct {
 	net     *loopback.Network
 	members []*member
-	cluster *placement.Map // the authoritative map
-	faults  int            // remaining fault budget
-	clock   int64          // logical time, in steps
+	cluster *placement.Map       // the authoritative map
+	faults  int                  // remaining fault budget
+	clock   int64                // logical time, in steps
+	files   func(posix.Ino) File // the namespace
 
 	ctx        context.Context // lifetime of the clients
 	stop       context.CancelFunc
@@ -52,6 +53,7 @@ type simulation struct {
 func newSimulation(faults int) *simulation {
 	sim := &simulation{net: loopback.New(loopback.Config{}), faults: faults, held: map[string]chan struct{}{}}
 	sim.ctx, sim.stop = context.WithCancel(context.Background())
+	sim.files = func(posix.Ino) File { return File{Layout: layout} }
 	m := &placement.Map{Epoch: 1}
 	m.Pools[2] = make([]placement.Chain, placement.Groups)
 	m.Pools[2][group].Epoch = m.Epoch
@@ -210,6 +212,13 @@ func (m *member) WaitMap(ctx context.Context, after placement.Epoch) (*placement
 	}
 }
 
+func (m *member) lookupFiles(_ context.Context, inos []posix.Ino) (files []File, _ error) {
+	for _, ino := range inos {
+		files = append(files, m.sim.files(ino))
+	}
+	return files, nil
+}
+
 func (m *member) refreshMap() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -231,7 +240,7 @@ func (m *member) start() {
 	peers := rpc.NewClient(rpc.ClientConfig{Transport: network})
 	m.Target = New(Config{
 		ID: m.id, Store: m.store, Disk: m.store, Cluster: m, Peers: peers, HasLease: func() bool { return !m.partitioned },
-		Limit: rate.NewLimiter(rate.Inf, LimitBurst), Log: zap.NewNop(), Registerer: prometheus.NewRegistry(),
+		LookupFiles: m.lookupFiles, Limit: rate.NewLimiter(rate.Inf, LimitBurst), Log: zap.NewNop(), Registerer: prometheus.NewRegistry(),
 	})
 	s := rpc.NewServer(rpc.ServerConfig{})
 	m.registerHandlers(s, m.Target)
@@ -307,9 +316,8 @@ func (m *member) startResync() {
 	t, ctx := m.Target, m.ctx
 	m.runs.Go(func() {
 		defer func() { m.syncing = false }()
-		layouts := func(posix.Ino) (placement.Layout, bool) { return layout, true }
-		_ = t.RequestReconcile(ctx, layouts) // retried in the next round
-		done, _ := t.Resync(ctx, layouts)
+		_ = t.RequestReconcile(ctx) // retried in the next round
+		done, _ := t.Resync(ctx)
 		for _, s := range done {
 			if m.sim.holdMessage(ctx, fmt.Sprintf("report that %d is in sync", s.Target)) != nil {
 				return

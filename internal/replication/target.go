@@ -32,6 +32,7 @@ import (
 
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -58,6 +59,9 @@ type Config struct {
 	Disk    chunkstore.Store // Store without its cache, for scrub and repair
 	Cluster clusterMap
 	Peers   *rpc.Client
+	// LookupFiles describes inodes, in the given order. The answers must be at least as recent as the
+	// cluster map that Cluster had when the call began, and a missing inode is described as of the call.
+	LookupFiles func(ctx context.Context, inos []posix.Ino) ([]File, error)
 	// HasLease reports whether the node's lease is valid. It must return false before the cluster
 	// can fail over to other members.
 	HasLease func() bool

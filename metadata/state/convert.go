@@ -103,6 +103,7 @@ func (c *applier) commitConversion(m *command.CommitConversion) command.Result {
 	}
 	next := new(*c.cluster)
 	c.publishMap(next)
+	next.LayoutEpoch = next.Epoch
 	// A new epoch fences the requests under way in the old chains, which share members with the new ones.
 	// It also makes the new heads assign versions that no left-over replica has.
 	for _, span := range touched {

@@ -81,6 +81,7 @@ func (s *State) AdoptCluster(current *State, holders *Holders) {
 	s.manifest.Clear()
 	s.unlisted.Clear()
 	s.cluster = &placement.Map{Epoch: max(old.Epoch, cluster.Epoch) + epochGap}
+	cluster.LayoutEpoch = s.cluster.Epoch + 1
 	cluster.PlanRebalance()
 	(&applier{State: s}).publishMap(&cluster)
 }
@@ -96,6 +97,7 @@ func (s *State) FenceLostHistory() {
 	s.nextTarget += targetGap
 	next := *s.cluster
 	next.Epoch += epochGap
+	next.LayoutEpoch = next.Epoch
 	for i := range next.Pools {
 		next.Pools[i] = slices.Clone(next.Pools[i])
 		for g := range next.Pools[i] {

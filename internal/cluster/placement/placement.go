@@ -147,11 +147,16 @@ type Target struct {
 	NearFull bool
 	// DownSince is the Unix time at which an offline target was marked down or out.
 	DownSince uint32
+	// TimesOut counts how often the target was marked out, and so has missed garbage collection.
+	TimesOut uint32
 	Directory
 }
 
-// SetState changes the target's state and maintains WasDraining.
+// SetState changes the target's state and maintains WasDraining and TimesOut.
 func (t *Target) SetState(s TargetState) {
+	if s == Out && t.State != Out {
+		t.TimesOut++
+	}
 	t.State, t.WasDraining = s, !s.Online() && t.OnlineState() == Draining
 }
 
@@ -182,6 +187,7 @@ func (t *Target) Code(c *codec.Coder) {
 		t.State, t.WasDraining, t.NearFull = state&^(drained|nearFull|stamped), state&drained != 0, state&nearFull != 0
 	}
 	codec.Int(c, &t.Bytes)
+	codec.Uint(c, &t.TimesOut)
 	if state&stamped != 0 {
 		if codec.Uint(c, &t.DownSince); t.DownSince == 0 {
 			c.Fail("target %d is down since time 0", t.ID)
@@ -230,6 +236,9 @@ type Map struct {
 	Stores Stores
 	// FeatureVersion is active in the cluster. It is 0 until the first node has joined.
 	FeatureVersion version.Feature
+	// LayoutEpoch is the last epoch at which the layout of an existing file may have changed. Targets
+	// rely on the layouts that they have learned since.
+	LayoutEpoch Epoch
 }
 
 // Code implements [codec.Message].
@@ -242,6 +251,7 @@ func (m *Map) Code(c *codec.Coder) {
 	}
 	m.Stores.Code(c)
 	codec.Uint(c, &m.FeatureVersion)
+	codec.Uint(c, &m.LayoutEpoch)
 }
 
 // Node returns the node with the given id.
