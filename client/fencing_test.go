@@ -8,6 +8,7 @@ import (
 
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/metadata/command"
@@ -58,7 +59,7 @@ func TestLateFenceHasNoEffect(t *testing.T) {
 		at, generation := locateFile(t, fsys, "f")
 		late := &wire.FenceFileRequest{Token: generation - 1, Truncate: true}
 		late.FileChunks = wire.FileChunks{Target: at.Target, Epoch: at.Epoch, Ino: at.Chunk.Ino, Layout: at.Layout}
-		late.Groups.Add(at.Layout.Group(at.Chunk.Ino, 0))
+		late.Groups = placement.AllGroups()
 		if _, err := rpc.Call(t.Context(), newRPC(t), d.cfg.Network.BindAddr, wire.FenceFile, late); !errors.Is(err, wire.ErrFenced) {
 			t.Errorf("repeated truncation = %v, want ErrFenced", err)
 		}

@@ -32,7 +32,7 @@ func (s *Server) fileExtent(ctx context.Context, r *wire.FileChunks) (*wire.File
 // findChunkEnd returns the file offset at which a chunk ends, or 0 if r does not select it or it is
 // empty. Truncation keeps empty chunks to deduplicate earlier requests.
 func findChunkEnd(r *wire.FileChunks, i *chunkstore.Info) int64 {
-	if i.Length == 0 || !r.Groups.Has(r.Layout.Group(r.Ino, i.ID.Index)) {
+	if i.Length == 0 || !r.Groups.Has(r.Layout.Slot(r.Ino, i.ID.Index)) {
 		return 0
 	}
 	return int64(i.ID.Index)*int64(r.Layout.ChunkBytes) + i.Length

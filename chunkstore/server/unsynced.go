@@ -82,9 +82,9 @@ func findHoles(ctx context.Context, store chunkstore.Store, r *wire.FenceFileReq
 	if holes.Groups.IsEmpty() || pos < 0 || pos >= end {
 		return nil, nil
 	}
-	isSelected := func(index int64) bool { return holes.Groups.Has(r.Layout.Group(r.Ino, uint64(index))) }
+	isSelected := func(index int64) bool { return holes.Groups.Has(r.Layout.Slot(r.Ino, uint64(index))) }
 	addHole := func(next int64) {
-		for i := pos / chunk; pos < next && i <= (next-1)/chunk; i++ { // ends within placement.Groups steps
+		for i := pos / chunk; pos < next && i <= (next-1)/chunk; i++ { // ends within the period of the groups
 			if isSelected(i) {
 				holes.Ranges = append(holes.Ranges, command.Range{Off: pos, End: next})
 				return

@@ -24,7 +24,7 @@ const (
 
 // describePlacement returns a directory's policy, or the one that a file was actually placed by.
 func describePlacement(l placement.Layout, isDir bool) string {
-	if l.LocalFirst && (isDir || l.Pinned.Width > 0) {
+	if l.LocalFirst && (isDir || l.Pinned.Width() > 0) {
 		return localFirst
 	}
 	return striped

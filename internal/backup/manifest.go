@@ -77,11 +77,12 @@ func (s *Service) walkTarget(ctx context.Context, m *placement.Map, id placement
 // findListedGroups returns the groups that a listed target served before and after the listing.
 func findListedGroups(before, after *placement.Map, listed map[placement.TargetID]bool) (groups placement.PoolGroups) {
 	for p, pool := range before.Pools {
-		for g, c := range pool {
-			now := after.Pools[p][g]
+		count := max(len(pool), len(after.Pools[p]))
+		for g := 0; g < count && len(pool) > 0; g++ {
+			c, now := pool[placement.Slot(g).Group(len(pool))], after.Pools[p][placement.Slot(g).Group(len(after.Pools[p]))]
 			complete := func(id placement.TargetID) bool { return listed[id] && slices.Contains(now.Serving, id) }
 			if slices.ContainsFunc(c.Serving, complete) {
-				groups[p].Add(g)
+				groups[p].Add(g, count)
 			}
 		}
 	}

@@ -41,11 +41,14 @@ type groupID struct{ pool, index int }
 // placement group, from which the others will resync. It records in st what is missing or stale.
 func (s *Service) mergeChunks(ctx context.Context, st *state.State) (*state.Holders, error) {
 	m := s.cfg.Meta.Map()
-	groups, err := s.locateChunks(ctx, m, st.Freeze())
+	holders := &state.Holders{}
+	for p := range holders { // with fewer groups than the dump, whole targets' data would have to be merged
+		holders[p] = make([][]placement.TargetID, max(m.CountGroups(uint8(p+1)), len(st.Map().Pools[p])))
+	}
+	groups, err := s.locateChunks(ctx, m, st.Freeze(), holders)
 	if err != nil {
 		return nil, err
 	}
-	holders := &state.Holders{}
 	var merges errgroup.Group
 	merges.SetLimit(maxParallelGroups)
 	for id, g := range groups {
@@ -70,8 +73,9 @@ func (s *Service) mergeChunks(ctx context.Context, st *state.State) (*state.Hold
 	return holders, nil
 }
 
-// locateChunks finds the newest replicas of the chunks of the files in snap.
-func (s *Service) locateChunks(ctx context.Context, m *placement.Map, snap *state.Snapshot) (map[groupID]group, error) {
+// locateChunks finds the newest replicas of the chunks of the files in snap, by the groups of
+// holders.
+func (s *Service) locateChunks(ctx context.Context, m *placement.Map, snap *state.Snapshot, holders *state.Holders) (map[groupID]group, error) {
 	var mu sync.Mutex
 	groups := map[groupID]group{}
 	err := cluster.ForEachTarget(m, cluster.NotOut, func(m *placement.Map, t placement.TargetID) error {
@@ -82,7 +86,7 @@ func (s *Service) locateChunks(ctx context.Context, m *placement.Map, snap *stat
 			}
 			mu.Lock()
 			defer mu.Unlock()
-			id := groupID{int(l.Replicas) - 1, l.Group(i.ID.Ino, i.ID.Index)}
+			id := groupID{int(l.Replicas) - 1, l.Slot(i.ID.Ino, i.ID.Index).Group(len(holders[l.Replicas-1]))}
 			if groups[id] == nil {
 				groups[id] = group{}
 			}
@@ -148,11 +152,12 @@ func describeChunks(groups map[groupID]group, dumped, current *placement.Map) ma
 
 // findFormerMembers returns the current IDs of the targets that served a group in the dump.
 func findFormerMembers(id groupID, dumped, current *placement.Map) map[placement.TargetID]bool {
-	if len(dumped.Pools[id.pool]) == 0 {
+	pool := dumped.Pools[id.pool]
+	if len(pool) == 0 {
 		return nil
 	}
 	served := map[placement.TargetID]bool{}
-	for _, member := range dumped.Pools[id.pool][id.index].Serving {
+	for _, member := range pool[placement.Slot(id.index).Group(len(pool))].Serving {
 		old, _ := dumped.Target(member)
 		for _, t := range current.Targets {
 			if t.Instance == old.Instance && t.State != placement.Out {

@@ -41,9 +41,9 @@ func (c *Controller) administer(ctx context.Context, r *wire.AdministerRequest) 
 		if err := c.checkDrain(ctx, r, ids); err != nil {
 			return nil, err
 		}
-		return &wire.Empty{}, c.cfg.Meta.Submit(ctx, &command.SetTargets{Targets: ids, State: placement.Draining})
+		return &wire.Empty{}, c.planner.submit(ctx, &command.SetTargets{Targets: ids, State: placement.Draining}, 0)
 	case wire.Undrain, wire.Rebalance:
-		return &wire.Empty{}, c.cfg.Meta.Submit(ctx, &command.SetTargets{Targets: ids, State: placement.Up})
+		return &wire.Empty{}, c.planner.submit(ctx, &command.SetTargets{Targets: ids, State: placement.Up}, int(r.MinGroups))
 	}
 	return &wire.Empty{}, c.removeNode(ctx, r, ids)
 }
@@ -100,7 +100,7 @@ func (c *Controller) removeNode(ctx context.Context, r *wire.AdministerRequest, 
 			errno, advice = syscall.EIO, "restart it" // retrying will not help
 		}
 		return wire.Failf(errno, "node %s holds the only replica of %d of %d placement groups: %s, or lose them with --force",
-			r.Node, only, placement.Groups*len(used), advice)
+			r.Node, only, countGroups(m, used), advice)
 	}
 	var unreachable []placement.TargetID
 	for _, t := range m.Targets {
@@ -120,7 +120,7 @@ func (c *Controller) removeNode(ctx context.Context, r *wire.AdministerRequest, 
 		}
 		return wire.NotLeader("")
 	}
-	if err := c.cfg.Meta.Submit(ctx, &command.SetTargets{Targets: ids, State: placement.Out, Force: r.Force}); err != nil {
+	if err := c.planner.submit(ctx, &command.SetTargets{Targets: ids, State: placement.Out, Force: r.Force}, 0); err != nil {
 		return err
 	}
 	var remove command.Command = &command.RemoveNode{Node: r.Node}

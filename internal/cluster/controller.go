@@ -37,6 +37,7 @@ type ControllerConfig struct {
 type Controller struct {
 	cfg      ControllerConfig
 	detector *metadata.PerTerm[failureDetector]
+	planner  *planner
 
 	// removing is held between marking targets out and deleting them from the map, so that
 	// failure detection does not mark them up again. A removal may span a re-election.
@@ -51,7 +52,7 @@ func NewController(cfg ControllerConfig) *Controller {
 	create := func(metadata.Term, *state.State) *failureDetector {
 		return newFailureDetector(cfg.Meta.Map().Nodes, downAfter)
 	}
-	return &Controller{cfg: cfg, detector: metadata.NewPerTerm(cfg.Meta, create)}
+	return &Controller{cfg: cfg, detector: metadata.NewPerTerm(cfg.Meta, create), planner: newPlanner(cfg.Meta, cfg.Log)}
 }
 
 // Register installs the cluster RPCs that the leader serves.
@@ -114,30 +115,10 @@ func (c *Controller) handleJoin(ctx context.Context, r *wire.JoinRequest) (*wire
 	d.update(r.Node.ID, func(h *nodeHealth) {
 		h.last, h.joined, h.expired, h.joinProblem = time.Now(), time.Now(), false, ""
 	})
-	join := &command.Join{Node: r.Node, Dirs: r.Dirs}
-	if ok && !sameBoot {
-		if join.Down, err = d.deadTargets(m, r.Node.ID); err != nil {
-			return nil, err
-		}
-	}
-	if err := c.cfg.Meta.Submit(ctx, join); err != nil {
+	if err := c.planner.join(ctx, d, command.JoiningNode{Node: r.Node, Dirs: r.Dirs}); err != nil {
 		return nil, err
 	}
-	if hasNewWeight(m, r) { // a join plans a rebalance only for new targets and failure domains
-		if err := c.cfg.Meta.Submit(ctx, &command.SetTargets{State: placement.Up}); err != nil {
-			return nil, err
-		}
-	}
 	return &wire.JoinReply{ClusterID: c.cfg.Meta.ClusterID(), Epoch: c.cfg.Meta.Map().Epoch, Term: c.cfg.Meta.Term()}, nil
-}
-
-// hasNewWeight reports whether r changes the weight of a target in m.
-func hasNewWeight(m *placement.Map, r *wire.JoinRequest) bool {
-	return slices.ContainsFunc(r.Dirs, func(d placement.Directory) bool {
-		id, known := FindTarget(m, r.Node.ID, d.Instance)
-		t, _ := m.Target(id)
-		return known && t.Weight != d.Weight
-	})
 }
 
 func (c *Controller) handleRecordLoss(ctx context.Context, r *command.RecordLoss) (*wire.JoinReply, error) {
@@ -267,7 +248,7 @@ func (c *Controller) updateTargetStates(ctx context.Context, d *failureDetector)
 			ids = append(ids, restarting...)
 		}
 		c.cfg.Log.Warn("changing target state based on heartbeats", zap.Stringer("state", state), zap.Any("targets", ids))
-		if err := c.cfg.Meta.Submit(ctx, &command.SetTargets{Targets: ids, State: state}); err != nil {
+		if err := c.planner.submit(ctx, &command.SetTargets{Targets: ids, State: state}, 0); err != nil {
 			return err
 		}
 	}

@@ -109,10 +109,10 @@ func (d *failureDetector) getDowntime(id placement.TargetID) time.Duration {
 // deadTargets returns the other nodes' targets that are known to be dead, so that a restarting node
 // does not wait to resync from them. It returns a transient error while a new leader lacks the
 // heartbeats to decide.
-func (d *failureDetector) deadTargets(m *placement.Map, joining placement.NodeID) ([]placement.TargetID, error) {
+func (d *failureDetector) deadTargets(m *placement.Map, joining map[placement.NodeID]bool) ([]placement.TargetID, error) {
 	var ids []placement.TargetID
 	for _, t := range m.Targets {
-		if t.Node == joining || t.State == placement.Out {
+		if joining[t.Node] || t.State == placement.Out {
 			continue
 		}
 		node, _ := m.Node(t.Node)

@@ -17,6 +17,14 @@ func FindDownSince(m *placement.Map, node placement.NodeID) (since uint32) {
 	return since
 }
 
+// countGroups returns the number of placement groups with the given replication factors.
+func countGroups(m *placement.Map, factors []uint8) (n int) {
+	for _, r := range factors {
+		n += m.CountGroups(r)
+	}
+	return n
+}
+
 // describeOutage returns the effect of a node's offline targets and the state of their repair. factors
 // are the replication factors in use, in ascending order.
 func (c *Controller) describeOutage(d *failureDetector, m *placement.Map, node placement.NodeID, factors []uint8) wire.Outage {
@@ -35,7 +43,7 @@ func (c *Controller) describeOutage(d *failureDetector, m *placement.Map, node p
 	if !down && !out {
 		return wire.Outage{}
 	}
-	o := wire.Outage{Since: FindDownSince(m, node), Groups: len(factors) * placement.Groups, Impact: m.MeasureImpact(node)}
+	o := wire.Outage{Since: FindDownSince(m, node), Groups: countGroups(m, factors), Impact: m.MeasureImpact(node)}
 	switch {
 	case o.Repairable > 0 && down:
 		wait := max(time.Duration(c.cfg.Settings().OutAfter)-downtime, 0)

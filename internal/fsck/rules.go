@@ -85,7 +85,7 @@ func checkChunk(m *placement.Map, f *state.InodeInfo, replicas []replica) (newes
 		}
 		faults = append(faults, chunkFault{
 			kind: faultReplica, text: fmt.Sprintf("target %d has a missing or stale replica of chunk %d", t, id.Index),
-			stale: t, chain: command.ChainRef{Pool: int(f.Layout.Replicas) - 1, Group: f.Layout.Group(id.Ino, id.Index), Epoch: chain.Epoch},
+			stale: t, chain: command.ChainRef{Pool: int(f.Layout.Replicas) - 1, Group: m.Group(f.Layout, id.Ino, id.Index), Epoch: chain.Epoch},
 		})
 	}
 	return newest, faults

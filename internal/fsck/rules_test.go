@@ -12,7 +12,7 @@ import (
 )
 
 func TestCheckFile(t *testing.T) {
-	m := &placement.Map{Pools: [placement.MaxReplicas][]placement.Chain{1: make([]placement.Chain, placement.Groups)}}
+	m := &placement.Map{Pools: [placement.MaxReplicas][]placement.Chain{1: make([]placement.Chain, placement.MinGroups)}}
 	for g := range m.Pools[1] {
 		m.Pools[1][g].Serving = []placement.TargetID{1, 2}
 	}

@@ -17,6 +17,7 @@ func TestSimulationMatchesMetadata(t *testing.T) {
 	s, index := state.New(layout), uint64(0)
 	do := func(h command.Header, c command.Command) command.Result {
 		index++
+		s.Plan(c, 0)
 		r := s.Apply(index, &command.Entry{Header: h, Cmd: c})
 		if r.Errno != 0 {
 			t.Fatalf("%T: %v", c, r.Errno)
@@ -24,9 +25,9 @@ func TestSimulationMatchesMetadata(t *testing.T) {
 		return r
 	}
 	for i := range uint64(3) {
-		do(command.Header{}, &command.Join{
+		do(command.Header{}, &command.Join{Nodes: []command.JoiningNode{{
 			Node: placement.Node{ID: placement.NodeID(fmt.Sprint(i)), Boot: 1}, Dirs: []placement.Directory{{Instance: i + 1}},
-		})
+		}}})
 	}
 	session := do(command.Header{}, &command.SessionOpen{}).Session
 	do(command.Header{Session: session, Seq: 1}, &command.Create{At: command.At{Dir: posix.RootIno, Path: "file"}, Write: true})

@@ -93,7 +93,7 @@ func (t *Target) ReconcileFile(ctx context.Context, f *wire.FileChunks) error {
 	var dirty []chunkstore.ID
 	t.mu.Lock()
 	for id := range t.dirty {
-		if id.Ino == f.Ino && f.Groups.Has(f.Layout.Group(id.Ino, id.Index)) {
+		if id.Ino == f.Ino && f.Groups.Has(f.Layout.Slot(id.Ino, id.Index)) {
 			dirty = append(dirty, id)
 		}
 	}

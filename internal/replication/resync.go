@@ -241,7 +241,7 @@ func (s *resyncer) startCopy(ctx context.Context, id chunkstore.ID) error {
 	if !ok {
 		return nil // deleted file; garbage collection removes all replicas
 	}
-	if !s.chains[command.ChainRef{Pool: int(l.Replicas) - 1, Group: l.Group(id.Ino, id.Index), Epoch: chain.Epoch}] {
+	if !s.chains[command.ChainRef{Pool: int(l.Replicas) - 1, Group: s.m.Group(l, id.Ino, id.Index), Epoch: chain.Epoch}] {
 		return nil
 	}
 	if err := s.throttle(ctx, id); err != nil {

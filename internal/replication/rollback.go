@@ -5,11 +5,14 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// chainID identifies a chain across epochs.
-type chainID struct{ replicas, group int }
+// slotID identifies a part of a chain across epochs and splits.
+type slotID struct {
+	replicas uint8
+	slot     placement.Slot
+}
 
-func locateChain(at *wire.ChunkAddr) chainID {
-	return chainID{int(at.Layout.Replicas), at.Layout.Group(at.Chunk.Ino, at.Chunk.Index)}
+func locateSlot(at *wire.ChunkAddr) slotID {
+	return slotID{at.Layout.Replicas, at.Layout.Slot(at.Chunk.Ino, at.Chunk.Index)}
 }
 
 // assignVersion returns the version of a mutation of a chunk whose stored version is prev. No other
@@ -26,17 +29,20 @@ func (t *Target) assignVersion(at *wire.ChunkAddr, e placement.Epoch, prev uint6
 }
 
 // recordRemoval remembers the version at which a chunk's first write was rolled back. The store forgets
-// it with the chunk, but messages with earlier versions may still be in flight. One version per chain
+// it with the chunk, but messages with earlier versions may still be in flight. One version per slot
 // bounds the memory, and none is persistent, because a restart changes the chain's epoch.
 func (t *Target) recordRemoval(at *wire.ChunkAddr, version uint64) {
+	if version == 0 { // a resync's removal of a surplus chunk
+		return
+	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.removals[locateChain(at)] = max(t.removals[locateChain(at)], version)
+	t.removals[locateSlot(at)] = max(t.removals[locateSlot(at)], version)
 }
 
 // lastRemoval returns an upper bound of the versions that a missing chunk has had.
 func (t *Target) lastRemoval(at *wire.ChunkAddr) uint64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return t.removals[locateChain(at)]
+	return t.removals[locateSlot(at)]
 }

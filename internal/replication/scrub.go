@@ -90,7 +90,7 @@ func (t *Target) PrepareRepair(ctx context.Context) (chains []command.ChainRef, 
 			return chains, err
 		}
 		if corrupt && slices.Contains(chain.Serving, t.cfg.ID) {
-			chains = append(chains, command.ChainRef{Pool: int(l.Replicas) - 1, Group: l.Group(id.Ino, id.Index), Epoch: chain.Epoch})
+			chains = append(chains, command.ChainRef{Pool: int(l.Replicas) - 1, Group: m.Group(l, id.Ino, id.Index), Epoch: chain.Epoch})
 		}
 	}
 	return chains, nil

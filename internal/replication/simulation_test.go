@@ -27,7 +27,7 @@ import (
 var (
 	layout = placement.Layout{ChunkBytes: 4096, Replicas: 3}
 	chunk  = chunkstore.ID{Ino: 2}
-	group  = placement.Layout{}.Group(chunk.Ino, chunk.Index)
+	group  = layout.Slot(chunk.Ino, chunk.Index).Group(placement.MinGroups)
 )
 
 // simulation is a chain of three targets and its clients. Each message is held until the test
@@ -55,7 +55,7 @@ func newSimulation(faults int) *simulation {
 	sim.ctx, sim.stop = context.WithCancel(context.Background())
 	sim.files = func(posix.Ino) File { return File{Layout: layout} }
 	m := &placement.Map{Epoch: 1}
-	m.Pools[2] = make([]placement.Chain, placement.Groups)
+	m.Pools[2] = make([]placement.Chain, placement.MinGroups)
 	m.Pools[2][group].Epoch = m.Epoch
 	for i := range 3 {
 		id := placement.TargetID(i + 1)

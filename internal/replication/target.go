@@ -104,8 +104,8 @@ type Target struct {
 	inFlight map[chunkstore.RequestID]struct{}
 	// tickets identifies the full copy that each chunk is receiving, if any.
 	tickets map[chunkstore.ID]uint64
-	// removals holds the latest version at which a chunk of each chain was removed.
-	removals map[chainID]uint64
+	// removals holds the latest version at which a chunk of each slot was removed.
+	removals map[slotID]uint64
 }
 
 // New returns a Target. The caller must run [Target.Run], or the other members cannot serve reads
@@ -124,7 +124,7 @@ func New(cfg Config) *Target {
 		notices:  map[placement.TargetID]map[chunkstore.ID]uint64{},
 		wake:     make(chan struct{}, 1),
 		tickets:  map[chunkstore.ID]uint64{},
-		removals: map[chainID]uint64{},
+		removals: map[slotID]uint64{},
 		inFlight: map[chunkstore.RequestID]struct{}{},
 
 		pipelines: pipelineTable{byChunk: map[chunkstore.ID]*pipeline{}},

@@ -99,19 +99,19 @@ func TestDirtySetCoversWrittenGroups(t *testing.T) {
 	d := dirtySet{cluster: newCluster(nil)}
 	d.add(f, 2500, 1501) // chunks 2, 3 and 4
 	set, since := d.take()
-	for i := range uint64(placement.Groups) {
-		if got, want := set[1].Has(f.layout.Group(f.ino, i)), i >= 2 && i <= 4; got != want {
+	for i := range uint64(placement.MinGroups) {
+		if got, want := set[1].Has(f.layout.Slot(f.ino, i)), i >= 2 && i <= 4; got != want {
 			t.Errorf("chunk %d dirty = %v, want %v", i, got, want)
 		}
 	}
-	if left, _ := d.take(); left != (placement.PoolGroups{}) {
+	if left, _ := d.take(); !left.IsEmpty() {
 		t.Error("dirty set is not empty after take")
 	}
 	d.merge(set, since)
 	d.add(f, 0, 1<<60) // far more chunks than groups
 	all, _ := d.take()
-	for i := range placement.Groups {
-		if !all[1].Has(i) {
+	for i := range placement.MinGroups {
+		if !all[1].Has(placement.Slot(i)) {
 			t.Fatalf("group %d not dirty after a write over all chunks", i)
 		}
 	}

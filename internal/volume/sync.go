@@ -50,16 +50,17 @@ func (d *dirtySet) add(f file, off, n int64) {
 	}
 	chunk := int64(f.layout.ChunkBytes)
 	first, last := uint64(off/chunk), uint64((off+n-1)/chunk)
-	last = min(last, first+placement.Groups-1) // this many chunks cover every group
 	now := d.cluster.view.Load()
+	count := now.CountGroups(f.layout.Replicas)
+	last = min(last, first+f.layout.StripeWidth(count)-1)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	// Skip the failures that have spared the earlier writes, so that this one is not blamed for them.
-	if now.Epoch > d.since && (d.set == (placement.PoolGroups{}) || !now.mayHaveLostData(d.set, d.since)) {
+	if now.Epoch > d.since && !now.mayHaveLostData(d.set, d.since) {
 		d.since = now.Epoch
 	}
 	for i := first; i <= last; i++ {
-		d.set[f.layout.Replicas-1].Add(f.layout.Group(f.ino, i))
+		d.set[f.layout.Replicas-1].Add(now.Group(f.layout, f.ino, i), count)
 	}
 }
 
@@ -76,7 +77,7 @@ func (v *Volume) markDirty(f file, d *dirtySet, index uint64) {
 func (d *dirtySet) isEmpty() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.set == placement.PoolGroups{}
+	return d.set.IsEmpty()
 }
 
 func (d *dirtySet) take() (set placement.PoolGroups, since placement.Epoch) {
@@ -97,13 +98,9 @@ func (d *dirtySet) merge(set placement.PoolGroups, since placement.Epoch) {
 }
 
 // mayHaveLostData reports whether any group in set may have lost unsynced data after epoch since.
-func (v *view) mayHaveLostData(set placement.PoolGroups, since placement.Epoch) bool {
-	for r, lost := range v.GroupsLostSince(since) {
-		if !lost.Intersect(set[r]).IsEmpty() {
-			return true
-		}
-	}
-	return false
+func (v *view) mayHaveLostData(set placement.PoolGroups, since placement.Epoch) (lost bool) {
+	v.VisitChains(set, func(c *placement.Chain) { lost = lost || c.LossEpoch > since })
+	return lost
 }
 
 // targets returns every target that stores one of the groups. A syncing one counts, because it may
@@ -111,19 +108,14 @@ func (v *view) mayHaveLostData(set placement.PoolGroups, since placement.Epoch) 
 func (v *view) targets(set placement.PoolGroups) []placement.TargetID {
 	var ids []placement.TargetID
 	seen := map[placement.TargetID]bool{}
-	for r, chains := range v.Pools {
-		for i, chain := range chains {
-			if i >= placement.Groups || !set[r].Has(i) {
-				continue
-			}
-			for _, id := range slices.Concat(chain.Serving, chain.Syncing) {
-				if !seen[id] {
-					seen[id] = true
-					ids = append(ids, id)
-				}
+	v.VisitChains(set, func(c *placement.Chain) {
+		for _, id := range slices.Concat(c.Serving, c.Syncing) {
+			if !seen[id] {
+				seen[id] = true
+				ids = append(ids, id)
 			}
 		}
-	}
+	})
 	return ids
 }
 
@@ -139,7 +131,7 @@ func (v *Volume) flushDirty(ctx context.Context, d *dirtySet, seenLosses *atomic
 		return err
 	}
 	defer unlock()
-	if set, since := d.take(); set != (placement.PoolGroups{}) {
+	if set, since := d.take(); !set.IsEmpty() {
 		if err := v.flushGroups(ctx, r, set); err != nil {
 			d.merge(set, since)
 			return err

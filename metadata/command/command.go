@@ -304,18 +304,26 @@ type SessionEnd struct{ Sessions []uint64 }
 // have been deleted from all targets.
 type PurgeInodes struct{ Inos []posix.Ino }
 
-// Join adds a node and its targets to the cluster map, or records a restart or new addresses.
-// Existing targets of the node that are missing from Dirs are marked down.
+// Join adds nodes and their targets to the cluster map, or records restarts or new addresses.
 type Join struct {
-	Node placement.Node
-	Dirs []placement.Directory
+	Nodes []JoiningNode // each at most once
 	// Down lists additional targets to mark down. A restarted node may hold writes that its peers
 	// lack, so it resyncs from the replicas that stayed online. If there are none, the others
 	// resync from it.
 	Down []placement.TargetID
+	// Plan holds the goals for the resulting targets. The command fails with ESTALE if another plan has
+	// been installed since it was computed.
+	Plan placement.Plan
 }
 
-// ChainRef identifies a chain and the epoch of its last change.
+// JoiningNode is a node of a [Join]. Its existing targets that are missing from Dirs are marked down.
+type JoiningNode struct {
+	Node placement.Node
+	Dirs []placement.Directory
+}
+
+// ChainRef identifies a chain and the epoch of its last change. If the group has split since, it
+// refers to the part that kept the number; the other parts are reported again.
 type ChainRef struct {
 	Pool, Group int
 	Epoch       placement.Epoch
@@ -329,11 +337,12 @@ type Synced struct {
 	Stale  bool
 }
 
-// SetTargets changes the state of targets. An empty list only recomputes the placement goals.
+// SetTargets changes the state of targets. An empty list only installs the plan.
 type SetTargets struct {
 	Targets []placement.TargetID
 	State   placement.TargetState
-	Force   bool // with Out: also remove sole replicas, accepting data loss
+	Force   bool           // with Out: also remove sole replicas, accepting data loss
+	Plan    placement.Plan // as in [Join]
 }
 
 // SetNearFull marks the given targets as nearly full, and all others as not.

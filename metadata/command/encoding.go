@@ -146,9 +146,15 @@ func (m *PurgeInodes) Code(c *codec.Coder) { codec.Slice(c, &m.Inos, codec.Uint)
 
 // Code implements [codec.Message].
 func (m *Join) Code(c *codec.Coder) {
-	m.Node.Code(c)
-	codec.Messages(c, &m.Dirs)
+	codec.Messages(c, &m.Nodes)
 	codec.Slice(c, &m.Down, codec.Uint)
+	m.Plan.Code(c)
+}
+
+// Code implements [codec.Message].
+func (n *JoiningNode) Code(c *codec.Coder) {
+	n.Node.Code(c)
+	codec.Messages(c, &n.Dirs)
 }
 
 // Code implements [codec.Message].
@@ -185,6 +191,7 @@ func (m *SetTargets) Code(c *codec.Coder) {
 		c.Fail("invalid target state %d", m.State)
 	}
 	c.Bool(&m.Force)
+	m.Plan.Code(c)
 }
 
 // Code implements [codec.Message].

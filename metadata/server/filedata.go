@@ -220,7 +220,7 @@ func (d *fileData) deliverToken(ctx context.Context, ino posix.Ino) error {
 // hasOnlineChain reports whether one of the given groups of span has an online replica.
 func hasOnlineChain(m *placement.Map, span placement.Span, groups placement.GroupSet) bool {
 	for g, c := range m.Chains(span) {
-		if groups.Has(g) && m.OnlineReplicas(c) > 0 {
+		if groups.Has(placement.Slot(g)) && m.OnlineReplicas(c) > 0 {
 			return true
 		}
 	}

@@ -73,7 +73,7 @@ func (d *fileData) findUndone(ctx context.Context, m *placement.Map, f *state.Fi
 	for t, groups := range m.Heads(span) {
 		chunks := wire.FileChunks{Target: t, Epoch: m.Epoch, Ino: span.Ino, Layout: span.Layout, Groups: groups.Intersect(f.Verify.Groups)}
 		own := slices.DeleteFunc(slices.Clone(all), func(o command.Overwrite) bool {
-			return !chunks.Groups.Has(span.Layout.Group(span.Ino, uint64(o.Off/int64(span.Layout.ChunkBytes))))
+			return !chunks.Groups.Has(span.Layout.Slot(span.Ino, uint64(o.Off/int64(span.Layout.ChunkBytes))))
 		})
 		for page := range slices.Chunk(own, command.MaxOverwrites) {
 			r, err := rpc.Call(ctx, d.rpc, m.Addr(t), wire.FindUndone, &wire.FindUndoneRequest{FileChunks: chunks, Overwrites: page})

@@ -1,7 +1,6 @@
 package state
 
 import (
-	"cmp"
 	"slices"
 	"syscall"
 
@@ -9,96 +8,109 @@ import (
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// join adds a node with one target per directory, or updates an existing node. Targets that were
-// down or out return to their previous online state.
+// join adds nodes with one target per directory, or updates existing nodes. Targets that were down or
+// out return to their previous online state.
 func (c *applier) join(m *command.Join) command.Result {
-	if m.Node.ID == "" {
+	if len(m.Nodes) == 0 || slices.ContainsFunc(m.Nodes, func(n command.JoiningNode) bool { return n.Node.ID == "" }) {
 		return fail(syscall.EINVAL)
 	}
-	next := *c.cluster
-	i, known := slices.BinarySearchFunc(next.Nodes, m.Node.ID, func(n placement.Node, id placement.NodeID) int {
-		return cmp.Compare(n.ID, id)
-	})
-	next.Nodes = slices.Clone(next.Nodes)
-	if known {
-		next.Nodes[i] = m.Node
-	} else {
-		next.Nodes = slices.Insert(next.Nodes, i, m.Node)
-	}
-	next.Targets = slices.Clone(next.Targets)
-	nodeTargets := c.assignTargets(&next, m)
-	down := slices.Clone(m.Down)
-	for _, t := range next.Targets {
-		if t.Node == m.Node.ID && !slices.Contains(nodeTargets, t.ID) {
-			down = append(down, t.ID)
-		}
-	}
-	if known && m.Node.Boot != c.cluster.Nodes[i].Boot {
-		down = append(down, nodeTargets...) // restarted: may hold writes that never reached the other replicas
-	}
-	for i, t := range next.Targets {
-		switch {
-		case !slices.Contains(down, t.ID):
-		case t.State == placement.Draining && !slices.Contains(nodeTargets, t.ID): // Draining would count as online
-			next.Targets[i].SetState(placement.Out)
-		default:
-			next.Targets[i].SetState(max(t.State, placement.Down))
-		}
-	}
-	next.UpdateRoles(down)
-	// Bring targets back one at a time. If a chain had no surviving replica, the first one becomes
-	// authoritative and the others resync from it.
-	for i, t := range next.Targets {
-		if slices.Contains(nodeTargets, t.ID) {
-			next.Targets[i].SetState(t.OnlineState())
-			down = withoutTarget(down, t.ID)
-			next.UpdateRoles(down)
-		}
-	}
-	same := slices.EqualFunc(next.Targets, c.cluster.Targets, func(a, b placement.Target) bool {
-		return a.ID == b.ID && a.State == b.State && a.Domain == b.Domain
-	})
-	if known && next.Nodes[i] == c.cluster.Nodes[i] && slices.Equal(next.Targets, c.cluster.Targets) {
+	next := admitNodes(c.cluster, c.nextTarget, m)
+	if slices.Equal(next.Nodes, c.cluster.Nodes) && slices.Equal(next.Targets, c.cluster.Targets) {
 		return command.Result{} // no change
 	}
-	if !same {
-		next.PlanRebalance()
+	if next.InstallPlan(&m.Plan) != nil {
+		return fail(syscall.ESTALE)
 	}
-	if known && m.Node.MachineBoot() != c.cluster.Nodes[i].MachineBoot() {
-		c.handlePowerLoss(next.MarkRebooted(m.Node.ID))
+	c.nextTarget = next.nextTarget
+	next.UpdateRoles(next.returning...)
+	if len(next.rebooted) > 0 {
+		c.handlePowerLoss(next.MarkRebooted(next.rebooted))
 	}
-	c.publishMap(&next)
+	c.publishMap(next.Map)
 	return command.Result{}
 }
 
-// assignTargets matches a node's directories to targets by instance ID, creates targets for unknown
-// directories, and returns the IDs of all of them.
-func (c *applier) assignTargets(next *placement.Map, m *command.Join) (ids []placement.TargetID) {
-	for _, d := range m.Dirs {
-		i := slices.IndexFunc(next.Targets, func(t placement.Target) bool {
-			return t.Node == m.Node.ID && (t.Instance == d.Instance || t.Instance == 0) && !slices.Contains(ids, t.ID)
-		})
-		if i < 0 {
-			i = len(next.Targets)
-			next.Targets = append(next.Targets, placement.Target{ID: c.nextTarget, Node: m.Node.ID, State: placement.Up})
-			c.nextTarget++
+// admission is a cluster map whose nodes and targets, but not chains, reflect a Join.
+type admission struct {
+	*placement.Map
+	nextTarget placement.TargetID
+	returning  []placement.TargetID // were offline, or restarted
+	rebooted   map[placement.TargetID]bool
+}
+
+func admitNodes(old *placement.Map, nextTarget placement.TargetID, m *command.Join) admission {
+	a := admission{Map: new(*old), nextTarget: nextTarget, rebooted: map[placement.TargetID]bool{}}
+	a.Nodes, a.Targets = slices.Clone(a.Nodes), slices.Clone(a.Targets)
+	for _, id := range m.Down {
+		if i, ok := a.TargetIndex(id); ok {
+			markMissing(&a.Targets[i])
 		}
-		next.Targets[i].Directory = d
-		ids = append(ids, next.Targets[i].ID)
 	}
-	return ids
+	existing := map[placement.NodeID][]int{}
+	for i := range a.Targets {
+		existing[a.Targets[i].Node] = append(existing[a.Targets[i].Node], i)
+	}
+	for _, n := range m.Nodes {
+		a.admitNode(n, existing[n.Node.ID])
+	}
+	return a
+}
+
+// admitNode matches a node's directories by instance ID to its existing targets, given as indexes,
+// and creates targets for the others.
+func (a *admission) admitNode(n command.JoiningNode, existing []int) {
+	i, known := a.NodeIndex(n.Node.ID)
+	if !known {
+		a.Nodes = slices.Insert(a.Nodes, i, n.Node)
+	}
+	before := a.Nodes[i]
+	a.Nodes[i] = n.Node
+	for _, i := range existing {
+		if n.Node.MachineBoot() != before.MachineBoot() {
+			a.rebooted[a.Targets[i].ID] = true
+		}
+	}
+	for _, d := range n.Dirs {
+		j := slices.IndexFunc(existing, func(i int) bool { return a.Targets[i].Instance == d.Instance || a.Targets[i].Instance == 0 })
+		if j < 0 {
+			a.Targets = append(a.Targets, placement.Target{ID: a.nextTarget, Node: n.Node.ID, State: placement.Up, Directory: d})
+			a.nextTarget++
+			continue
+		}
+		t := &a.Targets[existing[j]]
+		existing = slices.Delete(existing, j, j+1)
+		// A restarted target may hold writes that never reached the other replicas.
+		if n.Node.Boot != before.Boot || !t.State.Online() {
+			a.returning = append(a.returning, t.ID)
+		}
+		t.Directory = d
+		t.SetState(t.OnlineState())
+	}
+	for _, i := range existing {
+		markMissing(&a.Targets[i])
+	}
+}
+
+// markMissing takes a target offline. A draining one is not waited for.
+func markMissing(t *placement.Target) {
+	if t.State == placement.Draining {
+		t.SetState(placement.Out)
+	} else {
+		t.SetState(max(t.State, placement.Down))
+	}
 }
 
 // markSynced moves a target from Syncing to Serving, or back if m.Stale is set. It skips chains
 // that have changed since the epoch given in the command.
 func (c *applier) markSynced(m *command.Synced) command.Result {
 	next := *c.cluster
-	for i := range next.Pools {
-		next.Pools[i] = slices.Clone(next.Pools[i])
-	}
+	var copied [placement.MaxReplicas]bool
 	for _, l := range m.Chains {
 		if l.Pool < 0 || l.Pool >= len(next.Pools) || l.Group < 0 || l.Group >= len(next.Pools[l.Pool]) {
 			return fail(syscall.EINVAL)
+		}
+		if !copied[l.Pool] {
+			next.Pools[l.Pool], copied[l.Pool] = slices.Clone(next.Pools[l.Pool]), true
 		}
 		chain := &next.Pools[l.Pool][l.Group]
 		if chain.Epoch != l.Epoch {
@@ -111,7 +123,7 @@ func (c *applier) markSynced(m *command.Synced) command.Result {
 			chain.Serving, chain.Syncing = withTarget(chain.Serving, m.Target), withoutTarget(chain.Syncing, m.Target)
 		}
 	}
-	next.UpdateRoles(nil) // the head may have failed since it sent the command
+	next.UpdateRoles() // the head may have failed since it sent the command
 	c.publishMap(&next)
 	return command.Result{}
 }
@@ -155,78 +167,53 @@ func (s *State) countPoolRefs() [placement.MaxReplicas]int {
 	return used
 }
 
-// publishMap installs m as the cluster map with the next epoch. Pools without data are rebuilt
-// immediately, since nothing has to be copied.
+// findEmptyPools returns the pools that cannot have data.
+func (s *State) findEmptyPools() (empty [placement.MaxReplicas]bool) {
+	for p, refs := range s.countPoolRefs() {
+		empty[p] = refs == 0
+	}
+	return empty
+}
+
+// publishMap installs m as the cluster map with the next epoch.
 func (c *applier) publishMap(m *placement.Map) {
-	used := c.countPoolRefs()
-	for i := range m.Pools {
-		if used[i] == 0 {
-			rebuildPool(m, i)
-		}
-	}
-	m.AdvanceRebalance() // after rebuildPool, so that empty pools use none of the limited resync slots
-	m.Epoch = c.cluster.Epoch + 1
 	m.RaiseFeatureVersion()
-	m.StampDowntime(int64(c.now / 1e9))
-	for i, pool := range m.Pools {
-		before := c.cluster.Pools[i]
-		for g := range pool {
-			if len(before) != len(pool) || !pool[g].SameMembers(before[g]) || pool[g].LossEpoch == m.Epoch {
-				pool[g].Epoch = m.Epoch
-			} else {
-				pool[g].Epoch = before[g].Epoch
-			}
-		}
-	}
+	m.Seal(c.cluster, c.findEmptyPools(), int64(c.now/1e9))
 	c.cluster = m
 }
 
-// rebuildPool redistributes the chains of the empty pool i over the targets that are up.
-func rebuildPool(m *placement.Map, i int) {
-	up := slices.DeleteFunc(slices.Clone(m.Targets), func(t placement.Target) bool { return t.State != placement.Up })
-	if len(up) == 0 { // fall back to down targets, so that an out target can still be removed
-		up = slices.DeleteFunc(slices.Clone(m.Targets), func(t placement.Target) bool { return t.State != placement.Down })
-	}
-	if len(up) == 0 {
-		return
-	}
-	pool := m.Pools[i]
-	old := make([][]placement.TargetID, len(pool))
-	for g := range pool {
-		old[g] = pool[g].Serving
-	}
-	chains := placement.Balance(old, up, i+1)
-	m.Pools[i] = make([]placement.Chain, len(chains))
-	for g, members := range chains {
-		m.Pools[i][g].Serving, m.Pools[i][g].Goal = members, members
-	}
-}
-
-func (c *applier) setTargets(m *command.SetTargets) command.Result {
-	next := *c.cluster
+// setTargetStates returns a copy of old with the states of m, but the same chains. ok is false if a
+// target does not exist.
+func setTargetStates(old *placement.Map, m *command.SetTargets) (next *placement.Map, ok bool) {
+	next = new(*old)
 	next.Targets = slices.Clone(next.Targets)
-	changed := len(m.Targets) == 0 // an empty list only requests a new plan
 	for _, id := range m.Targets {
-		i := slices.IndexFunc(next.Targets, func(t placement.Target) bool { return t.ID == id })
-		if i < 0 {
-			return fail(syscall.ENOENT)
+		i, ok := next.TargetIndex(id)
+		if !ok {
+			return next, false
 		}
 		if next.Targets[i].State != m.State {
 			next.Targets[i].SetState(m.State)
-			changed = true
 		}
 	}
-	if m.State == placement.Out && m.Force { // the targets may already be out after a timeout
+	return next, true
+}
+
+func (c *applier) setTargets(m *command.SetTargets) command.Result {
+	next, ok := setTargetStates(c.cluster, m)
+	force := m.State == placement.Out && m.Force // the targets may already be out after a timeout
+	switch {
+	case !ok:
+		return fail(syscall.ENOENT)
+	case len(m.Targets) > 0 && !force && slices.Equal(next.Targets, c.cluster.Targets):
+		return command.Result{}
+	case next.InstallPlan(&m.Plan) != nil:
+		return fail(syscall.ESTALE)
+	case force:
 		c.recordLostGroups(next.RemoveFromChains(m.Targets, true))
-		changed = true
 	}
-	next.UpdateRoles(nil)
-	if changed && m.State != placement.Down {
-		next.PlanRebalance()
-	}
-	if changed {
-		c.publishMap(&next)
-	}
+	next.UpdateRoles()
+	c.publishMap(next)
 	return command.Result{}
 }
 

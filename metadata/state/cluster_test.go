@@ -23,7 +23,7 @@ func (m *machine) join(t *testing.T, node, addr string) placement.TargetID {
 }
 
 func joinCommand(n placement.Node, capacity int64) *command.Join {
-	return &command.Join{Node: n, Dirs: []placement.Directory{{Bytes: capacity}}}
+	return &command.Join{Nodes: []command.JoiningNode{{Node: n, Dirs: []placement.Directory{{Bytes: capacity}}}}}
 }
 
 func (m *machine) setTargets(s placement.TargetState, ids ...placement.TargetID) syscall.Errno {
@@ -86,7 +86,7 @@ func TestJoinKeepsDataInPlace(t *testing.T) {
 	if n, _, _ := countRoles(m, 0, b); n != 0 {
 		t.Errorf("%d groups have moved while a file was being written", n)
 	}
-	if n, _, _ := countRoles(m, 1, b); n != placement.Groups {
+	if n, _, _ := countRoles(m, 1, b); n != placement.MinGroups {
 		t.Errorf("new target serves %d groups of the empty 2-replica pool, want all", n)
 	}
 	c.report(command.WriteReport{Ino: f.Ino, Modified: true, End: 1, Closes: 1, Version: f.Version})
@@ -94,7 +94,7 @@ func TestJoinKeepsDataInPlace(t *testing.T) {
 	m.join(t, "c", "")
 	m.do(command.Header{}, &command.PurgeInodes{Inos: []posix.Ino{f.Ino}})
 	d := m.join(t, "d", "")
-	if n, _, _ := countRoles(m, 0, d); n != placement.Groups/4 {
+	if n, _, _ := countRoles(m, 0, d); n != placement.MinGroups/4 {
 		t.Errorf("target of an empty cluster serves %d groups", n)
 	}
 }
@@ -110,14 +110,14 @@ func TestTargetStates(t *testing.T) {
 	if n, _, offline := countRoles(m, 0, a); n != single || offline != 0 {
 		t.Errorf("1 replica: serving %d groups of %d, offline in %d", n, single, offline)
 	}
-	if n, _, offline := countRoles(m, 1, a); n != 0 || offline != placement.Groups {
+	if n, _, offline := countRoles(m, 1, a); n != 0 || offline != placement.MinGroups {
 		t.Errorf("2 replicas, first target down: serving %d, offline in %d", n, offline)
 	}
-	if n, _, offline := countRoles(m, 1, b); n != placement.Groups || offline != 0 {
+	if n, _, offline := countRoles(m, 1, b); n != placement.MinGroups || offline != 0 {
 		t.Errorf("2 replicas, last target down: serving %d, offline in %d", n, offline)
 	}
 	m.join(t, "a", "") // rejoin
-	if n, syncing, offline := countRoles(m, 1, a); n != 0 || syncing != placement.Groups || offline != 0 {
+	if n, syncing, offline := countRoles(m, 1, a); n != 0 || syncing != placement.MinGroups || offline != 0 {
 		t.Errorf("after rejoin: serving %d, syncing %d, offline in %d", n, syncing, offline)
 	}
 	epoch := m.Map().Epoch
@@ -147,7 +147,7 @@ func TestEmptyPoolsUseNoResyncSlots(t *testing.T) {
 			newClient(t, m).must(&command.Create{At: root("f"), Write: true, Layout: placement.Layout{Replicas: 2}})
 		}
 	}
-	if n, _, _ := countRoles(m, 1, a); n != placement.Groups {
+	if n, _, _ := countRoles(m, 1, a); n != placement.MinGroups {
 		t.Errorf("%d groups are served by the target that has their data", n)
 	}
 	_, first, _ := countRoles(m, 1, b)
@@ -162,11 +162,11 @@ func TestEmptyPoolsUseNoResyncSlots(t *testing.T) {
 func TestJoinDirectories(t *testing.T) {
 	m := newMachine()
 	join := func(boot uint64, instances ...uint64) {
-		j := &command.Join{Node: placement.Node{ID: "a", Boot: boot}}
+		j := command.JoiningNode{Node: placement.Node{ID: "a", Boot: boot}}
 		for _, i := range instances {
 			j.Dirs = append(j.Dirs, placement.Directory{Instance: i, Domain: "rack"})
 		}
-		if r := m.do(command.Header{}, j); r.Errno != 0 {
+		if r := m.do(command.Header{}, &command.Join{Nodes: []command.JoiningNode{j}}); r.Errno != 0 {
 			t.Fatal(r.Errno)
 		}
 	}
@@ -183,16 +183,16 @@ func TestJoinDirectories(t *testing.T) {
 	join(1, 10, 20)
 	m.fillPools(t)
 	states(placement.Up, placement.Up)
-	if n, _, _ := countRoles(m, 1, 1); n != placement.Groups {
+	if n, _, _ := countRoles(m, 1, 1); n != placement.MinGroups {
 		t.Errorf("2 replicas on a single node: first target serves %d groups", n)
 	}
 	join(2, 20)
 	states(placement.Down, placement.Up)
-	if n, _, offline := countRoles(m, 1, 1); n != 0 || offline != placement.Groups {
+	if n, _, offline := countRoles(m, 1, 1); n != 0 || offline != placement.MinGroups {
 		t.Errorf("missing directory: serving %d, offline in %d", n, offline)
 	}
-	if n, _, _ := countRoles(m, 0, 1); n != placement.Groups/2 {
-		t.Errorf("missing target is still assigned %d single-replica groups, want %d", n, placement.Groups/2)
+	if n, _, _ := countRoles(m, 0, 1); n != placement.MinGroups/2 {
+		t.Errorf("missing target is still assigned %d single-replica groups, want %d", n, placement.MinGroups/2)
 	}
 	join(3, 10, 20)
 	states(placement.Up, placement.Up)
@@ -221,7 +221,7 @@ func TestSimultaneousFailure(t *testing.T) {
 		m.setTargets(placement.Down, both...)
 		m.setTargets(placement.Up, both[first])
 		serves, _, _ := countRoles(m, 1, both[first])
-		if _, _, offline := countRoles(m, 1, both[1-first]); serves != placement.Groups || offline != placement.Groups {
+		if _, _, offline := countRoles(m, 1, both[1-first]); serves != placement.MinGroups || offline != placement.MinGroups {
 			t.Errorf("returned target %d serves %d groups, the other is offline in %d", both[first], serves, offline)
 		}
 	}
@@ -237,7 +237,9 @@ func TestDownSince(t *testing.T) {
 		now, want uint32
 	}{{placement.Down, 100, 100}, {placement.Out, 700, 100}, {placement.Up, 800, 0}, {placement.Down, 900, 900}} {
 		m.index++
-		m.Apply(m.index, &command.Entry{Now: posix.Time(step.now) * 1e9, Cmd: &command.SetTargets{Targets: []placement.TargetID{id}, State: step.state}})
+		cmd := &command.SetTargets{Targets: []placement.TargetID{id}, State: step.state}
+		m.Plan(cmd, 0)
+		m.Apply(m.index, &command.Entry{Now: posix.Time(step.now) * 1e9, Cmd: cmd})
 		var snapshot bytes.Buffer
 		if _, err := m.Freeze().WriteTo(&snapshot); err != nil {
 			t.Fatal(err)

@@ -1,6 +1,7 @@
 package state
 
 import (
+	"slices"
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/cluster/placement"
@@ -104,6 +105,9 @@ func (c *applier) commitConversion(m *command.CommitConversion) command.Result {
 	next := new(*c.cluster)
 	c.publishMap(next)
 	next.LayoutEpoch = next.Epoch
+	for p, pool := range next.Pools { // they may be shared with the previous map
+		next.Pools[p] = slices.Clone(pool)
+	}
 	// A new epoch fences the requests under way in the old chains, which share members with the new ones.
 	// It also makes the new heads assign versions that no left-over replica has.
 	for _, span := range touched {

@@ -17,11 +17,9 @@ func (s *State) FindDiscarded(old *State, node placement.NodeID) (cmds []*comman
 	now := s.Freeze()
 	moved, kept := findServedGroups(now.cluster, node), findServedGroups(old.cluster, node)
 	for p := range moved {
-		for i := range moved[p] {
-			moved[p][i] &^= kept[p][i]
-		}
+		moved[p] = moved[p].Subtract(kept[p])
 	}
-	if moved != (placement.PoolGroups{}) {
+	if !moved.IsEmpty() {
 		cmds = append(cmds, &command.RecordLoss{Node: node, Groups: moved})
 	}
 	var inos []posix.Ino
@@ -50,20 +48,12 @@ func (t *tables) mayHaveDiscarded(n *inode) bool {
 }
 
 // findServedGroups returns the groups in which a target of node has an authoritative replica.
-func findServedGroups(m *placement.Map, node placement.NodeID) (served placement.PoolGroups) {
-	for _, t := range m.Targets {
-		if t.Node != node {
-			continue
-		}
-		for p, pool := range m.Pools {
-			for g := range pool {
-				if slices.Contains(pool[g].Serving, t.ID) {
-					served[p].Add(g)
-				}
-			}
-		}
+func findServedGroups(m *placement.Map, node placement.NodeID) placement.PoolGroups {
+	isOwn := func(id placement.TargetID) bool {
+		t, _ := m.Target(id)
+		return t.Node == node
 	}
-	return served
+	return m.SelectGroups(func(c *placement.Chain) bool { return slices.ContainsFunc(c.Serving, isOwn) })
 }
 
 func (c *applier) recordLoss(m *command.RecordLoss) command.Result {

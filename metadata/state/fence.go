@@ -177,7 +177,7 @@ func (c *applier) finishFence(m *command.FinishFence) command.Result {
 // unfinished writes and is truncated, unless a recorded loss or a power failure can explain the gap.
 func (c *applier) resolveGap(n *inode, end int64, powerLost bool) {
 	if _, lost := c.findLoss(n.Ino, n.Size, end); lost || powerLost {
-		c.addLoss(n, loss{ino: n.Ino, off: n.Size, end: end, groups: allGroups})
+		c.addLoss(n, loss{ino: n.Ino, off: n.Size, end: end, groups: placement.AllGroups()})
 		c.setSize(n, end)
 		return
 	}

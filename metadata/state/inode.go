@@ -11,13 +11,14 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// inode is the in-memory form of an inode. It is kept at 120 bytes and free of pointers, because
-// there are millions of them.
+// inode is the in-memory form of an inode. It is free of pointers and kept at 128 bytes, with which a
+// page fills its 8 KiB allocation, because there are millions of them.
 type inode struct {
 	posix.Attr
 	// These hold the layout of a file, or a directory's default layout; see setLayout.
-	sizes                 uint32
-	firstGroup, groupStep uint8
+	sizes      uint32
+	pinnedLow  [placement.MaxStripeWidth]uint16
+	pinnedHigh uint16 // four more bits of each slot
 
 	flags  uint8
 	chunks uint8 // only this many leading chunks can exist, unless it is anyChunks
@@ -25,8 +26,8 @@ type inode struct {
 
 const anyChunks = math.MaxUint8
 
-// inode.sizes holds the chunk size, the replication factor, and the width of the pinned stripe less one.
-const replicasShift, widthShift = 28, 30
+// inode.sizes holds the chunk size and the replication factor.
+const replicasShift = 28
 
 // Inode flags. The values are stored in snapshots.
 const (
@@ -50,16 +51,18 @@ func (n *inode) replicas() uint8 { return uint8(n.sizes >> replicasShift & 3) }
 
 func (n *inode) layout() placement.Layout {
 	l := placement.Layout{ChunkBytes: uint32(n.chunkBytes()), Replicas: n.replicas(), LocalFirst: n.flags&localFirst != 0}
-	if n.groupStep != 0 {
-		l.Pinned = placement.Stripe{First: n.firstGroup, Step: n.groupStep, Width: uint8(n.sizes>>widthShift) + 1}
+	for i := 0; i < len(l.Pinned) && n.pinnedHigh != 0; i++ {
+		l.Pinned[i] = placement.Slot(n.pinnedHigh>>(4*i)&15)<<16 | placement.Slot(n.pinnedLow[i])
 	}
 	return l
 }
 
 // setLayout stores l, whose fields must be within their limits.
 func (n *inode) setLayout(l placement.Layout) {
-	n.sizes = l.ChunkBytes | uint32(l.Replicas)<<replicasShift | uint32(max(l.Pinned.Width, 1)-1)<<widthShift
-	n.firstGroup, n.groupStep = l.Pinned.First, l.Pinned.Step
+	n.sizes, n.pinnedHigh = l.ChunkBytes|uint32(l.Replicas)<<replicasShift, 0
+	for i, slot := range l.Pinned {
+		n.pinnedLow[i], n.pinnedHigh = uint16(slot), n.pinnedHigh|uint16(slot>>16&15)<<(4*i)
+	}
 	if n.flags &^= localFirst; l.LocalFirst {
 		n.flags |= localFirst
 	}

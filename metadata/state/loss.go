@@ -18,13 +18,6 @@ type loss struct {
 	groups   placement.GroupSet
 }
 
-var allGroups = func() (all placement.GroupSet) {
-	for g := range placement.Groups {
-		all.Add(g)
-	}
-	return all
-}()
-
 func lossLess(a, b loss) bool { return a.ino < b.ino || a.ino == b.ino && a.end < b.end }
 
 func codeLoss(c *codec.Coder, l *loss) {
@@ -47,13 +40,13 @@ func (l loss) clip(off, end int64) loss {
 
 // findFirst returns the offset of the first lost byte of l, a record of file n.
 func (l loss) findFirst(n *inode) (off int64, found bool) {
-	if l.off >= l.end {
+	if l.off >= l.end || l.groups.IsEmpty() {
 		return 0, false
 	}
-	chunk := n.chunkBytes()
+	layout, chunk := n.layout(), n.chunkBytes()
 	first := l.off / chunk
-	for i := range min((l.end-1)/chunk-first+1, placement.Groups) {
-		if l.groups.Has(n.layout().Group(l.ino, uint64(first+i))) {
+	for i := range min((l.end-1)/chunk-first+1, int64(l.groups.Period(layout))) {
+		if l.groups.Has(layout.Slot(l.ino, uint64(first+i))) {
 			return max(l.off, (first+i)*chunk), true
 		}
 	}
@@ -118,7 +111,7 @@ func (t *tables) addLoss(n *inode, l loss) {
 // recordLostGroups records the loss of everything that files may have stored in the given groups of
 // each pool, including writes that have not been reported yet.
 func (c *applier) recordLostGroups(lost placement.PoolGroups) {
-	if lost == (placement.PoolGroups{}) {
+	if lost.IsEmpty() {
 		return
 	}
 	var found []loss

@@ -23,14 +23,15 @@ func TestLossRecords(t *testing.T) {
 	for step := range 3000 {
 		l, add := loss{ino: n.Ino}, r.IntN(3) > 0
 		l.off, l.end = pickRange()
-		l.groups.Add(r.IntN(placement.Groups))
+		count := placement.MinGroups << r.IntN(3) // records from before and after splits
+		l.groups.Add(r.IntN(count), count)
 		if add {
 			s.addLoss(n, l)
 		} else {
 			s.removeLoss(n, l.off, l.end)
 		}
 		for i := l.off; i < l.end; i++ {
-			lost[i] = add && (lost[i] || l.groups.Has(n.layout().Group(n.Ino, uint64(i/chunk))))
+			lost[i] = add && (lost[i] || l.groups.Has(n.layout().Slot(n.Ino, uint64(i/chunk))))
 		}
 		off, end := pickRange()
 		want := int64(slices.Index(lost[off:end], true))
@@ -45,7 +46,7 @@ func TestRecoveryAcrossLoss(t *testing.T) {
 	m := newMachine()
 	dead := newClient(t, m)
 	f := dead.must(&command.Create{At: root("f"), Write: true}).Attr.Ino
-	m.addLoss(m.inodes.get(f), loss{ino: f, off: 10, end: 20, groups: allGroups})
+	m.addLoss(m.inodes.get(f), loss{ino: f, off: 10, end: 20, groups: placement.AllGroups()})
 	m.do(command.Header{}, &command.SessionEnd{Sessions: []uint64{dead.Session}})
 	m.do(command.Header{}, &command.FinishFence{Ino: f, Generation: m.FileStatus(f).Attr.Generation, Epoch: m.Map().Epoch, End: 10, DataEnd: 50})
 	st := m.FileStatus(f)

@@ -48,16 +48,17 @@ func (s *Snapshot) AddToManifest(c ManifestChunk) {
 // FinishManifest records where the manifest may be incomplete: outside the listed groups, and in
 // files that were truncated or deleted between s and after, a snapshot that follows the listing.
 func (s *Snapshot) FinishManifest(listed placement.PoolGroups, after *Snapshot) {
+	var omitted placement.PoolGroups
+	for p := range omitted {
+		omitted[p] = placement.AllGroups().Subtract(listed[p])
+	}
 	s.inodes.scan(func(n *inode) bool {
 		if !n.Mode.IsRegular() || !n.layout().Valid() {
 			return true
 		}
-		l, complete := loss{ino: n.Ino, end: min(n.Size, n.dataSpan().End)}, listed[n.pool()]
+		l := loss{ino: n.Ino, end: min(n.Size, n.dataSpan().End), groups: omitted[n.pool()]}
 		if now := after.inodes.get(n.Ino); now == nil || now.Nlink == 0 || now.Generation != n.Generation {
-			complete = placement.GroupSet{}
-		}
-		for i := range complete {
-			l.groups[i] = ^complete[i]
+			l.groups = placement.AllGroups()
 		}
 		if _, found := l.findFirst(n); found {
 			s.unlisted.Set(l)
@@ -105,9 +106,7 @@ func (n *inode) canHaveChunk(index uint64) bool {
 func (n *inode) chunkLoss(index uint64, lo, hi int64) loss {
 	start := int64(index) * n.chunkBytes()
 	room := min(n.chunkBytes(), posix.FileSizeMax-start)
-	l := loss{ino: n.Ino, off: start + min(lo, room), end: start + min(hi, room)}
-	l.groups.Add(n.layout().Group(n.Ino, index))
-	return l
+	return loss{ino: n.Ino, off: start + min(lo, room), end: start + min(hi, room), groups: placement.AllGroups()}
 }
 
 // verifyUnlisted handles the ranges that the manifest does not describe. There, any byte without an

@@ -30,8 +30,8 @@ func (s *State) isDeleted(ino posix.Ino) bool {
 }
 
 // Holders lists the targets on which chunks were found, by pool and placement group. The first
-// target of each list is authoritative.
-type Holders [placement.MaxReplicas][placement.Groups][]placement.TargetID
+// target of each list is authoritative. A pool's length is a valid group count, or zero.
+type Holders [placement.MaxReplicas][][]placement.TargetID
 
 // MissingTargets returns the targets that may hold data of s, a state loaded from a dump, but are
 // not online in the current cluster map. Targets are matched by instance ID.
@@ -69,12 +69,12 @@ func (s *State) AdoptCluster(current *State, holders *Holders) {
 	s.defaultLayout, s.nextTarget = live.defaultLayout, live.nextTarget
 	s.nextIno = max(s.nextIno, live.nextIno) + inoGap
 	old := s.cluster
-	for i := range cluster.Pools {
+	for i, found := range holders {
+		cluster.SplitPool(i, len(found))
 		cluster.Pools[i] = slices.Clone(cluster.Pools[i])
-		for g := range cluster.Pools[i] {
-			c := &cluster.Pools[i][g]
-			if ids := holders[i][g]; len(ids) > 0 {
-				*c = placement.Chain{Serving: ids[:1], Goal: ids[:min(len(ids), i+1)]}
+		for g := 0; g < len(cluster.Pools[i]) && len(found) > 0; g++ {
+			if ids := found[placement.Slot(g).Group(len(found))]; len(ids) > 0 {
+				cluster.Pools[i][g] = placement.Chain{Serving: ids[:1], Goal: ids[:min(len(ids), i+1)]}
 			}
 		}
 	}
@@ -82,7 +82,8 @@ func (s *State) AdoptCluster(current *State, holders *Holders) {
 	s.unlisted.Clear()
 	s.cluster = &placement.Map{Epoch: max(old.Epoch, cluster.Epoch) + epochGap}
 	cluster.LayoutEpoch = s.cluster.Epoch + 1
-	cluster.PlanRebalance()
+	plan := cluster.PlanRebalance(placement.PlanOptions{Effort: placement.Equalize, Empty: s.findEmptyPools()})
+	_ = cluster.InstallPlan(&plan) // cannot be stale
 	(&applier{State: s}).publishMap(&cluster)
 }
 

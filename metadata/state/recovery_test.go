@@ -24,7 +24,7 @@ func TestAdoptCluster(t *testing.T) {
 	}
 	current := newMachine()
 	a, b := current.join(t, "a", "1"), current.join(t, "b", "2")
-	holders := &Holders{}
+	holders := &Holders{make([][]placement.TargetID, 2*placement.MinGroups), make([][]placement.TargetID, placement.MinGroups)}
 	holders[0][7] = []placement.TargetID{b}
 	holders[1][9] = []placement.TargetID{b, a}
 	next.AdoptCluster(current.State, holders)
@@ -36,7 +36,7 @@ func TestAdoptCluster(t *testing.T) {
 		t.Errorf("Lookup = %+v, %v; before the dump: %+v", got.Attr, e, want.Attr)
 	}
 	m := next.Map()
-	if c := m.Pools[0][7]; !slices.Equal(c.Serving, holders[0][7]) || c.Epoch != m.Epoch {
+	if c := m.Pools[0][7]; !slices.Equal(c.Serving, holders[0][7]) || c.Epoch != m.Epoch || len(m.Pools[0]) != len(holders[0]) {
 		t.Errorf("chain 7 is %+v", c)
 	}
 	if c := m.Pools[1][9]; !slices.Equal(c.Serving, holders[1][9][:1]) || !slices.Equal(c.Syncing, holders[1][9][1:]) {

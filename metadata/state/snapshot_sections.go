@@ -2,7 +2,6 @@ package state
 
 import (
 	"bytes"
-	"slices"
 
 	"github.com/tidwall/btree"
 
@@ -84,8 +83,8 @@ func (directorySection) read(t *tables, c *codec.Coder) {
 	var d placement.Directory
 	codec.Uint(c, &id)
 	d.Code(c)
-	i := slices.IndexFunc(t.cluster.Targets, func(t placement.Target) bool { return t.ID == id })
-	if i < 0 {
+	i, ok := t.cluster.TargetIndex(id)
+	if !ok {
 		c.Fail("directory of unknown target %d", id)
 		return
 	}

@@ -3,7 +3,6 @@ package state
 import (
 	"fmt"
 
-	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/codec"
 	"github.com/benchfs/benchfs/internal/posix"
 )
@@ -15,11 +14,6 @@ func (t *tables) rebuildIndexes() error {
 	root := t.inodes.get(posix.RootIno)
 	if root == nil || !root.Mode.IsDir() || t.parent(posix.RootIno) != posix.RootIno {
 		return fmt.Errorf("%w: no root directory", codec.ErrMalformed)
-	}
-	for _, p := range t.cluster.Pools {
-		if len(p) != 0 && len(p) != placement.Groups {
-			return fmt.Errorf("%w: pool of %d chains", codec.ErrMalformed, len(p))
-		}
 	}
 	t.rebuildHardLinks()
 	var err error

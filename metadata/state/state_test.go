@@ -25,6 +25,7 @@ func newMachine() *machine { return &machine{State: New(testLayout)} }
 
 func (m *machine) do(h command.Header, cmd command.Command) command.Result {
 	m.index++
+	m.Plan(cmd, 0)
 	return m.Apply(m.index, &command.Entry{Header: h, Now: posix.Time(m.index * 1000), Cmd: cmd})
 }
 

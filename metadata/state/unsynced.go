@@ -97,7 +97,7 @@ func (n *inode) touches(groups placement.GroupSet, off, end int64) bool {
 
 // handlePowerLoss starts to verify the files that may have had unsynced data in the given groups.
 func (c *applier) handlePowerLoss(lost placement.PoolGroups) {
-	if lost == (placement.PoolGroups{}) {
+	if lost.IsEmpty() {
 		return
 	}
 	var inos []posix.Ino
@@ -192,7 +192,7 @@ func (c *applier) finishVerification(n *inode, m *command.FinishFence) {
 		}
 	}
 	for _, r := range m.Undone {
-		record(loss{n.Ino, r.Off, r.End, allGroups})
+		record(loss{n.Ino, r.Off, r.End, placement.AllGroups()})
 	}
 	for _, u := range c.listUnsynced(n.Ino) {
 		c.unsynced.Delete(u) // the fence has flushed its chains
@@ -259,8 +259,9 @@ func (t *tables) newDurabilityTest(m *command.MarkDurable) func(unsynced) bool {
 	for _, f := range m.Targets {
 		flushed[f.Target] = f.Version
 	}
-	var through [placement.MaxReplicas][placement.Groups]uint64
+	var through [placement.MaxReplicas][]uint64
 	for p, pool := range t.cluster.Pools {
+		through[p] = make([]uint64, len(pool))
 		for g, chain := range pool {
 			through[p][g] = math.MaxUint64
 			for _, id := range slices.Concat(chain.Serving, chain.Syncing) {

@@ -330,6 +330,9 @@ type AdministerRequest struct {
 	Node   placement.NodeID
 	Dir    string // if set, restricts the action to the target with this path
 	Force  bool
+	// MinGroups makes Rebalance split each pool into at least this many placement groups, which cannot be
+	// undone. Pools split by themselves as the cluster grows; fault injection campaigns force it.
+	MinGroups uint32
 }
 
 // Code implements [codec.Message].
@@ -338,6 +341,7 @@ func (m *AdministerRequest) Code(c *codec.Coder) {
 	c.String((*string)(&m.Node))
 	c.String(&m.Dir)
 	c.Bool(&m.Force)
+	codec.Uint(c, &m.MinGroups)
 	if m.Action > Rebalance {
 		c.Fail("invalid action %d", m.Action)
 	}

@@ -171,7 +171,7 @@ func writeOnEachNode(c lockClient, f libraryFile, addrs []string) map[int]int64 
 	v, offsets := volume.Unwrap(c.FS), map[int]int64{}
 	r, err := v.Lookup(c.t.Context(), &wire.LookupRequest{At: command.At{Dir: volume.Unwrap(f.File).Ino()}})
 	c.must(err)
-	for i := range int64(placement.Groups) {
+	for i := range int64(placement.MinGroups) {
 		chain, _ := v.Map().Locate(r.Layout, r.Attr.Ino, uint64(i))
 		offsets[slices.Index(addrs, v.Map().Addr(chain.Serving[0]))] = i * chunkBytes
 	}

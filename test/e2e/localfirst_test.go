@@ -176,7 +176,7 @@ func TestLocalFirstAvoidsNearlyFullDisk(t *testing.T) {
 		requireNoErrors(t, fs.WriteFile("/ckpt/probe", nil, 0o644))
 		l, err := fs.Layout("/ckpt/probe")
 		requireNoErrors(t, err, fs.Remove("/ckpt/probe"))
-		return l.Pinned.Width > 0
+		return l.Pinned.Width() > 0
 	}
 	waitFor(t, "striped files", func() bool { return !isPinned() })
 	requireNoErrors(t, fs.Remove("/ckpt/large"))

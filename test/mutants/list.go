@@ -143,7 +143,7 @@ var mutants = []mutant{
 	},
 	{
 		"versions are reused after a chunk's first write was rolled back", "internal/replication/rollback.go",
-		"max(t.removals[locateChain(at)], version)", "0",
+		"max(t.removals[locateSlot(at)], version)", "0",
 		"./internal/replication", "TestRollbackOfFirstWrite",
 	},
 	{
@@ -162,8 +162,8 @@ var mutants = []mutant{
 		"./internal/replication", "TestScrub",
 	},
 	{
-		"two replicas are placed in one failure domain", "internal/cluster/placement/balance.go",
-		"x.Domain == y.Domain:\n\t\treturn 1", "x.Domain == y.Domain:\n\t\treturn 0",
+		"two replicas are placed in one failure domain", "internal/cluster/placement/topology.go",
+		"return x.Domain == y.Domain", "return x.Node == y.Node",
 		"./internal/cluster/placement", "TestBalanceFailureDomains",
 	},
 	{
@@ -263,7 +263,7 @@ var mutants = []mutant{
 	},
 	{
 		"unsynced ranges are not verified after a power failure", "metadata/state/cluster.go",
-		"c.handlePowerLoss(next.MarkRebooted(m.Node.ID))", "next.MarkRebooted(m.Node.ID)",
+		"c.handlePowerLoss(next.MarkRebooted(next.rebooted))", "next.MarkRebooted(next.rebooted)",
 		"./test/chaos", "TestUnsyncedDataAtPowerLoss",
 	},
 	{

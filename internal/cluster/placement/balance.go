@@ -1,198 +1,253 @@
 package placement
 
 import (
-	"cmp"
+	"math"
 	"slices"
 )
 
-// Balance assigns a chain of targets, head first, to each placement group for the given replication
-// factor. It returns nil if there are no targets. The assignment:
+const (
+	// minUsable is the share of the capacity that must be in use when the first target is full.
+	minUsable = 0.9
+	// maxMovement limits the replicas that a change of the targets moves, relative to the minimum.
+	maxMovement = 1.2
+)
+
+// chooseGroupCount returns the lowest group count, from current upward, that makes minUsable
+// attainable. Rounding costs each target less than one replica, so nine per target suffice for any
+// weights. Eight do if they happen to divide well enough to leave room for growth.
+func chooseGroupCount(current int, targets []Target, replicas int) int {
+	total := 0.0
+	for i := range targets {
+		total += targets[i].share()
+	}
+	suffices := func(n int) bool {
+		room := 0
+		for i := range targets {
+			room += int(float64(n) * targets[i].share() / total / 0.95)
+		}
+		return n >= 9*len(targets) || n >= 8*len(targets) && room >= n
+	}
+	count := max(current, MinGroups)
+	for count < MaxGroups && !suffices(count*min(replicas, len(targets))) {
+		count *= 2
+	}
+	return count
+}
+
+// balance assigns a chain of targets, head first, to each placement group. old holds the previous
+// chain of each group, which may be empty. There must be a target. The assignment:
 //   - spreads each chain's members across failure domains and nodes where possible;
-//   - gives each target a share of chains and of heads proportional to its weight, within one;
+//   - gives each target a share of chains and of heads proportional to its weight;
 //   - pairs each target with many different peers, so that recovery runs in parallel;
 //   - avoids giving consecutive groups the same head;
-//   - changes old, the previous assignment, as little as possible.
+//   - changes old as little as possible. Unless exact is set, it accepts an imbalance within
+//     minUsable rather than exceed maxMovement.
 //
-// Every metadata replica must compute the same result, so golden tests pin the output.
-func Balance(old [][]TargetID, targets []Target, replicas int) [][]TargetID {
-	if len(targets) == 0 {
-		return nil
+// It takes O(n log n) time for n replicas.
+func balance(old [][]TargetID, targets []Target, replicas int, exact bool) [][]TargetID {
+	b := newBalancer(old, targets, replicas)
+	missing := b.retainMembers()
+	b.budget = int(maxMovement*max(float64(missing), b.sumUnusedShares())) - missing
+	if exact {
+		b.budget = math.MaxInt / 2
 	}
-	n := len(targets)
-	b := balancer{targets: targets, size: min(replicas, n), chains: make([][]int, Groups), load: make([]int, n), pairs: make([]uint16, n*n)}
-	b.retainMembers(old)
-	for slot := range b.size {
-		for g, c := range b.chains {
-			if len(c) == slot {
-				b.addMember(g, b.chooseMember(g))
-			}
-		}
+	for position := range b.size {
+		b.fillPosition(position)
 	}
-	for b.moveReplica() {
+	for b.moveReplicas() {
 	}
 	b.balanceHeads()
-	chains := make([][]TargetID, Groups)
+	chains, members := make([][]TargetID, len(old)), make([]TargetID, 0, len(old)*b.size)
 	for g, c := range b.chains {
 		for _, t := range c {
-			chains[g] = append(chains[g], targets[t].ID)
+			members = append(members, b.ids[t])
 		}
+		chains[g] = slices.Clip(members[g*b.size:])
 	}
 	return chains
 }
 
-// balancer holds the working state of Balance. It refers to targets by their index in targets.
+// balancer holds the working state of balance. It refers to targets by their index in the topology.
 type balancer struct {
-	targets []Target
-	size    int // members per chain
-	chains  [][]int
-	load    []int    // number of chains per target
-	pairs   []uint16 // matrix: number of chains shared by each pair of targets
+	topology
+	old       [][]TargetID
+	chains    [][]int
+	groups    [][]int  // of each target
+	receivers *ranking // by the load after one more replica
+	budget    int      // replicas that may still be moved
+	affinity  []int    // scratch space of findSwap; all zero otherwise
+}
+
+func newBalancer(old [][]TargetID, targets []Target, replicas int) *balancer {
+	b := &balancer{
+		topology: newTopology(targets, replicas), old: old,
+		chains: make([][]int, len(old)), groups: make([][]int, len(targets)), affinity: make([]int, len(targets)),
+	}
+	members := make([]int, len(old)*b.size)
+	for g := range b.chains {
+		b.chains[g] = members[g*b.size : g*b.size : (g+1)*b.size]
+	}
+	return b
+}
+
+// load returns the replicas per weight that target t would have with extra more of them.
+func (b *balancer) load(t, extra int) float64 { return float64(len(b.groups[t])+extra) / b.weights[t] }
+
+func (b *balancer) meanLoad() float64 { return float64(len(b.chains)*b.size) / b.total }
+
+// rankReceiver breaks ties differently at each load, so that targets meet different peers.
+func (b *balancer) rankReceiver(t int) rank {
+	return rank{b.load(t, 1), scramble(uint64(t)<<32 | uint64(len(b.groups[t])))}
 }
 
 func (b *balancer) addMember(g, t int) {
-	for _, m := range b.chains[g] {
-		b.pairs[t*len(b.targets)+m]++
-		b.pairs[m*len(b.targets)+t]++
-	}
-	b.chains[g] = append(b.chains[g], t)
-	b.load[t]++
-}
-
-func (b *balancer) removeMember(g, t int) {
-	i := slices.Index(b.chains[g], t)
-	b.chains[g] = slices.Delete(b.chains[g], i, i+1)
-	for _, m := range b.chains[g] {
-		b.pairs[t*len(b.targets)+m]--
-		b.pairs[m*len(b.targets)+t]--
-	}
-	b.load[t]--
+	b.chains[g], b.groups[t] = append(b.chains[g], t), append(b.groups[t], g)
 }
 
 // retainMembers copies the members of the old chains that still exist and satisfy the failure
-// domain rules.
-func (b *balancer) retainMembers(old [][]TargetID) {
-	index := make(map[TargetID]int, len(b.targets))
-	for t := range b.targets {
-		index[b.targets[t].ID] = t
+// domain rules. It returns the number of members that are missing.
+func (b *balancer) retainMembers() (missing int) {
+	index := make(map[TargetID]int, len(b.ids))
+	for t, id := range b.ids {
+		index[id] = t
 	}
-	for g, members := range old {
+	for g, members := range b.old {
 		for _, id := range members {
-			t, ok := index[id]
-			if ok && len(b.chains[g]) < b.size && !slices.Contains(b.chains[g], t) && b.chainProximity(g, t) <= b.minChainProximity(g) {
+			if t, ok := index[id]; ok && len(b.chains[g]) < b.size && b.fits(b.chains[g], -1, t) {
 				b.addMember(g, t)
 			}
 		}
+		missing += b.size - len(b.chains[g])
 	}
+	return missing
 }
 
-// proximity returns the penalty for placing t and u in one chain. A shared node outweighs any
-// number of shared domains.
-func (b *balancer) proximity(t, u int) int {
-	x, y := &b.targets[t], &b.targets[u]
-	switch {
-	case t == u:
-		return 0
-	case x.Node == y.Node:
-		return 1 + MaxReplicas
-	case x.Domain != "" && x.Domain == y.Domain:
-		return 1
-	}
-	return 0
-}
-
-// chainProximity returns the total proximity of t to the members of chain g.
-func (b *balancer) chainProximity(g, t int) (n int) {
-	for _, m := range b.chains[g] {
-		n += b.proximity(t, m)
-	}
-	return n
-}
-
-func (b *balancer) minChainProximity(g int) int {
-	minimum := MaxReplicas * (1 + MaxReplicas)
-	for t := range b.targets {
-		if !slices.Contains(b.chains[g], t) {
-			minimum = min(minimum, b.chainProximity(g, t))
+// sumUnusedShares returns the number of replicas that the targets without any are entitled to.
+func (b *balancer) sumUnusedShares() (replicas float64) {
+	for t, groups := range b.groups {
+		if len(groups) == 0 {
+			replicas += b.weights[t] * b.meanLoad()
 		}
 	}
-	return minimum
+	return replicas
 }
 
-// compareLoad compares the weighted load of target t with n chains to that of u with m chains.
-func (b *balancer) compareLoad(t, n, u, m int) int {
-	return cmp.Compare(uint64(n)*uint64(max(b.targets[u].Weight, 1)), uint64(m)*uint64(max(b.targets[t].Weight, 1)))
-}
-
-// sharedChains sums the number of chains that t shares with each member of chain g.
-func (b *balancer) sharedChains(g, t int) (n int) {
-	for _, m := range b.chains[g] {
-		n += int(b.pairs[t*len(b.targets)+m])
+// fillPosition adds the least loaded target that fits to each chain that ends before position.
+func (b *balancer) fillPosition(position int) {
+	rankOf := b.rankReceiver
+	if position == 0 { // heads take turns in a fixed order, so that a file's chunks go round all targets
+		rankOf = func(t int) rank { return rank{b.load(t, 1), scramble(uint64(t))} }
 	}
-	return n
-}
-
-// chooseMember returns the best target to add to chain g. In order of priority, it prefers low
-// proximity, low weighted load, few chains shared with the members, and a large distance to the
-// target's other groups.
-func (b *balancer) chooseMember(g int) int {
-	distance := slices.Repeat([]int{Groups}, len(b.targets))
-	for d := Groups / 2; d > 0; d-- {
-		for _, h := range [...]int{(g + d) % Groups, (g + Groups - d) % Groups} {
-			for _, t := range b.chains[h] {
-				distance[t] = d
-			}
-		}
-	}
-	best, bestProximity := -1, 0
-	for t := range b.targets {
-		if slices.Contains(b.chains[g], t) {
-			continue
-		}
-		c := b.chainProximity(g, t)
-		if best < 0 || cmp.Or(c-bestProximity, b.compareLoad(t, b.load[t]+1, best, b.load[best]+1), b.sharedChains(g, t)-b.sharedChains(g, best), distance[best]-distance[t]) < 0 {
-			best, bestProximity = t, c
-		}
-	}
-	return best
-}
-
-// moveReplica moves one replica from a more loaded to a less loaded target. It returns false if no
-// move improves the balance.
-func (b *balancer) moveReplica() bool {
-	order := make([]int, len(b.targets))
-	for t := range order {
-		order[t] = t
-	}
-	slices.SortStableFunc(order, func(t, u int) int { return b.compareLoad(t, b.load[t], u, b.load[u]) })
-	for _, t := range order {
-		for _, u := range slices.Backward(order) {
-			if b.compareLoad(t, b.load[t]+1, u, b.load[u]) >= 0 {
-				break
-			}
-			if g := b.findSwap(u, t); g >= 0 {
-				b.removeMember(g, u)
-				b.addMember(g, t)
-				return true
-			}
-		}
-	}
-	return false
-}
-
-// findSwap returns the best chain in which to replace u with t, or -1.
-func (b *balancer) findSwap(u, t int) int {
-	best, minimum := -1, 0
+	b.receivers = newRanking(len(b.ids), rankOf)
 	for g, c := range b.chains {
-		if !slices.Contains(c, u) || slices.Contains(c, t) || b.chainProximity(g, t)-b.proximity(t, u) > b.chainProximity(g, u) {
+		if len(c) == position {
+			t := b.chooseMember(g, -1)
+			b.addMember(g, t)
+			b.receivers.set(t, rankOf(t))
+		}
+	}
+}
+
+// chooseMember returns the least loaded target that can fill a position of chain g, or extend it
+// if that is -1.
+func (b *balancer) chooseMember(g, position int) int {
+	var buf [MaxReplicas]interval
+	return b.receivers.firstOutside(b.findExcluded(&buf, b.chains[g], position))
+}
+
+// moveReplicas moves replicas from the most to the least loaded targets, and reports whether it has
+// moved any. It skips targets that cannot shed one, which may change by the time it returns.
+func (b *balancer) moveReplicas() (moved bool) {
+	rankDonor := func(t int) rank { return rank{-b.load(t, 0), scramble(uint64(t))} }
+	donors := newRanking(len(b.ids), rankDonor)
+	b.receivers = newRanking(len(b.ids), b.rankReceiver)
+	for u := donors.first(); b.load(b.receivers.first(), 1) < -donors.ranks[u].value; u = donors.first() {
+		g, t := b.findMove(u)
+		if g < 0 {
+			donors.set(u, rank{})
 			continue
 		}
-		cost := 2 * (b.sharedChains(g, t) - int(b.pairs[t*len(b.targets)+u]) - b.sharedChains(g, u))
-		if slices.Contains(b.chains[(g+1)%Groups], t) || slices.Contains(b.chains[(g+Groups-1)%Groups], t) {
+		b.budget -= b.countCopies(g, u, t)
+		b.chains[g][slices.Index(b.chains[g], u)] = t
+		b.groups[u] = slices.DeleteFunc(b.groups[u], func(h int) bool { return h == g })
+		b.groups[t] = append(b.groups[t], g)
+		for _, changed := range [...]int{u, t} {
+			donors.set(changed, rankDonor(changed))
+			b.receivers.set(changed, b.rankReceiver(changed))
+		}
+		moved = true
+	}
+	return moved
+}
+
+// countCopies returns by how much the replicas to copy increase if t replaces u in chain g.
+func (b *balancer) countCopies(g, u, t int) (n int) {
+	if slices.Contains(b.old[g], b.ids[u]) {
+		n++
+	}
+	if slices.Contains(b.old[g], b.ids[t]) {
+		n--
+	}
+	return n
+}
+
+// findMove returns a chain g in which the less loaded target t should replace u. g is -1 if there is
+// none.
+func (b *balancer) findMove(u int) (g, t int) {
+	t = b.receivers.first()
+	if g = b.findSwap(u, t); g >= 0 {
+		return g, t
+	}
+	t = -1
+	for _, h := range b.groups[u] {
+		if v := b.chooseMember(h, slices.Index(b.chains[h], u)); b.mayMove(h, u, v) && b.receivers.lower(t, v) == v {
+			g, t = h, v
+		}
+	}
+	return g, t
+}
+
+// mayMove reports whether replacing u with t in chain g improves the balance at an acceptable cost.
+func (b *balancer) mayMove(g, u, t int) bool {
+	return b.load(t, 1) < b.load(u, 0) && (b.countCopies(g, u, t) <= max(b.budget, 0) || b.load(u, 0) > b.meanLoad()/minUsable)
+}
+
+// findSwap returns the best chain in which to replace u with t, or -1. It prefers the fewest copies,
+// then members that t shares few chains with and u many, then a chain whose neighbors lack t.
+func (b *balancer) findSwap(u, t int) int {
+	b.addAffinity(t, 1)
+	b.addAffinity(u, -1)
+	defer b.addAffinity(t, -1)
+	defer b.addAffinity(u, 1)
+	best, minimum := -1, 0
+	for _, g := range b.groups[u] {
+		c := b.chains[g]
+		cost := b.countCopies(g, u, t) << 24
+		for _, m := range c {
+			if m != u {
+				cost += 2 * b.affinity[m]
+			}
+		}
+		if before, after := b.findNeighbors(g); slices.Contains(before, t) || slices.Contains(after, t) {
 			cost++
 		}
-		if best < 0 || cost < minimum {
+		if (best < 0 || cost < minimum) && b.mayMove(g, u, t) && b.fits(c, slices.Index(c, u), t) {
 			best, minimum = g, cost
 		}
 	}
 	return best
+}
+
+// addAffinity adds n to each target's affinity for each chain that it shares with t.
+func (b *balancer) addAffinity(t, n int) {
+	for _, g := range b.groups[t] {
+		for _, m := range b.chains[g] {
+			b.affinity[m] += n
+		}
+	}
+}
+
+// findNeighbors returns the chains that store the chunks before and after those of group g.
+func (b *balancer) findNeighbors(g int) (before, after []int) {
+	return b.chains[Slot(g-1).Group(len(b.chains))], b.chains[Slot(g+1).Group(len(b.chains))]
 }

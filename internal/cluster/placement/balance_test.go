@@ -3,7 +3,6 @@ package placement
 import (
 	"cmp"
 	"fmt"
-	"hash/crc32"
 	"slices"
 	"testing"
 
@@ -16,6 +15,14 @@ func makeTargets(n, perNode int) (ts []Target) {
 		ts = append(ts, Target{ID: TargetID(i + 1), Node: NodeID(fmt.Sprintf("n%d", i/perNode))})
 	}
 	return ts
+}
+
+// rebalance is balance with MinGroups groups. old may be nil.
+func rebalance(old [][]TargetID, ts []Target, replicas int) [][]TargetID {
+	if old == nil {
+		old = make([][]TargetID, MinGroups)
+	}
+	return balance(old, ts, replicas, false)
 }
 
 // checkBalance checks chain sizes and the distribution of members and heads.
@@ -38,15 +45,15 @@ func checkBalance(t *testing.T, chains [][]TargetID, ts []Target, replicas int) 
 			}
 		}
 		heads[c[0]]++
-		if c[0] == chains[(g+1)%Groups][0] {
+		if c[0] == chains[(g+1)%MinGroups][0] {
 			sameHead++
 		}
 	}
-	if len(ts) > 2 && sameHead > Groups/len(ts)+8 { // expected for a random assignment, plus a margin
+	if len(ts) > 2 && sameHead > MinGroups/len(ts)+8 { // expected for a random assignment, plus a margin
 		t.Errorf("%d groups have the same head as the next", sameHead)
 	}
 	for _, x := range ts {
-		share := float64(Groups) * float64(max(x.Weight, 1)) / total
+		share := float64(MinGroups) * float64(max(x.Weight, 1)) / total
 		if n := float64(heads[x.ID]); n >= share+2 || n <= share-2 {
 			t.Errorf("target %d heads %v groups, its share is %.1f", x.ID, n, share)
 		}
@@ -72,14 +79,11 @@ func TestBalance(t *testing.T) {
 	for n := 1; n <= 64; n++ {
 		for replicas := 1; replicas <= MaxReplicas; replicas++ {
 			ts := makeTargets(n, 1)
-			checkBalance(t, Balance(nil, ts, replicas), ts, replicas)
+			checkBalance(t, rebalance(nil, ts, replicas), ts, replicas)
 			if t.Failed() {
 				t.Fatalf("%d targets, %d replicas", n, replicas)
 			}
 		}
-	}
-	if got := Balance(nil, nil, 1); got != nil {
-		t.Errorf("Balance without targets = %v, want nil", got)
 	}
 }
 
@@ -88,18 +92,18 @@ func TestBalanceByWeight(t *testing.T) {
 	for i := range ts {
 		ts[i].Weight = []uint32{100, 250, 400}[i%3]
 	}
-	checkBalance(t, Balance(nil, ts, 2), ts, 2)
+	checkBalance(t, rebalance(nil, ts, 2), ts, 2)
 	// A target whose share exceeds the number of chains is in all of them; the others split the
 	// rest.
 	ts = makeTargets(4, 1)
 	ts[0].Weight = 100
 	all := map[TargetID]int{}
-	for _, c := range Balance(nil, ts, 2) {
+	for _, c := range rebalance(nil, ts, 2) {
 		for _, id := range c {
 			all[id]++
 		}
 	}
-	if all[1] != Groups || max(all[2], all[3], all[4])-min(all[2], all[3], all[4]) > 1 {
+	if all[1] != MinGroups || max(all[2], all[3], all[4])-min(all[2], all[3], all[4]) > 1 {
 		t.Errorf("groups by target: %v", all)
 	}
 }
@@ -113,13 +117,13 @@ func TestBalanceFailureDomains(t *testing.T) {
 		{12, 1, 3, 3, 3, 3}, {12, 2, 3, 3, 3, 3}, {12, 1, 2, 3, 2, 3}, {12, 1, 1, 3, 1, 3}, {6, 3, 2, 3, 2, 2}, {4, 4, 1, 3, 1, 1}, {8, 2, 0, 3, 3, 3},
 	} {
 		ts := makeTargets(tt.targets, tt.perNode)
-		old := Balance(nil, ts, tt.replicas) // assignment without failure domains
+		old := rebalance(nil, ts, tt.replicas) // assignment without failure domains
 		for i := range ts {
 			if tt.racks > 0 {
 				ts[i].Domain = fmt.Sprint("rack", i/tt.perNode%tt.racks)
 			}
 		}
-		for _, chains := range [][][]TargetID{Balance(nil, ts, tt.replicas), Balance(old, ts, tt.replicas)} {
+		for _, chains := range [][][]TargetID{rebalance(nil, ts, tt.replicas), rebalance(old, ts, tt.replicas)} {
 			checkBalance(t, chains, ts, tt.replicas)
 			for g, c := range chains {
 				domains, nodes := map[string]bool{}, map[NodeID]bool{}
@@ -139,12 +143,12 @@ func TestBalanceFailureDomains(t *testing.T) {
 // near the minimum, and each target must share chains with most of its possible peers.
 func TestBalanceMinimizesMoves(t *testing.T) {
 	for replicas := 1; replicas <= MaxReplicas; replicas++ {
-		old := Balance(nil, makeTargets(2, 1), replicas)
+		old := rebalance(nil, makeTargets(2, 1), replicas)
 		for n := 3; n <= 64; n++ {
 			ts := makeTargets(n, 1)
-			next := Balance(old, ts, replicas)
+			next := rebalance(old, ts, replicas)
 			checkBalance(t, next, ts, replicas)
-			if got, minimum := countMoves(old, next), min(replicas, n)*Groups/n; n > replicas && 10*got > 12*(minimum+1) {
+			if got, minimum := countMoves(old, next), min(replicas, n)*MinGroups/n; n > replicas && 10*got > 12*(minimum+1) {
 				t.Errorf("%d replicas, adding target %d: %d moves, minimum %d", replicas, n, got, minimum)
 			}
 			lost := TargetID(1 + n/2)
@@ -161,7 +165,7 @@ func TestBalanceMinimizesMoves(t *testing.T) {
 				t.Errorf("%d replicas, %d targets: a target has %d peers, maximum %d", replicas, n, len(peers)-1, maxPeers)
 			}
 			rest := slices.Delete(slices.Clone(ts), n/2, n/2+1)
-			without := Balance(next, rest, replicas)
+			without := rebalance(next, rest, replicas)
 			checkBalance(t, without, rest, replicas)
 			if got := countMoves(next, without); n > replicas && 10*got > 12*held {
 				t.Errorf("%d replicas, removing one of %d targets: %d moves, minimum %d", replicas, n, got, held)
@@ -174,25 +178,6 @@ func TestBalanceMinimizesMoves(t *testing.T) {
 	}
 }
 
-// TestBalanceGolden pins the output, because metadata replicas running different versions must
-// agree.
-func TestBalanceGolden(t *testing.T) {
-	want := map[int][2]uint32{
-		1:  {0xb7509b17, 0x50b744ef},
-		2:  {0x1cba6b91, 0x84dbe2bf},
-		3:  {0x7879ef73, 0x4fae2159},
-		5:  {0xdb1b81c7, 0x18b3e6d7},
-		16: {0x457a39f2, 0x83d8afa8},
-	}
-	for n, sums := range want {
-		old := Balance(nil, makeTargets(n, 1), 3)
-		next := Balance(old, makeTargets(n+1, 1), 3)
-		if got := [2]uint32{crc32.ChecksumIEEE(fmt.Append(nil, old)), crc32.ChecksumIEEE(fmt.Append(nil, next))}; got != sums {
-			t.Errorf("%d targets and one more: %#x, want %#x", n, got, sums)
-		}
-	}
-}
-
 // TestGroupGolden pins the mapping from chunks to groups, on which stored data depends.
 func TestGroupGolden(t *testing.T) {
 	for _, tt := range []struct {
@@ -200,15 +185,19 @@ func TestGroupGolden(t *testing.T) {
 		index uint64
 		want  int
 	}{{1, 0, 158}, {1, 1, 159}, {1, 98, 0}, {2, 0, 60}, {3, 0, 218}, {3, 256, 218}, {1 << 40, 0, 0x4a}, {3, 1<<64 - 1, 217}} {
-		if got := (Layout{}).Group(tt.ino, tt.index); got != tt.want {
+		if got := (Layout{}).Slot(tt.ino, tt.index).Group(MinGroups); got != tt.want {
 			t.Errorf("Group(%d, %d) = %d, want %d", tt.ino, tt.index, got, tt.want)
 		}
+	}
+	// The hash of inode 1 starts with 0x9e, followed by the bits 0011011101.
+	if got := (Layout{}).Slot(1, 0); got != 0b1011101100<<8|0x9e {
+		t.Errorf("Slot(1, 0) = %#b", got)
 	}
 }
 
 func TestLocate(t *testing.T) {
 	var m Map
-	for _, c := range Balance(nil, makeTargets(3, 1), 2) {
+	for _, c := range rebalance(nil, makeTargets(3, 1), 2) {
 		m.Pools[1] = append(m.Pools[1], Chain{Serving: c})
 	}
 	if c, ok := m.Locate(Layout{Replicas: 2}, 1, 0); !ok || !slices.Equal(c.Serving, m.Pools[1][158].Serving) {
@@ -218,16 +207,5 @@ func TestLocate(t *testing.T) {
 		if _, ok := m.Locate(Layout{Replicas: r}, 1, 0); ok {
 			t.Errorf("Locate succeeded for %d replicas", r)
 		}
-	}
-}
-
-func BenchmarkBalance(b *testing.B) {
-	for _, n := range []int{3, 100, 1000} {
-		b.Run(fmt.Sprintf("targets=%d", n), func(b *testing.B) {
-			old := Balance(nil, makeTargets(n, 1), 3)
-			for range b.N {
-				Balance(old, makeTargets(n+1, 1), 3)
-			}
-		})
 	}
 }

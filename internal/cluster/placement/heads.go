@@ -5,59 +5,77 @@ import (
 	"slices"
 )
 
-// balanceHeads reorders chains so that heads are distributed by weight, keeping existing heads
-// where possible.
+// headBalancer reorders chains so that heads are distributed by weight, keeping existing heads where
+// possible.
+type headBalancer struct {
+	*balancer
+	heads []int // number of chains that each target heads
+	// via is the chain through which a search has reached each target, or unreached. A search that
+	// fails leaves its marks: those targets cannot help a less loaded one either.
+	via []int
+}
+
+const unreached = -1
+
 func (b *balancer) balanceHeads() {
-	heads := make([]int, len(b.targets))
+	h := headBalancer{b, make([]int, len(b.ids)), slices.Repeat([]int{unreached}, len(b.ids))}
 	for _, c := range b.chains {
-		heads[c[0]]++
+		h.heads[c[0]]++
 	}
-	for t, unchanged := 0, 0; unchanged < len(heads); t = (t + 1) % len(heads) {
-		unchanged++
-		for b.offloadHead(t, heads) {
-			unchanged = 0
+	rankDonor := func(t int) rank { return rank{-h.headLoad(t, 0), uint64(t)} }
+	donors := newRanking(len(b.ids), rankDonor)
+	for t := donors.first(); donors.ranks[t].value < 0; t = donors.first() {
+		if m := h.offloadHead(t); m < 0 {
+			donors.set(t, rank{})
+		} else {
+			donors.set(t, rankDonor(t))
+			donors.set(m, rankDonor(m))
 		}
 	}
 }
 
-// offloadHead moves one head role from t to an underloaded target and reports whether it found one.
-// The two need not share a chain: a breadth-first search finds an augmenting path, on which each
-// target takes over a chain from its predecessor.
-func (b *balancer) offloadHead(t int, heads []int) bool {
-	via := make([]int, len(b.targets)) // the chain through which the search reached each target
-	for i := range via {
-		via[i] = -1
+func (h *headBalancer) headLoad(t, extra int) float64 {
+	return float64(h.heads[t]+extra) / h.weights[t]
+}
+
+// offloadHead moves one head role from t to a less loaded target and returns that, or -1. The two
+// need not share a chain: a breadth-first search finds an augmenting path, on which each target takes
+// over a chain from its predecessor.
+func (h *headBalancer) offloadHead(t int) int {
+	if h.via[t] != unreached {
+		return -1
 	}
-	for queue := []int{t}; len(queue) > 0; queue = queue[1:] {
-		for g, m := range b.headCandidates(queue[0]) {
-			if m == t || via[m] >= 0 {
+	h.via[t] = 0
+	for reached, i := []int{t}, 0; i < len(reached); i++ {
+		for g, m := range h.headCandidates(reached[i]) {
+			if h.via[m] != unreached {
 				continue
 			}
-			via[m] = g
-			if b.compareLoad(m, heads[m]+1, t, heads[t]) < 0 {
-				b.shiftHeads(t, m, via)
-				heads[t]--
-				heads[m]++
-				return true
+			h.via[m], reached = g, append(reached, m)
+			if h.headLoad(m, 1) < h.headLoad(t, 0) {
+				h.shiftHeads(t, m)
+				for _, r := range reached {
+					h.via[r] = unreached
+				}
+				return m
 			}
-			queue = append(queue, m)
 		}
 	}
-	return false
+	return -1
 }
 
 // headCandidates yields (chain, member) for the other members of each chain that t heads. Members
 // that head an adjacent group come last.
-func (b *balancer) headCandidates(t int) iter.Seq2[int, int] {
+func (h *headBalancer) headCandidates(t int) iter.Seq2[int, int] {
 	return func(yield func(int, int) bool) {
-		for _, adjacent := range []bool{false, true} {
-			for g, c := range b.chains {
-				if c[0] != t {
+		for _, adjacent := range [...]bool{false, true} {
+			for _, g := range h.groups[t] {
+				if h.chains[g][0] != t {
 					continue
 				}
-				for _, m := range c[1:] {
-					sameHead := b.chains[(g+1)%Groups][0] == m || b.chains[(g+Groups-1)%Groups][0] == m
-					if sameHead == adjacent && !yield(g, m) {
+				for _, m := range h.chains[g][1:] {
+					before, after := h.findNeighbors(g)
+					if (before[0] == m || after[0] == m) == adjacent && !yield(g, m) {
 						return
 					}
 				}
@@ -66,10 +84,12 @@ func (b *balancer) headCandidates(t int) iter.Seq2[int, int] {
 	}
 }
 
-// shiftHeads swaps heads along the path from t to m recorded in via.
-func (b *balancer) shiftHeads(t, m int, via []int) {
+// shiftHeads swaps heads along the path that the search has found from t to m.
+func (h *headBalancer) shiftHeads(t, m int) {
+	h.heads[t]--
+	h.heads[m]++
 	for m != t {
-		c := b.chains[via[m]]
+		c := h.chains[h.via[m]]
 		i := slices.Index(c, m)
 		m = c[0]
 		c[0], c[i] = c[i], c[0]

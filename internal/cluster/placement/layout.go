@@ -2,6 +2,7 @@ package placement
 
 import (
 	"hash/fnv"
+	"math/bits"
 	"slices"
 
 	"github.com/benchfs/benchfs/internal/codec"
@@ -19,17 +20,28 @@ type Layout struct {
 	Pinned Stripe
 }
 
-// Stripe selects Width placement groups: First, First+Step and so on, modulo [Groups]. Unlike a list,
-// it fits in the spare bits of an inode.
-type Stripe struct{ First, Step, Width uint8 }
+// Stripe holds the slots that a pinned file's chunks go round, followed by zeros. Each slot has
+// [MaxGroups] added, so that it is not zero.
+type Stripe [MaxStripeWidth]Slot
 
 // MaxStripeWidth is the maximum width of a [Stripe].
 const MaxStripeWidth = 4
 
-func (s Stripe) group(i uint8) uint8 { return s.First + i*s.Step }
+// Width returns the number of slots.
+func (s Stripe) Width() (n int) {
+	for n < len(s) && s[n] != 0 {
+		n++
+	}
+	return n
+}
 
 func (s Stripe) valid() bool {
-	return s == Stripe{} || s.Step > 0 && s.Width > 0 && s.Width <= MaxStripeWidth
+	for i, slot := range s {
+		if slot != 0 && (slot/MaxGroups != 1 || i >= s.Width()) {
+			return false
+		}
+	}
+	return true
 }
 
 // Code implements [codec.Message].
@@ -38,9 +50,9 @@ func (l *Layout) Code(c *codec.Coder) {
 	codec.Uint(c, &l.Replicas)
 	pinned := l.Pinned != Stripe{}
 	if c.Bits(&l.LocalFirst, &pinned); pinned {
-		codec.Uint(c, &l.Pinned.First)
-		codec.Uint(c, &l.Pinned.Step)
-		codec.Uint(c, &l.Pinned.Width)
+		for i := range l.Pinned {
+			codec.Uint(c, &l.Pinned[i])
+		}
 	} else if c.Decoding() {
 		l.Pinned = Stripe{}
 	}
@@ -51,24 +63,26 @@ func (l Layout) Valid() bool {
 	return l.ChunkBytes > 0 && l.ChunkBytes <= MaxChunkBytes && l.Replicas > 0 && l.Replicas <= MaxReplicas && l.Pinned.valid()
 }
 
-// Group returns the placement group of chunk index of file ino. A file's chunks are striped
-// round-robin over its groups, starting at a hash of the inode number, so that adjacent chunks go
-// to different targets. This function is part of the on-disk format and must never change.
-func (l Layout) Group(ino posix.Ino, index uint64) int {
+// Slot returns the slot of chunk index of file ino. A file's chunks are striped round-robin over its
+// groups, starting at a hash of the inode number, so that adjacent chunks go to different targets.
+// This function is part of the on-disk format and must never change.
+func (l Layout) Slot(ino posix.Ino, index uint64) Slot {
 	h := uint64(ino) * 0x9e3779b97f4a7c15 // Fibonacci hashing: 2^64 divided by the golden ratio
-	i := (h>>56 + index) % l.StripeWidth()
-	if l.Pinned.Width > 0 {
-		return int(l.Pinned.group(uint8(i)))
+	if width := l.Pinned.Width(); width > 0 {
+		return l.Pinned[(h>>56+index)%uint64(width)] % MaxGroups
 	}
-	return int(i)
+	// The highest bits of the hash spread consecutive inodes best, so each split takes the next one.
+	first := h>>56 | bits.Reverse64(h<<8)<<8
+	return Slot((first + index) % MaxGroups)
 }
 
-// StripeWidth returns the number of consecutive chunks that cover each of a file's groups once.
-func (l Layout) StripeWidth() uint64 {
-	if l.Pinned.Width > 0 {
-		return uint64(l.Pinned.Width)
+// StripeWidth returns the number of consecutive chunks that cover each of a file's groups once, in a
+// pool of count groups.
+func (l Layout) StripeWidth(count int) uint64 {
+	if width := l.Pinned.Width(); width > 0 {
+		return uint64(width)
 	}
-	return Groups
+	return uint64(count)
 }
 
 // HostID identifies a running kernel, which a client and a node on one machine share even if they
@@ -91,55 +105,44 @@ func HostOf(bootID string) HostID {
 func (m *Map) ChooseLayout(l Layout, host HostID, seed uint64) Layout {
 	l.Pinned = Stripe{}
 	if l.LocalFirst && host != 0 {
-		if groups, heads := m.findLocalGroups(l.Replicas, host); len(groups) > 0 {
-			g := groups[seed*0x9e3779b97f4a7c15>>32%uint64(len(groups))]
-			l.Pinned = findWidestStripe(g, heads)
+		if l.Pinned = m.chooseStripe(l.Replicas, m.findLocalTargets(host), seed); l.Pinned.Width() > 0 {
 			return l
 		}
 	}
 	return m.WritableLayout(l)
 }
 
-// findLocalGroups returns the groups that a target of host heads, and will continue to head, and has
-// room for. heads holds that target for each of them, and zero for other groups.
-func (m *Map) findLocalGroups(replicas uint8, host HostID) (groups []uint8, heads *[Groups]TargetID) {
-	var local []TargetID
-	for _, n := range m.Nodes {
-		if n.Host != host {
-			continue
-		}
-		for _, t := range m.Targets {
-			if t.Node == n.ID && t.State == Up && !t.NearFull {
-				local = append(local, t.ID)
-			}
+// findLocalTargets returns the targets of host that have room for local-first files.
+func (m *Map) findLocalTargets(host HostID) (local []TargetID) {
+	var nodes []NodeID
+	for i := range m.Nodes {
+		if m.Nodes[i].Host == host {
+			nodes = append(nodes, m.Nodes[i].ID)
 		}
 	}
-	heads = new([Groups]TargetID)
-	for g, c := range m.Pools[replicas-1] {
-		if len(c.Serving) > 0 && slices.Contains(local, c.Serving[0]) && slices.Index(c.Goal, c.Serving[0]) == 0 {
-			groups, heads[g] = append(groups, uint8(g)), c.Serving[0]
+	for i := range m.Targets {
+		if t := &m.Targets[i]; t.State == Up && !t.NearFull && slices.Contains(nodes, t.Node) {
+			local = append(local, t.ID)
 		}
 	}
-	return groups, heads
+	return local
 }
 
-// findWidestStripe returns the widest stripe through group g whose heads are distinct and not zero.
-func findWidestStripe(g uint8, heads *[Groups]TargetID) (best Stripe) {
-	for step := 1; step <= Groups/2 && best.Width < MaxStripeWidth; step++ {
-		s := Stripe{First: g, Step: uint8(step)}
-		var used [MaxStripeWidth]TargetID // while it has room, it also contains zero
-		for s.Width < MaxStripeWidth && !slices.Contains(used[:], heads[s.group(s.Width)]) {
-			used[s.Width] = heads[s.group(s.Width)]
-			s.Width++
+// chooseStripe returns slots whose groups different local targets head, and will continue to head.
+// The slots are random within their groups, so that a split divides pinned files evenly.
+func (m *Map) chooseStripe(replicas uint8, local []TargetID, seed uint64) (s Stripe) {
+	pool, random := m.Pools[replicas-1], scramble(seed)
+	slot, step := Slot(random), Slot(random>>32)|1 // an odd step visits every group
+	for i, width := 0, 0; i < len(pool) && width < len(s) && len(local) > 0; i, slot = i+1, slot+step {
+		c := &pool[slot.Group(len(pool))]
+		if len(c.Serving) == 0 {
+			continue
 		}
-		for s.Width < MaxStripeWidth && !slices.Contains(used[:], heads[s.First-s.Step]) {
-			s.First -= s.Step
-			used[s.Width] = heads[s.First]
-			s.Width++
-		}
-		if s.Width > best.Width {
-			best = s
+		if j := slices.Index(local, c.Serving[0]); j >= 0 && slices.Index(c.Goal, c.Serving[0]) == 0 {
+			local = slices.Delete(local, j, j+1)
+			s[width] = slot%MaxGroups + MaxGroups
+			width++
 		}
 	}
-	return best
+	return s
 }

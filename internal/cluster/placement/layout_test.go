@@ -20,10 +20,8 @@ func newHostMap(disks ...int) *Map {
 			m.Targets = append(m.Targets, Target{ID: TargetID(len(m.Targets) + 1), Node: id})
 		}
 	}
-	m.PlanRebalance()
-	for c := range m.mutableChains() {
-		c.Serving = c.Goal
-	}
+	m.replan(Adapt)
+	m.Seal(&Map{}, [MaxReplicas]bool{true, true, true}, 0)
 	return m
 }
 
@@ -47,6 +45,7 @@ func TestChooseLayout(t *testing.T) {
 		m := newHostMap(1, 3, 2)
 		if tt.change != nil {
 			tt.change(m)
+			m.updateAvailability()
 		}
 		for ino := posix.Ino(1); ino < 5000; ino += 97 {
 			request := Layout{ChunkBytes: 1, Replicas: uint8(ino%MaxReplicas + 1), LocalFirst: true}
@@ -75,13 +74,13 @@ func checkPinned(t *testing.T, m *Map, l Layout, ino posix.Ino) {
 	}
 	var groups GroupSet
 	for g := range m.Chains(Span{Ino: ino, Layout: l, End: 1000}) {
-		if groups.Has(g) {
+		if groups.Has(Slot(g)) {
 			t.Fatalf("%+v: group %d appears twice", l, g)
 		}
-		groups.Add(g)
+		groups.Add(g, MinGroups)
 	}
 	for i := range uint64(1000) {
-		if !groups.Has(l.Group(ino, i)) {
+		if !groups.Has(l.Slot(ino, i)) {
 			t.Fatalf("%+v: the span omits the group of chunk %d", l, i)
 		}
 	}
@@ -93,15 +92,15 @@ func TestPinnedFilesUseAllLocalGroups(t *testing.T) {
 	for ino := posix.Ino(1); ino < 1000; ino++ {
 		l := m.ChooseLayout(Layout{ChunkBytes: 1, Replicas: 1, LocalFirst: true}, 1, uint64(ino))
 		for g := range m.Chains(Span{Ino: ino, Layout: l, End: 1000}) {
-			used.Add(g)
+			used.Add(g, MinGroups)
 		}
 	}
 	for g, c := range m.Pools[0] {
 		if c.Serving[0] <= 12 {
-			want.Add(g)
+			want.Add(g, MinGroups)
 		}
 	}
-	if used != want {
-		t.Errorf("files use groups %x, want %x", used, want)
+	if !slices.Equal(used.groups, want.groups) {
+		t.Errorf("files use groups %v, want %v", used, want)
 	}
 }

@@ -49,9 +49,9 @@ func (m *Map) MeasureImpact(node NodeID) (impact Impact) {
 	return impact
 }
 
-// StampDowntime sets DownSince for the targets that have gone offline, to now in Unix seconds, and
+// stampDowntime sets DownSince for the targets that have gone offline, to now in Unix seconds, and
 // clears it for the others.
-func (m *Map) StampDowntime(now int64) {
+func (m *Map) stampDowntime(now int64) {
 	m.Targets = slices.Clone(m.Targets)
 	for i := range m.Targets {
 		if t := &m.Targets[i]; t.State.Online() {

@@ -4,7 +4,9 @@
 package placement
 
 import (
+	"cmp"
 	"slices"
+	"sort"
 
 	"github.com/benchfs/benchfs/internal/codec"
 	"github.com/benchfs/benchfs/internal/posix"
@@ -20,9 +22,6 @@ type TargetID uint32
 
 // Epoch is the version of the cluster map. Every chunk mutation carries it as a fence.
 type Epoch uint64
-
-// Groups is the number of placement groups in a pool.
-const Groups = 256
 
 // MaxReplicas is the maximum replication factor.
 const MaxReplicas = 3
@@ -60,44 +59,6 @@ func (n *Node) Code(c *codec.Coder) {
 	c.Bool(&n.PinStore)
 	codec.Uint(c, &n.Features.Min)
 	codec.Uint(c, &n.Features.Max)
-}
-
-// GroupSet is a set of placement groups.
-type GroupSet [Groups / 64]uint64
-
-// PoolGroups holds a set of placement groups for each pool.
-type PoolGroups [MaxReplicas]GroupSet
-
-// Add adds group g to the set.
-func (s *GroupSet) Add(g int) { s[g/64] |= 1 << (g % 64) }
-
-// Has reports whether a group is in the set.
-func (s *GroupSet) Has(g int) bool { return s[g/64]&(1<<(g%64)) != 0 }
-
-// IsEmpty reports whether the set has no group.
-func (s GroupSet) IsEmpty() bool { return s == GroupSet{} }
-
-// Union returns the groups that are in s or o.
-func (s GroupSet) Union(o GroupSet) GroupSet {
-	for i := range s {
-		s[i] |= o[i]
-	}
-	return s
-}
-
-// Intersect returns the groups that are in both s and o.
-func (s GroupSet) Intersect(o GroupSet) GroupSet {
-	for i := range s {
-		s[i] &= o[i]
-	}
-	return s
-}
-
-// Code implements [codec.Message].
-func (s *GroupSet) Code(c *codec.Coder) {
-	for i := range s {
-		codec.Uint(c, &s[i])
-	}
 }
 
 // TargetState is the availability of a target.
@@ -151,6 +112,8 @@ type Target struct {
 	TimesOut uint32
 	Directory
 }
+
+func (t *Target) share() float64 { return float64(max(t.Weight, 1)) }
 
 // SetState changes the target's state and maintains WasDraining and TimesOut.
 func (t *Target) SetState(s TargetState) {
@@ -212,12 +175,35 @@ type Chain struct {
 
 // Code implements [codec.Message].
 func (g *Chain) Code(c *codec.Coder) {
-	codec.Uint(c, &g.Epoch)
-	codec.Slice(c, &g.Serving, codec.Uint[TargetID])
+	// Nearly all chains are settled and have lost nothing, and there can be 100,000 of them.
+	long := !g.isSettled() || g.LossEpoch != 0
+	epoch := g.Epoch << 1
+	if long {
+		epoch++
+	}
+	if codec.Uint(c, &epoch); c.Decoding() {
+		*g, long = Chain{Epoch: epoch >> 1}, epoch&1 == 1
+	}
+	if codec.Slice(c, &g.Serving, codec.Uint[TargetID]); !long {
+		if c.Decoding() {
+			g.Goal = g.Serving
+		}
+		return
+	}
 	codec.Slice(c, &g.Syncing, codec.Uint[TargetID])
 	codec.Slice(c, &g.Offline, codec.Uint[TargetID])
 	codec.Slice(c, &g.Goal, codec.Uint[TargetID])
 	codec.Uint(c, &g.LossEpoch)
+}
+
+// isSettled reports whether exactly the members of the goal serve.
+func (g *Chain) isSettled() bool {
+	return len(g.Syncing) == 0 && len(g.Offline) == 0 && slices.Equal(g.Serving, g.Goal)
+}
+
+// hasMember reports whether a serving, syncing or offline member matches.
+func (g *Chain) hasMember(match func(TargetID) bool) bool {
+	return slices.ContainsFunc(g.Serving, match) || slices.ContainsFunc(g.Syncing, match) || slices.ContainsFunc(g.Offline, match)
 }
 
 // SameMembers reports whether g and o have the same members in the same roles and order.
@@ -231,7 +217,7 @@ type Map struct {
 	Nodes   []Node   // sorted by ID
 	Targets []Target // sorted by ID
 	// Pools[r-1] holds one chain per group for replication factor r. It is nil until a target
-	// exists.
+	// exists, and its length then satisfies [IsValidCount]. Maps share the pools that do not differ.
 	Pools  [MaxReplicas][]Chain
 	Stores Stores
 	// FeatureVersion is active in the cluster. It is 0 until the first node has joined.
@@ -239,6 +225,10 @@ type Map struct {
 	// LayoutEpoch is the last epoch at which the layout of an existing file may have changed. Targets
 	// rely on the layouts that they have learned since.
 	LayoutEpoch Epoch
+	// PlanEpoch is the epoch that installed the last [Plan].
+	PlanEpoch Epoch
+	// Unavailable marks the pools in which a chain has no online replica; see [Map.Seal].
+	Unavailable [MaxReplicas]bool
 }
 
 // Code implements [codec.Message].
@@ -247,31 +237,52 @@ func (m *Map) Code(c *codec.Coder) {
 	codec.Messages(c, &m.Nodes)
 	codec.Messages(c, &m.Targets)
 	for i := range m.Pools {
-		codec.Messages(c, &m.Pools[i])
+		if codec.Messages(c, &m.Pools[i]); len(m.Pools[i]) > 0 && !IsValidCount(len(m.Pools[i])) {
+			c.Fail("pool of %d chains", len(m.Pools[i]))
+		}
 	}
 	m.Stores.Code(c)
 	codec.Uint(c, &m.FeatureVersion)
 	codec.Uint(c, &m.LayoutEpoch)
+	codec.Uint(c, &m.PlanEpoch)
+	c.Bits(&m.Unavailable[0], &m.Unavailable[1], &m.Unavailable[2])
+}
+
+// NodeIndex returns the position of a node in m.Nodes, or its insertion point and false.
+func (m *Map) NodeIndex(id NodeID) (int, bool) {
+	return sort.Find(len(m.Nodes), func(i int) int { return cmp.Compare(id, m.Nodes[i].ID) })
+}
+
+// TargetIndex returns the position of a target in m.Targets, or false.
+func (m *Map) TargetIndex(id TargetID) (int, bool) {
+	if i := int(id) - 1; 0 <= i && i < len(m.Targets) && m.Targets[i].ID == id { // until a target is removed
+		return i, true
+	}
+	return sort.Find(len(m.Targets), func(i int) int { return cmp.Compare(id, m.Targets[i].ID) })
 }
 
 // Node returns the node with the given id.
 func (m *Map) Node(id NodeID) (Node, bool) {
-	for _, n := range m.Nodes {
-		if n.ID == id {
-			return n, true
-		}
+	if i, ok := m.NodeIndex(id); ok {
+		return m.Nodes[i], true
 	}
 	return Node{}, false
 }
 
 // Target returns the target with the given id.
 func (m *Map) Target(id TargetID) (Target, bool) {
-	for _, t := range m.Targets {
-		if t.ID == id {
-			return t, true
-		}
+	if i, ok := m.TargetIndex(id); ok {
+		return m.Targets[i], true
 	}
 	return Target{}, false
+}
+
+// findState returns the state of a target, or Out if it does not exist.
+func (m *Map) findState(id TargetID) TargetState {
+	if i, ok := m.TargetIndex(id); ok {
+		return m.Targets[i].State
+	}
+	return Out
 }
 
 // Addr returns the RPC address of the node that holds target id, or "".
@@ -288,8 +299,8 @@ func (m *Map) Locate(l Layout, ino posix.Ino, index uint64) (chain Chain, ok boo
 		return Chain{}, false
 	}
 	pool := m.Pools[l.Replicas-1]
-	if len(pool) != Groups {
+	if len(pool) == 0 {
 		return Chain{}, false
 	}
-	return pool[l.Group(ino, index)], true
+	return pool[l.Slot(ino, index).Group(len(pool))], true
 }

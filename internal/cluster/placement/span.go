@@ -15,16 +15,17 @@ type Span struct {
 	Off, End int64
 }
 
-// Chains yields each placement group that s touches, once, with its chain.
+// Chains yields each placement group that s touches, once, with its chain. The numbers are those of m.
 func (m *Map) Chains(s Span) iter.Seq2[int, *Chain] {
 	return func(yield func(int, *Chain) bool) {
-		if s.Off >= s.End || !s.Layout.Valid() || len(m.Pools[s.Layout.Replicas-1]) != Groups {
+		if s.Off >= s.End || !s.Layout.Valid() || len(m.Pools[s.Layout.Replicas-1]) == 0 {
 			return
 		}
-		chunk := uint64(s.Layout.ChunkBytes)
-		first, last := uint64(s.Off)/chunk, uint64(s.End-1)/chunk
-		for i := first; i <= min(last, first+s.Layout.StripeWidth()-1); i++ {
-			if g := s.Layout.Group(s.Ino, i); !yield(g, &m.Pools[s.Layout.Replicas-1][g]) {
+		pool, chunk := m.Pools[s.Layout.Replicas-1], uint64(s.Layout.ChunkBytes)
+		first := uint64(s.Off) / chunk
+		last := min(uint64(s.End-1)/chunk, first+s.Layout.StripeWidth(len(pool))-1)
+		for i := first; i <= last; i++ {
+			if g := s.Layout.Slot(s.Ino, i).Group(len(pool)); !yield(g, &pool[g]) {
 				return
 			}
 		}
@@ -55,7 +56,7 @@ func (m *Map) ChangedSince(s Span, e Epoch) bool {
 func (m *Map) LostSince(s Span, e Epoch) (lost GroupSet) {
 	for g, c := range m.Chains(s) {
 		if c.LossEpoch > e {
-			lost.Add(g)
+			lost.Add(g, m.CountGroups(s.Layout.Replicas))
 		}
 	}
 	return lost
@@ -67,7 +68,7 @@ func (m *Map) Heads(s Span) map[TargetID]GroupSet {
 	for g, c := range m.Chains(s) {
 		if len(c.Serving) > 0 {
 			set := heads[c.Serving[0]]
-			set.Add(g)
+			set.Add(g, m.CountGroups(s.Layout.Replicas))
 			heads[c.Serving[0]] = set
 		}
 	}
