@@ -133,18 +133,18 @@ webui: ## rebuild the web UI bundle (requires npm)
 promql: ## run Prometheus' full PromQL test suite against the metrics store
 	BENCHFS_TEST_PROMQL=all $(GO) test -vet=off -count=1 -timeout 30m -run PromQL ./internal/telemetry/store
 
-chaos: ## inject process faults under load for MINUTES=10; SEED=1 replays a run, ONLY=killed selects faults
+chaos: ## inject process faults under load for MINUTES=10; SEED=1 replays a run, ONLY=killed selects faults, NODES=5 adds storage-only nodes
 machines: ## like chaos, on five nodes with network and disk faults; needs root
 chaos-mounts: ## like chaos, sharing files through two mounts that are also paused; needs root
 chaos: CAMPAIGN = TestChaos
 chaos-mounts: CAMPAIGN = TestMountChaos
 machines: CAMPAIGN = TestKernelChaos
 chaos chaos-mounts machines:
-	BENCHFS_TEST_KERNEL=1 CHAOS_SECONDS=$$(($(MINUTES) * 60)) CHAOS_ONLY='$(ONLY)' CHAOS_SEED=$(SEED) CHAOS_LEDGER=$(CURDIR)/test/results/reliability CHAOS_COMMIT=$$(git rev-parse --short HEAD) \
+	BENCHFS_TEST_KERNEL=1 CHAOS_NODES=$(NODES) CHAOS_SECONDS=$$(($(MINUTES) * 60)) CHAOS_ONLY='$(ONLY)' CHAOS_SEED=$(SEED) CHAOS_LEDGER=$(CURDIR)/test/results/reliability CHAOS_COMMIT=$$(git rev-parse --short HEAD) \
 		$(GO) test -vet=off -count=1 -timeout $$(($(MINUTES) * 3 + 15))m -run '^$(CAMPAIGN)$$' -v ./test/chaos
 
-simulate: ## simulate power, disk and network faults in virtual time; takes MINUTES, SEED and ONLY
-	SIMULATE_MINUTES=$(MINUTES) CHAOS_ONLY='$(ONLY)' CHAOS_SEED=$(SEED) CHAOS_LEDGER=$(CURDIR)/test/results/reliability CHAOS_COMMIT=$$(git rev-parse --short HEAD) \
+simulate: ## simulate power, disk and network faults in virtual time; takes MINUTES, SEED, ONLY and NODES
+	CHAOS_NODES=$(NODES) SIMULATE_MINUTES=$(MINUTES) CHAOS_ONLY='$(ONLY)' CHAOS_SEED=$(SEED) CHAOS_LEDGER=$(CURDIR)/test/results/reliability CHAOS_COMMIT=$$(git rev-parse --short HEAD) \
 		$(GO) test -vet=off -count=1 -timeout $$(($(MINUTES) + 15))m -run '^TestSimulation$$' -v ./test/chaos
 
 ledger: ## summarize the recorded chaos and simulation runs

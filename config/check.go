@@ -71,6 +71,9 @@ func (c *Config) check() []configError {
 			fail("storage.dirs", "%q is an invalid or duplicate directory path", d)
 		}
 	}
+	if n := c.Cluster.MetadataReplicas; n != 3 && n != 5 {
+		fail("cluster.metadata_replicas", "%d is neither 3 nor 5", n)
+	}
 	// A node's lease lasts 2 s after a heartbeat, so failover must not happen earlier.
 	if d := time.Duration(c.Cluster.DownAfter); d < 3*time.Second || d > time.Hour {
 		fail("cluster.down_after", "%s is not between 3s and 1h", c.Cluster.DownAfter)

@@ -72,6 +72,8 @@ type Cluster struct {
 	RootMode  string `toml:"root_mode" effect:"bootstrap"`
 
 	Durability string `toml:"durability" effect:"bootstrap"` // one of Durabilities; fixed at bootstrap
+	// MetadataReplicas is the number of nodes that hold the namespace. The others are storage-only.
+	MetadataReplicas int `toml:"metadata_replicas" effect:"live,cluster"`
 	// Failure detection uses the values configured on the metadata leader.
 	DownAfter Duration `toml:"down_after" effect:"live,cluster"` // time without a heartbeat
 	OutAfter  Duration `toml:"out_after" effect:"live,cluster"`  // time down before being marked out
@@ -83,6 +85,10 @@ type Cluster struct {
 	// applies.
 	Limit []string `toml:"limit" effect:"live,cluster"`
 }
+
+// MaxSeeds is how many nodes a generated configuration lists in network.peers. Every node contacts all of
+// them to bootstrap the cluster.
+const MaxSeeds = 5
 
 // Network is the [network] section: addresses, transport and authentication.
 type Network struct {
@@ -196,7 +202,7 @@ func Default() *Config {
 	return &Config{
 		Node:    Node{NodeID: host, DataDir: cmp.Or(os.Getenv("STATE_DIRECTORY"), "benchfs-data"), LogLevel: "info", Confine: true},
 		Storage: Storage{ChunkSize: 4 << 20, UseIOUring: true, Weight: 100, Replicas: 1, ScrubInterval: 7 * day, ScrubMBPerSec: 50},
-		Cluster: Cluster{Durability: Durabilities[0], DownAfter: 3 * second, OutAfter: 600 * second, SessionTimeout: 15 * second, RootOwner: defaultRootOwner()},
+		Cluster: Cluster{Durability: Durabilities[0], MetadataReplicas: 5, DownAfter: 3 * second, OutAfter: 600 * second, SessionTimeout: 15 * second, RootOwner: defaultRootOwner()},
 		Network: Network{BindAddr: "127.0.0.1:50051", TimeoutSecs: 30, MaxConnections: 4096, Transport: Transports[0], LocalReads: true, Encrypt: Encryptions[0]},
 		Cache:   Cache{MetadataCacheEntries: 1000, ChunkCacheMB: 32, LeaseSecs: 2},
 		Metrics: Metrics{

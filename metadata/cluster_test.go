@@ -22,6 +22,7 @@ import (
 	"github.com/benchfs/benchfs/internal/vfs/memfs"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/test/ports"
 )
 
@@ -155,7 +156,7 @@ func (n *testNode) kill(seed uint64) {
 // join adds n to the cluster and waits until the set of voters is complete.
 func (c *testCluster) join(n *testNode) {
 	leader := c.leader()
-	if err := leader.AddMember(testContext(c.t), n.cfg.Node, false); err != nil {
+	if _, err := leader.AddMember(testContext(c.t), &wire.JoinRequest{Node: n.cfg.Node}); err != nil {
 		c.t.Fatal(err)
 	}
 	if err := n.Admit(leader.ClusterID(), leader.Term()); err != nil {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io/fs"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -31,7 +32,7 @@ const forceQuorumFile = "alone"
 // On success it stops the service and returns an error that wraps [ErrRestart].
 func (s *Service) ForceQuorum(incomplete bool) error {
 	if incomplete {
-		if err := s.requireReport(); err != nil {
+		if err := s.RequireReport(); err != nil {
 			return err
 		}
 	}
@@ -57,13 +58,16 @@ func (s *Service) requestRestart(reason string) error {
 // Supersedes reports whether the cluster ID was derived from old by forcing a quorum.
 func Supersedes(cluster, old string) bool { return old != "" && strings.HasPrefix(cluster, old+"+") }
 
+// Forks returns the forced quorums in the history of the local replica. The result must not be modified.
+func (s *Service) Forks() []wire.Fork { return s.fsm.current.Load().forks }
+
 // RaftStatus returns the voters and the last log position known to this node, so that an operator
 // can choose the most up-to-date survivor for [Service.ForceQuorum].
 func (s *Service) RaftStatus() (*wire.RaftStatusReply, error) {
 	r := &wire.RaftStatusReply{}
 	for _, m := range s.Members() {
 		if m.Voter {
-			r.Voters = append(r.Voters, m.Node.ID)
+			r.Voters = append(r.Voters, m.ID)
 		}
 	}
 	last, err := s.store.LastLog()
@@ -102,6 +106,9 @@ type recoveryFSM struct{ *fsm }
 // Snapshot implements [raft.FSM].
 func (m *recoveryFSM) Snapshot() (raft.FSMSnapshot, error) {
 	st := *m.current.Load()
+	fork := wire.Fork{Cluster: st.Cluster}
+	fork.Version, fork.Epoch = st.Position()
+	st.forks = append(slices.Clip(st.forks), fork)
 	st.Cluster += fmt.Sprintf("+%x", time.Now().UnixNano()&0xffffff)
 	st.State.FenceLostHistory()
 	m.current.Store(&st)

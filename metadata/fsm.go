@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"io"
+	"sync"
 	"sync/atomic"
 
 	"github.com/hashicorp/raft"
@@ -15,6 +16,7 @@ import (
 	"github.com/benchfs/benchfs/internal/version"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // entryOverheadBytes is the fixed cost of replaying one entry, expressed in bytes of log.
@@ -25,6 +27,7 @@ const entryOverheadBytes = 512
 type fsm struct {
 	current     atomic.Pointer[fsmState]
 	clusterMap  atomic.Pointer[placement.Map] // latest cluster map
+	publishMu   sync.Mutex                    // guards changes of clusterMap
 	mapChanged  signal                        // broadcast when clusterMap changes
 	logBytes    atomic.Int64                  // log size since the last snapshot, including overhead
 	onApplied   func(entry []byte, results []command.Result)
@@ -42,6 +45,8 @@ type fsmState struct {
 	*state.State
 	clusterSettings
 	now posix.Time // highest timestamp applied; keeps time monotonic across leaders
+
+	forks []wire.Fork // the forced quorums that led to this cluster
 }
 
 func newFSM() *fsm {
@@ -55,8 +60,18 @@ func newFSM() *fsm {
 // publishMap publishes the state's cluster map if it has changed.
 func (m *fsm) publishMap() {
 	if latest := m.current.Load().Map(); latest != m.clusterMap.Load() {
-		m.onEpoch(latest.Epoch)
-		m.clusterMap.Store(latest)
+		m.publish(latest)
+	}
+}
+
+// publish makes next the node's cluster map, unless it has a later one. A replica that is catching up lags
+// behind the map that its node follows.
+func (m *fsm) publish(next *placement.Map) {
+	m.publishMu.Lock()
+	defer m.publishMu.Unlock()
+	if old := m.clusterMap.Load(); old == nil || next != old && next.Epoch >= old.Epoch {
+		m.onEpoch(next.Epoch)
+		m.clusterMap.Store(next)
 		m.mapChanged.broadcast()
 	}
 }
@@ -137,7 +152,7 @@ func (m *fsm) Snapshot() (raft.FSMSnapshot, error) {
 // snapshot returns a point-in-time image of the state.
 func (st *fsmState) snapshot() *fsmSnapshot {
 	header := codec.NewEncoder(make([]byte, 4))
-	codeClusterSettings(header, &st.clusterSettings, func() { codec.Int(header, &st.now) })
+	codeClusterSettings(header, &st.clusterSettings, func() { codec.Int(header, &st.now); codec.Messages(header, &st.forks) })
 	b := header.Bytes()
 	binary.LittleEndian.PutUint32(b, uint32(len(b)-4))
 	return &fsmSnapshot{header: b, state: st.Freeze()}
@@ -192,7 +207,7 @@ func (m *fsm) Restore(from io.ReadCloser) error {
 	}
 	next := &fsmState{}
 	c := codec.NewDecoder(header)
-	codeClusterSettings(c, &next.clusterSettings, func() { codec.Int(c, &next.now) })
+	codeClusterSettings(c, &next.clusterSettings, func() { codec.Int(c, &next.now); codec.Messages(c, &next.forks) })
 	err := c.Finish()
 	if err == nil {
 		next.State, err = state.Read(r)

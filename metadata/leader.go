@@ -18,6 +18,7 @@ import (
 // leadership is the state of one term in which this node is the leader.
 type leadership struct {
 	term     uint64
+	began    time.Time
 	ctx      context.Context // canceled when leadership is lost
 	cancel   context.CancelFunc
 	ready    chan struct{} // closed once all entries of earlier terms are applied
@@ -45,7 +46,7 @@ func (s *Service) watchLeadership() {
 }
 
 func (s *Service) beginLeadership() {
-	l := &leadership{term: s.raft.CurrentTerm(), ready: make(chan struct{}), resigned: make(chan struct{})}
+	l := &leadership{term: s.raft.CurrentTerm(), began: time.Now(), ready: make(chan struct{}), resigned: make(chan struct{})}
 	l.ctx, l.cancel = context.WithCancel(context.Background())
 	s.leadership.Store(l)
 	s.workers.Go(func() {
@@ -133,7 +134,16 @@ func (s *Service) notLeader() error {
 
 // Leader returns the ID and address of the metadata leader. Both are empty if no leader is known.
 func (s *Service) Leader() (placement.NodeID, string) {
-	if !s.raftStarted() {
+	id, addr := s.RaftLeader()
+	if l := s.follower.leader.Load(); id == "" && l != nil {
+		return l.ID, l.Addr
+	}
+	return id, addr
+}
+
+// RaftLeader is like [Service.Leader], but knows only a leader that replicates its log to this node.
+func (s *Service) RaftLeader() (placement.NodeID, string) {
+	if !s.RunsRaft() {
 		return "", ""
 	}
 	addr, id := s.raft.LeaderWithID()
@@ -159,7 +169,7 @@ func (s *Service) IsLeader() bool {
 
 // Term returns the current Raft term, or 0 if this node is not a member.
 func (s *Service) Term() uint64 {
-	if !s.raftStarted() {
+	if !s.RunsRaft() {
 		return 0
 	}
 	return s.raft.CurrentTerm()
@@ -167,7 +177,7 @@ func (s *Service) Term() uint64 {
 
 // AppliedIndex returns the index of the last log entry passed to the local state machine.
 func (s *Service) AppliedIndex() uint64 {
-	if !s.raftStarted() {
+	if !s.RunsRaft() {
 		return 0
 	}
 	return s.raft.AppliedIndex()

@@ -14,12 +14,6 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// Member is a node that holds a replica of the metadata.
-type Member struct {
-	Node  placement.Node // only ID and Addr are set until the node is in the cluster map
-	Voter bool           // counts toward the quorum
-}
-
 const (
 	voterCheckInterval  = 100 * time.Millisecond // how often the leader reviews the set of voters
 	voterTimeout        = 15 * time.Second       // silence after which a voter is replaced, if possible
@@ -28,52 +22,71 @@ const (
 )
 
 func (s *Service) servers() []raft.Server {
-	if !s.raftStarted() {
+	if !s.RunsRaft() {
 		return nil
 	}
 	return s.raft.GetConfiguration().Configuration().Servers
 }
 
-// Members returns the members of the Raft configuration, sorted by ID.
-func (s *Service) Members() []Member {
-	var ms []Member
-	for _, v := range s.servers() {
-		n, _ := s.Map().Node(placement.NodeID(v.ID))
-		n.ID, n.Addr = placement.NodeID(v.ID), string(v.Address)
-		ms = append(ms, Member{n, v.Suffrage == raft.Voter})
+// Members returns the members of the Raft configuration, sorted by ID. The result must not be modified.
+func (s *Service) Members() []wire.Member {
+	if c := s.follower.control.Load(); c != nil && !s.IsLeader() {
+		return c.Members
 	}
-	slices.SortFunc(ms, func(a, b Member) int { return cmp.Compare(a.Node.ID, b.Node.ID) })
+	var ms []wire.Member
+	for _, v := range s.servers() {
+		ms = append(ms, wire.Member{ID: placement.NodeID(v.ID), Addr: string(v.Address), Voter: v.Suffrage == raft.Voter})
+	}
+	slices.SortFunc(ms, func(a, b wire.Member) int { return cmp.Compare(a.ID, b.ID) })
 	return ms
 }
 
-// AddMember adds n to the Raft configuration as a nonvoter, or updates a member's address. It must
-// be called on the leader; the new node then calls [Service.Admit]. The leader promotes the node
-// once it has caught up, if another voter is needed.
-//
-// lostState indicates an existing member that has lost its Raft state. It is removed and added
-// again, so that it cannot vote until it has caught up.
-func (s *Service) AddMember(ctx context.Context, n placement.Node, lostState bool) error {
-	if _, err := s.requireLeader(ctx); err != nil {
-		return err
+// NeedsMember reports whether this node is the leader and too few members are responsive.
+func (s *Service) NeedsMember() bool {
+	l := s.leadership.Load()
+	if l == nil {
+		return false
 	}
+	alive := slices.DeleteFunc(s.describeMembers(l), func(m memberStatus) bool { return !m.alive })
+	return len(alive) < s.cfg.Replicas()
+}
+
+// AddMember adds the node of r to the Raft configuration as a nonvoter, or updates a member's address. It
+// must be called on the leader. It returns false if the cluster has enough members without the node.
+// Otherwise the node calls [Service.Admit], and is promoted once it has caught up, if a voter is needed.
+//
+// A member that has lost its Raft state is removed and added again, so that it cannot vote until it has
+// caught up.
+func (s *Service) AddMember(ctx context.Context, r *wire.JoinRequest) (isMember bool, err error) {
+	l, err := s.requireLeader(ctx)
+	if err != nil {
+		return false, err
+	}
+	s.addMu.Lock()
+	defer s.addMu.Unlock()
+	n, servers := r.Node, s.servers()
 	id, addr := raft.ServerID(n.ID), raft.ServerAddress(n.Addr)
+	if !r.NeedsReplica && !s.NeedsMember() && !slices.ContainsFunc(servers, func(v raft.Server) bool { return v.ID == id }) {
+		return false, s.confirmLeadership(ctx, l) // the node will delete any replica that it has
+	}
+	s.added.Store(id, time.Now())
 	_, joined := s.Map().Node(n.ID)
-	for _, v := range s.servers() {
+	for _, v := range servers {
 		switch {
-		case v.ID == id && (lostState || !joined) && n.ID != s.cfg.Node.ID:
+		case v.ID == id && (r.MetadataLost || !joined) && n.ID != s.cfg.Node.ID:
 			// A member that is not in the cluster map was being removed or never finished joining.
 			// The node now using its ID may lack the entries that it acknowledged.
 			if err := s.RemoveMember(ctx, n.ID); err != nil {
-				return err
+				return false, err
 			}
 		case v.ID == id && v.Address == addr:
-			return nil
+			return true, nil
 		case v.ID != id && v.Address == addr:
 			// Transient: that member may also have moved and not yet reported its new address.
-			return wire.Busy("address %s is still in use by member %s", addr, v.ID)
+			return false, wire.Busy("address %s is still in use by member %s", addr, v.ID)
 		}
 	}
-	return s.awaitConfigChange(ctx, "add member", n.ID, s.raft.AddNonvoter(id, addr, 0, configChangeTimeout))
+	return true, s.awaitConfigChange(ctx, "add member", n.ID, s.raft.AddNonvoter(id, addr, 0, configChangeTimeout))
 }
 
 // RemoveMember removes a node from the Raft configuration. It must be called on the leader, which
@@ -96,13 +109,12 @@ func (s *Service) awaitConfigChange(ctx context.Context, action string, id place
 	return nil
 }
 
-// manageVoters promotes and demotes members until leadership ends.
+// manageVoters promotes, demotes and removes members until leadership ends.
 func (s *Service) manageVoters(l *leadership) {
-	electedAt := time.Now()
 	tick := time.NewTicker(voterCheckInterval)
 	defer tick.Stop()
 	for {
-		if err := s.adjustVoters(l, electedAt); err != nil && l.ctx.Err() == nil {
+		if err := s.adjustVoters(l); err != nil && l.ctx.Err() == nil {
 			s.log.Warn("metadata voter change failed; retrying", zap.Error(err))
 		}
 		select {
@@ -113,20 +125,30 @@ func (s *Service) manageVoters(l *leadership) {
 	}
 }
 
-func (s *Service) adjustVoters(l *leadership, electedAt time.Time) error {
-	var all []memberStatus
+func (s *Service) describeMembers(l *leadership) (all []memberStatus) {
 	for _, v := range s.servers() {
-		p := s.lease.lastAck(v.ID)
-		silence := time.Since(maxTime(p.sent, electedAt))
+		p, since := s.lease.lastAck(v.ID), l.began
+		if added, ok := s.added.Load(v.ID); ok && v.Suffrage != raft.Voter {
+			since = maxTime(since, added.(time.Time))
+		}
 		self := string(v.ID) == string(s.cfg.Node.ID)
 		all = append(all, memberStatus{
 			Server:   v,
 			self:     self,
-			alive:    self || silence < voterTimeout,
+			alive:    self || time.Since(maxTime(p.sent, since)) < voterTimeout,
+			recent:   time.Since(since) < voterTimeout,
 			caughtUp: time.Since(p.sent) < time.Second && p.lastIndex+maxPromotionLag >= s.raft.LastIndex(),
 		})
 	}
-	v, ok := nextVoterChange(all)
+	return all
+}
+
+func (s *Service) adjustVoters(l *leadership) error {
+	all, limit := s.describeMembers(l), s.cfg.Replicas()
+	v, ok := nextVoterChange(all, limit)
+	if spare, found := findSpareMember(all, limit); !ok && found {
+		return s.RemoveMember(l.ctx, placement.NodeID(spare.ID))
+	}
 	switch {
 	case !ok:
 		return nil
@@ -148,18 +170,19 @@ type memberStatus struct {
 	raft.Server
 	self     bool
 	alive    bool // responded within voterTimeout
+	recent   bool // added within voterTimeout, or the leader is that new
 	caughtUp bool // responsive and at most maxPromotionLag entries behind
 }
 
 func (m memberStatus) isVoter() bool { return m.Suffrage == raft.Voter }
 
-// nextVoterChange returns the next member to promote or demote, if any. The goal is five voters
-// with five or more members, three with three or four, and otherwise all members. An unresponsive
+// nextVoterChange returns the next member to promote or demote, if any. The goal is the highest odd
+// number of voters that the members and limit allow, or both of two members. An unresponsive
 // voter is demoted only after its replacement has been promoted.
-func nextVoterChange(all []memberStatus) (memberStatus, bool) {
+func nextVoterChange(all []memberStatus, limit int) (memberStatus, bool) {
 	want := len(all)
 	if want > 2 {
-		want = min((want-1)|1, 5)
+		want = min((want-1)|1, limit)
 	}
 	voters, alive := 0, 0
 	for _, m := range all {
@@ -189,4 +212,22 @@ func nextVoterChange(all []memberStatus) (memberStatus, bool) {
 		return m, true
 	}
 	return pick(func(m memberStatus) bool { return m.isVoter() && !m.self })
+}
+
+// findSpareMember returns a nonvoter to remove if there are more than limit members. A responsive one may
+// have been added for a purpose of its own, so it stays for a while, and until it has caught up.
+func findSpareMember(all []memberStatus, limit int) (spare memberStatus, found bool) {
+	if len(all) <= limit {
+		return spare, false
+	}
+	for _, m := range all {
+		switch {
+		case m.isVoter():
+		case !m.alive:
+			return m, true
+		case m.caughtUp && !m.recent:
+			spare, found = m, true
+		}
+	}
+	return spare, found
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/benchfs/benchfs/internal/vfs/memfs"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // TestMembership grows a cluster from one node to five and shrinks it again. The log is compacted
@@ -68,7 +69,7 @@ func TestMembership(t *testing.T) {
 }
 
 // TestNextVoterChange encodes members as letters: L is the leader, V a voter, v an unresponsive
-// voter, n a nonvoter that has caught up, and - a lagging nonvoter.
+// voter, n a nonvoter that has caught up, - a lagging nonvoter, and x an unresponsive one.
 func TestNextVoterChange(t *testing.T) {
 	for _, tt := range []struct{ members, want string }{
 		{"L", ""},
@@ -84,7 +85,10 @@ func TestNextVoterChange(t *testing.T) {
 		{"LVVV", "demote 1"},
 		{"LVVnn", "promote 3"},
 		{"LVVVV", ""},
-		{"LVVVVn", ""},
+		{"LVVVVn", "remove 5"},
+		{"LVVVV-", ""},
+		{"LVVVVnx", "remove 6"},
+		{"LVVx", ""},
 		{"LVVVvn", "promote 5"},
 		{"LVVVvV", "demote 4"},
 		{"LVv-", ""},
@@ -94,15 +98,17 @@ func TestNextVoterChange(t *testing.T) {
 		t.Run(tt.members, func(t *testing.T) {
 			var all []memberStatus
 			for i, m := range tt.members {
-				s := memberStatus{Server: raft.Server{ID: raft.ServerID(fmt.Sprint(i))}, self: m == 'L', alive: m != 'v', caughtUp: m == 'n'}
+				s := memberStatus{Server: raft.Server{ID: raft.ServerID(fmt.Sprint(i))}, self: m == 'L', alive: m != 'v' && m != 'x', caughtUp: m == 'n'}
 				if !strings.ContainsRune("LVv", m) {
 					s.Suffrage = raft.Nonvoter
 				}
 				all = append(all, s)
 			}
 			got := ""
-			if m, ok := nextVoterChange(all); ok {
+			if m, ok := nextVoterChange(all, 5); ok {
 				got = map[bool]string{true: "demote ", false: "promote "}[m.isVoter()] + string(m.ID)
+			} else if m, ok := findSpareMember(all, 5); ok {
+				got = "remove " + string(m.ID)
 			}
 			if got != tt.want {
 				t.Errorf("nextVoter(%s) = %q, want %q", tt.members, got, tt.want)
@@ -139,7 +145,7 @@ func TestWipedMember(t *testing.T) {
 
 	// Once readmitted, the wiped node counts toward the quorum again.
 	l := c.leader()
-	if err := l.AddMember(testContext(t), wiped.cfg.Node, false); err != nil { // test nodes are not in the cluster map
+	if _, err := l.AddMember(testContext(t), &wire.JoinRequest{Node: wiped.cfg.Node}); err != nil { // test nodes are not in the cluster map
 		t.Fatal(err)
 	}
 	if err := wiped.Admit(l.ClusterID(), l.Term()); err != nil {

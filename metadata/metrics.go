@@ -111,7 +111,7 @@ func codeName(code int) string {
 func (s *Service) registerMetrics(reg prometheus.Registerer) {
 	gauge := func(name, help string, value func() float64) prometheus.Collector {
 		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "benchfs_metadata_" + name, Help: help}, func() float64 {
-			if !s.raftStarted() {
+			if !s.RunsRaft() {
 				return 0
 			}
 			return value()

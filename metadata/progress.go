@@ -4,11 +4,14 @@ import (
 	"context"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/raft"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // replicationTimeout bounds [Service.AwaitReplication].
@@ -42,28 +45,66 @@ func (p *followerProgress) hasEntry(id raft.ServerID, term, index uint64) bool {
 	return p.term == term && p.matched[id] >= index
 }
 
-// AwaitReplication waits until the nodes of the given targets have logged every command that this
+// AwaitReplication waits until the nodes of the given targets have a record of every command that this
 // node, the leader, has applied. Data may be discarded only after that: if a quorum is later forced
-// from such a node, or without it, its log must show what has happened to its chunks.
+// from such a node, or without it, it must be able to tell whether its chunks have run ahead. A member's
+// record is its log. A storage-only node keeps only the version of the last command.
 func (s *Service) AwaitReplication(ctx context.Context, m *placement.Map, targets []placement.TargetID) error {
 	if _, err := s.requireLeader(ctx); err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(ctx, replicationTimeout)
 	defer cancel()
-	term, index, progress := s.raft.CurrentTerm(), s.raft.CommitIndex(), s.lease.progress
+	mark := &wire.MarkDiscardRequest{ClusterID: s.ClusterID(), Version: s.Position().Version}
+	term, index := s.raft.CurrentTerm(), s.raft.CommitIndex()
+	voters, seen := map[placement.NodeID]bool{}, map[placement.NodeID]bool{s.cfg.Node.ID: true}
+	for _, member := range s.Members() {
+		voters[member.ID] = member.Voter
+	}
+	var g errgroup.Group
+	var marked atomic.Bool
 	for _, id := range targets {
-		for t, _ := m.Target(id); t.Node != s.cfg.Node.ID; {
-			advanced := progress.advanced.next()
-			if progress.hasEntry(raft.ServerID(t.Node), term, index) {
-				break
+		t, _ := m.Target(id)
+		if seen[t.Node] {
+			continue
+		}
+		seen[t.Node] = true
+		g.Go(func() error {
+			if !voters[t.Node] {
+				reply, err := s.cfg.Remote.MarkDiscard(ctx, m.Addr(id), mark)
+				if err != nil || !reply.UsesLog {
+					marked.Store(true)
+					return err
+				}
 			}
-			select {
-			case <-advanced:
-			case <-ctx.Done():
-				return fmt.Errorf("the metadata log of node %s lags: %w", t.Node, ctx.Err())
-			}
+			return s.awaitEntry(ctx, t.Node, term, index)
+		})
+	}
+	if err := g.Wait(); err != nil || !marked.Load() {
+		return err
+	}
+	// All data of a storage-only node is in doubt if a quorum is forced from a voter that lacks the version.
+	ctx, cancel = context.WithTimeout(ctx, s.cfg.Heartbeat)
+	defer cancel()
+	for id, isVoter := range voters {
+		if isVoter && time.Since(s.lease.lastAck(raft.ServerID(id)).sent) < s.cfg.Heartbeat {
+			_ = s.awaitEntry(ctx, id, term, index) // safety does not depend on it
 		}
 	}
 	return nil
+}
+
+// awaitEntry waits until another member has logged the entry at index.
+func (s *Service) awaitEntry(ctx context.Context, id placement.NodeID, term, index uint64) error {
+	for progress := s.lease.progress; ; {
+		advanced := progress.advanced.next()
+		if progress.hasEntry(raft.ServerID(id), term, index) {
+			return nil
+		}
+		select {
+		case <-advanced:
+		case <-ctx.Done():
+			return fmt.Errorf("the metadata log of node %s lags: %w", id, ctx.Err())
+		}
+	}
 }

@@ -33,7 +33,7 @@ func (s *Service) Replace(ctx context.Context, next *state.State, holders *state
 		return fmt.Errorf("replace metadata: %w", s.translateRaftError(err))
 	}
 	next.AdoptCluster(current.State, holders)
-	image := (&fsmState{State: next, clusterSettings: current.clusterSettings, now: current.now}).snapshot()
+	image := (&fsmState{State: next, clusterSettings: current.clusterSettings, now: current.now, forks: current.forks}).snapshot()
 	size, err := image.WriteTo(io.Discard)
 	if err != nil {
 		return err

@@ -46,6 +46,11 @@ type Config struct {
 	// Superseded indicates that a quorum was forced without this node (see [Supersedes]). The
 	// contents of Dir are then set aside for [Service.ReportDiscarded].
 	Superseded bool
+	// StorageOnly indicates that the node has been serving without a complete replica.
+	StorageOnly bool
+
+	Remote   Remote     // required if the cluster can have storage-only nodes
+	Replicas func() int // how many nodes hold the metadata, 3 or 5; nil means 5
 
 	Streams   raft.StreamLayer // connections for Raft; closed with the service
 	Transport Transport        // alternative to Streams
@@ -89,6 +94,9 @@ func (c Config) withDefaults() Config {
 	c.segmentBytes = cmp.Or(c.segmentBytes, 16<<20)
 	c.Layout.ChunkBytes = cmp.Or(c.Layout.ChunkBytes, 4<<20)
 	c.Layout.Replicas = cmp.Or(c.Layout.Replicas, 1)
+	if c.Replicas == nil {
+		c.Replicas = func() int { return 5 }
+	}
 	if c.FS == nil {
 		c.FS = vfs.OS
 	}
@@ -107,7 +115,8 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// Service is one node's replica of the metadata. It is safe for concurrent use.
+// Service is one node's replica of the metadata or, on a storage-only node, its view of the others'. It is
+// safe for concurrent use.
 type Service struct {
 	cfg             Config
 	log             *zap.Logger
@@ -119,6 +128,13 @@ type Service struct {
 	fsm   *fsm
 	queue *proposalQueue
 	cache *lookupCache
+
+	follower follower
+	lifetime context.Context // ends when the service stops
+	endLife  context.CancelFunc
+
+	addMu sync.Mutex // serializes AddMember
+	added sync.Map   // time of the last AddMember, by raft.ServerID
 
 	lifecycleMu sync.Mutex    // serializes starting and stopping Raft
 	started     chan struct{} // closed once raft and lease are set
@@ -162,16 +178,7 @@ func Open(_ context.Context, cfg Config) (_ *Service, err error) {
 		s.fsm.onCommand = cfg.OnApply
 	}
 	s.cache = newLookupCache(cfg)
-	if cfg.Superseded {
-		err = s.setAsideSuperseded()
-	}
-	if err == nil {
-		err = s.openStore()
-	}
-	if errors.Is(err, ErrCorrupt) && cfg.HasPeers {
-		err = s.quarantineStore(err)
-	}
-	if err == nil && s.hadState {
+	if err = s.recoverStore(); err == nil && s.hadState {
 		err = s.completeForceQuorum()
 	}
 	if err == nil && s.hadState {
@@ -182,12 +189,31 @@ func Open(_ context.Context, cfg Config) (_ *Service, err error) {
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("open metadata in %s: %w", cfg.Dir, err), s.closeStore())
 	}
+	s.lifetime, s.endLife = context.WithCancel(context.Background())
 	s.registerMetrics(cfg.Registerer)
 	for range maxInFlight {
 		s.proposers.Go(s.proposeLoop)
 	}
 	go s.stopOnFault()
 	return s, nil
+}
+
+// recoverStore opens the store, without the contents that the node must no longer use.
+func (s *Service) recoverStore() error {
+	err := s.removeRetired()
+	if err == nil && s.cfg.Superseded && !s.cfg.StorageOnly {
+		err = s.setAsideSuperseded()
+	}
+	if err == nil {
+		err = s.openStore()
+	}
+	if errors.Is(err, ErrCorrupt) && s.cfg.HasPeers {
+		err = s.quarantineStore(err)
+	}
+	if err == nil && s.cfg.Superseded && s.cfg.StorageOnly {
+		err = s.dropSuperseded()
+	}
+	return err
 }
 
 func (s *Service) raftConfig() *raft.Config {
@@ -226,8 +252,8 @@ func (s *Service) startRaft() error {
 	return s.electIfSoleVoter()
 }
 
-// raftStarted reports whether Raft has been started on this node.
-func (s *Service) raftStarted() bool {
+// RunsRaft reports whether Raft has been started on this node.
+func (s *Service) RunsRaft() bool {
 	select {
 	case <-s.started:
 		return true
@@ -291,10 +317,13 @@ func (s *Service) ClusterID() string {
 	return id
 }
 
+// SetClusterID records the cluster that a node without metadata has joined.
+func (s *Service) SetClusterID(id string) { s.joinedClusterID.Store(id) }
+
 // Bootstrap creates a cluster with this node as its only member and returns once the node is the
 // leader. On an existing member it only waits for leadership, so it can be retried after a crash.
 func (s *Service) Bootstrap(ctx context.Context) error {
-	if !s.raftStarted() {
+	if !s.RunsRaft() {
 		self := raft.Server{ID: raft.ServerID(s.cfg.Node.ID), Address: raft.ServerAddress(s.cfg.Node.Addr)}
 		members := raft.EncodeConfiguration(raft.Configuration{Servers: []raft.Server{self}})
 		if err := s.store.StoreLog(&raft.Log{Index: 1, Term: 1, Type: raft.LogConfiguration, Data: members}); err != nil {
@@ -312,15 +341,10 @@ func (s *Service) Bootstrap(ctx context.Context) error {
 // The node starts in term, so it rejects leaders of earlier terms. Admit does nothing if Raft is
 // already running.
 func (s *Service) Admit(cluster string, term uint64) error {
-	if s.raftStarted() {
+	if s.RunsRaft() {
 		return nil
 	}
-	if Supersedes(cluster, s.cfg.ClusterID) {
-		if err := s.requireReport(); err != nil {
-			return fmt.Errorf("join cluster: %w", err)
-		}
-	}
-	s.joinedClusterID.Store(cluster)
+	s.SetClusterID(cluster)
 	if err := s.store.InitTerm(term); err != nil {
 		return fmt.Errorf("join cluster: %w", err)
 	}
@@ -380,6 +404,11 @@ func (s *Service) Close() error {
 func (s *Service) stop() {
 	s.closeOnce.Do(func() {
 		s.queue.close()
+		s.follower.mu.Lock()
+		s.follower.stopped = true
+		s.follower.mu.Unlock()
+		s.endLife()
+		s.follower.pages.fetchers.Wait()
 		idle := make(chan struct{})
 		go func() { s.proposers.Wait(); close(idle) }()
 		select {
@@ -387,7 +416,7 @@ func (s *Service) stop() {
 		case <-time.After(4 * s.cfg.Heartbeat): // proposals cannot complete without a quorum
 		}
 		s.lifecycleMu.Lock()
-		if s.raftStarted() {
+		if s.RunsRaft() {
 			_ = s.raft.Shutdown().Error()
 		} else if s.cfg.Streams != nil {
 			_ = s.cfg.Streams.Close() // never used

@@ -41,6 +41,29 @@ func (s *Service) closeStore() error {
 	return s.store.Close()
 }
 
+// retiredFile is a marker in Dir that makes the next Open delete the replica.
+const retiredFile = "retired"
+
+// Retire gives up a replica that the leader has removed from the Raft configuration. It stops the service
+// and returns an error that wraps [ErrRestart]. The next Open finds no metadata, which is always safe.
+func (s *Service) Retire() error {
+	// The file is empty, so that a full disk does not prevent this.
+	if err := vfs.WriteFile(s.cfg.FS, filepath.Join(s.cfg.Dir, retiredFile), nil, 0o600); err != nil {
+		return err
+	}
+	return s.requestRestart("the cluster no longer needs this node's metadata replica")
+}
+
+func (s *Service) removeRetired() error {
+	if _, err := s.cfg.FS.Stat(filepath.Join(s.cfg.Dir, retiredFile)); errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err := s.moveToQuarantine(s.cfg.Dir); err != nil { // atomic, unlike the removal
+		return err
+	}
+	return vfs.RemoveAll(s.cfg.FS, s.quarantineDir())
+}
+
 // quarantineStore moves unusable metadata aside and opens an empty store. The node thereby loses
 // its votes and acknowledged entries, so it waits for [Service.Admit] like a new member.
 func (s *Service) quarantineStore(cause error) error {
@@ -74,15 +97,26 @@ func (s *Service) quarantineDir() string { return s.cfg.Dir + ".corrupt" }
 // Durability returns the cluster's durability class: "persistent" if a command is acknowledged
 // after a quorum has synced it, or "ephemeral" if it is acknowledged without fsync.
 func (s *Service) Durability() string {
-	if s.fsm.current.Load().Ephemeral {
+	if s.IsEphemeral() {
 		return "ephemeral"
 	}
 	return "persistent"
 }
 
+// IsEphemeral reports whether the cluster acknowledges commands without fsync.
+func (s *Service) IsEphemeral() bool {
+	if c := s.follower.control.Load(); c != nil {
+		return c.Ephemeral
+	}
+	return s.fsm.current.Load().Ephemeral
+}
+
 // DefaultLayout returns the cluster's default file layout, or the configured one before the node has
 // received the metadata.
 func (s *Service) DefaultLayout() placement.Layout {
+	if c := s.follower.control.Load(); c != nil {
+		return c.Default
+	}
 	return cmp.Or(s.fsm.current.Load().clusterSettings.Layout, s.cfg.Layout)
 }
 

@@ -36,11 +36,23 @@ func (s *Service) setAsideSuperseded() error {
 	return s.cfg.FS.SyncDir(filepath.Dir(s.cfg.Dir))
 }
 
+// dropSuperseded is setAsideSuperseded for a storage-only node, whose open store is either empty or was
+// still catching up. In the second case, neither the log nor the node's own record is known to be complete.
+func (s *Service) dropSuperseded() error {
+	if !s.hadState {
+		return nil
+	}
+	if err := s.RequireReport(); err != nil {
+		return err
+	}
+	return s.quarantineStore(errors.New(supersededReason))
+}
+
 // ReportDiscarded passes to report the data that this node may have discarded in a history that a
 // forced quorum has superseded. It does nothing if there is none, or once a call has succeeded. The
 // local replica must be up to date.
 func (s *Service) ReportDiscarded(report func(*command.RecordLoss) error) error {
-	if _, err := s.cfg.FS.Stat(s.supersededDir()); errors.Is(err, fs.ErrNotExist) {
+	if !s.IsReportDue() {
 		return nil
 	}
 	old, err := s.readSuperseded()
@@ -101,5 +113,11 @@ func newOfflineFSM() *fsm {
 	return m
 }
 
-// requireReport makes [Service.ReportDiscarded] run even if the old metadata is missing.
-func (s *Service) requireReport() error { return vfs.MkdirAllSync(s.cfg.FS, s.supersededDir(), 0o700) }
+// IsReportDue reports whether [Service.ReportDiscarded] has something to do.
+func (s *Service) IsReportDue() bool {
+	_, err := s.cfg.FS.Stat(s.supersededDir())
+	return !errors.Is(err, fs.ErrNotExist)
+}
+
+// RequireReport makes [Service.ReportDiscarded] run even if the old metadata is missing.
+func (s *Service) RequireReport() error { return vfs.MkdirAllSync(s.cfg.FS, s.supersededDir(), 0o700) }

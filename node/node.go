@@ -72,7 +72,7 @@ func (n *Node) Run(ctx context.Context) error {
 		})
 	}
 
-	err := runAll(ctx, n.meta.Wait, n.controller.Run, n.metaServer.Run, n.fsck.Run, n.monitor.Run, n.settings.Run, n.revocations.Run, n.joinAndServe)
+	err := runAll(ctx, n.meta.Wait, n.controller.Run, n.metaServer.Run, n.fsck.Run, n.monitor.Run, n.settings.Run, n.revocations.Run, n.member.RunFollower, n.joinAndServe)
 	stopServing()
 	return errors.Join(err, servers.Wait(), n.closers.close())
 }

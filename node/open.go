@@ -136,6 +136,8 @@ func (n *Node) openMetadata(ctx context.Context, cfg *config.Config, peers *clus
 		CacheEntries: cfg.Cache.MetadataCacheEntries, CacheTTL: time.Duration(cfg.Cache.CacheTTLSecs) * time.Second,
 		Ephemeral: cfg.Cluster.Durability == "ephemeral", ClusterID: n.identity.ClusterID(),
 		Zones: n.env.zones, HasPeers: hasPeers, Superseded: peers.Superseded(ctx),
+		StorageOnly: n.identity.IsStorageOnly(), Remote: cluster.Remote{RPC: n.rpc.client},
+		Replicas: func() int { return n.env.config().Cluster.MetadataReplicas },
 	})
 	if errors.Is(err, metadata.ErrCorrupt) {
 		return fmt.Errorf("%w: %w\n%s", ErrCorrupt, err, restoreAdvice)

@@ -3,17 +3,17 @@ package server
 import (
 	"context"
 	"maps"
-	"math"
 	"sync"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 const (
-	deletedToken = math.MaxUint64 // fences a deleted file for good
+	deletedToken = command.DeletedToken // fences a deleted file for good
 	// maxDeletedAge bounds how many seconds a deletion is remembered if the metadata never confirms it,
 	// as for inodes that predate a restore.
 	maxDeletedAge = 60
@@ -22,11 +22,12 @@ const (
 // fenceTable orders the chunk mutations of each file by their fencing tokens: once a token has been
 // seen, mutations with lower ones have finished or are rejected.
 //
-// The local metadata replica supplies the tokens of the past. The table only bridges its lag, and
+// The node's view of the metadata supplies the tokens of the past. The table only bridges its lag, and
 // need not be durable: a node that restarts or becomes a chain's head learns that from a later entry
 // of the same log.
 type fenceTable struct {
-	minToken func(posix.Ino) (token, horizon uint64, err error) // see state.State.MinToken
+	minToken func(posix.Ino) (token, horizon uint64, err error) // see metadata.Service.MinToken
+	prefetch func(posix.Ino)                                    // lets a later minToken catch up
 	shards   [64]fenceShard
 }
 
@@ -69,8 +70,8 @@ func (t *fenceTable) tryEnter(ino posix.Ino, token uint64) (drained <-chan struc
 	s := t.shard(ino)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	known, _, err := t.minToken(ino) // under the lock, so that evict cannot use a newer value
-	if err != nil {
+	known, _, err := t.minToken(ino)         // under the lock, so that evict cannot use a newer value
+	if err != nil && token != deletedToken { // which no token exceeds
 		return nil, wire.Busy("read fencing token: %v", err)
 	}
 	f := s.files[ino]
@@ -156,7 +157,11 @@ func (t *fenceTable) evict() {
 				s.files[ino] = f
 			}
 			known, horizon, err := t.minToken(ino)
-			return err == nil && f.active == 0 && (known >= f.floor || f.age > maxDeletedAge || horizon > f.floor && known+1 < f.floor)
+			done := err == nil && f.active == 0 && (known >= f.floor || f.age > maxDeletedAge || horizon > f.floor && known+1 < f.floor)
+			if !done && f.ahead {
+				t.prefetch(ino)
+			}
+			return done
 		})
 		s.mu.Unlock()
 	}

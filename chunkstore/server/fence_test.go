@@ -20,6 +20,7 @@ type laggingTable struct {
 func newLaggingTable() *laggingTable {
 	l := &laggingTable{}
 	l.minToken = func(posix.Ino) (uint64, uint64, error) { return l.known, l.horizon, l.err }
+	l.prefetch = func(posix.Ino) {}
 	return l
 }
 

@@ -8,8 +8,6 @@ import (
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/posix"
-	"github.com/benchfs/benchfs/metadata"
-	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -142,6 +140,11 @@ func (s *Server) enterFence(ctx context.Context, t *target, e placement.Epoch, i
 	if _, err := t.AwaitMap(ctx, e); err != nil {
 		return err
 	}
+	if s.cfg.Meta.IsFollowing() {
+		if _, err := s.cfg.Meta.DataState(ctx, ino); err != nil {
+			return err
+		}
+	}
 	return s.fences.enter(ctx, ino, token)
 }
 
@@ -169,14 +172,6 @@ func (s *Server) mutateFenced(ctx context.Context, t *target, at *wire.ChunkAddr
 	default:
 		return nil, err
 	}
-}
-
-func (s *Server) readMinToken(ino posix.Ino) (token, horizon uint64, err error) {
-	err = s.cfg.Meta.View(context.Background(), metadata.Local, func(st *state.State) error {
-		token, horizon = st.MinToken(ino)
-		return nil
-	})
-	return token, horizon, err
 }
 
 func (s *Server) removeFiles(ctx context.Context, r *wire.RemoveFilesRequest) (*wire.Empty, error) {

@@ -3,20 +3,8 @@ package server
 import (
 	"context"
 
-	"github.com/benchfs/benchfs/internal/posix"
-	"github.com/benchfs/benchfs/metadata"
-	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
-
-// readReplicas calls [state.State.Replicas] on the local metadata replica.
-func (s *Server) readReplicas(ino posix.Ino) (replicas uint8, converting bool, err error) {
-	err = s.cfg.Meta.View(context.Background(), metadata.Local, func(st *state.State) error {
-		replicas, converting = st.Replicas(ino)
-		return nil
-	})
-	return replicas, converting, err
-}
 
 // checkLayout rejects a client's request that was routed with a former replication factor of the file.
 // During a conversion it also requires the node lease, without which the target could miss the commit.
@@ -25,15 +13,15 @@ func (s *Server) checkLayout(ctx context.Context, t *target, at *wire.ChunkAddr)
 	if err != nil {
 		return err
 	}
-	// Read first: a lease that is renewed after a missed commit implies that the replica has it.
+	// Read first: a lease that is renewed after a missed commit implies that the metadata has it.
 	leased := s.cfg.Member.HasLease()
-	replicas, converting, err := s.readReplicas(at.Chunk.Ino)
+	file, err := s.cfg.Meta.DataState(ctx, at.Chunk.Ino)
 	switch {
 	case err != nil:
-		return wire.Busy("read metadata replica: %v", err)
-	case replicas != 0 && replicas != at.Layout.Replicas:
+		return err
+	case file.Layout.Replicas != 0 && file.Layout.Replicas != at.Layout.Replicas:
 		return wire.ErrLayoutChanged
-	case !converting:
+	case !file.Converting:
 		return nil
 	}
 	if entry, _ := m.Target(at.Target); !leased || !entry.State.Online() {

@@ -8,15 +8,13 @@ import (
 
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/posix"
-	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/command"
-	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // findLoss returns the file range of n bytes at off of a chunk if any of them is lost, and otherwise
-// nil. It consults the leader only if the local metadata replica has a reason to. The replica cannot
+// nil. It consults the leader only if the node's view of the metadata gives a reason to. That cannot
 // miss one: a failure changes the chain, so a request is either redirected or waits here for that.
 func (s *Server) findLoss(ctx context.Context, t *target, at *wire.ChunkAddr, off, n int64) (lost *placement.Span, first int64, err error) {
 	if _, err := t.AwaitMap(ctx, at.Epoch); err != nil {
@@ -25,12 +23,9 @@ func (s *Server) findLoss(ctx context.Context, t *target, at *wire.ChunkAddr, of
 	chunk := int64(at.Layout.ChunkBytes)
 	start := int64(at.Chunk.Index)*chunk + off
 	span := placement.Span{Ino: at.Chunk.Ino, Layout: at.Layout, Off: start, End: start + min(n, chunk-off, posix.FileSizeMax-start)}
-	suspect, err := metadata.ReadLocal(ctx, s.cfg.Meta, func(st *state.State) bool { return st.MayBeLost(span) })
-	if err != nil {
-		return nil, 0, wire.Busy("read metadata replica: %v", err)
-	}
-	if !suspect {
-		return nil, 0, nil
+	suspect, err := s.cfg.Meta.MayBeLost(ctx, span)
+	if err != nil || !suspect {
+		return nil, 0, err
 	}
 	_, leader := s.cfg.Meta.Leader()
 	reply, err := rpc.Call(ctx, s.cfg.RPC, leader, wire.FindLoss, &wire.FindLossRequest{Ino: span.Ino, Off: span.Off, End: span.End})

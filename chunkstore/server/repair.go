@@ -10,9 +10,7 @@ import (
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/replication"
-	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/command"
-	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -88,24 +86,12 @@ func (s *Server) reportSynced(ctx context.Context, report *command.Synced) {
 	}
 }
 
-// lookupFiles implements [replication.Config].LookupFiles from the local metadata replica.
+// lookupFiles implements [replication.Config].LookupFiles.
 func (s *Server) lookupFiles(ctx context.Context, inos []posix.Ino) ([]replication.File, error) {
-	return metadata.ReadLocal(ctx, s.cfg.Meta, func(st *state.State) []replication.File {
-		files := make([]replication.File, len(inos))
-		for i, ino := range inos {
-			files[i] = describeFile(st, ino)
-		}
-		return files
-	})
-}
-
-// describeFile reads in the order of an inode's life, because the state may advance in between.
-func describeFile(st *state.State, ino posix.Ino) replication.File {
-	if st.MayBePendingCreate(ino) {
-		return replication.File{Pending: true}
+	states, err := s.cfg.Meta.ListDataStates(ctx, inos)
+	files := make([]replication.File, len(states))
+	for i, d := range states {
+		files[i] = replication.File{Layout: d.Layout, Converting: d.Converting, Unlinked: d.Unlinked, Pending: d.Pending, Deleted: d.MinToken == deletedToken}
 	}
-	if f := st.FileStatus(ino); f.Attr.Mode.IsRegular() {
-		return replication.File{Layout: f.Data.Layout, Converting: f.ConvertingTo != 0, Unlinked: f.Attr.Nlink == 0}
-	}
-	return replication.File{Deleted: st.Deleted(ino)}
+	return files, err
 }

@@ -48,7 +48,7 @@ type Server struct {
 // [Server.SetRepairRate].
 func New(cfg Config, storage *Storage, repairRate int64) *Server {
 	s := &Server{cfg: cfg, storage: storage, resyncLimit: rate.NewLimiter(rateLimit(repairRate), replication.LimitBurst)}
-	s.fences.minToken = s.readMinToken
+	s.fences.minToken, s.fences.prefetch = cfg.Meta.MinToken, cfg.Meta.Prefetch
 	s.authorizations, _ = lru.New[wire.AuthorizeDataRequest, time.Time](maxAuthorizations) // fails only for a size below 1
 	return s
 }

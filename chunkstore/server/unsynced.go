@@ -9,9 +9,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/chunkstore"
-	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/command"
-	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -27,8 +25,8 @@ func (s *Server) flushLoop(ctx context.Context, t *target) error {
 			return nil
 		case <-time.After(flushInterval):
 		}
-		version, err := metadata.ReadLocal(ctx, s.cfg.Meta, (*state.State).FlushVersion)
-		if err != nil || version <= t.flushed.Load() {
+		version := s.cfg.Member.FlushVersion()
+		if version <= t.flushed.Load() {
 			continue
 		}
 		if err := t.changeError(t.Store().Sync(ctx)); err != nil {

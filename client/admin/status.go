@@ -83,7 +83,8 @@ type Node struct {
 	Addr     string `json:"addr"` // RPC address
 	HTTPAddr string `json:"http_addr"`
 	State    string `json:"state"` // "up" or "down"
-	// Role is "leader", "voter" or "follower" (non-voting), or empty if there is no leader.
+	// Role is "leader", "voter", "follower" (a replica that does not vote) or "storage" (no metadata
+	// replica), or empty if there is no leader.
 	Role string `json:"role"`
 	// Problem explains why the node is down or degraded.
 	Problem string `json:"problem,omitempty"`
@@ -100,6 +101,9 @@ type Node struct {
 	// MaxFeatureVersion is the highest one that the node supported when it last joined.
 	MaxFeatureVersion uint32 `json:"max_feature_version"`
 }
+
+// IsVoter reports whether the node counts toward the quorum of the metadata.
+func (n Node) IsVoter() bool { return n.Role == "leader" || n.Role == "voter" }
 
 // MetricsStore describes a replica of the cluster's metrics.
 type MetricsStore struct {

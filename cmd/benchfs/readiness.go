@@ -100,7 +100,7 @@ func (w *readinessChecker) findUnready(ctx context.Context) (*localcluster.Node,
 	states, votes := map[string]string{}, 0
 	for _, n := range status.Nodes {
 		states[n.ID] = n.State
-		if n.Role != "follower" {
+		if n.IsVoter() {
 			votes++
 		}
 	}

@@ -84,18 +84,18 @@ func (r *Revocations) Load() error {
 	return nil
 }
 
-// Run follows the node's metadata replica until ctx is canceled or the replica stops.
+// Run follows the control state until ctx is canceled or the metadata service stops.
 func (r *Revocations) Run(ctx context.Context) error {
 	for epoch := placement.Epoch(0); r.Credentials != nil; {
 		m, err := r.Meta.WaitMap(ctx, epoch)
 		if err != nil {
 			break
 		}
-		revoked, err := metadata.ReadLocal(ctx, r.Meta, (*state.State).RevokedCertificates)
+		control, err := r.Meta.Control(ctx)
 		if err != nil {
 			break
 		}
-		r.apply(revoked)
+		r.apply(control.Revoked)
 		epoch = m.Epoch
 	}
 	return nil // the metadata service reports its own failure

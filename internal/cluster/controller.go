@@ -70,7 +70,7 @@ func (c *Controller) Run(ctx context.Context) error {
 	return c.detector.Run(ctx, func(d *failureDetector, ctx context.Context) error {
 		// Failure detection must not share a loop with a job that can wait for a dead node.
 		var wg sync.WaitGroup
-		wg.Go(func() { RunJobs(ctx, c.cfg.Log, c.stepDownIfFull) })
+		wg.Go(func() { RunJobs(ctx, c.cfg.Log, c.stepDownIfFull, c.newRecruitJob(d)) })
 		wg.Go(func() { RunJobs(ctx, c.cfg.Log, c.newMarkDurableJob(d)) })
 		wg.Go(func() { RunJobs(ctx, c.cfg.Log, func(ctx context.Context) error { return c.updateStores(ctx, d) }) })
 		detect := func(ctx context.Context) error { return c.updateTargetStates(ctx, d) }
@@ -109,7 +109,7 @@ func (c *Controller) handleJoin(ctx context.Context, r *wire.JoinRequest) (*wire
 	if !r.CaughtUp {
 		return c.admitNode(ctx, d, r)
 	}
-	if !slices.ContainsFunc(c.cfg.Meta.Members(), func(m metadata.Member) bool { return m.Node.ID == r.Node.ID }) {
+	if !r.MetadataLost && !hasMember(c.cfg.Meta.Members(), r.Node.ID) {
 		return nil, wire.Busy("node %s was removed while it was joining", r.Node.ID)
 	}
 	d.update(r.Node.ID, func(h *nodeHealth) {
@@ -128,8 +128,8 @@ func (c *Controller) handleRecordLoss(ctx context.Context, r *command.RecordLoss
 	return &wire.JoinReply{Epoch: c.cfg.Meta.Map().Epoch}, nil
 }
 
-// admitNode starts replicating the metadata to a joining node, provided that it is reachable. The
-// cluster map does not change, so no request waits for the node yet.
+// admitNode checks that a joining node is reachable, and starts replicating the metadata to it if it is to
+// be a member. The cluster map does not change, so no request waits for the node yet.
 func (c *Controller) admitNode(ctx context.Context, d *failureDetector, r *wire.JoinRequest) (*wire.JoinReply, error) {
 	if r.Node.ID != c.cfg.Self {
 		probe, cancel := context.WithTimeout(ctx, joinTimeout-time.Second) // leave time to respond
@@ -142,10 +142,15 @@ func (c *Controller) admitNode(ctx context.Context, d *failureDetector, r *wire.
 	}
 	d.update(r.Node.ID, func(h *nodeHealth) { h.joinProblem = catchingUp })
 	index := c.cfg.Meta.AppliedIndex()
-	if err := c.cfg.Meta.AddMember(ctx, r.Node, r.MetadataLost); err != nil {
+	replica, err := c.cfg.Meta.AddMember(ctx, r)
+	if err != nil {
 		return nil, err
 	}
-	return &wire.JoinReply{ClusterID: c.cfg.Meta.ClusterID(), Epoch: c.cfg.Meta.Map().Epoch, Term: c.cfg.Meta.Term(), Index: index}, nil
+	at := c.cfg.Meta.Position()
+	return &wire.JoinReply{
+		ClusterID: c.cfg.Meta.ClusterID(), Term: c.cfg.Meta.Term(), Index: index, Version: at.Version, Epoch: at.Epoch,
+		Replica: replica, Forks: c.cfg.Meta.Forks(),
+	}, nil
 }
 
 func (c *Controller) handleHeartbeat(_ context.Context, r *wire.HeartbeatRequest) (*wire.HeartbeatReply, error) {
@@ -184,12 +189,12 @@ func (c *Controller) handleStatus(ctx context.Context, _ *wire.Empty) (*wire.Clu
 	}
 	voters := map[placement.NodeID]bool{}
 	for _, member := range c.cfg.Meta.Members() {
-		voters[member.Node.ID] = member.Voter
+		voters[member.ID] = member.Voter
 	}
 	stores := newStorePlanner(m, d.health)
 	for _, node := range m.Nodes {
 		h, up := d.health(node.ID)
-		s := wire.NodeStatus{Node: node, State: "down", Role: "follower", Problem: h.problem(d.downAfter()), Warnings: h.warnings, Store: stores.describe(node.ID)}
+		s := wire.NodeStatus{Node: node, State: "down", Role: "storage", Problem: h.problem(d.downAfter()), Warnings: h.warnings, Store: stores.describe(node.ID)}
 		for _, t := range m.Targets {
 			if t.Node == node.ID {
 				s.Targets = append(s.Targets, wire.TargetStatus{TargetUsage: h.usage(t.ID), State: t.State, Directory: t.Directory, NearFull: t.NearFull})
@@ -202,11 +207,13 @@ func (c *Controller) handleStatus(ctx context.Context, _ *wire.Empty) (*wire.Clu
 		if up {
 			s.State = "up"
 		}
-		switch {
+		switch isVoter, isMember := voters[node.ID]; {
 		case node.ID == c.cfg.Self:
 			s.Role = "leader"
-		case voters[node.ID]:
+		case isVoter:
 			s.Role = "voter"
+		case isMember:
+			s.Role = "follower"
 		}
 		reply.Nodes = append(reply.Nodes, s)
 	}
@@ -258,12 +265,13 @@ func (c *Controller) updateTargetStates(ctx context.Context, d *failureDetector)
 // markDurableInterval limits how often flushes are committed. Each commit scans all unsynced ranges.
 const markDurableInterval = 2 * time.Second
 
-// newMarkDurableJob returns a job that commits the flushes that nodes report in their heartbeats.
+// newMarkDurableJob returns a job that asks for flushes in heartbeats, and commits those that nodes report.
 func (c *Controller) newMarkDurableJob(d *failureDetector) func(context.Context) error {
 	last := time.Now()
 	return func(ctx context.Context) error {
-		if time.Since(last) < markDurableInterval {
-			return nil
+		version, err := metadata.ReadLocal(ctx, c.cfg.Meta, (*state.State).FlushVersion)
+		if d.flushVersion.Store(version); version == 0 || time.Since(last) < markDurableInterval {
+			return err
 		}
 		last = time.Now()
 		cmd := &command.MarkDurable{}

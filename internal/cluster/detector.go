@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/cluster/placement"
@@ -13,6 +14,9 @@ import (
 // failureDetector tracks heartbeats during one leader term.
 type failureDetector struct {
 	downAfter func() time.Duration
+
+	candidate    atomic.Value  // placement.NodeID of the node that is to ask for a metadata replica
+	flushVersion atomic.Uint64 // see state.State.FlushVersion; heartbeats must not wait for the state
 
 	mu        sync.Mutex
 	members   map[placement.NodeID]nodeHealth
@@ -75,6 +79,7 @@ func (d *failureDetector) recordHeartbeat(r *wire.HeartbeatRequest, leader place
 	d.members[r.Node] = h
 	return &wire.HeartbeatReply{
 		Epoch: h.sentEpoch, Lease: lease, Problem: h.problem(d.downAfter()), Conflicts: conflicts, Sharers: d.countSharers(r, current()),
+		FlushVersion: d.flushVersion.Load(), Recruit: d.candidate.Load() == r.Node,
 	}
 }
 

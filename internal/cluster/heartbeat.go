@@ -2,10 +2,13 @@ package cluster
 
 import (
 	"context"
+	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.uber.org/zap"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/rpc"
@@ -23,8 +26,16 @@ const (
 	nodeLease = 2 * time.Second
 )
 
-// Run sends heartbeats until ctx is canceled.
+// Run sends heartbeats, and gains or gives up the metadata replica as the leader asks, until ctx is
+// canceled.
 func (m *Member) Run(ctx context.Context) error {
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error { return m.runAdmissions(ctx) })
+	g.Go(func() error { return m.sendHeartbeats(ctx) })
+	return g.Wait()
+}
+
+func (m *Member) sendHeartbeats(ctx context.Context) error {
 	tick := time.NewTicker(HeartbeatInterval)
 	defer tick.Stop()
 	var probes sync.WaitGroup
@@ -34,8 +45,8 @@ func (m *Member) Run(ctx context.Context) error {
 	for {
 		if _, leader := m.cfg.Meta.Leader(); leader != "" {
 			leaderSeen = time.Now()
-		} else if time.Since(leaderSeen) > rediscoverAfter {
-			_, _ = m.findLeader(ctx) // peers may have moved or forced a new quorum
+		} else if time.Since(leaderSeen) > rediscoverAfter || m.cfg.Meta.RunsRaft() && !hasMember(m.cfg.Meta.Members(), m.cfg.Identity.Self().ID) {
+			m.rediscover(ctx)
 		}
 		m.SendHeartbeat(ctx)
 		m.saveMembers()
@@ -77,6 +88,8 @@ func (m *Member) SendHeartbeat(ctx context.Context) {
 	sent := time.Now()
 	ctx, cancel := context.WithTimeout(ctx, nodeLease)
 	defer cancel()
+	m.cancelHeartbeat.Store(&cancel)
+	overdue := time.AfterFunc(HeartbeatInterval, m.suspectLeader)
 	r := &wire.HeartbeatRequest{Node: m.cfg.Identity.Self().ID, Targets: m.cfg.Storage.TargetUsage(m.cfg.Meta.Map())}
 	r.Epoch = m.cfg.Meta.Map().Epoch
 	for _, node := range m.unreachablePeers() {
@@ -86,7 +99,10 @@ func (m *Member) SendHeartbeat(ctx context.Context) {
 	settings := m.cfg.Settings.latest.Load()
 	r.Shared, r.Warnings = settings.shared, settings.warnings
 	reply, err := rpc.Call(ctx, m.cfg.RPC, leader, wire.Heartbeat, r)
-	if err == nil {
+	if overdue.Stop(); err != nil {
+		m.suspectLeader()
+	} else {
+		m.flushVersion.Store(reply.FlushVersion)
 		m.cfg.Settings.conflicts.Store(&reply.Conflicts)
 		m.problem.Store(&reply.Problem)
 		for i, n := range reply.Sharers[:min(len(reply.Sharers), len(r.Targets))] {
@@ -104,15 +120,33 @@ func (m *Member) SendHeartbeat(ctx context.Context) {
 	if !reply.Lease {
 		return
 	}
+	if reply.Recruit && !m.cfg.Meta.RunsRaft() {
+		m.requestAdmission(leader)
+	}
 	m.leaseEnd.Store(int64(sent.Add(nodeLease).Sub(m.started)))
 	m.cfg.Storage.ExtendLease(sent.Add(nodeLease))
 }
 
-// saveMembers persists the other nodes' addresses outside the metadata.
+func cancelStored(p *atomic.Pointer[context.CancelFunc]) {
+	if cancel := p.Load(); cancel != nil {
+		(*cancel)()
+	}
+}
+
+// FlushVersion returns the version that a target may report once it has flushed after this call, or 0 if no
+// flush is needed.
+func (m *Member) FlushVersion() uint64 { return m.flushVersion.Load() }
+
+// savedNeighbors is how many other nodes can lead a node to the cluster if all members have been replaced.
+const savedNeighbors = 8
+
+// saveMembers persists the addresses of the Raft members and of the next nodes in the map.
 func (m *Member) saveMembers() {
 	var addrs []string
-	for _, node := range m.cfg.Meta.Map().Nodes {
-		if node.ID != m.cfg.Identity.Self().ID {
+	nodes, members := m.cfg.Meta.Map().Nodes, m.cfg.Meta.Members()
+	self := slices.IndexFunc(nodes, func(n placement.Node) bool { return n.ID == m.cfg.Identity.Self().ID })
+	for i, node := range nodes {
+		if i != self && ((i-self+len(nodes))%len(nodes) <= savedNeighbors || hasMember(members, node.ID)) {
 			addrs = append(addrs, node.Addr)
 		}
 	}

@@ -35,13 +35,15 @@ type identityRecord struct {
 	ClusterID string           `json:"cluster_id,omitempty"`
 	// Dirs maps the path of each target to its instance ID, so that a missing disk is detected.
 	Dirs map[string]uint64 `json:"dirs,omitempty"`
-	// Members lists the other nodes' addresses, for a restart without usable metadata.
+	// Members lists the addresses of some other nodes, for a restart without usable metadata.
 	Members []string `json:"members,omitempty"`
 	// Losses counts the restarts at which unflushed data was found to be lost.
 	Losses uint32 `json:"losses,omitempty"`
 	// Restoring is set from the loss of the metadata until the node has caught up again. Meanwhile its
 	// log may be older than its chunks.
 	Restoring bool `json:"restoring,omitempty"`
+	// StorageOnly is set while the node serves without a complete replica of the metadata.
+	StorageOnly bool `json:"storage_only,omitempty"`
 }
 
 const identityFormat = 8
@@ -127,13 +129,31 @@ func (i *Identity) isRestoring() bool {
 }
 
 func (i *Identity) setRestoring(restoring bool) error {
+	return i.setFlag(&i.record.Restoring, restoring)
+}
+
+// IsStorageOnly reports whether the node has been serving without a complete replica of the metadata.
+func (i *Identity) IsStorageOnly() bool {
 	i.mu.Lock()
 	defer i.mu.Unlock()
-	if i.record.Restoring == restoring {
+	return i.record.StorageOnly
+}
+
+func (i *Identity) setStorageOnly(on bool) error { return i.setFlag(&i.record.StorageOnly, on) }
+
+// setFlag durably changes a field of the record, or leaves it as it is.
+func (i *Identity) setFlag(flag *bool, on bool) error {
+	i.mu.Lock()
+	defer i.mu.Unlock()
+	if *flag == on {
 		return nil
 	}
-	i.record.Restoring = restoring
-	return i.record.save(i.fs, i.dir)
+	*flag = on
+	err := i.record.save(i.fs, i.dir)
+	if err != nil {
+		*flag = !on
+	}
+	return err
 }
 
 func (i *Identity) members() []string {

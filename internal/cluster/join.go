@@ -39,7 +39,7 @@ const (
 // retries until it succeeds, the leader rejects the node, or ctx is canceled. Joining again
 // registers targets that were initialized in the meantime.
 //
-// On success, the local metadata replica has applied this boot's join, and so every command that
+// On success, the node's view of the metadata includes this boot's join, and so every command that
 // was committed before the restart. Fencing relies on no chunk being served earlier.
 func (m *Member) Join(ctx context.Context) error { return m.retry(ctx, m.tryJoin) }
 
@@ -66,6 +66,8 @@ func (m *Member) retry(ctx context.Context, try func(context.Context) error) err
 // permanentError is a rejection by the leader that a retry cannot fix.
 type permanentError struct{ error }
 
+func (e *permanentError) Unwrap() error { return e.error }
+
 var failCaughtUp = failpoint.New("node.join.caught-up")
 
 // tryJoin registers this node with the leader. After a restart, that announces the node's new boot
@@ -80,39 +82,22 @@ func (m *Member) tryJoin(ctx context.Context) error {
 			return err
 		}
 	}
-	if m.lostMetadata {
-		if err := m.cfg.Identity.setRestoring(true); err != nil {
-			return err
-		}
+	if err := m.admit(ctx, leader); err != nil {
+		return err
 	}
-	reply, err := m.sendJoin(ctx, leader, false)
+	reply, err := m.sendJoin(ctx, leader, true)
 	if err != nil {
-		return err
-	}
-	if err := m.cfg.Meta.Admit(reply.ClusterID, reply.Term); err != nil {
-		return &permanentError{err}
-	}
-	m.lostMetadata = false
-	// Save the ID only now: at startup, a cluster ID without metadata means that the metadata
-	// was lost.
-	if err := m.cfg.Identity.setClusterID(reply.ClusterID); err != nil {
-		return err
-	}
-	if err := m.catchUp(ctx, reply); err != nil {
-		return err
-	}
-	if err := failCaughtUp.Pass(); err != nil {
-		return err
-	}
-	if err := m.cfg.Identity.setRestoring(false); err != nil {
-		return err
-	}
-	if reply, err = m.sendJoin(ctx, leader, true); err != nil {
 		return err
 	}
 	// The map that resulted from the join holds the IDs of this node's targets.
 	wait, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
+	if !m.cfg.Meta.RunsRaft() {
+		if err := m.follow(wait, leader, false); err != nil {
+			return err
+		}
+		m.startFollowing()
+	}
 	joined, err := m.cfg.Meta.WaitMap(wait, reply.Epoch-1)
 	if err != nil {
 		return err
@@ -139,7 +124,8 @@ func (m *Member) recordLoss(ctx context.Context, leader string, cmd *command.Rec
 func (m *Member) sendJoin(ctx context.Context, leader string, caughtUp bool) (*wire.JoinReply, error) {
 	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
-	r := &wire.JoinRequest{Node: m.cfg.Identity.Self(), MetadataLost: m.lostMetadata, CaughtUp: caughtUp, Dirs: m.cfg.Storage.Directories()}
+	r := &wire.JoinRequest{Node: m.cfg.Identity.Self(), CaughtUp: caughtUp, Dirs: m.cfg.Storage.Directories()}
+	r.MetadataLost, r.NeedsReplica = !m.cfg.Meta.RunsRaft(), m.cfg.Meta.IsReportDue()
 	reply, err := rpc.Call(ctx, m.cfg.RPC, leader, wire.Join, r)
 	var st *wire.Status
 	if errors.As(err, &st) && st.Class == wire.Errno {
@@ -156,7 +142,7 @@ func (m *Member) catchUp(ctx context.Context, to *wire.JoinReply) error {
 	problem := catchingUp
 	for leaderSeen := time.Now(); m.cfg.Meta.AppliedIndex() < to.Index || m.cfg.Meta.Map().Epoch < to.Epoch; {
 		m.joinError.Store(&problem)
-		if _, leader := m.cfg.Meta.Leader(); leader != "" {
+		if _, leader := m.cfg.Meta.RaftLeader(); leader != "" {
 			leaderSeen = time.Now()
 		} else if time.Since(leaderSeen) > joinTimeout {
 			return errors.New("the leader is not replicating metadata to this node")
@@ -176,7 +162,11 @@ func (m *Member) findLeader(ctx context.Context) (string, error) {
 	if _, addr := m.cfg.Meta.Leader(); addr != "" {
 		return addr, nil
 	}
-	clusterID, peers := m.cfg.Meta.ClusterID(), m.cfg.Peers.Addrs(ctx, m.cfg.Meta.Map().Nodes...)
+	var known []placement.Node
+	if !m.cfg.Meta.IsFollowing() { // too many nodes are storage-only for each to ask all others
+		known = m.cfg.Meta.Map().Nodes
+	}
+	clusterID, peers := m.cfg.Meta.ClusterID(), m.cfg.Peers.Addrs(ctx, known...)
 	candidates, unreachable := []placement.Node{m.cfg.Identity.Self()}, []string(nil)
 	clusterExists := clusterID != "" || m.cfg.Meta.HasState()
 	for i, r := range m.cfg.Peers.helloAll(ctx, peers) {
@@ -187,7 +177,7 @@ func (m *Member) findLeader(ctx context.Context) (string, error) {
 		case r == nil:
 			unreachable = append(unreachable, peers[i])
 		case r.Leader != "" && metadata.Supersedes(r.ClusterID, clusterID):
-			if !m.lostMetadata {
+			if m.cfg.Meta.RunsRaft() || m.cfg.Meta.IsFollowing() {
 				return "", m.cfg.Meta.MarkSuperseded()
 			}
 			return r.Leader, nil

@@ -6,6 +6,7 @@ package cluster
 import (
 	"context"
 	"errors"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -59,7 +60,7 @@ type MemberConfig struct {
 }
 
 // Member is this node's membership in the cluster. Call Join, SendHeartbeat, MarkReady and Run in
-// that order; the accessors are safe for concurrent use at any time.
+// that order, with RunFollower beside them. The accessors are safe for concurrent use at any time.
 type Member struct {
 	cfg          MemberConfig
 	started      time.Time
@@ -71,14 +72,28 @@ type Member struct {
 	problem    atomic.Pointer[string]           // from the last heartbeat response
 	leaseEnd   atomic.Int64                     // nanoseconds after started
 
+	flushVersion atomic.Uint64 // from the last heartbeat response
+
+	following       chan struct{} // closed by startFollowing
+	startFollowing  func()
+	followMu        sync.Mutex // serializes the application of the leader's responses
+	cancelPoll      atomic.Pointer[context.CancelFunc]
+	cancelHeartbeat atomic.Pointer[context.CancelFunc]
+	admissions      chan string // requests to runAdmissions: the presumed leader's address
+	discards        discardMark
+	history         mapHistory
+
 	tunnels tunnelSet
 }
 
 // NewMember returns a member that has not joined yet.
 func NewMember(cfg MemberConfig) *Member {
+	following := make(chan struct{})
 	return &Member{
 		cfg: cfg, started: time.Now(), ready: make(chan struct{}), tunnels: tunnelSet{open: map[*tunnel]struct{}{}},
-		lostMetadata: cfg.Identity.ClusterID() != "" && !cfg.Meta.HasState(),
+		lostMetadata: cfg.Identity.ClusterID() != "" && !cfg.Meta.HasState() && !cfg.Identity.IsStorageOnly(),
+		following:    following, startFollowing: sync.OnceFunc(func() { close(following) }),
+		admissions: make(chan string), discards: discardMark{identity: cfg.Identity},
 	}
 }
 
@@ -88,6 +103,10 @@ func (m *Member) Register(s *rpc.Server) {
 	rpc.Handle(s, wire.Inspect, m.handleInspect)
 	rpc.Handle(s, wire.RaftStatus, m.handleRaftStatus)
 	rpc.Handle(s, wire.ClusterMap, m.handleClusterMap, rpc.LongPoll)
+	rpc.Handle(s, wire.Follow, m.handleFollow, rpc.LongPoll)
+	rpc.Handle(s, wire.DataStates, m.cfg.Meta.ServeDataStates)
+	rpc.Handle(s, wire.FindPaths, m.cfg.Meta.FindPaths)
+	rpc.Handle(s, wire.MarkDiscard, m.handleMarkDiscard)
 	rpc.HandleBulk(s, wire.Ping, handlePing)
 	rpc.Handle(s, wire.PingPeer, m.handlePingPeer)
 }
@@ -156,7 +175,13 @@ func (m *Member) handleClusterMap(ctx context.Context, r *wire.ClusterMapRequest
 		}
 	}
 	_, leader := m.cfg.Meta.Leader()
-	return &wire.ClusterMapReply{ClusterID: m.cfg.Meta.ClusterID(), Map: *cmap, Default: m.cfg.Layout(), Leader: leader}, nil
+	reply := &wire.ClusterMapReply{ClusterID: m.cfg.Meta.ClusterID(), Default: m.cfg.Layout(), Leader: leader}
+	if deltas, ok := m.history.since(r.Base, cmap); ok && r.Base != 0 && r.ClusterID == reply.ClusterID {
+		reply.Incremental, reply.Deltas = true, deltas
+	} else {
+		reply.Map = *cmap
+	}
+	return reply, nil
 }
 
 // handleRaftStatus reports this node's Raft log position and, if requested, forces a new quorum
@@ -172,7 +197,7 @@ func (m *Member) handleRaftStatus(_ context.Context, r *wire.RaftStatusRequest) 
 	case status.Index == 0:
 		return nil, wire.Failf(syscall.ENODATA, "node %s has no metadata", m.cfg.Identity.Self().ID)
 	}
-	if err := m.cfg.Meta.ForceQuorum(m.cfg.Identity.isRestoring()); !errors.Is(err, metadata.ErrRestart) {
+	if err := m.cfg.Meta.ForceQuorum(m.cfg.Identity.isRestoring() || m.cfg.Identity.IsStorageOnly()); !errors.Is(err, metadata.ErrRestart) {
 		return nil, err
 	}
 	return status, nil

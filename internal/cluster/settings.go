@@ -14,7 +14,6 @@ import (
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/metadata"
-	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -85,14 +84,13 @@ func (s *SettingsChecker) compareWithCluster(ctx context.Context, cfg *config.Co
 	if node, _ := m.Node(s.self.ID); node.Boot != s.self.Boot {
 		return nil // the replica is out of date until the node has joined
 	}
-	actual, err := metadata.ReadLocal(ctx, s.meta, func(st *state.State) config.ClusterState {
-		root := st.Root()
-		return config.ClusterState{Default: st.DefaultLayout(), RootLayout: st.RootLayout(), RootUID: root.UID, RootGID: root.GID, RootMode: root.Mode}
-	})
+	c, err := s.meta.Control(ctx)
 	if err != nil {
 		return nil // the node is stopping
 	}
-	actual.Durability = s.meta.Durability()
+	actual := config.ClusterState{
+		Durability: s.meta.Durability(), Default: c.Default, RootLayout: c.RootLayout, RootUID: c.RootUID, RootGID: c.RootGID, RootMode: c.RootMode,
+	}
 	warnings := cfg.CheckCluster(actual)
 	// Configured peers may be about to join.
 	if nodes, want := max(len(m.Nodes), len(cfg.Network.Peers)), actual.RootLayout.Replicas; nodes < int(want) {

@@ -238,7 +238,7 @@ func (d *daemon) configure(peers []string) (*localcluster.Node, error) {
 	cfg.Network.BindAddr, cfg.Metrics.HTTPAddr = joinPort(d.bindHost, d.port), joinPort(d.bindHost, d.port+1)
 	cfg.Network.AdvertiseAddr, cfg.Network.SecretFile = d.addr(), d.plan.SecretFile
 	if cfg.Network.Peers = nil; len(peers) > 1 {
-		cfg.Network.Peers = peers
+		cfg.Network.Peers = peers[:min(len(peers), config.MaxSeeds)]
 	}
 	return localcluster.CreateNode(cfg)
 }

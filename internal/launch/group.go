@@ -172,7 +172,7 @@ func describeUnready(s *admin.Status, count int, balanced bool) string {
 	for _, n := range s.Nodes {
 		if n.State == "up" {
 			up = append(up, n.ID)
-			if n.Role != "follower" {
+			if n.IsVoter() {
 				voters++
 			}
 		}

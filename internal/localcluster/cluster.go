@@ -33,9 +33,11 @@ func Open(dir string) (*Cluster, error) {
 		return nil, err
 	}
 	c := &Cluster{Dir: dir, Nodes: []*Node{first}}
-	for i := 1; i < len(first.Config.Network.Peers); i++ {
+	for i := 1; i < len(first.Config.Network.Peers) || i >= config.MaxSeeds; i++ {
 		n, err := openNode(dir, i)
-		if err != nil {
+		if errors.Is(err, fs.ErrNotExist) && i >= config.MaxSeeds {
+			break
+		} else if err != nil {
 			return nil, err
 		}
 		c.Nodes = append(c.Nodes, n)
@@ -62,7 +64,7 @@ func Create(dir string, count, port int, template config.Config) (*Cluster, erro
 	addr := func(port int) string { return net.JoinHostPort("127.0.0.1", strconv.Itoa(port)) }
 	template.Network.Peers = nil
 	if count > 1 {
-		for i := range count {
+		for i := range min(count, config.MaxSeeds) {
 			template.Network.Peers = append(template.Network.Peers, addr(port+2*i))
 		}
 	}
@@ -139,7 +141,7 @@ func (c *Cluster) Grow(count int) error {
 		c.Nodes = append(c.Nodes, n)
 	}
 	for _, n := range slices.Backward(c.Nodes) { // write node0 last: Open derives the membership from it
-		n.Config.Network.Peers = peers
+		n.Config.Network.Peers = peers[:min(len(peers), config.MaxSeeds)]
 		if err := n.saveConfig(); err != nil {
 			return err
 		}

@@ -17,15 +17,14 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/telemetry/access"
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
-	"github.com/benchfs/benchfs/metadata"
-	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 const (
 	slowTimeout          = 2 * time.Second // bounds the wait for a hung node not yet marked down
 	maxSlowRequests      = 1024            // in the merged list
 	maxSlowResponseBytes = 4 << 20         // per node
-	maxScannedDentries   = 1 << 20         // per request, to find the names of files
 )
 
 // slowReply lists the slow requests of all nodes.
@@ -82,17 +81,30 @@ func (m *Monitor) resolveFiles(ctx context.Context, list []zones.SlowRequest) {
 	if len(inos) == 0 {
 		return
 	}
-	snapshot, err := metadata.ReadLocal(ctx, m.cfg.Meta, (*state.State).Freeze)
-	if err != nil {
+	found, err := m.findPaths(ctx, &wire.FindPathsRequest{Inos: inos})
+	if err != nil || len(found.Paths) != len(inos) {
 		return // the inode numbers remain
 	}
-	paths := snapshot.FindPaths(inos, maxScannedDentries)
+	paths := map[posix.Ino]string{}
+	for i, p := range found.Paths {
+		paths[inos[i]] = p
+	}
 	for i := range list {
 		r := &list[i]
-		if dir, ok := paths[posix.Ino(r.Inode)]; ok {
+		if dir := paths[posix.Ino(r.Inode)]; dir != "" {
 			r.File, r.Inode = path.Join(dir, r.File), 0
 		}
 	}
+}
+
+func (m *Monitor) findPaths(ctx context.Context, r *wire.FindPathsRequest) (*wire.FindPathsReply, error) {
+	if !m.cfg.Meta.IsFollowing() {
+		return m.cfg.Meta.FindPaths(ctx, r)
+	}
+	ctx, cancel := context.WithTimeout(ctx, slowTimeout/2)
+	defer cancel()
+	_, leader := m.cfg.Meta.Leader()
+	return rpc.Call(ctx, m.cfg.RPC, leader, wire.FindPaths, r)
 }
 
 // serveSlow merges the slow request logs of all nodes, which a browser may be unable to reach

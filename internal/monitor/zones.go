@@ -17,7 +17,7 @@ import (
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/internal/telemetry/zoneshttp"
 	"github.com/benchfs/benchfs/internal/version"
-	"github.com/benchfs/benchfs/metadata"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // MaxZones is the maximum number of zones in a group.
@@ -73,7 +73,7 @@ func (m *Monitor) describePeer(addr string) zones.Peer {
 			continue
 		}
 		p.Node = string(node.ID)
-		p.Backup = slices.ContainsFunc(m.cfg.Meta.Members(), func(v metadata.Member) bool { return v.Node.ID == node.ID && !v.Voter })
+		p.Backup = !slices.ContainsFunc(m.cfg.Meta.Members(), func(v wire.Member) bool { return v.ID == node.ID && v.Voter })
 		targets, draining := 0, 0
 		for _, t := range cmap.Targets {
 			if t.Node != node.ID {

@@ -197,7 +197,15 @@ func (v *Volume) refreshMap(ctx context.Context, after placement.Epoch, from str
 	if from == "" {
 		from = c.pickLeader()
 	}
-	r, err := rpc.Call(ctx, v.rpc, from, wire.ClusterMap, &wire.ClusterMapRequest{After: after})
+	c.mu.Lock()
+	base, id := &c.view.Load().Map, c.id
+	c.mu.Unlock()
+	r, err := rpc.Call(ctx, v.rpc, from, wire.ClusterMap, &wire.ClusterMapRequest{After: after, Base: base.Epoch, ClusterID: id})
+	if err == nil && r.Incremental {
+		if base, err = base.Apply(r.Deltas...); err == nil {
+			r.Map = *base
+		}
+	}
 	if err != nil {
 		if ctx.Err() == nil {
 			c.invalidateLeader(from, "")

@@ -1,7 +1,6 @@
 package state
 
 import (
-	"math"
 	"slices"
 	"syscall"
 
@@ -196,20 +195,4 @@ func (s *State) PendingFences() (inos []posix.Ino) {
 		return len(inos) < maxWorkItems
 	})
 	return inos
-}
-
-// MinToken returns the lowest fencing token that may still modify the chunks of ino, according to
-// this replica. It has seen the start of every generation up to horizon.
-func (s *State) MinToken(ino posix.Ino) (token, horizon uint64) {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	if n := s.inodes.get(ino); n != nil {
-		token = n.Generation
-		if _, pending := s.fences.Get(fence{ino: ino}); pending {
-			token--
-		}
-	} else if s.isDeleted(ino) {
-		token = math.MaxUint64
-	}
-	return token, 2 * s.version
 }

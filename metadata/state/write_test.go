@@ -52,7 +52,8 @@ func TestDeadWriter(t *testing.T) {
 	r := dead.must(&command.Create{At: root("f"), Write: true})
 	f := r.Attr.Ino
 	m.do(command.Header{}, &command.SessionEnd{Sessions: []uint64{dead.Session}})
-	fencing, _ := m.MinToken(f)
+	data, _ := m.DataState(f)
+	fencing := data.MinToken
 	if st := m.FileStatus(f); !st.Recover || st.Fence.End != r.Grant.Limit || !st.Attr.Writing || fencing <= r.Grant.Generation {
 		t.Fatalf("after the session's end: %+v, token %d", st, fencing)
 	}

@@ -26,17 +26,29 @@ var (
 
 // ClusterMapRequest fetches the cluster map from any member. The member waits briefly for an epoch
 // greater than After.
-type ClusterMapRequest struct{ After placement.Epoch }
+type ClusterMapRequest struct {
+	After placement.Epoch
+	// If Base is not 0, the caller has that map of the given cluster, and accepts deltas.
+	Base      placement.Epoch
+	ClusterID string
+}
 
 // Code implements [codec.Message].
-func (m *ClusterMapRequest) Code(c *codec.Coder) { codec.Uint(c, &m.After) }
+func (m *ClusterMapRequest) Code(c *codec.Coder) {
+	codec.Uint(c, &m.After)
+	codec.Uint(c, &m.Base)
+	c.String(&m.ClusterID)
+}
 
 // ClusterMapReply holds the member's latest cluster map.
 type ClusterMapReply struct {
 	ClusterID string
-	Map       placement.Map
+	Map       placement.Map    // empty if Incremental
 	Default   placement.Layout // layout of files without an explicit one
 	Leader    string           // address of the metadata leader; empty if there is none
+
+	Incremental bool
+	Deltas      []*placement.Delta // from the request's Base
 }
 
 // Code implements [codec.Message].
@@ -45,6 +57,8 @@ func (m *ClusterMapReply) Code(c *codec.Coder) {
 	m.Map.Code(c)
 	m.Default.Code(c)
 	c.String(&m.Leader)
+	c.Bool(&m.Incremental)
+	codeDeltas(c, &m.Deltas)
 }
 
 // HelloReply identifies a node. ClusterID is empty until the node has joined a cluster.
@@ -69,12 +83,13 @@ func (m *HelloReply) Code(c *codec.Coder) {
 	c.Bool(&m.TLS)
 }
 
-// JoinRequest adds a node to the cluster. It is sent to the metadata leader twice: first to start
-// the replication of metadata to the node, and then, with CaughtUp, to put its targets in service.
+// JoinRequest adds a node to the cluster. It is sent to the metadata leader twice: first to learn
+// whether the node is to hold a metadata replica and to start its replication, and then, with CaughtUp, to put its targets in service.
 type JoinRequest struct {
 	Node         placement.Node
 	Dirs         []placement.Directory
-	MetadataLost bool // the node was a member but has lost its metadata
+	MetadataLost bool // the node has no Raft state; if it is a member, it has lost it
+	NeedsReplica bool // the node needs a replica for a while, even if the cluster has enough
 	CaughtUp     bool // the node has applied the log up to the Index of the first response
 }
 
@@ -82,8 +97,7 @@ type JoinRequest struct {
 func (m *JoinRequest) Code(c *codec.Coder) {
 	m.Node.Code(c)
 	codec.Messages(c, &m.Dirs)
-	c.Bool(&m.MetadataLost)
-	c.Bool(&m.CaughtUp)
+	c.Bits(&m.MetadataLost, &m.NeedsReplica, &m.CaughtUp)
 }
 
 // JoinReply identifies the cluster that the node has joined.
@@ -92,6 +106,9 @@ type JoinReply struct {
 	Epoch     placement.Epoch // with CaughtUp, epoch of a map that includes the node and its targets
 	Term      uint64          // Raft term in which the node was added, or a later one
 	Index     uint64          // last log entry that the leader had applied
+	Version   uint64          // of the leader's state
+	Replica   bool            // the node holds a metadata replica; otherwise it is storage-only
+	Forks     []Fork          // the forced quorums in the cluster's history
 }
 
 // Code implements [codec.Message].
@@ -100,6 +117,9 @@ func (m *JoinReply) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Epoch)
 	codec.Uint(c, &m.Term)
 	codec.Uint(c, &m.Index)
+	codec.Uint(c, &m.Version)
+	c.Bool(&m.Replica)
+	codec.Messages(c, &m.Forks)
 }
 
 // TargetUsage is a target's usage and health as reported by its node.
@@ -172,6 +192,9 @@ type HeartbeatReply struct {
 	Problem   string   // reason the node is degraded or out of service
 	Conflicts []string // shared settings that differ from another node's
 	Sharers   []uint32 // for each target in the request, the number of targets on its file system
+	// FlushVersion can be reported as [TargetUsage].Flushed after a flush. It is 0 if no flush is needed.
+	FlushVersion uint64
+	Recruit      bool // the node is to ask for a metadata replica
 }
 
 // Code implements [codec.Message].
@@ -181,6 +204,8 @@ func (m *HeartbeatReply) Code(c *codec.Coder) {
 	c.String(&m.Problem)
 	codec.Slice(c, &m.Conflicts, (*codec.Coder).String)
 	codec.Slice(c, &m.Sharers, codec.Uint[uint32])
+	codec.Uint(c, &m.FlushVersion)
+	c.Bool(&m.Recruit)
 }
 
 // TargetStatus is the leader's view of a target.
@@ -206,7 +231,7 @@ func (m *TargetStatus) Code(c *codec.Coder) {
 type NodeStatus struct {
 	Node     placement.Node
 	State    string // up, down
-	Role     string // leader, voter, follower; empty if there is no leader
+	Role     string // leader, voter, follower, storage; empty if there is no leader
 	Problem  string // reason the node is unavailable or degraded
 	Targets  []TargetStatus
 	Warnings []string // settings that are not in effect

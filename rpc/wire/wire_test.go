@@ -41,6 +41,7 @@ func methods() []method {
 		of(wire.FileExtent), of(wire.FenceFile), of(wire.RemoveFiles), of(wire.Replicate), of(wire.ListChunks),
 		of(wire.CopyChunk), of(wire.Scrub), of(wire.Committed), of(wire.ReconcileChunk), of(wire.FindUndone),
 		of(wire.ClusterMap), of(wire.Hello), of(wire.Join), of(wire.Heartbeat), of(wire.ClusterStatus), of(wire.Synced),
+		of(wire.Follow), of(wire.DataStates), of(wire.MarkDiscard), of(wire.FindPaths),
 		of(wire.Recalls), of(wire.Recalled), of(wire.AnnounceSize), of(wire.BeginAppend), of(wire.Sharing), of(wire.Flushing),
 		of(wire.FindLock), of(wire.AwaitLock), of(wire.Administer), of(wire.Ping), of(wire.DropCaches), of(wire.PingPeer), of(wire.RaftStatus),
 		of(wire.Dump), of(wire.Load), of(wire.Fsck), of(wire.FindLoss), of(wire.ClearLoss), of(wire.RecordLoss), of(wire.PushChunk), of(wire.Inspect),

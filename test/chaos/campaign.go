@@ -34,6 +34,7 @@ const (
 type Spec struct {
 	Seed     uint64
 	Replicas int
+	Nodes    int           // if more than three, the others are storage-only, and voters get replaced; not with Netns
 	Duration time.Duration // of fault injection; excludes healing and verification
 	Only     string        // selects the faults whose name contains this string
 	Netns    bool          // per-node network namespaces and disks, with their faults
@@ -50,7 +51,7 @@ func Run(t testing.TB, s Spec) {
 	if s.Netns {
 		n.startNetnsCluster(env)
 	} else {
-		n.c = e2e.Up(t, defaultNodes, env...)
+		n.c = e2e.Up(t, s.Nodes, append(env, "BENCHFS_CLUSTER_METADATA_REPLICAS=3")...)
 	}
 	c := n.c
 	clients := []*client.FS{c.Client(), c.Client(), c.Client(), c.Client()}

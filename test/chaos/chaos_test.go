@@ -45,12 +45,15 @@ func runDaemonCampaign(t *testing.T, netns, mounts bool) {
 // regressionSeed fixes the fault schedule of the short runs in 'make test'. It selects two replicas.
 const regressionSeed = 2002
 
-// specFromEnv builds a Spec from CHAOS_SEED, CHAOS_ONLY, and the named variable, which gives the
+// specFromEnv builds a Spec from CHAOS_SEED, CHAOS_ONLY, CHAOS_NODES and the named variable, which gives the
 // duration as a multiple of unit. Runs with an explicit duration default to a random seed.
 func specFromEnv(t *testing.T, fallback time.Duration, variable string, unit time.Duration) Spec {
-	s := Spec{Seed: regressionSeed, Duration: fallback, Only: os.Getenv("CHAOS_ONLY")}
+	s := Spec{Seed: regressionSeed, Nodes: defaultNodes, Duration: fallback, Only: os.Getenv("CHAOS_ONLY")}
 	if os.Getenv(variable) != "" {
 		s.Seed = rand.Uint64N(1 << 32)
+	}
+	if text := os.Getenv("CHAOS_NODES"); text != "" {
+		s.Nodes = int(parseUint(t, text))
 	}
 	if text := os.Getenv("CHAOS_SEED"); text != "" {
 		s.Seed = parseUint(t, text)

@@ -34,8 +34,12 @@ type fork struct {
 }
 
 func simulateFork(t *testing.T, replicas int, test func(*fork)) {
+	simulateForkOf(t, defaultNodes, replicas, test)
+}
+
+func simulateForkOf(t *testing.T, nodes, replicas int, test func(*fork)) {
 	synctest.Test(t, func(t *testing.T) {
-		o := &outage{Cluster: simulate.Up(t, 3, replicas, chunkBytes), t: t}
+		o := &outage{Cluster: simulate.Up(t, nodes, replicas, chunkBytes), t: t}
 		defer o.Down()
 		time.Sleep(5 * time.Second) // wait until all nodes are voters
 		o.fs = o.Client()
@@ -59,9 +63,9 @@ func (f *fork) chooseSurvivor() {
 	r, err := v.Lookup(f.t.Context(), &wire.LookupRequest{At: command.At{Dir: posix.RootIno, Path: "truncated"}})
 	f.check(err)
 	chain, _ := v.Map().Locate(r.Layout, r.Attr.Ino, uint64(len(sparseData)/chunkBytes-1))
-	leader, head := f.status().Leader, v.Map().Addr(chain.Serving[0])
+	status, head := f.status(), v.Map().Addr(chain.Serving[0])
 	for i, addr := range f.Addrs() {
-		if f.Nodes[i].Name != leader && addr != head {
+		if status.Nodes[i].Role == "voter" && addr != head {
 			f.survivor, f.addr = f.Nodes[i], addr
 		}
 	}
@@ -94,9 +98,7 @@ func (f *fork) forceQuorum() {
 	f.survivor.Start()
 	c := rpc.NewClient(rpc.ClientConfig{Transport: f.Net.Node("operator")})
 	defer c.Close()
-	_, _ = rpc.Call(f.t.Context(), c, f.addr, wire.RaftStatus, &wire.RaftStatusRequest{ForceQuorum: true}) // the node may exit first
-	_ = f.survivor.Wait()
-	f.survivor.Start()
+	_, _ = rpc.Call(f.t.Context(), c, f.addr, wire.RaftStatus, &wire.RaftStatusRequest{ForceQuorum: true}) // the node may restart first
 	time.Sleep(15 * time.Second)
 }
 
@@ -168,6 +170,25 @@ func TestForcedQuorumRecordsDiscardedData(t *testing.T) {
 		f.discard(15 * time.Second)
 		f.forceQuorum()
 		f.expectLost("/deleted", "/truncated")
+	})
+}
+
+// Storage-only nodes have no log. They vouch for all of their data, or for none.
+func TestForcedQuorumWithStorageOnlyNodes(t *testing.T) {
+	t.Parallel()
+	simulateForkOf(t, 5, 1, func(f *fork) {
+		f.check(f.fs.WriteFile("/temporary", sparseData, 0o644))
+		f.check(f.fs.Remove("/temporary"))
+		time.Sleep(5 * time.Second)
+		f.forceQuorum()
+		f.expectLost()
+	})
+	simulateForkOf(t, 5, 1, func(f *fork) {
+		f.StopRaftTo(f.addr)
+		f.survivor.Stop()
+		f.discard(10 * time.Second)
+		f.forceQuorum()
+		f.expectLost("/deleted", "/kept", "/truncated")
 	})
 }
 

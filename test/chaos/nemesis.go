@@ -56,6 +56,9 @@ func (n *nemesis) run(end time.Time) {
 	if n.network != nil {
 		faults = append(faults, kernelFaults...)
 	}
+	if n.network == nil && len(n.c.Servers) > defaultNodes {
+		faults = append(faults, fault{"voter replaced", (*nemesis).replaceVoter})
+	}
 	if len(n.mounts) > 0 {
 		faults = append(faults, fault{"client paused", (*nemesis).pauseMount})
 	}
@@ -88,7 +91,7 @@ func (n *nemesis) sleepUpTo(ms int) { time.Sleep(time.Duration(n.r.IntN(ms)) * t
 // them per run; some last longer.
 func (n *nemesis) holdFault() { n.sleepUpTo([]int{500, 500, 5000}[n.r.IntN(3)]) }
 
-// awaitVoters waits until all nodes are Raft voters. Before that, losing the bootstrap node would
+// awaitVoters waits until all Raft members are voters. Before that, losing the bootstrap node would
 // lose quorum.
 func (n *nemesis) awaitVoters() {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
@@ -170,6 +173,53 @@ func (n *nemesis) killDuringStartup() (effective bool) {
 	}
 	n.restartNodes()
 	return effective
+}
+
+// replaceVoter kills or pauses a voter until a storage-only node has taken its place.
+func (n *nemesis) replaceVoter() bool {
+	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Minute)
+	defer cancel()
+	v := admin.New(n.status)
+	victim, err := chooseVoter(ctx, v, n.r)
+	var i int
+	if _, scanErr := fmt.Sscanf(victim, "node%d", &i); err != nil || scanErr != nil {
+		return false
+	}
+	if n.r.IntN(2) == 0 {
+		n.kill(i)
+	} else {
+		n.c.Signal(i, syscall.SIGSTOP)
+	}
+	for err = checkReplaced(ctx, v, victim); err != nil; err = checkReplaced(ctx, v, victim) {
+		if time.Sleep(200 * time.Millisecond); ctx.Err() != nil {
+			n.t.Fatalf("replace %s: %v", victim, err)
+		}
+	}
+	n.c.Signal(i, syscall.SIGCONT)
+	n.restartNodes()
+	return true
+}
+
+// chooseVoter returns the ID of a random voter, which may be the leader.
+func chooseVoter(ctx context.Context, v *admin.Client, r *rand.Rand) (string, error) {
+	s, err := v.Status(ctx)
+	if err != nil {
+		return "", err
+	}
+	voters := slices.DeleteFunc(s.Nodes, func(n admin.Node) bool { return !n.IsVoter() })
+	if len(voters) < defaultNodes {
+		return "", fmt.Errorf("only %d voters", len(voters))
+	}
+	return voters[r.IntN(len(voters))].ID, nil
+}
+
+// checkReplaced returns nil once the leader counts a former voter as storage-only.
+func checkReplaced(ctx context.Context, v *admin.Client, id string) error {
+	s, err := v.Status(ctx)
+	if err == nil && !slices.ContainsFunc(s.Nodes, func(n admin.Node) bool { return n.ID == id && n.Role == "storage" }) {
+		err = fmt.Errorf("%s is still a member", id)
+	}
+	return err
 }
 
 func (n *nemesis) pauseOne() bool    { return n.pauseNode(n.randomNode()) }

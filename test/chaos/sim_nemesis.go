@@ -70,6 +70,9 @@ func (m *simNemesis) run(end time.Time) {
 	if m.spec.Replicas > 1 {
 		selected = append(selected, destructiveFaults...)
 	}
+	if m.spec.Nodes > defaultNodes {
+		selected = append(selected, simFault{"voter replaced", (*simNemesis).replaceVoter})
+	}
 	selected = slices.DeleteFunc(selected, func(h simFault) bool { return !strings.Contains(h.name, m.spec.Only) })
 	for order := m.r.Perm(len(selected)); len(selected) > 0; order = m.r.Perm(len(selected)) {
 		for _, i := range order {
@@ -125,6 +128,21 @@ func (m *simNemesis) leader() (leader *simulate.Node) {
 		return nil
 	})
 	return leader
+}
+
+// replaceVoter stops or isolates a voter until a storage-only node has taken its place.
+func (m *simNemesis) replaceVoter() {
+	var victim string
+	m.retryAdmin("choose a voter", func(ctx context.Context, v *admin.Client) (err error) {
+		victim, err = chooseVoter(ctx, v, m.r)
+		return err
+	})
+	if n := m.c.Nodes[slices.IndexFunc(m.c.Nodes, func(n *simulate.Node) bool { return n.Name == victim })]; m.r.IntN(2) == 0 {
+		n.Stop()
+	} else {
+		m.c.Net.Isolate(victim)
+	}
+	m.retryAdmin("replace "+victim, func(ctx context.Context, v *admin.Client) error { return checkReplaced(ctx, v, victim) })
 }
 
 func (m *simNemesis) cutPowerOne() {
@@ -306,9 +324,9 @@ func (m *simNemesis) fsck() {
 	})
 }
 
-// changeMembership adds or removes a node, keeping between three and five.
+// changeMembership adds or removes a node, keeping at most two more than at the start.
 func (m *simNemesis) changeMembership() {
-	if n := len(m.c.Nodes); n == defaultNodes || n < defaultNodes+2 && m.r.IntN(2) == 0 {
+	if n := len(m.c.Nodes); n == m.spec.Nodes || n < m.spec.Nodes+2 && m.r.IntN(2) == 0 {
 		m.c.AddNode()
 		return
 	}
@@ -385,7 +403,7 @@ func (m *simNemesis) checkVoters(ctx context.Context, v *admin.Client) error {
 	}
 	voters := 0
 	for _, n := range s.Nodes {
-		if n.Role != "follower" {
+		if n.IsVoter() {
 			voters++
 		}
 	}

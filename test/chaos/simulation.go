@@ -27,7 +27,7 @@ func Simulate(t *testing.T, s Spec) {
 }
 
 func runSimulation(t testing.TB, s Spec, report *Report) {
-	c := simulate.Up(t, defaultNodes, s.Replicas, chunkBytes)
+	c := simulate.Up(t, s.Nodes, s.Replicas, chunkBytes)
 	defer c.Down()
 	clients := []*client.FS{c.Client(), c.Client(), c.Client()}
 	defer func() {

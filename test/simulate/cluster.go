@@ -57,6 +57,7 @@ func (c *Cluster) newNode() *Node {
 	cfg.Network.BindAddr = cfg.Node.NodeID + ":1"
 	cfg.Storage.Replicas, cfg.Storage.ChunkSize = c.replicas, c.chunkBytes
 	cfg.Metrics.PushInterval = 0
+	cfg.Cluster.MetadataReplicas = 3 // so that small clusters have storage-only nodes
 	m := &Node{Name: cfg.Node.NodeID, c: c, cfg: cfg, disk: memfs.New()}
 	c.Nodes = append(c.Nodes, m)
 	c.nodeSeq++

@@ -44,7 +44,7 @@ func (m *Node) Start() {
 	}
 	ctx, stop := context.WithCancel(context.Background())
 	m.faults, m.diskFailed = faultfs.New(m.disk), false
-	n, err := node.Open(ctx, m.cfg, node.Host{
+	host := node.Host{
 		MemoryBytes: 128 << 20, // small enough for tests to exhaust the budgets
 		FS:          m.faults, Transport: nodeTransport{m.c.Net.Node(m.Name), m.c}, Log: newLogger(m.c.t).Named(m.Name),
 		BootID: fmt.Sprint("boot", m.boots),
@@ -56,13 +56,25 @@ func (m *Node) Start() {
 			}
 			return streamListener{l.(transport.StreamListener).Streams(), l}, nil
 		},
-	})
+	}
+	n, err := node.Open(ctx, m.cfg, host)
 	if err != nil {
 		stop()
 		m.c.t.Fatalf("start %s: %v", m.Name, err)
 	}
 	m.stop, m.done = stop, make(chan error, 1)
-	go func() { m.done <- n.Run(ctx) }()
+	go func() {
+		err := n.Run(ctx)
+		for errors.Is(err, node.ErrRestart) { // as benchfsd does
+			if err = nil; ctx.Err() != nil {
+				break
+			}
+			if n, err = node.Open(ctx, m.cfg, host); err == nil {
+				err = n.Run(ctx)
+			}
+		}
+		m.done <- err
+	}()
 }
 
 // nodeTransport implements [Cluster.StopRaftTo]. Between nodes, only Raft uses byte streams.

@@ -1,0 +1,118 @@
+package metadata
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// What chunk servers learn here may lag without limit, with two exceptions on which fencing relies: it
+// includes every command up to the node's cluster map, and it never goes back in time.
+
+// errNotCached is returned by [Service.MinToken] on a storage-only node that has yet to fetch the file.
+var errNotCached = errors.New("the file's state has not been fetched yet")
+
+// DataState returns the state of ino as of the current cluster map or later. A storage-only node may have
+// to fetch it, and returns a transient error if no replica responds.
+func (s *Service) DataState(ctx context.Context, ino posix.Ino) (command.DataState, error) {
+	if s.IsFollowing() {
+		run, err := s.awaitRun(ctx, ino)
+		return run.DataState, err
+	}
+	if err := s.checkHealthy(); err != nil {
+		return command.DataState{}, err
+	}
+	d, _ := s.fsm.current.Load().DataState(ino)
+	return d, nil
+}
+
+// ListDataStates is like [Service.DataState] for many inodes. It bypasses the cache, and takes at most one
+// request to another node.
+func (s *Service) ListDataStates(ctx context.Context, inos []posix.Ino) (states []command.DataState, err error) {
+	reply := &wire.DataStatesReply{}
+	if s.IsFollowing() && len(inos) > 0 {
+		reply, err = s.askReplicas(ctx, &wire.DataStatesRequest{Inos: inos})
+	} else if err = s.checkHealthy(); err == nil {
+		reply.Runs, _, _ = s.fsm.current.Load().ListDataRuns(inos)
+	}
+	if err != nil {
+		return nil, err
+	}
+	for _, run := range reply.Runs {
+		for range run.Count {
+			states = append(states, run.DataState)
+		}
+	}
+	return states, nil
+}
+
+// MinToken returns the lowest fencing token that may still modify the chunks of ino, and the token up to
+// which the source has seen the start of every generation. It does not wait for other nodes, so the result
+// is only known to be as new as that of an earlier [Service.DataState]. Without one, it may fail.
+func (s *Service) MinToken(ino posix.Ino) (token, horizon uint64, err error) {
+	if s.IsFollowing() {
+		p := s.follower.pages.get(ino)
+		if p == nil {
+			return 0, 0, errNotCached
+		}
+		return p.find(ino).MinToken, 2 * p.Version, nil
+	}
+	if err := s.checkHealthy(); err != nil {
+		return 0, 0, err
+	}
+	d, version := s.fsm.current.Load().DataState(ino)
+	return d.MinToken, 2 * version, nil
+}
+
+// MayBeLost is [state.State.MayBeLost] with the guarantees and errors of [Service.DataState].
+func (s *Service) MayBeLost(ctx context.Context, span placement.Span) (bool, error) {
+	if !s.IsFollowing() {
+		return ReadLocal(ctx, s, func(st *state.State) bool { return st.MayBeLost(span) })
+	}
+	run, err := s.awaitRun(ctx, span.Ino)
+	return run.Suspect || run.Pending && !s.Map().LostSince(span, 0).IsEmpty(), err
+}
+
+// catchUpWait is how long a replica waits to learn of a commit before it refuses a request. An idle leader
+// announces commits every 50 to 100 ms.
+const catchUpWait = 150 * time.Millisecond
+
+// ServeDataStates answers a storage-only node from the local replica. It needs no leader.
+func (s *Service) ServeDataStates(ctx context.Context, r *wire.DataStatesRequest) (*wire.DataStatesReply, error) {
+	for start := time.Now(); !s.Position().Includes(r.Min); time.Sleep(time.Millisecond) {
+		if err := s.cfg.Remote.Park(ctx); err != nil {
+			return nil, err
+		}
+		if time.Since(start) > catchUpWait {
+			return nil, wire.Busy("the metadata replica of node %s lags", s.cfg.Node.ID)
+		}
+	}
+	st, reply := s.fsm.current.Load(), &wire.DataStatesReply{}
+	if st.Cluster != r.ClusterID {
+		return nil, wire.Busy("node %s has no metadata of cluster %s", s.cfg.Node.ID, r.ClusterID)
+	}
+	reply.Runs, reply.Version, reply.Epoch = st.ListDataRuns(r.List())
+	return reply, s.checkHealthy()
+}
+
+// maxScannedDentries limits the effort of FindPaths.
+const maxScannedDentries = 1 << 20
+
+// FindPaths looks for the names of inodes in the local replica.
+func (s *Service) FindPaths(ctx context.Context, r *wire.FindPathsRequest) (*wire.FindPathsReply, error) {
+	snapshot, err := ReadLocal(ctx, s, (*state.State).Freeze)
+	if err != nil {
+		return nil, err
+	}
+	found, reply := snapshot.FindPaths(r.Inos, maxScannedDentries), &wire.FindPathsReply{}
+	for _, ino := range r.Inos {
+		reply.Paths = append(reply.Paths, found[ino])
+	}
+	return reply, nil
+}

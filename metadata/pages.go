@@ -1,0 +1,245 @@
+package metadata
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+const (
+	pageShards    = 64
+	pagesPerShard = 128 // a million inodes in all
+	// pageRefreshAge is the age from which the use of a page refreshes it in the background.
+	pageRefreshAge = time.Second
+	pageIdleAge    = time.Minute // at which a page is evicted
+	// pageTimeout bounds the wait for a replica. The last one to be asked gets four times as long.
+	pageTimeout = time.Second
+)
+
+// page holds the state of [wire.PageInodes] consecutive inode numbers. It is immutable.
+type page struct {
+	*wire.DataStatesReply
+	fetched time.Time
+}
+
+func (p *page) find(ino posix.Ino) command.DataRun {
+	i, run := uint32(ino%wire.PageInodes), 0
+	for ; i >= p.Runs[run].Count; run++ {
+		i -= p.Runs[run].Count
+	}
+	return p.Runs[run]
+}
+
+// pageFetch is a request to the replicas, shared by all who wait for the page.
+type pageFetch struct {
+	done chan struct{}
+	page *page
+	err  error
+}
+
+// pageCache holds the pages that a storage-only node has used recently.
+type pageCache struct {
+	shards   [pageShards]pageShard
+	skipped  atomic.Uint32 // replicas that have failed to respond; selects the one to ask first
+	fetchers sync.WaitGroup
+}
+
+type pageShard struct {
+	mu      sync.Mutex
+	pages   map[posix.Ino]*page // by first inode
+	fetches map[posix.Ino]*pageFetch
+}
+
+func (c *pageCache) locate(ino posix.Ino) (shard *pageShard, first posix.Ino) {
+	return &c.shards[ino/wire.PageInodes%pageShards], ino - ino%wire.PageInodes
+}
+
+func (c *pageCache) get(ino posix.Ino) *page {
+	shard, first := c.locate(ino)
+	shard.mu.Lock()
+	defer shard.mu.Unlock()
+	return shard.pages[first]
+}
+
+func (c *pageCache) put(first posix.Ino, p *page) {
+	shard, _ := c.locate(first)
+	shard.mu.Lock()
+	defer shard.mu.Unlock()
+	if shard.pages == nil {
+		shard.pages = map[posix.Ino]*page{}
+	}
+	if shard.pages[first] = p; len(shard.pages) <= pagesPerShard {
+		return
+	}
+	oldest := first
+	for key, other := range shard.pages {
+		if other.fetched.Before(shard.pages[oldest].fetched) {
+			oldest = key
+		}
+	}
+	delete(shard.pages, oldest)
+}
+
+func (c *pageCache) evictIdle() { c.evictOlder(pageIdleAge) }
+
+func (c *pageCache) clear() { c.evictOlder(0) }
+
+func (c *pageCache) evictOlder(age time.Duration) {
+	now := time.Now()
+	for i := range c.shards {
+		shard := &c.shards[i]
+		shard.mu.Lock()
+		maps.DeleteFunc(shard.pages, func(_ posix.Ino, p *page) bool { return now.Sub(p.fetched) >= age })
+		shard.mu.Unlock()
+	}
+}
+
+// awaitRun returns the state of ino from a page that includes the current cluster map.
+func (s *Service) awaitRun(ctx context.Context, ino posix.Ino) (command.DataRun, error) {
+	epoch, p := s.Map().Epoch, s.follower.pages.get(ino)
+	for p == nil || p.Epoch < epoch { // a fetch that was under way may have asked for an older epoch
+		if err := s.cfg.Remote.Park(ctx); err != nil {
+			return command.DataRun{}, err
+		}
+		fetch := s.startFetch(ino)
+		select {
+		case <-fetch.done:
+		case <-ctx.Done():
+			return command.DataRun{}, wire.Busy("fetch the state of inode %d: %v", ino, ctx.Err())
+		}
+		if p = fetch.page; fetch.err != nil {
+			return command.DataRun{}, wire.Busy("fetch the state of inode %d: %v", ino, fetch.err)
+		}
+	}
+	if time.Since(p.fetched) > pageRefreshAge {
+		s.startFetch(ino)
+	}
+	return p.find(ino), nil
+}
+
+// Prefetch makes a storage-only node fetch the state of ino in the background, unless it has just done so.
+func (s *Service) Prefetch(ino posix.Ino) {
+	if !s.IsFollowing() {
+		return
+	}
+	if p := s.follower.pages.get(ino); p == nil || time.Since(p.fetched) > pageRefreshAge {
+		s.startFetch(ino)
+	}
+}
+
+// startFetch fetches the page of ino, unless that is already being done.
+func (s *Service) startFetch(ino posix.Ino) *pageFetch {
+	f := &s.follower
+	shard, first := f.pages.locate(ino)
+	shard.mu.Lock()
+	fetch, running := shard.fetches[first]
+	if !running {
+		if fetch = (&pageFetch{done: make(chan struct{})}); shard.fetches == nil {
+			shard.fetches = map[posix.Ino]*pageFetch{}
+		}
+		shard.fetches[first] = fetch
+	}
+	shard.mu.Unlock()
+	if running {
+		return fetch
+	}
+	finish := func(p *page, err error) {
+		shard.mu.Lock()
+		defer shard.mu.Unlock()
+		delete(shard.fetches, first)
+		fetch.page, fetch.err = p, err
+		close(fetch.done)
+	}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.stopped {
+		finish(nil, errors.New("the node has stopped following the metadata"))
+		return fetch
+	}
+	f.pages.fetchers.Go(func() { finish(s.fetchPage(first)) })
+	return fetch
+}
+
+func (s *Service) fetchPage(first posix.Ino) (*page, error) {
+	f, start := &s.follower, time.Now()
+	reply, err := s.askReplicas(s.lifetime, &wire.DataStatesRequest{First: first})
+	if err != nil {
+		return nil, err
+	}
+	p := &page{reply, start}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if !f.stopped {
+		f.version = max(f.version, p.Version)
+		f.pages.put(first, p)
+	}
+	return p, nil
+}
+
+// askReplicas completes r, and returns the first response that is no older than the node's cluster map and
+// than any page that it has cached.
+func (s *Service) askReplicas(ctx context.Context, r *wire.DataStatesRequest) (reply *wire.DataStatesReply, err error) {
+	f, addrs := &s.follower, s.orderReplicas()
+	f.mu.Lock()
+	r.ClusterID, r.Min = s.ClusterID(), wire.Position{Version: f.version, Epoch: s.Map().Epoch}
+	f.mu.Unlock()
+	err = errors.New("no metadata replica is known")
+	for i, addr := range addrs {
+		timeout := pageTimeout
+		if i == len(addrs)-1 {
+			timeout *= 4
+		}
+		call, cancel := context.WithTimeout(ctx, timeout)
+		reply, err = s.cfg.Remote.DataStates(call, addr, r)
+		if cancel(); err != nil {
+			continue
+		}
+		if i > 0 {
+			f.pages.skipped.Add(uint32(i))
+		}
+		return reply, checkDataStates(r, reply)
+	}
+	return nil, err
+}
+
+func checkDataStates(r *wire.DataStatesRequest, reply *wire.DataStatesReply) error {
+	var count int64
+	for _, run := range reply.Runs {
+		count += int64(run.Count)
+	}
+	if count != int64(cmp.Or(len(r.Inos), wire.PageInodes)) || !reply.Includes(r.Min) {
+		return fmt.Errorf("invalid response for %d inodes at %+v", count, reply.Position)
+	}
+	return nil
+}
+
+// orderReplicas returns the addresses of the other members. Nodes start with different ones, and the leader
+// comes last, so that its work does not grow with the cluster.
+func (s *Service) orderReplicas() []string {
+	_, leader := s.Leader()
+	var addrs []string
+	for _, m := range s.Members() {
+		if m.ID != s.cfg.Node.ID && m.Addr != leader {
+			addrs = append(addrs, m.Addr)
+		}
+	}
+	if len(addrs) > 0 {
+		first := (crc32.ChecksumIEEE([]byte(s.cfg.Node.ID)) + s.follower.pages.skipped.Load()) % uint32(len(addrs))
+		addrs = slices.Concat(addrs[first:], addrs[:first])
+	}
+	if leader != "" {
+		addrs = append(addrs, leader)
+	}
+	return addrs
+}

@@ -1,0 +1,72 @@
+package state
+
+import (
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+)
+
+// Position returns the version of the state and the epoch of its cluster map.
+func (s *State) Position() (version uint64, epoch placement.Epoch) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return s.version, s.cluster.Epoch
+}
+
+// DataState returns what chunk servers need to know about ino, and the version of the state.
+func (s *State) DataState(ino posix.Ino) (d command.DataState, version uint64) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return s.findDataState(ino, s.inodes.get(ino)), s.version
+}
+
+// findDataState describes ino. n is its inode, or nil.
+func (s *State) findDataState(ino posix.Ino, n *inode) (d command.DataState) {
+	if n == nil {
+		if d.Pending = s.mayBePendingCreate(ino); !d.Pending && s.isDeleted(ino) {
+			d.MinToken = command.DeletedToken
+		}
+		return d
+	}
+	if n.Mode.IsRegular() {
+		d.Layout, d.Converting, d.Unlinked = n.layout(), n.convertingTo() != 0, n.Nlink == 0
+	}
+	d.MinToken = n.Generation
+	if _, pending := s.fences.Get(fence{ino: ino}); pending {
+		d.MinToken--
+	}
+	return d
+}
+
+// ListDataRuns describes inos as of the returned version and epoch.
+func (s *State) ListDataRuns(inos []posix.Ino) (runs []command.DataRun, version uint64, epoch placement.Epoch) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	for _, ino := range inos {
+		n := s.inodes.get(ino)
+		d, suspect := s.findDataState(ino, n), n != nil && s.isSuspect(n)
+		if last := len(runs) - 1; last >= 0 && runs[last].DataState == d && runs[last].Suspect == suspect {
+			runs[last].Count++
+		} else {
+			runs = append(runs, command.DataRun{Count: 1, DataState: d, Suspect: suspect})
+		}
+	}
+	return runs, s.version, s.cluster.Epoch
+}
+
+// isSuspect is like [State.MayBeLost] for the whole of file n.
+func (t *tables) isSuspect(n *inode) (suspect bool) {
+	t.scanLosses(n.Ino, 0, posix.FileSizeMax, func(loss) bool {
+		suspect = true
+		return false
+	})
+	if suspect || !n.Writing {
+		return suspect
+	}
+	t.scanWriters(n.Ino, func(w writer) bool {
+		suspect = w.lost.id != 0
+		return !suspect
+	})
+	f, _ := t.fences.Get(fence{ino: n.Ino})
+	return suspect || !f.verify.IsEmpty()
+}
