@@ -29,7 +29,10 @@ import (
 type mountCmd struct {
 	*app
 	mountOptions
-	foreground, fake, supervised bool
+	foreground, fake, supervised, upgrade bool
+
+	takeOver   string   // see takeOverFlag
+	statusPipe *os.File // on which to report readiness; may be nil
 }
 
 func mountCommand(a *app) *cobra.Command {
@@ -44,19 +47,32 @@ SIGTERM. Users other than root need fusermount3 and access to /dev/fuse.
 mount(8) and /etc/fstab need /sbin/mount.fuse.benchfs, a link to this program
 that the deb and rpm packages install:
 
-  mount -t fuse.benchfs SERVER[,SERVER] MOUNTPOINT -o OPTION,...`,
+  mount -t fuse.benchfs SERVER[,SERVER] MOUNTPOINT -o OPTION,...
+
+With --upgrade, this program takes over an existing mount and keeps its options.
+Applications pause briefly, and keep their open files and locks. If it fails,
+the previous process continues to serve the mount.`,
 		Example: `  benchfs mount /mnt
   benchfs mount /mnt --server 10.0.0.1,10.0.0.2 -o ro,cache=kernel
-  benchfs mount /mnt --foreground --hard`,
+  benchfs mount /mnt --foreground --hard
+  benchfs mount /mnt --upgrade`,
 		Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error { return v.run(cmd.Context(), args[0]) },
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if v.upgrade && cmd.Flags().NFlag() > 1 {
+				return usagef("--upgrade keeps the options of the mount, and takes no others")
+			}
+			return v.run(cmd.Context(), args[0])
+		},
 	}
 	cmd.Flags().SortFlags = false
 	v.addFlags(cmd.Flags())
 	cmd.Flags().BoolVar(&v.foreground, "foreground", false, "run in the foreground")
+	cmd.Flags().BoolVar(&v.upgrade, "upgrade", false, "replace the process that serves MOUNTPOINT by this program, without unmounting")
 	cmd.Flags().BoolVar(&v.fake, "fake", false, "validate the options and mount point without mounting")
 	cmd.Flags().BoolVar(&v.supervised, "supervised", false, "report readiness on descriptor 3, ignore signals and unmount at the end of standard input")
 	_ = cmd.Flags().MarkHidden("supervised") // for 'benchfs run'
+	cmd.Flags().StringVar(&v.takeOver, takeOverFlag, "", "take this mount over from the parent process")
+	_ = cmd.Flags().MarkHidden(takeOverFlag)
 	return cmd
 }
 
@@ -66,6 +82,10 @@ func (v *mountCmd) run(ctx context.Context, dir string) error {
 		return err
 	}
 	switch {
+	case v.takeOver != "":
+		return v.serveAsSuccessor(ctx)
+	case v.upgrade:
+		return v.requestUpgrade(ctx, dir)
 	case v.fake:
 		return checkMountPoint(dir)
 	case v.fuseOptions.Flags&unix.MS_REMOUNT != 0:
@@ -75,16 +95,19 @@ func (v *mountCmd) run(ctx context.Context, dir string) error {
 		}
 		return err
 	}
-	statusPipe := openStatusPipe()
+	v.statusPipe = openStatusPipe()
 	if v.supervised {
 		syscall.CloseOnExec(3)
-		ctx, statusPipe = supervised.Context(), os.NewFile(3, "report")
+		ctx, v.statusPipe = supervised.Context(), os.NewFile(3, "report")
 	}
-	if statusPipe == nil && !v.foreground {
+	if v.statusPipe == nil && !v.foreground {
 		return daemonize(ctx)
 	}
-	if err = v.serveMount(ctx, dir, statusPipe); err != nil && statusPipe != nil {
-		_, _ = statusPipe.WriteString(formatError(err)) // relay the error to the parent
+	if err = checkMountPoint(dir); err == nil {
+		err = v.serveMount(ctx, dir, func(fs *fusefs.FS) (*fusefs.Mount, error) { return fs.Mount(ctx, dir, v.fuseOptions) })
+	}
+	if err != nil && v.statusPipe != nil {
+		_, _ = v.statusPipe.WriteString(formatError(err)) // relay the error to the parent
 	}
 	return err
 }
@@ -116,14 +139,11 @@ const (
 	unmountTimeout   = 5 * time.Second  // for in-flight requests at unmount
 )
 
-// serveMount mounts dir and serves it until it is unmounted. If statusPipe is not nil, readiness is
-// reported on it.
-func (v *mountCmd) serveMount(ctx context.Context, dir string, statusPipe *os.File) error {
-	log, err := v.newLogger(statusPipe == nil)
+// serveMount calls mount, and serves dir until it is unmounted or handed over.
+func (v *mountCmd) serveMount(ctx context.Context, dir string, mount func(*fusefs.FS) (*fusefs.Mount, error)) error {
+	attached := v.foreground && v.statusPipe == nil // to the caller's standard error
+	log, err := v.newLogger(attached)
 	if err != nil {
-		return err
-	}
-	if err := checkMountPoint(dir); err != nil {
 		return err
 	}
 	if os.Getenv("GOMAXPROCS") == "" {
@@ -141,21 +161,28 @@ func (v *mountCmd) serveMount(ctx context.Context, dir string, statusPipe *os.Fi
 		return errors.Join(err, closeVolume())
 	}
 	defer stopProfile()
-	m, err := fusefs.New(v.fsConfig).Mount(ctx, dir, v.fuseOptions)
+	upgrades := v.listenForUpgrades(dir, log)
+	defer upgrades.close()
+	m, err := mount(fusefs.New(v.fsConfig))
 	if err != nil {
 		return errors.Join(fmt.Errorf("mount on %s: %w", dir, err), closeVolume())
 	}
 	log.Info("mounted", zap.String("dir", dir))
-	if statusPipe != nil {
-		_, _ = statusPipe.WriteString(mountedMessage)
-		_ = statusPipe.Close()
+	if v.statusPipe != nil {
+		_, _ = v.statusPipe.WriteString(mountedMessage)
+		_ = v.statusPipe.Close()
+	}
+	if !attached {
 		_ = os.Chdir("/") // do not keep the working directory busy
 	}
 	ended := make(chan struct{})
 	go func() { m.Wait(); close(ended) }()
+	if next := upgrades.serve(ctx, m, ended); next != nil {
+		return upgrades.follow(ctx, next)
+	}
 	select {
 	case <-ended:
-	case <-ctx.Done():
+	default:
 		shutdownMount(m, ended, closeVolume, log)
 	}
 	select {

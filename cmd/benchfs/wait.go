@@ -3,15 +3,17 @@ package main
 import (
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	"github.com/spf13/cobra"
 
+	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/internal/launch"
 )
 
 func waitCommand(a *app) *cobra.Command {
-	nodes := 1
+	nodes, clean := 1, false
 	cmd := &cobra.Command{
 		Use:   "wait",
 		Short: "Wait until a number of nodes are up",
@@ -31,12 +33,31 @@ not have been started yet. The exit status is 1 if --timeout expires first.`,
 			}
 			ctx, cancel := context.WithDeadline(cmd.Context(), deadline)
 			defer cancel()
-			if err = launch.WaitReady(ctx, c, nodes, false); errors.Is(err, context.DeadlineExceeded) {
+			if err = launch.WaitReady(ctx, c, nodes, false); err == nil && clean {
+				err = waitClean(ctx, admin.New(c))
+			}
+			if errors.Is(err, context.DeadlineExceeded) {
 				err = hintedError{err, "See 'benchfs cluster status', or increase --timeout."}
 			}
 			return err
 		},
 	}
 	cmd.Flags().IntVar(&nodes, "nodes", nodes, "number of nodes to wait for")
+	cmd.Flags().BoolVar(&clean, "clean", false, "also wait until no placement group is degraded or being moved")
 	return cmd
+}
+
+func waitClean(ctx context.Context, c *admin.Client) error {
+	for {
+		s, err := c.Status(ctx)
+		if err == nil && s.Groups != (admin.GroupHealth{}) {
+			select {
+			case <-time.After(100 * time.Millisecond):
+				continue
+			case <-ctx.Done():
+				err = fmt.Errorf("%d placement groups are degraded and %d misplaced: %w", s.Groups.Degraded, s.Groups.Moving, ctx.Err())
+			}
+		}
+		return err
+	}
 }

@@ -99,6 +99,10 @@ func (f *FS) appendData(ctx context.Context, in *fuse.WriteIn, data []byte) (_ i
 // growKernelSize raises the kernel's cached size of an open file, so that its next append gets the
 // right offset. It skips files in the page cache, whose eviction can block.
 func (f *FS) growKernelSize(ino posix.Ino, size int64) {
+	if !f.frozen.TryRLock() {
+		return
+	}
+	defer f.frozen.RUnlock()
 	if n := f.inode(ino); n.opens > 0 && !n.usesPageCache {
 		ctx, cancel := context.WithTimeout(context.Background(), pollInterval) // a reader may just have appeared
 		defer cancel()

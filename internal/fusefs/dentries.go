@@ -24,10 +24,13 @@ type dentryTracker struct {
 	seed              maphash.Seed
 	current, previous map[uint64]time.Time // two generations of expiry times, by name hash
 	rotated           time.Time
+	inherited         time.Time               // until then, the kernel may have any dentry from before a hand-over
 	contended         map[posix.Ino]time.Time // directories with dentry caching suspended, and until when; 0 is all
 }
 
-func newDentryTracker() dentryTracker { return dentryTracker{seed: maphash.MakeSeed()} }
+func newDentryTracker() dentryTracker {
+	return dentryTracker{seed: maphash.MakeSeed(), current: map[uint64]time.Time{}}
+}
 
 func (d *dentryTracker) key(dir posix.Ino, name string) uint64 {
 	return maphash.Comparable(d.seed, struct {
@@ -75,10 +78,31 @@ func (d *dentryTracker) expiry(dir posix.Ino, name string) time.Time {
 }
 
 func (d *dentryTracker) expiryLocked(key uint64) time.Time {
-	if t, ok := d.current[key]; ok {
-		return t
+	t, ok := d.current[key]
+	if !ok {
+		t = d.previous[key]
 	}
-	return d.previous[key]
+	return later(t, d.inherited)
+}
+
+// lastExpiry returns the time by which all cached dentries will have expired.
+func (d *dentryTracker) lastExpiry() time.Time {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	last := later(time.Now(), d.inherited)
+	for _, generation := range []map[uint64]time.Time{d.current, d.previous} {
+		for _, t := range generation {
+			last = later(last, t)
+		}
+	}
+	return last
+}
+
+func later(a, b time.Time) time.Time {
+	if a.After(b) {
+		return a
+	}
+	return b
 }
 
 // rename must be called before a rename. The kernel carries the old name's timeout over to the new
@@ -87,11 +111,7 @@ func (d *dentryTracker) rename(fromDir posix.Ino, from string, toDir posix.Ino, 
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	a, b := d.key(fromDir, from), d.key(toDir, to)
-	until := d.expiryLocked(a)
-	if other := d.expiryLocked(b); other.After(until) {
-		until = other
-	}
-	if time.Now().Before(until) {
+	if until := later(d.expiryLocked(a), d.expiryLocked(b)); time.Now().Before(until) {
 		d.current[a], d.current[b] = until, until
 	}
 }

@@ -15,7 +15,8 @@
 // (file I/O), namespace.go and stale.go (names and attributes), cred.go (permissions),
 // dirs.go and locks.go. leases.go and dentries.go keep the kernel's metadata coherent, and
 // pagecache.go, shrink.go, setsize.go, kernelsize.go and confirmsize.go its pages and file sizes.
-// interrupts.go handles signals. Mounting is in mount.go, subdir.go and fusermount.go.
+// interrupts.go handles signals. Mounting is in mount.go, subdir.go and fusermount.go, and upgrading
+// a live mount in handover.go, handoverstate.go and pause.go.
 package fusefs
 
 import (
@@ -53,6 +54,7 @@ type Config struct {
 	WriteThrough              bool // store each write and metadata change on the nodes before it returns
 	Log                       *zap.Logger
 	Profile                   *ioprofile.Recorder // nil unless requests are recorded
+	Control                   string              // address at which this process accepts upgrade requests, if any
 }
 
 // Cache selects whether file data goes through the kernel's page cache.
@@ -97,6 +99,7 @@ type FS struct {
 	retries    staleRetries
 	twins      twinTable
 	interrupts interruptWatcher
+	frozen     sync.RWMutex // locked during a hand-over, when recalls must not change the kernel's sizes
 
 	mu         sync.Mutex
 	lastHandle uint64

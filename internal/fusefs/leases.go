@@ -10,10 +10,11 @@ import (
 	"github.com/benchfs/benchfs/internal/volume"
 )
 
-// Init implements fuse.RawFileSystem. It enables leases, which let the kernel cache dentries and
-// attributes.
-func (f *FS) Init(s *fuse.Server) {
-	f.server = s
+// Init implements fuse.RawFileSystem.
+func (f *FS) Init(s *fuse.Server) { f.server = s }
+
+// enableLeases lets the kernel cache dentries and attributes.
+func (f *FS) enableLeases() {
 	f.cfg.Volume.OnAppend(f.growKernelSize)
 	f.cfg.Volume.EnableLeases(f.invalidate)
 }

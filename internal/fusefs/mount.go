@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log"
 	"os"
 	"path/filepath"
 
@@ -32,8 +33,9 @@ const maxRequestBytes = 1 << 20
 
 // Mount is a mounted file system. It is served until it is unmounted.
 type Mount struct {
-	server *fuse.Server
-	dir    string
+	fs   *FS
+	loop *requestLoop
+	dir  string
 }
 
 // Mount mounts f on dir and serves it in the background. The calling process must not access dir,
@@ -46,15 +48,35 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 	if err := f.findRoot(ctx); err != nil {
 		return nil, err
 	}
+	f.configure(&o)
+	if err := f.primeLastKnown(ctx); err != nil {
+		return nil, err
+	}
+	fd, err := mountDevice(dir, o)
+	if err != nil {
+		return nil, err
+	}
+	loop, err := f.attach(fd, dir, o)
+	if err != nil {
+		_ = Unmount(dir, true) // best effort
+		return nil, err
+	}
+	if err := raiseReadahead(f.dev); err != nil {
+		f.cfg.Log.Debug("cannot raise kernel readahead; sequential reads will be slower", zap.Error(err))
+	}
+	f.enableLeases()
+	loop.start()
+	return &Mount{fs: f, loop: loop, dir: dir}, nil
+}
+
+// configure reconciles the configuration, the mount options and the client's credentials.
+func (f *FS) configure(o *Options) {
 	id := f.cfg.Volume.Identity()
 	if id != nil && id.ReadOnly {
 		o.Flags |= unix.MS_RDONLY
 	}
 	if id != nil && id.RootSquash { // so that the caches, which other users have filled, are closed to root too
 		f.cfg.Squash = cmp.Or(f.cfg.Squash, SquashRoot)
-	}
-	if err := f.primeLastKnown(ctx); err != nil {
-		return nil, err
 	}
 	f.noDirAtime = o.Flags&unix.MS_NODIRATIME != 0
 	if o.Flags&unix.MS_STRICTATIME != 0 {
@@ -65,6 +87,28 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 		f.cfg.Volume.EnableWriteBack()
 	}
 	f.syncMetadata = f.cfg.WriteThrough || o.Flags&unix.MS_DIRSYNC != 0 || f.cfg.Squash != SquashNone || id.IsRestricted()
+}
+
+// attach returns a server for the new mount on dir, whose /dev/fuse descriptor is fd.
+func (f *FS) attach(fd int, dir string, o Options) (*requestLoop, error) {
+	root, err := statCached(unix.AT_FDCWD, dir)
+	if err != nil {
+		return nil, err
+	}
+	dup, err := unix.FcntlInt(uintptr(fd), unix.F_DUPFD_CLOEXEC, 0)
+	if err != nil {
+		return nil, os.NewSyscallError("dup", err)
+	}
+	f.dev, f.device = unix.Mkdev(root.Dev_major, root.Dev_minor), os.NewFile(uintptr(dup), "/dev/fuse")
+	loop, err := f.newServer(fd, o)
+	if err != nil {
+		_ = f.device.Close()
+	}
+	return loop, err
+}
+
+// newServer returns a server that has read the kernel's INIT request from fd.
+func (f *FS) newServer(fd int, o Options) (*requestLoop, error) {
 	opts := &fuse.MountOptions{
 		Debug:         o.Debug,
 		MaxWrite:      maxRequestBytes,
@@ -75,35 +119,9 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 		EnableLocks:   true,
 		ExtraCapabilities: fuse.CAP_ASYNC_DIO | fuse.CAP_PARALLEL_DIROPS | fuse.CAP_READDIRPLUS_AUTO | fuse.CAP_DIRECT_IO_ALLOW_MMAP |
 			fuse.CAP_DONT_MASK | fuse.CAP_ATOMIC_O_TRUNC | fuse.CAP_HANDLE_KILLPRIV_V2 | fuse.CAP_EXPORT_SUPPORT,
-		Logger: zap.NewStdLog(f.cfg.Log),
+		Logger: log.New(pauseFilter{zap.NewStdLog(f.cfg.Log).Writer()}, "", 0),
 	}
-	fd, err := mountDevice(dir, o)
-	if err != nil {
-		return nil, err
-	}
-	s, err := f.newServer(fd, dir, opts)
-	if err != nil {
-		_ = Unmount(dir, true) // best effort
-		return nil, err
-	}
-	if err := raiseReadahead(f.dev); err != nil {
-		f.cfg.Log.Debug("cannot raise kernel readahead; sequential reads will be slower", zap.Error(err))
-	}
-	go s.Serve()
-	return &Mount{s, dir}, nil
-}
-
-// newServer returns a server for the mount on dir, whose /dev/fuse descriptor is fd.
-func (f *FS) newServer(fd int, dir string, opts *fuse.MountOptions) (*fuse.Server, error) {
-	root, err := statCached(unix.AT_FDCWD, dir)
-	if err != nil {
-		return nil, err
-	}
-	dup, err := unix.FcntlInt(uintptr(fd), unix.F_DUPFD_CLOEXEC, 0)
-	if err != nil {
-		return nil, os.NewSyscallError("dup", err)
-	}
-	f.dev, f.device, f.interrupts.device = unix.Mkdev(root.Dev_major, root.Dev_minor), os.NewFile(uintptr(dup), "/dev/fuse"), fd
+	f.interrupts.device = fd
 	var served fuse.RawFileSystem = f
 	if f.root != posix.RootIno {
 		served = subdirFS{f}
@@ -111,11 +129,12 @@ func (f *FS) newServer(fd int, dir string, opts *fuse.MountOptions) (*fuse.Serve
 	if f.cfg.Profile != nil {
 		served = f.cfg.Profile.Wrap(served, drainXattr)
 	}
-	s, err := fuse.NewServer(served, fmt.Sprint("/dev/fd/", fd), opts) // go-fuse adopts the existing mount
+	waiters := newLockWaiters(served)
+	s, err := fuse.NewServer(waiters, fmt.Sprint("/dev/fd/", fd), opts) // go-fuse adopts the existing mount
 	if err != nil {
-		_ = f.device.Close()
+		return nil, err
 	}
-	return s, err
+	return newRequestLoop(s, fd, waiters)
 }
 
 // raiseReadahead sets the mount's readahead to 4 MiB, which doubles sequential read throughput over
@@ -179,7 +198,7 @@ func Remount(dir string, flags uintptr) error {
 }
 
 // Wait blocks until the file system is unmounted and its last request has completed.
-func (m *Mount) Wait() { m.server.Wait() }
+func (m *Mount) Wait() { m.loop.server.Wait() }
 
 // Unmount calls [Unmount] on the mount point.
 func (m *Mount) Unmount(detach bool) error { return Unmount(m.dir, detach) }

@@ -2,11 +2,13 @@ package fusefs
 
 import (
 	"bytes"
-	"hash/maphash"
 	"maps"
+	"math/rand/v2"
 	"os"
 	"slices"
 	"sync"
+
+	"github.com/cespare/xxhash/v2"
 
 	"github.com/benchfs/benchfs/internal/posix"
 )
@@ -19,7 +21,7 @@ const (
 
 var (
 	pageSize = int64(os.Getpagesize())
-	twinSeed = maphash.MakeSeed()
+	twinSeed = rand.Uint64() // replaced by that of a predecessor
 )
 
 // twin is the clean state of a cached page. The zero value stands for a page of zeros.
@@ -30,7 +32,12 @@ type twin struct {
 
 func trimZeros(page []byte) []byte { return bytes.TrimRight(page, "\x00") }
 
-func sumPage(page []byte) uint64 { return maphash.Bytes(twinSeed, trimZeros(page)) | 1 }
+func sumPage(page []byte) uint64 {
+	var d xxhash.Digest
+	d.ResetWithSeed(twinSeed)
+	_, _ = d.Write(trimZeros(page))
+	return d.Sum64() | 1
+}
 
 // twinTable holds the twins of the cached pages of files that may be mapped writable. The kernel
 // writes back whole pages; a comparison with the twin finds the modified bytes, as in TreadMarks
@@ -51,13 +58,17 @@ type fileTwins struct {
 	sums map[int64]*[sumsPerGroup]uint64
 }
 
+func newFileTwins() *fileTwins {
+	return &fileTwins{copies: map[int64][]byte{}, sums: map[int64]*[sumsPerGroup]uint64{}}
+}
+
 // addOpens adjusts a file's count of O_RDWR handles, and drops its twins with the last one.
 func (t *twinTable) addOpens(ino posix.Ino, delta int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	file := t.files[ino]
 	if file == nil {
-		file = &fileTwins{copies: map[int64][]byte{}, sums: map[int64]*[sumsPerGroup]uint64{}}
+		file = newFileTwins()
 		t.files[ino] = file
 	}
 	if file.opens += delta; file.opens == 0 {

@@ -13,6 +13,9 @@ func (f *FS) GetXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string, des
 	if f.isRoot(h.NodeId) && name == drainXattr {
 		return f.answerDrain(cancel, h, dest)
 	}
+	if f.isRoot(h.NodeId) && name == controlXattr {
+		return copyXattr(dest, []byte(f.cfg.Control))
+	}
 	if posix.IsACLXattr(name) {
 		f.editInode(posix.Ino(h.NodeId), func(n *kernelInode) { n.lentUntil = max(n.lentUntil+1, aclLoan) })
 	}

@@ -86,6 +86,7 @@ func (s *session) recallLoop() {
 			_ = sleep(s.ctx, sessionTick) // keepAliveLoop detects an expired session
 			continue
 		}
+		s.frozen.Lock()
 		acks := newAckBatch(len(r.Recalls))
 		for _, c := range r.Recalls {
 			req.After = c.ID
@@ -100,6 +101,7 @@ func (s *session) recallLoop() {
 				}
 			})
 		}
+		s.frozen.Unlock()
 		s.returnDelegations(func() []posix.Ino { return s.cache.Renew(sent, time.Duration(r.TTLMs)*time.Millisecond, r.Term) })
 		if req.Term = r.Term; retries.tries > 1 {
 			req.Term = 0 // the period has been partly spent, so renew it at once

@@ -47,6 +47,7 @@ type session struct {
 	lingering  lingerTable
 	small      smallFiles
 	polls      pollClock
+	frozen     sync.Mutex // held during a hand-over, when new recalls are left to the successor
 
 	reclaimed chan struct{} // closed once every lock of earlier sessions is reclaimed or lost
 	ended     atomic.Bool
@@ -84,18 +85,28 @@ func (v *Volume) ensureSession(ctx context.Context) (*session, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &session{v: v, id: res.Session, opened: time.Now(), readOpens: newReadOpens(), reports: newCommitQueue(), renewing: make(chan struct{}, 1)}
+	s := v.newSession(res.Session)
 	s.lease.Store(int64(initialLease))
+	s.startLockReclaim()
+	s.start()
+	return s, nil
+}
+
+func (v *Volume) newSession(id uint64) *session {
+	s := &session{v: v, id: id, opened: time.Now(), readOpens: newReadOpens(), reports: newCommitQueue(), renewing: make(chan struct{}, 1)}
 	s.ctx, s.cancel = context.WithCancel(v.ctx)
 	s.reclaimed, s.commitsEnded, s.cache = make(chan struct{}), make(chan struct{}), metacache.New()
-	s.startLockReclaim()
-	v.session.current.Store(s)
-	v.spawn(s.keepAliveLoop)
-	if !v.spawn(s.commitLoop) {
+	return s
+}
+
+// start makes s the current session.
+func (s *session) start() {
+	s.v.session.current.Store(s)
+	s.v.spawn(s.keepAliveLoop)
+	if !s.v.spawn(s.commitLoop) {
 		close(s.commitsEnded)
 	}
-	v.spawn(s.atimeLoop)
-	return s, nil
+	s.v.spawn(s.atimeLoop)
 }
 
 // withSession calls fn with the current session, and again with a new one if that had already

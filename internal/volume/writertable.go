@@ -25,16 +25,17 @@ type writerTable struct {
 	removedAt [1024]uint64 // clock after the last removal, by hash of the inode
 }
 
+func newWriter(s *session, f file, born uint64) *writer {
+	return &writer{file: f, s: s, born: born, ops: semaphore.NewWeighted(allOps), acquiring: make(chan struct{}, 1)}
+}
+
 // add registers a write handle from the result of an open that was sent at clock start.
 func (t *writerTable) add(s *session, res *command.Result, start uint64) *writer {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	w, outdated := t.findLocked(res.Attr.Ino, start)
 	if w == nil {
-		w = &writer{
-			file: file{ino: res.Attr.Ino, layout: res.Layout}, s: s, born: t.clock.Load(),
-			ops: semaphore.NewWeighted(allOps), acquiring: make(chan struct{}, 1),
-		}
+		w = newWriter(s, file{ino: res.Attr.Ino, layout: res.Layout}, t.clock.Load())
 		if t.open == nil {
 			t.open = map[posix.Ino]*writer{}
 		}

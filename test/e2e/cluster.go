@@ -43,7 +43,13 @@ type Cluster struct {
 // override the daemons' defaults.
 func Up(t testing.TB, nodes int, env ...string) *Cluster {
 	t.Helper()
-	c := &Cluster{Dir: t.TempDir(), t: t, bin: Build(t), env: env}
+	return upFrom(t, Build(t), nodes, env...)
+}
+
+// upFrom is Up with the programs in the directory bin.
+func upFrom(t testing.TB, bin string, nodes int, env ...string) *Cluster {
+	t.Helper()
+	c := &Cluster{Dir: t.TempDir(), t: t, bin: bin, env: env}
 	port := ports.Reserve(t)
 	t.Cleanup(c.cleanup)
 	for i := range nodes {

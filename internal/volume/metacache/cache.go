@@ -6,6 +6,7 @@ package metacache
 
 import (
 	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -258,6 +259,22 @@ func (c *Cache) DropDirectory(dir posix.Ino) time.Time {
 	defer c.mu.Unlock()
 	*c.droppedAt.of(dir) = c.tick()
 	return c.start.Add(*c.kernelUntil.of(dir))
+}
+
+// KernelExpiry returns the time by which all TTLs have ended.
+func (c *Cache) KernelExpiry() time.Time {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.start.Add(slices.Max(c.kernelUntil[:]))
+}
+
+// SetKernelExpiry tells a new cache that another process has given the kernel TTLs up to t.
+func (c *Cache) SetKernelExpiry(t time.Time) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for i := range c.kernelUntil {
+		c.kernelUntil[i] = t.Sub(c.start)
+	}
 }
 
 // BeginMove must precede a rename between two directories, since the kernel keeps the TTLs of what moves.

@@ -1,0 +1,298 @@
+package volume
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/posix"
+)
+
+// A mount passes its session to another process with Freeze, Restore and Abandon. The leader does not
+// notice. See docs/decisions/0035-hand-over-a-mount.md.
+
+// ErrUnreported is wrapped by the error of [Volume.Freeze] if an application has yet to learn of a failure.
+var ErrUnreported = errors.New("an open file has lost data or a lock; retry once it has been closed")
+
+var errBusy = errors.New("requests are still in progress")
+
+// seqGap separates the successor's sequence numbers from those that a frozen session may still use for
+// reports without content.
+const seqGap = 1 << 20
+
+// Freeze commits everything that the volume has buffered, returns its delegations, and describes what
+// remains. handles must hold all files that are to stay open. No call may be in progress or begin until
+// thaw or [Volume.Abandon] is called, which must happen before the session expires. After an error the
+// volume remains usable.
+func (v *Volume) Freeze(ctx context.Context, handles map[uint64]*Handle) (_ *State, thaw func(), err error) {
+	s, err := v.ensureSession(ctx)
+	if err != nil {
+		return nil, nil, err
+	}
+	if err := s.commitAll(ctx, handles); err != nil {
+		return nil, nil, err
+	}
+	select {
+	case s.renewing <- struct{}{}: // a renewal could tell a new leader an outdated list of open files
+	case <-ctx.Done():
+		return nil, nil, ctx.Err()
+	}
+	s.frozen.Lock()
+	thaw = func() {
+		s.frozen.Unlock()
+		<-s.renewing
+	}
+	for {
+		state, err := s.describe(handles)
+		if err == nil {
+			return state, thaw, nil
+		}
+		if err != errBusy || sleep(ctx, time.Millisecond) != nil {
+			thaw()
+			return nil, nil, err
+		}
+	}
+}
+
+// commitAll leaves the session without buffered writes, queued operations and delegations.
+func (s *session) commitAll(ctx context.Context, handles map[uint64]*Handle) error {
+	for s.v.buffers.count.Load() > 0 {
+		for b, last := range s.v.buffers.sealAll() {
+			if err := b.watch(ctx, last); err != nil {
+				return err
+			}
+		}
+		if err := sleep(ctx, time.Millisecond); err != nil {
+			return err
+		}
+	}
+	for _, h := range handles {
+		if err := h.Check(ctx); !isDefinitive(err) {
+			return err
+		} else if err != nil || h.hasUnreportedError() {
+			return fmt.Errorf("inode %d: %w", h.Ino(), ErrUnreported)
+		}
+	}
+	s.lingering.release(func(*writer) bool { return true })
+	s.returnDelegations(s.cache.Reset)
+	for _, w := range s.writers.all() {
+		if !w.tryReturn() {
+			return errors.New("an application is in the middle of a large append")
+		}
+		s.reports.add(w)
+	}
+	for _, step := range []func(context.Context) error{s.awaitReclaim, s.awaitReports, s.flushAtimes} {
+		if err := step(ctx); err != nil {
+			return err
+		}
+	}
+	_, err := s.renewLease(ctx)
+	return err
+}
+
+func (h *Handle) hasUnreportedError() bool {
+	return h.f != nil && (h.f.flushErr.Load() != h.flushErrs.synced.Load() || h.f.dirty.lost.Load() > h.seenLosses.Load())
+}
+
+// tryReturn gives up the delegation with the next report, unless another client could then get between
+// the parts of an append.
+func (w *writer) tryReturn() bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.split != nil && time.Since(w.lastUsed) < maxRecallDelay {
+		return false
+	}
+	w.endSplitLocked()
+	w.returned = max(w.returned, w.grant.ID)
+	return true
+}
+
+// describe returns errBusy while background work may still change the result.
+func (s *session) describe(handles map[uint64]*Handle) (*State, error) {
+	v := s.v
+	st := &State{cluster: v.ClusterID(), session: s.id, lentFor: time.Until(s.cache.KernelExpiry())}
+	s.seqs.mu.Lock()
+	seq, idle := s.seqs.last, s.seqs.acked == s.seqs.last
+	s.seqs.mu.Unlock()
+	if st.seq = seq + seqGap; !idle {
+		return nil, errBusy
+	}
+	ids, uses, read := map[*Handle]uint64{}, map[*writer]int{}, map[posix.Ino]bool{}
+	for id, h := range handles {
+		b := h.binding.Load()
+		if b.s != s || s.ended.Load() {
+			return nil, errSessionEnded
+		}
+		ids[h] = id
+		uses[b.w]++
+		read[h.Ino()] = read[h.Ino()] || b.w == nil
+		st.handles = append(st.handles, h.describe(id))
+	}
+	for _, w := range s.writers.all() {
+		state, idle := w.describe(uses[w])
+		if st.writers = append(st.writers, state); !idle {
+			return nil, errBusy
+		}
+	}
+	var err error
+	if st.owners, err = v.locks.describe(ids); err != nil {
+		return nil, err
+	}
+	s.readOpens.mu.Lock()
+	st.openSeq = s.readOpens.lastSeq + seqGap
+	st.closed = slices.AppendSeq(slices.Collect(maps.Keys(s.readOpens.closed)), maps.Keys(s.readOpens.count))
+	s.readOpens.mu.Unlock()
+	st.closed = slices.DeleteFunc(st.closed, func(ino posix.Ino) bool { return read[ino] })
+	s.inos.mu.Lock()
+	st.nextIno, st.endIno = s.inos.next, s.inos.end
+	s.inos.mu.Unlock()
+	st.lostFlushes = v.buffers.unreported.Load()
+	for ino := range v.asyncErrors.Range {
+		st.lostOps = append(st.lostOps, ino.(posix.Ino))
+	}
+	return st, nil
+}
+
+func (h *Handle) describe(id uint64) handleState {
+	b := h.binding.Load()
+	st := handleState{id: id, attr: h.attr, cred: *h.cred, flag: h.flag, top: h.account.top[1:], writer: b.w != nil, borrowed: b.borrowed}
+	st.uid, _ = h.account.id.UID()
+	if f := h.f; f != nil {
+		if w := b.w; w != nil { // an older response may have lowered the size, which bounds the unsynced writes
+			w.mu.Lock()
+			f.size.extend(w.size, w.grant.Generation)
+			w.mu.Unlock()
+		}
+		st.layout, st.changes = f.current().layout, f.changes.Load()
+		st.size, st.generation = f.size.get()
+		st.writing, st.setid, st.hasCaps = f.writing.Load(), f.setid.Load(), f.hasCaps.Load()
+		if !f.dirty.isEmpty() {
+			f.dirty.mu.Lock()
+			st.dirtySince = f.dirty.since
+			f.dirty.mu.Unlock()
+		}
+	}
+	return st
+}
+
+// describe also reports whether nothing but the given number of handles uses w.
+func (w *writer) describe(handles int) (_ writerState, idle bool) {
+	w.s.writers.mu.Lock()
+	defer w.s.writers.mu.Unlock()
+	clean := w.isClean()
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	st := writerState{ino: w.ino, layout: w.layout, replicas: w.replicas, refs: w.refs, closes: w.closes}
+	return st, clean && handles > 0 && w.handles == handles && w.active == 0 && !w.flushing.Load()
+}
+
+func (t *lockTable) describe(ids map[*Handle]uint64) (all []ownerState, _ error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for ino, owners := range t.files {
+		for id, o := range owners {
+			handle, open := ids[o.handle]
+			if o.lost {
+				return nil, fmt.Errorf("inode %d: %w", ino, ErrUnreported)
+			} else if o.last != nil || !open {
+				return nil, errBusy
+			}
+			all = append(all, ownerState{id: id, handle: handle, held: o.held, pid: o.pid, since: o.since, closing: !o.closedAt.IsZero()})
+		}
+	}
+	return all, nil
+}
+
+// Abandon disconnects a frozen volume without ending its session. It does not wait for the recalls in
+// progress, which may depend on the successor. The caller must not call Close.
+func (v *Volume) Abandon() {
+	v.session.closing.Store(true)
+	v.mu.Lock()
+	v.closed = true
+	v.mu.Unlock()
+	v.stop()
+	_ = v.rpc.Close()
+}
+
+var errLostEarlier = errors.New("lost before the mount was upgraded")
+
+// Restore rebuilds the handles that another process has passed to [Volume.Freeze], in a volume that has
+// no session yet. They may be used after start, which must wait until that process has given up the
+// session. Until then, Close leaves the session alone.
+func (v *Volume) Restore(st *State) (handles map[uint64]*Handle, start func(), err error) {
+	if id := v.ClusterID(); id != st.cluster {
+		return nil, nil, fmt.Errorf("the mount belongs to cluster %s, but its servers now belong to %s", st.cluster, id)
+	}
+	s := v.newSession(st.session)
+	close(s.reclaimed)
+	s.seqs.last, s.seqs.acked, s.readOpens.lastSeq = st.seq, st.seq, st.openSeq
+	s.inos.next, s.inos.end = st.nextIno, st.endIno
+	s.cache.SetKernelExpiry(time.Now().Add(st.lentFor))
+	for _, ino := range st.closed {
+		s.readOpens.closed[ino] = st.openSeq
+	}
+	s.writers.open = map[posix.Ino]*writer{}
+	for _, saved := range st.writers {
+		w := newWriter(s, file{ino: saved.ino, layout: saved.layout}, 0)
+		w.replicas, w.refs, w.closes = saved.replicas, saved.refs, saved.closes
+		w.mayHavePeers.Store(true)
+		s.writers.open[w.ino] = w
+	}
+	handles = map[uint64]*Handle{}
+	for _, saved := range st.handles {
+		if saved.writer && s.writers.open[saved.attr.Ino] == nil {
+			return nil, nil, fmt.Errorf("open file %d has no writer", saved.id)
+		}
+		handles[saved.id] = s.restoreHandle(&saved)
+	}
+	for _, saved := range st.owners {
+		h := handles[saved.handle]
+		if h == nil {
+			return nil, nil, fmt.Errorf("a lock belongs to the unknown open file %d", saved.handle)
+		}
+		o := v.locks.addOwner(saved.id.unlockAll(h.Ino()))
+		o.handle, o.held, o.pid, o.since, o.sessions = h, saved.held, saved.pid, saved.since, []uint64{s.id}
+		if saved.closing {
+			o.closedAt = time.Now()
+		}
+	}
+	return handles, func() {
+		v.buffers.unreported.Store(st.lostFlushes)
+		for _, ino := range st.lostOps {
+			v.asyncErrors.Store(ino, errLostEarlier)
+		}
+		s.start()
+	}, nil
+}
+
+func (s *session) restoreHandle(st *handleState) *Handle {
+	h := &Handle{v: s.v, attr: st.attr, cred: new(st.cred), flag: st.flag, account: s.v.usage.getAccount(accountKey{uid: st.uid, top: st.top})}
+	b := &binding{s: s, borrowed: st.borrowed}
+	if h.binding.Store(b); st.writer {
+		b.w = s.writers.open[h.Ino()]
+		b.w.handles++
+	} else {
+		s.readOpens.addLocal(h.Ino())
+	}
+	if !st.attr.Mode.IsRegular() {
+		return h
+	}
+	// This marks all of the file as unsynced, so the next fsync covers the predecessor's writes.
+	h.f = s.v.inodes.get(file{ino: h.Ino(), layout: st.layout}, &posix.Attr{Size: st.size, Generation: st.generation, Writing: st.writing})
+	h.f.setid.Store(st.setid)
+	h.f.hasCaps.Store(st.hasCaps)
+	h.f.changes.Store(st.changes)
+	if st.dirtySince != 0 {
+		h.f.dirty.since = st.dirtySince
+	}
+	return h
+}
+
+// Opener returns the caller that opened the file, or nil.
+func (h *Handle) Opener() Caller { return h.opener }
+
+// SetOpener sets the opener of a handle from [Volume.Restore], before it is used.
+func (h *Handle) SetOpener(c Caller) { h.opener = c }

@@ -1,0 +1,113 @@
+package volume
+
+import (
+	"time"
+
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/posix"
+)
+
+// State describes a frozen volume. Its encoding is part of the hand-over format of package fusefs.
+type State struct {
+	cluster         string
+	session         uint64
+	seq, openSeq    uint64        // the successor's numbers start above these
+	nextIno, endIno posix.Ino     // reserved for the session
+	lentFor         time.Duration // for which the kernel may still use leased metadata
+	closed          []posix.Ino   // that the leader may take to be open for reading
+	lostOps         []posix.Ino   // see Volume.asyncErrors
+	lostFlushes     int64         // that no call has reported
+
+	writers []writerState
+	handles []handleState
+	owners  []ownerState
+}
+
+// Code implements [codec.Message].
+func (s *State) Code(c *codec.Coder) {
+	c.String(&s.cluster)
+	codec.Uint(c, &s.session)
+	codec.Uint(c, &s.seq)
+	codec.Uint(c, &s.openSeq)
+	codec.Uint(c, &s.nextIno)
+	codec.Uint(c, &s.endIno)
+	codec.Int(c, &s.lentFor)
+	codec.Slice(c, &s.closed, codec.Uint)
+	codec.Slice(c, &s.lostOps, codec.Uint)
+	codec.Int(c, &s.lostFlushes)
+	codec.Messages(c, &s.writers)
+	codec.Messages(c, &s.handles)
+	codec.Messages(c, &s.owners)
+}
+
+// writerState is a writer without a delegation.
+type writerState struct {
+	ino      posix.Ino
+	layout   placement.Layout
+	replicas uint8
+	refs     int
+	closes   uint32
+}
+
+func (s *writerState) Code(c *codec.Coder) {
+	codec.Uint(c, &s.ino)
+	s.layout.Code(c)
+	codec.Uint(c, &s.replicas)
+	codec.Int(c, &s.refs)
+	codec.Uint(c, &s.closes)
+}
+
+// handleState is a Handle with its binding, its account and its inode.
+type handleState struct {
+	id               uint64
+	attr             posix.Attr
+	cred             posix.Cred
+	flag             int
+	uid              uint32
+	top              string
+	writer, borrowed bool
+
+	layout                  placement.Layout
+	size                    int64
+	generation, changes     uint64
+	writing, setid, hasCaps bool
+	dirtySince              placement.Epoch // 0 if everything is synced
+}
+
+func (s *handleState) Code(c *codec.Coder) {
+	codec.Uint(c, &s.id)
+	s.attr.Code(c)
+	s.cred.Code(c)
+	codec.Int(c, &s.flag)
+	codec.Uint(c, &s.uid)
+	c.String(&s.top)
+	c.Bits(&s.writer, &s.borrowed, &s.writing, &s.setid, &s.hasCaps)
+	s.layout.Code(c)
+	codec.Int(c, &s.size)
+	codec.Uint(c, &s.generation)
+	codec.Uint(c, &s.changes)
+	codec.Uint(c, &s.dirtySince)
+}
+
+// ownerState is a lockOwner without requests.
+type ownerState struct {
+	id      ownerID
+	handle  uint64
+	held    []lockRange
+	pid     uint32
+	since   uint64
+	closing bool
+}
+
+func (s *ownerState) Code(c *codec.Coder) {
+	codec.Uint(c, &s.id.id)
+	c.Bits(&s.id.flock, &s.closing)
+	codec.Uint(c, &s.handle)
+	codec.Slice(c, &s.held, func(c *codec.Coder, r *lockRange) {
+		codec.Int(c, &r.start)
+		codec.Int(c, &r.end)
+	})
+	codec.Uint(c, &s.pid)
+	codec.Uint(c, &s.since)
+}
