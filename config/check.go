@@ -92,7 +92,10 @@ func (c *Config) check() []configError {
 		fail("cluster.durability", "%q is not one of %s", c.Cluster.Durability, strings.Join(Durabilities, ", "))
 	}
 	checkRange("network.timeout_secs", int64(c.Network.TimeoutSecs), 1, 3600)
-	checkRange("network.max_connections", int64(c.Network.MaxConnections), 1, maxCount)
+	checkRange("network.max_connections", int64(c.Network.MaxConnections), 0, maxCount)
+	if d := c.Network.IdleTimeout; d != 0 && d < second {
+		fail("network.idle_timeout", "%s is neither 0 nor at least 1s", d)
+	}
 	checkRange("cache.metadata_cache_entries", int64(c.Cache.MetadataCacheEntries), 0, maxCount)
 	checkRange("cache.chunk_cache_mb", int64(c.Cache.ChunkCacheMB), 0, maxCount)
 	checkRange("cache.cache_ttl_secs", int64(c.Cache.CacheTTLSecs), 0, maxCount)

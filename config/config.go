@@ -96,8 +96,9 @@ type Network struct {
 	AdvertiseAddr    string   `toml:"advertise_addr" effect:"restart,node"` // defaults to BindAddr, with the host name in place of a wildcard
 	Peers            []string `toml:"peers" effect:"restart,node"`
 	TimeoutSecs      int      `toml:"timeout_secs" effect:"restart,node"`
-	MaxConnections   int      `toml:"max_connections" effect:"restart,node"`   // per listener
+	MaxConnections   int      `toml:"max_connections" effect:"restart,node"`   // per listener; 0 derives it from RLIMIT_NOFILE
 	RouteConnections []string `toml:"route_connections" effect:"restart,node"` // per-route overrides, such as "web=100"
+	IdleTimeout      Duration `toml:"idle_timeout" effect:"restart,node"`      // of RPC connections; 0 keeps them open
 	Transport        string   `toml:"transport" effect:"restart,node"`         // one of Transports
 	LocalReads       bool     `toml:"local_reads" effect:"restart,node"`       // allow short-circuit reads
 	// Credentials: either a certificate, key and CA, or a shared secret. The files are reloaded
@@ -203,7 +204,7 @@ func Default() *Config {
 		Node:    Node{NodeID: host, DataDir: cmp.Or(os.Getenv("STATE_DIRECTORY"), "benchfs-data"), LogLevel: "info", Confine: true},
 		Storage: Storage{ChunkSize: 4 << 20, UseIOUring: true, Weight: 100, Replicas: 1, ScrubInterval: 7 * day, ScrubMBPerSec: 50},
 		Cluster: Cluster{Durability: Durabilities[0], MetadataReplicas: 5, DownAfter: 3 * second, OutAfter: 600 * second, SessionTimeout: 15 * second, RootOwner: defaultRootOwner()},
-		Network: Network{BindAddr: "127.0.0.1:50051", TimeoutSecs: 30, MaxConnections: 4096, Transport: Transports[0], LocalReads: true, Encrypt: Encryptions[0]},
+		Network: Network{BindAddr: "127.0.0.1:50051", TimeoutSecs: 30, IdleTimeout: 60 * second, Transport: Transports[0], LocalReads: true, Encrypt: Encryptions[0]},
 		Cache:   Cache{MetadataCacheEntries: 1000, ChunkCacheMB: 32, LeaseSecs: 2},
 		Metrics: Metrics{
 			HTTPAddr: "127.0.0.1:9180", Store: true, Retention: 15 * day, PushInterval: 10 * second, Replicas: 3, SlowRequest: second / 10, TracesOneIn: 1000,

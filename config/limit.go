@@ -1,10 +1,12 @@
 package config
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strconv"
 	"strings"
+	"syscall"
 
 	"github.com/benchfs/benchfs/internal/bytesize"
 )
@@ -74,14 +76,32 @@ func (c *Cluster) Limits() []Limit {
 // Routes are the listeners that have a connection limit.
 var Routes = []string{"rpc", "http", "web", "grpc", "dns"}
 
-// ConnectionLimit returns the maximum number of connections for one of [Routes].
+// ConnectionLimit returns the maximum number of connections for one of [Routes]. Unless it is
+// configured, it depends on this process's limit on open files.
 func (n Network) ConnectionLimit(route string) int {
+	files := syscall.Rlimit{Cur: 1024}
+	_ = syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files) // Go has raised the soft limit to the hard one
+	return cmp.Or(n.ConfiguredLimit(route), deriveConnectionLimit(route, int(min(files.Cur, 1<<30))))
+}
+
+// ConfiguredLimit is like [Network.ConnectionLimit], but returns 0 for a limit that is not configured.
+func (n Network) ConfiguredLimit(route string) int {
 	for _, text := range slices.Backward(n.RouteConnections) {
 		if name, limit, _ := parseRoute(text); name == route { // already validated
 			return limit
 		}
 	}
 	return n.MaxConnections
+}
+
+// deriveConnectionLimit divides the file descriptors that data files and pending handshakes leave. With
+// all routes and tunnels full, about an eighth of them remains for the connections between nodes.
+func deriveConnectionLimit(route string, files int) int {
+	sockets := max(files-2048, files/4)
+	if route == "rpc" {
+		return min(max(sockets*2/3, 1), 1<<16) // the upper bound limits their memory
+	}
+	return min(max(sockets/32, 128), 4096)
 }
 
 func parseRoute(text string) (route string, limit int, err error) {

@@ -61,7 +61,7 @@ func (h Host) withDefaults(creds *auth.Credentials, network config.Network) (Hos
 		h.FS = vfs.OS
 	}
 	if h.Transport == nil {
-		cfg := tcp.Config{Credentials: creds, Encryption: tcp.Encryption(network.Encrypt)}
+		cfg := tcp.Config{Credentials: creds, Encryption: tcp.Encryption(network.Encrypt), Member: true}
 		if network.Transport == "ucx" {
 			if err := ucx.Open(); err != nil {
 				return h, fmt.Errorf("network.transport: %w", err)

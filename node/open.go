@@ -161,7 +161,7 @@ func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
 	n.member = cluster.NewMember(cluster.MemberConfig{
 		Identity: n.identity, Peers: peers, Storage: n.storage, Meta: n.meta, RPC: client,
 		Log: env.Log, Settings: n.settings, Now: env.Now, Layout: n.meta.DefaultLayout,
-		MaxTunnels: max(cfg.Network.ConnectionLimit("rpc")/4, 1),
+		MaxTunnels: max(cfg.Network.ConnectionLimit("rpc")/16, 1),
 		Store:      func() wire.StoreReport { return n.monitor.StoreReport() },
 	})
 	n.rpc.listener.ServeTunnels(n.member.AdmitTunnel)

@@ -57,7 +57,7 @@ func openRPC(ctx context.Context, env *environment, closers *closerStack) (*rpcE
 	e.server = rpc.NewServer(rpc.ServerConfig{
 		Log:        env.Log.Named("rpc"),
 		Registerer: env.registry, Timeout: timeout, Zones: env.zones, Slow: slow, Tracer: tracer, Rules: authz.RPCRules(env.audit),
-		MaxConns: cfg.Network.ConnectionLimit("rpc"), BodyBytes: bodyBudget(env.MemoryBytes),
+		MaxConns: cfg.Network.ConnectionLimit("rpc"), IdleTimeout: time.Duration(cfg.Network.IdleTimeout), BodyBytes: bodyBudget(env.MemoryBytes),
 	})
 	return e, nil
 }

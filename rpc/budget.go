@@ -143,6 +143,10 @@ func (s *Server) closeStalledConns() {
 		return
 	}
 	defer s.stallScanMu.Unlock()
+	if time.Since(s.stallScan) < pressureInterval/5 { // every waiting call asks for a scan
+		return
+	}
+	s.stallScan = time.Now()
 	s.peers.Range(func(key, _ any) bool {
 		if p := key.(*serverConn); p.inbound.stalled() || p.outbound.stalled() {
 			s.recordRejection(p.tc.RemoteAddr(), errStalled)

@@ -176,7 +176,7 @@ func (c *Client) roundTrip(ctx context.Context, addr string, q *request, timed b
 			q.sent = time.Now()
 		}
 		n, err = cc.call(ctx, q)
-		if errors.Is(err, transport.ErrUnsent) && !fresh {
+		if errors.Is(err, transport.ErrUnsent) && (!fresh || errors.Is(err, errDrained)) {
 			continue
 		}
 		return n, q.classifyError(addr, err)

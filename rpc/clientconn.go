@@ -23,13 +23,17 @@ const (
 	largeCallBytes    = 256 << 10 // from this size, data transfer dominates the cost of a call
 )
 
-var errNotStarted = errors.New("call not started")
+var (
+	errNotStarted = errors.New("call not started")
+	errDrained    = fmt.Errorf("%w: drained", transport.ErrUnsent)
+)
 
 // clientConn is the client side of a connection. It multiplexes up to maxCalls calls.
 type clientConn struct {
 	tc       transport.Conn
 	stats    *trafficStats
 	draining atomic.Bool // no new calls are accepted
+	drained  atomic.Bool // and that is not because of a failure
 	slots    slotTable
 	used     chan struct{} // semaphore: one element for each slot in use
 
@@ -68,6 +72,10 @@ func (cc *clientConn) call(ctx context.Context, q *request) (int, error) {
 	number, err := cc.acquireSlot(ctx, q)
 	if err != nil {
 		return 0, err
+	}
+	if cc.drained.Load() { // drain may have seen no slot in use, and be about to close the connection
+		cc.releaseSlot(number)
+		return 0, errDrained
 	}
 	s := cc.slots.get(number)
 	s.begin(q.in)
@@ -141,6 +149,7 @@ func (cc *clientConn) releaseSlot(number uint16) {
 
 // drain closes the connection once its calls have completed. Later calls dial a new one.
 func (cc *clientConn) drain() {
+	cc.drained.Store(true)
 	cc.draining.Store(true)
 	cc.closeIfDrained()
 }

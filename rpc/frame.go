@@ -20,7 +20,7 @@ const (
 	kindReply                   // followed by a wire.Status and, if OK, the reply fields
 	kindRefuse                  // the call was not and will not be started
 	kindCancel                  // the caller stopped waiting; the server still replies
-	kindDrain                   // the server is shutting down; send no new calls
+	kindDrain                   // the server is shutting down or the connection is idle; send no new calls
 	kindPing                    // keepalive request from the client
 	kindPong                    // response to kindPing
 	kindJob                     // the rest of the head is the name of the client's job

@@ -28,13 +28,15 @@ type ServerConfig struct {
 	Log        *zap.Logger           // nil disables logging
 	Registerer prometheus.Registerer // nil disables metrics export
 	Zones      *zones.Set            // connection and call statistics; nil means a private set
-	MaxConns   int                   // further connections are rejected as busy; 0 means 4096
+	MaxConns   int                   // further clients are rejected as busy; members do not count; 0 means 4096
 	Workers    int                   // Workers limits concurrent handlers per hop, excluding Inline and parked ones. 0 means 128.
 	// BodyBytes is the memory budget for the request bodies of each hop, and separately for all
 	// reply bodies. A larger body takes the whole budget. The budgets for parked calls scale with
 	// it. 0 means 256 MiB.
 	BodyBytes int64
 	Tracer    trace.Tracer // nil disables tracing
+	// IdleTimeout is how long a connection without calls stays open at least. 0 means forever.
+	IdleTimeout time.Duration
 	// Slow returns the latency threshold of the slow request log. nil or 0 disables the log.
 	Slow func() time.Duration
 	// Timeout returns the timeout for calls that specify none. nil means 30 s.
@@ -85,9 +87,10 @@ type Server struct {
 	stats       *trafficStats
 	conns       *connStats
 	serverZones [2]*zones.Zone // server zones for control and bulk calls
-	open        atomic.Int64
-	peers       sync.Map   // set of open *serverConn
-	stallScanMu sync.Mutex // held while scanning for stalled connections
+	clients     atomic.Int64   // open connections that count against MaxConns
+	peers       sync.Map       // set of open *serverConn
+	stallScanMu sync.Mutex     // held while scanning for stalled connections
+	stallScan   time.Time      // of the last scan
 
 	unknown, nested *method // reject unknown methods and calls over the hop limit
 }
@@ -178,12 +181,19 @@ func (s *Server) acceptLoop(drainCtx, abortCtx context.Context, l transport.List
 		case err != nil:
 			return fmt.Errorf("accept on %s: %w", l.Addr(), err)
 		}
-		if s.open.Add(1) > int64(s.cfg.MaxConns) {
+		switch {
+		case transport.PeerOf(tc).Member: // no number of clients may keep the nodes apart
+			conns.Go(func() { s.serveConn(drainCtx, abortCtx, tc) })
+		case s.clients.Add(1) <= int64(s.cfg.MaxConns):
+			conns.Go(func() {
+				defer s.clients.Add(-1)
+				s.serveConn(drainCtx, abortCtx, tc)
+			})
+		default:
+			s.clients.Add(-1)
 			s.recordRejection(tc.RemoteAddr(), errBusy)
 			conns.Go(func() { s.rejectBusy(tc) })
-			continue
 		}
-		conns.Go(func() { s.serveConn(drainCtx, abortCtx, tc) })
 	}
 }
 
@@ -191,7 +201,6 @@ var errBusy = errors.New("too many connections")
 
 // rejectBusy notifies a client that the connection limit is reached and disconnects it.
 func (s *Server) rejectBusy(tc transport.Conn) {
-	defer s.open.Add(-1)
 	defer tc.Close()
 	if err := tc.Send([]byte{byte(kindBusy)}); err != nil {
 		s.cfg.Log.Debug("busy notification not delivered; closing connection", zap.String("peer", tc.RemoteAddr()), zap.Error(err))

@@ -30,6 +30,7 @@ type serverConn struct {
 	body  requestBody             // body of the frame being received
 
 	inbound, outbound transferTracker
+	reader            atomic.Int32 // see closeWhenIdle
 
 	mu       sync.Mutex
 	calls    []*call       // cancelable calls, by call number; grows on demand
@@ -44,7 +45,6 @@ type serverConn struct {
 // serveConn serves tc until the client disconnects. Canceling drainCtx starts a graceful shutdown,
 // and canceling abortCtx cancels the calls in flight.
 func (s *Server) serveConn(drainCtx, abortCtx context.Context, tc transport.Conn) {
-	defer s.open.Add(-1)
 	s.conns.total.Inc()
 	s.conns.open.Inc()
 	defer s.conns.open.Dec()
@@ -67,6 +67,9 @@ func (s *Server) serveConn(drainCtx, abortCtx context.Context, tc transport.Conn
 		close(drained)
 	})
 	err := tc.Send([]byte{byte(kindWelcome)})
+	if s.cfg.IdleTimeout > 0 {
+		defer sc.closeWhenIdle(s.cfg.IdleTimeout)()
+	}
 	for err == nil {
 		err = sc.receiveFrame()
 	}
@@ -123,7 +126,9 @@ func (sc *serverConn) receiveFrame() error {
 			return err
 		}
 	}
+	sc.reader.Store(readerWaiting)
 	head, _, err := sc.tc.Recv(sc.alloc)
+	sc.reader.Store(readerBusy)
 	body := sc.body
 	sc.body = requestBody{}
 	if body.Buffer != nil {
@@ -159,6 +164,7 @@ func (sc *serverConn) receiveFrame() error {
 // allocBody allocates the buffer for a request body. It blocks while the memory budget is
 // exhausted, which applies backpressure to the client.
 func (sc *serverConn) allocBody(head []byte, n int) ([]byte, error) {
+	sc.reader.Store(readerBusy)
 	s := scratchPool.Get().(*scratch)
 	h, _, err := s.parseHeader(head)
 	s.release()

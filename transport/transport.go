@@ -56,6 +56,9 @@ type Peer struct {
 	Addr      string
 	Identity  *auth.Identity // nil if the listener does not authenticate
 	Encrypted bool
+	// Member means that the peer has dialed as a node of the cluster. If the listener authenticates,
+	// it also has a node's credential.
+	Member bool
 }
 
 // PeerOf returns the client on an accepted connection. A Conn that authenticates has a Peer method.

@@ -1,6 +1,7 @@
 package doctor
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"os"
@@ -36,8 +37,10 @@ func (e *examination) checkFUSE(context.Context) {
 	e.add(Failed, advice+" File commands such as 'benchfs put' need no mount.", "cannot mount: %v", err)
 }
 
-// spareFiles is what a node needs besides its RPC connections: data files, logs and metrics blocks.
-const spareFiles = 1024
+const (
+	spareFiles       = 1024 // what a node needs besides its RPC connections: data files, logs and metrics blocks
+	usualConnections = 4096 // assumed unless a limit is configured
+)
 
 func (e *examination) checkLimits(context.Context) {
 	type limit struct {
@@ -46,7 +49,7 @@ func (e *examination) checkLimits(context.Context) {
 		needed, sufficient uint64
 	}
 	limits := []limit{
-		{unix.RLIMIT_NOFILE, "open files", "-n", "LimitNOFILE", spareFiles, uint64(e.cfg.Network.ConnectionLimit("rpc")) + spareFiles},
+		{unix.RLIMIT_NOFILE, "open files", "-n", "LimitNOFILE", spareFiles, uint64(cmp.Or(e.cfg.Network.ConfiguredLimit("rpc"), usualConnections)) + spareFiles},
 		{unix.RLIMIT_FSIZE, "file size", "-f", "LimitFSIZE", 1 << 30, unix.RLIM_INFINITY},
 		{unix.RLIMIT_AS, "address space", "-v", "LimitAS", 0, unix.RLIM_INFINITY},
 		{unix.RLIMIT_NPROC, "threads", "-u", "LimitNPROC", 0, 1024},
@@ -75,6 +78,6 @@ func (e *examination) checkLimits(context.Context) {
 			"the limit on %s is %d", l.name, r.Cur)
 	}
 	if fine {
-		e.pass("the limits on open files, file size, address space and threads suffice")
+		e.pass("the limits on open files, file size, address space and threads suffice for %d client connections", e.cfg.Network.ConnectionLimit("rpc"))
 	}
 }

@@ -49,6 +49,12 @@ func Up(t testing.TB, nodes int, env ...string) *Cluster {
 // upFrom is Up with the programs in the directory bin.
 func upFrom(t testing.TB, bin string, nodes int, env ...string) *Cluster {
 	t.Helper()
+	return upWithFlags(t, bin, nodes, nil, env...)
+}
+
+// upWithFlags passes further flags to 'benchfs up'.
+func upWithFlags(t testing.TB, bin string, nodes int, flags []string, env ...string) *Cluster {
+	t.Helper()
 	c := &Cluster{Dir: t.TempDir(), t: t, bin: bin, env: env}
 	port := ports.Reserve(t)
 	t.Cleanup(c.cleanup)
@@ -56,7 +62,7 @@ func upFrom(t testing.TB, bin string, nodes int, env ...string) *Cluster {
 		c.Servers = append(c.Servers, fmt.Sprintf("127.0.0.1:%d", port+2*i))
 		c.HTTP = append(c.HTTP, fmt.Sprintf("127.0.0.1:%d", port+2*i+1))
 	}
-	c.Run("up", "--dir", c.Dir, "--nodes", strconv.Itoa(nodes), "--port", strconv.Itoa(port))
+	c.Run(append([]string{"up", "--dir", c.Dir, "--nodes", strconv.Itoa(nodes), "--port", strconv.Itoa(port)}, flags...)...)
 	return c
 }
 

@@ -20,7 +20,8 @@ type conn struct {
 
 func newConn(nc *trackedConn, stall time.Duration) *conn {
 	c := &conn{nc: nc}
-	c.r = reader{nc: nc.Conn, stall: stall, checksums: nc.checksums, lowWater: newLowWaterMark(nc.Conn), buf: make([]byte, readBufferBytes)}
+	c.r = reader{nc: nc.Conn, stall: stall, checksums: nc.checksums, lowWater: newLowWaterMark(nc.Conn)}
+	c.r.pool, c.r.socket = framePool, newSocketReader(nc.Conn, &c.r.pooledBuffer)
 	c.w.nc, c.w.checksums = nc.Conn, nc.checksums
 	c.w.handoff = c.Flush
 	c.w.cond.L = &c.w.mu
@@ -83,7 +84,7 @@ func (c *conn) Close() error {
 // Peer supports [transport.PeerOf].
 func (c *conn) Peer() transport.Peer {
 	_, encrypted := c.nc.Conn.(*tlsConn)
-	return transport.Peer{Addr: c.RemoteAddr(), Identity: c.nc.identity, Encrypted: encrypted}
+	return transport.Peer{Addr: c.RemoteAddr(), Identity: c.nc.identity, Encrypted: encrypted, Member: c.nc.member}
 }
 
 // RemoteAddr implements [transport.Conn].

@@ -42,6 +42,7 @@ const (
 	flagChecksums = 1 << iota // body checksums
 	flagUpgrade               // switch to a faster transport (UCX)
 	flagPlaintext             // stop using TLS; the client's hello is followed by a pathDigest
+	flagMember                // the client is a node of the cluster
 )
 
 // helloMessage is the first message in each direction: the magic followed by four bytes. The client
@@ -58,6 +59,9 @@ func newHello(a, b, c byte, from *trackedConn) helloMessage {
 	}
 	if from.plaintext {
 		g[7] |= flagPlaintext
+	}
+	if from.member {
+		g[7] |= flagMember
 	}
 	return g
 }
@@ -150,6 +154,7 @@ func serverHandshake(c *trackedConn, serves func(service byte) bool) (service by
 	}
 	c.checksums = c.checksums || g[7]&flagChecksums != 0 || needsChecksums(c)
 	c.upgrade = c.upgrade && g[7]&flagUpgrade != 0
+	c.member = g[7]&flagMember != 0 && c.identity.Has(auth.Node)
 	reply := newHello(min(maxVersion, max(g[5], minVersion)), result, 0, c)
 	if _, werr := c.Write(reply[:]); err == nil {
 		err = werr

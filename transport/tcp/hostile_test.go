@@ -221,7 +221,7 @@ func FuzzReader(f *testing.F) {
 	f.Add(appendHead(nil, make([]byte, 70_000), 1))
 	f.Add([]byte("\xff\xff\x0f\x00\xff\xff\x0f\x00\x00\x00\x00\x00"))
 	f.Fuzz(func(t *testing.T, stream []byte) {
-		r := reader{checksums: true, nc: bytesConn{Reader: bytes.NewReader(stream)}, buf: make([]byte, readBufferBytes)}
+		r := reader{checksums: true, nc: bytesConn{Reader: bytes.NewReader(stream)}, pooledBuffer: pooledBuffer{pool: framePool}}
 		var reencoded []byte
 		for {
 			head, body, err := r.readFrame(func(_ []byte, n int) ([]byte, error) { return make([]byte, min(n, len(stream))), nil })

@@ -15,6 +15,7 @@ const (
 	readBufferBytes = 64 << 10  // read buffer size; one read can return many smaller frames
 	lowWaterBytes   = 512 << 10 // receive low-water mark while reading a large body
 	pieceBytes      = 256 << 10 // checksum and copy unit for large bodies; fits in the CPU cache
+	firstReadBytes  = 512       // what a reader without a socket holds while it waits
 )
 
 // reader decodes frames from a connection.
@@ -25,12 +26,13 @@ type reader struct {
 	inLargeFrame bool          // a large frame is partially read
 	lowWater     *lowWaterMark // nil if nc is not a plain TCP socket
 	woken        atomic.Bool
-	deadline     time.Time // read deadline of nc; zero means none
-	grace        int       // bytes until the deadline is extended; 0 if unset, -1 to force a reset
-	buf          []byte    // buf[off:end] is received but not yet consumed
-	off          int
-	end          int
-	largeHead    []byte // head of a frame that does not fit into buf
+	deadline     time.Time     // read deadline of nc; zero means none
+	grace        int           // bytes until the deadline is extended; 0 if unset, -1 to force a reset
+	socket       *socketReader // nil if nc is not a plain TCP socket
+	first        []byte        // used instead of socket
+	pooledBuffer               // released while the reader waits between frames
+	off, end     int           // buf[off:end] is received but not yet consumed
+	largeHead    []byte        // head of a frame that does not fit into buf
 }
 
 // frameSize returns the encoded size of a frame.
@@ -53,6 +55,9 @@ func (r *reader) ready() bool {
 // readFrame implements Recv of [transport.Conn].
 func (r *reader) readFrame(alloc transport.BodyAllocator) (head, body []byte, err error) {
 	r.inLargeFrame = false
+	if cap(r.largeHead) > firstReadBytes {
+		r.largeHead = nil
+	}
 	if r.grace > 0 {
 		r.grace = -1 // each frame gets a new deadline
 	}
@@ -64,7 +69,7 @@ func (r *reader) readFrame(alloc transport.BodyAllocator) (head, body []byte, er
 		return nil, nil, err
 	}
 	size := r.frameSize(h, n)
-	if size > len(r.buf) {
+	if size > readBufferBytes {
 		return r.readLargeFrame(alloc, h, n)
 	}
 	if err := r.fill(size); err != nil {
@@ -92,9 +97,6 @@ func (r *reader) readLargeFrame(alloc transport.BodyAllocator, h, n int) (head, 
 	r.inLargeFrame = true
 	var prefix [prefixBytes]byte
 	r.off += copy(prefix[:], r.buf[r.off:])
-	if cap(r.largeHead) > readBufferBytes {
-		r.largeHead = nil
-	}
 	r.largeHead = r.largeHead[:0]
 	for h > len(r.largeHead) {
 		if err := r.fill(1); err != nil {
@@ -156,7 +158,7 @@ func (r *reader) readBody(dst []byte, n int) error {
 	return checkBody(sum, r.buf[r.off-trailerBytes:])
 }
 
-// fill reads until at least n bytes are buffered. n must not exceed len(buf).
+// fill reads until at least n bytes are buffered. n must not exceed readBufferBytes.
 func (r *reader) fill(n int) error {
 	if r.end-r.off >= n {
 		return nil
@@ -184,8 +186,9 @@ func (r *reader) wake() {
 	_ = r.nc.SetReadDeadline(time.Unix(1, 0)) // fails only if the connection is closed
 }
 
-// read reads from the peer. The stall timeout applies within a frame, but not between frames.
-func (r *reader) read(p []byte) (int, error) {
+// read reads from the peer. Within a frame it reads into p, and the stall timeout applies. Between
+// frames it reads into the start of buf, which it may replace.
+func (r *reader) read(p []byte) (n int, err error) {
 	for {
 		midFrame := r.inLargeFrame || r.off < r.end
 		if err := r.updateDeadline(midFrame); err != nil {
@@ -194,7 +197,11 @@ func (r *reader) read(p []byte) (int, error) {
 		if !midFrame && r.woken.Swap(false) {
 			return 0, transport.ErrWoken
 		}
-		n, err := r.nc.Read(p)
+		if midFrame {
+			n, err = r.nc.Read(p)
+		} else {
+			n, err = r.awaitFrame()
+		}
 		if n > 0 || !errors.Is(err, os.ErrDeadlineExceeded) {
 			if r.grace != 0 {
 				r.grace = max(r.grace-n, -1)
@@ -207,6 +214,21 @@ func (r *reader) read(p []byte) (int, error) {
 		}
 		r.grace = -1
 	}
+}
+
+// awaitFrame reads the first bytes of a frame into buf, and does not hold buf while it waits.
+func (r *reader) awaitFrame() (int, error) {
+	if r.socket != nil {
+		return r.socket.read()
+	}
+	if r.release(); r.first == nil {
+		r.first = make([]byte, firstReadBytes)
+	}
+	n, err := r.nc.Read(r.first) // TLS and UCX buffer the rest, so this adds no system call
+	if n > 0 {
+		r.acquire()
+	}
+	return copy(r.buf, r.first[:n]), err
 }
 
 // updateDeadline sets or clears the read deadline if it needs to change.

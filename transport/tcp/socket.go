@@ -39,14 +39,20 @@ type lowWaterMark struct {
 	call func(fd uintptr)
 }
 
-// newLowWaterMark returns nil if c is not a plain TCP socket.
-func newLowWaterMark(c net.Conn) *lowWaterMark {
+// findSocket returns nil if c is not an open, plain TCP socket.
+func findSocket(c net.Conn) syscall.RawConn {
 	t, ok := c.(*net.TCPConn)
 	if !ok {
 		return nil
 	}
-	raw, err := t.SyscallConn()
-	if err != nil {
+	raw, _ := t.SyscallConn() // nil after an error
+	return raw
+}
+
+// newLowWaterMark returns nil if c is not a plain TCP socket.
+func newLowWaterMark(c net.Conn) *lowWaterMark {
+	raw := findSocket(c)
+	if raw == nil {
 		return nil
 	}
 	b := &lowWaterMark{raw: raw, n: 1}

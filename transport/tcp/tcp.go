@@ -25,6 +25,8 @@ type Config struct {
 	// are closed when the peer's certificate expires or is revoked. Only nodes may open byte streams.
 	Credentials *auth.Credentials
 	Encryption  Encryption
+	// Member marks outbound connections as those of a cluster node; see [transport.Peer].
+	Member bool
 	// HandshakeTimeout limits connection setup. 0 means 5 s.
 	HandshakeTimeout time.Duration
 	// StallTimeout is how long a peer may pause within a frame, or stop reading, before it is
@@ -133,7 +135,7 @@ func (t *Transport) handshake(ctx context.Context, c *trackedConn, addr string, 
 			c.unwatch = t.cfg.Credentials.Watch(c.Conn.(*tlsConn).ConnectionState(), func() { nc.Close() })
 		}
 	}
-	c.plaintext = t.cfg.Encryption.permitsPlaintext(c.Conn)
+	c.plaintext, c.member = t.cfg.Encryption.permitsPlaintext(c.Conn), t.cfg.Member
 	err := clientHandshake(c, service)
 	if err == nil {
 		err = c.upgradeConn(t.cfg)
@@ -161,6 +163,7 @@ type trackedConn struct {
 	checksums bool           // bodies carry checksums
 	upgrade   bool           // both sides support Config.Upgrade
 	plaintext bool           // both sides stop using TLS after the handshake
+	member    bool           // the client is a node of the cluster
 	identity  *auth.Identity // of an inbound connection's client
 	unwatch   func()         // ends the watch on its certificate; may be nil
 	closed    atomic.Bool

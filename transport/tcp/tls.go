@@ -1,7 +1,6 @@
 package tcp
 
 import (
-	"bufio"
 	"crypto/tls"
 	"net"
 	"sync"
@@ -33,18 +32,40 @@ const recordBufferBytes = 128 << 10
 // each 16 KiB record.
 type recordBuffer struct {
 	net.Conn
-	in *bufio.Reader
+	socket *socketReader // nil in a tunnel, whose reads are not buffered again
+	in     pooledBuffer
+	unread []byte // part of in
 
 	mu     sync.Mutex
 	corked bool
-	out    []byte
+	out    pooledBuffer // held while corked
+	unsent []byte       // start of out
 }
 
 func newRecordBuffer(nc net.Conn) *recordBuffer {
-	return &recordBuffer{Conn: nc, in: bufio.NewReaderSize(nc, recordBufferBytes)}
+	r := &recordBuffer{Conn: nc, in: pooledBuffer{pool: recordPool}, out: pooledBuffer{pool: recordPool}}
+	r.socket = newSocketReader(nc, &r.in)
+	return r
 }
 
-func (r *recordBuffer) Read(p []byte) (int, error) { return r.in.Read(p) }
+func (r *recordBuffer) Read(p []byte) (int, error) {
+	if r.socket == nil {
+		return r.Conn.Read(p)
+	}
+	if len(r.unread) == 0 {
+		n, err := r.socket.read()
+		if err != nil {
+			return 0, err
+		}
+		r.unread = r.in.buf[:n]
+	}
+	n := copy(p, r.unread)
+	if r.unread = r.unread[n:]; len(r.unread) == 0 {
+		r.unread = nil
+		r.in.release()
+	}
+	return n, nil
+}
 
 func (r *recordBuffer) Write(p []byte) (int, error) {
 	r.mu.Lock()
@@ -52,12 +73,12 @@ func (r *recordBuffer) Write(p []byte) (int, error) {
 	if !r.corked {
 		return r.Conn.Write(p)
 	}
-	if len(r.out)+len(p) > recordBufferBytes {
+	if len(r.unsent)+len(p) > recordBufferBytes {
 		if err := r.send(); err != nil {
 			return 0, err
 		}
 	}
-	r.out = append(r.out, p...)
+	r.unsent = append(r.unsent, p...)
 	return len(p), nil
 }
 
@@ -65,21 +86,26 @@ func (r *recordBuffer) Write(p []byte) (int, error) {
 func (r *recordBuffer) cork() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.corked = true
+	if !r.corked {
+		r.out.acquire()
+		r.corked, r.unsent = true, r.out.buf[:0]
+	}
 }
 
 func (r *recordBuffer) flush() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.corked = false
-	return r.send()
+	err := r.send()
+	r.corked, r.unsent = false, nil
+	r.out.release()
+	return err
 }
 
 func (r *recordBuffer) send() error {
-	if len(r.out) == 0 {
+	if len(r.unsent) == 0 {
 		return nil
 	}
-	_, err := r.Conn.Write(r.out)
-	r.out = r.out[:0]
+	_, err := r.Conn.Write(r.unsent)
+	r.unsent = r.unsent[:0]
 	return err
 }

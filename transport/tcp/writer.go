@@ -24,12 +24,13 @@ type writer struct {
 	handoff   func() error // continues the flush after a sender reaches maxRounds
 
 	mu           sync.Mutex
-	cond         sync.Cond // signaled when busy is cleared or the backlog shrinks
-	backlog      []byte    // encoded frames waiting to be written
-	spare        []byte    // second buffer, swapped with backlog
-	busy         bool      // a sender is writing
-	largeWaiters int       // senders of large bodies waiting for the connection
-	err          error     // sticky; fails all further sends
+	cond         sync.Cond    // signaled when busy is cleared or the backlog shrinks
+	backlog      []byte       // encoded frames waiting to be written
+	spare        []byte       // second buffer, swapped with backlog
+	pooled       *sendBuffers // where those two came from; nil while the writer holds neither
+	busy         bool         // a sender is writing
+	largeWaiters int          // senders of large bodies waiting for the connection
+	err          error        // sticky; fails all further sends
 
 	bufs [][]byte // scratch vector, owned by the sender that set busy
 }
@@ -57,6 +58,7 @@ func (w *writer) send(head []byte, body [][]byte, queueOnly bool) error {
 		w.mu.Unlock()
 		return w.err
 	}
+	w.acquireBuffers()
 	w.backlog = appendFrame(w.backlog, head, body, n, w.checksums)
 	if w.busy || queueOnly {
 		w.mu.Unlock()
@@ -95,6 +97,23 @@ func (w *writer) writeBacklog() error {
 	return w.finishWrite(err)
 }
 
+// acquireBuffers must precede any addition to the backlog. w.mu must be held.
+func (w *writer) acquireBuffers() {
+	if w.pooled == nil {
+		w.pooled = sendPool.Get().(*sendBuffers)
+		w.backlog, w.spare = w.pooled.backlog, w.pooled.spare
+	}
+}
+
+// releaseBuffers returns the buffers, which must be empty and unused. w.mu must be held.
+func (w *writer) releaseBuffers() {
+	if w.pooled != nil {
+		*w.pooled = sendBuffers{w.backlog, w.spare}
+		sendPool.Put(w.pooled)
+		w.pooled, w.backlog, w.spare = nil, nil, nil
+	}
+}
+
 // takeBacklog returns the backlog and swaps in the spare buffer. w.mu must be held.
 func (w *writer) takeBacklog() []byte {
 	out := w.backlog
@@ -107,6 +126,9 @@ func (w *writer) takeBacklog() []byte {
 func (w *writer) finishWrite(err error) error {
 	if err != nil && w.err == nil {
 		w.err = transport.ErrUnsent
+	}
+	if w.err == nil && len(w.backlog) == 0 {
+		w.releaseBuffers()
 	}
 	w.busy = false
 	w.cond.Broadcast()
@@ -137,6 +159,7 @@ func (w *writer) sendLarge(head []byte, body [][]byte, n int) error {
 		return w.err
 	}
 	w.busy = true
+	w.acquireBuffers()
 	out := appendHead(w.takeBacklog(), head, n)
 	w.mu.Unlock()
 	err := w.writeBody(out, body)

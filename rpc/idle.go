@@ -1,0 +1,49 @@
+package rpc
+
+import (
+	"sync/atomic"
+	"time"
+)
+
+// minIdleGrace is the least time that a client gets to close an idle connection itself.
+const minIdleGrace = 10 * time.Second
+
+// States of a connection's reader. The reader sets the first two, and the timer of closeWhenIdle
+// advances from the second.
+const (
+	readerBusy    int32 = iota // receiving a body or handling a frame
+	readerWaiting              // for a frame
+	readerIdle                 // still waiting at the last tick
+	readerDrained              // and the client has been asked to disconnect
+)
+
+// closeWhenIdle asks the client to disconnect once it has had no call in flight for one to two
+// timeouts. A call that crosses the request is served as usual, and the client then disconnects after
+// its reply. A client that neither calls nor disconnects is cut off.
+func (sc *serverConn) closeWhenIdle(timeout time.Duration) (stop func()) {
+	var timer atomic.Pointer[time.Timer]
+	var tick func()
+	tick = func() {
+		next := timeout
+		switch {
+		case sc.ctx.Err() != nil:
+			return
+		case sc.hasCalls(), sc.reader.CompareAndSwap(readerWaiting, readerIdle):
+		case sc.reader.CompareAndSwap(readerIdle, readerDrained):
+			_ = sc.tc.Send([]byte{byte(kindDrain)}) // the reader detects connection errors
+			next = max(timeout, minIdleGrace)
+		case sc.reader.Load() == readerDrained:
+			sc.tc.Close()
+			return
+		}
+		timer.Store(time.AfterFunc(next, tick))
+	}
+	timer.Store(time.AfterFunc(timeout, tick))
+	return func() { timer.Load().Stop() } // a timer that this misses finds the context canceled
+}
+
+func (sc *serverConn) hasCalls() bool {
+	sc.mu.Lock()
+	defer sc.mu.Unlock()
+	return sc.active > 0
+}

@@ -1,0 +1,83 @@
+package rpc_test
+
+import (
+	"bytes"
+	"context"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/benchfs/benchfs/internal/bufpool"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/transport/loopback"
+	"github.com/benchfs/benchfs/transport/tcp"
+)
+
+func TestIdleConnections(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n, reg := loopback.New(loopback.Config{}), prometheus.NewPedanticRegistry()
+		h, b := startBlockedAt(t, n, rpc.ServerConfig{IdleTimeout: time.Second, Registerer: reg})
+		time.AfterFunc(15*time.Second, func() { close(b.release) })
+		for i := range 5 { // neither a long call nor short pauses count as idle
+			if _, err := rpc.Call(t.Context(), h.client, h.addr, block, &text{}); err != nil {
+				t.Fatalf("call %d: %v", i, err)
+			}
+			time.Sleep(900 * time.Millisecond)
+		}
+		expectMetric(t, reg, `benchfs_rpc_connections_total`, 1)
+		time.Sleep(2 * time.Second)
+		expectMetric(t, reg, `benchfs_rpc_connections`, 0)
+
+		c := dialRaw(t, n.Node("stubborn"), h.addr)
+		expect := func(kind byte) {
+			t.Helper()
+			if got, _, err := c.Recv(discard); err != nil || !bytes.HasPrefix(got, []byte{kind}) {
+				t.Fatalf("frame % x, %v, want kind %d", got, err, kind)
+			}
+		}
+		expect(drain)
+		if err := c.Send(head(&text{}, call, 1, 0x7001, 0, 0)); err != nil {
+			t.Fatal(err)
+		}
+		expect(reply) // the call has crossed the notification
+		expect(drain)
+		if got, _, err := c.Recv(discard); err == nil {
+			t.Errorf("frame % x, want the connection closed", got)
+		}
+	})
+}
+
+// Calls that coincide with the closing of an idle connection succeed, and run once.
+func TestCallsRaceWithIdleClose(t *testing.T) {
+	const idle, reconnects = 100 * time.Microsecond, 300
+	var made, served atomic.Int64
+	var conns sync.Map
+	var opened atomic.Int64
+	count := func(ctx context.Context, r *text, _ *bufpool.Buffer) (*text, *bufpool.Buffer, error) {
+		if _, known := conns.LoadOrStore(rpc.PeerOf(ctx).Addr, nil); !known {
+			opened.Add(1)
+		}
+		served.Add(1)
+		return r, nil, nil
+	}
+	h := start(t, tcp.New(tcp.Config{}), rpc.ServerConfig{IdleTimeout: idle}, func(s *rpc.Server) { rpc.HandleBulk(s, store, count) })
+	var callers sync.WaitGroup
+	for range 3 {
+		callers.Go(func() {
+			for body := make([]byte, 64<<10); opened.Load() < reconnects && !t.Failed(); made.Add(1) {
+				if _, _, err := rpc.CallBulk(t.Context(), h.client, h.addr, store, &text{}, [][]byte{body[:rand.N(len(body))]}, nil); err != nil {
+					t.Error(err)
+				}
+				time.Sleep(rand.N(50 * idle))
+			}
+		})
+	}
+	if callers.Wait(); served.Load() != made.Load() {
+		t.Errorf("%d calls ran %d times", made.Load(), served.Load())
+	}
+}

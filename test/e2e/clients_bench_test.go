@@ -1,0 +1,157 @@
+package e2e
+
+import (
+	"context"
+	"errors"
+	"math"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/prometheus/procfs"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/transport"
+)
+
+// BenchmarkScaleClients holds 10,000 connections to one daemon with the default limits, each with a
+// session, and reports the daemon's resources while they are idle. The clients are RPC clients in this
+// process that send what an idle library client or mount sends. Run it with -benchtime 1x.
+func BenchmarkScaleClients(b *testing.B) {
+	const clients, window = 10_000, 10 * time.Second
+	for _, tt := range []struct {
+		name, flag string
+		mounts     bool
+	}{{"library", "--insecure", false}, {"mounts", "--insecure", true}, {"tls", "--tls", false}} {
+		b.Run(tt.name, func(b *testing.B) {
+			// The keep-alives have the default rate, but an overloaded machine must not lose the first
+			// sessions while it connects the rest.
+			c := upWithFlags(b, Build(b), 1, []string{tt.flag}, "BENCHFS_CLUSTER_SESSION_TIMEOUT=1h", "BENCHFS_NETWORK_IDLE_TIMEOUT=1h")
+			before := sampleDaemon(b, c.PID(0))
+			crowd := &idleClients{network: c.Transport(), addr: c.Servers[0], mounts: tt.mounts, connected: make(chan struct{})}
+			ctx, cancel := context.WithCancel(b.Context())
+			defer crowd.running.Wait()
+			defer cancel()
+			var g errgroup.Group
+			g.SetLimit(32)
+			for range clients {
+				g.Go(func() error { return crowd.add(ctx) })
+			}
+			if err := g.Wait(); err != nil {
+				b.Fatal(err)
+			}
+			close(crowd.connected)
+			time.Sleep(keepAliveInterval)
+			start, replies, failures := sampleDaemon(b, c.PID(0)), crowd.replies.Load(), crowd.failures.Load()
+			time.Sleep(window)
+			end := sampleDaemon(b, c.PID(0))
+			replies, failures = crowd.replies.Load()-replies, crowd.failures.Load()-failures
+			seconds := end.at.Sub(start.at).Seconds()
+			b.ReportMetric(0, "ns/op")
+			b.ReportMetric(end.rss/(1<<20), "RSS-MiB")
+			b.ReportMetric((end.rss-before.rss)/clients/(1<<10), "KiB/client")
+			b.ReportMetric(end.descriptors, "descriptors")
+			b.ReportMetric(100*(end.cpu-start.cpu)/seconds, "idle-CPU-%")
+			b.ReportMetric(float64(replies)/seconds, "requests/s")
+			b.ReportMetric(float64(failures), "failed-requests")
+		})
+	}
+}
+
+type daemonSample struct {
+	at                    time.Time
+	rss, descriptors, cpu float64 // bytes, a count and seconds
+}
+
+func sampleDaemon(b *testing.B, pid int) daemonSample {
+	p, err := procfs.NewProc(pid)
+	if err != nil {
+		b.Fatal(err)
+	}
+	stat, statErr := p.Stat()
+	at := time.Now()
+	descriptors, err := p.FileDescriptorsLen()
+	if err = errors.Join(statErr, err); err != nil {
+		b.Fatal(err)
+	}
+	return daemonSample{at, float64(stat.ResidentMemory()), float64(descriptors), stat.CPUTime()}
+}
+
+const keepAliveInterval = 5 * time.Second // a third of the default session timeout
+
+// idleClients are sessions that only keep themselves alive, each on its own connection.
+type idleClients struct {
+	network           transport.Transport
+	addr              string
+	mounts            bool
+	connected         chan struct{} // closed when all sessions are open
+	running           sync.WaitGroup
+	replies, failures atomic.Int64
+}
+
+// add opens a session, which runs until ctx is canceled.
+func (x *idleClients) add(ctx context.Context) error {
+	calls := rpc.NewClient(rpc.ClientConfig{Transport: x.network})
+	x.running.Go(func() {
+		<-ctx.Done()
+		_ = calls.Close()
+	})
+	mutate := func(session uint64, cmd command.Command) (r *command.Result, err error) {
+		for range 10 {
+			if r, err = rpc.Call(ctx, calls, x.addr, wire.Mutate(cmd.Kind()), &command.Entry{Header: command.Header{Session: session}, Cmd: cmd}); err == nil {
+				break
+			}
+			time.Sleep(time.Second)
+		}
+		return r, err
+	}
+	r, err := mutate(0, &command.SessionOpen{Client: "idle"})
+	if err == nil && x.mounts {
+		_, err = mutate(r.Session, &command.Lock{Ino: posix.RootIno, Type: command.ReadLock, End: math.MaxInt64, Owner: command.MountOwner})
+	}
+	if err == nil {
+		x.running.Go(func() { x.keepAlive(ctx, calls, r.Session) })
+	}
+	return err
+}
+
+func (x *idleClients) count(err error) {
+	if err == nil {
+		x.replies.Add(1)
+	} else {
+		x.failures.Add(1)
+	}
+}
+
+func (x *idleClients) keepAlive(ctx context.Context, calls *rpc.Client, session uint64) {
+	select {
+	case <-ctx.Done():
+		return
+	case <-x.connected:
+	}
+	time.Sleep(rand.N(keepAliveInterval))
+	if x.mounts {
+		x.running.Go(func() { x.pollRecalls(ctx, calls, session) })
+	}
+	for tick := time.Tick(keepAliveInterval); ctx.Err() == nil; <-tick {
+		_, err := rpc.Call(ctx, calls, x.addr, wire.KeepAlive, &wire.KeepAliveRequest{Session: session})
+		x.count(err)
+	}
+}
+
+func (x *idleClients) pollRecalls(ctx context.Context, calls *rpc.Client, session uint64) {
+	for term := uint64(0); ctx.Err() == nil; {
+		r, err := rpc.Call(ctx, calls, x.addr, wire.Recalls, &wire.RecallsRequest{Session: session, Term: term})
+		if x.count(err); err == nil {
+			term = r.Term
+		} else {
+			time.Sleep(time.Second)
+		}
+	}
+}

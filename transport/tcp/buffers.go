@@ -1,0 +1,91 @@
+package tcp
+
+import (
+	"io"
+	"net"
+	"os"
+	"sync"
+	"syscall"
+)
+
+// A connection holds buffers only while data passes through it. Most connections of a node with
+// thousands of clients are waiting.
+var (
+	framePool  = newBufferPool(readBufferBytes)
+	recordPool = newBufferPool(recordBufferBytes)
+	sendPool   = sync.Pool{New: func() any { return new(sendBuffers) }}
+)
+
+func newBufferPool(size int) *sync.Pool {
+	return &sync.Pool{New: func() any { return new(make([]byte, size)) }}
+}
+
+// pooledBuffer is a buffer that can be returned to its pool between uses.
+type pooledBuffer struct {
+	pool *sync.Pool
+	box  *[]byte
+	buf  []byte // nil unless acquired
+}
+
+func (b *pooledBuffer) acquire() {
+	if b.box == nil {
+		b.box = b.pool.Get().(*[]byte)
+		b.buf = *b.box
+	}
+}
+
+func (b *pooledBuffer) release() {
+	if b.box != nil {
+		b.pool.Put(b.box)
+		b.box, b.buf = nil, nil
+	}
+}
+
+// sendBuffers are the buffers of a writer while it has nothing to send.
+type sendBuffers struct{ backlog, spare []byte }
+
+// socketReader reads a TCP socket into a buffer that it does not hold while it waits. It makes the
+// same system calls as [net.Conn.Read].
+type socketReader struct {
+	raw  syscall.RawConn
+	into *pooledBuffer
+	try  func(fd uintptr) bool // tryRead, bound once to avoid an allocation per read
+	n    int
+	err  error
+}
+
+// newSocketReader returns nil if c is not a plain TCP socket.
+func newSocketReader(c net.Conn, into *pooledBuffer) *socketReader {
+	raw := findSocket(c)
+	if raw == nil {
+		return nil
+	}
+	s := &socketReader{raw: raw, into: into}
+	s.try = s.tryRead
+	return s
+}
+
+// read replaces the contents of the buffer, which it acquires, with at least one byte.
+func (s *socketReader) read() (int, error) {
+	switch err := s.raw.Read(s.try); {
+	case err != nil:
+		return 0, err
+	case s.err != nil:
+		return 0, os.NewSyscallError("read", s.err)
+	case s.n == 0:
+		return 0, io.EOF
+	}
+	return s.n, nil
+}
+
+func (s *socketReader) tryRead(fd uintptr) (done bool) {
+	s.into.acquire()
+	for s.err = syscall.EINTR; s.err == syscall.EINTR; {
+		s.n, s.err = syscall.Read(int(fd), s.into.buf)
+	}
+	if s.err == syscall.EAGAIN {
+		s.into.release()
+		return false
+	}
+	return true
+}
