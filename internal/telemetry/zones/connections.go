@@ -38,6 +38,7 @@ type Connection struct {
 	in, out  atomic.Uint64
 	server   *Zone
 	client   *Zone
+	unnamed  atomic.Uint32 // requests that found the client zone removed
 	bulkOnce sync.Once
 	bulk     *Zone // nil until the connection carries file data
 }
@@ -186,8 +187,16 @@ func (c *Connection) Record(route *Zone, r Request) {
 	c.in.Add(uint64(max(r.In, 0)))
 	c.out.Add(uint64(max(r.Out, 0)))
 	route.Record(r)
-	c.client.Record(r)
+	client := c.client
+	if client.removed.Load() && c.unnamed.Add(1)%requestsPerEviction != 0 {
+		client = client.group.findSubstitute(client)
+	}
+	client.Record(r)
 }
+
+// requestsPerEviction is how many requests a client whose zone was evicted needs to evict another. With
+// more clients than zones, nearly every request would otherwise evict one and discard its counts.
+const requestsPerEviction = 1024
 
 // Close records the end of the connection.
 func (c *Connection) Close(reason string) {

@@ -106,7 +106,7 @@ func (r *rollup) update(zones []*Zone, limit int, qualifies func(*Zone, interval
 	slices.SortStableFunc(zones, func(a, b *Zone) int { return cmp.Compare(deltas[b].requestTime(), deltas[a].requestTime()) })
 	created := now.Add(-time.Millisecond) // before the push, which then sends an initial zero
 	for i, z := range zones {
-		if v.own = deltas[z]; qualifies(z, v) {
+		if v.own = deltas[z]; z.name != Others && qualifies(z, v) {
 			if r.named[z] == nil && (len(r.named) < limit || r.evictCheaper(zones[i+1:], deltas, v.own.requestTime()/2)) {
 				r.named[z] = &subtotal{created: created}
 			}

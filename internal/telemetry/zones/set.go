@@ -41,8 +41,8 @@ type group struct {
 	dropped atomic.Uint64 // evicted zones
 }
 
-// New returns a set with at most limit zones per group. A full group evicts its least recently used
-// zone.
+// New returns a set with at most limit zones per group. A full group evicts one of its least
+// recently used zones.
 func New(limit int) *Set {
 	return &Set{groups: map[string]*group{}, started: time.Now(), limit: limit}
 }
@@ -90,16 +90,34 @@ func (g *group) getOrInsert(name string, spare *Zone) *Zone {
 	return z
 }
 
-// evictOldest removes the least recently used zone. The caller must hold g.mu.
+// evictionSample is how many zones an eviction compares. Map iteration starts at a random one.
+const evictionSample = 64
+
+// evictOldest removes the least recently used zone of a sample. The caller must hold g.mu.
 func (g *group) evictOldest() {
 	var oldest *Zone
+	left := evictionSample
 	for _, z := range g.zones {
 		if oldest == nil || z.lastUsed() < oldest.used.Load() {
 			oldest = z
 		}
+		if left--; left == 0 {
+			break
+		}
 	}
 	g.remove(oldest)
 	g.dropped.Add(1)
+}
+
+// findSubstitute returns the zone that counts the requests of the removed zone z without an eviction.
+func (g *group) findSubstitute(z *Zone) *Zone {
+	g.mu.RLock()
+	needsEviction := g.zones[z.name] == nil && len(g.zones) >= g.limit
+	g.mu.RUnlock()
+	if needsEviction {
+		return g.getOrInsert(Others, nil)
+	}
+	return z
 }
 
 // remove deletes z from the group. The caller must hold g.mu.

@@ -163,3 +163,31 @@ func BenchmarkRecord(b *testing.B) {
 		}
 	})
 }
+
+// With more clients than zones, requests are counted without an eviction each.
+func TestManyClients(t *testing.T) {
+	const clients, rounds = 100, 50
+	s := New(10)
+	var conns []*Connection
+	for i := range clients {
+		conns = append(conns, s.Connect("rpc", fmt.Sprintf("10.0.0.%d:1", i), ""))
+	}
+	g, route := s.group(Filters+"@client"), s.Zone(Servers, "rpc")
+	before := g.dropped.Load()
+	for i := range clients * rounds {
+		conns[i%clients].Record(route, Request{})
+	}
+	var counted uint64
+	for _, z := range g.list() {
+		counted += z.Requests()
+	}
+	if evicted := g.dropped.Load() - before; evicted > 1 || counted != clients*rounds {
+		t.Errorf("%d evictions, %d of %d requests counted", evicted, counted, clients*rounds)
+	}
+	for range requestsPerEviction {
+		conns[0].Record(route, Request{})
+	}
+	if g.zones["10.0.0.0"] == nil {
+		t.Error("a busy client has not regained its zone")
+	}
+}
