@@ -24,6 +24,8 @@ const (
 	quietTime = 500 * time.Millisecond
 	// maxDelegateWait bounds the wait for other sessions' leases. The requester can do without.
 	maxDelegateWait = 20 * time.Millisecond
+	// maxDelegateRecalls is how many leases a delegation is worth. A directory with more is contended.
+	maxDelegateRecalls = 256
 )
 
 // recallDelegations ends other sessions' directory delegations that cover the given files, and
@@ -124,7 +126,7 @@ func (l *leaseTable) recallDirectory(session uint64, dir posix.Ino, now time.Tim
 	if p.lastWriter == session {
 		lastOther = p.since
 	}
-	if own == nil || now.Before(l.graceEnd) || now.Sub(lastOther) < quietTime {
+	if own == nil || now.Before(l.graceEnd) || now.Sub(lastOther) < quietTime || p.countLeases() > maxDelegateRecalls {
 		return nil, false
 	}
 	for _, r := range own.recalls {
@@ -132,7 +134,7 @@ func (l *leaseTable) recallDirectory(session uint64, dir posix.Ino, now time.Tim
 			recalls = append(recalls, r)
 		}
 	}
-	for _, h := range slices.Concat(p.holders, p.guests, p.formers) {
+	for _, h := range slices.Concat(p.holders.list, p.guests.list, p.formers.list) {
 		if m := l.mounts[h.session]; m != nil && m != own && now.Before(h.until) && now.Before(l.expiry(m)) {
 			recalls = append(recalls, l.queueOnce(m, wire.Recall{Ino: dir, All: true}, now, h.granted))
 		}

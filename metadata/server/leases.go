@@ -58,25 +58,9 @@ type inodeLeases struct {
 	formers holders // of a directory: their kernels cache it and its files from a former delegation or a rename
 }
 
-type holders []holder
-
-type holder struct {
-	session uint64
-	granted time.Time // most recent grant
-	until   time.Time
+func (p *inodeLeases) countLeases() int {
+	return len(p.holders.list) + len(p.guests.list) + len(p.formers.list)
 }
-
-func (all *holders) add(h holder) {
-	all.drop(func(o holder) bool {
-		if o.session == h.session && o.until.After(h.until) {
-			h.until = o.until
-		}
-		return o.session == h.session || o.until.Before(h.granted)
-	})
-	*all = append(*all, h)
-}
-
-func (all *holders) drop(match func(holder) bool) { *all = slices.DeleteFunc(*all, match) }
 
 // mount is the recall queue of one session.
 type mount struct {
@@ -152,12 +136,11 @@ func (l *leaseTable) sweep(now time.Time) {
 	if now.Sub(l.swept) <= l.ttl+leaseSlack {
 		return
 	}
-	expired := func(h holder) bool { return now.After(h.until) }
 	maps.DeleteFunc(l.inodes, func(_ posix.Ino, p *inodeLeases) bool {
-		p.holders.drop(expired)
-		p.guests.drop(expired)
-		p.formers.drop(expired)
-		return len(p.holders)+len(p.guests)+len(p.formers) == 0 && p.changed.Before(l.swept)
+		p.holders.dropExpired(now)
+		p.guests.dropExpired(now)
+		p.formers.dropExpired(now)
+		return p.countLeases() == 0 && p.changed.Before(l.swept)
 	})
 	l.swept = now
 	for session, m := range l.mounts {
@@ -251,7 +234,8 @@ func (l *leaseTable) recallChanged(h *command.Header, touched []state.Modificati
 
 // recordChange notes that session has made a modification, and returns those who may have cached the
 // inode. The caller holds mu.
-func (l *leaseTable) recordChange(session uint64, t *state.Modification, isMount bool, now time.Time) (to holders) {
+func (l *leaseTable) recordChange(session uint64, t *state.Modification, isMount bool, now time.Time) []holder {
+	var to holders
 	if t.Holder != 0 {
 		to.add(holder{t.Holder, now, now.Add(maxLease)})
 	}
@@ -260,14 +244,14 @@ func (l *leaseTable) recordChange(session uint64, t *state.Modification, isMount
 		p.creator, p.created = session, now
 	}
 	if dir := l.inodes[t.Parent]; dir != nil {
-		for _, h := range dir.formers {
+		for _, h := range dir.formers.list {
 			if p == nil || h.session == p.creator || !h.granted.Before(p.created) { // a later file needs its own lease
-				to = append(to, h)
+				to.add(h)
 			}
 		}
 	}
 	if p == nil {
-		return to
+		return to.list
 	}
 	if session != 0 {
 		if p.lastWriter == 0 {
@@ -277,13 +261,13 @@ func (l *leaseTable) recordChange(session uint64, t *state.Modification, isMount
 		}
 		p.lastWriter, p.changed = session, now
 	}
-	if len(to)+len(p.formers) == 0 {
-		return p.holders
+	if len(to.list)+len(p.formers.list) == 0 {
+		return p.holders.list
 	}
-	for _, h := range slices.Concat(p.formers, p.holders) {
+	for _, h := range slices.Concat(p.formers.list, p.holders.list) {
 		to.add(h)
 	}
-	return to
+	return to.list
 }
 
 // addFormer leases dir and its files to session until its kernel has dropped what it has cached so
@@ -354,13 +338,12 @@ func (l *leaseTable) ackRecall(session, id uint64) {
 	}
 	r := m.recalls[i]
 	m.recalls = slices.Delete(m.recalls, i, i+1)
-	ended := func(h holder) bool { return h.session == session && h.granted.Before(r.issued) }
 	if p := l.inodes[r.Ino]; p != nil && r.All {
-		p.holders.drop(ended)
-		p.guests.drop(ended)
-		p.formers.drop(ended)
+		p.holders.end(session, r.issued)
+		p.guests.end(session, r.issued)
+		p.formers.end(session, r.issued)
 	} else if p != nil && !p.dir && r.IsInvalidation() {
-		p.holders.drop(ended)
+		p.holders.end(session, r.issued)
 	}
 	close(r.done)
 }

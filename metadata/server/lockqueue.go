@@ -8,6 +8,8 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/tidwall/btree"
+
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/state"
@@ -16,9 +18,62 @@ import (
 // lockQueue holds the waiters for file locks. It wakes only those that can be granted together, in
 // FIFO order. The locks themselves are replicated.
 type lockQueue struct {
-	mu     sync.Mutex
-	files  map[posix.Ino][]*lockWaiter // oldest first
-	owners map[lockOwner]map[command.Lock]*lockWaiter
+	mu      sync.Mutex
+	files   map[lockedFile]*fileWaiters
+	owners  map[lockOwner]map[command.Lock]*lockWaiter
+	lastSeq uint64
+}
+
+// lockedFile separates flock(2) from fcntl(2) locks, which never conflict.
+type lockedFile struct {
+	ino   posix.Ino
+	flock bool
+}
+
+func fileOf(l state.SessionLock) lockedFile { return lockedFile{l.Ino, l.Flock} }
+
+// fileWaiters holds each waiter for one file in one of its queues.
+type fileWaiters struct {
+	asleep           waiterQueue
+	readers, writers waiterQueue // woken; by type, so that readers are not compared with each other
+}
+
+type waiterQueue = btree.Map[uint64, *lockWaiter] // by seq
+
+func (f *fileWaiters) queueOf(w *lockWaiter) *waiterQueue {
+	switch {
+	case !w.ready:
+		return &f.asleep
+	case w.Type == command.WriteLock:
+		return &f.writers
+	}
+	return &f.readers
+}
+
+// setReady moves w between the queues. It closes or replaces w.turn.
+func (f *fileWaiters) setReady(w *lockWaiter, ready bool) {
+	f.queueOf(w).Delete(w.seq)
+	if w.ready = ready; ready {
+		close(w.turn)
+	} else {
+		w.turn = make(chan struct{})
+	}
+	f.queueOf(w).Set(w.seq, w)
+}
+
+// findBlocker returns a held lock or a woken waiter that conflicts with w.
+func (f *fileWaiters) findBlocker(s *state.State, w *lockWaiter) (blocker state.SessionLock, found bool) {
+	blocker, found = s.FindConflictingLock(w.SessionLock)
+	check := func(_ uint64, o *lockWaiter) bool {
+		if !found && o.Conflicts(w.SessionLock) {
+			blocker, found = o.SessionLock, true
+		}
+		return !found
+	}
+	if f.writers.Scan(check); w.Type == command.WriteLock {
+		f.readers.Scan(check)
+	}
+	return blocker, found
 }
 
 type lockOwner struct{ session, id uint64 }
@@ -27,17 +82,11 @@ func ownerOf(l state.SessionLock) lockOwner { return lockOwner{l.Session, l.Owne
 
 type lockWaiter struct {
 	state.SessionLock
+	seq     uint64        // order of arrival
 	process bool          // takes part in deadlock detection
 	ready   bool          // it is this waiter's turn, so conflicting ones are not woken
 	turn    chan struct{} // closed when ready is set
 	until   time.Time     // when the position expires; zero during a call
-}
-
-func (w *lockWaiter) wake() {
-	if !w.ready {
-		w.ready = true
-		close(w.turn)
-	}
 }
 
 // join queues a request, unless it still has a position. The channel is closed when the owner
@@ -52,45 +101,46 @@ func (q *lockQueue) join(s *state.State, want state.SessionLock, process bool) (
 	w := q.owners[ownerOf(want)][want.Lock]
 	if w == nil {
 		w = &lockWaiter{SessionLock: want, process: process}
-		q.add(w)
+		f := q.add(w)
+		if _, blocked := f.findBlocker(s, w); !blocked {
+			f.setReady(w, true)
+		}
+	} else if w.ready {
+		q.files[fileOf(want)].setReady(w, false)
+		q.wakeRange(s, fileOf(want), want.Start, want.End)
 	}
 	w.until = time.Time{}
-	if w.turn == nil || w.ready {
-		w.ready, w.turn = false, make(chan struct{})
-		q.wakeRange(s, want.Ino, want.Start, want.End)
-	}
 	return w.turn, nil
 }
 
-func (q *lockQueue) add(w *lockWaiter) {
+func (q *lockQueue) add(w *lockWaiter) *fileWaiters {
 	if q.files == nil {
-		q.files, q.owners = map[posix.Ino][]*lockWaiter{}, map[lockOwner]map[command.Lock]*lockWaiter{}
+		q.files, q.owners = map[lockedFile]*fileWaiters{}, map[lockOwner]map[command.Lock]*lockWaiter{}
 	}
-	owner := ownerOf(w.SessionLock)
+	owner, file := ownerOf(w.SessionLock), fileOf(w.SessionLock)
 	if q.owners[owner] == nil {
 		q.owners[owner] = map[command.Lock]*lockWaiter{}
 	}
 	q.owners[owner][w.Lock] = w
-	q.files[w.Ino] = append(q.files[w.Ino], w)
+	if q.files[file] == nil {
+		q.files[file] = &fileWaiters{}
+	}
+	q.lastSeq++
+	w.seq = q.lastSeq
+	q.files[file].setReady(w, false)
+	return q.files[file]
 }
 
-// remove drops the matching waiters of a file.
-func (q *lockQueue) remove(ino posix.Ino, match func(*lockWaiter) bool) {
-	rest := slices.DeleteFunc(q.files[ino], func(w *lockWaiter) bool {
-		if !match(w) {
-			return false
-		}
-		w.wake() // another thread of the owner may be waiting with the same request
-		owner := ownerOf(w.SessionLock)
-		if delete(q.owners[owner], w.Lock); len(q.owners[owner]) == 0 {
-			delete(q.owners, owner)
-		}
-		return true
-	})
-	if len(rest) == 0 {
-		delete(q.files, ino)
-	} else {
-		q.files[ino] = rest
+func (q *lockQueue) remove(w *lockWaiter) {
+	owner, f := ownerOf(w.SessionLock), q.files[fileOf(w.SessionLock)]
+	if f.queueOf(w).Delete(w.seq); !w.ready {
+		close(w.turn) // another thread of the owner may be waiting with the same request
+	}
+	if f.asleep.Len()+f.readers.Len()+f.writers.Len() == 0 {
+		delete(q.files, fileOf(w.SessionLock))
+	}
+	if delete(q.owners[owner], w.Lock); len(q.owners[owner]) == 0 {
+		delete(q.owners, owner)
 	}
 }
 
@@ -112,9 +162,9 @@ func (q *lockQueue) leave(s *state.State, l state.SessionLock) {
 
 func (q *lockQueue) leaveLocked(s *state.State, l state.SessionLock) {
 	if own := q.owners[ownerOf(l)][l.Lock]; own != nil {
-		q.remove(l.Ino, func(w *lockWaiter) bool { return w == own })
+		q.remove(own)
 	}
-	q.wakeRange(s, l.Ino, l.Start, l.End)
+	q.wakeRange(s, fileOf(l), l.Start, l.End)
 }
 
 // sweep drops expired positions, and wakes the waiters for locks that ended with their session.
@@ -122,50 +172,61 @@ func (q *lockQueue) sweep(s *state.State, now time.Time) {
 	q.mu.Lock()
 	files := slices.Collect(maps.Keys(q.files))
 	q.mu.Unlock()
-	for _, ino := range files {
+	for _, file := range files {
 		q.mu.Lock()
-		q.remove(ino, func(w *lockWaiter) bool { return !w.until.IsZero() && now.After(w.until) })
-		q.wakeRange(s, ino, 0, math.MaxInt64)
+		if f := q.files[file]; f != nil {
+			for _, w := range slices.Concat(f.asleep.Values(), f.readers.Values(), f.writers.Values()) {
+				if !w.until.IsZero() && now.After(w.until) {
+					q.remove(w)
+				}
+			}
+		}
+		q.wakeRange(s, file, 0, math.MaxInt64)
 		q.mu.Unlock()
 	}
 }
 
 // wakeRange wakes each waiter that overlaps a range and conflicts with neither a held lock nor a
 // waiter that has been woken.
-func (q *lockQueue) wakeRange(s *state.State, ino posix.Ino, start, end int64) {
-	waiters := q.files[ino]
-	asleep := func(w *lockWaiter) bool { return !w.ready && w.Start <= end && start <= w.End }
-	if !slices.ContainsFunc(waiters, asleep) {
+func (q *lockQueue) wakeRange(s *state.State, file lockedFile, start, end int64) {
+	f := q.files[file]
+	if f == nil {
 		return
 	}
-	var taken lockSet
-	s.ScanLocks(ino, taken.add)
-	for _, w := range waiters {
-		if w.ready {
-			taken.add(w.SessionLock)
-		}
+	var last state.SessionLock // the latest obstacle, which is likely to block the next waiter too
+	isCandidate := func(w *lockWaiter) bool {
+		return w.Start <= end && start <= w.End && (last.Session == 0 || !last.Conflicts(w.SessionLock))
 	}
-	for _, w := range waiters {
-		if asleep(w) && !taken.conflicts(w.SessionLock) {
-			w.wake()
-			taken.add(w.SessionLock)
+	for w := f.findAsleep(0, isCandidate); w != nil; w = f.findAsleep(w.seq+1, isCandidate) {
+		var blocked bool
+		if last, blocked = f.findBlocker(s, w); !blocked {
+			f.setReady(w, true)
+			last = w.SessionLock
+		}
+		if last.Type == command.WriteLock && last.Start <= start && end <= last.End && !q.hasAsleep(ownerOf(last)) {
+			return // it blocks all the rest
 		}
 	}
 }
 
-// lockSet holds locks of one file by type, so that readers are not compared with each other.
-type lockSet struct{ read, write []state.SessionLock }
-
-func (s *lockSet) add(l state.SessionLock) {
-	if l.Type == command.WriteLock {
-		s.write = append(s.write, l)
-	} else {
-		s.read = append(s.read, l)
-	}
+// findAsleep returns the first matching waiter from position seq on that has not been woken, or nil.
+func (f *fileWaiters) findAsleep(seq uint64, match func(*lockWaiter) bool) (found *lockWaiter) {
+	f.asleep.Ascend(seq, func(_ uint64, w *lockWaiter) bool {
+		if match(w) {
+			found = w
+		}
+		return found == nil
+	})
+	return found
 }
 
-func (s *lockSet) conflicts(l state.SessionLock) bool {
-	return slices.ContainsFunc(s.write, l.Conflicts) || l.Type == command.WriteLock && slices.ContainsFunc(s.read, l.Conflicts)
+func (q *lockQueue) hasAsleep(owner lockOwner) bool {
+	for _, w := range q.owners[owner] {
+		if !w.ready {
+			return true
+		}
+	}
+	return false
 }
 
 // wouldDeadlock reports whether waiting for want would close a cycle in the wait-for graph. Waiters

@@ -42,8 +42,8 @@ func (l *leader) applyLock(ctx context.Context, e *command.Entry, m *command.Loc
 func (l *leader) findLock(ctx context.Context, r *wire.LockRequest) (*wire.LockReply, error) {
 	reply := &wire.LockReply{}
 	return reply, l.term.Read(ctx, func(s *state.State) syscall.Errno {
-		if held := s.ConflictingLocks(state.SessionLock{Session: r.Session, Lock: r.Lock}); len(held) > 0 {
-			reply.Session, reply.Lock = held[0].Session, held[0].Lock
+		if held, found := s.FindConflictingLock(state.SessionLock{Session: r.Session, Lock: r.Lock}); found {
+			reply.Session, reply.Lock = held.Session, held.Lock
 			reply.Lock.Owner = 0 // a client that knows it can reclaim the lock after its session has expired
 		}
 		return 0

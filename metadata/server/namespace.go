@@ -87,6 +87,13 @@ func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.Looku
 	return reply, err
 }
 
+// findInode returns the zero value if ino does not exist. Unlike [state.State.FileStatus], it does not
+// list the file's writers.
+func findInode(s *state.State, ino posix.Ino) state.InodeInfo {
+	found, _ := s.Lookup(command.At{Dir: ino}, true, &posix.Cred{}, 0)
+	return found
+}
+
 // isPinned reports whether session can rely on an unlinked inode not being garbage-collected.
 func (l *leader) isPinned(s *state.State, session uint64, ino posix.Ino) bool {
 	return s.FileStatus(ino).HasWriter || s.HasSession(session) && l.sessions.isOpen(ino, time.Now())

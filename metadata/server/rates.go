@@ -12,8 +12,16 @@ import (
 
 // rateAllocator divides each rate limit among the sessions that are subject to it.
 type rateAllocator struct {
-	mu      sync.Mutex
-	demands map[limitKey]map[uint64]demand // by session
+	mu     sync.Mutex
+	groups map[limitKey]*rateGroup
+	pruned time.Time
+}
+
+// rateGroup is the sessions that share one limit.
+type rateGroup struct {
+	demands         map[uint64]demand // by session
+	age             summaryAge
+	bytes, requests uint64 // allowance per second of each session
 }
 
 // demand is a session's recent consumption per second.
@@ -29,32 +37,41 @@ const demandTTL = 3 * time.Second
 func (a *rateAllocator) allocate(limit *config.Limit, key limitKey, session uint64, counters []uint64, now time.Time) (bytes, requests uint64) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if a.demands == nil {
-		a.demands = map[limitKey]map[uint64]demand{}
+	if a.groups == nil {
+		a.groups = map[limitKey]*rateGroup{}
 	}
-	all := a.demands[key]
-	if all == nil {
-		maps.DeleteFunc(a.demands, func(_ limitKey, old map[uint64]demand) bool { // clients choose the keys, so prune
-			maps.DeleteFunc(old, func(_ uint64, d demand) bool { return now.Sub(d.at) > demandTTL })
-			return len(old) == 0
-		})
-		all = map[uint64]demand{}
-		a.demands[key] = all
+	if now.Sub(a.pruned) > demandTTL { // clients choose the keys
+		a.pruned = now
+		maps.DeleteFunc(a.groups, func(_ limitKey, g *rateGroup) bool { return now.Sub(g.age.computed) > maxSummaryAge+demandTTL })
+	}
+	g := a.groups[key]
+	if g == nil {
+		g = &rateGroup{demands: map[uint64]demand{}}
+		a.groups[key] = g
 	}
 	secs := 1.0
-	if last, ok := all[session]; ok {
+	if last, ok := g.demands[session]; ok {
 		secs = max(now.Sub(last.at).Seconds(), 0.1)
 	}
-	all[session] = demand{now, float64(zones.BytesOf(counters)) / secs, float64(zones.RequestsOf(counters)) / secs}
-	var byBytes, byRequests []float64
-	for id, d := range all {
+	g.demands[session] = demand{now, float64(zones.BytesOf(counters)) / secs, float64(zones.RequestsOf(counters)) / secs}
+	if g.age.isStale(now) {
+		g.divide(limit, now)
+	}
+	return g.bytes, g.requests
+}
+
+// divide recomputes the allowance from the demands that still count.
+func (g *rateGroup) divide(limit *config.Limit, now time.Time) {
+	byBytes, byRequests := make([]float64, 0, len(g.demands)), make([]float64, 0, len(g.demands))
+	for id, d := range g.demands {
 		if now.Sub(d.at) > demandTTL {
-			delete(all, id)
+			delete(g.demands, id)
 			continue
 		}
 		byBytes, byRequests = append(byBytes, d.bytes), append(byRequests, d.requests)
 	}
-	return fairShare(limit.ByteRate, byBytes), fairShare(limit.RequestRate, byRequests)
+	g.bytes, g.requests = fairShare(limit.ByteRate, byBytes), fairShare(limit.RequestRate, byRequests)
+	g.age.reset(len(g.demands), now)
 }
 
 // fairShare returns the max-min fair cap that keeps the sum of demands within total, with 10%

@@ -89,7 +89,7 @@ func (c *scope) checkVisible(ino posix.Ino) error {
 	return errno
 }
 
-func (c *scope) isRegular(ino posix.Ino) bool { return c.state.FileStatus(ino).Attr.Mode.IsRegular() }
+func (c *scope) isRegular(ino posix.Ino) bool { return findInode(c.state, ino).Attr.Mode.IsRegular() }
 
 // confineDir replaces the file system's root by the credential's, and checks that dir is visible.
 func (c *scope) confineDir(dir *posix.Ino) error {
@@ -121,12 +121,12 @@ func (c *scope) mayRead(ino posix.Ino) bool {
 
 // mayWrite reports whether the credential has a regular file open for writing, or could open it.
 func (c *scope) mayWrite(ino posix.Ino) bool {
-	return !c.id.ReadOnly && (c.isWriter(ino) || c.isRegular(ino) && c.state.Permits(c.users, ino, posix.W) && c.isReachable(ino))
+	return !c.id.ReadOnly && (c.isRegular(ino) && c.state.Permits(c.users, ino, posix.W) && c.isReachable(ino) || c.isWriter(ino))
 }
 
 // hasLayout ignores the replication factor, which can change. The chunk server checks that.
 func (c *scope) hasLayout(ino posix.Ino, l placement.Layout) bool {
-	actual := c.state.FileStatus(ino).Data.Layout
+	actual := findInode(c.state, ino).Layout
 	return l.ChunkBytes == actual.ChunkBytes && l.Pinned == actual.Pinned
 }
 

@@ -15,14 +15,11 @@ import (
 func (l *leader) describeSharing(ctx context.Context, r *wire.WriterRequest) (*wire.SharingReply, error) {
 	reply := &wire.SharingReply{}
 	err := l.term.Read(ctx, func(s *state.State) syscall.Errno {
-		f := s.FileStatus(r.Ino)
-		for _, h := range f.Holders {
-			if h.Session == r.Session && h.Exclusive {
-				reply.Since = h.Since
-			}
+		if g := s.FindGrant(r.Ino, r.Session); g.Exclusive {
+			reply.Since = g.Since
 		}
 		reply.Writers = len(s.WriterSessions(r.Ino, 2)) > 1
-		reply.Readers = l.mayHaveOtherReaders(s, r.Session, r.Ino, min(reply.Since, f.Attr.Version))
+		reply.Readers = l.mayHaveOtherReaders(s, r.Session, r.Ino, min(reply.Since, findInode(s, r.Ino).Attr.Version))
 		return 0
 	})
 	return reply, err

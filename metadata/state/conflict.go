@@ -1,8 +1,6 @@
 package state
 
 import (
-	"slices"
-
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata/command"
@@ -42,14 +40,14 @@ func (s *State) FileStatus(ino posix.Ino) FileStatus {
 func (t *tables) fileStatus(n *inode) FileStatus {
 	st := FileStatus{Attr: n.Attr, Data: n.dataSpan(), BlocksStale: n.flags&blocksStale != 0}
 	st.ConvertingTo, st.AwaitsEpoch = n.convertingTo(), n.flags&awaitsEpoch != 0
-	t.scanWriters(n.Ino, func(w writer) bool {
-		if st.HasWriter = true; w.grant.ID != 0 {
+	st.HasWriter = t.hasWriter(n.Ino)
+	t.scanGrants(n.Ino, withGrant, func(w writer) {
+		if w.grant.ID != 0 {
 			st.Holders = append(st.Holders, Holder{w.session, w.grant})
 		}
 		if w.lost.id != 0 {
 			st.LostWriters = append(st.LostWriters, Holder{w.session, command.Grant{ID: w.lost.id}})
 		}
-		return true
 	})
 	if f, pending := t.fences.Get(fence{ino: n.Ino}); pending {
 		st.Fence, st.Recover = new(n.span(f.off, f.end)), f.recover
@@ -58,6 +56,14 @@ func (t *tables) fileStatus(n *inode) FileStatus {
 		}
 	}
 	return st
+}
+
+// FindGrant returns a session's write delegation on ino, or the zero value.
+func (s *State) FindGrant(ino posix.Ino, session uint64) command.Grant {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	w, _ := s.writers.Get(writer{ino: ino, session: session})
+	return w.grant
 }
 
 // WriterSessions returns up to limit sessions that have ino open for writing.
@@ -102,19 +108,23 @@ func (t *tables) writeConflict(h *command.Header, cmd command.Command) WriteConf
 	if n == nil || !n.Mode.IsRegular() {
 		return WriteConflict{}
 	}
-	st := t.fileStatus(n)
-	c := WriteConflict{Ino: n.Ino, Holders: st.Holders}
-	if newSize >= 0 { // even the caller's own writes must be drained and reported
-		c.Fence, c.Unavailable = st.Fence != nil, !t.cluster.Available(n.truncatedSpan(newSize))
-		return c
-	}
+	c := WriteConflict{Ino: n.Ino}
+	_, fencing := t.fences.Get(fence{ino: n.Ino})
 	m, acquires := cmd.(*command.AcquireWrite)
-	c.Fence = acquires && st.Fence != nil
-	c.Holders = slices.DeleteFunc(c.Holders, func(o Holder) bool {
-		if acquires && m.Share {
-			return o.Session != h.Session && o.AppendOnly
+	c.Fence = fencing && (acquires || newSize >= 0)
+	c.Unavailable = newSize >= 0 && !t.cluster.Available(n.truncatedSpan(newSize))
+	candidates := withGrant
+	if acquires && m.Append == 0 && !m.Share { // shared delegations are compatible
+		candidates = withSoleGrant
+	}
+	t.scanGrants(n.Ino, candidates, func(w writer) {
+		conflicts := w.session != h.Session
+		if newSize >= 0 || acquires && m.Share { // even the caller's own writes must be drained and reported
+			conflicts = !acquires || w.session == h.Session || !w.grant.AppendOnly
 		}
-		return o.Session == h.Session || acquires && m.Append == 0 && !o.Exclusive && !o.AppendOnly
+		if conflicts && w.grant.ID != 0 {
+			c.Holders = append(c.Holders, Holder{w.session, w.grant})
+		}
 	})
 	return c
 }

@@ -1,8 +1,8 @@
 package state
 
 import (
-	"cmp"
 	"slices"
+	"sync"
 	"syscall"
 	"time"
 
@@ -29,32 +29,30 @@ func courtesyLess(a, b courtesyLock) bool { return lockLess(a.lock, b.lock) }
 // endLocks removes the locks of ended sessions. They become courtesy locks if the sessions expired,
 // and also while their writes are unfenced, so that the next holder knows what to wait for.
 func (c *applier) endLocks(ended map[uint64]bool, expired bool) {
-	unfenced := c.listUnfencedSessions()
-	for _, l := range c.releaseLocks(func(l lock) bool { return ended[l.session] }) {
-		if isMountMarker := l.Ino == posix.RootIno; !isMountMarker && (expired || unfenced[l.session]) {
-			c.courtesy.Set(courtesyLock{l, c.now})
+	unfenced := sync.OnceValue(c.listUnfencedSessions)
+	for session := range ended { // the order has no effect
+		for _, l := range c.listSessionLocks(session) {
+			c.locks.Delete(l)
+			if isMountMarker := l.Ino == posix.RootIno; !isMountMarker && (expired || unfenced()[session]) {
+				c.courtesy.Set(courtesyLock{l, c.now})
+			}
 		}
 	}
 	c.evictCourtesyLocks(unfenced)
 }
 
 // evictCourtesyLocks drops the locks of whole sessions, oldest first, until the bounds hold.
-func (c *applier) evictCourtesyLocks(keep map[uint64]bool) {
-	isOld := func(l courtesyLock) bool { return c.now-l.since > posix.Time(maxCourtesyAge) }
-	var candidates []courtesyLock
-	c.courtesy.Scan(func(l courtesyLock) bool {
-		if !keep[l.session] && (isOld(l) || c.courtesy.Len() > maxCourtesyLocks) {
-			candidates = append(candidates, l)
+func (c *applier) evictCourtesyLocks(keep func() map[uint64]bool) {
+	var victims []courtesyLock
+	var last uint64 // session of the last victim
+	c.courtesy.indexes[byAge].Scan(func(l courtesyLock) bool {
+		evict := c.now-l.since > posix.Time(maxCourtesyAge) || c.courtesy.Len()-len(victims) > maxCourtesyLocks || l.session == last
+		if evict && !keep()[l.session] {
+			victims, last = append(victims, l), l.session
 		}
-		return true
+		return evict
 	})
-	slices.SortFunc(candidates, func(a, b courtesyLock) int {
-		return cmp.Or(cmp.Compare(a.since, b.since), cmp.Compare(a.session, b.session))
-	})
-	for i, l := range candidates {
-		if !isOld(l) && c.courtesy.Len() <= maxCourtesyLocks && l.session != candidates[i-1].session {
-			return
-		}
+	for _, l := range victims {
 		c.courtesy.Delete(l)
 	}
 }
@@ -71,15 +69,9 @@ func (t *tables) listCourtesyLocks(ino posix.Ino) (found []courtesyLock) {
 
 // dropCourtesyConflicts drops the file's courtesy locks of each owner that conflicts with want.
 func (c *applier) dropCourtesyConflicts(want *lock) {
-	all, losers := c.listCourtesyLocks(want.Ino), map[lock]bool{}
-	for _, l := range all {
-		if l.conflicts(want) {
-			losers[l.owner()] = true
-		}
-	}
-	for _, l := range all {
-		if losers[l.owner()] {
-			c.courtesy.Delete(l)
+	for _, loser := range listConflicts(c.courtesy, want) {
+		for _, l := range listOwnLocks(c.courtesy, loser.wholeFile(want.Ino)) {
+			c.courtesy.Delete(courtesyLock{lock: l})
 		}
 	}
 }
@@ -89,10 +81,11 @@ func (c *applier) reclaimLocks(m *command.ReclaimLocks) command.Result {
 		return fail(syscall.EINVAL)
 	}
 	from := map[uint64]bool{}
-	for _, l := range c.listCourtesyLocks(m.Ino) {
-		if l.Owner == m.Owner && l.Flock == m.Flock && slices.Contains(m.Sessions, l.session) {
-			from[l.session] = true
-			c.courtesy.Delete(l)
+	for _, session := range slices.Sorted(slices.Values(m.Sessions)) {
+		owner := lock{session, command.Lock{Owner: m.Owner, Flock: m.Flock}}
+		for _, l := range listOwnLocks(c.courtesy, owner.wholeFile(m.Ino)) {
+			from[session] = true
+			c.courtesy.Delete(courtesyLock{lock: l})
 			c.locks.Set(lock{c.Session, l.Lock})
 		}
 	}
@@ -113,14 +106,13 @@ func (t *tables) findLockFences(want *lock) []fence {
 		return nil
 	}
 	yielding := map[uint64]bool{}
-	t.scanLocks(want.Ino, func(l lock) bool {
-		if l.sameOwner(want) && l.overlaps(want) && want.Type < l.Type {
+	for _, l := range listOwnLocks(t.locks, *want) {
+		if l.overlaps(want) && want.Type < l.Type {
 			yielding[l.session] = true
 		}
-		return true
-	})
-	for _, l := range t.listCourtesyLocks(want.Ino) {
-		if want.Type != command.Unlock && l.conflicts(want) {
+	}
+	if want.Type != command.Unlock {
+		for _, l := range listConflicts(t.courtesy, want) {
 			yielding[l.session] = true
 		}
 	}

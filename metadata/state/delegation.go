@@ -142,10 +142,8 @@ func (t *tables) isSoleWriter(session uint64, n *inode) (sole bool) {
 
 // releaseDelegations drops the delegations of ended sessions.
 func (c *applier) releaseDelegations(ended map[uint64]bool) {
-	for _, x := range c.delegations.Items() {
-		if ended[x.Session] {
-			c.delegations.Delete(x)
-		}
+	for _, h := range listHoldings(c.delegations, ended) {
+		c.delegations.Delete(Delegation{Dir: h.ino})
 	}
 }
 

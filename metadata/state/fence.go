@@ -110,9 +110,13 @@ func (c *applier) revokeGrants(n *inode, recover bool) {
 		f = fence{ino: n.Ino, recover: recover, mtimeAsOf: n.Ctime}
 	}
 	f.off = 0
+	earlier := slices.Sorted(slices.Values(f.writers)) // addWriter would take quadratic time
+	f.writers = slices.Clip(f.writers)
 	c.updateWriters(n.Ino, func(w *writer) {
 		if w.grant.ID != 0 {
-			f.addWriter(w.session)
+			if _, listed := slices.BinarySearch(earlier, w.session); !listed {
+				f.writers = append(f.writers, w.session)
+			}
 			f.mtimeAsOf = min(f.mtimeAsOf, w.mtimeAsOf)
 			c.revocations.Delete(revocation{ino: n.Ino})
 		}

@@ -37,9 +37,6 @@ func (l *lock) sameOwner(o *lock) bool {
 	return l.session == o.session && l.Owner == o.Owner && l.Flock == o.Flock
 }
 
-// owner returns the fields that sameOwner compares, for use as a map key.
-func (l *lock) owner() lock { return lock{l.session, command.Lock{Owner: l.Owner, Flock: l.Flock}} }
-
 func (l *lock) overlaps(o *lock) bool { return l.Start <= o.End && o.Start <= l.End }
 
 // conflicts reports whether holding l prevents o from being granted.
@@ -60,17 +57,13 @@ func (c *applier) setLock(m *command.Lock) command.Result {
 		return fail(syscall.ESTALE)
 	case m.Type != command.Unlock && c.locks.Len() >= maxLocks:
 		return fail(syscall.ENOLCK)
-	case m.Type != command.Unlock && len(c.conflictingLocks(&want)) > 0:
-		return fail(syscall.EBUSY)
 	}
-	var own []lock
-	c.scanLocks(m.Ino, func(l lock) bool {
-		if l.sameOwner(&want) && l.Start-1 <= m.End && l.End >= m.Start-1 { // overlapping or adjacent
-			own = append(own, l)
+	if m.Type != command.Unlock {
+		if _, blocked := c.findConflict(&want); blocked {
+			return fail(syscall.EBUSY)
 		}
-		return true
-	})
-	for _, l := range own {
+	}
+	for _, l := range listOwnLocks(c.locks, want) {
 		c.locks.Delete(l)
 		if l.Type == want.Type {
 			want.Start, want.End = min(want.Start, l.Start), max(want.End, l.End)
@@ -93,33 +86,14 @@ func (c *applier) setLock(m *command.Lock) command.Result {
 	return command.Result{Attr: posix.Attr{Version: c.version}}
 }
 
-func (t *tables) conflictingLocks(want *lock) (found []lock) {
-	t.scanLocks(want.Ino, func(l lock) bool {
-		if l.conflicts(want) {
-			found = append(found, l)
-		}
-		return true
-	})
-	return found
-}
-
-// releaseLocks releases and returns the locks for which match returns true.
-func (c *applier) releaseLocks(match func(lock) bool) (matched []lock) {
-	c.locks.Scan(func(l lock) bool {
-		if match(l) {
-			matched = append(matched, l)
-		}
-		return true
-	})
-	for _, l := range matched {
-		c.locks.Delete(l)
-	}
-	return matched
-}
-
 func (c *applier) releaseInodeLocks(ino posix.Ino) {
-	if c.locks.Len() > 0 {
-		c.releaseLocks(func(l lock) bool { return l.Ino == ino })
+	var held []lock
+	c.scanLocks(ino, func(l lock) bool {
+		held = append(held, l)
+		return true
+	})
+	for _, l := range held {
+		c.locks.Delete(l)
 	}
 	for _, l := range c.listCourtesyLocks(ino) {
 		c.courtesy.Delete(l)
@@ -136,10 +110,18 @@ type SessionLock struct {
 func (s *State) ConflictingLocks(want SessionLock) (found []SessionLock) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	for _, l := range s.conflictingLocks(&lock{want.Session, want.Lock}) {
+	for _, l := range listConflicts(s.locks, &lock{want.Session, want.Lock}) {
 		found = append(found, SessionLock{l.session, l.Lock})
 	}
 	return found
+}
+
+// FindConflictingLock returns the first held lock that prevents want from being granted.
+func (s *State) FindConflictingLock(want SessionLock) (_ SessionLock, found bool) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	l, found := s.findConflict(&lock{want.Session, want.Lock})
+	return SessionLock{l.session, l.Lock}, found
 }
 
 // ScanLocks calls fn for each lock on a file. fn must not use s.

@@ -199,6 +199,7 @@ func checkInvariants(s *State) string {
 		}
 		return true
 	})
+	expect(hasExactIndexes(s.writers) && hasExactIndexes(s.delegations) && hasExactIndexes(s.locks) && hasExactIndexes(s.courtesy), "indexes", nil)
 	cached := map[uint64]int{}
 	s.results.Scan(func(o cachedResult) bool { cached[o.session]++; return true })
 	s.sessions.Scan(func(x session) bool {

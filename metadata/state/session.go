@@ -99,16 +99,9 @@ func (c *applier) endSessions(m *command.SessionEnd) command.Result {
 // releaseWriters closes the write handles of ended sessions. Their last writes were never reported,
 // so the files are fenced and their sizes recovered.
 func (c *applier) releaseWriters(ended map[uint64]bool) {
-	var closed []writer
-	c.writers.Scan(func(w writer) bool {
-		if ended[w.session] {
-			closed = append(closed, w)
-		}
-		return true
-	})
-	for _, w := range closed {
+	for _, w := range listHoldings(c.writers, ended) {
 		c.revokeWrites(&command.RevokeWrites{Ino: w.ino, Session: w.session})
-		c.writers.Delete(w)
+		c.writers.Delete(writer{ino: w.ino, session: w.session})
 		n := c.inodes.edit(w.ino)
 		c.bumpVersion(n)
 		c.updateWriting(n)

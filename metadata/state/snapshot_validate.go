@@ -16,6 +16,7 @@ func (t *tables) rebuildIndexes() error {
 		return fmt.Errorf("%w: no root directory", codec.ErrMalformed)
 	}
 	t.rebuildHardLinks()
+	t.rebuildSessionIndexes()
 	var err error
 	t.inodes.scan(func(n *inode) bool {
 		err = t.indexInode(n)

@@ -61,14 +61,14 @@ type tables struct {
 	xattrs      *btree.BTreeG[xattr]
 	sessions    *btree.BTreeG[session]
 	results     *btree.BTreeG[cachedResult]
-	writers     *btree.BTreeG[writer]
+	writers     indexedTree[writer, holding]
 	staleBlocks *btree.BTreeG[posix.Ino] // inodes with blocksStale set
 	fences      *btree.BTreeG[fence]
 	revocations *btree.BTreeG[revocation]
 	orphans     *btree.BTreeG[posix.Ino] // inodes with no links
-	locks       *btree.BTreeG[lock]
-	courtesy    *btree.BTreeG[courtesyLock]
-	delegations *btree.BTreeG[Delegation]
+	locks       indexedTree[lock, lockKey]
+	courtesy    indexedTree[courtesyLock, lockKey]
+	delegations indexedTree[Delegation, holding]
 	inoRanges   *btree.BTreeG[inoRange]
 	losses      *btree.BTreeG[loss]
 	unsynced    *btree.BTreeG[unsynced]
@@ -104,14 +104,14 @@ func emptyTables() tables {
 		xattrs:      newTree(xattrLess),
 		sessions:    newTree(func(a, b session) bool { return a.id < b.id }),
 		results:     newTree(cachedResultLess),
-		writers:     newTree(writerLess),
+		writers:     newWriterTable(),
 		staleBlocks: newTree(inoLess),
 		fences:      newTree(func(a, b fence) bool { return a.ino < b.ino }),
 		revocations: newTree(func(a, b revocation) bool { return a.ino < b.ino }),
 		orphans:     newTree(inoLess),
-		locks:       newTree(lockLess),
-		courtesy:    newTree(courtesyLess),
-		delegations: newTree(func(a, b Delegation) bool { return a.Dir < b.Dir }),
+		locks:       newHeldLockTable(),
+		courtesy:    newCourtesyLockTable(),
+		delegations: newDelegationTable(),
 		inoRanges:   newTree(func(a, b inoRange) bool { return a.first < b.first }),
 		losses:      newTree(lossLess),
 		unsynced:    newTree(unsyncedLess),

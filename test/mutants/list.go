@@ -32,8 +32,8 @@ var mutants = []mutant{
 		"./test/chaos", "TestAppendTurns",
 	},
 	{
-		"a positioned write leaves append-only delegations alone", "metadata/state/conflict.go",
-		"!o.Exclusive && !o.AppendOnly", "!o.Exclusive",
+		"a positioned write leaves append-only delegations alone", "metadata/state/indexed.go",
+		"w.grant.Exclusive || w.grant.AppendOnly", "w.grant.Exclusive",
 		"./test/chaos", "TestAppendTurns",
 	},
 	{

@@ -1,0 +1,154 @@
+package state
+
+import (
+	"slices"
+
+	"github.com/tidwall/btree"
+
+	"github.com/benchfs/benchfs/internal/posix"
+)
+
+// indexedTree is a table with secondary indexes, which Set, Delete and Clear maintain. Snapshots do not
+// store the indexes. They keep the cost of a command independent of the number of sessions.
+type indexedTree[T any, K comparable] struct {
+	*btree.BTreeG[T]
+	indexes []secondaryIndex[T, K]
+}
+
+// secondaryIndex is an ordered set of keys, at most one for each record of a table.
+type secondaryIndex[T any, K comparable] struct {
+	*btree.BTreeG[K]
+	key func(T) (_ K, indexed bool)
+}
+
+// Set inserts or replaces a record.
+func (t indexedTree[T, K]) Set(v T) {
+	old, replaced := t.BTreeG.Set(v)
+	for _, x := range t.indexes {
+		key, indexed := x.key(v)
+		if oldKey, was := x.key(old); replaced && was {
+			if indexed && key == oldKey {
+				continue
+			}
+			x.Delete(oldKey)
+		}
+		if indexed {
+			x.Set(key)
+		}
+	}
+}
+
+// Delete removes and returns the record that is equal to v in the table's order.
+func (t indexedTree[T, K]) Delete(v T) (old T, found bool) {
+	old, found = t.BTreeG.Delete(v)
+	for _, x := range t.indexes {
+		if key, indexed := x.key(old); found && indexed {
+			x.Delete(key)
+		}
+	}
+	return old, found
+}
+
+// Clear removes all records.
+func (t indexedTree[T, K]) Clear() {
+	t.BTreeG.Clear()
+	t.rebuildIndexes()
+}
+
+// Copy returns a copy-on-write copy.
+func (t indexedTree[T, K]) Copy() indexedTree[T, K] {
+	t.BTreeG, t.indexes = t.BTreeG.Copy(), slices.Clone(t.indexes)
+	for i, x := range t.indexes {
+		t.indexes[i].BTreeG = x.Copy()
+	}
+	return t
+}
+
+// rebuildIndexes must follow any change that was made to the embedded tree directly.
+func (t indexedTree[T, K]) rebuildIndexes() {
+	for _, x := range t.indexes {
+		x.Clear()
+		t.Scan(func(v T) bool {
+			if key, indexed := x.key(v); indexed {
+				x.Set(key)
+			}
+			return true
+		})
+	}
+}
+
+// rebuildSessionIndexes completes the tables of what sessions hold, after a snapshot has been read.
+func (t *tables) rebuildSessionIndexes() {
+	t.writers.rebuildIndexes()
+	t.delegations.rebuildIndexes()
+	t.locks.rebuildIndexes()
+	t.courtesy.rebuildIndexes()
+}
+
+// Positions in indexedTree.indexes. Every table has the first.
+const (
+	bySession = 0
+
+	withGrant     = 1 // writers with a current or lost delegation
+	withSoleGrant = 2 // writers whose delegation conflicts with shared ones
+
+	byRange = 1 // locks; see scanCandidates
+	byAge   = 2 // courtesy locks
+)
+
+// holding says that a session holds something on an inode.
+type holding struct {
+	ino     posix.Ino
+	session uint64
+}
+
+func sessionThenIno(a, b holding) bool {
+	return a.session < b.session || a.session == b.session && a.ino < b.ino
+}
+
+func inoThenSession(a, b holding) bool {
+	return a.ino < b.ino || a.ino == b.ino && a.session < b.session
+}
+
+func newWriterTable() indexedTree[writer, holding] {
+	return indexedTree[writer, holding]{newTree(writerLess), []secondaryIndex[writer, holding]{
+		bySession: {newTree(sessionThenIno), func(w writer) (holding, bool) { return holding{w.ino, w.session}, true }},
+		withGrant: {newTree(inoThenSession), func(w writer) (holding, bool) {
+			return holding{w.ino, w.session}, w.grant.ID != 0 || w.lost.id != 0
+		}},
+		withSoleGrant: {newTree(inoThenSession), func(w writer) (holding, bool) {
+			return holding{w.ino, w.session}, w.grant.Exclusive || w.grant.AppendOnly
+		}},
+	}}
+}
+
+func newDelegationTable() indexedTree[Delegation, holding] {
+	return indexedTree[Delegation, holding]{newTree(func(a, b Delegation) bool { return a.Dir < b.Dir }), []secondaryIndex[Delegation, holding]{
+		bySession: {newTree(sessionThenIno), func(d Delegation) (holding, bool) { return holding{d.Dir, d.Session}, true }},
+	}}
+}
+
+// listHoldings returns what sessions hold in a table, ordered by inode and session.
+func listHoldings[T any](t indexedTree[T, holding], sessions map[uint64]bool) []holding {
+	found := newTree(inoThenSession)
+	for session := range sessions {
+		t.indexes[bySession].Ascend(holding{session: session}, func(h holding) bool {
+			if h.session == session {
+				found.Set(h)
+			}
+			return h.session == session
+		})
+	}
+	return found.Items()
+}
+
+// scanGrants calls fn for the writers of ino that are in the index withGrant or withSoleGrant.
+func (t *tables) scanGrants(ino posix.Ino, which int, fn func(writer)) {
+	t.writers.indexes[which].Ascend(holding{ino: ino}, func(h holding) bool {
+		if h.ino == ino {
+			w, _ := t.writers.Get(writer{ino: ino, session: h.session})
+			fn(w)
+		}
+		return h.ino == ino
+	})
+}
