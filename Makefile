@@ -27,7 +27,7 @@ NFPM   ?= $(or $(shell command -v nfpm),$(GO) run github.com/goreleaser/nfpm/v2/
 DIST    = GO='$(GO)' NFPM='$(NFPM)' BUILD_FLAGS='-tags=$(PURE)' packaging/build
 
 .NOTPARALLEL:
-.PHONY: help run build build-ucx dist test test-dist test-full test-kernel test-ucx test-slurm race lint fmt bench bench-check bench-replication bench-disk bench-metrics bench-isolation bench-peers bench-stage microbench fuse bench-fuse fuzz proto s3 webui promql chaos chaos-mounts machines simulate ledger model mutants clean deps
+.PHONY: help run build build-ucx dist test test-dist test-full test-kernel test-ucx test-slurm race lint fmt bench bench-check bench-replication bench-disk bench-metrics bench-isolation bench-peers bench-scale bench-limits bench-stage microbench fuse bench-fuse fuzz proto s3 webui promql chaos chaos-mounts machines simulate ledger model mutants clean deps
 
 help: ## list these targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 26
@@ -102,6 +102,12 @@ bench-isolation: deps ## compare fio on a mount with and without MINUTES=10 of a
 
 bench-peers: build ## compare the mount with MooseFS, JuiceFS and the local disk; needs root; ARGS=-help
 	@test/scripts/bench-peers $(ARGS)
+
+bench-scale: build ## print and plot what 1 to 64 real daemons and up to 1,024 simulated nodes cost; ARGS=-help
+	$(GO) run ./test/scalebench -bin bin $(ARGS)
+
+bench-limits: ## measure the largest supported sizes that docs/limits.md lists; BENCH=ScaleJoin for a subset
+	$(GO) test -p 1 -run '^$$' -bench '$(if $(filter .,$(BENCH)),Scale,$(BENCH))' -benchtime 1x -timeout 120m $(PKGS)
 
 bench-stage: build ## compare stage-in with Debian's rclone copy into a mount; SCALE=10 for a tenth of the data
 	@test/scripts/bench-stage $(SCALE)

@@ -38,9 +38,6 @@ func (s *Service) IsFollowing() bool { return s.follower.control.Load() != nil }
 // without a replica calls it repeatedly to stay up to date. Before a new map takes effect, Follow calls
 // prepare with its epoch, and gives up if that fails.
 func (s *Service) Follow(base *placement.Map, addr string, r *wire.FollowReply, prepare func(placement.Epoch) error) error {
-	if len(r.Deltas) > 0 && r.Deltas[0].Base == 0 {
-		base = &placement.Map{}
-	}
 	next, err := base.Apply(r.Deltas...)
 	if err == nil && len(r.Deltas) > 0 {
 		err = prepare(next.Epoch)

@@ -231,6 +231,10 @@ func (c *call) execute(s *scratch) (a response) {
 		return c.errorResponse(s, err)
 	}
 	head := s.encode(header{Kind: kindReply, Call: c.number}, &s.st, resp)
+	if rest := len(head) - transport.MaxHead; rest > 0 && rest <= transport.MaxBody && !c.m.bulk { // as a large cluster map
+		head, body = head[:transport.MaxHead], bufpool.Get(rest)
+		copy(body.B, s.buf[transport.MaxHead:])
+	}
 	if body != nil && len(body.B) > transport.MaxBody || len(head) > transport.MaxHead {
 		body.Release()
 		return c.errorResponse(s, fmt.Errorf("%w: reply of %s", transport.ErrTooLong, c.m.name))

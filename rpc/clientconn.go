@@ -78,7 +78,7 @@ func (cc *clientConn) call(ctx context.Context, q *request) (int, error) {
 		return 0, errDrained
 	}
 	s := cc.slots.get(number)
-	s.begin(q.in)
+	s.begin(q.in, q.bulk)
 	cc.pending.Add(1)
 	select {
 	case cc.called <- struct{}{}:

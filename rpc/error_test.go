@@ -128,16 +128,19 @@ func TestTooLong(t *testing.T) {
 		rpc.Handle(s, echo, func(_ context.Context, r *text) (*text, error) {
 			return &text{strings.Repeat(r.S, transport.MaxHead/2)}, nil
 		})
-		rpc.HandleBulk(s, store, func(context.Context, *text, *bufpool.Buffer) (*text, *bufpool.Buffer, error) {
-			return nil, bufpool.Get(100), nil
+		rpc.HandleBulk(s, store, func(_ context.Context, r *text, _ *bufpool.Buffer) (*text, *bufpool.Buffer, error) {
+			return &text{strings.Repeat(r.S, transport.MaxHead/2)}, bufpool.Get(100), nil
 		})
 	})
 	var st *wire.Status
 	if _, err := rpc.Call(t.Context(), h.client, h.addr, echo, &text{strings.Repeat("x", transport.MaxHead)}); !errors.Is(err, syscall.EMSGSIZE) {
 		t.Errorf("long request: %v, want %v", err, syscall.EMSGSIZE)
 	}
-	if _, err := rpc.Call(t.Context(), h.client, h.addr, echo, &text{"xxx"}); !errors.As(err, &st) || st.Class != wire.Broken {
-		t.Errorf("long reply: %v, want class broken", err)
+	if r, err := rpc.Call(t.Context(), h.client, h.addr, echo, &text{"abcde"}); err != nil || r.S != strings.Repeat("abcde", transport.MaxHead/2) {
+		t.Errorf("a reply that continues in the body: %v", err)
+	}
+	if _, _, err := rpc.CallBulk(t.Context(), h.client, h.addr, store, &text{"xxx"}, nil, make([]byte, 100)); !errors.As(err, &st) || st.Class != wire.Broken {
+		t.Errorf("long reply with a body: %v, want class broken", err)
 	}
 	if _, _, err := rpc.CallBulk(t.Context(), h.client, h.addr, store, &text{}, nil, make([]byte, 99)); !errors.As(err, &st) || st.Class != wire.Broken {
 		t.Errorf("reply larger than the buffer: %v, want class broken", err)

@@ -58,6 +58,7 @@ type slot struct {
 	mu    sync.Mutex
 	state slotState
 	in    []byte        // caller's buffer for the reply body
+	bulk  bool          // otherwise a body is the continuation of reply
 	n     int           // length of the reply body
 	reply []byte        // status and fields
 	err   error         // set if the call failed without a reply
@@ -75,13 +76,13 @@ const (
 )
 
 // begin prepares the slot for a call. The caller must own the call number.
-func (s *slot) begin(in []byte) {
+func (s *slot) begin(in []byte, bulk bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.done == nil {
 		s.done = make(chan struct{}, 1)
 	}
-	s.state, s.in, s.n = slotWaiting, in, 0
+	s.state, s.in, s.bulk, s.n = slotWaiting, in, bulk, 0
 }
 
 // wait blocks until the call completes. It returns an error on cancellation or timeout.
@@ -127,6 +128,9 @@ func (s *slot) bodyBuffer(n int) []byte {
 	if s.state != slotWaiting {
 		return nil
 	}
+	if !s.bulk {
+		s.in = make([]byte, n)
+	}
 	if s.n = n; n > len(s.in) {
 		return nil
 	}
@@ -142,6 +146,8 @@ func (s *slot) finish(reply []byte, err error) slotState {
 	if s.state = slotIdle; before == slotWaiting || before == slotReceiving {
 		if s.n > len(s.in) {
 			err = errTooSmall
+		} else if !s.bulk {
+			reply, s.n = append(reply, s.in...), 0
 		}
 		s.reply, s.err, s.in = reply, err, nil
 		s.done <- struct{}{}

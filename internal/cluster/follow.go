@@ -132,45 +132,13 @@ func (m *Member) handleFollow(ctx context.Context, r *wire.FollowRequest) (*wire
 	if _, known := cmap.Node(r.Node); !known || r.ClusterID != meta.ClusterID() {
 		return nil, wire.Failf(syscall.ENOENT, "cluster %s has no node %q", r.ClusterID, r.Node)
 	}
-	reply := &wire.FollowReply{Leader: m.cfg.Identity.Self().ID}
-	var ok bool
-	if reply.Deltas, ok = m.history.since(r.Base, cmap); !ok {
-		reply.Deltas = []*placement.Delta{placement.Diff(&placement.Map{}, cmap)}
-	}
+	reply := &wire.FollowReply{Leader: m.cfg.Identity.Self().ID, Deltas: m.history.since(r.Base, cmap)}
 	control, err := meta.Control(ctx)
 	if err != nil {
 		return nil, err
 	}
 	reply.Control = *control
 	return reply, meta.RequireLeader()
-}
-
-// maxDeltas is the number of changes of the map from which a node or client can catch up incrementally.
-const maxDeltas = 32
-
-// mapHistory links the cluster maps that this node has sent to others.
-type mapHistory struct {
-	mu     sync.Mutex
-	latest *placement.Map
-	deltas []*placement.Delta // lead to latest
-}
-
-// since returns the deltas from epoch base to m or a later map. ok is false if base is not in the history.
-// Either way, m is in the history afterwards, unless a later map is.
-func (h *mapHistory) since(base placement.Epoch, m *placement.Map) (deltas []*placement.Delta, ok bool) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	switch {
-	case h.latest == nil:
-		h.latest = m
-	case m.Epoch > h.latest.Epoch:
-		kept := h.deltas[max(len(h.deltas)+1-maxDeltas, 0):]
-		h.latest, h.deltas = m, append(slices.Clip(kept), placement.Diff(h.latest, m))
-	}
-	if i := slices.IndexFunc(h.deltas, func(d *placement.Delta) bool { return d.Base == base }); i >= 0 {
-		return h.deltas[i:], true
-	}
-	return nil, base >= h.latest.Epoch
 }
 
 // Remote implements [metadata.Remote].

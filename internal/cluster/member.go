@@ -176,10 +176,13 @@ func (m *Member) handleClusterMap(ctx context.Context, r *wire.ClusterMapRequest
 	}
 	_, leader := m.cfg.Meta.Leader()
 	reply := &wire.ClusterMapReply{ClusterID: m.cfg.Meta.ClusterID(), Default: m.cfg.Layout(), Leader: leader}
-	if deltas, ok := m.history.since(r.Base, cmap); ok && r.Base != 0 && r.ClusterID == reply.ClusterID {
-		reply.Incremental, reply.Deltas = true, deltas
-	} else {
+	switch reply.Incremental = r.Incremental; {
+	case !r.Incremental:
 		reply.Map = *cmap
+	case r.ClusterID == reply.ClusterID:
+		reply.Deltas = m.history.since(r.Base, cmap)
+	default:
+		reply.Deltas = m.history.since(0, cmap)
 	}
 	return reply, nil
 }

@@ -28,8 +28,13 @@ type SettingsChecker struct {
 	latest    atomic.Pointer[checkedSettings]
 	conflicts atomic.Pointer[[]string] // from the last heartbeat response
 
-	mu     sync.Mutex // serializes Check
-	logged []string
+	mu       sync.Mutex // serializes Check
+	logged   []string
+	compared struct {
+		config   *config.Config
+		actual   config.ClusterState
+		warnings []string
+	}
 }
 
 // checkedSettings is the immutable result of a check.
@@ -91,7 +96,10 @@ func (s *SettingsChecker) compareWithCluster(ctx context.Context, cfg *config.Co
 	actual := config.ClusterState{
 		Durability: s.meta.Durability(), Default: c.Default, RootLayout: c.RootLayout, RootUID: c.RootUID, RootGID: c.RootGID, RootMode: c.RootMode,
 	}
-	warnings := cfg.CheckCluster(actual)
+	if cfg != s.compared.config || actual != s.compared.actual { // too expensive to repeat on an idle node
+		s.compared.config, s.compared.actual, s.compared.warnings = cfg, actual, cfg.CheckCluster(actual)
+	}
+	warnings := slices.Clip(s.compared.warnings)
 	// Configured peers may be about to join.
 	if nodes, want := max(len(m.Nodes), len(cfg.Network.Peers)), actual.RootLayout.Replicas; nodes < int(want) {
 		warnings = append(warnings, fmt.Sprintf("storage.replicas: %d replicas need as many nodes, but the cluster has %d; add nodes", want, nodes))

@@ -102,7 +102,11 @@ func (r *replica) run(ctx context.Context) error {
 			report.Problem, report.Failed = "", false
 		}
 		r.report.Store(&report)
-		wait, cancel := context.WithTimeout(ctx, replicaInterval)
+		interval := replicaInterval
+		if applied != nil && err == nil && !r.runsStore() { // most nodes have nothing to poll
+			interval = time.Minute
+		}
+		wait, cancel := context.WithTimeout(ctx, interval)
 		if _, err := r.cfg.Meta.WaitMap(wait, m.Epoch); err != nil {
 			<-wait.Done()
 		}

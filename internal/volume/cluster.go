@@ -200,7 +200,7 @@ func (v *Volume) refreshMap(ctx context.Context, after placement.Epoch, from str
 	c.mu.Lock()
 	base, id := &c.view.Load().Map, c.id
 	c.mu.Unlock()
-	r, err := rpc.Call(ctx, v.rpc, from, wire.ClusterMap, &wire.ClusterMapRequest{After: after, Base: base.Epoch, ClusterID: id})
+	r, err := rpc.Call(ctx, v.rpc, from, wire.ClusterMap, &wire.ClusterMapRequest{After: after, Incremental: true, Base: base.Epoch, ClusterID: id})
 	if err == nil && r.Incremental {
 		if base, err = base.Apply(r.Deltas...); err == nil {
 			r.Map = *base

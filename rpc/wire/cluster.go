@@ -28,14 +28,16 @@ var (
 // greater than After.
 type ClusterMapRequest struct {
 	After placement.Epoch
-	// If Base is not 0, the caller has that map of the given cluster, and accepts deltas.
-	Base      placement.Epoch
-	ClusterID string
+	// If Incremental is set, the caller accepts deltas from map Base of the given cluster.
+	Incremental bool
+	Base        placement.Epoch
+	ClusterID   string
 }
 
 // Code implements [codec.Message].
 func (m *ClusterMapRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.After)
+	c.Bool(&m.Incremental)
 	codec.Uint(c, &m.Base)
 	c.String(&m.ClusterID)
 }
@@ -48,7 +50,7 @@ type ClusterMapReply struct {
 	Leader    string           // address of the metadata leader; empty if there is none
 
 	Incremental bool
-	Deltas      []*placement.Delta // from the request's Base
+	Deltas      []placement.Delta // from the request's Base
 }
 
 // Code implements [codec.Message].
@@ -58,7 +60,7 @@ func (m *ClusterMapReply) Code(c *codec.Coder) {
 	m.Default.Code(c)
 	c.String(&m.Leader)
 	c.Bool(&m.Incremental)
-	codeDeltas(c, &m.Deltas)
+	codec.Messages(c, &m.Deltas)
 }
 
 // HelloReply identifies a node. ClusterID is empty until the node has joined a cluster.

@@ -107,23 +107,14 @@ func (m *FollowRequest) Code(c *codec.Coder) {
 type FollowReply struct {
 	Control
 	Leader placement.NodeID
-	Deltas []*placement.Delta // the first applies to the request's Base, or else to the empty map
+	Deltas []placement.Delta // from the request's Base
 }
 
 // Code implements [codec.Message].
 func (m *FollowReply) Code(c *codec.Coder) {
 	m.Control.Code(c)
 	c.String((*string)(&m.Leader))
-	codeDeltas(c, &m.Deltas)
-}
-
-func codeDeltas(c *codec.Coder, deltas *[]*placement.Delta) {
-	codec.Slice(c, deltas, func(c *codec.Coder, d **placement.Delta) {
-		if *d == nil {
-			*d = new(placement.Delta)
-		}
-		(*d).Code(c)
-	})
+	codec.Messages(c, &m.Deltas)
 }
 
 // PageInodes is the number of inodes that are fetched and cached together.

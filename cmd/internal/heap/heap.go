@@ -6,23 +6,34 @@ import (
 	"runtime"
 	"runtime/debug"
 	"runtime/metrics"
+	"time"
 )
 
 const (
 	minGrowthBytes   = 24 << 20 // minimum heap growth between collections
-	minGrowthPercent = 30       // minimum growth relative to the live heap
-	minHeapBytes     = 4 << 20  // the runtime's minimum heap size
+	idleGrowthBytes  = 4 << 20  // replaces it if the last cycle took longer than idleCycle
+	idleCycle        = time.Second
+	minGrowthPercent = 30      // minimum growth relative to the live heap
+	minHeapBytes     = 4 << 20 // the runtime's minimum heap size
 )
 
 // TuneGC adjusts the GC percentage after every cycle: below Go's default for large heaps and above
-// it for small ones. It does nothing if GOGC is set. Inodes and time series are long-lived and have
+// it for small ones that are in heavy use. It does nothing if GOGC is set. Inodes and time series are long-lived and have
 // few pointers, so scanning them more often is cheaper than doubling memory use.
 func TuneGC() {
-	if os.Getenv("GOGC") != "" {
-		return
+	if os.Getenv("GOGC") == "" {
+		tune(time.Time{})
+	}
+}
+
+// tune sets the growth for the next cycle. The last one began at the given time.
+func tune(last time.Time) {
+	growth := uint64(minGrowthBytes)
+	if time.Since(last) > idleCycle {
+		growth = idleGrowthBytes
 	}
 	live := []metrics.Sample{{Name: "/gc/heap/live:bytes"}}
 	metrics.Read(live)
-	debug.SetGCPercent(int(max(100*minGrowthBytes/max(live[0].Value.Uint64(), minHeapBytes), minGrowthPercent)))
-	runtime.AddCleanup(new([64]byte), func(struct{}) { TuneGC() }, struct{}{}) // rerun after the next GC
+	debug.SetGCPercent(int(max(100*growth/max(live[0].Value.Uint64(), minHeapBytes), minGrowthPercent)))
+	runtime.AddCleanup(new([64]byte), tune, time.Now()) // rerun after the next GC
 }

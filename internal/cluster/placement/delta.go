@@ -12,8 +12,13 @@ import (
 // of nodes, targets and chains that differ. Unlike an encoded [Map], it includes each target's
 // [Directory].
 type Delta struct {
-	Base Epoch // of the map that it applies to; 0 is the empty map
+	Base    Epoch  // of the map that it applies to; 0 means that it replaces any map
+	Epoch   Epoch  // of the result
+	changes []byte // encoded once, since many nodes and clients receive the same delta
+}
 
+// changes is the content of a [Delta].
+type changes struct {
 	rest    Map // the new map without its lists
 	nodes   []edit[Node]
 	targets []edit[Target]
@@ -26,30 +31,41 @@ type edit[T any] struct {
 	insert     []T
 }
 
-// Diff returns the delta from old to next. It shares memory with next.
-func Diff(old, next *Map) *Delta {
-	d := &Delta{Base: old.Epoch, rest: *next}
+// Diff returns the delta from old to next.
+func Diff(old, next *Map) Delta {
+	d := &changes{rest: *next}
 	d.rest.Nodes, d.rest.Targets, d.rest.Pools = nil, nil, [MaxReplicas][]Chain{}
 	d.nodes = diffList(old.Nodes, next.Nodes, codeNode, func(i, j int) int { return cmp.Compare(old.Nodes[i].ID, next.Nodes[j].ID) })
 	d.targets = diffList(old.Targets, next.Targets, codeTarget, func(i, j int) int { return cmp.Compare(old.Targets[i].ID, next.Targets[j].ID) })
 	for p := range d.pools {
 		d.pools[p] = diffList(old.Pools[p], next.Pools[p], codeChain, cmp.Compare[int])
 	}
-	return d
+	return Delta{old.Epoch, next.Epoch, codec.Append(nil, d)}
 }
+
+// Size returns the approximate length of the encoded delta in bytes.
+func (d *Delta) Size() int { return len(d.changes) }
 
 // Apply returns the map that results from applying deltas to m in order. It fails if one of them was
 // computed for another map.
-func (m *Map) Apply(deltas ...*Delta) (*Map, error) {
-	for _, d := range deltas {
-		next, ok := d.rest, d.Base == m.Epoch
+func (m *Map) Apply(deltas ...Delta) (*Map, error) {
+	for _, delta := range deltas {
+		var d changes
+		ok := delta.Base == m.Epoch || delta.Base == 0
+		if err := codec.Decode(delta.changes, &d); err != nil {
+			return nil, err
+		}
+		if delta.Base == 0 {
+			m = &Map{}
+		}
+		next := d.rest
 		next.Nodes = patchList(m.Nodes, d.nodes, &ok)
 		next.Targets = patchList(m.Targets, d.targets, &ok)
 		for p := range d.pools {
 			next.Pools[p] = patchList(m.Pools[p], d.pools[p], &ok)
 		}
 		if !ok {
-			return nil, fmt.Errorf("the delta from epoch %d to %d does not fit the cluster map of epoch %d", d.Base, next.Epoch, m.Epoch)
+			return nil, fmt.Errorf("the delta from epoch %d to %d does not fit the cluster map of epoch %d", delta.Base, delta.Epoch, m.Epoch)
 		}
 		m = &next
 	}
@@ -59,6 +75,12 @@ func (m *Map) Apply(deltas ...*Delta) (*Map, error) {
 // Code implements [codec.Message].
 func (d *Delta) Code(c *codec.Coder) {
 	codec.Uint(c, &d.Base)
+	codec.Uint(c, &d.Epoch)
+	c.Blob(&d.changes)
+}
+
+// Code implements [codec.Message].
+func (d *changes) Code(c *codec.Coder) {
 	d.rest.Code(c)
 	codeEdits(c, &d.nodes, codeNode)
 	codeEdits(c, &d.targets, codeTarget)

@@ -30,16 +30,16 @@ func drawMap(r *rand.Rand, epoch Epoch) *Map {
 func TestDeltaRebuildsMap(t *testing.T) {
 	r, old := rand.New(rand.NewPCG(1, 2)), &Map{}
 	for epoch := Epoch(1); epoch < 200; epoch++ {
-		next, d := drawMap(r, epoch), &Delta{}
-		if err := codec.Decode(codec.Append(nil, Diff(old, next)), d); err != nil {
+		next, d := drawMap(r, epoch), Delta{}
+		if err := codec.Decode(codec.Append(nil, new(Diff(old, next))), &d); err != nil {
 			t.Fatal(err)
 		}
 		got, err := old.Apply(d)
 		if err != nil || !bytes.Equal(codec.Append(nil, got), codec.Append(nil, next)) || !slices.Equal(got.Targets, next.Targets) {
 			t.Fatalf("epoch %d: got %+v, %v; want %+v", epoch, got, err, next)
 		}
-		if _, err := got.Apply(d); err == nil {
-			t.Fatalf("epoch %d: the delta applies twice", epoch)
+		if _, err := got.Apply(d); (err == nil) != (epoch == 1) {
+			t.Fatalf("epoch %d: applying the delta twice returned %v", epoch, err)
 		}
 		old = got
 	}
@@ -54,7 +54,7 @@ func TestDeltaIsProportionalToChange(t *testing.T) {
 	next := *old
 	next.Epoch, next.Nodes, next.Pools[0] = 2, old.Nodes[1:], slices.Clone(old.Pools[0])
 	next.Pools[0][1000].Epoch = 2
-	if n := len(codec.Append(nil, Diff(old, &next))); n > 64 {
+	if n := len(codec.Append(nil, new(Diff(old, &next)))); n > 64 {
 		t.Errorf("the delta has %d bytes", n)
 	}
 }

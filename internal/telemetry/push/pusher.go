@@ -118,7 +118,7 @@ func (p *Pusher) Run(ctx context.Context) error {
 
 	timer := time.NewTimer(rand.N(p.cfg.Interval)) // jitter, to desynchronize nodes started together
 	defer timer.Stop()
-	refresh := time.NewTicker(min(p.cfg.Interval, 250*time.Millisecond))
+	refresh := time.NewTicker(min(p.cfg.Interval, time.Second))
 	defer refresh.Stop()
 	for {
 		select {

@@ -1,0 +1,188 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/client/admin"
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/volume"
+)
+
+const (
+	members  = 5 // the default cluster.metadata_replicas
+	creators = 32
+	// settleTime lets the metrics stores start and the creates be flushed before idle time is measured.
+	settleTime = 10 * time.Second
+)
+
+// row holds the costs of one cluster. Those of a daemon exclude its metrics store.
+type row struct {
+	Nodes     int  `json:"nodes"`
+	Simulated bool `json:"simulated"`
+	Targets   int  `json:"targets"`
+
+	ReadySeconds      float64 `json:"ready_seconds"`
+	LeaderFormSeconds float64 `json:"leader_form_cpu_seconds"`
+	MapKiB            float64 `json:"map_kib"`
+	// Per create, the leader's idle costs are deducted. Files have 100 bytes, or none with simulated nodes.
+	CreateBytes    float64 `json:"leader_bytes_per_create"`
+	CreateMicros   float64 `json:"leader_cpu_us_per_create"`
+	LeaderIdleCPU  float64 `json:"leader_idle_cpu_percent"`
+	LeaderIdleKiB  float64 `json:"leader_idle_kib_per_second"`
+	LeaderRSS      float64 `json:"leader_rss_mib"`
+	StorageIdleCPU float64 `json:"storage_idle_cpu_percent,omitempty"` // median of the real storage-only nodes
+	StorageRSS     float64 `json:"storage_rss_mib,omitempty"`
+}
+
+func (w *row) label() string {
+	if w.Simulated {
+		return fmt.Sprintf("%d simulated", w.Nodes)
+	}
+	return fmt.Sprintf("%d real", w.Nodes)
+}
+
+// cluster is a running cluster of real daemons.
+type cluster struct {
+	*options
+	dir string
+	env []string
+	fs  *client.FS
+}
+
+func (c *cluster) runCLI(ctx context.Context, args ...string) error {
+	cmd := exec.CommandContext(ctx, filepath.Join(c.bin, "benchfs"), append(args, "--dir", c.dir)...)
+	cmd.Env = append(os.Environ(), c.env...)
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return fmt.Errorf("benchfs %s: %w\n%s", args[0], err, out)
+	}
+	return nil
+}
+
+func (w *row) measure(ctx context.Context, o *options) (err error) {
+	c, daemons := &cluster{options: o}, w.Nodes
+	if c.dir, err = os.MkdirTemp("", "scalebench"); err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, c.runCLI(context.WithoutCancel(ctx), "down"), os.RemoveAll(c.dir)) }()
+	if w.Simulated {
+		daemons, c.env = members, []string{"BENCHFS_CLUSTER_DOWN_AFTER=" + simulatedDownAfter.String()}
+	}
+	start := time.Now()
+	if err := c.runCLI(ctx, "up", "--nodes", strconv.Itoa(daemons), "--port", strconv.Itoa(o.port)); err != nil {
+		return err
+	}
+	w.ReadySeconds = time.Since(start).Seconds()
+	if c.fs, err = client.Dial(ctx, client.Config{Servers: []string{fmt.Sprint("127.0.0.1:", o.port)}}); err != nil {
+		return err
+	}
+	defer c.fs.Close()
+	status, err := admin.New(c.fs).Status(ctx)
+	if err != nil {
+		return err
+	}
+	leader := status.Nodes[slices.IndexFunc(status.Nodes, func(n admin.Node) bool { return n.Role == "leader" })]
+	if w.Simulated {
+		var nodes *simulatedNodes
+		if nodes, err = simulateNodes(ctx, leader.Addr, w.Nodes-daemons, o.targets); err != nil {
+			return err
+		}
+		defer func() { err = errors.Join(err, nodes.stop()) }()
+		w.ReadySeconds = time.Since(start).Seconds()
+	}
+	return w.observe(ctx, c, leader.ID)
+}
+
+// observe measures a cluster that has just become ready.
+func (w *row) observe(ctx context.Context, c *cluster, leader string) error {
+	formed, err := c.readUsage(leader)
+	if err != nil {
+		return err
+	}
+	w.LeaderFormSeconds = formed.cpuSeconds[leader]
+	var at [4]*usage
+	for i, before := range []func() error{
+		func() error { return sleep(ctx, settleTime) },
+		func() error { return c.createFiles(w.Simulated) },
+		func() error { return sleep(ctx, settleTime) },
+		func() error { return sleep(ctx, c.idle) },
+	} {
+		if err := before(); err != nil {
+			return err
+		}
+		if at[i], err = c.readUsage(leader); err != nil {
+			return err
+		}
+	}
+	busy, idle := at[1].since(at[0]), at[3].since(at[2])
+	share := busy.seconds / idle.seconds
+	w.CreateBytes = (busy.leaderBytes - idle.leaderBytes*share) / float64(c.files)
+	w.CreateMicros = 1e6 * (busy.cpuSeconds[leader] - idle.cpuSeconds[leader]*share) / float64(c.files)
+	w.LeaderIdleCPU, w.LeaderIdleKiB = 100*idle.cpuSeconds[leader]/idle.seconds, idle.leaderBytes/1024/idle.seconds
+	w.LeaderRSS = at[3].rssMiB[leader]
+
+	status, err := admin.New(c.fs).Status(ctx)
+	if err != nil {
+		return err
+	}
+	var cpu, rss []float64
+	for _, n := range status.Nodes {
+		if w.Targets += len(n.Targets); n.State != "up" || status.Leader != leader {
+			return fmt.Errorf("the cluster was not stable: %s is %s, and %s leads", n.ID, n.State, status.Leader)
+		}
+		if size, real := at[3].rssMiB[n.ID]; real && n.Role == "storage" {
+			cpu, rss = append(cpu, 100*idle.cpuSeconds[n.ID]/idle.seconds), append(rss, size)
+		}
+	}
+	if len(status.Nodes) != w.Nodes {
+		return fmt.Errorf("the cluster has %d nodes", len(status.Nodes))
+	}
+	w.StorageIdleCPU, w.StorageRSS = findMedian(cpu), findMedian(rss)
+	w.MapKiB = float64(len(codec.Append(nil, volume.Unwrap(c.fs).Map()))) / 1024
+	return nil
+}
+
+func (c *cluster) createFiles(empty bool) error {
+	data := make([]byte, 100)
+	if empty {
+		data = nil
+	}
+	var g errgroup.Group
+	for first := range creators {
+		g.Go(func() error {
+			for i := first; i < c.files; i += creators {
+				if err := c.fs.WriteFile(fmt.Sprintf("/file%07d", i), data, 0o644); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+	}
+	return errors.Join(g.Wait(), c.fs.Sync())
+}
+
+func findMedian(values []float64) float64 {
+	if slices.Sort(values); len(values) == 0 {
+		return 0
+	}
+	return values[len(values)/2]
+}
+
+func sleep(ctx context.Context, d time.Duration) error {
+	select {
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-time.After(d):
+		return nil
+	}
+}
