@@ -108,9 +108,12 @@ func (p *planner) commitJoins(ctx context.Context, d *failureDetector) {
 	}
 	var admitted []*pendingJoin
 	for _, j := range batch {
-		if undecided != nil && isRestart(j) {
+		switch {
+		case undecided != nil && isRestart(j):
 			j.result <- undecided
-		} else {
+		case j.Node.Features.Check(m.FeatureVersion) != nil:
+			j.result <- wire.Busy("the cluster's feature version has changed")
+		default:
 			admitted, cmd.Nodes = append(admitted, j), append(cmd.Nodes, j.JoiningNode)
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	"runtime"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata/command"
@@ -32,13 +33,14 @@ func populate(tb testing.TB, m *machine, n int) {
 // measureCPU returns a function that reports CPU time per operation, which is less sensitive to
 // load than wall time.
 func measureCPU(b *testing.B) (report func()) {
-	used := func() int64 {
-		var u syscall.Rusage
-		syscall.Getrusage(syscall.RUSAGE_SELF, &u)
-		return u.Utime.Nano() + u.Stime.Nano()
-	}
-	before := used()
-	return func() { b.ReportMetric(float64(used()-before)/float64(b.N), "cpu-ns/op") }
+	before := readCPUTime()
+	return func() { b.ReportMetric(float64(readCPUTime()-before)/float64(b.N), "cpu-ns/op") }
+}
+
+func readCPUTime() time.Duration {
+	var u syscall.Rusage
+	syscall.Getrusage(syscall.RUSAGE_SELF, &u)
+	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
 func heapBytes() uint64 {

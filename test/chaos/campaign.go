@@ -70,7 +70,9 @@ func Run(t testing.TB, s Spec) {
 	ended := make(chan struct{})
 	go func() { defer close(ended); l.run(ctx, s.Seed, clients) }()
 	defer func() { stop(); <-ended }()
+	finishSplits := startSplits(ctx, t, clients[2], s, report)
 	n.run(time.Now().Add(s.Duration))
+	finishSplits()
 	awaitProgress(t, l)
 	stop()
 	<-ended

@@ -24,6 +24,7 @@ type Report struct {
 	Histories  int            `json:"histories"`
 	Compared   int            `json:"replicas_compared"`
 	Faults     map[string]int `json:"faults"`
+	Splits     int            `json:"splits,omitempty"`           // doublings of the number of placement groups
 	Killed     int            `json:"killed,omitempty"`           // daemons killed with SIGKILL
 	Corrupt    int64          `json:"corrupt_replicas,omitempty"` // corrupt replicas found and repaired
 	FailoverMs []int64        `json:"failover_ms"`                // write outage after each leader kill
@@ -109,8 +110,8 @@ func (r *Report) String() string {
 	if r.Simulated {
 		kind = "simulation"
 	}
-	return fmt.Sprintf("%s seed=%d replicas=%d: %d operations (%d with unknown outcome), %d on shared files (%d failed), %d faults, %d daemons killed, %d replicas compared, %d violations; longest leader failover %d ms",
-		kind, r.Seed, r.Replicas, r.Operations, r.Unknown, r.SharedOps, r.SharedErrors, r.countFaults(), r.Killed, r.Compared, r.Violations, worst)
+	return fmt.Sprintf("%s seed=%d replicas=%d: %d operations (%d with unknown outcome), %d on shared files (%d failed), %d faults, %d splits, %d daemons killed, %d replicas compared, %d violations; longest leader failover %d ms",
+		kind, r.Seed, r.Replicas, r.Operations, r.Unknown, r.SharedOps, r.SharedErrors, r.countFaults(), r.Splits, r.Killed, r.Compared, r.Violations, worst)
 }
 
 // save writes the report as JSON.

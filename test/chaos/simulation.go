@@ -63,7 +63,10 @@ func runSimulation(t testing.TB, s Spec, report *Report) {
 	ended := make(chan struct{})
 	go func() { defer close(ended); l.run(ctx, s.Seed, clients) }()
 	defer func() { stop(); <-ended }()
+	finishSplits := startSplits(ctx, t, clients[2], s, report)
 	m.run(time.Now().Add(s.Duration))
+	finishSplits()
+	m.heal()
 	awaitProgress(t, l)
 	stop()
 	<-ended

@@ -41,7 +41,7 @@ func add(sum map[string]int, f *chaos.Report) {
 	for name, n := range map[string]int{
 		"operations": f.Operations, "operations with unknown outcome": f.Unknown, "histories": f.Histories, "replicas compared": f.Compared,
 		"corrupt replicas detected": int(f.Corrupt), "processes killed": f.Killed, "seconds": f.Seconds, "violations": f.Violations,
-		"runs": 1, "operations on shared files": f.SharedOps, "operations on shared files, failed": f.SharedErrors,
+		"runs": 1, "placement group splits": f.Splits, "operations on shared files": f.SharedOps, "operations on shared files, failed": f.SharedErrors,
 	} {
 		sum[name] += n
 	}
