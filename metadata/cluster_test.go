@@ -159,7 +159,7 @@ func (c *testCluster) join(n *testNode) {
 	if _, err := leader.AddMember(testContext(c.t), &wire.JoinRequest{Node: n.cfg.Node}); err != nil {
 		c.t.Fatal(err)
 	}
-	if err := n.Admit(leader.ClusterID(), leader.Term()); err != nil {
+	if err := n.Admit(leader.ClusterID(), leader.Term(), 0); err != nil {
 		c.t.Fatal(err)
 	}
 	c.waitVoters()

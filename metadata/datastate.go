@@ -58,7 +58,7 @@ func (s *Service) ListDataStates(ctx context.Context, inos []posix.Ino) (states 
 func (s *Service) MinToken(ino posix.Ino) (token, horizon uint64, err error) {
 	if s.IsFollowing() {
 		p := s.follower.pages.get(ino)
-		if p == nil {
+		if p == nil || p.Epoch < s.Map().LayoutEpoch { // a loaded dump may have revived a deleted file
 			return 0, 0, errNotCached
 		}
 		return p.find(ino).MinToken, 2 * p.Version, nil

@@ -97,6 +97,9 @@ func (s *Service) completeForceQuorum() error {
 	if err := raft.RecoverCluster(s.raftConfig(), m, s.store, s.store, s.store.Snapshots(), nil, conf); err != nil {
 		return fmt.Errorf("force quorum: %w", err)
 	}
+	if err := s.store.SetVoteFloor(0); err != nil {
+		return fmt.Errorf("force quorum: %w", err)
+	}
 	return s.store.RemoveMarker(marker)
 }
 

@@ -24,6 +24,10 @@ type leadership struct {
 	ready    chan struct{} // closed once all entries of earlier terms are applied
 	resigned chan struct{} // closed if the log has hung; Raft then resolves no proposals
 
+	// promotionIndex is no lower than any member's vote floor. A voter below it could not vote.
+	promotionIndex atomic.Uint64
+	usesLog        sync.Map // IDs of the members that have said so; see [wire.MarkDiscardReply]
+
 	leaseExpiry  atomic.Int64 // no other leader can exist before this, in ns since lease.opened
 	mu           sync.Mutex
 	transferring bool // a leadership transfer has voided the lease; every read needs a quorum
@@ -48,6 +52,7 @@ func (s *Service) watchLeadership() {
 func (s *Service) beginLeadership() {
 	l := &leadership{term: s.raft.CurrentTerm(), began: time.Now(), ready: make(chan struct{}), resigned: make(chan struct{})}
 	l.ctx, l.cancel = context.WithCancel(context.Background())
+	l.promotionIndex.Store(s.raft.LastIndex())
 	s.leadership.Store(l)
 	s.workers.Go(func() {
 		err := s.awaitFuture(l.ctx, s.raft.Barrier(0))

@@ -1,6 +1,7 @@
 package metadata
 
 import (
+	"errors"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -141,16 +142,19 @@ func (l *leaderLease) lastAck(id raft.ServerID) heartbeatAck {
 // voteDelayStore enforces the follower's side of the leader lease. Raft persists a vote before
 // granting it, so delaying that write delays the vote.
 type voteDelayStore struct {
-	raft.StableStore
+	*raftstore.Store
 	lease *leaderLease
 }
 
 // Set implements [raft.StableStore]. It blocks a vote until any lease that this node may have
-// granted has expired.
+// granted has expired, and refuses it while the log may lack entries that this node once acknowledged.
 func (s voteDelayStore) Set(key, value []byte) error {
 	if string(key) == raftstore.KeyLastVoteCand {
+		if !s.MayVote() {
+			return errors.New("this member has not caught up since it was added")
+		}
 		self := string(value) == string(s.lease.LocalAddr())
 		time.Sleep(time.Until(s.lease.earliestVote(self)))
 	}
-	return s.StableStore.Set(key, value)
+	return s.Store.Set(key, value)
 }

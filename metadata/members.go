@@ -52,8 +52,8 @@ func (s *Service) NeedsMember() bool {
 }
 
 // AddMember adds the node of r to the Raft configuration as a nonvoter, or updates a member's address. It
-// must be called on the leader. It returns false if the cluster has enough members without the node.
-// Otherwise the node calls [Service.Admit], and is promoted once it has caught up, if a voter is needed.
+// must be called on the leader. It returns false if the cluster has enough members without the node, or
+// the node is nearly full. Otherwise the node calls [Service.Admit], and is promoted once it has caught up, if a voter is needed.
 //
 // A member that has lost its Raft state is removed and added again, so that it cannot vote until it has
 // caught up.
@@ -66,10 +66,12 @@ func (s *Service) AddMember(ctx context.Context, r *wire.JoinRequest) (isMember 
 	defer s.addMu.Unlock()
 	n, servers := r.Node, s.servers()
 	id, addr := raft.ServerID(n.ID), raft.ServerAddress(n.Addr)
-	if !r.NeedsReplica && !s.NeedsMember() && !slices.ContainsFunc(servers, func(v raft.Server) bool { return v.ID == id }) {
+	if !r.NeedsReplica && (!s.NeedsMember() || s.Map().IsNearFull(n.ID)) && !slices.ContainsFunc(servers, func(v raft.Server) bool { return v.ID == id }) {
 		return false, s.confirmLeadership(ctx, l) // the node will delete any replica that it has
 	}
 	s.added.Store(id, time.Now())
+	l.promotionIndex.Store(s.raft.LastIndex())
+	l.usesLog.Delete(n.ID)
 	_, joined := s.Map().Node(n.ID)
 	for _, v := range servers {
 		switch {
@@ -137,7 +139,7 @@ func (s *Service) describeMembers(l *leadership) (all []memberStatus) {
 			self:     self,
 			alive:    self || time.Since(maxTime(p.sent, since)) < voterTimeout,
 			recent:   time.Since(since) < voterTimeout,
-			caughtUp: time.Since(p.sent) < time.Second && p.lastIndex+maxPromotionLag >= s.raft.LastIndex(),
+			caughtUp: time.Since(p.sent) < time.Second && p.lastIndex+maxPromotionLag >= s.raft.LastIndex() && p.lastIndex >= l.promotionIndex.Load(),
 		})
 	}
 	return all

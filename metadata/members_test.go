@@ -130,14 +130,21 @@ func TestWipedMember(t *testing.T) {
 	for i := range 20 {
 		c.create(fmt.Sprint(i + 2))
 	}
+	term, index := leader.Term(), leader.AppliedIndex()
 	leader.kill(0)
 	wiped.kill(0)
 	wiped.disk = memfs.New()
 	wiped.restart()
 	c.isolate(lagging, false)
-	for end := time.Now().Add(10 * wiped.cfg.Heartbeat); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
-		if id, _ := lagging.Leader(); id == lagging.cfg.Node.ID {
-			t.Fatalf("%s was elected with the vote of a wiped member", id)
+	for _, when := range []string{"before", "after"} {
+		for end := time.Now().Add(8 * wiped.cfg.Heartbeat); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
+			if id, _ := lagging.Leader(); id == lagging.cfg.Node.ID {
+				t.Fatalf("%s was elected with the vote of a wiped member %s its admission", id, when)
+			}
+		}
+		// As if the leader had died right after it admitted the node.
+		if err := wiped.Admit(lagging.ClusterID(), term, index); err != nil {
+			t.Fatal(err)
 		}
 	}
 	leader.restart()
@@ -148,7 +155,7 @@ func TestWipedMember(t *testing.T) {
 	if _, err := l.AddMember(testContext(t), &wire.JoinRequest{Node: wiped.cfg.Node}); err != nil { // test nodes are not in the cluster map
 		t.Fatal(err)
 	}
-	if err := wiped.Admit(l.ClusterID(), l.Term()); err != nil {
+	if err := wiped.Admit(l.ClusterID(), l.Term(), 0); err != nil {
 		t.Fatal(err)
 	}
 	c.waitVoters()

@@ -50,7 +50,8 @@ func (p *followerProgress) hasEntry(id raft.ServerID, term, index uint64) bool {
 // from such a node, or without it, it must be able to tell whether its chunks have run ahead. A member's
 // record is its log. A storage-only node keeps only the version of the last command.
 func (s *Service) AwaitReplication(ctx context.Context, m *placement.Map, targets []placement.TargetID) error {
-	if _, err := s.requireLeader(ctx); err != nil {
+	l, err := s.requireLeader(ctx)
+	if err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(ctx, replicationTimeout)
@@ -70,12 +71,14 @@ func (s *Service) AwaitReplication(ctx context.Context, m *placement.Map, target
 		}
 		seen[t.Node] = true
 		g.Go(func() error {
-			if !voters[t.Node] {
+			// A recruit may be promoted before it relies on its log, so even a voter is asked once.
+			if _, usesLog := l.usesLog.Load(t.Node); !usesLog || !voters[t.Node] {
 				reply, err := s.cfg.Remote.MarkDiscard(ctx, m.Addr(id), mark)
 				if err != nil || !reply.UsesLog {
 					marked.Store(true)
 					return err
 				}
+				l.usesLog.Store(t.Node, nil)
 			}
 			return s.awaitEntry(ctx, t.Node, term, index)
 		})

@@ -338,14 +338,14 @@ func (s *Service) Bootstrap(ctx context.Context) error {
 }
 
 // Admit starts Raft on a node that the leader added with [Service.AddMember] in term or earlier.
-// The node starts in term, so it rejects leaders of earlier terms. Admit does nothing if Raft is
-// already running.
-func (s *Service) Admit(cluster string, term uint64) error {
+// The node starts in term, so it rejects leaders of earlier terms, and does not vote until its log has
+// reached index. Admit does nothing if Raft is already running.
+func (s *Service) Admit(cluster string, term, index uint64) error {
 	if s.RunsRaft() {
 		return nil
 	}
 	s.SetClusterID(cluster)
-	if err := s.store.InitTerm(term); err != nil {
+	if err := s.store.InitTerm(term, index); err != nil {
 		return fmt.Errorf("join cluster: %w", err)
 	}
 	return s.startRaft()

@@ -247,7 +247,7 @@ func TestStartupErrors(t *testing.T) {
 		want  string
 	}{
 		{"port in use", []string{"benchfs.toml", strings.Replace(testConfig, "127.0.0.1:0", taken.Addr().String(), 1)}, exitFailure, "address already in use"},
-		{"directory of another node", []string{"benchfs.toml", testConfig, identity, `{"format": 8, "node_id": "other", "instance": 1}`}, exitFailure, `belongs to node "other"`},
+		{"directory of another node", []string{"benchfs.toml", testConfig, identity, `{"format": 9, "node_id": "other", "instance": 1}`}, exitFailure, `belongs to node "other"`},
 		{"directory of something else", []string{"benchfs.toml", testConfig, "benchfs-data/photo.jpg", "x"}, exitFailure, `it contains "photo.jpg"`},
 		{"file for a directory", []string{"benchfs.toml", testConfig, "benchfs-data", "x"}, exitFailure, "not a directory"},
 		{"corrupt identity", []string{"benchfs.toml", testConfig, identity, "{"}, exitCorrupt, "corrupt data"},

@@ -33,7 +33,7 @@ func (m *Member) admit(ctx context.Context, leader string) error {
 		}
 	}
 	if reply.Replica {
-		err = m.cfg.Meta.Admit(reply.ClusterID, reply.Term)
+		err = m.cfg.Meta.Admit(reply.ClusterID, reply.Term, reply.Index)
 	} else {
 		err = m.becomeStorageOnly(reply)
 	}
@@ -156,7 +156,9 @@ func (c *Controller) newRecruitJob(d *failureDetector) func(context.Context) err
 // Nodes that have been asked before come last, so that one which cannot comply does not block the others.
 func chooseCandidate(m *placement.Map, members []wire.Member, health func(placement.NodeID) (nodeHealth, bool), asked map[placement.NodeID]time.Time) (best placement.NodeID) {
 	domainOf, inService := map[placement.NodeID]string{}, map[placement.NodeID]bool{}
+	nearFull := map[placement.NodeID]bool{} // a replica that runs out of space would stop the node
 	for _, t := range m.Targets {
+		nearFull[t.Node] = nearFull[t.Node] || t.NearFull
 		domainOf[t.Node], inService[t.Node] = t.Domain, inService[t.Node] || t.State == placement.Up
 	}
 	hosts, domains := map[placement.HostID]int{}, map[string]int{}
@@ -169,7 +171,7 @@ func chooseCandidate(m *placement.Map, members []wire.Member, health func(placem
 	}
 	var lowest []int64
 	for _, node := range m.Nodes {
-		if h, up := health(node.ID); !up || !h.reported || h.fault != "" || hasMember(members, node.ID) {
+		if h, up := health(node.ID); !up || !h.reported || h.fault != "" || nearFull[node.ID] || hasMember(members, node.ID) {
 			continue
 		}
 		cost := []int64{asked[node.ID].UnixMilli(), 1, int64(hosts[node.Host]), int64(domains[domainOf[node.ID]])}

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"sync"
 	"syscall"
@@ -80,10 +81,16 @@ func (m *Member) searchLeader(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, nodeLease)
 	defer cancel()
 	var wg sync.WaitGroup
-	for _, member := range m.cfg.Meta.Members() {
+	members := m.cfg.Meta.Members()
+	for _, member := range members {
 		wg.Go(func() {
 			for ctx.Err() == nil {
-				if m.follow(ctx, member.Addr, false) == nil {
+				err := m.follow(ctx, member.Addr, false)
+				// The leader may be a new member. The others are being asked anyway, and may hang.
+				if st, ok := errors.AsType[*wire.Status](err); ok && st.Addr != "" && !slices.ContainsFunc(members, func(o wire.Member) bool { return o.Addr == st.Addr }) {
+					err = m.follow(ctx, st.Addr, false)
+				}
+				if err == nil {
 					cancel()
 				}
 				sleep(ctx, searchInterval)

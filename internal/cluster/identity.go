@@ -46,7 +46,7 @@ type identityRecord struct {
 	StorageOnly bool `json:"storage_only,omitempty"`
 }
 
-const identityFormat = 8
+const identityFormat = 9
 
 func identityFile(dir string) string { return filepath.Join(dir, "identity.json") }
 

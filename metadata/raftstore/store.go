@@ -171,13 +171,35 @@ func (s *Store) SetUint64(key []byte, v uint64) error {
 }
 
 // InitTerm sets the current term of a joining member. It also marks the term's vote as cast,
-// because the member may have voted before it lost its state. Call it before starting Raft.
-func (s *Store) InitTerm(term uint64) error {
+// because the member may have voted before it lost its state. index is for [Store.MayVote]. Call it before
+// starting Raft.
+func (s *Store) InitTerm(term, index uint64) error {
+	if err := s.SetVoteFloor(index); err != nil {
+		return err
+	}
 	return errors.Join(
 		s.stableStore.SetUint64([]byte(keyLastVoteTerm), term),
 		s.stableStore.Set([]byte(KeyLastVoteCand), []byte("forgotten")), // matches no candidate
 		s.stableStore.SetUint64([]byte(keyCurrentTerm), term),
 	)
+}
+
+const keyVoteFloor = "VoteFloor"
+
+// SetVoteFloor sets the index that the log must reach before the member may vote.
+func (s *Store) SetVoteFloor(index uint64) error {
+	return s.stableStore.SetUint64([]byte(keyVoteFloor), index)
+}
+
+// MayVote reports whether the log has reached the vote floor. Until then, a former voter with a stale
+// configuration could count on this member for a quorum that lacks committed entries.
+func (s *Store) MayVote() bool {
+	floor, err := s.stableStore.GetUint64([]byte(keyVoteFloor))
+	if _, last := s.bounds(); err != nil || last >= floor {
+		return err == nil
+	}
+	snapshots, _ := s.Snapshots().List() // without one, the vote is refused
+	return len(snapshots) > 0 && snapshots[0].Index >= floor
 }
 
 // exitGoroutine fails the store and ends the calling Raft goroutine before it can panic.

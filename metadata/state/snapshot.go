@@ -14,7 +14,7 @@ import (
 // A snapshot is a header followed by checksummed blocks. See docs/formats.md.
 const (
 	snapshotMagic   = "BFSMETA\n"
-	snapshotVersion = 7
+	snapshotVersion = 8
 	blockBytes      = 64 << 10 // a block is flushed once it exceeds this size
 	maxBlockBytes   = 16 << 20 // hard limit; a large record can exceed blockBytes
 )

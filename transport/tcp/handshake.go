@@ -12,8 +12,8 @@ import (
 
 // Range of supported protocol versions. A release must accept the highest version of the previous one.
 const (
-	minVersion = 9
-	maxVersion = 9
+	minVersion = 10
+	maxVersion = 10
 )
 
 // Services that a client can request.

@@ -285,6 +285,11 @@ func (m *Map) findState(id TargetID) TargetState {
 	return Out
 }
 
+// IsNearFull reports whether a target of the node is nearly full.
+func (m *Map) IsNearFull(id NodeID) bool {
+	return slices.ContainsFunc(m.Targets, func(t Target) bool { return t.NearFull && t.Node == id })
+}
+
 // Addr returns the RPC address of the node that holds target id, or "".
 func (m *Map) Addr(id TargetID) string {
 	t, _ := m.Target(id)
