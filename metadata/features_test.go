@@ -19,11 +19,15 @@ func TestFeatureVersion(t *testing.T) {
 	m, index := newTestFSM(t, &failed), uint64(1)
 	m.features = version.Features{Min: 1, Max: 3}
 	apply := func(c command.Command) {
+		if join, ok := c.(*command.Join); ok {
+			join.Plan.Base = m.clusterMap.Load().PlanEpoch
+		}
 		index++
 		m.Apply(&raft.Log{Index: index, Data: encodeEntry(1, &command.Entry{Cmd: c})})
 	}
 	join := func(id placement.NodeID, newest version.Feature) command.Command {
-		return &command.Join{Node: placement.Node{ID: id, Boot: index, Features: version.Features{Min: 1, Max: newest}}}
+		node := placement.Node{ID: id, Features: version.Features{Min: 1, Max: newest}}
+		return &command.Join{Nodes: []command.JoiningNode{{Node: node}}}
 	}
 	for _, step := range []struct {
 		name string

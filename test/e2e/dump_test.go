@@ -153,7 +153,7 @@ func checkCorruptDumpsRejected(t *testing.T, c *Cluster, name string) {
 		"unexpected end of file":         func(b []byte) []byte { return b[:len(b)/2] },
 		"checksum mismatch":              func(b []byte) []byte { b[len(b)/2]++; return b },
 		"trailing data":                  func(b []byte) []byte { return append(b, 0) },
-		"unsupported format version 8":   func(b []byte) []byte { b[8]++; return b },
+		"unsupported format version 9":   func(b []byte) []byte { b[8]++; return b },
 		"not a metadata snapshot":        func(b []byte) []byte { return b[1:] },
 		"read metadata snapshot: malfor": func([]byte) []byte { return nil },
 	} {
