@@ -31,6 +31,9 @@ type Layout = placement.Layout
 // Stripe is the set of placement groups that a local-first file is pinned to.
 type Stripe = placement.Stripe
 
+// Slot is a position of a [Stripe]. It determines the placement group.
+type Slot = placement.Slot
+
 // MaxReplicas is the highest replication factor of a [Layout].
 const MaxReplicas = placement.MaxReplicas
 

@@ -62,8 +62,12 @@ func (s *Service) AddMember(ctx context.Context, r *wire.JoinRequest) (isMember 
 	if err != nil {
 		return false, err
 	}
-	s.addMu.Lock()
-	defer s.addMu.Unlock()
+	select {
+	case s.addTurn <- struct{}{}:
+		defer func() { <-s.addTurn }()
+	case <-ctx.Done():
+		return false, ctx.Err()
+	}
 	n, servers := r.Node, s.servers()
 	id, addr := raft.ServerID(n.ID), raft.ServerAddress(n.Addr)
 	if !r.NeedsReplica && (!s.NeedsMember() || s.Map().IsNearFull(n.ID)) && !slices.ContainsFunc(servers, func(v raft.Server) bool { return v.ID == id }) {

@@ -133,8 +133,8 @@ type Service struct {
 	lifetime context.Context // ends when the service stops
 	endLife  context.CancelFunc
 
-	addMu sync.Mutex // serializes AddMember
-	added sync.Map   // time of the last AddMember, by raft.ServerID
+	addTurn chan struct{} // semaphore: serializes AddMember
+	added   sync.Map      // time of the last AddMember, by raft.ServerID
 
 	lifecycleMu sync.Mutex    // serializes starting and stopping Raft
 	started     chan struct{} // closed once raft and lease are set
@@ -167,6 +167,7 @@ func Open(_ context.Context, cfg Config) (_ *Service, err error) {
 	s := &Service{
 		cfg: cfg, log: cfg.Log, metrics: newServiceMetrics(), fsm: newFSM(), queue: newProposalQueue(),
 		failed: make(chan struct{}), stopped: make(chan struct{}), snapshotDue: make(chan struct{}, 1), started: make(chan struct{}),
+		addTurn: make(chan struct{}, 1),
 	}
 	s.joinedClusterID.Store(cfg.ClusterID)
 	s.fsm.onFail, s.fsm.onLogGrowth, s.fsm.onApplied = s.fail, s.maybeScheduleSnapshot, s.queue.notifyApplied

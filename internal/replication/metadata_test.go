@@ -3,6 +3,7 @@ package replication
 import (
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"testing"
 
 	"github.com/benchfs/benchfs/internal/cluster/placement"
@@ -43,7 +44,9 @@ func TestSimulationMatchesMetadata(t *testing.T) {
 		case r.IntN(2) == 0:
 			do(command.Header{}, &command.Synced{Target: id, Chains: []command.ChainRef{{Pool: 2, Group: group, Epoch: chain.Epoch}}})
 			sim.updateChain(func(c *placement.Chain) {
-				markSynced(c, id, c.Epoch)
+				if markSynced(c, id, c.Epoch); len(c.Serving) == 3 {
+					c.Serving = slices.Clone(chain.Goal) // the simulation's own goal is in the order of the IDs
+				}
 				// The metadata also drops a head that is down; the simulation has a separate step
 				// for that.
 				if head, _ := s.Map().Target(chain.Serving[0]); head.State == placement.Down {
