@@ -19,7 +19,7 @@ type Run struct {
 	First  uint32 // first sector within the chunk
 	Count  uint32
 	File   uint32 // data file number, or NoFile
-	Sector uint32 // first sector within the data file
+	Sector uint64 // first sector within the data file
 	Page   []byte // for NoFile, the contents of the single sector without trailing zeros
 }
 

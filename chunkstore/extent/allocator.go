@@ -4,20 +4,16 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"syscall"
-
-	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/bufpool"
 	"github.com/benchfs/benchfs/internal/vfs"
 )
 
 const (
-	fileSectors   = 1 << 18               // sectors in a full-size data file (1 GiB)
 	windowSectors = 4 << 20 / sectorBytes // largest free window sought for a growing chunk
 	smallSectors  = 16                    // chunks that start smaller are packed together
 	growSectors   = 64 << 20 / sectorBytes
@@ -30,14 +26,10 @@ type span struct {
 	count int
 }
 
-// dataFile is an open data-* file and its allocation state.
-type dataFile struct {
-	vfs.File
-	buffered   vfs.File    // second handle without O_DIRECT, or nil
-	fd         int         // -1 if not backed by an OS file
-	dirty      atomic.Bool // written to since its last flush
+// segment is the allocation state of segmentSectors consecutive sectors.
+type segment struct {
 	used       bitmap
-	size       int // sectors
+	size       int // sectors that its data file has room for
 	maxFreeRun int // upper bound on the longest free run
 }
 
@@ -51,10 +43,11 @@ type allocator struct {
 	files   atomic.Pointer[[]*dataFile]
 
 	mu          sync.Mutex
-	size        int64  // sectors in all files
-	free        int64  // unallocated sectors
-	cursor      uint64 // start of the next search for a window
-	smallCursor uint64 // preferred address for the next small write
+	segments    []*segment // changed, like their sizes, only with growing held too
+	size        int64      // sectors in all files
+	free        int64      // unallocated sectors
+	cursor      uint64     // start of the next search for a window
+	smallCursor uint64     // preferred address for the next small write
 }
 
 func newAllocator(fsys vfs.FS, dir string, limit int64) *allocator {
@@ -63,49 +56,20 @@ func newAllocator(fsys vfs.FS, dir string, limit int64) *allocator {
 	return a
 }
 
-func dataName(i int) string { return fmt.Sprintf("data-%05d", i) }
-
-// file returns the data file that holds a sector.
-func (a *allocator) file(disk uint64) *dataFile { return (*a.files.Load())[disk/fileSectors] }
-
-// openNextFile opens the next data file and marks all its sectors free.
-func (a *allocator) openNextFile(flag int) error {
-	files := *a.files.Load()
-	name := filepath.Join(a.dir, dataName(len(files)))
-	f, err := a.fsys.OpenFile(name, os.O_RDWR|flag|unix.O_DIRECT, 0o600)
-	if errors.Is(err, syscall.EINVAL) { // the file system has no direct I/O
-		f, err = a.fsys.OpenFile(name, os.O_RDWR|flag, 0o600)
-	}
-	if err != nil {
-		return err
-	}
-	size, err := f.Size()
-	if err != nil {
-		return errors.Join(err, f.Close())
-	}
-	d := &dataFile{File: f, fd: -1}
-	if k, ok := f.(vfs.Descriptor); ok {
-		d.fd = int(k.Fd())
-	}
-	if d.buffered, err = openBuffered(a.fsys, name); err != nil {
-		return errors.Join(err, f.Close())
-	}
-	d.used.set(0, fileSectors, true)
-	d.dirty.Store(true) // a previous process may have left unflushed writes
-	files = append(files[:len(files):len(files)], d)
-	a.files.Store(&files)
-	a.extend(d, int(min(size/sectorBytes, fileSectors)))
-	return nil
-}
-
-// extend records that d has grown to size sectors and marks the new ones free.
-func (a *allocator) extend(d *dataFile, size int) {
+// extend records that segment i has grown to size sectors and marks the new ones free.
+func (a *allocator) extend(i, size int) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+	for len(a.segments) <= i {
+		d := &segment{}
+		d.used.set(0, segmentSectors, true)
+		a.segments = append(a.segments, d)
+	}
+	d := a.segments[i]
 	d.used.set(d.size, size, false)
 	a.free += int64(size - d.size)
 	a.size += int64(size - d.size)
-	d.size, d.maxFreeRun = size, fileSectors
+	d.size, d.maxFreeRun = size, segmentSectors
 }
 
 func (a *allocator) totalSectors() int64 {
@@ -132,16 +96,17 @@ func (a *allocator) grow(seen int64) error {
 	if step <= 0 {
 		return syscall.ENOSPC
 	}
-	d, err := a.growableFile()
+	i, from, err := a.growableSegment()
 	if err != nil {
 		return err
 	}
-	end := int(min(int64(d.size)+step, fileSectors))
-	if err := fallocate(d, int64(d.size)*sectorBytes, int64(end)*sectorBytes); err != nil {
+	end := min(int64(from)+step, segmentSectors)
+	d, start := a.locate(uint64(i) * segmentSectors)
+	if err := fallocate(d, start+int64(from)*sectorBytes, start+end*sectorBytes); err != nil {
 		return err
 	}
 	d.dirty.Store(true)
-	a.extend(d, end)
+	a.extend(i, int(end))
 	return nil
 }
 
@@ -153,55 +118,55 @@ func (a *allocator) spareSectors() (int64, error) {
 
 func countSpareSectors(free, total int64) int64 { return (free - min(total/16, 256<<20)) / sectorBytes }
 
-// growableFile returns the first data file below full size, creating one if necessary. growing must
-// be held.
-func (a *allocator) growableFile() (*dataFile, error) {
-	for _, d := range *a.files.Load() {
-		if d.size < fileSectors {
-			return d, nil
+// growableSegment returns the number and size of the first segment below full size, and creates its
+// file if necessary. growing must be held.
+func (a *allocator) growableSegment() (i, size int, err error) {
+	for ; i < len(a.segments); i++ {
+		if a.segments[i].size < segmentSectors {
+			size = a.segments[i].size
+			break
 		}
 	}
-	if err := errors.Join(a.openNextFile(os.O_CREATE), a.fsys.SyncDir(a.dir)); err != nil {
-		return nil, err
+	for err == nil && i%maxDataFiles >= len(*a.files.Load()) {
+		_, err = a.openNextFile(os.O_CREATE)
+		err = errors.Join(err, a.fsys.SyncDir(a.dir))
 	}
-	files := *a.files.Load()
-	return files[len(files)-1], nil
+	return i, size, err
 }
 
-// shrink truncates the last data file to return space to the file system when most sectors are
-// free.
+// shrink truncates the last segment to return space to the file system when most sectors are free.
 func (a *allocator) shrink() error {
 	a.growing.Lock()
 	defer a.growing.Unlock()
-	d, size := a.detachFreeTail()
-	if d == nil {
+	end := a.detachFreeTail()
+	if end == noSector {
 		return nil
 	}
-	return d.Truncate(int64(size) * sectorBytes)
+	d, size := a.locate(end)
+	return d.Truncate(size)
 }
 
-// detachFreeTail withdraws the free tail of the last data file from allocation. It returns the file
-// and its new size in sectors, or nil if there is too little to release.
-func (a *allocator) detachFreeTail() (*dataFile, int) {
+// detachFreeTail withdraws the free tail of the last segment from allocation. It returns the tail's
+// address, or noSector if there is too little to release.
+func (a *allocator) detachFreeTail() uint64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	files := *a.files.Load()
-	for i, d := range slices.Backward(files) {
+	for i, d := range slices.Backward(a.segments) {
 		if d.size == 0 {
 			continue
 		}
-		keep := 2*(a.size-a.free) + 2*growSectors - int64(i)*fileSectors
-		size := max(d.used.freeRunStart(d.size), int(min(max(keep, 0), fileSectors)))
+		keep := 2*(a.size-a.free) + 2*growSectors - int64(i)*segmentSectors
+		size := max(d.used.freeRunStart(d.size), int(min(max(keep, 0), segmentSectors)))
 		if d.size-size < growSectors {
-			return nil, 0
+			return noSector
 		}
 		d.used.set(size, d.size, true)
 		a.free -= int64(d.size - size)
 		a.size -= int64(d.size - size)
 		d.size = size
-		return d, size
+		return uint64(i)*segmentSectors + uint64(size)
 	}
-	return nil, 0
+	return noSector
 }
 
 // fallocate allocates the bytes [off, end) of f. It writes zeros if the file system does not
@@ -231,6 +196,7 @@ type allocRequest struct {
 	lead     int    // sectors to leave free in front, for earlier parts of the chunk
 	window   int    // size of the free window to seek for growth; 0 packs it with small chunks
 	keepFree int64  // sectors that must stay free while the files are below their size limit
+	optional bool   // fail rather than flush to reclaim space
 }
 
 // allocate allocates sectors, or returns nil. Unless scattered is set, sectors that do not fit at a
@@ -279,18 +245,17 @@ func (a *allocator) allocate(req allocRequest, scattered bool) (got []span) {
 
 // freeAt returns the length of the free run at disk, up to n. mu must be held.
 func (a *allocator) freeAt(disk uint64, n int) int {
-	files := *a.files.Load()
-	if disk/fileSectors >= uint64(len(files)) {
+	if disk/segmentSectors >= uint64(len(a.segments)) {
 		return 0
 	}
-	i := int(disk % fileSectors)
-	return files[disk/fileSectors].used.next(i, min(i+n, fileSectors), true) - i
+	i := int(disk % segmentSectors)
+	return a.segments[disk/segmentSectors].used.next(i, min(i+n, segmentSectors), true) - i
 }
 
 // markUsed allocates n free sectors at disk and appends them to got. mu must be held.
 func (a *allocator) markUsed(got []span, disk uint64, n int) []span {
-	i := int(disk % fileSectors)
-	a.file(disk).used.set(i, i+n, true)
+	i := int(disk % segmentSectors)
+	a.segments[disk/segmentSectors].used.set(i, i+n, true)
 	a.free -= int64(n)
 	return append(got, span{disk, n})
 }
@@ -303,16 +268,15 @@ func (a *allocator) markUsed(got []span, disk uint64, n int) []span {
 // twice the used space, because previously written sectors are faster to write than merely
 // preallocated ones.
 func (a *allocator) allocateNextFit(got []span, n, minRun, lead int) ([]span, int) {
-	files := *a.files.Load()
 	start := a.cursor
 	if start > uint64(2*(a.size-a.free)+growSectors) {
 		start = 0
 	}
-	for k := 0; k <= len(files) && len(files) > 0; k++ {
-		f := (int(start/fileSectors) + k) % len(files)
-		d, i, longest := files[f], 0, 0
+	for k := 0; k <= len(a.segments) && len(a.segments) > 0; k++ {
+		f := (int(start/segmentSectors) + k) % len(a.segments)
+		d, i, longest := a.segments[f], 0, 0
 		if k == 0 {
-			i = int(start % fileSectors)
+			i = int(start % segmentSectors)
 		}
 		whole := i == 0
 		for d.maxFreeRun >= minRun && i < d.size {
@@ -321,7 +285,7 @@ func (a *allocator) allocateNextFit(got []span, n, minRun, lead int) ([]span, in
 			longest = max(longest, end-i)
 			if end-i >= minRun {
 				take := min(end-i-lead, n)
-				disk := uint64(f)*fileSectors + uint64(i)
+				disk := uint64(f)*segmentSectors + uint64(i)
 				got = a.markUsed(got, disk+uint64(lead), take)
 				a.cursor = disk + uint64(max(minRun, take))
 				if n -= take; n == 0 {
@@ -346,7 +310,7 @@ func (a *allocator) release(spans []span) {
 
 func (a *allocator) markFree(spans []span) {
 	for _, p := range spans {
-		d, i := a.file(p.disk), int(p.disk%fileSectors)
+		d, i := a.segments[p.disk/segmentSectors], int(p.disk%segmentSectors)
 		d.used.set(i, i+p.count, false)
 		d.maxFreeRun = max(d.maxFreeRun, d.used.next(i, d.size, true)-d.used.freeRunStart(i))
 		a.free += int64(p.count)
@@ -355,9 +319,10 @@ func (a *allocator) markFree(spans []span) {
 
 // contains reports whether r is within the data files.
 func (a *allocator) contains(r run) bool {
-	files := *a.files.Load()
-	i := r.disk / fileSectors
-	return i < uint64(len(files)) && int(r.disk%fileSectors)+int(r.count) <= files[i].size
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	i := r.disk / segmentSectors
+	return i < uint64(len(a.segments)) && int(r.disk%segmentSectors)+int(r.count) <= a.segments[i].size
 }
 
 // reserve marks an existing run as allocated during recovery. It fails if the run is outside the
@@ -366,18 +331,9 @@ func (a *allocator) reserve(r run) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.freeAt(r.disk, int(r.count)) != int(r.count) {
-		return fmt.Errorf("%w: sectors %d to %d of %s are missing or belong to two chunks", ErrCorruptStore,
-			r.disk%fileSectors, r.disk%fileSectors+uint64(r.count), dataName(int(r.disk/fileSectors)))
+		file, sector := locateSector(r.disk)
+		return fmt.Errorf("%w: sectors %d to %d of %s are missing or belong to two chunks", ErrCorruptStore, sector, sector+int64(r.count), dataName(file))
 	}
 	a.markUsed(nil, r.disk, int(r.count))
 	return nil
-}
-
-func (a *allocator) close() (err error) {
-	for _, d := range *a.files.Load() {
-		if err = errors.Join(err, d.Close()); d.buffered != nil {
-			err = errors.Join(err, d.buffered.Close())
-		}
-	}
-	return err
 }

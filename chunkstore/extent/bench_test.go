@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"runtime"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -183,5 +184,50 @@ func BenchmarkOpen(b *testing.B) {
 		b.ReportMetric(float64(after.HeapAlloc-before.HeapAlloc)/chunks, "B/chunk")
 		must(b, s.Close())
 		b.StartTimer()
+	}
+}
+
+// countSystemCalls returns the number of read and write system calls of this process.
+func countSystemCalls(b *testing.B) (n float64) {
+	text, err := os.ReadFile("/proc/self/io")
+	must(b, err)
+	var reads, writes float64
+	_, counts, _ := strings.Cut(string(text), "syscr:")
+	_, err = fmt.Sscanf(counts, "%g\nsyscw: %g", &reads, &writes)
+	must(b, err)
+	return reads + writes
+}
+
+// BenchmarkCost reports CPU time and system calls, which do not depend on the machine's load, with the
+// checksums in memory and on disk. Run it with -benchtime 1x.
+func BenchmarkCost(b *testing.B) {
+	const chunkBytes, chunks = 4 << 20, 256
+	p := bufpool.Get(chunkBytes)
+	defer p.Release()
+	for _, groups := range []int{spillBatch, residentGroups} {
+		s := open(b, Config{Dir: b.TempDir(), ResidentGroups: groups})
+		measure := func(name string, ops int, do func(i int64) error) {
+			cpu, calls := measureCPU(b), countSystemCalls(b)
+			for i := range int64(ops) {
+				must(b, do(i))
+			}
+			b.Logf("%4d resident groups, %-16s %7.1f µs of CPU, %5.2f reads and writes", groups, name,
+				(measureCPU(b)-cpu)*1e6/float64(ops), (countSystemCalls(b)-calls)/float64(ops))
+		}
+		write := func(off int64, n int) error {
+			return s.WriteAt(b.Context(), benchID(off, chunkBytes), chunkstore.AtVersion(1), p.B[:n], off%chunkBytes)
+		}
+		read := func(off int64, n int) error {
+			_, err := s.ReadAt(b.Context(), benchID(off, chunkBytes), p.B[:n], off%chunkBytes)
+			return err
+		}
+		random := func() int64 { return rand.Int64N(chunks/2*chunkBytes/sectorBytes) * sectorBytes }
+		measure("write 4 MiB", chunks, func(i int64) error { return write(i*chunkBytes, chunkBytes) })
+		s.DropPageCache()
+		measure("read 4 MiB", chunks, func(i int64) error { return read(i%(chunks/2)*chunkBytes, chunkBytes) })
+		measure("read 4 KiB", 10000, func(int64) error { return read(random(), sectorBytes) })
+		measure("write 4 KiB", 20000, func(int64) error { return write(random(), sectorBytes) })
+		measure("create 3901 B", 20000, func(i int64) error { return write((chunks+i)*chunkBytes, 3901) })
+		must(b, s.Close(), os.RemoveAll(s.dir))
 	}
 }

@@ -7,13 +7,13 @@ import (
 
 // TestBitmap checks the bitmap against an array of booleans.
 func TestBitmap(t *testing.T) {
-	const limit = 1000
+	const limit = 3*pageSectors + 1000
 	var b bitmap
 	var plain [limit]bool
 	rng := rand.New(rand.NewPCG(1, 1))
 	for range 2000 {
 		from := rng.IntN(limit)
-		to := min(limit, from+rng.IntN(200))
+		to := min(limit, from+rng.IntN(2<<rng.IntN(14)))
 		used := rng.IntN(2) == 0
 		b.set(from, to, used)
 		for i := from; i < to; i++ {

@@ -149,7 +149,7 @@ func (s *Store) writeIndex(name string) (size int64, err error) {
 		page := s.index.listPage(from, pageChunks)
 		for _, e := range page {
 			_ = e.chunk.visit(e.id, func(id chunkstore.ID, c *chunk) error {
-				c.history = c.history.PruneBefore(cutoff)
+				c.storeHistory(c.loadHistory().PruneBefore(cutoff))
 				w.add(c.snapshot(id, s.staging))
 				total++
 				return nil

@@ -9,34 +9,44 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
-// run is a range of a chunk's sectors that is contiguous in one data file.
+// run is a range of a chunk's sectors that is contiguous in one segment.
 type run struct {
 	first uint32 // first sector within the chunk
 	count uint32
 	disk  uint64 // sector address in the store, or stageBase plus a staging slot
+
+	spilled bool // the checksums are in checksum blocks, not in memory
 }
 
 func (r run) end() uint32 { return r.first + r.count }
 
+// countResident returns the number of r's checksums that are in memory.
+func (r run) countResident() int {
+	if r.spilled {
+		return 0
+	}
+	return int(r.count)
+}
+
 // clip returns the part of r within the chunk sectors [from, to).
 func (r run) clip(from, to uint32) run {
 	from, to = max(from, r.first), min(to, r.end())
-	return run{from, to - from, r.disk + uint64(from-r.first)}
+	return run{from, to - from, r.disk + uint64(from-r.first), r.spilled}
 }
 
-// valid reports whether r fits within one data file or one staging slot.
+// valid reports whether r fits within one segment or one staging slot.
 func (r run) valid() bool {
 	if r.staged() {
-		return r.count == 1
+		return r.count == 1 && !r.spilled
 	}
-	return r.disk/fileSectors == (r.disk+uint64(r.count)-1)/fileSectors
+	return r.disk/segmentSectors == (r.disk+uint64(r.count)-1)/segmentSectors
 }
 
 // appendRun appends r to list, coalescing it with the last run if they are contiguous.
 func appendRun(list []run, r run) []run {
 	if n := len(list); n > 0 {
 		l := &list[n-1]
-		if l.end() == r.first && l.disk+uint64(l.count) == r.disk && r.disk%fileSectors != 0 && !r.staged() {
+		if l.end() == r.first && l.disk+uint64(l.count) == r.disk && r.disk%segmentSectors != 0 && !r.staged() && l.spilled == r.spilled {
 			l.count += r.count
 			return list
 		}
@@ -44,23 +54,23 @@ func appendRun(list []run, r run) []run {
 	return append(list, r)
 }
 
-// chunk is the in-memory state of a chunk. Including its index entry, a single-sector chunk takes
-// 184 bytes, and each additional sector 4 (see BenchmarkOpen).
+// chunk is the in-memory state of a chunk. BenchmarkOpen and BenchmarkScaleStore measure its size.
 type chunk struct {
 	mu      sync.Mutex
 	exists  bool
-	base    uint32 // sector number of sums[0]
-	sectors uint32 // number of allocated sectors
+	sectors uint32 // number of allocated sectors, including checksum blocks
 	version uint64
-	history *chunkstore.History
+	history *chunkstore.History // see loadHistory
+	floor   uint64
+	written int64
 	mtime   posix.Time
 	length  int64
 	runs    []run
-	sums    []uint32 // CRC-32C per sector; undefined for holes
+	sums    []uint32 // CRC-32C of each sector of the runs that are not spilled, in order
 }
 
 func (c *chunk) info(id chunkstore.ID) chunkstore.Info {
-	return chunkstore.Info{ID: id, Version: c.version, Length: c.length, Bytes: int64(c.sectors) * sectorBytes, Mtime: c.mtime, History: c.history}
+	return chunkstore.Info{ID: id, Version: c.version, Length: c.length, Bytes: int64(c.sectors-c.countBlocks()) * sectorBytes, Mtime: c.mtime, History: c.loadHistory()}
 }
 
 // findOverlap returns i and j such that runs[i:j] are the runs overlapping the sectors [first,
@@ -81,12 +91,33 @@ func (c *chunk) appendRunsIn(list []run, first, end uint32) []run {
 }
 
 // countAllocated returns the number of allocated sectors in [first, end).
-func (c *chunk) countAllocated(first, end uint32) (n int64) {
+func (c *chunk) countAllocated(first, end uint32) int64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	return c.countAllocatedLocked(first, end)
+}
+
+func (c *chunk) countAllocatedLocked(first, end uint32) (n int64) {
 	i, j := c.findOverlap(first, end)
 	for _, r := range c.runs[i:j] {
 		n += int64(r.clip(first, end).count)
+	}
+	return n
+}
+
+// findSum returns the number of checksums in sums that precede a sector.
+func (c *chunk) findSum(sector uint32) (n int) {
+	if len(c.runs) == 0 {
+		return 0
+	}
+	if first, last := c.runs[0].first, c.runs[len(c.runs)-1]; last.first < firstBlock && int(last.end()-first) == len(c.sums) { // no holes
+		return min(max(int(sector)-int(first), 0), len(c.sums))
+	}
+	for _, r := range c.runs {
+		if r.first >= sector {
+			break
+		}
+		n += r.clip(0, sector).countResident()
 	}
 	return n
 }
@@ -105,39 +136,73 @@ func (c *chunk) isPresent() bool {
 
 // reset returns c to the state of a nonexistent chunk.
 func (c *chunk) reset() {
-	c.exists, c.base, c.sectors, c.version, c.history, c.mtime, c.length, c.runs, c.sums = false, 0, 0, 0, nil, 0, 0, nil, nil
+	c.exists, c.sectors, c.version, c.mtime, c.length, c.runs, c.sums = false, 0, 0, 0, 0, nil, nil
+	c.storeHistory(nil)
+}
+
+// storeHistory sets the history. That of an idle chunk consists of two numbers, and needs no object.
+func (c *chunk) storeHistory(h *chunkstore.History) {
+	c.history, c.floor, c.written = h, 0, 0
+	if h != nil && h.Floor != 0 && len(h.Requests) == 0 && len(h.Written.OutOfOrder) == 0 {
+		c.history, c.floor, c.written = nil, h.Floor, h.Written.End
+	}
+}
+
+func (c *chunk) loadHistory() *chunkstore.History {
+	if c.floor == 0 {
+		return c.history
+	}
+	return &chunkstore.History{Floor: c.floor, Written: chunkstore.Written{End: c.written}}
+}
+
+func (c *chunk) setAttributes(r *record) {
+	c.exists, c.version, c.mtime, c.length = true, r.Version, r.Mtime, r.Length
+	c.storeHistory(c.loadHistory().Merge(r.History).Truncate(r.Length))
 }
 
 // apply updates the chunk from r and returns the runs that were replaced.
 func (c *chunk) apply(r *record) (freed []run) {
-	c.exists, c.version, c.history, c.mtime, c.length = true, r.Version, c.history.Merge(r.History).Truncate(r.Length), r.Mtime, r.Length
+	c.setAttributes(r)
 	if r.First == r.End {
 		return nil
 	}
-	freed = c.appendRunsIn(nil, r.First, r.End)
-	for _, f := range freed {
-		c.sectors -= f.count
+	freed = c.replace(r.First, r.End, r.Runs, r.Sums)
+	if r.First < firstBlock {
+		return c.dropUnusedBlocks(freed, groupOf(r.First), groupOf(r.End-1))
 	}
-	c.replaceRuns(r.First, r.End, r.Runs)
-	sums := r.Sums
-	for _, p := range r.Runs {
-		c.sectors += p.count
-		c.growSums(p.first, p.end())
-		copy(c.sums[p.first-c.base:], sums[:p.count])
-		sums = sums[p.count:]
-	}
-	c.shrinkSums()
-	return freed
+	g := group(r.First - firstBlock)
+	c.markSpilled(g)
+	return c.dropUnusedBlocks(freed, g, g)
 }
 
-// initFromRecord initializes a new chunk from r, taking ownership of r's slices where possible.
-func (c *chunk) initFromRecord(r *record) {
-	if len(r.Runs) == 0 || int(r.End-r.Runs[0].first) != len(r.Sums) { // empty or sparse
-		c.apply(r)
-		return
+// replace replaces the sectors [first, end) with runs, whose checksums are sums. It returns the old runs.
+func (c *chunk) replace(first, end uint32, runs []run, sums []uint32) (old []run) {
+	old = c.appendRunsIn(nil, first, end)
+	at, resident := c.findSum(first), 0
+	for _, r := range old {
+		c.sectors -= r.count
+		resident += r.countResident()
 	}
-	c.exists, c.version, c.history, c.mtime, c.length = true, r.Version, c.history.Merge(r.History).Truncate(r.Length), r.Mtime, r.Length
-	c.base, c.sectors, c.runs, c.sums = r.Runs[0].first, uint32(len(r.Sums)), r.Runs, r.Sums
+	for _, r := range runs {
+		c.sectors += r.count
+	}
+	c.replaceRuns(first, end, runs)
+	switch c.sums = slices.Replace(c.sums, at, at+resident, sums...); {
+	case len(c.runs) == 0:
+		c.runs, c.sums = nil, nil
+	case cap(c.sums) > 2*len(c.sums)+16:
+		c.sums = slices.Clone(c.sums)
+	}
+	return old
+}
+
+// initFromRecord initializes a new chunk from a checkpoint's record, taking ownership of its slices.
+func (c *chunk) initFromRecord(r *record) {
+	c.setAttributes(r)
+	c.runs, c.sums = r.Runs, r.Sums
+	for _, p := range c.runs {
+		c.sectors += p.count
+	}
 }
 
 // replaceRuns replaces the sectors [first, end) with put and coalesces adjacent runs.
@@ -155,7 +220,7 @@ func (c *chunk) replaceRuns(first, end uint32, put []run) {
 		list = appendRun(list, r)
 	}
 	if j > 0 && c.runs[j-1].end() > end && c.runs[j-1].first < end {
-		list = appendRun(list, c.runs[j-1].clip(end, maxSector))
+		list = appendRun(list, c.runs[j-1].clip(end, sectorLimit))
 	} else if j < len(c.runs) {
 		list = appendRun(list, c.runs[j])
 		j++
@@ -167,39 +232,11 @@ func (c *chunk) replaceRuns(first, end uint32, put []run) {
 	c.runs = slices.Replace(c.runs, i, j, list...)
 }
 
-// growSums extends sums to cover the sectors [first, end).
-func (c *chunk) growSums(first, end uint32) {
-	if len(c.sums) == 0 {
-		c.base, c.sums = first, make([]uint32, end-first)
-		return
-	}
-	if first < c.base {
-		c.sums = append(make([]uint32, c.base-first, uint32(len(c.sums))+c.base-first), c.sums...)
-		c.base = first
-	}
-	if more := int(end-c.base) - len(c.sums); more > 0 {
-		c.sums = append(c.sums, make([]uint32, more)...)
-	}
-}
-
-// shrinkSums releases the checksums past the last run, as left by a truncation.
-func (c *chunk) shrinkSums() {
-	if len(c.runs) == 0 {
-		c.runs, c.sums, c.base = nil, nil, 0
-		return
-	}
-	c.sums = c.sums[:c.runs[len(c.runs)-1].end()-c.base]
-	if cap(c.sums) > 2*len(c.sums)+16 {
-		c.sums = slices.Clone(c.sums)
-	}
-}
-
 // snapshot returns a record that recreates the chunk. It shares no mutable memory with c.
 func (c *chunk) snapshot(id chunkstore.ID, s *stagingArea) record {
-	r := record{Kind: kindUpdate, ID: id, Version: c.version, History: c.history, Mtime: c.mtime, Length: c.length, Runs: slices.Clone(c.runs)}
+	r := record{Kind: kindUpdate, ID: id, Version: c.version, History: c.loadHistory(), Mtime: c.mtime, Length: c.length, Runs: slices.Clone(c.runs), Sums: slices.Clone(c.sums)}
 	for _, p := range c.runs {
 		r.End = p.end()
-		r.Sums = append(r.Sums, c.sums[p.first-c.base:p.end()-c.base]...)
 		if p.staged() {
 			r.Pages = append(r.Pages, slices.Clone(s.slot(p).content()))
 		}

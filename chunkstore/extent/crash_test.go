@@ -88,6 +88,11 @@ func (f hookFile) Sync() error {
 	return f.File.Sync()
 }
 
+// tinyConfig describes a store that destages sectors and spills checksums all the time.
+func tinyConfig(fsys vfs.FS) Config {
+	return Config{Dir: "store", MaxBytes: 1 << 20, stageSectors: 4, spillSectors: 2, ResidentGroups: 1, FS: fsys}
+}
+
 // digest hashes the contents and versions of all chunks in a store.
 func digest(t testing.TB, s chunkstore.Store, seed maphash.Seed) uint64 {
 	t.Helper()
@@ -209,7 +214,7 @@ func (t *powerLossTest) durableCount() int {
 // recover opens a crashed store and returns it with the number of mutations that its state
 // reflects.
 func (t *powerLossTest) recover(fsys vfs.FS, floor int) (s *Store, changes int) {
-	s, err := Open(Config{Dir: "store", MaxBytes: 1 << 20, stageSectors: 4, FS: fsys})
+	s, err := Open(tinyConfig(fsys))
 	if err != nil {
 		t.Errorf("open: %v", err)
 		return nil, 0
@@ -273,7 +278,7 @@ func TestPowerLoss(t *testing.T) {
 	rng := rand.New(rand.NewPCG(seed, 0))
 	w := powerLossTest{T: t, hash: maphash.MakeSeed(), disk: memfs.New(), model: memstore.New(1 << 20)}
 	w.digests = []uint64{digest(t, w.model, w.hash)}
-	w.store = open(t, Config{Dir: "store", MaxBytes: 1 << 20, stageSectors: 4, FS: w.injectPowerLoss(w.disk, seed, 0, w.durableCount)})
+	w.store = open(t, tinyConfig(w.injectPowerLoss(w.disk, seed, 0, w.durableCount)))
 	for version := range uint64(250) {
 		c := randomOp(rng, version)
 		w.applyToModel(c)
@@ -284,7 +289,7 @@ func TestPowerLoss(t *testing.T) {
 		case 3:
 			err = errors.Join(err, w.store.checkpoint())
 		case 6, 7:
-			err = errors.Join(err, w.store.destage())
+			err = errors.Join(err, w.store.destage(), w.store.spill())
 		case 4:
 			w.restart(w.disk.Crash(rng.Uint64()), w.synced)
 		case 5:
@@ -333,7 +338,7 @@ func newCrashTest(t *testing.T) *crashTest {
 // acknowledged mutation survived.
 func (l *crashTest) runUntilCrash(fsys vfs.FS) {
 	l.Helper()
-	s, err := Open(Config{Dir: "store", MaxBytes: 1 << 20, stageSectors: 4, FS: fsys})
+	s, err := Open(tinyConfig(fsys))
 	var last testOp
 	for ; err == nil && l.version < 1e6; l.version++ {
 		last = randomOp(l.rng, l.version)
@@ -350,7 +355,7 @@ func (l *crashTest) runUntilCrash(fsys vfs.FS) {
 	for _, name := range failpoint.Names() {
 		must(l, failpoint.Set(name, ""))
 	}
-	s = open(l, Config{Dir: "store", MaxBytes: 1 << 20, stageSectors: 4, FS: l.disk})
+	s = open(l, tinyConfig(l.disk))
 	got := digest(l, s, l.hash)
 	if got != digest(l, l.model, l.hash) && last != nil {
 		must(l, last(l.Context(), l.model)) // it may have been applied but not acknowledged
@@ -391,10 +396,10 @@ func TestFailpoints(t *testing.T) {
 }
 
 // TestConcurrentMaintenance runs writers on separate chunks of a small store, so that sectors are
-// reused, concurrently with destaging, checkpoints and flushes.
+// reused, concurrently with destaging, spilling, checkpoints and flushes.
 func TestConcurrentMaintenance(t *testing.T) {
 	hash, disk, model := maphash.MakeSeed(), memfs.New(), memstore.New(4<<20)
-	cfg := Config{Dir: "store", MaxBytes: 4 << 20, stageSectors: 16, FS: disk}
+	cfg := Config{Dir: "store", MaxBytes: 4 << 20, stageSectors: 16, spillSectors: 2, ResidentGroups: 1, FS: disk}
 	s := open(t, cfg)
 	var workers, background sync.WaitGroup
 	for w := range 6 {

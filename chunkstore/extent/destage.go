@@ -1,8 +1,6 @@
 package extent
 
 import (
-	"context"
-
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/bufpool"
 )
@@ -51,26 +49,7 @@ func (s *Store) destageBatch(list []destageCandidate) error {
 		}
 		mutations, held[sector{c.id, c.run.first}] = append(mutations, mut), true
 	}
-	if len(mutations) == 0 {
-		return nil
-	}
-	spans, err := s.allocateSectors(context.Background(), allocRequest{count: len(mutations), near: noSector})
-	if err != nil {
-		return err
-	}
-	if err := s.writeRuns(&buf, runsOf(0, spans)); err != nil {
-		return err
-	}
-	for i, at := 0, 0; i < len(mutations); i++ {
-		if at == spans[0].count {
-			spans, at = spans[1:], 0
-		}
-		if err := s.commitDestaged(&mutations[i], spans[0].disk+uint64(at)); err != nil {
-			return err
-		}
-		at++
-	}
-	return nil
+	return s.storeBatch(&buf, mutations, allocRequest{})
 }
 
 // snapshotStaged copies a staged sector to page and its checksum to the mutation. It returns false
@@ -83,17 +62,6 @@ func (s *Store) snapshotStaged(mut *mutation, r run, page []byte) bool {
 		return false
 	}
 	copy(page, s.staging.slot(r).page.B)
-	mut.Sums = []uint32{c.sums[r.first-c.base]}
+	mut.Sums = []uint32{c.sums[c.findSum(r.first)]}
 	return true
-}
-
-// commitDestaged remaps a staged sector to its disk address, preserving the chunk's version, length
-// and mtime.
-func (s *Store) commitDestaged(mut *mutation, disk uint64) error {
-	c := mut.chunk
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	mut.Runs = []run{{mut.First, 1, disk}}
-	mut.Version, mut.Length, mut.Mtime = c.version, c.length, c.mtime
-	return s.commitLocked(mut)
 }

@@ -1,7 +1,6 @@
 package extent
 
 import (
-	"os"
 	"path/filepath"
 	"testing"
 
@@ -47,17 +46,6 @@ func corruptChunk(t testing.TB, store chunkstore.Store, id chunkstore.ID, off in
 	t.Helper()
 	s := store.(*Store)
 	r := s.index.get(id).appendRunsIn(nil, uint32(off/sectorBytes), uint32(off/sectorBytes)+1)[0]
-	f, err := os.OpenFile(filepath.Join(s.dir, dataName(int(r.disk/fileSectors))), os.O_RDWR, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer f.Close()
-	at, b := int64(r.disk%fileSectors)*sectorBytes+off%sectorBytes, make([]byte, 1)
-	if _, err := f.ReadAt(b, at); err != nil {
-		t.Fatal(err)
-	}
-	b[0] ^= 0x10
-	if _, err := f.WriteAt(b, at); err != nil {
-		t.Fatal(err)
-	}
+	file, sector := locateSector(r.disk)
+	flipBit(t, s.fsys, filepath.Join(s.dir, dataName(file)), sector*sectorBytes+off%sectorBytes)
 }

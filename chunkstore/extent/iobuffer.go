@@ -67,7 +67,7 @@ func (b *ioBuffer) transfers(alloc *allocator, runs []run, write bool) []transfe
 		if r.staged() {
 			continue
 		}
-		for _, part := range [2]run{r.clip(0, max(border, r.first)), r.clip(min(border, r.end()), maxSector)} {
+		for _, part := range [2]run{r.clip(0, max(border, r.first)), r.clip(min(border, r.end()), sectorLimit)} {
 			if part.count == 0 {
 				continue
 			}
@@ -76,10 +76,8 @@ func (b *ioBuffer) transfers(alloc *allocator, runs []run, write bool) []transfe
 			if part.first >= border {
 				at, buf = at-len(b.inPlace), b.bounce.B
 			}
-			list = append(list, transfer{
-				file: alloc.file(part.disk), buf: buf[at : at+int(part.count)*sectorBytes],
-				off: int64(part.disk%fileSectors) * sectorBytes, write: write,
-			})
+			file, off := alloc.locate(part.disk)
+			list = append(list, transfer{file: file, buf: buf[at : at+int(part.count)*sectorBytes], off: off, write: write})
 		}
 	}
 	return list

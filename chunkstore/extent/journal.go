@@ -78,10 +78,7 @@ func (j *journal) append(r *record, useReserve bool) error {
 	j.buf = appendFrame(j.buf[:0], j.end, r)
 	end := j.end + uint64(len(j.buf))
 	if end+journalPrealloc/2 > j.allocated {
-		select {
-		case j.lowSpace <- struct{}{}:
-		default:
-		}
+		signal(j.lowSpace)
 	}
 	if end+journalReserve > j.allocated {
 		if err := j.extend(end + journalReserve); err != nil && (!useReserve || end > j.allocated) {

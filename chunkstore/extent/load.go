@@ -88,10 +88,8 @@ func (s *Store) load() error {
 	if string(text) != format {
 		return fmt.Errorf("format is %q, this version reads only %q", strings.TrimSpace(string(text)), strings.TrimSpace(format))
 	}
-	for range l.data {
-		if err := s.alloc.openNextFile(0); err != nil {
-			return err
-		}
+	if err := s.alloc.openFiles(l.data); err != nil {
+		return err
 	}
 	generation, err := s.loadCheckpoint(l.checkpoints)
 	if err != nil {

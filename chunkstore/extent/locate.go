@@ -19,6 +19,7 @@ func (s *Store) Locate(id chunkstore.ID, off, n int64) (*chunkstore.Location, er
 	if err := chunkstore.CheckRange(off, n); err != nil {
 		return nil, wrapError("locate", id, err)
 	}
+	defer s.deferred.endRead(s.deferred.beginRead())
 	c := s.index.get(id)
 	if c == nil {
 		return nil, wrapError("locate", id, chunkstore.ErrNotFound)
@@ -27,6 +28,9 @@ func (s *Store) Locate(id chunkstore.ID, off, n int64) (*chunkstore.Location, er
 	defer plan.release()
 	if !ok {
 		return nil, wrapError("locate", id, chunkstore.ErrNotFound)
+	}
+	if err := s.loadSums(id, plan.spilled); err != nil {
+		return nil, wrapError("locate", id, err)
 	}
 	l := &chunkstore.Location{Length: plan.length}
 	for _, sum := range plan.sums {
@@ -39,7 +43,8 @@ func (s *Store) Locate(id chunkstore.ID, off, n int64) (*chunkstore.Location, er
 			out.File, out.Page = chunkstore.NoFile, bytes.Clone(trimZeros(pages[0].B))
 			pages = pages[1:]
 		} else {
-			out.File, out.Sector = uint32(r.disk/fileSectors), uint32(r.disk%fileSectors)
+			file, sector := locateSector(r.disk)
+			out.File, out.Sector = uint32(file), uint64(sector)
 		}
 		l.Runs = append(l.Runs, out)
 	}

@@ -3,6 +3,7 @@ package extent
 import (
 	"context"
 	"errors"
+	"syscall"
 	"time"
 
 	"go.uber.org/zap"
@@ -19,6 +20,14 @@ const (
 	// a flush, so it is also about what a mount can buffer: writers then keep working meanwhile.
 	flushBytes = 64 << 20
 )
+
+// signal wakes the loop that receives from c, unless it has been signalled already.
+func signal(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}
 
 // flushLoop flushes periodically and after heavy writing, until the store is closed or fails.
 func (s *Store) flushLoop() {
@@ -42,17 +51,18 @@ func (s *Store) flushLoop() {
 type maintenance struct {
 	*Store
 	highWater    <-chan struct{} // nil until the next tick after a failed destage, as backoff
+	spillsDue    <-chan struct{} // likewise after a failed spill
 	journalLimit int64           // journal size that triggers the next checkpoint
 	last         uint64          // journal position after the last mutation
 	idleTicks    int             // ticks since the last mutation
 }
 
-// maintenanceLoop destages sectors, preallocates the journal, writes checkpoints and shrinks the
-// data files, until the store is closed or fails.
+// maintenanceLoop destages sectors, spills checksums, preallocates the journal, writes checkpoints
+// and shrinks the data files, until the store is closed or fails.
 func (s *Store) maintenanceLoop() {
 	tick := time.NewTicker(flushInterval)
 	defer tick.Stop()
-	for m := (maintenance{Store: s, highWater: s.staging.highWater, journalLimit: maxJournalBytes}); ; {
+	for m := (maintenance{Store: s, highWater: s.staging.highWater, spillsDue: s.spills.full, journalLimit: maxJournalBytes}); ; {
 		var err error
 		select {
 		case <-s.stop:
@@ -60,6 +70,13 @@ func (s *Store) maintenanceLoop() {
 		case <-m.highWater:
 			if err = s.destage(); err != nil {
 				m.highWater = nil
+			}
+		case <-m.spillsDue:
+			if err = s.spill(); err != nil {
+				m.spillsDue = nil
+			}
+			if errors.Is(err, syscall.ENOSPC) { // reported to writers
+				err = nil
 			}
 		case <-s.journal.lowSpace:
 			err = s.preallocateJournal()
@@ -75,7 +92,7 @@ func (s *Store) maintenanceLoop() {
 }
 
 func (m *maintenance) tick() error {
-	m.highWater = m.staging.highWater
+	m.highWater, m.spillsDue = m.staging.highWater, m.spills.full
 	_, last, err := m.journal.state()
 	if err != nil {
 		return err
@@ -83,7 +100,7 @@ func (m *maintenance) tick() error {
 	if m.idleTicks++; last != m.last {
 		m.last, m.idleTicks = last, 0
 	}
-	if m.idleTicks == shrinkAfter {
+	if m.idleTicks >= shrinkAfter { // one segment per tick
 		err = m.alloc.shrink()
 	}
 	if m.needsCheckpoint(m.journalLimit) {

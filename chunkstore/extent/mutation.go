@@ -91,7 +91,7 @@ func (s *Store) allocateAndWrite(ctx context.Context, mut *mutation, buf *ioBuff
 func runsOf(first uint32, spans []span) []run {
 	runs := make([]run, 0, len(spans)+1)
 	for _, p := range spans {
-		runs = appendRun(runs, run{first, uint32(p.count), p.disk})
+		runs = appendRun(runs, run{first: first, count: uint32(p.count), disk: p.disk})
 		first += uint32(p.count)
 	}
 	return runs
@@ -111,10 +111,7 @@ func (s *Store) writeRuns(buf *ioBuffer, runs []run) error {
 		written += int64(len(t.buf))
 	}
 	if s.written.Add(written) > flushBytes {
-		select {
-		case s.flushNow <- struct{}{}:
-		default:
-		}
+		signal(s.flushNow)
 	}
 	if err != nil {
 		return err
@@ -142,7 +139,7 @@ func (s *Store) allocateSectors(ctx context.Context, req allocRequest) ([]span, 
 		if spans = s.alloc.allocate(req, true); spans != nil {
 			return spans, nil
 		}
-		if s.deferred.empty() {
+		if req.optional || s.deferred.empty() {
 			return nil, syscall.ENOSPC
 		}
 		if err := s.flusher.do(ctx, s.flush); err != nil {
@@ -178,12 +175,56 @@ func (s *Store) commitLocked(mut *mutation) error {
 	}
 	s.onRelocate(mut.ID)
 	before := int64(c.sectors)
+	var scratch [2]group
+	groups := s.spills.appendGroups(scratch[:0], c, mut.Runs)
 	s.retireRuns(c.apply(&mut.record))
+	s.spills.offer(mut.ID, c, groups)
 	s.used.Add(int64(c.sectors) - before - mut.reserved)
 	if isNew {
 		s.chunks.Add(1)
 	}
 	return nil
+}
+
+// storeBatch writes the sectors of buf and commits them, one per mutation, without changing the
+// chunks' versions, lengths and mtimes. It fills in the size of req.
+func (s *Store) storeBatch(buf *ioBuffer, mutations []mutation, req allocRequest) (err error) {
+	if len(mutations) == 0 {
+		return nil
+	}
+	var growth int64
+	for i := range mutations {
+		growth += mutations[i].reserved
+	}
+	if !s.reserveCapacity(growth) {
+		return syscall.ENOSPC
+	}
+	req.count, req.near = len(mutations), noSector
+	spans, err := s.allocateSectors(context.Background(), req)
+	runs := runsOf(0, spans)
+	if err == nil {
+		err = s.writeRuns(buf, runs)
+	}
+	if err != nil {
+		s.used.Add(-growth)
+		return err
+	}
+	for _, r := range runs {
+		for i := range r.count {
+			mut := &mutations[r.first+i]
+			mut.Runs = []run{{first: mut.First, count: 1, disk: r.disk + uint64(i)}}
+			if err != nil {
+				s.abort(mut)
+				continue
+			}
+			c := mut.chunk
+			c.mu.Lock()
+			mut.Version, mut.Length, mut.Mtime = c.version, c.length, c.mtime
+			err = s.commitLocked(mut)
+			c.mu.Unlock()
+		}
+	}
+	return err
 }
 
 // retireRuns frees runs whose replacement has been journaled. Disk sectors are freed with a delay;

@@ -69,7 +69,7 @@ func (ls *rangeLocks) planAllocation(l *rangeLock, first, end uint32) allocReque
 	defer c.mu.Unlock()
 	appending := false
 	if i, j := c.findOverlap(first, end); i > 0 && c.runs[i-1].end() == first && !c.runs[i-1].staged() {
-		req.near, appending = c.runs[i-1].disk+uint64(c.runs[i-1].count), j == len(c.runs)
+		req.near, appending = c.runs[i-1].disk+uint64(c.runs[i-1].count), j == len(c.runs) || c.runs[j].first >= firstBlock
 	} else if req.count >= smallSectors {
 		req.lead = int(first % windowSectors)
 	}

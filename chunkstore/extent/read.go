@@ -1,11 +1,13 @@
 package extent
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"hash/crc32"
 	"io"
+	"sync"
 	"syscall"
 
 	"golang.org/x/sync/errgroup"
@@ -23,6 +25,8 @@ type readPlan struct {
 	runs   []run
 	sums   []uint32          // one per sector of runs, in order
 	pages  []*bufpool.Buffer // one per staged run, in order
+
+	spilled []spilledSums // parts of sums that are not loaded yet
 }
 
 // planRead returns the plan for n bytes at off, clipped to the chunk's length. ok is false if the
@@ -31,11 +35,18 @@ func (s *Store) planRead(c *chunk, off, n int64) (plan readPlan, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	plan.length = c.length
-	if end := min(off+n, c.length); off < end {
-		plan.runs = c.appendRunsIn(nil, uint32(off/sectorBytes), uint32(sectorsOf(end)))
+	end := min(off+n, c.length)
+	if off >= end {
+		return plan, c.exists
 	}
+	first, last := uint32(off/sectorBytes), uint32(sectorsOf(end))
+	plan.runs, plan.sums = c.appendRunsIn(nil, first, last), make([]uint32, c.countAllocatedLocked(first, last))
+	resident, sums := c.sums[c.findSum(first):], plan.sums
 	for _, r := range plan.runs {
-		plan.sums = append(plan.sums, c.sums[r.first-c.base:r.end()-c.base]...)
+		if r.spilled {
+			c.planSpilled(&plan, r, sums)
+		}
+		resident, sums = resident[copy(sums, resident[:r.countResident()]):], sums[r.count:]
 		if r.staged() {
 			plan.pages = append(plan.pages, s.staging.slot(r).page.Retain())
 		}
@@ -100,15 +111,23 @@ func (s *Store) executeRead(id chunkstore.ID, p []byte, off int64, plan *readPla
 // readAndVerify reads the planned sectors from disk and returns the first corrupt range, or nil.
 // Large reads are split so that verification overlaps with I/O.
 func (s *Store) readAndVerify(id chunkstore.ID, buf *ioBuffer, plan *readPlan) (*chunkstore.CorruptionError, error) {
+	awaitSums := func() error { return nil }
+	if spilled := plan.spilled; len(spilled) > 0 {
+		load := sync.OnceValue(func() error { return s.loadSums(id, spilled) })
+		awaitSums = load
+		if len(plan.sums)*sectorBytes > maxBufferedBytes { // overlap it with the read of the data
+			go func() { _ = load() }() // every part receives the error
+		}
+	}
 	parts := plan.split()
 	if len(parts) == 1 {
-		return s.readAndVerifyPart(id, buf, plan)
+		return s.readAndVerifyPart(id, buf, plan, awaitSums)
 	}
 	corruption := make([]*chunkstore.CorruptionError, len(parts))
 	var g errgroup.Group
 	for i := range parts {
 		g.Go(func() (err error) {
-			corruption[i], err = s.readAndVerifyPart(id, buf, &parts[i])
+			corruption[i], err = s.readAndVerifyPart(id, buf, &parts[i], awaitSums)
 			return err
 		})
 	}
@@ -121,18 +140,30 @@ func (s *Store) readAndVerify(id chunkstore.ID, buf *ioBuffer, plan *readPlan) (
 	return nil, err
 }
 
-func (s *Store) readAndVerifyPart(id chunkstore.ID, buf *ioBuffer, plan *readPlan) (*chunkstore.CorruptionError, error) {
+func (s *Store) readAndVerifyPart(id chunkstore.ID, buf *ioBuffer, plan *readPlan, awaitSums func() error) (*chunkstore.CorruptionError, error) {
+	var err error
 	if list := buf.transfers(s.alloc, plan.runs, false); len(list) > 0 {
-		err := s.driver.do(list)
-		if errors.Is(err, syscall.EIO) { // treat unreadable sectors as corrupt
-			from, to := int64(plan.runs[0].first)*sectorBytes, int64(plan.runs[len(plan.runs)-1].end())*sectorBytes
-			return &chunkstore.CorruptionError{ID: id, Range: chunkstore.Extent{Off: from, Len: to - from}}, nil
-		}
-		if err != nil {
-			return nil, err
-		}
+		err = s.driver.do(list)
+	}
+	switch sumsErr := awaitSums(); {
+	case errors.Is(err, syscall.EIO): // treat unreadable sectors as corrupt
+		from, to := int64(plan.runs[0].first)*sectorBytes, int64(plan.runs[len(plan.runs)-1].end())*sectorBytes
+		return &chunkstore.CorruptionError{ID: id, Range: chunkstore.Extent{Off: from, Len: to - from}}, sumsErr
+	case err != nil || sumsErr != nil:
+		return nil, cmp.Or(err, sumsErr)
 	}
 	return buf.verify(id, plan), nil
+}
+
+// readCached reads a plan of one run through the page cache, and reports whether it is intact.
+func (s *Store) readCached(id chunkstore.ID, buf *ioBuffer, plan *readPlan) bool {
+	list := buf.transfers(s.alloc, plan.runs, false)
+	return len(list) == 1 && shouldBuffer(list) && doBuffered(list) == nil && buf.verify(id, plan) == nil
+}
+
+// readDirect is readCached with direct I/O.
+func (s *Store) readDirect(id chunkstore.ID, buf *ioBuffer, plan *readPlan) bool {
+	return s.driver.do(buf.transfers(s.alloc, plan.runs, false)) == nil && buf.verify(id, plan) == nil
 }
 
 // split divides the plan into parts of at least partSectors.

@@ -12,7 +12,7 @@ import (
 
 const (
 	sectorBytes = chunkstore.SectorBytes
-	maxSector   = chunkstore.MaxLength / sectorBytes // exclusive upper bound of sector numbers
+	maxSector   = chunkstore.MaxLength / sectorBytes // exclusive upper bound of the sector numbers of data
 )
 
 type recordKind uint8
@@ -37,7 +37,7 @@ type record struct {
 	First   uint32 // sectors [First, End) are replaced; those not in Runs become holes
 	End     uint32
 	Runs    []run
-	Sums    []uint32 // CRC-32C of each sector of Runs
+	Sums    []uint32 // CRC-32C of each sector of the Runs that are not spilled
 	Pages   [][]byte // contents of the staged runs, in order, without trailing zeros
 	Flushed uint64
 	MountID string
@@ -81,10 +81,20 @@ func (r *record) Code(c *codec.Coder) {
 	}
 }
 
+// spilledFlag is added to the encoded count of a spilled run.
+const spilledFlag = 1 << 31
+
 func codeRun(c *codec.Coder, r *run) {
+	count := r.count
+	if r.spilled {
+		count |= spilledFlag
+	}
 	codec.Uint(c, &r.first)
-	codec.Uint(c, &r.count)
+	codec.Uint(c, &count)
 	codec.Uint(c, &r.disk)
+	if c.Decoding() {
+		r.count, r.spilled = count&^spilledFlag, count >= spilledFlag
+	}
 }
 
 // codeSums encodes checksums at a fixed four bytes each; varints would be longer.
@@ -112,17 +122,18 @@ func (r *record) validate(c *codec.Coder) {
 		if run.staged() {
 			staged++
 		}
-		if run.count == 0 || run.first < at || run.count > maxSector || run.end() > r.End || !run.valid() {
+		if run.count == 0 || run.first < at || run.first >= sectorLimit || run.count > maxSector || run.end() > r.End || !run.valid() ||
+			run.spilled && run.end() > maxSector {
 			c.Fail("invalid run %+v for sectors %d to %d", run, at, r.End)
 			return
 		}
 		at = run.end()
-		sectors += int(run.count)
+		sectors += run.countResident()
 	}
 	if staged != len(r.Pages) || slices.ContainsFunc(r.Pages, func(p []byte) bool { return len(p) > sectorBytes }) {
 		c.Fail("%d pages for %d staged runs", len(r.Pages), staged)
 	}
-	if r.First > r.End || r.End > maxSector || r.Length < 0 || r.Length > chunkstore.MaxLength || len(r.Sums) != sectors {
+	if r.First > r.End || r.End > sectorLimit || r.Length < 0 || r.Length > chunkstore.MaxLength || len(r.Sums) != sectors {
 		c.Fail("invalid update of sectors %d to %d: length %d, %d checksums for %d sectors", r.First, r.End, r.Length, len(r.Sums), sectors)
 	}
 }

@@ -130,12 +130,12 @@ var (
 func (s *Store) verifyRecordData(r *record, sameMount bool) error {
 	sums := r.Sums
 	for _, p := range r.Runs {
-		if !p.staged() && (!sameMount || p.count <= maxBufferedBytes/sectorBytes) { // Staged data is in the record itself.
+		if !p.staged() && !p.spilled && (!sameMount || p.count <= maxBufferedBytes/sectorBytes) { // Staged data is in the record itself.
 			if err := s.verifyRun(r.ID, p, sums); err != nil && !(sameMount && errors.Is(err, errUnreadable)) {
 				return err
 			}
 		}
-		sums = sums[p.count:]
+		sums = sums[p.countResident():]
 	}
 	return nil
 }
@@ -262,10 +262,11 @@ func (j *journal) resume(l *journalFile, end uint64, stale bool) error {
 	return nil
 }
 
-// rebuildAllocator derives the allocation bitmaps and usage counters from the index.
+// rebuildAllocator derives the allocation bitmaps, the usage counters and the spill queue from the index.
 func (s *Store) rebuildAllocator() error {
 	var used int64
 	var err error
+	var groups []group
 	s.index.chunks.Scan(func(e indexEntry) bool {
 		for _, r := range e.chunk.runs {
 			if r.staged() {
@@ -277,6 +278,8 @@ func (s *Store) rebuildAllocator() error {
 			}
 		}
 		used += int64(e.chunk.sectors)
+		groups = s.spills.appendGroups(groups[:0], nil, e.chunk.runs)
+		s.spills.offer(e.id, e.chunk, groups)
 		return true
 	})
 	s.used.Store(used)

@@ -71,17 +71,14 @@ func (s *stagingArea) put(id chunkstore.ID, sector uint32, content []byte, force
 		s.slots.Store(&slots)
 	}
 	if s.used++; s.used > s.limit/2 {
-		select {
-		case s.highWater <- struct{}{}:
-		default:
-		}
+		signal(s.highWater)
 	}
 	i := s.free[0]
 	s.free = s.free[1:]
 	page := bufpool.Get(sectorBytes)
 	clear(page.B[copy(page.B, content):])
 	*slots[i] = slot{page, id, sector}
-	return run{sector, 1, stageBase + uint64(i)}, true
+	return run{first: sector, count: 1, disk: stageBase + uint64(i)}, true
 }
 
 // drop frees a slot. Readers that have retained its page are unaffected.
@@ -106,7 +103,7 @@ func (s *stagingArea) oldest(n int) (list []destageCandidate) {
 			break
 		}
 		if t := slots[s.hand]; t.page != nil {
-			list = append(list, destageCandidate{t.id, run{t.sector, 1, stageBase + uint64(s.hand)}})
+			list = append(list, destageCandidate{t.id, run{first: t.sector, count: 1, disk: stageBase + uint64(s.hand)}})
 		}
 		s.hand = (s.hand + 1) % len(slots)
 	}

@@ -2,7 +2,8 @@
 //
 // Chunk data is stored as runs of 4 KiB sectors in a few large data files. An in-memory index maps
 // each chunk to its runs and per-sector checksums, and is persisted as a checkpoint plus a journal.
-// Updates are copy-on-write, so committed data is never overwritten.
+// The checksums of large chunks later move to disk (checksums.go). Updates are copy-on-write, so
+// committed data is never overwritten.
 //
 // [Store.WriteAt], in write.go, takes these steps:
 //
@@ -10,7 +11,7 @@
 //	iobuffer.go      align the data, merging partial sectors with their old contents
 //	mutation.go      drive the following steps (storeSectors, then commit)
 //	staging.go       keep a partial last sector in memory; destage.go writes it later
-//	allocator.go     allocate free sectors
+//	allocator.go     allocate free sectors in the data files (datafiles.go)
 //	pagecache.go     write small data through the page cache, or
 //	driver.go        write large data with direct I/O
 //	journal.go       append a record (record.go); the write now survives a process crash
@@ -55,8 +56,11 @@ type Config struct {
 	// OnDataLoss, if set, is called before Open rolls back unflushed mutations whose data is
 	// missing, or if their records may have vanished in a remount. If it returns an error, Open fails.
 	OnDataLoss func() error
+	// ResidentGroups is how many recently written groups of up to 4 MiB keep their checksums in
+	// memory, at 4 KiB each. 0 means 2048.
+	ResidentGroups int
 
-	stageSectors int // staging area capacity; overridden by tests
+	stageSectors, spillSectors int // override the constants in tests
 }
 
 // Validate returns all configuration errors, joined.
@@ -67,6 +71,9 @@ func (c Config) Validate() error {
 	}
 	if c.MaxBytes < 0 {
 		errs = append(errs, fmt.Errorf("max_bytes: %d is negative", c.MaxBytes))
+	}
+	if c.ResidentGroups < 0 {
+		errs = append(errs, fmt.Errorf("resident groups: %d is negative", c.ResidentGroups))
 	}
 	if c.Driver != "" && !slices.Contains(driverNames(), c.Driver) {
 		errs = append(errs, fmt.Errorf("driver: %q is not one of %s", c.Driver, strings.Join(driverNames(), ", ")))
@@ -84,7 +91,8 @@ func (c Config) withDefaults() Config {
 	if c.Log == nil {
 		c.Log = zap.NewNop()
 	}
-	c.stageSectors = cmp.Or(c.stageSectors, stageSectors)
+	c.stageSectors, c.spillSectors = cmp.Or(c.stageSectors, stageSectors), cmp.Or(c.spillSectors, spillSectors)
+	c.ResidentGroups = cmp.Or(c.ResidentGroups, residentGroups)
 	if c.Registerer == nil {
 		c.Registerer = prometheus.NewRegistry()
 	}
@@ -113,6 +121,7 @@ type Store struct {
 	locks      rangeLocks
 	alloc      *allocator
 	staging    *stagingArea
+	spills     *spillQueue
 	deferred   deferredFree
 	metrics    *metrics
 
@@ -161,6 +170,7 @@ func Open(cfg Config) (_ *Store, err error) {
 		journal: &journal{fsys: cfg.FS, dir: cfg.Dir, mountID: mountIDOf(cfg.FS, cfg.Dir), lowSpace: make(chan struct{}, 1)},
 		alloc:   newAllocator(cfg.FS, cfg.Dir, capacity+min(max(capacity/64, 4<<20/sectorBytes), 256<<20/sectorBytes)),
 		staging: newStagingArea(cfg.stageSectors), router: newWriteRouter(),
+		spills:  &spillQueue{minSectors: cfg.spillSectors, limit: cfg.ResidentGroups, full: make(chan struct{}, 1)},
 		metrics: newMetrics(), stop: make(chan struct{}), flushNow: make(chan struct{}, 1),
 	}
 	s.locks.byChunk = map[chunkstore.ID]*rangeLock{}

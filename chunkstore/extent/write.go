@@ -112,7 +112,7 @@ func (s *Store) readSector(mut *mutation, buf *ioBuffer, i uint32) error {
 	defer plan.release()
 	// Try the page cache first. An adjacent write has usually just dirtied the sector, and a direct
 	// read would wait for writeback.
-	if list := buf.transfers(s.alloc, plan.runs, false); len(list) == 1 && shouldBuffer(list) && doBuffered(list) == nil && buf.verify(mut.ID, &plan) == nil {
+	if len(plan.spilled) == 0 && s.readCached(mut.ID, buf, &plan) {
 		return nil
 	}
 	_, err := s.executeRead(mut.ID, buf.sector(i), off, &plan)

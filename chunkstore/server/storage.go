@@ -19,6 +19,7 @@ import (
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/cluster"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/failpoint"
 	"github.com/benchfs/benchfs/internal/shortcircuit"
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/internal/vfs"
@@ -76,6 +77,9 @@ func OpenStorage(cfg StorageConfig) *Storage {
 	return s
 }
 
+// failSpillEarly lets tests move checksums to disk without writing gigabytes.
+var failSpillEarly = failpoint.New("chunk.checksums.spill-early")
+
 func (s *Storage) openTarget(t *target) error {
 	m, err := s.loadMarker(t)
 	if err != nil {
@@ -85,12 +89,16 @@ func (s *Storage) openTarget(t *target) error {
 	if s.cfg.Settings().UseIOUring {
 		driver = "uring"
 	}
+	residentGroups := 0
+	if failSpillEarly.Pass() != nil {
+		residentGroups = 1
+	}
 	// Use a private registry, so that a store that fails to open leaves no metrics registered.
 	metrics, share := prometheus.NewRegistry(), int64(len(s.targets))
 	disk, err := extent.Open(extent.Config{
 		Dir: filepath.Join(t.path, "chunks"), MaxBytes: int64(s.cfg.Settings().MaxStorageGB) << 30 / share,
 		FS: s.cfg.FS, Now: s.cfg.Now, Driver: driver, Log: t.log.Named("chunkstore"), Registerer: metrics,
-		OnRelocate: s.invalidateChunk, OnDataLoss: s.cfg.Identity.RecordDataLoss,
+		OnRelocate: s.invalidateChunk, OnDataLoss: s.cfg.Identity.RecordDataLoss, ResidentGroups: residentGroups,
 	})
 	if err != nil {
 		return fmt.Errorf("open chunk store: %w", err)

@@ -1,15 +1,21 @@
 package e2e
 
 import (
+	"bytes"
+	"crypto/rand"
+	"encoding/binary"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 )
 
 // flipBit flips a bit in the first file that matches pattern in node i's directory and returns its
@@ -231,5 +237,65 @@ func TestLeaderDiskFull(t *testing.T) {
 			err := f.Symlink(strings.Repeat("x", 4000), fmt.Sprint("/", i))
 			return err == nil || errors.Is(err, syscall.EEXIST)
 		})
+	}
+}
+
+// Checksums that have moved from memory to a data file survive a crash, and their corruption is detected.
+func TestCorruptChecksumBlock(t *testing.T) {
+	t.Parallel()
+	const chunk, sector = 1 << 20, 4096
+	c := Up(t, 1, fmt.Sprint("BENCHFS_STORAGE_CHUNK_SIZE=", chunk), "BENCHFS_FAILPOINTS=chunk.checksums.spill-early=error(EIO)")
+	want, name := make([]byte, 5*chunk), filepath.Join(c.Dir, "node0", "chunks", "data-00000")
+	_, _ = rand.Read(want) // never fails
+	// awaitBlock returns the offset of the checksums of chunk i in the data file.
+	awaitBlock := func(i int) int {
+		var sums []byte
+		for p := range slices.Chunk(want[i*chunk:][:4*sector], sector) {
+			sums = binary.LittleEndian.AppendUint32(sums, crc32.Checksum(p, crc32.MakeTable(crc32.Castagnoli)))
+		}
+		for deadline := time.Now().Add(time.Minute); time.Now().Before(deadline); time.Sleep(100 * time.Millisecond) {
+			if data, _ := os.ReadFile(name); bytes.Contains(data, sums) {
+				return bytes.Index(data, sums)
+			}
+		}
+		t.Fatalf("the checksums of chunk %d are not in %s", i, name)
+		return 0
+	}
+	fsys := c.Client()
+	f, err := fsys.OpenFile("/file", os.O_CREATE|os.O_WRONLY|os.O_SYNC, 0o644)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for i := range 5 {
+		if i == 4 {
+			awaitBlock(2) // the earlier blocks are then journaled, and the last write syncs them
+		}
+		if _, err := f.Write(want[i*chunk:][:chunk]); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := errors.Join(f.Close(), fsys.Close()); err != nil {
+		t.Fatal(err)
+	}
+	c.Kill(0)
+	data, err := os.OpenFile(name, os.O_WRONLY, 0)
+	if err == nil {
+		_, err = data.WriteAt([]byte{1}, int64(awaitBlock(0)+sector-1)) // no checksum is stored there
+		err = errors.Join(err, data.Close())
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	c.Start(0)
+	if f, err = c.Client().Open("/file"); err != nil {
+		t.Fatal(err)
+	}
+	defer f.Close()
+	got := make([]byte, 4*chunk)
+	if _, err := f.ReadAt(got, chunk); err != nil || !bytes.Equal(got, want[chunk:]) {
+		t.Errorf("read with intact checksums: %v, or wrong data", err)
+	}
+	if _, err := f.ReadAt(got[:sector], 0); !errors.Is(err, syscall.EIO) {
+		t.Errorf("read with corrupt checksums: %v, want EIO", err)
 	}
 }

@@ -67,6 +67,11 @@ var mutants = []mutant{
 		"./chunkstore/extent", "TestCorruptionAfterKill",
 	},
 	{
+		"checksum blocks are not verified", "chunkstore/extent/read.go",
+		"doBuffered(list) == nil && buf.verify(id, plan) == nil", "doBuffered(list) == nil",
+		"./chunkstore/extent", "TestCorruptionAfterSpill",
+	},
+	{
 		"chunk data is not synced", "chunkstore/extent/flush.go",
 		"g.Go(d.Sync)", "_ = d",
 		"./chunkstore/extent", "TestPowerLoss",
