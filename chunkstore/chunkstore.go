@@ -53,6 +53,11 @@ func (id ID) Compare(o ID) int {
 	return 1
 }
 
+// Hash spreads IDs evenly over 32 bits, to select a shard.
+func (id ID) Hash() uint32 {
+	return uint32((uint64(id.Ino)*0x9e3779b97f4a7c15 + id.Index) * 0xd6e8feb86659fd93 >> 32)
+}
+
 // SectorBytes is the unit of checksumming, allocation and atomic update.
 const SectorBytes = 4096
 

@@ -6,8 +6,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/semaphore"
-
 	"github.com/benchfs/benchfs/internal/bufpool"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -26,13 +24,13 @@ const (
 // memoryBudget limits the memory held by concurrent calls. A reservation larger than the budget
 // takes the whole budget.
 type memoryBudget struct {
-	*semaphore.Weighted
+	*fastSemaphore
 	size       int64
 	onPressure func() // called periodically while a reservation is blocked
 }
 
 func newMemoryBudget(size int64, onPressure func()) memoryBudget {
-	return memoryBudget{semaphore.NewWeighted(size), size, onPressure}
+	return memoryBudget{newFastSemaphore(size), size, onPressure}
 }
 
 // weight returns the semaphore weight of an n-byte reservation.
@@ -40,19 +38,20 @@ func (b *memoryBudget) weight(n int) int64 { return min(int64(n), b.size) }
 
 // reserve blocks until it has reserved n bytes, or returns ctx.Err().
 func (b *memoryBudget) reserve(ctx context.Context, n int) error {
-	done := make(chan struct{})
-	defer close(done)
-	go func() {
-		for {
-			select {
-			case <-done:
-				return
-			case <-time.After(pressureInterval):
-				b.onPressure()
-			}
+	granted := make(chan struct{})
+	w := &semaphoreWaiter{n: b.weight(n), grant: func() { close(granted) }}
+	b.enqueue(w)
+	for {
+		select {
+		case <-granted:
+			return nil
+		case <-ctx.Done():
+			b.cancel(w)
+			return ctx.Err()
+		case <-time.After(pressureInterval):
+			b.onPressure()
 		}
-	}()
-	return b.Acquire(ctx, b.weight(n))
+	}
 }
 
 // reservation is memory taken from a budget. The zero value holds none.

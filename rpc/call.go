@@ -33,7 +33,6 @@ type call struct {
 	body    requestBody
 	head    reservation // for fields and the call itself
 	state   callState   // guarded by sc.mu
-	next    *call       // link in the worker pool's queue
 	queued  bool        // the call waited for a worker
 	refusal error       // if set, the result; the handler is not run
 }

@@ -2,8 +2,10 @@ package rpc
 
 import (
 	"context"
+	"hash/maphash"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -20,15 +22,22 @@ const (
 // forwardWindow limits the memory of the calls of one hop that depend on other nodes. Calls that are
 // stuck on a frozen node can fill the window, but every other path keeps a share beyond it.
 type forwardWindow struct {
-	size int64
-
-	mu    sync.Mutex
-	used  int64
-	paths map[string]*forwardPath // those with calls in flight
+	size   int64
+	used   atomic.Int64
+	shards [32]forwardShard
 }
+
+// forwardShard holds some of the paths with calls in flight.
+type forwardShard struct {
+	mu    sync.Mutex
+	paths map[string]*forwardPath
+}
+
+var pathSeed = maphash.MakeSeed()
 
 // forwardPath holds the calls that depend on the same nodes.
 type forwardPath struct {
+	shard    *forwardShard // its mutex guards the other fields
 	calls    int
 	used     int64
 	progress time.Time        // when a call last completed, or the first one was admitted
@@ -53,7 +62,7 @@ func AdmitForward(ctx context.Context, path string, n int) (release func(), err 
 	}
 	w := &c.call.sc.s.hops[c.hop].window
 	p, waiter := w.enter(path, int64(n))
-	release = func() { w.leave(path, int64(n)) }
+	release = func() { w.leave(path, p, int64(n)) }
 	if waiter == nil {
 		return release, nil
 	}
@@ -68,12 +77,16 @@ func AdmitForward(ctx context.Context, path string, n int) (release func(), err 
 
 // enter admits n bytes on path, or queues and returns a waiter.
 func (w *forwardWindow) enter(path string, n int64) (*forwardPath, *forwardWaiter) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	p := w.paths[path]
+	s := &w.shards[maphash.String(pathSeed, path)%uint64(len(w.shards))]
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.paths == nil {
+		s.paths = map[string]*forwardPath{}
+	}
+	p := s.paths[path]
 	if p == nil {
-		p = &forwardPath{progress: time.Now()}
-		w.paths[path] = p
+		p = &forwardPath{shard: s, progress: time.Now()}
+		s.paths[path] = p
 	}
 	if len(p.waiters) == 0 && w.tryAdmitLocked(p, n) {
 		return p, nil
@@ -84,21 +97,21 @@ func (w *forwardWindow) enter(path string, n int64) (*forwardPath, *forwardWaite
 }
 
 func (w *forwardWindow) tryAdmitLocked(p *forwardPath, n int64) bool {
-	if p.calls > 0 && w.used+n > w.size && p.used+n > w.size/pathShares {
+	if w.used.Add(n) > w.size && p.calls > 0 && p.used+n > w.size/pathShares {
+		w.used.Add(-n)
 		return false
 	}
 	p.calls++
 	p.used += n
-	w.used += n
 	return true
 }
 
 // await blocks until waiter is admitted, p has stalled or ctx is done.
 func (w *forwardWindow) await(ctx context.Context, p *forwardPath, waiter *forwardWaiter) error {
 	for {
-		w.mu.Lock()
+		p.shard.mu.Lock()
 		left := pathStallTime - time.Since(p.progress)
-		w.mu.Unlock()
+		p.shard.mu.Unlock()
 		if left <= 0 {
 			return wire.Busy("too much data is waiting for an unresponsive node")
 		}
@@ -114,8 +127,8 @@ func (w *forwardWindow) await(ctx context.Context, p *forwardPath, waiter *forwa
 
 // abandon removes waiter from the queue. It returns false if waiter was admitted meanwhile.
 func (w *forwardWindow) abandon(p *forwardPath, waiter *forwardWaiter) bool {
-	w.mu.Lock()
-	defer w.mu.Unlock()
+	p.shard.mu.Lock()
+	defer p.shard.mu.Unlock()
 	i := slices.Index(p.waiters, waiter)
 	if i >= 0 {
 		p.waiters = slices.Delete(p.waiters, i, i+1)
@@ -124,19 +137,18 @@ func (w *forwardWindow) abandon(p *forwardPath, waiter *forwardWaiter) bool {
 }
 
 // leave releases n bytes on path and admits the waiters that now fit.
-func (w *forwardWindow) leave(path string, n int64) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	p := w.paths[path]
+func (w *forwardWindow) leave(path string, p *forwardPath, n int64) {
+	p.shard.mu.Lock()
+	defer p.shard.mu.Unlock()
 	p.calls--
 	p.used -= n
-	w.used -= n
+	w.used.Add(-n)
 	p.progress = time.Now()
 	for len(p.waiters) > 0 && w.tryAdmitLocked(p, p.waiters[0].n) {
 		close(p.waiters[0].admitted)
 		p.waiters = p.waiters[1:]
 	}
 	if p.calls == 0 {
-		delete(w.paths, path)
+		delete(p.shard.paths, path)
 	}
 }

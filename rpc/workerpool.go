@@ -1,9 +1,6 @@
 package rpc
 
-import (
-	"runtime"
-	"sync"
-)
+import "runtime"
 
 // maxHops limits the nesting depth of calls. A client's call has hop 0, calls made by its handler
 // have hop 1, and so on.
@@ -19,54 +16,42 @@ type workerPool struct {
 	heads, bodies             memoryBudget // request memory
 	parkedHeads, parkedBodies memoryBudget // the same for parked calls; never waited for
 	window                    forwardWindow
-
-	mu    sync.Mutex
-	idle  int   // unused worker slots
-	first *call // FIFO queue of calls waiting for a worker
-	last  *call
+	workers                   *fastSemaphore
 }
 
 func newWorkerPool(cfg ServerConfig, onPressure func()) *workerPool {
 	return &workerPool{
 		heads: newMemoryBudget(maxHeadBytes, onPressure), bodies: newMemoryBudget(cfg.BodyBytes, onPressure),
 		parkedHeads: newMemoryBudget(max(2*cfg.BodyBytes, minParkedBytes), nil), parkedBodies: newMemoryBudget(cfg.BodyBytes, nil),
-		window: forwardWindow{size: cfg.BodyBytes / 2, paths: map[string]*forwardPath{}},
-		idle:   cfg.Workers,
+		window:  forwardWindow{size: cfg.BodyBytes / 2},
+		workers: newFastSemaphore(int64(cfg.Workers)),
 	}
 }
 
 // submit starts a worker for c, or queues c if all workers are busy.
 func (p *workerPool) submit(c *call) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.idle > 0 {
-		p.idle--
+	if p.workers.TryAcquire(1) {
 		go p.runWorker(c)
 		return
 	}
-	if p.last == nil {
-		p.first = c
-	} else {
-		p.last.next = c
-	}
-	p.last = c
 	c.queued = true
+	p.workers.enqueue(&semaphoreWaiter{n: 1, call: c, grant: func() { go p.runWorker(c) }})
 }
 
 // runWorker executes c and then drains the queue.
 func (p *workerPool) runWorker(c *call) {
 	growStack(false)
-	for c != nil && c.run() {
-		c = p.dequeue()
+	for c.run() {
+		next := p.workers.passOn()
+		if next == nil {
+			return
+		}
+		c = next.call
 	}
 }
 
 // handOff passes a worker slot to the oldest queued call, or frees it.
-func (p *workerPool) handOff() {
-	if next := p.dequeue(); next != nil {
-		go p.runWorker(next)
-	}
-}
+func (p *workerPool) handOff() { p.workers.Release(1) }
 
 // growStack grows a new goroutine's stack in one step while it is still cheap to copy. Otherwise
 // the runtime would copy it several times as the handler runs.
@@ -77,21 +62,4 @@ func growStack(never bool) {
 		var frame [10 << 10]byte
 		runtime.KeepAlive(&frame)
 	}
-}
-
-// dequeue returns the oldest queued call. If there is none, it frees the worker slot and returns
-// nil.
-func (p *workerPool) dequeue() *call {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	c := p.first
-	if c == nil {
-		p.idle++
-		return nil
-	}
-	if p.first = c.next; p.first == nil {
-		p.last = nil
-	}
-	c.next = nil
-	return c
 }

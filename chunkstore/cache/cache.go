@@ -3,13 +3,15 @@
 // It admits every read until it is full. After that it admits only pages that were also read
 // recently, as tracked by ghost entries, which makes it scan-resistant. Eviction uses the
 // second-chance (CLOCK) policy. cache.go keeps the cache coherent with mutations; pages.go
-// implements admission and eviction.
+// implements admission and eviction. Chunks are hashed onto shards, which have their own locks and
+// share the memory limit.
 package cache
 
 import (
 	"context"
 	"errors"
 	"io"
+	"math"
 	"sync"
 
 	"github.com/benchfs/benchfs/chunkstore"
@@ -22,7 +24,12 @@ import (
 type Store struct {
 	chunkstore.Store
 	counts zones.CacheCounters
+	budget budget
+	shards [32]shard
+}
 
+// shard holds the state of some of the chunks.
+type shard struct {
 	mu     sync.Mutex
 	pages  pageSet
 	chunks map[chunkstore.ID]*chunk
@@ -41,31 +48,33 @@ type chunk struct {
 // New returns a cache of at most maxBytes in front of store; 0 disables caching. Closing the cache
 // closes store.
 func New(store chunkstore.Store, maxBytes int64) *Store {
-	return &Store{Store: store, chunks: map[chunkstore.ID]*chunk{}, pages: newPageSet(maxBytes)}
+	s := &Store{Store: store}
+	s.budget.limit.Store(maxBytes)
+	for i := range s.shards {
+		sh := &s.shards[i]
+		sh.chunks, sh.pages.ghosts, sh.pages.budget = map[chunkstore.ID]*chunk{}, map[ghost]ghostState{}, &s.budget
+	}
+	return s
 }
+
+func (s *Store) shardOf(id chunkstore.ID) *shard { return &s.shards[id.Hash()%uint32(len(s.shards))] }
 
 // Stats returns read counts by cache status, and the bytes read from the cache and from the backing
 // store.
 func (s *Store) Stats() zones.CacheStats { return s.counts.Snapshot() }
 
 // Bytes returns the memory in use.
-func (s *Store) Bytes() int64 {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.pages.used
-}
+func (s *Store) Bytes() int64 { return s.budget.used.Load() }
 
 // Resize sets the memory limit in bytes, evicting pages as needed.
 func (s *Store) Resize(maxBytes int64) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.pages.limit = maxBytes
+	s.budget.limit.Store(maxBytes)
 	s.evict()
 }
 
 // acquireChunk returns the entry for id, creating it if necessary. The caller must call
 // releaseChunk. Both require s.mu.
-func (s *Store) acquireChunk(id chunkstore.ID) *chunk {
+func (s *shard) acquireChunk(id chunkstore.ID) *chunk {
 	c := s.chunks[id]
 	if c == nil {
 		c = &chunk{pages: map[uint32]*page{}, length: -1}
@@ -75,12 +84,12 @@ func (s *Store) acquireChunk(id chunkstore.ID) *chunk {
 	return c
 }
 
-func (s *Store) releaseChunk(id chunkstore.ID, c *chunk) {
+func (s *shard) releaseChunk(id chunkstore.ID, c *chunk) {
 	c.refs--
 	s.dropIfUnused(id, c)
 }
 
-func (s *Store) dropIfUnused(id chunkstore.ID, c *chunk) {
+func (s *shard) dropIfUnused(id chunkstore.ID, c *chunk) {
 	if c.refs == 0 && len(c.pages) == 0 {
 		delete(s.chunks, id)
 	}
@@ -88,16 +97,16 @@ func (s *Store) dropIfUnused(id chunkstore.ID, c *chunk) {
 
 // ReadAt implements [chunkstore.Store].
 func (s *Store) ReadAt(ctx context.Context, id chunkstore.ID, p []byte, off int64) (int, error) {
-	s.mu.Lock()
-	if s.pages.limit <= 0 || len(p) == 0 || chunkstore.CheckRange(off, int64(len(p))) != nil || ctx.Err() != nil {
-		s.mu.Unlock()
+	if s.budget.limit.Load() <= 0 || len(p) == 0 || chunkstore.CheckRange(off, int64(len(p))) != nil || ctx.Err() != nil {
 		s.counts.Record(zones.Bypass, 0)
 		return s.Store.ReadAt(ctx, id, p, off)
 	}
-	c := s.acquireChunk(id)
+	sh := s.shardOf(id)
+	sh.mu.Lock()
+	c := sh.acquireChunk(id)
 	if pinned, n, ok := c.pinRange(off, len(p)); ok {
-		s.releaseChunk(id, c)
-		s.mu.Unlock()
+		sh.releaseChunk(id, c)
+		sh.mu.Unlock()
 		s.counts.Record(zones.Hit, int64(n))
 		pinned.copyTo(p[:n], off)
 		if n < len(p) {
@@ -106,16 +115,16 @@ func (s *Store) ReadAt(ctx context.Context, id chunkstore.ID, p []byte, off int6
 		return n, nil
 	}
 	generation, mutating := c.generation, c.mutations > 0
-	s.mu.Unlock()
+	sh.mu.Unlock()
 	n, err := s.Store.ReadAt(ctx, id, p, off)
 	outcome := zones.Updating
 	if !mutating && (err == nil || errors.Is(err, io.EOF)) {
 		outcome = s.admit(ctx, id, c, generation, p[:n], off)
 	}
 	s.counts.Record(outcome, int64(n))
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.releaseChunk(id, c)
+	sh.mu.Lock()
+	defer sh.mu.Unlock()
+	sh.releaseChunk(id, c)
 	return n, err
 }
 
@@ -125,22 +134,24 @@ func (s *Store) admit(ctx context.Context, id chunkstore.ID, c *chunk, generatio
 	if err != nil {
 		return zones.Updating
 	}
-	s.mu.Lock()
+	sh := s.shardOf(id)
+	sh.mu.Lock()
 	if c.generation != generation {
-		s.mu.Unlock()
+		sh.mu.Unlock()
 		return zones.Updating
 	}
 	c.length = info.Length
-	admitted := s.pages.selectAdmitted(id, c, splitFragments(p, off, info.Length))
-	s.mu.Unlock()
+	admitted := sh.pages.selectAdmitted(id, c, splitFragments(p, off, info.Length))
+	sh.mu.Unlock()
 	if len(admitted) == 0 {
 		return zones.Scarce
 	}
 	for i := range admitted {
 		admitted[i].fill(p, off)
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
+	defer s.evict()
+	sh.mu.Lock()
+	defer sh.mu.Unlock()
 	if c.generation != generation {
 		for _, frag := range admitted {
 			frag.buf.Release()
@@ -148,18 +159,32 @@ func (s *Store) admit(ctx context.Context, id chunkstore.ID, c *chunk, generatio
 		return zones.Updating
 	}
 	for _, frag := range admitted {
-		s.pages.insert(id, c, frag)
+		sh.pages.insert(id, c, frag)
 	}
-	s.evict()
 	return zones.Miss
 }
 
-// evict drops pages until the cache is within its limit. s.mu must be held.
+// evict drops pages until the cache is within its limit, in the order of one queue for all shards. No
+// lock may be held.
 func (s *Store) evict() {
-	for p := s.pages.nextVictim(); p != nil; p = s.pages.nextVictim() {
-		c := s.chunks[p.id]
-		s.pages.remove(c, p)
-		s.dropIfUnused(p.id, c)
+	for s.budget.isExceeded() {
+		var oldest *shard
+		turn := uint64(math.MaxUint64)
+		for i := range s.shards {
+			if front := s.shards[i].pages.front.Load(); front != 0 && front < turn {
+				oldest, turn = &s.shards[i], front
+			}
+		}
+		if oldest == nil {
+			return
+		}
+		oldest.mu.Lock()
+		if p := oldest.pages.nextVictim(); p != nil {
+			c := oldest.chunks[p.id]
+			oldest.pages.remove(c, p)
+			oldest.dropIfUnused(p.id, c)
+		}
+		oldest.mu.Unlock()
 	}
 }
 
@@ -170,8 +195,9 @@ const smallBytes = 64 << 10
 // mutate invalidates the bytes [off, end) and calls do. Reads bypass the cache until do returns. If
 // data is not empty, it holds the bytes written and may be cached.
 func (s *Store) mutate(id chunkstore.ID, off, end int64, data []byte, do func() error) error {
-	s.mu.Lock()
-	c := s.acquireChunk(id)
+	sh := s.shardOf(id)
+	sh.mu.Lock()
+	c := sh.acquireChunk(id)
 	c.mutations++
 	c.generation++
 	// Concurrent mutations may return in a different order than they were applied in.
@@ -179,30 +205,30 @@ func (s *Store) mutate(id chunkstore.ID, off, end int64, data []byte, do func() 
 	c.length = -1
 	for index, p := range c.pages {
 		if at := int64(index) * pageBytes; at < end && off < at+pageBytes {
-			s.pages.remove(c, p)
+			sh.pages.remove(c, p)
 		}
 	}
-	s.mu.Unlock()
+	sh.mu.Unlock()
 	err := do()
-	s.mu.Lock()
-	defer s.mu.Unlock()
+	sh.mu.Lock()
+	defer sh.mu.Unlock()
 	c.mutations--
 	c.generation++
 	switch generation := c.generation; {
 	case c.mutations > 0:
-	case len(data) > 0 && err == nil && s.pages.limit > 0 && exclusive && generation == startGen+1:
-		s.mu.Unlock()
+	case len(data) > 0 && err == nil && s.budget.limit.Load() > 0 && exclusive && generation == startGen+1:
+		sh.mu.Unlock()
 		s.admit(context.Background(), id, c, generation, data, off)
-		s.mu.Lock()
+		sh.mu.Lock()
 	case len(c.pages) > 0:
-		s.mu.Unlock()
+		sh.mu.Unlock()
 		info, err := s.Store.Stat(context.Background(), id)
-		s.mu.Lock()
+		sh.mu.Lock()
 		if err == nil && c.generation == generation {
 			c.length = info.Length // makes the remaining pages usable again
 		}
 	}
-	s.releaseChunk(id, c)
+	sh.releaseChunk(id, c)
 	return err
 }
 

@@ -3,6 +3,7 @@ package cache
 import (
 	"container/list"
 	"math/bits"
+	"sync/atomic"
 
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/bufpool"
@@ -25,6 +26,7 @@ type page struct {
 	referenced bool // read since it was last considered for eviction
 	buf        *bufpool.Buffer
 	elem       *list.Element
+	turn       uint64 // position in the eviction order of all shards
 }
 
 // fragment is the part of a read that falls into one page.
@@ -47,17 +49,35 @@ type ghost struct {
 	index uint32
 }
 
-// pageSet holds the cached pages and the ghost entries.
-type pageSet struct {
-	limit, used int64
-	order       list.List // eviction queue of *page; the next candidate is at the front
-
-	ghosts map[ghost]sectorMask // sectors that were read but not admitted
-	recent []ghost              // ring buffer of the keys of ghosts, for FIFO expiry
-	next   int
+// ghostState is what was read of a ghost's page, and when.
+type ghostState struct {
+	valid sectorMask
+	turn  int64
 }
 
-func newPageSet(limit int64) pageSet { return pageSet{limit: limit, ghosts: map[ghost]sectorMask{}} }
+// budget is the state that the shards share.
+type budget struct {
+	limit, used atomic.Int64  // bytes
+	pageTurns   atomic.Uint64 // pages queued so far
+	ghostTurns  atomic.Int64  // ghosts added so far
+}
+
+func (b *budget) isExceeded() bool { return b.used.Load() > max(b.limit.Load(), 0) }
+
+// pageSet holds the cached pages and the ghost entries of a shard.
+type pageSet struct {
+	*budget
+	order list.List     // eviction queue of *page; the next candidate is at the front
+	front atomic.Uint64 // its turn, or 0; readable without the shard's lock
+
+	ghosts map[ghost]ghostState
+	recent []queuedGhost // oldest first
+}
+
+type queuedGhost struct {
+	ghost
+	turn int64
+}
 
 // splitFragments groups the complete sectors of p by page. p starts at byte off of a chunk of the
 // given length.
@@ -82,7 +102,8 @@ func splitFragments(p []byte, off, length int64) []fragment {
 // selectAdmitted returns the fragments to cache and records ghost entries for the rejected ones.
 func (s *pageSet) selectAdmitted(id chunkstore.ID, c *chunk, all []fragment) []fragment {
 	keep := all[:0]
-	free := s.limit - s.used
+	free := s.limit.Load() - s.used.Load()
+	s.expireGhosts()
 	for _, p := range all {
 		g, old := ghost{id, p.index}, c.pages[p.index]
 		p.span = p.valid
@@ -94,7 +115,7 @@ func (s *pageSet) selectAdmitted(id chunkstore.ID, c *chunk, all []fragment) []f
 			p.span |= old.valid
 		case free >= p.span.bufferBytes():
 			free -= p.span.bufferBytes()
-		case s.ghosts[g]&p.valid != 0:
+		case s.ghosts[g].valid&p.valid != 0:
 			delete(s.ghosts, g)
 		default:
 			s.addGhost(g, p.valid)
@@ -105,24 +126,26 @@ func (s *pageSet) selectAdmitted(id chunkstore.ID, c *chunk, all []fragment) []f
 	return keep
 }
 
-// addGhost records a read that was not admitted. The number of ghosts is limited to the cache's
-// capacity in pages; the oldest is dropped first.
+// addGhost records a read that was not admitted.
 func (s *pageSet) addGhost(g ghost, valid sectorMask) {
-	if old, ok := s.ghosts[g]; ok {
-		s.ghosts[g] = old | valid
-		return
+	state, ok := s.ghosts[g]
+	if !ok {
+		state.turn = s.ghostTurns.Add(1)
+		s.recent = append(s.recent, queuedGhost{g, state.turn})
 	}
-	s.ghosts[g] = valid
-	if len(s.recent) < max(int(s.limit/pageBytes), 1) {
-		s.recent = append(s.recent, g)
-		return
+	state.valid |= valid
+	s.ghosts[g] = state
+}
+
+// expireGhosts keeps only those among the newest ghosts of all shards, as many as the cache's
+// capacity in pages.
+func (s *pageSet) expireGhosts() {
+	expired := s.ghostTurns.Load() - max(s.limit.Load()/pageBytes, 1)
+	for ; len(s.recent) > 0 && s.recent[0].turn <= expired; s.recent = s.recent[1:] {
+		if g := s.recent[0]; s.ghosts[g.ghost].turn == g.turn {
+			delete(s.ghosts, g.ghost)
+		}
 	}
-	if s.next >= len(s.recent) {
-		s.next = 0
-	}
-	delete(s.ghosts, s.recent[s.next])
-	s.recent[s.next] = g
-	s.next++
 }
 
 // fill copies the fragment's sectors into a new buffer. p starts at byte off of the chunk.
@@ -140,7 +163,7 @@ func (frag *fragment) fill(p []byte, off int64) {
 
 // insert adds a fragment to the chunk, merging it with an existing page.
 func (s *pageSet) insert(id chunkstore.ID, c *chunk, frag fragment) {
-	s.used += int64(len(frag.buf.B))
+	s.used.Add(int64(len(frag.buf.B)))
 	if old := c.pages[frag.index]; old != nil {
 		old.valid &= 1<<(len(frag.buf.B)/sectorBytes) - 1 // The page may have gained sectors since the buffer was sized.
 		for i := range pageSectors {
@@ -148,34 +171,46 @@ func (s *pageSet) insert(id chunkstore.ID, c *chunk, frag fragment) {
 				copy(frag.buf.B[i*sectorBytes:(i+1)*sectorBytes], old.buf.B[i*sectorBytes:])
 			}
 		}
-		s.used -= int64(len(old.buf.B))
+		s.used.Add(-int64(len(old.buf.B)))
 		old.buf.Release()
 		old.buf, old.valid = frag.buf, old.valid|frag.valid
 		return
 	}
 	p := &page{id: id, index: frag.index, valid: frag.valid, buf: frag.buf}
-	p.elem = s.order.PushBack(p)
+	p.elem, p.turn = s.order.PushBack(p), s.pageTurns.Add(1)
+	s.publishFront()
 	c.pages[frag.index] = p
 }
 
 func (s *pageSet) remove(c *chunk, p *page) {
 	delete(c.pages, p.index)
 	s.order.Remove(p.elem)
-	s.used -= int64(len(p.buf.B))
+	s.publishFront()
+	s.used.Add(-int64(len(p.buf.B)))
 	p.buf.Release()
 }
 
-// nextVictim returns the next page to evict, or nil if the cache is within its limit. Referenced
-// pages get a second chance.
-func (s *pageSet) nextVictim() *page {
-	for s.used > max(s.limit, 0) {
-		p := s.order.Front().Value.(*page)
-		if !p.referenced {
-			return p
-		}
-		p.referenced = false
-		s.order.MoveToBack(p.elem)
+func (s *pageSet) publishFront() {
+	turn := uint64(0)
+	if e := s.order.Front(); e != nil {
+		turn = e.Value.(*page).turn
 	}
+	s.front.Store(turn)
+}
+
+// nextVictim returns the oldest page if it must be evicted, or nil. A referenced page gets a second
+// chance instead.
+func (s *pageSet) nextVictim() *page {
+	if s.order.Len() == 0 || !s.isExceeded() {
+		return nil
+	}
+	p := s.order.Front().Value.(*page)
+	if !p.referenced || s.limit.Load() <= 0 {
+		return p
+	}
+	p.referenced, p.turn = false, s.pageTurns.Add(1)
+	s.order.MoveToBack(p.elem)
+	s.publishFront()
 	return nil
 }
 

@@ -15,8 +15,9 @@ import (
 const (
 	// authorizationTTL is how long a restricted client keeps access to a file's chunks after it has
 	// lost the right to open it.
-	authorizationTTL  = 5 * time.Second
-	maxAuthorizations = 1 << 14
+	authorizationTTL    = 5 * time.Second
+	maxAuthorizations   = 1 << 14
+	authorizationShards = 16
 	// maxClockLead limits a restricted client's request numbers, which are times. All other clients of a
 	// target may have to exceed them.
 	maxClockLead = 24 * time.Hour
@@ -45,8 +46,8 @@ func (s *Server) authorize(ctx context.Context, req wire.AuthorizeDataRequest) e
 		return nil
 	}
 	req.Identity = id.String()
-	now := time.Now()
-	if granted, ok := s.authorizations.Get(req); ok && now.Sub(granted) < authorizationTTL {
+	now, granted := time.Now(), s.authorizations[req.Ino%authorizationShards]
+	if since, ok := granted.Peek(req); ok && now.Sub(since) < authorizationTTL {
 		return nil
 	}
 	_, leader := s.cfg.Meta.Leader()
@@ -62,6 +63,6 @@ func (s *Server) authorize(ctx context.Context, req wire.AuthorizeDataRequest) e
 	case err != nil: // the client must not take a redirect to be about the chunk
 		return wire.Busy("authorize access to inode %d: %v", req.Ino, err)
 	}
-	s.authorizations.Add(req, now)
+	granted.Add(req, now)
 	return nil
 }

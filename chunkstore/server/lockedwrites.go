@@ -18,7 +18,13 @@ var failAdmitted = failpoint.New("chunk.change.admitted")
 // lockedWrites tracks the mutations of clients that hold a lock. If the node stalls in one and is
 // marked offline, the lock passes on without it. The next holder must not read the chunk until that
 // mutation has ended, or the data would change under its lock.
-type lockedWrites struct {
+type lockedWrites [64]lockedWriteShard
+
+func (all *lockedWrites) shard(chunk chunkstore.ID) *lockedWriteShard {
+	return &all[chunk.Hash()%uint32(len(all))]
+}
+
+type lockedWriteShard struct {
 	count  atomic.Int32 // len(active), readable without mu
 	mu     sync.Mutex
 	active map[*lockedWrite]struct{}
@@ -30,8 +36,8 @@ type lockedWrite struct {
 }
 
 // begin must precede the check of the node lease.
-func (l *lockedWrites) begin(chunk chunkstore.ID) (end func()) {
-	w := &lockedWrite{chunk, time.Now()}
+func (all *lockedWrites) begin(chunk chunkstore.ID) (end func()) {
+	l, w := all.shard(chunk), &lockedWrite{chunk, time.Now()}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.active == nil {
@@ -48,7 +54,8 @@ func (l *lockedWrites) begin(chunk chunkstore.ID) (end func()) {
 }
 
 // isStalled reports whether a mutation of chunk may have outlasted its client's lock.
-func (l *lockedWrites) isStalled(chunk chunkstore.ID) bool {
+func (all *lockedWrites) isStalled(chunk chunkstore.ID) bool {
+	l := all.shard(chunk)
 	if l.count.Load() == 0 {
 		return false
 	}

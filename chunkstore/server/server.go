@@ -41,7 +41,7 @@ type Server struct {
 	fences       fenceTable
 	lockedWrites lockedWrites
 
-	authorizations *lru.Cache[wire.AuthorizeDataRequest, time.Time] // when each was requested
+	authorizations [authorizationShards]*lru.Cache[wire.AuthorizeDataRequest, time.Time] // when each was requested
 }
 
 // New returns a server for storage, which remains owned by the caller. repairRate is as for
@@ -49,7 +49,9 @@ type Server struct {
 func New(cfg Config, storage *Storage, repairRate int64) *Server {
 	s := &Server{cfg: cfg, storage: storage, resyncLimit: rate.NewLimiter(rateLimit(repairRate), replication.LimitBurst)}
 	s.fences.minToken, s.fences.prefetch = cfg.Meta.MinToken, cfg.Meta.Prefetch
-	s.authorizations, _ = lru.New[wire.AuthorizeDataRequest, time.Time](maxAuthorizations) // fails only for a size below 1
+	for i := range s.authorizations {
+		s.authorizations[i], _ = lru.New[wire.AuthorizeDataRequest, time.Time](maxAuthorizations / authorizationShards) // fails only for a size below 1
+	}
 	return s
 }
 

@@ -1,14 +1,16 @@
 // Package bufpool provides reference-counted, page-aligned buffers that carry file data between
 // disk and network without copying. Memory is mapped once and reused, because faulting in new pages
-// costs more than filling them.
+// costs more than filling them. The free lists are sharded, so cores rarely share a lock.
 package bufpool
 
 import (
 	"fmt"
 	"math/bits"
+	"runtime"
 	"sync"
 	"sync/atomic"
 
+	"golang.org/x/sys/cpu"
 	"golang.org/x/sys/unix"
 )
 
@@ -23,15 +25,32 @@ type Buffer struct {
 	B       []byte
 	backing []byte
 	refs    atomic.Int32
+	home    *shard // of the last Get
 }
 
+// shard holds the free lists of roughly one core. A buffer returns to the shard that asked for it, so a
+// producer keeps its supply even if other cores release the buffers.
+type shard struct {
+	mu    sync.Mutex
+	free  [maxClass + 1][]*Buffer
+	inUse int64
+	_     cpu.CacheLinePad
+}
+
+var (
+	shards    = make([]shard, runtime.GOMAXPROCS(0))
+	nextShard atomic.Uint32
+	// localShard provides per-core affinity. It cannot hold the buffers themselves, because it drops
+	// items, and their memory would be lost.
+	localShard = sync.Pool{New: func() any { return &shards[nextShard.Add(1)%uint32(len(shards))] }}
+)
+
+// pool is the mapped memory. Its mutex is taken only to grow it, and before a shard's.
 var pool struct {
 	mu     sync.Mutex
-	free   [maxClass + 1][]*Buffer
 	region []byte // unallocated remainder of the current mapping
 	all    [][]byte
 	mapped int64
-	inUse  atomic.Int64
 }
 
 // Get returns an n-byte buffer with undefined contents. The caller must call [Buffer.Release]. Get
@@ -41,23 +60,46 @@ func Get(n int) *Buffer {
 	if class > maxClass {
 		panic(fmt.Sprintf("bufpool: %d bytes exceeds the maximum buffer size", n))
 	}
-	pool.inUse.Add(1 << class)
-	pool.mu.Lock()
-	var b *Buffer
-	if l := pool.free[class]; len(l) > 0 {
-		b = l[len(l)-1]
-		pool.free[class] = l[:len(l)-1]
-	} else {
-		b = &Buffer{backing: allocate(1 << class)}
+	home := localShard.Get().(*shard)
+	localShard.Put(home)
+	b := home.take(class, 1<<class)
+	for i := 0; b == nil && i < len(shards); i++ {
+		b = shards[i].take(class, 0)
 	}
-	pool.mu.Unlock()
-	b.B = b.backing[:n]
+	if b == nil {
+		b = &Buffer{backing: allocate(1<<class, home)}
+	}
+	b.B, b.home = b.backing[:n], home
 	b.refs.Store(1)
 	return b
 }
 
-// allocate returns n bytes of new memory. The caller must hold pool.mu.
-func allocate(n int) []byte {
+// take counts used more bytes as in use, and returns a free buffer of the class, or nil.
+func (s *shard) take(class int, used int64) *Buffer {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.inUse += used
+	l := s.free[class]
+	if len(l) == 0 {
+		return nil
+	}
+	s.free[class] = l[:len(l)-1]
+	return l[len(l)-1]
+}
+
+// put counts used fewer bytes as in use, and adds b to the free lists.
+func (s *shard) put(b *Buffer, used int) {
+	class := bits.Len(uint(len(b.backing) - 1))
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.inUse -= int64(used)
+	s.free[class] = append(s.free[class], b)
+}
+
+// allocate returns n bytes of new memory. Leftovers go to s.
+func allocate(n int, s *shard) []byte {
+	pool.mu.Lock()
+	defer pool.mu.Unlock()
 	if n > len(pool.region) {
 		size := max(n, regionBytes)
 		p, err := unix.Mmap(-1, 0, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_ANON|unix.MAP_PRIVATE)
@@ -74,7 +116,7 @@ func allocate(n int) []byte {
 		// Split the remainder of the old region into smaller free buffers.
 		for c := maxClass; c >= minClass; c-- {
 			for len(pool.region) >= 1<<c {
-				pool.free[c] = append(pool.free[c], &Buffer{backing: pool.region[: 1<<c : 1<<c]})
+				s.put(&Buffer{backing: pool.region[: 1<<c : 1<<c]}, 0)
 				pool.region = pool.region[1<<c:]
 			}
 		}
@@ -104,11 +146,7 @@ func (b *Buffer) Release() {
 	case n < 0:
 		panic("bufpool: buffer released twice")
 	}
-	pool.inUse.Add(-int64(len(b.backing)))
-	pool.mu.Lock()
-	class := bits.Len(uint(len(b.backing) - 1))
-	pool.free[class] = append(pool.free[class], b)
-	pool.mu.Unlock()
+	b.home.put(b, len(b.backing))
 }
 
 // Regions returns the pool's mappings in creation order. They are never unmapped, so each needs to
@@ -123,5 +161,11 @@ func Regions() [][]byte {
 func Stats() (mapped, inUse int64) {
 	pool.mu.Lock()
 	defer pool.mu.Unlock()
-	return pool.mapped, pool.inUse.Load()
+	for i := range shards {
+		s := &shards[i]
+		s.mu.Lock()
+		inUse += s.inUse
+		s.mu.Unlock()
+	}
+	return pool.mapped, inUse
 }

@@ -90,3 +90,11 @@ func TestConcurrentOwners(t *testing.T) {
 	}
 	owners.Wait()
 }
+
+func BenchmarkGet(b *testing.B) {
+	b.RunParallel(func(pb *testing.PB) {
+		for pb.Next() {
+			bufpool.Get(4096).Release()
+		}
+	})
+}

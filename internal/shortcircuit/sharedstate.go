@@ -118,9 +118,7 @@ func (s *segment) Stamp(id chunkstore.ID) Stamp {
 }
 
 // counterIndex hashes a chunk to its change counter.
-func counterIndex(id chunkstore.ID) uint64 {
-	return (uint64(id.Ino)*0x9e3779b97f4a7c15 + id.Index) * 0xd6e8feb86659fd93 >> 48
-}
+func counterIndex(id chunkstore.ID) uint32 { return id.Hash() >> 16 }
 
 // CLOCK_MONOTONIC, which all processes share, is sampled once. Go's monotonic clock supplies the
 // time elapsed since.
