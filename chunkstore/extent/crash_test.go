@@ -9,6 +9,7 @@ import (
 	"io/fs"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -388,6 +389,9 @@ func TestFailpoints(t *testing.T) {
 	}
 	l := newCrashTest(t)
 	for _, name := range failpoint.Names() {
+		if !strings.HasPrefix(name, "chunk.") { // another package's would never fire
+			continue
+		}
 		for range 3 {
 			must(t, failpoint.Set(name, fmt.Sprintf("%d*off->error(EIO)", l.rng.IntN(5))))
 			l.runUntilCrash(l.disk)
