@@ -21,7 +21,7 @@ const repairInterval = 500 * time.Millisecond
 // repairLoop resyncs lagging replicas, repairs corrupt chunks, and deletes chunks that the target
 // no longer needs, until ctx is canceled.
 func (s *Server) repairLoop(ctx context.Context, t *target) error {
-	var swept, known placement.Epoch
+	var known placement.Epoch
 	for next := time.Now(); ; {
 		wait, cancel := context.WithDeadline(ctx, next)
 		m, err := s.cfg.Meta.WaitMap(wait, known)
@@ -40,12 +40,8 @@ func (s *Server) repairLoop(ctx context.Context, t *target) error {
 		if err := t.RequestReconcile(ctx); err != nil && ctx.Err() == nil {
 			s.cfg.Log.Debug("cannot reconcile uncommitted chunk writes with the chain head; will retry", zap.Error(err))
 		}
-		synced := s.resync(ctx, t)
-		if m := s.cfg.Meta.Map(); synced && m.Epoch != swept && s.cfg.Member.HasLease() {
+		if s.resync(ctx, t) && s.cfg.Member.HasLease() {
 			removed, err := t.RemoveStrays(ctx)
-			if err == nil {
-				swept = m.Epoch
-			}
 			if removed > 0 {
 				s.cfg.Log.Info("removed chunks of migrated placement groups and deleted files", zap.Int("chunks", removed), zap.Error(err))
 			}
@@ -64,6 +60,15 @@ func (s *Server) resync(ctx context.Context, t *target) bool {
 		s.reportSynced(ctx, &done[i])
 	}
 	return len(done) == 0 && err == nil
+}
+
+func (s *Server) compareChunks(ctx context.Context, r *wire.CompareChunksRequest) (*wire.CompareChunksReply, error) {
+	t, err := s.findTarget(r.Target)
+	if err != nil {
+		return nil, err
+	}
+	reply, err := t.Compare(ctx, r)
+	return reply, chunkError(err)
 }
 
 // repairCorrupt requests a resync of the chains in which t has corrupt chunks.

@@ -149,6 +149,7 @@ func (s *Server) scrubLoop(ctx context.Context, t *target) error {
 		}
 		last, state = time.Now(), scrubState{Last: s.storage.cfg.Now()}
 		s.storage.saveScrubState(t, &state)
+		t.RecheckFiles()
 		r := t.scrubber.end(err)
 		t.log.Info("scrub complete", zap.Int64("chunks", r.Done), zap.Int64("corrupt", r.Corrupt), zap.String("error", r.Error))
 	}

@@ -4,6 +4,7 @@ package server
 
 import (
 	"context"
+	"path/filepath"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -82,6 +83,7 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.Committed, s.markCommitted)
 	rpc.Handle(srv, wire.ReconcileChunk, s.reconcileChunk)
 	rpc.Handle(srv, wire.ListChunks, s.listChunks)
+	rpc.Handle(srv, wire.CompareChunks, s.compareChunks)
 	rpc.Handle(srv, wire.PushChunk, s.pushChunk)
 	rpc.Handle(srv, wire.AwaitEpoch, s.awaitEpoch)
 	rpc.Handle(srv, wire.Scrub, s.handleScrub)
@@ -104,6 +106,7 @@ func (s *Server) Activate() {
 			t.Target = replication.New(replication.Config{
 				ID: id, Store: t.store, Disk: t.disk, Cluster: s.cfg.Meta, Peers: s.cfg.RPC, LookupFiles: s.lookupFiles,
 				HasLease: lease, OnDirty: s.storage.invalidateChunk, Limit: s.resyncLimit,
+				FS: s.storage.cfg.FS, LayoutsFile: filepath.Join(t.path, "layouts"), Instance: t.instance,
 				Log: t.log.Named("replica"), Registerer: t.metrics,
 			})
 			targets = append(targets, t)
@@ -119,6 +122,7 @@ func (s *Server) Run(ctx context.Context) error {
 	g.Go(func() error { return s.fences.evictLoop(ctx) })
 	for _, t := range *s.active.Load() {
 		g.Go(func() error { return t.Run(ctx) })
+		g.Go(func() error { return t.MaintainCatalog(ctx) })
 		g.Go(func() error { return s.repairLoop(ctx, t) })
 		g.Go(func() error { return s.flushLoop(ctx, t) })
 		g.Go(func() error { return s.scrubLoop(ctx, t) })

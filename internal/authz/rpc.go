@@ -31,7 +31,7 @@ var MethodRoles = byName(map[auth.Role]string{
 		cluster.drop_caches cluster.ping_peer cluster.revoke cluster.list_revoked cluster.read_audit`,
 	auth.Node: `cluster.join cluster.heartbeat cluster.synced cluster.record_loss cluster.clear_loss meta.authorize_data
 		cluster.follow cluster.data_states cluster.mark_discard cluster.find_paths
-		chunk.replicate chunk.committed chunk.reconcile chunk.push chunk.await_epoch
+		chunk.replicate chunk.committed chunk.reconcile chunk.compare chunk.push chunk.await_epoch
 		chunk.extent chunk.fence chunk.undone chunk.remove`,
 })
 

@@ -54,7 +54,7 @@ func (t *Target) applyAndReplicate(ctx context.Context, at *wire.ChunkAddr, chai
 	var stale []placement.TargetID
 	r.Pipelined = mut.pipelined.isFollower()
 	err = overlap(mut.isQuick(), func() error {
-		err := t.applyLimited(ctx, &mut, at.Chunk, r.Stamp)
+		err := t.applyLimited(ctx, &mut, at, r.Stamp)
 		if err == nil {
 			mut.pipelined.admitNext()
 		}
@@ -111,12 +111,12 @@ func overlap(quick bool, apply, forward func() error) error {
 }
 
 // applyLimited applies mut locally once fewer than maxWrites others are in progress.
-func (t *Target) applyLimited(ctx context.Context, mut *mutation, id chunkstore.ID, stamp chunkstore.Stamp) error {
+func (t *Target) applyLimited(ctx context.Context, mut *mutation, at *wire.ChunkAddr, stamp chunkstore.Stamp) error {
 	if err := t.writes.Acquire(ctx, 1); err != nil {
 		return err
 	}
 	defer t.writes.Release(1)
-	return mut.apply(ctx, t.cfg.Store, id, stamp)
+	return t.applyLocally(ctx, mut, at, stamp)
 }
 
 // AdmitWrite calls [rpc.AdmitForward] for an n-byte write that this target will pass down the chunk's
@@ -234,7 +234,7 @@ func (t *Target) Replicate(ctx context.Context, r *wire.ReplicateRequest, body [
 }
 
 func newMutation(r *wire.ReplicateRequest, body []byte) mutation {
-	return mutation{kind: r.Change, off: r.Off, n: r.Len, extents: r.Extents, body: body, sync: r.Sync}
+	return mutation{kind: r.Change, off: r.Off, n: r.Len, extents: r.Extents, body: body, sync: r.Sync, copied: r.Prev == anyVersion}
 }
 
 // applyReplicated applies a mutation from upstream. It returns false if the local replica is
@@ -279,7 +279,7 @@ func (t *Target) applyReplicated(ctx context.Context, r *wire.ReplicateRequest, 
 	if r.Version == versionPartial {
 		stamp.History = local.History.Intersect(r.History)
 	}
-	err = t.applyLimited(ctx, &mut, r.Chunk, stamp)
+	err = t.applyLimited(ctx, &mut, &r.ChunkAddr, stamp)
 	if errors.Is(err, chunkstore.ErrCorrupt) {
 		t.corrupt.add(r.Chunk)
 		return false, nil

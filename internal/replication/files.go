@@ -28,6 +28,7 @@ type File struct {
 func (t *Target) lookupFiles(ctx context.Context, inos []posix.Ino) (map[posix.Ino]File, error) {
 	files := map[posix.Ino]File{}
 	for batch := range slices.Chunk(slices.Compact(slices.Sorted(slices.Values(inos))), MaxLookupFiles) {
+		t.lookups.Add(float64(len(batch)))
 		found, err := t.cfg.LookupFiles(ctx, batch)
 		if err != nil {
 			return nil, fmt.Errorf("look up files: %w", err)
@@ -42,11 +43,11 @@ func (t *Target) lookupFiles(ctx context.Context, inos []posix.Ino) (map[posix.I
 	return files, nil
 }
 
-// lookupOwners is [Target.lookupFiles] for the files of chunks.
-func (t *Target) lookupOwners(ctx context.Context, ids []chunkstore.ID) (map[posix.Ino]File, error) {
+// listOwners returns the inode of each chunk.
+func listOwners(ids []chunkstore.ID) []posix.Ino {
 	inos := make([]posix.Ino, len(ids))
 	for i, id := range ids {
 		inos[i] = id.Ino
 	}
-	return t.lookupFiles(ctx, inos)
+	return inos
 }

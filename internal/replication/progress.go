@@ -12,7 +12,7 @@ import (
 
 // Progress is the state of a target's resync of other members. Left estimates the remaining time.
 type Progress struct {
-	Done, Total int64 // bytes compared and, if different, copied; both 0 when idle
+	Done, Total int64 // bytes to copy; both 0 when idle
 	Left        time.Duration
 }
 
@@ -32,15 +32,21 @@ func newProgressTracker(reg prometheus.Registerer) *progressTracker {
 	left := func() float64 { x := p.snapshot(); return float64(x.Total - x.Done) }
 	seconds := func() float64 { return p.snapshot().Left.Seconds() }
 	reg.MustRegister(p.copied,
-		prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "benchfs_replica_sync_left_bytes", Help: "Bytes left to compare or copy in the current resync."}, left),
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "benchfs_replica_sync_left_bytes", Help: "Bytes left to copy in the current resync."}, left),
 		prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "benchfs_replica_sync_left_seconds", Help: "Estimated time left in the current resync, at its average rate."}, seconds))
 	return p
 }
 
-func (p *progressTracker) reset(total int64) {
+func (p *progressTracker) reset() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.start, p.done, p.total = time.Now(), 0, total
+	p.start, p.done, p.total = time.Now(), 0, 0
+}
+
+func (p *progressTracker) extend(bytes int64) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.total += bytes
 }
 
 func (p *progressTracker) advance(bytes int64) {
@@ -73,6 +79,7 @@ func (s *resyncer) throttle(ctx context.Context, id chunkstore.ID) error {
 			return err
 		}
 	}
+	s.progress.advance(info.Bytes)
 	s.progress.copied.Add(float64(info.Bytes))
 	return nil
 }

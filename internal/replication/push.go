@@ -66,8 +66,8 @@ func (t *Target) hasReplica(ctx context.Context, r *wire.PushChunkRequest, versi
 	return len(page.Chunks) == 1 && page.Chunks[0].ID == r.Chunk && page.Chunks[0].Version == version, nil
 }
 
-// DrainPushes returns once this target has the cluster map of epoch e, and no step of an older push can
-// modify it any more.
+// DrainPushes returns once this target has the cluster map of epoch e, and neither a step of an older push
+// nor the removal of a stray under an older map can modify it any more.
 func (t *Target) DrainPushes(ctx context.Context, e placement.Epoch) error {
 	if _, err := t.AwaitMap(ctx, e); err != nil {
 		return err

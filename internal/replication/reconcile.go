@@ -51,8 +51,11 @@ func (t *Target) RequestReconcile(ctx context.Context) error {
 			stuck = append(stuck, id)
 		}
 	}
+	if len(stuck) == 0 {
+		return nil
+	}
 	m := t.cfg.Cluster.Map()
-	files, err := t.lookupOwners(ctx, stuck)
+	files, err := t.refreshFiles(ctx, listOwners(stuck)) // a late write may have followed garbage collection
 	if err != nil {
 		return err
 	}

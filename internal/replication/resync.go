@@ -14,6 +14,7 @@ import (
 
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -22,7 +23,6 @@ import (
 const (
 	listPageSize        = 4096 // chunks per listing page
 	maxConcurrentCopies = 8    // concurrent chunk copies, across all members
-	maxResyncMembers    = 4    // members resynced concurrently
 
 	// A resync checks this often, and this many times, for the metadata of pending creates.
 	pendingInterval, pendingChecks = 100 * time.Millisecond, 20
@@ -52,16 +52,18 @@ func (t *Target) Resync(ctx context.Context) ([]command.Synced, error) {
 	}
 	// Wait for mutations that started under an older map: they do not reach the new members.
 	t.barrier.wait()
-	t.progress.reset(t.cfg.Store.Usage().Used * int64(len(chains)))
-	defer t.progress.reset(0)
+	if err := t.resolveUnknown(ctx); err != nil {
+		return nil, err
+	}
+	t.progress.reset()
+	defer t.progress.reset()
 	var mu sync.Mutex
 	var done []command.Synced
 	var errs []error
-	var members errgroup.Group
-	members.SetLimit(maxResyncMembers)
+	var members sync.WaitGroup
 	copySlots := semaphore.NewWeighted(maxConcurrentCopies)
 	for id, d := range chains {
-		members.Go(func() error {
+		members.Go(func() {
 			s := resyncer{Target: t, m: m, to: id, chains: d, copySlots: copySlots}
 			err := s.run(ctx)
 			mu.Lock()
@@ -71,10 +73,9 @@ func (t *Target) Resync(ctx context.Context) ([]command.Synced, error) {
 			} else if len(d) > 0 {
 				done = append(done, command.Synced{Target: id, Chains: slices.Collect(maps.Keys(d))})
 			}
-			return nil // continue with the other members
 		})
 	}
-	_ = members.Wait() // failures are collected in errs
+	members.Wait()
 	return done, errors.Join(errs...)
 }
 
@@ -93,7 +94,7 @@ type resyncer struct {
 func (s *resyncer) run(ctx context.Context) error {
 	var group context.Context
 	s.copies, group = errgroup.WithContext(ctx)
-	err := s.compareChunks(group)
+	err := s.copyDifferences(group)
 	if err == nil {
 		err = s.copyPending(group)
 	}
@@ -109,56 +110,53 @@ func (s *resyncer) run(ctx context.Context) error {
 	return err
 }
 
-// compareChunks merges the sorted local and remote chunk listings and starts a copy or removal for
-// each difference.
-func (s *resyncer) compareChunks(ctx context.Context) error {
-	var remote []chunkstore.Info
-	after, end := chunkstore.ID{}, false
-	fetchPage := func() error {
-		r := &wire.ListChunksRequest{Target: s.to, After: after, Limit: listPageSize, Epoch: s.m.Epoch}
-		reply, err := rpc.Call(ctx, s.cfg.Peers, s.m.Addr(s.to), wire.ListChunks, r)
+// copyDifferences starts a copy or removal for each chunk that differs or is dirty.
+func (s *resyncer) copyDifferences(ctx context.Context) error {
+	var groups []groupID
+	for c := range s.chains {
+		groups = append(groups, groupID{uint8(c.Pool + 1), c.Group})
+	}
+	ids, err := s.findDifferences(ctx, s.m, s.to, groups)
+	if err != nil {
+		return err
+	}
+	s.mu.Lock()
+	ids = slices.AppendSeq(ids, maps.Keys(s.dirty))
+	s.mu.Unlock()
+	slices.SortFunc(ids, chunkstore.ID.Compare)
+	ids = slices.Compact(ids)
+	for _, id := range ids {
+		if info, err := s.cfg.Store.Stat(ctx, id); err == nil {
+			s.progress.extend(info.Bytes)
+		}
+	}
+	return s.startCopies(ctx, ids)
+}
+
+// startCopies calls startCopy for each chunk whose file exists.
+func (s *resyncer) startCopies(ctx context.Context, ids []chunkstore.ID) error {
+	for batch := range slices.Chunk(ids, MaxLookupFiles) {
+		files, err := s.refreshFiles(ctx, listOwners(batch))
+		var deleted []posix.Ino
+		for _, id := range batch {
+			switch f := files[id.Ino]; {
+			case err != nil:
+			case f.Pending:
+				s.pending = append(s.pending, id)
+			case f.Deleted: // garbage collection may have finished while the member was in no chain
+				deleted = append(deleted, id.Ino)
+			default:
+				err = s.startCopy(ctx, id, f.Layout)
+			}
+		}
+		if err == nil && len(deleted) > 0 {
+			_, err = rpc.Call(ctx, s.cfg.Peers, s.m.Addr(s.to), wire.RemoveFiles, &wire.RemoveFilesRequest{Target: s.to, Inos: slices.Compact(deleted)})
+		}
 		if err != nil {
 			return err
 		}
-		remote = reply.Chunks
-		if end = len(remote) == 0; !end {
-			after = remote[len(remote)-1].ID
-		}
-		return nil
 	}
-	err := s.walkLocal(ctx, func(local chunkstore.Info) error {
-		defer s.progress.advance(local.Bytes)
-		for {
-			if len(remote) == 0 && !end {
-				if err := fetchPage(); err != nil {
-					return err
-				}
-			}
-			if len(remote) == 0 || remote[0].ID.Compare(local.ID) > 0 {
-				return s.startCopy(ctx, local.ID)
-			}
-			other := remote[0]
-			remote = remote[1:]
-			if other.ID == local.ID {
-				if other.Version == local.Version && IsComplete(local.Version) && !s.isDirty(local.ID) {
-					return nil
-				}
-				return s.startCopy(ctx, local.ID)
-			}
-			if err := s.startCopy(ctx, other.ID); err != nil {
-				return err
-			}
-		}
-	})
-	for err == nil && (len(remote) > 0 || !end) {
-		for _, other := range remote {
-			if err := s.startCopy(ctx, other.ID); err != nil {
-				return err
-			}
-		}
-		err = fetchPage()
-	}
-	return err
+	return nil
 }
 
 // copyPending copies the chunks of pending creates once their files are known. Without its layout, a
@@ -172,32 +170,14 @@ func (s *resyncer) copyPending(ctx context.Context) error {
 		}
 		ids := s.pending
 		s.pending = nil
-		for _, id := range ids {
-			if err := s.startCopy(ctx, id); err != nil {
-				return err
-			}
+		if err := s.startCopies(ctx, ids); err != nil {
+			return err
 		}
 	}
 	if len(s.pending) > 0 {
 		clear(s.chains)
 	}
 	return nil
-}
-
-// walkLocal calls fn for each local chunk. It lists in pages so that fn runs outside Store.Walk.
-func (s *resyncer) walkLocal(ctx context.Context, fn func(chunkstore.Info) error) error {
-	for after := (chunkstore.ID{}); ; {
-		page, err := ListPage(ctx, s.cfg.Store, after, listPageSize)
-		if err != nil || len(page) == 0 {
-			return err
-		}
-		for _, i := range page {
-			if err := fn(i); err != nil {
-				return err
-			}
-		}
-		after = page[len(page)-1].ID
-	}
 }
 
 // List is like [ListPage] but first waits for the cluster map of epoch e, so that this target will
@@ -227,21 +207,9 @@ func ListPage(ctx context.Context, s chunkstore.Store, after chunkstore.ID, n in
 }
 
 // startCopy starts copying a chunk to the member if it belongs to a chain being resynced.
-func (s *resyncer) startCopy(ctx context.Context, id chunkstore.ID) error {
-	files, err := s.lookupOwners(ctx, []chunkstore.ID{id})
-	if err != nil {
-		return err
-	}
-	l, known := files[id.Ino].Layout, !files[id.Ino].Pending
-	if !known {
-		s.pending = append(s.pending, id)
-		return nil
-	}
+func (s *resyncer) startCopy(ctx context.Context, id chunkstore.ID, l placement.Layout) error {
 	chain, ok := s.m.Locate(l, id.Ino, id.Index)
-	if !ok {
-		return nil // deleted file; garbage collection removes all replicas
-	}
-	if !s.chains[command.ChainRef{Pool: int(l.Replicas) - 1, Group: s.m.Group(l, id.Ino, id.Index), Epoch: chain.Epoch}] {
+	if !ok || !s.chains[command.ChainRef{Pool: int(l.Replicas) - 1, Group: locateGroup(s.m, l, id).group, Epoch: chain.Epoch}] {
 		return nil
 	}
 	if err := s.throttle(ctx, id); err != nil {
@@ -285,62 +253,4 @@ func (s *resyncer) copyChunk(ctx context.Context, id chunkstore.ID, l placement.
 	defer s.mu.Unlock()
 	s.queueNotice(s.to, id, r.Version)
 	return nil
-}
-
-// RemoveStrays deletes chunks whose chain has moved to other targets, and chunks of deleted files
-// that were garbage collected while this target was marked out.
-func (t *Target) RemoveStrays(ctx context.Context) (removed int, err error) {
-	for after := (chunkstore.ID{}); ; {
-		page, err := ListPage(ctx, t.cfg.Store, after, listPageSize)
-		if err != nil || len(page) == 0 {
-			return removed, err
-		}
-		var ids []chunkstore.ID
-		for _, i := range page {
-			ids = append(ids, i.ID)
-		}
-		epoch := t.cfg.Cluster.Map().Epoch
-		files, err := t.lookupOwners(ctx, ids)
-		if err != nil {
-			return removed, err
-		}
-		for _, id := range ids {
-			stray, err := t.removeIfStray(ctx, id, files[id.Ino], epoch)
-			if err != nil {
-				return removed, err
-			}
-			if stray {
-				removed++
-			}
-		}
-		after = page[len(page)-1].ID
-	}
-}
-
-// removeIfStray removes a chunk of file f, as looked up under the cluster map of epoch e, if this
-// target does not need it.
-func (t *Target) removeIfStray(ctx context.Context, id chunkstore.ID, f File, e placement.Epoch) (stray bool, err error) {
-	if f.Deleted {
-		return true, t.cfg.Store.Remove(ctx, id)
-	}
-	if f.Converting || t.mustKeep(f.Layout, id) {
-		return false, nil
-	}
-	unlock, err := t.locks.lockExclusive(ctx, id)
-	if err != nil {
-		return false, err
-	}
-	defer unlock()
-	// Check under the lock: this node receives a newer map before it accepts a copy of the chunk,
-	// whether for a chain or for a conversion.
-	if t.cfg.Cluster.Map().Epoch != e || !t.cfg.HasLease() {
-		return false, errors.New("the cluster map has changed")
-	}
-	return true, t.cfg.Store.Remove(ctx, id)
-}
-
-func (t *Target) mustKeep(l placement.Layout, id chunkstore.ID) bool {
-	m := t.cfg.Cluster.Map()
-	c, ok := m.Locate(l, id.Ino, id.Index)
-	return !ok || m.OnlineReplicas(&c) == 0 || slices.Contains(slices.Concat(c.Serving, c.Syncing, c.Offline), t.cfg.ID)
 }

@@ -51,7 +51,7 @@ func (s *corruptSet) all() []chunkstore.ID {
 // unrecoverable if this target is its only serving member.
 func (t *Target) CountCorrupt(ctx context.Context) (repairing, unrecoverable int) {
 	m, ids := t.cfg.Cluster.Map(), t.corrupt.all()
-	files, err := t.lookupOwners(ctx, ids)
+	files, err := t.lookupFiles(ctx, listOwners(ids))
 	if err != nil {
 		return len(ids), 0 // callers wait for repairs, and so ask again
 	}
@@ -69,7 +69,7 @@ func (t *Target) CountCorrupt(ctx context.Context) (repairing, unrecoverable int
 // chains in which this target must resync. Chunks with no other serving replica are left unchanged.
 func (t *Target) PrepareRepair(ctx context.Context) (chains []command.ChainRef, err error) {
 	m, ids := t.cfg.Cluster.Map(), t.corrupt.all()
-	files, err := t.lookupOwners(ctx, ids)
+	files, err := t.lookupFiles(ctx, listOwners(ids))
 	if err != nil {
 		return nil, err
 	}
@@ -113,7 +113,7 @@ func (t *Target) markForRepair(ctx context.Context, id chunkstore.ID) (corrupt b
 	}
 	switch {
 	case errors.Is(err, chunkstore.ErrCorrupt):
-		return true, t.cfg.Store.Truncate(ctx, id, chunkstore.AtVersion(versionCorrupt), info.Length)
+		return true, t.Store().Truncate(ctx, id, chunkstore.AtVersion(versionCorrupt), info.Length)
 	case err == nil, errors.Is(err, chunkstore.ErrNotFound):
 		t.corrupt.remove(id)
 		return false, nil

@@ -2,6 +2,7 @@ package replication
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -18,7 +19,9 @@ import (
 	"github.com/benchfs/benchfs/chunkstore/memstore"
 	"github.com/benchfs/benchfs/internal/bufpool"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/codec"
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/vfs/memfs"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/transport/loopback"
@@ -45,6 +48,8 @@ type simulation struct {
 	clients    sync.WaitGroup
 	numClients int
 
+	compareCalls, compareBytes, lookups atomic.Int64
+
 	mu      sync.Mutex
 	held    map[string]chan struct{} // in-flight messages, by description
 	history []porcupine.Operation
@@ -63,7 +68,7 @@ func newSimulation(faults int) *simulation {
 		m.Nodes = append(m.Nodes, placement.Node{ID: placement.NodeID(name), Addr: name + ":1"})
 		m.Targets = append(m.Targets, placement.Target{ID: id, Node: placement.NodeID(name)})
 		m.Pools[2][group].Serving = append(m.Pools[2][group].Serving, id)
-		sim.members = append(sim.members, &member{sim: sim, id: id, name: name, store: &faultyStore{Store: memstore.New(1 << 20)}})
+		sim.members = append(sim.members, &member{sim: sim, id: id, name: name, store: &faultyStore{Store: memstore.New(1 << 30)}, disk: memfs.New()})
 	}
 	sim.cluster = m
 	for _, m := range sim.members {
@@ -176,6 +181,7 @@ type member struct {
 	id          placement.TargetID
 	name        string
 	store       *faultyStore
+	disk        *memfs.FS
 	partitioned bool // from the metadata service
 	syncing     bool
 
@@ -213,6 +219,7 @@ func (m *member) WaitMap(ctx context.Context, after placement.Epoch) (*placement
 }
 
 func (m *member) lookupFiles(_ context.Context, inos []posix.Ino) (files []File, _ error) {
+	m.sim.lookups.Add(int64(len(inos)))
 	for _, ino := range inos {
 		files = append(files, m.sim.files(ino))
 	}
@@ -240,7 +247,8 @@ func (m *member) start() {
 	peers := rpc.NewClient(rpc.ClientConfig{Transport: network})
 	m.Target = New(Config{
 		ID: m.id, Store: m.store, Disk: m.store, Cluster: m, Peers: peers, HasLease: func() bool { return !m.partitioned },
-		LookupFiles: m.lookupFiles, Limit: rate.NewLimiter(rate.Inf, LimitBurst), Log: zap.NewNop(), Registerer: prometheus.NewRegistry(),
+		FS: m.disk, LayoutsFile: "layouts", LookupFiles: m.lookupFiles,
+		Limit: rate.NewLimiter(rate.Inf, LimitBurst), Log: zap.NewNop(), Registerer: prometheus.NewRegistry(),
 	})
 	s := rpc.NewServer(rpc.ServerConfig{})
 	m.registerHandlers(s, m.Target)
@@ -288,9 +296,19 @@ func (m *member) registerHandlers(s *rpc.Server, t *Target) {
 	rpc.Handle(s, wire.SyncChunks, func(ctx context.Context, _ *wire.SyncChunksRequest) (*wire.SyncChunksReply, error) {
 		return &wire.SyncChunksReply{}, t.Store().Sync(ctx)
 	})
-	rpc.Handle(s, wire.ListChunks, func(ctx context.Context, r *wire.ListChunksRequest) (*wire.ListChunksReply, error) {
-		page, err := t.List(ctx, r.Epoch, r.After, min(r.Limit, 2))
-		return &wire.ListChunksReply{Chunks: page}, err
+	rpc.Handle(s, wire.CompareChunks, func(ctx context.Context, r *wire.CompareChunksRequest) (*wire.CompareChunksReply, error) {
+		reply, err := t.Compare(ctx, r)
+		if err == nil {
+			m.sim.compareCalls.Add(1)
+			m.sim.compareBytes.Add(int64(len(codec.Append(codec.Append(nil, r), reply))))
+		}
+		return reply, err
+	})
+	rpc.Handle(s, wire.RemoveFiles, func(ctx context.Context, r *wire.RemoveFilesRequest) (_ *wire.Empty, err error) {
+		for _, ino := range r.Inos {
+			err = errors.Join(err, (&sweeper{Target: t}).removeFile(ctx, ino))
+		}
+		return &wire.Empty{}, err
 	})
 }
 

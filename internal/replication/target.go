@@ -13,7 +13,9 @@
 //	commit.go    commit marks the chunk clean and notifies the members
 //
 // Recovery is in reconcile.go (interrupted mutations), resync.go (new and returning members) and
-// scrub.go (corruption). DESIGN.md describes the protocol and its safety argument.
+// scrub.go (corruption). Resync (compare.go) and the removal of strays (strays.go) work from an index
+// by placement group (catalog.go). DESIGN.md describes the protocol and its safety
+// argument.
 package replication
 
 import (
@@ -33,6 +35,7 @@ import (
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/internal/vfs"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -62,6 +65,11 @@ type Config struct {
 	// LookupFiles describes inodes, in the given order. The answers must be at least as recent as the
 	// cluster map that Cluster had when the call began, and a missing inode is described as of the call.
 	LookupFiles func(ctx context.Context, inos []posix.Ino) ([]File, error)
+	// LayoutsFile is where the target saves the layouts of its files. Instance identifies the storage
+	// directory, so that the file is ignored after a wipe.
+	FS          vfs.FS
+	LayoutsFile string
+	Instance    uint64
 	// HasLease reports whether the node's lease is valid. It must return false before the cluster
 	// can fail over to other members.
 	HasLease func() bool
@@ -81,6 +89,14 @@ type Target struct {
 	progress *progressTracker
 	locks    chunkLocks
 	corrupt  corruptSet
+
+	changed           changeSet
+	tracked           chunkstore.Store // cfg.Store, which adds to changed
+	catalog           *catalog         // nil until first used
+	catalogLock       *semaphore.Weighted
+	swept             placement.Epoch // of the last complete [Target.RemoveStrays]
+	recheck           atomic.Bool     // see [Target.RecheckFiles]
+	compared, lookups prometheus.Counter
 
 	pipelines pipelineTable
 	changes   chunkSignals // of replicas, for pipelined writes that arrive out of order
@@ -114,7 +130,7 @@ func New(cfg Config) *Target {
 	if cfg.OnDirty == nil {
 		cfg.OnDirty = func(chunkstore.ID) {}
 	}
-	return &Target{
+	t := &Target{
 		cfg:      cfg,
 		writes:   semaphore.NewWeighted(maxWrites),
 		copies:   semaphore.NewWeighted(maxCopies),
@@ -129,14 +145,25 @@ func New(cfg Config) *Target {
 
 		pipelines: pipelineTable{byChunk: map[chunkstore.ID]*pipeline{}},
 		changes:   chunkSignals{byChunk: map[chunkstore.ID]chan struct{}{}},
+
+		catalogLock: semaphore.NewWeighted(1),
+		compared: prometheus.NewCounter(prometheus.CounterOpts{
+			Name: "benchfs_replica_compared_entries_total", Help: "Range digests and chunk versions exchanged with resyncing targets.",
+		}),
+		lookups: prometheus.NewCounter(prometheus.CounterOpts{
+			Name: "benchfs_replica_file_lookups_total", Help: "Files looked up in the metadata for resync, repair and the removal of strays.",
+		}),
 	}
+	t.tracked = trackedStore{cfg.Store, &t.changed}
+	cfg.Registerer.MustRegister(t.compared, t.lookups)
+	return t
 }
 
 // ID returns the target's ID.
 func (t *Target) ID() placement.TargetID { return t.cfg.ID }
 
 // Store returns the local store. Access to it bypasses replication.
-func (t *Target) Store() chunkstore.Store { return t.cfg.Store }
+func (t *Target) Store() chunkstore.Store { return t.tracked }
 
 // AwaitMap returns this node's cluster map once its epoch is at least e. It returns a retryable
 // error if that takes more than two seconds.
@@ -329,7 +356,7 @@ func (t *Target) mutate(ctx context.Context, at *wire.ChunkAddr, reqID chunkstor
 		}
 	}
 	if len(chain.Serving) == 1 && len(chain.Syncing) == 0 {
-		return t.applyUnreplicated(ctx, at.Chunk, chain, reqID, mut)
+		return t.applyUnreplicated(ctx, at, chain, reqID, mut)
 	}
 	if mut.kind == wire.ChangeWrite && len(chain.Syncing) == 0 { // a syncing member often needs a repair
 		return t.replicateWrite(ctx, at, chain, reqID, mut)
@@ -359,16 +386,22 @@ func (t *Target) replicateLocked(ctx context.Context, at *wire.ChunkAddr, chain 
 // applyUnreplicated applies a mutation in a single-member chain. It takes no chunk lock, since the
 // store isolates concurrent mutations. The version still increases, so that older replicas are
 // recognized as stale.
-func (t *Target) applyUnreplicated(ctx context.Context, id chunkstore.ID, chain placement.Chain, reqID chunkstore.RequestID, mut mutation) error {
-	prev, done, err := t.checkDuplicate(ctx, id, reqID, mut.skippable)
+func (t *Target) applyUnreplicated(ctx context.Context, at *wire.ChunkAddr, chain placement.Chain, reqID chunkstore.RequestID, mut mutation) error {
+	prev, done, err := t.checkDuplicate(ctx, at.Chunk, reqID, mut.skippable)
 	if err != nil || done {
 		return err
 	}
 	version := nextVersion(prev, chain.Epoch) + mut.extraVersions()
-	if err = mut.apply(ctx, t.cfg.Store, id, chunkstore.Stamp{Version: version, History: mut.history}); err == nil && mut.onApplied != nil {
+	if err = t.applyLocally(ctx, &mut, at, chunkstore.Stamp{Version: version, History: mut.history}); err == nil && mut.onApplied != nil {
 		mut.onApplied()
 	}
 	return err
+}
+
+// applyLocally applies mut to the local replica.
+func (t *Target) applyLocally(ctx context.Context, mut *mutation, at *wire.ChunkAddr, stamp chunkstore.Stamp) error {
+	defer t.changed.add(at.Chunk, change{at.Layout, mut.copied})
+	return mut.apply(ctx, t.cfg.Store, at.Chunk, stamp)
 }
 
 func (t *Target) storedVersion(ctx context.Context, id chunkstore.ID) (uint64, error) {
@@ -418,6 +451,7 @@ type mutation struct {
 	outOfOrder bool
 	skippable  bool // see [Target.Skip]
 	sync       bool
+	copied     bool   // a step of a full copy
 	onApplied  func() // if not nil, called if every member has applied this very mutation
 }
 

@@ -133,7 +133,7 @@ type TargetUsage struct {
 	Fault       string // reason the target has failed; empty if healthy
 	Flushed     uint64 // the writes reported up to this metadata version are on disk
 
-	SyncDone, SyncTotal int64 // resync progress, in bytes compared or copied
+	SyncDone, SyncTotal int64 // resync progress, in bytes copied
 	SyncLeft            int64 // estimated remaining resync time in seconds
 }
 

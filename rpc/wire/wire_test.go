@@ -39,7 +39,7 @@ func methods() []method {
 		of(wire.Lookup), of(wire.ReadDir), of(wire.Xattr), of(wire.StatFS), of(wire.KeepAlive),
 		of(wire.ReadChunk), of(wire.WriteChunk), of(wire.PunchChunk), of(wire.SyncChunks), of(wire.ChunkMap), of(wire.LocateChunk),
 		of(wire.FileExtent), of(wire.FenceFile), of(wire.RemoveFiles), of(wire.Replicate), of(wire.ListChunks),
-		of(wire.CopyChunk), of(wire.Scrub), of(wire.Committed), of(wire.ReconcileChunk), of(wire.FindUndone),
+		of(wire.CopyChunk), of(wire.Scrub), of(wire.Committed), of(wire.ReconcileChunk), of(wire.FindUndone), of(wire.CompareChunks),
 		of(wire.ClusterMap), of(wire.Hello), of(wire.Join), of(wire.Heartbeat), of(wire.ClusterStatus), of(wire.Synced),
 		of(wire.Follow), of(wire.DataStates), of(wire.MarkDiscard), of(wire.FindPaths),
 		of(wire.Recalls), of(wire.Recalled), of(wire.AnnounceSize), of(wire.BeginAppend), of(wire.Sharing), of(wire.Flushing),

@@ -128,7 +128,7 @@ var mutants = []mutant{
 	},
 	{
 		"resync skips chunks with uncommitted writes", "internal/replication/resync.go",
-		" && !s.isDirty(local.ID)", "",
+		"ids = slices.AppendSeq(ids, maps.Keys(s.dirty))", "",
 		"./internal/replication", "TestExplore",
 	},
 	{
@@ -138,8 +138,13 @@ var mutants = []mutant{
 	},
 	{
 		"resync omits the data of pending creates", "internal/replication/resync.go",
-		"if !known {", "if false && !known {",
+		"case f.Pending:", "case false:",
 		"./internal/replication", "TestResyncWaitsForMetadata",
+	},
+	{
+		"resync relies on layouts from before a conversion", "internal/replication/catalog.go",
+		"if c.layoutEpoch != m.LayoutEpoch {", "if false {",
+		"./internal/replication", "TestCatchUpAfterConversion",
 	},
 	{
 		"heads of different epochs assign the same version", "internal/replication/target.go",

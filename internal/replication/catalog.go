@@ -1,0 +1,264 @@
+package replication
+
+import (
+	"context"
+	"errors"
+	"iter"
+	"maps"
+	"math"
+	"slices"
+	"unique"
+
+	"github.com/tidwall/btree"
+
+	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// groupID identifies a placement group of the pool for a replication factor.
+type groupID struct {
+	replicas uint8
+	group    int
+}
+
+var (
+	unknownGroup = groupID{}         // holds the chunks whose layout has yet to be looked up
+	noGroup      = groupID{group: 1} // holds the chunks of files that do not exist
+
+	maxChunkID = chunkstore.ID{Ino: math.MaxUint64, Index: math.MaxUint64}
+)
+
+// knownLayout is the part of a layout that determines placement. The zero value means unknown.
+type knownLayout = unique.Handle[placement.Layout]
+
+func internLayout(l placement.Layout) knownLayout {
+	return unique.Make(placement.Layout{Replicas: l.Replicas, Pinned: l.Pinned})
+}
+
+func locateGroup(m *placement.Map, l placement.Layout, id chunkstore.ID) groupID {
+	if l.Replicas == 0 {
+		return noGroup
+	}
+	return groupID{l.Replicas, m.Group(l, id.Ino, id.Index)}
+}
+
+// catalog indexes the versions of a target's chunks by placement group, which the store does not
+// know. It is derived from the store and from the layouts of the files. Access it through
+// [Target.withCatalog]. See docs/decisions/0032-catch-up-by-digests.md.
+type catalog struct {
+	m      *placement.Map  // defines the groups; nil if they must be rebuilt
+	since  placement.Epoch // maps from this one to m define the same groups
+	groups map[groupID]*btree.BTreeG[wire.ChunkVersion]
+
+	layoutEpoch placement.Epoch // the map's LayoutEpoch for which files is valid
+	files       map[posix.Ino]catalogFile
+	suspects    map[posix.Ino]bool // files whose chunks garbage collection may miss
+	checked     checkStamp         // when all files were last looked up
+	unsaved     bool
+}
+
+type catalogFile struct {
+	layout knownLayout
+	chunks int
+}
+
+// withCatalog calls fn with exclusive access to the catalog, which then reflects every mutation that
+// had finished before the call. Reads and writes of chunks never wait for fn.
+func (t *Target) withCatalog(ctx context.Context, fn func(*catalog) error) error {
+	if err := acquireParked(ctx, t.catalogLock, 1); err != nil {
+		return err
+	}
+	defer t.catalogLock.Release(1)
+	m := t.cfg.Cluster.Map()
+	if t.catalog == nil {
+		t.catalog = t.loadCatalog(m)
+	}
+	// An update takes no I/O, and one that was abandoned would have to start over.
+	if err := t.catalog.update(context.WithoutCancel(ctx), m, t.cfg.Store, t.changed.take()); err != nil {
+		t.catalog.m = nil
+		return err
+	}
+	return fn(t.catalog)
+}
+
+func (c *catalog) update(ctx context.Context, m *placement.Map, s chunkstore.Store, changes map[chunkstore.ID]change) error {
+	if c.layoutEpoch != m.LayoutEpoch {
+		c.m, c.layoutEpoch, c.files, c.unsaved = nil, m.LayoutEpoch, map[posix.Ino]catalogFile{}, true
+	}
+	sameSize := func(a, b []placement.Chain) bool { return len(a) == len(b) }
+	if c.m == nil || !slices.EqualFunc(c.m.Pools[:], m.Pools[:], sameSize) {
+		return c.rebuild(ctx, m, s)
+	}
+	c.m = m
+	for id, change := range changes {
+		switch info, err := s.Stat(ctx, id); {
+		case errors.Is(err, chunkstore.ErrNotFound):
+			c.remove(id)
+		case err != nil:
+			return err
+		default:
+			c.learnLayout(id, change)
+			c.put(wire.ChunkVersion{ID: id, Version: info.Version})
+		}
+	}
+	return nil
+}
+
+// rebuild indexes all chunks of s by the groups of m. It keeps the known layouts.
+func (c *catalog) rebuild(ctx context.Context, m *placement.Map, s chunkstore.Store) error {
+	c.m, c.since, c.groups = m, m.Epoch, map[groupID]*btree.BTreeG[wire.ChunkVersion]{}
+	for ino, f := range c.files {
+		c.files[ino] = catalogFile{layout: f.layout}
+	}
+	err := s.Walk(ctx, chunkstore.ID{}, func(i chunkstore.Info) error {
+		c.put(wire.ChunkVersion{ID: i.ID, Version: i.Version})
+		return nil
+	})
+	maps.DeleteFunc(c.files, func(_ posix.Ino, f catalogFile) bool { return f.chunks == 0 })
+	maps.DeleteFunc(c.suspects, func(ino posix.Ino, _ bool) bool { return c.files[ino].chunks == 0 })
+	return err
+}
+
+// learnLayout takes a file's layout from the mutation that has created its first local chunk, which
+// saves a lookup. A later chunk that does not confirm the layout makes it unknown again, so that one
+// misrouted request cannot hide other chunks from their chain.
+func (c *catalog) learnLayout(id chunkstore.ID, change change) {
+	var routed knownLayout
+	if change.layout.Valid() {
+		routed = internLayout(change.layout)
+	}
+	switch f, exists := c.files[id.Ino]; {
+	case !exists:
+		c.files[id.Ino], c.unsaved = catalogFile{layout: routed}, true
+	case f.layout != routed && (change.layout.Valid() || !c.contains(id)):
+		c.setLayout(id.Ino, knownLayout{})
+	}
+	if change.copied { // the copy may have arrived after the file was collected here
+		c.suspects[id.Ino] = true
+	}
+}
+
+func (c *catalog) findGroup(id chunkstore.ID) groupID {
+	if l := c.files[id.Ino].layout; l != (knownLayout{}) {
+		return locateGroup(c.m, l.Value(), id)
+	}
+	return unknownGroup
+}
+
+func (c *catalog) contains(id chunkstore.ID) (found bool) {
+	if chunks := c.groups[c.findGroup(id)]; chunks != nil {
+		_, found = chunks.Get(wire.ChunkVersion{ID: id})
+	}
+	return found
+}
+
+func (c *catalog) put(v wire.ChunkVersion) {
+	g := c.findGroup(v.ID)
+	if c.groups[g] == nil {
+		less := func(a, b wire.ChunkVersion) bool { return a.ID.Compare(b.ID) < 0 }
+		c.groups[g] = btree.NewBTreeGOptions(less, btree.Options{NoLocks: true})
+	}
+	if _, replaced := c.groups[g].Load(v); !replaced { // like Set, but faster for ascending IDs
+		f := c.files[v.ID.Ino]
+		c.files[v.ID.Ino] = catalogFile{f.layout, f.chunks + 1}
+	}
+}
+
+func (c *catalog) remove(id chunkstore.ID) {
+	if !c.contains(id) {
+		return
+	}
+	c.removeFromGroup(id)
+	if f := c.files[id.Ino]; f.chunks > 1 {
+		c.files[id.Ino] = catalogFile{f.layout, f.chunks - 1}
+		return
+	}
+	delete(c.files, id.Ino)
+	delete(c.suspects, id.Ino)
+}
+
+func (c *catalog) removeFromGroup(id chunkstore.ID) {
+	g := c.findGroup(id)
+	if c.groups[g].Delete(wire.ChunkVersion{ID: id}); c.groups[g].Len() == 0 {
+		delete(c.groups, g)
+	}
+}
+
+// setLayout moves a file's chunks to the groups of layout l.
+func (c *catalog) setLayout(ino posix.Ino, l knownLayout) {
+	f, exists := c.files[ino]
+	if !exists || f.layout == l {
+		return
+	}
+	from, to := chunkstore.ID{Ino: ino}, chunkstore.ID{Ino: ino, Index: math.MaxUint64}
+	chunks := slices.Collect(c.scan(unknownGroup, from, to))
+	for g := range c.groups {
+		if f.layout == (knownLayout{}) || len(chunks) == f.chunks {
+			break
+		}
+		chunks = slices.AppendSeq(chunks, c.scan(g, from, to))
+	}
+	for _, v := range chunks {
+		c.removeFromGroup(v.ID)
+	}
+	c.files[ino], c.unsaved = catalogFile{layout: l}, true
+	for _, v := range chunks {
+		c.put(v)
+	}
+}
+
+// scan yields the chunks of group g with IDs in [from, to), in order.
+func (c *catalog) scan(g groupID, from, to chunkstore.ID) iter.Seq[wire.ChunkVersion] {
+	return func(yield func(wire.ChunkVersion) bool) {
+		if chunks := c.groups[g]; chunks != nil {
+			chunks.Ascend(wire.ChunkVersion{ID: from}, func(v wire.ChunkVersion) bool { return v.ID.Compare(to) < 0 && yield(v) })
+		}
+	}
+}
+
+// listUnknown returns the files whose layout is unknown.
+func (c *catalog) listUnknown() (inos []posix.Ino) {
+	for v := range c.scan(unknownGroup, chunkstore.ID{}, maxChunkID) {
+		if len(inos) == 0 || inos[len(inos)-1] != v.ID.Ino {
+			inos = append(inos, v.ID.Ino)
+		}
+	}
+	return inos
+}
+
+// refreshFiles is [Target.lookupFiles], but also records the answers in the catalog.
+func (t *Target) refreshFiles(ctx context.Context, inos []posix.Ino) (files map[posix.Ino]File, err error) {
+	err = t.withCatalog(ctx, func(c *catalog) error { // locked, so that the answers are no older than c.m
+		files, err = t.lookupFiles(ctx, inos)
+		for ino, f := range files {
+			if _, stored := c.files[ino]; stored && (f.Pending || f.Unlinked || f.Deleted) {
+				c.suspects[ino] = true
+			} else {
+				delete(c.suspects, ino)
+			}
+			if !f.Pending && !f.Deleted {
+				c.setLayout(ino, internLayout(f.Layout))
+			}
+		}
+		return err
+	})
+	return files, err
+}
+
+// resolveUnknown looks up the files whose layout is unknown. Only pending creates and deleted files
+// remain so.
+func (t *Target) resolveUnknown(ctx context.Context) error {
+	var inos []posix.Ino
+	err := t.withCatalog(ctx, func(c *catalog) error {
+		inos = c.listUnknown()
+		return nil
+	})
+	for batch := range slices.Chunk(inos, MaxLookupFiles) {
+		if _, err := t.refreshFiles(ctx, batch); err != nil {
+			return err
+		}
+	}
+	return err
+}
