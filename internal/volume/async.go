@@ -5,6 +5,7 @@ import (
 	"math"
 	"os"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -152,6 +153,7 @@ type inoPool struct {
 	mu        sync.Mutex
 	next, end posix.Ino
 	refilling bool
+	leaked    atomic.Bool // a create has failed, so a number without an inode may have chunks
 }
 
 // refill reserves numbers if there are none left and the session has a delegation.
@@ -187,4 +189,12 @@ func (p *inoPool) putBack(ino posix.Ino) {
 	if ino != 0 && ino+1 == p.next {
 		p.next--
 	}
+}
+
+// isReleasable reports whether there are reserved numbers, and they need no garbage collection once the
+// queue is committed.
+func (p *inoPool) isReleasable() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.end != 0 && !p.leaked.Load()
 }

@@ -387,6 +387,7 @@ func (s *session) recordLostOps(ops []command.Op, cause error) {
 		}
 		if ops[i].Cmd.Kind() == command.KindCreate { // the file may have been opened again
 			s.v.asyncErrors.Store(ops[i].Ino, cause)
+			s.inos.leaked.Store(true)
 		}
 	}
 	for ino, n := range lost {

@@ -479,7 +479,8 @@ func (v *Volume) endSession() (err error) {
 	}
 	if err == nil {
 		seq, acked := s.seqs.take()
-		e := &command.Entry{Header: command.Header{Session: s.id, Seq: seq, Acked: acked}, Cmd: &command.SessionEnd{Sessions: []uint64{s.id}}}
+		end := &command.SessionEnd{Sessions: []uint64{s.id}, ReleaseInos: s.inos.isReleasable()}
+		e := &command.Entry{Header: command.Header{Session: s.id, Seq: seq, Acked: acked}, Cmd: end}
 		if _, err = CallLeader(ctx, v, wire.Mutate(command.KindSessionEnd), e); IsErrno(err, syscall.ESTALE) {
 			err = nil // an earlier attempt succeeded but its response was lost
 		}

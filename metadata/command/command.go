@@ -298,7 +298,12 @@ type SessionOpen struct {
 
 // SessionEnd ends sessions and releases their write handles, locks and delegations. Files that they
 // held write delegations on are fenced. Unless a session ends itself, its locks can be reclaimed.
-type SessionEnd struct{ Sessions []uint64 }
+type SessionEnd struct {
+	Sessions []uint64
+	// ReleaseInos says that a session that ends itself has committed all its async creates. The rest of
+	// its reserved inode numbers then have no chunks to collect.
+	ReleaseInos bool
+}
 
 // PurgeInodes completes the garbage collection of orphans that are no longer open and whose chunks
 // have been deleted from all targets.

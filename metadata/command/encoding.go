@@ -139,7 +139,10 @@ func (m *SessionOpen) Code(c *codec.Coder) {
 }
 
 // Code implements [codec.Message].
-func (m *SessionEnd) Code(c *codec.Coder) { codec.Slice(c, &m.Sessions, codec.Uint[uint64]) }
+func (m *SessionEnd) Code(c *codec.Coder) {
+	codec.Slice(c, &m.Sessions, codec.Uint[uint64])
+	c.Bool(&m.ReleaseInos)
+}
 
 // Code implements [codec.Message].
 func (m *PurgeInodes) Code(c *codec.Coder) { codec.Slice(c, &m.Inos, codec.Uint) }

@@ -28,6 +28,7 @@ type leader struct {
 	mounts    *mountGauge
 	converter *converter
 	appends   *appendTable
+	gc        *garbageCollector
 
 	// Shared by all terms.
 	cfg    *Config
@@ -48,6 +49,7 @@ func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 		data:      s.data,
 		appends:   newAppendTable(),
 	}
+	l.gc = newGarbageCollector(l.cfg, term, l.sessions)
 	context.AfterFunc(term.Context(), l.mounts.close)
 	return l
 }
@@ -58,10 +60,9 @@ func (l *leader) run(ctx context.Context) error {
 	wg.Go(func() { l.sweepLockQueue(ctx) })
 	wg.Go(func() { l.mounts.pruneLoop(ctx, l.cfg.Meta) })
 	wg.Go(func() { l.converter.run(ctx) })
-	gc := &garbageCollector{cfg: l.cfg, term: l.term, sessions: l.sessions, emptied: map[posix.Ino]bool{}}
 	// Separate loops, so that a job waiting for a hung target does not delay the others.
 	wg.Go(func() { cluster.RunJobs(ctx, l.cfg.Log, l.data.finishFences, l.data.commitBlocks) })
-	wg.Go(func() { cluster.RunJobs(ctx, l.cfg.Log, gc.collectDeleted, gc.collectUncreated) })
+	wg.Go(func() { l.gc.run(ctx) })
 	cluster.RunJobs(ctx, l.cfg.Log, l.expireSessions)
 	wg.Wait()
 	return nil

@@ -68,6 +68,15 @@ func (c *applier) reserveInos() command.Result {
 	return command.Result{Offset: int64(first)}
 }
 
+// releaseInoRanges drops the ranges of the command's session.
+func (c *applier) releaseInoRanges() {
+	for _, r := range c.inoRanges.Items() {
+		if r.session == c.Session {
+			c.inoRanges.Delete(r)
+		}
+	}
+}
+
 func (c *applier) revokeDelegation(m *command.RevokeDelegation) command.Result {
 	if d, ok := c.delegations.Get(Delegation{Dir: m.Dir}); ok && d.ID == m.ID {
 		c.endDelegation(d.Dir)

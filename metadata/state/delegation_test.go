@@ -106,6 +106,12 @@ func TestBatchCreates(t *testing.T) {
 	if _, _, ok := m.AbandonedInos(); ok {
 		t.Error("range still reported after it was released")
 	}
+	clean := newClient(t, m)
+	clean.must(&command.ReserveInos{})
+	clean.must(&command.SessionEnd{Sessions: []uint64{clean.Session}, ReleaseInos: true})
+	if _, _, ok := m.AbandonedInos(); ok {
+		t.Error("range reported although its session has committed all creates")
+	}
 	if problem := checkInvariants(m.State); problem != "" {
 		t.Error(problem)
 	}

@@ -72,20 +72,37 @@ func (c *applier) dropLink(dir, n *inode) {
 	}
 }
 
-// CollectableOrphans returns the data of up to limit orphans that have no writer and for which isOpen
-// returns false. The callback is needed because read handles are not replicated; only the leader tracks
-// them. The caller deletes the orphans' chunks and then commits PurgeInodes.
-func (s *State) CollectableOrphans(limit int, isOpen func(*posix.Attr) bool) []placement.Span {
+// HasOrphans reports whether any inode awaits garbage collection.
+func (s *State) HasOrphans() bool {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	var found []placement.Span
-	s.orphans.Scan(func(ino posix.Ino) bool {
-		if n := s.inodes.get(ino); !s.hasWriter(ino) && !isOpen(&n.Attr) {
-			found = append(found, n.dataSpan())
+	return s.orphans.Len() > 0
+}
+
+// OrphanPage is part of a pass over the inodes that have no links.
+type OrphanPage struct {
+	Garbage []placement.Span // the data of those that can be collected
+	Skipped int              // the number of others
+	Next    posix.Ino        // where the pass continues; 0 at its end
+}
+
+// CollectableOrphans examines up to limit orphans, from inode number from on. Garbage is those that have
+// no writer and for which isOpen returns false. The callback is needed because read handles are not
+// replicated; only the leader tracks them. The caller deletes their chunks and then commits PurgeInodes.
+func (s *State) CollectableOrphans(from posix.Ino, limit int, isOpen func(*posix.Attr) bool) (p OrphanPage) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	s.orphans.Ascend(from, func(ino posix.Ino) bool {
+		if len(p.Garbage)+p.Skipped == limit {
+			p.Next = ino
+		} else if n := s.inodes.get(ino); s.hasWriter(ino) || isOpen(&n.Attr) {
+			p.Skipped++
+		} else {
+			p.Garbage = append(p.Garbage, n.dataSpan())
 		}
-		return len(found) < limit
+		return p.Next == 0
 	})
-	return found
+	return p
 }
 
 func (c *applier) purgeInodes(m *command.PurgeInodes) command.Result {

@@ -88,6 +88,9 @@ func (c *applier) endSessions(m *command.SessionEnd) command.Result {
 		}
 	}
 	c.sess = session{}
+	if m.ReleaseInos {
+		c.releaseInoRanges()
+	}
 	if len(ended) > 0 {
 		c.releaseWriters(ended)
 		c.releaseDelegations(ended)

@@ -276,7 +276,7 @@ func TestConcurrentUse(t *testing.T) {
 				default:
 					m.Lookup(root(fmt.Sprintf("d/%d", n%100)), false, &posix.Cred{}, posix.R)
 					m.ReadDir(posix.RootIno, &posix.Cred{}, "", 100, true)
-					m.CollectableOrphans(10, func(*posix.Attr) bool { return false })
+					m.CollectableOrphans(0, 10, func(*posix.Attr) bool { return false })
 				}
 			}
 		})

@@ -1,6 +1,7 @@
 package state
 
 import (
+	"slices"
 	"syscall"
 	"testing"
 
@@ -108,23 +109,41 @@ func TestRecoveredMtime(t *testing.T) {
 	}
 }
 
+// A pass reaches the garbage behind any number of open files, and examines a bounded number at a time.
+func TestOrphanPages(t *testing.T) {
+	m := newMachine()
+	c := newClient(t, m)
+	for i := range 10 {
+		c.must(&command.Create{At: root("f"), Write: i < 7})
+		c.must(&command.Unlink{At: root("f")})
+	}
+	var pages [][2]int
+	for from := posix.RootIno; from != 0; {
+		p := m.CollectableOrphans(from, 4, func(*posix.Attr) bool { return false })
+		from, pages = p.Next, append(pages, [2]int{p.Skipped, len(p.Garbage)})
+	}
+	if want := [][2]int{{4, 0}, {3, 1}, {0, 2}}; !slices.Equal(pages, want) {
+		t.Errorf("skipped and collectable files per page = %v, want %v", pages, want)
+	}
+}
+
 func TestOpenUnlinkedFile(t *testing.T) {
 	m := newMachine()
 	c := newClient(t, m)
 	f := c.must(&command.Create{At: root("f"), Write: true}).Attr
 	c.must(&command.Unlink{At: root("f")})
 	neverOpen := func(*posix.Attr) bool { return false }
-	if g := m.CollectableOrphans(9, neverOpen); len(g) != 0 || m.stat(t, f.Ino).Nlink != 0 {
+	if g := m.CollectableOrphans(0, 9, neverOpen).Garbage; len(g) != 0 || m.stat(t, f.Ino).Nlink != 0 {
 		t.Errorf("collectable while open for writing: %+v", g)
 	}
 	m.do(command.Header{}, &command.PurgeInodes{Inos: []posix.Ino{f.Ino}})
 	c.must(&command.OpenWrite{At: command.At{Dir: f.Ino}})
 	c.report(command.WriteReport{Ino: f.Ino, Modified: true, End: 9, Closes: 1, Version: f.Version})
 	c.report(command.WriteReport{Ino: f.Ino, Closes: 1})
-	if g := m.CollectableOrphans(9, func(a *posix.Attr) bool { return a.Ino == f.Ino }); len(g) != 0 {
+	if g := m.CollectableOrphans(0, 9, func(a *posix.Attr) bool { return a.Ino == f.Ino }).Garbage; len(g) != 0 {
 		t.Errorf("collectable while open for reading: %+v", g)
 	}
-	if g := m.CollectableOrphans(9, neverOpen); len(g) != 1 || g[0] != (placement.Span{Ino: f.Ino, Layout: testLayout, End: int64(testLayout.ChunkBytes)}) {
+	if g := m.CollectableOrphans(0, 9, neverOpen).Garbage; len(g) != 1 || g[0] != (placement.Span{Ino: f.Ino, Layout: testLayout, End: int64(testLayout.ChunkBytes)}) {
 		t.Errorf("CollectableOrphans = %+v", g)
 	}
 	if r := c.do(&command.OpenWrite{At: command.At{Dir: f.Ino}}); r.Errno != syscall.ESTALE {
@@ -160,7 +179,7 @@ func TestTmpfile(t *testing.T) {
 	f = create(false)
 	c.must(&command.Link{Old: f, New: root("f")})
 	c.report(command.WriteReport{Ino: f.Dir, Closes: 1})
-	if g := m.CollectableOrphans(9, func(*posix.Attr) bool { return false }); len(g) != 2 || m.stat(t, f.Dir).Nlink != 1 {
+	if g := m.CollectableOrphans(0, 9, func(*posix.Attr) bool { return false }).Garbage; len(g) != 2 || m.stat(t, f.Dir).Nlink != 1 {
 		t.Errorf("CollectableOrphans = %+v", g)
 	}
 	if r := c.do(&command.Create{At: root("f"), Tmpfile: true, Write: true}); r.Errno != syscall.ENOTDIR {
