@@ -270,9 +270,23 @@ func (f *FS) Sync() error {
 
 // Statfs returns the capacity and utilization of the file system.
 func (f *FS) Statfs() (Usage, error) {
-	r, err := f.v.StatFS(f.ctx)
+	r, err := f.v.StatFS(f.ctx, 0)
 	if err != nil {
 		return Usage{}, pathError("statfs", "/", err)
 	}
 	return Usage{Bytes: r.Bytes, Free: r.Free, Inodes: r.Inodes, Replicas: r.Replicas}, nil
+}
+
+// Quota returns the directory quota that governs a file or the contents of a directory.
+func (f *FS) Quota(name string) (Quota, error) {
+	found, err := f.lookup(name, false)
+	if err != nil {
+		return Quota{}, pathError("statfs", name, err)
+	}
+	r, err := f.v.StatFS(f.ctx, found.Attr.Ino)
+	if err != nil {
+		return Quota{}, pathError("statfs", name, err)
+	}
+	q := r.Quota
+	return Quota{Bytes: q.Limit.Bytes, UsedBytes: q.Used.Bytes, FreeBytes: q.FreeBytes, Files: q.Limit.Files, UsedFiles: q.Used.Files}, nil
 }

@@ -48,3 +48,11 @@ type Usage struct {
 	Inodes   int64 // inodes in use
 	Replicas int   // default replication factor
 }
+
+// Quota describes the innermost directory quotas on bytes and on files. A limit of 0 means that there is
+// none.
+type Quota struct {
+	Bytes, UsedBytes int64 // file sizes, regardless of replication
+	FreeBytes        int64 // for which all enclosing quotas and the targets have room
+	Files, UsedFiles int64
+}

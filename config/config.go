@@ -81,7 +81,7 @@ type Cluster struct {
 	SessionTimeout Duration `toml:"session_timeout" effect:"restart,cluster"`
 	// RepairMBPerSec limits a node's outbound resync traffic, in MiB/s. 0 means unlimited.
 	RepairMBPerSec int `toml:"repair_mb_per_sec" effect:"live,node"`
-	// Limit lists quotas and rate limits in [ParseLimit] syntax. The metadata leader's value
+	// Limit lists rate limits and write quotas in [ParseLimit] syntax. The metadata leader's value
 	// applies.
 	Limit []string `toml:"limit" effect:"live,cluster"`
 }

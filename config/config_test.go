@@ -97,11 +97,12 @@ func TestLoadReportsAllErrors(t *testing.T) {
 		},
 		{
 			"limits", `[cluster]
-limit = ["alice bytes=1T", "user bytes=1T", "user alice", "job a files=1", "directory /a/b requests/s=1", "user a bytes=1X", "user a files=0"]`, nil,
+limit = ["alice bytes=1T", "user bytes=1T", "user alice", "user a files=1", "directory /a bytes=1", "directory /a/b requests/s=1", "user a bytes=1X", "user a files=0"]`, nil,
 			`c.toml:2: cluster.limit: "alice bytes=1T" does not begin with one of user, job, client, directory` + "\n" +
 				`c.toml:2: cluster.limit: "user bytes=1T" is missing the name of the user` + "\n" +
-				`c.toml:2: cluster.limit: "user alice" sets no limit: add bytes=, files=, bytes/s= or requests/s=` + "\n" +
-				`c.toml:2: cluster.limit: "job a files=1": files= applies only to users and directories; a job can have bytes=, bytes/s= and requests/s=` + "\n" +
+				`c.toml:2: cluster.limit: "user alice" sets no limit: add bytes=, bytes/s= or requests/s=` + "\n" +
+				`c.toml:2: cluster.limit: "user a files=1": use 'benchfs quota set' to limit the files and bytes of a user or directory` + "\n" +
+				`c.toml:2: cluster.limit: "directory /a bytes=1": use 'benchfs quota set' to limit the files and bytes of a user or directory` + "\n" +
 				`c.toml:2: cluster.limit: "directory /a/b requests/s=1": only a top-level directory, such as /scratch, can have a limit` + "\n" +
 				`c.toml:2: cluster.limit: "user a bytes=1X": bytes=1X is not a positive amount such as 1000000, 500M or 2T` + "\n" +
 				`c.toml:2: cluster.limit: "user a files=0": files=0 is not a positive amount such as 1000000, 500M or 2T`,
@@ -257,7 +258,7 @@ func FuzzLoad(f *testing.F) {
 
 func TestParseLimit(t *testing.T) {
 	for text, want := range map[string]config.Limit{
-		"user alice bytes=2T files=1000000":      {Filter: "user", Name: "alice", Bytes: 2 << 40, Files: 1_000_000},
+		"job nightly bytes=2T":                   {Filter: "job", Name: "nightly", Bytes: 2 << 40},
 		" job  night run  requests/s=5 ":         {Filter: "job", Name: "night run", RequestRate: 5},
 		"directory /a b bytes/s=1K requests/s=1": {Filter: "directory", Name: "/a b", ByteRate: 1024, RequestRate: 1},
 		"client * bytes/s=3":                     {Filter: "client", Name: "*", ByteRate: 3},

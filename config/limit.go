@@ -11,14 +11,12 @@ import (
 	"github.com/benchfs/benchfs/internal/bytesize"
 )
 
-// Limit holds the quotas and rate limits of a user, job, client or top-level directory. Zero means
-// unlimited.
+// Limit holds the rate limits of a user, job, client or top-level directory. Zero means unlimited.
 type Limit struct {
 	Filter string // one of Filters
 	Name   string // "*" applies to each one without a limit of its own
-	// Quotas. Bytes counts stored data for users and directories, and written data for jobs and
-	// clients.
-	Bytes, Files int64
+	// Bytes is the quota on the data that a job or client writes.
+	Bytes int64
 	// Rate limits per second. ByteRate covers reads and writes.
 	ByteRate, RequestRate int64
 }
@@ -26,13 +24,13 @@ type Limit struct {
 // Filters are the kinds of entity that a limit can apply to.
 var Filters = []string{"user", "job", "client", "directory"}
 
-// ParseLimit parses a limit such as "user alice bytes=2T files=1000000 bytes/s=500M
-// requests/s=10000".
+// ParseLimit parses a limit such as "job nightly bytes=2T bytes/s=500M requests/s=10000".
 func ParseLimit(text string) (Limit, error) {
 	filter, rest, _ := strings.Cut(strings.TrimSpace(text), " ")
 	l := Limit{Filter: filter}
 	words := strings.Fields(rest)
-	fields := map[string]*int64{"bytes": &l.Bytes, "files": &l.Files, "bytes/s": &l.ByteRate, "requests/s": &l.RequestRate}
+	var files int64 // only to say where it belongs
+	fields := map[string]*int64{"bytes": &l.Bytes, "files": &files, "bytes/s": &l.ByteRate, "requests/s": &l.RequestRate}
 	name := len(words)
 	for name > 0 {
 		key, value, _ := strings.Cut(words[name-1], "=")
@@ -54,11 +52,11 @@ func ParseLimit(text string) (Limit, error) {
 	case l.Name == "":
 		return l, fmt.Errorf("%q is missing the name of the %s", text, filter)
 	case name == len(words):
-		return l, fmt.Errorf("%q sets no limit: add bytes=, files=, bytes/s= or requests/s=", text)
+		return l, fmt.Errorf("%q sets no limit: add bytes=, bytes/s= or requests/s=", text)
 	case filter == "directory" && l.Name != "*" && (l.Name[0] != '/' || strings.Contains(l.Name[1:], "/")):
 		return l, fmt.Errorf("%q: only a top-level directory, such as /scratch, can have a limit", text)
-	case filter != "user" && filter != "directory" && l.Files > 0:
-		return l, fmt.Errorf("%q: files= applies only to users and directories; a %s can have bytes=, bytes/s= and requests/s=", text, filter)
+	case files > 0 || l.Bytes > 0 && (filter == "user" || filter == "directory"):
+		return l, fmt.Errorf("%q: use 'benchfs quota set' to limit the files and bytes of a user or directory", text)
 	}
 	return l, nil
 }

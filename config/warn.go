@@ -3,7 +3,6 @@ package config
 import (
 	"crypto/sha256"
 	"fmt"
-	"os/user"
 	"slices"
 	"strings"
 
@@ -51,15 +50,7 @@ func (c *Config) warnOfLimits(warn func(key, format string, args ...any)) {
 		if earlier, ok := seen[subject]; ok {
 			warn("cluster.limit", "%q has no effect: %q replaces it; combine them in one entry", earlier, text)
 		}
-		if seen[subject] = text; l.Filter != "user" || l.Name == "*" || l.Bytes+l.Files == 0 {
-			continue
-		}
-		_, numeric := parseID(l.Name)
-		if l.Name == "root" || l.Name == "0" {
-			warn("cluster.limit", "the quota in %q has no effect: root is exempt", text)
-		} else if _, err := user.Lookup(l.Name); err != nil && !numeric {
-			warn("cluster.limit", "the quota in %q has no effect: this host has no such user; use the numeric ID", text)
-		}
+		seen[subject] = text
 	}
 }
 

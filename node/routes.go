@@ -32,8 +32,8 @@ func (n *Node) routes() http.Handler {
 	mux.HandleFunc("GET /readyz", n.serveReady)
 	mux.HandleFunc("GET /-/healthy", serveAlive)
 	mux.Handle("GET /-/ready", probeQueries(mux))
-	mux.HandleFunc("GET /status/limits", func(w http.ResponseWriter, r *http.Request) {
-		monitor.WriteJSON(w, n.metaServer.Limits(r.Context()))
+	mux.HandleFunc("GET /status/limits", func(w http.ResponseWriter, _ *http.Request) {
+		monitor.WriteJSON(w, n.metaServer.Limits())
 	})
 	n.monitor.Register(mux)
 	return mux

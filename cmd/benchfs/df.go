@@ -28,9 +28,10 @@ func dfCommand(a *app) *cobra.Command {
 		Use:   "df [PATH...]",
 		Short: "Show file system capacity and usage",
 		Long: `Show total, used and available space, in KiB by default. Sizes are raw capacity
-divided by the default replication factor. PATH arguments must exist but do not
-affect the result.`,
-		Example: `  benchfs df -h`,
+divided by the default replication factor. Given a single PATH that a directory
+quota governs, show that quota instead.`,
+		Example: `  benchfs df -h
+  benchfs df -h /projects/climate`,
 		RunE: a.withFS(func(ctx context.Context, args []string) error {
 			for _, name := range args {
 				if _, err := a.files.Stat(name); err != nil {
@@ -43,6 +44,18 @@ affect the result.`,
 			}
 			replicas := int64(max(s.Replicas, 1))
 			u := fsUsage{s.Bytes / replicas, (s.Bytes - s.Free) / replicas, s.Free / replicas, s.Inodes, s.Replicas}
+			if len(args) == 1 {
+				q, err := a.cluster.WithContext(ctx).Quota(args[0])
+				if err != nil {
+					return err
+				}
+				if q.Bytes > 0 {
+					u.Size, u.Used, u.Free = q.Bytes, q.UsedBytes, q.FreeBytes
+				}
+				if q.Files > 0 {
+					u.Files = q.UsedFiles
+				}
+			}
 			if a.json {
 				return printJSON(a.out, u)
 			}

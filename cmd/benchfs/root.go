@@ -41,7 +41,7 @@ Exit status: 0 success, 1 failure, 2 invalid usage, 3 data corruption.`,
 		mvCommand(a), rmCommand(a), mkdirCommand(a), rmdirCommand(a), lnCommand(a), readlinkCommand(a), statCommand(a),
 		touchCommand(a), truncateCommand(a), chmodCommand(a), chownCommand(a), dfCommand(a), duCommand(a), findCommand(a))
 	addToGroup(root, "mount", mountCommand(a), umountCommand(a))
-	addToGroup(root, "cluster", runCommand(a), upCommand(a), downCommand(a), clusterCommand(a), layoutCommand(a),
+	addToGroup(root, "cluster", runCommand(a), upCommand(a), downCommand(a), clusterCommand(a), layoutCommand(a), quotaCommand(a),
 		scrubCommand(a), fsckCommand(a), dumpCommand(a), loadCommand(a), tlsCommand(a), doctorCommand(a))
 	addToGroup(root, "metrics", topCommand(a), reportCommand(a), eventsCommand(a), queryCommand(a), pushCommand(a), benchCommand(a))
 	root.AddCommand(versionCommand(a), agentCommand())

@@ -4,6 +4,7 @@
 package authz
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"strings"
@@ -28,7 +29,8 @@ var MethodRoles = byName(map[auth.Role]string{
 		chunk.read chunk.write chunk.punch chunk.copy chunk.sync chunk.map chunk.list`,
 	auth.Host: `meta.delegate meta.reserveinos meta.batch chunk.locate cluster.inspect`,
 	auth.Admin: `cluster.administer cluster.raft_status cluster.dump cluster.load cluster.fsck chunk.scrub
-		cluster.drop_caches cluster.ping_peer cluster.revoke cluster.list_revoked cluster.read_audit`,
+		cluster.drop_caches cluster.ping_peer cluster.revoke cluster.list_revoked cluster.read_audit
+		meta.set_quota meta.list_quotas`,
 	auth.Node: `cluster.join cluster.heartbeat cluster.synced cluster.record_loss cluster.clear_loss meta.authorize_data
 		cluster.follow cluster.data_states cluster.mark_discard cluster.find_paths
 		chunk.replicate chunk.committed chunk.reconcile chunk.compare chunk.push chunk.await_epoch
@@ -100,6 +102,9 @@ func describeRequest(method string, req any) (action string, run uint64) {
 		if r.Run != 0 {
 			return "scrub", r.Run
 		}
+	case *wire.SetQuotaRequest:
+		subject := cmp.Or(r.Path, fmt.Sprint("user ", r.UID))
+		return fmt.Sprintf("quota %s bytes=%d files=%d", subject, r.Limit.Bytes, r.Limit.Files), 0
 	case *command.RevokeCertificate:
 		return strings.TrimSpace("revoke " + r.Serial + " " + r.Name), 0
 	default:

@@ -150,7 +150,7 @@ func (f *FS) TakeOver(ctx context.Context, conn net.Conn, device *os.File, dir s
 	if len(message) != 1 || message[0] != handOverVersion {
 		return nil, fmt.Errorf("the mount's state has format %d, and this build supports %d; unmount and mount again", message, handOverVersion)
 	}
-	if _, err := f.statFS.fetch(ctx, f.cfg.Volume.StatFS); err != nil {
+	if _, err := f.statFS.fetch(ctx, f.fetchTotals); err != nil {
 		return nil, err
 	}
 	if message, err = respond(conn); err != nil {

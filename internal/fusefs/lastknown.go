@@ -8,6 +8,7 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // probeTimeout bounds how long df and other tools that scan all mounts wait for an unreachable
@@ -52,9 +53,14 @@ func (l *lastKnown[T]) fetch(ctx context.Context, get func(context.Context) (T, 
 
 // primeLastKnown fetches the values that df needs, so that a fallback exists from the start.
 func (f *FS) primeLastKnown(ctx context.Context) error {
-	_, err := f.statFS.fetch(ctx, f.cfg.Volume.StatFS)
+	_, err := f.statFS.fetch(ctx, f.fetchTotals)
 	if err == nil {
 		_, err = f.rootAttr.fetch(ctx, func(ctx context.Context) (posix.Attr, error) { return f.cfg.Volume.Getattr(ctx, f.root) })
 	}
 	return err
+}
+
+// fetchTotals returns the capacity and utilization, without any quota.
+func (f *FS) fetchTotals(ctx context.Context) (*wire.StatFSReply, error) {
+	return f.cfg.Volume.StatFS(ctx, 0)
 }

@@ -175,9 +175,6 @@ func (f *FS) tryAsync(ctx context.Context, h *fuse.InHeader, c command.Command) 
 	switch c := c.(type) {
 	case *command.Mkdir, *command.Symlink, *command.Unlink, *command.SetAttr:
 	case *command.Rename:
-		if f.inode(c.Old.Dir).topDir != f.inode(c.New.Dir).topDir { // it may exceed a quota
-			return volume.Entry{}, false
-		}
 		f.approve(cred, c.New.Dir)
 	default:
 		return volume.Entry{}, false
@@ -361,13 +358,18 @@ func (f *FS) setAttr(ctx context.Context, in *fuse.SetAttrIn, c *command.SetAttr
 func (f *FS) StatFs(cancel <-chan struct{}, h *fuse.InHeader, out *fuse.StatfsOut) fuse.Status {
 	ctx, done := f.requestContext(cancel, h.Pid)
 	defer done()
+	var quota wire.DirSpace // not from the last known reply, which may be for another directory
 	r, err := f.statFS.fetch(ctx, func(ctx context.Context) (*wire.StatFSReply, error) {
 		if f.isRoot(h.NodeId) { // the last request of umount(8); the unmount itself sends none
 			if err := f.cfg.Volume.DrainMetadata(ctx); err != nil {
 				return nil, err
 			}
 		}
-		return f.cfg.Volume.StatFS(ctx)
+		r, err := f.cfg.Volume.StatFS(ctx, posix.Ino(h.NodeId))
+		if err == nil {
+			quota = r.Quota
+		}
+		return r, err
 	})
 	if err != nil {
 		return f.toStatus("statfs", h.NodeId, err)
@@ -378,6 +380,15 @@ func (f *FS) StatFs(cancel <-chan struct{}, h *fuse.InHeader, out *fuse.StatfsOu
 	out.Bfree = uint64(r.Free / replicas / 4096)
 	out.Bavail = out.Bfree
 	out.Files, out.Ffree = uint64(r.Inodes)+inodesFree, inodesFree
+	if limit := quota.Limit.Bytes; limit > 0 {
+		blocks := func(bytes int64) uint64 { return (uint64(bytes) + 4095) / 4096 }
+		out.Blocks = blocks(limit)
+		out.Bfree = out.Blocks - min(blocks(quota.Used.Bytes), out.Blocks)
+		out.Bavail = min(blocks(quota.FreeBytes), out.Bfree)
+	}
+	if limit := quota.Limit.Files; limit > 0 {
+		out.Files, out.Ffree = uint64(limit), uint64(max(limit-quota.Used.Files, 0))
+	}
 	return fuse.OK
 }
 

@@ -67,7 +67,7 @@ type asyncResult struct {
 func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.Command) (r asyncResult, ok bool) {
 	s := v.findCachingSession()
 	acct := v.accountFor(ctx, cred, command.Paths(cmd)[0])
-	if s == nil || acct.limits.Load() != nil || v.MayHaveLostLocks() { // it may have to be delayed or refused
+	if s == nil || acct.limits.Load() != nil || acct.userOverQuota.Load() || v.MayHaveLostLocks() { // it may have to be delayed or refused
 		return r, false
 	}
 	accounted := operation{acct, time.Now()}

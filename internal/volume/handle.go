@@ -387,7 +387,7 @@ func (h *Handle) writeInOrder(ctx context.Context, flag int, p []byte, off int64
 // beginWrite applies rate limits to a write of n bytes at off. It returns EDQUOT if a quota is
 // exceeded.
 func (h *Handle) beginWrite(ctx context.Context, off int64, n int) (operation, error) {
-	if h.account.overQuota(off+int64(n) > h.f.size.bytes()) {
+	if h.isOverQuota(off + int64(n)) {
 		h.account.Record(zones.Request{Class: zones.Denied})
 		return operation{}, syscall.EDQUOT
 	}
@@ -536,7 +536,6 @@ func (h *Handle) setAttr(ctx context.Context, c *command.SetAttr) (posix.Attr, e
 		return posix.Attr{}, err
 	}
 	c.At = command.At{Dir: h.attr.Ino}
-	h.account.setQuotaDir(c)
 	var res command.Result
 	err := h.withBinding(ctx, func(b *binding) (err error) {
 		res, err = b.s.mutateWithAttr(ctx, h.cred, c)

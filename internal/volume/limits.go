@@ -17,8 +17,7 @@ type limitKey struct{ filter, name string }
 type limit struct {
 	start           time.Time
 	bytes, requests rateLimiter
-	overQuota       atomic.Bool // the quota is exhausted
-	countsWrites    bool        // the quota counts bytes written (job, client) rather than bytes stored
+	overQuota       atomic.Bool // the quota on bytes written is exhausted
 }
 
 // burstWindow is how much idle time, in nanoseconds, a rate limiter credits toward a burst.
@@ -68,19 +67,18 @@ func throttle(ctx context.Context, limits []*limit, bytes int, maxWait time.Dura
 	return sleep(ctx, time.Duration(wait))
 }
 
-// overQuota reports whether a quota forbids a write. grows states whether it extends the file.
-func (p *account) overQuota(grows bool) bool {
+// overQuota reports whether the quota of the job or the client forbids all writes.
+func (p *account) overQuota() bool {
 	all := p.limits.Load()
-	return all != nil && slices.ContainsFunc(*all, func(l *limit) bool { return l.overQuota.Load() && (grows || l.countsWrites) })
+	return all != nil && slices.ContainsFunc(*all, func(l *limit) bool { return l.overQuota.Load() })
 }
 
-// updateLimits installs the limits that the leader returned for the reported zones. It reports
-// whether any has a quota, in which case the leader also needs the growth of open files.
-func (u *usageTracker) updateLimits(limits []wire.Limit, reported []wire.Usage) (quota bool) {
+// updateLimits installs the limits that the leader returned for the reported zones.
+func (u *usageTracker) updateLimits(limits []wire.Limit, reported []wire.Usage) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if len(limits) == 0 && len(u.limits) == 0 {
-		return false
+		return
 	}
 	removed := map[limitKey]bool{{"client", ""}: true}
 	for _, t := range reported {
@@ -90,13 +88,12 @@ func (u *usageTracker) updateLimits(limits []wire.Limit, reported []wire.Usage) 
 		key := limitKey{m.Filter, m.Name}
 		l := u.limits[key]
 		if l == nil {
-			l = &limit{start: time.Now(), countsWrites: m.Filter == "job" || m.Filter == "client"}
+			l = &limit{start: time.Now()}
 			u.limits[key] = l
 		}
 		l.bytes.perSec.Store(m.Bytes)
 		l.requests.perSec.Store(m.Requests)
 		l.overQuota.Store(m.Full)
-		quota = quota || m.Quota
 		delete(removed, key)
 	}
 	for key := range removed {
@@ -105,7 +102,6 @@ func (u *usageTracker) updateLimits(limits []wire.Limit, reported []wire.Usage) 
 	for _, p := range u.accounts {
 		u.bindLimits(p)
 	}
-	return quota
 }
 
 // bindLimits stores in p the limits that apply to it. u.mu must be held.

@@ -159,6 +159,7 @@ func (h *Handle) acquireWrite(ctx context.Context, w *writer, need command.Acqui
 	}
 	h.f.setid.Store(res.Attr.Mode&setidBits != 0)
 	h.f.hasCaps.Store(res.HasCaps)
+	w.setOverQuota(res.OverQuota)
 	return w.tryBegin(&need, &res), nil
 }
 

@@ -37,6 +37,7 @@ type session struct {
 	atimes       pendingAtimes
 	commitsEnded chan struct{} // closed when commitLoop has returned
 	probedLease  atomic.Int64  // see noticeExpiry
+	hasQuotas    atomic.Bool   // see [wire.QuotaState].Enabled
 
 	// Only mounts use these.
 	cache      *metacache.Cache
@@ -134,7 +135,6 @@ func (v *Volume) Mutate(ctx context.Context, cred *posix.Cred, cmd command.Comma
 		return res, err
 	}
 	defer func() { b.end(0, 0, err) }()
-	b.setQuotaDir(cmd)
 	if err := v.buffers.flushForSetMtime(ctx, cmd); err != nil {
 		return res, err
 	}
@@ -159,9 +159,13 @@ func (s *session) mutateWithAttr(ctx context.Context, cred *posix.Cred, cmd comm
 		return res, err
 	}
 	s.v.inodes.applyCommand(cmd, &res.Attr)
-	if c, ok := cmd.(*command.SetAttr); ok && c.Mask&(command.SetMtime|command.SetMtimeNow) != 0 {
-		if w, _ := s.writers.find(res.Attr.Ino, start); w != nil {
+	if c, ok := cmd.(*command.SetAttr); ok {
+		w, _ := s.writers.find(res.Attr.Ino, start)
+		if w != nil && c.Mask&(command.SetMtime|command.SetMtimeNow) != 0 {
 			w.recordSetMtime(&res.Attr)
+		}
+		if w != nil && c.Mask&command.SetSize != 0 {
+			w.setOverQuota(res.OverQuota)
 		}
 	}
 	if _, ok := s.overlay(&res.Attr, start); !ok {
@@ -413,6 +417,8 @@ func (s *session) renewLease(ctx context.Context) (ttl time.Duration, err error)
 		usage, rollback := s.v.usage.take()
 		caches, rollbackCaches := s.v.caches.take()
 		req := &wire.KeepAliveRequest{Session: s.id, Term: s.term, Opened: opened, Closed: closed, OpenSeq: seq, Usage: usage, Caches: caches, Horizon: horizon}
+		var writers []*writer
+		req.Subjects, writers = s.listQuotaSubjects()
 		r, err := CallLeader(ctx, s.v, wire.KeepAlive, req)
 		if err != nil {
 			rollback()
@@ -428,18 +434,18 @@ func (s *session) renewLease(ctx context.Context) (ttl time.Duration, err error)
 		case expired && !s.checkAlive(ctx):
 			return 0, errSessionEnded
 		}
-		if s.v.usage.updateLimits(r.Limits, usage) {
-			s.queueUnreported()
-		}
+		s.v.usage.updateLimits(r.Limits, usage)
+		again := s.updateQuotas(&r.Quotas, writers)
 		s.v.observeEpoch(r.Epoch)
 		ttl = time.Duration(r.TTLMs) * time.Millisecond
 		s.lease.Store(int64(start + ttl))
-		if r.Term == s.term {
+		if r.Term != s.term {
+			s.term = r.Term
+			s.readOpens.resendAll()
+		} else if !again {
 			s.sentHorizon.Store(horizon)
 			return ttl, nil
 		}
-		s.term = r.Term
-		s.readOpens.resendAll()
 	}
 }
 

@@ -37,7 +37,7 @@ func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error 
 	a, err := h.statFlushed(ctx)
 	grows := mode&unix.FALLOC_FL_KEEP_SIZE == 0 && off+n > a.Size
 	if err == nil && grows { // check quotas first, because write reports are never rejected
-		_, err = h.setAttr(ctx, &command.SetAttr{Mask: command.CheckQuota, Size: off + n, QuotaDir: h.account.top})
+		_, err = h.setAttr(ctx, &command.SetAttr{Mask: command.CheckQuota, Size: off + n})
 	}
 	reserves, end := hole != unix.FALLOC_FL_PUNCH_HOLE, min(off+n, a.Size)
 	if err == nil && reserves {
@@ -86,7 +86,7 @@ func (v *Volume) checkFreeSpace(ctx context.Context, n int64) error {
 	if n <= 0 {
 		return nil
 	}
-	s, err := v.StatFS(ctx)
+	s, err := v.StatFS(ctx, 0)
 	if err == nil && s.Free/int64(max(s.Replicas, 1)) < n {
 		err = syscall.ENOSPC
 	}

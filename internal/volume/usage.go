@@ -48,6 +48,8 @@ type account struct {
 	top      string
 	reported []uint64                 // counter values at the last report; guarded by usageTracker.mu
 	limits   atomic.Pointer[[]*limit] // nil if unlimited
+
+	userOverQuota atomic.Bool // the leader would refuse the user's new files
 }
 
 func newUsageTracker(job string) *usageTracker {
@@ -114,14 +116,6 @@ func (u *usageTracker) getAccount(key accountKey) *account {
 		u.bindLimits(p)
 	}
 	return p
-}
-
-// setQuotaDir makes a size change count against the quota of p's directory if the command
-// identifies the file only by inode number.
-func (p *account) setQuotaDir(cmd command.Command) {
-	if c, ok := cmd.(*command.SetAttr); ok && c.Mask&command.SetSize != 0 && c.At.Path == "" && p.top != "/" {
-		c.Mask, c.QuotaDir = c.Mask|command.CheckQuota, p.top
-	}
 }
 
 // operation is an accounted request in progress.

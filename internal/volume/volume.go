@@ -13,6 +13,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/auth"
+	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/telemetry/zones"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -215,7 +216,8 @@ func (v *Volume) handleLeaderError(ctx context.Context, r *retry, addr string, e
 	return r.wait(ctx, err)
 }
 
-// StatFS returns the capacity and utilization of the file system.
-func (v *Volume) StatFS(ctx context.Context) (*wire.StatFSReply, error) {
-	return CallLeader(ctx, v, wire.StatFS, &wire.Empty{})
+// StatFS returns the capacity and utilization of the file system, and the directory quotas that govern
+// ino unless that is 0.
+func (v *Volume) StatFS(ctx context.Context, ino posix.Ino) (*wire.StatFSReply, error) {
+	return CallLeader(ctx, v, wire.StatFS, &wire.StatFSRequest{Ino: ino})
 }

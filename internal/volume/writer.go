@@ -37,6 +37,7 @@ type writer struct {
 	createEpoch  placement.Epoch // of the cluster map at an async create, or 0
 	flushing     atomic.Bool     // see Handle.limitOverwrites
 	mayHavePeers atomic.Bool     // other sessions may have the file open for writing
+	overQuota    atomic.Bool     // the file must not grow
 
 	mu         sync.Mutex
 	grant      command.Grant

@@ -42,6 +42,7 @@ func (t *writerTable) add(s *session, res *command.Result, start uint64) *writer
 		t.open[w.ino] = w
 	}
 	w.refs++
+	w.setOverQuota(res.OverQuota)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.handles++

@@ -87,6 +87,8 @@ type Result struct {
 	Offset  int64
 	Grant   Grant // a new write delegation, from an open or AcquireWrite
 	HasCaps bool  // with an open or AcquireWrite: the file has capabilities
+	// OverQuota, with an open, AcquireWrite or truncation, says that the file's quotas have no room.
+	OverQuota bool
 	// FencePending indicates that the leader must finish the file's fence before it responds.
 	FencePending bool
 	// LostGrant, if nonzero, refuses an AcquireWrite: a power failure has ended the session's previous
@@ -105,7 +107,7 @@ func (r *Result) Code(c *codec.Coder) {
 	codec.Uint(c, &r.Session)
 	codec.Int(c, &r.Offset)
 	r.Grant.Code(c)
-	c.Bits(&r.HasCaps, &r.FencePending)
+	c.Bits(&r.HasCaps, &r.FencePending, &r.OverQuota)
 	codec.Uint(c, &r.LostGrant)
 	codec.Uint(c, &r.Affected[0])
 	codec.Uint(c, &r.Affected[1])
@@ -177,7 +179,7 @@ const (
 	SetMtimeNow
 	SetKillPriv // clear setuid, setgid and capabilities, as write(2) does
 	SetLayout   // set a directory's default layout; zero fields inherit the cluster's
-	CheckQuota  // change nothing; check Size against the user's and QuotaDir's quotas
+	CheckQuota  // change nothing; fail with EDQUOT if the file's quotas do not allow Size
 )
 
 // SetAttr implements chmod, chown, truncate and utimensat. Mask selects the fields to apply.
@@ -193,9 +195,6 @@ type SetAttr struct {
 	// Handle indicates a change made through an open file. A write handle may truncate and clear
 	// privileges without a permission check; a read handle may set atime to now, as read(2) does.
 	Handle bool
-	// QuotaDir is the path of the top-level directory to check with CheckQuota. The client supplies
-	// it because a file's inode does not record its parent.
-	QuotaDir string
 }
 
 // SetXattr sets an extended attribute; Flags are XATTR_CREATE and XATTR_REPLACE.
@@ -448,6 +447,9 @@ const (
 	KindCommitConversion  Kind = 45
 	KindRevokeCertificate Kind = 46
 	KindSetStores         Kind = 47
+	KindSetQuota          Kind = 56
+	KindTrackTree         Kind = 57
+	KindCorrectUsage      Kind = 58
 )
 
 type kindInfo struct {
@@ -470,6 +472,9 @@ var kinds = [...]kindInfo{
 	KindReportWrites:      {"report", func() Command { return new(ReportWrites) }, true},
 	KindAcquireWrite:      {"acquirewrite", func() Command { return new(AcquireWrite) }, true},
 	KindRevokeWrites:      {"revokewrites", func() Command { return new(RevokeWrites) }, false},
+	KindSetQuota:          {"setquota", func() Command { return new(SetQuota) }, false},
+	KindTrackTree:         {"tracktree", func() Command { return new(TrackTree) }, false},
+	KindCorrectUsage:      {"correctusage", func() Command { return new(CorrectUsage) }, false},
 	KindSetBlocks:         {"setblocks", func() Command { return new(SetBlocks) }, false},
 	KindFinishFence:       {"finishfence", func() Command { return new(FinishFence) }, false},
 	KindSessionOpen:       {"sessionopen", func() Command { return new(SessionOpen) }, true},

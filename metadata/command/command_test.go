@@ -55,11 +55,8 @@ func TestGolden(t *testing.T) {
 		}
 		n := 0
 		fillFields(reflect.ValueOf(e.Cmd).Elem(), &n)
-		switch c := e.Cmd.(type) {
-		case *SetTargets:
+		if c, ok := e.Cmd.(*SetTargets); ok {
 			c.State = placement.Out
-		case *SetAttr:
-			c.Mask |= CheckQuota
 		}
 		b := codec.Append(nil, &e)
 		fmt.Fprintf(&got, "%s %x\n", k, b)

@@ -89,9 +89,6 @@ func (m *SetAttr) Code(c *codec.Coder) {
 	codec.Int(c, &m.Mtime)
 	m.Layout.Code(c)
 	c.Bool(&m.Handle)
-	if m.Mask&CheckQuota != 0 {
-		c.String(&m.QuotaDir)
-	}
 }
 
 // Code implements [codec.Message].

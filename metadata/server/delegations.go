@@ -71,9 +71,12 @@ func (l *leader) awaitReturn(ctx context.Context, d state.Delegation, r *recall)
 
 // delegate grants a session a directory delegation. It returns EBUSY if others use the directory.
 func (l *leader) delegate(ctx context.Context, e *command.Entry, dir posix.Ino) (*command.Result, error) {
-	// Async creates are acknowledged before the leader could check them against a file quota.
-	if l.leases.ttl == 0 || l.quotas.limitsFiles() {
+	if l.leases.ttl == 0 {
 		return nil, syscall.EOPNOTSUPP
+	}
+	// The command would fail too, but only after recalls and a commit.
+	if errno, _ := metadata.ReadLocal(ctx, l.cfg.Meta, func(s *state.State) syscall.Errno { return s.CheckDelegable(dir) }); errno != 0 {
+		return nil, errno
 	}
 	if err := l.clearLeases(ctx, e.Session, dir); err != nil {
 		return nil, err

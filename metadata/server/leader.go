@@ -29,10 +29,11 @@ type leader struct {
 	converter *converter
 	appends   *appendTable
 	gc        *garbageCollector
+	quotas    quotaWork
 
 	// Shared by all terms.
 	cfg    *Config
-	quotas *quotas
+	limits *limits
 	data   *fileData
 }
 
@@ -45,7 +46,7 @@ func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 		mounts:    &mountGauge{zones: map[uint64]*zones.Zone{}},
 		converter: &converter{term: term, data: s.data, queue: make(chan *conversion, 1)},
 		cfg:       &s.cfg,
-		quotas:    s.quotas,
+		limits:    s.limits,
 		data:      s.data,
 		appends:   newAppendTable(),
 	}
@@ -63,6 +64,7 @@ func (l *leader) run(ctx context.Context) error {
 	// Separate loops, so that a job waiting for a hung target does not delay the others.
 	wg.Go(func() { cluster.RunJobs(ctx, l.cfg.Log, l.data.finishFences, l.data.commitBlocks) })
 	wg.Go(func() { l.gc.run(ctx) })
+	wg.Go(func() { cluster.RunJobs(ctx, l.cfg.Log, l.finishQuotas) })
 	cluster.RunJobs(ctx, l.cfg.Log, l.expireSessions)
 	wg.Wait()
 	return nil

@@ -21,8 +21,12 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*command.Result,
 	if m, ok := e.Cmd.(*command.Lock); ok {
 		return l.applyLock(ctx, e, m)
 	}
-	if err := l.quotas.check(ctx, e); err != nil {
-		return nil, err
+	if m, ok := e.Cmd.(*command.Rename); ok {
+		if crosses, err := l.prepareRename(ctx, &e.Header, m); err != nil {
+			return nil, err
+		} else if crosses {
+			defer l.quotas.recalled.Store(false) // subdirectories may be delegated
+		}
 	}
 	if c, ok := e.Cmd.(*command.Delegate); ok {
 		return l.delegate(ctx, e, c.Dir)
@@ -163,14 +167,16 @@ func (l *leader) readXattr(ctx context.Context, r *wire.XattrRequest) (*wire.Xat
 	})
 }
 
-func (l *leader) statFS(ctx context.Context, _ *wire.Empty) (*wire.StatFSReply, error) {
+func (l *leader) statFS(ctx context.Context, r *wire.StatFSRequest) (*wire.StatFSReply, error) {
 	reply := &wire.StatFSReply{Replicas: int(l.cfg.Layout().Replicas)}
 	err := l.term.Read(ctx, func(s *state.State) syscall.Errno {
 		reply.Inodes = int64(s.Inodes())
+		reply.Quota.Limit, reply.Quota.Used, reply.Quota.FreeBytes = s.FindSpace(r.Ino)
 		return 0
 	})
 	if err == nil {
 		reply.Bytes, reply.Free, err = l.cfg.Capacity()
+		reply.Quota.FreeBytes = min(reply.Quota.FreeBytes, reply.Free/int64(max(reply.Replicas, 1)))
 	}
 	return reply, err
 }

@@ -69,7 +69,10 @@ func (c *scope) restrict(req any) error {
 			}
 		}
 		return c.checkNotReadOnly()
-	case *wire.Empty: // statfs
+	case *wire.StatFSRequest:
+		if c.confineDir(&r.Ino) != nil {
+			r.Ino = 0
+		}
 		return nil
 	}
 	return syscall.EPERM

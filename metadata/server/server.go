@@ -1,6 +1,7 @@
 // Package server is the metadata server. It serves the namespace RPCs on top of the replicated
 // state in package metadata, and owns the leader's volatile state: sessions, leases, delegation
-// recalls and lock queues. It also enforces quotas, completes truncations and collects garbage.
+// recalls and lock queues. It also counts the trees of new quotas, completes truncations and collects
+// garbage.
 package server
 
 import (
@@ -9,7 +10,6 @@ import (
 	"time"
 
 	"go.uber.org/zap"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
@@ -39,7 +39,7 @@ type Config struct {
 // requests to the leader.
 type Server struct {
 	cfg    Config
-	quotas *quotas
+	limits *limits
 	data   *fileData
 	leader *metadata.PerTerm[leader]
 }
@@ -47,7 +47,7 @@ type Server struct {
 // New returns a server without limits. The caller must forward every applied command to
 // [Server.OnChange] before it serves requests.
 func New(cfg Config) *Server {
-	s := &Server{cfg: cfg, quotas: &quotas{meta: cfg.Meta, zones: cfg.Zones}, data: &fileData{meta: cfg.Meta, rpc: cfg.RPC}}
+	s := &Server{cfg: cfg, limits: &limits{zones: cfg.Zones}, data: &fileData{meta: cfg.Meta, rpc: cfg.RPC}}
 	s.leader = metadata.NewPerTerm(cfg.Meta, s.newLeader)
 	return s
 }
@@ -69,6 +69,8 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.ReadDir, awaitLeader(s, (*leader).readDir), rpc.Eager)
 	rpc.Handle(srv, wire.Xattr, awaitLeader(s, (*leader).readXattr), rpc.Eager)
 	rpc.Handle(srv, wire.StatFS, awaitLeader(s, (*leader).statFS), rpc.Eager)
+	rpc.Handle(srv, wire.SetQuota, awaitLeader(s, (*leader).setQuota))
+	rpc.Handle(srv, wire.ListQuotas, awaitLeader(s, (*leader).listQuotas))
 	rpc.Handle(srv, wire.FindLoss, awaitLeader(s, (*leader).findLoss))
 	rpc.Handle(srv, wire.Convert, awaitLeader(s, (*leader).convert), rpc.LongPoll)
 	rpc.Handle(srv, wire.Replicas, awaitLeader(s, (*leader).readReplicas))
@@ -116,12 +118,7 @@ func awaitLeader[Req, Resp any](s *Server, handle leaderHandler[Req, Resp]) func
 }
 
 // Run does the server's background work until ctx is canceled.
-func (s *Server) Run(ctx context.Context) error {
-	g, ctx := errgroup.WithContext(ctx)
-	g.Go(func() error { return s.quotas.scanLoop(ctx) })
-	g.Go(func() error { return s.leader.Run(ctx, (*leader).run) })
-	return g.Wait()
-}
+func (s *Server) Run(ctx context.Context) error { return s.leader.Run(ctx, (*leader).run) }
 
 // OnChange starts recalling the leases on the inodes that a command has modified. It must be called
 // in log order, before the command's result is delivered. It does not block or retain its
@@ -133,11 +130,11 @@ func (s *Server) OnChange(h *command.Header, touched []state.Modification) {
 	}
 }
 
-// SetLimits replaces the quotas and rate limits. It retains limits.
-func (s *Server) SetLimits(limits []config.Limit) { s.quotas.setLimits(limits) }
+// SetLimits replaces the configured limits. It retains limits.
+func (s *Server) SetLimits(limits []config.Limit) { s.limits.setLimits(limits) }
 
 // Limits returns the configured limits with their current usage, sorted by filter and name.
-func (s *Server) Limits(ctx context.Context) []LimitStatus { return s.quotas.status(ctx) }
+func (s *Server) Limits() []LimitStatus { return s.limits.status() }
 
 // FinishTruncate completes the pending truncation of ino, if there is one. It returns a transient
 // error if a target is unavailable.

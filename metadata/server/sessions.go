@@ -26,7 +26,10 @@ func (l *leader) keepAlive(ctx context.Context, r *wire.KeepAliveRequest) (*wire
 	reply := l.sessions.renew(r, time.Now())
 	reply.Epoch = l.cfg.Meta.Map().Epoch
 	reply.Limits = l.recordUsage(ctx, r)
-	return reply, nil
+	return reply, l.cfg.Meta.View(ctx, metadata.Local, func(s *state.State) error {
+		reply.Quotas = findQuotaState(s, r)
+		return nil
+	})
 }
 
 func (l *leader) expireSessions(ctx context.Context) error {

@@ -45,11 +45,11 @@ func (l *leader) recordUsage(ctx context.Context, r *wire.KeepAliveRequest) []wi
 			l.cfg.Zones.MergeCache(c.Name, r.Session, c.Max, c.Used, (*zones.CacheStats)(c.Counters))
 		}
 	}
-	if l.quotas.isEmpty() {
+	if l.limits.isEmpty() {
 		return nil
 	}
 	name, numbers := zones.ClientOf(ctx), total.Snapshot()
-	if limit := l.quotas.find("client", name); limit != nil && limit.Bytes > 0 {
+	if limit := l.limits.find("client", name); limit != nil && limit.Bytes > 0 {
 		l.cfg.Zones.Zone(writeQuotaGroups["client"], name).Merge(numbers)
 	}
 	return l.appendLimit(limits, r.Session, &wire.Usage{Filter: "client", Counters: numbers}, name)
@@ -57,12 +57,12 @@ func (l *leader) recordUsage(ctx context.Context, r *wire.KeepAliveRequest) []wi
 
 // appendLimit appends the session's share of the limit for name, if one is configured.
 func (l *leader) appendLimit(all []wire.Limit, session uint64, u *wire.Usage, name string) []wire.Limit {
-	limit := l.quotas.find(u.Filter, name)
+	limit := l.limits.find(u.Filter, name)
 	if limit == nil {
 		return all
 	}
-	m := wire.Limit{Filter: u.Filter, Name: u.Name, Quota: (limit.Bytes > 0 || limit.Files > 0) && writeQuotaGroups[u.Filter] == ""}
-	m.Full = limit.Bytes > 0 && l.quotas.usageOf(u.Filter, name).Bytes >= limit.Bytes
+	m := wire.Limit{Filter: u.Filter, Name: u.Name}
+	m.Full = limit.Bytes > 0 && l.limits.countWritten(u.Filter, name) >= limit.Bytes
 	m.Bytes, m.Requests = l.rates.allocate(limit, limitKey{u.Filter, name}, session, u.Counters, time.Now())
 	return append(all, m)
 }

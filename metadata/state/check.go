@@ -23,6 +23,7 @@ const (
 
 	WrongLinkCount  InconsistencyKind = "links"   // link count differs from the number of links
 	WrongEntryCount InconsistencyKind = "entries" // directory size differs from the number of entries
+	WrongUsage      InconsistencyKind = "usage"   // usage of a user or directory differs from a recount
 )
 
 func (k InconsistencyKind) isCount() bool { return k == WrongLinkCount || k == WrongEntryCount }
@@ -38,7 +39,12 @@ type Inconsistency struct {
 }
 
 // Check scans the whole namespace and returns its inconsistencies in a deterministic order.
-func (s *Snapshot) Check() []Inconsistency { return s.checkNamespace() }
+func (s *Snapshot) Check() []Inconsistency {
+	if problems := s.checkNamespace(); len(problems) > 0 {
+		return problems
+	}
+	return s.checkUsage()
+}
 
 // checker accumulates reference counts and inconsistencies during a namespace scan.
 type checker struct {

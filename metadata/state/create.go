@@ -64,7 +64,11 @@ func (c *applier) createTmpfile(m *command.Create, mode posix.Mode) command.Resu
 }
 
 func (c *applier) createRegular(m *command.Create, p resolvedPath, mode posix.Mode) command.Result {
-	if e := c.checkAddEntry(p.dir); e != 0 {
+	e := c.checkAddEntry(p.dir)
+	if e == 0 {
+		e = c.checkCreate(p.dir, m.Write)
+	}
+	if e != 0 {
 		return fail(e)
 	}
 	layout, ok := c.resolveLayout(p.dir, m.Layout)
@@ -95,6 +99,9 @@ func (c *applier) mknod(m *command.Create, mode posix.Mode) command.Result {
 	whiteout := mode.Type() == syscall.S_IFCHR && m.Rdev == 0
 	if e == 0 && device && !whiteout && !c.Cred.IsCapable(&p.dir.Attr) {
 		e = syscall.EPERM
+	}
+	if e == 0 {
+		e = c.checkCreate(p.dir, false)
 	}
 	if e != 0 {
 		return fail(e)

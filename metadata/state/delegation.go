@@ -52,6 +52,9 @@ func (c *applier) delegate(m *command.Delegate) command.Result {
 	case !n.Mode.IsDir():
 		return fail(syscall.ENOTDIR)
 	}
+	if e := c.checkDelegable(m.Dir); e != 0 {
+		return fail(e)
+	}
 	c.delegations.Set(Delegation{Dir: m.Dir, Session: c.Session, ID: c.version})
 	r := c.inodeResult(n)
 	r.Layout, _ = c.resolveLayout(n, r.Layout)

@@ -1,6 +1,7 @@
 package state
 
 import (
+	"cmp"
 	"strings"
 	"syscall"
 
@@ -124,13 +125,14 @@ func (c *applier) createInode(p resolvedPath, mode, umask posix.Mode) *inode {
 		return n
 	}
 	c.setEntry(dir, p.name, n)
+	c.chargeTrees(c.findTrees(parent), n.treeUsage(), 1)
 	return n
 }
 
 func (c *applier) mkdir(m *command.Mkdir) command.Result {
 	p, e := c.resolveNewName(m.At)
 	if e == 0 {
-		e = c.checkAddEntry(p.dir)
+		e = cmp.Or(c.checkAddEntry(p.dir), c.checkCreate(p.dir, false))
 	}
 	if e != 0 {
 		return fail(e)
@@ -151,6 +153,9 @@ func (c *applier) symlink(m *command.Symlink) command.Result {
 		return fail(syscall.ENAMETOOLONG)
 	}
 	p, e := c.resolveNewFile(m.At)
+	if e == 0 {
+		e = c.checkCreate(p.dir, false)
+	}
 	if e != 0 {
 		return fail(e)
 	}
@@ -188,6 +193,11 @@ func (c *applier) link(m *command.Link) command.Result {
 	case old.Nlink >= posix.LinkMax:
 		return fail(syscall.EMLINK)
 	}
+	trees := c.findTrees(p.dir.Ino)
+	if !c.mayEnter(trees, old, command.TreeUsage{}) {
+		return fail(syscall.EDQUOT)
+	}
+	defer c.beginRelink(trees, old.Ino)()
 	dir, n := c.inodes.edit(p.dir.Ino), c.inodes.edit(old.Ino)
 	n.Nlink++
 	n.flags &^= linkable

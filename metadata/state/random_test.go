@@ -141,6 +141,8 @@ func randomCommand(t *rapid.T, s *State) command.Command {
 		return &command.RevokeWrites{Ino: ino(), Session: s.Sessions()[0].ID}
 	case command.KindPurgeInodes:
 		return &command.PurgeInodes{Inos: []posix.Ino{ino(), ino()}}
+	case command.KindSetQuota:
+		return &command.SetQuota{Dir: ino() - 1, UID: 1001, Limit: Usage{Files: num() % 8, Bytes: num()}}
 	case command.KindJoin:
 		return joinCommand(placement.Node{ID: placement.NodeID(name().Path)}, 1)
 	case command.KindDelegate:

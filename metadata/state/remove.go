@@ -22,6 +22,7 @@ func (c *applier) unlink(m *command.Unlink) command.Result {
 	if e != 0 {
 		return fail(e)
 	}
+	defer c.beginRelink(c.findTrees(p.dir.Ino), p.node.Ino)()
 	dir, n := c.inodes.edit(p.dir.Ino), c.inodes.edit(p.node.Ino)
 	c.removeEntry(dir, p.name)
 	c.dropLink(dir, n)

@@ -8,39 +8,52 @@ import (
 )
 
 func (c *applier) rename(m *command.Rename) command.Result {
-	exchange := m.Flags&command.RenameExchange != 0
-	noReplace := m.Flags&command.RenameNoReplace != 0
-	whiteout := m.Flags&command.RenameWhiteout != 0
-	if m.Flags&^(command.RenameExchange|command.RenameNoReplace|command.RenameWhiteout) != 0 || exchange && (noReplace || whiteout) {
-		return fail(syscall.EINVAL)
+	exchange, whiteout := m.Flags&command.RenameExchange != 0, m.Flags&command.RenameWhiteout != 0
+	from, to, e := c.resolveRename(m)
+	if e != 0 || isSameInode(from, to) { // for hard links to the same inode, POSIX requires a no-op
+		return fail(e)
 	}
-	from, e := c.walkPath(m.Old, followNever, &c.Cred)
+	if whiteout && c.checkCreate(from.dir, false) != 0 {
+		return fail(syscall.EDQUOT)
+	}
+	finish, e := c.beginRename(from, to, exchange)
 	if e != 0 {
 		return fail(e)
 	}
-	to, e := c.walkPath(m.New, followNever, &c.Cred)
-	if e == 0 {
-		e = c.checkRenamePaths(from, to, exchange, noReplace)
-	}
-	if e != 0 {
-		return fail(e)
-	}
-	if from.node == to.node {
-		return command.Result{} // hard links to the same inode: POSIX requires a no-op
-	}
-	if e = c.checkRenameAccess(from, to, exchange); e != 0 {
-		return fail(e)
-	}
+	defer finish()
 	if exchange {
 		return c.exchangeEntries(from, to)
 	}
 	dir := from.dir.Ino // read first: the move may invalidate inode pointers
 	r := c.moveEntry(from, to)
-	if whiteout && r.Errno == 0 {
+	if whiteout {
 		c.createInode(resolvedPath{dir: c.inodes.get(dir), name: from.name}, syscall.S_IFCHR, 0)
 	}
 	return r
 }
+
+// resolveRename resolves the paths of a rename and checks that POSIX allows it. It changes nothing.
+func (c *applier) resolveRename(m *command.Rename) (from, to resolvedPath, e syscall.Errno) {
+	exchange := m.Flags&command.RenameExchange != 0
+	if m.Flags&^(command.RenameExchange|command.RenameNoReplace|command.RenameWhiteout) != 0 || exchange && m.Flags != command.RenameExchange {
+		return from, to, syscall.EINVAL
+	}
+	if from, e = c.walkPath(m.Old, followNever, &c.Cred); e == 0 {
+		to, e = c.walkPath(m.New, followNever, &c.Cred)
+	}
+	if e == 0 {
+		e = c.checkRenamePaths(from, to, exchange, m.Flags&command.RenameNoReplace != 0)
+	}
+	if e != 0 || isSameInode(from, to) {
+		return from, to, e
+	}
+	if e = c.checkRenameAccess(from, to, exchange); e == 0 && !exchange && to.node != nil && to.node.Mode.IsDir() && to.node.Size > 0 {
+		e = syscall.ENOTEMPTY
+	}
+	return from, to, e
+}
+
+func isSameInode(from, to resolvedPath) bool { return to.node != nil && from.node.Ino == to.node.Ino }
 
 // checkRenamePaths checks the conditions of rename(2) that do not depend on permissions.
 func (c *applier) checkRenamePaths(from, to resolvedPath, exchange, noReplace bool) syscall.Errno {
@@ -119,9 +132,6 @@ func (c *applier) checkRenameAccess(from, to resolvedPath, exchange bool) syscal
 }
 
 func (c *applier) moveEntry(from, to resolvedPath) command.Result {
-	if to.node != nil && to.node.Mode.IsDir() && to.node.Size > 0 {
-		return fail(syscall.ENOTEMPTY)
-	}
 	n, src, dst := c.inodes.edit(from.node.Ino), c.inodes.edit(from.dir.Ino), c.inodes.edit(to.dir.Ino)
 	c.removeEntry(src, from.name)
 	c.setEntry(dst, to.name, n)

@@ -34,6 +34,7 @@ func (c *applier) repair(m *command.Repair) command.Result {
 	}
 	if m.Namespace {
 		c.rebuildHardLinks()
+		c.repairUsage()
 	}
 	for _, ino := range m.Truncate {
 		if n := c.inodes.edit(ino); n != nil && n.Mode.IsRegular() && !n.Writing {

@@ -53,6 +53,7 @@ func (c *applier) setAttr(m *command.SetAttr) command.Result {
 	r := c.inodeResult(n)
 	if m.Mask&command.SetSize != 0 {
 		_, r.FencePending = c.fences.Get(fence{ino: n.Ino})
+		r.OverQuota = !c.mayGrow(n, 1)
 	}
 	return r
 }
@@ -78,6 +79,9 @@ func (c *applier) checkSetAttr(n *inode, m *command.SetAttr) syscall.Errno {
 	}
 	if e == 0 && m.Mask&setTimes != 0 {
 		e = c.checkSetTimes(n, m)
+	}
+	if e == 0 && m.Mask&(command.SetSize|command.CheckQuota) != 0 && !c.mayGrow(n, m.Size-n.Size) {
+		e = syscall.EDQUOT
 	}
 	return e
 }

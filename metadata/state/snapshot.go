@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"hash/crc32"
 	"io"
+	"maps"
 
 	"github.com/benchfs/benchfs/internal/codec"
 )
@@ -24,13 +25,13 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 // Snapshot is an immutable point-in-time view of a [State].
 type Snapshot struct{ tables }
 
-// Freeze returns a snapshot of the state. It takes constant time because the tables are
-// copy-on-write.
+// Freeze returns a snapshot of the state. Its cost does not depend on the number of files, because the
+// tables are copy-on-write.
 func (s *State) Freeze() *Snapshot {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	t := s.tables
-	t.usage, t.hardLinks = nil, nil // derived from the inodes and dentries
+	t.usage, t.hardLinks = maps.Clone(s.usage), nil // hardLinks is derived from the dentries
 	t.inodes = s.inodes.clone()
 	t.dentries = s.dentries.Copy()
 	t.symlinks = s.symlinks.Copy()
@@ -51,6 +52,8 @@ func (s *State) Freeze() *Snapshot {
 	t.manifest = s.manifest.Copy()
 	t.unlisted = s.unlisted.Copy()
 	t.revokedCerts = s.revokedCerts.Copy()
+	t.trees = s.trees.Copy()
+	t.userQuotas = s.userQuotas.Copy()
 	return &Snapshot{t}
 }
 

@@ -41,6 +41,8 @@ var sections = []section{
 		func(t *tables) *btree.BTreeG[command.RevokeCertificate] { return t.revokedCerts },
 		func(c *codec.Coder, r *command.RevokeCertificate) { r.Code(c) },
 	},
+	treeSection[tree]{func(t *tables) *btree.BTreeG[tree] { return t.trees }, codeTree},
+	treeSection[userQuota]{func(t *tables) *btree.BTreeG[userQuota] { return t.userQuotas }, codeUserQuota},
 }
 
 // globalsSection holds the counters, the default layout and the cluster map.
@@ -148,6 +150,18 @@ func (s treeSection[T]) read(t *tables, c *codec.Coder) {
 		return
 	}
 	tree.Load(v)
+}
+
+func codeTree(c *codec.Coder, x *tree) {
+	codec.Uint(c, &x.dir)
+	x.limit.Code(c)
+	x.used.Code(c)
+	codec.Uint(c, &x.countID)
+}
+
+func codeUserQuota(c *codec.Coder, q *userQuota) {
+	codec.Uint(c, &q.uid)
+	q.limit.Code(c)
 }
 
 func codeRevocation(c *codec.Coder, r *revocation) {

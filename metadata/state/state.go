@@ -77,6 +77,8 @@ type tables struct {
 
 	hardLinks    *btree.BTreeG[hardLink]
 	revokedCerts *btree.BTreeG[command.RevokeCertificate]
+	trees        *btree.BTreeG[tree]
+	userQuotas   *btree.BTreeG[userQuota]
 }
 
 // New returns the state of an empty file system whose root directory belongs to UID 0.
@@ -120,6 +122,8 @@ func emptyTables() tables {
 
 		hardLinks:    newTree(hardLinkLess),
 		revokedCerts: newTree(func(a, b command.RevokeCertificate) bool { return a.Serial < b.Serial }),
+		trees:        newTree(func(a, b tree) bool { return a.dir < b.dir }),
+		userQuotas:   newTree(func(a, b userQuota) bool { return a.uid < b.uid }),
 	}
 }
 
@@ -189,7 +193,7 @@ func (c *applier) dispatchNamespace(cmd command.Command) command.Result {
 	case *command.CreateMany:
 		return c.createMany(m)
 	}
-	return fail(syscall.ENOSYS)
+	return c.dispatchQuota(cmd)
 }
 
 func (c *applier) dispatch(cmd command.Command) command.Result {

@@ -1,18 +1,17 @@
 package state
 
 import (
+	"context"
+	"fmt"
 	"maps"
-	"math"
+	"slices"
 
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata/command"
 )
 
-// Usage is the resource usage of a user or a directory tree, as counted for quotas.
-type Usage struct {
-	Files int64 // inodes of any type
-	Bytes int64 // logical size of regular files, including holes
-}
+// Usage is the usage of a user or a directory tree, or a limit on it.
+type Usage = command.Usage
 
 // accountInode adds n to its owner's usage (sign 1) or subtracts it (sign -1).
 func (t *tables) accountInode(n *inode, sign int64) {
@@ -29,166 +28,273 @@ func (t *tables) accountInode(n *inode, sign int64) {
 	t.usage[n.UID] = u
 }
 
-// UserUsage returns a user's usage. It excludes writes that clients have not reported yet.
-func (s *State) UserUsage(uid uint32) Usage {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	return s.usage[uid]
+// tree counts the usage below a directory. It exists for directories that have a quota, and without a
+// limit for those about to be moved. Every command keeps used up to date; while a count is pending, it is
+// off by a constant. See docs/decisions/0030-quotas.md.
+type tree struct {
+	dir     posix.Ino
+	limit   Usage
+	used    command.TreeUsage
+	countID uint64 // version at which the pending count became necessary, or 0
 }
 
-// UsageByUser returns a copy of all users' usage, keyed by UID.
-func (s *State) UsageByUser() map[uint32]Usage {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	return maps.Clone(s.usage)
+// maxInlineLinks bounds how much of a tree a command examines. The leader counts larger ones. Only tests
+// change it.
+var maxInlineLinks int64 = 1000
+
+// treeUsage returns what n adds to a tree.
+func (n *inode) treeUsage() (u command.TreeUsage) {
+	if u.Files = 1; n.Mode.IsRegular() {
+		u.Bytes = n.Size
+	}
+	if n.Nlink > 1 && !n.Mode.IsDir() {
+		u.Linked = 1
+	}
+	return u
 }
 
-// Exceeds reports whether adding delta to u would exceed limit. A zero field of limit means
-// unlimited, and a field that does not grow never exceeds its limit.
-func (u Usage) Exceeds(delta, limit Usage) bool {
-	return limit.Files > 0 && delta.Files > 0 && u.Files+delta.Files > limit.Files || limit.Bytes > 0 && delta.Bytes > 0 && u.Bytes+delta.Bytes > limit.Bytes
-}
-
-// UsageDelta estimates the usage that a client command would add, which is zero for a retry of an
-// applied command. top is the top-level directory to charge, or 0 if there is none or the command
-// identifies its file only by inode number.
-func (s *State) UsageDelta(e *command.Entry) (delta Usage, top posix.Ino) {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	if _, done := s.results.Get(cachedResult{session: e.Session, seq: e.Seq}); done {
-		return Usage{}, 0
+// findTrees returns the trees that contain the entries of dir, innermost first.
+func (t *tables) findTrees(dir posix.Ino) (found []posix.Ino) {
+	if t.trees.Len() == 0 {
+		return nil
 	}
-	delta, at := s.usageDelta(e)
-	switch e.Cmd.(type) {
-	case *command.Rename, *command.Link:
-		return delta, s.topDirOfPath(at, true, &e.Cred)
-	}
-	return delta, s.topDirOfPath(at, false, &e.Cred)
-}
-
-// topDirOfPath returns the top-level directory that contains a path, or 0.
-func (t *tables) topDirOfPath(at command.At, noFollow bool, cred *posix.Cred) posix.Ino {
-	if p, errno := t.walkPath(at, followUnless(noFollow), cred); errno == 0 && p.dir != nil {
-		return t.topDirOf(p.dir.Ino)
-	}
-	return 0
-}
-
-// moveUsage estimates the usage that a rename or link adds to the destination's top-level
-// directory. A subtree is not traversed, so moving one requires only a nominal amount of quota.
-func (t *tables) moveUsage(from, to command.At, cred *posix.Cred) Usage {
-	n, _ := t.findInode(from, true, cred)
-	if n == nil || t.topDirOfPath(from, true, cred) == t.topDirOfPath(to, true, cred) {
-		return Usage{}
-	}
-	if from.Path == "" { // link by inode number, as mounts do: probably within the same tree
-		return Usage{Bytes: 1}
-	}
-	if old, _ := t.findInode(to, true, cred); old != nil {
-		return Usage{Bytes: n.Size - old.Size}
-	}
-	return Usage{Files: 1, Bytes: max(n.Size, 1)}
-}
-
-// topDirOf returns the top-level directory that is or contains dir, or 0.
-func (t *tables) topDirOf(dir posix.Ino) posix.Ino {
 	for range t.inodes.count { // bounded, because a corrupt tree may contain a cycle
-		up, ok := t.dentries.Get(dentry{dir: dir, name: ".."})
-		if !ok || dir == posix.RootIno {
+		if _, ok := t.trees.Get(tree{dir: dir}); ok {
+			found = append(found, dir)
+		}
+		if dir == posix.RootIno || dir == 0 {
 			break
 		}
-		if up.ino() == posix.RootIno {
-			return dir
-		}
-		dir = up.ino()
+		dir = t.parent(dir)
 	}
-	return 0
+	return found
 }
 
-// TopDir is a top-level directory (a child of the root) and the usage of its subtree.
-type TopDir struct {
-	Ino  posix.Ino
-	Path string
-	Usage
-}
-
-// TopDirs returns the usage of the top-level directories whose path is accepted by wanted. It
-// traverses their subtrees. A file with several hard links in one subtree counts once.
-func (s *Snapshot) TopDirs(wanted func(path string) bool) (all []TopDir) {
-	s.scanEntries(posix.RootIno, func(d dentry) {
-		if d.mode().IsDir() && wanted("/"+d.name) {
-			all = append(all, TopDir{d.ino(), "/" + d.name, s.subtreeUsage(d.ino())})
-		}
-	})
-	return all
-}
-
-func (t *tables) subtreeUsage(top posix.Ino) (sum Usage) {
-	seen := map[posix.Ino]bool{top: true} // only directories and hard-linked files can recur
-	for todo := []posix.Ino{top}; len(todo) > 0; todo = todo[1:] {
-		t.scanEntries(todo[0], func(d dentry) {
-			n := t.inodes.get(d.ino())
-			if n == nil || seen[n.Ino] {
-				return
-			}
-			if n.Nlink > 1 || n.Mode.IsDir() {
-				seen[n.Ino] = true
-			}
-			if sum.Files++; n.Mode.IsRegular() {
-				sum.Bytes += min(n.Size, math.MaxInt64/2-sum.Bytes)
-			} else if n.Mode.IsDir() {
-				todo = append(todo, n.Ino)
-			}
+// findTreesOf returns the trees that contain a link to n.
+func (t *tables) findTreesOf(n *inode) (found []posix.Ino) {
+	if t.trees.Len() > 0 && n.Nlink > 0 {
+		t.scanParents(n, func(dir posix.Ino) bool {
+			found = union(found, t.findTrees(dir))
+			return len(found) < t.trees.Len()
 		})
 	}
-	return sum
+	return found
 }
 
-// scanEntries calls fn for each entry of dir except "..".
-func (t *tables) scanEntries(dir posix.Ino, fn func(dentry)) {
-	t.dentries.Ascend(dentry{dir: dir}, func(d dentry) bool {
-		if d.dir == dir && d.name != ".." {
-			fn(d)
-		}
-		return d.dir == dir
-	})
+// findTreesWithout returns those of trees that contain no link to n.
+func (t *tables) findTreesWithout(n *inode, trees []posix.Ino) []posix.Ino {
+	if len(trees) > 0 && n.Nlink > 0 {
+		t.scanParents(n, func(dir posix.Ino) bool {
+			trees = difference(trees, t.findTrees(dir))
+			return len(trees) > 0
+		})
+	}
+	return trees
 }
 
-// usageDelta estimates the usage that a command would add, and returns the path to charge.
-func (t *tables) usageDelta(e *command.Entry) (delta Usage, at command.At) {
-	switch m := e.Cmd.(type) {
-	case *command.Create:
-		at = m.At
-		if n, _ := t.findInode(m.At, m.NoFollow, &e.Cred); n == nil || m.Tmpfile {
-			delta.Files = 1
-		}
-		if m.Write {
-			delta.Bytes = delta.Files // a file created for writing needs at least one byte of quota
-		}
-	case *command.Mkdir:
-		delta.Files, at = 1, m.At
-	case *command.Symlink:
-		delta.Files, at = 1, m.At
-	case *command.Rename:
-		delta, at = t.moveUsage(m.Old, m.New, &e.Cred), m.New
-		if m.Flags&command.RenameWhiteout != 0 {
-			delta.Files++
-		}
-	case *command.Link:
-		delta, at = t.moveUsage(m.Old, m.New, &e.Cred), m.New
-	case *command.CreateMany:
-		if len(m.Files) == 0 {
-			break
-		}
-		at = command.At{Dir: m.Dir, Path: m.Files[0].Name}
-		delta.Files = int64(len(m.Files))
-	case *command.SetAttr:
-		if n, _ := t.findInode(m.At, m.NoFollow, &e.Cred); n != nil && m.Mask&(command.SetSize|command.CheckQuota) != 0 {
-			delta.Bytes, at = m.Size-n.Size, m.At
-		}
-		if m.Mask&command.CheckQuota != 0 {
-			at = command.At{Dir: posix.RootIno, Path: m.QuotaDir + "/file"}
+func difference(a, b []posix.Ino) []posix.Ino {
+	return slices.DeleteFunc(slices.Clone(a), func(ino posix.Ino) bool { return slices.Contains(b, ino) })
+}
+
+func union(a, b []posix.Ino) []posix.Ino { return slices.Concat(a, difference(b, a)) }
+
+// chargeTrees adds u to the given trees (sign 1) or subtracts it (sign -1).
+func (t *tables) chargeTrees(trees []posix.Ino, u command.TreeUsage, sign int64) {
+	for _, dir := range trees {
+		x, _ := t.trees.Get(tree{dir: dir})
+		x.used = x.used.Plus(u, sign)
+		t.trees.Set(x)
+	}
+}
+
+// beginRelink takes inodes out of the given trees, in which their links are about to change. The function
+// that it returns charges them to the trees that contain them by then.
+func (t *tables) beginRelink(trees []posix.Ino, inos ...posix.Ino) (finish func()) {
+	if t.trees.Len() == 0 {
+		return func() {}
+	}
+	affected := make(map[posix.Ino][]posix.Ino, len(inos))
+	for _, ino := range inos {
+		if affected[ino] = trees; t.inodes.get(ino).Nlink <= 2 { // its other tree's Linked may change
+			affected[ino] = union(trees, t.findTreesOf(t.inodes.get(ino)))
 		}
 	}
-	return delta, at
+	charge := func(sign int64) {
+		for ino, trees := range affected { // in any order: the sums are the same
+			n := t.inodes.get(ino)
+			t.chargeTrees(difference(trees, t.findTreesWithout(n, trees)), n.treeUsage(), sign)
+			if n.Nlink == 0 {
+				t.trees.Delete(tree{dir: ino})
+			}
+		}
+	}
+	charge(-1)
+	return func() { charge(1) }
+}
+
+// sumTree returns the usage below top. It passes each inode to visit, and stops if that returns false.
+func (t *tables) sumTree(top posix.Ino, visit func(*inode) bool) (sum command.TreeUsage, complete bool) {
+	seen := map[posix.Ino]bool{} // only files with several links can recur
+	complete = true
+	for todo := []posix.Ino{top}; len(todo) > 0 && complete; {
+		dir := todo[len(todo)-1]
+		todo = todo[:len(todo)-1]
+		t.dentries.Ascend(dentry{dir: dir}, func(d dentry) bool {
+			if d.dir != dir || d.name == ".." {
+				return d.dir == dir
+			}
+			n := t.inodes.get(d.ino())
+			if n == nil || seen[n.Ino] {
+				return true
+			}
+			u := n.treeUsage()
+			if sum = sum.Plus(u, 1); u.Linked > 0 {
+				seen[n.Ino] = true
+			}
+			if n.Mode.IsDir() && n.Ino != top && t.parent(n.Ino) == dir { // a corrupt tree may contain a cycle
+				todo = append(todo, n.Ino)
+			}
+			complete = visit(n)
+			return complete
+		})
+	}
+	return sum, complete
+}
+
+// contents describes what is below an inode, as far as a command can tell.
+type contents struct {
+	total  command.TreeUsage
+	linked []posix.Ino       // the files with several links; their other links may be in any tree
+	rest   command.TreeUsage // total less linked
+	exact  bool              // otherwise, total and rest are estimates and linked is empty
+}
+
+// findContents takes the contents of n from its tree's counter if it can, and otherwise examines a bounded
+// number of them.
+func (t *tables) findContents(n *inode) (c contents) {
+	if !n.Mode.IsDir() {
+		return contents{exact: true}
+	}
+	own, counted := t.trees.Get(tree{dir: n.Ino})
+	if counted = counted && own.countID == 0; counted && own.used.Linked == 0 {
+		return contents{total: own.used, rest: own.used, exact: true}
+	}
+	links := int64(0)
+	c.total, c.exact = t.sumTree(n.Ino, func(n *inode) bool {
+		if u := n.treeUsage(); u.Linked > 0 {
+			c.linked, links = append(c.linked, n.Ino), links+int64(n.Nlink)
+		} else {
+			c.rest, links = c.rest.Plus(u, 1), links+1
+		}
+		return links <= maxInlineLinks
+	})
+	switch {
+	case c.exact:
+		return c
+	case counted:
+		return contents{total: own.used, rest: own.used}
+	}
+	return contents{total: c.total, rest: c.total}
+}
+
+// ensureTree returns the tree of directory n. The caller must store a new one.
+func (c *applier) ensureTree(n *inode) tree {
+	x, ok := c.trees.Get(tree{dir: n.Ino})
+	if !ok {
+		found := c.findContents(n)
+		if x = (tree{dir: n.Ino, used: found.total}); !found.exact {
+			x.countID = c.version
+		}
+	}
+	return x
+}
+
+func (c *applier) trackTree(m *command.TrackTree) command.Result {
+	if n := c.inodes.get(m.Dir); n != nil && n.Mode.IsDir() && n.Nlink > 0 && c.trees.Len() > 0 {
+		c.trees.Set(c.ensureTree(n))
+	}
+	return command.Result{}
+}
+
+// requestCount marks the usage of a tree as inexact, which voids any count in progress.
+func (c *applier) requestCount(dir posix.Ino) {
+	x, _ := c.trees.Get(tree{dir: dir})
+	x.countID = c.version
+	c.trees.Set(x)
+}
+
+func (c *applier) correctUsage(m *command.CorrectUsage) command.Result {
+	if x, _ := c.trees.Get(tree{dir: m.Dir}); x.countID == m.ID && m.ID != 0 {
+		x.used, x.countID = x.used.Plus(m.Delta, 1), 0
+		c.trees.Set(x)
+	}
+	return command.Result{}
+}
+
+// UncountedQuotas returns the directories with a quota whose usage the leader must count.
+func (s *State) UncountedQuotas() (dirs []posix.Ino) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	s.trees.Scan(func(x tree) bool {
+		if x.countID != 0 && x.limit != (Usage{}) {
+			dirs = append(dirs, x.dir)
+		}
+		return true
+	})
+	return dirs
+}
+
+// CountTree traverses the tree of dir and returns the command that completes its pending count, or nil if
+// there is none. The command is valid however much the tree has changed since s. It fails if ctx ends.
+func (s *Snapshot) CountTree(ctx context.Context, dir posix.Ino) (*command.CorrectUsage, error) {
+	x, _ := s.trees.Get(tree{dir: dir})
+	if x.countID == 0 {
+		return nil, nil
+	}
+	sum, complete := s.sumTree(dir, func(*inode) bool { return ctx.Err() == nil })
+	if !complete {
+		return nil, ctx.Err()
+	}
+	return &command.CorrectUsage{Dir: dir, ID: x.countID, Delta: sum.Plus(x.used, -1)}, nil
+}
+
+// recountUsers returns the usage of all users, from their inodes.
+func (t *tables) recountUsers() map[uint32]Usage {
+	sums := tables{usage: map[uint32]Usage{}}
+	t.inodes.scan(func(n *inode) bool {
+		sums.accountInode(n, 1)
+		return true
+	})
+	return sums.usage
+}
+
+// checkUsage compares the counters with a recount. The namespace must be consistent.
+func (t *tables) checkUsage() (problems []Inconsistency) {
+	t.trees.Scan(func(x tree) bool {
+		if x.countID != 0 {
+			return true
+		}
+		if want, _ := t.sumTree(x.dir, func(*inode) bool { return true }); x.used != want {
+			problems = append(problems, Inconsistency{Kind: WrongUsage, Ino: x.dir, Text: fmt.Sprintf("has usage %+v, should be %+v", x.used, want)})
+		}
+		return true
+	})
+	want := t.recountUsers()
+	all := maps.Clone(want)
+	maps.Copy(all, t.usage)
+	for _, uid := range slices.Sorted(maps.Keys(all)) {
+		if t.usage[uid] != want[uid] {
+			text := fmt.Sprintf("records usage %+v for user %d, should be %+v", t.usage[uid], uid, want[uid])
+			problems = append(problems, Inconsistency{Kind: WrongUsage, Ino: posix.RootIno, Text: text})
+		}
+	}
+	return problems
+}
+
+// repairUsage recounts the users, and leaves the trees to the leader.
+func (c *applier) repairUsage() {
+	c.usage = c.recountUsers()
+	for _, x := range c.trees.Items() {
+		c.requestCount(x.dir)
+	}
 }

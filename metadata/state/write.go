@@ -40,6 +40,7 @@ func (c *applier) openWriter(n *inode, created, mayGrant bool) command.Result {
 
 func (c *applier) writerResult(n *inode) command.Result {
 	r := c.inodeResult(n)
+	r.OverQuota = !c.mayGrow(n, 1)
 	if n.HasXattrs {
 		_, r.HasCaps = c.xattrs.Get(xattr{ino: n.Ino, name: posix.XattrCapability})
 	}
@@ -108,6 +109,7 @@ func (c *applier) updateWriting(n *inode) {
 }
 
 func (c *applier) setSize(n *inode, size int64) {
+	c.chargeTrees(c.findTreesOf(n), command.TreeUsage{Usage: Usage{Bytes: size - n.Size}}, 1)
 	c.accountInode(n, -1)
 	n.Size = size
 	c.accountInode(n, 1)

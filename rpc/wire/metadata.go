@@ -18,7 +18,7 @@ var (
 	Lookup    = Method[LookupRequest, LookupReply]{ID: 0x0101, Name: "meta.lookup", Idempotent: true}
 	ReadDir   = Method[ReadDirRequest, ReadDirReply]{ID: 0x0102, Name: "meta.readdir", Idempotent: true}
 	Xattr     = Method[XattrRequest, XattrReply]{ID: 0x0103, Name: "meta.xattr", Idempotent: true}
-	StatFS    = Method[Empty, StatFSReply]{ID: 0x0104, Name: "meta.statfs", Idempotent: true}
+	StatFS    = Method[StatFSRequest, StatFSReply]{ID: 0x0104, Name: "meta.statfs", Idempotent: true}
 	KeepAlive = Method[KeepAliveRequest, KeepAliveReply]{ID: 0x0105, Name: "meta.keepalive", Idempotent: true}
 )
 
@@ -181,11 +181,18 @@ func (m *XattrReply) Code(c *codec.Coder) {
 	codec.Slice(c, &m.Names, (*codec.Coder).String)
 }
 
+// StatFSRequest names the inode whose directory quotas are wanted, or 0.
+type StatFSRequest struct{ Ino posix.Ino }
+
+// Code implements [codec.Message].
+func (m *StatFSRequest) Code(c *codec.Coder) { codec.Uint(c, &m.Ino) }
+
 // StatFSReply reports file system capacity and usage.
 type StatFSReply struct {
 	Bytes, Free int64 // summed over all serving targets
 	Inodes      int64 // in use
 	Replicas    int   // default replication factor
+	Quota       DirSpace
 }
 
 // Code implements [codec.Message].
@@ -194,6 +201,7 @@ func (m *StatFSReply) Code(c *codec.Coder) {
 	codec.Int(c, &m.Free)
 	codec.Int(c, &m.Inodes)
 	codec.Int(c, &m.Replicas)
+	m.Quota.Code(c)
 }
 
 // KeepAliveRequest renews a session and reports the inodes it has open for reading. After a change
@@ -208,7 +216,8 @@ type KeepAliveRequest struct {
 	Caches  []CacheUsage
 	// Horizon is a [RecallsReply].Version. A mount opens leased files without an RPC; those that it still
 	// could open at that version are reported by now.
-	Horizon uint64
+	Horizon  uint64
+	Subjects QuotaSubjects // only while [QuotaState].Enabled
 }
 
 // CacheUsage holds the statistics of one client cache.
@@ -244,8 +253,7 @@ func (m *Usage) Code(c *codec.Coder) {
 type Limit struct {
 	Filter, Name    string
 	Bytes, Requests uint64 // per second; 0 means unlimited
-	Quota           bool   // the user has a storage quota
-	Full            bool   // quota reached: files cannot grow; a job or client cannot write
+	Full            bool   // a job or client has reached its quota on bytes written
 }
 
 // Code implements [codec.Message].
@@ -254,7 +262,6 @@ func (m *Limit) Code(c *codec.Coder) {
 	c.String(&m.Name)
 	codec.Uint(c, &m.Bytes)
 	codec.Uint(c, &m.Requests)
-	c.Bool(&m.Quota)
 	c.Bool(&m.Full)
 }
 
@@ -268,6 +275,7 @@ func (m *KeepAliveRequest) Code(c *codec.Coder) {
 	codec.Messages(c, &m.Usage)
 	codec.Messages(c, &m.Caches)
 	codec.Uint(c, &m.Horizon)
+	m.Subjects.Code(c)
 }
 
 // KeepAliveReply confirms a session renewal. If the leader's Term has changed, the client
@@ -278,6 +286,7 @@ type KeepAliveReply struct {
 	Epoch placement.Epoch // latest cluster map epoch
 	// Limits covers the client and each user, job and directory it has reported usage for.
 	Limits []Limit
+	Quotas QuotaState
 }
 
 // Code implements [codec.Message].
@@ -286,4 +295,5 @@ func (m *KeepAliveReply) Code(c *codec.Coder) {
 	codec.Uint(c, &m.TTLMs)
 	codec.Uint(c, &m.Epoch)
 	codec.Messages(c, &m.Limits)
+	m.Quotas.Code(c)
 }

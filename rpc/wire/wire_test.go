@@ -37,6 +37,7 @@ func of[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](m wire.Method[Req, R
 func methods() []method {
 	all := []method{
 		of(wire.Lookup), of(wire.ReadDir), of(wire.Xattr), of(wire.StatFS), of(wire.KeepAlive),
+		of(wire.SetQuota), of(wire.ListQuotas),
 		of(wire.ReadChunk), of(wire.WriteChunk), of(wire.PunchChunk), of(wire.SyncChunks), of(wire.ChunkMap), of(wire.LocateChunk),
 		of(wire.FileExtent), of(wire.FenceFile), of(wire.RemoveFiles), of(wire.Replicate), of(wire.ListChunks),
 		of(wire.CopyChunk), of(wire.Scrub), of(wire.Committed), of(wire.ReconcileChunk), of(wire.FindUndone), of(wire.CompareChunks),

@@ -24,6 +24,7 @@ func TestDumpAndLoad(t *testing.T) {
 		ln a/1 a/b/one; ln -s ../1 a/b/link; truncate -s 9M sparse; echo end >>sparse; chmod 600 a/2; [ "$(id -u)" != 0 ] || chown 5:6 a/3`)
 	c.Run("sync", dir+"/src", ":/src")
 	want := sh(t, dir+"/src", listTreeScript)
+	c.Run("quota", "set", "--files", "100", "/src/a")
 
 	fs := c.Client()
 	if err := fs.Mkdir("/load", 0o755); err != nil {
@@ -47,6 +48,9 @@ func TestDumpAndLoad(t *testing.T) {
 	}
 	checkCorruptDumpsRejected(t, c, dir+"/names")
 	c.Run("load", dir+"/names")
+	if all := listQuotas(t, c); len(all) != 1 || all[0].Path != "/src/a" || all[0].Used.Files != 42 || all[0].Used.Bytes != 40*30000 {
+		t.Errorf("restored quotas = %+v", all)
+	}
 	c.Run("sync", ":/src", dir+"/back")
 	if got := sh(t, dir+"/back", listTreeScript); got != want {
 		t.Errorf("restored tree differs: %s", firstDiff(want, got))

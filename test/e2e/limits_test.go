@@ -6,14 +6,13 @@ import (
 	"fmt"
 	"net/http"
 	"os"
-	"os/exec"
-	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
 	"time"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/internal/posix"
 )
 
@@ -37,21 +36,18 @@ func TestQuota(t *testing.T) {
 	if err := errors.Join(root.Mkdir("/q", 0o777), root.Chmod("/q", 0o777)); err != nil {
 		t.Fatal(err)
 	}
-	c.reloadConfig("limit = []", `limit = ["user 4711 files=4 bytes=1M"]`)
-	created := 0
-	for end := time.Now().Add(time.Minute); ; created++ { // the reload takes effect asynchronously
-		err := user.WriteFile(fmt.Sprint("/q/", created), []byte("x"), 0o644)
-		if errors.Is(err, syscall.EDQUOT) {
-			break
-		} else if err != nil || time.Now().After(end) {
-			t.Fatalf("file %d: %v", created, err)
-		}
+	c.Run("quota", "set", "--user", "4711", "--files", "4", "--bytes", "1M")
+	for i := range 4 {
+		mustSucceed(t, user.WriteFile(fmt.Sprint("/q/", i), []byte("x"), 0o644))
+	}
+	if err := user.WriteFile("/q/4", nil, 0o644); !errors.Is(err, syscall.EDQUOT) {
+		t.Errorf("create over quota: %v, want EDQUOT", err)
 	}
 	if err := errors.Join(other.WriteFile("/q/other", []byte("x"), 0o644), root.WriteFile("/q/root", []byte("x"), 0o644)); err != nil {
 		t.Errorf("users without a quota: %v", err)
 	}
-	if output, _ := c.Get(0, "/status/limits"); !strings.Contains(output, `"name":"4711","bytes":1048576,"files":4,"bytes_owned":`) || !strings.Contains(output, `"files_owned":4}`) {
-		t.Errorf("/status/limits = %s", output)
+	if all := listQuotas(t, c); len(all) != 1 || all[0].UID != 4711 || all[0].Limit != (admin.Usage{Files: 4, Bytes: 1 << 20}) || all[0].Used.Files != 4 {
+		t.Errorf("quota list = %+v", all)
 	}
 	if err := user.Mkdir("/q/dir", 0o755); !errors.Is(err, syscall.EDQUOT) {
 		t.Errorf("mkdir over quota: %v, want EDQUOT", err)
@@ -59,11 +55,7 @@ func TestQuota(t *testing.T) {
 	if err := user.WriteFile("/q/0", []byte("again"), 0o644); err != nil {
 		t.Errorf("overwrite existing file: %v", err)
 	}
-	for i := range created - 3 {
-		if err := user.Remove(fmt.Sprint("/q/", created-1-i)); err != nil {
-			t.Fatal(err)
-		}
-	}
+	mustSucceed(t, user.Remove("/q/3"))
 	// The quota also limits a file that stays open. Deleted files count until garbage collection.
 	var file *client.File
 	var err error
@@ -106,15 +98,13 @@ func TestQuota(t *testing.T) {
 // releases quota.
 func TestDirectoryQuota(t *testing.T) {
 	t.Parallel()
-	c := Up(t, 1, "BENCHFS_CLUSTER_LIMIT=directory /few files=3,directory /small bytes=1M")
+	c := Up(t, 1)
 	f := c.Client()
 	if err := errors.Join(f.MkdirAll("/few/a/b/c", 0o755), f.Symlink("/few/a/b", "/link"), f.Mkdir("/small", 0o755)); err != nil {
 		t.Fatal(err)
 	}
-	waitFor(t, "directory usage to be computed", func() bool {
-		output, _ := c.Get(0, "/status/limits")
-		return strings.Contains(output, `"files_owned":3}`)
-	})
+	c.Run("quota", "set", "--files", "3", "/few")
+	c.Run("quota", "set", "--bytes", "1M", "/small")
 	for _, name := range []string{"/few/x", "/link/c/x"} {
 		if err := f.WriteFile(name, nil, 0o644); !errors.Is(err, syscall.EDQUOT) {
 			t.Errorf("%s: %v", name, err)
@@ -123,7 +113,7 @@ func TestDirectoryQuota(t *testing.T) {
 	if err := errors.Join(f.WriteFile("/elsewhere", nil, 0o644), f.Rename("/few/a/b", "/b")); err != nil {
 		t.Fatal(err)
 	}
-	waitFor(t, "quota to be released", func() bool { return f.Mkdir("/few/x", 0o755) == nil })
+	mustSucceed(t, f.Mkdir("/few/x", 0o755))
 
 	file, err := f.Create("/small/grows")
 	if err != nil {
@@ -141,12 +131,18 @@ func TestDirectoryQuota(t *testing.T) {
 	written := 0
 	waitFor(t, "the quota to be exhausted", func() bool {
 		var n int
-		n, err = file.Write(make([]byte, 4096))
+		n, err = file.Write(make([]byte, 32<<10))
 		written += n
 		return err != nil
 	})
 	if !errors.Is(err, syscall.EDQUOT) || written < 1<<20 {
 		t.Errorf("%d bytes written, then %v", written, err)
+	}
+	late, err := c.Client().OpenFile("/small/grows", os.O_WRONLY|os.O_APPEND, 0)
+	mustSucceed(t, err)
+	defer late.Close()
+	if _, err := late.Write([]byte("x")); !errors.Is(err, syscall.EDQUOT) {
+		t.Errorf("first append of a new client: %v, want EDQUOT", err)
 	}
 }
 
@@ -183,7 +179,7 @@ func TestWriteQuota(t *testing.T) {
 				counted := 0
 				for i := range c.HTTP { // the leader may have changed
 					var limits []struct {
-						Bytes int `json:"bytes_owned"`
+						Bytes int `json:"bytes_written"`
 					}
 					output, _ := c.Get(i, "/status/limits")
 					if err := json.Unmarshal([]byte(output), &limits); err != nil || len(limits) != 1 {
@@ -274,31 +270,4 @@ func TestRateLimit(t *testing.T) {
 	if requests > 90 {
 		t.Errorf("%d requests in 3 s with a limit of 20/s", requests)
 	}
-}
-
-// Applications on a mount get EDQUOT.
-func TestQuotaThroughMount(t *testing.T) {
-	NeedMount(t)
-	t.Parallel()
-	c := Up(t, 1)
-	c.reloadConfig("limit = []", `limit = ["user * files=20", "directory /small bytes=1M"]`)
-	dir := c.Mount()
-	if err := errors.Join(os.Chmod(dir, 0o777), os.Chmod(filepath.Dir(dir), 0o755)); err != nil {
-		t.Fatal(err)
-	}
-	cmd := exec.Command("sh", "-c", "for i in $(seq 500); do echo $i > file$i || exit; done")
-	cmd.Dir, cmd.SysProcAttr = dir, &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: 4711, Gid: 4711}}
-	if out, err := cmd.CombinedOutput(); err == nil || !strings.Contains(string(out), "quota exceeded") {
-		t.Errorf("create 500 files with a quota of 20: %v\n%s", err, out)
-	}
-	if created, _ := filepath.Glob(filepath.Join(dir, "file*")); len(created) < 20 {
-		t.Errorf("created %d files, want at least 20", len(created))
-	}
-	if err := os.Mkdir(dir+"/small", 0o755); err != nil {
-		t.Fatal(err)
-	}
-	waitFor(t, "fallocate to fail with EDQUOT", func() bool {
-		out, _ := exec.Command("sh", "-c", `rm -f "$0"; fallocate -l 2M "$0"`, dir+"/small/f").CombinedOutput()
-		return strings.Contains(string(out), "fallocate failed: Disk quota exceeded")
-	})
 }

@@ -1,0 +1,153 @@
+package main
+
+import (
+	"context"
+	"strconv"
+
+	"github.com/spf13/cobra"
+
+	"github.com/benchfs/benchfs/client/admin"
+)
+
+func quotaCommand(a *app) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "quota",
+		Short: "Set, list or remove the quotas of directories and users",
+		Args:  cobra.NoArgs,
+		RunE:  func(*cobra.Command, []string) error { return usagef("missing subcommand: set, list or remove") },
+	}
+	cmd.AddCommand(quotaSetCommand(a), quotaListCommand(a), quotaRemoveCommand(a))
+	return cmd
+}
+
+const quotaUserUsage = "the `USER` (name or UID) instead of a directory; '*' is each user without a quota of their own"
+
+func quotaSetCommand(a *app) *cobra.Command {
+	var user, bytes string
+	var limit admin.Usage
+	cmd := &cobra.Command{
+		Use:   "set {DIRECTORY | --user USER}",
+		Short: "Limit the bytes and files of a directory tree or a user",
+		Long: `Limit the bytes and files below a directory, or those that a user owns. The
+command replaces the previous quota, so an omitted limit becomes unlimited.
+
+Bytes are file sizes, including holes and regardless of replication. Files
+include directories and symbolic links. Quotas can be nested, follow their
+directory when it is renamed, and are shown by 'df DIRECTORY'. Root is exempt
+from user quotas, but not from directory quotas.`,
+		Example: `  benchfs quota set --bytes 10T --files 5000000 /projects/climate
+  benchfs quota set --bytes 50T --user alice
+  benchfs quota set --bytes 1T --user '*'`,
+		Args: cobra.MaximumNArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			if bytes != "" {
+				if limit.Bytes, err = parseSize(bytes); err != nil {
+					return err
+				}
+			}
+			if limit.Files < 0 || limit == (admin.Usage{}) {
+				return usagef("give a positive --bytes or --files, or use 'benchfs quota remove'")
+			}
+			return a.setQuota(cmd.Context(), args, user, limit)
+		},
+	}
+	cmd.Flags().StringVar(&bytes, "bytes", "", "limit on the total `SIZE`, such as 500G")
+	cmd.Flags().Int64Var(&limit.Files, "files", 0, "limit on the `NUMBER` of files")
+	cmd.Flags().StringVar(&user, "user", "", quotaUserUsage)
+	return cmd
+}
+
+func quotaRemoveCommand(a *app) *cobra.Command {
+	var user string
+	cmd := &cobra.Command{
+		Use:   "remove {DIRECTORY | --user USER}",
+		Short: "Remove the quota of a directory tree or a user",
+		Example: `  benchfs quota remove /projects/climate
+  benchfs quota remove --user alice`,
+		Args: cobra.MaximumNArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return a.setQuota(cmd.Context(), args, user, admin.Usage{})
+		},
+	}
+	cmd.Flags().StringVar(&user, "user", "", quotaUserUsage)
+	return cmd
+}
+
+// setQuota sets the quota of the directory in args, or of user.
+func (a *app) setQuota(ctx context.Context, args []string, user string, limit admin.Usage) error {
+	if (len(args) == 0) == (user == "") || len(args) > 0 && args[0] == "" {
+		return usagef("give either a directory or --user")
+	}
+	uid := admin.DefaultUser
+	if user != "" && user != "*" {
+		id, err := resolveID(user, lookupUser)
+		if err != nil {
+			return usagef("unknown user %q; give the numeric ID", user)
+		}
+		uid = uint32(id)
+	}
+	c, err := a.dialLeader(ctx)
+	if err != nil {
+		return err
+	}
+	if user != "" {
+		return admin.New(c).SetUserQuota(ctx, uid, limit)
+	}
+	counting, err := admin.New(c).SetDirQuota(ctx, args[0], limit)
+	if counting {
+		a.warn("the quota is set, but the existing files are still being counted; see 'benchfs quota list'")
+	}
+	return err
+}
+
+func quotaListCommand(a *app) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "list",
+		Short: "List the quotas and their usage",
+		Example: `  benchfs quota list
+  benchfs quota list --json`,
+		Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			c, err := a.dialLeader(cmd.Context())
+			if err != nil {
+				return err
+			}
+			all, err := admin.New(c).ListQuotas(cmd.Context())
+			if err != nil {
+				return err
+			} else if a.json {
+				return printJSON(a.out, all)
+			}
+			t := table{align: "-rrrr"}
+			t.add("QUOTA", "BYTES", "LIMIT", "FILES", "LIMIT")
+			count := func(n int64) string { return strconv.FormatInt(n, 10) }
+			for _, q := range all {
+				t.add(a.describeQuota(&q), humanSize(q.Used.Bytes), formatLimit(q.Limit.Bytes, humanSize), count(q.Used.Files), formatLimit(q.Limit.Files, count))
+			}
+			return t.print(a.out)
+		},
+	}
+	a.addJSONFlag(cmd)
+	return cmd
+}
+
+func (a *app) describeQuota(q *admin.Quota) string {
+	switch {
+	case q.Counting:
+		return a.printable(q.Path) + " (counting)"
+	case q.Path != "":
+		return a.printable(q.Path)
+	case q.UID == admin.DefaultUser:
+		return "user *"
+	case q.Default:
+		return "user " + userName(q.UID) + " (default)"
+	}
+	return "user " + userName(q.UID)
+}
+
+func formatLimit(n int64, format func(int64) string) string {
+	if n == 0 {
+		return "-"
+	}
+	return format(n)
+}

@@ -1,0 +1,71 @@
+package volume
+
+import (
+	"slices"
+	"time"
+
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// activeWriterTime is how long after its last write a file is still named in session renewals.
+const activeWriterTime = 3 * sessionTick
+
+// Data bypasses the leader, so a session enforces quotas on bytes itself. Opening a file tells it whether
+// the file may grow, and each renewal updates that.
+
+// listQuotaSubjects returns what a renewal asks the leader about, and the writers of those files.
+func (s *session) listQuotaSubjects() (subjects wire.QuotaSubjects, writers []*writer) {
+	if !s.hasQuotas.Load() {
+		return subjects, nil
+	}
+	for _, w := range s.writers.all() {
+		w.mu.Lock()
+		active := time.Since(w.lastUsed) < activeWriterTime
+		w.mu.Unlock()
+		if active || w.overQuota.Load() || !w.isClean() {
+			subjects.Files, writers = append(subjects.Files, w.ino), append(writers, w)
+		}
+	}
+	u := s.v.usage
+	u.mu.RLock()
+	defer u.mu.RUnlock()
+	for key := range u.accounts {
+		subjects.Users = append(subjects.Users, key.uid)
+	}
+	slices.Sort(subjects.Users)
+	subjects.Users = slices.Compact(subjects.Users)
+	return subjects, writers
+}
+
+// updateQuotas applies the leader's answer to listQuotaSubjects. It returns true if the session has only
+// now learned that there are quotas, and must ask again.
+func (s *session) updateQuotas(q *wire.QuotaState, writers []*writer) (again bool) {
+	slices.Sort(q.Full.Files)
+	for _, w := range writers {
+		_, full := slices.BinarySearch(q.Full.Files, w.ino)
+		w.overQuota.Store(full)
+	}
+	u := s.v.usage
+	u.mu.RLock()
+	for key, p := range u.accounts {
+		p.userOverQuota.Store(slices.Contains(q.Full.Users, key.uid))
+	}
+	u.mu.RUnlock()
+	if q.Limited {
+		s.queueUnreported()
+	}
+	return !s.hasQuotas.Swap(q.Enabled) && q.Enabled
+}
+
+// setOverQuota records whether the leader has said that w's file must not grow.
+func (w *writer) setOverQuota(full bool) {
+	if w.overQuota.Store(full); full {
+		w.s.hasQuotas.Store(true)
+	}
+}
+
+// isOverQuota reports whether a quota forbids a write that ends at the given offset.
+func (h *Handle) isOverQuota(end int64) bool {
+	w := h.binding.Load().w
+	return w != nil && w.overQuota.Load() && end > h.f.size.bytes() || h.account.overQuota()
+}

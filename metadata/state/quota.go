@@ -1,0 +1,321 @@
+package state
+
+import (
+	"maps"
+	"math"
+	"slices"
+	"syscall"
+
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+)
+
+// userQuota limits the inodes that a user owns. uid may be command.DefaultUser.
+type userQuota struct {
+	uid   uint32
+	limit Usage
+}
+
+func (t *tables) hasQuotas() bool { return t.trees.Len() > 0 || t.userQuotas.Len() > 0 }
+
+func (c *applier) dispatchQuota(cmd command.Command) command.Result {
+	switch m := cmd.(type) {
+	case *command.SetQuota:
+		return c.setQuota(m)
+	case *command.TrackTree:
+		return c.trackTree(m)
+	case *command.CorrectUsage:
+		return c.correctUsage(m)
+	}
+	return fail(syscall.ENOSYS)
+}
+
+func (c *applier) setQuota(m *command.SetQuota) command.Result {
+	remove := m.Limit == Usage{}
+	switch n := c.inodes.get(m.Dir); {
+	case m.Limit.Files < 0 || m.Limit.Bytes < 0 || m.Dir == 0 && m.UID == 0:
+		return fail(syscall.EINVAL)
+	case m.Dir == 0 && remove:
+		c.userQuotas.Delete(userQuota{uid: m.UID})
+	case m.Dir == 0:
+		c.userQuotas.Set(userQuota{m.UID, m.Limit})
+	case n == nil || n.Nlink == 0:
+		return fail(syscall.ENOENT)
+	case !n.Mode.IsDir():
+		return fail(syscall.ENOTDIR)
+	case remove:
+		for _, x := range c.trees.Items() {
+			if x.dir == m.Dir || x.limit == (Usage{}) { // or an abandoned move would outlive all quotas
+				c.trees.Delete(x)
+			}
+		}
+	default:
+		x := c.ensureTree(n)
+		x.limit = m.Limit
+		c.trees.Set(x)
+	}
+	return command.Result{}
+}
+
+// findUserLimit returns the limit that applies to a user.
+func (t *tables) findUserLimit(uid uint32) Usage {
+	q, ok := t.userQuotas.Get(userQuota{uid: uid})
+	if !ok && uid != 0 {
+		q, _ = t.userQuotas.Get(userQuota{uid: command.DefaultUser})
+	}
+	return q.limit
+}
+
+// findRoom returns by how much used may grow.
+func findRoom(limit, used int64) int64 {
+	switch {
+	case limit == 0:
+		return math.MaxInt64
+	case used < 0: // huge sparse files have made the sum overflow
+		return 0
+	}
+	return max(limit-used, 0)
+}
+
+func fits(growth, limit, used Usage) bool {
+	return growth.Files <= findRoom(limit.Files, used.Files) && growth.Bytes <= findRoom(limit.Bytes, used.Bytes)
+}
+
+// usage returns what counts against x's limit. Deletions can outrun a pending count.
+func (x tree) usage() Usage {
+	if x.countID != 0 {
+		return Usage{Files: max(x.used.Files, 0), Bytes: max(x.used.Bytes, 0)}
+	}
+	return x.used.Usage
+}
+
+func (t *tables) fitsUser(uid uint32, growth Usage) bool {
+	return fits(growth, t.findUserLimit(uid), t.usage[uid])
+}
+
+func (t *tables) fitsTrees(trees []posix.Ino, growth Usage) bool {
+	return !slices.ContainsFunc(trees, func(dir posix.Ino) bool {
+		x, _ := t.trees.Get(tree{dir: dir})
+		return !fits(growth, x.limit, x.usage())
+	})
+}
+
+// mayGrow reports whether the quotas of its owner and directories let n grow by the given bytes.
+func (t *tables) mayGrow(n *inode, bytes int64) bool {
+	growth := Usage{Bytes: bytes}
+	return bytes <= 0 || !t.hasQuotas() || t.fitsUser(n.UID, growth) && t.fitsTrees(t.findTreesOf(n), growth)
+}
+
+// checkCreate checks that the caller may create an inode in dir. A file that is created for writing needs
+// room for a byte. The operations of a batch have been acknowledged, so quotas do not refuse them.
+func (c *applier) checkCreate(dir *inode, write bool) syscall.Errno {
+	growth := Usage{Files: 1}
+	if write {
+		growth.Bytes = 1
+	}
+	if c.op == nil && c.hasQuotas() && !(c.fitsUser(c.Cred.UID, growth) && c.fitsTrees(c.findTrees(dir.Ino), growth)) {
+		return syscall.EDQUOT
+	}
+	return 0
+}
+
+// mayEnter reports whether n fits into those of trees that do not contain it yet, along with extra.
+func (c *applier) mayEnter(trees []posix.Ino, n *inode, extra command.TreeUsage) bool {
+	return c.op != nil || c.fitsTrees(c.findTreesWithout(n, trees), extra.Plus(n.treeUsage(), 1).Usage)
+}
+
+// beginRename checks a valid rename against the quotas whose boundaries it crosses. Unless that fails, the
+// caller must carry it out and then call finish.
+func (c *applier) beginRename(from, to resolvedPath, exchange bool) (finish func(), _ syscall.Errno) {
+	if c.trees.Len() == 0 {
+		return func() {}, 0
+	}
+	src, dst := c.findTrees(from.dir.Ino), c.findTrees(to.dir.Ino)
+	left, entered := difference(src, dst), difference(dst, src)
+	inos := []posix.Ino{from.node.Ino}
+	if to.node != nil {
+		inos = append(inos, to.node.Ino)
+	}
+	if len(left)+len(entered) == 0 {
+		return c.beginRelink(src, inos...), 0
+	}
+	out, back := c.findContents(from.node), contents{exact: true}
+	if exchange {
+		back = c.findContents(to.node)
+	}
+	for _, ino := range inos {
+		if x, ok := c.trees.Get(tree{dir: ino}); ok && x.limit == (Usage{}) { // it has served its purpose
+			c.trees.Delete(x)
+		}
+	}
+	if !c.mayEnter(entered, from.node, out.total.Plus(findDeparture(to.node, back), -1)) ||
+		exchange && !c.mayEnter(left, to.node, back.total.Plus(findDeparture(from.node, out), -1)) {
+		return nil, syscall.EDQUOT
+	}
+	c.chargeTrees(entered, out.rest.Plus(back.rest, -1), 1)
+	c.chargeTrees(left, out.rest.Plus(back.rest, -1), -1)
+	if !out.exact || !back.exact {
+		for _, dir := range slices.Concat(left, entered) {
+			c.requestCount(dir)
+		}
+	}
+	return c.beginRelink(union(src, dst), slices.Concat(inos, out.linked, back.linked)...), 0
+}
+
+// findDeparture returns what a tree regains if an entry for n, which may be nil, leaves it.
+func findDeparture(n *inode, below contents) (u command.TreeUsage) {
+	if n == nil || n.treeUsage().Linked > 0 {
+		return u
+	}
+	return below.rest.Plus(n.treeUsage(), 1)
+}
+
+// FindCrossingDirs reports whether a rename would move a directory across the boundary of a quota. It
+// returns those that are too large to be counted by the command itself.
+func (s *State) FindCrossingDirs(h *command.Header, m *command.Rename) (uncounted []posix.Ino, crosses bool) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	if s.trees.Len() == 0 {
+		return nil, false
+	}
+	from, to, e := (&applier{State: s, Header: h}).resolveRename(m)
+	if e != 0 || slices.Equal(s.findTrees(from.dir.Ino), s.findTrees(to.dir.Ino)) {
+		return nil, false
+	}
+	for _, n := range []*inode{from.node, to.node} {
+		if n != nil && n.Mode.IsDir() {
+			if crosses = true; !s.findContents(n).exact {
+				uncounted = append(uncounted, n.Ino)
+			}
+		}
+	}
+	return uncounted, crosses
+}
+
+// CheckDelegable returns the error with which quotas refuse a delegation of dir, or 0. Its holder would
+// acknowledge creates and renames before they are checked.
+func (s *State) CheckDelegable(dir posix.Ino) syscall.Errno {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return s.checkDelegable(dir)
+}
+
+func (t *tables) checkDelegable(dir posix.Ino) syscall.Errno {
+	switch {
+	case t.limitsUserFiles():
+		return syscall.EOPNOTSUPP // for any directory
+	case slices.ContainsFunc(t.findTrees(dir), t.hasLimit):
+		return syscall.EDQUOT
+	}
+	return 0
+}
+
+func (t *tables) limitsUserFiles() (found bool) {
+	t.userQuotas.Scan(func(q userQuota) bool {
+		found = q.limit.Files > 0
+		return !found
+	})
+	return found
+}
+
+func (t *tables) hasLimit(dir posix.Ino) bool {
+	x, _ := t.trees.Get(tree{dir: dir})
+	return x.limit != Usage{}
+}
+
+// DelegatedUnderQuota returns the delegated directories for which [State.CheckDelegable] now fails.
+func (s *State) DelegatedUnderQuota() (dirs []command.At) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	all := s.limitsUserFiles()
+	s.delegations.Scan(func(d Delegation) bool {
+		if !d.Revoked && (all || slices.ContainsFunc(s.findTrees(d.Dir), s.hasLimit)) {
+			dirs = append(dirs, command.At{Dir: d.Dir})
+		}
+		return true
+	})
+	return dirs
+}
+
+// HasQuotas reports whether any user or directory has a quota.
+func (s *State) HasQuotas() bool {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return s.hasQuotas()
+}
+
+// MayUserGrow reports whether a user's quota has room for another byte.
+func (s *State) MayUserGrow(uid uint32) bool {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return s.fitsUser(uid, Usage{Bytes: 1})
+}
+
+// MayFileGrow reports whether the quotas of a file that session writes have room for another byte, and
+// whether there are any.
+func (s *State) MayFileGrow(session uint64, ino posix.Ino) (ok, limited bool) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	if _, writes := s.writers.Get(writer{ino: ino, session: session}); !writes {
+		return true, false
+	}
+	n := s.inodes.get(ino)
+	trees, growth := s.findTreesOf(n), Usage{Bytes: 1}
+	return s.fitsUser(n.UID, growth) && s.fitsTrees(trees, growth), len(trees) > 0 || s.findUserLimit(n.UID).Bytes > 0
+}
+
+// FindSpace returns the innermost limits on bytes and on files that govern a file or the entries of a
+// directory, the usage that counts against each, and the bytes for which all of its quotas have room.
+func (s *State) FindSpace(ino posix.Ino) (limit, used Usage, freeBytes int64) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	var trees []posix.Ino
+	if n := s.inodes.get(ino); n != nil && n.Mode.IsDir() {
+		trees = s.findTrees(ino)
+	} else if n != nil {
+		trees = s.findTreesOf(n)
+	}
+	freeBytes = math.MaxInt64
+	for _, dir := range slices.Backward(trees) {
+		x, _ := s.trees.Get(tree{dir: dir})
+		if x.limit.Bytes > 0 {
+			limit.Bytes, used.Bytes = x.limit.Bytes, x.usage().Bytes
+			freeBytes = min(freeBytes, findRoom(limit.Bytes, used.Bytes))
+		}
+		if x.limit.Files > 0 {
+			limit.Files, used.Files = x.limit.Files, x.usage().Files
+		}
+	}
+	return limit, used, freeBytes
+}
+
+// QuotaStatus is a quota and its usage.
+type QuotaStatus struct {
+	command.SetQuota
+	Used     Usage
+	Counting bool // Used is incomplete until the leader has counted the tree
+	Default  bool // the user has the limit of command.DefaultUser
+}
+
+// Quotas returns the quotas of directories by inode number, then those of users by UID. These include
+// each user who owns files and has the default quota.
+func (s *Snapshot) Quotas() (all []QuotaStatus) {
+	s.trees.Scan(func(x tree) bool {
+		if x.limit != (Usage{}) {
+			all = append(all, QuotaStatus{SetQuota: command.SetQuota{Dir: x.dir, Limit: x.limit}, Used: x.usage(), Counting: x.countID != 0})
+		}
+		return true
+	})
+	uids := slices.Collect(maps.Keys(s.usage))
+	for _, q := range s.userQuotas.Items() {
+		uids = append(uids, q.uid)
+	}
+	slices.Sort(uids)
+	for _, uid := range slices.Compact(uids) {
+		if limit := s.findUserLimit(uid); limit != (Usage{}) {
+			_, own := s.userQuotas.Get(userQuota{uid: uid})
+			all = append(all, QuotaStatus{SetQuota: command.SetQuota{UID: uid, Limit: limit}, Used: s.usage[uid], Default: !own})
+		}
+	}
+	return all
+}
