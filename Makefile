@@ -27,7 +27,7 @@ NFPM   ?= $(or $(shell command -v nfpm),$(GO) run github.com/goreleaser/nfpm/v2/
 DIST    = GO='$(GO)' NFPM='$(NFPM)' BUILD_FLAGS='-tags=$(PURE)' packaging/build
 
 .NOTPARALLEL:
-.PHONY: help run build build-ucx dist test test-dist test-full test-kernel test-ucx test-slurm race lint fmt bench bench-check bench-replication bench-disk bench-metrics bench-isolation bench-peers bench-scale bench-limits bench-stage microbench fuse bench-fuse fuzz proto s3 webui promql chaos chaos-mounts machines simulate ledger model mutants clean deps
+.PHONY: help run build build-ucx dist test test-dist test-full test-kernel test-ucx test-slurm race lint fmt golden bench bench-check bench-replication bench-disk bench-metrics bench-isolation bench-peers bench-scale bench-limits bench-stage microbench fuse bench-fuse fuzz proto s3 webui promql chaos chaos-mounts machines simulate ledger model mutants clean deps
 
 help: ## list these targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 26
@@ -81,6 +81,10 @@ lint: ## check formatting and terminology, run vet and staticcheck
 
 fmt: ## format the source
 	$(TOOL) gofumpt -w .
+
+golden: ## rewrite the golden files after an intended change of a format
+	$(GO) test -run 'Golden|HandOverFormat|ProtocolDocument' ./transport/tcp ./rpc ./rpc/wire ./metadata ./metadata/command ./metadata/state \
+		./internal/wal ./internal/telemetry/store ./internal/fusefs ./test/e2e -update
 
 bench: build ## benchmark data, metadata, startup and metrics on one and three nodes
 	@test/scripts/bench

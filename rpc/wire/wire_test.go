@@ -3,7 +3,6 @@ package wire_test
 import (
 	"bytes"
 	"errors"
-	"flag"
 	"fmt"
 	"go/ast"
 	"go/parser"
@@ -19,6 +18,7 @@ import (
 	"github.com/benchfs/benchfs/internal/codec"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/test/golden"
 )
 
 // method is a wire.Method with its types erased.
@@ -104,8 +104,6 @@ func countDeclaredMethods(t *testing.T) (n int) {
 	return n
 }
 
-var update = flag.Bool("update", false, "regenerate the method table in docs/protocol.md")
-
 // TestProtocolDocument compares the table in docs/protocol.md with the methods.
 func TestProtocolDocument(t *testing.T) {
 	const name, begin, end = "../../docs/protocol.md", "<!-- methods -->\n", "<!-- end of methods -->\n"
@@ -130,7 +128,7 @@ func TestProtocolDocument(t *testing.T) {
 	if got == want {
 		return
 	}
-	if !*update {
+	if !*golden.Update {
 		t.Fatalf("method table in %s is out of date; run: go test ./rpc/wire -update", name)
 	}
 	if err := os.WriteFile(name, []byte(before+begin+want+end+after), 0o644); err != nil {
