@@ -2,6 +2,7 @@ package backup
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"iter"
@@ -108,7 +109,9 @@ func (s *Service) restore(ctx context.Context, st *state.State, force bool) erro
 		return wire.Failf(syscall.ENOTEMPTY, "the cluster already contains files")
 	}
 	holders, err := s.mergeChunks(ctx, st)
-	if err != nil {
+	if status, ok := errors.AsType[*wire.Status](err); ok && status.Class == wire.Redirect {
+		return errMapChanged // a target's redirect is for this node; the client would give up
+	} else if err != nil {
 		return fmt.Errorf("merge replicas: %w", err)
 	}
 	if err := s.cfg.Meta.Replace(ctx, st, holders, force); err != nil {

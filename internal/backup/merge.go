@@ -10,11 +10,13 @@ import (
 	"sync"
 	"syscall"
 
+	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/cluster"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/failpoint"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/replication"
 	"github.com/benchfs/benchfs/metadata/state"
@@ -23,6 +25,11 @@ import (
 )
 
 const maxParallelGroups = 8 // placement groups merged concurrently
+
+// errMapChanged makes the client repeat the last part of the load, and thus the merge.
+var errMapChanged = wire.Busy("the cluster map has changed")
+
+var failChunksLocated = failpoint.New("meta.load.located")
 
 // newestReplica is the highest version of a chunk, and the targets that have it.
 type newestReplica struct {
@@ -49,6 +56,10 @@ func (s *Service) mergeChunks(ctx context.Context, st *state.State) (*state.Hold
 	if err != nil {
 		return nil, err
 	}
+	s.cfg.Log.Info("merging replicas", zap.Int("groups", len(groups)))
+	if err := failChunksLocated.Pass(); err != nil {
+		return nil, err
+	}
 	var merges errgroup.Group
 	merges.SetLimit(maxParallelGroups)
 	for id, g := range groups {
@@ -67,7 +78,7 @@ func (s *Service) mergeChunks(ctx context.Context, st *state.State) (*state.Hold
 		return nil, err
 	}
 	if s.cfg.Meta.Map().Epoch != m.Epoch { // a restart or migration may have removed copies
-		return nil, wire.Busy("the cluster map has changed")
+		return nil, errMapChanged
 	}
 	st.VerifyManifest(describeChunks(groups, st.Map(), m))
 	return holders, nil

@@ -141,7 +141,8 @@ func checkLossThroughMount(t *testing.T, c *Cluster, lost string) {
 // the newest replicas, and must neither serve stale ones nor turn deleted data into holes.
 func TestLoadMergesReplicas(t *testing.T) {
 	t.Parallel()
-	c, dump := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=3", "BENCHFS_CLUSTER_OUT_AFTER=3s"), filepath.Join(t.TempDir(), "dump")
+	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=3", "BENCHFS_CLUSTER_OUT_AFTER=3s", "BENCHFS_FAILPOINTS=meta.load.located=1*sleep(2s)")
+	dump := filepath.Join(t.TempDir(), "dump")
 	c.Run("cluster", "rebalance")
 	fs := c.Client()
 	gone, err := fs.Create("/gone")
@@ -164,7 +165,7 @@ func TestLoadMergesReplicas(t *testing.T) {
 	})
 	requireNoErrors(t, fs.Close())
 	loseMetadata(t, c)
-	c.Run("load", dump)
+	loadAcrossRestart(t, c, dump)
 	c.Run("cluster", "rebalance")
 
 	checkFileSet(t, c, "/kept")
@@ -178,6 +179,22 @@ func TestLoadMergesReplicas(t *testing.T) {
 	want := []string{"missing /cut", "missing /deleted", "missing /stale"}
 	if faults, _ := runFsck(t, c); !slices.Equal(faults, want) {
 		t.Errorf("fsck found %q, want %q", faults, want)
+	}
+}
+
+// loadAcrossRestart loads a dump, and changes the cluster map while the leader merges the replicas.
+func loadAcrossRestart(t *testing.T, c *Cluster, dump string) {
+	t.Helper()
+	var errs bytes.Buffer
+	lead, load := findLeader(t, c), c.Command("load", dump)
+	load.Stderr = &errs
+	requireNoErrors(t, load.Start())
+	defer load.Process.Kill()
+	waitFor(t, "the merge", func() bool { return strings.Contains(c.Log(lead), "merging replicas") })
+	c.Kill((lead + 1) % 3)
+	c.Start((lead + 1) % 3)
+	if err := load.Wait(); err != nil {
+		t.Fatalf("load: %v\n%s", err, &errs)
 	}
 }
 
