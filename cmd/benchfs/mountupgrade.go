@@ -28,7 +28,7 @@ import (
 // that program with its own arguments and takeOverFlag, so that the successor has the same user,
 // environment, namespaces and cgroup.
 type (
-	upgradeRequest struct{ Program string }
+	upgradeRequest struct{ Program, Token string } // see readToken
 	upgradeReply   struct {
 		PID   int // of the successor
 		Error string
@@ -64,7 +64,11 @@ func (v *mountCmd) requestUpgrade(ctx context.Context, dir string) error {
 	}
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
-	_ = json.NewEncoder(conn).Encode(upgradeRequest{self}) // a refusal may precede it
+	request := upgradeRequest{Program: self}
+	if peer := findPeer(conn); peer != nil {
+		request.Token = readToken(fmt.Sprint(peer.Pid), control)
+	}
+	_ = json.NewEncoder(conn).Encode(request) // a refusal may precede it
 	var reply upgradeReply
 	if err := json.NewDecoder(conn).Decode(&reply); err != nil {
 		return fmt.Errorf("upgrade %s: outcome unknown, see the mount's log: %w", dir, err)
@@ -74,6 +78,26 @@ func (v *mountCmd) requestUpgrade(ctx context.Context, dir string) error {
 	}
 	_, err = fmt.Fprintf(v.out, "%s is now served by benchfs %s, process %d\n", dir, version.String(), reply.PID)
 	return err
+}
+
+// readToken returns the secret of the mount process pid, or "" if the kernel does not let this process
+// inspect that one. The secret is the name of the descriptor whose number ends the control socket's name.
+// The UID alone proves too little: a container can share it and the abstract sockets with the host.
+func readToken(pid, control string) string {
+	token, _ := os.Readlink(filepath.Join("/proc", pid, "fd", filepath.Base(control)))
+	return token
+}
+
+// findPeer returns the credentials of the other end of a Unix socket, or nil.
+func findPeer(conn net.Conn) (peer *unix.Ucred) {
+	if raw, err := conn.(*net.UnixConn).SyscallConn(); err == nil {
+		_ = raw.Control(func(fd uintptr) {
+			if cred, err := unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED); err == nil {
+				peer = cred
+			}
+		})
+	}
+	return peer
 }
 
 func isOnDevice(file, dir string) bool {
@@ -101,8 +125,12 @@ func (v *mountCmd) listenForUpgrades(dir string, log *zap.Logger) *upgrader {
 	if v.supervised || v.profile != "" { // they end with their job, and a profile is not handed over
 		return nil
 	}
-	// The name is random, so that no other user can occupy it first.
-	l, err := net.Listen("unix", "@benchfs/mount/"+rand.Text())
+	var l net.Listener
+	token, err := unix.MemfdCreate(rand.Text(), unix.MFD_CLOEXEC) // stays open; see readToken
+	if err == nil {
+		// The name is random, so that no other user can occupy it first.
+		l, err = net.Listen("unix", fmt.Sprintf("@benchfs/mount/%s/%d", rand.Text(), token))
+	}
 	if err != nil {
 		log.Warn("cannot create the control socket; this mount cannot be upgraded", zap.Error(err))
 		return nil
@@ -116,7 +144,7 @@ func (v *mountCmd) listenForUpgrades(dir string, log *zap.Logger) *upgrader {
 	go func() {
 		for {
 			if conn, err := l.Accept(); err == nil {
-				u.admit(conn.(*net.UnixConn))
+				u.admit(conn)
 			} else if errors.Is(err, net.ErrClosed) {
 				return
 			} else {
@@ -154,22 +182,19 @@ func (u *upgrader) serve(ctx context.Context, m *fusefs.Mount, ended <-chan stru
 }
 
 // admit queues the request on conn, unless its sender could gain privileges by it.
-func (u *upgrader) admit(conn *net.UnixConn) {
-	var peer *unix.Ucred
-	if raw, err := conn.SyscallConn(); err == nil {
-		_ = raw.Control(func(fd uintptr) { peer, err = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED) })
-		if err != nil {
-			peer = nil
-		}
-	}
+func (u *upgrader) admit(conn net.Conn) {
 	p := pendingUpgrade{conn: conn}
-	if peer == nil || peer.Uid != 0 && int(peer.Uid) != os.Geteuid() {
+	if peer := findPeer(conn); peer == nil || peer.Uid != 0 && int(peer.Uid) != os.Geteuid() {
 		p.reply(upgradeReply{Error: "only root and the user who mounted it may do that"})
 		return
 	}
 	go func() {
 		if err := json.NewDecoder(conn).Decode(&p.upgradeRequest); err != nil {
 			p.reply(upgradeReply{Error: err.Error()})
+			return
+		}
+		if p.Token == "" || p.Token != readToken("self", u.listener.Addr().String()) {
+			p.reply(upgradeReply{Error: "this process has fewer privileges than the mount process, or cannot see it in /proc; run it outside any container or sandbox"})
 			return
 		}
 		select {

@@ -33,7 +33,7 @@ const handOverVersion = 1
 
 const (
 	startTimeout   = time.Minute      // for the successor's first response
-	restoreTimeout = 10 * time.Second // for its second; less than the lease of the frozen session
+	restoreTimeout = 10 * time.Second // for its second
 	freezeTimeout  = 30 * time.Second // for all attempts to pause
 	// Limits on one such attempt, during which applications wait.
 	minPatience, maxPatience = 250 * time.Millisecond, 4 * time.Second
@@ -67,7 +67,8 @@ func (m *Mount) HandOver(ctx context.Context, conn net.Conn) error {
 	if err != nil {
 		return err
 	}
-	if err = ask(conn, state, restoreTimeout); err == nil {
+	// Nobody renews a frozen session, so whichever process continues needs the rest of its lease for that.
+	if err = ask(conn, state, min(restoreTimeout, m.fs.cfg.Volume.RemainingLease()/2)); err == nil {
 		err = sendMessage(conn, nil)
 	}
 	if err != nil {

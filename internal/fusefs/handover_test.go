@@ -22,8 +22,7 @@ import (
 // notHandedOver lists the fields that a successor does not need, or that are zero in a paused mount.
 var notHandedOver = []string{
 	"kernelInode.warned", "pageState.pads", "pageState.stores", "pageState.shrinking", "pageState.shrinks", "pageState.helper",
-	"pageState.resyncing", "pageState.resyncPID", "appendQueue.waiting", "appendQueue.busy", "appendQueue.call", "dirStream.handle",
-	"dirStream.current",
+	"pageState.resyncing", "pageState.resyncPID", "appendQueue.waiting", "appendQueue.busy", "dirStream.handle", "dirStream.current",
 }
 
 // TestHandOverFormat pins the encoding. The round trip finds new fields that a hand-over would lose.

@@ -126,6 +126,10 @@ func codeInode(c *codec.Coder, n *kernelInode) {
 		codec.Uint(c, &q.lastID)
 		codec.Int(c, &q.lastEnd)
 		c.Bool(&q.failed)
+		codec.Uint(c, &q.call.tid)
+		codec.Int(c, &q.call.assumed)
+		codec.Int(c, &q.call.next.After)
+		codec.Int(c, &q.call.next.Rest)
 	})
 }
 

@@ -57,6 +57,12 @@ func (v *Volume) Freeze(ctx context.Context, handles map[uint64]*Handle) (_ *Sta
 	}
 }
 
+// RemainingLease returns for how long the session of a frozen volume cannot expire.
+func (v *Volume) RemainingLease() time.Duration {
+	s := v.session.current.Load()
+	return time.Duration(s.lease.Load()) - time.Since(s.opened)
+}
+
 // commitAll leaves the session without buffered writes, queued operations and delegations.
 func (s *session) commitAll(ctx context.Context, handles map[uint64]*Handle) error {
 	for s.v.buffers.count.Load() > 0 {
@@ -147,7 +153,7 @@ func (s *session) describe(handles map[uint64]*Handle) (*State, error) {
 	s.readOpens.mu.Unlock()
 	st.closed = slices.DeleteFunc(st.closed, func(ino posix.Ino) bool { return read[ino] })
 	s.inos.mu.Lock()
-	st.nextIno, st.endIno = s.inos.next, s.inos.end
+	st.nextIno, st.endIno, st.leakedInos = s.inos.next, s.inos.end, s.inos.leaked.Load()
 	s.inos.mu.Unlock()
 	st.lostFlushes = v.buffers.unreported.Load()
 	for ino := range v.asyncErrors.Range {
@@ -230,6 +236,7 @@ func (v *Volume) Restore(st *State) (handles map[uint64]*Handle, start func(), e
 	close(s.reclaimed)
 	s.seqs.last, s.seqs.acked, s.readOpens.lastSeq = st.seq, st.seq, st.openSeq
 	s.inos.next, s.inos.end = st.nextIno, st.endIno
+	s.inos.leaked.Store(st.leakedInos)
 	s.cache.SetKernelExpiry(time.Now().Add(st.lentFor))
 	for _, ino := range st.closed {
 		s.readOpens.closed[ino] = st.openSeq

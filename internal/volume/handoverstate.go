@@ -14,6 +14,7 @@ type State struct {
 	session         uint64
 	seq, openSeq    uint64        // the successor's numbers start above these
 	nextIno, endIno posix.Ino     // reserved for the session
+	leakedInos      bool          // see inoPool.leaked
 	lentFor         time.Duration // for which the kernel may still use leased metadata
 	closed          []posix.Ino   // that the leader may take to be open for reading
 	lostOps         []posix.Ino   // see Volume.asyncErrors
@@ -32,6 +33,7 @@ func (s *State) Code(c *codec.Coder) {
 	codec.Uint(c, &s.openSeq)
 	codec.Uint(c, &s.nextIno)
 	codec.Uint(c, &s.endIno)
+	c.Bool(&s.leakedInos)
 	codec.Int(c, &s.lentFor)
 	codec.Slice(c, &s.closed, codec.Uint)
 	codec.Slice(c, &s.lostOps, codec.Uint)

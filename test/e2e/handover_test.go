@@ -181,10 +181,29 @@ func TestMountHandOver(t *testing.T) {
 	}
 }
 
-// testUnprivilegedHandOver checks that a user can upgrade an own mount, but not root's.
+// The session is not renewed during a hand-over, so a successor that hangs must be given up in time.
+func TestStalledHandOverKeepsSession(t *testing.T) {
+	t.Parallel()
+	NeedMount(t)
+	c := Up(t, 1, "BENCHFS_CLUSTER_SESSION_TIMEOUT=7s")
+	c.env = append(c.env, "BENCHFS_FAILPOINTS=mount.take-over.restored=sleep(1h)")
+	dir := c.Mount()
+	check := handOverChecks["unlinked files"](t, dir, "")
+	if _, errs, code := c.Try("mount", "--upgrade", dir); code != 1 || !strings.Contains(errs, "did not respond") {
+		t.Fatalf("exit %d: %s", code, errs)
+	}
+	check()
+}
+
+// testUnprivilegedHandOver checks that a user can upgrade an own mount, but not root's. Nor can UID 0
+// without capabilities, as in a container that shares the host's network.
 func testUnprivilegedHandOver(t *testing.T, c *Cluster, rootsMount string) {
 	if out, err := exec.Command("unshare", "--mount", "setpriv", "fusermount3", "-V").CombinedOutput(); err != nil {
 		t.Skipf("needs a mount namespace, setpriv and fusermount3: %v: %s", err, out)
+	}
+	confined := exec.Command("setpriv", "--bounding-set=-all", "--inh-caps=-all", c.bin+"/benchfs", "mount", "--upgrade", rootsMount)
+	if out, err := confined.CombinedOutput(); err == nil || !strings.Contains(string(out), "fewer privileges") {
+		t.Errorf("upgrade by root without capabilities: %v: %s", err, out)
 	}
 	const asRoot = `mount -t tmpfs none /dev; mknod -m 666 /dev/null c 1 3; mknod -m 666 /dev/fuse c 10 229
 		mkdir -p /dev/home/mnt /dev/home/roots; cd /dev/home; cp "$1/benchfs" "$2/secret" .; chown -R 65534 .; mount --bind "$3" roots
