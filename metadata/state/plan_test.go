@@ -165,13 +165,13 @@ func (c *joinCosts) run(b *testing.B, m *machine, cmd command.Command) {
 }
 
 // BenchmarkScaleJoin forms simulated clusters with 8 targets per node, from batches of 64 joins. It
-// then fails one node and restarts all of them.
+// then fails one node and restarts all of them: at once, and after an outage that only three survive.
 func BenchmarkScaleJoin(b *testing.B) {
 	const dirs, batch = 8, 64
 	for _, nodes := range []int{64, 256, 1024} {
 		b.Run(fmt.Sprintf("nodes=%d", nodes), func(b *testing.B) {
 			for b.Loop() {
-				var form, failover, restart joinCosts
+				var form, failover, restart, outage joinCosts
 				m, empty := newMachine(), heapBytes()
 				for first := 0; first < nodes; first += batch {
 					form.run(b, m, joinNodes(first, first+batch, dirs, 1))
@@ -186,6 +186,14 @@ func BenchmarkScaleJoin(b *testing.B) {
 				b.ReportMetric((failover.plan + failover.apply).Seconds(), "failover-cpu-s")
 				restart.run(b, m, joinNodes(0, nodes, dirs, 1<<32))
 				b.ReportMetric((restart.plan + restart.apply).Seconds(), "restart-cpu-s")
+				down := &command.SetTargets{State: placement.Down}
+				for _, t := range m.Map().Targets[3*dirs:] {
+					down.Targets = append(down.Targets, t.ID)
+				}
+				outage.run(b, m, down) // the empty pools move to the survivors
+				outage.run(b, m, joinNodes(3, 4, dirs, 2<<32))
+				outage.run(b, m, joinNodes(4, nodes, dirs, 2<<32))
+				b.ReportMetric((outage.plan + outage.apply).Seconds(), "outage-cpu-s")
 			}
 		})
 	}

@@ -10,6 +10,8 @@ const (
 	minUsable = 0.9
 	// maxMovement limits the replicas that a change of the targets moves, relative to the minimum.
 	maxMovement = 1.2
+	// sampleSize is how many groups of a crowded target compete for a move.
+	sampleSize = 32
 )
 
 // chooseGroupCount returns the lowest group count, from current upward, that makes minUsable
@@ -169,7 +171,8 @@ func (b *balancer) moveReplicas() (moved bool) {
 		}
 		b.budget -= b.countCopies(g, u, t)
 		b.chains[g][slices.Index(b.chains[g], u)] = t
-		b.groups[u] = slices.DeleteFunc(b.groups[u], func(h int) bool { return h == g })
+		i := slices.Index(b.groups[u], g)
+		b.groups[u] = slices.Delete(b.groups[u], i, i+1)
 		b.groups[t] = append(b.groups[t], g)
 		for _, changed := range [...]int{u, t} {
 			donors.set(changed, rankDonor(changed))
@@ -199,12 +202,32 @@ func (b *balancer) findMove(u int) (g, t int) {
 		return g, t
 	}
 	t = -1
-	for _, h := range b.groups[u] {
+	sample := b.sampleGroups(u)
+	for _, h := range sample {
 		if v := b.chooseMember(h, slices.Index(b.chains[h], u)); b.mayMove(h, u, v) && b.receivers.lower(t, v) == v {
 			g, t = h, v
 		}
 	}
-	return g, t
+	if g >= 0 || len(sample) == len(b.groups[u]) {
+		return g, t
+	}
+	for _, h := range b.groups[u] {
+		if v := b.chooseMember(h, slices.Index(b.chains[h], u)); b.mayMove(h, u, v) {
+			return h, v
+		}
+	}
+	return -1, -1
+}
+
+// sampleGroups returns the groups of t, or only some if it is crowded, as after most targets have failed.
+// Searching them all for each move would take quadratic time. The sample changes with each move.
+func (b *balancer) sampleGroups(t int) []int {
+	groups := b.groups[t]
+	if len(groups) <= MinGroups {
+		return groups
+	}
+	first := b.rankReceiver(t).tie % uint64(len(groups)-sampleSize+1)
+	return groups[first : first+sampleSize]
 }
 
 // mayMove reports whether replacing u with t in chain g improves the balance at an acceptable cost.
@@ -220,7 +243,7 @@ func (b *balancer) findSwap(u, t int) int {
 	defer b.addAffinity(t, -1)
 	defer b.addAffinity(u, 1)
 	best, minimum := -1, 0
-	for _, g := range b.groups[u] {
+	for _, g := range b.sampleGroups(u) {
 		c := b.chains[g]
 		cost := b.countCopies(g, u, t) << 24
 		for _, m := range c {
@@ -240,7 +263,7 @@ func (b *balancer) findSwap(u, t int) int {
 
 // addAffinity adds n to each target's affinity for each chain that it shares with t.
 func (b *balancer) addAffinity(t, n int) {
-	for _, g := range b.groups[t] {
+	for _, g := range b.sampleGroups(t) {
 		for _, m := range b.chains[g] {
 			b.affinity[m] += n
 		}

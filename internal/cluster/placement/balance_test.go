@@ -178,6 +178,21 @@ func TestBalanceMinimizesMoves(t *testing.T) {
 	}
 }
 
+// Targets with many groups, of which the balancer only samples, still end up with equal shares.
+func TestBalanceCrowdedTargets(t *testing.T) {
+	const groups = 16 * MinGroups
+	for replicas := 1; replicas <= MaxReplicas; replicas++ {
+		old := balance(make([][]TargetID, groups), makeTargets(6, 2), replicas, false)
+		next, held := balance(old, makeTargets(8, 2), replicas, false), make([]int, 8)
+		for _, id := range slices.Concat(next...) {
+			held[id-1]++
+		}
+		if moves := countMoves(old, next); slices.Max(held) != groups*replicas/8 || moves != groups*replicas/4 {
+			t.Errorf("%d replicas: %d moves led to %v", replicas, moves, held)
+		}
+	}
+}
+
 // TestGroupGolden pins the mapping from chunks to groups, on which stored data depends.
 func TestGroupGolden(t *testing.T) {
 	for _, tt := range []struct {

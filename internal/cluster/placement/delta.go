@@ -109,6 +109,9 @@ func codeEdits[T any](c *codec.Coder, edits *[]edit[T], code func(*codec.Coder, 
 // diffList merges two sorted lists. order compares the keys of old[i] and next[j]. Elements are compared
 // by their encodings, so that a new field cannot be overlooked.
 func diffList[T any](old, next []T, code func(*codec.Coder, *T), order func(i, j int) int) (edits []edit[T]) {
+	if len(old) > 0 && len(old) == len(next) && &old[0] == &next[0] { // maps share the lists that do not differ
+		return nil
+	}
 	c := new(codec.Coder)
 	isEqual := func(a, b *T) bool {
 		*c = *codec.NewEncoder(c.Bytes()[:0])
