@@ -115,14 +115,19 @@ func (d *failureDetector) getDowntime(id placement.TargetID) time.Duration {
 // does not wait to resync from them. It returns a transient error while a new leader lacks the
 // heartbeats to decide.
 func (d *failureDetector) deadTargets(m *placement.Map, joining map[placement.NodeID]bool) ([]placement.TargetID, error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
 	var ids []placement.TargetID
 	for _, t := range m.Targets {
 		if joining[t.Node] || t.State == placement.Out {
 			continue
 		}
 		node, _ := m.Node(t.Node)
-		switch h, recent := d.health(t.Node); {
-		case !recent, h.deadBoot == node.Boot, h.reported && !h.serves(t.ID):
+		switch h := d.members[t.Node]; {
+		case time.Since(h.last) >= d.downAfter():
+			h.failingOver = h.failingOver || t.State.Online() // a lease granted during planning would outlast the failover
+			d.members[t.Node], ids = h, append(ids, t.ID)
+		case h.deadBoot == node.Boot, h.reported && !h.serves(t.ID):
 			ids = append(ids, t.ID)
 		case !h.reported:
 			return nil, wire.Busy("waiting for a heartbeat from node %s", t.Node)
@@ -149,7 +154,7 @@ type nodeHealth struct {
 	sentEpoch   placement.Epoch // in the last heartbeat response
 	lagging     bool            // the node had not applied the epoch of the previous response
 
-	// The remaining fields are set by review.
+	// The remaining fields are set by review; deadTargets also sets failingOver.
 	expired     bool   // no lease was renewed for cluster.down_after
 	failingOver bool   // the targets are about to be marked down, so no lease may be granted
 	brokenLink  string // a broken link of which the node is either end

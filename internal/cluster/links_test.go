@@ -61,3 +61,25 @@ func TestLaggingNodeIsFailedOver(t *testing.T) {
 		run(2, holdDown, false)
 	})
 }
+
+// A node that a join is about to mark down gets no lease while the join is being planned.
+func TestDeadTargetsGetNoLease(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := &placement.Map{Epoch: 2, Nodes: []placement.Node{{ID: "a", Boot: 1}}, Targets: []placement.Target{{ID: 1, Node: "a"}}}
+		d := newFailureDetector(m.Nodes, func() time.Duration { return 3 * time.Second })
+		hasLease := func() bool {
+			return d.recordHeartbeat(&wire.HeartbeatRequest{Node: "a", Epoch: m.Epoch}, "leader", func() *placement.Map { return m }).Lease
+		}
+		time.Sleep(3 * time.Second)
+		if dead, err := d.deadTargets(m, nil); len(dead) != 1 || err != nil {
+			t.Fatalf("dead targets: %v, %v", dead, err)
+		}
+		if hasLease() {
+			t.Error("granted a lease before the failover")
+		}
+		m.Targets[0].State = placement.Down
+		if d.review(m, "leader"); !hasLease() {
+			t.Error("denied a lease after the failover")
+		}
+	})
+}
