@@ -173,6 +173,22 @@ func TestAgainstStateMachine(t *testing.T) {
 	}
 }
 
+// The leader may rebuild any pool but the directory's without copying its data.
+func TestCreateInOtherPoolIsNotPredicted(t *testing.T) {
+	l := &leader{State: state.New(placement.Layout{ChunkBytes: 1 << 20, Replicas: 1}), cache: newRenewed()}
+	l.session = l.apply(&command.SessionOpen{}).Session
+	at := command.At{Dir: posix.RootIno, Path: "f"}
+	l.cache.AddDelegation(l.cache.Begin(), new(l.apply(&command.Delegate{Dir: at.Dir})))
+	l.fetch(at)
+	for _, degraded := range []bool{true, false} {
+		m := &placement.Map{Unavailable: [placement.MaxReplicas]bool{degraded}}
+		op := command.Op{Cmd: &command.Create{At: at, Mode: syscall.S_IFREG, Exclusive: true, Write: true}, Ino: 2}
+		if r := l.cache.Apply(&op, m.WritableLayout); (r.Touched == nil) != degraded {
+			t.Fatalf("degraded = %t: %+v", degraded, r)
+		}
+	}
+}
+
 // Each event, whether it overtakes a response or follows it, makes the cached result unusable.
 func TestLeaseEnds(t *testing.T) {
 	const dir, file = 7, 8

@@ -135,9 +135,16 @@ func (c *Cache) Apply(op *command.Op, place func(placement.Layout) placement.Lay
 	c.makeRoom(p.now)
 	switch m := op.Cmd.(type) {
 	case *command.Create:
+		var l placement.Layout
+		if d := c.delegations[m.At.Dir]; d != nil {
+			// The leader expects the chunks of pending creates only in the directory's pool. It may take
+			// another one for empty, and replace its chains without copying.
+			if l = place(d.layout); l.Replicas != d.layout.Replicas {
+				break
+			}
+		}
 		if m.Mode.IsRegular() && m.Mode&setidBits == 0 && m.Write && p.create(m.At, m.Mode&^(m.Umask&0o777)) {
-			m.Layout = place(p.subject.owner.layout)
-			p.subject.Layout, p.subject.Attr.Writing = m.Layout, true
+			m.Layout, p.subject.Layout, p.subject.Attr.Writing = l, l, true
 		}
 	case *command.Mkdir:
 		if len(c.delegations) < MaxDelegations && p.create(m.At, syscall.S_IFDIR|m.Mode&0o1777&^(m.Umask&0o777)) {
