@@ -27,7 +27,26 @@ func (c *applier) join(m *command.Join) command.Result {
 		c.handlePowerLoss(next.MarkRebooted(next.rebooted))
 	}
 	c.publishMap(next.Map)
+	next.restartResyncs()
 	return command.Result{}
+}
+
+// restartResyncs gives the new epoch to the resyncing chains with a returning member, even if no role has
+// changed. That member may have lost what a resync under way has compared or copied, so its report must
+// not count. UpdateRoles has already copied the pools of such chains.
+func (a *admission) restartResyncs() {
+	returning := make(map[placement.TargetID]bool, len(a.returning))
+	for _, id := range a.returning {
+		returning[id] = true
+	}
+	isReturning := func(id placement.TargetID) bool { return returning[id] }
+	for _, pool := range a.Pools {
+		for g := range pool {
+			if c := &pool[g]; len(c.Syncing) > 0 && slices.ContainsFunc(slices.Concat(c.Serving, c.Syncing), isReturning) {
+				c.Epoch = a.Epoch
+			}
+		}
+	}
 }
 
 // admission is a cluster map whose nodes and targets, but not chains, reflect a Join.

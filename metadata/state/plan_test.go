@@ -137,6 +137,28 @@ func TestSyncedAcrossSplit(t *testing.T) {
 	}
 }
 
+// A resync does not count if either side has restarted since it began, however briefly.
+func TestSyncedAcrossRestart(t *testing.T) {
+	for _, tt := range []struct {
+		name string
+		node int
+		boot uint64
+	}{{"head crashes", 0, 3}, {"member crashes", 1, 3}, {"member loses power", 1, 1 << 32}} {
+		m := newMachine()
+		m.do(command.Header{}, joinNodes(0, 2, 1, 1))
+		m.fillPools(t)
+		m.do(command.Header{}, joinNodes(1, 2, 1, 2))
+		before := m.Map()
+		m.do(command.Header{}, joinNodes(tt.node, tt.node+1, 1, tt.boot))
+		for want, seen := range []*placement.Map{before, m.Map()} {
+			m.commit(&command.Synced{Target: 2, Chains: []command.ChainRef{{Pool: 1, Group: 7, Epoch: seen.Pools[1][7].Epoch}}})
+			if serving, _, _ := countRoles(m, 1, 2); serving != want {
+				t.Errorf("%s: after a resync under epoch %d, the member serves %d groups, want %d", tt.name, seen.Epoch, serving, want)
+			}
+		}
+	}
+}
+
 func TestInodeHoldsPinnedSlots(t *testing.T) {
 	const base = placement.MaxGroups
 	for _, pinned := range []placement.Stripe{{}, {base}, {2*base - 1, base, base + 1<<16, base + 1<<17 + 5}} {

@@ -147,6 +147,11 @@ var mutants = []mutant{
 		"./internal/replication", "TestCatchUpAfterConversion",
 	},
 	{
+		"a resync counts although its member has restarted since", "metadata/state/cluster.go",
+		"next.restartResyncs()", "",
+		"./metadata/state", "TestSyncedAcrossRestart",
+	},
+	{
 		"heads of different epochs assign the same version", "internal/replication/target.go",
 		"uint64(e)<<32", "1<<32",
 		"./internal/replication", "TestExplore",
