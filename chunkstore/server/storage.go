@@ -134,7 +134,7 @@ func (s *Storage) Close() error {
 }
 
 func (s *Storage) targetID(m *placement.Map, t *target) (placement.TargetID, bool) {
-	return cluster.FindTarget(m, s.cfg.Identity.Self().ID, t.instance)
+	return t.findID(m, s.cfg.Identity.Self().ID)
 }
 
 // Directories implements [cluster.Storage].

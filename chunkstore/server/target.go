@@ -13,6 +13,7 @@ import (
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/chunkstore/cache"
 	"github.com/benchfs/benchfs/chunkstore/extent"
+	"github.com/benchfs/benchfs/internal/cluster"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/failpoint"
 	"github.com/benchfs/benchfs/internal/replication"
@@ -31,6 +32,7 @@ type target struct {
 	device              uint64                       // see wire.TargetUsage.Device
 	sharers             atomic.Int64                 // targets of the cluster on the same file system; 0 if unknown
 	flushed             atomic.Uint64                // see wire.TargetUsage.Flushed
+	lastID              atomic.Uint32                // result of findID
 	corrupt             bool                         // the disk is readable but the index is corrupt
 
 	store    chunkstore.Store
@@ -38,6 +40,17 @@ type target struct {
 	disk     *extent.Store // wrapped by cache
 	metrics  prometheus.Registerer
 	scrubber scrubber
+}
+
+// findID returns the ID under which m lists this target of the given node. Each heartbeat asks, so it
+// searches all targets only if the ID has changed.
+func (t *target) findID(m *placement.Map, node placement.NodeID) (placement.TargetID, bool) {
+	if entry, ok := m.Target(placement.TargetID(t.lastID.Load())); ok && entry.Node == node && entry.Instance == t.instance {
+		return entry.ID, true
+	}
+	id, ok := cluster.FindTarget(m, node, t.instance)
+	t.lastID.Store(uint32(id))
+	return id, ok
 }
 
 // fail takes the target offline. The next heartbeat reports the fault to the leader.

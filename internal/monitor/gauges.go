@@ -1,6 +1,7 @@
 package monitor
 
 import (
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -29,7 +30,24 @@ func (m *Monitor) newChainGauge(state string, count func(placement.Health) int) 
 	return prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "benchfs_node_chains", ConstLabels: prometheus.Labels{"state": state},
 		Help: "Number of chains that are under-replicated (degraded) or have no reachable replica (unreachable).",
-	}, func() float64 { return float64(count(m.cfg.Meta.Map().Health())) })
+	}, func() float64 { return float64(count(m.health.get(m.cfg.Meta.Map()))) })
+}
+
+// healthCache saves an idle node from scanning all chains whenever its metrics are collected.
+type healthCache struct{ last atomic.Pointer[mapHealth] }
+
+type mapHealth struct {
+	m      *placement.Map
+	health placement.Health
+}
+
+func (c *healthCache) get(m *placement.Map) placement.Health {
+	last := c.last.Load()
+	if last == nil || last.m != m {
+		last = &mapHealth{m, m.Health()}
+		c.last.Store(last)
+	}
+	return last.health
 }
 
 // registerExpiry exports the expiry time of a certificate, if one is configured.

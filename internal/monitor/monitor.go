@@ -62,6 +62,7 @@ type Monitor struct {
 	transport *http.Transport // to the HTTP ports of other nodes
 	pipeline  *pipeline
 	events    eventLog
+	health    healthCache
 	dns       *nameserver.Server // nil if disabled
 	nginx     *nginx.Receiver    // nil if disabled
 }
