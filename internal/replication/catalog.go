@@ -1,15 +1,13 @@
 package replication
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"iter"
-	"maps"
 	"math"
 	"slices"
 	"unique"
-
-	"github.com/tidwall/btree"
 
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
@@ -50,18 +48,27 @@ func locateGroup(m *placement.Map, l placement.Layout, id chunkstore.ID) groupID
 type catalog struct {
 	m      *placement.Map  // defines the groups; nil if they must be rebuilt
 	since  placement.Epoch // maps from this one to m define the same groups
-	groups map[groupID]*btree.BTreeG[wire.ChunkVersion]
+	groups map[groupID]*sortedMap[chunkstore.ID, uint64]
 
 	layoutEpoch placement.Epoch // the map's LayoutEpoch for which files is valid
-	files       map[posix.Ino]catalogFile
-	suspects    map[posix.Ino]bool // files whose chunks garbage collection may miss
-	checked     checkStamp         // when all files were last looked up
+	files       sortedMap[posix.Ino, catalogFile]
+	suspects    sortedMap[posix.Ino, struct{}] // files whose chunks garbage collection may miss
+	disputed    sortedMap[posix.Ino, struct{}] // files whose known layout needs a lookup
+	checked     checkStamp                     // when all files were last looked up
 	unsaved     bool
 }
 
 type catalogFile struct {
 	layout knownLayout
 	chunks int
+}
+
+func newCatalog(layoutEpoch placement.Epoch) *catalog {
+	return &catalog{layoutEpoch: layoutEpoch, files: newFileMap[catalogFile](), suspects: newFileMap[struct{}](), disputed: newFileMap[struct{}]()}
+}
+
+func newFileMap[V any]() sortedMap[posix.Ino, V] {
+	return sortedMap[posix.Ino, V]{compare: cmp.Compare[posix.Ino]}
 }
 
 // withCatalog calls fn with exclusive access to the catalog, which then reflects every mutation that
@@ -85,7 +92,7 @@ func (t *Target) withCatalog(ctx context.Context, fn func(*catalog) error) error
 
 func (c *catalog) update(ctx context.Context, m *placement.Map, s chunkstore.Store, changes map[chunkstore.ID]change) error {
 	if c.layoutEpoch != m.LayoutEpoch {
-		c.m, c.layoutEpoch, c.files, c.unsaved = nil, m.LayoutEpoch, map[posix.Ino]catalogFile{}, true
+		c.m, c.layoutEpoch, c.files, c.unsaved = nil, m.LayoutEpoch, newFileMap[catalogFile](), true
 	}
 	sameSize := func(a, b []placement.Chain) bool { return len(a) == len(b) }
 	if c.m == nil || !slices.EqualFunc(c.m.Pools[:], m.Pools[:], sameSize) {
@@ -108,61 +115,71 @@ func (c *catalog) update(ctx context.Context, m *placement.Map, s chunkstore.Sto
 
 // rebuild indexes all chunks of s by the groups of m. It keeps the known layouts.
 func (c *catalog) rebuild(ctx context.Context, m *placement.Map, s chunkstore.Store) error {
-	c.m, c.since, c.groups = m, m.Epoch, map[groupID]*btree.BTreeG[wire.ChunkVersion]{}
-	for ino, f := range c.files {
-		c.files[ino] = catalogFile{layout: f.layout}
-	}
+	known := c.files
+	c.m, c.since, c.groups, c.files = m, m.Epoch, map[groupID]*sortedMap[chunkstore.ID, uint64]{}, newFileMap[catalogFile]()
 	err := s.Walk(ctx, chunkstore.ID{}, func(i chunkstore.Info) error {
+		if !c.files.has(i.ID.Ino) {
+			f, _ := known.get(i.ID.Ino)
+			c.files.set(i.ID.Ino, catalogFile{layout: f.layout})
+		}
 		c.put(wire.ChunkVersion{ID: i.ID, Version: i.Version})
 		return nil
 	})
-	maps.DeleteFunc(c.files, func(_ posix.Ino, f catalogFile) bool { return f.chunks == 0 })
-	maps.DeleteFunc(c.suspects, func(ino posix.Ino, _ bool) bool { return c.files[ino].chunks == 0 })
+	for _, ino := range slices.Concat(c.suspects.listKeys(), c.disputed.listKeys()) {
+		if !c.files.has(ino) {
+			c.forgetFile(ino)
+		}
+	}
 	return err
 }
 
 // learnLayout takes a file's layout from the mutation that has created its first local chunk, which
-// saves a lookup. A later chunk that does not confirm the layout makes it unknown again, so that one
-// misrouted request cannot hide other chunks from their chain.
+// saves a lookup. A later chunk that does not confirm the layout causes one, so that a misrouted request
+// cannot hide other chunks from their chain. Until then the chunks stay in their groups: a comparison
+// that is under way would miss them if they moved to the unknown group.
 func (c *catalog) learnLayout(id chunkstore.ID, change change) {
 	var routed knownLayout
 	if change.layout.Valid() {
 		routed = internLayout(change.layout)
 	}
-	switch f, exists := c.files[id.Ino]; {
+	switch f, exists := c.files.get(id.Ino); {
 	case !exists:
-		c.files[id.Ino], c.unsaved = catalogFile{layout: routed}, true
-	case f.layout != routed && (change.layout.Valid() || !c.contains(id)):
-		c.setLayout(id.Ino, knownLayout{})
+		c.files.set(id.Ino, catalogFile{layout: routed})
+		c.unsaved = true
+	case f.layout != routed && f.layout != (knownLayout{}) && (change.layout.Valid() || !c.contains(id)):
+		c.disputed.set(id.Ino, struct{}{})
+		c.unsaved = true
 	}
 	if change.copied { // the copy may have arrived after the file was collected here
-		c.suspects[id.Ino] = true
+		c.suspects.set(id.Ino, struct{}{})
 	}
 }
 
 func (c *catalog) findGroup(id chunkstore.ID) groupID {
-	if l := c.files[id.Ino].layout; l != (knownLayout{}) {
-		return locateGroup(c.m, l.Value(), id)
-	}
-	return unknownGroup
+	f, _ := c.files.get(id.Ino)
+	return f.findGroup(c.m, id)
 }
 
-func (c *catalog) contains(id chunkstore.ID) (found bool) {
-	if chunks := c.groups[c.findGroup(id)]; chunks != nil {
-		_, found = chunks.Get(wire.ChunkVersion{ID: id})
+func (f catalogFile) findGroup(m *placement.Map, id chunkstore.ID) groupID {
+	if f.layout == (knownLayout{}) {
+		return unknownGroup
 	}
-	return found
+	return locateGroup(m, f.layout.Value(), id)
+}
+
+func (c *catalog) contains(id chunkstore.ID) bool {
+	chunks := c.groups[c.findGroup(id)]
+	return chunks != nil && chunks.has(id)
 }
 
 func (c *catalog) put(v wire.ChunkVersion) {
-	g := c.findGroup(v.ID)
+	f, _ := c.files.get(v.ID.Ino)
+	g := f.findGroup(c.m, v.ID)
 	if c.groups[g] == nil {
-		less := func(a, b wire.ChunkVersion) bool { return a.ID.Compare(b.ID) < 0 }
-		c.groups[g] = btree.NewBTreeGOptions(less, btree.Options{NoLocks: true})
+		c.groups[g] = &sortedMap[chunkstore.ID, uint64]{compare: chunkstore.ID.Compare}
 	}
-	if _, replaced := c.groups[g].Load(v); !replaced { // like Set, but faster for ascending IDs
-		f := c.files[v.ID.Ino]
-		c.files[v.ID.Ino] = catalogFile{f.layout, f.chunks + 1}
+	if c.groups[g].set(v.ID, v.Version) {
+		c.files.set(v.ID.Ino, catalogFile{f.layout, f.chunks + 1})
 	}
 }
 
@@ -171,24 +188,29 @@ func (c *catalog) remove(id chunkstore.ID) {
 		return
 	}
 	c.removeFromGroup(id)
-	if f := c.files[id.Ino]; f.chunks > 1 {
-		c.files[id.Ino] = catalogFile{f.layout, f.chunks - 1}
+	if f, _ := c.files.get(id.Ino); f.chunks > 1 {
+		c.files.set(id.Ino, catalogFile{f.layout, f.chunks - 1})
 		return
 	}
-	delete(c.files, id.Ino)
-	delete(c.suspects, id.Ino)
+	c.forgetFile(id.Ino)
+}
+
+func (c *catalog) forgetFile(ino posix.Ino) {
+	c.files.delete(ino)
+	c.suspects.delete(ino)
+	c.disputed.delete(ino)
 }
 
 func (c *catalog) removeFromGroup(id chunkstore.ID) {
 	g := c.findGroup(id)
-	if c.groups[g].Delete(wire.ChunkVersion{ID: id}); c.groups[g].Len() == 0 {
+	if c.groups[g].delete(id); c.groups[g].len == 0 {
 		delete(c.groups, g)
 	}
 }
 
 // setLayout moves a file's chunks to the groups of layout l.
 func (c *catalog) setLayout(ino posix.Ino, l knownLayout) {
-	f, exists := c.files[ino]
+	f, exists := c.files.get(ino)
 	if !exists || f.layout == l {
 		return
 	}
@@ -203,7 +225,8 @@ func (c *catalog) setLayout(ino posix.Ino, l knownLayout) {
 	for _, v := range chunks {
 		c.removeFromGroup(v.ID)
 	}
-	c.files[ino], c.unsaved = catalogFile{layout: l}, true
+	c.files.set(ino, catalogFile{layout: l})
+	c.unsaved = true
 	for _, v := range chunks {
 		c.put(v)
 	}
@@ -212,14 +235,20 @@ func (c *catalog) setLayout(ino posix.Ino, l knownLayout) {
 // scan yields the chunks of group g with IDs in [from, to), in order.
 func (c *catalog) scan(g groupID, from, to chunkstore.ID) iter.Seq[wire.ChunkVersion] {
 	return func(yield func(wire.ChunkVersion) bool) {
-		if chunks := c.groups[g]; chunks != nil {
-			chunks.Ascend(wire.ChunkVersion{ID: from}, func(v wire.ChunkVersion) bool { return v.ID.Compare(to) < 0 && yield(v) })
+		if c.groups[g] == nil {
+			return
+		}
+		for id, version := range c.groups[g].ascend(from) {
+			if id.Compare(to) >= 0 || !yield(wire.ChunkVersion{ID: id, Version: version}) {
+				return
+			}
 		}
 	}
 }
 
-// listUnknown returns the files whose layout is unknown.
-func (c *catalog) listUnknown() (inos []posix.Ino) {
+// listUnknown returns the files whose layout is unknown or disputed.
+func (c *catalog) listUnknown() []posix.Ino {
+	inos := c.disputed.listKeys()
 	for v := range c.scan(unknownGroup, chunkstore.ID{}, maxChunkID) {
 		if len(inos) == 0 || inos[len(inos)-1] != v.ID.Ino {
 			inos = append(inos, v.ID.Ino)
@@ -233,14 +262,17 @@ func (t *Target) refreshFiles(ctx context.Context, inos []posix.Ino) (files map[
 	err = t.withCatalog(ctx, func(c *catalog) error { // locked, so that the answers are no older than c.m
 		files, err = t.lookupFiles(ctx, inos)
 		for ino, f := range files {
-			if _, stored := c.files[ino]; stored && (f.Pending || f.Unlinked || f.Deleted) {
-				c.suspects[ino] = true
+			if c.files.has(ino) && (f.Pending || f.Unlinked || f.Deleted) {
+				c.suspects.set(ino, struct{}{})
 			} else {
-				delete(c.suspects, ino)
+				c.suspects.delete(ino)
 			}
 			if !f.Pending && !f.Deleted {
 				c.setLayout(ino, internLayout(f.Layout))
+			} else if c.disputed.has(ino) {
+				c.setLayout(ino, knownLayout{})
 			}
+			c.disputed.delete(ino)
 		}
 		return err
 	})

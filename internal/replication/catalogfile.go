@@ -66,7 +66,7 @@ func (s *savedLayouts) Code(c *codec.Coder) {
 
 // loadCatalog returns a catalog that has the saved layouts, if there are valid ones, and no chunks yet.
 func (t *Target) loadCatalog(m *placement.Map) *catalog {
-	c := &catalog{layoutEpoch: m.LayoutEpoch, files: map[posix.Ino]catalogFile{}, suspects: map[posix.Ino]bool{}}
+	c := newCatalog(m.LayoutEpoch)
 	saved, err := t.readLayouts()
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		t.cfg.Log.Warn("cannot read the saved file layouts; looking them up again", zap.Error(err))
@@ -79,7 +79,7 @@ func (t *Target) loadCatalog(m *placement.Map) *catalog {
 		c.checked.boot, c.unsaved = t.stampOf(m).boot, true
 	}
 	for _, f := range saved.files {
-		c.files[f.ino] = catalogFile{layout: f.layout}
+		c.files.set(f.ino, catalogFile{layout: f.layout})
 	}
 	return c
 }
@@ -97,11 +97,11 @@ func (t *Target) readLayouts() (*savedLayouts, error) {
 	return saved, codec.Decode(b[:n], saved)
 }
 
-// saveLayouts omits the suspects, so that they are looked up after a restart.
+// saveLayouts omits the suspect and disputed files, so that they are looked up after a restart.
 func (t *Target) saveLayouts(c *catalog, flushed bool) error {
 	saved := &savedLayouts{instance: t.cfg.Instance, layoutEpoch: c.layoutEpoch, checked: c.checked, flushed: flushed}
-	for ino, f := range c.files {
-		if f.layout != (knownLayout{}) && !c.suspects[ino] {
+	for ino, f := range c.files.ascend(0) {
+		if f.layout != (knownLayout{}) && !c.suspects.has(ino) && !c.disputed.has(ino) {
 			saved.files = append(saved.files, savedLayout{ino, f.layout})
 		}
 	}
@@ -125,7 +125,7 @@ func (t *Target) MaintainCatalog(ctx context.Context) error {
 			if !stopping && (!c.unsaved || time.Now().Before(due)) {
 				return nil
 			}
-			due = time.Now().Add(max(minSaveInterval, time.Duration(len(c.files))*saveIntervalPerFile))
+			due = time.Now().Add(max(minSaveInterval, time.Duration(c.files.len)*saveIntervalPerFile))
 			return t.saveLayouts(c, stopping && t.cfg.Store.Sync(finish) == nil)
 		})
 		if err != nil {

@@ -244,6 +244,73 @@ func TestCatchUpAfterConversion(t *testing.T) {
 	})
 }
 
+// A chunk that casts doubt on its file's layout must not hide the others from a comparison under way.
+func TestCatchUpWithDisputedLayout(t *testing.T) {
+	runCatchUp(t, 5, func(c *catchUp) {
+		c.leave()
+		missed := c.findChunk(3_000_000)
+		c.mutate(missed, wire.ChangeWrite, "created")
+		files := c.files
+		c.files = func(ino posix.Ino) File { // the first lookup is the member's, once it has the first digests
+			c.files = files
+			for _, s := range []chunkstore.Store{c.head.Store(), c.away.store} {
+				c.put(s, chunkstore.ID{Ino: missed.Ino, Index: missed.Index + 1}, 1<<32)
+			}
+			return files(ino)
+		}
+		c.rejoin()
+	})
+}
+
+// A file's first local chunk was routed with a wrong layout, and the member has missed the second.
+func TestCatchUpAfterMisroutedWrite(t *testing.T) {
+	runCatchUp(t, 5, func(c *catchUp) {
+		c.leave()
+		missed := c.findChunk(3_000_000)
+		misrouted := chunkstore.ID{Ino: missed.Ino, Index: missed.Index + 1}
+		c.put(c.away.store, misrouted, 1<<32)
+		c.put(c.head.store, misrouted, 1<<32)
+		c.head.Target.changed.add(misrouted, change{layout: unreplicated})
+		c.save(c.head)
+		c.mutate(missed, wire.ChangeWrite, "created")
+		c.rejoin()
+	})
+}
+
+// Without a new map, an idle target does not look at the chains again.
+func TestIdleResyncSkipsChains(t *testing.T) {
+	runCatchUp(t, 1, func(c *catchUp) {
+		c.leave()
+		for range 2 {
+			if done, err := c.head.Resync(c.ctx); len(done) > 0 || err != nil {
+				c.t.Fatalf("Resync = %+v, %v", done, err)
+			}
+			markUp(&c.cluster.Pools[2][group], c.away.id) // in place, which only a scan would notice
+		}
+		markDown(&c.cluster.Pools[2][group], c.away.id)
+		c.rejoin()
+	})
+}
+
+// A target rejoins a chain and applies a write while it looks up a chunk that it had left dirty.
+func TestSlowLookupKeepsNewWriteDirty(t *testing.T) {
+	runCatchUp(t, 1, func(c *catchUp) {
+		id := c.ids[0]
+		c.away.markDirty(id, 1<<32)
+		c.leave()
+		c.files = func(posix.Ino) File {
+			c.publish(func(chain *placement.Chain) { markUp(chain, c.away.id) })
+			c.away.markDirty(id, 3<<32)
+			return File{Layout: layout}
+		}
+		c.check(c.away.RequestReconcile(c.ctx))
+		c.check(c.away.RequestReconcile(c.ctx))
+		if !c.away.isDirty(id) {
+			c.t.Error("an uncommitted write has become readable")
+		}
+	})
+}
+
 func TestRemoveStrays(t *testing.T) {
 	const n = 50
 	runCatchUp(t, n, func(c *catchUp) {
@@ -278,10 +345,8 @@ func TestRemoveStrays(t *testing.T) {
 	})
 }
 
-// BenchmarkScaleCatalog measures the catalog of 1 TiB of 4 MiB chunks, each from another file, and the
-// time to digest all of it.
-func BenchmarkScaleCatalog(b *testing.B) {
-	const chunks = 1 << 40 / (4 << 20)
+// fillCatalog returns the catalog of n chunks, each from another file, and its heap bytes per chunk.
+func fillCatalog(tb testing.TB, n int) (*catalog, float64) {
 	heap := func() float64 {
 		var stats runtime.MemStats
 		runtime.GC()
@@ -290,21 +355,35 @@ func BenchmarkScaleCatalog(b *testing.B) {
 	}
 	m := &placement.Map{}
 	m.Pools[2] = make([]placement.Chain, 256)
-	c := &catalog{files: map[posix.Ino]catalogFile{}}
-	if err := c.rebuild(b.Context(), m, memstore.New(1)); err != nil {
-		b.Fatal(err)
+	c := newCatalog(0)
+	if err := c.rebuild(tb.Context(), m, memstore.New(1)); err != nil {
+		tb.Fatal(err)
 	}
 	before := heap()
-	for ino := range posix.Ino(chunks) {
+	for ino := range posix.Ino(n) {
 		id := chunkstore.ID{Ino: ino + 2}
 		c.learnLayout(id, change{layout: layout})
 		c.put(wire.ChunkVersion{ID: id, Version: 1 << 32})
 	}
-	used := heap() - before
+	return c, (heap() - before) / float64(n)
+}
+
+const chunksPerTB = 1_000_000_000_000 / (4 << 20)
+
+// A TB may take 100 MB, of which the garbage collector needs 23 and the store 64.
+func TestCatalogMemory(t *testing.T) {
+	if _, bytes := fillCatalog(t, chunksPerTB); bytes*chunksPerTB > 13e6 {
+		t.Errorf("%.1f MB per TB, want at most 13", bytes*chunksPerTB/1e6)
+	}
+}
+
+// BenchmarkScaleCatalog measures the catalog of 1 TB of 4 MiB chunks, and the time to digest all of it.
+func BenchmarkScaleCatalog(b *testing.B) {
+	c, bytes := fillCatalog(b, chunksPerTB)
 	for b.Loop() {
 		for g := range c.groups {
-			c.digest(&wire.RangeDigest{Replicas: g.replicas, Group: g.group, To: maxChunkID}, 1, 1, chunks)
+			c.digest(&wire.RangeDigest{Replicas: g.replicas, Group: g.group, To: maxChunkID}, 1, 1, chunksPerTB)
 		}
 	}
-	b.ReportMetric(used/1e6, "MB/TiB")
+	b.ReportMetric(bytes*chunksPerTB/1e6, "heap-MB/TB")
 }

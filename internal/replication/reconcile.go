@@ -67,7 +67,9 @@ func (t *Target) RequestReconcile(ctx context.Context) error {
 		chain, _ := m.Locate(l, id.Ino, id.Index)
 		if !slices.Contains(slices.Concat(chain.Serving, chain.Syncing), t.cfg.ID) {
 			t.mu.Lock()
-			delete(t.dirty, id) // the file was deleted, or the chunk has moved
+			if t.dirty[id] == before[id] { // otherwise the target has rejoined the chain since m
+				delete(t.dirty, id) // the file was deleted, or the chunk has moved
+			}
 			t.mu.Unlock()
 			continue
 		}

@@ -30,9 +30,12 @@ const (
 
 // Resync updates the syncing members of all chains that this target heads, chunk by chunk, while
 // I/O continues. It returns the commands to propose for the members that are now in sync, even if
-// others failed.
+// others failed. It must be called from one goroutine.
 func (t *Target) Resync(ctx context.Context) ([]command.Synced, error) {
 	m := t.cfg.Cluster.Map()
+	if m.Epoch == t.settled { // an idle target must not scan all chains
+		return nil, nil
+	}
 	chains := map[placement.TargetID]map[command.ChainRef]bool{}
 	for p, pool := range m.Pools {
 		for g, c := range pool {
@@ -48,6 +51,7 @@ func (t *Target) Resync(ctx context.Context) ([]command.Synced, error) {
 		}
 	}
 	if len(chains) == 0 {
+		t.settled = m.Epoch
 		return nil, nil
 	}
 	// Wait for mutations that started under an older map: they do not reach the new members.

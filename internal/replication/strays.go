@@ -3,7 +3,6 @@ package replication
 import (
 	"context"
 	"errors"
-	"maps"
 	"math"
 	"slices"
 
@@ -62,9 +61,9 @@ func (s *sweeper) removeDeleted(ctx context.Context) error {
 			c.checked = checkStamp{}
 		}
 		if stamp = s.stampOf(c.m); stamp == c.checked {
-			inos = slices.AppendSeq(c.listUnknown(), maps.Keys(c.suspects))
+			inos = append(c.listUnknown(), c.suspects.listKeys()...)
 		} else {
-			inos = slices.Collect(maps.Keys(c.files))
+			inos = c.files.listKeys()
 		}
 		return nil
 	})

@@ -94,6 +94,7 @@ type Target struct {
 	tracked           chunkstore.Store // cfg.Store, which adds to changed
 	catalog           *catalog         // nil until first used
 	catalogLock       *semaphore.Weighted
+	settled           placement.Epoch // of the last map in which [Target.Resync] had no work
 	swept             placement.Epoch // of the last complete [Target.RemoveStrays]
 	recheck           atomic.Bool     // see [Target.RecheckFiles]
 	compared, lookups prometheus.Counter
