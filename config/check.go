@@ -25,6 +25,9 @@ var Durabilities = []string{"persistent", "ephemeral"}
 // once they are in the page cache.
 var MetricsDurabilities = []string{"fsync", "write"}
 
+// MetadataStores are the values of node.metadata_store.
+var MetadataStores = []string{"memory", "pebble"}
+
 // Transports are the values of network.transport.
 var Transports = []string{"tcp", "ucx"}
 
@@ -63,6 +66,9 @@ func (c *Config) check() []configError {
 	if !slices.Contains(LogLevels, c.Node.LogLevel) {
 		fail("node.log_level", "%q is not one of %s", c.Node.LogLevel, strings.Join(LogLevels, ", "))
 	}
+	if !slices.Contains(MetadataStores, c.Node.MetadataStore) {
+		fail("node.metadata_store", "%q is not one of %s", c.Node.MetadataStore, strings.Join(MetadataStores, ", "))
+	}
 	checkRange("storage.chunk_size", c.Storage.ChunkSize, 1, maxChunkBytes)
 	checkRange("storage.max_storage_gb", c.Storage.MaxStorageGB, 0, maxCount)
 	checkRange("storage.weight", int64(c.Storage.Weight), 1, 10_000)
@@ -98,6 +104,7 @@ func (c *Config) check() []configError {
 	}
 	checkRange("cache.metadata_cache_entries", int64(c.Cache.MetadataCacheEntries), 0, maxCount)
 	checkRange("cache.chunk_cache_mb", int64(c.Cache.ChunkCacheMB), 0, maxCount)
+	checkRange("cache.pebble_cache_mb", int64(c.Cache.PebbleCacheMB), 0, 1<<20)
 	checkRange("cache.cache_ttl_secs", int64(c.Cache.CacheTTLSecs), 0, maxCount)
 	for _, text := range c.Cluster.Limit {
 		if _, err := ParseLimit(text); err != nil {

@@ -48,6 +48,8 @@ type Node struct {
 	LogLevel string `toml:"log_level" effect:"live,node"`
 	Domain   string `toml:"domain" effect:"restart,node"`  // failure domain, such as a rack
 	Confine  bool   `toml:"confine" effect:"restart,node"` // sandbox file access with Landlock, if available
+
+	MetadataStore string `toml:"metadata_store" effect:"restart,node"` // one of MetadataStores
 }
 
 // Storage is the [storage] section: this node's targets and the default file layout.
@@ -126,6 +128,8 @@ type Cache struct {
 	ChunkCacheMB         int `toml:"chunk_cache_mb" effect:"live,node"`                                      // MiB
 	CacheTTLSecs         int `toml:"cache_ttl_secs" effect:"live,node" needs:"cache.metadata_cache_entries"` // 0 revalidates every lookup
 	LeaseSecs            int `toml:"lease_secs" effect:"restart,cluster"`                                    // 0 disables mount leases
+
+	PebbleCacheMB int `toml:"pebble_cache_mb" effect:"restart,node"` // MiB
 }
 
 // Metrics is the [metrics] section: HTTP endpoints, the metrics store, tracing and alerting.
@@ -201,11 +205,11 @@ type DNS struct {
 func Default() *Config {
 	host, _ := os.Hostname() // on failure, Validate rejects the empty node_id
 	return &Config{
-		Node:    Node{NodeID: host, DataDir: cmp.Or(os.Getenv("STATE_DIRECTORY"), "benchfs-data"), LogLevel: "info", Confine: true},
+		Node:    Node{NodeID: host, DataDir: cmp.Or(os.Getenv("STATE_DIRECTORY"), "benchfs-data"), LogLevel: "info", Confine: true, MetadataStore: MetadataStores[0]},
 		Storage: Storage{ChunkSize: 4 << 20, UseIOUring: true, Weight: 100, Replicas: 1, ScrubInterval: 7 * day, ScrubMBPerSec: 50},
 		Cluster: Cluster{Durability: Durabilities[0], MetadataReplicas: 5, DownAfter: 3 * second, OutAfter: 600 * second, SessionTimeout: 15 * second, RootOwner: defaultRootOwner()},
 		Network: Network{BindAddr: "127.0.0.1:50051", TimeoutSecs: 30, IdleTimeout: 60 * second, Transport: Transports[0], LocalReads: true, Encrypt: Encryptions[0]},
-		Cache:   Cache{MetadataCacheEntries: 1000, ChunkCacheMB: 32, LeaseSecs: 2},
+		Cache:   Cache{MetadataCacheEntries: 1000, ChunkCacheMB: 32, PebbleCacheMB: 256, LeaseSecs: 2},
 		Metrics: Metrics{
 			HTTPAddr: "127.0.0.1:9180", Store: true, Retention: 15 * day, PushInterval: 10 * second, Replicas: 3, SlowRequest: second / 10, TracesOneIn: 1000,
 			Durability: MetricsDurabilities[0], OutOfOrder: day, Future: 600 * second, MaxRequestBytes: 10 << 20, BufferSamples: 100_000,

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"os"
 	"slices"
 	"sync"
 	"syscall"
@@ -120,6 +121,7 @@ func (n *testNode) open(l net.Listener) {
 		Dir: "metadata", Node: n.cfg.Node, FS: n.faults, Streams: n.streams, Heartbeat: 500 * time.Millisecond,
 		Log: zaptest.NewLogger(t, zaptest.Level(zap.InfoLevel)).Named(string(n.cfg.Node.ID)),
 	}
+	n.cfg.Tables.OnDisk = os.Getenv("BENCHFS_NODE_METADATA_STORE") == "pebble"
 	if n.cluster.configure != nil {
 		n.cluster.configure(&n.cfg)
 	}

@@ -12,9 +12,10 @@ import (
 const snapshotRetryDelay = 10 * time.Second
 
 // maybeScheduleSnapshot requests a snapshot once the log has outgrown both SnapshotBytes and the
-// last snapshot. A restart reads the snapshot and replays the log, so neither should dominate.
+// last snapshot. A restart reads the snapshot and replays the log, so neither should dominate. A
+// namespace on disk does not count toward that size, but its changes in memory are limited.
 func (s *Service) maybeScheduleSnapshot() {
-	if s.fsm.logBytes.Load() < max(s.cfg.SnapshotBytes, s.store.Snapshots().NewestBytes()) {
+	if s.fsm.logBytes.Load() < max(s.cfg.SnapshotBytes, s.store.Snapshots().NewestBytes()) && !s.fsm.tables.needsCheckpoint(s.fsm.current.Load().State) {
 		return
 	}
 	select {

@@ -25,21 +25,34 @@ func (s *Service) DataState(ctx context.Context, ino posix.Ino) (command.DataSta
 		run, err := s.awaitRun(ctx, ino)
 		return run.DataState, err
 	}
-	if err := s.checkHealthy(); err != nil {
-		return command.DataState{}, err
-	}
-	d, _ := s.fsm.current.Load().DataState(ino)
-	return d, nil
+	d, _, err := s.readDataState(ino)
+	return d, err
+}
+
+func (s *Service) readDataState(ino posix.Ino) (d command.DataState, version uint64, err error) {
+	err = s.View(context.Background(), Local, func(st *state.State) error {
+		d, version = st.DataState(ino)
+		return nil
+	})
+	return d, version, err
+}
+
+func (s *Service) readDataRuns(inos []posix.Ino) (*wire.DataStatesReply, error) {
+	return ReadLocal(context.Background(), s, func(st *state.State) *wire.DataStatesReply {
+		reply := &wire.DataStatesReply{}
+		reply.Runs, reply.Version, reply.Epoch = st.ListDataRuns(inos)
+		return reply
+	})
 }
 
 // ListDataStates is like [Service.DataState] for many inodes. It bypasses the cache, and takes at most one
 // request to another node.
 func (s *Service) ListDataStates(ctx context.Context, inos []posix.Ino) (states []command.DataState, err error) {
-	reply := &wire.DataStatesReply{}
+	var reply *wire.DataStatesReply
 	if s.IsFollowing() && len(inos) > 0 {
 		reply, err = s.askReplicas(ctx, &wire.DataStatesRequest{Inos: inos})
-	} else if err = s.checkHealthy(); err == nil {
-		reply.Runs, _, _ = s.fsm.current.Load().ListDataRuns(inos)
+	} else {
+		reply, err = s.readDataRuns(inos)
 	}
 	if err != nil {
 		return nil, err
@@ -63,11 +76,8 @@ func (s *Service) MinToken(ino posix.Ino) (token, horizon uint64, err error) {
 		}
 		return p.find(ino).MinToken, 2 * p.Version, nil
 	}
-	if err := s.checkHealthy(); err != nil {
-		return 0, 0, err
-	}
-	d, version := s.fsm.current.Load().DataState(ino)
-	return d.MinToken, 2 * version, nil
+	d, version, err := s.readDataState(ino)
+	return d.MinToken, 2 * version, err
 }
 
 // MayBeLost is [state.State.MayBeLost] with the guarantees and errors of [Service.DataState].
@@ -93,12 +103,10 @@ func (s *Service) ServeDataStates(ctx context.Context, r *wire.DataStatesRequest
 			return nil, wire.Busy("the metadata replica of node %s lags", s.cfg.Node.ID)
 		}
 	}
-	st, reply := s.fsm.current.Load(), &wire.DataStatesReply{}
-	if st.Cluster != r.ClusterID {
+	if s.fsm.current.Load().Cluster != r.ClusterID {
 		return nil, wire.Busy("node %s has no metadata of cluster %s", s.cfg.Node.ID, r.ClusterID)
 	}
-	reply.Runs, reply.Version, reply.Epoch = st.ListDataRuns(r.List())
-	return reply, s.checkHealthy()
+	return s.readDataRuns(r.List())
 }
 
 // maxScannedDentries limits the effort of FindPaths.
@@ -106,11 +114,11 @@ const maxScannedDentries = 1 << 20
 
 // FindPaths looks for the names of inodes in the local replica.
 func (s *Service) FindPaths(ctx context.Context, r *wire.FindPathsRequest) (*wire.FindPathsReply, error) {
-	snapshot, err := ReadLocal(ctx, s, (*state.State).Freeze)
+	found, err := ReadLocal(ctx, s, func(st *state.State) map[posix.Ino]string { return st.Freeze().FindPaths(r.Inos, maxScannedDentries) })
 	if err != nil {
 		return nil, err
 	}
-	found, reply := snapshot.FindPaths(r.Inos, maxScannedDentries), &wire.FindPathsReply{}
+	reply := &wire.FindPathsReply{}
 	for _, ino := range r.Inos {
 		reply.Paths = append(reply.Paths, found[ino])
 	}

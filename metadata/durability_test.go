@@ -22,7 +22,12 @@ import (
 // that a node started from each image has every acknowledged file. Snapshots are frequent so that
 // crashes also interrupt them.
 func TestPowerLossOfOneNode(t *testing.T) {
-	c := newCluster(t, 1, smallFiles)
+	t.Run("memory", func(t *testing.T) { testPowerLoss(t, 10, smallFiles) })
+	t.Run("pebble", func(t *testing.T) { testPowerLoss(t, 5, onPebble) })
+}
+
+func testPowerLoss(t *testing.T, crashes uint64, configure func(*Config)) {
+	c := newCluster(t, 1, configure)
 	n := c.nodes[0]
 	var acked atomic.Int64 // files 1 to acked exist
 	ctx, stop := context.WithCancel(context.Background())
@@ -38,7 +43,7 @@ func TestPowerLossOfOneNode(t *testing.T) {
 			acked.Store(i)
 		}
 	})
-	for seed := range uint64(10) {
+	for seed := range crashes {
 		before := acked.Load()
 		c.wait("progress", func() bool { return acked.Load() > before+100 })
 		want := acked.Load()

@@ -2,6 +2,7 @@ package metadata
 
 import (
 	"bufio"
+	"bytes"
 	"encoding/binary"
 	"fmt"
 	"io"
@@ -15,6 +16,7 @@ import (
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/version"
 	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/metadata/kv"
 	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -37,6 +39,7 @@ type fsm struct {
 	onBootstrap func(ephemeral bool) error // called once the durability class is known
 	onFail      func(error)
 	features    version.Features
+	tables      *diskTables
 	err         error // set when an entry cannot be applied; permanent
 }
 
@@ -51,7 +54,7 @@ type fsmState struct {
 
 func newFSM() *fsm {
 	m := &fsm{onCommand: func(*command.Header, []state.Modification) {}, onEpoch: func(placement.Epoch) {}}
-	m.features = version.Supported()
+	m.features, m.tables = version.Supported(), &diskTables{}
 	m.current.Store(&fsmState{State: state.New(placement.Layout{})})
 	m.publishMap()
 	return m
@@ -86,6 +89,7 @@ func (m *fsm) ApplyBatch(logs []*raft.Log) []any {
 		}
 	}
 	m.onLogGrowth()
+	m.tables.throttle(m.current.Load().State)
 	return responses
 }
 
@@ -109,7 +113,8 @@ func (m *fsm) applyOrFail(l *raft.Log) any {
 	return results
 }
 
-func (m *fsm) applyEntry(l *raft.Log) ([]command.Result, error) {
+func (m *fsm) applyEntry(l *raft.Log) (_ []command.Result, err error) {
+	defer kv.Recover(&err)
 	count, now, body, err := parseEntry(l.Data)
 	if err != nil {
 		return nil, err
@@ -121,6 +126,9 @@ func (m *fsm) applyEntry(l *raft.Log) ([]command.Result, error) {
 			return nil, err
 		}
 		next := &fsmState{State: state.NewWithRoot(first.cluster.Layout, first.root), clusterSettings: first.cluster, now: now}
+		if err := m.tables.place(next.State); err != nil {
+			return nil, err
+		}
 		m.current.Store(next)
 		return nil, m.onBootstrap(next.Ephemeral)
 	}
@@ -144,25 +152,44 @@ func (m *fsm) Snapshot() (raft.FSMSnapshot, error) {
 	if m.err != nil {
 		return nil, m.err
 	}
-	f := m.current.Load().snapshot()
+	st := m.current.Load()
+	f := st.snapshot()
+	if st.OnDisk() { // instead of the whole state
+		f.state, f.tables = st.BeginCheckpoint(), m.tables
+	}
 	f.coveredBytes, f.fsmLogBytes = m.logBytes.Swap(0), &m.logBytes
 	return f, nil
 }
 
 // snapshot returns a point-in-time image of the state.
 func (st *fsmState) snapshot() *fsmSnapshot {
-	header := codec.NewEncoder(make([]byte, 4))
+	header := codec.NewEncoder(nil)
 	codeClusterSettings(header, &st.clusterSettings, func() { codec.Int(header, &st.now); codec.Messages(header, &st.forks) })
-	b := header.Bytes()
-	binary.LittleEndian.PutUint32(b, uint32(len(b)-4))
-	return &fsmSnapshot{header: b, state: st.Freeze()}
+	return &fsmSnapshot{header: appendField(nil, header.Bytes()), state: st.Freeze()}
+}
+
+// appendField appends the uint32 length of field and its bytes.
+func appendField(b, field []byte) []byte {
+	return append(binary.LittleEndian.AppendUint32(b, uint32(len(field))), field...)
+}
+
+// readField is the inverse of appendField.
+func readField(r io.Reader) ([]byte, error) {
+	var n [4]byte
+	if _, err := io.ReadFull(r, n[:]); err != nil {
+		return nil, err
+	}
+	var field bytes.Buffer // grows as data arrives; the length is untrusted
+	_, err := io.CopyN(&field, r, int64(binary.LittleEndian.Uint32(n[:])))
+	return field.Bytes(), err
 }
 
 // fsmSnapshot is an immutable image of the state that can be written while commands are applied.
 type fsmSnapshot struct {
-	header       []byte // uint32 length, cluster settings, timestamp
+	header       []byte // cluster settings and timestamp; then the catalog, for a checkpoint
 	state        io.WriterTo
-	coveredBytes int64 // log bytes covered; added back to fsmLogBytes if Persist fails
+	tables       *diskTables // set if state is a checkpoint
+	coveredBytes int64       // log bytes covered; added back to fsmLogBytes if Persist fails
 	fsmLogBytes  *atomic.Int64
 }
 
@@ -180,8 +207,15 @@ func (f *fsmSnapshot) WriteTo(to io.Writer) (int64, error) {
 }
 
 // Persist implements [raft.FSMSnapshot].
-func (f *fsmSnapshot) Persist(to raft.SnapshotSink) error {
-	_, err := f.WriteTo(to)
+func (f *fsmSnapshot) Persist(to raft.SnapshotSink) (err error) {
+	if c, ok := f.state.(*state.Checkpoint); ok {
+		var catalog []byte
+		catalog, err = f.tables.persist(c, to)
+		f.header = appendField(f.header, catalog)
+	}
+	if err == nil {
+		_, err = f.WriteTo(to)
+	}
 	if err == nil {
 		err = to.Close()
 	}
@@ -196,27 +230,26 @@ func (*fsmSnapshot) Release() {}
 
 // Restore implements [raft.FSM].
 func (m *fsm) Restore(from io.ReadCloser) error {
-	r := bufio.NewReaderSize(from, 1<<20)
-	var n [4]byte
-	if _, err := io.ReadFull(r, n[:]); err != nil {
-		return fmt.Errorf("read snapshot: %w", err)
-	}
-	header := make([]byte, min(binary.LittleEndian.Uint32(n[:]), 1<<16))
-	if _, err := io.ReadFull(r, header); err != nil {
+	snapshot := unwrapSnapshot(from)
+	r := bufio.NewReaderSize(snapshot.State, 1<<20)
+	header, err := readField(r)
+	if err != nil {
 		return fmt.Errorf("read snapshot: %w", err)
 	}
 	next := &fsmState{}
 	c := codec.NewDecoder(header)
 	codeClusterSettings(c, &next.clusterSettings, func() { codec.Int(c, &next.now); codec.Messages(c, &next.forks) })
-	err := c.Finish()
-	if err == nil {
-		next.State, err = state.Read(r)
+	if err = c.Finish(); err == nil {
+		next.State, err = m.tables.restore(snapshot, r)
 	}
 	if err == nil {
 		err = m.features.Check(next.Map().FeatureVersion)
 	}
 	if err != nil {
 		return fmt.Errorf("read snapshot: %w", err)
+	}
+	if next.OnDisk() && snapshot.FilesDir == "" { // take a checkpoint, or each start would convert it again
+		m.logBytes.Store(1 << 50)
 	}
 	m.current.Store(next)
 	m.publishMap()

@@ -1,10 +1,13 @@
 package metadata
 
 import (
+	"cmp"
 	"context"
 
 	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/metadata/kv"
 	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // Consistency is the consistency level of a read.
@@ -23,17 +26,35 @@ func (s *Service) View(ctx context.Context, c Consistency, fn func(*state.State)
 		if err := s.checkHealthy(); err != nil {
 			return err
 		}
-		return fn(s.fsm.current.Load().State)
+		return s.readState(fn)
 	}
 	l, err := s.requireLeader(ctx)
 	if err != nil {
 		return err
 	}
-	viewErr := fn(s.fsm.current.Load().State)
+	viewErr := s.readState(fn)
 	if err := s.confirmLeadership(ctx, l); err != nil {
 		return err
 	}
 	return viewErr
+}
+
+// readState calls fn with the state. If a namespace on disk fails, it returns a transient error, so
+// that clients turn to another member.
+func (s *Service) readState(fn func(*state.State) error) (err error) {
+	st := s.fsm.current.Load().State
+	if !st.OnDisk() {
+		return fn(st)
+	}
+	var unreadable error
+	func() {
+		defer kv.Recover(&unreadable)
+		err = fn(st)
+	}()
+	if fault := cmp.Or(unreadable, s.Err()); fault != nil { // a failed command may be half applied
+		return wire.Busy("metadata service failed: %v", fault)
+	}
+	return err
 }
 
 // Map returns this node's latest cluster map. It is never nil, but is empty until the first node

@@ -39,6 +39,8 @@ type Config struct {
 	// Root is the owner and mode of the root directory of a cluster that this node bootstraps.
 	Root state.Root
 
+	Tables TablesConfig // the zero value keeps the namespace in memory
+
 	ClusterID string // cluster that Dir belongs to, if already known
 	// HasPeers indicates that the cluster has other members. Open then quarantines corrupt
 	// metadata, to be restored from them, instead of failing.
@@ -171,7 +173,7 @@ func Open(_ context.Context, cfg Config) (_ *Service, err error) {
 	}
 	s.joinedClusterID.Store(cfg.ClusterID)
 	s.fsm.onFail, s.fsm.onLogGrowth, s.fsm.onApplied = s.fail, s.maybeScheduleSnapshot, s.queue.notifyApplied
-	s.fsm.onBootstrap = s.applyDurability
+	s.fsm.onBootstrap, s.fsm.tables = s.applyDurability, s.newDiskTables()
 	if cfg.OnEpoch != nil {
 		s.fsm.onEpoch = cfg.OnEpoch
 	}
@@ -188,7 +190,7 @@ func Open(_ context.Context, cfg Config) (_ *Service, err error) {
 		}
 	}
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("open metadata in %s: %w", cfg.Dir, err), s.closeStore())
+		return nil, errors.Join(fmt.Errorf("open metadata in %s: %w", cfg.Dir, err), s.fsm.tables.store.Close(), s.closeStore())
 	}
 	s.lifetime, s.endLife = context.WithCancel(context.Background())
 	s.registerMetrics(cfg.Registerer)
@@ -426,6 +428,6 @@ func (s *Service) stop() {
 		s.lifecycleMu.Unlock()
 		<-idle
 		s.workers.Wait()
-		s.closeErr = errors.Join(s.flushStore(), s.store.Close())
+		s.closeErr = errors.Join(s.fsm.tables.store.Close(), s.flushStore(), s.store.Close())
 	})
 }

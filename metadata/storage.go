@@ -22,6 +22,9 @@ var ErrCorrupt = raftstore.ErrCorrupt
 const logCacheEntries = 512
 
 func (s *Service) openStore() (err error) {
+	if err := s.resetTables(); err != nil {
+		return err
+	}
 	s.store, err = raftstore.Open(s.storeConfig(s.cfg.Dir))
 	if err != nil {
 		return err

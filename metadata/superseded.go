@@ -11,6 +11,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/vfs"
 	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/metadata/kv"
 	"github.com/benchfs/benchfs/metadata/raftstore"
 	"github.com/benchfs/benchfs/metadata/state"
 )
@@ -51,7 +52,8 @@ func (s *Service) dropSuperseded() error {
 // ReportDiscarded passes to report the data that this node may have discarded in a history that a
 // forced quorum has superseded. It does nothing if there is none, or once a call has succeeded. The
 // local replica must be up to date.
-func (s *Service) ReportDiscarded(report func(*command.RecordLoss) error) error {
+func (s *Service) ReportDiscarded(report func(*command.RecordLoss) error) (err error) {
+	defer kv.Recover(&err)
 	if !s.IsReportDue() {
 		return nil
 	}
@@ -77,7 +79,7 @@ func (s *Service) readSuperseded() (_ *state.State, err error) {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, store.Close()) }()
-	m, next := newOfflineFSM(), uint64(1)
+	m, next := s.newOfflineFSM(), uint64(1)
 	snapshots, err := store.Snapshots().List()
 	if err != nil {
 		return nil, err
@@ -106,8 +108,9 @@ func (s *Service) readSuperseded() (_ *state.State, err error) {
 }
 
 // newOfflineFSM returns an fsm that replays a log outside Raft. Failures are left in its err field.
-func newOfflineFSM() *fsm {
+func (s *Service) newOfflineFSM() *fsm {
 	m := newFSM()
+	m.tables = s.fsm.tables
 	m.onApplied, m.onLogGrowth = func([]byte, []command.Result) {}, func() {}
 	m.onBootstrap, m.onFail = func(bool) error { return nil }, func(error) {}
 	return m

@@ -132,6 +132,7 @@ func (n *Node) openMetadata(ctx context.Context, cfg *config.Config, peers *clus
 		Log: n.env.Log.Named("meta"), Registerer: n.env.registry,
 		Streams: &streamLayer{Listener: n.rpc.listener.Streams(), transport: n.rpc.transport, addr: advertisedAddr(n.identity.Self().Addr)},
 		Layout:  n.env.layout(), Root: root,
+		Tables:  metadata.TablesConfig{OnDisk: cfg.Node.MetadataStore == "pebble", CacheBytes: int64(cfg.Cache.PebbleCacheMB) << 20},
 		OnApply: onChange, OnEpoch: n.storage.SetEpoch, MayWait: rpc.MayWait,
 		CacheEntries: cfg.Cache.MetadataCacheEntries, CacheTTL: time.Duration(cfg.Cache.CacheTTLSecs) * time.Second,
 		Ephemeral: cfg.Cluster.Durability == "ephemeral", ClusterID: n.identity.ClusterID(),

@@ -14,6 +14,7 @@ import (
 
 // dump encodes a snapshot incrementally.
 type dump struct {
+	err  error // why the dump ended early
 	next func() (part []byte, more bool)
 	part []byte // most recent part, kept for retries
 }
@@ -31,13 +32,15 @@ func (yield partYielder) Write(p []byte) (int, error) {
 }
 
 func newDump(s *state.Snapshot) *transfer {
+	d := &dump{}
 	next, stop := iter.Pull(func(yield func([]byte) bool) {
 		w := bufio.NewWriterSize(partYielder(yield), wire.MaxDumpPart)
-		if _, err := s.WriteTo(w); err == nil {
+		if _, d.err = s.WriteTo(w); d.err == nil {
 			_ = w.Flush() // fails only if the transfer was aborted
 		}
 	})
-	return &transfer{dump: &dump{next: next}, stop: stop}
+	d.next = next
+	return &transfer{dump: d, stop: stop}
 }
 
 // dumpPart returns the next part of a dump, starting one if the request has no ID.
@@ -65,6 +68,9 @@ func (s *Service) dumpPart(ctx context.Context, r *wire.DumpRequest, _ *bufpool.
 		t.finished.Store(!more)
 		t.dump.part = append(t.dump.part[:0], part...)
 		t.advance(len(part))
+	}
+	if t.dump.err != nil {
+		return nil, nil, wire.IOError("write dump: %v", t.dump.err)
 	}
 	buf := bufpool.Get(len(t.dump.part))
 	copy(buf.B, t.dump.part)

@@ -13,6 +13,7 @@ import (
 	"github.com/benchfs/benchfs/internal/cluster"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/replication"
+	"github.com/benchfs/benchfs/metadata/kv"
 	"github.com/benchfs/benchfs/metadata/state"
 )
 
@@ -21,7 +22,8 @@ const listTimeout = 10 * time.Second
 
 // takeSnapshot returns a snapshot of the metadata with a manifest of its files' chunks. Unreachable
 // targets do not prevent a dump; the manifest records what it omits.
-func (s *Service) takeSnapshot(ctx context.Context) (*state.Snapshot, error) {
+func (s *Service) takeSnapshot(ctx context.Context) (_ *state.Snapshot, err error) {
+	defer kv.Recover(&err)
 	snap, err := s.cfg.Meta.ReadSnapshot(ctx)
 	if err != nil {
 		return nil, err
@@ -30,8 +32,9 @@ func (s *Service) takeSnapshot(ctx context.Context) (*state.Snapshot, error) {
 	listed := map[placement.TargetID]bool{}
 	before := s.cfg.Meta.Map()
 	online := func(_ *placement.Map, t placement.Target) bool { return t.State.Online() }
-	err = cluster.ForEachTarget(before, online, func(m *placement.Map, id placement.TargetID) error {
-		err := s.walkTarget(ctx, m, id, func(i chunkstore.Info) {
+	err = cluster.ForEachTarget(before, online, func(m *placement.Map, id placement.TargetID) (err error) {
+		defer kv.Recover(&err) // the target stays unlisted, and FinishManifest fails too
+		err = s.walkTarget(ctx, m, id, func(i chunkstore.Info) {
 			mu.Lock()
 			defer mu.Unlock()
 			l, _ := snap.Layout(i.ID.Ino)

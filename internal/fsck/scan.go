@@ -14,6 +14,7 @@ import (
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/metadata/kv"
 	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -26,7 +27,8 @@ const (
 
 // checkAll runs a check and publishes its result. Recorded losses are all listed, even if the rest of
 // the check fails.
-func (c *checker) checkAll(ctx context.Context, req *wire.FsckRequest) error {
+func (c *checker) checkAll(ctx context.Context, req *wire.FsckRequest) (err error) {
+	defer kv.Recover(&err)
 	snap, err := c.cfg.Meta.ReadSnapshot(ctx)
 	if err != nil {
 		return err

@@ -35,7 +35,8 @@ const (
 )
 
 // SnapshotStore retains the two newest snapshots. Each is one file that holds the state, its
-// [raft.SnapshotMeta] as JSON, and a footer. It implements [raft.SnapshotStore].
+// [raft.SnapshotMeta] as JSON, and a footer. It may have attached files; see [FileSink]. It
+// implements [raft.SnapshotStore].
 type SnapshotStore struct {
 	fs         vfs.FS
 	latchError func(error) error // reports a failed sync to the disk shared with the log
@@ -47,7 +48,16 @@ type SnapshotStore struct {
 
 	mu            sync.Mutex    // guards renaming, removing and listing files
 	previousIndex atomic.Uint64 // log index of the second newest snapshot, or 0
-	newestBytes   atomic.Int64  // size of the newest snapshot
+	newestBytes   atomic.Int64  // size of the newest snapshot, without its attached files
+
+	holds    []*logHold   // guarded by mu
+	received atomic.Value // string; attachments.Dir of the last snapshot from another member
+}
+
+// footer is the JSON at the end of a snapshot's file. Its Size is that of the state.
+type footer struct {
+	raft.SnapshotMeta
+	attachments
 }
 
 // corruptSnapshot describes a snapshot that failed verification.
@@ -64,14 +74,22 @@ func openSnapshots(d *disk, dir string, log *zap.Logger) (*SnapshotStore, error)
 	if err != nil {
 		return nil, err
 	}
+	keep := map[string]bool{}
 	for _, e := range entries {
-		id, ok := strings.CutSuffix(e.Name(), snapshotSuffix)
-		if !ok {
-			err = d.Remove(filepath.Join(dir, e.Name()))
-		} else {
-			err = s.verifySnapshot(id)
+		if id, ok := strings.CutSuffix(e.Name(), snapshotSuffix); ok {
+			filesDir, err := s.verifySnapshot(id)
+			if err != nil {
+				return nil, err
+			}
+			keep[e.Name()], keep[filepath.Base(filesDir)] = true, true
 		}
-		if err != nil {
+	}
+	for _, e := range entries {
+		// The files of a corrupt snapshot may be all that is left of the namespace.
+		if keep[e.Name()] || len(s.corrupt) > 0 && strings.HasSuffix(e.Name(), filesSuffix) {
+			continue
+		}
+		if err := vfs.RemoveAll(d, filepath.Join(dir, e.Name())); err != nil {
 			return nil, err
 		}
 	}
@@ -79,21 +97,21 @@ func openSnapshots(d *disk, dir string, log *zap.Logger) (*SnapshotStore, error)
 }
 
 // verifySnapshot verifies a snapshot and records the outcome in lastValidIndex or corrupt.
-func (s *SnapshotStore) verifySnapshot(id string) error {
-	_, from, err := s.Open(id)
+func (s *SnapshotStore) verifySnapshot(id string) (filesDir string, err error) {
+	_, from, err := s.open(id)
 	if err == nil {
-		err = from.Close()
+		filesDir, err = from.FilesDir, from.Close()
 	}
 	var term, index uint64
 	if _, e := fmt.Sscanf(id, "%d-%d", &term, &index); e != nil {
-		return fmt.Errorf("snapshot %s: name does not have the form TERM-INDEX", id)
+		return "", fmt.Errorf("snapshot %s: name does not have the form TERM-INDEX", id)
 	}
 	if errors.Is(err, ErrCorrupt) {
 		s.corrupt = append(s.corrupt, corruptSnapshot{s.path(id), index, err})
-		return nil
+		return "", nil
 	}
 	s.lastValidIndex = max(s.lastValidIndex, index)
-	return err
+	return filesDir, err
 }
 
 // List implements [raft.SnapshotStore]. It returns the snapshots newest first and skips unreadable
@@ -122,7 +140,7 @@ func (s *SnapshotStore) listLocked() ([]*raft.SnapshotMeta, error) {
 			continue
 		}
 		faults = append(faults, f.Close())
-		metas = append(metas, meta)
+		metas = append(metas, &meta.SnapshotMeta)
 	}
 	if err := errors.Join(faults...); err != nil && len(metas) == 0 {
 		return nil, err
@@ -151,7 +169,7 @@ func (s *SnapshotStore) NewestBytes() int64 { return s.newestBytes.Load() }
 func (s *SnapshotStore) path(id string) string { return filepath.Join(s.dir, id+snapshotSuffix) }
 
 // openFile opens a snapshot file and reads its metadata.
-func (s *SnapshotStore) openFile(id string) (_ vfs.File, _ *raft.SnapshotMeta, err error) {
+func (s *SnapshotStore) openFile(id string) (_ vfs.File, _ *footer, err error) {
 	f, err := s.fs.OpenFile(s.path(id), os.O_RDONLY, 0)
 	if err != nil {
 		return nil, nil, err
@@ -165,14 +183,14 @@ func (s *SnapshotStore) openFile(id string) (_ vfs.File, _ *raft.SnapshotMeta, e
 	if err != nil {
 		return nil, nil, err
 	}
-	var footer [footerBytes]byte
+	var tail [footerBytes]byte
 	if size < footerBytes {
 		return nil, nil, fmt.Errorf("%w: truncated at byte %d", ErrCorrupt, size)
 	}
-	if _, err := f.ReadAt(footer[:], size-footerBytes); err != nil && !errors.Is(err, io.EOF) {
+	if _, err := f.ReadAt(tail[:], size-footerBytes); err != nil && !errors.Is(err, io.EOF) {
 		return nil, nil, err
 	}
-	n := int64(binary.LittleEndian.Uint32(footer[:4]))
+	n := int64(binary.LittleEndian.Uint32(tail[:4]))
 	if n > size-footerBytes || n > 1<<20 {
 		return nil, nil, fmt.Errorf("%w at byte %d", ErrCorrupt, size-footerBytes)
 	}
@@ -180,26 +198,35 @@ func (s *SnapshotStore) openFile(id string) (_ vfs.File, _ *raft.SnapshotMeta, e
 	if _, err := f.ReadAt(b, size-footerBytes-n); err != nil && !errors.Is(err, io.EOF) {
 		return nil, nil, err
 	}
-	meta := new(raft.SnapshotMeta)
+	meta := new(footer)
 	if err := json.Unmarshal(b, meta); err != nil || meta.Size != size-footerBytes-n {
 		return nil, nil, fmt.Errorf("%w at byte %d", ErrCorrupt, size-footerBytes-n)
 	}
 	return f, meta, nil
 }
 
-// Open implements [raft.SnapshotStore]. It verifies the whole file's checksum before returning.
+// Open implements [raft.SnapshotStore]. It verifies the whole file's checksum before returning. The
+// reader is a [*SnapshotReader].
 func (s *SnapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
+	meta, r, err := s.open(id)
+	if err != nil {
+		return nil, nil, err
+	}
+	return meta, r, nil
+}
+
+func (s *SnapshotStore) open(id string) (*raft.SnapshotMeta, *SnapshotReader, error) {
 	f, meta, err := s.openFile(id)
 	if err != nil {
 		return nil, nil, err
 	}
-	if err := verifyChecksum(f); err != nil {
+	if err := cmp.Or(verifyChecksum(f), s.checkFiles(meta.attachments)); err != nil {
 		return nil, nil, errors.Join(fmt.Errorf("snapshot %s: %w", s.path(id), err), f.Close())
 	}
-	return meta, struct {
-		io.Reader
-		io.Closer
-	}{io.NewSectionReader(f, 0, meta.Size), f}, nil
+	r, size := s.newReader(f, meta)
+	stream := meta.SnapshotMeta
+	stream.Size = size
+	return &stream, r, nil
 }
 
 func verifyChecksum(f vfs.File) error {
@@ -223,9 +250,10 @@ func verifyChecksum(f vfs.File) error {
 
 // Create implements [raft.SnapshotStore].
 func (s *SnapshotStore) Create(version raft.SnapshotVersion, index, term uint64, conf raft.Configuration, confIndex uint64, _ raft.Transport) (raft.SnapshotSink, error) {
-	k := &snapshotSink{store: s, meta: raft.SnapshotMeta{
+	k := &snapshotSink{store: s, syncedWriter: syncedWriter{latchError: s.latchError}, receiver: &fileReceiver{}}
+	k.meta.SnapshotMeta = raft.SnapshotMeta{
 		Version: version, ID: fmt.Sprintf("%d-%d", term, index), Index: index, Term: term, Configuration: conf, ConfigurationIndex: confIndex,
-	}}
+	}
 	var err error
 	k.f, err = s.fs.OpenFile(s.path(k.meta.ID)+".tmp", os.O_CREATE|os.O_TRUNC|os.O_WRONLY, 0o600)
 	return k, err
@@ -234,14 +262,12 @@ func (s *SnapshotStore) Create(version raft.SnapshotVersion, index, term uint64,
 // snapshotSink writes a snapshot to a temporary file. A failure before the rename loses nothing,
 // because the log has not been compacted yet.
 type snapshotSink struct {
-	store  *SnapshotStore
-	f      vfs.File
-	meta   raft.SnapshotMeta
-	end    int64
-	sum    uint32
-	closed bool // closed or canceled; Raft calls Close a second time
-
-	unsynced int // bytes
+	syncedWriter
+	store    *SnapshotStore
+	meta     footer
+	sum      uint32
+	closed   bool          // closed or canceled; Raft calls Close a second time
+	receiver *fileReceiver // nil once the stream has reached the state
 }
 
 func (k *snapshotSink) ID() string { return k.meta.ID }
@@ -250,15 +276,39 @@ func (k *snapshotSink) ID() string { return k.meta.ID }
 // for the writeback of a whole snapshot.
 const snapshotSyncBytes = 4 << 20
 
-// Write implements [io.Writer].
-func (k *snapshotSink) Write(p []byte) (int, error) {
-	n, err := k.f.WriteAt(p, k.end)
-	k.sum = crc32.Update(k.sum, castagnoli, p[:n])
-	k.end += int64(n)
-	if k.unsynced += n; err == nil && k.unsynced >= snapshotSyncBytes {
-		k.unsynced = 0
-		err = k.store.latchError(k.f.Sync())
+// syncedWriter appends to a file and syncs it every snapshotSyncBytes.
+type syncedWriter struct {
+	f          vfs.File
+	latchError func(error) error
+	end        int64
+	unsynced   int // bytes
+}
+
+func (w *syncedWriter) Write(p []byte) (int, error) {
+	n, err := w.f.WriteAt(p, w.end)
+	w.end += int64(n)
+	if w.unsynced += n; err == nil && w.unsynced >= snapshotSyncBytes {
+		w.unsynced = 0
+		err = w.latchError(w.f.Sync())
 	}
+	return n, err
+}
+
+// Write implements [io.Writer].
+func (k *snapshotSink) Write(p []byte) (done int, err error) {
+	for n := 0; done < len(p) && err == nil; done += n {
+		if k.receiver != nil {
+			n, err = k.receive(p[done:])
+		} else {
+			n, err = k.writeState(p[done:])
+		}
+	}
+	return done, err
+}
+
+func (k *snapshotSink) writeState(p []byte) (int, error) {
+	n, err := k.syncedWriter.Write(p)
+	k.sum = crc32.Update(k.sum, castagnoli, p[:n])
 	return n, err
 }
 
@@ -268,7 +318,14 @@ func (k *snapshotSink) Cancel() error {
 		return nil
 	}
 	k.closed = true
-	return errors.Join(k.f.Close(), k.store.fs.Remove(k.store.path(k.meta.ID)+".tmp"))
+	err := errors.Join(k.f.Close(), k.store.fs.Remove(k.store.path(k.meta.ID)+".tmp"))
+	if k.receiver != nil && k.receiver.current.f != nil {
+		err = errors.Join(err, k.receiver.current.f.Close())
+	}
+	if k.meta.Dir != "" {
+		err = errors.Join(err, vfs.RemoveAll(k.store.fs, k.filesDir()))
+	}
+	return err
 }
 
 // Close makes the snapshot durable and removes obsolete snapshots.
@@ -288,20 +345,26 @@ func (k *snapshotSink) Close() error {
 	if err := k.publish(); err != nil {
 		return err
 	}
-	return k.store.removeObsolete()
+	return errors.Join(k.store.removeFiles(k.meta.ID, k.meta.Dir), k.store.removeObsolete())
 }
 
 func (k *snapshotSink) writeFooter() error {
+	if k.receiver != nil && len(k.receiver.header) > 0 {
+		return fmt.Errorf("receive snapshot: %w", io.ErrUnexpectedEOF)
+	}
+	if err := k.listFiles(); err != nil {
+		return err
+	}
 	k.meta.Size = k.end
 	b, err := json.Marshal(k.meta)
 	if err != nil {
 		return err
 	}
 	b = binary.LittleEndian.AppendUint32(b, uint32(len(b)))
-	if _, err := k.Write(b); err != nil {
+	if _, err := k.writeState(b); err != nil {
 		return err
 	}
-	if _, err := k.Write(binary.LittleEndian.AppendUint32(nil, k.sum)); err != nil {
+	if _, err := k.writeState(binary.LittleEndian.AppendUint32(nil, k.sum)); err != nil {
 		return err
 	}
 	if err := beforeSnapshotSync.Pass(); err != nil {
@@ -331,6 +394,9 @@ func (s *SnapshotStore) removeObsolete() error {
 	}
 	for _, m := range metas[min(len(metas), retainedSnapshots):] {
 		if err := s.fs.Remove(s.path(m.ID)); err != nil {
+			return err
+		}
+		if err := s.removeFiles(m.ID, ""); err != nil {
 			return err
 		}
 	}

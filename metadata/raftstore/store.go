@@ -152,7 +152,7 @@ func (s *Store) StoreLogs(logs []*raft.Log) error {
 // snapshot, so that the node can recover if the newest one is corrupt.
 func (s *Store) DeleteRange(first, last uint64) error {
 	if _, end := s.bounds(); last < end {
-		last = min(last, s.snapshots.previousIndex.Load())
+		last = min(last, s.snapshots.compactableIndex())
 	}
 	return s.disk.latchError(s.diskLog.DeleteRange(first, last))
 }

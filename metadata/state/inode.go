@@ -92,7 +92,8 @@ type pageRef struct {
 // inodeTable is a copy-on-write map from inode number to inode. Numbers are allocated in ascending
 // order, which would leave the nodes of a plain B-tree half empty, so the tree holds pages instead.
 type inodeTable struct {
-	pages      *btree.BTreeG[pageRef]
+	pages      *btree.BTreeG[pageRef] // nil if on disk
+	disk       *diskInodes
 	generation uint64
 	count      int
 	last       posix.Ino // highest number ever added
@@ -103,7 +104,14 @@ func newInodeTable() inodeTable {
 }
 
 // get returns a read-only pointer to an inode, or nil. It is valid until the table is modified.
+// Two pointers to the same inode may differ.
 func (t *inodeTable) get(ino posix.Ino) *inode {
+	if t.disk != nil {
+		if ino > t.last {
+			return nil
+		}
+		return t.disk.get(ino)
+	}
 	ref, ok := t.pages.Get(pageRef{key: uint64(ino) >> pageBits})
 	if !ok {
 		return nil
@@ -116,8 +124,11 @@ func (t *inodeTable) get(ino posix.Ino) *inode {
 }
 
 // edit returns a writable pointer to an inode, or nil. It is valid until an inode is added or
-// removed, or the table is cloned.
+// removed, the table is cloned, or the next command begins.
 func (t *inodeTable) edit(ino posix.Ino) *inode {
+	if t.disk != nil {
+		return t.disk.edit(ino)
+	}
 	ref, ok := t.pages.Get(pageRef{key: uint64(ino) >> pageBits})
 	if !ok {
 		return nil
@@ -143,6 +154,13 @@ func (t *inodeTable) unsharePage(ref pageRef) *page {
 
 // add inserts and returns an empty inode. ino must not exist.
 func (t *inodeTable) add(ino posix.Ino) *inode {
+	t.count++
+	t.last = max(t.last, ino)
+	if t.disk != nil {
+		n := &inode{Attr: posix.Attr{Ino: ino}}
+		t.disk.edited[ino] = n
+		return n
+	}
 	key := uint64(ino) >> pageBits
 	ref, ok := t.pages.Get(pageRef{key: key})
 	if !ok {
@@ -156,19 +174,20 @@ func (t *inodeTable) add(ino posix.Ino) *inode {
 	i, _ := p.find(ino)
 	p.used |= 1 << (ino & (1<<pageBits - 1))
 	p.list = slices.Insert(p.list, i, inode{Attr: posix.Attr{Ino: ino}})
-	t.count++
-	t.last = max(t.last, ino)
 	return &p.list[i]
 }
 
 // remove deletes inode ino, which must exist.
 func (t *inodeTable) remove(ino posix.Ino) {
+	if t.count--; t.disk != nil {
+		t.disk.edited[ino] = nil
+		return
+	}
 	ref, _ := t.pages.Get(pageRef{key: uint64(ino) >> pageBits})
 	p := t.unsharePage(ref)
 	i, _ := p.find(ino)
 	p.used &^= 1 << (ino & (1<<pageBits - 1))
 	p.list = append(p.list[:i], p.list[i+1:]...)
-	t.count--
 	if last, _ := t.pages.Max(); ref.key != last.key { // the last page will still grow
 		t.shrinkPage(pageRef{ref.key, p})
 	}
@@ -190,6 +209,11 @@ func (t *inodeTable) shrinkPage(ref pageRef) {
 // clone returns a read-only copy of the table that is unaffected by later changes to t.
 func (t *inodeTable) clone() inodeTable {
 	c := *t
+	if t.disk != nil {
+		t.disk.storeEdited()
+		c.disk = &diskInodes{table: t.disk.table.Clone()}
+		return c
+	}
 	c.pages = t.pages.Copy()
 	t.generation++
 	return c
@@ -197,6 +221,10 @@ func (t *inodeTable) clone() inodeTable {
 
 // scan calls fn for each inode in ascending order until fn returns false.
 func (t *inodeTable) scan(fn func(*inode) bool) {
+	if t.disk != nil {
+		t.disk.scan(fn)
+		return
+	}
 	t.pages.Scan(func(ref pageRef) bool {
 		for i := range ref.page.list {
 			if !fn(&ref.page.list[i]) {

@@ -119,7 +119,7 @@ func (c *applier) checkRenameAccess(from, to resolvedPath, exchange bool) syscal
 	default:
 		e = c.checkRemoveEntry(to, isDir)
 	}
-	if from.dir == to.dir || e != 0 {
+	if from.dir.Ino == to.dir.Ino || e != 0 {
 		return e
 	}
 	if isDir { // its ".." changes

@@ -10,6 +10,7 @@ import (
 	"maps"
 
 	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/metadata/kv"
 )
 
 // A snapshot is a header followed by checksummed blocks. See docs/formats.md.
@@ -22,7 +23,17 @@ const (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// Snapshot is an immutable point-in-time view of a [State].
+// streamFormat describes the contents of a snapshot or a checkpoint.
+type streamFormat struct {
+	magic    string // as long as snapshotMagic
+	sections []section
+	finish   func(*tables) error // rebuilds what the sections omit
+}
+
+var snapshotFormat = streamFormat{snapshotMagic, sections, (*tables).rebuildIndexes}
+
+// Snapshot is an immutable point-in-time view of a [State]. If the namespace is on disk, callers of
+// methods that return no error must defer [kv.Recover].
 type Snapshot struct{ tables }
 
 // Freeze returns a snapshot of the state. Its cost does not depend on the number of files, because the
@@ -61,13 +72,18 @@ func (s *State) Freeze() *Snapshot {
 func (s *Snapshot) Index() uint64 { return s.index }
 
 // WriteTo encodes the snapshot for [Read]. Equal states produce identical bytes.
-func (s *Snapshot) WriteTo(w io.Writer) (int64, error) {
+func (s *Snapshot) WriteTo(w io.Writer) (_ int64, err error) {
+	defer kv.Recover(&err)
+	return s.writeSections(w, snapshotFormat)
+}
+
+func (t *tables) writeSections(w io.Writer, f streamFormat) (int64, error) {
 	b := blockWriter{w: w}
-	header := binary.LittleEndian.AppendUint32([]byte(snapshotMagic), snapshotVersion)
+	header := binary.LittleEndian.AppendUint32([]byte(f.magic), snapshotVersion)
 	b.write(header)
-	for i, sec := range sections {
+	for i, sec := range f.sections {
 		b.beginBlock(byte(i + 1))
-		sec.write(&s.tables, &b)
+		sec.write(t, &b)
 		b.flush()
 	}
 	b.beginBlock(0)
@@ -131,8 +147,15 @@ func (b *blockWriter) flush() {
 // error that wraps [codec.ErrMalformed] for corrupt or truncated input.
 func Read(r io.Reader) (*State, error) {
 	s := &State{tables: emptyTables()}
+	if err := s.readSections(r, snapshotFormat); err != nil {
+		return nil, fmt.Errorf("read metadata snapshot: %w", err)
+	}
+	return s, nil
+}
+
+func (t *tables) readSections(r io.Reader, f streamFormat) error {
 	b := bufio.NewReaderSize(r, 4<<10)
-	err := s.readSnapshot(b)
+	err := t.readBlocks(b, f)
 	if err == nil {
 		if _, err = b.ReadByte(); err == nil {
 			err = fmt.Errorf("%w: trailing data after the last block", codec.ErrMalformed)
@@ -141,17 +164,17 @@ func Read(r io.Reader) (*State, error) {
 		}
 	}
 	if err != nil {
-		return nil, fmt.Errorf("read metadata snapshot: %w", err)
+		return err
 	}
-	return s, nil
+	return f.finish(t)
 }
 
-func (t *tables) readSnapshot(r io.Reader) error {
+func (t *tables) readBlocks(r io.Reader, f streamFormat) error {
 	var header [len(snapshotMagic) + 4]byte
 	if _, err := io.ReadFull(r, header[:]); err != nil {
 		return wrapEOF(err)
 	}
-	if string(header[:len(snapshotMagic)]) != snapshotMagic {
+	if string(header[:len(snapshotMagic)]) != f.magic {
 		return fmt.Errorf("%w: not a metadata snapshot", codec.ErrMalformed)
 	}
 	if v := binary.LittleEndian.Uint32(header[len(snapshotMagic):]); v != snapshotVersion {
@@ -166,13 +189,13 @@ func (t *tables) readSnapshot(r io.Reader) error {
 		}
 		kind, c := block[0], codec.NewDecoder(block[1:])
 		if kind == 0 {
-			return t.finishRead(c, records)
+			return checkTrailer(c, records)
 		}
-		if int(kind) > len(sections) || kind < last {
+		if int(kind) > len(f.sections) || kind < last {
 			return fmt.Errorf("%w: block of kind %d after %d", codec.ErrMalformed, kind, last)
 		}
 		for last = kind; len(c.Bytes()) > 0; records++ {
-			if sections[kind-1].read(t, c); c.Err() != nil {
+			if f.sections[kind-1].read(t, c); c.Err() != nil {
 				return fmt.Errorf("block of kind %d: %w", kind, c.Err())
 			}
 		}
@@ -208,8 +231,8 @@ func wrapEOF(err error) error {
 	return err
 }
 
-// finishRead verifies the record count in the trailer block and rebuilds derived state.
-func (t *tables) finishRead(c *codec.Coder, records uint64) error {
+// checkTrailer verifies the record count in the trailer block.
+func checkTrailer(c *codec.Coder, records uint64) error {
 	var want uint64
 	if codec.Uint(c, &want); c.Finish() != nil {
 		return c.Err()
@@ -217,5 +240,5 @@ func (t *tables) finishRead(c *codec.Coder, records uint64) error {
 	if want != records {
 		return fmt.Errorf("%w: read %d records, want %d", codec.ErrMalformed, records, want)
 	}
-	return t.rebuildIndexes()
+	return nil
 }

@@ -20,9 +20,9 @@ type section interface {
 var sections = []section{
 	globalsSection{},
 	inodeSection{},
-	treeSection[dentry]{func(t *tables) *btree.BTreeG[dentry] { return t.dentries }, codeDentry},
-	treeSection[symlink]{func(t *tables) *btree.BTreeG[symlink] { return t.symlinks }, codeSymlink},
-	treeSection[xattr]{func(t *tables) *btree.BTreeG[xattr] { return t.xattrs }, codeXattr},
+	tableSection[dentry]{func(t *tables) *table[dentry] { return t.dentries }, codeDentry},
+	tableSection[symlink]{func(t *tables) *table[symlink] { return t.symlinks }, codeSymlink},
+	tableSection[xattr]{func(t *tables) *table[xattr] { return t.xattrs }, codeXattr},
 	treeSection[session]{func(t *tables) *btree.BTreeG[session] { return t.sessions }, codeSession},
 	treeSection[cachedResult]{func(t *tables) *btree.BTreeG[cachedResult] { return t.results }, codeCachedResult},
 	treeSection[writer]{func(t *tables) *btree.BTreeG[writer] { return t.writers.BTreeG }, codeWriter},

@@ -43,6 +43,14 @@ func (t *tables) rebuildIndexes() error {
 		_, ok := t.sessions.Get(session{id: x.Session})
 		return ok && t.inodes.get(x.Dir) != nil
 	})
+	if err != nil {
+		return err
+	}
+	return t.countResults()
+}
+
+// countResults sets the number of cached results in each session.
+func (t *tables) countResults() (err error) {
 	validateTree(&err, t.results, func(o cachedResult) bool {
 		s, ok := t.sessions.Get(session{id: o.session})
 		if s.cached++; ok {

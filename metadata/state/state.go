@@ -1,6 +1,6 @@
 // Package state is the deterministic state machine of the metadata service. Given the same
 // commands, [State.Apply] produces the same results and the same snapshot on every replica. It uses
-// no clock, randomness or I/O.
+// no clock or randomness, and no I/O except to read a namespace that is on disk (see [Checkpoint]).
 //
 // All POSIX namespace rules are enforced here. Where POSIX allows a choice, the package follows
 // Linux.
@@ -56,9 +56,9 @@ type tables struct {
 	cluster       *placement.Map // immutable; replaced on each change
 
 	inodes      inodeTable
-	dentries    *btree.BTreeG[dentry]
-	symlinks    *btree.BTreeG[symlink]
-	xattrs      *btree.BTreeG[xattr]
+	dentries    *table[dentry]
+	symlinks    *table[symlink]
+	xattrs      *table[xattr]
 	sessions    *btree.BTreeG[session]
 	results     *btree.BTreeG[cachedResult]
 	writers     indexedTree[writer, holding]
@@ -75,7 +75,7 @@ type tables struct {
 	manifest    *btree.BTreeG[ManifestChunk] // only in dumps
 	unlisted    *btree.BTreeG[loss]          // ranges that the manifest may omit, one per file
 
-	hardLinks    *btree.BTreeG[hardLink]
+	hardLinks    *table[hardLink]
 	revokedCerts *btree.BTreeG[command.RevokeCertificate]
 	trees        *btree.BTreeG[tree]
 	userQuotas   *btree.BTreeG[userQuota]
@@ -101,9 +101,9 @@ func emptyTables() tables {
 		cluster:     &placement.Map{},
 		usage:       map[uint32]Usage{},
 		inodes:      newInodeTable(),
-		dentries:    newTree(dentryLess),
-		symlinks:    newTree(func(a, b symlink) bool { return a.ino < b.ino }),
-		xattrs:      newTree(xattrLess),
+		dentries:    newTable(dentryLess, dentryFormat),
+		symlinks:    newTable(func(a, b symlink) bool { return a.ino < b.ino }, symlinkFormat),
+		xattrs:      newTable(xattrLess, xattrFormat),
 		sessions:    newTree(func(a, b session) bool { return a.id < b.id }),
 		results:     newTree(cachedResultLess),
 		writers:     newWriterTable(),
@@ -120,7 +120,7 @@ func emptyTables() tables {
 		manifest:    newTree(manifestLess),
 		unlisted:    newTree(func(a, b loss) bool { return a.ino < b.ino }),
 
-		hardLinks:    newTree(hardLinkLess),
+		hardLinks:    newTable(hardLinkLess, hardLinkFormat),
 		revokedCerts: newTree(func(a, b command.RevokeCertificate) bool { return a.Serial < b.Serial }),
 		trees:        newTree(func(a, b tree) bool { return a.dir < b.dir }),
 		userQuotas:   newTree(func(a, b userQuota) bool { return a.uid < b.uid }),
@@ -143,6 +143,9 @@ type applier struct {
 func (s *State) Apply(index uint64, e *command.Entry) command.Result {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if d := s.inodes.disk; d != nil && len(d.edited) >= maxEditedInodes {
+		d.storeEdited()
+	}
 	s.index = index
 	s.version++
 	s.modifications = s.modifications[:0]

@@ -20,7 +20,7 @@ var layers = [][]string{
 	{"internal/wal", "internal/posix", "transport"},
 	{"internal/telemetry", "internal/ioprofile"},
 	{"internal/cluster/placement", "internal/cluster/discovery"},
-	{"config", "metadata/command", "chunkstore"},
+	{"config", "metadata/command", "metadata/kv", "chunkstore"},
 	{"rpc/wire", "metadata/state", "metadata/raftstore", "internal/shortcircuit"},
 	{"rpc", "metadata"},
 	{"internal/replication", "internal/volume"},
@@ -111,7 +111,7 @@ func TestLayers(t *testing.T) {
 func TestClientDependencies(t *testing.T) {
 	forbidden := []string{
 		"github.com/hashicorp/raft", "github.com/hashicorp/raft-wal", "github.com/prometheus/prometheus",
-		"github.com/gogo/protobuf", "github.com/coder/websocket", module + "internal/telemetry/push",
+		"github.com/cockroachdb/pebble", "github.com/gogo/protobuf", "github.com/coder/websocket", module + "internal/telemetry/push",
 	}
 	const format = `{{if not .Standard}}{{.ImportPath}};{{join .CgoFiles " "}};{{join .Imports " "}}{{end}}`
 	for _, library := range []string{"client", "chunkstore"} {
@@ -132,10 +132,11 @@ func TestClientDependencies(t *testing.T) {
 	}
 }
 
-// The CLI only pushes and queries metrics, so it must not link the TSDB.
-func TestCLIDoesNotLinkTSDB(t *testing.T) {
-	const tsdb = "github.com/prometheus/prometheus/tsdb"
-	if slices.Contains(golist(t, "-deps", "./cmd/benchfs"), tsdb) {
-		t.Errorf("benchfs depends on %s", tsdb)
+// The CLI only pushes and queries metrics, and holds no metadata, so it must link neither database.
+func TestCLIDoesNotLinkDatabases(t *testing.T) {
+	for _, pkg := range golist(t, "-deps", "./cmd/benchfs") {
+		if pkg == "github.com/prometheus/prometheus/tsdb" || pkg == "github.com/cockroachdb/pebble/v2" {
+			t.Errorf("benchfs depends on %s", pkg)
+		}
 	}
 }

@@ -5,6 +5,7 @@ package simulate
 import (
 	"context"
 	"fmt"
+	"os"
 	"path/filepath"
 	"slices"
 	"sync/atomic"
@@ -57,7 +58,10 @@ func (c *Cluster) newNode() *Node {
 	cfg.Network.BindAddr = cfg.Node.NodeID + ":1"
 	cfg.Storage.Replicas, cfg.Storage.ChunkSize = c.replicas, c.chunkBytes
 	cfg.Metrics.PushInterval = 0
-	cfg.Cluster.MetadataReplicas = 3 // so that small clusters have storage-only nodes
+	cfg.Cluster.MetadataReplicas = 3                          // so that small clusters have storage-only nodes
+	if os.Getenv("BENCHFS_NODE_METADATA_STORE") == "pebble" { // without a cache, checkpoints are frequent
+		cfg.Node.MetadataStore, cfg.Cache.PebbleCacheMB = "pebble", 0
+	}
 	m := &Node{Name: cfg.Node.NodeID, c: c, cfg: cfg, disk: memfs.New()}
 	c.Nodes = append(c.Nodes, m)
 	c.nodeSeq++

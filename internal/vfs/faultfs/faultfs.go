@@ -19,6 +19,7 @@ const (
 	Open     Op = "open"
 	Mkdir    Op = "mkdir"
 	Rename   Op = "rename" // matched against the old path
+	Link     Op = "link"   // matched against the new path
 	Remove   Op = "remove"
 	ReadDir  Op = "readdir"
 	Stat     Op = "stat"
@@ -133,6 +134,14 @@ func (f *FS) Rename(oldname, newname string) error {
 		return err
 	}
 	return f.base.Rename(oldname, newname)
+}
+
+// Link implements [vfs.FS].
+func (f *FS) Link(oldname, newname string) error {
+	if err := f.check(Link, newname); err != nil {
+		return err
+	}
+	return f.base.Link(oldname, newname)
 }
 
 // Remove implements [vfs.FS].

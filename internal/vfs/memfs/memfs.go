@@ -3,6 +3,7 @@
 package memfs
 
 import (
+	"cmp"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -195,6 +196,25 @@ func (f *FS) ancestors(name string) []*inode {
 		dirs = append(dirs, dirs[len(dirs)-1].entries[p])
 	}
 	return dirs
+}
+
+// Link adds a name to a regular file. After a crash, each name has its own copy.
+func (f *FS) Link(oldname, newname string) error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	n, missing := f.walk(split(oldname))
+	dir, base, err := f.parent(newname)
+	switch err = cmp.Or(missing, err); {
+	case err != nil:
+	case dir.entries[base] != nil:
+		err = syscall.EEXIST
+	case n.entries != nil:
+		err = syscall.EPERM
+	default:
+		f.commit(change{{dir, base, n}})
+		return nil
+	}
+	return &os.LinkError{Op: "link", Old: oldname, New: newname, Err: err}
 }
 
 // Remove removes a file or an empty directory. An open file stays usable.

@@ -1,0 +1,208 @@
+// Package pebblekv implements [kv.Version] with Pebble.
+//
+// A database is a working copy, which is discarded at the next start: the Raft snapshots and log are
+// the durable state. So Pebble needs no write-ahead log, and only its immutable tables are on disk.
+// See docs/decisions/0029-namespace-on-pebble.md.
+package pebblekv
+
+import (
+	"errors"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"weak"
+
+	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/bloom"
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/internal/vfs"
+	"github.com/benchfs/benchfs/metadata/kv"
+)
+
+var errClosed = errors.New("namespace database is closed")
+
+// Config configures a [Store]. All fields but CacheBytes are required.
+type Config struct {
+	Dir        string // for the working copies; must not exist
+	FS         vfs.FS
+	Log        *zap.Logger
+	CacheBytes int64 // size of the block cache
+	// OnFail is called once, with the first error of a disk that is not just full. It must not block.
+	OnFail func(error)
+}
+
+// Store owns the databases of one replica. There are several while readers still use a state that a
+// snapshot has replaced. It is safe for concurrent use.
+type Store struct {
+	cfg Config
+
+	stopOnce sync.Once
+	stopped  chan struct{} // closed on failure or Close
+	cause    error         // set before stopped is closed
+	waiting  atomic.Int32  // writes that wait for disk space
+
+	inUse sync.RWMutex // held for reading by each operation, and for writing by Close
+
+	mu       sync.Mutex
+	cache    *pebble.Cache // nil until a database is opened
+	opened   int           // number of databases so far
+	versions []versionRef
+}
+
+// versionRef holds what must be released once a version is unreachable.
+type versionRef struct {
+	version  weak.Pointer[version]
+	snapshot *pebble.Snapshot
+	db       *database
+}
+
+type database struct {
+	*pebble.DB
+	fs *splitFS
+}
+
+// NewStore returns a store. It uses no resources until a database is opened.
+func NewStore(cfg Config) *Store { return &Store{cfg: cfg, stopped: make(chan struct{})} }
+
+// stop makes all operations return err, and reports whether they did not fail before.
+func (s *Store) stop(err error) (first bool) {
+	s.stopOnce.Do(func() {
+		s.cause, first = err, true
+		close(s.stopped)
+	})
+	return first
+}
+
+// fail stops the store if err is not nil, and returns err.
+func (s *Store) fail(err error) error {
+	if err == nil {
+		return nil
+	}
+	if pebble.IsCorruptionError(err) && !errors.Is(err, kv.ErrCorrupt) {
+		err = fmt.Errorf("%w: %w", kv.ErrCorrupt, err)
+	}
+	if s.stop(err) {
+		s.cfg.OnFail(err)
+	}
+	return err
+}
+
+func (s *Store) checkRunning() error {
+	select {
+	case <-s.stopped:
+		return s.cause
+	default:
+		return nil
+	}
+}
+
+// Create returns the first version of a new, empty database.
+func (s *Store) Create() (kv.Version, error) { return s.Open("", nil) }
+
+// Open returns the first version of a new database with the contents that [kv.Version.Save] left in
+// dir and catalog. It does not modify dir.
+func (s *Store) Open(dir string, catalog []byte) (kv.Version, error) {
+	s.inUse.RLock()
+	defer s.inUse.RUnlock()
+	if err := s.checkRunning(); err != nil {
+		return nil, err
+	}
+	s.mu.Lock()
+	if s.opened++; s.cache == nil {
+		s.cache = pebble.NewCache(s.cfg.CacheBytes)
+	}
+	fs := newSplitFS(s, filepath.Join(s.cfg.Dir, strconv.Itoa(s.opened)))
+	options := s.newOptions(fs)
+	s.mu.Unlock()
+
+	db := &database{fs: fs}
+	options.ErrorIfNotExists = dir != ""
+	err := fs.populate(dir, catalog)
+	if err == nil {
+		db.DB, err = pebble.Open(liveDir, options)
+	}
+	if err != nil {
+		return nil, errors.Join(fmt.Errorf("open namespace database: %w", err), vfs.RemoveAll(s.cfg.FS, fs.dir))
+	}
+	return s.addVersion(db), nil
+}
+
+func (s *Store) newOptions(fs *splitFS) *pebble.Options {
+	o := &pebble.Options{
+		FS: fs, Cache: s.cache, Logger: logger{s.cfg.Log.Sugar()}, DisableWAL: true,
+		FormatMajorVersion:    pebble.FormatTableFormatV6, // has a checksum in the footer
+		MaxManifestFileSize:   256 << 10,                  // each snapshot includes the manifest
+		BytesPerSync:          4 << 20,                    // so that log syncs do not wait for a whole table
+		MemTableSize:          1 << 20,                    // large batches bypass it
+		L0CompactionThreshold: 8,                          // four checkpoints at a time
+
+		// A stalled write could not notice a failure or a full disk. Commit waits for its flush instead.
+		MemTableStopWritesThreshold: 1 << 20,
+		L0StopWritesThreshold:       1 << 20,
+
+		EventListener: &pebble.EventListener{
+			BackgroundError: func(err error) { _ = s.fail(err) },
+			DataCorruption:  func(i pebble.DataCorruptionInfo) { _ = s.fail(fmt.Errorf("%w: %w", kv.ErrCorrupt, i.Details)) },
+		},
+	}
+	o.TargetFileSizes[0] = 4 << 20
+	for i := range o.Levels {
+		o.Levels[i].FilterPolicy = bloom.FilterPolicy(10) // each create looks up a name that is absent
+		o.Levels[i].IndexBlockSize = 32 << 10
+	}
+	return o
+}
+
+// addVersion returns the current version of db, and releases the versions that are unreachable.
+func (s *Store) addVersion(db *database) *version {
+	v := newVersion(s, db)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.versions = append(s.versions, versionRef{weak.Make(v), v.snapshot, db})
+	_ = s.fail(s.release(func(r versionRef) bool { return r.version.Value() == nil }))
+	return v
+}
+
+// release releases the selected versions, and deletes the databases that have none left.
+func (s *Store) release(selected func(versionRef) bool) (err error) {
+	for i := len(s.versions) - 1; i >= 0; i-- {
+		r := s.versions[i]
+		if !selected(r) {
+			continue
+		}
+		s.versions = slices.Delete(s.versions, i, i+1)
+		err = errors.Join(err, r.snapshot.Close())
+		if !slices.ContainsFunc(s.versions, func(o versionRef) bool { return o.db == r.db }) {
+			r.db.fs.closing.Store(true)
+			err = errors.Join(err, r.db.Close(), vfs.RemoveAll(s.cfg.FS, r.db.fs.dir))
+		}
+	}
+	return err
+}
+
+// Close deletes all databases. Their versions return errors afterwards.
+func (s *Store) Close() error {
+	s.stop(errClosed)
+	s.inUse.Lock()
+	defer s.inUse.Unlock()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	err := s.release(func(versionRef) bool { return true })
+	if s.cache != nil {
+		s.cache.Unref()
+		s.cache = nil
+	}
+	return err
+}
+
+// logger adapts zap to [pebble.Logger].
+type logger struct{ *zap.SugaredLogger }
+
+func (l logger) Infof(format string, args ...any) { l.Debugf(format, args...) }
+
+// Fatalf is reached only through a broken invariant, because Pebble's manifest is in memory.
+func (logger) Fatalf(format string, args ...any) { panic(fmt.Sprintf(format, args...)) }

@@ -1,0 +1,171 @@
+package kv
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/tidwall/btree"
+)
+
+const (
+	changeOverheadBytes = 64 // memory of a change besides its key and value
+
+	// Most scans stop early, so pages start small.
+	firstPagePairs, maxPagePairs = 16, 1024
+)
+
+// layer is a set of changes. An empty value is a deletion.
+type layer struct {
+	changes *btree.Map[string, string]
+	bytes   int
+}
+
+func newLayer() layer { return layer{changes: new(btree.Map[string, string])} }
+
+// Table is an ordered map whose changes stay in memory until they are committed to its base. Reads
+// may run concurrently. They panic if the base fails; see [Recover].
+type Table struct {
+	base   Version
+	end    string  // base has none of the table's keys from here on, which saves lookups
+	layers []layer // newest first; only that one is modified
+}
+
+// NewTable returns a table with the contents of base. Tables that share a base must use disjoint keys,
+// and those of this table in base must be below end.
+func NewTable(base Version, end string) *Table { return &Table{base, end, []layer{newLayer()}} }
+
+// Base returns the version to which the changes apply.
+func (t *Table) Base() Version { return t.base }
+
+// Abort fails the database and panics. It is for a record that cannot be read or decoded.
+func (t *Table) Abort(err error) {
+	err = fmt.Errorf("read namespace: %w", err)
+	t.base.Fail(err)
+	panic(readError{err})
+}
+
+// Get returns the value of key, or "" if there is none.
+func (t *Table) Get(key string) string {
+	for _, l := range t.layers {
+		if value, ok := l.changes.Get(key); ok {
+			return value
+		}
+	}
+	if key >= t.end {
+		return ""
+	}
+	value, err := t.base.Get(key)
+	if err != nil {
+		t.Abort(err)
+	}
+	return value
+}
+
+// Set sets the value of key, or deletes key if value is empty.
+func (t *Table) Set(key, value string) {
+	top := &t.layers[0]
+	old, replaced := top.changes.Set(key, value)
+	if top.bytes += len(value) - len(old); !replaced {
+		top.bytes += len(key) + changeOverheadBytes
+	}
+}
+
+// Scan calls fn in order for the pairs in [from, to) until it returns false. fn must not modify t.
+func (t *Table) Scan(from, to string, fn func(key, value string) bool) {
+	base := pager{table: t, from: from, to: to, limit: firstPagePairs, more: true}
+	cursors := make([]btree.MapIter[string, string], 0, len(t.layers))
+	for _, l := range t.layers {
+		if c := l.changes.Iter(); c.Seek(from) {
+			cursors = append(cursors, c)
+		}
+	}
+	for {
+		next := base.peek()
+		for i := range slices.Backward(cursors) { // on a tie, the newest layer wins
+			if c := &cursors[i]; c.Key() <= next.Key {
+				next = Pair{c.Key(), c.Value()}
+			}
+		}
+		if next.Key >= to || next.Value != "" && !fn(next.Key, next.Value) {
+			return
+		}
+		base.skip(next.Key)
+		for i := len(cursors) - 1; i >= 0; i-- {
+			if c := &cursors[i]; c.Key() == next.Key && !c.Next() {
+				cursors = slices.Delete(cursors, i, i+1)
+			}
+		}
+	}
+}
+
+// pager reads a range of a table's base, one page at a time.
+type pager struct {
+	table    *Table
+	from, to string
+	limit    int
+	page     []Pair
+	more     bool
+}
+
+// peek returns the next pair. At the end of the range, its key is p.to.
+func (p *pager) peek() Pair {
+	if len(p.page) == 0 && p.more {
+		var err error
+		if p.page, p.more, err = p.table.base.Scan(p.from, p.to, p.limit); err != nil {
+			p.table.Abort(err)
+		}
+		if p.more {
+			p.from, p.limit = p.page[len(p.page)-1].Key+"\x00", min(4*p.limit, maxPagePairs)
+		}
+	}
+	if len(p.page) == 0 {
+		return Pair{Key: p.to}
+	}
+	return p.page[0]
+}
+
+func (p *pager) skip(key string) {
+	if len(p.page) > 0 && p.page[0].Key == key {
+		p.page = p.page[1:]
+	}
+}
+
+// Clone returns an independent copy in constant time. It counts as a modification of t.
+func (t *Table) Clone() *Table {
+	c := &Table{t.base, t.end, slices.Clone(t.layers)}
+	c.layers[0].changes = t.layers[0].changes.Copy()
+	return c
+}
+
+// DirtyBytes returns the memory used by the changes since the last [Table.Seal].
+func (t *Table) DirtyBytes() int { return t.layers[0].bytes }
+
+// Changes is an immutable set of changes to a [Table].
+type Changes struct{ layers []layer }
+
+// Seal returns all changes that the base does not have.
+func (t *Table) Seal() Changes {
+	if t.layers[0].changes.Len() > 0 {
+		t.layers = slices.Concat([]layer{newLayer()}, t.layers)
+	}
+	return Changes{slices.Clone(t.layers[1:])}
+}
+
+// All yields the changes in the order in which they must be committed, and reports whether it reached
+// the end.
+func (c Changes) All(yield func(key, value string) bool) bool {
+	more := true
+	for i := len(c.layers) - 1; i >= 0 && more; i-- {
+		c.layers[i].changes.Scan(func(key, value string) bool {
+			more = yield(key, value)
+			return more
+		})
+	}
+	return more
+}
+
+// Rebase moves t to base, which must result from committing the changes of the last [Table.Seal].
+// end is as for [NewTable].
+func (t *Table) Rebase(base Version, end string) {
+	t.base, t.end, t.layers = base, end, []layer{t.layers[0]}
+}

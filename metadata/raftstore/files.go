@@ -1,0 +1,252 @@
+package raftstore
+
+import (
+	"bytes"
+	"crypto/rand"
+	"encoding/binary"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/vfs"
+)
+
+// A snapshot may have attached files, which are immutable and which successive snapshots share through
+// hard links. When Raft sends it, the stream is filesMagic, the uint32 length of a JSON list of the
+// files, that list, their contents, and then the state. The receiving sink separates them again.
+const (
+	filesMagic       = "BFSFILES"
+	filesHeaderBytes = len(filesMagic) + 4
+	maxListBytes     = 1 << 19
+	filesSuffix      = ".files"
+)
+
+// attachedFile describes a file of a snapshot.
+type attachedFile struct {
+	Name string
+	Size int64
+}
+
+// attachments is the part of a snapshot's footer that describes its files.
+type attachments struct {
+	Dir   string         `json:",omitempty"` // next to the snapshot; unique, because an ID can recur
+	Files []attachedFile `json:",omitempty"`
+}
+
+// checkFiles verifies that the files exist and are complete. Their contents have their own checksums.
+func (s *SnapshotStore) checkFiles(a attachments) error {
+	for _, f := range a.Files {
+		info, err := s.fs.Stat(filepath.Join(s.dir, a.Dir, f.Name))
+		if errors.Is(err, fs.ErrNotExist) || err == nil && info.Size() != f.Size {
+			return fmt.Errorf("%w: file %s is missing or has the wrong size", ErrCorrupt, f.Name)
+		} else if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// removeFiles removes the directories of files that were attached to a snapshot id, except keep.
+func (s *SnapshotStore) removeFiles(id, keep string) error {
+	entries, err := s.fs.ReadDir(s.dir)
+	for _, e := range entries {
+		if name := e.Name(); name != keep && strings.HasPrefix(name, id+".") && strings.HasSuffix(name, filesSuffix) {
+			err = errors.Join(err, vfs.RemoveAll(s.fs, filepath.Join(s.dir, name)))
+		}
+	}
+	return err
+}
+
+// SnapshotReader is an open snapshot. Read returns the stream for another member.
+type SnapshotReader struct {
+	State    io.Reader // for this member, instead of Read
+	FilesDir string    // holds the attached files; empty if there are none
+	Received bool      // this process has received the snapshot from another member
+
+	store  *SnapshotStore
+	footer *footer
+	open   []vfs.File
+	header []byte
+	stream io.Reader // nil until the first Read
+	hold   *logHold
+}
+
+// newReader takes ownership of f. It returns the length of the stream.
+func (s *SnapshotStore) newReader(f vfs.File, meta *footer) (_ *SnapshotReader, size int64) {
+	r := &SnapshotReader{State: io.NewSectionReader(f, 0, meta.Size), store: s, footer: meta, open: []vfs.File{f}}
+	if meta.Dir == "" {
+		r.stream = r.State
+		return r, meta.Size
+	}
+	r.FilesDir, r.Received = filepath.Join(s.dir, meta.Dir), s.received.Load() == meta.Dir
+	list, _ := json.Marshal(meta.Files) // strings and integers
+	r.header = append(binary.LittleEndian.AppendUint32([]byte(filesMagic), uint32(len(list))), list...)
+	size = int64(len(r.header)) + meta.Size
+	for _, file := range meta.Files {
+		size += file.Size
+	}
+	return r, size
+}
+
+// Read implements [io.Reader].
+func (r *SnapshotReader) Read(p []byte) (int, error) {
+	if r.stream == nil { // open all files now, since the snapshot may be removed during a long transfer
+		parts := []io.Reader{bytes.NewReader(r.header)}
+		for _, file := range r.footer.Files {
+			f, err := r.store.fs.OpenFile(filepath.Join(r.FilesDir, file.Name), os.O_RDONLY, 0)
+			if err != nil {
+				return 0, err
+			}
+			r.open, parts = append(r.open, f), append(parts, io.NewSectionReader(f, 0, file.Size))
+		}
+		r.stream, r.hold = io.MultiReader(append(parts, r.State)...), r.store.holdLog(r.footer.Index)
+	}
+	return r.stream.Read(p)
+}
+
+// Close implements [io.Closer].
+func (r *SnapshotReader) Close() (err error) {
+	if r.hold != nil {
+		r.store.releaseLog(r.hold)
+	}
+	for _, f := range r.open {
+		err = errors.Join(err, f.Close())
+	}
+	r.open, r.hold = nil, nil
+	return err
+}
+
+// logHold retains the log after a snapshot that is being sent. Snapshots with files are frequent however
+// large they are, so the receiver would otherwise always need another.
+type logHold struct {
+	index      uint64
+	start, end time.Time // end is zero during the transfer
+}
+
+// catchUpTime is how long a hold outlasts its transfer, in addition to the transfer's duration.
+const catchUpTime = time.Minute
+
+func (s *SnapshotStore) holdLog(index uint64) *logHold {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.holds = append(s.holds, &logHold{index: index, start: time.Now()})
+	return s.holds[len(s.holds)-1]
+}
+
+func (s *SnapshotStore) releaseLog(h *logHold) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	h.end = time.Now().Add(time.Since(h.start) + catchUpTime)
+}
+
+// compactableIndex returns the last log entry that may be deleted.
+func (s *SnapshotStore) compactableIndex() uint64 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.holds = slices.DeleteFunc(s.holds, func(h *logHold) bool { return !h.end.IsZero() && time.Now().After(h.end) })
+	index := s.previousIndex.Load()
+	for _, h := range s.holds {
+		index = min(index, h.index)
+	}
+	return index
+}
+
+// FileSink is implemented by the sinks of a [SnapshotStore].
+type FileSink interface {
+	// CreateFilesDir returns an empty directory. The files that it durably holds when the sink is closed
+	// are attached to the snapshot.
+	CreateFilesDir() (string, error)
+}
+
+// CreateFilesDir implements [FileSink].
+func (k *snapshotSink) CreateFilesDir() (string, error) {
+	k.meta.Dir = fmt.Sprintf("%s.%s%s", k.meta.ID, rand.Text()[:8], filesSuffix)
+	return k.filesDir(), k.store.fs.MkdirAll(k.filesDir(), 0o700)
+}
+
+func (k *snapshotSink) filesDir() string { return filepath.Join(k.store.dir, k.meta.Dir) }
+
+// listFiles records the attached files in the footer and makes their directory durable.
+func (k *snapshotSink) listFiles() error {
+	if k.meta.Dir == "" {
+		return nil
+	}
+	entries, err := k.store.fs.ReadDir(k.filesDir())
+	if err != nil {
+		return err
+	}
+	for _, e := range entries {
+		info, err := e.Info()
+		if err != nil {
+			return err
+		}
+		k.meta.Files = append(k.meta.Files, attachedFile{e.Name(), info.Size()})
+	}
+	return k.store.latchError(errors.Join(k.store.fs.SyncDir(k.filesDir()), k.store.fs.SyncDir(k.store.dir)))
+}
+
+// fileReceiver is the state of a sink before it reaches the state in its stream.
+type fileReceiver struct {
+	header  []byte
+	pending []attachedFile // not yet complete; valid once the header is
+	listed  bool
+	current syncedWriter // for pending[0]
+}
+
+// receive consumes a prefix of p. It clears k.receiver once the rest of the stream is the state.
+func (k *snapshotSink) receive(p []byte) (n int, err error) {
+	r := k.receiver
+	if !r.listed {
+		return k.receiveHeader(p)
+	}
+	file := r.pending[0]
+	if r.current.f == nil {
+		f, err := k.store.fs.OpenFile(filepath.Join(k.filesDir(), file.Name), os.O_CREATE|os.O_EXCL|os.O_WRONLY, 0o600)
+		if err != nil {
+			return 0, err
+		}
+		r.current = syncedWriter{f: f, latchError: k.store.latchError}
+	}
+	if n, err = r.current.Write(p[:min(int64(len(p)), file.Size-r.current.end)]); err != nil || r.current.end < file.Size {
+		return n, err
+	}
+	err = errors.Join(k.store.latchError(r.current.f.Sync()), r.current.f.Close())
+	if r.pending, r.current = r.pending[1:], (syncedWriter{}); len(r.pending) == 0 {
+		k.receiver = nil
+	}
+	return n, err
+}
+
+// receiveHeader consumes one byte, which is fast enough for a header.
+func (k *snapshotSink) receiveHeader(p []byte) (int, error) {
+	r := k.receiver
+	r.header = append(r.header, p[0])
+	if n := len(r.header); n <= len(filesMagic) && p[0] != filesMagic[n-1] { // a snapshot without files
+		k.receiver = nil
+		_, err := k.writeState(r.header)
+		return 1, err
+	} else if n < filesHeaderBytes {
+		return 1, nil
+	}
+	listBytes := int(binary.LittleEndian.Uint32(r.header[len(filesMagic):]))
+	if listBytes <= maxListBytes && len(r.header) < filesHeaderBytes+listBytes {
+		return 1, nil
+	}
+	invalid := func(f attachedFile) bool {
+		return f.Size < 0 || !filepath.IsLocal(f.Name) || filepath.Base(f.Name) != f.Name
+	}
+	if json.Unmarshal(r.header[filesHeaderBytes:], &r.pending) != nil || len(r.pending) == 0 || slices.ContainsFunc(r.pending, invalid) {
+		return 1, errors.New("receive snapshot: invalid list of files")
+	}
+	r.listed = true
+	_, err := k.CreateFilesDir()
+	k.store.received.Store(k.meta.Dir)
+	return 1, err
+}

@@ -1,0 +1,185 @@
+package state
+
+import (
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+
+	"github.com/tidwall/btree"
+
+	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/kv"
+)
+
+// The tables that grow with the namespace may be on disk. Commands then read them from a database, and
+// their changes stay in memory until a checkpoint commits them. If the database cannot be read, methods
+// panic; see [kv.Recover].
+
+// diskTable is a table that may be on disk.
+type diskTable interface {
+	export(yield func(key, value string) bool) bool
+	attach(*kv.Table) // replaces the records
+	changes() *kv.Table
+	prefix() byte
+}
+
+// diskTables returns the tables in key order.
+func (t *tables) diskTables() [5]diskTable {
+	return [...]diskTable{t.dentries, t.hardLinks, &t.inodes, t.symlinks, t.xattrs}
+}
+
+// OnDisk reports whether the namespace is on disk.
+func (s *State) OnDisk() bool { return s.inodes.disk != nil }
+
+// MoveToDisk moves the namespace from memory to the empty database db. The caller must be the only user
+// of s.
+func (s *State) MoveToDisk(db kv.Version) error {
+	db, err := db.Commit(func(yield func(key, value string) bool) {
+		for _, t := range s.diskTables() {
+			if !t.export(yield) {
+				return
+			}
+		}
+	})
+	if err == nil {
+		s.attach(db)
+	}
+	return err
+}
+
+func (t *tables) attach(db kv.Version) {
+	for _, table := range t.diskTables() {
+		table.attach(kv.NewTable(db, encodeKey(table.prefix(), t.nextIno, "")))
+	}
+}
+
+// DirtyBytes returns the memory used by the changes since the last checkpoint began. It is 0 unless the
+// namespace is on disk.
+func (s *State) DirtyBytes() (n int64) {
+	if !s.OnDisk() {
+		return 0
+	}
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	for _, t := range s.diskTables() {
+		n += int64(t.changes().DirtyBytes())
+	}
+	return n
+}
+
+// Checkpoint is a point-in-time image of a [State] whose namespace is on disk. Its cost depends on the
+// changes since the last one, and not on the size of the namespace.
+type Checkpoint struct {
+	state    *State
+	base     kv.Version
+	changes  []kv.Changes
+	resident tables
+}
+
+// BeginCheckpoint starts a checkpoint, and abandons the previous one. Only the goroutine that calls
+// Apply may use it, and not during [Checkpoint.Commit].
+func (s *State) BeginCheckpoint() *Checkpoint {
+	c := &Checkpoint{state: s, resident: s.Freeze().tables} // which also stores the edited inodes
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	c.base, c.resident.usage = s.inodes.changes().Base(), maps.Clone(s.usage)
+	for _, t := range s.diskTables() {
+		c.changes = append(c.changes, t.changes().Seal())
+	}
+	return c
+}
+
+// Commit writes the changes to the database and returns the version that has them. It may run while
+// commands are applied. If it fails, the next checkpoint includes the changes.
+func (c *Checkpoint) Commit() (kv.Version, error) {
+	db, err := c.base.Commit(func(yield func(key, value string) bool) {
+		for _, changes := range c.changes {
+			if !changes.All(yield) {
+				return
+			}
+		}
+	})
+	if err != nil {
+		return nil, err
+	}
+	c.state.mu.Lock()
+	defer c.state.mu.Unlock()
+	for _, t := range c.state.diskTables() {
+		t.changes().Rebase(db, encodeKey(t.prefix(), c.resident.nextIno, ""))
+	}
+	return db, nil
+}
+
+// WriteTo encodes the part of the state that is not in the database, for [ReadCheckpoint].
+func (c *Checkpoint) WriteTo(w io.Writer) (int64, error) {
+	return c.resident.writeSections(w, checkpointFormat)
+}
+
+// ReadCheckpoint returns the state of a checkpoint, given the version that its Commit returned. It does
+// not scan the namespace.
+func ReadCheckpoint(r io.Reader, db kv.Version) (*State, error) {
+	s := &State{tables: emptyTables()}
+	if err := s.readSections(r, checkpointFormat); err != nil {
+		return nil, fmt.Errorf("read metadata checkpoint: %w", err)
+	}
+	s.attach(db)
+	return s, nil
+}
+
+// checkpointFormat is that of a snapshot without the tables on disk. Instead it has everything that
+// rebuildIndexes derives from them.
+var checkpointFormat = streamFormat{
+	magic: "BFSCKPT\n",
+	sections: slices.Concat([]section{
+		totalsSection{},
+		usageSection{},
+		treeSection[posix.Ino]{func(t *tables) *btree.BTreeG[posix.Ino] { return t.orphans }, codec.Uint[posix.Ino]},
+		treeSection[posix.Ino]{func(t *tables) *btree.BTreeG[posix.Ino] { return t.staleBlocks }, codec.Uint[posix.Ino]},
+	}, slices.DeleteFunc(slices.Clone(sections), func(s section) bool {
+		_, onDisk := s.(interface{ mayBeOnDisk() })
+		return onDisk
+	})),
+	finish: (*tables).countResults,
+}
+
+// totalsSection holds the sums over all inodes.
+type totalsSection struct{}
+
+func (s totalsSection) write(t *tables, b *blockWriter) {
+	s.read(t, b.c)
+	b.endRecord()
+}
+
+func (totalsSection) read(t *tables, c *codec.Coder) {
+	codec.Int(c, &t.inodes.count)
+	codec.Uint(c, &t.inodes.last)
+	codec.Int(c, &t.bytes)
+	for i := range t.poolInodes {
+		codec.Int(c, &t.poolInodes[i])
+	}
+}
+
+// usageSection holds each user's usage.
+type usageSection struct{}
+
+func codeUserUsage(c *codec.Coder, uid *uint32, u *Usage) {
+	codec.Uint(c, uid)
+	codec.Int(c, &u.Files)
+	codec.Int(c, &u.Bytes)
+}
+
+func (usageSection) write(t *tables, b *blockWriter) {
+	for _, uid := range slices.Sorted(maps.Keys(t.usage)) {
+		codeUserUsage(b.c, &uid, new(t.usage[uid]))
+		b.endRecord()
+	}
+}
+
+func (usageSection) read(t *tables, c *codec.Coder) {
+	var uid uint32
+	var u Usage
+	codeUserUsage(c, &uid, &u)
+	t.usage[uid] = u
+}
