@@ -91,7 +91,7 @@ func (s *Service) completeForceQuorum() error {
 	if _, err := s.cfg.FS.Stat(marker); errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	m := &recoveryFSM{s.newOfflineFSM()} // Snapshot returns any failure
+	m := &recoveryFSM{newOfflineFSM(s.fsm.tables)} // Snapshot returns any failure
 	self := raft.Server{ID: raft.ServerID(s.cfg.Node.ID), Address: raft.ServerAddress(s.cfg.Node.Addr)}
 	conf := raft.Configuration{Servers: []raft.Server{self}}
 	if err := raft.RecoverCluster(s.raftConfig(), m, s.store, s.store, s.store.Snapshots(), nil, conf); err != nil {

@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"bytes"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"io"
 	"sync"
@@ -17,6 +18,7 @@ import (
 	"github.com/benchfs/benchfs/internal/version"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/metadata/kv"
+	"github.com/benchfs/benchfs/metadata/raftstore"
 	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -228,9 +230,21 @@ func (f *fsmSnapshot) Persist(to raft.SnapshotSink) (err error) {
 // Release implements [raft.FSMSnapshot].
 func (*fsmSnapshot) Release() {}
 
-// Restore implements [raft.FSM].
+// Restore implements [raft.FSM]. A malformed snapshot can be sent again, but any other error is
+// permanent: Raft would fall back to an older snapshot, whose log entries may be gone.
 func (m *fsm) Restore(from io.ReadCloser) error {
-	snapshot := unwrapSnapshot(from)
+	if m.err != nil {
+		return m.err
+	}
+	err := m.restore(unwrapSnapshot(from))
+	if err != nil && !errors.Is(err, codec.ErrMalformed) {
+		m.err = err
+		m.onFail(err)
+	}
+	return err
+}
+
+func (m *fsm) restore(snapshot *raftstore.SnapshotReader) error {
 	r := bufio.NewReaderSize(snapshot.State, 1<<20)
 	header, err := readField(r)
 	if err != nil {

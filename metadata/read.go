@@ -51,7 +51,7 @@ func (s *Service) readState(fn func(*state.State) error) (err error) {
 		defer kv.Recover(&unreadable)
 		err = fn(st)
 	}()
-	if fault := cmp.Or(unreadable, s.Err()); fault != nil { // a failed command may be half applied
+	if fault := cmp.Or(unreadable, s.Err(), s.fsm.tables.store.Err()); fault != nil { // a failed command may be half applied
 		return wire.Busy("metadata service failed: %v", fault)
 	}
 	return err

@@ -173,7 +173,7 @@ func Open(_ context.Context, cfg Config) (_ *Service, err error) {
 	}
 	s.joinedClusterID.Store(cfg.ClusterID)
 	s.fsm.onFail, s.fsm.onLogGrowth, s.fsm.onApplied = s.fail, s.maybeScheduleSnapshot, s.queue.notifyApplied
-	s.fsm.onBootstrap, s.fsm.tables = s.applyDurability, s.newDiskTables()
+	s.fsm.onBootstrap, s.fsm.tables = s.applyDurability, s.newDiskTables("", s.failTables)
 	if cfg.OnEpoch != nil {
 		s.fsm.onEpoch = cfg.OnEpoch
 	}
@@ -283,8 +283,8 @@ func (s *Service) newRaft() error {
 		s.raft, err = raft.NewRaft(s.raftConfig(), s.fsm, cache, voteDelayStore{s.store, s.lease}, s.store.Snapshots(), s.lease)
 	}()
 	<-done
-	if err == nil && s.raft == nil {
-		err = s.Err()
+	if s.raft == nil {
+		err = cmp.Or(s.Err(), err) // Raft does not say why it could not restore a snapshot
 	}
 	return err
 }

@@ -57,7 +57,9 @@ func (s *Service) ReportDiscarded(report func(*command.RecordLoss) error) (err e
 	if !s.IsReportDue() {
 		return nil
 	}
-	old, err := s.readSuperseded()
+	tables := s.newDiskTables("superseded", func(error) {}) // their corruption must not condemn the replica
+	defer func() { err = errors.Join(err, tables.store.Close()) }()
+	old, err := s.readSuperseded(tables)
 	if errors.Is(err, ErrCorrupt) {
 		s.log.Error("the metadata from before the forced quorum is unusable; recording all data that only this node stores as possibly lost", zap.Error(err))
 		old = newFSM().current.Load().State // in which this node serves nothing
@@ -73,13 +75,13 @@ func (s *Service) ReportDiscarded(report func(*command.RecordLoss) error) (err e
 }
 
 // readSuperseded returns the state that results from the whole superseded log, committed or not.
-func (s *Service) readSuperseded() (_ *state.State, err error) {
+func (s *Service) readSuperseded(tables *diskTables) (_ *state.State, err error) {
 	store, err := raftstore.Open(s.storeConfig(s.supersededDir()))
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, store.Close()) }()
-	m, next := s.newOfflineFSM(), uint64(1)
+	m, next := newOfflineFSM(tables), uint64(1)
 	snapshots, err := store.Snapshots().List()
 	if err != nil {
 		return nil, err
@@ -89,6 +91,7 @@ func (s *Service) readSuperseded() (_ *state.State, err error) {
 		if err != nil {
 			return nil, err
 		}
+		unwrapSnapshot(r).Unverified = true // a later read error would recur in every attempt
 		if err := errors.Join(m.Restore(r), r.Close()); err != nil {
 			return nil, fmt.Errorf("%w: %w", ErrCorrupt, err)
 		}
@@ -108,9 +111,9 @@ func (s *Service) readSuperseded() (_ *state.State, err error) {
 }
 
 // newOfflineFSM returns an fsm that replays a log outside Raft. Failures are left in its err field.
-func (s *Service) newOfflineFSM() *fsm {
+func newOfflineFSM(tables *diskTables) *fsm {
 	m := newFSM()
-	m.tables = s.fsm.tables
+	m.tables = tables
 	m.onApplied, m.onLogGrowth = func([]byte, []command.Result) {}, func() {}
 	m.onBootstrap, m.onFail = func(bool) error { return nil }, func(error) {}
 	return m

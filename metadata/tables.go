@@ -7,7 +7,6 @@ import (
 	"io"
 	"io/fs"
 	"path/filepath"
-	"sync"
 
 	"github.com/hashicorp/raft"
 
@@ -39,12 +38,13 @@ const (
 type diskTables struct {
 	TablesConfig
 	store      *pebblekv.Store
-	committing sync.Mutex // held while a checkpoint is written
+	committing chan struct{} // semaphore: held while a checkpoint is written
 }
 
-func (s *Service) newDiskTables() *diskTables {
-	return &diskTables{TablesConfig: s.cfg.Tables, store: pebblekv.NewStore(pebblekv.Config{
-		Dir: filepath.Join(s.cfg.Dir, tablesDir), FS: s.cfg.FS, Log: s.log.Named("pebble"), CacheBytes: s.cfg.Tables.CacheBytes, OnFail: s.failTables,
+// newDiskTables returns tables whose working copies are in a subdirectory of tablesDir.
+func (s *Service) newDiskTables(subdir string, onFail func(error)) *diskTables {
+	return &diskTables{TablesConfig: s.cfg.Tables, committing: make(chan struct{}, 1), store: pebblekv.NewStore(pebblekv.Config{
+		Dir: filepath.Join(s.cfg.Dir, tablesDir, subdir), FS: s.cfg.FS, Log: s.log.Named("pebble"), CacheBytes: s.cfg.Tables.CacheBytes, OnFail: onFail,
 	})}
 }
 
@@ -88,16 +88,16 @@ func (d *diskTables) needsCheckpoint(st *state.State) bool { return st.DirtyByte
 // throttle waits for the checkpoint in progress if commands are outrunning it.
 func (d *diskTables) throttle(st *state.State) {
 	if st.DirtyBytes() >= 2*d.dirtyLimit() {
-		d.committing.Lock()
-		defer d.committing.Unlock()
+		d.committing <- struct{}{}
+		<-d.committing
 	}
 }
 
 // persist commits a checkpoint and attaches the database's files to a snapshot. It returns the catalog,
 // which belongs in the snapshot's header.
 func (d *diskTables) persist(c *state.Checkpoint, to raft.SnapshotSink) (catalog []byte, err error) {
-	d.committing.Lock()
-	defer d.committing.Unlock()
+	d.committing <- struct{}{}
+	defer func() { <-d.committing }()
 	db, err := c.Commit()
 	if err != nil {
 		return nil, err
@@ -123,7 +123,7 @@ func (d *diskTables) restore(snapshot *raftstore.SnapshotReader, r *bufio.Reader
 		return nil, err
 	}
 	db, err := d.store.Open(snapshot.FilesDir, catalog)
-	if err == nil && snapshot.Received { // or one member's corruption could spread to all
+	if err == nil && snapshot.Unverified { // or one member's corruption could spread to all
 		err = pebblekv.Verify(db)
 	}
 	if err != nil {
@@ -134,8 +134,11 @@ func (d *diskTables) restore(snapshot *raftstore.SnapshotReader, r *bufio.Reader
 
 // unwrapSnapshot returns the reader that the snapshot store gave to Raft.
 func unwrapSnapshot(r io.ReadCloser) *raftstore.SnapshotReader {
-	if w, ok := r.(raft.ReadCloserWrapper); ok {
-		return unwrapSnapshot(w.WrappedReadCloser())
+	switch r := r.(type) {
+	case raft.ReadCloserWrapper:
+		return unwrapSnapshot(r.WrappedReadCloser())
+	case *raftstore.SnapshotReader:
+		return r
 	}
-	return r.(*raftstore.SnapshotReader)
+	return &raftstore.SnapshotReader{State: r}
 }

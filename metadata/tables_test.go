@@ -213,3 +213,29 @@ func TestPebbleFullDisk(t *testing.T) {
 		t.Errorf("%d inodes, want 4", inodes)
 	}
 }
+
+// TestPebbleLoadedDump loads a dump and restarts before it is checkpointed. If the node then cannot move
+// the dump to disk, it must not start from the older snapshot, which lacks it.
+func TestPebbleLoadedDump(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 1, func(cfg *Config) { cfg.Tables.OnDisk = true })
+	n := c.nodes[0]
+	c.createFiles(1, 2)
+	n.snapshot()
+	dump := must(state.Read(bytes.NewReader(n.dump())))
+	dump.Apply(1, create("3"))
+	if err := n.Replace(testContext(t), dump, &state.Holders{}, true); err != nil {
+		t.Fatal(err)
+	}
+	n.kill(0)
+	cfg, full := n.cfg, faultfs.New(n.disk)
+	full.Inject(faultfs.Fault{Op: faultfs.Mkdir, Name: "tables/1", Err: syscall.ENOSPC})
+	cfg.FS, cfg.Streams, cfg.Transport = full, nil, newLoopback()
+	if s, err := Open(testContext(t), cfg); err == nil {
+		t.Fatal("the node has started without the dump", s.Close())
+	} else if !errors.Is(err, syscall.ENOSPC) {
+		t.Errorf("Open: %v, want ENOSPC", err)
+	}
+	n.restart()
+	c.checkFiles("%d", 3)
+}

@@ -66,9 +66,9 @@ func (s *SnapshotStore) removeFiles(id, keep string) error {
 
 // SnapshotReader is an open snapshot. Read returns the stream for another member.
 type SnapshotReader struct {
-	State    io.Reader // for this member, instead of Read
-	FilesDir string    // holds the attached files; empty if there are none
-	Received bool      // this process has received the snapshot from another member
+	State      io.Reader // for this member, instead of Read
+	FilesDir   string    // holds the attached files; empty if there are none
+	Unverified bool      // the files must be read before use: this process has received them from another member
 
 	store  *SnapshotStore
 	footer *footer
@@ -85,7 +85,7 @@ func (s *SnapshotStore) newReader(f vfs.File, meta *footer) (_ *SnapshotReader, 
 		r.stream = r.State
 		return r, meta.Size
 	}
-	r.FilesDir, r.Received = filepath.Join(s.dir, meta.Dir), s.received.Load() == meta.Dir
+	r.FilesDir, r.Unverified = filepath.Join(s.dir, meta.Dir), s.received.Load() == meta.Dir
 	list, _ := json.Marshal(meta.Files) // strings and integers
 	r.header = append(binary.LittleEndian.AppendUint32([]byte(filesMagic), uint32(len(list))), list...)
 	size = int64(len(r.header)) + meta.Size

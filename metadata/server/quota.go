@@ -67,7 +67,10 @@ func (l *leader) listQuotas(ctx context.Context, r *wire.ListQuotasRequest) (*wi
 			dirs = append(dirs, q.Dir)
 		}
 	}
-	paths := snap.FindPaths(dirs, maxPathDentries)
+	paths, err := metadata.ReadLocal(ctx, l.cfg.Meta, func(*state.State) map[posix.Ino]string { return snap.FindPaths(dirs, maxPathDentries) })
+	if err != nil { // a namespace on disk is unreadable
+		return nil, err
+	}
 	reply := &wire.ListQuotasReply{}
 	for _, q := range page {
 		reply.Quotas = append(reply.Quotas, wire.Quota{SetQuota: q.SetQuota, Path: paths[q.Dir], Used: q.Used, Counting: q.Counting, Default: q.Default})

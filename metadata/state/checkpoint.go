@@ -84,7 +84,7 @@ func (s *State) BeginCheckpoint() *Checkpoint {
 	c := &Checkpoint{state: s, resident: s.Freeze().tables} // which also stores the edited inodes
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	c.base, c.resident.usage = s.inodes.changes().Base(), maps.Clone(s.usage)
+	c.base = s.inodes.changes().Base()
 	for _, t := range s.diskTables() {
 		c.changes = append(c.changes, t.changes().Seal())
 	}
@@ -141,7 +141,7 @@ var checkpointFormat = streamFormat{
 		_, onDisk := s.(interface{ mayBeOnDisk() })
 		return onDisk
 	})),
-	finish: (*tables).countResults,
+	finish: (*tables).rebuildResidentIndexes,
 }
 
 // totalsSection holds the sums over all inodes.

@@ -97,12 +97,13 @@ func TestDiskMatchesMemory(t *testing.T) {
 			case 18:
 				b.reopen()
 				begun = nil
-			case 19:
-				frozen, encoded = b.Freeze(), encode(t, a.Freeze())
+				fallthrough
 			case 20, 21:
 				if problem := checkInvariants(b.State); problem != "" {
 					t.Fatal(problem)
 				}
+			case 19:
+				frozen, encoded = b.Freeze(), encode(t, a.Freeze())
 			}
 		}
 		if b.reopen(); !bytes.Equal(encode(t, a.Freeze()), encode(t, b.Freeze())) {

@@ -83,15 +83,20 @@ func drawQuotaCommand(r *rand.Rand, c *client, reserved *posix.Ino) command.Comm
 }
 
 // TestQuotaCounters compares the counters with a recount after each of a random sequence of commands.
-// Counts of large trees are applied late, repeatedly, and across restarts.
+// Counts of large trees are applied late, repeatedly, and across restarts. Some namespaces are on disk.
 func TestQuotaCounters(t *testing.T) {
 	defer func(n int64) { maxInlineLinks = n }(maxInlineLinks)
 	maxInlineLinks = 6
 	seed := uint64(time.Now().UnixNano())
 	r := rand.New(rand.NewPCG(seed, 0))
 	compared, corrected := 0, 0
-	for range 20 {
+	for round := range 20 {
 		m := newMachine()
+		restart := func() { m.State = must(Read(bytes.NewReader(encode(t, m.Freeze())))) }
+		if round%10 == 0 {
+			disk := newDiskMachine(t)
+			m, restart = disk.machine, disk.reopen
+		}
 		c := newClient(t, m)
 		reserved := posix.Ino(c.must(&command.ReserveInos{}).Offset)
 		var counts []command.Command
@@ -99,7 +104,7 @@ func TestQuotaCounters(t *testing.T) {
 			cmd := drawQuotaCommand(r, c, &reserved)
 			switch trees := m.trees.Items(); {
 			case r.IntN(100) == 0:
-				m.State = must(Read(bytes.NewReader(encode(t, m.Freeze()))))
+				restart()
 			case r.IntN(5) == 0 && len(counts) > 0:
 				cmd = counts[max(0, len(counts)-1-r.IntN(3))]
 			case r.IntN(3) == 0 && len(trees) > 0:

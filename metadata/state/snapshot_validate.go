@@ -16,7 +16,6 @@ func (t *tables) rebuildIndexes() error {
 		return fmt.Errorf("%w: no root directory", codec.ErrMalformed)
 	}
 	t.rebuildHardLinks()
-	t.rebuildSessionIndexes()
 	var err error
 	t.inodes.scan(func(n *inode) bool {
 		err = t.indexInode(n)
@@ -46,11 +45,13 @@ func (t *tables) rebuildIndexes() error {
 	if err != nil {
 		return err
 	}
-	return t.countResults()
+	return t.rebuildResidentIndexes()
 }
 
-// countResults sets the number of cached results in each session.
-func (t *tables) countResults() (err error) {
+// rebuildResidentIndexes recomputes what is derived from the tables that are always in memory. It
+// applies to checkpoints too, so it must not scan the others.
+func (t *tables) rebuildResidentIndexes() (err error) {
+	t.rebuildSessionIndexes()
 	validateTree(&err, t.results, func(o cachedResult) bool {
 		s, ok := t.sessions.Get(session{id: o.session})
 		if s.cached++; ok {

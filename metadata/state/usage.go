@@ -8,6 +8,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/metadata/kv"
 )
 
 // Usage is the usage of a user or a directory tree, or a limit on it.
@@ -246,7 +247,8 @@ func (s *State) UncountedQuotas() (dirs []posix.Ino) {
 
 // CountTree traverses the tree of dir and returns the command that completes its pending count, or nil if
 // there is none. The command is valid however much the tree has changed since s. It fails if ctx ends.
-func (s *Snapshot) CountTree(ctx context.Context, dir posix.Ino) (*command.CorrectUsage, error) {
+func (s *Snapshot) CountTree(ctx context.Context, dir posix.Ino) (_ *command.CorrectUsage, err error) {
+	defer kv.Recover(&err)
 	x, _ := s.trees.Get(tree{dir: dir})
 	if x.countID == 0 {
 		return nil, nil

@@ -9,7 +9,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -36,15 +35,15 @@ type splitFS struct {
 	pebblefs.FS // in memory
 	store       *Store
 	disk        vfs.FS
-	dir         string      // on disk
-	closing     atomic.Bool // the database is being closed
+	dir         string        // on disk
+	closing     chan struct{} // closed just before the database
 
 	saveDir string // where a checkpoint's tables are linked
 	saveErr error
 }
 
 func newSplitFS(s *Store, dir string) *splitFS {
-	return &splitFS{FS: pebblefs.NewMem(), store: s, disk: s.cfg.FS, dir: dir}
+	return &splitFS{FS: pebblefs.NewMem(), store: s, disk: s.cfg.FS, dir: dir, closing: make(chan struct{})}
 }
 
 func isTable(name string) bool { return strings.HasSuffix(name, ".sst") }
@@ -135,8 +134,8 @@ func (f *splitFS) Create(name string, category pebblefs.DiskWriteCategory) (pebb
 	if !isTable(name) {
 		return f.FS.Create(name, category)
 	}
-	if err := f.store.checkRunning(); err != nil {
-		time.Sleep(time.Millisecond) // Pebble retries without a pause until it is closed
+	if err := f.store.Err(); err != nil {
+		f.pause(time.Millisecond) // Pebble retries without a pause until it is closed
 		return nil, err
 	}
 	t := &tableFile{fs: f, name: name}
@@ -150,6 +149,16 @@ func (f *splitFS) Create(name string, category pebblefs.DiskWriteCategory) (pebb
 	return t, nil
 }
 
+// pause waits for d, and reports whether the database is still open.
+func (f *splitFS) pause(d time.Duration) bool {
+	select {
+	case <-time.After(d):
+		return true
+	case <-f.closing:
+		return false
+	}
+}
+
 // retryWhileFull runs write, and repeats it when a full disk has space again. Pebble would retry at
 // once, and take the space that lets users delete files.
 func (f *splitFS) retryWhileFull(write func() error) error {
@@ -159,8 +168,7 @@ func (f *splitFS) retryWhileFull(write func() error) error {
 	}
 	f.store.waiting.Add(1)
 	defer f.store.waiting.Add(-1)
-	for errors.Is(err, syscall.ENOSPC) && !f.closing.Load() {
-		time.Sleep(spacePollInterval)
+	for errors.Is(err, syscall.ENOSPC) && f.pause(spacePollInterval) {
 		if free, _, e := f.disk.Free(f.dir); e != nil || free >= resumeBytes {
 			err = write()
 		}

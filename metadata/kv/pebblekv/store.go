@@ -91,7 +91,8 @@ func (s *Store) fail(err error) error {
 	return err
 }
 
-func (s *Store) checkRunning() error {
+// Err returns the reason why the store has stopped, or nil.
+func (s *Store) Err() error {
 	select {
 	case <-s.stopped:
 		return s.cause
@@ -108,7 +109,7 @@ func (s *Store) Create() (kv.Version, error) { return s.Open("", nil) }
 func (s *Store) Open(dir string, catalog []byte) (kv.Version, error) {
 	s.inUse.RLock()
 	defer s.inUse.RUnlock()
-	if err := s.checkRunning(); err != nil {
+	if err := s.Err(); err != nil {
 		return nil, err
 	}
 	s.mu.Lock()
@@ -124,6 +125,9 @@ func (s *Store) Open(dir string, catalog []byte) (kv.Version, error) {
 	err := fs.populate(dir, catalog)
 	if err == nil {
 		db.DB, err = pebble.Open(liveDir, options)
+	}
+	if pebble.IsCorruptionError(err) {
+		err = s.fail(err)
 	}
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("open namespace database: %w", err), vfs.RemoveAll(s.cfg.FS, fs.dir))
@@ -177,7 +181,7 @@ func (s *Store) release(selected func(versionRef) bool) (err error) {
 		s.versions = slices.Delete(s.versions, i, i+1)
 		err = errors.Join(err, r.snapshot.Close())
 		if !slices.ContainsFunc(s.versions, func(o versionRef) bool { return o.db == r.db }) {
-			r.db.fs.closing.Store(true)
+			close(r.db.fs.closing)
 			err = errors.Join(err, r.db.Close(), vfs.RemoveAll(s.cfg.FS, r.db.fs.dir))
 		}
 	}

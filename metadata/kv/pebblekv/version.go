@@ -46,7 +46,7 @@ func (v *version) use(fn func() error) error {
 	v.store.inUse.RLock()
 	defer v.store.inUse.RUnlock()
 	defer runtime.KeepAlive(v)
-	if err := v.store.checkRunning(); err != nil {
+	if err := v.store.Err(); err != nil {
 		return err
 	}
 	return fn()
@@ -136,7 +136,7 @@ func (v *version) flush(batch *pebble.Batch) error {
 	for s.waiting.Load() == 0 {
 		select {
 		case <-flushed:
-			return s.checkRunning()
+			return s.Err()
 		case <-s.stopped:
 			return s.cause
 		case <-time.After(spacePollInterval):
