@@ -26,7 +26,7 @@ type diskTable interface {
 }
 
 // diskTables returns the tables in key order.
-func (t *tables) diskTables() [5]diskTable {
+func (t *namespaceTables) diskTables() [5]diskTable {
 	return [...]diskTable{t.dentries, t.hardLinks, &t.inodes, t.symlinks, t.xattrs}
 }
 
@@ -49,7 +49,7 @@ func (s *State) MoveToDisk(db kv.Version) error {
 	return err
 }
 
-func (t *tables) attach(db kv.Version) {
+func (t *namespaceTables) attach(db kv.Version) {
 	for _, table := range t.diskTables() {
 		table.attach(kv.NewTable(db, encodeKey(table.prefix(), t.nextIno, "")))
 	}

@@ -65,6 +65,9 @@ func (c *applier) reserveInos() command.Result {
 	if c.Session == 0 {
 		return fail(syscall.EINVAL)
 	}
+	if !c.hasInos(command.InosPerRange) {
+		return fail(syscall.ENOSPC)
+	}
 	first := c.nextIno
 	c.inoRanges.Set(inoRange{first, c.Session, first})
 	c.nextIno += command.InosPerRange

@@ -107,13 +107,20 @@ func (t *tables) mayGrow(n *inode, bytes int64) bool {
 }
 
 // checkCreate checks that the caller may create an inode in dir. A file that is created for writing needs
-// room for a byte. The operations of a batch have been acknowledged, so quotas do not refuse them.
+// room for a byte. The operations of a batch have been acknowledged, so quotas do not refuse them, and
+// their inode numbers are reserved.
 func (c *applier) checkCreate(dir *inode, write bool) syscall.Errno {
+	if c.op != nil {
+		return 0
+	}
+	if !c.hasInos(1) {
+		return syscall.ENOSPC
+	}
 	growth := Usage{Files: 1}
 	if write {
 		growth.Bytes = 1
 	}
-	if c.op == nil && c.hasQuotas() && !(c.fitsUser(c.Cred.UID, growth) && c.fitsTrees(c.findTrees(dir.Ino), growth)) {
+	if c.hasQuotas() && !(c.fitsUser(c.Cred.UID, growth) && c.fitsTrees(c.findTrees(dir.Ino), growth)) {
 		return syscall.EDQUOT
 	}
 	return 0

@@ -9,7 +9,8 @@ import (
 )
 
 // A state restored from a dump or by a forced quorum may be older than the chunks on the targets.
-// Counters are advanced by these gaps so that values issued in the lost history are not reused.
+// Counters are advanced by these gaps so that values issued in the lost history are not reused. The
+// inode counter has room for 255 gaps.
 const (
 	inoGap     = 1 << 40
 	epochGap   = 1 << 20
@@ -17,14 +18,8 @@ const (
 	targetGap  = 1 << 10
 )
 
-// Deleted reports whether inode ino is known to be permanently deleted. It returns false for
+// isDeleted reports whether inode ino is known to be permanently deleted. It returns false for
 // numbers issued before the last gap, because another dump may still contain them.
-func (s *State) Deleted(ino posix.Ino) bool {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	return s.isDeleted(ino)
-}
-
 func (s *State) isDeleted(ino posix.Ino) bool {
 	return s.inodes.get(ino) == nil && !s.mayBePendingCreate(ino) && s.nextIno-ino < inoGap/2
 }

@@ -3,6 +3,7 @@ package state
 import (
 	"bytes"
 	"slices"
+	"syscall"
 	"testing"
 
 	"github.com/benchfs/benchfs/internal/cluster/placement"
@@ -51,5 +52,44 @@ func TestAdoptCluster(t *testing.T) {
 	}
 	if id := loaded.join(t, "c", "3"); id != 3 {
 		t.Errorf("the next target is %d", id)
+	}
+}
+
+// TestInodeNumbersRunOut checks that no number reaches into the bits of the namespace group.
+func TestInodeNumbersRunOut(t *testing.T) {
+	m := newMachine()
+	c := newClient(t, m)
+	reserved := posix.Ino(c.must(&command.ReserveInos{}).Offset)
+	m.nextIno = inoLimit - 2
+	if r := c.do(&command.ReserveInos{}); r.Errno != syscall.ENOSPC {
+		t.Errorf("reserving a range with two numbers left: %v, want ENOSPC", r.Errno)
+	}
+	many := &command.CreateMany{Dir: posix.RootIno, Files: []command.NewFile{{Name: "a"}, {Name: "b"}, {Name: "c"}}}
+	if r := c.must(many); r.Offset != 2 || r.Attr.Ino != 1<<48-1 {
+		t.Errorf("created %d files, the last with inode %#x; want 2 and the highest of 48 bits", r.Offset, r.Attr.Ino)
+	}
+	for range 2 {
+		for _, cmd := range []command.Command{
+			&command.Create{At: root("x"), Write: true},
+			&command.Create{At: root("x"), Mode: syscall.S_IFIFO},
+			&command.Create{At: root("."), Tmpfile: true, Write: true},
+			&command.CreateMany{Dir: posix.RootIno, Files: many.Files[2:]},
+			&command.Mkdir{At: root("x")},
+			&command.Symlink{At: root("x"), Target: "a"},
+			&command.Rename{Old: root("a"), New: root("x"), Flags: command.RenameWhiteout},
+			&command.ReserveInos{},
+		} {
+			if r := c.do(cmd); r.Errno != syscall.ENOSPC || len(m.Modifications()) > 0 {
+				t.Errorf("%s %+v: %v, with the changes %v; want ENOSPC and none", cmd.Kind(), cmd, r.Errno, m.Modifications())
+			}
+		}
+		m.FenceLostHistory() // skips past the limit
+		m.State = must(Read(bytes.NewReader(encode(t, m.Freeze()))))
+	}
+	c.must(&command.Create{At: root("a"), Write: true})
+	c.must(&command.Link{Old: root("a"), New: root("x")})
+	c.must(&command.Batch{Ops: []command.Op{newCreateOp(posix.RootIno, "reserved", reserved)}})
+	if problem := checkInvariants(m.State); problem != "" {
+		t.Error(problem)
 	}
 }

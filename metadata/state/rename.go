@@ -13,8 +13,10 @@ func (c *applier) rename(m *command.Rename) command.Result {
 	if e != 0 || isSameInode(from, to) { // for hard links to the same inode, POSIX requires a no-op
 		return fail(e)
 	}
-	if whiteout && c.checkCreate(from.dir, false) != 0 {
-		return fail(syscall.EDQUOT)
+	if whiteout {
+		if e = c.checkCreate(from.dir, false); e != 0 {
+			return fail(e)
+		}
 	}
 	finish, e := c.beginRename(from, to, exchange)
 	if e != 0 {

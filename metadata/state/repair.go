@@ -67,19 +67,19 @@ func (c *applier) repairDentry(f *Inconsistency) {
 	}
 }
 
-// ensureLostFound returns /lost+found, creating it if necessary. If that name is not a directory,
-// it returns the root.
+// ensureLostFound returns /lost+found, creating it if necessary. If that name is not a directory
+// and cannot become one, it returns the root.
 func (c *applier) ensureLostFound() posix.Ino {
 	root := c.inodes.get(posix.RootIno)
 	p := resolvedPath{dir: root, name: "lost+found"}
 	d, ok := c.dentries.Get(dentry{dir: root.Ino, name: p.name})
 	switch {
-	case !ok:
+	case !ok && c.hasInos(1):
 		owner := &command.SetAttr{Mask: setOwner, UID: root.UID, GID: root.GID} // may not be root
 		n := c.createInode(p, syscall.S_IFDIR|0o700, 0)
 		c.chown(n, owner)
 		return n.Ino
-	case d.mode().IsDir():
+	case ok && d.mode().IsDir():
 		return d.ino()
 	}
 	return root.Ino

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"hash/crc32"
 	"io"
-	"maps"
 
 	"github.com/benchfs/benchfs/internal/codec"
 	"github.com/benchfs/benchfs/metadata/kv"
@@ -41,31 +40,7 @@ type Snapshot struct{ tables }
 func (s *State) Freeze() *Snapshot {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	t := s.tables
-	t.usage, t.hardLinks = maps.Clone(s.usage), nil // hardLinks is derived from the dentries
-	t.inodes = s.inodes.clone()
-	t.dentries = s.dentries.Copy()
-	t.symlinks = s.symlinks.Copy()
-	t.xattrs = s.xattrs.Copy()
-	t.sessions = s.sessions.Copy()
-	t.results = s.results.Copy()
-	t.writers = s.writers.Copy()
-	t.staleBlocks = s.staleBlocks.Copy()
-	t.fences = s.fences.Copy()
-	t.revocations = s.revocations.Copy()
-	t.orphans = s.orphans.Copy()
-	t.locks = s.locks.Copy()
-	t.courtesy = s.courtesy.Copy()
-	t.delegations = s.delegations.Copy()
-	t.inoRanges = s.inoRanges.Copy()
-	t.losses = s.losses.Copy()
-	t.unsynced = s.unsynced.Copy()
-	t.manifest = s.manifest.Copy()
-	t.unlisted = s.unlisted.Copy()
-	t.revokedCerts = s.revokedCerts.Copy()
-	t.trees = s.trees.Copy()
-	t.userQuotas = s.userQuotas.Copy()
-	return &Snapshot{t}
+	return &Snapshot{tables{s.index, s.version, s.controlTables.clone(), s.namespaceTables.clone()}}
 }
 
 // Index returns the index of the last log entry in the snapshot.

@@ -111,6 +111,10 @@ func (inodeSection) read(t *tables, c *codec.Coder) {
 		c.Fail("inode %d is out of order", n.Ino)
 		return
 	}
+	if n.Ino >= inoLimit {
+		c.Fail("inode %d belongs to another namespace group", n.Ino)
+		return
+	}
 	*t.inodes.add(n.Ino) = n
 }
 

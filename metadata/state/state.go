@@ -10,8 +10,6 @@ import (
 	"sync"
 	"syscall"
 
-	"github.com/tidwall/btree"
-
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata/command"
@@ -43,44 +41,6 @@ type Modification struct {
 	Entered bool
 }
 
-// tables holds the data of a State or Snapshot. The trees are shared between them, copy-on-write.
-type tables struct {
-	index         uint64                     // of the last log entry applied
-	version       uint64                     // incremented by each command; source of inode versions and session IDs
-	nextIno       posix.Ino                  // lowest number not yet allocated
-	bytes         int64                      // total size of all regular files
-	usage         map[uint32]Usage           // by UID
-	poolInodes    [placement.MaxReplicas]int // inodes that may have chunks, by pool
-	defaultLayout placement.Layout
-	nextTarget    placement.TargetID
-	cluster       *placement.Map // immutable; replaced on each change
-
-	inodes      inodeTable
-	dentries    *table[dentry]
-	symlinks    *table[symlink]
-	xattrs      *table[xattr]
-	sessions    *btree.BTreeG[session]
-	results     *btree.BTreeG[cachedResult]
-	writers     indexedTree[writer, holding]
-	staleBlocks *btree.BTreeG[posix.Ino] // inodes with blocksStale set
-	fences      *btree.BTreeG[fence]
-	revocations *btree.BTreeG[revocation]
-	orphans     *btree.BTreeG[posix.Ino] // inodes with no links
-	locks       indexedTree[lock, lockKey]
-	courtesy    indexedTree[courtesyLock, lockKey]
-	delegations indexedTree[Delegation, holding]
-	inoRanges   *btree.BTreeG[inoRange]
-	losses      *btree.BTreeG[loss]
-	unsynced    *btree.BTreeG[unsynced]
-	manifest    *btree.BTreeG[ManifestChunk] // only in dumps
-	unlisted    *btree.BTreeG[loss]          // ranges that the manifest may omit, one per file
-
-	hardLinks    *table[hardLink]
-	revokedCerts *btree.BTreeG[command.RevokeCertificate]
-	trees        *btree.BTreeG[tree]
-	userQuotas   *btree.BTreeG[userQuota]
-}
-
 // New returns the state of an empty file system whose root directory belongs to UID 0.
 func New(defaultLayout placement.Layout) *State {
 	s := &State{tables: emptyTables()}
@@ -93,38 +53,6 @@ func New(defaultLayout placement.Layout) *State {
 	s.version = 1
 	s.dentries.Set(newDentry(posix.RootIno, "..", root))
 	return s
-}
-
-func emptyTables() tables {
-	inoLess := func(a, b posix.Ino) bool { return a < b }
-	return tables{
-		cluster:     &placement.Map{},
-		usage:       map[uint32]Usage{},
-		inodes:      newInodeTable(),
-		dentries:    newTable(dentryLess, dentryFormat),
-		symlinks:    newTable(func(a, b symlink) bool { return a.ino < b.ino }, symlinkFormat),
-		xattrs:      newTable(xattrLess, xattrFormat),
-		sessions:    newTree(func(a, b session) bool { return a.id < b.id }),
-		results:     newTree(cachedResultLess),
-		writers:     newWriterTable(),
-		staleBlocks: newTree(inoLess),
-		fences:      newTree(func(a, b fence) bool { return a.ino < b.ino }),
-		revocations: newTree(func(a, b revocation) bool { return a.ino < b.ino }),
-		orphans:     newTree(inoLess),
-		locks:       newHeldLockTable(),
-		courtesy:    newCourtesyLockTable(),
-		delegations: newDelegationTable(),
-		inoRanges:   newTree(func(a, b inoRange) bool { return a.first < b.first }),
-		losses:      newTree(lossLess),
-		unsynced:    newTree(unsyncedLess),
-		manifest:    newTree(manifestLess),
-		unlisted:    newTree(func(a, b loss) bool { return a.ino < b.ino }),
-
-		hardLinks:    newTable(hardLinkLess, hardLinkFormat),
-		revokedCerts: newTree(func(a, b command.RevokeCertificate) bool { return a.Serial < b.Serial }),
-		trees:        newTree(func(a, b tree) bool { return a.dir < b.dir }),
-		userQuotas:   newTree(func(a, b userQuota) bool { return a.uid < b.uid }),
-	}
 }
 
 // applier holds the context of one command while it is applied. Its methods require State.mu to be

@@ -15,7 +15,7 @@ import (
 type Usage = command.Usage
 
 // accountInode adds n to its owner's usage (sign 1) or subtracts it (sign -1).
-func (t *tables) accountInode(n *inode, sign int64) {
+func (t *namespaceTables) accountInode(n *inode, sign int64) {
 	u := t.usage[n.UID]
 	u.Files += sign
 	if n.Mode.IsRegular() {
@@ -262,7 +262,7 @@ func (s *Snapshot) CountTree(ctx context.Context, dir posix.Ino) (_ *command.Cor
 
 // recountUsers returns the usage of all users, from their inodes.
 func (t *tables) recountUsers() map[uint32]Usage {
-	sums := tables{usage: map[uint32]Usage{}}
+	sums := namespaceTables{usage: map[uint32]Usage{}}
 	t.inodes.scan(func(n *inode) bool {
 		sums.accountInode(n, 1)
 		return true

@@ -1,0 +1,145 @@
+package state
+
+import (
+	"maps"
+
+	"github.com/tidwall/btree"
+
+	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/posix"
+	"github.com/benchfs/benchfs/metadata/command"
+)
+
+// tables holds the data of a State or Snapshot. The trees are shared between them, copy-on-write. One
+// Raft log orders the commands of both parts.
+type tables struct {
+	index   uint64 // of the last log entry applied
+	version uint64 // incremented by each command; source of inode versions and session IDs
+
+	controlTables
+	namespaceTables
+}
+
+// controlTables holds what a cluster has only one of. It refers to no inode, and does not grow with the
+// number of files.
+type controlTables struct {
+	cluster       *placement.Map // includes the feature version; immutable, and replaced on each change
+	nextTarget    placement.TargetID
+	defaultLayout placement.Layout
+	sessions      *btree.BTreeG[session]
+	revokedCerts  *btree.BTreeG[command.RevokeCertificate]
+}
+
+// An inode number has 60 bits: 12 for its namespace group, then a counter. There is only group 0, so all
+// numbers are below inoLimit.
+const inoLimit posix.Ino = 1 << 48
+
+// namespaceTables holds the inodes of one namespace group, and everything that refers to them.
+type namespaceTables struct {
+	nextIno    posix.Ino                  // lowest number not yet allocated; a recovery may move it past inoLimit
+	bytes      int64                      // total size of all regular files
+	usage      map[uint32]Usage           // by UID
+	poolInodes [placement.MaxReplicas]int // inodes that may have chunks, by pool
+
+	// These may be on disk.
+	inodes    inodeTable
+	dentries  *table[dentry]
+	symlinks  *table[symlink]
+	xattrs    *table[xattr]
+	hardLinks *table[hardLink]
+
+	results     *btree.BTreeG[cachedResult]
+	writers     indexedTree[writer, holding]
+	staleBlocks *btree.BTreeG[posix.Ino] // inodes with blocksStale set
+	fences      *btree.BTreeG[fence]
+	revocations *btree.BTreeG[revocation]
+	orphans     *btree.BTreeG[posix.Ino] // inodes with no links
+	locks       indexedTree[lock, lockKey]
+	courtesy    indexedTree[courtesyLock, lockKey]
+	delegations indexedTree[Delegation, holding]
+	inoRanges   *btree.BTreeG[inoRange]
+	losses      *btree.BTreeG[loss]
+	unsynced    *btree.BTreeG[unsynced]
+	manifest    *btree.BTreeG[ManifestChunk] // only in dumps
+	unlisted    *btree.BTreeG[loss]          // ranges that the manifest may omit, one per file
+	trees       *btree.BTreeG[tree]
+	userQuotas  *btree.BTreeG[userQuota]
+}
+
+func emptyTables() tables {
+	return tables{controlTables: newControlTables(), namespaceTables: newNamespaceTables()}
+}
+
+func newControlTables() controlTables {
+	return controlTables{
+		cluster:      &placement.Map{},
+		sessions:     newTree(func(a, b session) bool { return a.id < b.id }),
+		revokedCerts: newTree(func(a, b command.RevokeCertificate) bool { return a.Serial < b.Serial }),
+	}
+}
+
+// clone returns a copy that later commands do not affect.
+func (t *controlTables) clone() controlTables {
+	c := *t
+	c.sessions, c.revokedCerts = t.sessions.Copy(), t.revokedCerts.Copy()
+	return c
+}
+
+func newNamespaceTables() namespaceTables {
+	inoLess := func(a, b posix.Ino) bool { return a < b }
+	return namespaceTables{
+		usage:       map[uint32]Usage{},
+		inodes:      newInodeTable(),
+		dentries:    newTable(dentryLess, dentryFormat),
+		symlinks:    newTable(func(a, b symlink) bool { return a.ino < b.ino }, symlinkFormat),
+		xattrs:      newTable(xattrLess, xattrFormat),
+		hardLinks:   newTable(hardLinkLess, hardLinkFormat),
+		results:     newTree(cachedResultLess),
+		writers:     newWriterTable(),
+		staleBlocks: newTree(inoLess),
+		fences:      newTree(func(a, b fence) bool { return a.ino < b.ino }),
+		revocations: newTree(func(a, b revocation) bool { return a.ino < b.ino }),
+		orphans:     newTree(inoLess),
+		locks:       newHeldLockTable(),
+		courtesy:    newCourtesyLockTable(),
+		delegations: newDelegationTable(),
+		inoRanges:   newTree(func(a, b inoRange) bool { return a.first < b.first }),
+		losses:      newTree(lossLess),
+		unsynced:    newTree(unsyncedLess),
+		manifest:    newTree(manifestLess),
+		unlisted:    newTree(func(a, b loss) bool { return a.ino < b.ino }),
+		trees:       newTree(func(a, b tree) bool { return a.dir < b.dir }),
+		userQuotas:  newTree(func(a, b userQuota) bool { return a.uid < b.uid }),
+	}
+}
+
+// clone returns a copy that later commands do not affect. It lacks hardLinks, which is derived from the
+// dentries.
+func (t *namespaceTables) clone() namespaceTables {
+	c := *t
+	c.usage, c.hardLinks = maps.Clone(t.usage), nil
+	c.inodes = t.inodes.clone()
+	c.dentries = t.dentries.Copy()
+	c.symlinks = t.symlinks.Copy()
+	c.xattrs = t.xattrs.Copy()
+	c.results = t.results.Copy()
+	c.writers = t.writers.Copy()
+	c.staleBlocks = t.staleBlocks.Copy()
+	c.fences = t.fences.Copy()
+	c.revocations = t.revocations.Copy()
+	c.orphans = t.orphans.Copy()
+	c.locks = t.locks.Copy()
+	c.courtesy = t.courtesy.Copy()
+	c.delegations = t.delegations.Copy()
+	c.inoRanges = t.inoRanges.Copy()
+	c.losses = t.losses.Copy()
+	c.unsynced = t.unsynced.Copy()
+	c.manifest = t.manifest.Copy()
+	c.unlisted = t.unlisted.Copy()
+	c.trees = t.trees.Copy()
+	c.userQuotas = t.userQuotas.Copy()
+	return c
+}
+
+// hasInos reports whether count more inode numbers can be allocated.
+func (t *namespaceTables) hasInos(count posix.Ino) bool { return t.nextIno <= inoLimit-count }
