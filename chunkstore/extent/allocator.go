@@ -129,7 +129,9 @@ func (a *allocator) growableSegment() (i, size int, err error) {
 	}
 	for err == nil && i%maxDataFiles >= len(*a.files.Load()) {
 		_, err = a.openNextFile(os.O_CREATE)
-		err = errors.Join(err, a.fsys.SyncDir(a.dir))
+	}
+	if err == nil && i < maxDataFiles && size == 0 { // also if an earlier attempt or process created it
+		err = a.fsys.SyncDir(a.dir)
 	}
 	return i, size, err
 }

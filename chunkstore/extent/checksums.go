@@ -104,7 +104,7 @@ func (c *chunk) planSpilled(plan *readPlan, r run, sums []uint32) {
 
 // loadSums reads spilled checksums from their blocks. If a block is corrupt, so is the data that it
 // covers. The caller must hold a range lock or be a registered reader, so that no block is reused.
-func (s *Store) loadSums(id chunkstore.ID, list []spilledSums) error {
+func (s *Store) loadSums(id chunkstore.ID, list []spilledSums, uncached bool) error {
 	if len(list) == 0 {
 		return nil
 	}
@@ -114,7 +114,7 @@ func (s *Store) loadSums(id chunkstore.ID, list []spilledSums) error {
 		if buf.first != p.block.first || p.block.count == 0 {
 			buf.first = p.block.first
 			plan := readPlan{runs: []run{p.block}, sums: []uint32{p.crc}}
-			if p.block.count == 0 || !s.readCached(id, &buf, &plan) && !s.readDirect(id, &buf, &plan) {
+			if p.block.count == 0 || (uncached || !s.readCached(id, &buf, &plan)) && !s.readDirect(id, &buf, &plan) {
 				return &chunkstore.CorruptionError{ID: id, Range: chunkstore.Extent{Off: int64(p.first) * sectorBytes, Len: int64(len(p.into)) * sectorBytes}}
 			}
 		}
@@ -260,7 +260,7 @@ func (s *Store) fillBlock(mut *mutation, g group, block []byte) bool {
 	first, _ := g.bounds()
 	plan, _ := s.planRead(mut.chunk, int64(first)*sectorBytes, groupSectors*sectorBytes)
 	defer plan.release()
-	if s.loadSums(mut.ID, plan.spilled) != nil {
+	if s.loadSums(mut.ID, plan.spilled, false) != nil {
 		return false
 	}
 	clear(block)

@@ -10,6 +10,7 @@ import (
 
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/chunkstore/memstore"
+	"github.com/benchfs/benchfs/internal/vfs"
 	"github.com/benchfs/benchfs/internal/vfs/memfs"
 )
 
@@ -135,6 +136,41 @@ func TestChecksumsLeaveMemory(t *testing.T) {
 		if c := s.index.get(chunkID(i)); c.runs[0].spilled != (i < 18) {
 			t.Errorf("chunk %d has runs %v", i, c.runs)
 		}
+	}
+	must(t, s.Close())
+}
+
+// cachedFile simulates a page cache that holds one intact sector.
+type cachedFile struct {
+	vfs.File
+	sector []byte
+}
+
+func (f cachedFile) ReadAt(p []byte, _ int64) (int, error) { return copy(p, f.sector), nil }
+
+// TestUncachedFindsCorruptBlock corrupts a checksum block on disk while the page cache still has it.
+func TestUncachedFindsCorruptBlock(t *testing.T) {
+	t.Parallel()
+	s, id, ctx := open(t, Config{Dir: "store", FS: memfs.New(), MaxBytes: 8 << 20}), chunkID(1), t.Context()
+	p := randomBytes(spillSectors * sectorBytes)
+	must(t, s.WriteAt(ctx, id, chunkstore.AtVersion(1), p, 0))
+	spillAll(t, s, id)
+	file, off := s.alloc.locate(s.index.get(id).runs[1].disk)
+	if file.buffered == nil {
+		must(t, s.Close())
+		t.Skip("the page cache is not used with this page size")
+	}
+	cached := cachedFile{file.buffered, make([]byte, sectorBytes)}
+	_, err := file.ReadAt(cached.sector, off)
+	must(t, err)
+	file.buffered = cached
+	_, err = s.Uncached().ReadAt(ctx, id, p, 0)
+	must(t, err)
+	corruptChunk(t, s, id, int64(group(0).block())*sectorBytes)
+	_, err = s.ReadAt(ctx, id, p, 0)
+	must(t, err)
+	if _, err := s.Uncached().ReadAt(ctx, id, p, 0); !errors.Is(err, chunkstore.ErrCorrupt) {
+		t.Errorf("ReadAt: %v, want %v", err, chunkstore.ErrCorrupt)
 	}
 	must(t, s.Close())
 }

@@ -253,3 +253,49 @@ func TestCorruptionAfterKill(t *testing.T) {
 	}
 	must(t, s.Close())
 }
+
+// TestRollbackKeepsFlushMark loses a write that ran during a flush, and so precedes that flush's mark
+// in the journal. After a second power loss, recovery must not verify sectors that were free to reuse.
+func TestRollbackKeepsFlushMark(t *testing.T) {
+	disk, hash, ctx := memfs.New(), maphash.MakeSeed(), t.Context()
+	s := open(t, Config{Dir: "store", MaxBytes: 1 << 20, FS: disk})
+	s.flusher.running.Lock() // the test takes the steps of a flush itself
+	must(t, s.WriteAt(ctx, chunkID(1), chunkstore.AtVersion(1), randomBytes(sectorBytes), 0))
+	_, replaced := s.alloc.locate(s.index.get(chunkID(1)).runs[0].disk)
+	must(t, s.WriteAt(ctx, chunkID(1), chunkstore.AtVersion(2), randomBytes(sectorBytes), 0))
+	want := digest(t, s, hash)
+	end, _, err := s.journal.state()
+	must(t, err, s.flushFiles(), s.WriteAt(ctx, chunkID(2), chunkstore.AtVersion(1), randomBytes(sectorBytes), 0))
+	must(t, s.journal.append(&record{Kind: kindFlushMark, Flushed: end}, true), s.journal.file.Sync())
+	disk = disk.Crash(0)
+	s.flusher.running.Unlock()
+	must(t, s.Close())
+	for losses := 1; losses <= 2; losses++ {
+		if s = open(t, Config{Dir: "store", MaxBytes: 1 << 20, FS: disk}); digest(t, s, hash) != want {
+			t.Errorf("power loss %d: synced data is missing", losses)
+		}
+		disk = disk.Crash(0)
+		must(t, s.Close())
+		flipBit(t, disk, filepath.Join("store", dataName(0)), replaced) // as a later write may
+	}
+}
+
+// TestNewDataFileIsDurable fails the sync of the directory entry of a new data file.
+func TestNewDataFileIsDurable(t *testing.T) {
+	disk, want := memfs.New(), randomBytes(2*sectorBytes)
+	faults := faultfs.New(disk)
+	s, id, ctx := open(t, Config{Dir: "store", MaxBytes: 1 << 20, FS: faults}), chunkID(1), t.Context()
+	faults.Inject(faultfs.Fault{Op: faultfs.SyncDir, Times: 1, Err: syscall.EIO})
+	if err := s.WriteAt(ctx, id, chunkstore.AtVersion(1), want, 0); !errors.Is(err, syscall.EIO) {
+		t.Errorf("WriteAt: %v, want EIO", err)
+	}
+	must(t, s.WriteAt(ctx, id, chunkstore.AtVersion(1), want, 0), s.Sync(ctx))
+	disk = disk.Crash(0)
+	must(t, s.Close())
+	s = open(t, Config{Dir: "store", MaxBytes: 1 << 20, FS: disk})
+	got := make([]byte, len(want))
+	if _, err := s.ReadAt(ctx, id, got, 0); err != nil || !bytes.Equal(got, want) {
+		t.Errorf("after power loss: %v, or wrong data", err)
+	}
+	must(t, s.Close())
+}

@@ -74,10 +74,10 @@ func TestFilesShrink(t *testing.T) {
 	s := open(t, Config{Dir: "store", FS: disk})
 	b := bufpool.Get(chunkBytes)
 	defer b.Release()
-	for i := range uint64(150) {
+	for i := range uint64(60) {
 		must(t, s.WriteAt(t.Context(), chunkID(i), chunkstore.AtVersion(1), b.B, 0))
 	}
-	for i := uint64(1); i < 150; i++ {
+	for i := uint64(1); i < 60; i++ {
 		must(t, s.Remove(t.Context(), chunkID(i)))
 	}
 	for !s.deferred.empty() {

@@ -29,7 +29,7 @@ func (s *Store) Locate(id chunkstore.ID, off, n int64) (*chunkstore.Location, er
 	if !ok {
 		return nil, wrapError("locate", id, chunkstore.ErrNotFound)
 	}
-	if err := s.loadSums(id, plan.spilled); err != nil {
+	if err := s.loadSums(id, plan.spilled, false); err != nil {
 		return nil, wrapError("locate", id, err)
 	}
 	l := &chunkstore.Location{Length: plan.length}

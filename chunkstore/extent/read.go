@@ -26,7 +26,8 @@ type readPlan struct {
 	sums   []uint32          // one per sector of runs, in order
 	pages  []*bufpool.Buffer // one per staged run, in order
 
-	spilled []spilledSums // parts of sums that are not loaded yet
+	spilled  []spilledSums // parts of sums that are not loaded yet
+	uncached bool          // load them with direct I/O
 }
 
 // planRead returns the plan for n bytes at off, clipped to the chunk's length. ok is false if the
@@ -62,6 +63,21 @@ func (plan *readPlan) release() {
 
 // ReadAt implements [chunkstore.Store].
 func (s *Store) ReadAt(ctx context.Context, id chunkstore.ID, p []byte, off int64) (int, error) {
+	return s.read(ctx, id, p, off, false)
+}
+
+// Uncached returns a view of s for scrubbing. Its reads bypass the page cache for checksum blocks too,
+// where an intact copy would hide corruption on disk.
+func (s *Store) Uncached() chunkstore.Store { return uncachedStore{s} }
+
+type uncachedStore struct{ *Store }
+
+// ReadAt implements [chunkstore.Store].
+func (s uncachedStore) ReadAt(ctx context.Context, id chunkstore.ID, p []byte, off int64) (int, error) {
+	return s.read(ctx, id, p, off, true)
+}
+
+func (s *Store) read(ctx context.Context, id chunkstore.ID, p []byte, off int64, uncached bool) (int, error) {
 	if err := checkArgs(ctx, "read", id, off, int64(len(p))); err != nil {
 		return 0, err
 	}
@@ -75,6 +91,7 @@ func (s *Store) ReadAt(ctx context.Context, id chunkstore.ID, p []byte, off int6
 	if !ok {
 		return 0, wrapError("read", id, chunkstore.ErrNotFound)
 	}
+	plan.uncached = uncached
 	n := int(min(int64(len(p)), max(0, plan.length-off)))
 	if good, err := s.executeRead(id, p[:n], off, &plan); err != nil {
 		clear(p[good:])
@@ -112,8 +129,8 @@ func (s *Store) executeRead(id chunkstore.ID, p []byte, off int64, plan *readPla
 // Large reads are split so that verification overlaps with I/O.
 func (s *Store) readAndVerify(id chunkstore.ID, buf *ioBuffer, plan *readPlan) (*chunkstore.CorruptionError, error) {
 	awaitSums := func() error { return nil }
-	if spilled := plan.spilled; len(spilled) > 0 {
-		load := sync.OnceValue(func() error { return s.loadSums(id, spilled) })
+	if spilled, uncached := plan.spilled, plan.uncached; len(spilled) > 0 {
+		load := sync.OnceValue(func() error { return s.loadSums(id, spilled, uncached) })
 		awaitSums = load
 		if len(plan.sums)*sectorBytes > maxBufferedBytes { // overlap it with the read of the data
 			go func() { _ = load() }() // every part receives the error

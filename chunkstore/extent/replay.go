@@ -117,7 +117,12 @@ func (s *Store) replayActive(l *journalFile) error {
 	if changed {
 		s.flushed = durable
 	}
-	return s.journal.resume(l, good, stale)
+	if err := s.journal.resume(l, good, stale); err != nil {
+		return err
+	}
+	// Repeat the mark, which the truncation may have removed. Without it, the next recovery would
+	// verify sectors that have been reused by then, and roll back synced writes.
+	return s.journal.append(&record{Kind: kindFlushMark, Flushed: durable}, true)
 }
 
 var (

@@ -104,7 +104,7 @@ func (s *Server) Activate() {
 				return entry.State.Online()
 			}
 			t.Target = replication.New(replication.Config{
-				ID: id, Store: t.store, Disk: t.disk, Cluster: s.cfg.Meta, Peers: s.cfg.RPC, LookupFiles: s.lookupFiles,
+				ID: id, Store: t.store, Disk: t.disk.Uncached(), Cluster: s.cfg.Meta, Peers: s.cfg.RPC, LookupFiles: s.lookupFiles,
 				HasLease: lease, OnDirty: s.storage.invalidateChunk, Limit: s.resyncLimit,
 				FS: s.storage.cfg.FS, LayoutsFile: filepath.Join(t.path, "layouts"), Instance: t.instance,
 				Log: t.log.Named("replica"), Registerer: t.metrics,

@@ -72,6 +72,11 @@ var mutants = []mutant{
 		"./chunkstore/extent", "TestCorruptionAfterSpill",
 	},
 	{
+		"a rollback loses the flush mark", "chunkstore/extent/replay.go",
+		"Kind: kindFlushMark, Flushed: durable", "Kind: kindFlushMark",
+		"./chunkstore/extent", "TestRollbackKeepsFlushMark",
+	},
+	{
 		"chunk data is not synced", "chunkstore/extent/flush.go",
 		"g.Go(d.Sync)", "_ = d",
 		"./chunkstore/extent", "TestPowerLoss",
