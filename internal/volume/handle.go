@@ -391,6 +391,9 @@ func (h *Handle) beginWrite(ctx context.Context, off int64, n int) (operation, e
 		h.account.Record(zones.Request{Class: zones.Denied})
 		return operation{}, syscall.EDQUOT
 	}
+	if err := h.checkHole(ctx, off); err != nil {
+		return operation{}, err
+	}
 	if user := uint32(h.account.id); h.f.lastWriter.Load() != user { // keeps the cache line shared
 		h.f.lastWriter.Store(user)
 	}

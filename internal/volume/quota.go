@@ -1,9 +1,11 @@
 package volume
 
 import (
+	"context"
 	"slices"
 	"time"
 
+	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -68,4 +70,22 @@ func (w *writer) setOverQuota(full bool) {
 func (h *Handle) isOverQuota(end int64) bool {
 	w := h.binding.Load().w
 	return w != nil && w.overQuota.Load() && end > h.f.size.bytes() || h.account.overQuota()
+}
+
+// maxUncheckedHole is how far past the end of its file a write may begin without asking the leader. Two
+// writes near the largest offset would overflow a quota's counter, and could cancel its real usage.
+const maxUncheckedHole = 1 << 40
+
+// checkHole returns EDQUOT if a write at off would leave a huge hole for which a quota has no room.
+func (h *Handle) checkHole(ctx context.Context, off int64) error {
+	if off <= maxUncheckedHole || off-maxUncheckedHole <= h.f.size.bytes() {
+		return nil
+	}
+	if err := h.Check(ctx); err != nil {
+		return err
+	}
+	return h.withBinding(ctx, func(b *binding) error {
+		_, err := b.s.mutate(ctx, h.cred, &command.SetAttr{At: command.At{Dir: h.attr.Ino}, Mask: command.CheckQuota, Size: off})
+		return err
+	})
 }

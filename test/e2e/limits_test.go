@@ -128,6 +128,9 @@ func TestDirectoryQuota(t *testing.T) {
 			t.Errorf("%s over quota: %v, want EDQUOT", op, err)
 		}
 	}
+	if _, err := file.WriteAt([]byte("x"), posix.FileSizeMax-1); !errors.Is(err, syscall.EDQUOT) {
+		t.Fatalf("write that could overflow the usage: %v, want EDQUOT", err)
+	}
 	written := 0
 	waitFor(t, "the quota to be exhausted", func() bool {
 		var n int
