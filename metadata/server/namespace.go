@@ -22,10 +22,8 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*command.Result,
 		return l.applyLock(ctx, e, m)
 	}
 	if m, ok := e.Cmd.(*command.Rename); ok {
-		if crosses, err := l.prepareRename(ctx, &e.Header, m); err != nil {
+		if err := l.prepareRename(ctx, &e.Header, m); err != nil {
 			return nil, err
-		} else if crosses {
-			defer l.quotas.recalled.Store(false) // subdirectories may be delegated
 		}
 	}
 	if c, ok := e.Cmd.(*command.Delegate); ok {

@@ -30,6 +30,13 @@ type quotaWork struct {
 	recalled atomic.Bool // no directory under a quota is delegated
 }
 
+// observe schedules a recall if a command may have moved delegated directories under a quota.
+func (q *quotaWork) observe(touched []state.Modification) {
+	if slices.ContainsFunc(touched, func(m state.Modification) bool { return m.CrossedQuota }) {
+		q.recalled.Store(false)
+	}
+}
+
 func (l *leader) setQuota(ctx context.Context, r *wire.SetQuotaRequest) (*wire.SetQuotaReply, error) {
 	cmd := &command.SetQuota{UID: r.UID, Limit: r.Limit}
 	if r.Path != "" {
@@ -79,12 +86,9 @@ func (l *leader) listQuotas(ctx context.Context, r *wire.ListQuotasRequest) (*wi
 }
 
 // prepareRename has the large directories that a rename moves across the boundary of a quota counted,
-// so that the command can check and charge them. It reports whether any directory crosses one.
-func (l *leader) prepareRename(ctx context.Context, h *command.Header, m *command.Rename) (crosses bool, _ error) {
-	dirs, err := metadata.ReadLocal(ctx, l.cfg.Meta, func(s *state.State) (dirs []posix.Ino) {
-		dirs, crosses = s.FindCrossingDirs(h, m)
-		return dirs
-	})
+// so that the command can check and charge them.
+func (l *leader) prepareRename(ctx context.Context, h *command.Header, m *command.Rename) error {
+	dirs, err := metadata.ReadLocal(ctx, l.cfg.Meta, func(s *state.State) []posix.Ino { return s.FindCrossingDirs(h, m) })
 	for _, dir := range dirs {
 		counted := false
 		if err = l.term.Submit(ctx, &command.TrackTree{Dir: dir}); err == nil {
@@ -94,7 +98,7 @@ func (l *leader) prepareRename(ctx context.Context, h *command.Header, m *comman
 			break
 		}
 	}
-	return crosses, err
+	return err
 }
 
 // tryCountTree is like countTree, but gives up after maxCountWait.

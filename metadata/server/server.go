@@ -127,6 +127,7 @@ func (s *Server) OnChange(h *command.Header, touched []state.Modification) {
 	if l := s.leader.Peek(); l != nil { // otherwise no lease has been granted in this term
 		l.leases.recallChanged(h, touched)
 		l.gc.wake()
+		l.quotas.observe(touched)
 	}
 }
 

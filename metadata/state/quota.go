@@ -166,7 +166,13 @@ func (c *applier) beginRename(from, to resolvedPath, exchange bool) (finish func
 			c.requestCount(dir)
 		}
 	}
-	return c.beginRelink(union(src, dst), slices.Concat(inos, out.linked, back.linked)...), 0
+	movesDir := from.node.Mode.IsDir() || exchange && to.node.Mode.IsDir()
+	relink := c.beginRelink(union(src, dst), slices.Concat(inos, out.linked, back.linked)...)
+	s := c.State // capturing c would put every command's applier on the heap
+	return func() {
+		relink()
+		s.modifications[len(s.modifications)-1].CrossedQuota = movesDir
+	}, 0
 }
 
 // findDeparture returns what a tree regains if an entry for n, which may be nil, leaves it.
@@ -177,26 +183,24 @@ func findDeparture(n *inode, below contents) (u command.TreeUsage) {
 	return below.rest.Plus(n.treeUsage(), 1)
 }
 
-// FindCrossingDirs reports whether a rename would move a directory across the boundary of a quota. It
-// returns those that are too large to be counted by the command itself.
-func (s *State) FindCrossingDirs(h *command.Header, m *command.Rename) (uncounted []posix.Ino, crosses bool) {
+// FindCrossingDirs returns the directories that a rename would move across the boundary of a quota, and
+// that are too large to be counted by the command itself.
+func (s *State) FindCrossingDirs(h *command.Header, m *command.Rename) (uncounted []posix.Ino) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	if s.trees.Len() == 0 {
-		return nil, false
+		return nil
 	}
 	from, to, e := (&applier{State: s, Header: h}).resolveRename(m)
 	if e != 0 || slices.Equal(s.findTrees(from.dir.Ino), s.findTrees(to.dir.Ino)) {
-		return nil, false
+		return nil
 	}
 	for _, n := range []*inode{from.node, to.node} {
-		if n != nil && n.Mode.IsDir() {
-			if crosses = true; !s.findContents(n).exact {
-				uncounted = append(uncounted, n.Ino)
-			}
+		if n != nil && !s.findContents(n).exact {
+			uncounted = append(uncounted, n.Ino)
 		}
 	}
-	return uncounted, crosses
+	return uncounted
 }
 
 // CheckDelegable returns the error with which quotas refuse a delegation of dir, or 0. Its holder would

@@ -39,6 +39,9 @@ type Modification struct {
 	// Entered only says that a rename has moved an entry from elsewhere into directory Ino, or that
 	// file Ino has left its directory's scope for its own.
 	Entered bool
+	// CrossedQuota means that the command has moved a directory, whose subdirectories may be delegated,
+	// across the boundary of a quota.
+	CrossedQuota bool
 }
 
 // New returns the state of an empty file system whose root directory belongs to UID 0.
