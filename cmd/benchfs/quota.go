@@ -30,6 +30,7 @@ func quotaSetCommand(a *app) *cobra.Command {
 		Short: "Limit the bytes and files of a directory tree or a user",
 		Long: `Limit the bytes and files below a directory, or those that a user owns. The
 command replaces the previous quota, so an omitted limit becomes unlimited.
+DIRECTORY is a path from the root of the file system, without the mount point.
 
 Bytes are file sizes, including holes and regardless of replication. Files
 include directories and symbolic links. Quotas can be nested, follow their

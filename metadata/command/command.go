@@ -306,7 +306,12 @@ type SessionEnd struct {
 
 // PurgeInodes completes the garbage collection of orphans that are no longer open and whose chunks
 // have been deleted from all targets.
-type PurgeInodes struct{ Inos []posix.Ino }
+type PurgeInodes struct {
+	Inos []posix.Ino
+	// Emptied are orphans that remain only for their chunks on targets that are down. They stop counting
+	// against their owners' quotas.
+	Emptied []posix.Ino
+}
 
 // Join adds nodes and their targets to the cluster map, or records restarts or new addresses.
 type Join struct {

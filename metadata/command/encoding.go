@@ -142,7 +142,10 @@ func (m *SessionEnd) Code(c *codec.Coder) {
 }
 
 // Code implements [codec.Message].
-func (m *PurgeInodes) Code(c *codec.Coder) { codec.Slice(c, &m.Inos, codec.Uint) }
+func (m *PurgeInodes) Code(c *codec.Coder) {
+	codec.Slice(c, &m.Inos, codec.Uint)
+	codec.Slice(c, &m.Emptied, codec.Uint)
+}
 
 // Code implements [codec.Message].
 func (m *Join) Code(c *codec.Coder) {

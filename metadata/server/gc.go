@@ -144,7 +144,8 @@ func (c *garbageCollector) findGarbage(ctx context.Context, from posix.Ino) (sta
 }
 
 // removeFiles removes the chunks, then the inodes, of deleted files. While one of a file's targets is
-// down, space is freed on the others, but the inode stays until the target returns or is marked out.
+// down, space is freed on the others and in the owner's quota, but the inode stays until the target
+// returns or is marked out.
 func (c *garbageCollector) removeFiles(ctx context.Context, m *placement.Map, garbage []placement.Span) error {
 	byTarget, waiting := planRemoval(m, garbage)
 	if err := c.cfg.Meta.AwaitReplication(ctx, m, slices.Collect(maps.Keys(byTarget))); err != nil {
@@ -160,19 +161,24 @@ func (c *garbageCollector) removeFiles(ctx context.Context, m *placement.Map, ga
 	if err := g.Wait(); err != nil {
 		return err
 	}
-	c.mu.Lock()
-	maps.Copy(c.emptied, waiting)
-	c.mu.Unlock()
-	var done []posix.Ino
+	var purge command.PurgeInodes
 	for _, span := range garbage {
-		if !waiting[span.Ino] && !c.cfg.Meta.Map().ChangedSince(span, m.Epoch) { // or a new member may have a copy
-			done = append(done, span.Ino)
+		if waiting[span.Ino] {
+			purge.Emptied = append(purge.Emptied, span.Ino)
+		} else if !c.cfg.Meta.Map().ChangedSince(span, m.Epoch) { // or a new member may have a copy
+			purge.Inos = append(purge.Inos, span.Ino)
 		}
 	}
-	if len(done) == 0 {
+	if len(purge.Inos)+len(purge.Emptied) == 0 {
 		return nil
 	}
-	return c.term.Submit(ctx, &command.PurgeInodes{Inos: done})
+	if err := c.term.Submit(ctx, &purge); err != nil {
+		return err
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	maps.Copy(c.emptied, waiting)
+	return nil
 }
 
 // planRemoval returns the files that each online target stores, and those that a down target does.

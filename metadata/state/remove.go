@@ -112,6 +112,14 @@ func (c *applier) purgeInodes(m *command.PurgeInodes) command.Result {
 			c.purgeInode(c.inodes.get(ino))
 		}
 	}
+	for _, ino := range m.Emptied {
+		if _, ok := c.orphans.Get(ino); ok && !c.hasWriter(ino) {
+			n := c.inodes.edit(ino)
+			c.accountInode(n, -1)
+			n.UID, n.Mode = 0, n.Mode&^syscall.S_ISUID // root has no quota
+			c.accountInode(n, 1)
+		}
+	}
 	return command.Result{}
 }
 

@@ -77,3 +77,17 @@ func TestQuotaThroughMount(t *testing.T) {
 		t.Errorf("quota list = %s", out)
 	}
 }
+
+// A user who has exhausted a quota can make room while a node with a replica of the deleted file is down.
+func TestQuotaWithNodeDown(t *testing.T) {
+	t.Parallel()
+	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=3")
+	mustSucceed(t, c.Client().Chmod("/", 0o777))
+	c.Run("quota", "set", "--user", "4711", "--files", "1", "--bytes", "4K")
+	user := c.clientAs(4711)
+	mustSucceed(t, user.WriteFile("/old", make([]byte, 4096), 0o644))
+	c.Kill((findLeader(t, c) + 1) % 3)
+	mustSucceed(t, user.Remove("/old"))
+	waitFor(t, "the deleted file to leave the quota", func() bool { return listQuotas(t, c)[0].Used == admin.Usage{} })
+	mustSucceed(t, user.WriteFile("/new", []byte("x"), 0o644))
+}
