@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"runtime"
 	"runtime/debug"
@@ -26,6 +27,7 @@ const scaleDirFiles = 1000
 // BenchmarkScaleNamespace creates -files empty files through Raft on one node with a real disk: a tenth
 // in one directory, and the rest in directories of 1000. It then restarts the service, stats random
 // files and lists the large directory. Sizes are those of the whole process; the page cache stays warm.
+// Names are created in ascending order, as by mdtest, which suits Pebble best.
 func BenchmarkScaleNamespace(b *testing.B) {
 	defer debug.SetGCPercent(debug.SetGCPercent(30)) // as in benchfsd
 	for _, store := range []string{"pebble", "memory"} {
@@ -51,13 +53,18 @@ type scaleNode struct {
 // run creates batches of scaleDirFiles files, of which the first large share a directory.
 func (n *scaleNode) run(large, batches int) {
 	n.open()
-	defer func() { n.check(n.service.Close()) }()
+	defer func() {
+		if n.service != nil {
+			n.check(n.service.Close())
+		}
+	}()
 	start := readCPUTime()
 	n.populate(large, batches)
 	n.ReportMetric(float64(readCPUTime()-start)/1e3/float64(batches*scaleDirFiles), "cpu-µs/create")
 
 	n.check(n.service.Close()) // takes no snapshot, so the log is replayed as after a crash
-	n.service = nil
+	n.service = nil            // or its state would count toward the peak
+	n.ReportMetric(n.measureDisk(), "disk-MiB")
 	runtime.GC()
 	start, wall := readCPUTime(), time.Now()
 	n.open()
@@ -75,7 +82,9 @@ func (n *scaleNode) run(large, batches int) {
 	debug.FreeOSMemory()
 	resetPeakRSS(n.B)
 	before := readPeakRSS(n.B)
+	start = readCPUTime()
 	n.list(large * scaleDirFiles)
+	n.ReportMetric(float64(readCPUTime()-start)/1e3/float64(large*scaleDirFiles), "cpu-µs/listed")
 	n.ReportMetric(readPeakRSS(n.B)-before, "listing-rss-growth-MiB")
 	n.ReportMetric(max(peak, readPeakRSS(n.B)), "peak-rss-MiB")
 }
@@ -100,6 +109,15 @@ func (n *scaleNode) apply(cmd command.Command) command.Result {
 		n.Fatal(r.Errno, err)
 	}
 	return r
+}
+
+// measureDisk returns the MiB in the node's directory. du counts hard links once.
+func (n *scaleNode) measureDisk() (mib float64) {
+	out, err := exec.Command("du", "-sm", n.cfg.Dir).Output()
+	n.check(err)
+	_, err = fmt.Sscan(string(out), &mib)
+	n.check(err)
+	return mib
 }
 
 // scalePath returns the directory and name of file i.

@@ -33,13 +33,13 @@ type fork struct {
 	addr     string // of the survivor
 }
 
-func simulateFork(t *testing.T, replicas int, test func(*fork)) {
-	simulateForkOf(t, defaultNodes, replicas, test)
+func simulateFork(t *testing.T, replicas int, test func(*fork), options ...simulate.Option) {
+	simulateForkOf(t, defaultNodes, replicas, test, options...)
 }
 
-func simulateForkOf(t *testing.T, nodes, replicas int, test func(*fork)) {
+func simulateForkOf(t *testing.T, nodes, replicas int, test func(*fork), options ...simulate.Option) {
 	synctest.Test(t, func(t *testing.T) {
-		o := &outage{Cluster: simulate.Up(t, nodes, replicas, chunkBytes), t: t}
+		o := &outage{Cluster: simulate.Up(t, nodes, replicas, chunkBytes, options...), t: t}
 		defer o.Down()
 		time.Sleep(5 * time.Second) // wait until all nodes are voters
 		o.fs = o.Client()
@@ -170,7 +170,7 @@ func TestForcedQuorumRecordsDiscardedData(t *testing.T) {
 		f.discard(15 * time.Second)
 		f.forceQuorum()
 		f.expectLost("/deleted", "/truncated")
-	})
+	}, simulate.OnPebble)
 }
 
 // Storage-only nodes have no log. They vouch for all of their data, or for none.

@@ -15,20 +15,25 @@ import (
 	"github.com/benchfs/benchfs/test/e2e"
 )
 
-// Synced data and acknowledged mkdirs survive repeated simultaneous power loss on all nodes.
+// Synced data and acknowledged mkdirs survive repeated simultaneous power loss on all nodes. On the disk
+// with a cache, the namespace is on Pebble.
 func TestKernelPowerCut(t *testing.T) {
 	for _, cache := range []bool{false, true} {
 		disk := mountDisk(t, cache)
 		t.Run(fmt.Sprintf("cache=%v", cache), func(t *testing.T) { // a subtest re-reads TMPDIR
 			t.Setenv("TMPDIR", disk.dir)
 			disk.t = t
-			testPowerCuts(t, disk)
+			env := []string{"BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_STORAGE_CHUNK_SIZE=65536"}
+			if cache {
+				env = e2e.OnPebble(env...)
+			}
+			testPowerCuts(t, disk, env)
 		})
 	}
 }
 
-func testPowerCuts(t *testing.T, disk *disk) {
-	c := e2e.Up(t, defaultNodes, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_STORAGE_CHUNK_SIZE=65536")
+func testPowerCuts(t *testing.T, disk *disk, env []string) {
+	c := e2e.Up(t, defaultNodes, env...)
 	if !strings.HasPrefix(c.Dir, disk.dir) {
 		t.Fatalf("cluster directory %s is not on the test disk", c.Dir)
 	}

@@ -27,7 +27,11 @@ func Simulate(t *testing.T, s Spec) {
 }
 
 func runSimulation(t testing.TB, s Spec, report *Report) {
-	c := simulate.Up(t, s.Nodes, s.Replicas, chunkBytes)
+	var options []simulate.Option
+	if s.Seed%5 == 0 { // 5 is coprime to the other divisors of the seed
+		options = append(options, simulate.OnPebble)
+	}
+	c := simulate.Up(t, s.Nodes, s.Replicas, chunkBytes, options...)
 	defer c.Down()
 	clients := []*client.FS{c.Client(), c.Client(), c.Client()}
 	defer func() {

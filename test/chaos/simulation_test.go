@@ -25,7 +25,7 @@ func TestSimulation(t *testing.T) {
 // Synced data remains durable after rebalancing moves it to another target.
 func TestMovedDataSurvivesPowerCut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := simulate.Up(t, defaultNodes, 1, chunkBytes)
+		c := simulate.Up(t, defaultNodes, 1, chunkBytes, simulate.OnPebble)
 		defer c.Down()
 		f := c.Client()
 		defer f.Close()

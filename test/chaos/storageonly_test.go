@@ -21,10 +21,10 @@ import (
 )
 
 // simulateMixed runs test on three voters and as many storage-only nodes. /f has chunks on all of them.
-func simulateMixed(t *testing.T, test func(*fork)) {
+func simulateMixed(t *testing.T, test func(*fork), options ...simulate.Option) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		f := &fork{outage: &outage{Cluster: simulate.Up(t, 6, 1, chunkBytes), t: t}}
+		f := &fork{outage: &outage{Cluster: simulate.Up(t, 6, 1, chunkBytes, options...), t: t}}
 		defer f.Down()
 		time.Sleep(5 * time.Second)
 		f.fs = f.Client()
@@ -93,7 +93,7 @@ func TestVotersAreReplaced(t *testing.T) {
 			n.Start()
 		}
 		f.expectData()
-	})
+	}, simulate.OnPebble)
 }
 
 // Storage-only nodes find the successor of a leader that hangs before it takes them for dead.

@@ -39,6 +39,12 @@ type Cluster struct {
 	env []string
 }
 
+// OnPebble returns env and the settings that keep the namespace on disk. Without a cache, checkpoints are
+// frequent, so that even a small test reads from Pebble.
+func OnPebble(env ...string) []string {
+	return append(env, "BENCHFS_NODE_METADATA_STORE=pebble", "BENCHFS_CACHE_PEBBLE_CACHE_MB=0")
+}
+
 // Up starts a cluster on reserved ports. Entries of env, such as "BENCHFS_STORAGE_REPLICAS=3",
 // override the daemons' defaults.
 func Up(t testing.TB, nodes int, env ...string) *Cluster {

@@ -31,7 +31,7 @@ const eagerLeases = "BENCHFS_FAILPOINTS=node.lease.young=error(EAGAIN)"
 func TestFuzz(t *testing.T) {
 	e2e.NeedMount(t)
 	// With long leases, a missed invalidation leaves stale metadata in the kernel for 30 s.
-	c := e2e.Up(t, 1, "BENCHFS_STORAGE_CHUNK_SIZE=65536", "BENCHFS_CACHE_LEASE_SECS=30", eagerLeases)
+	c := e2e.Up(t, 1, e2e.OnPebble("BENCHFS_STORAGE_CHUNK_SIZE=65536", "BENCHFS_CACHE_LEASE_SECS=30", eagerLeases)...)
 	fuzz(t, c, envUint(t, "BENCHFS_FSFUZZ_OPS", 0), func() {})
 }
 

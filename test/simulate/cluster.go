@@ -31,6 +31,7 @@ type Cluster struct {
 	dir        string
 	replicas   int
 	chunkBytes int64
+	options    []Option
 	http       *loopback.Network
 	nodeSeq    int
 	clientSeq  atomic.Int32
@@ -38,9 +39,16 @@ type Cluster struct {
 	raftStopped atomic.Value // string; see StopRaftTo
 }
 
+// Option changes the configuration of each node.
+type Option func(*config.Config)
+
+// OnPebble keeps the namespace on disk. Without a cache, checkpoints are frequent. Every cluster has this
+// option if BENCHFS_NODE_METADATA_STORE is "pebble".
+func OnPebble(cfg *config.Config) { cfg.Node.MetadataStore, cfg.Cache.PebbleCacheMB = "pebble", 0 }
+
 // Up starts a cluster of n nodes. The caller must stop it with [Cluster.Down].
-func Up(t testing.TB, n, replicas int, chunkBytes int64) *Cluster {
-	c := &Cluster{Net: loopback.New(defaultNetwork), t: t, dir: t.TempDir(), replicas: replicas, chunkBytes: chunkBytes, http: loopback.New(loopback.Config{})}
+func Up(t testing.TB, n, replicas int, chunkBytes int64, options ...Option) *Cluster {
+	c := &Cluster{Net: loopback.New(defaultNetwork), t: t, dir: t.TempDir(), replicas: replicas, chunkBytes: chunkBytes, options: options, http: loopback.New(loopback.Config{})}
 	for range n {
 		c.newNode()
 	}
@@ -58,9 +66,12 @@ func (c *Cluster) newNode() *Node {
 	cfg.Network.BindAddr = cfg.Node.NodeID + ":1"
 	cfg.Storage.Replicas, cfg.Storage.ChunkSize = c.replicas, c.chunkBytes
 	cfg.Metrics.PushInterval = 0
-	cfg.Cluster.MetadataReplicas = 3                          // so that small clusters have storage-only nodes
-	if os.Getenv("BENCHFS_NODE_METADATA_STORE") == "pebble" { // without a cache, checkpoints are frequent
-		cfg.Node.MetadataStore, cfg.Cache.PebbleCacheMB = "pebble", 0
+	cfg.Cluster.MetadataReplicas = 3 // so that small clusters have storage-only nodes
+	if os.Getenv("BENCHFS_NODE_METADATA_STORE") == "pebble" {
+		OnPebble(cfg)
+	}
+	for _, option := range c.options {
+		option(cfg)
 	}
 	m := &Node{Name: cfg.Node.NodeID, c: c, cfg: cfg, disk: memfs.New()}
 	c.Nodes = append(c.Nodes, m)
