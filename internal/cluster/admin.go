@@ -82,8 +82,8 @@ func (c *Controller) checkHistory(r *wire.AdministerRequest) error {
 // removeNode removes a node, or one of its targets, from the cluster. Unless the removal is forced,
 // all of its data must have replicas elsewhere.
 func (c *Controller) removeNode(ctx context.Context, r *wire.AdministerRequest, ids []placement.TargetID) error {
-	c.removing.Lock()
-	defer c.removing.Unlock()
+	c.removing <- struct{}{}
+	defer func() { <-c.removing }()
 	m := c.cfg.Meta.Map()
 	if len(ids) == len(m.Targets) && r.Dir == "" {
 		return wire.Failf(syscall.EINVAL, "node %s is the last storage node: add another first", r.Node)

@@ -41,7 +41,7 @@ type Controller struct {
 
 	// removing is held between marking targets out and deleting them from the map, so that
 	// failure detection does not mark them up again. A removal may span a re-election.
-	removing sync.Mutex
+	removing chan struct{} // semaphore
 	// lastStepDown rate-limits stepDownIfFull across terms.
 	lastStepDown time.Time
 }
@@ -52,7 +52,7 @@ func NewController(cfg ControllerConfig) *Controller {
 	create := func(metadata.Term, *state.State) *failureDetector {
 		return newFailureDetector(cfg.Meta.Map().Nodes, downAfter)
 	}
-	return &Controller{cfg: cfg, detector: metadata.NewPerTerm(cfg.Meta, create), planner: newPlanner(cfg.Meta, cfg.Log)}
+	return &Controller{cfg: cfg, detector: metadata.NewPerTerm(cfg.Meta, create), planner: newPlanner(cfg.Meta, cfg.Log), removing: make(chan struct{}, 1)}
 }
 
 // Register installs the cluster RPCs that the leader serves.
@@ -223,8 +223,8 @@ func (c *Controller) handleStatus(ctx context.Context, _ *wire.Empty) (*wire.Clu
 // updateTargetStates marks unresponsive targets down and recovered ones up, and marks out those
 // that have been down for cluster.out_after.
 func (c *Controller) updateTargetStates(ctx context.Context, d *failureDetector) error {
-	c.removing.Lock()
-	defer c.removing.Unlock()
+	c.removing <- struct{}{}
+	defer func() { <-c.removing }()
 	change := map[placement.TargetState][]placement.TargetID{}
 	var restarting []placement.TargetID
 	m := c.cfg.Meta.Map()
