@@ -286,7 +286,7 @@ func TestCorruptChecksumBlock(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	c.Start(0)
+	c.Run("up", "--dir", c.Dir)
 	if f, err = c.Client().Open("/file"); err != nil {
 		t.Fatal(err)
 	}
