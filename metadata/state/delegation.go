@@ -76,10 +76,8 @@ func (c *applier) reserveInos() command.Result {
 
 // releaseInoRanges drops the ranges of the command's session.
 func (c *applier) releaseInoRanges() {
-	for _, r := range c.inoRanges.Items() {
-		if r.session == c.Session {
-			c.inoRanges.Delete(r)
-		}
+	for _, h := range listHoldings(c.inoRanges, map[uint64]bool{c.Session: true}) {
+		c.inoRanges.Delete(inoRange{first: h.ino})
 	}
 }
 

@@ -81,6 +81,7 @@ func (t indexedTree[T, K]) rebuildIndexes() {
 func (t *tables) rebuildSessionIndexes() {
 	t.writers.rebuildIndexes()
 	t.delegations.rebuildIndexes()
+	t.inoRanges.rebuildIndexes()
 	t.locks.rebuildIndexes()
 	t.courtesy.rebuildIndexes()
 }
@@ -125,6 +126,12 @@ func newWriterTable() indexedTree[writer, holding] {
 func newDelegationTable() indexedTree[Delegation, holding] {
 	return indexedTree[Delegation, holding]{newTree(func(a, b Delegation) bool { return a.Dir < b.Dir }), []secondaryIndex[Delegation, holding]{
 		bySession: {newTree(sessionThenIno), func(d Delegation) (holding, bool) { return holding{d.Dir, d.Session}, true }},
+	}}
+}
+
+func newInoRangeTable() indexedTree[inoRange, holding] {
+	return indexedTree[inoRange, holding]{newTree(func(a, b inoRange) bool { return a.first < b.first }), []secondaryIndex[inoRange, holding]{
+		bySession: {newTree(sessionThenIno), func(r inoRange) (holding, bool) { return holding{r.first, r.session}, true }},
 	}}
 }
 

@@ -30,7 +30,7 @@ var sections = []section{
 	treeSection[lock]{func(t *tables) *btree.BTreeG[lock] { return t.locks.BTreeG }, codeLock},
 	directorySection{},
 	treeSection[Delegation]{func(t *tables) *btree.BTreeG[Delegation] { return t.delegations.BTreeG }, codeDelegation},
-	treeSection[inoRange]{func(t *tables) *btree.BTreeG[inoRange] { return t.inoRanges }, codeInoRange},
+	treeSection[inoRange]{func(t *tables) *btree.BTreeG[inoRange] { return t.inoRanges.BTreeG }, codeInoRange},
 	treeSection[loss]{func(t *tables) *btree.BTreeG[loss] { return t.losses }, codeLoss},
 	treeSection[ManifestChunk]{func(t *tables) *btree.BTreeG[ManifestChunk] { return t.manifest }, codeManifestChunk},
 	treeSection[loss]{func(t *tables) *btree.BTreeG[loss] { return t.unlisted }, codeLoss},

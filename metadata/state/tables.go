@@ -57,7 +57,7 @@ type namespaceTables struct {
 	locks       indexedTree[lock, lockKey]
 	courtesy    indexedTree[courtesyLock, lockKey]
 	delegations indexedTree[Delegation, holding]
-	inoRanges   *btree.BTreeG[inoRange]
+	inoRanges   indexedTree[inoRange, holding]
 	losses      *btree.BTreeG[loss]
 	unsynced    *btree.BTreeG[unsynced]
 	manifest    *btree.BTreeG[ManifestChunk] // only in dumps
@@ -103,7 +103,7 @@ func newNamespaceTables() namespaceTables {
 		locks:       newHeldLockTable(),
 		courtesy:    newCourtesyLockTable(),
 		delegations: newDelegationTable(),
-		inoRanges:   newTree(func(a, b inoRange) bool { return a.first < b.first }),
+		inoRanges:   newInoRangeTable(),
 		losses:      newTree(lossLess),
 		unsynced:    newTree(unsyncedLess),
 		manifest:    newTree(manifestLess),
