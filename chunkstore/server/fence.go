@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/periodic"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc"
@@ -172,7 +173,7 @@ func (t *fenceTable) evictLoop(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-time.After(time.Second):
+		case <-periodic.After(time.Second):
 			t.evict()
 		}
 	}

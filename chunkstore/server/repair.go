@@ -8,6 +8,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/periodic"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/replication"
 	"github.com/benchfs/benchfs/metadata/command"
@@ -34,7 +35,7 @@ func (s *Server) repairLoop(ctx context.Context, t *target) error {
 		if ctx.Err() != nil || err != nil && !errors.Is(err, context.DeadlineExceeded) {
 			return nil // shutting down
 		}
-		next = time.Now().Add(repairInterval)
+		next = time.Now().Add(periodic.Until(repairInterval))
 		t.probeDisk(s.storage.cfg.FS)
 		s.repairCorrupt(ctx, t)
 		if err := t.RequestReconcile(ctx); err != nil && ctx.Err() == nil {

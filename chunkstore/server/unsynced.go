@@ -9,6 +9,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/internal/periodic"
 	"github.com/benchfs/benchfs/metadata/command"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -23,7 +24,7 @@ func (s *Server) flushLoop(ctx context.Context, t *target) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-time.After(flushInterval):
+		case <-periodic.After(flushInterval):
 		}
 		version := s.cfg.Member.FlushVersion()
 		if version <= t.flushed.Load() {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/periodic"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -60,7 +61,7 @@ func (s *SettingsChecker) Run(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-time.After(time.Second):
+		case <-periodic.After(time.Second):
 		}
 	}
 }

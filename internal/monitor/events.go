@@ -9,6 +9,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/cluster"
 	"github.com/benchfs/benchfs/internal/cluster/placement"
+	"github.com/benchfs/benchfs/internal/periodic"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -55,7 +56,7 @@ func (m *Monitor) recordEvents(ctx context.Context) error {
 	m.events.add(m.cfg.Now(), "info", "%s has started", m.cfg.Self.ID)
 	before, leader := m.cfg.Meta.Map(), ""
 	for ctx.Err() == nil {
-		wait, cancel := context.WithTimeout(ctx, eventPollInterval)
+		wait, cancel := context.WithTimeout(ctx, periodic.Until(eventPollInterval))
 		_, err := m.cfg.Meta.WaitMap(wait, before.Epoch)
 		<-wait.Done() // coalesce bursts of map changes
 		cancel()

@@ -12,6 +12,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/cluster/placement"
 	"github.com/benchfs/benchfs/internal/codec"
+	"github.com/benchfs/benchfs/internal/periodic"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/internal/vfs"
 )
@@ -118,7 +119,7 @@ func (t *Target) MaintainCatalog(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			stopping = true
-		case <-time.After(catalogInterval):
+		case <-periodic.After(catalogInterval):
 		}
 		finish := context.WithoutCancel(ctx)
 		err := t.withCatalog(finish, func(c *catalog) error {

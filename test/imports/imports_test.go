@@ -16,7 +16,7 @@ const module = "github.com/benchfs/benchfs/"
 // layers lists package trees from the bottom up. A package belongs to the longest entry that is a
 // prefix of its path, and may import its own tree and lower layers only. Tests are exempt.
 var layers = [][]string{
-	{"internal/codec", "internal/bufpool", "internal/bytesize", "internal/vfs", "internal/failpoint", "internal/version", "internal/auth", "rpc/metricspb"},
+	{"internal/codec", "internal/bufpool", "internal/bytesize", "internal/vfs", "internal/failpoint", "internal/periodic", "internal/version", "internal/auth", "rpc/metricspb"},
 	{"internal/wal", "internal/posix", "transport"},
 	{"internal/telemetry", "internal/ioprofile"},
 	{"internal/cluster/placement", "internal/cluster/discovery"},

@@ -13,6 +13,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/internal/periodic"
 )
 
 // Config holds the dependencies of a [Supervisor]. All fields are required.
@@ -124,7 +126,7 @@ func (s *Supervisor) awaitWanted(ctx context.Context, want bool) bool {
 	for ctx.Err() == nil && s.cfg.Wanted() != want {
 		select {
 		case <-s.wake:
-		case <-time.After(healthInterval):
+		case <-periodic.After(healthInterval):
 		case <-ctx.Done():
 		}
 	}
