@@ -145,6 +145,7 @@ func (c *Config) checkMetrics(fail func(key, format string, args ...any), checkR
 	}
 	checkRange("metrics.max_request_bytes", c.Metrics.MaxRequestBytes, 64<<10, 1<<30)
 	checkRange("metrics.buffer_samples", c.Metrics.BufferSamples, 1, maxCount)
+	checkRange("metrics.nice", int64(c.Metrics.Nice), 0, 19)
 	if c.Metrics.MemoryMB != 0 {
 		checkRange("metrics.memory_mb", c.Metrics.MemoryMB, 64, maxCount)
 	}

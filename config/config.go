@@ -147,6 +147,7 @@ type Metrics struct {
 	Retention     Duration `toml:"retention" effect:"live,node" needs:"metrics.store"`
 	MaxStorageGB  int64    `toml:"max_storage_gb" effect:"restart,node" needs:"metrics.store"` // GiB; 0 means 5 % of the file system
 	MemoryMB      int64    `toml:"memory_mb" effect:"restart,node" needs:"metrics.store"`      // MiB; 0 derives it from the machine
+	Nice          int      `toml:"nice" effect:"restart,node"`                                 // of the store's process, relative to the daemon
 	PushInterval  Duration `toml:"push_interval" effect:"restart,node"`                        // 0 disables pushing
 	Replicas      int      `toml:"replicas" effect:"live,cluster"`
 	SlowRequest   Duration `toml:"slow_request" effect:"live,node"`                            // slow log threshold; 0 disables it
@@ -213,7 +214,7 @@ func Default() *Config {
 		Metrics: Metrics{
 			HTTPAddr: "127.0.0.1:9180", Store: true, Retention: 15 * day, PushInterval: 10 * second, Replicas: 3, SlowRequest: second / 10, TracesOneIn: 1000,
 			Durability: MetricsDurabilities[0], OutOfOrder: day, Future: 600 * second, MaxRequestBytes: 10 << 20, BufferSamples: 100_000,
-			QueryTimeout: 120 * second, MaxQueries: 20, MaxQueryBytes: 16 << 10, MaxLabels: 64, MaxLabelBytes: 4096,
+			QueryTimeout: 120 * second, MaxQueries: 20, Nice: 10, MaxQueryBytes: 16 << 10, MaxLabels: 64, MaxLabelBytes: 4096,
 		},
 	}
 }

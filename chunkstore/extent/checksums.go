@@ -176,14 +176,17 @@ func (q *spillQueue) appendGroups(list []group, c *chunk, runs []run) []group {
 // offer queues those of the groups that are worth spilling. c.mu must be held.
 func (q *spillQueue) offer(id chunkstore.ID, c *chunk, groups []group) {
 	for _, g := range groups {
-		if !q.isWorthSpilling(c, g) {
-			continue
+		if q.isWorthSpilling(c, g) {
+			q.push(chunkGroup{id, g})
 		}
-		q.mu.Lock()
-		if q.groups = append(q.groups, chunkGroup{id, g}); q.dueLocked() > 0 {
-			signal(q.full)
-		}
-		q.mu.Unlock()
+	}
+}
+
+func (q *spillQueue) push(g chunkGroup) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.groups = append(q.groups, g); q.dueLocked() > 0 {
+		signal(q.full)
 	}
 }
 
@@ -236,7 +239,11 @@ func (s *Store) spillBatch(batch []chunkGroup) error {
 			continue
 		}
 		first, end := e.group.bounds()
-		mut := mutation{rangeLock: s.locks.lock(s.index, e.id, first, end)}
+		mut := mutation{rangeLock: s.locks.tryLock(s.index, e.id, first, end)}
+		if mut.rangeLock == nil { // waiting would block the writers of all groups locked so far
+			s.spills.push(e)
+			continue
+		}
 		defer s.locks.unlock(mut.rangeLock, first, end)
 		mut.record = record{Kind: kindUpdate, ID: e.id, First: e.group.block(), End: e.group.block() + 1}
 		if n := uint32(len(mutations)); s.fillBlock(&mut, e.group, buf.sector(n)) {

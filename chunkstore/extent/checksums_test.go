@@ -140,6 +140,24 @@ func TestChecksumsLeaveMemory(t *testing.T) {
 	must(t, s.Close())
 }
 
+func TestSpillPostponesBusyGroup(t *testing.T) {
+	t.Parallel()
+	s, id := open(t, Config{Dir: "store", FS: memfs.New(), MaxBytes: 8 << 20, spillSectors: 4}), chunkID(1)
+	for g := range int64(2) {
+		must(t, s.WriteAt(t.Context(), id, chunkstore.AtVersion(1), randomBytes(4*sectorBytes), g*groupBytes))
+	}
+	writer := s.locks.lock(s.index, id, 0, 1)
+	spillAll(t, s, id)
+	s.locks.unlock(writer, 0, 1)
+	if runs := s.index.get(id).runs; runs[0].spilled || !runs[1].spilled {
+		t.Errorf("runs %v, want only the second spilled", runs)
+	}
+	if queued := s.spills.groups[2:]; len(queued) != 1 || queued[0] != (chunkGroup{id, 0}) {
+		t.Errorf("queued again: %v, want the first group", queued)
+	}
+	must(t, s.Close())
+}
+
 // cachedFile simulates a page cache that holds one intact sector.
 type cachedFile struct {
 	vfs.File

@@ -28,6 +28,25 @@ type rangeLock struct {
 func (ls *rangeLocks) lock(x *index, id chunkstore.ID, first, end uint32) *rangeLock {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
+	return ls.acquire(x, id, first, end)
+}
+
+// tryLock is like lock, but returns nil instead of waiting.
+func (ls *rangeLocks) tryLock(x *index, id chunkstore.ID, first, end uint32) *rangeLock {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+	if l := ls.byChunk[id]; l != nil && l.isHeld(first, end) {
+		return nil
+	}
+	return ls.acquire(x, id, first, end)
+}
+
+func (l *rangeLock) isHeld(first, end uint32) bool {
+	return slices.ContainsFunc(l.held, func(c [2]uint32) bool { return c[0] < end && first < c[1] })
+}
+
+// acquire waits for a range and locks it. ls.mu must be held.
+func (ls *rangeLocks) acquire(x *index, id chunkstore.ID, first, end uint32) *rangeLock {
 	l := ls.byChunk[id]
 	if l == nil {
 		l = &rangeLock{id: id, chunk: x.get(id), origin: noSector}
@@ -38,7 +57,7 @@ func (ls *rangeLocks) lock(x *index, id chunkstore.ID, first, end uint32) *range
 		ls.byChunk[id] = l
 	}
 	l.refs++
-	for slices.ContainsFunc(l.held, func(c [2]uint32) bool { return c[0] < end && first < c[1] }) {
+	for l.isHeld(first, end) {
 		l.released.Wait()
 	}
 	l.held = append(l.held, [2]uint32{first, end})

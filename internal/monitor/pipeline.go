@@ -40,7 +40,7 @@ func openPipeline(cfg *Config, base http.RoundTripper) (*pipeline, error) {
 		Command: cfg.StoreCommand, Wanted: p.runsStore, Registry: cfg.Registry, Log: cfg.Log.Named("metrics"),
 		Spec: func() storeproc.Spec {
 			return storeproc.Spec{
-				NodeID: string(cfg.Self.ID), Dir: p.replica.dir, Confine: cfg.Confine, MemoryBytes: memory,
+				NodeID: string(cfg.Self.ID), Dir: p.replica.dir, Confine: cfg.Confine, MemoryBytes: memory, Nice: settings.Nice,
 				Settings: cfg.Settings(), Credentials: cfg.CredentialFiles, Revoked: cfg.Credentials.Revoked(),
 				Topology: p.topology(), LogLevel: cfg.Log.Level(),
 			}

@@ -81,7 +81,7 @@ func countDeclaredMethods(t *testing.T) (n int) {
 		t.Fatal(err)
 	}
 	for _, f := range files {
-		if strings.HasSuffix(f.Name(), "_test.go") {
+		if f.IsDir() || strings.HasSuffix(f.Name(), "_test.go") {
 			continue
 		}
 		file, err := parser.ParseFile(token.NewFileSet(), f.Name(), nil, 0)

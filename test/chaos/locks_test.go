@@ -2,7 +2,6 @@ package chaos
 
 import (
 	"errors"
-	"maps"
 	"os"
 	"slices"
 	"syscall"
@@ -121,22 +120,29 @@ func TestLocksAcrossPause(t *testing.T) {
 // Another node is down, so the fence of a file with data on both cannot complete either.
 func TestLockPassesOverLaggingNode(t *testing.T) {
 	t.Parallel()
+	for _, role := range []string{"voter", "storage"} {
+		t.Run(role, func(t *testing.T) { checkLockPassesOver(t, role) })
+	}
+}
+
+func checkLockPassesOver(t *testing.T, laggingRole string) {
 	synctest.Test(t, func(t *testing.T) {
 		c := simulate.Up(t, 5, 1, chunkBytes)
 		defer c.Down()
-		time.Sleep(30 * time.Second) // wait until all nodes are voters and have chains
+		time.Sleep(30 * time.Second) // wait until three nodes are voters and all have chains
 		first, second := lockClient{c.ClientOn("first"), t}, lockClient{c.Client(), t}
 		defer func() { c.Net.Heal(); _, _ = first.Close(), second.Close() }()
 		status, err := admin.New(second.FS).Status(t.Context())
 		second.must(err)
-		leader := slices.IndexFunc(c.Nodes, func(n *simulate.Node) bool { return n.Name == status.Leader })
+		byRole := map[string][]int{}
+		for _, s := range status.Nodes {
+			byRole[s.Role] = append(byRole[s.Role], slices.IndexFunc(c.Nodes, func(n *simulate.Node) bool { return n.Name == s.ID }))
+		}
+		leader, lagging, dead := byRole["leader"][0], byRole[laggingRole][0], byRole["storage"][1] // two voters remain
 
 		data, lock := first.open("data"), second.open("lock")
 		first.lock("lock")
 		offsets := writeOnEachNode(first, data, c.Addrs())
-		delete(offsets, leader)
-		followers := slices.Sorted(maps.Keys(offsets))
-		lagging, dead := followers[0], followers[1]
 		c.Nodes[dead].Stop()
 		time.Sleep(maxStall)
 

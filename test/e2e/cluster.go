@@ -61,7 +61,8 @@ func upFrom(t testing.TB, bin string, nodes int, env ...string) *Cluster {
 // upWithFlags passes further flags to 'benchfs up'.
 func upWithFlags(t testing.TB, bin string, nodes int, flags []string, env ...string) *Cluster {
 	t.Helper()
-	c := &Cluster{Dir: t.TempDir(), t: t, bin: bin, env: env}
+	// At their default priority, the metrics stores would starve beside the other tests.
+	c := &Cluster{Dir: t.TempDir(), t: t, bin: bin, env: append([]string{"BENCHFS_METRICS_NICE=0"}, env...)}
 	port := ports.Reserve(t)
 	t.Cleanup(c.cleanup)
 	for i := range nodes {

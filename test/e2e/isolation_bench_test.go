@@ -35,7 +35,7 @@ func BenchmarkIsolation(b *testing.B) {
 	NeedMount(b)
 	rounds := math.Ceil(minutes * 60 / longestPhase)
 	phase := time.Duration(minutes / rounds * float64(time.Minute))
-	c := Up(b, 1)
+	c := Up(b, 1, "BENCHFS_METRICS_NICE=10") // the default
 	dir, load, node := c.Mount(), newHostileLoad("http://"+c.HTTP[0]), &nodeWatcher{pid: c.PID(0), stores: map[int]bool{}}
 	load.awaitCanary(b)     // a new series would be refused once the flood has reached the limit
 	runFio(b, dir, phase/6) // lays out the file

@@ -72,7 +72,7 @@ func awaitBody(t *testing.T, c *Cluster, path, text string) {
 // with its daemon.
 func TestStoreCrash(t *testing.T) {
 	t.Parallel()
-	c := Up(t, 1)
+	c := Up(t, 1, "BENCHFS_METRICS_NICE=10") // the default
 	daemon, store := c.PID(0), 0
 	for i := range 3 {
 		importSample(t, c, fmt.Sprintf(`acknowledged{n="%d"} 1`, i))

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -17,6 +18,8 @@ import (
 	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/internal/codec"
 	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 const (
@@ -35,6 +38,7 @@ type row struct {
 	ReadySeconds      float64 `json:"ready_seconds"`
 	LeaderFormSeconds float64 `json:"leader_form_cpu_seconds"`
 	MapKiB            float64 `json:"map_kib"`
+	Term              uint64  `json:"raft_term"` // above 1 if forming the cluster has caused an election
 	// Per create, the leader's idle costs are deducted. Files have 100 bytes, or none with simulated nodes.
 	CreateBytes    float64 `json:"leader_bytes_per_create"`
 	CreateMicros   float64 `json:"leader_cpu_us_per_create"`
@@ -55,9 +59,10 @@ func (w *row) label() string {
 // cluster is a running cluster of real daemons.
 type cluster struct {
 	*options
-	dir string
-	env []string
-	fs  *client.FS
+	dir    string
+	server string // address of the first daemon
+	env    []string
+	fs     *client.FS
 }
 
 func (c *cluster) runCLI(ctx context.Context, args ...string) error {
@@ -70,11 +75,17 @@ func (c *cluster) runCLI(ctx context.Context, args ...string) error {
 }
 
 func (w *row) measure(ctx context.Context, o *options) (err error) {
-	c, daemons := &cluster{options: o}, w.Nodes
+	c, daemons := &cluster{options: o, server: fmt.Sprint("127.0.0.1:", o.port)}, w.Nodes
 	if c.dir, err = os.MkdirTemp("", "scalebench"); err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, c.runCLI(context.WithoutCancel(ctx), "down"), os.RemoveAll(c.dir)) }()
+	defer func() {
+		if err = errors.Join(err, c.runCLI(context.WithoutCancel(ctx), "down")); err != nil && ctx.Err() == nil {
+			err = fmt.Errorf("%w\nthe logs are in %s", err, c.dir)
+		} else {
+			err = errors.Join(err, os.RemoveAll(c.dir))
+		}
+	}()
 	if w.Simulated {
 		daemons, c.env = members, []string{"BENCHFS_CLUSTER_DOWN_AFTER=" + simulatedDownAfter.String()}
 	}
@@ -83,24 +94,23 @@ func (w *row) measure(ctx context.Context, o *options) (err error) {
 		return err
 	}
 	w.ReadySeconds = time.Since(start).Seconds()
-	if c.fs, err = client.Dial(ctx, client.Config{Servers: []string{fmt.Sprint("127.0.0.1:", o.port)}}); err != nil {
+	if c.fs, err = client.Dial(ctx, client.Config{Servers: []string{c.server}}); err != nil {
 		return err
 	}
 	defer c.fs.Close()
-	status, err := admin.New(c.fs).Status(ctx)
-	if err != nil {
-		return err
-	}
-	leader := status.Nodes[slices.IndexFunc(status.Nodes, func(n admin.Node) bool { return n.Role == "leader" })]
 	if w.Simulated {
 		var nodes *simulatedNodes
-		if nodes, err = simulateNodes(ctx, leader.Addr, w.Nodes-daemons, o.targets); err != nil {
+		if nodes, err = simulateNodes(ctx, c.server, w.Nodes-daemons, o.targets); err != nil {
 			return err
 		}
 		defer func() { err = errors.Join(err, nodes.stop()) }()
 		w.ReadySeconds = time.Since(start).Seconds()
 	}
-	return w.observe(ctx, c, leader.ID)
+	status, err := admin.New(c.fs).Status(ctx)
+	if err != nil {
+		return err
+	}
+	return w.observe(ctx, c, status.Leader)
 }
 
 // observe measures a cluster that has just become ready.
@@ -109,7 +119,12 @@ func (w *row) observe(ctx context.Context, c *cluster, leader string) error {
 	if err != nil {
 		return err
 	}
-	w.LeaderFormSeconds = formed.cpuSeconds[leader]
+	w.LeaderFormSeconds = slices.Max(slices.Collect(maps.Values(formed.cpuSeconds))) // it may have been deposed
+	log, err := rpc.Call(ctx, volume.Unwrap(c.fs).RPC(), c.server, wire.RaftStatus, &wire.RaftStatusRequest{})
+	if err != nil {
+		return err
+	}
+	w.Term = log.Term
 	var at [4]*usage
 	for i, before := range []func() error{
 		func() error { return sleep(ctx, settleTime) },

@@ -53,6 +53,7 @@ func (r *report) formatTable() (table []byte) {
 	addLine("Nodes", (*row).label)
 	addLine(strings.Repeat("-", 30), func(w *row) string { return strings.Repeat("-", len(w.label())-1) + ":" })
 	addLine("Targets", func(w *row) string { return fmt.Sprint(w.Targets) })
+	addLine("Raft term once formed", func(w *row) string { return fmt.Sprint(w.Term) })
 	for _, c := range costs {
 		addLine(c.title, func(w *row) string { return formatValue(c.value(w)) })
 	}

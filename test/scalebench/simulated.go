@@ -29,7 +29,7 @@ const (
 
 // simulatedNodes are storage-only nodes as the leader sees them. Each has its own connections.
 type simulatedNodes struct {
-	leader  string
+	leader  atomic.Pointer[string] // its address
 	cancel  context.CancelFunc
 	running *errgroup.Group
 
@@ -49,7 +49,8 @@ func simulateNodes(ctx context.Context, leader string, count, targets int) (*sim
 	if err != nil {
 		return nil, err
 	}
-	s := &simulatedNodes{leader: leader, cmap: &placement.Map{}}
+	s := &simulatedNodes{cmap: &placement.Map{}}
+	s.leader.Store(&leader)
 	ctx, s.cancel = context.WithCancel(ctx)
 	s.running, ctx = errgroup.WithContext(ctx)
 	s.running.Go(func() error {
@@ -87,12 +88,18 @@ func (s *simulatedNodes) stop() error {
 	return s.running.Wait()
 }
 
-// callLeader repeats a call until it succeeds or is refused for good.
-func callLeader[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](ctx context.Context, c *rpc.Client, addr string, m wire.Method[Req, Resp], req *Req) (*Resp, error) {
+// callLeader repeats a call, and follows redirects, until it succeeds or is refused for good.
+func callLeader[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](
+	ctx context.Context, c *rpc.Client, leader *atomic.Pointer[string], m wire.Method[Req, Resp], req *Req,
+) (*Resp, error) {
 	for {
-		reply, err := rpc.Call[Req, Resp, PQ, PS](ctx, c, addr, m, req)
-		if st, ok := errors.AsType[*wire.Status](err); err == nil || ok && st.Class != wire.Transient {
+		addr := leader.Load()
+		reply, err := rpc.Call[Req, Resp, PQ, PS](ctx, c, *addr, m, req)
+		switch st, ok := errors.AsType[*wire.Status](err); {
+		case err == nil, ok && st.Class != wire.Transient && st.Class != wire.Redirect:
 			return reply, err
+		case ok && st.Addr != "":
+			leader.CompareAndSwap(addr, &st.Addr)
 		}
 		if err := sleep(ctx, 500*time.Millisecond); err != nil {
 			return nil, err
@@ -104,7 +111,7 @@ func callLeader[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](ctx context.
 func (s *simulatedNodes) runNode(ctx context.Context, calls *rpc.Client, r *wire.JoinRequest, ready func()) error {
 	follow := &wire.FollowRequest{Node: r.Node.ID, Wait: true}
 	for _, r.CaughtUp = range []bool{false, true} {
-		reply, err := callLeader(ctx, calls, s.leader, wire.Join, r)
+		reply, err := callLeader(ctx, calls, &s.leader, wire.Join, r)
 		if err != nil {
 			return err
 		}
@@ -112,7 +119,7 @@ func (s *simulatedNodes) runNode(ctx context.Context, calls *rpc.Client, r *wire
 	}
 	var epoch atomic.Uint64
 	poll := func() error {
-		reply, err := callLeader(ctx, calls, s.leader, wire.Follow, follow)
+		reply, err := callLeader(ctx, calls, &s.leader, wire.Follow, follow)
 		if err != nil || len(reply.Deltas) == 0 {
 			return err
 		}
@@ -136,7 +143,7 @@ func (s *simulatedNodes) runNode(ctx context.Context, calls *rpc.Client, r *wire
 		s.mu.Unlock()
 		for {
 			beat.Epoch = placement.Epoch(epoch.Load())
-			if _, err := callLeader(ctx, calls, s.leader, wire.Heartbeat, beat); err != nil {
+			if _, err := callLeader(ctx, calls, &s.leader, wire.Heartbeat, beat); err != nil {
 				return err
 			}
 			ready()

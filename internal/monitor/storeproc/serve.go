@@ -31,9 +31,6 @@ type Host struct {
 	Confine func(dir string) error // forbids modifications outside dir, which exists
 }
 
-// niceIncrement gives the store about a tenth of the CPU weight of the daemon.
-const niceIncrement = 10
-
 // child is the state of the child process.
 type child struct {
 	Host
@@ -53,9 +50,6 @@ func Serve(ctx context.Context, host Host) error {
 	socket, err := adoptSocket(inheritedFD)
 	if err != nil {
 		return fmt.Errorf("the metrics store must be started by a daemon: %w", err)
-	}
-	if err := lowerPriority(); err != nil {
-		host.Log.Warn("cannot lower the metrics store's priority; queries may slow down file service", zap.Error(err))
 	}
 	running, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
@@ -82,10 +76,10 @@ func Serve(ctx context.Context, host Host) error {
 
 // lowerPriority lowers the CPU priority of all threads, from which the kernel derives their I/O priority.
 // The supervisor has given the child its own process group.
-func lowerPriority() error {
+func lowerPriority(increment int) error {
 	inverted, err := unix.Getpriority(unix.PRIO_PROCESS, 0) // 20 minus the nice value
 	if err == nil {
-		err = unix.Setpriority(unix.PRIO_PGRP, os.Getpid(), 20-inverted+niceIncrement)
+		err = unix.Setpriority(unix.PRIO_PGRP, os.Getpid(), 20-inverted+increment)
 	}
 	return os.NewSyscallError("setpriority", err)
 }
@@ -117,6 +111,9 @@ func (c *child) serveSpec(w http.ResponseWriter, r *http.Request) {
 }
 
 func (c *child) openStore(spec *Spec) (err error) {
+	if err := lowerPriority(spec.Nice); err != nil {
+		c.Log.Warn("cannot lower the metrics store's priority; queries may slow down file service", zap.Error(err))
+	}
 	debug.SetMemoryLimit(spec.MemoryBytes / 4 * 3)
 	if err := os.MkdirAll(spec.Dir, 0o750); err != nil {
 		return err

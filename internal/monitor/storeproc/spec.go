@@ -28,6 +28,7 @@ type Spec struct {
 	Dir         string // the only directory that a confined child may modify
 	Confine     bool
 	MemoryBytes int64 // private resident memory at which the child is killed
+	Nice        int   // added to the daemon's nice value
 	Settings    config.Metrics
 	Credentials auth.Files
 	Revoked     []string // serial numbers of certificates
