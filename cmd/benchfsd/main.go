@@ -132,6 +132,7 @@ func runDaemon(path string, cfg *config.Config, isSupervised bool) error {
 		stop: make(chan os.Signal, 2), reload: make(chan os.Signal, 1),
 	}
 	heap.TuneGC()
+	heap.UnmapProgram()
 	if isSupervised {
 		context.AfterFunc(supervised.Context(), func() { d.stop <- syscall.SIGTERM })
 	} else {

@@ -45,8 +45,9 @@ func (c *Controller) Capacity() (total, free int64, err error) {
 func (d *failureDetector) countSharers(r *wire.HeartbeatRequest, m *placement.Map) []uint32 {
 	self, _ := m.Node(r.Node)
 	byDevice := map[uint64]uint32{}
-	for _, node := range m.Nodes {
-		if node.ID != self.ID && (self.Host == 0 || node.Host != self.Host) {
+	for i := range m.Nodes {
+		node := &m.Nodes[i] // copies would dominate the cost of a heartbeat
+		if self.Host == 0 && node.ID != self.ID || node.Host != self.Host {
 			continue
 		}
 		for _, t := range d.members[node.ID].targets {

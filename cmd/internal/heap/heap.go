@@ -1,4 +1,4 @@
-// Package heap tunes the garbage collector for benchfs and benchfsd.
+// Package heap tunes the garbage collector and the resident memory of benchfs and benchfsd.
 package heap
 
 import (
