@@ -82,7 +82,7 @@ func (a *app) setQuota(ctx context.Context, args []string, user string, limit ad
 	uid := admin.DefaultUser
 	if user != "" && user != "*" {
 		id, err := resolveID(user, lookupUser)
-		if err != nil {
+		if err != nil || uint32(id) == admin.DefaultUser {
 			return usagef("unknown user %q; give the numeric ID", user)
 		}
 		uid = uint32(id)

@@ -87,6 +87,8 @@ func (a *app) printRaftStatus(all []admin.RaftStatus) error {
 			position = fmt.Sprintf("log index %d (%s)", r.Index, r.LastEntry.Format(time.DateTime))
 		case r.Index > 0:
 			position = fmt.Sprintf("log index %d", r.Index)
+		case !slices.Contains(all[0].Voters, r.Node.ID):
+			position = "none (not a voter)"
 		}
 		t.add(cmp.Or(r.Node.ID, "?"), r.Node.Addr, position)
 	}
@@ -106,7 +108,10 @@ func (a *app) waitForNewLeader(ctx context.Context, all []admin.RaftStatus) erro
 	}
 	text := "\nQuorum restored. Run 'benchfs fsck' to check for missing data.\n"
 	for _, n := range s.Nodes {
-		if slices.ContainsFunc(all, func(r admin.RaftStatus) bool { return r.Index == 0 && r.Node.Addr == n.Addr }) {
+		missing := func(r admin.RaftStatus) bool { // a storage-only node never has a log
+			return r.Node.Addr == n.Addr && r.Index == 0 && (r.Node.State != "up" || slices.Contains(all[0].Voters, n.ID))
+		}
+		if slices.ContainsFunc(all, missing) {
 			text += fmt.Sprintf("If %s has lost its data, run 'benchfs cluster remove --force %s' and restart it.\n", n.ID, n.ID)
 		}
 	}

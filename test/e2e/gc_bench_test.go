@@ -7,10 +7,10 @@ import (
 	"time"
 )
 
-// BenchmarkScaleGarbageCollection unlinks b.N files of 4 KiB from 64 goroutines, and reports how long
+// BenchmarkGarbageCollection unlinks b.N files of 4 KiB from 64 goroutines, and reports how long
 // garbage collection needs after the last unlink. If it keeps up, that does not grow with b.N. Run it
 // with -benchtime 100000x.
-func BenchmarkScaleGarbageCollection(b *testing.B) {
+func BenchmarkGarbageCollection(b *testing.B) {
 	f := Up(b, 1).Client()
 	data := make([]byte, 4096)
 	var created, removed atomic.Int64

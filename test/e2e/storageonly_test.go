@@ -2,9 +2,11 @@ package e2e
 
 import (
 	"bytes"
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -61,5 +63,33 @@ func TestStorageOnlyNode(t *testing.T) {
 	mustSucceed(t, fsys.Truncate(name, 100_000))
 	if got, err := fsys.ReadFile(name); err != nil || !bytes.Equal(got, data[:100_000]) {
 		t.Errorf("read %d bytes, %v", len(got), err)
+	}
+}
+
+// The procedures for lost metadata and for a lost quorum also work with a storage-only node.
+func TestRecoveryWithStorageOnlyNode(t *testing.T) {
+	t.Parallel()
+	c := Up(t, 4, "BENCHFS_CLUSTER_METADATA_REPLICAS=3", "BENCHFS_STORAGE_CHUNK_SIZE=4096", "BENCHFS_METRICS_PUSH_INTERVAL=0s")
+	fsys, data, dump := c.Client(), bytes.Repeat([]byte("storage "), 32<<10), filepath.Join(t.TempDir(), "dump")
+	mustSucceed(t, fsys.WriteFile("/file", data, 0o644), fsys.Sync(), fsys.Close())
+	c.Run("dump", dump)
+	loseMetadata(t, c)
+	c.Run("load", dump)
+	checkContents(t, c.Client(), "/file", data)
+
+	waitFor(t, "three voters", func() bool { return len(listRole(t, c, "voter")) == 2 })
+	spare, voters := listRole(t, c, "storage")[0], listRole(t, c, "voter")
+	c.Kill(voters[0])
+	c.Kill(voters[1])
+	var out string
+	waitFor(t, "the recovery", func() bool { // it is refused until the leader has stepped down
+		text, _, code := c.Try("cluster", "recover", "--force")
+		out = text
+		return code == 0
+	})
+	for i, lost := range map[int]bool{spare: false, voters[0]: true, voters[1]: true} {
+		if strings.Contains(out, fmt.Sprint("remove --force node", i)) != lost {
+			t.Errorf("node%d is lost: %v, but the advice is:\n%s", i, lost, out)
+		}
 	}
 }

@@ -31,7 +31,7 @@ func TestUnmapProgram(t *testing.T) {
 	}
 }
 
-// constant has 16 MiB, more than the kernel maps around the pages that the test goes on using.
+// constant has 16 MiB, more than the kernel maps around the pages that the test still uses.
 const (
 	x64      = "xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx"
 	x512     = x64 + x64 + x64 + x64 + x64 + x64 + x64 + x64
