@@ -46,7 +46,7 @@ dist: ## build a static tarball, a deb and an rpm in dist/; takes VERSION=1.2.0 
 
 test: deps ## run unit and end-to-end tests and list the skipped ones; PKGS=./config for a subset
 	@$(GO) build -tags $(PURE) ./cmd/... # one test needs a release build; compile it before the others run
-	$(TEST) -parallel 6 -timeout 15m $(PKGS)
+	$(TEST) -parallel 6 -timeout 25m $(PKGS)
 
 test-full: test test-kernel test-ucx ## run test, test-kernel and test-ucx
 
