@@ -141,7 +141,9 @@ func TestShortCircuitAfterRestart(t *testing.T) {
 // A large file enters the page cache only when it is read again, by any client.
 func TestFirstReadBypassesPageCache(t *testing.T) {
 	t.Parallel()
-	c, want, got := e2e.Up(t, 1), bytes.Repeat([]byte("page"), 8<<20), bufpool.Get(32<<20)
+	// A metrics store changes the cluster map as it starts. A read across such a change is repeated.
+	c := e2e.Up(t, 1, "BENCHFS_METRICS_STORE=false")
+	want, got := bytes.Repeat([]byte("page"), 8<<20), bufpool.Get(32<<20)
 	defer got.Release()
 	if err := c.Client().WriteFile("/file", want, 0o644); err != nil {
 		t.Fatal(err)
