@@ -252,7 +252,7 @@ func (c *Client) dial(ctx context.Context, addr, relay string) (transport.Conn, 
 	if err == nil && (len(head) != 1 || head[0] != byte(kindWelcome)) {
 		err = fmt.Errorf("%w: first frame % x", transport.ErrProtocol, head[:min(len(head), 16)])
 		if len(head) == 1 && head[0] == byte(kindBusy) {
-			err = errBusy
+			err = transport.ErrBusy
 		}
 	}
 	if err != nil {

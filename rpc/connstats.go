@@ -20,7 +20,7 @@ var reasons = []struct {
 	err  error
 	name string
 }{
-	{errBusy, "busy"},
+	{transport.ErrBusy, "busy"},
 	{transport.ErrTooLong, "too_long"},
 	{transport.ErrTimeout, "silent"},
 	{transport.ErrProtocol, "garbage"},

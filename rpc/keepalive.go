@@ -33,7 +33,7 @@ type peerFailures struct {
 
 // record notes the result of an attempt to contact addr.
 func (p *peerFailures) record(addr string, err error) {
-	if err == nil || errors.Is(err, errBusy) {
+	if err == nil || errors.Is(err, transport.ErrBusy) {
 		p.silent.Delete(addr)
 		return
 	}
@@ -73,7 +73,7 @@ func (c *Client) probePath(ctx context.Context, addr, relay string) error {
 	tc, err := c.dial(ctx, addr, relay)
 	if err == nil {
 		tc.Close()
-	} else if !errors.Is(err, errBusy) {
+	} else if !errors.Is(err, transport.ErrBusy) {
 		return err
 	}
 	return nil

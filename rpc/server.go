@@ -191,13 +191,11 @@ func (s *Server) acceptLoop(drainCtx, abortCtx context.Context, l transport.List
 			})
 		default:
 			s.clients.Add(-1)
-			s.recordRejection(tc.RemoteAddr(), errBusy)
+			s.recordRejection(tc.RemoteAddr(), transport.ErrBusy)
 			conns.Go(func() { s.rejectBusy(tc) })
 		}
 	}
 }
-
-var errBusy = errors.New("too many connections")
 
 // rejectBusy notifies a client that the connection limit is reached and disconnects it.
 func (s *Server) rejectBusy(tc transport.Conn) {

@@ -35,6 +35,8 @@ var (
 	ErrTimeout = errors.New("peer timed out")
 	// ErrUntrusted means that TLS authentication failed on either side.
 	ErrUntrusted = errors.New("no trusted certificate")
+	// ErrBusy means that the server is alive, but cannot take another connection now.
+	ErrBusy = errors.New("too many connections")
 	// ErrVersion means that the two sides have no protocol version in common.
 	ErrVersion = errors.New("incompatible protocol version")
 )

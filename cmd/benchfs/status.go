@@ -160,8 +160,9 @@ func (a *app) findWebScheme(ctx context.Context, s *admin.Status) string {
 	}
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	if i := slices.IndexFunc(s.Nodes, func(n admin.Node) bool { return n.ID == s.Leader }); i >= 0 && strings.HasPrefix(s.Nodes[i].HTTPAddr, "127.") {
-		if leader, err := admin.New(a.cluster).Inspect(ctx, s.Nodes[i].Addr); err == nil && leader.Settings["metrics.local_http"] == "true" {
+	isReachable := func(n admin.Node) bool { return n.ID == s.Leader || s.Leader == "" && n.State == "up" }
+	if i := slices.IndexFunc(s.Nodes, isReachable); i >= 0 && strings.HasPrefix(s.Nodes[i].HTTPAddr, "127.") {
+		if node, err := admin.New(a.cluster).Inspect(ctx, s.Nodes[i].Addr); err == nil && node.Settings["metrics.local_http"] == "true" {
 			return "http://"
 		}
 	}

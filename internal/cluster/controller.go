@@ -192,18 +192,22 @@ func (c *Controller) handleStatus(ctx context.Context, _ *wire.Empty) (*wire.Clu
 		voters[member.ID] = member.Voter
 	}
 	stores := newStorePlanner(m, d.health)
+	impacts, targets := m.MeasureImpacts(), map[placement.NodeID][]placement.Target{}
+	for _, t := range m.Targets {
+		targets[t.Node] = append(targets[t.Node], t)
+	}
 	for _, node := range m.Nodes {
 		h, up := d.health(node.ID)
 		s := wire.NodeStatus{Node: node, State: "down", Role: "storage", Problem: h.problem(d.downAfter()), Warnings: h.warnings, Store: stores.describe(node.ID)}
-		for _, t := range m.Targets {
-			if t.Node == node.ID {
-				s.Targets = append(s.Targets, wire.TargetStatus{TargetUsage: h.usage(t.ID), State: t.State, Directory: t.Directory, NearFull: t.NearFull})
-			}
+		for _, t := range targets[node.ID] {
+			s.Targets = append(s.Targets, wire.TargetStatus{TargetUsage: h.usage(t.ID), State: t.State, Directory: t.Directory, NearFull: t.NearFull})
 		}
 		if slices.ContainsFunc(s.Targets, func(t wire.TargetStatus) bool { return t.State == placement.Up || t.State == placement.Down }) {
 			reply.StorageNodes++
 		}
-		s.Outage = c.describeOutage(d, m, node.ID, factors)
+		if impact := impacts[node.ID]; impact != nil {
+			s.Outage = c.describeOutage(d, m, node.ID, *impact, factors)
+		}
 		if up {
 			s.State = "up"
 		}

@@ -27,23 +27,17 @@ func countGroups(m *placement.Map, factors []uint8) (n int) {
 
 // describeOutage returns the effect of a node's offline targets and the state of their repair. factors
 // are the replication factors in use, in ascending order.
-func (c *Controller) describeOutage(d *failureDetector, m *placement.Map, node placement.NodeID, factors []uint8) wire.Outage {
-	up, down, out := 0, false, false
+func (c *Controller) describeOutage(d *failureDetector, m *placement.Map, node placement.NodeID, impact placement.Impact, factors []uint8) wire.Outage {
+	up, down := 0, false
 	var downtime time.Duration
-	for _, t := range m.Targets {
-		switch {
-		case t.State == placement.Up:
+	for i := range m.Targets {
+		if t := &m.Targets[i]; t.State == placement.Up {
 			up++
-		case t.Node == node && t.State == placement.Down:
+		} else if t.State == placement.Down && t.Node == node {
 			down, downtime = true, max(downtime, d.getDowntime(t.ID))
-		case t.Node == node && t.State == placement.Out:
-			out = true
 		}
 	}
-	if !down && !out {
-		return wire.Outage{}
-	}
-	o := wire.Outage{Since: FindDownSince(m, node), Groups: countGroups(m, factors), Impact: m.MeasureImpact(node)}
+	o := wire.Outage{Since: FindDownSince(m, node), Groups: countGroups(m, factors), Impact: impact}
 	switch {
 	case o.Repairable > 0 && down:
 		wait := max(time.Duration(c.cfg.Settings().OutAfter)-downtime, 0)

@@ -24,10 +24,12 @@ type view struct {
 	placement.Map
 	addrs     map[placement.TargetID]string
 	instances map[placement.TargetID]uint64
+	layouts   *placement.LayoutChooser
 }
 
 func newView(m placement.Map) *view {
 	v := &view{Map: m, addrs: make(map[placement.TargetID]string, len(m.Targets)), instances: make(map[placement.TargetID]uint64, len(m.Targets))}
+	v.layouts = placement.NewLayoutChooser(&v.Map)
 	nodes := make(map[placement.NodeID]*placement.Node, len(m.Nodes))
 	for i := range m.Nodes {
 		nodes[m.Nodes[i].ID] = &m.Nodes[i]
@@ -49,7 +51,7 @@ var localHost = sync.OnceValue(func() placement.HostID {
 // chooseLayout returns the layout of file ino, which this client creates asynchronously in a directory
 // with the complete layout dir.
 func (v *view) chooseLayout(dir placement.Layout, ino posix.Ino) placement.Layout {
-	return v.ChooseLayout(dir, localHost(), uint64(ino))
+	return v.layouts.Choose(dir, localHost(), uint64(ino))
 }
 
 // cluster tracks the newest known cluster map and the metadata leader.

@@ -220,15 +220,16 @@ func setTargetStates(old *placement.Map, m *command.SetTargets) (next *placement
 
 func (c *applier) setTargets(m *command.SetTargets) command.Result {
 	next, ok := setTargetStates(c.cluster, m)
-	force := m.State == placement.Out && m.Force // the targets may already be out after a timeout
+	out := m.State == placement.Out
 	switch {
 	case !ok:
 		return fail(syscall.ENOENT)
-	case len(m.Targets) > 0 && !force && slices.Equal(next.Targets, c.cluster.Targets):
+	// Targets that are already out after a timeout may still serve chains, which Force or an emptied pool frees.
+	case len(m.Targets) > 0 && !out && slices.Equal(next.Targets, c.cluster.Targets):
 		return command.Result{}
 	case next.InstallPlan(&m.Plan) != nil:
 		return fail(syscall.ESTALE)
-	case force:
+	case out && m.Force:
 		c.recordLostGroups(next.RemoveFromChains(m.Targets, true))
 	}
 	next.UpdateRoles()

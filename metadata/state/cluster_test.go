@@ -253,3 +253,24 @@ func TestDownSince(t *testing.T) {
 		}
 	}
 }
+
+// A node that timed out with the only replicas can be removed once their files are gone.
+func TestRemoveOutNodeAfterPoolEmpties(t *testing.T) {
+	m := newMachine()
+	m.join(t, "a", "a:1")
+	b := m.join(t, "b", "b:1")
+	c := newClient(t, m)
+	file := c.must(&command.Create{At: root("f"), Write: true, Layout: placement.Layout{Replicas: 1}})
+	remove := func() syscall.Errno {
+		m.setTargets(placement.Out, b)
+		return m.do(command.Header{}, &command.RemoveNode{Node: "b"}).Errno
+	}
+	if e := remove(); e != syscall.EBUSY {
+		t.Fatalf("removal with a file: %v, want EBUSY", e)
+	}
+	c.report(command.WriteReport{Ino: file.Attr.Ino, Generation: file.Attr.Generation, Closes: 1})
+	c.must(&command.Unlink{At: root("f")})
+	if e := remove(); e != 0 {
+		t.Errorf("removal without files: %v", e)
+	}
+}

@@ -123,7 +123,10 @@ func (c *applier) mknod(m *command.Create, mode posix.Mode) command.Result {
 // placeFile sets the layout of a new regular file, given the complete layout l that it requests.
 func (c *applier) placeFile(n *inode, l placement.Layout) {
 	if c.op == nil { // an async create has already placed its chunks
-		l = c.cluster.ChooseLayout(l, c.sess.host, uint64(n.Ino))
+		if c.layouts == nil || c.layouts.Map != c.cluster {
+			c.layouts = placement.NewLayoutChooser(c.cluster)
+		}
+		l = c.layouts.Choose(l, c.sess.host, uint64(n.Ino))
 	}
 	n.setLayout(l)
 }

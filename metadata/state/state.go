@@ -20,7 +20,8 @@ import (
 type State struct {
 	mu sync.RWMutex
 	tables
-	modifications []Modification // made by the last command
+	modifications []Modification           // made by the last command
+	layouts       *placement.LayoutChooser // for the map of the last create
 }
 
 // Modification identifies an inode, and optionally one of its dentries, that a command has changed.

@@ -154,7 +154,7 @@ func TestStatusWithoutLeader(t *testing.T) {
 	c.awaitStores(2)
 	c.Kill(0)
 	out, errs, code := c.Try("cluster", "status")
-	if code != 1 || !strings.Contains(out, ", no leader") || !strings.Contains(errs, "node0 "+c.Servers[0]+": not responding") {
+	if code != 1 || !strings.Contains(out, ", no leader") || !strings.Contains(out, "http://"+c.HTTP[1]) || !strings.Contains(errs, "node0 "+c.Servers[0]+": not responding") {
 		t.Errorf("one of two nodes down: exit %d\n%s%s", code, out, errs)
 	}
 	var s struct {

@@ -22,7 +22,7 @@ import (
 
 // BenchmarkScaleClients holds 10,000 connections to one daemon with the default limits, each with a
 // session, and reports the daemon's resources while they are idle. The clients are RPC clients in this
-// process that send what an idle library client or mount sends. Run it with -benchtime 1x.
+// process that all connect at once, as after a failover, and then send what an idle library client or mount sends. Run it with -benchtime 1x.
 func BenchmarkScaleClients(b *testing.B) {
 	const clients, window = 10_000, 10 * time.Second
 	for _, tt := range []struct {
@@ -39,7 +39,6 @@ func BenchmarkScaleClients(b *testing.B) {
 			defer crowd.running.Wait()
 			defer cancel()
 			var g errgroup.Group
-			g.SetLimit(32)
 			for range clients {
 				g.Go(func() error { return crowd.add(ctx) })
 			}
@@ -47,6 +46,7 @@ func BenchmarkScaleClients(b *testing.B) {
 				b.Fatal(err)
 			}
 			close(crowd.connected)
+			connecting := time.Since(before.at)
 			time.Sleep(keepAliveInterval)
 			start, replies, failures := sampleDaemon(b, c.PID(0)), crowd.replies.Load(), crowd.failures.Load()
 			time.Sleep(window)
@@ -54,6 +54,7 @@ func BenchmarkScaleClients(b *testing.B) {
 			replies, failures = crowd.replies.Load()-replies, crowd.failures.Load()-failures
 			seconds := end.at.Sub(start.at).Seconds()
 			b.ReportMetric(0, "ns/op")
+			b.ReportMetric(connecting.Seconds(), "connect-s")
 			b.ReportMetric(end.rss/(1<<20), "RSS-MiB")
 			b.ReportMetric((end.rss-before.rss)/clients/(1<<10), "KiB/client")
 			b.ReportMetric(end.descriptors, "descriptors")
@@ -103,7 +104,7 @@ func (x *idleClients) add(ctx context.Context) error {
 		_ = calls.Close()
 	})
 	mutate := func(session uint64, cmd command.Command) (r *command.Result, err error) {
-		for range 10 {
+		for range 100 {
 			if r, err = rpc.Call(ctx, calls, x.addr, wire.Mutate(cmd.Kind()), &command.Entry{Header: command.Header{Session: session}, Cmd: cmd}); err == nil {
 				break
 			}

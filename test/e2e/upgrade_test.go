@@ -112,7 +112,7 @@ func stopNode(t *testing.T, c *Cluster, i int) {
 	waitFor(t, "the node to exit", func() bool { return c.PID(i) == 0 && !c.isExiting(i) })
 }
 
-// TestRollingUpgrade follows docs/upgrades.md while fio runs.
+// TestRollingUpgrade follows docs/upgrades.md while fio runs. One of the nodes is storage-only.
 func TestRollingUpgrade(t *testing.T) {
 	t.Parallel()
 	NeedMount(t)
@@ -120,14 +120,15 @@ func TestRollingUpgrade(t *testing.T) {
 		t.Skip("needs fio")
 	}
 	previous := buildPrevious(t)
-	c := upFrom(t, previous, 3, "BENCHFS_STORAGE_REPLICAS=3")
+	c := upFrom(t, previous, 4, "BENCHFS_STORAGE_REPLICAS=3", "BENCHFS_CLUSTER_METADATA_REPLICAS=3")
 	dir := c.Mount("--hard")
 	mustSucceed(t, os.WriteFile(dir+"/file", []byte("contents"), 0o644))
 	load := startVerifyingLoad(t, dir)
 	convert := []string{"layout", "set", "--replicas", "2", "/file"}
 
+	const behind = "1; 2 needs an upgrade of "
 	c.bin = Build(t)
-	for i, want := range []string{"1; 2 needs an upgrade of node1, node2\n", "1; 2 needs an upgrade of node2\n", "2\n"} {
+	for i, want := range []string{behind + "node1, node2, node3\n", behind + "node2, node3\n", behind + "node3\n", "2\n"} {
 		if _, errs, code := c.Try(convert...); code == 0 || !strings.Contains(errs, "needs feature version 2, but the cluster uses 1") {
 			t.Fatalf("conversion with %d nodes upgraded: exit %d: %s", i, code, errs)
 		}
@@ -137,10 +138,12 @@ func TestRollingUpgrade(t *testing.T) {
 			time.Sleep(100 * time.Millisecond)
 			return strings.Contains(c.Status(), "Feature version: "+want)
 		})
-		c.Run("cluster", "wait", "--nodes", "3", "--clean", "--timeout", "2m")
+		c.Run("cluster", "wait", "--nodes", "4", "--clean", "--timeout", "2m")
 		load.awaitProgress()
-		upgradeMount(t, c, dir)
-		load.awaitProgress()
+		if i%2 == 1 { // once under each feature version
+			upgradeMount(t, c, dir)
+			load.awaitProgress()
+		}
 	}
 	load.finish()
 	c.Run(convert...)
@@ -153,5 +156,5 @@ func TestRollingUpgrade(t *testing.T) {
 	waitFor(t, "the old build to be refused", func() bool { return strings.Contains(c.Log(2), refusal) && c.PID(2) == 0 })
 	c.bin = Build(t)
 	c.Start(2)
-	c.Run("cluster", "wait", "--nodes", "3", "--clean", "--timeout", "2m")
+	c.Run("cluster", "wait", "--nodes", "4", "--clean", "--timeout", "2m")
 }

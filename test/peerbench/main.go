@@ -9,6 +9,8 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"os/exec"
+	"path/filepath"
 	"regexp"
 	"runtime"
 	"slices"
@@ -27,6 +29,7 @@ type options struct {
 	dropCaches    bool
 	timeout       time.Duration
 	out           string
+	baseline      string
 }
 
 func parseFlags() options {
@@ -38,6 +41,12 @@ func parseFlags() options {
 	flag.BoolVar(&o.dropCaches, "drop-caches", false, "also drop all of the host's kernel caches before cold rows")
 	flag.DurationVar(&o.timeout, "timeout", 20*time.Minute, "time limit for one command")
 	flag.StringVar(&o.out, "out", "bin/peers", "`directory` for report.txt, results.json and plot.svg")
+	flag.Func("baseline", "also run the build in this `directory`, as systems benchfs-old-1 and benchfs-old-3", func(dir string) (err error) {
+		if o.baseline, err = filepath.Abs(dir); err == nil {
+			_, err = exec.LookPath(filepath.Join(o.baseline, "benchfsd")) // or PATH would supply the current build
+		}
+		return err
+	})
 	flag.Parse()
 	if flag.NArg() > 0 || o.rounds < 1 || o.scale <= 0 {
 		flag.Usage()
@@ -131,7 +140,7 @@ func run(o options) error {
 
 // selectSystems returns the requested systems that are installed, and adds them to the report.
 func (b *benchmark) selectSystems(r *report) (selected []system) {
-	for _, s := range systems {
+	for _, s := range slices.Concat(systems, listBaselines(b.baseline)) {
 		if b.systems.MatchString(s.name) && r.checkPrograms(s.name, shell{}, s.needs) {
 			selected = append(selected, s)
 			r.Systems = append(r.Systems, s.name)

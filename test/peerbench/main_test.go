@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"encoding/xml"
 	"errors"
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -60,6 +61,19 @@ func TestBenchFSAndLocalDisk(t *testing.T) {
 	plot, err := os.ReadFile(filepath.Join(dir, "plot.svg"))
 	if err := errors.Join(err, xml.Unmarshal(plot, new(struct{}))); err != nil {
 		t.Errorf("plot: %v", err)
+	}
+}
+
+func TestBaselineRunsOtherBuild(t *testing.T) {
+	bin := t.TempDir()
+	wrapper := fmt.Sprintf("#!/bin/sh\necho started >>%s/log\nexec %s/benchfsd \"$@\"\n", bin, e2e.Build(t))
+	if err := os.WriteFile(bin+"/benchfsd", []byte(wrapper), 0o755); err != nil {
+		t.Fatal(err)
+	}
+	r, _, err := runProgram(t, t.TempDir(), "-baseline", bin, "-systems", "benchfs.*-1", "-rows", "untar")
+	starts, _ := os.ReadFile(bin + "/log")
+	if ratio := r.ratio(r.Rows[0], baselineComparisons[0]); err != nil || ratio == 0 || string(starts) != "started\n" {
+		t.Errorf("error %v, ratio %v, log %q; want a ratio, and one start of the baseline's daemon", err, ratio, starts)
 	}
 }
 

@@ -121,6 +121,10 @@ var (
 		{"1 replica", "benchfs-1", []string{"moosefs-1", "juicefs-1"}},
 		{"3 replicas", "benchfs-3", []string{"moosefs-3"}},
 	}
+	baselineComparisons = []comparison{
+		{"old, 1 replica", "benchfs-1", []string{"benchfs-old-1"}},
+		{"old, 3 replicas", "benchfs-3", []string{"benchfs-old-3"}},
+	}
 	limitComparisons = []comparison{
 		{"loopback", "benchfs-1", []string{"loopback"}},
 		{"local", "benchfs-1", []string{"local"}},
@@ -210,19 +214,25 @@ func (r *report) formatResults() string {
 }
 
 func (r *report) formatRatios() string {
-	all := slices.Concat(peerComparisons, limitComparisons)
+	summarized := slices.Clone(peerComparisons)
+	for _, c := range baselineComparisons {
+		if slices.Contains(r.Systems, c.others[0]) {
+			summarized = append(summarized, c)
+		}
+	}
+	all := slices.Concat(summarized, limitComparisons)
 	var titles []string
 	for _, c := range all {
 		titles = append(titles, c.title)
 	}
-	const title = "Speed relative to the best peer with as many replicas, and of benchfs-1 to the limits; above 1, BenchFS is faster"
+	const title = "Speed relative to the best peer (or old build) with as many replicas, and of benchfs-1 to the limits; above 1, BenchFS is faster"
 	text := r.formatTable(title, titles, func(w *row, column int) string {
 		if ratio := r.ratio(w, all[column]); ratio > 0 {
 			return fmt.Sprintf("%.2f", ratio)
 		}
 		return "-"
 	})
-	for _, c := range peerComparisons {
+	for _, c := range summarized {
 		text += fmt.Sprintf("%s, standard rows: %s\n", c.title, r.summarize(c, standard))
 		text += fmt.Sprintf("%s, with application rows: %s\n", c.title, r.summarize(c, standard, application))
 	}

@@ -5,6 +5,8 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
 
 	"golang.org/x/sys/unix"
 
@@ -21,6 +23,7 @@ type system struct {
 	start    func(*trial) error // starts the servers, if there are any
 	mount    string             // serves $MNT in the foreground; empty for a bind mount of $DATA
 	setup    string             // runs once, after the first mount
+	bin      string             // if set, a directory that precedes PATH
 }
 
 const (
@@ -48,6 +51,31 @@ var systems = []system{
 	{name: "moosefs-3", replicas: 3, needs: moosefsNeeds, start: startMooseFS, mount: moosefsMount, setup: moosefsSetup},
 }
 
+// listBaselines returns the BenchFS systems with the programs in bin, or none if bin is empty.
+func listBaselines(bin string) (baselines []system) {
+	for _, s := range systems {
+		if bin != "" && isBenchFS(s.name) {
+			s.name, s.bin = fmt.Sprint("benchfs-old-", s.replicas), bin
+			baselines = append(baselines, s)
+		}
+	}
+	return baselines
+}
+
+// omitDefaults removes the keys that have their default values from a configuration file. Each build then
+// uses its own defaults, and an older one meets no key that it does not know.
+func omitDefaults(file string) error {
+	text, err := os.ReadFile(file)
+	if err != nil {
+		return err
+	}
+	defaults := strings.Split(config.Default().TOML(), "\n")
+	lines := slices.DeleteFunc(strings.Split(string(text), "\n"), func(line string) bool {
+		return strings.Contains(line, " = ") && slices.Contains(defaults, line)
+	})
+	return os.WriteFile(file, []byte(strings.Join(lines, "\n")), 0)
+}
+
 // startBenchFS starts one node per replica. Unlike 'benchfs up', it keeps them in this session,
 // because the scheduler divides CPU time between sessions before it divides it between processes.
 func startBenchFS(t *trial) error {
@@ -61,6 +89,9 @@ func startBenchFS(t *trial) error {
 		return err
 	}
 	for _, n := range c.Nodes {
+		if err := omitDefaults(n.ConfigFile()); err != nil {
+			return err
+		}
 		if err := t.startServer(`benchfsd "$DATA/`+n.ID()+`.toml"`, n.Config.Network.BindAddr); err != nil {
 			return err
 		}

@@ -75,6 +75,9 @@ func (b *benchmark) runTrial(s system, w workload, r *report) error {
 		t.mountPoints = append(t.mountPoints, dir+"/b")
 	}
 	t.root = shell{}.with("DATA="+t.data, "MNT="+t.mountPoints[0], fmt.Sprint("REPLICAS=", s.replicas))
+	if s.bin != "" {
+		t.root = t.root.with("PATH=" + s.bin + ":" + os.Getenv("PATH"))
+	}
 	samples, err := t.runSteps()
 	if err != nil {
 		text, _ := os.ReadFile(t.logFile) // missing if there is no daemon

@@ -30,6 +30,7 @@ const (
 	resultBadService     = 2 // the service is not offered
 	resultTLSRequired    = 3 // sent in plaintext
 	resultBadCertificate = 4 // revoked, or with an invalid role
+	resultBusy           = 5 // too many TLS handshakes are waiting; sent in plaintext
 )
 
 const magic = "BNFS"
@@ -105,6 +106,8 @@ func clientHandshake(c *trackedConn, service byte) error {
 		return fmt.Errorf("%w: server requires TLS", transport.ErrUntrusted)
 	case g[5] == resultBadCertificate:
 		return fmt.Errorf("%w: the client certificate has been revoked, or has no valid role", transport.ErrUntrusted)
+	case g[5] == resultBusy:
+		return transport.ErrBusy
 	case g[5] == resultBadService:
 		return fmt.Errorf("server does not offer service %q", service)
 	case g[5] != resultOK || g[4] < minVersion || g[4] > maxVersion:

@@ -23,6 +23,7 @@ const maxHandshakes = 1024
 type Listener struct {
 	cfg     Config
 	ln      net.Listener
+	gate    handshakeGate
 	frames  chan acceptResult
 	streams streamListener
 	admit   atomic.Pointer[transport.TunnelPolicy] // nil until ServeTunnels
@@ -49,7 +50,7 @@ func (t *Transport) Listen(ctx context.Context, addr string) (transport.Listener
 	if err != nil {
 		return nil, err
 	}
-	l := &Listener{cfg: t.cfg, ln: ln, frames: make(chan acceptResult)}
+	l := &Listener{cfg: t.cfg, ln: ln, gate: newHandshakeGate(), frames: make(chan acceptResult)}
 	l.ctx, l.cancel = context.WithCancel(context.Background())
 	l.streams = streamListener{l: l, conns: make(chan net.Conn), closed: make(chan struct{})}
 	l.wg.Go(l.acceptLoop)
@@ -93,6 +94,10 @@ func (l *Listener) Accept(ctx context.Context) (transport.Conn, error) {
 // file descriptor or memory exhaustion.
 func (l *Listener) acceptLoop() {
 	for {
+		// Queue behind the handshakes in progress. New clients wait in the kernel's backlog meanwhile,
+		// rather than evict them.
+		l.gate.enter()
+		l.gate.leave()
 		nc, err := l.ln.Accept()
 		if errors.Is(err, net.ErrClosed) {
 			return
@@ -184,10 +189,14 @@ func (l *Listener) handshake(c *trackedConn, nc *net.TCPConn) (service byte, des
 		return 0, "", err
 	}
 	if l.cfg.TLS != nil {
-		if err := c.startTLS(context.Background(), tls.Server, l.cfg.TLS); err != nil {
-			if plain := new(tls.RecordHeaderError); errors.As(err, plain) && string(plain.RecordHeader[:len(magic)]) == magic {
-				reply := newHello(maxVersion, resultTLSRequired, 0, &trackedConn{})
-				_, _ = nc.Write(reply[:]) // best effort
+		// Under overload, a first-come queue would otherwise serve only clients that are about to give up.
+		if measureBacklogWait(nc) > l.cfg.HandshakeTimeout/2 {
+			refuse(nc, resultBusy, true)
+			return 0, "", transport.ErrBusy
+		}
+		if err := c.startTLS(context.Background(), tls.Server, l.cfg.TLS, l.gate); err != nil {
+			if isPlaintextHello(err) {
+				refuse(nc, resultTLSRequired, false)
 			}
 			return 0, "", err
 		}
@@ -217,13 +226,21 @@ func (l *Listener) identify(c *trackedConn, nc *net.TCPConn) (err error) {
 	}
 	state := c.Conn.(*tlsConn).ConnectionState()
 	if c.identity, err = l.cfg.Credentials.Identify(state); err != nil {
-		reply := newHello(maxVersion, resultBadCertificate, 0, &trackedConn{})
-		_, _ = c.Read(make([]byte, 64)) // unread data would turn the close into a reset
-		_, _ = c.Write(reply[:])
+		refuse(c, resultBadCertificate, true)
 		return fmt.Errorf("%w: %q: %w", transport.ErrUntrusted, state.PeerCertificates[0].Subject.CommonName, err)
 	}
 	c.unwatch = l.cfg.Credentials.Watch(state, func() { nc.Close() })
 	return nil
+}
+
+// refuse tries to tell a client why it is about to be disconnected. If its first message is unread, that
+// would turn the close into a reset.
+func refuse(c net.Conn, result byte, unread bool) {
+	if unread {
+		_, _ = c.Read(make([]byte, 4<<10))
+	}
+	reply := newHello(maxVersion, result, 0, &trackedConn{})
+	_, _ = c.Write(reply[:])
 }
 
 func (l *Listener) serves(service byte) bool {

@@ -128,7 +128,9 @@ func completeOrClose(ctx context.Context, c *trackedConn, setup func() error) er
 // handshake authenticates the server at addr and requests service.
 func (t *Transport) handshake(ctx context.Context, c *trackedConn, addr string, service byte) error {
 	if nc := c.Conn; t.cfg.TLS != nil {
-		if err := c.startTLS(ctx, tls.Client, clientTLS(t.cfg.TLS, addr)); err != nil {
+		if err := c.startTLS(ctx, tls.Client, clientTLS(t.cfg.TLS, addr), nil); isPlaintextHello(err) {
+			return transport.ErrBusy // the only result that a TLS client receives in plaintext
+		} else if err != nil {
 			return err
 		}
 		if t.cfg.Credentials != nil {
@@ -182,15 +184,26 @@ func (c *trackedConn) upgradeConn(cfg Config) error {
 	return err
 }
 
-// startTLS wraps the connection in TLS and performs the TLS handshake.
-func (c *trackedConn) startTLS(ctx context.Context, wrap func(net.Conn, *tls.Config) *tls.Conn, cfg *tls.Config) error {
+// startTLS wraps the connection in TLS and performs the TLS handshake. gate may be nil.
+func (c *trackedConn) startTLS(ctx context.Context, wrap func(net.Conn, *tls.Config) *tls.Conn, cfg *tls.Config, gate handshakeGate) error {
 	r := newRecordBuffer(c.Conn)
-	s := &tlsConn{wrap(r, cfg), r}
+	gated := &gatedConn{r, gate}
+	s := &tlsConn{wrap(gated, cfg), r}
+	if gate != nil {
+		gate.enter()
+		defer func() { gate.leave(); gated.gate = nil }()
+	}
 	if err := s.HandshakeContext(ctx); err != nil {
 		return fmt.Errorf("%w: %w", transport.ErrUntrusted, err)
 	}
 	c.Conn = s
 	return nil
+}
+
+// isPlaintextHello reports whether a TLS handshake failed because the peer sent a helloMessage.
+func isPlaintextHello(err error) bool {
+	header, ok := errors.AsType[tls.RecordHeaderError](err)
+	return ok && string(header.RecordHeader[:len(magic)]) == magic
 }
 
 // Close implements [net.Conn].

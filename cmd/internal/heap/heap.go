@@ -6,45 +6,82 @@ import (
 	"runtime"
 	"runtime/debug"
 	"runtime/metrics"
+	"sync"
 	"time"
 )
 
 const (
-	minGrowthBytes   = 24 << 20 // minimum heap growth between collections
-	idleGrowthBytes  = 4 << 20  // replaces it if the last cycle took longer than idleCycle
-	idleCycle        = time.Second
-	releaseAfter     = 5 * time.Second // from the last cycle in heavy use until a small heap is trimmed
-	minGrowthPercent = 30              // minimum growth relative to the live heap
-	minHeapBytes     = 4 << 20         // the runtime's minimum heap size
+	busyGrowthBytes  = 24 << 20 // minimum heap growth between collections
+	idleGrowthBytes  = 4 << 20  // replaces it in an idle process
+	busyRate         = 1 << 20  // a process that allocates more bytes per second is busy
+	idleAfter        = 5 * time.Second
+	minGrowthPercent = 30      // minimum growth relative to the live heap
+	minHeapBytes     = 4 << 20 // the runtime's minimum heap size
 )
 
-// release returns the garbage of a burst to the system. The runtime would keep it for minutes.
-var release *time.Timer
-
-// TuneGC adjusts the GC percentage after every cycle: below Go's default for large heaps and above
-// it for small ones that are in heavy use. It does nothing if GOGC is set. Inodes and time series are long-lived and have
-// few pointers, so scanning them more often is cheaper than doubling memory use.
+// TuneGC adjusts the GC percentage after every cycle: below Go's default for large heaps, and above it for
+// small ones while the process is busy. Inodes and time series are long-lived and have few pointers, so
+// scanning them more often is cheaper than doubling memory use. It does nothing if GOGC is set.
 func TuneGC() {
 	if os.Getenv("GOGC") == "" {
-		release = time.AfterFunc(releaseAfter, debug.FreeOSMemory)
-		tune(time.Time{})
+		t := &tuner{busy: true} // start-up is a burst
+		go t.awaitIdle()
+		t.tune()
 	}
 }
 
-// tune sets the growth for the next cycle. The last one began at the given time.
-func tune(last time.Time) {
-	sample := []metrics.Sample{{Name: "/gc/heap/live:bytes"}}
-	metrics.Read(sample)
-	live, growth := sample[0].Value.Uint64(), uint64(minGrowthBytes)
-	switch {
-	case live > minGrowthBytes: // a forced cycle would cost more, and free less
-		release.Stop()
-	case time.Since(last) <= idleCycle:
-		release.Reset(releaseAfter)
+type usage struct {
+	at              time.Time
+	live, allocated uint64 // bytes; the latter since the start
+}
+
+func readUsage() usage {
+	samples := []metrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/gc/heap/allocs:bytes"}}
+	metrics.Read(samples)
+	return usage{time.Now(), samples[0].Value.Uint64(), samples[1].Value.Uint64()}
+}
+
+func (u usage) isBusySince(last usage) bool {
+	return float64(u.allocated-last.allocated) > max(busyRate*u.at.Sub(last.at).Seconds(), busyRate)
+}
+
+// tuner follows the allocation rate, rather than the time between cycles. That depends on the growth that
+// it has chosen, so a steady load would make it alternate.
+type tuner struct {
+	mu    sync.Mutex
+	busy  bool
+	cycle usage // at the last cycle, or at the end of the last burst
+}
+
+// tune sets the growth for the next cycle.
+func (t *tuner) tune() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	now, growth := readUsage(), uint64(idleGrowthBytes)
+	if !t.busy && now.isBusySince(t.cycle) {
+		t.busy = true
+		go t.awaitIdle()
 	}
-	if time.Since(last) > idleCycle {
-		growth = idleGrowthBytes
+	if t.cycle = now; t.busy {
+		growth = busyGrowthBytes
 	}
-	debug.SetGCPercent(int(max(100*growth/max(live, minHeapBytes), minGrowthPercent)))
-	runtime.AddCleanup(new([64]byte), tune, time.Now()) // rerun after the next GC
+	debug.SetGCPercent(int(max(100*growth/max(now.live, minHeapBytes), minGrowthPercent)))
+	runtime.AddCleanup(new([64]byte), (*tuner).tune, t) // rerun after the next GC
+}
+
+// awaitIdle ends a burst, and returns its garbage to the system. The runtime would keep that for minutes.
+func (t *tuner) awaitIdle() {
+	now := readUsage()
+	for busy := true; busy; {
+		time.Sleep(idleAfter)
+		last := now
+		now = readUsage()
+		busy = now.isBusySince(last)
+	}
+	t.mu.Lock()
+	t.busy, t.cycle = false, now
+	t.mu.Unlock()
+	if now.live <= busyGrowthBytes { // otherwise a forced cycle would cost more, and free less
+		debug.FreeOSMemory()
+	}
 }

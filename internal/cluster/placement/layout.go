@@ -1,9 +1,7 @@
 package placement
 
 import (
-	"hash/fnv"
 	"math/bits"
-	"slices"
 
 	"github.com/benchfs/benchfs/internal/codec"
 	"github.com/benchfs/benchfs/internal/posix"
@@ -83,66 +81,4 @@ func (l Layout) StripeWidth(count int) uint64 {
 		return uint64(width)
 	}
 	return uint64(count)
-}
-
-// HostID identifies a running kernel, which a client and a node on one machine share even if they
-// are in different containers. Zero means unknown.
-type HostID uint64
-
-// HostOf returns the host with the given kernel boot ID.
-func HostOf(bootID string) HostID {
-	if bootID == "" {
-		return 0
-	}
-	h := fnv.New64a()
-	_, _ = h.Write([]byte(bootID)) // never fails
-	return HostID(h.Sum64())
-}
-
-// ChooseLayout returns the layout of a file that a client on host creates with the request l. A
-// local-first file is pinned to groups whose head is on that host; seed selects among them. Without
-// such groups, it is placed like any other file; see [Map.WritableLayout].
-func (m *Map) ChooseLayout(l Layout, host HostID, seed uint64) Layout {
-	l.Pinned = Stripe{}
-	if l.LocalFirst && host != 0 {
-		if l.Pinned = m.chooseStripe(l.Replicas, m.findLocalTargets(host), seed); l.Pinned.Width() > 0 {
-			return l
-		}
-	}
-	return m.WritableLayout(l)
-}
-
-// findLocalTargets returns the targets of host that have room for local-first files.
-func (m *Map) findLocalTargets(host HostID) (local []TargetID) {
-	var nodes []NodeID
-	for i := range m.Nodes {
-		if m.Nodes[i].Host == host {
-			nodes = append(nodes, m.Nodes[i].ID)
-		}
-	}
-	for i := range m.Targets {
-		if t := &m.Targets[i]; t.State == Up && !t.NearFull && slices.Contains(nodes, t.Node) {
-			local = append(local, t.ID)
-		}
-	}
-	return local
-}
-
-// chooseStripe returns slots whose groups different local targets head, and will continue to head.
-// The slots are random within their groups, so that a split divides pinned files evenly.
-func (m *Map) chooseStripe(replicas uint8, local []TargetID, seed uint64) (s Stripe) {
-	pool, random := m.Pools[replicas-1], scramble(seed)
-	slot, step := Slot(random), Slot(random>>32)|1 // an odd step visits every group
-	for i, width := 0, 0; i < len(pool) && width < len(s) && len(local) > 0; i, slot = i+1, slot+step {
-		c := &pool[slot.Group(len(pool))]
-		if len(c.Serving) == 0 {
-			continue
-		}
-		if j := slices.Index(local, c.Serving[0]); j >= 0 && slices.Index(c.Goal, c.Serving[0]) == 0 {
-			local = slices.Delete(local, j, j+1)
-			s[width] = slot%MaxGroups + MaxGroups
-			width++
-		}
-	}
-	return s
 }

@@ -49,7 +49,7 @@ func TestChooseLayout(t *testing.T) {
 		}
 		for ino := posix.Ino(1); ino < 5000; ino += 97 {
 			request := Layout{ChunkBytes: 1, Replicas: uint8(ino%MaxReplicas + 1), LocalFirst: true}
-			l := m.ChooseLayout(request, tt.host, uint64(ino))
+			l := NewLayoutChooser(m).Choose(request, tt.host, uint64(ino))
 			if tt.want == nil {
 				if l != m.WritableLayout(request) {
 					t.Fatalf("%s: layout %+v, want it striped", tt.name, l)
@@ -90,7 +90,7 @@ func TestPinnedFilesUseAllLocalGroups(t *testing.T) {
 	m := newHostMap(12, 12)
 	var used, want GroupSet
 	for ino := posix.Ino(1); ino < 1000; ino++ {
-		l := m.ChooseLayout(Layout{ChunkBytes: 1, Replicas: 1, LocalFirst: true}, 1, uint64(ino))
+		l := NewLayoutChooser(m).Choose(Layout{ChunkBytes: 1, Replicas: 1, LocalFirst: true}, 1, uint64(ino))
 		for g := range m.Chains(Span{Ino: ino, Layout: l, End: 1000}) {
 			used.Add(g, MinGroups)
 		}
@@ -102,5 +102,45 @@ func TestPinnedFilesUseAllLocalGroups(t *testing.T) {
 	}
 	if !slices.Equal(used.groups, want.groups) {
 		t.Errorf("files use groups %v, want %v", used, want)
+	}
+}
+
+// Files and their chunks are spread evenly over a host's targets, and over the halves of a later split.
+func TestPinnedFilesAreBalanced(t *testing.T) {
+	const files, disks = 20_000, 6
+	m := newHostMap(disks, 3)
+	chooser, perTarget, upperHalf := NewLayoutChooser(m), map[TargetID]float64{}, 0.0
+	for ino := range uint64(files) {
+		for _, slot := range chooser.Choose(Layout{ChunkBytes: 1, Replicas: 1, LocalFirst: true}, 1, ino+1).Pinned {
+			perTarget[m.Pools[0][slot.Group(MinGroups)].Serving[0]]++
+			upperHalf += float64(slot.Group(2*MinGroups) / MinGroups)
+		}
+	}
+	for id := TargetID(1); id <= disks; id++ {
+		if share := perTarget[id] / (files * MaxStripeWidth / disks); share < 0.95 || share > 1.05 {
+			t.Errorf("target %d has %.2f of its share", id, share)
+		}
+	}
+	if share := upperHalf / (files * MaxStripeWidth); share < 0.48 || share > 0.52 {
+		t.Errorf("a split would move %.2f of the slots to new groups", share)
+	}
+}
+
+func BenchmarkScaleLocalFirst(b *testing.B) {
+	for _, nodes := range []int{4, 1024} {
+		m := newHostMap(slices.Repeat([]int{8}, nodes)...)
+		request := Layout{ChunkBytes: 1, Replicas: 1, LocalFirst: true}
+		b.Run(fmt.Sprint("index/nodes=", nodes), func(b *testing.B) {
+			for b.Loop() {
+				NewLayoutChooser(m).Choose(request, 1, 1)
+			}
+		})
+		b.Run(fmt.Sprint("choose/nodes=", nodes), func(b *testing.B) {
+			chooser := NewLayoutChooser(m)
+			chooser.Choose(request, 1, 1)
+			for seed := uint64(0); b.Loop(); seed++ {
+				chooser.Choose(request, HostID(seed%uint64(nodes)+1), seed)
+			}
+		})
 	}
 }

@@ -9,44 +9,57 @@ type Impact struct {
 	Repairable  int // degraded, and another target can take the missing replica
 }
 
-// MeasureImpact returns the impact of a node's offline targets. Chains forget a target that is marked
-// out, so such a target is charged with all groups that are waiting for a new replica.
-func (m *Map) MeasureImpact(node NodeID) (impact Impact) {
-	state := map[TargetID]TargetState{}
-	own := map[TargetID]bool{}
-	up, out := 0, false
+func (i *Impact) add(o Impact) {
+	i.Unavailable += o.Unavailable
+	i.Degraded += o.Degraded
+	i.Repairable += o.Repairable
+}
+
+// MeasureImpacts returns the impact of each node that has offline targets. Chains forget a target that is
+// marked out, so such a target is charged with all groups that are waiting for a new replica.
+func (m *Map) MeasureImpacts() map[NodeID]*Impact {
+	impacts, owners, out, up := map[NodeID]*Impact{}, map[TargetID]NodeID{}, map[NodeID]bool{}, 0
 	for _, t := range m.Targets {
-		if state[t.ID] = t.State; t.State == Up {
+		if t.State == Up {
 			up++
-		}
-		if t.Node == node && !t.State.Online() {
-			own[t.ID], out = true, out || t.State == Out
+		} else if !t.State.Online() {
+			impacts[t.Node], owners[t.ID], out[t.Node] = &Impact{}, t.Node, out[t.Node] || t.State == Out
 		}
 	}
-	isOwn := func(id TargetID) bool { return own[id] }
+	// charge adds to each node with an offline target among ids, once.
+	charge := func(ids []TargetID, cost Impact, skipOut bool) {
+		for i, id := range ids {
+			node, offline := owners[id]
+			if offline && !(skipOut && out[node]) && !slices.ContainsFunc(ids[:i], func(o TargetID) bool { return owners[o] == node }) {
+				impacts[node].add(cost)
+			}
+		}
+	}
+	var waiting Impact
 	for _, pool := range m.Pools {
-		for _, c := range pool {
-			online := 0
-			for _, id := range c.Serving {
-				if state[id].Online() {
-					online++
-				}
-			}
-			isNew := func(id TargetID) bool { return state[id] == Up && !slices.Contains(c.Serving, id) }
-			switch {
+		for g := 0; g < len(pool) && len(impacts) > 0; g++ {
+			c := &pool[g]
+			switch online := m.OnlineReplicas(c); {
 			case online == 0:
-				if slices.ContainsFunc(c.Serving, isOwn) {
-					impact.Unavailable++
+				charge(c.Serving, Impact{Unavailable: 1}, false)
+			case online < len(c.Goal):
+				cost := Impact{Degraded: 1}
+				if online < up {
+					cost.Repairable = 1
 				}
-			case online >= len(c.Goal):
-			case slices.ContainsFunc(c.Offline, isOwn), out && slices.ContainsFunc(c.Goal, isNew):
-				if impact.Degraded++; online < up {
-					impact.Repairable++
+				waits := slices.ContainsFunc(c.Goal, func(id TargetID) bool { return m.findState(id) == Up && !slices.Contains(c.Serving, id) })
+				if charge(c.Offline, cost, waits); waits {
+					waiting.add(cost)
 				}
 			}
 		}
 	}
-	return impact
+	for node, impact := range impacts {
+		if out[node] {
+			impact.add(waiting)
+		}
+	}
+	return impacts
 }
 
 // stampDowntime sets DownSince for the targets that have gone offline, to now in Unix seconds, and

@@ -124,9 +124,10 @@ func TestSplitMovesNothing(t *testing.T) {
 	if len(after.Pools[1]) != 4*MinGroups || len(before.Pools[1]) != MinGroups {
 		t.Fatalf("%d groups, and %d in the old map", len(after.Pools[1]), len(before.Pools[1]))
 	}
+	chooser := NewLayoutChooser(before)
 	for _, l := range []Layout{{ChunkBytes: 1, Replicas: 2}, {ChunkBytes: 1, Replicas: 2, LocalFirst: true}} {
 		for i := range uint64(3000) {
-			l := before.ChooseLayout(l, 2, i)
+			l := chooser.Choose(l, 2, i)
 			x, _ := before.Locate(l, 7, i)
 			if y, _ := after.Locate(l, 7, i); !x.SameMembers(y) || x.Epoch != y.Epoch {
 				t.Fatalf("%+v: chunk %d has moved from %+v to %+v", l, i, x, y)

@@ -1,0 +1,55 @@
+package tcp
+
+import (
+	"net"
+	"runtime"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// handshakeGate limits the CPU time that a listener spends on TLS handshakes, so that thousands of clients
+// that connect at once cannot starve Raft and the established connections. A handshake holds a slot only
+// while it computes, so a slow peer delays nobody. Waiters enter in order.
+type handshakeGate chan struct{}
+
+func newHandshakeGate() handshakeGate { return make(handshakeGate, max(runtime.GOMAXPROCS(0)/2, 1)) }
+
+func (g handshakeGate) enter() { g <- struct{}{} }
+
+func (g handshakeGate) leave() { <-g }
+
+// gatedConn gives up its slot for the duration of each read and write.
+type gatedConn struct {
+	net.Conn
+	gate handshakeGate // nil after the handshake
+}
+
+func (c *gatedConn) Read(p []byte) (int, error) {
+	if c.gate != nil {
+		c.gate.leave()
+		defer c.gate.enter()
+	}
+	return c.Conn.Read(p)
+}
+
+func (c *gatedConn) Write(p []byte) (int, error) {
+	if c.gate != nil {
+		c.gate.leave()
+		defer c.gate.enter()
+	}
+	return c.Conn.Write(p)
+}
+
+// measureBacklogWait returns how long ago a newly accepted connection last received data, or was
+// established. It returns 0 if that is unknown.
+func measureBacklogWait(nc *net.TCPConn) (wait time.Duration) {
+	if raw := findSocket(nc); raw != nil {
+		_ = raw.Control(func(fd uintptr) { // fails only if the socket is closed
+			if info, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO); err == nil {
+				wait = time.Duration(info.Last_data_recv) * time.Millisecond
+			}
+		})
+	}
+	return wait
+}
