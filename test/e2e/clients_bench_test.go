@@ -22,9 +22,12 @@ import (
 
 // BenchmarkScaleClients holds 10,000 connections to one daemon with the default limits, each with a
 // session, and reports the daemon's resources while they are idle. The clients are RPC clients in this
-// process that all connect at once, as after a failover, and then send what an idle library client or mount sends. Run it with -benchtime 1x.
+// process that connect in a burst, as after a failover, and then send what an idle library client or mount sends. Run it with -benchtime 1x.
 func BenchmarkScaleClients(b *testing.B) {
 	const clients, window = 10_000, 10 * time.Second
+	// More than the server has room for among its pending handshakes. With many more, this process would
+	// spend its CPU time on dials that time out in its own run queue.
+	const burst = 1500
 	for _, tt := range []struct {
 		name, flag string
 		mounts     bool
@@ -39,6 +42,7 @@ func BenchmarkScaleClients(b *testing.B) {
 			defer crowd.running.Wait()
 			defer cancel()
 			var g errgroup.Group
+			g.SetLimit(burst)
 			for range clients {
 				g.Go(func() error { return crowd.add(ctx) })
 			}

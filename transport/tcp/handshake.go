@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strings"
 
 	"github.com/benchfs/benchfs/internal/auth"
 	"github.com/benchfs/benchfs/transport"
@@ -34,6 +35,13 @@ const (
 )
 
 const magic = "BNFS"
+
+// A server without TLS answers a ClientHello with a handshake_failure alert (RFC 8446, section 6). The
+// client would take a mere disconnect for a transient fault.
+const (
+	tlsHelloPrefix  = "\x16\x03"
+	tlsFailureAlert = "\x15\x03\x03\x00\x02\x02\x28"
+)
 
 // errNotServing refuses a valid service while the server starts or stops. The client is not at fault.
 var errNotServing = errors.New("service is not running")
@@ -65,6 +73,20 @@ func newHello(a, b, c byte, from *trackedConn) helloMessage {
 		g[7] |= flagMember
 	}
 	return g
+}
+
+func newRefusal(result byte) []byte {
+	g := newHello(maxVersion, result, 0, &trackedConn{})
+	return g[:]
+}
+
+// refuse tries to tell a client why it is about to be disconnected. If part of its first message is unread,
+// that would turn the close into a reset.
+func refuse(c io.ReadWriter, reply []byte, unread bool) {
+	if unread {
+		_, _ = c.Read(make([]byte, 4<<10))
+	}
+	_, _ = c.Write(reply)
 }
 
 // needsChecksums reports whether bodies on c need a CRC. Local connections only copy memory, and
@@ -132,6 +154,9 @@ func describeMismatch(theirs byte) error {
 // serverHandshake reads the client's hello, responds to it and returns the requested service.
 func serverHandshake(c *trackedConn, serves func(service byte) bool) (service byte, err error) {
 	g, err := readHello(c)
+	if strings.HasPrefix(string(g[:]), tlsHelloPrefix) && errors.Is(err, transport.ErrProtocol) {
+		refuse(c, []byte(tlsFailureAlert), true)
+	}
 	if err != nil {
 		return 0, err
 	}

@@ -191,12 +191,12 @@ func (l *Listener) handshake(c *trackedConn, nc *net.TCPConn) (service byte, des
 	if l.cfg.TLS != nil {
 		// Under overload, a first-come queue would otherwise serve only clients that are about to give up.
 		if measureBacklogWait(nc) > l.cfg.HandshakeTimeout/2 {
-			refuse(nc, resultBusy, true)
+			refuse(nc, newRefusal(resultBusy), true)
 			return 0, "", transport.ErrBusy
 		}
 		if err := c.startTLS(context.Background(), tls.Server, l.cfg.TLS, l.gate); err != nil {
 			if isPlaintextHello(err) {
-				refuse(nc, resultTLSRequired, false)
+				refuse(nc, newRefusal(resultTLSRequired), false)
 			}
 			return 0, "", err
 		}
@@ -226,21 +226,11 @@ func (l *Listener) identify(c *trackedConn, nc *net.TCPConn) (err error) {
 	}
 	state := c.Conn.(*tlsConn).ConnectionState()
 	if c.identity, err = l.cfg.Credentials.Identify(state); err != nil {
-		refuse(c, resultBadCertificate, true)
+		refuse(c, newRefusal(resultBadCertificate), true)
 		return fmt.Errorf("%w: %q: %w", transport.ErrUntrusted, state.PeerCertificates[0].Subject.CommonName, err)
 	}
 	c.unwatch = l.cfg.Credentials.Watch(state, func() { nc.Close() })
 	return nil
-}
-
-// refuse tries to tell a client why it is about to be disconnected. If its first message is unread, that
-// would turn the close into a reset.
-func refuse(c net.Conn, result byte, unread bool) {
-	if unread {
-		_, _ = c.Read(make([]byte, 4<<10))
-	}
-	reply := newHello(maxVersion, result, 0, &trackedConn{})
-	_, _ = c.Write(reply[:])
 }
 
 func (l *Listener) serves(service byte) bool {

@@ -8,8 +8,10 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/auth"
@@ -193,7 +195,10 @@ func (c *trackedConn) startTLS(ctx context.Context, wrap func(net.Conn, *tls.Con
 		gate.enter()
 		defer func() { gate.leave(); gated.gate = nil }()
 	}
-	if err := s.HandshakeContext(ctx); err != nil {
+	switch err := s.HandshakeContext(ctx); {
+	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF), errors.Is(err, syscall.ECONNRESET), errors.Is(err, syscall.EPIPE):
+		return fmt.Errorf("%w during the TLS handshake: %w", transport.ErrClosed, err) // a refusal would be an alert
+	case err != nil:
 		return fmt.Errorf("%w: %w", transport.ErrUntrusted, err)
 	}
 	c.Conn = s

@@ -99,3 +99,30 @@ func TestUntrusted(t *testing.T) {
 		})
 	}
 }
+
+// Clients give up on ErrUntrusted, so a server that merely disconnects must not cause it.
+func TestDisconnectIsNotDistrust(t *testing.T) {
+	ca, _ := (*authority)(nil).issue(t)
+	client := tcp.New(tcp.Config{TLS: ca.mutualTLS(t)})
+	ln, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer ln.Close()
+	go func() {
+		if c, err := ln.Accept(); err == nil {
+			c.Close()
+		}
+	}()
+	if err := dialAndClose(t, client, ln.Addr().String()); !errors.Is(err, transport.ErrClosed) || errors.Is(err, transport.ErrUntrusted) {
+		t.Errorf("server that disconnects: Dial = %v, want %v", err, transport.ErrClosed)
+	}
+	plain, err := tcp.New(tcp.Config{}).Listen(t.Context(), "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer plain.Close()
+	if err := dialAndClose(t, client, plain.Addr()); !errors.Is(err, transport.ErrUntrusted) {
+		t.Errorf("server without TLS: Dial = %v, want %v", err, transport.ErrUntrusted)
+	}
+}
