@@ -161,7 +161,8 @@ func addCommand(a *app) *cobra.Command {
 		Use:   "add --dir DIR",
 		Short: "Add nodes to a local cluster",
 		Long: `Add nodes to a cluster created by 'benchfs up'. Data is rebalanced onto them
-while the cluster stays online.
+while the cluster stays online. They get the settings of node0 and of the
+BENCHFS_<SECTION>_<KEY> environment variables, which are saved.
 
 To add a node on another host, start benchfsd there with any existing member in
 network.peers. It joins automatically.`,

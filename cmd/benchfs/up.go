@@ -101,7 +101,10 @@ func (v *upCmd) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	return v.startNodes(ctx, c, program)
+	if err := checkCredentialEnv(c); err != nil {
+		return err
+	}
+	return v.startNodes(ctx, c, program, c.Nodes)
 }
 
 // addNodes adds nodes to an existing local cluster and starts them.
@@ -119,17 +122,18 @@ func (v *upCmd) addNodes(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	if err := checkCredentialEnv(c); err != nil { // before Grow saves them
+		return err
+	}
 	if err := c.Grow(v.nodes); err != nil {
 		return err
 	}
-	return v.startNodes(ctx, c, program)
+	return v.startNodes(ctx, c, program, nil)
 }
 
-// startNodes starts the stopped nodes. If the cluster does not become ready, it stops them again.
-func (v *upCmd) startNodes(ctx context.Context, c *localcluster.Cluster, program string) error {
-	if err := checkCredentialEnv(c); err != nil {
-		return err
-	}
+// startNodes starts the stopped nodes. If the cluster does not become ready, it stops them again. It
+// warns about those of verify that were already running with other settings.
+func (v *upCmd) startNodes(ctx context.Context, c *localcluster.Cluster, program string, verify []*localcluster.Node) error {
 	own := findOwnerCredentials(c)
 	if err := auth.Register(c.Addrs(), own); err != nil {
 		v.warn(fmt.Sprintf("%v; your commands will need: %s", err, formatExport(own)))
@@ -147,7 +151,7 @@ func (v *upCmd) startNodes(ctx context.Context, c *localcluster.Cluster, program
 		return err
 	}
 	v.warn(localcluster.CheckEnv()...)
-	v.warn(findUnapplied(ctx, c, started)...)
+	v.warn(findUnapplied(ctx, c, verify, started)...)
 	return v.printSummary(c, len(started))
 }
 

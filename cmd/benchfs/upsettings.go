@@ -65,7 +65,7 @@ func isForeignCredential(node auth.Files) bool {
 }
 
 // findUnapplied returns warnings about the settings that are not in effect in a ready cluster.
-func findUnapplied(ctx context.Context, c *localcluster.Cluster, started []*localcluster.Node) []string {
+func findUnapplied(ctx context.Context, c *localcluster.Cluster, verify, started []*localcluster.Node) []string {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	w := readinessChecker{cluster: c, files: c.Nodes[0].Config.Network.CredentialFiles(), http: &http.Client{}}
@@ -75,7 +75,7 @@ func findUnapplied(ctx context.Context, c *localcluster.Cluster, started []*loca
 		return []string{"cannot verify the settings: " + err.Error()}
 	}
 	warnings := listWarnings(s)
-	for _, n := range c.Nodes {
+	for _, n := range verify {
 		if slices.Contains(started, n) {
 			continue
 		}

@@ -12,6 +12,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"sync"
 	"time"
 )
@@ -163,15 +164,25 @@ func (t *Credentials) verify(s tls.ConnectionState, usage x509.ExtKeyUsage) erro
 	return cmp.Or(err, t.revoked.check(s.PeerCertificates[0]))
 }
 
+// maxChainLength bounds the cost of rejecting a peer.
+const maxChainLength = 5
+
+// verifyChain expects each certificate to be followed by its issuer, as RFC 8446 recommends.
 func (t *Credentials) verifyChain(chain []*x509.Certificate, usage x509.ExtKeyUsage) error {
 	if len(chain) == 0 {
 		return errors.New("peer presented no certificate")
 	}
-	intermediates := x509.NewCertPool()
-	for _, c := range chain[1:] {
-		intermediates.AddCert(c)
+	if len(chain) > maxChainLength {
+		return fmt.Errorf("peer presented %d certificates; at most %d are supported", len(chain), maxChainLength)
 	}
-	_, err := chain[0].Verify(x509.VerifyOptions{Roots: t.current().roots, Intermediates: intermediates, KeyUsages: []x509.ExtKeyUsage{usage}})
+	// Verify from the root down. Otherwise any peer could make this check signatures under slow keys of its own.
+	options := x509.VerifyOptions{Roots: t.current().roots, Intermediates: x509.NewCertPool(), KeyUsages: []x509.ExtKeyUsage{usage}}
+	for _, c := range slices.Backward(chain[1:]) {
+		if _, err := c.Verify(options); err == nil {
+			options.Intermediates.AddCert(c)
+		}
+	}
+	_, err := chain[0].Verify(options)
 	return err
 }
 

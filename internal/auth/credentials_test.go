@@ -2,11 +2,15 @@ package auth
 
 import (
 	"context"
+	"crypto/ed25519"
+	"crypto/rand"
 	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"testing"
 	"time"
 )
@@ -156,6 +160,43 @@ func TestOpenRejectsInvalidFiles(t *testing.T) {
 	} {
 		if _, err := Open(f); err == nil {
 			t.Errorf("Open(%+v) succeeded, want an error", f)
+		}
+	}
+}
+
+func TestIntermediateAuthorities(t *testing.T) {
+	dir := t.TempDir()
+	root, err := NewAuthority(dir)
+	if err != nil {
+		t.Fatal(err)
+	}
+	creds := open(t, root.issue(t, dir, "node", Node, nil, time.Hour))
+	// extend prepends a certificate that issuer has signed, and returns its holder.
+	extend := func(chain []*x509.Certificate, issuer *Authority, name string) ([]*x509.Certificate, *Authority) {
+		public, key, _ := ed25519.GenerateKey(nil)
+		c := newTemplate(name, time.Now().Add(time.Hour))
+		c.IsCA, c.KeyUsage = true, x509.KeyUsageCertSign
+		der, err := x509.CreateCertificate(rand.Reader, c, issuer.cert, public, issuer.key)
+		if err == nil {
+			c, err = x509.ParseCertificate(der)
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		return slices.Insert(chain, 0, c), &Authority{c, key}
+	}
+	foreign, err := NewAuthority(t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, top := range []*Authority{root, foreign} {
+		chain, issuer := []*x509.Certificate{top.cert}, top
+		for len(chain) <= maxChainLength {
+			chain, issuer = extend(chain, issuer, string(rune('a'+len(chain))))
+			want := top == root && len(chain) <= maxChainLength
+			if err := creds.verifyChain(chain, x509.ExtKeyUsageClientAuth); (err == nil) != want {
+				t.Errorf("chain of %d, own root %t: %v", len(chain), top == root, err)
+			}
 		}
 	}
 }

@@ -118,7 +118,7 @@ func (e *examination) checkCluster(ctx context.Context) {
 	servers := strings.Join(r.servers, ",")
 	switch {
 	case errors.Is(r.err, client.ErrUntrusted):
-		e.add(Failed, "Use the cluster's credentials: BENCHFS_SECRET_FILE, or BENCHFS_TLS_CERT, BENCHFS_TLS_KEY and BENCHFS_TLS_CA.", "%s: %v", servers, r.err)
+		e.add(Failed, "Use the cluster's credentials: BENCHFS_SECRET_FILE, or BENCHFS_TLS_CERT, BENCHFS_TLS_KEY and BENCHFS_TLS_CA. Unset them if it has none.", "%s: %v", servers, r.err)
 		return
 	case r.err != nil && r.expected:
 		e.add(Failed, "Start the nodes, and check --server, BENCHFS_SERVER and the firewall.", "cannot reach %s: %v", servers, r.err)

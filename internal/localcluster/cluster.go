@@ -117,9 +117,13 @@ func (c *Cluster) Addrs() (addrs []string) {
 	return addrs
 }
 
-// Grow configures count additional nodes on the next ports. Call Start to run them.
+// Grow configures count additional nodes on the next ports, with the settings of the first one and of the
+// environment. Call Start to run them.
 func (c *Cluster) Grow(count int) error {
-	first := c.Nodes[0].Config
+	first, err := c.Nodes[0].LoadWithEnv()
+	if err != nil {
+		return err
+	}
 	host, text, err := net.SplitHostPort(first.Network.BindAddr)
 	if err != nil {
 		return err

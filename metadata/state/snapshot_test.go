@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"encoding/binary"
 	"errors"
-	"flag"
 	"hash/crc32"
 	"os"
 	"testing"
@@ -13,9 +12,8 @@ import (
 	"github.com/benchfs/benchfs/internal/codec"
 	"github.com/benchfs/benchfs/internal/posix"
 	"github.com/benchfs/benchfs/metadata/command"
+	"github.com/benchfs/benchfs/test/golden"
 )
-
-var update = flag.Bool("update", false, "rewrite the golden snapshot")
 
 // sampleState returns a small state that exercises the snapshot's main sections.
 func sampleState(t *testing.T) *machine {
@@ -38,17 +36,8 @@ func sampleState(t *testing.T) *machine {
 
 // TestSnapshotGolden pins the snapshot format for both encoding and decoding.
 func TestSnapshotGolden(t *testing.T) {
-	const file = "testdata/v2.snapshot"
 	got := encode(t, sampleState(t).Freeze())
-	if *update {
-		if err := os.WriteFile(file, got, 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	want, err := os.ReadFile(file)
-	if err != nil {
-		t.Fatal(err)
-	}
+	want := golden.Read(t, "testdata/v2.snapshot", func() []byte { return got })
 	if !bytes.Equal(got, want) {
 		t.Errorf("format has changed: %d bytes, want %d", len(got), len(want))
 	}

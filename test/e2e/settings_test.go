@@ -146,3 +146,20 @@ func TestUpReportsIgnoredEnvironment(t *testing.T) {
 		t.Errorf("ls with a misspelled variable: %q", errs)
 	}
 }
+
+// Without its directories, a node would restart without its data.
+func TestAddedNodeSavesEnvironment(t *testing.T) {
+	t.Parallel()
+	c := Up(t, 1)
+	add := c.Command("cluster", "add", "--dir", c.Dir)
+	add.Env = append(add.Env, "BENCHFS_STORAGE_DIRS=a,b")
+	if out, err := add.CombinedOutput(); err != nil || strings.Contains(string(out), "other values") {
+		t.Fatalf("cluster add: %v\n%s", err, out)
+	}
+	c.Run("down", "--dir", c.Dir)
+	c.Run("up", "--dir", c.Dir)
+	s := readStatus(t, c)
+	if old, added := s.Nodes[0].Targets, s.Nodes[1].Targets; len(old) != 1 || len(added) != 2 || added[0].State != "up" || added[1].State != "up" {
+		t.Errorf("status after a restart:\n%s", c.Status())
+	}
+}

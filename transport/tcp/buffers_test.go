@@ -59,6 +59,7 @@ func TestIdleConnectionMemory(t *testing.T) {
 				if err := <-received; err != nil {
 					t.Fatal(err)
 				}
+				measureHeap() // so that a stale reference cannot hide in a buffer that all share
 			}
 			for end := time.Now().Add(10 * time.Second); ; time.Sleep(100 * time.Millisecond) {
 				if each := (measureHeap() - before) / conns; each <= tt.limit {

@@ -156,6 +156,7 @@ func serverHandshake(c *trackedConn, serves func(service byte) bool) (service by
 	g, err := readHello(c)
 	if strings.HasPrefix(string(g[:]), tlsHelloPrefix) && errors.Is(err, transport.ErrProtocol) {
 		refuse(c, []byte(tlsFailureAlert), true)
+		err = fmt.Errorf("%w: the peer uses TLS, but this node has no credentials", transport.ErrProtocol)
 	}
 	if err != nil {
 		return 0, err

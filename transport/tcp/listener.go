@@ -190,9 +190,9 @@ func (l *Listener) handshake(c *trackedConn, nc *net.TCPConn) (service byte, des
 	}
 	if l.cfg.TLS != nil {
 		// Under overload, a first-come queue would otherwise serve only clients that are about to give up.
-		if measureBacklogWait(nc) > l.cfg.HandshakeTimeout/2 {
+		if wait := measureBacklogWait(nc); wait > l.cfg.HandshakeTimeout/2 {
 			refuse(nc, newRefusal(resultBusy), true)
-			return 0, "", transport.ErrBusy
+			return 0, "", fmt.Errorf("%w, or this node was paused: the peer has waited for %v", transport.ErrBusy, wait)
 		}
 		if err := c.startTLS(context.Background(), tls.Server, l.cfg.TLS, l.gate); err != nil {
 			if isPlaintextHello(err) {

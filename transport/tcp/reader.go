@@ -189,8 +189,11 @@ func (r *reader) wake() {
 // read reads from the peer. Within a frame it reads into p, and the stall timeout applies. Between
 // frames it reads into the start of buf, which it may replace.
 func (r *reader) read(p []byte) (n int, err error) {
+	midFrame := r.inLargeFrame || r.off < r.end
+	if !midFrame {
+		p = nil // or it would keep the released buffer alive during the wait
+	}
 	for {
-		midFrame := r.inLargeFrame || r.off < r.end
 		if err := r.updateDeadline(midFrame); err != nil {
 			return 0, err
 		}

@@ -132,6 +132,8 @@ func (t *Transport) handshake(ctx context.Context, c *trackedConn, addr string, 
 	if nc := c.Conn; t.cfg.TLS != nil {
 		if err := c.startTLS(ctx, tls.Client, clientTLS(t.cfg.TLS, addr), nil); isPlaintextHello(err) {
 			return transport.ErrBusy // the only result that a TLS client receives in plaintext
+		} else if isTLSAlert(err) { // a server that has credentials accepts every ClientHello of ours
+			return fmt.Errorf("%w: the server does not use TLS", transport.ErrUntrusted)
 		} else if err != nil {
 			return err
 		}
@@ -145,7 +147,7 @@ func (t *Transport) handshake(ctx context.Context, c *trackedConn, addr string, 
 		err = c.upgradeConn(t.cfg)
 	}
 	// In TLS 1.3, a rejected client certificate is reported only after the handshake.
-	if op := new(net.OpError); errors.As(err, &op) && op.Op == "remote error" {
+	if isTLSAlert(err) {
 		err = fmt.Errorf("%w: server rejected the client certificate: %w", transport.ErrUntrusted, err)
 	}
 	return err
@@ -203,6 +205,11 @@ func (c *trackedConn) startTLS(ctx context.Context, wrap func(net.Conn, *tls.Con
 	}
 	c.Conn = s
 	return nil
+}
+
+func isTLSAlert(err error) bool {
+	op, ok := errors.AsType[*net.OpError](err)
+	return ok && op.Op == "remote error"
 }
 
 // isPlaintextHello reports whether a TLS handshake failed because the peer sent a helloMessage.
