@@ -64,13 +64,17 @@ func (d *failureDetector) countSharers(r *wire.HeartbeatRequest, m *placement.Ma
 }
 
 // updateNearFull publishes which targets are nearly full. Local-first files fill the targets
-// unevenly, and one full target would fail the writes to all striped files.
+// unevenly, and one full target would fail the writes to all striped files. Replication also takes more
+// care with them.
 func (c *Controller) updateNearFull(ctx context.Context, d *failureDetector) error {
 	var ids []placement.TargetID
 	changed := false
 	for _, t := range c.cfg.Meta.Map().Targets {
 		h, _ := d.health(t.Node)
-		nearFull := isNearFull(h.usage(t.ID), t.NearFull)
+		nearFull := t.NearFull
+		if u := h.usage(t.ID); u.Bytes > 0 || h.serves(t.ID) { // an empty target on a full disk has no capacity
+			nearFull = isNearFull(u, t.NearFull)
+		}
 		if changed = changed || nearFull != t.NearFull; nearFull {
 			ids = append(ids, t.ID)
 		}
@@ -83,10 +87,7 @@ func (c *Controller) updateNearFull(ctx context.Context, d *failureDetector) err
 }
 
 func isNearFull(u wire.TargetUsage, was bool) bool {
-	switch {
-	case u.Bytes == 0: // not reported
-		return was
-	case was:
+	if was {
 		return u.Used >= u.Bytes/100*nearFullClearPercent
 	}
 	return u.Used >= u.Bytes/100*nearFullPercent

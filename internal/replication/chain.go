@@ -5,6 +5,8 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"syscall"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -53,17 +55,26 @@ func (t *Target) applyAndReplicate(ctx context.Context, at *wire.ChunkAddr, chai
 	r.Epoch, r.Extents, r.Sync = chain.Epoch, mut.extents, mut.sync
 	var stale []placement.TargetID
 	r.Pipelined = mut.pipelined.isFollower()
-	err = overlap(mut.isQuick(), func() error {
+	apply := func() error {
 		err := t.applyLimited(ctx, &mut, at, r.Stamp)
 		if err == nil {
 			mut.pipelined.admitNext()
 		}
 		return err
-	}, func() (err error) {
+	}
+	forward := func() (err error) {
 		stale, err = t.forward(ctx, chain, r, mut.body)
 		return err
-	})
+	}
+	if !t.mayBeRefused(chain, &mut) {
+		err = overlap(mut.isQuick(), apply, forward)
+	} else if err = forward(); !errors.Is(err, syscall.ENOSPC) {
+		err = cmp.Or(apply(), err)
+	}
 	if err != nil {
+		if errors.Is(err, syscall.ENOSPC) {
+			t.lastRefusal.Store(new(time.Now()))
+		}
 		return err
 	}
 	if len(stale) == 0 && mut.onApplied != nil {
@@ -89,6 +100,24 @@ func (t *Target) applyAndReplicate(ctx context.Context, at *wire.ChunkAddr, chai
 		t.commit(chain, r)
 	}
 	return full
+}
+
+// refusalMemory is how long a head expects further refusals after a mutation has found a disk full.
+const refusalMemory = time.Minute
+
+// mayBeRefused reports whether a member may have no room for mut. The head must then apply it last. While a
+// member is full, reads get the head's replica, and a failover would undo what only that one has.
+func (t *Target) mayBeRefused(chain placement.Chain, mut *mutation) bool {
+	if mut.kind != wire.ChangeWrite && mut.kind != wire.ChangePunch {
+		return false
+	}
+	m, last := t.cfg.Cluster.Map(), t.lastRefusal.Load()
+	isNearFull := func(id placement.TargetID) bool {
+		i, ok := m.TargetIndex(id)
+		return ok && m.Targets[i].NearFull
+	}
+	return last != nil && time.Since(*last) < refusalMemory ||
+		slices.ContainsFunc(chain.Serving[1:], isNearFull) || slices.ContainsFunc(chain.Syncing, isNearFull)
 }
 
 // maxQuickBytes is the largest write that takes less time than waking another thread for it.

@@ -102,8 +102,9 @@ type Target struct {
 	pipelines pipelineTable
 	changes   chunkSignals // of replicas, for pipelined writes that arrive out of order
 
-	barrier mutationBarrier
-	skipped atomic.Pointer[chunkstore.History] // see [Target.Skip]; written under mu
+	barrier     mutationBarrier
+	skipped     atomic.Pointer[chunkstore.History] // see [Target.Skip]; written under mu
+	lastRefusal atomic.Pointer[time.Time]          // see [Target.mayBeRefused]
 	// Parked handlers are not limited by the RPC workers, so these limit their disk writes and copy
 	// buffers.
 	writes, copies *semaphore.Weighted
@@ -281,7 +282,7 @@ func (t *Target) lockClean(ctx context.Context, at *wire.ChunkAddr, chain placem
 			return nil, newRedirect(chain.Epoch, "chunk has an uncommitted write; read from the chain head")
 		}
 		err = t.reconcileIfDirty(ctx, at, chain)
-		// A full member keeps its stale replica, but the head's remains readable.
+		// A full member keeps its stale replica, but the head's remains readable; see [Target.mayBeRefused].
 		if errors.Is(err, syscall.ENOSPC) {
 			return t.locks.lockShared(ctx, at.Chunk)
 		}

@@ -147,8 +147,8 @@ func checkHistories(t testing.TB, l *workload, report *Report) {
 	all := func(objects []*object, m porcupine.Model) {
 		forEachObject(objects, func(c *object) {
 			for _, h := range c.hist {
-				if ok, htmlPath := h.check(m); !ok && bad.Add(1) <= 10 {
-					t.Errorf("%s: history of %d operations is not linearizable; see %s", h.name, len(h.ops), htmlPath)
+				if err := h.check(m); err != nil && bad.Add(1) <= 10 {
+					t.Error(err)
 				}
 			}
 		})

@@ -51,3 +51,31 @@ func TestRefusedAppendLeavesFileUsable(t *testing.T) {
 		}
 	})
 }
+
+// A write that a full replica has refused is not visible, because a failover would undo it.
+func TestRefusedWriteIsNotVisible(t *testing.T) {
+	simulateStalledWriter(t, 3, 3, func(s *stalledWriter) {
+		const refusals = 16 // enough for every position in a chain
+		f := s.open(s.writer, 0)
+		s.must(f.Truncate(1 << 30))
+		s.Nodes[0].FillDisk()
+		time.Sleep(3 * time.Second) // until the cluster map has the news
+		var refused []int64
+		for off := int64(chunkBytes); len(refused) < refusals && off < 1<<30; off += chunkBytes {
+			if _, err := f.WriteAt(repeat('b', chunkBytes), off); errors.Is(err, syscall.ENOSPC) {
+				refused = append(refused, off)
+			} else {
+				s.must(err)
+			}
+		}
+		if len(refused) < refusals {
+			t.Fatalf("only %d writes were refused", len(refused))
+		}
+		reader, got := s.open(s.other, 0), make([]byte, chunkBytes)
+		for _, off := range refused {
+			if _, err := reader.ReadAt(got, off); err != nil || !bytes.Equal(got, repeat(0, chunkBytes)) {
+				t.Errorf("offset %d holds %s, %v; want a hole", off, describeRuns(got), err)
+			}
+		}
+	})
+}

@@ -1,9 +1,8 @@
 package chaos
 
 import (
+	"fmt"
 	"math"
-	"os"
-	"path/filepath"
 	"sync"
 	"syscall"
 	"time"
@@ -56,16 +55,14 @@ func newModel[S comparable, I any](apply func(S, I) (S, outcome)) porcupine.Mode
 // checkTimeout limits the check of one history. A linearizable history takes milliseconds.
 const checkTimeout = time.Minute
 
-// check reports whether the history is linearizable. If not, it writes an HTML visualization and
-// returns its path.
-func (h *history) check(m porcupine.Model) (ok bool, htmlPath string) {
-	result, detail := porcupine.CheckOperationsVerbose(m, h.ops, checkTimeout)
-	if result == porcupine.Ok {
-		return true, ""
+// check returns an error that lists the operations if they are not linearizable.
+func (h *history) check(m porcupine.Model) error {
+	if porcupine.CheckOperationsTimeout(m, h.ops, checkTimeout) == porcupine.Ok {
+		return nil
 	}
-	htmlPath = filepath.Join(os.TempDir(), "benchfs-"+filepath.Base(h.name)+".html")
-	if err := porcupine.VisualizePath(m, detail, htmlPath); err != nil {
-		htmlPath = err.Error()
+	text := ""
+	for _, op := range h.ops {
+		text += fmt.Sprintf("\n%v, worker %d: %+v: %+v", span{time.Duration(op.Call), time.Duration(op.Return)}, op.ClientId, op.Input, op.Output)
 	}
-	return false, htmlPath
+	return fmt.Errorf("%s: history of %d operations is not linearizable:%s", h.name, len(h.ops), text)
 }
