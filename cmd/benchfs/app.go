@@ -183,7 +183,7 @@ func (a *app) connect(ctx context.Context, servers []string) (*client.FS, error)
 		if f := a.findCredentials(); f != auth.FromEnv() {
 			hint = "Used " + f.Secret + f.Cert + ", from the cluster that you have started at this address. If another one runs there now, forget it with 'benchfs down', or set BENCHFS_TLS_CERT or BENCHFS_SECRET_FILE."
 		} else if !f.Empty() {
-			hint = "Used " + f.Secret + f.Cert + ". Check that it belongs to this cluster, and that --server is an RPC address. For a cluster without credentials, unset BENCHFS_SECRET_FILE and BENCHFS_TLS_*."
+			hint = "Used " + f.Secret + f.Cert + ". Check that it belongs to this cluster, and that --server is an RPC address. For a cluster without credentials, unset BENCHFS_SECRET_FILE, BENCHFS_TLS_CERT, BENCHFS_TLS_KEY and BENCHFS_TLS_CA."
 		}
 		err = hintedError{err, hint}
 	case errors.Is(err, syscall.ECONNREFUSED):

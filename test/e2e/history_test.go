@@ -164,7 +164,7 @@ func TestLastMetricsStore(t *testing.T) {
 	c.Run("cluster", "remove", "--force", "node0")
 	c.Kill(0)
 	c.Kill(1)
-	c.env = c.env[:len(c.env)-1]
+	c.env = append(c.env, "BENCHFS_METRICS_STORE=true")
 	c.Start(1)
 	c.awaitStores(1)
 	c.awaitHistory(2, "0", "may be missing")
