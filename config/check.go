@@ -77,19 +77,7 @@ func (c *Config) check() []configError {
 			fail("storage.dirs", "%q is an invalid or duplicate directory path", d)
 		}
 	}
-	if n := c.Cluster.MetadataReplicas; n != 3 && n != 5 {
-		fail("cluster.metadata_replicas", "%d is neither 3 nor 5", n)
-	}
-	// A node's lease lasts 2 s after a heartbeat, so failover must not happen earlier.
-	if d := time.Duration(c.Cluster.DownAfter); d < 3*time.Second || d > time.Hour {
-		fail("cluster.down_after", "%s is not between 3s and 1h", c.Cluster.DownAfter)
-	}
-	if d := time.Duration(c.Cluster.SessionTimeout); d < 5*time.Second || d > 24*time.Hour {
-		fail("cluster.session_timeout", "%s is not between 5s and 24h", c.Cluster.SessionTimeout)
-	}
-	if c.Cluster.OutAfter < 0 {
-		fail("cluster.out_after", "%s is negative", c.Cluster.OutAfter)
-	}
+	c.Cluster.checkFailover(fail)
 	c.Cluster.checkRoot(fail)
 	checkRange("cluster.repair_mb_per_sec", int64(c.Cluster.RepairMBPerSec), 0, 1<<20)
 	checkRange("storage.replicas", int64(c.Storage.Replicas), 1, maxReplicas)
@@ -124,6 +112,22 @@ func (c *Config) check() []configError {
 	}
 	c.checkMetrics(fail, checkRange)
 	return problems
+}
+
+func (c *Cluster) checkFailover(fail func(key, format string, args ...any)) {
+	if n := c.MetadataReplicas; n != 3 && n != 5 {
+		fail("cluster.metadata_replicas", "%d is neither 3 nor 5", n)
+	}
+	// A node's lease lasts 2 s after a heartbeat, so failover must not happen earlier.
+	if d := time.Duration(c.DownAfter); d < 3*time.Second || d > time.Hour {
+		fail("cluster.down_after", "%s is not between 3s and 1h", c.DownAfter)
+	}
+	if d := time.Duration(c.SessionTimeout); d < 5*time.Second || d > 24*time.Hour {
+		fail("cluster.session_timeout", "%s is not between 5s and 24h", c.SessionTimeout)
+	}
+	if c.OutAfter < 0 {
+		fail("cluster.out_after", "%s is negative", c.OutAfter)
+	}
 }
 
 func (c *Config) checkMetrics(fail func(key, format string, args ...any), checkRange func(key string, v, low, high int64)) {

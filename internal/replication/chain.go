@@ -113,8 +113,8 @@ func (t *Target) mayBeRefused(chain placement.Chain, mut *mutation) bool {
 	}
 	m, last := t.cfg.Cluster.Map(), t.lastRefusal.Load()
 	isNearFull := func(id placement.TargetID) bool {
-		i, ok := m.TargetIndex(id)
-		return ok && m.Targets[i].NearFull
+		member, _ := m.Target(id)
+		return member.NearFull
 	}
 	return last != nil && time.Since(*last) < refusalMemory ||
 		slices.ContainsFunc(chain.Serving[1:], isNearFull) || slices.ContainsFunc(chain.Syncing, isNearFull)
