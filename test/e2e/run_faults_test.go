@@ -44,11 +44,14 @@ func TestRunAwaitsBackgroundWriter(t *testing.T) {
 
 func TestRunNamesUnfinishedFile(t *testing.T) {
 	NeedMount(t)
-	j := newLocalJob(t) // checks that the writer is killed
-	j.run(1, `benchfs run --scratch kept --mount fs --stage-out out --linger 0 -- sh -c '
-		echo whole >fs/a; exec 3>fs/cut; echo half >&3; setsid sleep 600 &'`)
-	j.expect("log", "'/cut': incomplete: still open for writing on node0")
-	if j.expect("out/a", "whole"); j.read("out/cut") != "" {
+	j := newLocalJob(t) // checks that the writer is killed, and that no data is kept
+	j.run(1, `benchfs run --mount fs --stage-out out --linger 0 -- sh -c '
+		exec 4>>fs/monitor; echo line >&4; echo whole >fs/a
+		exec 3>fs/cut; echo half >&3; sync fs/cut; benchfs mv /cut /moved; setsid sleep 600 &'`)
+	j.expect("log", "'/monitor': incomplete: still open for writing on node0")
+	j.expect("log", "out/moved': incomplete")
+	j.expect("out/monitor", "line")
+	if j.expect("out/a", "whole"); j.read("out/moved") != "" {
 		t.Error("the unfinished file passes for complete")
 	}
 	if os.Geteuid() != 0 && os.WriteFile(j.dir+"/fs/late", nil, 0o600) == nil {

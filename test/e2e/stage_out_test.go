@@ -8,6 +8,7 @@ import (
 
 	"github.com/minio/minio-go/v7"
 
+	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/stage"
 )
 
@@ -87,10 +88,11 @@ func TestStageOutRemembersIncompleteFiles(t *testing.T) {
 	if err := fsys.WriteFile("/f", []byte("cut"), 0o644); err != nil {
 		t.Fatal(err)
 	}
-	for _, o := range []stage.OutOptions{{Incomplete: []string{"/f"}}, {}} {
+	info, err := fsys.Stat("/f")
+	mustSucceed(t, err)
+	for _, o := range []stage.OutOptions{{Incomplete: []uint64{uint64(filetree.Attr(info).Ino)}}, {}} {
 		r := stage.RunOut(t.Context(), fsys, []stage.Spec{{Out: true, Path: "/", External: out}}, o)[0]
-		if got := listContents(t, out); got != "f=good f~incomplete=cut" || len(r.Missing) != len(o.Incomplete) ||
-			len(r.Missing)+len(r.Notices) != 1 {
+		if got := listContents(t, out); got != "f=good f~incomplete=cut" || len(r.Missing) != 1 {
 			t.Errorf("%s, %+v", got, r)
 		}
 	}

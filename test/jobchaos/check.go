@@ -103,6 +103,15 @@ func (a attempt) names(r *result) bool {
 	})
 }
 
+// hasSetAside reports whether r was saved under another name because of an incomplete file, which no resume can repair.
+func (a attempt) hasSetAside(r *result) bool {
+	return a.isFinal() && (r.Size == 0 || a.tree.hasCopy(r))
+}
+
+func (a attempt) isFinal() bool {
+	return strings.Contains(a.output, ".benchfs-incomplete-") && !strings.Contains(a.output, "Stage-out is incomplete")
+}
+
 var unknownNamesPattern = regexp.MustCompile(`names can(not)? be known|cannot be (listed|named|known)|names .*unknown`)
 
 // checkStatus checks that a job which has exited admits to all that is missing.
@@ -124,7 +133,7 @@ func (c checker) checkStatus() {
 		} else if !a.names(r) && !excused {
 			c.report(unnamedLoss, "%s", r.Path)
 		}
-		if a.status != 0 && !resumePattern.MatchString(a.output) {
+		if a.status != 0 && (a.isFinal() || !resumePattern.MatchString(a.output)) && !a.hasSetAside(r) {
 			c.report(noAdvice, "status %d", a.status)
 		}
 	}
@@ -284,7 +293,7 @@ func (c checker) checkCleanUp(a attempt) {
 		c.report(leftBehind, "%s", left)
 	}
 	for _, node := range a.kept {
-		if a.status == 0 && !strings.Contains(a.output, node+": cannot remove") {
+		if (a.status == 0 || a.status > 0 && a.isFinal()) && !strings.Contains(a.output, node+": cannot remove") {
 			c.report(leftBehind, "%s has kept its data without a message", node)
 		}
 	}
@@ -296,13 +305,14 @@ func (c checker) checkResume() {
 	if a == nil {
 		return
 	}
-	if a.status != 0 && !c.mayLoseData() {
+	if a.status != 0 && !c.mayLoseData() && !a.isFinal() {
 		c.report(resumeFailed, "status %d", a.status)
 	}
 	for _, r := range c.listMissing(*a) {
 		switch {
 		case c.isVolatile(r):
-		case (r.done == 0 || r.Late) && a.tree.hasCopy(r) && a.names(r): // open when the job ended, so it stays aside
+		case a.isFinal() && !a.hasSetAside(r):
+			c.report(notSaved, "%s, after the resume", r.Path)
 		case a.status == 0:
 			c.report(silentLoss, "%s, after the resume", r.Path)
 		case !a.names(r) && !c.faults.disturbSeveralNodes():

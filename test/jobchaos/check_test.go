@@ -143,9 +143,10 @@ func TestCheckRecovery(t *testing.T) {
 		o.job.tree["aside"] = o.job.tree[part]
 		o.resume = &attempt{tree: o.job.tree, output: part}
 	}
-	late := journal(record{Op: opClosed, Path: part, Size: 20, Late: true})
+	final := func(o *observation) { o.resume.status, o.resume.output = 1, part+": saved as a.benchfs-incomplete-1" }
 	expect(t, "left aside", silentLoss, fullDisk, aside, lose(part), admitted)
-	expect(t, "closed too late", "", late, fullDisk, aside, lose(part), admitted)
+	expect(t, "beyond repair", "", fullDisk, aside, lose(part), admitted, final)
+	expect(t, "given up without a copy", notSaved, fullDisk, lose(part), admitted, resumeWith(1), final)
 	expect(t, "hung", hung, fullDisk, exit(statusHung, ""))
 	expect(t, "process", leftBehind, func(o *observation) { o.job.leftovers = []string{"h1: daemon"} })
 	expect(t, "data", leftBehind, func(o *observation) { o.job.kept = []string{"h1"} })

@@ -40,7 +40,6 @@ type record struct {
 	Target string   `json:",omitempty"` // makes Path a symbolic link
 	From   string   `json:",omitempty"` // makes Path a directory, which had this path before
 	Shards []string `json:",omitempty"` // the files that Path declares complete, as they were written
-	Late   bool     `json:",omitempty"` // it was closed after the command had ended
 	Error  string   `json:",omitempty"`
 }
 
@@ -116,7 +115,7 @@ func newHistory(records []record) history {
 			r.synced, r.Size = true, rec.Size
 		case opClosed:
 			r.synced = r.synced && r.Size == rec.Size
-			r.done, r.Size, r.Late = i+1, rec.Size, rec.Late
+			r.done, r.Size = i+1, rec.Size
 		case opFailed, opMisread:
 			h.errors = append(h.errors, rec)
 		}

@@ -175,7 +175,7 @@ func (w *workload) produce(r record, create func() (size int, _ error)) bool {
 		w.fail(r.Path, err)
 		return false
 	}
-	w.record(record{Op: opClosed, Path: r.Path, Size: size, Late: !isCommandRunning(".")})
+	w.record(record{Op: opClosed, Path: r.Path, Size: size})
 	return true
 }
 

@@ -152,7 +152,7 @@ func newAgent(dir *nodeDir, h *heritage, self, daemonProgram string) *agent {
 	a.mount = &mount{plan: p, program: self, dir: dir.path, heritage: h, events: &a.events}
 	ctx, cancel := context.WithCancel(context.Background())
 	var standby sync.WaitGroup
-	a.startStandby = sync.OnceFunc(func() { standby.Go(func() { h.keepStandby(ctx, self) }) })
+	a.startStandby = sync.OnceFunc(func() { standby.Go(func() { h.keepStandby(ctx, self, &a.events) }) })
 	a.dismissStandby = func() { cancel(); standby.Wait() }
 	return a
 }

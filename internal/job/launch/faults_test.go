@@ -161,25 +161,23 @@ func TestStepIsRepeatedWhileUnavailable(t *testing.T) {
 }
 
 func TestVerdictOnLeftovers(t *testing.T) {
-	type file = activity.OpenFile
-	const f, long = "/out/f", time.Minute
+	type file = activity.File
+	const f = "/out/f"
 	for name, row := range map[string]struct {
 		task              task
-		open              file
+		open              []file
 		fails, incomplete bool
 	}{
-		"idle process":      {task{Wrote: f, Idle: long}, file{Idle: long}, false, false},
-		"between two files": {task{Wrote: f, Idle: time.Second}, file{Idle: long}, true, false},
-		"appending":         {task{}, file{Path: f}, true, true},
-		"paused in a file":  {task{}, file{Path: f, Idle: long, Partial: true}, true, true},
-		"idle lock or log":  {task{}, file{Path: f, Idle: long}, false, false},
-		"idle error output": {task{Stderr: "/fs" + f}, file{Path: f, Idle: long, Partial: true}, false, false},
-		"no output yet":     {task{Stdout: "/fs" + f}, file{Path: f, Idle: long}, true, true},
-		"not staged out":    {task{Wrote: "/outer"}, file{Path: "/outer", Partial: true}, false, true},
+		"bystander":         {task{Wrote: f, Bystander: true}, nil, false, false},
+		"between two files": {task{Wrote: f}, nil, true, false},
+		"in a file":         {task{}, []file{{Path: f}}, true, true},
+		"log":               {task{}, []file{{Path: f, Appends: true}}, true, false},
+		"error output":      {task{Stderr: "/fs" + f}, []file{{Path: f}}, true, false},
+		"not staged out":    {task{Wrote: "/outer"}, []file{{Path: "/outer"}}, false, true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			a := &fakeAgent{usage: usage{Point: "/fs", Tasks: []task{row.task}}}
-			a.sealed.Flushed, a.sealed.Open = true, []file{row.open}
+			a.sealed.Flushed, a.sealed.Open = true, row.open
 			v := endJob(t, attachFakes(t, a))
 			if (len(v.files) > 0) != row.fails || (v.problems != nil) != row.fails ||
 				(v.incomplete != nil) != row.incomplete {
@@ -189,26 +187,13 @@ func TestVerdictOnLeftovers(t *testing.T) {
 	}
 }
 
-func TestComputingWriterIsNotIdle(t *testing.T) {
-	for used, want := range map[time.Duration]bool{time.Second: false, 20 * time.Second: true} {
-		n := &node{}
-		s := newSealer(&group{nodes: []*node{n}}, []stage.Spec{{Path: "/"}})
-		for _, cpu := range []time.Duration{time.Hour, time.Hour + used} {
-			s.endings[n].recordUsage(usage{Tasks: []task{{Wrote: "/f", Idle: time.Hour, CPU: cpu}}})
-		}
-		s.waited, s.endings[n].sealed.Open = 30*time.Second, []activity.OpenFile{{Path: "/f", Idle: time.Hour}}
-		if v := s.judge(); (v.problems != nil) != want || (v.incomplete != nil) != want {
-			t.Errorf("after %v of CPU time: %+v", used, v)
-		}
-	}
-}
-
 func TestManyFilesGoToAList(t *testing.T) {
 	dir, files := t.TempDir(), map[string]string{}
 	for i := range 50 {
 		files[fmt.Sprint("/f", i)] = "cut"
 	}
-	_, name, _ := strings.Cut(listFiles(files, &missingList{dirs: []string{dir}}).Error(), "All 50 are listed in ")
+	message := listFiles(files, &missingList{dirs: []string{dir}}).Error()
+	_, name, _ := strings.Cut(message, "\n  and 30 more; all are listed in ")
 	if text, err := os.ReadFile(name); bytes.Count(text, []byte(": cut\n")) != len(files) {
 		t.Errorf("list = %q, %v", text, err)
 	}

@@ -233,22 +233,21 @@ func watchSignals(ctx context.Context, signals <-chan os.Signal, log *log.Logger
 
 // finish stages out, reports and stops the cluster. Stage-out precedes the report because time may be short.
 func (j *Job) finish(ctx context.Context, s *sealer, record jobreport.Job, resume string) error {
-	var err, stageErr error
+	var err error
 	g := s.g
-	if record.Profiles, stageErr = s.saveResults(ctx); len(j.StageOut) == 0 {
-		err, stageErr = stageErr, nil
-	}
+	profiles, resumable, stageErr := s.saveResults(ctx)
+	record.Profiles = profiles
 	if j.Report != "" {
 		if e := j.writeReport(ctx, g, record); e != nil {
 			err = errors.Join(err, fmt.Errorf("write report %s: %v", j.Report, e))
 		}
 	}
 	// A resume without stage-out only inspects the data.
-	err = errors.Join(err, g.stop(stageErr != nil || j.Resume != "" && len(j.StageOut) == 0))
-	if stageErr != nil {
-		err = errors.Join(err, describeIncomplete(stageErr, resume))
+	err = errors.Join(err, g.stop(resumable || j.Resume != "" && len(j.StageOut) == 0))
+	if resumable {
+		stageErr = describeIncomplete(stageErr, resume)
 	}
-	return err
+	return errors.Join(err, stageErr)
 }
 
 func (j *Job) writeReport(ctx context.Context, g *group, record jobreport.Job) error {

@@ -77,7 +77,7 @@ func TestAgentProtocol(t *testing.T) {
 	defer dir.close()
 	credentials, err := auth.Open(auth.Files{Secret: a.plan.SecretFile})
 	must(t, err)
-	a.credentials = credentials
+	a.credentials, a.startStandby = credentials, func() {}
 	server := httptest.NewUnstartedServer(a.routes())
 	server.Listener = tls.NewListener(server.Listener, credentials.TLSConfig())
 	server.Start()

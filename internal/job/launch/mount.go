@@ -151,7 +151,7 @@ func (m *mount) query(ctx context.Context, seal bool) (mountproc.Status, error) 
 }
 
 // inspect returns the mount's open files, and a finder of the job's processes. The node need not have a mount.
-func (m *mount) inspect(ctx context.Context) (open []activity.OpenFile, f taskFinder) {
+func (m *mount) inspect(ctx context.Context) (open []activity.File, f taskFinder) {
 	if _, child, _ := m.get(); child != nil {
 		child.Signal(syscall.SIGCONT)
 		s, _ := m.query(ctx, false) // seal reports a failure

@@ -124,7 +124,7 @@ const maxPingPaths = 100
 type usage struct {
 	Point string // of the mount
 	Tasks []task
-	Open  []activity.OpenFile
+	Open  []activity.File
 }
 
 type sealResult struct {

@@ -20,8 +20,6 @@ import (
 const (
 	// minWriterWait covers files that are closed, but that the kernel has yet to release.
 	minWriterWait = time.Second
-	// idleAfter is how long a process must have left the mount alone to count as idle.
-	idleAfter = 10 * time.Second
 	// flushTimeout bounds the mounts' final commit.
 	flushTimeout = time.Minute
 	// degradedTimeout bounds the waits for writers and for that commit together while a node is lost, since both may
@@ -34,17 +32,6 @@ type ending struct {
 	usage  usage // the last one before the seal
 	sealed sealResult
 	err    error // why the mount has not confirmed its final commit
-
-	firstCPU map[int]time.Duration // of each task when it was first seen, by process ID
-}
-
-func (e *ending) recordUsage(u usage) {
-	e.usage = u
-	for _, t := range u.Tasks {
-		if _, seen := e.firstCPU[t.PID]; !seen {
-			e.firstCPU[t.PID] = t.CPU
-		}
-	}
 }
 
 // sealer ends all writing to a job's file system, and finds out which results are not complete.
@@ -53,13 +40,12 @@ type sealer struct {
 	specs   []stage.Spec // of stage-out
 	endings map[*node]*ending
 	start   time.Time
-	waited  time.Duration // for writers
 }
 
 func newSealer(g *group, specs []stage.Spec) *sealer {
 	s := &sealer{g: g, specs: specs, endings: map[*node]*ending{}, start: time.Now()}
 	for _, n := range g.nodes {
-		s.endings[n] = &ending{firstCPU: map[int]time.Duration{}}
+		s.endings[n] = &ending{}
 	}
 	return s
 }
@@ -68,18 +54,19 @@ func (s *sealer) isOutOfTime() bool { return !s.g.isWhole() && time.Since(s.star
 
 // awaitWriters waits until no node has a task or an open result, for at most timeout or until ctx is canceled.
 func (s *sealer) awaitWriters(ctx context.Context, timeout time.Duration) {
-	for announced := false; ; time.Sleep(min(10*time.Millisecond+s.waited, 500*time.Millisecond)) {
-		s.waited = time.Since(s.start)
+	var waited time.Duration
+	for announced := false; ; time.Sleep(min(10*time.Millisecond+waited, 500*time.Millisecond)) {
+		waited = time.Since(s.start)
 		_ = visitAll(s.g.nodes, requestTimeout, func(ctx context.Context, n *node) error {
 			u, err := methodInspect.insist(ctx, n, none{})
-			s.endings[n].recordUsage(u)
+			s.endings[n].usage = u
 			return err // seal reports a lost node
 		})
 		busy := s.listBusy()
-		if len(busy) == 0 || s.waited > minWriterWait && (s.waited > timeout || ctx.Err() != nil || s.isOutOfTime()) {
+		if len(busy) == 0 || waited > minWriterWait && (waited > timeout || ctx.Err() != nil || s.isOutOfTime()) {
 			return
 		}
-		if s.waited > minWriterWait && !announced {
+		if waited > minWriterWait && !announced {
 			announced = true
 			s.g.log.Printf("waiting up to %v for %s", timeout.Round(time.Second), abbreviate(busy))
 		}
@@ -92,7 +79,7 @@ func (s *sealer) listBusy() (busy []string) {
 		for _, t := range u.Tasks {
 			busy = append(busy, fmt.Sprintf("%s (process %d on %s)", t.Name, t.PID, n.Node))
 		}
-		if slices.ContainsFunc(u.Open, func(f activity.OpenFile) bool { return s.isResult(f.Path) }) {
+		if slices.ContainsFunc(u.Open, func(f activity.File) bool { return s.isResult(f.Path) }) {
 			busy = append(busy, "open files on "+n.Node)
 		}
 	}
@@ -135,11 +122,12 @@ func (s *sealer) seal(abort context.Context) {
 
 // verdict is what the mounts' endings mean for the results.
 type verdict struct {
-	problems   []error           // each fails the job
-	files      map[string]string // why each of these paths fails the job
-	incomplete []string          // all that are known to be cut short, since a result may link to any
-	warnings   []string
-	profiles   map[string][]byte // by node
+	problems    []error           // each fails the job
+	files       map[string]string // why each of these paths fails the job
+	incomplete  []uint64          // inodes that may be cut short, wherever they are, since a result may link to any
+	unconfirmed bool              // a mount has failed, so the nodes may have more than stage-out has seen
+	warnings    []string
+	profiles    map[string][]byte // by node
 }
 
 func (s *sealer) judge() *verdict {
@@ -156,6 +144,7 @@ func (s *sealer) judge() *verdict {
 }
 
 func (s *sealer) judgeCommit(v *verdict, node string, e *ending) {
+	v.unconfirmed = v.unconfirmed || e.err != nil || e.sealed.Loss != ""
 	switch {
 	case e.err != nil:
 		v.problems = append(v.problems, fmt.Errorf("%s: its mount has not confirmed its last changes (%v), and not "+
@@ -169,56 +158,45 @@ func (s *sealer) judgeCommit(v *verdict, node string, e *ending) {
 			v.files[name] = "may be missing or incomplete: " + node + " was changing it"
 		}
 	}
-	for _, name := range e.sealed.Failed {
-		if s.isResult(name) {
-			v.files[name] = "incomplete: close or fsync failed on " + node
+	for _, f := range e.sealed.Failed {
+		if v.incomplete = append(v.incomplete, f.Ino); s.isResult(f.Path) {
+			v.files[f.Path] = "incomplete: close or fsync failed on " + node
 		}
 	}
-	v.incomplete = append(v.incomplete, e.sealed.Failed...)
 }
 
+// judgeWriters fails the job for any writer of results that is left: nothing tells one that has finished from one
+// that sleeps or waits for a GPU.
 func (s *sealer) judgeWriters(v *verdict, node string, e *ending) {
-	idle, active := min(s.waited, idleAfter), false
+	files := map[string]string{}
 	var left []string
-	computed := map[string]bool{} // the last files of tasks that have kept a CPU busy
 	for _, t := range e.usage.Tasks {
-		if t.CPU-e.firstCPU[t.PID] > s.waited/4 {
-			computed[t.Wrote] = true
+		if left = append(left, fmt.Sprintf("%s (process %d)", t.Name, t.PID)); !t.Bystander {
+			files[t.Wrote] = "the last file of a writer that was still running on " + node
 		}
-		if s.isResult(t.Wrote) && (t.Idle < idle || computed[t.Wrote]) {
-			v.files[t.Wrote], active = "the last file of a writer that was still at work on "+node, true
-		}
-		left = append(left, fmt.Sprintf("%s (process %d)", t.Name, t.PID))
 	}
 	for _, f := range e.sealed.Open {
-		isLog := slices.ContainsFunc(e.usage.Tasks, func(t task) bool { return t.Stderr == e.usage.Point+f.Path })
-		// A program such as sort writes nothing until it has finished.
-		isOutput := slices.ContainsFunc(e.usage.Tasks, func(t task) bool { return t.Stdout == e.usage.Point+f.Path })
-		unfinished := f.Idle < idle || computed[f.Path] || (f.Partial || isOutput) && !isLog
-		if unfinished {
-			v.incomplete = append(v.incomplete, f.Path)
-		}
-		switch {
-		case !s.isResult(f.Path):
-		case unfinished:
-			v.files[f.Path], active = "incomplete: still open for writing on "+node, true
-		default:
-			v.warnings = append(v.warnings,
-				fmt.Sprintf("%s: %s is still open, but idle; copying it as it is", node, filetree.Quote(f.Path)))
+		files[f.Path] = "incomplete: still open for writing on " + node
+		// The start of a log is of use, and no marker refers to it. So it keeps its name, and holds nothing back.
+		isStderr := func(t task) bool { return t.Stderr == e.usage.Point+f.Path }
+		if !f.Appends && !slices.ContainsFunc(e.usage.Tasks, isStderr) {
+			v.incomplete = append(v.incomplete, f.Ino)
 		}
 	}
+	maps.DeleteFunc(files, func(name, _ string) bool { return !s.isResult(name) })
+	maps.Copy(v.files, files)
 	if len(left) > 0 {
 		v.warnings = append(v.warnings, fmt.Sprintf("%s: no longer waiting for %s", node, abbreviate(left)))
 	}
-	if active {
+	if len(files) > 0 {
 		v.problems = append(v.problems, fmt.Errorf("%s: a background process had not finished writing. "+
-			"Let the command wait for it, or raise --linger", node))
+			"Let the command wait for it or stop it, or raise --linger", node))
 	}
 }
 
-// saveResults seals the mounts and stages out. It returns their I/O profiles by node, and nil only if everything that
-// the job has closed is at its destination.
-func (s *sealer) saveResults(ctx context.Context) (profiles map[string][]byte, _ error) {
+// saveResults seals the mounts and stages out. It returns their I/O profiles by node, whether a resume could save more,
+// and nil only if everything that the job has closed is at its destination.
+func (s *sealer) saveResults(ctx context.Context) (profiles map[string][]byte, resumable bool, _ error) {
 	var v *verdict
 	var stageErr error
 	_ = s.g.retryAfterFaults(ctx, "stage-out", 0, func() error {
@@ -227,14 +205,15 @@ func (s *sealer) saveResults(ctx context.Context) (profiles map[string][]byte, _
 		for _, warning := range v.warnings {
 			s.g.log.Print(warning)
 		}
-		stageErr = s.g.stageOut(ctx, s.specs, v.incomplete...)
+		resumable, stageErr = s.g.stageOut(ctx, s.specs, v.incomplete)
 		err := stageErr
 		for _, e := range s.endings {
 			err = cmp.Or(err, e.err)
 		}
 		return err
 	})
-	return v.profiles, errors.Join(stageErr, errors.Join(v.problems...), listFiles(v.files, newMissingList()))
+	err := errors.Join(stageErr, errors.Join(v.problems...), listFiles(v.files, newMissingList()))
+	return v.profiles, len(s.specs) > 0 && (resumable || v.unconfirmed), err
 }
 
 // listFiles returns an error that gives each path with its reason, or nil if there are none.
@@ -246,11 +225,7 @@ func listFiles(files map[string]string, list *missingList) error {
 	if len(lines) == 0 {
 		return nil
 	}
-	if len(lines) > maxMissingNamed && list.save(strings.Join(lines, "\n")) {
-		lines = append(lines[:maxMissingNamed], fmt.Sprintf("  All %d are listed in %s", len(lines), list.name))
-	}
-	const advice = "check these files, which a resume cannot repair:\n"
-	return errors.New(advice + strings.Join(lines, "\n"))
+	return errors.New(list.shorten("check these files, which a resume cannot repair:\n" + strings.Join(lines, "\n")))
 }
 
 // describeIncomplete does not wrap err, because cancellation must not hide the text.

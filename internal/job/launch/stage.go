@@ -7,6 +7,7 @@ import (
 	"log"
 	"os"
 	"path/filepath"
+	"strings"
 	"time"
 
 	"github.com/dustin/go-humanize/english"
@@ -63,9 +64,9 @@ func (g *group) stage(ctx context.Context, spec stage.Spec) error {
 	return err
 }
 
-// stageOut attempts every transfer, even if one fails. incomplete holds the absolute paths in BenchFS of the files
-// that still had a writer: the error names them, and they do not get their names at the destination.
-func (g *group) stageOut(ctx context.Context, specs []stage.Spec, incomplete ...string) (err error) {
+// stageOut attempts every transfer, even if one fails, and reports whether another attempt could save more. For
+// incomplete, see [stage.OutOptions].
+func (g *group) stageOut(ctx context.Context, specs []stage.Spec, incomplete []uint64) (resumable bool, err error) {
 	logs := make([]*transferLog, len(specs))
 	for i, spec := range specs {
 		logs[i] = newTransferLog(g.log, "stage-out to "+spec.External)
@@ -85,9 +86,13 @@ func (g *group) stageOut(ctx context.Context, specs []stage.Spec, incomplete ...
 		missing, err = append(missing, r.Missing...), errors.Join(err, r.Failure)
 	}
 	if list.remove(); len(missing) == 0 {
-		return err
+		return err != nil, err
 	}
-	return errors.Join(err, errors.New(list.describe(missing)))
+	text := list.describe(missing)
+	if resumable = err != nil || !missing.IsFinal(); !resumable {
+		text += "\nAll of these were saved under other names. Check them, and rename those that you want."
+	}
+	return resumable, errors.Join(err, errors.New(text))
 }
 
 // maxMissingNamed is how many missing files a message names.
@@ -105,12 +110,19 @@ func newMissingList() *missingList {
 
 // describe returns a message that names the files, or some of them and the list.
 func (l *missingList) describe(m stage.MissingError) string {
-	text := m.Error()
-	if len(m) > maxMissingNamed && l.save(text) {
-		text = fmt.Sprintf("%s; all are listed in %s", m.Summarize(maxMissingNamed), l.name)
-	}
+	text := l.shorten(m.Error())
 	if m.NeedsNode() {
 		text += "\nIf the node returns with its disk, resume with it."
+	}
+	return text
+}
+
+// shorten takes a heading and a line for each file. If those are too many, it moves them to the list.
+func (l *missingList) shorten(text string) string {
+	lines := strings.SplitAfter(text, "\n")
+	if files := len(lines) - 1; files > maxMissingNamed && l.save(text) {
+		return fmt.Sprintf("%s  and %d more; all are listed in %s",
+			strings.Join(lines[:1+maxMissingNamed], ""), files-maxMissingNamed, l.name)
 	}
 	return text
 }

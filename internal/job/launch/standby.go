@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"slices"
+	"sync"
 	"syscall"
 	"time"
 
@@ -79,7 +80,8 @@ func (h *heritage) loadPlan() (p plan, err error) {
 }
 
 // keepStandby runs a standby, and replaces it if it dies, until ctx is canceled.
-func (h *heritage) keepStandby(ctx context.Context, program string) {
+func (h *heritage) keepStandby(ctx context.Context, program string, events *eventLog) {
+	var warning sync.Once
 	for ; ctx.Err() == nil; periodic.Sleep(ctx, 200*time.Millisecond) {
 		cmd := exec.Command(program, "standby")
 		cmd.Stdout = os.Stdout // see stepScript
@@ -88,6 +90,7 @@ func (h *heritage) keepStandby(ctx context.Context, program string) {
 		}
 		c, err := localcluster.StartChild(cmd)
 		if err != nil {
+			warning.Do(func() { events.add(fmt.Sprintf("cannot start a standby for its agent: %v; retrying", err)) })
 			continue
 		}
 		select {

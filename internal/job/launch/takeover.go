@@ -110,15 +110,16 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	g.log.SetOutput(out)
 	g.log.Printf("'benchfs run' is gone; %s continues with stage-out. If it does not finish, %s", p.Node, t.Resume)
 	ctx, s := context.Background(), newSealer(g, t.StageOut)
+	resumable := true
 	if s.awaitWriters(ctx, p.Grace); !t.SeesProbes {
 		err = errors.New("cannot stage out: this node does not share the destination with the launching host")
 	} else if err = g.connect(ctx); err == nil {
-		_, err = s.saveResults(ctx)
+		_, resumable, err = s.saveResults(ctx)
 	}
-	if s.seal(ctx); err != nil {
+	if s.seal(ctx); resumable {
 		err = describeIncomplete(err, t.Resume)
 	}
-	if err = errors.Join(g.stop(err != nil), err); err != nil {
+	if err = errors.Join(g.stop(resumable), err); err != nil {
 		g.log.Print(err)
 	}
 	return true

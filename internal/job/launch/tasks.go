@@ -19,12 +19,11 @@ import (
 type task struct {
 	PID    int
 	Name   string
-	Stderr string        // the file's path on the node
-	Stdout string        // likewise, unless it appends
-	CPU    time.Duration // used so far
-	// Wrote is the latest file that it, a child or its session has opened for writing, if any, and Idle the time since.
+	Stderr string // the file's path on the node
+	// Wrote is the latest file that it, a child or its session has opened for writing, if any.
 	Wrote string
-	Idle  time.Duration
+	// Bystander is set if only the rest of its session has written, and not lately. An ssh-agent is one.
+	Bystander bool
 
 	owned bool // certainly a part of the job, so it ends with it
 }
@@ -99,14 +98,9 @@ func (f taskFinder) inspect(stat procfs.ProcStat, inNewSession bool) (t task, ok
 	if unix.Stat(dir+"/environ", &file) != nil || int(file.Uid) != os.Geteuid() {
 		return t, false
 	}
-	t = task{PID: stat.PID, Name: stat.Comm, Stdout: findStdout(dir), CPU: time.Duration(stat.UTime+stat.STime) * tick}
+	t = task{PID: stat.PID, Name: stat.Comm}
 	t.Stderr, _ = os.Readlink(dir + "/fd/2") // it may exit at any time
-	for _, w := range f.writers {
-		isParent := w.Parent == stat.PID && w.Session == stat.Session // unlike sshd
-		if w.PID == stat.PID || isParent || w.Session == stat.Session && inNewSession {
-			t.Wrote, t.Idle = w.Path, w.Idle
-		}
-	}
+	t.Wrote, t.Bystander = f.findLastFile(stat, inNewSession)
 	env, _ := os.ReadFile(dir + "/environ")
 	if isOtherSlurmJob(env) {
 		return t, t.Wrote != ""
@@ -123,14 +117,20 @@ func (f taskFinder) inspect(stat procfs.ProcStat, inNewSession bool) (t task, ok
 	return t, strings.Contains(string(line)+cwd+"/", f.mount.Point+"/")
 }
 
-// findStdout returns task.Stdout, given the process's directory in /proc.
-func findStdout(dir string) (name string) {
-	var pos, flags int64
-	info, _ := os.ReadFile(dir + "/fdinfo/1") // it may exit at any time
-	if _, err := fmt.Sscanf(string(info), "pos: %d\nflags: %o", &pos, &flags); err == nil && flags&unix.O_APPEND == 0 {
-		name, _ = os.Readlink(dir + "/fd/1")
+// idleAfter is how long a session must have opened no file to count as idle.
+const idleAfter = 10 * time.Second
+
+// findLastFile returns task.Wrote and task.Bystander.
+func (f taskFinder) findLastFile(stat procfs.ProcStat, inNewSession bool) (name string, bystander bool) {
+	for _, w := range slices.Backward(f.writers) {
+		if w.PID == stat.PID || w.Parent == stat.PID && w.Session == stat.Session { // unlike sshd
+			return w.Path, false
+		}
+		if name == "" && w.Session == stat.Session && inNewSession {
+			name, bystander = w.Path, w.Idle > idleAfter
+		}
 	}
-	return name
+	return name, bystander
 }
 
 // kill ends the job's processes, including those that they start meanwhile.

@@ -7,6 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/prometheus/procfs"
+
 	"github.com/benchfs/benchfs/internal/mount/activity"
 )
 
@@ -51,10 +53,17 @@ func TestReusedProcessIDIsNoTask(t *testing.T) {
 	}
 }
 
-func TestTaskOutputExcludesLogs(t *testing.T) {
-	for script, want := range map[string]string{"exec >/dev/zero": "/dev/zero", "exec >>/dev/zero": ""} {
-		if got := findTask(taskFinder{entry: "JOB=a"}, startTask(t, script, "JOB=a")); got.Stdout != want {
-			t.Errorf("%s: %+v", script, got)
+func TestOnlyWritersCountHoweverIdle(t *testing.T) {
+	for w, want := range map[activity.Writer]bool{
+		{PID: 7, Idle: time.Hour}:    false,
+		{Parent: 7, Idle: time.Hour}: false,
+		{PID: 8, Idle: time.Second}:  false,
+		{PID: 8, Idle: time.Hour}:    true,
+	} {
+		w.Path, w.Session = "/f", 5
+		f := taskFinder{writers: []activity.Writer{w}}
+		if name, got := f.findLastFile(procfs.ProcStat{PID: 7, Session: 5}, true); name != "/f" || got != want {
+			t.Errorf("%+v: file %q, bystander = %t", w, name, got)
 		}
 	}
 }

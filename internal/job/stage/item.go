@@ -22,7 +22,6 @@ type item struct {
 	leftover  string           // see job.leftover
 	tracked   bool             // the destination is within a source of stage-in
 	contested bool             // both sides have changed, possibly in the same way
-	reported  bool             // an earlier run has found it incomplete
 
 	completed posix.Time // see findCompletion
 	visible   posix.Time // when it also had its whole path
@@ -167,12 +166,12 @@ func (it *item) conclude(r *OutResult) {
 	switch {
 	case !it.published:
 		r.Missing = append(r.Missing, Missing{Path: m.Path, Err: cmp.Or(it.err, errInterrupted)})
-	case it.reported: // no resume can do better, and one that fails would keep the nodes' data for good
-		r.Notices = append(r.Notices, Missing{m.Path, errIncomplete, m.SavedAs}.String())
 	case it.aside == asideIncomplete:
 		m.Err = errIncomplete
 	case it.aside == asideHeld || it.dir.isHidden():
 		m.Err = errHeld
+	case at != it.path() && (it.dir.behindLink || it.old != nil && it.old.isSymlink() && !it.isSymlink()):
+		m.Err = errBehindLink
 	case at != it.path():
 		const format = "conflict: %s was changed on both sides; the version from BenchFS is saved as %s"
 		x.update(func(p *Progress) { p.Conflicts++ })

@@ -3,7 +3,6 @@ package stage
 import (
 	"cmp"
 	"errors"
-	"fmt"
 	"slices"
 	"strings"
 
@@ -15,6 +14,7 @@ import (
 var (
 	errIncomplete  = errors.New("incomplete, since it was still being written")
 	errHeld        = errors.New("held back, since it may belong with a missing file")
+	errBehindLink  = errors.New("behind a symbolic link, which stage-out does not follow")
 	errInterrupted = errors.New("not copied, since stage-out was interrupted")
 )
 
@@ -37,19 +37,13 @@ func (m Missing) String() string {
 // MissingError lists all that a stage-out has not published.
 type MissingError []Missing
 
-// Error has a line for each file.
-func (e MissingError) Error() string { return e.Summarize(len(e)) }
-
-// Summarize is like Error, but names at most limit files, with causes before their consequences.
-func (e MissingError) Summarize(limit int) string {
+// Error has a line for each file, with causes before their consequences.
+func (e MissingError) Error() string {
 	rank := func(m Missing) int { return slices.Index([]error{errHeld, errInterrupted}, m.Err) }
 	sorted := slices.SortedStableFunc(slices.Values(e), func(a, b Missing) int { return cmp.Compare(rank(a), rank(b)) })
 	lines := []string{english.Plural(len(e), "file is", "files are") + " missing or incomplete at the destination:"}
-	for _, m := range sorted[:min(limit, len(e))] {
+	for _, m := range sorted {
 		lines = append(lines, m.String())
-	}
-	if len(e) > limit {
-		lines = append(lines, fmt.Sprintf("and %d more", len(e)-limit))
 	}
 	return strings.Join(lines, "\n  ")
 }
@@ -57,4 +51,9 @@ func (e MissingError) Summarize(limit int) string {
 // NeedsNode reports whether a file is missing because a node is down.
 func (e MissingError) NeedsNode() bool {
 	return slices.ContainsFunc(e, func(m Missing) bool { return m.Err == errOffline })
+}
+
+// IsFinal reports whether all files have been copied, although under other names, and another run would do no better.
+func (e MissingError) IsFinal() bool {
+	return !slices.ContainsFunc(e, func(m Missing) bool { return m.SavedAs == "" && m.Err != errHeld })
 }

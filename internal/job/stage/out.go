@@ -19,9 +19,9 @@ const nodeGrace = 5 * time.Second
 // OutOptions are the settings of [RunOut]. All are optional.
 type OutOptions struct {
 	Workers []Worker // as for [Run]
-	// Incomplete holds the absolute paths in BenchFS of files that still had a writer. This run and later ones save
-	// them under other names, until they change. Only this run counts them as missing.
-	Incomplete []string
+	// Incomplete holds the inode numbers of files that still had a writer. This run and later ones save them under
+	// other names and count them as missing, until they change.
+	Incomplete []uint64
 	Report     func(spec int, p Progress) // as for [Run], for each element of specs
 	// OnOffline gets the files that need a node that is down, before any copying, in case time runs out.
 	OnOffline func(MissingError)
@@ -111,7 +111,8 @@ func findGaps(items []*item) (offline MissingError) {
 	}
 	_ = g.Wait() // no call fails
 	for _, it := range items {
-		if it.err != nil || it.aside == asideIncomplete {
+		isLock := it.Size == 0 && (it.old == nil || it.old.Size == 0) // or at least no finished shard
+		if it.err != nil || it.aside == asideIncomplete && !isLock {
 			it.addGap()
 		}
 		if it.err == errOffline {

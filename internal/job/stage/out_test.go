@@ -95,6 +95,9 @@ func TestOutWithDeadNode(t *testing.T) {
 					time.AfterFunc(3*time.Second, func() { c.down.Store(true) })
 					r := exportFiles(t.Context(), c, OutOptions{OnOffline: func(MissingError) { early = true }})
 					checkExported(t, tt.want)
+					if r.Missing.IsFinal() {
+						t.Error("a resume is not advised")
+					}
 					if !r.Missing.NeedsNode() || len(r.Missing) != 1+strings.Count(tt.want, "~") || early != known ||
 						time.Since(start) > 2*nodeGrace {
 						t.Errorf("after %v, warned early: %v, %v", time.Since(start), early, r.Err())
@@ -139,8 +142,8 @@ func TestInterruptedOutPublishesAPrefixAndNamesTheRest(t *testing.T) {
 
 func TestOutNamesFilesWithoutDestination(t *testing.T) {
 	createInOrder(t, "dst=file src/a=1 src/d/b=2 src/d/c=3")
-	text := exportFiles(t.Context(), newFakeCluster(false, false), OutOptions{}).Missing.Summarize(2)
-	if !regexp.MustCompile(`^3 files.*\n.*/dst/a': .*\n.*/dst/d/b': .*\n  and 1 more$`).MatchString(text) {
+	text := exportFiles(t.Context(), newFakeCluster(false, false), OutOptions{}).Missing.Error()
+	if !regexp.MustCompile(`^3 files.*\n.*/dst/a': .*\n.*/dst/d/b': .*\n.*/dst/d/c': .*$`).MatchString(text) {
 		t.Error(text)
 	}
 }
@@ -166,10 +169,43 @@ func TestInFailsIfAnOutageLosesTheBaseline(t *testing.T) {
 	}
 }
 
+func markIncomplete(t *testing.T, name string) OutOptions {
+	info, err := os.Stat(name)
+	must(t, err)
+	return OutOptions{Incomplete: []uint64{uint64(filetree.Attr(info).Ino)}}
+}
+
+func TestOutWithIncompleteFileIsFinal(t *testing.T) {
+	for data, want := range map[string]string{"half": "done~held=1 f~incomplete=half", "": "done=1 f~incomplete="} {
+		createInOrder(t, "src/f="+data+" src/done=1")
+		r := exportFiles(t.Context(), newFakeCluster(false, false), markIncomplete(t, "src/f"))
+		if checkExported(t, want); len(r.Missing) != strings.Count(want, "~") || !r.Missing.IsFinal() {
+			t.Errorf("error = %v, final = %t", r.Err(), r.Missing.IsFinal())
+		}
+	}
+}
+
+func TestOutNamesChangesBehindLinks(t *testing.T) {
+	createInOrder(t, "dst/code=1 far/d/old=1 far/f=1")
+	must(t, os.Symlink("../far/d", "dst/d"), os.Symlink("../far/f", "dst/f"))
+	_, err := runStaging(t.Context(), Spec{Path: getWorkDir() + "/src", External: getWorkDir() + "/dst"})
+	must(t, err, exportFiles(t.Context(), newFakeCluster(false, false), OutOptions{}).Err())
+	must(t, os.WriteFile("src/d/new", []byte("22"), 0o644), os.WriteFile("src/f", []byte("22"), 0o644))
+	r := exportFiles(t.Context(), newFakeCluster(false, false), OutOptions{})
+	if checkFiles(t, "far", "d/old=1", "f=1"); len(r.Missing) != 2 {
+		t.Errorf("error = %v, want both files named", r.Err())
+	}
+	for _, m := range r.Missing {
+		if data, err := os.ReadFile(m.SavedAs); m.Err != errBehindLink || string(data) != "22" {
+			t.Errorf("%v: the copy holds %q, %v", m, data, err)
+		}
+	}
+}
+
 func TestOutFindsIncompleteFileBehindLinks(t *testing.T) {
 	createInOrder(t, "src/whole=1 work/f=half")
 	must(t, os.Symlink("../work/f", "src/soft"), os.Link("work/f", "src/hard"))
-	o := OutOptions{Incomplete: []string{getWorkDir() + "/work/f", "/removed"}}
+	o := markIncomplete(t, "work/f")
 	if r := exportFiles(t.Context(), newFakeCluster(false, false), o); len(r.Missing) != 2 {
 		t.Errorf("error = %v, want both links named", r.Err())
 	}

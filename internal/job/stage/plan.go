@@ -27,8 +27,7 @@ type outPlan struct {
 // planner lists both sides of an export, and compares them with the baseline.
 type planner struct {
 	*export
-	incomplete map[string]bool // see OutOptions
-	cutFiles   sync.Map        // their fileIDs, as keys
+	incomplete map[uint64]bool // see OutOptions
 	limit      filetree.Pool
 	group      errgroup.Group
 
@@ -36,33 +35,13 @@ type planner struct {
 	temps map[string][]entry // of earlier runs, by nameTag
 }
 
-func newPlanner(x *export, incomplete []string) *planner {
+func newPlanner(x *export, incomplete []uint64) *planner {
 	p := &planner{export: x, limit: filetree.NewPool(concurrentDirs)}
-	p.incomplete, p.temps, p.dirs = map[string]bool{}, map[string][]entry{}, map[string]*outDir{}
-	for _, name := range incomplete {
-		p.incomplete[name] = true
+	p.incomplete, p.temps, p.dirs = map[uint64]bool{}, map[string][]entry{}, map[string]*outDir{}
+	for _, ino := range incomplete {
+		p.incomplete[ino] = true
 	}
-	p.identifyIncomplete()
 	return p
-}
-
-// identifyIncomplete sets cutFiles, since links may lead to those files under other names.
-func (p *planner) identifyIncomplete() {
-	if len(p.incomplete) == 0 || p.local.isDegraded(p.ctx) { // a lookup might wait for the dead node
-		return
-	}
-	var g errgroup.Group
-	g.SetLimit(concurrentLookups)
-	for name := range p.incomplete {
-		g.Go(func() error {
-			info, err := p.local.fs.WithContext(p.ctx).Lstat(name)
-			if err == nil {
-				p.cutFiles.Store(p.src.(*tree).newEntry("", info).id, nil)
-			}
-			return err
-		})
-	}
-	_ = g.Wait() // such a file is still recognized by its path
 }
 
 func (p *planner) walk(top entry, base *baseline) {
@@ -162,6 +141,7 @@ func (p *planner) planDir(parent *outDir, e entry, find func(string) *entry) *ou
 	_, wasStaged := d.base.find(external, internal)
 	d.tracked = parent.tracked || wasStaged
 	old := find(d.final)
+	d.behindLink = parent.behindLink || old != nil && old.isSymlink()
 	if old != nil && !old.Mode.IsDir() && d.tracked {
 		d.final = asideConflict.name(e)
 		old = find(d.final)
@@ -188,11 +168,9 @@ func (p *planner) planFile(d *outDir, e entry, find func(string) *entry) *item {
 	cut := newRecord(incompletePath+it.source, "", entry{}, e)
 	r, wasStaged := d.base.find(p.locate(e))
 	it.tracked = d.tracked || wasStaged
-	_, isCut := p.cutFiles.Load(e.id)
-	isCut = isCut || p.incomplete[it.source]
 	switch known, _ := d.base.findHashed(cut.external, cut.internal); {
-	case isCut || known == cut:
-		it.aside, it.reported = asideIncomplete, !isCut
+	case p.incomplete[uint64(e.id.ino)] || known == cut:
+		it.aside = asideIncomplete
 		d.base.add(cut)
 	case it.old == nil && wasStaged: // deleted there, and changed here
 		it.aside = asideConflict

@@ -42,8 +42,7 @@ func (f *tracked) addEntry(dir uint64, name string, request func() fuse.Status) 
 	return f.changeThen(request, func() { f.t.update(func() { f.t.journal.add(f.t.names.join(dentry{dir, name})) }) })
 }
 
-func (f *tracked) write(handle uint64, request func() (uint32, fuse.Status)) (n uint32, status fuse.Status) {
-	f.t.recordWrite(handle)
+func (f *tracked) write(request func() (uint32, fuse.Status)) (n uint32, status fuse.Status) {
 	status = f.change(func() fuse.Status {
 		n, status = request()
 		return status
@@ -64,30 +63,19 @@ func (f *tracked) Open(c <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fu
 		func() { f.t.recordOpen(in.Pid, in.NodeId, out.Fh, in.Flags) })
 }
 
-func (f *tracked) Read(c <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadResult, fuse.Status) {
-	if in.ReadFlags&fuse.READ_LOCKOWNER == 0 { // a page fault is all that the mount sees of a mapped store
-		f.t.recordWrite(in.Fh)
-	}
-	return f.RawFileSystem.Read(c, in, buf)
-}
-
 func (f *tracked) Write(c <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, fuse.Status) {
-	return f.write(in.Fh, func() (uint32, fuse.Status) { return f.RawFileSystem.Write(c, in, data) })
+	return f.write(func() (uint32, fuse.Status) { return f.RawFileSystem.Write(c, in, data) })
 }
 
 func (f *tracked) CopyFileRange(c <-chan struct{}, in *fuse.CopyFileRangeIn) (uint32, fuse.Status) {
-	return f.write(in.FhOut, func() (uint32, fuse.Status) { return f.RawFileSystem.CopyFileRange(c, in) })
+	return f.write(func() (uint32, fuse.Status) { return f.RawFileSystem.CopyFileRange(c, in) })
 }
 
 func (f *tracked) Fallocate(c <-chan struct{}, in *fuse.FallocateIn) fuse.Status {
-	f.t.recordWrite(in.Fh)
 	return f.change(func() fuse.Status { return f.RawFileSystem.Fallocate(c, in) })
 }
 
 func (f *tracked) SetAttr(c <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) fuse.Status {
-	if in.Valid&fuse.FATTR_FH != 0 {
-		f.t.recordWrite(in.Fh)
-	}
 	return f.change(func() fuse.Status { return f.RawFileSystem.SetAttr(c, in, out) })
 }
 
@@ -104,7 +92,7 @@ func (f *tracked) checkFlush(handle uint64, status fuse.Status) fuse.Status {
 	if !status.Ok() && status != fuse.EINTR {
 		f.t.updateFile(handle, func(file *openFile) {
 			if name := f.t.names.findPath(file.node); name != "" {
-				f.t.failed[name] = true
+				f.t.failed[name] = file.node
 			}
 		})
 	}

@@ -6,7 +6,6 @@ import (
 	"bytes"
 	"fmt"
 	"io"
-	"maps"
 	"os"
 	"slices"
 	"strings"
@@ -20,17 +19,16 @@ import (
 
 // Report describes a mount's writers at one moment.
 type Report struct {
-	Open    []OpenFile // for writing, and not unlinked
-	Writers []Writer   // the latest ones, which may have exited
-	Failed  []string   // files whose close or fsync failed, and that were not replaced since
+	Open    []File   // for writing, and not unlinked
+	Writers []Writer // the latest ones, which may have exited
+	Failed  []File   // their close or fsync failed, and they were not replaced since
 }
 
-// OpenFile is a file that is open for writing.
-type OpenFile struct {
-	Path string
-	Idle time.Duration // since it was opened or written
-	// Partial is set once it has been modified other than with O_APPEND, which sets it apart from a log or a lock.
-	Partial bool
+// File is a file that a caller has opened for writing.
+type File struct {
+	Path    string // as this mount knows it; another may have renamed it
+	Ino     uint64
+	Appends bool // opened with O_APPEND
 }
 
 // Writer is a process that has opened a file for writing.
@@ -45,9 +43,8 @@ type Writer struct {
 const maxWriters = 256
 
 type openFile struct {
-	node             uint64
-	used             time.Time
-	appends, partial bool
+	node    uint64
+	appends bool
 }
 
 // Tracker records the changes through one mount. It is safe for concurrent use.
@@ -58,14 +55,14 @@ type Tracker struct {
 	names   names
 	open    map[uint64]*openFile           // by FUSE file handle
 	writers *simplelru.LRU[uint32, Writer] // by thread
-	failed  map[string]bool
+	failed  map[string]uint64              // nodes by path
 	journal journal
 }
 
 // New returns a tracker for a mount of the directory root. It keeps the paths that may have uncommitted changes in
 // file, where [ReadJournal] finds them even if this process is killed.
 func New(root string, file io.WriterAt) *Tracker {
-	t := &Tracker{names: newNames(root), open: map[uint64]*openFile{}, failed: map[string]bool{}}
+	t := &Tracker{names: newNames(root), open: map[uint64]*openFile{}, failed: map[string]uint64{}}
 	t.journal = journal{file: file, rounds: map[string]int{}}
 	t.writers, _ = simplelru.NewLRU[uint32, Writer](maxWriters, nil) // the size is valid
 	return t
@@ -107,13 +104,16 @@ func (t *Tracker) Seal() Report {
 }
 
 func (t *Tracker) reportLocked() Report {
-	r := Report{Writers: t.writers.Values(), Failed: slices.Sorted(maps.Keys(t.failed))}
+	r := Report{Writers: t.writers.Values()}
+	for name, node := range t.failed {
+		r.Failed = append(r.Failed, File{Path: name, Ino: node})
+	}
 	for i, w := range r.Writers {
 		r.Writers[i].Idle = time.Since(w.opened)
 	}
 	for _, f := range t.open {
 		if name := t.names.findPath(f.node); name != "" {
-			r.Open = append(r.Open, OpenFile{Path: name, Idle: time.Since(f.used), Partial: f.partial})
+			r.Open = append(r.Open, File{Path: name, Ino: f.node, Appends: f.appends})
 		}
 	}
 	return r
@@ -134,8 +134,8 @@ func (t *Tracker) Trim(commit func() (lost bool, err error)) {
 	}
 	t.update(func() {
 		r := t.reportLocked()
-		keep := r.Failed
-		for _, f := range r.Open {
+		var keep []string
+		for _, f := range slices.Concat(r.Failed, r.Open) {
 			keep = append(keep, f.Path)
 		}
 		t.journal.trim(round, lost, keep)
@@ -151,7 +151,7 @@ func (t *Tracker) recordOpen(tid uint32, node, handle uint64, flags uint32) {
 	t.update(func() {
 		w.Path, w.opened = t.names.findPath(node), time.Now()
 		t.writers.Add(tid, w)
-		t.open[handle] = &openFile{node: node, used: w.opened, appends: flags&syscall.O_APPEND != 0}
+		t.open[handle] = &openFile{node: node, appends: flags&syscall.O_APPEND != 0}
 		if t.journal.add(w.Path); flags&syscall.O_TRUNC != 0 {
 			delete(t.failed, w.Path)
 		}
@@ -177,10 +177,6 @@ func (t *Tracker) updateFile(handle uint64, f func(*openFile)) {
 	})
 }
 
-func (t *Tracker) recordWrite(handle uint64) {
-	t.updateFile(handle, func(f *openFile) { f.used, f.partial = time.Now(), !f.appends })
-}
-
 func (t *Tracker) recordRename(from, to dentry, exchange bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -191,14 +187,14 @@ func (t *Tracker) recordRename(from, to dentry, exchange bool) {
 	} else {
 		delete(t.failed, newPath)
 	}
-	failed := map[string]bool{}
-	for name := range t.failed {
+	failed := map[string]uint64{}
+	for name, node := range t.failed {
 		if strings.HasPrefix(name+"/", oldPath+"/") {
 			name = newPath + name[len(oldPath):]
 		} else if exchange && strings.HasPrefix(name+"/", newPath+"/") {
 			name = oldPath + name[len(newPath):]
 		}
-		failed[name] = true
+		failed[name] = node
 	}
 	t.failed = failed
 	t.journal.add(newPath)

@@ -95,7 +95,7 @@ func TestReportFollowsRenamesAndUnlinks(t *testing.T) {
 	f.fs.Rename(nil, &fuse.RenameIn{InHeader: inDir, Newdir: inDir.NodeId}, "tmp", "file")
 	f.fs.Rename(nil, &fuse.RenameIn{InHeader: fuse.InHeader{NodeId: 1}, Newdir: 1}, "d", "e")
 	r := f.Seal()
-	if len(r.Open) != 1 || r.Open[0].Path != "/e/file" || !slices.Equal(r.Failed, []string{"/e/file"}) ||
+	if len(r.Open) != 1 || r.Open[0].Path != "/e/file" || !slices.Equal(r.Failed, r.Open) ||
 		len(r.Writers) != 1 || r.Writers[0].Parent != os.Getppid() {
 		t.Errorf("report = %+v, want /e/file open and failed, by this process", r)
 	}
