@@ -75,7 +75,9 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 		return r, false // it may have to be delayed or refused
 	}
 	accounted := operation{acct, time.Now()}
-	s.policy.countMutation()
+	if !s.policy.admit(cmd.Kind(), v.cluster.view.Load().layouts.SeveralHosts) {
+		return r, false
+	}
 	op := command.Op{Cmd: cmd, Cred: *cred}
 	for tried := map[command.At]bool{}; ; {
 		if r = s.queueOp(ctx, op); r.Touched != nil {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"os"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -46,7 +47,8 @@ func newView(m placement.Map) *view {
 // localHost returns the host that this process runs on.
 var localHost = sync.OnceValue(func() placement.HostID {
 	id, _ := vfs.BootID() // if it is unknown, no node counts as local
-	return placement.HostOf(id)
+	name, _ := os.Hostname()
+	return placement.HostOf(id, name)
 })
 
 // chooseLayout returns the layout of file ino, which this client creates asynchronously in a directory

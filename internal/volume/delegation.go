@@ -18,6 +18,9 @@ const (
 	// A mount requests delegations from the minStreak-th mutation on, if none was streakGap after the last.
 	minStreak = 4
 	streakGap = time.Second
+	// The ranks of a job create the same few directories. If a host is cut off with such a mkdir queued, another's
+	// succeeds, and all that the first has put there is lost. So across hosts, only a long run of them is queued.
+	minMkdirStreak = 32
 
 	idleDelegationTime = 5 * time.Second // an unused delegation is returned, so that nobody has to recall it
 
@@ -29,10 +32,9 @@ const (
 
 // delegationPolicy decides when a session requests directory delegations.
 type delegationPolicy struct {
-	mu       sync.Mutex
-	streak   int                   // mutations since the last pause of streakGap
-	last     time.Time             // of the latest mutation
-	backoffs map[posix.Ino]backoff // by directory; 0 is all
+	mu                sync.Mutex
+	mutations, mkdirs streak
+	backoffs          map[posix.Ino]backoff // by directory; 0 is all
 }
 
 type backoff struct {
@@ -40,21 +42,36 @@ type backoff struct {
 	until time.Time
 }
 
-func (p *delegationPolicy) countMutation() {
+// streak counts the events since the last pause of streakGap.
+type streak struct {
+	length int
+	last   time.Time
+}
+
+func (s *streak) extend() {
+	now := time.Now()
+	if now.Sub(s.last) > streakGap {
+		s.length = 0
+	}
+	s.length, s.last = s.length+1, now
+}
+
+// admit counts a mutation, and reports whether it may be queued.
+func (p *delegationPolicy) admit(kind command.Kind, severalHosts bool) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	now := time.Now()
-	if now.Sub(p.last) > streakGap {
-		p.streak = 0
+	if p.mutations.extend(); kind != command.KindMkdir || !severalHosts {
+		return true
 	}
-	p.streak, p.last = p.streak+1, now
+	p.mkdirs.extend()
+	return p.mkdirs.length >= minMkdirStreak
 }
 
 func (p *delegationPolicy) wants(dir posix.Ino) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	now := time.Now()
-	return p.streak >= minStreak && now.After(p.backoffs[dir].until) && now.After(p.backoffs[0].until)
+	return p.mutations.length >= minStreak && now.After(p.backoffs[dir].until) && now.After(p.backoffs[0].until)
 }
 
 // backOff suspends the requests for dir, or for all directories if that is 0.

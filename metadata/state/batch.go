@@ -71,14 +71,14 @@ func (c *applier) checkOp() syscall.Errno {
 		valid = c.isReserved(c.op.Ino)
 	case *command.Unlink:
 		n, _ := c.findInode(m.At, true, &posix.Cred{})
-		undisturbed = c.holds(m.At.Dir) && (n == nil || c.holds(n.Scope()))
+		undisturbed = c.holds(m.At.Dir) && (n == nil || c.holds(n.Scope())) || n != nil && c.isExpectedVictim(m.At)
 	case *command.Rename:
 		valid = m.Flags&^command.RenameNoReplace == 0
-		undisturbed = c.holds(m.Old.Dir) && c.holds(m.New.Dir)
+		undisturbed = c.holds(m.Old.Dir) && c.holds(m.New.Dir) || c.isUnaffectedRename(m)
 	case *command.SetAttr:
 		valid = m.At.Path == "" && m.Mask&^command.AsyncAttrs == 0
 		n := c.inodes.get(m.At.Dir)
-		undisturbed = n == nil || c.holds(n.Scope()) || n.Ctime <= c.now && !c.hasOtherWriter(n.Ino)
+		undisturbed = n == nil || c.holds(n.Scope()) || c.isUntouched(n)
 	default:
 		valid = false
 	}
@@ -88,6 +88,26 @@ func (c *applier) checkOp() syscall.Errno {
 		return syscall.EBUSY
 	}
 	return 0
+}
+
+// isUntouched reports whether no other session has changed n since the operation was acknowledged, or may be doing so.
+func (c *applier) isUntouched(n *inode) bool {
+	holder := c.findHolder(&n.Attr)
+	return n.Ctime <= c.now && !c.hasOtherWriter(n.Ino) && (holder == 0 || holder == c.Session)
+}
+
+// isExpectedVictim reports whether a name still has the file that the operation meant to remove, or still has none.
+func (c *applier) isExpectedVictim(at command.At) bool {
+	n, _ := c.findInode(at, true, &posix.Cred{})
+	if n == nil {
+		return c.op.Victim == 0
+	}
+	return n.Ino == c.op.Victim && c.isUntouched(n)
+}
+
+func (c *applier) isUnaffectedRename(m *command.Rename) bool {
+	n, _ := c.findInode(m.Old, true, &posix.Cred{})
+	return n != nil && c.isUntouched(n) && c.isExpectedVictim(m.New)
 }
 
 // holds reports whether the session has a delegation of dir, which may be revoked.

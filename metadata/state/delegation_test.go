@@ -186,3 +186,33 @@ func TestLateOperations(t *testing.T) {
 		}
 	}
 }
+
+// While a holder is cut off, other ranks go on creating their own files beside its.
+func TestLateRemovalDependsOnItsOwnFiles(t *testing.T) {
+	for _, tt := range []struct {
+		meanwhile command.Command
+		want      syscall.Errno
+	}{
+		{&command.Create{At: root("unrelated"), Exclusive: true}, 0},
+		{&command.OpenWrite{At: root("f")}, syscall.EBUSY},
+		{&command.Rename{Old: root("theirs"), New: root("f")}, syscall.EBUSY},
+	} {
+		for _, late := range []command.Command{
+			&command.Unlink{At: root("f")}, &command.Rename{Old: root("tmp"), New: root("f")},
+		} {
+			m := newMachine()
+			holder, other := newClient(t, m), newClient(t, m)
+			other.must(&command.Create{At: root("theirs"), Exclusive: true})
+			holder.must(&command.Create{At: root("tmp"), Exclusive: true})
+			f := holder.must(&command.Create{At: root("f"), Exclusive: true}).Attr
+			holder.must(&command.Delegate{Dir: posix.RootIno})
+			m.do(command.Header{},
+				&command.RevokeDelegation{Dir: posix.RootIno, ID: m.ConflictingDelegations(0, root(""))[0].ID})
+			other.must(tt.meanwhile)
+			op := command.Op{Cmd: late, Victim: f.Ino, Time: f.Ctime + 1e12} // even with a fast clock
+			if r := holder.do(&command.Batch{Ops: []command.Op{op}}); r.Errno != tt.want {
+				t.Errorf("%v after %v = %v, want %v", late.Kind(), tt.meanwhile.Kind(), r.Errno, tt.want)
+			}
+		}
+	}
+}

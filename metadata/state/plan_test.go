@@ -21,11 +21,11 @@ func describeNode(i, dirs int, boot uint64) command.JoiningNode {
 	n := command.JoiningNode{
 		Node: placement.Node{
 			ID: placement.NodeID(host), Addr: host + ":7000", HTTPAddr: host + ":7001", Boot: boot,
-			Host: placement.HostOf(host),
+			Host: placement.HostOf(host, ""),
 		},
 	}
 	for d := range dirs {
-		instance := uint64(placement.HostOf(fmt.Sprint(host, "/", d)))
+		instance := uint64(placement.HostOf(fmt.Sprint(host, "/", d), ""))
 		n.Dirs = append(n.Dirs,
 			placement.Directory{Instance: instance, Path: fmt.Sprint("/mnt/nvme", d), Weight: 61440, Bytes: 4e12})
 	}

@@ -170,7 +170,7 @@ func chooseCandidate(
 	for _, member := range members {
 		if _, up := health(member.ID); up {
 			node, _ := m.Node(member.ID)
-			hosts[node.Host]++
+			hosts[node.Host.Machine()]++
 			domains[domainOf[node.ID]]++
 		}
 	}
@@ -180,7 +180,8 @@ func chooseCandidate(
 		if !up || !h.reported || h.fault != "" || nearFull[node.ID] || hasMember(members, node.ID) {
 			continue
 		}
-		cost := []int64{asked[node.ID].UnixMilli(), 1, int64(hosts[node.Host]), int64(domains[domainOf[node.ID]])}
+		sameMachine := hosts[node.Host.Machine()]
+		cost := []int64{asked[node.ID].UnixMilli(), 1, int64(sameMachine), int64(domains[domainOf[node.ID]])}
 		if inService[node.ID] { // a drained node is about to leave
 			cost[1] = 0
 		}

@@ -47,7 +47,7 @@ func (d *failureDetector) countSharers(r *wire.HeartbeatRequest, m *placement.Ma
 	byDevice := map[uint64]uint32{}
 	for i := range m.Nodes {
 		node := &m.Nodes[i] // copies would dominate the cost of a heartbeat
-		if self.Host == 0 && node.ID != self.ID || node.Host != self.Host {
+		if self.Host == 0 && node.ID != self.ID || node.Host.Machine() != self.Host.Machine() {
 			continue
 		}
 		for _, t := range d.members[node.ID].targets {

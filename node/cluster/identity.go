@@ -88,7 +88,8 @@ func OpenIdentity(fsys vfs.FS, dir, machineBoot string, self placement.Node) (_ 
 	if err != nil {
 		return nil, errors.Join(err, i.Close())
 	}
-	self.Instance, self.Boot, self.Host = i.record.Instance, i.newBootID(), placement.HostOf(machineBoot)
+	name, _ := os.Hostname() // without it, clients still find this machine
+	self.Instance, self.Boot, self.Host = i.record.Instance, i.newBootID(), placement.HostOf(machineBoot, name)
 	i.self.Store(&self)
 	return i, nil
 }

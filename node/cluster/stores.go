@@ -179,7 +179,9 @@ func (p *storePlanner) rank(n storeNode, chosen []placement.NodeID) (rank []int)
 	s, isMember := p.Member(n.ID)
 	inDomain := func(id placement.NodeID) bool { return p.nodes[id].domain == n.domain }
 	sharesDomain := slices.ContainsFunc(chosen, inDomain)
-	sharesHost := slices.ContainsFunc(chosen, func(id placement.NodeID) bool { return p.nodes[id].Host == n.Host })
+	sharesHost := slices.ContainsFunc(chosen, func(id placement.NodeID) bool {
+		return p.nodes[id].Host.Machine() == n.Host.Machine()
+	})
 	criteria := []bool{n.PinStore, isMember && !s.Leaving, s.Complete, isMember, !sharesDomain, !sharesHost}
 	for _, preferred := range criteria {
 		if rank = append(rank, 1); preferred {

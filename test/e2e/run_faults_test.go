@@ -130,6 +130,40 @@ func TestRunRidesOutOutage(t *testing.T) {
 	}
 }
 
+// h3 is cut off while it holds the delegation of a directory, in which h2 then continues.
+func TestRunKeepsQueuedCallsInOutage(t *testing.T) {
+	tier.Require(t, tier.Long)
+	sandbox.NeedRoot(t, "create namespaces")
+	j := startHostsJob(t, "--stage-out out")
+	j.on(2, `for i in $(seq 50); do : >f$i; done; sync .; ls >/dev/null
+		(until [ -e ~/cut ]; do sleep 0.01; done; mv f1 f2; mkdir -p step; echo 3 >step/h3; touch ~/done) 2>>~/log &`)
+	mustSucceed(t, j.site.Hosts[2].Unplug(), hosts.WriteFile(j.dir+"/cut", ""))
+	j.on(1, "mkdir -p step; echo 2 >step/h2")
+	j.awaitOutput("h3: ")
+	mustSucceed(t, j.site.Hosts[2].Plug())
+	j.awaitOutput("h3: node is back")
+	j.on(2, "until [ -e ~/done ]; do sleep 0.1; done")
+	j.end(0)
+	j.expect("out/step/h2", "2")
+	j.expect("out/step/h3", "3")
+}
+
+func TestRunSavesSmallFilesOfSurvivors(t *testing.T) {
+	tier.Require(t, tier.Long)
+	sandbox.NeedRoot(t, "create namespaces")
+	j := startHostsJob(t, "--stage-out out")
+	for host := range 3 {
+		j.on(host, fmt.Sprintf("for i in $(seq 0 19); do echo data >%d-$i; done; sync %[1]d-*", host))
+	}
+	mustSucceed(t, j.site.Hosts[2].PowerOff())
+	j.end(1)
+	for i := range 20 {
+		j.expect(fmt.Sprint("out/0-", i), "data")
+		j.expect(fmt.Sprint("out/1-", i), "data")
+		j.expect("log", fmt.Sprintf("out/2-%d'", i))
+	}
+}
+
 func TestRunAfterHostFaults(t *testing.T) {
 	tier.Require(t, tier.Long)
 	sandbox.NeedRoot(t, "create namespaces")

@@ -283,7 +283,7 @@ func Paths(cmd Command) []At {
 	case *CreateMany:
 		return []At{{Dir: m.Dir}}
 	case *Batch:
-		return m.listCreateDirs()
+		return m.listChangedDirs()
 	}
 	return nil
 }

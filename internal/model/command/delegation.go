@@ -38,21 +38,22 @@ type Batch struct{ Ops []Op }
 type Op struct {
 	// Cmd is an exclusive Create, a Mkdir, Symlink, Unlink or Rename of single names, a SetAttr of
 	// [AsyncAttrs] by inode number, or a ReturnDelegation. A new directory is delegated to the session.
-	Cmd   Command
-	Cred  posix.Cred
-	Time  posix.Time      // when it was acknowledged
-	Ino   posix.Ino       // of the inode that it creates, from [ReserveInos], in ascending order
-	Epoch placement.Epoch // of the cluster map before the first write to a new file
+	Cmd    Command
+	Cred   posix.Cred
+	Time   posix.Time      // when it was acknowledged
+	Ino    posix.Ino       // of the inode that it creates, from [ReserveInos], in ascending order
+	Epoch  placement.Epoch // of the cluster map before the first write to a new file
+	Victim posix.Ino       // the inode that it unlinks or replaces, or 0
 }
 
 // AsyncAttrs are the bits of SetAttr.Mask that an [Op] may have.
 const AsyncAttrs = SetMode | SetUID | SetGID | SetAtime | SetMtime | SetAtimeNow | SetMtimeNow
 
-// listCreateDirs returns the directories to which m adds names. Its other operations fail instead of
+// listChangedDirs returns the directories whose entries m changes. Its other operations fail instead of
 // waiting if another session has taken over the delegation.
-func (m *Batch) listCreateDirs() (dirs []At) {
+func (m *Batch) listChangedDirs() (dirs []At) {
 	for i := range m.Ops {
-		if op := &m.Ops[i]; op.Ino != 0 {
+		if op := &m.Ops[i]; op.Ino != 0 || op.Victim != 0 || op.Cmd.Kind() == KindRename {
 			for _, at := range Paths(op.Cmd) {
 				if len(dirs) == 0 || dirs[len(dirs)-1].Dir != at.Dir {
 					dirs = append(dirs, At{Dir: at.Dir})
@@ -101,4 +102,5 @@ func (o *Op) Code(c *codec.Coder) {
 	codec.Int(c, &o.Time)
 	codec.Uint(c, &o.Ino)
 	codec.Uint(c, &o.Epoch)
+	codec.Uint(c, &o.Victim)
 }

@@ -13,27 +13,31 @@ type Layout struct {
 	Replicas   uint8  // 1 to MaxReplicas
 	// LocalFirst asks for the first replica of each chunk to be on the host that creates the file.
 	LocalFirst bool
-	// Pinned is chosen when a LocalFirst file is created. If it is zero, the file is striped over all
-	// groups.
+	// Pinned is chosen when a file is created. If its width is zero, the file is striped over all groups.
 	Pinned Stripe
 }
 
 // Stripe holds the slots that a pinned file's chunks go round, followed by zeros. Each slot has
-// [MaxGroups] added, so that it is not zero.
+// [MaxGroups] added, so that it is not zero. A single slot with startMark added instead pins only the first chunk.
 type Stripe [MaxStripeWidth]Slot
 
 // MaxStripeWidth is the maximum width of a [Stripe].
 const MaxStripeWidth = 4
 
-// Width returns the number of slots.
+const startMark = 2 * MaxGroups
+
+// Width returns the number of slots that the chunks go round, or zero if they go round all.
 func (s Stripe) Width() (n int) {
-	for n < len(s) && s[n] != 0 {
+	for n < len(s) && s[n]/MaxGroups == 1 {
 		n++
 	}
 	return n
 }
 
 func (s Stripe) valid() bool {
+	if s == (Stripe{s[0]%MaxGroups + startMark}) {
+		return true
+	}
 	for i, slot := range s {
 		if slot != 0 && (slot/MaxGroups != 1 || i >= s.Width()) {
 			return false
@@ -63,12 +67,15 @@ func (l Layout) Valid() bool {
 }
 
 // Slot returns the slot of chunk index of file ino. A file's chunks are striped round-robin over its
-// groups, starting at a hash of the inode number, so that adjacent chunks go to different targets.
-// This function is part of the on-disk format and must never change.
+// groups, so that adjacent chunks go to different targets. Unless it is pinned, the start is a hash of the inode
+// number. This function is part of the on-disk format and must never change.
 func (l Layout) Slot(ino posix.Ino, index uint64) Slot {
 	h := uint64(ino) * 0x9e3779b97f4a7c15 // Fibonacci hashing: 2^64 divided by the golden ratio
 	if width := l.Pinned.Width(); width > 0 {
 		return l.Pinned[(h>>56+index)%uint64(width)] % MaxGroups
+	}
+	if start := l.Pinned[0]; start != 0 {
+		return Slot((uint64(start) + index) % MaxGroups)
 	}
 	// The highest bits of the hash spread consecutive inodes best, so each split takes the next one.
 	first := h>>56 | bits.Reverse64(h<<8)<<8

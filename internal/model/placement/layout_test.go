@@ -65,6 +65,31 @@ func TestChooseLayout(t *testing.T) {
 	}
 }
 
+func TestStripedFileStartsOnItsHost(t *testing.T) {
+	m := newHostMap(1, 1, 1, 1)
+	for i, host := range []HostID{HostOf("a", "x"), HostOf("a", "y"), HostOf("b", "x"), HostOf("a", "full")} {
+		m.Nodes[i].Host = host
+	}
+	m.Targets[3].NearFull = true
+	chooser, all := NewLayoutChooser(m), []TargetID{1, 2, 3, 4}
+	for host, want := range map[HostID][]TargetID{
+		HostOf("a", "y"): {2}, HostOf("b", "x"): {3}, HostOf("a", "container"): {1, 2},
+		HostOf("a", "full"): all, HostOf("c", "x"): all,
+	} {
+		first := map[TargetID]bool{}
+		for ino := range posix.Ino(100) {
+			l := chooser.Choose(Layout{ChunkBytes: 1, Replicas: 1}, host, uint64(ino))
+			first[m.Pools[0][m.Group(l, ino, 0)].Serving[0]] = true
+			if checkPinned(t, m, l, ino); !l.Valid() || len(m.Heads(Span{Ino: ino, Layout: l, End: 1000})) != len(all) {
+				t.Fatalf("%+v is not striped over all targets", l)
+			}
+		}
+		if got := slices.Sorted(maps.Keys(first)); !slices.Equal(got, want) {
+			t.Errorf("files from host %x start on targets %v, want %v", host, got, want)
+		}
+	}
+}
+
 // checkPinned checks that l survives encoding and that a span yields each of its groups once.
 func checkPinned(t *testing.T, m *Map, l Layout, ino posix.Ino) {
 	t.Helper()

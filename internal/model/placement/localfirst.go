@@ -1,31 +1,41 @@
 package placement
 
 import (
+	"cmp"
 	"hash/fnv"
 	"math/bits"
 	"slices"
 	"sync"
 )
 
-// HostID identifies a running kernel, which a client and a node on one machine share even if they
-// are in different containers. Zero means unknown.
+// HostID identifies a running kernel and a host name, which tells its containers apart. Zero means unknown.
 type HostID uint64
 
-// HostOf returns the host with the given kernel boot ID.
-func HostOf(bootID string) HostID {
+const machineBits = 48
+
+// HostOf returns the host with the given kernel boot ID and name.
+func HostOf(bootID, name string) HostID {
 	if bootID == "" {
 		return 0
 	}
+	return hashString(bootID).Machine() | hashString(name)<<machineBits
+}
+
+func hashString(s string) HostID {
 	h := fnv.New64a()
-	_, _ = h.Write([]byte(bootID)) // never fails
+	_, _ = h.Write([]byte(s)) // never fails
 	return HostID(h.Sum64())
 }
 
-// LayoutChooser places new files in one version of the map. It indexes a pool at its first local-first
+// Machine returns the part of h that all containers on one kernel share.
+func (h HostID) Machine() HostID { return h % (1 << machineBits) }
+
+// LayoutChooser places new files in one version of the map. It indexes a pool at its first
 // file, after which a choice costs the same for any size of cluster. It is safe for concurrent use.
 type LayoutChooser struct {
-	Map   *Map
-	hosts [MaxReplicas]func() map[HostID]*localGroups
+	Map          *Map
+	SeveralHosts bool // its nodes are not all on one
+	hosts        [MaxReplicas]func() map[HostID]*localGroups
 }
 
 // localGroups lists the groups of a pool that one host's targets head, and will continue to head.
@@ -37,23 +47,27 @@ type localGroups struct {
 // NewLayoutChooser returns a chooser for m, which must not change afterwards.
 func NewLayoutChooser(m *Map) *LayoutChooser {
 	c := &LayoutChooser{Map: m}
+	c.SeveralHosts = slices.ContainsFunc(m.Nodes, func(n Node) bool { return n.Host != m.Nodes[0].Host })
 	for p := range c.hosts {
 		c.hosts[p] = sync.OnceValue(func() map[HostID]*localGroups { return m.indexHosts(p) })
 	}
 	return c
 }
 
-// indexHosts considers only the targets that have room for local-first files.
+// indexHosts has an entry for each host and each machine. It considers only the targets that have room for local files.
 func (m *Map) indexHosts(p int) map[HostID]*localGroups {
 	hosts := map[HostID]*localGroups{}
-	byTarget := make([]*localGroups, len(m.Targets))
+	byTarget := make([][]*localGroups, len(m.Targets))
 	for i := range m.Targets {
 		t := &m.Targets[i]
-		if n, _ := m.Node(t.Node); n.Host != 0 && t.State == Up && !t.NearFull {
-			if hosts[n.Host] == nil {
-				hosts[n.Host] = &localGroups{}
+		n, _ := m.Node(t.Node)
+		for _, id := range slices.Compact([]HostID{n.Host, n.Host.Machine()}) {
+			if hosts[id] == nil {
+				hosts[id] = &localGroups{}
 			}
-			byTarget[i] = hosts[n.Host]
+			if id != 0 && t.State == Up && !t.NearFull {
+				byTarget[i] = append(byTarget[i], hosts[id])
+			}
 		}
 	}
 	for g := range m.Pools[p] {
@@ -61,8 +75,11 @@ func (m *Map) indexHosts(p int) map[HostID]*localGroups {
 		if len(c.Serving) == 0 || slices.Index(c.Goal, c.Serving[0]) != 0 {
 			continue
 		}
-		if i, ok := m.TargetIndex(c.Serving[0]); ok && byTarget[i] != nil {
-			local := byTarget[i]
+		i, ok := m.TargetIndex(c.Serving[0])
+		if !ok {
+			continue
+		}
+		for _, local := range byTarget[i] {
 			local.groups = append(local.groups, Slot(g))
 			if len(local.heads) < MaxStripeWidth && !slices.Contains(local.heads, c.Serving[0]) {
 				local.heads = append(local.heads, c.Serving[0])
@@ -72,18 +89,31 @@ func (m *Map) indexHosts(p int) map[HostID]*localGroups {
 	return hosts
 }
 
-// Choose returns the layout of a file that a client on host creates with the request l. A
-// local-first file is pinned to groups whose head is on that host; seed selects among them. Without
-// such groups, it is placed like any other file; see [Map.WritableLayout].
+// Choose returns the layout of a file that a client on host creates with the request l. A local-first file is pinned
+// to groups whose head is on that host; seed selects among them. Any other file starts in such a group, so that a small
+// one depends on no other host. Without such groups, nothing is pinned. See also [Map.WritableLayout].
 func (c *LayoutChooser) Choose(l Layout, host HostID, seed uint64) Layout {
-	l.Pinned = Stripe{}
-	if l.LocalFirst {
-		if local := c.hosts[l.Replicas-1]()[host]; local != nil && len(local.groups) > 0 {
-			l.Pinned = local.chooseStripe(c.Map.Pools[l.Replicas-1], seed)
+	if l.Pinned = (Stripe{}); l.LocalFirst {
+		if l.Pinned = c.chooseLocal(l.Replicas, host, seed); l.Pinned[0] != 0 {
 			return l
 		}
 	}
-	return c.Map.WritableLayout(l)
+	if l = c.Map.WritableLayout(l); c.SeveralHosts {
+		if s := c.chooseLocal(l.Replicas, host, seed); s[0] != 0 {
+			l.Pinned[0] = s[0]%MaxGroups + startMark
+		}
+	}
+	return l
+}
+
+// chooseLocal uses all nodes of the machine for a client in a container that has none.
+func (c *LayoutChooser) chooseLocal(replicas uint8, host HostID, seed uint64) Stripe {
+	hosts := c.hosts[replicas-1]()
+	local := cmp.Or(hosts[host], hosts[host.Machine()])
+	if local == nil {
+		return Stripe{}
+	}
+	return local.chooseStripe(c.Map.Pools[replicas-1], seed)
 }
 
 // chooseStripe returns slots with different heads. They are random within their groups, so that a split

@@ -147,6 +147,7 @@ func (p *prediction) unlink(m *command.Unlink) {
 }
 
 func (p *prediction) remove(n *node) {
+	p.op.Victim = n.Attr.Ino
 	if n.dir != nil {
 		p.endDelegation(n.Attr.Ino)
 		p.names -= len(n.dir.entries)
