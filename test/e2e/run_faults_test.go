@@ -46,11 +46,11 @@ func TestRunNamesUnfinishedFile(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t) // checks that the writer is killed, and that no data is kept
 	j.run(1, `benchfs run --mount fs --stage-out out --linger 0 -- sh -c '
-		exec 4>>fs/monitor; echo line >&4; echo whole >fs/a
+		exec 4>>fs/gpu.log; echo line >&4; echo whole >fs/a
 		exec 3>fs/cut; echo half >&3; sync fs/cut; benchfs mv /cut /moved; setsid sleep 600 &'`)
-	j.expect("log", "'/monitor': incomplete: still open for writing on node0")
+	j.expect("log", "'/gpu.log': incomplete: still open for writing on node0")
 	j.expect("log", "out/moved': incomplete")
-	j.expect("out/monitor", "line")
+	j.expect("out/gpu.log", "line")
 	if j.expect("out/a", "whole"); j.read("out/moved") != "" {
 		t.Error("the unfinished file passes for complete")
 	}
@@ -177,7 +177,7 @@ func TestRunAfterHostFaults(t *testing.T) {
 		},
 		"idle leftover": func(j *hostsJob, _, _, _ *hosts.Host) {
 			j.on(1, "exec >server.log 2>&1; echo listening; nohup sleep 600 &")
-			j.end(0)
+			j.end(1)
 			j.expect("out/server.log", "listening")
 		},
 		"all processes of a node killed": func(j *hostsJob, _, h2, _ *hosts.Host) {

@@ -327,7 +327,7 @@ func (a *agent) answerPing(ctx context.Context, r pingRequest) (reply pingReply,
 func (a *agent) inspect(ctx context.Context) usage {
 	a.daemon.getChild().Signal(syscall.SIGCONT)
 	open, tasks := a.mount.inspect(ctx)
-	return usage{Point: tasks.mount.Point, Tasks: tasks.list(), Open: open}
+	return usage{Tasks: tasks.list(), Open: open}
 }
 
 func (a *agent) stage(ctx context.Context, t stage.Task) (stage.Result, error) {

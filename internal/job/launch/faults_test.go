@@ -171,12 +171,11 @@ func TestVerdictOnLeftovers(t *testing.T) {
 		"bystander":         {task{Wrote: f, Bystander: true}, nil, false, false},
 		"between two files": {task{Wrote: f}, nil, true, false},
 		"in a file":         {task{}, []file{{Path: f}}, true, true},
-		"log":               {task{}, []file{{Path: f, Appends: true}}, true, false},
-		"error output":      {task{Stderr: "/fs" + f}, []file{{Path: f}}, true, false},
-		"not staged out":    {task{Wrote: "/outer"}, []file{{Path: "/outer"}}, false, true},
+		"before a rename":   {task{Wrote: "/outer"}, nil, true, false},
+		"not staged out":    {task{}, []file{{Path: "/outer"}}, false, true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			a := &fakeAgent{usage: usage{Point: "/fs", Tasks: []task{row.task}}}
+			a := &fakeAgent{usage: usage{Tasks: []task{row.task}}}
 			a.sealed.Flushed, a.sealed.Open = true, row.open
 			v := endJob(t, attachFakes(t, a))
 			if (len(v.files) > 0) != row.fails || (v.problems != nil) != row.fails ||

@@ -122,7 +122,6 @@ const maxPingPaths = 100
 
 // usage is what may still write on a node.
 type usage struct {
-	Point string // of the mount
 	Tasks []task
 	Open  []activity.File
 }

@@ -165,25 +165,22 @@ func (s *sealer) judgeCommit(v *verdict, node string, e *ending) {
 	}
 }
 
-// judgeWriters fails the job for any writer of results that is left: nothing tells one that has finished from one
-// that sleeps or waits for a GPU.
+// judgeWriters fails the job for any writer that is left. Nothing tells one that has finished from one that sleeps or
+// waits for a GPU, and a file anywhere may be about to become a result.
 func (s *sealer) judgeWriters(v *verdict, node string, e *ending) {
 	files := map[string]string{}
 	var left []string
 	for _, t := range e.usage.Tasks {
-		if left = append(left, fmt.Sprintf("%s (process %d)", t.Name, t.PID)); !t.Bystander {
+		left = append(left, fmt.Sprintf("%s (process %d)", t.Name, t.PID))
+		if t.Wrote != "" && !t.Bystander && len(s.specs) > 0 {
 			files[t.Wrote] = "the last file of a writer that was still running on " + node
 		}
 	}
 	for _, f := range e.sealed.Open {
-		files[f.Path] = "incomplete: still open for writing on " + node
-		// The start of a log is of use, and no marker refers to it. So it keeps its name, and holds nothing back.
-		isStderr := func(t task) bool { return t.Stderr == e.usage.Point+f.Path }
-		if !f.Appends && !slices.ContainsFunc(e.usage.Tasks, isStderr) {
-			v.incomplete = append(v.incomplete, f.Ino)
+		if v.incomplete = append(v.incomplete, f.Ino); s.isResult(f.Path) {
+			files[f.Path] = "incomplete: still open for writing on " + node
 		}
 	}
-	maps.DeleteFunc(files, func(name, _ string) bool { return !s.isResult(name) })
 	maps.Copy(v.files, files)
 	if len(left) > 0 {
 		v.warnings = append(v.warnings, fmt.Sprintf("%s: no longer waiting for %s", node, abbreviate(left)))

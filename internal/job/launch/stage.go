@@ -90,7 +90,7 @@ func (g *group) stageOut(ctx context.Context, specs []stage.Spec, incomplete []u
 	}
 	text := list.describe(missing)
 	if resumable = err != nil || !missing.IsFinal(); !resumable {
-		text += "\nAll of these were saved under other names. Check them, and rename those that you want."
+		text += "\nAll of these were saved, as far as they were written. Check them, and rename those that you want."
 	}
 	return resumable, errors.Join(err, errors.New(text))
 }

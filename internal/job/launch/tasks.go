@@ -17,9 +17,8 @@ import (
 
 // task is a process that the job's command has left on a node.
 type task struct {
-	PID    int
-	Name   string
-	Stderr string // the file's path on the node
+	PID  int
+	Name string
 	// Wrote is the latest file that it, a child or its session has opened for writing, if any.
 	Wrote string
 	// Bystander is set if only the rest of its session has written, and not lately. An ssh-agent is one.
@@ -99,7 +98,6 @@ func (f taskFinder) inspect(stat procfs.ProcStat, inNewSession bool) (t task, ok
 		return t, false
 	}
 	t = task{PID: stat.PID, Name: stat.Comm}
-	t.Stderr, _ = os.Readlink(dir + "/fd/2") // it may exit at any time
 	t.Wrote, t.Bystander = f.findLastFile(stat, inNewSession)
 	env, _ := os.ReadFile(dir + "/environ")
 	if isOtherSlurmJob(env) {

@@ -2,6 +2,7 @@ package stage
 
 import (
 	"path"
+	"regexp"
 	"strings"
 	"sync"
 )
@@ -56,4 +57,12 @@ func (g *gaps) holdsBack(it *item) bool {
 	default:
 		return follows(dir) || it.old != nil || it.isSymlink()
 	}
+}
+
+// logPattern matches the names of logs and lock files, which monitors keep open and no marker refers to.
+var logPattern = regexp.MustCompile(`(?i)(^|[._-])(log|lock|pid|stdout|stderr)$|\.(out|err)$|\.tfevents\.`)
+
+// mayBeShard reports whether a later marker may refer to a file that is still open.
+func mayBeShard(it *item) bool {
+	return !logPattern.MatchString(it.name()) && (it.Size > 0 || it.old != nil || numberPattern.MatchString(it.name()))
 }

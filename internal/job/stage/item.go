@@ -13,15 +13,16 @@ import (
 // item is a name that stage-out has to publish: a file, or a directory that is empty or was renamed.
 type item struct {
 	entry
-	export    *export
-	dir       *outDir          // the parent
-	self      *outDir          // nil for a file
-	source    string           // absolute path in BenchFS
-	old       *entry           // what the destination had in its place, or nil
-	saved     [asideCount]bool // an earlier run has left it under that name
-	leftover  string           // see job.leftover
-	tracked   bool             // the destination is within a source of stage-in
-	contested bool             // both sides have changed, possibly in the same way
+	export     *export
+	dir        *outDir          // the parent
+	self       *outDir          // nil for a file
+	source     string           // absolute path in BenchFS
+	old        *entry           // what the destination had in its place, or nil
+	saved      [asideCount]bool // an earlier run has left it under that name
+	leftover   string           // see job.leftover
+	tracked    bool             // the destination is within a source of stage-in
+	contested  bool             // both sides have changed, possibly in the same way
+	incomplete bool             // see OutOptions
 
 	completed posix.Time // see findCompletion
 	visible   posix.Time // when it also had its whole path
@@ -166,7 +167,7 @@ func (it *item) conclude(r *OutResult) {
 	switch {
 	case !it.published:
 		r.Missing = append(r.Missing, Missing{Path: m.Path, Err: cmp.Or(it.err, errInterrupted)})
-	case it.aside == asideIncomplete:
+	case it.incomplete:
 		m.Err = errIncomplete
 	case it.aside == asideHeld || it.dir.isHidden():
 		m.Err = errHeld

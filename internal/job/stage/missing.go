@@ -28,7 +28,7 @@ type Missing struct {
 // String returns one line for the user.
 func (m Missing) String() string {
 	line := filetree.Quote(m.Path) + ": " + describeError(m.Err)
-	if m.SavedAs != "" {
+	if m.SavedAs != "" && m.SavedAs != m.Path {
 		line += "; saved as " + filetree.Quote(m.SavedAs)
 	}
 	return line
@@ -53,7 +53,7 @@ func (e MissingError) NeedsNode() bool {
 	return slices.ContainsFunc(e, func(m Missing) bool { return m.Err == errOffline })
 }
 
-// IsFinal reports whether all files have been copied, although under other names, and another run would do no better.
+// IsFinal reports whether all files have been copied, if only under other names, and another run would do no better.
 func (e MissingError) IsFinal() bool {
 	return !slices.ContainsFunc(e, func(m Missing) bool { return m.SavedAs == "" && m.Err != errHeld })
 }

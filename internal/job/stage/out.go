@@ -19,8 +19,8 @@ const nodeGrace = 5 * time.Second
 // OutOptions are the settings of [RunOut]. All are optional.
 type OutOptions struct {
 	Workers []Worker // as for [Run]
-	// Incomplete holds the inode numbers of files that still had a writer. This run and later ones save them under
-	// other names and count them as missing, until they change.
+	// Incomplete holds the inode numbers of files that still had a writer. This run and later ones count them as
+	// missing until they change, and save them under other names, except for new logs.
 	Incomplete []uint64
 	Report     func(spec int, p Progress) // as for [Run], for each element of specs
 	// OnOffline gets the files that need a node that is down, before any copying, in case time runs out.
@@ -111,8 +111,7 @@ func findGaps(items []*item) (offline MissingError) {
 	}
 	_ = g.Wait() // no call fails
 	for _, it := range items {
-		isLock := it.Size == 0 && (it.old == nil || it.old.Size == 0) // or at least no finished shard
-		if it.err != nil || it.aside == asideIncomplete && !isLock {
+		if it.err != nil || it.incomplete && mayBeShard(it) {
 			it.addGap()
 		}
 		if it.err == errOffline {

@@ -176,10 +176,17 @@ func markIncomplete(t *testing.T, name string) OutOptions {
 }
 
 func TestOutWithIncompleteFileIsFinal(t *testing.T) {
-	for data, want := range map[string]string{"half": "done~held=1 f~incomplete=half", "": "done=1 f~incomplete="} {
-		createInOrder(t, "src/f="+data+" src/done=1")
-		r := exportFiles(t.Context(), newFakeCluster(false, false), markIncomplete(t, "src/f"))
-		if checkExported(t, want); len(r.Missing) != strings.Count(want, "~") || !r.Missing.IsFinal() {
+	for files, want := range map[string]string{ // the first is open
+		"src/f=half":                         "done~held=1 f~incomplete=half",
+		"src/f=":                             "done=1 f~incomplete=",
+		"src/shard1=":                        "done~held=1 shard1~incomplete=",
+		"src/gpu.log=half":                   "done=1 gpu.log=half",
+		"src/gpu.log=half dst/gpu.log=whole": "done=1 gpu.log=whole gpu.log~incomplete=half",
+	} {
+		createInOrder(t, files+" src/done=1")
+		name, _, _ := strings.Cut(files, "=")
+		r := exportFiles(t.Context(), newFakeCluster(false, false), markIncomplete(t, name))
+		if checkExported(t, want); len(r.Missing) != 1+strings.Count(want, "~held") || !r.Missing.IsFinal() {
 			t.Errorf("error = %v, final = %t", r.Err(), r.Missing.IsFinal())
 		}
 	}

@@ -170,7 +170,9 @@ func (p *planner) planFile(d *outDir, e entry, find func(string) *entry) *item {
 	it.tracked = d.tracked || wasStaged
 	switch known, _ := d.base.findHashed(cut.external, cut.internal); {
 	case p.incomplete[uint64(e.id.ino)] || known == cut:
-		it.aside = asideIncomplete
+		if it.incomplete = true; it.old != nil || wasStaged || !logPattern.MatchString(e.name()) {
+			it.aside = asideIncomplete
+		}
 		d.base.add(cut)
 	case it.old == nil && wasStaged: // deleted there, and changed here
 		it.aside = asideConflict

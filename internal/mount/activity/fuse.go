@@ -90,9 +90,9 @@ func (f *tracked) Fsync(c <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
 // checkFlush records the loss of acknowledged writes. Many programs, including shells, ignore the result of close.
 func (f *tracked) checkFlush(handle uint64, status fuse.Status) fuse.Status {
 	if !status.Ok() && status != fuse.EINTR {
-		f.t.updateFile(handle, func(file *openFile) {
-			if name := f.t.names.findPath(file.node); name != "" {
-				f.t.failed[name] = file.node
+		f.t.updateFile(handle, func(node uint64) {
+			if name := f.t.names.findPath(node); name != "" {
+				f.t.failed[name] = node
 			}
 		})
 	}
@@ -100,8 +100,8 @@ func (f *tracked) checkFlush(handle uint64, status fuse.Status) fuse.Status {
 }
 
 func (f *tracked) Release(c <-chan struct{}, in *fuse.ReleaseIn) {
-	f.t.updateFile(in.Fh, func(file *openFile) {
-		f.t.journal.add(f.t.names.findPath(file.node))
+	f.t.updateFile(in.Fh, func(node uint64) {
+		f.t.journal.add(f.t.names.findPath(node))
 		delete(f.t.open, in.Fh)
 	})
 	f.RawFileSystem.Release(c, in)

@@ -26,9 +26,8 @@ type Report struct {
 
 // File is a file that a caller has opened for writing.
 type File struct {
-	Path    string // as this mount knows it; another may have renamed it
-	Ino     uint64
-	Appends bool // opened with O_APPEND
+	Path string // as this mount knows it; another may have renamed it
+	Ino  uint64
 }
 
 // Writer is a process that has opened a file for writing.
@@ -42,18 +41,13 @@ type Writer struct {
 
 const maxWriters = 256
 
-type openFile struct {
-	node    uint64
-	appends bool
-}
-
 // Tracker records the changes through one mount. It is safe for concurrent use.
 type Tracker struct {
 	sealed atomic.Bool
 
 	mu      sync.Mutex
 	names   names
-	open    map[uint64]*openFile           // by FUSE file handle
+	open    map[uint64]uint64              // nodes by FUSE file handle
 	writers *simplelru.LRU[uint32, Writer] // by thread
 	failed  map[string]uint64              // nodes by path
 	journal journal
@@ -62,7 +56,7 @@ type Tracker struct {
 // New returns a tracker for a mount of the directory root. It keeps the paths that may have uncommitted changes in
 // file, where [ReadJournal] finds them even if this process is killed.
 func New(root string, file io.WriterAt) *Tracker {
-	t := &Tracker{names: newNames(root), open: map[uint64]*openFile{}, failed: map[string]uint64{}}
+	t := &Tracker{names: newNames(root), open: map[uint64]uint64{}, failed: map[string]uint64{}}
 	t.journal = journal{file: file, rounds: map[string]int{}}
 	t.writers, _ = simplelru.NewLRU[uint32, Writer](maxWriters, nil) // the size is valid
 	return t
@@ -111,9 +105,9 @@ func (t *Tracker) reportLocked() Report {
 	for i, w := range r.Writers {
 		r.Writers[i].Idle = time.Since(w.opened)
 	}
-	for _, f := range t.open {
-		if name := t.names.findPath(f.node); name != "" {
-			r.Open = append(r.Open, File{Path: name, Ino: f.node, Appends: f.appends})
+	for _, node := range t.open {
+		if name := t.names.findPath(node); name != "" {
+			r.Open = append(r.Open, File{Path: name, Ino: node})
 		}
 	}
 	return r
@@ -150,12 +144,25 @@ func (t *Tracker) recordOpen(tid uint32, node, handle uint64, flags uint32) {
 	}
 	t.update(func() {
 		w.Path, w.opened = t.names.findPath(node), time.Now()
+		if !known && t.writers.Len() == maxWriters {
+			t.evictExited()
+		}
 		t.writers.Add(tid, w)
-		t.open[handle] = &openFile{node: node, appends: flags&syscall.O_APPEND != 0}
+		t.open[handle] = node
 		if t.journal.add(w.Path); flags&syscall.O_TRUNC != 0 {
 			delete(t.failed, w.Path)
 		}
 	})
+}
+
+// evictExited makes room, so that a stream of short-lived writers does not displace one that sleeps.
+func (t *Tracker) evictExited() {
+	for _, tid := range t.writers.Keys() {
+		if syscall.Kill(int(tid), 0) == syscall.ESRCH {
+			t.writers.Remove(tid)
+			return
+		}
+	}
 }
 
 // inspectThread returns zero IDs for a thread that is not visible in /proc.
@@ -169,10 +176,10 @@ func inspectThread(tid uint32) (w Writer) {
 }
 
 // updateFile calls f if the handle is open for writing.
-func (t *Tracker) updateFile(handle uint64, f func(*openFile)) {
+func (t *Tracker) updateFile(handle uint64, f func(node uint64)) {
 	t.update(func() {
-		if file := t.open[handle]; file != nil {
-			f(file)
+		if node, ok := t.open[handle]; ok {
+			f(node)
 		}
 	})
 }

@@ -103,3 +103,15 @@ func TestReportFollowsRenamesAndUnlinks(t *testing.T) {
 		t.Errorf("a sealed mount accepts changes; write = %v", status)
 	}
 }
+
+func TestLiveWriterIsNotEvicted(t *testing.T) {
+	const unusedPID = 1 << 30
+	f := newFixture(t)
+	handle := f.create("f")
+	for i := range uint32(2 * maxWriters) {
+		f.recordOpen(unusedPID+i, handle, handle, 0)
+	}
+	if first := f.Report().Writers[0]; first.PID != os.Getpid() {
+		t.Errorf("the oldest writer is %+v, want this process", first)
+	}
+}
