@@ -244,6 +244,7 @@ func (c *applier) setNearFull(m *command.SetNearFull) command.Result {
 	next.Targets = slices.Clone(next.Targets)
 	for i, t := range next.Targets {
 		next.Targets[i].NearFull = slices.Contains(m.Targets, t.ID)
+		next.Targets[i].Crowded = slices.Contains(m.Crowded, t.ID)
 	}
 	if !slices.Equal(next.Targets, c.cluster.Targets) {
 		c.publishMap(&next)

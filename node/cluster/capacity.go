@@ -19,6 +19,8 @@ const (
 	stepDownInterval = 30 * time.Second
 	// A target is nearly full from the first percentage of used space until it falls below the second.
 	nearFullPercent, nearFullClearPercent = 85, 80
+	// Likewise for a crowded one, in percentage points above the cluster as a whole.
+	crowdedPoints, crowdedClearPoints = 4, 1
 )
 
 // Capacity returns the total and free bytes of all healthy targets, before replication. It returns
@@ -63,27 +65,42 @@ func (d *failureDetector) countSharers(r *wire.HeartbeatRequest, m *placement.Ma
 	return counts
 }
 
-// updateNearFull publishes which targets are nearly full. Local-first files fill the targets
+// updateNearFull publishes which targets are nearly full or crowded. Local files fill the targets
 // unevenly, and one full target would fail the writes to all striped files. Replication also takes more
 // care with them.
 func (c *Controller) updateNearFull(ctx context.Context, d *failureDetector) error {
-	var ids []placement.TargetID
-	changed := false
-	for _, t := range c.cfg.Meta.Map().Targets {
+	total, free, err := c.Capacity()
+	if err != nil {
+		return err
+	}
+	var next command.SetNearFull
+	m, changed := c.cfg.Meta.Map(), false
+	mean, severalHosts := 1-float64(free)/float64(max(total, 1)), m.HasSeveralHosts()
+	for _, t := range m.Targets {
 		h, _ := d.health(t.Node)
-		nearFull := t.NearFull
+		nearFull, crowded := t.NearFull, t.Crowded
 		if u := h.usage(t.ID); u.Bytes > 0 || h.serves(t.ID) { // an empty target on a full disk has no capacity
-			nearFull = isNearFull(u, t.NearFull)
+			nearFull, crowded = isNearFull(u, t.NearFull), severalHosts && isCrowded(u, mean, t.Crowded)
 		}
 		if changed = changed || nearFull != t.NearFull; nearFull {
-			ids = append(ids, t.ID)
+			next.Targets = append(next.Targets, t.ID)
+		}
+		if changed = changed || crowded != t.Crowded; crowded {
+			next.Crowded = append(next.Crowded, t.ID)
 		}
 	}
 	if !changed {
 		return nil
 	}
-	c.cfg.Log.Info("the set of nearly full targets has changed", zap.Any("targets", ids))
-	return c.cfg.Meta.Submit(ctx, &command.SetNearFull{Targets: ids})
+	c.cfg.Log.Info("the set of nearly full or crowded targets has changed",
+		zap.Any("targets", next.Targets), zap.Any("crowded", next.Crowded))
+	return c.cfg.Meta.Submit(ctx, &next)
+}
+
+// isCrowded takes the used fraction of the cluster.
+func isCrowded(u wire.TargetUsage, mean float64, was bool) bool {
+	points := 100 * (float64(u.Used)/float64(max(u.Bytes, 1)) - mean)
+	return points >= crowdedPoints || was && points >= crowdedClearPoints
 }
 
 func isNearFull(u wire.TargetUsage, was bool) bool {

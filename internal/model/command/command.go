@@ -354,8 +354,8 @@ type SetTargets struct {
 	Plan    placement.Plan // as in [Join]
 }
 
-// SetNearFull marks the given targets as nearly full, and all others as not.
-type SetNearFull struct{ Targets []placement.TargetID }
+// SetNearFull marks the given targets as nearly full or as crowded, and all others as not.
+type SetNearFull struct{ Targets, Crowded []placement.TargetID }
 
 // SetStores replaces the list of metrics stores. It fails with ESTALE unless the current list has
 // the version After.

@@ -183,7 +183,10 @@ func (n *JoiningNode) Code(c *codec.Coder) {
 }
 
 // Code implements [codec.Message].
-func (m *SetNearFull) Code(c *codec.Coder) { codec.Slice(c, &m.Targets, codec.Uint) }
+func (m *SetNearFull) Code(c *codec.Coder) {
+	codec.Slice(c, &m.Targets, codec.Uint)
+	codec.Slice(c, &m.Crowded, codec.Uint)
+}
 
 // Code implements [codec.Message].
 func (m *SetStores) Code(c *codec.Coder) {

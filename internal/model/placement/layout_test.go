@@ -68,7 +68,7 @@ func TestChooseLayout(t *testing.T) {
 func TestStripedFileStartsOnItsHost(t *testing.T) {
 	m := newHostMap(1, 1, 1, 1)
 	for i, host := range []HostID{HostOf("a", "x"), HostOf("a", "y"), HostOf("b", "x"), HostOf("a", "full")} {
-		m.Nodes[i].Host = host
+		m.Nodes[i].Host, m.Targets[i].Bytes = host, minStartBytes
 	}
 	m.Targets[3].NearFull = true
 	chooser, all := NewLayoutChooser(m), []TargetID{1, 2, 3, 4}
@@ -86,6 +86,29 @@ func TestStripedFileStartsOnItsHost(t *testing.T) {
 		}
 		if got := slices.Sorted(maps.Keys(first)); !slices.Equal(got, want) {
 			t.Errorf("files from host %x start on targets %v, want %v", host, got, want)
+		}
+	}
+}
+
+func TestFilesDoNotFillTheirHost(t *testing.T) {
+	for _, tt := range []struct {
+		bytes      int64
+		crowded    bool
+		maxPercent int
+	}{{minStartBytes, true, 5}, {minStartBytes / 2, false, 40}} {
+		m, local := newHostMap(1, 1, 1), 0
+		for i := range m.Targets {
+			m.Targets[i].Bytes, m.Targets[i].Crowded = tt.bytes, tt.crowded && i == 0
+		}
+		chooser := NewLayoutChooser(m)
+		for ino := range posix.Ino(1000) {
+			l := chooser.Choose(Layout{ChunkBytes: 1, Replicas: 1}, 1, uint64(ino))
+			if m.Pools[0][m.Group(l, ino, 0)].Serving[0] == 1 {
+				local++
+			}
+		}
+		if local > 10*tt.maxPercent {
+			t.Errorf("%+v: %d of 1000 files start on their host", tt, local)
 		}
 	}
 }

@@ -34,7 +34,7 @@ func (h HostID) Machine() HostID { return h % (1 << machineBits) }
 // file, after which a choice costs the same for any size of cluster. It is safe for concurrent use.
 type LayoutChooser struct {
 	Map          *Map
-	SeveralHosts bool // its nodes are not all on one
+	SeveralHosts bool // see [Map.HasSeveralHosts]
 	hosts        [MaxReplicas]func() map[HostID]*localGroups
 }
 
@@ -47,11 +47,16 @@ type localGroups struct {
 // NewLayoutChooser returns a chooser for m, which must not change afterwards.
 func NewLayoutChooser(m *Map) *LayoutChooser {
 	c := &LayoutChooser{Map: m}
-	c.SeveralHosts = slices.ContainsFunc(m.Nodes, func(n Node) bool { return n.Host != m.Nodes[0].Host })
+	c.SeveralHosts = m.HasSeveralHosts()
 	for p := range c.hosts {
 		c.hosts[p] = sync.OnceValue(func() map[HostID]*localGroups { return m.indexHosts(p) })
 	}
 	return c
+}
+
+// HasSeveralHosts reports whether the nodes are not all on one host.
+func (m *Map) HasSeveralHosts() bool {
+	return slices.ContainsFunc(m.Nodes, func(n Node) bool { return n.Host != m.Nodes[0].Host })
 }
 
 // indexHosts has an entry for each host and each machine. It considers only the targets that have room for local files.
@@ -99,11 +104,31 @@ func (c *LayoutChooser) Choose(l Layout, host HostID, seed uint64) Layout {
 		}
 	}
 	if l = c.Map.WritableLayout(l); c.SeveralHosts {
-		if s := c.chooseLocal(l.Replicas, host, seed); s[0] != 0 {
-			l.Pinned[0] = s[0]%MaxGroups + startMark
-		}
+		l.Pinned[0] = c.chooseStart(l.Replicas, host, seed)
 	}
 	return l
+}
+
+// minStartBytes is the least capacity of a target on which its host's files start. A smaller one could fill up before
+// the map marks it as crowded.
+const minStartBytes = 2 << 30
+
+// chooseStart returns the marked slot of a striped file's first chunk, or 0 to leave it to the hash. If the local
+// target is crowded it tries random ones, so that they catch up.
+func (c *LayoutChooser) chooseStart(replicas uint8, host HostID, seed uint64) Slot {
+	const attempts = 4
+	pool, slot := c.Map.Pools[replicas-1], c.chooseLocal(replicas, host, seed)[0]
+	for n := 0; n < attempts && slot != 0; n++ {
+		if chain := pool[slot.Group(len(pool))].Serving; len(chain) > 0 {
+			i, ok := c.Map.TargetIndex(chain[0])
+			if ok && !c.Map.Targets[i].Crowded && c.Map.Targets[i].Bytes >= minStartBytes {
+				return slot%MaxGroups + startMark
+			}
+		}
+		seed = scramble(seed + 1)
+		slot = Slot(seed)%MaxGroups + MaxGroups
+	}
+	return 0
 }
 
 // chooseLocal uses all nodes of the machine for a client in a container that has none.

@@ -106,6 +106,8 @@ type Target struct {
 	WasDraining bool
 	// NearFull keeps new local-first files off the target.
 	NearFull bool
+	// Crowded is set while it is fuller than the others, and makes new striped files start elsewhere.
+	Crowded bool
 	// DownSince is the Unix time at which an offline target was marked down or out.
 	DownSince uint32
 	// TimesOut counts how often the target was marked out, and so has missed garbage collection.
@@ -135,7 +137,7 @@ func (t *Target) OnlineState() TargetState {
 func (t *Target) Code(c *codec.Coder) {
 	codec.Uint(c, &t.ID)
 	c.String((*string)(&t.Node))
-	const drained, nearFull, stamped = 4, 8, 16
+	const drained, nearFull, stamped, crowded = 4, 8, 16, 32
 	state := t.State
 	if t.WasDraining {
 		state |= drained
@@ -143,11 +145,15 @@ func (t *Target) Code(c *codec.Coder) {
 	if t.NearFull {
 		state |= nearFull
 	}
+	if t.Crowded {
+		state |= crowded
+	}
 	if t.DownSince != 0 {
 		state |= stamped
 	}
 	if codec.Uint(c, &state); c.Decoding() {
-		t.State, t.WasDraining, t.NearFull = state&^(drained|nearFull|stamped), state&drained != 0, state&nearFull != 0
+		t.State = state &^ (drained | nearFull | stamped | crowded)
+		t.WasDraining, t.NearFull, t.Crowded = state&drained != 0, state&nearFull != 0, state&crowded != 0
 	}
 	codec.Int(c, &t.Bytes)
 	codec.Uint(c, &t.TimesOut)
