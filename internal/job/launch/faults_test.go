@@ -120,6 +120,20 @@ func TestDeadNodeDoesNotStallTheEnd(t *testing.T) {
 	})
 }
 
+func TestStartAwaitsLostNode(t *testing.T) {
+	for outage, want := range map[time.Duration]error{30 * time.Second: nil, time.Hour: errNodeLost} {
+		synctest.Test(t, func(t *testing.T) {
+			a := &fakeAgent{}
+			n := attachFakes(t, a).nodes[0]
+			a.down.Store(true)
+			time.AfterFunc(outage, func() { a.down.Store(false) })
+			if _, err := methodStart.await(t.Context(), n, time.Minute, startRequest{}); err != want {
+				t.Errorf("outage of %v: %v, want %v", outage, err, want)
+			}
+		})
+	}
+}
+
 func TestStepIsRepeatedOnlyAfterFaults(t *testing.T) {
 	for outage, want := range map[time.Duration]int{0: 1, 5 * time.Minute: 2, time.Hour: 1} {
 		synctest.Test(t, func(t *testing.T) {

@@ -106,7 +106,7 @@ func (g *group) start(ctx context.Context, a Allocation, program string, p plan,
 		ctx, cancel := context.WithTimeout(ctx, timeout+requestTimeout)
 		defer cancel()
 		n.update(func() { n.state.Peers = g.listServers() })
-		_, err := methodStart.insist(ctx, n, startRequest{Peers: g.listServers(), Timeout: timeout})
+		_, err := methodStart.await(ctx, n, timeout, startRequest{Peers: g.listServers(), Timeout: timeout})
 		return err
 	})
 	if err != nil {

@@ -168,7 +168,7 @@ func (j *Job) setUp(ctx context.Context, g *group, p plan, resume string) error 
 			ctx, cancel := context.WithTimeout(ctx, j.Timeout)
 			defer cancel()
 			r := mountRequest{Dir: j.Mount, Options: j.MountOptions, Profile: j.Report != ""}
-			m, err := methodMount.insist(ctx, n, r)
+			m, err := methodMount.await(ctx, n, j.Timeout, r)
 			n.update(func() { n.state.Mount, n.HasMount = m, err == nil })
 			return err
 		})

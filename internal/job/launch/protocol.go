@@ -174,6 +174,16 @@ func (m method[In, Out]) insist(ctx context.Context, n *node, in In) (Out, error
 	}
 }
 
+// await is like insist, but also waits for a lost node to return, until patience has passed since its start.
+func (m method[In, Out]) await(ctx context.Context, n *node, patience time.Duration, in In) (Out, error) {
+	for end := time.Now().Add(patience); ; {
+		out, err := m.insist(ctx, n, in)
+		if !errors.Is(err, errNodeLost) || time.Now().After(end) || !periodic.Sleep(ctx, 100*time.Millisecond) {
+			return out, err
+		}
+	}
+}
+
 // call sends a request to n's agent. It returns errNodeLost if the node is lost, or as soon as it is.
 func (m method[In, Out]) call(ctx context.Context, n *node, in In) (out Out, err error) {
 	contact := n.getContact()
