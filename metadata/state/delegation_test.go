@@ -187,7 +187,7 @@ func TestLateOperations(t *testing.T) {
 	}
 }
 
-// While a holder is cut off, other ranks go on creating their own files beside its.
+// While a holder is cut off, other ranks continue to create files in its directory.
 func TestLateRemovalDependsOnItsOwnFiles(t *testing.T) {
 	for _, tt := range []struct {
 		meanwhile command.Command
