@@ -69,7 +69,8 @@ type Store interface {
 	// WriteAt writes p at byte offset off, creating the chunk if necessary. p is not retained.
 	// Sector-aligned writes from bufpool memory are zero-copy.
 	WriteAt(ctx context.Context, id chunkmeta.ID, s chunkmeta.Stamp, p []byte, off int64) error
-	// Truncate sets the chunk's length to size bytes. Extending it creates a hole.
+	// Truncate sets the chunk's length to size bytes. Extending it creates a hole. If the length stays, so does the
+	// mtime: replication uses that to change only the stamp, and size recovery dates a file by its chunks.
 	Truncate(ctx context.Context, id chunkmeta.ID, s chunkmeta.Stamp, size int64) error
 	// Punch zeroes n bytes at off and frees the fully covered sectors. The length is unchanged.
 	Punch(ctx context.Context, id chunkmeta.ID, s chunkmeta.Stamp, off, n int64) error

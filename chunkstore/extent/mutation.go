@@ -169,6 +169,9 @@ func (s *Store) commit(mut *mutation, length func(int64) int64) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	mut.Length, mut.Mtime = length(c.length), posix.TimeOf(s.now())
+	if c.exists && mut.First == mut.End && mut.Length == c.length { // only the stamp changes
+		mut.Mtime = c.mtime
+	}
 	return s.commitLocked(mut)
 }
 

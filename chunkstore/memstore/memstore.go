@@ -132,9 +132,12 @@ func (s *Store) updateInfo(c *chunk, stamp chunkmeta.Stamp) {
 // Truncate implements [chunkstore.Store].
 func (s *Store) Truncate(ctx context.Context, id chunkmeta.ID, stamp chunkmeta.Stamp, size int64) error {
 	return s.visit(ctx, "truncate", id, size, 0, func(c *chunk) {
-		c.zeroRange(size, c.info.Length)
+		old := c.info
+		c.zeroRange(size, old.Length)
 		c.info.Length = size
-		s.updateInfo(c, stamp)
+		if s.updateInfo(c, stamp); size == old.Length {
+			c.info.Mtime = old.Mtime
+		}
 	})
 }
 

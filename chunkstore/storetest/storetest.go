@@ -202,6 +202,10 @@ func testAttributes(t *testing.T, h Harness) {
 	if second.Version != 40 || second.Bytes != 3*sector || second.Mtime < first.Mtime {
 		t.Errorf("Stat = %+v", second)
 	}
+	must(t, s.Truncate(ctx, c, chunkmeta.AtVersion(43), second.Length))
+	if third, err := s.Stat(ctx, c); err != nil || third.Version != 43 || third.Mtime != second.Mtime {
+		t.Errorf("Stat after a truncation to the same length = %+v, %v; want the mtime of %+v", third, err, second)
+	}
 	for _, tt := range []struct {
 		off, n int64
 		want   []chunkmeta.Extent
