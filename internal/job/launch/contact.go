@@ -77,7 +77,7 @@ func (g *group) watch(n *node) {
 			n.markLost()
 			g.report(n, "node lost; calls that need it wait for its return")
 		}
-		if !errors.Is(err, syscall.ECONNREFUSED) || n.relaunch == nil || g.stopping.Load() {
+		if !errors.Is(err, syscall.ECONNREFUSED) || n.relaunch == nil || n.isStopped() {
 			continue
 		}
 		if refusals++; refusals >= relaunchAfter && relaunches < maxRelaunches && n.relaunching.TryLock() {

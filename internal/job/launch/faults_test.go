@@ -69,17 +69,24 @@ func TestAgentTellsOutageFromEnd(t *testing.T) {
 // fakeAgent answers requests in memory, or hangs while it is down.
 type fakeAgent struct {
 	down   atomic.Bool
+	exited atomic.Bool
 	usage  usage
 	sealed sealResult
 }
 
 func (a *fakeAgent) RoundTrip(r *http.Request) (*http.Response, error) {
+	if a.exited.Load() {
+		return nil, syscall.ECONNREFUSED
+	}
 	if a.down.Load() {
 		<-r.Context().Done()
 		return nil, context.Cause(r.Context())
 	}
 	if r.URL.Path == string(methodSeal) && !a.sealed.Flushed {
 		time.Sleep(time.Second)
+	}
+	if r.URL.Path == string(methodStop) {
+		a.exited.Store(true)
 	}
 	w := httptest.NewRecorder()
 	err := json.NewEncoder(w).Encode(map[string]any{
@@ -116,6 +123,24 @@ func TestDeadNodeDoesNotStallTheEnd(t *testing.T) {
 		v := endJob(t, g)
 		if time.Since(start) > 15*time.Second || len(v.problems) != 2 || v.files["/out/recent"] == "" {
 			t.Errorf("after %v: %+v, want both mounts unconfirmed, and the dead one's file", time.Since(start), v)
+		}
+	})
+}
+
+func TestStopReplacesOnlyDeadAgent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dead := &fakeAgent{}
+		g := attachFakes(t, &fakeAgent{}, dead)
+		var relaunched [2]atomic.Bool
+		for i, n := range g.nodes {
+			n.relaunch = func(context.Context) error {
+				n.update(func() { relaunched[i].Store(n.state.Stop != nil) })
+				return nil
+			}
+		}
+		dead.exited.Store(true)
+		if must(t, g.stop(false)); relaunched[0].Load() || !relaunched[1].Load() {
+			t.Errorf("relaunched the stopped agent: %t; the dead one: %t", relaunched[0].Load(), relaunched[1].Load())
 		}
 	})
 }

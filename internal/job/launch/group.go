@@ -81,7 +81,7 @@ func (g *group) launchNode(
 		n.relaunch = func(ctx context.Context) error {
 			ctx, cancel := context.WithTimeout(ctx, timeout)
 			defer cancel()
-			n.update(func() { p.State = n.state })
+			n.update(func() { p.State, n.stopped = n.state, n.state.Stop != nil })
 			_, err := n.launch(ctx, a.agentCommand(h.Node, program), p)
 			return err
 		}
@@ -211,8 +211,11 @@ func (g *group) stop(keep bool) error {
 	released.Wait()
 	g.stopping.Store(true)
 	return visitAll(g.nodes, requestTimeout, func(ctx context.Context, n *node) error {
-		_, err := methodStop.insist(ctx, n, stopRequest{Keep: keep})
+		r := stopRequest{Keep: keep}
+		n.update(func() { n.state.Stop = &r }) // if the agent is dead, the next one only cleans up
+		_, err := methodStop.insist(ctx, n, r)
 		if err == nil || errors.As(err, new(refusedError)) {
+			n.update(func() { n.stopped = true })
 			return err
 		}
 		if !keep && n.Control != "" {

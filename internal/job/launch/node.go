@@ -31,12 +31,18 @@ type node struct {
 	lose        context.CancelFunc
 	uncommitted []string  // as of the last ping
 	state       nodeState // for relaunch
+	stopped     bool      // an agent has been told to clean up, so none is missed
 }
 
 func (n *node) update(f func()) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	f()
+}
+
+func (n *node) isStopped() (stopped bool) {
+	n.update(func() { stopped = n.stopped })
+	return stopped
 }
 
 func (n *node) markReached(uncommitted []string) {
