@@ -109,6 +109,7 @@ var seedSchedules = [][]string{
 	{ // the old head rejoins and is due to lead again before the third member has its mutation
 		"a's 1 to 1", "version 100000000 to 2", "1 crashes", "1 is marked down", "2 gets the map", "3 gets the map",
 		"1 starts", "2 gets the map", "3 gets the map", "2 resyncs",
+		"version 300000000 to 3", // the resync must bring that member up to date too
 	},
 	{ // the head rolls back a mutation that failed only there, and crashes before the retry
 		"a's 1 to 1", "version 100000000 to 2", "version 100000000 to 3", "1 will fail a write", "b's 2 to 1",
