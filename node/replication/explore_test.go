@@ -165,7 +165,7 @@ func (e *explorer) run(t *testing.T, steps []string) int {
 	sim.waitIdle()
 	taken, prioritySeed := []string{}, e.rand.Uint64()
 	own := map[uint64]bool{} // states first visited by this run
-	for ; len(taken) < maxSteps; sim.clock++ {
+	for ; len(taken) < maxSteps; sim.clock.Add(1) {
 		enabled := sim.enabledSteps()
 		var next string
 		if len(taken) < len(steps) {
@@ -342,7 +342,7 @@ func (sim *simulation) recoverAndCheck(r *rand.Rand) error {
 				break
 			}
 		}
-		sim.clock++
+		sim.clock.Add(1)
 	}
 	first, version := sim.members[0].replica()
 	for _, m := range sim.members[1:] {
@@ -394,7 +394,7 @@ func (u *simClient) call(position, in int, do func(*member, *wire.ChunkAddr) (in
 			return
 		}
 		if op.Call < 0 {
-			op.Call = 2 * u.clock
+			op.Call = 2 * u.clock.Load()
 		}
 		m := u.members[to-1]
 		err := errors.New("node is down")
@@ -402,10 +402,12 @@ func (u *simClient) call(position, in int, do func(*member, *wire.ChunkAddr) (in
 			op.Output, err = do(m, &wire.ChunkAddr{Target: to, Epoch: u.view.Epoch, Chunk: chunk, Layout: layout})
 		}
 		if err == nil {
-			op.Return = 2*u.clock + 1
+			op.Return = 2*u.clock.Load() + 1
 			break
 		}
+		u.mu.Lock()
 		position, u.view = 0, u.cluster
+		u.mu.Unlock()
 	}
 	if in > 0 || op.Return < math.MaxInt64 {
 		u.mu.Lock()

@@ -22,7 +22,7 @@ func startTwoWrites(t *testing.T, sim *simulation) (step func(...string)) {
 			}
 			enabled[label]()
 			sim.waitIdle()
-			sim.clock++
+			sim.clock.Add(1)
 		}
 	}
 	sim.startClient("a", func(c *simClient) { c.write(1) })

@@ -42,7 +42,7 @@ type simulation struct {
 	members []*member
 	cluster *placement.Map       // the authoritative map
 	faults  int                  // remaining fault budget
-	clock   int64                // logical time, in steps
+	clock   atomic.Int64         // logical time, in steps
 	files   func(posix.Ino) File // the namespace
 
 	ctx        context.Context // lifetime of the clients
@@ -135,6 +135,8 @@ func (sim *simulation) updateChain(fn func(*placement.Chain)) {
 	}
 	if fn(c); !c.SameMembers(sim.cluster.Pools[2][group]) {
 		c.Epoch = m.Epoch
+		sim.mu.Lock() // a client that a timer wakes is not ordered after this step
+		defer sim.mu.Unlock()
 		sim.cluster = &m
 	}
 }
