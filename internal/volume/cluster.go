@@ -46,8 +46,8 @@ func newView(m placement.Map) *view {
 
 // localHost returns the host that this process runs on.
 var localHost = sync.OnceValue(func() placement.HostID {
-	id, _ := vfs.BootID() // if it is unknown, no node counts as local
-	name, _ := os.Hostname()
+	id, _ := vfs.BootID()    // if it is unknown, no node counts as local
+	name, _ := os.Hostname() // without it, all nodes on this kernel do
 	return placement.HostOf(id, name)
 })
 

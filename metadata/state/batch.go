@@ -15,7 +15,7 @@ func (c *applier) applyBatch(m *command.Batch) command.Result {
 	for i := range m.Ops {
 		op := &m.Ops[i]
 		header := &command.Header{Session: c.Session, Cred: op.Cred}
-		each := applier{State: c.State, tables: c.tables, Header: header, now: op.Time, op: op}
+		each := applier{State: c.State, tables: c.tables, Header: header, now: op.Time, sess: c.sess, op: op}
 		if e := each.applyOp(); e != 0 && i == 0 { // final: a later one is sent again, to learn its error
 			each.skipIno()
 			return fail(e)
@@ -78,7 +78,7 @@ func (c *applier) checkOp() syscall.Errno {
 	case *command.SetAttr:
 		valid = m.At.Path == "" && m.Mask&^command.AsyncAttrs == 0
 		n := c.inodes.get(m.At.Dir)
-		undisturbed = n == nil || c.holds(n.Scope()) || c.isUntouched(n)
+		undisturbed = n == nil || c.holds(n.Scope()) || c.isUntouched(n) && n.Ctime <= c.now
 	default:
 		valid = false
 	}
@@ -90,10 +90,17 @@ func (c *applier) checkOp() syscall.Errno {
 	return 0
 }
 
-// isUntouched reports whether no other session has changed n since the operation was acknowledged, or may be doing so.
+// isUntouched reports whether no other session has written to n since this one lost its delegation, or may be doing
+// so. It compares versions, because timestamps come from several clocks. Only one round of the session's own write
+// reports can precede a late operation.
 func (c *applier) isUntouched(n *inode) bool {
+	rewritten := n.Mode.IsRegular() && n.DataVersion > c.sess.revokedAt && n.DataVersion != c.sess.reportedAt
+	return !rewritten && !c.hasOtherWriter(n.Ino) && !c.hasOtherHolder(n)
+}
+
+func (c *applier) hasOtherHolder(n *inode) bool {
 	holder := c.findHolder(&n.Attr)
-	return n.Ctime <= c.now && !c.hasOtherWriter(n.Ino) && (holder == 0 || holder == c.Session)
+	return holder != 0 && holder != c.Session
 }
 
 // isExpectedVictim reports whether a name still has the file that the operation meant to remove, or still has none.
@@ -107,7 +114,7 @@ func (c *applier) isExpectedVictim(at command.At) bool {
 
 func (c *applier) isUnaffectedRename(m *command.Rename) bool {
 	n, _ := c.findInode(m.Old, true, &posix.Cred{})
-	return n != nil && c.isUntouched(n) && c.isExpectedVictim(m.New)
+	return n != nil && n.Ino == c.op.Source && !c.hasOtherHolder(n) && c.isExpectedVictim(m.New)
 }
 
 // holds reports whether the session has a delegation of dir, which may be revoked.

@@ -239,11 +239,11 @@ func (c *applier) setTargets(m *command.SetTargets) command.Result {
 	return command.Result{}
 }
 
-func (c *applier) setNearFull(m *command.SetNearFull) command.Result {
+func (c *applier) setFillLevels(m *command.SetFillLevels) command.Result {
 	next := *c.cluster
 	next.Targets = slices.Clone(next.Targets)
 	for i, t := range next.Targets {
-		next.Targets[i].NearFull = slices.Contains(m.Targets, t.ID)
+		next.Targets[i].NearFull = slices.Contains(m.NearFull, t.ID)
 		next.Targets[i].Crowded = slices.Contains(m.Crowded, t.ID)
 	}
 	if !slices.Equal(next.Targets, c.cluster.Targets) {

@@ -56,6 +56,7 @@ func (c *applier) delegate(m *command.Delegate) command.Result {
 		return fail(e)
 	}
 	c.delegations.Set(Delegation{Dir: m.Dir, Session: c.Session, ID: c.version})
+	c.sess.revokedAt = 0
 	r := c.inodeResult(n)
 	r.Layout, _ = c.resolveLayout(n, r.Layout)
 	return r
@@ -86,6 +87,10 @@ func (c *applier) revokeDelegation(m *command.RevokeDelegation) command.Result {
 		c.endDelegation(d.Dir)
 		d.Revoked = true
 		c.delegations.Set(d)
+		if s, ok := c.sessions.Get(session{id: d.Session}); ok && s.revokedAt == 0 {
+			s.revokedAt = c.version
+			c.sessions.Set(s)
+		}
 	}
 	return command.Result{}
 }

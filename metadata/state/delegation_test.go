@@ -187,31 +187,48 @@ func TestLateOperations(t *testing.T) {
 	}
 }
 
-// While a holder is cut off, other ranks continue to create files in its directory.
+// While a holder is cut off, other ranks continue to work in its directory. Its clock is far ahead of theirs.
 func TestLateRemovalDependsOnItsOwnFiles(t *testing.T) {
+	rewrite := func(c *client, name string) {
+		r := c.must(&command.OpenWrite{At: root(name)})
+		c.must(&command.ReportWrites{Files: []command.WriteReport{{
+			Ino: r.Attr.Ino, Generation: r.Grant.Generation, Modified: true, End: 1, Mtime: 1, Closes: 1,
+		}}})
+	}
+	replace := func(name string) func(_, other *client) {
+		return func(_, other *client) { other.must(&command.Rename{Old: root("theirs"), New: root(name)}) }
+	}
+	const refused = syscall.EBUSY
 	for _, tt := range []struct {
-		meanwhile command.Command
-		want      syscall.Errno
+		name           string
+		meanwhile      func(holder, other *client)
+		unlink, rename syscall.Errno
 	}{
-		{&command.Create{At: root("unrelated"), Exclusive: true}, 0},
-		{&command.OpenWrite{At: root("f")}, syscall.EBUSY},
-		{&command.Rename{Old: root("theirs"), New: root("f")}, syscall.EBUSY},
+		{"nothing else", func(_, _ *client) {}, 0, 0},
+		{"own write", func(holder, _ *client) { rewrite(holder, "f") }, 0, 0},
+		{"open", func(_, other *client) { other.must(&command.OpenWrite{At: root("f")}) }, refused, refused},
+		{"write", func(_, other *client) { rewrite(other, "f") }, refused, refused},
+		{"both write", func(holder, other *client) { rewrite(other, "f"); rewrite(holder, "tmp") }, refused, refused},
+		{"victim replaced", replace("f"), refused, refused},
+		{"source replaced", replace("tmp"), 0, refused},
 	} {
-		for _, late := range []command.Command{
-			&command.Unlink{At: root("f")}, &command.Rename{Old: root("tmp"), New: root("f")},
+		for late, want := range map[command.Command]syscall.Errno{
+			&command.Unlink{At: root("f")}: tt.unlink, &command.Rename{Old: root("tmp"), New: root("f")}: tt.rename,
 		} {
 			m := newMachine()
 			holder, other := newClient(t, m), newClient(t, m)
 			other.must(&command.Create{At: root("theirs"), Exclusive: true})
-			holder.must(&command.Create{At: root("tmp"), Exclusive: true})
+			tmp := holder.must(&command.Create{At: root("tmp"), Exclusive: true}).Attr
 			f := holder.must(&command.Create{At: root("f"), Exclusive: true}).Attr
+			rewrite(other, "f")
 			holder.must(&command.Delegate{Dir: posix.RootIno})
 			m.do(command.Header{},
 				&command.RevokeDelegation{Dir: posix.RootIno, ID: m.ConflictingDelegations(0, root(""))[0].ID})
-			other.must(tt.meanwhile)
-			op := command.Op{Cmd: late, Victim: f.Ino, Time: f.Ctime + 1e12} // even with a fast clock
-			if r := holder.do(&command.Batch{Ops: []command.Op{op}}); r.Errno != tt.want {
-				t.Errorf("%v after %v = %v, want %v", late.Kind(), tt.meanwhile.Kind(), r.Errno, tt.want)
+			other.must(&command.Create{At: root("unrelated"), Exclusive: true})
+			tt.meanwhile(holder, other)
+			op := command.Op{Cmd: late, Victim: f.Ino, Source: tmp.Ino, Time: f.Ctime + 1e12}
+			if r := holder.do(&command.Batch{Ops: []command.Op{op}}); r.Errno != want {
+				t.Errorf("%v after %s = %v, want %v", late.Kind(), tt.name, r.Errno, want)
 			}
 		}
 	}

@@ -36,7 +36,7 @@ func recordLog(t *testing.T) (log []byte) {
 	record(command.Entry{Cmd: &command.SessionOpen{Host: describeNode(0, 0, 1).Node.Host}})
 	session := m.Sessions()[0].ID
 	for i, change := range []command.Command{
-		joinNodes(2, 3, 2, 1), &command.SetNearFull{Targets: []placement.TargetID{1}}, joinNodes(1, 2, 3, 1<<32),
+		joinNodes(2, 3, 2, 1), &command.SetFillLevels{NearFull: []placement.TargetID{1}}, joinNodes(1, 2, 3, 1<<32),
 		&command.SetTargets{Targets: []placement.TargetID{2}, State: placement.Down},
 		&command.SetTargets{Targets: []placement.TargetID{2}, State: placement.Out, Force: true},
 	} {

@@ -64,7 +64,7 @@ func TestStalePlanHasNoEffect(t *testing.T) {
 		t.Errorf("join with a stale plan = %v; next target %d", e, m.data().nextTarget)
 	}
 	m.Plan(late, 0)
-	m.do(command.Header{}, &command.SetNearFull{Targets: []placement.TargetID{1}})
+	m.do(command.Header{}, &command.SetFillLevels{NearFull: []placement.TargetID{1}})
 	if e := m.commit(late); e != 0 {
 		t.Errorf("join after an unrelated change of the map = %v", e)
 	}

@@ -81,6 +81,9 @@ type session struct {
 	owner  string // see [command.SessionOpen]
 	acked  uint64 // results up to this sequence number have been evicted
 	cached int    // number of cached results
+
+	revokedAt  uint64 // version of the first revocation of a directory delegation since it last asked for one, or 0
+	reportedAt uint64 // version of its last report of writes
 }
 
 // cachedResult is a command's result, retained for retries until the client acknowledges it.

@@ -203,6 +203,8 @@ func codeSession(c *codec.Coder, s *session) {
 	codec.Uint(c, &s.host)
 	c.String(&s.owner)
 	codec.Uint(c, &s.acked)
+	codec.Uint(c, &s.revokedAt)
+	codec.Uint(c, &s.reportedAt)
 }
 
 func codeCachedResult(c *codec.Coder, o *cachedResult) {

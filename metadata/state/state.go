@@ -192,8 +192,8 @@ func (c *applier) dispatchCluster(cmd command.Command) command.Result {
 		return c.join(m)
 	case *command.Synced:
 		return c.markSynced(m)
-	case *command.SetNearFull:
-		return c.setNearFull(m)
+	case *command.SetFillLevels:
+		return c.setFillLevels(m)
 	case *command.SetStores:
 		return c.setStores(m)
 	case *command.DropTargets:

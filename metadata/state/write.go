@@ -189,6 +189,6 @@ func (c *applier) mergeWrites(n *inode, w *writer, f *command.WriteReport) {
 		n.UpdateMtime(f.Mtime)
 		w.mtimeAsOf = n.Ctime
 	}
-	n.DataVersion = c.version
+	n.DataVersion, c.sess.reportedAt = c.version, c.version
 	c.bumpVersion(n)
 }

@@ -65,15 +65,15 @@ func (d *failureDetector) countSharers(r *wire.HeartbeatRequest, m *placement.Ma
 	return counts
 }
 
-// updateNearFull publishes which targets are nearly full or crowded. Local files fill the targets
+// updateFillLevels publishes which targets are nearly full or crowded. Local files fill the targets
 // unevenly, and one full target would fail the writes to all striped files. Replication also takes more
 // care with them.
-func (c *Controller) updateNearFull(ctx context.Context, d *failureDetector) error {
+func (c *Controller) updateFillLevels(ctx context.Context, d *failureDetector) error {
 	total, free, err := c.Capacity()
 	if err != nil {
 		return err
 	}
-	var next command.SetNearFull
+	var next command.SetFillLevels
 	m, changed := c.cfg.Meta.Map(), false
 	mean, severalHosts := 1-float64(free)/float64(max(total, 1)), m.HasSeveralHosts()
 	for _, t := range m.Targets {
@@ -83,7 +83,7 @@ func (c *Controller) updateNearFull(ctx context.Context, d *failureDetector) err
 			nearFull, crowded = isNearFull(u, t.NearFull), severalHosts && isCrowded(u, mean, t.Crowded)
 		}
 		if changed = changed || nearFull != t.NearFull; nearFull {
-			next.Targets = append(next.Targets, t.ID)
+			next.NearFull = append(next.NearFull, t.ID)
 		}
 		if changed = changed || crowded != t.Crowded; crowded {
 			next.Crowded = append(next.Crowded, t.ID)
@@ -93,7 +93,7 @@ func (c *Controller) updateNearFull(ctx context.Context, d *failureDetector) err
 		return nil
 	}
 	c.cfg.Log.Info("the set of nearly full or crowded targets has changed",
-		zap.Any("targets", next.Targets), zap.Any("crowded", next.Crowded))
+		zap.Any("near_full", next.NearFull), zap.Any("crowded", next.Crowded))
 	return c.cfg.Meta.Submit(ctx, &next)
 }
 

@@ -77,7 +77,7 @@ func (c *Controller) Run(ctx context.Context) error {
 		wg.Go(func() { RunJobs(ctx, c.cfg.Log, c.newMarkDurableJob(d)) })
 		wg.Go(func() { RunJobs(ctx, c.cfg.Log, func(ctx context.Context) error { return c.updateStores(ctx, d) }) })
 		detect := func(ctx context.Context) error { return c.updateTargetStates(ctx, d) }
-		nearFull := func(ctx context.Context) error { return c.updateNearFull(ctx, d) }
+		nearFull := func(ctx context.Context) error { return c.updateFillLevels(ctx, d) }
 		RunJobs(ctx, c.cfg.Log, detect, c.newDrainJob(d), nearFull)
 		wg.Wait()
 		return nil

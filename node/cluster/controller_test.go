@@ -57,7 +57,10 @@ func withLeader(t *testing.T, test func(*testing.T, *testLeader)) {
 
 func (l *testLeader) join(id placement.NodeID, instance uint64) error {
 	_, err := l.handleJoin(l.t.Context(), &wire.JoinRequest{
-		Node:     placement.Node{ID: id, Addr: string(id), Instance: instance, Boot: 1, Features: version.Supported()},
+		Node: placement.Node{
+			ID: id, Addr: string(id), Instance: instance, Boot: 1, Features: version.Supported(),
+			Host: placement.HostOf("boot", string(id)),
+		},
 		Dirs:     []placement.Directory{{Path: "/t", Instance: instance, Bytes: testCapacity}},
 		CaughtUp: true, MetadataLost: true,
 	})
@@ -120,6 +123,21 @@ func TestFullTarget(t *testing.T) {
 		}
 		if got := l.run(drainFullAfter, "abc").State; got != placement.Draining {
 			t.Errorf("a target that stays full is %v, want it drained", got)
+		}
+	})
+}
+
+func TestCrowdedTarget(t *testing.T) {
+	withLeader(t, func(t *testing.T, l *testLeader) {
+		l.usedPercent["a"], l.usedPercent["c"] = 30, 30
+		for _, step := range []struct {
+			percent int64 // the mean rises by a third of the excess
+			crowded bool
+		}{{35, false}, {37, true}, {32, true}, {31, false}} {
+			l.usedPercent["b"] = step.percent
+			if got := l.run(time.Second, "abc"); got.Crowded != step.crowded || got.NearFull {
+				t.Errorf("at %d%%: crowded = %v, nearly full = %v", step.percent, got.Crowded, got.NearFull)
+			}
 		}
 	})
 }

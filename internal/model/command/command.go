@@ -354,8 +354,8 @@ type SetTargets struct {
 	Plan    placement.Plan // as in [Join]
 }
 
-// SetNearFull marks the given targets as nearly full or as crowded, and all others as not.
-type SetNearFull struct{ Targets, Crowded []placement.TargetID }
+// SetFillLevels marks the given targets as nearly full or as crowded, and all others as not.
+type SetFillLevels struct{ NearFull, Crowded []placement.TargetID }
 
 // SetStores replaces the list of metrics stores. It fails with ESTALE unless the current list has
 // the version After.
@@ -435,7 +435,7 @@ const (
 	KindReclaimLocks      Kind = 35
 	KindJoin              Kind = 22
 	KindDropTargets       Kind = 23
-	KindSetNearFull       Kind = 36
+	KindSetFillLevels     Kind = 36
 	KindUpdateAtimes      Kind = 25
 	KindDelegate          Kind = 26
 	KindRevokeDelegation  Kind = 27
@@ -497,7 +497,7 @@ var kinds = [...]kindInfo{
 	KindReclaimLocks:      {"reclaimlocks", func() Command { return new(ReclaimLocks) }, true},
 	KindJoin:              {"join", func() Command { return new(Join) }, false},
 	KindDropTargets:       {"droptargets", func() Command { return new(DropTargets) }, false},
-	KindSetNearFull:       {"setnearfull", func() Command { return new(SetNearFull) }, false},
+	KindSetFillLevels:     {"setfilllevels", func() Command { return new(SetFillLevels) }, false},
 	KindUpdateAtimes:      {"updateatimes", func() Command { return new(UpdateAtimes) }, true},
 	KindDelegate:          {"delegate", func() Command { return new(Delegate) }, true},
 	KindRevokeDelegation:  {"revokedelegation", func() Command { return new(RevokeDelegation) }, false},

@@ -44,6 +44,7 @@ type Op struct {
 	Ino    posix.Ino       // of the inode that it creates, from [ReserveInos], in ascending order
 	Epoch  placement.Epoch // of the cluster map before the first write to a new file
 	Victim posix.Ino       // the inode that it unlinks or replaces, or 0
+	Source posix.Ino       // the inode that it renames, or 0
 }
 
 // AsyncAttrs are the bits of SetAttr.Mask that an [Op] may have.
@@ -103,4 +104,5 @@ func (o *Op) Code(c *codec.Coder) {
 	codec.Uint(c, &o.Ino)
 	codec.Uint(c, &o.Epoch)
 	codec.Uint(c, &o.Victim)
+	codec.Uint(c, &o.Source)
 }

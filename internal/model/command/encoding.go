@@ -23,7 +23,7 @@ func (*Lock) Kind() Kind              { return KindLock }
 func (*ReclaimLocks) Kind() Kind      { return KindReclaimLocks }
 func (*Join) Kind() Kind              { return KindJoin }
 func (*DropTargets) Kind() Kind       { return KindDropTargets }
-func (*SetNearFull) Kind() Kind       { return KindSetNearFull }
+func (*SetFillLevels) Kind() Kind     { return KindSetFillLevels }
 func (*SetStores) Kind() Kind         { return KindSetStores }
 func (*UpdateAtimes) Kind() Kind      { return KindUpdateAtimes }
 func (*CreateMany) Kind() Kind        { return KindCreateMany }
@@ -183,8 +183,8 @@ func (n *JoiningNode) Code(c *codec.Coder) {
 }
 
 // Code implements [codec.Message].
-func (m *SetNearFull) Code(c *codec.Coder) {
-	codec.Slice(c, &m.Targets, codec.Uint)
+func (m *SetFillLevels) Code(c *codec.Coder) {
+	codec.Slice(c, &m.NearFull, codec.Uint)
 	codec.Slice(c, &m.Crowded, codec.Uint)
 }
 

@@ -167,6 +167,7 @@ func (p *prediction) rename(m *command.Rename) {
 	case n == nil, replaced != 0 && (victim == nil || victim.dir != nil):
 	case n.dir != nil && (from != to || victim != nil): // only the leader can rule out a cycle
 	case p.begin(from, to, n, victim):
+		p.op.Source = ino
 		n.Attr.MarkRenamed()
 		p.shareTTLs(m.Old.Dir, m.New.Dir)
 		p.link(from, m.Old.Path, n, nil)
