@@ -42,6 +42,16 @@ func TestRunAwaitsBackgroundWriter(t *testing.T) {
 	j.expect("out/b", "late")
 }
 
+// Setting a process title overwrites the environment. Neither process has used the mount when the command exits.
+func TestRunAwaitsAndKillsItsProcessGroup(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t) // checks that no process remains
+	j.run(0, `benchfs run --mount fs --stage-out out --linger 1m -- sh -c '
+		env -i sh -c "touch begun; sleep 1.5; echo late >fs/b" & until [ -e begun ]; do sleep 0.05; done'`)
+	j.expect("out/b", "late")
+	j.run(0, `benchfs run --mount fs -- sh -c 'env -i TMPDIR=$TMPDIR sleep 600 &'`)
+}
+
 func TestRunNamesUnfinishedFile(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t) // checks that the writer is killed, and that no data is kept

@@ -190,16 +190,23 @@ func TestRunKillsChildrenAfterGrace(t *testing.T) {
 func TestRunKeepsDataIfMountDies(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
+	sh(t, j.dir, "cp -r in out")
 	j.start(
 		`sh -c 'mkdir real; ln -s real fs; exec "$@"' - benchfs run --mount fs --stage-in in --stage-out out -- sh -c '
-		exec 3>fs/open; echo started; until grep -q unexpectedly log; do sleep 0.1; done; ! touch fs/bare'`)
+		echo whole >fs/b; sync fs/b; exec 3>fs/open 4>fs/a; echo half >&4; sync fs/a; sleep 1
+		echo started; until grep -q unexpectedly log; do sleep 0.1; done; ! touch fs/bare'`)
 	j.awaitOutput("started")
 	j.signal("--supervised\x00--server", syscall.SIGKILL)
 	j.wait(1)
 	j.expect("log", "not connected")
 	j.expect("log", "'/open': may be missing or incomplete")
-	j.run(0, j.findResumeCommand())
+	j.expect("out/a", "input") // not the half that has replaced it in the mount
+	j.expect("out/b", "whole")
+	sh(t, j.dir, "echo edited >out/b")
+	j.run(1, j.findResumeCommand())
+	j.expect("log", "a.benchfs-incomplete-")
 	j.expect("out/a", "input")
+	j.expect("out/b", "edited")
 }
 
 func TestRunResumesOnlyJobs(t *testing.T) {

@@ -90,7 +90,8 @@ func TestStageOutRemembersIncompleteFiles(t *testing.T) {
 	}
 	info, err := fsys.Stat("/f")
 	mustSucceed(t, err)
-	for _, o := range []stage.OutOptions{{Incomplete: []uint64{uint64(filetree.Attr(info).Ino)}}, {}} {
+	cut := stage.Incomplete{Inos: []uint64{uint64(filetree.Attr(info).Ino)}}
+	for _, o := range []stage.OutOptions{{Incomplete: cut}, {}} {
 		r := stage.RunOut(t.Context(), fsys, []stage.Spec{{Out: true, Path: "/", External: out}}, o)[0]
 		if got := listContents(t, out); got != "f=good f~incomplete=cut" || len(r.Missing) != 1 {
 			t.Errorf("%s, %+v", got, r)

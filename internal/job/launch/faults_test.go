@@ -108,7 +108,7 @@ func attachFakes(t *testing.T, agents ...*fakeAgent) *group {
 }
 
 func endJob(t *testing.T, g *group) *verdict {
-	s := newSealer(g, []stage.Spec{{Path: "/out"}})
+	s := newSealer(g, []stage.Spec{{Path: "/out"}}, time.Hour)
 	s.awaitWriters(t.Context(), time.Minute)
 	s.seal(t.Context())
 	must(t, g.stop(true))
@@ -218,7 +218,7 @@ func TestVerdictOnLeftovers(t *testing.T) {
 			a.sealed.Flushed, a.sealed.Open = true, row.open
 			v := endJob(t, attachFakes(t, a))
 			if (len(v.files) > 0) != row.fails || (v.problems != nil) != row.fails ||
-				(v.incomplete != nil) != row.incomplete {
+				(v.incomplete.Inos != nil) != row.incomplete {
 				t.Errorf("%s: %+v", name, v)
 			}
 		})

@@ -101,8 +101,13 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 	})
 	record := jobreport.Job{Command: j.Command, Start: time.Now()}
 	var grace time.Duration
+	var command processGroup
 	if len(j.Command) > 0 {
-		record.ExitCode, grace, err = runCommand(j.newCommand(g), signals, j.Grace, announce)
+		cmd := j.newCommand(g)
+		record.ExitCode, grace, err = runCommand(cmd, signals, j.Grace, announce)
+		if j.Mount != "" && cmd.Process != nil {
+			command.id = cmd.Process.Pid
+		}
 	}
 	record.End = time.Now()
 	stageCtx, cancel := context.WithCancel(context.Background())
@@ -112,7 +117,8 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 	if grace == 0 && len(j.StageOut) > 0 {
 		grace = j.Linger
 	}
-	s := newSealer(g, j.StageOut)
+	s := newSealer(g, j.StageOut, j.Outage)
+	s.resumed, s.command = j.Resume != "", command
 	s.awaitWriters(waitCtx, grace)
 	return record.ExitCode, errors.Join(err, j.finish(stageCtx, s, record, resume))
 }
@@ -242,6 +248,7 @@ func (j *Job) finish(ctx context.Context, s *sealer, record jobreport.Job, resum
 			err = errors.Join(err, fmt.Errorf("write report %s: %v", j.Report, e))
 		}
 	}
+	s.command.kill()
 	// A resume without stage-out only inspects the data.
 	err = errors.Join(err, g.stop(resumable || j.Resume != "" && len(j.StageOut) == 0))
 	if resumable {

@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -30,6 +31,7 @@ type node struct {
 	contact     context.Context // canceled, and then nil, while the node is lost
 	lose        context.CancelFunc
 	uncommitted []string  // as of the last ping
+	changedAt   time.Time // when uncommitted last changed
 	state       nodeState // for relaunch
 	stopped     bool      // an agent has been told to clean up, so none is missed
 }
@@ -47,7 +49,10 @@ func (n *node) isStopped() (stopped bool) {
 
 func (n *node) markReached(uncommitted []string) {
 	n.update(func() {
-		if n.uncommitted = uncommitted; n.contact == nil {
+		if !slices.Equal(n.uncommitted, uncommitted) {
+			n.uncommitted, n.changedAt = uncommitted, time.Now()
+		}
+		if n.contact == nil {
 			n.contact, n.lose = context.WithCancel(context.Background())
 		}
 	})
@@ -70,6 +75,12 @@ func (n *node) isLost() bool { return n.getContact() == nil }
 func (n *node) listUncommitted() (paths []string) {
 	n.update(func() { paths = n.uncommitted })
 	return paths
+}
+
+// isIdleFor reports whether the mount's uncommitted files have been the same for d.
+func (n *node) isIdleFor(d time.Duration) (idle bool) {
+	n.update(func() { idle = !n.changedAt.IsZero() && time.Since(n.changedAt) > d })
+	return idle
 }
 
 // Do implements [stage.Worker].

@@ -12,6 +12,7 @@ import (
 
 	"github.com/dustin/go-humanize/english"
 
+	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/mount/activity"
@@ -40,10 +41,13 @@ type sealer struct {
 	specs   []stage.Spec // of stage-out
 	endings map[*node]*ending
 	start   time.Time
+	outage  time.Duration // the session timeout
+	resumed bool          // the mounts of an earlier run have ended, in whatever state
+	command processGroup
 }
 
-func newSealer(g *group, specs []stage.Spec) *sealer {
-	s := &sealer{g: g, specs: specs, endings: map[*node]*ending{}, start: time.Now()}
+func newSealer(g *group, specs []stage.Spec, outage time.Duration) *sealer {
+	s := &sealer{g: g, specs: specs, outage: outage, endings: map[*node]*ending{}, start: time.Now()}
 	for _, n := range g.nodes {
 		s.endings[n] = &ending{}
 	}
@@ -62,6 +66,7 @@ func (s *sealer) awaitWriters(ctx context.Context, timeout time.Duration) {
 			s.endings[n].usage = u
 			return err // seal reports a lost node
 		})
+		s.command.refresh()
 		busy := s.listBusy()
 		if len(busy) == 0 || waited > minWriterWait && (waited > timeout || ctx.Err() != nil || s.isOutOfTime()) {
 			return
@@ -81,6 +86,11 @@ func (s *sealer) listBusy() (busy []string) {
 		}
 		if slices.ContainsFunc(u.Open, func(f activity.File) bool { return s.isResult(f.Path) }) {
 			busy = append(busy, "open files on "+n.Node)
+		}
+	}
+	if len(busy) == 0 { // the agents usually know these too
+		for _, p := range s.command.members {
+			busy = append(busy, fmt.Sprintf("%s (process %d)", p.Comm, p.PID))
 		}
 	}
 	return busy
@@ -124,7 +134,7 @@ func (s *sealer) seal(abort context.Context) {
 type verdict struct {
 	problems    []error           // each fails the job
 	files       map[string]string // why each of these paths fails the job
-	incomplete  []uint64          // inodes that may be cut short, wherever they are, since a result may link to any
+	incomplete  stage.Incomplete  // wherever they are, since a result may link to any
 	unconfirmed bool              // a mount has failed, so the nodes may have more than stage-out has seen
 	warnings    []string
 	profiles    map[string][]byte // by node
@@ -139,7 +149,12 @@ func (s *sealer) judge() *verdict {
 		}
 		s.judgeCommit(v, n.Node, e)
 		s.judgeWriters(v, n.Node, e)
+		// Once a dead mount's session has expired, its open files cannot be told from those that it had just closed.
+		if n.isIdleFor(s.outage * 3 / 4) {
+			v.incomplete.Paths = append(v.incomplete.Paths, e.sealed.Uncommitted...)
+		}
 	}
+	v.incomplete.Open = v.unconfirmed || s.resumed
 	return v
 }
 
@@ -159,7 +174,7 @@ func (s *sealer) judgeCommit(v *verdict, node string, e *ending) {
 		}
 	}
 	for _, f := range e.sealed.Failed {
-		if v.incomplete = append(v.incomplete, f.Ino); s.isResult(f.Path) {
+		if v.incomplete.Inos = append(v.incomplete.Inos, f.Ino); s.isResult(f.Path) {
 			v.files[f.Path] = "incomplete: close or fsync failed on " + node
 		}
 	}
@@ -177,7 +192,7 @@ func (s *sealer) judgeWriters(v *verdict, node string, e *ending) {
 		}
 	}
 	for _, f := range e.sealed.Open {
-		if v.incomplete = append(v.incomplete, f.Ino); s.isResult(f.Path) {
+		if v.incomplete.Inos = append(v.incomplete.Inos, f.Ino); s.isResult(f.Path) {
 			files[f.Path] = "incomplete: still open for writing on " + node
 		}
 	}
@@ -202,7 +217,10 @@ func (s *sealer) saveResults(ctx context.Context) (profiles map[string][]byte, r
 		for _, warning := range v.warnings {
 			s.g.log.Print(warning)
 		}
-		resumable, stageErr = s.g.stageOut(ctx, s.specs, v.incomplete)
+		if v.incomplete.Open && len(s.specs) > 0 {
+			periodic.Sleep(ctx, minWriterWait) // a live mount keeps a file open on the leader for a moment
+		}
+		resumable, stageErr = s.g.stageOut(ctx, s.specs, stage.OutOptions{Incomplete: v.incomplete, Resumed: s.resumed})
 		err := stageErr
 		for _, e := range s.endings {
 			err = cmp.Or(err, e.err)

@@ -64,19 +64,17 @@ func (g *group) stage(ctx context.Context, spec stage.Spec) error {
 	return err
 }
 
-// stageOut attempts every transfer, even if one fails, and reports whether another attempt could save more. For
-// incomplete, see [stage.OutOptions].
-func (g *group) stageOut(ctx context.Context, specs []stage.Spec, incomplete []uint64) (resumable bool, err error) {
+// stageOut attempts every transfer, even if one fails, and reports whether another attempt could save more. It
+// supplies the workers and callbacks of o.
+func (g *group) stageOut(ctx context.Context, specs []stage.Spec, o stage.OutOptions) (resumable bool, err error) {
 	logs := make([]*transferLog, len(specs))
 	for i, spec := range specs {
 		logs[i] = newTransferLog(g.log, "stage-out to "+spec.External)
 	}
 	list := newMissingList()
-	results := stage.RunOut(ctx, g.client, specs, stage.OutOptions{
-		Workers: g.listWorkers(), Incomplete: incomplete,
-		Report:    func(i int, p stage.Progress) { logs[i].report(p) },
-		OnOffline: func(m stage.MissingError) { g.log.Print("saving what survives; ", list.describe(m)) },
-	})
+	o.Workers, o.Report = g.listWorkers(), func(i int, p stage.Progress) { logs[i].report(p) }
+	o.OnOffline = func(m stage.MissingError) { g.log.Print("saving what survives; ", list.describe(m)) }
+	results := stage.RunOut(ctx, g.client, specs, o)
 	var missing stage.MissingError
 	for i, r := range results {
 		for _, line := range r.Notices {

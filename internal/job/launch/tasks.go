@@ -144,3 +144,32 @@ func (f taskFinder) kill() {
 		time.Sleep(10 * time.Millisecond)
 	}
 }
+
+// processGroup is what is left of the group that the command has led, if it had no terminal. It includes processes
+// that a [taskFinder] misses because they have overwritten their environment, as setproctitle does.
+type processGroup struct {
+	id      int // 0 if there is none
+	members []procfs.ProcStat
+}
+
+func (g *processGroup) refresh() {
+	if g.members = nil; g.id == 0 || syscall.Kill(-g.id, 0) != nil {
+		return
+	}
+	all, _ := procfs.AllProcs() // as in taskFinder.list
+	for _, p := range all {
+		if stat, err := p.Stat(); err == nil && stat.PGRP == g.id && stat.State != "Z" {
+			g.members = append(g.members, stat)
+		}
+	}
+}
+
+// kill ends the group, unless its ID may have been reused since the last refresh.
+func (g *processGroup) kill() {
+	if slices.ContainsFunc(g.members, func(p procfs.ProcStat) bool {
+		now := readStat(p.PID)
+		return now.Starttime == p.Starttime && now.PGRP == g.id
+	}) {
+		_ = syscall.Kill(-g.id, syscall.SIGKILL) // they may have exited
+	}
+}

@@ -49,9 +49,10 @@ func hashState(e entry) uint64 {
 // attributes of a directory in BenchFS, so it survives whatever the namespace survives, and the job does not see it.
 type baseline struct {
 	dir      string
-	parent   *baseline           // that of a directory further up, or nil
-	records  map[uint64][]record // as loaded, by external path, oldest first
-	segments int                 // attributes known to exist
+	parent   *baseline              // that of a directory further up, or nil
+	records  map[uint64][]record    // as loaded, by external path, oldest first
+	segments int                    // attributes known to exist
+	states   func() map[uint64]bool // the values of record.ours, indexed on first use
 
 	mu      sync.Mutex
 	unsaved []byte // guarded by mu
@@ -62,6 +63,7 @@ func (b *baseline) nextSegment() string { return posix.XattrBaselinePrefix + str
 // loadBaseline returns the baseline of dir, or parent if that is not nil and dir has none.
 func loadBaseline(fsys filetree.FS, dir string, parent *baseline) (*baseline, error) {
 	b := &baseline{dir: dir, parent: parent, records: map[uint64][]record{}}
+	b.states = sync.OnceValue(b.indexStates)
 	for ; ; b.segments++ {
 		data, err := fsys.Getxattr(dir, b.nextSegment())
 		if errors.Is(err, syscall.ENODATA) || errors.Is(err, errors.ErrUnsupported) || isUnresolvable(err) {
@@ -106,6 +108,21 @@ func (b *baseline) findHashed(external, internal uint64) (latest record, ok bool
 		}
 	}
 	return latest, ok
+}
+
+// hasState reports whether e has been recorded in its present state, under any path.
+func (b *baseline) hasState(e entry) bool {
+	return b != nil && (b.states()[hashState(e)] || b.parent.hasState(e))
+}
+
+func (b *baseline) indexStates() map[uint64]bool {
+	states := map[uint64]bool{}
+	for _, records := range b.records {
+		for _, r := range records {
+			states[r.ours] = true
+		}
+	}
+	return states
 }
 
 // covers reports whether an external directory is within what was staged in.
@@ -162,13 +179,17 @@ func (t *transfer) saveBaseline(fsys filetree.FS, b *baseline) error {
 }
 
 // locator gives the paths of a route's entries as records have them.
-type locator struct{ externalTop, internalTop string }
+type locator struct {
+	externalTop, internalTop string
+	spelledTop               string // externalTop before its symlinks were resolved
+}
 
 func newLocator(r route) locator {
+	spelled := path.Clean(string(r.External))
 	if r.isS3() {
-		return locator{path.Clean(string(r.External)), string(r.Path)}
+		return locator{spelled, string(r.Path), spelled}
 	}
-	return locator{filetree.RealPath(string(r.External)), string(r.Path)}
+	return locator{filetree.RealPath(string(r.External)), string(r.Path), spelled}
 }
 
 func (l locator) locate(e entry) (external, internal string) {
@@ -178,8 +199,9 @@ func (l locator) locate(e entry) (external, internal string) {
 // intake builds the baseline of a stage-in.
 type intake struct {
 	locator
-	base *baseline
-	seen sync.Map // sourceState by path, for the files that have not failed
+	links *linkResolver // of the source; nil for S3
+	base  *baseline
+	seen  sync.Map // sourceState by path, for the files that have not failed
 }
 
 type sourceState struct {
@@ -199,9 +221,23 @@ func (in *intake) recordFiles(ctx context.Context, dst source, dir entry) error 
 	})
 }
 
+// record adds an entry. Behind a symlink that was followed, it has two external paths, and stage-out may use either.
 func (in *intake) record(theirs, ours entry) {
 	external, internal := in.locate(ours)
 	in.base.add(newRecord(external, internal, theirs, ours))
+	if in.links == nil {
+		return
+	}
+	dir, name := external, ""
+	if !ours.Mode.IsDir() {
+		dir, name = path.Dir(external), path.Base(external)
+	}
+	if resolved, err := in.links.resolveDir(dir); err == nil && resolved != dir {
+		in.base.add(newRecord(path.Join(resolved, name), internal, theirs, ours))
+	}
+	if ours.Path == "." && in.spelledTop != external { // if a link on the way is redirected, all files there are new
+		in.base.add(newRecord(in.spelledTop, internal, theirs, ours))
+	}
 }
 
 // recordExclusions keeps the results of an earlier job in an excluded destination from looking like new files.

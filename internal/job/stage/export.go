@@ -53,7 +53,7 @@ func (x *export) formatPath(name string) string {
 }
 
 // plan lists the source even if the destination is unusable, in order to name what is missing.
-func (x *export) plan(o OutOptions) {
+func (x *export) plan(o OutOptions, claims *sync.Map) {
 	var destErr error
 	x.route, destErr = x.local.planRoute(x.ctx, x.spec)
 	cluster := x.local.openCluster(x.ctx, x.route)
@@ -77,7 +77,7 @@ func (x *export) plan(o OutOptions) {
 		x.failure = errors.New(describeError(destErr))
 	}
 	x.locator = newLocator(x.route)
-	newPlanner(x, o.Incomplete).walk(top, base)
+	newPlanner(x, o, claims).walk(top, base)
 	x.saveBaselines()
 }
 

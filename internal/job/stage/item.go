@@ -22,7 +22,8 @@ type item struct {
 	leftover   string           // see job.leftover
 	tracked    bool             // the destination is within a source of stage-in
 	contested  bool             // both sides have changed, possibly in the same way
-	incomplete bool             // see OutOptions
+	collides   bool             // another export has a file with the same destination
+	incomplete bool             // see [Incomplete]
 
 	completed posix.Time // see findCompletion
 	visible   posix.Time // when it also had its whole path
@@ -169,6 +170,8 @@ func (it *item) conclude(r *OutResult) {
 		r.Missing = append(r.Missing, Missing{Path: m.Path, Err: cmp.Or(it.err, errInterrupted)})
 	case it.incomplete:
 		m.Err = errIncomplete
+	case it.collides:
+		m.Err = errCollision
 	case it.aside == asideHeld || it.dir.isHidden():
 		m.Err = errHeld
 	case at != it.path() && (it.dir.behindLink || it.old != nil && it.old.isSymlink() && !it.isSymlink()):

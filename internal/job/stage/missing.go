@@ -15,6 +15,7 @@ var (
 	errIncomplete  = errors.New("incomplete, since it was still being written")
 	errHeld        = errors.New("held back, since it may belong with a missing file")
 	errBehindLink  = errors.New("behind a symbolic link, which stage-out does not follow")
+	errCollision   = errors.New("another file of the job has the same destination")
 	errInterrupted = errors.New("not copied, since stage-out was interrupted")
 )
 

@@ -18,13 +18,22 @@ const nodeGrace = 5 * time.Second
 
 // OutOptions are the settings of [RunOut]. All are optional.
 type OutOptions struct {
-	Workers []Worker // as for [Run]
-	// Incomplete holds the inode numbers of files that still had a writer. This run and later ones count them as
-	// missing until they change, and save them under other names, except for new logs.
-	Incomplete []uint64
-	Report     func(spec int, p Progress) // as for [Run], for each element of specs
+	Workers    []Worker // as for [Run]
+	Incomplete Incomplete
+	// Resumed means that the destination may have been in use since an earlier run. A file there that is newer than
+	// its counterpart in BenchFS is then a conflict.
+	Resumed bool
+	Report  func(spec int, p Progress) // as for [Run], for each element of specs
 	// OnOffline gets the files that need a node that is down, before any copying, in case time runs out.
 	OnOffline func(MissingError)
+}
+
+// Incomplete selects the files whose writers have not finished. This run and later ones count them as missing until
+// they change, and save them under other names, except for new logs.
+type Incomplete struct {
+	Inos  []uint64
+	Paths []string // in BenchFS
+	Open  bool     // all that the cluster has a writer for; the caller must have ended those that are alive
 }
 
 // OutResult is the result of one [Spec] of [RunOut].
@@ -66,16 +75,19 @@ func runPass(ctx context.Context, fsys filetree.FS, specs []Spec, o OutOptions) 
 	var items []*item
 	exports := make([]*export, len(specs))
 	for i, spec := range specs {
-		x := newExport(ctx, fsys, spec, exports)
+		exports[i] = newExport(ctx, fsys, spec, exports)
+	}
+	claims := new(sync.Map)
+	for i, x := range exports {
 		defer x.close()
-		if exports[i] = x; o.Report != nil {
+		if o.Report != nil {
 			defer x.startReports(func(p Progress) {
 				reporting.Lock()
 				defer reporting.Unlock()
 				o.Report(i, p)
 			})()
 		}
-		x.plan(o)
+		x.plan(o, claims)
 		items = append(items, x.items...)
 	}
 	sortItems(items)

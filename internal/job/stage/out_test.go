@@ -172,7 +172,7 @@ func TestInFailsIfAnOutageLosesTheBaseline(t *testing.T) {
 func markIncomplete(t *testing.T, name string) OutOptions {
 	info, err := os.Stat(name)
 	must(t, err)
-	return OutOptions{Incomplete: []uint64{uint64(filetree.Attr(info).Ino)}}
+	return OutOptions{Incomplete: Incomplete{Inos: []uint64{uint64(filetree.Attr(info).Ino)}}}
 }
 
 func TestOutWithIncompleteFileIsFinal(t *testing.T) {
@@ -290,4 +290,104 @@ func TestOutReplacesFilesThatStageInLeftOut(t *testing.T) {
 	_, err = runStaging(t.Context(), Spec{Out: true, Path: dir + "/fs", External: dir + "/p/out"})
 	must(t, err)
 	checkFiles(t, "p/out", "code=1", "result=new")
+}
+
+func stageDirIn(t *testing.T, external, internal string) {
+	t.Helper()
+	_, err := runStaging(t.Context(), Spec{Path: getWorkDir() + "/" + internal, External: getWorkDir() + "/" + external})
+	must(t, err)
+}
+
+// stageDirsOut takes locations of the form EXTERNAL:INTERNAL, and returns what is missing.
+func stageDirsOut(t *testing.T, o OutOptions, locations ...string) (missing MissingError) {
+	var specs []Spec
+	for _, l := range locations {
+		external, internal, _ := strings.Cut(l, ":")
+		specs = append(specs, Spec{Out: true, Path: getWorkDir() + "/" + internal, External: getWorkDir() + "/" + external})
+	}
+	for _, r := range runOut(t.Context(), newFakeCluster(false, false), specs, o) {
+		must(t, r.Failure)
+		missing = append(missing, r.Missing...)
+	}
+	return missing
+}
+
+func TestOutKeepsEditsBehindFollowedLink(t *testing.T) {
+	for _, external := range []string{"proj/ckpt", "dst"} {
+		createInOrder(t, "proj/code=1 dst/edited=old dst/deleted=old dst/both=old")
+		must(t, os.Symlink("../dst", "proj/ckpt"))
+		stageDirIn(t, "proj", "fs")
+		must(t, os.WriteFile("dst/edited", []byte("user"), 0), os.WriteFile("dst/both", []byte("user"), 0),
+			os.Remove("dst/deleted"), os.WriteFile("fs/ckpt/both", []byte("the job"), 0),
+			os.WriteFile("fs/ckpt/new", []byte("1"), 0o644))
+		if missing := stageDirsOut(t, OutOptions{}, external+":fs/ckpt"); missing != nil {
+			t.Error(missing)
+		}
+		checkExported(t, "both=user both~conflict=the job edited=user new=1")
+	}
+}
+
+func TestOutAfterLinkWasRedirected(t *testing.T) {
+	createInOrder(t, "v1/conf=1 dst/conf=22")
+	must(t, os.Symlink("v1", "current"))
+	stageDirIn(t, "current", "fs")
+	must(t, os.Remove("current"), os.Symlink("dst", "current"))
+	stageDirsOut(t, OutOptions{}, "current:fs")
+	checkExported(t, "conf=22 conf~conflict=1")
+}
+
+func TestOutNamesChangesBehindStagedLinks(t *testing.T) {
+	createInOrder(t, "p/run/code=1 p/store/model=1 p/store/same=1 p/best=1")
+	must(t, os.Mkdir("p/store/empty", 0o755), os.Symlink("../store", "p/run/ckpt"), os.Symlink("../best", "p/run/best"))
+	stageDirIn(t, "p", "fs")
+	if missing := stageDirsOut(t, OutOptions{}, "p/run:fs/run"); missing != nil {
+		t.Errorf("without a change: %v", missing)
+	}
+	for _, name := range []string{"ckpt/model", "ckpt/new", "best"} {
+		must(t, os.WriteFile("fs/run/"+name, []byte("22"), 0o644))
+	}
+	missing := stageDirsOut(t, OutOptions{}, "p/run:fs/run")
+	if len(missing) != 3 || !missing.IsFinal() {
+		t.Errorf("%v, want the three files saved aside", missing)
+	}
+	if missing := stageDirsOut(t, OutOptions{}, "p/run:fs/run", "p/store:fs/store"); len(missing) != 1 {
+		t.Errorf("with the directory staged out too: %v, want only the link to a file", missing)
+	}
+	checkFiles(t, "p/store", "model=22", "new=22", "same=1")
+}
+
+func TestOutKeepsBothFilesWithOneDestination(t *testing.T) {
+	createInOrder(t, "train/metrics=1 train/a=2 eval/metrics=33 eval/b=4")
+	if missing := stageDirsOut(t, OutOptions{}, "dst:train", "dst:eval"); len(missing) != 1 ||
+		missing[0].Err != errCollision {
+		t.Errorf("missing: %v", missing)
+	}
+	checkExported(t, "a=2 b=4 metrics=1 metrics~conflict=33")
+}
+
+func TestOutSetsAsideIncompletePath(t *testing.T) {
+	createInOrder(t, "dst/f=good src/f=half")
+	stageDirsOut(t, OutOptions{Incomplete: Incomplete{Paths: []string{"/z", getWorkDir() + "/src/f"}}}, "dst:src")
+	checkExported(t, "f=good f~incomplete=half")
+}
+
+func TestOutKeepsACLOfReplacedFile(t *testing.T) {
+	createInOrder(t, "dst/f=old")
+	want := posix.ACL{
+		{Tag: posix.ACLUserObj, Perm: 6},
+		{Tag: posix.ACLUser, ID: uint32(os.Geteuid()), Perm: 6},
+		{Tag: posix.ACLGroupObj},
+		{Tag: posix.ACLMask, Perm: 6},
+		{Tag: posix.ACLOther},
+	}.Bytes()
+	var local filetree.Local
+	must(t, local.Setxattr("dst/f", posix.XattrACLAccess, want, 0))
+	want, err := local.Getxattr("dst/f", posix.XattrACLAccess)
+	stageDirIn(t, "dst", "src")
+	must(t, err, os.WriteFile("src/f", []byte("newer"), 0))
+	stageDirsOut(t, OutOptions{}, "dst:src")
+	checkExported(t, "f=newer")
+	if got, err := local.Getxattr("dst/f", posix.XattrACLAccess); !slices.Equal(got, want) {
+		t.Errorf("ACL = %x, %v, want %x", got, err, want)
+	}
 }

@@ -28,6 +28,7 @@ type outDir struct {
 	revealed   posix.Time  // when it or an ancestor was last renamed
 	tracked    bool        // the destination is within a source of stage-in
 	behindLink bool        // the destination has a symlink in its place or in that of an ancestor
+	viaOldLink bool        // see planner.isUnchanged
 	listed     bool        // all its entries are known
 	wanted     bool        // it is to be created although it is empty
 	err        error       // why nothing can be published in it

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io/fs"
 	"path"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -27,26 +28,43 @@ type outPlan struct {
 // planner lists both sides of an export, and compares them with the baseline.
 type planner struct {
 	*export
-	incomplete map[uint64]bool // see OutOptions
-	limit      filetree.Pool
-	group      errgroup.Group
+	options OutOptions
+	claims  *sync.Map // the source of each planned file of all exports, by external path
+	limit   filetree.Pool
+	group   errgroup.Group
 
 	found sync.Mutex         // guards outPlan and temps
 	temps map[string][]entry // of earlier runs, by nameTag
 }
 
-func newPlanner(x *export, incomplete []uint64) *planner {
-	p := &planner{export: x, limit: filetree.NewPool(concurrentDirs)}
-	p.incomplete, p.temps, p.dirs = map[uint64]bool{}, map[string][]entry{}, map[string]*outDir{}
-	for _, ino := range incomplete {
-		p.incomplete[ino] = true
-	}
+func newPlanner(x *export, o OutOptions, claims *sync.Map) *planner {
+	p := &planner{export: x, options: o, claims: claims, limit: filetree.NewPool(concurrentDirs)}
+	p.temps, p.dirs = map[string][]entry{}, map[string]*outDir{}
+	cut := &p.options.Incomplete // for binary search
+	cut.Inos, cut.Paths = slices.Sorted(slices.Values(cut.Inos)), slices.Sorted(slices.Values(cut.Paths))
 	return p
+}
+
+func (p *planner) isIncomplete(it *item) bool {
+	cut := &p.options.Incomplete
+	_, hasIno := slices.BinarySearch(cut.Inos, uint64(it.id.ino))
+	_, hasPath := slices.BinarySearch(cut.Paths, it.source)
+	return hasIno || it.Mode.IsRegular() && (hasPath || cut.Open && it.writing)
+}
+
+// claim reports whether no other file of this pass has the same destination.
+func (p *planner) claim(it *item) bool {
+	if len(p.peers) == 1 {
+		return true
+	}
+	external, _ := p.locate(it.entry)
+	first, _ := p.claims.LoadOrStore(external, it.source)
+	return first == it.source
 }
 
 func (p *planner) walk(top entry, base *baseline) {
 	d := &outDir{entry: top, export: p.export, base: base, err: p.failure, current: ".", final: ".", exists: true}
-	d.tracked = base.covers(p.externalTop)
+	d.tracked = base.covers(p.externalTop) || base.covers(p.spelledTop)
 	p.visitDir(d, 0)
 	_ = p.group.Wait() // failures have become items
 	p.sweepTemps()
@@ -76,7 +94,7 @@ func (p *planner) visitDir(d *outDir, depth int) {
 		it := newDirItem(d)
 		it.err = fmt.Errorf("%w: %s", errUnlisted, describeError(err))
 		items = append(items, it)
-	} else if d.wanted = empty && !wasStaged; d.parent != nil && (d.wanted || d.current != d.final) {
+	} else if d.wanted = empty && !wasStaged && !d.viaOldLink; d.parent != nil && (d.wanted || d.current != d.final) {
 		items = append(items, newDirItem(d))
 	}
 
@@ -94,11 +112,13 @@ func (p *planner) visitDir(d *outDir, depth int) {
 // visit handles an entry of d, and returns the item of a file that needs one.
 func (p *planner) visit(d *outDir, e entry, old listing, depth int) *item {
 	find := func(name string) *entry { return old.entries[rawString(path.Join(d.locate(), name))] }
-	unchanged := p.isUnchanged(d, e)
+	unchanged, viaOldLink := p.isUnchanged(d, e)
 	if e.Mode.IsDir() {
 		if !unchanged {
 			p.limit.Go(&p.group, func() error {
-				p.visitDir(p.planDir(d, e, find), depth+1)
+				sub := p.planDir(d, e, find)
+				sub.viaOldLink = viaOldLink
+				p.visitDir(sub, depth+1)
 				return nil
 			})
 		}
@@ -110,20 +130,32 @@ func (p *planner) visit(d *outDir, e entry, old listing, depth int) *item {
 		p.addFile(outcome{Skipped: true})
 		return nil
 	}
-	return p.planFile(d, e, find)
+	return p.planFile(d, e, find, viaOldLink)
 }
 
-// isUnchanged reports whether e is a file or symlink that is still as it was when it equaled its destination.
-func (p *planner) isUnchanged(d *outDir, e entry) bool {
+// isUnchanged reports whether e needs no copy, and whether the view shows it in place of or below a symlink that
+// was staged in. The destination has that link too, so only what the job has changed behind it is of interest.
+func (p *planner) isUnchanged(d *outDir, e entry) (unchanged, viaOldLink bool) {
 	external, internal := p.locate(e)
 	r, _ := d.base.find(external, internal)
-	if r.ours == 0 {
-		return false
-	} else if r.ours == hashState(e) {
-		return true
+	if r.ours == hashState(e) {
+		return true, false
 	}
-	link, err := p.local.fs.WithContext(p.ctx).Lstat(internal) // the view may show a symlink's target in its place
-	return err == nil && r.ours == hashState(p.src.(*tree).newEntry("", link))
+	if viaOldLink = d.viaOldLink; !viaOldLink && r.ours != 0 {
+		link, err := p.local.fs.WithContext(p.ctx).Lstat(internal)
+		if viaOldLink = err == nil && r.ours == hashState(p.src.(*tree).newEntry("", link)); viaOldLink &&
+			p.isExportedElsewhere(internal) {
+			return true, true
+		}
+	}
+	return viaOldLink && !e.Mode.IsDir() && d.base.hasState(e), viaOldLink
+}
+
+// isExportedElsewhere reports whether the target of a symlink is within the source of some export.
+func (p *planner) isExportedElsewhere(link string) bool {
+	target, err := p.src.(*tree).fs.(*view).links.resolvePath(link)
+	return err == nil &&
+		slices.ContainsFunc(p.peers, func(x *export) bool { return filetree.Contains(x.spec.Path, target) })
 }
 
 // planDir decides where a directory goes. find looks up a name in the destination of its parent.
@@ -159,7 +191,7 @@ func (p *planner) planDir(parent *outDir, e entry, find func(string) *entry) *ou
 }
 
 // planFile decides where a file goes. find looks up a name in the destination of d.
-func (p *planner) planFile(d *outDir, e entry, find func(string) *entry) *item {
+func (p *planner) planFile(d *outDir, e entry, find func(string) *entry, viaOldLink bool) *item {
 	it := newItem(d, e)
 	it.old = find(e.name())
 	for _, a := range []aside{asideConflict, asideHeld, asideIncomplete} {
@@ -169,15 +201,21 @@ func (p *planner) planFile(d *outDir, e entry, find func(string) *entry) *item {
 	r, wasStaged := d.base.find(p.locate(e))
 	it.tracked = d.tracked || wasStaged
 	switch known, _ := d.base.findHashed(cut.external, cut.internal); {
-	case p.incomplete[uint64(e.id.ino)] || known == cut:
+	case p.isIncomplete(it) || known == cut:
 		if it.incomplete = true; it.old != nil || wasStaged || !logPattern.MatchString(e.name()) {
 			it.aside = asideIncomplete
 		}
 		d.base.add(cut)
+	case !p.claim(it):
+		it.aside, it.collides = asideConflict, true
 	case it.old == nil && wasStaged: // deleted there, and changed here
 		it.aside = asideConflict
 	case it.old == nil:
-	case it.tracked && r.theirs != xxhash.Sum64String(it.old.Version):
+	case viaOldLink && it.old.isSymlink(): // the job has not replaced the link
+		it.aside = asideConflict
+	case it.tracked && r.theirs != xxhash.Sum64String(it.old.Version),
+		!it.tracked && p.options.Resumed && it.old.Mtime > max(e.ctime, e.Mtime),
+		it.saved[asideConflict]:
 		it.contested = true
 	case !p.mayBeEqual(e, *it.old):
 		d.replacements = append(d.replacements, it)

@@ -2,9 +2,13 @@ package stage
 
 import (
 	"cmp"
+	"fmt"
 	"path"
 
 	"golang.org/x/sync/errgroup"
+
+	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 // concurrentObjects bounds the objects of a series that are published at a time.
@@ -113,7 +117,27 @@ func renameCopy(it *item) error {
 	if err := cmp.Or(beforePublish.Pass(), it.dir.prepare()); err != nil {
 		return err
 	}
+	if it.aside == asideNone && it.old != nil && it.old.Mode.IsRegular() && it.Mode.IsRegular() {
+		if err := keepACL(it); err != nil {
+			return fmt.Errorf("keep its ACL: %w", err)
+		}
+	}
 	return it.export.dst.(*tree).fs.Rename(it.copy.upload.temp, it.locate())
+}
+
+// keepACL gives a copy the ACL of the file that it replaces. The group bits of that file's mode are the ACL's mask,
+// and would otherwise become rights of the owning group.
+func keepACL(it *item) error {
+	var local filetree.Local
+	top, temp := it.export.spec.External, it.copy.upload.temp
+	acl, err := local.Getxattr(path.Join(top, it.locate()), posix.XattrACLAccess)
+	if err != nil {
+		return ignoreUnsupported(ignoreNoData(err))
+	}
+	if err := local.Setxattr(path.Join(top, temp), posix.XattrACLAccess, acl, 0); err != nil {
+		return err
+	}
+	return it.export.dst.(*tree).fs.Chmod(temp, it.copy.file.Mode)
 }
 
 // commitObject completes the upload of a large object, and makes the whole of a small one.

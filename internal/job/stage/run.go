@@ -57,6 +57,9 @@ func (t *transfer) stageIn(ctx context.Context, local *executor, spec Spec, work
 		return err
 	}
 	in := &intake{locator: newLocator(t.route)}
+	if !t.route.isS3() {
+		in.links = newView(filetree.Local{}, t.route, nil).links
+	}
 	if in.base, err = loadBaseline(fsys, cmp.Or(spec.BaselineDir, cluster.top), nil); err != nil {
 		return err
 	}

@@ -88,6 +88,7 @@ type entry struct {
 	ctime     posix.Time
 	history   history
 	hasXattrs bool
+	writing   bool // see [posix.Attr.Writing]
 	uid, gid  int
 	fullMode  fs.FileMode // Mode with the setuid and setgid bits that it has lost
 	linked    bool        // has other hard links

@@ -64,7 +64,7 @@ func (t *tree) newEntry(name string, info fs.FileInfo) entry {
 	e := entry{
 		Path: rawString(name), Mode: info.Mode(), Mtime: a.Mtime, fullMode: info.Mode(),
 		id: fileID{ino: a.Ino}, ctime: a.Ctime, uid: int(a.UID), gid: int(a.GID), linked: a.Nlink > 1,
-		history: newHistory(a), hasXattrs: a.HasXattrs,
+		history: newHistory(a), hasXattrs: a.HasXattrs, writing: a.Writing,
 	}
 	if st, ok := info.Sys().(*syscall.Stat_t); ok {
 		e.id.dev = st.Dev
