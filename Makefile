@@ -19,10 +19,10 @@ export TOOL = go tool -modfile=test/tools/go.mod
 export NFPM ?= $(or $(shell command -v nfpm),go run github.com/goreleaser/nfpm/v2/cmd/nfpm@v2.48.0)
 
 .NOTPARALLEL:
-.PHONY: help run build build-ucx dist test test-e2e test-long bench lint fmt generate clean
+.PHONY: help run build build-ucx dist test test-e2e test-long test-kernels bench lint fmt generate clean
 
 help:
-	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 19
+	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 21
 
 run: build ## run a job on three local nodes: stage in, compute, stage out, report
 	@test/scripts/demo
@@ -44,6 +44,9 @@ test-e2e: build ## real daemons, mounts, S3 and the web UI; as root, installs wh
 
 test-long: ## race detector, chaos, mutants, models, fuzzing, UCX, Slurm, packages; WHAT=help lists the parts
 	@test/scripts/test $(or $(WHAT),long)
+
+test-kernels: ## the mount's tests on Linux 5.10 and 6.1, in QEMU; needs root; takes KERNELS, PKGS and ARGS
+	@test/scripts/test kernels
 
 bench: build ## benchmark one and three nodes; WHAT=help lists other benchmarks; takes ARGS
 	@test/scripts/bench $(WHAT) $(ARGS)

@@ -90,6 +90,9 @@ func (c *Cluster) AddNodes(nodes int) {
 	}
 }
 
+// Setenv adds a NAME=VALUE entry to the environment of later commands.
+func (c *Cluster) Setenv(entry string) { c.env = append(c.env, entry) }
+
 // Command returns an unstarted benchfs command that connects to the cluster.
 func (c *Cluster) Command(args ...string) *exec.Cmd {
 	cmd := exec.Command(filepath.Join(c.bin, "benchfs"), args...)

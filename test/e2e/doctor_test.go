@@ -116,7 +116,10 @@ func TestDoctorFindsKernelFaults(t *testing.T) {
 		{`$DOCTOR; test -z "$(ls -A)" || exit 9`, "fuse", doctor.OK, "can mount"},
 		{asUser + device + "666; user", "fuse", doctor.OK, "can mount"},
 		{asUser + device + "600; user", "fuse", doctor.Failed, "chmod 666 /dev/fuse"},
-		{asUser + device + "666; PATH=/none user", "fuse", doctor.Failed, "fuse3"},
+		{
+			asUser + device + "666; mount --bind /dev/null $(command -v fusermount3); user", "fuse",
+			doctor.Failed, "fuse3",
+		},
 		{asUser + device + "666; user --no-new-privs", "fuse", doctor.Failed, "setuid"},
 		{"mount -t tmpfs none /dev; $DOCTOR", "fuse", doctor.Failed, "modprobe fuse"},
 		{"setpriv --bounding-set -sys_admin $DOCTOR", "fuse", doctor.Failed, "SYS_ADMIN"},

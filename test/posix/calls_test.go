@@ -232,6 +232,7 @@ func TestCalls(t *testing.T) {
 	mount := e2e.Up(t, 1).Mount()
 	for _, c := range calls {
 		t.Run(c.name, func(t *testing.T) {
+			needKernel(t, c.name)
 			local, mounted := t.TempDir(), filepath.Join(mount, c.name)
 			if err := os.Mkdir(mounted, 0o755); err != nil {
 				t.Fatal(err)

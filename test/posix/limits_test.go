@@ -10,19 +10,26 @@ import (
 	"github.com/benchfs/benchfs/test/sandbox"
 )
 
+// python is the interpreter that sees the distribution's modules.
+const python = "/usr/bin/python3"
+
 // runPython runs a script like those of mountScripts in dirs[0]. The other directories stand for the
 // other mounts, in the order of mountsPrelude.
 func runPython(t *testing.T, text, want string, dirs ...string) {
 	t.Helper()
-	if _, err := exec.LookPath("python3"); err != nil {
-		t.Skip("needs python3")
+	if _, err := exec.LookPath(python); err != nil {
+		t.Skip("needs " + python)
 	}
-	cmd := exec.Command("python3", "-c", prelude+mountsPrelude+strings.ReplaceAll(text, "\t", ""))
+	cmd := exec.Command(python, "-c", prelude+mountsPrelude+strings.ReplaceAll(text, "\t", ""))
 	for i := range 4 {
 		cmd.Args = append(cmd.Args, dirs[min(i+1, len(dirs)-1)]+"/")
 	}
 	cmd.Dir = dirs[0]
-	if out, err := cmd.CombinedOutput(); err != nil || strings.TrimSpace(string(out)) != want {
+	out, err := cmd.CombinedOutput()
+	if _, module, missing := strings.Cut(string(out), "ModuleNotFoundError: No module named "); missing {
+		t.Skip("needs the Python module " + strings.TrimSpace(module))
+	}
+	if err != nil || strings.TrimSpace(string(out)) != want {
 		t.Errorf("%v, want %s:\n%s", err, want, out)
 	}
 }

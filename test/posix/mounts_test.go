@@ -186,7 +186,7 @@ var mountScripts = []struct{ name, text, want string }{
 		for i in 0, 0, 1, 1, 1, 0, 1:
 		    os.write(fds[i], b"%d" % i)
 		    print(os.lseek(fds[i], 0, os.SEEK_CUR), end=" ")
-		print(mmap.mmap(fds[0], 0)[:])`, "1 2 3 4 5 6 7 b'0011101'"},
+		print(os.pread(fds[0], 9, 0))`, "1 2 3 4 5 6 7 b'0011101'"},
 	{"RWF_APPEND keeps another client's data", `
 		f = os.open("f", os.O_CREAT | os.O_WRONLY)
 		os.pwritev(f, [b"a"], 0, os.RWF_APPEND)
@@ -428,6 +428,7 @@ func TestMountScripts(t *testing.T) {
 	}
 	for _, s := range mountScripts {
 		t.Run(s.name, func(t *testing.T) {
+			needKernel(t, s.name)
 			if privilegedCall.MatchString(s.text) {
 				sandbox.NeedRoot(t, "switch users or use capabilities")
 			}

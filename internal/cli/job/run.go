@@ -61,7 +61,7 @@ status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
 	f.Var((*pathFlag)(&v.job.Report), "report", "write an I/O report to this HTML `FILE` and print its summary")
 	f.Var((*pathFlag)(&v.job.Scratch), "scratch", "node-local `DIR` for the data (default $TMPDIR or /tmp)")
 	f.IntVar(&v.replicas, "replicas", 0, "replication factor (default 1)")
-	f.StringVar(&v.durability, "durability", "", "durability `CLASS`: ephemeral or replicated (default ephemeral)")
+	f.StringVar(&v.durability, "durability", "", "durability `CLASS`: ephemeral or persistent (default ephemeral)")
 	v.hostFlags.add(cmd)
 	f.IntVar(&v.nodes, "nodes", 0, "run this many nodes on this machine, even inside a Slurm job")
 	f.Var((*pathFlag)(&v.job.Resume), "resume",

@@ -33,7 +33,7 @@ func Command(a *app.App) *cobra.Command {
 		Short: "Mount the file system with FUSE",
 		Long: `Mount the file system at MOUNTPOINT. The command returns once the mount is
 ready. A background process serves it until 'benchfs umount', umount(8) or
-SIGTERM. Users other than root need fusermount3 and access to /dev/fuse.
+SIGTERM. Users other than root need fusermount and access to /dev/fuse.
 
 mount(8) and /etc/fstab need /sbin/mount.fuse.benchfs, a link to this program
 that the deb and rpm packages install:

@@ -4,8 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"os"
-	"os/exec"
 	"strconv"
 
 	"golang.org/x/sys/unix"
@@ -19,22 +17,11 @@ func (e *examination) checkFUSE(context.Context) {
 		e.pass("this user can mount")
 		return
 	}
-	advice := "In a container, allow mounts with --cap-add SYS_ADMIN --device /dev/fuse."
-	device, openErr := os.OpenFile("/dev/fuse", os.O_RDWR, 0)
-	if openErr == nil {
-		_ = device.Close()
+	advice := "File commands such as 'benchfs put' need no mount."
+	if site, ok := errors.AsType[*fusefs.SiteError](err); ok {
+		err, advice = site.Err, site.Advice+" "+advice
 	}
-	switch {
-	case errors.Is(openErr, os.ErrPermission):
-		advice = "Ask an administrator to run 'chmod 666 /dev/fuse', or to allow the device in this job or container."
-	case openErr != nil:
-		advice = "Load the kernel module with 'modprobe fuse'. In a container, add --device /dev/fuse."
-	case errors.Is(err, exec.ErrNotFound):
-		advice = "Install the package fuse3."
-	case os.Geteuid() != 0:
-		advice = "fusermount3 must be setuid root, and this process must be allowed to gain privileges."
-	}
-	e.add(Failed, advice+" File commands such as 'benchfs put' need no mount.", "cannot mount: %v", err)
+	e.add(Failed, advice, "cannot mount: %v", err)
 }
 
 const (

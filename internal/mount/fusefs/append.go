@@ -12,12 +12,8 @@ import (
 	"github.com/benchfs/benchfs/internal/volume"
 )
 
-// The kernel splits a write into requests of at most 256 pages, and does not mark the last one.
-const (
-	minSplitBytes       = 1<<20 - 16<<10 // of a part of one buffer; allows for partial pages
-	minVectorSplitBytes = 256            // of a part of a writev(2), whose buffers each take a page
-	guessedRestBytes    = 64 << 20       // what may follow a large part of a call of unknown length
-)
+// guessedRestBytes is what may follow a large part of a call of unknown length. The kernel does not mark the last.
+const guessedRestBytes = 64 << 20
 
 // splitCall describes the next part of an append whose length is known.
 type splitCall struct {
@@ -28,17 +24,17 @@ type splitCall struct {
 
 // placePart determines where a request lies in its call, and reports whether that is exact. It asks
 // /proc only for large or contended appends, whose cost hides that of asking.
-func (c *splitCall) placePart(in *fuse.WriteIn, h *volume.Handle) (_ volume.AppendPart, exact bool) {
+func (c *splitCall) placePart(k kernel, in *fuse.WriteIn, h *volume.Handle) (_ volume.AppendPart, exact bool) {
 	n := int64(in.Size)
 	if c.next.Rest >= n && c.tid == in.Pid && c.assumed == int64(in.Offset) {
 		return volume.AppendPart{After: c.next.After, Rest: c.next.Rest - n}, true
 	}
-	if n >= minSplitBytes || n >= minVectorSplitBytes && h.IsContended() {
+	if n >= k.minSplitBytes() || n >= k.requestPages && h.IsContended() {
 		if total := readWriteLength(in.Pid); total >= n {
 			return volume.AppendPart{Rest: total - n}, true
 		}
 	}
-	if n >= minSplitBytes {
+	if n >= k.minSplitBytes() {
 		return volume.AppendPart{Rest: guessedRestBytes}, false
 	}
 	return volume.AppendPart{}, false
@@ -82,7 +78,7 @@ func (f *FS) appendData(ctx context.Context, in *fuse.WriteIn, data []byte) (_ i
 		return 0, syscall.EOPNOTSUPP
 	}
 	h := f.handle(in.Fh)
-	part, exact := call.placePart(in, h)
+	part, exact := call.placePart(f.kernel, in, h)
 	off, n, err := h.AppendAndAnnounce(ctx, int(in.Flags), data, part)
 	if *call = (splitCall{}); err == nil && exact {
 		*call = splitCall{in.Pid, assumed + int64(n), volume.AppendPart{After: off + int64(n), Rest: part.Rest}}

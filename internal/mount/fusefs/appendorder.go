@@ -12,12 +12,8 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
-const (
-	// minPartBytes is the size of a request that holds 256 buffers of one sector.
-	minPartBytes = 128 << 10
-	// partDelay is how long a request waits for an earlier part that may not exist.
-	partDelay = 500 * time.Millisecond
-)
+// partDelay is how long a request waits for an earlier part that may not exist.
+const partDelay = 500 * time.Millisecond
 
 var errPartOutOfOrder = fmt.Errorf("%w: an earlier part of this asynchronous append failed or was overtaken",
 	syscall.EIO)
@@ -48,18 +44,17 @@ func (f *FS) orderAppend(in *fuse.WriteIn) (call *splitCall, finish func(failed 
 			size = max(size, int64(in.Offset))
 		}
 	})
-	finish, err = q.enter(in.Unique, int64(in.Offset), int64(in.Size), size)
+	mayFollow := int64(in.Offset)-size >= f.kernel.minAsyncPartBytes() // a first part starts at the kernel's size
+	finish, err = q.enter(in.Unique, int64(in.Offset), int64(in.Size), mayFollow)
 	return &q.call, finish, err
 }
 
-// enter admits request id, for n bytes at the assumed offset off. A first part starts at the
-// kernel's cached size, which is probably size.
-func (q *appendQueue) enter(id uint64, off, n, size int64) (finish func(failed bool), err error) {
+// enter admits request id, for n bytes at the assumed offset off. mayFollow means that it may be a later part.
+func (q *appendQueue) enter(id uint64, off, n int64, mayFollow bool) (finish func(failed bool), err error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	i, _ := slices.BinarySearch(q.waiting, id)
 	q.waiting = slices.Insert(q.waiting, i, id)
-	mayFollow := off-size >= minPartBytes
 	var deadline time.Time
 	for {
 		if q.busy || q.waiting[0] != id {

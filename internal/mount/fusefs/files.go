@@ -92,22 +92,13 @@ func (f *FS) open(ctx context.Context, in *fuse.InHeader, flags int) (*volume.Ha
 	return f.cfg.Volume.Open(ctx, f.cred(in), at(in.NodeId, ""), flags, 0, 0)
 }
 
-// mayCache reports whether a descriptor that thread tid opens may use the page cache.
-func (f *FS) mayCache(a *posix.Attr, flags int, tid uint32) bool {
-	// A cached write keeps a page locked until the response, so the mount could not evict its padding
-	// before the size grows. It is also split at page boundaries, which would tear appends.
-	if f.cfg.Cache == Direct || flags&(syscall.O_ACCMODE|syscall.O_DIRECT|os.O_APPEND) != os.O_RDONLY {
-		return false
-	}
-	// Size changes are ordered with cached reads by watching the reader in /proc, and with helpers.
-	return f.cfg.Cache == Kernel || !a.Writing && hasShell() && mayInspect(tid)
-}
-
 // registerHandle assigns a FUSE file handle to h and selects the kernel's caching mode for it.
 func (f *FS) registerHandle(h *volume.Handle, flags int, tid uint32, out *fuse.OpenOut) {
 	a := h.OpenAttr()
-	cached := f.mayCache(&a, flags, tid)
-	if flags&syscall.O_ACCMODE == os.O_RDWR {
+	// Size changes are ordered with cached reads by watching the reader in /proc, and with helpers.
+	cached := f.kernel.mayCache(f.cfg.Cache, flags, func() bool { return !a.Writing && hasShell() && mayInspect(tid) })
+	mappable := flags&syscall.O_ACCMODE == os.O_RDWR
+	if mappable {
 		f.twins.addOpens(a.Ino, 1)
 	}
 	f.mu.Lock()
@@ -129,12 +120,14 @@ func (f *FS) registerHandle(h *volume.Handle, flags int, tid uint32, out *fuse.O
 		return
 	}
 	status := zones.Expired
-	switch n.dataVersion {
-	case a.DataVersion + 1:
+	switch {
+	case n.dataVersion == 0:
+		status = zones.Miss
+	case mappable: // pages from before have no twins
+	case a.Writing && f.cfg.Cache != Kernel: // the version lacks unreported writes
+	case n.dataVersion == a.DataVersion+1:
 		out.OpenFlags = fuse.FOPEN_KEEP_CACHE
 		status = zones.Revalidated
-	case 0:
-		status = zones.Miss
 	}
 	f.dataStats.Record(status, a.Size)
 	if !n.usesPageCache {
@@ -245,6 +238,15 @@ func (f *FS) writeData(ctx context.Context, in *fuse.WriteIn, data []byte) (n in
 		return f.writeBack(ctx, in, data)
 	}
 	f.beginWrite(in)
+	cached := in.WriteFlags&fuse.WRITE_LOCKOWNER == 0 // the kernel has copied the data into pages
+	if cached {
+		err = f.patchTwins(ctx, in, data)
+	} else if f.twins.hasPages(posix.Ino(in.NodeId)) {
+		err = f.evictBypassed(ctx, in) // earlier stores must not land on top of it
+	}
+	if err != nil {
+		return 0, err
+	}
 	if in.Flags&syscall.O_APPEND != 0 {
 		n, err = f.appendData(ctx, in, data)
 	} else {
@@ -256,7 +258,12 @@ func (f *FS) writeData(ctx context.Context, in *fuse.WriteIn, data []byte) (n in
 	if n == 0 {
 		return 0, err
 	}
-	g := growth{size: off + int64(n), tid: in.Pid, responds: true}
+	if !cached {
+		if err := f.evictBypassed(ctx, in); err != nil {
+			return 0, err
+		}
+	}
+	g := growth{size: off + int64(n), tid: in.Pid, responds: true, noEvict: cached}
 	if err := f.growCachedSize(ctx, posix.Ino(in.NodeId), g); err != nil {
 		return 0, err
 	}

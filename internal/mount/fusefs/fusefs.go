@@ -15,14 +15,15 @@
 // (file I/O), namespace.go and stale.go (names and attributes), cred.go (permissions),
 // dirs.go and locks.go. leases.go and dentries.go keep the kernel's metadata coherent, and
 // pagecache.go, shrink.go, setsize.go, kernelsize.go and confirmsize.go its pages and file sizes.
-// interrupts.go handles signals. Mounting is in mount.go, subdir.go and fusermount.go, and upgrading
-// a live mount in handover.go, handoverstate.go and pause.go.
+// kernel.go decides what the kernel may cache, and interrupts.go handles signals. Mounting is in mount.go,
+// subdir.go, fusermount.go and advice.go, and upgrading a live mount in handover.go, handoverstate.go and pause.go.
 package fusefs
 
 import (
 	"context"
 	"errors"
 	"io"
+	"math"
 	"math/rand/v2"
 	"os"
 	"runtime"
@@ -87,6 +88,7 @@ type FS struct {
 	fuse.RawFileSystem   // returns ENOSYS for unimplemented operations
 	cfg                  Config
 	server               *fuse.Server
+	kernel               kernel
 	started              time.Time            // origin of kernelInode.lentUntil
 	root                 posix.Ino            // of the mounted directory
 	device               *os.File             // a duplicate of the server's /dev/fuse descriptor
@@ -169,6 +171,7 @@ func New(cfg Config) *FS {
 		RawFileSystem: fuse.NewDefaultRawFileSystem(), cfg: cfg, started: time.Now(), dentries: newDentryTracker(),
 		files: map[uint64]*volume.Handle{}, dirs: map[uint64]*dirStream{}, inodes: map[posix.Ino]*kernelInode{},
 	}
+	f.kernel = newKernel(math.MaxUint64, maxRequestBytes, pageSize) // until INIT
 	f.twins.files = map[posix.Ino]*fileTwins{}
 	f.metaStats = cfg.Volume.RegisterCache("mount metadata", f.dentries.size)
 	unknown := func() (limit, used int64) { return zones.UnknownSize, zones.UnknownSize }

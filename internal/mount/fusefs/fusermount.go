@@ -2,17 +2,37 @@ package fusefs
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
-	"fmt"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
 
 	"golang.org/x/sys/unix"
 )
 
-// fusermount is libfuse's setuid program for unprivileged mounts and unmounts.
-const fusermount = "fusermount3"
+// findFusermount returns the path of libfuse's setuid program for unprivileged mounts and unmounts. Each major
+// version has its own. A copy without privileges, as in a conda environment, must not hide the host's.
+func findFusermount() (string, error) {
+	unprivileged := ""
+	for _, dir := range append(filepath.SplitList(os.Getenv("PATH")), "/usr/bin", "/bin") {
+		for _, name := range []string{"fusermount3", "fusermount"} {
+			path := filepath.Join(dir, name)
+			if _, err := exec.LookPath(path); err != nil || !filepath.IsAbs(path) {
+				continue
+			}
+			if isSetuidRoot(path) {
+				return path, nil
+			}
+			unprivileged = cmp.Or(unprivileged, path)
+		}
+	}
+	if unprivileged == "" {
+		return "", errors.New("found neither fusermount3 nor fusermount")
+	}
+	return unprivileged, nil // it may have file capabilities instead
+}
 
 // fusermountFlags maps the mount flags permitted to unprivileged users to their option names.
 var fusermountFlags = []struct {
@@ -27,8 +47,14 @@ var fusermountFlags = []struct {
 	{unix.MS_DIRSYNC, "dirsync"},
 }
 
-// runFusermount runs cmd. If it fails, the error is its output.
-func runFusermount(cmd *exec.Cmd) error {
+// runFusermount runs the program, which sends a new mount's descriptor to socket. If it fails, the error is its output.
+func runFusermount(socket *os.File, args ...string) error {
+	path, err := findFusermount()
+	if err != nil {
+		return err
+	}
+	cmd := exec.Command(path, args...)
+	cmd.Env, cmd.ExtraFiles = append(os.Environ(), "_FUSE_COMMFD=3"), []*os.File{socket}
 	out, err := cmd.CombinedOutput()
 	if text := bytes.TrimSpace(out); err != nil && len(text) > 0 {
 		return errors.New(string(text))
@@ -54,12 +80,9 @@ func mountUnprivileged(dir string, o Options) (int, error) {
 		return -1, os.NewSyscallError("socketpair", err)
 	}
 	defer unix.Close(ends[0])
-	childEnd := os.NewFile(uintptr(ends[1]), fusermount)
+	childEnd := os.NewFile(uintptr(ends[1]), "fusermount")
 	defer childEnd.Close()
-	cmd := exec.Command(fusermount, "-o", strings.Join(options, ","), "--", dir)
-	cmd.Env = append(os.Environ(), "_FUSE_COMMFD=3")
-	cmd.ExtraFiles = []*os.File{childEnd}
-	if err := runFusermount(cmd); err != nil {
+	if err := runFusermount(childEnd, "-o", strings.Join(options, ","), "--", dir); err != nil {
 		return -1, err
 	}
 	return receiveFD(ends[0])
@@ -74,7 +97,7 @@ func receiveFD(socket int) (int, error) {
 	}
 	messages, err := unix.ParseSocketControlMessage(control[:n])
 	if err != nil || len(messages) != 1 {
-		return -1, fmt.Errorf("%s sent no file descriptor", fusermount)
+		return -1, errors.New("fusermount sent no file descriptor")
 	}
 	fds, err := unix.ParseUnixRights(&messages[0])
 	if err != nil {

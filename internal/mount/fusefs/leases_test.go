@@ -6,6 +6,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/hanwen/go-fuse/v2/fuse"
+
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
 )
@@ -13,6 +15,7 @@ import (
 // newBareFS returns a file system without a volume, of which the kernel references the given inodes.
 func newBareFS(inodes ...posix.Ino) *FS {
 	f := &FS{root: posix.RootIno, started: time.Now(), inodes: map[posix.Ino]*kernelInode{posix.RootIno: {}}}
+	f.kernel = newKernel(fuse.CAP_MAX_PAGES, maxRequestBytes, pageSize)
 	for _, ino := range inodes {
 		f.inodes[ino] = &kernelInode{lookups: 1}
 	}

@@ -37,9 +37,6 @@ func (o Options) listCommon() []string {
 // subtype is the suffix of the mount type "fuse.benchfs".
 const subtype = "benchfs"
 
-// maxRequestBytes is the kernel's limit on the size of one read or write.
-const maxRequestBytes = 1 << 20
-
 // Mount is a mounted file system. It is served until it is unmounted.
 type Mount struct {
 	fs   *FS
@@ -63,7 +60,7 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 	}
 	fd, err := mountDevice(dir, o)
 	if err != nil {
-		return nil, err
+		return nil, addAdvice(err)
 	}
 	loop, err := f.attach(fd, dir, o)
 	if err != nil {
@@ -119,9 +116,10 @@ func (f *FS) attach(fd int, dir string, o Options) (*requestLoop, error) {
 
 // newServer returns a server that has read the kernel's INIT request from fd.
 func (f *FS) newServer(fd int, o Options) (*requestLoop, error) {
+	declined, maxWrite := chooseLimits()
 	opts := &fuse.MountOptions{
 		Debug:         o.Debug,
-		MaxWrite:      maxRequestBytes,
+		MaxWrite:      int(maxWrite),
 		MaxReadAhead:  maxRequestBytes,
 		MaxBackground: 64,
 		DisableSplice: true, // a pipe holds less than one request
@@ -130,7 +128,8 @@ func (f *FS) newServer(fd int, o Options) (*requestLoop, error) {
 		ExtraCapabilities: fuse.CAP_ASYNC_DIO | fuse.CAP_PARALLEL_DIROPS | fuse.CAP_READDIRPLUS_AUTO |
 			fuse.CAP_DIRECT_IO_ALLOW_MMAP | fuse.CAP_DONT_MASK | fuse.CAP_ATOMIC_O_TRUNC |
 			fuse.CAP_HANDLE_KILLPRIV_V2 | fuse.CAP_EXPORT_SUPPORT,
-		Logger: log.New(pauseFilter{zap.NewStdLog(f.cfg.Log).Writer()}, "", 0),
+		DisabledCapabilities: declined,
+		Logger:               log.New(pauseFilter{zap.NewStdLog(f.cfg.Log).Writer()}, "", 0),
 	}
 	f.interrupts.device = fd
 	var served fuse.RawFileSystem = f
@@ -145,6 +144,7 @@ func (f *FS) newServer(fd int, o Options) (*requestLoop, error) {
 	if err != nil {
 		return nil, err
 	}
+	f.kernel = newKernel(s.KernelSettings().Flags64()&^declined, maxWrite, pageSize)
 	return newRequestLoop(s, fd, waiters)
 }
 
@@ -155,7 +155,8 @@ func raiseReadahead(dev uint64) error {
 	return os.WriteFile(name, []byte("4096"), 0)
 }
 
-// Probe reports whether this process can mount, by mounting and unmounting a temporary directory.
+// Probe reports whether this process can mount, by mounting and unmounting a temporary directory. Like
+// [FS.Mount], it may return a [SiteError].
 func Probe() error {
 	dir, err := os.MkdirTemp("", "benchfs-probe-")
 	if err != nil {
@@ -164,7 +165,7 @@ func Probe() error {
 	defer os.Remove(dir)
 	fd, err := mountDevice(dir, Options{Source: subtype})
 	if err != nil {
-		return err
+		return addAdvice(err)
 	}
 	// Without its device, the mount fails all requests instead of waiting for a server.
 	return errors.Join(unix.Close(fd), Unmount(dir, true))

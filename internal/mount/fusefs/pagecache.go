@@ -335,12 +335,27 @@ func (p *pageState) commitGrowth(g growth) {
 // evictPages drops a file's cached pages, after the kernel has written back the dirty ones up to
 // its current size. If they may be padded, it also waits for threads that still use them.
 func (f *FS) evictPages(ctx context.Context, ino posix.Ino, g growth, padded bool) error {
-	limited, cancel := context.WithTimeoutCause(ctx, evictTimeout, errGrowthStalled)
-	defer cancel()
-	if err := awaitNotify(limited, func() { f.server.InodeNotify(f.nodeID(ino), 0, 0) }); err != nil || !padded {
+	if err := f.evictRange(ctx, ino, 0, 0); err != nil || !padded {
 		return err
 	}
 	return f.awaitThreads(ctx, ino, g.tid)
+}
+
+// evictRange drops the pages of n bytes at off, or all from there on if n is 0.
+func (f *FS) evictRange(ctx context.Context, ino posix.Ino, off, n int64) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, evictTimeout, errGrowthStalled)
+	defer cancel()
+	return awaitNotify(ctx, func() { f.server.InodeNotify(f.nodeID(ino), off, n) })
+}
+
+// evictBypassed drops the pages that an uncached write bypasses, if the kernel does not. LMDB, for one, expects
+// its mapping to show what it writes through a write-only descriptor.
+func (f *FS) evictBypassed(ctx context.Context, in *fuse.WriteIn) error {
+	ino := posix.Ino(in.NodeId)
+	if f.kernel.mapsUncached || !f.inode(ino).usesPageCache {
+		return nil
+	}
+	return f.evictRange(ctx, ino, int64(in.Offset), int64(in.Size))
 }
 
 // awaitThreads waits until the recorded threads other than self are done with the file's pages. A

@@ -4,9 +4,11 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 	"unsafe"
 
@@ -182,10 +184,21 @@ func readSchedState(tid uint32) (s schedState) {
 	if s.runnable = fields[0] == "R"; !s.runnable {
 		// wchan is 0 if the thread is on a run queue, or if the mount may not trace it.
 		s.waitsIn = readProc(tid, "wchan")
-		s.runnable = s.waitsIn == "0" && fields[0] == "D" && readProc(tid, "syscall") != ""
+		s.runnable = s.waitsIn == "0" && fields[0] == "D" && hasWaitChannels() && readProc(tid, "syscall") != ""
 	}
 	return s
 }
+
+// hasWaitChannels reports whether wchan works. It is always 0 on many kernels before 5.16, where a thread that waits
+// for the mount would otherwise pass for runnable, and be waited for in turn. Some of our own threads are
+// always asleep.
+var hasWaitChannels = sync.OnceValue(func() bool {
+	names, _ := filepath.Glob("/proc/self/task/*/wchan") // the pattern is valid
+	return slices.ContainsFunc(names, func(name string) bool {
+		text, _ := os.ReadFile(name)
+		return len(text) > 1
+	})
+})
 
 func (s schedState) waitsForPage() bool {
 	return strings.Contains(s.waitsIn, "folio") || strings.Contains(s.waitsIn, "page")

@@ -17,6 +17,8 @@ const (
 	maxTwinBytes = 256 << 20 // of copies, per mount
 	twinOverhead = 64        // bytes charged for each copy in addition to its data
 	sumsPerGroup = 256
+	// sumUnneeded marks a page that is all zeros or has a copy. Checksums are odd, and 0 means never cached.
+	sumUnneeded = 2
 )
 
 var (
@@ -28,6 +30,8 @@ var (
 type twin struct {
 	data []byte // immutable, and without trailing zeros
 	sum  uint64 // if not 0, there was no room for data, and this is its checksum
+
+	recorded bool // the page may be cached
 }
 
 func trimZeros(page []byte) []byte { return bytes.TrimRight(page, "\x00") }
@@ -41,7 +45,7 @@ func sumPage(page []byte) uint64 {
 
 // twinTable holds the twins of the cached pages of files that may be mapped writable. The kernel
 // writes back whole pages; a comparison with the twin finds the modified bytes, as in TreadMarks
-// (Keleher et al., 1994). Only reads and stores may therefore change a page that stays cached.
+// (Keleher et al., 1994). Whatever else changes a page that stays cached must therefore change its twin.
 type twinTable struct {
 	mu    sync.Mutex
 	files map[posix.Ino]*fileTwins // those open with O_RDWR
@@ -100,20 +104,17 @@ func (file *fileTwins) set(index int64, page []byte, limit int) {
 		delete(file.copies, index)
 	}
 	group := file.sums[index/sumsPerGroup]
-	if group != nil {
-		group[index%sumsPerGroup] = 0
+	if group == nil {
+		group = new([sumsPerGroup]uint64)
+		file.sums[index/sumsPerGroup] = group
 	}
-	switch {
-	case len(page) == 0:
-	case file.bytes < limit:
+	if len(page) > 0 && file.bytes >= limit {
+		group[index%sumsPerGroup] = sumPage(page)
+		return
+	}
+	if group[index%sumsPerGroup] = sumUnneeded; len(page) > 0 {
 		file.copies[index] = bytes.Clone(page)
 		file.bytes += len(page) + twinOverhead
-	default:
-		if group == nil {
-			group = new([sumsPerGroup]uint64)
-			file.sums[index/sumsPerGroup] = group
-		}
-		group[index%sumsPerGroup] = sumPage(page)
 	}
 }
 
@@ -125,6 +126,9 @@ func (t *twinTable) find(ino posix.Ino, off int64) (found twin) {
 		found.data = file.copies[index]
 		if group := file.sums[index/sumsPerGroup]; group != nil {
 			found.sum = group[index%sumsPerGroup]
+		}
+		if found.recorded = found.sum != 0; found.sum == sumUnneeded {
+			found.sum = 0
 		}
 	}
 	return found

@@ -3,7 +3,6 @@ package fusefs
 import (
 	"errors"
 	"os"
-	"os/exec"
 	"strings"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
@@ -61,7 +60,7 @@ func Unmount(dir string, detach bool) error {
 	if detach {
 		args = append([]string{"-z"}, args...)
 	}
-	err = runFusermount(exec.Command(fusermount, args...))
+	err = runFusermount(nil, args...)
 	if err != nil && strings.HasSuffix(err.Error(), " busy") { // fusermount reports the errno only as untranslated text
 		return os.NewSyscallError("umount", unix.EBUSY)
 	}

@@ -116,3 +116,41 @@ func (f *FS) restoreTwin(ctx context.Context, caller *posix.Cred, ino posix.Ino,
 	}
 	return ignoreEOF(err)
 }
+
+// maxPatchedTwinBytes limits the copies that writes add. Most files that are written through O_RDWR are never mapped.
+const maxPatchedTwinBytes = maxTwinBytes / 16
+
+// patchTwins must precede a write through the page cache. Otherwise writeback would take its bytes for stores, and
+// would miss a store that undoes one of them.
+func (f *FS) patchTwins(ctx context.Context, in *fuse.WriteIn, data []byte) error {
+	ino := posix.Ino(in.NodeId)
+	for off := int64(in.Offset); len(data) > 0; {
+		skip := off % pageSize
+		part := data[:min(pageSize-skip, int64(len(data)))]
+		if int64(len(part)) == pageSize {
+			f.twins.record(ino, off, 1, part, maxPatchedTwinBytes)
+		} else if err := f.patchTwin(ctx, f.handle(in.Fh), off-skip, skip, part); err != nil {
+			return err
+		}
+		off, data = off+int64(len(part)), data[len(part):]
+	}
+	return nil
+}
+
+// patchTwin copies part to offset skip in the twin of the page at off.
+func (f *FS) patchTwin(ctx context.Context, h *volume.Handle, off, skip int64, part []byte) error {
+	t := f.twins.find(h.Ino(), off)
+	if !t.recorded { // the kernel does not keep a page that it has only a part of
+		return nil
+	}
+	page := make([]byte, pageSize)
+	if copy(page, t.data); t.sum != 0 {
+		// If another client has modified the page, the old checksum stays and refuses its writeback.
+		if _, err := h.ReadAt(ctx, page, off); ignoreEOF(err) != nil || sumPage(page) != t.sum {
+			return ignoreEOF(err)
+		}
+	}
+	copy(page[skip:], part)
+	f.twins.record(h.Ino(), off, 1, page, maxTwinBytes)
+	return nil
+}

@@ -85,11 +85,7 @@ func CheckMountPoint(dir string) error {
 	case !info.IsDir():
 		return &os.PathError{Op: "mount on", Path: dir, Err: syscall.ENOTDIR}
 	}
-	fuse, err := os.OpenFile("/dev/fuse", os.O_RDWR, 0)
-	if err != nil {
-		return fmt.Errorf("%w (load the fuse kernel module, or grant this user or container access to the device)", err)
-	}
-	return fuse.Close()
+	return fusefs.CheckDevice()
 }
 
 // minProcs is the minimum GOMAXPROCS of a mount. A thread blocked reading /dev/fuse holds its P

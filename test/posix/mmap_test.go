@@ -1,0 +1,150 @@
+package posix
+
+import (
+	"os"
+	"testing"
+
+	"github.com/benchfs/benchfs/test/e2e"
+)
+
+// mapScripts are like mountScripts. They must pass on every kernel.
+var mapScripts = []struct{ name, text, want string }{
+	{"read-only mapping of a file just written", `
+		for i in range(10):
+		    with open(str(i), "wb") as f:
+		        f.write(b"%d" % i * 70000)
+		    for path in str(i), other + str(i):
+		        assert mmap.mmap(os.open(path, os.O_RDONLY), 0, prot=mmap.PROT_READ)[:] == b"%d" % i * 70000`, ""},
+	{"a new mapping sees the writes to an open file", `
+		f = os.open(other + "f", os.O_CREAT | os.O_WRONLY)
+		for text in b"a", b"b", b"cc":
+		    os.pwrite(f, text, 0)
+		    print(mmap.mmap(os.open("f", os.O_RDONLY), 0, prot=mmap.PROT_READ)[:], end=" ")`, "b'a' b'b' b'cc'"},
+	{"stores and writes see each other", `
+		import random
+		random.seed(1)
+		size = 5 * 4096 + 100
+		f, w, model = make("f"), os.open("f", os.O_WRONLY), bytearray(size)
+		os.pwrite(f, model, 0)
+		m = mmap.mmap(f, 0)
+		for step in range(300):
+		    off = random.choice((random.randrange(size), random.randrange(5) * 4096))
+		    data = random.choice((b"\0", b"a", b"b")) * min(random.choice((1, 300, 9000)), size - off)
+		    model[off:off + len(data)] = data
+		    if fd := random.choice((None, None, f, w)):
+		        os.pwrite(fd, data, off)
+		    else:
+		        m[off:off + len(data)] = data
+		    assert m[:] == model, step
+		    if step % 10 == 0:
+		        assert os.pread(f, size, 0) == model, step
+		    elif step % 10 == 5:
+		        m.flush()
+		        assert open(other + "f", "rb").read() == model, step`, ""},
+	{"writeback does not repeat a write over another mount's", `
+		f = make("f")
+		os.pwrite(f, b"....", 0)
+		m = mmap.mmap(f, 0)
+		m[:]
+		os.pwrite(f, b"w", 1)
+		os.pwrite(os.open(other + "f", os.O_WRONLY), b"o", 1)
+		m[0] = ord("s")
+		m.flush()
+		print(open(other + "f").read())`, "so.."},
+	{"two mounts write and store to disjoint bytes", `
+		size = 3 * 4096
+		os.pwrite(make("f"), b"." * size, 0)
+		def work(path, first):
+		    m = mmap.mmap(f := os.open(path, os.O_RDWR), 0)
+		    for off in range(first, size, 256):
+		        m[off:off + 64] = b"s" * 64
+		        os.pwrite(f, b"w" * 64, off + 64)
+		    m.flush()
+		threads = [threading.Thread(target=work, args=a) for a in (("f", 0), (other + "f", 128))]
+		[t.start() for t in threads], [t.join() for t in threads]
+		print({open(d + "f", "rb").read() == (b"s" * 64 + b"w" * 64) * (size // 128) for d in ("", other)})`, "{True}"},
+	{
+		"SQLite in WAL mode", `
+		import sqlite3
+		def connect(path="db"):
+		    return sqlite3.connect(path, timeout=120, isolation_level=None)
+		db = connect()
+		print(*db.execute("pragma journal_mode=wal").fetchone(), end=" ")
+		db.execute("create table t(a)")
+		db.close()
+		for _ in range(2):
+		    if not os.fork():
+		        db = connect()
+		        db.execute("pragma wal_autocheckpoint=10")
+		        for _ in range(15):
+		            db.execute("insert into t values(randomblob(5000))")
+		        db.close()
+		        os._exit(0)
+		assert [os.wait()[1] for _ in range(2)] == [0, 0]
+		db = connect(other + "db")
+		print(*db.execute("select count(*) from t").fetchone(), *db.execute("pragma integrity_check").fetchone())`,
+		"wal 30 ok",
+	},
+	{"LMDB", `
+		import lmdb
+		for name, writemap in ("written", False), ("mapped", True):
+		    for _ in range(2):
+		        if not os.fork():
+		            with lmdb.open(name, writemap=writemap, map_size=8 << 20) as db:
+		                for _ in range(15):
+		                    with db.begin(write=True) as txn:
+		                        n = int(txn.get(b"count", b"0")) + 1
+		                        txn.put(b"count", b"%d" % n), txn.put(b"%d" % n, b"%02d" % n * 3000)
+		            os._exit(0)
+		    assert [os.wait()[1] for _ in range(2)] == [0, 0]
+		    with lmdb.open(other + name, readonly=True) as db, db.begin() as txn:
+		        print(sum(txn.get(b"%d" % n) == b"%02d" % n * 3000 for n in range(1, 31)), end=" ")`, "30 30"},
+	{"NumPy", `
+		import numpy as np
+		for i in range(5):
+		    np.save("a", np.arange(50000) + i)
+		    for path in "a.npy", other + "a.npy":
+		        assert (np.load(path, mmap_mode="r") == np.arange(50000) + i).all()
+		np.memmap("rows", "u1", "w+", shape=(4, 1500)).flush()
+		maps = [np.memmap(d + "rows", "u1", "r+", shape=(4, 1500)) for d in ("", other)]
+		for row in range(4):
+		    maps[row % 2][row] = row + 1
+		[m.flush() for m in maps]
+		print(np.fromfile("rows", "u1").sum())`, "15000"},
+	// A writev(2) of 40 buffers fits in one request of the usual size.
+	{"appends that only a small request splits stay whole", `
+		records, short = {letter: [letter * 6000] * 40 for letter in (b"a", b"b")}, []
+		fds = [os.open(d + "f", os.O_CREAT | os.O_WRONLY | os.O_APPEND) for d in ("", other)]
+		def append(f, buffers):
+		    for i in range(20):
+		        short.append(os.writev(f, buffers if i % 2 else [b"".join(buffers)]) < 240000)
+		threads = [threading.Thread(target=append, args=a) for a in zip(fds, records.values())]
+		[t.start() for t in threads], [t.join() for t in threads]
+		with open("f", "rb") as f:
+		    print(any(short) or all(len(set(f.read(240000))) == 1 for _ in range(40)))`, "True"},
+}
+
+// TestMappings also imitates the kernels that 'make test-kernels' cannot boot.
+func TestMappings(t *testing.T) {
+	e2e.NeedMount(t)
+	t.Parallel()
+	for kernel, failpoints := range map[string]string{
+		"this kernel":         "",
+		"flags of Linux 4.18": "mount.init.old-flags=error(EAGAIN)",
+		"16 pages a request":  "mount.init.large-pages=error(EAGAIN)",
+	} {
+		t.Run(kernel, func(t *testing.T) {
+			c := e2e.Up(t, 1)
+			c.Setenv("BENCHFS_FAILPOINTS=" + failpoints)
+			local, remote := c.Mount(), c.Mount()
+			for _, s := range mapScripts {
+				t.Run(s.name, func(t *testing.T) {
+					if err := os.Mkdir(local+"/"+s.name, 0o755); err != nil {
+						t.Fatal(err)
+					}
+					runPython(t, s.text, s.want, local+"/"+s.name, remote+"/"+s.name)
+				})
+			}
+		})
+	}
+}
