@@ -2,6 +2,7 @@
 package metrics
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
@@ -18,6 +19,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/base/bytesize"
+	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/cli/app"
 )
 
@@ -101,13 +103,13 @@ func (v *queryCmd) sendQuery(ctx context.Context, path string) ([]byte, error) {
 		return nil, err
 	}
 	if v.http != "" {
-		return getAtMostOnce(ctx, c, []string{base + path})
+		return awaitStore(ctx, func() ([]byte, error) { return getAtMostOnce(ctx, c, []string{base + path}) })
 	}
 	addrs, err := HTTPAddrs(ctx, v.App)
 	if err != nil {
 		return nil, err
 	}
-	return GetFromNodes(ctx, v.App, addrs, path)
+	return awaitStore(ctx, func() ([]byte, error) { return GetFromNodes(ctx, v.App, addrs, path) })
 }
 
 func (v *queryCmd) parseRange() (span, step time.Duration, err error) {
@@ -175,6 +177,22 @@ func GetFromNodes(ctx context.Context, a *app.App, addrs []string, path string) 
 	return getAtMostOnce(ctx, HTTPClient(t, httpTimeout), urls)
 }
 
+// storeWait allows for a metrics store that is starting. It has a low priority, so a busy job delays it.
+const storeWait = 30 * time.Second
+
+// errNotExecuted marks a node's refusal to pass a request to a store.
+var errNotExecuted = errors.New("try again later")
+
+// awaitStore repeats a query for as long as no store has received it, up to storeWait.
+func awaitStore(ctx context.Context, query func() ([]byte, error)) ([]byte, error) {
+	for deadline := time.Now().Add(storeWait); ; {
+		body, err := query()
+		if !errors.Is(err, errNotExecuted) || time.Now().After(deadline) || !periodic.Sleep(ctx, time.Second/4) {
+			return body, err
+		}
+	}
+}
+
 // getAtMostOnce sends a GET request to the first reachable URL and returns the response body. It
 // fails over only if no connection was established. After that the server may have executed the
 // request, and retrying a query that crashed one node would crash all the others.
@@ -231,6 +249,9 @@ func readResponse(resp *http.Response) ([]byte, error) {
 		var a queryResponse
 		if json.Unmarshal(body, &a) == nil && a.Error != "" {
 			return nil, errors.New(a.Error)
+		}
+		if resp.StatusCode == http.StatusServiceUnavailable && resp.Header.Get("Retry-After") != "" {
+			return nil, fmt.Errorf("%s: %.200s; %w", resp.Request.URL.Host, bytes.TrimSpace(body), errNotExecuted)
 		}
 		return nil, fmt.Errorf("%s returned %s", resp.Request.URL.Host, resp.Status)
 	}

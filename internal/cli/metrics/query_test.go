@@ -144,3 +144,18 @@ func TestQuerySkipsUnreachableNode(t *testing.T) {
 		t.Errorf("getFromNodes = %q, %v, want the second node's response", body, err)
 	}
 }
+
+func TestQueryWaitsForStartingStore(t *testing.T) {
+	var requests atomic.Int64
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		if requests.Add(1) < 3 {
+			w.Header().Set("Retry-After", "1")
+			http.Error(w, "no metrics store is reachable", http.StatusServiceUnavailable)
+		}
+	}))
+	defer server.Close()
+	query := func() ([]byte, error) { return getAtMostOnce(t.Context(), server.Client(), []string{server.URL}) }
+	if _, err := awaitStore(t.Context(), query); err != nil || requests.Load() != 3 {
+		t.Errorf("%v after %d requests, want success after 3", err, requests.Load())
+	}
+}
