@@ -294,16 +294,18 @@ func TestOutReplacesFilesThatStageInLeftOut(t *testing.T) {
 
 func stageDirIn(t *testing.T, external, internal string) {
 	t.Helper()
-	_, err := runStaging(t.Context(), Spec{Path: getWorkDir() + "/" + internal, External: getWorkDir() + "/" + external})
+	dir := getWorkDir() + "/"
+	_, err := runStaging(t.Context(), Spec{Path: dir + internal, External: dir + external})
 	must(t, err)
 }
 
 // stageDirsOut takes locations of the form EXTERNAL:INTERNAL, and returns what is missing.
 func stageDirsOut(t *testing.T, o OutOptions, locations ...string) (missing MissingError) {
 	var specs []Spec
+	dir := getWorkDir() + "/"
 	for _, l := range locations {
 		external, internal, _ := strings.Cut(l, ":")
-		specs = append(specs, Spec{Out: true, Path: getWorkDir() + "/" + internal, External: getWorkDir() + "/" + external})
+		specs = append(specs, Spec{Out: true, Path: dir + internal, External: dir + external})
 	}
 	for _, r := range runOut(t.Context(), newFakeCluster(false, false), specs, o) {
 		must(t, r.Failure)

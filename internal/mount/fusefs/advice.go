@@ -25,8 +25,8 @@ func CheckDevice() error {
 	case err == nil:
 		return device.Close()
 	case errors.Is(err, os.ErrPermission):
-		return &SiteError{err, "Ask an administrator to run 'chmod 666 /dev/fuse', or to allow the device in this job " +
-			"or container."}
+		return &SiteError{err, "Ask an administrator to run 'chmod 666 /dev/fuse', or to allow the device in this " +
+			"job or container."}
 	}
 	return &SiteError{err, "Ask an administrator to run 'modprobe fuse'. In a container, add --device /dev/fuse."}
 }
