@@ -16,7 +16,8 @@ func (c *applier) applyBatch(m *command.Batch) command.Result {
 		op := &m.Ops[i]
 		header := &command.Header{Session: c.Session, Cred: op.Cred}
 		each := applier{State: c.State, tables: c.tables, Header: header, now: op.Time, sess: c.sess, op: op}
-		if e := each.applyOp(); e != 0 && i == 0 { // final: a later one is sent again, to learn its error
+		e := each.applyOp()
+		if c.sess = each.sess; e != 0 && i == 0 { // final: a later one is sent again, to learn its error
 			each.skipIno()
 			return fail(e)
 		} else if e != 0 {
@@ -28,7 +29,11 @@ func (c *applier) applyBatch(m *command.Batch) command.Result {
 
 func (c *applier) applyOp() syscall.Errno {
 	if m, ok := c.op.Cmd.(*command.ReturnDelegation); ok {
-		if c.holds(m.Dir) {
+		d, _ := c.delegations.Get(Delegation{Dir: m.Dir})
+		if d.Session != c.Session || d.Revoked { // the mount has noticed, so this follows its late operations
+			c.sess.revokedAt = 0
+		}
+		if d.Session == c.Session {
 			c.endDelegation(m.Dir)
 		}
 		return 0

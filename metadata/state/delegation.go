@@ -56,7 +56,6 @@ func (c *applier) delegate(m *command.Delegate) command.Result {
 		return fail(e)
 	}
 	c.delegations.Set(Delegation{Dir: m.Dir, Session: c.Session, ID: c.version})
-	c.sess.revokedAt = 0
 	r := c.inodeResult(n)
 	r.Layout, _ = c.resolveLayout(n, r.Layout)
 	return r

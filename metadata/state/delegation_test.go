@@ -206,6 +206,9 @@ func TestLateRemovalDependsOnItsOwnFiles(t *testing.T) {
 	}{
 		{"nothing else", func(_, _ *client) {}, 0, 0},
 		{"own write", func(holder, _ *client) { rewrite(holder, "f") }, 0, 0},
+		{"another delegation", func(holder, _ *client) {
+			holder.must(&command.Delegate{Dir: holder.must(&command.Mkdir{At: root("d")}).Attr.Ino})
+		}, 0, 0},
 		{"open", func(_, other *client) { other.must(&command.OpenWrite{At: root("f")}) }, refused, refused},
 		{"write", func(_, other *client) { rewrite(other, "f") }, refused, refused},
 		{"both write", func(holder, other *client) { rewrite(other, "f"); rewrite(holder, "tmp") }, refused, refused},
@@ -220,10 +223,15 @@ func TestLateRemovalDependsOnItsOwnFiles(t *testing.T) {
 			other.must(&command.Create{At: root("theirs"), Exclusive: true})
 			tmp := holder.must(&command.Create{At: root("tmp"), Exclusive: true}).Attr
 			f := holder.must(&command.Create{At: root("f"), Exclusive: true}).Attr
+			loseDelegation := func() {
+				holder.must(&command.Delegate{Dir: posix.RootIno})
+				m.do(command.Header{},
+					&command.RevokeDelegation{Dir: posix.RootIno, ID: m.ConflictingDelegations(0, root(""))[0].ID})
+			}
+			loseDelegation() // in an earlier outage
 			rewrite(other, "f")
-			holder.must(&command.Delegate{Dir: posix.RootIno})
-			m.do(command.Header{},
-				&command.RevokeDelegation{Dir: posix.RootIno, ID: m.ConflictingDelegations(0, root(""))[0].ID})
+			holder.must(&command.Batch{Ops: []command.Op{{Cmd: &command.ReturnDelegation{Dir: posix.RootIno}}}})
+			loseDelegation()
 			other.must(&command.Create{At: root("unrelated"), Exclusive: true})
 			tt.meanwhile(holder, other)
 			op := command.Op{Cmd: late, Victim: f.Ino, Source: tmp.Ino, Time: f.Ctime + 1e12}

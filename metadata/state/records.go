@@ -82,7 +82,7 @@ type session struct {
 	acked  uint64 // results up to this sequence number have been evicted
 	cached int    // number of cached results
 
-	revokedAt  uint64 // version of the first revocation of a directory delegation since it last asked for one, or 0
+	revokedAt  uint64 // version of the first revocation of a directory delegation that it has not noticed, or 0
 	reportedAt uint64 // version of its last report of writes
 }
 

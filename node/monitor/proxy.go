@@ -35,6 +35,7 @@ func newProxy(via http.RoundTripper) http.Handler {
 			}
 			w.Header().Set("Retry-After", "1")
 			if !errors.Is(err, errBodyIncomplete) {
+				w.Header().Set(push.UndeliveredHeader, "true")
 				err = fmt.Errorf("no metrics store is reachable: %w", err)
 			}
 			http.Error(w, err.Error(), http.StatusServiceUnavailable)

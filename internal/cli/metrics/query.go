@@ -21,6 +21,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/bytesize"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/cli/app"
+	"github.com/benchfs/benchfs/internal/stats/push"
 )
 
 // maxResponseBytes limits the memory used by an HTTP response.
@@ -250,7 +251,7 @@ func readResponse(resp *http.Response) ([]byte, error) {
 		if json.Unmarshal(body, &a) == nil && a.Error != "" {
 			return nil, errors.New(a.Error)
 		}
-		if resp.StatusCode == http.StatusServiceUnavailable && resp.Header.Get("Retry-After") != "" {
+		if resp.Header.Get(push.UndeliveredHeader) != "" {
 			return nil, fmt.Errorf("%s: %.200s; %w", resp.Request.URL.Host, bytes.TrimSpace(body), errNotExecuted)
 		}
 		return nil, fmt.Errorf("%s returned %s", resp.Request.URL.Host, resp.Status)

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/cli/app"
+	"github.com/benchfs/benchfs/internal/stats/push"
 )
 
 // startFakeStore starts a server that returns a fixed response and records the last request.
@@ -149,7 +150,7 @@ func TestQueryWaitsForStartingStore(t *testing.T) {
 	var requests atomic.Int64
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		if requests.Add(1) < 3 {
-			w.Header().Set("Retry-After", "1")
+			w.Header().Set(push.UndeliveredHeader, "true")
 			http.Error(w, "no metrics store is reachable", http.StatusServiceUnavailable)
 		}
 	}))

@@ -41,7 +41,7 @@ type sealer struct {
 	specs   []stage.Spec // of stage-out
 	endings map[*node]*ending
 	start   time.Time
-	outage  time.Duration // the session timeout
+	outage  time.Duration // the session timeout, or 0 if any session may have expired
 	resumed bool          // the mounts of an earlier run have ended, in whatever state
 	command processGroup
 }
@@ -89,9 +89,7 @@ func (s *sealer) listBusy() (busy []string) {
 		}
 	}
 	if len(busy) == 0 { // the agents usually know these too
-		for _, p := range s.command.members {
-			busy = append(busy, fmt.Sprintf("%s (process %d)", p.Comm, p.PID))
-		}
+		return s.command.describe()
 	}
 	return busy
 }
@@ -153,6 +151,9 @@ func (s *sealer) judge() *verdict {
 		if n.isIdleFor(s.outage * 3 / 4) {
 			v.incomplete.Paths = append(v.incomplete.Paths, e.sealed.Uncommitted...)
 		}
+	}
+	if left := s.command.describe(); left != nil && v.warnings == nil {
+		v.warnings = append(v.warnings, "no longer waiting for "+abbreviate(left))
 	}
 	v.incomplete.Open = v.unconfirmed || s.resumed
 	return v

@@ -109,7 +109,7 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	}
 	g.log.SetOutput(out)
 	g.log.Printf("'benchfs run' is gone; %s continues with stage-out. If it does not finish, %s", p.Node, t.Resume)
-	ctx, s := context.Background(), newSealer(g, t.StageOut, p.Outage)
+	ctx, s := context.Background(), newSealer(g, t.StageOut, 0) // a mount may have died long before the first ping
 	resumable := true
 	if s.awaitWriters(ctx, p.Grace); !t.SeesProbes {
 		err = errors.New("cannot stage out: this node does not share the destination with the launching host")

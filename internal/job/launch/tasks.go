@@ -164,6 +164,13 @@ func (g *processGroup) refresh() {
 	}
 }
 
+func (g *processGroup) describe() (names []string) {
+	for _, p := range g.members {
+		names = append(names, fmt.Sprintf("%s (process %d)", p.Comm, p.PID))
+	}
+	return names
+}
+
 // kill ends the group, unless its ID may have been reused since the last refresh.
 func (g *processGroup) kill() {
 	if slices.ContainsFunc(g.members, func(p procfs.ProcStat) bool {

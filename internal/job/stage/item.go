@@ -62,6 +62,11 @@ func (it *item) locate() string {
 	return path.Join(it.dir.locate(), it.aside.name(it.entry))
 }
 
+// newCutRecord returns the record which says that the file is incomplete in its present state.
+func (it *item) newCutRecord() record {
+	return newRecord(incompletePath+it.source, "", entry{}, it.entry)
+}
+
 func (it *item) fail(err error) {
 	it.err = err
 	it.addGap()
@@ -168,7 +173,8 @@ func (it *item) conclude(r *OutResult) {
 	switch {
 	case !it.published:
 		r.Missing = append(r.Missing, Missing{Path: m.Path, Err: cmp.Or(it.err, errInterrupted)})
-	case it.incomplete:
+	case it.incomplete: // an offline file may only seem to have a writer, so that is recorded no earlier
+		it.dir.base.add(it.newCutRecord())
 		m.Err = errIncomplete
 	case it.collides:
 		m.Err = errCollision

@@ -29,7 +29,7 @@ type outPlan struct {
 type planner struct {
 	*export
 	options OutOptions
-	claims  *sync.Map // the source of each planned file of all exports, by external path
+	claims  *sync.Map // the inode of each planned file of all exports, by external path
 	limit   filetree.Pool
 	group   errgroup.Group
 
@@ -49,7 +49,7 @@ func (p *planner) isIncomplete(it *item) bool {
 	cut := &p.options.Incomplete
 	_, hasIno := slices.BinarySearch(cut.Inos, uint64(it.id.ino))
 	_, hasPath := slices.BinarySearch(cut.Paths, it.source)
-	return hasIno || it.Mode.IsRegular() && (hasPath || cut.Open && it.writing)
+	return hasIno || hasPath && it.Mode.IsRegular()
 }
 
 // claim reports whether no other file of this pass has the same destination.
@@ -58,8 +58,8 @@ func (p *planner) claim(it *item) bool {
 		return true
 	}
 	external, _ := p.locate(it.entry)
-	first, _ := p.claims.LoadOrStore(external, it.source)
-	return first == it.source
+	first, _ := p.claims.LoadOrStore(external, it.id)
+	return first == it.id
 }
 
 func (p *planner) walk(top entry, base *baseline) {
@@ -197,15 +197,19 @@ func (p *planner) planFile(d *outDir, e entry, find func(string) *entry, viaOldL
 	for _, a := range []aside{asideConflict, asideHeld, asideIncomplete} {
 		it.saved[a] = d.exists && find(a.name(e)) != nil
 	}
-	cut := newRecord(incompletePath+it.source, "", entry{}, e)
+	cut := it.newCutRecord()
 	r, wasStaged := d.base.find(p.locate(e))
 	it.tracked = d.tracked || wasStaged
-	switch known, _ := d.base.findHashed(cut.external, cut.internal); {
-	case p.isIncomplete(it) || known == cut:
+	known, _ := d.base.findHashed(cut.external, cut.internal)
+	if p.isIncomplete(it) {
+		d.base.add(cut) // before any copying, in case this run is killed
+		known = cut
+	}
+	switch {
+	case known == cut || p.options.Incomplete.Open && e.writing && e.Mode.IsRegular():
 		if it.incomplete = true; it.old != nil || wasStaged || !logPattern.MatchString(e.name()) {
 			it.aside = asideIncomplete
 		}
-		d.base.add(cut)
 	case !p.claim(it):
 		it.aside, it.collides = asideConflict, true
 	case it.old == nil && wasStaged: // deleted there, and changed here

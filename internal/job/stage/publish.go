@@ -2,7 +2,9 @@ package stage
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
+	"io/fs"
 	"path"
 
 	"golang.org/x/sync/errgroup"
@@ -131,7 +133,9 @@ func keepACL(it *item) error {
 	var local filetree.Local
 	top, temp := it.export.spec.External, it.copy.upload.temp
 	acl, err := local.Getxattr(path.Join(top, it.locate()), posix.XattrACLAccess)
-	if err != nil {
+	if errors.Is(err, fs.ErrNotExist) { // removed since the listing
+		return nil
+	} else if err != nil {
 		return ignoreUnsupported(ignoreNoData(err))
 	}
 	if err := local.Setxattr(path.Join(top, temp), posix.XattrACLAccess, acl, 0); err != nil {

@@ -23,6 +23,10 @@ type Scope string
 // ScopeHeader is an HTTP header internal to BenchFS.
 const ScopeHeader = "X-Benchfs-Scope"
 
+// UndeliveredHeader marks an error response to a request that no store has received, so that even a query may be
+// repeated.
+const UndeliveredHeader = "X-Benchfs-Undelivered"
+
 // Scopes of writes and queries.
 const (
 	ScopeDefault Scope = ""      // not yet replicated: the store replicates the write
