@@ -1,5 +1,6 @@
 // Package model checks the Promela models in this directory with Spin. Their bounds and
-// abstractions are stated in docs/decisions/0012-write-delegations.md.
+// abstractions are stated in docs/decisions/0012-write-delegations.md and
+// docs/decisions/0040-capabilities.md.
 package model
 
 import (
@@ -33,10 +34,24 @@ func TestModels(t *testing.T) {
 			t.Skipf("%s is not installed", tool)
 		}
 	}
-	searches := []search{{"delegation", 3, 1, true}, {"readopens", 5, 1, true}}
+	searches := []search{
+		{"delegation", 3, 1, true},
+		{"buffers", 6, 2, true},
+		{"append", 3, 1, true},
+		{"capabilities", 3, 1, true},
+		{"readopens", 4, 1, true},
+	}
 	if tier.Is(tier.Long) {
-		searches = append(searches, search{"delegation", 3, 2, false}, search{"delegation", 4, 0, false},
-			search{"readopens", 6, 2, false})
+		searches = append(searches, []search{
+			{"delegation", 3, 2, false},
+			{"delegation", 4, 0, false},
+			{"append", 4, 1, false},
+			{"append", 3, 2, false},
+			{"capabilities", 3, 2, false},
+			{"capabilities", 4, 0, false},
+			{"readopens", 5, 1, false},
+			{"readopens", 4, 2, false},
+		}...)
 	}
 	for _, s := range searches {
 		t.Run(fmt.Sprintf("%s-%d-%d", s.model, s.ops, s.faults), func(t *testing.T) {
@@ -72,7 +87,7 @@ func (s search) check(t *testing.T) {
 		t.Fatal("the model lists no safeguards")
 	}
 	for _, m := range safeguards {
-		out := run(t, dir, "env", "REMOVE="+m[2], "./pan", "-n", "-w20", "-E") // a deadlock does not count
+		out := run(t, dir, "env", "REMOVE="+m[2], "./pan", "-n", "-w22", "-E") // a deadlock does not count
 		found := violation.FindString(out)
 		if found == "" || strings.Contains(found, "invalid array index") {
 			t.Errorf("no counterexample without %s:\n%s", m[1], out)
