@@ -77,7 +77,7 @@ func (n *Node) open(ctx context.Context, cfg *config.Config) (err error) {
 		Identity: n.identity, RPC: n.rpc.client,
 		Configured: func() []string { return n.env.config().Network.Peers },
 	}
-	// Raft may apply commands before the metadata server exists. There are no leases to recall
+	// Raft may apply commands before the metadata server exists. There is nothing to revoke
 	// until then.
 	var metaServer atomic.Pointer[metaserver.Server]
 	onChange := func(h *command.Header, touched []state.Modification) {

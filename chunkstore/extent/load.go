@@ -16,7 +16,7 @@ import (
 
 const (
 	formatName = "format"
-	format     = "benchfs chunk store 1\n"
+	format     = "benchfs chunk store 2\n"
 )
 
 // ErrCorruptStore is wrapped by the error from [Open] if the store's files are corrupt or missing.

@@ -8,6 +8,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -95,13 +96,6 @@ func (v *Volume) EndAppend(ino posix.Ino) {
 	}
 }
 
-// OnAppend sets the function that receives the new size of a file when another mount has appended
-// to it. It must be called before [Volume.EnableLeases].
-func (v *Volume) OnAppend(fn func(ino posix.Ino, size int64)) { v.leases.onAppend = fn }
-
-// announceTimeout bounds an announcement, on which only other mounts' file offsets depend.
-const announceTimeout = 5 * time.Second
-
 // IsContended reports whether another client may be writing to the file.
 func (h *Handle) IsContended() bool {
 	w := h.binding.Load().w
@@ -128,85 +122,63 @@ func (w *writer) setAppendRest(n int64) {
 	w.appendRest = n
 }
 
-// AppendAndAnnounce is like Append with the flags of [Handle.WriteWithFlags]. It also announces the
-// new size to other mounts that have the file open for writing. It fails with EIO if p would not
+// AppendAndAnnounce is like Append with the flags of [Handle.WriteWithFlags]. It fails with EIO if p would not
 // directly follow the previous part. Calls for one file must not overlap.
 func (h *Handle) AppendAndAnnounce(ctx context.Context, flag int, p []byte, part AppendPart) (int64, int, error) {
 	w := h.binding.Load().w
 	w.setAppendRest(part.Rest)
 	defer w.finishPart()
-	return h.append(ctx, flag, p, part, true)
+	return h.append(ctx, flag, p, part)
 }
 
-// announceSize follows an append. If it fails, the leader ends the turn by recalling the delegation.
-func (h *Handle) announceSize(ctx context.Context, size int64, turn uint64) {
-	ctx, cancel := context.WithTimeout(ctx, announceTimeout)
-	defer cancel()
-	b := h.binding.Load()
-	req := &wire.AnnounceSizeRequest{Session: b.s.id, Ino: h.attr.Ino, Size: size, Turn: turn}
-	if r, err := CallLeader(ctx, h.v, wire.AnnounceSize, req); err == nil && r.HasPeers {
-		b.w.mayHavePeers.Store(true)
-	}
-}
-
+// A client keeps sharing a file's end until it has made minAlone appends, and contestTime has passed, without another
+// one's. Only an exclusive delegation lets it buffer.
 const (
-	// A client shares a file's end for contestTime after a recall, and until it has had maxStreak turns
-	// in a row. An exclusive delegation is cheaper while nobody else appends.
+	minAlone    = 16
 	contestTime = time.Second
-	maxStreak   = 16
 )
 
-// beginSharedAppend starts an append in a turn from the leader. It returns nil if the caller should
-// acquire an exclusive delegation instead.
-func (h *Handle) beginSharedAppend(ctx context.Context, w *writer, need command.AcquireWrite) (*mutation, error) {
-	for range 3 {
-		grant, worthwhile := w.findAppendGrant()
-		if !worthwhile {
-			break
-		}
-		if grant == 0 {
-			if m, err := h.acquireWrite(ctx, w, need); m != nil || err != nil {
-				return m, err
-			}
-			if grant, _ = w.findAppendGrant(); grant == 0 {
-				continue
-			}
-		}
-		r, err := CallLeader(ctx, h.v, wire.BeginAppend,
-			&wire.BeginAppendRequest{Session: w.s.id, Ino: w.ino, Grant: grant})
-		if err != nil {
-			return nil, err
-		}
-		if m := w.tryBeginTurn(grant, r, need.Append); m != nil {
-			return m, nil
-		}
+// mayShareLocked reports whether an append of n bytes should use an append-only delegation.
+func (w *writer) mayShareLocked(n int64) bool {
+	chunk, usable := int64(w.layout.ChunkBytes), w.grant.ID > w.returned
+	switch {
+	case n > min(chunk-w.eofLocked()%chunk, maxPiece), w.split != nil, usable && w.grant.Exclusive:
+		return false
+	case usable && w.grant.AppendOnly:
+		return w.alone < minAlone || time.Since(w.contested) < contestTime
 	}
-	return nil, nil
+	return true // the leader grants an exclusive one if the file has no other writer
 }
 
-// findAppendGrant returns the ID of the usable grant, or 0, and whether appends should take turns.
-func (w *writer) findAppendGrant() (id uint64, worthwhile bool) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.grant.ID > w.returned && !w.aborted {
-		return w.grant.ID, w.grant.AppendOnly && w.streak < maxStreak
+// append writes p at the end of the file and returns its offset.
+func (m *mutation) append(ctx context.Context, f *inode, p []byte) (int64, error) {
+	if !m.grant.AppendOnly {
+		return m.eof, m.writeAtEOF(ctx, f, p)
 	}
-	w.streak = 0
-	return 0, time.Since(w.contested) < contestTime
-}
-
-// tryBeginTurn starts an append of n bytes in a turn that was requested under grant. If that is not
-// possible, it gives up the grant, whose return also ends the turn.
-func (w *writer) tryBeginTurn(grant uint64, r *wire.BeginAppendReply, n int64) *mutation {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if r.Turn == 0 || w.grant.ID != grant || grant <= w.returned || w.aborted || n > w.grant.Limit-r.Offset {
-		w.returned = max(w.returned, grant)
-		return nil
+	v, index := m.w.s.v, uint64(m.eof/int64(f.layout.ChunkBytes))
+	start, stored := f.startOf(index), make([]command.Range, 1)
+	synced, used := false, f.file
+	err := m.apply(ctx, f.file, index, stored, func(ctx context.Context, c chunkCall) (*wire.MutationReply, error) {
+		r, _, err := rpc.CallBulk(ctx, v.rpc, c.addr, wire.WriteChunk, &wire.WriteChunkRequest{
+			ChunkAddr: c.at, RequestID: c.id, Token: m.grant.Generation, UnderLock: m.isUnderLock(), Sync: m.sync,
+			Off: m.eof - start, Append: true, User: wire.User(f.lastWriter.Load()),
+		}, [][]byte{p}, nil)
+		if used.layout = c.at.Layout; err == nil {
+			synced, stored[0] = r.Synced, command.Range{Off: start + r.Off, End: start + r.Off + int64(len(p))}
+		}
+		return r, err
+	})
+	if !synced {
+		v.markDirty(used, &f.dirty, index)
 	}
-	if w.streak++; r.Offset != w.size {
-		w.streak = 0
+	if err != nil {
+		return 0, err
 	}
-	w.active++
-	return &mutation{w: w, grant: w.grant, epoch: w.s.v.cluster.view.Load().Epoch, eof: r.Offset, turn: r.Turn}
+	v.metrics.written.Add(uint64(len(p)))
+	m.w.mu.Lock()
+	defer m.w.mu.Unlock()
+	if m.w.alone++; stored[0].Off != m.eof {
+		m.w.contested, m.w.alone = time.Now(), 0
+	}
+	return stored[0].Off, nil
 }

@@ -78,6 +78,7 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 	if !s.policy.admit(cmd.Kind(), v.cluster.view.Load().layouts.SeveralHosts) {
 		return r, false
 	}
+	s.revalidate(ctx)
 	op := command.Op{Cmd: cmd, Cred: *cred}
 	for tried := map[command.At]bool{}; ; {
 		if r = s.queueOp(ctx, op); r.Touched != nil {
@@ -107,7 +108,7 @@ func (s *session) obtain(ctx context.Context, lack *metacache.Outcome) bool {
 	if s.cache.Delegations() == 0 && !s.policy.wants(0) {
 		return false
 	}
-	_, _, err := s.v.lookup(ctx, &wire.LookupRequest{At: lack.Unknown, NoFollow: true, Lease: true})
+	_, _, err := s.v.lookup(ctx, &wire.LookupRequest{At: lack.Unknown, NoFollow: true, Grant: true})
 	return err == nil
 }
 

@@ -1,10 +1,8 @@
 package volume
 
 import (
-	"cmp"
 	"context"
 	"errors"
-	"sync"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -20,8 +18,6 @@ const (
 	// maxRecallFlush for how long. After that it may revoke the delegation.
 	flushingInterval = 500 * time.Millisecond
 	maxRecallFlush   = 30 * time.Second
-	// maxPollGap is less than the time for which the leader waits for a recall.
-	maxPollGap = 3 * time.Second
 )
 
 // bufferScope says which writes may be buffered without hiding them from other clients.
@@ -53,29 +49,9 @@ func (r *bufferRight) reset(g command.Grant) {
 	}
 }
 
-// pollClock tells whether a session has received all recalls early enough to prevent a revocation.
-type pollClock struct {
-	mu      sync.Mutex
-	last    time.Time // start of the last successful poll
-	resumed time.Time // end of the last gap between polls
-}
-
-// record notes a successful poll that began at start.
-func (c *pollClock) record(start time.Time) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if !c.last.IsZero() && time.Since(c.last) >= maxPollGap {
-		c.resumed = time.Now()
-	}
-	c.last = start
-}
-
-// isPollingSince reports whether s has polled for recalls without a gap since t.
-func (s *session) isPollingSince(t time.Time) bool {
-	c := &s.polls
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return !s.ended.Load() && time.Since(cmp.Or(c.last, s.opened)) < maxPollGap && t.After(c.resumed)
+// isSureOfDelegation reports whether a write delegation that s had at t cannot have been revoked unnoticed.
+func (s *session) isSureOfDelegation(t time.Time) bool {
+	return !s.ended.Load() && s.freshness.coversDelegation(t)
 }
 
 // mayBufferLocked reports whether a write at off may be buffered.
@@ -88,7 +64,7 @@ func (w *writer) mayBufferLocked(off int64) bool {
 		asOf = asOf.Add(-attemptTimeout) // the response with the grant may have been under way that long
 	}
 	inScope := scope == bufferAll || scope == bufferGrowth && off >= w.eofLocked()
-	return inScope && w.isUndisturbedLocked() && w.s.isPollingSince(asOf)
+	return inScope && w.isUndisturbedLocked() && w.s.isSureOfDelegation(asOf)
 }
 
 func (w *writer) isUndisturbedLocked() bool {
@@ -99,6 +75,7 @@ func (w *writer) isUndisturbedLocked() bool {
 // requestBufferRight asks the leader for the right to buffer a write at off, if that is necessary and
 // may succeed.
 func (w *writer) requestBufferRight(ctx context.Context, off int64) {
+	w.s.revalidate(ctx)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	r := &w.right
@@ -106,7 +83,7 @@ func (w *writer) requestBufferRight(ctx context.Context, off int64) {
 		return
 	}
 	start, recalls := time.Now(), r.recalls
-	if !w.isUndisturbedLocked() || start.Sub(r.askedAt) < sharingBackoff || !w.s.isPollingSince(start) {
+	if !w.isUndisturbedLocked() || start.Sub(r.askedAt) < sharingBackoff || !w.s.isSureOfDelegation(start) {
 		return
 	}
 	r.scope, r.askedAt = bufferNothing, start
@@ -124,18 +101,20 @@ func (w *writer) requestBufferRight(ctx context.Context, off int64) {
 	}
 }
 
-// suspendBuffering ends the right to buffer at the start of a recall. The caller must call finish at
-// its end. While recalls are frequent, a buffer would only delay them.
-func (w *writer) suspendBuffering() (finish func()) {
+// suspendBuffering ends the right to buffer before a report. The caller must call finish after it.
+// While recalls are frequent, a buffer would only delay them.
+func (w *writer) suspendBuffering(recalled bool) (finish func()) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	r, now := &w.right, time.Now()
-	if now.Sub(r.recalled) < sharingBackoff {
-		r.pausedTo = now.Add(sharingBackoff)
+	if recalled {
+		if now.Sub(r.recalled) < sharingBackoff {
+			r.pausedTo = now.Add(sharingBackoff)
+		}
+		r.recalled = now
 	}
 	r.recalls++
 	r.recalling++
-	r.recalled = now
 	return func() {
 		w.mu.Lock()
 		defer w.mu.Unlock()
@@ -165,8 +144,7 @@ func (w *writer) flushForRecall(ctx context.Context, reportOnly bool) error {
 			return errors.New("buffered writes are stuck")
 		}
 		callCtx, cancel := context.WithTimeout(ctx, probeTimeout)
-		req := &wire.WriterRequest{Session: w.s.id, Ino: w.ino}
-		_, _ = CallLeader(callCtx, w.s.v, wire.Flushing, req) // repeated anyway
+		_, _ = w.s.callStream(callCtx, &wire.StreamRequest{Flushing: w.ino}) // repeated anyway
 		cancel()
 	}
 	return nil

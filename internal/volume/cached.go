@@ -42,7 +42,8 @@ func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Ent
 	}
 	s, lease := v.findCachingSession(), v.beginLease()
 	if req.NoFollow = true; s != nil {
-		req.Session, req.Lease = s.id, true
+		s.revalidate(ctx)
+		req.Session, req.Grant = s.id, true
 	}
 	r, ttl, err := v.lookup(ctx, req)
 	if b.end(0, 0, err); err != nil {
@@ -61,7 +62,7 @@ func (s *session) statAhead(ctx context.Context, dir posix.Ino) {
 	more, attrs := s.cache.CountMiss(dir)
 	for after := ""; more; {
 		r, err := s.fetchPage(ctx, &wire.ReadDirRequest{Dir: dir, After: after, Attrs: attrs})
-		if more = err == nil && !r.End && r.NameMs > 0 && len(r.Entries) > 0; more {
+		if more = err == nil && !r.End && r.DirCaps.Has(wire.CapRead) && len(r.Entries) > 0; more {
 			after = r.Entries[len(r.Entries)-1].Name
 		}
 	}
@@ -85,6 +86,7 @@ func (v *Volume) listPage(ctx context.Context, req *wire.ReadDirRequest) (*wire.
 	if s == nil {
 		return v.ReadDir(ctx, req)
 	}
+	s.revalidate(ctx)
 	if r := s.cache.List(req.Dir, req.After); r != nil {
 		return r, nil
 	}
@@ -102,7 +104,7 @@ func (s *session) fetchPage(ctx context.Context, req *wire.ReadDirRequest) (*wir
 	}
 	for i := range r.Attrs {
 		if a := &r.Attrs[i]; a.Mode.IsDir() && pending.find(a.Ino) != nil {
-			a.Writing, r.AttrMs[i] = true, 0
+			a.Writing, r.Caps[i] = true, r.Caps[i]&wire.CapName
 		}
 	}
 	if s.v.catchUp(ctx, r.Epoch) == nil {
@@ -136,17 +138,4 @@ func (v *Volume) CachedXattr(cred *posix.Cred, ino posix.Ino, name string) (valu
 		return value, 0, true
 	}
 	return nil, 0, false
-}
-
-// invalidate drops from the cache what a command of this session may have changed. The leader sends no
-// recall for that.
-func (s *session) invalidate(cmd command.Command, res *command.Result) {
-	for _, at := range command.Paths(cmd) {
-		s.cache.Invalidate(at.Dir, at.Path)
-	}
-	for _, ino := range [...]posix.Ino{res.Attr.Ino, res.Affected[0], res.Affected[1]} {
-		if ino != 0 {
-			s.cache.Invalidate(ino, "")
-		}
-	}
 }

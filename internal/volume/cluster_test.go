@@ -48,7 +48,7 @@ func withMounts(t *testing.T, test func(t *testing.T, node *simulate.Node, a, b 
 			v.EnableWriteBack()
 			v.EnableLeases(func(posix.Ino, string) {})
 		}
-		time.Sleep(15 * time.Second) // until the new leader grants leases
+		time.Sleep(15 * time.Second) // until the new leader knows all open files
 		test(t, c.Nodes[0], a, b)
 	})
 }

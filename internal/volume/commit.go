@@ -44,6 +44,8 @@ type commitQueue struct {
 	mu      sync.Mutex // taken before the locks of the writers and of the cache
 	open    *batch     // accepts additions; may be nil
 	sending *batch     // the one before it; may be nil
+	// deferred are the writers with nothing to report but a close. Nobody is waiting for that.
+	deferred map[*writer]struct{}
 }
 
 // batch is one round of commits. Its reports follow its operations, and describe the writers as they
@@ -110,10 +112,30 @@ func (q *commitQueue) openLocked() *batch {
 func (q *commitQueue) add(w *writer) *batch {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+	return q.addLocked(w)
+}
+
+func (q *commitQueue) addLocked(w *writer) *batch {
 	if b := q.openLocked(); w.queued != b {
 		w.queued, b.writers = b, append(b.writers, w)
 	}
+	delete(q.deferred, w)
 	return w.queued
+}
+
+// addDeferred is like add, but may wait for the next call of releaseDeferred.
+func (q *commitQueue) addDeferred(w *writer) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	setKey(&q.deferred, w, struct{}{})
+}
+
+func (q *commitQueue) releaseDeferred() {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for w := range q.deferred {
+		q.addLocked(w)
+	}
 }
 
 // pendingOp refers to a queued operation. The zero value stands for none.
@@ -338,9 +360,7 @@ func (s *session) sendOps(b *batch) error {
 	for first := 0; first < len(b.ops); {
 		n, err := 0, errEarlierOpFailed
 		if ops := b.nextOps(first); len(ops) > 0 {
-			var res command.Result
-			res, err = s.mutateWithTimeout(s.ctx, forever, &posix.Cred{}, &command.Batch{Ops: ops})
-			n = int(res.Offset)
+			n, err = s.commitOps(ops)
 		}
 		if first += n; err == nil {
 			continue
@@ -357,6 +377,19 @@ func (s *session) sendOps(b *batch) error {
 		first++
 	}
 	return nil
+}
+
+// commitOps returns how many of ops one command has applied.
+func (s *session) commitOps(ops []command.Op) (int, error) {
+	for i := range ops {
+		if victim := ops[i].Victim; victim != 0 {
+			if err := s.reportOpens(s.ctx, victim, forever); err != nil {
+				return 0, err
+			}
+		}
+	}
+	res, err := s.mutateWithTimeout(s.ctx, forever, &posix.Cred{}, &command.Batch{Ops: ops})
+	return int(res.Offset), err
 }
 
 // nextOps returns the operations for one command. It stops before one that must not be sent: after a

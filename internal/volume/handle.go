@@ -85,6 +85,10 @@ func (h *Handle) writable() bool { return h.flag&syscall.O_ACCMODE != os.O_RDONL
 // isTmpfile reports whether O_TMPFILE is set. That flag consists of two bits.
 func (h *Handle) isTmpfile() bool { return h.flag&unix.O_TMPFILE == unix.O_TMPFILE }
 
+// minEmptyFiles is how many files in a row a mount must leave empty before it expects that of the next. Without a write
+// delegation, others can stat a new file without a recall, but a write has to acquire one.
+const minEmptyFiles = 4
+
 func (h *Handle) create(ctx context.Context, s *session, at command.At, mode, umask posix.Mode) error {
 	c := &command.Create{
 		At: at, Mode: syscall.S_IFREG | mode.Perm(), Umask: umask,
@@ -94,6 +98,7 @@ func (h *Handle) create(ctx context.Context, s *session, at command.At, mode, um
 		Read:      h.readable(),
 		Write:     h.writable() || h.flag&os.O_TRUNC != 0,
 		Tmpfile:   h.isTmpfile(),
+		NoGrant:   s.emptyFiles.Load() >= minEmptyFiles,
 	}
 	if c.Write {
 		return h.initWriter(ctx, s, c)
@@ -138,10 +143,12 @@ func (h *Handle) initWriter(ctx context.Context, s *session, cmd command.Command
 	if res.HasCaps {
 		h.f.hasCaps.Store(true)
 	}
-	if h.flag&os.O_TRUNC != 0 {
+	switch {
+	case res.Created:
+	case h.flag&os.O_TRUNC != 0:
 		h.f.changes.Add(1)
-	} else if !res.Created {
-		s.linger(ctx, b.w)
+	default:
+		s.linger(b.w)
 	}
 	return nil
 }
@@ -368,7 +375,7 @@ func (h *Handle) WriteAt(ctx context.Context, p []byte, off int64) (n int, err e
 // and pwritev2(2) can override the flags given at open.
 func (h *Handle) WriteWithFlags(ctx context.Context, flag int, p []byte, off int64) (n int, err error) {
 	if flag&os.O_APPEND != 0 {
-		_, n, err = h.append(ctx, flag, p, AppendPart{}, false)
+		_, n, err = h.append(ctx, flag, p, AppendPart{})
 		return n, err
 	}
 	return h.writeInOrder(ctx, flag, p, off, nil)
@@ -489,15 +496,12 @@ func (h *Handle) killPrivileges(ctx context.Context, s *session, cred *posix.Cre
 // its offset. If it is refused, the file is unchanged. If it times out or this client dies, p is
 // appended either whole or not at all.
 func (h *Handle) Append(ctx context.Context, p []byte) (off int64, n int, err error) {
-	return h.append(ctx, h.flag, p, AppendPart{}, false)
+	return h.append(ctx, h.flag, p, AppendPart{})
 }
 
-// append refuses to write anywhere but at offset part.After, unless that is 0. With announce, it tells the
-// file's other writers the new size.
-func (h *Handle) append(
-	ctx context.Context, flag int, p []byte, part AppendPart, announce bool,
-) (off int64, n int, err error) {
-	after, turn := part.After, uint64(0)
+// append refuses to write anywhere but at offset part.After, unless that is 0.
+func (h *Handle) append(ctx context.Context, flag int, p []byte, part AppendPart) (off int64, n int, err error) {
+	after := part.After
 	if err := h.checkOpen(h.writable()); err != nil || len(p) == 0 { // does not wait for a pending create
 		return 0, 0, err
 	}
@@ -519,27 +523,28 @@ func (h *Handle) append(
 		return 0, 0, err
 	}
 	need := command.AcquireWrite{Append: int64(len(p)), Share: part == AppendPart{}}
-	err = h.bufferOrModify(ctx, need, buffer, func(m *mutation) error {
+	store := func(m *mutation) (err error) {
 		if err := h.takeWriteError(); err != nil {
 			return err
 		}
 		m.sync = flag&syscall.O_DSYNC != 0
-		if off = m.eof; after != 0 && off != after {
+		if after != 0 && m.eof != after {
 			return errAppendOvertaken
 		}
-		if err := m.writeAtEOF(ctx, h.f, p); err != nil {
+		if off, err = m.append(ctx, h.f, p); err != nil {
 			return err // the abort or size recovery discards any stored pieces
 		}
-		n, turn = len(p), m.turn
+		n = len(p)
 		m.record(off, off+int64(n), false)
 		h.f.recordWrite(m, off+int64(n))
 		return nil
-	})
+	}
+	if err = h.bufferOrModify(ctx, need, buffer, store); IsErrno(err, wire.ErrChunkFull) {
+		need.Share = false
+		err = h.modify(ctx, need, store)
+	}
 	if err != nil {
 		return off, n, err
-	}
-	if announce && h.binding.Load().w.mayHavePeers.Swap(false) || turn != 0 {
-		h.announceSize(ctx, off+int64(n), turn)
 	}
 	if flag&syscall.O_DSYNC != 0 {
 		err = h.sync(ctx)
@@ -589,8 +594,15 @@ func (h *Handle) Close() error {
 	if h.closed.Swap(true) {
 		return ErrClosed
 	}
-	h.binding.Load().close(h.attr.Ino)
-	if h.f != nil {
+	b := h.binding.Load()
+	if h.created && b.w != nil && h.v.findCachingSession() != nil {
+		if h.f.changes.Load() == 0 {
+			b.s.emptyFiles.Store(min(b.s.emptyFiles.Load()+1, minEmptyFiles))
+		} else {
+			b.s.emptyFiles.Store(0)
+		}
+	}
+	if b.close(h.attr.Ino); h.f != nil {
 		h.v.inodes.put(h.f)
 	}
 	return nil

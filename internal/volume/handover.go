@@ -39,9 +39,9 @@ func (v *Volume) Freeze(ctx context.Context, handles map[uint64]*Handle) (_ *Sta
 	if err := s.renewing.Acquire(ctx, 1); err != nil {
 		return nil, nil, err
 	}
-	s.frozen.Lock()
+	s.inbox.mu.Lock()
 	thaw = func() {
-		s.frozen.Unlock()
+		s.inbox.mu.Unlock()
 		s.renewing.Release(1)
 	}
 	for {
@@ -57,10 +57,7 @@ func (v *Volume) Freeze(ctx context.Context, handles map[uint64]*Handle) (_ *Sta
 }
 
 // RemainingLease returns for how long the session of a frozen volume cannot expire.
-func (v *Volume) RemainingLease() time.Duration {
-	s := v.session.current.Load()
-	return time.Duration(s.lease.Load()) - time.Since(s.opened)
-}
+func (v *Volume) RemainingLease() time.Duration { return v.session.current.Load().remainingLease() }
 
 // commitAll leaves the session without buffered writes, queued operations and delegations.
 func (s *session) commitAll(ctx context.Context, handles map[uint64]*Handle) error {

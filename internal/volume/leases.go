@@ -1,6 +1,7 @@
 package volume
 
 import (
+	"cmp"
 	"context"
 	"math"
 	"sync"
@@ -12,24 +13,28 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
-	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// kernelSlack allows for responses that reach the kernel late, and are thus cached beyond their TTL.
-const kernelSlack = time.Second
+// activeTime is for how long after the last use of its cache a mount keeps renewing the lease. It exceeds
+// idleDelegationTime, since a directory is taken by force from a mount without a lease.
+const activeTime = 10 * time.Second
 
-// leases holds the state that lets a mount cache dentries and attributes. The leader recalls the
-// affected leases before it acknowledges another client's mutation.
+// leases holds the state that lets a mount cache dentries and attributes. The leader revokes the affected
+// capabilities before it acknowledges another client's mutation.
 type leases struct {
-	holder  atomic.Pointer[session] // session that receives leases, or nil
-	recalls atomic.Uint64           // number of invalidations received
+	holder  atomic.Pointer[session] // session that has a cache, or nil
+	recalls atomic.Uint64           // number of revocations received
+	exact   atomic.Bool             // see EnableExactAttrs
 
 	invalidate atomic.Pointer[func(posix.Ino, string)] // set by EnableLeases
-	onAppend   func(posix.Ino, int64)                  // set by OnAppend; published by invalidate
 }
 
+// EnableExactAttrs keeps the times and size of a directory exact while other clients are changing it, at the cost of
+// an RPC for each use. It must precede [Volume.EnableLeases].
+func (v *Volume) EnableExactAttrs() { v.leases.exact.Store(true) }
+
 // EnableLeases turns on the metadata cache. invalidate is called, possibly concurrently, when another
-// client changes a leased inode or the entry name in directory ino. That client's mutation blocks until
+// client changes a cached inode or the entry name in directory ino. That client's mutation blocks until
 // invalidate returns or the lease expires.
 func (v *Volume) EnableLeases(invalidate func(ino posix.Ino, name string)) {
 	v.usage.mount.Store(true)
@@ -40,7 +45,7 @@ func (v *Volume) EnableLeases(invalidate func(ino posix.Ino, name string)) {
 			if err == nil {
 				err = s.holdLeases()
 			}
-			v.log.Debug("metadata leases unavailable; will retry", zap.Error(err))
+			v.log.Debug("metadata cache unavailable; will retry", zap.Error(err))
 			_ = sleep(v.ctx, sessionTick)
 		}
 	})
@@ -54,133 +59,105 @@ func (v *Volume) findCachingSession() *session {
 	return nil
 }
 
-// holdLeases accepts leases until the session ends. The lock with which it registers never conflicts,
-// because directories cannot be write-locked.
+// holdLeases keeps the cache usable, while it is in use, until the session ends. The lock with which it registers
+// never conflicts, because directories cannot be write-locked.
 func (s *session) holdLeases() error {
-	s.startRecalls()
+	s.startStream()
 	mark := &command.Lock{Ino: posix.RootIno, Type: command.ReadLock, End: math.MaxInt64, Owner: command.MountOwner}
 	if _, err := s.mutateWithTimeout(s.ctx, forever, &posix.Cred{}, mark); err != nil {
 		return err
 	}
+	if s.v.leases.exact.Load() {
+		s.cache.DisableLag()
+	}
 	s.v.leases.holder.Store(s)
 	defer s.v.leases.holder.Store(nil)
-	for sleep(s.ctx, sessionTick) == nil {
+	for signal(s.renewalDue); sleep(s.ctx, sessionTick) == nil; {
 		s.returnIdleDelegations(idleDelegationTime)
 		s.policy.prune()
+		s.reports.releaseDeferred()
 	}
 	return errSessionEnded
 }
 
-// startRecalls must be called before the session obtains a lease or delegation.
-func (s *session) startRecalls() { s.polling.Do(func() { s.v.spawn(s.recallLoop) }) }
-
-// recallLoop long-polls for recalls until the session ends.
-func (s *session) recallLoop() {
-	for req := (wire.RecallsRequest{Session: s.id}); s.ctx.Err() == nil; {
-		retries, sent := newRetry(forever), time.Now()
-		r, err := callLeaderWith(s.ctx, s.v, &retries, wire.Recalls, new(req))
-		if err != nil {
-			_ = sleep(s.ctx, sessionTick) // keepAliveLoop detects an expired session
-			continue
-		}
-		s.frozen.Lock()
-		acks := newAckBatch(len(r.Recalls))
-		for _, c := range r.Recalls {
-			req.After = c.ID
-			finish := s.beginRecall(&c)
-			s.v.spawn(func() {
-				err := finish(s.ctx)
-				if err == nil && !acks.add(c.ID) {
-					_, err = CallLeader(s.ctx, s.v, wire.Recalled, &wire.RecalledRequest{Session: s.id, ID: c.ID})
-				}
-				if err != nil && s.ctx.Err() == nil {
-					s.v.log.Debug("recall not acknowledged; the leader will wait for its timeout", zap.Error(err))
-				}
-			})
-		}
-		s.frozen.Unlock()
-		ttl := time.Duration(r.TTLMs) * time.Millisecond
-		s.returnDelegations(func() []posix.Ino { return s.cache.Renew(sent, ttl, r.Term) })
-		if req.Term = r.Term; retries.tries > 1 {
-			req.Term = 0 // the period has been partly spent, so renew it at once
-		}
-		s.horizon.Store(r.Version)
-		s.polls.record(sent)
-		req.Acks = acks.collect()
-	}
+// wantsLease reports whether the session caches or buffers, and so must know that it has all its revocations.
+func (s *session) wantsLease() bool {
+	return s.v.leases.holder.Load() == s || s.v.buffers.enabled.Load() && s.inbox.running.Load()
 }
 
-// maxAckDelay is how long the next poll waits for the recalls that it could acknowledge.
-const maxAckDelay = time.Millisecond
-
-// ackBatch gathers the recalls of one poll that complete promptly, which saves an RPC for each.
-type ackBatch struct {
-	mu        sync.Mutex
-	ids       []uint64      // its capacity is the number of recalls
-	collected bool          // the poll has taken ids
-	full      chan struct{} // closed when all recalls have completed
+// isActive reports whether the session must keep the lease on its cache.
+func (s *session) isActive() bool {
+	return s.v.leases.holder.Load() == s &&
+		(s.cache.IdleTime() < activeTime || s.cache.Delegations() > 0 || s.reports.backlog().find(0) != nil)
 }
 
-func newAckBatch(recalls int) *ackBatch {
-	return &ackBatch{ids: make([]uint64, 0, recalls), full: make(chan struct{})}
-}
-
-// add returns false if it is too late.
-func (b *ackBatch) add(id uint64) bool {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if b.collected {
-		return false
+// revalidate renews a lease that has lapsed. It waits only briefly and once per lapse, because the caller can do
+// without.
+func (s *session) revalidate(ctx context.Context) {
+	if !s.wantsLease() || !s.freshness.mayProbe() {
+		return
 	}
-	if b.ids = append(b.ids, id); len(b.ids) == cap(b.ids) {
-		close(b.full)
-	}
-	return true
-}
-
-func (b *ackBatch) collect() []uint64 {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if len(b.ids) < cap(b.ids) {
-		b.mu.Unlock()
-		select {
-		case <-b.full:
-		case <-time.After(maxAckDelay):
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	if s.renewing.Acquire(ctx, 1) == nil {
+		defer s.renewing.Release(1)
+		if s.freshness.mayProbe() {
+			_, _ = s.renewLocked(ctx) // keepAliveLoop handles errors
 		}
-		b.mu.Lock()
 	}
-	b.collected = true
-	return b.ids
+	s.freshness.recordProbe()
 }
 
-// beginRecall applies a recall to the cache, without blocking. The result does the rest.
-func (s *session) beginRecall(c *wire.Recall) (finish func(context.Context) error) {
-	switch {
-	case c.Delegation:
-		s.policy.backOff(c.Ino, recallBackoff)
-		returned := s.returnDelegation(c.Ino)
-		return func(ctx context.Context) error { return s.await(ctx, returned.applied, forever) }
-	case c.All:
-		expiry := s.cache.DropDirectory(c.Ino).Add(kernelSlack)
-		return func(ctx context.Context) error { return sleep(ctx, time.Until(expiry)) }
-	case c.IsInvalidation():
-		s.cache.Invalidate(c.Ino, c.Name)
-		s.v.leases.recalls.Add(1)
+// maxSilence is less than the time after which the leader fences a writer that does not respond.
+const maxSilence = 3 * time.Second
+
+// freshness tells how recently a mount is known to have received all its revocations.
+type freshness struct {
+	mu     sync.Mutex
+	asOf   time.Time     // start of the last renewal that brought them all
+	lease  time.Duration // that it granted
+	term   uint64        // of that renewal
+	since  time.Time     // end of the first one in that term, unless that is the session's first
+	probed bool          // revalidate has failed since
+}
+
+func (f *freshness) record(start time.Time, lease time.Duration, term uint64) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.term != 0 && f.term != term {
+		f.since = time.Now()
 	}
-	return func(ctx context.Context) error {
-		switch invalidate := s.v.leases.invalidate.Load(); {
-		case c.Grant != 0:
-			if w, _ := s.writers.find(c.Ino, 0); w != nil {
-				return w.serveRecall(ctx, c)
-			}
-		case invalidate == nil:
-		case c.Size == 0:
-			(*invalidate)(c.Ino, c.Name)
-		case s.v.leases.onAppend != nil:
-			s.v.leases.onAppend(c.Ino, c.Size)
-		}
-		return nil
-	}
+	f.asOf, f.lease, f.term, f.probed = start, lease, term, false
+}
+
+func (f *freshness) hasLapsedLocked() bool {
+	return time.Since(f.asOf) >= min(cmp.Or(f.lease, maxSilence), maxSilence)
+}
+
+func (f *freshness) mayProbe() bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return !f.probed && f.hasLapsedLocked()
+}
+
+func (f *freshness) recordProbe() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.probed = f.hasLapsedLocked()
+}
+
+// renewalInterval returns how often an active mount renews its lease.
+func (f *freshness) renewalInterval() time.Duration {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return min(cmp.Or(f.lease/2, sessionTick), sessionTick)
+}
+
+// coversDelegation reports whether a write delegation that was valid at t cannot have been revoked unnoticed.
+func (f *freshness) coversDelegation(t time.Time) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return time.Since(f.asOf) < maxSilence && t.After(f.since)
 }
 
 // Lease determines how long the kernel may cache an [Entry]. The zero value permits no caching.

@@ -10,7 +10,6 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
-	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // OpenCached is like [Volume.Open] for an inode, without an RPC. It returns nil if the caller must use
@@ -25,6 +24,7 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 	if s == nil || v.identity.IsRestricted() || flag&os.O_TRUNC != 0 || h.account.limits.Load() != nil {
 		return nil
 	}
+	s.revalidate(ctx)
 	accounted, start := operation{h.account, time.Now()}, s.writers.clock.Load()
 	b := &binding{s: s}
 	if w, _ := s.writers.find(ino, 0); h.writable() && w != nil && w.retain() {
@@ -80,7 +80,7 @@ func (h *Handle) PrepareWrite(ctx context.Context) error {
 		}
 		h.f.updateAttr(&res.Attr)
 		h.f.hasCaps.Store(res.HasCaps)
-		old.s.linger(ctx, next.w)
+		old.s.linger(next.w)
 		h.rebind.Lock()
 		defer h.rebind.Unlock()
 		if h.closed.Load() || !h.binding.CompareAndSwap(old, next) {
@@ -93,10 +93,9 @@ func (h *Handle) PrepareWrite(ctx context.Context) error {
 }
 
 // linger keeps a file open on the leader if it has been opened for writing a moment ago too.
-func (s *session) linger(ctx context.Context, w *writer) {
-	if s.v.findCachingSession() == s && s.lingering.recordOpen(w) {
-		// The next open needs a lease. Without one, it only costs an RPC.
-		_, _, _ = s.v.lookup(ctx, &wire.LookupRequest{At: command.At{Dir: w.ino}, Lease: true, AttrOptions: sizeOnly})
+func (s *session) linger(w *writer) {
+	if s.v.findCachingSession() == s {
+		s.lingering.recordOpen(w)
 	}
 }
 
@@ -133,8 +132,8 @@ type recentOpen struct {
 	at  time.Time
 }
 
-// recordOpen must be called while the new handle of w is open. It reports whether w has begun to linger.
-func (t *lingerTable) recordOpen(w *writer) bool {
+// recordOpen must be called while the new handle of w is open.
+func (t *lingerTable) recordOpen(w *writer) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	last, now := &t.recent[w.ino%posix.Ino(len(t.recent))], time.Now()
@@ -145,9 +144,7 @@ func (t *lingerTable) recordOpen(w *writer) bool {
 	} else if repeated && w.retain() {
 		expire := func() { t.release(func(other *writer) bool { return other == w }) }
 		setKey(&t.timers, w, time.AfterFunc(lingerTime, expire))
-		return true
 	}
-	return false
 }
 
 // release stops keeping the matching files open.

@@ -56,8 +56,8 @@ func (v *Volume) getAttr(ctx context.Context, ino posix.Ino, want wire.AttrOptio
 	return r.Attr, nil
 }
 
-// lookup returns the leader's attributes, completed by this client's unreported state. If req asks for a
-// lease, it caches them.
+// lookup returns the leader's attributes, completed by this client's unreported state. If req asks for
+// capabilities, it caches them.
 func (v *Volume) lookup(
 	ctx context.Context, req *wire.LookupRequest,
 ) (r *wire.LookupReply, ttl metacache.TTLs, err error) {
@@ -90,11 +90,11 @@ func (v *Volume) lookup(
 				flush = 0
 				continue
 			}
-			if r.AttrMs = 0; ok {
+			if r.Caps &= wire.CapName; ok {
 				r.Attr = in.Attr
 			}
 		}
-		if req.Lease && req.Session == s.id {
+		if req.Grant && req.Session == s.id {
 			ttl = s.cache.PutLookup(ticket, req.At, r)
 		}
 		switch countTo, ok := s.overlay(&r.Attr, start); {
@@ -142,7 +142,7 @@ func (v *Volume) ReadDir(ctx context.Context, req *wire.ReadDirRequest) (r *wire
 		return nil, err
 	}
 	n := len(r.Attrs)
-	if req.Attrs && n != len(r.Entries) || len(r.AttrMs) != n || req.Session != 0 && len(r.Layouts) != n {
+	if req.Attrs && n != len(r.Entries) || req.Session != 0 && (len(r.Layouts) != n || len(r.Caps) != n) {
 		return nil, fmt.Errorf("read directory %d: %d attributes for %d entries: %w",
 			req.Dir, len(r.Attrs), len(r.Entries), syscall.EIO)
 	}

@@ -19,8 +19,7 @@ type mutation struct {
 	w     *writer
 	grant command.Grant
 	epoch placement.Epoch // of the cluster map at the start
-	eof   int64           // file size at the start; exact for an append
-	turn  uint64          // of an append under an append-only delegation
+	eof   int64           // file size at the start; exact if the delegation is exclusive
 	sent  atomic.Bool     // a request may have been applied
 
 	sync    bool // ask the targets to flush each write
@@ -102,10 +101,7 @@ func (h *Handle) runMutation(
 
 // beginMutation starts a mutation, acquiring a delegation and clearing privileges as necessary.
 func (h *Handle) beginMutation(ctx context.Context, w *writer, need command.AcquireWrite) (m *mutation, err error) {
-	if m = w.tryBegin(&need, nil); m == nil && need.Share {
-		m, err = h.beginSharedAppend(ctx, w, need)
-	}
-	for need.Share = false; m == nil && err == nil; {
+	for m = w.tryBegin(&need, nil); m == nil && err == nil; {
 		m, err = h.acquireWrite(ctx, w, need)
 	}
 	if err != nil {
@@ -135,10 +131,10 @@ func (h *Handle) acquireWrite(ctx context.Context, w *writer, need command.Acqui
 	if m := w.tryBegin(&need, nil); m != nil {
 		return m, nil
 	}
-	cmd := &command.AcquireWrite{Ino: w.ino, End: need.End, Append: need.Append, Resume: need.Resume, Share: need.Share}
+	cmd := &command.AcquireWrite{Ino: w.ino, End: need.End, Append: need.Append, Resume: need.Resume}
 	if need.Append > 0 {
 		w.mu.Lock()
-		cmd.Append = w.appendRoomLocked(need.Append)
+		cmd.Append, cmd.Share = w.appendRoomLocked(need.Append), need.Share && w.mayShareLocked(need.Append)
 		if w.grant.ID > w.returned { // the leader may not know how far the file has grown
 			cmd.End = w.eofLocked() + cmd.Append
 		}
@@ -148,7 +144,7 @@ func (h *Handle) acquireWrite(ctx context.Context, w *writer, need command.Acqui
 		}
 		cmd.End = max(cmd.End, need.End)
 	}
-	res, err := w.s.mutate(ctx, h.cred, cmd)
+	res, err := w.s.mutateWithTimeout(ctx, h.v.cfg.Timeout, h.cred, cmd)
 	if errors.Is(err, errSessionEnded) {
 		return nil, errSessionEnded // whether it was granted no longer matters
 	} else if err != nil {
@@ -160,7 +156,10 @@ func (h *Handle) acquireWrite(ctx context.Context, w *writer, need command.Acqui
 	h.f.setid.Store(res.Attr.Mode&setidBits != 0)
 	h.f.hasCaps.Store(res.HasCaps)
 	w.setOverQuota(res.OverQuota)
-	return w.tryBegin(&need, &res), nil
+	if res.Revoked {
+		w.hasReaders.Store(true)
+	}
+	return w.tryBegin(&need, &res.Result), nil
 }
 
 // tryBegin starts a mutation if the delegation satisfies need. granted, if not nil, is installed in
@@ -175,8 +174,12 @@ func (w *writer) tryBegin(need *command.AcquireWrite, granted *command.Result) *
 		return nil // only the leader can tell
 	}
 	g, eof := w.grant, w.eofLocked()
-	mayAppend := need.Append <= 0 || g.Exclusive && w.appendRoomLocked(need.Append) <= g.Limit-eof
-	if g.ID <= w.returned || w.aborted || g.AppendOnly || need.End > g.Limit || !mayAppend {
+	permits := need.Append <= 0 || g.Exclusive
+	if g.AppendOnly {
+		permits = need.Share && w.mayShareLocked(need.Append)
+	}
+	fits := need.End <= g.Limit && (need.Append <= 0 || w.appendRoomLocked(need.Append) <= g.Limit-eof)
+	if g.ID <= w.returned || w.aborted || !permits || !fits {
 		return nil
 	}
 	w.active++
@@ -237,17 +240,12 @@ func (m *mutation) end(err error) {
 	w := m.w
 	w.mu.Lock()
 	switch {
-	case err == nil || m.grant.Generation != w.grant.Generation:
+	case err == nil || IsErrno(err, wire.ErrChunkFull) || m.grant.Generation != w.grant.Generation:
 	case IsErrno(err, wire.ErrFenced):
 		w.returned = max(w.returned, w.grant.ID)
 	case m.sent.Load():
 		w.aborted = true
 		w.s.reports.aborts.Add(1)
-		if m.turn != 0 && m.eof > w.size { // the abort discards all that its report does not cover
-			w.size, w.end, w.unreported, w.cleanAt = m.eof, m.eof, true, math.MaxUint64
-			w.blocks.unknown = true
-			w.touchLocked()
-		}
 	}
 	if w.active--; w.active == 0 {
 		w.notifyLocked()

@@ -15,6 +15,7 @@ type readOpens struct {
 	mu         sync.Mutex
 	count      map[posix.Ino]int      // open handles
 	opened     map[posix.Ino]struct{} // opens not yet reported
+	reporting  []posix.Ino            // opens that the renewal in progress reports
 	closed     map[posix.Ino]uint64   // last closes not yet reported, with lastSeq at the time
 	lastSeq    uint64                 // last number given to an open or a renewal
 	opening    []uint64               // sequence numbers of the opens in flight, ascending
@@ -85,6 +86,17 @@ func (h *readOpens) has(ino posix.Ino) bool {
 	return h.count[ino] > 0
 }
 
+// hasUnreported reports whether the leader may not know that ino is open, or any inode if that is 0.
+func (h *readOpens) hasUnreported(ino posix.Ino) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if ino == 0 {
+		return len(h.opened)+len(h.reporting) > 0
+	}
+	_, found := h.opened[ino]
+	return found || h.count[ino] > 0 && slices.Contains(h.reporting, ino)
+}
+
 // pending reports whether there are updates to send.
 func (h *readOpens) pending() bool {
 	h.mu.Lock()
@@ -119,6 +131,7 @@ func (h *readOpens) beginRenewal() (opened, closed []posix.Ino, seq uint64) {
 	}
 	opened = slices.Collect(maps.Keys(h.opened))
 	clear(h.opened)
+	h.reporting = opened
 	return opened, closed, seq
 }
 
@@ -127,7 +140,7 @@ func (h *readOpens) endRenewal(opened, closed []posix.Ino, ok bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.renewalSeq++
-	if ok {
+	if h.reporting = nil; ok {
 		return
 	}
 	for _, ino := range opened {

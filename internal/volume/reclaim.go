@@ -27,7 +27,7 @@ func (b *binding) close(ino posix.Ino) {
 	case b.w == nil:
 		b.s.readOpens.remove(ino)
 	case b.borrowed && (b.w.release(0) || !b.w.isClean()), !b.borrowed && b.w.release(1):
-		b.s.reports.add(b.w)
+		b.w.queueClose()
 	}
 }
 
@@ -110,9 +110,10 @@ func (h *Handle) withBinding(ctx context.Context, fn func(*binding) error) error
 func (s *session) openWriter(
 	ctx context.Context, cred *posix.Cred, cmd command.Command,
 ) (*binding, command.Result, error) {
-	s.startRecalls()
+	s.startStream()
 	start := s.writers.clock.Load()
-	res, err := s.mutate(ctx, cred, cmd)
+	reply, err := s.mutateWithTimeout(ctx, s.v.cfg.Timeout, cred, cmd)
+	res := reply.Result
 	if err != nil {
 		return nil, res, err
 	}
@@ -120,7 +121,12 @@ func (s *session) openWriter(
 		return nil, res, syscall.ENXIO
 	}
 	b := &binding{s: s, w: s.writers.add(s, &res, start)}
-	s.cache.Invalidate(b.w.ino, "") // the close of an earlier writer may have been applied to newer attributes
+	if _, outdated := s.writers.find(b.w.ino, start); outdated {
+		s.cache.Invalidate(b.w.ino, "") // the close of an earlier writer may have been applied to newer attributes
+	}
+	if reply.Revoked {
+		b.w.hasReaders.Store(true)
+	}
 	if _, ok := s.overlay(&res.Attr, start); !ok && !res.Created {
 		if res.Attr, err = s.v.getSize(ctx, res.Attr.Ino); err != nil {
 			b.close(b.w.ino)

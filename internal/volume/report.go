@@ -42,8 +42,9 @@ func (s *session) commitReports(files ...command.WriteReport) (version uint64, e
 	return res.Attr.Version, err
 }
 
-// queueUnreported queues a report for every file with unreported writes.
+// queueUnreported queues a report for every file with unreported writes or closes.
 func (s *session) queueUnreported() {
+	s.reports.releaseDeferred()
 	for _, w := range s.writers.all() {
 		if !w.isClean() {
 			s.reports.add(w)

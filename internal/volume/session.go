@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -34,7 +35,7 @@ type session struct {
 	readOpens    readOpens
 	reports      commitQueue
 	writers      writerTable
-	polling      sync.Once // starts recallLoop
+	inbox        inbox
 	atimes       pendingAtimes
 	commitsEnded chan struct{} // closed when commitLoop has returned
 	probedLease  atomic.Int64  // see noticeExpiry
@@ -42,25 +43,24 @@ type session struct {
 
 	// Only mounts use these.
 	cache      *metacache.Cache
-	horizon    atomic.Uint64 // see [wire.KeepAliveRequest]
 	policy     delegationPolicy
 	delegating sync.Map // by directory, a channel that is closed when the request for its delegation ends
 	inos       inoPool
 	lingering  lingerTable
 	small      smallFiles
-	polls      pollClock
-	frozen     sync.Mutex // held during a hand-over, when new recalls are left to the successor
+	freshness  freshness
+	emptyFiles atomic.Int32 // created in a row and closed without a write
 
 	reclaimed chan struct{}   // closed once every lock of earlier sessions is reclaimed or lost
 	ended     atomic.Bool     // expired or closed
 	ctx       context.Context // canceled when the session ends
 	cancel    context.CancelFunc
 
-	opened      time.Time           // origin of lease
-	lease       atomic.Int64        // lease expiry, in nanoseconds since opened
-	renewing    *semaphore.Weighted // one renewal at a time
-	term        uint64              // Raft term at the last renewal; guarded by renewing
-	sentHorizon atomic.Uint64       // as of the last renewal
+	opened     time.Time           // origin of lease
+	lease      atomic.Int64        // lease expiry, in nanoseconds since opened
+	renewing   *semaphore.Weighted // one renewal at a time
+	term       atomic.Uint64       // Raft term at the last renewal
+	renewalDue chan struct{}       // makes keepAliveLoop renew at once
 }
 
 // errSessionEnded is returned by calls on the files of an expired or closed session.
@@ -96,7 +96,8 @@ func (v *Volume) ensureSession(ctx context.Context) (*session, error) {
 
 func (v *Volume) newSession(id uint64) *session {
 	s := &session{v: v, id: id, opened: time.Now(), readOpens: newReadOpens(), reports: newCommitQueue()}
-	s.renewing = semaphore.NewWeighted(1)
+	s.renewing, s.renewalDue = semaphore.NewWeighted(1), make(chan struct{}, 1)
+	s.freshness.asOf = s.opened
 	s.ctx, s.cancel = context.WithCancel(v.ctx)
 	s.reclaimed, s.commitsEnded, s.cache = make(chan struct{}), make(chan struct{}), metacache.New()
 	return s
@@ -179,22 +180,27 @@ func (s *session) mutateWithAttr(ctx context.Context, cred *posix.Cred, cmd comm
 }
 
 func (s *session) mutate(ctx context.Context, cred *posix.Cred, cmd command.Command) (command.Result, error) {
-	return s.mutateWithTimeout(ctx, s.v.cfg.Timeout, cred, cmd)
+	r, err := s.mutateWithTimeout(ctx, s.v.cfg.Timeout, cred, cmd)
+	return r.Result, err
 }
 
 // mutateWithTimeout applies cmd in s, retrying for up to timeout. It returns errSessionEnded if the
 // session had already ended.
 func (s *session) mutateWithTimeout(
 	ctx context.Context, timeout time.Duration, cred *posix.Cred, cmd command.Command,
-) (command.Result, error) {
+) (wire.MutateReply, error) {
 	if s.ended.Load() {
-		return command.Result{}, errSessionEnded
+		return wire.MutateReply{}, errSessionEnded
 	}
+	ticket := s.cache.Begin()
 	if err := s.orderCommand(ctx, timeout, cmd); err != nil {
-		return command.Result{}, err
+		return wire.MutateReply{}, err
 	}
-	if k := cmd.Kind(); k == command.KindUnlink || k == command.KindRename {
-		defer s.cache.BeginRemoval()()
+	if dir, removes := findRemovalDir(cmd); removes {
+		defer s.cache.BeginRemoval(dir)()
+		if err := s.reportOpens(ctx, 0, timeout); err != nil {
+			return wire.MutateReply{}, err
+		}
 	}
 	if c, ok := cmd.(*command.Rename); ok {
 		s.cache.BeginMove(c.Old.Dir, c.New.Dir)
@@ -205,7 +211,10 @@ func (s *session) mutateWithTimeout(
 	res, err := s.sendEntry(ctx, &r, e)
 	isCached := s.v.leases.invalidate.Load() != nil && changesNamespace(cmd)
 	if isCached {
-		s.invalidate(cmd, &res)
+		if n := len(res.Lookups); n > 0 && res.Lookups[n-1].Epoch > s.v.cluster.view.Load().Epoch {
+			res.Lookups = nil // see Volume.catchUp
+		}
+		s.cache.PutMutation(ticket, cmd, &res)
 	}
 	if !isDefinitive(err) && (isCached || opensHandle(cmd)) {
 		resume := s.cache.Suspend()
@@ -217,6 +226,39 @@ func (s *session) mutateWithTimeout(
 	}
 	s.seqs.finish(seq)
 	return res, err
+}
+
+// findRemovalDir returns the directory in which cmd may remove a link, or 0 if its path has several components.
+func findRemovalDir(cmd command.Command) (dir posix.Ino, removes bool) {
+	var at command.At
+	switch c := cmd.(type) {
+	case *command.Unlink:
+		at = c.At
+	case *command.Rename:
+		at = c.New
+	default:
+		return 0, false
+	}
+	if strings.Contains(at.Path, "/") {
+		return 0, true
+	}
+	return at.Dir, true
+}
+
+// reportOpens returns once the leader knows that ino is open, if it was opened without an RPC. 0 stands for all files.
+func (s *session) reportOpens(ctx context.Context, ino posix.Ino, timeout time.Duration) error {
+	if !s.readOpens.hasUnreported(ino) {
+		return nil
+	}
+	for r := newRetry(timeout); ; {
+		_, err := s.renewLease(ctx)
+		if err == nil || isDefinitive(err) {
+			return err
+		}
+		if err := r.wait(ctx, err); err != nil {
+			return err
+		}
+	}
 }
 
 func changesNamespace(cmd command.Command) bool {
@@ -241,7 +283,7 @@ func (s *session) orderCommand(ctx context.Context, timeout time.Duration, cmd c
 }
 
 // sendEntry retries e until the leader responds, ctx is done or r times out.
-func (s *session) sendEntry(ctx context.Context, r *retry, e *command.Entry) (command.Result, error) {
+func (s *session) sendEntry(ctx context.Context, r *retry, e *command.Entry) (wire.MutateReply, error) {
 	for {
 		res, err := callLeaderWith(ctx, s.v, r, wire.Mutate(e.Cmd.Kind()), e)
 		if err == nil && res.Errno == 0 {
@@ -253,17 +295,17 @@ func (s *session) sendEntry(ctx context.Context, r *retry, e *command.Entry) (co
 		switch {
 		case IsErrno(err, syscall.EAGAIN) && isDefinitive(err): // deduplication table is full
 			if err := r.wait(ctx, err); err != nil {
-				return command.Result{}, err
+				return wire.MutateReply{}, err
 			}
 			e.Acked = s.seqs.lastAcked()
 			continue
 		case IsErrno(err, syscall.ESTALE) && !s.checkAlive(ctx):
 			if r.tries == 1 {
-				return command.Result{}, errSessionEnded
+				return wire.MutateReply{}, errSessionEnded
 			}
-			return command.Result{}, &unavailableError{errSessionEnded} // an earlier attempt may have been applied
+			return wire.MutateReply{}, &unavailableError{errSessionEnded} // an earlier attempt may have been applied
 		}
-		return command.Result{}, ToErrno(err)
+		return wire.MutateReply{}, ToErrno(err)
 	}
 }
 
@@ -322,7 +364,7 @@ func (s *session) settle(e *command.Entry) {
 	res, err := s.sendEntry(s.ctx, &r, &command.Entry{Header: e.Header, Cmd: &command.ReportWrites{}})
 	s.seqs.finish(e.Seq)
 	if err == nil && opensHandle(e.Cmd) {
-		s.closeUnused(res)
+		s.closeUnused(res.Result)
 	}
 	s.returnDelegations(s.cache.Reset)
 }
@@ -330,7 +372,7 @@ func (s *session) settle(e *command.Entry) {
 // closeUnused releases the write handle that an open has registered.
 func (s *session) closeUnused(res command.Result) {
 	if res.Attr.Mode.IsRegular() {
-		s.startRecalls()
+		s.startStream()
 		res.Grant = command.Grant{} // it may be outdated by now
 		(&binding{s: s, w: s.writers.add(s, &res, 0)}).close(res.Attr.Ino)
 	}
@@ -343,34 +385,41 @@ const (
 	maxRenewalInterval = 5 * sessionTick
 )
 
-// keepAliveLoop renews the session lease until the session ends.
+// keepAliveLoop renews the session and the lease on its cache, until the session ends. It sends nothing while the
+// session is idle and the stream keeps it alive.
 func (s *session) keepAliveLoop() {
-	t := time.NewTicker(sessionTick)
-	defer t.Stop()
-	due := time.Now().Add(sessionTick) // the initial lease covers this delay, and many clients exit sooner
-	for {
-		if now := time.Now(); now.After(due) || s.readOpens.pending() || s.v.usage.pending() || s.owesHorizon() {
-			ttl, err := s.renewLease(s.ctx)
-			switch {
-			case s.ctx.Err() != nil:
-				return
-			case err != nil:
-				s.v.log.Warn("session renewal failed; retrying", zap.Uint64("session", s.id), zap.Error(err))
-			default:
-				due = now.Add(min(ttl/3, maxRenewalInterval))
-			}
-		}
+	ttl, due := initialLease, time.Now().Add(sessionTick) // the initial lease covers this, and many clients exit sooner
+	for tick := time.NewTimer(sessionTick); ; {
+		urgent := false
 		select {
-		case <-t.C:
+		case <-tick.C:
+		case <-s.renewalDue:
+			urgent = true
 		case <-s.ctx.Done():
 			return
+		}
+		now := time.Now()
+		tick.Reset(s.freshness.renewalInterval())
+		streaming := s.inbox.running.Load() && !s.hasQuotas.Load() && s.remainingLease() > ttl/4
+		if !urgent && !s.hasNews() && !s.isActive() && (streaming || now.Before(due)) {
+			continue
+		}
+		switch granted, err := s.renewLease(s.ctx); {
+		case s.ctx.Err() != nil:
+			return
+		case err != nil:
+			s.v.log.Warn("session renewal failed; retrying", zap.Uint64("session", s.id), zap.Error(err))
+			signal(s.renewalDue)
+			_ = sleep(s.ctx, time.Until(now.Add(sessionTick)))
+		default:
+			ttl, due = granted, now.Add(min(granted/3, maxRenewalInterval))
 		}
 	}
 }
 
-// owesHorizon reports whether garbage collection may be waiting for this session.
-func (s *session) owesHorizon() bool {
-	return s.v.leases.holder.Load() == s && s.horizon.Load() != s.sentHorizon.Load()
+// hasNews reports whether the leader lacks anything that a renewal would tell it.
+func (s *session) hasNews() bool {
+	return s.readOpens.pending() || s.v.usage.pending() || s.inbox.term.Load() > s.term.Load()
 }
 
 // checkAlive sends a no-op command to check that the session still exists, because ESTALE can refer
@@ -387,8 +436,10 @@ func (s *session) checkAlive(ctx context.Context) bool {
 }
 
 // hasLease reports whether the session cannot have expired yet.
-func (s *session) hasLease() bool {
-	return !s.ended.Load() && time.Since(s.opened) < time.Duration(s.lease.Load())
+func (s *session) hasLease() bool { return !s.ended.Load() && s.remainingLease() > 0 }
+
+func (s *session) remainingLease() time.Duration {
+	return time.Duration(s.lease.Load()) - time.Since(s.opened)
 }
 
 // ensureLease returns nil if the session lease is valid, renewing it first if it has lapsed after a
@@ -411,14 +462,18 @@ func (s *session) renewLease(ctx context.Context) (ttl time.Duration, err error)
 		return 0, err
 	}
 	defer s.renewing.Release(1)
+	return s.renewLocked(ctx)
+}
+
+func (s *session) renewLocked(ctx context.Context) (ttl time.Duration, err error) {
 	for {
-		start, horizon := time.Since(s.opened), s.horizon.Load() // read before the opens
+		start := time.Since(s.opened)
 		opened, closed, seq := s.readOpens.beginRenewal()
 		usage, rollback := s.v.usage.take()
 		caches, rollbackCaches := s.v.caches.take()
 		req := &wire.KeepAliveRequest{
-			Session: s.id, Term: s.term, Opened: opened, Closed: closed, OpenSeq: seq, Usage: usage, Caches: caches,
-			Horizon: horizon,
+			Session: s.id, Term: s.term.Load(), Opened: opened, Closed: closed, OpenSeq: seq, Usage: usage, Caches: caches,
+			Lease: s.wantsLease(), After: s.inbox.applied.Load(),
 		}
 		var writers []*writer
 		req.Subjects, writers = s.listQuotaSubjects()
@@ -437,6 +492,9 @@ func (s *session) renewLease(ctx context.Context) (ttl time.Duration, err error)
 		case expired && !s.checkAlive(ctx):
 			return 0, errSessionEnded
 		}
+		if req.Lease {
+			s.renewCache(s.opened.Add(start), r)
+		}
 		s.v.usage.updateLimits(r.Limits, usage)
 		again := s.updateQuotas(&r.Quotas, writers)
 		if err := s.v.catchUp(s.v.ctx, r.Epoch); err != nil {
@@ -444,14 +502,23 @@ func (s *session) renewLease(ctx context.Context) (ttl time.Duration, err error)
 		}
 		ttl = time.Duration(r.TTLMs) * time.Millisecond
 		s.lease.Store(int64(start + ttl))
-		if r.Term != s.term {
-			s.term = r.Term
+		if r.Term != s.term.Swap(r.Term) {
 			s.readOpens.resendAll()
 		} else if !again {
-			s.sentHorizon.Store(horizon)
 			return ttl, nil
 		}
 	}
+}
+
+// renewCache applies the reply to a request for a lease that was sent at start.
+func (s *session) renewCache(start time.Time, r *wire.KeepAliveReply) {
+	s.receive(&r.StreamReply)
+	var lease time.Duration
+	if r.Current && r.Term >= s.inbox.term.Load() { // otherwise receive may have skipped some
+		lease = time.Duration(r.LeaseMs) * time.Millisecond
+		defer s.freshness.record(start, lease, r.Term)
+	}
+	s.returnDelegations(func() []posix.Ino { return s.cache.Renew(start, lease, r.Term) })
 }
 
 // markExpired records that the cluster has ended the session.

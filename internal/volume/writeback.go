@@ -259,7 +259,8 @@ func (h *Handle) peekFlushError() error {
 // NeedsFlush reports whether [Handle.Flush] has anything to do.
 func (h *Handle) NeedsFlush() bool {
 	return h.f != nil && h.writable() &&
-		(h.v.buffers.find(h.attr.Ino) != nil || h.f.flushErr.Load() != h.flushErrs.synced.Load())
+		(h.v.buffers.find(h.attr.Ino) != nil || h.f.flushErr.Load() != h.flushErrs.synced.Load() ||
+			h.binding.Load().w.mustPublish())
 }
 
 // Flush stores the file's buffered writes, if h is writable. It returns an error if any were discarded
@@ -270,6 +271,9 @@ func (h *Handle) Flush(ctx context.Context) error {
 	}
 	if err := h.v.buffers.find(h.attr.Ino).flush(ctx); err != nil {
 		return err
+	}
+	if w := h.binding.Load().w; w.mustPublish() {
+		w.publish(ctx)
 	}
 	return h.peekFlushError()
 }

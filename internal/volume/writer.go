@@ -37,12 +37,14 @@ type writer struct {
 	createEpoch  placement.Epoch // of the cluster map at an async create, or 0
 	flushing     atomic.Bool     // see Handle.limitOverwrites
 	mayHavePeers atomic.Bool     // other sessions may have the file open for writing
+	hasReaders   atomic.Bool     // another client has wanted the file since the last close
 	overQuota    atomic.Bool     // the file must not grow
 
 	mu         sync.Mutex
 	grant      command.Grant // the latest; usable if its ID exceeds returned
 	replicas   uint8         // from the latest open; a conversion may have followed the previous close
 	returned   uint64        // grants up to this ID must not be used for new mutations
+	released   uint64        // the return of the grants up to this ID is committed
 	abandoned  uint64        // mutations under grants up to this ID can no longer be reported
 	aborted    bool          // a mutation failed, so this generation must not be used again
 	active     int           // mutations in progress
@@ -50,8 +52,8 @@ type writer struct {
 	split      *splitAppend  // nil unless the last append may continue
 	appendRest int64         // AppendPart.Rest of the append in progress
 	lastUsed   time.Time     // of the last write or grant
-	contested  time.Time     // when the delegation was last recalled
-	streak     int           // turns in a row between which nobody else has appended
+	alone      int           // appends in a row between which nobody else has appended
+	contested  time.Time     // when another client was last seen to append
 	handles    int           // open handles, and calls that are using one
 	closes     uint32        // closed handles not yet reported
 	right      bufferRight
@@ -88,6 +90,9 @@ func (w *writer) adoptLocked(g command.Grant) {
 	w.committed = max(w.committed, g.Size)
 	if g.OtherWriters {
 		w.mayHavePeers.Store(true)
+	}
+	if g.AppendOnly {
+		w.contested, w.alone = time.Now(), 0
 	}
 	w.grant, w.size, w.lastUsed = g, max(w.size, g.Size), time.Now()
 	w.notifyLocked()
@@ -134,26 +139,26 @@ func (w *writer) drain(ctx context.Context, id uint64) error {
 
 // serveRecall commits the completed mutations and, if r demands it, returns the delegation. A report
 // alone waits for buffered writes, but not for those in progress, which may be stuck on a dead node.
-func (w *writer) serveRecall(ctx context.Context, r *wire.Recall) error {
-	defer w.suspendBuffering()()
+func (w *writer) serveRecall(ctx context.Context, r *wire.Revocation) error {
+	defer w.suspendBuffering(true)()
 	if r.Lost {
 		if err := w.reportLost(ctx, r.Grant); err != nil {
 			return err
 		}
 		return w.flushForRecall(ctx, true) // resumes under a new delegation, which the leader recalls next
 	}
-	w.mayHavePeers.Store(true)
-	if err := w.flushForRecall(ctx, r.ReportOnly); err != nil {
+	reportOnly := !r.Take.Has(wire.CapWrite)
+	if w.mayHavePeers.Store(true); reportOnly {
+		w.hasReaders.Store(true)
+	}
+	if err := w.flushForRecall(ctx, reportOnly); err != nil {
 		return err
 	}
 	w.mu.Lock()
-	if !r.ReportOnly {
-		w.contested = time.Now()
-	}
 	unknown := r.Grant > w.grant.ID
 	idle := !unknown && w.active == 0 && time.Since(w.lastUsed) > idleWriterTime
 	w.mu.Unlock()
-	if r.ReportOnly && !idle {
+	if reportOnly && !idle {
 		return w.flush(ctx)
 	}
 	if unknown { // the grant is on its way: let the mutation that requested it run first
@@ -166,13 +171,27 @@ func (w *writer) serveRecall(ctx context.Context, r *wire.Recall) error {
 		}
 	}
 	w.stopMutations(r.Grant, !idle)
-	if !r.ReportOnly {
+	if !reportOnly {
 		if err := w.drain(ctx, r.Grant); err != nil {
 			return err
 		}
 	}
 	return w.report(ctx)
 }
+
+// publish returns the delegation when a descriptor is closed, because another client is about to read the file. That
+// saves it a recall, and lets it cache the file. A failure costs only that.
+func (w *writer) publish(ctx context.Context) {
+	defer w.suspendBuffering(false)()
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	if w.hasReaders.Store(false); w.flushForRecall(ctx, false) == nil && w.tryReturn() {
+		_ = w.report(ctx)
+	}
+}
+
+// mustPublish reports whether publish would pay off. w may be nil.
+func (w *writer) mustPublish() bool { return w != nil && w.hasReaders.Load() && !w.isClean() }
 
 // flush returns once the size and times of all completed mutations are committed.
 func (w *writer) flush(ctx context.Context) error {
@@ -225,6 +244,7 @@ func (w *writer) takeReport() command.WriteReport {
 // finishReport records that r was committed at the given version.
 func (w *writer) finishReport(r *command.WriteReport, version uint64) {
 	w.mu.Lock()
+	w.released = max(w.released, r.Return)
 	if r.Generation == w.grant.Generation {
 		w.committed = max(w.committed, r.End)
 	}
@@ -267,6 +287,18 @@ func (w *writer) retain() bool {
 // put undoes retain, and queues a report if that closes the file.
 func (w *writer) put() {
 	if w.release(0) {
+		w.queueClose()
+	}
+}
+
+// queueClose queues the report of a close. A mount defers it if nobody can be waiting for it.
+func (w *writer) queueClose() {
+	w.mu.Lock()
+	idle := w.grant.ID <= w.released && w.cleanAt != math.MaxUint64
+	w.mu.Unlock()
+	if idle && w.s.v.findCachingSession() == w.s {
+		w.s.reports.addDeferred(w)
+	} else {
 		w.s.reports.add(w)
 	}
 }

@@ -71,7 +71,7 @@ func TestRecallDoesNotWaitForQueuedAcquire(t *testing.T) {
 		w.acquiring <- struct{}{}
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		go func() { _ = w.serveRecall(ctx, &wire.Recall{Grant: 9}) }()
+		go func() { _ = w.serveRecall(ctx, &wire.Revocation{Grant: 9, Take: wire.CapWrite}) }()
 		time.Sleep(time.Second)
 		if r := commitReports(w); r.Return != 9 {
 			t.Errorf("report = %+v, want grant 9 returned", r)
@@ -107,7 +107,7 @@ func TestAppendIsNotBufferedBelowEOF(t *testing.T) {
 	w := newTestWriter(t)
 	v := w.s.v
 	v.EnableWriteBack()
-	w.s.opened, w.right.scope = time.Now(), bufferAll
+	w.s.freshness.asOf, w.right.scope = time.Now(), bufferAll
 	h, m := &Handle{v: v, f: v.inodes.get(w.file, &posix.Attr{})}, w.tryBegin(&command.AcquireWrite{Append: 1}, nil)
 	w.buffered = 10
 	if h.bufferWrite(t.Context(), m, []byte("x"), m.eof, true) {
@@ -121,7 +121,7 @@ func TestCachedSizeDuringClose(t *testing.T) {
 	s, m := w.s, w.tryBegin(&command.AcquireWrite{End: 10}, nil)
 	s.cache.Renew(time.Now(), time.Hour, 1)
 	r := &wire.LookupReply{Attr: posix.Attr{Ino: w.ino, Nlink: 1, Writing: true}}
-	r.AttrMs, r.Term = 60_000, 1
+	r.Caps, r.Term = wire.CapAttrs, 1
 	s.cache.PutLookup(s.cache.Begin(), command.At{Dir: w.ino}, r)
 	m.record(0, 10, false)
 	m.end(nil)

@@ -120,7 +120,7 @@ func (t *tables) writeConflict(h *command.Header, cmd command.Command) WriteConf
 	t.scanGrants(n.Ino, candidates, func(w writer) {
 		conflicts := w.session != h.Session
 		if newSize >= 0 || acquires && m.Share { // even the caller's own writes must be drained and reported
-			conflicts = !acquires || w.session == h.Session || !w.grant.AppendOnly
+			conflicts = !acquires || !w.grant.AppendOnly
 		}
 		if conflicts && w.grant.ID != 0 {
 			c.Holders = append(c.Holders, Holder{w.session, w.grant})

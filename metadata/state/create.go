@@ -78,7 +78,7 @@ func (c *applier) createRegular(m *command.Create, p resolvedPath, mode posix.Mo
 		n.flags |= linkable
 	}
 	if m.Write {
-		return c.openWriter(n, true, true)
+		return c.openWriter(n, true, !m.NoGrant)
 	}
 	return c.createdResult(n)
 }
@@ -193,7 +193,7 @@ func (c *applier) openExisting(n *inode, read, write, truncate bool) command.Res
 	}
 	r := c.inodeResult(n)
 	if write {
-		r = c.openWriter(n, false, !fencing)
+		r = c.openWriter(n, false, !fencing && (truncate || !c.hasOtherWriter(n.Ino)))
 	}
 	if truncate {
 		_, r.FencePending = c.fences.Get(fence{ino: n.Ino})

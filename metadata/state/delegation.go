@@ -105,10 +105,10 @@ func (c *applier) endDelegation(dir posix.Ino) {
 func (c *applier) disturbDelegation(n *inode) (holder uint64) {
 	d, ok := c.delegations.Get(Delegation{Dir: n.Scope()})
 	switch {
-	case !ok || d.Session == c.Session:
+	case !ok:
 	case !d.Revoked:
 		return d.Session
-	case c.Session != 0:
+	case c.Session != 0 && c.Session != d.Session:
 		c.delegations.Delete(d)
 	}
 	return 0
@@ -122,40 +122,40 @@ func (t *tables) findHolder(a *posix.Attr) uint64 {
 	return 0
 }
 
-// CacheRight says whether a session may cache an inode's attributes under a lease.
+// CacheRight says what a session may cache of an inode.
 type CacheRight uint8
 
 // Cache rights.
 const (
-	CacheNone      CacheRight = iota // another client or the leader knows newer attributes
+	CacheNone      CacheRight = iota // another session's directory delegation covers it
+	CacheAuth                        // another session or the targets may know a newer size
 	CacheShared                      // other sessions may read and modify the inode
 	CacheDelegated                   // the session's directory delegation covers it
 )
 
-// FindCacheRight returns the right of session to cache a. A sole writer may, because it can add its
-// unreported writes.
+// FindCacheRight returns the right of session to cache a. Its own unreported writes do not count, because it can
+// add them.
 func (s *State) FindCacheRight(session uint64, a *posix.Attr) CacheRight {
 	t := readLock(s)
 	defer s.mu.RUnlock()
-	if n := t.inodes.get(a.Ino); a.Writing && (n == nil || !t.isSoleWriter(session, n)) {
+	switch holder := t.findHolder(a); {
+	case holder != 0 && holder != session:
 		return CacheNone
-	}
-	switch t.findHolder(a) {
-	case 0:
+	case a.Writing && !t.isSettledFor(session, a.Ino):
+		return CacheAuth
+	case holder == 0:
 		return CacheShared
-	case session:
-		return CacheDelegated
 	}
-	return CacheNone
+	return CacheDelegated
 }
 
-func (t *tables) isSoleWriter(session uint64, n *inode) (sole bool) {
-	t.scanWriters(n.Ino, func(w writer) bool {
-		sole = w.session == session && w.lost.id == 0
-		return sole
-	})
-	_, fencing := t.fences.Get(fence{ino: n.Ino})
-	return sole && !fencing && n.flags&blocksStale == 0
+// isSettledFor reports whether only session's own writes can be missing from the attributes of a file.
+func (t *tables) isSettledFor(session uint64, ino posix.Ino) bool {
+	n := t.inodes.get(ino)
+	_, fencing := t.fences.Get(fence{ino: ino})
+	settled := n != nil && !fencing && n.flags&blocksStale == 0
+	t.scanGrants(ino, withGrant, func(w writer) { settled = settled && w.session == session && w.lost.id == 0 })
+	return settled
 }
 
 // releaseDelegations drops the delegations of ended sessions.

@@ -51,24 +51,26 @@ func (c *applier) checkRemoveEntry(p resolvedPath, asDir bool) syscall.Errno {
 // touchInode updates n's ctime and version.
 func (c *applier) touchInode(n *inode) {
 	n.SetCtime(c.now)
-	c.bumpVersion(n)
+	c.bumpVersion(n).Auth = true
 }
 
 // touchDir updates dir's mtime, ctime and version after the entry name was added, removed or
-// replaced.
-func (c *applier) touchDir(dir *inode, name string) {
+// replaced. old is the inode that it led to, or 0.
+func (c *applier) touchDir(dir *inode, name string, old posix.Ino) {
 	dir.Mtime = c.now
-	c.touchInode(dir)
-	c.modifications[len(c.modifications)-1].Name = name
+	dir.SetCtime(c.now)
+	m := c.bumpVersion(dir)
+	m.Name, m.Child = name, old
 }
 
 // setEntry adds or replaces the entry name in dir so that it points to n, which must be
 // writable and already count that link.
 func (c *applier) setEntry(dir *inode, name string, n *inode) {
-	if n.Parent != 0 && n.Parent != dir.Ino {
-		c.bumpVersion(n) // for the caches that know it through its former directory
+	if n.Parent != 0 && (n.Parent != dir.Ino || n.Nlink > 1) {
+		c.bumpVersion(n).Moved = true
 	}
-	if old, replaced := c.dentries.Set(newDentry(dir.Ino, strings.Clone(name), n)); replaced {
+	old, replaced := c.dentries.Set(newDentry(dir.Ino, strings.Clone(name), n))
+	if replaced {
 		c.removeHardLink(old)
 	} else {
 		dir.Size++
@@ -83,14 +85,14 @@ func (c *applier) setEntry(dir *inode, name string, n *inode) {
 		}
 		c.addHardLink(n.Ino, dir.Ino)
 	}
-	c.touchDir(dir, name)
+	c.touchDir(dir, name, old.ino())
 }
 
 func (c *applier) removeEntry(dir *inode, name string) {
 	old, _ := c.dentries.Delete(dentry{dir: dir.Ino, name: name})
 	c.removeHardLink(old)
 	dir.Size--
-	c.touchDir(dir, name)
+	c.touchDir(dir, name, old.ino())
 }
 
 // createInode allocates an inode and links it at p. If p has no name, the inode is an orphan.

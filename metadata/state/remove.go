@@ -63,9 +63,7 @@ func (c *applier) dropLink(dir, n *inode) {
 		n.Nlink = 0
 		c.endDelegation(n.Ino)
 	} else {
-		if n.Parent != 0 { // it may be open, and cached under a delegation of dir
-			c.modifications = append(c.modifications, Modification{Ino: n.Ino, Version: c.version, Entered: true})
-		}
+		c.bumpVersion(n).Moved = true
 		n.Nlink, n.Parent = n.Nlink-1, 0
 	}
 	if n.Nlink == 0 {

@@ -165,7 +165,6 @@ func (c *applier) reparentInode(n, src, dst *inode) {
 	if n.MarkRenamed(); src == dst {
 		return
 	}
-	c.modifications = append(c.modifications, Modification{Ino: dst.Ino, Version: c.version, Entered: true})
 	if n.Mode.IsDir() {
 		src.Nlink--
 		dst.Nlink++

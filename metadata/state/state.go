@@ -25,21 +25,21 @@ type State struct {
 }
 
 // Modification identifies an inode, and optionally one of its dentries, that a command has changed.
-// It drives the invalidation of client caches.
+// It drives the revocation of capabilities.
 type Modification struct {
-	Ino  posix.Ino
-	Name string // entry of directory Ino; empty if only attributes changed
+	Ino   posix.Ino
+	Name  string    // entry of directory Ino; empty if only attributes changed
+	Child posix.Ino // that Name led to before, or 0 if it is new
 
-	Version uint64    // of the command
-	Parent  posix.Ino // see [posix.Attr]
-	// Holder is another session than the command's, whose directory delegation covers the inode.
-	Holder  uint64
-	Created bool // the inode is new
+	Version  uint64    // of the command
+	Previous uint64    // version that the inode had; 0 if it is new
+	Parent   posix.Ino // see [posix.Attr]
+	Holder   uint64    // session whose directory delegation covers the inode, or 0
+	Dir      bool      // the inode is a directory
+	Auth     bool      // mode, owner, links or extended attributes may have changed
+	Moved    bool      // the file is about to leave Parent
 	// Returned means that nothing has changed, but Holder's delegation of directory Ino has ended.
 	Returned bool
-	// Entered only says that a rename has moved an entry from elsewhere into directory Ino, or that
-	// file Ino has left its directory's scope for its own.
-	Entered bool
 	// CrossedQuota means that the command has moved a directory, whose subdirectories may be delegated,
 	// across the boundary of a quota.
 	CrossedQuota bool
@@ -98,13 +98,14 @@ func (s *State) Apply(index uint64, e *command.Entry) command.Result {
 // may use it, and the slice is valid until the next Apply.
 func (s *State) Modifications() []Modification { return s.modifications }
 
-// bumpVersion gives n a new version and records the modification.
-func (c *applier) bumpVersion(n *inode) {
-	created := n.Version == 0
-	n.Version = c.version
+// bumpVersion gives n a new version. It returns the record of the modification, which is valid until the next.
+func (c *applier) bumpVersion(n *inode) *Modification {
 	c.modifications = append(c.modifications, Modification{
-		Ino: n.Ino, Version: c.version, Parent: n.Parent, Holder: c.disturbDelegation(n), Created: created,
+		Ino: n.Ino, Version: c.version, Previous: n.Version, Parent: n.Parent, Holder: c.disturbDelegation(n),
+		Dir: n.Mode.IsDir(),
 	})
+	n.Version = c.version
+	return &c.modifications[len(c.modifications)-1]
 }
 
 // dispatchNamespace applies the commands that correspond to system calls on names and attributes.

@@ -21,21 +21,23 @@ func (t *tables) anyWriter(ino posix.Ino, match func(writer) bool) (found bool) 
 	return found
 }
 
-// openWriter registers a write handle of the command's session on n. If no other session has n open
-// for writing and mayGrant is set, the result includes an exclusive delegation.
-func (c *applier) openWriter(n *inode, created, mayGrant bool) command.Result {
+// openWriter registers a write handle of the command's session on n. With grant, the result includes an exclusive
+// delegation, unless the session has one. No other session may have one then.
+func (c *applier) openWriter(n *inode, created, grant bool) command.Result {
 	c.bumpVersion(n)
 	n.Writing = true
 	w, _ := c.writers.Get(writer{ino: n.Ino, session: c.Session})
 	w.ino, w.session = n.Ino, c.Session
 	w.handles++
 	r := c.writerResult(n)
-	switch {
+	switch r.Created = created; {
+	case !grant:
 	case created:
 		w.grant, w.mtimeAsOf = command.InitialGrant(n.layout()), n.Ctime
-		r.Grant, r.Created = w.grant, true
-	case mayGrant && w.grant.ID == 0 && w.lost.id == 0 && !c.hasOtherWriter(n.Ino):
+		r.Grant = w.grant
+	case w.grant.ID == 0 && w.lost.id == 0:
 		r.Grant = c.renewGrant(n, &w, true, max(n.countChunks(n.Size), 1))
+		r.Grant.OtherWriters = c.hasOtherWriter(n.Ino)
 	}
 	c.writers.Set(w)
 	return r
@@ -52,6 +54,12 @@ func (c *applier) writerResult(n *inode) command.Result {
 
 func (c *applier) hasOtherWriter(ino posix.Ino) bool {
 	return c.anyWriter(ino, func(w writer) bool { return w.session != c.Session })
+}
+
+// isRival reports whether w is another session that has had a delegation since it opened the file. One that has not
+// may only have created it, and is in no hurry to report its close.
+func (c *applier) isRival(w writer) bool {
+	return w.session != c.Session && (w.grant.ID != 0 || w.mtimeAsOf != 0)
 }
 
 // renewGrant gives w a delegation on the first chunks of n that includes the one it already holds.
@@ -91,9 +99,17 @@ func (c *applier) acquireWrite(m *command.AcquireWrite) command.Result {
 	if chunks > 1 {
 		chunks *= limitGrowth
 	}
+	if w.grant.ID == 0 { // others may cache a file whose writers have no delegation
+		n = c.inodes.edit(n.Ino)
+		c.bumpVersion(n)
+	}
 	r := c.writerResult(n)
 	others := c.hasOtherWriter(n.Ino)
-	c.renewGrant(n, &w, !others || m.Append > 0 && !m.Share, chunks)
+	exclusive := m.Append > 0 || !c.anyWriter(n.Ino, c.isRival)
+	if m.Share {
+		exclusive = !others
+	}
+	c.renewGrant(n, &w, exclusive, chunks)
 	w.grant.AppendOnly = others && m.Share
 	r.Grant = w.grant
 	r.Grant.OtherWriters = others
@@ -156,8 +172,7 @@ func (c *applier) applyWriteReport(f *command.WriteReport) {
 		c.mergeLostWrites(n, &w, f)
 	}
 	if valid && f.Abort {
-		// An appender that fails in its turn knows the size, and its report includes the others' appends.
-		c.revokeGrants(n, !w.grant.AppendOnly && len(c.fileStatus(n).Holders) > 1)
+		c.revokeGrants(n, len(c.fileStatus(n).Holders) > 1)
 	}
 	if valid && f.Abort || f.Return >= w.grant.ID {
 		w.grant = command.Grant{}

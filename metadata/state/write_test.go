@@ -228,10 +228,12 @@ func TestTruncateUnderWriter(t *testing.T) {
 	other.wantBlocked(t, open)
 	m.do(command.Header{}, &command.RevokeWrites{Ino: f, Session: writer.Session})
 	m.finishFence(f, 5000)
-	if !other.must(open).FencePending {
+	opened := other.must(open)
+	if !opened.FencePending {
 		t.Error("the recovered data is not truncated")
 	}
 	m.finishFence(f, 0)
+	other.report(command.WriteReport{Ino: f, Return: opened.Grant.ID})
 	g := writer.must(&command.AcquireWrite{Ino: f}).Grant
 	w := command.WriteReport{Ino: f, Modified: true, End: 5000, Blocks: 16}
 	if a := writer.report(w); a.Size != 0 || a.Blocks != 0 {
@@ -294,7 +296,7 @@ func TestSharedAndExclusiveGrants(t *testing.T) {
 		t.Errorf("acquire without a handle: %v", r.Errno)
 	}
 	b.must(&command.OpenWrite{At: root("f")})
-	ga, gb := a.must(write).Grant, b.must(write).Grant
+	gb, ga := b.must(write).Grant, a.must(write).Grant
 	if ga.Exclusive || gb.Exclusive {
 		t.Errorf("grants of two writers: %+v, %+v", ga, gb)
 	}
@@ -311,6 +313,21 @@ func TestSharedAndExclusiveGrants(t *testing.T) {
 	b.report(command.WriteReport{Ino: f, Modified: true, End: 501, Abort: true})
 	if st := m.FileStatus(f); st.Fence == nil || st.Recover || st.Attr.Size != 501 || len(st.Holders) != 0 {
 		t.Errorf("after a failed append: %+v", st)
+	}
+}
+
+// A creator that has asked for no delegation keeps nobody from caching the file, or from writing to it alone.
+func TestWriterWithoutGrant(t *testing.T) {
+	m := newMachine()
+	a, b := newClient(t, m), newClient(t, m)
+	r := a.must(&command.Create{At: root("f"), Mode: 0o666, Write: true, NoGrant: true})
+	if right := m.FindCacheRight(b.Session, &r.Attr); r.Grant.ID != 0 || right != CacheShared {
+		t.Errorf("grant %+v, cache right %d", r.Grant, right)
+	}
+	b.must(&command.OpenWrite{At: root("f")})
+	r = b.must(&command.AcquireWrite{Ino: r.Attr.Ino, End: 1})
+	if !r.Grant.Exclusive || len(m.Modifications()) != 1 || m.FindCacheRight(a.Session, &r.Attr) != CacheAuth {
+		t.Errorf("grant %+v, modifications %+v", r.Grant, m.Modifications())
 	}
 }
 

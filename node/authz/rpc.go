@@ -21,10 +21,10 @@ import (
 var MethodRoles = byName(map[auth.Role]string{
 	auth.User: `cluster.hello cluster.map cluster.ping cluster.status cluster.find_loss
 		meta.lookup meta.readdir meta.xattr meta.statfs meta.replicas meta.convert
-		meta.sessionopen meta.sessionend meta.keepalive meta.recalls meta.recalled
+		meta.sessionopen meta.sessionend meta.keepalive meta.stream
 		meta.create meta.createmany meta.mkdir meta.symlink meta.link meta.unlink meta.rename
 		meta.setattr meta.setxattr meta.removexattr meta.updateatimes
-		meta.openwrite meta.acquirewrite meta.report meta.sharing meta.flushing meta.begin_append meta.announce_size
+		meta.openwrite meta.acquirewrite meta.report meta.sharing
 		meta.lock meta.reclaimlocks meta.findlock meta.awaitlock
 		chunk.read chunk.write chunk.punch chunk.copy chunk.sync chunk.map chunk.list`,
 	auth.Host: `meta.delegate meta.reserveinos meta.batch chunk.locate cluster.inspect`,

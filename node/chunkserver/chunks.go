@@ -91,6 +91,10 @@ func (s *Server) writeChunk(
 		return nil, nil, err
 	}
 	defer release()
+	if r.Append {
+		reply, err := s.appendChunk(ctx, t, r, body.B)
+		return reply, nil, err
+	}
 	fills, synced := false, false
 	reply, err := s.mutateFenced(ctx, t, &r.ChunkAddr, r.RequestID, r.Token, r.UnderLock, func() (err error) {
 		hasData := func(e chunkmeta.Extent) bool { return !isSectorHole(ctx, t.Store(), r.Chunk, e.Off, e.Len) }
@@ -110,6 +114,30 @@ func (s *Server) writeChunk(
 		}
 	}
 	return reply, nil, nil
+}
+
+// appendChunk is the part of writeChunk for a write whose offset the head chooses.
+func (s *Server) appendChunk(
+	ctx context.Context, t *target, r *wire.WriteChunkRequest, p []byte,
+) (*wire.MutationReply, error) {
+	off, synced, fenced := int64(0), false, true
+	reply, err := s.mutateFenced(ctx, t, &r.ChunkAddr, r.RequestID, r.Token, r.UnderLock, func() (err error) {
+		fenced = false
+		off, synced, err = t.Append(ctx, r, p)
+		return err
+	})
+	if err != nil || reply.SeqFloor != 0 {
+		return reply, err
+	}
+	if fenced { // but an earlier attempt was in time
+		if off, err = t.FindAppend(ctx, r.Chunk, r.RequestID); err != nil {
+			return nil, chunkError(err)
+		}
+	}
+	if reply.Off, reply.Synced = off, synced; (off|int64(len(p)))%chunkmeta.SectorBytes != 0 {
+		reply.Overwrite = r.RequestID.Number // it shares a sector, so its loss would leave no hole
+	}
+	return reply, s.clearLoss(ctx, t, &r.ChunkAddr, off, int64(len(p)))
 }
 
 // replicate applies a mutation forwarded by a predecessor in the chain.

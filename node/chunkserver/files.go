@@ -81,8 +81,10 @@ func (s *Server) fenceFile(ctx context.Context, r *wire.FenceFileRequest) (*wire
 			return nil, err
 		}
 	}
-	reply.Holes, err = findHoles(ctx, t.Store(), r)
-	return reply, chunkError(err)
+	if reply.Holes, err = findHoles(ctx, t.Store(), r); err != nil || !r.Sync {
+		return reply, chunkError(err)
+	}
+	return reply, t.changeError(t.Store().Sync(ctx))
 }
 
 // maxOutOfOrder limits the ranges in a response. The leader asks again if it needs more.

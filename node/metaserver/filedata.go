@@ -87,7 +87,7 @@ func (d *fileData) fenceTargets(ctx context.Context, f *state.FileStatus) (*comm
 		return nil, err
 	}
 	// A power failure must neither undo a truncation nor take the data from under a recovered size.
-	if err := d.syncTargets(ctx, m, m.Members(span)); err != nil {
+	if err := d.syncTargets(ctx, m, listFollowers(m, span)); err != nil {
 		return nil, err
 	}
 	if !slices.Equal(d.meta.Map().Nodes, m.Nodes) {
@@ -97,6 +97,15 @@ func (d *fileData) fenceTargets(ctx context.Context, f *state.FileStatus) (*comm
 		Ino: span.Ino, Generation: f.Attr.Generation, Epoch: m.Epoch, End: found.Written.End, DataEnd: found.End,
 		Mtime: found.Mtime, Holes: found.Holes, Undone: undone,
 	}, nil
+}
+
+// listFollowers returns the members of span's chains other than their heads, which flush as part of the fence.
+func listFollowers(m *placement.Map, span placement.Span) (ids []placement.TargetID) {
+	for _, c := range m.Chains(span) {
+		ids = append(ids, c.Writers()[1:]...)
+	}
+	slices.Sort(ids)
+	return slices.Compact(ids)
 }
 
 // syncTargets flushes targets in parallel.
@@ -119,6 +128,7 @@ func (d *fileData) fenceHeads(ctx context.Context, m *placement.Map, f *state.Fi
 		found, err := queryHeads(m, *f.Fence, func(r wire.FileChunks) (*wire.FileExtentReply, error) {
 			req := &wire.FenceFileRequest{
 				FileChunks: r, Token: f.Attr.Generation - 1, Size: size, Truncate: !f.Recover, Verify: f.Verify,
+				Sync: true,
 			}
 			return rpc.Call(ctx, d.rpc, m.Addr(r.Target), wire.FenceFile, req)
 		})

@@ -18,6 +18,7 @@ import (
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/node/cluster"
+	"github.com/benchfs/benchfs/node/metaserver/caps"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -38,6 +39,7 @@ type garbageCollector struct {
 	cfg      *Config
 	term     metadata.Term
 	sessions *sessionTable
+	caps     *caps.Table
 	due      chan struct{} // holds a value if another pass may find work
 
 	mu      sync.Mutex
@@ -45,9 +47,10 @@ type garbageCollector struct {
 	epoch   placement.Epoch    // of the map for which emptied is valid
 }
 
-func newGarbageCollector(cfg *Config, term metadata.Term, sessions *sessionTable) *garbageCollector {
+func newGarbageCollector(cfg *Config, term metadata.Term, sessions *sessionTable, table *caps.Table) *garbageCollector {
 	return &garbageCollector{
-		cfg: cfg, term: term, sessions: sessions, due: make(chan struct{}, 1), emptied: map[posix.Ino]bool{},
+		cfg: cfg, term: term, sessions: sessions, caps: table, due: make(chan struct{}, 1),
+		emptied: map[posix.Ino]bool{},
 	}
 }
 
@@ -127,12 +130,12 @@ func (c *garbageCollector) findGarbage(ctx context.Context, from posix.Ino) (sta
 		if !s.HasOrphans() {
 			return state.OrphanPage{}
 		}
-		horizon := c.sessions.findHorizon(s, 0)
+		unknown := c.sessions.mayLackOpens(now)
 		return s.CollectableOrphans(from, gcBatch, func(a *posix.Attr) bool {
 			if c.emptied[a.Ino] {
 				return true
 			}
-			open := a.Version > horizon || c.sessions.isOpen(a.Ino, now)
+			open := unknown || c.caps.MayBeOpen(a.Ino, a.Version, 0)
 			if open { // no command marks the end of that
 				c.wake()
 			}
@@ -142,7 +145,7 @@ func (c *garbageCollector) findGarbage(ctx context.Context, from posix.Ino) (sta
 	if err != nil {
 		return page, err
 	}
-	return page, c.term.Check() // the session table does not know of opens in later terms
+	return page, c.term.Check() // the table does not know of opens in later terms
 }
 
 // removeFiles removes the chunks, then the inodes, of deleted files. While one of a file's targets is
@@ -178,6 +181,7 @@ func (c *garbageCollector) removeFiles(ctx context.Context, m *placement.Map, ga
 	if err := c.term.Submit(ctx, &purge); err != nil {
 		return err
 	}
+	c.caps.Forget(purge.Inos)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	maps.Copy(c.emptied, waiting)

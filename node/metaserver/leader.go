@@ -10,6 +10,7 @@ import (
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/node/cluster"
+	"github.com/benchfs/benchfs/node/metaserver/caps"
 	"github.com/benchfs/benchfs/rpc"
 )
 
@@ -21,13 +22,12 @@ import (
 type leader struct {
 	term      metadata.Term
 	sessions  *sessionTable
-	leases    *leaseTable
+	caps      *caps.Table
 	locks     lockQueue
 	turns     rpc.KeyLocks[posix.Ino]
 	rates     rateAllocator
 	mounts    *mountGauge
 	converter *converter
-	appends   *appendTable
 	gc        *garbageCollector
 	quotas    quotaWork
 
@@ -41,16 +41,15 @@ func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 	now := time.Now()
 	l := &leader{
 		term:      term,
-		sessions:  newSessionTable(term.Number(), now, s.cfg.SessionTimeout, st.Sessions()),
-		leases:    newLeaseTable(term.Number(), st.Version(), now, s.cfg.LeaseDuration(), len(listMounts(st)) > 0),
+		sessions:  newSessionTable(now, s.cfg.SessionTimeout, st.Sessions()),
+		caps:      caps.New(term.Number(), st.Version(), s.cfg.LeaseDuration(), hasMounts(st), now),
 		mounts:    &mountGauge{zones: map[uint64]*zones.Zone{}},
 		converter: &converter{term: term, data: s.data, queue: make(chan *conversion, 1)},
 		cfg:       &s.cfg,
 		limits:    s.limits,
 		data:      s.data,
-		appends:   newAppendTable(),
 	}
-	l.gc = newGarbageCollector(l.cfg, term, l.sessions)
+	l.gc = newGarbageCollector(l.cfg, term, l.sessions, l.caps)
 	context.AfterFunc(term.Context(), l.mounts.close)
 	return l
 }
@@ -65,7 +64,7 @@ func (l *leader) run(ctx context.Context) error {
 	wg.Go(func() { cluster.RunJobs(ctx, l.cfg.Log, l.data.finishFences, l.data.commitBlocks) })
 	wg.Go(func() { l.gc.run(ctx) })
 	wg.Go(func() { cluster.RunJobs(ctx, l.cfg.Log, l.finishQuotas) })
-	cluster.RunJobs(ctx, l.cfg.Log, l.expireSessions)
+	cluster.RunJobs(ctx, l.cfg.Log, l.expireSessions, l.maintainCaps)
 	wg.Wait()
 	return nil
 }

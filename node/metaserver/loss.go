@@ -12,6 +12,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/node/metaserver/caps"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -45,17 +46,17 @@ func (l *leader) recallLostWriters(ctx context.Context, ino posix.Ino) (f state.
 	if err := rpc.Park(ctx); err != nil {
 		return f, false, err
 	}
-	recalls := make([]*recall, len(f.LostWriters))
+	recalls := make([]*caps.Revocation, len(f.LostWriters))
 	for i, w := range f.LostWriters {
-		request := wire.Recall{Ino: ino, Grant: w.ID, ReportOnly: true, Lost: true}
-		recalls[i] = l.leases.recallGrant(w.Session, request, time.Now())
+		request := wire.Revocation{Ino: ino, Grant: w.ID, Lost: true}
+		recalls[i] = l.caps.RevokeWrite(w.Session, request, time.Now())
 	}
 	responded = true
 	for _, r := range recalls {
-		if err := waitUntil(ctx, r.done, r.until); err != nil {
+		if err := waitUntil(ctx, r.Done(), l.caps.Deadline(r)); err != nil {
 			return f, false, err
 		}
-		responded = responded && r.isAcknowledged()
+		responded = responded && r.IsDone()
 	}
 	f, err = l.readStatus(ctx, ino)
 	return f, responded, err

@@ -15,51 +15,66 @@ import (
 
 const maxDirEntries = 4096 // per ReadDir request
 
-// mutate commits a client's command. It responds only after conflicting delegations and leases have
-// been recalled and any truncation has reached the targets.
-func (l *leader) mutate(ctx context.Context, e *command.Entry) (*command.Result, error) {
-	if m, ok := e.Cmd.(*command.Lock); ok {
-		return l.applyLock(ctx, e, m)
-	}
-	if m, ok := e.Cmd.(*command.Rename); ok {
+// mutate commits a client's command. It responds only after conflicting capabilities have been revoked and any
+// truncation has reached the targets.
+func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateReply, error) {
+	switch m := e.Cmd.(type) {
+	case *command.Lock:
+		return newMutateReply(l.applyLock(ctx, e, m))
+	case *command.Delegate:
+		return newMutateReply(l.delegate(ctx, e, m.Dir))
+	case *command.Rename:
 		if err := l.prepareRename(ctx, &e.Header, m); err != nil {
 			return nil, err
 		}
-	}
-	if c, ok := e.Cmd.(*command.Delegate); ok {
-		return l.delegate(ctx, e, c.Dir)
 	}
 	res, err := l.applyWithRecalls(ctx, e)
 	if err != nil {
 		return nil, err
 	}
+	if res.Errno != 0 || e.Cmd.Kind() == command.KindCreate && !res.Created {
+		if err := l.awaitEntries(ctx, e); err != nil {
+			return nil, err
+		}
+	}
 	if res.Errno != 0 {
 		return nil, res.Errno
 	}
 	if res.Session != 0 {
-		l.sessions.begin(res.Session, time.Now())
+		l.sessions.touch(res.Session, time.Now())
 	}
 	if res.FencePending {
 		if err := l.data.finishFence(ctx, res.Attr.Ino); err != nil {
 			return nil, err
 		}
 	}
-	if _, ends := e.Cmd.(*command.SessionEnd); ends {
-		l.leases.dropSession(e.Session)
+	k := e.Cmd.Kind()
+	if k == command.KindSessionEnd {
+		l.caps.End(e.Session)
 		l.sessions.end(e.Session)
 	}
-	if err := l.awaitRecalls(ctx, e); err != nil {
+	reply := &wire.MutateReply{Result: res}
+	if reply.Revoked, err = l.awaitRevocations(ctx, e, &res); err != nil {
 		return nil, err
 	}
-	k := e.Cmd.Kind()
-	if res.Created || k == command.KindAcquireWrite {
-		return &res, nil
+	if opens := k == command.KindCreate || k == command.KindOpenWrite; !res.Created && k != command.KindAcquireWrite {
+		err := l.refreshAttr(ctx, e.Session, &reply.Attr, wire.AttrOptions{Exact: opens, SkipBlocks: opens})
+		if err != nil {
+			return nil, err
+		}
 	}
-	opens := k == command.KindCreate || k == command.KindOpenWrite
-	return &res, l.refreshAttr(ctx, e.Session, &res.Attr, wire.AttrOptions{Exact: opens, SkipBlocks: opens})
+	reply.Lookups = l.lookUpAffected(ctx, e)
+	return reply, nil
 }
 
-// lookup resolves a path, and optionally opens the file for reading and grants leases.
+func newMutateReply(res *command.Result, err error) (*wire.MutateReply, error) {
+	if err != nil {
+		return nil, err
+	}
+	return &wire.MutateReply{Result: *res}, nil
+}
+
+// lookup resolves a path, and optionally opens the file for reading and grants capabilities.
 func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.LookupReply, error) {
 	if err := l.recallDelegations(ctx, r.Session, r.At); err != nil {
 		return nil, err
@@ -69,7 +84,7 @@ func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.Looku
 		held := r.Held && s.HasSession(r.Session) // the session may not have reported that yet
 		if r.Open {
 			found, errno = s.Open(r.At, r.NoFollow, &r.Cred, r.Access, func(ino posix.Ino, linked bool) bool {
-				return l.sessions.open(r.Session, r.OpenSeq, ino, linked || held)
+				return l.caps.Open(r.Session, r.OpenSeq, ino, linked || held, time.Now())
 			})
 		} else {
 			found, errno = s.Lookup(r.At, r.NoFollow, &r.Cred, r.Access)
@@ -79,14 +94,24 @@ func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.Looku
 		}
 		return errno
 	})
-	reply, err := l.leaseLookup(ctx, r, found, err)
-	if err != nil {
+	if err != nil && (err != syscall.ENOENT || !r.Grant) {
 		return nil, err
 	}
-	if err = l.refreshAttr(ctx, r.Session, &reply.Attr, r.AttrOptions); r.Exact || r.Lease {
+	reply := &wire.LookupReply{Attr: found.Attr, Layout: found.Layout, Link: found.Link}
+	if err := l.refreshAttr(ctx, r.Session, &reply.Attr, r.AttrOptions); err != nil {
+		return nil, err
+	}
+	var granted wire.Caps
+	if r.Grant && l.withGranter(ctx, r.Session, func(g *granter) { granted = g.grantLookup(r, &reply.Attr) }) {
+		reply.Caps, reply.Term = granted, l.term.Number()
+	}
+	if err != nil && reply.Caps == 0 {
+		return nil, err
+	}
+	if r.Exact || r.Grant {
 		reply.Epoch = l.cfg.Meta.Map().Epoch
 	}
-	return reply, err
+	return reply, nil
 }
 
 // findInode returns the zero value if ino does not exist. Unlike [state.State.FileStatus], it does not
@@ -98,7 +123,8 @@ func findInode(s *state.State, ino posix.Ino) state.InodeInfo {
 
 // isPinned reports whether session can rely on an unlinked inode not being garbage-collected.
 func (l *leader) isPinned(s *state.State, session uint64, ino posix.Ino) bool {
-	return s.FileStatus(ino).HasWriter || s.HasSession(session) && l.sessions.isOpen(ino, time.Now())
+	hasReader := l.sessions.mayLackOpens(time.Now()) || len(l.caps.ListReaders(ino, 1)) > 0
+	return s.FileStatus(ino).HasWriter || s.HasSession(session) && hasReader
 }
 
 func (l *leader) readDir(ctx context.Context, r *wire.ReadDirRequest) (*wire.ReadDirReply, error) {
@@ -114,10 +140,13 @@ func (l *leader) readDir(ctx context.Context, r *wire.ReadDirRequest) (*wire.Rea
 	}
 	reply := &wire.ReadDirReply{Entries: page.Entries, Attrs: page.Attrs, Parent: page.Parent, End: page.End}
 	if r.Session != 0 {
-		reply.Layouts = page.Layouts
-		return reply, l.leasePage(ctx, r, reply)
+		reply.Layouts, reply.Caps = page.Layouts, make([]wire.Caps, len(page.Attrs))
+		if !l.withGranter(ctx, r.Session, func(g *granter) { g.grantPage(r, reply) }) {
+			withdrawPage(reply)
+		}
+		reply.Term, reply.Epoch = l.term.Number(), l.cfg.Meta.Map().Epoch
+		return reply, nil
 	}
-	reply.AttrMs = make([]uint32, len(reply.Attrs))
 	var g errgroup.Group
 	g.SetLimit(maxParallelFiles)
 	for i := range reply.Attrs {

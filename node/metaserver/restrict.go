@@ -48,15 +48,9 @@ func (c *scope) restrict(req any) error {
 		return c.checkSession(r.Session)
 	case *wire.LockRequest:
 		return cmp.Or(c.checkSession(r.Session), c.checkLockable(r.Lock.Ino))
-	case *wire.RecallsRequest:
-		return c.checkSession(r.Session)
-	case *wire.RecalledRequest:
+	case *wire.StreamRequest:
 		return c.checkSession(r.Session)
 	case *wire.WriterRequest:
-		return cmp.Or(c.checkSession(r.Session), c.checkWritable(r.Ino))
-	case *wire.BeginAppendRequest:
-		return cmp.Or(c.checkSession(r.Session), c.checkWritable(r.Ino))
-	case *wire.AnnounceSizeRequest:
 		return cmp.Or(c.checkSession(r.Session), c.checkWritable(r.Ino))
 	case *wire.FindLossRequest:
 		return c.checkVisible(r.Ino)
@@ -185,18 +179,18 @@ func (c *scope) checkLock(m *command.Lock) error {
 	return c.checkLockable(m.Ino)
 }
 
-// hideNames replaces the recalls of names that a restricted client may not list by recalls of their whole
-// directory. They are rare, since it gets no leases on such a directory.
-func (l *leader) hideNames(ctx context.Context, recalls []wire.Recall) error {
+// hideNames replaces the revocations of names that a restricted client may not list by those of their whole
+// directory. They are rare, since it caches no entry of such a directory.
+func (l *leader) hideNames(ctx context.Context, all []wire.Revocation) error {
 	id := rpc.PeerOf(ctx).Identity
 	if !id.IsRestricted() {
 		return nil
 	}
 	return l.cfg.Meta.View(ctx, metadata.Local, func(s *state.State) error {
 		c := l.newScope(s, id)
-		for i := range recalls {
-			if r := &recalls[i]; r.Name != "" && !c.mayList(r.Ino) {
-				r.Name, r.All = "", true
+		for i := range all {
+			if r := &all[i]; r.Name != "" && !c.mayList(r.Ino) {
+				r.Name, r.Take = "", wire.CapAttrs|wire.CapChildren
 			}
 		}
 		return nil

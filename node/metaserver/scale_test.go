@@ -25,7 +25,7 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// crowd is a leader without a network, and mounts that all use the same files. Each has a lease and an
+// crowd is a leader without a network, and mounts that all use the same files. Each has CapRead and an
 // open handle on input, a write delegation and a locked range on output, and a share of one rate limit.
 type crowd struct {
 	*leader
@@ -48,7 +48,6 @@ func newCrowd(tb testing.TB, sessions int) *crowd {
 	meta, err := metadata.Open(ctx, metadata.Config{
 		FS: memfs.New(), Dir: "/metadata", Node: placement.Node{ID: "node0", Addr: "node0"}, Transport: network,
 		Ephemeral: true, SnapshotBytes: 1 << 40,
-		Now:     func() time.Time { return time.Now().Add(-time.Hour) }, // only old files are leased
 		OnApply: func(h *command.Header, touched []state.Modification) { s.OnChange(h, touched) },
 	})
 	check(err)
@@ -126,10 +125,10 @@ func (c *crowd) open(i int) error {
 }
 
 func (c *crowd) lookUp(i int) error {
-	c.leases.pollRecalls(c.ids[i], 0)
+	c.caps.Renew(c.ids[i], 0, time.Now())
 	r, err := c.lookup(c.ctx,
-		&wire.LookupRequest{At: command.At{Dir: posix.RootIno, Path: "input"}, Session: c.ids[i], Lease: true})
-	if err == nil && r.AttrMs == 0 {
+		&wire.LookupRequest{At: command.At{Dir: posix.RootIno, Path: "input"}, Session: c.ids[i], Grant: true})
+	if err == nil && !r.Caps.Has(wire.CapAttrs) {
 		err = syscall.ENOLCK
 	}
 	return err
@@ -148,7 +147,7 @@ var crowdRequests = []struct {
 	name string
 	run  func(c *crowd, i int) error
 }{
-	{"leased-lookup", (*crowd).lookUp},
+	{"granting-lookup", (*crowd).lookUp},
 	{"keep-alive", (*crowd).renew},
 	{"unlock+lock", func(c *crowd, i int) error {
 		return cmp.Or(c.lock(i, command.Unlock), c.lock(i, command.WriteLock))
@@ -194,9 +193,13 @@ func (c *crowd) measure(tb testing.TB, n int, run func(*crowd, int) error) (cpu 
 // expireAll ends all sessions as if they had timed out.
 func (c *crowd) expireAll(int) error {
 	for _, id := range c.ids {
-		c.sessions.begin(id, time.Now().Add(-2*time.Hour))
+		c.sessions.touch(id, time.Now().Add(-2*time.Hour))
 	}
-	return c.expireSessions(c.ctx)
+	err := c.expireSessions(c.ctx)
+	for _, id := range c.caps.Maintain(time.Now().Add(time.Hour)) {
+		c.caps.End(id)
+	}
+	return err
 }
 
 // BenchmarkScaleSessions reports the leader's CPU time per request, without the RPC layer but with the Raft
@@ -232,31 +235,7 @@ func TestRequestsDoNotListSessions(t *testing.T) {
 	}
 	many.measure(t, 1, (*crowd).expireAll)
 	left, err := metadata.ReadLocal(many.cfg.Meta, (*state.State).Sessions)
-	if err != nil || len(left) > 0 || many.sessions.isOpen(many.input, time.Now()) {
-		t.Errorf("after the expiry: %d sessions, %v, open files %v", len(left), err, many.sessions.readers)
-	}
-}
-
-// The horizon is never above that of any other mount, and reaches the lowest of them.
-func TestHorizon(t *testing.T) {
-	c := newCrowd(t, 40)
-	s, err := metadata.ReadLocal(c.cfg.Meta, func(s *state.State) *state.State { return s })
-	if err != nil {
-		t.Fatal(err)
-	}
-	for i, id := range c.ids {
-		c.sessions.renew(&wire.KeepAliveRequest{Session: id, Term: c.term.Number(), Horizon: uint64(10 + i)},
-			time.Now())
-	}
-	for except, want := range map[uint64]uint64{0: 10, c.ids[0]: 11, c.ids[1]: 10} {
-		var got uint64
-		for range len(c.ids) / sessionsPerUse {
-			if got = c.sessions.findHorizon(s, except); got > want {
-				break
-			}
-		}
-		if got != want {
-			t.Errorf("horizon without session %d = %d, want %d", except, got, want)
-		}
+	if readers := many.caps.ListReaders(many.input, 1); err != nil || len(left) > 0 || len(readers) > 0 {
+		t.Errorf("after the expiry: %d sessions, %v, readers %v", len(left), err, readers)
 	}
 }

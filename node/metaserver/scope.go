@@ -11,22 +11,23 @@ import (
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/node/metaserver/caps"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // scope determines, for the duration of one request, what a restricted credential has access to. See
 // docs/decisions/0023-restricted-credentials.md.
 type scope struct {
-	id       *auth.Identity
-	owner    string // of its sessions
-	users    state.Principal
-	root     posix.Ino // 0 if id.Dir does not exist
-	state    *state.State
-	sessions *sessionTable
+	id    *auth.Identity
+	owner string // of its sessions
+	users state.Principal
+	root  posix.Ino // 0 if id.Dir does not exist
+	state *state.State
+	caps  *caps.Table
 }
 
 func (l *leader) newScope(s *state.State, id *auth.Identity) *scope {
-	c := &scope{id: id, owner: id.String(), root: s.FindDirectory(id.Dir), state: s, sessions: l.sessions}
+	c := &scope{id: id, owner: id.String(), root: s.FindDirectory(id.Dir), state: s, caps: l.caps}
 	if c.users.NoRoot = id.RootSquash; id.Role == auth.User {
 		c.users.Cred = &posix.Cred{UID: id.UID, GID: id.Groups[0], Groups: id.Groups}
 	}
@@ -66,7 +67,7 @@ func (c *scope) ownsAny(sessions []uint64) bool {
 	})
 }
 
-func (c *scope) isReader(ino posix.Ino) bool { return c.ownsAny(c.sessions.listReaders(ino)) }
+func (c *scope) isReader(ino posix.Ino) bool { return c.ownsAny(c.caps.ListReaders(ino, math.MaxInt)) }
 
 func (c *scope) isWriter(ino posix.Ino) bool {
 	return c.ownsAny(c.state.WriterSessions(ino, math.MaxInt))

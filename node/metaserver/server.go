@@ -1,6 +1,6 @@
 // Package metaserver is the metadata server. It serves the namespace RPCs on top of the replicated
-// state in package metadata, and owns the leader's volatile state: sessions, leases, delegation
-// recalls and lock queues. It also counts the trees of new quotas, completes truncations and collects
+// state in package metadata, and owns the leader's volatile state: sessions, capabilities
+// and lock queues. It also counts the trees of new quotas, completes truncations and collects
 // garbage.
 package metaserver
 
@@ -30,7 +30,7 @@ type Config struct {
 	Log   *zap.Logger
 
 	Layout         func() placement.Layout               // default file layout
-	LeaseDuration  func() time.Duration                  // 0 disables leases and delegations
+	LeaseDuration  func() time.Duration                  // 0 disables mounts' caches and directory delegations
 	SessionTimeout time.Duration                         // how long a session lasts without a keep-alive
 	Capacity       func() (total, free int64, err error) // raw bytes, for statfs
 
@@ -60,7 +60,7 @@ func (s *Server) Register(srv *rpc.Server) {
 		if !client {
 			return
 		}
-		mutate := func(l *leader, ctx context.Context, e *command.Entry) (*command.Result, error) {
+		mutate := func(l *leader, ctx context.Context, e *command.Entry) (*wire.MutateReply, error) {
 			if e.Cmd.Kind() != k { // the caller's role was checked for k
 				return nil, wire.Failf(syscall.EINVAL, "command %s sent as %s", e.Cmd.Kind(), k)
 			}
@@ -78,15 +78,11 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.Convert, awaitLeader(s, (*leader).convert), rpc.LongPoll)
 	rpc.Handle(srv, wire.Replicas, awaitLeader(s, (*leader).readReplicas))
 	rpc.Handle(srv, wire.AuthorizeData, awaitLeader(s, (*leader).authorizeData), rpc.Eager)
-	rpc.Handle(srv, wire.KeepAlive, onLeader(s, (*leader).keepAlive), rpc.Inline)
+	rpc.Handle(srv, wire.KeepAlive, onLeader(s, (*leader).keepAlive), rpc.Eager)
 	rpc.Handle(srv, wire.FindLock, awaitLeader(s, (*leader).findLock), rpc.Eager)
 	rpc.Handle(srv, wire.AwaitLock, awaitLeader(s, (*leader).awaitLock), rpc.LongPoll)
-	rpc.Handle(srv, wire.Recalls, onLeader(s, (*leader).pollRecalls), rpc.LongPoll)
+	rpc.Handle(srv, wire.Stream, onLeader(s, (*leader).stream), rpc.LongPoll)
 	rpc.Handle(srv, wire.Sharing, onLeader(s, (*leader).describeSharing), rpc.Eager)
-	rpc.Handle(srv, wire.Flushing, onLeader(s, (*leader).noteFlushing), rpc.Inline)
-	rpc.Handle(srv, wire.AnnounceSize, onLeader(s, (*leader).announceSize), rpc.Eager)
-	rpc.Handle(srv, wire.BeginAppend, onLeader(s, (*leader).beginAppend), rpc.Eager)
-	rpc.Handle(srv, wire.Recalled, onLeader(s, (*leader).ackRecall), rpc.Inline)
 }
 
 type leaderHandler[Req, Resp any] = func(*leader, context.Context, *Req) (*Resp, error)
@@ -123,12 +119,12 @@ func awaitLeader[Req, Resp any](s *Server, handle leaderHandler[Req, Resp]) func
 // Run does the server's background work until ctx is canceled.
 func (s *Server) Run(ctx context.Context) error { return s.leader.Run(ctx, (*leader).run) }
 
-// OnChange starts recalling the leases on the inodes that a command has modified. It must be called
+// OnChange starts revoking the capabilities on the inodes that a command has modified. It must be called
 // in log order, before the command's result is delivered. It does not block or retain its
 // arguments.
 func (s *Server) OnChange(h *command.Header, touched []state.Modification) {
-	if l := s.leader.Peek(); l != nil { // otherwise no lease has been granted in this term
-		l.leases.recallChanged(h, touched)
+	if l := s.leader.Peek(); l != nil { // otherwise nothing has been granted in this term
+		l.caps.Observe(h, touched, time.Now())
 		l.gc.wake()
 		l.quotas.observe(touched)
 	}

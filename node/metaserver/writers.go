@@ -12,13 +12,10 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/node/metaserver/caps"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
-
-// writeRecallTimeout is how long the holder of a write delegation may take to respond before it is
-// revoked. Safety does not depend on it, because a revocation fences the holder.
-const writeRecallTimeout = 4 * time.Second
 
 // applyWithRecalls commits e once it conflicts with no delegation.
 func (l *leader) applyWithRecalls(ctx context.Context, e *command.Entry) (command.Result, error) {
@@ -35,7 +32,7 @@ func (l *leader) applyWithRecalls(ctx context.Context, e *command.Entry) (comman
 
 // tryApply resolves e's conflicts with write delegations and proposes it. Commands on one file take
 // turns, so that a busy writer cannot reacquire its delegation before the waiter has run.
-func (l *leader) tryApply(ctx context.Context, e *command.Entry) (res command.Result, err error) {
+func (l *leader) tryApply(ctx context.Context, e *command.Entry) (res command.Result, _ error) {
 	c, err := l.findConflict(ctx, e)
 	if err != nil {
 		return res, err
@@ -48,10 +45,6 @@ func (l *leader) tryApply(ctx context.Context, e *command.Entry) (res command.Re
 		defer unlock()
 		if err := l.resolveConflicts(ctx, e); err != nil {
 			return res, err
-		}
-		if m, ok := e.Cmd.(*command.AcquireWrite); ok && m.Share {
-			admit := l.appends.findOrAdd(c.Ino).join(e.Session)
-			defer func() { admit(res.Grant.ID) }()
 		}
 	}
 	return l.cfg.Meta.Apply(ctx, e)
@@ -73,7 +66,7 @@ func (l *leader) resolveConflicts(ctx context.Context, e *command.Entry) error {
 			err = l.data.finishFence(ctx, c.Ino)
 		case c.Unavailable:
 			err = wire.Busy("truncate inode %d: its data has no online replica", c.Ino)
-		case time.Since(start) > writeRecallTimeout && slices.Contains(recalled, c.Holders[0]):
+		case time.Since(start) > caps.WriteTimeout && slices.Contains(recalled, c.Holders[0]):
 			err = l.revokeWrites(ctx, c.Ino, c.Holders[0].Session)
 		default:
 			// A recall can overtake the response that grants the delegation, and is then repeated.
@@ -81,7 +74,7 @@ func (l *leader) resolveConflicts(ctx context.Context, e *command.Entry) error {
 				err = waitUntil(ctx, nil, time.Now().Add(time.Millisecond+time.Since(start)/8))
 			}
 			if recalled = c.Holders; err == nil {
-				err = l.recallWriters(ctx, c.Ino, c.Holders, false, nil)
+				err = l.recallWriters(ctx, c.Ino, c.Holders, wire.CapWrite, nil)
 			}
 		}
 		if err != nil {
@@ -90,23 +83,22 @@ func (l *leader) resolveConflicts(ctx context.Context, e *command.Entry) error {
 	}
 }
 
-// recallWriters makes holders commit their completed writes and, unless reportOnly is set, return
+// recallWriters makes holders commit their completed writes and, if take has CapWrite, return
 // their delegations. If one does not respond in time, the file's delegations are revoked. isStuck
-// is as for awaitWriter.
+// is as for awaitReturn.
 func (l *leader) recallWriters(
-	ctx context.Context, ino posix.Ino, holders []state.Holder, reportOnly bool, isStuck func() bool,
+	ctx context.Context, ino posix.Ino, holders []state.Holder, take wire.Caps, isStuck func() bool,
 ) error {
 	if err := rpc.Park(ctx); err != nil {
 		return err
 	}
-	recalls := make([]*recall, len(holders))
+	recalls := make([]*caps.Revocation, len(holders))
 	for i, h := range holders {
-		request := wire.Recall{Ino: ino, Grant: h.ID, ReportOnly: reportOnly}
-		recalls[i] = l.leases.recallGrant(h.Session, request, time.Now())
+		recalls[i] = l.caps.RevokeWrite(h.Session, wire.Revocation{Ino: ino, Grant: h.ID, Take: take}, time.Now())
 	}
 	var silent []uint64
 	for i, r := range recalls {
-		if responsive, err := l.awaitWriter(ctx, r, isStuck); err != nil {
+		if responsive, err := l.awaitReturn(ctx, r, isStuck); err != nil {
 			return err
 		} else if !responsive {
 			silent = append(silent, holders[i].Session)
@@ -126,28 +118,20 @@ func (l *leader) revokeWrites(ctx context.Context, ino posix.Ino, session uint64
 	return l.term.Submit(ctx, &command.RevokeWrites{Ino: ino, Session: session})
 }
 
-// recallGrant queues a recall of a write delegation. Callers share an equal recall that has not been
-// delivered yet, and inherit the deadline of one that is still unacknowledged.
-func (l *leaseTable) recallGrant(session uint64, want wire.Recall, now time.Time) *recall {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	m := l.findMount(session, now)
-	until := now.Add(writeRecallTimeout)
-	if now.Sub(m.lastSeen) > writeRecallTimeout {
-		until = now // it has stopped polling: do not wait again for each of its files
-	}
-	for _, r := range m.recalls {
-		if want.ID = r.ID; r.Recall != want {
-			continue
+// describeSharing looks for readers after it has found the delegation, so that an open that it misses finds the
+// delegation and recalls it. A reader goes straight to the targets, and would miss buffered overwrites.
+func (l *leader) describeSharing(ctx context.Context, r *wire.WriterRequest) (*wire.SharingReply, error) {
+	reply := &wire.SharingReply{}
+	err := l.term.Read(ctx, func(s *state.State) syscall.Errno {
+		if g := s.FindGrant(r.Ino, r.Session); g.Exclusive {
+			reply.Since = g.Since
 		}
-		if r.ID > m.delivered {
-			return r
-		}
-		if r.until.Before(until) {
-			until = r.until
-		}
-	}
-	return l.queue(m, want, now, until)
+		reply.Writers = len(s.WriterSessions(r.Ino, 2)) > 1
+		reply.Readers = l.sessions.mayLackOpens(time.Now()) ||
+			l.caps.MayBeOpen(r.Ino, min(reply.Since, findInode(s, r.Ino).Attr.Version), r.Session)
+		return 0
+	})
+	return reply, err
 }
 
 // refreshAttr brings the attributes of a file that is being written up to date, apart from the
@@ -165,7 +149,7 @@ func (l *leader) refreshAttr(ctx context.Context, session uint64, a *posix.Attr,
 		writable := f.Data
 		writable.End = max(writable.End, others[0].Limit)
 		isStuck := func() bool { return !want.Exact && !l.cfg.Meta.Map().Available(writable) }
-		if err := l.recallWriters(ctx, a.Ino, others, true, isStuck); err != nil {
+		if err := l.recallWriters(ctx, a.Ino, others, 0, isStuck); err != nil {
 			return err
 		}
 		if f, err = l.readStatus(ctx, a.Ino); err != nil {

@@ -376,10 +376,12 @@ func (t *Target) mutate(ctx context.Context, at *wire.ChunkAddr, mut mutation) e
 			mut.history.Written = mut.describeWrite()
 		}
 	}
-	if len(chain.Serving) == 1 && len(chain.Syncing) == 0 {
+	alone := len(chain.Serving) == 1 && len(chain.Syncing) == 0
+	switch {
+	case mut.isAppend(): // its offset must not depend on a write that may yet be rolled back
+	case alone:
 		return t.applyUnreplicated(ctx, at, chain, mut)
-	}
-	if mut.kind == wire.ChangeWrite && len(chain.Syncing) == 0 { // a syncing member often needs a repair
+	case mut.kind == wire.ChangeWrite && len(chain.Syncing) == 0: // a syncing member often needs a repair
 		return t.replicateWrite(ctx, at, chain, mut)
 	}
 	unlock, err := t.locks.lockExclusive(ctx, at.Chunk)
@@ -387,19 +389,22 @@ func (t *Target) mutate(ctx context.Context, at *wire.ChunkAddr, mut mutation) e
 		return err
 	}
 	defer unlock()
+	if alone {
+		return t.applyUnreplicated(ctx, at, chain, mut)
+	}
 	return t.replicateLocked(ctx, at, chain, mut)
 }
 
 // replicateLocked applies a mutation on all members, unless it is a duplicate. The chunk must be locked.
 func (t *Target) replicateLocked(ctx context.Context, at *wire.ChunkAddr, chain placement.Chain, mut mutation) error {
-	err := t.replicateOnce(ctx, at, chain, mut)
+	err := t.replicateOnce(ctx, at, chain, &mut)
 	if mut.isRefusable() && isRefusal(err) {
 		return t.confirmRefusal(ctx, at, chain, &mut, err)
 	}
 	return err
 }
 
-func (t *Target) replicateOnce(ctx context.Context, at *wire.ChunkAddr, chain placement.Chain, mut mutation) error {
+func (t *Target) replicateOnce(ctx context.Context, at *wire.ChunkAddr, chain placement.Chain, mut *mutation) error {
 	if !mut.pipelined.isFollower() { // otherwise the chunk is dirty with writes in progress
 		if err := mut.ignoreFull(t.reconcileIfDirtyLocked(ctx, at, chain)); err != nil {
 			return err
@@ -409,15 +414,21 @@ func (t *Target) replicateOnce(ctx context.Context, at *wire.ChunkAddr, chain pl
 	if err != nil || done {
 		return err
 	}
-	return mut.ignoreFull(t.applyAndReplicate(ctx, at, chain, prev, mut))
+	if err := t.placeAppend(ctx, at, mut); err != nil {
+		return err
+	}
+	return mut.ignoreFull(t.applyAndReplicate(ctx, at, chain, prev, *mut))
 }
 
-// applyUnreplicated applies a mutation in a single-member chain. It takes no chunk lock, since the
+// applyUnreplicated applies a mutation in a single-member chain. It needs no chunk lock, since the
 // store isolates concurrent mutations. The version still increases, so that older replicas are
 // recognized as stale.
 func (t *Target) applyUnreplicated(ctx context.Context, at *wire.ChunkAddr, chain placement.Chain, mut mutation) error {
 	prev, done, err := t.checkDuplicate(ctx, at.Chunk, mut.request, mut.skippable)
 	if err != nil || done {
+		return err
+	}
+	if err := t.placeAppend(ctx, at, &mut); err != nil {
 		return err
 	}
 	stamp := chunkmeta.Stamp{Version: nextVersion(prev, chain.Epoch) + mut.extraVersions(), History: mut.history}
@@ -482,6 +493,7 @@ type mutation struct {
 	skippable  bool            // see [Target.Skip]
 	sync       bool            // flush the store afterwards
 	copied     bool            // a step of a full copy
+	onPlaced   func(off int64) // set for an append; see [Target.Append]
 	onApplied  func()          // if not nil, called if every member has applied this very mutation
 }
 

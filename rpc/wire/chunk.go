@@ -113,7 +113,8 @@ type MutationReply struct {
 	// Overwrite is the request number for a [command.Overwrite]. It is 0 if the mutation changed
 	// nothing, or if losing it would leave a hole in its place.
 	Overwrite uint64
-	Synced    bool // all members have honored WriteChunkRequest.Sync; otherwise use [SyncChunks]
+	Synced    bool  // all members have honored WriteChunkRequest.Sync; otherwise use [SyncChunks]
+	Off       int64 // of an append: where it is stored in the chunk
 }
 
 // Code implements [codec.Message].
@@ -121,6 +122,7 @@ func (m *MutationReply) Code(c *codec.Coder) {
 	codec.Uint(c, &m.SeqFloor)
 	codec.Uint(c, &m.Overwrite)
 	c.Bool(&m.Synced)
+	codec.Int(c, &m.Off)
 }
 
 // WriteChunkRequest writes the frame body at byte offset Off.
@@ -136,6 +138,7 @@ type WriteChunkRequest struct {
 
 	Sync       bool // each member flushes its target before it responds
 	OutOfOrder bool // the preceding bytes may not be stored yet; see [chunkmeta.Written]
+	Append     bool // write at the end of the chunk instead, if that is past Off; see [ErrChunkFull]
 	Copied     bool // sent for a [CopyChunkRequest], of which another attempt may have been a punch
 	User       User
 }
@@ -148,9 +151,12 @@ func (m *WriteChunkRequest) Code(c *codec.Coder) {
 	c.Bool(&m.UnderLock)
 	codec.Int(c, &m.Off)
 	codec.Messages(c, &m.Extents)
-	c.Bits(&m.OutOfOrder, &m.Copied, &m.Sync)
+	c.Bits(&m.OutOfOrder, &m.Copied, &m.Sync, &m.Append)
 	codec.Uint(c, &m.User)
 }
+
+// ErrChunkFull refuses an append that would cross the end of its chunk. No attempt of it has been applied.
+const ErrChunkFull = syscall.EXFULL
 
 // MaxWriteExtents limits WriteChunkRequest.Extents.
 const MaxWriteExtents = 256
@@ -167,7 +173,7 @@ func (m *WriteChunkRequest) ListExtents(n int) []chunkmeta.Extent {
 		}
 		pos, left = e.Off+e.Len, left-e.Len
 	}
-	if left > 0 || len(all) > MaxWriteExtents {
+	if left > 0 || len(all) > MaxWriteExtents || m.Append && len(m.Extents) > 0 {
 		return nil
 	}
 	return all
@@ -307,6 +313,7 @@ type FenceFileRequest struct {
 	Token    uint64
 	Size     int64
 	Truncate bool
+	Sync     bool              // flush the target afterwards
 	Verify   command.HoleQuery // also list the holes here
 }
 
@@ -315,7 +322,7 @@ func (m *FenceFileRequest) Code(c *codec.Coder) {
 	m.FileChunks.Code(c)
 	codec.Uint(c, &m.Token)
 	codec.Int(c, &m.Size)
-	c.Bool(&m.Truncate)
+	c.Bits(&m.Truncate, &m.Sync)
 	m.Verify.Code(c)
 }
 

@@ -9,8 +9,8 @@ import (
 
 // Mutate returns the method for commands of kind k. Mutations are served by the metadata leader and
 // are idempotent within a session.
-func Mutate(k command.Kind) Method[command.Entry, command.Result] {
-	return Method[command.Entry, command.Result]{ID: 0x0200 + uint16(k), Name: "meta." + k.String(), Idempotent: true}
+func Mutate(k command.Kind) Method[command.Entry, MutateReply] {
+	return Method[command.Entry, MutateReply]{ID: 0x0200 + uint16(k), Name: "meta." + k.String(), Idempotent: true}
 }
 
 // Metadata methods that do not append to the Raft log.
@@ -36,11 +36,10 @@ type LookupRequest struct {
 	Cred     posix.Cred
 	Access   posix.Mode // required permission bits as in access(2); 0 skips the check
 	Open     bool       // pin the inode, even if unlinked, until Session closes it
-	Session  uint64     // caller's session; 0 if it has no open files or leases
+	Session  uint64     // caller's session; 0 if it has none
 	Cached   bool       // allow any node to respond from its metadata cache
-	// Lease requests a lease on the result. Session must be polling Recalls, and At must be an
-	// inode or a single name in a directory.
-	Lease   bool
+	// Grant requests capabilities on the result. At must be an inode or a single name in a directory.
+	Grant   bool
 	OpenSeq uint64 // with Open: orders this open against the closes in keep-alives
 	Held    bool   // Session already has the inode open for reading
 	AttrOptions
@@ -64,35 +63,20 @@ func (m *LookupRequest) Code(c *codec.Coder) {
 	c.Bool(&m.Open)
 	codec.Uint(c, &m.Session)
 	c.Bool(&m.Cached)
-	c.Bits(&m.Lease, &m.Exact, &m.SkipBlocks)
+	c.Bits(&m.Grant, &m.Exact, &m.SkipBlocks)
 	codec.Uint(c, &m.OpenSeq)
 	c.Bool(&m.Held)
 	codec.Int(c, &m.CountBlocksTo)
 }
 
-// LookupReply describes the resolved inode. Attr.Ino is 0 for a leased negative dentry.
+// LookupReply describes the resolved inode. Attr.Ino is 0 for a name whose absence may be cached.
 type LookupReply struct {
 	Attr   posix.Attr
 	Layout placement.Layout // for a directory, inherited by new files; zero means default
 	Link   string           // symlink target
-	Epoch  placement.Epoch  // of the leader's cluster map, if the request was Exact or for a lease
-	Lease
-}
-
-// Lease allows a session to cache a reply. Durations are in milliseconds from the time the request
-// was sent, and apply only while a [RecallsReply] does. The leader recalls the lease before it acknowledges
-// a conflicting mutation.
-type Lease struct {
-	NameMs uint32 // validity of the dentry, positive or negative
-	AttrMs uint32 // validity of the attributes
-	Term   uint64 // term of the granting leader; leases do not survive failover
-}
-
-// Code implements [codec.Message].
-func (m *Lease) Code(c *codec.Coder) {
-	codec.Uint(c, &m.NameMs)
-	codec.Uint(c, &m.AttrMs)
-	codec.Uint(c, &m.Term)
+	Epoch  placement.Epoch  // of the leader's cluster map, if the request was Exact or for a grant
+	Caps   Caps             // granted on the inode
+	Term   uint64           // in which they were granted; they do not survive a failover
 }
 
 // Code implements [codec.Message].
@@ -101,7 +85,8 @@ func (m *LookupReply) Code(c *codec.Coder) {
 	m.Layout.Code(c)
 	c.String(&m.Link)
 	codec.Uint(c, &m.Epoch)
-	m.Lease.Code(c)
+	codec.Uint(c, &m.Caps)
+	codec.Uint(c, &m.Term)
 }
 
 // ReadDirRequest lists the directory entries whose names sort after After.
@@ -111,7 +96,7 @@ type ReadDirRequest struct {
 	After   string
 	Limit   int    // maximum number of entries; the node may return fewer
 	Attrs   bool   // also return attributes (readdirplus)
-	Session uint64 // session requesting leases on the result; 0 for none
+	Session uint64 // session requesting capabilities on the result; 0 for none
 }
 
 // Code implements [codec.Message].
@@ -130,12 +115,12 @@ type ReadDirReply struct {
 	Attrs   []posix.Attr // parallel to Entries, if requested
 	Parent  posix.Ino    // inode of ".."
 	End     bool         // no entries follow
-	NameMs  uint32       // as in Lease, for all names
-	AttrMs  []uint32     // as in Lease, for each of Attrs
-	Term    uint64       // as in Lease
 
 	// These are set only if the request has a session. Attrs with Writing set are then out of date.
 	Layouts []placement.Layout // parallel to Attrs
+	Caps    []Caps             // granted on each entry; parallel to Attrs
+	DirCaps Caps               // granted on the directory
+	Term    uint64             // as in LookupReply
 	Epoch   placement.Epoch    // of the leader's cluster map
 }
 
@@ -145,8 +130,8 @@ func (m *ReadDirReply) Code(c *codec.Coder) {
 	codec.Messages(c, &m.Attrs)
 	codec.Uint(c, &m.Parent)
 	c.Bool(&m.End)
-	codec.Uint(c, &m.NameMs)
-	codec.Slice(c, &m.AttrMs, codec.Uint[uint32])
+	codec.Uint(c, &m.DirCaps)
+	codec.Slice(c, &m.Caps, codec.Uint[Caps])
 	codec.Uint(c, &m.Term)
 	codec.Messages(c, &m.Layouts)
 	codec.Uint(c, &m.Epoch)
@@ -215,9 +200,9 @@ type KeepAliveRequest struct {
 	OpenSeq uint64  // Closed applies only to opens numbered below this
 	Usage   []Usage // since the last call
 	Caches  []CacheUsage
-	// Horizon is a [RecallsReply].Version. A mount opens leased files without an RPC; those that it still
-	// could open at that version are reported by now.
-	Horizon  uint64
+	Lease   bool   // renew the lease under which a mount uses its capabilities
+	After   uint64 // with Lease: as in [StreamRequest]
+
 	Subjects QuotaSubjects // only while [QuotaState].Enabled
 }
 
@@ -275,16 +260,21 @@ func (m *KeepAliveRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.OpenSeq)
 	codec.Messages(c, &m.Usage)
 	codec.Messages(c, &m.Caches)
-	codec.Uint(c, &m.Horizon)
+	c.Bool(&m.Lease)
+	codec.Uint(c, &m.After)
 	m.Subjects.Code(c)
 }
 
 // KeepAliveReply confirms a session renewal. If the leader's Term has changed, the client
 // immediately sends another request with its full set of open inodes.
 type KeepAliveReply struct {
-	Term  uint64
-	TTLMs uint32          // milliseconds until the session expires unless renewed
-	Epoch placement.Epoch // latest cluster map epoch
+	StreamReply // has revocations only if the request was for a lease
+
+	// Current says that no other revocation was outstanding. Once the mount has applied them, it may use its cache
+	// for LeaseMs milliseconds from when it sent the request.
+	Current bool
+	LeaseMs uint32
+
 	// Limits covers the client and each user, job and directory it has reported usage for.
 	Limits []Limit
 	Quotas QuotaState
@@ -292,9 +282,9 @@ type KeepAliveReply struct {
 
 // Code implements [codec.Message].
 func (m *KeepAliveReply) Code(c *codec.Coder) {
-	codec.Uint(c, &m.Term)
-	codec.Uint(c, &m.TTLMs)
-	codec.Uint(c, &m.Epoch)
+	m.StreamReply.Code(c)
+	c.Bool(&m.Current)
+	codec.Uint(c, &m.LeaseMs)
 	codec.Messages(c, &m.Limits)
 	m.Quotas.Code(c)
 }

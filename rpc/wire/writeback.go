@@ -5,15 +5,9 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
-// Methods for mounts that buffer writes. See docs/decisions/0017-data-write-back.md.
-var (
-	// Sharing tells the holder of a write delegation who else uses the file. Any later open by
-	// another session causes a recall.
-	Sharing = Method[WriterRequest, SharingReply]{ID: 0x0120, Name: "meta.sharing", Idempotent: true}
-	// Flushing restarts the timeout of the recalls of a write delegation, whose holder is still
-	// flushing buffered writes.
-	Flushing = Method[WriterRequest, Empty]{ID: 0x0121, Name: "meta.flushing", Idempotent: true}
-)
+// Sharing tells the holder of a write delegation who else uses the file. Any later open by another session causes a
+// revocation. See docs/decisions/0017-data-write-back.md.
+var Sharing = Method[WriterRequest, SharingReply]{ID: 0x0120, Name: "meta.sharing", Idempotent: true}
 
 // WriterRequest names a session and a file that it has open for writing.
 type WriterRequest struct {

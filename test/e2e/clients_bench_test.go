@@ -126,7 +126,7 @@ func (x *idleClients) add(ctx context.Context) error {
 		<-ctx.Done()
 		_ = calls.Close()
 	})
-	mutate := func(session uint64, cmd command.Command) (r *command.Result, err error) {
+	mutate := func(session uint64, cmd command.Command) (r *wire.MutateReply, err error) {
 		for range 100 {
 			if r, err = rpc.Call(ctx, calls, x.addr, wire.Mutate(cmd.Kind()),
 				&command.Entry{Header: command.Header{Session: session}, Cmd: cmd}); err == nil {
@@ -163,7 +163,8 @@ func (x *idleClients) keepAlive(ctx context.Context, calls *rpc.Client, session 
 	}
 	time.Sleep(rand.N(keepAliveInterval))
 	if x.mounts {
-		x.running.Go(func() { x.pollRecalls(ctx, calls, session) })
+		x.stream(ctx, calls, session)
+		return
 	}
 	for tick := time.Tick(keepAliveInterval); ctx.Err() == nil; <-tick {
 		_, err := rpc.Call(ctx, calls, x.addr, wire.KeepAlive, &wire.KeepAliveRequest{Session: session})
@@ -173,11 +174,12 @@ func (x *idleClients) keepAlive(ctx context.Context, calls *rpc.Client, session 
 	}
 }
 
-func (x *idleClients) pollRecalls(ctx context.Context, calls *rpc.Client, session uint64) {
+func (x *idleClients) stream(ctx context.Context, calls *rpc.Client, session uint64) {
 	for term := uint64(0); ctx.Err() == nil; {
-		r, err := rpc.Call(ctx, calls, x.addr, wire.Recalls, &wire.RecallsRequest{Session: session, Term: term})
+		r, err := rpc.Call(ctx, calls, x.addr, wire.Stream, &wire.StreamRequest{Session: session, Term: term, Wait: true})
 		if x.count(err); err == nil {
 			term = r.Term
+			x.renewed.Store(session, nil)
 		} else {
 			time.Sleep(time.Second)
 		}

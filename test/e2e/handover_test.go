@@ -157,7 +157,7 @@ func exerciseHandOver(t *testing.T, c *Cluster, dir, other string, upgrade func(
 func TestMountHandOver(t *testing.T) {
 	t.Parallel()
 	NeedMount(t)
-	c := Up(t, 1, "BENCHFS_FAILPOINTS=node.lease.young=error(EIO)")
+	c := Up(t, 1)
 	c.Run("mkdir", "/sub")
 	logs := t.TempDir()
 	m := c.MountForeground("--subdir", "/sub", "--log", logs+"/log")

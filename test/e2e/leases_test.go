@@ -18,10 +18,6 @@ import (
 	"github.com/benchfs/benchfs/test/e2e"
 )
 
-// eagerLeases makes the server grant leases even on recently modified inodes, so that mounts cache
-// them immediately.
-const eagerLeases = "BENCHFS_FAILPOINTS=node.lease.young=error(EAGAIN)"
-
 // countLookups returns the number of lookup RPCs that node0 has served.
 func countLookups(t *testing.T, c *e2e.Cluster) (n int) {
 	t.Helper()
@@ -49,7 +45,7 @@ func checkExists(t *testing.T, name string, want bool) {
 func TestLeases(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
-	c := e2e.Up(t, 1, eagerLeases, "BENCHFS_CACHE_LEASE_SECS=60")
+	c := e2e.Up(t, 1, "BENCHFS_CACHE_LEASE_SECS=60")
 	local, remote := filepath.Join(c.MountForeground().Dir, "dir"), filepath.Join(c.MountForeground().Dir, "dir")
 	if err := os.Mkdir(local, 0o755); err != nil {
 		t.Fatal(err)
@@ -94,7 +90,7 @@ func TestLeases(t *testing.T) {
 func TestLeasesInOneDirectory(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
-	c := e2e.Up(t, 1, eagerLeases)
+	c := e2e.Up(t, 1)
 	mounts := [2]string{c.MountForeground().Dir, c.MountForeground().Dir}
 	end, rounds := time.Now().Add(5*time.Second), atomic.Int64{}
 	var workers errgroup.Group
@@ -170,7 +166,7 @@ func TestExclusiveCreateRace(t *testing.T) {
 func TestLeaseExpiry(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
-	c := e2e.Up(t, 3, eagerLeases, "BENCHFS_CACHE_LEASE_SECS=3")
+	c := e2e.Up(t, 3, "BENCHFS_CACHE_LEASE_SECS=3")
 	local, remote, dead := c.MountForeground().Dir, c.MountForeground().Dir, c.MountForeground()
 	names := []string{"a", "b", "c", "d"}
 	checkEntries := func(dir string, created int) {

@@ -51,7 +51,7 @@ func checkRPCs(t *testing.T, c *Cluster, dir, script string, n int, limit float6
 	counts, total := countRPCs(c, ""), 0
 	for method := range counts {
 		counts[method] -= before[method]
-		if counts[method] == 0 || method == "meta.recalls" || method == "meta.keepalive" ||
+		if counts[method] == 0 || method == "meta.stream" || method == "meta.keepalive" ||
 			!strings.HasPrefix(method, "meta.") && !strings.HasPrefix(method, "chunk.") {
 			delete(counts, method)
 		}
@@ -101,7 +101,6 @@ func TestRPCsOfEverydayWork(t *testing.T) {
 	runAsUser(t, m.Dir, "tar xf tree.tar")
 	c.Run("umount", m.Dir)
 	<-m.Exited
-	time.Sleep(time.Second) // what has just been modified is not leased
 	checkRPCs(t, c, c.MountForeground().Dir, "rm -rf tree", files, 0.2)
 	if out := c.Run("ls", "/"); strings.TrimSpace(out) != "tree.tar" {
 		t.Errorf("left after rm -rf: %s", out)
@@ -112,7 +111,7 @@ func TestRPCsOfEverydayWork(t *testing.T) {
 func TestRemovalRequestsDelegationsAhead(t *testing.T) {
 	NeedMount(t)
 	t.Parallel()
-	c := Up(t, 1, "BENCHFS_FAILPOINTS=node.lease.young=error(EAGAIN)")
+	c := Up(t, 1)
 	fsys := c.Client()
 	for i := range 40 {
 		mustSucceed(t, fsys.MkdirAll(fmt.Sprintf("/top/%02d/%02d", i/10*10, i), 0o755),
@@ -146,7 +145,7 @@ func TestRemovalRequestsDelegationsAhead(t *testing.T) {
 func TestTwoMountsRemoveOneTree(t *testing.T) {
 	NeedMount(t)
 	t.Parallel()
-	c := Up(t, 1, "BENCHFS_FAILPOINTS=node.lease.young=error(EAGAIN)")
+	c := Up(t, 1)
 	fsys := c.Client()
 	for i := range 80 {
 		dir := fmt.Sprintf("/tree/%02d/%d", i/4, i)
@@ -169,7 +168,7 @@ func TestTwoMountsRemoveOneTree(t *testing.T) {
 func TestCachedLinksAndXattrs(t *testing.T) {
 	NeedMount(t)
 	t.Parallel()
-	c := Up(t, 1, "BENCHFS_FAILPOINTS=node.lease.young=error(EAGAIN)")
+	c := Up(t, 1)
 	a, b := c.MountForeground().Dir, c.MountForeground().Dir
 	mustSucceed(t, os.WriteFile(b+"/f", nil, 0o644), os.Symlink("f", b+"/link"),
 		syscall.Setxattr(b+"/f", "user.k", []byte("old"), 0))
@@ -202,7 +201,7 @@ func TestLocalOpenPinsFile(t *testing.T) {
 	if RunInOwnProcess(t) {
 		return
 	}
-	c := Up(t, 1, "BENCHFS_FAILPOINTS=node.lease.young=error(EAGAIN)", "BENCHFS_CLUSTER_SESSION_TIMEOUT=60s")
+	c := Up(t, 1, "BENCHFS_CLUSTER_SESSION_TIMEOUT=60s")
 	fsys, m := c.Client(), c.MountForeground()
 	mustSucceed(t, fsys.WriteFile("/f", []byte("data"), 0o644), fsys.Sync())
 	var f *os.File
@@ -233,7 +232,7 @@ func TestLocalOpenPinsFile(t *testing.T) {
 func TestSmallFilePrefetch(t *testing.T) {
 	NeedMount(t)
 	t.Parallel()
-	c := Up(t, 1, "BENCHFS_FAILPOINTS=node.lease.young=error(EAGAIN)")
+	c := Up(t, 1)
 	const files = 40
 	fsys, name := c.Client(), func(i int) string { return fmt.Sprintf("/%02d", i) }
 	for i := range files {
@@ -274,7 +273,7 @@ func TestSmallFilePrefetch(t *testing.T) {
 func TestLocalOpenOfUnlinkedFile(t *testing.T) {
 	NeedMount(t)
 	t.Parallel()
-	c := Up(t, 1, "BENCHFS_FAILPOINTS=node.lease.young=error(EAGAIN)")
+	c := Up(t, 1)
 	dir, fsys := c.MountForeground().Dir, c.Client()
 	for i := range 12 {
 		name := fmt.Sprint("/", i)
@@ -324,38 +323,5 @@ func TestRenameIntoUnleasedDirectory(t *testing.T) {
 			}
 		}
 		mustSucceed(t, f.Close())
-	}
-}
-
-// Two mounts that append alternately get the right offsets without a commit for each line.
-func TestRPCsOfAlternatingAppends(t *testing.T) {
-	NeedMount(t)
-	t.Parallel()
-	const lines = 200
-	c := Up(t, 1)
-	var files [2]*os.File
-	for i := range files {
-		var err error
-		files[i], err = os.OpenFile(c.Mount()+"/log", os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o644)
-		mustSucceed(t, err)
-		defer files[i].Close()
-	}
-	var want []byte
-	before := countRPCs(c, "meta.")
-	for i := range lines {
-		line := fmt.Appendln(nil, "line", i)
-		want = append(want, line...)
-		_, err := files[i%2].Write(line)
-		if off, _ := files[i%2].Seek(0, io.SeekCurrent); err != nil || off != int64(len(want)) {
-			t.Fatalf("line %d ends at %d, %v; want %d", i, off, err, len(want))
-		}
-	}
-	after := countRPCs(c, "meta.")
-	if commits := after["meta.acquirewrite"] +
-		after["meta.report"] - before["meta.acquirewrite"] - before["meta.report"]; commits > lines/2 {
-		t.Errorf("%d commits for %d lines", commits, lines)
-	}
-	if got, err := c.Client().ReadFile("/log"); err != nil || string(got) != string(want) {
-		t.Errorf("the log holds %q, %v", got, err)
 	}
 }

@@ -119,9 +119,6 @@ func (a *attacker) write(v, own victim) {
 	attempt(a, wire.CopyChunk,
 		&wire.CopyChunkRequest{ChunkAddr: own.chunk, Len: 6, To: v.chunk, RequestID: newRequestID(a)})
 	attempt(a, wire.Sharing, &wire.WriterRequest{Session: a.session, Ino: ino})
-	attempt(a, wire.Flushing, &wire.WriterRequest{Session: a.session, Ino: ino})
-	attempt(a, wire.BeginAppend, &wire.BeginAppendRequest{Session: a.session, Ino: ino})
-	attempt(a, wire.AnnounceSize, &wire.AnnounceSizeRequest{Session: a.session, Ino: ino, Size: 1})
 	attempt(a, wire.Convert, &wire.ConvertRequest{Run: a.session, Cred: a.cred, Replicas: 1, Inos: []posix.Ino{ino}})
 	a.mutate(
 		&command.OpenWrite{At: file, Held: true, Reclaim: true}, &command.AcquireWrite{Ino: ino},
@@ -138,8 +135,7 @@ func (a *attacker) write(v, own victim) {
 // hijack uses the session of another client.
 func (a *attacker) hijack(session uint64) {
 	attempt(a, wire.KeepAlive, &wire.KeepAliveRequest{Session: session})
-	attempt(a, wire.Recalls, &wire.RecallsRequest{Session: session})
-	attempt(a, wire.Recalled, &wire.RecalledRequest{Session: session})
+	attempt(a, wire.Stream, &wire.StreamRequest{Session: session})
 	for _, cmd := range []command.Command{
 		&command.SessionEnd{Sessions: []uint64{session}}, &command.ReportWrites{}, &command.UpdateAtimes{},
 	} {
@@ -275,25 +271,26 @@ func TestRestrictedClientCannotOpenByGuessing(t *testing.T) {
 	}
 }
 
-// A lease on a directory must not tell its holder the names that it may not list.
-func TestRecallsHideNames(t *testing.T) {
+// A capability on a directory must not tell its holder the names that it may not list.
+func TestRevocationsHideNames(t *testing.T) {
 	t.Parallel()
-	c := Up(t, 1, "BENCHFS_FAILPOINTS=node.lease.young=error(EIO)")
+	c := Up(t, 1)
 	root := createVictims(t, c)
 	own, a := findVictim(t, c, "/own"), newAttacker(t, c, issue(c, "user", "--user", "1000", "--groups", "1000"))
-	poll := &wire.RecallsRequest{Session: a.session}
-	lease := func() uint32 {
-		attempt(a, wire.Recalls, poll)
-		return attempt(a, wire.Lookup,
-			&wire.LookupRequest{At: command.At{Dir: own.dir.Ino}, Session: a.session, Lease: true}).AttrMs
+	renewal := &wire.KeepAliveRequest{Session: a.session, Lease: true}
+	getsRead := func() bool {
+		attempt(a, wire.KeepAlive, renewal)
+		lookup := &wire.LookupRequest{At: command.At{Dir: own.dir.Ino}, Session: a.session, Grant: true}
+		return attempt(a, wire.Lookup, lookup).Caps.Has(wire.CapRead)
 	}
-	if lease() == 0 {
-		t.Fatal("no lease on a readable directory")
+	if !getsRead() {
+		t.Fatal("no CapRead on a readable directory")
 	}
 	mustSucceed(t, root.Chmod("/own", 0o711), root.Mkdir("/own/hidden", 0o700))
-	if recalls := fmt.Sprintf("%+v", attempt(a, wire.Recalls, poll)); strings.Contains(recalls, "hidden") ||
-		lease() != 0 {
-		t.Errorf("lease on an unreadable directory, or its names in %s", recalls)
+	replies := fmt.Sprintf("%+v %+v", attempt(a, wire.KeepAlive, renewal),
+		attempt(a, wire.Stream, &wire.StreamRequest{Session: a.session, Wait: true}))
+	if strings.Contains(replies, "hidden") || getsRead() {
+		t.Errorf("CapRead on an unreadable directory, or its names in %s", replies)
 	}
 }
 

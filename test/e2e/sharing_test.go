@@ -105,9 +105,11 @@ func TestTimesMoveOnlyWithWrites(t *testing.T) {
 var requestCounter = regexp.MustCompile(`(?m)^benchfs_rpc_requests_total\{.*method="([\w.]+)".*\} (\d+)$`)
 
 // countRPCs returns the requests that the first node has served, for the methods with a prefix.
-func countRPCs(c *Cluster, prefix string) map[string]int {
+func countRPCs(c *Cluster, prefix string) map[string]int { return countNodeRPCs(c, 0, prefix) }
+
+func countNodeRPCs(c *Cluster, node int, prefix string) map[string]int {
 	counts := map[string]int{}
-	text, _ := c.Get(0, "/metrics")
+	text, _ := c.Get(node, "/metrics")
 	for _, m := range requestCounter.FindAllStringSubmatch(text, -1) {
 		if n, _ := strconv.Atoi(m[2]); n > 0 && strings.HasPrefix(m[1], prefix) {
 			counts[m[1]] += n
@@ -141,7 +143,7 @@ func countSmallFileRPCs(t *testing.T, targets int) map[string]int {
 
 func TestCostIsIndependentOfTargets(t *testing.T) {
 	t.Parallel()
-	want := map[string]int{"chunk.write": 3, "chunk.fence": 3, "chunk.sync": 4, "chunk.remove": 1}
+	want := map[string]int{"chunk.write": 3, "chunk.fence": 3, "chunk.sync": 1, "chunk.remove": 1}
 	for _, targets := range []int{1, 48} {
 		if got := countSmallFileRPCs(t, targets); !maps.Equal(got, want) {
 			t.Errorf("%d targets: %v, want %v", targets, got, want)

@@ -45,7 +45,7 @@ func measureRPCs(c *Cluster, fn func()) (counts map[string]int, total int) {
 	counts = countRPCs(c, "")
 	for method := range counts {
 		isFileRPC := strings.HasPrefix(method, "meta.") || strings.HasPrefix(method, "chunk.")
-		if counts[method] -= before[method]; counts[method] == 0 || !isFileRPC || method == "meta.recalls" ||
+		if counts[method] -= before[method]; counts[method] == 0 || !isFileRPC || method == "meta.stream" ||
 			method == "meta.keepalive" {
 			delete(counts, method)
 		}
@@ -215,7 +215,7 @@ func TestBufferedWritesAreVisible(t *testing.T) {
 // The leader has not heard yet of a reader that opened the file under a lease.
 func TestLocalOpenSeesOverwrite(t *testing.T) {
 	NeedMount(t)
-	c := Up(t, 1, "BENCHFS_FAILPOINTS=node.lease.young=error(EIO)")
+	c := Up(t, 1)
 	local, remote, got := c.Mount(), c.Mount("-o", "cache=direct"), make([]byte, 3)
 	for i := range 10 {
 		name := fmt.Sprint(i)

@@ -23,15 +23,11 @@ const (
 	shrinkTimeout = 20 * time.Second
 )
 
-// eagerLeases makes the server grant leases even on recently modified inodes, so that the kernel
-// caches them immediately.
-const eagerLeases = "BENCHFS_FAILPOINTS=node.lease.young=error(EAGAIN)"
-
 // TestFuzz runs random operations on two mounts. BENCHFS_FSFUZZ_OPS overrides their number.
 func TestFuzz(t *testing.T) {
 	e2e.NeedMount(t)
 	// With long leases, a missed invalidation leaves stale metadata in the kernel for 30 s.
-	c := e2e.Up(t, 1, e2e.OnPebble("BENCHFS_STORAGE_CHUNK_SIZE=65536", "BENCHFS_CACHE_LEASE_SECS=30", eagerLeases)...)
+	c := e2e.Up(t, 1, e2e.OnPebble("BENCHFS_STORAGE_CHUNK_SIZE=65536", "BENCHFS_CACHE_LEASE_SECS=30")...)
 	total := uint64(2_000)
 	if tier.Is(tier.Long) {
 		total = longOps
@@ -43,7 +39,7 @@ func TestFuzz(t *testing.T) {
 // the file while its attributes are on their way to the kernel.
 func TestMapAfterInvalidations(t *testing.T) {
 	e2e.NeedMount(t)
-	c := e2e.Up(t, 1, eagerLeases)
+	c := e2e.Up(t, 1)
 	w := &runner{mounts: [2]string{c.Mount("--cache", "direct"), c.Mount()}}
 	for range 20 {
 		if _, err := w.run([]op{
@@ -65,7 +61,7 @@ func TestFuzzRestarts(t *testing.T) {
 	e2e.NeedMount(t)
 	tier.Require(t, tier.Long)
 	total := envUint(t, "BENCHFS_FSFUZZ_OPS", longOps) / 10
-	c := e2e.Up(t, 1, "BENCHFS_STORAGE_CHUNK_SIZE=65536", "BENCHFS_CACHE_LEASE_SECS=1", eagerLeases)
+	c := e2e.Up(t, 1, "BENCHFS_STORAGE_CHUNK_SIZE=65536", "BENCHFS_CACHE_LEASE_SECS=1")
 	wait := func() error { return nil }
 	fuzz(t, c, total, func() {
 		if err := wait(); err != nil {

@@ -7,8 +7,8 @@ var mutants = []mutant{
 		"./metadata", "TestPowerLossOfOneNode",
 	},
 	{
-		"garbage collection ignores opens that a mount has not reported yet", "node/metaserver/gc.go",
-		"a.Version > horizon", "a.Version > horizon+1<<40",
+		"garbage collection ignores opens that a mount has not reported yet", "node/metaserver/caps/table.go",
+		"h.caps.Has(wire.CapOpen) || h.pending != nil", "h.caps.Has(wire.CapOpen)",
 		"./test/e2e", "TestLocalOpenPinsFile",
 	},
 	{
@@ -22,14 +22,29 @@ var mutants = []mutant{
 		"./test/e2e", "TestSmallFilePrefetch",
 	},
 	{
-		"a new leader assigns append offsets beside delegations that it does not know", "node/metaserver/appends.go",
-		"member != h.ID && member != joiningGrant", "member == 0 && false",
-		"./node/metaserver", "TestAppendQueue",
+		"an append ignores those of other clients", "node/replication/append.go",
+		"max(mut.off, info.Length)", "max(mut.off, info.Length*0)",
+		"./test/chaos", "TestSharedAppends",
 	},
 	{
-		"a turn to append begins during another", "node/metaserver/appends.go",
-		"if a.busy != nil {", "if false {",
-		"./test/chaos", "TestAppendTurns",
+		"the retry of an append returns a wrong offset", "node/replication/append.go",
+		"id.AppendedAt = mut.off", "id.AppendedAt = 0",
+		"./test/chaos", "TestSharedAppendsKeepTheirOffsets",
+	},
+	{
+		"a listing does not cover its files", "node/metaserver/caps/conflicts.go",
+		"h.covers >= m.Previous &&", "false &&",
+		"./internal/volume", "TestCachesMatchModel",
+	},
+	{
+		"a lease begins without the revocations before it", "internal/volume/session.go",
+		"s.receive(&r.StreamReply)", "",
+		"./internal/volume", "TestCachesMatchModel",
+	},
+	{
+		"a mount removes a file before it reports its own open", "internal/volume/session.go",
+		"if !s.readOpens.hasUnreported(ino) {", "if true {",
+		"./internal/volume", "TestUnreportedOpenPinsFile",
 	},
 	{
 		"a positioned write leaves append-only delegations alone", "metadata/state/indexed.go",
@@ -206,9 +221,9 @@ var mutants = []mutant{
 		"./metadata/state", "TestLocks",
 	},
 	{
-		"a metadata change does not wait for lease recalls", "node/metaserver/leases.go",
-		"= append(l.waits[id], r)", "= append(l.waits[id], r)[:0]",
-		"./node/metaserver", "TestRecall",
+		"a metadata change does not wait for revocations", "node/metaserver/stream.go",
+		"l.awaitAll(ctx, outstanding)", "l.awaitAll(ctx, nil)",
+		"./internal/volume", "TestCachesMatchModel",
 	},
 	{
 		"the directory is not synced after an atomic file write", "internal/base/vfs/vfs.go",
@@ -283,7 +298,7 @@ var mutants = []mutant{
 	},
 	{
 		"a truncation is not flushed", "node/metaserver/filedata.go",
-		"d.syncTargets(ctx, m, m.Members(span))", "d.syncTargets(ctx, m, nil)",
+		"Sync: true,", "",
 		"./test/chaos", "TestTruncateIsDurable",
 	},
 	{
@@ -318,7 +333,7 @@ var mutants = []mutant{
 	},
 	{
 		"reads after a power failure do not wait for a slow writer's report", "node/metaserver/loss.go",
-		"responded = responded && r.isAcknowledged()", "",
+		"responded = responded && r.IsDone()", "",
 		"./test/chaos", "TestOverwriteAtPowerLoss",
 	},
 	{

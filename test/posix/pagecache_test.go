@@ -156,7 +156,7 @@ os.wait()
 func TestSizeSurvivesDiscardedAttributes(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
-	c := e2e.Up(t, 1, "BENCHFS_FAILPOINTS=node.lease.young=error(EAGAIN)")
+	c := e2e.Up(t, 1)
 	local, remote := c.Mount(), c.Mount()
 	for _, disturbance := range []string{"stat", "write", "remote utime"} {
 		t.Run(disturbance, func(t *testing.T) {
@@ -196,7 +196,7 @@ func TestRevokedACL(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
 	for name, settings := range map[string][]string{
-		"leased":   {"BENCHFS_CACHE_LEASE_SECS=1", "BENCHFS_FAILPOINTS=node.lease.young=error(EAGAIN)"},
+		"leased":   {"BENCHFS_CACHE_LEASE_SECS=1"},
 		"unleased": {"BENCHFS_CACHE_LEASE_SECS=0"},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -13,6 +13,7 @@ type RequestID struct {
 	Client        uint64 // 0 for internal mutations, which are not deduplicated
 	Number        uint64
 	OldestPending uint64 // the client will not retry requests with lower numbers
+	AppendedAt    int64  // in a History: the chunk offset that the head has chosen for an append
 }
 
 // Code implements [codec.Message].
@@ -21,6 +22,7 @@ func (id *RequestID) Code(c *codec.Coder) {
 	codec.Uint(c, &id.Number)
 	delta := id.Number - id.OldestPending // encodes as a short varint
 	codec.Uint(c, &delta)
+	codec.Int(c, &id.AppendedAt)
 	if c.Decoding() { // encoding must not write: it may run concurrently
 		id.OldestPending = id.Number - delta
 	}
@@ -111,6 +113,16 @@ func (h *History) Lookup(id RequestID) RequestState {
 		}
 	}
 	return state
+}
+
+// FindAppend returns the chunk offset at which the append with the given ID was applied.
+func (h *History) FindAppend(id RequestID) (off int64, found bool) {
+	for i := 0; h != nil && i < len(h.Requests); i++ {
+		if old := &h.Requests[i]; old.Client == id.Client && old.Number == id.Number {
+			return old.AppendedAt, true
+		}
+	}
+	return 0, false
 }
 
 // AsReplacement returns a copy of h that, in a [Stamp], replaces the chunk's history instead of

@@ -10,7 +10,7 @@ import (
 )
 
 func historyOf(client, number, done uint64) *History {
-	return &History{Requests: []RequestID{{client, number, done}}}
+	return &History{Requests: []RequestID{{Client: client, Number: number, OldestPending: done}}}
 }
 
 func TestHistory(t *testing.T) {

@@ -125,6 +125,7 @@ type Create struct {
 	Truncate  bool             // O_TRUNC
 	Read      bool             // requires read permission on an existing file
 	Write     bool             // registers the session as a writer until it reports Close
+	NoGrant   bool             // the writer of a new file gets no delegation, since it expects not to write
 	Tmpfile   bool             // O_TMPFILE: At is the directory; linkable unless Exclusive
 	Layout    placement.Layout // zero fields inherit from the directory, then the cluster
 }

@@ -61,7 +61,7 @@ func (m *Create) Code(c *codec.Coder) {
 	c.Bool(&m.Truncate)
 	c.Bool(&m.Read)
 	c.Bool(&m.Write)
-	c.Bool(&m.Tmpfile)
+	c.Bits(&m.Tmpfile, &m.NoGrant)
 	m.Layout.Code(c)
 }
 

@@ -17,7 +17,7 @@ type Grant struct {
 	Limit      int64  // writes must end at or before this byte offset
 	Size       int64  // committed file size in bytes
 	Exclusive  bool   // no other session may write, so the holder knows the end of the file
-	AppendOnly bool   // shared with other such grants only; the leader assigns the offsets
+	AppendOnly bool   // shared with other such grants only; the chain heads assign the offsets
 	Dense      bool   // the file is known to have no holes
 
 	OtherWriters bool // other sessions have the file open for writing; set only in results
@@ -35,7 +35,7 @@ type AcquireWrite struct {
 	End    int64 // byte offset that the delegation must cover
 	Append int64 // if positive, it must be exclusive and also cover this many bytes past EOF
 	// Share asks for an append-only delegation instead of an exclusive one, if the file has other writers.
-	// The session must first return the one that it has.
+	// The session must first return one of another kind.
 	Share bool
 	// Resume, if nonzero, is Grant.Since of a revoked delegation. The command then fails with
 	// [ErrModified] unless that was the last one under which the file's data may have changed.

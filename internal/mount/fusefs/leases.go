@@ -16,7 +16,9 @@ func (f *FS) Init(s *fuse.Server) { f.server = s }
 
 // enableLeases lets the kernel cache dentries and attributes.
 func (f *FS) enableLeases() {
-	f.cfg.Volume.OnAppend(f.growKernelSize)
+	if f.cfg.Cache == Direct {
+		f.cfg.Volume.EnableExactAttrs()
+	}
 	f.cfg.Volume.EnableLeases(f.invalidate)
 }
 

@@ -1,7 +1,7 @@
-// Package metacache holds the names, attributes and extended attributes that one session of a mount may
-// use without asking the metadata leader. They are valid under a lease or a directory delegation, and
-// only while the session keeps polling for recalls. Under a delegation, the cache also predicts the
-// results of mutations. It performs no I/O; see docs/decisions/0016-metadata-write-back.md.
+// Package metacache holds the names, attributes and extended attributes that one session of a mount may use without
+// asking the metadata leader. They are valid under its capabilities, and usable while it has a lease. Under a directory
+// delegation, the cache also predicts the results of mutations. It performs no I/O; see
+// docs/decisions/0040-capabilities.md and 0016-metadata-write-back.md.
 package metacache
 
 import (
@@ -12,13 +12,16 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 const (
 	// MaxInodes bounds the cache, at about 300 bytes each.
-	MaxInodes     = 1 << 17
-	maxNames      = 1 << 20 // about 80 bytes each
-	sweepInterval = 10 * time.Second
+	MaxInodes = 1 << 17
+	maxNames  = 1 << 20 // about 80 bytes each
+
+	// maxLag is for how long the times and size of a directory are used without CapRead.
+	maxLag = time.Second
 )
 
 // Cache is safe for concurrent use.
@@ -26,11 +29,12 @@ type Cache struct {
 	start time.Time // origin of the times below
 
 	mu          sync.Mutex
-	term        uint64        // Raft term in which the contents were leased
-	validUntil  time.Duration // unless a poll renews it
-	swept       time.Duration // when invalid nodes were last evicted
-	suspended   int           // mutations whose outcome is unknown
-	removals    int           // unlinks and renames in flight
+	term        uint64            // Raft term in which the contents were granted
+	validUntil  time.Duration     // end of the lease
+	lag         time.Duration     // maxLag, or 0
+	usedAt      time.Duration     // last attempt to use the cache
+	suspended   int               // mutations whose outcome is unknown
+	removals    map[posix.Ino]int // unlinks and renames in flight, by directory; 0 if that is not known
 	nodes       map[posix.Ino]*node
 	names       int // in all directories
 	delegations map[posix.Ino]*delegation
@@ -42,7 +46,8 @@ type Cache struct {
 	changedAt byInode[uint64]
 	droppedAt byInode[uint64] // of a directory together with its files
 
-	kernelUntil byInode[time.Duration] // by directory: when the last TTL for it or its files ends
+	// By directory: when the kernel's last timeout ends for it or its files, and for an absent name in it.
+	kernelUntil, absentUntil byInode[time.Duration]
 }
 
 // byInode holds a value that only grows for each inode, in constant space. Inodes can share a value.
@@ -59,15 +64,14 @@ type Inode struct {
 
 type node struct {
 	Inode
-	hasAttr bool              // a directory's names can be valid without
-	hasMode bool              // the attributes are valid, except for those that change with a directory's entries
-	scope   posix.Ino         // see [posix.Attr.Scope]
-	added   time.Duration     // it has been valid since
-	until   time.Duration     // end of the lease
-	leased  uint64            // clock when it was requested
-	owner   *delegation       // if not nil, the node is also valid while this lasts
-	xattrs  map[string][]byte // a nil value means that it is not set
-	dir     *directory        // nil unless it is a directory
+	hasAttr  bool              // all attributes are valid; a directory's names can be without
+	hasMode  bool              // those under CapAuth are
+	lagUntil time.Duration     // until then, a directory's other attributes are recent enough
+	scope    posix.Ino         // see [posix.Attr.Scope]
+	modeAt   time.Duration     // hasMode has been set since
+	granted  uint64            // clock when it was requested
+	xattrs   map[string][]byte // a nil value means that it is not set
+	dir      *directory        // nil unless it is a directory
 
 	index  int32         // in its directory's sorted entries, unless those have changed
 	readAt time.Duration // see [Cache.RecordRead]
@@ -75,7 +79,17 @@ type node struct {
 
 // New returns an empty cache, which is unusable until the first [Cache.Renew].
 func New() *Cache {
-	return &Cache{start: time.Now(), nodes: map[posix.Ino]*node{}, delegations: map[posix.Ino]*delegation{}}
+	return &Cache{
+		start: time.Now(), lag: maxLag,
+		nodes: map[posix.Ino]*node{}, delegations: map[posix.Ino]*delegation{}, removals: map[posix.Ino]int{},
+	}
+}
+
+// DisableLag keeps the cache from returning the times and size of a busy directory up to a second late.
+func (c *Cache) DisableLag() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.lag = 0
 }
 
 func (c *Cache) now() time.Duration { return time.Since(c.start) }
@@ -85,20 +99,25 @@ func (c *Cache) tick() uint64 {
 	return c.clock
 }
 
-// Renew records the response to a poll for recalls that was sent at the given time. The caller must
-// have applied the recalls. If earlier ones may have been missed, Renew resets the cache.
-func (c *Cache) Renew(sent time.Time, ttl time.Duration, term uint64) (ended []posix.Ino) {
+// Renew records the reply to a renewal that was sent at the given time. The caller must have applied its revocations.
+// A new term resets the cache, and the lease of an earlier one is ignored.
+func (c *Cache) Renew(sent time.Time, lease time.Duration, term uint64) (ended []posix.Ino) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	now := c.now()
-	if now >= c.validUntil || term != c.term {
-		ended = c.reset()
-	} else if now-c.swept > sweepInterval {
-		c.swept = now
-		c.evict(func(n *node) bool { return !c.isValid(n, now) })
+	if term > c.term {
+		c.term, c.validUntil, ended = term, 0, c.reset()
 	}
-	c.term, c.validUntil = term, sent.Sub(c.start)+ttl
+	if term == c.term {
+		c.validUntil = max(c.validUntil, sent.Sub(c.start)+lease)
+	}
 	return ended
+}
+
+// IdleTime returns for how long nothing has tried to use the cache.
+func (c *Cache) IdleTime() time.Duration {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.now() - c.usedAt
 }
 
 // Reset empties the cache and returns the directories whose delegations it has ended.
@@ -115,34 +134,51 @@ func (c *Cache) reset() (ended []posix.Ino) {
 }
 
 // Suspend disables the cache until resume is called.
-func (c *Cache) Suspend() (resume func()) { return c.count(&c.suspended) }
+func (c *Cache) Suspend() (resume func()) { return c.count(func(delta int) { c.suspended += delta }) }
 
-// BeginRemoval must precede a request that may remove a file's last link. Until end is called, no
-// file is opened from the cache, since the leader could collect it before it learns of that.
-func (c *Cache) BeginRemoval() (end func()) { return c.count(&c.removals) }
+// BeginRemoval must precede a request that may remove the last link of a file in dir, or in any directory if that is
+// 0. Until end is called, no such file is opened from the cache, since the leader could collect it first.
+func (c *Cache) BeginRemoval(dir posix.Ino) (end func()) {
+	return c.count(func(delta int) {
+		if c.removals[dir] += delta; c.removals[dir] == 0 {
+			delete(c.removals, dir)
+		}
+	})
+}
 
-func (c *Cache) count(n *int) (undo func()) {
-	add := func(delta int) {
+func (c *Cache) count(add func(delta int)) (undo func()) {
+	addLocked := func(delta int) {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		*n += delta
+		add(delta)
 	}
-	add(1)
-	return func() { add(-1) }
+	addLocked(1)
+	return func() { addLocked(-1) }
 }
 
-func (c *Cache) isValid(n *node, now time.Duration) bool {
-	return n.isOwned() || now < n.until && n.leased >= *c.droppedAt.of(n.scope)
+func (c *Cache) mayBeRemoved(n *node) bool {
+	if n.dir != nil || n.scope == 0 { // its directory is not known
+		return len(c.removals) > 0
+	}
+	return c.removals[n.scope]+c.removals[0] > 0
 }
 
-func (n *node) isOwned() bool { return n.owner != nil && !n.owner.ended }
+func (c *Cache) isValid(n *node) bool { return n.granted >= *c.droppedAt.of(n.scope) }
 
-// find returns a valid node, or nil.
-func (c *Cache) find(ino posix.Ino, now time.Duration) *node {
-	if n := c.nodes[ino]; n != nil && now < c.validUntil && c.suspended == 0 && c.isValid(n, now) {
+// peek returns a valid node, or nil. It may not be usable yet.
+func (c *Cache) peek(ino posix.Ino) *node {
+	if n := c.nodes[ino]; n != nil && c.isValid(n) {
 		return n
 	}
 	return nil
+}
+
+// find returns a usable node, or nil.
+func (c *Cache) find(ino posix.Ino, now time.Duration) *node {
+	if c.usedAt = now; now >= c.validUntil || c.suspended > 0 {
+		return nil
+	}
+	return c.peek(ino)
 }
 
 // findAttr is like find for a node with attributes.
@@ -163,13 +199,35 @@ func (c *Cache) findMode(ino posix.Ino, now time.Duration) *node {
 
 // lend returns how long the kernel may cache what a valid node says.
 func (c *Cache) lend(n *node, now time.Duration) time.Duration {
-	until := c.validUntil
-	if !n.isOwned() {
-		until = min(until, n.until)
-	}
 	last := c.kernelUntil.of(n.scope)
-	*last = max(*last, until)
-	return until - now
+	*last = max(*last, c.validUntil)
+	return c.validUntil - now
+}
+
+// lendAttr is like lend for attributes. It returns false if they are not usable.
+func (c *Cache) lendAttr(n *node, now time.Duration) (time.Duration, bool) {
+	switch {
+	case n == nil:
+		return 0, false
+	case n.hasAttr:
+		return c.lend(n, now), true
+	case now < n.lagUntil:
+		return min(c.lend(n, now), n.lagUntil-now), true
+	}
+	return 0, false
+}
+
+// lendEntry is like lend for an entry of dir. Only a timeout makes the kernel drop a dentry that is still right,
+// without harm to those who use it. So a dentry gets none if the capability behind it may soon be taken.
+func (c *Cache) lendEntry(dir *node, e entry, now time.Duration) time.Duration {
+	switch {
+	case e.named:
+	case e.ino != 0 || dir.dir.changed != 0 && now-dir.dir.changed < maxLag:
+		return 0
+	default:
+		*c.absentUntil.of(dir.scope) = max(*c.absentUntil.of(dir.scope), c.validUntil)
+	}
+	return c.lend(dir, now)
 }
 
 // TTLs says how long the kernel may cache a dentry and attributes.
@@ -183,18 +241,18 @@ func (c *Cache) Lookup(ino posix.Ino, name string) (_ Inode, ttl TTLs, ok bool) 
 	now := c.now()
 	if name != "" {
 		dir := c.find(ino, now)
-		if ino, ok = dir.findEntry(name); !ok {
+		e, known := dir.findEntry(name)
+		if !known {
 			return Inode{}, TTLs{}, false
 		}
-		if ttl.Name = c.lend(dir, now); ino == 0 {
+		if ino, ttl.Name = e.ino, c.lendEntry(dir, e, now); ino == 0 {
 			return Inode{}, ttl, true
 		}
 	}
-	n := c.findAttr(ino, now)
-	if n == nil {
+	n := c.find(ino, now)
+	if ttl.Attr, ok = c.lendAttr(n, now); !ok {
 		return Inode{}, TTLs{}, false
 	}
-	ttl.Attr = c.lend(n, now)
 	return n.Inode, ttl, true
 }
 
@@ -204,7 +262,7 @@ func (c *Cache) Open(ino posix.Ino, open func(*Inode) bool) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	n := c.findAttr(ino, c.now())
-	return n != nil && c.removals == 0 && open(&n.Inode)
+	return n != nil && !c.mayBeRemoved(n) && open(&n.Inode)
 }
 
 // Update lets edit change an inode's cached attributes, if there are any, and discards them if it
@@ -236,27 +294,62 @@ func (c *Cache) Invalidate(ino posix.Ino, name string) {
 }
 
 func (c *Cache) invalidate(ino posix.Ino, name string) {
+	if name == "" {
+		c.drop(ino, "", wire.CapAuth)
+	} else {
+		c.drop(ino, name, 0)
+	}
+}
+
+// drop discards what [wire.Revocation] describes.
+func (c *Cache) drop(ino posix.Ino, name string, take wire.Caps) {
 	*c.changedAt.of(ino) = c.tick()
-	switch n := c.nodes[ino]; {
-	case n == nil:
-	case n.dir == nil:
+	n := c.nodes[ino]
+	if n == nil {
+		return
+	}
+	if n.hasAttr, n.lagUntil = false, 0; take.Has(wire.CapAuth) {
+		n.hasMode, n.xattrs = false, nil
+	}
+	switch {
+	case n.dir == nil && !n.hasMode:
 		delete(c.nodes, ino)
+	case n.dir == nil:
+	case take.Has(wire.CapRead):
+		c.dropListing(n.dir)
 	case name != "":
-		n.hasAttr = false
 		c.setEntry(n.dir, name, unknownEntry)
+		n.dir.changed = c.now()
 	default:
-		n.hasAttr, n.hasMode, n.xattrs = false, false, nil
 		n.dir.parent = 0 // it may have been moved
 	}
 }
 
-// DropDirectory gives up the leases on a directory and the files in it. It returns the time by which
-// their TTLs have ended.
-func (c *Cache) DropDirectory(dir posix.Ino) time.Time {
+// Revoke applies a revocation of cached state. The caller must invalidate the kernel's copy of the attributes and the
+// name in r. The kernel may have more of what r takes until the returned time.
+func (c *Cache) Revoke(r *wire.Revocation) (kernelExpiry time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	*c.droppedAt.of(dir) = c.tick()
-	return c.start.Add(*c.kernelUntil.of(dir))
+	if r.Take.Has(wire.CapChildren) {
+		if c.removals[r.Ino]+c.removals[0] > 0 { // a rename may have moved any file there
+			c.evict(func(n *node) bool { return n.dir == nil })
+			c.resetAt = c.tick()
+		}
+		*c.droppedAt.of(r.Ino) = c.tick()
+		return c.toTime(*c.kernelUntil.of(r.Ino))
+	}
+	if c.drop(r.Ino, r.Name, r.Take); r.Dir && r.Take.Has(wire.CapRead) {
+		return c.toTime(*c.absentUntil.of(r.Ino))
+	}
+	return time.Time{}
+}
+
+// toTime converts the end of a timeout, which is 0 if there has been none.
+func (c *Cache) toTime(d time.Duration) time.Time {
+	if d == 0 {
+		return time.Time{}
+	}
+	return c.start.Add(d)
 }
 
 // KernelExpiry returns the time by which all TTLs have ended.
@@ -271,7 +364,7 @@ func (c *Cache) SetKernelExpiry(t time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for i := range c.kernelUntil {
-		c.kernelUntil[i] = t.Sub(c.start)
+		c.kernelUntil[i], c.absentUntil[i] = t.Sub(c.start), t.Sub(c.start)
 	}
 }
 
@@ -292,23 +385,23 @@ func (c *Cache) add(ino posix.Ino, isDir bool) *node {
 	if old := c.nodes[ino]; old != nil && old.dir != nil {
 		c.names -= len(old.dir.entries)
 	}
-	n := &node{added: c.now()}
+	n := &node{modeAt: c.now(), granted: c.clock}
 	if isDir {
-		n.scope, n.dir, n.owner = ino, &directory{}, c.delegations[ino]
+		n.scope, n.dir = ino, &directory{}
 	}
 	c.nodes[ino] = n
 	return n
 }
 
 // makeRoom evicts nodes if the cache is full: invalid ones first, and then arbitrary ones.
-func (c *Cache) makeRoom(now time.Duration) {
+func (c *Cache) makeRoom() {
 	if len(c.nodes) < MaxInodes && c.names < maxNames {
 		return
 	}
-	c.evict(func(n *node) bool { return !c.isValid(n, now) })
+	c.evict(func(n *node) bool { return !c.isValid(n) })
 	for _, keepDelegated := range []bool{true, false} {
 		c.evict(func(n *node) bool {
-			if n.dir != nil && keepDelegated && n.isOwned() {
+			if n.dir != nil && keepDelegated && c.delegations[n.scope] != nil {
 				return false
 			}
 			return len(c.nodes) > MaxInodes*3/4 || n.dir != nil && c.names > maxNames*3/4

@@ -16,10 +16,7 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-const (
-	testTerm = 1
-	leaseMs  = 60_000
-)
+const testTerm = 1
 
 func newRenewed() *Cache {
 	c := New()
@@ -43,12 +40,12 @@ func (l *leader) apply(cmd command.Command) command.Result {
 func (l *leader) fetch(at command.At) {
 	ticket := l.cache.Begin()
 	f, errno := l.Lookup(at, true, &posix.Cred{}, 0)
-	r := &wire.LookupReply{Attr: f.Attr, Layout: f.Layout, Link: f.Link, Lease: wire.Lease{Term: testTerm}}
-	if errno == 0 {
-		r.AttrMs = leaseMs
+	r := &wire.LookupReply{Attr: f.Attr, Layout: f.Layout, Link: f.Link, Term: testTerm}
+	if errno == 0 && f.Attr.Nlink > 0 {
+		r.Caps = wire.CapAttrs
 	}
 	if at.Path != "" && (errno == 0 || errno == syscall.ENOENT) {
-		r.NameMs = leaseMs
+		r.Caps |= wire.CapName
 	}
 	l.cache.PutLookup(ticket, at, r)
 }
@@ -58,7 +55,7 @@ func (l *leader) list(dir posix.Ino, after string) {
 	if p, errno := l.ReadDir(dir, &posix.Cred{}, after, 2, true); errno == 0 {
 		l.cache.PutPage(ticket, &wire.ReadDirRequest{Dir: dir, After: after}, &wire.ReadDirReply{
 			Entries: p.Entries, Attrs: p.Attrs, Layouts: p.Layouts, Parent: p.Parent, End: p.End,
-			NameMs: leaseMs, AttrMs: slices.Repeat([]uint32{leaseMs}, len(p.Attrs)), Term: testTerm,
+			DirCaps: wire.CapCache, Caps: slices.Repeat([]wire.Caps{wire.CapCache}, len(p.Attrs)), Term: testTerm,
 		})
 	}
 }
@@ -202,17 +199,16 @@ func TestCreateInOtherPoolIsNotPredicted(t *testing.T) {
 func TestLeaseEnds(t *testing.T) {
 	const dir, file = 7, 8
 	for name, event := range map[string]func(*Cache){
-		"recall of the name": func(c *Cache) { c.Invalidate(dir, "f") },
-		"recall of the file": func(c *Cache) { c.Invalidate(file, "") },
-		"recall of all":      func(c *Cache) { c.DropDirectory(dir) },
-		"new term":           func(c *Cache) { c.Renew(time.Now(), time.Hour, testTerm+1) },
-		"unknown outcome":    func(c *Cache) { c.Suspend() },
-		"expiry":             func(*Cache) { time.Sleep(leaseMs * time.Millisecond) },
-		"late poll": func(c *Cache) {
-			c.Renew(time.Now(), time.Second, testTerm)
-			sent := time.Now()
-			time.Sleep(time.Second)
-			c.Renew(sent, time.Hour, testTerm)
+		"name revoked":      func(c *Cache) { c.Revoke(&wire.Revocation{Ino: dir, Name: "f"}) },
+		"file revoked":      func(c *Cache) { c.Revoke(&wire.Revocation{Ino: file, Take: wire.CapRead}) },
+		"directory revoked": func(c *Cache) { c.Revoke(&wire.Revocation{Ino: dir, Take: wire.CapChildren}) },
+		"own change":        func(c *Cache) { c.Invalidate(file, "") },
+		"new term":          func(c *Cache) { c.Renew(time.Now(), time.Hour, testTerm+1) },
+		"unknown outcome":   func(c *Cache) { c.Suspend() },
+		"lapse":             func(*Cache) { time.Sleep(time.Hour) },
+		"lease of an earlier term": func(c *Cache) {
+			time.Sleep(time.Hour)
+			c.Renew(time.Now(), time.Hour, testTerm-1)
 		},
 	} {
 		for _, overtakes := range []bool{false, true} {
@@ -223,8 +219,8 @@ func TestLeaseEnds(t *testing.T) {
 					event(c)
 				}
 				c.PutLookup(ticket, command.At{Dir: dir, Path: "f"}, &wire.LookupReply{
-					Attr:  posix.Attr{Ino: file, Nlink: 1, Parent: dir},
-					Lease: wire.Lease{NameMs: leaseMs, AttrMs: leaseMs, Term: testTerm},
+					Attr: posix.Attr{Ino: file, Nlink: 1, Parent: dir},
+					Caps: wire.CapName | wire.CapAttrs, Term: testTerm,
 				})
 				if _, _, ok := c.Lookup(dir, "f"); ok == overtakes {
 					t.Errorf("%s: overtakes=%t, cached=%t", name, overtakes, ok)
@@ -242,10 +238,54 @@ func TestSizeIsBounded(t *testing.T) {
 	c := newRenewed()
 	for ino := range posix.Ino(2 * MaxInodes) {
 		c.PutLookup(c.Begin(), command.At{Dir: ino + 1}, &wire.LookupReply{
-			Attr: posix.Attr{Ino: ino + 1, Nlink: 1}, Lease: wire.Lease{AttrMs: leaseMs, Term: testTerm},
+			Attr: posix.Attr{Ino: ino + 1, Nlink: 1}, Caps: wire.CapAttrs, Term: testTerm,
 		})
 	}
 	if n := len(c.nodes); n > MaxInodes || n < MaxInodes/2 {
 		t.Errorf("%d inodes are cached, want up to %d", n, MaxInodes)
 	}
+}
+
+// A removal in flight concerns only the files of its own directory.
+func TestOpenDuringRemoval(t *testing.T) {
+	const dir, other, file = 7, 8, 9
+	c := newRenewed()
+	c.PutLookup(c.Begin(), command.At{Dir: file},
+		&wire.LookupReply{Attr: posix.Attr{Ino: file, Nlink: 1, Parent: dir}, Caps: wire.CapAttrs, Term: testTerm})
+	for in, want := range map[posix.Ino]bool{dir: false, 0: false, other: true} {
+		end := c.BeginRemoval(in)
+		if got := c.Open(file, func(*Inode) bool { return true }); got != want {
+			t.Errorf("open during a removal in %d = %t, want %t", in, got, want)
+		}
+		end()
+	}
+}
+
+// Without CapRead, a directory keeps the entries that CapName protects, and its attributes for a second.
+func TestBusyDirectory(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const dir, file = 7, 8
+		c, busy := newRenewed(), posix.Attr{Ino: dir, Mode: syscall.S_IFDIR, Nlink: 2}
+		c.PutPage(c.Begin(), &wire.ReadDirRequest{Dir: dir}, &wire.ReadDirReply{
+			Entries: []posix.Dirent{{Name: "f", Ino: file}}, Attrs: []posix.Attr{{Ino: file, Nlink: 1, Parent: dir}},
+			Layouts: make([]placement.Layout, 1), Caps: []wire.Caps{wire.CapCache}, DirCaps: wire.CapCache,
+			End: true, Term: testTerm,
+		})
+		_, lent, _ := c.Lookup(dir, "absent")
+		if until := c.Revoke(&wire.Revocation{Ino: dir, Take: wire.CapRead, Dir: true}); lent.Name == 0 ||
+			time.Until(until) != lent.Name {
+			t.Errorf("the kernel has an absent name for %v, but the revocation waits %v", lent.Name, time.Until(until))
+		}
+		c.PutLookup(c.Begin(), command.At{Dir: dir}, &wire.LookupReply{Attr: busy, Caps: wire.CapAuth, Term: testTerm})
+		for _, tt := range []struct {
+			after time.Duration
+			name  string
+			want  bool
+		}{{0, "absent", false}, {0, "", true}, {maxLag, "", false}, {0, "f", true}} {
+			time.Sleep(tt.after)
+			if _, ttl, ok := c.Lookup(dir, tt.name); ok != tt.want || tt.name == "" && ttl.Attr > maxLag {
+				t.Errorf("%+v: cached = %t for %v", tt, ok, ttl)
+			}
+		}
+	})
 }

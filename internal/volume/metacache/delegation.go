@@ -18,7 +18,6 @@ const maxRemovalAhead = 16
 type delegation struct {
 	layout   placement.Layout // of new files
 	lastUsed time.Duration    // time of the last mutation
-	ended    bool             // nodes may still point here
 
 	rmdirs  int         // calls of [Cache.RecordRmdir]
 	subdirs []posix.Ino // that it has yet to return, by name
@@ -37,15 +36,18 @@ func (c *Cache) AddDelegation(t Ticket, res *command.Result) bool {
 		return false
 	}
 	c.delegations[dir] = &delegation{layout: res.Layout, lastUsed: now}
-	n := c.find(dir, now)
+	n := c.peek(dir)
 	if n == nil {
 		n = c.add(dir, true)
 	}
-	n.Attr, n.hasAttr, n.hasMode, n.owner = res.Attr, true, true, c.delegations[dir]
+	if !n.hasMode {
+		n.modeAt = now
+	}
+	n.Attr, n.hasAttr, n.hasMode = res.Attr, true, true
 	return true
 }
 
-// EndDelegation stops using the delegation of dir, or one that is being granted.
+// EndDelegation stops using the delegation of dir, or one that is being granted. What it has covered stays cached.
 func (c *Cache) EndDelegation(dir posix.Ino) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -54,10 +56,7 @@ func (c *Cache) EndDelegation(dir posix.Ino) {
 
 func (c *Cache) endDelegation(dir posix.Ino) {
 	*c.changedAt.of(dir) = c.tick()
-	if d := c.delegations[dir]; d != nil {
-		d.ended = true
-		delete(c.delegations, dir)
-	}
+	delete(c.delegations, dir)
 }
 
 // EndIdleDelegations ends the delegations that have seen no mutation for the given time, and returns
@@ -132,7 +131,7 @@ func (c *Cache) Apply(op *command.Op, place func(placement.Layout) placement.Lay
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	p := &prediction{Cache: c, op: op, now: c.now()}
-	c.makeRoom(p.now)
+	c.makeRoom()
 	switch m := op.Cmd.(type) {
 	case *command.Create:
 		var l placement.Layout
@@ -148,9 +147,8 @@ func (c *Cache) Apply(op *command.Op, place func(placement.Layout) placement.Lay
 		}
 	case *command.Mkdir:
 		if len(c.delegations) < MaxDelegations && p.create(m.At, syscall.S_IFDIR|m.Mode&0o1777&^(m.Umask&0o777)) {
-			d := &delegation{layout: p.subject.owner.layout, lastUsed: p.now}
-			c.delegations[op.Ino], p.subject.owner = d, d
-			p.subject.dir.complete, p.subject.dir.parent = true, m.At.Dir
+			c.delegations[op.Ino] = &delegation{layout: c.delegations[m.At.Dir].layout, lastUsed: p.now}
+			p.subject.dir.complete, p.subject.dir.parent, p.subject.dir.changed = true, m.At.Dir, p.now
 		}
 	case *command.Symlink:
 		if m.Target != "" && len(m.Target) < posix.PathMax && p.create(m.At, syscall.S_IFLNK|0o777) {

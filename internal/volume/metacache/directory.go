@@ -1,9 +1,11 @@
 package metacache
 
 import (
+	"maps"
 	"slices"
 	"sort"
 	"strings"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -18,26 +20,26 @@ type directory struct {
 	parent   posix.Ino      // 0 if it is not known
 	sorted   []posix.Dirent // immutable copy of entries, or nil
 	misses   int            // lookups sent to the leader since the last listing
+	changed  time.Duration  // when an entry last did, as far as is known
 }
 
 // entry is a dentry. The zero value means that the name does not exist.
 type entry struct {
-	ino  posix.Ino
-	kind posix.Mode
+	ino   posix.Ino
+	kind  posix.Mode
+	named bool // the session has CapName on ino; other entries depend on the directory's CapRead
 }
 
 // unknownEntry marks a name that may have changed.
 var unknownEntry = entry{ino: ^posix.Ino(0)}
 
-func newEntry(a *posix.Attr) entry { return entry{a.Ino, a.Mode.Type()} }
-
-// findEntry returns the inode of a name, or 0 if it does not exist. n may be nil.
-func (n *node) findEntry(name string) (_ posix.Ino, known bool) {
+// findEntry returns the entry of a name. n may be nil.
+func (n *node) findEntry(name string) (_ entry, known bool) {
 	if n == nil || n.dir == nil || len(name) > posix.NameMax || name == "." || name == ".." {
-		return 0, false
+		return entry{}, false
 	}
 	e, ok := n.dir.entries[name]
-	return e.ino, e != unknownEntry && (ok || n.dir.isListed(name))
+	return e, e != unknownEntry && (ok || n.dir.isListed(name))
 }
 
 func (d *directory) isListed(name string) bool { return d.complete || name <= d.listedTo }
@@ -63,6 +65,14 @@ func (c *Cache) setEntry(d *directory, name string, e entry) {
 	}
 	c.names += len(d.entries)
 	d.sorted = nil
+}
+
+// dropListing discards all that depends on a directory's CapRead.
+func (c *Cache) dropListing(d *directory) {
+	c.names -= len(d.entries)
+	maps.DeleteFunc(d.entries, func(_ string, e entry) bool { return !e.named })
+	*d = directory{entries: d.entries, changed: c.now()}
+	c.names += len(d.entries)
 }
 
 // List returns the entries of a directory whose names sort after the given one, without attributes. It
@@ -116,7 +126,7 @@ func (c *Cache) CountMiss(dir posix.Ino) (list, attrs bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	n := c.findMode(dir, c.now())
-	if n == nil || n.dir == nil {
+	if n == nil || n.dir == nil || n.lagUntil != 0 { // the listing of a busy directory would not last
 		return false, false
 	}
 	if n.dir.misses++; int64(n.dir.misses) < 3+n.Attr.Size/entriesPerLookup {
@@ -124,5 +134,5 @@ func (c *Cache) CountMiss(dir posix.Ino) (list, attrs bool) {
 	}
 	n.dir.misses = 0
 	attrs = n.Attr.Size <= MaxInodes/2
-	return attrs || n.isOwned() && !n.dir.complete && n.Attr.Size <= maxNames/2, attrs
+	return attrs || c.delegations[dir] != nil && !n.dir.complete && n.Attr.Size <= maxNames/2, attrs
 }

@@ -41,12 +41,12 @@ func (p *prediction) findWritable(at command.At) (dir *node, ino posix.Ino) {
 	if dir = p.require(at.Dir); dir == nil || at.Path == "" || !p.op.Cred.SurelyHasAccess(&dir.Attr, posix.W|posix.X) {
 		return nil, 0
 	}
-	ino, known := dir.findEntry(at.Path)
+	e, known := dir.findEntry(at.Path)
 	if !known {
 		p.Unknown = at
 		return nil, 0
 	}
-	return dir, ino
+	return dir, e.ino
 }
 
 // findRemovable returns an inode in dir whose link the caller may remove, or nil.
@@ -79,11 +79,9 @@ func (p *prediction) begin(nodes ...*node) bool {
 
 func (p *prediction) touch(n *node) {
 	n.Attr.SetCtime(p.op.Time)
-	n.owner = p.delegations[n.scope]
-	n.owner.lastUsed = p.now
+	p.delegations[n.scope].lastUsed = p.now
 	*p.changedAt.of(n.Attr.Ino) = p.tick()
 	if p.Touched = append(p.Touched, n.Attr.Ino); n.dir == nil {
-		n.until = 0 // the leader may know the lease under another directory
 		*p.changedAt.of(n.scope) = p.clock
 		p.Touched = append(p.Touched, n.scope) // a lookup of its name must wait too
 	}
@@ -97,11 +95,11 @@ func (p *prediction) link(dir *node, name string, old, n *node) {
 		dir.Attr.Nlink -= old.countParentLinks()
 	}
 	if n != nil {
-		e = newEntry(&n.Attr)
+		e = entry{n.Attr.Ino, n.Attr.Mode.Type(), true} // the return of its delegation grants CapName
 		dir.Attr.Size++
 		dir.Attr.Nlink += n.countParentLinks()
 	}
-	dir.Attr.Mtime = p.op.Time
+	dir.Attr.Mtime, dir.dir.changed = p.op.Time, p.now
 	p.setEntry(dir.dir, name, e)
 }
 
@@ -127,7 +125,7 @@ func (p *prediction) create(at command.At, mode posix.Mode) bool {
 	if !mode.IsDir() {
 		n.Attr.Parent, n.scope = at.Dir, at.Dir
 	}
-	n.hasAttr, n.hasMode, n.owner = true, true, dir.owner
+	n.hasAttr, n.hasMode = true, true
 	p.link(dir, at.Path, nil, n)
 	p.subject, p.Touched, p.TTL.Name = n, append(p.Touched, n.Attr.Ino), p.lend(dir, p.now)
 	return true
@@ -176,7 +174,7 @@ func (p *prediction) rename(m *command.Rename) {
 			p.remove(victim)
 		}
 		if n.dir == nil {
-			n.Attr.Parent, n.scope, n.owner = m.New.Dir, m.New.Dir, to.owner
+			n.Attr.Parent, n.scope, n.granted = m.New.Dir, m.New.Dir, p.clock
 		}
 	}
 }

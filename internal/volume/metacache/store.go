@@ -11,7 +11,7 @@ import (
 // Ticket marks the start of a request whose response is to be stored.
 type Ticket struct {
 	clock uint64
-	start time.Duration // leases are measured from here, so they end no later than on the leader
+	start time.Duration
 }
 
 // Begin must be called before a request is sent, and before waiting for the pending mutations that it
@@ -26,77 +26,134 @@ func (c *Cache) isCurrent(t Ticket, ino, scope posix.Ino) bool {
 	return max(c.resetAt, *c.changedAt.of(ino), *c.droppedAt.of(scope)) <= t.clock
 }
 
-// lease returns the node of ino with its lease extended, or nil if the response cannot be trusted. The
-// node is empty unless it has been valid without interruption.
-func (c *Cache) lease(t Ticket, ms uint32, ino, scope posix.Ino, now time.Duration) *node {
-	until := t.start + time.Duration(ms)*time.Millisecond
-	if until <= now || now >= c.validUntil || c.suspended > 0 || !c.isCurrent(t, ino, scope) {
-		return nil
-	}
-	n := c.find(ino, now)
+// mayStore reports whether a response may be stored, as far as one of its inodes is concerned.
+func (c *Cache) mayStore(t Ticket, term uint64, ino, scope posix.Ino) bool {
+	return term == c.term && c.suspended == 0 && c.isCurrent(t, ino, scope)
+}
+
+// ensureNode returns the node of an inode that has been granted. It is empty unless it has been valid all along.
+func (c *Cache) ensureNode(ino, scope posix.Ino) *node {
+	n := c.peek(ino)
 	if n == nil {
 		n = c.add(ino, ino == scope)
 	}
-	if n.leased < *c.droppedAt.of(scope) {
-		n.until = 0
-	}
-	n.scope, n.until, n.leased = scope, max(n.until, until), max(n.leased, t.clock)
+	n.scope, n.granted = scope, c.clock
 	return n
 }
 
-func (c *Cache) putInode(t Ticket, ms uint32, in Inode, now time.Duration) *node {
-	if in.Attr.Nlink == 0 { // it may be collected without a recall
+// putInode returns nil unless caps allows to store anything.
+func (c *Cache) putInode(t Ticket, in Inode, caps wire.Caps) *node {
+	if !caps.Has(wire.CapAuth) {
 		return nil
 	}
-	n := c.lease(t, ms, in.Attr.Ino, in.Attr.Scope(), now)
-	if n != nil {
-		if in.Link == "" {
-			in.Link = n.Link
-		}
-		n.Inode, n.hasAttr, n.hasMode = in, true, true
+	n := c.ensureNode(in.Attr.Ino, in.Attr.Scope())
+	if in.Link == "" {
+		in.Link = n.Link
+	}
+	if !n.hasMode {
+		n.modeAt = c.now()
+	}
+	n.Inode, n.hasAttr, n.hasMode, n.lagUntil = in, caps.Has(wire.CapRead), true, 0
+	if n.dir != nil && !n.hasAttr {
+		n.lagUntil = t.start + c.lag
 	}
 	return n
+}
+
+// lookupResult is the part of a response to a lookup that may be stored.
+type lookupResult struct {
+	at command.At
+	in Inode
+
+	hasEntry bool
+	caps     wire.Caps
+}
+
+func (c *Cache) checkLookup(t Ticket, at command.At, r *wire.LookupReply) lookupResult {
+	l := lookupResult{at: at, in: Inode{r.Attr, r.Layout, r.Link}}
+	l.hasEntry = at.Path != "" && r.Caps.Has(wire.CapName) && c.mayStore(t, r.Term, at.Dir, at.Dir)
+	if c.mayStore(t, r.Term, r.Attr.Ino, r.Attr.Scope()) {
+		l.caps = r.Caps
+	}
+	return l
+}
+
+func (c *Cache) putLookup(t Ticket, l *lookupResult) (ttl TTLs) {
+	now := c.now()
+	if a := &l.in.Attr; l.hasEntry {
+		dir, e := c.ensureNode(l.at.Dir, l.at.Dir), entry{a.Ino, a.Mode.Type(), a.Ino != 0}
+		if c.setEntry(dir.dir, l.at.Path, e); e.named { // an absent name is usually about to be created
+			ttl.Name = c.lend(dir, now)
+		}
+	}
+	ttl.Attr, _ = c.lendAttr(c.putInode(t, l.in, l.caps), now)
+	return ttl
 }
 
 // PutLookup stores the response to a lookup of an inode or a single name.
-func (c *Cache) PutLookup(t Ticket, at command.At, r *wire.LookupReply) (ttl TTLs) {
+func (c *Cache) PutLookup(t Ticket, at command.At, r *wire.LookupReply) TTLs {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if r.Term != c.term {
-		return TTLs{}
+	c.makeRoom()
+	return c.putLookup(t, new(c.checkLookup(t, at, r)))
+}
+
+// PutMutation discards what a command of this session may have changed, since the leader revokes nothing for that.
+// It then stores what the reply grants.
+func (c *Cache) PutMutation(t Ticket, cmd command.Command, r *wire.MutateReply) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	var granted []lookupResult
+	if affected := wire.ListAffected(cmd); len(affected) == len(r.Lookups) {
+		for i, at := range affected {
+			granted = append(granted, c.checkLookup(t, at, &r.Lookups[i]))
+		}
 	}
-	now := c.now()
-	c.makeRoom(now)
-	if dir := c.lease(t, r.NameMs, at.Dir, at.Dir, now); dir != nil {
-		c.setEntry(dir.dir, at.Path, newEntry(&r.Attr))
-		ttl.Name = c.lend(dir, now)
+	for _, at := range command.Paths(cmd) {
+		c.invalidate(at.Dir, at.Path)
 	}
-	if n := c.putInode(t, r.AttrMs, Inode{r.Attr, r.Layout, r.Link}, now); n != nil {
-		ttl.Attr = c.lend(n, now)
+	for _, ino := range [...]posix.Ino{r.Attr.Ino, r.Affected[0], r.Affected[1]} {
+		if ino != 0 {
+			c.invalidate(ino, "")
+		}
 	}
-	return ttl
+	c.makeRoom()
+	for i := range granted {
+		c.putLookup(t, &granted[i])
+	}
 }
 
 // PutPage stores the response to a listing.
 func (c *Cache) PutPage(t Ticket, req *wire.ReadDirRequest, r *wire.ReadDirReply) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if r.Term != c.term {
-		return
-	}
-	now := c.now()
-	c.makeRoom(now)
+	c.makeRoom()
 	for i := range r.Attrs {
-		c.putInode(t, r.AttrMs[i], Inode{Attr: r.Attrs[i], Layout: r.Layouts[i]}, now)
+		if a := &r.Attrs[i]; c.mayStore(t, r.Term, a.Ino, a.Scope()) {
+			c.putInode(t, Inode{Attr: *a, Layout: r.Layouts[i]}, r.Caps[i])
+		}
 	}
-	n := c.lease(t, r.NameMs, req.Dir, req.Dir, now)
-	if n == nil {
+	if r.DirCaps == 0 || !c.mayStore(t, r.Term, req.Dir, req.Dir) {
 		return
 	}
-	d, last := n.dir, req.After
-	for _, e := range r.Entries {
-		c.setEntry(d, e.Name, entry{e.Ino, e.Type})
-		last = e.Name
+	d := c.ensureNode(req.Dir, req.Dir).dir
+	for i, e := range r.Entries {
+		old := d.entries[e.Name]
+		named := i < len(r.Caps) && r.Caps[i].Has(wire.CapName) || old.named && old.ino == e.Ino
+		if named || r.DirCaps.Has(wire.CapRead) {
+			c.setEntry(d, e.Name, entry{e.Ino, e.Type, named})
+		}
+	}
+	if d.misses = 0; r.DirCaps.Has(wire.CapRead) {
+		c.extendListing(d, req, r)
+	}
+}
+
+// extendListing records that the names which a page has left out do not exist.
+func (c *Cache) extendListing(d *directory, req *wire.ReadDirRequest, r *wire.ReadDirReply) {
+	last := req.After
+	if n := len(r.Entries); n > 0 {
+		last = r.Entries[n-1].Name
 	}
 	if d.unknown > 0 {
 		for name, e := range d.entries {
@@ -105,7 +162,7 @@ func (c *Cache) PutPage(t Ticket, req *wire.ReadDirRequest, r *wire.ReadDirReply
 			}
 		}
 	}
-	if d.parent, d.misses = r.Parent, 0; d.isListed(req.After) {
+	if d.parent = r.Parent; d.isListed(req.After) {
 		d.listedTo, d.complete = max(d.listedTo, last), d.complete || r.End
 	}
 	if r.End && d.complete && d.unknown == 0 && len(r.Attrs) > 0 { // for RecordRead
@@ -126,7 +183,7 @@ func (c *Cache) PutXattr(t Ticket, ino posix.Ino, name string, value []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	n := c.findMode(ino, c.now())
-	if n == nil || n.added > t.start || !c.isCurrent(t, ino, n.scope) || len(n.xattrs) >= maxXattrs ||
+	if n == nil || n.modeAt > t.start || !c.isCurrent(t, ino, n.scope) || len(n.xattrs) >= maxXattrs ||
 		len(value) > maxXattrBytes {
 		return
 	}

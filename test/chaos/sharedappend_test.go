@@ -6,14 +6,18 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/volume"
 )
 
-// sharedLog is a file to which the two clients of a stalledWriter append in turns from the leader.
+// sharedLog is a file to which the two clients of a stalledWriter append under append-only delegations.
 type sharedLog struct {
 	*stalledWriter
 	files [2]*client.File // of writer and other
@@ -46,10 +50,10 @@ func (l *sharedLog) alternate() {
 	}
 }
 
-func TestAppendTurns(t *testing.T) {
+func TestSharedAppends(t *testing.T) {
 	stuck := slices.Concat(repeat(stuckByte, 10), repeat('b', chunkBytes))
 	for name, test := range map[string]func(*sharedLog){
-		"revoked in a turn": func(l *sharedLog) {
+		"revoked at the end of a chunk": func(l *sharedLog) {
 			resume := l.start(func() error { _, err := l.files[0].Write(stuck); return err })
 			l.Net.Isolate("writer")
 			l.append(1, []byte("overtakes"))
@@ -57,16 +61,22 @@ func TestAppendTurns(t *testing.T) {
 			resume()
 			l.want = append(l.want, stuck...)
 		},
-		"slow turn": func(l *sharedLog) {
+		"slow at the end of a chunk": func(l *sharedLog) {
 			resume := l.start(func() error { _, err := l.files[0].Write(stuck); return err })
 			next := l.start(func() error { _, err := l.files[1].Write([]byte("next")); return err })
 			resume()
 			next()
 			first, second := stuck, []byte("next")
-			if got, _ := l.other.ReadFile("f"); bytes.HasSuffix(got, stuck) { // the turn was revoked
+			if got, _ := l.other.ReadFile("f"); bytes.HasSuffix(got, stuck) { // it was revoked
 				first, second = second, first
 			}
 			l.want = slices.Concat(l.want, first, second)
+		},
+		"overtaken on its way": func(l *sharedLog) {
+			resume := l.start(func() error { _, err := l.files[0].Write(stuck[:10]); return err })
+			l.append(1, []byte("overtakes"))
+			resume()
+			l.want = append(l.want, stuck[:10]...)
 		},
 		"new leader": func(l *sharedLog) {
 			for _, node := range l.Nodes {
@@ -104,7 +114,7 @@ func TestAppendTurns(t *testing.T) {
 }
 
 // Only one replica is full, so a chain's head may have stored what is refused.
-func TestRefusedTurnLeavesNothing(t *testing.T) {
+func TestRefusedSharedAppendLeavesNothing(t *testing.T) {
 	simulateStalledWriter(t, 3, 3, func(s *stalledWriter) {
 		logs := make([]*sharedLog, 8) // on different chains
 		for i := range logs {
@@ -132,4 +142,52 @@ func TestRefusedTurnLeavesNothing(t *testing.T) {
 			}
 		}
 	})
+}
+
+// Each append is applied once, where it says, although requests are lost or repeated and heads fail.
+func TestSharedAppendsKeepTheirOffsets(t *testing.T) {
+	for _, replicas := range []int{1, 3} {
+		t.Run(fmt.Sprint(replicas), func(t *testing.T) { simulateStalledWriter(t, 3, replicas, appendUnderFaults) })
+	}
+}
+
+func appendUnderFaults(s *stalledWriter) {
+	third := s.Client()
+	defer third.Close()
+	var mu sync.Mutex
+	var appenders errgroup.Group
+	records := map[int64][]byte{} // by offset
+	s.DisorderNetwork(0.02, 0.1, time.Second)
+	for i, fsys := range []*client.FS{s.writer, s.other, third} {
+		h := volume.Unwrap(s.open(fsys, os.O_APPEND))
+		appenders.Go(func() error {
+			for n := range 150 {
+				record := fmt.Appendf(nil, "%d %d %s\n", i, n, repeat('x', n*7%500))
+				off, _, err := h.Append(s.t.Context(), record)
+				if err != nil {
+					return err
+				}
+				mu.Lock()
+				records[off] = record
+				mu.Unlock()
+				time.Sleep(200 * time.Millisecond)
+			}
+			return nil
+		})
+	}
+	for _, node := range s.Nodes {
+		time.Sleep(3 * time.Second)
+		s.Net.Isolate(node.Name)
+		time.Sleep(6 * time.Second)
+		s.Net.Heal()
+	}
+	s.must(appenders.Wait())
+	var want []byte
+	for range 3 * 150 {
+		if records[int64(len(want))] == nil {
+			s.t.Fatalf("no append says that it began at %d", len(want))
+		}
+		want = append(want, records[int64(len(want))]...)
+	}
+	s.expect(want)
 }

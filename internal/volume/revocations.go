@@ -1,0 +1,199 @@
+package volume
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+const (
+	// kernelSlack allows for responses that reach the kernel late, and are thus cached beyond their TTL.
+	kernelSlack = time.Second
+	// maxAckDelay is how long the next call of the stream waits for the revocations that it could acknowledge.
+	maxAckDelay = 10 * time.Millisecond
+)
+
+// inbox is a session's position in its stream of revocations.
+type inbox struct {
+	start   sync.Once
+	running atomic.Bool
+	applied atomic.Uint64 // Seq of the last revocation that the cache reflects
+	term    atomic.Uint64 // the latest of any reply
+	acks    ackQueue
+
+	mu sync.Mutex // orders the application of revocations; a hand-over holds it to leave them to the successor
+}
+
+// startStream must be called before the session obtains a capability.
+func (s *session) startStream() {
+	s.inbox.start.Do(func() { s.inbox.running.Store(s.v.spawn(s.streamLoop)) })
+}
+
+// streamLoop keeps one call waiting at the leader until the session ends.
+func (s *session) streamLoop() {
+	for term := uint64(0); s.ctx.Err() == nil; {
+		start := time.Since(s.opened)
+		req := &wire.StreamRequest{Acks: s.inbox.acks.collect(), Term: term, Wait: true}
+		r, err := s.callStream(s.ctx, req)
+		if err != nil {
+			_ = sleep(s.ctx, sessionTick)
+			continue
+		}
+		if lease := s.lease.Load(); int64(start) < lease { // otherwise only a command can rule out an expiry
+			storeMax(&s.lease, int64(start+time.Duration(r.TTLMs)*time.Millisecond))
+		}
+		if r.Epoch > s.v.cluster.view.Load().Epoch {
+			signal(s.renewalDue)
+		}
+		term = r.Term
+		s.inbox.acks.hold()
+		s.receive(r)
+	}
+}
+
+// callStream completes req and retries it until ctx ends.
+func (s *session) callStream(ctx context.Context, req *wire.StreamRequest) (*wire.StreamReply, error) {
+	req.Session, req.After = s.id, s.inbox.applied.Load()
+	r, err := callLeaderWith(ctx, s.v, new(newRetry(forever)), wire.Stream, req)
+	if IsErrno(err, syscall.ESTALE) && !s.v.session.closing.Load() {
+		s.markExpired()
+	}
+	return r, err
+}
+
+// receive applies the revocations that are new to the cache, and completes them in the background.
+func (s *session) receive(reply *wire.StreamReply) {
+	in := &s.inbox
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	in.term.Store(max(in.term.Load(), reply.Term))
+	for i := range reply.Revocations {
+		r := &reply.Revocations[i]
+		if r.Seq <= in.applied.Load() {
+			continue
+		}
+		finish := s.beginRevocation(r)
+		in.applied.Store(r.Seq)
+		in.acks.expect()
+		s.v.spawn(func() {
+			seq := r.Seq
+			if err := finish(s.ctx); err != nil && s.ctx.Err() == nil {
+				s.v.log.Debug("revocation not completed; the leader will wait for its timeout", zap.Error(err))
+				seq = 0
+			}
+			in.acks.add(seq, func(acks []uint64) { _, _ = s.callStream(s.ctx, &wire.StreamRequest{Acks: acks}) })
+		})
+	}
+}
+
+// beginRevocation applies r to the cache, without blocking. The result does the rest.
+func (s *session) beginRevocation(r *wire.Revocation) (finish func(context.Context) error) {
+	switch {
+	case r.Grant != 0:
+		return func(ctx context.Context) error {
+			if w, _ := s.writers.find(r.Ino, 0); w != nil {
+				return w.serveRecall(ctx, r)
+			}
+			return nil
+		}
+	case r.Take == wire.CapExcl:
+		s.policy.backOff(r.Ino, recallBackoff)
+		returned := s.returnDelegation(r.Ino)
+		return func(ctx context.Context) error { return s.await(ctx, returned.applied, forever) }
+	}
+	var kernelExpiry time.Time
+	if r.Ino == 0 {
+		s.returnDelegations(s.cache.Reset)
+		kernelExpiry = s.cache.KernelExpiry()
+	} else {
+		kernelExpiry = s.cache.Revoke(r)
+	}
+	s.v.leases.recalls.Add(1)
+	return func(ctx context.Context) error {
+		concerned := r.Ino
+		if r.Take.Has(wire.CapChildren) {
+			concerned = 0
+		} else if invalidate := s.v.leases.invalidate.Load(); invalidate != nil {
+			(*invalidate)(r.Ino, r.Name)
+		}
+		if r.Take != 0 {
+			if err := s.reportOpens(ctx, concerned, forever); err != nil {
+				return err
+			}
+		}
+		if left := time.Until(kernelExpiry.Add(kernelSlack)); left > 0 {
+			return sleep(ctx, left)
+		}
+		return nil
+	}
+}
+
+// ackQueue gathers completed revocations, so that most need no RPC of their own.
+type ackQueue struct {
+	mu      sync.Mutex
+	seqs    []uint64
+	open    int           // revocations since hold that have not completed
+	held    bool          // the next call of the stream will take seqs
+	sending bool          // a call of add will
+	drained chan struct{} // if not nil, closed when open reaches 0
+}
+
+// hold announces a call of collect.
+func (q *ackQueue) hold() {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.held, q.open = true, 0
+}
+
+// expect announces a call of add.
+func (q *ackQueue) expect() {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.open++
+}
+
+// add queues seq, unless it is 0. It sends the queue unless somebody else is going to.
+func (q *ackQueue) add(seq uint64, send func([]uint64)) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if seq != 0 {
+		q.seqs = append(q.seqs, seq)
+	}
+	if q.open--; q.open <= 0 && q.drained != nil {
+		close(q.drained)
+		q.drained = nil
+	}
+	for !q.held && !q.sending && len(q.seqs) > 0 {
+		seqs := q.seqs
+		q.seqs, q.sending = nil, true
+		q.mu.Unlock()
+		send(seqs)
+		q.mu.Lock()
+		q.sending = false
+	}
+}
+
+// collect returns the queue, once the revocations since hold have completed or maxAckDelay has passed.
+func (q *ackQueue) collect() []uint64 {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.held && q.open > 0 {
+		drained := make(chan struct{})
+		q.drained = drained
+		q.mu.Unlock()
+		select {
+		case <-drained:
+		case <-time.After(maxAckDelay):
+		}
+		q.mu.Lock()
+	}
+	seqs := q.seqs
+	q.seqs, q.held, q.drained = nil, false, nil
+	return seqs
+}

@@ -1,0 +1,315 @@
+package caps
+
+import (
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+const (
+	// A directory is contended after maxStrikes changes that have revoked CapRead, until none comes for quietTime.
+	maxStrikes = 4
+	quietTime  = 500 * time.Millisecond
+	// maxExclHolders is how many sessions' caches a delegation is worth.
+	maxExclHolders = 256
+
+	fileCaps = wire.CapName | wire.CapAttrs
+)
+
+// directory is what the table knows of a directory besides its holdings.
+type directory struct {
+	covers uint64 // not below that of any holding
+
+	strikes    int       // see maxStrikes
+	lastWriter uint64    // session that made the most recent change
+	changed    time.Time // when it did
+	before     time.Time // last change by any other session
+}
+
+func (n *inode) directory() *directory {
+	if n.dir == nil {
+		n.dir = &directory{}
+	}
+	return n.dir
+}
+
+func (d *directory) recordChange(session uint64, now time.Time) {
+	if now.Sub(d.changed) >= quietTime {
+		d.strikes = 0
+	}
+	if d.lastWriter != session {
+		d.lastWriter, d.before = session, d.changed
+	}
+	d.changed = now
+}
+
+// isBusyFor reports whether another session has just changed the directory. d may be nil.
+func (d *directory) isBusyFor(session uint64, now time.Time) bool {
+	if d != nil && d.lastWriter == session {
+		return now.Sub(d.before) < quietTime
+	}
+	return d != nil && now.Sub(d.changed) < quietTime
+}
+
+func (d *directory) refusesRead(session uint64, now time.Time) bool {
+	return d.isBusyFor(session, now) && d.strikes >= maxStrikes
+}
+
+// changeID is the request ID of a command.
+type changeID struct{ session, seq uint64 }
+
+// change collects the revocations that one command causes.
+type change struct {
+	*Table
+	author uint64
+	now    time.Time
+	waits  []*Revocation
+}
+
+// Observe revokes the capabilities that conflict with a command. It must be called in log order, before the command's
+// result is delivered. The command's own session gets no revocation.
+func (t *Table) Observe(h *command.Header, touched []state.Modification, now time.Time) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	c := change{Table: t, author: h.Session, now: now}
+	for i := range touched { // first, because the removal of a name precedes the modification of its inode
+		t.version = touched[i].Version
+		c.recordImplied(&touched[i])
+	}
+	for i := range touched {
+		switch m := &touched[i]; {
+		case m.Returned:
+		case m.Name != "":
+			c.revokeEntry(m)
+		default:
+			c.revokeAttrs(m)
+		}
+	}
+	if len(c.waits) == 0 {
+		return
+	}
+	for _, m := range touched {
+		if m.Name != "" {
+			t.entries[m.Ino] = append(t.entries[m.Ino], entryChange{strings.Clone(m.Name), c.waits})
+		}
+	}
+	if id := (changeID{h.Session, h.Seq}); h.Session != 0 { // the leader's own commands do not wait
+		t.waits[id] = append(t.waits[id], c.waits...)
+	}
+}
+
+// entryChange is a change of a directory's entry that some sessions may not have seen yet.
+type entryChange struct {
+	name  string
+	waits []*Revocation // all that its command has caused
+}
+
+// awaitEarlier waits for the earlier changes of an entry of dir, or of all if name is empty. A session that has missed
+// one may hold nothing that conflicts with the next.
+func (c *change) awaitEarlier(dir posix.Ino, name string) {
+	for _, e := range c.pruneEntries(dir, c.now) {
+		for _, r := range e.waits {
+			if (name == "" || name == e.name) && r.holder.session != c.author && !slices.Contains(c.waits, r) {
+				c.await(r)
+			}
+		}
+	}
+}
+
+func (t *Table) pruneEntries(dir posix.Ino, now time.Time) []entryChange {
+	left := slices.DeleteFunc(t.entries[dir], func(e entryChange) bool { return haveEnded(e.waits, now) })
+	if len(left) > 0 {
+		t.entries[dir] = left
+	} else {
+		delete(t.entries, dir)
+	}
+	return left
+}
+
+func haveEnded(all []*Revocation, now time.Time) bool {
+	return !slices.ContainsFunc(all, func(r *Revocation) bool { return now.Before(r.deadline) && !r.IsDone() })
+}
+
+// recordImplied gives a holding of their own to the sessions that have cached an inode under a cover or a delegation,
+// if that no longer applies.
+func (c *change) recordImplied(m *state.Modification) {
+	if m.Returned {
+		o := c.findHolder(m.Holder, c.now)
+		c.add(o, m.Ino, wire.CapCache)
+		c.cover(o.held[m.Ino], m.Version)
+		return
+	}
+	if m.Holder != 0 && (m.Holder != c.author || m.Moved) {
+		c.add(c.findHolder(m.Holder, c.now), m.Ino, fileCaps)
+	}
+	if o := c.holders[c.author]; o != nil && o.isMount() && m.Holder == 0 {
+		switch {
+		case m.Name != "": // its kernel keeps the timeouts of what a rename moves here
+			c.add(o, m.Ino, wire.CapChildren)
+		case m.Previous == 0: // it may have been predicted under a delegation that was revoked
+			c.add(o, m.Ino, fileCaps)
+		}
+	}
+	dir := c.inodes[m.Parent]
+	if dir == nil || dir.dir == nil || m.Previous == 0 || m.Previous > dir.dir.covers {
+		return
+	}
+	for _, h := range dir.holdings {
+		if h.covers >= m.Previous && h.holder.session != m.Holder && !h.isVoid(c.now) {
+			c.add(h.holder, m.Ino, fileCaps)
+		}
+	}
+}
+
+// isVoid reports whether the session will drop all that it has cached under h before it uses its cache again.
+func (h *holding) isVoid(now time.Time) bool {
+	return h.findTaken(h.holder.reset) == wire.CapCache && !h.holder.hasLease(now)
+}
+
+// isEnding reports whether an outstanding revocation takes caps from h.
+func (h *holding) isEnding(caps wire.Caps) bool { return h.findTaken(h.pending).Has(caps) }
+
+// affects reports whether another session than the author holds any of caps through h.
+func (c *change) affects(h *holding, caps wire.Caps) bool {
+	return h.caps&caps != 0 && h.holder.session != c.author && !h.isVoid(c.now)
+}
+
+// revokeAttrs handles a change of an inode's attributes.
+func (c *change) revokeAttrs(m *state.Modification) {
+	n, take := c.inodes[m.Ino], wire.CapRead
+	if m.Auth {
+		take = wire.CapAttrs
+	}
+	if n == nil || n.readers == 0 && !m.Auth {
+		return
+	}
+	conflict := take
+	if m.Dir { // the listing remains valid
+		take = wire.CapAuth
+	}
+	for _, h := range n.holdings {
+		if !c.affects(h, conflict) {
+			continue
+		}
+		// A directory's pending revocation may have to wait for the kernel's timeouts.
+		if !h.isEnding(take) || h.pending.Take.Has(wire.CapChildren) {
+			c.revoke(h.holder, wire.Revocation{Ino: m.Ino, Take: take}, c.now)
+		}
+		c.await(h.pending)
+	}
+}
+
+// revokeEntry handles a change of a directory's entry.
+func (c *change) revokeEntry(m *state.Modification) {
+	c.awaitEarlier(m.Ino, m.Name)
+	entry, told := wire.Revocation{Ino: m.Ino, Name: m.Name}, map[*holder]bool{}
+	if child := c.inodes[m.Child]; child != nil {
+		for _, h := range child.holdings {
+			if c.affects(h, wire.CapName) {
+				told[h.holder] = true
+				c.await(c.revoke(h.holder, entry, c.now))
+			}
+		}
+	}
+	n := c.inodes[m.Ino]
+	if n == nil {
+		return
+	}
+	d, struck := n.directory(), false
+	d.recordChange(c.author, c.now)
+	for i := 0; n.readers > 0 && i < len(n.holdings); i++ {
+		h := n.holdings[i]
+		if !c.affects(h, wire.CapRead) || h.isEnding(wire.CapRead) && !h.holder.hasLease(c.now) {
+			continue
+		}
+		if struck = true; !told[h.holder] {
+			c.await(c.revoke(h.holder, entry, c.now))
+		}
+		if d.strikes >= maxStrikes-1 && !h.isEnding(wire.CapRead) {
+			c.revoke(h.holder, wire.Revocation{Ino: m.Ino, Take: wire.CapRead, Dir: true}, c.now)
+		}
+	}
+	if struck {
+		d.strikes++
+	}
+}
+
+func (c *change) await(r *Revocation) {
+	if c.now.Before(r.deadline) && !r.IsDone() {
+		c.waits = append(c.waits, r)
+	}
+}
+
+// Outstanding returns the revocations that must complete before the command with the given request ID is acknowledged.
+// A retry of the command gets the same, until [Table.Finish] is called.
+func (t *Table) Outstanding(session, seq uint64) []*Revocation {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.waits[changeID{session, seq}]
+}
+
+// Finish drops the record of a command whose revocations have completed.
+func (t *Table) Finish(session, seq uint64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	delete(t.waits, changeID{session, seq})
+}
+
+// OutstandingAt is like [Table.Outstanding] for a command that has found an entry and not changed it. Others must not
+// go on to see it as it was before.
+func (t *Table) OutstandingAt(session uint64, at command.At, now time.Time) []*Revocation {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	c := change{Table: t, author: session, now: now}
+	if at.Path != "" {
+		c.awaitEarlier(at.Dir, at.Path)
+	}
+	return c.waits
+}
+
+func (t *Table) pruneWaits(now time.Time) {
+	maps.DeleteFunc(t.waits, func(_ changeID, all []*Revocation) bool { return haveEnded(all, now) })
+	for dir := range t.entries {
+		t.pruneEntries(dir, now)
+	}
+}
+
+// ClearDirectory revokes what other sessions cache of dir and its files, so that it can be delegated to session. It
+// returns the revocations that must be acknowledged first, which include those that session has yet to receive, or
+// false if a delegation would not pay off.
+func (t *Table) ClearDirectory(session uint64, dir posix.Ino, now time.Time) (waits []*Revocation, ok bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	own, n := t.holders[session], t.inodes[dir]
+	if n == nil {
+		n = &inode{}
+	}
+	if own == nil || !own.hasLease(now) || now.Before(t.graceEnd) || n.dir.isBusyFor(session, now) ||
+		len(n.holdings) > maxExclHolders {
+		return nil, false
+	}
+	c := change{Table: t, author: session, now: now}
+	for _, r := range own.queue {
+		if r.Seq > own.received && r.ConcernsCache() {
+			c.waits = append(c.waits, r)
+		}
+	}
+	c.awaitEarlier(dir, "") // a file that has just been moved here is still cached under its former directory
+	const take = wire.CapAttrs | wire.CapChildren
+	for _, h := range n.holdings {
+		if !c.affects(h, take) {
+			continue
+		}
+		if !h.isEnding(take) {
+			t.revoke(h.holder, wire.Revocation{Ino: dir, Take: take}, now)
+		}
+		c.await(h.pending)
+	}
+	return c.waits, true
+}

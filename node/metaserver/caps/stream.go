@@ -1,0 +1,258 @@
+package caps
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+const (
+	// WriteTimeout is how long the holder of a write delegation may take to respond before it is fenced. Safety
+	// does not depend on it.
+	WriteTimeout = 4 * time.Second
+	// maxReturnTime is how long a mount that keeps renewing its lease may take to return a directory.
+	maxReturnTime = 15 * time.Second
+)
+
+// holder is a session with its holdings and its stream.
+type holder struct {
+	session  uint64
+	held     map[posix.Ino]*holding
+	known    time.Time // since when
+	heard    time.Time // last call, or end of one
+	leaseEnd time.Time // includes slack; zero unless the session is a mount
+
+	seq       uint64        // of the last revocation
+	queue     []*Revocation // unacknowledged, by ascending Seq
+	reset     *Revocation   // the one of them that revokes everything, or nil
+	urgent    uint64        // Seq of the last one that somebody may be waiting for
+	delivered uint64        // highest Seq that was sent
+	received  uint64        // highest Seq that the client's cache reflects
+	waiting   int           // calls in progress that wait for a revocation
+	wake      chan struct{} // closed when urgent rises
+}
+
+func (o *holder) isMount() bool { return !o.leaseEnd.IsZero() }
+
+func (o *holder) hasLease(now time.Time) bool { return now.Before(o.leaseEnd) }
+
+func (o *holder) markUrgent(seq uint64) {
+	o.urgent = max(o.urgent, seq)
+	close(o.wake)
+	o.wake = make(chan struct{})
+}
+
+// search returns the position of the first queued revocation that has at least the given number.
+func (o *holder) search(seq uint64) (i int, found bool) {
+	return slices.BinarySearchFunc(o.queue, seq, func(r *Revocation, seq uint64) int { return cmp.Compare(r.Seq, seq) })
+}
+
+// findHolder adds a session if necessary. That counts as a call, because it may have called the previous leader.
+func (t *Table) findHolder(session uint64, now time.Time) *holder {
+	o := t.holders[session]
+	if o == nil {
+		o = &holder{
+			session: session, held: map[posix.Ino]*holding{}, known: now, heard: now, seq: t.firstSeq,
+			wake: make(chan struct{}),
+		}
+		t.holders[session] = o
+	}
+	return o
+}
+
+// Revocation is a message in a session's stream.
+type Revocation struct {
+	wire.Revocation
+	Issued time.Time
+
+	holder   *holder
+	deadline time.Time // see Table.Deadline
+	done     chan struct{}
+}
+
+// Done returns a channel that is closed when the session has acknowledged r or ended.
+func (r *Revocation) Done() <-chan struct{} { return r.done }
+
+// IsDone reports whether the channel of Done is closed.
+func (r *Revocation) IsDone() bool {
+	select {
+	case <-r.done:
+		return true
+	default:
+		return false
+	}
+}
+
+// Deadline returns when to stop waiting for r. After that, the session does not use the revoked cache; a delegation
+// must be taken by force. The result can move ahead for as long as the session shows that it is returning one.
+func (t *Table) Deadline(r *Revocation) time.Time {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if r.Take != wire.CapExcl {
+		return r.deadline
+	}
+	o := r.holder
+	leaseEnd := slices.MaxFunc([]time.Time{o.leaseEnd, o.known.Add(t.lease + slack)}, time.Time.Compare)
+	return slices.MinFunc([]time.Time{leaseEnd, r.deadline}, time.Time.Compare)
+}
+
+func (o *holder) push(what wire.Revocation, now, deadline time.Time) *Revocation {
+	o.seq++
+	what.Seq = o.seq
+	r := &Revocation{Revocation: what, Issued: now, holder: o, deadline: deadline, done: make(chan struct{})}
+	if o.queue = append(o.queue, r); now.Before(deadline) || !what.ConcernsCache() {
+		o.markUrgent(r.Seq)
+	}
+	return r
+}
+
+// revoke queues a revocation of a session's cache. Only the current lease can outlast it, since the next comes with it.
+func (t *Table) revoke(o *holder, what wire.Revocation, now time.Time) *Revocation {
+	if len(o.queue) >= maxQueued {
+		t.revokeAll(o, now)
+	}
+	r := o.push(what, now, o.leaseEnd)
+	if what.Take != 0 {
+		t.edit(o, what.Ino, func(h *holding) { h.pending = r })
+	}
+	return r
+}
+
+func (t *Table) revokeAll(o *holder, now time.Time) {
+	if o.reset == nil && o.isMount() {
+		o.reset = o.push(wire.Revocation{Take: wire.CapCache}, now, o.leaseEnd)
+		t.resets++
+	}
+}
+
+// RevokeExcl asks a session to return its delegation of dir, unless that is in progress.
+func (t *Table) RevokeExcl(session uint64, dir posix.Ino, now time.Time) *Revocation {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	o := t.findHolder(session, now)
+	for _, r := range o.queue {
+		if r.Ino == dir && r.Take == wire.CapExcl && now.Before(r.deadline) {
+			return r
+		}
+	}
+	return o.push(wire.Revocation{Ino: dir, Take: wire.CapExcl}, now, now.Add(t.lease+maxReturnTime))
+}
+
+// RevokeWrite queues a revocation of a write delegation. Callers share an equal one that has not been delivered yet,
+// and inherit the deadline of one that is still unacknowledged.
+func (t *Table) RevokeWrite(session uint64, want wire.Revocation, now time.Time) *Revocation {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	o, deadline := t.findHolder(session, now), now.Add(WriteTimeout)
+	if o.waiting == 0 && now.Sub(o.heard) > WriteTimeout {
+		deadline = now // it is gone: do not wait again for each of its files
+	}
+	for _, r := range o.queue {
+		if want.Seq = r.Seq; r.Revocation != want {
+			continue
+		}
+		if r.Seq > o.delivered {
+			return r
+		}
+		if r.deadline.Before(deadline) {
+			deadline = r.deadline
+		}
+	}
+	return o.push(want, now, deadline)
+}
+
+// Ack applies what a session has to say about earlier revocations.
+func (t *Table) Ack(r *wire.StreamRequest, now time.Time) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	o := t.findHolder(r.Session, now)
+	o.heard, o.received = now, max(o.received, r.After)
+	for _, seq := range r.Acks {
+		if i, found := o.search(seq); found && !o.queue[i].IsDone() {
+			t.complete(o.queue[i])
+		}
+	}
+	o.queue = slices.DeleteFunc(o.queue, (*Revocation).IsDone)
+	for _, c := range o.queue {
+		if c.Ino == r.Flushing && c.Grant != 0 && !c.Lost { // a lost writer is not fenced when it times out
+			c.deadline = now.Add(WriteTimeout)
+		}
+	}
+}
+
+// complete removes the bits that r takes, unless they have been granted again.
+func (t *Table) complete(r *Revocation) {
+	defer close(r.done)
+	o := r.holder
+	take := func(h *holding) {
+		if h.pending == r {
+			h.pending = nil
+		}
+		if h.caps &^= h.findTaken(r); !h.caps.Has(wire.CapChildren) {
+			h.covers = 0
+		}
+	}
+	switch {
+	case r == o.reset:
+		for ino := range o.held {
+			t.edit(o, ino, take)
+		}
+		o.reset = nil
+		t.resets--
+	case r.ConcernsCache() && o.held[r.Ino] != nil:
+		t.edit(o, r.Ino, take)
+	}
+}
+
+// BeginWait returns a channel that is closed once a session has an urgent revocation with a number above after. The
+// caller must call end when it stops waiting.
+func (t *Table) BeginWait(session, after uint64, now time.Time) (urgent <-chan struct{}, end func(now time.Time)) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	o := t.findHolder(session, now)
+	if urgent = o.wake; o.urgent > after {
+		o.markUrgent(o.urgent)
+	}
+	o.waiting++
+	return urgent, func(now time.Time) {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		o.waiting, o.heard = o.waiting-1, now
+	}
+}
+
+// Receive returns a session's unacknowledged revocations with numbers above after, or the first of them.
+func (t *Table) Receive(session, after uint64, now time.Time) []wire.Revocation {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	page, _ := t.findHolder(session, now).receive(after)
+	return page
+}
+
+// Renew is like Receive, but also starts a new lease if it returns all revocations. The caller must have confirmed,
+// after the request arrived, that no later term has begun.
+func (t *Table) Renew(session, after uint64, now time.Time) (page []wire.Revocation, all bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	o := t.findHolder(session, now)
+	o.heard, o.received = now, max(o.received, after)
+	if page, all = o.receive(after); all && t.lease > 0 {
+		o.leaseEnd, t.leased = now.Add(t.lease+slack), true
+	}
+	return page, all
+}
+
+func (o *holder) receive(after uint64) (page []wire.Revocation, all bool) {
+	first, _ := o.search(after + 1)
+	rest := o.queue[first:]
+	for _, r := range rest[:min(len(rest), wire.MaxRevocations)] {
+		page, o.delivered = append(page, r.Revocation), max(o.delivered, r.Seq)
+	}
+	if all = len(page) == len(rest); !all {
+		o.markUrgent(rest[len(rest)-1].Seq)
+	}
+	return page, all
+}

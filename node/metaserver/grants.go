@@ -1,0 +1,156 @@
+package metaserver
+
+import (
+	"context"
+	"slices"
+	"syscall"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/metadata"
+	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/node/metaserver/caps"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// granter grants capabilities on what one request has read. Each grant is recorded first and then checked against
+// the state, so that a concurrent change either finds the record or voids the grant.
+type granter struct {
+	table   *caps.Table
+	state   *state.State
+	scope   *scope // nil unless the credential is restricted
+	session uint64
+	now     time.Time
+}
+
+// withGranter calls fn, and reports whether its grants are valid.
+func (l *leader) withGranter(ctx context.Context, session uint64, fn func(*granter)) bool {
+	err := l.cfg.Meta.View(ctx, metadata.Local, func(s *state.State) error {
+		g := granter{table: l.caps, state: s, session: session, now: time.Now()}
+		if id := rpc.PeerOf(ctx).Identity; id.IsRestricted() {
+			g.scope = l.newScope(s, id)
+		}
+		fn(&g)
+		return nil
+	})
+	return err == nil && l.term.Check() == nil
+}
+
+// findAllowed returns the capabilities on a that conflict with no delegation.
+func (g *granter) findAllowed(a *posix.Attr) wire.Caps {
+	switch right := g.state.FindCacheRight(g.session, a); {
+	case right == state.CacheNone:
+		return 0
+	case a.Mode.IsDir() && g.scope != nil && !g.scope.mayList(a.Ino): // revocations would reveal its entries
+		return wire.CapName | wire.CapAuth
+	case a.Mode.IsRegular() && a.Mode&(syscall.S_ISUID|syscall.S_ISGID) != 0: // the mount's own writes clear these
+		return wire.CapName
+	case right == state.CacheAuth:
+		return wire.CapName | wire.CapAuth
+	}
+	return wire.CapCache
+}
+
+// grant returns the part of want that the session gets on a.
+func (g *granter) grant(a *posix.Attr, want wire.Caps) wire.Caps {
+	if want &= g.findAllowed(a); want == 0 || a.Nlink == 0 {
+		return 0
+	}
+	if a.Parent != 0 && g.table.Grant(g.session, a.Parent, wire.CapChildren, g.now) == 0 {
+		return 0
+	}
+	return g.table.Grant(g.session, a.Ino, want, g.now) & g.findAllowed(a)
+}
+
+// grantDir is like grant for a directory whose attributes are not returned.
+func (g *granter) grantDir(dir posix.Ino, want wire.Caps) wire.Caps {
+	a := findInode(g.state, dir).Attr
+	return g.grant(&a, want)
+}
+
+// grantLookup returns the capabilities on the result of r. a is zero if the name does not exist; CapName then
+// says that this may be cached.
+func (g *granter) grantLookup(r *wire.LookupRequest, a *posix.Attr) (got wire.Caps) {
+	const absent = wire.CapChildren | wire.CapRead
+	switch {
+	case a.Ino == 0 && g.grantDir(r.At.Dir, absent) == absent:
+		got = wire.CapName
+	case a.Ino == 0:
+		return 0
+	case r.At.Path != "" && g.grantDir(r.At.Dir, wire.CapChildren) != 0:
+		got = g.grant(a, wire.CapName|wire.CapAttrs)
+	default:
+		got = g.grant(a, wire.CapAttrs)
+	}
+	now, errno := g.state.Lookup(r.At, r.NoFollow, &r.Cred, r.Access)
+	if now.Attr.Ino != a.Ino || a.Ino == 0 && errno != syscall.ENOENT {
+		return 0
+	}
+	return confirm(got, a, &now.Attr)
+}
+
+// confirm returns what remains of the capabilities on a, given a later read of the same inode.
+func confirm(got wire.Caps, a, now *posix.Attr) wire.Caps {
+	if now.Version != a.Version || now.Writing != a.Writing {
+		return got & wire.CapName
+	}
+	return got
+}
+
+// grantPage sets the capabilities of a listing, and marks the attributes that may be out of date.
+func (g *granter) grantPage(r *wire.ReadDirRequest, reply *wire.ReadDirReply) {
+	reply.DirCaps = g.grantDir(r.Dir, wire.CapChildren|wire.CapRead)
+	covered := reply.DirCaps != 0 && r.Attrs && g.table.Cover(g.session, r.Dir, g.state.Version())
+	for i := range reply.Attrs {
+		a := &reply.Attrs[i]
+		if covered && a.Parent == r.Dir {
+			reply.Caps[i] = g.findAllowed(a) &^ wire.CapChildren
+		} else if covered {
+			reply.Caps[i] = g.grant(a, wire.CapName|wire.CapAttrs)
+		}
+		if !reply.Caps[i].Has(wire.CapAttrs) && g.state.FindCacheRight(g.session, a) < state.CacheShared {
+			a.Writing = true
+		}
+	}
+	now, errno := g.state.ReadDir(r.Dir, &r.Cred, r.After, r.Limit, r.Attrs)
+	if errno != 0 || !slices.Equal(now.Entries, reply.Entries) || now.End != reply.End || now.Parent != reply.Parent {
+		withdrawPage(reply)
+		return
+	}
+	for i := range reply.Attrs {
+		reply.Caps[i] = confirm(reply.Caps[i], &reply.Attrs[i], &now.Attrs[i])
+	}
+}
+
+func withdrawPage(reply *wire.ReadDirReply) {
+	reply.DirCaps = 0
+	clear(reply.Caps)
+	for i := range reply.Attrs {
+		reply.Attrs[i].Writing = reply.Attrs[i].Writing || reply.Attrs[i].Mode.IsDir() // it may be delegated
+	}
+}
+
+// lookUpAffected returns what a mount would otherwise have to fetch after e; see [wire.MutateReply].
+func (l *leader) lookUpAffected(ctx context.Context, e *command.Entry) (all []wire.LookupReply) {
+	affected := wire.ListAffected(e.Cmd)
+	if affected == nil || !l.caps.HasLease(e.Session, time.Now()) {
+		return nil
+	}
+	valid := l.withGranter(ctx, e.Session, func(g *granter) {
+		for _, at := range affected {
+			found, errno := g.state.Lookup(at, true, &e.Cred, 0)
+			r := wire.LookupReply{Attr: found.Attr, Layout: found.Layout, Link: found.Link, Term: l.term.Number()}
+			if errno == 0 {
+				r.Caps = g.grantLookup(&wire.LookupRequest{At: at, NoFollow: true, Cred: e.Cred}, &r.Attr)
+			}
+			r.Epoch = l.cfg.Meta.Map().Epoch
+			all = append(all, r)
+		}
+	})
+	if !valid {
+		return nil
+	}
+	return all
+}

@@ -1,0 +1,173 @@
+package metaserver
+
+import (
+	"context"
+	"syscall"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/metadata"
+	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/node/metaserver/caps"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// maxStreamWait is how long a call waits for a revocation, and so the interval of an idle mount's requests.
+const maxStreamWait = 5 * time.Second
+
+// hasMounts reports whether any session may use capabilities; see [command.MountOwner].
+func hasMounts(s *state.State) (found bool) {
+	s.ScanLocks(posix.RootIno, func(l state.SessionLock) { found = found || l.Owner == command.MountOwner })
+	return found
+}
+
+// stream takes a session's acknowledgments, and waits for its next revocations.
+func (l *leader) stream(ctx context.Context, r *wire.StreamRequest) (*wire.StreamReply, error) {
+	if err := l.checkSession(r.Session); err != nil {
+		return nil, err
+	}
+	l.sessions.touch(r.Session, time.Now())
+	l.caps.Ack(r, time.Now())
+	if !r.Wait {
+		return new(l.newStreamReply()), nil
+	}
+	if r.Term == l.term.Number() {
+		urgent, end := l.caps.BeginWait(r.Session, r.After, time.Now())
+		defer func() { end(time.Now()) }()
+		timeout := time.NewTimer(min(maxStreamWait, l.cfg.SessionTimeout/3))
+		defer timeout.Stop()
+		select {
+		case <-urgent:
+		case <-timeout.C:
+		case <-l.term.Context().Done():
+			return nil, wire.NotLeader("")
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+	}
+	reply := l.newStreamReply()
+	reply.Revocations = l.caps.Receive(r.Session, r.After, time.Now())
+	return &reply, l.hideNames(ctx, reply.Revocations)
+}
+
+func (l *leader) newStreamReply() wire.StreamReply {
+	return wire.StreamReply{
+		Term: l.term.Number(), TTLMs: uint32(l.cfg.SessionTimeout.Milliseconds()), Epoch: l.cfg.Meta.Map().Epoch,
+	}
+}
+
+// keepAlive renews a session and, for a mount, the lease on its cache.
+func (l *leader) keepAlive(ctx context.Context, r *wire.KeepAliveRequest) (*wire.KeepAliveReply, error) {
+	if err := l.checkSession(r.Session); err != nil {
+		return nil, err
+	}
+	l.sessions.touch(r.Session, time.Now())
+	reply := &wire.KeepAliveReply{StreamReply: l.newStreamReply()}
+	if r.Lease { // first, because the handler runs again if this would block
+		if err := l.term.Read(ctx, func(*state.State) syscall.Errno { return 0 }); err != nil {
+			return nil, err
+		}
+		reply.Revocations, reply.Current = l.caps.Renew(r.Session, r.After, time.Now())
+		reply.LeaseMs = uint32(l.caps.Lease().Milliseconds())
+	}
+	l.caps.UpdateOpens(r, time.Now())
+	if r.Term == l.term.Number() { // a client resends its open files when it learns of the term
+		l.sessions.markReported(r.Session)
+	}
+	reply.Limits = l.recordUsage(ctx, r)
+	if err := l.hideNames(ctx, reply.Revocations); err != nil {
+		return nil, err
+	}
+	return reply, l.cfg.Meta.View(ctx, metadata.Local, func(s *state.State) error {
+		reply.Quotas = findQuotaState(s, r)
+		return nil
+	})
+}
+
+// awaitRevocations waits until no other mount can serve what the applied command e has made stale. It reports whether
+// any had cached that.
+func (l *leader) awaitRevocations(ctx context.Context, e *command.Entry, res *command.Result) (revoked bool, _ error) {
+	outstanding := l.caps.Outstanding(e.Session, e.Seq)
+	// If the term has ended, the list may be incomplete. The client's retry is deduplicated and
+	// waits at the next leader.
+	if err := l.term.Check(); err != nil {
+		return false, err
+	}
+	switch e.Cmd.(type) {
+	case *command.SessionOpen, *command.SessionEnd, *command.ReportWrites, *command.ReclaimLocks, *command.ReserveInos:
+		return false, nil // a write delegation has already revoked what its reports change
+	case *command.AcquireWrite:
+		if res.Grant.ID != res.Grant.Since {
+			return false, nil // likewise for its extension
+		}
+	}
+	if err := l.awaitAll(ctx, outstanding); err != nil {
+		return false, err
+	}
+	if revoked = len(outstanding) > 0; revoked {
+		l.caps.Finish(e.Session, e.Seq)
+	}
+	if e.Cmd.Kind() == command.KindBatch {
+		return revoked, nil // earlier leaders have granted nothing that a delegation covers
+	}
+	return revoked, waitUntil(ctx, nil, l.caps.GraceEnd())
+}
+
+// awaitEntries waits until all mounts see the entries that e has found as they are. Whoever loses a race to create a
+// name may then tell others that it exists.
+func (l *leader) awaitEntries(ctx context.Context, e *command.Entry) error {
+	for _, at := range command.Paths(e.Cmd) {
+		if err := l.awaitAll(ctx, l.caps.OutstandingAt(e.Session, at, time.Now())); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (l *leader) awaitAll(ctx context.Context, all []*caps.Revocation) error {
+	for _, r := range all {
+		if err := waitUntil(ctx, r.Done(), l.caps.Deadline(r)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// awaitReturn waits for the revocation of a delegation, and reports whether its holder has responded in time. If
+// isStuck is not nil and returns true, it does not wait for a long flush.
+func (l *leader) awaitReturn(ctx context.Context, r *caps.Revocation, isStuck func() bool) (responsive bool, _ error) {
+	for !r.IsDone() {
+		deadline := l.caps.Deadline(r)
+		left, flushing := time.Until(deadline), deadline.Sub(r.Issued) > caps.WriteTimeout
+		if left <= 0 || flushing && isStuck != nil && isStuck() {
+			return left > 0, nil
+		}
+		if err := waitUntil(ctx, r.Done(), time.Now().Add(min(left, caps.WriteTimeout/8))); err != nil {
+			return false, err
+		}
+	}
+	return true, nil
+}
+
+// waitUntil waits until done is closed or end has passed. It returns a transient error if ctx is
+// canceled first, or the error of [rpc.Park].
+func waitUntil(ctx context.Context, done <-chan struct{}, end time.Time) error {
+	remaining := time.Until(end)
+	if remaining <= 0 {
+		return nil
+	}
+	if err := rpc.Park(ctx); err != nil {
+		return err
+	}
+	t := time.NewTimer(remaining)
+	defer t.Stop()
+	select {
+	case <-done:
+	case <-t.C:
+	case <-ctx.Done():
+		return wire.Busy("waiting for an unresponsive mount to acknowledge a revocation")
+	}
+	return nil
+}

@@ -1,0 +1,130 @@
+package wire
+
+import (
+	"strings"
+
+	"github.com/benchfs/benchfs/internal/base/codec"
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/internal/model/posix"
+)
+
+// Stream delivers a session's revocations and takes their acknowledgments. It also renews the session.
+var Stream = Method[StreamRequest, StreamReply]{ID: 0x0108, Name: "meta.stream", Idempotent: true}
+
+// Caps is a set of rights of one session on one inode. See docs/decisions/0040-capabilities.md.
+type Caps uint8
+
+// Capability bits.
+const (
+	CapOpen     Caps = 1 << iota // use it after its last link is gone
+	CapName                      // cache the names that lead to it
+	CapAuth                      // cache its mode, owner and extended attributes
+	CapRead                      // cache its size and times, and a directory's listing and absent names
+	CapChildren                  // of a directory: cache any of its entries or files
+	CapWrite                     // of a file: a [command.Grant]
+	CapExcl                      // of a directory: a delegation from [command.Delegate]
+
+	CapAttrs = CapAuth | CapRead                // cache all attributes
+	CapCache = CapName | CapAttrs | CapChildren // everything that allows caching
+)
+
+// Has reports whether c includes all of want.
+func (c Caps) Has(want Caps) bool { return c&want == want }
+
+// Revocation makes a session drop the cached attributes of Ino and, if Name is set, that entry of the directory.
+type Revocation struct {
+	Seq  uint64    // increases within a session's stream, also across terms
+	Ino  posix.Ino // 0 stands for all
+	Name string
+	Take Caps // the session must also stop using these
+	Dir  bool // with CapRead in Take: Ino is a directory
+
+	// Grant, if nonzero, is the ID of a write delegation, and nothing is dropped. The session commits a write
+	// report before it acknowledges, and may keep the delegation unless Take has CapWrite.
+	Grant uint64
+	Lost  bool // a power failure has already ended that delegation
+}
+
+// ConcernsCache reports whether m revokes anything else than a delegation.
+func (m *Revocation) ConcernsCache() bool { return m.Grant == 0 && m.Take != CapExcl }
+
+// Code implements [codec.Message].
+func (m *Revocation) Code(c *codec.Coder) {
+	codec.Uint(c, &m.Seq)
+	codec.Uint(c, &m.Ino)
+	c.String(&m.Name)
+	codec.Uint(c, &m.Take)
+	codec.Uint(c, &m.Grant)
+	c.Bits(&m.Dir, &m.Lost)
+}
+
+// MaxRevocations is the number of revocations that fit a reply even if their names are long.
+const MaxRevocations = 2048
+
+// StreamRequest asks for the unacknowledged revocations that follow After.
+type StreamRequest struct {
+	Session, After uint64
+	Term           uint64    // the latest that the client knows
+	Acks           []uint64  // revocations that have been completed
+	Flushing       posix.Ino // restarts the timeout of the revocations of this file, whose buffer is being flushed
+	// Wait lets the leader hold the reply for some seconds, unless it has an urgent revocation or another Term.
+	// Without it, the reply has no revocations.
+	Wait bool
+}
+
+// Code implements [codec.Message].
+func (m *StreamRequest) Code(c *codec.Coder) {
+	codec.Uint(c, &m.Session)
+	codec.Uint(c, &m.After)
+	codec.Uint(c, &m.Term)
+	codec.Slice(c, &m.Acks, codec.Uint)
+	codec.Uint(c, &m.Flushing)
+	c.Bool(&m.Wait)
+}
+
+// StreamReply confirms that a session is alive.
+type StreamReply struct {
+	Term        uint64
+	TTLMs       uint32          // the session lasts this many milliseconds from when the request was sent
+	Epoch       placement.Epoch // of the leader's cluster map
+	Revocations []Revocation    // by ascending Seq
+}
+
+// Code implements [codec.Message].
+func (m *StreamReply) Code(c *codec.Coder) {
+	codec.Uint(c, &m.Term)
+	codec.Uint(c, &m.TTLMs)
+	codec.Uint(c, &m.Epoch)
+	codec.Messages(c, &m.Revocations)
+}
+
+// MutateReply is the result of a command, and what a mount may cache after it.
+type MutateReply struct {
+	command.Result
+	Lookups []LookupReply // empty, or one for each element of [ListAffected]
+	Revoked bool          // another session had cached what the command has changed
+}
+
+// Code implements [codec.Message].
+func (m *MutateReply) Code(c *codec.Coder) {
+	m.Result.Code(c)
+	codec.Messages(c, &m.Lookups)
+	c.Bool(&m.Revoked)
+}
+
+// ListAffected returns the inodes and the single names that a system call's command refers to.
+func ListAffected(cmd command.Command) (all []command.At) {
+	if k := cmd.Kind(); k == command.KindBatch || k == command.KindDelegate {
+		return nil
+	}
+	for _, at := range command.Paths(cmd) {
+		if strings.Contains(at.Path, "/") || at.Path == "." || at.Path == ".." {
+			return nil
+		}
+		if all = append(all, command.At{Dir: at.Dir, Root: at.Root}); at.Path != "" {
+			all = append(all, at)
+		}
+	}
+	return all
+}
