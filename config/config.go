@@ -133,7 +133,7 @@ type Cache struct {
 	ChunkCacheMB         int `toml:"chunk_cache_mb" effect:"live,node"` // MiB
 	// A CacheTTLSecs of 0 revalidates every lookup.
 	CacheTTLSecs  int `toml:"cache_ttl_secs" effect:"live,node" needs:"cache.metadata_cache_entries"`
-	LeaseSecs     int `toml:"lease_secs" effect:"restart,cluster"`   // 0 disables mount leases
+	LeaseSecs     int `toml:"lease_secs" effect:"restart,cluster"`   // 0 disables mounts' caches
 	PebbleCacheMB int `toml:"pebble_cache_mb" effect:"restart,node"` // MiB
 }
 

@@ -2,8 +2,6 @@ package volume
 
 import (
 	"context"
-	"fmt"
-	"syscall"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -15,15 +13,6 @@ import (
 // maxRecallDelay is how long a recall waits for the remaining parts of an append. It is well below the
 // time after which the leader revokes the delegation.
 const maxRecallDelay = 2 * time.Second
-
-var errAppendOvertaken = fmt.Errorf("%w: another client changed the file's size between two parts of an append",
-	syscall.EIO)
-
-// AppendPart places an append within a write(2) that FUSE has split. The zero value is a whole call.
-type AppendPart struct {
-	After int64 // byte offset at which the previous part ended, or 0 if there is none or it is unknown
-	Rest  int64 // bytes that may follow; a delegation cannot be extended while it is being recalled
-}
 
 // splitAppend is an append whose remaining parts may still arrive.
 type splitAppend struct {
@@ -96,39 +85,19 @@ func (v *Volume) EndAppend(ino posix.Ino) {
 	}
 }
 
-// IsContended reports whether another client may be writing to the file.
-func (h *Handle) IsContended() bool {
-	w := h.binding.Load().w
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.isContendedLocked()
-}
-
-// OwnsEOF reports whether the file ends at byte offset off, and no other client may be writing to it.
-func (h *Handle) OwnsEOF(off int64) bool {
-	w := h.binding.Load().w
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return !w.isContendedLocked() && w.eofLocked() == off
-}
-
-func (w *writer) isContendedLocked() bool {
-	return !w.grant.Exclusive || w.grant.ID <= w.returned || w.mayHavePeers.Load()
-}
-
 func (w *writer) setAppendRest(n int64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.appendRest = n
 }
 
-// AppendAndAnnounce is like Append with the flags of [Handle.WriteWithFlags]. It fails with EIO if p would not
-// directly follow the previous part. Calls for one file must not overlap.
-func (h *Handle) AppendAndAnnounce(ctx context.Context, flag int, p []byte, part AppendPart) (int64, int, error) {
+// AppendWithFlags is like Append with the flags of [Handle.WriteWithFlags]. If FUSE may have split the call, rest bounds
+// the bytes that follow p; the file then stays exclusive until a part without a rest. Calls for one file must not overlap.
+func (h *Handle) AppendWithFlags(ctx context.Context, flag int, p []byte, rest int64) (int64, int, error) {
 	w := h.binding.Load().w
-	w.setAppendRest(part.Rest)
+	w.setAppendRest(rest)
 	defer w.finishPart()
-	return h.append(ctx, flag, p, part)
+	return h.append(ctx, flag, p, rest == 0)
 }
 
 // A client keeps sharing a file's end until it has made minAlone appends, and contestTime has passed, without another

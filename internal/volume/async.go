@@ -51,7 +51,7 @@ func (v *Volume) CreateAsync(
 	if !ok {
 		return nil, Lease{}
 	}
-	h := v.newHandle(ctx, cred, flag, r.account)
+	h := v.newHandle(cred, flag, r.account)
 	h.attr, h.created, h.pending = r.Attr, true, r.pending
 	h.f = v.inodes.get(r.writer.file, &r.Attr)
 	h.binding.Store(&binding{s: r.s, w: r.writer})

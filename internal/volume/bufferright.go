@@ -95,7 +95,6 @@ func (w *writer) requestBufferRight(ctx context.Context, off int64) {
 	if err != nil || r.recalls != recalls || reply.Since != w.grant.Since || reply.Writers {
 		return
 	}
-	w.mayHavePeers.Store(false)
 	if r.scope, r.asOf = bufferAll, start; reply.Readers {
 		r.scope = bufferGrowth
 	}

@@ -46,7 +46,7 @@ func withMounts(t *testing.T, test func(t *testing.T, node *simulate.Node, a, b 
 		defer b.Close()
 		for _, v := range []*volume.Volume{a, b} {
 			v.EnableWriteBack()
-			v.EnableLeases(func(posix.Ino, string) {})
+			v.EnableLeases(func(posix.Ino, string) {}, false)
 		}
 		time.Sleep(15 * time.Second) // until the new leader knows all open files
 		test(t, c.Nodes[0], a, b)

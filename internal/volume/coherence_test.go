@@ -45,10 +45,9 @@ func newMount(t *testing.T, c *simulate.Cluster, name string, exact bool) *mount
 	m.Volume, err = volume.Dial(t.Context(),
 		volume.Config{Servers: c.Addrs(), Transport: c.Net.Node(name), Registerer: m.metrics, NoAtime: true})
 	must(t, err)
-	if m.EnableWriteBack(); exact {
-		m.EnableExactAttrs()
-	}
-	m.EnableLeases(func(ino posix.Ino, name string) { m.forget(command.At{Dir: ino}, command.At{Dir: ino, Path: name}) })
+	m.EnableWriteBack()
+	invalidate := func(ino posix.Ino, name string) { m.forget(command.At{Dir: ino}, command.At{Dir: ino, Path: name}) }
+	m.EnableLeases(invalidate, exact)
 	return m
 }
 

@@ -30,7 +30,6 @@ type Handle struct {
 	cred    *posix.Cred             // of the opener
 	flag    int                     // as passed to open(2)
 	account *account                // charged for the handle's calls
-	opener  Caller                  // may be nil
 
 	pending    pendingOp     // set if the file was created asynchronously
 	lastRead   atomic.Uint64 // inode.changes at the last read, plus one
@@ -51,7 +50,7 @@ func (v *Volume) Open(
 	}
 	defer func() { b.end(0, 0, err) }()
 	err = v.withSession(ctx, func(s *session) error {
-		h = v.newHandle(ctx, cred, flag, b.account)
+		h = v.newHandle(cred, flag, b.account)
 		if flag&(os.O_CREATE|os.O_TRUNC) != 0 {
 			if err := s.checkLocks(ctx, nil); err != nil {
 				return err
@@ -75,8 +74,8 @@ func (v *Volume) Open(
 	return h, nil
 }
 
-func (v *Volume) newHandle(ctx context.Context, cred *posix.Cred, flag int, a *account) *Handle {
-	return &Handle{v: v, cred: cred, flag: flag, account: a, opener: callerOf(ctx)}
+func (v *Volume) newHandle(cred *posix.Cred, flag int, a *account) *Handle {
+	return &Handle{v: v, cred: cred, flag: flag, account: a}
 }
 
 func (h *Handle) readable() bool { return h.flag&syscall.O_ACCMODE != os.O_WRONLY }
@@ -375,7 +374,7 @@ func (h *Handle) WriteAt(ctx context.Context, p []byte, off int64) (n int, err e
 // and pwritev2(2) can override the flags given at open.
 func (h *Handle) WriteWithFlags(ctx context.Context, flag int, p []byte, off int64) (n int, err error) {
 	if flag&os.O_APPEND != 0 {
-		_, n, err = h.append(ctx, flag, p, AppendPart{})
+		_, n, err = h.append(ctx, flag, p, true)
 		return n, err
 	}
 	return h.writeInOrder(ctx, flag, p, off, nil)
@@ -496,12 +495,11 @@ func (h *Handle) killPrivileges(ctx context.Context, s *session, cred *posix.Cre
 // its offset. If it is refused, the file is unchanged. If it times out or this client dies, p is
 // appended either whole or not at all.
 func (h *Handle) Append(ctx context.Context, p []byte) (off int64, n int, err error) {
-	return h.append(ctx, h.flag, p, AppendPart{})
+	return h.append(ctx, h.flag, p, true)
 }
 
-// append refuses to write anywhere but at offset part.After, unless that is 0.
-func (h *Handle) append(ctx context.Context, flag int, p []byte, part AppendPart) (off int64, n int, err error) {
-	after := part.After
+// append shares the end of the file with other clients if p is a whole call.
+func (h *Handle) append(ctx context.Context, flag int, p []byte, whole bool) (off int64, n int, err error) {
 	if err := h.checkOpen(h.writable()); err != nil || len(p) == 0 { // does not wait for a pending create
 		return 0, 0, err
 	}
@@ -514,7 +512,7 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte, part AppendPart
 	}
 	defer func() { b.end(0, n, err) }()
 	buffer, err := h.prepareBuffering(ctx, flag, func(m *mutation) bool {
-		if (after == 0 || m.eof == after) && h.bufferWrite(ctx, m, p, m.eof, true) {
+		if h.bufferWrite(ctx, m, p, m.eof, true) {
 			off, n = m.eof, len(p)
 		}
 		return n > 0
@@ -522,15 +520,12 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte, part AppendPart
 	if err != nil {
 		return 0, 0, err
 	}
-	need := command.AcquireWrite{Append: int64(len(p)), Share: part == AppendPart{}}
+	need := command.AcquireWrite{Append: int64(len(p)), Share: whole}
 	store := func(m *mutation) (err error) {
 		if err := h.takeWriteError(); err != nil {
 			return err
 		}
 		m.sync = flag&syscall.O_DSYNC != 0
-		if after != 0 && m.eof != after {
-			return errAppendOvertaken
-		}
 		if off, err = m.append(ctx, h.f, p); err != nil {
 			return err // the abort or size recovery discards any stored pieces
 		}

@@ -214,7 +214,8 @@ func (t *lockTable) describe(ids map[*Handle]uint64) (all []ownerState, _ error)
 				return nil, errBusy
 			}
 			all = append(all, ownerState{
-				id: id, handle: handle, held: o.held, pid: o.pid, since: o.since, closing: !o.closedAt.IsZero(),
+				id: id, handle: handle, held: o.held, pid: o.pid, uid: o.uid, since: o.since,
+				closing: !o.closedAt.IsZero(),
 			})
 		}
 	}
@@ -254,7 +255,6 @@ func (v *Volume) Restore(st *State) (handles map[uint64]*Handle, start func(), e
 	for _, saved := range st.writers {
 		w := newWriter(s, file{ino: saved.ino, layout: saved.layout}, 0)
 		w.replicas, w.refs, w.closes = saved.replicas, saved.refs, saved.closes
-		w.mayHavePeers.Store(true)
 		s.writers.open[w.ino] = w
 	}
 	handles = map[uint64]*Handle{}
@@ -271,6 +271,7 @@ func (v *Volume) Restore(st *State) (handles map[uint64]*Handle, start func(), e
 		}
 		o := v.locks.addOwner(saved.id.unlockAll(h.Ino()))
 		o.handle, o.held, o.pid, o.since, o.sessions = h, saved.held, saved.pid, saved.since, []uint64{s.id}
+		o.uid = saved.uid
 		if saved.closing {
 			o.closedAt = time.Now()
 		}
@@ -308,9 +309,3 @@ func (s *session) restoreHandle(st *handleState) *Handle {
 	}
 	return h
 }
-
-// Opener returns the caller that opened the file, or nil.
-func (h *Handle) Opener() Caller { return h.opener }
-
-// SetOpener sets the opener of a handle from [Volume.Restore], before it is used.
-func (h *Handle) SetOpener(c Caller) { h.opener = c }

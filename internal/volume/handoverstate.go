@@ -98,6 +98,7 @@ type ownerState struct {
 	handle  uint64
 	held    []lockRange
 	pid     uint32
+	uid     uint32
 	since   uint64
 	closing bool
 }
@@ -111,5 +112,6 @@ func (s *ownerState) Code(c *codec.Coder) {
 		codec.Int(c, &r.end)
 	})
 	codec.Uint(c, &s.pid)
+	codec.Uint(c, &s.uid)
 	codec.Uint(c, &s.since)
 }

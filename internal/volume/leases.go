@@ -24,26 +24,22 @@ const activeTime = 10 * time.Second
 type leases struct {
 	holder  atomic.Pointer[session] // session that has a cache, or nil
 	recalls atomic.Uint64           // number of revocations received
-	exact   atomic.Bool             // see EnableExactAttrs
 
 	invalidate atomic.Pointer[func(posix.Ino, string)] // set by EnableLeases
 }
 
-// EnableExactAttrs keeps the times and size of a directory exact while other clients are changing it, at the cost of
-// an RPC for each use. It must precede [Volume.EnableLeases].
-func (v *Volume) EnableExactAttrs() { v.leases.exact.Store(true) }
-
 // EnableLeases turns on the metadata cache. invalidate is called, possibly concurrently, when another
 // client changes a cached inode or the entry name in directory ino. That client's mutation blocks until
-// invalidate returns or the lease expires.
-func (v *Volume) EnableLeases(invalidate func(ino posix.Ino, name string)) {
+// invalidate returns or the lease expires. Unless exact is set, the times and size of a directory can lag by a second
+// while others are changing it.
+func (v *Volume) EnableLeases(invalidate func(ino posix.Ino, name string), exact bool) {
 	v.usage.mount.Store(true)
 	v.leases.invalidate.Store(&invalidate)
 	v.spawn(func() {
 		for v.ctx.Err() == nil {
 			s, err := v.ensureSession(v.ctx)
 			if err == nil {
-				err = s.holdLeases()
+				err = s.holdLeases(exact)
 			}
 			v.log.Debug("metadata cache unavailable; will retry", zap.Error(err))
 			_ = sleep(v.ctx, sessionTick)
@@ -61,13 +57,13 @@ func (v *Volume) findCachingSession() *session {
 
 // holdLeases keeps the cache usable, while it is in use, until the session ends. The lock with which it registers
 // never conflicts, because directories cannot be write-locked.
-func (s *session) holdLeases() error {
+func (s *session) holdLeases(exact bool) error {
 	s.startStream()
 	mark := &command.Lock{Ino: posix.RootIno, Type: command.ReadLock, End: math.MaxInt64, Owner: command.MountOwner}
 	if _, err := s.mutateWithTimeout(s.ctx, forever, &posix.Cred{}, mark); err != nil {
 		return err
 	}
-	if s.v.leases.exact.Load() {
+	if exact {
 		s.cache.DisableLag()
 	}
 	s.v.leases.holder.Store(s)

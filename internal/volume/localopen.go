@@ -19,7 +19,7 @@ import (
 // the caller must call [Handle.PrepareWrite] before each modification.
 func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino, flag int) *Handle {
 	s := v.findCachingSession()
-	h := v.newHandle(ctx, cred, flag, v.accountFor(ctx, cred, command.At{Dir: ino}))
+	h := v.newHandle(cred, flag, v.accountFor(ctx, cred, command.At{Dir: ino}))
 	// The leader must know of a restricted client's open file before that can be unlinked.
 	if s == nil || v.identity.IsRestricted() || flag&os.O_TRUNC != 0 || h.account.limits.Load() != nil {
 		return nil

@@ -14,7 +14,7 @@ import (
 
 // Lock acquires, converts or releases a file lock; l.Ino is ignored. On conflict it returns EAGAIN,
 // and the caller may continue with [Handle.WaitLock]. If the session expires, the next one reclaims
-// the lock unless a conflicting one has been granted meanwhile; see [Caller] for the consequences.
+// the lock unless a conflicting one has been granted meanwhile; see [WithCaller] for the consequences.
 //
 // After a context error or ErrUnavailable the request still completes in the background. If that
 // gives the owner its only lock on the file, the lock is released again.
@@ -57,7 +57,7 @@ func (h *Handle) setLock(ctx context.Context, l command.Lock) error {
 			return err
 		}
 	}
-	err := h.v.locks.await(ctx, h.v.locks.submit(h, l), h.v.cfg.Timeout)
+	err := h.v.locks.await(ctx, h.v.locks.submit(ctx, h, l), h.v.cfg.Timeout)
 	if IsErrno(err, syscall.EBUSY) {
 		return syscall.EAGAIN
 	}

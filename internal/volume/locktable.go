@@ -50,6 +50,7 @@ type lockOwner struct {
 	gone     chan struct{} // closed when the owner leaves the table
 
 	pid      uint32   // of the latest attempt to lock
+	uid      uint32   // likewise
 	sessions []uint64 // those in which the leader may have recorded its locks
 	since    uint64   // metadata version at which it acquired the first of the held ranges
 	lost     bool     // the held ranges could not be reclaimed
@@ -92,10 +93,14 @@ func (o *lockOwner) isUnlocking() bool { return o.last != nil && o.last.Type == 
 
 // submit queues l behind the owner's earlier requests. It returns nil for an unlock by an owner
 // without locks.
-func (t *lockTable) submit(h *Handle, l command.Lock) *lockRequest {
+func (t *lockTable) submit(ctx context.Context, h *Handle, l command.Lock) *lockRequest {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return t.submitLocked(h, l)
+	r := t.submitLocked(h, l)
+	if o := t.files[l.Ino][ownerOf(l)]; l.Type != command.Unlock && !o.lost {
+		o.uid, _ = callerOf(ctx)
+	}
+	return r
 }
 
 func (t *lockTable) submitLocked(h *Handle, l command.Lock) *lockRequest {

@@ -19,33 +19,20 @@ import (
 var errLockLost = fmt.Errorf("a file lock was lost when the session expired; unlock or close its file to continue: %w",
 	syscall.ESTALE)
 
-// Caller identifies the process that makes a call. A caller that may rely on a lost lock gets ESTALE
-// from all mutations, and from reads of files that have changed since the lock was acquired, until the
-// lock is released. A call without a Caller relies on all locks.
-type Caller interface {
-	// ReliesOn reports whether the call may be protected by a lock. opener, which may be nil, has
-	// opened the file that the call uses.
-	ReliesOn(l LockOrigin, opener Caller) bool
-}
-
-// LockOrigin describes who took a lock.
-type LockOrigin struct {
-	Ino    posix.Ino
-	Flock  bool
-	PID    uint32 // as in command.Lock
-	Opener Caller // of the locked file; may be nil
-}
-
 type callerKey struct{}
 
-// WithCaller attributes the calls under the returned context to c.
-func WithCaller(ctx context.Context, c Caller) context.Context {
-	return context.WithValue(ctx, callerKey{}, c)
+// WithCaller attributes the calls under the returned context to a user of a mount.
+//
+// A user relies on the locks that it has taken, and on those of the files that it has opened. If one of them is
+// lost, the user gets ESTALE from all mutations, and from reads of files that have changed since the lock was
+// acquired, until the lock is released. A call without a user relies on all locks.
+func WithCaller(ctx context.Context, uid uint32) context.Context {
+	return context.WithValue(ctx, callerKey{}, uid)
 }
 
-func callerOf(ctx context.Context) Caller {
-	c, _ := ctx.Value(callerKey{}).(Caller)
-	return c
+func callerOf(ctx context.Context) (uid uint32, ok bool) {
+	uid, ok = ctx.Value(callerKey{}).(uint32)
+	return uid, ok
 }
 
 // maxParallelReclaims bounds the concurrent ReclaimLocks commands.
@@ -91,8 +78,8 @@ func (s *session) reclaimLocks(o *lockOwner, claim *command.ReclaimLocks) {
 		o.sessions, o.lost = nil, true
 		s.v.locks.lost.Add(1)
 		s.v.locks.lostIn.Store(s.id)
-		s.v.log.Warn("file lock was lost while the session was expired; failing its holder's I/O until it is released",
-			zap.Uint64("ino", uint64(claim.Ino)), zap.Uint32("pid", o.pid))
+		s.v.log.Warn("file lock was lost while the session was expired; failing its user's I/O until it is released",
+			zap.Uint64("ino", uint64(claim.Ino)), zap.Uint32("pid", o.pid), zap.Uint32("uid", o.uid))
 	default:
 		o.sessions = nil
 	}
@@ -157,40 +144,21 @@ const noLock = math.MaxUint64
 // findOldest returns the version at which the oldest lock that the caller may rely on was acquired,
 // or noLock. closing are the owners of such locks that may be about to release them.
 func (t *lockTable) findOldest(ctx context.Context, h *Handle, lostOnly bool) (since uint64, closing []*lockOwner) {
-	type candidate struct {
-		owner           *lockOwner
-		origin          LockOrigin
-		since           uint64
-		viaH, releasing bool
-	}
-	var all []candidate
-	recent := time.Now().Add(-releaseDelay)
+	uid, known := callerOf(ctx)
+	since, recent := uint64(noLock), time.Now().Add(-releaseDelay)
 	t.mu.Lock()
+	defer t.mu.Unlock()
 	for _, owners := range t.files {
-		for id, o := range owners {
-			if len(o.held) > 0 && (o.lost || !lostOnly) {
-				origin := LockOrigin{o.handle.Ino(), id.flock, o.pid, o.handle.opener}
-				releasing := o.isUnlocking() || o.closedAt.After(recent)
-				all = append(all, candidate{o, origin, o.since, o.handle == h, releasing})
+		for _, o := range owners {
+			if len(o.held) == 0 || lostOnly && !o.lost {
+				continue
 			}
-		}
-	}
-	t.mu.Unlock()
-	var opener Caller
-	if h != nil {
-		opener = h.opener
-	}
-	since = noLock
-	caller, relies := callerOf(ctx), map[LockOrigin]bool{}
-	for _, c := range all {
-		if _, known := relies[c.origin]; !known { // ReliesOn may be slow
-			relies[c.origin] = caller == nil || caller.ReliesOn(c.origin, opener)
-		}
-		if !c.viaH && !relies[c.origin] {
-			continue
-		}
-		if since = min(since, c.since); c.releasing {
-			closing = append(closing, c.owner)
+			if known && uid != o.uid && uid != o.handle.cred.UID && h != o.handle {
+				continue
+			}
+			if since = min(since, o.since); o.isUnlocking() || o.closedAt.After(recent) {
+				closing = append(closing, o)
+			}
 		}
 	}
 	return since, closing

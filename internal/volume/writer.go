@@ -34,11 +34,10 @@ type writer struct {
 	ops       *semaphore.Weighted // an append takes all of it, other mutations one unit
 	acquiring chan struct{}       // semaphore: one AcquireWrite at a time
 
-	createEpoch  placement.Epoch // of the cluster map at an async create, or 0
-	flushing     atomic.Bool     // see Handle.limitOverwrites
-	mayHavePeers atomic.Bool     // other sessions may have the file open for writing
-	hasReaders   atomic.Bool     // another client has wanted the file since the last close
-	overQuota    atomic.Bool     // the file must not grow
+	createEpoch placement.Epoch // of the cluster map at an async create, or 0
+	flushing    atomic.Bool     // see Handle.limitOverwrites
+	hasReaders  atomic.Bool     // another client has wanted the file since the last close
+	overQuota   atomic.Bool     // the file must not grow
 
 	mu         sync.Mutex
 	grant      command.Grant // the latest; usable if its ID exceeds returned
@@ -50,7 +49,7 @@ type writer struct {
 	active     int           // mutations in progress
 	changed    chan struct{} // if not nil, closed when active reaches 0 or the grant changes
 	split      *splitAppend  // nil unless the last append may continue
-	appendRest int64         // AppendPart.Rest of the append in progress
+	appendRest int64         // bytes that may follow the append in progress
 	lastUsed   time.Time     // of the last write or grant
 	alone      int           // appends in a row between which nobody else has appended
 	contested  time.Time     // when another client was last seen to append
@@ -88,9 +87,6 @@ func (w *writer) adoptLocked(g command.Grant) {
 		w.right.reset(g)
 	}
 	w.committed = max(w.committed, g.Size)
-	if g.OtherWriters {
-		w.mayHavePeers.Store(true)
-	}
 	if g.AppendOnly {
 		w.contested, w.alone = time.Now(), 0
 	}
@@ -148,7 +144,7 @@ func (w *writer) serveRecall(ctx context.Context, r *wire.Revocation) error {
 		return w.flushForRecall(ctx, true) // resumes under a new delegation, which the leader recalls next
 	}
 	reportOnly := !r.Take.Has(wire.CapWrite)
-	if w.mayHavePeers.Store(true); reportOnly {
+	if reportOnly {
 		w.hasReaders.Store(true)
 	}
 	if err := w.flushForRecall(ctx, reportOnly); err != nil {

@@ -169,7 +169,7 @@ func (c *applier) finishFence(m *command.FinishFence) command.Result {
 		c.resolveGap(n, m.DataEnd, !f.verify.IsEmpty())
 	}
 	n.DataVersion = c.version
-	c.bumpVersion(n)
+	c.bumpVersion(n).Unfenced = !f.recover && f.verify.IsEmpty()
 	c.updateWriting(n)
 	return command.Result{}
 }

@@ -38,6 +38,8 @@ type Modification struct {
 	Dir      bool      // the inode is a directory
 	Auth     bool      // mode, owner, links or extended attributes may have changed
 	Moved    bool      // the file is about to leave Parent
+	// Unfenced means that a truncation has reached the targets. It has revoked all caches, and none was filled since.
+	Unfenced bool
 	// Returned means that nothing has changed, but Holder's delegation of directory Ino has ended.
 	Returned bool
 	// CrossedQuota means that the command has moved a directory, whose subdirectories may be delegated,

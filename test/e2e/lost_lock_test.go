@@ -3,7 +3,6 @@ package e2e_test
 import (
 	"bufio"
 	"errors"
-	"fmt"
 	"io"
 	"os"
 	"os/exec"
@@ -15,13 +14,21 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/test/e2e"
+	"github.com/benchfs/benchfs/test/sandbox"
 )
 
 // startShell returns a function that runs a command in one long-lived shell and returns its output,
 // or "ok" if it succeeds silently.
-func startShell(t *testing.T, dir string) func(command string) string {
+func startShell(t *testing.T, dir string, uid uint32) func(command string) string {
 	cmd := exec.Command("sh")
+	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: uid, Gid: uid}}
 	cmd.Env = append(os.Environ(), "LC_ALL=C")
+	root, err := os.Open(dir) // other users may not search its parents
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer root.Close()
+	cmd.ExtraFiles = []*os.File{root}
 	in, inErr := cmd.StdinPipe()
 	out, outErr := cmd.StdoutPipe()
 	if err := errors.Join(inErr, outErr, cmd.Start()); err != nil {
@@ -37,24 +44,28 @@ func startShell(t *testing.T, dir string) func(command string) string {
 		}
 		return strings.TrimSuffix(got, "\x00")
 	}
-	run(fmt.Sprintf("exec 2>&1; cd %q", dir))
+	run("exec 2>&1; cd -P /dev/fd/3")
 	return run
 }
 
-// Three shells share a mount that is paused beyond its session timeout. Only the one whose lock
-// another mount has taken gets errors.
+// Three shells share a mount that is paused beyond its session timeout. Only those of the user whose lock
+// another mount has taken get errors.
 func TestLostLockStopsItsHolder(t *testing.T) {
 	e2e.NeedMount(t)
 	if e2e.RunInOwnProcess(t) {
 		return
 	}
+	sandbox.NeedRoot(t, "switch users")
 	if _, err := exec.LookPath("flock"); err != nil {
 		t.Skip("needs flock(1)")
 	}
 	c := e2e.Up(t, 1, "BENCHFS_CLUSTER_SESSION_TIMEOUT=5s")
 	local, remote := c.MountForeground(), c.MountForeground()
-	loser, keeper, bystander := startShell(t, local.Dir), startShell(t, local.Dir), startShell(t, local.Dir)
-	other := startShell(t, remote.Dir)
+	if err := os.Chmod(local.Dir, 0o777); err != nil {
+		t.Fatal(err)
+	}
+	loser, sameUser := startShell(t, local.Dir, 1000), startShell(t, local.Dir, 1000)
+	keeper, other := startShell(t, local.Dir, 1001), startShell(t, remote.Dir, 0)
 	expect := func(shell func(string) string, command, want string) {
 		t.Helper()
 		if got := shell(command); !strings.HasSuffix(strings.TrimSpace(got), want) {
@@ -62,12 +73,7 @@ func TestLostLockStopsItsHolder(t *testing.T) {
 		}
 	}
 	expect(loser, "echo old >data && echo late >tmp && exec 9>lost && flock 9", "ok")
-	// The subshell exits, so that its child inherits the lock without being a descendant of the loser.
-	signals := t.TempDir()
-	const orphan = `timeout 60 cat %[1]s/go; out=$(touch new 2>&1); exec 9>&-; echo "$out" | timeout 60 ` +
-		`tee %[1]s/result`
-	expect(loser, fmt.Sprintf("mkfifo %[1]s/go %[1]s/result && ( ("+orphan+") >/dev/null 2>&1 & )", signals), "ok")
-	expect(bystander, "exec 8<lost", "ok")
+	expect(keeper, "exec 8<lost", "ok")
 	expect(keeper, "exec 9>kept && flock 9", "ok")
 	lock, err := os.Open(filepath.Join(remote.Dir, "lost"))
 	if err != nil {
@@ -83,11 +89,12 @@ func TestLostLockStopsItsHolder(t *testing.T) {
 	for _, command := range []string{"mv tmp data", "cp tmp data", "cat data", "rm data", "touch new"} {
 		expect(loser, command, "Stale file handle")
 	}
-	expect(bystander, fmt.Sprintf("echo >%[1]s/go && cat %[1]s/result && false", signals), "Stale file handle")
-	expect(bystander, "echo x >unrelated && cat data", "theirsok")
+	expect(sameUser, "touch new", "Stale file handle")
+	expect(keeper, "echo x >unrelated && cat data", "theirsok")
 	expect(keeper, "echo x >&9 && echo x >protected", "ok")
 	expect(other, "! flock -n kept true", "ok")
 	expect(loser, "exec 9>&- && cat data && mv tmp data", "theirsok")
+	expect(sameUser, "touch new", "ok")
 }
 
 // Stores into a mapping that were made under a lost lock do not reach the file after the unlock.

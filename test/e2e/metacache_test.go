@@ -8,6 +8,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -141,7 +142,43 @@ func TestRemovalRequestsDelegationsAhead(t *testing.T) {
 	}
 }
 
-// Two mounts that remove the same names wait for each other's dentries to expire, but not in every directory.
+// Each unlink holds its kernel's directory lock, which the other's recall needs. Neither may wait for a dentry to
+// expire, which takes seconds.
+func TestTwoMountsRemoveSameNames(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1)
+	fsys, mounts := c.Client(), []string{c.MountForeground().Dir, c.MountForeground().Dir}
+	for round := range 10 {
+		dir := fmt.Sprint("/", round)
+		mustSucceed(t, fsys.Mkdir(dir, 0o755))
+		names := []string{"a", "b", "c", "d", "e", "f"}
+		_, err := fsys.CreateMany(dir, names, 0o644)
+		mustSucceed(t, err)
+		var removals errgroup.Group
+		var cached sync.WaitGroup
+		cached.Add(len(mounts))
+		for i, m := range mounts {
+			removals.Go(func() error {
+				for _, name := range names {
+					_, _ = os.Lstat(m + dir + "/" + name)
+				}
+				cached.Done()
+				cached.Wait()
+				for j := range names {
+					start := time.Now()
+					err := syscall.Unlink(m + dir + "/" + names[(j+3*i)%len(names)])
+					if took := time.Since(start); took > 2*time.Second || err != nil && err != syscall.ENOENT {
+						return fmt.Errorf("unlink took %v: %v", took, err)
+					}
+				}
+				return nil
+			})
+		}
+		mustSucceed(t, removals.Wait())
+	}
+}
+
 func TestTwoMountsRemoveOneTree(t *testing.T) {
 	NeedMount(t)
 	t.Parallel()
@@ -323,5 +360,36 @@ func TestRenameIntoUnleasedDirectory(t *testing.T) {
 			}
 		}
 		mustSucceed(t, f.Close())
+	}
+}
+
+// Two mounts that append alternately need no commit for each line.
+func TestRPCsOfAlternatingAppends(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	const lines = 200
+	c := Up(t, 1)
+	var files [2]*os.File
+	for i := range files {
+		var err error
+		files[i], err = os.OpenFile(c.Mount()+"/log", os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o644)
+		mustSucceed(t, err)
+		defer files[i].Close()
+	}
+	var want []byte
+	before := countRPCs(c, "meta.")
+	for i := range lines {
+		line := fmt.Appendln(nil, "line", i)
+		want = append(want, line...)
+		_, err := files[i%2].Write(line)
+		mustSucceed(t, err)
+	}
+	after := countRPCs(c, "meta.")
+	if commits := after["meta.acquirewrite"] +
+		after["meta.report"] - before["meta.acquirewrite"] - before["meta.report"]; commits > lines/2 {
+		t.Errorf("%d commits for %d lines", commits, lines)
+	}
+	if got, err := c.Client().ReadFile("/log"); err != nil || string(got) != string(want) {
+		t.Errorf("the log holds %q, %v", got, err)
 	}
 }

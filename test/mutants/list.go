@@ -342,19 +342,29 @@ var mutants = []mutant{
 		"./test/chaos", "TestStaleSizeHidesUnfinishedAppend",
 	},
 	{
-		"an orphan that has inherited a lost lock can write", "internal/mount/fusefs/lockholders.go",
-		"return errno != 0 || order == 0", "return errno != 0 && order == 0",
+		"a lost lock stops all users of a mount", "internal/volume/lostlocks.go",
+		"if known && uid != o.uid", "if !known && uid != o.uid",
 		"./test/e2e", "TestLostLockStopsItsHolder",
 	},
 	{
 		"pages modified under a lost lock are written back after the unlock", "internal/mount/fusefs/locks.go",
-		"f.flushBeforeUnlock(ctx)", "",
+		"f.flushBeforeUnlock(ctx, in.Pid)", "",
 		"./test/e2e", "TestLostLockDiscardsMappedPages",
 	},
 	{
-		"RWF_APPEND writes at the kernel's cached size", "internal/mount/fusefs/append.go",
-		"in.Flags |= syscall.O_APPEND", "",
+		"a file's size grows over the padding of a cached page", "internal/mount/fusefs/kcache/io.go",
+		"mustEvict = p.inUse && !w.IsPaged", "mustEvict = false && !w.IsPaged",
 		"./test/posix", "TestMountScripts",
+	},
+	{
+		"a page read is padded below the kernel's size", "internal/mount/fusefs/kcache/io.go",
+		"ok = end >= max(p.size, p.nextSize) && !doubted", "ok = !doubted",
+		"./test/posix", "TestUnconfirmedTruncationFailsRead",
+	},
+	{
+		"an invalidation waits for the mount's own mutation of that directory", "internal/mount/fusefs/namespace.go",
+		"defer f.lockDirs(listLockedDirs(f.cfg.Volume, c)...)()", "",
+		"./test/e2e", "TestTwoMountsRemoveSameNames",
 	},
 	{
 		"a read overtakes the stalled write of a former lock holder", "node/chunkserver/loss.go",
@@ -367,8 +377,8 @@ var mutants = []mutant{
 		"./test/chaos", "TestCopyPunchesOnlyHoles",
 	},
 	{
-		"a lookup withholds the link count of a cached file", "internal/mount/fusefs/fusefs.go",
-		"p.size == p.maxSize {", "p.size < 0 {",
+		"a lookup withholds the link count of a cached file", "internal/mount/fusefs/tables.go",
+		"out.Size = uint64(size)\n", "out.Size, out.Nlink = uint64(size), 0\n",
 		"./test/posix", "TestMountScripts",
 	},
 	{

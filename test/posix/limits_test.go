@@ -1,7 +1,6 @@
 package posix
 
 import (
-	"fmt"
 	"os/exec"
 	"strings"
 	"testing"
@@ -62,7 +61,7 @@ func TestHiddenCallers(t *testing.T) {
 	t.Parallel()
 	c := e2e.Up(t, 1)
 	hidden, other := mountHidden(t, c), c.Mount()
-	t.Run("reads bypass the page cache", func(t *testing.T) {
+	t.Run("reads use the page cache", func(t *testing.T) {
 		runPython(t, `
 			os.mknod("f")
 			os.truncate("f", 1)
@@ -71,7 +70,7 @@ func TestHiddenCallers(t *testing.T) {
 			    m = mmap.mmap(f, 1, mmap.MAP_PRIVATE)
 			    os.read(f, 1)
 			    check(libc.mincore(ctypes.byref(ctypes.c_char.from_buffer(m)), 1, resident))
-			    print(resident.raw[0] & 1, end=" ")`, "0 1", hidden, other)
+			    print(resident.raw[0] & 1, end=" ")`, "1 1", hidden, other)
 	})
 	t.Run("a failed asynchronous write keeps other data", func(t *testing.T) {
 		runPython(t, `
@@ -83,57 +82,15 @@ func TestHiddenCallers(t *testing.T) {
 	})
 }
 
-// The second half of the buffer is a mapping on a stopped mount, so the write stalls between its parts.
-func TestOvertakenAppendIsShort(t *testing.T) {
-	e2e.NeedMount(t)
-	t.Parallel()
-	c := e2e.Up(t, 1)
-	source := c.MountForeground()
-	runPython(t, fmt.Sprintf(`
-		import signal
-		server, half = %d, 1 << 20
-		os.mknod("source")
-		os.truncate("source", 2 * half)
-		f, g = (os.open(d + "f", os.O_CREAT | os.O_WRONLY | os.O_APPEND) for d in ("", other))
-		buf = mmap.mmap(os.open(cached + "source", os.O_RDONLY), 0, prot=mmap.PROT_READ)
-		buf.madvise(mmap.MADV_RANDOM)
-		buf[:half]
-		os.kill(server, signal.SIGSTOP)
-		if not os.fork():
-		    print(os.write(f, buf) // half)
-		    sys.exit()
-		try:
-		    deadline = time.monotonic() + 60
-		    while os.fstat(g).st_size < half and time.monotonic() < deadline:
-		        time.sleep(0.01)
-		    os.write(g, b"y")
-		finally:
-		    os.kill(server, signal.SIGCONT)
-		os.wait()
-		print(os.fstat(g).st_size - half)`, source.Process.Pid), "1\n1", c.Mount(), c.Mount(), source.Dir)
-}
-
-// Without a shell, a mount cannot lower the kernel's size before it answers a read beyond the end.
+// splice(2) does not ask for the size, and a mount cannot lower it before it answers a read beyond the end.
 func TestUnconfirmedTruncationFailsRead(t *testing.T) {
-	sandbox.NeedRoot(t, "create namespaces")
 	e2e.NeedMount(t)
 	t.Parallel()
 	c := e2e.Up(t, 1)
-	runPython(t, fmt.Sprintf(`
-		check(libc.unshare(0x20000))
-		check(libc.mount(None, b"/", None, 0x44000, None)) # MS_REC | MS_PRIVATE
-		check(libc.mount(b"/dev/null", b"/bin/sh", None, 0x1000, None)) # MS_BIND
-		program, servers, root = %q, %q, %q
-		server = subprocess.Popen([program, "mount", "--foreground", "--server", servers, root],
-		      stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-		try:
-		    while not os.path.ismount(root) and server.poll() is None:
-		        time.sleep(0.05)
-		    os.close(make("f"))
-		    os.truncate("f", 9000)
-		    f, (r, w) = os.open(root + "/f", os.O_RDONLY), os.pipe()
-		    os.truncate("f", 5)
-		    print(attempt(os.splice, f, w, 9000), len(os.pread(f, 9000, 0)))
-		finally:
-		    server.kill()`, c.Command().Path, strings.Join(c.Servers, ","), t.TempDir()), "EIO 5", c.Mount())
+	runPython(t, `
+		os.close(make("f"))
+		os.truncate("f", 9000)
+		f, (r, w) = os.open(other + "f", os.O_RDONLY), os.pipe()
+		os.truncate("f", 5)
+		print(attempt(os.splice, f, w, 9000), len(os.pread(f, 9000, 0)))`, "EIO 5", c.Mount(), c.Mount())
 }

@@ -155,17 +155,6 @@ func TestLocks(t *testing.T) {
 		a.call("reopen u 0 0", "ok") // closing any descriptor releases the process's locks
 		b.expectReply("ok")
 	})
-	t.Run("no deadlock detection for OFD locks", func(t *testing.T) {
-		a, b := startLocker(t, one+"/f"), startLocker(t, two+"/f")
-		a.call("ofd w 0 10", "ok")
-		b.call("ofd w 10 10", "ok")
-		b.send("ofd w 0 10")
-		b.expectBlocked()
-		a.send("ofd w 10 10")
-		a.expectBlocked()
-		b.kill()
-		a.expectReply("ok")
-	})
 	t.Run("flock(1)", func(t *testing.T) {
 		// FUSE RELEASE is asynchronous, so the lock is dropped shortly after the last close.
 		if got := sh(one, "flock f sh -c 'flock -n "+two+"/f echo taken || echo refused'; flock -w 60 "+two+

@@ -111,17 +111,16 @@ var mapScripts = []struct{ name, text, want string }{
 		    maps[row % 2][row] = row + 1
 		[m.flush() for m in maps]
 		print(np.fromfile("rows", "u1").sum())`, "15000"},
-	// A writev(2) of 40 buffers fits in one request of the usual size.
+	// A write of 240,000 bytes fits in one request of the usual size.
 	{"appends that only a small request splits stay whole", `
-		records, short = {letter: [letter * 6000] * 40 for letter in (b"a", b"b")}, []
 		fds = [os.open(d + "f", os.O_CREAT | os.O_WRONLY | os.O_APPEND) for d in ("", other)]
-		def append(f, buffers):
-		    for i in range(20):
-		        short.append(os.writev(f, buffers if i % 2 else [b"".join(buffers)]) < 240000)
-		threads = [threading.Thread(target=append, args=a) for a in zip(fds, records.values())]
+		def append(f, letter):
+		    for _ in range(20):
+		        assert os.write(f, letter * 240000) == 240000
+		threads = [threading.Thread(target=append, args=a) for a in zip(fds, (b"a", b"b"))]
 		[t.start() for t in threads], [t.join() for t in threads]
 		with open("f", "rb") as f:
-		    print(any(short) or all(len(set(f.read(240000))) == 1 for _ in range(40)))`, "True"},
+		    print(all(len(set(f.read(240000))) == 1 for _ in range(40)))`, "True"},
 }
 
 // TestMappings also imitates the kernels that 'make test-kernels' cannot boot.

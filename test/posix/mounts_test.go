@@ -42,13 +42,16 @@ def become_container_root(): # IDs 0 to 9 are the host's 1000 to 1009
     become_user()
     check(libc.unshare(0x10000000))
     os.kill(os.getpid(), 19)
-def write_async(fd, buf, flags=0):
+def write_async(fd, buf, flags=0, offset=0, spin=False):
     setup, submit, wait = {"x86_64": (206, 209, 208)}.get(os.uname().machine, (0, 2, 4))
     aio, event = ctypes.c_ulong(), (ctypes.c_int64 * 4)()
     check(libc.syscall(setup, 1, ctypes.byref(aio)))
     address = ctypes.addressof(ctypes.c_char.from_buffer(buf))
-    request = ctypes.create_string_buffer(struct.pack("QIIHhIQQ24x", 0, 0, flags, 1, 0, fd, address, len(buf)))
+    iocb = struct.pack("QIIHhIQQq16x", 0, 0, flags, 1, 0, fd, address, len(buf), offset)
+    request = ctypes.create_string_buffer(iocb)
     check(libc.syscall(submit, aio, ctypes.c_long(1), ctypes.byref(ctypes.pointer(request))))
+    while spin and len(set((ctypes.c_uint * 2).from_address(aio.value + 8))) == 1: # head and tail of the ring
+        pass
     check(libc.syscall(wait, aio, ctypes.c_long(1), ctypes.c_long(1), event, None))
     return event[2]
 def make_capable(name, owner, mode):
@@ -181,19 +184,19 @@ var mountScripts = []struct{ name, text, want string }{
 		while t.is_alive():
 		    results.add(attempt(open, "f"))
 		print(*results)`, "ok"},
-	{"file offset after appends on two mounts", `
+	{"appends on two mounts", `
 		fds = [os.open(d + "f", os.O_CREAT | os.O_RDWR | os.O_APPEND) for d in ("", other)]
 		for i in 0, 0, 1, 1, 1, 0, 1:
 		    os.write(fds[i], b"%d" % i)
-		    print(os.lseek(fds[i], 0, os.SEEK_CUR), end=" ")
-		print(os.pread(fds[0], 9, 0))`, "1 2 3 4 5 6 7 b'0011101'"},
-	{"RWF_APPEND keeps another client's data", `
+		print(os.pread(fds[0], 9, 0), os.lseek(fds[0], 0, os.SEEK_END))`, "b'0011101' 7"},
+	{"RWF_APPEND after fstat keeps another client's data", `
 		f = os.open("f", os.O_CREAT | os.O_WRONLY)
 		os.pwritev(f, [b"a"], 0, os.RWF_APPEND)
 		for text in b"b", b"c" * (3 << 20):
 		    with open(other + "f", "r+b") as g:
 		        g.seek(0, os.SEEK_END)
 		        g.write(b"-")
+		    os.fstat(f)
 		    os.pwritev(f, [text], 0, os.RWF_APPEND)
 		print(open(other + "f", "rb").read() == b"a-b-" + text)`, "True"},
 	{"RWF_NOAPPEND is refused", `
@@ -226,17 +229,16 @@ var mountScripts = []struct{ name, text, want string }{
 		with open("f", "rb") as f:
 		    torn = sum(f.read(size) not in (b"a" * size, b"b" * size) for _ in range(8))
 		print(torn <= 2 * sum(slow))`, "True"},
-	{"appends of many small buffers stay whole", `
-		fds, short = [os.open(d + "f", os.O_CREAT | os.O_WRONLY | os.O_APPEND) for d in ("", other)], []
-		def append(f, letter):
-		    for _ in range(20):
-		        short.append(os.writev(f, [letter * 10] * 1000) < 10000)
-		t = threading.Thread(target=append, args=(fds[1], b"b"))
-		t.start()
-		append(fds[0], b"a")
-		t.join()
-		with open("f", "rb") as f:
-		    print(any(short) or all(f.read(10000) in (b"a" * 10000, b"b" * 10000) for _ in range(40)))`, "True"},
+	{"a close ends a full-sized append", `
+		fastest = 9
+		for name in "abc":
+		    g, f = (os.open(d + name, os.O_CREAT | os.O_WRONLY | os.O_APPEND) for d in (other, ""))
+		    os.write(f, b"x" * 1040000)
+		    os.close(os.dup(f))
+		    began = time.monotonic()
+		    os.write(g, b"y")
+		    fastest = min(fastest, time.monotonic() - began)
+		print(fastest < 1.5) # the mount would wait 2 s for another part`, "True"},
 	{"two mounts modify one mapped page", `
 		os.pwrite(make("f"), b"......", 0)
 		maps = [mmap.mmap(os.open(d + "f", os.O_RDWR), 0) for d in ("", other)]
@@ -266,15 +268,15 @@ var mountScripts = []struct{ name, text, want string }{
 		os.fchmod(g, 0o644)
 		become_user()
 		print(attempt(open, "f"))`, "5 5 9000 9000 4097 4097 3 3 ok"},
-	{"appends recover their offset after another mount truncates a cached file", `
+	{"fstat corrects the offset of appends after another mount truncates a cached file", `
 		os.mknod("f")
 		reader, f = os.open("f", os.O_RDONLY), os.open("f", os.O_WRONLY | os.O_APPEND)
 		os.write(f, b"old")
 		os.truncate(other + "f", 0)
-		size, deadline = 0, time.monotonic() + 60
-		while os.lseek(f, 0, os.SEEK_CUR) != size and time.monotonic() < deadline:
-		    size += os.write(f, b"x")
-		print(os.lseek(f, 0, os.SEEK_CUR) == size)`, "True"},
+		os.write(f, b"x")
+		os.fstat(f)
+		os.write(f, b"y")
+		print(os.lseek(f, 0, os.SEEK_CUR), os.read(reader, 9))`, "2 b'xy'"},
 	{"stores past the end of a mapped file are discarded", `
 		libc.mmap.restype = ctypes.c_void_p
 		for i, grow in enumerate((lambda: os.ftruncate(f, 9000), lambda: os.pwrite(f, b"z", 9000),
@@ -386,11 +388,15 @@ var mountScripts = []struct{ name, text, want string }{
 		os.ftruncate(f, cut + 2)
 		print(attempt(os.fsync, f), os.pread(g, 9, cut))
 		os.unlink("f")`, "EIO b'.b' b'a.' ok b'a.'"},
-	{"an asynchronous write from a bad buffer keeps other data", `
-		f, buf = make("f"), mmap.mmap(-1, 4096)
-		os.pwrite(os.open(other + "f", os.O_WRONLY), b"y", 1)
-		check(libc.mprotect(ctypes.byref(ctypes.c_char.from_buffer(buf)), 4096, 0))
-		print(errno.errorcode[-write_async(f, buf)], open(other + "f").read())`, "EFAULT xy"},
+	{"an asynchronous write does not wait for its busy submitter", `
+		f = os.open("f", os.O_CREAT | os.O_WRONLY | os.O_DIRECT)
+		os.posix_fallocate(f, 0, 1 << 20)
+		buf, fastest = mmap.mmap(-1, 4096), 9
+		for i in range(1, 4):
+		    began = time.monotonic()
+		    assert write_async(f, buf, offset=i * 8192, spin=True) == 4096
+		    fastest = min(fastest, time.monotonic() - began)
+		print(fastest < 1)`, "True"},
 	{"growing a mapped file keeps bytes that another mount has appended", `
 		for i, (shrunk, grow) in enumerate((s, g) for s in (False, True)
 		      for g in (os.ftruncate, lambda f, size: os.posix_fallocate(f, 0, size))):

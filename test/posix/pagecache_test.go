@@ -15,7 +15,7 @@ import (
 // through descriptors that predate any writer and therefore use the page cache. It prints every
 // violation.
 const tailScript = `
-import os, random, select, sys, time
+import errno, os, random, select, sys, time
 readers, appender, truncater, seconds, touches = sys.argv[1:]
 os.mknod(readers + "log")
 fds = [os.open(readers + "log", os.O_RDONLY) for _ in range(3)]
@@ -32,7 +32,12 @@ def follow(fd, stats):
     off = 0
     while running():
         size = os.fstat(fd).st_size if stats else 0
-        data = os.pread(fd, 1 << 20, off)
+        try:
+            data = os.pread(fd, 1 << 20, off)
+        except OSError as e:
+            if e.errno != errno.EIO or not truncater: # only a read that races with a truncation may fail
+                raise
+            continue
         if b"\0" in data:
             sys.exit(f"zeros at {off + data.index(0)} in a read of {len(data)} bytes at {off}")
         if not truncater and len(data) < min(size - off, 1 << 20):
@@ -132,13 +137,17 @@ if not os.fork():
         {"stat": lambda: os.stat(local), "write": lambda: os.pwrite(fd, b"x", 0),
               "remote utime": lambda: os.utime(remote)}[disturbance]()
     sys.exit()
-held, old, end = os.open(local, os.O_RDWR), 0, time.monotonic() + 1
+held, old, largest, end = os.open(local, os.O_RDWR), 0, 0, time.monotonic() + 1
 while time.monotonic() < end:
     size = random.randrange(1, 64) * 4096
     os.truncate(remote, size)
     if random.randrange(2):
-        if (got := os.lseek(held, 0, os.SEEK_END)) != size:
+        # A smaller size needs an open or stat first.
+        fd = os.open(local, os.O_RDWR) if size < largest else os.dup(held)
+        if (got := os.lseek(fd, 0, os.SEEK_END)) != size:
             sys.exit(f"SEEK_END is {got} after a resize from {old} to {size}")
+        os.close(fd)
+        largest = size
     else:
         fd = os.open(local, os.O_RDWR)
         st = ctypes.create_string_buffer(256)
@@ -146,7 +155,7 @@ while time.monotonic() < end:
         if (got := int.from_bytes(st[40:48], sys.byteorder)) < size:
             sys.exit(f"a mapping ends at {got} after a resize from {old} to {size}")
         os.close(fd)
-    old = size
+    old, largest = size, max(largest, size)
 os.close(stop)
 os.wait()
 `

@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/mount/fusefs"
+	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 	"github.com/benchfs/benchfs/internal/mount/mountproc"
 	"github.com/benchfs/benchfs/internal/volume"
 )
@@ -27,7 +28,7 @@ type Options struct {
 func defaultMountOptions() Options {
 	return Options{Process: mountproc.Process{
 		Volume: volume.Config{Timeout: softTimeout},
-		FS:     fusefs.Config{Cache: fusefs.Auto},
+		FS:     fusefs.Config{Cache: kcache.Auto},
 		FUSE:   fusefs.Options{AllowOther: os.Geteuid() == 0, Flags: unix.MS_NOSUID | unix.MS_NODEV},
 	}}
 }
@@ -51,7 +52,7 @@ func (o *Options) list() (all []mountOption) {
 	add("subdir", "PATH", setText(&o.FS.Subdir), "mount this directory of the file system instead of its root")
 	add("squash", "USERS", setText(&o.FS.Squash, fusefs.SquashRoot, fusefs.SquashAll),
 		"map USERS (root or all) to the user nobody")
-	add("cache", "MODE", setText(&o.FS.Cache, fusefs.Auto, fusefs.Direct, fusefs.Kernel),
+	add("cache", "MODE", setText(&o.FS.Cache, kcache.Auto, kcache.Direct, kcache.Always),
 		"page cache mode: auto, direct (bypass it) or kernel (cache read-only opens even while a file is written)")
 	add("write_through", "", setTo(&o.FS.WriteThrough, true),
 		"do not buffer writes or metadata changes, so that they survive a crash of the mount (implied by -o sync)")

@@ -393,7 +393,7 @@ type Lock struct {
 }
 
 // MountOwner is the owner of the read lock on the root directory with which a mount registers. From
-// it, a new leader learns which sessions may have leases.
+// it, a new leader learns which sessions may be caching.
 const MountOwner = 1<<64 - 1
 
 // ReclaimLocks moves the locks that an owner held on a file from an expired session to the command's

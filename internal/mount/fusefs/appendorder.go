@@ -9,7 +9,7 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
-	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 )
 
 // partDelay is how long a request waits for an earlier part that may not exist.
@@ -28,25 +28,19 @@ type appendQueue struct {
 	lastID  uint64   // of the latest request that ran
 	lastEnd int64    // where the kernel assumed that it ends
 	failed  bool     // whether it failed
-
-	call splitCall // owned by the request whose turn it is
 }
 
 // orderAppend waits until it is the turn of an append request. The caller must then call finish.
-func (f *FS) orderAppend(in *fuse.WriteIn) (call *splitCall, finish func(failed bool), err error) {
-	q, size := new(appendQueue), int64(0)
-	f.editInode(posix.Ino(in.NodeId), func(n *kernelInode) {
-		if n.appends == nil {
-			n.appends, q.changed.L = q, &q.mu
-		}
-		q, size = n.appends, n.pages.size
-		if n.pages.lastResize.size == int64(in.Offset) {
-			size = max(size, int64(in.Offset))
-		}
-	})
-	mayFollow := int64(in.Offset)-size >= f.kernel.minAsyncPartBytes() // a first part starts at the kernel's size
-	finish, err = q.enter(in.Unique, int64(in.Offset), int64(in.Size), mayFollow)
-	return &q.call, finish, err
+func (n *inode) orderAppend(k kcache.Kernel, in *fuse.WriteIn) (finish func(failed bool), err error) {
+	n.mu.Lock()
+	if n.appends == nil {
+		n.appends = &appendQueue{}
+		n.appends.changed.L = &n.appends.mu
+	}
+	q := n.appends
+	n.mu.Unlock()
+	mayFollow := int64(in.Offset)-n.Size() >= k.MinAsyncPartBytes() // a first part starts at the kernel's size
+	return q.enter(in.Unique, int64(in.Offset), int64(in.Size), mayFollow)
 }
 
 // enter admits request id, for n bytes at the assumed offset off. mayFollow means that it may be a later part.

@@ -5,25 +5,54 @@ import (
 	"os"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+// callers derives credentials and contexts from the headers of requests. Of /proc, it reads only a thread's
+// status and ID maps, which need no permission to trace it.
+type callers struct {
+	squash     Squash
+	inodes     *inodeTable
+	interrupts interruptWatcher
+}
+
+// context returns a context for a request. It is canceled if the kernel interrupts the request by closing cancel,
+// and the calling thread is still dying after grace.
+func (s *callers) context(cancel <-chan struct{}, h *fuse.InHeader, grace time.Duration) (context.Context, func()) {
+	return s.interrupts.watch(volume.WithCaller(context.Background(), h.Uid), cancel, h.Pid, grace)
+}
+
+// accountedContext is like context, and also accounts the request to the caller's UID and the inode's top-level
+// directory.
+func (s *callers) accountedContext(
+	cancel <-chan struct{}, h *fuse.InHeader, grace time.Duration,
+) (context.Context, func()) {
+	uid := h.Uid
+	if s.isSquashed(h) {
+		uid = anonymousID
+	}
+	ctx, done := s.context(cancel, h, grace)
+	return volume.WithAccount(ctx, uid, s.inodes.find(h.NodeId).getTopDir()), done
+}
+
 // isSquashed reports whether the request's credentials are mapped to anonymousID.
-func (f *FS) isSquashed(h *fuse.InHeader) bool {
-	return f.cfg.Squash == SquashAll || f.cfg.Squash == SquashRoot && h.Uid == 0
+func (s *callers) isSquashed(h *fuse.InHeader) bool {
+	return s.squash == SquashAll || s.squash == SquashRoot && h.Uid == 0
 }
 
 // cred returns the caller's credentials. FUSE supplies only the UID and GID, so supplementary
 // groups are read from /proc. That is skipped for root, which does not need them.
-func (f *FS) cred(h *fuse.InHeader) *posix.Cred {
-	c := f.basicCred(h)
-	if c.UID != 0 && !f.isSquashed(h) {
+func (s *callers) cred(h *fuse.InHeader) *posix.Cred {
+	c := s.basicCred(h)
+	if c.UID != 0 && !s.isSquashed(h) {
 		c.Groups = parseIDs(readStatus(h).field("Groups"))
 	}
 	return c
@@ -31,46 +60,34 @@ func (f *FS) cred(h *fuse.InHeader) *posix.Cred {
 
 // basicCred is like cred without the supplementary groups, which the kernel's approval usually makes
 // unnecessary.
-func (f *FS) basicCred(h *fuse.InHeader) *posix.Cred {
-	if f.isSquashed(h) {
+func (s *callers) basicCred(h *fuse.InHeader) *posix.Cred {
+	if s.isSquashed(h) {
 		return &posix.Cred{UID: anonymousID, GID: anonymousID}
 	}
 	c := &posix.Cred{UID: h.Uid, GID: h.Gid}
-	f.approve(c, posix.Ino(h.NodeId))
+	s.approve(c, posix.Ino(h.NodeId))
 	return c
 }
 
 // approve adds the kernel's approval for an inode that the request names by number. Mounts use
 // default_permissions, so the kernel sends only requests that it permits. A mount that squashes
 // root does not honor capabilities either.
-func (f *FS) approve(c *posix.Cred, ino posix.Ino) {
-	if c.UID == 0 || f.cfg.Squash != SquashNone {
+func (s *callers) approve(c *posix.Cred, ino posix.Ino) {
+	if c.UID == 0 || s.squash != SquashNone {
 		return
 	}
-	if n := f.inode(ino); n.attr.Ino != 0 {
-		posix.Approve(c, &n.attr, !n.ownerUncertain)
+	if a, ownerCertain := s.inodes.find(uint64(ino)).LastAttr(); a.Ino != 0 {
+		posix.Approve(c, &a, ownerCertain)
 	}
-}
-
-// recordAttr remembers attributes that are sent to the kernel. chowned is set in the response to a
-// chown(2), which the kernel always applies, and serializes with other attribute changes.
-func (f *FS) recordAttr(a *posix.Attr, chowned bool) {
-	f.editInode(a.Ino, func(n *kernelInode) {
-		if n.attr.Ino != 0 && !chowned && (n.attr.UID != a.UID || n.attr.GID != a.GID) {
-			n.ownerUncertain = true
-		}
-		if n.attr.Ino == 0 || a.Size < n.minSize {
-			n.minSize = a.Size
-		}
-		n.attr = *a
-	})
 }
 
 // approveEntries adds approvals for the inodes that an unlink or rename affects, and reports
 // whether there are any. The kernel's check does not count for them, because another client may
 // have rebound the names since. The caller's capabilities are therefore read from /proc.
-func (f *FS) approveEntries(ctx context.Context, h *fuse.InHeader, c *posix.Cred, cmd command.Command) (added bool) {
-	if k := cmd.Kind(); f.cfg.Squash != SquashNone || k != command.KindUnlink && k != command.KindRename {
+func (s *callers) approveEntries(
+	ctx context.Context, v *volume.Volume, h *fuse.InHeader, c *posix.Cred, cmd command.Command,
+) (added bool) {
+	if k := cmd.Kind(); s.squash != SquashNone || k != command.KindUnlink && k != command.KindRename {
 		return false
 	}
 	caps, err := strconv.ParseUint(readStatus(h).field("CapEff"), 16, 64)
@@ -78,7 +95,7 @@ func (f *FS) approveEntries(ctx context.Context, h *fuse.InHeader, c *posix.Cred
 		return false
 	}
 	for _, entry := range command.Paths(cmd) {
-		r, err := f.cfg.Volume.Lookup(ctx, &wire.LookupRequest{At: entry, NoFollow: true})
+		r, err := v.Lookup(ctx, &wire.LookupRequest{At: entry, NoFollow: true})
 		if err == nil && isMapped(h.Pid, "uid_map", r.Attr.UID) && isMapped(h.Pid, "gid_map", r.Attr.GID) {
 			posix.Approve(c, &r.Attr, caps&(1<<unix.CAP_FOWNER) != 0)
 			added = true

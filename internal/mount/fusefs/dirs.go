@@ -38,7 +38,7 @@ type pageCursor struct {
 // an unreachable cluster.
 func (f *FS) OpenDir(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
 	f.resolveRoot(&in.NodeId)
-	ctx, done := f.callerContext(cancel, &in.InHeader, interruptGrace)
+	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	d := &dirStream{ino: posix.Ino(in.NodeId)}
 	if !f.isRoot(in.NodeId) || f.cfg.Squash != SquashNone || f.cfg.Volume.Identity().IsRestricted() {
@@ -47,21 +47,13 @@ func (f *FS) OpenDir(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut)
 			return f.toStatus("opendir", in.NodeId, err)
 		}
 	}
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	f.lastHandle++
-	out.Fh = f.lastHandle
-	f.dirs[out.Fh] = d
+	out.Fh = addHandle(f.handles, f.handles.dirs, d)
 	return fuse.OK
 }
 
 // ReleaseDir implements fuse.RawFileSystem.
 func (f *FS) ReleaseDir(in *fuse.ReleaseIn) {
-	f.mu.Lock()
-	d := f.dirs[in.Fh]
-	delete(f.dirs, in.Fh)
-	f.mu.Unlock()
-	if d.handle != nil {
+	if d := removeHandle(f.handles, f.handles.dirs, in.Fh); d.handle != nil {
 		_ = f.toStatus("closedir", in.NodeId, d.handle.Close()) // RELEASEDIR cannot return an error
 	}
 }
@@ -69,7 +61,7 @@ func (f *FS) ReleaseDir(in *fuse.ReleaseIn) {
 // FsyncDir implements fuse.RawFileSystem. It waits until the acknowledged mutations are committed.
 func (f *FS) FsyncDir(cancel <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
 	f.resolveRoot(&in.NodeId)
-	ctx, done := f.requestContext(cancel, in.Pid)
+	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	return f.toStatus("fsyncdir", in.NodeId, f.cfg.Volume.FlushOps(ctx, posix.Ino(in.NodeId)))
 }
@@ -81,15 +73,16 @@ func (f *FS) ReadDir(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntry
 
 // ReadDirPlus implements fuse.RawFileSystem.
 func (f *FS) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
+	r := f.conn.Begin(in.Pid)
 	return f.listDir(cancel, in, func(e fuse.DirEntry, fresh *posix.Attr) bool {
 		entry := out.AddDirLookupEntry(e)
 		if entry == nil {
 			return false
 		}
 		if cached, ok := f.cfg.Volume.CachedEntry(at(in.NodeId, e.Name)); ok && uint64(cached.Attr.Ino) == e.Ino {
-			f.fillEntry(entry, &in.InHeader, e.Name, &cached.Attr, cached.Lease)
+			f.fillEntry(entry, r, in.NodeId, e.Name, &cached)
 		} else if fresh != nil {
-			f.fillEntry(entry, &in.InHeader, e.Name, fresh, volume.Lease{})
+			f.fillEntry(entry, r, in.NodeId, e.Name, &volume.Entry{Attr: *fresh})
 		}
 		return true
 	})
@@ -99,11 +92,9 @@ func (f *FS) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirE
 // includes attributes only if it has just fetched them: the kernel takes them to be that recent.
 func (f *FS) listDir(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirEntry, *posix.Attr) bool) fuse.Status {
 	f.resolveRoot(&in.NodeId)
-	ctx, done := f.callerContext(cancel, &in.InHeader, interruptGrace)
+	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
-	f.mu.Lock()
-	d := f.dirs[in.Fh]
-	f.mu.Unlock()
+	d := f.handles.dir(in.Fh)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if in.Offset == 0 && d.handle != nil && !f.noDirAtime {

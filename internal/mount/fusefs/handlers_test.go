@@ -1,7 +1,6 @@
 package fusefs
 
 import (
-	"bytes"
 	"fmt"
 	"math"
 	"os"
@@ -17,6 +16,7 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/test/simulate"
 )
@@ -44,7 +44,7 @@ func withMount(t *testing.T, cfg Config, test func(*testing.T, testMount)) {
 		must(t, other.Mkdir("job", 0o777))
 		own := c.Client()
 		defer own.Close()
-		cfg.Volume, cfg.Subdir, cfg.Cache, cfg.Log = volume.Unwrap(own), "job", Direct, zap.NewNop()
+		cfg.Volume, cfg.Subdir, cfg.Cache, cfg.Log = volume.Unwrap(own), "job", kcache.Direct, zap.NewNop()
 		f := New(cfg)
 		must(t, f.findRoot(t.Context()))
 		f.configure(&Options{})
@@ -145,15 +145,19 @@ func TestRequestsStayInSubdir(t *testing.T) {
 }
 
 func TestForgetCountsLookups(t *testing.T) {
-	f := newBareFS(2)
-	f.inodes[2].lookups = 3
-	f.Forget(2, 2)
-	expect(t, "referenced", f.isReferenced(2), true)
-	f.Forget(2, 1)
-	f.Forget(rootID, 1)
-	if len(f.inodes) != 1 || f.inodes[posix.RootIno] == nil {
-		t.Errorf("inodes = %v, want only the root", f.inodes)
-	}
+	withMount(t, Config{}, func(t *testing.T, m testMount) {
+		var e fuse.EntryOut
+		m.ok(m.Mkdir(nil, &fuse.MkdirIn{InHeader: on(rootID)}, "dir", &e))
+		m.ok(m.Lookup(nil, new(on(rootID)), "dir", &e))
+		m.ok(m.Lookup(nil, new(on(rootID)), "dir", &e))
+		m.Forget(e.NodeId, 2)
+		expect(t, "referenced inodes", len(m.inodes.list()), 2)
+		m.Forget(e.NodeId, 1)
+		m.Forget(rootID, 1)
+		if left := m.inodes.list(); len(left) != 1 || left[m.root] == nil {
+			t.Errorf("inodes = %v, want only the root", left)
+		}
+	})
 }
 
 func TestSeekInDirectory(t *testing.T) {
@@ -181,7 +185,7 @@ func TestSeekInDirectory(t *testing.T) {
 		for _, off := range []uint64{4500, 1, 2000, 5002, 3} {
 			check(off)
 		}
-		expect(t, "has several pages", len(m.dirs[dir.Fh].pages) > 2, true)
+		expect(t, "has several pages", len(m.handles.dir(dir.Fh).pages) > 2, true)
 		must(t, m.other.Remove("job/0000"))
 		names = slices.Delete(names, 2, 3)
 		check(0)
@@ -201,8 +205,8 @@ func TestMappedPageKeepsOthersBytes(t *testing.T) {
 	withMount(t, Config{}, func(t *testing.T, m testMount) {
 		file := m.create("map")
 		m.write(file, fuse.WriteIn{}, "....")
-		in := &fuse.ReadIn{InHeader: on(file.NodeId), Fh: file.Fh, Size: uint32(pageSize)}
-		page, status := m.Read(nil, in, make([]byte, pageSize))
+		in := &fuse.ReadIn{InHeader: on(file.NodeId), Fh: file.Fh, Size: uint32(kcache.PageSize)}
+		page, status := m.Read(nil, in, make([]byte, kcache.PageSize))
 		m.ok(status)
 		defer page.Done()
 		expect(t, "bytes read", page.Size(), 4)
@@ -216,20 +220,22 @@ func TestMappedPageKeepsOthersBytes(t *testing.T) {
 	})
 }
 
-// Without room for a copy of the clean page, a conflict must be refused rather than overwritten.
-func TestTwinWithoutCopy(t *testing.T) {
-	table := twinTable{files: map[posix.Ino]*fileTwins{}}
-	table.addOpens(2, 1)
-	table.record(2, 0, 2*pageSize, bytes.Repeat([]byte("."), int(pageSize)+2), 1)
-	expect(t, "bytes for one copy", table.bytes, int(pageSize)+twinOverhead)
-	for stored, want := range map[string]string{"..": "A.", "A.": "A.", ".B": ".B"} {
-		page := []byte(stored)
-		result := table.find(2, pageSize).merge(page, []byte("A."), make([]byte, pageSize))
-		expect(t, "merge into "+stored, string(page), want)
-		expect(t, "refused", result == pageRefused, stored == ".B")
+// After a failed asynchronous write, the kernel truncates the file to its cached size.
+func TestTruncationAfterFailedWrite(t *testing.T) {
+	for theirs, want := range map[string]fuse.Status{"ab": fuse.OK, "abcd": fuse.EIO} {
+		withMount(t, Config{}, func(t *testing.T, m testMount) {
+			file := m.create("log")
+			m.write(file, fuse.WriteIn{}, "ab")
+			must(t, m.other.WriteFile("job/log", []byte(theirs), 0))
+			noAppend := &fuse.WriteIn{InHeader: on(file.NodeId), Fh: file.Fh, Size: 1, Flags: unix.O_APPEND}
+			_, status := m.Write(nil, noAppend, []byte("!"))
+			expect(t, "append below the kernel's size", status, fuse.Status(syscall.EOPNOTSUPP))
+			in := &fuse.SetAttrIn{}
+			in.NodeId, in.Valid, in.Fh, in.Size = file.NodeId, fuse.FATTR_SIZE|fuse.FATTR_FH, file.Fh, 1
+			expect(t, "first truncation of "+theirs, m.SetAttr(nil, in, &fuse.AttrOut{}), want)
+			m.ok(m.SetAttr(nil, in, &fuse.AttrOut{}))
+		})
 	}
-	table.addOpens(2, -1)
-	expect(t, "bytes after the last close", table.bytes, 0)
 }
 
 func TestRecordLocks(t *testing.T) {
@@ -281,11 +287,12 @@ func TestDfDuringOutage(t *testing.T) {
 
 func TestAppendPartsRunInOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f, ran := newBareFS(2), make(chan uint64, 3)
+		n, ran := &inode{Inode: kcache.NewConn(zap.NewNop()).NewInode(2)}, make(chan uint64, 3)
+		kernel := kcache.NewKernel(fuse.CAP_MAX_PAGES, maxRequestBytes, kcache.PageSize)
 		send := func(part uint64, fails bool) error {
 			in := &fuse.WriteIn{InHeader: on(2), Offset: part * maxRequestBytes, Size: maxRequestBytes}
 			in.Unique = part + 1
-			_, finish, err := f.orderAppend(in)
+			finish, err := n.orderAppend(kernel, in)
 			if err != nil {
 				return err
 			}

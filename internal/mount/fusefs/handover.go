@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"maps"
 	"net"
 	"os"
 	"time"
@@ -16,6 +15,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/internal/base/failpoint"
+	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 	"github.com/benchfs/benchfs/internal/volume"
 )
 
@@ -29,7 +29,7 @@ import (
 
 // handOverVersion changes with the encoding of mountState and with the capabilities that the mount
 // negotiates with the kernel. A release must accept the version of the previous one.
-const handOverVersion = 1
+const handOverVersion = 2
 
 const (
 	startTimeout   = time.Minute      // for the successor's first response
@@ -106,8 +106,6 @@ func (m *Mount) freezePatiently(ctx context.Context) (state []byte, resume func(
 	}
 }
 
-var errResizing = errors.New("the kernel is being told the size of a file")
-
 // freeze stops all activity and returns the encoded mountState.
 func (m *Mount) freeze(ctx context.Context) (state []byte, resume func(), err error) {
 	f := m.fs
@@ -115,28 +113,12 @@ func (m *Mount) freeze(ctx context.Context) (state []byte, resume func(), err er
 	if err != nil {
 		return nil, nil, fmt.Errorf("wait for requests: %w", err)
 	}
-	f.mu.Lock()
-	handles := maps.Clone(f.files)
-	for fh, d := range f.dirs {
-		if d.handle != nil {
-			handles[fh] = d.handle
-		}
-	}
-	f.mu.Unlock()
-	frozen, thaw, err := f.cfg.Volume.Freeze(ctx, handles)
+	frozen, thaw, err := f.cfg.Volume.Freeze(ctx, f.handles.list())
 	if err != nil {
 		resumeLoop()
 		return nil, nil, err
 	}
-	if f.frozen.TryLock() {
-		if state = m.encodeState(frozen, handles); state != nil {
-			return state, func() { f.frozen.Unlock(); thaw(); resumeLoop() }, nil
-		}
-		f.frozen.Unlock()
-	}
-	thaw()
-	resumeLoop()
-	return nil, nil, errResizing
+	return m.encodeState(frozen), func() { thaw(); resumeLoop() }, nil
 }
 
 // TakeOver is like [FS.Mount], but continues the mount of the process that calls [Mount.HandOver] on the
@@ -181,9 +163,9 @@ func (f *FS) TakeOver(ctx context.Context, conn net.Conn, device *os.File, dir s
 		return nil, err
 	}
 	startVolume()
-	f.enableLeases()
+	f.cfg.Volume.EnableLeases(f.invalidate, f.cfg.Cache == kcache.Direct)
 	for _, request := range state.lockRequests {
-		f.repeatInterrupt(request)
+		repeatInterrupt(device, request)
 	}
 	resume()
 	return &Mount{fs: f, loop: loop, dir: dir}, nil
@@ -220,12 +202,12 @@ func (f *FS) replay(ctx context.Context, state *mountState, o Options) (_ *reque
 }
 
 // repeatInterrupt makes the kernel send the interrupt of a request again, if there was one.
-func (f *FS) repeatInterrupt(request []byte) {
+func repeatInterrupt(device *os.File, request []byte) {
 	const uniqueOffset, interruptBit = 8, 1
 	id := binary.NativeEndian.Uint64(request[uniqueOffset:])
 	out := fuse.OutHeader{Status: -int32(unix.EAGAIN), Unique: id | interruptBit}
 	out.Length = uint32(binary.Size(out))
-	_, _ = f.device.Write(encodeRaw(out)) // fails if there was none
+	_, _ = device.Write(encodeRaw(out)) // fails if there was none
 }
 
 // encodeRaw returns a struct of the FUSE protocol as the kernel lays it out.

@@ -21,11 +21,9 @@ import (
 
 // notHandedOver lists the fields that a successor does not need, or that are zero in a paused mount.
 var notHandedOver = []string{
-	"kernelInode.accessPending", "kernelInode.accessTID",
-	"kernelInode.warned", "pageState.pads", "pageState.stores", "pageState.shrinking", "pageState.shrinks",
-	"pageState.helper",
-	"pageState.resyncing", "pageState.resyncPID", "appendQueue.waiting", "appendQueue.busy", "dirStream.handle",
-	"dirStream.current",
+	"Inode.conn", "Inode.files", "Inode.mappable", "Inode.truncating", "Inode.forgotten", "attrState.accessPending",
+	"attrState.accessTID", "pageState.grewAt", "pageState.nextSize", "pageState.writersAfter", "pageState.readersAfter",
+	"appendQueue.waiting", "appendQueue.busy", "dirStream.handle", "dirStream.current",
 }
 
 // TestHandOverFormat pins the encoding. The round trip finds new fields that a hand-over would lose.
@@ -43,7 +41,7 @@ func TestHandOverFormat(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, n := range decoded.inodes {
-		n.appends.changed.L, n.pages.setter.prepared = nil, nil
+		n.appends.changed.L = nil
 	}
 	if !reflect.DeepEqual(&state, &decoded) {
 		t.Errorf("round trip of\n%+v =\n%+v", state, decoded)

@@ -2,12 +2,13 @@ package fusefs
 
 import (
 	"context"
+	"fmt"
+	"os"
+	"strconv"
 	"sync"
 	"time"
 
 	"golang.org/x/sys/unix"
-
-	"github.com/benchfs/benchfs/internal/volume"
 )
 
 // Grace periods for which a request continues although its caller is dying, so that on a healthy
@@ -54,7 +55,7 @@ func (w *interruptWatcher) watch(
 	ctx context.Context, signal <-chan struct{}, tid uint32, grace time.Duration,
 ) (context.Context, context.CancelFunc) {
 	yield()
-	ctx, cancel := context.WithCancel(volume.WithCaller(ctx, thread(tid)))
+	ctx, cancel := context.WithCancel(ctx)
 	r := &watchedRequest{signal, tid, grace, ctx.Done(), cancel}
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -110,4 +111,26 @@ func (w *interruptWatcher) watchCaller(r *watchedRequest) {
 func (w *interruptWatcher) isAborted() bool {
 	n, err := unix.Poll([]unix.PollFd{{Fd: int32(w.device)}}, 0)
 	return err == nil && n > 0
+}
+
+// nonFatalSignals is the mask of the signals whose default action does not end a process.
+const nonFatalSignals = (1<<unix.SIGCHLD | 1<<unix.SIGCONT | 1<<unix.SIGURG | 1<<unix.SIGWINCH |
+	1<<unix.SIGSTOP | 1<<unix.SIGTSTP | 1<<unix.SIGTTIN | 1<<unix.SIGTTOU) >> 1
+
+// isDying reports whether a thread is exiting or has a fatal signal pending. It fails if the thread
+// is not visible in /proc.
+func isDying(tid uint32) (bool, error) {
+	data, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", tid))
+	if err != nil {
+		return false, err
+	}
+	status := threadStatus(data)
+	signals := func(field string) uint64 {
+		mask, _ := strconv.ParseUint(status.field(field), 16, 64) // a missing field is an empty set
+		return mask
+	}
+	pending := signals("SigPnd") | signals("ShdPnd")
+	handled := signals("SigBlk") | signals("SigIgn") | signals("SigCgt")
+	exiting := status.field("VmSize") == "" // a thread drops its address space before it closes its files
+	return exiting || pending&^handled&^nonFatalSignals != 0, nil
 }

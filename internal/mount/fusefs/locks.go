@@ -1,6 +1,7 @@
 package fusefs
 
 import (
+	"context"
 	"math"
 	"syscall"
 
@@ -22,9 +23,9 @@ func lockOf(in *fuse.LkIn) command.Lock {
 
 // GetLk implements fuse.RawFileSystem. Locks held by other clients are reported with PID 0.
 func (f *FS) GetLk(cancel <-chan struct{}, in *fuse.LkIn, out *fuse.LkOut) fuse.Status {
-	ctx, done := f.requestContext(cancel, in.Pid)
+	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
-	l, local, err := f.handle(in.Fh).FindLock(ctx, lockOf(in))
+	l, local, err := f.handles.file(in.Fh).FindLock(ctx, lockOf(in))
 	if err != nil {
 		return f.toStatus("getlk", in.NodeId, err)
 	}
@@ -52,24 +53,37 @@ func (f *FS) SetLkw(cancel <-chan struct{}, in *fuse.LkIn) fuse.Status {
 }
 
 func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) fuse.Status {
-	h, l := f.handle(in.Fh), lockOf(in)
+	h, l := f.handles.file(in.Fh), lockOf(in)
 	if l.Flock {
 		l.Owner = in.Fh // unlike the kernel's owner ID, never reused
 	}
-	ctx, done := f.requestContext(cancel, in.Pid)
+	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	if l.Type == command.Unlock {
-		f.flushBeforeUnlock(ctx)
+		f.flushBeforeUnlock(ctx, in.Pid)
 	}
 	err := h.Lock(ctx, l)
 	if wait && err == syscall.EAGAIN {
 		endWait := f.cfg.Profile.RecordLockWait(in.NodeId)
-		// As on a local file system, any signal ends this wait. The kernel honors SA_RESTART.
-		err = h.WaitLock(ctx, l, !l.Flock && !waitsForOFDLock(in.Pid), cancel)
+		// As on a local file system, any signal ends this wait. The kernel honors SA_RESTART. FUSE does not mark
+		// OFD locks, so they take part in deadlock detection like those of a process.
+		err = h.WaitLock(ctx, l, !l.Flock, cancel)
 		endWait()
 	}
-	if err == nil && l.Type != command.Unlock {
-		f.revalidateMapping(ctx, h)
+	if err == nil && l.Type != command.Unlock && h.inode.HasTwins() {
+		a, _ := h.Stat(ctx) // an unknown version evicts
+		h.inode.RevalidateMapping(ctx, f.conn.Begin(in.Pid), a.Version)
 	}
 	return f.toStatus("setlk", in.NodeId, err)
+}
+
+// flushBeforeUnlock starts the writeback of all mapped pages if a lock may have been lost. Those that
+// its holder has modified are then refused; after the unlock they would overwrite newer data.
+func (f *FS) flushBeforeUnlock(ctx context.Context, tid uint32) {
+	if !f.cfg.Volume.MayHaveLostLocks() {
+		return
+	}
+	for _, n := range f.inodes.list() {
+		_ = n.EvictMapped(ctx, f.conn.Begin(tid), 0, 0) // the unlock must not fail
+	}
 }

@@ -13,7 +13,30 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"go.uber.org/zap"
 	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/base/failpoint"
+	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 )
+
+// These imitate kernels that tests cannot boot.
+var (
+	failOldFlags   = failpoint.New("mount.init.old-flags")   // only the INIT flags of Linux 4.18
+	failLargePages = failpoint.New("mount.init.large-pages") // 16 pages per request, as with pages of 64 KiB
+)
+
+// maxRequestBytes is the size of a read or write that the mount asks for.
+const maxRequestBytes = 1 << 20
+
+// chooseLimits returns the INIT flags that the mount declines, and the largest write that it accepts.
+func chooseLimits() (declined uint64, maxWrite int64) {
+	if failOldFlags.Pass() != nil {
+		declined = ^uint64(fuse.CAP_MAX_PAGES - 1)
+	}
+	if failLargePages.Pass() != nil {
+		return declined, 16 * kcache.PageSize
+	}
+	return declined, maxRequestBytes
+}
 
 // Options are the kernel-level mount options.
 type Options struct {
@@ -62,15 +85,15 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 	if err != nil {
 		return nil, addAdvice(err)
 	}
-	loop, err := f.attach(fd, dir, o)
+	loop, err := f.attach(fd, o)
 	if err != nil {
 		_ = Unmount(dir, true) // best effort
 		return nil, err
 	}
-	if err := raiseReadahead(f.dev); err != nil {
+	if err := raiseReadahead(dir); err != nil {
 		f.cfg.Log.Debug("cannot raise kernel readahead; sequential reads will be slower", zap.Error(err))
 	}
-	f.enableLeases()
+	f.cfg.Volume.EnableLeases(f.invalidate, f.cfg.Cache == kcache.Direct)
 	loop.start()
 	return &Mount{fs: f, loop: loop, dir: dir}, nil
 }
@@ -84,10 +107,11 @@ func (f *FS) configure(o *Options) {
 	if id != nil && id.RootSquash { // so that the caches, which other users have filled, are closed to root too
 		f.cfg.Squash = cmp.Or(f.cfg.Squash, SquashRoot)
 	}
+	f.callers.squash = f.cfg.Squash
 	f.noDirAtime = o.Flags&unix.MS_NODIRATIME != 0
 	if o.Flags&unix.MS_STRICTATIME != 0 {
 		f.cfg.Volume.EnableStrictAtime()
-		f.cfg.Cache = Direct // the kernel does not report reads from its page cache
+		f.cfg.Cache = kcache.Direct // the kernel does not report reads from its page cache
 	}
 	if f.cfg.WriteThrough = f.cfg.WriteThrough || o.Flags&unix.MS_SYNCHRONOUS != 0; !f.cfg.WriteThrough {
 		f.cfg.Volume.EnableWriteBack()
@@ -96,17 +120,13 @@ func (f *FS) configure(o *Options) {
 		id.IsRestricted()
 }
 
-// attach returns a server for the new mount on dir, whose /dev/fuse descriptor is fd.
-func (f *FS) attach(fd int, dir string, o Options) (*requestLoop, error) {
-	root, err := statCached(unix.AT_FDCWD, dir)
-	if err != nil {
-		return nil, err
-	}
+// attach returns a server for a new mount, whose /dev/fuse descriptor is fd.
+func (f *FS) attach(fd int, o Options) (*requestLoop, error) {
 	dup, err := unix.FcntlInt(uintptr(fd), unix.F_DUPFD_CLOEXEC, 0)
 	if err != nil {
 		return nil, os.NewSyscallError("dup", err)
 	}
-	f.dev, f.device = unix.Mkdev(root.Dev_major, root.Dev_minor), os.NewFile(uintptr(dup), "/dev/fuse")
+	f.device = os.NewFile(uintptr(dup), "/dev/fuse")
 	loop, err := f.newServer(fd, o)
 	if err != nil {
 		_ = f.device.Close()
@@ -131,7 +151,7 @@ func (f *FS) newServer(fd int, o Options) (*requestLoop, error) {
 		DisabledCapabilities: declined,
 		Logger:               log.New(pauseFilter{zap.NewStdLog(f.cfg.Log).Writer()}, "", 0),
 	}
-	f.interrupts.device = fd
+	f.callers.interrupts.device = fd
 	var served fuse.RawFileSystem = f
 	if f.cfg.Activity != nil {
 		served = f.cfg.Activity.Wrap(served)
@@ -144,14 +164,19 @@ func (f *FS) newServer(fd int, o Options) (*requestLoop, error) {
 	if err != nil {
 		return nil, err
 	}
-	f.kernel = newKernel(s.KernelSettings().Flags64()&^declined, maxWrite, pageSize)
+	f.conn.Notifier = s
+	f.conn.Kernel = kcache.NewKernel(s.KernelSettings().Flags64()&^declined, maxWrite, kcache.PageSize)
 	return newRequestLoop(s, fd, waiters)
 }
 
 // raiseReadahead sets the mount's readahead to 4 MiB, which doubles sequential read throughput over
 // the default of 128 KiB. It requires root.
-func raiseReadahead(dev uint64) error {
-	name := fmt.Sprintf("/sys/class/bdi/%d:%d/read_ahead_kb", unix.Major(dev), unix.Minor(dev))
+func raiseReadahead(dir string) error {
+	var root unix.Statx_t
+	if err := unix.Statx(unix.AT_FDCWD, dir, unix.AT_STATX_DONT_SYNC, 0, &root); err != nil { // sends no request
+		return os.NewSyscallError("statx", err)
+	}
+	name := fmt.Sprintf("/sys/class/bdi/%d:%d/read_ahead_kb", root.Dev_major, root.Dev_minor)
 	return os.WriteFile(name, []byte("4096"), 0)
 }
 

@@ -11,6 +11,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -20,20 +21,20 @@ import (
 func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *fuse.EntryOut) fuse.Status {
 	f.resolveRoot(&h.NodeId)
 	yield()
-	retrying := f.retries.isRetrying(h)
+	r, retrying := f.conn.Begin(h.Pid), f.retries.isRetrying(h)
 	// The leader must check the search permission of squashed callers.
-	if e, ok := f.cfg.Volume.CachedEntry(at(h.NodeId, name)); ok && !retrying && !f.isSquashed(h) {
+	if e, ok := f.cfg.Volume.CachedEntry(at(h.NodeId, name)); ok && !retrying && !f.callers.isSquashed(h) {
 		f.metaStats.Record(zones.Hit, 1)
-		return f.answerLookup(out, h, name, &e)
+		return f.answerLookup(out, r, h.NodeId, name, &e)
 	}
-	ctx, done := f.callerContext(cancel, h, interruptGrace)
+	ctx, done := f.callers.accountedContext(cancel, h, interruptGrace)
 	defer done()
 	if name == "." || name == ".." {
 		return f.lookupHandle(ctx, h, name, out)
 	}
-	e, err := f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: at(h.NodeId, name), Cred: *f.basicCred(h)})
+	e, err := f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: at(h.NodeId, name), Cred: *f.callers.basicCred(h)})
 	if errors.Is(err, syscall.EACCES) {
-		e, err = f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: at(h.NodeId, name), Cred: *f.cred(h)})
+		e, err = f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: at(h.NodeId, name), Cred: *f.callers.cred(h)})
 	}
 	if err != nil {
 		return f.toStatus("lookup", h.NodeId, err)
@@ -42,15 +43,15 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 	if e.Attr.Mode.IsRegular() && retrying && f.lookupAndPin(ctx, h, name, out) {
 		return fuse.OK
 	}
-	return f.answerLookup(out, h, name, &e)
+	return f.answerLookup(out, r, h.NodeId, name, &e)
 }
 
-func (f *FS) answerLookup(out *fuse.EntryOut, h *fuse.InHeader, name string, e *volume.Entry) fuse.Status {
+func (f *FS) answerLookup(out *fuse.EntryOut, r kcache.Request, dir uint64, name string, e *volume.Entry) fuse.Status {
 	if e.Attr.Ino == 0 {
 		// node ID 0 creates a negative dentry
-		out.SetEntryTimeout(f.dentries.track(posix.Ino(h.NodeId), name, &e.Lease, 0))
+		out.SetEntryTimeout(f.dentries.Lend(f.nodeID(posix.Ino(dir)), name, &e.Lease, 0))
 	} else {
-		f.fillEntry(out, h, name, &e.Attr, e.Lease)
+		f.fillEntry(out, r, dir, name, e)
 	}
 	return fuse.OK
 }
@@ -63,17 +64,15 @@ func lookupCacheStatus(l *volume.Lease) zones.CacheStatus {
 	return zones.Bypass
 }
 
-// recordAttrVersion records the attribute version sent to the kernel and returns the cache status
-// relative to the previous one.
-func (f *FS) recordAttrVersion(a *posix.Attr) zones.CacheStatus {
-	var before uint64
-	f.editInode(a.Ino, func(n *kernelInode) { before, n.attrVersion = n.attrVersion, a.Version })
+// attrCacheStatus classifies fetched attributes relative to those that the kernel has received last.
+func (n *inode) attrCacheStatus(a *posix.Attr) zones.CacheStatus {
+	last, _ := n.LastAttr()
 	switch {
 	case a.Writing:
 		return zones.Updating
-	case before == 0:
+	case last.Version == 0:
 		return zones.Miss
-	case before == a.Version:
+	case last.Version == a.Version:
 		return zones.Revalidated
 	}
 	return zones.Expired
@@ -82,11 +81,12 @@ func (f *FS) recordAttrVersion(a *posix.Attr) zones.CacheStatus {
 // GetAttr implements fuse.RawFileSystem.
 func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) fuse.Status {
 	f.resolveRoot(&in.NodeId)
+	r, n := f.conn.Begin(in.Pid), f.inodes.find(in.NodeId)
 	e, ok := f.cfg.Volume.CachedEntry(at(in.NodeId, ""))
 	status := zones.Hit
 	if !ok {
 		var err error
-		if e, status, err = f.fetchAttr(cancel, in); err != nil {
+		if e, status, err = f.fetchAttr(cancel, n, in); err != nil {
 			f.retries.record(&in.InHeader, err)
 			return f.toStatus("getattr", in.NodeId, err)
 		}
@@ -94,20 +94,27 @@ func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrO
 		f.rootAttr.value.Store(new(e.Attr))
 	}
 	f.metaStats.Record(status, 1)
-	out.SetTimeout(f.lendAttr(in.Pid, &e.Attr, &e.Lease, f.cfg.attrTimeout(&e.Attr)))
-	f.fillAttr(&out.Attr, &e.Attr)
-	return f.toStatus("getattr", in.NodeId, f.revalidatePages(cancel, in, out, stampContents(&e.Attr)))
+	timeout, reading := n.Lend(r, &e.Attr, &e.Lease, f.cfg.attrTimeout(&e.Attr)), in.Flags()&fuse.FUSE_GETATTR_FH != 0
+	if fillAttr(&out.Attr, &e.Attr); n.Admit(r, &e.Attr, reading) {
+		out.SetTimeout(timeout)
+		return fuse.OK
+	}
+	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
+	defer done()
+	return f.toStatus("getattr", in.NodeId, n.Revalidate(ctx, r, &e.Attr, reading))
 }
 
-func (f *FS) fetchAttr(cancel <-chan struct{}, in *fuse.GetAttrIn) (e volume.Entry, _ zones.CacheStatus, err error) {
-	ctx, done := f.callerContext(cancel, &in.InHeader, interruptGrace)
+func (f *FS) fetchAttr(
+	cancel <-chan struct{}, n *inode, in *fuse.GetAttrIn,
+) (e volume.Entry, _ zones.CacheStatus, err error) {
+	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	status := zones.Stale // remains if the last known attributes are used
 	get := func(ctx context.Context) (_ posix.Attr, err error) {
 		req := &wire.LookupRequest{At: at(in.NodeId, "")}
 		req.Exact = in.Flags()&fuse.FUSE_GETATTR_FH != 0 // for a read or seek
 		if e, err = f.cfg.Volume.FetchEntry(ctx, req); err == nil {
-			status = f.recordAttrVersion(&e.Attr)
+			status = n.attrCacheStatus(&e.Attr)
 		}
 		return e.Attr, err
 	}
@@ -118,7 +125,7 @@ func (f *FS) fetchAttr(cancel <-chan struct{}, in *fuse.GetAttrIn) (e volume.Ent
 		a, err = get(ctx)
 	}
 	if volume.IsErrno(err, syscall.ESTALE) {
-		if last, ok := f.deletedAttr(posix.Ino(in.NodeId)); ok {
+		if last, ok := f.cfg.deletedAttr(n); ok {
 			a, err = last, nil
 		}
 	}
@@ -143,16 +150,45 @@ func (f *FS) Statx(cancel <-chan struct{}, in *fuse.StatxIn, out *fuse.StatxOut)
 		Mtime: fuse.SxTime{Sec: a.Mtime, Nsec: a.Mtimensec},
 		Ctime: fuse.SxTime{Sec: a.Ctime, Nsec: a.Ctimensec},
 	}
-	out.Btime.Sec, out.Btime.Nsec = splitTime(f.inode(posix.Ino(in.NodeId)).attr.Btime)
+	last, _ := f.inodes.find(in.NodeId).LastAttr()
+	out.Btime.Sec, out.Btime.Nsec = splitTime(last.Btime)
 	return fuse.OK
+}
+
+// lockDirs records that the kernel keeps directories locked until unlock is called. See [kcache.Dentries].
+func (f *FS) lockDirs(dirs ...uint64) (unlock func()) {
+	for _, dir := range dirs {
+		f.dentries.BeginMutation(f.nodeID(posix.Ino(dir)))
+	}
+	return func() {
+		for _, dir := range dirs {
+			f.dentries.EndMutation(f.nodeID(posix.Ino(dir)))
+		}
+	}
+}
+
+// listLockedDirs returns the directories that the kernel locks for a command, as far as they are known. Besides the
+// parents, those are the ones that it removes or renames.
+func listLockedDirs(v *volume.Volume, c command.Command) (dirs []uint64) {
+	for _, entry := range command.Paths(c) {
+		dirs = append(dirs, uint64(entry.Dir))
+		if k := c.Kind(); k == command.KindUnlink || k == command.KindRename {
+			if e, ok := v.CachedEntry(entry); ok && e.Attr.Mode.IsDir() {
+				dirs = append(dirs, uint64(e.Attr.Ino))
+			}
+		}
+	}
+	return dirs
 }
 
 // mutate executes a metadata command and, if out is not nil, fills it with the resulting dentry.
 func (f *FS) mutate(
 	cancel <-chan struct{}, h *fuse.InHeader, name string, c command.Command, out *fuse.EntryOut,
 ) fuse.Status {
-	ctx, done := f.callerContext(cancel, h, mutationGrace)
+	ctx, done := f.callers.accountedContext(cancel, h, mutationGrace)
 	defer done()
+	defer f.lockDirs(listLockedDirs(f.cfg.Volume, c)...)()
+	r := f.conn.Begin(h.Pid)
 	e, ok := f.tryAsync(ctx, h, c)
 	if !ok {
 		var err error
@@ -161,7 +197,7 @@ func (f *FS) mutate(
 		}
 	}
 	if out != nil {
-		f.fillEntry(out, h, name, &e.Attr, e.Lease)
+		f.fillEntry(out, r, h.NodeId, name, &e).pinEntryAttr(ctx, out, r)
 	}
 	return fuse.OK
 }
@@ -171,11 +207,11 @@ func (f *FS) tryAsync(ctx context.Context, h *fuse.InHeader, c command.Command) 
 	if f.syncMetadata {
 		return volume.Entry{}, false
 	}
-	cred := f.basicCred(h)
+	cred := f.callers.basicCred(h)
 	switch c := c.(type) {
 	case *command.Mkdir, *command.Symlink, *command.Unlink, *command.SetAttr:
 	case *command.Rename:
-		f.approve(cred, c.New.Dir)
+		f.callers.approve(cred, c.New.Dir)
 	default:
 		return volume.Entry{}, false
 	}
@@ -184,16 +220,14 @@ func (f *FS) tryAsync(ctx context.Context, h *fuse.InHeader, c command.Command) 
 
 // commit executes a command on the leader.
 func (f *FS) commit(ctx context.Context, h *fuse.InHeader, c command.Command) (posix.Attr, error) {
-	cred := f.cred(h)
+	cred := f.callers.cred(h)
 	if r, ok := c.(*command.Rename); ok && r.New.Dir != r.Old.Dir {
-		f.approve(cred, r.New.Dir)
+		f.callers.approve(cred, r.New.Dir)
 	}
 	res, err := f.cfg.Volume.Mutate(ctx, cred, c)
-	if (errors.Is(err, syscall.EPERM) || errors.Is(err, syscall.EACCES)) && f.approveEntries(ctx, h, cred, c) {
+	refused := errors.Is(err, syscall.EPERM) || errors.Is(err, syscall.EACCES)
+	if refused && f.callers.approveEntries(ctx, f.cfg.Volume, h, cred, c) {
 		res, err = f.cfg.Volume.Mutate(ctx, cred, c)
-	}
-	if err == nil && c.Kind() == command.KindLink {
-		err = f.prepareAttr(ctx, h.Pid, &res.Attr, false)
 	}
 	return res.Attr, err
 }
@@ -241,7 +275,7 @@ func (f *FS) Rmdir(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.S
 func (f *FS) Rename(cancel <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
 	f.resolveRoot(&in.NodeId, &in.Newdir)
 	c := &command.Rename{Old: at(in.NodeId, oldName), New: at(in.Newdir, newName), Flags: in.Flags}
-	f.dentries.rename(posix.Ino(in.NodeId), oldName, posix.Ino(in.Newdir), newName)
+	f.dentries.Rename(f.nodeID(c.Old.Dir), oldName, f.nodeID(c.New.Dir), newName)
 	return f.mutate(cancel, &in.InHeader, oldName, c, nil)
 }
 
@@ -249,7 +283,7 @@ func (f *FS) Rename(cancel <-chan struct{}, in *fuse.RenameIn, oldName, newName 
 func (f *FS) Readlink(cancel <-chan struct{}, h *fuse.InHeader) ([]byte, fuse.Status) {
 	e, ok := f.cfg.Volume.CachedEntry(at(h.NodeId, ""))
 	if !ok || e.Link == "" {
-		ctx, done := f.callerContext(cancel, h, interruptGrace)
+		ctx, done := f.callers.accountedContext(cancel, h, interruptGrace)
 		defer done()
 		var err error
 		if e, err = f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: at(h.NodeId, "")}); err != nil {
@@ -275,17 +309,32 @@ var setAttrBits = [...]struct{ fuse, command uint32 }{
 // SetAttr implements fuse.RawFileSystem.
 func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) fuse.Status {
 	f.resolveRoot(&in.NodeId)
-	if in.Valid&fuse.FATTR_FH != 0 {
-		if status := f.prepareWrite(cancel, &in.InHeader, in.Fh); !status.Ok() {
-			return status
-		}
-	}
-	ctx, done := f.callerContext(cancel, &in.InHeader, interruptGrace)
+	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
-	f.endSetter(posix.Ino(in.NodeId), in.Pid)
-	if in.Pid != 0 && in.Pid == f.inode(posix.Ino(in.NodeId)).pages.resyncPID {
-		return f.toStatus("setattr", in.NodeId, f.answerResync(ctx, in, out))
+	defer f.lockDirs(in.NodeId)()
+	r, n := f.conn.Begin(in.Pid), f.inodes.find(in.NodeId)
+	res, err := f.setAttr(ctx, n, in)
+	if err != nil {
+		return f.toStatus("setattr", in.NodeId, err)
 	}
+	a, size := &res.Attr, int64(in.Size)
+	if in.Valid&fuse.FATTR_SIZE == 0 {
+		size = n.PinSize(ctx, r, a.Size)
+	} else if err := n.Truncate(ctx, r, size); err != nil {
+		return f.toStatus("setattr", in.NodeId, err)
+	}
+	if a.Size != size { // another client has resized the file; leave that to the next getattr
+		a.Size, a.Writing = size, true
+	}
+	n.RecordSetattr(a, in.Valid&(fuse.FATTR_UID|fuse.FATTR_GID) != 0)
+	// No lease applies: the kernel accepts this response even after a concurrent invalidation.
+	out.SetTimeout(n.Lend(r, a, &volume.Lease{}, f.cfg.attrTimeout(a)))
+	fillAttr(&out.Attr, a)
+	return fuse.OK
+}
+
+// translateSetAttr returns the command for a request's changes other than the size.
+func translateSetAttr(in *fuse.SetAttrIn) *command.SetAttr {
 	c := &command.SetAttr{
 		At: at(in.NodeId, ""), NoFollow: true,
 		Mode: posix.Mode(in.Mode).Perm(), UID: in.Uid, GID: in.Gid,
@@ -303,35 +352,24 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 	if c.Mask&command.SetMtimeNow != 0 {
 		c.Mask &^= command.SetMtime
 	}
-	res, err := f.setAttr(ctx, in, c)
-	if err != nil {
-		return f.toStatus("setattr", in.NodeId, err)
-	}
-	truncating := in.Valid&fuse.FATTR_SIZE != 0
-	if truncating && res.Attr.Size != int64(in.Size) {
-		// Another client has resized the file since. Leave that change to the next getattr.
-		res.Attr.Size, res.Attr.Writing = int64(in.Size), true
-	}
-	if err := f.prepareAttr(ctx, in.Pid, &res.Attr, truncating); err != nil {
-		return f.toStatus("setattr", in.NodeId, err)
-	}
-	f.recordAttr(&res.Attr, in.Valid&(fuse.FATTR_UID|fuse.FATTR_GID) != 0)
-	// No lease applies: the kernel accepts this response even after a concurrent invalidation.
-	out.SetTimeout(f.lendAttr(in.Pid, &res.Attr, &volume.Lease{}, f.cfg.attrTimeout(&res.Attr)))
-	f.fillAttr(&out.Attr, &res.Attr)
-	return fuse.OK
+	return c
 }
 
-// setAttr applies a request's new size, if any, and then its other changes c.
-func (f *FS) setAttr(ctx context.Context, in *fuse.SetAttrIn, c *command.SetAttr) (command.Result, error) {
-	capsRemoved := f.swapCapsRemoved(in.NodeId, false)
+// setAttr applies a request's new size, if any, and then its other changes.
+func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (command.Result, error) {
+	c, capsRemoved := translateSetAttr(in), swap(n, &n.capsRemoved, false)
+	if h := f.handles.file(in.Fh); h != nil && in.Valid&fuse.FATTR_FH != 0 {
+		if err := h.prepareWrite(ctx); err != nil {
+			return command.Result{}, err
+		}
+	}
 	if in.Valid&fuse.FATTR_SIZE == 0 && c.Mask != 0 {
 		if e, ok := f.tryAsync(ctx, &in.InHeader, c); ok {
 			return command.Result{Attr: e.Attr}, nil
 		}
 	}
 	empty := c.Mask == 0 && in.Valid&fuse.FATTR_SIZE == 0
-	cred := f.cred(&in.InHeader)
+	cred := f.callers.cred(&in.InHeader)
 	if empty && capsRemoved && cred.UID == 0 && f.cfg.Volume.Privileged(posix.Ino(in.NodeId)) {
 		c.Mask = command.SetKillPriv // precedes a write by root, which keeps the setuid bit
 	} else if empty { // chown(-1, -1), which changes ctime
@@ -339,7 +377,7 @@ func (f *FS) setAttr(ctx context.Context, in *fuse.SetAttrIn, c *command.SetAttr
 		c.Mask, c.UID, c.GID = command.SetUID|command.SetGID, posix.KeepID, posix.KeepID
 	}
 	if in.Valid&fuse.FATTR_SIZE != 0 {
-		if err := f.truncate(ctx, in, cred); err != nil {
+		if err := f.truncate(ctx, n, in, cred); err != nil {
 			return command.Result{}, err
 		}
 	}
@@ -360,7 +398,7 @@ func (f *FS) setAttr(ctx context.Context, in *fuse.SetAttrIn, c *command.SetAttr
 // StatFs implements fuse.RawFileSystem.
 func (f *FS) StatFs(cancel <-chan struct{}, h *fuse.InHeader, out *fuse.StatfsOut) fuse.Status {
 	f.resolveRoot(&h.NodeId)
-	ctx, done := f.requestContext(cancel, h.Pid)
+	ctx, done := f.callers.context(cancel, h, interruptGrace)
 	defer done()
 	var quota wire.DirSpace // not from the last known reply, which may be for another directory
 	r, err := f.statFS.fetch(ctx, func(ctx context.Context) (*wire.StatFSReply, error) {

@@ -1,52 +1,62 @@
 package fusefs
 
 import (
+	"context"
 	"math"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 )
 
 // Fallocate implements fuse.RawFileSystem.
 func (f *FS) Fallocate(cancel <-chan struct{}, in *fuse.FallocateIn) fuse.Status {
-	if status := f.prepareWrite(cancel, &in.InHeader, in.Fh); !status.Ok() {
-		return status
-	}
-	ctx, done := f.requestContext(cancel, in.Pid)
+	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
-	err := f.handle(in.Fh).Allocate(ctx, in.Mode, int64(in.Offset), int64(in.Length))
-	if err == nil && in.Mode&^unix.FALLOC_FL_KEEP_SIZE != 0 && f.twins.hasPages(posix.Ino(in.NodeId)) {
-		// The kernel would zero parts of pages in place, which would then differ from their twins.
-		f.server.InodeNotify(in.NodeId, int64(in.Offset), int64(in.Length))
+	return f.toStatus("fallocate", in.NodeId, f.handles.file(in.Fh).allocate(ctx, f.conn.Begin(in.Pid), in))
+}
+
+func (h *openFile) allocate(ctx context.Context, r kcache.Request, in *fuse.FallocateIn) error {
+	off, length := int64(in.Offset), int64(in.Length)
+	if err := h.prepareWrite(ctx); err != nil {
+		return err
 	}
-	if err == nil && in.Mode&unix.FALLOC_FL_KEEP_SIZE == 0 {
-		err = f.prepareAllocation(ctx, in.NodeId, in.Pid, int64(in.Offset+in.Length))
+	if err := h.Allocate(ctx, in.Mode, off, length); err != nil {
+		return err
 	}
-	return f.toStatus("fallocate", in.NodeId, err)
+	// The kernel would zero parts of pages in place, which would then differ from their twins.
+	if in.Mode&^unix.FALLOC_FL_KEEP_SIZE != 0 {
+		if err := h.inode.EvictMapped(ctx, r, off, length); err != nil {
+			return err
+		}
+	}
+	if in.Mode&unix.FALLOC_FL_KEEP_SIZE != 0 {
+		return nil
+	}
+	return h.inode.Allocate(ctx, r, off+length)
 }
 
 // Lseek implements fuse.RawFileSystem. The kernel forwards only SEEK_DATA and SEEK_HOLE.
 func (f *FS) Lseek(cancel <-chan struct{}, in *fuse.LseekIn, out *fuse.LseekOut) fuse.Status {
-	ctx, done := f.requestContext(cancel, in.Pid)
+	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
-	off, err := f.handle(in.Fh).Seek(ctx, int64(in.Offset), int(in.Whence))
+	off, err := f.handles.file(in.Fh).Seek(ctx, int64(in.Offset), int(in.Whence))
 	out.Offset = uint64(off)
 	return f.toStatus("lseek", in.NodeId, err)
 }
 
 // CopyFileRange implements fuse.RawFileSystem.
 func (f *FS) CopyFileRange(cancel <-chan struct{}, in *fuse.CopyFileRangeIn) (uint32, fuse.Status) {
-	if status := f.prepareWrite(cancel, &in.InHeader, in.FhOut); !status.Ok() {
-		return 0, status
-	}
-	ctx, done := f.requestContext(cancel, in.Pid)
+	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
-	n := int64(min(in.Len, math.MaxUint32))
-	copied, err := f.handle(in.FhIn).CopyTo(ctx, f.handle(in.FhOut), int64(in.OffIn), int64(in.OffOut), n)
+	to, n := f.handles.file(in.FhOut), int64(min(in.Len, math.MaxUint32))
+	if err := to.prepareWrite(ctx); err != nil {
+		return 0, f.toStatus("open for writing", in.NodeIdOut, err)
+	}
+	copied, err := f.handles.file(in.FhIn).CopyTo(ctx, to.Handle, int64(in.OffIn), int64(in.OffOut), n)
 	if copied > 0 {
-		if err = f.prepareAllocation(ctx, in.NodeIdOut, in.Pid, int64(in.OffOut)+copied); err == nil {
+		if err = to.inode.Allocate(ctx, f.conn.Begin(in.Pid), int64(in.OffOut)+copied); err == nil {
 			return uint32(copied), fuse.OK
 		}
 	}

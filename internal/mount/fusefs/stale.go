@@ -16,7 +16,7 @@ import (
 // lookupHandle resolves "." or "..". The kernel asks for them only to decode a file handle whose
 // inode it has evicted. Inode numbers are never reused, so handles need no generation.
 func (f *FS) lookupHandle(ctx context.Context, h *fuse.InHeader, name string, out *fuse.EntryOut) fuse.Status {
-	ino := h.NodeId
+	ino, request := h.NodeId, f.conn.Begin(h.Pid)
 	if name == "." || f.isRoot(ino) {
 		name = "" // the inode need not be a directory
 	}
@@ -27,21 +27,18 @@ func (f *FS) lookupHandle(ctx context.Context, h *fuse.InHeader, name string, ou
 	if err != nil {
 		return f.toStatus("lookup", ino, err)
 	}
-	f.mu.Lock()
-	f.addInodeLocked(r.Attr.Ino).lookups++
-	f.mu.Unlock()
 	out.NodeId = f.nodeID(r.Attr.Ino)
-	f.fillEntryAttr(out, h.Pid, &r.Attr)
+	f.inodes.reference(r.Attr.Ino, out.NodeId).fillEntryAttr(out, request, &volume.Entry{Attr: r.Attr}, 0)
 	return fuse.OK
 }
 
 // deletedAttr returns the last attributes of a deleted inode that the kernel references without
 // having opened it, such as a FIFO or a working directory. It excludes regular files, whose size
 // may have changed since, and mounts that rely on ESTALE to drop dentries cached without a lease.
-func (f *FS) deletedAttr(ino posix.Ino) (_ posix.Attr, ok bool) {
-	a := f.inode(ino).attr
+func (c *Config) deletedAttr(n *inode) (_ posix.Attr, ok bool) {
+	a, _ := n.LastAttr()
 	a.Nlink = 0
-	return a, a.Ino != 0 && !a.Mode.IsRegular() && f.cfg.EntryTimeout == 0
+	return a, a.Ino != 0 && !a.Mode.IsRegular() && c.EntryTimeout == 0
 }
 
 // retryWindow is the time allowed for the kernel to repeat a system call after ESTALE.
@@ -74,13 +71,13 @@ func (s *staleRetries) isRetrying(h *fuse.InHeader) bool {
 
 // lookupAndPin looks up a name and holds its file open for retryWindow. It reports success.
 func (f *FS) lookupAndPin(ctx context.Context, h *fuse.InHeader, name string, out *fuse.EntryOut) bool {
-	v := f.cfg.Volume
-	file, err := v.Open(ctx, v.OnBehalfOf(f.cred(h)), at(h.NodeId, name), syscall.O_RDONLY|syscall.O_NOFOLLOW, 0, 0)
+	v, r := f.cfg.Volume, f.conn.Begin(h.Pid)
+	cred := v.OnBehalfOf(f.callers.cred(h))
+	file, err := v.Open(ctx, cred, at(h.NodeId, name), syscall.O_RDONLY|syscall.O_NOFOLLOW, 0, 0)
 	if err != nil {
 		return false
 	}
 	time.AfterFunc(retryWindow, func() { _ = file.Close() })
-	a := file.OpenAttr()
-	f.fillEntry(out, h, name, &a, volume.Lease{})
+	f.fillEntry(out, r, h.NodeId, name, &volume.Entry{Attr: file.OpenAttr()})
 	return true
 }

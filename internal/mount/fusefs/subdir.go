@@ -24,8 +24,8 @@ func (f *FS) findRoot(ctx context.Context) error {
 		return fmt.Errorf("look up %s in the cluster: %w", name, err)
 	}
 	f.root = r.Attr.Ino
-	if root := f.addInodeLocked(f.root); f.root != posix.RootIno {
-		root.topDir = volume.TopDir(name + "/")
+	if root := f.inodes.reference(f.root, fuse.FUSE_ROOT_ID); f.root != posix.RootIno {
+		root.setTopDir(volume.TopDir(name + "/"))
 	}
 	return nil
 }

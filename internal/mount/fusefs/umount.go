@@ -36,7 +36,7 @@ func Drain(dir string) error {
 }
 
 func (f *FS) answerDrain(cancel <-chan struct{}, h *fuse.InHeader, dest []byte) (uint32, fuse.Status) {
-	ctx, done := f.requestContext(cancel, h.Pid)
+	ctx, done := f.callers.context(cancel, h, interruptGrace)
 	defer done()
 	if err := f.cfg.Volume.Drain(ctx); err != nil {
 		return copyXattr(dest, []byte(err.Error()))

@@ -18,17 +18,18 @@ func (f *FS) GetXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string, des
 		return copyXattr(dest, []byte(f.cfg.Control))
 	}
 	if posix.IsACLXattr(name) {
-		f.editInode(posix.Ino(h.NodeId), func(n *kernelInode) { n.lentUntil = max(n.lentUntil+1, aclLoan) })
+		f.inodes.find(h.NodeId).LendACL()
 	}
-	if value, errno, ok := f.cfg.Volume.CachedXattr(f.basicCred(h), posix.Ino(h.NodeId), name); ok && errno != 0 {
+	value, errno, ok := f.cfg.Volume.CachedXattr(f.callers.basicCred(h), posix.Ino(h.NodeId), name)
+	if ok && errno != 0 {
 		return 0, fuse.Status(errno)
 	} else if ok && name != "" {
 		return copyXattr(dest, value)
 	}
-	ctx, done := f.callerContext(cancel, h, interruptGrace)
+	ctx, done := f.callers.accountedContext(cancel, h, interruptGrace)
 	defer done()
 	r, err := f.cfg.Volume.Xattr(ctx,
-		&wire.XattrRequest{At: at(h.NodeId, ""), NoFollow: true, Cred: *f.cred(h), Name: name})
+		&wire.XattrRequest{At: at(h.NodeId, ""), NoFollow: true, Cred: *f.callers.cred(h), Name: name})
 	if err != nil {
 		f.retries.record(h, err) // the kernel reads the ACL during open
 		return 0, f.toStatus("getxattr", h.NodeId, err)
@@ -39,12 +40,12 @@ func (f *FS) GetXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string, des
 // ListXAttr implements fuse.RawFileSystem.
 func (f *FS) ListXAttr(cancel <-chan struct{}, h *fuse.InHeader, dest []byte) (uint32, fuse.Status) {
 	f.resolveRoot(&h.NodeId)
-	if _, _, empty := f.cfg.Volume.CachedXattr(f.basicCred(h), posix.Ino(h.NodeId), ""); empty {
+	if _, _, empty := f.cfg.Volume.CachedXattr(f.callers.basicCred(h), posix.Ino(h.NodeId), ""); empty {
 		return 0, fuse.OK
 	}
-	ctx, done := f.callerContext(cancel, h, interruptGrace)
+	ctx, done := f.callers.accountedContext(cancel, h, interruptGrace)
 	defer done()
-	r, err := f.cfg.Volume.Xattr(ctx, &wire.XattrRequest{At: at(h.NodeId, ""), NoFollow: true, Cred: *f.cred(h)})
+	r, err := f.cfg.Volume.Xattr(ctx, &wire.XattrRequest{At: at(h.NodeId, ""), NoFollow: true, Cred: *f.callers.cred(h)})
 	if err != nil {
 		return 0, f.toStatus("listxattr", h.NodeId, err)
 	}
@@ -73,16 +74,11 @@ func (f *FS) SetXAttr(cancel <-chan struct{}, in *fuse.SetXAttrIn, name string, 
 // RemoveXAttr implements fuse.RawFileSystem.
 func (f *FS) RemoveXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
 	f.resolveRoot(&h.NodeId)
-	if name == posix.XattrCapability && !f.isSquashed(h) {
+	if name == posix.XattrCapability && !f.callers.isSquashed(h) {
 		// The caller has CAP_SETFCAP, or the kernel is removing privileges for a write or chown.
 		h = &fuse.InHeader{NodeId: h.NodeId, Caller: fuse.Caller{Pid: h.Pid}}
-		f.swapCapsRemoved(h.NodeId, true)
+		n := f.inodes.find(h.NodeId)
+		swap(n, &n.capsRemoved, true)
 	}
 	return f.mutate(cancel, h, name, &command.RemoveXattr{At: at(h.NodeId, ""), NoFollow: true, Name: name}, nil)
-}
-
-// swapCapsRemoved sets an inode's capsRemoved flag and returns the previous value.
-func (f *FS) swapCapsRemoved(ino uint64, removed bool) (old bool) {
-	f.editInode(posix.Ino(ino), func(n *kernelInode) { old, n.capsRemoved = n.capsRemoved, removed })
-	return old
 }

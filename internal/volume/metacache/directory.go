@@ -20,6 +20,7 @@ type directory struct {
 	parent   posix.Ino      // 0 if it is not known
 	sorted   []posix.Dirent // immutable copy of entries, or nil
 	misses   int            // lookups sent to the leader since the last listing
+	listings int            // that misses have caused
 	changed  time.Duration  // when an entry last did, as far as is known
 }
 
@@ -121,7 +122,8 @@ const entriesPerLookup = 32
 func (d *directory) missLimit() int { return 2 + len(d.entries)/entriesPerLookup }
 
 // CountMiss records a lookup in dir that a listing would have saved. It reports when these have cost
-// as much as a listing, and whether that should include attributes.
+// as much as a listing, and whether that should include attributes. It waits twice as long for each further one,
+// because a listing does not help with files that keep changing.
 func (c *Cache) CountMiss(dir posix.Ino) (list, attrs bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -129,10 +131,10 @@ func (c *Cache) CountMiss(dir posix.Ino) (list, attrs bool) {
 	if n == nil || n.dir == nil || n.lagUntil != 0 { // the listing of a busy directory would not last
 		return false, false
 	}
-	if n.dir.misses++; int64(n.dir.misses) < 3+n.Attr.Size/entriesPerLookup {
+	if n.dir.misses++; int64(n.dir.misses) < (3+n.Attr.Size/entriesPerLookup)<<min(n.dir.listings, 8) {
 		return false, false
 	}
-	n.dir.misses = 0
+	n.dir.misses, n.dir.listings = 0, n.dir.listings+1
 	attrs = n.Attr.Size <= MaxInodes/2
 	return attrs || c.delegations[dir] != nil && !n.dir.complete && n.Attr.Size <= maxNames/2, attrs
 }

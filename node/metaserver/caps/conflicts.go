@@ -84,7 +84,7 @@ func (t *Table) Observe(h *command.Header, touched []state.Modification, now tim
 	}
 	for i := range touched {
 		switch m := &touched[i]; {
-		case m.Returned:
+		case m.Returned, m.Unfenced:
 		case m.Name != "":
 			c.revokeEntry(m)
 		default:

@@ -1,0 +1,155 @@
+package kcache
+
+import (
+	"math"
+	"time"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+
+	"github.com/benchfs/benchfs/internal/model/posix"
+)
+
+const (
+	// PathWalkTimeout keeps a directory's attributes valid from its lookup to the permission check in
+	// the same path walk, saving a GETATTR. The kernel rounds it up to a jiffy.
+	PathWalkTimeout = time.Millisecond
+	// expirySlack allows for responses that reach the kernel late.
+	expirySlack = time.Second
+	// pathWalkSlack replaces expirySlack for a directory without a lease, which can change unnoticed. It ends
+	// before the leader leases a changed inode, so recalling that lease does not discard the new attributes.
+	pathWalkSlack = 50 * time.Millisecond
+	// aclLoan is the lentUntil of an inode whose ACL the kernel has read. It caches that without a timeout.
+	aclLoan = math.MaxInt64 / 2
+)
+
+// Lease tells for how much longer the kernel may cache something. Both are 0 once it has been recalled.
+type Lease interface {
+	AttrTTL() time.Duration
+	DentryTTL() time.Duration
+}
+
+// attrState describes the attributes that the kernel has cached.
+type attrState struct {
+	last posix.Attr // as last sent to the kernel
+	// lentUntil is when the kernel will have stopped using attributes without asking. It changes with each
+	// response that has a timeout.
+	lentUntil     instant
+	accessPending bool   // the kernel may not have applied the mode and owner in last yet
+	accessTID     uint32 // the last thread that received them
+	// ownerUncertain is set once another client has changed the owner or group. The kernel may
+	// discard responses, so it could still be approving operations for the previous owner.
+	ownerUncertain bool
+}
+
+// LastAttr returns the attributes that were last sent to the kernel, if any, and whether the kernel is sure
+// to use that owner and group.
+func (n *Inode) LastAttr() (_ posix.Attr, ownerCertain bool) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.attrs.last, !n.attrs.ownerUncertain
+}
+
+// RecordSetattr must precede Lend for the response to a setattr, which the kernel always applies and serializes
+// with other changes. chowned means that the request has set the owner or group.
+func (n *Inode) RecordSetattr(a *posix.Attr, chowned bool) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.recordAttr(a, chowned)
+}
+
+func (n *Inode) recordAttr(a *posix.Attr, chowned bool) {
+	s := &n.attrs
+	if s.last.Ino == 0 { // the kernel creates an inode from its first response
+		n.pages.size, n.pages.minSize = a.Size, a.Size
+	} else if !chowned && (s.last.UID != a.UID || s.last.GID != a.GID) {
+		s.ownerUncertain = true
+	}
+	s.last = *a
+}
+
+// Lend records attributes that are sent to the kernel, and returns how long it may cache them: for the lease or
+// minTimeout, whichever is longer. Their size must also pass OfferSize, PinSize, Truncate or Admit.
+//
+// An invalidation makes the kernel discard the responses in flight, and the waiting calls then use
+// the previous attributes. Changed ones therefore get no timeout, so that they need no invalidation.
+func (n *Inode) Lend(r Request, a *posix.Attr, l Lease, minTimeout time.Duration) (ttl time.Duration) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	s, old := &n.attrs, &n.attrs.last
+	replaces := old.Ino != 0 || n.node == fuse.FUSE_ROOT_ID // the root starts with mode 0
+	newAccess := replaces && (old.Mode != a.Mode || old.UID != a.UID || old.GID != a.GID)
+	newData := replaces && a.Mode.IsRegular() && (old.Size != a.Size || old.Ctime != a.Ctime)
+	// Only a second request from one thread proves that the kernel has processed a response.
+	s.accessPending, s.accessTID = newAccess || s.accessPending && s.accessTID != r.tid, r.tid
+	if n.recordAttr(a, false); s.accessPending || newData || n.forgotten {
+		return 0
+	}
+	// The lease is checked under the lock: a recall that comes too late to void it sees lentUntil.
+	if ttl = max(l.AttrTTL(), minTimeout); ttl > 0 {
+		slack := expirySlack
+		if ttl == PathWalkTimeout && a.Mode.IsDir() {
+			slack = pathWalkSlack
+		}
+		s.lentUntil = max(s.lentUntil+1, n.conn.now()+ttl+slack)
+	}
+	return ttl
+}
+
+// LendACL must precede fetching an ACL for the kernel.
+func (n *Inode) LendACL() {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.attrs.lentUntil = max(n.attrs.lentUntil+1, aclLoan)
+}
+
+// DropStaleACL must precede Lend in a dentry response. Without a lease, the ACL may have changed
+// unnoticed, and the kernel keeps its copy if it finds the inode under a new name.
+func (n *Inode) DropStaleACL(a *posix.Attr) {
+	n.mu.Lock()
+	s := &n.attrs
+	stale := s.lentUntil >= aclLoan && s.last.Ctime != a.Ctime && (s.last.HasXattrs || a.HasXattrs)
+	if stale {
+		n.pages.disturb(0, n.conn.now())
+	}
+	n.mu.Unlock()
+	if stale {
+		n.expireAttrs()
+	}
+}
+
+// expireAttrs drops the cached attributes and ACLs. It never blocks.
+func (n *Inode) expireAttrs() fuse.Status { return n.conn.Notifier.InodeNotify(n.node, -1, 0) }
+
+// Invalidate returns once the kernel no longer uses attributes without asking.
+func (n *Inode) Invalidate() {
+	n.mu.Lock()
+	until, now := n.attrs.lentUntil, n.conn.now()
+	if now >= until {
+		n.mu.Unlock()
+		return
+	}
+	// A recall precedes the change, so it can cancel only the response about an earlier one.
+	if n.pages.disturbedAt = now; n.pages.unconfirmed {
+		n.pages.threads.add(0, now)
+	}
+	n.mu.Unlock()
+	// The kernel cannot discard a response for an inode that it does not have yet, so wait until it has.
+	for delay := 20 * time.Microsecond; n.expireAttrs() == fuse.ENOENT && !n.isForgotten(); {
+		time.Sleep(delay)
+		delay = min(2*delay, time.Millisecond)
+	}
+	if !n.conn.Kernel.discardsResponses {
+		time.AfterFunc(grace, func() { n.expireAttrs() })
+	}
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.attrs.lentUntil == until {
+		n.attrs.lentUntil = 0
+	}
+}
+
+func (n *Inode) isForgotten() bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.forgotten
+}

@@ -1,0 +1,57 @@
+package kcache
+
+import (
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+
+	"github.com/benchfs/benchfs/internal/model/posix"
+)
+
+// If the kernel discards new permissions, it checks the old ones. Those of a new mount refuse everyone.
+func TestRecallKeepsNewPermissions(t *testing.T) {
+	const mode = syscall.S_IFDIR | 0o700
+	for name, a := range map[string]posix.Attr{
+		"first access to the root": {Ino: posix.RootIno, Mode: mode},
+		"remote chmod":             {Ino: 2, Mode: mode | 0o77},
+		"remote chown":             {Ino: 2, Mode: mode, UID: 1},
+		"remote chgrp":             {Ino: 2, Mode: mode, GID: 1},
+	} {
+		withFile(t, "", func(t *testing.T, f *fixture) {
+			n := f.conn.NewInode(uint64(a.Ino))
+			lend := func(tid uint32, a posix.Attr, timeout time.Duration) time.Duration {
+				return n.Lend(f.conn.Begin(tid), &a, fixedLease(0), timeout)
+			}
+			if a.Ino != posix.RootIno && lend(1, posix.Attr{Ino: 2, Mode: mode}, PathWalkTimeout) == 0 {
+				t.Error("the first lookup of a directory has no timeout")
+			}
+			time.Sleep(100 * time.Millisecond) // until the leader leases a changed inode
+			f.kernel.take()
+			for tid := uint32(1); tid <= 3; tid++ {
+				expect(t, name+": timeout", lend(tid, a, time.Minute), 0)
+				n.Invalidate()
+				f.expectEvents(name+": recall", "")
+			}
+			for tid := uint32(3); tid <= 4; tid++ {
+				expect(t, name+": timeout once applied", lend(tid, a, time.Minute), time.Minute)
+				n.Invalidate()
+				n.Invalidate()
+				f.expectEvents(name+": two recalls", "expire")
+			}
+		})
+	}
+}
+
+// Before Linux 5.8, a response in flight survives an invalidation.
+func TestOldKernelIsInvalidatedTwice(t *testing.T) {
+	withFile(t, "", func(t *testing.T, f *fixture) {
+		f.conn.Kernel = NewKernel(fuse.CAP_MAX_PAGES-1, 1<<20, PageSize)
+		f.Lend(f.conn.Begin(reader), f.attr(), lease, 0)
+		f.Invalidate()
+		f.expectEvents("recall", "expire")
+		time.Sleep(2 * grace)
+		f.expectEvents("afterwards", "wait 20ms, expire, wait 20ms")
+	})
+}

@@ -1,0 +1,143 @@
+package kcache
+
+import (
+	"context"
+	"io"
+	"os"
+	"slices"
+	"sync"
+	"syscall"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/stats/zones"
+)
+
+// File is an open regular file. Its reads return io.EOF if the file ends first.
+type File interface {
+	Flags() int // as passed to open(2)
+	// Peek reads on behalf of the mount, whatever the access mode.
+	Peek(ctx context.Context, p []byte, off int64) (int, error)
+}
+
+// Inode tracks what the kernel has cached of an inode that it references. It is safe for concurrent use.
+type Inode struct {
+	conn        *Conn
+	node        uint64
+	warnOfMerge sync.Once
+
+	mu         sync.Mutex
+	attrs      attrState
+	pages      pageState
+	twins      *twinSet // nil unless the file is open with O_RDWR
+	files      []File
+	mappable   int // files with O_RDWR
+	truncating int // files with O_TRUNC
+	forgotten  bool
+}
+
+// NewInode returns the state of an inode of which the kernel knows nothing yet.
+func (c *Conn) NewInode(node uint64) *Inode { return &Inode{conn: c, node: node} }
+
+// Forget records that the kernel has dropped the inode.
+func (n *Inode) Forget() {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.forgotten = true
+}
+
+func isMappable(flags int) bool { return flags&syscall.O_ACCMODE == os.O_RDWR }
+
+// Open adds a file that was opened with attributes a. It returns the FOPEN flags for the response, and
+// what becomes of the cached pages.
+func (n *Inode) Open(r Request, f File, a *posix.Attr, mode Mode) (uint32, zones.CacheStatus) {
+	n.AddFile(f)
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	p, flags := &n.pages, f.Flags()
+	if flags&os.O_TRUNC != 0 {
+		p.impose(r.tid, 0, n.conn.now())
+	}
+	unchanged := p.dataVersion == a.DataVersion+1
+	if !n.conn.Kernel.mayCache(mode, flags, a.Writing) {
+		const uncached = fuse.FOPEN_DIRECT_IO | fuse.FOPEN_PARALLEL_DIRECT_WRITES
+		if unchanged && !a.Writing { // a write or mmap through this descriptor evicts pages itself
+			return uncached | fuse.FOPEN_KEEP_CACHE, zones.Bypass
+		}
+		return uncached, zones.Bypass
+	}
+	if !p.inUse {
+		p.contents = stampContents(a)
+	}
+	wasEmpty := p.dataVersion == 0
+	p.dataVersion, p.inUse = a.DataVersion+1, true
+	switch {
+	case wasEmpty:
+		return 0, zones.Miss
+	case isMappable(flags): // pages from before have no twins
+	case a.Writing && mode != Always: // the version lacks unreported writes
+	case unchanged:
+		return fuse.FOPEN_KEEP_CACHE, zones.Revalidated
+	}
+	return 0, zones.Expired
+}
+
+// AddFile adds a file that the kernel has open already, as after a hand-over.
+func (n *Inode) AddFile(f File) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.files = append(n.files, f)
+	n.countFile(f, 1)
+	if n.mappable > 0 && n.twins == nil {
+		n.twins = &twinSet{}
+	}
+}
+
+// Close removes a file, which must stay readable until then.
+func (n *Inode) Close(f File) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.files = slices.DeleteFunc(n.files, func(other File) bool { return other == f })
+	n.pages.inUse = n.pages.inUse && len(n.files) > 0
+	if n.countFile(f, -1); n.mappable == 0 && n.twins != nil {
+		n.conn.twinBytes.Add(-n.twins.bytes)
+		n.twins = nil
+	}
+}
+
+func (n *Inode) countFile(f File, delta int) {
+	if isMappable(f.Flags()) {
+		n.mappable += delta
+	}
+	if f.Flags()&os.O_TRUNC != 0 {
+		n.truncating += delta
+	}
+}
+
+// peek reads through any open file. Without one, it returns io.EOF.
+func (n *Inode) peek(ctx context.Context, p []byte, off int64) error {
+	err := io.EOF
+	for tried := File(nil); ; {
+		f := n.findOldestFile()
+		if f == nil {
+			return io.EOF
+		}
+		if f == tried { // otherwise it may have failed because it was closed
+			return err
+		}
+		if _, err = f.Peek(ctx, p, off); err == nil {
+			return nil
+		}
+		tried = f
+	}
+}
+
+func (n *Inode) findOldestFile() File {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if len(n.files) == 0 {
+		return nil
+	}
+	return n.files[0]
+}

@@ -1,0 +1,135 @@
+package kcache
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"syscall"
+	"time"
+)
+
+var errTruncated = fmt.Errorf("%w: the file was truncated during a read through the page cache", syscall.EIO)
+
+// ReadPages serves a read that fills the page cache with len(buf) bytes at off. read fills buf, and returns io.EOF
+// if the file ends first.
+//
+// The kernel lowers its size after a short read, but not if anything else updates the inode meanwhile. A read
+// that ends below the size therefore fails.
+func (n *Inode) ReadPages(r Request, buf []byte, off int64, read func() (int, error)) (int, error) {
+	for {
+		var before pageState
+		n.editPages(func(p *pageState, _ instant) {
+			p.inUse = true
+			p.takeClip(off, int64(len(buf)))
+			before = *p
+		})
+		count, err := read()
+		if err != nil && err != io.EOF {
+			return 0, err
+		}
+		end := off + int64(count)
+		if count == len(buf) || n.admitPadding(r, end) {
+			n.recordTwins(off, int64(len(buf)), buf[:count], maxTwinBytes)
+			return count, nil
+		}
+		if p := n.copyPages(); end < max(before.size, before.nextSize) || end >= max(p.size, p.nextSize) {
+			n.Invalidate() // so that the next read learns the size
+			return 0, errTruncated
+		}
+		// The file has grown since the read began.
+	}
+}
+
+// admitPadding reports whether a read may be padded from offset end on, and if so records it.
+func (n *Inode) admitPadding(r Request, end int64) (ok bool) {
+	if p := n.copyPages(); p.isShared(r.tid, n.conn.now()) {
+		time.Sleep(p.settledAt - n.conn.now())
+	}
+	n.editPages(func(p *pageState, now instant) {
+		// Without further requests, a doubt never ends. It must not fail page faults long afterwards.
+		doubted := p.isDisturbed(r.began) && now < p.writersAfter+activeTime
+		if ok = end >= max(p.size, p.nextSize) && !doubted; ok {
+			p.addPadding(end)
+			p.minSize = min(p.minSize, end)
+			p.threads.add(r.tid, now)
+		}
+	})
+	return ok
+}
+
+// Write describes a write other than a writeback.
+type Write struct {
+	Request
+	File    File
+	Flags   int   // the file's current flags plus those of this call
+	Offset  int64 // in bytes; for an append, the kernel's size
+	Data    []byte
+	IsPaged bool // the kernel has copied the data into pages, and may keep one locked until the response
+}
+
+// BeginWrite must precede a write.
+func (n *Inode) BeginWrite(ctx context.Context, w *Write) error {
+	n.mu.Lock()
+	n.pages.takeClip(w.Offset, int64(len(w.Data)))
+	hasTwins := n.hasTwinsLocked()
+	n.mu.Unlock()
+	switch {
+	case w.IsPaged:
+		return n.patchTwins(ctx, w.Offset, w.Data)
+	case hasTwins:
+		return n.evictBypassed(ctx, w) // earlier stores must not land on top of it
+	}
+	return nil
+}
+
+// FinishWrite must precede the response to a write that has stored count bytes. complete means that it has not
+// failed. If FinishWrite fails, so must the write.
+func (n *Inode) FinishWrite(ctx context.Context, w *Write, count int, complete bool) error {
+	time.Sleep(n.copyPages().writersAfter - n.conn.now())
+	if !w.IsPaged {
+		if err := n.evictBypassed(ctx, w); err != nil {
+			return err
+		}
+	}
+	end, mustEvict := w.Offset+int64(count), false
+	n.editPages(func(p *pageState, now instant) {
+		mustEvict = p.inUse && !w.IsPaged && (p.exposesPadding(end) || p.resizing != nil && end > p.size)
+		if !mustEvict {
+			n.recordWrite(w, end, complete, now)
+		}
+	})
+	if !mustEvict {
+		return nil
+	}
+	if err := n.lockResize(ctx); err != nil {
+		return err
+	}
+	defer n.unlockResize()
+	if err := n.grow(ctx, w.Request, growth{size: end}); err != nil {
+		return err
+	}
+	n.editPages(func(_ *pageState, now instant) { n.recordWrite(w, end, complete, now) })
+	return nil
+}
+
+func (n *Inode) recordWrite(w *Write, end int64, complete bool, now instant) {
+	p := &n.pages
+	p.raise(end, now)
+	p.disturb(w.tid, now)
+	// Direct I/O may complete out of order, and the kernel resets its size at an unknown time after the
+	// response to an open with O_TRUNC.
+	ordered := n.truncating == 0 || n.truncating == 1 && w.File.Flags()&os.O_TRUNC != 0
+	if complete && ordered && w.Flags&syscall.O_DIRECT == 0 {
+		p.minSize = max(p.minSize, end)
+	}
+}
+
+// evictBypassed drops the pages that an uncached write bypasses, if the kernel does not. LMDB, for one, expects
+// its mapping to show what it writes through a write-only descriptor.
+func (n *Inode) evictBypassed(ctx context.Context, w *Write) error {
+	if n.conn.Kernel.mapsUncached || !n.copyPages().inUse {
+		return nil
+	}
+	return n.evict(ctx, w.Request, w.Offset, int64(len(w.Data)))
+}

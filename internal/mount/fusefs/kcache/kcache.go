@@ -1,0 +1,80 @@
+// Package kcache decides what the kernel may cache of a FUSE mount, and keeps that coherent: dentries,
+// attributes, file sizes and pages. It knows only the requests and responses, and the thread ID in their
+// headers. See docs/decisions/0014-order-size-and-pages.md.
+//
+// Locks are taken in this order:
+//
+//  1. The kernel's locks of a directory or file, which it holds while it waits for a response.
+//  2. An inode's resize lock. Its holder waits for the kernel's page locks, so the handlers of page reads,
+//     cached writes and writeback must not take it. Nor must a truncation, which suspends writeback, if
+//     pages may be dirty.
+//  3. The kernel's page locks, which notifications take.
+//  4. Inode.mu or Dentries.mu. Neither is held during a notification or any I/O.
+package kcache
+
+import (
+	"context"
+	"math/rand/v2"
+	"os"
+	"sync/atomic"
+	"time"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+	"go.uber.org/zap"
+)
+
+// PageSize is the size of the kernel's pages in bytes.
+var PageSize = int64(os.Getpagesize())
+
+// Notifier sends notifications to the kernel. [fuse.Server] implements it.
+type Notifier interface {
+	InodeNotify(node uint64, off, n int64) fuse.Status
+	InodeNotifyStoreCache(node uint64, off int64, data []byte) fuse.Status
+	EntryNotify(dir uint64, name string) fuse.Status
+}
+
+// Conn is the kernel's end of a FUSE connection. Its fields must be set before the first request.
+type Conn struct {
+	Notifier Notifier
+	Kernel   Kernel
+
+	log       *zap.Logger
+	origin    time.Time // of all instants
+	twinSeed  uint64
+	twinBytes atomic.Int64 // memory of all twins
+}
+
+// NewConn returns a connection without inodes.
+func NewConn(log *zap.Logger) *Conn {
+	return &Conn{log: log, origin: time.Now().Add(-time.Hour), twinSeed: rand.Uint64()}
+}
+
+// instant is a time since Conn.origin. It stays valid across a hand-over, and 0 is long ago.
+type instant = time.Duration
+
+func (c *Conn) now() instant { return time.Since(c.origin) }
+
+// Request identifies a request that is being served.
+type Request struct {
+	tid   uint32 // 0 stands for any thread in another PID namespace
+	began instant
+}
+
+// Begin must be called before the attributes for a request of thread tid are fetched.
+func (c *Conn) Begin(tid uint32) Request { return Request{tid, c.now()} }
+
+// await sends a notification that may block in the kernel. If ctx ends first, it returns the cause, and
+// the notification completes in the background.
+func await(ctx context.Context, notify func()) error {
+	done := make(chan struct{})
+	go func() { // ends on unmount at the latest
+		defer close(done)
+		notify()
+	}()
+	select {
+	case <-done:
+		return nil
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+}

@@ -1,0 +1,207 @@
+package kcache
+
+import (
+	"os"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+)
+
+func TestUnchangedFileCostsNothing(t *testing.T) {
+	withFile(t, "abc", func(t *testing.T, f *fixture) {
+		f.Close(f.cache(os.O_RDONLY))
+		_, flags := f.open(writer, os.O_RDONLY)
+		expect(t, "open flags", flags, fuse.FOPEN_KEEP_CACHE)
+		f.getattr(reader, true)
+		f.getattr(writer, true)
+		f.expectEvents("reads", "")
+	})
+}
+
+func TestGrowthEvictsPaddingFirst(t *testing.T) {
+	withFile(t, "abc", func(t *testing.T, f *fixture) {
+		f.cache(os.O_RDONLY)
+		f.change("abcd")
+		expect(t, "size in a lookup", f.lookup(reader), 3)
+		expect(t, "size in a setattr", f.PinSize(t.Context(), f.conn.Begin(reader), 4), 3)
+		f.getattr(reader, true)
+		f.expectEvents("sole reader", "evict, store d at 3, evict 3+1")
+		expect(t, "size in a lookup afterwards", f.lookup(reader), 4)
+
+		f.idle()
+		_, _ = f.readPage(reader)
+		f.change("abcde")
+		f.getattr(writer, false)
+		f.expectEvents("stat beside a reader", "evict, wait 20ms, store e at 4, evict 4+1")
+	})
+}
+
+// The response to a setattr would undo the growth, and zero the page under a reader.
+func TestGrowthWaitsForPinnedSize(t *testing.T) {
+	withFile(t, "abc", func(t *testing.T, f *fixture) {
+		f.open(reader, os.O_RDONLY)
+		f.PinSize(t.Context(), f.conn.Begin(writer), 3)
+		f.change("abcd")
+		f.getattr(reader, true)
+		f.expectEvents("read", "wait 20ms, evict, store d at 3, evict 3+1")
+	})
+}
+
+func TestWriteBesideCachedReader(t *testing.T) {
+	withFile(t, "abc", func(t *testing.T, f *fixture) {
+		f.cache(os.O_RDONLY)
+		f.write(writer, 0, "A", false)
+		f.expectEvents("overwrite", "")
+		f.write(writer, 3, "d", false)
+		f.expectEvents("first append", "evict, wait 20ms")
+		f.write(writer, 4, "e", false)
+		f.expectEvents("second append", "")
+		f.getattr(reader, true)
+		f.expectEvents("the reader gives way", "wait 60ms, evict")
+		_, _ = f.readPage(reader)
+		f.write(writer, 5, "f", true)
+		f.expectEvents("append that has its page locked", "")
+	})
+}
+
+func TestGrowthOfClosedFileDropsPages(t *testing.T) {
+	withFile(t, "abc", func(t *testing.T, f *fixture) {
+		f.Close(f.cache(os.O_RDONLY))
+		f.data = "abcd" // the version lacks unreported writes
+		f.lookup(reader)
+		_, flags := f.open(reader, os.O_RDONLY)
+		expect(t, "open flags", flags, 0)
+	})
+}
+
+func TestReadBelowSizeFails(t *testing.T) {
+	withFile(t, "abcdef", func(t *testing.T, f *fixture) {
+		f.open(reader, os.O_RDONLY)
+		f.Lend(f.conn.Begin(reader), f.attr(), fixedLease(time.Minute), 0)
+		f.change("ab")
+		_, err := f.readPage(reader)
+		expect(t, "read before the getattr", err, errTruncated)
+		f.expectEvents("failed read", "expire")
+		f.getattr(reader, true)
+		f.expectEvents("getattr, which must not be canceled", "")
+		got, err := f.readPage(reader)
+		expect(t, "read after the getattr", err, nil)
+		expect(t, "page", got, "ab")
+	})
+}
+
+// If the kernel has discarded the smaller size, only an undisturbed short read lowers it.
+func TestDisturbedReadAfterTruncation(t *testing.T) {
+	withFile(t, "abcdef", func(t *testing.T, f *fixture) {
+		f.open(reader, os.O_RDONLY)
+		overwrite := func() { f.write(writer, 0, "A", false) }
+		overwrite()
+		f.change("ab")
+		f.getattr(reader, true)
+		f.expectEvents("getattr beside a writer", "wait 40ms")
+		_, err := f.readPage(reader)
+		expect(t, "undisturbed read", err, nil)
+		_, err = f.readPage(reader, overwrite)
+		expect(t, "disturbed read", err, errTruncated)
+		f.idle()
+		_, err = f.readPage(reader, overwrite)
+		expect(t, "disturbed read later on", err, nil)
+	})
+}
+
+// The second getattr stands for SEEK_END after an open.
+func TestWritesPauseForSmallerSize(t *testing.T) {
+	withFile(t, "abcdef", func(t *testing.T, f *fixture) {
+		f.open(writer, os.O_WRONLY)
+		f.write(writer, 0, "A", false)
+		f.change("ab")
+		f.getattr(reader, false)
+		f.expectEvents("first getattr", "wait 20ms")
+		f.getattr(reader, true)
+		f.expectEvents("second getattr", "")
+		f.write(writer, 0, "B", false)
+		f.expectEvents("write", "wait 20ms")
+		f.getattr(reader, false)
+		f.write(writer, 0, "C", false)
+		f.expectEvents("afterwards", "")
+	})
+}
+
+func TestReadOvertakenByGrowthIsRepeated(t *testing.T) {
+	withFile(t, "abc", func(t *testing.T, f *fixture) {
+		f.open(reader, os.O_RDONLY)
+		got, err := f.readPage(reader, func() { f.write(writer, 3, "d", false) })
+		expect(t, "error", err, nil)
+		expect(t, "page", got, "abcd")
+	})
+}
+
+func TestOlderSizeIsNoTruncation(t *testing.T) {
+	withFile(t, "abc", func(t *testing.T, f *fixture) {
+		f.open(reader, os.O_RDONLY)
+		r, old := f.conn.Begin(reader), f.attr()
+		time.Sleep(time.Millisecond)
+		f.write(writer, 3, "d", false)
+		expect(t, "getattr", f.answer(r, old, false), nil)
+		expect(t, "size", f.Size(), 4)
+		expect(t, "lower bound", f.MinSize(), 3)
+	})
+}
+
+// An eviction would cancel the response, and the kernel would check the previous mode.
+func TestNewModeIsNotCanceled(t *testing.T) {
+	withFile(t, "abc", func(t *testing.T, f *fixture) {
+		f.cache(os.O_RDONLY)
+		f.change("abcd")
+		f.mode = 0
+		f.getattr(writer, false)
+		f.expectEvents("permission check", "wait 20ms")
+		f.getattr(reader, true)
+		f.expectEvents("next read", "evict, store d at 3, evict 3+1")
+	})
+}
+
+func TestOpenConfirmsSize(t *testing.T) {
+	withFile(t, "abc", func(t *testing.T, f *fixture) {
+		f.change("abcd")
+		f.lookup(reader)
+		d, _ := f.open(reader, os.O_RDWR)
+		f.expectEvents("open by the only thread", "")
+		f.write(writer, 0, "A", false)
+		f.change("abcde")
+		f.lookup(reader)
+		f.Close(d)
+		f.open(reader, os.O_RDWR)
+		f.expectEvents("open after another thread's write", "store e at 4, evict 4+1")
+		f.open(writer, os.O_RDWR)
+		f.expectEvents("another open", "")
+	})
+}
+
+func TestUnreadableLastByte(t *testing.T) {
+	withFile(t, "abc", func(t *testing.T, f *fixture) {
+		f.cache(os.O_RDONLY)
+		f.readErr = syscall.EIO
+		f.change("abcd")
+		f.getattr(reader, false)
+		f.expectEvents("stat", "evict")
+		f.change("abcde")
+		expect[error](t, "read", f.answer(f.conn.Begin(reader), f.attr(), true), syscall.EIO)
+		expect(t, "size in the next response", f.lookup(reader), 5)
+	})
+}
+
+// The kernel suspends writeback during a truncation, so an eviction could wait forever.
+func TestTruncationOfMappableFileEvictsNothing(t *testing.T) {
+	for flags, want := range map[int]string{os.O_RDONLY: "evict, store d at 3, evict 3+1", os.O_RDWR: ""} {
+		withFile(t, "abc", func(t *testing.T, f *fixture) {
+			f.cache(flags)
+			f.change("abcd")
+			expect(t, "error", f.Truncate(t.Context(), f.conn.Begin(reader), 4), nil)
+			f.expectEvents("ftruncate", want)
+			expect(t, "size", f.Size(), 4)
+		})
+	}
+}

@@ -1,0 +1,124 @@
+package kcache
+
+import (
+	"bytes"
+
+	"github.com/cespare/xxhash/v2"
+)
+
+const (
+	maxTwinBytes = 256 << 20 // of copies, per mount
+	// maxPatchedTwinBytes limits the copies that writes add. Most files that are written through O_RDWR are never
+	// mapped.
+	maxPatchedTwinBytes = maxTwinBytes / 16
+	twinOverhead        = 64 // bytes charged for each copy in addition to its data
+	sumsPerGroup        = 256
+	// sumUnneeded marks a page that is all zeros or has a copy. Checksums are odd, and 0 means never cached.
+	sumUnneeded = 2
+)
+
+// twin is the clean state of a cached page. The zero value stands for a page of zeros.
+type twin struct {
+	data []byte // immutable, and without trailing zeros
+	sum  uint64 // if not 0, there was no room for data, and this is its checksum
+
+	recorded bool // the page may be cached
+}
+
+func trimZeros(page []byte) []byte { return bytes.TrimRight(page, "\x00") }
+
+func (c *Conn) sumPage(page []byte) uint64 {
+	var d xxhash.Digest
+	d.ResetWithSeed(c.twinSeed)
+	_, _ = d.Write(trimZeros(page))
+	return d.Sum64() | 1
+}
+
+// twinSet holds the twins of the cached pages of a file that may be mapped writable. The kernel
+// writes back whole pages; a comparison with the twin finds the modified bytes, as in TreadMarks
+// (Keleher et al., 1994). Whatever else changes a page that stays cached must therefore change its twin.
+type twinSet struct {
+	bytes  int64            // its share of Conn.twinBytes
+	copies map[int64][]byte // by page index
+	// sums is bounded by the file's size, at 8 bytes per page. The kernel does not report evictions,
+	// so any page that it has read may still be written back.
+	sums map[int64]*[sumsPerGroup]uint64
+}
+
+// IsMappable reports whether the file may be mapped writable.
+func (n *Inode) IsMappable() bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.twins != nil
+}
+
+// HasTwins reports whether the file may be mapped writable and has had cached pages since.
+func (n *Inode) HasTwins() bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.hasTwinsLocked()
+}
+
+func (n *Inode) hasTwinsLocked() bool { return n.twins != nil && len(n.twins.sums) > 0 }
+
+// recordTwins sets the twins of the pages of length bytes at off to data, padded with zeros. Once the mount
+// holds limit bytes, it keeps only checksums.
+func (n *Inode) recordTwins(off, length int64, data []byte, limit int64) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	for i := int64(0); n.twins != nil && i < length; i += PageSize {
+		n.twins.set(n.conn, (off+i)/PageSize, trimZeros(pageAt(data, i)), limit)
+	}
+}
+
+func (t *twinSet) set(c *Conn, index int64, page []byte, limit int64) {
+	charge := func(n int) {
+		t.bytes += int64(n)
+		c.twinBytes.Add(int64(n))
+	}
+	if old, ok := t.copies[index]; ok {
+		charge(-len(old) - twinOverhead)
+		delete(t.copies, index)
+	}
+	if t.sums == nil {
+		t.sums = map[int64]*[sumsPerGroup]uint64{}
+	}
+	group := t.sums[index/sumsPerGroup]
+	if group == nil {
+		group = new([sumsPerGroup]uint64)
+		t.sums[index/sumsPerGroup] = group
+	}
+	if len(page) > 0 && c.twinBytes.Load() >= limit {
+		group[index%sumsPerGroup] = c.sumPage(page)
+		return
+	}
+	if group[index%sumsPerGroup] = sumUnneeded; len(page) > 0 {
+		if t.copies == nil {
+			t.copies = map[int64][]byte{}
+		}
+		t.copies[index] = bytes.Clone(page)
+		charge(len(page) + twinOverhead)
+	}
+}
+
+// findTwin returns the twin of the page that contains byte offset off.
+func (n *Inode) findTwin(off int64) (found twin) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if index := off / PageSize; n.twins != nil {
+		found.data = n.twins.copies[index]
+		if group := n.twins.sums[index/sumsPerGroup]; group != nil {
+			found.sum = group[index%sumsPerGroup]
+		}
+		if found.recorded = found.sum != 0; found.sum == sumUnneeded {
+			found.sum = 0
+		}
+	}
+	return found
+}
+
+// pageAt returns the part of data that lies in the page at byte offset off.
+func pageAt(data []byte, off int64) []byte {
+	size := int64(len(data))
+	return data[min(off, size):min(off+PageSize, size)]
+}

@@ -1,0 +1,140 @@
+package kcache
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+	"syscall"
+
+	"go.uber.org/zap"
+)
+
+var errPageConflict = fmt.Errorf("%w: another client modified a mapped page, and there was no room for the clean "+
+	"copy that a merge needs", syscall.EIO)
+
+// EvictMapped writes back and drops the pages of length bytes at off, or all from there on if length is 0, if
+// they may be mapped writable.
+func (n *Inode) EvictMapped(ctx context.Context, r Request, off, length int64) error {
+	if !n.HasTwins() {
+		return nil
+	}
+	return n.evict(ctx, r, off, length)
+}
+
+// RevalidateMapping evicts the pages of a newly locked file that may be mapped writable, unless it still has the
+// same version; 0 is unknown. Writeback would miss a store that leaves a byte of a stale page as it is.
+func (n *Inode) RevalidateMapping(ctx context.Context, r Request, version uint64) {
+	if (version == 0 || version != n.copyPages().lockVersion) && n.EvictMapped(ctx, r, 0, 0) == nil {
+		n.editPages(func(p *pageState, _ instant) { p.lockVersion = version })
+	}
+}
+
+// WriteBack writes the modified bytes of the mapped pages in data, which start at off. update must read that
+// range, pass it to edit and write it back, atomically.
+func (n *Inode) WriteBack(off int64, data []byte, update func(edit func([]byte)) error) error {
+	length, clip := int64(len(data)), int64(0)
+	n.editPages(func(p *pageState, _ instant) { clip = p.takeClip(off, length) - off })
+	results := make([]mergeResult, (length+PageSize-1)/PageSize)
+	err := update(func(current []byte) {
+		if clip > 0 && clip < length && clip%PageSize != 0 { // the rest of that page was past the end of the file
+			copy(pageAt(data, clip-clip%PageSize)[clip%PageSize:], current[clip:])
+		}
+		clean := make([]byte, PageSize)
+		for i := range results {
+			at := int64(i) * PageSize
+			results[i] = n.findTwin(off+at).merge(n.conn, pageAt(current, at), pageAt(data, at), clean)
+		}
+	})
+	if err != nil {
+		return err
+	}
+	for i, result := range results {
+		switch at := int64(i) * PageSize; result {
+		case pageReplaced:
+			n.recordTwins(off+at, 1, pageAt(data, at), maxTwinBytes/2) // leave room for pages not written yet
+		case pageMerged:
+			n.recordTwins(off+at, 1, pageAt(data, at), maxTwinBytes)
+			n.warnOfMerge.Do(func() {
+				n.conn.log.Warn("mapped page was also modified by another client; writing back only the bytes that "+
+					"changed", zap.Uint64("ino", n.node))
+			})
+		case pageRefused:
+			err = errPageConflict
+		}
+	}
+	return err
+}
+
+type mergeResult uint8
+
+const (
+	pageReplaced mergeResult = iota // no other client had modified it
+	pageMerged
+	pageRefused
+)
+
+// merge applies to stored the changes that led from t to dirty. clean is a page of scratch space.
+func (t twin) merge(c *Conn, stored, dirty, clean []byte) mergeResult {
+	if t.sum != 0 {
+		if c.sumPage(stored) != t.sum && !bytes.Equal(stored, dirty) {
+			return pageRefused
+		}
+		copy(stored, dirty)
+		return pageReplaced
+	}
+	if clear(clean[copy(clean, t.data):]); bytes.HasPrefix(clean, stored) {
+		copy(stored, dirty)
+		return pageReplaced
+	}
+	for i, b := range dirty {
+		if b != clean[i] {
+			stored[i] = b
+		}
+	}
+	return pageMerged
+}
+
+// RestoreTwin must precede a truncation to size. The kernel then writes back only a part of the last
+// page, which a checksum of all of it could not verify.
+func (n *Inode) RestoreTwin(ctx context.Context, size int64) error {
+	if size%PageSize == 0 || n.findTwin(size).sum == 0 {
+		return nil
+	}
+	return n.patchTwin(ctx, size, nil, 2*maxTwinBytes)
+}
+
+// patchTwins must precede a write through the page cache. Otherwise writeback would take its bytes for stores, and
+// would miss a store that undoes one of them.
+func (n *Inode) patchTwins(ctx context.Context, off int64, data []byte) error {
+	for len(data) > 0 {
+		part := data[:min(PageSize-off%PageSize, int64(len(data)))]
+		if int64(len(part)) == PageSize {
+			n.recordTwins(off, 1, part, maxPatchedTwinBytes)
+		} else if err := n.patchTwin(ctx, off, part, maxTwinBytes); err != nil {
+			return err
+		}
+		off, data = off+int64(len(part)), data[len(part):]
+	}
+	return nil
+}
+
+// patchTwin copies part, which lies within one page, to offset off of the twins.
+func (n *Inode) patchTwin(ctx context.Context, off int64, part []byte, limit int64) error {
+	t, start := n.findTwin(off), off-off%PageSize
+	if !t.recorded { // the kernel does not keep a page that it has only a part of
+		return nil
+	}
+	page := make([]byte, PageSize)
+	if copy(page, t.data); t.sum != 0 {
+		if err := n.peek(ctx, page, start); err != nil && err != io.EOF {
+			return err
+		}
+		if n.conn.sumPage(page) != t.sum { // the old checksum stays, and refuses the page's writeback
+			return nil
+		}
+	}
+	copy(page[off-start:], part)
+	n.recordTwins(start, 1, page, limit)
+	return nil
+}

@@ -1,0 +1,174 @@
+package fusefs
+
+import (
+	"context"
+	"maps"
+	"sync"
+	"time"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
+	"github.com/benchfs/benchfs/internal/volume"
+)
+
+// inode is an inode that the kernel references.
+type inode struct {
+	*kcache.Inode
+	lookups uint64 // FUSE lookup count; guarded by inodeTable.mu
+
+	mu           sync.Mutex
+	topDir       string       // top-level directory for usage accounting; "" for the root
+	capsRemoved  bool         // the last mutation removed the file's capabilities
+	failedHandle uint64       // the last one on which a write failed since the last truncation
+	appends      *appendQueue // nil until the first append
+	splitter     uint32       // the thread of the last append, if more parts may follow
+}
+
+func (n *inode) getTopDir() string {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.topDir
+}
+
+func (n *inode) setTopDir(name string) { swap(n, &n.topDir, name) }
+
+// swap sets a field of n and returns its previous value.
+func swap[T any](n *inode, field *T, value T) (old T) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	old, *field = *field, value
+	return old
+}
+
+// fillEntryAttr fills in the attributes of a dentry response. It may leave a new size to the next getattr. The
+// others are needed now: link(2) trusts the cached link count.
+func (n *inode) fillEntryAttr(out *fuse.EntryOut, r kcache.Request, e *volume.Entry, minTimeout time.Duration) {
+	n.DropStaleACL(&e.Attr)
+	out.SetAttrTimeout(n.Lend(r, &e.Attr, &e.Lease, minTimeout))
+	fillAttr(&out.Attr, &e.Attr)
+	replaceSize(out, n.OfferSize(r, e.Attr.Size))
+}
+
+// pinEntryAttr must follow fillEntryAttr for a create or link, whose response the kernel always applies.
+func (n *inode) pinEntryAttr(ctx context.Context, out *fuse.EntryOut, r kcache.Request) {
+	replaceSize(out, n.PinSize(ctx, r, int64(out.Size)))
+}
+
+func replaceSize(out *fuse.EntryOut, size int64) {
+	if out.Size != uint64(size) {
+		out.Size = uint64(size)
+		out.SetAttrTimeout(0)
+	}
+}
+
+// inodeTable holds the inodes that the kernel references. It always references the root.
+type inodeTable struct {
+	conn  *kcache.Conn
+	mu    sync.RWMutex
+	byIno map[posix.Ino]*inode
+}
+
+// find returns an inode. If the kernel does not reference it, the result is not in the table, and nothing of it
+// may be cached.
+func (t *inodeTable) find(ino uint64) *inode {
+	t.mu.RLock()
+	n := t.byIno[posix.Ino(ino)]
+	t.mu.RUnlock()
+	if n == nil {
+		n = &inode{Inode: t.conn.NewInode(ino)}
+		n.Forget()
+	}
+	return n
+}
+
+// reference increments the lookup count of ino, which the kernel calls node.
+func (t *inodeTable) reference(ino posix.Ino, node uint64) *inode {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	n := t.byIno[ino]
+	if n == nil {
+		n = &inode{Inode: t.conn.NewInode(node)}
+		t.byIno[ino] = n
+	}
+	n.lookups++
+	return n
+}
+
+// forget decrements a lookup count. If that drops the inode, it calls dropped before it can be referenced again.
+func (t *inodeTable) forget(ino, lookups uint64, dropped func(ino uint64)) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if n := t.byIno[posix.Ino(ino)]; n != nil {
+		if n.lookups -= min(n.lookups, lookups); n.lookups == 0 {
+			delete(t.byIno, posix.Ino(ino))
+			n.Forget()
+			dropped(ino)
+		}
+	}
+}
+
+func (t *inodeTable) list() map[posix.Ino]*inode {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	return maps.Clone(t.byIno)
+}
+
+// openFile is an open regular file.
+type openFile struct {
+	*volume.Handle
+	inode *inode
+}
+
+// handleTable holds the open files and directories by FUSE file handle.
+type handleTable struct {
+	mu    sync.RWMutex
+	last  uint64 // that was assigned
+	files map[uint64]*openFile
+	dirs  map[uint64]*dirStream
+}
+
+// addHandle assigns a file handle to an entry of t.files or t.dirs.
+func addHandle[T any](t *handleTable, to map[uint64]T, open T) uint64 {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.last++
+	to[t.last] = open
+	return t.last
+}
+
+func removeHandle[T any](t *handleTable, from map[uint64]T, fh uint64) T {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	defer delete(from, fh)
+	return from[fh]
+}
+
+func (t *handleTable) file(fh uint64) *openFile {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	return t.files[fh]
+}
+
+func (t *handleTable) dir(fh uint64) *dirStream {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	return t.dirs[fh]
+}
+
+// list returns the volume's handles.
+func (t *handleTable) list() map[uint64]*volume.Handle {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	all := map[uint64]*volume.Handle{}
+	for fh, file := range t.files {
+		all[fh] = file.Handle
+	}
+	for fh, d := range t.dirs {
+		if d.handle != nil {
+			all[fh] = d.handle
+		}
+	}
+	return all
+}
