@@ -6,7 +6,7 @@ import (
 	"slices"
 	"syscall"
 
-	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -29,7 +29,7 @@ func (f *FS) SetReplicas(inos []Ino, replicas int, progress func(bytes int64)) (
 		req := &wire.ConvertRequest{Run: rand.Uint64(), Cred: *f.cred, Replicas: uint8(replicas), Inos: batch}
 		r := &wire.ConvertReply{Running: true}
 		for r.Running {
-			if r, err = volume.CallLeader(f.ctx, f.v, wire.Convert, req); err != nil {
+			if r, err = route.CallLeader(f.ctx, f.v.Cluster, wire.Convert, req); err != nil {
 				return nil, fmt.Errorf("set replication factor: %w", err)
 			}
 			if progress != nil {

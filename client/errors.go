@@ -5,6 +5,7 @@ import (
 	"os"
 
 	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/route"
 )
 
 // Errors to test for with errors.Is, in addition to syscall.Errno values and those of io/fs.
@@ -24,12 +25,12 @@ func pathError(op, name string, err error) error {
 	if err == nil {
 		return nil
 	}
-	return &fs.PathError{Op: op, Path: name, Err: volume.ToErrno(err)}
+	return &fs.PathError{Op: op, Path: name, Err: route.ToErrno(err)}
 }
 
 func linkError(op, from, to string, err error) error {
 	if err == nil {
 		return nil
 	}
-	return &os.LinkError{Op: op, Old: from, New: to, Err: volume.ToErrno(err)}
+	return &os.LinkError{Op: op, Old: from, New: to, Err: route.ToErrno(err)}
 }

@@ -32,9 +32,9 @@ func locateFile(t *testing.T, fsys *client.FS, name string) (wire.ChunkAddr, uin
 	v := volume.Unwrap(fsys)
 	r, err := v.Lookup(t.Context(), &wire.LookupRequest{At: command.At{Dir: posix.RootIno, Path: name}})
 	must(t, err)
-	chain, _ := v.Map().Locate(r.Layout, r.Attr.Ino, 0)
+	chain, _ := v.Cluster.View().Locate(r.Layout, r.Attr.Ino, 0)
 	return wire.ChunkAddr{
-		Target: chain.Serving[0], Epoch: v.Map().Epoch, Chunk: chunkmeta.ID{Ino: r.Attr.Ino}, Layout: r.Layout,
+		Target: chain.Serving[0], Epoch: v.Cluster.View().Epoch, Chunk: chunkmeta.ID{Ino: r.Attr.Ino}, Layout: r.Layout,
 	}, r.Attr.Generation
 }
 
@@ -151,7 +151,7 @@ func TestLateReplicationLeavesNoOrphan(t *testing.T) {
 	fsys, calls := startCluster(t, 2)[0].dial(t), newRPC(t)
 	must(t, errors.Join(fsys.WriteFile("f", []byte("data"), 0o644), fsys.Sync()))
 	at, _ := locateFile(t, fsys, "f")
-	m := volume.Unwrap(fsys).Map()
+	m := volume.Unwrap(fsys).Cluster.View()
 	chain, _ := m.Locate(at.Layout, at.Chunk.Ino, 0)
 	at.Target, at.Epoch = chain.Serving[1], chain.Epoch
 	isEmpty := func() bool {

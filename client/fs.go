@@ -11,6 +11,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -238,7 +239,7 @@ func (f *FS) Truncate(name string, size int64) error {
 // data may have been lost.
 func (f *FS) Sync() error {
 	if err := f.v.Sync(f.ctx); err != nil {
-		return os.NewSyscallError("sync", volume.ToErrno(err))
+		return os.NewSyscallError("sync", route.ToErrno(err))
 	}
 	return nil
 }

@@ -13,7 +13,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/model/command"
-	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -27,13 +27,13 @@ type Certificate struct {
 // Revoke makes the cluster reject a certificate for good. Each node closes that certificate's connections
 // when its metadata replica has the change. It returns EBUSY for the caller's or the leader's own.
 func (c *Client) Revoke(ctx context.Context, cert Certificate) error {
-	_, err := volume.CallLeader(ctx, c.v, wire.Revoke, new(command.RevokeCertificate(cert)))
+	_, err := route.CallLeader(ctx, c.v.Cluster, wire.Revoke, new(command.RevokeCertificate(cert)))
 	return err
 }
 
 // ListRevoked returns the revoked certificates, sorted by serial number.
 func (c *Client) ListRevoked(ctx context.Context) ([]Certificate, error) {
-	r, err := volume.CallLeader(ctx, c.v, wire.ListRevoked, &wire.Empty{})
+	r, err := route.CallLeader(ctx, c.v.Cluster, wire.ListRevoked, &wire.Empty{})
 	if err != nil {
 		return nil, err
 	}
@@ -56,10 +56,10 @@ func (c *Client) ReadAudit(ctx context.Context) (all []AuditEntry, err error) {
 	var mu sync.Mutex
 	var g errgroup.Group
 	g.SetLimit(8)
-	for _, n := range c.v.Map().Nodes {
+	for _, n := range c.v.Cluster.View().Nodes {
 		g.Go(func() error {
 			text := make([]byte, maxAuditBytes)
-			_, size, callErr := rpc.CallBulk(ctx, c.v.RPC(), n.Addr, wire.ReadAudit, &wire.Empty{}, nil, text)
+			_, size, callErr := rpc.CallBulk(ctx, c.v.Cluster.RPC, n.Addr, wire.ReadAudit, &wire.Empty{}, nil, text)
 			mu.Lock()
 			defer mu.Unlock()
 			if callErr != nil {

@@ -17,7 +17,7 @@ const transferTimeout = 10 * time.Minute
 // Dump writes a point-in-time snapshot of the metadata to w, in the metadata snapshot format of
 // docs/contributing/formats.md. File data is not included.
 func (c *Client) Dump(ctx context.Context, w io.Writer) error {
-	addr, err := c.v.FindLeader(ctx)
+	addr, err := c.v.Cluster.FindLeader(ctx)
 	if err != nil {
 		return err
 	}
@@ -41,7 +41,7 @@ func (c *Client) Dump(ctx context.Context, w io.Writer) error {
 // have no files unless force is set. Every node that holds chunks must be up, because any of
 // them may have the newest replica of a chunk.
 func (c *Client) Load(ctx context.Context, from io.Reader, force bool) error {
-	addr, err := c.v.FindLeader(ctx)
+	addr, err := c.v.Cluster.FindLeader(ctx)
 	if err != nil {
 		return err
 	}
@@ -66,8 +66,8 @@ func (c *Client) Load(ctx context.Context, from io.Reader, force bool) error {
 func transferPart[Req, Resp any, PReq wire.Ptr[Req], PResp wire.Ptr[Resp]](
 	ctx context.Context, v *volume.Volume, addr string, m wire.Method[Req, Resp], req *Req, out [][]byte, in []byte,
 ) (resp *Resp, n int, err error) {
-	err = v.RetryNode(ctx, transferTimeout, func(ctx context.Context) (err error) {
-		resp, n, err = rpc.CallBulk[Req, Resp, PReq, PResp](ctx, v.RPC(), addr, m, req, out, in)
+	err = v.Cluster.RetryNode(ctx, transferTimeout, func(ctx context.Context) (err error) {
+		resp, n, err = rpc.CallBulk[Req, Resp, PReq, PResp](ctx, v.Cluster.RPC, addr, m, req, out, in)
 		return err
 	})
 	return resp, n, err

@@ -6,7 +6,7 @@ import (
 	"math/rand/v2"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -54,7 +54,7 @@ func (c *Client) AcceptLoss(ctx context.Context, run RunID, repair bool) (*FsckS
 func (c *Client) pollFsck(ctx context.Context, req *wire.FsckRequest) (*FsckStatus, error) {
 	var faults []Fault
 	for {
-		r, err := volume.CallLeader(ctx, c.v, wire.Fsck, req)
+		r, err := route.CallLeader(ctx, c.v.Cluster, wire.Fsck, req)
 		if err != nil {
 			return nil, err
 		}
@@ -92,7 +92,7 @@ func (c *Client) Scrub(ctx context.Context, run RunID) ([]ScrubStatus, error) {
 	}
 	var all []ScrubStatus
 	for _, n := range status.Nodes {
-		r, err := rpc.Call(ctx, c.v.RPC(), n.Addr, wire.Scrub, &wire.ScrubRequest{Run: uint64(run)})
+		r, err := rpc.Call(ctx, c.v.Cluster.RPC, n.Addr, wire.Scrub, &wire.ScrubRequest{Run: uint64(run)})
 		if err != nil {
 			return nil, fmt.Errorf("node %s: %w", n.ID, err)
 		}

@@ -13,7 +13,7 @@ import (
 )
 
 func (c *Client) findNode(name string) (placement.Node, error) {
-	n, ok := c.v.Map().Node(placement.NodeID(name))
+	n, ok := c.v.Cluster.View().Node(placement.NodeID(name))
 	if !ok {
 		return n, fmt.Errorf("unknown node %q", name)
 	}
@@ -26,7 +26,7 @@ func (c *Client) DropCaches(ctx context.Context, node string) error {
 	if err != nil {
 		return err
 	}
-	if _, err := rpc.Call(ctx, c.v.RPC(), n.Addr, wire.DropCaches, &wire.Empty{}); err != nil {
+	if _, err := rpc.Call(ctx, c.v.Cluster.RPC, n.Addr, wire.DropCaches, &wire.Empty{}); err != nil {
 		return fmt.Errorf("drop caches of node %s: %w", n.ID, err)
 	}
 	return nil
@@ -47,7 +47,7 @@ func (c *Client) Probe(ctx context.Context, node string) (Daemon, error) {
 	if err != nil {
 		return Daemon{}, err
 	}
-	r, err := rpc.Call(ctx, c.v.RPC(), n.Addr, wire.Hello, &wire.Empty{})
+	r, err := rpc.Call(ctx, c.v.Cluster.RPC, n.Addr, wire.Hello, &wire.Empty{})
 	if err != nil {
 		return Daemon{}, fmt.Errorf("node %s is unreachable: %w", node, err)
 	}
@@ -73,7 +73,7 @@ type Inspection struct {
 // Inspect queries the node at an RPC address directly, without retrying.
 func (c *Client) Inspect(ctx context.Context, addr string) (Inspection, error) {
 	start := time.Now()
-	r, err := rpc.Call(ctx, c.v.RPC(), addr, wire.Inspect, &wire.Empty{})
+	r, err := rpc.Call(ctx, c.v.Cluster.RPC, addr, wire.Inspect, &wire.Empty{})
 	if err != nil {
 		return Inspection{}, fmt.Errorf("inspect the node at %s: %w", addr, err)
 	}
@@ -102,9 +102,9 @@ func (c *Client) Ping(ctx context.Context, p PingOptions) (elapsed time.Duration
 	}
 	var reply *wire.PingPeerReply
 	if p.From == "" {
-		reply, err = rpc.SendPings(ctx, c.v.RPC(), n.Addr, r)
+		reply, err = rpc.SendPings(ctx, c.v.Cluster.RPC, n.Addr, r)
 	} else {
-		reply, err = rpc.Call(ctx, c.v.RPC(), n.Addr, wire.PingPeer, r)
+		reply, err = rpc.Call(ctx, c.v.Cluster.RPC, n.Addr, wire.PingPeer, r)
 	}
 	if err != nil {
 		return 0, nil, fmt.Errorf("ping node %s: %w", p.To, err)

@@ -4,7 +4,7 @@ import (
 	"context"
 
 	"github.com/benchfs/benchfs/internal/model/placement"
-	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -40,6 +40,6 @@ func (c *Client) Rebalance(ctx context.Context) error {
 
 func (c *Client) sendAction(ctx context.Context, action wire.Action, m Member, force bool) error {
 	req := &wire.AdministerRequest{Action: action, Node: placement.NodeID(m.Node), Dir: m.Dir, Force: force}
-	_, err := volume.CallLeader(ctx, c.v, wire.Administer, req)
+	_, err := route.CallLeader(ctx, c.v.Cluster, wire.Administer, req)
 	return err
 }

@@ -38,7 +38,7 @@ func (c *Client) RaftStatus(ctx context.Context) []RaftStatus {
 }
 
 func (c *Client) queryRaft(ctx context.Context, n Node) RaftStatus {
-	r, err := rpc.Call(ctx, c.v.RPC(), n.Addr, wire.RaftStatus, &wire.RaftStatusRequest{})
+	r, err := rpc.Call(ctx, c.v.Cluster.RPC, n.Addr, wire.RaftStatus, &wire.RaftStatusRequest{})
 	if err != nil {
 		return RaftStatus{Node: n}
 	}
@@ -56,6 +56,6 @@ func (c *Client) queryRaft(ctx context.Context, n Node) RaftStatus {
 // new quorum from the node at addr. Changes missing from that node's log are lost, so choose the
 // first node returned by [Client.RaftStatus].
 func (c *Client) ForceQuorum(ctx context.Context, addr string) error {
-	_, err := rpc.Call(ctx, c.v.RPC(), addr, wire.RaftStatus, &wire.RaftStatusRequest{ForceQuorum: true})
+	_, err := rpc.Call(ctx, c.v.Cluster.RPC, addr, wire.RaftStatus, &wire.RaftStatusRequest{ForceQuorum: true})
 	return err
 }

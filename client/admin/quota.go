@@ -7,7 +7,7 @@ import (
 	"slices"
 
 	"github.com/benchfs/benchfs/internal/model/command"
-	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -33,7 +33,7 @@ type Quota struct {
 // SetDirQuota replaces the quota of a directory tree; a zero limit removes it. It reports whether the
 // leader is still counting the tree's usage, which it finishes in the background.
 func (c *Client) SetDirQuota(ctx context.Context, path string, limit Usage) (counting bool, _ error) {
-	r, err := volume.CallLeader(ctx, c.v, wire.SetQuota,
+	r, err := route.CallLeader(ctx, c.v.Cluster, wire.SetQuota,
 		&wire.SetQuotaRequest{Path: cmp.Or(path, "/"), Limit: command.Usage(limit)})
 	if err != nil {
 		return false, fmt.Errorf("set the quota of %s: %w", path, err)
@@ -44,7 +44,7 @@ func (c *Client) SetDirQuota(ctx context.Context, path string, limit Usage) (cou
 // SetUserQuota replaces the quota on the files that a user owns; a zero limit removes it. It returns
 // EINVAL for root.
 func (c *Client) SetUserQuota(ctx context.Context, uid uint32, limit Usage) error {
-	_, err := volume.CallLeader(ctx, c.v, wire.SetQuota, &wire.SetQuotaRequest{UID: uid, Limit: command.Usage(limit)})
+	_, err := route.CallLeader(ctx, c.v.Cluster, wire.SetQuota, &wire.SetQuotaRequest{UID: uid, Limit: command.Usage(limit)})
 	return err
 }
 
@@ -53,7 +53,7 @@ func (c *Client) SetUserQuota(ctx context.Context, uid uint32, limit Usage) erro
 func (c *Client) ListQuotas(ctx context.Context) ([]Quota, error) {
 	all := []Quota{}
 	for {
-		r, err := volume.CallLeader(ctx, c.v, wire.ListQuotas, &wire.ListQuotasRequest{Skip: uint32(len(all))})
+		r, err := route.CallLeader(ctx, c.v.Cluster, wire.ListQuotas, &wire.ListQuotasRequest{Skip: uint32(len(all))})
 		if err != nil {
 			return nil, err
 		} else if len(r.Quotas) == 0 {

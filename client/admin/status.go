@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/model/placement"
-	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -132,7 +132,7 @@ func (t Target) Online() bool { return t.State == "up" || t.State == "draining" 
 
 // Status returns the metadata leader's view of the cluster, waiting for an election if necessary.
 func (c *Client) Status(ctx context.Context) (*Status, error) {
-	r, err := volume.CallLeader(ctx, c.v, wire.ClusterStatus, &wire.Empty{})
+	r, err := route.CallLeader(ctx, c.v.Cluster, wire.ClusterStatus, &wire.Empty{})
 	if err != nil {
 		return nil, err
 	}
@@ -155,15 +155,15 @@ func (c *Client) StatusNow(ctx context.Context) (*Status, error) {
 func (c *Client) probeNodes(ctx context.Context) *Status {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	m := c.v.Map()
+	m := c.v.Cluster.View()
 	nodes := m.Nodes
 	if len(nodes) == 0 {
-		for _, addr := range c.v.Seeds() {
+		for _, addr := range c.v.Cluster.Seeds {
 			nodes = append(nodes, placement.Node{Addr: addr})
 		}
 	}
 	r := &wire.ClusterStatusReply{Epoch: m.Epoch, Chains: m.Health(), FeatureVersion: m.FeatureVersion}
-	r.Nodes, r.ClusterID = rpc.ProbeNodes(ctx, c.v.RPC(), nodes)
+	r.Nodes, r.ClusterID = rpc.ProbeNodes(ctx, c.v.Cluster.RPC, nodes)
 	return newStatus(r.Report())
 }
 

@@ -128,7 +128,7 @@ func (m *mutation) append(ctx context.Context, f *inode, p []byte) (int64, error
 	start, stored := f.startOf(index), make([]command.Range, 1)
 	synced, used := false, f.file
 	err := m.apply(ctx, f.file, index, stored, func(ctx context.Context, c chunkCall) (*wire.MutationReply, error) {
-		r, _, err := rpc.CallBulk(ctx, v.rpc, c.addr, wire.WriteChunk, &wire.WriteChunkRequest{
+		r, _, err := rpc.CallBulk(ctx, v.Cluster.RPC, c.addr, wire.WriteChunk, &wire.WriteChunkRequest{
 			ChunkAddr: c.at, RequestID: c.id, Token: m.grant.Generation, UnderLock: m.isUnderLock(), Sync: m.sync,
 			Off: m.eof - start, Append: true, User: wire.User(f.lastWriter.Load()),
 		}, [][]byte{p}, nil)

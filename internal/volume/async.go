@@ -75,7 +75,7 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 		return r, false // it may have to be delayed or refused
 	}
 	accounted := operation{acct, time.Now()}
-	if !s.policy.admit(cmd.Kind(), v.cluster.view.Load().layouts.SeveralHosts) {
+	if !s.policy.admit(cmd.Kind(), v.Cluster.View().Layouts.SeveralHosts) {
 		return r, false
 	}
 	s.revalidate(ctx)
@@ -122,7 +122,7 @@ func (s *session) queueOp(ctx context.Context, op command.Op) (r asyncResult) {
 	if creates {
 		s.inos.refill(ctx, s)
 	}
-	view, q := s.v.cluster.view.Load(), &s.reports
+	view, q := s.v.Cluster.View(), &s.reports
 	op.Time, op.Epoch = posix.TimeOf(time.Now()), view.Epoch
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -138,7 +138,9 @@ func (s *session) queueOp(ctx context.Context, op command.Op) (r asyncResult) {
 		w, _ = s.writers.find(set.At.Dir, 0)
 		op.Time = w.nextChangeTime(op.Time)
 	}
-	place := func(dir placement.Layout) placement.Layout { return view.chooseLayout(dir, op.Ino) }
+	place := func(dir placement.Layout) placement.Layout {
+		return view.Layouts.Choose(dir, localHost(), uint64(op.Ino))
+	}
 	if r.Outcome = s.cache.Apply(&op, place); r.Touched == nil {
 		s.inos.putBack(op.Ino)
 		return r

@@ -10,6 +10,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/wait"
 )
 
 // pendingAtimes holds a session's unreported access times. They are sent to the leader about once a
@@ -98,9 +99,9 @@ func (s *session) flushAtimes(ctx context.Context) error {
 
 // atimeLoop flushes access times periodically until the session ends.
 func (s *session) atimeLoop() {
-	for sleep(s.ctx, sessionTick) == nil {
+	for wait.Sleep(s.ctx, sessionTick) == nil {
 		if err := s.flushAtimes(s.ctx); err != nil && s.ctx.Err() == nil {
-			s.v.log.Debug("atime update failed; will retry", zap.Uint64("session", s.id), zap.Error(err))
+			s.v.Cluster.Log.Debug("atime update failed; will retry", zap.Uint64("session", s.id), zap.Error(err))
 		}
 	}
 }

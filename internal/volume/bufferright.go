@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -61,7 +62,7 @@ func (w *writer) mayBufferLocked(off int64) bool {
 	if w.createEpoch != 0 && r.recalls == 0 && w.grant.Since == command.InitialGrant(w.layout).Since {
 		scope = bufferAll // nobody has looked at the file since its async create
 	} else if r.askedAt.Before(asOf) {
-		asOf = asOf.Add(-attemptTimeout) // the response with the grant may have been under way that long
+		asOf = asOf.Add(-route.AttemptTimeout) // the response with the grant may have been under way that long
 	}
 	inScope := scope == bufferAll || scope == bufferGrowth && off >= w.eofLocked()
 	return inScope && w.isUndisturbedLocked() && w.s.isSureOfDelegation(asOf)
@@ -89,7 +90,7 @@ func (w *writer) requestBufferRight(ctx context.Context, off int64) {
 	r.scope, r.askedAt = bufferNothing, start
 	w.mu.Unlock()
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
-	reply, err := CallLeader(ctx, w.s.v, wire.Sharing, &wire.WriterRequest{Session: w.s.id, Ino: w.ino})
+	reply, err := route.CallLeader(ctx, w.s.v.Cluster, wire.Sharing, &wire.WriterRequest{Session: w.s.id, Ino: w.ino})
 	cancel()
 	w.mu.Lock()
 	if err != nil || r.recalls != recalls || reply.Since != w.grant.Since || reply.Writers {

@@ -107,7 +107,7 @@ func (s *session) fetchPage(ctx context.Context, req *wire.ReadDirRequest) (*wir
 			a.Writing, r.Caps[i] = true, r.Caps[i]&wire.CapName
 		}
 	}
-	if s.v.catchUp(ctx, r.Epoch) == nil {
+	if s.v.Cluster.CatchUp(ctx, r.Epoch) == nil {
 		s.cache.PutPage(ticket, req, r)
 	}
 	for i := range r.Attrs {

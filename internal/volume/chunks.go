@@ -13,6 +13,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -57,8 +58,8 @@ func (v *Volume) nextChunks(ctx context.Context, f file, from, last uint64) (ind
 		}
 		return indexes, last + 1, nil
 	}
-	for r := newRetry(v.cfg.Timeout); ; {
-		view := v.cluster.view.Load()
+	for r := route.NewRetry(v.cfg.Timeout); ; {
+		view := v.Cluster.View()
 		f = f.current()
 		pages, err := v.listChunks(ctx, view, f, from, last)
 		// A listing carries no layout for the target to check. A later change of it fails confirmMap.
@@ -73,7 +74,7 @@ func (v *Volume) nextChunks(ctx context.Context, f file, from, last uint64) (ind
 			indexes, next = mergePages(pages, f.ino, last)
 			return v.addLostChunk(ctx, f, indexes, from, next)
 		}
-		if err := v.handleChunkError(ctx, &r, view.Epoch, "", err); err != nil {
+		if err := v.Cluster.HandleChunkError(ctx, &r, view.Epoch, "", err); err != nil {
 			return nil, 0, err
 		}
 	}
@@ -84,7 +85,7 @@ func (v *Volume) nextChunks(ctx context.Context, f file, from, last uint64) (ind
 func (v *Volume) addLostChunk(ctx context.Context, f file, page []uint64, from, next uint64) ([]uint64, uint64, error) {
 	chunk := uint64(f.layout.ChunkBytes)
 	req := &wire.FindLossRequest{Ino: f.ino, Off: int64(from * chunk), End: int64(min(next*chunk, posix.FileSizeMax))}
-	r, err := CallLeader(ctx, v, wire.FindLoss, req)
+	r, err := route.CallLeader(ctx, v.Cluster, wire.FindLoss, req)
 	if err != nil || !r.Found {
 		return page, next, err
 	}
@@ -95,7 +96,7 @@ func (v *Volume) addLostChunk(ctx context.Context, f file, page []uint64, from, 
 
 // listChunks fetches a page of chunks, starting at index from, from the heads of the chains up to
 // index last.
-func (v *Volume) listChunks(ctx context.Context, view *view, f file, from, last uint64) ([][]chunkmeta.Info, error) {
+func (v *Volume) listChunks(ctx context.Context, view *route.View, f file, from, last uint64) ([][]chunkmeta.Info, error) {
 	after := chunkmeta.ID{Ino: f.ino, Index: from - 1}
 	if from == 0 {
 		after = chunkmeta.ID{Ino: f.ino - 1, Index: ^uint64(0)}
@@ -110,7 +111,7 @@ func (v *Volume) listChunks(ctx context.Context, view *view, f file, from, last 
 	group, ctx := errgroup.WithContext(ctx)
 	for i, t := range heads {
 		group.Go(func() error {
-			r, err := rpc.Call(ctx, v.rpc, view.addrs[t], wire.ListChunks,
+			r, err := rpc.Call(ctx, v.Cluster.RPC, view.Addrs[t], wire.ListChunks,
 				&wire.ListChunksRequest{Target: t, After: after, Limit: chunkPageSize, Only: only})
 			if err == nil {
 				pages[i] = r.Chunks
@@ -131,9 +132,9 @@ func (v *Volume) RenewMap(ctx context.Context) error {
 
 // confirmMap returns a redirect if view is not the leader's cluster map. A listing by a target that
 // has left a chain would make data look like a hole.
-func (v *Volume) confirmMap(ctx context.Context, view *view) error {
+func (v *Volume) confirmMap(ctx context.Context, view *route.View) error {
 	err := v.RenewMap(ctx)
-	if now := v.cluster.view.Load().Epoch; err == nil && now > view.Epoch {
+	if now := v.Cluster.View().Epoch; err == nil && now > view.Epoch {
 		return &wire.Status{Class: wire.Redirect, Errno: syscall.EAGAIN, Epoch: now, Text: "cluster map has changed"}
 	}
 	return err

@@ -16,6 +16,8 @@ import (
 	"github.com/benchfs/benchfs/internal/base/failpoint"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/wait"
 )
 
 const (
@@ -66,32 +68,6 @@ func newCommitQueue() commitQueue {
 	return commitQueue{wake: make(chan struct{}, 1), urgent: make(chan struct{}, 1)}
 }
 
-func signal(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
-}
-
-func isClosed(c <-chan struct{}) bool {
-	select {
-	case <-c:
-		return true
-	default:
-		return false
-	}
-}
-
-// awaitClosed waits until c is closed, or returns the context's error.
-func awaitClosed(ctx context.Context, c <-chan struct{}) error {
-	select {
-	case <-c:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
-}
-
 // setKey sets an element of a map, which it creates on first use.
 func setKey[K comparable, V any](m *map[K]V, key K, value V) {
 	if *m == nil {
@@ -103,7 +79,7 @@ func setKey[K comparable, V any](m *map[K]V, key K, value V) {
 func (q *commitQueue) openLocked() *batch {
 	if q.open == nil {
 		q.open = &batch{applied: make(chan struct{}), done: make(chan struct{})}
-		signal(q.wake)
+		wait.Signal(q.wake)
 	}
 	return q.open
 }
@@ -151,7 +127,7 @@ func (q *commitQueue) addOpLocked(op command.Op, touched ...posix.Ino) pendingOp
 		setKey(&b.touched, ino, struct{}{})
 	}
 	if b.ops = append(b.ops, op); len(b.ops) == maxQueuedOps/2 {
-		signal(q.urgent)
+		wait.Signal(q.urgent)
 	}
 	return pendingOp{batch: b, index: len(b.ops) - 1}
 }
@@ -167,7 +143,7 @@ func (q *commitQueue) hasMutations() bool {
 	defer q.mu.Unlock()
 	mutates := func(op command.Op) bool { return op.Cmd.Kind() != command.KindReturnDelegation }
 	return slices.ContainsFunc([]*batch{q.open, q.sending}, func(b *batch) bool {
-		return b != nil && !isClosed(b.applied) && slices.ContainsFunc(b.ops, mutates)
+		return b != nil && !wait.IsClosed(b.applied) && slices.ContainsFunc(b.ops, mutates)
 	})
 }
 
@@ -177,7 +153,7 @@ func (p pendingOp) wait(ctx context.Context) error {
 	if p.batch == nil {
 		return nil
 	}
-	if err := p.s.await(ctx, p.applied, p.s.v.cfg.Timeout); err == errSessionEnded {
+	if err := p.s.await(ctx, p.applied, p.s.v.cfg.Timeout); err == route.ErrSessionEnded {
 		return nil
 	} else if err != nil {
 		return err
@@ -196,7 +172,7 @@ func (q *commitQueue) backlog() backlog {
 	defer q.mu.Unlock()
 	l := backlog{q: q}
 	for i, b := range [...]*batch{q.open, q.sending} {
-		if b != nil && len(b.ops) > 0 && !isClosed(b.applied) {
+		if b != nil && len(b.ops) > 0 && !wait.IsClosed(b.applied) {
 			l.batches[i] = b
 		}
 	}
@@ -231,7 +207,7 @@ func (s *session) flushOps(ctx context.Context, ino posix.Ino, timeout time.Dura
 // one that affects the file or directory ino has failed, or any if ino is 0.
 func (v *Volume) FlushOps(ctx context.Context, ino posix.Ino) (err error) {
 	if s := v.session.current.Load(); s != nil {
-		if err := s.flushOps(ctx, 0, v.cfg.Timeout); err == errSessionEnded {
+		if err := s.flushOps(ctx, 0, v.cfg.Timeout); err == route.ErrSessionEnded {
 			<-s.commitsEnded // it records the errors
 		} else if err != nil {
 			return err
@@ -249,12 +225,12 @@ func (v *Volume) FlushOps(ctx context.Context, ino posix.Ino) (err error) {
 // await sends the queue without delay and waits until committed is closed. After a timeout or
 // cancellation, the queue is still sent in the background.
 func (s *session) await(ctx context.Context, committed <-chan struct{}, timeout time.Duration) error {
-	if isClosed(committed) {
+	if wait.IsClosed(committed) {
 		return nil
 	}
 	s.reports.mu.Lock()
 	if b := s.reports.open; b != nil && (committed == b.applied || committed == b.done) {
-		signal(s.reports.urgent)
+		wait.Signal(s.reports.urgent)
 	}
 	s.reports.mu.Unlock()
 	select {
@@ -263,12 +239,12 @@ func (s *session) await(ctx context.Context, committed <-chan struct{}, timeout 
 	case <-ctx.Done():
 		return ctx.Err()
 	case <-time.After(timeout):
-		return &unavailableError{errors.New("commit of queued changes timed out")}
+		return route.Unavailable(errors.New("commit of queued changes timed out"))
 	case <-s.ctx.Done():
-		if s.v.ctx.Err() != nil {
+		if s.v.tasks.Ctx.Err() != nil {
 			return ErrClosed
 		}
-		return errSessionEnded
+		return route.ErrSessionEnded
 	}
 }
 
@@ -309,7 +285,7 @@ func (s *session) commitLoop() {
 		_ = beforeCommit.Pass() // only delays
 		if err := s.commitNext(); err != nil && s.ctx.Err() == nil {
 			// The leader recovers the sizes when the session times out.
-			s.v.log.Error("write report rejected; starting a new session", zap.Uint64("session", s.id), zap.Error(err))
+			s.v.Cluster.Log.Error("write report rejected; starting a new session", zap.Uint64("session", s.id), zap.Error(err))
 			s.markExpired()
 		}
 	}
@@ -366,7 +342,7 @@ func (s *session) sendOps(b *batch) error {
 			continue
 		}
 		if s.ended.Load() || s.ctx.Err() != nil {
-			s.recordLostOps(b.ops[first:], errSessionEnded)
+			s.recordLostOps(b.ops[first:], route.ErrSessionEnded)
 			return err
 		}
 		if first >= b.suspect {
@@ -383,12 +359,12 @@ func (s *session) sendOps(b *batch) error {
 func (s *session) commitOps(ops []command.Op) (int, error) {
 	for i := range ops {
 		if victim := ops[i].Victim; victim != 0 {
-			if err := s.reportOpens(s.ctx, victim, forever); err != nil {
+			if err := s.reportOpens(s.ctx, victim, route.Forever); err != nil {
 				return 0, err
 			}
 		}
 	}
-	res, err := s.mutateWithTimeout(s.ctx, forever, &posix.Cred{}, &command.Batch{Ops: ops})
+	res, err := s.mutateWithTimeout(s.ctx, route.Forever, &posix.Cred{}, &command.Batch{Ops: ops})
 	return int(res.Offset), err
 }
 
@@ -437,7 +413,7 @@ func (s *session) recordLostOps(ops []command.Op, cause error) {
 	}
 	for ino, n := range lost {
 		s.v.asyncErrors.Store(ino, cause)
-		s.v.log.Error("acknowledged changes were lost; fsync of the directory or file will return EIO",
+		s.v.Cluster.Log.Error("acknowledged changes were lost; fsync of the directory or file will return EIO",
 			zap.Uint64("ino", uint64(ino)), zap.Int("count", n), zap.Error(cause))
 	}
 }

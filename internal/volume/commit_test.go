@@ -5,8 +5,6 @@ import (
 	"syscall"
 	"testing"
 
-	"go.uber.org/zap"
-
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
@@ -14,7 +12,7 @@ import (
 // A lost create fails the fsync of its directory, and that of the file through any handle.
 func TestLostCreateFailsSync(t *testing.T) {
 	const dir, file = 7, 8
-	s := &session{v: &Volume{log: zap.NewNop()}}
+	s := &session{v: newTestVolume(t)}
 	s.recordLostOps([]command.Op{{Cmd: &command.Create{At: command.At{Dir: dir, Path: "f"}}, Ino: file}},
 		syscall.EEXIST)
 	for _, ino := range []posix.Ino{dir, file} {

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -17,6 +18,8 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/base/discovery"
+	"github.com/benchfs/benchfs/internal/base/vfs"
+	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/transport"
 	"github.com/benchfs/benchfs/transport/tcp"
@@ -27,9 +30,6 @@ const (
 	defaultServer = "127.0.0.1:50051"
 	defaultPort   = "50051"
 )
-
-// ErrUntrusted is wrapped by the error from [Dial] if authentication fails in either direction.
-var ErrUntrusted = transport.ErrUntrusted
 
 // ErrAddress is wrapped by the error from [Dial] if a server address is malformed.
 var ErrAddress = errors.New("not HOST, HOST:PORT or dns+srv://NAME")
@@ -150,3 +150,13 @@ func clientName() string {
 	host, _ := os.Hostname()
 	return fmt.Sprintf("%s:%d", host, os.Getpid())
 }
+
+// localHost returns the host that this process runs on.
+var localHost = sync.OnceValue(func() placement.HostID {
+	id, _ := vfs.BootID()    // if it is unknown, no node counts as local
+	name, _ := os.Hostname() // without it, all nodes on this kernel do
+	return placement.HostOf(id, name)
+})
+
+// ErrUntrusted is wrapped by the error from [Dial] if authentication fails in either direction.
+var ErrUntrusted = transport.ErrUntrusted

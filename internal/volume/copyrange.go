@@ -7,6 +7,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -79,13 +80,13 @@ func (h *Handle) copyRange(ctx context.Context, to *Handle, source *posix.Attr, 
 		done = got
 		return err
 	}
-	for r := newRetry(h.v.cfg.Timeout); ; source = nil {
+	for r := route.NewRetry(h.v.cfg.Timeout); ; source = nil {
 		if err := to.modify(ctx, command.AcquireWrite{End: at + n}, attempt); !IsErrno(err, wire.ErrSourceChanged) {
 			return done, err
 		} else if done > 0 {
 			return done, nil
 		}
-		if err := r.followRedirect(ctx, errTruncated); err != nil {
+		if err := r.FollowRedirect(ctx, errTruncated); err != nil {
 			return 0, err
 		}
 	}
@@ -101,11 +102,11 @@ func (h *Handle) copyPiece(
 		dest := to.file
 		send := func(ctx context.Context, c chunkCall) (*wire.MutationReply, error) {
 			dest = dest.current()
-			view, chain, err := v.cluster.locate(dest.layout, dest.ino, part.index)
+			view, chain, err := v.Cluster.Locate(dest.layout, dest.ino, part.index)
 			if err != nil {
 				return nil, err
 			}
-			r, err := rpc.Call(ctx, v.rpc, c.addr, wire.CopyChunk, &wire.CopyChunkRequest{
+			r, err := rpc.Call(ctx, v.Cluster.RPC, c.addr, wire.CopyChunk, &wire.CopyChunkRequest{
 				ChunkAddr: c.at, Generation: generation, Off: pc.off + int64(part.lo), Len: part.hi - part.lo,
 				To: dest.chunkAddr(view, chain.Serving[0], part.index), ToOff: part.off,
 				RequestID: c.id, Token: m.grant.Generation, UnderLock: m.isUnderLock(),

@@ -7,13 +7,13 @@ import (
 	"syscall"
 	"time"
 
-	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -157,7 +157,7 @@ func (m *mutation) writeChunk(ctx context.Context, f *inode, w chunkWrite, outOf
 	}
 	synced, used := false, f.file
 	err := m.apply(ctx, f.file, w.index, w.ranges, func(ctx context.Context, c chunkCall) (*wire.MutationReply, error) {
-		r, _, err := rpc.CallBulk(ctx, v.rpc, c.addr, wire.WriteChunk, &wire.WriteChunkRequest{
+		r, _, err := rpc.CallBulk(ctx, v.Cluster.RPC, c.addr, wire.WriteChunk, &wire.WriteChunkRequest{
 			ChunkAddr: c.at, RequestID: c.id, Token: m.grant.Generation, UnderLock: m.isUnderLock(), Sync: m.sync,
 			Off: w.ranges[0].Off - start, Extents: extents, OutOfOrder: outOfOrder,
 			User: wire.User(f.lastWriter.Load()),
@@ -190,7 +190,7 @@ func (m *mutation) apply(
 	sent := false // an earlier attempt may have been applied
 	timeout := v.cfg.Timeout
 	if m.patient {
-		timeout = forever
+		timeout = route.Forever
 	}
 	err := v.callHead(ctx, f, index, timeout, func(ctx context.Context, c chunkCall) error {
 		for {
@@ -199,7 +199,7 @@ func (m *mutation) apply(
 			}
 			r, err := fn(ctx, chunkCall{c.addr, c.at, id})
 			if err != nil {
-				sent = sent || classifyError(err) != classRedirect && !errors.Is(err, rpc.ErrUnavailable)
+				sent = sent || route.Classify(err) != route.Redirect && !errors.Is(err, rpc.ErrUnavailable)
 				return err
 			}
 			if r.SeqFloor == 0 {
@@ -226,14 +226,14 @@ func (m *mutation) apply(
 func (v *Volume) callHead(
 	ctx context.Context, f file, index uint64, timeout time.Duration, fn func(context.Context, chunkCall) error,
 ) error {
-	r := newRetry(timeout)
+	r := route.NewRetry(timeout)
 	for {
 		f = f.current()
-		view, chain, err := v.cluster.locate(f.layout, f.ino, index)
+		view, chain, err := v.Cluster.Locate(f.layout, f.ino, index)
 		addr := ""
 		if err == nil {
-			addr = view.addrs[chain.Serving[0]]
-			attemptCtx, cancel := withAttemptTimeout(r.nextAttempt(ctx))
+			addr = view.Addrs[chain.Serving[0]]
+			attemptCtx, cancel := route.WithAttemptTimeout(r.NextAttempt(ctx))
 			err = fn(attemptCtx, chunkCall{addr: addr, at: f.chunkAddr(view, chain.Serving[0], index)})
 			cancel()
 		}
@@ -241,46 +241,16 @@ func (v *Volume) callHead(
 			return nil
 		}
 		v.suspectLayout(ctx, f, view, &chain, err)
-		if err := v.handleChunkError(ctx, &r, view.Epoch, addr, err); err != nil {
+		if err := v.Cluster.HandleChunkError(ctx, &r, view.Epoch, addr, err); err != nil {
 			return err
 		}
 	}
 }
 
-func (f file) chunkAddr(view *view, t placement.TargetID, index uint64) wire.ChunkAddr {
+func (f file) chunkAddr(view *route.View, t placement.TargetID, index uint64) wire.ChunkAddr {
 	return wire.ChunkAddr{Target: t, Epoch: view.Epoch, Chunk: chunkmeta.ID{Ino: f.ino, Index: index}, Layout: f.layout}
 }
 
-// handleChunkError handles a failed chunk request that was routed with the map of epoch used. It
-// refreshes the map or backs off as needed, and returns nil if the caller should retry.
-func (v *Volume) handleChunkError(ctx context.Context, r *retry, used placement.Epoch, addr string, err error) error {
-	if err := v.checkCanceled(ctx); err != nil {
-		return err
-	}
-	var s *wire.Status
-	class := classifyError(err)
-	if class == classFinal && !errors.Is(err, errNoTarget) {
-		return err
-	}
-	v.recordRetry(addr, err)
-	// A node that stays busy may be cut off from the cluster and unaware that it was replaced.
-	if class == classBusy && r.backoff < maxBackoff/2 {
-		return r.wait(ctx, err)
-	}
-	if errors.As(err, &s) && s.Epoch > used && v.refreshMap(ctx, s.Epoch-1, addr) == nil {
-		return r.followRedirect(ctx, err)
-	}
-	// Retry after the backoff, or as soon as a newer map is available.
-	pause, cancel := context.WithTimeout(ctx, r.backoff)
-	defer cancel()
-	if v.refreshMap(pause, used, "") == nil && v.cluster.view.Load().Epoch > used {
-		return r.followRedirect(ctx, err)
-	}
-	return r.wait(ctx, err)
-}
-
-// recordRetry counts and logs a retry.
-func (v *Volume) recordRetry(addr string, cause error) {
-	v.metrics.retries.Inc()
-	v.log.Debug("request failed; retrying", zap.String("addr", addr), zap.Error(cause))
-}
+// errOutcomeUnknown is returned when a retry arrives too late for the target to determine whether
+// an earlier attempt was applied.
+var errOutcomeUnknown = route.Unavailable(errors.New("outcome unknown: the write may have been applied"))

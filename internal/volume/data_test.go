@@ -100,7 +100,7 @@ func TestProgressKeepsLowestFailure(t *testing.T) {
 
 func TestDirtySetCoversWrittenGroups(t *testing.T) {
 	f := file{ino: 77, layout: placement.Layout{ChunkBytes: 1000, Replicas: 2}}
-	d := dirtySet{cluster: newCluster(nil)}
+	d := dirtySet{cluster: newTestVolume(t).Cluster}
 	d.add(f, 2500, 1501) // chunks 2, 3 and 4
 	set, since := d.take()
 	for i := range uint64(placement.MinGroups) {

@@ -12,6 +12,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
+	"github.com/benchfs/benchfs/internal/volume/wait"
 )
 
 const (
@@ -94,7 +95,7 @@ func (p *delegationPolicy) prune() {
 // recursive removal does not wait for a commit in each subdirectory.
 func (s *session) acquireAhead(parent posix.Ino) {
 	for _, dir := range s.cache.RecordRmdir(parent) {
-		s.v.spawn(func() { s.acquireDelegation(s.ctx, dir) })
+		s.v.tasks.Go(func() { s.acquireDelegation(s.ctx, dir) })
 	}
 }
 
@@ -106,7 +107,7 @@ func (s *session) acquireDelegation(ctx context.Context, dir posix.Ino) bool {
 	}
 	done := make(chan struct{})
 	if other, found := s.delegating.LoadOrStore(dir, done); found {
-		return awaitClosed(ctx, other.(chan struct{})) == nil
+		return wait.Closed(ctx, other.(chan struct{})) == nil
 	}
 	defer close(done)
 	defer s.delegating.Delete(dir)
@@ -115,7 +116,7 @@ func (s *session) acquireDelegation(ctx context.Context, dir posix.Ino) bool {
 	if err == nil && s.cache.AddDelegation(ticket, &res) {
 		return true
 	}
-	s.v.log.Debug("directory delegation not granted; mutations remain synchronous", zap.Uint64("ino", uint64(dir)),
+	s.v.Cluster.Log.Debug("directory delegation not granted; mutations remain synchronous", zap.Uint64("ino", uint64(dir)),
 		zap.Error(err))
 	if err == nil {
 		s.returnDelegation(dir)

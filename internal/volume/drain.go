@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"slices"
 	"syscall"
+
+	"github.com/benchfs/benchfs/internal/volume/route"
 )
 
 // Drain waits until all acknowledged writes and operations are stored and committed. It does not sync.
@@ -33,7 +35,7 @@ func (v *Volume) DrainMetadata(ctx context.Context) error {
 	}
 	s.queueUnreported()
 	err := s.awaitReports(ctx)
-	if err == errSessionEnded {
+	if err == route.ErrSessionEnded {
 		<-s.commitsEnded // it records the errors
 		return nil
 	}

@@ -14,6 +14,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/stats/zones"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -108,8 +109,8 @@ func (h *Handle) create(ctx context.Context, s *session, at command.At, mode, um
 	}
 	h.created = res.Created
 	// Create registers only writers, so a reader needs a separate open.
-	if err = h.openRead(ctx, s, command.At{Dir: res.Attr.Ino}); err == errSessionEnded {
-		err = &unavailableError{err} // prevent a retry: the file has been created
+	if err = h.openRead(ctx, s, command.At{Dir: res.Attr.Ino}); err == route.ErrSessionEnded {
+		err = route.Unavailable(err) // prevent a retry: the file has been created
 	}
 	return err
 }
@@ -118,7 +119,7 @@ func (h *Handle) openWrite(ctx context.Context, s *session, at command.At) error
 	noFollow := h.flag&syscall.O_NOFOLLOW != 0
 	c := command.OpenWrite{At: at, NoFollow: noFollow, Read: h.readable(), Truncate: h.flag&os.O_TRUNC != 0}
 	err := h.initWriter(ctx, s, new(c))
-	if at.Path != "" || !IsErrno(err, syscall.ESTALE) || err == errSessionEnded {
+	if at.Path != "" || !IsErrno(err, syscall.ESTALE) || err == route.ErrSessionEnded {
 		return err
 	}
 	// The file may be unlinked and kept alive only by readers. Pin it until the writer is registered.
@@ -257,7 +258,7 @@ func (h *Handle) checkReady(ctx context.Context, allowed bool) error {
 		return err
 	}
 	if b.w != nil && !b.s.hasLease() && !b.w.isClean() { // only bind can tell if those writes were lost
-		if err := b.s.ensureLease(ctx); err != nil && err != errSessionEnded {
+		if err := b.s.ensureLease(ctx); err != nil && err != route.ErrSessionEnded {
 			return err
 		}
 	}
@@ -601,4 +602,15 @@ func (h *Handle) Close() error {
 		h.v.inodes.put(h.f)
 	}
 	return nil
+}
+
+// Peek is like [Handle.ReadAt] for a mount's own needs. It ignores the access mode, is not accounted, and leaves
+// the access time alone.
+func (h *Handle) Peek(ctx context.Context, p []byte, off int64) (n int, err error) {
+	for err = h.checkIO(ctx, true); n < len(p) && err == nil; {
+		var got int
+		got, err = h.readWithinSize(ctx, p[n:], off+int64(n))
+		n += got
+	}
+	return n, err
 }

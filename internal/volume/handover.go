@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/wait"
 )
 
 // A mount passes its session to another process with Freeze, Restore and Abandon. The leader does not
@@ -49,7 +51,7 @@ func (v *Volume) Freeze(ctx context.Context, handles map[uint64]*Handle) (_ *Sta
 		if err == nil {
 			return state, thaw, nil
 		}
-		if err != errBusy || sleep(ctx, time.Millisecond) != nil {
+		if err != errBusy || wait.Sleep(ctx, time.Millisecond) != nil {
 			thaw()
 			return nil, nil, err
 		}
@@ -67,12 +69,12 @@ func (s *session) commitAll(ctx context.Context, handles map[uint64]*Handle) err
 				return err
 			}
 		}
-		if err := sleep(ctx, time.Millisecond); err != nil {
+		if err := wait.Sleep(ctx, time.Millisecond); err != nil {
 			return err
 		}
 	}
 	for _, h := range handles {
-		if err := h.Check(ctx); !isDefinitive(err) {
+		if err := h.Check(ctx); !route.IsDefinitive(err) {
 			return err
 		} else if err != nil || h.hasUnreportedError() {
 			return fmt.Errorf("inode %d: %w", h.Ino(), ErrUnreported)
@@ -125,7 +127,7 @@ func (w *writer) tryReturn() bool {
 // describe returns errBusy while background work may still change the result.
 func (s *session) describe(handles map[uint64]*Handle) (*State, error) {
 	v := s.v
-	st := &State{cluster: v.ClusterID(), session: s.id, lentFor: time.Until(s.cache.KernelExpiry())}
+	st := &State{cluster: v.Cluster.ID(), session: s.id, lentFor: time.Until(s.cache.KernelExpiry())}
 	s.seqs.mu.Lock()
 	seq, idle := s.seqs.last, s.seqs.acked == s.seqs.last
 	s.seqs.mu.Unlock()
@@ -136,7 +138,7 @@ func (s *session) describe(handles map[uint64]*Handle) (*State, error) {
 	for id, h := range handles {
 		b := h.binding.Load()
 		if b.s != s || s.ended.Load() {
-			return nil, errSessionEnded
+			return nil, route.ErrSessionEnded
 		}
 		ids[h] = id
 		uses[b.w]++
@@ -226,11 +228,8 @@ func (t *lockTable) describe(ids map[*Handle]uint64) (all []ownerState, _ error)
 // progress, which may depend on the successor. The caller must not call Close.
 func (v *Volume) Abandon() {
 	v.session.closing.Store(true)
-	v.mu.Lock()
-	v.closed = true
-	v.mu.Unlock()
-	v.stop()
-	_ = v.rpc.Close()
+	v.tasks.Stop()
+	_ = v.Cluster.RPC.Close()
 }
 
 var errLostEarlier = errors.New("lost before the mount was upgraded")
@@ -239,7 +238,7 @@ var errLostEarlier = errors.New("lost before the mount was upgraded")
 // no session yet. They may be used after start, which must wait until that process has given up the
 // session. Until then, Close leaves the session alone.
 func (v *Volume) Restore(st *State) (handles map[uint64]*Handle, start func(), err error) {
-	if id := v.ClusterID(); id != st.cluster {
+	if id := v.Cluster.ID(); id != st.cluster {
 		return nil, nil, fmt.Errorf("the mount belongs to cluster %s, but its servers now belong to %s", st.cluster, id)
 	}
 	s := v.newSession(st.session)

@@ -4,23 +4,20 @@ import (
 	"syscall"
 	"testing"
 
-	"go.uber.org/zap"
-
 	"github.com/benchfs/benchfs/internal/model/command"
 )
 
 // A failed create may have left chunks, which the leader collects only if the numbers are not released.
 func TestSuccessorKeepsLeakedInos(t *testing.T) {
-	newVolume := func() *Volume { return &Volume{ctx: t.Context(), log: zap.NewNop(), cluster: newCluster(nil)} }
-	s := newVolume().newSession(1)
+	s := newTestVolume(t).newSession(1)
 	s.inos.next, s.inos.end = 11, 20
 	s.recordLostOps([]command.Op{{Cmd: &command.Create{}, Ino: 10}}, syscall.EIO)
 	state, err := s.describe(nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	successor := newVolume()
-	successor.closed = true // starts no goroutines
+	successor := newTestVolume(t)
+	successor.tasks.Stop() // starts no goroutines
 	_, start, err := successor.Restore(state)
 	if err != nil {
 		t.Fatal(err)

@@ -7,6 +7,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -120,9 +121,9 @@ func (c *replicaSelector) allowHedge() bool {
 // readHedged reads from chain[i]. If that is unusually slow, it also reads from the next replica
 // and returns the first successful response.
 func (v *Volume) readHedged(
-	ctx context.Context, view *view, chain []placement.TargetID, i int, req wire.ReadChunkRequest, p []byte,
+	ctx context.Context, view *route.View, chain []placement.TargetID, i int, req wire.ReadChunkRequest, p []byte,
 ) (readResult, error) {
-	attemptCtx, cancel := withAttemptTimeout(ctx)
+	attemptCtx, cancel := route.WithAttemptTimeout(ctx)
 	defer cancel()
 	if len(chain) == 1 {
 		return v.readReplica(attemptCtx, view, chain[i], req, p)
@@ -175,7 +176,7 @@ type readResult struct {
 }
 
 func (v *Volume) readReplica(
-	ctx context.Context, view *view, t placement.TargetID, req wire.ReadChunkRequest, p []byte,
+	ctx context.Context, view *route.View, t placement.TargetID, req wire.ReadChunkRequest, p []byte,
 ) (_ readResult, err error) {
 	req.Target = t
 	end := v.replicas.beginRead(t)
@@ -183,7 +184,7 @@ func (v *Volume) readReplica(
 	if result, ok := v.readLocal(ctx, view, &req, p); ok {
 		return result, nil
 	}
-	reply, n, err := rpc.CallBulk(ctx, v.rpc, view.addrs[t], wire.ReadChunk, &req, nil, p)
+	reply, n, err := rpc.CallBulk(ctx, v.Cluster.RPC, view.Addrs[t], wire.ReadChunk, &req, nil, p)
 	if err != nil {
 		return readResult{}, err
 	}

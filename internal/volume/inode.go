@@ -7,11 +7,12 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/route"
 )
 
 // inodeTable holds the regular files that this client has open.
 type inodeTable struct {
-	cluster *cluster
+	cluster *route.Cluster
 	mu      sync.Mutex
 	open    map[posix.Ino]*inode
 }

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 
 	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -28,7 +29,7 @@ func (f file) current() file {
 
 // refreshLayout asks the leader for the replication factor of f, and reports whether f has another.
 func (v *Volume) refreshLayout(ctx context.Context, f file) (changed bool, err error) {
-	r, err := CallLeader(ctx, v, wire.Replicas, &wire.ReplicasRequest{Ino: f.ino})
+	r, err := route.CallLeader(ctx, v.Cluster, wire.Replicas, &wire.ReplicasRequest{Ino: f.ino})
 	if err != nil || r.Replicas == 0 || f.update == nil {
 		return false, err
 	}
@@ -38,12 +39,12 @@ func (v *Volume) refreshLayout(ctx context.Context, f file) (changed bool, err e
 
 // suspectLayout calls refreshLayout after a chunk request has failed with cause, if the target has
 // rejected the layout, or if the chain is offline and so cannot.
-func (v *Volume) suspectLayout(ctx context.Context, f file, view *view, chain *placement.Chain, cause error) {
+func (v *Volume) suspectLayout(ctx context.Context, f file, view *route.View, chain *placement.Chain, cause error) {
 	switch {
 	case errors.Is(cause, wire.ErrLayoutChanged.Errno):
 		_, _ = v.refreshLayout(ctx, f) // after an error, the next attempt is rejected again
 	case f.update != nil && view.OnlineReplicas(chain) == 0 && f.update.epoch.Load() != uint64(view.Epoch):
-		ctx, cancel := context.WithTimeout(ctx, maxBackoff) // the caller's retries must not wait for an election
+		ctx, cancel := context.WithTimeout(ctx, route.MaxBackoff) // the caller's retries must not wait for an election
 		defer cancel()
 		if _, err := v.refreshLayout(ctx, f); err == nil {
 			f.update.epoch.Store(uint64(view.Epoch))

@@ -13,6 +13,8 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/wait"
 )
 
 // activeTime is for how long after the last use of its cache a mount keeps renewing the lease. It exceeds
@@ -35,14 +37,14 @@ type leases struct {
 func (v *Volume) EnableLeases(invalidate func(ino posix.Ino, name string), exact bool) {
 	v.usage.mount.Store(true)
 	v.leases.invalidate.Store(&invalidate)
-	v.spawn(func() {
-		for v.ctx.Err() == nil {
-			s, err := v.ensureSession(v.ctx)
+	v.tasks.Go(func() {
+		for v.tasks.Ctx.Err() == nil {
+			s, err := v.ensureSession(v.tasks.Ctx)
 			if err == nil {
 				err = s.holdLeases(exact)
 			}
-			v.log.Debug("metadata cache unavailable; will retry", zap.Error(err))
-			_ = sleep(v.ctx, sessionTick)
+			v.Cluster.Log.Debug("metadata cache unavailable; will retry", zap.Error(err))
+			_ = wait.Sleep(v.tasks.Ctx, sessionTick)
 		}
 	})
 }
@@ -60,7 +62,7 @@ func (v *Volume) findCachingSession() *session {
 func (s *session) holdLeases(exact bool) error {
 	s.startStream()
 	mark := &command.Lock{Ino: posix.RootIno, Type: command.ReadLock, End: math.MaxInt64, Owner: command.MountOwner}
-	if _, err := s.mutateWithTimeout(s.ctx, forever, &posix.Cred{}, mark); err != nil {
+	if _, err := s.mutateWithTimeout(s.ctx, route.Forever, &posix.Cred{}, mark); err != nil {
 		return err
 	}
 	if exact {
@@ -68,12 +70,12 @@ func (s *session) holdLeases(exact bool) error {
 	}
 	s.v.leases.holder.Store(s)
 	defer s.v.leases.holder.Store(nil)
-	for signal(s.renewalDue); sleep(s.ctx, sessionTick) == nil; {
+	for wait.Signal(s.renewalDue); wait.Sleep(s.ctx, sessionTick) == nil; {
 		s.returnIdleDelegations(idleDelegationTime)
 		s.policy.prune()
 		s.reports.releaseDeferred()
 	}
-	return errSessionEnded
+	return route.ErrSessionEnded
 }
 
 // wantsLease reports whether the session caches or buffers, and so must know that it has all its revocations.

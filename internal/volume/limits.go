@@ -7,6 +7,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -31,7 +32,7 @@ type rateLimiter struct {
 
 // reserve reserves n units and returns how long the caller must wait. If that exceeds maxWait, it
 // reserves nothing and returns false. Times are in nanoseconds.
-func (r *rateLimiter) reserve(n uint64, now, maxWait int64) (wait int64, ok bool) {
+func (r *rateLimiter) reserve(n uint64, now, maxWait int64) (delay int64, ok bool) {
 	perSec := r.perSec.Load()
 	if perSec == 0 || n == 0 {
 		return 0, true
@@ -39,11 +40,11 @@ func (r *rateLimiter) reserve(n uint64, now, maxWait int64) (wait int64, ok bool
 	for {
 		free := r.nextSlot.Load()
 		at := max(free, now-burstWindow)
-		if wait = at - now; wait > maxWait {
+		if delay = at - now; delay > maxWait {
 			return 0, false
 		}
 		if r.nextSlot.CompareAndSwap(free, at+int64(float64(n)/float64(perSec)*1e9)) {
-			return max(wait, 0), true
+			return max(delay, 0), true
 		}
 	}
 }
@@ -51,7 +52,7 @@ func (r *rateLimiter) reserve(n uint64, now, maxWait int64) (wait int64, ok bool
 // throttle delays a request of the given size until all limits admit it. It returns EAGAIN if that
 // would take longer than maxWait.
 func throttle(ctx context.Context, limits []*limit, bytes int, maxWait time.Duration) error {
-	wait := int64(0)
+	delay := int64(0)
 	for _, l := range limits {
 		now := int64(time.Since(l.start))
 		a, ok := l.requests.reserve(1, now, int64(maxWait))
@@ -59,12 +60,12 @@ func throttle(ctx context.Context, limits []*limit, bytes int, maxWait time.Dura
 		if !ok || !bytesOK {
 			return syscall.EAGAIN
 		}
-		wait = max(wait, a, b)
+		delay = max(delay, a, b)
 	}
-	if wait == 0 {
+	if delay == 0 {
 		return nil
 	}
-	return sleep(ctx, time.Duration(wait))
+	return wait.Sleep(ctx, time.Duration(delay))
 }
 
 // overQuota reports whether the quota of the job or the client forbids all writes.

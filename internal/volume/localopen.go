@@ -10,6 +10,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
+	"github.com/benchfs/benchfs/internal/volume/route"
 )
 
 // OpenCached is like [Volume.Open] for an inode, without an RPC. It returns nil if the caller must use
@@ -85,7 +86,7 @@ func (h *Handle) PrepareWrite(ctx context.Context) error {
 		defer h.rebind.Unlock()
 		if h.closed.Load() || !h.binding.CompareAndSwap(old, next) {
 			next.close(h.attr.Ino)
-			return errSessionEnded // makes withBinding look again
+			return route.ErrSessionEnded // makes withBinding look again
 		}
 		old.close(h.attr.Ino)
 		return nil

@@ -9,6 +9,8 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -72,21 +74,21 @@ func (h *Handle) WaitLock(ctx context.Context, l command.Lock, process bool, int
 	waitCtx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	go func() {
-		_ = awaitClosed(waitCtx, interrupt)
+		_ = wait.Closed(waitCtx, interrupt)
 		cancel()
 	}()
 	for {
 		if err := h.Check(waitCtx); err != nil {
 			return err
 		}
-		r, err := CallLeader(waitCtx, h.v, wire.AwaitLock,
+		r, err := route.CallLeader(waitCtx, h.v.Cluster, wire.AwaitLock,
 			&wire.LockRequest{Session: h.binding.Load().s.id, Lock: l, Process: process})
 		if err == nil && !r.Ready {
 			continue
 		}
 		// A leader that has no room for another waiter can still grant the lock.
 		if err != nil && !errors.Is(err, ErrUnavailable) {
-			return ToErrno(err)
+			return route.ToErrno(err)
 		}
 		if err := h.setLock(ctx, l); err != syscall.EAGAIN {
 			return err
@@ -109,9 +111,9 @@ func (h *Handle) FindLock(ctx context.Context, l command.Lock) (_ command.Lock, 
 	if err := h.v.locks.awaitReleases(ctx, closing, h.v.cfg.Timeout); err != nil {
 		return command.Lock{}, false, err
 	}
-	r, err := CallLeader(ctx, h.v, wire.FindLock, &wire.LockRequest{Session: s.id, Lock: l})
+	r, err := route.CallLeader(ctx, h.v.Cluster, wire.FindLock, &wire.LockRequest{Session: s.id, Lock: l})
 	if err != nil {
-		return command.Lock{}, false, ToErrno(err)
+		return command.Lock{}, false, route.ToErrno(err)
 	}
 	return r.Lock, r.Session == s.id, nil
 }
@@ -145,7 +147,7 @@ func (h *Handle) ReleaseLocks() {
 			return
 		}
 		if o.overdue {
-			h.v.log.Warn("lock released long after close; a request may have been refused meanwhile",
+			h.v.Cluster.Log.Warn("lock released long after close; a request may have been refused meanwhile",
 				zap.Uint64("ino", uint64(h.attr.Ino)))
 		}
 		o.closedAt = time.Now()

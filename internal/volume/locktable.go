@@ -10,6 +10,8 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/wait"
 )
 
 // releaseDelay is how long after the close of a descriptor the release of its handle is expected,
@@ -124,12 +126,12 @@ func (t *lockTable) submitLocked(h *Handle, l command.Lock) *lockRequest {
 		releases := l.Type != command.WriteLock && len(o.held) > 0
 		t.mu.Unlock()
 		if releases { // it may protect any file; failures are reported through their handles
-			_ = h.v.buffers.flushAll(h.v.ctx)
+			_ = h.v.buffers.flushAll(h.v.tasks.Ctx)
 		}
 		for !t.trySend(h, o, r) {
 		}
 	}
-	if !h.v.spawn(send) {
+	if !h.v.tasks.Go(send) {
 		r.err = ErrClosed
 		close(r.done)
 	}
@@ -152,9 +154,9 @@ func (t *lockTable) trySend(h *Handle, o *lockOwner, r *lockRequest) bool {
 	case !o.lost:
 		o.addSession(s)
 		t.mu.Unlock()
-		res, err := s.mutateWithTimeout(s.ctx, forever, h.cred, &r.Lock)
+		res, err := s.mutateWithTimeout(s.ctx, route.Forever, h.cred, &r.Lock)
 		t.mu.Lock()
-		if s.ended.Load() || !isDefinitive(err) { // the next session may already be reclaiming
+		if s.ended.Load() || !route.IsDefinitive(err) { // the next session may already be reclaiming
 			return false
 		}
 		if r.err = err; len(o.held) == 0 {
@@ -214,11 +216,11 @@ func (t *lockTable) await(ctx context.Context, r *lockRequest, timeout time.Dura
 	case <-ctx.Done():
 		err = ctx.Err()
 	case <-time.After(timeout):
-		err = &unavailableError{context.DeadlineExceeded}
+		err = route.Unavailable(context.DeadlineExceeded)
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if isClosed(r.done) {
+	if wait.IsClosed(r.done) {
 		return r.err
 	}
 	r.abandoned = true

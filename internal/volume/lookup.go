@@ -7,9 +7,9 @@ import (
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/model/command"
-	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -25,10 +25,10 @@ func (v *Volume) Lookup(ctx context.Context, req *wire.LookupRequest) (r *wire.L
 	if v.cfg.Cached && !req.Open {
 		cachedReq := *req
 		cachedReq.Cached = true
-		attemptCtx, cancel := withAttemptTimeout(ctx)
-		resp, err := rpc.Call(attemptCtx, v.rpc, v.cluster.seeds[0], wire.Lookup, &cachedReq)
+		attemptCtx, cancel := route.WithAttemptTimeout(ctx)
+		resp, err := rpc.Call(attemptCtx, v.Cluster.RPC, v.Cluster.Seeds[0], wire.Lookup, &cachedReq)
 		cancel()
-		if err == nil || classifyError(err) == classFinal {
+		if err == nil || route.Classify(err) == route.Final {
 			return resp, err
 		}
 	}
@@ -63,23 +63,23 @@ func (v *Volume) lookup(
 ) (r *wire.LookupReply, ttl metacache.TTLs, err error) {
 	s := v.session.current.Load()
 	if s == nil {
-		r, err = CallLeader(ctx, v, wire.Lookup, req)
+		r, err = route.CallLeader(ctx, v.Cluster, wire.Lookup, req)
 		return r, ttl, err
 	}
 	req.Session = cmp.Or(req.Session, s.id)
 	req.Held = req.Session == s.id && req.At.Path == "" && s.readOpens.has(req.At.Dir)
-	retries := newRetry(v.cfg.Timeout)
+	retries := route.NewRetry(v.cfg.Timeout)
 	for refetched, flush := false, req.At.Dir; ; {
 		ticket, pending, err := s.prepareQuery(ctx, flush)
 		if err != nil {
 			return nil, ttl, err
 		}
 		start := s.writers.clock.Load()
-		if r, err = CallLeader(ctx, v, wire.Lookup, req); err != nil {
+		if r, err = route.CallLeader(ctx, v.Cluster, wire.Lookup, req); err != nil {
 			return nil, ttl, err
 		}
-		if err := v.catchUp(ctx, r.Epoch); err != nil {
-			if err := retries.wait(ctx, err); err != nil {
+		if err := v.Cluster.CatchUp(ctx, r.Epoch); err != nil {
+			if err := retries.Wait(ctx, err); err != nil {
 				return nil, ttl, err
 			}
 			continue
@@ -112,22 +112,10 @@ func (v *Volume) lookup(
 // returns the others, which the response may lack.
 func (s *session) prepareQuery(ctx context.Context, ino posix.Ino) (metacache.Ticket, backlog, error) {
 	ticket := s.cache.Begin()
-	if err := s.flushOps(ctx, ino, s.v.cfg.Timeout); err != nil && err != errSessionEnded {
+	if err := s.flushOps(ctx, ino, s.v.cfg.Timeout); err != nil && err != route.ErrSessionEnded {
 		return ticket, backlog{}, err
 	}
 	return ticket, s.reports.backlog(), nil
-}
-
-// catchUp fetches the cluster map of a response. Under an older one, a target that the cluster has left
-// behind could pass data off as a hole.
-func (v *Volume) catchUp(ctx context.Context, epoch placement.Epoch) error {
-	if epoch <= v.cluster.view.Load().Epoch {
-		return nil
-	}
-	if err := v.refreshMap(ctx, epoch-1, ""); epoch > v.cluster.view.Load().Epoch {
-		return cmp.Or(err, errStaleMap)
-	}
-	return nil
 }
 
 // ReadDir returns one page of directory entries from the leader.
@@ -137,7 +125,7 @@ func (v *Volume) ReadDir(ctx context.Context, req *wire.ReadDirRequest) (r *wire
 		return nil, err
 	}
 	defer func() { b.end(0, 0, err) }()
-	r, err = CallLeader(ctx, v, wire.ReadDir, req)
+	r, err = route.CallLeader(ctx, v.Cluster, wire.ReadDir, req)
 	if err != nil {
 		return nil, err
 	}
@@ -159,13 +147,13 @@ func (v *Volume) Xattr(ctx context.Context, req *wire.XattrRequest) (r *wire.Xat
 	defer func() { b.end(0, 0, err) }()
 	s := v.session.current.Load()
 	if s == nil {
-		return CallLeader(ctx, v, wire.Xattr, req)
+		return route.CallLeader(ctx, v.Cluster, wire.Xattr, req)
 	}
 	ticket, _, err := s.prepareQuery(ctx, req.At.Dir)
 	if req.Session = s.id; err != nil {
 		return nil, err
 	}
-	r, err = CallLeader(ctx, v, wire.Xattr, req)
+	r, err = route.CallLeader(ctx, v.Cluster, wire.Xattr, req)
 	if req.At.Path != "" || req.Name == "" {
 		return r, err
 	}

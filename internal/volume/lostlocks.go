@@ -14,6 +14,8 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/wait"
 )
 
 var errLockLost = fmt.Errorf("a file lock was lost when the session expired; unlock or close its file to continue: %w",
@@ -61,13 +63,13 @@ func (s *session) startLockReclaim() {
 		}
 		_ = g.Wait()
 	}
-	if len(claims) == 0 || !s.v.spawn(reclaimAll) {
+	if len(claims) == 0 || !s.v.tasks.Go(reclaimAll) {
 		close(s.reclaimed)
 	}
 }
 
 func (s *session) reclaimLocks(o *lockOwner, claim *command.ReclaimLocks) {
-	_, err := s.mutateWithTimeout(s.ctx, forever, &posix.Cred{}, claim)
+	_, err := s.mutateWithTimeout(s.ctx, route.Forever, &posix.Cred{}, claim)
 	s.v.locks.mu.Lock()
 	defer s.v.locks.mu.Unlock()
 	switch {
@@ -78,14 +80,14 @@ func (s *session) reclaimLocks(o *lockOwner, claim *command.ReclaimLocks) {
 		o.sessions, o.lost = nil, true
 		s.v.locks.lost.Add(1)
 		s.v.locks.lostIn.Store(s.id)
-		s.v.log.Warn("file lock was lost while the session was expired; failing its user's I/O until it is released",
+		s.v.Cluster.Log.Warn("file lock was lost while the session was expired; failing its user's I/O until it is released",
 			zap.Uint64("ino", uint64(claim.Ino)), zap.Uint32("pid", o.pid), zap.Uint32("uid", o.uid))
 	default:
 		o.sessions = nil
 	}
 }
 
-func (s *session) hasReclaimed() bool { return isClosed(s.reclaimed) }
+func (s *session) hasReclaimed() bool { return wait.IsClosed(s.reclaimed) }
 
 // awaitReclaim waits until it is known which locks s holds, or s has ended.
 func (s *session) awaitReclaim(ctx context.Context) error {
@@ -98,18 +100,18 @@ func (s *session) awaitReclaim(ctx context.Context) error {
 	case <-ctx.Done():
 		return ctx.Err()
 	case <-time.After(s.v.cfg.Timeout):
-		return &unavailableError{errors.New("lock reclaim timed out")}
+		return route.Unavailable(errors.New("lock reclaim timed out"))
 	}
 }
 
 // awaitSession returns a session that has reclaimed its locks. It fails only with ErrClosed.
 func (v *Volume) awaitSession() (*session, error) {
 	for !v.session.closing.Load() {
-		if s, err := v.ensureSession(v.ctx); err == nil {
+		if s, err := v.ensureSession(v.tasks.Ctx); err == nil {
 			<-s.reclaimed
 			return s, nil
 		}
-		_ = sleep(v.ctx, maxBackoff)
+		_ = wait.Sleep(v.tasks.Ctx, route.MaxBackoff)
 	}
 	return nil, ErrClosed
 }
@@ -192,7 +194,7 @@ func (h *Handle) validateRead(ctx context.Context) error {
 			since, err = s.findLostLock(ctx, h)
 		}
 		if s.ended.Load() {
-			return errSessionEnded
+			return route.ErrSessionEnded
 		}
 		return err
 	})

@@ -9,6 +9,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -47,7 +48,7 @@ func (h *Handle) bufferOrModify(
 	if need.Append > 0 {
 		weight = allOps
 	}
-	if err := h.binding.Load().s.ensureLease(ctx); err != nil && err != errSessionEnded {
+	if err := h.binding.Load().s.ensureLease(ctx); err != nil && err != route.ErrSessionEnded {
 		return err
 	}
 	return h.withBinding(ctx, func(b *binding) error {
@@ -69,7 +70,7 @@ var errRevoked = errors.New("write delegation revoked")
 func (h *Handle) runMutation(
 	ctx context.Context, w *writer, need command.AcquireWrite, buffer bufferFunc, fn func(*mutation) error,
 ) error {
-	for r := newRetry(h.v.cfg.Timeout); ; buffer = nil {
+	for r := route.NewRetry(h.v.cfg.Timeout); ; buffer = nil {
 		pending := h.v.buffers.find(w.ino)
 		if buffer == nil { // not within a mutation, for which the flush may have to wait
 			if err := pending.flush(ctx); err != nil {
@@ -93,7 +94,7 @@ func (h *Handle) runMutation(
 		if m.end(err); !IsErrno(err, wire.ErrFenced) {
 			return err
 		}
-		if err := r.followRedirect(ctx, errRevoked); err != nil {
+		if err := r.FollowRedirect(ctx, errRevoked); err != nil {
 			return err
 		}
 	}
@@ -145,8 +146,8 @@ func (h *Handle) acquireWrite(ctx context.Context, w *writer, need command.Acqui
 		cmd.End = max(cmd.End, need.End)
 	}
 	res, err := w.s.mutateWithTimeout(ctx, h.v.cfg.Timeout, h.cred, cmd)
-	if errors.Is(err, errSessionEnded) {
-		return nil, errSessionEnded // whether it was granted no longer matters
+	if errors.Is(err, route.ErrSessionEnded) {
+		return nil, route.ErrSessionEnded // whether it was granted no longer matters
 	} else if err != nil {
 		return nil, err
 	}
@@ -186,7 +187,7 @@ func (w *writer) tryBegin(need *command.AcquireWrite, granted *command.Result) *
 	if need.Append > 0 {
 		w.trackSplitLocked()
 	}
-	return &mutation{w: w, grant: g, epoch: w.s.v.cluster.view.Load().Epoch, eof: eof}
+	return &mutation{w: w, grant: g, epoch: w.s.v.Cluster.View().Epoch, eof: eof}
 }
 
 // finishAbort returns once the leader knows of a failed mutation, if there was one.

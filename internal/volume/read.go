@@ -13,6 +13,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -160,12 +161,12 @@ func (v *Volume) readSparse(ctx context.Context, f readSource, p []byte, off int
 // readPiece reads one piece from the least loaded replica, failing over to the others. A short or
 // missing chunk gives a short read with a nil error.
 func (v *Volume) readPiece(ctx context.Context, f readSource, pc piece, p []byte) (int, error) {
-	r := newRetry(v.cfg.Timeout)
+	r := route.NewRetry(v.cfg.Timeout)
 	corrupt := 0
 	next := -1 // chain index of the next replica to try
 	for try := 0; ; try++ {
 		f.file = f.current()
-		view, chain, err := v.cluster.locate(f.layout, f.ino, pc.index)
+		view, chain, err := v.Cluster.Locate(f.layout, f.ino, pc.index)
 		addr := ""
 		if err == nil {
 			if next < 0 {
@@ -174,11 +175,11 @@ func (v *Volume) readPiece(ctx context.Context, f readSource, pc piece, p []byte
 			at := next % len(chain.Serving)
 			next = at + 1
 			target := chain.Serving[at]
-			addr = view.addrs[target]
+			addr = view.Addrs[target]
 			chunk := f.chunkAddr(view, target, pc.index)
 			req := wire.ReadChunkRequest{ChunkAddr: chunk, Off: pc.off, Len: len(p), User: f.user}
 			var got readResult
-			got, err = v.readHedged(r.nextAttempt(ctx), view, chain.Serving, at, req, p)
+			got, err = v.readHedged(r.NextAttempt(ctx), view, chain.Serving, at, req, p)
 			if got.n > 0 && got.generation > f.generation {
 				return 0, staleSizeError{got.generation}
 			}
@@ -189,17 +190,17 @@ func (v *Volume) readPiece(ctx context.Context, f readSource, pc piece, p []byte
 				return 0, nil
 			}
 			if isCorruption(err) {
-				v.log.Warn("lost or corrupt chunk replica; read fails with EIO unless another replica is intact",
+				v.Cluster.Log.Warn("lost or corrupt chunk replica; read fails with EIO unless another replica is intact",
 					zap.Stringer("chunk", req.Chunk), zap.Uint32("target", uint32(target)), zap.Error(err))
 				if corrupt++; corrupt < len(chain.Serving) {
 					continue // another replica may be intact
 				}
 				return v.readUntilCorruption(ctx, f, pc, p, err)
 			}
-			if classifyError(err) == classUnreachable && try+1 < len(chain.Serving) {
+			if route.Classify(err) == route.Unreachable && try+1 < len(chain.Serving) {
 				continue
 			}
-			if classifyError(err) == classRedirect && at > 0 {
+			if route.Classify(err) == route.Redirect && at > 0 {
 				next = 0 // a write is in progress, so only the head is authoritative
 				if corrupt == 0 && !hasNewerEpoch(err, view.Epoch) {
 					continue
@@ -208,7 +209,7 @@ func (v *Volume) readPiece(ctx context.Context, f readSource, pc piece, p []byte
 			}
 		}
 		v.suspectLayout(ctx, f.file, view, &chain, err)
-		if err := v.handleChunkError(ctx, &r, view.Epoch, addr, err); err != nil {
+		if err := v.Cluster.HandleChunkError(ctx, &r, view.Epoch, addr, err); err != nil {
 			return 0, err
 		}
 	}

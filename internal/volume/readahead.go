@@ -8,6 +8,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/stats/zones"
+	"github.com/benchfs/benchfs/internal/volume/wait"
 )
 
 const (
@@ -68,7 +69,7 @@ func (f *prefetch) release() {
 
 // wait waits for the read to complete and returns its data from file offset off.
 func (f *prefetch) wait(ctx context.Context, off int64) ([]byte, error) {
-	if err := awaitClosed(ctx, f.done); err != nil {
+	if err := wait.Closed(ctx, f.done); err != nil {
 		return nil, err
 	}
 	return f.buf.B[min(off-f.off, int64(f.n)):f.n], f.err

@@ -8,6 +8,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -89,7 +90,7 @@ func (s *session) reclaim(ctx context.Context, ino posix.Ino, write bool) (*bind
 	return &binding{s: s}, nil
 }
 
-// withBinding calls fn, and again in a new session if it returns errSessionEnded. It fails
+// withBinding calls fn, and again in a new session if it returns route.ErrSessionEnded. It fails
 // instead if the caller has lost a lock.
 func (h *Handle) withBinding(ctx context.Context, fn func(*binding) error) error {
 	for {
@@ -100,7 +101,7 @@ func (h *Handle) withBinding(ctx context.Context, fn func(*binding) error) error
 		if err := b.s.checkLocks(ctx, h); err != nil {
 			return err
 		}
-		if err = fn(b); err != errSessionEnded {
+		if err = fn(b); err != route.ErrSessionEnded {
 			return err
 		}
 	}
@@ -143,7 +144,7 @@ func (s *session) openReader(ctx context.Context, req *wire.LookupRequest) (*wir
 	req.Open, req.OpenSeq, req.Session, req.AttrOptions = true, open.seq, s.id, sizeOnly
 	r, _, err := s.v.lookup(ctx, req)
 	if errors.Is(err, syscall.ESTALE) && !s.checkAlive(ctx) {
-		return nil, errSessionEnded
+		return nil, route.ErrSessionEnded
 	}
 	if err == nil {
 		s.readOpens.add(r.Attr.Ino, open)

@@ -5,6 +5,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/route"
 )
 
 const maxReportFiles = 1024 // per command
@@ -38,7 +39,7 @@ func (s *session) sendReports(writers []*writer, reports []command.WriteReport) 
 
 func (s *session) commitReports(files ...command.WriteReport) (version uint64, err error) {
 	// Closes are not idempotent, so retry indefinitely with the same sequence number.
-	res, err := s.mutateWithTimeout(s.ctx, forever, &posix.Cred{}, &command.ReportWrites{Files: files})
+	res, err := s.mutateWithTimeout(s.ctx, route.Forever, &posix.Cred{}, &command.ReportWrites{Files: files})
 	return res.Attr.Version, err
 }
 

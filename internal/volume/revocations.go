@@ -9,6 +9,8 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -32,7 +34,7 @@ type inbox struct {
 
 // startStream must be called before the session obtains a capability.
 func (s *session) startStream() {
-	s.inbox.start.Do(func() { s.inbox.running.Store(s.v.spawn(s.streamLoop)) })
+	s.inbox.start.Do(func() { s.inbox.running.Store(s.v.tasks.Go(s.streamLoop)) })
 }
 
 // streamLoop keeps one call waiting at the leader until the session ends.
@@ -42,14 +44,14 @@ func (s *session) streamLoop() {
 		req := &wire.StreamRequest{Acks: s.inbox.acks.collect(), Term: term, Wait: true}
 		r, err := s.callStream(s.ctx, req)
 		if err != nil {
-			_ = sleep(s.ctx, sessionTick)
+			_ = wait.Sleep(s.ctx, sessionTick)
 			continue
 		}
 		if lease := s.lease.Load(); int64(start) < lease { // otherwise only a command can rule out an expiry
 			storeMax(&s.lease, int64(start+time.Duration(r.TTLMs)*time.Millisecond))
 		}
-		if r.Epoch > s.v.cluster.view.Load().Epoch {
-			signal(s.renewalDue)
+		if r.Epoch > s.v.Cluster.View().Epoch {
+			wait.Signal(s.renewalDue)
 		}
 		term = r.Term
 		s.inbox.acks.hold()
@@ -60,7 +62,7 @@ func (s *session) streamLoop() {
 // callStream completes req and retries it until ctx ends.
 func (s *session) callStream(ctx context.Context, req *wire.StreamRequest) (*wire.StreamReply, error) {
 	req.Session, req.After = s.id, s.inbox.applied.Load()
-	r, err := callLeaderWith(ctx, s.v, new(newRetry(forever)), wire.Stream, req)
+	r, err := route.CallLeaderWith(ctx, s.v.Cluster, new(route.NewRetry(route.Forever)), wire.Stream, req)
 	if IsErrno(err, syscall.ESTALE) && !s.v.session.closing.Load() {
 		s.markExpired()
 	}
@@ -81,10 +83,10 @@ func (s *session) receive(reply *wire.StreamReply) {
 		finish := s.beginRevocation(r)
 		in.applied.Store(r.Seq)
 		in.acks.expect()
-		s.v.spawn(func() {
+		s.v.tasks.Go(func() {
 			seq := r.Seq
 			if err := finish(s.ctx); err != nil && s.ctx.Err() == nil {
-				s.v.log.Debug("revocation not completed; the leader will wait for its timeout", zap.Error(err))
+				s.v.Cluster.Log.Debug("revocation not completed; the leader will wait for its timeout", zap.Error(err))
 				seq = 0
 			}
 			in.acks.add(seq, func(acks []uint64) { _, _ = s.callStream(s.ctx, &wire.StreamRequest{Acks: acks}) })
@@ -105,7 +107,7 @@ func (s *session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 	case r.Take == wire.CapExcl:
 		s.policy.backOff(r.Ino, recallBackoff)
 		returned := s.returnDelegation(r.Ino)
-		return func(ctx context.Context) error { return s.await(ctx, returned.applied, forever) }
+		return func(ctx context.Context) error { return s.await(ctx, returned.applied, route.Forever) }
 	}
 	var kernelExpiry time.Time
 	if r.Ino == 0 {
@@ -123,12 +125,12 @@ func (s *session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 			(*invalidate)(r.Ino, r.Name)
 		}
 		if r.Take != 0 {
-			if err := s.reportOpens(ctx, concerned, forever); err != nil {
+			if err := s.reportOpens(ctx, concerned, route.Forever); err != nil {
 				return err
 			}
 		}
 		if left := time.Until(kernelExpiry.Add(kernelSlack)); left > 0 {
-			return sleep(ctx, left)
+			return wait.Sleep(ctx, left)
 		}
 		return nil
 	}

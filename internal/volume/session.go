@@ -3,7 +3,6 @@ package volume
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -16,6 +15,8 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -63,9 +64,6 @@ type session struct {
 	renewalDue chan struct{}       // makes keepAliveLoop renew at once
 }
 
-// errSessionEnded is returned by calls on the files of an expired or closed session.
-var errSessionEnded = fmt.Errorf("session ended: %w", syscall.ESTALE)
-
 // ensureSession returns the current session, opening one if necessary.
 func (v *Volume) ensureSession(ctx context.Context) (*session, error) {
 	if s := v.session.current.Load(); s != nil && !s.ended.Load() {
@@ -76,14 +74,14 @@ func (v *Volume) ensureSession(ctx context.Context) (*session, error) {
 		defer func() { <-v.session.open }()
 	case <-ctx.Done():
 		return nil, ctx.Err()
-	case <-v.ctx.Done():
+	case <-v.tasks.Ctx.Done():
 		return nil, ErrClosed
 	}
 	if s := v.session.current.Load(); s != nil && !s.ended.Load() {
 		return s, nil // another goroutine opened it
 	}
 	e := &command.Entry{Cmd: &command.SessionOpen{Client: clientName(), Host: localHost()}}
-	res, err := CallLeader(ctx, v, wire.Mutate(command.KindSessionOpen), e)
+	res, err := route.CallLeader(ctx, v.Cluster, wire.Mutate(command.KindSessionOpen), e)
 	if err != nil {
 		return nil, err
 	}
@@ -98,7 +96,7 @@ func (v *Volume) newSession(id uint64) *session {
 	s := &session{v: v, id: id, opened: time.Now(), readOpens: newReadOpens(), reports: newCommitQueue()}
 	s.renewing, s.renewalDue = semaphore.NewWeighted(1), make(chan struct{}, 1)
 	s.freshness.asOf = s.opened
-	s.ctx, s.cancel = context.WithCancel(v.ctx)
+	s.ctx, s.cancel = context.WithCancel(v.tasks.Ctx)
 	s.reclaimed, s.commitsEnded, s.cache = make(chan struct{}), make(chan struct{}), metacache.New()
 	return s
 }
@@ -106,11 +104,11 @@ func (v *Volume) newSession(id uint64) *session {
 // start makes s the current session.
 func (s *session) start() {
 	s.v.session.current.Store(s)
-	s.v.spawn(s.keepAliveLoop)
-	if !s.v.spawn(s.commitLoop) {
+	s.v.tasks.Go(s.keepAliveLoop)
+	if !s.v.tasks.Go(s.commitLoop) {
 		close(s.commitsEnded)
 	}
-	s.v.spawn(s.atimeLoop)
+	s.v.tasks.Go(s.atimeLoop)
 }
 
 // withSession calls fn with the current session, and again with a new one if that had already
@@ -123,7 +121,7 @@ func (v *Volume) withSession(ctx context.Context, fn func(*session) error) error
 		}
 		// Deliberately not errors.Is: a wrapped error means that the mutation may have been
 		// applied.
-		if err = fn(s); err != errSessionEnded {
+		if err = fn(s); err != route.ErrSessionEnded {
 			return err
 		}
 	}
@@ -184,13 +182,13 @@ func (s *session) mutate(ctx context.Context, cred *posix.Cred, cmd command.Comm
 	return r.Result, err
 }
 
-// mutateWithTimeout applies cmd in s, retrying for up to timeout. It returns errSessionEnded if the
+// mutateWithTimeout applies cmd in s, retrying for up to timeout. It returns route.ErrSessionEnded if the
 // session had already ended.
 func (s *session) mutateWithTimeout(
 	ctx context.Context, timeout time.Duration, cred *posix.Cred, cmd command.Command,
 ) (wire.MutateReply, error) {
 	if s.ended.Load() {
-		return wire.MutateReply{}, errSessionEnded
+		return wire.MutateReply{}, route.ErrSessionEnded
 	}
 	ticket := s.cache.Begin()
 	if err := s.orderCommand(ctx, timeout, cmd); err != nil {
@@ -205,20 +203,20 @@ func (s *session) mutateWithTimeout(
 	if c, ok := cmd.(*command.Rename); ok {
 		s.cache.BeginMove(c.Old.Dir, c.New.Dir)
 	}
-	r := newRetry(timeout)
+	r := route.NewRetry(timeout)
 	seq, acked := s.seqs.take()
 	e := &command.Entry{Header: command.Header{Session: s.id, Seq: seq, Acked: acked, Cred: *cred}, Cmd: cmd}
 	res, err := s.sendEntry(ctx, &r, e)
 	isCached := s.v.leases.invalidate.Load() != nil && changesNamespace(cmd)
 	if isCached {
-		if n := len(res.Lookups); n > 0 && res.Lookups[n-1].Epoch > s.v.cluster.view.Load().Epoch {
-			res.Lookups = nil // see Volume.catchUp
+		if n := len(res.Lookups); n > 0 && res.Lookups[n-1].Epoch > s.v.Cluster.View().Epoch {
+			res.Lookups = nil // see Cluster.CatchUp
 		}
 		s.cache.PutMutation(ticket, cmd, &res)
 	}
-	if !isDefinitive(err) && (isCached || opensHandle(cmd)) {
+	if !route.IsDefinitive(err) && (isCached || opensHandle(cmd)) {
 		resume := s.cache.Suspend()
-		s.v.spawn(func() {
+		s.v.tasks.Go(func() {
 			defer resume()
 			s.settle(e)
 		})
@@ -250,12 +248,12 @@ func (s *session) reportOpens(ctx context.Context, ino posix.Ino, timeout time.D
 	if !s.readOpens.hasUnreported(ino) {
 		return nil
 	}
-	for r := newRetry(timeout); ; {
+	for r := route.NewRetry(timeout); ; {
 		_, err := s.renewLease(ctx)
-		if err == nil || isDefinitive(err) {
+		if err == nil || route.IsDefinitive(err) {
 			return err
 		}
-		if err := r.wait(ctx, err); err != nil {
+		if err := r.Wait(ctx, err); err != nil {
 			return err
 		}
 	}
@@ -279,13 +277,13 @@ func (s *session) orderCommand(ctx context.Context, timeout time.Duration, cmd c
 	default:
 		err = s.flushOps(ctx, 0, timeout)
 	}
-	return cmp.Or(err, s.v.checkCanceled(ctx))
+	return cmp.Or(err, s.v.Cluster.CheckCanceled(ctx))
 }
 
 // sendEntry retries e until the leader responds, ctx is done or r times out.
-func (s *session) sendEntry(ctx context.Context, r *retry, e *command.Entry) (wire.MutateReply, error) {
+func (s *session) sendEntry(ctx context.Context, r *route.Retry, e *command.Entry) (wire.MutateReply, error) {
 	for {
-		res, err := callLeaderWith(ctx, s.v, r, wire.Mutate(e.Cmd.Kind()), e)
+		res, err := route.CallLeaderWith(ctx, s.v.Cluster, r, wire.Mutate(e.Cmd.Kind()), e)
 		if err == nil && res.Errno == 0 {
 			return *res, nil
 		}
@@ -293,19 +291,19 @@ func (s *session) sendEntry(ctx context.Context, r *retry, e *command.Entry) (wi
 			err = res.Errno
 		}
 		switch {
-		case IsErrno(err, syscall.EAGAIN) && isDefinitive(err): // deduplication table is full
-			if err := r.wait(ctx, err); err != nil {
+		case IsErrno(err, syscall.EAGAIN) && route.IsDefinitive(err): // deduplication table is full
+			if err := r.Wait(ctx, err); err != nil {
 				return wire.MutateReply{}, err
 			}
 			e.Acked = s.seqs.lastAcked()
 			continue
 		case IsErrno(err, syscall.ESTALE) && !s.checkAlive(ctx):
-			if r.tries == 1 {
-				return wire.MutateReply{}, errSessionEnded
+			if r.Tries == 1 {
+				return wire.MutateReply{}, route.ErrSessionEnded
 			}
-			return wire.MutateReply{}, &unavailableError{errSessionEnded} // an earlier attempt may have been applied
+			return wire.MutateReply{}, route.Unavailable(route.ErrSessionEnded) // an earlier attempt may have been applied
 		}
-		return wire.MutateReply{}, ToErrno(err)
+		return wire.MutateReply{}, route.ToErrno(err)
 	}
 }
 
@@ -360,7 +358,7 @@ func opensHandle(cmd command.Command) bool {
 // settle waits until an abandoned command can no longer take effect, by sending a no-op under its
 // sequence number. If the command was an open and has been applied, it closes the file.
 func (s *session) settle(e *command.Entry) {
-	r := newRetry(forever)
+	r := route.NewRetry(route.Forever)
 	res, err := s.sendEntry(s.ctx, &r, &command.Entry{Header: e.Header, Cmd: &command.ReportWrites{}})
 	s.seqs.finish(e.Seq)
 	if err == nil && opensHandle(e.Cmd) {
@@ -408,9 +406,9 @@ func (s *session) keepAliveLoop() {
 		case s.ctx.Err() != nil:
 			return
 		case err != nil:
-			s.v.log.Warn("session renewal failed; retrying", zap.Uint64("session", s.id), zap.Error(err))
-			signal(s.renewalDue)
-			_ = sleep(s.ctx, time.Until(now.Add(sessionTick)))
+			s.v.Cluster.Log.Warn("session renewal failed; retrying", zap.Uint64("session", s.id), zap.Error(err))
+			wait.Signal(s.renewalDue)
+			_ = wait.Sleep(s.ctx, time.Until(now.Add(sessionTick)))
 		default:
 			ttl, due = granted, now.Add(min(granted/3, maxRenewalInterval))
 		}
@@ -428,7 +426,7 @@ func (s *session) checkAlive(ctx context.Context) bool {
 	seq, acked := s.seqs.take()
 	defer s.seqs.finish(seq)
 	noop := &command.Entry{Header: command.Header{Session: s.id, Seq: seq, Acked: acked}, Cmd: &command.ReportWrites{}}
-	res, err := CallLeader(ctx, s.v, wire.Mutate(command.KindReportWrites), noop)
+	res, err := route.CallLeader(ctx, s.v.Cluster, wire.Mutate(command.KindReportWrites), noop)
 	if IsErrno(err, syscall.ESTALE) || err == nil && res.Errno == syscall.ESTALE {
 		s.markExpired()
 	}
@@ -446,7 +444,7 @@ func (s *session) remainingLease() time.Duration {
 // partition or pause. Writes call it to learn of an expiry before they begin.
 func (s *session) ensureLease(ctx context.Context) error {
 	if s.ended.Load() {
-		return errSessionEnded
+		return route.ErrSessionEnded
 	}
 	if s.hasLease() {
 		return nil
@@ -456,7 +454,7 @@ func (s *session) ensureLease(ctx context.Context) error {
 }
 
 // renewLease renews the session and reports open files and usage. After leader failover it resends
-// all open files. It returns errSessionEnded if the session has expired.
+// all open files. It returns route.ErrSessionEnded if the session has expired.
 func (s *session) renewLease(ctx context.Context) (ttl time.Duration, err error) {
 	if err := s.renewing.Acquire(ctx, 1); err != nil {
 		return 0, err
@@ -477,7 +475,7 @@ func (s *session) renewLocked(ctx context.Context) (ttl time.Duration, err error
 		}
 		var writers []*writer
 		req.Subjects, writers = s.listQuotaSubjects()
-		r, err := CallLeader(ctx, s.v, wire.KeepAlive, req)
+		r, err := route.CallLeader(ctx, s.v.Cluster, wire.KeepAlive, req)
 		if err != nil {
 			rollback()
 			rollbackCaches()
@@ -486,19 +484,19 @@ func (s *session) renewLocked(ctx context.Context) (ttl time.Duration, err error
 		switch expired := start > time.Duration(s.lease.Load()); {
 		case IsErrno(err, syscall.ESTALE):
 			s.markExpired()
-			return 0, errSessionEnded
+			return 0, route.ErrSessionEnded
 		case err != nil:
 			return 0, err
 		case expired && !s.checkAlive(ctx):
-			return 0, errSessionEnded
+			return 0, route.ErrSessionEnded
 		}
 		if req.Lease {
 			s.renewCache(s.opened.Add(start), r)
 		}
 		s.v.usage.updateLimits(r.Limits, usage)
 		again := s.updateQuotas(&r.Quotas, writers)
-		if err := s.v.catchUp(s.v.ctx, r.Epoch); err != nil {
-			s.v.log.Debug("cluster map refresh failed; keeping cached map", zap.Error(err))
+		if err := s.v.Cluster.CatchUp(s.v.tasks.Ctx, r.Epoch); err != nil {
+			s.v.Cluster.Log.Debug("cluster map refresh failed; keeping cached map", zap.Error(err))
 		}
 		ttl = time.Duration(r.TTLMs) * time.Millisecond
 		s.lease.Store(int64(start + ttl))
@@ -524,9 +522,9 @@ func (s *session) renewCache(start time.Time, r *wire.KeepAliveReply) {
 // markExpired records that the cluster has ended the session.
 func (s *session) markExpired() {
 	if !s.ended.Swap(true) {
-		s.v.log.Warn("session expired; reclaiming its open files and locks", zap.Uint64("session", s.id))
+		s.v.Cluster.Log.Warn("session expired; reclaiming its open files and locks", zap.Uint64("session", s.id))
 		if s.v.locks.owners.Load() > 0 { // until then, other clients can take the locks
-			s.v.spawn(func() { _, _ = s.v.awaitSession() })
+			s.v.tasks.Go(func() { _, _ = s.v.awaitSession() })
 		}
 	}
 	s.cancel()
@@ -548,7 +546,7 @@ func (v *Volume) endSession() error {
 			return err
 		}
 	}
-	ctx, cancel := context.WithTimeout(v.ctx, min(closeTimeout, v.cfg.Timeout))
+	ctx, cancel := context.WithTimeout(v.tasks.Ctx, min(closeTimeout, v.cfg.Timeout))
 	defer cancel()
 	if err := s.sendPending(ctx); err != nil {
 		return err
@@ -556,7 +554,7 @@ func (v *Volume) endSession() error {
 	seq, acked := s.seqs.take()
 	end := &command.SessionEnd{Sessions: []uint64{s.id}, ReleaseInos: s.inos.isReleasable()}
 	e := &command.Entry{Header: command.Header{Session: s.id, Seq: seq, Acked: acked}, Cmd: end}
-	if _, err := CallLeader(ctx, v, wire.Mutate(command.KindSessionEnd), e); !IsErrno(err, syscall.ESTALE) {
+	if _, err := route.CallLeader(ctx, v.Cluster, wire.Mutate(command.KindSessionEnd), e); !IsErrno(err, syscall.ESTALE) {
 		return err
 	}
 	return nil // an earlier attempt succeeded but its response was lost

@@ -13,6 +13,8 @@ import (
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/stats/zones"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -83,7 +85,7 @@ func (l *location) refresh(ctx context.Context, locate func() *location) *locati
 		r.next = locate()
 		return r.next
 	}
-	if r := l.call.Load(); awaitClosed(ctx, r.done) == nil {
+	if r := l.call.Load(); wait.Closed(ctx, r.done) == nil {
 		return r.next
 	}
 	return nil
@@ -183,11 +185,11 @@ func (l *shortCircuit) close() {
 }
 
 // readLocal attempts a short-circuit read. If it returns false, the caller must use an RPC.
-func (v *Volume) readLocal(ctx context.Context, view *view, req *wire.ReadChunkRequest, p []byte) (readResult, bool) {
+func (v *Volume) readLocal(ctx context.Context, view *route.View, req *wire.ReadChunkRequest, p []byte) (readResult, bool) {
 	if v.identity.IsRestricted() { // a data file holds the chunks of all users
 		return readResult{}, false
 	}
-	t, instance := req.Target, view.instances[req.Target]
+	t, instance := req.Target, view.Instances[req.Target]
 	peer := v.shortCircuit.peer(instance, dialWait)
 	at := segment{t, req.Chunk, req.Off / maxPiece}
 	if peer == nil || (req.Off+int64(len(p))-1)/maxPiece != at.part {
@@ -211,7 +213,7 @@ func (v *Volume) readLocal(ctx context.Context, view *view, req *wire.ReadChunkR
 			if status = zones.Miss; try > 0 {
 				status = zones.Expired
 			}
-			locate := func() *location { return v.locateSegment(ctx, peer, view.addrs[t], at, req) }
+			locate := func() *location { return v.locateSegment(ctx, peer, view.Addrs[t], at, req) }
 			if l = l.refresh(ctx, locate); l == nil {
 				return readResult{}, false
 			}
@@ -241,7 +243,7 @@ func (v *Volume) readLocal(ctx context.Context, view *view, req *wire.ReadChunkR
 func (v *Volume) locateSegment(
 	ctx context.Context, peer *shortcircuit.Client, addr string, at segment, req *wire.ReadChunkRequest,
 ) *location {
-	r, err := rpc.Call(ctx, v.rpc, addr, wire.LocateChunk, &wire.ChunkRange{
+	r, err := rpc.Call(ctx, v.Cluster.RPC, addr, wire.LocateChunk, &wire.ChunkRange{
 		ChunkAddr: req.ChunkAddr, Off: at.part * maxPiece, Len: maxPiece,
 	})
 	if err != nil {

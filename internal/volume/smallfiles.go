@@ -11,6 +11,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
+	"github.com/benchfs/benchfs/internal/volume/wait"
 )
 
 const (
@@ -41,7 +42,7 @@ func (h *Handle) readSmallFile(ctx context.Context, p []byte) int {
 		return 0
 	}
 	f := s.small.advance(s, h.attr.Ino, s.cache.RecordRead(h.attr.Ino, smallFileWindow))
-	if f == nil || awaitClosed(ctx, f.done) != nil {
+	if f == nil || wait.Closed(ctx, f.done) != nil {
 		return 0
 	}
 	// Any write since the first attributes has left a trace in the second.
@@ -64,7 +65,7 @@ func (t *smallFiles) advance(s *session, ino posix.Ino, next []metacache.Inode) 
 	delete(t.files, ino)
 	if len(t.files) >= maxSmallFiles {
 		maps.DeleteFunc(t.files, func(_ posix.Ino, f *smallFile) bool {
-			return time.Since(f.start) > smallFileMaxAge && isClosed(f.done)
+			return time.Since(f.start) > smallFileMaxAge && wait.IsClosed(f.done)
 		})
 	}
 	if len(next) > smallFileWindow/2 && t.files[next[smallFileWindow/2].Attr.Ino] != nil {
@@ -74,7 +75,7 @@ func (t *smallFiles) advance(s *session, ino posix.Ino, next []metacache.Inode) 
 		a := in.Attr
 		if t.files[a.Ino] == nil && !a.Writing && a.Size <= maxSmallFileBytes && len(t.files) < maxSmallFiles {
 			f := &smallFile{attr: a, start: time.Now(), done: make(chan struct{})}
-			if s.v.spawn(func() { f.read(s, file{a.Ino, in.Layout, new(layoutUpdate)}) }) {
+			if s.v.tasks.Go(func() { f.read(s, file{a.Ino, in.Layout, new(layoutUpdate)}) }) {
 				setKey(&t.files, a.Ino, f)
 			}
 		}

@@ -143,7 +143,7 @@ func (h *Handle) punchHole(ctx context.Context, off, end int64) error {
 				used.layout = c.at.Layout
 				req := &wire.PunchChunkRequest{ChunkAddr: c.at, RequestID: c.id, Off: lo, Len: hi - lo}
 				req.Token, req.UnderLock = m.grant.Generation, m.isUnderLock()
-				return rpc.Call(ctx, h.v.rpc, c.addr, wire.PunchChunk, req)
+				return rpc.Call(ctx, h.v.Cluster.RPC, c.addr, wire.PunchChunk, req)
 			})
 		})
 		if !m.record(0, 0, true) {
@@ -216,7 +216,7 @@ func (v *Volume) seekHole(ctx context.Context, f file, off, size int64) (int64, 
 func (v *Volume) listExtents(ctx context.Context, f file, index uint64, lo, hi int64) ([]chunkmeta.Extent, error) {
 	var found []chunkmeta.Extent
 	err := v.callHead(ctx, f, index, v.cfg.Timeout, func(ctx context.Context, c chunkCall) error {
-		r, err := rpc.Call(ctx, v.rpc, c.addr, wire.ChunkMap, &wire.ChunkRange{ChunkAddr: c.at, Off: lo, Len: hi - lo})
+		r, err := rpc.Call(ctx, v.Cluster.RPC, c.addr, wire.ChunkMap, &wire.ChunkRange{ChunkAddr: c.at, Off: lo, Len: hi - lo})
 		if err == nil {
 			found = r.Extents
 		}

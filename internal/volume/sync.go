@@ -12,6 +12,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -19,7 +20,7 @@ import (
 // dirtySet tracks acknowledged writes that may not be durable yet. It records placement groups
 // rather than targets, because a group's chain may change before the flush.
 type dirtySet struct {
-	cluster *cluster
+	cluster *route.Cluster
 	mu      sync.Mutex
 	set     placement.PoolGroups // guarded by mu, like since
 	since   placement.Epoch      // the writes in set had all survived at this cluster map epoch
@@ -50,13 +51,13 @@ func (d *dirtySet) add(f file, off, n int64) {
 	}
 	chunk := int64(f.layout.ChunkBytes)
 	first, last := uint64(off/chunk), uint64((off+n-1)/chunk)
-	now := d.cluster.view.Load()
+	now := d.cluster.View()
 	count := now.CountGroups(f.layout.Replicas)
 	last = min(last, first+f.layout.StripeWidth(count)-1)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	// Skip the failures that have spared the earlier writes, so that this one is not blamed for them.
-	if now.Epoch > d.since && !now.mayHaveLostData(d.set, d.since) {
+	if now.Epoch > d.since && !mayHaveLostData(now, d.set, d.since) {
 		d.since = now.Epoch
 	}
 	for i := first; i <= last; i++ {
@@ -96,14 +97,14 @@ func (d *dirtySet) merge(set placement.PoolGroups, since placement.Epoch) {
 }
 
 // mayHaveLostData reports whether any group in set may have lost unsynced data after epoch since.
-func (v *view) mayHaveLostData(set placement.PoolGroups, since placement.Epoch) (lost bool) {
+func mayHaveLostData(v *route.View, set placement.PoolGroups, since placement.Epoch) (lost bool) {
 	v.VisitChains(set, func(c *placement.Chain) { lost = lost || c.LossEpoch > since })
 	return lost
 }
 
-// targets returns every target that stores one of the groups. A syncing one counts, because it may
+// listTargets returns every target that stores one of the groups. A syncing one counts, because it may
 // soon be the only replica.
-func (v *view) targets(set placement.PoolGroups) []placement.TargetID {
+func listTargets(v *route.View, set placement.PoolGroups) []placement.TargetID {
 	var ids []placement.TargetID
 	v.VisitChains(set, func(c *placement.Chain) { ids = append(append(ids, c.Serving...), c.Syncing...) })
 	slices.Sort(ids)
@@ -116,7 +117,7 @@ var errDataLoss = fmt.Errorf("%w: all replicas lost power or failed before the d
 // flushDirty makes the writes in d durable. On failure they remain in d. seenLosses counts the data
 // loss events already reported to the caller; a newer one returns errDataLoss.
 func (v *Volume) flushDirty(ctx context.Context, d *dirtySet, seenLosses *atomic.Uint64) error {
-	known, r := seenLosses.Load(), newRetry(v.cfg.Timeout) // includes the wait for the lock
+	known, r := seenLosses.Load(), route.NewRetry(v.cfg.Timeout) // includes the wait for the lock
 	unlock, err := d.lockFlush(ctx)
 	if err != nil {
 		return err
@@ -127,7 +128,7 @@ func (v *Volume) flushDirty(ctx context.Context, d *dirtySet, seenLosses *atomic
 			d.merge(set, since)
 			return err
 		}
-		if v.cluster.view.Load().mayHaveLostData(set, since) {
+		if mayHaveLostData(v.Cluster.View(), set, since) {
 			d.lost.Add(1)
 		}
 	}
@@ -137,13 +138,13 @@ func (v *Volume) flushDirty(ctx context.Context, d *dirtySet, seenLosses *atomic
 	return nil
 }
 
-func (v *Volume) flushGroups(ctx context.Context, r retry, set placement.PoolGroups) error {
+func (v *Volume) flushGroups(ctx context.Context, r route.Retry, set placement.PoolGroups) error {
 	for {
-		view := v.cluster.view.Load()
-		epoch, err := v.syncTargets(ctx, view, view.targets(set))
+		view := v.Cluster.View()
+		epoch, err := v.syncTargets(ctx, view, listTargets(view, set))
 		if err == nil && epoch > view.Epoch { // chains may have changed, or nodes restarted
-			if err = v.refreshMap(ctx, epoch-1, ""); err == nil {
-				err = r.followRedirect(ctx, nil)
+			if err = v.Cluster.RefreshMap(ctx, epoch-1, ""); err == nil {
+				err = r.FollowRedirect(ctx, nil)
 			}
 			if err == nil {
 				continue
@@ -154,20 +155,20 @@ func (v *Volume) flushGroups(ctx context.Context, r retry, set placement.PoolGro
 		}
 		// An unreachable target is eventually removed from its chains, and the remaining replicas
 		// have the data.
-		if err := v.handleChunkError(ctx, &r, view.Epoch, "", err); err != nil {
+		if err := v.Cluster.HandleChunkError(ctx, &r, view.Epoch, "", err); err != nil {
 			return err
 		}
 	}
 }
 
 // syncTargets flushes the targets in parallel and returns the highest epoch that they report.
-func (v *Volume) syncTargets(ctx context.Context, view *view, ids []placement.TargetID) (placement.Epoch, error) {
+func (v *Volume) syncTargets(ctx context.Context, view *route.View, ids []placement.TargetID) (placement.Epoch, error) {
 	caller, _ := ctx.Value(fsyncKey{}).(fsyncCaller)
 	group, ctx := errgroup.WithContext(ctx)
 	epochs := make([]placement.Epoch, len(ids)+1)
 	for i, id := range ids {
 		group.Go(func() error {
-			r, err := rpc.Call(ctx, v.rpc, view.addrs[id], wire.SyncChunks,
+			r, err := rpc.Call(ctx, v.Cluster.RPC, view.Addrs[id], wire.SyncChunks,
 				&wire.SyncChunksRequest{Target: id, User: caller.user, Ino: caller.ino})
 			if err == nil {
 				epochs[i] = r.Epoch

@@ -62,7 +62,7 @@ func (u *unsyncedWrites) reset() {
 func (w *writer) mayHaveLostLocked(off int64) bool {
 	span := placement.Span{Ino: w.ino, Layout: w.layout, Off: off, End: w.unsynced.end}
 	span.Layout.Replicas = cmp.Or(w.replicas, w.layout.Replicas)
-	return w.unsynced.since != 0 && !w.s.v.cluster.view.Load().LostSince(span, w.unsynced.since).IsEmpty()
+	return w.unsynced.since != 0 && !w.s.v.Cluster.View().LostSince(span, w.unsynced.since).IsEmpty()
 }
 
 // beginSync must be called before the file's chains are flushed, and its result after they have been.
@@ -109,7 +109,7 @@ func (h *Handle) limitOverwrites(w *writer) {
 	if n < command.MaxOverwrites || w.flushing.Swap(true) {
 		return
 	}
-	h.v.spawn(func() {
+	h.v.tasks.Go(func() {
 		defer w.flushing.Store(false)
 		var seenLosses atomic.Uint64 // not the handle's, whose next fsync must still report a loss
 		seenLosses.Store(h.f.dirty.lost.Load())
@@ -147,7 +147,7 @@ func (m *mutation) lostBeforeCreate() bool {
 		return false
 	}
 	first := placement.Span{Ino: w.ino, Layout: w.layout, End: 1}
-	return !w.s.v.cluster.view.Load().LostSince(first, w.createEpoch).IsEmpty()
+	return !w.s.v.Cluster.View().LostSince(first, w.createEpoch).IsEmpty()
 }
 
 var errUnreportedLost = fmt.Errorf("session expired and its unsynced writes were lost in a power failure: %w",

@@ -19,6 +19,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/stats/zones"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -146,7 +147,7 @@ func classOf(err error) zones.Class {
 		return zones.OK
 	}
 	switch errno, isErrno := errors.AsType[syscall.Errno](err); {
-	case !isDefinitive(err):
+	case !route.IsDefinitive(err):
 		return zones.Timeout
 	case isErrno:
 		return zones.ClassOf(errno)

@@ -8,11 +8,14 @@ import (
 	"syscall"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/transport/loopback"
@@ -64,4 +67,12 @@ func TestLookupWithoutCurrentMap(t *testing.T) {
 			})
 		})
 	}
+}
+
+// newTestVolume returns a volume that is not connected.
+func newTestVolume(t *testing.T) *Volume {
+	v := &Volume{tasks: wait.NewGroup()}
+	v.Cluster = route.New(v.tasks.Ctx, nil, time.Minute, rpc.ClientConfig{Log: zap.NewNop()})
+	t.Cleanup(func() { v.tasks.Stop() })
+	return v
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/route"
 )
 
 // Limits on buffered writes, in bytes of memory. See docs/decisions/0017-data-write-back.md.
@@ -91,8 +92,8 @@ func (t *bufferTable) flushForSetMtime(ctx context.Context, cmd command.Command)
 func (v *Volume) closeBuffers() error {
 	v.buffers.enabled.Store(false)
 	for v.buffers.count.Load() > 0 {
-		if err := v.buffers.flushAll(v.ctx); err != nil {
-			return fmt.Errorf("flush buffered writes: %w", &unavailableError{err})
+		if err := v.buffers.flushAll(v.tasks.Ctx); err != nil {
+			return fmt.Errorf("flush buffered writes: %w", route.Unavailable(err))
 		}
 	}
 	return nil

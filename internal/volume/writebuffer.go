@@ -14,6 +14,8 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/failpoint"
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -25,7 +27,7 @@ const (
 var (
 	errOvertaken = fmt.Errorf("%w: the write delegation was revoked, and another client has modified the file since",
 		syscall.EIO)
-	errFlushTimeout = &unavailableError{errors.New("flush timed out")}
+	errFlushTimeout = route.Unavailable(errors.New("flush timed out"))
 )
 
 // failAging keeps writes buffered beyond maxBufferAge, so that tests need not race with the timer.
@@ -63,7 +65,7 @@ func (v *Volume) installBufferLocked(h *Handle, w *writer) *writeBuffer {
 		return nil
 	}
 	b := &writeBuffer{v: v, f: h.f, session: w.s.id, wake: make(chan struct{}, 1), h: h, w: w, since: w.grant.Since}
-	b.ctx, b.cancel = context.WithCancelCause(v.ctx)
+	b.ctx, b.cancel = context.WithCancelCause(v.tasks.Ctx)
 	w.handles++
 	v.buffers.set(w.ino, b)
 	return b
@@ -161,8 +163,8 @@ func (b *writeBuffer) sealLocked() {
 	}
 	b.age.Stop()
 	b.sealed = len(b.batches)
-	if signal(b.wake); !b.running {
-		b.running = b.v.spawn(b.run)
+	if wait.Signal(b.wake); !b.running {
+		b.running = b.v.tasks.Go(b.run)
 	}
 }
 
@@ -188,7 +190,7 @@ func (b *writeBuffer) await(ctx context.Context, batch *writeBatch) error {
 
 // watch is like await, but returns errFlushTimeout if no batch completes within Config.Timeout.
 func (b *writeBuffer) watch(ctx context.Context, batch *writeBatch) error {
-	for batch != nil && !isClosed(batch.done) {
+	for batch != nil && !wait.IsClosed(batch.done) {
 		select {
 		case <-batch.done:
 		case <-cmp.Or(b.findOldest(), batch).done:
@@ -196,7 +198,7 @@ func (b *writeBuffer) watch(ctx context.Context, batch *writeBatch) error {
 			return errFlushTimeout
 		case <-ctx.Done():
 			return ctx.Err()
-		case <-b.v.ctx.Done():
+		case <-b.v.tasks.Ctx.Done():
 			return ErrClosed
 		}
 	}
@@ -215,7 +217,7 @@ func (b *writeBuffer) findOldest() *writeBatch {
 // run flushes batches as they are sealed, until the buffer is empty.
 func (b *writeBuffer) run() {
 	var resumed *mutation
-	for r := newRetry(forever); ; {
+	for r := route.NewRetry(route.Forever); ; {
 		err := b.sendBatches(resumed)
 		if err == nil {
 			return
@@ -225,8 +227,8 @@ func (b *writeBuffer) run() {
 		b.sealLocked()
 		b.mu.Unlock()
 		// Requests with an unknown outcome can be repeated, because their data is still the latest.
-		for b.ctx.Err() == nil && (IsErrno(err, wire.ErrFenced) || !isDefinitive(err) || err == errSessionEnded) {
-			if err = r.followRedirect(b.ctx, errRevoked); err == nil {
+		for b.ctx.Err() == nil && (IsErrno(err, wire.ErrFenced) || !route.IsDefinitive(err) || err == route.ErrSessionEnded) {
+			if err = r.FollowRedirect(b.ctx, errRevoked); err == nil {
 				resumed, err = b.resume()
 			}
 		}
@@ -362,10 +364,10 @@ func (b *writeBuffer) resume() (*mutation, error) {
 
 // discard drops all writes after a failure.
 func (b *writeBuffer) discard(err error) {
-	b.v.log.Error("buffered writes discarded; the file's next write, fsync and close fail",
+	b.v.Cluster.Log.Error("buffered writes discarded; the file's next write, fsync and close fail",
 		zap.Uint64("ino", uint64(b.f.ino)), zap.Error(err))
 	if errors.Is(err, context.Canceled) || err == ErrClosed {
-		err = &unavailableError{ErrClosed}
+		err = route.Unavailable(ErrClosed)
 	}
 	b.v.buffers.unreported.Add(1)
 	b.remove(-1, &flushError{err: err})

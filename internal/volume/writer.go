@@ -12,6 +12,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -127,7 +128,7 @@ func (w *writer) drain(ctx context.Context, id uint64) error {
 		}
 		changed := w.changed
 		w.mu.Unlock()
-		if err := awaitClosed(ctx, changed); err != nil {
+		if err := wait.Closed(ctx, changed); err != nil {
 			return err
 		}
 	}

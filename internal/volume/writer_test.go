@@ -17,7 +17,7 @@ import (
 // newTestWriter returns a writer of a new file. Only commitReports sends its reports.
 func newTestWriter(t *testing.T) *writer {
 	s := &session{
-		v: &Volume{ctx: t.Context(), cluster: newCluster(nil)}, ctx: t.Context(), reports: newCommitQueue(),
+		v: newTestVolume(t), ctx: t.Context(), reports: newCommitQueue(),
 		cache: metacache.New(),
 	}
 	s.v.cfg.Timeout = time.Minute

@@ -62,8 +62,8 @@ func (f *fork) chooseSurvivor() {
 	v := volume.Unwrap(f.fs)
 	r, err := v.Lookup(f.t.Context(), &wire.LookupRequest{At: command.At{Dir: posix.RootIno, Path: "truncated"}})
 	f.check(err)
-	chain, _ := v.Map().Locate(r.Layout, r.Attr.Ino, uint64(len(sparseData)/chunkBytes-1))
-	status, head := f.status(), v.Map().Addr(chain.Serving[0])
+	chain, _ := v.Cluster.View().Locate(r.Layout, r.Attr.Ino, uint64(len(sparseData)/chunkBytes-1))
+	status, head := f.status(), v.Cluster.View().Addr(chain.Serving[0])
 	for i, addr := range f.Addrs() {
 		if status.Nodes[i].Role == "voter" && addr != head {
 			f.survivor, f.addr = f.Nodes[i], addr

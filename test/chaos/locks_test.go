@@ -189,8 +189,8 @@ func writeOnEachNode(c lockClient, f libraryFile, addrs []string) map[int]int64 
 	r, err := v.Lookup(c.t.Context(), &wire.LookupRequest{At: command.At{Dir: volume.Unwrap(f.File).Ino()}})
 	c.must(err)
 	for i := range int64(placement.MinGroups) {
-		chain, _ := v.Map().Locate(r.Layout, r.Attr.Ino, uint64(i))
-		offsets[slices.Index(addrs, v.Map().Addr(chain.Serving[0]))] = i * chunkBytes
+		chain, _ := v.Cluster.View().Locate(r.Layout, r.Attr.Ino, uint64(i))
+		offsets[slices.Index(addrs, v.Cluster.View().Addr(chain.Serving[0]))] = i * chunkBytes
 	}
 	for _, off := range offsets {
 		_, err := f.WriteAt([]byte("x"), off)

@@ -9,6 +9,7 @@ import (
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -38,11 +39,11 @@ func startSplits(ctx context.Context, t testing.TB, f *client.FS, s Spec, report
 
 // trySplit requests a group count, and returns how often the pool has doubled, or 0 after an error.
 func trySplit(ctx context.Context, v *volume.Volume, groups uint32, replicas int) int {
-	if _, err := volume.CallLeader(ctx, v, wire.Administer,
+	if _, err := route.CallLeader(ctx, v.Cluster, wire.Administer,
 		&wire.AdministerRequest{Action: wire.Rebalance, MinGroups: groups}); err != nil {
 		return 0
 	}
-	r, err := volume.CallLeader(ctx, v, wire.ClusterMap, &wire.ClusterMapRequest{})
+	r, err := route.CallLeader(ctx, v.Cluster, wire.ClusterMap, &wire.ClusterMapRequest{})
 	if err != nil {
 		return 0
 	}

@@ -122,7 +122,7 @@ func TestStorageOnlyNodesOutlastHungLeader(t *testing.T) {
 }
 
 func (f *fork) fetchMap(n *simulate.Node) *placement.Map {
-	r, err := rpc.Call(f.t.Context(), volume.Unwrap(f.fs).RPC(), n.Name+":1", wire.ClusterMap,
+	r, err := rpc.Call(f.t.Context(), volume.Unwrap(f.fs).Cluster.RPC, n.Name+":1", wire.ClusterMap,
 		&wire.ClusterMapRequest{})
 	f.check(err)
 	return &r.Map
@@ -158,7 +158,7 @@ func TestStorageOnlyNodeFencesLateWrites(t *testing.T) {
 					Layout: file.Layout,
 				}
 			}
-			_, _, err := rpc.CallBulk(f.t.Context(), v.RPC(), node.Name+":1", wire.WriteChunk, w,
+			_, _, err := rpc.CallBulk(f.t.Context(), v.Cluster.RPC, node.Name+":1", wire.WriteChunk, w,
 				[][]byte{[]byte("late")}, nil)
 			if !errors.Is(err, wire.ErrFenced) {
 				f.t.Errorf("%s: the write returned %v", step.name, err)

@@ -15,6 +15,7 @@ import (
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -45,7 +46,7 @@ func rewriteChunks(ctx context.Context, fs *client.FS, name string, contents []b
 
 func countGroups(t *testing.T, fs *client.FS) int {
 	t.Helper()
-	r, err := volume.CallLeader(t.Context(), volume.Unwrap(fs), wire.ClusterMap, &wire.ClusterMapRequest{})
+	r, err := route.CallLeader(t.Context(), volume.Unwrap(fs).Cluster, wire.ClusterMap, &wire.ClusterMapRequest{})
 	requireNoErrors(t, err)
 	return r.Map.CountGroups(1)
 }
@@ -82,7 +83,7 @@ func TestGroupsSplitAsClusterGrows(t *testing.T) {
 	if after := countGroups(t, fs); before != placement.MinGroups || after != 2*before {
 		t.Errorf("%d groups for 15 targets and %d for 30", before, after)
 	}
-	_, err := volume.CallLeader(ctx, volume.Unwrap(fs), wire.Administer,
+	_, err := route.CallLeader(ctx, volume.Unwrap(fs).Cluster, wire.Administer,
 		&wire.AdministerRequest{Action: wire.Rebalance, MinGroups: 1024})
 	c.Run("cluster", "rebalance")
 	stop()

@@ -123,7 +123,7 @@ func (w *row) observe(ctx context.Context, c *cluster, leader string) error {
 		return err
 	}
 	w.LeaderFormSeconds = slices.Max(slices.Collect(maps.Values(formed.cpuSeconds))) // it may have been deposed
-	log, err := rpc.Call(ctx, volume.Unwrap(c.fs).RPC(), c.server, wire.RaftStatus, &wire.RaftStatusRequest{})
+	log, err := rpc.Call(ctx, volume.Unwrap(c.fs).Cluster.RPC, c.server, wire.RaftStatus, &wire.RaftStatusRequest{})
 	if err != nil {
 		return err
 	}
@@ -173,7 +173,7 @@ func (w *row) observe(ctx context.Context, c *cluster, leader string) error {
 		return fmt.Errorf("the cluster has %d nodes", len(status.Nodes))
 	}
 	w.StorageIdleCPU, w.StorageRSS = bench.Median(cpu), bench.Median(rss)
-	w.MapKiB = float64(len(codec.Append(nil, volume.Unwrap(c.fs).Map()))) / 1024
+	w.MapKiB = float64(len(codec.Append(nil, &volume.Unwrap(c.fs).Cluster.View().Map))) / 1024
 	return c.checkFiles(data)
 }
 

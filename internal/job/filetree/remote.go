@@ -13,6 +13,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/route"
 )
 
 // Remote implements [FS] for a cluster. The client must have a umask of 0 to preserve modes.
@@ -62,7 +63,7 @@ func (f remoteFile) SetAttrs(mode fs.FileMode, mtime posix.Time) error {
 		}
 	}
 	if _, err := volume.Unwrap(f.File).SetAttr(f.ctx, c); err != nil {
-		return &fs.PathError{Op: "chmod", Path: f.Name(), Err: volume.ToErrno(err)}
+		return &fs.PathError{Op: "chmod", Path: f.Name(), Err: route.ToErrno(err)}
 	}
 	return nil
 }
@@ -75,7 +76,7 @@ func (r Remote) RenewMap() error { return volume.Unwrap(r.FS).RenewMap(r.ctx) }
 // IsDegraded reports whether the latest known map has a target that is offline.
 func (r Remote) IsDegraded() bool {
 	isOffline := func(t placement.Target) bool { return !t.State.Online() }
-	return slices.ContainsFunc(volume.Unwrap(r.FS).Map().Targets, isOffline)
+	return slices.ContainsFunc(volume.Unwrap(r.FS).Cluster.View().Targets, isOffline)
 }
 
 // IsOffline reports whether, in the latest known map, part of a regular file has no online replica.
@@ -90,5 +91,5 @@ func (r Remote) IsOffline(name string) (bool, error) {
 		s.End++
 	}
 	s.Layout, err = r.Layout(name)
-	return err == nil && !volume.Unwrap(r.FS).Map().Available(s), err
+	return err == nil && !volume.Unwrap(r.FS).Cluster.View().Available(s), err
 }

@@ -39,7 +39,7 @@ func (r *Report) addDisks(ctx context.Context, fsys *client.FS, mounts []mount) 
 		return
 	}
 	vol := volume.Unwrap(fsys)
-	if !slices.ContainsFunc(mounts, func(m mount) bool { return m.Cluster == vol.ClusterID() }) {
+	if !slices.ContainsFunc(mounts, func(m mount) bool { return m.Cluster == vol.Cluster.ID() }) {
 		r.addNote("Disks were not checked: the job ran on another cluster.")
 		return
 	}
@@ -51,7 +51,7 @@ func (r *Report) addDisks(ctx context.Context, fsys *client.FS, mounts []mount) 
 	ctx, cancel := context.WithTimeout(ctx, scrapeTimeout)
 	defer cancel()
 	web := &http.Client{Transport: &http.Transport{TLSClientConfig: credentials.TLSConfig(), DisableKeepAlives: true}}
-	nodes := vol.Map().Nodes
+	nodes := vol.Cluster.View().Nodes
 	disks, errs := make([][]Disk, len(nodes)), make([]error, len(nodes))
 	var scrapes errgroup.Group
 	scrapes.SetLimit(maxScrapes)

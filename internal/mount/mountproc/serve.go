@@ -311,7 +311,7 @@ func (p *Process) startProfile(dir string, vol *volume.Volume, log *zap.Logger) 
 		return nil, fmt.Errorf("profile %s is under the mount point; choose a file outside it", p.Profile)
 	}
 	file := filepath.Join(parent, filepath.Base(p.Profile))
-	r := ioprofile.New(ioprofile.Config{File: file, Cluster: vol.ClusterID(), Log: log})
+	r := ioprofile.New(ioprofile.Config{File: file, Cluster: vol.Cluster.ID(), Log: log})
 	if err := r.Save(); err != nil {
 		return nil, err
 	}

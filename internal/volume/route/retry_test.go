@@ -1,4 +1,4 @@
-package volume
+package route
 
 import (
 	"context"
@@ -17,20 +17,20 @@ func TestClassifyError(t *testing.T) {
 	tests := []struct {
 		name string
 		err  error
-		want errorClass
+		want Class
 	}{
-		{"errno", wire.Fail(syscall.ENOENT), classFinal},
-		{"not leader", wire.NotLeader("a:1"), classRedirect},
-		{"busy", wire.Busy("full"), classBusy},
-		{"corrupt", wire.IOError("sector 3"), classFinal},
-		{"refused", fmt.Errorf("dial: %w", rpc.ErrUnavailable), classUnreachable},
-		{"connection lost", fmt.Errorf("call: %w", rpc.ErrUnknown), classUnreachable},
-		{"context", context.Canceled, classFinal},
+		{"errno", wire.Fail(syscall.ENOENT), Final},
+		{"not leader", wire.NotLeader("a:1"), Redirect},
+		{"busy", wire.Busy("full"), Busy},
+		{"corrupt", wire.IOError("sector 3"), Final},
+		{"refused", fmt.Errorf("dial: %w", rpc.ErrUnavailable), Unreachable},
+		{"connection lost", fmt.Errorf("call: %w", rpc.ErrUnknown), Unreachable},
+		{"context", context.Canceled, Final},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			if got := classifyError(tt.err); got != tt.want {
-				t.Errorf("classifyError(%v) = %d, want %d", tt.err, got, tt.want)
+			if got := Classify(tt.err); got != tt.want {
+				t.Errorf("Classify(%v) = %d, want %d", tt.err, got, tt.want)
 			}
 		})
 	}
@@ -39,11 +39,11 @@ func TestClassifyError(t *testing.T) {
 func TestRetryTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		start, cause := time.Now(), errors.New("no route")
-		r := newRetry(10 * time.Second)
+		r := NewRetry(10 * time.Second)
 		var err error
 		pauses := 0
 		for ; err == nil; pauses++ {
-			err = r.wait(t.Context(), cause)
+			err = r.Wait(t.Context(), cause)
 		}
 		if !errors.Is(err, ErrUnavailable) || !errors.Is(err, cause) || !errors.Is(err, syscall.EIO) {
 			t.Errorf("error %v, want it to match ErrUnavailable, EIO and the cause", err)
@@ -61,10 +61,10 @@ func TestRetryCancellation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		r := newRetry(forever)
+		r := NewRetry(Forever)
 		var err error
 		for err == nil {
-			err = r.wait(ctx, syscall.EAGAIN)
+			err = r.Wait(ctx, syscall.EAGAIN)
 		}
 		if !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("error %v, want context.DeadlineExceeded", err)
@@ -75,9 +75,9 @@ func TestRetryCancellation(t *testing.T) {
 // TestRedirectsDoNotSpin simulates two nodes that redirect to each other.
 func TestRedirectsDoNotSpin(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRetry(5 * time.Second)
+		r := NewRetry(5 * time.Second)
 		hops := 0
-		for r.followRedirect(t.Context(), syscall.EAGAIN) == nil {
+		for r.FollowRedirect(t.Context(), syscall.EAGAIN) == nil {
 			hops++
 		}
 		if hops > 200 {

@@ -1,0 +1,247 @@
+// Package route finds the node for a request. It tracks the cluster map and the metadata leader, classifies errors,
+// and retries. It knows nothing of sessions or files.
+package route
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"go.uber.org/zap"
+	"golang.org/x/sync/semaphore"
+
+	"github.com/benchfs/benchfs/internal/base/discovery"
+	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/stats/metrics"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// View is an immutable cluster map, with each target's node address and instance indexed.
+type View struct {
+	placement.Map
+	Addrs     map[placement.TargetID]string
+	Instances map[placement.TargetID]uint64
+	Layouts   *placement.LayoutChooser
+}
+
+func newView(m placement.Map) *View {
+	n := len(m.Targets)
+	v := &View{Map: m, Addrs: make(map[placement.TargetID]string, n), Instances: make(map[placement.TargetID]uint64, n)}
+	v.Layouts = placement.NewLayoutChooser(&v.Map)
+	nodes := make(map[placement.NodeID]*placement.Node, len(m.Nodes))
+	for i := range m.Nodes {
+		nodes[m.Nodes[i].ID] = &m.Nodes[i]
+	}
+	for _, t := range m.Targets {
+		if n := nodes[t.Node]; n != nil {
+			v.Addrs[t.ID], v.Instances[t.ID] = n.Addr, n.Instance
+		}
+	}
+	return v
+}
+
+// Cluster tracks the newest known cluster map and the metadata leader. It is safe for concurrent use.
+type Cluster struct {
+	RPC     *rpc.Client   // for requests to a specific node; closed by the caller of New
+	Seeds   []string      // the configured addresses; read-only
+	Timeout time.Duration // for which a call is retried
+	Log     *zap.Logger
+
+	ctx     context.Context
+	retries *metrics.Counter
+	view    atomic.Pointer[View]
+	fetch   *semaphore.Weighted // one map fetch at a time
+
+	mu     sync.Mutex
+	id     string // cluster ID
+	leader string // empty if unknown
+	next   int    // round-robin position among the candidates while the leader is unknown
+}
+
+// New returns a cluster with an empty map. Once ctx has ended, its calls return [ErrClosed].
+func New(ctx context.Context, seeds []string, timeout time.Duration, cfg rpc.ClientConfig) *Cluster {
+	c := &Cluster{Seeds: seeds, Timeout: timeout, Log: cfg.Log.Named("client"), ctx: ctx}
+	c.fetch = semaphore.NewWeighted(1)
+	c.view.Store(newView(placement.Map{}))
+	c.retries = NewCounter(cfg.Registerer, "benchfs_client_retries_total",
+		"Requests retried because a node was busy or unreachable, or redirected the client.")
+	relays := NewCounter(cfg.Registerer, "benchfs_client_relays_total",
+		"Times that the client began to reach a node through another one, because the direct path was broken.")
+	cfg.Timeout, cfg.Members, cfg.OnRelay = AttemptTimeout, c.members, relays.Inc
+	c.RPC = rpc.NewClient(cfg)
+	return c
+}
+
+// ResolveSeeds returns the servers with addresses in place of DNS SRV names.
+func ResolveSeeds(ctx context.Context, servers []string, r *Retry) (found []string, _ error) {
+	for _, server := range servers {
+		addrs, err := []string{server}, error(nil)
+		for discovery.IsSRV(server) {
+			if addrs, err = discovery.Resolve(ctx, server); err == nil {
+				break
+			}
+			err = fmt.Errorf("%s: %w", server, err)
+			if name := (*net.DNSError)(nil); errors.As(err, &name) && name.IsNotFound {
+				return nil, Unavailable(err)
+			}
+			if err := r.Wait(ctx, err); err != nil {
+				return nil, err
+			}
+		}
+		found = append(found, addrs...)
+	}
+	return found, nil
+}
+
+// updateMap installs a received cluster map if it is newer than the current one.
+func (c *Cluster) updateMap(r *wire.ClusterMapReply) {
+	v := newView(r.Map)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.view.Load().Epoch < v.Epoch {
+		c.view.Store(v)
+		c.id = r.ClusterID
+	}
+	if c.leader == "" {
+		c.leader = r.Leader
+	}
+}
+
+// members returns the addresses of the nodes in the cluster map.
+func (c *Cluster) members() (addrs []string) {
+	for _, n := range c.view.Load().Nodes {
+		if n.Addr != "" {
+			addrs = append(addrs, n.Addr)
+		}
+	}
+	return addrs
+}
+
+// candidates returns all known node addresses, seeds first.
+func (c *Cluster) candidates() []string {
+	all := slices.Clone(c.Seeds)
+	for _, addr := range c.members() {
+		if !slices.Contains(all, addr) {
+			all = append(all, addr)
+		}
+	}
+	return all
+}
+
+// pickLeader returns the metadata leader's address. While that is unknown, successive calls cycle
+// through the candidates.
+func (c *Cluster) pickLeader() string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.leader != "" {
+		return c.leader
+	}
+	all := c.candidates()
+	addr := all[c.next%len(all)]
+	c.next++
+	return addr
+}
+
+// setLeader records that addr is the leader.
+func (c *Cluster) setLeader(addr string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.leader = addr
+}
+
+// invalidateLeader records that addr is not the leader; hint is the actual leader's address, if
+// known. It reports whether there is another address to try without backoff.
+func (c *Cluster) invalidateLeader(addr, hint string) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if hint != "" && hint != addr {
+		c.leader = hint
+		return true
+	}
+	if c.leader == addr {
+		c.leader = ""
+	}
+	return c.leader != ""
+}
+
+// Locate returns the current view and the chain that stores a chunk in it. Pass its error to HandleChunkError.
+func (c *Cluster) Locate(l placement.Layout, ino posix.Ino, index uint64) (*View, placement.Chain, error) {
+	v := c.view.Load()
+	chain, ok := v.Locate(l, ino, index)
+	if !ok || len(chain.Serving) == 0 {
+		return v, placement.Chain{}, errNoTarget
+	}
+	return v, chain, nil
+}
+
+var (
+	errNoTarget = errors.New("no target serves the file's chunks")
+	errStaleMap = errors.New("the current cluster map is not available")
+)
+
+// RefreshMap requests a cluster map newer than epoch after from the node at from, or from the
+// presumed leader if from is empty. Concurrent callers wait for the fetch in progress. A nil error
+// does not imply that a newer map exists.
+func (c *Cluster) RefreshMap(ctx context.Context, after placement.Epoch, from string) error {
+	if err := c.fetch.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer c.fetch.Release(1)
+	if c.view.Load().Epoch > after {
+		return nil
+	}
+	if from == "" {
+		from = c.pickLeader()
+	}
+	c.mu.Lock()
+	base, id := &c.view.Load().Map, c.id
+	c.mu.Unlock()
+	r, err := rpc.Call(ctx, c.RPC, from, wire.ClusterMap,
+		&wire.ClusterMapRequest{After: after, Incremental: true, Base: base.Epoch, ClusterID: id})
+	if err == nil && r.Incremental {
+		if base, err = base.Apply(r.Deltas...); err == nil {
+			r.Map = *base
+		}
+	}
+	if err != nil {
+		if ctx.Err() == nil {
+			c.invalidateLeader(from, "")
+		}
+		return err
+	}
+	if r.Leader != from {
+		c.invalidateLeader(from, "")
+	}
+	c.updateMap(r)
+	return nil
+}
+
+// CatchUp fetches the cluster map of a response. Under an older one, a target that the cluster has left
+// behind could pass data off as a hole.
+func (c *Cluster) CatchUp(ctx context.Context, epoch placement.Epoch) error {
+	if epoch <= c.view.Load().Epoch {
+		return nil
+	}
+	if err := c.RefreshMap(ctx, epoch-1, ""); epoch > c.view.Load().Epoch {
+		return cmp.Or(err, errStaleMap)
+	}
+	return nil
+}
+
+// View returns the newest cluster map that this client has seen.
+func (c *Cluster) View() *View { return c.view.Load() }
+
+// ID returns the ID of the cluster that [Cluster.View] describes.
+func (c *Cluster) ID() string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.id
+}

@@ -1,0 +1,83 @@
+// Package wait has the few forms of waiting for time, channels and goroutines that the packages of volume share.
+package wait
+
+import (
+	"context"
+	"sync"
+	"time"
+)
+
+// Sleep waits for d, or returns the context's error if ctx is done first.
+func Sleep(ctx context.Context, d time.Duration) error {
+	t := time.NewTimer(d)
+	defer t.Stop()
+	select {
+	case <-t.C:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// Signal sends on c, unless that would block.
+func Signal(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}
+
+// IsClosed reports whether c, which is never sent on, is closed.
+func IsClosed(c <-chan struct{}) bool {
+	select {
+	case <-c:
+		return true
+	default:
+		return false
+	}
+}
+
+// Closed waits until c is closed, or returns the context's error.
+func Closed(ctx context.Context, c <-chan struct{}) error {
+	select {
+	case <-c:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// Group holds the background goroutines of a volume.
+type Group struct {
+	Ctx    context.Context // ends with Cancel or Stop
+	Cancel context.CancelFunc
+
+	mu      sync.Mutex
+	stopped bool
+	running sync.WaitGroup
+}
+
+// NewGroup returns an empty group, which the caller must stop.
+func NewGroup() *Group {
+	ctx, cancel := context.WithCancel(context.Background())
+	return &Group{Ctx: ctx, Cancel: cancel}
+}
+
+// Go runs fn in a goroutine. It returns false instead if the group has been stopped.
+func (g *Group) Go(fn func()) bool {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if !g.stopped {
+		g.running.Go(fn)
+	}
+	return !g.stopped
+}
+
+// Stop cancels the group and keeps new goroutines from starting. The result waits for the others.
+func (g *Group) Stop() (wait func()) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.stopped = true
+	g.Cancel()
+	return g.running.Wait
+}
