@@ -51,7 +51,7 @@ func (c *Client) Probe(ctx context.Context, node string) (Daemon, error) {
 	if err != nil {
 		return Daemon{}, fmt.Errorf("node %s is unreachable: %w", node, err)
 	}
-	d := Daemon{Boot: r.Node.Boot, Version: r.Version, Transport: "tcp", Local: c.v.CanShortCircuit(n)}
+	d := Daemon{Boot: r.Node.Boot, Version: r.Version, Transport: "tcp", Local: c.v.Data.CanShortCircuit(n)}
 	if ucx.Connections() > 0 {
 		d.Transport = "ucx"
 	}

@@ -4,10 +4,8 @@ import (
 	"context"
 	"time"
 
-	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
-	"github.com/benchfs/benchfs/rpc"
-	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/internal/volume/chunkio"
 )
 
 // maxRecallDelay is how long a recall waits for the remaining parts of an append. It is well below the
@@ -111,7 +109,7 @@ const (
 func (w *writer) mayShareLocked(n int64) bool {
 	chunk, usable := int64(w.layout.ChunkBytes), w.grant.ID > w.returned
 	switch {
-	case n > min(chunk-w.eofLocked()%chunk, maxPiece), w.split != nil, usable && w.grant.Exclusive:
+	case n > min(chunk-w.eofLocked()%chunk, chunkio.MaxPiece), w.split != nil, usable && w.grant.Exclusive:
 		return false
 	case usable && w.grant.AppendOnly:
 		return w.alone < minAlone || time.Since(w.contested) < contestTime
@@ -120,34 +118,18 @@ func (w *writer) mayShareLocked(n int64) bool {
 }
 
 // append writes p at the end of the file and returns its offset.
-func (m *mutation) append(ctx context.Context, f *inode, p []byte) (int64, error) {
+func (m *mutation) append(ctx context.Context, p []byte) (int64, error) {
 	if !m.grant.AppendOnly {
-		return m.eof, m.writeAtEOF(ctx, f, p)
+		return m.eof, m.WriteAtEOF(ctx, p, m.eof)
 	}
-	v, index := m.w.s.v, uint64(m.eof/int64(f.layout.ChunkBytes))
-	start, stored := f.startOf(index), make([]command.Range, 1)
-	synced, used := false, f.file
-	err := m.apply(ctx, f.file, index, stored, func(ctx context.Context, c chunkCall) (*wire.MutationReply, error) {
-		r, _, err := rpc.CallBulk(ctx, v.Cluster.RPC, c.addr, wire.WriteChunk, &wire.WriteChunkRequest{
-			ChunkAddr: c.at, RequestID: c.id, Token: m.grant.Generation, UnderLock: m.isUnderLock(), Sync: m.sync,
-			Off: m.eof - start, Append: true, User: wire.User(f.lastWriter.Load()),
-		}, [][]byte{p}, nil)
-		if used.layout = c.at.Layout; err == nil {
-			synced, stored[0] = r.Synced, command.Range{Off: start + r.Off, End: start + r.Off + int64(len(p))}
-		}
-		return r, err
-	})
-	if !synced {
-		v.markDirty(used, &f.dirty, index)
-	}
+	off, err := m.AppendAtHead(ctx, p, m.eof)
 	if err != nil {
 		return 0, err
 	}
-	v.metrics.written.Add(uint64(len(p)))
 	m.w.mu.Lock()
 	defer m.w.mu.Unlock()
-	if m.w.alone++; stored[0].Off != m.eof {
+	if m.w.alone++; off != m.eof {
 		m.w.contested, m.w.alone = time.Now(), 0
 	}
-	return stored[0].Off, nil
+	return off, nil
 }

@@ -53,7 +53,7 @@ func (v *Volume) CreateAsync(
 	}
 	h := v.newHandle(cred, flag, r.account)
 	h.attr, h.created, h.pending = r.Attr, true, r.pending
-	h.f = v.inodes.get(r.writer.file, &r.Attr)
+	h.f = v.inodes.get(r.writer.layout, &r.Attr)
 	h.binding.Store(&binding{s: r.s, w: r.writer})
 	return h, lease.newEntry(r.Inode, r.TTL).Lease
 }

@@ -7,8 +7,8 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/route"
-	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -64,9 +64,8 @@ func (h *Handle) copyRange(ctx context.Context, to *Handle, source *posix.Attr, 
 			}
 			source = &a
 		}
-		got, err := h.f.forEachPiece(off, int(max(min(n, source.Size-off), 0)), func(pc piece) (int, error) {
-			return h.copyPiece(ctx, m, source.Generation, pc, to.f, at+int64(pc.lo))
-		})
+		from := chunkio.Source{File: h.f.File, Generation: source.Generation}
+		got, err := m.Copy(ctx, from, off, int(max(min(n, source.Size-off), 0)), at)
 		if got == 0 || IsErrno(err, wire.ErrFenced) {
 			return err
 		}
@@ -86,40 +85,8 @@ func (h *Handle) copyRange(ctx context.Context, to *Handle, source *posix.Attr, 
 		} else if done > 0 {
 			return done, nil
 		}
-		if err := r.FollowRedirect(ctx, errTruncated); err != nil {
+		if err := r.FollowRedirect(ctx, chunkio.ErrTruncated); err != nil {
 			return 0, err
 		}
 	}
-}
-
-// copyPiece copies a piece of one source chunk to offset at of the destination, where it may span
-// several chunks. It returns the number of bytes copied.
-func (h *Handle) copyPiece(
-	ctx context.Context, m *mutation, generation uint64, pc piece, to *inode, at int64,
-) (int, error) {
-	v := h.v
-	for part := range splitRange(to.layout.ChunkBytes, at, pc.hi-pc.lo) {
-		dest := to.file
-		send := func(ctx context.Context, c chunkCall) (*wire.MutationReply, error) {
-			dest = dest.current()
-			view, chain, err := v.Cluster.Locate(dest.layout, dest.ino, part.index)
-			if err != nil {
-				return nil, err
-			}
-			r, err := rpc.Call(ctx, v.Cluster.RPC, c.addr, wire.CopyChunk, &wire.CopyChunkRequest{
-				ChunkAddr: c.at, Generation: generation, Off: pc.off + int64(part.lo), Len: part.hi - part.lo,
-				To: dest.chunkAddr(view, chain.Serving[0], part.index), ToOff: part.off,
-				RequestID: c.id, Token: m.grant.Generation, UnderLock: m.isUnderLock(),
-			})
-			if err != nil {
-				v.suspectLayout(ctx, dest, view, &chain, err)
-			}
-			return r, err
-		}
-		err := m.apply(ctx, h.f.file, pc.index, []command.Range{to.rangeOf(part)}, send)
-		if v.markDirty(dest, &to.dirty, part.index); err != nil {
-			return part.lo, err
-		}
-	}
-	return pc.hi - pc.lo, nil
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/stats/zones"
+	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -69,7 +70,7 @@ func (v *Volume) Open(
 		return nil, err
 	}
 	if h.f != nil {
-		h.seenLosses.Store(h.f.dirty.lost.Load())
+		h.seenLosses.Store(h.f.Dirty.Losses())
 		h.flushErrs.skipReported(h.f)
 	}
 	return h, nil
@@ -139,7 +140,7 @@ func (h *Handle) initWriter(ctx context.Context, s *session, cmd command.Command
 	}
 	h.binding.Store(b)
 	h.attr, h.created = res.Attr, res.Created
-	h.f = h.v.inodes.get(b.w.file, &res.Attr)
+	h.f = h.v.inodes.get(b.w.layout, &res.Attr)
 	if res.HasCaps {
 		h.f.hasCaps.Store(true)
 	}
@@ -174,7 +175,7 @@ func (h *Handle) openRead(ctx context.Context, s *session, at command.At) error 
 	h.attr = r.Attr
 	h.binding.Store(&binding{s: s})
 	if r.Attr.Mode.IsRegular() && h.flag&syscall.O_DIRECTORY == 0 {
-		h.f = h.v.inodes.get(file{ino: r.Attr.Ino, layout: r.Layout}, &r.Attr)
+		h.f = h.v.inodes.get(r.Layout, &r.Attr)
 		return nil
 	}
 	switch {
@@ -336,6 +337,10 @@ func (h *Handle) ReadAll(ctx context.Context) ([]byte, error) {
 	return data[:n], err
 }
 
+func (h *Handle) source(generation uint64) chunkio.Source {
+	return chunkio.Source{File: h.f.File, Generation: generation, User: h.account.id}
+}
+
 // readWithinSize reads up to the cached file size, refreshing it first if off is at or past it, and
 // again if the file has been truncated.
 func (h *Handle) readWithinSize(ctx context.Context, p []byte, off int64) (int, error) {
@@ -351,15 +356,15 @@ func (h *Handle) readWithinSize(ctx context.Context, p []byte, off int64) (int, 
 				return 0, io.EOF
 			}
 		}
-		n, err := h.v.read(ctx, readSource{h.f.file, generation, h.account.id}, p[:min(int64(len(p)), size-off)], off)
-		stale, isStale := err.(staleSizeError)
+		n, err := h.source(generation).ReadAt(ctx, p[:min(int64(len(p)), size-off)], off)
+		stale, isStale := err.(chunkio.StaleSizeError)
 		if !isStale {
 			if err == io.EOF {
 				h.f.size.set(off+int64(n), generation) // truncated concurrently
 			}
 			return n, err
 		}
-		generation = stale.generation
+		generation = stale.Generation
 	}
 }
 
@@ -411,14 +416,14 @@ func (h *Handle) beginWrite(ctx context.Context, off int64, n int) (operation, e
 	if err := h.checkHole(ctx, off); err != nil {
 		return operation{}, err
 	}
-	if user := uint32(h.account.id); h.f.lastWriter.Load() != user { // keeps the cache line shared
-		h.f.lastWriter.Store(user)
+	if user := uint32(h.account.id); h.f.LastWriter.Load() != user { // keeps the cache line shared
+		h.f.LastWriter.Store(user)
 	}
 	return h.v.beginOp(ctx, h.account, n)
 }
 
 func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64, order *writeOrder) (n int, err error) {
-	if err := h.f.checkRange(len(p), off); err != nil || len(p) == 0 {
+	if err := h.f.CheckRange(len(p), off); err != nil || len(p) == 0 {
 		return 0, err
 	}
 	end := off + int64(len(p))
@@ -433,20 +438,20 @@ func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64, order
 		return 0, err
 	}
 	err = h.bufferOrModify(ctx, command.AcquireWrite{End: end}, buffer, func(m *mutation) error {
-		m.sync = flag&syscall.O_DSYNC != 0
+		m.Sync = flag&syscall.O_DSYNC != 0
 		if err := h.takeWriteError(); err != nil { // of the flush that preceded this mutation
 			return err
 		}
 		order.advance(stageBegun, end)
 		at := off + int64(n)
 		outOfOrder := !order.isRecorded(off)
-		done, err := m.write(ctx, h.f, p[n:], at, outOfOrder)
+		done, err := m.WriteAt(ctx, p[n:], at, outOfOrder)
 		if err := order.await(stageRecorded, off); err != nil {
 			return err
 		}
 		if outOfOrder && !order.continues(m.grant.Generation) {
 			if done = 0; err == nil { // size recovery may stop, or have stopped, before this data
-				done, err = m.write(ctx, h.f, p[n:], at, false)
+				done, err = m.WriteAt(ctx, p[n:], at, false)
 			}
 		}
 		if done > 0 {
@@ -526,8 +531,8 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte, whole bool) (of
 		if err := h.takeWriteError(); err != nil {
 			return err
 		}
-		m.sync = flag&syscall.O_DSYNC != 0
-		if off, err = m.append(ctx, h.f, p); err != nil {
+		m.Sync = flag&syscall.O_DSYNC != 0
+		if off, err = m.append(ctx, p); err != nil {
 			return err // the abort or size recovery discards any stored pieces
 		}
 		n = len(p)

@@ -108,7 +108,7 @@ func (s *session) sendPending(ctx context.Context) error {
 
 func (h *Handle) hasUnreportedError() bool {
 	return h.f != nil &&
-		(h.f.flushErr.Load() != h.flushErrs.synced.Load() || h.f.dirty.lost.Load() > h.seenLosses.Load())
+		(h.f.flushErr.Load() != h.flushErrs.synced.Load() || h.f.Dirty.Losses() > h.seenLosses.Load())
 }
 
 // tryReturn gives up the delegation with the next report, unless another client could then get between
@@ -181,13 +181,11 @@ func (h *Handle) describe(id uint64) handleState {
 			f.size.extend(w.size, w.grant.Generation)
 			w.mu.Unlock()
 		}
-		st.layout, st.changes = f.current().layout, f.changes.Load()
+		st.layout, st.changes = f.Layout(), f.changes.Load()
 		st.size, st.generation = f.size.get()
 		st.writing, st.setid, st.hasCaps = f.writing.Load(), f.setid.Load(), f.hasCaps.Load()
-		if !f.dirty.isEmpty() {
-			f.dirty.mu.Lock()
-			st.dirtySince = f.dirty.since
-			f.dirty.mu.Unlock()
+		if since, dirty := f.Dirty.Since(); dirty {
+			st.dirtySince = since
 		}
 	}
 	return st
@@ -252,7 +250,7 @@ func (v *Volume) Restore(st *State) (handles map[uint64]*Handle, start func(), e
 	}
 	s.writers.open = map[posix.Ino]*writer{}
 	for _, saved := range st.writers {
-		w := newWriter(s, file{ino: saved.ino, layout: saved.layout}, 0)
+		w := newWriter(s, saved.ino, saved.layout, 0)
 		w.replicas, w.refs, w.closes = saved.replicas, saved.refs, saved.closes
 		s.writers.open[w.ino] = w
 	}
@@ -298,13 +296,13 @@ func (s *session) restoreHandle(st *handleState) *Handle {
 		return h
 	}
 	// This marks all of the file as unsynced, so the next fsync covers the predecessor's writes.
-	h.f = s.v.inodes.get(file{ino: h.Ino(), layout: st.layout},
-		&posix.Attr{Size: st.size, Generation: st.generation, Writing: st.writing})
+	h.f = s.v.inodes.get(st.layout,
+		&posix.Attr{Ino: h.Ino(), Size: st.size, Generation: st.generation, Writing: st.writing})
 	h.f.setid.Store(st.setid)
 	h.f.hasCaps.Store(st.hasCaps)
 	h.f.changes.Store(st.changes)
 	if st.dirtySince != 0 {
-		h.f.dirty.since = st.dirtySince
+		h.f.Dirty.SetSince(st.dirtySince)
 	}
 	return h
 }

@@ -6,50 +6,43 @@ import (
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
-	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/chunkio"
 )
 
 // inodeTable holds the regular files that this client has open.
 type inodeTable struct {
-	cluster *route.Cluster
-	mu      sync.Mutex
-	open    map[posix.Ino]*inode
+	data *chunkio.Client
+	mu   sync.Mutex
+	open map[posix.Ino]*inode
 }
 
 // inode is the state shared by all handles of one file.
 type inode struct {
-	file
+	*chunkio.File
 	refs    int // guarded by inodeTable.mu
 	size    cachedSize
 	writing atomic.Bool   // cached: some client has the file open for writing
 	changes atomic.Uint64 // number of data modifications by this client
 	setid   atomic.Bool   // cached: setuid or setgid is set
 	hasCaps atomic.Bool   // cached: the file has capabilities
-	dirty   dirtySet      // what the next fsync must flush
-
-	// lastWriter is the wire.User of the latest write. The slow request log names it, because
-	// write-back has no caller of its own.
-	lastWriter atomic.Uint32
-
-	learned layoutUpdate // file.update points here
 
 	flushErr atomic.Pointer[flushError] // the latest
 	failing  atomic.Bool                // no write has succeeded since then, so none is buffered
 }
 
-// get returns the inode of f with a new reference, which the caller releases with put. a holds
+// get returns the inode with a new reference, which the caller releases with put. a holds
 // freshly fetched attributes.
-func (t *inodeTable) get(f file, a *posix.Attr) *inode {
+func (t *inodeTable) get(layout placement.Layout, a *posix.Attr) *inode {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	i := t.open[f.ino]
+	i := t.open[a.Ino]
 	if i == nil {
-		i = &inode{file: f, dirty: dirtySet{cluster: t.cluster}}
-		i.update = &i.learned
-		setKey(&t.open, f.ino, i)
+		i = &inode{File: t.data.NewFile(a.Ino, layout)}
+		setKey(&t.open, a.Ino, i)
 	}
-	i.dirty.add(f, 0, a.Size) // any client may have left unsynced data
+	i.Dirty.Add(a.Ino, layout, 0, a.Size) // any client may have left unsynced data
 	i.refs++
 	i.updateAttr(a)
 	return i
@@ -70,7 +63,7 @@ func (t *inodeTable) put(i *inode) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if i.refs--; i.refs == 0 {
-		delete(t.open, i.ino)
+		delete(t.open, i.Ino)
 	}
 }
 

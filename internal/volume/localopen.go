@@ -53,8 +53,8 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 	h.attr = in.Attr
 	h.binding.Store(b)
 	if in.Attr.Mode.IsRegular() {
-		h.f = v.inodes.get(file{ino: ino, layout: in.Layout}, &in.Attr)
-		h.seenLosses.Store(h.f.dirty.lost.Load())
+		h.f = v.inodes.get(in.Layout, &in.Attr)
+		h.seenLosses.Store(h.f.Dirty.Losses())
 		h.flushErrs.skipReported(h.f)
 	}
 	if b.w != nil {

@@ -4,11 +4,11 @@ import (
 	"context"
 	"errors"
 	"math"
-	"sync/atomic"
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -17,20 +17,15 @@ const allOps = 1 << 30
 
 // mutation is one attempt to modify a file's chunks under a write delegation.
 type mutation struct {
+	chunkio.Mutation
 	w     *writer
 	grant command.Grant
 	epoch placement.Epoch // of the cluster map at the start
 	eof   int64           // file size at the start; exact if the delegation is exclusive
-	sent  atomic.Bool     // a request may have been applied
-
-	sync    bool // ask the targets to flush each write
-	patient bool // retry until the context ends, instead of for Config.Timeout
-
-	overwrites []command.Overwrite // not yet recorded; guarded by w.mu
 }
 
-// isUnderLock reports whether any lock may protect the mutation.
-func (m *mutation) isUnderLock() bool { return m.w.s.v.locks.owners.Load() > 0 }
+// IsUnderLock implements [chunkio.Guard].
+func (m *mutation) IsUnderLock() bool { return m.w.s.v.locks.owners.Load() > 0 }
 
 // modify calls fn under a write delegation that satisfies need. If the delegation is revoked
 // meanwhile, it calls fn again with a new one, and fn must resume after the part that it recorded.
@@ -112,6 +107,7 @@ func (h *Handle) beginMutation(ctx context.Context, w *writer, need command.Acqu
 		m.end(nil)
 		return nil, err
 	}
+	m.File = h.f.File
 	return m, nil
 }
 
@@ -187,7 +183,9 @@ func (w *writer) tryBegin(need *command.AcquireWrite, granted *command.Result) *
 	if need.Append > 0 {
 		w.trackSplitLocked()
 	}
-	return &mutation{w: w, grant: g, epoch: w.s.v.Cluster.View().Epoch, eof: eof}
+	m := &mutation{w: w, grant: g, epoch: w.s.v.Cluster.View().Epoch, eof: eof}
+	m.Token, m.Guard = g.Generation, m
+	return m
 }
 
 // finishAbort returns once the leader knows of a failed mutation, if there was one.
@@ -227,8 +225,7 @@ func (m *mutation) recordLocked(off, end int64, sparse bool) bool {
 	if m.grant.Generation != w.grant.Generation {
 		return true // size recovery has found it on the targets
 	}
-	w.unsynced.add(off, end, m.overwrites, m.epoch)
-	m.overwrites = nil
+	w.unsynced.add(off, end, m.TakeOverwrites(), m.epoch)
 	w.size, w.end = max(w.size, end), max(w.end, end)
 	w.blocks.add(off, end, sparse)
 	w.unreported, w.cleanAt = true, math.MaxUint64
@@ -244,7 +241,7 @@ func (m *mutation) end(err error) {
 	case err == nil || IsErrno(err, wire.ErrChunkFull) || m.grant.Generation != w.grant.Generation:
 	case IsErrno(err, wire.ErrFenced):
 		w.returned = max(w.returned, w.grant.ID)
-	case m.sent.Load():
+	case m.Sent.Load():
 		w.aborted = true
 		w.s.reports.aborts.Add(1)
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/stats/zones"
+	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/internal/volume/wait"
 )
@@ -52,7 +53,7 @@ func (h *Handle) readSmallFile(ctx context.Context, p []byte) int {
 		return 0
 	}
 	n := copy(p, f.data)
-	h.v.metrics.read.Add(uint64(n))
+	h.v.Data.ReadBytes.Add(uint64(n))
 	h.v.readaheadStats.Record(zones.Hit, int64(n))
 	return n
 }
@@ -75,7 +76,7 @@ func (t *smallFiles) advance(s *session, ino posix.Ino, next []metacache.Inode) 
 		a := in.Attr
 		if t.files[a.Ino] == nil && !a.Writing && a.Size <= maxSmallFileBytes && len(t.files) < maxSmallFiles {
 			f := &smallFile{attr: a, start: time.Now(), done: make(chan struct{})}
-			if s.v.tasks.Go(func() { f.read(s, file{a.Ino, in.Layout, new(layoutUpdate)}) }) {
+			if s.v.tasks.Go(func() { f.read(s.ctx, s.v.Data.NewFile(a.Ino, in.Layout)) }) {
 				setKey(&t.files, a.Ino, f)
 			}
 		}
@@ -84,11 +85,11 @@ func (t *smallFiles) advance(s *session, ino posix.Ino, next []metacache.Inode) 
 }
 
 // read leaves holes and errors to the read that needs the data.
-func (f *smallFile) read(s *session, from file) {
+func (f *smallFile) read(ctx context.Context, from *chunkio.File) {
 	defer close(f.done)
 	data := make([]byte, f.attr.Size)
-	source := readSource{file: from, generation: f.attr.Generation}
-	if _, gaps, err := s.v.readChunks(s.ctx, source, data, 0); err == nil && len(gaps) == 0 {
+	source := chunkio.Source{File: from, Generation: f.attr.Generation}
+	if hasGaps, err := source.ReadStored(ctx, data, 0); err == nil && !hasGaps {
 		f.data = data
 	}
 }

@@ -6,10 +6,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
-	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -75,7 +73,7 @@ const fillBytes = 4 << 20
 func (h *Handle) fillHoles(ctx context.Context, off, end, size int64, keepSize bool) (err error) {
 	for off < end {
 		if off < size {
-			if off, err = h.v.seekHole(ctx, h.f.file, off, min(size, end)); err != nil || off >= end {
+			if off, err = h.f.SeekHole(ctx, off, min(size, end)); err != nil || off >= end {
 				return err
 			}
 		}
@@ -130,22 +128,9 @@ func (h *Handle) punchHole(ctx context.Context, off, end int64) error {
 	if off >= end {
 		return nil
 	}
-	f := h.f.file
 	defer h.f.changes.Add(1)
 	return h.modify(ctx, command.AcquireWrite{End: end}, func(m *mutation) error {
-		reached := off
-		err := h.v.forEachChunk(ctx, f, off, end, func(index uint64, lo, hi int64) error {
-			used := f
-			defer func() { h.v.markDirty(used, &h.f.dirty, index) }()
-			reached = f.startOf(index) + lo
-			hole := []command.Range{{Off: reached, End: reached + hi - lo}}
-			return m.apply(ctx, f, index, hole, func(ctx context.Context, c chunkCall) (*wire.MutationReply, error) {
-				used.layout = c.at.Layout
-				req := &wire.PunchChunkRequest{ChunkAddr: c.at, RequestID: c.id, Off: lo, Len: hi - lo}
-				req.Token, req.UnderLock = m.grant.Generation, m.isUnderLock()
-				return rpc.Call(ctx, h.v.Cluster.RPC, c.addr, wire.PunchChunk, req)
-			})
-		})
+		reached, err := m.Punch(ctx, off, end)
 		if !m.record(0, 0, true) {
 			return wire.ErrFenced
 		}
@@ -169,58 +154,7 @@ func (h *Handle) Seek(ctx context.Context, off int64, whence int) (int64, error)
 	case off < 0 || off >= a.Size:
 		return 0, syscall.ENXIO
 	case whence == unix.SEEK_HOLE:
-		return h.v.seekHole(ctx, h.f.file, off, a.Size)
+		return h.f.SeekHole(ctx, off, a.Size)
 	}
-	return h.v.seekData(ctx, h.f.file, off, a.Size)
-}
-
-func (v *Volume) seekData(ctx context.Context, f file, off, size int64) (int64, error) {
-	found := int64(-1)
-	err := v.forEachChunk(ctx, f, off, size, func(index uint64, lo, hi int64) error {
-		extents, err := v.listExtents(ctx, f, index, lo, hi)
-		if err == nil && len(extents) > 0 {
-			found = f.startOf(index) + max(lo, extents[0].Off)
-			return errStopIteration
-		}
-		return err
-	})
-	switch {
-	case found >= 0 && found < size:
-		return found, nil
-	case err == nil || err == errStopIteration:
-		return 0, syscall.ENXIO
-	}
-	return 0, err
-}
-
-func (v *Volume) seekHole(ctx context.Context, f file, off, size int64) (int64, error) {
-	for chunk := int64(f.layout.ChunkBytes); off < size; {
-		lo := off % chunk
-		extents, err := v.listExtents(ctx, f, uint64(off/chunk), lo, min(chunk, lo+size-off))
-		if err != nil {
-			return 0, err
-		}
-		if len(extents) == 0 || extents[0].Off > lo {
-			return off, nil
-		}
-		// The chunk's last extent may end within a sector, so round up.
-		end := (extents[0].Off + extents[0].Len + sector - 1) / sector * sector
-		if off += end - lo; end < chunk {
-			break
-		}
-	}
-	return min(off, size), nil
-}
-
-// listExtents returns the allocated extents in the range [lo, hi) of a chunk.
-func (v *Volume) listExtents(ctx context.Context, f file, index uint64, lo, hi int64) ([]chunkmeta.Extent, error) {
-	var found []chunkmeta.Extent
-	err := v.callHead(ctx, f, index, v.cfg.Timeout, func(ctx context.Context, c chunkCall) error {
-		r, err := rpc.Call(ctx, v.Cluster.RPC, c.addr, wire.ChunkMap, &wire.ChunkRange{ChunkAddr: c.at, Off: lo, Len: hi - lo})
-		if err == nil {
-			found = r.Extents
-		}
-		return err
-	})
-	return found, err
+	return h.f.SeekData(ctx, off, a.Size)
 }

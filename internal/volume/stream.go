@@ -7,6 +7,7 @@ import (
 	"sync"
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
+	"github.com/benchfs/benchfs/internal/volume/chunkio"
 )
 
 const (
@@ -57,7 +58,7 @@ type stream struct {
 	h        *Handle
 	base     int64 // file offset at which the stream starts
 	order    *writeOrder
-	progress *progress
+	progress *chunkio.Progress
 	slots    chan struct{} // semaphore that limits the buffers in use
 }
 
@@ -81,9 +82,9 @@ func (h *Handle) WriteFrom(ctx context.Context, r io.Reader, base int64) (n int6
 		return 0, nil, err
 	}
 	s := &stream{ctx: ctx, h: h, base: base, slots: make(chan struct{}, copyWindow)}
-	s.order, s.progress = newWriteOrder(base), newProgress(math.MaxInt)
+	s.order, s.progress = newWriteOrder(base), chunkio.NewProgress(math.MaxInt)
 	total := 0
-	for readErr == nil && s.progress.precedesFailure(total) {
+	for readErr == nil && s.progress.PrecedesFailure(total) {
 		s.slots <- struct{}{}
 		p := &streamBuffer{buf: bufpool.Get(copyBytes - int((base+int64(total))%copyBytes)), off: total}
 		readErr = s.fillBuffer(p, r)
@@ -95,14 +96,14 @@ func (h *Handle) WriteFrom(ctx context.Context, r io.Reader, base int64) (n int6
 	if readErr == io.EOF {
 		readErr = nil
 	}
-	done, writeErr := s.progress.result()
+	done, writeErr := s.progress.Result()
 	return int64(min(total, done)), readErr, writeErr
 }
 
 // fillBuffer reads from r until p is full or an error occurs.
 func (s *stream) fillBuffer(p *streamBuffer, r io.Reader) error {
 	var err error
-	for idle := 0; err == nil && p.filled < len(p.buf.B) && s.progress.precedesFailure(p.off); {
+	for idle := 0; err == nil && p.filled < len(p.buf.B) && s.progress.PrecedesFailure(p.off); {
 		var n int
 		n, err = r.Read(p.buf.B[p.filled:])
 		if n > 0 {
@@ -147,7 +148,7 @@ func (s *stream) sendBuffer(p *streamBuffer) {
 		off := s.base + int64(p.off+lo)
 		if n, err := s.h.writeInOrder(s.ctx, s.h.flag, p.buf.B[lo:hi], off, s.order); err != nil {
 			s.order.fail(off, err)
-			s.progress.failAt(p.off+lo+n, err)
+			s.progress.FailAt(p.off+lo+n, err)
 		}
 	}
 }

@@ -9,12 +9,13 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/internal/volume/chunkio"
 )
 
 // unsyncedWrites holds the writes that the leader must verify if their chains lose power. They are
 // sent with the next write report. It is guarded by writer.mu.
 type unsyncedWrites struct {
-	ranges spans           // to be checked for holes
+	ranges chunkio.Spans   // to be checked for holes
 	since  placement.Epoch // cluster map epoch before the oldest uncommitted write; 0 if there is none
 	end    int64           // highest offset changed since then
 	count  uint64          // of all writes
@@ -28,7 +29,7 @@ func (u *unsyncedWrites) add(off, end int64, overwrites []command.Overwrite, epo
 	if u.count++; u.since == 0 || epoch < u.since {
 		u.since = epoch
 	}
-	if u.ranges.add(off, end); len(u.ranges) > maxSpans {
+	if u.ranges.Add(off, end); len(u.ranges) > maxSpans {
 		u.ranges = append(u.ranges[:0], [2]int64{u.ranges[0][0], u.ranges[len(u.ranges)-1][1]})
 	}
 	u.end, u.overwrites = max(u.end, end), append(u.overwrites, overwrites...)
@@ -88,15 +89,6 @@ func (w *writer) beginSync() (finish func()) {
 	}
 }
 
-// addOverwrite notes a completed request of m for [mutation.record], unless o.Number is 0.
-func (m *mutation) addOverwrite(o command.Overwrite) {
-	if o.Number != 0 {
-		m.w.mu.Lock()
-		defer m.w.mu.Unlock()
-		m.overwrites = append(m.overwrites, o)
-	}
-}
-
 // limitOverwrites bounds the memory for a file's unsynced overwrites. A background flush makes them
 // obsolete without involving Raft. If that falls behind, as it does on a dead node, they are reported.
 func (h *Handle) limitOverwrites(w *writer) {
@@ -112,8 +104,8 @@ func (h *Handle) limitOverwrites(w *writer) {
 	h.v.tasks.Go(func() {
 		defer w.flushing.Store(false)
 		var seenLosses atomic.Uint64 // not the handle's, whose next fsync must still report a loss
-		seenLosses.Store(h.f.dirty.lost.Load())
-		if finish := w.beginSync(); h.v.flushDirty(w.s.ctx, &h.f.dirty, &seenLosses) == nil {
+		seenLosses.Store(h.f.Dirty.Losses())
+		if finish := w.beginSync(); h.f.Dirty.Flush(w.s.ctx, &seenLosses) == nil {
 			finish()
 		}
 	})
@@ -139,9 +131,9 @@ func (w *writer) reportLost(ctx context.Context, id uint64) error {
 	return w.report(ctx)
 }
 
-// lostBeforeCreate reports whether m uses the initial grant of an async create although the file's
+// IsFenced reports whether m uses the initial grant of an async create although the file's
 // first chunk has lost power since. Targets cannot fence a file whose create is not committed.
-func (m *mutation) lostBeforeCreate() bool {
+func (m *mutation) IsFenced() bool {
 	w := m.w
 	if w.createEpoch == 0 || m.grant.ID != command.InitialGrant(w.layout).ID {
 		return false

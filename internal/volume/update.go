@@ -42,13 +42,9 @@ func (h *Handle) update(ctx context.Context, off int64, n int, opts updateOption
 		}
 		stored := min(max(m.eof-off, 0), int64(n))
 		clear(buf.B[stored:])
-		source := readSource{h.f.file, math.MaxUint64, h.account.id} // the delegation keeps the size valid
-		_, gaps, err := h.v.readChunks(ctx, source, buf.B[:stored], off)
-		if err != nil {
+		source := h.source(math.MaxUint64) // the delegation keeps the size valid
+		if _, err := source.ReadStored(ctx, buf.B[:stored], off); err != nil {
 			return err
-		}
-		for _, g := range gaps {
-			clear(buf.B[g.lo:g.hi])
 		}
 		edit(buf.B)
 		data := buf.B
@@ -58,7 +54,7 @@ func (h *Handle) update(ctx context.Context, off int64, n int, opts updateOption
 		if len(data) == 0 {
 			return nil
 		}
-		if written, err = m.write(ctx, h.f, data, off, false); written > 0 {
+		if written, err = m.WriteAt(ctx, data, off, false); written > 0 {
 			if !m.record(off, off+int64(written), false) {
 				return wire.ErrFenced
 			}

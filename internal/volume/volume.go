@@ -10,9 +10,9 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/base/auth"
-	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/stats/zones"
+	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc"
@@ -24,28 +24,24 @@ import (
 // EIO. It is safe for concurrent use.
 type Volume struct {
 	Cluster *route.Cluster // for requests that concern no file
+	Data    *chunkio.Client
 
-	cfg          Config
-	identity     *auth.Identity // nil without credentials
-	tasks        *wait.Group    // stopped by Close
-	session      sessionSlot
-	locks        lockTable
-	leases       leases
-	inodes       inodeTable
-	buffers      bufferTable
-	dirty        dirtySet      // what the next Sync must flush
-	seenLosses   atomic.Uint64 // data loss events already reported by Sync
-	asyncErrors  sync.Map      // inode to the error of a lost operation, until fsync has reported it
-	metrics      *counters
-	replicas     replicaSelector
-	shortCircuit *shortCircuit
-	requestIDs   *requestIDs
-	usage        *usageTracker
-	caches       cacheRegistry
-	strictAtime  atomic.Bool // every read updates the access time
+	cfg         Config
+	identity    *auth.Identity // nil without credentials
+	tasks       *wait.Group    // stopped by Close
+	session     sessionSlot
+	locks       lockTable
+	leases      leases
+	inodes      inodeTable
+	buffers     bufferTable
+	seenLosses  atomic.Uint64 // data loss events already reported by Sync
+	asyncErrors sync.Map      // inode to the error of a lost operation, until fsync has reported it
+	usage       *usageTracker
+	caches      cacheRegistry
+	strictAtime atomic.Bool // every read updates the access time
 
-	locationStats, readaheadStats *zones.CacheCounters // cache statistics
-	prefetchBytes                 atomic.Int64         // bytes held in prefetch buffers
+	readaheadStats *zones.CacheCounters
+	prefetchBytes  atomic.Int64 // bytes held in prefetch buffers
 }
 
 // Dial connects to a cluster. It fails immediately if every server refuses the connection, and
@@ -68,22 +64,20 @@ func Dial(ctx context.Context, cfg Config) (*Volume, error) {
 		return nil, err
 	}
 	v := &Volume{
-		cfg:          cfg,
-		identity:     identity,
-		tasks:        wait.NewGroup(),
-		session:      sessionSlot{open: make(chan struct{}, 1)},
-		metrics:      newCounters(cfg.Registerer),
-		shortCircuit: newShortCircuit(),
-		requestIDs:   newRequestIDs(),
-		usage:        newUsageTracker(cfg.Job),
+		cfg:      cfg,
+		identity: identity,
+		tasks:    wait.NewGroup(),
+		session:  sessionSlot{open: make(chan struct{}, 1)},
+		usage:    newUsageTracker(cfg.Job),
 	}
 	v.Cluster = route.New(v.tasks.Ctx, servers, cfg.Timeout, rpc.ClientConfig{
 		Transport: network, Log: cfg.Log, Registerer: cfg.Registerer, Tracer: cfg.Tracer, Job: v.usage.job,
 	})
-	v.dirty.cluster, v.inodes.cluster = v.Cluster, v.Cluster
-	v.locationStats = v.RegisterCache("client locations", func() (capacity, used int64) {
-		return maxLocations, int64(v.shortCircuit.locations.Len())
+	v.Data = chunkio.NewClient(v.Cluster, chunkio.Config{
+		Restricted: identity.IsRestricted(), Registerer: cfg.Registerer, RegisterCache: v.RegisterCache,
+		Stat: v.getSize, Flush: v.buffers.flushRange, RenewMap: v.RenewMap,
 	})
+	v.inodes.data = v.Data
 	v.readaheadStats = v.RegisterCache("client data", func() (capacity, used int64) {
 		return v.inodes.count() * readaheadWindow * readaheadBytes, v.prefetchBytes.Load()
 	})
@@ -108,7 +102,7 @@ func (v *Volume) Close() error {
 	awaitTasks := v.tasks.Stop()
 	err = errors.Join(flushErr, err, v.Cluster.RPC.Close())
 	awaitTasks()
-	v.shortCircuit.close()
+	v.Data.Close()
 	return errors.Join(v.CheckUnreportedLosses(), err)
 }
 
@@ -146,15 +140,17 @@ func (v *Volume) OnBehalfOf(caller *posix.Cred) *posix.Cred {
 	return &posix.Cred{}
 }
 
-// CanShortCircuit reports whether short-circuit reads from n are possible. It may block for up to a
-// second.
-func (v *Volume) CanShortCircuit(n placement.Node) bool {
-	return !v.identity.IsRestricted() && v.shortCircuit.peer(n.Instance, time.Second) != nil
-}
-
 // SessionID returns the ID of the current session, which must exist. It is for tests.
 func (v *Volume) SessionID() uint64 { return v.session.current.Load().id }
 
 // ExpireLease makes the client treat its session lease as expired, as after a long network
 // partition. It is for tests.
 func (v *Volume) ExpireLease() { v.session.current.Load().lease.Store(0) }
+
+// RenewMap fetches the leader's cluster map, whose epoch comes with a session renewal.
+func (v *Volume) RenewMap(ctx context.Context) error {
+	return v.withSession(ctx, func(s *session) error {
+		_, err := s.renewLease(ctx)
+		return err
+	})
+}

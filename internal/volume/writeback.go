@@ -13,6 +13,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/route"
 )
 
@@ -172,10 +173,10 @@ func (w *writer) overlayBufferLocked(a *posix.Attr) {
 	allocated := slices.Clone(w.blocks.allocated)
 	for _, batch := range b.batches {
 		for _, s := range batch.spans {
-			a.Blocks += allocated.add(s[0]/sector, countSectors(s[1])) * (sector / 512)
+			a.Blocks += allocated.Add(s[0]/chunkio.SectorBytes, chunkio.CountSectors(s[1])) * (chunkio.SectorBytes / 512)
 		}
 	}
-	a.Blocks = min(a.Blocks, countSectors(a.Size)*(sector/512))
+	a.Blocks = min(a.Blocks, chunkio.CountSectors(a.Size)*(chunkio.SectorBytes/512))
 }
 
 // overlayStranded adds the size of the writes that a session before s has buffered to a.
@@ -277,4 +278,12 @@ func (h *Handle) Flush(ctx context.Context) error {
 		w.publish(ctx)
 	}
 	return h.peekFlushError()
+}
+
+// flushRange flushes a file if it has buffered writes to the bytes [off, end).
+func (t *bufferTable) flushRange(ctx context.Context, ino posix.Ino, off, end int64) error {
+	if b := t.find(ino); b.overlaps(off, end) {
+		return b.flush(ctx)
+	}
+	return nil
 }

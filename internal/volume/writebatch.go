@@ -9,7 +9,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/model/command"
-	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/internal/volume/chunkio"
 )
 
 const (
@@ -26,7 +26,7 @@ const (
 // writeBuffer.mu, and immutable once sealed.
 type writeBatch struct {
 	pages     map[int64]*bufpool.Buffer // by file offset / pageBytes
-	spans     spans                     // the valid bytes
+	spans     chunkio.Spans             // the valid bytes
 	base, end int64                     // file size before and after it
 	appends   bool                      // it has an append, which must not be torn
 	skips     bool                      // a write began past the end of the file; excludes appends
@@ -49,7 +49,7 @@ func (b *writeBatch) accepts(off int64, appends bool) bool {
 // add copies p to file offset off, and returns the bytes of memory that this took.
 func (b *writeBatch) add(p []byte, off int64, appends bool) int64 {
 	before := b.bytes()
-	b.spans.add(off, off+int64(len(p)))
+	b.spans.Add(off, off+int64(len(p)))
 	b.appends, b.skips, b.end = b.appends || appends, b.skips || off > b.end, max(b.end, off+int64(len(p)))
 	for len(p) > 0 {
 		page := b.pages[off/pageBytes]
@@ -83,20 +83,14 @@ func (b *writeBatch) overlaps(off, end int64) bool {
 }
 
 // split returns the requests for b in ascending order. Those from index grows on extend the file.
-func (b *writeBatch) split(f file) (all []chunkWrite, grows int) {
-	var size int
-	for _, s := range b.spans {
-		for pc := range splitRange(f.layout.ChunkBytes, s[0], int(s[1]-s[0])) {
-			last, r := len(all)-1, f.rangeOf(pc)
-			size += pc.hi - pc.lo
-			if last < 0 || all[last].index != pc.index || size > maxPiece ||
-				len(all[last].ranges) == wire.MaxWriteExtents {
-				all, last, size = append(all, chunkWrite{index: pc.index}), last+1, pc.hi-pc.lo
-			}
-			all[last].ranges, all[last].body = append(all[last].ranges, r), b.appendData(all[last].body, r)
+func (b *writeBatch) split(chunkBytes uint32) (all []chunkio.Write, grows int) {
+	all = b.spans.Split(chunkBytes)
+	for i := range all {
+		for _, r := range all[i].Ranges {
+			all[i].Body = b.appendData(all[i].Body, r)
 		}
 	}
-	for grows < len(all) && all[grows].ranges[len(all[grows].ranges)-1].End <= b.base {
+	for grows < len(all) && all[grows].Ranges[len(all[grows].Ranges)-1].End <= b.base {
 		grows++
 	}
 	return all, grows
@@ -115,10 +109,10 @@ func (b *writeBatch) appendData(body [][]byte, r command.Range) [][]byte {
 // extend the file, only one is in order, and none if b overtakes an earlier batch. That one is sent
 // last if recovery could otherwise stop within an append, or has holes to cross.
 func (b *writeBatch) send(ctx context.Context, m *mutation, f *inode, overtakes bool) error {
-	all, grows := b.split(f.file)
+	all, grows := b.split(f.Layout().ChunkBytes)
 	if len(all) == 1 {
-		m.sync = b.sync
-		return m.writeChunk(ctx, f, all[0], overtakes)
+		all[0].Sync, all[0].OutOfOrder = b.sync, overtakes
+		return m.WriteChunk(ctx, all[0])
 	}
 	inOrder, deferred := grows, b.appends
 	if b.end > b.base && b.spans[len(b.spans)-1][0] > b.base {
@@ -126,19 +120,20 @@ func (b *writeBatch) send(ctx context.Context, m *mutation, f *inode, overtakes 
 	}
 	deferred = deferred && len(all)-grows > 1
 	group, groupCtx := errgroup.WithContext(ctx)
-	group.SetLimit(maxPieces)
+	group.SetLimit(chunkio.MaxPieces)
 	for i := range all {
 		if i == inOrder && deferred || groupCtx.Err() != nil {
 			continue
 		}
+		all[i].OutOfOrder = overtakes || i >= grows && i != inOrder
 		// A failure does not cancel the others, whose outcome would then be unknown.
-		group.Go(func() error { return m.writeChunk(ctx, f, all[i], overtakes || i >= grows && i != inOrder) })
+		group.Go(func() error { return m.WriteChunk(ctx, all[i]) })
 	}
 	if err := group.Wait(); err != nil || ctx.Err() != nil {
 		return cmp.Or(err, ctx.Err())
 	}
 	if deferred {
-		return m.writeChunk(ctx, f, all[inOrder], false)
+		return m.WriteChunk(ctx, all[inOrder])
 	}
 	return nil
 }
@@ -151,7 +146,7 @@ func (b *writeBatch) record(m *mutation) bool {
 		if !m.recordLocked(s[0], s[1], false) {
 			return false
 		}
-		m.w.s.v.metrics.written.Add(uint64(s[1] - s[0]))
+		m.w.s.v.Data.WrittenBytes.Add(uint64(s[1] - s[0]))
 	}
 	return true
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/failpoint"
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -174,7 +175,7 @@ func (b *writeBuffer) flush(ctx context.Context) error { return b.await(ctx, b.s
 
 // flushForSync is like flush, but saves the round trip of the sync if nothing else needs one.
 func (b *writeBuffer) flushForSync(ctx context.Context) error {
-	return b.await(ctx, b.seal(b != nil && b.f.dirty.isEmpty()))
+	return b.await(ctx, b.seal(b != nil && isClean(b.f.Dirty)))
 }
 
 // await waits for a sealed batch, which may be nil. Requests are retried for as long as no call is
@@ -261,7 +262,7 @@ func (b *writeBuffer) sendBatches(first *mutation) (err error) {
 			} else if s.m == nil {
 				break
 			}
-			s.m.patient, flight = true, append(flight, s)
+			s.m.File, s.m.Patient, flight = b.f.File, true, append(flight, s)
 			go func() { s.result <- s.send(b.ctx, s.m, b.f, overtakes) }()
 		}
 		var result chan error
@@ -365,7 +366,7 @@ func (b *writeBuffer) resume() (*mutation, error) {
 // discard drops all writes after a failure.
 func (b *writeBuffer) discard(err error) {
 	b.v.Cluster.Log.Error("buffered writes discarded; the file's next write, fsync and close fail",
-		zap.Uint64("ino", uint64(b.f.ino)), zap.Error(err))
+		zap.Uint64("ino", uint64(b.f.Ino)), zap.Error(err))
 	if errors.Is(err, context.Canceled) || err == ErrClosed {
 		err = route.Unavailable(ErrClosed)
 	}
@@ -406,4 +407,9 @@ func (b *writeBuffer) remove(n int, failure *flushError) (retired bool) {
 		close(batch.done)
 	}
 	return retired
+}
+
+func isClean(d *chunkio.DirtySet) bool {
+	_, dirty := d.Since()
+	return !dirty
 }

@@ -27,7 +27,8 @@ const grantWait = 100 * time.Millisecond
 // writer is a session's write delegation on one file, and the attributes that the session owns under
 // it. It lives from the first open for writing until the last close has been committed.
 type writer struct {
-	file
+	ino       posix.Ino
+	layout    placement.Layout // at the first open
 	s         *session
 	born      uint64              // writerTable.clock at creation
 	refs      int                 // handles whose close is not committed; guarded by writerTable.mu

@@ -46,7 +46,7 @@ func TestUnlockWaitsForDelayedAbort(t *testing.T) {
 		w := newTestWriter(t)
 		need := &command.AcquireWrite{End: 1}
 		failed, other := w.tryBegin(need, nil), w.tryBegin(need, nil)
-		failed.sent.Store(true)
+		failed.Sent.Store(true)
 		failed.end(syscall.EIO)
 		flushed := make(chan error, 1)
 		go func() { flushed <- w.s.flushAborts(t.Context()) }()
@@ -108,7 +108,8 @@ func TestAppendIsNotBufferedBelowEOF(t *testing.T) {
 	v := w.s.v
 	v.EnableWriteBack()
 	w.s.freshness.asOf, w.right.scope = time.Now(), bufferAll
-	h, m := &Handle{v: v, f: v.inodes.get(w.file, &posix.Attr{})}, w.tryBegin(&command.AcquireWrite{Append: 1}, nil)
+	h := &Handle{v: v, f: v.inodes.get(w.layout, &posix.Attr{Ino: w.ino})}
+	m := w.tryBegin(&command.AcquireWrite{Append: 1}, nil)
 	w.buffered = 10
 	if h.bufferWrite(t.Context(), m, []byte("x"), m.eof, true) {
 		t.Errorf("appended at offset %d of %d", m.eof, w.buffered)

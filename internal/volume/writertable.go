@@ -9,6 +9,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -25,8 +26,9 @@ type writerTable struct {
 	removedAt [1024]uint64 // clock after the last removal, by hash of the inode
 }
 
-func newWriter(s *session, f file, born uint64) *writer {
-	return &writer{file: f, s: s, born: born, ops: semaphore.NewWeighted(allOps), acquiring: make(chan struct{}, 1)}
+func newWriter(s *session, ino posix.Ino, layout placement.Layout, born uint64) *writer {
+	ops := semaphore.NewWeighted(allOps)
+	return &writer{ino: ino, layout: layout, s: s, born: born, ops: ops, acquiring: make(chan struct{}, 1)}
 }
 
 // add registers a write handle from the result of an open that was sent at clock start.
@@ -35,7 +37,7 @@ func (t *writerTable) add(s *session, res *command.Result, start uint64) *writer
 	defer t.mu.Unlock()
 	w, outdated := t.findLocked(res.Attr.Ino, start)
 	if w == nil {
-		w = newWriter(s, file{ino: res.Attr.Ino, layout: res.Layout}, t.clock.Load())
+		w = newWriter(s, res.Attr.Ino, res.Layout, t.clock.Load())
 		setKey(&t.open, w.ino, w)
 	}
 	w.refs++

@@ -1,4 +1,4 @@
-package volume
+package chunkio
 
 import (
 	"cmp"
@@ -17,40 +17,40 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// readSource is a file together with the generation in which the reader has learned its size.
-type readSource struct {
-	file
-	generation uint64
-	user       wire.User // for the slow request log
+// Source is a file together with the generation in which the reader has learned its size.
+type Source struct {
+	*File
+	Generation uint64
+	User       wire.User // for the slow request log
 }
 
-// staleSizeError ends a read that has found a newer generation. The range may now lie past the end of
+// StaleSizeError ends a read that has found a newer generation. The range may now lie past the end of
 // the file, where targets can hold parts of an unfinished write.
-type staleSizeError struct{ generation uint64 }
+type StaleSizeError struct{ Generation uint64 }
 
-func (staleSizeError) Error() string { return "cached file size is out of date" }
+func (StaleSizeError) Error() string { return "cached file size is out of date" }
 
-// read reads len(p) bytes at byte offset off of a regular file. It returns io.EOF if the file
+// ReadAt reads len(p) bytes at byte offset off of a regular file. It returns io.EOF if the file
 // ends first. Holes read as zeros. If data is corrupt on all replicas, it returns the preceding
-// bytes and EIO.
+// bytes and EIO. It returns a [StaleSizeError] if the file has a newer generation than f.
 //
 // The file size is fetched only after a short chunk read, which means a hole or end of file.
 // Missing ranges below that size are then read again, because they may have been written between
 // the two responses. They are holes only if the file was not truncated meanwhile.
-func (v *Volume) read(ctx context.Context, f readSource, p []byte, off int64) (int, error) {
+func (f Source) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
 	if off > posix.FileSizeMax-int64(len(p)) && off >= 0 {
 		p = p[:max(posix.FileSizeMax-off, 0)]
 	}
-	if err := f.checkRange(len(p), off); err != nil || len(p) == 0 {
+	if err := f.CheckRange(len(p), off); err != nil || len(p) == 0 {
 		return 0, err
 	}
 	for {
-		n, err := v.readSparse(ctx, f, p, off)
+		n, err := f.readSparse(ctx, p, off)
 		if isCorruption(err) {
-			n, err = v.readUpToEOF(ctx, f, p, off, n, err)
+			n, err = f.readUpToEOF(ctx, p, off, n, err)
 		}
-		if err != errTruncated {
-			v.metrics.read.Add(uint64(n))
+		if err != ErrTruncated {
+			f.c.ReadBytes.Add(uint64(n))
 			return n, err
 		}
 	}
@@ -58,8 +58,8 @@ func (v *Volume) read(ctx context.Context, f readSource, p []byte, off int64) (i
 
 // readUpToEOF completes a read that failed with cause after n bytes, if the failure lies past the end
 // of the file. The recorded loss of a file that is being written can extend there.
-func (v *Volume) readUpToEOF(ctx context.Context, f readSource, p []byte, off int64, n int, cause error) (int, error) {
-	attr, err := v.getSize(ctx, f.ino)
+func (f Source) readUpToEOF(ctx context.Context, p []byte, off int64, n int, cause error) (int, error) {
+	attr, err := f.c.cfg.Stat(ctx, f.Ino)
 	left := max(attr.Size-off, 0)
 	if err != nil || left >= int64(len(p)) {
 		return n, cause
@@ -67,7 +67,7 @@ func (v *Volume) readUpToEOF(ctx context.Context, f readSource, p []byte, off in
 	if left == 0 {
 		return 0, io.EOF
 	}
-	n, err = v.readSparse(ctx, f, p[:left], off)
+	n, err = f.readSparse(ctx, p[:left], off)
 	return n, cmp.Or(err, io.EOF)
 }
 
@@ -75,33 +75,31 @@ func (v *Volume) readUpToEOF(ctx context.Context, f readSource, p []byte, off in
 var errDataMissing = fmt.Errorf("%w: data is missing from a file without holes; run benchfs fsck", syscall.EIO)
 
 // isDense reports whether a proves that every sector of the file has been written.
-func (f file) isDense(a *posix.Attr) bool {
-	return !a.Writing && f.layout.ChunkBytes%sector == 0 && a.Blocks == countSectors(a.Size)*(sector/512)
+func (f *File) isDense(a *posix.Attr) bool {
+	return !a.Writing && f.layout.ChunkBytes%SectorBytes == 0 && a.Blocks == CountSectors(a.Size)*(SectorBytes/512)
 }
 
-// errTruncated restarts a read whose gaps may stem from a concurrent truncation.
-var errTruncated = errors.New("truncated during the read")
+// ErrTruncated restarts a read whose gaps may stem from a concurrent truncation.
+var ErrTruncated = errors.New("truncated during the read")
 
 // gap is a range of the caller's buffer for which a chunk returned no data.
 type gap struct{ lo, hi int }
 
 // readFlushed is readChunks after a flush of the buffered writes to that range. It must follow the
 // query of the size, which includes them.
-func (v *Volume) readFlushed(ctx context.Context, f readSource, p []byte, off int64) (int, []gap, error) {
-	if b := v.buffers.find(f.ino); b.overlaps(off, off+int64(len(p))) {
-		if err := b.flush(ctx); err != nil {
-			return 0, nil, err
-		}
+func (f Source) readFlushed(ctx context.Context, p []byte, off int64) (int, []gap, error) {
+	if err := f.c.cfg.Flush(ctx, f.Ino, off, off+int64(len(p))); err != nil {
+		return 0, nil, err
 	}
-	return v.readChunks(ctx, f, p, off)
+	return f.readChunks(ctx, p, off)
 }
 
 // readChunks reads the existing chunk data. n is the length of the prefix before err. The gaps are
 // unordered, and their contents in p are unspecified.
-func (v *Volume) readChunks(ctx context.Context, f readSource, p []byte, off int64) (n int, gaps []gap, err error) {
+func (f Source) readChunks(ctx context.Context, p []byte, off int64) (n int, gaps []gap, err error) {
 	var mu sync.Mutex
 	n, err = f.forEachPiece(off, len(p), func(pc piece) (int, error) {
-		got, err := v.readPiece(ctx, f, pc, p[pc.lo:pc.hi])
+		got, err := f.readPiece(ctx, pc, p[pc.lo:pc.hi])
 		if err == nil && pc.lo+got < pc.hi {
 			mu.Lock()
 			defer mu.Unlock()
@@ -112,13 +110,23 @@ func (v *Volume) readChunks(ctx context.Context, f readSource, p []byte, off int
 	return n, gaps, err
 }
 
+// ReadStored fills p with what the targets have at offset off, and with zeros where they have nothing. It reports
+// whether there was such a gap. It ignores the file's size and buffered writes.
+func (f Source) ReadStored(ctx context.Context, p []byte, off int64) (hasGaps bool, err error) {
+	_, gaps, err := f.readChunks(ctx, p, off)
+	for _, g := range gaps {
+		clear(p[g.lo:g.hi])
+	}
+	return len(gaps) > 0, err
+}
+
 // readSparse is like readFlushed, but uses the file size to tell holes from the end of the file.
-func (v *Volume) readSparse(ctx context.Context, f readSource, p []byte, off int64) (int, error) {
-	n, gaps, err := v.readFlushed(ctx, f, p, off)
+func (f Source) readSparse(ctx context.Context, p []byte, off int64) (int, error) {
+	n, gaps, err := f.readFlushed(ctx, p, off)
 	if len(gaps) == 0 {
 		return n, err
 	}
-	attr, attrErr := v.getSize(ctx, f.ino)
+	attr, attrErr := f.c.cfg.Stat(ctx, f.Ino)
 	if attrErr != nil {
 		return 0, attrErr
 	}
@@ -133,7 +141,7 @@ func (v *Volume) readSparse(ctx context.Context, f readSource, p []byte, off int
 		}
 		hole := p[g.lo:g.hi]
 		clear(hole)
-		got, missing, e := v.readFlushed(ctx, f, hole, off+int64(g.lo))
+		got, missing, e := f.readFlushed(ctx, hole, off+int64(g.lo))
 		if e != nil {
 			n, err = min(n, g.lo+got), e
 		}
@@ -141,16 +149,16 @@ func (v *Volume) readSparse(ctx context.Context, f readSource, p []byte, off int
 			clear(hole[m.lo:m.hi]) // a failed attempt may have left data there
 			holes = true
 			lo, hi := g.lo+m.lo, g.lo+m.hi
-			if at := lo + int(-(off+int64(lo))&(sector-1)); at < hi {
+			if at := lo + int(-(off+int64(lo))&(SectorBytes-1)); at < hi {
 				firstAbsent = min(firstAbsent, lo)
 			}
 		}
 	}
 	if holes {
-		if after, err := v.getSize(ctx, f.ino); err != nil {
+		if after, err := f.c.cfg.Stat(ctx, f.Ino); err != nil {
 			return 0, err
 		} else if after.Generation != attr.Generation || after.Size < attr.Size { // the latter if a flush failed
-			return 0, errTruncated
+			return 0, ErrTruncated
 		} else if firstAbsent < n && after.Version == attr.Version && f.isDense(&after) {
 			return firstAbsent, errDataMissing
 		}
@@ -160,42 +168,40 @@ func (v *Volume) readSparse(ctx context.Context, f readSource, p []byte, off int
 
 // readPiece reads one piece from the least loaded replica, failing over to the others. A short or
 // missing chunk gives a short read with a nil error.
-func (v *Volume) readPiece(ctx context.Context, f readSource, pc piece, p []byte) (int, error) {
-	r := route.NewRetry(v.cfg.Timeout)
+func (f Source) readPiece(ctx context.Context, pc piece, p []byte) (int, error) {
+	r := route.NewRetry(f.c.cluster.Timeout)
 	corrupt := 0
 	next := -1 // chain index of the next replica to try
 	for try := 0; ; try++ {
-		f.file = f.current()
-		view, chain, err := v.Cluster.Locate(f.layout, f.ino, pc.index)
+		place, err := f.locate(pc.index)
+		view, chain := place.view, &place.chain
 		addr := ""
 		if err == nil {
 			if next < 0 {
-				next = v.replicas.pickReplica(chain.Serving)
+				next = f.c.replicas.pickReplica(chain.Serving)
 			}
 			at := next % len(chain.Serving)
 			next = at + 1
-			target := chain.Serving[at]
-			addr = view.Addrs[target]
-			chunk := f.chunkAddr(view, target, pc.index)
-			req := wire.ReadChunkRequest{ChunkAddr: chunk, Off: pc.off, Len: len(p), User: f.user}
+			req := wire.ReadChunkRequest{Off: pc.off, Len: len(p), User: f.User}
+			addr, req.ChunkAddr = place.replica(at)
 			var got readResult
-			got, err = v.readHedged(r.NextAttempt(ctx), view, chain.Serving, at, req, p)
-			if got.n > 0 && got.generation > f.generation {
-				return 0, staleSizeError{got.generation}
+			got, err = f.c.readHedged(r.NextAttempt(ctx), view, chain.Serving, at, req, p)
+			if got.n > 0 && got.generation > f.Generation {
+				return 0, StaleSizeError{got.generation}
 			}
 			if err == nil {
 				return got.n, nil
 			}
-			if IsErrno(err, syscall.ENOENT) {
+			if route.IsErrno(err, syscall.ENOENT) {
 				return 0, nil
 			}
 			if isCorruption(err) {
-				v.Cluster.Log.Warn("lost or corrupt chunk replica; read fails with EIO unless another replica is intact",
-					zap.Stringer("chunk", req.Chunk), zap.Uint32("target", uint32(target)), zap.Error(err))
+				f.c.cluster.Log.Warn("lost or corrupt chunk replica; read fails with EIO unless another replica is intact",
+					zap.Stringer("chunk", req.Chunk), zap.Uint32("target", uint32(req.Target)), zap.Error(err))
 				if corrupt++; corrupt < len(chain.Serving) {
 					continue // another replica may be intact
 				}
-				return v.readUntilCorruption(ctx, f, pc, p, err)
+				return f.readUntilCorruption(ctx, pc, p, err)
 			}
 			if route.Classify(err) == route.Unreachable && try+1 < len(chain.Serving) {
 				continue
@@ -208,8 +214,8 @@ func (v *Volume) readPiece(ctx context.Context, f readSource, pc piece, p []byte
 				corrupt = 0 // a corrupt head will soon be replaced
 			}
 		}
-		v.suspectLayout(ctx, f.file, view, &chain, err)
-		if err := v.Cluster.HandleChunkError(ctx, &r, view.Epoch, addr, err); err != nil {
+		f.suspectLayout(ctx, &place, err)
+		if err := f.c.cluster.HandleChunkError(ctx, &r, view.Epoch, addr, err); err != nil {
 			return 0, err
 		}
 	}
@@ -228,18 +234,18 @@ func isCorruption(err error) bool {
 
 // readUntilCorruption bisects a piece that failed with cause, so that a corrupt sector does not
 // fail the whole read. It returns the number of bytes before the first corrupt sector.
-func (v *Volume) readUntilCorruption(ctx context.Context, f readSource, pc piece, p []byte, cause error) (int, error) {
-	first := (pc.off + sector) / sector * sector // start of the second sector
+func (f Source) readUntilCorruption(ctx context.Context, pc piece, p []byte, cause error) (int, error) {
+	first := (pc.off + SectorBytes) / SectorBytes * SectorBytes // start of the second sector
 	if first >= pc.off+int64(len(p)) {
 		return 0, cause
 	}
 	mid := int64(len(p)) / 2
-	mid = max((pc.off+mid)/sector*sector, first) - pc.off
-	n, err := v.readPiece(ctx, f, pc, p[:mid])
+	mid = max((pc.off+mid)/SectorBytes*SectorBytes, first) - pc.off
+	n, err := f.readPiece(ctx, pc, p[:mid])
 	if err != nil || int64(n) < mid {
 		return n, cmp.Or(err, cause) // a short chunk does not make the rest a hole
 	}
 	pc.off += mid
-	n, err = v.readPiece(ctx, f, pc, p[mid:])
+	n, err = f.readPiece(ctx, pc, p[mid:])
 	return int(mid) + n, err
 }

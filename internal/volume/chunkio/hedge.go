@@ -1,4 +1,4 @@
-package volume
+package chunkio
 
 import (
 	"context"
@@ -83,7 +83,7 @@ func (c *replicaSelector) beginRead(t placement.TargetID) (end func(ok bool)) {
 	l := c.targets[t]
 	if l == nil {
 		l = &readStats{}
-		setKey(&c.targets, t, l)
+		c.targets[t] = l
 	}
 	l.inFlight++
 	return func(ok bool) {
@@ -120,29 +120,29 @@ func (c *replicaSelector) allowHedge() bool {
 
 // readHedged reads from chain[i]. If that is unusually slow, it also reads from the next replica
 // and returns the first successful response.
-func (v *Volume) readHedged(
+func (c *Client) readHedged(
 	ctx context.Context, view *route.View, chain []placement.TargetID, i int, req wire.ReadChunkRequest, p []byte,
 ) (readResult, error) {
 	attemptCtx, cancel := route.WithAttemptTimeout(ctx)
 	defer cancel()
 	if len(chain) == 1 {
-		return v.readReplica(attemptCtx, view, chain[i], req, p)
+		return c.readReplica(attemptCtx, view, chain[i], req, p)
 	}
 	attemptCtx, stop := context.WithCancel(attemptCtx)
 	defer stop()
 	h := &hedge{done: make(chan struct{})}
-	timer := time.AfterFunc(v.replicas.hedgeDelay(), func() {
+	timer := time.AfterFunc(c.replicas.hedgeDelay(), func() {
 		defer close(h.done)
-		if !v.replicas.allowHedge() {
+		if !c.replicas.allowHedge() {
 			return
 		}
-		v.metrics.hedged.Inc()
+		c.hedged.Inc()
 		h.buf = bufpool.Get(len(p))
-		if h.result, h.err = v.readReplica(attemptCtx, view, chain[(i+1)%len(chain)], req, h.buf.B); h.err == nil {
+		if h.result, h.err = c.readReplica(attemptCtx, view, chain[(i+1)%len(chain)], req, h.buf.B); h.err == nil {
 			stop() // cancel the original read
 		}
 	})
-	result, err := v.readReplica(attemptCtx, view, chain[i], req, p)
+	result, err := c.readReplica(attemptCtx, view, chain[i], req, p)
 	if timer.Stop() {
 		return result, err
 	}
@@ -175,16 +175,16 @@ type readResult struct {
 	generation uint64 // see [wire.ReadChunkReply]
 }
 
-func (v *Volume) readReplica(
+func (c *Client) readReplica(
 	ctx context.Context, view *route.View, t placement.TargetID, req wire.ReadChunkRequest, p []byte,
 ) (_ readResult, err error) {
 	req.Target = t
-	end := v.replicas.beginRead(t)
+	end := c.replicas.beginRead(t)
 	defer func() { end(err == nil) }()
-	if result, ok := v.readLocal(ctx, view, &req, p); ok {
+	if result, ok := c.readLocal(ctx, view, &req, p); ok {
 		return result, nil
 	}
-	reply, n, err := rpc.CallBulk(ctx, v.Cluster.RPC, view.Addrs[t], wire.ReadChunk, &req, nil, p)
+	reply, n, err := rpc.CallBulk(ctx, c.cluster.RPC, view.Addrs[t], wire.ReadChunk, &req, nil, p)
 	if err != nil {
 		return readResult{}, err
 	}

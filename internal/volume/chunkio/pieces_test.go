@@ -1,14 +1,17 @@
-package volume
+package chunkio
 
 import (
 	"errors"
 	"slices"
 	"testing"
 
+	"go.uber.org/zap"
 	"pgregory.net/rapid"
 
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/rpc"
 )
 
 func TestSplitRange(t *testing.T) {
@@ -45,7 +48,7 @@ func TestSplitRangeCoversEveryByteOnce(t *testing.T) {
 		n := rapid.IntRange(0, 64<<20).Draw(t, "n")
 		next := 0
 		for p := range splitRange(chunk, off, n) {
-			if p.lo != next || p.hi <= p.lo || p.hi-p.lo > maxPiece {
+			if p.lo != next || p.hi <= p.lo || p.hi-p.lo > MaxPiece {
 				t.Fatalf("piece %+v after byte %d", p, next)
 			}
 			if at := int64(p.index)*int64(chunk) + p.off; at != off+int64(p.lo) ||
@@ -61,10 +64,10 @@ func TestSplitRangeCoversEveryByteOnce(t *testing.T) {
 }
 
 func TestCheckRange(t *testing.T) {
-	regular := file{ino: 2, layout: placement.Layout{ChunkBytes: 4096, Replicas: 1}}
+	regular := &File{Ino: 2, layout: placement.Layout{ChunkBytes: 4096, Replicas: 1}}
 	tests := []struct {
 		name string
-		f    file
+		f    *File
 		n    int
 		off  int64
 		ok   bool
@@ -73,11 +76,11 @@ func TestCheckRange(t *testing.T) {
 		{"last byte", regular, 1, posix.FileSizeMax - 1, true},
 		{"past the maximum size", regular, 2, posix.FileSizeMax - 1, false},
 		{"negative", regular, 1, -1, false},
-		{"not a regular file", file{ino: 2}, 1, 0, false},
+		{"not a regular file", &File{Ino: 2}, 1, 0, false},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			if err := tt.f.checkRange(tt.n, tt.off); (err == nil) != tt.ok {
+			if err := tt.f.CheckRange(tt.n, tt.off); (err == nil) != tt.ok {
 				t.Errorf("check(%d, %d) = %v, want ok %v", tt.n, tt.off, err, tt.ok)
 			}
 		})
@@ -86,25 +89,25 @@ func TestCheckRange(t *testing.T) {
 
 func TestProgressKeepsLowestFailure(t *testing.T) {
 	early, expired := errors.New("early"), errors.New("late")
-	f := newProgress(100)
-	f.failAt(60, expired)
-	f.failAt(20, early)
-	f.failAt(40, expired)
-	if n, err := f.result(); n != 20 || err != early {
+	f := NewProgress(100)
+	f.FailAt(60, expired)
+	f.FailAt(20, early)
+	f.FailAt(40, expired)
+	if n, err := f.Result(); n != 20 || err != early {
 		t.Errorf("result() = %d, %v, want 20, early", n, err)
 	}
-	if f.precedesFailure(20) || !f.precedesFailure(19) {
+	if f.PrecedesFailure(20) || !f.PrecedesFailure(19) {
 		t.Error("want offset 19, but not 20, to precede the failure")
 	}
 }
 
 func TestDirtySetCoversWrittenGroups(t *testing.T) {
-	f := file{ino: 77, layout: placement.Layout{ChunkBytes: 1000, Replicas: 2}}
-	d := dirtySet{cluster: newTestVolume(t).Cluster}
-	d.add(f, 2500, 1501) // chunks 2, 3 and 4
+	f := &File{Ino: 77, layout: placement.Layout{ChunkBytes: 1000, Replicas: 2}}
+	d := newDirtySet(route.New(t.Context(), nil, 0, rpc.ClientConfig{Log: zap.NewNop()}))
+	d.Add(f.Ino, f.layout, 2500, 1501) // chunks 2, 3 and 4
 	set, since := d.take()
 	for i := range uint64(placement.MinGroups) {
-		if got, want := set[1].Has(f.layout.Slot(f.ino, i)), i >= 2 && i <= 4; got != want {
+		if got, want := set[1].Has(f.layout.Slot(f.Ino, i)), i >= 2 && i <= 4; got != want {
 			t.Errorf("chunk %d dirty = %v, want %v", i, got, want)
 		}
 	}
@@ -112,11 +115,38 @@ func TestDirtySetCoversWrittenGroups(t *testing.T) {
 		t.Error("dirty set is not empty after take")
 	}
 	d.merge(set, since)
-	d.add(f, 0, 1<<60) // far more chunks than groups
+	d.Add(f.Ino, f.layout, 0, 1<<60) // far more chunks than groups
 	all, _ := d.take()
 	for i := range placement.MinGroups {
 		if !all[1].Has(placement.Slot(i)) {
 			t.Fatalf("group %d not dirty after a write over all chunks", i)
 		}
 	}
+}
+
+// TestSpansMatchBitmap compares the set of ranges with a plain array of sectors.
+func TestSpansMatchBitmap(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		var s Spans
+		var used [200]bool
+		for range rapid.IntRange(1, 60).Draw(t, "writes") {
+			lo := rapid.Int64Range(0, 199).Draw(t, "lo")
+			hi := rapid.Int64Range(lo, min(lo+30, 200)).Draw(t, "hi")
+			want := int64(0)
+			for i := lo; i < hi; i++ {
+				if !used[i] {
+					used[i] = true
+					want++
+				}
+			}
+			if got := s.Add(lo, hi); got != want {
+				t.Fatalf("add(%d, %d) = %d, want %d", lo, hi, got, want)
+			}
+			for i := range s {
+				if s[i][0] >= s[i][1] || i > 0 && s[i-1][1] >= s[i][0] {
+					t.Fatalf("ranges out of order: %v", s)
+				}
+			}
+		}
+	})
 }

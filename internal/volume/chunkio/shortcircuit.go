@@ -1,4 +1,4 @@
-package volume
+package chunkio
 
 import (
 	"context"
@@ -47,7 +47,7 @@ type localNode struct {
 	dialDone chan struct{} // closed when the last dial completes
 }
 
-// segment identifies an aligned range of maxPiece bytes in a chunk replica.
+// segment identifies an aligned range of MaxPiece bytes in a chunk replica.
 type segment struct {
 	target placement.TargetID
 	chunk  chunkmeta.ID
@@ -100,7 +100,7 @@ const (
 // useDirectIO counts a read of n bytes and reports whether it is a large first-time read. Such data
 // is rarely read again, and allocating page cache for it takes longer than reading a fast disk.
 func (l *location) useDirectIO(n int) bool {
-	return n >= shortcircuit.DirectBytes && !l.hot && l.requested.Add(int64(n)) <= int64(len(l.Sums)/4*sector)
+	return n >= shortcircuit.DirectBytes && !l.hot && l.requested.Add(int64(n)) <= int64(len(l.Sums)/4*SectorBytes)
 }
 
 // prefetch prefetches the data after a read of n bytes at off if access is nearly sequential.
@@ -172,7 +172,9 @@ func (l *shortCircuit) dropPeer(instance uint64, peer *shortcircuit.Client) {
 	peer.Close()
 }
 
-func (l *shortCircuit) close() {
+// Close ends the connections to local nodes. No read may be in progress.
+func (c *Client) Close() {
+	l := c.shortCircuit
 	l.mu.Lock()
 	l.closed = true
 	l.mu.Unlock()
@@ -185,26 +187,28 @@ func (l *shortCircuit) close() {
 }
 
 // readLocal attempts a short-circuit read. If it returns false, the caller must use an RPC.
-func (v *Volume) readLocal(ctx context.Context, view *route.View, req *wire.ReadChunkRequest, p []byte) (readResult, bool) {
-	if v.identity.IsRestricted() { // a data file holds the chunks of all users
+func (c *Client) readLocal(
+	ctx context.Context, view *route.View, req *wire.ReadChunkRequest, p []byte,
+) (readResult, bool) {
+	if c.cfg.Restricted { // a data file holds the chunks of all users
 		return readResult{}, false
 	}
 	t, instance := req.Target, view.Instances[req.Target]
-	peer := v.shortCircuit.peer(instance, dialWait)
-	at := segment{t, req.Chunk, req.Off / maxPiece}
-	if peer == nil || (req.Off+int64(len(p))-1)/maxPiece != at.part {
+	peer := c.shortCircuit.peer(instance, dialWait)
+	at := segment{t, req.Chunk, req.Off / MaxPiece}
+	if peer == nil || (req.Off+int64(len(p))-1)/MaxPiece != at.part {
 		return readResult{}, false
 	}
-	l, known := v.shortCircuit.locations.Get(at)
+	l, known := c.shortCircuit.locations.Get(at)
 	if !known {
 		l = &location{}
-		if first, ok, _ := v.shortCircuit.locations.PeekOrAdd(at, l); ok {
+		if first, ok, _ := c.shortCircuit.locations.PeekOrAdd(at, l); ok {
 			l = first
 		}
 	}
 	if l.peer == nil && len(p) < largeReadBytes &&
 		l.requested.Add(int64(len(p))) <= max(initialRPCBytes, int64(len(p))) {
-		v.locationStats.Record(zones.Scarce, 0)
+		c.locationStats.Record(zones.Scarce, 0)
 		return readResult{}, false
 	}
 	status := zones.Hit
@@ -213,7 +217,7 @@ func (v *Volume) readLocal(ctx context.Context, view *route.View, req *wire.Read
 			if status = zones.Miss; try > 0 {
 				status = zones.Expired
 			}
-			locate := func() *location { return v.locateSegment(ctx, peer, view.Addrs[t], at, req) }
+			locate := func() *location { return c.locateSegment(ctx, peer, view.Addrs[t], at, req) }
 			if l = l.refresh(ctx, locate); l == nil {
 				return readResult{}, false
 			}
@@ -225,14 +229,14 @@ func (v *Volume) readLocal(ctx context.Context, view *route.View, req *wire.Read
 		n, err := peer.Read(ctx, t, req.Chunk, l.stamp, &l.Location, p, req.Off, mode)
 		switch {
 		case err == nil:
-			v.metrics.local.Add(uint64(n))
-			v.locationStats.Record(status, 1)
+			c.localBytes.Add(uint64(n))
+			c.locationStats.Record(status, 1)
 			return readResult{n, l.generation}, true
 		case errors.Is(err, shortcircuit.ErrDisconnected):
-			v.shortCircuit.dropPeer(instance, peer)
+			c.shortCircuit.dropPeer(instance, peer)
 			return readResult{}, false
 		case !errors.Is(err, shortcircuit.ErrStale) || try > 0:
-			v.shortCircuit.locations.Remove(at)
+			c.shortCircuit.locations.Remove(at)
 			return readResult{}, false
 		}
 	}
@@ -240,18 +244,24 @@ func (v *Volume) readLocal(ctx context.Context, view *route.View, req *wire.Read
 }
 
 // locateSegment fetches and caches the on-disk location of a segment. It returns nil on failure.
-func (v *Volume) locateSegment(
+func (c *Client) locateSegment(
 	ctx context.Context, peer *shortcircuit.Client, addr string, at segment, req *wire.ReadChunkRequest,
 ) *location {
-	r, err := rpc.Call(ctx, v.Cluster.RPC, addr, wire.LocateChunk, &wire.ChunkRange{
-		ChunkAddr: req.ChunkAddr, Off: at.part * maxPiece, Len: maxPiece,
+	r, err := rpc.Call(ctx, c.cluster.RPC, addr, wire.LocateChunk, &wire.ChunkRange{
+		ChunkAddr: req.ChunkAddr, Off: at.part * MaxPiece, Len: MaxPiece,
 	})
 	if err != nil {
-		v.shortCircuit.locations.Remove(at)
+		c.shortCircuit.locations.Remove(at)
 		return nil
 	}
 	stamp := shortcircuit.Stamp{Key: r.Key, Epoch: r.MapEpoch, Count: r.Count}
 	l := &location{peer: peer, hot: r.Hot, generation: r.Generation, stamp: stamp, Location: r.Location}
-	v.shortCircuit.locations.Add(at, l)
+	c.shortCircuit.locations.Add(at, l)
 	return l
+}
+
+// CanShortCircuit reports whether short-circuit reads from n are possible. It may block for up to a
+// second.
+func (c *Client) CanShortCircuit(n placement.Node) bool {
+	return !c.cfg.Restricted && c.shortCircuit.peer(n.Instance, time.Second) != nil
 }

@@ -1,0 +1,187 @@
+package chunkio
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"syscall"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// DirtySet tracks acknowledged writes that may not be durable yet. It records placement groups
+// rather than targets, because a group's chain may change before the flush.
+type DirtySet struct {
+	cluster *route.Cluster
+	mu      sync.Mutex
+	set     placement.PoolGroups // guarded by mu, like since
+	since   placement.Epoch      // the writes in set had all survived at this cluster map epoch
+
+	flushing chan struct{} // semaphore: one flush at a time
+	lost     atomic.Uint64 // number of flushes that detected possible data loss
+}
+
+func newDirtySet(c *route.Cluster) *DirtySet {
+	return &DirtySet{cluster: c, flushing: make(chan struct{}, 1)}
+}
+
+// Losses returns the number of flushes that have detected possible data loss.
+func (d *DirtySet) Losses() uint64 { return d.lost.Load() }
+
+// Add marks the placement groups of the n bytes at offset off of a file as dirty.
+func (d *DirtySet) Add(ino posix.Ino, l placement.Layout, off, n int64) {
+	if n <= 0 || l.ChunkBytes == 0 || l.Replicas == 0 || l.Replicas > placement.MaxReplicas {
+		return
+	}
+	chunk := int64(l.ChunkBytes)
+	first, last := uint64(off/chunk), uint64((off+n-1)/chunk)
+	now := d.cluster.View()
+	count := now.CountGroups(l.Replicas)
+	last = min(last, first+l.StripeWidth(count)-1)
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	// Skip the failures that have spared the earlier writes, so that this one is not blamed for them.
+	if now.Epoch > d.since && !mayHaveLostData(now, d.set, d.since) {
+		d.since = now.Epoch
+	}
+	for i := first; i <= last; i++ {
+		d.set[l.Replicas-1].Add(now.Group(l, ino, i), count)
+	}
+}
+
+// markDirty adds a chunk to the dirty sets of the file and the client. It must be called
+// right after the mutation's response. Any earlier, a concurrent flush could clear the mark; any
+// later, a power loss in between could go undetected.
+func (f *File) markDirty(used placement.Layout, index uint64) {
+	f.c.Dirty.Add(f.Ino, used, f.startOf(index), 1)
+	f.Dirty.Add(f.Ino, used, f.startOf(index), 1)
+}
+
+// Since returns an epoch at which all writes in d had survived, and whether there are any.
+func (d *DirtySet) Since() (_ placement.Epoch, dirty bool) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.since, !d.set.IsEmpty()
+}
+
+// SetSince restores the epoch that another process's [DirtySet.Since] has returned.
+func (d *DirtySet) SetSince(since placement.Epoch) { d.merge(placement.PoolGroups{}, since) }
+
+func (d *DirtySet) take() (set placement.PoolGroups, since placement.Epoch) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	set = d.set
+	d.set = placement.PoolGroups{}
+	return set, d.since
+}
+
+func (d *DirtySet) merge(set placement.PoolGroups, since placement.Epoch) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.since = since // older than any write added in the meantime
+	for r := range set {
+		d.set[r] = d.set[r].Union(set[r])
+	}
+}
+
+// mayHaveLostData reports whether any group in set may have lost unsynced data after epoch since.
+func mayHaveLostData(v *route.View, set placement.PoolGroups, since placement.Epoch) (lost bool) {
+	v.VisitChains(set, func(c *placement.Chain) { lost = lost || c.LossEpoch > since })
+	return lost
+}
+
+// listTargets returns every target that stores one of the groups. A syncing one counts, because it may
+// soon be the only replica.
+func listTargets(v *route.View, set placement.PoolGroups) []placement.TargetID {
+	var ids []placement.TargetID
+	v.VisitChains(set, func(c *placement.Chain) { ids = append(append(ids, c.Serving...), c.Syncing...) })
+	slices.Sort(ids)
+	return slices.Compact(ids)
+}
+
+// errDataLoss reports that acknowledged writes may be lost. As with fsync(2), it is returned once.
+var errDataLoss = fmt.Errorf("%w: all replicas lost power or failed before the data was synced", syscall.EIO)
+
+// Flush makes the writes in d durable. On failure they remain in d. seenLosses counts the data
+// loss events already reported to the caller; a newer one returns EIO.
+func (d *DirtySet) Flush(ctx context.Context, seenLosses *atomic.Uint64) error {
+	known, r := seenLosses.Load(), route.NewRetry(d.cluster.Timeout) // includes the wait for the lock
+	select {
+	case d.flushing <- struct{}{}: // a flush in progress may include the caller's writes
+		defer func() { <-d.flushing }()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	if set, since := d.take(); !set.IsEmpty() {
+		if err := d.flushGroups(ctx, r, set); err != nil {
+			d.merge(set, since)
+			return err
+		}
+		if mayHaveLostData(d.cluster.View(), set, since) {
+			d.lost.Add(1)
+		}
+	}
+	if seenLosses.Store(d.lost.Load()); seenLosses.Load() > known {
+		return errDataLoss
+	}
+	return nil
+}
+
+func (d *DirtySet) flushGroups(ctx context.Context, r route.Retry, set placement.PoolGroups) error {
+	for {
+		view := d.cluster.View()
+		epoch, err := d.syncTargets(ctx, view, listTargets(view, set))
+		if err == nil && epoch > view.Epoch { // chains may have changed, or nodes restarted
+			if err = d.cluster.RefreshMap(ctx, epoch-1, ""); err == nil {
+				err = r.FollowRedirect(ctx, nil)
+			}
+			if err == nil {
+				continue
+			}
+		}
+		if err == nil {
+			return nil
+		}
+		// An unreachable target is eventually removed from its chains, and the remaining replicas
+		// have the data.
+		if err := d.cluster.HandleChunkError(ctx, &r, view.Epoch, "", err); err != nil {
+			return err
+		}
+	}
+}
+
+// syncTargets flushes the targets in parallel and returns the highest epoch that they report.
+func (d *DirtySet) syncTargets(
+	ctx context.Context, view *route.View, ids []placement.TargetID,
+) (placement.Epoch, error) {
+	caller, _ := ctx.Value(syncCallerKey{}).(wire.SyncChunksRequest)
+	group, ctx := errgroup.WithContext(ctx)
+	epochs := make([]placement.Epoch, len(ids)+1)
+	for i, id := range ids {
+		group.Go(func() error {
+			r, err := rpc.Call(ctx, d.cluster.RPC, view.Addrs[id], wire.SyncChunks,
+				&wire.SyncChunksRequest{Target: id, User: caller.User, Ino: caller.Ino})
+			if err == nil {
+				epochs[i] = r.Epoch
+			}
+			return err
+		})
+	}
+	err := group.Wait()
+	return slices.Max(epochs), err
+}
+
+type syncCallerKey struct{}
+
+// WithSyncCaller names the cause of the flushes under the returned context, for the slow request log.
+func WithSyncCaller(ctx context.Context, user wire.User, ino posix.Ino) context.Context {
+	return context.WithValue(ctx, syncCallerKey{}, wire.SyncChunksRequest{User: user, Ino: ino})
+}

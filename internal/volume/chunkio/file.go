@@ -1,0 +1,179 @@
+// Package chunkio moves bytes to and from replication chains, given a file's layout and, for changes, a fencing token.
+// It chooses replicas, deduplicates retries, tells holes from the end of a file, and tracks what is not yet durable.
+// It does not decide who may write, and it knows a file's size only through [Config].
+package chunkio
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/benchfs/benchfs/internal/model/chunkmeta"
+	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/stats/metrics"
+	"github.com/benchfs/benchfs/internal/stats/zones"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// Config holds what a [Client] needs from the metadata side. All fields but Registerer are required.
+type Config struct {
+	Restricted    bool // the credential gives access to some files only
+	Registerer    prometheus.Registerer
+	RegisterCache func(name string, size func() (capacity, used int64)) *zones.CacheCounters
+
+	Stat     func(context.Context, posix.Ino) (posix.Attr, error)           // returns the current size
+	Flush    func(ctx context.Context, ino posix.Ino, off, end int64) error // stores buffered writes to a range
+	RenewMap func(context.Context) error                                    // fetches the leader's cluster map
+}
+
+// Client transfers file data. It is safe for concurrent use.
+type Client struct {
+	Dirty                   *DirtySet // of all files
+	ReadBytes, WrittenBytes *metrics.Counter
+
+	cfg                Config
+	cluster            *route.Cluster
+	localBytes, hedged *metrics.Counter
+	replicas           replicaSelector
+	shortCircuit       *shortCircuit
+	locationStats      *zones.CacheCounters
+	requestIDs         *requestIDs
+}
+
+// NewClient returns a client, which the caller must close.
+func NewClient(cluster *route.Cluster, cfg Config) *Client {
+	counter := func(name, help string) *metrics.Counter { return route.NewCounter(cfg.Registerer, name, help) }
+	c := &Client{
+		cfg: cfg, cluster: cluster, Dirty: newDirtySet(cluster), shortCircuit: newShortCircuit(),
+		requestIDs: newRequestIDs(), replicas: replicaSelector{targets: map[placement.TargetID]*readStats{}},
+		ReadBytes:    counter("benchfs_client_read_bytes_total", "Bytes of file data read."),
+		WrittenBytes: counter("benchfs_client_write_bytes_total", "Bytes of file data written."),
+		localBytes: counter("benchfs_client_local_read_bytes_total",
+			"Bytes of file data read by short-circuit reads from a local node."),
+		hedged: counter("benchfs_client_hedged_reads_total",
+			"Hedged reads sent to a second replica because the first was slow."),
+	}
+	c.locationStats = cfg.RegisterCache("client locations", func() (capacity, used int64) {
+		return maxLocations, int64(c.shortCircuit.locations.Len())
+	})
+	return c
+}
+
+// File gives access to the chunks of one regular file. It needs no closing.
+type File struct {
+	Ino   posix.Ino
+	Dirty *DirtySet // what the next fsync must flush
+	// LastWriter is the wire.User of the latest write. The slow request log names it, because
+	// write-back has no caller of its own.
+	LastWriter atomic.Uint32
+
+	c      *Client
+	layout placement.Layout // at the time of the open
+	// What has been learned since. Safety does not depend on it, because targets reject another replication factor.
+	replicas  atomic.Uint32 // 0 if nothing is known
+	offlineAt atomic.Uint64 // epoch of the map in which the file's chain was last found to be offline
+}
+
+// NewFile returns the file with the given layout.
+func (c *Client) NewFile(ino posix.Ino, layout placement.Layout) *File {
+	return &File{Ino: ino, Dirty: newDirtySet(c.cluster), c: c, layout: layout}
+}
+
+// Layout returns the layout with the latest known replication factor. Use one result for all steps of an attempt.
+func (f *File) Layout() placement.Layout {
+	l := f.layout
+	l.Replicas = cmp.Or(uint8(f.replicas.Load()), l.Replicas)
+	return l
+}
+
+// refreshLayout asks the leader for the replication factor. It returns 0 if that is unknown.
+func (f *File) refreshLayout(ctx context.Context) (replicas uint8, err error) {
+	r, err := route.CallLeader(ctx, f.c.cluster, wire.Replicas, &wire.ReplicasRequest{Ino: f.Ino})
+	if err != nil || r.Replicas == 0 {
+		return 0, err
+	}
+	f.replicas.Store(uint32(r.Replicas))
+	return r.Replicas, nil
+}
+
+// placed is where one attempt finds a chunk.
+type placed struct {
+	view   *route.View
+	chain  placement.Chain
+	chunk  chunkmeta.ID
+	layout placement.Layout
+}
+
+func (f *File) locate(index uint64) (p placed, err error) {
+	p.chunk, p.layout = chunkmeta.ID{Ino: f.Ino, Index: index}, f.Layout()
+	p.view, p.chain, err = f.c.cluster.Locate(p.layout, f.Ino, index)
+	return p, err
+}
+
+// replica returns the node and the address of the chunk's i-th replica. The head is 0.
+func (p *placed) replica(i int) (node string, at wire.ChunkAddr) {
+	t := p.chain.Serving[i]
+	return p.view.Addrs[t], wire.ChunkAddr{Target: t, Epoch: p.view.Epoch, Chunk: p.chunk, Layout: p.layout}
+}
+
+// suspectLayout calls refreshLayout after a chunk request has failed with cause, if the target has
+// rejected the layout, or if the chain is offline and so cannot.
+func (f *File) suspectLayout(ctx context.Context, p *placed, cause error) {
+	switch {
+	case errors.Is(cause, wire.ErrLayoutChanged.Errno):
+		_, _ = f.refreshLayout(ctx) // after an error, the next attempt is rejected again
+	case p.view.OnlineReplicas(&p.chain) == 0 && f.offlineAt.Load() != uint64(p.view.Epoch):
+		ctx, cancel := context.WithTimeout(ctx, route.MaxBackoff) // the caller's retries must not wait for an election
+		defer cancel()
+		if _, err := f.refreshLayout(ctx); err == nil {
+			f.offlineAt.Store(uint64(p.view.Epoch))
+		}
+	}
+}
+
+// callHead calls fn with the head of a chunk's chain, retrying until it succeeds, fails permanently
+// or times out.
+func (f *File) callHead(
+	ctx context.Context, index uint64, timeout time.Duration, fn func(context.Context, string, wire.ChunkAddr) error,
+) error {
+	for r := route.NewRetry(timeout); ; {
+		p, err := f.locate(index)
+		node, at := "", wire.ChunkAddr{}
+		if err == nil {
+			node, at = p.replica(0)
+			attemptCtx, cancel := route.WithAttemptTimeout(r.NextAttempt(ctx))
+			err = fn(attemptCtx, node, at)
+			cancel()
+		}
+		if err == nil {
+			return nil
+		}
+		f.suspectLayout(ctx, &p, err)
+		if err := f.c.cluster.HandleChunkError(ctx, &r, p.view.Epoch, node, err); err != nil {
+			return err
+		}
+	}
+}
+
+// startOf returns the file offset of a chunk.
+func (f *File) startOf(index uint64) int64 { return int64(index) * int64(f.layout.ChunkBytes) }
+
+// CheckRange returns EINVAL or EFBIG unless the n bytes at off can be part of a file.
+func (f *File) CheckRange(n int, off int64) error {
+	switch {
+	case f.layout.ChunkBytes == 0:
+		return syscall.EIO // not a regular file
+	case off < 0:
+		return syscall.EINVAL
+	case off > posix.FileSizeMax-int64(n):
+		return syscall.EFBIG
+	}
+	return nil
+}

@@ -1,0 +1,278 @@
+package chunkio
+
+import (
+	"context"
+	"errors"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/model/chunkmeta"
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// Guard is asked before each request of a [Mutation].
+type Guard interface {
+	IsUnderLock() bool // a file lock may protect the change
+	IsFenced() bool    // the token is known to be void, although a target may accept it
+}
+
+// Mutation changes a file's chunks under one fencing token. Its methods return [wire.ErrFenced] once that is void.
+// They may be called concurrently, and retain no data.
+type Mutation struct {
+	File    *File
+	Token   uint64
+	Guard   Guard
+	Sync    bool // ask the targets to flush each write
+	Patient bool // retry until the context ends, instead of for the cluster's timeout
+
+	Sent atomic.Bool // set once a request may have been applied
+
+	mu         sync.Mutex
+	overwrites []command.Overwrite
+}
+
+// addOverwrites notes a completed request, unless its number is 0.
+func (m *Mutation) addOverwrites(changed []command.Range, client, number uint64) {
+	if number != 0 {
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		for _, r := range changed {
+			m.overwrites = append(m.overwrites, command.Overwrite{Range: r, Client: client, Number: number})
+		}
+	}
+}
+
+// TakeOverwrites returns the completed requests since the last call that have replaced stored data.
+func (m *Mutation) TakeOverwrites() (all []command.Overwrite) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	all, m.overwrites = m.overwrites, nil
+	return all
+}
+
+// WriteAt writes p at byte offset off and returns the length of the prefix written. Its pieces travel
+// in parallel, so all but the first are out of order: if this client dies, size recovery keeps them
+// only up to the first gap. If outOfOrder is set, that also applies to the first.
+func (m *Mutation) WriteAt(ctx context.Context, p []byte, off int64, outOfOrder bool) (n int, err error) {
+	// A small write that straddles two chunks is sent in order, so that no part of it is stored after a refused one.
+	f, chunk := m.File, int(m.File.layout.ChunkBytes)
+	if first := chunk - int(off%int64(chunk)); first < len(p) && len(p) <= min(chunk, maxOrderedWrite) {
+		if n, err = m.WriteAt(ctx, p[:first], off, outOfOrder); err != nil {
+			return n, err
+		}
+		n, err = m.WriteAt(ctx, p[first:], off+int64(first), true)
+		return first + n, err
+	}
+	defer func() { f.c.WrittenBytes.Add(uint64(n)) }()
+	return f.forEachPiece(off, len(p), func(pc piece) (int, error) {
+		return 0, m.WriteChunk(ctx, Write{
+			Index: pc.index, Ranges: []command.Range{pc.inFile(f.layout.ChunkBytes)}, Body: [][]byte{p[pc.lo:pc.hi]},
+			OutOfOrder: outOfOrder || pc.lo > 0,
+		})
+	})
+}
+
+// WriteAtEOF writes p at eof, the file's size. The first piece is sent after all others, so that size
+// recovery finds either all of p or a gap before its first stored byte.
+func (m *Mutation) WriteAtEOF(ctx context.Context, p []byte, eof int64) error {
+	var first piece
+	for first = range splitRange(m.File.layout.ChunkBytes, eof, len(p)) {
+		break
+	}
+	if first.hi < len(p) {
+		if _, err := m.WriteAt(ctx, p[first.hi:], eof+int64(first.hi), true); err != nil {
+			return err
+		}
+	}
+	_, err := m.WriteAt(ctx, p[:first.hi], eof, false)
+	return err
+}
+
+// AppendAtHead lets the head of the chunk that holds offset eof store p there or at the chunk's end, whichever is
+// greater, and returns that file offset. It returns [wire.ErrChunkFull] if p does not fit.
+func (m *Mutation) AppendAtHead(ctx context.Context, p []byte, eof int64) (int64, error) {
+	w := Write{Index: uint64(eof / int64(m.File.layout.ChunkBytes)), Body: [][]byte{p}, appends: true}
+	w.Ranges = []command.Range{{Off: eof, End: eof + int64(len(p))}}
+	if err := m.WriteChunk(ctx, w); err != nil {
+		return 0, err
+	}
+	m.File.c.WrittenBytes.Add(uint64(len(p)))
+	return w.Ranges[0].Off, nil
+}
+
+// Write is one write request.
+type Write struct {
+	Index      uint64          // of the chunk
+	Ranges     []command.Range // file offsets, ascending
+	Body       [][]byte
+	OutOfOrder bool // if this client dies, size recovery keeps it only if no gap precedes it
+	Sync       bool // like Mutation.Sync
+	appends    bool // the head chooses the offset, which replaces the only range
+}
+
+// WriteChunk sends w to the chain head, which responds once all replicas have it. It does not count WrittenBytes.
+func (m *Mutation) WriteChunk(ctx context.Context, w Write) error {
+	f, start := m.File, m.File.startOf(w.Index)
+	off, synced, used := w.Ranges[0].Off-start, false, f.layout
+	var extents []chunkmeta.Extent
+	if len(w.Ranges) > 1 {
+		for _, r := range w.Ranges {
+			extents = append(extents, chunkmeta.Extent{Off: r.Off - start, Len: r.End - r.Off})
+		}
+	}
+	err := m.apply(ctx, f, w.Index, w.Ranges, func(ctx context.Context, c chunkCall) (*wire.MutationReply, error) {
+		r, _, err := rpc.CallBulk(ctx, f.c.cluster.RPC, c.addr, wire.WriteChunk, &wire.WriteChunkRequest{
+			ChunkAddr: c.at, RequestID: c.id, Token: m.Token, UnderLock: m.Guard.IsUnderLock(), Sync: m.Sync || w.Sync,
+			Off: off, Extents: extents, OutOfOrder: w.OutOfOrder, Append: w.appends,
+			User: wire.User(f.LastWriter.Load()),
+		}, w.Body, nil)
+		if synced, used = err == nil && r.Synced, c.at.Layout; err == nil && w.appends {
+			w.Ranges[0] = command.Range{Off: start + r.Off, End: start + r.Off + int64(len(w.Body[0]))}
+		}
+		return r, err
+	})
+	if !synced {
+		f.markDirty(used, w.Index)
+	}
+	return err
+}
+
+// Punch deallocates the bytes [off, end). After an error, it can be resumed at the returned offset.
+func (m *Mutation) Punch(ctx context.Context, off, end int64) (reached int64, err error) {
+	f, reached := m.File, off
+	err = f.forEachChunk(ctx, off, end, func(index uint64, lo, hi int64) error {
+		used := f.layout
+		defer func() { f.markDirty(used, index) }()
+		reached = f.startOf(index) + lo
+		hole := []command.Range{{Off: reached, End: reached + hi - lo}}
+		return m.apply(ctx, f, index, hole, func(ctx context.Context, c chunkCall) (*wire.MutationReply, error) {
+			used = c.at.Layout
+			req := &wire.PunchChunkRequest{ChunkAddr: c.at, RequestID: c.id, Off: lo, Len: hi - lo}
+			req.Token, req.UnderLock = m.Token, m.Guard.IsUnderLock()
+			return rpc.Call(ctx, f.c.cluster.RPC, c.addr, wire.PunchChunk, req)
+		})
+	})
+	return reached, err
+}
+
+// Copy lets the nodes copy the n bytes at offset off of from to offset at, and returns the length of the prefix
+// copied. It returns [wire.ErrSourceChanged] if from has a newer generation.
+func (m *Mutation) Copy(ctx context.Context, from Source, off int64, n int, at int64) (int, error) {
+	to := m.File
+	return from.forEachPiece(off, n, func(pc piece) (int, error) {
+		for part := range splitRange(to.layout.ChunkBytes, at+int64(pc.lo), pc.hi-pc.lo) {
+			dest := placed{layout: to.layout}
+			send := func(ctx context.Context, c chunkCall) (r *wire.MutationReply, err error) {
+				if dest, err = to.locate(part.index); err != nil {
+					return nil, err
+				}
+				_, head := dest.replica(0)
+				r, err = rpc.Call(ctx, to.c.cluster.RPC, c.addr, wire.CopyChunk, &wire.CopyChunkRequest{
+					ChunkAddr: c.at, Generation: from.Generation, Off: pc.off + int64(part.lo), Len: part.hi - part.lo,
+					To: head, ToOff: part.off, RequestID: c.id, Token: m.Token, UnderLock: m.Guard.IsUnderLock(),
+				})
+				if err != nil {
+					to.suspectLayout(ctx, &dest, err)
+				}
+				return r, err
+			}
+			err := m.apply(ctx, from.File, pc.index, []command.Range{part.inFile(to.layout.ChunkBytes)}, send)
+			if to.markDirty(dest.layout, part.index); err != nil {
+				return part.lo, err
+			}
+		}
+		return pc.hi - pc.lo, nil
+	})
+}
+
+// chunkCall addresses one attempt of a mutation.
+type chunkCall struct {
+	addr string
+	at   wire.ChunkAddr
+	id   chunkmeta.RequestID
+}
+
+// errOutcomeUnknown is returned when a retry arrives too late for the target to determine whether
+// an earlier attempt was applied.
+var errOutcomeUnknown = route.Unavailable(errors.New("outcome unknown: the write may have been applied"))
+
+// apply performs a chunk mutation at most once. fn sends the request to the chain head, and
+// its retries carry the same request ID. changed are the ranges of m's file that the request modifies.
+func (m *Mutation) apply(
+	ctx context.Context, f *File, index uint64, changed []command.Range,
+	fn func(context.Context, chunkCall) (*wire.MutationReply, error),
+) error {
+	c := f.c
+	id := c.requestIDs.acquire(0)
+	defer func() { c.requestIDs.release(id) }()
+	sent := false // an earlier attempt may have been applied
+	timeout := c.cluster.Timeout
+	if m.Patient {
+		timeout = route.Forever
+	}
+	err := f.callHead(ctx, index, timeout, func(ctx context.Context, node string, at wire.ChunkAddr) error {
+		for {
+			if m.Guard.IsFenced() {
+				return wire.ErrFenced
+			}
+			r, err := fn(ctx, chunkCall{node, at, id})
+			if err != nil {
+				sent = sent || route.Classify(err) != route.Redirect && !errors.Is(err, rpc.ErrUnavailable)
+				return err
+			}
+			if r.SeqFloor == 0 {
+				m.addOverwrites(changed, id.Client, r.Overwrite)
+				return nil
+			}
+			if sent {
+				return errOutcomeUnknown
+			}
+			c.requestIDs.release(id)
+			id = c.requestIDs.acquire(r.SeqFloor)
+		}
+	})
+	if sent || err == nil {
+		m.Sent.Store(true)
+	}
+	return err
+}
+
+// requestIDs allocates the IDs with which targets deduplicate retried chunk mutations.
+type requestIDs struct {
+	client uint64 // random and nonzero
+
+	mu       sync.Mutex
+	last     uint64   // last sequence number; follows the clock, in nanoseconds
+	skew     uint64   // nanoseconds added to the local clock to keep up with other clients' IDs
+	inFlight []uint64 // sequence numbers in flight, ascending
+}
+
+func newRequestIDs() *requestIDs { return &requestIDs{client: rand.Uint64() | 1} }
+
+// acquire returns a request ID with a sequence number above floor. The caller must release it when
+// the request completes or is abandoned.
+func (t *requestIDs) acquire(floor uint64) chunkmeta.RequestID {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	now := uint64(time.Now().UnixNano())
+	if floor > now+t.skew {
+		t.skew = floor - now
+	}
+	t.last = max(t.last+1, now+t.skew+1)
+	t.inFlight = append(t.inFlight, t.last)
+	return chunkmeta.RequestID{Client: t.client, Number: t.last, OldestPending: t.inFlight[0]}
+}
+
+func (t *requestIDs) release(used chunkmeta.RequestID) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if i, ok := slices.BinarySearch(t.inFlight, used.Number); ok {
+		t.inFlight = slices.Delete(t.inFlight, i, i+1)
+	}
+}
