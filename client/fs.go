@@ -11,6 +11,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/account"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -56,7 +57,7 @@ func (f *FS) WithContext(ctx context.Context) *FS {
 
 // chargeTo returns a context that accounts requests to the top-level directory of path.
 func (f *FS) chargeTo(path string) context.Context {
-	return volume.WithAccount(f.ctx, f.cred.UID, volume.TopDir(path+"/"))
+	return account.WithUser(f.ctx, f.cred.UID, account.TopDir(path+"/"))
 }
 
 // parsePath is like atRoot but, like package os, rejects empty paths and NUL bytes.

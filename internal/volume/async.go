@@ -12,6 +12,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/account"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -62,7 +63,7 @@ func (v *Volume) CreateAsync(
 type asyncResult struct {
 	metacache.Outcome
 	s           *session
-	account     *account
+	account     *account.Account
 	pending     pendingOp
 	writer      *writer // of a new regular file
 	writerClock uint64  // writerTable.clock before the attributes were read
@@ -70,11 +71,11 @@ type asyncResult struct {
 
 func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.Command) (r asyncResult, ok bool) {
 	s := v.findCachingSession()
-	acct := v.accountFor(ctx, cred, command.Paths(cmd)[0])
-	if s == nil || acct.limits.Load() != nil || acct.userOverQuota.Load() || v.MayHaveLostLocks() {
+	acct := v.Usage.Find(ctx, cred, command.Paths(cmd)[0])
+	if s == nil || acct.IsLimited() || acct.UserOverQuota.Load() || v.MayHaveLostLocks() {
 		return r, false // it may have to be delayed or refused
 	}
-	accounted := operation{acct, time.Now()}
+	accounted := acct.BeginUnlimited()
 	if !s.policy.admit(cmd.Kind(), v.Cluster.View().Layouts.SeveralHosts) {
 		return r, false
 	}
@@ -83,7 +84,7 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 	for tried := map[command.At]bool{}; ; {
 		if r = s.queueOp(ctx, op); r.Touched != nil {
 			r.s, r.account = s, acct
-			accounted.end(0, 0, nil)
+			accounted.End(0, 0, nil)
 			if c, ok := cmd.(*command.Unlink); ok && c.Dir {
 				s.acquireAhead(c.At.Dir)
 			}

@@ -36,7 +36,7 @@ func (v *Volume) CachedEntry(at command.At) (Entry, bool) {
 // FetchEntry is like [Volume.Lookup] for an inode or a single name, and caches the result. After several
 // lookups in one directory it lists that, in order to save the rest.
 func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Entry, err error) {
-	b, err := v.beginOp(ctx, v.accountFor(ctx, &req.Cred, req.At), 0)
+	b, err := v.Usage.Find(ctx, &req.Cred, req.At).Begin(ctx, 0)
 	if err != nil {
 		return Entry{}, err
 	}
@@ -46,7 +46,7 @@ func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Ent
 		req.Session, req.Grant = s.id, true
 	}
 	r, ttl, err := v.lookup(ctx, req)
-	if b.end(0, 0, err); err != nil {
+	if b.End(0, 0, err); err != nil {
 		return Entry{}, err
 	}
 	if dir := r.Attr.Parent; s != nil && (ttl.Attr > 0 || r.Attr.Ino == 0) {

@@ -35,7 +35,7 @@ func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copi
 	if err != nil {
 		return 0, err
 	}
-	defer func() { b.end(int(copied), int(copied), err) }()
+	defer func() { b.End(int(copied), int(copied), err) }()
 	a, err := h.statFlushed(ctx)
 	if n = min(n, a.Size-off, maxCopyBytes); err != nil || n <= 0 {
 		return 0, err

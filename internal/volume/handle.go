@@ -14,6 +14,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/stats/zones"
+	"github.com/benchfs/benchfs/internal/volume/account"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -31,7 +32,7 @@ type Handle struct {
 	created bool                    // by this open
 	cred    *posix.Cred             // of the opener
 	flag    int                     // as passed to open(2)
-	account *account                // charged for the handle's calls
+	account *account.Account        // charged for the handle's calls
 
 	pending    pendingOp     // set if the file was created asynchronously
 	lastRead   atomic.Uint64 // inode.changes at the last read, plus one
@@ -46,13 +47,13 @@ type Handle struct {
 func (v *Volume) Open(
 	ctx context.Context, cred *posix.Cred, at command.At, flag int, mode, umask posix.Mode,
 ) (h *Handle, err error) {
-	b, err := v.beginOp(ctx, v.accountFor(ctx, cred, at), 0)
+	b, err := v.Usage.Find(ctx, cred, at).Begin(ctx, 0)
 	if err != nil {
 		return nil, err
 	}
-	defer func() { b.end(0, 0, err) }()
+	defer func() { b.End(0, 0, err) }()
 	err = v.withSession(ctx, func(s *session) error {
-		h = v.newHandle(cred, flag, b.account)
+		h = v.newHandle(cred, flag, b.Account)
 		if flag&(os.O_CREATE|os.O_TRUNC) != 0 {
 			if err := s.checkLocks(ctx, nil); err != nil {
 				return err
@@ -76,7 +77,7 @@ func (v *Volume) Open(
 	return h, nil
 }
 
-func (v *Volume) newHandle(cred *posix.Cred, flag int, a *account) *Handle {
+func (v *Volume) newHandle(cred *posix.Cred, flag int, a *account.Account) *Handle {
 	return &Handle{v: v, cred: cred, flag: flag, account: a}
 }
 
@@ -218,11 +219,11 @@ func (h *Handle) HasCreated() bool { return h.created }
 
 // Stat returns the file's current attributes.
 func (h *Handle) Stat(ctx context.Context) (_ posix.Attr, err error) {
-	b, err := h.v.beginOp(ctx, h.account, 0)
+	b, err := h.account.Begin(ctx, 0)
 	if err != nil {
 		return posix.Attr{}, err
 	}
-	defer func() { b.end(0, 0, err) }()
+	defer func() { b.End(0, 0, err) }()
 	return h.getAttr(ctx, wire.AttrOptions{Exact: true})
 }
 
@@ -302,11 +303,11 @@ func (h *Handle) ReadAt(ctx context.Context, p []byte, off int64) (n int, err er
 		return 0, syscall.EINVAL
 	}
 	h.touchAtime()
-	b, err := h.v.beginOp(ctx, h.account, len(p))
+	b, err := h.account.Begin(ctx, len(p))
 	if err != nil {
 		return 0, err
 	}
-	defer func() { b.end(n, 0, err) }()
+	defer func() { b.End(n, 0, err) }()
 	if off == 0 {
 		n = h.readSmallFile(ctx, p)
 	}
@@ -338,7 +339,7 @@ func (h *Handle) ReadAll(ctx context.Context) ([]byte, error) {
 }
 
 func (h *Handle) source(generation uint64) chunkio.Source {
-	return chunkio.Source{File: h.f.File, Generation: generation, User: h.account.id}
+	return chunkio.Source{File: h.f.File, Generation: generation, User: h.account.ID}
 }
 
 // readWithinSize reads up to the cached file size, refreshing it first if off is at or past it, and
@@ -402,24 +403,24 @@ func (h *Handle) writeInOrder(
 	if err != nil {
 		return 0, err
 	}
-	defer func() { b.end(0, n, err) }()
+	defer func() { b.End(0, n, err) }()
 	return h.write(ctx, flag, p, off, order) // does not wait for a pending create
 }
 
 // beginWrite applies rate limits to a write of n bytes at off. It returns EDQUOT if a quota is
 // exceeded.
-func (h *Handle) beginWrite(ctx context.Context, off int64, n int) (operation, error) {
+func (h *Handle) beginWrite(ctx context.Context, off int64, n int) (account.Op, error) {
 	if h.isOverQuota(off + int64(n)) {
 		h.account.Record(zones.Request{Class: zones.Denied})
-		return operation{}, syscall.EDQUOT
+		return account.Op{}, syscall.EDQUOT
 	}
 	if err := h.checkHole(ctx, off); err != nil {
-		return operation{}, err
+		return account.Op{}, err
 	}
-	if user := uint32(h.account.id); h.f.LastWriter.Load() != user { // keeps the cache line shared
+	if user := uint32(h.account.ID); h.f.LastWriter.Load() != user { // keeps the cache line shared
 		h.f.LastWriter.Store(user)
 	}
-	return h.v.beginOp(ctx, h.account, n)
+	return h.account.Begin(ctx, n)
 }
 
 func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64, order *writeOrder) (n int, err error) {
@@ -516,7 +517,7 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte, whole bool) (of
 	if err != nil {
 		return 0, 0, err
 	}
-	defer func() { b.end(0, n, err) }()
+	defer func() { b.End(0, n, err) }()
 	buffer, err := h.prepareBuffering(ctx, flag, func(m *mutation) bool {
 		if h.bufferWrite(ctx, m, p, m.eof, true) {
 			off, n = m.eof, len(p)
@@ -555,11 +556,11 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte, whole bool) (of
 
 // SetAttr changes the file's attributes. It overwrites c.At. Use Truncate to change the size.
 func (h *Handle) SetAttr(ctx context.Context, c *command.SetAttr) (_ posix.Attr, err error) {
-	b, err := h.v.beginOp(ctx, h.account, 0)
+	b, err := h.account.Begin(ctx, 0)
 	if err != nil {
 		return posix.Attr{}, err
 	}
-	defer func() { b.end(0, 0, err) }()
+	defer func() { b.End(0, 0, err) }()
 	return h.setAttr(ctx, c)
 }
 

@@ -172,9 +172,9 @@ func (s *session) describe(handles map[uint64]*Handle) (*State, error) {
 
 func (h *Handle) describe(id uint64) handleState {
 	b := h.binding.Load()
-	st := handleState{id: id, attr: h.attr, cred: *h.cred, flag: h.flag, top: h.account.top[1:]}
+	st := handleState{id: id, attr: h.attr, cred: *h.cred, flag: h.flag, top: h.account.Top}
 	st.writer, st.borrowed = b.w != nil, b.borrowed
-	st.uid, _ = h.account.id.UID()
+	st.uid, _ = h.account.ID.UID()
 	if f := h.f; f != nil {
 		if w := b.w; w != nil { // an older response may have lowered the size, which bounds the unsynced writes
 			w.mu.Lock()
@@ -283,7 +283,7 @@ func (v *Volume) Restore(st *State) (handles map[uint64]*Handle, start func(), e
 }
 
 func (s *session) restoreHandle(st *handleState) *Handle {
-	acct := s.v.usage.getAccount(accountKey{uid: st.uid, top: st.top})
+	acct := s.v.Usage.Get(st.uid, st.top)
 	h := &Handle{v: s.v, attr: st.attr, cred: new(st.cred), flag: st.flag, account: acct}
 	b := &binding{s: s, borrowed: st.borrowed}
 	if h.binding.Store(b); st.writer {

@@ -35,7 +35,7 @@ type leases struct {
 // invalidate returns or the lease expires. Unless exact is set, the times and size of a directory can lag by a second
 // while others are changing it.
 func (v *Volume) EnableLeases(invalidate func(ino posix.Ino, name string), exact bool) {
-	v.usage.mount.Store(true)
+	v.Usage.Mount.Store(true)
 	v.leases.invalidate.Store(&invalidate)
 	v.tasks.Go(func() {
 		for v.tasks.Ctx.Err() == nil {

@@ -20,13 +20,13 @@ import (
 // the caller must call [Handle.PrepareWrite] before each modification.
 func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino, flag int) *Handle {
 	s := v.findCachingSession()
-	h := v.newHandle(cred, flag, v.accountFor(ctx, cred, command.At{Dir: ino}))
+	h := v.newHandle(cred, flag, v.Usage.Find(ctx, cred, command.At{Dir: ino}))
 	// The leader must know of a restricted client's open file before that can be unlinked.
-	if s == nil || v.identity.IsRestricted() || flag&os.O_TRUNC != 0 || h.account.limits.Load() != nil {
+	if s == nil || v.identity.IsRestricted() || flag&os.O_TRUNC != 0 || h.account.IsLimited() {
 		return nil
 	}
 	s.revalidate(ctx)
-	accounted, start := operation{h.account, time.Now()}, s.writers.clock.Load()
+	accounted, start := h.account.BeginUnlimited(), s.writers.clock.Load()
 	b := &binding{s: s}
 	if w, _ := s.writers.find(ino, 0); h.writable() && w != nil && w.retain() {
 		b.w, b.borrowed = w, true
@@ -60,7 +60,7 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 	if b.w != nil {
 		s.lingering.recordOpen(b.w)
 	}
-	accounted.end(0, 0, nil)
+	accounted.End(0, 0, nil)
 	return h
 }
 

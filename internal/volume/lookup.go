@@ -17,11 +17,11 @@ import (
 // Lookup resolves req.At and returns the inode's attributes. Use Open to keep an inode alive after
 // it is unlinked.
 func (v *Volume) Lookup(ctx context.Context, req *wire.LookupRequest) (r *wire.LookupReply, err error) {
-	b, err := v.beginOp(ctx, v.accountFor(ctx, &req.Cred, req.At), 0)
+	b, err := v.Usage.Find(ctx, &req.Cred, req.At).Begin(ctx, 0)
 	if err != nil {
 		return nil, err
 	}
-	defer func() { b.end(0, 0, err) }()
+	defer func() { b.End(0, 0, err) }()
 	if v.cfg.Cached && !req.Open {
 		cachedReq := *req
 		cachedReq.Cached = true
@@ -120,11 +120,11 @@ func (s *session) prepareQuery(ctx context.Context, ino posix.Ino) (metacache.Ti
 
 // ReadDir returns one page of directory entries from the leader.
 func (v *Volume) ReadDir(ctx context.Context, req *wire.ReadDirRequest) (r *wire.ReadDirReply, err error) {
-	b, err := v.beginOp(ctx, v.accountFor(ctx, &req.Cred, command.At{Dir: req.Dir}), 0)
+	b, err := v.Usage.Find(ctx, &req.Cred, command.At{Dir: req.Dir}).Begin(ctx, 0)
 	if err != nil {
 		return nil, err
 	}
-	defer func() { b.end(0, 0, err) }()
+	defer func() { b.End(0, 0, err) }()
 	r, err = route.CallLeader(ctx, v.Cluster, wire.ReadDir, req)
 	if err != nil {
 		return nil, err
@@ -140,11 +140,11 @@ func (v *Volume) ReadDir(ctx context.Context, req *wire.ReadDirRequest) (r *wire
 // Xattr returns the value of an extended attribute, or all attribute names if req.Name is empty. The
 // result is read-only.
 func (v *Volume) Xattr(ctx context.Context, req *wire.XattrRequest) (r *wire.XattrReply, err error) {
-	b, err := v.beginOp(ctx, v.accountFor(ctx, &req.Cred, req.At), 0)
+	b, err := v.Usage.Find(ctx, &req.Cred, req.At).Begin(ctx, 0)
 	if err != nil {
 		return nil, err
 	}
-	defer func() { b.end(0, 0, err) }()
+	defer func() { b.End(0, 0, err) }()
 	s := v.session.current.Load()
 	if s == nil {
 		return route.CallLeader(ctx, v.Cluster, wire.Xattr, req)

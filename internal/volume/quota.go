@@ -28,14 +28,7 @@ func (s *session) listQuotaSubjects() (subjects wire.QuotaSubjects, writers []*w
 			subjects.Files, writers = append(subjects.Files, w.ino), append(writers, w)
 		}
 	}
-	u := s.v.usage
-	u.mu.RLock()
-	defer u.mu.RUnlock()
-	for key := range u.accounts {
-		subjects.Users = append(subjects.Users, key.uid)
-	}
-	slices.Sort(subjects.Users)
-	subjects.Users = slices.Compact(subjects.Users)
+	subjects.Users = s.v.Usage.ListUsers()
 	return subjects, writers
 }
 
@@ -47,12 +40,7 @@ func (s *session) updateQuotas(q *wire.QuotaState, writers []*writer) (again boo
 		_, full := slices.BinarySearch(q.Full.Files, w.ino)
 		w.overQuota.Store(full)
 	}
-	u := s.v.usage
-	u.mu.RLock()
-	for key, p := range u.accounts {
-		p.userOverQuota.Store(slices.Contains(q.Full.Users, key.uid))
-	}
-	u.mu.RUnlock()
+	s.v.Usage.SetFullUsers(q.Full.Users)
 	if q.Limited {
 		s.queueUnreported()
 	}
@@ -69,7 +57,7 @@ func (w *writer) setOverQuota(full bool) {
 // isOverQuota reports whether a quota forbids a write that ends at the given offset.
 func (h *Handle) isOverQuota(end int64) bool {
 	w := h.binding.Load().w
-	return w != nil && w.overQuota.Load() && end > h.f.size.bytes() || h.account.overQuota()
+	return w != nil && w.overQuota.Load() && end > h.f.size.bytes() || h.account.IsOverQuota()
 }
 
 // maxUncheckedHole is how far past the end of its file a write may begin without asking the leader. Two

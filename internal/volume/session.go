@@ -131,11 +131,11 @@ func (v *Volume) withSession(ctx context.Context, fn func(*session) error) error
 // once. POSIX errors are returned as syscall.Errno. After a context error or ErrUnavailable, the
 // outcome is unknown.
 func (v *Volume) Mutate(ctx context.Context, cred *posix.Cred, cmd command.Command) (res command.Result, err error) {
-	b, err := v.beginOp(ctx, v.accountFor(ctx, cred, command.Paths(cmd)[0]), 0)
+	b, err := v.Usage.Find(ctx, cred, command.Paths(cmd)[0]).Begin(ctx, 0)
 	if err != nil {
 		return res, err
 	}
-	defer func() { b.end(0, 0, err) }()
+	defer func() { b.End(0, 0, err) }()
 	if err := v.buffers.flushForSetMtime(ctx, cmd); err != nil {
 		return res, err
 	}
@@ -417,7 +417,7 @@ func (s *session) keepAliveLoop() {
 
 // hasNews reports whether the leader lacks anything that a renewal would tell it.
 func (s *session) hasNews() bool {
-	return s.readOpens.pending() || s.v.usage.pending() || s.inbox.term.Load() > s.term.Load()
+	return s.readOpens.pending() || s.v.Usage.HasNews() || s.inbox.term.Load() > s.term.Load()
 }
 
 // checkAlive sends a no-op command to check that the session still exists, because ESTALE can refer
@@ -467,8 +467,8 @@ func (s *session) renewLocked(ctx context.Context) (ttl time.Duration, err error
 	for {
 		start := time.Since(s.opened)
 		opened, closed, seq := s.readOpens.beginRenewal()
-		usage, rollback := s.v.usage.take()
-		caches, rollbackCaches := s.v.caches.take()
+		usage, rollback := s.v.Usage.Take()
+		caches, rollbackCaches := s.v.Usage.Caches.Take()
 		req := &wire.KeepAliveRequest{
 			Session: s.id, Term: s.term.Load(), Opened: opened, Closed: closed, OpenSeq: seq, Usage: usage, Caches: caches,
 			Lease: s.wantsLease(), After: s.inbox.applied.Load(),
@@ -493,7 +493,7 @@ func (s *session) renewLocked(ctx context.Context) (ttl time.Duration, err error
 		if req.Lease {
 			s.renewCache(s.opened.Add(start), r)
 		}
-		s.v.usage.updateLimits(r.Limits, usage)
+		s.v.Usage.UpdateLimits(r.Limits, usage)
 		again := s.updateQuotas(&r.Quotas, writers)
 		if err := s.v.Cluster.CatchUp(s.v.tasks.Ctx, r.Epoch); err != nil {
 			s.v.Cluster.Log.Debug("cluster map refresh failed; keeping cached map", zap.Error(err))

@@ -39,7 +39,7 @@ type smallFile struct {
 // likely to follow. It returns 0 if the caller must read from the targets.
 func (h *Handle) readSmallFile(ctx context.Context, p []byte) int {
 	s := h.v.findCachingSession()
-	if s == nil || h.writable() || h.flag&syscall.O_DIRECT != 0 || h.account.limits.Load() != nil {
+	if s == nil || h.writable() || h.flag&syscall.O_DIRECT != 0 || h.account.IsLimited() {
 		return 0
 	}
 	f := s.small.advance(s, h.attr.Ino, s.cache.RecordRead(h.attr.Ino, smallFileWindow))

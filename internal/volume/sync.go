@@ -35,12 +35,12 @@ func (v *Volume) Sync(ctx context.Context) error {
 // Sync makes this client's writes to the file durable and reports its size to the metadata leader.
 // It returns an error once per handle if buffered or unsynced data may have been lost.
 func (h *Handle) Sync(ctx context.Context) (err error) {
-	b, err := h.v.beginOp(ctx, h.account, 0)
+	b, err := h.account.Begin(ctx, 0)
 	if err != nil {
 		return err
 	}
-	defer func() { b.end(0, 0, err) }()
-	return h.sync(chunkio.WithSyncCaller(ctx, h.account.id, h.attr.Ino))
+	defer func() { b.End(0, 0, err) }()
+	return h.sync(chunkio.WithSyncCaller(ctx, h.account.ID, h.attr.Ino))
 }
 
 func (h *Handle) sync(ctx context.Context) error {

@@ -32,7 +32,7 @@ func (h *Handle) update(ctx context.Context, off int64, n int, opts updateOption
 		return err
 	}
 	written := 0
-	defer func() { b.end(0, written, err) }()
+	defer func() { b.End(0, written, err) }()
 	buf := bufpool.Get(n)
 	defer buf.Release()
 	need := command.AcquireWrite{End: off + int64(n)}

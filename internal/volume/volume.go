@@ -12,6 +12,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/stats/zones"
+	"github.com/benchfs/benchfs/internal/volume/account"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/wait"
@@ -24,6 +25,7 @@ import (
 // EIO. It is safe for concurrent use.
 type Volume struct {
 	Cluster *route.Cluster // for requests that concern no file
+	Usage   *account.Tracker
 	Data    *chunkio.Client
 
 	cfg         Config
@@ -36,9 +38,7 @@ type Volume struct {
 	buffers     bufferTable
 	seenLosses  atomic.Uint64 // data loss events already reported by Sync
 	asyncErrors sync.Map      // inode to the error of a lost operation, until fsync has reported it
-	usage       *usageTracker
-	caches      cacheRegistry
-	strictAtime atomic.Bool // every read updates the access time
+	strictAtime atomic.Bool   // every read updates the access time
 
 	readaheadStats *zones.CacheCounters
 	prefetchBytes  atomic.Int64 // bytes held in prefetch buffers
@@ -63,22 +63,26 @@ func Dial(ctx context.Context, cfg Config) (*Volume, error) {
 	if err != nil {
 		return nil, err
 	}
+	var confinedTo string
+	if identity != nil {
+		confinedTo = identity.Dir
+	}
 	v := &Volume{
 		cfg:      cfg,
 		identity: identity,
 		tasks:    wait.NewGroup(),
 		session:  sessionSlot{open: make(chan struct{}, 1)},
-		usage:    newUsageTracker(cfg.Job),
+		Usage:    account.NewTracker(cfg.Job, confinedTo, cfg.Timeout),
 	}
 	v.Cluster = route.New(v.tasks.Ctx, servers, cfg.Timeout, rpc.ClientConfig{
-		Transport: network, Log: cfg.Log, Registerer: cfg.Registerer, Tracer: cfg.Tracer, Job: v.usage.job,
+		Transport: network, Log: cfg.Log, Registerer: cfg.Registerer, Tracer: cfg.Tracer, Job: v.Usage.Job,
 	})
 	v.Data = chunkio.NewClient(v.Cluster, chunkio.Config{
-		Restricted: identity.IsRestricted(), Registerer: cfg.Registerer, RegisterCache: v.RegisterCache,
+		Restricted: identity.IsRestricted(), Registerer: cfg.Registerer, RegisterCache: v.Usage.Caches.Register,
 		Stat: v.getSize, Flush: v.buffers.flushRange, RenewMap: v.RenewMap,
 	})
 	v.inodes.data = v.Data
-	v.readaheadStats = v.RegisterCache("client data", func() (capacity, used int64) {
+	v.readaheadStats = v.Usage.Caches.Register("client data", func() (capacity, used int64) {
 		return v.inodes.count() * readaheadWindow * readaheadBytes, v.prefetchBytes.Load()
 	})
 	if err := v.Cluster.Connect(ctx, retries); err != nil {

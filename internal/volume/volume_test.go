@@ -13,6 +13,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/internal/volume/account"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/internal/volume/route"
@@ -74,7 +75,7 @@ func TestLookupWithoutCurrentMap(t *testing.T) {
 func newTestVolume(t *testing.T) *Volume {
 	v := &Volume{tasks: wait.NewGroup()}
 	v.Cluster = route.New(v.tasks.Ctx, nil, time.Minute, rpc.ClientConfig{Log: zap.NewNop()})
-	v.Data = chunkio.NewClient(v.Cluster, chunkio.Config{RegisterCache: v.RegisterCache})
+	v.Data = chunkio.NewClient(v.Cluster, chunkio.Config{RegisterCache: new(account.Caches).Register})
 	v.inodes.data = v.Data
 	t.Cleanup(func() { v.tasks.Stop() })
 	return v

@@ -13,6 +13,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/account"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -40,7 +41,7 @@ func (s *callers) accountedContext(
 		uid = anonymousID
 	}
 	ctx, done := s.context(cancel, h, grace)
-	return volume.WithAccount(ctx, uid, s.inodes.find(h.NodeId).getTopDir()), done
+	return account.WithUser(ctx, uid, s.inodes.find(h.NodeId).getTopDir()), done
 }
 
 // isSquashed reports whether the request's credentials are mapped to anonymousID.

@@ -104,9 +104,9 @@ func New(cfg Config) *FS {
 		inodes: inodes, callers: &callers{inodes: inodes},
 		handles: &handleTable{files: map[uint64]*openFile{}, dirs: map[uint64]*dirStream{}},
 	}
-	f.metaStats = cfg.Volume.RegisterCache("mount metadata", f.dentries.Size)
+	f.metaStats = cfg.Volume.Usage.Caches.Register("mount metadata", f.dentries.Size)
 	unknown := func() (limit, used int64) { return zones.UnknownSize, zones.UnknownSize }
-	f.dataStats = cfg.Volume.RegisterCache("mount data", unknown)
+	f.dataStats = cfg.Volume.Usage.Caches.Register("mount data", unknown)
 	return f
 }
 

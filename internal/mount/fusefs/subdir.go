@@ -9,7 +9,7 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 
 	"github.com/benchfs/benchfs/internal/model/posix"
-	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/account"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -25,7 +25,7 @@ func (f *FS) findRoot(ctx context.Context) error {
 	}
 	f.root = r.Attr.Ino
 	if root := f.inodes.reference(f.root, fuse.FUSE_ROOT_ID); f.root != posix.RootIno {
-		root.setTopDir(volume.TopDir(name + "/"))
+		root.setTopDir(account.TopDir(name + "/"))
 	}
 	return nil
 }

@@ -1,4 +1,4 @@
-package volume
+package account
 
 import (
 	"context"
@@ -68,14 +68,14 @@ func throttle(ctx context.Context, limits []*limit, bytes int, maxWait time.Dura
 	return wait.Sleep(ctx, time.Duration(delay))
 }
 
-// overQuota reports whether the quota of the job or the client forbids all writes.
-func (p *account) overQuota() bool {
+// IsOverQuota reports whether the quota of the job or the client forbids all writes.
+func (p *Account) IsOverQuota() bool {
 	all := p.limits.Load()
 	return all != nil && slices.ContainsFunc(*all, func(l *limit) bool { return l.overQuota.Load() })
 }
 
-// updateLimits installs the limits that the leader returned for the reported zones.
-func (u *usageTracker) updateLimits(limits []wire.Limit, reported []wire.Usage) {
+// UpdateLimits installs the limits that the leader returned for the reported zones.
+func (u *Tracker) UpdateLimits(limits []wire.Limit, reported []wire.Usage) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if len(limits) == 0 && len(u.limits) == 0 {
@@ -106,7 +106,7 @@ func (u *usageTracker) updateLimits(limits []wire.Limit, reported []wire.Usage) 
 }
 
 // bindLimits stores in p the limits that apply to it. u.mu must be held.
-func (u *usageTracker) bindLimits(p *account) {
+func (u *Tracker) bindLimits(p *Account) {
 	var all []*limit
 	for _, key := range append(u.keys(p), limitKey{"client", ""}) {
 		if l := u.limits[key]; l != nil {
@@ -118,4 +118,27 @@ func (u *usageTracker) bindLimits(p *account) {
 		return
 	}
 	p.limits.Store(&all)
+}
+
+// IsLimited reports whether a request may have to be delayed or refused.
+func (p *Account) IsLimited() bool { return p.limits.Load() != nil }
+
+// ListUsers returns the users that have accounts, in ascending order.
+func (u *Tracker) ListUsers() (uids []uint32) {
+	u.mu.RLock()
+	defer u.mu.RUnlock()
+	for key := range u.accounts {
+		uids = append(uids, key.uid)
+	}
+	slices.Sort(uids)
+	return slices.Compact(uids)
+}
+
+// SetFullUsers sets UserOverQuota in the accounts of these users, and clears it in all others.
+func (u *Tracker) SetFullUsers(uids []uint32) {
+	u.mu.RLock()
+	defer u.mu.RUnlock()
+	for key, p := range u.accounts {
+		p.UserOverQuota.Store(slices.Contains(uids, key.uid))
+	}
 }

@@ -1,4 +1,4 @@
-package volume
+package account
 
 import (
 	"context"
@@ -17,18 +17,18 @@ import (
 func BenchmarkAccounting(b *testing.B) {
 	for _, perSec := range []uint64{0, 1 << 40} {
 		b.Run(fmt.Sprint("limit=", perSec), func(b *testing.B) {
-			v := &Volume{usage: newUsageTracker("job"), cfg: Config{Timeout: time.Minute}}
-			p := v.accountFor(b.Context(), &posix.Cred{UID: 4711}, command.At{Dir: posix.RootIno, Path: "a/b"})
+			u := NewTracker("job", "", time.Minute)
+			p := u.Find(b.Context(), &posix.Cred{UID: 4711}, command.At{Dir: posix.RootIno, Path: "a/b"})
 			if perSec > 0 {
-				v.usage.updateLimits([]wire.Limit{{Filter: "user", Name: p.user, Bytes: perSec}}, nil)
+				u.UpdateLimits([]wire.Limit{{Filter: "user", Name: p.user, Bytes: perSec}}, nil)
 			}
 			b.RunParallel(func(pb *testing.PB) {
 				for pb.Next() {
-					x, err := v.beginOp(context.Background(), p, 4096)
+					x, err := p.Begin(context.Background(), 4096)
 					if err != nil {
 						b.Error(err)
 					}
-					x.end(4096, 0, nil)
+					x.End(4096, 0, nil)
 				}
 			})
 		})
@@ -49,15 +49,15 @@ func TestTopDir(t *testing.T) {
 // and rejections.
 func TestThrottle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		u := newUsageTracker("")
-		p := u.getAccount(accountKey{uid: 4711})
+		u := NewTracker("", "", time.Second)
+		p := u.Get(4711, "")
 		reported := []wire.Usage{{Filter: "user", Name: p.user}}
-		u.updateLimits([]wire.Limit{{Filter: "user", Name: p.user, Requests: 5}}, reported)
+		u.UpdateLimits([]wire.Limit{{Filter: "user", Name: p.user, Requests: 5}}, reported)
 		time.Sleep(time.Minute)
 		start, waits := time.Now(), make(chan time.Duration, 10)
 		for range 10 {
 			go func() {
-				if err := throttle(t.Context(), *p.limits.Load(), 0, time.Second); err != nil {
+				if _, err := p.Begin(t.Context(), 0); err != nil {
 					waits <- -time.Second
 					return
 				}
@@ -76,7 +76,7 @@ func TestThrottle(t *testing.T) {
 				t.Fatalf("waited %v", got)
 			}
 		}
-		if u.updateLimits(nil, reported); p.limits.Load() != nil {
+		if u.UpdateLimits(nil, reported); p.limits.Load() != nil {
 			t.Error("removed limit is still enforced")
 		}
 	})

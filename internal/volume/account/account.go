@@ -1,0 +1,299 @@
+// Package account counts a client's requests per user, job and directory, and enforces the rate limits and quotas
+// that the leader returns for them. It also collects the statistics of caches. It performs no I/O.
+package account
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"os"
+	"os/user"
+	"path"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/stats/zones"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// Tracker accounts requests to users, jobs and directories. This happens on the client because
+// only it knows those and the latency the application saw. Each session renewal sends the counters
+// and returns the applicable limits. It is safe for concurrent use.
+type Tracker struct {
+	Job    string      // empty if there is none; read-only
+	Mount  atomic.Bool // the client serves a FUSE mount
+	Caches Caches
+
+	dir     string
+	maxWait time.Duration
+
+	mu       sync.RWMutex
+	accounts map[accountKey]*Account
+	limits   map[limitKey]*limit
+}
+
+// accountKey identifies a user and a top-level directory, which is empty for the root.
+type accountKey struct {
+	uid uint32
+	top string
+}
+
+// Account holds the usage counters and limits of one user in one top-level directory.
+type Account struct {
+	zones.Counters
+	ID            wire.User
+	Top           string      // without a slash; empty for the root
+	UserOverQuota atomic.Bool // the leader would refuse the user's new files
+
+	user     string
+	maxWait  time.Duration
+	reported []uint64                 // counter values at the last report; guarded by Tracker.mu
+	limits   atomic.Pointer[[]*limit] // nil if unlimited
+}
+
+// NewTracker returns a tracker that delays a request for at most maxWait. An empty job is taken from the environment.
+// dir is the directory to which the client's credential confines it, if any.
+func NewTracker(job, dir string, maxWait time.Duration) *Tracker {
+	job = cmp.Or(job, os.Getenv("BENCHFS_JOB"), os.Getenv("SLURM_JOB_ID"))
+	return &Tracker{
+		Job: job, dir: dir, maxWait: maxWait, accounts: map[accountKey]*Account{}, limits: map[limitKey]*limit{},
+	}
+}
+
+// accountContextKey is the context key for an accountKey.
+type accountContextKey struct{}
+
+// WithUser returns a context whose requests are accounted to uid and the given top-level
+// directory. It is needed when the request's credentials and path do not identify them, as in calls
+// by inode number.
+func WithUser(ctx context.Context, uid uint32, directory string) context.Context {
+	return context.WithValue(ctx, accountContextKey{}, accountKey{uid, directory})
+}
+
+// TopDir returns the top-level directory that contains the root-relative path name, or "" if name
+// is directly in the root.
+func TopDir(name string) string {
+	if strings.Contains(name, "./") {
+		dir, _ := path.Split(name)
+		name = path.Clean("/"+dir) + "/"
+	}
+	top, _, below := strings.Cut(strings.TrimLeft(name, "/"), "/")
+	if !below {
+		return ""
+	}
+	return top
+}
+
+// Find returns the account to charge for a request.
+func (u *Tracker) Find(ctx context.Context, cred *posix.Cred, at command.At) *Account {
+	key, known := ctx.Value(accountContextKey{}).(accountKey)
+	if !known {
+		key.uid = cred.UID
+	}
+	if !known && at.Dir == posix.RootIno {
+		key.top = TopDir(at.Path)
+	}
+	if u.dir != "" {
+		key.top = TopDir(u.dir + "/")
+	}
+	return u.Get(key.uid, key.top)
+}
+
+// Get returns the account of a user in a top-level directory.
+func (u *Tracker) Get(uid uint32, top string) *Account {
+	key := accountKey{uid, top}
+	u.mu.RLock()
+	p := u.accounts[key]
+	u.mu.RUnlock()
+	if p != nil {
+		return p
+	}
+	name := strconv.FormatUint(uint64(key.uid), 10)
+	if known, err := user.LookupId(name); err == nil {
+		name = known.Username
+	}
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if p = u.accounts[key]; p == nil {
+		key.top = strings.Clone(key.top)
+		p = &Account{ID: wire.UserOf(uid), Top: key.top, user: name, maxWait: u.maxWait}
+		u.accounts[key] = p
+		u.bindLimits(p)
+	}
+	return p
+}
+
+// Op is an accounted request in progress.
+type Op struct {
+	*Account
+	start time.Time
+}
+
+// Begin applies the rate limits to a request of the given size and starts timing it. It returns EAGAIN if the
+// delay would be too long, or the context's error.
+func (p *Account) Begin(ctx context.Context, bytes int) (Op, error) {
+	if l := p.limits.Load(); l != nil {
+		if err := throttle(ctx, *l, bytes, p.maxWait); err != nil {
+			p.Record(zones.Request{Class: zones.Retry})
+			return Op{}, err
+		}
+	}
+	return p.BeginUnlimited(), nil
+}
+
+// BeginUnlimited is like Begin for a caller that has checked [Account.IsLimited].
+func (p *Account) BeginUnlimited() Op { return Op{p, time.Now()} }
+
+// End records the request's byte counts, outcome and latency.
+func (b Op) End(read, wrote int, err error) {
+	b.Record(zones.Request{In: int64(wrote), Out: int64(read), Class: classOf(err), Elapsed: time.Since(b.start)})
+}
+
+// classOf returns the statistics class of a request that returned err.
+func classOf(err error) zones.Class {
+	if err == nil || err == io.EOF {
+		return zones.OK
+	}
+	switch errno, isErrno := errors.AsType[syscall.Errno](err); {
+	case !route.IsDefinitive(err):
+		return zones.Timeout
+	case isErrno:
+		return zones.ClassOf(errno)
+	case errors.Is(err, route.ErrClosed):
+		return zones.ClientError
+	}
+	return zones.ServerError
+}
+
+// HasNews reports whether there is unreported usage.
+func (u *Tracker) HasNews() bool {
+	u.mu.RLock()
+	defer u.mu.RUnlock()
+	for _, p := range u.accounts {
+		if n := p.Requests(); p.reported == nil && n > 0 || p.reported != nil && n > zones.RequestsOf(p.reported) {
+			return true
+		}
+	}
+	return false
+}
+
+// Take returns the usage per zone since the last report. Call rollback if sending it fails.
+func (u *Tracker) Take() (list []wire.Usage, rollback func()) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	before := map[*Account][]uint64{}
+	sums := map[limitKey][]uint64{}
+	if u.Mount.Load() {
+		sums[limitKey{zones.Servers, zones.Fuse}] = nil // report idle mounts too
+	}
+	for _, p := range u.accounts {
+		now := p.Snapshot()
+		delta := subCounters(now, p.reported)
+		if zones.RequestsOf(delta) == 0 {
+			continue
+		}
+		before[p], p.reported = p.reported, now
+		for _, key := range u.keys(p) {
+			sums[key] = addCounters(sums[key], delta)
+		}
+	}
+	for key, sum := range sums {
+		list = append(list, wire.Usage{Filter: key.filter, Name: key.name, Counters: sum})
+	}
+	return list, func() {
+		u.mu.Lock()
+		defer u.mu.Unlock()
+		for p, reported := range before {
+			p.reported = reported
+		}
+	}
+}
+
+// keys returns the zones that p belongs to.
+func (u *Tracker) keys(p *Account) []limitKey {
+	keys := []limitKey{{"user", p.user}, {"directory", "/" + p.Top}}
+	if u.Job != "" {
+		keys = append(keys, limitKey{"job", u.Job})
+	}
+	if u.Mount.Load() {
+		keys = append(keys, limitKey{zones.Servers, zones.Fuse})
+	}
+	return keys
+}
+
+func subCounters(a, b []uint64) []uint64 {
+	d := slices.Clone(a)
+	for i := range b {
+		d[i] -= b[i]
+	}
+	return d
+}
+
+func addCounters(a, b []uint64) []uint64 {
+	if a == nil {
+		return slices.Clone(b)
+	}
+	for i := range b {
+		a[i] += b[i]
+	}
+	return a
+}
+
+// Caches lists a client's caches, whose statistics are sent with session renewals. The zero value is empty.
+type Caches struct {
+	mu  sync.Mutex
+	all []*cacheStats
+}
+
+type cacheStats struct {
+	zones.CacheCounters
+	name     string
+	size     func() (capacity, used int64)
+	reported zones.CacheStats // as of the last renewal; guarded by Caches.mu
+}
+
+// Register adds a cache to the cluster's statistics. The caller records hits and misses in the
+// returned counters. size is called periodically from another goroutine.
+func (c *Caches) Register(name string, size func() (capacity, used int64)) *zones.CacheCounters {
+	x := &cacheStats{name: name, size: size}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.all = append(c.all, x)
+	return &x.CacheCounters
+}
+
+// Take returns the counter deltas since the last report. Call rollback if sending them fails.
+func (c *Caches) Take() (list []wire.CacheUsage, rollback func()) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	before := map[*cacheStats]zones.CacheStats{}
+	for _, x := range c.all {
+		now := x.Snapshot()
+		if now == x.reported {
+			continue
+		}
+		before[x] = x.reported
+		delta := now
+		delta.Sub(&x.reported)
+		x.reported = now
+		u := wire.CacheUsage{Name: x.name, Counters: delta[:]}
+		u.Max, u.Used = x.size()
+		list = append(list, u)
+	}
+	return list, func() {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		for x, reported := range before {
+			x.reported = reported
+		}
+	}
+}
