@@ -22,7 +22,7 @@ import (
 // returns false, nothing has changed and the caller must use [Volume.Mutate]. cred need not have the
 // supplementary groups. cmd and its strings are retained.
 func (v *Volume) MutateAsync(ctx context.Context, cred *posix.Cred, cmd command.Command) (Entry, bool) {
-	if v.buffers.flushForSetMtime(ctx, cmd) != nil {
+	if flushForSetMtime(ctx, v.buffers, cmd) != nil {
 		return Entry{}, false
 	}
 	lease := v.beginLease()
@@ -54,7 +54,7 @@ func (v *Volume) CreateAsync(
 	}
 	h := v.newHandle(cred, flag, r.account)
 	h.attr, h.created, h.pending = r.Attr, true, r.pending
-	h.f = v.inodes.get(r.writer.layout, &r.Attr)
+	h.attach(r.writer.layout, &r.Attr)
 	h.binding.Store(&binding{s: r.s, w: r.writer})
 	return h, lease.newEntry(r.Inode, r.TTL).Lease
 }

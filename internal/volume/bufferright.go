@@ -127,14 +127,14 @@ func (w *writer) suspendBuffering(recalled bool) (finish func()) {
 // meanwhile. A stranded buffer cannot hold up the return of a delegation, because its request for a new
 // one queues behind the command that waits for this recall.
 func (w *writer) flushForRecall(ctx context.Context, reportOnly bool) error {
-	b := w.s.v.buffers.find(w.ino)
-	last := b.seal(false)
-	if last == nil {
+	b := w.s.v.buffers.Find(w.ino)
+	flushed := b.StartFlush()
+	if flushed == nil {
 		return nil
 	}
-	for start := time.Now(); reportOnly || !b.isStranded(); {
+	for start := time.Now(); reportOnly || !b.IsStranded(); {
 		select {
-		case <-last.done:
+		case <-flushed:
 			return nil
 		case <-ctx.Done():
 			return ctx.Err()

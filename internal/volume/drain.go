@@ -14,10 +14,8 @@ import (
 // It returns an error if that stalls for Config.Timeout, or if some were lost and no call has reported
 // it. Unlike [Volume.Sync], it neither discards a buffer nor consumes an error.
 func (v *Volume) Drain(ctx context.Context) error {
-	for b, last := range v.buffers.sealAll() {
-		if err := b.watch(ctx, last); err != nil {
-			return fmt.Errorf("buffered writes are not stored yet: %w", err)
-		}
+	if err := v.buffers.Drain(ctx); err != nil {
+		return fmt.Errorf("buffered writes are not stored yet: %w", err)
 	}
 	if err := v.DrainMetadata(ctx); err != nil {
 		return fmt.Errorf("changes are not committed yet: %w", err)
@@ -45,7 +43,7 @@ func (v *Volume) DrainMetadata(ctx context.Context) error {
 // CheckUnreportedLosses returns an error if acknowledged calls were lost and no call has said so.
 func (v *Volume) CheckUnreportedLosses() error {
 	var errs []error
-	if n := v.buffers.unreported.Load(); n > 0 {
+	if n := v.buffers.Unreported.Load(); n > 0 {
 		errs = append(errs, fmt.Errorf("%w: buffered writes were lost (failed flushes: %d)", syscall.EIO, n))
 	}
 	inodes := 0

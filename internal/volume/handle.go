@@ -12,11 +12,13 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/internal/volume/account"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/writeback"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -37,7 +39,7 @@ type Handle struct {
 	pending    pendingOp     // set if the file was created asynchronously
 	lastRead   atomic.Uint64 // inode.changes at the last read, plus one
 	seenLosses atomic.Uint64 // data loss events already reported or predating the open
-	flushErrs  flushErrorCursors
+	flushErrs  writeback.Cursor
 	closed     atomic.Bool
 }
 
@@ -70,15 +72,18 @@ func (v *Volume) Open(
 	if err != nil {
 		return nil, err
 	}
-	if h.f != nil {
-		h.seenLosses.Store(h.f.Dirty.Losses())
-		h.flushErrs.skipReported(h.f)
-	}
 	return h, nil
 }
 
 func (v *Volume) newHandle(cred *posix.Cred, flag int, a *account.Account) *Handle {
 	return &Handle{v: v, cred: cred, flag: flag, account: a}
+}
+
+// attach gives the handle of a regular file its inode. Earlier losses are not the handle's to report.
+func (h *Handle) attach(layout placement.Layout, a *posix.Attr) {
+	h.f = h.v.inodes.get(layout, a)
+	h.seenLosses.Store(h.f.Dirty.Losses())
+	h.flushErrs.Open(&h.f.flushErrs)
 }
 
 func (h *Handle) readable() bool { return h.flag&syscall.O_ACCMODE != os.O_WRONLY }
@@ -141,7 +146,7 @@ func (h *Handle) initWriter(ctx context.Context, s *session, cmd command.Command
 	}
 	h.binding.Store(b)
 	h.attr, h.created = res.Attr, res.Created
-	h.f = h.v.inodes.get(b.w.layout, &res.Attr)
+	h.attach(b.w.layout, &res.Attr)
 	if res.HasCaps {
 		h.f.hasCaps.Store(true)
 	}
@@ -176,7 +181,7 @@ func (h *Handle) openRead(ctx context.Context, s *session, at command.At) error 
 	h.attr = r.Attr
 	h.binding.Store(&binding{s: s})
 	if r.Attr.Mode.IsRegular() && h.flag&syscall.O_DIRECTORY == 0 {
-		h.f = h.v.inodes.get(r.Layout, &r.Attr)
+		h.attach(r.Layout, &r.Attr)
 		return nil
 	}
 	switch {
@@ -440,7 +445,7 @@ func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64, order
 	}
 	err = h.bufferOrModify(ctx, command.AcquireWrite{End: end}, buffer, func(m *mutation) error {
 		m.Sync = flag&syscall.O_DSYNC != 0
-		if err := h.takeWriteError(); err != nil { // of the flush that preceded this mutation
+		if err := h.flushErrs.TakeForWrite(); err != nil { // of the flush that preceded this mutation
 			return err
 		}
 		order.advance(stageBegun, end)
@@ -529,7 +534,7 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte, whole bool) (of
 	}
 	need := command.AcquireWrite{Append: int64(len(p)), Share: whole}
 	store := func(m *mutation) (err error) {
-		if err := h.takeWriteError(); err != nil {
+		if err := h.flushErrs.TakeForWrite(); err != nil {
 			return err
 		}
 		m.Sync = flag&syscall.O_DSYNC != 0

@@ -63,11 +63,9 @@ func (v *Volume) RemainingLease() time.Duration { return v.session.current.Load(
 
 // commitAll leaves the session without buffered writes, queued operations and delegations.
 func (s *session) commitAll(ctx context.Context, handles map[uint64]*Handle) error {
-	for s.v.buffers.count.Load() > 0 {
-		for b, last := range s.v.buffers.sealAll() {
-			if err := b.watch(ctx, last); err != nil {
-				return err
-			}
+	for !s.v.buffers.IsEmpty() {
+		if err := s.v.buffers.Drain(ctx); err != nil {
+			return err
 		}
 		if err := wait.Sleep(ctx, time.Millisecond); err != nil {
 			return err
@@ -107,8 +105,7 @@ func (s *session) sendPending(ctx context.Context) error {
 }
 
 func (h *Handle) hasUnreportedError() bool {
-	return h.f != nil &&
-		(h.f.flushErr.Load() != h.flushErrs.synced.Load() || h.f.Dirty.Losses() > h.seenLosses.Load())
+	return h.f != nil && (h.flushErrs.HasError() || h.f.Dirty.Losses() > h.seenLosses.Load())
 }
 
 // tryReturn gives up the delegation with the next report, unless another client could then get between
@@ -163,7 +160,7 @@ func (s *session) describe(handles map[uint64]*Handle) (*State, error) {
 	s.inos.mu.Lock()
 	st.nextIno, st.endIno, st.leakedInos = s.inos.next, s.inos.end, s.inos.leaked.Load()
 	s.inos.mu.Unlock()
-	st.lostFlushes = v.buffers.unreported.Load()
+	st.lostFlushes = v.buffers.Unreported.Load()
 	for ino := range v.asyncErrors.Range {
 		st.lostOps = append(st.lostOps, ino.(posix.Ino))
 	}
@@ -274,7 +271,7 @@ func (v *Volume) Restore(st *State) (handles map[uint64]*Handle, start func(), e
 		}
 	}
 	return handles, func() {
-		v.buffers.unreported.Store(st.lostFlushes)
+		v.buffers.Unreported.Store(st.lostFlushes)
 		for _, ino := range st.lostOps {
 			v.asyncErrors.Store(ino, errLostEarlier)
 		}
@@ -296,7 +293,7 @@ func (s *session) restoreHandle(st *handleState) *Handle {
 		return h
 	}
 	// This marks all of the file as unsynced, so the next fsync covers the predecessor's writes.
-	h.f = s.v.inodes.get(st.layout,
+	h.attach(st.layout,
 		&posix.Attr{Ino: h.Ino(), Size: st.size, Generation: st.generation, Writing: st.writing})
 	h.f.setid.Store(st.setid)
 	h.f.hasCaps.Store(st.hasCaps)

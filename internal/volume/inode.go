@@ -9,6 +9,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
+	"github.com/benchfs/benchfs/internal/volume/writeback"
 )
 
 // inodeTable holds the regular files that this client has open.
@@ -28,8 +29,7 @@ type inode struct {
 	setid   atomic.Bool   // cached: setuid or setgid is set
 	hasCaps atomic.Bool   // cached: the file has capabilities
 
-	flushErr atomic.Pointer[flushError] // the latest
-	failing  atomic.Bool                // no write has succeeded since then, so none is buffered
+	flushErrs writeback.Errors
 }
 
 // get returns the inode with a new reference, which the caller releases with put. a holds
@@ -119,7 +119,7 @@ func (i *inode) updateAttr(a *posix.Attr) {
 func (i *inode) recordWrite(m *mutation, end int64) {
 	i.size.extend(end, m.grant.Generation)
 	i.changes.Add(1)
-	i.failing.Store(false)
+	i.flushErrs.Failing.Store(false)
 }
 
 // cachedSize is a size that a file had in some generation. A file shrinks only with a new generation,

@@ -80,7 +80,7 @@ func (s *session) holdLeases(exact bool) error {
 
 // wantsLease reports whether the session caches or buffers, and so must know that it has all its revocations.
 func (s *session) wantsLease() bool {
-	return s.v.leases.holder.Load() == s || s.v.buffers.enabled.Load() && s.inbox.running.Load()
+	return s.v.leases.holder.Load() == s || s.v.buffers.Enabled.Load() && s.inbox.running.Load()
 }
 
 // isActive reports whether the session must keep the lease on its cache.

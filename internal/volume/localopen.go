@@ -53,9 +53,7 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 	h.attr = in.Attr
 	h.binding.Store(b)
 	if in.Attr.Mode.IsRegular() {
-		h.f = v.inodes.get(in.Layout, &in.Attr)
-		h.seenLosses.Store(h.f.Dirty.Losses())
-		h.flushErrs.skipReported(h.f)
+		h.attach(in.Layout, &in.Attr)
 	}
 	if b.w != nil {
 		s.lingering.recordOpen(b.w)

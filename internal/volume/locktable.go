@@ -126,7 +126,7 @@ func (t *lockTable) submitLocked(h *Handle, l command.Lock) *lockRequest {
 		releases := l.Type != command.WriteLock && len(o.held) > 0
 		t.mu.Unlock()
 		if releases { // it may protect any file; failures are reported through their handles
-			_ = h.v.buffers.flushAll(h.v.tasks.Ctx)
+			_ = h.v.buffers.FlushAll(h.v.tasks.Ctx)
 		}
 		for !t.trySend(h, o, r) {
 		}

@@ -66,9 +66,9 @@ func (h *Handle) runMutation(
 	ctx context.Context, w *writer, need command.AcquireWrite, buffer bufferFunc, fn func(*mutation) error,
 ) error {
 	for r := route.NewRetry(h.v.cfg.Timeout); ; buffer = nil {
-		pending := h.v.buffers.find(w.ino)
+		pending := h.v.buffers.Find(w.ino)
 		if buffer == nil { // not within a mutation, for which the flush may have to wait
-			if err := pending.flush(ctx); err != nil {
+			if err := pending.Flush(ctx); err != nil {
 				return err
 			}
 		}
@@ -85,7 +85,7 @@ func (h *Handle) runMutation(
 			}
 		}
 		err = fn(m)
-		h.limitOverwrites(w)
+		m.limitOverwrites()
 		if m.end(err); !IsErrno(err, wire.ErrFenced) {
 			return err
 		}

@@ -136,7 +136,7 @@ func (v *Volume) Mutate(ctx context.Context, cred *posix.Cred, cmd command.Comma
 		return res, err
 	}
 	defer func() { b.End(0, 0, err) }()
-	if err := v.buffers.flushForSetMtime(ctx, cmd); err != nil {
+	if err := flushForSetMtime(ctx, v.buffers, cmd); err != nil {
 		return res, err
 	}
 	err = v.withSession(ctx, func(s *session) error {

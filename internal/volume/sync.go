@@ -9,7 +9,7 @@ import (
 // Sync makes all of this client's writes durable, and commits queued operations and file sizes. It
 // returns EIO once for lost writes or operations.
 func (v *Volume) Sync(ctx context.Context) error {
-	if err := v.buffers.flushAll(ctx); err != nil {
+	if err := v.buffers.FlushAll(ctx); err != nil {
 		return err
 	}
 	s := v.session.current.Load()
@@ -50,7 +50,8 @@ func (h *Handle) sync(ctx context.Context) error {
 	if err := h.v.FlushOps(ctx, h.attr.Ino); err != nil || h.f == nil {
 		return err
 	}
-	if err := h.v.buffers.find(h.attr.Ino).flushForSync(ctx); err != nil {
+	_, dirty := h.f.Dirty.Since()
+	if err := h.v.buffers.Find(h.attr.Ino).FlushForSync(ctx, dirty); err != nil {
 		return err
 	}
 	w, _ := h.binding.Load().s.writers.find(h.attr.Ino, 0)
@@ -68,5 +69,5 @@ func (h *Handle) sync(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	return h.takeSyncError()
+	return h.flushErrs.TakeForSync()
 }

@@ -91,7 +91,8 @@ func (w *writer) beginSync() (finish func()) {
 
 // limitOverwrites bounds the memory for a file's unsynced overwrites. A background flush makes them
 // obsolete without involving Raft. If that falls behind, as it does on a dead node, they are reported.
-func (h *Handle) limitOverwrites(w *writer) {
+func (m *mutation) limitOverwrites() {
+	w, dirty := m.w, m.File.Dirty
 	w.mu.Lock()
 	n := len(w.unsynced.overwrites)
 	w.mu.Unlock()
@@ -101,11 +102,11 @@ func (h *Handle) limitOverwrites(w *writer) {
 	if n < command.MaxOverwrites || w.flushing.Swap(true) {
 		return
 	}
-	h.v.tasks.Go(func() {
+	w.s.v.tasks.Go(func() {
 		defer w.flushing.Store(false)
 		var seenLosses atomic.Uint64 // not the handle's, whose next fsync must still report a loss
-		seenLosses.Store(h.f.Dirty.Losses())
-		if finish := w.beginSync(); h.f.Dirty.Flush(w.s.ctx, &seenLosses) == nil {
+		seenLosses.Store(dirty.Losses())
+		if finish := w.beginSync(); dirty.Flush(w.s.ctx, &seenLosses) == nil {
 			finish()
 		}
 	})

@@ -16,6 +16,7 @@ import (
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/wait"
+	"github.com/benchfs/benchfs/internal/volume/writeback"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -35,7 +36,7 @@ type Volume struct {
 	locks       lockTable
 	leases      leases
 	inodes      inodeTable
-	buffers     bufferTable
+	buffers     *writeback.Table
 	seenLosses  atomic.Uint64 // data loss events already reported by Sync
 	asyncErrors sync.Map      // inode to the error of a lost operation, until fsync has reported it
 	strictAtime atomic.Bool   // every read updates the access time
@@ -77,9 +78,10 @@ func Dial(ctx context.Context, cfg Config) (*Volume, error) {
 	v.Cluster = route.New(v.tasks.Ctx, servers, cfg.Timeout, rpc.ClientConfig{
 		Transport: network, Log: cfg.Log, Registerer: cfg.Registerer, Tracer: cfg.Tracer, Job: v.Usage.Job,
 	})
+	v.buffers = writeback.NewTable(v.tasks, cfg.Timeout, v.Cluster.Log)
 	v.Data = chunkio.NewClient(v.Cluster, chunkio.Config{
 		Restricted: identity.IsRestricted(), Registerer: cfg.Registerer, RegisterCache: v.Usage.Caches.Register,
-		Stat: v.getSize, Flush: v.buffers.flushRange, RenewMap: v.RenewMap,
+		Stat: v.getSize, Flush: v.buffers.FlushRange, RenewMap: v.RenewMap,
 	})
 	v.inodes.data = v.Data
 	v.readaheadStats = v.Usage.Caches.Register("client data", func() (capacity, used int64) {
@@ -98,7 +100,7 @@ const closeTimeout = 5 * time.Second
 // Close flushes buffered writes, commits queued operations and reports, ends the session and
 // disconnects. It does not sync. Its error includes the losses that no call has reported.
 func (v *Volume) Close() error {
-	flushErr := v.closeBuffers()
+	flushErr := v.buffers.Close()
 	err := v.endSession()
 	if err != nil {
 		err = fmt.Errorf("end session: %w", err)

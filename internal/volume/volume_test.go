@@ -18,6 +18,7 @@ import (
 	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/wait"
+	"github.com/benchfs/benchfs/internal/volume/writeback"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/transport/loopback"
@@ -75,6 +76,7 @@ func TestLookupWithoutCurrentMap(t *testing.T) {
 func newTestVolume(t *testing.T) *Volume {
 	v := &Volume{tasks: wait.NewGroup()}
 	v.Cluster = route.New(v.tasks.Ctx, nil, time.Minute, rpc.ClientConfig{Log: zap.NewNop()})
+	v.buffers = writeback.NewTable(v.tasks, time.Minute, v.Cluster.Log)
 	v.Data = chunkio.NewClient(v.Cluster, chunkio.Config{RegisterCache: new(account.Caches).Register})
 	v.inodes.data = v.Data
 	t.Cleanup(func() { v.tasks.Stop() })

@@ -3,99 +3,25 @@ package volume
 import (
 	"context"
 	"fmt"
-	"maps"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"syscall"
-
-	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
-	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/writeback"
 )
-
-// Limits on buffered writes, in bytes of memory. See docs/decisions/0017-data-write-back.md.
-const (
-	maxBufferedBytes = 64 << 20 // per volume; further writes are not buffered
-	throttleBytes    = 56 << 20 // per volume; further writes wait for their file's buffer
-	maxFileBytes     = 32 << 20 // likewise, per file
-)
-
-// bufferTable holds the files that have buffered writes.
-type bufferTable struct {
-	enabled    atomic.Bool  // see Volume.EnableWriteBack
-	bytes      atomic.Int64 // memory of all buffers
-	count      atomic.Int32 // len(files), readable without mu
-	unreported atomic.Int64 // flush errors that no call has returned
-
-	mu    sync.Mutex
-	files map[posix.Ino]*writeBuffer
-}
 
 // EnableWriteBack lets writes return before they are stored, while no other client can tell. The
 // caller must then call [Handle.Flush] before it closes a file.
-func (v *Volume) EnableWriteBack() { v.buffers.enabled.Store(true) }
-
-// find returns the buffer of ino, or nil.
-func (t *bufferTable) find(ino posix.Ino) *writeBuffer {
-	if t.count.Load() == 0 {
-		return nil
-	}
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return t.files[ino]
-}
-
-// set installs the buffer of ino, or removes it if b is nil.
-func (t *bufferTable) set(ino posix.Ino, b *writeBuffer) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if setKey(&t.files, ino, b); b == nil {
-		delete(t.files, ino)
-	}
-	t.count.Store(int32(len(t.files)))
-}
-
-// sealAll starts to flush all buffers and returns the last batch of each.
-func (t *bufferTable) sealAll() map[*writeBuffer]*writeBatch {
-	t.mu.Lock()
-	all := slices.Collect(maps.Values(t.files))
-	t.mu.Unlock()
-	last := map[*writeBuffer]*writeBatch{}
-	for _, b := range all {
-		last[b] = b.seal(false)
-	}
-	return last
-}
-
-// flushAll is [writeBuffer.flush] for all files.
-func (t *bufferTable) flushAll(ctx context.Context) error {
-	var all errgroup.Group
-	for b, last := range t.sealAll() {
-		all.Go(func() error { return b.await(ctx, last) })
-	}
-	return all.Wait()
-}
+func (v *Volume) EnableWriteBack() { v.buffers.Enabled.Store(true) }
 
 // flushForSetMtime flushes the file whose mtime cmd sets, if any. Size recovery and a resumed buffer
 // both date a write by when it was stored, which would override that mtime.
-func (t *bufferTable) flushForSetMtime(ctx context.Context, cmd command.Command) error {
+func flushForSetMtime(ctx context.Context, t *writeback.Table, cmd command.Command) error {
 	if c, ok := cmd.(*command.SetAttr); ok && c.Mask&(command.SetMtime|command.SetMtimeNow) != 0 {
-		return t.find(c.At.Dir).flush(ctx)
-	}
-	return nil
-}
-
-// closeBuffers ends write-back, and returns once all buffers are stored or discarded.
-func (v *Volume) closeBuffers() error {
-	v.buffers.enabled.Store(false)
-	for v.buffers.count.Load() > 0 {
-		if err := v.buffers.flushAll(v.tasks.Ctx); err != nil {
-			return fmt.Errorf("flush buffered writes: %w", route.Unavailable(err))
-		}
+		return t.Find(c.At.Dir).Flush(ctx)
 	}
 	return nil
 }
@@ -106,49 +32,42 @@ type bufferFunc func(*mutation) bool
 // prepareBuffering applies back-pressure to a write. It returns buffer, or nil if the write must go to
 // the targets.
 func (h *Handle) prepareBuffering(ctx context.Context, flag int, buffer bufferFunc) (bufferFunc, error) {
-	t := &h.v.buffers
-	if !t.enabled.Load() || flag&(syscall.O_DIRECT|syscall.O_DSYNC) != 0 {
+	if !h.v.buffers.Enabled.Load() || flag&(syscall.O_DIRECT|syscall.O_DSYNC) != 0 {
 		return nil, nil
 	}
-	for {
-		b, full := t.find(h.attr.Ino), t.bytes.Load() >= throttleBytes
-		if b == nil && full {
-			t.sealAll() // but do not wait for other files, whose nodes may be down
-		}
-		oldest := b.findBlocker(full)
-		if oldest == nil {
-			return buffer, h.takeWriteError()
-		}
-		if err := b.await(ctx, oldest); err != nil {
-			return nil, err
-		}
+	if err := h.v.buffers.Throttle(ctx, h.attr.Ino); err != nil {
+		return nil, err
 	}
+	return buffer, h.flushErrs.TakeForWrite()
 }
 
 // bufferWrite adds p to the file's buffer, or returns false.
 func (h *Handle) bufferWrite(ctx context.Context, m *mutation, p []byte, off int64, appends bool) bool {
-	w, t, end := m.w, &h.v.buffers, off+int64(len(p))
-	if h.f.failing.Load() || t.bytes.Load()+int64(len(p)) > maxBufferedBytes {
+	w, t, end := m.w, h.v.buffers, off+int64(len(p))
+	if h.f.flushErrs.Failing.Load() || !t.HasRoom(len(p)) {
 		return false
 	}
 	w.requestBufferRight(ctx, off)
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if !w.mayBufferLocked(off) || w.grant.Since != m.grant.Since || h.f.failing.Load() || !t.enabled.Load() {
+	if !w.mayBufferLocked(off) || w.grant.Since != m.grant.Since || h.f.flushErrs.Failing.Load() || !t.Enabled.Load() {
 		return false
 	}
 	if appends && off != w.eofLocked() { // a stranded buffer has resumed since m began
 		return false
 	}
-	b := t.find(w.ino)
+	b := t.Find(w.ino)
 	if b == nil {
-		if b = h.v.installBufferLocked(h, w); b == nil {
+		if !h.v.inodes.retain(h.f) { // h has just been closed
 			return false
 		}
+		b = t.Open(w.ino, w.layout.ChunkBytes, &h.f.flushErrs, newSinkLocked(h, w))
 	}
-	if !b.addLocked(h, w, p, off, appends) {
+	k := b.Sink.(*sink)
+	if k.w.Load() != w || k.since != w.grant.Since || !b.Add(p, off, w.eofLocked(), appends) {
 		return false
 	}
+	k.h.Store(h)
 	w.buffered = max(w.buffered, end)
 	w.touchLocked()
 	h.f.size.extend(end, w.grant.Generation)
@@ -158,110 +77,56 @@ func (h *Handle) bufferWrite(ctx context.Context, m *mutation, p []byte, off int
 
 // overlayBufferLocked adds the writes that w has buffered to a, which includes all others.
 func (w *writer) overlayBufferLocked(a *posix.Attr) {
-	b := w.s.v.buffers.find(w.ino)
-	if b == nil {
+	b := w.s.v.buffers.Find(w.ino)
+	if b == nil || b.Sink.(*sink).w.Load() != w {
 		return
 	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if b.w != w || len(b.batches) == 0 {
+	const blocksPerSector = chunkio.SectorBytes / 512
+	allocated := slices.Clone(w.blocks.allocated)
+	size := b.Visit(func(off, end int64) {
+		a.Blocks += allocated.Add(off/chunkio.SectorBytes, chunkio.CountSectors(end)) * blocksPerSector
+	})
+	if size == 0 {
 		return
 	}
-	if a.Size = max(a.Size, b.endLocked()); w.mtime != 0 {
+	if a.Size = max(a.Size, size); w.mtime != 0 {
 		a.UpdateMtime(w.mtime)
 	}
-	allocated := slices.Clone(w.blocks.allocated)
-	for _, batch := range b.batches {
-		for _, s := range batch.spans {
-			a.Blocks += allocated.Add(s[0]/chunkio.SectorBytes, chunkio.CountSectors(s[1])) * (chunkio.SectorBytes / 512)
-		}
-	}
-	a.Blocks = min(a.Blocks, chunkio.CountSectors(a.Size)*(chunkio.SectorBytes/512))
+	a.Blocks = min(a.Blocks, chunkio.CountSectors(a.Size)*blocksPerSector)
 }
 
 // overlayStranded adds the size of the writes that a session before s has buffered to a.
-func (t *bufferTable) overlayStranded(s *session, a *posix.Attr) {
-	if b := t.find(a.Ino); b != nil {
-		b.mu.Lock()
-		defer b.mu.Unlock()
-		if b.w.s != s {
-			a.Size, a.Writing = max(a.Size, b.endLocked()), true
-		}
+func overlayStranded(s *session, a *posix.Attr) {
+	if b := s.v.buffers.Find(a.Ino); b != nil && b.Sink.(*sink).w.Load().s != s {
+		a.Size, a.Writing = max(a.Size, b.Visit(nil)), true
 	}
 }
 
 // statFlushed is like stat, but returns only once the targets have all data up to that size.
 func (h *Handle) statFlushed(ctx context.Context) (posix.Attr, error) {
 	for {
-		failure := h.f.flushErr.Load()
+		failed := h.f.flushErrs.Watch()
 		a, err := h.stat(ctx)
 		if err != nil {
 			return a, err
 		}
-		if err := h.v.buffers.find(h.attr.Ino).flush(ctx); err != nil || h.f.flushErr.Load() == failure {
+		if err := h.v.buffers.Find(h.attr.Ino).Flush(ctx); err != nil || !failed() {
 			return a, err
 		}
 	}
-}
-
-// flushError records that a file's buffered writes were discarded.
-type flushError struct {
-	err      error
-	reported atomic.Bool // some call has returned it
-}
-
-// flushErrorCursors holds the last flush errors that a handle has returned, like Linux's errseq_t.
-// Writes and fsync each return an error once. A close does not consume it, because it may be that of a
-// child process.
-type flushErrorCursors struct{ written, synced atomic.Pointer[flushError] }
-
-// skipReported keeps a new handle from returning an error that another one has returned.
-func (c *flushErrorCursors) skipReported(f *inode) {
-	e := f.flushErr.Load()
-	if c.written.Store(e); e != nil && e.reported.Load() {
-		c.synced.Store(e)
-	}
-}
-
-func (h *Handle) reportFlushError(e, seen *flushError) error {
-	if e == seen {
-		return nil
-	}
-	if !e.reported.Swap(true) {
-		h.v.buffers.unreported.Add(-1)
-	}
-	return e.err
-}
-
-func (h *Handle) takeWriteError() error {
-	e := h.f.flushErr.Load()
-	if e == nil {
-		return nil
-	}
-	return h.reportFlushError(e, h.flushErrs.written.Swap(e))
-}
-
-func (h *Handle) takeSyncError() error {
-	e := h.f.flushErr.Load()
-	if e == nil {
-		return nil
-	}
-	h.flushErrs.written.Store(e)
-	return h.reportFlushError(e, h.flushErrs.synced.Swap(e))
 }
 
 func (h *Handle) peekFlushError() error {
 	if h.f == nil || !h.writable() {
 		return nil
 	}
-	seen := h.flushErrs.synced.Load()
-	return h.reportFlushError(h.f.flushErr.Load(), seen)
+	return h.flushErrs.Peek()
 }
 
 // NeedsFlush reports whether [Handle.Flush] has anything to do.
 func (h *Handle) NeedsFlush() bool {
 	return h.f != nil && h.writable() &&
-		(h.v.buffers.find(h.attr.Ino) != nil || h.f.flushErr.Load() != h.flushErrs.synced.Load() ||
+		(h.v.buffers.Find(h.attr.Ino) != nil || h.flushErrs.HasError() ||
 			h.binding.Load().w.mustPublish())
 }
 
@@ -271,7 +136,7 @@ func (h *Handle) Flush(ctx context.Context) error {
 	if !h.NeedsFlush() {
 		return nil
 	}
-	if err := h.v.buffers.find(h.attr.Ino).flush(ctx); err != nil {
+	if err := h.v.buffers.Find(h.attr.Ino).Flush(ctx); err != nil {
 		return err
 	}
 	if w := h.binding.Load().w; w.mustPublish() {
@@ -280,10 +145,105 @@ func (h *Handle) Flush(ctx context.Context) error {
 	return h.peekFlushError()
 }
 
-// flushRange flushes a file if it has buffered writes to the bytes [off, end).
-func (t *bufferTable) flushRange(ctx context.Context, ino posix.Ino, off, end int64) error {
-	if b := t.find(ino); b.overlaps(off, end) {
-		return b.flush(ctx)
+var errOvertaken = fmt.Errorf("%w: the write delegation was revoked, and another client has modified the file since",
+	syscall.EIO)
+
+// sink implements [writeback.Sink], and keeps the file open. After a revocation it resumes under a new delegation,
+// provided that no other client has modified the file or taken a lock of this one.
+type sink struct {
+	f       *inode
+	session uint64                 // in which the writes were made
+	h       atomic.Pointer[Handle] // of the last write
+	w       atomic.Pointer[writer] // retained; replaced if its session expires
+	since   uint64                 // Grant.Since of w's delegation; written by Resume under w.mu
+}
+
+// newSinkLocked takes over a reference to h.f. The caller holds w.mu.
+func newSinkLocked(h *Handle, w *writer) *sink {
+	k := &sink{f: h.f, session: w.s.id, since: w.grant.Since}
+	k.h.Store(h)
+	k.w.Store(w)
+	w.handles++
+	return k
+}
+
+func (k *sink) Lock()   { k.w.Load().mu.Lock() }
+func (k *sink) Unlock() { k.w.Load().mu.Unlock() }
+
+func (k *sink) Begin() writeback.Attempt {
+	m := k.w.Load().tryBegin(&command.AcquireWrite{}, nil)
+	if m == nil {
+		return nil
 	}
-	return nil
+	if m.grant.Since != k.since || m.w.s.ended.Load() {
+		m.end(nil)
+		return nil
+	}
+	m.File, m.Patient = k.f.File, true
+	return batchMutation{m}
+}
+
+func (k *sink) Resume(ctx context.Context, end int64) (writeback.Attempt, error) {
+	h, w := k.h.Load(), k.w.Load()
+	if w.s.ended.Load() {
+		next, err := h.reopen(ctx, w) // h may be closed
+		if err != nil {
+			return nil, err
+		}
+		defer next.close(w.ino)
+		if err := next.s.awaitReclaim(ctx); err != nil {
+			return nil, err
+		}
+		if h.v.locks.lostIn.Load() > k.session {
+			return nil, errLockLost
+		}
+		next.w.retain()
+		w.release(0)
+		w = next.w
+		k.w.Store(w)
+	}
+	m, err := h.beginMutation(ctx, w, command.AcquireWrite{End: end, Append: 1, Resume: k.since})
+	if IsErrno(err, command.ErrModified) {
+		return nil, errOvertaken
+	} else if err != nil {
+		return nil, err
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.buffered, k.since, m.Patient = end, m.grant.Since, true
+	w.touchLocked()
+	return batchMutation{m}, nil
+}
+
+func (k *sink) Discard() {
+	k.w.Load().buffered = 0
+	k.f.size.set(0, 0)
+	k.f.changes.Add(1)
+}
+
+func (k *sink) Close() {
+	w := k.w.Load()
+	w.s.v.inodes.put(k.f)
+	w.put()
+}
+
+// batchMutation implements [writeback.Attempt].
+type batchMutation struct{ *mutation }
+
+func (m batchMutation) Record(stored chunkio.Spans) bool {
+	m.w.mu.Lock()
+	defer m.w.mu.Unlock()
+	for _, s := range stored {
+		if !m.recordLocked(s[0], s[1], false) {
+			return false
+		}
+		m.w.s.v.Data.WrittenBytes.Add(uint64(s[1] - s[0]))
+	}
+	return true
+}
+
+func (m batchMutation) End(err error) {
+	if m.end(err); err == nil {
+		m.limitOverwrites()
+	}
 }

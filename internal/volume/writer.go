@@ -37,7 +37,7 @@ type writer struct {
 	acquiring chan struct{}       // semaphore: one AcquireWrite at a time
 
 	createEpoch placement.Epoch // of the cluster map at an async create, or 0
-	flushing    atomic.Bool     // see Handle.limitOverwrites
+	flushing    atomic.Bool     // see mutation.limitOverwrites
 	hasReaders  atomic.Bool     // another client has wanted the file since the last close
 	overQuota   atomic.Bool     // the file must not grow
 

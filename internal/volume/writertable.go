@@ -86,7 +86,7 @@ func (t *writerTable) all() []*writer {
 // it returns false, or countTo is nonzero and blocks matter, they must be fetched once more.
 func (s *session) overlay(a *posix.Attr, start uint64) (countTo int64, ok bool) {
 	defer s.atimes.applyTo(a)
-	defer s.v.buffers.overlayStranded(s, a)
+	defer overlayStranded(s, a)
 	if !a.Writing {
 		return 0, true
 	}

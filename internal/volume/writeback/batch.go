@@ -1,4 +1,4 @@
-package volume
+package writeback
 
 import (
 	"cmp"
@@ -23,7 +23,7 @@ const (
 )
 
 // writeBatch is a set of buffered writes that are sent and recorded together. It is guarded by
-// writeBuffer.mu, and immutable once sealed.
+// Buffer.mu, and immutable once sealed.
 type writeBatch struct {
 	pages     map[int64]*bufpool.Buffer // by file offset / pageBytes
 	spans     chunkio.Spans             // the valid bytes
@@ -108,8 +108,8 @@ func (b *writeBatch) appendData(body [][]byte, r command.Range) [][]byte {
 // send stores b so that size recovery finds no gap and no part of an append. Of the requests that
 // extend the file, only one is in order, and none if b overtakes an earlier batch. That one is sent
 // last if recovery could otherwise stop within an append, or has holes to cross.
-func (b *writeBatch) send(ctx context.Context, m *mutation, f *inode, overtakes bool) error {
-	all, grows := b.split(f.Layout().ChunkBytes)
+func (b *writeBatch) send(ctx context.Context, m Attempt, chunkBytes uint32, overtakes bool) error {
+	all, grows := b.split(chunkBytes)
 	if len(all) == 1 {
 		all[0].Sync, all[0].OutOfOrder = b.sync, overtakes
 		return m.WriteChunk(ctx, all[0])
@@ -136,17 +136,4 @@ func (b *writeBatch) send(ctx context.Context, m *mutation, f *inode, overtakes 
 		return m.WriteChunk(ctx, all[inOrder])
 	}
 	return nil
-}
-
-// record adds b, which m has stored, to the state that its writer reports. See [mutation.record].
-func (b *writeBatch) record(m *mutation) bool {
-	m.w.mu.Lock()
-	defer m.w.mu.Unlock()
-	for _, s := range b.spans {
-		if !m.recordLocked(s[0], s[1], false) {
-			return false
-		}
-		m.w.s.v.Data.WrittenBytes.Add(uint64(s[1] - s[0]))
-	}
-	return true
 }

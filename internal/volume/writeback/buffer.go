@@ -1,0 +1,386 @@
+package writeback
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/internal/base/failpoint"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/chunkio"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/wait"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+const (
+	maxBufferAge       = time.Second                     // after which a batch is sent
+	maxBatchesInFlight = maxFileBytes / streamBatchBytes // per file
+)
+
+var errFlushTimeout = route.Unavailable(errors.New("flush timed out"))
+
+// failAging keeps writes buffered beyond maxBufferAge, so that tests need not race with the timer.
+var failAging = failpoint.New("mount.buffer.age")
+
+// Sink stores the writes of one buffer, under the delegation that they were buffered under. One goroutine calls it.
+type Sink interface {
+	sync.Locker // held by the callers of [Table.Open] and [Buffer.Add], and taken before the buffer's own lock
+	// Begin starts to store a batch. It returns nil if the delegation has ended.
+	Begin() Attempt
+	// Resume is like Begin under a new delegation, for a file that will have end bytes.
+	Resume(ctx context.Context, end int64) (Attempt, error)
+	// Discard tells the locked sink that the remaining writes are lost.
+	Discard()
+	// Close is the last call.
+	Close()
+}
+
+// Attempt stores one batch.
+type Attempt interface {
+	// WriteChunk retries until ctx ends. It is called concurrently.
+	WriteChunk(ctx context.Context, w chunkio.Write) error
+	// Record makes stored bytes part of the file. It returns false if they must be sent again.
+	Record(chunkio.Spans) bool
+	// End is the last call.
+	End(error)
+}
+
+// Buffer holds a file's buffered writes. It leaves its table for good once it is empty. The methods that flush
+// accept a nil buffer.
+//
+// A buffer is stranded if its delegation was revoked. It then takes no writes until its sink has resumed.
+type Buffer struct {
+	Sink Sink // read-only
+
+	t          *Table
+	ino        posix.Ino
+	chunkBytes uint32
+	errs       *Errors
+	ctx        context.Context // of the flush; canceled when a waiter has timed out
+	cancel     context.CancelCauseFunc
+	wake       chan struct{} // signaled when a batch is sealed
+
+	mu       sync.Mutex
+	batches  []*writeBatch // oldest first
+	sealed   int           // number of batches that accept no more writes
+	age      *time.Timer   // seals the last batch
+	bytes    int64         // memory of the batches
+	stranded bool
+	running  bool // run has started
+}
+
+// Open starts the buffer of a file that has none. The caller must add a write before it unlocks sink.
+func (t *Table) Open(ino posix.Ino, chunkBytes uint32, errs *Errors, sink Sink) *Buffer {
+	b := &Buffer{Sink: sink, t: t, ino: ino, chunkBytes: chunkBytes, errs: errs, wake: make(chan struct{}, 1)}
+	b.ctx, b.cancel = context.WithCancelCause(t.tasks.Ctx)
+	t.set(ino, b)
+	return b
+}
+
+// Add copies a write to offset off of a file of eof bytes into the buffer, unless that is stranded. If appends is
+// set, a crash keeps all or none of p.
+func (b *Buffer) Add(p []byte, off, eof int64, appends bool) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.stranded {
+		return false
+	}
+	if b.sealed < len(b.batches) && !b.batches[b.sealed].accepts(off, appends) {
+		b.sealLocked()
+	}
+	if b.sealed == len(b.batches) {
+		b.batches = append(b.batches, newWriteBatch(eof))
+		b.age = time.AfterFunc(maxBufferAge, b.sealAged)
+	}
+	open := b.batches[b.sealed]
+	added := open.add(p, off, appends)
+	b.bytes += added
+	if b.t.bytes.Add(added); open.isDue() {
+		b.sealLocked()
+	}
+	return true
+}
+
+// Visit calls fn, unless it is nil, for each buffered range [off, end). It returns the file size after the last
+// write, or 0 if the buffer is empty.
+func (b *Buffer) Visit(fn func(off, end int64)) (size int64) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for _, batch := range b.batches {
+		for i := 0; fn != nil && i < len(batch.spans); i++ {
+			fn(batch.spans[i][0], batch.spans[i][1])
+		}
+		size = batch.end
+	}
+	return size
+}
+
+func (b *Buffer) overlaps(off, end int64) bool {
+	if b == nil {
+		return false
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return slices.ContainsFunc(b.batches, func(batch *writeBatch) bool { return batch.overlaps(off, end) })
+}
+
+// IsStranded reports whether the buffer is waiting for a new delegation.
+func (b *Buffer) IsStranded() bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.stranded
+}
+
+// findBlocker returns the batch that a write must wait for, or nil if there is room. full says that
+// the volume has none.
+func (b *Buffer) findBlocker(full bool) *writeBatch {
+	if b == nil {
+		return nil
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if len(b.batches) == 0 || !full && b.bytes < maxFileBytes {
+		return nil
+	}
+	if b.sealed == 0 {
+		b.sealLocked()
+	}
+	return b.batches[0]
+}
+
+// seal starts to flush all writes so far. It returns the last batch, or nil if there is none.
+func (b *Buffer) seal(sync bool) *writeBatch {
+	if b == nil {
+		return nil
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if len(b.batches) == 0 {
+		return nil
+	}
+	if b.sealed == 0 {
+		b.batches[0].sync = sync
+	}
+	b.sealLocked()
+	return b.batches[len(b.batches)-1]
+}
+
+func (b *Buffer) sealAged() {
+	if failAging.Pass() == nil {
+		b.seal(false)
+	}
+}
+
+func (b *Buffer) sealLocked() {
+	if b.sealed == len(b.batches) {
+		return
+	}
+	b.age.Stop()
+	b.sealed = len(b.batches)
+	if wait.Signal(b.wake); !b.running {
+		b.running = b.t.tasks.Go(b.run)
+	}
+}
+
+// Flush waits until the writes so far are stored or discarded. The latter is reported through the
+// file's [Errors].
+func (b *Buffer) Flush(ctx context.Context) error { return b.await(ctx, b.seal(false)) }
+
+// FlushForSync is like Flush before an fsync. If nothing else is dirty and a single request remains, it asks the
+// targets to sync that, which saves a round trip.
+func (b *Buffer) FlushForSync(ctx context.Context, otherDirty bool) error {
+	return b.await(ctx, b.seal(!otherDirty))
+}
+
+// StartFlush is like Flush, but returns a channel that is closed at its end, or nil if there is nothing to flush.
+func (b *Buffer) StartFlush() <-chan struct{} {
+	if last := b.seal(false); last != nil {
+		return last.done
+	}
+	return nil
+}
+
+// await waits for a sealed batch, which may be nil. Requests are retried for as long as no call is
+// waiting; if the flush stalls, the buffer is discarded so that the call can fail.
+func (b *Buffer) await(ctx context.Context, batch *writeBatch) error {
+	for {
+		if err := b.watch(ctx, batch); err != errFlushTimeout {
+			return err
+		}
+		b.cancel(errFlushTimeout)
+	}
+}
+
+// watch is like await, but returns errFlushTimeout if no batch completes in time.
+func (b *Buffer) watch(ctx context.Context, batch *writeBatch) error {
+	for batch != nil && !wait.IsClosed(batch.done) {
+		select {
+		case <-batch.done:
+		case <-cmp.Or(b.findOldest(), batch).done:
+		case <-time.After(b.t.timeout):
+			return errFlushTimeout
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-b.t.tasks.Ctx.Done():
+			return route.ErrClosed
+		}
+	}
+	return nil
+}
+
+func (b *Buffer) findOldest() *writeBatch {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if len(b.batches) == 0 {
+		return nil
+	}
+	return b.batches[0]
+}
+
+// run flushes batches as they are sealed, until the buffer is empty.
+func (b *Buffer) run() {
+	var resumed Attempt
+	for r := route.NewRetry(route.Forever); ; {
+		err := b.sendBatches(resumed)
+		if err == nil {
+			return
+		}
+		b.mu.Lock()
+		b.stranded = true
+		b.sealLocked()
+		b.mu.Unlock()
+		// Requests with an unknown outcome can be repeated, because their data is still the latest.
+		for b.ctx.Err() == nil && (route.IsErrno(err, wire.ErrFenced) || !route.IsDefinitive(err) || err == route.ErrSessionEnded) {
+			if err = r.FollowRedirect(b.ctx, err); err == nil {
+				resumed, err = b.Sink.Resume(b.ctx, b.Visit(nil))
+			}
+		}
+		if err != nil {
+			b.discard(cmp.Or(context.Cause(b.ctx), err))
+			return
+		}
+		b.mu.Lock()
+		b.stranded = false
+		b.mu.Unlock()
+	}
+}
+
+// sentBatch is a batch in flight.
+type sentBatch struct {
+	*writeBatch
+	m      Attempt
+	result chan error
+}
+
+// sendBatches returns nil once the buffer is retired, or the first error once no request is in flight.
+// first, if not nil, is the attempt for the oldest batch.
+func (b *Buffer) sendBatches(first Attempt) (err error) {
+	var flight []sentBatch
+	for {
+		for next := b.findSendable(len(flight)); next != nil && err == nil; next = b.findSendable(len(flight)) {
+			s, overtakes := sentBatch{next, first, make(chan error, 1)}, len(flight) > 0
+			if first = nil; s.m == nil {
+				s.m = b.Sink.Begin()
+			}
+			if s.m == nil && !overtakes {
+				return wire.ErrFenced
+			} else if s.m == nil {
+				break
+			}
+			flight = append(flight, s)
+			go func() { s.result <- s.send(b.ctx, s.m, b.chunkBytes, overtakes) }()
+		}
+		var result chan error
+		canceled := b.ctx.Done()
+		switch {
+		case len(flight) > 0:
+			result, canceled = flight[0].result, nil
+		case err != nil:
+			return err
+		}
+		select {
+		case <-b.wake:
+		case <-canceled:
+			return b.ctx.Err()
+		case sendErr := <-result:
+			var retired bool
+			if retired, err = b.finishBatch(flight[0], sendErr, err); retired {
+				return nil
+			}
+			flight = flight[1:]
+		}
+	}
+}
+
+// findSendable returns the batch that follows n in flight, or nil if it must wait. Only one that
+// continues the file may overtake others.
+func (b *Buffer) findSendable(n int) *writeBatch {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if n == b.sealed || n == maxBatchesInFlight || n > 0 && (!b.batches[n].isStream() || b.batches[n].appends) {
+		return nil
+	}
+	return b.batches[n]
+}
+
+// finishBatch handles the result of the oldest batch in flight. earlier is the error of a previous one.
+func (b *Buffer) finishBatch(s sentBatch, err, earlier error) (retired bool, _ error) {
+	if err == nil && earlier != nil {
+		err = earlier // it lies beyond a gap
+	} else if err == nil && !s.m.Record(s.spans) {
+		err = wire.ErrFenced
+	}
+	if s.m.End(err); err != nil {
+		return false, cmp.Or(earlier, err)
+	}
+	return b.remove(1, nil), nil
+}
+
+// discard drops all writes after a failure.
+func (b *Buffer) discard(err error) {
+	b.t.log.Error("buffered writes discarded; the file's next write, fsync and close fail",
+		zap.Uint64("ino", uint64(b.ino)), zap.Error(err))
+	if errors.Is(err, context.Canceled) || err == route.ErrClosed {
+		err = route.Unavailable(route.ErrClosed)
+	}
+	b.t.Unreported.Add(1)
+	b.remove(-1, &flushError{err: err, unreported: &b.t.Unreported})
+}
+
+// remove drops the n oldest batches, or all after a failure. It reports whether that retired the buffer.
+func (b *Buffer) remove(n int, failure *flushError) (retired bool) {
+	b.Sink.Lock()
+	b.mu.Lock()
+	if failure != nil {
+		n = len(b.batches)
+		b.errs.Failing.Store(true)
+		b.errs.latest.Store(failure)
+		b.Sink.Discard()
+	}
+	removed := b.batches[:n]
+	b.batches, b.sealed = b.batches[n:], b.sealed-n
+	for _, batch := range removed {
+		b.bytes -= batch.bytes()
+		b.t.bytes.Add(-batch.bytes())
+	}
+	if retired = len(b.batches) == 0; retired { // under the sink's lock, so that no write is about to add to it
+		b.t.set(b.ino, nil)
+	}
+	b.mu.Unlock()
+	b.Sink.Unlock()
+	if retired {
+		b.cancel(nil)
+		b.Sink.Close()
+	}
+	for _, batch := range removed {
+		batch.release()
+		close(batch.done)
+	}
+	return retired
+}

@@ -1,0 +1,213 @@
+// Package writeback holds acknowledged writes in memory, and stores them in batches through a [Sink], in an order that
+// size recovery can follow. It does not decide when a write may be buffered. See
+// docs/decisions/0017-data-write-back.md.
+package writeback
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"go.uber.org/zap"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/wait"
+)
+
+// Limits on buffered writes, in bytes of memory.
+const (
+	maxBufferedBytes = 64 << 20 // per volume; further writes are not buffered
+	throttleBytes    = 56 << 20 // per volume; further writes wait for their file's buffer
+	maxFileBytes     = 32 << 20 // likewise, per file
+)
+
+// Table holds the files that have buffered writes. It is safe for concurrent use.
+type Table struct {
+	Enabled    atomic.Bool  // the caller buffers writes
+	Unreported atomic.Int64 // flush errors that no call has returned
+
+	tasks   *wait.Group
+	timeout time.Duration
+	log     *zap.Logger
+	bytes   atomic.Int64 // memory of all buffers
+	count   atomic.Int32 // len(files), readable without mu
+
+	mu    sync.Mutex
+	files map[posix.Ino]*Buffer
+}
+
+// NewTable returns an empty table. A flush that a call waits for fails after timeout without progress.
+func NewTable(tasks *wait.Group, timeout time.Duration, log *zap.Logger) *Table {
+	return &Table{tasks: tasks, timeout: timeout, log: log, files: map[posix.Ino]*Buffer{}}
+}
+
+// Find returns the buffer of ino, or nil.
+func (t *Table) Find(ino posix.Ino) *Buffer {
+	if t.count.Load() == 0 {
+		return nil
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.files[ino]
+}
+
+// set installs the buffer of ino, or removes it if b is nil.
+func (t *Table) set(ino posix.Ino, b *Buffer) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.files[ino] = b; b == nil {
+		delete(t.files, ino)
+	}
+	t.count.Store(int32(len(t.files)))
+}
+
+// sealAll starts to flush all buffers and returns the last batch of each.
+func (t *Table) sealAll() map[*Buffer]*writeBatch {
+	t.mu.Lock()
+	all := slices.Collect(maps.Values(t.files))
+	t.mu.Unlock()
+	last := map[*Buffer]*writeBatch{}
+	for _, b := range all {
+		last[b] = b.seal(false)
+	}
+	return last
+}
+
+// FlushAll is [Buffer.Flush] for all files.
+func (t *Table) FlushAll(ctx context.Context) error {
+	var all errgroup.Group
+	for b, last := range t.sealAll() {
+		all.Go(func() error { return b.await(ctx, last) })
+	}
+	return all.Wait()
+}
+
+// FlushRange flushes a file if it has buffered writes to the bytes [off, end).
+func (t *Table) FlushRange(ctx context.Context, ino posix.Ino, off, end int64) error {
+	if b := t.Find(ino); b.overlaps(off, end) {
+		return b.Flush(ctx)
+	}
+	return nil
+}
+
+// Drain waits until the writes so far are stored or discarded. Unlike a flush, it keeps them if that stalls, and
+// returns [route.ErrUnavailable].
+func (t *Table) Drain(ctx context.Context) error {
+	for b, last := range t.sealAll() {
+		if err := b.watch(ctx, last); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Close ends write-back, and returns once all buffers are stored or discarded.
+func (t *Table) Close() error {
+	for t.Enabled.Store(false); !t.IsEmpty(); {
+		if err := t.FlushAll(t.tasks.Ctx); err != nil {
+			return fmt.Errorf("flush buffered writes: %w", route.Unavailable(err))
+		}
+	}
+	return nil
+}
+
+// Throttle applies back-pressure to a write to ino. It waits for no other file, whose nodes may be down.
+func (t *Table) Throttle(ctx context.Context, ino posix.Ino) error {
+	for {
+		b, full := t.Find(ino), t.bytes.Load() >= throttleBytes
+		if b == nil && full {
+			t.sealAll()
+		}
+		oldest := b.findBlocker(full)
+		if oldest == nil {
+			return nil
+		}
+		if err := b.await(ctx, oldest); err != nil {
+			return err
+		}
+	}
+}
+
+// HasRoom reports whether n more bytes may be buffered.
+func (t *Table) HasRoom(n int) bool { return t.bytes.Load()+int64(n) <= maxBufferedBytes }
+
+// IsEmpty reports whether no file has a buffer.
+func (t *Table) IsEmpty() bool { return t.count.Load() == 0 }
+
+// flushError records that a file's buffered writes were discarded.
+type flushError struct {
+	err        error
+	reported   atomic.Bool   // some call has returned it
+	unreported *atomic.Int64 // counts it until then
+}
+
+// report returns the error, unless it is the one that the caller has seen.
+func (e *flushError) report(seen *flushError) error {
+	if e == seen {
+		return nil
+	}
+	if !e.reported.Swap(true) {
+		e.unreported.Add(-1)
+	}
+	return e.err
+}
+
+// Errors holds the flush errors of one file, which outlast its buffers. The zero value has none.
+type Errors struct {
+	Failing atomic.Bool // set by a failure; the caller buffers nothing until a write has succeeded, and clears it
+	latest  atomic.Pointer[flushError]
+}
+
+// Watch returns a function that reports whether writes have been discarded since this call.
+func (e *Errors) Watch() (failed func() bool) {
+	before := e.latest.Load()
+	return func() bool { return e.latest.Load() != before }
+}
+
+// Cursor holds the last flush errors that a handle has returned, like Linux's errseq_t. Writes and fsync
+// each return an error once. A close does not consume it, because it may be that of a child process.
+type Cursor struct {
+	file            *Errors
+	written, synced atomic.Pointer[flushError]
+}
+
+// Open must precede the other methods. It keeps a new handle from returning an error that another one has returned.
+func (c *Cursor) Open(file *Errors) {
+	e := file.latest.Load()
+	c.file = file
+	if c.written.Store(e); e != nil && e.reported.Load() {
+		c.synced.Store(e)
+	}
+}
+
+// TakeForWrite returns the error that a write must return, if any.
+func (c *Cursor) TakeForWrite() error {
+	if e := c.file.latest.Load(); e != nil {
+		return e.report(c.written.Swap(e))
+	}
+	return nil
+}
+
+// TakeForSync is like TakeForWrite for an fsync, after which no write returns the error.
+func (c *Cursor) TakeForSync() error {
+	if e := c.file.latest.Load(); e != nil {
+		c.written.Store(e)
+		return e.report(c.synced.Swap(e))
+	}
+	return nil
+}
+
+// Peek returns the error that the next fsync will.
+func (c *Cursor) Peek() error {
+	seen := c.synced.Load()
+	return c.file.latest.Load().report(seen)
+}
+
+// HasError reports whether Peek would return an error, which does not count as reporting it.
+func (c *Cursor) HasError() bool { return c.file.latest.Load() != c.synced.Load() }
