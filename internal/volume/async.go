@@ -4,8 +4,6 @@ import (
 	"context"
 	"math"
 	"os"
-	"sync"
-	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -14,6 +12,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/account"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
+	"github.com/benchfs/benchfs/internal/volume/session"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -62,9 +61,9 @@ func (v *Volume) CreateAsync(
 // asyncResult describes an operation that has been queued.
 type asyncResult struct {
 	metacache.Outcome
-	s           *session
+	s           *sessionState
 	account     *account.Account
-	pending     pendingOp
+	pending     session.Pending
 	writer      *writer // of a new regular file
 	writerClock uint64  // writerTable.clock before the attributes were read
 }
@@ -76,17 +75,17 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 		return r, false // it may have to be delayed or refused
 	}
 	accounted := acct.BeginUnlimited()
-	if !s.policy.admit(cmd.Kind(), v.Cluster.View().Layouts.SeveralHosts) {
+	if !s.Dirs.Admit(cmd.Kind(), v.Cluster.View().Layouts.SeveralHosts) {
 		return r, false
 	}
-	s.revalidate(ctx)
+	s.Revalidate(ctx)
 	op := command.Op{Cmd: cmd, Cred: *cred}
 	for tried := map[command.At]bool{}; ; {
 		if r = s.queueOp(ctx, op); r.Touched != nil {
 			r.s, r.account = s, acct
 			accounted.End(0, 0, nil)
 			if c, ok := cmd.(*command.Unlink); ok && c.Dir {
-				s.acquireAhead(c.At.Dir)
+				s.Dirs.AcquireAhead(c.At.Dir)
 			}
 			return r, true
 		}
@@ -102,11 +101,11 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 }
 
 // obtain fetches what the cache lacks for an operation, if that is likely to pay off.
-func (s *session) obtain(ctx context.Context, lack *metacache.Outcome) bool {
+func (s *sessionState) obtain(ctx context.Context, lack *metacache.Outcome) bool {
 	if lack.Missing != 0 {
-		return s.acquireDelegation(ctx, lack.Missing)
+		return s.Dirs.Acquire(ctx, lack.Missing)
 	}
-	if s.cache.Delegations() == 0 && !s.policy.wants(0) {
+	if s.Cache.Delegations() == 0 && !s.Dirs.Wants(0) {
 		return false
 	}
 	_, _, err := s.v.lookup(ctx, &wire.LookupRequest{At: lack.Unknown, NoFollow: true, Grant: true})
@@ -114,98 +113,29 @@ func (s *session) obtain(ctx context.Context, lack *metacache.Outcome) bool {
 }
 
 // queueOp applies op to the cache and queues it, if the cache can predict the result.
-func (s *session) queueOp(ctx context.Context, op command.Op) (r asyncResult) {
-	kind := op.Cmd.Kind()
-	if kind == command.KindMkdir && s.cache.Delegations() >= metacache.MaxDelegations {
-		s.returnIdleDelegations(maxCommitLag)
-	}
-	creates := kind == command.KindCreate || kind == command.KindMkdir || kind == command.KindSymlink
-	if creates {
-		s.inos.refill(ctx, s)
-	}
-	view, q := s.v.Cluster.View(), &s.reports
-	op.Time, op.Epoch = posix.TimeOf(time.Now()), view.Epoch
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	if q.isFullLocked() || s.ctx.Err() != nil || s.v.session.closing.Load() {
-		return r
-	}
-	if creates { // under q.mu, because the numbers must be committed in ascending order
-		op.Ino = s.inos.take()
-	}
-	var w *writer
-	set, _ := op.Cmd.(*command.SetAttr)
-	if r.writerClock = s.writers.clock.Load(); set != nil {
-		w, _ = s.writers.find(set.At.Dir, 0)
-		op.Time = w.nextChangeTime(op.Time)
-	}
-	place := func(dir placement.Layout) placement.Layout {
-		return view.Layouts.Choose(dir, localHost(), uint64(op.Ino))
-	}
-	if r.Outcome = s.cache.Apply(&op, place); r.Touched == nil {
-		s.inos.putBack(op.Ino)
-		return r
-	}
-	if w != nil {
-		w.recordAsyncSetAttr(set, op.Time)
-	}
-	if kind == command.KindCreate {
-		predicted := &command.Result{Attr: r.Attr, Layout: r.Layout, Grant: command.InitialGrant(r.Layout)}
-		r.writer = s.writers.add(s, predicted, math.MaxUint64)
-		r.writer.createEpoch = view.Epoch
-	}
-	r.pending = q.addOpLocked(op, r.Touched...)
-	r.pending.s = s
-	return r
-}
-
-// inoPool holds the inode numbers that the leader has reserved for a session.
-type inoPool struct {
-	mu        sync.Mutex
-	next, end posix.Ino   // the unused numbers are [next, end)
-	refilling bool        // a request for more is in flight
-	leaked    atomic.Bool // a create has failed, so a number without an inode may have chunks
-}
-
-// refill reserves numbers if there are none left and the session has a delegation.
-func (p *inoPool) refill(ctx context.Context, s *session) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.next == p.end && !p.refilling && s.cache.Delegations() > 0 {
-		p.refilling = true
-		p.mu.Unlock()
-		res, err := s.mutate(ctx, &posix.Cred{}, &command.ReserveInos{})
-		p.mu.Lock()
-		if p.refilling = false; err == nil {
-			p.next, p.end = posix.Ino(res.Offset), posix.Ino(res.Offset)+command.InosPerRange
+func (s *sessionState) queueOp(ctx context.Context, op command.Op) (r asyncResult) {
+	pending := s.Dirs.Predict(ctx, &op, func() []posix.Ino {
+		view := s.v.Cluster.View()
+		op.Time, op.Epoch = posix.TimeOf(time.Now()), view.Epoch
+		var w *writer
+		set, _ := op.Cmd.(*command.SetAttr)
+		if r.writerClock = s.writers.clock.Load(); set != nil {
+			w, _ = s.writers.find(set.At.Dir, 0)
+			op.Time = w.nextChangeTime(op.Time)
 		}
-	}
-}
-
-// take returns the lowest unused number, or 0 if there is none.
-func (p *inoPool) take() posix.Ino {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.next == p.end {
-		return 0
-	}
-	p.next++
-	return p.next - 1
-}
-
-// putBack undoes the latest take. Other numbers stay unused.
-func (p *inoPool) putBack(ino posix.Ino) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if ino != 0 && ino+1 == p.next {
-		p.next--
-	}
-}
-
-// isReleasable reports whether there are reserved numbers, and they need no garbage collection once the
-// queue is committed.
-func (p *inoPool) isReleasable() bool {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.end != 0 && !p.leaked.Load()
+		r.Outcome = s.Cache.Apply(&op, func(dir placement.Layout) placement.Layout {
+			return view.Layouts.Choose(dir, localHost(), uint64(op.Ino))
+		})
+		if r.Touched != nil && w != nil {
+			w.recordAsyncSetAttr(set, op.Time)
+		}
+		if r.Touched != nil && op.Cmd.Kind() == command.KindCreate {
+			predicted := &command.Result{Attr: r.Attr, Layout: r.Layout, Grant: command.InitialGrant(r.Layout)}
+			r.writer = s.writers.add(s, predicted, math.MaxUint64)
+			r.writer.createEpoch = view.Epoch
+		}
+		return r.Touched
+	})
+	r.pending = pending
+	return r
 }

@@ -7,14 +7,13 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/session"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 const (
 	// sharingBackoff is how long a file that other clients use is written through.
 	sharingBackoff = time.Second
-	// probeTimeout bounds the requests to the leader without which I/O can proceed.
-	probeTimeout = time.Second
 	// flushingInterval is how often the leader hears of a flush that delays a recall, and
 	// maxRecallFlush for how long. After that it may revoke the delegation.
 	flushingInterval = 500 * time.Millisecond
@@ -51,8 +50,8 @@ func (r *bufferRight) reset(g command.Grant) {
 }
 
 // isSureOfDelegation reports whether a write delegation that s had at t cannot have been revoked unnoticed.
-func (s *session) isSureOfDelegation(t time.Time) bool {
-	return !s.ended.Load() && s.freshness.coversDelegation(t)
+func (s *sessionState) isSureOfDelegation(t time.Time) bool {
+	return !s.Ended() && s.Freshness.CoversDelegation(t)
 }
 
 // mayBufferLocked reports whether a write at off may be buffered.
@@ -76,7 +75,7 @@ func (w *writer) isUndisturbedLocked() bool {
 // requestBufferRight asks the leader for the right to buffer a write at off, if that is necessary and
 // may succeed.
 func (w *writer) requestBufferRight(ctx context.Context, off int64) {
-	w.s.revalidate(ctx)
+	w.s.Revalidate(ctx)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	r := &w.right
@@ -89,8 +88,8 @@ func (w *writer) requestBufferRight(ctx context.Context, off int64) {
 	}
 	r.scope, r.askedAt = bufferNothing, start
 	w.mu.Unlock()
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
-	reply, err := route.CallLeader(ctx, w.s.v.Cluster, wire.Sharing, &wire.WriterRequest{Session: w.s.id, Ino: w.ino})
+	ctx, cancel := context.WithTimeout(ctx, session.ProbeTimeout)
+	reply, err := route.CallLeader(ctx, w.s.v.Cluster, wire.Sharing, &wire.WriterRequest{Session: w.s.ID, Ino: w.ino})
 	cancel()
 	w.mu.Lock()
 	if err != nil || r.recalls != recalls || reply.Since != w.grant.Since || reply.Writers {
@@ -143,22 +142,9 @@ func (w *writer) flushForRecall(ctx context.Context, reportOnly bool) error {
 		if time.Since(start) > maxRecallFlush {
 			return errors.New("buffered writes are stuck")
 		}
-		callCtx, cancel := context.WithTimeout(ctx, probeTimeout)
-		_, _ = w.s.callStream(callCtx, &wire.StreamRequest{Flushing: w.ino}) // repeated anyway
+		callCtx, cancel := context.WithTimeout(ctx, session.ProbeTimeout)
+		_, _ = w.s.Stream.Call(callCtx, &wire.StreamRequest{Flushing: w.ino}) // repeated anyway
 		cancel()
 	}
 	return nil
-}
-
-// noticeExpiry tries to renew a lapsed session before a read, once per lapse. If the session has
-// expired, the file must be reopened, since another client may be buffering overwrites by now.
-func (s *session) noticeExpiry(ctx context.Context) {
-	lease := s.lease.Load()
-	if s.hasLease() || s.probedLease.Load() == lease {
-		return
-	}
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
-	defer cancel()
-	_ = s.ensureLease(ctx) // reads do not depend on the leader
-	s.probedLease.Store(lease)
 }

@@ -25,7 +25,7 @@ func (v *Volume) CachedEntry(at command.At) (Entry, bool) {
 		return Entry{}, false
 	}
 	lease, start := v.beginLease(), s.writers.clock.Load()
-	in, ttl, ok := s.cache.Lookup(at.Dir, at.Path)
+	in, ttl, ok := s.Cache.Lookup(at.Dir, at.Path)
 	if !ok {
 		return Entry{}, false
 	}
@@ -42,8 +42,8 @@ func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Ent
 	}
 	s, lease := v.findCachingSession(), v.beginLease()
 	if req.NoFollow = true; s != nil {
-		s.revalidate(ctx)
-		req.Session, req.Grant = s.id, true
+		s.Revalidate(ctx)
+		req.Session, req.Grant = s.ID, true
 	}
 	r, ttl, err := v.lookup(ctx, req)
 	if b.End(0, 0, err); err != nil {
@@ -58,8 +58,8 @@ func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Ent
 	return lease.newEntry(metacache.Inode{Attr: r.Attr, Link: r.Link}, ttl), nil
 }
 
-func (s *session) statAhead(ctx context.Context, dir posix.Ino) {
-	more, attrs := s.cache.CountMiss(dir)
+func (s *sessionState) statAhead(ctx context.Context, dir posix.Ino) {
+	more, attrs := s.Cache.CountMiss(dir)
 	for after := ""; more; {
 		r, err := s.fetchPage(ctx, &wire.ReadDirRequest{Dir: dir, After: after, Attrs: attrs})
 		if more = err == nil && !r.End && r.DirCaps.Has(wire.CapRead) && len(r.Entries) > 0; more {
@@ -86,16 +86,16 @@ func (v *Volume) listPage(ctx context.Context, req *wire.ReadDirRequest) (*wire.
 	if s == nil {
 		return v.ReadDir(ctx, req)
 	}
-	s.revalidate(ctx)
-	if r := s.cache.List(req.Dir, req.After); r != nil {
+	s.Revalidate(ctx)
+	if r := s.Cache.List(req.Dir, req.After); r != nil {
 		return r, nil
 	}
 	return s.fetchPage(ctx, req)
 }
 
-func (s *session) fetchPage(ctx context.Context, req *wire.ReadDirRequest) (*wire.ReadDirReply, error) {
-	ticket, pending, err := s.prepareQuery(ctx, req.Dir)
-	if req.Session = s.id; err != nil {
+func (s *sessionState) fetchPage(ctx context.Context, req *wire.ReadDirRequest) (*wire.ReadDirReply, error) {
+	ticket, pending, err := s.PrepareQuery(ctx, req.Dir)
+	if req.Session = s.ID; err != nil {
 		return nil, err
 	}
 	r, err := s.v.ReadDir(ctx, req)
@@ -103,15 +103,15 @@ func (s *session) fetchPage(ctx context.Context, req *wire.ReadDirRequest) (*wir
 		return nil, err
 	}
 	for i := range r.Attrs {
-		if a := &r.Attrs[i]; a.Mode.IsDir() && pending.find(a.Ino) != nil {
+		if a := &r.Attrs[i]; a.Mode.IsDir() && pending.Changes(a.Ino) {
 			a.Writing, r.Caps[i] = true, r.Caps[i]&wire.CapName
 		}
 	}
 	if s.v.Cluster.CatchUp(ctx, r.Epoch) == nil {
-		s.cache.PutPage(ticket, req, r)
+		s.Cache.PutPage(ticket, req, r)
 	}
 	for i := range r.Attrs {
-		s.atimes.applyTo(&r.Attrs[i])
+		s.OverlayAtime(&r.Attrs[i])
 	}
 	return r, nil
 }
@@ -123,7 +123,7 @@ func (v *Volume) CachedXattr(cred *posix.Cred, ino posix.Ino, name string) (valu
 	if s == nil {
 		return nil, 0, false
 	}
-	a, value, ok := s.cache.Xattr(ino, name)
+	a, value, ok := s.Cache.Xattr(ino, name)
 	if name == "" || !ok { // only an empty list is known
 		return nil, 0, ok && !a.HasXattrs
 	}

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"syscall"
 
-	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 // Drain waits until all acknowledged writes and operations are stored and committed. It does not sync.
@@ -28,16 +28,11 @@ func (v *Volume) Drain(ctx context.Context) error {
 func (v *Volume) DrainMetadata(ctx context.Context) error {
 	s := v.session.current.Load()
 	isDirty := func(w *writer) bool { return !w.isClean() }
-	if s == nil || !s.reports.hasMutations() && !slices.ContainsFunc(s.writers.all(), isDirty) {
+	if s == nil || !s.Queue.HasMutations() && !slices.ContainsFunc(s.writers.all(), isDirty) {
 		return nil
 	}
 	s.queueUnreported()
-	err := s.awaitReports(ctx)
-	if err == route.ErrSessionEnded {
-		<-s.commitsEnded // it records the errors
-		return nil
-	}
-	return err
+	return s.Queue.IgnoreEnd(s.Queue.Flush(ctx))
 }
 
 // CheckUnreportedLosses returns an error if acknowledged calls were lost and no call has said so.
@@ -46,13 +41,20 @@ func (v *Volume) CheckUnreportedLosses() error {
 	if n := v.buffers.Unreported.Load(); n > 0 {
 		errs = append(errs, fmt.Errorf("%w: buffered writes were lost (failed flushes: %d)", syscall.EIO, n))
 	}
-	inodes := 0
-	for range v.asyncErrors.Range {
-		inodes++
-	}
-	if inodes > 0 {
+	if inodes := len(v.session.Lost.List()); inodes > 0 {
 		errs = append(errs, fmt.Errorf("%w: metadata changes were lost (affected files and directories: %d)",
 			syscall.EIO, inodes))
 	}
 	return errors.Join(errs...)
+}
+
+// FlushOps waits until all mutations that have been acknowledged are committed. It returns EIO once if
+// one that affects the file or directory ino has failed, or any if ino is 0.
+func (v *Volume) FlushOps(ctx context.Context, ino posix.Ino) error {
+	if s := v.session.current.Load(); s != nil {
+		if err := s.Queue.IgnoreEnd(s.Queue.FlushOps(ctx, 0, v.cfg.Timeout)); err != nil {
+			return err
+		}
+	}
+	return v.session.Lost.Take(ino)
 }

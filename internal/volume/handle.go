@@ -18,6 +18,7 @@ import (
 	"github.com/benchfs/benchfs/internal/volume/account"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/session"
 	"github.com/benchfs/benchfs/internal/volume/writeback"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -36,9 +37,9 @@ type Handle struct {
 	flag    int                     // as passed to open(2)
 	account *account.Account        // charged for the handle's calls
 
-	pending    pendingOp     // set if the file was created asynchronously
-	lastRead   atomic.Uint64 // inode.changes at the last read, plus one
-	seenLosses atomic.Uint64 // data loss events already reported or predating the open
+	pending    session.Pending // set if the file was created asynchronously
+	lastRead   atomic.Uint64   // inode.changes at the last read, plus one
+	seenLosses atomic.Uint64   // data loss events already reported or predating the open
 	flushErrs  writeback.Cursor
 	closed     atomic.Bool
 }
@@ -54,7 +55,7 @@ func (v *Volume) Open(
 		return nil, err
 	}
 	defer func() { b.End(0, 0, err) }()
-	err = v.withSession(ctx, func(s *session) error {
+	err = v.withSession(ctx, func(s *sessionState) error {
 		h = v.newHandle(cred, flag, b.Account)
 		if flag&(os.O_CREATE|os.O_TRUNC) != 0 {
 			if err := s.checkLocks(ctx, nil); err != nil {
@@ -96,7 +97,7 @@ func (h *Handle) isTmpfile() bool { return h.flag&unix.O_TMPFILE == unix.O_TMPFI
 // delegation, others can stat a new file without a recall, but a write has to acquire one.
 const minEmptyFiles = 4
 
-func (h *Handle) create(ctx context.Context, s *session, at command.At, mode, umask posix.Mode) error {
+func (h *Handle) create(ctx context.Context, s *sessionState, at command.At, mode, umask posix.Mode) error {
 	c := &command.Create{
 		At: at, Mode: syscall.S_IFREG | mode.Perm(), Umask: umask,
 		Exclusive: h.flag&os.O_EXCL != 0,
@@ -122,7 +123,7 @@ func (h *Handle) create(ctx context.Context, s *session, at command.At, mode, um
 	return err
 }
 
-func (h *Handle) openWrite(ctx context.Context, s *session, at command.At) error {
+func (h *Handle) openWrite(ctx context.Context, s *sessionState, at command.At) error {
 	noFollow := h.flag&syscall.O_NOFOLLOW != 0
 	c := command.OpenWrite{At: at, NoFollow: noFollow, Read: h.readable(), Truncate: h.flag&os.O_TRUNC != 0}
 	err := h.initWriter(ctx, s, new(c))
@@ -133,13 +134,13 @@ func (h *Handle) openWrite(ctx context.Context, s *session, at command.At) error
 	if _, pinErr := s.openReader(ctx, &wire.LookupRequest{At: at}); pinErr != nil {
 		return err
 	}
-	defer s.readOpens.remove(at.Dir)
+	defer s.Opens.Remove(at.Dir)
 	c.Held = true
 	return h.initWriter(ctx, s, &c)
 }
 
 // initWriter initializes h with a command that registers the session as a writer.
-func (h *Handle) initWriter(ctx context.Context, s *session, cmd command.Command) error {
+func (h *Handle) initWriter(ctx context.Context, s *sessionState, cmd command.Command) error {
 	b, res, err := s.openWriter(ctx, h.cred, cmd)
 	if err != nil {
 		return err
@@ -163,7 +164,7 @@ func (h *Handle) initWriter(ctx context.Context, s *session, cmd command.Command
 // fmodeExec is Linux's __FMODE_EXEC, the open flag set by execve(2).
 const fmodeExec = 0x20
 
-func (h *Handle) openRead(ctx context.Context, s *session, at command.At) error {
+func (h *Handle) openRead(ctx context.Context, s *sessionState, at command.At) error {
 	req := &wire.LookupRequest{
 		At: at, NoFollow: h.flag&syscall.O_NOFOLLOW != 0,
 		Cred: *h.cred, Access: posix.R,
@@ -195,7 +196,7 @@ func (h *Handle) openRead(ctx context.Context, s *session, at command.At) error 
 		err = syscall.ENXIO
 	}
 	if err != nil {
-		s.readOpens.remove(r.Attr.Ino)
+		s.Opens.Remove(r.Attr.Ino)
 	}
 	return err
 }
@@ -261,11 +262,11 @@ func (h *Handle) checkReady(ctx context.Context, allowed bool) error {
 		return err
 	}
 	b := h.binding.Load()
-	if err := h.pending.wait(ctx); err != nil {
+	if err := h.pending.Wait(ctx); err != nil {
 		return err
 	}
-	if b.w != nil && !b.s.hasLease() && !b.w.isClean() { // only bind can tell if those writes were lost
-		if err := b.s.ensureLease(ctx); err != nil && err != route.ErrSessionEnded {
+	if b.w != nil && !b.s.HasLease() && !b.w.isClean() { // only bind can tell if those writes were lost
+		if err := b.s.EnsureLease(ctx); err != nil && err != route.ErrSessionEnded {
 			return err
 		}
 	}
@@ -300,7 +301,7 @@ func (h *Handle) checkIO(ctx context.Context, allowed bool) error {
 // as zeros. If data is lost or corrupt, it returns the preceding bytes and EIO. Reading data below the
 // cached file size needs no metadata RPC.
 func (h *Handle) ReadAt(ctx context.Context, p []byte, off int64) (n int, err error) {
-	h.binding.Load().s.noticeExpiry(ctx)
+	h.binding.Load().s.NoticeExpiry(ctx)
 	if err := h.checkIO(ctx, h.readable()); err != nil {
 		return 0, err
 	}
@@ -488,13 +489,13 @@ func (h *Handle) KillPrivileges(ctx context.Context, cred *posix.Cred) error {
 	return h.withBinding(ctx, func(b *binding) error { return h.killPrivileges(ctx, b.s, cred) })
 }
 
-func (h *Handle) killPrivileges(ctx context.Context, s *session, cred *posix.Cred) error {
+func (h *Handle) killPrivileges(ctx context.Context, s *sessionState, cred *posix.Cred) error {
 	setid := cred.UID != 0 && h.f.setid.Load()
 	if !setid && !h.f.hasCaps.Load() {
 		return nil
 	}
 	kill := &command.SetAttr{At: command.At{Dir: h.attr.Ino}, Mask: command.SetKillPriv, Handle: true}
-	if _, err := s.mutate(ctx, cred, kill); err != nil {
+	if _, err := s.Mutate(ctx, cred, kill); err != nil {
 		return err
 	}
 	if h.f.hasCaps.Store(false); setid {

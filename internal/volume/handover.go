@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
-	"slices"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -21,10 +19,6 @@ var ErrUnreported = errors.New("an open file has lost data or a lock; retry once
 
 var errBusy = errors.New("requests are still in progress")
 
-// seqGap separates the successor's sequence numbers from those that a frozen session may still use for
-// reports without content.
-const seqGap = 1 << 20
-
 // Freeze commits everything that the volume has buffered, returns its delegations, and describes what
 // remains. handles must hold all files that are to stay open. No call may be in progress or begin until
 // thaw or [Volume.Abandon] is called, which must happen before the session expires. After an error the
@@ -37,14 +31,8 @@ func (v *Volume) Freeze(ctx context.Context, handles map[uint64]*Handle) (_ *Sta
 	if err := s.commitAll(ctx, handles); err != nil {
 		return nil, nil, err
 	}
-	// A renewal could tell a new leader an outdated list of open files.
-	if err := s.renewing.Acquire(ctx, 1); err != nil {
+	if thaw, err = s.Freeze(ctx); err != nil {
 		return nil, nil, err
-	}
-	s.inbox.mu.Lock()
-	thaw = func() {
-		s.inbox.mu.Unlock()
-		s.renewing.Release(1)
 	}
 	for {
 		state, err := s.describe(handles)
@@ -59,10 +47,10 @@ func (v *Volume) Freeze(ctx context.Context, handles map[uint64]*Handle) (_ *Sta
 }
 
 // RemainingLease returns for how long the session of a frozen volume cannot expire.
-func (v *Volume) RemainingLease() time.Duration { return v.session.current.Load().remainingLease() }
+func (v *Volume) RemainingLease() time.Duration { return v.session.current.Load().RemainingLease() }
 
 // commitAll leaves the session without buffered writes, queued operations and delegations.
-func (s *session) commitAll(ctx context.Context, handles map[uint64]*Handle) error {
+func (s *sessionState) commitAll(ctx context.Context, handles map[uint64]*Handle) error {
 	for !s.v.buffers.IsEmpty() {
 		if err := s.v.buffers.Drain(ctx); err != nil {
 			return err
@@ -79,29 +67,17 @@ func (s *session) commitAll(ctx context.Context, handles map[uint64]*Handle) err
 		}
 	}
 	s.lingering.release(func(*writer) bool { return true })
-	s.returnDelegations(s.cache.Reset)
+	s.Dirs.ReturnAll()
 	for _, w := range s.writers.all() {
 		if !w.tryReturn() {
 			return errors.New("an application is in the middle of a large append")
 		}
-		s.reports.add(w)
+		s.Queue.Add(w)
 	}
 	if err := s.awaitReclaim(ctx); err != nil {
 		return err
 	}
-	return s.sendPending(ctx)
-}
-
-// sendPending commits the queue and the access times, and sends the usage counters.
-func (s *session) sendPending(ctx context.Context) error {
-	if err := s.awaitReports(ctx); err != nil {
-		return err
-	}
-	if err := s.flushAtimes(ctx); err != nil {
-		return err
-	}
-	_, err := s.renewLease(ctx)
-	return err
+	return s.SendPending(ctx)
 }
 
 func (h *Handle) hasUnreportedError() bool {
@@ -122,25 +98,23 @@ func (w *writer) tryReturn() bool {
 }
 
 // describe returns errBusy while background work may still change the result.
-func (s *session) describe(handles map[uint64]*Handle) (*State, error) {
+func (s *sessionState) describe(handles map[uint64]*Handle) (*State, error) {
 	v := s.v
-	st := &State{cluster: v.Cluster.ID(), session: s.id, lentFor: time.Until(s.cache.KernelExpiry())}
-	s.seqs.mu.Lock()
-	seq, idle := s.seqs.last, s.seqs.acked == s.seqs.last
-	s.seqs.mu.Unlock()
-	if st.seq = seq + seqGap; !idle {
-		return nil, errBusy
-	}
+	st := &State{cluster: v.Cluster.ID(), lostFlushes: v.buffers.Unreported.Load()}
 	ids, uses, read := map[*Handle]uint64{}, map[*writer]int{}, map[posix.Ino]bool{}
 	for id, h := range handles {
 		b := h.binding.Load()
-		if b.s != s || s.ended.Load() {
+		if b.s != s || s.Ended() {
 			return nil, route.ErrSessionEnded
 		}
 		ids[h] = id
 		uses[b.w]++
 		read[h.Ino()] = read[h.Ino()] || b.w == nil
 		st.handles = append(st.handles, h.describe(id))
+	}
+	var idle bool
+	if st.session, idle = s.Describe(read); !idle {
+		return nil, errBusy
 	}
 	for _, w := range s.writers.all() {
 		state, idle := w.describe(uses[w])
@@ -149,22 +123,8 @@ func (s *session) describe(handles map[uint64]*Handle) (*State, error) {
 		}
 	}
 	var err error
-	if st.owners, err = v.locks.describe(ids); err != nil {
-		return nil, err
-	}
-	s.readOpens.mu.Lock()
-	st.openSeq = s.readOpens.lastSeq + seqGap
-	st.closed = slices.AppendSeq(slices.Collect(maps.Keys(s.readOpens.closed)), maps.Keys(s.readOpens.count))
-	s.readOpens.mu.Unlock()
-	st.closed = slices.DeleteFunc(st.closed, func(ino posix.Ino) bool { return read[ino] })
-	s.inos.mu.Lock()
-	st.nextIno, st.endIno, st.leakedInos = s.inos.next, s.inos.end, s.inos.leaked.Load()
-	s.inos.mu.Unlock()
-	st.lostFlushes = v.buffers.Unreported.Load()
-	for ino := range v.asyncErrors.Range {
-		st.lostOps = append(st.lostOps, ino.(posix.Ino))
-	}
-	return st, nil
+	st.owners, err = v.locks.describe(ids)
+	return st, err
 }
 
 func (h *Handle) describe(id uint64) handleState {
@@ -222,12 +182,10 @@ func (t *lockTable) describe(ids map[*Handle]uint64) (all []ownerState, _ error)
 // Abandon disconnects a frozen volume without ending its session. It does not wait for the recalls in
 // progress, which may depend on the successor. The caller must not call Close.
 func (v *Volume) Abandon() {
-	v.session.closing.Store(true)
+	v.session.Closing.Store(true)
 	v.tasks.Stop()
 	_ = v.Cluster.RPC.Close()
 }
-
-var errLostEarlier = errors.New("lost before the mount was upgraded")
 
 // Restore rebuilds the handles that another process has passed to [Volume.Freeze], in a volume that has
 // no session yet. They may be used after start, which must wait until that process has given up the
@@ -236,15 +194,8 @@ func (v *Volume) Restore(st *State) (handles map[uint64]*Handle, start func(), e
 	if id := v.Cluster.ID(); id != st.cluster {
 		return nil, nil, fmt.Errorf("the mount belongs to cluster %s, but its servers now belong to %s", st.cluster, id)
 	}
-	s := v.newSession(st.session)
-	close(s.reclaimed)
-	s.seqs.last, s.seqs.acked, s.readOpens.lastSeq = st.seq, st.seq, st.openSeq
-	s.inos.next, s.inos.end = st.nextIno, st.endIno
-	s.inos.leaked.Store(st.leakedInos)
-	s.cache.SetKernelExpiry(time.Now().Add(st.lentFor))
-	for _, ino := range st.closed {
-		s.readOpens.closed[ino] = st.openSeq
-	}
+	s := v.newSession(st.session.ID)
+	adoptLosses := s.Restore(&st.session)
 	s.writers.open = map[posix.Ino]*writer{}
 	for _, saved := range st.writers {
 		w := newWriter(s, saved.ino, saved.layout, 0)
@@ -264,7 +215,7 @@ func (v *Volume) Restore(st *State) (handles map[uint64]*Handle, start func(), e
 			return nil, nil, fmt.Errorf("a lock belongs to the unknown open file %d", saved.handle)
 		}
 		o := v.locks.addOwner(saved.id.unlockAll(h.Ino()))
-		o.handle, o.held, o.pid, o.since, o.sessions = h, saved.held, saved.pid, saved.since, []uint64{s.id}
+		o.handle, o.held, o.pid, o.since, o.sessions = h, saved.held, saved.pid, saved.since, []uint64{s.ID}
 		o.uid = saved.uid
 		if saved.closing {
 			o.closedAt = time.Now()
@@ -272,14 +223,12 @@ func (v *Volume) Restore(st *State) (handles map[uint64]*Handle, start func(), e
 	}
 	return handles, func() {
 		v.buffers.Unreported.Store(st.lostFlushes)
-		for _, ino := range st.lostOps {
-			v.asyncErrors.Store(ino, errLostEarlier)
-		}
+		adoptLosses()
 		s.start()
 	}, nil
 }
 
-func (s *session) restoreHandle(st *handleState) *Handle {
+func (s *sessionState) restoreHandle(st *handleState) *Handle {
 	acct := s.v.Usage.Get(st.uid, st.top)
 	h := &Handle{v: s.v, attr: st.attr, cred: new(st.cred), flag: st.flag, account: acct}
 	b := &binding{s: s, borrowed: st.borrowed}
@@ -287,7 +236,7 @@ func (s *session) restoreHandle(st *handleState) *Handle {
 		b.w = s.writers.open[h.Ino()]
 		b.w.handles++
 	} else {
-		s.readOpens.addLocal(h.Ino())
+		s.Opens.AddLocal(h.Ino())
 	}
 	if !st.attr.Mode.IsRegular() {
 		return h

@@ -1,24 +1,17 @@
 package volume
 
 import (
-	"time"
-
 	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/session"
 )
 
 // State describes a frozen volume. Its encoding is part of the hand-over format of package fusefs.
 type State struct {
-	cluster         string
-	session         uint64
-	seq, openSeq    uint64        // the successor's numbers start above these
-	nextIno, endIno posix.Ino     // reserved for the session
-	leakedInos      bool          // see inoPool.leaked
-	lentFor         time.Duration // for which the kernel may still use leased metadata
-	closed          []posix.Ino   // that the leader may take to be open for reading
-	lostOps         []posix.Ino   // see Volume.asyncErrors
-	lostFlushes     int64         // that no call has reported
+	cluster     string
+	session     session.State
+	lostFlushes int64 // that no call has reported
 
 	writers []writerState
 	handles []handleState
@@ -28,15 +21,7 @@ type State struct {
 // Code implements [codec.Message].
 func (s *State) Code(c *codec.Coder) {
 	c.String(&s.cluster)
-	codec.Uint(c, &s.session)
-	codec.Uint(c, &s.seq)
-	codec.Uint(c, &s.openSeq)
-	codec.Uint(c, &s.nextIno)
-	codec.Uint(c, &s.endIno)
-	c.Bool(&s.leakedInos)
-	codec.Int(c, &s.lentFor)
-	codec.Slice(c, &s.closed, codec.Uint)
-	codec.Slice(c, &s.lostOps, codec.Uint)
+	s.session.Code(c)
 	codec.Int(c, &s.lostFlushes)
 	codec.Messages(c, &s.writers)
 	codec.Messages(c, &s.handles)

@@ -164,3 +164,11 @@ func storeMax(a *atomic.Int64, v int64) {
 		}
 	}
 }
+
+// setKey sets an element of a map, which it creates on first use.
+func setKey[K comparable, V any](m *map[K]V, key K, value V) {
+	if *m == nil {
+		*m = map[K]V{}
+	}
+	(*m)[key] = value
+}

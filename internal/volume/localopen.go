@@ -25,7 +25,7 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 	if s == nil || v.identity.IsRestricted() || flag&os.O_TRUNC != 0 || h.account.IsLimited() {
 		return nil
 	}
-	s.revalidate(ctx)
+	s.Revalidate(ctx)
 	accounted, start := h.account.BeginUnlimited(), s.writers.clock.Load()
 	b := &binding{s: s}
 	if w, _ := s.writers.find(ino, 0); h.writable() && w != nil && w.retain() {
@@ -34,12 +34,12 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 		return nil
 	}
 	var in metacache.Inode
-	ok := s.cache.Open(ino, func(cached *metacache.Inode) bool {
+	ok := s.Cache.Open(ino, func(cached *metacache.Inode) bool {
 		if in = *cached; !h.mayOpen(&in.Attr) {
 			return false
 		}
 		if b.w == nil {
-			s.readOpens.addLocal(ino)
+			s.Opens.AddLocal(ino)
 		}
 		return true
 	})
@@ -92,8 +92,8 @@ func (h *Handle) PrepareWrite(ctx context.Context) error {
 }
 
 // linger keeps a file open on the leader if it has been opened for writing a moment ago too.
-func (s *session) linger(w *writer) {
-	if s.v.findCachingSession() == s {
+func (s *sessionState) linger(w *writer) {
+	if s.IsCaching() {
 		s.lingering.recordOpen(w)
 	}
 }

@@ -82,7 +82,7 @@ func (h *Handle) WaitLock(ctx context.Context, l command.Lock, process bool, int
 			return err
 		}
 		r, err := route.CallLeader(waitCtx, h.v.Cluster, wire.AwaitLock,
-			&wire.LockRequest{Session: h.binding.Load().s.id, Lock: l, Process: process})
+			&wire.LockRequest{Session: h.binding.Load().s.ID, Lock: l, Process: process})
 		if err == nil && !r.Ready {
 			continue
 		}
@@ -111,11 +111,11 @@ func (h *Handle) FindLock(ctx context.Context, l command.Lock) (_ command.Lock, 
 	if err := h.v.locks.awaitReleases(ctx, closing, h.v.cfg.Timeout); err != nil {
 		return command.Lock{}, false, err
 	}
-	r, err := route.CallLeader(ctx, h.v.Cluster, wire.FindLock, &wire.LockRequest{Session: s.id, Lock: l})
+	r, err := route.CallLeader(ctx, h.v.Cluster, wire.FindLock, &wire.LockRequest{Session: s.ID, Lock: l})
 	if err != nil {
 		return command.Lock{}, false, route.ToErrno(err)
 	}
-	return r.Lock, r.Session == s.id, nil
+	return r.Lock, r.Session == s.ID, nil
 }
 
 // MayHoldLocks reports whether any owner of this client may hold a lock on the file. Requests in

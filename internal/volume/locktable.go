@@ -85,9 +85,9 @@ func (o *lockOwner) record(l command.Lock) {
 }
 
 // addSession records that a command is about to be sent in s.
-func (o *lockOwner) addSession(s *session) {
-	if !slices.Contains(o.sessions, s.id) {
-		o.sessions = append(o.sessions, s.id)
+func (o *lockOwner) addSession(s *sessionState) {
+	if !slices.Contains(o.sessions, s.ID) {
+		o.sessions = append(o.sessions, s.ID)
 	}
 }
 
@@ -147,16 +147,16 @@ func (t *lockTable) trySend(h *Handle, o *lockOwner, r *lockRequest) bool {
 	switch {
 	case err != nil:
 		r.err = err
-	case s.ended.Load():
+	case s.Ended():
 		return false
 	case o.lost && r.Type != command.Unlock:
 		r.err = errLockLost
 	case !o.lost:
 		o.addSession(s)
 		t.mu.Unlock()
-		res, err := s.mutateWithTimeout(s.ctx, route.Forever, h.cred, &r.Lock)
+		res, err := s.Insist(h.cred, &r.Lock)
 		t.mu.Lock()
-		if s.ended.Load() || !route.IsDefinitive(err) { // the next session may already be reclaiming
+		if s.Ended() || !route.IsDefinitive(err) { // the next session may already be reclaiming
 			return false
 		}
 		if r.err = err; len(o.held) == 0 {

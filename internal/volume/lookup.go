@@ -66,11 +66,11 @@ func (v *Volume) lookup(
 		r, err = route.CallLeader(ctx, v.Cluster, wire.Lookup, req)
 		return r, ttl, err
 	}
-	req.Session = cmp.Or(req.Session, s.id)
-	req.Held = req.Session == s.id && req.At.Path == "" && s.readOpens.has(req.At.Dir)
+	req.Session = cmp.Or(req.Session, s.ID)
+	req.Held = req.Session == s.ID && req.At.Path == "" && s.Opens.Has(req.At.Dir)
 	retries := route.NewRetry(v.cfg.Timeout)
 	for refetched, flush := false, req.At.Dir; ; {
-		ticket, pending, err := s.prepareQuery(ctx, flush)
+		ticket, pending, err := s.PrepareQuery(ctx, flush)
 		if err != nil {
 			return nil, ttl, err
 		}
@@ -84,8 +84,8 @@ func (v *Volume) lookup(
 			}
 			continue
 		}
-		if ino := r.Attr.Ino; ino != 0 && ino != flush && pending.find(ino) != nil { // a modified subdirectory
-			in, _, ok := s.cache.Lookup(ino, "")
+		if ino := r.Attr.Ino; ino != 0 && ino != flush && pending.Changes(ino) { // a modified subdirectory
+			in, _, ok := s.Cache.Lookup(ino, "")
 			if !ok && flush != 0 {
 				flush = 0
 				continue
@@ -94,8 +94,8 @@ func (v *Volume) lookup(
 				r.Attr = in.Attr
 			}
 		}
-		if req.Grant && req.Session == s.id {
-			ttl = s.cache.PutLookup(ticket, req.At, r)
+		if req.Grant && req.Session == s.ID {
+			ttl = s.Cache.PutLookup(ticket, req.At, r)
 		}
 		switch countTo, ok := s.overlay(&r.Attr, start); {
 		case !ok && !refetched:
@@ -106,16 +106,6 @@ func (v *Volume) lookup(
 			return r, ttl, nil
 		}
 	}
-}
-
-// prepareQuery commits the queued operations that a read of ino or its entries has to observe. It
-// returns the others, which the response may lack.
-func (s *session) prepareQuery(ctx context.Context, ino posix.Ino) (metacache.Ticket, backlog, error) {
-	ticket := s.cache.Begin()
-	if err := s.flushOps(ctx, ino, s.v.cfg.Timeout); err != nil && err != route.ErrSessionEnded {
-		return ticket, backlog{}, err
-	}
-	return ticket, s.reports.backlog(), nil
 }
 
 // ReadDir returns one page of directory entries from the leader.
@@ -149,8 +139,8 @@ func (v *Volume) Xattr(ctx context.Context, req *wire.XattrRequest) (r *wire.Xat
 	if s == nil {
 		return route.CallLeader(ctx, v.Cluster, wire.Xattr, req)
 	}
-	ticket, _, err := s.prepareQuery(ctx, req.At.Dir)
-	if req.Session = s.id; err != nil {
+	ticket, _, err := s.PrepareQuery(ctx, req.At.Dir)
+	if req.Session = s.ID; err != nil {
 		return nil, err
 	}
 	r, err = route.CallLeader(ctx, v.Cluster, wire.Xattr, req)
@@ -158,9 +148,9 @@ func (v *Volume) Xattr(ctx context.Context, req *wire.XattrRequest) (r *wire.Xat
 		return r, err
 	}
 	if err == nil {
-		s.cache.PutXattr(ticket, req.At.Dir, req.Name, append([]byte{}, r.Value...))
+		s.Cache.PutXattr(ticket, req.At.Dir, req.Name, append([]byte{}, r.Value...))
 	} else if IsErrno(err, syscall.ENODATA) && !posix.IsTrustedXattr(req.Name) { // those are hidden from some
-		s.cache.PutXattr(ticket, req.At.Dir, req.Name, nil)
+		s.Cache.PutXattr(ticket, req.At.Dir, req.Name, nil)
 	}
 	return r, err
 }

@@ -41,7 +41,7 @@ func callerOf(ctx context.Context) (uid uint32, ok bool) {
 const maxParallelReclaims = 64
 
 // startLockReclaim moves the locks of earlier sessions to s, which must not be in use yet.
-func (s *session) startLockReclaim() {
+func (s *sessionState) startLockReclaim() {
 	t, claims := &s.v.locks, map[*lockOwner]*command.ReclaimLocks{}
 	t.mu.Lock()
 	for ino, owners := range t.files {
@@ -55,7 +55,7 @@ func (s *session) startLockReclaim() {
 	}
 	t.mu.Unlock()
 	reclaimAll := func() {
-		defer close(s.reclaimed)
+		defer close(s.Reclaimed)
 		var g errgroup.Group
 		g.SetLimit(maxParallelReclaims)
 		for o, claim := range claims {
@@ -64,22 +64,22 @@ func (s *session) startLockReclaim() {
 		_ = g.Wait()
 	}
 	if len(claims) == 0 || !s.v.tasks.Go(reclaimAll) {
-		close(s.reclaimed)
+		close(s.Reclaimed)
 	}
 }
 
-func (s *session) reclaimLocks(o *lockOwner, claim *command.ReclaimLocks) {
-	_, err := s.mutateWithTimeout(s.ctx, route.Forever, &posix.Cred{}, claim)
+func (s *sessionState) reclaimLocks(o *lockOwner, claim *command.ReclaimLocks) {
+	_, err := s.Insist(&posix.Cred{}, claim)
 	s.v.locks.mu.Lock()
 	defer s.v.locks.mu.Unlock()
 	switch {
-	case s.ended.Load() || s.ctx.Err() != nil: // the next session tries again
+	case s.Ended() || s.Ctx.Err() != nil: // the next session tries again
 	case err == nil:
-		o.sessions = []uint64{s.id}
+		o.sessions = []uint64{s.ID}
 	case len(o.held) > 0:
 		o.sessions, o.lost = nil, true
 		s.v.locks.lost.Add(1)
-		s.v.locks.lostIn.Store(s.id)
+		s.v.locks.lostIn.Store(s.ID)
 		s.v.Cluster.Log.Warn("file lock was lost while the session was expired; failing its user's I/O until it is released",
 			zap.Uint64("ino", uint64(claim.Ino)), zap.Uint32("pid", o.pid), zap.Uint32("uid", o.uid))
 	default:
@@ -87,15 +87,15 @@ func (s *session) reclaimLocks(o *lockOwner, claim *command.ReclaimLocks) {
 	}
 }
 
-func (s *session) hasReclaimed() bool { return wait.IsClosed(s.reclaimed) }
+func (s *sessionState) hasReclaimed() bool { return wait.IsClosed(s.Reclaimed) }
 
 // awaitReclaim waits until it is known which locks s holds, or s has ended.
-func (s *session) awaitReclaim(ctx context.Context) error {
+func (s *sessionState) awaitReclaim(ctx context.Context) error {
 	if s.hasReclaimed() {
 		return nil
 	}
 	select {
-	case <-s.reclaimed:
+	case <-s.Reclaimed:
 		return nil
 	case <-ctx.Done():
 		return ctx.Err()
@@ -105,10 +105,10 @@ func (s *session) awaitReclaim(ctx context.Context) error {
 }
 
 // awaitSession returns a session that has reclaimed its locks. It fails only with ErrClosed.
-func (v *Volume) awaitSession() (*session, error) {
-	for !v.session.closing.Load() {
+func (v *Volume) awaitSession() (*sessionState, error) {
+	for !v.session.Closing.Load() {
 		if s, err := v.ensureSession(v.tasks.Ctx); err == nil {
-			<-s.reclaimed
+			<-s.Reclaimed
 			return s, nil
 		}
 		_ = wait.Sleep(v.tasks.Ctx, route.MaxBackoff)
@@ -119,7 +119,7 @@ func (v *Volume) awaitSession() (*session, error) {
 // checkLocks returns errLockLost if the caller may rely on a lost lock. h is the file that the call
 // uses, or nil. After a nil error the caller may mutate in s only: if it loses a lock later, s has
 // expired and is fenced.
-func (s *session) checkLocks(ctx context.Context, h *Handle) error {
+func (s *sessionState) checkLocks(ctx context.Context, h *Handle) error {
 	since, err := s.findLostLock(ctx, h)
 	if err == nil && since != noLock {
 		return errLockLost
@@ -128,7 +128,7 @@ func (s *session) checkLocks(ctx context.Context, h *Handle) error {
 }
 
 // findLostLock is like lockTable.findOldest for lost locks, but waits for reclaims and releases.
-func (s *session) findLostLock(ctx context.Context, h *Handle) (since uint64, err error) {
+func (s *sessionState) findLostLock(ctx context.Context, h *Handle) (since uint64, err error) {
 	t := &s.v.locks
 	if err := s.awaitReclaim(ctx); err != nil || t.lost.Load() == 0 {
 		return noLock, err
@@ -172,7 +172,7 @@ func (v *Volume) MayHaveLostLocks() bool {
 		return false
 	}
 	s := v.session.current.Load()
-	return !s.hasLease() || !s.hasReclaimed() || v.locks.lost.Load() > 0
+	return !s.HasLease() || !s.hasReclaimed() || v.locks.lost.Load() > 0
 }
 
 // validateRead returns errLockLost if a lock that the caller relies on may have been lost before a
@@ -183,17 +183,17 @@ func (h *Handle) validateRead(ctx context.Context) error {
 		return nil
 	}
 	t, s := &h.v.locks, h.v.session.current.Load()
-	if !s.hasLease() { // only lock holders need the leader
+	if !s.HasLease() { // only lock holders need the leader
 		if since, _ := t.findOldest(ctx, h, false); since == noLock {
 			return nil
 		}
 	}
 	var since uint64
-	err := h.v.withSession(ctx, func(s *session) (err error) {
-		if err = s.ensureLease(ctx); err == nil {
+	err := h.v.withSession(ctx, func(s *sessionState) (err error) {
+		if err = s.EnsureLease(ctx); err == nil {
 			since, err = s.findLostLock(ctx, h)
 		}
-		if s.ended.Load() {
+		if s.Ended() {
 			return route.ErrSessionEnded
 		}
 		return err

@@ -43,7 +43,7 @@ func (h *Handle) bufferOrModify(
 	if need.Append > 0 {
 		weight = allOps
 	}
-	if err := h.binding.Load().s.ensureLease(ctx); err != nil && err != route.ErrSessionEnded {
+	if err := h.binding.Load().s.EnsureLease(ctx); err != nil && err != route.ErrSessionEnded {
 		return err
 	}
 	return h.withBinding(ctx, func(b *binding) error {
@@ -113,7 +113,7 @@ func (h *Handle) beginMutation(ctx context.Context, w *writer, need command.Acqu
 
 // acquireWrite requests a delegation. It returns nil if that turns out not to satisfy need.
 func (h *Handle) acquireWrite(ctx context.Context, w *writer, need command.AcquireWrite) (*mutation, error) {
-	if err := h.pending.wait(ctx); err != nil {
+	if err := h.pending.Wait(ctx); err != nil {
 		return nil, err
 	}
 	if err := w.finishAbort(ctx); err != nil {
@@ -141,7 +141,7 @@ func (h *Handle) acquireWrite(ctx context.Context, w *writer, need command.Acqui
 		}
 		cmd.End = max(cmd.End, need.End)
 	}
-	res, err := w.s.mutateWithTimeout(ctx, h.v.cfg.Timeout, h.cred, cmd)
+	res, err := w.s.MutateWithin(ctx, h.v.cfg.Timeout, h.cred, cmd)
 	if errors.Is(err, route.ErrSessionEnded) {
 		return nil, route.ErrSessionEnded // whether it was granted no longer matters
 	} else if err != nil {
@@ -199,7 +199,7 @@ func (w *writer) finishAbort(ctx context.Context) error {
 	if err := w.drain(ctx, id); err != nil {
 		return err
 	}
-	return w.report(ctx)
+	return w.s.Queue.Report(ctx, w)
 }
 
 // record makes a completed change of the bytes [off, end) visible in the file's attributes. If
@@ -243,7 +243,7 @@ func (m *mutation) end(err error) {
 		w.returned = max(w.returned, w.grant.ID)
 	case m.Sent.Load():
 		w.aborted = true
-		w.s.reports.aborts.Add(1)
+		w.s.writers.aborts.Add(1)
 	}
 	if w.active--; w.active == 0 {
 		w.notifyLocked()
@@ -251,6 +251,6 @@ func (m *mutation) end(err error) {
 	abort := w.aborted && w.active == 0
 	w.mu.Unlock()
 	if abort {
-		w.s.reports.add(w)
+		w.s.Queue.Add(w)
 	}
 }

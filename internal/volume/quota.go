@@ -6,51 +6,47 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/volume/session"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // activeWriterTime is how long after its last write a file is still named in session renewals.
-const activeWriterTime = 3 * sessionTick
+const activeWriterTime = 3 * session.Tick
 
 // Data bypasses the leader, so a session enforces quotas on bytes itself. Opening a file tells it whether
 // the file may grow, and each renewal updates that.
 
-// listQuotaSubjects returns what a renewal asks the leader about, and the writers of those files.
-func (s *session) listQuotaSubjects() (subjects wire.QuotaSubjects, writers []*writer) {
-	if !s.hasQuotas.Load() {
-		return subjects, nil
-	}
-	for _, w := range s.writers.all() {
-		w.mu.Lock()
-		active := time.Since(w.lastUsed) < activeWriterTime
-		w.mu.Unlock()
-		if active || w.overQuota.Load() || !w.isClean() {
-			subjects.Files, writers = append(subjects.Files, w.ino), append(writers, w)
+// AskQuotas implements [session.Writers]. It asks again if the session has only now learned that there are quotas.
+func (s *sessionState) AskQuotas(subjects *wire.QuotaSubjects) func(*wire.QuotaState) (again bool) {
+	var writers []*writer
+	if s.HasQuotas.Load() {
+		subjects.Users = s.v.Usage.ListUsers()
+		for _, w := range s.writers.all() {
+			w.mu.Lock()
+			active := time.Since(w.lastUsed) < activeWriterTime
+			w.mu.Unlock()
+			if active || w.overQuota.Load() || !w.isClean() {
+				subjects.Files, writers = append(subjects.Files, w.ino), append(writers, w)
+			}
 		}
 	}
-	subjects.Users = s.v.Usage.ListUsers()
-	return subjects, writers
-}
-
-// updateQuotas applies the leader's answer to listQuotaSubjects. It returns true if the session has only
-// now learned that there are quotas, and must ask again.
-func (s *session) updateQuotas(q *wire.QuotaState, writers []*writer) (again bool) {
-	slices.Sort(q.Full.Files)
-	for _, w := range writers {
-		_, full := slices.BinarySearch(q.Full.Files, w.ino)
-		w.overQuota.Store(full)
+	return func(q *wire.QuotaState) bool {
+		slices.Sort(q.Full.Files)
+		for _, w := range writers {
+			_, full := slices.BinarySearch(q.Full.Files, w.ino)
+			w.overQuota.Store(full)
+		}
+		if s.v.Usage.SetFullUsers(q.Full.Users); q.Limited {
+			s.queueUnreported()
+		}
+		return !s.HasQuotas.Swap(q.Enabled) && q.Enabled
 	}
-	s.v.Usage.SetFullUsers(q.Full.Users)
-	if q.Limited {
-		s.queueUnreported()
-	}
-	return !s.hasQuotas.Swap(q.Enabled) && q.Enabled
 }
 
 // setOverQuota records whether the leader has said that w's file must not grow.
 func (w *writer) setOverQuota(full bool) {
 	if w.overQuota.Store(full); full {
-		w.s.hasQuotas.Store(true)
+		w.s.HasQuotas.Store(true)
 	}
 }
 

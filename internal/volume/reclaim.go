@@ -14,7 +14,7 @@ import (
 
 // binding is a handle's registration in one session.
 type binding struct {
-	s *session
+	s *sessionState
 	w *writer // nil for a read-only handle
 	// borrowed means that the leader does not count this handle, which retains w instead.
 	borrowed bool
@@ -26,7 +26,7 @@ var errUnlinked = fmt.Errorf("session expired and the file was deleted: %w", sys
 func (b *binding) close(ino posix.Ino) {
 	switch {
 	case b.w == nil:
-		b.s.readOpens.remove(ino)
+		b.s.Opens.Remove(ino)
 	case b.borrowed && (b.w.release(0) || !b.w.isClean()), !b.borrowed && b.w.release(1):
 		b.w.queueClose()
 	}
@@ -40,7 +40,7 @@ func (h *Handle) bind(ctx context.Context) (*binding, error) {
 		switch {
 		case h.closed.Load():
 			return nil, ErrClosed
-		case !old.s.ended.Load():
+		case !old.s.Ended():
 			return old, nil
 		}
 		next, err := h.reopen(ctx, old.w)
@@ -58,7 +58,7 @@ func (h *Handle) bind(ctx context.Context) (*binding, error) {
 // reopen returns a new binding in the current session. old is the file's writer in an expired one, or nil
 // for a reader.
 func (h *Handle) reopen(ctx context.Context, old *writer) (next *binding, err error) {
-	err = h.v.withSession(ctx, func(s *session) (err error) {
+	err = h.v.withSession(ctx, func(s *sessionState) (err error) {
 		next, err = s.reclaim(ctx, h.attr.Ino, old != nil)
 		return err
 	})
@@ -73,7 +73,7 @@ func (h *Handle) reopen(ctx context.Context, old *writer) (next *binding, err er
 }
 
 // reclaim reopens ino. Permissions were checked by the original open.
-func (s *session) reclaim(ctx context.Context, ino posix.Ino, write bool) (*binding, error) {
+func (s *sessionState) reclaim(ctx context.Context, ino posix.Ino, write bool) (*binding, error) {
 	at := command.At{Dir: ino}
 	if write {
 		b, _, err := s.openWriter(ctx, &posix.Cred{}, &command.OpenWrite{At: at, Reclaim: true})
@@ -84,7 +84,7 @@ func (s *session) reclaim(ctx context.Context, ino posix.Ino, write bool) (*bind
 		return nil, err
 	}
 	if r.Attr.Nlink == 0 { // a former leader may have collected its chunks
-		s.readOpens.remove(ino)
+		s.Opens.Remove(ino)
 		return nil, errUnlinked
 	}
 	return &binding{s: s}, nil
@@ -108,12 +108,12 @@ func (h *Handle) withBinding(ctx context.Context, fn func(*binding) error) error
 }
 
 // openWriter applies a command that opens a file for writing.
-func (s *session) openWriter(
+func (s *sessionState) openWriter(
 	ctx context.Context, cred *posix.Cred, cmd command.Command,
 ) (*binding, command.Result, error) {
-	s.startStream()
+	s.Stream.Start()
 	start := s.writers.clock.Load()
-	reply, err := s.mutateWithTimeout(ctx, s.v.cfg.Timeout, cred, cmd)
+	reply, err := s.MutateWithin(ctx, s.v.cfg.Timeout, cred, cmd)
 	res := reply.Result
 	if err != nil {
 		return nil, res, err
@@ -123,7 +123,7 @@ func (s *session) openWriter(
 	}
 	b := &binding{s: s, w: s.writers.add(s, &res, start)}
 	if _, outdated := s.writers.find(b.w.ino, start); outdated {
-		s.cache.Invalidate(b.w.ino, "") // the close of an earlier writer may have been applied to newer attributes
+		s.Cache.Invalidate(b.w.ino, "") // the close of an earlier writer may have been applied to newer attributes
 	}
 	if reply.Revoked {
 		b.w.hasReaders.Store(true)
@@ -137,17 +137,17 @@ func (s *session) openWriter(
 	return b, res, nil
 }
 
-// openReader looks a file up and pins it until readOpens.remove is called.
-func (s *session) openReader(ctx context.Context, req *wire.LookupRequest) (*wire.LookupReply, error) {
-	open := s.readOpens.beginOpen()
-	defer s.readOpens.endOpen(open)
-	req.Open, req.OpenSeq, req.Session, req.AttrOptions = true, open.seq, s.id, sizeOnly
+// openReader looks a file up and pins it until Opens.Remove is called.
+func (s *sessionState) openReader(ctx context.Context, req *wire.LookupRequest) (*wire.LookupReply, error) {
+	open := s.Opens.BeginOpen()
+	defer s.Opens.EndOpen(open)
+	req.Open, req.OpenSeq, req.Session, req.AttrOptions = true, open.Seq, s.ID, sizeOnly
 	r, _, err := s.v.lookup(ctx, req)
-	if errors.Is(err, syscall.ESTALE) && !s.checkAlive(ctx) {
+	if errors.Is(err, syscall.ESTALE) && !s.CheckAlive(ctx) {
 		return nil, route.ErrSessionEnded
 	}
 	if err == nil {
-		s.readOpens.add(r.Attr.Ino, open)
+		s.Opens.Add(r.Attr.Ino, open)
 	}
 	return r, err
 }

@@ -42,7 +42,7 @@ func (h *Handle) readSmallFile(ctx context.Context, p []byte) int {
 	if s == nil || h.writable() || h.flag&syscall.O_DIRECT != 0 || h.account.IsLimited() {
 		return 0
 	}
-	f := s.small.advance(s, h.attr.Ino, s.cache.RecordRead(h.attr.Ino, smallFileWindow))
+	f := s.small.advance(s, h.attr.Ino, s.Cache.RecordRead(h.attr.Ino, smallFileWindow))
 	if f == nil || wait.Closed(ctx, f.done) != nil {
 		return 0
 	}
@@ -59,7 +59,7 @@ func (h *Handle) readSmallFile(ctx context.Context, p []byte) int {
 }
 
 // advance starts to read the next files, and removes and returns the prefetch of ino, if any.
-func (t *smallFiles) advance(s *session, ino posix.Ino, next []metacache.Inode) *smallFile {
+func (t *smallFiles) advance(s *sessionState, ino posix.Ino, next []metacache.Inode) *smallFile {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	current := t.files[ino]
@@ -76,7 +76,7 @@ func (t *smallFiles) advance(s *session, ino posix.Ino, next []metacache.Inode) 
 		a := in.Attr
 		if t.files[a.Ino] == nil && !a.Writing && a.Size <= maxSmallFileBytes && len(t.files) < maxSmallFiles {
 			f := &smallFile{attr: a, start: time.Now(), done: make(chan struct{})}
-			if s.v.tasks.Go(func() { f.read(s.ctx, s.v.Data.NewFile(a.Ino, in.Layout)) }) {
+			if s.v.tasks.Go(func() { f.read(s.Ctx, s.v.Data.NewFile(a.Ino, in.Layout)) }) {
 				setKey(&t.files, a.Ino, f)
 			}
 		}

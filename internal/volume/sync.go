@@ -25,11 +25,11 @@ func (v *Volume) Sync(ctx context.Context) error {
 	for _, finish := range flushed {
 		finish()
 	}
-	if err := v.FlushOps(ctx, 0); err != nil || s == nil || s.ended.Load() {
+	if err := v.FlushOps(ctx, 0); err != nil || s == nil || s.Ended() {
 		return err
 	}
 	s.queueUnreported()
-	return s.awaitReports(ctx)
+	return s.Queue.Flush(ctx)
 }
 
 // Sync makes this client's writes to the file durable and reports its size to the metadata leader.

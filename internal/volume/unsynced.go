@@ -97,7 +97,7 @@ func (m *mutation) limitOverwrites() {
 	n := len(w.unsynced.overwrites)
 	w.mu.Unlock()
 	if n >= 2*command.MaxOverwrites {
-		w.s.reports.add(w)
+		w.s.Queue.Add(w)
 	}
 	if n < command.MaxOverwrites || w.flushing.Swap(true) {
 		return
@@ -106,7 +106,7 @@ func (m *mutation) limitOverwrites() {
 		defer w.flushing.Store(false)
 		var seenLosses atomic.Uint64 // not the handle's, whose next fsync must still report a loss
 		seenLosses.Store(dirty.Losses())
-		if finish := w.beginSync(); dirty.Flush(w.s.ctx, &seenLosses) == nil {
+		if finish := w.beginSync(); dirty.Flush(w.s.Ctx, &seenLosses) == nil {
 			finish()
 		}
 	})
@@ -118,7 +118,7 @@ func (w *writer) abandon(ctx context.Context, id uint64) error {
 	w.mu.Lock()
 	w.returned, w.abandoned = max(w.returned, id), max(w.abandoned, id)
 	w.mu.Unlock()
-	return w.report(ctx)
+	return w.s.Queue.Report(ctx, w)
 }
 
 // reportLost is like abandon, but leaves mutations in progress alone, because an append cannot be
@@ -129,7 +129,7 @@ func (w *writer) reportLost(ctx context.Context, id uint64) error {
 		w.returned, w.abandoned = max(w.returned, id), max(w.abandoned, id)
 	}
 	w.mu.Unlock()
-	return w.report(ctx)
+	return w.s.Queue.Report(ctx, w)
 }
 
 // IsFenced reports whether m uses the initial grant of an async create although the file's

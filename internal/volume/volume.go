@@ -4,10 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"sync"
 	"sync/atomic"
 	"syscall"
-	"time"
 
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -15,10 +13,12 @@ import (
 	"github.com/benchfs/benchfs/internal/volume/account"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/session"
 	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/internal/volume/writeback"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/transport"
 )
 
 // Volume is an inode-level connection to a cluster, for callers that manage paths and credentials
@@ -29,17 +29,14 @@ type Volume struct {
 	Usage   *account.Tracker
 	Data    *chunkio.Client
 
-	cfg         Config
-	identity    *auth.Identity // nil without credentials
-	tasks       *wait.Group    // stopped by Close
-	session     sessionSlot
-	locks       lockTable
-	leases      leases
-	inodes      inodeTable
-	buffers     *writeback.Table
-	seenLosses  atomic.Uint64 // data loss events already reported by Sync
-	asyncErrors sync.Map      // inode to the error of a lost operation, until fsync has reported it
-	strictAtime atomic.Bool   // every read updates the access time
+	cfg        Config
+	identity   *auth.Identity // nil without credentials
+	tasks      *wait.Group    // stopped by Close
+	session    sessionSlot
+	locks      lockTable
+	inodes     inodeTable
+	buffers    *writeback.Table
+	seenLosses atomic.Uint64 // data loss events already reported by Sync
 
 	readaheadStats *zones.CacheCounters
 	prefetchBytes  atomic.Int64 // bytes held in prefetch buffers
@@ -64,6 +61,14 @@ func Dial(ctx context.Context, cfg Config) (*Volume, error) {
 	if err != nil {
 		return nil, err
 	}
+	v := newVolume(cfg, servers, network, identity)
+	if err := v.Cluster.Connect(ctx, retries); err != nil {
+		return nil, errors.Join(err, v.Close())
+	}
+	return v, nil
+}
+
+func newVolume(cfg Config, servers []string, network transport.Transport, identity *auth.Identity) *Volume {
 	var confinedTo string
 	if identity != nil {
 		confinedTo = identity.Dir
@@ -72,7 +77,6 @@ func Dial(ctx context.Context, cfg Config) (*Volume, error) {
 		cfg:      cfg,
 		identity: identity,
 		tasks:    wait.NewGroup(),
-		session:  sessionSlot{open: make(chan struct{}, 1)},
 		Usage:    account.NewTracker(cfg.Job, confinedTo, cfg.Timeout),
 	}
 	v.Cluster = route.New(v.tasks.Ctx, servers, cfg.Timeout, rpc.ClientConfig{
@@ -87,15 +91,17 @@ func Dial(ctx context.Context, cfg Config) (*Volume, error) {
 	v.readaheadStats = v.Usage.Caches.Register("client data", func() (capacity, used int64) {
 		return v.inodes.count() * readaheadWindow * readaheadBytes, v.prefetchBytes.Load()
 	})
-	if err := v.Cluster.Connect(ctx, retries); err != nil {
-		return nil, errors.Join(err, v.Close())
+	v.session.open = make(chan struct{}, 1)
+	v.session.Env = session.Env{
+		Cluster: v.Cluster, Tasks: v.tasks, Usage: v.Usage, Buffering: &v.buffers.Enabled,
+		Expired: func() {
+			if v.locks.owners.Load() > 0 { // until they are reclaimed, other clients can take the locks
+				v.tasks.Go(func() { _, _ = v.awaitSession() })
+			}
+		},
 	}
-	return v, nil
+	return v
 }
-
-// closeTimeout limits the final requests of Close. If they fail, the session expires with its
-// lease.
-const closeTimeout = 5 * time.Second
 
 // Close flushes buffered writes, commits queued operations and reports, ends the session and
 // disconnects. It does not sync. Its error includes the losses that no call has reported.
@@ -147,16 +153,16 @@ func (v *Volume) OnBehalfOf(caller *posix.Cred) *posix.Cred {
 }
 
 // SessionID returns the ID of the current session, which must exist. It is for tests.
-func (v *Volume) SessionID() uint64 { return v.session.current.Load().id }
+func (v *Volume) SessionID() uint64 { return v.session.current.Load().ID }
 
 // ExpireLease makes the client treat its session lease as expired, as after a long network
 // partition. It is for tests.
-func (v *Volume) ExpireLease() { v.session.current.Load().lease.Store(0) }
+func (v *Volume) ExpireLease() { v.session.current.Load().ExpireLease() }
 
 // RenewMap fetches the leader's cluster map, whose epoch comes with a session renewal.
 func (v *Volume) RenewMap(ctx context.Context) error {
-	return v.withSession(ctx, func(s *session) error {
-		_, err := s.renewLease(ctx)
+	return v.withSession(ctx, func(s *sessionState) error {
+		_, err := s.Renew(ctx)
 		return err
 	})
 }

@@ -8,17 +8,10 @@ import (
 	"syscall"
 	"testing"
 	"testing/synctest"
-	"time"
 
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/model/placement"
-	"github.com/benchfs/benchfs/internal/volume/account"
-	"github.com/benchfs/benchfs/internal/volume/chunkio"
-	"github.com/benchfs/benchfs/internal/volume/metacache"
-	"github.com/benchfs/benchfs/internal/volume/route"
-	"github.com/benchfs/benchfs/internal/volume/wait"
-	"github.com/benchfs/benchfs/internal/volume/writeback"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/transport/loopback"
@@ -62,7 +55,7 @@ func TestLookupWithoutCurrentMap(t *testing.T) {
 					t.Fatal(err)
 				}
 				defer v.Close()
-				v.session.current.Store(&session{v: v, cache: metacache.New()})
+				v.session.current.Store(v.newSession(1))
 				defer v.session.current.Store(nil)
 				if _, _, err := v.lookup(ctx, &wire.LookupRequest{}); !errors.Is(err, ErrUnavailable) {
 					t.Errorf("lookup returned %v after %d attempts, want ErrUnavailable", err, lookups.Load())
@@ -70,15 +63,4 @@ func TestLookupWithoutCurrentMap(t *testing.T) {
 			})
 		})
 	}
-}
-
-// newTestVolume returns a volume that is not connected.
-func newTestVolume(t *testing.T) *Volume {
-	v := &Volume{tasks: wait.NewGroup()}
-	v.Cluster = route.New(v.tasks.Ctx, nil, time.Minute, rpc.ClientConfig{Log: zap.NewNop()})
-	v.buffers = writeback.NewTable(v.tasks, time.Minute, v.Cluster.Log)
-	v.Data = chunkio.NewClient(v.Cluster, chunkio.Config{RegisterCache: new(account.Caches).Register})
-	v.inodes.data = v.Data
-	t.Cleanup(func() { v.tasks.Stop() })
-	return v
 }

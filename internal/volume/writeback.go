@@ -96,7 +96,7 @@ func (w *writer) overlayBufferLocked(a *posix.Attr) {
 }
 
 // overlayStranded adds the size of the writes that a session before s has buffered to a.
-func overlayStranded(s *session, a *posix.Attr) {
+func overlayStranded(s *sessionState, a *posix.Attr) {
 	if b := s.v.buffers.Find(a.Ino); b != nil && b.Sink.(*sink).w.Load().s != s {
 		a.Size, a.Writing = max(a.Size, b.Visit(nil)), true
 	}
@@ -160,7 +160,7 @@ type sink struct {
 
 // newSinkLocked takes over a reference to h.f. The caller holds w.mu.
 func newSinkLocked(h *Handle, w *writer) *sink {
-	k := &sink{f: h.f, session: w.s.id, since: w.grant.Since}
+	k := &sink{f: h.f, session: w.s.ID, since: w.grant.Since}
 	k.h.Store(h)
 	k.w.Store(w)
 	w.handles++
@@ -175,7 +175,7 @@ func (k *sink) Begin() writeback.Attempt {
 	if m == nil {
 		return nil
 	}
-	if m.grant.Since != k.since || m.w.s.ended.Load() {
+	if m.grant.Since != k.since || m.w.s.Ended() {
 		m.end(nil)
 		return nil
 	}
@@ -185,7 +185,7 @@ func (k *sink) Begin() writeback.Attempt {
 
 func (k *sink) Resume(ctx context.Context, end int64) (writeback.Attempt, error) {
 	h, w := k.h.Load(), k.w.Load()
-	if w.s.ended.Load() {
+	if w.s.Ended() {
 		next, err := h.reopen(ctx, w) // h may be closed
 		if err != nil {
 			return nil, err

@@ -12,6 +12,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/session"
 	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -29,10 +30,9 @@ const grantWait = 100 * time.Millisecond
 type writer struct {
 	ino       posix.Ino
 	layout    placement.Layout // at the first open
-	s         *session
+	s         *sessionState
 	born      uint64              // writerTable.clock at creation
 	refs      int                 // handles whose close is not committed; guarded by writerTable.mu
-	queued    *batch              // guarded by commitQueue.mu
 	ops       *semaphore.Weighted // an append takes all of it, other mutations one unit
 	acquiring chan struct{}       // semaphore: one AcquireWrite at a time
 
@@ -174,17 +174,17 @@ func (w *writer) serveRecall(ctx context.Context, r *wire.Revocation) error {
 			return err
 		}
 	}
-	return w.report(ctx)
+	return w.s.Queue.Report(ctx, w)
 }
 
 // publish returns the delegation when a descriptor is closed, because another client is about to read the file. That
 // saves it a recall, and lets it cache the file. A failure costs only that.
 func (w *writer) publish(ctx context.Context) {
 	defer w.suspendBuffering(false)()
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	ctx, cancel := context.WithTimeout(ctx, session.ProbeTimeout)
 	defer cancel()
 	if w.hasReaders.Store(false); w.flushForRecall(ctx, false) == nil && w.tryReturn() {
-		_ = w.report(ctx)
+		_ = w.s.Queue.Report(ctx, w)
 	}
 }
 
@@ -196,7 +196,7 @@ func (w *writer) flush(ctx context.Context) error {
 	if w.isClean() {
 		return nil
 	}
-	return w.report(ctx)
+	return w.s.Queue.Report(ctx, w)
 }
 
 // commitGrowth is like flush, but does nothing if only the times have changed. If this client dies,
@@ -217,9 +217,8 @@ func (w *writer) isClean() bool {
 	return w.cleanAt != math.MaxUint64
 }
 
-// takeReport returns the state to commit. Reports of one file must be sent one at a time, each
-// followed by finishReport.
-func (w *writer) takeReport() command.WriteReport {
+// TakeReport returns the state to commit.
+func (w *writer) TakeReport() command.WriteReport {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	r := command.WriteReport{Ino: w.ino, Generation: w.grant.Generation, Closes: w.closes, Abandon: w.abandoned}
@@ -239,8 +238,8 @@ func (w *writer) takeReport() command.WriteReport {
 	return r
 }
 
-// finishReport records that r was committed at the given version.
-func (w *writer) finishReport(r *command.WriteReport, version uint64) {
+// FinishReport records that r was committed at the given version.
+func (w *writer) FinishReport(r *command.WriteReport, version uint64) {
 	w.mu.Lock()
 	w.released = max(w.released, r.Return)
 	if r.Generation == w.grant.Generation {
@@ -252,7 +251,7 @@ func (w *writer) finishReport(r *command.WriteReport, version uint64) {
 	}
 	w.mu.Unlock()
 	if r.Abort || r.Abandon != 0 { // the generation may have changed
-		w.s.cache.Invalidate(w.ino, "")
+		w.s.Cache.Invalidate(w.ino, "")
 	}
 	w.s.writers.release(w, int(r.Closes), version)
 }
@@ -294,10 +293,10 @@ func (w *writer) queueClose() {
 	w.mu.Lock()
 	idle := w.grant.ID <= w.released && w.cleanAt != math.MaxUint64
 	w.mu.Unlock()
-	if idle && w.s.v.findCachingSession() == w.s {
-		w.s.reports.addDeferred(w)
+	if idle && w.s.IsCaching() {
+		w.s.Queue.AddDeferred(w)
 	} else {
-		w.s.reports.add(w)
+		w.s.Queue.Add(w)
 	}
 }
 

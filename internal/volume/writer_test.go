@@ -1,60 +1,78 @@
 package volume
 
 import (
+	"cmp"
 	"context"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"go.uber.org/zap"
+
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
+	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/test/fakenode"
 )
 
-// newTestWriter returns a writer of a new file. Only commitReports sends its reports.
-func newTestWriter(t *testing.T) *writer {
-	s := &session{
-		v: newTestVolume(t), ctx: t.Context(), reports: newCommitQueue(),
-		cache: metacache.New(),
+// newTestWriter returns a writer of a new file, in a session that has not been started.
+func newTestWriter() *writer {
+	return addWriter(newVolume(Config{Timeout: time.Minute, Log: zap.NewNop()}, nil, nil, nil).newSession(1))
+}
+
+// newReportingWriter is like newTestWriter, with a leader that accepts all reports. lastReport waits until all other
+// goroutines are idle, and returns the last report since its previous call.
+func newReportingWriter(t *testing.T) (_ *writer, lastReport func() command.WriteReport) {
+	var last atomic.Pointer[command.WriteReport]
+	server := fakenode.NewServer()
+	rpc.Handle(server, wire.Mutate(command.KindReportWrites),
+		func(_ context.Context, e *command.Entry) (*wire.MutateReply, error) {
+			last.Store(&e.Cmd.(*command.ReportWrites).Files[0])
+			return &wire.MutateReply{}, nil
+		})
+	v, err := Dial(t.Context(), Config{Servers: []string{fakenode.Addr}, Transport: fakenode.Serve(t, server)})
+	if err != nil {
+		t.Fatal(err)
 	}
-	s.v.cfg.Timeout = time.Minute
+	t.Cleanup(func() {
+		v.Abort()
+		_ = v.Close()
+	})
+	s := v.newSession(1)
+	s.Start()
+	return addWriter(s), func() command.WriteReport {
+		time.Sleep(100 * time.Millisecond) // the batching delay
+		synctest.Wait()
+		return *cmp.Or(last.Swap(nil), &command.WriteReport{})
+	}
+}
+
+func addWriter(s *sessionState) *writer {
 	layout := placement.Layout{ChunkBytes: 1 << 20}
 	return s.writers.add(s,
 		&command.Result{Attr: posix.Attr{Ino: 2}, Layout: layout, Grant: command.InitialGrant(layout)}, 0)
 }
 
-// commitReports commits reports until all other goroutines are idle, and returns the last one.
-func commitReports(w *writer) (last command.WriteReport) {
-	for {
-		synctest.Wait()
-		b, reports := w.s.reports.take()
-		if b == nil {
-			return last
-		}
-		last = reports[0]
-		w.finishReport(&last, 1)
-		close(b.done)
-	}
-}
-
 // A failed write must be fenced before an unlock, even if another write delays the abort.
 func TestUnlockWaitsForDelayedAbort(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newTestWriter(t)
+		w, lastReport := newReportingWriter(t)
 		need := &command.AcquireWrite{End: 1}
 		failed, other := w.tryBegin(need, nil), w.tryBegin(need, nil)
 		failed.Sent.Store(true)
 		failed.end(syscall.EIO)
 		flushed := make(chan error, 1)
-		go func() { flushed <- w.s.flushAborts(t.Context()) }()
-		if r := commitReports(w); len(flushed) > 0 && !r.Abort {
+		go func() { flushed <- w.s.FlushAborts(t.Context()) }()
+		if r := lastReport(); len(flushed) > 0 && !r.Abort {
 			t.Error("the unlock precedes the abort")
 		}
 		other.end(nil)
-		if r := commitReports(w); !r.Abort {
+		if r := lastReport(); !r.Abort {
 			t.Errorf("report = %+v, want an abort", r)
 		}
 		if err := <-flushed; err != nil {
@@ -67,13 +85,13 @@ func TestUnlockWaitsForDelayedAbort(t *testing.T) {
 // the leader behind the command that recalls.
 func TestRecallDoesNotWaitForQueuedAcquire(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newTestWriter(t)
+		w, lastReport := newReportingWriter(t)
 		w.acquiring <- struct{}{}
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		go func() { _ = w.serveRecall(ctx, &wire.Revocation{Grant: 9, Take: wire.CapWrite}) }()
 		time.Sleep(time.Second)
-		if r := commitReports(w); r.Return != 9 {
+		if r := lastReport(); r.Return != 9 {
 			t.Errorf("report = %+v, want grant 9 returned", r)
 		}
 	})
@@ -83,7 +101,7 @@ func TestRecallDoesNotWaitForQueuedAcquire(t *testing.T) {
 // not get in between.
 func TestRecallWaitsForLastPart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w, need := newTestWriter(t), &command.AcquireWrite{Append: 1}
+		w, need := newTestWriter(), &command.AcquireWrite{Append: 1}
 		w.setAppendRest(1)
 		w.tryBegin(need, nil).end(nil)
 		w.finishPart()
@@ -104,10 +122,10 @@ func TestRecallWaitsForLastPart(t *testing.T) {
 
 // A stranded buffer that resumes moves the end of the file under an append that has already begun.
 func TestAppendIsNotBufferedBelowEOF(t *testing.T) {
-	w := newTestWriter(t)
+	w := newTestWriter()
 	v := w.s.v
 	v.EnableWriteBack()
-	w.s.freshness.asOf, w.right.scope = time.Now(), bufferAll
+	w.right.scope = bufferAll
 	h := &Handle{v: v, f: v.inodes.get(w.layout, &posix.Attr{Ino: w.ino})}
 	m := w.tryBegin(&command.AcquireWrite{Append: 1}, nil)
 	w.buffered = 10
@@ -118,19 +136,19 @@ func TestAppendIsNotBufferedBelowEOF(t *testing.T) {
 
 // Cached attributes that are read while a close is being applied to them still get the writer's size.
 func TestCachedSizeDuringClose(t *testing.T) {
-	w := newTestWriter(t)
+	w := newTestWriter()
 	s, m := w.s, w.tryBegin(&command.AcquireWrite{End: 10}, nil)
-	s.cache.Renew(time.Now(), time.Hour, 1)
+	s.Cache.Renew(time.Now(), time.Hour, 1)
 	r := &wire.LookupReply{Attr: posix.Attr{Ino: w.ino, Nlink: 1, Writing: true}}
 	r.Caps, r.Term = wire.CapAttrs, 1
-	s.cache.PutLookup(s.cache.Begin(), command.At{Dir: w.ino}, r)
+	s.Cache.PutLookup(s.Cache.Begin(), command.At{Dir: w.ino}, r)
 	m.record(0, 10, false)
 	m.end(nil)
 	w.release(1)
 	var a posix.Attr
 	var start uint64
-	if !s.cache.Open(w.ino, func(in *metacache.Inode) bool {
-		go w.finishReport(new(w.takeReport()), 1)
+	if !s.Cache.Open(w.ino, func(in *metacache.Inode) bool {
+		go w.FinishReport(new(w.TakeReport()), 1)
 		time.Sleep(50 * time.Millisecond) // until it waits for the cache
 		start, a = s.writers.clock.Load(), in.Attr
 		return true

@@ -19,20 +19,21 @@ import (
 // lacks writes that are no longer known here. Callers read clock before they send a request, so that
 // such responses can be recognized.
 type writerTable struct {
-	clock atomic.Uint64 // counts removals
+	clock                 atomic.Uint64 // counts removals
+	aborts, abortsFlushed atomic.Int64  // failed mutations; those that FlushAborts has waited for
 
 	mu        sync.Mutex
 	open      map[posix.Ino]*writer
 	removedAt [1024]uint64 // clock after the last removal, by hash of the inode
 }
 
-func newWriter(s *session, ino posix.Ino, layout placement.Layout, born uint64) *writer {
+func newWriter(s *sessionState, ino posix.Ino, layout placement.Layout, born uint64) *writer {
 	ops := semaphore.NewWeighted(allOps)
 	return &writer{ino: ino, layout: layout, s: s, born: born, ops: ops, acquiring: make(chan struct{}, 1)}
 }
 
 // add registers a write handle from the result of an open that was sent at clock start.
-func (t *writerTable) add(s *session, res *command.Result, start uint64) *writer {
+func (t *writerTable) add(s *sessionState, res *command.Result, start uint64) *writer {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	w, outdated := t.findLocked(res.Attr.Ino, start)
@@ -58,7 +59,7 @@ func (t *writerTable) release(w *writer, closes int, version uint64) {
 	defer t.mu.Unlock()
 	if w.refs -= closes; w.refs == 0 && closes > 0 {
 		delete(t.open, w.ino)
-		w.s.cache.Update(w.ino, func(a *posix.Attr) bool { return w.applyClose(a, version) })
+		w.s.Cache.Update(w.ino, func(a *posix.Attr) bool { return w.applyClose(a, version) })
 		t.removedAt[w.ino%posix.Ino(len(t.removedAt))] = t.clock.Add(1) // last: clock and cache are read without mu
 	}
 }
@@ -84,8 +85,8 @@ func (t *writerTable) all() []*writer {
 
 // overlay applies the session's unreported state to attributes requested at writers.clock start. If
 // it returns false, or countTo is nonzero and blocks matter, they must be fetched once more.
-func (s *session) overlay(a *posix.Attr, start uint64) (countTo int64, ok bool) {
-	defer s.atimes.applyTo(a)
+func (s *sessionState) overlay(a *posix.Attr, start uint64) (countTo int64, ok bool) {
+	defer s.OverlayAtime(a)
 	defer overlayStranded(s, a)
 	if !a.Writing {
 		return 0, true

@@ -1,4 +1,4 @@
-package volume
+package session
 
 import (
 	"context"
@@ -21,8 +21,11 @@ const (
 	maxAckDelay = 10 * time.Millisecond
 )
 
-// inbox is a session's position in its stream of revocations.
-type inbox struct {
+// Stream receives a session's revocations in order, and acknowledges them.
+type Stream struct {
+	s     *core
+	begin func(*wire.Revocation) (finish func(context.Context) error)
+
 	start   sync.Once
 	running atomic.Bool
 	applied atomic.Uint64 // Seq of the last revocation that the cache reflects
@@ -32,46 +35,43 @@ type inbox struct {
 	mu sync.Mutex // orders the application of revocations; a hand-over holds it to leave them to the successor
 }
 
-// startStream must be called before the session obtains a capability.
-func (s *session) startStream() {
-	s.inbox.start.Do(func() { s.inbox.running.Store(s.v.tasks.Go(s.streamLoop)) })
+// Start must be called before the session obtains a capability.
+func (in *Stream) Start() {
+	in.start.Do(func() { in.running.Store(in.s.env.Tasks.Go(in.run)) })
 }
 
-// streamLoop keeps one call waiting at the leader until the session ends.
-func (s *session) streamLoop() {
-	for term := uint64(0); s.ctx.Err() == nil; {
-		start := time.Since(s.opened)
-		req := &wire.StreamRequest{Acks: s.inbox.acks.collect(), Term: term, Wait: true}
-		r, err := s.callStream(s.ctx, req)
+// run keeps one call waiting at the leader until the session ends.
+func (in *Stream) run() {
+	for term := uint64(0); in.s.Ctx.Err() == nil; {
+		start := time.Since(in.s.opened)
+		req := &wire.StreamRequest{Acks: in.acks.collect(), Term: term, Wait: true}
+		r, err := in.Call(in.s.Ctx, req)
 		if err != nil {
-			_ = wait.Sleep(s.ctx, sessionTick)
+			_ = wait.Sleep(in.s.Ctx, Tick)
 			continue
 		}
-		if lease := s.lease.Load(); int64(start) < lease { // otherwise only a command can rule out an expiry
-			storeMax(&s.lease, int64(start+time.Duration(r.TTLMs)*time.Millisecond))
-		}
-		if r.Epoch > s.v.Cluster.View().Epoch {
-			wait.Signal(s.renewalDue)
+		in.s.extendLease(int64(start), int64(start+time.Duration(r.TTLMs)*time.Millisecond))
+		if r.Epoch > in.s.env.Cluster.View().Epoch {
+			wait.Signal(in.s.renewalDue)
 		}
 		term = r.Term
-		s.inbox.acks.hold()
-		s.receive(r)
+		in.acks.hold()
+		in.receive(r)
 	}
 }
 
-// callStream completes req and retries it until ctx ends.
-func (s *session) callStream(ctx context.Context, req *wire.StreamRequest) (*wire.StreamReply, error) {
-	req.Session, req.After = s.id, s.inbox.applied.Load()
-	r, err := route.CallLeaderWith(ctx, s.v.Cluster, new(route.NewRetry(route.Forever)), wire.Stream, req)
-	if IsErrno(err, syscall.ESTALE) && !s.v.session.closing.Load() {
-		s.markExpired()
+// Call completes req and retries it until ctx ends.
+func (in *Stream) Call(ctx context.Context, req *wire.StreamRequest) (*wire.StreamReply, error) {
+	req.Session, req.After = in.s.ID, in.applied.Load()
+	r, err := route.CallLeaderWith(ctx, in.s.env.Cluster, new(route.NewRetry(route.Forever)), wire.Stream, req)
+	if route.IsErrno(err, syscall.ESTALE) && !in.s.env.Closing.Load() {
+		in.s.markExpired()
 	}
 	return r, err
 }
 
 // receive applies the revocations that are new to the cache, and completes them in the background.
-func (s *session) receive(reply *wire.StreamReply) {
-	in := &s.inbox
+func (in *Stream) receive(reply *wire.StreamReply) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	in.term.Store(max(in.term.Load(), reply.Term))
@@ -80,48 +80,43 @@ func (s *session) receive(reply *wire.StreamReply) {
 		if r.Seq <= in.applied.Load() {
 			continue
 		}
-		finish := s.beginRevocation(r)
+		finish := in.begin(r)
 		in.applied.Store(r.Seq)
 		in.acks.expect()
-		s.v.tasks.Go(func() {
+		in.s.env.Tasks.Go(func() {
 			seq := r.Seq
-			if err := finish(s.ctx); err != nil && s.ctx.Err() == nil {
-				s.v.Cluster.Log.Debug("revocation not completed; the leader will wait for its timeout", zap.Error(err))
+			if err := finish(in.s.Ctx); err != nil && in.s.Ctx.Err() == nil {
+				in.s.env.Cluster.Log.Debug("revocation not completed; the leader will wait for its timeout", zap.Error(err))
 				seq = 0
 			}
-			in.acks.add(seq, func(acks []uint64) { _, _ = s.callStream(s.ctx, &wire.StreamRequest{Acks: acks}) })
+			in.acks.add(seq, func(acks []uint64) { _, _ = in.Call(in.s.Ctx, &wire.StreamRequest{Acks: acks}) })
 		})
 	}
 }
 
 // beginRevocation applies r to the cache, without blocking. The result does the rest.
-func (s *session) beginRevocation(r *wire.Revocation) (finish func(context.Context) error) {
+func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Context) error) {
 	switch {
 	case r.Grant != 0:
-		return func(ctx context.Context) error {
-			if w, _ := s.writers.find(r.Ino, 0); w != nil {
-				return w.serveRecall(ctx, r)
-			}
-			return nil
-		}
+		return func(ctx context.Context) error { return s.writers.ServeRecall(ctx, r) }
 	case r.Take == wire.CapExcl:
-		s.policy.backOff(r.Ino, recallBackoff)
-		returned := s.returnDelegation(r.Ino)
-		return func(ctx context.Context) error { return s.await(ctx, returned.applied, route.Forever) }
+		s.Dirs.backOff(r.Ino, recallBackoff)
+		returned := s.Dirs.returnDelegation(r.Ino)
+		return func(ctx context.Context) error { return s.Queue.await(ctx, returned.applied, route.Forever) }
 	}
 	var kernelExpiry time.Time
 	if r.Ino == 0 {
-		s.returnDelegations(s.cache.Reset)
-		kernelExpiry = s.cache.KernelExpiry()
+		s.Dirs.ReturnAll()
+		kernelExpiry = s.Cache.KernelExpiry()
 	} else {
-		kernelExpiry = s.cache.Revoke(r)
+		kernelExpiry = s.Cache.Revoke(r)
 	}
-	s.v.leases.recalls.Add(1)
+	s.env.Revocations.Add(1)
 	return func(ctx context.Context) error {
 		concerned := r.Ino
 		if r.Take.Has(wire.CapChildren) {
 			concerned = 0
-		} else if invalidate := s.v.leases.invalidate.Load(); invalidate != nil {
+		} else if invalidate := s.env.Invalidate.Load(); invalidate != nil {
 			(*invalidate)(r.Ino, r.Name)
 		}
 		if r.Take != 0 {

@@ -1,4 +1,4 @@
-package volume
+package session
 
 import (
 	"slices"
@@ -11,7 +11,7 @@ import (
 
 func TestWindowAcknowledgesWithoutGaps(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		var w seqWindow
+		w := seqWindow{outOfOrder: map[uint64]struct{}{}}
 		open := map[uint64]bool{}
 		for range 100 {
 			if len(open) == 0 || rapid.Bool().Draw(t, "take") {
@@ -49,7 +49,7 @@ type renewal struct {
 }
 
 // step advances a renewal by one stage and returns it, or nil once it is complete.
-func (r *renewal) step(h *readOpens, leader map[posix.Ino]uint64, acked bool) *renewal {
+func (r *renewal) step(h *ReadOpens, leader map[posix.Ino]uint64, acked bool) *renewal {
 	switch {
 	case r == nil:
 		opened, closed, seq := h.beginRenewal()
@@ -75,7 +75,7 @@ func (r *renewal) step(h *readOpens, leader map[posix.Ino]uint64, acked bool) *r
 func TestReadOpensConverge(t *testing.T) {
 	type lookup struct {
 		ino   posix.Ino
-		start readOpen
+		start ReadOpen
 	}
 	rapid.Check(t, func(t *rapid.T) {
 		h := newReadOpens()
@@ -83,8 +83,8 @@ func TestReadOpensConverge(t *testing.T) {
 		var lookups []lookup // applied by the leader, response still in flight
 		var call *renewal
 		arrive := func() {
-			h.add(lookups[0].ino, lookups[0].start)
-			h.endOpen(lookups[0].start)
+			h.Add(lookups[0].ino, lookups[0].start)
+			h.EndOpen(lookups[0].start)
 			count[lookups[0].ino]++
 			lookups = lookups[1:]
 		}
@@ -92,13 +92,13 @@ func TestReadOpensConverge(t *testing.T) {
 			ino := posix.Ino(rapid.Uint64Range(1, 3).Draw(t, "ino"))
 			switch step := rapid.IntRange(0, 3).Draw(t, "step"); {
 			case step == 0:
-				lookups = append(lookups, lookup{ino, h.beginOpen()})
+				lookups = append(lookups, lookup{ino, h.BeginOpen()})
 				leader[ino] = h.lastSeq
 			case step == 1 && len(lookups) > 0:
 				arrive()
 			case step == 2 && count[ino] > 0:
 				count[ino]--
-				h.remove(ino)
+				h.Remove(ino)
 			case step == 3:
 				call = call.step(&h, leader, rapid.Bool().Draw(t, "acked"))
 			}

@@ -1,0 +1,200 @@
+package session
+
+import (
+	"context"
+	"maps"
+	"sync"
+	"syscall"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/metacache"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/wait"
+)
+
+const (
+	// A mount requests delegations from the minStreak-th mutation on, if none was streakGap after the last.
+	minStreak = 4
+	streakGap = time.Second
+	// The ranks of a job create the same few directories. If a host is cut off with such a mkdir queued, another's
+	// succeeds, and all that the first has put there is lost. So across hosts, only a long run of them is queued.
+	minMkdirStreak = 32
+
+	idleDelegationTime = 5 * time.Second // an unused delegation is returned, so that nobody has to recall it
+
+	// A directory is not requested again for some time, which doubles while it stays contended.
+	refusalBackoff       = 100 * time.Millisecond
+	recallBackoff        = time.Second
+	maxDelegationBackoff = time.Minute
+)
+
+// Delegations requests, uses and returns a session's directory delegations.
+type Delegations struct {
+	s        *core
+	cache    *metacache.Cache
+	queue    *Queue
+	mutate   func(context.Context, *posix.Cred, command.Command) (command.Result, error)
+	requests sync.Map // by directory, a channel that is closed when the request for its delegation ends
+
+	// The inode numbers [nextIno, endIno) are reserved and unused. Guarded by queue.mu, because they must be committed
+	// in ascending order.
+	nextIno, endIno posix.Ino
+	reserving       bool // a request for more is in flight
+
+	mu                sync.Mutex
+	mutations, mkdirs streak
+	backoffs          map[posix.Ino]backoff // by directory; 0 is all
+}
+
+type backoff struct {
+	delay time.Duration
+	until time.Time
+}
+
+// streak counts the events since the last pause of streakGap.
+type streak struct {
+	length int
+	last   time.Time
+}
+
+func (s *streak) extend() {
+	now := time.Now()
+	if now.Sub(s.last) > streakGap {
+		s.length = 0
+	}
+	s.length, s.last = s.length+1, now
+}
+
+// Admit counts a mutation, and reports whether it may be queued.
+func (d *Delegations) Admit(kind command.Kind, severalHosts bool) bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.mutations.extend(); kind != command.KindMkdir || !severalHosts {
+		return true
+	}
+	d.mkdirs.extend()
+	return d.mkdirs.length >= minMkdirStreak
+}
+
+// Wants reports whether it is worth requesting the delegation of dir, or any if that is 0.
+func (d *Delegations) Wants(dir posix.Ino) bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	now := time.Now()
+	return d.mutations.length >= minStreak && now.After(d.backoffs[dir].until) && now.After(d.backoffs[0].until)
+}
+
+// backOff suspends the requests for dir, or for all directories if that is 0.
+func (d *Delegations) backOff(dir posix.Ino, atLeast time.Duration) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	delay := min(max(2*d.backoffs[dir].delay, atLeast), maxDelegationBackoff)
+	d.backoffs[dir] = backoff{delay, time.Now().Add(delay)}
+}
+
+// prune forgets the directories that have not been contended lately.
+func (d *Delegations) prune() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	now := time.Now()
+	maps.DeleteFunc(d.backoffs, func(_ posix.Ino, b backoff) bool { return now.Sub(b.until) > b.delay+streakGap })
+}
+
+// AcquireAhead follows an rmdir in parent. It requests delegations in the background, so that a
+// recursive removal does not wait for a commit in each subdirectory.
+func (d *Delegations) AcquireAhead(parent posix.Ino) {
+	for _, dir := range d.cache.RecordRmdir(parent) {
+		d.s.env.Tasks.Go(func() { d.Acquire(d.s.Ctx, dir) })
+	}
+}
+
+// Acquire requests the delegation of dir, unless that is unlikely to pay off. If a request is
+// in progress, it waits for that one and returns true.
+func (d *Delegations) Acquire(ctx context.Context, dir posix.Ino) bool {
+	if !d.Wants(dir) || d.cache.Delegations() >= metacache.MaxDelegations {
+		return false
+	}
+	done := make(chan struct{})
+	if other, found := d.requests.LoadOrStore(dir, done); found {
+		return wait.Closed(ctx, other.(chan struct{})) == nil
+	}
+	defer close(done)
+	defer d.requests.Delete(dir)
+	ticket := d.cache.Begin()
+	res, err := d.mutate(ctx, &posix.Cred{}, &command.Delegate{Dir: dir})
+	if err == nil && d.cache.AddDelegation(ticket, &res) {
+		return true
+	}
+	d.s.env.Cluster.Log.Debug("directory delegation not granted; mutations remain synchronous", zap.Uint64("ino", uint64(dir)),
+		zap.Error(err))
+	if err == nil {
+		d.returnDelegation(dir)
+	}
+	if route.IsErrno(err, syscall.EOPNOTSUPP) {
+		dir = 0
+	}
+	d.backOff(dir, refusalBackoff)
+	return false
+}
+
+// returnDelegation stops using the delegation of dir, and gives it back after the queued operations.
+func (d *Delegations) returnDelegation(dir posix.Ino) Pending {
+	return d.queue.returnDelegations(func() []posix.Ino {
+		d.cache.EndDelegation(dir)
+		return []posix.Ino{dir}
+	})
+}
+
+// ReturnAll empties the cache and gives back all delegations.
+func (d *Delegations) ReturnAll() { d.queue.returnDelegations(d.cache.Reset) }
+
+func (d *Delegations) returnIdle(idle time.Duration) {
+	d.queue.returnDelegations(func() []posix.Ino { return d.cache.EndIdleDelegations(idle) })
+}
+
+// Predict numbers the inode that op creates, if any, and calls apply with the queue locked, unless that is full.
+// apply passes op to the cache and returns the inodes that it has changed. If there are any, op is queued.
+func (d *Delegations) Predict(ctx context.Context, op *command.Op, apply func() (touched []posix.Ino)) Pending {
+	kind, q := op.Cmd.Kind(), d.queue
+	if kind == command.KindMkdir && d.cache.Delegations() >= metacache.MaxDelegations {
+		d.returnIdle(maxCommitLag)
+	}
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	creates := kind == command.KindCreate || kind == command.KindMkdir || kind == command.KindSymlink
+	if creates && d.nextIno == d.endIno && !d.reserving && d.cache.Delegations() > 0 {
+		d.reserving = true
+		q.mu.Unlock()
+		res, err := d.mutate(ctx, &posix.Cred{}, &command.ReserveInos{})
+		q.mu.Lock()
+		if d.reserving = false; err == nil {
+			d.nextIno, d.endIno = posix.Ino(res.Offset), posix.Ino(res.Offset)+command.InosPerRange
+		}
+	}
+	if q.isFullLocked() || d.s.Ctx.Err() != nil || d.s.env.Closing.Load() {
+		return Pending{}
+	}
+	if creates = creates && d.nextIno != d.endIno; creates {
+		op.Ino = d.nextIno
+	}
+	touched := apply()
+	if touched == nil {
+		return Pending{}
+	}
+	if creates {
+		d.nextIno++
+	}
+	return q.addOpLocked(*op, touched...)
+}
+
+// mayReleaseInos reports whether there are reserved numbers, and they need no garbage collection once the
+// queue is committed.
+func (d *Delegations) mayReleaseInos() bool {
+	d.queue.mu.Lock()
+	defer d.queue.mu.Unlock()
+	return d.endIno != 0 && !d.queue.leakedInos.Load()
+}

@@ -1,0 +1,226 @@
+package session
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/wait"
+)
+
+// ReadOpens counts a session's read-only handles per inode and queues updates for the leader. The
+// leader keeps a set rather than counts: the opening lookup adds an inode, and the session renewal
+// after the last close removes it. Opens are numbered, so that a close cannot undo a later open.
+type ReadOpens struct {
+	mu         sync.Mutex
+	count      map[posix.Ino]int      // open handles
+	opened     map[posix.Ino]struct{} // opens not yet reported
+	reporting  []posix.Ino            // opens that the renewal in progress reports
+	closed     map[posix.Ino]uint64   // last closes not yet reported, with lastSeq at the time
+	lastSeq    uint64                 // last number given to an open or a renewal
+	opening    []uint64               // sequence numbers of the opens in flight, ascending
+	renewalSeq uint64                 // incremented when a renewal starts and ends, so odd during one
+}
+
+func newReadOpens() ReadOpens {
+	return ReadOpens{count: map[posix.Ino]int{}, opened: map[posix.Ino]struct{}{}, closed: map[posix.Ino]uint64{}}
+}
+
+// ReadOpen identifies an open in flight.
+type ReadOpen struct{ Seq, renewalSeq uint64 }
+
+// BeginOpen must be called before a lookup that opens an inode, and EndOpen after it and Add.
+func (h *ReadOpens) BeginOpen() ReadOpen {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.lastSeq++
+	h.opening = append(h.opening, h.lastSeq)
+	return ReadOpen{h.lastSeq, h.renewalSeq}
+}
+
+// EndOpen completes BeginOpen.
+func (h *ReadOpens) EndOpen(open ReadOpen) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	i, _ := slices.BinarySearch(h.opening, open.Seq)
+	h.opening = slices.Delete(h.opening, i, i+1)
+}
+
+// Add records a handle opened by a lookup. A renewal that overlapped the lookup may have reached a
+// new leader, so in that case the open is reported again.
+func (h *ReadOpens) Add(ino posix.Ino, open ReadOpen) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.count[ino]++
+	delete(h.closed, ino)
+	if open.renewalSeq%2 == 1 || open.renewalSeq != h.renewalSeq {
+		h.opened[ino] = struct{}{}
+	}
+}
+
+// AddLocal records a handle that was opened without an RPC. The next renewal reports it.
+func (h *ReadOpens) AddLocal(ino posix.Ino) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.count[ino]++; h.count[ino] == 1 {
+		h.opened[ino] = struct{}{}
+	}
+	delete(h.closed, ino)
+}
+
+// Remove records that a handle was closed.
+func (h *ReadOpens) Remove(ino posix.Ino) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.count[ino]--; h.count[ino] > 0 {
+		return
+	}
+	delete(h.count, ino)
+	delete(h.opened, ino)
+	h.closed[ino] = h.lastSeq
+}
+
+// Has reports whether ino has a handle.
+func (h *ReadOpens) Has(ino posix.Ino) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.count[ino] > 0
+}
+
+// hasUnreported reports whether the leader may not know that ino is open, or any inode if that is 0.
+func (h *ReadOpens) hasUnreported(ino posix.Ino) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if ino == 0 {
+		return len(h.opened)+len(h.reporting) > 0
+	}
+	_, found := h.opened[ino]
+	return found || h.count[ino] > 0 && slices.Contains(h.reporting, ino)
+}
+
+// pending reports whether there are updates to send.
+func (h *ReadOpens) pending() bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return len(h.opened)+len(h.closed) > 0
+}
+
+// resendAll makes the next renewal report every open inode.
+func (h *ReadOpens) resendAll() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for ino := range h.count {
+		h.opened[ino] = struct{}{}
+	}
+}
+
+// beginRenewal returns the updates to send, which account for all opens numbered below seq. It must
+// be paired with endRenewal.
+func (h *ReadOpens) beginRenewal() (opened, closed []posix.Ino, seq uint64) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.renewalSeq++
+	h.lastSeq++
+	if seq = h.lastSeq; len(h.opening) > 0 {
+		seq = h.opening[0]
+	}
+	for ino, at := range h.closed {
+		if at < seq {
+			closed = append(closed, ino)
+			delete(h.closed, ino)
+		}
+	}
+	opened = slices.Collect(maps.Keys(h.opened))
+	clear(h.opened)
+	h.reporting = opened
+	return opened, closed, seq
+}
+
+// endRenewal completes a renewal. If it failed, the updates that still apply are queued again.
+func (h *ReadOpens) endRenewal(opened, closed []posix.Ino, ok bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.renewalSeq++
+	if h.reporting = nil; ok {
+		return
+	}
+	for _, ino := range opened {
+		if h.count[ino] > 0 {
+			h.opened[ino] = struct{}{}
+		}
+	}
+	for _, ino := range closed {
+		if h.count[ino] == 0 {
+			h.closed[ino] = h.lastSeq
+		}
+	}
+}
+
+// pendingAtimes holds a session's unreported access times. They are sent to the leader about once a
+// second, and until then are applied to the attributes this client returns.
+type pendingAtimes struct {
+	mu   sync.Mutex
+	last map[posix.Ino]posix.Time // time of each inode's latest read
+}
+
+// TouchAtime records a read of the inode with the recent attributes a, if that changes its access time.
+func (s *Session) TouchAtime(a posix.Attr) {
+	if now, strict := posix.TimeOf(time.Now()), s.env.StrictAtime.Load(); a.UpdateAtime(now, strict) {
+		s.Cache.TouchAtime(a.Ino, now, strict)
+		s.atimes.mu.Lock()
+		defer s.atimes.mu.Unlock()
+		s.atimes.last[a.Ino] = now
+	}
+}
+
+// OverlayAtime updates a with the inode's unreported access time, if any.
+func (s *Session) OverlayAtime(a *posix.Attr) {
+	s.atimes.mu.Lock()
+	defer s.atimes.mu.Unlock()
+	if t, ok := s.atimes.last[a.Ino]; ok {
+		a.UpdateAtime(t, s.env.StrictAtime.Load())
+	}
+}
+
+// next forgets the times that have been reported, and returns some of the others.
+func (r *pendingAtimes) next(reported []command.Access) (files []command.Access) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, f := range reported {
+		if r.last[f.Ino] == f.Time {
+			delete(r.last, f.Ino)
+		}
+	}
+	for ino, t := range r.last {
+		if files = append(files, command.Access{Ino: ino, Time: t}); len(files) == maxReportFiles {
+			break
+		}
+	}
+	return files
+}
+
+// flushAtimes sends all pending access times to the leader.
+func (s *Session) flushAtimes(ctx context.Context) error {
+	for files := s.atimes.next(nil); len(files) > 0; files = s.atimes.next(files) {
+		update := &command.UpdateAtimes{Files: files, Strict: s.env.StrictAtime.Load()}
+		if _, err := s.Mutate(ctx, &posix.Cred{}, update); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// atimeLoop flushes access times periodically until the session ends.
+func (s *Session) atimeLoop() {
+	for wait.Sleep(s.Ctx, Tick) == nil {
+		if err := s.flushAtimes(s.Ctx); err != nil && s.Ctx.Err() == nil {
+			s.env.Cluster.Log.Debug("atime update failed; will retry", zap.Uint64("session", s.ID), zap.Error(err))
+		}
+	}
+}

@@ -1,0 +1,480 @@
+package session
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/internal/base/failpoint"
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/wait"
+)
+
+const (
+	// A burst of operations and closes shares one command. The delay doubles while the burst lasts.
+	minCommitDelay = 10 * time.Millisecond
+	maxCommitDelay = 80 * time.Millisecond
+
+	// Operations become synchronous beyond these limits, which bound what a killed mount loses.
+	maxQueuedOps = 4096
+	maxCommitLag = 250 * time.Millisecond
+
+	maxCommandBytes = 128 << 10 // estimated size of a batch of operations
+)
+
+var beforeCommit = failpoint.New("mount.queue.before-commit")
+
+// Queue holds what a session has yet to send to the leader: the operations that it has
+// acknowledged under directory delegations, and the writers whose state is to be reported. A single
+// goroutine commits them in order.
+type Queue struct {
+	s      *core
+	commit func(command.Command) (command.Result, error) // retries until the session ends
+	reset  func() (ended []posix.Ino)                    // see [metacache.Cache.Reset]
+
+	wake       chan struct{} // signaled when a batch is opened
+	urgent     chan struct{} // cuts the batching delay short
+	stopped    chan struct{} // closed when run has returned
+	leakedInos atomic.Bool   // a create has failed, so a number without an inode may have chunks
+
+	mu      sync.Mutex            // taken before the locks of the writers and of the cache
+	open    *batch                // accepts additions; may be nil
+	sending *batch                // the one before it; may be nil
+	queued  map[Reporter]struct{} // the writers of open
+	// deferred are the writers with nothing to report but a close. Nobody is waiting for that.
+	deferred map[Reporter]struct{}
+}
+
+// Reporter is a file that is open for writing. Each TakeReport is followed by FinishReport, with the metadata version
+// of the commit, unless the session ends.
+type Reporter interface {
+	TakeReport() command.WriteReport
+	FinishReport(r *command.WriteReport, version uint64)
+}
+
+func newQueue(s *core, commit func(command.Command) (command.Result, error), reset func() []posix.Ino) *Queue {
+	return &Queue{
+		s: s, commit: commit, reset: reset, queued: map[Reporter]struct{}{}, deferred: map[Reporter]struct{}{},
+		wake: make(chan struct{}, 1), urgent: make(chan struct{}, 1), stopped: make(chan struct{}),
+	}
+}
+
+// batch is one round of commits. Its reports follow its operations, and describe the writers as they
+// were after the last of them.
+type batch struct {
+	ops     []command.Op           // in the order of their acknowledgment
+	touched map[posix.Ino]struct{} // by ops; guarded by Queue.mu
+	suspect int                    // this many ops were queued before an earlier one failed
+	writers []Reporter             // to report
+	takenAt time.Time              // when sending began
+
+	applied chan struct{} // closed when all ops have been committed or have failed
+	errs    map[int]error // by index in ops; valid once applied is closed
+	done    chan struct{} // closed when the reports are committed too
+}
+
+func (q *Queue) openLocked() *batch {
+	if q.open == nil {
+		q.open = &batch{applied: make(chan struct{}), done: make(chan struct{})}
+		q.open.touched, q.open.errs = map[posix.Ino]struct{}{}, map[int]error{}
+		wait.Signal(q.wake)
+	}
+	return q.open
+}
+
+// Add queues a report of the current or a later state of w.
+func (q *Queue) Add(w Reporter) { q.add(w) }
+
+// Report is like Add, and waits for the commit.
+func (q *Queue) Report(ctx context.Context, w Reporter) error {
+	return q.await(ctx, q.add(w).done, q.s.env.Cluster.Timeout)
+}
+
+func (q *Queue) add(w Reporter) *batch {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.addLocked(w)
+}
+
+func (q *Queue) addLocked(w Reporter) *batch {
+	b := q.openLocked()
+	if _, ok := q.queued[w]; !ok {
+		q.queued[w], b.writers = struct{}{}, append(b.writers, w)
+	}
+	delete(q.deferred, w)
+	return b
+}
+
+// AddDeferred is like Add, but may wait for the next call of ReleaseDeferred.
+func (q *Queue) AddDeferred(w Reporter) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.deferred[w] = struct{}{}
+}
+
+// ReleaseDeferred calls Add for the writers that AddDeferred has held back.
+func (q *Queue) ReleaseDeferred() {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for w := range q.deferred {
+		q.addLocked(w)
+	}
+}
+
+// Pending refers to a queued operation. The zero value stands for none.
+type Pending struct {
+	*batch
+	index int
+	q     *Queue
+}
+
+func (q *Queue) addOpLocked(op command.Op, touched ...posix.Ino) Pending {
+	b := q.openLocked()
+	for _, ino := range touched {
+		b.touched[ino] = struct{}{}
+	}
+	if b.ops = append(b.ops, op); len(b.ops) == maxQueuedOps/2 {
+		wait.Signal(q.urgent)
+	}
+	return Pending{batch: b, index: len(b.ops) - 1, q: q}
+}
+
+func (q *Queue) isFullLocked() bool {
+	return q.open != nil && len(q.open.ops) >= maxQueuedOps ||
+		q.sending != nil && time.Since(q.sending.takenAt) > maxCommitLag
+}
+
+// HasMutations reports whether any uncommitted operation does more than return a delegation.
+func (q *Queue) HasMutations() bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	mutates := func(op command.Op) bool { return op.Cmd.Kind() != command.KindReturnDelegation }
+	return slices.ContainsFunc([]*batch{q.open, q.sending}, func(b *batch) bool {
+		return b != nil && !wait.IsClosed(b.applied) && slices.ContainsFunc(b.ops, mutates)
+	})
+}
+
+// Wait waits for the operation to complete and returns its error. If the session has ended, the outcome
+// is unknown and it returns nil.
+func (p Pending) Wait(ctx context.Context) error {
+	if p.batch == nil {
+		return nil
+	}
+	if err := p.q.await(ctx, p.applied, p.q.s.env.Cluster.Timeout); err == route.ErrSessionEnded {
+		return nil
+	} else if err != nil {
+		return err
+	}
+	return p.errs[p.index]
+}
+
+// Backlog holds the batches whose operations were uncommitted at some time, newest first.
+type Backlog struct {
+	q       *Queue
+	batches [2]*batch
+}
+
+func (q *Queue) backlog() Backlog {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	l := Backlog{q: q}
+	for i, b := range [...]*batch{q.open, q.sending} {
+		if b != nil && len(b.ops) > 0 && !wait.IsClosed(b.applied) {
+			l.batches[i] = b
+		}
+	}
+	return l
+}
+
+// find returns the last batch that changes ino, or any inode if that is 0. It returns nil if there is none.
+func (l Backlog) find(ino posix.Ino) *batch {
+	for _, b := range l.batches {
+		if b == nil {
+			continue
+		}
+		l.q.mu.Lock()
+		_, found := b.touched[ino]
+		l.q.mu.Unlock()
+		if found || ino == 0 {
+			return b
+		}
+	}
+	return nil
+}
+
+// Changes reports whether any of the operations changes ino.
+func (l Backlog) Changes(ino posix.Ino) bool { return l.find(ino) != nil }
+
+// FlushOps waits for the queued operations that change ino, or for all if that is 0.
+func (q *Queue) FlushOps(ctx context.Context, ino posix.Ino, timeout time.Duration) error {
+	if b := q.backlog().find(ino); b != nil {
+		return q.await(ctx, b.applied, timeout)
+	}
+	return nil
+}
+
+// IgnoreEnd returns the error of a flush, unless that says that the session has ended. It then waits until the lost
+// operations are recorded.
+func (q *Queue) IgnoreEnd(err error) error {
+	if err != route.ErrSessionEnded {
+		return err
+	}
+	<-q.stopped
+	return nil
+}
+
+// await sends the queue without delay and waits until committed is closed. After a timeout or
+// cancellation, the queue is still sent in the background.
+func (q *Queue) await(ctx context.Context, committed <-chan struct{}, timeout time.Duration) error {
+	if wait.IsClosed(committed) {
+		return nil
+	}
+	q.mu.Lock()
+	if b := q.open; b != nil && (committed == b.applied || committed == b.done) {
+		wait.Signal(q.urgent)
+	}
+	q.mu.Unlock()
+	select {
+	case <-committed:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-time.After(timeout):
+		return route.Unavailable(errors.New("commit of queued changes timed out"))
+	case <-q.s.Ctx.Done():
+		if q.s.env.Tasks.Ctx.Err() != nil {
+			return route.ErrClosed
+		}
+		return route.ErrSessionEnded
+	}
+}
+
+// Flush waits until everything queued so far is committed.
+func (q *Queue) Flush(ctx context.Context) error {
+	q.mu.Lock()
+	last := cmp.Or(q.open, q.sending)
+	q.mu.Unlock()
+	if last == nil {
+		return nil
+	}
+	return q.await(ctx, last.done, q.s.env.Cluster.Timeout)
+}
+
+// run sends the queue until the session ends.
+func (q *Queue) run() {
+	defer close(q.stopped)
+	for delay := minCommitDelay; q.s.Ctx.Err() == nil; {
+		idleSince := time.Now()
+		select {
+		case <-q.wake:
+		case <-q.s.Ctx.Done():
+		}
+		delay = min(2*delay, maxCommitDelay)
+		if time.Since(idleSince) > minCommitDelay || q.backlog().find(0) == nil {
+			delay = minCommitDelay
+		}
+		select {
+		case <-time.After(delay):
+		case <-q.urgent:
+		case <-q.s.Ctx.Done():
+		}
+		_ = beforeCommit.Pass() // only delays
+		if err := q.commitNext(); err != nil && q.s.Ctx.Err() == nil {
+			// The leader recovers the sizes when the session times out.
+			q.s.env.Cluster.Log.Error("write report rejected; starting a new session", zap.Uint64("session", q.s.ID), zap.Error(err))
+			q.s.markExpired()
+		}
+	}
+	_ = q.commitNext() // fails, and records what is lost
+}
+
+func (q *Queue) commitNext() error {
+	b, reports := q.take()
+	if b == nil {
+		return nil
+	}
+	if err := q.sendOps(b); err != nil {
+		return err
+	}
+	close(b.applied)
+	if err := q.sendReports(b.writers, reports); err != nil {
+		return err
+	}
+	q.mu.Lock()
+	q.sending, b.ops, b.writers = nil, nil, nil // handles keep the batch alive
+	q.mu.Unlock()
+	close(b.done)
+	return nil
+}
+
+// take returns the open batch, or nil, and the reports of its writers.
+func (q *Queue) take() (b *batch, reports []command.WriteReport) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if b, q.open = q.open, nil; b == nil {
+		return nil, nil
+	}
+	select {
+	case <-q.urgent: // it was for this batch
+	default:
+	}
+	q.sending, b.takenAt = b, time.Now()
+	clear(q.queued)
+	for _, w := range b.writers {
+		reports = append(reports, w.TakeReport())
+	}
+	return b, reports
+}
+
+var errEarlierOpFailed = errors.New("an earlier change has failed")
+
+// sendOps commits the operations of b. It fails only if the session has ended.
+func (q *Queue) sendOps(b *batch) error {
+	for first := 0; first < len(b.ops); {
+		n, err := 0, errEarlierOpFailed
+		if ops := b.nextOps(first); len(ops) > 0 {
+			var res command.Result
+			res, err = q.commit(&command.Batch{Ops: ops})
+			n = int(res.Offset) // those that were applied
+		}
+		if first += n; err == nil {
+			continue
+		}
+		if q.s.ended.Load() || q.s.Ctx.Err() != nil {
+			q.recordLostOps(b.ops[first:], route.ErrSessionEnded)
+			return err
+		}
+		if first >= b.suspect {
+			q.dropPredictions(b)
+		}
+		q.recordLostOps(b.ops[first:first+1], err)
+		b.errs[first] = fmt.Errorf("%w: async create failed: %w", syscall.EIO, err)
+		first++
+	}
+	return nil
+}
+
+// nextOps returns the operations for one command. It stops before one that must not be sent: after a
+// failure, a queued unlink or rename might remove the only copy of a file.
+func (b *batch) nextOps(first int) []command.Op {
+	end := first
+	for size := 0; end < len(b.ops) && size < maxCommandBytes; end++ {
+		cmd := b.ops[end].Cmd
+		if k := cmd.Kind(); end < b.suspect && (k == command.KindUnlink || k == command.KindRename) {
+			break
+		}
+		size += 100
+		for _, at := range command.Paths(cmd) {
+			size += len(at.Path)
+		}
+		if link, ok := cmd.(*command.Symlink); ok {
+			size += len(link.Target)
+		}
+	}
+	return b.ops[first:end]
+}
+
+// dropPredictions distrusts whatever may have been derived from an operation of b that has failed.
+func (q *Queue) dropPredictions(b *batch) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.addReturnsLocked(q.reset())
+	if b.suspect = len(b.ops); q.open != nil {
+		q.open.suspect = len(q.open.ops)
+	}
+}
+
+// recordLostOps reports that acknowledged operations have failed.
+func (q *Queue) recordLostOps(ops []command.Op, cause error) {
+	lost := map[posix.Ino]int{}
+	for i := range ops {
+		for _, at := range command.Paths(ops[i].Cmd) {
+			lost[at.Dir]++
+		}
+		if ops[i].Cmd.Kind() == command.KindCreate { // the file may have been opened again
+			q.s.env.Lost.causes.Store(ops[i].Ino, cause)
+			q.leakedInos.Store(true)
+		}
+	}
+	for ino, n := range lost {
+		q.s.env.Lost.causes.Store(ino, cause)
+		q.s.env.Cluster.Log.Error("acknowledged changes were lost; fsync of the directory or file will return EIO",
+			zap.Uint64("ino", uint64(ino)), zap.Int("count", n), zap.Error(cause))
+	}
+}
+
+const maxReportFiles = 1024 // per command
+
+// sendReports commits the reports of writers, in as many commands as their size requires.
+func (q *Queue) sendReports(writers []Reporter, reports []command.WriteReport) error {
+	first, ranges := 0, 0
+	for i := range reports {
+		r := &reports[i]
+		for ; len(r.Overwrites) > command.MaxOverwrites; r.Overwrites = r.Overwrites[command.MaxOverwrites:] {
+			part := command.WriteReport{Ino: r.Ino, Generation: r.Generation}
+			part.Overwrites = r.Overwrites[:command.MaxOverwrites]
+			if _, err := q.commit(&command.ReportWrites{Files: []command.WriteReport{part}}); err != nil {
+				return err
+			}
+		}
+		ranges += len(r.Unsynced) + len(r.Overwrites)
+		if ranges < command.MaxOverwrites && i+1-first < maxReportFiles && i+1 < len(reports) {
+			continue
+		}
+		res, err := q.commit(&command.ReportWrites{Files: reports[first : i+1]})
+		if err != nil {
+			return err
+		}
+		for ranges = 0; first <= i; first++ {
+			writers[first].FinishReport(&reports[first], res.Attr.Version)
+		}
+	}
+	return nil
+}
+
+// returnDelegations calls end, which ends delegations in the cache, and gives those back after the queued operations.
+// It returns the last of these returns.
+func (q *Queue) returnDelegations(end func() []posix.Ino) Pending {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.addReturnsLocked(end())
+}
+
+func (q *Queue) addReturnsLocked(dirs []posix.Ino) (last Pending) {
+	for _, dir := range dirs {
+		last = q.addOpLocked(command.Op{Cmd: &command.ReturnDelegation{Dir: dir}}, dir)
+	}
+	return last
+}
+
+// LostOps holds the inodes with an acknowledged operation that has failed, until fsync has reported it.
+type LostOps struct{ causes sync.Map }
+
+// Take returns EIO once if an operation on the file or directory ino was lost, or any if ino is 0.
+func (l *LostOps) Take(ino posix.Ino) (err error) {
+	for in, cause := range l.causes.Range {
+		if ino == 0 || in == ino {
+			l.causes.Delete(in)
+			err = fmt.Errorf("%w: a change of inode %d was lost: %w", syscall.EIO, in, cause.(error))
+		}
+	}
+	return err
+}
+
+// List returns the inodes.
+func (l *LostOps) List() (all []posix.Ino) {
+	for ino := range l.causes.Range {
+		all = append(all, ino.(posix.Ino))
+	}
+	return all
+}

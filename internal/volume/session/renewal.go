@@ -1,0 +1,281 @@
+package session
+
+import (
+	"cmp"
+	"context"
+	"math"
+	"sync"
+	"syscall"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/wait"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// ProbeTimeout bounds the requests to the leader without which I/O can proceed.
+const ProbeTimeout = time.Second
+
+const (
+	// Tick is how often a session checks for updates to send.
+	Tick         = time.Second
+	initialLease = 5 * Tick // assumed until the first renewal returns the actual TTL
+	// maxRenewalInterval applies to long TTLs: renewals also tell of a new leader or cluster map.
+	maxRenewalInterval = 5 * Tick
+)
+
+// activeTime is for how long after the last use of its cache a mount keeps renewing the lease. It exceeds
+// idleDelegationTime, since a directory is taken by force from a mount without a lease.
+const activeTime = 10 * time.Second
+
+// keepAliveLoop renews the session and the lease on its cache, until the session ends. It sends nothing while the
+// session is idle and the stream keeps it alive.
+func (s *Session) keepAliveLoop() {
+	ttl, due := initialLease, time.Now().Add(Tick) // the initial lease covers this, and many clients exit sooner
+	for tick := time.NewTimer(Tick); ; {
+		urgent := false
+		select {
+		case <-tick.C:
+		case <-s.renewalDue:
+			urgent = true
+		case <-s.Ctx.Done():
+			return
+		}
+		now := time.Now()
+		tick.Reset(s.Freshness.renewalInterval())
+		streaming := s.Stream.running.Load() && !s.HasQuotas.Load() && s.RemainingLease() > ttl/4
+		if !urgent && !s.hasNews() && !s.isActive() && (streaming || now.Before(due)) {
+			continue
+		}
+		switch granted, err := s.Renew(s.Ctx); {
+		case s.Ctx.Err() != nil:
+			return
+		case err != nil:
+			s.env.Cluster.Log.Warn("session renewal failed; retrying", zap.Uint64("session", s.ID), zap.Error(err))
+			wait.Signal(s.renewalDue)
+			_ = wait.Sleep(s.Ctx, time.Until(now.Add(Tick)))
+		default:
+			ttl, due = granted, now.Add(min(granted/3, maxRenewalInterval))
+		}
+	}
+}
+
+// hasNews reports whether the leader lacks anything that a renewal would tell it.
+func (s *Session) hasNews() bool {
+	return s.Opens.pending() || s.env.Usage.HasNews() || s.Stream.term.Load() > s.term.Load()
+}
+
+// HoldCache keeps the cache usable, while it is in use, until the session ends. The lock with which it registers
+// never conflicts, because directories cannot be write-locked.
+func (s *Session) HoldCache(exact bool) error {
+	s.Stream.Start()
+	mark := &command.Lock{Ino: posix.RootIno, Type: command.ReadLock, End: math.MaxInt64, Owner: command.MountOwner}
+	if _, err := s.Insist(&posix.Cred{}, mark); err != nil {
+		return err
+	}
+	if exact {
+		s.Cache.DisableLag()
+	}
+	s.caching.Store(true)
+	defer s.caching.Store(false)
+	for wait.Signal(s.renewalDue); wait.Sleep(s.Ctx, Tick) == nil; {
+		s.Dirs.returnIdle(idleDelegationTime)
+		s.Dirs.prune()
+		s.Queue.ReleaseDeferred()
+	}
+	return route.ErrSessionEnded
+}
+
+// wantsLease reports whether the session caches or buffers, and so must know that it has all its revocations.
+func (s *Session) wantsLease() bool {
+	return s.caching.Load() || s.env.Buffering.Load() && s.Stream.running.Load()
+}
+
+// isActive reports whether the session must keep the lease on its cache.
+func (s *Session) isActive() bool {
+	return s.caching.Load() &&
+		(s.Cache.IdleTime() < activeTime || s.Cache.Delegations() > 0 || s.Queue.backlog().find(0) != nil)
+}
+
+// Revalidate renews a lease that has lapsed. It waits only briefly and once per lapse, because the caller can do
+// without.
+func (s *Session) Revalidate(ctx context.Context) {
+	if !s.wantsLease() || !s.Freshness.mayProbe() {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, ProbeTimeout)
+	defer cancel()
+	if s.renewing.Acquire(ctx, 1) == nil {
+		defer s.renewing.Release(1)
+		if s.Freshness.mayProbe() {
+			_, _ = s.renewLocked(ctx) // keepAliveLoop handles errors
+		}
+	}
+	s.Freshness.recordProbe()
+}
+
+// IsCaching reports whether the session's cache may be used.
+func (s *Session) IsCaching() bool { return s.caching.Load() && !s.ended.Load() }
+
+// NoticeExpiry tries to renew a lapsed session before a read, once per lapse. If the session has
+// expired, the file must be reopened, since another client may be buffering overwrites by now.
+func (s *Session) NoticeExpiry(ctx context.Context) {
+	lease := s.lease.Load()
+	if s.HasLease() || s.probedLease.Load() == lease {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, ProbeTimeout)
+	defer cancel()
+	_ = s.EnsureLease(ctx) // reads do not depend on the leader
+	s.probedLease.Store(lease)
+}
+
+// EnsureLease returns nil if the session lease is valid, renewing it first if it has lapsed after a
+// partition or pause. Writes call it to learn of an expiry before they begin.
+func (s *Session) EnsureLease(ctx context.Context) error {
+	if s.ended.Load() {
+		return route.ErrSessionEnded
+	}
+	if s.HasLease() {
+		return nil
+	}
+	_, err := s.Renew(ctx)
+	return err
+}
+
+// Renew renews the session and reports open files and usage. After leader failover it resends
+// all open files. It returns route.ErrSessionEnded if the session has expired.
+func (s *Session) Renew(ctx context.Context) (ttl time.Duration, err error) {
+	if err := s.renewing.Acquire(ctx, 1); err != nil {
+		return 0, err
+	}
+	defer s.renewing.Release(1)
+	return s.renewLocked(ctx)
+}
+
+func (s *Session) renewLocked(ctx context.Context) (ttl time.Duration, err error) {
+	for {
+		start := time.Since(s.opened)
+		opened, closed, seq := s.Opens.beginRenewal()
+		usage, rollback := s.env.Usage.Take()
+		caches, rollbackCaches := s.env.Usage.Caches.Take()
+		req := &wire.KeepAliveRequest{
+			Session: s.ID, Term: s.term.Load(), Opened: opened, Closed: closed, OpenSeq: seq, Usage: usage, Caches: caches,
+			Lease: s.wantsLease(), After: s.Stream.applied.Load(),
+		}
+		applyQuotas := s.writers.AskQuotas(&req.Subjects)
+		r, err := route.CallLeader(ctx, s.env.Cluster, wire.KeepAlive, req)
+		if err != nil {
+			rollback()
+			rollbackCaches()
+		}
+		s.Opens.endRenewal(opened, closed, err == nil)
+		switch expired := start > time.Duration(s.lease.Load()); {
+		case route.IsErrno(err, syscall.ESTALE):
+			s.markExpired()
+			return 0, route.ErrSessionEnded
+		case err != nil:
+			return 0, err
+		case expired && !s.CheckAlive(ctx):
+			return 0, route.ErrSessionEnded
+		}
+		if req.Lease {
+			s.renewCache(s.opened.Add(start), r)
+		}
+		s.env.Usage.UpdateLimits(r.Limits, usage)
+		again := applyQuotas(&r.Quotas)
+		if err := s.env.Cluster.CatchUp(s.env.Tasks.Ctx, r.Epoch); err != nil {
+			s.env.Cluster.Log.Debug("cluster map refresh failed; keeping cached map", zap.Error(err))
+		}
+		ttl = time.Duration(r.TTLMs) * time.Millisecond
+		s.lease.Store(int64(start + ttl))
+		if r.Term != s.term.Swap(r.Term) {
+			s.Opens.resendAll()
+		} else if !again {
+			return ttl, nil
+		}
+	}
+}
+
+// renewCache applies the reply to a request for a lease that was sent at start.
+func (s *Session) renewCache(start time.Time, r *wire.KeepAliveReply) {
+	s.Stream.receive(&r.StreamReply)
+	var lease time.Duration
+	if r.Current && r.Term >= s.Stream.term.Load() { // otherwise receive may have skipped some
+		lease = time.Duration(r.LeaseMs) * time.Millisecond
+		defer s.Freshness.record(start, lease, r.Term)
+	}
+	s.Queue.returnDelegations(func() []posix.Ino { return s.Cache.Renew(start, lease, r.Term) })
+}
+
+// reportOpens returns once the leader knows that ino is open, if it was opened without an RPC. 0 stands for all files.
+func (s *Session) reportOpens(ctx context.Context, ino posix.Ino, timeout time.Duration) error {
+	if !s.Opens.hasUnreported(ino) {
+		return nil
+	}
+	for r := route.NewRetry(timeout); ; {
+		_, err := s.Renew(ctx)
+		if err == nil || route.IsDefinitive(err) {
+			return err
+		}
+		if err := r.Wait(ctx, err); err != nil {
+			return err
+		}
+	}
+}
+
+// maxSilence is less than the time after which the leader fences a writer that does not respond.
+const maxSilence = 3 * time.Second
+
+// Freshness tells how recently a mount is known to have received all its revocations.
+type Freshness struct {
+	mu     sync.Mutex
+	asOf   time.Time     // start of the last renewal that brought them all
+	lease  time.Duration // that it granted
+	term   uint64        // of that renewal
+	since  time.Time     // end of the first one in that term, unless that is the session's first
+	probed bool          // Revalidate has failed since
+}
+
+func (f *Freshness) record(start time.Time, lease time.Duration, term uint64) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.term != 0 && f.term != term {
+		f.since = time.Now()
+	}
+	f.asOf, f.lease, f.term, f.probed = start, lease, term, false
+}
+
+func (f *Freshness) hasLapsedLocked() bool {
+	return time.Since(f.asOf) >= min(cmp.Or(f.lease, maxSilence), maxSilence)
+}
+
+func (f *Freshness) mayProbe() bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return !f.probed && f.hasLapsedLocked()
+}
+
+func (f *Freshness) recordProbe() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.probed = f.hasLapsedLocked()
+}
+
+// renewalInterval returns how often an active mount renews its lease.
+func (f *Freshness) renewalInterval() time.Duration {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return min(cmp.Or(f.lease/2, Tick), Tick)
+}
+
+// CoversDelegation reports whether a write delegation that was valid at t cannot have been revoked unnoticed.
+func (f *Freshness) CoversDelegation(t time.Time) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return time.Since(f.asOf) < maxSilence && t.After(f.since)
+}

@@ -1,0 +1,402 @@
+// Package session is the client's side of a session with the metadata leader: numbered commands, renewals, the stream
+// of revocations, directory delegations and the ordered queue of commits. It keeps a [metacache.Cache] coherent as
+// docs/decisions/0040-capabilities.md describes. It knows nothing of file data, and reaches open files only through
+// [Writers] and [Reporter].
+package session
+
+import (
+	"cmp"
+	"context"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"go.uber.org/zap"
+	"golang.org/x/sync/semaphore"
+
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/account"
+	"github.com/benchfs/benchfs/internal/volume/metacache"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/wait"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// Env is what the successive sessions of a client share. The caller sets the first five fields.
+type Env struct {
+	Cluster   *route.Cluster
+	Tasks     *wait.Group
+	Usage     *account.Tracker
+	Buffering *atomic.Bool // the client buffers writes
+	Expired   func()       // called when the cluster has ended a session; must not block
+
+	Closing     atomic.Bool                             // the last session is being ended
+	StrictAtime atomic.Bool                             // every read updates the access time
+	Invalidate  atomic.Pointer[func(posix.Ino, string)] // drops what the kernel has cached; nil unless it is a mount
+	Revocations atomic.Uint64                           // of cached metadata, received so far
+	Lost        LostOps
+}
+
+// Writers are the files that a session has open for writing.
+type Writers interface {
+	// ServeRecall returns once r, which names a write delegation, may be acknowledged.
+	ServeRecall(ctx context.Context, r *wire.Revocation) error
+	// FlushAborts waits until the leader knows of failed writes.
+	FlushAborts(ctx context.Context) error
+	// CloseUnused releases the write handle that an open has registered.
+	CloseUnused(command.Result)
+	// AskQuotas fills in what a renewal asks about. apply takes the answer, and reports whether to ask again.
+	AskQuotas(*wire.QuotaSubjects) (apply func(*wire.QuotaState) (again bool))
+}
+
+// Session is a client's registration with the metadata service. It is safe for concurrent use.
+type Session struct {
+	*core
+	Opens     ReadOpens
+	Queue     *Queue
+	Stream    *Stream
+	Cache     *metacache.Cache // usable only if IsCaching
+	Dirs      *Delegations
+	Freshness Freshness
+	HasQuotas atomic.Bool   // see [wire.QuotaState].Enabled
+	Reclaimed chan struct{} // closed by the caller once every lock of earlier sessions is reclaimed or lost
+
+	writers     Writers
+	atimes      pendingAtimes
+	caching     atomic.Bool         // HoldCache has registered the mount
+	renewing    *semaphore.Weighted // one renewal at a time
+	term        atomic.Uint64       // Raft term at the last renewal
+	probedLease atomic.Int64        // see NoticeExpiry
+}
+
+// New returns the session that the leader has just opened under id. It does nothing before Start.
+func New(env *Env, id uint64, writers Writers) *Session {
+	c := &core{ID: id, env: env, opened: time.Now(), renewalDue: make(chan struct{}, 1)}
+	c.Ctx, c.cancel = context.WithCancel(env.Tasks.Ctx)
+	c.seqs.outOfOrder = map[uint64]struct{}{}
+	c.lease.Store(int64(initialLease))
+	s := &Session{core: c, writers: writers, Opens: newReadOpens(), Cache: metacache.New()}
+	s.Queue = newQueue(c, s.commit, s.Cache.Reset)
+	s.Stream = &Stream{s: c, begin: s.beginRevocation}
+	s.Dirs = &Delegations{s: c, cache: s.Cache, queue: s.Queue, mutate: s.Mutate}
+	s.Dirs.backoffs, s.atimes.last = map[posix.Ino]backoff{}, map[posix.Ino]posix.Time{}
+	s.Reclaimed, s.renewing, s.Freshness.asOf = make(chan struct{}), semaphore.NewWeighted(1), c.opened
+	return s
+}
+
+// Start starts the goroutines that renew the session and commit its queue until it ends.
+func (s *Session) Start() {
+	s.env.Tasks.Go(s.keepAliveLoop)
+	if !s.env.Tasks.Go(s.Queue.run) {
+		close(s.Queue.stopped)
+	}
+	s.env.Tasks.Go(s.atimeLoop)
+}
+
+// Mutate is like MutateWithin with the cluster's timeout.
+func (s *Session) Mutate(ctx context.Context, cred *posix.Cred, cmd command.Command) (command.Result, error) {
+	r, err := s.MutateWithin(ctx, s.env.Cluster.Timeout, cred, cmd)
+	return r.Result, err
+}
+
+// MutateWithin applies cmd in s, retrying for up to timeout. It returns route.ErrSessionEnded if the
+// session had already ended.
+func (s *Session) MutateWithin(
+	ctx context.Context, timeout time.Duration, cred *posix.Cred, cmd command.Command,
+) (wire.MutateReply, error) {
+	if s.ended.Load() {
+		return wire.MutateReply{}, route.ErrSessionEnded
+	}
+	ticket := s.Cache.Begin()
+	if err := s.orderCommand(ctx, timeout, cmd); err != nil {
+		return wire.MutateReply{}, err
+	}
+	if dir, removes := findRemovalDir(cmd); removes {
+		defer s.Cache.BeginRemoval(dir)()
+		if err := s.reportOpens(ctx, 0, timeout); err != nil {
+			return wire.MutateReply{}, err
+		}
+	}
+	if c, ok := cmd.(*command.Rename); ok {
+		s.Cache.BeginMove(c.Old.Dir, c.New.Dir)
+	}
+	r := route.NewRetry(timeout)
+	e := s.newEntry(cred, cmd)
+	res, err := s.sendEntry(ctx, &r, e)
+	isCached := s.env.Invalidate.Load() != nil && changesNamespace(cmd)
+	if isCached {
+		if n := len(res.Lookups); n > 0 && res.Lookups[n-1].Epoch > s.env.Cluster.View().Epoch {
+			res.Lookups = nil // see Cluster.CatchUp
+		}
+		s.Cache.PutMutation(ticket, cmd, &res)
+	}
+	if !route.IsDefinitive(err) && (isCached || OpensHandle(cmd)) {
+		resume := s.Cache.Suspend()
+		s.env.Tasks.Go(func() {
+			defer resume()
+			s.settle(e)
+		})
+		return res, err
+	}
+	s.seqs.finish(e.Seq)
+	return res, err
+}
+
+// findRemovalDir returns the directory in which cmd may remove a link, or 0 if its path has several components.
+func findRemovalDir(cmd command.Command) (dir posix.Ino, removes bool) {
+	var at command.At
+	switch c := cmd.(type) {
+	case *command.Unlink:
+		at = c.At
+	case *command.Rename:
+		at = c.New
+	default:
+		return 0, false
+	}
+	if strings.Contains(at.Path, "/") {
+		return 0, true
+	}
+	return at.Dir, true
+}
+
+func changesNamespace(cmd command.Command) bool {
+	return cmd.Kind() != command.KindBatch && cmd.Kind() != command.KindDelegate && command.Paths(cmd) != nil
+}
+
+// orderCommand waits for the commits that must precede cmd. Queued operations are committed in the order
+// in which they were acknowledged, also relative to synchronous ones.
+func (s *Session) orderCommand(ctx context.Context, timeout time.Duration, cmd command.Command) (err error) {
+	switch c := cmd.(type) {
+	case *command.Batch, *command.ReportWrites, *command.ReserveInos:
+	case *command.Delegate:
+		err = s.Queue.FlushOps(ctx, c.Dir, timeout)
+	case *command.Lock: // a failed write could otherwise arrive after those of the lock's next holder
+		if err = s.writers.FlushAborts(ctx); err == nil {
+			err = s.Queue.FlushOps(ctx, 0, timeout)
+		}
+	default:
+		err = s.Queue.FlushOps(ctx, 0, timeout)
+	}
+	return cmp.Or(err, s.env.Cluster.CheckCanceled(ctx))
+}
+
+// OpensHandle reports whether cmd registers the session as a writer of a file.
+func OpensHandle(cmd command.Command) bool {
+	switch c := cmd.(type) {
+	case *command.Create:
+		return c.Write
+	case *command.OpenWrite:
+		return true
+	}
+	return false
+}
+
+// settle waits until an abandoned command can no longer take effect, by sending a no-op under its
+// sequence number. If the command was an open and has been applied, it closes the file.
+func (s *Session) settle(e *command.Entry) {
+	r := route.NewRetry(route.Forever)
+	res, err := s.sendEntry(s.Ctx, &r, &command.Entry{Header: e.Header, Cmd: &command.ReportWrites{}})
+	s.seqs.finish(e.Seq)
+	if err == nil && OpensHandle(e.Cmd) {
+		s.writers.CloseUnused(res.Result)
+	}
+	s.Dirs.ReturnAll()
+}
+
+// commit applies a command of the queue. Closes are not idempotent, so it retries with the same sequence number until
+// the session ends.
+func (s *Session) commit(cmd command.Command) (command.Result, error) {
+	if b, ok := cmd.(*command.Batch); ok {
+		for i := range b.Ops {
+			if victim := b.Ops[i].Victim; victim != 0 {
+				if err := s.reportOpens(s.Ctx, victim, route.Forever); err != nil {
+					return command.Result{}, err
+				}
+			}
+		}
+	}
+	return s.Insist(&posix.Cred{}, cmd)
+}
+
+// Insist is like Mutate, but retries until the session ends.
+func (s *Session) Insist(cred *posix.Cred, cmd command.Command) (command.Result, error) {
+	r, err := s.MutateWithin(s.Ctx, route.Forever, cred, cmd)
+	return r.Result, err
+}
+
+// PrepareQuery commits the queued operations that a read of ino or its entries has to observe. It
+// returns the others, which the response may lack.
+func (s *Session) PrepareQuery(ctx context.Context, ino posix.Ino) (metacache.Ticket, Backlog, error) {
+	ticket := s.Cache.Begin()
+	if err := s.Queue.FlushOps(ctx, ino, s.env.Cluster.Timeout); err != nil && err != route.ErrSessionEnded {
+		return ticket, Backlog{}, err
+	}
+	return ticket, s.Queue.backlog(), nil
+}
+
+// SendPending commits the queue and the access times, and sends the usage counters.
+func (s *Session) SendPending(ctx context.Context) error {
+	if err := s.Queue.Flush(ctx); err != nil {
+		return err
+	}
+	if err := s.flushAtimes(ctx); err != nil {
+		return err
+	}
+	_, err := s.Renew(ctx)
+	return err
+}
+
+// closeTimeout limits the final requests of End. If they fail, the session expires with its
+// lease.
+const closeTimeout = 5 * time.Second
+
+// End commits the queue and closes the session.
+func (s *Session) End() error {
+	defer s.cancel()
+	defer s.ended.Store(true)
+	if s.Queue.HasMutations() { // they have been acknowledged, so closeTimeout is too short
+		if err := s.Queue.FlushOps(s.Ctx, 0, s.env.Cluster.Timeout); err != nil {
+			return err
+		}
+	}
+	ctx, cancel := context.WithTimeout(s.env.Tasks.Ctx, min(closeTimeout, s.env.Cluster.Timeout))
+	defer cancel()
+	if err := s.SendPending(ctx); err != nil {
+		return err
+	}
+	e := s.newEntry(&posix.Cred{}, &command.SessionEnd{Sessions: []uint64{s.ID}, ReleaseInos: s.Dirs.mayReleaseInos()})
+	if _, err := route.CallLeader(ctx, s.env.Cluster, wire.Mutate(e.Cmd.Kind()), e); !route.IsErrno(err, syscall.ESTALE) {
+		return err
+	}
+	return nil // an earlier attempt succeeded but its response was lost
+}
+
+// core is the life of a session and the numbering of its commands, which all its parts need.
+type core struct {
+	ID  uint64          // assigned by the leader
+	Ctx context.Context // canceled when the session ends
+
+	env        *Env
+	cancel     context.CancelFunc
+	ended      atomic.Bool // expired or closed
+	seqs       seqWindow
+	opened     time.Time     // origin of lease
+	lease      atomic.Int64  // lease expiry, in nanoseconds since opened
+	renewalDue chan struct{} // makes keepAliveLoop renew at once
+}
+
+// Ended reports whether the session has expired or been closed.
+func (s *core) Ended() bool { return s.ended.Load() }
+
+// extendLease applies a response of the stream, unless the lease had lapsed at start: then only a command can rule
+// out an expiry.
+func (s *core) extendLease(start, end int64) {
+	for old := s.lease.Load(); start < old && old < end && !s.lease.CompareAndSwap(old, end); {
+		old = s.lease.Load()
+	}
+}
+
+// ExpireLease makes the client treat its lease as expired, as after a long network partition. It is for tests.
+func (s *core) ExpireLease() { s.lease.Store(0) }
+
+// HasLease reports whether the session cannot have expired yet.
+func (s *core) HasLease() bool { return !s.ended.Load() && s.RemainingLease() > 0 }
+
+// RemainingLease returns for how long the session cannot expire.
+func (s *core) RemainingLease() time.Duration {
+	return time.Duration(s.lease.Load()) - time.Since(s.opened)
+}
+
+// markExpired records that the cluster has ended the session.
+func (s *core) markExpired() {
+	if !s.ended.Swap(true) {
+		s.env.Cluster.Log.Warn("session expired; reclaiming its open files and locks", zap.Uint64("session", s.ID))
+		s.env.Expired()
+	}
+	s.cancel()
+}
+
+// CheckAlive sends a no-op command to check that the session still exists, because ESTALE can refer
+// to either the session or an inode. Without a response it assumes that it does.
+func (s *core) CheckAlive(ctx context.Context) bool {
+	noop := s.newEntry(&posix.Cred{}, &command.ReportWrites{})
+	defer s.seqs.finish(noop.Seq)
+	res, err := route.CallLeader(ctx, s.env.Cluster, wire.Mutate(command.KindReportWrites), noop)
+	if route.IsErrno(err, syscall.ESTALE) || err == nil && res.Errno == syscall.ESTALE {
+		s.markExpired()
+	}
+	return !s.ended.Load()
+}
+
+// sendEntry retries e until the leader responds, ctx is done or r times out.
+func (s *core) sendEntry(ctx context.Context, r *route.Retry, e *command.Entry) (wire.MutateReply, error) {
+	for {
+		res, err := route.CallLeaderWith(ctx, s.env.Cluster, r, wire.Mutate(e.Cmd.Kind()), e)
+		if err == nil && res.Errno == 0 {
+			return *res, nil
+		}
+		if err == nil {
+			err = res.Errno
+		}
+		switch {
+		case route.IsErrno(err, syscall.EAGAIN) && route.IsDefinitive(err): // deduplication table is full
+			if err := r.Wait(ctx, err); err != nil {
+				return wire.MutateReply{}, err
+			}
+			e.Acked = s.seqs.lastAcked()
+			continue
+		case route.IsErrno(err, syscall.ESTALE) && !s.CheckAlive(ctx):
+			if r.Tries == 1 {
+				return wire.MutateReply{}, route.ErrSessionEnded
+			}
+			return wire.MutateReply{}, route.Unavailable(route.ErrSessionEnded) // an earlier attempt may have been applied
+		}
+		return wire.MutateReply{}, route.ToErrno(err)
+	}
+}
+
+// newEntry numbers cmd. The caller must pass the number to seqs.finish once cmd can no longer take effect.
+func (s *core) newEntry(cred *posix.Cred, cmd command.Command) *command.Entry {
+	seq, acked := s.seqs.take()
+	return &command.Entry{Header: command.Header{Session: s.ID, Seq: seq, Acked: acked, Cred: *cred}, Cmd: cmd}
+}
+
+// seqWindow allocates a session's sequence numbers and tracks their cumulative acknowledgment.
+type seqWindow struct {
+	mu         sync.Mutex
+	last       uint64              // last number allocated
+	acked      uint64              // all requests up to this number have completed
+	outOfOrder map[uint64]struct{} // completed requests above acked
+}
+
+func (w *seqWindow) take() (seq, acked uint64) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.last++
+	return w.last, w.acked
+}
+
+// lastAcked returns the sequence number up to which all requests have completed.
+func (w *seqWindow) lastAcked() uint64 {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.acked
+}
+
+func (w *seqWindow) finish(seq uint64) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if seq != w.acked+1 {
+		w.outOfOrder[seq] = struct{}{}
+		return
+	}
+	for w.acked++; ; w.acked++ {
+		if _, ok := w.outOfOrder[w.acked+1]; !ok {
+			return
+		}
+		delete(w.outOfOrder, w.acked+1)
+	}
+}
