@@ -58,7 +58,7 @@ func (v *Volume) Open(
 	err = v.withSession(ctx, func(s *sessionState) error {
 		h = v.newHandle(cred, flag, b.Account)
 		if flag&(os.O_CREATE|os.O_TRUNC) != 0 {
-			if err := s.checkLocks(ctx, nil); err != nil {
+			if err := v.locks.Check(ctx, s.Session, nil); err != nil {
 				return err
 			}
 		}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/locks"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/wait"
 )
@@ -74,7 +75,7 @@ func (s *sessionState) commitAll(ctx context.Context, handles map[uint64]*Handle
 		}
 		s.Queue.Add(w)
 	}
-	if err := s.awaitReclaim(ctx); err != nil {
+	if err := s.v.locks.AwaitReclaim(ctx, s.Session); err != nil {
 		return err
 	}
 	return s.SendPending(ctx)
@@ -101,7 +102,7 @@ func (w *writer) tryReturn() bool {
 func (s *sessionState) describe(handles map[uint64]*Handle) (*State, error) {
 	v := s.v
 	st := &State{cluster: v.Cluster.ID(), lostFlushes: v.buffers.Unreported.Load()}
-	ids, uses, read := map[*Handle]uint64{}, map[*writer]int{}, map[posix.Ino]bool{}
+	ids, uses, read := map[locks.File]uint64{}, map[*writer]int{}, map[posix.Ino]bool{}
 	for id, h := range handles {
 		b := h.binding.Load()
 		if b.s != s || s.Ended() {
@@ -122,9 +123,14 @@ func (s *sessionState) describe(handles map[uint64]*Handle) (*State, error) {
 			return nil, errBusy
 		}
 	}
-	var err error
-	st.owners, err = v.locks.describe(ids)
-	return st, err
+	owners, lost, idle := v.locks.Describe(ids)
+	if lost != 0 {
+		return nil, fmt.Errorf("inode %d: %w", lost, ErrUnreported)
+	} else if !idle {
+		return nil, errBusy
+	}
+	st.owners = owners
+	return st, nil
 }
 
 func (h *Handle) describe(id uint64) handleState {
@@ -159,26 +165,6 @@ func (w *writer) describe(handles int) (_ writerState, idle bool) {
 	return st, clean && handles > 0 && w.handles == handles && w.active == 0 && !w.flushing.Load()
 }
 
-func (t *lockTable) describe(ids map[*Handle]uint64) (all []ownerState, _ error) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	for ino, owners := range t.files {
-		for id, o := range owners {
-			handle, open := ids[o.handle]
-			if o.lost {
-				return nil, fmt.Errorf("inode %d: %w", ino, ErrUnreported)
-			} else if o.last != nil || !open {
-				return nil, errBusy
-			}
-			all = append(all, ownerState{
-				id: id, handle: handle, held: o.held, pid: o.pid, uid: o.uid, since: o.since,
-				closing: !o.closedAt.IsZero(),
-			})
-		}
-	}
-	return all, nil
-}
-
 // Abandon disconnects a frozen volume without ending its session. It does not wait for the recalls in
 // progress, which may depend on the successor. The caller must not call Close.
 func (v *Volume) Abandon() {
@@ -210,16 +196,11 @@ func (v *Volume) Restore(st *State) (handles map[uint64]*Handle, start func(), e
 		handles[saved.id] = s.restoreHandle(&saved)
 	}
 	for _, saved := range st.owners {
-		h := handles[saved.handle]
+		h := handles[saved.Handle]
 		if h == nil {
-			return nil, nil, fmt.Errorf("a lock belongs to the unknown open file %d", saved.handle)
+			return nil, nil, fmt.Errorf("a lock belongs to the unknown open file %d", saved.Handle)
 		}
-		o := v.locks.addOwner(saved.id.unlockAll(h.Ino()))
-		o.handle, o.held, o.pid, o.since, o.sessions = h, saved.held, saved.pid, saved.since, []uint64{s.ID}
-		o.uid = saved.uid
-		if saved.closing {
-			o.closedAt = time.Now()
-		}
+		v.locks.Restore(&saved, h, s.ID)
 	}
 	return handles, func() {
 		v.buffers.Unreported.Store(st.lostFlushes)

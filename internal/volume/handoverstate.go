@@ -4,6 +4,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/locks"
 	"github.com/benchfs/benchfs/internal/volume/session"
 )
 
@@ -15,7 +16,7 @@ type State struct {
 
 	writers []writerState
 	handles []handleState
-	owners  []ownerState
+	owners  []locks.OwnerState
 }
 
 // Code implements [codec.Message].
@@ -75,28 +76,4 @@ func (s *handleState) Code(c *codec.Coder) {
 	codec.Uint(c, &s.generation)
 	codec.Uint(c, &s.changes)
 	codec.Uint(c, &s.dirtySince)
-}
-
-// ownerState is a lockOwner without requests.
-type ownerState struct {
-	id      ownerID
-	handle  uint64
-	held    []lockRange
-	pid     uint32
-	uid     uint32
-	since   uint64
-	closing bool
-}
-
-func (s *ownerState) Code(c *codec.Coder) {
-	codec.Uint(c, &s.id.id)
-	c.Bits(&s.id.flock, &s.closing)
-	codec.Uint(c, &s.handle)
-	codec.Slice(c, &s.held, func(c *codec.Coder, r *lockRange) {
-		codec.Int(c, &r.start)
-		codec.Int(c, &r.end)
-	})
-	codec.Uint(c, &s.pid)
-	codec.Uint(c, &s.uid)
-	codec.Uint(c, &s.since)
 }

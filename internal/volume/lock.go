@@ -4,11 +4,9 @@ import (
 	"context"
 	"errors"
 	"syscall"
-	"time"
-
-	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/volume/locks"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -16,54 +14,18 @@ import (
 
 // Lock acquires, converts or releases a file lock; l.Ino is ignored. On conflict it returns EAGAIN,
 // and the caller may continue with [Handle.WaitLock]. If the session expires, the next one reclaims
-// the lock unless a conflicting one has been granted meanwhile; see [WithCaller] for the consequences.
+// the lock unless a conflicting one has been granted meanwhile; see [locks.WithCaller] for the consequences.
 //
 // After a context error or ErrUnavailable the request still completes in the background. If that
 // gives the owner its only lock on the file, the lock is released again.
 func (h *Handle) Lock(ctx context.Context, l command.Lock) error {
-	l.Ino = h.attr.Ino
-	t := &h.v.locks
-	if l.Type == command.Unlock {
-		if err := h.setLock(ctx, l); err != nil {
-			return err
-		}
-		return h.peekFlushError()
+	if l.Ino = h.attr.Ino; l.Type != command.Unlock {
+		return h.v.locks.Acquire(ctx, h, l)
 	}
-	same, others := t.closingOwners(h, l)
-	if err := t.awaitReleases(ctx, same, h.v.cfg.Timeout); err != nil {
+	if err := h.v.locks.Set(ctx, h, l); err != nil {
 		return err
 	}
-	err := h.setLock(ctx, l)
-	if err == syscall.EAGAIN && len(others) > 0 {
-		if err = t.awaitReleases(ctx, others, h.v.cfg.Timeout); err == nil {
-			err = h.setLock(ctx, l)
-		}
-	}
-	if err != syscall.EAGAIN {
-		return err
-	}
-	// Like Linux, release a flock before upgrading it. Otherwise two readers that both upgrade
-	// would deadlock.
-	if l.Flock && l.Type == command.WriteLock {
-		if err := h.setLock(ctx, ownerOf(l).unlockAll(l.Ino)); err != nil {
-			return err
-		}
-	}
-	return syscall.EAGAIN
-}
-
-// setLock makes one attempt to apply l. It returns EAGAIN on conflict.
-func (h *Handle) setLock(ctx context.Context, l command.Lock) error {
-	if l.Type != command.Unlock {
-		if err := h.Check(ctx); err != nil {
-			return err
-		}
-	}
-	err := h.v.locks.await(ctx, h.v.locks.submit(ctx, h, l), h.v.cfg.Timeout)
-	if IsErrno(err, syscall.EBUSY) {
-		return syscall.EAGAIN
-	}
-	return err
+	return h.peekFlushError()
 }
 
 // WaitLock queues for a lock that [Handle.Lock] has refused, and acquires it. If the owner is a
@@ -90,7 +52,7 @@ func (h *Handle) WaitLock(ctx context.Context, l command.Lock, process bool, int
 		if err != nil && !errors.Is(err, ErrUnavailable) {
 			return route.ToErrno(err)
 		}
-		if err := h.setLock(ctx, l); err != syscall.EAGAIN {
+		if err := h.v.locks.Set(ctx, h, l); err != syscall.EAGAIN {
 			return err
 		}
 	}
@@ -104,11 +66,10 @@ func (h *Handle) FindLock(ctx context.Context, l command.Lock) (_ command.Lock, 
 	}
 	l.Ino = h.attr.Ino
 	s := h.binding.Load().s
-	if err := s.awaitReclaim(ctx); err != nil {
+	if err := s.v.locks.AwaitReclaim(ctx, s.Session); err != nil {
 		return command.Lock{}, false, err
 	}
-	_, closing := h.v.locks.closingOwners(h, l)
-	if err := h.v.locks.awaitReleases(ctx, closing, h.v.cfg.Timeout); err != nil {
+	if err := h.v.locks.AwaitClosing(ctx, h, l); err != nil {
 		return command.Lock{}, false, err
 	}
 	r, err := route.CallLeader(ctx, h.v.Cluster, wire.FindLock, &wire.LockRequest{Session: s.ID, Lock: l})
@@ -120,37 +81,49 @@ func (h *Handle) FindLock(ctx context.Context, l command.Lock) (_ command.Lock, 
 
 // MayHoldLocks reports whether any owner of this client may hold a lock on the file. Requests in
 // flight count, and so do lost locks until their owners unlock them.
-func (h *Handle) MayHoldLocks() bool {
-	h.v.locks.mu.Lock()
-	defer h.v.locks.mu.Unlock()
-	return h.v.locks.files[h.attr.Ino] != nil
-}
+func (h *Handle) MayHoldLocks() bool { return h.v.locks.MayHold(h.attr.Ino) }
 
 // CloseDescriptor releases the record locks of a process that closes one of the handle's
 // descriptors. If ctx ends first, they are released in the background. For a short time, conflicting
 // requests of this client then wait for a possible [Handle.ReleaseLocks] instead of failing.
 func (h *Handle) CloseDescriptor(ctx context.Context, owner uint64) error {
-	process := ownerID{id: owner}
-	err := h.setLock(ctx, process.unlockAll(h.attr.Ino))
-	h.v.locks.forOwners(h.attr.Ino, func(id ownerID, o *lockOwner) {
-		if o.handle == h || id == process && err != nil {
-			o.closedAt, o.overdue = time.Now(), false
-		}
-	})
-	return err
+	return h.v.locks.CloseDescriptor(ctx, h, owner)
 }
 
 // ReleaseLocks starts to release the locks of the owners that last locked through this handle.
-func (h *Handle) ReleaseLocks() {
-	h.v.locks.forOwners(h.attr.Ino, func(id ownerID, o *lockOwner) {
-		if o.handle != h {
-			return
+func (h *Handle) ReleaseLocks() { h.v.locks.Release(h) }
+
+// MayHaveLostLocks reports whether this client has lost a lock, or cannot tell without the leader.
+func (v *Volume) MayHaveLostLocks() bool {
+	return v.locks.InUse() && v.locks.MayHaveLost(v.session.current.Load().Session)
+}
+
+// validateRead returns locks.ErrLost if a lock that the caller relies on may have been lost before a
+// completed read, and the file has changed since the lock was acquired. Other files, such as the
+// program and its input, stay readable.
+func (h *Handle) validateRead(ctx context.Context) error {
+	if !h.v.MayHaveLostLocks() {
+		return nil
+	}
+	if !h.v.session.current.Load().HasLease() && !h.v.locks.IsReliedOn(ctx, h) {
+		return nil // only lock holders need the leader
+	}
+	var since uint64
+	err := h.v.withSession(ctx, func(s *sessionState) (err error) {
+		if err = s.EnsureLease(ctx); err == nil {
+			since, err = h.v.locks.FindLost(ctx, s.Session, h)
 		}
-		if o.overdue {
-			h.v.Cluster.Log.Warn("lock released long after close; a request may have been refused meanwhile",
-				zap.Uint64("ino", uint64(h.attr.Ino)))
+		if s.Ended() {
+			return route.ErrSessionEnded
 		}
-		o.closedAt = time.Now()
-		h.v.locks.submitLocked(h, id.unlockAll(h.attr.Ino))
+		return err
 	})
+	if err != nil || since == locks.NoLock {
+		return err
+	}
+	a, err := h.stat(ctx)
+	if err == nil && a.Version > since {
+		return locks.ErrLost
+	}
+	return err
 }

@@ -25,7 +25,7 @@ type mutation struct {
 }
 
 // IsUnderLock implements [chunkio.Guard].
-func (m *mutation) IsUnderLock() bool { return m.w.s.v.locks.owners.Load() > 0 }
+func (m *mutation) IsUnderLock() bool { return m.w.s.v.locks.InUse() }
 
 // modify calls fn under a write delegation that satisfies need. If the delegation is revoked
 // meanwhile, it calls fn again with a new one, and fn must resume after the part that it recorded.

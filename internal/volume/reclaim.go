@@ -98,7 +98,7 @@ func (h *Handle) withBinding(ctx context.Context, fn func(*binding) error) error
 		if err != nil {
 			return err
 		}
-		if err := b.s.checkLocks(ctx, h); err != nil {
+		if err := h.v.locks.Check(ctx, b.s.Session, h); err != nil {
 			return err
 		}
 		if err = fn(b); err != route.ErrSessionEnded {

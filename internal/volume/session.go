@@ -8,6 +8,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/session"
+	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -64,7 +65,7 @@ func (v *Volume) ensureSession(ctx context.Context) (*sessionState, error) {
 		return nil, err
 	}
 	s := v.newSession(res.Session)
-	s.startLockReclaim()
+	v.locks.StartReclaim(s.Session)
 	s.start()
 	return s, nil
 }
@@ -98,7 +99,7 @@ func (v *Volume) Mutate(ctx context.Context, cred *posix.Cred, cmd command.Comma
 		return res, err
 	}
 	err = v.withSession(ctx, func(s *sessionState) error {
-		if err := s.checkLocks(ctx, nil); err != nil {
+		if err := v.locks.Check(ctx, s.Session, nil); err != nil {
 			return err
 		}
 		if res, err = s.mutateWithAttr(ctx, cred, cmd); err == nil && session.OpensHandle(cmd) {
@@ -187,4 +188,16 @@ func (s *sessionState) FlushAborts(ctx context.Context) error {
 	}
 	storeMax(&s.writers.abortsFlushed, n)
 	return nil
+}
+
+// awaitSession returns a session that has reclaimed its locks. It fails only with ErrClosed.
+func (v *Volume) awaitSession() (*session.Session, error) {
+	for !v.session.Closing.Load() {
+		if s, err := v.ensureSession(v.tasks.Ctx); err == nil {
+			<-s.Reclaimed
+			return s.Session, nil
+		}
+		_ = wait.Sleep(v.tasks.Ctx, route.MaxBackoff)
+	}
+	return nil, ErrClosed
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/internal/volume/account"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
+	"github.com/benchfs/benchfs/internal/volume/locks"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/session"
 	"github.com/benchfs/benchfs/internal/volume/wait"
@@ -33,7 +34,7 @@ type Volume struct {
 	identity   *auth.Identity // nil without credentials
 	tasks      *wait.Group    // stopped by Close
 	session    sessionSlot
-	locks      lockTable
+	locks      *locks.Table
 	inodes     inodeTable
 	buffers    *writeback.Table
 	seenLosses atomic.Uint64 // data loss events already reported by Sync
@@ -95,11 +96,12 @@ func newVolume(cfg Config, servers []string, network transport.Transport, identi
 	v.session.Env = session.Env{
 		Cluster: v.Cluster, Tasks: v.tasks, Usage: v.Usage, Buffering: &v.buffers.Enabled,
 		Expired: func() {
-			if v.locks.owners.Load() > 0 { // until they are reclaimed, other clients can take the locks
+			if v.locks.InUse() { // until they are reclaimed, other clients can take the locks
 				v.tasks.Go(func() { _, _ = v.awaitSession() })
 			}
 		},
 	}
+	v.locks = locks.NewTable(&v.session.Env, v.awaitSession, v.buffers.FlushAll)
 	return v
 }
 

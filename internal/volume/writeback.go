@@ -10,6 +10,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
+	"github.com/benchfs/benchfs/internal/volume/locks"
 	"github.com/benchfs/benchfs/internal/volume/writeback"
 )
 
@@ -191,11 +192,11 @@ func (k *sink) Resume(ctx context.Context, end int64) (writeback.Attempt, error)
 			return nil, err
 		}
 		defer next.close(w.ino)
-		if err := next.s.awaitReclaim(ctx); err != nil {
+		if err := h.v.locks.AwaitReclaim(ctx, next.s.Session); err != nil {
 			return nil, err
 		}
-		if h.v.locks.lostIn.Load() > k.session {
-			return nil, errLockLost
+		if h.v.locks.LostSince(k.session) {
+			return nil, locks.ErrLost
 		}
 		next.w.retain()
 		w.release(0)

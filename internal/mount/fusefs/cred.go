@@ -14,6 +14,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/internal/volume/account"
+	"github.com/benchfs/benchfs/internal/volume/locks"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -28,7 +29,7 @@ type callers struct {
 // context returns a context for a request. It is canceled if the kernel interrupts the request by closing cancel,
 // and the calling thread is still dying after grace.
 func (s *callers) context(cancel <-chan struct{}, h *fuse.InHeader, grace time.Duration) (context.Context, func()) {
-	return s.interrupts.watch(volume.WithCaller(context.Background(), h.Uid), cancel, h.Pid, grace)
+	return s.interrupts.watch(locks.WithCaller(context.Background(), h.Uid), cancel, h.Pid, grace)
 }
 
 // accountedContext is like context, and also accounts the request to the caller's UID and the inode's top-level

@@ -1,4 +1,6 @@
-package volume
+// Package locks tracks a client's advisory locks. It sends each owner's requests in order, reclaims the locks when a
+// session has expired, and knows who relies on one that was lost.
+package locks
 
 import (
 	"context"
@@ -6,11 +8,15 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
+
+	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/session"
 	"github.com/benchfs/benchfs/internal/volume/wait"
 )
 
@@ -18,17 +24,39 @@ import (
 // if the descriptor was the last one. The kernel does not say whether it was.
 const releaseDelay = 250 * time.Millisecond
 
-// lockTable tracks the lock owners of a client that may hold locks. It sends each owner's requests
+// Table tracks the lock owners of a client that may hold locks. It sends each owner's requests
 // in order, and retries each until its outcome is known, even if the caller has stopped waiting or
 // the session has expired. An unlock therefore neither overtakes a lock request nor is lost in an
 // outage.
-type lockTable struct {
+type Table struct {
+	env          *session.Env
+	awaitSession func() (*session.Session, error)
+	flush        func(context.Context) error
+
 	owners, lost atomic.Int64  // number of owners, and of those with lost set; written under mu
 	lostIn       atomic.Uint64 // latest session that could not reclaim a lock; written under mu
 
 	mu    sync.Mutex
 	files map[posix.Ino]map[ownerID]*lockOwner
 }
+
+// NewTable returns an empty table. awaitSession returns a session that has reclaimed its locks, and fails only if the
+// client is closed. flush stores all buffered writes.
+func NewTable(
+	env *session.Env, awaitSession func() (*session.Session, error), flush func(context.Context) error,
+) *Table {
+	return &Table{env: env, awaitSession: awaitSession, flush: flush, files: map[posix.Ino]map[ownerID]*lockOwner{}}
+}
+
+// File is an open file description. Its values are compared.
+type File interface {
+	Ino() posix.Ino
+	Cred() *posix.Cred
+	Check(context.Context) error // fails if the file can no longer be used
+}
+
+// InUse reports whether any owner may hold a lock.
+func (t *Table) InUse() bool { return t.owners.Load() > 0 }
 
 type ownerID struct {
 	id    uint64
@@ -42,9 +70,9 @@ func (o ownerID) unlockAll(ino posix.Ino) command.Lock {
 	return command.Lock{Ino: ino, Type: command.Unlock, Flock: o.flock, End: math.MaxInt64, Owner: o.id}
 }
 
-// lockOwner is an owner with locks or requests on one file. It is guarded by lockTable.mu.
+// lockOwner is an owner with locks or requests on one file. It is guarded by Table.mu.
 type lockOwner struct {
-	handle   *Handle       // of the latest attempt to lock
+	handle   File          // of the latest attempt to lock
 	held     []lockRange   // ranges that may be locked
 	last     *lockRequest  // latest request, or nil if all have completed
 	closedAt time.Time     // when a descriptor of handle was last closed
@@ -62,7 +90,7 @@ type lockRange struct{ start, end int64 } // inclusive
 
 type lockRequest struct {
 	command.Lock
-	abandoned bool // the caller has returned an error; guarded by lockTable.mu
+	abandoned bool // the caller has returned an error; guarded by Table.mu
 	done      chan struct{}
 	err       error // valid once done is closed
 }
@@ -85,7 +113,7 @@ func (o *lockOwner) record(l command.Lock) {
 }
 
 // addSession records that a command is about to be sent in s.
-func (o *lockOwner) addSession(s *sessionState) {
+func (o *lockOwner) addSession(s *session.Session) {
 	if !slices.Contains(o.sessions, s.ID) {
 		o.sessions = append(o.sessions, s.ID)
 	}
@@ -95,7 +123,7 @@ func (o *lockOwner) isUnlocking() bool { return o.last != nil && o.last.Type == 
 
 // submit queues l behind the owner's earlier requests. It returns nil for an unlock by an owner
 // without locks.
-func (t *lockTable) submit(ctx context.Context, h *Handle, l command.Lock) *lockRequest {
+func (t *Table) submit(ctx context.Context, h File, l command.Lock) *lockRequest {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	r := t.submitLocked(h, l)
@@ -105,7 +133,7 @@ func (t *lockTable) submit(ctx context.Context, h *Handle, l command.Lock) *lock
 	return r
 }
 
-func (t *lockTable) submitLocked(h *Handle, l command.Lock) *lockRequest {
+func (t *Table) submitLocked(h File, l command.Lock) *lockRequest {
 	o := t.files[l.Ino][ownerOf(l)]
 	if o == nil && l.Type == command.Unlock {
 		return nil
@@ -126,13 +154,13 @@ func (t *lockTable) submitLocked(h *Handle, l command.Lock) *lockRequest {
 		releases := l.Type != command.WriteLock && len(o.held) > 0
 		t.mu.Unlock()
 		if releases { // it may protect any file; failures are reported through their handles
-			_ = h.v.buffers.FlushAll(h.v.tasks.Ctx)
+			_ = t.flush(t.env.Tasks.Ctx)
 		}
 		for !t.trySend(h, o, r) {
 		}
 	}
-	if !h.v.tasks.Go(send) {
-		r.err = ErrClosed
+	if !t.env.Tasks.Go(send) {
+		r.err = route.ErrClosed
 		close(r.done)
 	}
 	return r
@@ -140,8 +168,8 @@ func (t *lockTable) submitLocked(h *Handle, l command.Lock) *lockRequest {
 
 // trySend applies r in the current session and reports whether that has completed it. Lock commands
 // are idempotent, so one whose outcome is unknown can be repeated in the next session.
-func (t *lockTable) trySend(h *Handle, o *lockOwner, r *lockRequest) bool {
-	s, err := h.v.awaitSession()
+func (t *Table) trySend(h File, o *lockOwner, r *lockRequest) bool {
+	s, err := t.awaitSession()
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	switch {
@@ -150,11 +178,11 @@ func (t *lockTable) trySend(h *Handle, o *lockOwner, r *lockRequest) bool {
 	case s.Ended():
 		return false
 	case o.lost && r.Type != command.Unlock:
-		r.err = errLockLost
+		r.err = ErrLost
 	case !o.lost:
 		o.addSession(s)
 		t.mu.Unlock()
-		res, err := s.Insist(h.cred, &r.Lock)
+		res, err := s.Insist(h.Cred(), &r.Lock)
 		t.mu.Lock()
 		if s.Ended() || !route.IsDefinitive(err) { // the next session may already be reclaiming
 			return false
@@ -167,9 +195,9 @@ func (t *lockTable) trySend(h *Handle, o *lockOwner, r *lockRequest) bool {
 	return true
 }
 
-func (t *lockTable) addOwner(l command.Lock) *lockOwner {
+func (t *Table) addOwner(l command.Lock) *lockOwner {
 	if t.files[l.Ino] == nil {
-		setKey(&t.files, l.Ino, map[ownerID]*lockOwner{})
+		t.files[l.Ino] = map[ownerID]*lockOwner{}
 	}
 	o := &lockOwner{gone: make(chan struct{})}
 	t.files[l.Ino][ownerOf(l)] = o
@@ -178,7 +206,7 @@ func (t *lockTable) addOwner(l command.Lock) *lockOwner {
 }
 
 // completeLocked records the outcome of r and wakes its caller.
-func (t *lockTable) completeLocked(o *lockOwner, r *lockRequest) {
+func (t *Table) completeLocked(o *lockOwner, r *lockRequest) {
 	defer close(r.done)
 	heldNone := len(o.held) == 0
 	if r.err == nil {
@@ -205,8 +233,8 @@ func (t *lockTable) completeLocked(o *lockOwner, r *lockRequest) {
 	}
 }
 
-// await returns the result of r, which may be nil. It gives up when ctx is done or after timeout.
-func (t *lockTable) await(ctx context.Context, r *lockRequest, timeout time.Duration) (err error) {
+// await returns the result of r, which may be nil. It gives up when ctx is done or after the cluster's timeout.
+func (t *Table) await(ctx context.Context, r *lockRequest) (err error) {
 	if r == nil {
 		return nil
 	}
@@ -215,7 +243,7 @@ func (t *lockTable) await(ctx context.Context, r *lockRequest, timeout time.Dura
 		return r.err
 	case <-ctx.Done():
 		err = ctx.Err()
-	case <-time.After(timeout):
+	case <-time.After(t.env.Cluster.Timeout):
 		err = route.Unavailable(context.DeadlineExceeded)
 	}
 	t.mu.Lock()
@@ -228,7 +256,7 @@ func (t *lockTable) await(ctx context.Context, r *lockRequest, timeout time.Dura
 }
 
 // forOwners calls fn, with t.mu held, for each owner of ino.
-func (t *lockTable) forOwners(ino posix.Ino, fn func(ownerID, *lockOwner)) {
+func (t *Table) forOwners(ino posix.Ino, fn func(ownerID, *lockOwner)) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for id, o := range t.files[ino] {
@@ -239,7 +267,7 @@ func (t *lockTable) forOwners(ino posix.Ino, fn func(ownerID, *lockOwner)) {
 // closingOwners returns the owners whose locks may be about to be released by a close that has
 // already returned. same is the one with l's owner ID: the kernel derives the ID of an open file
 // description from its address, and reuses it at once.
-func (t *lockTable) closingOwners(h *Handle, l command.Lock) (same, others []*lockOwner) {
+func (t *Table) closingOwners(h File, l command.Lock) (same, others []*lockOwner) {
 	recent := time.Now().Add(-releaseDelay)
 	t.forOwners(l.Ino, func(id ownerID, o *lockOwner) {
 		switch {
@@ -255,7 +283,7 @@ func (t *lockTable) closingOwners(h *Handle, l command.Lock) (same, others []*lo
 }
 
 // awaitReleases waits until each owner has released its locks or is no longer expected to.
-func (t *lockTable) awaitReleases(ctx context.Context, owners []*lockOwner, timeout time.Duration) error {
+func (t *Table) awaitReleases(ctx context.Context, owners []*lockOwner) error {
 	end := time.Now().Add(releaseDelay)
 	for _, o := range owners {
 		select {
@@ -269,9 +297,89 @@ func (t *lockTable) awaitReleases(ctx context.Context, owners []*lockOwner, time
 			unlock = o.last
 		}
 		t.mu.Unlock()
-		if err := t.await(ctx, unlock, timeout); err != nil {
+		if err := t.await(ctx, unlock); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// Acquire is like Set for a read or write lock, but first waits for the locks that a close is about to release.
+func (t *Table) Acquire(ctx context.Context, h File, l command.Lock) error {
+	same, others := t.closingOwners(h, l)
+	if err := t.awaitReleases(ctx, same); err != nil {
+		return err
+	}
+	err := t.Set(ctx, h, l)
+	if err == syscall.EAGAIN && len(others) > 0 {
+		if err = t.awaitReleases(ctx, others); err == nil {
+			err = t.Set(ctx, h, l)
+		}
+	}
+	if err != syscall.EAGAIN {
+		return err
+	}
+	// Like Linux, release a flock before upgrading it. Otherwise two readers that both upgrade
+	// would deadlock.
+	if l.Flock && l.Type == command.WriteLock {
+		if err := t.Set(ctx, h, ownerOf(l).unlockAll(l.Ino)); err != nil {
+			return err
+		}
+	}
+	return syscall.EAGAIN
+}
+
+// Set makes one attempt to apply l. It returns EAGAIN on conflict. After a context error or a timeout, the
+// request still completes in the background. If that gives the owner its only lock on the file, it is released again.
+func (t *Table) Set(ctx context.Context, h File, l command.Lock) error {
+	if l.Type != command.Unlock {
+		if err := h.Check(ctx); err != nil {
+			return err
+		}
+	}
+	err := t.await(ctx, t.submit(ctx, h, l))
+	if route.IsErrno(err, syscall.EBUSY) {
+		return syscall.EAGAIN
+	}
+	return err
+}
+
+// CloseDescriptor releases the record locks of a process, and expects a call of Release for a short time.
+func (t *Table) CloseDescriptor(ctx context.Context, h File, owner uint64) error {
+	process := ownerID{id: owner}
+	err := t.Set(ctx, h, process.unlockAll(h.Ino()))
+	t.forOwners(h.Ino(), func(id ownerID, o *lockOwner) {
+		if o.handle == h || id == process && err != nil {
+			o.closedAt, o.overdue = time.Now(), false
+		}
+	})
+	return err
+}
+
+// Release starts to release the locks of the owners that last locked through h.
+func (t *Table) Release(h File) {
+	t.forOwners(h.Ino(), func(id ownerID, o *lockOwner) {
+		if o.handle != h {
+			return
+		}
+		if o.overdue {
+			t.env.Cluster.Log.Warn("lock released long after close; a request may have been refused meanwhile",
+				zap.Uint64("ino", uint64(h.Ino())))
+		}
+		o.closedAt = time.Now()
+		t.submitLocked(h, id.unlockAll(h.Ino()))
+	})
+}
+
+// MayHold reports whether any owner may hold a lock on ino.
+func (t *Table) MayHold(ino posix.Ino) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.files[ino] != nil
+}
+
+// AwaitClosing waits for the other owners' locks of l's kind that a close is about to release.
+func (t *Table) AwaitClosing(ctx context.Context, h File, l command.Lock) error {
+	_, others := t.closingOwners(h, l)
+	return t.awaitReleases(ctx, others)
 }

@@ -1,4 +1,4 @@
-package volume
+package locks
 
 import (
 	"math"
@@ -6,11 +6,10 @@ import (
 	"testing"
 
 	"github.com/benchfs/benchfs/internal/model/command"
-	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 func TestMayHoldLocks(t *testing.T) {
-	var s Volume
+	table := NewTable(nil, nil, nil)
 	for _, step := range []struct {
 		name       string
 		kind       uint8
@@ -25,16 +24,15 @@ func TestMayHoldLocks(t *testing.T) {
 		{"rest unlocked", command.Unlock, 0, 4, nil, false},
 	} {
 		l := command.Lock{Ino: 2, Type: step.kind, Start: step.start, End: step.end}
-		o := s.locks.files[l.Ino][ownerOf(l)]
+		o := table.files[l.Ino][ownerOf(l)]
 		if o == nil {
-			o = s.locks.addOwner(l)
+			o = table.addOwner(l)
 		}
 		o.last = &lockRequest{Lock: l, err: step.err, done: make(chan struct{})}
-		s.locks.completeLocked(o, o.last)
-		locked, other := &Handle{v: &s, attr: posix.Attr{Ino: 2}}, &Handle{v: &s, attr: posix.Attr{Ino: 3}}
-		if file, all := locked.MayHoldLocks(), s.locks.owners.Load() > 0; file != step.want || all != step.want ||
-			other.MayHoldLocks() {
-			t.Errorf("%s: this file %t, any file %t, another file %t", step.name, file, all, other.MayHoldLocks())
+		table.completeLocked(o, o.last)
+		file, all, other := table.MayHold(2), table.InUse(), table.MayHold(3)
+		if file != step.want || all != step.want || other {
+			t.Errorf("%s: this file %t, any file %t, another file %t", step.name, file, all, other)
 		}
 	}
 }

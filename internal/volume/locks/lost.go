@@ -1,0 +1,227 @@
+package locks
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"syscall"
+	"time"
+
+	"go.uber.org/zap"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/benchfs/benchfs/internal/base/codec"
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/session"
+	"github.com/benchfs/benchfs/internal/volume/wait"
+)
+
+// ErrLost is returned to those who rely on a lost lock. It matches ESTALE.
+var ErrLost = fmt.Errorf("a file lock was lost when the session expired; unlock or close its file to continue: %w",
+	syscall.ESTALE)
+
+type callerKey struct{}
+
+// WithCaller attributes the calls under the returned context to a user of a mount.
+//
+// A user relies on the locks that it has taken, and on those of the files that it has opened. If one of them is
+// lost, the user gets ESTALE from all mutations, and from reads of files that have changed since the lock was
+// acquired, until the lock is released. A call without a user relies on all locks.
+func WithCaller(ctx context.Context, uid uint32) context.Context {
+	return context.WithValue(ctx, callerKey{}, uid)
+}
+
+func callerOf(ctx context.Context) (uid uint32, ok bool) {
+	uid, ok = ctx.Value(callerKey{}).(uint32)
+	return uid, ok
+}
+
+// maxParallelReclaims bounds the concurrent ReclaimLocks commands.
+const maxParallelReclaims = 64
+
+// StartReclaim moves the locks of earlier sessions to s, which must not be in use yet.
+func (t *Table) StartReclaim(s *session.Session) {
+	claims := map[*lockOwner]*command.ReclaimLocks{}
+	t.mu.Lock()
+	for ino, owners := range t.files {
+		for id, o := range owners {
+			if len(o.sessions) > 0 {
+				earlier := slices.Clone(o.sessions)
+				claims[o] = &command.ReclaimLocks{Ino: ino, Flock: id.flock, Owner: id.id, Sessions: earlier}
+				o.addSession(s)
+			}
+		}
+	}
+	t.mu.Unlock()
+	reclaimAll := func() {
+		defer close(s.Reclaimed)
+		var g errgroup.Group
+		g.SetLimit(maxParallelReclaims)
+		for o, claim := range claims {
+			g.Go(func() error { t.reclaim(s, o, claim); return nil })
+		}
+		_ = g.Wait()
+	}
+	if len(claims) == 0 || !t.env.Tasks.Go(reclaimAll) {
+		close(s.Reclaimed)
+	}
+}
+
+func (t *Table) reclaim(s *session.Session, o *lockOwner, claim *command.ReclaimLocks) {
+	_, err := s.Insist(&posix.Cred{}, claim)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	switch {
+	case s.Ended() || s.Ctx.Err() != nil: // the next session tries again
+	case err == nil:
+		o.sessions = []uint64{s.ID}
+	case len(o.held) > 0:
+		o.sessions, o.lost = nil, true
+		t.lost.Add(1)
+		t.lostIn.Store(s.ID)
+		t.env.Cluster.Log.Warn("file lock was lost while the session was expired; failing its user's I/O until it is released",
+			zap.Uint64("ino", uint64(claim.Ino)), zap.Uint32("pid", o.pid), zap.Uint32("uid", o.uid))
+	default:
+		o.sessions = nil
+	}
+}
+
+// AwaitReclaim waits until it is known which locks s holds, or s has ended.
+func (t *Table) AwaitReclaim(ctx context.Context, s *session.Session) error {
+	if wait.IsClosed(s.Reclaimed) {
+		return nil
+	}
+	select {
+	case <-s.Reclaimed:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-time.After(t.env.Cluster.Timeout):
+		return route.Unavailable(errors.New("lock reclaim timed out"))
+	}
+}
+
+// Check returns ErrLost if the caller may rely on a lost lock. h is the file that the call
+// uses, or nil. After a nil error the caller may mutate in s only: if it loses a lock later, s has
+// expired and is fenced.
+func (t *Table) Check(ctx context.Context, s *session.Session, h File) error {
+	since, err := t.FindLost(ctx, s, h)
+	if err == nil && since != NoLock {
+		return ErrLost
+	}
+	return err
+}
+
+// FindLost returns the metadata version at which the oldest lost lock that the caller may rely on was acquired,
+// or [NoLock]. It waits for reclaims and releases.
+func (t *Table) FindLost(ctx context.Context, s *session.Session, h File) (since uint64, err error) {
+	if err := t.AwaitReclaim(ctx, s); err != nil || t.lost.Load() == 0 {
+		return NoLock, err
+	}
+	since, closing := t.findOldest(ctx, h, true)
+	if len(closing) > 0 {
+		err = t.awaitReleases(ctx, closing)
+		since, _ = t.findOldest(ctx, h, true)
+	}
+	return since, err
+}
+
+// NoLock stands for the version of a lock that does not exist.
+const NoLock = math.MaxUint64
+
+// findOldest returns the version at which the oldest lock that the caller may rely on was acquired,
+// or NoLock. closing are the owners of such locks that may be about to release them.
+func (t *Table) findOldest(ctx context.Context, h File, lostOnly bool) (since uint64, closing []*lockOwner) {
+	uid, known := callerOf(ctx)
+	since, recent := uint64(NoLock), time.Now().Add(-releaseDelay)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, owners := range t.files {
+		for _, o := range owners {
+			if len(o.held) == 0 || lostOnly && !o.lost {
+				continue
+			}
+			if known && uid != o.uid && uid != o.handle.Cred().UID && h != o.handle {
+				continue
+			}
+			if since = min(since, o.since); o.isUnlocking() || o.closedAt.After(recent) {
+				closing = append(closing, o)
+			}
+		}
+	}
+	return since, closing
+}
+
+// IsReliedOn reports whether the caller may rely on any lock. h is like that of Check.
+func (t *Table) IsReliedOn(ctx context.Context, h File) bool {
+	since, _ := t.findOldest(ctx, h, false)
+	return since != NoLock
+}
+
+// MayHaveLost reports whether a lock was lost, or the current session s cannot tell without the leader.
+func (t *Table) MayHaveLost(s *session.Session) bool {
+	return !s.HasLease() || !wait.IsClosed(s.Reclaimed) || t.lost.Load() > 0
+}
+
+// LostSince reports whether a later session than the given one has failed to reclaim a lock.
+func (t *Table) LostSince(session uint64) bool { return t.lostIn.Load() > session }
+
+// OwnerState describes a lock owner without requests. Its encoding is part of the hand-over format.
+type OwnerState struct {
+	id      ownerID
+	Handle  uint64
+	held    []lockRange
+	pid     uint32
+	uid     uint32
+	since   uint64
+	closing bool
+}
+
+// Code implements [codec.Message].
+func (s *OwnerState) Code(c *codec.Coder) {
+	codec.Uint(c, &s.id.id)
+	c.Bits(&s.id.flock, &s.closing)
+	codec.Uint(c, &s.Handle)
+	codec.Slice(c, &s.held, func(c *codec.Coder, r *lockRange) {
+		codec.Int(c, &r.start)
+		codec.Int(c, &r.end)
+	})
+	codec.Uint(c, &s.pid)
+	codec.Uint(c, &s.uid)
+	codec.Uint(c, &s.since)
+}
+
+// Describe returns the owners for a hand-over, in which ids names the open files. It also returns a file with a lost
+// lock, if there is one, and otherwise whether no request is in progress.
+func (t *Table) Describe(ids map[File]uint64) (all []OwnerState, lost posix.Ino, idle bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for ino, owners := range t.files {
+		for id, o := range owners {
+			handle, open := ids[o.handle]
+			if o.lost {
+				return nil, ino, false
+			} else if o.last != nil || !open {
+				return nil, 0, false
+			}
+			all = append(all, OwnerState{
+				id: id, Handle: handle, held: o.held, pid: o.pid, uid: o.uid, since: o.since,
+				closing: !o.closedAt.IsZero(),
+			})
+		}
+	}
+	return all, 0, true
+}
+
+// Restore adds an owner that has locked through h in the given session, before the table is in use.
+func (t *Table) Restore(st *OwnerState, h File, session uint64) {
+	o := t.addOwner(st.id.unlockAll(h.Ino()))
+	o.handle, o.held, o.pid, o.uid, o.since, o.sessions = h, st.held, st.pid, st.uid, st.since, []uint64{session}
+	if st.closing {
+		o.closedAt = time.Now()
+	}
+}
