@@ -6,6 +6,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
+	"github.com/benchfs/benchfs/internal/volume/wait"
 )
 
 // maxRecallDelay is how long a recall waits for the remaining parts of an append. It is well below the
@@ -26,15 +27,7 @@ func (w *writer) appendRoomLocked(n int64) int64 {
 	return n
 }
 
-// trackSplitLocked records the start of an attempt to append. The last part may take several, so only
-// finishPart ends a split append.
-func (w *writer) trackSplitLocked() {
-	if w.appendRest > 0 && w.split == nil {
-		w.split = &splitAppend{done: make(chan struct{})}
-	}
-}
-
-// finishPart follows the append that setAppendRest has announced.
+// finishPart follows the append that has set appendRest.
 func (w *writer) finishPart() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -61,10 +54,7 @@ func (w *writer) stopMutations(id uint64, patient bool) {
 	if split != nil && patient {
 		split.recalled = max(split.recalled, id)
 		w.mu.Unlock()
-		select {
-		case <-split.done:
-		case <-time.After(maxRecallDelay):
-		}
+		_ = wait.Within(context.Background(), split.done, maxRecallDelay)
 		w.mu.Lock()
 	}
 	if w.returned = max(w.returned, id); w.split == split {
@@ -83,17 +73,13 @@ func (v *Volume) EndAppend(ino posix.Ino) {
 	}
 }
 
-func (w *writer) setAppendRest(n int64) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.appendRest = n
-}
-
 // AppendWithFlags is like Append with the flags of [Handle.WriteWithFlags]. If FUSE may have split the call, rest bounds
 // the bytes that follow p; the file then stays exclusive until a part without a rest. Calls for one file must not overlap.
 func (h *Handle) AppendWithFlags(ctx context.Context, flag int, p []byte, rest int64) (int64, int, error) {
 	w := h.binding.Load().w
-	w.setAppendRest(rest)
+	w.mu.Lock()
+	w.appendRest = rest
+	w.mu.Unlock()
 	defer w.finishPart()
 	return h.append(ctx, flag, p, rest == 0)
 }

@@ -51,7 +51,7 @@ func (v *Volume) CreateAsync(
 	if !ok {
 		return nil, Lease{}
 	}
-	h := v.newHandle(cred, flag, r.account)
+	h := &Handle{v: v, cred: cred, flag: flag, account: r.account}
 	h.attr, h.created, h.pending = r.Attr, true, r.pending
 	h.attach(r.writer.layout, &r.Attr)
 	h.binding.Store(&binding{s: r.s, w: r.writer})

@@ -8,6 +8,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/session"
+	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -49,11 +50,6 @@ func (r *bufferRight) reset(g command.Grant) {
 	}
 }
 
-// isSureOfDelegation reports whether a write delegation that s had at t cannot have been revoked unnoticed.
-func (s *sessionState) isSureOfDelegation(t time.Time) bool {
-	return !s.Ended() && s.Freshness.CoversDelegation(t)
-}
-
 // mayBufferLocked reports whether a write at off may be buffered.
 func (w *writer) mayBufferLocked(off int64) bool {
 	r := &w.right
@@ -64,7 +60,7 @@ func (w *writer) mayBufferLocked(off int64) bool {
 		asOf = asOf.Add(-route.AttemptTimeout) // the response with the grant may have been under way that long
 	}
 	inScope := scope == bufferAll || scope == bufferGrowth && off >= w.eofLocked()
-	return inScope && w.isUndisturbedLocked() && w.s.isSureOfDelegation(asOf)
+	return inScope && w.isUndisturbedLocked() && w.s.IsSureOfDelegation(asOf)
 }
 
 func (w *writer) isUndisturbedLocked() bool {
@@ -83,7 +79,7 @@ func (w *writer) requestBufferRight(ctx context.Context, off int64) {
 		return
 	}
 	start, recalls := time.Now(), r.recalls
-	if !w.isUndisturbedLocked() || start.Sub(r.askedAt) < sharingBackoff || !w.s.isSureOfDelegation(start) {
+	if !w.isUndisturbedLocked() || start.Sub(r.askedAt) < sharingBackoff || !w.s.IsSureOfDelegation(start) {
 		return
 	}
 	r.scope, r.askedAt = bufferNothing, start
@@ -132,12 +128,8 @@ func (w *writer) flushForRecall(ctx context.Context, reportOnly bool) error {
 		return nil
 	}
 	for start := time.Now(); reportOnly || !b.IsStranded(); {
-		select {
-		case <-flushed:
-			return nil
-		case <-ctx.Done():
-			return ctx.Err()
-		case <-time.After(flushingInterval):
+		if err := wait.Within(ctx, flushed, flushingInterval); err != wait.ErrTimeout {
+			return err
 		}
 		if time.Since(start) > maxRecallFlush {
 			return errors.New("buffered writes are stuck")

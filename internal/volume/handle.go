@@ -56,7 +56,7 @@ func (v *Volume) Open(
 	}
 	defer func() { b.End(0, 0, err) }()
 	err = v.withSession(ctx, func(s *sessionState) error {
-		h = v.newHandle(cred, flag, b.Account)
+		h = &Handle{v: v, cred: cred, flag: flag, account: b.Account}
 		if flag&(os.O_CREATE|os.O_TRUNC) != 0 {
 			if err := v.locks.Check(ctx, s.Session, nil); err != nil {
 				return err
@@ -74,10 +74,6 @@ func (v *Volume) Open(
 		return nil, err
 	}
 	return h, nil
-}
-
-func (v *Volume) newHandle(cred *posix.Cred, flag int, a *account.Account) *Handle {
-	return &Handle{v: v, cred: cred, flag: flag, account: a}
 }
 
 // attach gives the handle of a regular file its inode. Earlier losses are not the handle's to report.
@@ -156,7 +152,7 @@ func (h *Handle) initWriter(ctx context.Context, s *sessionState, cmd command.Co
 	case h.flag&os.O_TRUNC != 0:
 		h.f.changes.Add(1)
 	default:
-		s.linger(b.w)
+		s.lingering.recordOpen(b.w)
 	}
 	return nil
 }
@@ -344,10 +340,6 @@ func (h *Handle) ReadAll(ctx context.Context) ([]byte, error) {
 	return data[:n], err
 }
 
-func (h *Handle) source(generation uint64) chunkio.Source {
-	return chunkio.Source{File: h.f.File, Generation: generation, User: h.account.ID}
-}
-
 // readWithinSize reads up to the cached file size, refreshing it first if off is at or past it, and
 // again if the file has been truncated.
 func (h *Handle) readWithinSize(ctx context.Context, p []byte, off int64) (int, error) {
@@ -363,7 +355,8 @@ func (h *Handle) readWithinSize(ctx context.Context, p []byte, off int64) (int, 
 				return 0, io.EOF
 			}
 		}
-		n, err := h.source(generation).ReadAt(ctx, p[:min(int64(len(p)), size-off)], off)
+		source := chunkio.Source{File: h.f.File, Generation: generation, User: h.account.ID}
+		n, err := source.ReadAt(ctx, p[:min(int64(len(p)), size-off)], off)
 		stale, isStale := err.(chunkio.StaleSizeError)
 		if !isStale {
 			if err == io.EOF {
@@ -401,9 +394,6 @@ func (h *Handle) writeInOrder(
 	}
 	if err := h.checkOpen(h.writable()); err != nil {
 		return 0, err
-	}
-	if h.f == nil {
-		return 0, syscall.EISDIR
 	}
 	b, err := h.beginWrite(ctx, off, len(p))
 	if err != nil {
@@ -444,7 +434,7 @@ func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64, order
 	if err != nil {
 		return 0, err
 	}
-	err = h.bufferOrModify(ctx, command.AcquireWrite{End: end}, buffer, func(m *mutation) error {
+	err = h.modify(ctx, command.AcquireWrite{End: end}, buffer, func(m *mutation) error {
 		m.Sync = flag&syscall.O_DSYNC != 0
 		if err := h.flushErrs.TakeForWrite(); err != nil { // of the flush that preceded this mutation
 			return err
@@ -516,9 +506,6 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte, whole bool) (of
 	if err := h.checkOpen(h.writable()); err != nil || len(p) == 0 { // does not wait for a pending create
 		return 0, 0, err
 	}
-	if h.f == nil {
-		return 0, 0, syscall.EISDIR
-	}
 	b, err := h.beginWrite(ctx, h.f.size.bytes(), len(p))
 	if err != nil {
 		return 0, 0, err
@@ -547,9 +534,9 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte, whole bool) (of
 		h.f.recordWrite(m, off+int64(n))
 		return nil
 	}
-	if err = h.bufferOrModify(ctx, need, buffer, store); IsErrno(err, wire.ErrChunkFull) {
+	if err = h.modify(ctx, need, buffer, store); IsErrno(err, wire.ErrChunkFull) {
 		need.Share = false
-		err = h.modify(ctx, need, store)
+		err = h.modify(ctx, need, nil, store)
 	}
 	if err != nil {
 		return off, n, err

@@ -67,7 +67,7 @@ func (s *sessionState) commitAll(ctx context.Context, handles map[uint64]*Handle
 			return fmt.Errorf("inode %d: %w", h.Ino(), ErrUnreported)
 		}
 	}
-	s.lingering.release(func(*writer) bool { return true })
+	s.lingering.release(nil)
 	s.Dirs.ReturnAll()
 	for _, w := range s.writers.all() {
 		if !w.tryReturn() {
@@ -182,11 +182,9 @@ func (v *Volume) Restore(st *State) (handles map[uint64]*Handle, start func(), e
 	}
 	s := v.newSession(st.session.ID)
 	adoptLosses := s.Restore(&st.session)
-	s.writers.open = map[posix.Ino]*writer{}
 	for _, saved := range st.writers {
-		w := newWriter(s, saved.ino, saved.layout, 0)
+		w := s.writers.insertLocked(s, saved.ino, saved.layout)
 		w.replicas, w.refs, w.closes = saved.replicas, saved.refs, saved.closes
-		s.writers.open[w.ino] = w
 	}
 	handles = map[uint64]*Handle{}
 	for _, saved := range st.handles {

@@ -40,7 +40,7 @@ func (t *inodeTable) get(layout placement.Layout, a *posix.Attr) *inode {
 	i := t.open[a.Ino]
 	if i == nil {
 		i = &inode{File: t.data.NewFile(a.Ino, layout)}
-		setKey(&t.open, a.Ino, i)
+		t.open[a.Ino] = i
 	}
 	i.Dirty.Add(a.Ino, layout, 0, a.Size) // any client may have left unsynced data
 	i.refs++
@@ -154,21 +154,4 @@ func (c *cachedSize) extend(size int64, generation uint64) {
 	if generation > c.generation || generation == c.generation && size > c.size {
 		c.size, c.generation = size, generation
 	}
-}
-
-// storeMax atomically sets a to the maximum of a and v.
-func storeMax(a *atomic.Int64, v int64) {
-	for old := a.Load(); old < v; old = a.Load() {
-		if a.CompareAndSwap(old, v) {
-			return
-		}
-	}
-}
-
-// setKey sets an element of a map, which it creates on first use.
-func setKey[K comparable, V any](m *map[K]V, key K, value V) {
-	if *m == nil {
-		*m = map[K]V{}
-	}
-	(*m)[key] = value
 }

@@ -20,7 +20,7 @@ import (
 // the caller must call [Handle.PrepareWrite] before each modification.
 func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino, flag int) *Handle {
 	s := v.findCachingSession()
-	h := v.newHandle(cred, flag, v.Usage.Find(ctx, cred, command.At{Dir: ino}))
+	h := &Handle{v: v, cred: cred, flag: flag, account: v.Usage.Find(ctx, cred, command.At{Dir: ino})}
 	// The leader must know of a restricted client's open file before that can be unlinked.
 	if s == nil || v.identity.IsRestricted() || flag&os.O_TRUNC != 0 || h.account.IsLimited() {
 		return nil
@@ -79,7 +79,7 @@ func (h *Handle) PrepareWrite(ctx context.Context) error {
 		}
 		h.f.updateAttr(&res.Attr)
 		h.f.hasCaps.Store(res.HasCaps)
-		old.s.linger(next.w)
+		old.s.lingering.recordOpen(next.w)
 		h.rebind.Lock()
 		defer h.rebind.Unlock()
 		if h.closed.Load() || !h.binding.CompareAndSwap(old, next) {
@@ -89,13 +89,6 @@ func (h *Handle) PrepareWrite(ctx context.Context) error {
 		old.close(h.attr.Ino)
 		return nil
 	})
-}
-
-// linger keeps a file open on the leader if it has been opened for writing a moment ago too.
-func (s *sessionState) linger(w *writer) {
-	if s.IsCaching() {
-		s.lingering.recordOpen(w)
-	}
 }
 
 // mayOpen reports whether the leader would certainly open an inode with these attributes.
@@ -131,8 +124,12 @@ type recentOpen struct {
 	at  time.Time
 }
 
-// recordOpen must be called while the new handle of w is open.
+// recordOpen keeps the file of a mount open if it has been opened for writing a moment ago too. It must be called
+// while the new handle of w is open.
 func (t *lingerTable) recordOpen(w *writer) {
+	if !w.s.IsCaching() {
+		return
+	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	last, now := &t.recent[w.ino%posix.Ino(len(t.recent))], time.Now()
@@ -141,17 +138,16 @@ func (t *lingerTable) recordOpen(w *writer) {
 	if timer := t.timers[w]; timer != nil {
 		timer.Reset(lingerTime)
 	} else if repeated && w.retain() {
-		expire := func() { t.release(func(other *writer) bool { return other == w }) }
-		setKey(&t.timers, w, time.AfterFunc(lingerTime, expire))
+		t.timers[w] = time.AfterFunc(lingerTime, func() { t.release(w) })
 	}
 }
 
-// release stops keeping the matching files open.
-func (t *lingerTable) release(match func(*writer) bool) {
+// release stops keeping a file open, or all if only is nil.
+func (t *lingerTable) release(only *writer) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for w, timer := range t.timers {
-		if match(w) {
+		if only == nil || w == only {
 			timer.Stop()
 			delete(t.timers, w)
 			w.put()

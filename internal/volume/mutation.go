@@ -29,14 +29,8 @@ func (m *mutation) IsUnderLock() bool { return m.w.s.v.locks.InUse() }
 
 // modify calls fn under a write delegation that satisfies need. If the delegation is revoked
 // meanwhile, it calls fn again with a new one, and fn must resume after the part that it recorded.
-// Writes that were buffered earlier are flushed first.
-func (h *Handle) modify(ctx context.Context, need command.AcquireWrite, fn func(*mutation) error) error {
-	return h.bufferOrModify(ctx, need, nil, fn)
-}
-
-// bufferOrModify is like modify, but first calls buffer, unless it is nil, and is done if that
-// returns true.
-func (h *Handle) bufferOrModify(
+// It first calls buffer, unless that is nil, and is done if that returns true. Otherwise it flushes earlier writes.
+func (h *Handle) modify(
 	ctx context.Context, need command.AcquireWrite, buffer bufferFunc, fn func(*mutation) error,
 ) error {
 	weight := int64(1)
@@ -148,7 +142,7 @@ func (h *Handle) acquireWrite(ctx context.Context, w *writer, need command.Acqui
 		return nil, err
 	}
 	if res.LostGrant != 0 {
-		return nil, w.abandon(ctx, res.LostGrant)
+		return nil, w.abandon(ctx, res.LostGrant, true)
 	}
 	h.f.setid.Store(res.Attr.Mode&setidBits != 0)
 	h.f.hasCaps.Store(res.HasCaps)
@@ -180,8 +174,9 @@ func (w *writer) tryBegin(need *command.AcquireWrite, granted *command.Result) *
 		return nil
 	}
 	w.active++
-	if need.Append > 0 {
-		w.trackSplitLocked()
+	// The last part of an append may take several attempts, so only finishPart ends a split one.
+	if need.Append > 0 && w.appendRest > 0 && w.split == nil {
+		w.split = &splitAppend{done: make(chan struct{})}
 	}
 	m := &mutation{w: w, grant: g, epoch: w.s.v.Cluster.View().Epoch, eof: eof}
 	m.Token, m.Guard = g.Generation, m

@@ -3,6 +3,7 @@ package volume
 import (
 	"context"
 	"sync/atomic"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -33,6 +34,8 @@ type sessionState struct {
 
 func (v *Volume) newSession(id uint64) *sessionState {
 	s := &sessionState{v: v}
+	s.writers.open, s.small.files = map[posix.Ino]*writer{}, map[posix.Ino]*smallFile{}
+	s.lingering.timers = map[*writer]*time.Timer{}
 	s.Session = session.New(&v.session.Env, id, s)
 	return s
 }
@@ -152,7 +155,7 @@ func (v *Volume) endSession() error {
 	if s == nil || s.Ended() {
 		return nil
 	}
-	s.lingering.release(func(*writer) bool { return true })
+	s.lingering.release(nil)
 	s.queueUnreported()
 	return s.End()
 }
@@ -177,8 +180,8 @@ func (s *sessionState) queueUnreported() {
 
 // FlushAborts implements [session.Writers].
 func (s *sessionState) FlushAborts(ctx context.Context) error {
-	n := s.writers.aborts.Load()
-	if n == s.writers.abortsFlushed.Load() {
+	n, flushed := s.writers.aborts.Load(), s.writers.abortsFlushed.Load()
+	if n == flushed {
 		return nil
 	}
 	for _, w := range s.writers.all() {
@@ -186,7 +189,7 @@ func (s *sessionState) FlushAborts(ctx context.Context) error {
 			return err
 		}
 	}
-	storeMax(&s.writers.abortsFlushed, n)
+	s.writers.abortsFlushed.CompareAndSwap(flushed, n) // if that fails, the next call only looks again
 	return nil
 }
 

@@ -77,7 +77,7 @@ func (t *smallFiles) advance(s *sessionState, ino posix.Ino, next []metacache.In
 		if t.files[a.Ino] == nil && !a.Writing && a.Size <= maxSmallFileBytes && len(t.files) < maxSmallFiles {
 			f := &smallFile{attr: a, start: time.Now(), done: make(chan struct{})}
 			if s.v.tasks.Go(func() { f.read(s.Ctx, s.v.Data.NewFile(a.Ino, in.Layout)) }) {
-				setKey(&t.files, a.Ino, f)
+				t.files[a.Ino] = f
 			}
 		}
 	}

@@ -1,6 +1,7 @@
 package volume
 
 import (
+	"cmp"
 	"context"
 	"syscall"
 
@@ -48,8 +49,10 @@ func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error 
 		}
 		end = off + n
 	}
-	if err := h.v.checkFreeSpace(ctx, max(off+n-max(off, a.Size), n-a.Blocks*512)); err != nil {
-		return err
+	if need := max(off+n-max(off, a.Size), n-a.Blocks*512); need > 0 {
+		if s, err := h.v.StatFS(ctx, 0); err != nil || s.Free/int64(max(s.Replicas, 1)) < need {
+			return cmp.Or(err, error(syscall.ENOSPC)) // at the default replication factor
+		}
 	}
 	if hole != 0 {
 		if err := h.punchHole(ctx, off, min(end, a.Size)); err != nil {
@@ -87,22 +90,10 @@ func (h *Handle) fillHoles(ctx context.Context, off, end, size int64, keepSize b
 	return nil
 }
 
-// checkFreeSpace returns ENOSPC unless n bytes fit at the default replication factor.
-func (v *Volume) checkFreeSpace(ctx context.Context, n int64) error {
-	if n <= 0 {
-		return nil
-	}
-	s, err := v.StatFS(ctx, 0)
-	if err == nil && s.Free/int64(max(s.Replicas, 1)) < n {
-		err = syscall.ENOSPC
-	}
-	return err
-}
-
 // extendTo grows the file to at least end bytes. It commits the size at once, because size recovery
 // would not find a trailing hole.
 func (h *Handle) extendTo(ctx context.Context, end int64) error {
-	return h.modify(ctx, command.AcquireWrite{}, func(m *mutation) error {
+	return h.modify(ctx, command.AcquireWrite{}, nil, func(m *mutation) error {
 		m.record(end, end, false)
 		return h.commitSize(ctx, m, end)
 	})
@@ -129,7 +120,7 @@ func (h *Handle) punchHole(ctx context.Context, off, end int64) error {
 		return nil
 	}
 	defer h.f.changes.Add(1)
-	return h.modify(ctx, command.AcquireWrite{End: end}, func(m *mutation) error {
+	return h.modify(ctx, command.AcquireWrite{End: end}, nil, func(m *mutation) error {
 		reached, err := m.Punch(ctx, off, end)
 		if !m.record(0, 0, true) {
 			return wire.ErrFenced

@@ -112,20 +112,12 @@ func (m *mutation) limitOverwrites() {
 	})
 }
 
-// abandon reports the writes under the grants up to id, which a power failure has ended. Mutations in
-// progress cannot be waited for, since they may be waiting for the caller; they are repeated instead.
-func (w *writer) abandon(ctx context.Context, id uint64) error {
+// abandon reports the writes under the grants up to id, which a power failure has ended. Mutations in progress cannot
+// be waited for, since they may be waiting for the caller. With force they are repeated. Otherwise they are left
+// alone, because an append cannot be repeated, and the leader asks again.
+func (w *writer) abandon(ctx context.Context, id uint64, force bool) error {
 	w.mu.Lock()
-	w.returned, w.abandoned = max(w.returned, id), max(w.abandoned, id)
-	w.mu.Unlock()
-	return w.s.Queue.Report(ctx, w)
-}
-
-// reportLost is like abandon, but leaves mutations in progress alone, because an append cannot be
-// repeated. The leader then asks again.
-func (w *writer) reportLost(ctx context.Context, id uint64) error {
-	w.mu.Lock()
-	if w.active == 0 {
+	if force || w.active == 0 {
 		w.returned, w.abandoned = max(w.returned, id), max(w.abandoned, id)
 	}
 	w.mu.Unlock()

@@ -7,6 +7,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -42,7 +43,8 @@ func (h *Handle) update(ctx context.Context, off int64, n int, opts updateOption
 		}
 		stored := min(max(m.eof-off, 0), int64(n))
 		clear(buf.B[stored:])
-		source := h.source(math.MaxUint64) // the delegation keeps the size valid
+		// The delegation keeps the size valid.
+		source := chunkio.Source{File: h.f.File, Generation: math.MaxUint64, User: h.account.ID}
 		if _, err := source.ReadStored(ctx, buf.B[:stored], off); err != nil {
 			return err
 		}
@@ -63,11 +65,11 @@ func (h *Handle) update(ctx context.Context, off int64, n int, opts updateOption
 		return err
 	}
 	if !opts.serial {
-		err = h.modify(ctx, need, update)
+		err = h.modify(ctx, need, nil, update)
 	}
 	if opts.serial || errors.Is(err, errNotExclusive) {
 		need.Append = 1 // demands exclusivity, but also serializes this client's writes
-		err = h.modify(ctx, need, update)
+		err = h.modify(ctx, need, nil, update)
 	}
 	return err
 }

@@ -88,7 +88,7 @@ func newVolume(cfg Config, servers []string, network transport.Transport, identi
 		Restricted: identity.IsRestricted(), Registerer: cfg.Registerer, RegisterCache: v.Usage.Caches.Register,
 		Stat: v.getSize, Flush: v.buffers.FlushRange, RenewMap: v.RenewMap,
 	})
-	v.inodes.data = v.Data
+	v.inodes.data, v.inodes.open = v.Data, map[posix.Ino]*inode{}
 	v.readaheadStats = v.Usage.Caches.Register("client data", func() (capacity, used int64) {
 		return v.inodes.count() * readaheadWindow * readaheadBytes, v.prefetchBytes.Load()
 	})

@@ -96,13 +96,6 @@ func (w *writer) overlayBufferLocked(a *posix.Attr) {
 	a.Blocks = min(a.Blocks, chunkio.CountSectors(a.Size)*blocksPerSector)
 }
 
-// overlayStranded adds the size of the writes that a session before s has buffered to a.
-func overlayStranded(s *sessionState, a *posix.Attr) {
-	if b := s.v.buffers.Find(a.Ino); b != nil && b.Sink.(*sink).w.Load().s != s {
-		a.Size, a.Writing = max(a.Size, b.Visit(nil)), true
-	}
-}
-
 // statFlushed is like stat, but returns only once the targets have all data up to that size.
 func (h *Handle) statFlushed(ctx context.Context) (posix.Attr, error) {
 	for {
@@ -118,7 +111,7 @@ func (h *Handle) statFlushed(ctx context.Context) (posix.Attr, error) {
 }
 
 func (h *Handle) peekFlushError() error {
-	if h.f == nil || !h.writable() {
+	if !h.writable() {
 		return nil
 	}
 	return h.flushErrs.Peek()
@@ -126,7 +119,7 @@ func (h *Handle) peekFlushError() error {
 
 // NeedsFlush reports whether [Handle.Flush] has anything to do.
 func (h *Handle) NeedsFlush() bool {
-	return h.f != nil && h.writable() &&
+	return h.writable() &&
 		(h.v.buffers.Find(h.attr.Ino) != nil || h.flushErrs.HasError() ||
 			h.binding.Load().w.mustPublish())
 }

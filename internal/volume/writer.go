@@ -140,7 +140,7 @@ func (w *writer) drain(ctx context.Context, id uint64) error {
 func (w *writer) serveRecall(ctx context.Context, r *wire.Revocation) error {
 	defer w.suspendBuffering(true)()
 	if r.Lost {
-		if err := w.reportLost(ctx, r.Grant); err != nil {
+		if err := w.abandon(ctx, r.Grant, false); err != nil {
 			return err
 		}
 		return w.flushForRecall(ctx, true) // resumes under a new delegation, which the leader recalls next

@@ -102,7 +102,7 @@ func TestRecallDoesNotWaitForQueuedAcquire(t *testing.T) {
 func TestRecallWaitsForLastPart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w, need := newTestWriter(), &command.AcquireWrite{Append: 1}
-		w.setAppendRest(1)
+		w.appendRest = 1
 		w.tryBegin(need, nil).end(nil)
 		w.finishPart()
 		w.tryBegin(need, nil).end(nil)

@@ -27,9 +27,10 @@ type writerTable struct {
 	removedAt [1024]uint64 // clock after the last removal, by hash of the inode
 }
 
-func newWriter(s *sessionState, ino posix.Ino, layout placement.Layout, born uint64) *writer {
-	ops := semaphore.NewWeighted(allOps)
-	return &writer{ino: ino, layout: layout, s: s, born: born, ops: ops, acquiring: make(chan struct{}, 1)}
+func (t *writerTable) insertLocked(s *sessionState, ino posix.Ino, layout placement.Layout) *writer {
+	w := &writer{ino: ino, layout: layout, s: s, born: t.clock.Load()}
+	w.ops, w.acquiring, t.open[ino] = semaphore.NewWeighted(allOps), make(chan struct{}, 1), w
+	return w
 }
 
 // add registers a write handle from the result of an open that was sent at clock start.
@@ -38,8 +39,7 @@ func (t *writerTable) add(s *sessionState, res *command.Result, start uint64) *w
 	defer t.mu.Unlock()
 	w, outdated := t.findLocked(res.Attr.Ino, start)
 	if w == nil {
-		w = newWriter(s, res.Attr.Ino, res.Layout, t.clock.Load())
-		setKey(&t.open, w.ino, w)
+		w = t.insertLocked(s, res.Attr.Ino, res.Layout)
 	}
 	w.refs++
 	w.setOverQuota(res.OverQuota)
@@ -87,7 +87,11 @@ func (t *writerTable) all() []*writer {
 // it returns false, or countTo is nonzero and blocks matter, they must be fetched once more.
 func (s *sessionState) overlay(a *posix.Attr, start uint64) (countTo int64, ok bool) {
 	defer s.OverlayAtime(a)
-	defer overlayStranded(s, a)
+	defer func() { // adds what an earlier session has buffered
+		if b := s.v.buffers.Find(a.Ino); b != nil && b.Sink.(*sink).w.Load().s != s {
+			a.Size, a.Writing = max(a.Size, b.Visit(nil)), true
+		}
+	}()
 	if !a.Writing {
 		return 0, true
 	}

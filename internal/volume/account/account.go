@@ -197,13 +197,20 @@ func (u *Tracker) Take() (list []wire.Usage, rollback func()) {
 	}
 	for _, p := range u.accounts {
 		now := p.Snapshot()
-		delta := subCounters(now, p.reported)
+		delta := slices.Clone(now)
+		for i, n := range p.reported {
+			delta[i] -= n
+		}
 		if zones.RequestsOf(delta) == 0 {
 			continue
 		}
 		before[p], p.reported = p.reported, now
 		for _, key := range u.keys(p) {
-			sums[key] = addCounters(sums[key], delta)
+			sum := slices.Clone(delta)
+			for i, n := range sums[key] {
+				sum[i] += n
+			}
+			sums[key] = sum
 		}
 	}
 	for key, sum := range sums {
@@ -228,24 +235,6 @@ func (u *Tracker) keys(p *Account) []limitKey {
 		keys = append(keys, limitKey{zones.Servers, zones.Fuse})
 	}
 	return keys
-}
-
-func subCounters(a, b []uint64) []uint64 {
-	d := slices.Clone(a)
-	for i := range b {
-		d[i] -= b[i]
-	}
-	return d
-}
-
-func addCounters(a, b []uint64) []uint64 {
-	if a == nil {
-		return slices.Clone(b)
-	}
-	for i := range b {
-		a[i] += b[i]
-	}
-	return a
 }
 
 // Caches lists a client's caches, whose statistics are sent with session renewals. The zero value is empty.

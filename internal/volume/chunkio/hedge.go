@@ -130,9 +130,14 @@ func (c *Client) readHedged(
 	}
 	attemptCtx, stop := context.WithCancel(attemptCtx)
 	defer stop()
-	h := &hedge{done: make(chan struct{})}
+	var h struct {
+		buf    *bufpool.Buffer // nil if the hedged read was not sent
+		result readResult
+		err    error
+	}
+	done := make(chan struct{})
 	timer := time.AfterFunc(c.replicas.hedgeDelay(), func() {
-		defer close(h.done)
+		defer close(done)
 		if !c.replicas.allowHedge() {
 			return
 		}
@@ -149,7 +154,7 @@ func (c *Client) readHedged(
 	if err == nil {
 		stop() // cancel the hedged read
 	}
-	<-h.done
+	<-done
 	if h.buf == nil {
 		return result, err
 	}
@@ -159,14 +164,6 @@ func (c *Client) readHedged(
 		return h.result, nil
 	}
 	return result, err
-}
-
-// hedge holds the result of a hedged read.
-type hedge struct {
-	done   chan struct{}
-	buf    *bufpool.Buffer // nil if the read was not sent
-	result readResult
-	err    error
 }
 
 // readResult describes the data that a replica has returned.

@@ -151,12 +151,9 @@ func (l *shortCircuit) peer(instance uint64, timeout time.Duration) *shortcircui
 		})
 	}
 	if done := n.dialDone; n.peer == nil && time.Since(n.lastDial) < timeout {
-		expired := time.After(timeout - time.Since(n.lastDial))
+		left := timeout - time.Since(n.lastDial)
 		l.mu.Unlock()
-		select {
-		case <-done:
-		case <-expired:
-		}
+		_ = wait.Within(context.Background(), done, left)
 		l.mu.Lock()
 	}
 	return n.peer

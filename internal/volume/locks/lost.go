@@ -95,14 +95,10 @@ func (t *Table) AwaitReclaim(ctx context.Context, s *session.Session) error {
 	if wait.IsClosed(s.Reclaimed) {
 		return nil
 	}
-	select {
-	case <-s.Reclaimed:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	case <-time.After(t.env.Cluster.Timeout):
-		return route.Unavailable(errors.New("lock reclaim timed out"))
+	if err := wait.Within(ctx, s.Reclaimed, t.env.Cluster.Timeout); err != wait.ErrTimeout {
+		return err
 	}
+	return route.Unavailable(errors.New("lock reclaim timed out"))
 }
 
 // Check returns ErrLost if the caller may rely on a lost lock. h is the file that the call

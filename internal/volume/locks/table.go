@@ -238,12 +238,7 @@ func (t *Table) await(ctx context.Context, r *lockRequest) (err error) {
 	if r == nil {
 		return nil
 	}
-	select {
-	case <-r.done:
-		return r.err
-	case <-ctx.Done():
-		err = ctx.Err()
-	case <-time.After(t.env.Cluster.Timeout):
+	if err = wait.Within(ctx, r.done, t.env.Cluster.Timeout); err == wait.ErrTimeout {
 		err = route.Unavailable(context.DeadlineExceeded)
 	}
 	t.mu.Lock()
@@ -286,10 +281,8 @@ func (t *Table) closingOwners(h File, l command.Lock) (same, others []*lockOwner
 func (t *Table) awaitReleases(ctx context.Context, owners []*lockOwner) error {
 	end := time.Now().Add(releaseDelay)
 	for _, o := range owners {
-		select {
-		case <-o.gone:
+		if wait.Within(context.Background(), o.gone, time.Until(end)) == nil {
 			continue
-		case <-time.After(time.Until(end)):
 		}
 		var unlock *lockRequest
 		t.mu.Lock()

@@ -34,7 +34,7 @@ const (
 
 // Delegations requests, uses and returns a session's directory delegations.
 type Delegations struct {
-	s        *core
+	*core
 	cache    *metacache.Cache
 	queue    *Queue
 	mutate   func(context.Context, *posix.Cred, command.Command) (command.Result, error)
@@ -108,7 +108,7 @@ func (d *Delegations) prune() {
 // recursive removal does not wait for a commit in each subdirectory.
 func (d *Delegations) AcquireAhead(parent posix.Ino) {
 	for _, dir := range d.cache.RecordRmdir(parent) {
-		d.s.env.Tasks.Go(func() { d.Acquire(d.s.Ctx, dir) })
+		d.env.Tasks.Go(func() { d.Acquire(d.Ctx, dir) })
 	}
 }
 
@@ -129,7 +129,7 @@ func (d *Delegations) Acquire(ctx context.Context, dir posix.Ino) bool {
 	if err == nil && d.cache.AddDelegation(ticket, &res) {
 		return true
 	}
-	d.s.env.Cluster.Log.Debug("directory delegation not granted; mutations remain synchronous", zap.Uint64("ino", uint64(dir)),
+	d.env.Cluster.Log.Debug("directory delegation not granted; mutations remain synchronous", zap.Uint64("ino", uint64(dir)),
 		zap.Error(err))
 	if err == nil {
 		d.returnDelegation(dir)
@@ -175,7 +175,7 @@ func (d *Delegations) Predict(ctx context.Context, op *command.Op, apply func() 
 			d.nextIno, d.endIno = posix.Ino(res.Offset), posix.Ino(res.Offset)+command.InosPerRange
 		}
 	}
-	if q.isFullLocked() || d.s.Ctx.Err() != nil || d.s.env.Closing.Load() {
+	if q.isFullLocked() || d.Ctx.Err() != nil || d.env.Closing.Load() {
 		return Pending{}
 	}
 	if creates = creates && d.nextIno != d.endIno; creates {

@@ -57,7 +57,7 @@ func (s *Session) Freeze(ctx context.Context) (thaw func(), err error) {
 func (s *Session) Describe(read map[posix.Ino]bool) (_ State, idle bool) {
 	st := State{ID: s.ID, lentFor: time.Until(s.Cache.KernelExpiry())}
 	s.seqs.mu.Lock()
-	st.seq, idle = s.seqs.last+seqGap, s.seqs.acked == s.seqs.last
+	st.seq, idle = s.seqs.last+seqGap, len(s.seqs.open) == 0
 	s.seqs.mu.Unlock()
 	s.Opens.mu.Lock()
 	st.openSeq = s.Opens.lastSeq + seqGap
@@ -77,7 +77,7 @@ var errLostEarlier = errors.New("lost before the mount was upgraded")
 func (s *Session) Restore(st *State) (adoptLosses func()) {
 	close(s.Reclaimed)
 	s.lease.Store(0) // unknown until the first renewal
-	s.seqs.last, s.seqs.acked, s.Opens.lastSeq = st.seq, st.seq, st.openSeq
+	s.seqs.last, s.Opens.lastSeq = st.seq, st.openSeq
 	s.Dirs.nextIno, s.Dirs.endIno = st.nextIno, st.endIno
 	s.Queue.leakedInos.Store(st.leakedInos)
 	s.Cache.SetKernelExpiry(time.Now().Add(st.lentFor))

@@ -38,7 +38,7 @@ var beforeCommit = failpoint.New("mount.queue.before-commit")
 // acknowledged under directory delegations, and the writers whose state is to be reported. A single
 // goroutine commits them in order.
 type Queue struct {
-	s      *core
+	*core
 	commit func(command.Command) (command.Result, error) // retries until the session ends
 	reset  func() (ended []posix.Ino)                    // see [metacache.Cache.Reset]
 
@@ -64,7 +64,7 @@ type Reporter interface {
 
 func newQueue(s *core, commit func(command.Command) (command.Result, error), reset func() []posix.Ino) *Queue {
 	return &Queue{
-		s: s, commit: commit, reset: reset, queued: map[Reporter]struct{}{}, deferred: map[Reporter]struct{}{},
+		core: s, commit: commit, reset: reset, queued: map[Reporter]struct{}{}, deferred: map[Reporter]struct{}{},
 		wake: make(chan struct{}, 1), urgent: make(chan struct{}, 1), stopped: make(chan struct{}),
 	}
 }
@@ -92,18 +92,16 @@ func (q *Queue) openLocked() *batch {
 	return q.open
 }
 
-// Add queues a report of the current or a later state of w.
-func (q *Queue) Add(w Reporter) { q.add(w) }
+// Add queues a report of the current or a later state of w, and returns a channel that is closed by its commit.
+func (q *Queue) Add(w Reporter) <-chan struct{} {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.addLocked(w).done
+}
 
 // Report is like Add, and waits for the commit.
 func (q *Queue) Report(ctx context.Context, w Reporter) error {
-	return q.await(ctx, q.add(w).done, q.s.env.Cluster.Timeout)
-}
-
-func (q *Queue) add(w Reporter) *batch {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	return q.addLocked(w)
+	return q.await(ctx, q.Add(w), q.env.Cluster.Timeout)
 }
 
 func (q *Queue) addLocked(w Reporter) *batch {
@@ -170,7 +168,7 @@ func (p Pending) Wait(ctx context.Context) error {
 	if p.batch == nil {
 		return nil
 	}
-	if err := p.q.await(ctx, p.applied, p.q.s.env.Cluster.Timeout); err == route.ErrSessionEnded {
+	if err := p.q.await(ctx, p.applied, p.q.env.Cluster.Timeout); err == route.ErrSessionEnded {
 		return nil
 	} else if err != nil {
 		return err
@@ -251,11 +249,8 @@ func (q *Queue) await(ctx context.Context, committed <-chan struct{}, timeout ti
 		return ctx.Err()
 	case <-time.After(timeout):
 		return route.Unavailable(errors.New("commit of queued changes timed out"))
-	case <-q.s.Ctx.Done():
-		if q.s.env.Tasks.Ctx.Err() != nil {
-			return route.ErrClosed
-		}
-		return route.ErrSessionEnded
+	case <-q.Ctx.Done():
+		return cmp.Or(q.env.Cluster.CheckCanceled(context.Background()), route.ErrSessionEnded)
 	}
 }
 
@@ -267,17 +262,17 @@ func (q *Queue) Flush(ctx context.Context) error {
 	if last == nil {
 		return nil
 	}
-	return q.await(ctx, last.done, q.s.env.Cluster.Timeout)
+	return q.await(ctx, last.done, q.env.Cluster.Timeout)
 }
 
 // run sends the queue until the session ends.
 func (q *Queue) run() {
 	defer close(q.stopped)
-	for delay := minCommitDelay; q.s.Ctx.Err() == nil; {
+	for delay := minCommitDelay; q.Ctx.Err() == nil; {
 		idleSince := time.Now()
 		select {
 		case <-q.wake:
-		case <-q.s.Ctx.Done():
+		case <-q.Ctx.Done():
 		}
 		delay = min(2*delay, maxCommitDelay)
 		if time.Since(idleSince) > minCommitDelay || q.backlog().find(0) == nil {
@@ -286,13 +281,13 @@ func (q *Queue) run() {
 		select {
 		case <-time.After(delay):
 		case <-q.urgent:
-		case <-q.s.Ctx.Done():
+		case <-q.Ctx.Done():
 		}
 		_ = beforeCommit.Pass() // only delays
-		if err := q.commitNext(); err != nil && q.s.Ctx.Err() == nil {
+		if err := q.commitNext(); err != nil && q.Ctx.Err() == nil {
 			// The leader recovers the sizes when the session times out.
-			q.s.env.Cluster.Log.Error("write report rejected; starting a new session", zap.Uint64("session", q.s.ID), zap.Error(err))
-			q.s.markExpired()
+			q.env.Cluster.Log.Error("write report rejected; starting a new session", zap.Uint64("session", q.ID), zap.Error(err))
+			q.markExpired()
 		}
 	}
 	_ = q.commitNext() // fails, and records what is lost
@@ -350,7 +345,7 @@ func (q *Queue) sendOps(b *batch) error {
 		if first += n; err == nil {
 			continue
 		}
-		if q.s.ended.Load() || q.s.Ctx.Err() != nil {
+		if q.ended.Load() || q.Ctx.Err() != nil {
 			q.recordLostOps(b.ops[first:], route.ErrSessionEnded)
 			return err
 		}
@@ -402,13 +397,13 @@ func (q *Queue) recordLostOps(ops []command.Op, cause error) {
 			lost[at.Dir]++
 		}
 		if ops[i].Cmd.Kind() == command.KindCreate { // the file may have been opened again
-			q.s.env.Lost.causes.Store(ops[i].Ino, cause)
+			q.env.Lost.causes.Store(ops[i].Ino, cause)
 			q.leakedInos.Store(true)
 		}
 	}
 	for ino, n := range lost {
-		q.s.env.Lost.causes.Store(ino, cause)
-		q.s.env.Cluster.Log.Error("acknowledged changes were lost; fsync of the directory or file will return EIO",
+		q.env.Lost.causes.Store(ino, cause)
+		q.env.Cluster.Log.Error("acknowledged changes were lost; fsync of the directory or file will return EIO",
 			zap.Uint64("ino", uint64(ino)), zap.Int("count", n), zap.Error(cause))
 	}
 }

@@ -46,7 +46,7 @@ func (s *Session) keepAliveLoop() {
 			return
 		}
 		now := time.Now()
-		tick.Reset(s.Freshness.renewalInterval())
+		tick.Reset(s.freshness.renewalInterval())
 		streaming := s.Stream.running.Load() && !s.HasQuotas.Load() && s.RemainingLease() > ttl/4
 		if !urgent && !s.hasNews() && !s.isActive() && (streaming || now.Before(due)) {
 			continue
@@ -104,18 +104,18 @@ func (s *Session) isActive() bool {
 // Revalidate renews a lease that has lapsed. It waits only briefly and once per lapse, because the caller can do
 // without.
 func (s *Session) Revalidate(ctx context.Context) {
-	if !s.wantsLease() || !s.Freshness.mayProbe() {
+	if !s.wantsLease() || !s.freshness.mayProbe() {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, ProbeTimeout)
 	defer cancel()
 	if s.renewing.Acquire(ctx, 1) == nil {
 		defer s.renewing.Release(1)
-		if s.Freshness.mayProbe() {
+		if s.freshness.mayProbe() {
 			_, _ = s.renewLocked(ctx) // keepAliveLoop handles errors
 		}
 	}
-	s.Freshness.recordProbe()
+	s.freshness.recordProbe()
 }
 
 // IsCaching reports whether the session's cache may be used.
@@ -207,7 +207,7 @@ func (s *Session) renewCache(start time.Time, r *wire.KeepAliveReply) {
 	var lease time.Duration
 	if r.Current && r.Term >= s.Stream.term.Load() { // otherwise receive may have skipped some
 		lease = time.Duration(r.LeaseMs) * time.Millisecond
-		defer s.Freshness.record(start, lease, r.Term)
+		defer s.freshness.record(start, lease, r.Term)
 	}
 	s.Queue.returnDelegations(func() []posix.Ino { return s.Cache.Renew(start, lease, r.Term) })
 }
@@ -231,8 +231,8 @@ func (s *Session) reportOpens(ctx context.Context, ino posix.Ino, timeout time.D
 // maxSilence is less than the time after which the leader fences a writer that does not respond.
 const maxSilence = 3 * time.Second
 
-// Freshness tells how recently a mount is known to have received all its revocations.
-type Freshness struct {
+// freshness tells how recently a mount is known to have received all its revocations.
+type freshness struct {
 	mu     sync.Mutex
 	asOf   time.Time     // start of the last renewal that brought them all
 	lease  time.Duration // that it granted
@@ -241,7 +241,7 @@ type Freshness struct {
 	probed bool          // Revalidate has failed since
 }
 
-func (f *Freshness) record(start time.Time, lease time.Duration, term uint64) {
+func (f *freshness) record(start time.Time, lease time.Duration, term uint64) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.term != 0 && f.term != term {
@@ -250,32 +250,32 @@ func (f *Freshness) record(start time.Time, lease time.Duration, term uint64) {
 	f.asOf, f.lease, f.term, f.probed = start, lease, term, false
 }
 
-func (f *Freshness) hasLapsedLocked() bool {
+func (f *freshness) hasLapsedLocked() bool {
 	return time.Since(f.asOf) >= min(cmp.Or(f.lease, maxSilence), maxSilence)
 }
 
-func (f *Freshness) mayProbe() bool {
+func (f *freshness) mayProbe() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return !f.probed && f.hasLapsedLocked()
 }
 
-func (f *Freshness) recordProbe() {
+func (f *freshness) recordProbe() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.probed = f.hasLapsedLocked()
 }
 
 // renewalInterval returns how often an active mount renews its lease.
-func (f *Freshness) renewalInterval() time.Duration {
+func (f *freshness) renewalInterval() time.Duration {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return min(cmp.Or(f.lease/2, Tick), Tick)
 }
 
-// CoversDelegation reports whether a write delegation that was valid at t cannot have been revoked unnoticed.
-func (f *Freshness) CoversDelegation(t time.Time) bool {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return time.Since(f.asOf) < maxSilence && t.After(f.since)
+// IsSureOfDelegation reports whether a write delegation that was valid at t cannot have been revoked unnoticed.
+func (s *Session) IsSureOfDelegation(t time.Time) bool {
+	s.freshness.mu.Lock()
+	defer s.freshness.mu.Unlock()
+	return !s.ended.Load() && time.Since(s.freshness.asOf) < maxSilence && t.After(s.freshness.since)
 }

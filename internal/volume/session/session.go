@@ -7,6 +7,7 @@ package session
 import (
 	"cmp"
 	"context"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -60,12 +61,12 @@ type Session struct {
 	Stream    *Stream
 	Cache     *metacache.Cache // usable only if IsCaching
 	Dirs      *Delegations
-	Freshness Freshness
 	HasQuotas atomic.Bool   // see [wire.QuotaState].Enabled
 	Reclaimed chan struct{} // closed by the caller once every lock of earlier sessions is reclaimed or lost
 
 	writers     Writers
 	atimes      pendingAtimes
+	freshness   freshness
 	caching     atomic.Bool         // HoldCache has registered the mount
 	renewing    *semaphore.Weighted // one renewal at a time
 	term        atomic.Uint64       // Raft term at the last renewal
@@ -76,14 +77,13 @@ type Session struct {
 func New(env *Env, id uint64, writers Writers) *Session {
 	c := &core{ID: id, env: env, opened: time.Now(), renewalDue: make(chan struct{}, 1)}
 	c.Ctx, c.cancel = context.WithCancel(env.Tasks.Ctx)
-	c.seqs.outOfOrder = map[uint64]struct{}{}
 	c.lease.Store(int64(initialLease))
 	s := &Session{core: c, writers: writers, Opens: newReadOpens(), Cache: metacache.New()}
 	s.Queue = newQueue(c, s.commit, s.Cache.Reset)
-	s.Stream = &Stream{s: c, begin: s.beginRevocation}
-	s.Dirs = &Delegations{s: c, cache: s.Cache, queue: s.Queue, mutate: s.Mutate}
+	s.Stream = &Stream{core: c, begin: s.beginRevocation}
+	s.Dirs = &Delegations{core: c, cache: s.Cache, queue: s.Queue, mutate: s.Mutate}
 	s.Dirs.backoffs, s.atimes.last = map[posix.Ino]backoff{}, map[posix.Ino]posix.Time{}
-	s.Reclaimed, s.renewing, s.Freshness.asOf = make(chan struct{}), semaphore.NewWeighted(1), c.opened
+	s.Reclaimed, s.renewing, s.freshness.asOf = make(chan struct{}), semaphore.NewWeighted(1), c.opened
 	return s
 }
 
@@ -126,7 +126,8 @@ func (s *Session) MutateWithin(
 	r := route.NewRetry(timeout)
 	e := s.newEntry(cred, cmd)
 	res, err := s.sendEntry(ctx, &r, e)
-	isCached := s.env.Invalidate.Load() != nil && changesNamespace(cmd)
+	isCached := s.env.Invalidate.Load() != nil && command.Paths(cmd) != nil &&
+		cmd.Kind() != command.KindBatch && cmd.Kind() != command.KindDelegate
 	if isCached {
 		if n := len(res.Lookups); n > 0 && res.Lookups[n-1].Epoch > s.env.Cluster.View().Epoch {
 			res.Lookups = nil // see Cluster.CatchUp
@@ -160,10 +161,6 @@ func findRemovalDir(cmd command.Command) (dir posix.Ino, removes bool) {
 		return 0, true
 	}
 	return at.Dir, true
-}
-
-func changesNamespace(cmd command.Command) bool {
-	return cmd.Kind() != command.KindBatch && cmd.Kind() != command.KindDelegate && command.Paths(cmd) != nil
 }
 
 // orderCommand waits for the commits that must precede cmd. Queued operations are committed in the order
@@ -268,7 +265,8 @@ func (s *Session) End() error {
 		return err
 	}
 	e := s.newEntry(&posix.Cred{}, &command.SessionEnd{Sessions: []uint64{s.ID}, ReleaseInos: s.Dirs.mayReleaseInos()})
-	if _, err := route.CallLeader(ctx, s.env.Cluster, wire.Mutate(e.Cmd.Kind()), e); !route.IsErrno(err, syscall.ESTALE) {
+	_, err := route.CallLeader(ctx, s.env.Cluster, wire.Mutate(e.Cmd.Kind()), e)
+	if !route.IsErrno(err, syscall.ESTALE) {
 		return err
 	}
 	return nil // an earlier attempt succeeded but its response was lost
@@ -352,7 +350,7 @@ func (s *core) sendEntry(ctx context.Context, r *route.Retry, e *command.Entry) 
 			if r.Tries == 1 {
 				return wire.MutateReply{}, route.ErrSessionEnded
 			}
-			return wire.MutateReply{}, route.Unavailable(route.ErrSessionEnded) // an earlier attempt may have been applied
+			return wire.MutateReply{}, route.Unavailable(route.ErrSessionEnded) // an earlier attempt may have applied
 		}
 		return wire.MutateReply{}, route.ToErrno(err)
 	}
@@ -360,43 +358,38 @@ func (s *core) sendEntry(ctx context.Context, r *route.Retry, e *command.Entry) 
 
 // newEntry numbers cmd. The caller must pass the number to seqs.finish once cmd can no longer take effect.
 func (s *core) newEntry(cred *posix.Cred, cmd command.Command) *command.Entry {
-	seq, acked := s.seqs.take()
+	seq, acked := s.seqs.take(), s.seqs.lastAcked()
 	return &command.Entry{Header: command.Header{Session: s.ID, Seq: seq, Acked: acked, Cred: *cred}, Cmd: cmd}
 }
 
 // seqWindow allocates a session's sequence numbers and tracks their cumulative acknowledgment.
 type seqWindow struct {
-	mu         sync.Mutex
-	last       uint64              // last number allocated
-	acked      uint64              // all requests up to this number have completed
-	outOfOrder map[uint64]struct{} // completed requests above acked
+	mu   sync.Mutex
+	last uint64   // last number allocated
+	open []uint64 // of the requests that have not completed, ascending
 }
 
-func (w *seqWindow) take() (seq, acked uint64) {
+func (w *seqWindow) take() uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.last++
-	return w.last, w.acked
+	w.open = append(w.open, w.last)
+	return w.last
 }
 
 // lastAcked returns the sequence number up to which all requests have completed.
 func (w *seqWindow) lastAcked() uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.acked
+	if len(w.open) == 0 {
+		return w.last
+	}
+	return w.open[0] - 1
 }
 
 func (w *seqWindow) finish(seq uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if seq != w.acked+1 {
-		w.outOfOrder[seq] = struct{}{}
-		return
-	}
-	for w.acked++; ; w.acked++ {
-		if _, ok := w.outOfOrder[w.acked+1]; !ok {
-			return
-		}
-		delete(w.outOfOrder, w.acked+1)
-	}
+	i, _ := slices.BinarySearch(w.open, seq)
+	w.open = slices.Delete(w.open, i, i+1)
 }

@@ -11,11 +11,11 @@ import (
 
 func TestWindowAcknowledgesWithoutGaps(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		w := seqWindow{outOfOrder: map[uint64]struct{}{}}
+		var w seqWindow
 		open := map[uint64]bool{}
 		for range 100 {
 			if len(open) == 0 || rapid.Bool().Draw(t, "take") {
-				seq, _ := w.take()
+				seq := w.take()
 				if open[seq] || seq == 0 {
 					t.Fatalf("sequence number %d allocated twice", seq)
 				}

@@ -23,7 +23,7 @@ const (
 
 // Stream receives a session's revocations in order, and acknowledges them.
 type Stream struct {
-	s     *core
+	*core
 	begin func(*wire.Revocation) (finish func(context.Context) error)
 
 	start   sync.Once
@@ -37,22 +37,22 @@ type Stream struct {
 
 // Start must be called before the session obtains a capability.
 func (in *Stream) Start() {
-	in.start.Do(func() { in.running.Store(in.s.env.Tasks.Go(in.run)) })
+	in.start.Do(func() { in.running.Store(in.env.Tasks.Go(in.run)) })
 }
 
 // run keeps one call waiting at the leader until the session ends.
 func (in *Stream) run() {
-	for term := uint64(0); in.s.Ctx.Err() == nil; {
-		start := time.Since(in.s.opened)
+	for term := uint64(0); in.Ctx.Err() == nil; {
+		start := time.Since(in.opened)
 		req := &wire.StreamRequest{Acks: in.acks.collect(), Term: term, Wait: true}
-		r, err := in.Call(in.s.Ctx, req)
+		r, err := in.Call(in.Ctx, req)
 		if err != nil {
-			_ = wait.Sleep(in.s.Ctx, Tick)
+			_ = wait.Sleep(in.Ctx, Tick)
 			continue
 		}
-		in.s.extendLease(int64(start), int64(start+time.Duration(r.TTLMs)*time.Millisecond))
-		if r.Epoch > in.s.env.Cluster.View().Epoch {
-			wait.Signal(in.s.renewalDue)
+		in.extendLease(int64(start), int64(start+time.Duration(r.TTLMs)*time.Millisecond))
+		if r.Epoch > in.env.Cluster.View().Epoch {
+			wait.Signal(in.renewalDue)
 		}
 		term = r.Term
 		in.acks.hold()
@@ -62,10 +62,10 @@ func (in *Stream) run() {
 
 // Call completes req and retries it until ctx ends.
 func (in *Stream) Call(ctx context.Context, req *wire.StreamRequest) (*wire.StreamReply, error) {
-	req.Session, req.After = in.s.ID, in.applied.Load()
-	r, err := route.CallLeaderWith(ctx, in.s.env.Cluster, new(route.NewRetry(route.Forever)), wire.Stream, req)
-	if route.IsErrno(err, syscall.ESTALE) && !in.s.env.Closing.Load() {
-		in.s.markExpired()
+	req.Session, req.After = in.ID, in.applied.Load()
+	r, err := route.CallLeaderWith(ctx, in.env.Cluster, new(route.NewRetry(route.Forever)), wire.Stream, req)
+	if route.IsErrno(err, syscall.ESTALE) && !in.env.Closing.Load() {
+		in.markExpired()
 	}
 	return r, err
 }
@@ -83,13 +83,13 @@ func (in *Stream) receive(reply *wire.StreamReply) {
 		finish := in.begin(r)
 		in.applied.Store(r.Seq)
 		in.acks.expect()
-		in.s.env.Tasks.Go(func() {
+		in.env.Tasks.Go(func() {
 			seq := r.Seq
-			if err := finish(in.s.Ctx); err != nil && in.s.Ctx.Err() == nil {
-				in.s.env.Cluster.Log.Debug("revocation not completed; the leader will wait for its timeout", zap.Error(err))
+			if err := finish(in.Ctx); err != nil && in.Ctx.Err() == nil {
+				in.env.Cluster.Log.Debug("revocation not completed; the leader will wait for its timeout", zap.Error(err))
 				seq = 0
 			}
-			in.acks.add(seq, func(acks []uint64) { _, _ = in.Call(in.s.Ctx, &wire.StreamRequest{Acks: acks}) })
+			in.acks.add(seq, func(acks []uint64) { _, _ = in.Call(in.Ctx, &wire.StreamRequest{Acks: acks}) })
 		})
 	}
 }
@@ -184,10 +184,7 @@ func (q *ackQueue) collect() []uint64 {
 		drained := make(chan struct{})
 		q.drained = drained
 		q.mu.Unlock()
-		select {
-		case <-drained:
-		case <-time.After(maxAckDelay):
-		}
+		_ = wait.Within(context.Background(), drained, maxAckDelay)
 		q.mu.Lock()
 	}
 	seqs := q.seqs

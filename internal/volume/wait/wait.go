@@ -3,20 +3,17 @@ package wait
 
 import (
 	"context"
+	"errors"
 	"sync"
 	"time"
 )
 
 // Sleep waits for d, or returns the context's error if ctx is done first.
 func Sleep(ctx context.Context, d time.Duration) error {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
+	if err := Within(ctx, nil, d); err != ErrTimeout {
+		return err
 	}
+	return nil
 }
 
 // Signal sends on c, unless that would block.
@@ -44,6 +41,21 @@ func Closed(ctx context.Context, c <-chan struct{}) error {
 		return nil
 	case <-ctx.Done():
 		return ctx.Err()
+	}
+}
+
+// ErrTimeout is returned by [Within].
+var ErrTimeout = errors.New("timed out")
+
+// Within is like [Closed], but returns ErrTimeout after d.
+func Within(ctx context.Context, c <-chan struct{}, d time.Duration) error {
+	select {
+	case <-c:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-time.After(d):
+		return ErrTimeout
 	}
 }
 
