@@ -9,10 +9,7 @@ import (
 	"sync/atomic"
 	"syscall"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/benchfs/benchfs/internal/model/command"
-	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/internal/volume/account"
@@ -44,158 +41,8 @@ type Handle struct {
 	closed     atomic.Bool
 }
 
-// Open opens a file like open(2). flag combines the O_ constants of package os or syscall; mode and
-// umask apply if the file is created. A directory can be opened read-only to keep it alive. Special
-// files return ENXIO. The handle retains cred, and the caller must close it.
-func (v *Volume) Open(
-	ctx context.Context, cred *posix.Cred, at command.At, flag int, mode, umask posix.Mode,
-) (h *Handle, err error) {
-	b, err := v.Usage.Find(ctx, cred, at).Begin(ctx, 0)
-	if err != nil {
-		return nil, err
-	}
-	defer func() { b.End(0, 0, err) }()
-	err = v.withSession(ctx, func(s *sessionState) error {
-		h = &Handle{v: v, cred: cred, flag: flag, account: b.Account}
-		if flag&(os.O_CREATE|os.O_TRUNC) != 0 {
-			if err := v.locks.Check(ctx, s.Session, nil); err != nil {
-				return err
-			}
-		}
-		switch access := flag & syscall.O_ACCMODE; {
-		case flag&os.O_CREATE != 0 || h.isTmpfile():
-			return h.create(ctx, s, at, mode, umask)
-		case (access != os.O_RDONLY || flag&os.O_TRUNC != 0) && flag&syscall.O_DIRECTORY == 0:
-			return h.openWrite(ctx, s, at)
-		}
-		return h.openRead(ctx, s, at)
-	})
-	if err != nil {
-		return nil, err
-	}
-	return h, nil
-}
-
-// attach gives the handle of a regular file its inode. Earlier losses are not the handle's to report.
-func (h *Handle) attach(layout placement.Layout, a *posix.Attr) {
-	h.f = h.v.inodes.get(layout, a)
-	h.seenLosses.Store(h.f.Dirty.Losses())
-	h.flushErrs.Open(&h.f.flushErrs)
-}
-
 func (h *Handle) readable() bool { return h.flag&syscall.O_ACCMODE != os.O_WRONLY }
 func (h *Handle) writable() bool { return h.flag&syscall.O_ACCMODE != os.O_RDONLY }
-
-// isTmpfile reports whether O_TMPFILE is set. That flag consists of two bits.
-func (h *Handle) isTmpfile() bool { return h.flag&unix.O_TMPFILE == unix.O_TMPFILE }
-
-// minEmptyFiles is how many files in a row a mount must leave empty before it expects that of the next. Without a write
-// delegation, others can stat a new file without a recall, but a write has to acquire one.
-const minEmptyFiles = 4
-
-func (h *Handle) create(ctx context.Context, s *sessionState, at command.At, mode, umask posix.Mode) error {
-	c := &command.Create{
-		At: at, Mode: syscall.S_IFREG | mode.Perm(), Umask: umask,
-		Exclusive: h.flag&os.O_EXCL != 0,
-		NoFollow:  h.flag&syscall.O_NOFOLLOW != 0,
-		Truncate:  h.flag&os.O_TRUNC != 0,
-		Read:      h.readable(),
-		Write:     h.writable() || h.flag&os.O_TRUNC != 0,
-		Tmpfile:   h.isTmpfile(),
-		NoGrant:   s.emptyFiles.Load() >= minEmptyFiles,
-	}
-	if c.Write {
-		return h.initWriter(ctx, s, c)
-	}
-	res, err := s.mutateWithAttr(ctx, h.cred, c)
-	if err != nil {
-		return err
-	}
-	h.created = res.Created
-	// Create registers only writers, so a reader needs a separate open.
-	if err = h.openRead(ctx, s, command.At{Dir: res.Attr.Ino}); err == route.ErrSessionEnded {
-		err = route.Unavailable(err) // prevent a retry: the file has been created
-	}
-	return err
-}
-
-func (h *Handle) openWrite(ctx context.Context, s *sessionState, at command.At) error {
-	noFollow := h.flag&syscall.O_NOFOLLOW != 0
-	c := command.OpenWrite{At: at, NoFollow: noFollow, Read: h.readable(), Truncate: h.flag&os.O_TRUNC != 0}
-	err := h.initWriter(ctx, s, new(c))
-	if at.Path != "" || !IsErrno(err, syscall.ESTALE) || err == route.ErrSessionEnded {
-		return err
-	}
-	// The file may be unlinked and kept alive only by readers. Pin it until the writer is registered.
-	if _, pinErr := s.openReader(ctx, &wire.LookupRequest{At: at}); pinErr != nil {
-		return err
-	}
-	defer s.Opens.Remove(at.Dir)
-	c.Held = true
-	return h.initWriter(ctx, s, &c)
-}
-
-// initWriter initializes h with a command that registers the session as a writer.
-func (h *Handle) initWriter(ctx context.Context, s *sessionState, cmd command.Command) error {
-	b, res, err := s.openWriter(ctx, h.cred, cmd)
-	if err != nil {
-		return err
-	}
-	h.binding.Store(b)
-	h.attr, h.created = res.Attr, res.Created
-	h.attach(b.w.layout, &res.Attr)
-	if res.HasCaps {
-		h.f.hasCaps.Store(true)
-	}
-	switch {
-	case res.Created:
-	case h.flag&os.O_TRUNC != 0:
-		h.f.changes.Add(1)
-	default:
-		s.lingering.recordOpen(b.w)
-	}
-	return nil
-}
-
-// fmodeExec is Linux's __FMODE_EXEC, the open flag set by execve(2).
-const fmodeExec = 0x20
-
-func (h *Handle) openRead(ctx context.Context, s *sessionState, at command.At) error {
-	req := &wire.LookupRequest{
-		At: at, NoFollow: h.flag&syscall.O_NOFOLLOW != 0,
-		Cred: *h.cred, Access: posix.R,
-	}
-	if h.flag&os.O_CREATE != 0 {
-		req.Access = 0 // the creator may open a new file regardless of its mode
-	}
-	if h.flag&fmodeExec != 0 {
-		req.Access = posix.X
-	}
-	r, err := s.openReader(ctx, req)
-	if err != nil {
-		return err
-	}
-	h.attr = r.Attr
-	h.binding.Store(&binding{s: s})
-	if r.Attr.Mode.IsRegular() && h.flag&syscall.O_DIRECTORY == 0 {
-		h.attach(r.Layout, &r.Attr)
-		return nil
-	}
-	switch {
-	case h.flag&syscall.O_DIRECTORY != 0 && !r.Attr.Mode.IsDir():
-		err = syscall.ENOTDIR
-	case r.Attr.Mode.IsDir() && h.writable():
-		err = syscall.EISDIR
-	case r.Attr.Mode.IsSymlink():
-		err = syscall.ELOOP
-	case !r.Attr.Mode.IsDir():
-		err = syscall.ENXIO
-	}
-	if err != nil {
-		s.Opens.Remove(r.Attr.Ino)
-	}
-	return err
-}
 
 // Ino returns the inode number.
 func (h *Handle) Ino() posix.Ino { return h.attr.Ino }
@@ -612,4 +459,57 @@ func (h *Handle) Peek(ctx context.Context, p []byte, off int64) (n int, err erro
 		n += got
 	}
 	return n, err
+}
+
+// touchAtime calls TouchAtime on the first read, and again after each local modification.
+func (h *Handle) touchAtime() {
+	changes := h.f.changes.Load()
+	if h.flag&syscall.O_NOATIME != 0 || h.lastRead.Swap(changes+1) == changes+1 && !h.v.session.StrictAtime.Load() {
+		return
+	}
+	a := h.attr
+	if changes > 0 {
+		a.Atime = a.Mtime
+	}
+	h.v.TouchAtime(a)
+}
+
+// Sync makes this client's writes to the file durable and reports its size to the metadata leader.
+// It returns an error once per handle if buffered or unsynced data may have been lost.
+func (h *Handle) Sync(ctx context.Context) (err error) {
+	b, err := h.account.Begin(ctx, 0)
+	if err != nil {
+		return err
+	}
+	defer func() { b.End(0, 0, err) }()
+	return h.sync(chunkio.WithSyncCaller(ctx, h.account.ID, h.attr.Ino))
+}
+
+func (h *Handle) sync(ctx context.Context) error {
+	if err := h.Check(ctx); err != nil {
+		return err
+	}
+	if err := h.v.FlushOps(ctx, h.attr.Ino); err != nil || h.f == nil {
+		return err
+	}
+	_, dirty := h.f.Dirty.Since()
+	if err := h.v.buffers.Find(h.attr.Ino).FlushForSync(ctx, dirty); err != nil {
+		return err
+	}
+	w, _ := h.binding.Load().s.writers.find(h.attr.Ino, 0)
+	finish := w.beginSync()
+	if err := h.f.Dirty.Flush(ctx, &h.seenLosses); err != nil {
+		return err
+	}
+	finish()
+	err := h.withBinding(ctx, func(b *binding) error {
+		if w, _ := b.s.writers.find(h.attr.Ino, 0); w != nil {
+			return w.commitGrowth(ctx)
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	return h.flushErrs.TakeForSync()
 }

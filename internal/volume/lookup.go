@@ -154,3 +154,133 @@ func (v *Volume) Xattr(ctx context.Context, req *wire.XattrRequest) (r *wire.Xat
 	}
 	return r, err
 }
+
+// Entry is a dentry or an inode, as a mount passes it to the kernel.
+type Entry struct {
+	Attr posix.Attr // Ino is 0 for a name that does not exist
+	Link string     // symlink target; may be empty in a cached entry
+	Lease
+}
+
+// CachedEntry returns an inode or a single name in a directory without an RPC, and without checking
+// permissions. It returns false if the caller must use [Volume.FetchEntry].
+func (v *Volume) CachedEntry(at command.At) (Entry, bool) {
+	s := v.findCachingSession()
+	if s == nil {
+		return Entry{}, false
+	}
+	lease, start := v.beginLease(), s.writers.clock.Load()
+	in, ttl, ok := s.Cache.Lookup(at.Dir, at.Path)
+	if !ok {
+		return Entry{}, false
+	}
+	countTo, ok := s.overlay(&in.Attr, start)
+	return lease.newEntry(in, ttl), ok && countTo == 0
+}
+
+// FetchEntry is like [Volume.Lookup] for an inode or a single name, and caches the result. After several
+// lookups in one directory it lists that, in order to save the rest.
+func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Entry, err error) {
+	b, err := v.Usage.Find(ctx, &req.Cred, req.At).Begin(ctx, 0)
+	if err != nil {
+		return Entry{}, err
+	}
+	s, lease := v.findCachingSession(), v.beginLease()
+	if req.NoFollow = true; s != nil {
+		s.Revalidate(ctx)
+		req.Session, req.Grant = s.ID, true
+	}
+	r, ttl, err := v.lookup(ctx, req)
+	if b.End(0, 0, err); err != nil {
+		return Entry{}, err
+	}
+	if dir := r.Attr.Parent; s != nil && (ttl.Attr > 0 || r.Attr.Ino == 0) {
+		if req.At.Path != "" {
+			dir = req.At.Dir
+		}
+		s.statAhead(ctx, dir)
+	}
+	return lease.newEntry(metacache.Inode{Attr: r.Attr, Link: r.Link}, ttl), nil
+}
+
+func (s *sessionState) statAhead(ctx context.Context, dir posix.Ino) {
+	more, attrs := s.Cache.CountMiss(dir)
+	for after := ""; more; {
+		r, err := s.fetchPage(ctx, &wire.ReadDirRequest{Dir: dir, After: after, Attrs: attrs})
+		if more = err == nil && !r.End && r.DirCaps.Has(wire.CapRead) && len(r.Entries) > 0; more {
+			after = r.Entries[len(r.Entries)-1].Name
+		}
+	}
+}
+
+// ListDir returns the entries of an open directory whose names sort after the given one, or a page of
+// them. The result is read-only. It has attributes only if it has come from the leader, and those with
+// Writing set are out of date. by is the user who has opened the directory.
+func (v *Volume) ListDir(ctx context.Context, by *posix.Cred, dir posix.Ino, after string) (*wire.ReadDirReply, error) {
+	req := &wire.ReadDirRequest{Dir: dir, Cred: *v.OnBehalfOf(by), After: after, Attrs: true}
+	r, err := v.listPage(ctx, req)
+	if IsErrno(err, syscall.EACCES) { // with a restricted credential, attributes need search permission
+		req.Attrs = false
+		return v.listPage(ctx, req)
+	}
+	return r, err
+}
+
+func (v *Volume) listPage(ctx context.Context, req *wire.ReadDirRequest) (*wire.ReadDirReply, error) {
+	s := v.findCachingSession()
+	if s == nil {
+		return v.ReadDir(ctx, req)
+	}
+	s.Revalidate(ctx)
+	if r := s.Cache.List(req.Dir, req.After); r != nil {
+		return r, nil
+	}
+	return s.fetchPage(ctx, req)
+}
+
+func (s *sessionState) fetchPage(ctx context.Context, req *wire.ReadDirRequest) (*wire.ReadDirReply, error) {
+	ticket, pending, err := s.PrepareQuery(ctx, req.Dir)
+	if req.Session = s.ID; err != nil {
+		return nil, err
+	}
+	r, err := s.v.ReadDir(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	for i := range r.Attrs {
+		if a := &r.Attrs[i]; a.Mode.IsDir() && pending.Changes(a.Ino) {
+			a.Writing, r.Caps[i] = true, r.Caps[i]&wire.CapName
+		}
+	}
+	if s.v.Cluster.CatchUp(ctx, r.Epoch) == nil {
+		s.Cache.PutPage(ticket, req, r)
+	}
+	for i := range r.Attrs {
+		s.OverlayAtime(&r.Attrs[i])
+	}
+	return r, nil
+}
+
+// CachedXattr is like [Volume.Xattr] for an inode, without an RPC. It returns false if the caller must use
+// that. cred need not have the supplementary groups.
+func (v *Volume) CachedXattr(cred *posix.Cred, ino posix.Ino, name string) (value []byte, _ syscall.Errno, ok bool) {
+	s := v.findCachingSession()
+	if s == nil {
+		return nil, 0, false
+	}
+	a, value, ok := s.Cache.Xattr(ino, name)
+	if name == "" || !ok { // only an empty list is known
+		return nil, 0, ok && !a.HasXattrs
+	}
+	errno, needsAccess := cred.CheckGetXattr(&a, name)
+	switch {
+	case errno != 0, needsAccess && !cred.SurelyHasAccess(&a, posix.R):
+	case posix.CheckXattrName(name) != 0, posix.CheckXattrNamespace(name) != 0:
+	case a.Mode.IsSymlink() && posix.IsACLXattr(name):
+	case value == nil:
+		return nil, syscall.ENODATA, true
+	default:
+		return value, 0, true
+	}
+	return nil, 0, false
+}

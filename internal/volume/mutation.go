@@ -1,15 +1,21 @@
 package volume
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"math"
+	"sync/atomic"
 	"syscall"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -248,4 +254,266 @@ func (m *mutation) end(err error) {
 	if abort {
 		w.s.Queue.Add(w)
 	}
+}
+
+// maxRecallDelay is how long a recall waits for the remaining parts of an append. It is well below the
+// time after which the leader revokes the delegation.
+const maxRecallDelay = 2 * time.Second
+
+// splitAppend is an append whose remaining parts may still arrive.
+type splitAppend struct {
+	done     chan struct{} // closed when it ends
+	recalled uint64        // ID of the grant to return when it ends
+}
+
+// appendRoomLocked returns how far past EOF the delegation must reach for an append of n bytes.
+func (w *writer) appendRoomLocked(n int64) int64 {
+	if w.split == nil {
+		return n + w.appendRest
+	}
+	return n
+}
+
+// finishPart follows the append that has set appendRest.
+func (w *writer) finishPart() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.appendRest == 0 {
+		w.endSplitLocked()
+	}
+	w.appendRest = 0
+}
+
+func (w *writer) endSplitLocked() {
+	if w.split != nil {
+		w.returned = max(w.returned, w.split.recalled)
+		close(w.split.done)
+		w.split = nil
+	}
+}
+
+// stopMutations keeps new mutations from using the grants up to id. If patient is set, it first
+// lets a split append finish.
+func (w *writer) stopMutations(id uint64, patient bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	split := w.split
+	if split != nil && patient {
+		split.recalled = max(split.recalled, id)
+		w.mu.Unlock()
+		_ = wait.Within(context.Background(), split.done, maxRecallDelay)
+		w.mu.Lock()
+	}
+	if w.returned = max(w.returned, id); w.split == split {
+		w.endSplitLocked()
+	}
+}
+
+// EndAppend declares that no write(2) to ino is in progress, so that recalls need not be deferred.
+func (v *Volume) EndAppend(ino posix.Ino) {
+	if s := v.session.current.Load(); s != nil {
+		if w, _ := s.writers.find(ino, 0); w != nil {
+			w.mu.Lock()
+			defer w.mu.Unlock()
+			w.endSplitLocked()
+		}
+	}
+}
+
+// AppendWithFlags is like Append with the flags of [Handle.WriteWithFlags]. If FUSE may have split the call, rest bounds
+// the bytes that follow p; the file then stays exclusive until a part without a rest. Calls for one file must not overlap.
+func (h *Handle) AppendWithFlags(ctx context.Context, flag int, p []byte, rest int64) (int64, int, error) {
+	w := h.binding.Load().w
+	w.mu.Lock()
+	w.appendRest = rest
+	w.mu.Unlock()
+	defer w.finishPart()
+	return h.append(ctx, flag, p, rest == 0)
+}
+
+// A client keeps sharing a file's end until it has made minAlone appends, and contestTime has passed, without another
+// one's. Only an exclusive delegation lets it buffer.
+const (
+	minAlone    = 16
+	contestTime = time.Second
+)
+
+// mayShareLocked reports whether an append of n bytes should use an append-only delegation.
+func (w *writer) mayShareLocked(n int64) bool {
+	chunk, usable := int64(w.layout.ChunkBytes), w.grant.ID > w.returned
+	switch {
+	case n > min(chunk-w.eofLocked()%chunk, chunkio.MaxPiece), w.split != nil, usable && w.grant.Exclusive:
+		return false
+	case usable && w.grant.AppendOnly:
+		return w.alone < minAlone || time.Since(w.contested) < contestTime
+	}
+	return true // the leader grants an exclusive one if the file has no other writer
+}
+
+// append writes p at the end of the file and returns its offset.
+func (m *mutation) append(ctx context.Context, p []byte) (int64, error) {
+	if !m.grant.AppendOnly {
+		return m.eof, m.WriteAtEOF(ctx, p, m.eof)
+	}
+	off, err := m.AppendAtHead(ctx, p, m.eof)
+	if err != nil {
+		return 0, err
+	}
+	m.w.mu.Lock()
+	defer m.w.mu.Unlock()
+	if m.w.alone++; off != m.eof {
+		m.w.contested, m.w.alone = time.Now(), 0
+	}
+	return off, nil
+}
+
+// unsyncedWrites holds the writes that the leader must verify if their chains lose power. They are
+// sent with the next write report. It is guarded by writer.mu.
+type unsyncedWrites struct {
+	ranges chunkio.Spans   // to be checked for holes
+	since  placement.Epoch // cluster map epoch before the oldest uncommitted write; 0 if there is none
+	end    int64           // highest offset changed since then
+	count  uint64          // of all writes
+
+	overwrites []command.Overwrite // oldest first
+	overwrote  bool                // there has been one since that epoch, even if it is being reported
+	dropped    int                 // number of overwrites that preceded them
+}
+
+func (u *unsyncedWrites) add(off, end int64, overwrites []command.Overwrite, epoch placement.Epoch) {
+	if u.count++; u.since == 0 || epoch < u.since {
+		u.since = epoch
+	}
+	if u.ranges.Add(off, end); len(u.ranges) > maxSpans {
+		u.ranges = append(u.ranges[:0], [2]int64{u.ranges[0][0], u.ranges[len(u.ranges)-1][1]})
+	}
+	u.end, u.overwrites = max(u.end, end), append(u.overwrites, overwrites...)
+	for _, o := range overwrites {
+		u.end, u.overwrote = max(u.end, o.End), true
+	}
+}
+
+func (u *unsyncedWrites) take() (ranges []command.Range, overwrites []command.Overwrite) {
+	for _, r := range u.ranges {
+		ranges = append(ranges, command.Range{Off: r[0], End: r[1]})
+	}
+	u.ranges, overwrites = u.ranges[:0], u.overwrites
+	u.dropOverwrites(len(overwrites))
+	return ranges, overwrites
+}
+
+// dropOverwrites forgets the n oldest overwrites, if n is positive.
+func (u *unsyncedWrites) dropOverwrites(n int) {
+	if n > 0 {
+		u.overwrites, u.dropped = append([]command.Overwrite(nil), u.overwrites[n:]...), u.dropped+n
+	}
+}
+
+func (u *unsyncedWrites) reset() {
+	u.dropOverwrites(len(u.overwrites))
+	u.ranges, u.since, u.end, u.overwrote = u.ranges[:0], 0, 0, false
+}
+
+// mayHaveLostLocked reports whether a power failure may have undone unreported writes past off.
+func (w *writer) mayHaveLostLocked(off int64) bool {
+	span := placement.Span{Ino: w.ino, Layout: w.layout, Off: off, End: w.unsynced.end}
+	span.Layout.Replicas = cmp.Or(w.replicas, w.layout.Replicas)
+	return w.unsynced.since != 0 && !w.s.v.Cluster.View().LostSince(span, w.unsynced.since).IsEmpty()
+}
+
+// beginSync must be called before the file's chains are flushed, and its result after they have been.
+// That spares the leader the tracking of writes that are already durable. w may be nil.
+func (w *writer) beginSync() (finish func()) {
+	if w == nil {
+		return func() {}
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	u := &w.unsynced
+	count, overwrites := u.count, u.dropped+len(u.overwrites)
+	return func() {
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		switch {
+		case w.mayHaveLostLocked(0):
+		case u.count == count:
+			u.reset()
+		default:
+			u.dropOverwrites(overwrites - u.dropped)
+		}
+	}
+}
+
+// limitOverwrites bounds the memory for a file's unsynced overwrites. A background flush makes them
+// obsolete without involving Raft. If that falls behind, as it does on a dead node, they are reported.
+func (m *mutation) limitOverwrites() {
+	w, dirty := m.w, m.File.Dirty
+	w.mu.Lock()
+	n := len(w.unsynced.overwrites)
+	w.mu.Unlock()
+	if n >= 2*command.MaxOverwrites {
+		w.s.Queue.Add(w)
+	}
+	if n < command.MaxOverwrites || w.flushing.Swap(true) {
+		return
+	}
+	w.s.v.tasks.Go(func() {
+		defer w.flushing.Store(false)
+		var seenLosses atomic.Uint64 // not the handle's, whose next fsync must still report a loss
+		seenLosses.Store(dirty.Losses())
+		if finish := w.beginSync(); dirty.Flush(w.s.Ctx, &seenLosses) == nil {
+			finish()
+		}
+	})
+}
+
+// abandon reports the writes under the grants up to id, which a power failure has ended. Mutations in progress cannot
+// be waited for, since they may be waiting for the caller. With force they are repeated. Otherwise they are left
+// alone, because an append cannot be repeated, and the leader asks again.
+func (w *writer) abandon(ctx context.Context, id uint64, force bool) error {
+	w.mu.Lock()
+	if force || w.active == 0 {
+		w.returned, w.abandoned = max(w.returned, id), max(w.abandoned, id)
+	}
+	w.mu.Unlock()
+	return w.s.Queue.Report(ctx, w)
+}
+
+// IsFenced reports whether m uses the initial grant of an async create although the file's
+// first chunk has lost power since. Targets cannot fence a file whose create is not committed.
+func (m *mutation) IsFenced() bool {
+	w := m.w
+	if w.createEpoch == 0 || m.grant.ID != command.InitialGrant(w.layout).ID {
+		return false
+	}
+	first := placement.Span{Ino: w.ino, Layout: w.layout, End: 1}
+	return !w.s.v.Cluster.View().LostSince(first, w.createEpoch).IsEmpty()
+}
+
+var errUnreportedLost = fmt.Errorf("session expired and its unsynced writes were lost in a power failure: %w",
+	syscall.ESTALE)
+
+// checkUnreported returns an error if w, the writer of an expired session, may have lost data that the
+// cluster does not know of. Zeros or old data would silently take its place. w may be nil.
+func (w *writer) checkUnreported(ctx context.Context) error {
+	if w == nil || w.isClean() {
+		return nil
+	}
+	a, err := w.s.v.getSize(ctx, w.ino)
+	if err != nil {
+		return err
+	}
+	if err := w.s.v.RenewMap(ctx); err != nil {
+		return err
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	from := a.Size                                   // the fence has verified all before it but overwrites
+	if w.unsynced.overwrote || w.buffered > w.size { // buffered writes count toward a.Size
+		from = 0
+	}
+	if w.mayHaveLostLocked(from) {
+		return errUnreportedLost
+	}
+	return nil
 }

@@ -2,11 +2,15 @@ package volume
 
 import (
 	"context"
+	"slices"
 	"sync/atomic"
 	"time"
 
+	"go.uber.org/zap"
+
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/session"
 	"github.com/benchfs/benchfs/internal/volume/wait"
@@ -203,4 +207,124 @@ func (v *Volume) awaitSession() (*session.Session, error) {
 		_ = wait.Sleep(v.tasks.Ctx, route.MaxBackoff)
 	}
 	return nil, ErrClosed
+}
+
+// EnableLeases turns on the metadata cache. invalidate is called, possibly concurrently, when another
+// client changes a cached inode or the entry name in directory ino. That client's mutation blocks until
+// invalidate returns or the lease expires. Unless exact is set, the times and size of a directory can lag by a second
+// while others are changing it.
+func (v *Volume) EnableLeases(invalidate func(ino posix.Ino, name string), exact bool) {
+	v.Usage.Mount.Store(true)
+	v.session.Invalidate.Store(&invalidate)
+	v.tasks.Go(func() {
+		for v.tasks.Ctx.Err() == nil {
+			s, err := v.ensureSession(v.tasks.Ctx)
+			if err == nil {
+				err = s.HoldCache(exact)
+			}
+			v.Cluster.Log.Debug("metadata cache unavailable; will retry", zap.Error(err))
+			_ = wait.Sleep(v.tasks.Ctx, session.Tick)
+		}
+	})
+}
+
+// findCachingSession returns the session whose cache may be used, or nil.
+func (v *Volume) findCachingSession() *sessionState {
+	if s := v.session.current.Load(); s != nil && s.IsCaching() {
+		return s
+	}
+	return nil
+}
+
+// Lease determines how long the kernel may cache an [Entry]. The zero value permits no caching.
+type Lease struct {
+	v       *Volume
+	ttl     metacache.TTLs
+	start   time.Time // origin of ttl
+	recalls uint64    // Env.Revocations at start
+}
+
+// beginLease must be called before the metadata is read.
+func (v *Volume) beginLease() Lease {
+	return Lease{v: v, recalls: v.session.Revocations.Load(), start: time.Now()}
+}
+
+func (l Lease) newEntry(in metacache.Inode, ttl metacache.TTLs) Entry {
+	if l.ttl = ttl; in.Attr.Writing {
+		l.ttl.Attr = 0 // the kernel cannot follow the writes of this client
+	}
+	return Entry{Attr: in.Attr, Link: in.Link, Lease: l}
+}
+
+// DentryTTL returns the remaining time for which the dentry may be cached.
+func (l *Lease) DentryTTL() time.Duration { return l.remaining(l.ttl.Name) }
+
+// AttrTTL returns the remaining time for which the attributes may be cached.
+func (l *Lease) AttrTTL() time.Duration { return l.remaining(l.ttl.Attr) }
+
+// remaining returns 0 after any invalidation, because that may have overtaken the entry.
+func (l *Lease) remaining(ttl time.Duration) time.Duration {
+	if ttl <= 0 || l.v.session.Revocations.Load() != l.recalls {
+		return 0
+	}
+	return max(ttl-time.Since(l.start), 0)
+}
+
+// activeWriterTime is how long after its last write a file is still named in session renewals.
+const activeWriterTime = 3 * session.Tick
+
+// Data bypasses the leader, so a session enforces quotas on bytes itself. Opening a file tells it whether
+// the file may grow, and each renewal updates that.
+
+// AskQuotas implements [session.Writers]. It asks again if the session has only now learned that there are quotas.
+func (s *sessionState) AskQuotas(subjects *wire.QuotaSubjects) func(*wire.QuotaState) (again bool) {
+	var writers []*writer
+	if s.HasQuotas.Load() {
+		subjects.Users = s.v.Usage.ListUsers()
+		for _, w := range s.writers.all() {
+			w.mu.Lock()
+			active := time.Since(w.lastUsed) < activeWriterTime
+			w.mu.Unlock()
+			if active || w.overQuota.Load() || !w.isClean() {
+				subjects.Files, writers = append(subjects.Files, w.ino), append(writers, w)
+			}
+		}
+	}
+	return func(q *wire.QuotaState) bool {
+		slices.Sort(q.Full.Files)
+		for _, w := range writers {
+			_, full := slices.BinarySearch(q.Full.Files, w.ino)
+			w.overQuota.Store(full)
+		}
+		if s.v.Usage.SetFullUsers(q.Full.Users); q.Limited {
+			s.queueUnreported()
+		}
+		return !s.HasQuotas.Swap(q.Enabled) && q.Enabled
+	}
+}
+
+// setOverQuota records whether the leader has said that w's file must not grow.
+func (w *writer) setOverQuota(full bool) {
+	if w.overQuota.Store(full); full {
+		w.s.HasQuotas.Store(true)
+	}
+}
+
+// isOverQuota reports whether a quota forbids a write that ends at the given offset.
+func (h *Handle) isOverQuota(end int64) bool {
+	w := h.binding.Load().w
+	return w != nil && w.overQuota.Load() && end > h.f.size.bytes() || h.account.IsOverQuota()
+}
+
+// maxUncheckedHole is how far past the end of its file a write may begin without asking the leader. Two
+// writes near the largest offset would overflow a quota's counter, and could cancel its real usage.
+const maxUncheckedHole = 1 << 40
+
+// checkHole returns EDQUOT if a write at off would leave a huge hole for which a quota has no room.
+func (h *Handle) checkHole(ctx context.Context, off int64) error {
+	if off <= maxUncheckedHole || off-maxUncheckedHole <= h.f.size.bytes() {
+		return nil
+	}
+	_, err := h.setAttr(ctx, &command.SetAttr{Mask: command.CheckQuota, Size: off})
+	return err
 }

@@ -1,9 +1,30 @@
+// Package volume is the inode-level BenchFS client. Package client adds paths and file offsets on top of it, and the
+// FUSE mount uses it directly. It joins the packages below it, none of which imports it; DESIGN.md lists them.
+//
+// # Lock order
+//
+// A goroutine takes these in this order. Only those marked * are held while it waits for another machine.
+//
+//  1. writer.ops *, then writer.acquiring *
+//  2. chunkio.DirtySet.flushing *
+//  3. session.Session.renewing *, then session.Stream.mu (a hand-over holds both)
+//  4. Handle.rebind, then lingerTable.mu
+//  5. session.Queue.mu
+//  6. writerTable.mu
+//  7. metacache.Cache.mu, then session.ReadOpens.mu
+//  8. writer.mu
+//  9. writeback.Buffer.mu, then writeback.Table.mu
+//  10. account.Caches.mu, then inodeTable.mu, then chunkio.DirtySet.mu
+//
+// sessionSlot.open * precedes locks.Table.mu. The fetch of a cluster map * may follow any starred lock. All other
+// mutexes are leaves, or precede only that of the wait.Group.
 package volume
 
 import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync/atomic"
 	"syscall"
 
@@ -168,3 +189,102 @@ func (v *Volume) RenewMap(ctx context.Context) error {
 		return err
 	})
 }
+
+// Sync makes all of this client's writes durable, and commits queued operations and file sizes. It
+// returns EIO once for lost writes or operations.
+func (v *Volume) Sync(ctx context.Context) error {
+	if err := v.buffers.FlushAll(ctx); err != nil {
+		return err
+	}
+	s := v.session.current.Load()
+	var flushed []func()
+	if s != nil {
+		for _, w := range s.writers.all() {
+			flushed = append(flushed, w.beginSync())
+		}
+	}
+	if err := v.Data.Dirty.Flush(ctx, &v.seenLosses); err != nil {
+		return err
+	}
+	for _, finish := range flushed {
+		finish()
+	}
+	if err := v.FlushOps(ctx, 0); err != nil || s == nil || s.Ended() {
+		return err
+	}
+	s.queueUnreported()
+	return s.Queue.Flush(ctx)
+}
+
+// Drain waits until all acknowledged writes and operations are stored and committed. It does not sync.
+// It returns an error if that stalls for Config.Timeout, or if some were lost and no call has reported
+// it. Unlike [Volume.Sync], it neither discards a buffer nor consumes an error.
+func (v *Volume) Drain(ctx context.Context) error {
+	if err := v.buffers.Drain(ctx); err != nil {
+		return fmt.Errorf("buffered writes are not stored yet: %w", err)
+	}
+	if err := v.DrainMetadata(ctx); err != nil {
+		return fmt.Errorf("changes are not committed yet: %w", err)
+	}
+	return v.CheckUnreportedLosses()
+}
+
+// DrainMetadata waits until the queued operations, and the sizes and times of stored writes, are
+// committed or lost. If there are none, it does not need the cluster.
+func (v *Volume) DrainMetadata(ctx context.Context) error {
+	s := v.session.current.Load()
+	isDirty := func(w *writer) bool { return !w.isClean() }
+	if s == nil || !s.Queue.HasMutations() && !slices.ContainsFunc(s.writers.all(), isDirty) {
+		return nil
+	}
+	s.queueUnreported()
+	return s.Queue.IgnoreEnd(s.Queue.Flush(ctx))
+}
+
+// CheckUnreportedLosses returns an error if acknowledged calls were lost and no call has said so.
+func (v *Volume) CheckUnreportedLosses() error {
+	var errs []error
+	if n := v.buffers.Unreported.Load(); n > 0 {
+		errs = append(errs, fmt.Errorf("%w: buffered writes were lost (failed flushes: %d)", syscall.EIO, n))
+	}
+	if inodes := len(v.session.Lost.List()); inodes > 0 {
+		errs = append(errs, fmt.Errorf("%w: metadata changes were lost (affected files and directories: %d)",
+			syscall.EIO, inodes))
+	}
+	return errors.Join(errs...)
+}
+
+// FlushOps waits until all mutations that have been acknowledged are committed. It returns EIO once if
+// one that affects the file or directory ino has failed, or any if ino is 0.
+func (v *Volume) FlushOps(ctx context.Context, ino posix.Ino) error {
+	if s := v.session.current.Load(); s != nil {
+		if err := s.Queue.IgnoreEnd(s.Queue.FlushOps(ctx, 0, v.cfg.Timeout)); err != nil {
+			return err
+		}
+	}
+	return v.session.Lost.Take(ino)
+}
+
+// EnableStrictAtime makes every read update the access time, instead of following relatime rules.
+func (v *Volume) EnableStrictAtime() { v.session.StrictAtime.Store(true) }
+
+// TouchAtime records a read of a file, directory or symbolic link, following relatime rules. a
+// holds recent attributes of the inode.
+func (v *Volume) TouchAtime(a posix.Attr) {
+	if s := v.session.current.Load(); s != nil && !v.cfg.NoAtime {
+		s.TouchAtime(a)
+	}
+}
+
+// Ref holds a value that only this module can retrieve. A public type embeds a Ref under an
+// unexported alias, which adds nothing to its API, and [Unwrap] recovers the value.
+type Ref[T any] struct{ value T }
+
+// NewRef returns a Ref that holds value.
+func NewRef[T any](value T) Ref[T] { return Ref[T]{value} }
+
+func (r Ref[T]) unwrap() T { return r.value }
+
+// Unwrap returns the *Volume of a *client.FS, or the *Handle of a *client.File. The wrapper keeps
+// ownership.
+func Unwrap[T any](wrapper interface{ unwrap() T }) T { return wrapper.unwrap() }

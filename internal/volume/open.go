@@ -1,0 +1,452 @@
+package volume
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"sync"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/metacache"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// Open opens a file like open(2). flag combines the O_ constants of package os or syscall; mode and
+// umask apply if the file is created. A directory can be opened read-only to keep it alive. Special
+// files return ENXIO. The handle retains cred, and the caller must close it.
+func (v *Volume) Open(
+	ctx context.Context, cred *posix.Cred, at command.At, flag int, mode, umask posix.Mode,
+) (h *Handle, err error) {
+	b, err := v.Usage.Find(ctx, cred, at).Begin(ctx, 0)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { b.End(0, 0, err) }()
+	err = v.withSession(ctx, func(s *sessionState) error {
+		h = &Handle{v: v, cred: cred, flag: flag, account: b.Account}
+		if flag&(os.O_CREATE|os.O_TRUNC) != 0 {
+			if err := v.locks.Check(ctx, s.Session, nil); err != nil {
+				return err
+			}
+		}
+		switch access := flag & syscall.O_ACCMODE; {
+		case flag&os.O_CREATE != 0 || h.isTmpfile():
+			return h.create(ctx, s, at, mode, umask)
+		case (access != os.O_RDONLY || flag&os.O_TRUNC != 0) && flag&syscall.O_DIRECTORY == 0:
+			return h.openWrite(ctx, s, at)
+		}
+		return h.openRead(ctx, s, at)
+	})
+	if err != nil {
+		return nil, err
+	}
+	return h, nil
+}
+
+// attach gives the handle of a regular file its inode. Earlier losses are not the handle's to report.
+func (h *Handle) attach(layout placement.Layout, a *posix.Attr) {
+	h.f = h.v.inodes.get(layout, a)
+	h.seenLosses.Store(h.f.Dirty.Losses())
+	h.flushErrs.Open(&h.f.flushErrs)
+}
+
+// isTmpfile reports whether O_TMPFILE is set. That flag consists of two bits.
+func (h *Handle) isTmpfile() bool { return h.flag&unix.O_TMPFILE == unix.O_TMPFILE }
+
+// minEmptyFiles is how many files in a row a mount must leave empty before it expects that of the next. Without a write
+// delegation, others can stat a new file without a recall, but a write has to acquire one.
+const minEmptyFiles = 4
+
+func (h *Handle) create(ctx context.Context, s *sessionState, at command.At, mode, umask posix.Mode) error {
+	c := &command.Create{
+		At: at, Mode: syscall.S_IFREG | mode.Perm(), Umask: umask,
+		Exclusive: h.flag&os.O_EXCL != 0,
+		NoFollow:  h.flag&syscall.O_NOFOLLOW != 0,
+		Truncate:  h.flag&os.O_TRUNC != 0,
+		Read:      h.readable(),
+		Write:     h.writable() || h.flag&os.O_TRUNC != 0,
+		Tmpfile:   h.isTmpfile(),
+		NoGrant:   s.emptyFiles.Load() >= minEmptyFiles,
+	}
+	if c.Write {
+		return h.initWriter(ctx, s, c)
+	}
+	res, err := s.mutateWithAttr(ctx, h.cred, c)
+	if err != nil {
+		return err
+	}
+	h.created = res.Created
+	// Create registers only writers, so a reader needs a separate open.
+	if err = h.openRead(ctx, s, command.At{Dir: res.Attr.Ino}); err == route.ErrSessionEnded {
+		err = route.Unavailable(err) // prevent a retry: the file has been created
+	}
+	return err
+}
+
+func (h *Handle) openWrite(ctx context.Context, s *sessionState, at command.At) error {
+	noFollow := h.flag&syscall.O_NOFOLLOW != 0
+	c := command.OpenWrite{At: at, NoFollow: noFollow, Read: h.readable(), Truncate: h.flag&os.O_TRUNC != 0}
+	err := h.initWriter(ctx, s, new(c))
+	if at.Path != "" || !IsErrno(err, syscall.ESTALE) || err == route.ErrSessionEnded {
+		return err
+	}
+	// The file may be unlinked and kept alive only by readers. Pin it until the writer is registered.
+	if _, pinErr := s.openReader(ctx, &wire.LookupRequest{At: at}); pinErr != nil {
+		return err
+	}
+	defer s.Opens.Remove(at.Dir)
+	c.Held = true
+	return h.initWriter(ctx, s, &c)
+}
+
+// initWriter initializes h with a command that registers the session as a writer.
+func (h *Handle) initWriter(ctx context.Context, s *sessionState, cmd command.Command) error {
+	b, res, err := s.openWriter(ctx, h.cred, cmd)
+	if err != nil {
+		return err
+	}
+	h.binding.Store(b)
+	h.attr, h.created = res.Attr, res.Created
+	h.attach(b.w.layout, &res.Attr)
+	if res.HasCaps {
+		h.f.hasCaps.Store(true)
+	}
+	switch {
+	case res.Created:
+	case h.flag&os.O_TRUNC != 0:
+		h.f.changes.Add(1)
+	default:
+		s.lingering.recordOpen(b.w)
+	}
+	return nil
+}
+
+// fmodeExec is Linux's __FMODE_EXEC, the open flag set by execve(2).
+const fmodeExec = 0x20
+
+func (h *Handle) openRead(ctx context.Context, s *sessionState, at command.At) error {
+	req := &wire.LookupRequest{
+		At: at, NoFollow: h.flag&syscall.O_NOFOLLOW != 0,
+		Cred: *h.cred, Access: posix.R,
+	}
+	if h.flag&os.O_CREATE != 0 {
+		req.Access = 0 // the creator may open a new file regardless of its mode
+	}
+	if h.flag&fmodeExec != 0 {
+		req.Access = posix.X
+	}
+	r, err := s.openReader(ctx, req)
+	if err != nil {
+		return err
+	}
+	h.attr = r.Attr
+	h.binding.Store(&binding{s: s})
+	if r.Attr.Mode.IsRegular() && h.flag&syscall.O_DIRECTORY == 0 {
+		h.attach(r.Layout, &r.Attr)
+		return nil
+	}
+	switch {
+	case h.flag&syscall.O_DIRECTORY != 0 && !r.Attr.Mode.IsDir():
+		err = syscall.ENOTDIR
+	case r.Attr.Mode.IsDir() && h.writable():
+		err = syscall.EISDIR
+	case r.Attr.Mode.IsSymlink():
+		err = syscall.ELOOP
+	case !r.Attr.Mode.IsDir():
+		err = syscall.ENXIO
+	}
+	if err != nil {
+		s.Opens.Remove(r.Attr.Ino)
+	}
+	return err
+}
+
+// OpenCached is like [Volume.Open] for an inode, without an RPC. It returns nil if the caller must use
+// that. cred need not have the supplementary groups.
+//
+// Many programs open files with O_RDWR only to read them. Such a handle therefore starts as a reader, and
+// the caller must call [Handle.PrepareWrite] before each modification.
+func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino, flag int) *Handle {
+	s := v.findCachingSession()
+	h := &Handle{v: v, cred: cred, flag: flag, account: v.Usage.Find(ctx, cred, command.At{Dir: ino})}
+	// The leader must know of a restricted client's open file before that can be unlinked.
+	if s == nil || v.identity.IsRestricted() || flag&os.O_TRUNC != 0 || h.account.IsLimited() {
+		return nil
+	}
+	s.Revalidate(ctx)
+	accounted, start := h.account.BeginUnlimited(), s.writers.clock.Load()
+	b := &binding{s: s}
+	if w, _ := s.writers.find(ino, 0); h.writable() && w != nil && w.retain() {
+		b.w, b.borrowed = w, true
+	} else if h.writable() && flag&(syscall.O_ACCMODE|os.O_APPEND) != os.O_RDWR {
+		return nil
+	}
+	var in metacache.Inode
+	ok := s.Cache.Open(ino, func(cached *metacache.Inode) bool {
+		if in = *cached; !h.mayOpen(&in.Attr) {
+			return false
+		}
+		if b.w == nil {
+			s.Opens.AddLocal(ino)
+		}
+		return true
+	})
+	if !ok && b.w == nil {
+		return nil
+	}
+	if _, current := s.overlay(&in.Attr, start); !ok || !current {
+		b.close(ino)
+		return nil
+	}
+	h.attr = in.Attr
+	h.binding.Store(b)
+	if in.Attr.Mode.IsRegular() {
+		h.attach(in.Layout, &in.Attr)
+	}
+	if b.w != nil {
+		s.lingering.recordOpen(b.w)
+	}
+	accounted.End(0, 0, nil)
+	return h
+}
+
+// MustPrepareWrite reports whether [Handle.PrepareWrite] has anything to do.
+func (h *Handle) MustPrepareWrite() bool { return h.writable() && h.binding.Load().w == nil }
+
+// PrepareWrite registers a handle for which [Handle.MustPrepareWrite] has returned true as a writer.
+func (h *Handle) PrepareWrite(ctx context.Context) error {
+	return h.withBinding(ctx, func(old *binding) error {
+		if old.w != nil {
+			return nil
+		}
+		// The open has checked the permissions, and keeps the file alive.
+		next, res, err := old.s.openWriter(ctx, &posix.Cred{},
+			&command.OpenWrite{At: command.At{Dir: h.attr.Ino}, Held: true})
+		if err != nil {
+			return err
+		}
+		h.f.updateAttr(&res.Attr)
+		h.f.hasCaps.Store(res.HasCaps)
+		old.s.lingering.recordOpen(next.w)
+		h.rebind.Lock()
+		defer h.rebind.Unlock()
+		if h.closed.Load() || !h.binding.CompareAndSwap(old, next) {
+			next.close(h.attr.Ino)
+			return route.ErrSessionEnded // makes withBinding look again
+		}
+		old.close(h.attr.Ino)
+		return nil
+	})
+}
+
+// mayOpen reports whether the leader would certainly open an inode with these attributes.
+func (h *Handle) mayOpen(a *posix.Attr) bool {
+	var want posix.Mode
+	switch {
+	case h.flag&fmodeExec != 0:
+		want = posix.X
+	case h.readable():
+		want = posix.R
+	}
+	if h.writable() {
+		if want |= posix.W; a.HasXattrs { // it may have capabilities
+			return false
+		}
+	}
+	isPlain := a.Mode.IsRegular() && h.flag&syscall.O_DIRECTORY == 0 || a.Mode.IsDir() && !h.writable()
+	return isPlain && h.cred.SurelyHasAccess(a, want)
+}
+
+// lingerTime is how long a file that is opened for writing repeatedly stays open on the leader.
+const lingerTime = 500 * time.Millisecond
+
+// lingerTable keeps such files open, so that [Volume.OpenCached] can open them again.
+type lingerTable struct {
+	mu     sync.Mutex
+	recent [256]recentOpen         // by hash of the inode
+	timers map[*writer]*time.Timer // each holds a reference to its writer
+}
+
+type recentOpen struct {
+	ino posix.Ino
+	at  time.Time
+}
+
+// recordOpen keeps the file of a mount open if it has been opened for writing a moment ago too. It must be called
+// while the new handle of w is open.
+func (t *lingerTable) recordOpen(w *writer) {
+	if !w.s.IsCaching() {
+		return
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	last, now := &t.recent[w.ino%posix.Ino(len(t.recent))], time.Now()
+	repeated := last.ino == w.ino && now.Sub(last.at) < lingerTime
+	*last = recentOpen{w.ino, now}
+	if timer := t.timers[w]; timer != nil {
+		timer.Reset(lingerTime)
+	} else if repeated && w.retain() {
+		t.timers[w] = time.AfterFunc(lingerTime, func() { t.release(w) })
+	}
+}
+
+// release stops keeping a file open, or all if only is nil.
+func (t *lingerTable) release(only *writer) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for w, timer := range t.timers {
+		if only == nil || w == only {
+			timer.Stop()
+			delete(t.timers, w)
+			w.put()
+		}
+	}
+}
+
+// binding is a handle's registration in one session.
+type binding struct {
+	s *sessionState
+	w *writer // nil for a read-only handle
+	// borrowed means that the leader does not count this handle, which retains w instead.
+	borrowed bool
+}
+
+var errUnlinked = fmt.Errorf("session expired and the file was deleted: %w", syscall.ESTALE)
+
+// close ends the registration of a handle of ino.
+func (b *binding) close(ino posix.Ino) {
+	switch {
+	case b.w == nil:
+		b.s.Opens.Remove(ino)
+	case b.borrowed && (b.w.release(0) || !b.w.isClean()), !b.borrowed && b.w.release(1):
+		b.w.queueClose()
+	}
+}
+
+// bind returns the handle's binding. If its session has expired, bind reopens the file in a new one,
+// unless the file was deleted.
+func (h *Handle) bind(ctx context.Context) (*binding, error) {
+	for {
+		old := h.binding.Load()
+		switch {
+		case h.closed.Load():
+			return nil, ErrClosed
+		case !old.s.Ended():
+			return old, nil
+		}
+		next, err := h.reopen(ctx, old.w)
+		if err != nil {
+			return nil, err
+		}
+		h.rebind.Lock()
+		if h.closed.Load() || !h.binding.CompareAndSwap(old, next) {
+			next.close(h.attr.Ino)
+		}
+		h.rebind.Unlock()
+	}
+}
+
+// reopen returns a new binding in the current session. old is the file's writer in an expired one, or nil
+// for a reader.
+func (h *Handle) reopen(ctx context.Context, old *writer) (next *binding, err error) {
+	err = h.v.withSession(ctx, func(s *sessionState) (err error) {
+		next, err = s.reclaim(ctx, h.attr.Ino, old != nil)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	if err := old.checkUnreported(ctx); err != nil {
+		next.close(h.attr.Ino)
+		return nil, err
+	}
+	return next, nil
+}
+
+// reclaim reopens ino. Permissions were checked by the original open.
+func (s *sessionState) reclaim(ctx context.Context, ino posix.Ino, write bool) (*binding, error) {
+	at := command.At{Dir: ino}
+	if write {
+		b, _, err := s.openWriter(ctx, &posix.Cred{}, &command.OpenWrite{At: at, Reclaim: true})
+		return b, err
+	}
+	r, err := s.openReader(ctx, &wire.LookupRequest{At: at})
+	if err != nil {
+		return nil, err
+	}
+	if r.Attr.Nlink == 0 { // a former leader may have collected its chunks
+		s.Opens.Remove(ino)
+		return nil, errUnlinked
+	}
+	return &binding{s: s}, nil
+}
+
+// withBinding calls fn, and again in a new session if it returns route.ErrSessionEnded. It fails
+// instead if the caller has lost a lock.
+func (h *Handle) withBinding(ctx context.Context, fn func(*binding) error) error {
+	for {
+		b, err := h.bind(ctx)
+		if err != nil {
+			return err
+		}
+		if err := h.v.locks.Check(ctx, b.s.Session, h); err != nil {
+			return err
+		}
+		if err = fn(b); err != route.ErrSessionEnded {
+			return err
+		}
+	}
+}
+
+// openWriter applies a command that opens a file for writing.
+func (s *sessionState) openWriter(
+	ctx context.Context, cred *posix.Cred, cmd command.Command,
+) (*binding, command.Result, error) {
+	s.Stream.Start()
+	start := s.writers.clock.Load()
+	reply, err := s.MutateWithin(ctx, s.v.cfg.Timeout, cred, cmd)
+	res := reply.Result
+	if err != nil {
+		return nil, res, err
+	}
+	if !res.Attr.Mode.IsRegular() {
+		return nil, res, syscall.ENXIO
+	}
+	b := &binding{s: s, w: s.writers.add(s, &res, start)}
+	if _, outdated := s.writers.find(b.w.ino, start); outdated {
+		s.Cache.Invalidate(b.w.ino, "") // the close of an earlier writer may have been applied to newer attributes
+	}
+	if reply.Revoked {
+		b.w.hasReaders.Store(true)
+	}
+	if _, ok := s.overlay(&res.Attr, start); !ok && !res.Created {
+		if res.Attr, err = s.v.getSize(ctx, res.Attr.Ino); err != nil {
+			b.close(b.w.ino)
+			return nil, res, err
+		}
+	}
+	return b, res, nil
+}
+
+// openReader looks a file up and pins it until Opens.Remove is called.
+func (s *sessionState) openReader(ctx context.Context, req *wire.LookupRequest) (*wire.LookupReply, error) {
+	open := s.Opens.BeginOpen()
+	defer s.Opens.EndOpen(open)
+	req.Open, req.OpenSeq, req.Session, req.AttrOptions = true, open.Seq, s.ID, sizeOnly
+	r, _, err := s.v.lookup(ctx, req)
+	if errors.Is(err, syscall.ESTALE) && !s.CheckAlive(ctx) {
+		return nil, route.ErrSessionEnded
+	}
+	if err == nil {
+		s.Opens.Add(r.Attr.Ino, open)
+	}
+	return r, err
+}

@@ -1,0 +1,299 @@
+package volume
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"math"
+	"os"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/base/bufpool"
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/chunkio"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+const (
+	holeModes      = unix.FALLOC_FL_PUNCH_HOLE | unix.FALLOC_FL_ZERO_RANGE
+	supportedModes = unix.FALLOC_FL_KEEP_SIZE | holeModes
+)
+
+// Allocate implements fallocate(2); mode combines unix.FALLOC_FL_ constants. It reserves space by
+// filling holes with zeros, since a target accepts overwrites even when it is full. Space past the
+// resulting end of file is only checked. After ENOSPC, part of the range may remain allocated.
+func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error {
+	if err := h.checkIO(ctx, h.writable()); err != nil {
+		return err
+	}
+	hole := mode & holeModes
+	switch {
+	case off < 0 || n <= 0:
+		return syscall.EINVAL
+	case mode&^supportedModes != 0, hole == holeModes,
+		hole == unix.FALLOC_FL_PUNCH_HOLE && mode&unix.FALLOC_FL_KEEP_SIZE == 0:
+		return syscall.EOPNOTSUPP
+	case off > posix.FileSizeMax-n:
+		return syscall.EFBIG
+	}
+	a, err := h.statFlushed(ctx)
+	if err != nil {
+		return err
+	}
+	end := min(off+n, a.Size)
+	if hole == unix.FALLOC_FL_PUNCH_HOLE {
+		return h.punchHole(ctx, off, end)
+	}
+	grows := mode&unix.FALLOC_FL_KEEP_SIZE == 0 && off+n > a.Size
+	if grows { // check quotas first, because write reports are never rejected
+		if _, err := h.setAttr(ctx, &command.SetAttr{Mask: command.CheckQuota, Size: off + n}); err != nil {
+			return err
+		}
+		end = off + n
+	}
+	if need := max(off+n-max(off, a.Size), n-a.Blocks*512); need > 0 {
+		if s, err := h.v.StatFS(ctx, 0); err != nil || s.Free/int64(max(s.Replicas, 1)) < need {
+			return cmp.Or(err, error(syscall.ENOSPC)) // at the default replication factor
+		}
+	}
+	if hole != 0 {
+		if err := h.punchHole(ctx, off, min(end, a.Size)); err != nil {
+			return err
+		}
+	}
+	if err := h.fillHoles(ctx, off, end, a.Size, !grows); err != nil || hole != 0 && !grows {
+		return err
+	}
+	if grows {
+		return h.extendTo(ctx, end)
+	}
+	return h.extendTo(ctx, 0) // only update the timestamps
+}
+
+// fillBytes is how much fillHoles writes at a time, while other writers wait.
+const fillBytes = 4 << 20
+
+// fillHoles allocates the bytes [off, end) without changing their content. size is a recent file
+// size, below which allocated ranges are skipped. keepSize preserves a concurrent truncation.
+func (h *Handle) fillHoles(ctx context.Context, off, end, size int64, keepSize bool) (err error) {
+	for off < end {
+		if off < size {
+			if off, err = h.f.SeekHole(ctx, off, min(size, end)); err != nil || off >= end {
+				return err
+			}
+		}
+		n := min(fillBytes-off%fillBytes, end-off)
+		opts := updateOptions{serial: true, keepSize: keepSize}
+		if err := h.update(ctx, off, int(n), opts, func([]byte) {}); err != nil {
+			return err
+		}
+		off += n
+	}
+	return nil
+}
+
+// extendTo grows the file to at least end bytes. It commits the size at once, because size recovery
+// would not find a trailing hole.
+func (h *Handle) extendTo(ctx context.Context, end int64) error {
+	return h.modify(ctx, command.AcquireWrite{}, nil, func(m *mutation) error {
+		m.record(end, end, false)
+		return h.commitSize(ctx, m, end)
+	})
+}
+
+// commitSize commits what m has recorded up to offset end. It returns [wire.ErrFenced] if a
+// revocation may have preceded the report.
+func (h *Handle) commitSize(ctx context.Context, m *mutation, end int64) error {
+	if err := m.w.flush(ctx); err != nil {
+		return err
+	}
+	if a, err := h.v.getSize(ctx, h.attr.Ino); err != nil {
+		return err
+	} else if a.Generation != m.grant.Generation {
+		return wire.ErrFenced
+	}
+	h.f.recordWrite(m, end)
+	return nil
+}
+
+// punchHole deallocates the byte range [off, end).
+func (h *Handle) punchHole(ctx context.Context, off, end int64) error {
+	if off >= end {
+		return nil
+	}
+	defer h.f.changes.Add(1)
+	return h.modify(ctx, command.AcquireWrite{End: end}, nil, func(m *mutation) error {
+		reached, err := m.Punch(ctx, off, end)
+		if !m.record(0, 0, true) {
+			return wire.ErrFenced
+		}
+		off = reached
+		return err
+	})
+}
+
+// Seek returns the offset of the first data (unix.SEEK_DATA) or hole (unix.SEEK_HOLE) at or after
+// off. End of file counts as a hole. It returns ENXIO if there is none or off is outside the file.
+func (h *Handle) Seek(ctx context.Context, off int64, whence int) (int64, error) {
+	if err := h.checkIO(ctx, true); err != nil {
+		return 0, err
+	}
+	a, err := h.statFlushed(ctx)
+	switch {
+	case err != nil:
+		return 0, err
+	case whence != unix.SEEK_DATA && whence != unix.SEEK_HOLE:
+		return 0, syscall.EINVAL
+	case off < 0 || off >= a.Size:
+		return 0, syscall.ENXIO
+	case whence == unix.SEEK_HOLE:
+		return h.f.SeekHole(ctx, off, a.Size)
+	}
+	return h.f.SeekData(ctx, off, a.Size)
+}
+
+var errNotExclusive = errors.New("write delegation is shared")
+
+// Update reads n bytes at byte offset off, lets edit modify them, and writes them back, atomically
+// with respect to other clients. edit may be called repeatedly and must not retain its argument.
+func (h *Handle) Update(ctx context.Context, off int64, n int, edit func([]byte)) error {
+	return h.update(ctx, off, n, updateOptions{}, edit)
+}
+
+type updateOptions struct {
+	serial   bool // also exclude this client's other writes
+	keepSize bool // write nothing past the end of the file
+}
+
+func (h *Handle) update(ctx context.Context, off int64, n int, opts updateOptions, edit func([]byte)) (err error) {
+	if err := h.checkIO(ctx, h.writable()); err != nil {
+		return err
+	}
+	b, err := h.beginWrite(ctx, off, n)
+	if err != nil {
+		return err
+	}
+	written := 0
+	defer func() { b.End(0, written, err) }()
+	buf := bufpool.Get(n)
+	defer buf.Release()
+	need := command.AcquireWrite{End: off + int64(n)}
+	update := func(m *mutation) error {
+		if !m.grant.Exclusive {
+			return errNotExclusive
+		}
+		stored := min(max(m.eof-off, 0), int64(n))
+		clear(buf.B[stored:])
+		// The delegation keeps the size valid.
+		source := chunkio.Source{File: h.f.File, Generation: math.MaxUint64, User: h.account.ID}
+		if _, err := source.ReadStored(ctx, buf.B[:stored], off); err != nil {
+			return err
+		}
+		edit(buf.B)
+		data := buf.B
+		if opts.keepSize {
+			data = data[:stored]
+		}
+		if len(data) == 0 {
+			return nil
+		}
+		if written, err = m.WriteAt(ctx, data, off, false); written > 0 {
+			if !m.record(off, off+int64(written), false) {
+				return wire.ErrFenced
+			}
+			h.f.recordWrite(m, off+int64(written))
+		}
+		return err
+	}
+	if !opts.serial {
+		err = h.modify(ctx, need, nil, update)
+	}
+	if opts.serial || errors.Is(err, errNotExclusive) {
+		need.Append = 1 // demands exclusivity, but also serializes this client's writes
+		err = h.modify(ctx, need, nil, update)
+	}
+	return err
+}
+
+// maxCopyBytes limits one CopyTo call, so that a signal can interrupt a long copy.
+const maxCopyBytes = 256 << 20
+
+// CopyTo implements copy_file_range(2). It copies up to n bytes from offset off of h to offset at
+// of to, directly between the nodes, and returns the number copied, which is 0 at end of file.
+// Overlapping ranges of the same file return EINVAL.
+func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copied int64, err error) {
+	if err := h.checkIO(ctx, h.readable()); err != nil {
+		return 0, err
+	}
+	if err := to.checkIO(ctx, to.writable() && to.flag&os.O_APPEND == 0); err != nil {
+		return 0, err
+	}
+	switch {
+	case off < 0 || at < 0 || n < 0:
+		return 0, syscall.EINVAL
+	case at > posix.FileSizeMax-n:
+		return 0, syscall.EFBIG
+	}
+	b, err := to.beginWrite(ctx, at, int(min(n, maxCopyBytes)))
+	if err != nil {
+		return 0, err
+	}
+	defer func() { b.End(int(copied), int(copied), err) }()
+	a, err := h.statFlushed(ctx)
+	if n = min(n, a.Size-off, maxCopyBytes); err != nil || n <= 0 {
+		return 0, err
+	}
+	if h.attr.Ino == to.attr.Ino && off < at+n && at < off+n {
+		return 0, syscall.EINVAL
+	}
+	done, err := h.copyRange(ctx, to, &a, off, at, n)
+	if done > 0 && to.flag&syscall.O_DSYNC != 0 {
+		if err := to.sync(ctx); err != nil {
+			return 0, err
+		}
+	}
+	return int64(done), err
+}
+
+// copyRange copies up to n bytes, given the attributes of the source. If the source is truncated
+// meanwhile, it returns the prefix that was copied, or starts again if there is none.
+func (h *Handle) copyRange(ctx context.Context, to *Handle, source *posix.Attr, off, at, n int64) (int, error) {
+	done := 0
+	attempt := func(m *mutation) error {
+		if source == nil { // fetched under the delegation, since an abort changes a file's generation
+			a, err := h.statFlushed(ctx)
+			if err != nil {
+				return err
+			}
+			source = &a
+		}
+		from := chunkio.Source{File: h.f.File, Generation: source.Generation}
+		got, err := m.Copy(ctx, from, off, int(max(min(n, source.Size-off), 0)), at)
+		if got == 0 || IsErrno(err, wire.ErrFenced) {
+			return err
+		}
+		// Size recovery cannot tell the source's holes from gaps, so the copy counts only once committed.
+		if !m.record(at, at+int64(got), true) {
+			return wire.ErrFenced
+		}
+		if err := to.commitSize(ctx, m, at+int64(got)); err != nil {
+			return err
+		}
+		done = got
+		return err
+	}
+	for r := route.NewRetry(h.v.cfg.Timeout); ; source = nil {
+		if err := to.modify(ctx, command.AcquireWrite{End: at + n}, nil, attempt); !IsErrno(err, wire.ErrSourceChanged) {
+			return done, err
+		} else if done > 0 {
+			return done, nil
+		}
+		if err := r.FollowRedirect(ctx, chunkio.ErrTruncated); err != nil {
+			return 0, err
+		}
+	}
+}
